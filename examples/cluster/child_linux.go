@@ -28,13 +28,13 @@ type role struct {
 
 // A message is a line of a child's output, with its counts so far.
 type message struct {
-	Ready    bool        `json:",omitempty"`
-	Router   *hostResult `json:",omitempty"`
-	Datapath string      `json:",omitempty"`
-	Conns    int         `json:",omitempty"`
-	Served   int         `json:",omitempty"`
-	Client   *clientDone `json:",omitempty"`
-	Err      string      `json:",omitempty"`
+	Ready    bool            `json:",omitempty"`
+	Router   *hostResult     `json:",omitempty"`
+	Datapath string          `json:",omitempty"`
+	Conns    int             `json:",omitempty"`
+	Served   int             `json:",omitempty"`
+	Client   *clientProgress `json:",omitempty"`
+	Err      string          `json:",omitempty"`
 }
 
 // A child is a process of the cluster.

@@ -36,13 +36,13 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m)
 }
 
-// crowded are the flags for many requests on hosts without a limit.
-var crowded = []string{"-slots=0", "-service-time=20ms", "-concurrency=64"}
+// busyFlags are the flags for many requests on hosts without a limit.
+var busyFlags = []string{"-slots=0", "-service-time=20ms", "-concurrency=64"}
 
 // runCluster runs a cluster with the arguments and returns its summary.
 func runCluster(t *testing.T, link dprtest.Link, args ...string) *result {
 	t.Helper()
-	o, err := parseOptions(append(slices.Clone(crowded), args...), io.Discard)
+	o, err := parseOptions(append(slices.Clone(busyFlags), args...), io.Discard)
 	require.NoError(t, err)
 	o.link = link
 	var out bytes.Buffer
@@ -51,7 +51,7 @@ func runCluster(t *testing.T, link dprtest.Link, args ...string) *result {
 	c, err := build(t.Context(), o)
 	require.NoError(t, err)
 	err = <-c.start(t.Context())
-	r := summary(c, &o)
+	r := resultOf(c, &o)
 	require.NoError(t, c.close())
 	require.NoError(t, err)
 	r.print(&out)
@@ -102,7 +102,7 @@ func TestMemoryEntryAll(t *testing.T) {
 }
 
 // If more clients dial a host than it can serve, they wait. With carom the other hosts serve them.
-func TestStory(t *testing.T) {
+func TestOverloadedHostIsRelieved(t *testing.T) {
 	skip.Long(t, "clients queue in real time")
 	args := []string{"-net=memory", "-requests=100", "-service-time=100ms", "-slots=2", "-concurrency=0", "-load=0.8"}
 	without := runCluster(t, perfectLink, append(args, "-policy=stay")...)
@@ -122,7 +122,7 @@ func TestStory(t *testing.T) {
 	require.NotContains(t, text, "\x1b", "not a terminal")
 	require.Contains(t, text, " % of the clients dialled h1.\n")
 	require.Regexp(t, `without carom +with carom \(least-connections\)\nh1 served +█+.* \d+ +█+.* \d+\n`, text)
-	require.True(t, strings.HasSuffix(text, next))
+	require.True(t, strings.HasSuffix(text, nextSteps))
 }
 
 func TestBars(t *testing.T) {
@@ -213,7 +213,7 @@ func TestOptionErrors(t *testing.T) {
 	}
 }
 
-func TestJSONIsTheContract(t *testing.T) {
+func TestJSONFormat(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "summary.json")
 	r := result{Net: "memory", Policy: "rr", Hosts: []hostResult{{Name: "h1", Addr: "198.18.1.1", Served: 3}}, Without: &result{Net: "memory", Policy: "stay"}}
 	to, err := (&options{JSON: path}).openJSON()

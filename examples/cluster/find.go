@@ -52,9 +52,9 @@ var (
 	answer func(ctx context.Context, b *loadinfo.Table, p place) error
 )
 
-// A finder finds hosts through the cluster's name. It caches each answer for its TTL, and uses its
+// A resolver finds hosts through the cluster's name. It caches each answer for its TTL, and uses its
 // addresses in turn.
-type finder struct {
+type resolver struct {
 	resolver *net.Resolver
 	network  string // ip4 or ip6
 
@@ -64,9 +64,9 @@ type finder struct {
 	until time.Time
 }
 
-// newFinder returns a finder that asks the servers in turn, and connects to them with dial.
-func newFinder(servers []netip.AddrPort, dial func(ctx context.Context, network string, to netip.AddrPort) (net.Conn, error)) *finder {
-	f := &finder{network: "ip4"}
+// newResolver returns a finder that asks the servers in turn, and connects to them with dial.
+func newResolver(servers []netip.AddrPort, dial func(ctx context.Context, network string, to netip.AddrPort) (net.Conn, error)) *resolver {
+	f := &resolver{network: "ip4"}
 	if servers[0].Addr().Is6() {
 		f.network = "ip6"
 	}
@@ -78,8 +78,8 @@ func newFinder(servers []netip.AddrPort, dial func(ctx context.Context, network 
 	return f
 }
 
-// find returns the index in hosts of the next host.
-func (f *finder) find(ctx context.Context, hosts []netip.AddrPort) (int, error) {
+// nextHost returns the index in hosts of the next host.
+func (f *resolver) nextHost(ctx context.Context, hosts []netip.AddrPort) (int, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if now := time.Now(); !now.Before(f.until) {

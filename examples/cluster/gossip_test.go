@@ -29,7 +29,7 @@ func TestGossipAndDNS(t *testing.T) {
 	}
 }
 
-func TestNamesAndEntries(t *testing.T) {
+func TestDNSExcludesEntryOne(t *testing.T) {
 	_, err := parseOptions([]string{"-entry=one", "-dns"}, io.Discard)
 	require.ErrorContains(t, err, "-entry one is for clients that do not")
 }

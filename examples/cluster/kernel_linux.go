@@ -127,7 +127,7 @@ func (c *kernelCluster) addClients() error {
 		if err != nil {
 			return err
 		}
-		client, err := startChild(host, "client", role{Client: &clientRole{Work: c.o.work(i), DNS: c.o.nameServers(i)}})
+		client, err := startChild(host, "client", role{Client: &clientRole{Work: c.o.workload(i), DNS: c.o.nameServers(i)}})
 		if err != nil {
 			return err
 		}
@@ -199,7 +199,7 @@ func (c *kernelCluster) result() result {
 	return r
 }
 
-func (c *kernelCluster) enter() string {
+func (c *kernelCluster) enterInstructions() string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "Enter a host with one of:\n")
 	for _, h := range c.hosts {

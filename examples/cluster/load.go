@@ -19,11 +19,11 @@ import (
 // dialer opens a connection from a client.
 type dialer func(ctx context.Context, to netip.AddrPort) (net.Conn, error)
 
-// work is one client's share of the requests. The simulator generates them, and the clients
+// workload is one client's share of the requests. The simulator generates them, and the clients
 // take them in turn.
-type work struct {
+type workload struct {
 	Scenario        sim.Scenario
-	Lifetime        time.Duration // the simulator's unit of time
+	TimeUnit        time.Duration // the simulator's unit of time
 	Requests        int           // of all clients
 	Concurrency     int           // of this client; 0: requests start at the simulator's times
 	Client, Clients int
@@ -31,7 +31,7 @@ type work struct {
 }
 
 // arrivals returns the client's requests.
-func (w *work) arrivals() (list []sim.Arrival, err error) {
+func (w *workload) arrivals() (list []sim.Arrival, err error) {
 	all, err := w.Scenario.Arrivals()
 	if err != nil {
 		return nil, err
@@ -50,10 +50,10 @@ func (w *work) arrivals() (list []sim.Arrival, err error) {
 
 // A load sends requests, one connection each.
 type load struct {
-	work
+	workload
 	dial     dialer
 	requests []sim.Arrival
-	finder   *finder // finds the host for a request; nil: the simulator's choice
+	finder   *resolver // finds the host for a request; nil: the simulator's choice
 
 	began   time.Time
 	next    atomic.Int64
@@ -63,7 +63,7 @@ type load struct {
 
 	mu        sync.Mutex
 	latencies []time.Duration
-	lasted    time.Duration // from the start to the last answer so far
+	elapsed   time.Duration // from the start to the last answer so far
 	firstErr  error
 }
 
@@ -71,9 +71,9 @@ type load struct {
 // reach it.
 const requestTimeout = 30 * time.Second
 
-func newLoad(w work, dial dialer, find *finder) (*load, error) {
+func newLoad(w workload, dial dialer, find *resolver) (*load, error) {
 	requests, err := w.arrivals()
-	return &load{work: w, dial: dial, requests: requests, finder: find, dialled: make([]atomic.Int64, len(w.Targets))}, err
+	return &load{workload: w, dial: dial, requests: requests, finder: find, dialled: make([]atomic.Int64, len(w.Targets))}, err
 }
 
 // run sends all requests. It returns when all are answered or ctx is done.
@@ -88,7 +88,7 @@ func (l *load) run(ctx context.Context) {
 		return
 	}
 	for i, r := range l.requests {
-		due := l.began.Add(time.Duration(r.At.Seconds() * float64(l.Lifetime)))
+		due := l.began.Add(time.Duration(r.At.Seconds() * float64(l.TimeUnit)))
 		select {
 		case <-time.After(time.Until(due)):
 			wg.Go(func() { l.send(ctx, i, due) })
@@ -113,7 +113,7 @@ func (l *load) worker(ctx context.Context) {
 func (l *load) send(ctx context.Context, n int, due time.Time) {
 	target, err := l.requests[n].Entry, error(nil)
 	if l.finder != nil {
-		target, err = l.finder.find(ctx, l.Targets)
+		target, err = l.finder.nextHost(ctx, l.Targets)
 	}
 	if err == nil {
 		l.dialled[target].Add(1)
@@ -126,7 +126,7 @@ func (l *load) record(took time.Duration, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.latencies = append(l.latencies, took)
-	l.lasted = time.Since(l.began)
+	l.elapsed = time.Since(l.began)
 	if err != nil {
 		l.failed.Add(1)
 		if l.firstErr == nil {
@@ -164,8 +164,8 @@ func (l *load) request(ctx context.Context, to netip.AddrPort) error {
 	return nil
 }
 
-// clientDone is the progress of a client.
-type clientDone struct {
+// clientProgress is the progress of a client.
+type clientProgress struct {
 	Done, Failed, WrongSource int
 	Dialled                   []int
 	Seconds                   float64         // elapsed
@@ -174,44 +174,44 @@ type clientDone struct {
 }
 
 // state returns the progress of the load.
-func (l *load) state(wrong int) *clientDone {
-	s := &clientDone{Done: int(l.done.Load()), Failed: int(l.failed.Load()), WrongSource: wrong}
+func (l *load) state(wrong int) *clientProgress {
+	s := &clientProgress{Done: int(l.done.Load()), Failed: int(l.failed.Load()), WrongSource: wrong}
 	for i := range l.dialled {
 		s.Dialled = append(s.Dialled, int(l.dialled[i].Load()))
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	s.Seconds = l.lasted.Seconds()
+	s.Seconds = l.elapsed.Seconds()
 	if l.firstErr != nil {
 		s.FirstError = l.firstErr.Error()
 	}
 	return s
 }
 
-// took returns the latencies of all finished requests.
-func (l *load) took() []time.Duration {
+// copyLatencies returns the latencies of all finished requests.
+func (l *load) copyLatencies() []time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return slices.Clone(l.latencies)
 }
 
-// A web is the built-in web server. Each request takes the service time, and waits until a slot
+// A webServer is the built-in web server. Each request takes the service time, and waits until a slot
 // is free.
-type web struct {
+type webServer struct {
 	serviceTime time.Duration
 	slots       chan struct{} // nil: no limit
 	served      atomic.Int64
 }
 
-func newWeb(serviceTime time.Duration, slots int) *web {
-	w := &web{serviceTime: serviceTime}
+func newWebServer(serviceTime time.Duration, slots int) *webServer {
+	w := &webServer{serviceTime: serviceTime}
 	if slots > 0 {
 		w.slots = make(chan struct{}, slots)
 	}
 	return w
 }
 
-func (w *web) ServeHTTP(rw http.ResponseWriter, _ *http.Request) {
+func (w *webServer) ServeHTTP(rw http.ResponseWriter, _ *http.Request) {
 	if w.slots != nil {
 		w.slots <- struct{}{} // in the order of their arrival
 		defer func() { <-w.slots }()

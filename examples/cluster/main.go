@@ -49,7 +49,7 @@ func run(ctx context.Context) int {
 		fmt.Fprintln(os.Stderr, "cluster:", err)
 		return 2
 	}
-	r, err := drive(ctx, o)
+	r, err := runAndShow(ctx, o)
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "cluster:", err)
 		return 1
@@ -76,13 +76,13 @@ type cluster interface {
 	result() result
 	// progress returns how many requests have ended.
 	progress() int
-	// enter returns how to enter the hosts, for -keep.
-	enter() string
+	// enterInstructions returns how to enter the hosts, for -keep.
+	enterInstructions() string
 	close() error
 }
 
-// drive does all runs, shows their results, and returns the last one.
-func drive(ctx context.Context, o options) (last *result, err error) {
+// runAndShow does all runs, shows their results, and returns the last one.
+func runAndShow(ctx context.Context, o options) (last *result, err error) {
 	out := os.Stdout
 	if o.JSON == "-" {
 		out = os.Stderr
@@ -91,26 +91,26 @@ func drive(ctx context.Context, o options) (last *result, err error) {
 	if err != nil {
 		return nil, err
 	}
-	last, err = newScreen(out).playAll(ctx, build, &o)
+	last, err = newScreen(out).runAll(ctx, build, &o)
 	if errors.Is(err, errNoKernelCluster) && o.mayUseMemory() {
-		return newScreen(out).playAll(ctx, o.fallBack(out, err), &o)
+		return newScreen(out).runAll(ctx, o.fallBack(out, err), &o)
 	}
 	return last, err
 }
 
-func (s *screen) playAll(ctx context.Context, build builder, o *options) (last *result, err error) {
+func (s *screen) runAll(ctx context.Context, build builder, o *options) (last *result, err error) {
 	runs := o.runs()
 	for i := range runs {
-		if last, err = s.play(ctx, build, &runs[i], last, i == len(runs)-1); err != nil {
+		if last, err = s.runOnce(ctx, build, &runs[i], last, i == len(runs)-1); err != nil {
 			return nil, err
 		}
 	}
 	return last, nil
 }
 
-// play builds a cluster, runs the load and removes the cluster. The last run is shown next to
+// runOnce builds a cluster, runs the load and removes the cluster. The last run is shown next to
 // the one before it.
-func (s *screen) play(ctx context.Context, build builder, o *options, before *result, last bool) (r *result, err error) {
+func (s *screen) runOnce(ctx context.Context, build builder, o *options, before *result, last bool) (r *result, err error) {
 	c, err := build(ctx, *o)
 	if err != nil {
 		return nil, err
@@ -119,7 +119,7 @@ func (s *screen) play(ctx context.Context, build builder, o *options, before *re
 	if err := s.watch(ctx, c, o); err != nil {
 		return nil, err
 	}
-	r = summary(c, o)
+	r = resultOf(c, o)
 	r.Without = before
 	s.clear()
 	if !last {
@@ -134,13 +134,13 @@ func (s *screen) play(ctx context.Context, build builder, o *options, before *re
 		s.compare(before, r)
 	}
 	if o.Keep {
-		fmt.Fprintf(s.w, "\nThe cluster stays up until you interrupt this command (Ctrl-C).\n%s\n", c.enter())
+		fmt.Fprintf(s.w, "\nThe cluster stays up until you interrupt this command (Ctrl-C).\n%s\n", c.enterInstructions())
 		<-ctx.Done()
 	}
 	return r, nil
 }
 
-func summary(c cluster, o *options) *result {
+func resultOf(c cluster, o *options) *result {
 	r := c.result()
 	r.Policy, r.Imbalance = o.Policy, imbalance(r.Hosts)
 	return &r

@@ -69,7 +69,7 @@ type memoryHost struct {
 	name string
 	addr netip.Addr
 	node *node.Node
-	web  *web
+	web  *webServer
 }
 
 type memoryClient struct {
@@ -114,7 +114,7 @@ func (c *memoryCluster) build(ctx context.Context) error {
 
 // addHost adds a host. Its stack also has the sockets for reports and the tunnel.
 func (c *memoryCluster) addHost(i int, reports []netip.AddrPort) error {
-	h := &memoryHost{name: fmt.Sprintf("h%d", i+1), addr: address(c.o.IPv6, hosts, i), web: newWeb(c.o.ServiceTime, c.o.Slots)}
+	h := &memoryHost{name: fmt.Sprintf("h%d", i+1), addr: address(c.o.IPv6, hosts, i), web: newWebServer(c.o.ServiceTime, c.o.Slots)}
 	stack, err := c.stack(h.name, h.addr, netstack.Ports(dpr.TCP, servicePort, servicePort), func(d dpr.Device) dpr.Device { return d })
 	if err != nil {
 		return err
@@ -238,7 +238,7 @@ func (c *memoryCluster) addClient(i int) error {
 	client := &memoryClient{}
 	addr := address(c.o.IPv6, clients, i)
 	stack, err := c.stack(fmt.Sprintf("c%d", i+1), addr, nil, func(d dpr.Device) dpr.Device {
-		client.wire = &checkedWire{Device: d, dialled: make(map[dial]bool)}
+		client.wire = &checkedWire{Device: d, dialled: make(map[dialledAddr]bool)}
 		return client.wire
 	})
 	if err != nil {
@@ -246,12 +246,12 @@ func (c *memoryCluster) addClient(i int) error {
 	}
 	c.stacks.run(stack.Run)
 	dial := dialFrom(stack)
-	var find *finder
+	var find *resolver
 	if servers := c.o.nameServers(i); servers != nil {
 		// Always use TCP, since this stack only dials streams.
-		find = newFinder(servers, func(ctx context.Context, _ string, to netip.AddrPort) (net.Conn, error) { return dial(ctx, to) })
+		find = newResolver(servers, func(ctx context.Context, _ string, to netip.AddrPort) (net.Conn, error) { return dial(ctx, to) })
 	}
-	client.load, err = newLoad(c.o.work(i), dial, find)
+	client.load, err = newLoad(c.o.workload(i), dial, find)
 	c.clients = append(c.clients, client)
 	return err
 }
@@ -328,14 +328,14 @@ func (c *memoryCluster) result() result {
 	}
 	var all []time.Duration
 	for _, client := range c.clients {
-		r.add(client.load.state(client.wire.strange()))
-		all = append(all, client.load.took()...)
+		r.add(client.load.state(client.wire.countWrongSources()))
+		all = append(all, client.load.copyLatencies()...)
 	}
 	r.LatencyMS = summarize(all)
 	return r
 }
 
-func (c *memoryCluster) enter() string {
+func (c *memoryCluster) enterInstructions() string {
 	return "It is in this process's memory: there is nothing to enter."
 }
 
@@ -348,13 +348,13 @@ func (c *memoryCluster) close() error {
 type checkedWire struct {
 	dpr.Device
 	mu      sync.Mutex
-	dialled map[dial]bool
+	dialled map[dialledAddr]bool
 	wrong   int
 }
 
 func (w *checkedWire) Write(pkts []dpr.Packet) (int, error) {
-	w.look(pkts, header.SYN, func(h *header.Packet) {
-		w.dialled[dial{h.SrcPort, netip.AddrFrom16(h.Dst).Unmap()}] = true
+	w.inspect(pkts, header.SYN, func(h *header.Packet) {
+		w.dialled[dialledAddr{h.SrcPort, netip.AddrFrom16(h.Dst).Unmap()}] = true
 	})
 	return w.Device.Write(pkts)
 }
@@ -362,8 +362,8 @@ func (w *checkedWire) Write(pkts []dpr.Packet) (int, error) {
 func (w *checkedWire) Read(pkts []dpr.Packet) (int, error) {
 	n, err := w.Device.Read(pkts)
 	if err == nil {
-		w.look(pkts[:n], header.SYN|header.ACK, func(h *header.Packet) {
-			if !w.dialled[dial{h.DstPort, netip.AddrFrom16(h.Src).Unmap()}] {
+		w.inspect(pkts[:n], header.SYN|header.ACK, func(h *header.Packet) {
+			if !w.dialled[dialledAddr{h.DstPort, netip.AddrFrom16(h.Src).Unmap()}] {
 				w.wrong++
 			}
 		})
@@ -371,8 +371,8 @@ func (w *checkedWire) Read(pkts []dpr.Packet) (int, error) {
 	return n, err
 }
 
-// look calls f for each TCP packet with exactly these flags among SYN and ACK.
-func (w *checkedWire) look(pkts []dpr.Packet, flags uint8, f func(*header.Packet)) {
+// inspect calls f for each TCP packet with exactly these flags among SYN and ACK.
+func (w *checkedWire) inspect(pkts []dpr.Packet, flags uint8, f func(*header.Packet)) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for i := range pkts {
@@ -383,7 +383,7 @@ func (w *checkedWire) look(pkts []dpr.Packet, flags uint8, f func(*header.Packet
 	}
 }
 
-func (w *checkedWire) strange() int {
+func (w *checkedWire) countWrongSources() int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.wrong

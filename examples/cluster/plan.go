@@ -49,8 +49,8 @@ func prefix(a netip.Addr) netip.Prefix {
 	return netip.PrefixFrom(a, 16)
 }
 
-// ports returns this port on all hosts, beginning with the i-th.
-func (o *options) ports(port uint16, i int) (list []netip.AddrPort) {
+// hostAddrs returns this port on all hosts, beginning with the i-th.
+func (o *options) hostAddrs(port uint16, i int) (list []netip.AddrPort) {
 	for k := range o.Hosts {
 		list = append(list, netip.AddrPortFrom(address(o.IPv6, hosts, (k+i)%o.Hosts), port))
 	}
@@ -62,7 +62,7 @@ func (o *options) nameServers(i int) []netip.AddrPort {
 	if !o.DNS {
 		return nil
 	}
-	return o.ports(dnsPort, i)
+	return o.hostAddrs(dnsPort, i)
 }
 
 // clients returns the number of client hosts.
@@ -73,12 +73,12 @@ func (o *options) clients() int {
 	return min(maxClients, o.Concurrency, o.Requests)
 }
 
-// work returns the work of the i-th client.
-func (o *options) work(i int) work {
+// workload returns the work of the i-th client.
+func (o *options) workload(i int) workload {
 	n := o.clients()
-	return work{
-		Scenario: o.scenario(), Lifetime: o.ServiceTime, Requests: o.Requests, Concurrency: share(o.Concurrency, n, i),
-		Client: i, Clients: n, Targets: o.ports(servicePort, 0),
+	return workload{
+		Scenario: o.scenario(), TimeUnit: o.ServiceTime, Requests: o.Requests, Concurrency: share(o.Concurrency, n, i),
+		Client: i, Clients: n, Targets: o.hostAddrs(servicePort, 0),
 	}
 }
 
@@ -90,10 +90,10 @@ func (o *options) scenario() sim.Scenario {
 // share returns the i-th of n nearly equal parts of total.
 func share(total, n, i int) int { return total*(i+1)/n - total*i/n }
 
-// A dial is a client's port and an address that it dialled from there. Answers to the port must
+// A dialledAddr is a client's port and an address that it dialled from there. Answers to the port must
 // come from such an address. If a port was used again there are several, and all are valid, since
 // answers to earlier dials may be late.
-type dial struct {
+type dialledAddr struct {
 	port uint16
 	addr netip.Addr
 }

@@ -76,7 +76,7 @@ func imbalance(hosts []hostResult) float64 {
 }
 
 // add adds a client's counts.
-func (r *result) add(m *clientDone) {
+func (r *result) add(m *clientProgress) {
 	r.Requests += m.Done
 	r.Failed += m.Failed
 	r.WrongSource += m.WrongSource

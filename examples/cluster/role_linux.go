@@ -39,7 +39,7 @@ type serverRole struct {
 
 // clientRole sends requests.
 type clientRole struct {
-	Work work
+	Work workload
 	DNS  []netip.AddrPort // the name servers; none if clients dial addresses
 }
 
@@ -164,7 +164,7 @@ func (r *serverRole) play(ctx context.Context, p *printer) error {
 	if err != nil {
 		return err
 	}
-	w := newWeb(r.ServiceTime, r.Slots)
+	w := newWebServer(r.ServiceTime, r.Slots)
 	server := &http.Server{Handler: w}
 	context.AfterFunc(ctx, func() { server.Close() })
 	p.print(message{Ready: true})
@@ -184,9 +184,9 @@ func (r *clientRole) play(ctx context.Context, p *printer) error {
 		return err
 	}
 	defer watch.close()
-	var find *finder
+	var find *resolver
 	if len(r.DNS) > 0 {
-		find = newFinder(r.DNS, func(ctx context.Context, network string, to netip.AddrPort) (net.Conn, error) {
+		find = newResolver(r.DNS, func(ctx context.Context, network string, to netip.AddrPort) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, network, to.String())
 		})
 	}
@@ -194,7 +194,7 @@ func (r *clientRole) play(ctx context.Context, p *printer) error {
 	if err != nil {
 		return err
 	}
-	report := func() message { return message{Client: l.state(watch.strange())} }
+	report := func() message { return message{Client: l.state(watch.countWrongSources())} }
 	p.print(message{Ready: true})
 	running, cancel := context.WithCancel(ctx)
 	var wg sync.WaitGroup

@@ -66,8 +66,8 @@ func label(policy string) string {
 	return "with carom (" + policy + ")"
 }
 
-// A line is a value of two runs, drawn as bars.
-type line struct {
+// A barRow is a value of two runs, drawn as bars.
+type barRow struct {
 	name   string
 	values [2]float64
 	group  int // lines of a group have the same scale
@@ -75,14 +75,14 @@ type line struct {
 
 // compare draws two runs side by side.
 func (s *screen) compare(a, b *result) {
-	var lines []line
+	var lines []barRow
 	for i, h := range a.Hosts {
-		lines = append(lines, line{h.Name + " served", [2]float64{float64(h.Served), float64(b.Hosts[i].Served)}, 0})
+		lines = append(lines, barRow{h.Name + " served", [2]float64{float64(h.Served), float64(b.Hosts[i].Served)}, 0})
 	}
 	lines = append(lines,
-		line{"requests/s", [2]float64{a.PerSecond, b.PerSecond}, 1},
-		line{"median, ms", [2]float64{a.LatencyMS.P50, b.LatencyMS.P50}, 2},
-		line{"99th percentile, ms", [2]float64{a.LatencyMS.P99, b.LatencyMS.P99}, 2},
+		barRow{"requests/s", [2]float64{a.PerSecond, b.PerSecond}, 1},
+		barRow{"median, ms", [2]float64{a.LatencyMS.P50, b.LatencyMS.P50}, 2},
+		barRow{"99th percentile, ms", [2]float64{a.LatencyMS.P99, b.LatencyMS.P99}, 2},
 	)
 	crowded := slices.MaxFunc(a.Hosts, func(x, y hostResult) int { return cmp.Compare(x.Dialled, y.Dialled) })
 	fmt.Fprintf(s.w, "\n%.0f %% of the clients dialled %s.\n", 100*float64(crowded.Dialled)/float64(a.Requests), crowded.Name)
@@ -106,11 +106,11 @@ func (s *screen) compare(a, b *result) {
 			r.printFailure(s.w)
 		}
 	}
-	fmt.Fprint(s.w, next)
+	fmt.Fprint(s.w, nextSteps)
 }
 
-// next suggests further commands.
-const next = `
+// nextSteps suggests further commands.
+const nextSteps = `
 Next, try -entry one (all clients dial h1), -compare least-connections,rr (any two policies), or -help (all flags).
 `
 

@@ -19,7 +19,7 @@ type sourceWatch struct {
 	done chan struct{}
 
 	mu      sync.Mutex
-	dialled map[dial]bool
+	dialled map[dialledAddr]bool
 	wrong   int
 }
 
@@ -33,7 +33,7 @@ func watchSources(ipv6 bool) (*sourceWatch, error) {
 	if err != nil {
 		return nil, err
 	}
-	w := &sourceWatch{raw: raw, done: make(chan struct{}), dialled: make(map[dial]bool)}
+	w := &sourceWatch{raw: raw, done: make(chan struct{}), dialled: make(map[dialledAddr]bool)}
 	go w.read()
 	return w, nil
 }
@@ -47,16 +47,16 @@ func (w *sourceWatch) read() {
 			return
 		}
 		if h := header.TCP(buf); n == len(buf) && h.Flags()&(header.SYN|header.ACK) == header.SYN|header.ACK {
-			w.answer(from, h.DstPort())
+			w.checkSynAck(from, h.DstPort())
 		}
 	}
 }
 
-func (w *sourceWatch) answer(from *net.IPAddr, port uint16) {
+func (w *sourceWatch) checkSynAck(from *net.IPAddr, port uint16) {
 	addr, _ := netip.AddrFromSlice(from.IP)
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if !w.dialled[dial{port, addr.Unmap()}] {
+	if !w.dialled[dialledAddr{port, addr.Unmap()}] {
 		w.wrong++
 	}
 }
@@ -89,15 +89,15 @@ func (w *sourceWatch) bind(fd int, to netip.Addr) error {
 	defer w.mu.Unlock()
 	switch a := bound.(type) {
 	case *unix.SockaddrInet4:
-		w.dialled[dial{uint16(a.Port), to}] = true
+		w.dialled[dialledAddr{uint16(a.Port), to}] = true
 	case *unix.SockaddrInet6:
-		w.dialled[dial{uint16(a.Port), to}] = true
+		w.dialled[dialledAddr{uint16(a.Port), to}] = true
 	}
 	return nil
 }
 
-// strange returns how many answers came from addresses that were not dialled.
-func (w *sourceWatch) strange() int {
+// countWrongSources returns how many answers came from addresses that were not dialled.
+func (w *sourceWatch) countWrongSources() int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.wrong

@@ -13,8 +13,8 @@ type film map[string][]byte
 // playlist is the name of a film's playlist.
 const playlist = "index.m3u8"
 
-// parts is the number of segments in films that this program generates.
-const parts = 6
+// segments is the number of segments in films that this program generates.
+const segments = 6
 
 // readFilms reads each folder in dir as a film, or generates small films if dir is "". Each film
 // has its own port.
@@ -64,7 +64,7 @@ const maxFile = 5 << 20
 // makeFilm generates an HLS playlist and its segments, of one second each.
 func makeFilm(i int) film {
 	f, list := film{}, "#EXTM3U\n#EXT-X-VERSION:3\n#EXT-X-TARGETDURATION:1\n"
-	for k := range parts {
+	for k := range segments {
 		name := fmt.Sprintf("part%d.ts", k)
 		list += "#EXTINF:1,\n" + name + "\n"
 		f[name] = bytes.Repeat(fmt.Appendf(nil, "film %d part %d\n", i, k), 1000)

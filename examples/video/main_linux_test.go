@@ -39,7 +39,7 @@ func TestFilmsFollowDemand(t *testing.T) {
 			films, err := readFilms("")
 			require.NoError(t, err)
 			ctx, cancel := context.WithCancel(t.Context())
-			a, end, err := open(ctx, begin, films, "")
+			a, end, err := startAudience(ctx, begin, films, "")
 			require.NoError(t, err)
 			a.pace = 20 * time.Millisecond
 			for v := range films { // from any host, whether it holds the film or not
@@ -51,8 +51,8 @@ func TestFilmsFollowDemand(t *testing.T) {
 			spare := func(film int) (copies, marked int) {
 				list, err := a.states(ctx)
 				require.NoError(t, err)
-				for _, is := range list {
-					if f, there := is[film]; there && f.Spare {
+				for _, st := range list {
+					if f, there := st[film]; there && f.Spare {
 						marked++
 					} else if there {
 						copies++
@@ -91,7 +91,7 @@ func TestReadFilms(t *testing.T) {
 }
 
 // Players may request parts of a file, since a film can be a single file.
-func TestPartOfFile(t *testing.T) {
+func TestRangeRequest(t *testing.T) {
 	s := newSite(0, []film{{"film.m4s": []byte("0123456789")}})
 	s.ready = true
 	here := context.WithValue(t.Context(), http.LocalAddrContextKey, &net.TCPAddr{IP: net.IPv4(198, 18, 0, 1), Port: firstPort})

@@ -65,7 +65,7 @@ func inNamespaces(_ []film, dir string) (dial dialer, end func() error, err erro
 }
 
 // beHost runs a host, if this process is one.
-func beHost(films []film) (is bool, err error) {
+func beHost(films []film) (st bool, err error) {
 	text := os.Getenv(hostVariable)
 	if text == "" {
 		return false, nil

@@ -38,32 +38,32 @@ func policy() lb.Policy {
 
 // A site is the web server of a host, with its films.
 type site struct {
-	id     string
-	peers  []string
-	titles int
-	node   *node.Node
+	id        string
+	peers     []string
+	filmCount int
+	node      *node.Node
 
-	told map[string]state // by host, including this one; only run uses it
+	states map[string]state // by host, including this one; only run uses it
 
 	mu      sync.Mutex
 	ready   bool // all hosts have reported what they hold
-	films   map[int]*copied
+	films   map[int]*replica
 	viewers map[int]int           // by film, including films that are being copied
 	copying map[int]chan struct{} // closed when the copy is complete or has failed
 }
 
-// copied is a film on a host.
-type copied struct {
+// replica is a film on a host.
+type replica struct {
 	film
-	ours  bool    // an original, which is never deleted
-	spare bool    // may be deleted when its room is needed
-	worth float64 // among these, the lowest is deleted first
+	original bool    // an original, which is never deleted
+	spare    bool    // may be deleted when its room is needed
+	worth    float64 // among these, the lowest is deleted first
 }
 
 // state is a host's report about its films: their viewers, and whether they may be deleted.
-type state map[int]shown
+type state map[int]filmState
 
-type shown struct {
+type filmState struct {
 	Viewers int  `json:"viewers"`
 	Spare   bool `json:"spare,omitempty"`
 }
@@ -71,8 +71,8 @@ type shown struct {
 // newSite returns the i-th host's site, which starts with every third film.
 func newSite(i int, films []film) *site {
 	s := &site{
-		id: hostName(i), titles: len(films), told: map[string]state{},
-		films: map[int]*copied{}, viewers: map[int]int{}, copying: map[int]chan struct{}{},
+		id: hostName(i), filmCount: len(films), states: map[string]state{},
+		films: map[int]*replica{}, viewers: map[int]int{}, copying: map[int]chan struct{}{},
 	}
 	for k := range hosts {
 		if k != i {
@@ -80,7 +80,7 @@ func newSite(i int, films []film) *site {
 		}
 	}
 	for v := i; v < len(films); v += hosts {
-		s.films[v] = &copied{film: films[v], ours: true}
+		s.films[v] = &replica{film: films[v], original: true}
 	}
 	return s
 }
@@ -90,17 +90,17 @@ func hostName(i int) string { return fmt.Sprintf("h%d", i+1) }
 // config returns the configuration of the site's node.
 func (s *site) config(addr netip.Addr, reports []netip.AddrPort) node.Config {
 	return node.Config{
-		ID: s.id, Addr: addr, Peers: reports, Period: period, Handler: http.HandlerFunc(s.answer),
-		Services: []node.Service{{Name: service, Port: firstPort, PortEnd: uint16(firstPort + s.titles - 1), Policy: policy()}},
+		ID: s.id, Addr: addr, Peers: reports, Period: period, Handler: http.HandlerFunc(s.serveRPC),
+		Services: []node.Service{{Name: service, Port: firstPort, PortEnd: uint16(firstPort + s.filmCount - 1), Policy: policy()}},
 	}
 }
 
 // run serves the films, and updates the plan regularly, until ctx is done. The node must be
 // running.
 func (s *site) run(ctx context.Context, listen func(port uint16) (net.Listener, error)) error {
-	server := &http.Server{Handler: s, ConnState: s.count}
+	server := &http.Server{Handler: s, ConnState: s.countViewer}
 	defer server.Close()
-	for port := statePort; port < firstPort+s.titles; port++ {
+	for port := statePort; port < firstPort+s.filmCount; port++ {
 		ln, err := listen(uint16(port))
 		if err != nil {
 			return err
@@ -110,8 +110,8 @@ func (s *site) run(ctx context.Context, listen func(port uint16) (net.Listener, 
 	tick := time.NewTicker(period)
 	defer tick.Stop()
 	for {
-		s.exchange(ctx)
-		s.plan(ctx)
+		s.exchangeStates(ctx)
+		s.applyPlan(ctx)
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
@@ -120,14 +120,14 @@ func (s *site) run(ctx context.Context, listen func(port uint16) (net.Listener, 
 	}
 }
 
-// title returns the number of the film for a dialled address, or -1 for the port of states.
-func title(at net.Addr) int {
+// filmAt returns the number of the film for a dialled address, or -1 for the port of states.
+func filmAt(at net.Addr) int {
 	return int(netip.MustParseAddrPort(at.String()).Port()) - firstPort
 }
 
 // ServeHTTP serves the film of the dialled port. If this host does not have it, it copies it first.
 func (s *site) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	v := title(r.Context().Value(http.LocalAddrContextKey).(net.Addr))
+	v := filmAt(r.Context().Value(http.LocalAddrContextKey).(net.Addr))
 	s.mu.Lock()
 	ready := s.ready
 	s.mu.Unlock()
@@ -139,7 +139,7 @@ func (s *site) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		json.NewEncoder(w).Encode(s.state())
 		return
 	}
-	f, err := s.get(r.Context(), v)
+	f, err := s.getFilm(r.Context(), v)
 	if err != nil {
 		http.Error(w, err.Error(), http.StatusBadGateway)
 		return
@@ -153,16 +153,16 @@ func (s *site) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	http.ServeContent(w, r, name, time.Time{}, bytes.NewReader(data)) // supports requests for parts
 }
 
-// count counts connections. Each viewer has one.
-func (s *site) count(c net.Conn, now http.ConnState) {
+// countViewer counts connections. Each viewer has one.
+func (s *site) countViewer(c net.Conn, now http.ConnState) {
 	by := map[http.ConnState]int{http.StateNew: 1, http.StateClosed: -1}[now]
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.viewers[title(c.LocalAddr())] += by
+	s.viewers[filmAt(c.LocalAddr())] += by
 }
 
-// get returns a film, and copies it from a peer if necessary.
-func (s *site) get(ctx context.Context, v int) (film, error) {
+// getFilm returns a film, and copies it from a peer if necessary.
+func (s *site) getFilm(ctx context.Context, v int) (film, error) {
 	s.mu.Lock()
 	f, wait := s.films[v], s.copying[v]
 	var from []string
@@ -207,36 +207,36 @@ func btoi(b bool) int {
 func (s *site) fetch(v int, from []string, done chan struct{}) {
 	var f film
 	for _, host := range from {
-		if f = s.ask(host, v); f != nil {
+		if f = s.fetchFrom(host, v); f != nil {
 			break
 		}
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if f != nil {
-		s.films[v] = &copied{film: f}
+		s.films[v] = &replica{film: f}
 	}
 	delete(s.copying, v)
 	close(done)
 }
 
-// A piece is a question from a peer: for a file of a film, or without a name for the list of its files. A
+// A fileRequest is a question from a peer: for a file of a film, or without a name for the list of its files. A
 // whole film may be too large for an answer.
-type piece struct {
+type fileRequest struct {
 	Film int
 	File string
 }
 
-// ask returns a film from a peer, or nil if the peer does not have it.
-func (s *site) ask(host string, v int) film {
+// fetchFrom returns a film from a peer, or nil if the peer does not have it.
+func (s *site) fetchFrom(host string, v int) film {
 	var names []string
-	if s.node.Call(context.Background(), host, "/film", piece{Film: v}, &names) != nil {
+	if s.node.Call(context.Background(), host, "/film", fileRequest{Film: v}, &names) != nil {
 		return nil
 	}
 	f := film{}
 	for _, name := range names {
 		var data []byte
-		if s.node.Call(context.Background(), host, "/film", piece{v, name}, &data) != nil {
+		if s.node.Call(context.Background(), host, "/film", fileRequest{v, name}, &data) != nil {
 			return nil // the peer has just deleted it
 		}
 		f[name] = data
@@ -244,13 +244,13 @@ func (s *site) ask(host string, v int) film {
 	return f
 }
 
-// answer answers peers: with films, or with this host's state.
-func (s *site) answer(w http.ResponseWriter, r *http.Request) {
+// serveRPC answers peers: with films, or with this host's state.
+func (s *site) serveRPC(w http.ResponseWriter, r *http.Request) {
 	if r.URL.Path != "/film" {
 		json.NewEncoder(w).Encode(s.state())
 		return
 	}
-	var p piece
+	var p fileRequest
 	if err := json.NewDecoder(r.Body).Decode(&p); err != nil {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
@@ -271,62 +271,62 @@ func (s *site) answer(w http.ResponseWriter, r *http.Request) {
 func (s *site) state() state {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	is := state{}
+	st := state{}
 	for v, f := range s.films {
-		is[v] = shown{s.viewers[v], f.spare}
+		st[v] = filmState{s.viewers[v], f.spare}
 	}
-	return is
+	return st
 }
 
-// exchange tells the board which films are here, and asks peers for their states.
-func (s *site) exchange(ctx context.Context) {
+// exchangeStates tells the board which films are here, and asks peers for their states.
+func (s *site) exchangeStates(ctx context.Context) {
 	viewers := 0
 	for _, host := range append([]string{s.id}, s.peers...) {
-		is := s.state()
+		st := s.state()
 		if host == s.id {
-			for _, f := range is {
+			for _, f := range st {
 				viewers += f.Viewers
 			}
 		} else {
-			is = nil
-			if s.node.Call(ctx, host, "/state", nil, &is) != nil {
+			st = nil
+			if s.node.Call(ctx, host, "/state", nil, &st) != nil {
 				continue // the peer is down: keep its last state
 			}
 		}
-		s.told[host] = is
+		s.states[host] = st
 	}
-	s.node.Table().SetObjects(service, s.told[s.id].objects())
+	s.node.Table().SetObjects(service, s.states[s.id].objects())
 	s.mu.Lock()
-	s.ready = s.ready || len(s.told) == hosts
+	s.ready = s.ready || len(s.states) == hosts
 	s.mu.Unlock()
 	s.node.Table().SetResources(lb.Resources{CPU: -1, Memory: -1, Disk: -1, Network: min(float32(viewers)/streams, 1)})
 }
 
 // objects returns the ports of the films.
-func (is state) objects() []uint64 {
-	list := make([]uint64, 0, len(is))
-	for v := range is {
+func (st state) objects() []uint64 {
+	list := make([]uint64, 0, len(st))
+	for v := range st {
 		list = append(list, uint64(firstPort+v))
 	}
 	slices.Sort(list)
 	return list
 }
 
-// plan copies films that deserve another copy, marks copies that are not needed, and deletes those if there
+// applyPlan copies films that deserve another copy, marks copies that are not needed, and deletes those if there
 // is no room. All hosts make the same plan from the same states, and each does its own part.
-func (s *site) plan(ctx context.Context) {
-	demand := make([]placement.Object, s.titles)
+func (s *site) applyPlan(ctx context.Context) {
+	demand := make([]placement.Object, s.filmCount)
 	var all []placement.Host
-	names := slices.Sorted(maps.Keys(s.told))
+	names := slices.Sorted(maps.Keys(s.states))
 	for v := range demand {
 		demand[v].ID = uint64(firstPort + v)
 	}
 	for _, name := range names {
-		is := s.told[name]
-		for v, f := range is {
+		st := s.states[name]
+		for v, f := range st {
 			demand[v].Demand += float64(f.Viewers)
 		}
-		all = append(all, placement.Host{MaxObjects: max(s.room(), len(is)), MaxConns: streams, Objects: is.objects()})
+		all = append(all, placement.Host{MaxObjects: max(s.capacity(), len(st)), MaxConns: streams, Objects: st.objects()})
 	}
 	steps, err := placement.Plan(demand, all, placement.Options{})
 	if err != nil {
@@ -334,7 +334,7 @@ func (s *site) plan(ctx context.Context) {
 	}
 	for _, c := range steps.Copies {
 		if names[c.Host] == s.id {
-			s.get(ctx, int(c.Object)-firstPort)
+			s.getFilm(ctx, int(c.Object)-firstPort)
 		}
 	}
 	s.mu.Lock()
@@ -344,20 +344,20 @@ func (s *site) plan(ctx context.Context) {
 	}
 	for _, c := range steps.Spare {
 		if f := s.films[int(c.Object)-firstPort]; names[c.Host] == s.id && f != nil {
-			f.worth, f.spare = c.Value, !f.ours && c.Value < 0.1
+			f.worth, f.spare = c.Value, !f.original && c.Value < 0.1
 		}
 	}
 	s.prune()
 }
 
-func (s *site) room() int { return (s.titles+hosts-1)/hosts + spareRoom }
+func (s *site) capacity() int { return (s.filmCount+hosts-1)/hosts + spareRoom }
 
 // prune deletes films while there are more than the host has room for.
 func (s *site) prune() {
-	for len(s.films) > s.room() {
+	for len(s.films) > s.capacity() {
 		victim := -1
 		for v, f := range s.films {
-			if !f.ours && s.viewers[v] == 0 && (victim < 0 || f.worth < s.films[victim].worth) {
+			if !f.original && s.viewers[v] == 0 && (victim < 0 || f.worth < s.films[victim].worth) {
 				victim = v
 			}
 		}

@@ -44,7 +44,7 @@ func (a *audience) run(ctx context.Context, n int) {
 				switch {
 				case ctx.Err() != nil:
 				case err != nil:
-					a.fail(fmt.Errorf("film %d: %w", v+1, err))
+					a.recordFailure(fmt.Errorf("film %d: %w", v+1, err))
 				default:
 					a.watched.Add(1)
 				}
@@ -54,7 +54,7 @@ func (a *audience) run(ctx context.Context, n int) {
 	all.Wait()
 }
 
-func (a *audience) fail(err error) {
+func (a *audience) recordFailure(err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.failed = append(a.failed, err)
@@ -68,13 +68,13 @@ func (a *audience) failures() []error {
 
 // client returns an HTTP client that always connects to this port of a host.
 func (a *audience) client(at netip.AddrPort) *http.Client {
-	return &http.Client{Timeout: patience, Transport: &http.Transport{
+	return &http.Client{Timeout: fileTimeout, Transport: &http.Transport{
 		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) { return a.dial(ctx, at) },
 	}}
 }
 
-// patience is how long a viewer waits for a file.
-const patience = 20 * time.Second
+// fileTimeout is how long a viewer waits for a file.
+const fileTimeout = 20 * time.Second
 
 // watch plays a film from any host, as an HLS player does, and checks the content.
 func (a *audience) watch(ctx context.Context, v int) error {

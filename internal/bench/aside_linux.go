@@ -32,18 +32,18 @@ const (
 
 // flood measures transfers with a steady rate, without other traffic and during SYN floods.
 func (l *labRun) flood(round int) {
-	w := l.world(caromFlood)
+	w := l.testbed(caromFlood)
 	if w == nil || l.ctx.Err() != nil {
 		return
 	}
 	if err := l.floods(w); err != nil {
-		l.failed("flood", w, err)
+		l.recordFailure("flood", w, err)
 		return
 	}
 	l.progress("round %d: flood: %.4g of quiet", round+1, l.aside.median(rowFloodShare, asideColumn))
 }
 
-func (l *labRun) floods(w *world) error {
+func (l *labRun) floods(w *testbed) error {
 	quiet, err := w.paced(0)
 	if err != nil {
 		return err
@@ -53,7 +53,7 @@ func (l *labRun) floods(w *world) error {
 		return err
 	}
 	// The table is full now, and uses all of its memory.
-	before, err := resident(tree(w.forwarder[:1]))
+	before, err := residentMemory(withWorkers(w.forwarder[:1]))
 	if err != nil {
 		return err
 	}
@@ -61,7 +61,7 @@ func (l *labRun) floods(w *world) error {
 	if err != nil {
 		return err
 	}
-	after, err := resident(tree(w.forwarder[:1]))
+	after, err := residentMemory(withWorkers(w.forwarder[:1]))
 	if err != nil {
 		return err
 	}
@@ -82,13 +82,13 @@ type paced struct {
 
 // paced runs the transfers during a flood with this rate, which begins when they are established.
 // Without a flood they take as long as with the shortest one.
-func (w *world) paced(rate int) (p paced, err error) {
+func (w *testbed) paced(rate int) (p paced, err error) {
 	seconds := float64(floodSYNs) / highFlood
 	if rate > 0 {
 		seconds = float64(floodSYNs) / float64(rate)
 	}
 	c, err := startRole(w.client.Host, "paced upload", role{Client: &clientRole{
-		Do: "upload", To: w.target.String(), Conns: pacedConns, Seconds: seconds, Pace: pacedRate / pacedConns,
+		Action: "upload", To: w.target.String(), Conns: pacedConns, Seconds: seconds, Pace: pacedRate / pacedConns,
 	}})
 	if err != nil {
 		return p, err
@@ -115,7 +115,7 @@ func (w *world) paced(rate int) (p paced, err error) {
 }
 
 // runFlood returns when the flood is over.
-func (w *world) runFlood(r floodRole) error {
+func (w *testbed) runFlood(r floodRole) error {
 	c, err := startRole(w.flooder.Host, "flood", role{Flood: &r})
 	if err != nil {
 		return err

@@ -17,8 +17,8 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/view"
 )
 
-// renewLimit is how long each part of a cluster's recovery may take, once its connections have continued.
-const renewLimit = 90 * time.Second
+// recoveryLimit is how long each part of a cluster's recovery may take, once its connections have continued.
+const recoveryLimit = 90 * time.Second
 
 // printViews prints the router's view again and again, from the first SIGUSR1 on. Before that it would disturb
 // the measurement.
@@ -47,11 +47,11 @@ func (c *child) view() (v view.View, printed bool) {
 	return *c.last.View, true
 }
 
-// checkAsNew returns an error if anything of an event is left in the routers. The sessions must have ended.
-func (c *cluster) checkAsNew(e *event) error {
+// checkRecovery returns an error if anything of an event is left in the routers. The sessions must have ended.
+func (c *faultCluster) checkRecovery(e *event) error {
 	var live []int
 	for i, h := range c.hosts {
-		if h != nil && (i > 0 || !e.removes) {
+		if h != nil && (i > 0 || !e.removesAddress) {
 			live = append(live, i)
 			if err := c.forwarder[i].cmd.Process.Signal(syscall.SIGUSR1); err != nil {
 				return err
@@ -67,11 +67,11 @@ func (c *cluster) checkAsNew(e *event) error {
 		return err
 	}
 	for _, i := range live {
-		if err := c.client.AwaitReset(netip.AddrPortFrom(c.addrs[i], bulkPort), renewLimit); err != nil {
+		if err := c.client.AwaitReset(netip.AddrPortFrom(c.frontends[i], bulkPort), recoveryLimit); err != nil {
 			return err
 		}
 	}
-	if e.removes {
+	if e.removesAddress {
 		return nil // servers are not told about the connections of a removed address
 	}
 	return c.awaitViews(live, "counts no connection", func(_ int, v view.View) bool { return v.Conns == 0 })
@@ -79,7 +79,7 @@ func (c *cluster) checkAsNew(e *event) error {
 
 // checkRedirects requires that each of the hosts redirects to all others, and gets responses to its queries.
 // No connection may fail.
-func (c *cluster) checkRedirects(live []int) error {
+func (c *faultCluster) checkRedirects(live []int) error {
 	told := make(map[int]uint64)
 	for _, i := range live {
 		before, _ := c.forwarder[i].view()
@@ -96,13 +96,13 @@ func (c *cluster) checkRedirects(live []int) error {
 }
 
 // reachAll dials the i-th host until so many hosts have served, and returns a connection to each.
-func (c *cluster) reachAll(i, hosts int) (open map[byte]net.Conn, err error) {
+func (c *faultCluster) reachAll(i, hosts int) (open map[byte]net.Conn, err error) {
 	open = make(map[byte]net.Conn)
-	ctx, cancel := context.WithTimeout(c.ctx, renewLimit)
+	ctx, cancel := context.WithTimeout(c.ctx, recoveryLimit)
 	defer cancel()
 	for len(open) < hosts && err == nil {
 		var conn net.Conn
-		if conn, err = c.client.DialContext(ctx, "tcp", netip.AddrPortFrom(c.addrs[i], bulkPort).String()); err != nil {
+		if conn, err = c.client.DialContext(ctx, "tcp", netip.AddrPortFrom(c.frontends[i], bulkPort).String()); err != nil {
 			break
 		}
 		var s *session
@@ -119,8 +119,8 @@ func (c *cluster) reachAll(i, hosts int) (open map[byte]net.Conn, err error) {
 }
 
 // awaitViews waits until the views of the hosts' routers are all as wanted.
-func (c *cluster) awaitViews(hosts []int, what string, wanted func(int, view.View) bool) error {
-	for deadline := time.Now().Add(renewLimit); ; {
+func (c *faultCluster) awaitViews(hosts []int, what string, wanted func(int, view.View) bool) error {
+	for deadline := time.Now().Add(recoveryLimit); ; {
 		var errs error
 		for _, i := range hosts {
 			if v, printed := c.forwarder[i].view(); !printed || !wanted(i, v) {

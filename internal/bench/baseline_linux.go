@@ -25,18 +25,18 @@ var (
 func baselineOf(name string) string { return "baseline " + name }
 
 // baselineDuels returns the targets that nothing is more than a tenth worse than with the baseline.
-func baselineDuels(worlds []string) (list []duel) {
+func baselineDuels(worlds []string) (list []comparison) {
 	for _, name := range worlds {
 		old := baselineOf(name)
 		list = append(list,
-			duel{"upload", rowUpload, name, old, 0.9, false},
-			duel{"download", rowDownload, name, old, 0.9, false},
-			duel{"udp", rowUDP, name, old, 0.9, false},
-			duel{"http", rowHTTP, name, old, 0.9, false},
-			duel{"conn", rowHTTPConn, name, old, 0.9, false},
-			duel{"upload1g", rowUploadCPU, name, old, 1.1, true},
-			duel{"download1g", rowDownloadCPU, name, old, 1.1, true},
-			duel{"latency", rowP50, name, old, 1.1, true},
+			comparison{"upload", rowUpload, name, old, 0.9, false},
+			comparison{"download", rowDownload, name, old, 0.9, false},
+			comparison{"udp", rowUDP, name, old, 0.9, false},
+			comparison{"http", rowHTTP, name, old, 0.9, false},
+			comparison{"conn", rowHTTPConn, name, old, 0.9, false},
+			comparison{"upload1g", rowUploadCPU, name, old, 1.1, true},
+			comparison{"download1g", rowDownloadCPU, name, old, 1.1, true},
+			comparison{"latency", rowP50, name, old, 1.1, true},
 		)
 	}
 	return list

@@ -12,11 +12,11 @@ import (
 	"time"
 )
 
-// A cell is one measurement in a world. It returns values by row.
-type cell struct {
+// A measurement is one measurement in a world. It returns values by row.
+type measurement struct {
 	name string
 	rows []string
-	run  func(w *world, seconds float64) ([]float64, error)
+	run  func(w *testbed, seconds float64) ([]float64, error)
 	udp  bool
 	wrk  bool // needs the program wrk
 }
@@ -47,24 +47,24 @@ const streams = 4
 // gigabit is a link of 1 Gbit/s, in bytes a second.
 const gigabit = 125_000_000
 
-var cells = []cell{
-	{name: "upload", rows: []string{rowUpload}, run: bulk("upload")},
-	{name: "download", rows: []string{rowDownload}, run: bulk("download")},
-	{name: "upload1g", rows: []string{rowUpload1G, rowUploadCPU}, run: limited("upload")},
-	{name: "download1g", rows: []string{rowDownload1G, rowDownloadCPU}, run: limited("download")},
-	{name: "udp", rows: []string{rowUDP}, run: datagrams, udp: true},
-	{name: "http", rows: []string{rowHTTP, rowHTTPErrors}, run: keepAlive, wrk: true},
-	{name: "conn", rows: []string{rowHTTPConn, rowConnErrors, rowConnCPU}, run: connectionPerRequest, wrk: true},
-	{name: "latency", rows: []string{rowP50, rowP99}, run: latency},
-	{name: "memory", rows: []string{rowMemory, rowKernelMemory}, run: memory},
+var measurements = []measurement{
+	{name: "upload", rows: []string{rowUpload}, run: measureTransfer("upload")},
+	{name: "download", rows: []string{rowDownload}, run: measureTransfer("download")},
+	{name: "upload1g", rows: []string{rowUpload1G, rowUploadCPU}, run: measureGigabit("upload")},
+	{name: "download1g", rows: []string{rowDownload1G, rowDownloadCPU}, run: measureGigabit("download")},
+	{name: "udp", rows: []string{rowUDP}, run: measureUDP, udp: true},
+	{name: "http", rows: []string{rowHTTP, rowHTTPErrors}, run: measureKeepAlive, wrk: true},
+	{name: "conn", rows: []string{rowHTTPConn, rowConnErrors, rowConnCPU}, run: measureConnections, wrk: true},
+	{name: "latency", rows: []string{rowP50, rowP99}, run: measureLatency},
+	{name: "memory", rows: []string{rowMemory, rowKernelMemory}, run: measureMemory},
 }
 
 // client runs a client in the world and returns its result.
-func (w *world) runClient(r clientRole) (*clientSum, error) {
+func (w *testbed) runClient(r clientRole) (*clientResult, error) {
 	if r.To == "" {
 		r.To = w.target.String()
 	}
-	c, err := startRole(w.client.Host, r.Do, role{Client: &r})
+	c, err := startRole(w.client.Host, r.Action, role{Client: &r})
 	if err != nil {
 		return nil, err
 	}
@@ -78,8 +78,8 @@ func (w *world) runClient(r clientRole) (*clientSum, error) {
 	return m.Client, nil
 }
 
-func (w *world) transfer(direction string, seconds float64) (gbits float64, sum *clientSum, err error) {
-	sum, err = w.runClient(clientRole{Do: direction, Conns: streams, Seconds: seconds})
+func (w *testbed) transfer(direction string, seconds float64) (gbits float64, sum *clientResult, err error) {
+	sum, err = w.runClient(clientRole{Action: direction, Conns: streams, Seconds: seconds})
 	if err == nil && sum.Broken > 0 {
 		err = fmt.Errorf("%d connections broke", sum.Broken)
 	}
@@ -89,17 +89,17 @@ func (w *world) transfer(direction string, seconds float64) (gbits float64, sum 
 	return float64(sum.Bytes) * 8 / 1e9 / sum.Seconds, sum, nil
 }
 
-func bulk(direction string) func(*world, float64) ([]float64, error) {
-	return func(w *world, seconds float64) ([]float64, error) {
+func measureTransfer(direction string) func(*testbed, float64) ([]float64, error) {
+	return func(w *testbed, seconds float64) ([]float64, error) {
 		gbits, _, err := w.transfer(direction, seconds)
 		return []float64{gbits}, err
 	}
 }
 
-// limited measures a transfer over a link of 1 Gbit/s, and the processor time of the whole machine,
+// measureGigabit measures a transfer over a link of 1 Gbit/s, and the processor time of the whole machine,
 // including client and server.
-func limited(direction string) func(*world, float64) ([]float64, error) {
-	return func(w *world, seconds float64) (values []float64, err error) {
+func measureGigabit(direction string) func(*testbed, float64) ([]float64, error) {
+	return func(w *testbed, seconds float64) (values []float64, err error) {
 		undo, err := w.limit(gigabit)
 		if err != nil {
 			return nil, err
@@ -118,8 +118,8 @@ func limited(direction string) func(*world, float64) ([]float64, error) {
 	}
 }
 
-// datagrams sends as many datagrams as one core can, and counts how many arrive.
-func datagrams(w *world, seconds float64) ([]float64, error) {
+// measureUDP sends as many datagrams as one core can, and counts how many arrive.
+func measureUDP(w *testbed, seconds float64) ([]float64, error) {
 	count := func() (uint64, error) {
 		h := w.answering()
 		b, err := w.ask(h, h.Addr4(), cmdCount, 8)
@@ -132,7 +132,7 @@ func datagrams(w *world, seconds float64) ([]float64, error) {
 	if err != nil {
 		return nil, err
 	}
-	sum, err := w.runClient(clientRole{Do: "udp", Seconds: seconds})
+	sum, err := w.runClient(clientRole{Action: "udp", Seconds: seconds})
 	if err != nil {
 		return nil, err
 	}
@@ -143,11 +143,11 @@ func datagrams(w *world, seconds float64) ([]float64, error) {
 // wrkConnections is the number of connections that wrk keeps open.
 const wrkConnections = 64
 
-// A wrkSum is the result of wrk: requests a second, all requests, and the connections that failed, broke
+// A wrkResult is the result of wrk: requests a second, all requests, and the connections that failed, broke
 // or timed out.
-type wrkSum struct{ rate, requests, errors float64 }
+type wrkResult struct{ rate, requests, errors float64 }
 
-func (s *wrkSum) perThousand() float64 { return 1000 * s.errors / s.requests }
+func (s *wrkResult) perThousand() float64 { return 1000 * s.errors / s.requests }
 
 var (
 	wrkRate     = regexp.MustCompile(`Requests/sec:\s+([0-9.]+)`)
@@ -156,7 +156,7 @@ var (
 )
 
 // wrk runs the program wrk in the client.
-func (w *world) wrk(seconds float64, headers ...string) (*wrkSum, error) {
+func (w *testbed) wrk(seconds float64, headers ...string) (*wrkResult, error) {
 	whole := strconv.Itoa(int(seconds) + 1)
 	args := []string{"-t" + strconv.Itoa(max(1, w.threads)), "-c" + strconv.Itoa(wrkConnections), "-d" + whole + "s"}
 	for _, h := range headers {
@@ -177,8 +177,8 @@ func (w *world) wrk(seconds float64, headers ...string) (*wrkSum, error) {
 }
 
 // parseWrk parses the output of wrk, which mentions errors only if there are any.
-func parseWrk(out string) (*wrkSum, error) {
-	var s wrkSum
+func parseWrk(out string) (*wrkResult, error) {
+	var s wrkResult
 	for expr, value := range map[*regexp.Regexp]*float64{wrkRate: &s.rate, wrkRequests: &s.requests} {
 		m := expr.FindStringSubmatch(out)
 		if m == nil {
@@ -201,7 +201,7 @@ func parseWrk(out string) (*wrkSum, error) {
 	return &s, nil
 }
 
-func keepAlive(w *world, seconds float64) ([]float64, error) {
+func measureKeepAlive(w *testbed, seconds float64) ([]float64, error) {
 	s, err := w.wrk(seconds)
 	if err != nil {
 		return nil, err
@@ -209,7 +209,7 @@ func keepAlive(w *world, seconds float64) ([]float64, error) {
 	return []float64{s.rate, s.perThousand()}, nil
 }
 
-func connectionPerRequest(w *world, seconds float64) ([]float64, error) {
+func measureConnections(w *testbed, seconds float64) ([]float64, error) {
 	before, err := machineCPU()
 	if err != nil {
 		return nil, err
@@ -222,8 +222,8 @@ func connectionPerRequest(w *world, seconds float64) ([]float64, error) {
 	return []float64{s.rate, s.perThousand(), after.since(before).busy / (s.requests / 1000)}, err
 }
 
-func latency(w *world, seconds float64) ([]float64, error) {
-	sum, err := w.runClient(clientRole{Do: "echo", Conns: 1, Seconds: seconds})
+func measureLatency(w *testbed, seconds float64) ([]float64, error) {
+	sum, err := w.runClient(clientRole{Action: "echo", Conns: 1, Seconds: seconds})
 	if err != nil {
 		return nil, err
 	}
@@ -235,19 +235,19 @@ func latency(w *world, seconds float64) ([]float64, error) {
 // descriptors for each, of 20,000.
 const idleConnections = 2000
 
-// memory measures the memory for idle connections in the forwarder's processes, and in the kernel,
+// measureMemory measures the memory for idle connections in the forwarder's processes, and in the kernel,
 // including that for client and server.
-func memory(w *world, _ float64) ([]float64, error) {
+func measureMemory(w *testbed, _ float64) ([]float64, error) {
 	_, each, err := w.perConnection(w.memory)
 	return each, err
 }
 
 // perConnection returns some values before it opens idle connections, and what each connection adds to them.
-func (w *world) perConnection(measure func() ([]float64, error)) (before, each []float64, err error) {
+func (w *testbed) perConnection(measure func() ([]float64, error)) (before, each []float64, err error) {
 	if before, err = measure(); err != nil {
 		return nil, nil, err
 	}
-	c, err := startRole(w.client.Host, "idle", role{Client: &clientRole{Do: "idle", To: w.target.String(), Conns: idleConnections}})
+	c, err := startRole(w.client.Host, "idle", role{Client: &clientRole{Action: "idle", To: w.target.String(), Conns: idleConnections}})
 	if err != nil {
 		return nil, nil, err
 	}
@@ -262,8 +262,8 @@ func (w *world) perConnection(measure func() ([]float64, error)) (before, each [
 	return before, each, err
 }
 
-func (w *world) memory() ([]float64, error) {
-	process, err := resident(tree(w.forwarder))
+func (w *testbed) memory() ([]float64, error) {
+	process, err := residentMemory(withWorkers(w.forwarder))
 	if err != nil {
 		return nil, err
 	}

@@ -24,12 +24,12 @@ const roleVariable = "CAROM_BENCH_ROLE"
 
 // A role is what a child process does; one of its pointers is set.
 type role struct {
-	Server *serverRole `json:",omitempty"`
-	Router *routerRole `json:",omitempty"`
-	Proxy  *proxyRole  `json:",omitempty"`
-	Client *clientRole `json:",omitempty"`
-	Flood  *floodRole  `json:",omitempty"`
-	Web    *webRole    `json:",omitempty"`
+	Server *serverRole    `json:",omitempty"`
+	Router *routerRole    `json:",omitempty"`
+	Proxy  *proxyRole     `json:",omitempty"`
+	Client *clientRole    `json:",omitempty"`
+	Flood  *floodRole     `json:",omitempty"`
+	Web    *webClientRole `json:",omitempty"`
 
 	Cgroup  string `json:",omitempty"` // the folder of its host's control group, if there is one
 	program string // another build that plays the role instead of this one
@@ -37,12 +37,12 @@ type role struct {
 
 // A message is a line that a child prints.
 type message struct {
-	Ready  bool       `json:",omitempty"`
-	Client *clientSum `json:",omitempty"`
-	Count  uint64     `json:",omitempty"`
-	Web    *webSum    `json:",omitempty"`
-	View   *view.View `json:",omitempty"`
-	Err    string     `json:",omitempty"`
+	Ready  bool          `json:",omitempty"`
+	Client *clientResult `json:",omitempty"`
+	Count  uint64        `json:",omitempty"`
+	Web    *webResult    `json:",omitempty"`
+	View   *view.View    `json:",omitempty"`
+	Err    string        `json:",omitempty"`
 }
 
 // play is the main function of a child process.

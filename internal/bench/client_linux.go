@@ -19,7 +19,7 @@ import (
 
 // A clientRole does one kind of transfer for some time, and reports the result.
 type clientRole struct {
-	Do      string // upload, download, echo, idle or udp
+	Action  string // upload, download, echo, idle or udp
 	To      string // the target's address
 	Conns   int
 	Seconds float64
@@ -27,8 +27,8 @@ type clientRole struct {
 	Pace uint64 `json:",omitempty"`
 }
 
-// A clientSum is the result of a client.
-type clientSum struct {
+// A clientResult is the result of a client.
+type clientResult struct {
 	Bytes   int64
 	Seconds float64
 	Broken  int             // connections that ended too early
@@ -36,21 +36,21 @@ type clientSum struct {
 }
 
 func (r *clientRole) play(ctx context.Context) error {
-	switch r.Do {
+	switch r.Action {
 	case "udp":
-		return r.udp()
+		return r.sendDatagrams()
 	case "idle":
-		return r.idle(ctx)
+		return r.holdIdle(ctx)
 	}
 	conns, err := r.dialAll()
 	if err != nil {
 		return err
 	}
 	say(message{Ready: true})
-	sum := &clientSum{}
+	sum := &clientResult{}
 	start := time.Now()
 	end := start.Add(time.Duration(r.Seconds * float64(time.Second)))
-	if r.Do == "echo" {
+	if r.Action == "echo" {
 		sum.RTT, err = echo(conns[0], end)
 	} else {
 		err = r.transfer(conns, end, sum)
@@ -78,7 +78,7 @@ func (r *clientRole) dialAll() ([]*net.TCPConn, error) {
 }
 
 func (r *clientRole) command() byte {
-	return map[string]byte{"upload": cmdUpload, "download": cmdDownload, "echo": cmdEcho, "idle": cmdIdle}[r.Do]
+	return map[string]byte{"upload": cmdUpload, "download": cmdDownload, "echo": cmdEcho, "idle": cmdIdle}[r.Action]
 }
 
 func (r *clientRole) pace(_, _ string, c syscall.RawConn) (err error) {
@@ -95,11 +95,11 @@ func (r *clientRole) pace(_, _ string, c syscall.RawConn) (err error) {
 }
 
 // transfer uploads or downloads on all connections until end.
-func (r *clientRole) transfer(conns []*net.TCPConn, end time.Time, sum *clientSum) error {
+func (r *clientRole) transfer(conns []*net.TCPConn, end time.Time, sum *clientResult) error {
 	var bytes, broken atomic.Int64
 	var wg sync.WaitGroup
 	move := upload
-	if r.Do == "download" {
+	if r.Action == "download" {
 		move = download
 	}
 	for _, c := range conns {
@@ -183,8 +183,8 @@ func echo(c *net.TCPConn, end time.Time) ([]time.Duration, error) {
 	return []time.Duration{took[len(took)/2], took[len(took)*99/100]}, nil
 }
 
-// idle opens connections, prints Ready, and keeps them open until it is stopped.
-func (r *clientRole) idle(ctx context.Context) error {
+// holdIdle opens connections, prints Ready, and keeps them open until it is stopped.
+func (r *clientRole) holdIdle(ctx context.Context) error {
 	conns, err := r.dialAll()
 	if err != nil {
 		return err
@@ -202,8 +202,8 @@ func (r *clientRole) idle(ctx context.Context) error {
 	return nil
 }
 
-// udp sends IP packets of 64 bytes as fast as one core can.
-func (r *clientRole) udp() error {
+// sendDatagrams sends IP packets of 64 bytes as fast as one core can.
+func (r *clientRole) sendDatagrams() error {
 	conn, err := net.Dial("udp4", net.JoinHostPort(r.To, strconv.Itoa(udpPort)))
 	if err != nil {
 		return err
@@ -219,6 +219,6 @@ func (r *clientRole) udp() error {
 		// Errors mean that no socket has the port, or a full queue.
 		pc.WriteBatch(batch, 0)
 	}
-	say(message{Client: &clientSum{Seconds: time.Since(start).Seconds()}})
+	say(message{Client: &clientResult{Seconds: time.Since(start).Seconds()}})
 	return nil
 }

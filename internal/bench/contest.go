@@ -9,9 +9,9 @@ import (
 // A runner handles one packet of each of 32 flows.
 type runner interface{ run(flows *[32]uint32) }
 
-// slice is how long a runner runs at a time: much longer than reading the clock, and shorter than
+// turnLength is how long a runner runs at a time: much longer than reading the clock, and shorter than
 // disturbances by other processes.
-const slice = 100 * time.Millisecond
+const turnLength = 100 * time.Millisecond
 
 // A contest compares runners. In each round each runs twice, in the order ABC CBA, so that a machine that
 // slows down affects all of them equally.
@@ -60,15 +60,15 @@ func timePerPacket(r runner, order [][32]uint32) float64 {
 			r.run(&order[at+i])
 		}
 		packets += 64 * 32
-		if took := time.Since(start); took > slice {
+		if took := time.Since(start); took > turnLength {
 			return float64(took.Nanoseconds()) / float64(packets)
 		}
 	}
 }
 
-// scaling returns the throughput of two runners at the same time, on disjoint halves of the flows, divided
+// measureScaling returns the throughput of two runners at the same time, on disjoint halves of the flows, divided
 // by that of one runner alone.
-func scaling(a, b runner, flows, rounds int) samples {
+func measureScaling(a, b runner, flows, rounds int) samples {
 	order := randomFlows(flows / 2)
 	other := slices.Clone(order)
 	for i := range other {

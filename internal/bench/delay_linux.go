@@ -37,7 +37,7 @@ func delayPackets(to []netip.AddrPort, by time.Duration) error {
 	if err := unix.BindToDevice(out, "eth0"); err != nil {
 		return err
 	}
-	line := make(chan latePacket, 1<<16)
+	line := make(chan delayedPacket, 1<<16)
 	go func() {
 		for buf := make([]byte, 1500); ; {
 			n, err := tun.Read(buf)
@@ -45,7 +45,7 @@ func delayPackets(to []netip.AddrPort, by time.Duration) error {
 				return
 			}
 			if buf[0]>>4 == 4 {
-				line <- latePacket{time.Now().Add(by), append([]byte(nil), buf[:n]...)}
+				line <- delayedPacket{time.Now().Add(by), append([]byte(nil), buf[:n]...)}
 			}
 		}
 	}()
@@ -58,7 +58,7 @@ func delayPackets(to []netip.AddrPort, by time.Duration) error {
 	return nil
 }
 
-type latePacket struct {
+type delayedPacket struct {
 	due  time.Time
 	data []byte
 }

@@ -27,11 +27,13 @@ var (
 // peerNames are the hosts of the cluster for new flows. This host is h0.
 var peerNames = []string{"h1", "h2", "h3", "h4", "h5", "h6", "h7", "h8", "h9"}
 
-// always sends every flow to the first peer.
-type always struct{}
+// firstPeerPolicy sends every flow to the first peer.
+type firstPeerPolicy struct{}
 
-func (always) Build(*lb.Snapshot) lb.Picker          { return always{} }
-func (always) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{Action: lb.Redirect, Host: 1} }
+func (firstPeerPolicy) Build(*lb.Snapshot) lb.Picker { return firstPeerPolicy{} }
+func (firstPeerPolicy) Pick(lb.Flow, time.Duration) lb.Choice {
+	return lb.Choice{Action: lb.Redirect, Host: 1}
+}
 
 func packetTemplate(flags dprtest.Flags, payload int) []byte {
 	return dprtest.TCP(benchClient, benchVIP, dprtest.Options{Flags: flags, Seq: 1, Payload: make([]byte, payload)})
@@ -58,18 +60,18 @@ func newEngine(room int, policy lb.Policy) (*engine, error) {
 	if err := e.SetSnapshot("web", policy, snap, time.Now()); err != nil {
 		return nil, err
 	}
-	return (&engine{Engine: e, now: time.Now()}).batches(32, dprtest.SYN), nil
+	return (&engine{Engine: e, now: time.Now()}).withBatches(32, dprtest.SYN), nil
 }
 
-// batches returns another feeder for the same engine.
-func (e *engine) batches(n int, flags dprtest.Flags) *engine {
+// withBatches returns another feeder for the same engine.
+func (e *engine) withBatches(n int, flags dprtest.Flags) *engine {
 	return &engine{Engine: e.Engine, pkts: dpr.NewPackets(n, 256), template: packetTemplate(flags, 24), now: e.now}
 }
 
 // fill establishes flows, all redirected.
 func (e *engine) fill(flows int) {
 	for _, flags := range []dprtest.Flags{dprtest.SYN, dprtest.ACK} {
-		f := e.batches(32, flags)
+		f := e.withBatches(32, flags)
 		var batch [32]uint32
 		for at := 0; at < flows; at += 32 {
 			for k := range batch {
@@ -80,14 +82,14 @@ func (e *engine) fill(flows int) {
 	}
 }
 
-// client writes the flow's number into the client's address.
-func client(pkt []byte, flow uint32) { binary.BigEndian.PutUint32(pkt[12:], 10<<24|flow) }
+// setClientAddr writes the flow's number into the client's address.
+func setClientAddr(pkt []byte, flow uint32) { binary.BigEndian.PutUint32(pkt[12:], 10<<24|flow) }
 
 func (e *engine) run(flows *[32]uint32) {
 	for _, f := range flows {
 		p := &e.pkts[e.filled]
 		p.Off, p.Peer, p.Len = dpr.Headroom, 0, copy(p.Buf[dpr.Headroom:], e.template)
-		client(p.Bytes(), f)
+		setClientAddr(p.Bytes(), f)
 		if e.filled++; e.filled == len(e.pkts) {
 			e.Process(e.pkts, e.now)
 			e.filled = 0
@@ -95,13 +97,13 @@ func (e *engine) run(flows *[32]uint32) {
 	}
 }
 
-// opener opens a new flow with each packet, and ignores the contest's order.
-type opener struct {
+// flowOpener opens a new flow with each packet, and ignores the contest's order.
+type flowOpener struct {
 	*engine
 	next uint32
 }
 
-func (o *opener) run(flows *[32]uint32) {
+func (o *flowOpener) run(flows *[32]uint32) {
 	var fresh [32]uint32
 	for i := range flows {
 		o.next++

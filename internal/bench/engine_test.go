@@ -11,14 +11,14 @@ import (
 
 func TestEngineKnowsAllFlows(t *testing.T) {
 	const flows = 500
-	e, err := newEngine(2*flows, always{})
+	e, err := newEngine(2*flows, firstPeerPolicy{})
 	require.NoError(t, err)
 	defer e.Close()
 	e.fill(flows)
 	order := randomFlows(flows)
 	for _, batch := range []int{1, 32, 64} {
 		before := e.Stats()
-		r := e.batches(batch, dprtest.ACK)
+		r := e.withBatches(batch, dprtest.ACK)
 		for i := range 64 {
 			r.run(&order[i])
 		}

@@ -5,8 +5,8 @@ import (
 	"strconv"
 )
 
-// A fault is the effect of an event on a cluster's connections. Times are in seconds.
-type fault struct {
+// A faultResult is the effect of an event on a cluster's connections. Times are in seconds.
+type faultResult struct {
 	Event      string  `json:"event"`
 	Broken     int     `json:"broken"`     // connections that got an error or a wrong byte
 	Hung       int     `json:"hung"`       // connections that never continued
@@ -20,13 +20,13 @@ type fault struct {
 	Met        bool    `json:"met"`        // whether the target was met
 }
 
-// meets reports whether the fault meets its target: no connection breaks or hangs, and if a host or an
+// meetsTarget reports whether the fault meets its target: no connection breaks or hangs, and if a host or an
 // address is gone for good, the recovery takes no longer than docs/FAULTS.md says.
-func (f *fault) meets(forGood bool) bool {
+func (f *faultResult) meetsTarget(forGood bool) bool {
 	return f.Broken+f.Hung == 0 && (!forGood || f.LastReset <= 40 && f.Gap <= 5 && f.LastFailed <= 4)
 }
 
-func writeFaults(b *bytes.Buffer, faults []fault) {
+func writeFaults(b *bytes.Buffer, faults []faultResult) {
 	lines := [][]string{{
 		"event", "broken", "hung", "expected to break or hang", "reset, as they must be", "last reset, s", "longest gap, s",
 		"new ones failed", "last failure, s", "slowest new one, s", "target",
@@ -37,15 +37,15 @@ func writeFaults(b *bytes.Buffer, faults []fault) {
 			met = "met"
 		}
 		lines = append(lines, []string{
-			f.Event, strconv.Itoa(f.Broken), strconv.Itoa(f.Hung), strconv.Itoa(f.Expected), strconv.Itoa(f.Reset), figure(f.LastReset), figure(f.Gap),
-			strconv.Itoa(f.Failed), figure(f.LastFailed), figure(f.Slowest), met,
+			f.Event, strconv.Itoa(f.Broken), strconv.Itoa(f.Hung), strconv.Itoa(f.Expected), strconv.Itoa(f.Reset), formatNumber(f.LastReset), formatNumber(f.Gap),
+			strconv.Itoa(f.Failed), formatNumber(f.LastFailed), formatNumber(f.Slowest), met,
 		})
 	}
-	writeLines(b, lines)
+	writeTable(b, lines)
 }
 
-// unmet returns how many events missed their target.
-func (r *report) unmet() (n int) {
+// countMissedTargets returns how many events missed their target.
+func (r *report) countMissedTargets() (n int) {
 	for _, f := range r.Faults {
 		if !f.Met {
 			n++

@@ -26,15 +26,15 @@ const (
 	finishLimit = time.Minute
 )
 
-// chosenEvents returns the events in the list. If it is empty, it returns all, or the short ones.
-func chosenEvents(list string, short bool) (chosen []event, err error) {
+// selectEvents returns the events in the list. If it is empty, it returns all, or the short ones.
+func selectEvents(list string, short bool) (chosen []event, err error) {
 	for _, e := range events {
-		if wants(list, e.name) && (list != "" || !short || e.short) {
+		if listIncludes(list, e.name) && (list != "" || !short || e.short) {
 			chosen = append(chosen, e)
 		}
 	}
 	for name := range strings.SplitSeq(list, ",") {
-		if list != "" && !slices.ContainsFunc(chosen, func(e event) bool { return wants(name, e.name) }) {
+		if list != "" && !slices.ContainsFunc(chosen, func(e event) bool { return listIncludes(name, e.name) }) {
 			return nil, fmt.Errorf("there is no event %q, see docs/FAULTS.md", name)
 		}
 	}
@@ -45,7 +45,7 @@ func runFaults(ctx context.Context, o *options) (*report, error) {
 	if err := lab.Available(); err != nil {
 		return nil, err
 	}
-	chosen, err := chosenEvents(o.events, o.short)
+	chosen, err := selectEvents(o.events, o.short)
 	if err != nil {
 		return nil, err
 	}
@@ -58,13 +58,13 @@ func runFaults(ctx context.Context, o *options) (*report, error) {
 	}
 	r := newReport("faults")
 	r.Notes = append(r.Notes, fmt.Sprintf("%d long connections and %d new ones a second in each event, and for %v s after it.", connections, newPerSecond, after.Seconds()))
-	r.addFaults(chosen, o.short, func(e *event) (*fault, error) { return e.measure(ctx, o, connections, after) })
+	r.addFaults(chosen, o.short, func(e *event) (*faultResult, error) { return e.measure(ctx, o, connections, after) })
 	return r, ctx.Err()
 }
 
 // addFaults measures the events, one after another or all at the same time.
-func (r *report) addFaults(chosen []event, together bool, measure func(*event) (*fault, error)) {
-	faults, errs := make([]*fault, len(chosen)), make([]error, len(chosen))
+func (r *report) addFaults(chosen []event, together bool, measure func(*event) (*faultResult, error)) {
+	faults, errs := make([]*faultResult, len(chosen)), make([]error, len(chosen))
 	var running sync.WaitGroup
 	for i := range chosen {
 		running.Go(func() { faults[i], errs[i] = measure(&chosen[i]) })
@@ -83,49 +83,49 @@ func (r *report) addFaults(chosen []event, together bool, measure func(*event) (
 }
 
 // measure creates a cluster and runs the event on it.
-func (e *event) measure(ctx context.Context, o *options, connections int, after time.Duration) (f *fault, err error) {
-	c, err := newCluster(ctx, o, e)
+func (e *event) measure(ctx context.Context, o *options, connections int, after time.Duration) (f *faultResult, err error) {
+	c, err := newFaultCluster(ctx, o, e)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, c.close()) }()
-	if err := errors.Join(c.open(connections), c.pause(time.Second)); err != nil {
+	if err := errors.Join(c.openSessions(connections), c.pause(time.Second)); err != nil {
 		return nil, err
 	}
-	f = &fault{Event: e.name + ": " + e.what}
+	f = &faultResult{Event: e.name + ": " + e.description}
 	begun, end := context.WithCancel(ctx)
 	defer end()
 	var asking sync.WaitGroup
-	asking.Go(func() { c.askAnew(begun, f) })
+	asking.Go(func() { c.probeNewConnections(begun, f) })
 	start := time.Now()
 	if err = e.do(c); err == nil {
 		over := time.Now()
 		// TCP's next retry may take as long as the interruption did.
-		err = errors.Join(c.pause(after), c.settle(over, over.Add(over.Sub(start)+settleLimit)), c.forwards())
+		err = errors.Join(c.pause(after), c.awaitProgress(over, over.Add(over.Sub(start)+settleLimit)), c.forwards())
 	}
 	end()
 	asking.Wait()
 	if err != nil {
 		return nil, err
 	}
-	c.finish(finishLimit)
-	errs := f.count(c.sessions, e.removes)
-	f.Met = f.meets(e.forGood)
+	c.finishSessions(finishLimit)
+	errs := f.countSessions(c.sessions, e.removesAddress)
+	f.Met = f.meetsTarget(e.permanent)
 	fmt.Fprintf(os.Stderr, "%s: %+v, errors %v\n", e.name, *f, errs)
 	if f.Broken+f.Hung > 0 {
 		return f, nil // their servers may still count them
 	}
-	return f, c.checkAsNew(e)
+	return f, c.checkRecovery(e)
 }
 
-// open starts n sessions, equally many of each kind.
-func (c *cluster) open(n int) error {
+// openSessions starts n sessions, equally many of each kind.
+func (c *faultCluster) openSessions(n int) error {
 	for i := range n {
-		kind, port := kinds[i%len(kinds)], uint16(bulkPort)
-		if isWeb(kind) {
+		kind, port := sessionKinds[i%len(sessionKinds)], uint16(bulkPort)
+		if isHTTP(kind) {
 			port = httpPort
 		}
-		conn, err := c.client.DialContext(c.ctx, "tcp", netip.AddrPortFrom(c.dialled(i), port).String())
+		conn, err := c.client.DialContext(c.ctx, "tcp", netip.AddrPortFrom(c.frontendFor(i), port).String())
 		if err != nil {
 			return err
 		}
@@ -139,13 +139,13 @@ func (c *cluster) open(n int) error {
 	return nil
 }
 
-// settle waits until each session has transferred data after the event, or has ended. Sessions of dead
+// awaitProgress waits until each session has transferred data after the event, or has ended. Sessions of dead
 // hosts must end. Sessions that have done neither by the deadline are stuck.
-func (c *cluster) settle(over, deadline time.Time) error {
+func (c *faultCluster) awaitProgress(over, deadline time.Time) error {
 	for {
 		stuck := 0
 		for _, s := range c.sessions {
-			if s.stuck = !s.settled(over); s.stuck {
+			if s.stuck = !s.hasRecovered(over); s.stuck {
 				stuck++
 			}
 		}
@@ -158,24 +158,24 @@ func (c *cluster) settle(over, deadline time.Time) error {
 	}
 }
 
-func (s *session) settled(over time.Time) bool {
+func (s *session) hasRecovered(over time.Time) bool {
 	select {
 	case <-s.ended:
 		return true
 	default:
-		return s.doomed.IsZero() && s.movedSince(over)
+		return s.lostAt.IsZero() && s.hasProgressedSince(over)
 	}
 }
 
-// finish closes the sessions and waits for them, at most for limit. It does not wait for stuck ones.
-func (c *cluster) finish(limit time.Duration) {
-	c.expire(time.Now().Add(limit))
-	defer context.AfterFunc(c.ctx, func() { c.expire(time.Now()) })()
+// finishSessions closes the sessions and waits for them, at most for limit. It does not wait for stuck ones.
+func (c *faultCluster) finishSessions(limit time.Duration) {
+	c.setDeadlines(time.Now().Add(limit))
+	defer context.AfterFunc(c.ctx, func() { c.setDeadlines(time.Now()) })()
 	c.end()
 	c.running.Wait()
 }
 
-func (c *cluster) expire(at time.Time) {
+func (c *faultCluster) setDeadlines(at time.Time) {
 	for _, s := range c.sessions {
 		if s.stuck {
 			s.conn.SetDeadline(time.Now())
@@ -185,8 +185,8 @@ func (c *cluster) expire(at time.Time) {
 	}
 }
 
-// askAnew opens new connections with one request each, until ctx is done.
-func (c *cluster) askAnew(ctx context.Context, f *fault) {
+// probeNewConnections opens new connections with one request each, until ctx is done.
+func (c *faultCluster) probeNewConnections(ctx context.Context, f *faultResult) {
 	tick := time.NewTicker(time.Second / newPerSecond)
 	defer tick.Stop()
 	var mu sync.Mutex
@@ -201,7 +201,7 @@ func (c *cluster) askAnew(ctx context.Context, f *fault) {
 		}
 		asking.Go(func() {
 			start := time.Now()
-			_, err := c.ask(c.client, c.dialled(i), cmdWho, 1)
+			_, err := c.ask(c.client, c.frontendFor(i), cmdName, 1)
 			took := time.Since(start)
 			mu.Lock()
 			defer mu.Unlock()
@@ -215,12 +215,12 @@ func (c *cluster) askAnew(ctx context.Context, f *fault) {
 	}
 }
 
-// count counts the results of the sessions, and returns how often each error occurred. Sessions of dead
+// countSessions counts the results of the sessions, and returns how often each error occurred. Sessions of dead
 // hosts should be reset. Those of a removed address may end in any way, but must get no wrong bytes.
-func (f *fault) count(sessions []*session, removed bool) map[string]int {
+func (f *faultResult) countSessions(sessions []*session, removed bool) map[string]int {
 	errs := map[string]int{}
 	for _, s := range sessions {
-		dead := !s.doomed.IsZero()
+		dead := !s.lostAt.IsZero()
 		if !dead {
 			f.Gap = max(f.Gap, s.gap.Seconds())
 		}
@@ -231,19 +231,19 @@ func (f *fault) count(sessions []*session, removed bool) map[string]int {
 			f.Hung++
 		case dead && (errors.Is(s.err, syscall.ECONNRESET) || errors.Is(s.err, syscall.EPIPE)):
 			f.Reset++
-			f.LastReset = max(f.LastReset, s.last.Sub(s.doomed).Seconds())
+			f.LastReset = max(f.LastReset, s.last.Sub(s.lostAt).Seconds())
 		case s.err != nil:
 			f.Broken++
 		}
 		if s.err != nil {
-			errs[fmt.Sprintf("%q of %q: %v", s.cmd, s.server, cause(s.err))]++
+			errs[fmt.Sprintf("%q of %q: %v", s.cmd, s.server, rootCause(s.err))]++
 		}
 	}
 	return errs
 }
 
-// cause returns the innermost error, which has no port numbers.
-func cause(err error) error {
+// rootCause returns the innermost error, which has no port numbers.
+func rootCause(err error) error {
 	for inner := err; inner != nil; inner = errors.Unwrap(inner) {
 		err = inner
 	}

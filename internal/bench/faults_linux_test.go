@@ -25,7 +25,7 @@ func TestFaultsWithoutEvent(t *testing.T) {
 	require.NoError(t, err)
 	require.Empty(t, r.Failures)
 	require.Len(t, r.Faults, 1)
-	require.Zero(t, r.unmet())
+	require.Zero(t, r.countMissedTargets())
 	require.Positive(t, r.Faults[0].Gap)
 	require.Positive(t, r.Faults[0].Slowest, "new connections were answered")
 	left, err := os.ReadDir(os.TempDir())
@@ -33,9 +33,9 @@ func TestFaultsWithoutEvent(t *testing.T) {
 	require.Empty(t, left)
 }
 
-func TestChosenEvents(t *testing.T) {
+func TestSelectEvents(t *testing.T) {
 	names := func(list string, short bool) (names []string) {
-		chosen, err := chosenEvents(list, short)
+		chosen, err := selectEvents(list, short)
 		require.NoError(t, err)
 		for _, e := range chosen {
 			names = append(names, e.name)
@@ -45,7 +45,7 @@ func TestChosenEvents(t *testing.T) {
 	require.Len(t, names("", false), len(events))
 	require.NotContains(t, names("", true), "away")
 	require.Equal(t, []string{"kill", "away"}, names("away, kill", true))
-	_, err := chosenEvents("kill,quake", false)
+	_, err := selectEvents("kill,quake", false)
 	require.ErrorContains(t, err, `no event "quake"`)
 }
 
@@ -54,18 +54,18 @@ func TestProgress(t *testing.T) {
 	at := func(s int) time.Time { return start.Add(time.Duration(s) * time.Second) }
 	p := progress{last: start}
 	for _, s := range []int{1, 4, 5} {
-		p.moved(at(s))
+		p.recordProgress(at(s))
 	}
 	require.Equal(t, 3*time.Second, p.gap)
-	require.True(t, p.movedSince(at(4)))
-	require.False(t, p.movedSince(at(5)))
+	require.True(t, p.hasProgressedSince(at(4)))
+	require.False(t, p.hasProgressedSince(at(5)))
 	require.Equal(t, 3*time.Second, p.gap, "it may still move")
-	p.moved(at(12))
+	p.recordProgress(at(12))
 	require.Equal(t, 7*time.Second, p.gap)
 }
 
 func TestFaultCounts(t *testing.T) {
-	f, death := fault{}, time.Now()
+	f, death := faultResult{}, time.Now()
 	reset := os.NewSyscallError("read", syscall.ECONNRESET)
 	sessions := []*session{
 		{cmd: cmdEcho, server: '1', progress: progress{gap: time.Second}},
@@ -75,18 +75,18 @@ func TestFaultCounts(t *testing.T) {
 		{cmd: cmdSteadyDownload, server: '1', err: errWrongBytes},
 		{cmd: cmdEcho, server: '1', err: os.ErrDeadlineExceeded, progress: progress{gap: time.Minute}},
 		{cmd: cmdEcho, server: '1', stuck: true},
-		{cmd: cmdEcho, server: '2', doomed: death, err: reset, progress: progress{gap: time.Hour, last: death.Add(31 * time.Second)}},
-		{cmd: cmdEcho, server: '2', doomed: death, err: errWrongBytes},
-		{cmd: cmdEcho, server: '2', doomed: death, stuck: true},
+		{cmd: cmdEcho, server: '2', lostAt: death, err: reset, progress: progress{gap: time.Hour, last: death.Add(31 * time.Second)}},
+		{cmd: cmdEcho, server: '2', lostAt: death, err: errWrongBytes},
+		{cmd: cmdEcho, server: '2', lostAt: death, stuck: true},
 	}
-	errs := f.count(sessions, false)
-	require.Equal(t, fault{Broken: 5, Hung: 3, Reset: 1, LastReset: 31, Gap: 60}, f)
+	errs := f.countSessions(sessions, false)
+	require.Equal(t, faultResult{Broken: 5, Hung: 3, Reset: 1, LastReset: 31, Gap: 60}, f)
 	require.Equal(t, 2, errs["'e' of '1': connection reset by peer"])
 	require.Equal(t, 1, errs["'D' of '1': wrong bytes"])
 
-	f = fault{}
-	f.count(sessions, true)
-	require.Equal(t, fault{Broken: 5, Hung: 2, Expected: 2, Gap: 60}, f, "a removed address excuses only its own connections")
+	f = faultResult{}
+	f.countSessions(sessions, true)
+	require.Equal(t, faultResult{Broken: 5, Hung: 2, Expected: 2, Gap: 60}, f, "a removed address excuses only its own connections")
 }
 
 type sentReport struct {
@@ -106,7 +106,7 @@ func TestReportsOfAClockAhead(t *testing.T) {
 	b, err := report.Append(nil, keys)
 	require.NoError(t, err)
 	var sent sentReport
-	_, err = (&aheadConn{&sent, time.Hour, keys}).WriteToUDPAddrPort(b, netip.AddrPort{})
+	_, err = (&skewedConn{&sent, time.Hour, keys}).WriteToUDPAddrPort(b, netip.AddrPort{})
 	require.NoError(t, err)
 	got, err := loadinfo.ParseReport(sent.b, keys)
 	require.NoError(t, err)

@@ -29,7 +29,7 @@ const (
 
 // forwarders are the forwarders that the lab compares, in the order of the table.
 var forwarders = append([]forwarder{
-	{name: direct, set: func(w *world) error { w.target = w.server.Addr4(); return nil }},
+	{name: direct, set: func(w *testbed) error { w.target = w.server.Addr4(); return nil }},
 	{name: oneHop, set: setOneHop},
 	{name: nftables, missing: lacks("nft"), set: setDNAT},
 	{name: haproxy, missing: lacks("haproxy"), set: setHAProxy, noUDP: true},
@@ -38,7 +38,7 @@ var forwarders = append([]forwarder{
 	{name: carom, set: setAway},
 	{name: caromLocal, set: setLocal},
 	{name: caromFlood, set: setFlood, aside: true},
-	{name: routed, set: func(w *world) error { w.target = w.server.Addr4(); return nil }, routed: true, aside: true},
+	{name: routed, set: func(w *testbed) error { w.target = w.server.Addr4(); return nil }, routed: true, aside: true},
 	{name: caromRouted, set: setAway, routed: true, aside: true},
 	{name: caromBack, set: setBack, aside: true},
 }, userForwarders()...)
@@ -82,20 +82,20 @@ func lacksNginx() string {
 
 // setOneHop makes the entry host an ordinary router for the client's packets, and the server answers
 // directly. These are the paths of a redirected connection, without any balancer.
-func setOneHop(w *world) error {
+func setOneHop(w *testbed) error {
 	w.target = w.server.Addr4()
 	return errors.Join(w.entry.SetSysctl("net.ipv4.ip_forward", "1"), w.client.AddRoute(netip.PrefixFrom(w.target, 32), w.entry.Addr4()))
 }
 
 // returnThroughEntry routes the server's answers through the entry host.
-func (w *world) returnThroughEntry() error {
+func (w *testbed) returnThroughEntry() error {
 	if err := w.entry.SetSysctl("net.ipv4.ip_forward", "1"); err != nil {
 		return err
 	}
 	return w.server.AddRoute(netip.PrefixFrom(w.client.Addr4(), 32), w.entry.Addr4())
 }
 
-func setDNAT(w *world) error {
+func setDNAT(w *testbed) error {
 	if err := w.returnThroughEntry(); err != nil {
 		return err
 	}
@@ -119,7 +119,7 @@ func setDNAT(w *world) error {
 	return nil
 }
 
-func setHAProxy(w *world) error {
+func setHAProxy(w *testbed) error {
 	return w.startProgram("haproxy", "haproxy.cfg", fmt.Sprintf(`global
 	maxconn 8000
 defaults
@@ -133,7 +133,7 @@ listen bench
 `, httpPort, bulkPort, w.server.Addr4()), "-db", "-f")
 }
 
-func setNginx(w *world) error {
+func setNginx(w *testbed) error {
 	module, err := streamModule()
 	if err != nil {
 		return err
@@ -162,7 +162,7 @@ stream {
 
 // startProgram starts a forwarder on the entry host. It writes its configuration to a file, and appends the
 // name to the arguments.
-func (w *world) startProgram(program, file, conf string, args ...string) error {
+func (w *testbed) startProgram(program, file, conf string, args ...string) error {
 	path := filepath.Join(w.dir, file)
 	if err := os.WriteFile(path, []byte(conf), 0o644); err != nil {
 		return err
@@ -175,7 +175,7 @@ func (w *world) startProgram(program, file, conf string, args ...string) error {
 	return nil
 }
 
-func setProxy(w *world) error {
+func setProxy(w *testbed) error {
 	c, err := startRole(w.entry.Host, "proxy", role{Proxy: &proxyRole{To: w.server.Addr4().String()}})
 	if err != nil {
 		return err
@@ -185,7 +185,7 @@ func setProxy(w *world) error {
 }
 
 // setLocal creates a cluster whose entry host serves all of its connections itself.
-func setLocal(w *world) error {
+func setLocal(w *testbed) error {
 	w.answers = atEntry
 	if err := w.serve(w.entry, serverRole{Name: atEntry}); err != nil {
 		return err
@@ -198,7 +198,7 @@ const floodTable = 1 << 16
 
 // setFlood creates a cluster with a small flow table, and a host that receives the answers to forged
 // addresses. The entry host itself serves SYNs above its limit.
-func setFlood(w *world) error {
+func setFlood(w *testbed) error {
 	if err := w.serve(w.entry, serverRole{Name: atEntry}); err != nil {
 		return err
 	}

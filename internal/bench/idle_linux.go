@@ -76,7 +76,7 @@ func runIdle(ctx context.Context, o *options) (*report, error) {
 // measureIdle fills the column of one size.
 func measureIdle(ctx context.Context, o *options, hosts int, t *table) (err error) {
 	add := func(row string, value float64) { t.add(row, strconv.Itoa(hosts), value) }
-	c, old := &idleCluster{world: world{ctx: ctx}}, &idleCluster{world: world{ctx: ctx, baseline: o.baseline}}
+	c, old := &idleCluster{testbed: testbed{ctx: ctx}}, &idleCluster{testbed: testbed{ctx: ctx, baseline: o.baseline}}
 	defer func() { err = errors.Join(err, c.close(), old.close()) }()
 	if o.userspace {
 		c.user = &userRouter{Way: dpr.L2}
@@ -117,7 +117,7 @@ func measureIdle(ctx context.Context, o *options, hosts int, t *table) (err erro
 			add(rowIdleBefore, plain/cores[hosts:].mean())
 		}
 	}
-	memory, err := resident(tree(c.forwarder))
+	memory, err := residentMemory(withWorkers(c.forwarder))
 	if err != nil {
 		return err
 	}
@@ -167,7 +167,7 @@ func (s samples) mean() (mean float64) {
 
 // An idleCluster is hosts with a router each, and a server that says its host's number.
 type idleCluster struct {
-	world
+	testbed
 	hosts   []*host
 	sockets []io.Closer
 }
@@ -176,7 +176,7 @@ func (c *idleCluster) build(hosts int) (err error) {
 	if c.lab, err = lab.New(lab.Config{}); err != nil {
 		return err
 	}
-	if c.client, err = c.addHost("client", port(0, gateway)); err != nil {
+	if c.client, err = c.addHost("client", port(0, gatewayNumber)); err != nil {
 		return err
 	}
 	for i := range hosts {
@@ -365,7 +365,7 @@ func (c *idleCluster) close() error {
 	for _, r := range c.forwarder {
 		r.cmd.Process.Kill() // nothing is pinned, and each that stops in order would ask all others
 	}
-	errs := []error{c.world.close()}
+	errs := []error{c.testbed.close()}
 	for _, h := range c.hosts {
 		if h.cgroup != "" {
 			errs = append(errs, os.Remove(h.cgroup))

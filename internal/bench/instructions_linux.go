@@ -44,7 +44,7 @@ func runInstructions(ctx context.Context, o *options) (*report, error) {
 	}
 	r, t := newReport("instructions"), newTable("thousands of instructions", []string{rowTrip, rowConnection}, columns)
 	for i := range contestants { // one at a time, since idle routers would count for the others
-		w, err := newWorld(ctx, &contestants[i])
+		w, err := newTestbed(ctx, &contestants[i])
 		if err != nil {
 			return nil, err
 		}
@@ -60,7 +60,7 @@ func runInstructions(ctx context.Context, o *options) (*report, error) {
 }
 
 // countInstructions fills the world's column.
-func (w *world) countInstructions(t *table, rounds int) error {
+func (w *testbed) countInstructions(t *table, rounds int) error {
 	if err := w.pause(syncTime); err != nil {
 		return err
 	}
@@ -93,7 +93,7 @@ func (w *world) countInstructions(t *table, rounds int) error {
 		for row, do := range map[string]func() error{
 			rowTrip: func() error { return exchange(echo, w.answers) },
 			rowConnection: func() error {
-				c, err := open(cmdWho)
+				c, err := open(cmdName)
 				if c != nil {
 					c.Close()
 				}
@@ -119,7 +119,7 @@ func (w *world) countInstructions(t *table, rounds int) error {
 
 // setIPVS makes the entry host a director with least connections. The server has the virtual address, too, but does
 // not say so.
-func setIPVS(w *world) error {
+func setIPVS(w *testbed) error {
 	virtual := port(0, 100).Addrs[0].Addr()
 	w.target = virtual
 	service := netip.AddrPortFrom(virtual, bulkPort)

@@ -14,13 +14,13 @@ import (
 
 // labRun is one run of the lab.
 type labRun struct {
-	ctx    context.Context
-	o      *options
-	report *report
-	cells  []*cell
-	all    *table // rows by forwarder
-	aside  *table // rows that only carom has
-	worlds []*world
+	ctx          context.Context
+	o            *options
+	report       *report
+	measurements []*measurement
+	all          *table // rows by forwarder
+	aside        *table // rows that only carom has
+	testbeds     []*testbed
 }
 
 // asideColumn is the only column of the table of aside.
@@ -35,16 +35,16 @@ func runLab(ctx context.Context, o *options) (r *report, err error) {
 	if err := l.build(); err != nil {
 		return nil, err
 	}
-	l.choose()
+	l.selectMeasurements()
 	l.tables()
-	mapTargets := l.mapMemory()
+	mapTargets := l.measureMaps()
 	for round := range o.rounds {
-		l.round(round)
+		l.measureRound(round)
 		l.flood(round)
 	}
 	userDuels := l.measureDuels(baselineDuels(userWorlds))
 	l.stopUserRouters()
-	duels := slices.Concat(l.measureDuels(duels), l.measureDuels(baselineDuels(caromWorlds)), userDuels, l.addedLatency())
+	duels := slices.Concat(l.measureDuels(comparisons), l.measureDuels(baselineDuels(caromWorlds)), userDuels, l.addedLatency())
 	if ctx.Err() != nil {
 		return nil, errors.New("interrupted")
 	}
@@ -65,7 +65,7 @@ func (l *labRun) build() error {
 	}
 	for i := range forwarders {
 		f := &forwarders[i]
-		if len(l.o.forwarders) > 0 && !slices.Contains(l.o.forwarders, f.name) || f.name == caromFlood && !wants(l.o.only, "flood") {
+		if len(l.o.forwarders) > 0 && !slices.Contains(l.o.forwarders, f.name) || f.name == caromFlood && !listIncludes(l.o.only, "flood") {
 			continue
 		}
 		if f.missing != nil {
@@ -74,13 +74,13 @@ func (l *labRun) build() error {
 				continue
 			}
 		}
-		if err := l.addWorld(f); err != nil {
+		if err := l.addTestbed(f); err != nil {
 			return err
 		}
 		if l.o.baseline != "" && slices.Contains(slices.Concat(caromWorlds, userWorlds), f.name) {
 			old := *f
 			old.name, old.baseline, old.aside = baselineOf(f.name), l.o.baseline, true
-			if err := l.addWorld(&old); err != nil {
+			if err := l.addTestbed(&old); err != nil {
 				return err
 			}
 		}
@@ -88,28 +88,28 @@ func (l *labRun) build() error {
 	return nil
 }
 
-func (l *labRun) addWorld(f *forwarder) error {
+func (l *labRun) addTestbed(f *forwarder) error {
 	l.progress("building %s", f.name)
-	w, err := newWorld(l.ctx, f)
+	w, err := newTestbed(l.ctx, f)
 	if err != nil {
 		return err
 	}
 	w.aside, w.threads = f.aside, l.o.threads
-	l.worlds = append(l.worlds, w)
+	l.testbeds = append(l.testbeds, w)
 	return nil
 }
 
-// choose selects the cells that the options ask for, if their programs are installed.
-func (l *labRun) choose() {
+// selectMeasurements selects the cells that the options ask for, if their programs are installed.
+func (l *labRun) selectMeasurements() {
 	missing := lacks("wrk")()
-	for i := range cells {
-		c := &cells[i]
+	for i := range measurements {
+		c := &measurements[i]
 		switch {
-		case !wants(l.o.only, c.name):
+		case !listIncludes(l.o.only, c.name):
 		case c.wrk && missing != "":
 			l.report.Notes = append(l.report.Notes, fmt.Sprintf("%s is missing: %s.", c.rows[0], missing))
 		default:
-			l.cells = append(l.cells, c)
+			l.measurements = append(l.measurements, c)
 		}
 	}
 }
@@ -123,17 +123,17 @@ func (l *labRun) tables() {
 		"CPU is what the whole machine did meanwhile by /proc/stat, interrupts, client and server included: nothing else runs.",
 		"Client, entry host and server share the machine's cores. Every connection is redirected, unless it is called local.")
 	var rows, columns []string
-	for _, c := range l.cells {
+	for _, c := range l.measurements {
 		rows = append(rows, c.rows...)
 	}
-	for _, w := range l.worlds {
+	for _, w := range l.testbeds {
 		if !w.aside {
 			columns = append(columns, w.name)
 		}
 	}
 	l.all = newTable("", rows, columns)
 	rows = nil
-	if wants(l.o.only, "flood") {
+	if listIncludes(l.o.only, "flood") {
 		rows = append(rows, floodRows...)
 	}
 	l.aside = newTable("carom", rows, []string{asideColumn})
@@ -141,8 +141,8 @@ func (l *labRun) tables() {
 
 // results returns the tables that have anything in them.
 func (l *labRun) results() (tables []*table) {
-	if len(l.cells) > 0 {
-		tables = append(tables, l.all.without(func(column string) bool { return l.world(column).user != nil }))
+	if len(l.measurements) > 0 {
+		tables = append(tables, l.all.without(func(column string) bool { return l.testbed(column).user != nil }))
 		if t := l.userTable(); t != nil {
 			tables = append(tables, t)
 		}
@@ -153,25 +153,25 @@ func (l *labRun) results() (tables []*table) {
 	return tables
 }
 
-// round measures every cell in every world once.
-func (l *labRun) round(round int) {
-	worlds := slices.Clone(l.worlds)
+// measureRound measures every cell in every world once.
+func (l *labRun) measureRound(round int) {
+	worlds := slices.Clone(l.testbeds)
 	if round%2 == 1 {
 		slices.Reverse(worlds)
 	}
-	for _, c := range l.cells {
+	for _, c := range l.measurements {
 		for _, w := range worlds {
 			if w.aside || c.udp && w.noUDP || w.user != nil && !c.isForUsers() || l.ctx.Err() != nil {
 				continue
 			}
-			l.cell(l.all, round, c, w)
+			l.measure(l.all, round, c, w)
 		}
 	}
 }
 
-// A duel is a target for the ratio of two forwarders in a row, which is close to 1: a minimum, or a maximum
+// A comparison is a target for the ratio of two forwarders in a row, which is close to 1: a minimum, or a maximum
 // if less is better. Without a limit the ratio is only reported.
-type duel struct {
+type comparison struct {
 	cell, row, what, over string
 	limit                 float64
 	most                  bool
@@ -179,7 +179,7 @@ type duel struct {
 
 // Even plain routing loses against a direct connection if the client's processor does its work. So no target
 // is set against one.
-var duels = []duel{
+var comparisons = []comparison{
 	{"upload", rowUpload, carom, nftables, 0.95, false},
 	{"download", rowDownload, carom, nftables, 0.95, false},
 	{"conn", rowHTTPConn, carom, nftables, 0.95, false},
@@ -200,7 +200,7 @@ var duels = []duel{
 }
 
 // measureDuels measures targets that need many pairs.
-func (l *labRun) measureDuels(duels []duel) (targets []target) {
+func (l *labRun) measureDuels(duels []comparison) (targets []target) {
 	for _, d := range duels {
 		t := l.alternate(d.cell, d.row, d.what, d.over)
 		if t == nil {
@@ -223,19 +223,19 @@ func (l *labRun) measureDuels(duels []duel) (targets []target) {
 // alternate measures a row in several worlds in turn, each time in reverse order. It returns nil if the
 // options leave any of it out.
 func (l *labRun) alternate(name, row string, columns ...string) *table {
-	var worlds []*world
+	var worlds []*testbed
 	for _, column := range columns {
-		worlds = append(worlds, l.world(column))
+		worlds = append(worlds, l.testbed(column))
 	}
-	i := slices.IndexFunc(l.cells, func(c *cell) bool { return c.name == name })
-	if i < 0 || slices.Contains(worlds, nil) || worlds[0].user != nil && !l.cells[i].isForUsers() {
+	i := slices.IndexFunc(l.measurements, func(c *measurement) bool { return c.name == name })
+	if i < 0 || slices.Contains(worlds, nil) || worlds[0].user != nil && !l.measurements[i].isForUsers() {
 		return nil
 	}
 	t := newTable("", []string{row}, columns)
 	for round := range l.o.pairs {
 		for _, w := range worlds {
 			if l.ctx.Err() == nil {
-				l.cell(t, round, l.cells[i], w)
+				l.measure(t, round, l.measurements[i], w)
 			}
 		}
 		slices.Reverse(worlds)
@@ -266,17 +266,17 @@ func (l *labRun) addedLatency() (targets []target) {
 
 // withInterval adds the confidence interval of the samples whose median is the target's value.
 func (t target) withInterval(of samples) target {
-	if low, high := of.interval(); !math.IsNaN(low) {
+	if low, high := of.confidenceInterval(); !math.IsNaN(low) {
 		t.Got = fmt.Sprintf("%.3f (%.3f to %.3f)", t.Value, low, high)
 	}
 	return t
 }
 
-// cell runs a cell, and adds the values to the table if it has such rows.
-func (l *labRun) cell(t *table, round int, c *cell, w *world) {
+// measure runs a cell, and adds the values to the table if it has such rows.
+func (l *labRun) measure(t *table, round int, c *measurement, w *testbed) {
 	values, err := c.run(w, l.o.seconds)
 	if err != nil {
-		l.failed(c.name, w, err)
+		l.recordFailure(c.name, w, err)
 		return
 	}
 	for i, v := range values {
@@ -298,7 +298,7 @@ func (l *labRun) settle() {
 
 const settleTime = 200 * time.Millisecond
 
-func (l *labRun) failed(what string, w *world, err error) {
+func (l *labRun) recordFailure(what string, w *testbed, err error) {
 	if l.ctx.Err() == nil {
 		l.report.Failures = append(l.report.Failures, fmt.Sprintf("%s, %s: %v", what, w.name, err))
 		l.progress("%s, %s failed: %v", what, w.name, err)
@@ -311,14 +311,14 @@ func (l *labRun) progress(format string, args ...any) {
 
 func (l *labRun) close() error {
 	var errs []error
-	for _, w := range l.worlds {
+	for _, w := range l.testbeds {
 		errs = append(errs, w.close())
 	}
 	return errors.Join(errs...)
 }
 
-func (l *labRun) world(name string) *world {
-	for _, w := range l.worlds {
+func (l *labRun) testbed(name string) *testbed {
+	for _, w := range l.testbeds {
 		if w.name == name {
 			return w
 		}

@@ -88,7 +88,7 @@ func TestParseWrk(t *testing.T) {
 	const good = "  31000 requests in 1.00s, 3MB read\nRequests/sec:  12345.67\nTransfer/sec: 1MB\n"
 	s, err := parseWrk(good)
 	require.NoError(t, err)
-	require.Equal(t, wrkSum{12345.67, 31000, 0}, *s)
+	require.Equal(t, wrkResult{12345.67, 31000, 0}, *s)
 	s, err = parseWrk("  Socket errors: connect 1, read 20, write 3, timeout 7\n" + good)
 	require.NoError(t, err)
 	require.Equal(t, 31.0, s.errors)

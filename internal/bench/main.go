@@ -99,8 +99,8 @@ func parseOptions() *options {
 	return o
 }
 
-// wants reports whether a comma-separated list has the name. An empty list means all.
-func wants(list, name string) bool {
+// listIncludes reports whether a comma-separated list has the name. An empty list means all.
+func listIncludes(list, name string) bool {
 	if list == "" {
 		return true
 	}
@@ -157,7 +157,7 @@ func run(ctx context.Context, o *options) error {
 	if n := len(r.Failures); n > 0 {
 		return fmt.Errorf("%d measurements failed", n)
 	}
-	if n := r.unmet(); n > 0 {
+	if n := r.countMissedTargets(); n > 0 {
 		return fmt.Errorf("%d events missed their target", n)
 	}
 	return nil

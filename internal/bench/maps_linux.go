@@ -18,10 +18,10 @@ const (
 	rowMapsServing = "redirected connection, serving host, bytes"
 )
 
-// mapMemory measures the routers' BPF maps, and returns the target for them. It must run before any other
+// measureMaps measures the routers' BPF maps, and returns the target for them. It must run before any other
 // traffic, whose entries would expire meanwhile.
-func (l *labRun) mapMemory() []target {
-	if !wants(l.o.only, "maps") || l.world(carom) == nil && l.world(caromLocal) == nil {
+func (l *labRun) measureMaps() []target {
+	if !listIncludes(l.o.only, "maps") || l.testbed(carom) == nil && l.testbed(caromLocal) == nil {
 		return nil
 	}
 	t := newTable("memory of BPF maps", []string{rowMapsIdle, rowMapsLocal, rowMapsEntry, rowMapsServing}, []string{carom})
@@ -29,8 +29,8 @@ func (l *labRun) mapMemory() []target {
 		t = newTable(t.Title, t.Rows, []string{carom, baselineOf(carom)})
 	}
 	l.report.Tables = append(l.report.Tables, t)
-	l.addMaps(t, carom, l.world(carom), l.world(caromLocal))
-	l.addMaps(t, baselineOf(carom), l.world(baselineOf(carom)), l.world(baselineOf(caromLocal)))
+	l.addMaps(t, carom, l.testbed(carom), l.testbed(caromLocal))
+	l.addMaps(t, baselineOf(carom), l.testbed(baselineOf(carom)), l.testbed(baselineOf(caromLocal)))
 	more := t.median(rowMapsIdle, carom) - t.median(rowMapsIdle, baselineOf(carom))
 	if math.IsNaN(more) {
 		return nil
@@ -39,14 +39,14 @@ func (l *labRun) mapMemory() []target {
 }
 
 // addMaps fills the column of one build. Either world may be nil.
-func (l *labRun) addMaps(t *table, column string, redirected, local *world) {
-	for w, rows := range map[*world][]string{redirected: {rowMapsEntry, rowMapsServing}, local: {rowMapsLocal}} {
+func (l *labRun) addMaps(t *table, column string, redirected, local *testbed) {
+	for w, rows := range map[*testbed][]string{redirected: {rowMapsEntry, rowMapsServing}, local: {rowMapsLocal}} {
 		if w == nil {
 			continue
 		}
 		idle, each, err := w.perConnection(w.mapBytes)
 		if err != nil {
-			l.failed("maps", w, err)
+			l.recordFailure("maps", w, err)
 			continue
 		}
 		if w == redirected {
@@ -62,7 +62,7 @@ func (l *labRun) addMaps(t *table, column string, redirected, local *world) {
 var mapInfo = regexp.MustCompile(`(?s)memlock:\s+(\d+).*map_id:\s+(\d+)`)
 
 // mapBytes returns for each router the memory of the BPF maps that it has open.
-func (w *world) mapBytes() (totals []float64, err error) {
+func (w *testbed) mapBytes() (totals []float64, err error) {
 	for _, router := range w.forwarder {
 		files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fdinfo/*", router.cmd.Process.Pid))
 		total, seen := 0.0, map[string]bool{}

@@ -58,7 +58,7 @@ func runMicro(ctx context.Context, o *options) (*report, error) {
 
 // microTable measures packets of known flows, with this many flows in the table.
 func microTable(flows, rounds int) (*table, error) {
-	e, err := newEngine(flows+flows/4, always{})
+	e, err := newEngine(flows+flows/4, firstPeerPolicy{})
 	if err != nil {
 		return nil, err
 	}
@@ -67,9 +67,9 @@ func microTable(flows, rounds int) (*table, error) {
 	c := contest{flows: flows}
 	c.add(theLoads, newLoads(flows))
 	c.add(theFloor, newFloor(flows))
-	c.add(oursBy32, e.batches(32, dprtest.ACK))
-	c.add(oursBy1, e.batches(1, dprtest.ACK))
-	c.add(oursBy64, e.batches(64, dprtest.ACK))
+	c.add(oursBy32, e.withBatches(32, dprtest.ACK))
+	c.add(oursBy1, e.withBatches(1, dprtest.ACK))
+	c.add(oursBy64, e.withBatches(64, dprtest.ACK))
 	runtime.GC()
 	all := c.measure(rounds)
 	t := newTable(fmt.Sprintf("%d flows", flows), c.names, []string{perPacket, overFloor, overOurs})
@@ -108,15 +108,15 @@ func otherFigures(rounds int) (*table, error) {
 
 // allocations returns the number of allocations for 32 packets.
 func allocations(t *table, _ int) error {
-	e, err := newEngine(1<<16, always{})
+	e, err := newEngine(1<<16, firstPeerPolicy{})
 	if err != nil {
 		return err
 	}
 	defer e.Close()
 	e.fill(1000)
 	order := randomFlows(1000)
-	fresh := &opener{engine: e, next: 1000}
-	known := e.batches(32, dprtest.ACK)
+	fresh := &flowOpener{engine: e, next: 1000}
+	known := e.withBatches(32, dprtest.ACK)
 	t.add(rowPacketAllocs, theValue, testing.AllocsPerRun(1000, func() { known.run(&order[0]) })/32)
 	t.add(rowFlowAllocs, theValue, testing.AllocsPerRun(1000, func() { fresh.run(&order[0]) })/32)
 	return nil
@@ -124,13 +124,13 @@ func allocations(t *table, _ int) error {
 
 func goroutines(t *table, rounds int) error {
 	const flows = 100_000
-	e, err := newEngine(flows+flows/4, always{})
+	e, err := newEngine(flows+flows/4, firstPeerPolicy{})
 	if err != nil {
 		return err
 	}
 	defer e.Close()
 	e.fill(flows)
-	for _, v := range scaling(e.batches(32, dprtest.ACK), e.batches(32, dprtest.ACK), flows, rounds) {
+	for _, v := range measureScaling(e.withBatches(32, dprtest.ACK), e.withBatches(32, dprtest.ACK), flows, rounds) {
 		t.add(rowGoroutines, theValue, v)
 	}
 	return nil
@@ -149,7 +149,7 @@ func openings(t *table, rounds int) error {
 			return err
 		}
 		defer e.Close()
-		c.add(p.row, &opener{engine: e})
+		c.add(p.row, &flowOpener{engine: e})
 	}
 	all := c.measure(rounds)
 	for i, s := range all {
@@ -165,7 +165,7 @@ func openings(t *table, rounds int) error {
 func flowMemory(t *table, _ int) error {
 	const flows = 4 << 20 // enough to make other memory irrelevant
 	before := ownMemory()
-	e, err := newEngine(flows, always{})
+	e, err := newEngine(flows, firstPeerPolicy{})
 	if err != nil {
 		return err
 	}

@@ -16,14 +16,14 @@ import (
 // A report is the result of a run. It is written as Markdown, to the terminal or a section of a
 // document, and as JSON.
 type report struct {
-	Name    string   `json:"name"`
-	Command string   `json:"command"`
-	Time    string   `json:"time"`
-	Machine machine  `json:"machine"`
-	Notes   []string `json:"notes,omitempty"`
-	Tables  []*table `json:"tables"`
-	Targets []target `json:"targets,omitempty"`
-	Faults  []fault  `json:"faults,omitempty"`
+	Name    string        `json:"name"`
+	Command string        `json:"command"`
+	Time    string        `json:"time"`
+	Machine machine       `json:"machine"`
+	Notes   []string      `json:"notes,omitempty"`
+	Tables  []*table      `json:"tables"`
+	Targets []target      `json:"targets,omitempty"`
+	Faults  []faultResult `json:"faults,omitempty"`
 	// Failures are the measurements that failed.
 	Failures []string `json:"failures,omitempty"`
 
@@ -33,14 +33,14 @@ type report struct {
 func newReport(name string) *report {
 	return &report{
 		Name:    name,
-		Command: "go run ./internal/bench " + quoted(os.Args[1:]),
+		Command: "go run ./internal/bench " + quoteArgs(os.Args[1:]),
 		Time:    time.Now().UTC().Format(time.RFC3339),
 		Machine: thisMachine(),
 	}
 }
 
-// quoted returns the arguments as one would type them.
-func quoted(args []string) string {
+// quoteArgs returns the arguments as one would type them.
+func quoteArgs(args []string) string {
 	args = slices.Clone(args)
 	for i, a := range args {
 		if strings.Contains(a, " ") {
@@ -112,10 +112,10 @@ func (t *table) ratios(row, column, over string) (ratios samples) {
 	return ratios
 }
 
-// interval returns a confidence interval of about 95 % for the median. It assumes nothing about the
+// confidenceInterval returns a confidence interval of about 95 % for the median. It assumes nothing about the
 // distribution, since the number of samples below the median is binomial (Conover, Practical
 // Nonparametric Statistics, section 3.2). It needs at least six samples.
-func (s samples) interval() (low, high float64) {
+func (s samples) confidenceInterval() (low, high float64) {
 	n := float64(len(s))
 	rank := int(math.Round(n/2 - 0.98*math.Sqrt(n)))
 	if rank < 1 {
@@ -145,11 +145,11 @@ type target struct {
 
 // atLeast, atMost and reported return a target with its result. NaN means not measured.
 func atLeast(what string, value, limit float64) target {
-	return judge(what, "≥ "+figure(limit), value, value >= limit)
+	return judge(what, "≥ "+formatNumber(limit), value, value >= limit)
 }
 
 func atMost(what string, value, limit float64) target {
-	return judge(what, "≤ "+figure(limit), value, value <= limit)
+	return judge(what, "≤ "+formatNumber(limit), value, value <= limit)
 }
 
 func reported(what string, value float64) target {
@@ -159,7 +159,7 @@ func reported(what string, value float64) target {
 }
 
 func judge(what, want string, value float64, met bool) target {
-	t := target{What: what, Want: want, Value: value, Known: !math.IsNaN(value), Got: figure(value), Met: "not met"}
+	t := target{What: what, Want: want, Value: value, Known: !math.IsNaN(value), Got: formatNumber(value), Met: "not met"}
 	switch {
 	case !t.Known:
 		t.Met = "not measured"
@@ -169,8 +169,8 @@ func judge(what, want string, value float64, met bool) target {
 	return t
 }
 
-// figure formats a number with three significant digits.
-func figure(v float64) string {
+// formatNumber formats a number with three significant digits.
+func formatNumber(v float64) string {
 	switch a := math.Abs(v); {
 	case math.IsNaN(v):
 		return "–"
@@ -217,11 +217,11 @@ func (t *table) write(b *bytes.Buffer) {
 	for i, row := range t.Rows {
 		line := []string{row}
 		for _, s := range t.Samples[i] {
-			line = append(line, figure(s.median()))
+			line = append(line, formatNumber(s.median()))
 		}
 		lines = append(lines, line)
 	}
-	writeLines(b, lines)
+	writeTable(b, lines)
 }
 
 func writeTargets(b *bytes.Buffer, targets []target) {
@@ -229,11 +229,11 @@ func writeTargets(b *bytes.Buffer, targets []target) {
 	for _, t := range targets {
 		lines = append(lines, []string{t.What, t.Want, t.Got, t.Met})
 	}
-	writeLines(b, lines)
+	writeTable(b, lines)
 }
 
-// writeLines writes a table, its columns aligned; the first line is the heading.
-func writeLines(b *bytes.Buffer, lines [][]string) {
+// writeTable writes a table, its columns aligned; the first line is the heading.
+func writeTable(b *bytes.Buffer, lines [][]string) {
 	widths := make([]int, len(lines[0]))
 	for _, line := range lines {
 		for i, field := range line {
@@ -283,14 +283,14 @@ func (r *report) save(o *options) error {
 	if err != nil {
 		return err
 	}
-	if doc, err = r.into(doc); err != nil {
+	if doc, err = r.insertInto(doc); err != nil {
 		return fmt.Errorf("%s: %w", o.doc, err)
 	}
 	return os.WriteFile(o.doc, doc, 0o644)
 }
 
-// into puts the report between the marks of its section.
-func (r *report) into(doc []byte) ([]byte, error) {
+// insertInto puts the report between the marks of its section.
+func (r *report) insertInto(doc []byte) ([]byte, error) {
 	begin, end := fmt.Sprintf("<!-- %s: begin -->\n", r.Name), fmt.Sprintf("<!-- %s: end -->\n", r.Name)
 	head, rest, ok := bytes.Cut(doc, []byte(begin))
 	if !ok {

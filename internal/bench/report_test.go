@@ -37,7 +37,7 @@ func TestTargets(t *testing.T) {
 }
 
 // A machine that slows down from round to round does not show in a ratio.
-func TestRatioIsOfRounds(t *testing.T) {
+func TestRatiosPairRounds(t *testing.T) {
 	tab := newTable("t", []string{"upload", "download", "echo"}, []string{"µ", "b"})
 	for i, v := range []float64{8, 4, 2} {
 		tab.add("upload", "µ", v)
@@ -56,37 +56,37 @@ func TestReportGoesIntoItsSection(t *testing.T) {
 	tab.add("upload", "µ", 3)
 	tab.add("upload", "b", 8)
 	r := &report{Name: "lab", Command: "c", Time: "now", Tables: []*table{tab}, Targets: []target{atLeast("x", 2, 1)}}
-	doc, err := r.into([]byte("a\n<!-- lab: begin -->\nold\n<!-- lab: end -->\nz\n"))
+	doc, err := r.insertInto([]byte("a\n<!-- lab: begin -->\nold\n<!-- lab: end -->\nz\n"))
 	require.NoError(t, err)
 	text := string(doc)
 	require.NotContains(t, text, "old")
 	require.Contains(t, text, "| t        |    µ |    b |\n| -------- | ---: | ---: |\n| upload   | 2.00 | 8.00 |\n| download |    – |    – |\n")
 	require.Contains(t, text, "| x      | ≥ 1.00 |     2.00 | met |\n")
 
-	again, err := r.into(doc)
+	again, err := r.insertInto(doc)
 	require.NoError(t, err)
 	require.True(t, bytes.Equal(doc, again), "writing it twice changes nothing")
 
 	r.brief = true
-	doc, err = r.into(doc)
+	doc, err = r.insertInto(doc)
 	require.NoError(t, err)
 	require.NotContains(t, string(doc), "upload")
 	require.Contains(t, string(doc), "| met |")
 
-	_, err = r.into([]byte("<!-- lab: begin -->\n"))
+	_, err = r.insertInto([]byte("<!-- lab: begin -->\n"))
 	require.ErrorContains(t, err, "lab: end")
-	_, err = r.into(nil)
+	_, err = r.insertInto(nil)
 	require.ErrorContains(t, err, "lab: begin")
 }
 
-func TestWants(t *testing.T) {
-	require.True(t, wants("", "upload"))
-	require.True(t, wants("download, Upload", "upload"))
-	require.False(t, wants("download", "upload"))
+func TestListIncludes(t *testing.T) {
+	require.True(t, listIncludes("", "upload"))
+	require.True(t, listIncludes("download, Upload", "upload"))
+	require.False(t, listIncludes("download", "upload"))
 }
 
 func TestFaultsInReport(t *testing.T) {
-	r := &report{Name: "faults", Faults: []fault{{Event: "none", Gap: 0.1, Met: true}, {
+	r := &report{Name: "faults", Faults: []faultResult{{Event: "none", Gap: 0.1, Met: true}, {
 		Event: "dead", Broken: 12, Hung: 3, Expected: 4, Reset: 7, LastReset: 31, Gap: 3.5, Failed: 2, LastFailed: 5, Slowest: 1,
 	}}}
 	var b bytes.Buffer
@@ -94,23 +94,23 @@ func TestFaultsInReport(t *testing.T) {
 	words := strings.Join(strings.Fields(b.String()), " ")
 	require.Contains(t, words, "| none | 0 | 0 | 0 | 0 | 0 | 0.10 | 0 | 0 | 0 | met |")
 	require.Contains(t, words, "| dead | 12 | 3 | 4 | 7 | 31.0 | 3.50 | 2 | 5.00 | 1.00 | not met |")
-	require.Equal(t, 1, r.unmet())
+	require.Equal(t, 1, r.countMissedTargets())
 }
 
-func TestWhatIsWanted(t *testing.T) {
+func TestFaultTargets(t *testing.T) {
 	for _, c := range []struct {
-		f            fault
+		f            faultResult
 		met, adopted bool // adopted: what it is if others have to stand in
 	}{
-		{fault{Reset: 9, LastReset: 40, Gap: 5, Failed: 9, LastFailed: 4}, true, true},
-		{fault{LastReset: 41}, true, false},
-		{fault{Gap: 6}, true, false},
-		{fault{LastFailed: 4.1}, true, false},
-		{fault{Broken: 1}, false, false},
-		{fault{Hung: 1}, false, false},
+		{faultResult{Reset: 9, LastReset: 40, Gap: 5, Failed: 9, LastFailed: 4}, true, true},
+		{faultResult{LastReset: 41}, true, false},
+		{faultResult{Gap: 6}, true, false},
+		{faultResult{LastFailed: 4.1}, true, false},
+		{faultResult{Broken: 1}, false, false},
+		{faultResult{Hung: 1}, false, false},
 	} {
-		require.Equal(t, c.met, c.f.meets(false), "%+v", c.f)
-		require.Equal(t, c.adopted, c.f.meets(true), "%+v", c.f)
+		require.Equal(t, c.met, c.f.meetsTarget(false), "%+v", c.f)
+		require.Equal(t, c.adopted, c.f.meetsTarget(true), "%+v", c.f)
 	}
 }
 
@@ -121,9 +121,9 @@ func TestIntervalOfTheMedian(t *testing.T) {
 		for i := range n {
 			s = append(s, float64(n-i))
 		}
-		low, high := s.interval()
+		low, high := s.confidenceInterval()
 		require.Equal(t, want, [2]float64{low, high}, n)
 	}
-	low, _ := samples{1, 2, 3, 4, 5}.interval()
+	low, _ := samples{1, 2, 3, 4, 5}.confidenceInterval()
 	require.True(t, math.IsNaN(low))
 }

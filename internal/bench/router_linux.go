@@ -153,16 +153,16 @@ func (r *routerRole) reportAhead(host loadinfo.TransportConfig) (loadinfo.Transp
 		return nil, err
 	}
 	others := slices.DeleteFunc(slices.Clone(r.Peers), func(p netip.AddrPort) bool { return p.Addr() == r.Addr })
-	return loadinfo.NewBroadcaster(loadinfo.BroadcasterConfig{Table: host.Table, Conn: &aheadConn{conn, r.Ahead, host.Keys}, To: others, Keys: host.Keys})
+	return loadinfo.NewBroadcaster(loadinfo.BroadcasterConfig{Table: host.Table, Conn: &skewedConn{conn, r.Ahead, host.Keys}, To: others, Keys: host.Keys})
 }
 
-type aheadConn struct {
+type skewedConn struct {
 	loadinfo.PacketConn
 	ahead time.Duration
 	keys  *loadinfo.Keyring
 }
 
-func (c *aheadConn) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
+func (c *skewedConn) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
 	r, err := loadinfo.ParseReport(b, c.keys)
 	if err != nil {
 		return 0, err
@@ -195,7 +195,7 @@ func (t to) Pick(lb.Flow, time.Duration) lb.Choice {
 
 // addCarom adds carom as a world's forwarder, with a router on the entry host and one on the server's. The
 // latter serves all connections. Without away the entry host serves, and has the only router.
-func addCarom(w *world, away bool, maxFlows int) error {
+func addCarom(w *testbed, away bool, maxFlows int) error {
 	hosts := []*host{w.entry, w.server}
 	if !away {
 		hosts = hosts[:1]

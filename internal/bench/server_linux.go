@@ -32,7 +32,7 @@ type serverRole struct {
 
 // The commands of the bulk server, one byte at the start of a connection.
 const (
-	cmdWho      = 'w' // answers with the server's name
+	cmdName     = 'w' // answers with the server's name
 	cmdUpload   = 'u' // reads until the client closes, answers the number of bytes
 	cmdDownload = 'd' // writes until the client closes
 	cmdEcho     = 'e' // answers with the server's name, then each byte
@@ -104,9 +104,9 @@ func acceptAll(ln net.Listener, handle func(net.Conn)) {
 }
 
 var (
-	httpBody     = strings.Repeat("x", 1024)
-	httpResponse = []byte(fmt.Sprintf("HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s", len(httpBody), httpBody))
-	httpLast     = []byte(fmt.Sprintf("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s", len(httpBody), httpBody))
+	httpBody          = strings.Repeat("x", 1024)
+	httpResponse      = []byte(fmt.Sprintf("HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s", len(httpBody), httpBody))
+	httpCloseResponse = []byte(fmt.Sprintf("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s", len(httpBody), httpBody))
 )
 
 // serveHTTP answers every request with 1 KiB.
@@ -125,7 +125,7 @@ func serveHTTP(c net.Conn) {
 			last = last || strings.EqualFold(strings.TrimSpace(string(line)), "Connection: close")
 		}
 		if last {
-			c.Write(httpLast)
+			c.Write(httpCloseResponse)
 			return
 		}
 		if _, err := c.Write(httpResponse); err != nil {
@@ -140,7 +140,7 @@ func (s *server) serveBulk(c net.Conn) {
 		return
 	}
 	switch cmd[0] {
-	case cmdWho:
+	case cmdName:
 		c.Write([]byte{s.Name})
 	case cmdUpload:
 		n, _ := io.CopyBuffer(onlyWriter{io.Discard}, onlyReader{c}, make([]byte, bulkBuffer))

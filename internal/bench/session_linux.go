@@ -28,31 +28,31 @@ type session struct {
 	conn   *net.TCPConn
 	cmd    byte          // its command for the server
 	server byte          // the name of its server
-	doomed time.Time     // when its server or its address went away, if at all
+	lostAt time.Time     // when its server or its address went away, if at all
 	stuck  bool          // it had not continued when it was told to end
 	ended  chan struct{} // closed when it has
 	err    error         // valid after its end
 }
 
-// kinds are the kinds of sessions, which are used in turn.
-var kinds = []byte{cmdEcho, cmdSteadyUpload, cmdSteadyDownload, webRequests, webUpgrade}
+// sessionKinds are the kinds of sessions, which are used in turn.
+var sessionKinds = []byte{cmdEcho, cmdSteadyUpload, cmdSteadyDownload, webRequests, webUpgrade}
 
 // newSession sends the command to the server and returns the session.
 func newSession(conn *net.TCPConn, cmd byte) (s *session, err error) {
 	s = &session{conn: conn, cmd: cmd, ended: make(chan struct{})}
 	conn.SetDeadline(time.Now().Add(startTimeout))
-	if isWeb(cmd) {
+	if isHTTP(cmd) {
 		s.server, err = s.request("/")
 	} else {
-		s.server, err = s.command()
+		s.server, err = s.sendCommand()
 	}
 	conn.SetDeadline(time.Time{})
 	s.last = time.Now()
 	return s, err
 }
 
-// command sends the command and returns the name of the server.
-func (s *session) command() (byte, error) {
+// sendCommand sends the command and returns the name of the server.
+func (s *session) sendCommand() (byte, error) {
 	if _, err := s.conn.Write([]byte{s.cmd}); err != nil {
 		return 0, err
 	}
@@ -68,14 +68,14 @@ type progress struct {
 	gap  time.Duration
 }
 
-func (p *progress) moved(now time.Time) {
+func (p *progress) recordProgress(now time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.gap = max(p.gap, now.Sub(p.last))
 	p.last = now
 }
 
-func (p *progress) movedSince(t time.Time) bool {
+func (p *progress) hasProgressedSince(t time.Time) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.last.After(t)
@@ -85,19 +85,19 @@ func (p *progress) movedSince(t time.Time) bool {
 func (s *session) run(stop context.Context) {
 	defer close(s.ended)
 	defer s.conn.Close()
-	s.err = s.talk(stop)
-	s.moved(time.Now())
+	s.err = s.transfer(stop)
+	s.recordProgress(time.Now())
 }
 
-func (s *session) talk(stop context.Context) error {
+func (s *session) transfer(stop context.Context) error {
 	switch s.cmd {
 	case cmdEcho, webUpgrade:
 		return s.repeat(stop, s.echo)
 	case webRequests:
-		return s.repeat(stop, s.ask)
+		return s.repeat(stop, s.sendUniqueRequest)
 	case cmdSteadyDownload:
 		defer context.AfterFunc(stop, func() { s.conn.CloseWrite() })()
-		return receiveSteadily(s.conn, func() { s.moved(time.Now()) })
+		return receiveSteadily(s.conn, func() { s.recordProgress(time.Now()) })
 	}
 	return s.upload(stop)
 }
@@ -110,7 +110,7 @@ func (s *session) repeat(stop context.Context, ask func() error) error {
 		if err := ask(); err != nil {
 			return err
 		}
-		s.moved(time.Now())
+		s.recordProgress(time.Now())
 		select {
 		case <-stop.Done():
 			return nil
@@ -142,7 +142,7 @@ func (s *session) upload(stop context.Context) error {
 	err := sendSteadily(s.conn, stop.Done(), func() {
 		if n := ackedBytes(s.conn); n > acked {
 			acked = n
-			s.moved(time.Now())
+			s.recordProgress(time.Now())
 		}
 	})
 	if err != nil {
@@ -201,8 +201,8 @@ func serveSteadily(c net.Conn) {
 	sendSteadily(c, ended, func() {})
 }
 
-// sumOfAll is the checksum of any data that is followed by its own checksum.
-const sumOfAll = 0x2144df1c
+// crcResidue is the checksum of any data that is followed by its own checksum.
+const crcResidue = 0x2144df1c
 
 // receiveSteadily reads and checks the output of sendSteadily.
 func receiveSteadily(r io.Reader, received func()) error {
@@ -211,7 +211,7 @@ func receiveSteadily(r io.Reader, received func()) error {
 		n, err := r.Read(buf)
 		sum = crc32.Update(sum, crc32.IEEETable, buf[:n])
 		switch {
-		case err == io.EOF && sum == sumOfAll:
+		case err == io.EOF && sum == crcResidue:
 			return nil
 		case err == io.EOF:
 			return errWrongBytes

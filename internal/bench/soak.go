@@ -17,48 +17,48 @@ import (
 
 const (
 	// soakStep is the simulated time between two new connections: so long that at most
-	// 4,000 are in the table at once, where an idle one stays for soakLife steps.
+	// 4,000 are in the table at once, where an idle one stays for soakSocketSteps steps.
 	soakStep = 200 * time.Millisecond
-	// soakRoom is what the table has room for: more than are ever open.
-	soakRoom = 4096
-	// soakMost is how many connections may be open at once.
-	soakMost = 4000
-	// ownersLeave is after how many connections a peer leaves the cluster; half as
+	// soakMaxFlows is what the table has room for: more than are ever open.
+	soakMaxFlows = 4096
+	// soakMaxEntries is how many connections may be open at once.
+	soakMaxEntries = 4000
+	// peerLeavePeriod is after how many connections a peer leaves the cluster; half as
 	// many later it comes back.
-	ownersLeave = 5000
-	// soakLife is after how many steps the peers' sockets are gone, whatever the clients
+	peerLeavePeriod = 5000
+	// soakSocketSteps is after how many steps the peers' sockets are gone, whatever the clients
 	// say, and soakLoss is how many answers there are for each that gets lost.
-	soakLife = 3000
-	soakLoss = 8
+	soakSocketSteps = 3000
+	soakLoss        = 8
 	// soakTick is how many connections open between two ticks.
 	soakTick = 5
 	// clockWraps is when the flow table's clock of milliseconds does.
 	clockWraps = 1 << 32 * time.Millisecond
-	// afterwards is longer than any flow is remembered.
-	afterwards = 3 * time.Hour
+	// longerThanTimeouts is longer than any flow is remembered.
+	longerThanTimeouts = 3 * time.Hour
 )
 
 // A soak runs connections of every kind through an engine, in simulated time. Each
 // kind's packets are sent some steps apart, so that those of many connections mix.
 type soak struct {
-	engine *dpr.Engine
-	pkts   []dpr.Packet
-	extra  []dpr.Packet
-	kinds  []soakKind
-	now    time.Time
-	most   int // the most entries seen at once
-	peer   dpr.PeerID
-	gone   int // how often a peer has left
-	asked  int // how many questions peers were asked
-	denied int // how often they said that a connection is gone
-	asking []tracking.Query
+	engine         *dpr.Engine
+	pkts           []dpr.Packet
+	extra          []dpr.Packet
+	kinds          []soakKind
+	now            time.Time
+	peakEntries    int // the most entries seen at once
+	peer           dpr.PeerID
+	peerDepartures int // how often a peer has left
+	queryCount     int // how many questions peers were asked
+	goneResponses  int // how often they said that a connection is gone
+	queries        []tracking.Query
 }
 
 func newSoak() (*soak, error) {
 	e, err := tracking.New[*dpr.Engine](dpr.Config{
-		MaxFlows: soakRoom,
+		MaxFlows: soakMaxFlows,
 		// Nobody is asked about flows that are served here, so only this ends the idle ones.
-		Timeouts: dpr.Timeouts{Established: soakLife * soakStep},
+		Timeouts: dpr.Timeouts{Established: soakSocketSteps * soakStep},
 		Services: []dpr.Service{
 			{Name: "tcp", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{benchVIP.Addr()}},
 			{Name: "udp", Proto: dpr.UDP, Port: 80, Addrs: []netip.Addr{benchVIP.Addr()}},
@@ -114,11 +114,11 @@ func (s *soak) run(ctx context.Context, connections int, mark func()) error {
 	last := soakDelays[len(soakDelays)-1]
 	s.now = s.now.Add(clockWraps - time.Duration(connections)*soakStep/2)
 	for step := range connections + last {
-		if step%ownersLeave == 0 {
-			if err := s.changePeers(ctx, step); err != nil {
+		if step%peerLeavePeriod == 0 {
+			if err := s.removePeer(ctx, step); err != nil {
 				return err
 			}
-		} else if step%ownersLeave == ownersLeave/2 {
+		} else if step%peerLeavePeriod == peerLeavePeriod/2 {
 			if err := s.setPeers("h1", "h2"); err != nil {
 				return err
 			}
@@ -126,15 +126,15 @@ func (s *soak) run(ctx context.Context, connections int, mark func()) error {
 		if step == connections/10 {
 			mark()
 		}
-		s.step(step, connections)
+		s.sendDuePackets(step, connections)
 		s.now = s.now.Add(soakStep)
 		if step%soakTick == 0 {
 			s.tick(step)
 		}
 	}
 	for range 600 { // a tick forgets a bounded number, and takes a flow one round on
-		s.now = s.now.Add(afterwards)
-		s.tick(connections + last + soakLife)
+		s.now = s.now.Add(longerThanTimeouts)
+		s.tick(connections + last + soakSocketSteps)
 	}
 	return nil
 }
@@ -142,32 +142,32 @@ func (s *soak) run(ctx context.Context, connections int, mark func()) error {
 // tick lets the engine forget, and brings it the peers' answers to what it asks.
 func (s *soak) tick(step int) {
 	s.engine.Tick(s.now)
-	s.asking = tracking.Of(s.engine).TakeQueries(s.asking[:0])
-	for i := range s.asking {
-		q := &s.asking[i]
-		if s.asked++; s.asked%soakLoss == 0 {
+	s.queries = tracking.Of(s.engine).TakeQueries(s.queries[:0])
+	for i := range s.queries {
+		q := &s.queries[i]
+		if s.queryCount++; s.queryCount%soakLoss == 0 {
 			continue
 		}
 		life := tracking.Open
-		if step-connectionOf(q.Client) > soakLife {
+		if step-connectionOf(q.Client) > soakSocketSteps {
 			life = tracking.Gone
-			s.denied++
+			s.goneResponses++
 		}
 		tracking.Of(s.engine).SetSocketState(q, life, s.now)
 	}
 }
 
-func (s *soak) changePeers(ctx context.Context, step int) error {
-	s.most = max(s.most, s.entries())
+func (s *soak) removePeer(ctx context.Context, step int) error {
+	s.peakEntries = max(s.peakEntries, s.countEntries())
 	if step == 0 {
 		return nil
 	}
-	s.gone++
+	s.peerDepartures++
 	return errors.Join(ctx.Err(), s.setPeers("h1"))
 }
 
-// step sends the packets that are due: each of another connection.
-func (s *soak) step(step, connections int) {
+// sendDuePackets sends the packets that are due: each of another connection.
+func (s *soak) sendDuePackets(step, connections int) {
 	n := 0
 	for stage, delay := range soakDelays {
 		c := step - delay
@@ -188,16 +188,16 @@ func (s *soak) step(step, connections int) {
 	}
 }
 
-// entries counts all that the table holds.
-func (s *soak) entries() (n int) {
+// countEntries counts all that the table holds.
+func (s *soak) countEntries() (n int) {
 	for _, count := range s.engine.Stats().Flows {
 		n += count
 	}
 	return n
 }
 
-// open adds up all counts of open flows.
-func (s *soak) open() (n int) {
+// countOpen adds up all counts of open flows.
+func (s *soak) countOpen() (n int) {
 	abs := func(v int) int { return max(v, -v) }
 	for _, services := range s.engine.Stats().Open {
 		for _, count := range services {
@@ -254,14 +254,14 @@ func runSoak(ctx context.Context, o *options) (*report, error) {
 	r := newReport("soak")
 	r.brief = true
 	r.Notes = append(r.Notes, fmt.Sprintf("%d connections of %d kinds in %.0f s, %.0f days of simulated time; a peer left %d times.",
-		connections, len(s.kinds), time.Since(start).Seconds(), float64(connections)*soakStep.Hours()/24, s.gone))
+		connections, len(s.kinds), time.Since(start).Seconds(), float64(connections)*soakStep.Hours()/24, s.peerDepartures))
 	stats := s.engine.Stats()
 	r.Tables = []*table{s.table(&stats, early, late)}
 	r.Targets = []target{
-		atMost("table entries at once", float64(s.most), soakMost),
+		atMost("table entries at once", float64(s.peakEntries), soakMaxEntries),
 		atMost("flows for which the table had no room", float64(stats.TableFull), 0),
-		atMost("table entries and timers at the end", float64(s.entries()), 0),
-		atMost("counts of open flows at the end", float64(s.open()), 0),
+		atMost("table entries and timers at the end", float64(s.countEntries()), 0),
+		atMost("counts of open flows at the end", float64(s.countOpen()), 0),
 		// A byte per connection would double it.
 		atMost("memory at the end ÷ at a tenth of the connections", late/early, 1.02),
 	}
@@ -280,8 +280,8 @@ func (s *soak) table(stats *dpr.Stats, early, late float64) *table {
 		{"packets for this host", stats.Verdicts[dpr.Local]},
 		{"packets of flows whose peer had left", stats.PeerGone},
 		{"packets of unknown flows", stats.Unknown},
-		{"questions to peers", uint64(s.asked)},
-		{"connections that peers called gone", uint64(s.denied)},
+		{"questions to peers", uint64(s.queryCount)},
+		{"connections that peers called gone", uint64(s.goneResponses)},
 		{"connections refused", stats.Services["tcp"].Refused + stats.Services["udp"].Refused},
 		{"connections redirected", stats.Services["tcp"].RedirectedOut + stats.Services["udp"].RedirectedOut},
 		{"connections served here", stats.Services["tcp"].Served + stats.Services["udp"].Served},

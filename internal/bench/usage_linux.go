@@ -47,8 +47,8 @@ func machineCPU() (cpuTime, error) {
 
 func (t cpuTime) since(o cpuTime) cpuTime { return cpuTime{t.busy - o.busy, t.idle - o.idle} }
 
-// tree returns the processes and their children, since nginx uses worker processes.
-func tree(children []*child) (pids []int) {
+// withWorkers returns the processes and their children, since nginx uses worker processes.
+func withWorkers(children []*child) (pids []int) {
 	for _, c := range children {
 		pids = append(pids, c.cmd.Process.Pid)
 		lists, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", c.cmd.Process.Pid))
@@ -78,10 +78,10 @@ func processCPU(pids []int) (total float64, err error) {
 	return total, nil
 }
 
-// resident returns the memory of processes, in bytes.
-func resident(pids []int) (total float64, err error) {
+// residentMemory returns the memory of processes, in bytes.
+func residentMemory(pids []int) (total float64, err error) {
 	for _, pid := range pids {
-		n, err := kilobytes(fmt.Sprintf("/proc/%d/status", pid), "VmRSS:")
+		n, err := readKilobytes(fmt.Sprintf("/proc/%d/status", pid), "VmRSS:")
 		if err != nil {
 			return 0, err
 		}
@@ -91,10 +91,10 @@ func resident(pids []int) (total float64, err error) {
 }
 
 // kernelSlab returns the memory of the kernel's objects, such as sockets and tracked connections, in bytes.
-func kernelSlab() (float64, error) { return kilobytes("/proc/meminfo", "Slab:") }
+func kernelSlab() (float64, error) { return readKilobytes("/proc/meminfo", "Slab:") }
 
-// kilobytes returns the value of a line "name  value kB", in bytes.
-func kilobytes(file, name string) (float64, error) {
+// readKilobytes returns the value of a line "name  value kB", in bytes.
+func readKilobytes(file, name string) (float64, error) {
 	b, err := os.ReadFile(file)
 	if err != nil {
 		return 0, err

@@ -29,7 +29,7 @@ func (u userRouter) name() string {
 // userForwarders returns a forwarder for each TUN and each way. The network leaves the routers no better way.
 func userForwarders() (list []forwarder) {
 	for _, water := range []bool{false, true} {
-		for way, set := range []func(*world) error{dpr.NoPath: setLocal, dpr.L2: setAway, dpr.Tunnel: setAway, dpr.TunnelSymmetric: setBack} {
+		for way, set := range []func(*testbed) error{dpr.NoPath: setLocal, dpr.L2: setAway, dpr.Tunnel: setAway, dpr.TunnelSymmetric: setBack} {
 			u := userRouter{water, dpr.ForwardingMode(way)}
 			list = append(list, forwarder{name: u.name(), set: set, user: &u, routed: u.Way == dpr.Tunnel})
 		}
@@ -43,19 +43,19 @@ var userColumns = []struct{ row, name string }{
 }
 
 // isForUsers reports whether the routers in user space take part in the cell.
-func (c *cell) isForUsers() bool {
+func (c *measurement) isForUsers() bool {
 	return slices.ContainsFunc(userColumns, func(u struct{ row, name string }) bool { return u.row == c.rows[0] })
 }
 
 // stopUserRouters ends the routers in user space. So many idle ones would disturb the duels of the others.
 func (l *labRun) stopUserRouters() {
-	for _, w := range l.worlds {
+	for _, w := range l.testbeds {
 		if w.user == nil {
 			continue
 		}
 		for _, c := range w.forwarder {
 			if err := c.stop(); err != nil {
-				l.failed("stopping", w, err)
+				l.recordFailure("stopping", w, err)
 			}
 		}
 		w.forwarder = nil
@@ -65,7 +65,7 @@ func (l *labRun) stopUserRouters() {
 // userTable returns the rounds' ratios to a direct connection for HAProxy and the routers in user space, or nil
 // if there are none.
 func (l *labRun) userTable() *table {
-	if l.world(direct) == nil || !slices.ContainsFunc(l.worlds, func(w *world) bool { return w.user != nil }) {
+	if l.testbed(direct) == nil || !slices.ContainsFunc(l.testbeds, func(w *testbed) bool { return w.user != nil }) {
 		return nil
 	}
 	t := &table{Title: "in user space, ÷ " + direct}
@@ -73,7 +73,7 @@ func (l *labRun) userTable() *table {
 		t.Columns = append(t.Columns, c.name)
 	}
 	t.Columns = append(t.Columns, "most errors per 1,000")
-	for _, w := range l.worlds {
+	for _, w := range l.testbeds {
 		if w.user == nil && w.name != haproxy {
 			continue
 		}
@@ -101,7 +101,7 @@ func userTargets(all *table) (targets []target) {
 }
 
 // setAway creates a cluster whose entry host redirects all connections.
-func setAway(w *world) error { return addCarom(w, true, 0) }
+func setAway(w *testbed) error { return addCarom(w, true, 0) }
 
 // setBack is setAway on a network that lets the server send only from its own addresses.
-func setBack(w *world) error { return errors.Join(w.lab.DropSpoofed(w.server.Host), setAway(w)) }
+func setBack(w *testbed) error { return errors.Join(w.lab.DropSpoofed(w.server.Host), setAway(w)) }

@@ -22,7 +22,7 @@ const (
 	webUpgrade  = 'g' // echo after an HTTP upgrade, as with WebSockets
 )
 
-func isWeb(kind byte) bool { return kind == webRequests || kind == webUpgrade }
+func isHTTP(kind byte) bool { return kind == webRequests || kind == webUpgrade }
 
 // serveWeb answers with the path, or after an upgrade echoes all data.
 func (s *server) serveWeb(w http.ResponseWriter, r *http.Request) {
@@ -69,8 +69,8 @@ func (s *session) request(path string) (byte, error) {
 	return name[0], nil
 }
 
-// ask sends a unique request.
-func (s *session) ask() error {
+// sendUniqueRequest sends a unique request.
+func (s *session) sendUniqueRequest() error {
 	name, err := s.request("/" + strconv.FormatInt(time.Now().UnixNano(), 36))
 	if err == nil && name != s.server {
 		return errWrongBytes
@@ -82,8 +82,8 @@ func (s *session) ask() error {
 const webPort = 8080
 
 // serveWeb starts the i-th host's server, behind nginx if there is one.
-func (c *cluster) serveWeb(i int) error {
-	r := serverRole{Name: nameOf(i), Web: webPort}
+func (c *faultCluster) serveWeb(i int) error {
+	r := serverRole{Name: serverName(i), Web: webPort}
 	if lacks("nginx")() != "" {
 		r.Web = httpPort
 	}
@@ -110,9 +110,9 @@ func (c *cluster) serveWeb(i int) error {
 }
 
 // contain adds a container with the servers' published ports to a host.
-func (c *cluster) contain(h *host) (*host, error) {
-	c.boxes++
-	box, err := c.lab.AddContainer(h.Host, fmt.Sprintf("%s-%d", h.Name(), c.boxes),
+func (c *faultCluster) contain(h *host) (*host, error) {
+	c.containerCount++
+	box, err := c.lab.AddContainer(h.Host, fmt.Sprintf("%s-%d", h.Name(), c.containerCount),
 		lab.PublishedPort{Network: "tcp", Port: httpPort, To: httpPort}, lab.PublishedPort{Network: "tcp", Port: bulkPort, To: bulkPort},
 		lab.PublishedPort{Network: "udp", Port: udpPort, To: udpPort})
 	return &host{Host: box}, err
@@ -144,9 +144,9 @@ http {
 `
 
 // awaitWeb waits until nginx listens.
-func (c *cluster) awaitWeb(i int, nginx *child) error {
+func (c *faultCluster) awaitWeb(i int, nginx *child) error {
 	for deadline := time.Now().Add(startTimeout); time.Now().Before(deadline); {
-		conn, err := c.hosts[i].DialContext(c.ctx, "tcp", netip.AddrPortFrom(c.addrs[i], httpPort).String())
+		conn, err := c.hosts[i].DialContext(c.ctx, "tcp", netip.AddrPortFrom(c.frontends[i], httpPort).String())
 		if err == nil {
 			return conn.Close()
 		}

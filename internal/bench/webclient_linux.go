@@ -14,29 +14,29 @@ import (
 	"github.com/carom-dpr/carom/internal/sim"
 )
 
-// A webRole is the clients of a web cluster: they send what the simulator's would, each
+// A webClientRole is the clients of a web cluster: they send what the simulator's would, each
 // request when it is due, however long others take.
-type webRole struct {
+type webClientRole struct {
 	Scenario sim.Scenario
 	Targets  []netip.AddrPort // by host; where all go to one place, only that
 }
 
-// A webSum is what the clients saw.
-type webSum struct {
+// A webResult is what the clients saw.
+type webResult struct {
 	Result         sim.Result
 	Served, Failed int
 	FirstErr       string
 }
 
-// inReal turns a time of the simulator, in which a lifetime is a second, into one of the cluster.
-func inReal(t time.Duration) time.Duration { return time.Duration(float64(t) * lifetime) }
+// realTime turns a time of the simulator, in which a lifetime is a second, into one of the cluster.
+func realTime(t time.Duration) time.Duration { return time.Duration(float64(t) * timeUnit) }
 
-func (r *webRole) play(ctx context.Context) error {
+func (r *webClientRole) play(ctx context.Context) error {
 	arrivals, err := r.Scenario.Arrivals()
 	if err != nil {
 		return err
 	}
-	distance := inReal(time.Duration(r.Scenario.Distance * float64(time.Second)))
+	distance := realTime(time.Duration(r.Scenario.Distance * float64(time.Second)))
 	if distance > 0 {
 		if err := delayPackets(r.Targets, distance); err != nil {
 			return fmt.Errorf("delaying the clients' packets: %w", err)
@@ -45,19 +45,19 @@ func (r *webRole) play(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	// No deadline: a dial would fail by it before the context does.
-	defer time.AfterFunc(inReal(time.Duration(r.Scenario.Length*float64(time.Second))), cancel).Stop()
+	defer time.AfterFunc(realTime(time.Duration(r.Scenario.Length*float64(time.Second))), cancel).Stop()
 	sum, began := sim.NewSummary(r.Scenario), time.Now()
-	out := &webSum{}
+	out := &webResult{}
 	var mu sync.Mutex
 	var running sync.WaitGroup
 	for a := range arrivals {
 		select {
-		case <-time.After(time.Until(began.Add(inReal(a.At)))):
+		case <-time.After(time.Until(began.Add(realTime(a.At)))):
 		case <-ctx.Done():
 		}
 		running.Go(func() {
-			err := request(ctx, r.Targets[a.Entry%len(r.Targets)], a.Entry, inReal(a.Work))
-			ended := time.Duration(float64(time.Since(began)-2*distance) / lifetime)
+			err := request(ctx, r.Targets[a.Entry%len(r.Targets)], a.Entry, realTime(a.Work))
+			ended := time.Duration(float64(time.Since(began)-2*distance) / timeUnit)
 			mu.Lock()
 			defer mu.Unlock()
 			switch {
@@ -88,7 +88,7 @@ func request(ctx context.Context, to netip.AddrPort, entry int, work time.Durati
 		return err
 	}
 	page, err := io.ReadAll(conn)
-	if err == nil && !bytes.Equal(page, httpLast) {
+	if err == nil && !bytes.Equal(page, httpCloseResponse) {
 		return errWrongBytes
 	}
 	return err
@@ -107,8 +107,8 @@ type slotServer struct {
 	ctx   context.Context // of the run
 }
 
-// begin ends what is left of the last run.
-func (s *slotServer) begin(ctx context.Context, slots int, speed float64) {
+// reset ends what is left of the last run.
+func (s *slotServer) reset(ctx context.Context, slots int, speed float64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.ctx, s.slots, s.speed = ctx, make(chan struct{}, slots), speed
@@ -120,14 +120,14 @@ func (s *slotServer) setSpeed(speed float64) {
 	s.speed = speed
 }
 
-func (s *slotServer) now() (context.Context, chan struct{}, float64) {
+func (s *slotServer) settings() (context.Context, chan struct{}, float64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.ctx, s.slots, s.speed
 }
 
 func (s *slotServer) serve(c net.Conn) {
-	ctx, slots, _ := s.now()
+	ctx, slots, _ := s.settings()
 	var work time.Duration
 	buf, n := make([]byte, 256), 0
 	for !bytes.HasSuffix(buf[:n], []byte("\r\n\r\n")) {
@@ -149,10 +149,10 @@ func (s *slotServer) serve(c net.Conn) {
 	case <-ctx.Done():
 		return
 	}
-	_, _, speed := s.now()
+	_, _, speed := s.settings()
 	select {
 	case <-time.After(time.Duration(float64(work) / speed)):
-		c.Write(httpLast)
+		c.Write(httpCloseResponse)
 	case <-ctx.Done():
 	}
 }

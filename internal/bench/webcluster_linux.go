@@ -22,12 +22,12 @@ const plainPort = 8080
 // A webCluster is hosts with routers and servers that wait, clients, and HAProxy on a host of
 // its own. All ways lead to the same servers; carom's to another port.
 type webCluster struct {
-	world
-	sc       sim.Scenario
-	hosts    []*host
-	servers  []*slotServer
-	balancer *host
-	ports    []net.Listener // of the servers
+	testbed
+	sc      sim.Scenario
+	hosts   []*host
+	servers []*slotServer
+	proxy   *host
+	ports   []net.Listener // of the servers
 }
 
 // close ends everything that is running, and removes everything that was created.
@@ -35,12 +35,12 @@ func (c *webCluster) close() error {
 	for _, ln := range c.ports {
 		ln.Close()
 	}
-	return c.world.close()
+	return c.testbed.close()
 }
 
-// routing is what the routers are configured by. Clusters that differ in nothing else need not be
+// routerSettings is what the routers are configured by. Clusters that differ in nothing else need not be
 // built again.
-func routing(sc sim.Scenario) string {
+func routerSettings(sc sim.Scenario) string {
 	return fmt.Sprint(sc.Hosts, sc.Policy, sc.Period, sc.Speeds, sc.Weights, sc.Failing, sc.Distance)
 }
 
@@ -50,7 +50,7 @@ func newWebCluster(ctx context.Context, sc sim.Scenario) (*webCluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &webCluster{world: world{ctx: ctx, dir: dir}, sc: sc}
+	c := &webCluster{testbed: testbed{ctx: ctx, dir: dir}, sc: sc}
 	if err := c.build(); err != nil {
 		return nil, errors.Join(err, c.close())
 	}
@@ -95,7 +95,7 @@ func (c *webCluster) addServer(i int) error {
 		return err
 	}
 	s := &slotServer{number: i, fails: c.sc.Fails(i)}
-	s.begin(c.ctx, 1, 1)
+	s.reset(c.ctx, 1, 1)
 	c.hosts, c.servers = append(c.hosts, h), append(c.servers, s)
 	for _, port := range []int{httpPort, plainPort} {
 		ln, err := h.Listen("tcp", fmt.Sprintf(":%d", port))
@@ -111,7 +111,7 @@ func (c *webCluster) addServer(i int) error {
 func (c *webCluster) router(i int) *routerRole {
 	r := &routerRole{
 		ID: c.hosts[i].Name(), Addr: c.hosts[i].Addr4(), Policy: c.sc.Policy, Weight: new(c.sc.WeightOf(i)),
-		Period: inReal(time.Duration(c.sc.Period * float64(time.Second))),
+		Period: realTime(time.Duration(c.sc.Period * float64(time.Second))),
 	}
 	for _, h := range c.hosts {
 		r.Peers = append(r.Peers, netip.AddrPortFrom(h.Addr4(), reportPort))
@@ -121,7 +121,7 @@ func (c *webCluster) router(i int) *routerRole {
 
 // startBalancer starts what one would buy instead: a host before the others.
 func (c *webCluster) startBalancer() (err error) {
-	if c.balancer, err = c.addHost("balancer", port(0, 201)); err != nil {
+	if c.proxy, err = c.addHost("balancer", port(0, 201)); err != nil {
 		return err
 	}
 	var conf strings.Builder
@@ -143,7 +143,7 @@ listen web
 	if err := os.WriteFile(path, []byte(conf.String()), 0o644); err != nil {
 		return err
 	}
-	p, err := startChild(c.balancer.Host, "haproxy", exec.Command("haproxy", "-db", "-f", path))
+	p, err := startChild(c.proxy.Host, "haproxy", exec.Command("haproxy", "-db", "-f", path))
 	c.others = append(c.others, p)
 	if err != nil {
 		return err
@@ -153,7 +153,7 @@ listen web
 
 func (c *webCluster) awaitListening(p *child) error {
 	for deadline := time.Now().Add(startTimeout); time.Now().Before(deadline); {
-		conn, err := c.balancer.DialContext(c.ctx, "tcp", net.JoinHostPort(c.balancer.Addr4().String(), fmt.Sprint(httpPort)))
+		conn, err := c.proxy.DialContext(c.ctx, "tcp", net.JoinHostPort(c.proxy.Addr4().String(), fmt.Sprint(httpPort)))
 		if err == nil {
 			return conn.Close()
 		}
@@ -168,8 +168,8 @@ func (c *webCluster) awaitListening(p *child) error {
 func (c *webCluster) targets(way string) (list []netip.AddrPort) {
 	port := uint16(httpPort)
 	switch way {
-	case byBalancer:
-		return []netip.AddrPort{netip.AddrPortFrom(c.balancer.Addr4(), httpPort)}
+	case byHAProxy:
+		return []netip.AddrPort{netip.AddrPortFrom(c.proxy.Addr4(), httpPort)}
 	case byDNS:
 		port = plainPort
 	}
@@ -179,15 +179,15 @@ func (c *webCluster) targets(way string) (list []netip.AddrPort) {
 	return list
 }
 
-// play gives the cluster the requests of a scenario, and returns what the clients saw and what it cost.
-func (c *webCluster) play(sc sim.Scenario, way string) (r sim.Result, _ cost, err error) {
+// runScenario gives the cluster the requests of a scenario, and returns what the clients saw and what it cost.
+func (c *webCluster) runScenario(sc sim.Scenario, way string) (r sim.Result, _ cost, err error) {
 	ctx, cancel := context.WithCancel(c.ctx)
 	defer cancel()
 	for i, s := range c.servers {
-		s.begin(ctx, sc.Slots, sc.Speeds[i%len(sc.Speeds)])
+		s.reset(ctx, sc.Slots, sc.Speeds[i%len(sc.Speeds)])
 	}
 	for _, e := range sc.Events {
-		at := time.AfterFunc(inReal(time.Duration(e.At*float64(time.Second))), func() {
+		at := time.AfterFunc(realTime(time.Duration(e.At*float64(time.Second))), func() {
 			for i := range max(e.Count, 1) {
 				c.servers[e.Host+i].setSpeed(e.Speed)
 			}
@@ -198,7 +198,7 @@ func (c *webCluster) play(sc sim.Scenario, way string) (r sim.Result, _ cost, er
 	if err != nil {
 		return r, cost{}, err
 	}
-	client, err := startRole(c.client.Host, "clients", role{Web: &webRole{Scenario: sc, Targets: c.targets(way)}})
+	client, err := startRole(c.client.Host, "clients", role{Web: &webClientRole{Scenario: sc, Targets: c.targets(way)}})
 	if err != nil {
 		return r, cost{}, err
 	}
@@ -227,7 +227,7 @@ type meters struct {
 }
 
 func (c *webCluster) readMeters(way string) (m meters, err error) {
-	for _, h := range append([]*host{c.client, c.balancer}, c.hosts...) {
+	for _, h := range append([]*host{c.client, c.proxy}, c.hosts...) {
 		link, err := h.Netlink().LinkByName("eth0")
 		if err != nil {
 			return m, err
@@ -237,20 +237,20 @@ func (c *webCluster) readMeters(way string) (m meters, err error) {
 	for _, s := range c.servers {
 		m.requests, m.redirected = m.requests+s.requests.Load(), m.redirected+s.redirected.Load()
 	}
-	m.cpu, err = processCPU(c.working(way))
+	m.cpu, err = processCPU(c.processesOf(way))
 	return m, err
 }
 
-// working returns the processes that have a part in a way, but for the clients. The servers
+// processesOf returns the processes that have a part in a way, but for the clients. The servers
 // are in this one. What the kernel does for packets is counted where it does it, nearly always in the
 // process that sends them.
-func (c *webCluster) working(way string) []int {
+func (c *webCluster) processesOf(way string) []int {
 	pids := []int{os.Getpid()}
 	switch way {
 	case byCarom:
-		return append(pids, tree(c.forwarder)...)
-	case byBalancer:
-		return append(pids, tree(c.others)...)
+		return append(pids, withWorkers(c.forwarder)...)
+	case byHAProxy:
+		return append(pids, withWorkers(c.others)...)
 	}
 	return pids
 }

@@ -30,8 +30,8 @@ func TestWebCluster(t *testing.T) {
 	for range arrivals {
 		sent++
 	}
-	for _, w := range ways {
-		r, spent, err := c.play(sc, w.name)
+	for _, w := range balancers {
+		r, spent, err := c.runScenario(sc, w.name)
 		require.NoError(t, err, w.name)
 		require.Positive(t, spent.CPU)
 		require.Greater(t, spent.Packets, 5.0)

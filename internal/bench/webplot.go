@@ -16,14 +16,14 @@ import (
 
 // plot draws response time and throughput against the load.
 func (s *webStudy) plot(out, file string) error {
-	row, err := plotLoads(s.Cells)
+	row, err := plotAgainstLoad(s.Cells)
 	if err != nil {
 		return err
 	}
 	return chart.Save(filepath.Join(out, file), row)
 }
 
-func plotLoads(cells []*webCell) ([]*plot.Plot, error) {
+func plotAgainstLoad(cells []*webCell) ([]*plot.Plot, error) {
 	hosts := cells[0].Scenario.Hosts
 	const x = "offered load (dashed: simulated)"
 	response := chart.Axes(fmt.Sprintf("%d hosts: 99th percentile of response times", hosts), x, "ms", false, true)
@@ -34,18 +34,18 @@ func plotLoads(cells []*webCell) ([]*plot.Plot, error) {
 		loads = append(loads, plot.Tick{Value: c.Scenario.Load, Label: fmt.Sprint(c.Scenario.Load)})
 	}
 	response.X.Tick.Marker, served.X.Tick.Marker = loads, loads
-	return []*plot.Plot{response, served}, errors.Join(addWays(response, cells, p99Of), addWays(served, cells, servedOf))
+	return []*plot.Plot{response, served}, errors.Join(addCurves(response, cells, p99Of), addCurves(served, cells, servedOf))
 }
 
-// addWays adds a line for each way: whole and with dots what was measured, dashed what was
+// addCurves adds a line for each way: whole and with dots what was measured, dashed what was
 // simulated.
-func addWays(p *plot.Plot, cells []*webCell, of func(sim.Result) float64) error {
-	for i, way := range []string{byDNS, byBalancer, byCarom, byOneQueue} {
+func addCurves(p *plot.Plot, cells []*webCell, of func(sim.Result) float64) error {
+	for i, way := range []string{byDNS, byHAProxy, byCarom, byOneQueue} {
 		var got, simulated plotter.XYs
 		for _, c := range cells {
-			simulated = append(simulated, plotter.XY{X: c.Scenario.Load, Y: figures(c.Simulated[way], of).median()})
+			simulated = append(simulated, plotter.XY{X: c.Scenario.Load, Y: extract(c.Simulated[way], of).median()})
 			if c.Got[way] != nil {
-				got = append(got, plotter.XY{X: c.Scenario.Load, Y: figures(c.Got[way], of).median()})
+				got = append(got, plotter.XY{X: c.Scenario.Load, Y: extract(c.Got[way], of).median()})
 			}
 		}
 		colour := chart.Colours[[]int{1, 4, 0, 6}[i]]

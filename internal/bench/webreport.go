@@ -94,7 +94,7 @@ func (e *evaluation) write(out string) error {
 		writeTargets(&b, targets)
 	}
 	b.WriteString(evaluationResults)
-	ways := []string{byDNS, byBalancer, byCarom, byOneQueue}
+	ways := []string{byDNS, byHAProxy, byCarom, byOneQueue}
 	e.writeResults(&b, "median, ms", ways, medianOf)
 	e.writeResults(&b, "99th percentile, ms", ways, p99Of)
 	e.writeCosts(&b)
@@ -111,7 +111,7 @@ func (e *evaluation) write(out string) error {
 func (s *webStudy) targets() (targets []target) {
 	for _, c := range s.Cells {
 		if c.Scenario.Load > 1 {
-			served := figures(c.Got[byCarom], servedOf).median() / figures(c.Simulated[byOneQueue], servedOf).median()
+			served := extract(c.Got[byCarom], servedOf).median() / extract(c.Simulated[byOneQueue], servedOf).median()
 			targets = append(targets, atLeast(fmt.Sprintf("Load %g: served ÷ capacity", c.Scenario.Load), served, 0.97))
 		}
 		add := func(what string, limit float64, measure func() float64) {
@@ -120,12 +120,12 @@ func (s *webStudy) targets() (targets []target) {
 			}
 		}
 		ratio := func(of func(sim.Result) float64) func() float64 {
-			return func() float64 { return ratios(figures(c.results(byCarom), of), figures(c.results(byBalancer), of)) }
+			return func() float64 { return medianRatio(extract(c.results(byCarom), of), extract(c.results(byHAProxy), of)) }
 		}
 		add("median ÷ HAProxy's", s.Targets.Median, ratio(medianOf))
 		add("99th percentile ÷ HAProxy's", s.Targets.P99, ratio(p99Of))
 		add("CPU ÷ HAProxy's", s.Targets.CPU, func() float64 {
-			return ratios(figures(c.Costs[byCarom], cpuOf), figures(c.Costs[byBalancer], cpuOf))
+			return medianRatio(extract(c.Costs[byCarom], cpuOf), extract(c.Costs[byHAProxy], cpuOf))
 		})
 		add("share failed", s.Targets.Failed, func() float64 { return c.cost(byCarom).Failed })
 	}
@@ -134,7 +134,7 @@ func (s *webStudy) targets() (targets []target) {
 
 // cost returns the medians of a way's costs.
 func (c *webCell) cost(way string) cost {
-	median := func(of func(cost) float64) float64 { return figures(c.Costs[way], of).median() }
+	median := func(of func(cost) float64) float64 { return extract(c.Costs[way], of).median() }
 	return cost{
 		CPU: median(cpuOf), Packets: median(func(c cost) float64 { return c.Packets }),
 		Redirected: median(func(c cost) float64 { return c.Redirected }), Failed: median(func(c cost) float64 { return c.Failed }),
@@ -144,21 +144,21 @@ func (c *webCell) cost(way string) cost {
 // writeCosts writes the table of what a request costs.
 func (e *evaluation) writeCosts(b *bytes.Buffer) {
 	lines := [][]string{{"for a request", "µs, DNS", "µs, HAProxy", "µs, carom", "packets, DNS", "packets, HAProxy", "packets, carom", "redirected"}}
-	for s, c := range e.listed() {
+	for s, c := range e.listedCells() {
 		if isSimulatedOnly(c.Scenario) {
 			continue
 		}
-		dns, central, carom := c.cost(byDNS), c.cost(byBalancer), c.cost(byCarom)
+		dns, central, carom := c.cost(byDNS), c.cost(byHAProxy), c.cost(byCarom)
 		lines = append(lines, []string{
-			s.label(c), figure(dns.CPU), figure(central.CPU), figure(carom.CPU),
-			figure(dns.Packets), figure(central.Packets), figure(carom.Packets), figure(carom.Redirected),
+			s.label(c), formatNumber(dns.CPU), formatNumber(central.CPU), formatNumber(carom.CPU),
+			formatNumber(dns.Packets), formatNumber(central.Packets), formatNumber(carom.Packets), formatNumber(carom.Redirected),
 		})
 	}
-	writeLines(b, lines)
+	writeTable(b, lines)
 }
 
-// listed iterates over the cells that the tables show. One load is enough, since the plot has the others.
-func (e *evaluation) listed() iter.Seq2[*webStudy, *webCell] {
+// listedCells iterates over the cells that the tables show. One load is enough, since the plot has the others.
+func (e *evaluation) listedCells() iter.Seq2[*webStudy, *webCell] {
 	return func(yield func(*webStudy, *webCell) bool) {
 		for i := range e.Studies {
 			s := &e.Studies[i]
@@ -172,8 +172,8 @@ func (e *evaluation) listed() iter.Seq2[*webStudy, *webCell] {
 	}
 }
 
-// ratios returns the median of the rounds' ratios.
-func ratios(is, base samples) float64 {
+// medianRatio returns the median of the rounds' ratios.
+func medianRatio(is, base samples) float64 {
 	t := newTable("", []string{""}, []string{"is", "base"})
 	t.Samples[0][0], t.Samples[0][1] = is, base
 	return t.ratio("", "is", "base")
@@ -184,7 +184,7 @@ func (s *webStudy) describe(b *bytes.Buffer, out string) error {
 	fmt.Fprintf(b, "**%s.** %s", s.Title, s.Note)
 	if c := s.Cells[0]; c.Scenario.Failing > 0 {
 		fmt.Fprintf(b, " With DNS alone %.1f %% of the requests fail, with HAProxy %.1f %%, and with carom %.1f %%.",
-			100*c.cost(byDNS).Failed, 100*c.cost(byBalancer).Failed, 100*c.cost(byCarom).Failed)
+			100*c.cost(byDNS).Failed, 100*c.cost(byHAProxy).Failed, 100*c.cost(byCarom).Failed)
 	}
 	b.WriteString("\n\n")
 	if !s.sweeps("load") {
@@ -198,14 +198,14 @@ func (s *webStudy) describe(b *bytes.Buffer, out string) error {
 // writeResults writes a table of one figure for all studies.
 func (e *evaluation) writeResults(b *bytes.Buffer, title string, ways []string, of func(sim.Result) float64) {
 	lines := [][]string{append([]string{title}, ways...)}
-	for s, c := range e.listed() {
+	for s, c := range e.listedCells() {
 		line := []string{s.label(c)}
 		for _, way := range ways {
-			line = append(line, figure(figures(c.results(way), of).median()))
+			line = append(line, formatNumber(extract(c.results(way), of).median()))
 		}
 		lines = append(lines, line)
 	}
-	writeLines(b, lines)
+	writeTable(b, lines)
 }
 
 // label returns the study's title, and the values in which a cell differs from its others.

@@ -26,7 +26,7 @@ func runWeb(ctx context.Context, o *options) error {
 	if missing := lacks("haproxy")(); missing != "" {
 		return errors.New(missing)
 	}
-	fmt.Fprintf(os.Stderr, "measuring takes about %v\n", duration(studies).Round(time.Minute/2))
+	fmt.Fprintf(os.Stderr, "measuring takes about %v\n", estimateDuration(studies).Round(time.Minute/2))
 	for i := range studies {
 		if err := studies[i].simulate(ctx); err != nil {
 			return err
@@ -42,13 +42,13 @@ func runWeb(ctx context.Context, o *options) error {
 	return e.write(o.out)
 }
 
-// duration is about how long the studies take to measure.
-func duration(studies []webStudy) (sum time.Duration) {
+// estimateDuration is about how long the studies take to measure.
+func estimateDuration(studies []webStudy) (sum time.Duration) {
 	for _, s := range studies {
 		for _, c := range s.Cells {
-			length := inReal(time.Duration(c.Scenario.Length * float64(time.Second)))
+			length := realTime(time.Duration(c.Scenario.Length * float64(time.Second)))
 			if !isSimulatedOnly(c.Scenario) {
-				sum += time.Duration(len(c.Seeds)*(len(ways)-1)+1) * (length + betweenRuns)
+				sum += time.Duration(len(c.Seeds)*(len(balancers)-1)+1) * (length + betweenRuns)
 			}
 		}
 	}
@@ -71,10 +71,10 @@ func (s *webStudy) simulate(ctx context.Context) error {
 }
 
 func (c *webCell) simulate(ctx context.Context, seed uint64) error {
-	for _, w := range ways {
+	for _, w := range balancers {
 		sc := c.Scenario
 		sc.Seed = seed
-		w.simulated(&sc)
+		w.adapt(&sc)
 		r, err := sim.Run(ctx, sc, nil)
 		if err != nil {
 			return err
@@ -93,7 +93,7 @@ func (c *webCell) simulate(ctx context.Context, seed uint64) error {
 func (s *webStudy) measure(ctx context.Context) error {
 	for from := 0; from < len(s.Cells); {
 		to := from + 1
-		for to < len(s.Cells) && routing(s.Cells[to].Scenario) == routing(s.Cells[from].Scenario) {
+		for to < len(s.Cells) && routerSettings(s.Cells[to].Scenario) == routerSettings(s.Cells[from].Scenario) {
 			to++
 		}
 		if err := measureCells(ctx, s.Name, s.Cells[from:to]); err != nil {
@@ -115,14 +115,14 @@ func measureCells(ctx context.Context, name string, cells []*webCell) (err error
 		return err
 	}
 	defer func() { err = errors.Join(err, c.close()) }()
-	order := slices.Clone(ways)
+	order := slices.Clone(balancers)
 	for _, cell := range cells {
 		for _, seed := range cell.Seeds {
 			for _, w := range order {
 				if w.name == byDNS && seed != cell.Seeds[0] {
 					continue // it is far from the others, and has no target
 				}
-				if err := cell.play(c, seed, w.name); err != nil {
+				if err := cell.measureOnce(c, seed, w.name); err != nil {
 					return fmt.Errorf("%s, %s: %w", name, w.name, err)
 				}
 			}
@@ -132,10 +132,10 @@ func measureCells(ctx context.Context, name string, cells []*webCell) (err error
 	return nil
 }
 
-func (c *webCell) play(on *webCluster, seed uint64, way string) error {
+func (c *webCell) measureOnce(on *webCluster, seed uint64, way string) error {
 	sc := c.Scenario
 	sc.Seed = seed
-	r, spent, err := on.play(sc, way)
+	r, spent, err := on.runScenario(sc, way)
 	if err != nil {
 		return err
 	}

@@ -9,31 +9,31 @@ import (
 	"github.com/carom-dpr/carom/internal/sim"
 )
 
-// A way is a method to distribute requests to the hosts of a web cluster.
-type way struct {
+// A balancer is a method to distribute requests to the hosts of a web cluster.
+type balancer struct {
 	name string
-	// simulated adapts a scenario for the simulation of this method.
-	simulated func(*sim.Scenario)
+	// adapt adapts a scenario for the simulation of this method.
+	adapt func(*sim.Scenario)
 }
 
 // The methods. The last one, which is close to the best possible, is calculated.
 const (
 	byDNS      = "round-robin DNS alone"
-	byBalancer = "HAProxy"
+	byHAProxy  = "HAProxy"
 	byCarom    = "carom"
 	byOneQueue = "one queue for all"
 )
 
-var ways = []way{
+var balancers = []balancer{
 	{byDNS, func(sc *sim.Scenario) { sc.Policy, sc.Period, sc.Least = "stay", 0, 0 }},
-	{byBalancer, func(sc *sim.Scenario) {
+	{byHAProxy, func(sc *sim.Scenario) {
 		sc.Policy, sc.Routers, sc.Period, sc.Least, sc.Hop = "least-connections", 1, 0, 0, 0
 	}},
 	{byCarom, func(*sim.Scenario) {}},
 }
 
-// lifetime is the simulator's unit of time in a real cluster: the mean duration of a request.
-const lifetime = 100e-3 // seconds
+// timeUnit is the simulator's unit of time in a real cluster: the mean duration of a request.
+const timeUnit = 100e-3 // seconds
 
 // maxWaiting limits the waiting requests at the end of a run, since each needs sockets.
 const maxWaiting = 4000
@@ -57,7 +57,7 @@ func readStudies(pattern string, short bool) (studies []webStudy, err error) {
 			return nil, fmt.Errorf("%s: %w", file, err)
 		}
 		for _, sc := range list {
-			if err := playable(sc); err != nil {
+			if err := checkRunnable(sc); err != nil {
 				return nil, fmt.Errorf("%s: %w", file, err)
 			}
 			s.add(sc.WithDefaults())
@@ -89,8 +89,8 @@ func (s *webStudy) sweeps(field string) bool {
 	return slices.ContainsFunc(s.Sweep, func(a sim.Axis) bool { return a.Field == field })
 }
 
-// playable returns an error if a real cluster cannot run the scenario.
-func playable(sc sim.Scenario) error {
+// checkRunnable returns an error if a real cluster cannot run the scenario.
+func checkRunnable(sc sim.Scenario) error {
 	sc = sc.WithDefaults()
 	waiting := (sc.Load - 1) * sc.Conns() / sc.Load
 	switch {
@@ -157,8 +157,8 @@ func (c *webCell) results(way string) []sim.Result {
 	return c.Got[way]
 }
 
-// figures returns one value of each result.
-func figures[T any](results []T, of func(T) float64) (s samples) {
+// extract returns one value of each result.
+func extract[T any](results []T, of func(T) float64) (s samples) {
 	for _, r := range results {
 		s = append(s, of(r))
 	}
@@ -166,8 +166,8 @@ func figures[T any](results []T, of func(T) float64) (s samples) {
 }
 
 func cpuOf(c cost) float64          { return c.CPU }
-func medianOf(r sim.Result) float64 { return r.P50 * lifetime * 1e3 }
-func p99Of(r sim.Result) float64    { return r.P99 * lifetime * 1e3 }
+func medianOf(r sim.Result) float64 { return r.P50 * timeUnit * 1e3 }
+func p99Of(r sim.Result) float64    { return r.P99 * timeUnit * 1e3 }
 
 // servedOf returns the throughput as a share of the hosts' mean capacity.
 func servedOf(r sim.Result) float64 {

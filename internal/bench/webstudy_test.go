@@ -11,7 +11,7 @@ import (
 	"github.com/carom-dpr/carom/internal/sim"
 )
 
-func TestScenariosThatCannotBe(t *testing.T) {
+func TestInvalidScenarios(t *testing.T) {
 	for text, says := range map[string]string{
 		`{"scenario": {"hosts": 0}}`:                                      "hosts=0: it cannot be zero",
 		`{"scenario": {"hosts": -1}}`:                                     "hosts: -1 is not from 1",
@@ -48,7 +48,7 @@ func testEvaluation(t *testing.T, short bool) {
 			for k, seed := range c.Seeds {
 				r := sim.Result{Scenario: c.Scenario, Finished: 900, P50: 0.7, P99: 5}
 				r.Scenario.Seed = seed
-				for _, w := range ways {
+				for _, w := range balancers {
 					c.Simulated[w.name] = append(c.Simulated[w.name], r)
 					c.Got[w.name] = append(c.Got[w.name], r)
 					c.Costs[w.name] = append(c.Costs[w.name], cost{CPU: float64(500 + k)})

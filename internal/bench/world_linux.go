@@ -15,9 +15,9 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 )
 
-// A world is a network with a client, an entry host and a server, and one way to get
+// A testbed is a network with a client, an entry host and a server, and one way to get
 // from the one to the other. All worlds stand at once and are idle but one.
-type world struct {
+type testbed struct {
 	name      string
 	ctx       context.Context
 	lab       *lab.Lab
@@ -48,7 +48,7 @@ type forwarder struct {
 	// missing says what this machine lacks for it, "" if nothing.
 	missing func() string
 	// set makes it; it may change the world's target.
-	set   func(w *world) error
+	set   func(w *testbed) error
 	noUDP bool
 	// aside keeps it out of the table: it is for rows of its own.
 	aside bool
@@ -66,21 +66,21 @@ const (
 	atEntry  = 'e'
 )
 
-// newWorld builds a world and waits until the client reaches a server through the
+// newTestbed builds a world and waits until the client reaches a server through the
 // forwarder. If it fails nothing is left behind.
-func newWorld(ctx context.Context, f *forwarder) (*world, error) {
+func newTestbed(ctx context.Context, f *forwarder) (*testbed, error) {
 	dir, err := os.MkdirTemp("", "carom-bench-")
 	if err != nil {
 		return nil, err
 	}
-	w := &world{name: f.name, ctx: ctx, dir: dir, answers: atServer, noUDP: f.noUDP, baseline: f.baseline, user: f.user}
+	w := &testbed{name: f.name, ctx: ctx, dir: dir, answers: atServer, noUDP: f.noUDP, baseline: f.baseline, user: f.user}
 	if err := w.build(f); err != nil {
 		return nil, errors.Join(fmt.Errorf("%s: %w", f.name, err), w.close())
 	}
 	return w, nil
 }
 
-func (w *world) build(f *forwarder) (err error) {
+func (w *testbed) build(f *forwarder) (err error) {
 	if w.lab, err = lab.New(lab.Config{}); err != nil {
 		return err
 	}
@@ -124,7 +124,7 @@ func port(network byte, i int) lab.Port {
 }
 
 // addRouter connects the two networks.
-func (w *world) addRouter() error {
+func (w *testbed) addRouter() error {
 	ports := []lab.Port{port(0, 254), port(1, 254)}
 	if _, err := w.lab.AddRouter("router", ports...); err != nil {
 		return err
@@ -143,7 +143,7 @@ func (w *world) addRouter() error {
 	return nil
 }
 
-func (w *world) addHost(name string, p lab.Port) (*host, error) {
+func (w *testbed) addHost(name string, p lab.Port) (*host, error) {
 	h, err := w.lab.AddHostWithPorts(name, p)
 	if err != nil {
 		return nil, err
@@ -166,7 +166,7 @@ func (w *world) addHost(name string, p lab.Port) (*host, error) {
 	return &host{Host: h}, nil
 }
 
-func (w *world) serve(h *host, r serverRole) error {
+func (w *testbed) serve(h *host, r serverRole) error {
 	c, err := startRole(h.Host, "server", role{Server: &r, Cgroup: h.cgroup})
 	if err != nil {
 		return err
@@ -176,10 +176,10 @@ func (w *world) serve(h *host, r serverRole) error {
 }
 
 // awaitReachable waits until the right server answers the client.
-func (w *world) awaitReachable() error {
+func (w *testbed) awaitReachable() error {
 	deadline := time.Now().Add(startTimeout)
 	for {
-		got, err := w.ask(w.client, w.target, cmdWho, 1)
+		got, err := w.ask(w.client, w.target, cmdName, 1)
 		if err == nil && got[0] == w.answers {
 			return nil
 		}
@@ -193,7 +193,7 @@ func (w *world) awaitReachable() error {
 }
 
 // forwards returns an error if a process of the forwarder has ended.
-func (w *world) forwards() error {
+func (w *testbed) forwards() error {
 	for _, c := range w.forwarder {
 		if err := c.lives(); err != nil {
 			return err
@@ -202,7 +202,7 @@ func (w *world) forwards() error {
 	return nil
 }
 
-func (w *world) pause(d time.Duration) error {
+func (w *testbed) pause(d time.Duration) error {
 	select {
 	case <-w.ctx.Done():
 		return w.ctx.Err()
@@ -212,7 +212,7 @@ func (w *world) pause(d time.Duration) error {
 }
 
 // ask sends a command to a bulk server and returns the n bytes of its answer.
-func (w *world) ask(from *host, to netip.Addr, cmd byte, n int) ([]byte, error) {
+func (w *testbed) ask(from *host, to netip.Addr, cmd byte, n int) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(w.ctx, 5*time.Second)
 	defer cancel()
 	c, err := from.DialContext(ctx, "tcp", netip.AddrPortFrom(to, bulkPort).String())
@@ -230,7 +230,7 @@ func (w *world) ask(from *host, to netip.Addr, cmd byte, n int) ([]byte, error) 
 }
 
 // answering returns the host whose server answers the client.
-func (w *world) answering() *host {
+func (w *testbed) answering() *host {
 	if w.answers == atEntry {
 		return w.entry
 	}
@@ -239,7 +239,7 @@ func (w *world) answering() *host {
 
 // limit bounds what leaves the client and the server to a rate in bytes a second, as
 // a link would, and returns how to undo it.
-func (w *world) limit(rate uint64) (undo func() error, err error) {
+func (w *testbed) limit(rate uint64) (undo func() error, err error) {
 	var undos []func() error
 	undo = func() error {
 		var errs []error
@@ -276,7 +276,7 @@ const (
 
 // close ends all processes, the forwarder's first so that routers undo their wiring,
 // and removes all that was made.
-func (w *world) close() error {
+func (w *testbed) close() error {
 	var errs []error
 	for _, c := range append(w.forwarder, w.others...) {
 		errs = append(errs, c.stop())

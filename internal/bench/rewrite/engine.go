@@ -50,7 +50,7 @@ func openEngine(n *network) (*engine, error) {
 	if err := errors.Join(e.SetPeers(peers), e.SetSnapshot("web", &policies.RoundRobin{}, &lb.Snapshot{Hosts: hosts}, e.now)); err != nil {
 		return nil, errors.Join(err, e.Close())
 	}
-	n.shakeHands(Batch, func(pkts []dpr.Packet, first int, flags dprtest.Flags) {
+	n.sendHandshakes(Batch, func(pkts []dpr.Packet, first int, flags dprtest.Flags) {
 		if flags != dprtest.SYN|dprtest.ACK { // it changes nothing, and takes time
 			e.Process(pkts, e.now)
 		}

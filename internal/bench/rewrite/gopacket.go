@@ -59,8 +59,8 @@ func addGopacket[A address](n *network, add func(string, func([]dpr.Packet))) {
 	add(InPlace, g.patch)
 }
 
-// find decodes a packet and returns its new ends.
-func (g *gopacketNAT[A]) find(pkt []byte) (header.PackedTuple, bool) {
+// lookUp decodes a packet and returns its new ends.
+func (g *gopacketNAT[A]) lookUp(pkt []byte) (header.PackedTuple, bool) {
 	if g.parser.DecodeLayers(pkt, &g.decoded) != nil || len(g.decoded) < 2 {
 		return header.PackedTuple{}, false
 	}
@@ -76,7 +76,7 @@ func (g *gopacketNAT[A]) find(pkt []byte) (header.PackedTuple, bool) {
 func (g *gopacketNAT[A]) serialize(pkts []dpr.Packet) {
 	for i := range pkts {
 		p := &pkts[i]
-		to, known := g.find(p.Bytes())
+		to, known := g.lookUp(p.Bytes())
 		if !known {
 			continue
 		}
@@ -110,17 +110,17 @@ func putAddr(b []byte, a [2]uint64) {
 func (g *gopacketNAT[A]) patch(pkts []dpr.Packet) {
 	for i := range pkts {
 		b := pkts[i].Bytes()
-		to, known := g.find(b)
+		to, known := g.lookUp(b)
 		if !known {
 			continue
 		}
 		header.RewriteTCP(b, len(b)-len(g.tcp.Contents)-len(g.tcp.Payload), &to, false)
-		g.hop(b)
+		g.decrementHops(b)
 	}
 }
 
-// hop lowers a packet's hop limit if the case calls for that.
-func (n *network) hop(pkt []byte) {
+// decrementHops lowers a packet's hop limit if the case calls for that.
+func (n *network) decrementHops(pkt []byte) {
 	if n.Backend {
 		header.DecrementHops(pkt)
 	}

@@ -45,7 +45,7 @@ func openGvisor(n *network) (*gvisorNAT, error) {
 		setChain(stack.Postrouting, snat)
 	}
 	g.tables.ReplaceTable(stack.NATID, nat, n.IPv6)
-	n.shakeHands(1, func(pkts []dpr.Packet, first int, flags dprtest.Flags) {
+	n.sendHandshakes(1, func(pkts []dpr.Packet, first int, flags dprtest.Flags) {
 		to := n.leaving(&n.flows[first], request) // only a flow's first packet meets the rules
 		dnat.Addr, dnat.Port = tcpip.AddrFromSlice(to.dst.Addr().AsSlice()), to.dst.Port()
 		snat.Addr, snat.Port = tcpip.AddrFromSlice(to.src.Addr().AsSlice()), to.src.Port()
@@ -97,6 +97,6 @@ func (g *gvisorNAT) translateOne(b []byte, fromServer bool) {
 	}
 	if ok {
 		copy(b[copy(b, pkt.NetworkHeader().Slice()):], pkt.TransportHeader().Slice())
-		g.hop(b)
+		g.decrementHops(b)
 	}
 }

@@ -70,9 +70,9 @@ func (n *network) at(host uint32, port uint16) netip.AddrPort {
 }
 
 // arriving returns the ends of a packet before translation.
-func (n *network) arriving(f *flow, way direction) ends {
+func (n *network) arriving(f *flow, dir direction) ends {
 	switch {
-	case way == request:
+	case dir == request:
 		return ends{n.at(f.client, clientPort), n.at(frontend, servicePort)}
 	case n.Backend:
 		return ends{n.at(f.server, backendPort), n.at(thisHost, f.port)}
@@ -81,8 +81,8 @@ func (n *network) arriving(f *flow, way direction) ends {
 }
 
 // leaving returns the ends of a packet after translation.
-func (n *network) leaving(f *flow, way direction) ends {
-	other := n.arriving(f, reply-way)
+func (n *network) leaving(f *flow, dir direction) ends {
+	other := n.arriving(f, reply-dir)
 	return ends{other.dst, other.src}
 }
 
@@ -126,11 +126,11 @@ type feeder struct {
 	buffers, pkts []dpr.Packet
 }
 
-// isn is the initial sequence number of all clients and servers.
-const isn = 1
+// initialSeq is the initial sequence number of all clients and servers.
+const initialSeq = 1
 
 func newFeeder(n *network) *feeder {
-	f := &feeder{position: position{0, isn + 1}, network: n, buffers: dpr.NewPackets(Batch, Long), pkts: make([]dpr.Packet, Batch)}
+	f := &feeder{position: position{0, initialSeq + 1}, network: n, buffers: dpr.NewPackets(Batch, Long), pkts: make([]dpr.Packet, Batch)}
 	f.setKind(dprtest.ACK, Short)
 	return f
 }
@@ -142,13 +142,13 @@ func (f *feeder) setKind(flags dprtest.Flags, size int) {
 	if n.Backend {
 		blank.server = 0
 	}
-	for way := range f.templates {
-		t, e := &f.templates[way], n.arriving(&blank, direction(way))
+	for dir := range f.templates {
+		t, e := &f.templates[dir], n.arriving(&blank, direction(dir))
 		pkt := dprtest.TCP(e.src, e.dst, dprtest.Options{Flags: flags, TTL: arrivingTTL, Payload: makePayload(f.payload)})
 		copy(t.headers[:], pkt)
 		t.ipSum, t.tcpSum = uint64(^be.Uint16(pkt[10:])), uint64(^be.Uint16(pkt[n.l4+16:]))
 		t.hostAt = n.l4 - 4
-		if direction(way) == request || n.Backend {
+		if direction(dir) == request || n.Backend {
 			t.hostAt -= e.src.Addr().BitLen() / 8
 		}
 		for i := range f.buffers {
@@ -158,9 +158,9 @@ func (f *feeder) setKind(flags dprtest.Flags, size int) {
 }
 
 // flowAt returns the flow at an index of a pass. Its reply comes half a pass after its request.
-func (f *feeder) flowAt(index int, way direction) *flow {
+func (f *feeder) flowAt(index int, dir direction) *flow {
 	flows := f.network.flows
-	if index += int(way) * (len(flows) / 2); index >= len(flows) {
+	if index += int(dir) * (len(flows) / 2); index >= len(flows) {
 		index -= len(flows)
 	}
 	return &flows[index]
@@ -184,14 +184,14 @@ func (f *feeder) next() []dpr.Packet {
 }
 
 // write makes the i-th packet of the batch.
-func (f *feeder) write(i int, fl *flow, way direction, seq, ack uint32) {
-	n, t, p := f.network, &f.templates[way], &f.pkts[i]
+func (f *feeder) write(i int, fl *flow, dir direction, seq, ack uint32) {
+	n, t, p := f.network, &f.templates[dir], &f.pkts[i]
 	p.Buf, p.Off, p.Len, p.Peer = f.buffers[i].Buf, dpr.Headroom, f.size, 0
 	b := (*[len(t.headers)]byte)(p.Buf[dpr.Headroom:])
 	*b = t.headers
 	tcp := (*[header.TCPLen]byte)(b[n.l4:])
 	host, sum := fl.client, t.tcpSum+uint64(seq)+uint64(ack)
-	if way == reply {
+	if dir == reply {
 		if n.Backend {
 			host = fl.server
 		}
@@ -208,18 +208,18 @@ func (f *feeder) write(i int, fl *flow, way direction, seq, ack uint32) {
 
 func finishSum(sum uint64) uint16 { return ^checksum.Fold(uint32(sum>>16 + sum&0xffff)) }
 
-// shakeHands passes the handshakes of all flows to a function, in batches of some length. first is the index of
+// sendHandshakes passes the handshakes of all flows to a function, in batches of some length. first is the index of
 // a batch's first flow.
-func (n *network) shakeHands(batch int, handle func(pkts []dpr.Packet, first int, flags dprtest.Flags)) {
+func (n *network) sendHandshakes(batch int, handle func(pkts []dpr.Packet, first int, flags dprtest.Flags)) {
 	steps := []struct {
 		flags    dprtest.Flags
-		way      direction
+		dir      direction
 		seq, ack uint32
 		*feeder
 	}{
-		{dprtest.SYN, request, isn, 0, newFeeder(n)},
-		{dprtest.SYN | dprtest.ACK, reply, isn, isn + 1, newFeeder(n)},
-		{dprtest.ACK, request, isn + 1, isn + 1, newFeeder(n)},
+		{dprtest.SYN, request, initialSeq, 0, newFeeder(n)},
+		{dprtest.SYN | dprtest.ACK, reply, initialSeq, initialSeq + 1, newFeeder(n)},
+		{dprtest.ACK, request, initialSeq + 1, initialSeq + 1, newFeeder(n)},
 	}
 	for _, s := range steps {
 		s.setKind(s.flags, n.l4+header.TCPLen)
@@ -228,7 +228,7 @@ func (n *network) shakeHands(batch int, handle func(pkts []dpr.Packet, first int
 		flows := n.flows[first:min(first+batch, len(n.flows))]
 		for _, s := range steps {
 			for i := range flows {
-				s.write(i, &flows[i], s.way, s.seq, s.ack)
+				s.write(i, &flows[i], s.dir, s.seq, s.ack)
 			}
 			handle(s.pkts[:len(flows)], first, s.flags)
 		}

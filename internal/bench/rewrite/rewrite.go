@@ -78,8 +78,8 @@ const (
 // Names lists the contestants, carom first.
 var Names = []string{Carom, Gopacket, InPlace, Gvisor}
 
-// gvisorMost limits gVisor's flows. Its table always has 16,384 buckets, so more would only measure long chains.
-const gvisorMost = 100_000
+// gvisorMaxFlows limits gVisor's flows. Its table always has 16,384 buckets, so more would only measure long chains.
+const gvisorMaxFlows = 100_000
 
 // Batch is the number of packets that a contestant gets at once.
 const Batch = 32
@@ -118,7 +118,7 @@ func New(c Case) (*Contest, error) {
 	} else {
 		addGopacket[[4]byte](n, add)
 	}
-	if c.Flows <= gvisorMost {
+	if c.Flows <= gvisorMaxFlows {
 		g, err := openGvisor(n)
 		if err != nil {
 			return nil, errors.Join(fmt.Errorf("%v: %w", c, err), contest.Close())
@@ -146,15 +146,15 @@ func (c *Contestant) Verify() error {
 	pkts := f.next()
 	c.translate(pkts)
 	for i := range pkts {
-		fl, way := f.flowAt(at.index, direction(i%2)), direction(i%2)
-		e := f.network.leaving(fl, way)
+		fl, dir := f.flowAt(at.index, direction(i%2)), direction(i%2)
+		e := f.network.leaving(fl, dir)
 		want := dprtest.TCP(e.src, e.dst, dprtest.Options{
 			Flags: dprtest.ACK, Seq: at.seq, Ack: at.seq, TTL: f.network.leavingTTL(), Payload: makePayload(f.payload),
 		})
 		if got := pkts[i].Bytes(); !bytes.Equal(got, want) {
 			return fmt.Errorf("%v: %s made %x instead of %x", f.network.Case, c.Name, got, want)
 		}
-		if way == reply {
+		if dir == reply {
 			at = f.after(at)
 		}
 	}
