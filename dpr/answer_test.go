@@ -10,7 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/enginectl"
 )
 
 // In these tests this host serves flows for another one. Clients dial the other one at vip
@@ -35,7 +35,7 @@ func newServing(t *testing.T) *bench {
 		{Name: "other", Addrs: []netip.Addr{netip.MustParseAddr("198.51.100.3")}},
 		{Name: "entry", Addrs: []netip.Addr{vip.Addr(), vip6.Addr()}, MTU: tunnelMTU},
 	}))
-	return &bench{t: t, Engine: e, Control: tracking.Of(e), now: time.Now()}
+	return &bench{t: t, Engine: e, Control: enginectl.Of(e), now: time.Now()}
 }
 
 const tunnelMTU = 1500 - 48 - 4
@@ -118,7 +118,7 @@ func TestServingHostLearnsWhatFits(t *testing.T) {
 // them.
 func TestEntryHostTransmitsAnswers(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
-		b := newBenchWith(t, dpr.Config{}, tracking.Options{QueryPeers: true})
+		b := newBenchWith(t, dpr.Config{}, enginectl.Options{QueryPeers: true})
 		b.requireForward(b.from(tcpFrom(x.client, syn, 1000, 0)), "h2")
 		b.requireForward(b.from(datagram(x.client, 10, dprtest.Options{})), "h2")
 		for _, answer := range [][]byte{
@@ -164,7 +164,7 @@ func TestAnswersEndAtTheEntryHost(t *testing.T) {
 // The flow follows the server's packets: data opens the connection, a reset ends it.
 func TestEntryHostFollowsTheServer(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
-		b := newBenchWith(t, dpr.Config{}, tracking.Options{QueryPeers: true})
+		b := newBenchWith(t, dpr.Config{}, enginectl.Options{QueryPeers: true})
 		answer := func(flags dprtest.Flags, toSeq uint32, n int) dpr.Packet {
 			return b.fromPeer("h2", dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: flags, Seq: 10, Ack: toSeq, Payload: make([]byte, n)}))
 		}

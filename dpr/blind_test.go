@@ -11,6 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
@@ -40,7 +41,7 @@ func TestBlindPacketsEndFewFlows(t *testing.T) {
 		for _, confirm := range []bool{false, true} {
 			t.Run(name, func(t *testing.T) {
 				trials := skip.Size(1<<12, 1<<17) // few find an attack that works; of many, about 4 succeed
-				b := newBenchWith(t, dpr.Config{MaxFlows: trials + trials/4}, tracking.Options{QueryPeers: confirm})
+				b := newBenchWith(t, dpr.Config{MaxFlows: trials + trials/4}, enginectl.Options{QueryPeers: confirm})
 				dice := rand.New(rand.NewPCG(1, 2))
 				pkts := dpr.NewPackets(2+len(attack), 128)
 				for i := range trials {

@@ -19,8 +19,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -158,7 +158,7 @@ func (r *captureRun) bench(t *testing.T) *bench {
 	e, err := dpr.New(dpr.Config{Services: []dpr.Service{r.service}})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, e.Close()) })
-	b := &bench{t: t, Engine: e, Control: tracking.Of(e), now: time.Now(), policy: sendTo("h2")}
+	b := &bench{t: t, Engine: e, Control: enginectl.Of(e), now: time.Now(), policy: sendTo("h2")}
 	require.NoError(t, e.SetPeers([]dpr.Peer{{Name: "h2", MTU: r.mtu}}))
 	require.NoError(t, e.SetSnapshot("s", b.policy, &lb.Snapshot{Hosts: []lb.Host{
 		{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: "h2", Weight: 1},

@@ -11,13 +11,14 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
 // enter lets the kernel carry a connection to h2.
 func (c *carrying) enter(port int, state dpr.FlowState) {
-	f := tracking.Flow{Proto: dpr.TCP, Client: clientPort(port), Frontend: vip, Peer: c.PeerID("h2")}
+	f := enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(port), Frontend: vip}, Peer: c.PeerID("h2")}
 	require.True(c.t, c.AddFlow(&f, c.now))
 	c.kernel.flows[ends(&f)].State, c.alive[f.Client] = state, tracking.Open
 }
@@ -98,7 +99,7 @@ func TestOnlyCarriedUDPFlowsLeaveAFailingServer(t *testing.T) {
 
 func TestCarriedFlowsTimeOutWithoutConfirm(t *testing.T) {
 	k := newKernel()
-	b := newBenchWith(t, dpr.Config{MaxFlows: 1}, tracking.Options{Offload: k})
+	b := newBenchWith(t, dpr.Config{MaxFlows: 1}, enginectl.Options{Offload: k})
 	b.send(tcp(syn, 0, 0))
 	k.now = k.now.Add(time.Minute)
 	b.pass(time.Minute)

@@ -43,7 +43,7 @@ type questions struct {
 	urgent chan struct{}
 
 	mu   sync.Mutex
-	list []tracking.Query
+	list []flowQuery
 	own  []flowtable.Key // for this host's sockets
 }
 
@@ -75,7 +75,7 @@ func (e *Engine) reviewEntry(entry *flowtable.Entry) (flowtable.Class, bool) {
 		return flowtable.Class(Established), true
 	case fate == queryFlow && p != nil:
 		ends := v.outerEnds(&entry.Key)
-		e.put(p, now, tracking.Query{Client: ends.Client, Frontend: ends.Frontend})
+		e.put(p, now, flowQuery{FlowKey: ends})
 	case fate == queryFlow:
 		e.questions.mu.Lock()
 		e.questions.own = append(e.questions.own, entry.Key)
@@ -108,7 +108,7 @@ func (e *Engine) countRound(entry *flowtable.Entry) flowFacts {
 // the address is gone.
 func (v *view) canFind(key *flowtable.Key) bool {
 	ends := v.outerEnds(key)
-	found, service := v.keyOf(TCP, ends.Client, ends.Frontend)
+	found, service := v.keyOf(TCP, ends)
 	return service != nil && found == *key
 }
 
@@ -142,12 +142,12 @@ func (e *Engine) lookUpSockets(keys []flowtable.Key) ([]tracking.SocketState, er
 }
 
 // SocketStates sets lives[i] to the state of the connection flows[i], which a peer has redirected here.
-func (e control) SocketStates(flows []tracking.Query, lives []tracking.SocketState) error {
+func (e control) SocketStates(flows []FlowKey, lives []tracking.SocketState) error {
 	var doubtful []flowtable.Key
 	var at []int
 	v := e.view.Load()
 	for i, f := range flows {
-		key, _ := v.keyOf(TCP, f.Client, f.Frontend) // no flow has the zero key
+		key, _ := v.keyOf(TCP, f) // no flow has the zero key
 		shard, entry := e.table.Find(&key)
 		life, sure := lifeOf(entry)
 		shard.Unlock()
@@ -180,7 +180,7 @@ func lifeOf(entry *flowtable.Entry) (life tracking.SocketState, sure bool) {
 }
 
 // put adds a question for a peer, unless the list is full.
-func (e *Engine) put(p *peer, now time.Duration, q tracking.Query) {
+func (e *Engine) put(p *peer, now time.Duration, q flowQuery) {
 	e.questions.mu.Lock()
 	defer e.questions.mu.Unlock()
 	if len(e.questions.list) == maxQuestions {
@@ -195,7 +195,7 @@ func (e *Engine) put(p *peer, now time.Duration, q tracking.Query) {
 // TakeQueries appends the questions that are new since the last call to list, and returns it:
 // at most 4096 after each Tick, and none unless Options.QueryPeers is set. If a question or its
 // answer gets lost, the question comes again.
-func (e control) TakeQueries(list []tracking.Query) []tracking.Query {
+func (e control) TakeQueries(list []flowQuery) []flowQuery {
 	e.questions.mu.Lock()
 	defer e.questions.mu.Unlock()
 	list = append(list, e.questions.list...)
@@ -208,12 +208,12 @@ func (e control) UrgentQueries() <-chan struct{} { return e.questions.urgent }
 
 // RedirectedFlows iterates over a question for each connection that a peer serves, as far as this host knows. It
 // leaves out new ones, whose SYN may still be on its way.
-func (e control) RedirectedFlows() iter.Seq[tracking.Query] {
+func (e control) RedirectedFlows() iter.Seq[flowQuery] {
 	isOpen := func(s FlowState) bool { return s == Unconfirmed || s == Established || s == Closing }
-	return func(yield func(tracking.Query) bool) {
+	return func(yield func(flowQuery) bool) {
 		if e.cfg.Offload != nil {
 			for f := range e.cfg.Offload.Flows() {
-				if f.Peer != 0 && isOpen(f.State) && !yield(tracking.Query{Peer: f.Peer, Client: f.Client, Frontend: f.Frontend, Generation: f.Generation}) {
+				if f.Peer != 0 && isOpen(f.State) && !yield(flowQuery{Peer: f.Peer, FlowKey: f.FlowKey, Generation: f.Generation}) {
 					return
 				}
 			}
@@ -223,7 +223,7 @@ func (e control) RedirectedFlows() iter.Seq[tracking.Query] {
 				continue
 			}
 			ends := e.view.Load().outerEnds(&entry.Key)
-			if !yield(tracking.Query{Peer: PeerID(entry.Peer()), Client: ends.Client, Frontend: ends.Frontend}) {
+			if !yield(flowQuery{Peer: PeerID(entry.Peer()), FlowKey: ends}) {
 				return
 			}
 		}
@@ -235,14 +235,14 @@ func (e control) RedirectedFlows() iter.Seq[tracking.Query] {
 // counts and lets it expire soon, but its packets still go to the peer. A packet that opens
 // or continues a connection brings the flow back, since it may have been on its way when
 // the peer answered.
-func (e control) SetSocketState(q *tracking.Query, life tracking.SocketState, now time.Time) {
+func (e control) SetSocketState(q *flowQuery, life tracking.SocketState, now time.Time) {
 	v := e.view.Load()
 	p := v.peer(q.Peer)
 	if p == nil || life == tracking.Unknown {
 		return
 	}
 	p.noteResponse(time.Duration(e.ticked.Load()))
-	if key, service := v.keyOf(TCP, q.Client, q.Frontend); service != nil {
+	if key, service := v.keyOf(TCP, q.FlowKey); service != nil {
 		shard, entry := e.table.Find(&key)
 		defer shard.Unlock()
 		e.releaseParked(&key, e.clock(now))
@@ -251,6 +251,6 @@ func (e control) SetSocketState(q *tracking.Query, life tracking.SocketState, no
 		}
 	}
 	if life == tracking.Gone && e.cfg.Offload != nil { // even if the service was removed: no timeout ends the flow
-		e.cfg.Offload.Delete(&tracking.Flow{Proto: TCP, Client: q.Client, Frontend: q.Frontend, Peer: q.Peer, Generation: q.Generation})
+		e.cfg.Offload.Delete(&flowRecord{Proto: TCP, FlowKey: q.FlowKey, Peer: q.Peer, Generation: q.Generation})
 	}
 }

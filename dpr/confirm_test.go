@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -20,7 +21,7 @@ type confirmer struct {
 }
 
 func newConfirmer(t *testing.T, cfg dpr.Config) *confirmer {
-	return confirming(newBenchWith(t, cfg, tracking.Options{QueryPeers: true}))
+	return confirming(newBenchWith(t, cfg, enginectl.Options{QueryPeers: true}))
 }
 
 func confirming(b *bench) *confirmer {
@@ -327,15 +328,15 @@ func TestAnswersThatAreNotTrue(t *testing.T) {
 	c.from(tcp(syn, 1000, 0))
 	c.from(tcp(ack, 1001, 0))
 	c.live(2 * time.Second)
-	q := tracking.Query{Peer: c.PeerID("h2"), Client: client, Frontend: vip}
-	for name, change := range map[string]func(*tracking.Query){
-		"another peer's":      func(q *tracking.Query) { q.Peer = c.PeerID("h3") },
-		"no peer's":           func(q *tracking.Query) { q.Peer = 77 },
-		"no flow's":           func(q *tracking.Query) { q.Client = client6 },
-		"no service's":        func(q *tracking.Query) { q.Frontend = netip.AddrPortFrom(vip.Addr(), 81) },
-		"of no address":       func(q *tracking.Query) { q.Frontend = netip.AddrPort{} },
-		"a datagram's":        func(q *tracking.Query) { q.Frontend = dns },
-		"about nobody at all": func(q *tracking.Query) { *q = tracking.Query{} },
+	q := enginectl.Query{Peer: c.PeerID("h2"), FlowKey: dpr.FlowKey{Client: client, Frontend: vip}}
+	for name, change := range map[string]func(*enginectl.Query){
+		"another peer's":      func(q *enginectl.Query) { q.Peer = c.PeerID("h3") },
+		"no peer's":           func(q *enginectl.Query) { q.Peer = 77 },
+		"no flow's":           func(q *enginectl.Query) { q.Client = client6 },
+		"no service's":        func(q *enginectl.Query) { q.Frontend = netip.AddrPortFrom(vip.Addr(), 81) },
+		"of no address":       func(q *enginectl.Query) { q.Frontend = netip.AddrPort{} },
+		"a datagram's":        func(q *enginectl.Query) { q.Frontend = dns },
+		"about nobody at all": func(q *enginectl.Query) { *q = enginectl.Query{} },
 	} {
 		lie := q
 		change(&lie)
@@ -367,7 +368,7 @@ func TestEnteredFlows(t *testing.T) {
 	c := newConfirmer(t, dpr.Config{})
 	c.choose("self") // a new flow would be served here
 	c.alive[client] = tracking.Open
-	f := tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: c.PeerID("h2"), State: dpr.Established}
+	f := enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: c.PeerID("h2"), State: dpr.Established}
 	require.True(t, c.AddFlow(&f, c.now))
 	require.True(t, c.AddFlow(&f, c.now), "it is there already")
 	require.Equal(t, 1, c.open("h2", "web"))
@@ -393,7 +394,7 @@ func TestEnteredFlowWasChosenElsewhere(t *testing.T) {
 	c := newConfirmer(t, dpr.Config{})
 	c.choose("h3")
 	c.requireForward(c.from(tcpFrom(client, syn, 1, 0)), "h3")
-	f := tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: c.PeerID("h2"), State: dpr.Established}
+	f := enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: c.PeerID("h2"), State: dpr.Established}
 	require.True(t, c.AddFlow(&f, c.now))
 	c.requireForward(c.from(tcpFrom(client, ack, 7_000_000, 10)), "h2")
 	f.Peer = c.PeerID("h3")
@@ -419,7 +420,7 @@ func TestResetThatTheServerIgnores(t *testing.T) {
 
 	carried := newCarrying(t)
 	carried.from(tcpFrom(client, syn, 1000, 0))
-	carried.kernel.flows[[2]netip.AddrPort{client, vip}].State = dpr.Closing // as after any reset
+	carried.kernel.flows[dpr.FlowKey{Client: client, Frontend: vip}].State = dpr.Closing // as after any reset
 	carried.alive[client] = tracking.Open
 	carried.live(time.Hour)
 	require.Len(t, carried.kernel.flows, 1)

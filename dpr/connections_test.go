@@ -13,6 +13,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
@@ -54,10 +55,10 @@ type translator struct {
 // newTranslator returns a translator whose engine has its kernel as a Steering if steered is set.
 func newTranslator(t *testing.T, cfg dpr.Config, steered bool) *translator {
 	t.Helper()
-	x := &translator{kernel: &steering{claims: map[tracking.Flow]bool{}, sockets: map[dpr.FlowKey]tracking.SocketState{}}}
-	var opts tracking.Options
+	x := &translator{kernel: &steering{claims: map[enginectl.Flow]bool{}, sockets: map[dpr.FlowKey]tracking.SocketState{}}}
+	var opts enginectl.Options
 	if steered {
-		opts = tracking.Options{Steering: x.kernel, QueryPeers: true}
+		opts = enginectl.Options{Steering: x.kernel, QueryPeers: true}
 	}
 	cfg.NAT.Sources = ownAddrs
 	if cfg.MaxFlows == 0 {
@@ -107,7 +108,7 @@ func (x *translator) requireEmpty(after time.Duration) {
 type steering struct {
 	firewall bool // a server listens, so resets come from a firewall
 	mu       sync.Mutex
-	claims   map[tracking.Flow]bool               // nil: they are not noted
+	claims   map[enginectl.Flow]bool              // nil: they are not noted
 	sockets  map[dpr.FlowKey]tracking.SocketState // Gone is TIME_WAIT
 	faults   []string
 	full     bool // no claim works
@@ -115,7 +116,7 @@ type steering struct {
 	broken   bool // the sockets cannot be read
 }
 
-func (s *steering) Claim(f tracking.Flow) bool {
+func (s *steering) Claim(f enginectl.Flow) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.full && s.claims != nil {
@@ -124,7 +125,7 @@ func (s *steering) Claim(f tracking.Flow) bool {
 	return !s.full
 }
 
-func (s *steering) Release(f tracking.Flow) {
+func (s *steering) Release(f enginectl.Flow) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.claims[f] && !s.full && s.claims != nil {
@@ -156,7 +157,7 @@ func (s *steering) SocketStates(inner []dpr.FlowKey) (lives []tracking.SocketSta
 
 func (s *steering) ShouldHold(dpr.FlowKey, bool) bool { return s.holds }
 
-func (s *steering) claimed() map[tracking.Flow]bool { return maps.Clone(s.claims) }
+func (s *steering) claimed() map[enginectl.Flow]bool { return maps.Clone(s.claims) }
 
 // A route is a way in which a flow is translated, and the verdicts of its packets.
 type route struct {

@@ -254,9 +254,9 @@ func (d *decider) noteStaying(j *job, shard *flowtable.Shard) {
 }
 
 // carriable describes a packet's flow for the Offload.
-func carriable(j *job) tracking.Flow {
+func carriable(j *job) flowRecord {
 	h := j.hdr
-	return tracking.Flow{Service: j.service.Name, Proto: Proto(h.Proto), Client: h.Source(), Frontend: h.Destination(), ISN: h.Seq, Path: tracking.PathIndex(j.key.Addr)}
+	return flowRecord{Service: j.service.Name, Proto: Proto(h.Proto), FlowKey: FlowKey{Client: h.Source(), Frontend: h.Destination()}, ISN: h.Seq, Path: tracking.PathIndex(j.key.Addr)}
 }
 
 // redirect binds a new flow to a peer. It returns nil if this host is to serve the flow after all.

@@ -12,6 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -63,26 +64,26 @@ func (t toPicker) Pick(lb.Flow, time.Duration) lb.Choice {
 type bench struct {
 	t *testing.T
 	*dpr.Engine
-	tracking.Control
+	enginectl.Control
 	now    time.Time
 	policy to
 }
 
 func newBench(t *testing.T, cfg dpr.Config) *bench {
 	t.Helper()
-	return newBenchWith(t, cfg, tracking.Options{})
+	return newBenchWith(t, cfg, enginectl.Options{})
 }
 
-func newBenchWith(t *testing.T, cfg dpr.Config, opts tracking.Options) *bench {
+func newBenchWith(t *testing.T, cfg dpr.Config, opts enginectl.Options) *bench {
 	t.Helper()
 	cfg.Services = append(cfg.Services,
 		dpr.Service{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{vip.Addr(), vip6.Addr()}},
 		dpr.Service{Name: "dns", Proto: dpr.UDP, Port: 53, Addrs: []netip.Addr{vip.Addr(), vip6.Addr()}},
 	)
-	e, err := tracking.New[*dpr.Engine](cfg, opts)
+	e, err := enginectl.New(cfg, opts)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, e.Close()) })
-	b := &bench{t: t, Engine: e, Control: tracking.Of(e), now: time.Now(), policy: sendTo("h2")}
+	b := &bench{t: t, Engine: e, Control: enginectl.Of(e), now: time.Now(), policy: sendTo("h2")}
 	require.NoError(t, e.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3"}}))
 	for _, s := range []string{"web", "dns"} {
 		require.NoError(t, e.SetSnapshot(s, b.policy, &lb.Snapshot{
@@ -203,7 +204,7 @@ func TestTTLIsLoweredOnTheWayOut(t *testing.T) {
 }
 
 func TestServedHere(t *testing.T) {
-	b := newBenchWith(t, dpr.Config{}, tracking.Options{Offload: newKernel()})
+	b := newBenchWith(t, dpr.Config{}, enginectl.Options{Offload: newKernel()})
 	b.choose("self")
 	in := tcp(syn, 1, 0)
 	p := b.from(in)

@@ -9,6 +9,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -23,7 +24,7 @@ func eachStore(t *testing.T, test func(t *testing.T, newStore func(timeout time.
 	for _, name := range []string{"table", "kernel"} {
 		t.Run(name, func(t *testing.T) {
 			test(t, func(timeout time.Duration) *store {
-				s, opts := new(store), tracking.Options{QueryPeers: true}
+				s, opts := new(store), enginectl.Options{QueryPeers: true}
 				if name == "kernel" {
 					s.kernel = newKernel()
 					opts.Offload = s.kernel
@@ -59,7 +60,7 @@ func (s *store) touch(from netip.AddrPort) {
 		s.from(tcpFrom(from, ack, 2, 0))
 		return
 	}
-	f := s.kernel.flows[[2]netip.AddrPort{from, vip}]
+	f := s.kernel.flows[dpr.FlowKey{Client: from, Frontend: vip}]
 	f.State, f.seen = dpr.Established, s.kernel.now
 }
 
@@ -103,7 +104,7 @@ func TestUnconfirmedFlowSurvivesALateRecovery(t *testing.T) {
 	c.mute = true
 	c.connect()
 	c.live(59 * time.Second)
-	c.SetSocketState(&tracking.Query{Peer: c.PeerID("h2"), Client: clientPort(9), Frontend: vip}, tracking.Gone, c.now)
+	c.SetSocketState(&enginectl.Query{Peer: c.PeerID("h2"), FlowKey: dpr.FlowKey{Client: clientPort(9), Frontend: vip}}, tracking.Gone, c.now)
 	c.live(time.Second)
 	require.Equal(t, "established", c.state(client))
 }

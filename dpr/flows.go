@@ -6,8 +6,13 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flowtable"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
+
+// A FlowKey identifies a flow of one protocol by its two ends.
+type FlowKey struct {
+	// Client is the client's address and port, and Frontend is the address and port that it dials.
+	Client, Frontend netip.AddrPort
+}
 
 // A FlowInfo describes one flow for people to look at.
 type FlowInfo struct {
@@ -15,9 +20,8 @@ type FlowInfo struct {
 	Service string
 	// Proto is the service's protocol.
 	Proto Proto
-	// Client is the client's address and port, Dialled the address and port that it
-	// dialled.
-	Client, Frontend netip.AddrPort
+	// FlowKey has the ends that the client sees.
+	FlowKey
 	// Inner has the ends that the server sees, if this host knows them; otherwise it is zero.
 	Inner FlowKey
 	// State is how far the flow has come.
@@ -62,8 +66,8 @@ func (e *Engine) Flows(now time.Time) iter.Seq[FlowInfo] {
 }
 
 // carried describes a flow that the Offload has.
-func (v *view) carried(f *tracking.Flow) FlowInfo {
-	flow := FlowInfo{Service: f.Service, Proto: f.Proto, Client: f.Client, Frontend: f.Frontend, State: f.State, Idle: f.Idle}
+func (v *view) carried(f *flowRecord) FlowInfo {
+	flow := FlowInfo{Service: f.Service, Proto: f.Proto, FlowKey: f.FlowKey, State: f.State, Idle: f.Idle}
 	if p := v.peer(f.Peer); p != nil {
 		flow.Peer = p.name
 	} else {
@@ -79,12 +83,11 @@ func (v *view) flow(e *flowtable.Entry, now uint32) (FlowInfo, bool) {
 		return FlowInfo{}, false
 	}
 	f := FlowInfo{
-		Service:  v.services[index].Name,
-		Proto:    v.services[index].Proto,
-		Client:   netip.AddrPortFrom(addrOf(e.Key.Client), e.Key.ClientPort),
-		Frontend: v.at(&e.Key),
-		State:    FlowState(e.Class()),
-		Idle:     time.Duration(int32(now-e.Touched())) * time.Millisecond,
+		Service: v.services[index].Name,
+		Proto:   v.services[index].Proto,
+		FlowKey: FlowKey{Client: netip.AddrPortFrom(addrOf(e.Key.Client), e.Key.ClientPort), Frontend: v.at(&e.Key)},
+		State:   FlowState(e.Class()),
+		Idle:    time.Duration(int32(now-e.Touched())) * time.Millisecond,
 	}
 	if p := v.peer(PeerID(e.Peer())); p != nil {
 		f.Peer = p.name
@@ -109,9 +112,9 @@ func (e *Engine) findInner(key *flowtable.Key) FlowKey {
 // Inner if the flow is translated. A known flow stays as it is, unless a peer has it and has not confirmed it: if
 // that peer lost the client's SYN, the client may have come in by another host since. Enter
 // fails if there is no such service or peer, if another flow has the inner ends, or if there is no room.
-func (e control) AddFlow(f *tracking.Flow, now time.Time) (ok bool) {
+func (e control) AddFlow(f *flowRecord, now time.Time) (ok bool) {
 	c := call{engine: e.Engine, view: e.view.Load(), millis: e.millis(now)}
-	key, service := c.view.keyOf(f.Proto, f.Client, f.Frontend)
+	key, service := c.view.keyOf(f.Proto, f.FlowKey)
 	if service == nil || c.view.peer(f.Peer) == nil && (f.Peer != 0 || e.nat == nil) {
 		return false
 	}
@@ -131,7 +134,7 @@ func (e control) AddFlow(f *tracking.Flow, now time.Time) (ok bool) {
 	// The next sequence number is unknown, so only the server can say when the flow ends.
 	flow := newFlow{shard: shard, key: &key, hash: e.table.Hash(&key)}
 	flow.start = flowtable.Start{Class: flowtable.Class(f.State), Peer: uint32(f.Peer), Flags: leapt}
-	inner := FlowKey{Client: f.Client, Frontend: f.Frontend}
+	inner := f.FlowKey
 	if f.Inner.Client.IsValid() && f.Inner != inner {
 		inner, flow.start.Flags = f.Inner, leapt|translated
 	}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -36,7 +37,7 @@ func TestEnterReplacesOnlyUnconfirmedFlowsOfOtherPeers(t *testing.T) {
 		{dpr.UDPFlow, "h3", "h2", dpr.UDPFlow},
 	} {
 		b := newBench(t, small)
-		f := tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: b.PeerID("h2"), State: tt.was}
+		f := enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: b.PeerID("h2"), State: tt.was}
 		if tt.was == dpr.UDPFlow {
 			f.Proto, f.Frontend = dpr.UDP, dns
 		}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
@@ -62,7 +63,7 @@ func TestLimitsOfPeers(t *testing.T) {
 	}
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "a", MTU: 68}}))
 	require.EqualValues(t, 1, uint16(b.PeerID("a")), "slots are reused, or they would run out")
-	require.False(t, b.AddFlow(&tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: 3}, b.now), "a slot after the last")
+	require.False(t, b.AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: 3}, b.now), "a slot after the last")
 	require.NoError(t, b.SetServices(nil)) // saves their counters
 	require.NoError(t, b.SetPeers(crowd[1:]))
 }
@@ -171,7 +172,7 @@ func TestWhichFlowsMakeRoom(t *testing.T) {
 	for state := range dpr.Unconfirmed + 1 {
 		b := newBench(t, dpr.Config{MaxFlows: 1})
 		enter := func(port int) bool {
-			return b.AddFlow(&tracking.Flow{Proto: dpr.TCP, Client: clientPort(port), Frontend: vip, Peer: b.PeerID("h2"), State: state}, b.now)
+			return b.AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(port), Frontend: vip}, Peer: b.PeerID("h2"), State: state}, b.now)
 		}
 		require.True(t, enter(0))
 		evicted := false

@@ -13,6 +13,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -164,7 +165,7 @@ func (f *modelFlow) advance(flags dprtest.Flags, seq uint32, payload int) {
 }
 
 // answer applies a serving host's answer.
-func (m *model) answer(q tracking.Query, life tracking.SocketState, peer string, now time.Time) {
+func (m *model) answer(q enginectl.Query, life tracking.SocketState, peer string, now time.Time) {
 	f := m.flows[q.Client]
 	if f == nil || f.host != peer || f.state == "closed" && (life == tracking.Gone || f.denied) {
 		return
@@ -192,7 +193,7 @@ func (m *model) count(host string) (n int) {
 // machine runs an engine and the model side by side.
 type machine struct {
 	*model
-	questions []tracking.Query
+	questions []enginectl.Query
 }
 
 func modelClient(n int) netip.AddrPort { return netip.AddrPortFrom(client.Addr(), uint16(1000+n)) }
@@ -240,7 +241,7 @@ func (m *machine) wait(t *rapid.T) {
 	b.pass(time.Duration(rapid.SampledFrom([]int{1, 3, 11, 50, 70}).Draw(t, "seconds")) * time.Second)
 	m.sync(t)
 	m.questions = b.TakeQueries(m.questions)
-	slices.SortFunc(m.questions, func(a, b tracking.Query) int { // the same order in each run
+	slices.SortFunc(m.questions, func(a, b enginectl.Query) int { // the same order in each run
 		return cmp.Or(cmp.Compare(a.Peer, b.Peer), a.Client.Compare(b.Client))
 	})
 }
@@ -329,7 +330,7 @@ func (m *machine) check(t *rapid.T) {
 // end.
 func TestModel(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		b := newBenchWith(t, dpr.Config{MaxFlows: 1000, ErrorsPerSecond: 1_000_000_000}, tracking.Options{QueryPeers: true})
+		b := newBenchWith(t, dpr.Config{MaxFlows: 1000, ErrorsPerSecond: 1_000_000_000}, enginectl.Options{QueryPeers: true})
 		m := &machine{model: &model{bench: b, flows: map[netip.AddrPort]*modelFlow{}, hosts: []string{"h2", "h3"}}}
 		rt.Repeat(map[string]func(*rapid.T){
 			"send": m.send, "sent": m.send, "sand": m.send, "wait": m.wait, "reply": m.reply, "members": m.members, "": m.check,

@@ -12,7 +12,6 @@ import (
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/setting"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // NAT configures how flows reach servers whose hosts run no router; see Peer.Servers. Such a server sees
@@ -231,7 +230,7 @@ func (c *call) insert(f *newFlow) *flowtable.Entry {
 	if e.hasInnerEnds(PeerID(start.Peer), start.Flags) {
 		start.Twin = &f.inner
 	}
-	var claim tracking.Flow
+	var claim flowRecord
 	needsClaim := e.cfg.Steering != nil && isSteered(start.Peer, start.Flags)
 	if needsClaim {
 		claim = c.engine.view.Load().describe(f.key, &f.inner, &start)
@@ -261,13 +260,13 @@ func (e *Engine) isClaimed(entry *flowtable.Entry) bool {
 }
 
 // describe converts an entry for the Steering. Its shard is locked.
-func (e *Engine) describe(entry *flowtable.Entry) tracking.Flow {
+func (e *Engine) describe(entry *flowtable.Entry) flowRecord {
 	return e.view.Load().describe(&entry.Key, e.table.Twin(entry), &flowtable.Start{Class: entry.Class(), Flags: entry.Flags(), Peer: entry.Peer()})
 }
 
-func (v *view) describe(key, inner *flowtable.Key, s *flowtable.Start) tracking.Flow {
+func (v *view) describe(key, inner *flowtable.Key, s *flowtable.Start) flowRecord {
 	outer := v.outerEnds(key)
-	f := tracking.Flow{Proto: TCP, Client: outer.Client, Frontend: outer.Frontend, Peer: PeerID(s.Peer)}
+	f := flowRecord{Proto: TCP, FlowKey: outer, Peer: PeerID(s.Peer)}
 	if isUDP(FlowState(s.Class)) {
 		f.Proto = UDP
 	}

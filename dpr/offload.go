@@ -6,13 +6,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"github.com/carom-dpr/carom/internal/tracking"
 )
-
-// FlowKey are the two ends of a flow, as two fields of type netip.AddrPort: Client is the
-// client's address and port, and Frontend is the service's.
-type FlowKey = tracking.FlowKey
 
 const (
 	// sweepFlows limits how many carried flows one Tick looks at. That many take some
@@ -34,7 +28,7 @@ type sweep struct {
 	gathered      time.Duration // when the last round began that asked about ended flows
 	endedRound    time.Duration // the time since then for this round, or 0 if it does not ask
 	sawNew        bool          // the round has seen a flow that has just begun or ended
-	next          func() (tracking.Flow, bool)
+	next          func() (flowRecord, bool)
 	stop          func() // nil between rounds
 	seen          [numStates]int32
 	last          [numStates]atomic.Int32 // what the last complete round saw, for Stats
@@ -90,7 +84,7 @@ func (s *sweep) end() {
 }
 
 // reviewCarried decides about one carried flow. round is the time since the last round.
-func (e *Engine) reviewCarried(v *view, w *watch, f *tracking.Flow, round time.Duration) {
+func (e *Engine) reviewCarried(v *view, w *watch, f *flowRecord, round time.Duration) {
 	p, now := v.peer(f.Peer), time.Duration(e.ticked.Load())
 	var (
 		peerRemoved  = f.Peer != 0 && p == nil
@@ -113,11 +107,11 @@ func (e *Engine) reviewCarried(v *view, w *watch, f *tracking.Flow, round time.D
 	case expireFlow:
 		e.cfg.Offload.Delete(f)
 	case queryFlow:
-		e.put(p, now, tracking.Query{Client: f.Client, Frontend: f.Frontend, Generation: f.Generation})
+		e.put(p, now, flowQuery{FlowKey: f.FlowKey, Generation: f.Generation})
 	}
 }
 
 // failed reports whether the server of a carried flow is known to be down.
-func (v *view) failed(f *tracking.Flow) bool {
+func (v *view) failed(f *flowRecord) bool {
 	return slices.ContainsFunc(v.services, func(s *service) bool { return s != nil && s.Name == f.Service && s.fails(v, f.Peer) })
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -21,26 +22,26 @@ import (
 type kernel struct {
 	now      time.Time
 	room     int
-	flows    map[[2]netip.AddrPort]*carriedFlow
+	flows    map[dpr.FlowKey]*carriedFlow
 	counters map[[2]string]*tracking.Counters
 	names    map[dpr.PeerID]string
 	listing  func() // if set, it runs before flows are listed
 }
 
 type carriedFlow struct {
-	tracking.Flow
+	enginectl.Flow
 	since, seen time.Time
 }
 
 func newKernel() *kernel {
 	return &kernel{
-		room: 1000, flows: map[[2]netip.AddrPort]*carriedFlow{}, counters: map[[2]string]*tracking.Counters{}, names: map[dpr.PeerID]string{},
+		room: 1000, flows: map[dpr.FlowKey]*carriedFlow{}, counters: map[[2]string]*tracking.Counters{}, names: map[dpr.PeerID]string{},
 	}
 }
 
-func ends(f *tracking.Flow) [2]netip.AddrPort { return [2]netip.AddrPort{f.Client, f.Frontend} }
+func ends(f *enginectl.Flow) dpr.FlowKey { return f.FlowKey }
 
-func (k *kernel) Install(f *tracking.Flow) (known, ok bool) {
+func (k *kernel) Install(f *enginectl.Flow) (known, ok bool) {
 	if have := k.flows[ends(f)]; have != nil {
 		f.Peer = have.Peer
 		return true, true
@@ -59,7 +60,7 @@ func (k *kernel) Install(f *tracking.Flow) (known, ok bool) {
 	return false, true
 }
 
-func (k *kernel) Find(f *tracking.Flow) bool {
+func (k *kernel) Find(f *enginectl.Flow) bool {
 	have := k.flows[ends(f)]
 	if have != nil {
 		f.Peer, f.State, f.ISN, f.Relayed = have.Peer, have.State, have.ISN, have.Relayed
@@ -67,11 +68,11 @@ func (k *kernel) Find(f *tracking.Flow) bool {
 	return have != nil
 }
 
-func (k *kernel) SetRelayed(f *tracking.Flow)   { k.flows[ends(f)].Relayed = true }
-func (k *kernel) IsAssured(*tracking.Flow) bool { return false }
+func (k *kernel) SetRelayed(f *enginectl.Flow)   { k.flows[ends(f)].Relayed = true }
+func (k *kernel) IsAssured(*enginectl.Flow) bool { return false }
 
-func (k *kernel) Flows() iter.Seq[tracking.Flow] {
-	return func(yield func(tracking.Flow) bool) {
+func (k *kernel) Flows() iter.Seq[enginectl.Flow] {
+	return func(yield func(enginectl.Flow) bool) {
 		if k.listing != nil {
 			k.listing()
 		}
@@ -84,7 +85,7 @@ func (k *kernel) Flows() iter.Seq[tracking.Flow] {
 	}
 }
 
-func (k *kernel) Delete(f *tracking.Flow) {
+func (k *kernel) Delete(f *enginectl.Flow) {
 	if have := k.flows[ends(f)]; have != nil && have.Proto == f.Proto {
 		delete(k.flows, ends(f))
 		k.Counters(k.names[have.Peer], have.Service).Open.Add(-1)
@@ -108,7 +109,7 @@ type carrying struct {
 
 func newCarrying(t *testing.T) *carrying {
 	k := newKernel()
-	c := &carrying{confirming(newBenchWith(t, dpr.Config{}, tracking.Options{QueryPeers: true, Offload: k})), k}
+	c := &carrying{confirming(newBenchWith(t, dpr.Config{}, enginectl.Options{QueryPeers: true, Offload: k})), k}
 	k.now = c.now
 	for _, peer := range []string{"h2", "h3"} {
 		k.names[c.PeerID(peer)] = peer
@@ -133,7 +134,7 @@ func TestOffload(t *testing.T) {
 	require.Equal(t, 1, c.open("h2", "web"))
 	require.EqualValues(t, 1, c.Stats().Services["web"].RedirectedOut)
 	for f := range c.Flows(c.now) {
-		require.Equal(t, dpr.FlowInfo{Service: "web", Proto: dpr.TCP, Client: clientPort(1), Frontend: vip, State: dpr.Embryonic, Peer: "h2"}, f)
+		require.Equal(t, dpr.FlowInfo{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(1), Frontend: vip}, State: dpr.Embryonic, Peer: "h2"}, f)
 	}
 
 	t.Run("an answer in fragments of the tunnel", func(t *testing.T) {
@@ -172,7 +173,7 @@ func TestOffload(t *testing.T) {
 func TestOffloadAsks(t *testing.T) {
 	c := newCarrying(t)
 	c.from(tcpFrom(clientPort(1), syn, 1, 0))
-	flow := c.kernel.flows[[2]netip.AddrPort{clientPort(1), vip}]
+	flow := c.kernel.flows[dpr.FlowKey{Client: clientPort(1), Frontend: vip}]
 	flow.State = dpr.Established
 	c.alive[clientPort(1)] = tracking.Open
 
@@ -200,7 +201,7 @@ func TestOffloadTimeouts(t *testing.T) {
 			c := newCarrying(t)
 			c.mute = mute
 			c.from(tcpFrom(clientPort(1), syn, 1, 0))
-			c.kernel.flows[[2]netip.AddrPort{clientPort(1), vip}].State = dpr.Established
+			c.kernel.flows[dpr.FlowKey{Client: clientPort(1), Frontend: vip}].State = dpr.Established
 			c.alive[clientPort(1)] = tracking.Open
 			c.live(2*time.Hour + time.Minute)
 			require.Len(t, c.kernel.flows, 1)
@@ -222,7 +223,7 @@ func TestOffloadTimeouts(t *testing.T) {
 		c := newCarrying(t)
 		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2", NoQueries: true}}))
 		c.from(tcpFrom(clientPort(1), syn, 1, 0))
-		flow := c.kernel.flows[[2]netip.AddrPort{clientPort(1), vip}]
+		flow := c.kernel.flows[dpr.FlowKey{Client: clientPort(1), Frontend: vip}]
 		for range 61 {
 			flow.seen = c.kernel.now
 			c.live(time.Second)

@@ -370,12 +370,12 @@ func TestFlowHashVector(t *testing.T) {
 	b.from(tcpFrom(netip.MustParseAddrPort("192.0.2.10:31337"), syn, 1, 0))
 	f := <-got
 	require.Equal(t, lb.Flow{Conn: flowVectorConn, Client: flowVectorClient, Object: 80}, f)
-	f = b.Hash(dpr.TCP, netip.MustParseAddrPort("[2001:db8::9]:31337"), netip.MustParseAddrPort("[2001:db8:1:2:3:4:5:6]:80"))
+	f = b.Hash(dpr.TCP, dpr.FlowKey{Client: netip.MustParseAddrPort("[2001:db8::9]:31337"), Frontend: netip.MustParseAddrPort("[2001:db8:1:2:3:4:5:6]:80")})
 	require.Equal(t, uint64(0x0003_0004_0005_0006), f.Object)
 
 	films := netip.MustParseAddrPort("[2001:db8::1]:8007")
 	require.NoError(t, b.SetServices([]dpr.Service{{Name: "films", Proto: dpr.TCP, Port: 8000, PortEnd: 8009, Addrs: []netip.Addr{films.Addr()}}}))
-	require.EqualValues(t, 8007, b.Hash(dpr.TCP, netip.MustParseAddrPort("[2001:db8::9]:31337"), films).Object)
+	require.EqualValues(t, 8007, b.Hash(dpr.TCP, dpr.FlowKey{Client: netip.MustParseAddrPort("[2001:db8::9]:31337"), Frontend: films}).Object)
 }
 
 // recorder is a policy that sends each flow that it is asked about to a channel.

@@ -239,7 +239,7 @@ func (d *decider) takeTemplateAlong(j *job, peer PeerID) {
 
 // findOwnClient returns the key and the rules of a flow, if it was dialled here and its service is persistent.
 func (v *view) findOwnClient(proto Proto, ends FlowKey) (key flowtable.Key, r rules, found bool) {
-	key, s := v.keyOf(proto, ends.Client, ends.Frontend)
+	key, s := v.keyOf(proto, ends)
 	if s == nil || v.foreign[key.Addr] {
 		return key, r, false
 	}
@@ -291,7 +291,7 @@ func (e control) MergeTemplate(t *tracking.Template, now time.Time) {
 	for s.Removed && s.next != nil {
 		s = s.next
 	}
-	key, at := v.keyOf(s.Proto, netip.AddrPortFrom(t.Client, 0), netip.AddrPortFrom(t.Frontend, s.Port))
+	key, at := v.keyOf(s.Proto, FlowKey{Client: netip.AddrPortFrom(t.Client, 0), Frontend: netip.AddrPortFrom(t.Frontend, s.Port)})
 	if at == nil || at.index != s.index || !s.getRules().isPersistent() {
 		return
 	}

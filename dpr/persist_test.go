@@ -72,12 +72,12 @@ func (v *visitor) next() *visitor {
 }
 
 func eachVisitor(t *testing.T, cfg dpr.Config, test func(t *testing.T, v *visitor)) {
-	for name, ends := range map[string][2]netip.AddrPort{
+	for name, ends := range map[string]dpr.FlowKey{
 		"TCP": {client, vip}, "TCP6": {client6, vip6},
 		"UDP": {client, netip.AddrPortFrom(vip.Addr(), 53)}, "UDP6": {client6, netip.AddrPortFrom(vip6.Addr(), 53)},
 	} {
 		t.Run(name, func(t *testing.T) {
-			v := &visitor{newBench(t, cfg), ends[0], ends[1]}
+			v := &visitor{newBench(t, cfg), ends.Client, ends.Frontend}
 			v.setStandings(nil)
 			test(t, v)
 		})
@@ -119,7 +119,7 @@ func TestTemplateHoldsForAllPortsAtOneAddress(t *testing.T) {
 	require.Equal(t, "h2", (&visitor{b, client, netip.AddrPortFrom(vip.Addr(), 443)}).dial())
 	require.Equal(t, "h3", (&visitor{b, client, netip.AddrPortFrom(second, 443)}).dial())
 	require.Equal(t, "h3", (&visitor{b, client, netip.AddrPortFrom(vip.Addr(), 53)}).dial(), "another service")
-	require.EqualValues(t, 80, b.Hash(dpr.TCP, client6, vip6).Object, "the service has several ports")
+	require.EqualValues(t, 80, b.Hash(dpr.TCP, dpr.FlowKey{Client: client6, Frontend: vip6}).Object, "the service has several ports")
 }
 
 func TestClientWaitsOrMoves(t *testing.T) {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -27,7 +28,7 @@ func TestPredictionChangesNothing(t *testing.T) {
 			MaxFlows:        100,
 			ErrorsPerSecond: 1_000_000_000,
 		}
-		opts := tracking.Options{QueryPeers: rapid.Bool().Draw(rt, "confirm")}
+		opts := enginectl.Options{QueryPeers: rapid.Bool().Draw(rt, "confirm")}
 		plain, other := newBenchWith(t, cfg, opts), newBenchWith(t, cfg, opts)
 		plain.now = other.now // both began at different times
 		peers := func(names []string) {
@@ -86,7 +87,7 @@ func TestPredictionChangesNothing(t *testing.T) {
 
 // respond returns the queries, after a response to each that changes no flow. Which flow a silent peer is queried
 // about depends on the table's secret hash.
-func (b *bench) respond() []tracking.Query {
+func (b *bench) respond() []enginectl.Query {
 	list := b.TakeQueries(nil)
 	for i := range list {
 		b.SetSocketState(&list[i], tracking.Opening, b.now)
@@ -187,7 +188,7 @@ func count(err error) int64 {
 }
 
 // clients returns the clients of the flows that are asked about.
-func clients(asked []tracking.Query) (all []netip.AddrPort) {
+func clients(asked []enginectl.Query) (all []netip.AddrPort) {
 	for _, q := range asked {
 		all = append(all, q.Client)
 	}

@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -88,9 +89,9 @@ func TestHalfClosedFlowIsAskedAboutOncePerTimeout(t *testing.T) {
 
 func TestAnswersEndNoFlowFromWhenTheServiceWasUDP(t *testing.T) {
 	b := newBench(t, small)
-	require.True(t, b.AddFlow(&tracking.Flow{Proto: dpr.UDP, Client: client, Frontend: dns, Peer: b.PeerID("h2"), State: dpr.UDPFlow}, b.now))
+	require.True(t, b.AddFlow(&enginectl.Flow{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: client, Frontend: dns}, Peer: b.PeerID("h2"), State: dpr.UDPFlow}, b.now))
 	require.NoError(t, b.SetServices([]dpr.Service{service("dns", dns.Port(), dns.Addr())}))
-	b.SetSocketState(&tracking.Query{Peer: b.PeerID("h2"), Client: client, Frontend: dns}, tracking.Gone, b.now)
+	b.SetSocketState(&enginectl.Query{Peer: b.PeerID("h2"), FlowKey: dpr.FlowKey{Client: client, Frontend: dns}}, tracking.Gone, b.now)
 	require.Equal(t, dpr.UDPFlow, b.only().State)
 }
 

@@ -82,7 +82,7 @@ func answersSYN(h *header.Packet) bool {
 
 // A binding says who serves a flow, whether the table or the Offload stores it.
 type binding struct {
-	tracking.Flow
+	flowRecord
 	entry *flowtable.Entry // nil if the Offload has the flow
 }
 
@@ -90,9 +90,9 @@ type binding struct {
 // closed. The result is valid until the next call.
 func (d *decider) findBinding(j *job, entry *flowtable.Entry) *binding {
 	b := &d.found
-	b.Flow, b.entry = carriable(j), entry
+	b.flowRecord, b.entry = carriable(j), entry
 	switch o := d.engine.cfg.Offload; {
-	case o != nil && o.Find(&b.Flow):
+	case o != nil && o.Find(&b.flowRecord):
 		b.entry = nil
 	case entry != nil:
 		b.Peer, b.State, b.ISN = PeerID(entry.Peer()), FlowState(entry.Class()), entry.ISN
@@ -112,7 +112,7 @@ func (d *decider) unbind(shard *flowtable.Shard, b *binding) {
 		d.view.end(b.entry)
 		shard.Delete(b.entry)
 	} else if b.Peer != 0 {
-		d.engine.cfg.Offload.Delete(&b.Flow)
+		d.engine.cfg.Offload.Delete(&b.flowRecord)
 	}
 }
 
@@ -136,7 +136,7 @@ func (d *decider) relay(b *binding) {
 	if b.entry != nil {
 		b.entry.Mark(relayed)
 	} else {
-		d.engine.cfg.Offload.SetRelayed(&b.Flow)
+		d.engine.cfg.Offload.SetRelayed(&b.flowRecord)
 	}
 }
 
@@ -236,7 +236,7 @@ func (d *decider) park(p *Packet, j *job, b *binding, s *handshake) (kept bool) 
 		}
 		s.tried[0], s.tries = b.Peer, 1
 		t.enter(s, parked, d.now, parkTime)
-		d.engine.put(to, d.now, tracking.Query{Client: b.Client, Frontend: b.Frontend, Generation: b.Generation})
+		d.engine.put(to, d.now, flowQuery{FlowKey: b.FlowKey, Generation: b.Generation})
 		signal(d.engine.questions.urgent)
 	}
 	p.Verdict = Hold
@@ -361,7 +361,7 @@ func (d *decider) leaveSilentHost(p *Packet, j *job, shard *flowtable.Shard, s *
 func (d *decider) lookAtHome(s *handshake, j *job, b *binding) {
 	var isComplete bool
 	if o := d.engine.cfg.Offload; o != nil {
-		isComplete = o.IsAssured(&b.Flow)
+		isComplete = o.IsAssured(&b.flowRecord)
 	} else if b.entry != nil && b.Peer == 0 {
 		isComplete = b.State == Established || b.entry.Flags()&finished != 0
 	}

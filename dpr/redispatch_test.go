@@ -9,6 +9,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
@@ -24,9 +25,9 @@ type handshake struct {
 }
 
 func eachFamily(t *testing.T, test func(t *testing.T, h handshake)) {
-	for name, ends := range map[string][2]netip.AddrPort{"IPv4": {client, vip}, "IPv6": {client6, vip6}} {
+	for name, ends := range map[string]dpr.FlowKey{"IPv4": {Client: client, Frontend: vip}, "IPv6": {Client: client6, Frontend: vip6}} {
 		t.Run(name, func(t *testing.T) {
-			test(t, handshake{newBenchWith(t, dpr.Config{}, tracking.Options{QueryPeers: true}), ends[0], ends[1]})
+			test(t, handshake{newBenchWith(t, dpr.Config{}, enginectl.Options{QueryPeers: true}), ends.Client, ends.Frontend})
 		})
 	}
 }

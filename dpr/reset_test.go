@@ -35,13 +35,13 @@ func TestDeadHostsConnectionsAreReset(t *testing.T) {
 		"a reset with ACK":           {dprtest.Options{Flags: rstAck, Seq: 1001, Ack: theirs}, answer{verdict: dpr.Local}},
 	}
 	for name, tt := range tests {
-		for _, ends := range [][2]netip.AddrPort{{client, vip}, {client6, vip6}} {
-			t.Run(name+" from "+ends[0].Addr().String(), func(t *testing.T) {
+		for _, ends := range []dpr.FlowKey{{Client: client, Frontend: vip}, {Client: client6, Frontend: vip6}} {
+			t.Run(name+" from "+ends.Client.Addr().String(), func(t *testing.T) {
 				b := newBench(t, dpr.Config{})
-				b.from(tcpFrom(ends[0], syn, 1000, 0))
-				b.from(tcpFrom(ends[0], ack, 1001, 0))
+				b.from(tcpFrom(ends.Client, syn, 1000, 0))
+				b.from(tcpFrom(ends.Client, ack, 1001, 0))
 				require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h3"}}))
-				p := b.from(dprtest.TCP(ends[0], ends[1], tt.in))
+				p := b.from(dprtest.TCP(ends.Client, ends.Frontend, tt.in))
 				require.Equal(t, tt.want.verdict, p.Verdict)
 				require.Zero(t, b.flows(), "nothing is remembered")
 				require.Equal(t, uint64(1), b.Stats().PeerGone)
@@ -55,7 +55,7 @@ func TestDeadHostsConnectionsAreReset(t *testing.T) {
 					p.Verdict, binary.BigEndian.Uint32(segment[4:]), binary.BigEndian.Uint32(segment[8:]), dprtest.Flags(segment[13]),
 				})
 				src, dst := addresses(p.Bytes())
-				require.Equal(t, []netip.AddrPort{ends[1], ends[0]}, []netip.AddrPort{
+				require.Equal(t, []netip.AddrPort{ends.Frontend, ends.Client}, []netip.AddrPort{
 					netip.AddrPortFrom(src, binary.BigEndian.Uint16(segment)), netip.AddrPortFrom(dst, binary.BigEndian.Uint16(segment[2:])),
 				})
 				require.Equal(t, uint64(1), b.Stats().Resets)

@@ -18,6 +18,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -306,7 +307,7 @@ func TestRouterBeatsFourTimesASecond(t *testing.T) {
 
 // slowSockets is a Steering whose sockets take long to look up, as in a flood of SYNs.
 type slowSockets struct {
-	tracking.Steering
+	enginectl.Steering
 	asked atomic.Bool
 }
 
@@ -322,7 +323,7 @@ func (s *slowSockets) SocketStates(inner []dpr.FlowKey) ([]tracking.SocketState,
 func TestRouterBeatsDuringASlowTick(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		beats, sockets := 0, new(slowSockets)
-		b := newBenchWith(t, small, tracking.Options{Steering: sockets, QueryPeers: true})
+		b := newBenchWith(t, small, enginectl.Options{Steering: sockets, QueryPeers: true})
 		b.choose("self")
 		b.send(tcp(syn, 0, 0))
 		r := &dpr.Router{Engine: b.Engine, Devices: []dpr.Device{newPipe()}, Heartbeat: func(time.Time) { beats++ }}

@@ -8,7 +8,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
@@ -163,10 +162,10 @@ func (v *view) relink() {
 
 // Hash returns what policies see of a flow. It is the same on all hosts that have the same
 // Config.Seed.
-func (e control) Hash(proto Proto, client, dialled netip.AddrPort) lb.Flow {
-	src, dst := header.Addr(client.Addr().As16()), header.Addr(dialled.Addr().As16())
-	f := e.hash(proto, &src, &dst, client.Port(), dialled.Port())
-	s, _ := e.view.Load().lookup(proto, (*[16]byte)(&dst), dialled.Port())
-	f.Object = s.object(&dst, dialled.Port())
+func (e control) Hash(proto Proto, key FlowKey) lb.Flow {
+	src, dst, port := key.Client.Addr().As16(), key.Frontend.Addr().As16(), key.Frontend.Port()
+	f := e.hash(proto, &src, &dst, key.Client.Port(), port)
+	s, _ := e.view.Load().lookup(proto, &dst, port)
+	f.Object = s.object(&dst, port)
 	return f
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -28,10 +29,10 @@ func TestOnlyFlowsThatNeedTheEngineAreClaimed(t *testing.T) {
 	require.Empty(t, x.kernel.claims)
 	served, backend := x.dial(byLink, clientPort(2)), x.dial(toBackend, clientPort(3))
 	x.requireForward(x.from(tcp(syn, 0, 0)), "h2")
-	want := map[tracking.Flow]bool{
-		{Proto: dpr.TCP, Client: clientPort(2), Frontend: served.outer.Frontend, Inner: served.inner}:         true,
-		{Proto: dpr.TCP, Client: clientPort(3), Frontend: vip, Inner: backend.inner, Peer: x.PeerID("plain")}: true,
-		{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: x.PeerID("h2")}:                                 true,
+	want := map[enginectl.Flow]bool{
+		{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(2), Frontend: served.outer.Frontend}, Inner: served.inner}:         true,
+		{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(3), Frontend: vip}, Inner: backend.inner, Peer: x.PeerID("plain")}: true,
+		{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: x.PeerID("h2")}:                                 true,
 	}
 	require.Equal(t, want, x.kernel.claims)
 	clear(x.kernel.claims)
@@ -186,12 +187,12 @@ func TestRestoredFlows(t *testing.T) {
 // Peers ask about the connections that they have redirected here.
 func TestLivesOfServedConnections(t *testing.T) {
 	x := newSteered(t)
-	var questions []tracking.Query
+	var questions []dpr.FlowKey
 	var want []tracking.SocketState
 	expect := func(life tracking.SocketState, play func(c *connection)) {
 		c := x.plan(byLink, clientPort(1+len(want)))
 		play(c)
-		questions, want = append(questions, tracking.Query{Client: c.outer.Client, Frontend: c.outer.Frontend}), append(want, life)
+		questions, want = append(questions, c.outer), append(want, life)
 	}
 	open := func(c *connection) *connection { c.sendSYN(); return c.accept() }
 	expect(tracking.Gone, func(*connection) {})

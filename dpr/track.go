@@ -1,6 +1,7 @@
 package dpr
 
 import (
+	"fmt"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flowtable"
@@ -10,7 +11,7 @@ import (
 
 // FlowState is how far a flow has come, as the entry host sees it. Servers answer clients
 // directly, so only the client's packets pass, and the states follow the client alone.
-type FlowState = tracking.FlowState
+type FlowState uint8
 
 // The states of a flow. Each has its own idle timeout; see Timeouts.
 const (
@@ -26,6 +27,14 @@ const (
 
 	numStates
 )
+
+// String returns the state's name in lower case, as metrics have it. That of LocalPending is "staying".
+func (s FlowState) String() string {
+	if s >= numStates {
+		return fmt.Sprintf("state %d", uint8(s))
+	}
+	return [numStates]string{"embryonic", "established", "closing", "closed", "udp-new", "udp", "fragment", "staying", "unconfirmed"}[s]
+}
 
 // The flags of a table entry.
 const (

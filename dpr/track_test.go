@@ -10,6 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -149,11 +150,11 @@ func TestWhatRevivesAFlowThatWasEnteredAsClosed(t *testing.T) {
 	for name, revive := range map[string]func(*bench){
 		"data": func(b *bench) { b.send(tcp(ack, 0, 1)) },
 		"its peer": func(b *bench) {
-			b.SetSocketState(&tracking.Query{Peer: b.PeerID("h2"), Client: client, Frontend: vip}, tracking.Open, b.now)
+			b.SetSocketState(&enginectl.Query{Peer: b.PeerID("h2"), FlowKey: dpr.FlowKey{Client: client, Frontend: vip}}, tracking.Open, b.now)
 		},
 	} {
 		b := newBench(t, small)
-		require.True(t, b.AddFlow(&tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: vip, Peer: b.PeerID("h2"), State: dpr.Closed}, b.now))
+		require.True(t, b.AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: b.PeerID("h2"), State: dpr.Closed}, b.now))
 		b.send(tcp(syn, 0, 0), tcp(ack, 0, 0))
 		require.Equal(t, dpr.Closed, b.only().State, "late packets do not")
 		revive(b)

@@ -161,7 +161,7 @@ func (n *Node) findOpening(q question) (list []servedFlows, err error) {
 	lives, err := n.confirmer.lives(q)
 	for i, life := range lives {
 		if life == tracking.Opening {
-			list = append(list, servedFlows{servedAt{dpr.TCP, q[i][1], dpr.Established}, []netip.AddrPort{q[i][0]}})
+			list = append(list, servedFlows{servedAt{dpr.TCP, q[i].Frontend, dpr.Established}, []netip.AddrPort{q[i].Client}})
 		}
 	}
 	return list, err

@@ -11,6 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -43,7 +44,7 @@ type looking struct {
 	at int
 }
 
-func (l *looking) SocketStates(flows []tracking.Query, _ []tracking.SocketState) error {
+func (l *looking) SocketStates(flows []dpr.FlowKey, _ []tracking.SocketState) error {
 	l.at += len(flows)
 	return nil
 }
@@ -66,8 +67,8 @@ type crowded struct {
 	client netip.AddrPort
 }
 
-func (c crowded) ServedFlows(_, _ []netip.Addr) ([]tracking.Flow, error) {
-	return slices.Repeat([]tracking.Flow{{Proto: dpr.TCP, Client: c.client, Frontend: c.client, State: dpr.Established}}, 1000), nil
+func (c crowded) ServedFlows(_, _ []netip.Addr) ([]enginectl.Flow, error) {
+	return slices.Repeat([]enginectl.Flow{{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: c.client, Frontend: c.client}, State: dpr.Established}}, 1000), nil
 }
 
 // An answer may have 8 MiB. A longer one fails, and then none of its connections survive a takeover.

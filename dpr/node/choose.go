@@ -8,6 +8,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -56,7 +57,7 @@ func (n *Node) choose(now time.Time) {
 		exclusions = append(exclusions, listExclusions(s.Name, snap, verdicts)...)
 		told := n.applyVerdicts(snap, verdicts)
 		n.addStandings(&told, &s, evidence, verdicts, now)
-		if err := tracking.Of(n.engine).SetConstraints(s.Name, told); err != nil && n.faults.IsNew(err.Error(), now) {
+		if err := enginectl.Of(n.engine).SetConstraints(s.Name, told); err != nil && n.faults.IsNew(err.Error(), now) {
 			n.cfg.Logger.Error("cannot tell the engine which hosts are eligible", "service", s.Name, "err", err)
 		}
 		n.notifier.attach(s.Name, snap, verdicts)

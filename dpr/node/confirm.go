@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"log/slog"
 	"net/netip"
@@ -13,6 +14,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -45,16 +47,37 @@ func (c *confirmer) stats() FlowQueryStats {
 const confirmLimit = 5 * time.Second
 
 // flowsByPeer lists flows by the peer that serves them.
-type flowsByPeer map[dpr.PeerID][]tracking.Query
+type flowsByPeer map[dpr.PeerID][]enginectl.Query
 
-// A question lists connections, each as the client's address and the dialled one.
-type question [][2]netip.AddrPort
+// A question lists connections. In JSON each is a pair of the client and the frontend, which is shorter than an
+// object.
+type question []dpr.FlowKey
+
+// MarshalJSON implements json.Marshaler.
+func (q question) MarshalJSON() ([]byte, error) {
+	pairs := make([][2]netip.AddrPort, len(q))
+	for i, key := range q {
+		pairs[i] = [2]netip.AddrPort{key.Client, key.Frontend}
+	}
+	return json.Marshal(pairs)
+}
+
+// UnmarshalJSON implements json.Unmarshaler.
+func (q *question) UnmarshalJSON(text []byte) error {
+	var pairs [][2]netip.AddrPort
+	err := json.Unmarshal(text, &pairs)
+	*q = make(question, len(pairs))
+	for i, pair := range pairs {
+		(*q)[i] = dpr.FlowKey{Client: pair[0], Frontend: pair[1]}
+	}
+	return err
+}
 
 // confirmWith asks one peer, and returns the connections that are gone.
-func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows []tracking.Query) (gone question, responded bool) {
+func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows []enginectl.Query) (gone question, responded bool) {
 	q, lives := make(question, len(flows)), []tracking.SocketState(nil)
 	for i, f := range flows {
-		q[i] = [2]netip.AddrPort{f.Client, f.Frontend}
+		q[i] = f.FlowKey
 	}
 	ctx, cancel := context.WithTimeout(ctx, confirmLimit)
 	defer cancel()
@@ -63,7 +86,7 @@ func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows [
 		return nil, false // the engine asks again
 	}
 	for i := range flows {
-		tracking.Of(c.engine).SetSocketState(&flows[i], lives[i], time.Now())
+		enginectl.Of(c.engine).SetSocketState(&flows[i], lives[i], time.Now())
 		if lives[i] != tracking.Unknown {
 			c.told.Add(1)
 		}
@@ -105,7 +128,7 @@ func (c *confirmer) settle(ctx context.Context, peers ...loadinfo.Member) {
 	flows := c.listRedirected()
 	var asking sync.WaitGroup
 	for i := range peers {
-		if id := tracking.Of(c.engine).PeerID(peers[i].ID); len(flows[id]) > 0 {
+		if id := enginectl.Of(c.engine).PeerID(peers[i].ID); len(flows[id]) > 0 {
 			asking.Go(func() { c.findGone(ctx, &peers[i], flows[id]) })
 		}
 	}
@@ -115,7 +138,7 @@ func (c *confirmer) settle(ctx context.Context, peers ...loadinfo.Member) {
 // listRedirected returns the connections that each peer serves for this host, up to maxSettled.
 func (c *confirmer) listRedirected() flowsByPeer {
 	flows := make(flowsByPeer)
-	for q := range tracking.Of(c.engine).RedirectedFlows() {
+	for q := range enginectl.Of(c.engine).RedirectedFlows() {
 		if len(flows[q.Peer]) < maxSettled {
 			flows[q.Peer] = append(flows[q.Peer], q)
 		}
@@ -124,7 +147,7 @@ func (c *confirmer) listRedirected() flowsByPeer {
 }
 
 // findGone is confirmWith for any number of connections.
-func (c *confirmer) findGone(ctx context.Context, m *loadinfo.Member, flows []tracking.Query) (gone question) {
+func (c *confirmer) findGone(ctx context.Context, m *loadinfo.Member, flows []enginectl.Query) (gone question) {
 	for some := range slices.Chunk(flows, maxQuestions) {
 		more, _ := c.confirmWith(ctx, m, some)
 		gone = append(gone, more...)
@@ -140,11 +163,8 @@ func (c *confirmer) lives(q question) ([]tracking.SocketState, error) {
 	if len(q) > maxQuestions {
 		return nil, fmt.Errorf("%d connections: ask about %d at most", len(q), maxQuestions)
 	}
-	flows, lives := make([]tracking.Query, len(q)), make([]tracking.SocketState, len(q))
-	for i := range q {
-		flows[i] = tracking.Query{Client: q[i][0], Frontend: q[i][1]}
-	}
-	if err := c.kernel.SocketStates(flows, lives); err != nil {
+	lives := make([]tracking.SocketState, len(q))
+	if err := c.kernel.SocketStates(q, lives); err != nil {
 		c.log.Warn("cannot tell a peer which connections still exist", "err", err)
 		return nil, err
 	}

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -35,7 +35,7 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 			if service == "" {
 				continue
 			}
-			info := dpr.FlowInfo{Service: service, Proto: f.Proto, Client: f.Client, Frontend: f.Frontend, Inner: f.Inner, State: f.State, Idle: f.Idle}
+			info := dpr.FlowInfo{Service: service, Proto: f.Proto, FlowKey: f.FlowKey, Inner: f.Inner, State: f.State, Idle: f.Idle}
 			if n.host.kind == BPF {
 				info.Began = listed.Add(-f.Age)
 			}
@@ -56,7 +56,7 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 
 // serviceOf returns the name of the service of a flow that this host serves, or "" if there is none. Among
 // services that share its port, the address at which it is served decides.
-func (s *setup) serviceOf(f *tracking.Flow) (name string) {
+func (s *setup) serviceOf(f *enginectl.Flow) (name string) {
 	own := cmp.Or(f.Inner.Frontend, f.Frontend).Addr()
 	for _, list := range [][]Service{s.Services, s.former} {
 		for i := range list {
@@ -73,6 +73,6 @@ func (s *setup) serviceOf(f *tracking.Flow) (name string) {
 }
 
 // HashFlow returns a connection as policies see it. The result is the same on all hosts.
-func (n *Node) HashFlow(proto dpr.Proto, client, dialled netip.AddrPort) lb.Flow {
-	return tracking.Of(n.engine).Hash(cmp.Or(proto, dpr.TCP), client, dialled)
+func (n *Node) HashFlow(proto dpr.Proto, key dpr.FlowKey) lb.Flow {
+	return enginectl.Of(n.engine).Hash(cmp.Or(proto, dpr.TCP), key)
 }

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -55,7 +55,7 @@ type ConnCounts struct {
 
 // countConns returns how many connections need this host.
 func (n *Node) countConns() (needs ConnCounts) {
-	tracking.Of(n.engine).RefreshCounts(time.Now())
+	enginectl.Of(n.engine).RefreshCounts(time.Now())
 	for _, s := range n.current.Load().Services {
 		needs.Served += n.usage.conns(s.Name)
 		needs.Redirected += n.usage.handedOver(s.Name)
@@ -107,7 +107,7 @@ func (n *Node) redirects() bool {
 		return n.countConns() != ConnCounts{}
 	}
 	for f := range flows {
-		translated := f.Inner != dpr.FlowKey{} && f.Inner != dpr.FlowKey{Client: f.Client, Frontend: f.Frontend}
+		translated := f.Inner != dpr.FlowKey{} && f.Inner != f.FlowKey
 		inUse := f.State == dpr.Established || f.State == dpr.Unconfirmed || f.State != dpr.Closed && f.Idle < quietTime
 		if (f.Peer != "" || translated) && inUse {
 			return true

@@ -6,6 +6,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -13,7 +14,7 @@ import (
 // judgeHandshakes gives package eligibility the handshakes that have needed help, and reports whether a verdict has
 // changed. The caller holds mu.
 func (n *Node) judgeHandshakes(now time.Time) (changed bool) {
-	engine := tracking.Of(n.engine)
+	engine := enginectl.Of(n.engine)
 	note := func(key eligibility.PathKey, change eligibility.Change) {
 		if change != eligibility.Unchanged {
 			n.logVerdict(key, change)

@@ -16,8 +16,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/linux/network"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/health"
@@ -303,7 +303,7 @@ func (m *monitor) serverStatus() (list []NATBackendStatus) {
 		for name, at := range s.Services {
 			check, _ := m.checkOf(&s, name)
 			answers := check <= eligibility.CheckSlow
-			status.Services[name] = NATBackendService{Proto: current.proto(name), Endpoints: at, Healthy: answers, Conns: tracking.Of(m.engine).OpenFlows(s.ID, name)}
+			status.Services[name] = NATBackendService{Proto: current.proto(name), Endpoints: at, Healthy: answers, Conns: enginectl.Of(m.engine).OpenFlows(s.ID, name)}
 		}
 		list = append(list, status)
 	}

@@ -14,7 +14,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
 	"github.com/carom-dpr/carom/internal/datapath/userspace"
-	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
@@ -98,15 +98,17 @@ func (k *kernel) All() (map[steer.Tuple]uint32, error) {
 }
 
 // Occupied implements userspace.Sockets.
-func (k *kernel) Listens(network.Ends) bool { return false } // it has no firewall
+func (k *kernel) Listens(dpr.FlowKey) bool { return false } // it has no firewall
 
-func (k *kernel) Occupied(c network.Ends, _ bool) bool { return k.stack.Connected(c.Local, c.Remote) }
+func (k *kernel) Occupied(c dpr.FlowKey, _ bool) bool {
+	return k.stack.Connected(c.Frontend, c.Client)
+}
 
 // LookUp implements userspace.Sockets.
-func (k *kernel) LookUp(list []network.Ends) ([]tracking.SocketState, error) {
+func (k *kernel) LookUp(list []dpr.FlowKey) ([]tracking.SocketState, error) {
 	lives := make([]tracking.SocketState, len(list))
 	for i, c := range list {
-		if lives[i] = tracking.Gone; k.stack.Connected(c.Local, c.Remote) {
+		if lives[i] = tracking.Gone; k.stack.Connected(c.Frontend, c.Client) {
 			lives[i] = tracking.Open
 		}
 	}
@@ -114,16 +116,16 @@ func (k *kernel) LookUp(list []network.Ends) ([]tracking.SocketState, error) {
 }
 
 // List implements userspace.Sockets.
-func (k *kernel) List(each func(c network.Ends, closing bool)) error {
+func (k *kernel) List(each func(c dpr.FlowKey, closing bool)) error {
 	for own, remote := range k.stack.Connections() {
-		each(network.Ends{Local: own, Remote: remote}, false)
+		each(dpr.FlowKey{Frontend: own, Client: remote}, false)
 	}
 	return nil
 }
 
 // Abort implements userspace.Sockets.
-func (k *kernel) Abort(wanted func(network.Ends) bool) (int, error) {
-	return k.stack.Abort(func(own, remote netip.AddrPort) bool { return wanted(network.Ends{Local: own, Remote: remote}) }), nil
+func (k *kernel) Abort(wanted func(dpr.FlowKey) bool) (int, error) {
+	return k.stack.Abort(func(own, remote netip.AddrPort) bool { return wanted(dpr.FlowKey{Frontend: own, Client: remote}) }), nil
 }
 
 // A lead is the datapath and the device of one router.
@@ -159,7 +161,7 @@ func (l *lead) Run(ctx context.Context) error {
 }
 
 // ServedFlows implements datapath.Datapath.
-func (l *lead) ServedFlows(peers, own []netip.Addr) ([]tracking.Flow, error) {
+func (l *lead) ServedFlows(peers, own []netip.Addr) ([]enginectl.Flow, error) {
 	if l.kernel.host.busy.Load() {
 		return nil, syscall.EBUSY
 	}

@@ -11,7 +11,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -99,7 +99,7 @@ func (n *Node) runLoop(ctx context.Context) error {
 		case <-figures:
 			l.outdated, isRoundDue = true, false
 		case <-n.wake:
-		case <-tracking.Of(n.engine).UrgentQueries():
+		case <-enginectl.Of(n.engine).UrgentQueries():
 		case <-changes:
 			l.outdated = true
 		case <-n.prober.changed:
@@ -169,7 +169,7 @@ func (l *loop) collectQueries(now time.Time) flowsByPeer {
 			delete(l.queued, peer)
 		}
 	}
-	for _, q := range tracking.Of(l.engine).TakeQueries(nil) {
+	for _, q := range enginectl.Of(l.engine).TakeQueries(nil) {
 		if len(l.queries[q.Peer]) == 0 {
 			l.queued[q.Peer] = now
 		}
@@ -285,7 +285,7 @@ func (n *Node) step(events []cluster.Event, queries flowsByPeer) *cluster.Output
 	}
 	for i := range in.Members {
 		m := &in.Members[i]
-		if len(queries) > 0 && len(queries[tracking.Of(n.engine).PeerID(m.ID)]) > 0 {
+		if len(queries) > 0 && len(queries[enginectl.Of(n.engine).PeerID(m.ID)]) > 0 {
 			in.Wanted = append(in.Wanted, cluster.Request{Kind: cluster.QueryFlows, Peer: m.ID})
 		}
 		if !m.Local && m.State < loadinfo.Stale && n.board.NeedsHoldings(m.ID) {

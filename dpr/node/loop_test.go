@@ -124,8 +124,8 @@ func (s *scene) Apply(state datapath.State) error {
 	return nil
 }
 
-func (s *scene) TakeHeldFlows(addrs []netip.Addr) [][2]netip.AddrPort {
-	return [][2]netip.AddrPort{{addrPorts("203.0.113.1:1")[0], netip.AddrPortFrom(addrs[0], 80)}}
+func (s *scene) TakeHeldFlows(addrs []netip.Addr) []dpr.FlowKey {
+	return []dpr.FlowKey{{Client: addrPorts("203.0.113.1:1")[0], Frontend: netip.AddrPortFrom(addrs[0], 80)}}
 }
 
 func (s *sceneState) captures(a netip.Addr) bool {

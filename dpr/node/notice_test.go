@@ -103,8 +103,8 @@ func TestConnections(t *testing.T) {
 		for name, flows := range known {
 			for _, f := range flows {
 				require.Equal(t, "web", f.Service)
-				hash := c.machines[0].node.HashFlow(f.Proto, f.Client, f.Frontend).Conn
-				require.Equal(t, hash, c.machines[2].node.HashFlow(f.Proto, f.Client, f.Frontend).Conn)
+				hash := c.machines[0].node.HashFlow(f.Proto, f.FlowKey).Conn
+				require.Equal(t, hash, c.machines[2].node.HashFlow(f.Proto, f.FlowKey).Conn)
 				of, who := handed, f.Peer
 				if who == "" {
 					of, who = served, name

@@ -8,7 +8,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/eligibility"
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -18,7 +18,7 @@ import (
 // needs the counts of peers.
 type notifier struct {
 	*loadinfo.Notices
-	engine tracking.Control
+	engine enginectl.Control
 	tunnel Tunnel
 	onMove func(func())
 
@@ -28,7 +28,7 @@ type notifier struct {
 }
 
 func (n *Node) newNotifier() (_ *notifier, err error) {
-	t := &notifier{engine: tracking.Of(n.engine), tunnel: n.host.Tunnel, onMove: n.host.Datapath.OnCountChange}
+	t := &notifier{engine: enginectl.Of(n.engine), tunnel: n.host.Tunnel, onMove: n.host.Datapath.OnCountChange}
 	keys, err := n.cfg.keyring()
 	if err != nil {
 		return nil, err

@@ -56,7 +56,7 @@ func TestPartsOfALinuxHost(t *testing.T) {
 	far := ips("203.0.113.1", "2001:db8::")
 	require.False(t, l.network.IsAddrInUse(t.Context(), far[0]))
 	require.NoError(t, l.host.close())
-	require.Error(t, l.host.Datapath.SocketStates(make([]tracking.Query, 1), make([]tracking.SocketState, 1)))
+	require.Error(t, l.host.Datapath.SocketStates(make([]dpr.FlowKey, 1), make([]tracking.SocketState, 1)))
 	_, err = l.host.Datapath.ServedFlows(nil, nil)
 	require.Error(t, err)
 	_, err = l.network.HasListener(dpr.TCP, cfg.Addr, 1)

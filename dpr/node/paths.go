@@ -8,7 +8,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -26,7 +26,7 @@ func (l *loop) findPeersInUse(now time.Time) {
 	if l.used == nil {
 		l.used = make(map[string]time.Time)
 	}
-	engine, services := tracking.Of(l.engine), l.current.Load().Services
+	engine, services := enginectl.Of(l.engine), l.current.Load().Services
 	for id := range l.wiring.ways {
 		if slices.ContainsFunc(services, func(s Service) bool { return engine.OpenFlows(id, s.Name) > 0 }) {
 			l.used[id] = now

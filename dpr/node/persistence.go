@@ -14,6 +14,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -76,7 +77,7 @@ func (s *setup) shortestPersistence() (d time.Duration) {
 // BoundTo returns the ID of the host or Server that a client is bound to by [Service.Persistence], for what it dials
 // at an address and port of this host.
 func (n *Node) BoundTo(proto dpr.Proto, client netip.Addr, dialled netip.AddrPort) (host string, isBound bool) {
-	c, isBound := tracking.Of(n.engine).FindTemplate(cmp.Or(proto, dpr.TCP), dpr.FlowKey{Client: netip.AddrPortFrom(client, 0), Frontend: dialled})
+	c, isBound := enginectl.Of(n.engine).FindTemplate(cmp.Or(proto, dpr.TCP), dpr.FlowKey{Client: netip.AddrPortFrom(client, 0), Frontend: dialled})
 	if !isBound {
 		return "", false
 	}
@@ -114,7 +115,7 @@ func (n *Node) keepTemplates(ctx context.Context) error {
 			pause(ctx, cadence.Wait(time.Now(), max(loadinfo.DefaultPeriod, templateRest*took)))
 		}
 		if ctx.Err() == nil {
-			tracking.Of(n.engine).ExpireTemplates(time.Now())
+			enginectl.Of(n.engine).ExpireTemplates(time.Now())
 		}
 	}
 }
@@ -122,7 +123,7 @@ func (n *Node) keepTemplates(ctx context.Context) error {
 // renew lists the connections if that is due, renews their templates, expires the others, and saves the rest. While flows are being
 // restored or services change, and once more afterwards, it is always due, so that their clients are soon bound.
 func (k *templateKeeper) renew(s *setup) {
-	began, engine := time.Now(), tracking.Of(k.engine)
+	began, engine := time.Now(), enginectl.Of(k.engine)
 	every, isChanging := min(s.shortestPersistence()/renewalsPerPersistence, longestRenewal), k.view.Load().isUnsure() || s != k.setup
 	if began.Before(k.listAt) || began.Sub(k.listed) < every && !isChanging && !k.wasChanging {
 		return
@@ -133,7 +134,7 @@ func (k *templateKeeper) renew(s *setup) {
 	}
 	for f := range flows {
 		if !f.Lost && f.State != dpr.Embryonic && f.State != dpr.Closed {
-			engine.RenewTemplate(f.Proto, dpr.FlowKey{Client: f.Client, Frontend: f.Frontend}, f.Peer, began)
+			engine.RenewTemplate(f.Proto, f.FlowKey, f.Peer, began)
 		}
 	}
 	if !k.listed.IsZero() {
@@ -158,7 +159,7 @@ func (k *templateKeeper) sendCopies(ctx context.Context) (took time.Duration) {
 		k.boots, k.sent = holders.boots, make(map[string]time.Time)
 	}
 	due := make(map[*cluster.Peer][]tracking.Template)
-	for t := range tracking.Of(k.engine).Templates(began) {
+	for t := range enginectl.Of(k.engine).Templates(began) {
 		used := began.Add(cadence.Period - t.Idle) // the time is taken a little before it is stored
 		if p := holders.of(&t); p != nil && used.After(k.sent[p.ID]) && subnet.Covered(frontends, t.Frontend) {
 			due[p] = append(due[p], t)
@@ -268,7 +269,7 @@ func (n *Node) mergeTemplates(groups []templateGroup, ago time.Duration, isWante
 			continue
 		}
 		for i, client := range g.Clients {
-			tracking.Of(n.engine).MergeTemplate(&tracking.Template{
+			enginectl.Of(n.engine).MergeTemplate(&tracking.Template{
 				Service: g.Service, Client: client, Frontend: g.Frontend, Host: g.Host, Provisional: g.Guessed,
 				Idle: time.Duration(g.Idle[i])*time.Millisecond + ago,
 			}, now)
@@ -280,7 +281,7 @@ func (n *Node) mergeTemplates(groups []templateGroup, ago time.Duration, isWante
 // at the same address.
 func (n *Node) keepCopies(from string, groups []templateGroup) error {
 	peer, own := n.view.Load().cluster.Peer(from), n.current.Load().dialled()
-	if peer == nil || tracking.Of(n.engine).PeerID(from) == 0 {
+	if peer == nil || enginectl.Of(n.engine).PeerID(from) == 0 {
 		return errors.New("this host does not know the sender's addresses yet")
 	}
 	n.mergeTemplates(groups, 0, func(a netip.Addr) bool { return !subnet.Covered(own, a) || subnet.Covered(peer.Frontends, a) })
@@ -294,7 +295,7 @@ func (n *Node) listTemplates(frontends []netip.Addr) ([]templateGroup, error) {
 		return nil, errors.New("too many addresses")
 	}
 	var list []tracking.Template
-	for t := range tracking.Of(n.engine).Templates(time.Now()) {
+	for t := range enginectl.Of(n.engine).Templates(time.Now()) {
 		if subnet.Covered(frontends, t.Frontend) {
 			list = append(list, t)
 		}

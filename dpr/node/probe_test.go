@@ -13,9 +13,9 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/probeport"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -318,7 +318,7 @@ func TestProbesOfBothFamilies(t *testing.T) {
 		for _, p := range probes {
 			syn, reply := parsed(t, p.Packet), replyTo(t, p.Packet)
 			require.Contains(t, []netip.Addr{n.cfg.Addr, syn.Destination().Addr()}, syn.Source().Addr())
-			require.Equal(t, tracking.Of(n.engine).PeerID("b"), p.Peer)
+			require.Equal(t, enginectl.Of(n.engine).PeerID("b"), p.Peer)
 			require.Equal(t, dpr.Forward, p.Verdict)
 			require.EqualValues(t, header.SYN, syn.TCPFlags)
 			require.NoError(t, dprtest.Check(p.Bytes()))

@@ -20,9 +20,9 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -105,7 +105,7 @@ func newChanging(t *testing.T, network *dprtest.Network, name string, number, ho
 func (c *changing) Abort(lost []netip.Addr) (int, error) {
 	flows, err := c.ServedFlows(lost, nil)
 	return c.stack.Abort(func(own, remote netip.AddrPort) bool {
-		return slices.ContainsFunc(flows, func(f tracking.Flow) bool { return f.Inner == dpr.FlowKey{Client: remote, Frontend: own} })
+		return slices.ContainsFunc(flows, func(f enginectl.Flow) bool { return f.Inner == dpr.FlowKey{Client: remote, Frontend: own} })
 	}), err
 }
 

@@ -9,9 +9,9 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/probeport"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 func TestOnlyPeersProbesAreAnswered(t *testing.T) {
@@ -54,7 +54,7 @@ func TestOnlyPeersProbesAreAnswered(t *testing.T) {
 				require.NoError(t, dprtest.Check(answer.Bytes()))
 				require.Equal(t, []netip.AddrPort{to, from}, []netip.AddrPort{h.Source(), h.Destination()})
 				require.EqualValues(t, 8, h.Ack)
-				require.Equal(t, tracking.Of(n.engine).PeerID("b"), answer.Peer)
+				require.Equal(t, enginectl.Of(n.engine).PeerID("b"), answer.Peer)
 				require.Equal(t, tt.way == dpr.TunnelSymmetric, answer.way == dpr.Tunnel)
 			})
 		})

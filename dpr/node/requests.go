@@ -11,8 +11,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -37,9 +37,9 @@ func (l *loop) startRequests(queries flowsByPeer) {
 		if p := out.Peer(r.Peer); p != nil && p.Node == r.Node {
 			host = *p.Member
 		}
-		var flows []tracking.Query
+		var flows []enginectl.Query
 		if r.Kind == cluster.QueryFlows {
-			peer := tracking.Of(l.engine).PeerID(r.Peer)
+			peer := enginectl.Of(l.engine).PeerID(r.Peer)
 			flows, queries[peer] = queries[peer], nil
 		}
 		l.calls.Go(func() { _ = l.post(l.ctx, l.perform(l.ctx, r, &host, flows, held)) }) // it fails when the loop has ended
@@ -48,7 +48,7 @@ func (l *loop) startRequests(queries flowsByPeer) {
 }
 
 // perform makes a request, and returns its result. flows are those of QueryFlows, and held those of Sync.
-func (n *Node) perform(ctx context.Context, r cluster.Request, host *loadinfo.Member, flows []tracking.Query, held question) cluster.Event {
+func (n *Node) perform(ctx context.Context, r cluster.Request, host *loadinfo.Member, flows []enginectl.Query, held question) cluster.Event {
 	e := cluster.Event{Request: r}
 	switch r.Kind {
 	case cluster.Ping:
@@ -157,7 +157,7 @@ func limitRecords(list []cluster.Record) []cluster.Record { return list[:min(len
 func (n *Node) installFlows(host string, flows []servedFlows, dialled []netip.Addr) bool {
 	n.mu.Lock() // so that the kernel knows each peer that the engine knows
 	defer n.mu.Unlock()
-	peer, now := tracking.Of(n.engine).PeerID(host), time.Now()
+	peer, now := enginectl.Of(n.engine).PeerID(host), time.Now()
 	if peer == 0 { // which would mean that this host serves them
 		return false
 	}
@@ -167,7 +167,7 @@ func (n *Node) installFlows(host string, flows []servedFlows, dialled []netip.Ad
 			continue
 		}
 		for _, client := range f.Clients {
-			tracking.Of(n.engine).AddFlow(&tracking.Flow{Proto: f.Proto, Client: client, Frontend: f.Dialled, State: f.State, Peer: peer}, now)
+			enginectl.Of(n.engine).AddFlow(&enginectl.Flow{Proto: f.Proto, FlowKey: dpr.FlowKey{Client: client, Frontend: f.Dialled}, State: f.State, Peer: peer}, now)
 		}
 	}
 	return true

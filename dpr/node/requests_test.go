@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -46,15 +47,15 @@ func (l line) dial(context.Context, netip.AddrPort) (net.Conn, error) {
 // A serving kernel lists connections, and says the same about the first of any that it is asked about.
 type serving struct {
 	stub
-	flows []tracking.Flow
+	flows []enginectl.Flow
 	life  tracking.SocketState
 }
 
-func (s *serving) ServedFlows(_, _ []netip.Addr) ([]tracking.Flow, error) {
+func (s *serving) ServedFlows(_, _ []netip.Addr) ([]enginectl.Flow, error) {
 	return s.flows, s.err
 }
 
-func (s *serving) SocketStates(_ []tracking.Query, lives []tracking.SocketState) error {
+func (s *serving) SocketStates(_ []dpr.FlowKey, lives []tracking.SocketState) error {
 	lives[0] = s.life
 	return s.err
 }
@@ -82,7 +83,7 @@ func TestWhichConnectionsAreListed(t *testing.T) {
 		cfg, at := n.cfg, addrPorts("203.0.113.1:9", "192.0.2.1:80", "192.0.2.1:53")
 		cfg.Services = []Service{{Name: "web", Port: 80}, {Name: "dns", Proto: dpr.UDP, Port: 53}}
 		require.NoError(t, n.Reconfigure(cfg))
-		kernel := &serving{flows: []tracking.Flow{{Proto: dpr.TCP, Frontend: at[1]}, {Proto: dpr.TCP, Frontend: at[2]}}}
+		kernel := &serving{flows: []enginectl.Flow{{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Frontend: at[1]}}, {Proto: dpr.TCP, FlowKey: dpr.FlowKey{Frontend: at[2]}}}}
 		n.host.system = systemOf(kernel)
 		n.installFlows("b", []servedFlows{{servedAt{dpr.TCP, at[1], dpr.Closing}, at[:1]}, {servedAt{dpr.UDP, at[2], dpr.UDPFlow}, at[:1]}}, ips("192.0.2.1"))
 		all, err := n.Connections()
@@ -111,7 +112,7 @@ func TestHandshakeThatStraddlesAMove(t *testing.T) {
 	for life, found := range map[tracking.SocketState]int{tracking.Opening: 1, tracking.Gone: 0} {
 		withPeer(t, func(t *testing.T, a *Node, s *stub) {
 			_, kernel := answeringPeer(t, a)
-			kernel.life, s.held = life, question{[2]netip.AddrPort(addrPorts("203.0.113.1:9", "192.0.2.1:80"))}
+			kernel.life, s.held = life, question{{Client: addrPorts("203.0.113.1:9")[0], Frontend: addrPorts("192.0.2.1:80")[0]}}
 			l := &loop{Node: a, ctx: t.Context()}
 			l.startRequests(nil)
 			l.calls.Wait()

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -45,7 +45,7 @@ func (n *Node) abandon(s *setup, next, said map[string]loadinfo.Member) {
 // doomed returns the open connections whose serving host is dead or gone in next, each as the client's
 // address and the dialled one. Call it while the engine still knows these hosts: after that it may forget
 // their flows at any moment.
-func (n *Node) doomed(next map[string]loadinfo.Member) (flows [][2]netip.AddrPort) {
+func (n *Node) doomed(next map[string]loadinfo.Member) (flows []dpr.FlowKey) {
 	gone := make(map[string]bool)
 	for id, was := range n.wiring.peers {
 		if m, stays := next[id]; was.State != loadinfo.Down && (!stays || m.State == loadinfo.Down) {
@@ -57,7 +57,7 @@ func (n *Node) doomed(next map[string]loadinfo.Member) (flows [][2]netip.AddrPor
 	}
 	for f := range n.engine.Flows(time.Now()) {
 		if gone[f.Peer] && isOpen(f.State) {
-			flows = append(flows, [2]netip.AddrPort{f.Client, f.Frontend})
+			flows = append(flows, f.FlowKey)
 		}
 		if len(flows) == maxProvoked {
 			break
@@ -69,7 +69,7 @@ func (n *Node) doomed(next map[string]loadinfo.Member) (flows [][2]netip.AddrPor
 // resetForgotten provokes the clients of the connections that a peer has lost since its last router, as in a
 // reboot. It waits until the peer has stopped holding packets, which would keep the resets back.
 func (n *Node) resetForgotten(ctx context.Context, m loadinfo.Member) {
-	flows := n.confirmer.listRedirected()[tracking.Of(n.engine).PeerID(m.ID)] // before routine questions remove some
+	flows := n.confirmer.listRedirected()[enginectl.Of(n.engine).PeerID(m.ID)] // before routine questions remove some
 	if pause(ctx, 4*joinPeriods*n.cfg.Period); ctx.Err() != nil {
 		return
 	}
@@ -91,11 +91,11 @@ func (n *Node) resetForgotten(ctx context.Context, m loadinfo.Member) {
 // two sequence numbers that are 2^31 apart, so each client gets both.
 type provoker struct {
 	replies dpr.Writer
-	again   [][2]netip.AddrPort
+	again   []dpr.FlowKey
 	last    time.Time
 }
 
-func (p *provoker) provoke(flows [][2]netip.AddrPort) {
+func (p *provoker) provoke(flows []dpr.FlowKey) {
 	if len(flows) == 0 {
 		return
 	}
@@ -112,11 +112,11 @@ func (p *provoker) repeat(now time.Time) {
 	}
 }
 
-func (p *provoker) send(flows [][2]netip.AddrPort) {
+func (p *provoker) send(flows []dpr.FlowKey) {
 	for some := range slices.Chunk(flows, provokeBatch/2) {
 		var batch []dpr.Packet
 		for _, f := range some {
-			batch = append(batch, bare(f[1], f[0], header.ACK, 0), bare(f[1], f[0], header.ACK, 1<<31))
+			batch = append(batch, bare(f.Frontend, f.Client, header.ACK, 0), bare(f.Frontend, f.Client, header.ACK, 1<<31))
 		}
 		_, _ = p.replies.Write(batch) // if the device is gone, the router reports it
 	}

@@ -10,7 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -20,8 +20,8 @@ type oneHeld struct {
 	sent int
 }
 
-func (*oneHeld) TakeHeldFlows([]netip.Addr) [][2]netip.AddrPort {
-	return [][2]netip.AddrPort{{netip.MustParseAddrPort("203.0.113.1:1024"), netip.AddrPortFrom(missing, 80)}}
+func (*oneHeld) TakeHeldFlows([]netip.Addr) []dpr.FlowKey {
+	return []dpr.FlowKey{{Client: netip.MustParseAddrPort("203.0.113.1:1024"), Frontend: netip.AddrPortFrom(missing, 80)}}
 }
 
 func (k *oneHeld) Write(pkts []dpr.Packet) (int, error) { k.sent += len(pkts); return len(pkts), nil }
@@ -48,14 +48,14 @@ func TestDoomedConnections(t *testing.T) {
 	defer engine.Close()
 	peers := []dpr.Peer{{Name: "gone"}, {Name: "dead"}, {Name: "well"}, {Name: "plain server"}}
 	require.NoError(t, engine.SetPeers(peers))
-	var flows [][2]netip.AddrPort
+	var flows []dpr.FlowKey
 	for i, p := range peers {
 		client := netip.AddrPortFrom(netip.MustParseAddr("203.0.113.1"), uint16(1024+i))
-		flows = append(flows, [2]netip.AddrPort{client, web})
-		require.True(t, tracking.Of(engine).AddFlow(&tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: web, State: dpr.Established, Peer: tracking.Of(engine).PeerID(p.Name)}, time.Now()))
+		flows = append(flows, dpr.FlowKey{Client: client, Frontend: web})
+		require.True(t, enginectl.Of(engine).AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: web}, State: dpr.Established, Peer: enginectl.Of(engine).PeerID(p.Name)}, time.Now()))
 	}
 	enter := func(client netip.Addr, state dpr.FlowState) {
-		tracking.Of(engine).AddFlow(&tracking.Flow{Proto: dpr.TCP, Client: netip.AddrPortFrom(client, 1), Frontend: web, State: state, Peer: tracking.Of(engine).PeerID("gone")}, time.Now())
+		enginectl.Of(engine).AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: netip.AddrPortFrom(client, 1), Frontend: web}, State: state, Peer: enginectl.Of(engine).PeerID("gone")}, time.Now())
 	}
 	client := netip.MustParseAddr("198.18.0.0")
 	enter(client, dpr.Closed)

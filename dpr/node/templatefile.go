@@ -9,7 +9,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -46,7 +46,7 @@ func (k *templateKeeper) save() {
 	}
 	now, file := time.Now(), k.cfg.TemplateFile
 	var err error
-	if list := slices.Collect(tracking.Of(k.engine).Templates(now)); len(list) == 0 {
+	if list := slices.Collect(enginectl.Of(k.engine).Templates(now)); len(list) == 0 {
 		if err = os.Remove(file); errors.Is(err, fs.ErrNotExist) {
 			err = nil
 		}

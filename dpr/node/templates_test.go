@@ -8,7 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/enginectl"
 )
 
 func TestKernelServesNoPersistentServiceForASlowRouter(t *testing.T) {
@@ -33,7 +33,7 @@ func TestPeerBindsOnlyItsOwnClients(t *testing.T) {
 		bad := []templateGroup{{}, group("192.0.2.1", 0), group("192.0.2.77", 0), group("192.0.2.2"), group("192.0.2.2", 1<<31)}
 		require.NoError(t, n.keepCopies("b", bad))
 		require.Error(t, n.keepCopies("stranger", []templateGroup{group("192.0.2.2", 5)}))
-		require.Empty(t, slices.Collect(tracking.Of(n.engine).Templates(time.Now())))
+		require.Empty(t, slices.Collect(enginectl.Of(n.engine).Templates(time.Now())))
 
 		require.NoError(t, n.keepCopies("b", []templateGroup{group("192.0.2.2", 5)}))
 		copies, err := n.listTemplates(ips("192.0.2.2"))

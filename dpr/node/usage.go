@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/setting"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -56,7 +56,7 @@ func (u usage) busy(service string) bool { return u.conns(service) > 0 || u.hand
 
 // conns returns the number of the service's connections that this host serves.
 func (u usage) conns(service string) int {
-	return int(tracking.Of(u.engine).ServingGauge(service).Load())
+	return int(enginectl.Of(u.engine).ServingGauge(service).Load())
 }
 
 // handedOver returns the number of the service's connections that peers serve.

@@ -88,11 +88,11 @@ func (n *Node) applyState(s *setup, services []dpr.Service, out *cluster.Output)
 	w.applied = next
 	n.collectHeld(released)
 	var ended question
-	w.held = slices.DeleteFunc(w.held, func(f [2]netip.AddrPort) bool {
-		if subnet.Covered(released, f[1].Addr()) {
+	w.held = slices.DeleteFunc(w.held, func(f dpr.FlowKey) bool {
+		if subnet.Covered(released, f.Frontend.Addr()) {
 			ended = append(ended, f)
 		}
-		return !subnet.Covered(out.Hold, f[1].Addr())
+		return !subnet.Covered(out.Hold, f.Frontend.Addr())
 	})
 	n.provoker.provoke(ended) // their next retransmission may be half a minute away
 	return err
@@ -104,7 +104,7 @@ func (n *Node) collectHeld(addrs []netip.Addr) question {
 	if len(addrs) == 0 {
 		return w.held
 	}
-	known := make(map[[2]netip.AddrPort]bool, len(w.held))
+	known := make(map[dpr.FlowKey]bool, len(w.held))
 	for _, f := range w.held {
 		known[f] = true
 	}
@@ -157,7 +157,7 @@ func (n *Node) listHolds(s *setup, out *cluster.Output) (holds map[netip.Addr]ti
 
 // wirePeers gives the engine and the tunnel the peers and the ways to them, if these have changed. It returns
 // the connections that have lost their serving host by that.
-func (n *Node) wirePeers(s *setup, out *cluster.Output) (doomed [][2]netip.AddrPort, err error) {
+func (n *Node) wirePeers(s *setup, out *cluster.Output) (doomed []dpr.FlowKey, err error) {
 	w, v := &n.wiring, n.view.Load()
 	if said := listPeers(out); s != w.setup || v.own != w.own || !maps.EqualFunc(w.said, said, sameWiring) {
 		peers, err := s.believe(n.host.Network, said)

@@ -20,6 +20,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -42,12 +43,12 @@ type stub struct {
 
 func (s *stub) FailOpen() { s.asides++ }
 
-func (s *stub) PathMTU(netip.Addr, bool) (int, error)                       { return s.mtu, nil }
-func (s *stub) Apply(d datapath.State) error                                { s.peers = d.Peers; return s.err }
-func (s *stub) TakeHeldFlows([]netip.Addr) [][2]netip.AddrPort              { return s.held }
-func (s *stub) Abort(a []netip.Addr) (int, error)                           { s.aborted = a; return len(a), s.err }
-func (s *stub) SocketStates([]tracking.Query, []tracking.SocketState) error { return s.err }
-func (s *stub) Write(p []dpr.Packet) (int, error)                           { s.sent = append(s.sent, p...); return len(p), nil }
+func (s *stub) PathMTU(netip.Addr, bool) (int, error)                    { return s.mtu, nil }
+func (s *stub) Apply(d datapath.State) error                             { s.peers = d.Peers; return s.err }
+func (s *stub) TakeHeldFlows([]netip.Addr) []dpr.FlowKey                 { return s.held }
+func (s *stub) Abort(a []netip.Addr) (int, error)                        { s.aborted = a; return len(a), s.err }
+func (s *stub) SocketStates([]dpr.FlowKey, []tracking.SocketState) error { return s.err }
+func (s *stub) Write(p []dpr.Packet) (int, error)                        { s.sent = append(s.sent, p...); return len(p), nil }
 
 func (s *stub) SendProbe(p *dpr.Packet, _ dpr.ForwardingMode, _ int) error {
 	s.sent = append(s.sent, *p)
@@ -96,9 +97,9 @@ func withPeer(t *testing.T, test func(*testing.T, *Node, *stub)) {
 }
 
 // handToPeer makes an established connection that "b" serves.
-func handToPeer(n *Node, client string) tracking.Query {
-	q := tracking.Query{Peer: tracking.Of(n.engine).PeerID("b"), Client: addrPorts(client)[0], Frontend: addrPorts("192.0.2.1:80")[0]}
-	tracking.Of(n.engine).AddFlow(&tracking.Flow{Proto: dpr.TCP, Client: q.Client, Frontend: q.Frontend, State: dpr.Established, Peer: q.Peer}, time.Now())
+func handToPeer(n *Node, client string) enginectl.Query {
+	q := enginectl.Query{Peer: enginectl.Of(n.engine).PeerID("b"), FlowKey: dpr.FlowKey{Client: addrPorts(client)[0], Frontend: addrPorts("192.0.2.1:80")[0]}}
+	enginectl.Of(n.engine).AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: q.FlowKey, State: dpr.Established, Peer: q.Peer}, time.Now())
 	return q
 }
 
@@ -147,10 +148,10 @@ func TestMTUsFollowThePath(t *testing.T) {
 func TestAnswersAboutConnectionsAreCounted(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		c := n.confirmer
-		flows := []tracking.Query{handToPeer(n, "203.0.113.1:1"), handToPeer(n, "203.0.113.1:2"), handToPeer(n, "203.0.113.1:3")}
+		flows := []enginectl.Query{handToPeer(n, "203.0.113.1:1"), handToPeer(n, "203.0.113.1:2"), handToPeer(n, "203.0.113.1:3")}
 		for _, lives := range [][]tracking.SocketState{{tracking.Gone}, {tracking.Unknown, tracking.Open, tracking.Gone}} { // the first is too short
 			c.ask = func(_ context.Context, _ *loadinfo.Member, _ string, q, answer any) error {
-				require.Equal(t, flows[2].Client, q.(question)[2][0])
+				require.Equal(t, flows[2].Client, q.(question)[2].Client)
 				*answer.(*[]tracking.SocketState) = lives
 				return s.err
 			}
@@ -232,7 +233,7 @@ func TestUDPFlowsLeaveAServerThatFails(t *testing.T) {
 		cfg, b, at := n.cfg, n.wiring.peers["b"], addrPorts("203.0.113.1:1", "192.0.2.1:53")
 		cfg.Services = []Service{{Name: "dns", Proto: dpr.UDP, Port: 53}}
 		require.NoError(t, n.Reconfigure(cfg))
-		tracking.Of(n.engine).AddFlow(&tracking.Flow{Proto: dpr.UDP, Client: at[0], Frontend: at[1], State: dpr.UDPFlow, Peer: tracking.Of(n.engine).PeerID("b")}, time.Now())
+		enginectl.Of(n.engine).AddFlow(&enginectl.Flow{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: at[0], Frontend: at[1]}, State: dpr.UDPFlow, Peer: enginectl.Of(n.engine).PeerID("b")}, time.Now())
 		for i, healthy := range []bool{true, false} {
 			services := []loadinfo.ServiceReport{{ID: loadinfo.HashService("dns"), Healthy: healthy, Weight: 1, Frontends: b.Frontends}}
 			require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Incarnation: 1, Seq: uint64(2 + i), Node: b.Node, Frontends: b.Frontends, Services: services}, time.Now()))
@@ -279,11 +280,11 @@ func TestObjectionsOfPartsArePassedOn(t *testing.T) {
 // A busy host has more connections that have just ended than fit in one query.
 func TestAllEndedFlowsAreSettled(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
-		engine, web := tracking.Of(n.engine), n.current.Load().Services[0]
+		engine, web := enginectl.Of(n.engine), n.current.Load().Services[0]
 		for port := range uint16(2*maxQuestions + 1) {
-			require.True(t, engine.AddFlow(&tracking.Flow{
+			require.True(t, engine.AddFlow(&enginectl.Flow{
 				Proto: dpr.TCP, State: dpr.Closing, Peer: engine.PeerID("b"),
-				Client: netip.AddrPortFrom(netip.MustParseAddr("192.0.2.1"), port+1), Frontend: netip.AddrPortFrom(web.Addrs[0], web.Port),
+				FlowKey: dpr.FlowKey{Client: netip.AddrPortFrom(netip.MustParseAddr("192.0.2.1"), port+1), Frontend: netip.AddrPortFrom(web.Addrs[0], web.Port)},
 			}, time.Now()))
 		}
 		n.confirmer.ask = func(_ context.Context, _ *loadinfo.Member, _ string, q, answer any) error {

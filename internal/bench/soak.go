@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -51,11 +52,11 @@ type soak struct {
 	peerDepartures int // how often a peer has left
 	queryCount     int // how many questions peers were asked
 	goneResponses  int // how often they said that a connection is gone
-	queries        []tracking.Query
+	queries        []enginectl.Query
 }
 
 func newSoak() (*soak, error) {
-	e, err := tracking.New[*dpr.Engine](dpr.Config{
+	e, err := enginectl.New(dpr.Config{
 		MaxFlows: soakMaxFlows,
 		// Nobody is asked about flows that are served here, so only this ends the idle ones.
 		Timeouts: dpr.Timeouts{Established: soakSocketSteps * soakStep},
@@ -63,7 +64,7 @@ func newSoak() (*soak, error) {
 			{Name: "tcp", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{benchVIP.Addr()}},
 			{Name: "udp", Proto: dpr.UDP, Port: 80, Addrs: []netip.Addr{benchVIP.Addr()}},
 		},
-	}, tracking.Options{QueryPeers: true})
+	}, enginectl.Options{QueryPeers: true})
 	if err != nil {
 		return nil, err
 	}
@@ -81,7 +82,7 @@ func (s *soak) setPeers(names ...string) error {
 	if err := s.engine.SetPeers(peers); err != nil {
 		return err
 	}
-	s.peer = tracking.Of(s.engine).PeerID("h1")
+	s.peer = enginectl.Of(s.engine).PeerID("h1")
 	snap := &lb.Snapshot{}
 	for _, name := range []string{"h0", "h1", "h2", "never a peer"} {
 		snap.Hosts = append(snap.Hosts, lb.Host{ID: name, Weight: 1})
@@ -142,7 +143,7 @@ func (s *soak) run(ctx context.Context, connections int, mark func()) error {
 // tick lets the engine forget, and brings it the peers' answers to what it asks.
 func (s *soak) tick(step int) {
 	s.engine.Tick(s.now)
-	s.queries = tracking.Of(s.engine).TakeQueries(s.queries[:0])
+	s.queries = enginectl.Of(s.engine).TakeQueries(s.queries[:0])
 	for i := range s.queries {
 		q := &s.queries[i]
 		if s.queryCount++; s.queryCount%soakLoss == 0 {
@@ -153,7 +154,7 @@ func (s *soak) tick(step int) {
 			life = tracking.Gone
 			s.goneResponses++
 		}
-		tracking.Of(s.engine).SetSocketState(q, life, s.now)
+		enginectl.Of(s.engine).SetSocketState(q, life, s.now)
 	}
 }
 
@@ -205,7 +206,7 @@ func (s *soak) countOpen() (n int) {
 		}
 	}
 	for _, service := range []string{"tcp", "udp"} {
-		n += abs(int(tracking.Of(s.engine).ServingGauge(service).Load()))
+		n += abs(int(enginectl.Of(s.engine).ServingGauge(service).Load()))
 	}
 	return n
 }

@@ -94,7 +94,7 @@ func (r *router) listFlows(ctx context.Context, q flowRequest) (page flowPage, e
 		if !q.matches(&f) {
 			continue
 		}
-		if hash := r.node.HashFlow(f.Proto, f.Client, f.Frontend).Conn; hash > q.After {
+		if hash := r.node.HashFlow(f.Proto, f.FlowKey).Conn; hash > q.After {
 			entry := flowEntry{
 				Hash: hash, Service: f.Service, Client: f.Client, Frontend: f.Frontend, State: f.State.String(),
 				Peer: f.Peer, Lost: f.Lost, Idle: f.Idle.Seconds(),

@@ -138,7 +138,7 @@ func (m *machine) open(cfg node.Config) (*node.Node, error) {
 
 // A machine is a fake host: it accepts all settings, and the test controls its answers.
 
-func (m *machine) SocketStates(_ []tracking.Query, states []tracking.SocketState) error {
+func (m *machine) SocketStates(_ []dpr.FlowKey, states []tracking.SocketState) error {
 	for i := range states {
 		states[i] = tracking.SocketState(m.socketState.Load())
 	}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -83,17 +84,17 @@ type Datapath interface {
 	// Samples returns how some connections have begun and ended since the last call.
 	Samples() []tracking.Sample
 	// SocketStates sets lives[i] to the socket state of flows[i], which a peer has redirected here.
-	SocketStates(flows []tracking.Query, states []tracking.SocketState) error
+	SocketStates(flows []dpr.FlowKey, states []tracking.SocketState) error
 	// ServedFlows returns the flows that this host serves, at the given addresses of peers and of its own. It
 	// fills in their Proto, Client, Dialled and State, and what else it knows. It walks all flows, so call it through a Lister.
-	ServedFlows(peers, own []netip.Addr) ([]tracking.Flow, error)
+	ServedFlows(peers, own []netip.Addr) ([]enginectl.Flow, error)
 	// Abort resets this host's TCP connections that were dialled at one of the addresses, and returns
 	// their number. Ten thousand may take a second. It is called when a peer is dead, before Apply
 	// removes its addresses.
 	Abort([]netip.Addr) (int, error)
 	// TakeHeldFlows returns and forgets the connections whose packets a hold has dropped at the addresses, each as
 	// the client's end and the dialled one.
-	TakeHeldFlows([]netip.Addr) [][2]netip.AddrPort
+	TakeHeldFlows([]netip.Addr) []dpr.FlowKey
 
 	// Close undoes the changes to the host. It is called before the devices are closed, so that no packet
 	// goes to a router that has stopped.

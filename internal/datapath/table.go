@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
@@ -27,14 +28,14 @@ func Frontends(services []dpr.Service) (list []netip.Addr) {
 // has all answers. It holds no packets, resets no connections and sends no probes.
 type EngineOnly struct {
 	// Steering is for a datapath that embeds the Table, and shows the engine only some packets.
-	Steering tracking.Steering
+	Steering enginectl.Steering
 	// Engine is set by NewEngine.
 	Engine *dpr.Engine
 }
 
 // NewEngine implements Datapath.
 func (t *EngineOnly) NewEngine(cfg dpr.Config) (_ *dpr.Engine, err error) {
-	t.Engine, err = tracking.New[*dpr.Engine](cfg, tracking.Options{Steering: t.Steering, QueryPeers: true})
+	t.Engine, err = enginectl.New(cfg, enginectl.Options{Steering: t.Steering, QueryPeers: true})
 	return t.Engine, err
 }
 
@@ -59,7 +60,7 @@ func (t *EngineOnly) OnCountChange(f func()) {
 	if f != nil {
 		start = new(func() { go f() })
 	}
-	tracking.Of(t.Engine).OnCountChange(start)
+	enginectl.Of(t.Engine).OnCountChange(start)
 }
 
 // SendProbe implements Datapath.
@@ -71,7 +72,7 @@ func (*EngineOnly) SendProbe(*dpr.Packet, dpr.ForwardingMode, int) error {
 func (*EngineOnly) Abort([]netip.Addr) (int, error) { return 0, nil }
 
 // TakeHeldFlows implements Datapath.
-func (*EngineOnly) TakeHeldFlows([]netip.Addr) [][2]netip.AddrPort { return nil }
+func (*EngineOnly) TakeHeldFlows([]netip.Addr) []dpr.FlowKey { return nil }
 
 // Close implements Datapath.
 func (*EngineOnly) Close() error { return nil }
@@ -80,15 +81,15 @@ func (*EngineOnly) Close() error { return nil }
 func (*EngineOnly) Sockets(string) (none tracking.SocketCounts) { return none }
 
 // Samples implements Datapath.
-func (t *EngineOnly) Samples() []tracking.Sample { return tracking.Of(t.Engine).TakeSamples() }
+func (t *EngineOnly) Samples() []tracking.Sample { return enginectl.Of(t.Engine).TakeSamples() }
 
 // SocketStates implements Datapath.
-func (t *EngineOnly) SocketStates(flows []tracking.Query, states []tracking.SocketState) error {
-	return tracking.Of(t.Engine).SocketStates(flows, states)
+func (t *EngineOnly) SocketStates(flows []dpr.FlowKey, states []tracking.SocketState) error {
+	return enginectl.Of(t.Engine).SocketStates(flows, states)
 }
 
 // ServedFlows implements Datapath.
-func (t *EngineOnly) ServedFlows(peers, own []netip.Addr) (list []tracking.Flow, _ error) {
+func (t *EngineOnly) ServedFlows(peers, own []netip.Addr) (list []enginectl.Flow, _ error) {
 	for f := range t.Engine.Flows(time.Now()) {
 		open := f.State != dpr.Embryonic && f.State != dpr.Closed
 		if !open || f.Peer != "" || f.Lost || !subnet.Covered(peers, f.Frontend.Addr()) && !subnet.Covered(own, f.Frontend.Addr()) {
@@ -97,7 +98,7 @@ func (t *EngineOnly) ServedFlows(peers, own []netip.Addr) (list []tracking.Flow,
 		if f.State == dpr.Unconfirmed {
 			f.State = dpr.Established
 		}
-		list = append(list, tracking.Flow{Proto: f.Proto, Client: f.Client, Frontend: f.Frontend, Inner: f.Inner, State: f.State, Idle: f.Idle})
+		list = append(list, enginectl.Flow{Proto: f.Proto, FlowKey: f.FlowKey, Inner: f.Inner, State: f.State, Idle: f.Idle})
 	}
 	return list, nil
 }

@@ -11,9 +11,9 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // BenchmarkCapture measures the program's time per packet, for each way to treat one.
@@ -92,19 +92,19 @@ func BenchmarkFlows(b *testing.B) {
 	require.NoError(b, err)
 	before, _ := empty.Memlock()
 
-	each := func(do func(f *tracking.Flow) bool) time.Duration {
+	each := func(do func(f *enginectl.Flow) bool) time.Duration {
 		start := time.Now()
 		for i := range uint32(count) {
 			client := netip.AddrFrom4([4]byte{11, byte(i >> 16), byte(i >> 8), byte(i)})
-			require.True(b, do(&tracking.Flow{
-				Proto: dpr.TCP, Client: netip.AddrPortFrom(client, 1024), Peer: 2,
-				Frontend: netip.MustParseAddrPort("10.1.0.2:80"),
+			require.True(b, do(&enginectl.Flow{
+				Proto: dpr.TCP, Peer: 2,
+				FlowKey: dpr.FlowKey{Client: netip.AddrPortFrom(client, 1024), Frontend: netip.MustParseAddrPort("10.1.0.2:80")},
 			}))
 		}
 		return time.Since(start) / time.Duration(count)
 	}
 	for b.Loop() {
-		installed := each(func(f *tracking.Flow) bool {
+		installed := each(func(f *enginectl.Flow) bool {
 			_, ok := m.Install(f)
 			return ok
 		})
@@ -112,7 +112,7 @@ func BenchmarkFlows(b *testing.B) {
 		require.NoError(b, err)
 		after, _ := full.Memlock()
 		found := each(m.Find)
-		each(func(f *tracking.Flow) bool { f.Generation = 1; m.Delete(f); return true })
+		each(func(f *enginectl.Flow) bool { f.Generation = 1; m.Delete(f); return true })
 		b.ReportMetric(float64(installed), "ns/installed")
 		b.ReportMetric(float64(found), "ns/found")
 		b.ReportMetric(float64(after-before)/float64(count), "B/flow")

@@ -21,8 +21,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/linux/network"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A Datapath is what Open has set up on this host. Its methods may be called from several
@@ -213,12 +213,12 @@ func (n *Datapath) PinError() error { return n.pinErr }
 
 // NewEngine makes an engine that leaves its flows to the kernel.
 func (n *Datapath) NewEngine(cfg dpr.Config) (*dpr.Engine, error) {
-	return tracking.New[*dpr.Engine](cfg, tracking.Options{Offload: n.Offload(), QueryPeers: true})
+	return enginectl.New(cfg, enginectl.Options{Offload: n.Offload(), QueryPeers: true})
 }
 
-// Offload returns the tracking.Offload of such an engine. It makes the kernel carry flows to the
+// Offload returns the enginectl.Offload of such an engine. It makes the kernel carry flows to the
 // peers of [Datapath.Apply].
-func (n *Datapath) Offload() tracking.Offload { return n.flows }
+func (n *Datapath) Offload() enginectl.Offload { return n.flows }
 
 // Stats returns the datapath's counters, and the interfaces that are missing.
 func (n *Datapath) Stats() (s datapath.Stats, err error) {

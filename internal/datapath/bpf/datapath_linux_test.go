@@ -12,6 +12,7 @@ import (
 	"github.com/cilium/ebpf"
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
@@ -55,7 +56,7 @@ func TestHoldsOfServices(t *testing.T) {
 			&datapathArrival{Frontend: encodeAddr(adopted[0]), Port: htons(port)}))
 	}
 	require.Empty(t, r.TakeHeldFlows(addrs(r.host)))
-	require.Equal(t, [][2]netip.AddrPort{{client, netip.AddrPortFrom(adopted[0], port)}}, r.TakeHeldFlows(adopted))
+	require.Equal(t, []dpr.FlowKey{{Client: client, Frontend: netip.AddrPortFrom(adopted[0], port)}}, r.TakeHeldFlows(adopted))
 	require.Empty(t, r.TakeHeldFlows(adopted))
 }
 

@@ -12,6 +12,7 @@ import (
 	"github.com/cilium/ebpf"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
@@ -50,7 +51,7 @@ type slotHost struct {
 	id      dpr.PeerID
 }
 
-var _ tracking.Offload = (*offload)(nil)
+var _ enginectl.Offload = (*offload)(nil)
 
 // tick is the unit of time in the map.
 const tick = time.Duration(1 << 30)
@@ -86,13 +87,13 @@ func (m *offload) close() {
 	m.slots = nil
 }
 
-// Counters implements tracking.Offload.
+// Counters implements enginectl.Offload.
 func (m *offload) Counters(host, service string) *tracking.Counters {
 	return m.counters.at(m.counters.index(host, service))
 }
 
-// Install implements tracking.Offload.
-func (m *offload) Install(f *tracking.Flow) (known, ok bool) {
+// Install implements enginectl.Offload.
+func (m *offload) Install(f *enginectl.Flow) (known, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	slot, reached := m.slots[target{peer: f.Peer}]
@@ -140,7 +141,7 @@ func initialState(s dpr.FlowState) uint32 {
 // insertFlow puts a flow into the map. If a connection with the same ports is there, and nobody
 // has said that it is gone, the new one goes to the same host, whose TCP stack decides. But
 // a flow that a serving host reports replaces one whose handshake is not complete.
-func (m *offload) insertFlow(f *tracking.Flow, key *datapathFlowKey, next *datapathFlow) (known bool, err error) {
+func (m *offload) insertFlow(f *enginectl.Flow, key *datapathFlowKey, next *datapathFlow) (known bool, err error) {
 	var have datapathFlow
 	if m.flows.find(key, &have) {
 		if told := have.State == flowOpening && next.State != flowOpening && have.Peer != next.Peer; have.State != flowClosed && !told {
@@ -161,8 +162,8 @@ func (m *offload) insertFlow(f *tracking.Flow, key *datapathFlowKey, next *datap
 	return false, err
 }
 
-// Find implements tracking.Offload.
-func (m *offload) Find(f *tracking.Flow) bool {
+// Find implements enginectl.Offload.
+func (m *offload) Find(f *enginectl.Flow) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	var have datapathFlow
@@ -175,9 +176,9 @@ func (m *offload) Find(f *tracking.Flow) bool {
 	return f.Peer != 0 || f.Proto == dpr.UDP && have.Peer == 0
 }
 
-// SetRelayed implements tracking.Offload. An ACK that passes between the lookup and the update is missed, and the next
+// SetRelayed implements enginectl.Offload. An ACK that passes between the lookup and the update is missed, and the next
 // packet completes the handshake instead.
-func (m *offload) SetRelayed(f *tracking.Flow) {
+func (m *offload) SetRelayed(f *enginectl.Flow) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	var have datapathFlow
@@ -188,8 +189,8 @@ func (m *offload) SetRelayed(f *tracking.Flow) {
 	}
 }
 
-// IsAssured implements tracking.Offload.
-func (m *offload) IsAssured(f *tracking.Flow) bool {
+// IsAssured implements enginectl.Offload.
+func (m *offload) IsAssured(f *enginectl.Flow) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if m.slots == nil {
@@ -199,8 +200,8 @@ func (m *offload) IsAssured(f *tracking.Flow) bool {
 	return found && e.has(natAssured)
 }
 
-// Delete implements tracking.Offload.
-func (m *offload) Delete(f *tracking.Flow) {
+// Delete implements enginectl.Offload.
+func (m *offload) Delete(f *enginectl.Flow) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	var have datapathFlow
@@ -235,9 +236,9 @@ func (m *offload) deleteFlow(key *datapathFlowKey, have *datapathFlow) {
 // flowBatch is how many flows are read from the map at once.
 const flowBatch = 1024
 
-// Flows implements tracking.Offload.
-func (m *offload) Flows() iter.Seq[tracking.Flow] {
-	return func(yield func(tracking.Flow) bool) {
+// Flows implements enginectl.Offload.
+func (m *offload) Flows() iter.Seq[enginectl.Flow] {
+	return func(yield func(enginectl.Flow) bool) {
 		for key, value := range m.all() {
 			if f, known := m.decodeFlow(key, value); known && !yield(f) {
 				return
@@ -305,7 +306,7 @@ func (m *offload) readBatch(cursor *ebpf.MapBatchCursor, keys []datapathFlowKey,
 
 // decodeFlow converts a flow of the map for the engine. It fails if the engine does not know
 // the flow's host yet.
-func (m *offload) decodeFlow(k *datapathFlowKey, f *datapathFlow) (c tracking.Flow, known bool) {
+func (m *offload) decodeFlow(k *datapathFlowKey, f *datapathFlow) (c enginectl.Flow, known bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	host := m.hosts[f.Peer]
@@ -318,9 +319,9 @@ func (m *offload) decodeFlow(k *datapathFlowKey, f *datapathFlow) (c tracking.Fl
 }
 
 // decodeFlow converts a flow of the map for the engine.
-func (k *datapathFlowKey) decodeFlow(f *datapathFlow, peer dpr.PeerID, now uint32) tracking.Flow {
-	c := tracking.Flow{
-		Proto: dpr.Proto(k.Protocol), Client: k.client(), Frontend: k.frontend(),
+func (k *datapathFlowKey) decodeFlow(f *datapathFlow, peer dpr.PeerID, now uint32) enginectl.Flow {
+	c := enginectl.Flow{
+		Proto: dpr.Proto(k.Protocol), FlowKey: dpr.FlowKey{Client: k.client(), Frontend: k.frontend()},
 		Peer: peer, ISN: f.Isn, Generation: f.Since,
 		Age: time.Duration(now-f.Since) * tick, Idle: time.Duration(now-f.Seen) * tick,
 		State: engineStates[min(f.State, flowClosed)],
@@ -334,7 +335,7 @@ func (k *datapathFlowKey) decodeFlow(f *datapathFlow, peer dpr.PeerID, now uint3
 	return c
 }
 
-func keyOf(f *tracking.Flow) datapathFlowKey {
+func keyOf(f *enginectl.Flow) datapathFlowKey {
 	return datapathFlowKey{
 		Client: encodeAddr(f.Client.Addr()), Dialled: encodeAddr(f.Frontend.Addr()),
 		ClientPort: htons(f.Client.Port()), Port: htons(f.Frontend.Port()), Protocol: uint8(f.Proto),

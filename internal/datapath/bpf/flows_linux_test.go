@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/enginectl"
 )
 
 // A flow replaces one on the same ports if that is over, or if it corrects a decision that nobody has confirmed.
@@ -78,7 +78,7 @@ func TestFullMapOfFlows(t *testing.T) {
 func TestEmptyFilterSavesSystemCalls(t *testing.T) {
 	m := newOffload(&flowTable{filter: make([]atomic.Uint32, 4)}, nil, nil, nil, nil)
 	m.setHosts(map[uint32]slotHost{}, map[target]uint32{})
-	require.False(t, m.Find(new(tracking.Flow)))
+	require.False(t, m.Find(new(enginectl.Flow)))
 	require.Empty(t, slices.Collect(m.Flows()))
 }
 

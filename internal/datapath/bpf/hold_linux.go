@@ -35,7 +35,7 @@ const heldTCP = 0x100 | uint16(protocolTCP)
 
 // TakeHeldFlows returns the client and the dialled end of the TCP flows whose packets were held at
 // the addresses, as far as there was room to remember them. It then forgets them.
-func (n *Datapath) TakeHeldFlows(addrs []netip.Addr) (flows [][2]netip.AddrPort) {
+func (n *Datapath) TakeHeldFlows(addrs []netip.Addr) (flows []dpr.FlowKey) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.closed {
@@ -49,11 +49,11 @@ func (n *Datapath) TakeHeldFlows(addrs []netip.Addr) (flows [][2]netip.AddrPort)
 			continue
 		}
 		if subnet.Covered(addrs, value.Frontend.addr()) {
-			flows = append(flows, [2]netip.AddrPort{key.Client.withPort(key.Port), value.Frontend.withPort(value.Port)})
+			flows = append(flows, dpr.FlowKey{Client: key.Client.withPort(key.Port), Frontend: value.Frontend.withPort(value.Port)})
 		}
 	}
 	for _, f := range flows {
-		_ = arrivals.Delete(&datapathArrivalKey{Client: encodeAddr(f[0].Addr()), Port: htons(f[0].Port()), Protocol: heldTCP})
+		_ = arrivals.Delete(&datapathArrivalKey{Client: encodeAddr(f.Client.Addr()), Port: htons(f.Client.Port()), Protocol: heldTCP})
 	}
 	return flows
 }

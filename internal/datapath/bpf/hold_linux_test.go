@@ -14,9 +14,9 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A packet of an unknown flow waits for a time, unless it opens one.
@@ -27,7 +27,7 @@ func TestHold(t *testing.T) {
 		socket := dprtest.TCP(addrPort(dial(t, k.host, s.own).LocalAddr()), s.own, data)
 		segment := dprtest.TCP(s.client, s.own, data)
 		other := netip.AddrPortFrom(s.client.Addr(), 1)
-		_, ok := k.flows.Install(&tracking.Flow{Service: "web", Proto: dpr.TCP, Client: other, Frontend: s.own, Peer: l2Peer, State: dpr.Established})
+		_, ok := k.flows.Install(&enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: other, Frontend: s.own}, Peer: l2Peer, State: dpr.Established})
 		require.True(t, ok)
 		far := data
 		far.Seq = 1 << 31
@@ -47,7 +47,7 @@ func TestHold(t *testing.T) {
 		})
 		require.NoError(t, k.setServices(k.state.Services))
 		passes("segment", "drop, held")
-		require.Contains(t, k.TakeHeldFlows(all), [2]netip.AddrPort{s.client, s.own})
+		require.Contains(t, k.TakeHeldFlows(all), dpr.FlowKey{Client: s.client, Frontend: s.own})
 		require.Empty(t, k.TakeHeldFlows(all), "once is enough")
 		require.NoError(t, k.holdFor(all, 0))
 		passes("segment after the end", "pass, local")
@@ -76,7 +76,7 @@ func TestExpectedAckCannotBeGuessed(t *testing.T) {
 	k, seen := newRunner(t, 0), map[uint32]bool{}
 	s := k.addrsOf(0)
 	for port := range uint16(3) {
-		f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: netip.AddrPortFrom(s.client.Addr(), 1+port), Frontend: s.own, Peer: l2Peer}
+		f := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: netip.AddrPortFrom(s.client.Addr(), 1+port), Frontend: s.own}, Peer: l2Peer}
 		k.flows.Install(&f)
 		var flow datapathFlow
 		require.NoError(t, k.progs.objects.Flows.Lookup(new(keyOf(&f)), &flow))
@@ -101,7 +101,7 @@ func TestInstalledStates(t *testing.T) {
 		{dpr.UDP, dpr.UDPNew, 1, 1},
 		{dpr.UDP, dpr.UDPFlow, 1, 1},
 	} {
-		f := tracking.Flow{Service: "web", Proto: c.proto, Client: s.client, Frontend: s.own, Peer: l2Peer, State: c.state}
+		f := enginectl.Flow{Service: "web", Proto: c.proto, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: l2Peer, State: c.state}
 		known, ok := k.flows.Install(&f)
 		require.Equal(t, []bool{false, true}, []bool{known, ok})
 		list := slices.Collect(k.flows.Flows())
@@ -139,9 +139,9 @@ func TestTakenOverAddress(t *testing.T) {
 		defer func() { require.NoError(t, k.setServices(services(k.host))) }()
 
 		carried, here := netip.AddrPortFrom(s.client.Addr(), 1), netip.AddrPortFrom(s.client.Addr(), 2)
-		for _, f := range []tracking.Flow{
-			{Service: "web", Proto: dpr.TCP, Client: carried, Frontend: web, Peer: l2Peer, State: dpr.Established},
-			{Service: "game", Proto: dpr.UDP, Client: here, Frontend: game},
+		for _, f := range []enginectl.Flow{
+			{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: carried, Frontend: web}, Peer: l2Peer, State: dpr.Established},
+			{Service: "game", Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: here, Frontend: game}},
 		} {
 			_, ok := k.flows.Install(&f)
 			require.True(t, ok)
@@ -221,7 +221,7 @@ func TestTakeoverOfADeadHost(t *testing.T) {
 		_, err := there.Write([]byte("x"))
 		require.NoError(t, err)
 		require.Eventually(t, func() bool { return a.held(t) > before }, limit, time.Millisecond)
-		known := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: addrPort(there.LocalAddr()), Frontend: to, Peer: 1, State: dpr.Established}
+		known := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: addrPort(there.LocalAddr()), Frontend: to}, Peer: 1, State: dpr.Established}
 		_, ok := a.dp.Offload().Install(&known)
 		require.True(t, ok)
 		_, err = there.Read(make([]byte, 1))
@@ -302,7 +302,7 @@ func TestSyncedFlowReplacesOpeningOne(t *testing.T) {
 	t.Parallel()
 	k := newRunner(t, 0)
 	s := k.addrsOf(0)
-	f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: s.client, Frontend: s.own, Peer: l2Peer}
+	f := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: l2Peer}
 	_, ok := k.flows.Install(&f)
 	require.True(t, ok)
 	f.Peer, f.State = tunnelPeer, dpr.Established

@@ -10,9 +10,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/lab/relayout"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // State from another version, whose structures differ, is read by field names.
@@ -41,7 +41,7 @@ func TestStateOfAnotherLayout(t *testing.T) {
 }
 
 // flowsWithoutTimes returns a host's flows without their ages.
-func flowsWithoutTimes(n *testDatapath) (all []tracking.Flow) {
+func flowsWithoutTimes(n *testDatapath) (all []enginectl.Flow) {
 	for f := range n.Offload().Flows() {
 		f.Age, f.Idle = 0, 0
 		all = append(all, f)

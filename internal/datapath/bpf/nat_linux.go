@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -229,5 +230,5 @@ func (k *datapathFlowKey) client() netip.AddrPort   { return k.Client.withPort(k
 func (k *datapathFlowKey) frontend() netip.AddrPort { return k.Dialled.withPort(k.Port) }
 
 func tcpKey(client, frontend netip.AddrPort) datapathFlowKey {
-	return keyOf(&tracking.Flow{Proto: dpr.TCP, Client: client, Frontend: frontend})
+	return keyOf(&enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: frontend}})
 }

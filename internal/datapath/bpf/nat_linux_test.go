@@ -14,6 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -370,7 +371,7 @@ func queries(t *testing.T, k *runner, s testAddrs) {
 	changed := k.connection(t, s.client, web).handshake()
 	k.connection(t, withPort(s.client, 1), web).handshake().request(rstFlag)
 	lives := make([]tracking.SocketState, 3)
-	require.NoError(t, k.SocketStates([]tracking.Query{
+	require.NoError(t, k.SocketStates([]dpr.FlowKey{
 		{Client: s.client, Frontend: web}, {Client: withPort(s.client, 1), Frontend: web}, {Client: s.client, Frontend: s.peer[dpr.TunnelSymmetric]},
 	}, lives))
 	require.Equal(t, []tracking.SocketState{tracking.Open, tracking.Gone, tracking.Gone}, lives)
@@ -379,8 +380,8 @@ func queries(t *testing.T, k *runner, s testAddrs) {
 	require.NoError(t, err)
 	require.Len(t, list, 1)
 	list[0].Age, list[0].Idle = 0, 0
-	require.Equal(t, tracking.Flow{
-		Proto: dpr.TCP, Client: s.client, Frontend: web, State: dpr.Established, Inner: dpr.FlowKey{Client: changed.remote, Frontend: s.own},
+	require.Equal(t, enginectl.Flow{
+		Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: web}, State: dpr.Established, Inner: dpr.FlowKey{Client: changed.remote, Frontend: s.own},
 	}, list[0])
 }
 

@@ -14,10 +14,10 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/packet/checksum"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // What the programs do with single packets. The parts share a kernel, since loading the programs
@@ -68,9 +68,9 @@ func (k *runner) addrsOf(i int) (s testAddrs) {
 // install makes a peer serve the client's flows, until the returned function is called.
 func (k *runner) install(t testing.TB, s testAddrs, id dpr.PeerID) (forget func()) {
 	t.Helper()
-	flows := []tracking.Flow{
-		{Service: "web", Proto: dpr.TCP, Client: s.client, Frontend: s.own, Peer: id, State: dpr.Established},
-		{Service: "game", Proto: dpr.UDP, Client: s.client, Frontend: s.game, Peer: id},
+	flows := []enginectl.Flow{
+		{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: id, State: dpr.Established},
+		{Service: "game", Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.game}, Peer: id},
 	}
 	for i := range flows {
 		known, ok := k.flows.Install(&flows[i])

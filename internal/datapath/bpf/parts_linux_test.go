@@ -21,9 +21,9 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/linux/network"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // lengthRecorder records the length of the last packet.
@@ -93,7 +93,7 @@ func offloadRules(t *testing.T, k *runner, s testAddrs) {
 	k.expect(t, "drop, unknown peer", encapsulated(dead, own, dprtest.TCP(s.client, s.own, syn), false))
 	require.Contains(t, slices.Collect(maps.Values(k.hosts)), slotHost{name: "2", id: tunnelPeer}, "the engine may have to forget its flows")
 
-	f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: s.client, Frontend: s.own, Peer: l2Peer}
+	f := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: l2Peer}
 	_, ok := m.Install(&f)
 	require.False(t, ok, "no new flows for a peer that probes do not reach")
 	f.State = dpr.Established
@@ -124,7 +124,7 @@ func natPorts(t *testing.T, k *runner, s testAddrs) {
 	m.ports = &backendPorts{entries: m.ports.entries, first: 9, last: 9, ticks: func() uint32 { return now }}
 	carries := func(proto dpr.Proto, after uint32) bool {
 		now += after
-		f := tracking.Flow{Service: "web", Proto: proto, Client: s.client, Frontend: s.own, Peer: natBackend}
+		f := enginectl.Flow{Service: "web", Proto: proto, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: natBackend}
 		_, ok := m.Install(&f)
 		if key := keyOf(&f); ok {
 			require.EqualValues(t, 9, k.natPort(t, proto, s.client, s.own))
@@ -163,7 +163,7 @@ func TestPinnedStateIsRestored(t *testing.T) {
 	peers := []dpr.Peer{peerAt(w.b, dpr.L2), {ID: 2, Name: "s", Servers: map[string][]netip.AddrPort{"web": {server}}}}
 	require.NoError(t, errors.Join(old.setPeers(peers), old.holdFor(addrs(w.a), time.Hour), old.progs.objects.Returning.Put(uint32(1), uint32(1)),
 		old.progs.objects.Peers.Put(uint32(probeSlot), &datapathPeer{Way: 1})))
-	f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: server, Frontend: netip.AddrPortFrom(w.a.Addr4(), port), Peer: 2}
+	f := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: server, Frontend: netip.AddrPortFrom(w.a.Addr4(), port)}, Peer: 2}
 	old.flows.Install(&f)
 	old.flows.ports.allocate(server, new(keyOf(&f))) // of an earlier connection on the same ports
 	require.ErrorContains(t, w.a.Do(func() error { return Remove(cfg.Pin) }), "a router that runs")

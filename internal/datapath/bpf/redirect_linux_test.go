@@ -13,10 +13,10 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // newRedirectingPair returns a world whose host a hands all new flows to b.
@@ -40,8 +40,8 @@ func newRedirectingPair(t *testing.T, way dpr.ForwardingMode) (w *topology, a, b
 func redirectToPeer(e *fakeEngine, packet []byte) {
 	var h header.Packet
 	if h.Parse(packet) == header.OK {
-		e.dp.flows.Install(&tracking.Flow{
-			Service: "web", Proto: dpr.Proto(h.Proto), Client: h.Source(), Frontend: h.Destination(), Peer: 1, ISN: h.Seq,
+		e.dp.flows.Install(&enginectl.Flow{
+			Service: "web", Proto: dpr.Proto(h.Proto), FlowKey: dpr.FlowKey{Client: h.Source(), Frontend: h.Destination()}, Peer: 1, ISN: h.Seq,
 		})
 	}
 }

@@ -66,7 +66,7 @@ func (d *dependentFlows) abort(sockets *network.Sockets) {
 		translated[inner] = true
 	}
 	if len(translated) > 0 {
-		_, _ = sockets.Abort(func(c network.Ends) bool { return translated[tcpKey(c.Remote, c.Local)] })
+		_, _ = sockets.Abort(func(c dpr.FlowKey) bool { return translated[tcpKey(c.Client, c.Frontend)] })
 	}
 }
 

@@ -12,8 +12,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // write makes the engine write a packet to the TUN.
@@ -63,7 +63,7 @@ func TestPacketsFromEngine(t *testing.T) {
 			_, from, err := server.ReadFrom(make([]byte, 10))
 			require.NoError(t, err)
 			require.Equal(t, client.String(), from.String())
-			a.dp.flows.Install(&tracking.Flow{Proto: dpr.UDP, Client: client, Frontend: game})
+			a.dp.flows.Install(&enginectl.Flow{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: client, Frontend: game}})
 		}
 	}
 }

@@ -15,9 +15,9 @@ import (
 	"github.com/vishvananda/netlink"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // withStubs replaces the programs with ones that let everything pass, and shrinks the maps. Such a
@@ -123,14 +123,14 @@ func (r *rig) has(text string) bool {
 }
 
 // flow returns a new connection from a port of a client.
-func (r *rig) flow(from uint16, peer dpr.PeerID) *tracking.Flow {
-	return &tracking.Flow{
+func (r *rig) flow(from uint16, peer dpr.PeerID) *enginectl.Flow {
+	return &enginectl.Flow{
 		Service: "web", Proto: dpr.TCP, Peer: peer,
-		Client: netip.AddrPortFrom(netip.MustParseAddr("192.0.2.7"), from), Frontend: netip.AddrPortFrom(r.host.Addr4(), port),
+		FlowKey: dpr.FlowKey{Client: netip.AddrPortFrom(netip.MustParseAddr("192.0.2.7"), from), Frontend: netip.AddrPortFrom(r.host.Addr4(), port)},
 	}
 }
 
-func (r *rig) installs(f *tracking.Flow) bool {
+func (r *rig) installs(f *enginectl.Flow) bool {
 	_, ok := r.flows.Install(f)
 	return ok
 }

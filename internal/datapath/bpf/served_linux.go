@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -47,7 +48,7 @@ func (n *Datapath) updateFull() bool {
 const synRetransmitTime = 2 * time.Second
 
 // SocketStates sets lives[i] to the state on this host of the TCP connection flows[i].
-func (n *Datapath) SocketStates(flows []tracking.Query, lives []tracking.SocketState) error {
+func (n *Datapath) SocketStates(flows []dpr.FlowKey, lives []tracking.SocketState) error {
 	return n.withNATTable("Lives", func(t *natTable) error {
 		var doubtful []datapathFlowKey
 		var at []int
@@ -75,7 +76,7 @@ func (n *Datapath) SocketStates(flows []tracking.Query, lives []tracking.SocketS
 // ServedFlows returns the open flows that this host serves: those that were dialled at the given addresses of
 // peers, and at those of its own. It fills in Proto, Client, Dialled, State, Idle and Inner, and
 // Age as the time since the first packet.
-func (n *Datapath) ServedFlows(peers, own []netip.Addr) (list []tracking.Flow, err error) {
+func (n *Datapath) ServedFlows(peers, own []netip.Addr) (list []enginectl.Flow, err error) {
 	n.mu.Lock()
 	for _, a := range peers {
 		if _, shared := n.state.Shared[a]; shared { // nothing tells which host such a flow has entered by
@@ -92,8 +93,8 @@ func (n *Datapath) ServedFlows(peers, own []netip.Addr) (list []tracking.Flow, e
 			}
 			outer := e.outer(inner)
 			if state, open := e.state(); open && subnet.Covered(wanted, outer.Dialled.addr()) {
-				list = append(list, tracking.Flow{
-					Proto: dpr.Proto(inner.Protocol), Client: outer.client(), Frontend: outer.frontend(), State: state, Idle: e.idle(now),
+				list = append(list, enginectl.Flow{
+					Proto: dpr.Proto(inner.Protocol), FlowKey: dpr.FlowKey{Client: outer.client(), Frontend: outer.frontend()}, State: state, Idle: e.idle(now),
 					Age:   time.Duration(max(int32(now-e.Since), 0)) * tick,
 					Inner: dpr.FlowKey{Client: inner.client(), Frontend: inner.frontend()},
 				})
@@ -108,8 +109,8 @@ func (n *Datapath) ServedFlows(peers, own []netip.Addr) (list []tracking.Flow, e
 // number. It cannot reach those of containers.
 func (n *Datapath) Abort(frontends []netip.Addr) (aborted int, err error) {
 	err = n.withNATTable("Abort", func(t *natTable) error {
-		aborted, err = n.network.Sockets.Abort(func(c network.Ends) bool {
-			inner := tcpKey(c.Remote, c.Local)
+		aborted, err = n.network.Sockets.Abort(func(c dpr.FlowKey) bool {
+			inner := tcpKey(c.Client, c.Frontend)
 			var e datapathNatEntry
 			return t.entries.Lookup(&inner, &e) == nil && e.Frontend != inner.Dialled && subnet.Covered(frontends, e.Frontend.addr())
 		})
@@ -120,9 +121,9 @@ func (n *Datapath) Abort(frontends []netip.Addr) (aborted int, err error) {
 
 // lookUpSockets returns the state of each connection, by its inner ends.
 func lookUpSockets(sockets *network.Sockets, keys []datapathFlowKey) ([]tracking.SocketState, error) {
-	ends := make([]network.Ends, len(keys))
+	ends := make([]dpr.FlowKey, len(keys))
 	for i := range keys {
-		ends[i] = network.Ends{Local: keys[i].frontend(), Remote: keys[i].client()}
+		ends[i] = dpr.FlowKey{Frontend: keys[i].frontend(), Client: keys[i].client()}
 	}
 	return sockets.LookUp(ends)
 }
@@ -133,8 +134,8 @@ func lookUpSockets(sockets *network.Sockets, keys []datapathFlowKey) ([]tracking
 func (n *Datapath) importConnections() error {
 	t, now, limit := n.progs.nat, n.router.ticks(), natLimitsFor(n.cfg.MaxFlows).direct
 	var failed error
-	err := n.network.Sockets.List(func(c network.Ends, closing bool) {
-		inner := tcpKey(c.Remote, c.Local)
+	err := n.network.Sockets.List(func(c dpr.FlowKey, closing bool) {
+		inner := tcpKey(c.Client, c.Frontend)
 		s, isService := n.progs.serviceAt(&inner)
 		if !isService || t.size() >= limit || failed != nil {
 			return

@@ -13,8 +13,8 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/probeport"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // What the programs remember and count, and packets at the edges of their rules. The parts share a
@@ -140,7 +140,7 @@ var transitions = map[string]map[string]struct {
 }
 
 func flowStates(t *testing.T, k *runner, s testAddrs) {
-	flows, key := k.progs.objects.Flows, keyOf(&tracking.Flow{Proto: dpr.TCP, Client: s.client, Frontend: s.own})
+	flows, key := k.progs.objects.Flows, keyOf(&enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}})
 	defer k.Heartbeat()
 	k.setAge(time.Second) // or the engine would get some of the segments
 	now, live := uint32(k.router.shared.Heartbeat>>30), map[uint32]int32{flowOpening: 1, flowOpen: 1}
@@ -313,7 +313,7 @@ func lateSYN(t *testing.T, k *runner, s testAddrs) {
 	clearMap[datapathSessionKey](t, sessions)
 	live, open := count.Live.Load(), count.Open.Load()
 	k.expect(t, "pass, local", dprtest.TCP(s.client, s.own, syn))
-	f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: s.client, Frontend: s.own, Peer: natBackend, State: dpr.Established}
+	f := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: natBackend, State: dpr.Established}
 	k.flows.Install(&f)
 	e.write(t, dprtest.TCP(s.client, s.own, data))
 	e.write(t, segmentFragments(s.client, s.own, syn)[0])

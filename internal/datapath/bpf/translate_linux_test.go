@@ -8,14 +8,14 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/enginectl"
 )
 
 // natPort returns the port that stands for a flow.
 func (k *runner) natPort(t *testing.T, proto dpr.Proto, client, dialled netip.AddrPort) uint16 {
 	t.Helper()
 	var f datapathFlow
-	key := keyOf(&tracking.Flow{Proto: proto, Client: client, Frontend: dialled})
+	key := keyOf(&enginectl.Flow{Proto: proto, FlowKey: dpr.FlowKey{Client: client, Frontend: dialled}})
 	require.NoError(t, k.progs.objects.Flows.Lookup(&key, &f))
 	return htons(uint16(f.Port))
 }
@@ -87,7 +87,7 @@ func refusedByBackend(t *testing.T, k *runner, s testAddrs) {
 	require.Equal(t, "redirect, captured other", run(dprtest.TCP(server, first, refusal)))
 	require.Equal(t, "redirect, captured SYN", run(try(5000)), "the engine chooses again")
 
-	f := tracking.Flow{Service: "web", Proto: dpr.TCP, Client: s.client, Frontend: s.own, Peer: l2Peer, ISN: 5000}
+	f := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: l2Peer, ISN: 5000}
 	known, ok := k.flows.Install(&f)
 	require.True(t, ok)
 	require.False(t, known)

@@ -15,10 +15,10 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/checksum"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -155,10 +155,10 @@ func (a fixedPolicy) Pick(lb.Flow, time.Duration) lb.Choice {
 }
 
 // newEngineHost returns a host at which one peer gets all new flows, or the host itself for 0.
-func (s *diffHost) newEngineHost(t testing.TB, offload tracking.Offload, chosen dpr.PeerID) *engineHost {
+func (s *diffHost) newEngineHost(t testing.TB, offload enginectl.Offload, chosen dpr.PeerID) *engineHost {
 	t.Helper()
 	cfg := dpr.Config{Services: s.services, MaxFlows: 1024, NAT: dpr.NAT{Sources: addrs(s.host)}, ErrorsPerSecond: 1e9}
-	e, err := tracking.New[*dpr.Engine](cfg, tracking.Options{Offload: offload})
+	e, err := enginectl.New(cfg, enginectl.Options{Offload: offload})
 	require.NoError(t, err)
 	h := &engineHost{Engine: e, site: s, now: time.Now(), buffer: dpr.NewPackets(1, longestRun)}
 	h.uplink, err = gue.Open(gue.Config{Addr: s.cfg.Node, Conn: fakeSocket{h}, Keys: []gue.Key{testKey}})

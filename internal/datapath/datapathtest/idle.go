@@ -8,6 +8,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
@@ -27,18 +28,18 @@ func (idle) NewEngine(cfg dpr.Config) (*dpr.Engine, error) {
 	return new(datapath.EngineOnly).NewEngine(cfg)
 }
 
-func (idle) InheritedCheckpoint() []byte                                 { return nil }
-func (idle) Apply(datapath.State) error                                  { return nil }
-func (idle) Run(context.Context) error                                   { return nil }
-func (idle) FailOpen()                                                   {}
-func (idle) OnCountChange(func())                                        {}
-func (idle) Heartbeat()                                                  {}
-func (idle) SendProbe(*dpr.Packet, dpr.ForwardingMode, int) error        { return errors.ErrUnsupported }
-func (idle) Stats() (s datapath.Stats, err error)                        { return s, nil }
-func (idle) Sockets(string) (s tracking.SocketCounts)                    { return s }
-func (idle) Samples() []tracking.Sample                                  { return nil }
-func (idle) SocketStates([]tracking.Query, []tracking.SocketState) error { return nil }
-func (idle) ServedFlows(_, _ []netip.Addr) ([]tracking.Flow, error)      { return nil, nil }
-func (idle) Abort([]netip.Addr) (int, error)                             { return 0, nil }
-func (idle) TakeHeldFlows([]netip.Addr) [][2]netip.AddrPort              { return nil }
-func (idle) Close() error                                                { return nil }
+func (idle) InheritedCheckpoint() []byte                              { return nil }
+func (idle) Apply(datapath.State) error                               { return nil }
+func (idle) Run(context.Context) error                                { return nil }
+func (idle) FailOpen()                                                {}
+func (idle) OnCountChange(func())                                     {}
+func (idle) Heartbeat()                                               {}
+func (idle) SendProbe(*dpr.Packet, dpr.ForwardingMode, int) error     { return errors.ErrUnsupported }
+func (idle) Stats() (s datapath.Stats, err error)                     { return s, nil }
+func (idle) Sockets(string) (s tracking.SocketCounts)                 { return s }
+func (idle) Samples() []tracking.Sample                               { return nil }
+func (idle) SocketStates([]dpr.FlowKey, []tracking.SocketState) error { return nil }
+func (idle) ServedFlows(_, _ []netip.Addr) ([]enginectl.Flow, error)  { return nil, nil }
+func (idle) Abort([]netip.Addr) (int, error)                          { return 0, nil }
+func (idle) TakeHeldFlows([]netip.Addr) []dpr.FlowKey                 { return nil }
+func (idle) Close() error                                             { return nil }

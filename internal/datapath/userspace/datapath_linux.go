@@ -21,6 +21,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -265,7 +266,7 @@ func (d *Datapath) Run(ctx context.Context) error {
 func (d *Datapath) reclaimFlows() {
 	d.bypassed.Store(true)
 	d.journal.flushRelease()
-	tracking.Of(d.Engine).ClaimAll()
+	enginectl.Of(d.Engine).ClaimAll()
 	d.journal.claimPending()
 }
 
@@ -388,7 +389,7 @@ func (d *Datapath) Stats() (datapath.Stats, error) {
 		}
 	}
 	// Peers are told before there is no room left, since some flows are on their way.
-	lasting, part := tracking.Of(d.Engine).UnevictableFlows(), d.cfg.MaxFlows/32
+	lasting, part := enginectl.Of(d.Engine).UnevictableFlows(), d.cfg.MaxFlows/32
 	d.full = lasting >= d.cfg.MaxFlows-4*part || d.full && lasting >= d.cfg.MaxFlows-6*part
 	s.Full, s.Missing = d.full, d.missingInterfaces
 	if why := d.kernel.Blocked(); why != nil {

@@ -7,7 +7,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
-	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
@@ -21,11 +21,11 @@ type TupleSet interface {
 
 // Sockets are the kernel's TCP connections. *network.Sockets is one.
 type Sockets interface {
-	Occupied(c network.Ends, timeWait bool) bool
-	Listens(c network.Ends) bool
-	LookUp([]network.Ends) ([]tracking.SocketState, error)
-	List(each func(c network.Ends, closing bool)) error
-	Abort(wanted func(network.Ends) bool) (int, error)
+	Occupied(c dpr.FlowKey, timeWait bool) bool
+	Listens(c dpr.FlowKey) bool
+	LookUp([]dpr.FlowKey) ([]tracking.SocketState, error)
+	List(each func(c dpr.FlowKey, closing bool)) error
+	Abort(wanted func(dpr.FlowKey) bool) (int, error)
 }
 
 // Flows is the part of the datapath that keeps the engine's flows and the kernel's in step. It knows the kernel
@@ -60,23 +60,23 @@ func (d *Flows) Restore(peers []dpr.Peer) { d.journal.restore(d.Engine, peers, t
 // from this host's own addresses.
 func (d *Flows) AdoptConnections(isOwn func(netip.Addr) bool) error {
 	var open []dpr.FlowKey
-	err := d.journal.slowPath.List(func(c network.Ends, closing bool) {
-		if !closing && !isOwn(c.Remote.Addr()) {
-			open = append(open, dpr.FlowKey{Client: c.Remote, Frontend: c.Local})
+	err := d.journal.slowPath.List(func(c dpr.FlowKey, closing bool) {
+		if !closing && !isOwn(c.Client.Addr()) {
+			open = append(open, c)
 		}
 	})
 	for _, c := range d.journal.withoutPending(open) {
 		// It may have ended since, so the engine is to look it up soon. Enter ignores other ports.
-		tracking.Of(d.Engine).AddFlow(&tracking.Flow{Proto: dpr.TCP, Client: c.Client, Frontend: c.Frontend, State: dpr.Unconfirmed}, time.Now())
+		enginectl.Of(d.Engine).AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: c, State: dpr.Unconfirmed}, time.Now())
 	}
 	return err
 }
 
 // SocketStates implements datapath.Datapath.
-func (d *Flows) SocketStates(flows []tracking.Query, states []tracking.SocketState) error {
+func (d *Flows) SocketStates(flows []dpr.FlowKey, states []tracking.SocketState) error {
 	pending := make([]bool, len(flows))
 	for i, f := range flows { // first, since a flow may be restored meanwhile
-		pending[i] = d.journal.isPending(flowID{dpr.TCP, dpr.FlowKey{Client: f.Client, Frontend: f.Frontend}})
+		pending[i] = d.journal.isPending(flowID{dpr.TCP, f})
 	}
 	err := d.EngineOnly.SocketStates(flows, states)
 	for i := range flows {
@@ -88,7 +88,7 @@ func (d *Flows) SocketStates(flows []tracking.Query, states []tracking.SocketSta
 }
 
 // ServedFlows implements datapath.Datapath.
-func (d *Flows) ServedFlows(peers, own []netip.Addr) ([]tracking.Flow, error) {
+func (d *Flows) ServedFlows(peers, own []netip.Addr) ([]enginectl.Flow, error) {
 	pending := d.journal.pendingAt(peers)
 	list, err := d.EngineOnly.ServedFlows(peers, own)
 	return append(list, pending...), err
@@ -101,23 +101,23 @@ func (d *Flows) Abort(frontends []netip.Addr) (int, error) {
 
 // abortTranslated resets the translated connections of this host's servers that are wanted.
 func (d *Flows) abortTranslated(wanted func(*dpr.FlowInfo) bool) (int, error) {
-	inner := make(map[network.Ends]bool)
+	inner := make(map[dpr.FlowKey]bool)
 	for f := range d.Engine.Flows(time.Now()) {
 		if f.Proto == dpr.TCP && f.Peer == "" && isTranslated(&f) && wanted(&f) {
-			inner[socketEnds(f.Inner)] = true
+			inner[f.Inner] = true
 		}
 	}
 	if len(inner) == 0 {
 		return 0, nil
 	}
-	return d.journal.slowPath.Abort(func(c network.Ends) bool { return inner[c] })
+	return d.journal.slowPath.Abort(func(c dpr.FlowKey) bool { return inner[c] })
 }
 
 func isTranslated(f *dpr.FlowInfo) bool {
-	return f.Inner.Client.IsValid() && f.Inner != dpr.FlowKey{Client: f.Client, Frontend: f.Frontend}
+	return f.Inner.Client.IsValid() && f.Inner != f.FlowKey
 }
 
 // TakeHeldFlows implements datapath.Datapath.
-func (d *Flows) TakeHeldFlows(addrs []netip.Addr) [][2]netip.AddrPort {
+func (d *Flows) TakeHeldFlows(addrs []netip.Addr) []dpr.FlowKey {
 	return d.journal.takeHeld(addrs)
 }

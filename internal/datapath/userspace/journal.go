@@ -12,7 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
-	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -50,7 +50,7 @@ type journalEntry struct {
 	inner dpr.FlowKey // zero if it is only redirected
 }
 
-// A journal implements tracking.Steering. It keeps the engine's flows in the kernel, and brings those of an
+// A journal implements enginectl.Steering. It keeps the engine's flows in the kernel, and brings those of an
 // earlier router back.
 type journal struct {
 	kernel             TupleSet
@@ -65,7 +65,7 @@ type journal struct {
 	// flow and begins the same one. The kernel keeps deleted tuples for a second, and refuses to add more once many
 	// are alike.
 	releasedMu sync.Mutex
-	released   tracking.Flow
+	released   enginectl.Flow
 
 	mu sync.Mutex
 	// pending has the inherited flows that the engine cannot take yet, since it does not know their peers.
@@ -103,13 +103,13 @@ func (f flowID) reply() steer.Tuple {
 	return steer.Tuple{Proto: f.proto, Src: f.Frontend, Dst: f.Client}
 }
 
-func idOf(f *tracking.Flow) flowID {
-	return flowID{f.Proto, dpr.FlowKey{Client: f.Client, Frontend: f.Frontend}}
+func idOf(f *enginectl.Flow) flowID {
+	return flowID{f.Proto, f.FlowKey}
 }
 
-// Claim implements tracking.Steering.
-func (j *journal) Claim(f tracking.Flow) bool {
-	if j.replaceReleased(tracking.Flow{}, f) || j.isInherited(&f) {
+// Claim implements enginectl.Steering.
+func (j *journal) Claim(f enginectl.Flow) bool {
+	if j.replaceReleased(enginectl.Flow{}, f) || j.isInherited(&f) {
 		return true
 	}
 	if !f.Inner.Client.IsValid() {
@@ -119,7 +119,7 @@ func (j *journal) Claim(f tracking.Flow) bool {
 }
 
 // isInherited reports whether the kernel has a flow already, since it is being restored.
-func (j *journal) isInherited(f *tracking.Flow) bool {
+func (j *journal) isInherited(f *enginectl.Flow) bool {
 	if !j.anyPending.Load() {
 		return false
 	}
@@ -139,14 +139,14 @@ func (j *journal) add(id flowID, f journalEntry) bool {
 	return added
 }
 
-// Release implements tracking.Steering.
-func (j *journal) Release(f tracking.Flow) { j.replaceReleased(f, tracking.Flow{}) }
+// Release implements enginectl.Steering.
+func (j *journal) Release(f enginectl.Flow) { j.replaceReleased(f, enginectl.Flow{}) }
 
 // flushRelease completes the last Release.
-func (j *journal) flushRelease() { j.Release(tracking.Flow{}) }
+func (j *journal) flushRelease() { j.Release(enginectl.Flow{}) }
 
 // replaceReleased removes the leaving flow from the kernel, unless it is the wanted one, which it reports.
-func (j *journal) replaceReleased(next, wanted tracking.Flow) (kept bool) {
+func (j *journal) replaceReleased(next, wanted enginectl.Flow) (kept bool) {
 	j.releasedMu.Lock()
 	defer j.releasedMu.Unlock()
 	if f := &j.released; f.Client.IsValid() {
@@ -165,28 +165,22 @@ func (j *journal) remove(id flowID, inner dpr.FlowKey) {
 	}
 }
 
-func socketEnds(e dpr.FlowKey) network.Ends { return network.Ends{Local: e.Frontend, Remote: e.Client} }
-
-// HasConnection implements tracking.Steering.
+// HasConnection implements enginectl.Steering.
 func (j *journal) HasConnection(inner dpr.FlowKey, timeWait bool) bool {
-	return j.fastPath.Occupied(socketEnds(inner), timeWait)
+	return j.fastPath.Occupied(inner, timeWait)
 }
 
-// HasListener implements tracking.Steering.
-func (j *journal) HasListener(inner dpr.FlowKey) bool { return j.fastPath.Listens(socketEnds(inner)) }
+// HasListener implements enginectl.Steering.
+func (j *journal) HasListener(inner dpr.FlowKey) bool { return j.fastPath.Listens(inner) }
 
-// SocketStates implements tracking.Steering.
+// SocketStates implements enginectl.Steering.
 func (j *journal) SocketStates(inner []dpr.FlowKey) ([]tracking.SocketState, error) {
-	pairs := make([]network.Ends, len(inner))
-	for i, e := range inner {
-		pairs[i] = socketEnds(e)
-	}
-	return j.slowPath.LookUp(pairs)
+	return j.slowPath.LookUp(inner)
 }
 
 func (j *journal) setHolds(holds map[netip.Addr]time.Time) { j.holds.Store(&holds) }
 
-// ShouldHold implements tracking.Steering.
+// ShouldHold implements enginectl.Steering.
 func (j *journal) ShouldHold(outer dpr.FlowKey, redirected bool) bool {
 	now, holds := time.Now(), false
 	for a, until := range *j.holds.Load() {
@@ -206,12 +200,12 @@ func (j *journal) ShouldHold(outer dpr.FlowKey, redirected bool) bool {
 }
 
 // takeHeld returns and forgets the connections that were held at the addresses.
-func (j *journal) takeHeld(addrs []netip.Addr) (flows [][2]netip.AddrPort) {
+func (j *journal) takeHeld(addrs []netip.Addr) (flows []dpr.FlowKey) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	for f := range j.held {
 		if subnet.Covered(addrs, f.Frontend.Addr()) {
-			flows = append(flows, [2]netip.AddrPort{f.Client, f.Frontend})
+			flows = append(flows, f)
 			delete(j.held, f)
 		}
 	}
@@ -319,7 +313,7 @@ func (j *journal) restore(e *dpr.Engine, peers []dpr.Peer, now time.Time) {
 			f.Peer = byHash[was.value&^kindBits]
 		}
 		hasServer := f.Peer != 0 || was.isServedHere(id)
-		if entered := hasServer && tracking.Of(e).AddFlow(&f, now); entered || now.Sub(j.loadedAt) > pendingTimeout {
+		if entered := hasServer && enginectl.Of(e).AddFlow(&f, now); entered || now.Sub(j.loadedAt) > pendingTimeout {
 			j.finishPending(id, entered)
 		}
 	}
@@ -328,8 +322,8 @@ func (j *journal) restore(e *dpr.Engine, peers []dpr.Peer, now time.Time) {
 // isServedHere reports whether a flow's server sees the real client.
 func (f journalEntry) isServedHere(id flowID) bool { return f.inner.Client.Addr() == id.Client.Addr() }
 
-func (f journalEntry) flow(id flowID) tracking.Flow {
-	c := tracking.Flow{Proto: id.proto, Client: id.Client, Frontend: id.Frontend, Inner: f.inner, State: dpr.Established}
+func (f journalEntry) flow(id flowID) enginectl.Flow {
+	c := enginectl.Flow{Proto: id.proto, FlowKey: id.FlowKey, Inner: f.inner, State: dpr.Established}
 	if id.proto == dpr.UDP {
 		c.State = dpr.UDPFlow
 	}
@@ -373,7 +367,7 @@ func (j *journal) countPending() int {
 }
 
 // pendingAt returns the pending flows that this host serves and that were dialled at the addresses.
-func (j *journal) pendingAt(addrs []netip.Addr) (list []tracking.Flow) {
+func (j *journal) pendingAt(addrs []netip.Addr) (list []enginectl.Flow) {
 	for id, f := range j.listPending() {
 		if f.isServedHere(id) && subnet.Covered(addrs, id.Frontend.Addr()) {
 			list = append(list, f.flow(id))

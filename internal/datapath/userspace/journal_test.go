@@ -11,7 +11,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
-	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -36,8 +36,8 @@ func TestPortThatIsUsedAgainLeavesNoDeletedTuples(t *testing.T) {
 	kernel := &countingTuples{has: map[steer.Tuple]uint32{}}
 	j := newJournal(kernel, nil, nil)
 	client := netip.MustParseAddrPort("192.0.2.1:40000")
-	f := tracking.Flow{
-		Proto: dpr.TCP, Client: client, Frontend: netip.MustParseAddrPort("192.0.2.2:80"),
+	f := enginectl.Flow{
+		Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.2:80")},
 		Inner: dpr.FlowKey{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.3:80")},
 	}
 	require.True(t, j.Claim(f))
@@ -67,9 +67,9 @@ type socketsAt struct {
 	open map[uint16]bool
 }
 
-func (s socketsAt) LookUp(list []network.Ends) (states []tracking.SocketState, _ error) {
+func (s socketsAt) LookUp(list []dpr.FlowKey) (states []tracking.SocketState, _ error) {
 	for _, c := range list {
-		states = append(states, map[bool]tracking.SocketState{true: tracking.Open, false: tracking.Gone}[s.open[c.Remote.Port()]])
+		states = append(states, map[bool]tracking.SocketState{true: tracking.Open, false: tracking.Gone}[s.open[c.Client.Port()]])
 	}
 	return states, nil
 }
@@ -81,8 +81,8 @@ func TestOnlyOpenConnectionsAreInherited(t *testing.T) {
 	first, frontend := newJournal(kernel, nil, nil), netip.MustParseAddrPort("192.0.2.2:80")
 	for _, port := range []uint16{open, ended} {
 		client := netip.AddrPortFrom(frontend.Addr(), port)
-		require.True(t, first.Claim(tracking.Flow{
-			Proto: dpr.TCP, Client: client, Frontend: frontend,
+		require.True(t, first.Claim(enginectl.Flow{
+			Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: frontend},
 			Inner: dpr.FlowKey{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.3:80")},
 		}))
 	}
@@ -96,7 +96,7 @@ func TestOnlyOpenConnectionsAreInherited(t *testing.T) {
 
 // A router stops in the middle of a handshake. The next one must not give the repeated SYN to another server.
 func TestRepeatedSYNWaitsForItsFlow(t *testing.T) {
-	f := tracking.Flow{Proto: dpr.TCP, Client: netip.MustParseAddrPort("192.0.2.1:40000"), Frontend: netip.MustParseAddrPort("192.0.2.2:80"), Peer: 1}
+	f := enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: netip.MustParseAddrPort("192.0.2.1:40000"), Frontend: netip.MustParseAddrPort("192.0.2.2:80")}, Peer: 1}
 	b := dprtest.TCP(f.Client, f.Frontend, dprtest.Options{Flags: dprtest.SYN})
 	for age, passes := range map[time.Duration]bool{0: false, time.Minute: true} {
 		kernel := &countingTuples{has: map[steer.Tuple]uint32{}}
@@ -118,8 +118,8 @@ func (r refusingTuples) Add(t steer.Tuple, value uint32) bool {
 func TestFailedClaimLeavesNothing(t *testing.T) {
 	kernel := refusingTuples{&countingTuples{has: map[steer.Tuple]uint32{}}}
 	client := netip.MustParseAddrPort("192.0.2.1:40000")
-	require.False(t, newJournal(kernel, nil, nil).Claim(tracking.Flow{
-		Proto: dpr.TCP, Client: client, Frontend: netip.MustParseAddrPort("192.0.2.2:80"),
+	require.False(t, newJournal(kernel, nil, nil).Claim(enginectl.Flow{
+		Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.2:80")},
 		Inner: dpr.FlowKey{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.3:80")},
 	}))
 	require.Empty(t, kernel.has)

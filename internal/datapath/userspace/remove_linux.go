@@ -10,7 +10,7 @@ import (
 // CountLeftoverFlows returns the number of flows that a router has left in the calling thread's network namespace, and that
 // [Remove] would end. The kernel does not know whether a redirected one has just ended, so those count, too.
 func CountLeftoverFlows() (flows int, err error) {
-	err = withLeftoverFlows(func(served []network.Ends, others int, sockets *network.Sockets) error {
+	err = withLeftoverFlows(func(served []dpr.FlowKey, others int, sockets *network.Sockets) error {
 		states, err := sockets.LookUp(served)
 		flows = others
 		for _, state := range states {
@@ -26,12 +26,12 @@ func CountLeftoverFlows() (flows int, err error) {
 // Remove removes what a router has left in the calling thread's network namespace. None may be running there.
 func Remove() error {
 	// Servers would keep their translated connections. To end them is a courtesy, which not all kernels allow.
-	_ = withLeftoverFlows(func(served []network.Ends, _ int, sockets *network.Sockets) error {
-		translated := make(map[network.Ends]bool, len(served))
+	_ = withLeftoverFlows(func(served []dpr.FlowKey, _ int, sockets *network.Sockets) error {
+		translated := make(map[dpr.FlowKey]bool, len(served))
 		for _, c := range served {
 			translated[c] = true
 		}
-		_, err := sockets.Abort(func(c network.Ends) bool { return translated[c] })
+		_, err := sockets.Abort(func(c dpr.FlowKey) bool { return translated[c] })
 		return err
 	})
 	return steer.Remove()
@@ -39,16 +39,16 @@ func Remove() error {
 
 // withLeftoverFlows calls f if a router has left flows, with the sockets of the TCP connections that this host
 // serves, and the number of all others.
-func withLeftoverFlows(f func(served []network.Ends, others int, sockets *network.Sockets) error) error {
+func withLeftoverFlows(f func(served []dpr.FlowKey, others int, sockets *network.Sockets) error) error {
 	tuples, err := steer.LeftoverTuples()
 	if err != nil || len(tuples) == 0 {
 		return err
 	}
-	var served []network.Ends
+	var served []dpr.FlowKey
 	flows := pairTuples(tuples)
 	for id, flow := range flows {
 		if id.proto == dpr.TCP && flow.isServedHere(id) {
-			served = append(served, socketEnds(flow.inner))
+			served = append(served, flow.inner)
 		}
 	}
 	sockets, err := network.OpenSockets()

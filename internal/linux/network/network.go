@@ -8,11 +8,7 @@ import (
 	"net/netip"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/linux/sockdiag"
 )
-
-// Ends are those of a TCP connection as this host's server sees them.
-type Ends = sockdiag.Pair
 
 // Stack are the questions that a node asks about its host's network, and what it tells the neighbours.
 // All methods may be called concurrently.

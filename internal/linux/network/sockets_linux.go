@@ -4,6 +4,7 @@ import (
 	"errors"
 	"net/netip"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/linux/conntrack"
 	"github.com/carom-dpr/carom/internal/linux/sockdiag"
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -37,7 +38,7 @@ func (t *Sockets) Close() error {
 func (t *Sockets) hasConntrackEntries() bool { return t.conntrack != nil && t.conntrack.Any() }
 
 // LookUp returns the state of each connection.
-func (t *Sockets) LookUp(pairs []Ends) ([]tracking.SocketState, error) {
+func (t *Sockets) LookUp(pairs []dpr.FlowKey) ([]tracking.SocketState, error) {
 	states, results := make([]sockdiag.State, len(pairs)), make([]tracking.SocketState, len(pairs))
 	if err := t.diag.States(pairs, states); err != nil {
 		return nil, err
@@ -48,7 +49,7 @@ func (t *Sockets) LookUp(pairs []Ends) ([]tracking.SocketState, error) {
 		if results[i] != tracking.Gone || !tracks {
 			continue
 		}
-		open, err := t.conntrack.Translated(pairs[i].Remote, pairs[i].Local)
+		open, err := t.conntrack.Translated(pairs[i].Client, pairs[i].Frontend)
 		if err != nil {
 			return nil, err
 		}
@@ -61,35 +62,37 @@ func (t *Sockets) LookUp(pairs []Ends) ([]tracking.SocketState, error) {
 
 // Occupied reports whether a connection has the ends, or whether that is unknown. timeWait says whether one
 // counts that has just ended.
-func (t *Sockets) Occupied(c Ends, timeWait bool) bool {
+func (t *Sockets) Occupied(c dpr.FlowKey, timeWait bool) bool {
 	var state [1]sockdiag.State
-	if err := t.diag.States([]Ends{c}, state[:]); err != nil || socketStateOf(state[0]) != tracking.Gone || timeWait && state[0] == sockdiag.TimeWait {
+	if err := t.diag.States([]dpr.FlowKey{c}, state[:]); err != nil || socketStateOf(state[0]) != tracking.Gone || timeWait && state[0] == sockdiag.TimeWait {
 		return true
 	}
 	if !t.hasConntrackEntries() {
 		return false
 	}
-	open, _ := t.conntrack.Translated(c.Remote, c.Local) // a kernel may track connections without answering about them
+	open, _ := t.conntrack.Translated(c.Client, c.Frontend) // a kernel may track connections without answering about them
 	return open
 }
 
 // Listens reports whether a socket would get a SYN with the ends, or whether that is unknown.
-func (t *Sockets) Listens(c Ends) bool {
+func (t *Sockets) Listens(c dpr.FlowKey) bool {
 	var state [1]sockdiag.State
-	return t.diag.States([]Ends{c}, state[:]) != nil || state[0] != sockdiag.None
+	return t.diag.States([]dpr.FlowKey{c}, state[:]) != nil || state[0] != sockdiag.None
 }
 
 // List calls each with all open connections, and with whether one end has begun to close.
-func (t *Sockets) List(each func(c Ends, closing bool)) error {
-	err := t.diag.Connections(func(p sockdiag.Pair, s sockdiag.State) { each(p, s != sockdiag.Established) })
+func (t *Sockets) List(each func(c dpr.FlowKey, closing bool)) error {
+	err := t.diag.Connections(func(p dpr.FlowKey, s sockdiag.State) { each(p, s != sockdiag.Established) })
 	if err != nil || !t.hasConntrackEntries() {
 		return err
 	}
-	return t.conntrack.Connections(func(client, local netip.AddrPort, closing bool) { each(Ends{Local: local, Remote: client}, closing) })
+	return t.conntrack.Connections(func(client, local netip.AddrPort, closing bool) {
+		each(dpr.FlowKey{Frontend: local, Client: client}, closing)
+	})
 }
 
 // Abort resets the wanted connections, and returns their number. It cannot reach those of containers.
-func (t *Sockets) Abort(wanted func(Ends) bool) (int, error) {
+func (t *Sockets) Abort(wanted func(dpr.FlowKey) bool) (int, error) {
 	return t.diag.Abort(wanted)
 }
 

@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
 	"golang.org/x/sys/unix"
 )
 
@@ -32,7 +33,7 @@ type identity struct {
 // and a kernel with CONFIG_INET_DIAG_DESTROY; otherwise the error is EPERM or EOPNOTSUPP.
 // It takes about 6 ms for each thousand sockets of the host, and 50 ms for each thousand
 // that it aborts.
-func (s *Socket) Abort(wanted func(Pair) bool) (n int, err error) {
+func (s *Socket) Abort(wanted func(dpr.FlowKey) bool) (n int, err error) {
 	list, err := s.findConnections(wanted)
 	for ; err == nil && len(list) > 0; list = list[min(batchSize, len(list)):] {
 		if n > 0 {
@@ -49,7 +50,7 @@ func (s *Socket) Abort(wanted func(Pair) bool) (n int, err error) {
 }
 
 // findConnections returns the wanted open connections.
-func (s *Socket) findConnections(wanted func(Pair) bool) (list []identity, err error) {
+func (s *Socket) findConnections(wanted func(dpr.FlowKey) bool) (list []identity, err error) {
 	err = s.dump(openConnections, func(msg []byte) {
 		if wanted(pairOf(msg)) {
 			list = append(list, identity{msg[0], [sizeofID]byte(msg[offMsgID:])})
@@ -61,7 +62,7 @@ func (s *Socket) findConnections(wanted func(Pair) bool) (list []identity, err e
 // Connections calls each with this host's connections that are open, including those that
 // one end has closed. each must not use the socket. This takes about 6 ms for each
 // thousand.
-func (s *Socket) Connections(each func(Pair, State)) error {
+func (s *Socket) Connections(each func(dpr.FlowKey, State)) error {
 	err := s.dump(openConnections, func(msg []byte) { each(pairOf(msg), State(msg[1])) })
 	if err != nil {
 		return fmt.Errorf("sockdiag: listing connections: %w", err)
@@ -129,7 +130,7 @@ func (s *Socket) dumpFamily(of selection, family byte, each func(msg []byte)) er
 }
 
 // pairOf returns a socket's ends from its struct inet_diag_msg.
-func pairOf(msg []byte) Pair {
+func pairOf(msg []byte) dpr.FlowKey {
 	id := msg[offMsgID:]
 	end := func(port, addr int) netip.AddrPort {
 		a := netip.AddrFrom16([16]byte(id[addr:])).Unmap()
@@ -138,7 +139,7 @@ func pairOf(msg []byte) Pair {
 		}
 		return netip.AddrPortFrom(a, binary.BigEndian.Uint16(id[port:]))
 	}
-	return Pair{Local: end(0, 4), Remote: end(2, 20)}
+	return dpr.FlowKey{Frontend: end(0, 4), Client: end(2, 20)}
 }
 
 // destroy aborts a batch of connections. Those that have already ended do not count.

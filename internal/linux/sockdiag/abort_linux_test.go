@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 )
 
@@ -60,16 +61,16 @@ func TestAbort(t *testing.T) {
 			}
 			survivor, _ := dial(client, tt.other)
 			listed := map[netip.Addr]int{}
-			require.NoError(t, s.Connections(func(p Pair, state State) {
+			require.NoError(t, s.Connections(func(p dpr.FlowKey, state State) {
 				require.Equal(t, Established, state)
-				listed[p.Local.Addr()]++
+				listed[p.Frontend.Addr()]++
 			}))
 			require.Equal(t, map[netip.Addr]int{tt.aborted: len(clients), tt.other: 1}, listed)
 
-			n, err := s.Abort(func(p Pair) bool {
-				require.Equal(t, uint16(ln.Addr().(*net.TCPAddr).Port), p.Local.Port())
-				require.Contains(t, []netip.Addr{clientAddr4, clientAddr6}, p.Remote.Addr())
-				return p.Local.Addr() == tt.aborted
+			n, err := s.Abort(func(p dpr.FlowKey) bool {
+				require.Equal(t, uint16(ln.Addr().(*net.TCPAddr).Port), p.Frontend.Port())
+				require.Contains(t, []netip.Addr{clientAddr4, clientAddr6}, p.Client.Addr())
+				return p.Frontend.Addr() == tt.aborted
 			})
 			require.NoError(t, err)
 			require.Equal(t, len(clients), n)
@@ -82,7 +83,7 @@ func TestAbort(t *testing.T) {
 			_, err = survivor.Write([]byte("x"))
 			require.NoError(t, err)
 			dial(client, tt.aborted)
-			n, err = s.Abort(func(Pair) bool { return false })
+			n, err = s.Abort(func(dpr.FlowKey) bool { return false })
 			require.NoError(t, err)
 			require.Zero(t, n)
 		})
@@ -115,7 +116,7 @@ func TestErrorsArePassedOn(t *testing.T) {
 	require.Zero(t, n)
 	require.NoError(t, s.Close())
 	require.ErrorContains(t, s.Connections(nil), "sendto")
-	require.ErrorContains(t, s.States(make([]Pair, 1), make([]State, 1)), "sendto")
+	require.ErrorContains(t, s.States(make([]dpr.FlowKey, 1), make([]State, 1)), "sendto")
 	_, err = s.Abort(nil)
 	require.ErrorIs(t, err, unix.EBADF)
 	_, err = s.receive(0, 1, nil)
@@ -168,7 +169,7 @@ func TestAbortWithUnusualResponses(t *testing.T) {
 		"not an acknowledgement":       {done, code(sockDestroy, 2, 0), 0, errShort},
 	} {
 		s := scripted(t, message(sockDiagFamily, 0, sizeofMsg), code(unix.NLMSG_DONE, 0, 0), tt.ipv6, tt.destroyed)
-		n, err := s.Abort(func(Pair) bool { return true })
+		n, err := s.Abort(func(dpr.FlowKey) bool { return true })
 		require.ErrorIs(t, err, tt.err, name)
 		require.Equal(t, tt.want, n, name)
 	}
@@ -182,7 +183,7 @@ func TestAbortPausesBetweenBatches(t *testing.T) {
 			script = append(script, code(unix.NLMSG_ERROR, 2+i, 0))
 		}
 		s, began := scripted(t, script...), time.Now()
-		n, err := s.Abort(func(Pair) bool { return true })
+		n, err := s.Abort(func(dpr.FlowKey) bool { return true })
 		require.NoError(t, err)
 		require.Equal(t, count, n)
 		require.Equal(t, 2*abortPause, time.Since(began))

@@ -26,7 +26,7 @@ func (s *Socket) HasListener(protocol uint8, at netip.AddrPort) (found bool, err
 	}
 	addr := at.Addr().Unmap().WithZone("")
 	err = s.dump(servers, func(msg []byte) {
-		switch local := pairOf(msg).Local; {
+		switch local := pairOf(msg).Frontend; {
 		case found, local.Port() != at.Port():
 		case !local.Addr().IsUnspecified():
 			found = local.Addr() == addr

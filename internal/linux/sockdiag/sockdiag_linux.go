@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
 	"golang.org/x/sys/unix"
 )
 
@@ -87,7 +88,7 @@ func (s *Socket) Close() error {
 // States fills states, which must be as long as pairs, with the states of their sockets. It
 // takes a few microseconds for each. IPv6 sockets that carry IPv4 are found by their IPv4
 // addresses.
-func (s *Socket) States(pairs []Pair, states []State) error {
+func (s *Socket) States(pairs []dpr.FlowKey, states []State) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for len(pairs) > 0 {
@@ -101,7 +102,7 @@ func (s *Socket) States(pairs []Pair, states []State) error {
 }
 
 // queryStates sends a batch of requests in one message, and reads the answers.
-func (s *Socket) queryStates(pairs []Pair, states []State) error {
+func (s *Socket) queryStates(pairs []dpr.FlowKey, states []State) error {
 	return s.exchange(len(pairs), func(b []byte, i int, seq uint32) []byte {
 		return appendRequest(b, seq, &pairs[i])
 	}, func(i int, kind uint16, body []byte) (err error) {
@@ -168,15 +169,15 @@ func appendHead(b []byte, seq uint32, kind, flags uint16, family byte) (all, r [
 }
 
 // appendRequest appends a request about one connection.
-func appendRequest(b []byte, seq uint32, p *Pair) []byte {
-	local, remote := p.Local.Addr().Unmap(), p.Remote.Addr().Unmap()
+func appendRequest(b []byte, seq uint32, p *dpr.FlowKey) []byte {
+	local, remote := p.Frontend.Addr().Unmap(), p.Client.Addr().Unmap()
 	family := byte(unix.AF_INET6)
 	if local.Is4() {
 		family = unix.AF_INET
 	}
 	b, r := appendHead(b, seq, sockDiagFamily, 0, family)
-	binary.BigEndian.PutUint16(r[8:], p.Local.Port())
-	binary.BigEndian.PutUint16(r[10:], p.Remote.Port())
+	binary.BigEndian.PutUint16(r[8:], p.Frontend.Port())
+	binary.BigEndian.PutUint16(r[10:], p.Client.Port())
 	copy(r[12:28], local.AsSlice())
 	copy(r[28:44], remote.AsSlice())
 	binary.NativeEndian.PutUint64(r[48:], ^uint64(0)) // any cookie

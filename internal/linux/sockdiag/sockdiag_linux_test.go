@@ -7,6 +7,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/stretchr/testify/require"
 )
 
@@ -42,11 +43,11 @@ func TestStates(t *testing.T) {
 			s, err := Open()
 			require.NoError(t, err)
 			defer s.Close()
-			pair := Pair{addrPort(server.LocalAddr()), addrPort(server.RemoteAddr())}
-			other := Pair{pair.Local, netip.AddrPortFrom(pair.Remote.Addr(), 1)}
+			pair := dpr.FlowKey{Frontend: addrPort(server.LocalAddr()), Client: addrPort(server.RemoteAddr())}
+			other := dpr.FlowKey{Frontend: pair.Frontend, Client: netip.AddrPortFrom(pair.Client.Addr(), 1)}
 			state := func() State {
 				var states [2]State
-				require.NoError(t, s.States([]Pair{pair, other}, states[:]))
+				require.NoError(t, s.States([]dpr.FlowKey{pair, other}, states[:]))
 				require.Contains(t, []State{None, Listen}, states[1])
 				return states[0]
 			}
@@ -55,8 +56,8 @@ func TestStates(t *testing.T) {
 			_, err = server.Read(make([]byte, 1)) // the end
 			require.Error(t, err)
 			require.Equal(t, CloseWait, state())
-			listed := map[Pair]State{}
-			require.NoError(t, s.Connections(func(p Pair, state State) { listed[p] = state }))
+			listed := map[dpr.FlowKey]State{}
+			require.NoError(t, s.Connections(func(p dpr.FlowKey, state State) { listed[p] = state }))
 			require.Equal(t, CloseWait, listed[pair])
 			require.NoError(t, server.SetLinger(0))
 			require.NoError(t, server.Close()) // a reset
@@ -73,9 +74,9 @@ func TestListenerIsNoConnection(t *testing.T) {
 	s, err := Open()
 	require.NoError(t, err)
 	defer s.Close()
-	pairs := make([]Pair, 3*batchSize+1) // more than one batch
+	pairs := make([]dpr.FlowKey, 3*batchSize+1) // more than one batch
 	for i := range pairs {
-		pairs[i] = Pair{addrPort(ln.Addr()), netip.AddrPortFrom(netip.MustParseAddr("127.0.0.9"), uint16(i+1))}
+		pairs[i] = dpr.FlowKey{Frontend: addrPort(ln.Addr()), Client: netip.AddrPortFrom(netip.MustParseAddr("127.0.0.9"), uint16(i+1))}
 	}
 	states := make([]State, len(pairs))
 	for i := range states {
@@ -86,7 +87,7 @@ func TestListenerIsNoConnection(t *testing.T) {
 }
 
 func FuzzParse(f *testing.F) {
-	f.Add(appendRequest(nil, 7, &Pair{netip.MustParseAddrPort("127.0.0.1:1"), netip.MustParseAddrPort("127.0.0.1:2")}), uint32(7))
+	f.Add(appendRequest(nil, 7, &dpr.FlowKey{Frontend: netip.MustParseAddrPort("127.0.0.1:1"), Client: netip.MustParseAddrPort("127.0.0.1:2")}), uint32(7))
 	f.Fuzz(func(t *testing.T, b []byte, first uint32) {
 		var states [batchSize]State
 		n, _ := parse(b, first, batchSize, func(i int, kind uint16, body []byte) (err error) {
@@ -101,9 +102,9 @@ func BenchmarkStates(b *testing.B) {
 	s, err := Open()
 	require.NoError(b, err)
 	defer s.Close()
-	pairs := make([]Pair, 200)
+	pairs := make([]dpr.FlowKey, 200)
 	for i := range pairs {
-		pairs[i] = Pair{netip.MustParseAddrPort("127.0.0.1:9"), netip.AddrPortFrom(netip.MustParseAddr("127.0.0.9"), uint16(i+1))}
+		pairs[i] = dpr.FlowKey{Frontend: netip.MustParseAddrPort("127.0.0.1:9"), Client: netip.AddrPortFrom(netip.MustParseAddr("127.0.0.9"), uint16(i+1))}
 	}
 	states := make([]State, len(pairs))
 	for b.Loop() {
@@ -123,8 +124,8 @@ func TestCloseTwice(t *testing.T) {
 	defer other.Close()
 	require.Equal(t, fd, other.fd)
 	require.NoError(t, s.Close())
-	require.Error(t, s.States(make([]Pair, 1), make([]State, 1)))
-	require.NoError(t, other.States([]Pair{{netip.MustParseAddrPort("127.0.0.1:1"), netip.MustParseAddrPort("127.0.0.1:2")}}, make([]State, 1)))
+	require.Error(t, s.States(make([]dpr.FlowKey, 1), make([]State, 1)))
+	require.NoError(t, other.States([]dpr.FlowKey{{Frontend: netip.MustParseAddrPort("127.0.0.1:1"), Client: netip.MustParseAddrPort("127.0.0.1:2")}}, make([]State, 1)))
 }
 
 // message returns a netlink message whose body is so many zeros.

@@ -1,0 +1,40 @@
+package tracking
+
+import "sync/atomic"
+
+// Counters count the flows of one service that are offloaded to one host, or that peers have redirected to this host.
+// BPF shares their memory, so their layout must not change.
+type Counters struct {
+	// Live is the number of flows that no packet has ended, Open the number of all known
+	// flows. They differ because packets that end a flow may be forged.
+	Live, Open atomic.Int32
+	// RedirectedIn is the number of connections that peers have redirected to this host.
+	RedirectedIn atomic.Uint32
+	// PortReuses is the number of connections that reused the ports of an offloaded flow, and went
+	// to its host without the engine.
+	PortReuses atomic.Uint32
+	// QuotaUsed is the number of TCP connections that the Offload has left to this host without the engine. It may do
+	// so until QuotaUsed reaches QuotaLimit; see lb.QuotaPicker. Both may wrap.
+	QuotaUsed, QuotaLimit atomic.Uint32
+	// Quiesced is 1 while the host must get no new connections, so that the engine sees SYNs on reused ports.
+	Quiesced atomic.Uint32
+	_        uint32
+	// Completed counts the handshakes that were completed with the host without being relayed, by the PathIndex of
+	// their frontend. The counts may wrap, and may be forged.
+	Completed [NumPaths]atomic.Uint32
+}
+
+// NumPaths is how many of this host's frontends have separate counts of handshakes. Further ones share them.
+const NumPaths = 8
+
+// PathIndex converts the engine's index of a frontend address to an index of Counters.Completed.
+func PathIndex(addr uint16) uint8 { return uint8(addr % NumPaths) }
+
+// SocketCounts count this host's own sockets of a service. The kernel or the engine updates them.
+type SocketCounts struct {
+	// Live is the number of established connections.
+	Live *atomic.Int32
+	// Opened is the number of connections that have been established so far; it may wrap.
+	// Nil if nobody counts them.
+	Opened *atomic.Uint32
+}
