@@ -82,7 +82,7 @@ func (p *publisher) publish(ctx context.Context, now plan) error {
 
 // reviewPeers retires the hosts that are silent and no longer selected, so that nobody takes over their addresses.
 // It returns the addresses of the other nodes that may stay in a status. A Node that is not ready stays while its
-// router is heard: it may only lack the API.
+// router reports: it may only lack the API.
 func (p *publisher) reviewPeers(peers map[string]*corev1.Node) (others map[netip.Addr]bool) {
 	isReporting := make(map[string]bool)
 	for _, m := range p.router.Status().Members {

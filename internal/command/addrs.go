@@ -21,7 +21,7 @@ import (
 func (s *settings) readAddr(top *section) {
 	var addrs []netip.Addr
 	var err error
-	if top.fields["addr"] == nil || top.fields["addr"].Tag == "!!null" {
+	if n := top.fields["addr"]; n == nil || n.Tag == "!!null" {
 		if addrs, err = s.findAddrs(""); err != nil && !s.controlled {
 			s.failField("addr", "it is missing, and %v: give this host's address, its interface or its network", err)
 		}
@@ -66,10 +66,10 @@ func (s *settings) parseAddrs(text string) ([]netip.Addr, error) {
 	return addrs, nil
 }
 
-// findAddrs is network.FindAddrs with a memory.
+// findAddrs is network.FindAddrs with a cache.
 func (s *settings) findAddrs(place string) (addrs []netip.Addr, err error) {
-	if addrs = s.addrCache[place]; len(addrs) > 0 {
-		return addrs, nil
+	if cached := s.addrCache[place]; len(cached) > 0 {
+		return cached, nil
 	}
 	if addrs, err = network.FindAddrs(place); err != nil {
 		s.failedLookups++
@@ -79,7 +79,7 @@ func (s *settings) findAddrs(place string) (addrs []netip.Addr, err error) {
 	return addrs, nil
 }
 
-// addrCacheFile returns where the router notes the addresses that it has found, or "" if it has no folder for that.
+// addrCacheFile returns where the router saves the addresses that it has found, or "" if it has no folder for that.
 // The guard needs them at boot, before any interface has one.
 func (s *settings) addrCacheFile() string {
 	if folder := cmp.Or(s.state, os.Getenv("STATE_DIRECTORY")); folder != "" { // see systemd.exec(5)
@@ -88,7 +88,7 @@ func (s *settings) addrCacheFile() string {
 	return ""
 }
 
-// saveAddrCache notes the addresses for the guard.
+// saveAddrCache saves the addresses for the guard.
 func (s *settings) saveAddrCache() error {
 	if s.addrCacheFile() == "" || len(s.addrCache) == 0 || s.controlled {
 		return nil

@@ -32,12 +32,12 @@ func (r *router) socketHandler() http.Handler {
 }
 
 func (r *router) httpHandler() http.Handler {
-	mux := r.apiHandler(func(req *http.Request) bool { return req.Header.Get("Authorization") != "" }) // see knows
+	mux := r.apiHandler(func(req *http.Request) bool { return req.Header.Get("Authorization") != "" }) // checkSecret has verified it
 	mux.Handle("GET /", page.Handler())
 	return http.NewCrossOriginProtection().Handler(r.checkHostHeader(r.checkSecret(mux)))
 }
 
-// checkHostHeader refuses requests for foreign names. Otherwise any site that an operator visits could point its own
+// checkHostHeader refuses requests for other hosts' names. Otherwise any site that an operator visits could point its own
 // name at this host, and read the page through the browser (DNS rebinding). Monitoring uses whichever names it
 // has, so its two paths are exempt.
 func (r *router) checkHostHeader(h http.Handler) http.Handler {
@@ -100,32 +100,32 @@ func (r *router) apiHandler(isAuthorized func(*http.Request) bool) *http.ServeMu
 // secretRequired is the error for requests without the secret.
 const secretRequired = "only figures are shown here: open the link that \"carom page\" prints on this host"
 
-// serveHost answers with one host's view.
+// serveHost responds with one host's view.
 func (r *router) serveHost(w http.ResponseWriter, req *http.Request) {
 	r.serveHostView(w, req, func(id string) (hostView, error) { return hostRPC.call(req.Context(), r, id, struct{}{}) })
 }
 
 // serveDrain drains a host, or ends that.
 func (r *router) serveDrain(w http.ResponseWriter, req *http.Request) {
-	var order drainRequest
+	var drain drainRequest
 	if strings.HasSuffix(req.URL.Path, "/drain") {
-		if err := json.NewDecoder(http.MaxBytesReader(w, req.Body, 1<<10)).Decode(&order); err != nil || !order.NoNewFlows && !order.NoRedirects {
-			writeError(w, http.StatusBadRequest, errors.New(`say what to stop: {"take":true}, {"hand":true} or both`))
+		if err := json.NewDecoder(http.MaxBytesReader(w, req.Body, 1<<10)).Decode(&drain); err != nil || !drain.NoNewFlows && !drain.NoRedirects {
+			writeError(w, http.StatusBadRequest, errors.New(`say what to stop: {"take":true} for taking new connections, {"hand":true} for redirecting them, or both`))
 			return
 		}
 	}
-	order.By = r.id
-	r.serveHostView(w, req, func(id string) (hostView, error) { return drainRPC.call(req.Context(), r, id, order) })
+	drain.By = r.id
+	r.serveHostView(w, req, func(id string) (hostView, error) { return drainRPC.call(req.Context(), r, id, drain) })
 }
 
-// serveHostView answers with what one host answers.
-func (r *router) serveHostView(w http.ResponseWriter, req *http.Request, ask func(id string) (hostView, error)) {
+// serveHostView responds with the view that call gets from the host in the request's path.
+func (r *router) serveHostView(w http.ResponseWriter, req *http.Request, call func(id string) (hostView, error)) {
 	id := req.PathValue("id")
 	if err := r.checkHostID(id); err != nil {
 		writeError(w, http.StatusNotFound, err)
 		return
 	}
-	view, err := ask(id)
+	view, err := call(id)
 	if err != nil {
 		writeError(w, http.StatusBadGateway, err)
 		return
@@ -180,7 +180,8 @@ func (r *router) parseFlowQuery(get func(string) string) (f flowFilter, limit in
 	if host := get("host"); host != "" && err == nil {
 		err = r.checkHostID(host)
 	}
-	if f.Service = get("service"); f.Service != "" && err == nil {
+	f.Service = get("service")
+	if f.Service != "" && err == nil {
 		err = checkOneOf("service", f.Service, sortedKeys(r.node.Status().Services))
 	}
 	if text := get("limit"); text != "" && err == nil {
@@ -194,7 +195,7 @@ func (r *router) parseFlowQuery(get func(string) string) (f flowFilter, limit in
 	return f, limit, err
 }
 
-// serveExplain answers with the hosts that serve a client's connections, and the reasons.
+// serveExplain responds with the hosts that serve a client's connections, and the reasons.
 func (r *router) serveExplain(w http.ResponseWriter, req *http.Request) {
 	filter, err := parseClient(req.URL.Query().Get("client"))
 	if err != nil {
@@ -212,7 +213,7 @@ func (r *router) serveExplain(w http.ResponseWriter, req *http.Request) {
 // newSecret returns the secret that gives full access to the page. Each start of the router makes a new one.
 func newSecret() string { return rand.Text() }
 
-// servePage answers with the page's URL. The secret is in the fragment, which browsers do not send.
+// servePage responds with the page's URL. The secret is in the fragment, which browsers do not send.
 func (r *router) servePage(w http.ResponseWriter, _ *http.Request) {
 	if r.initial.listeners.http == nil {
 		writeError(w, http.StatusNotFound, errors.New("http is empty in the configuration: give an address and a port, and restart the router"))
@@ -227,25 +228,25 @@ func writeJSON(w http.ResponseWriter, v any) {
 	_ = json.NewEncoder(w).Encode(v) // fails only if the client is gone
 }
 
-// writeError answers with an error.
+// writeError responds with an error.
 func writeError(w http.ResponseWriter, code int, err error) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(code)
 	writeJSON(w, map[string]string{"error": err.Error()})
 }
 
-// serveHealth answers with the router's state in words.
+// serveHealth responds with the router's state in words.
 func (r *router) serveHealth(w http.ResponseWriter, _ *http.Request) {
 	s := r.node.Status()
-	text, err := r.health(&s)
+	health, err := r.checkHealth(&s)
 	if err != nil {
 		http.Error(w, err.Error(), http.StatusServiceUnavailable)
 		return
 	}
-	fmt.Fprintln(w, text)
+	fmt.Fprintln(w, health)
 }
 
-// serveEvents writes the events of all hosts, one per line, newest last. Only trusted clients see what programs
+// serveEvents writes the events of all hosts, one per line, newest last. Only authorized clients see what programs
 // have printed, and warnings about the configuration.
 func (r *router) serveEvents(w http.ResponseWriter, req *http.Request, authorized bool) {
 	var since time.Time

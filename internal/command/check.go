@@ -90,7 +90,8 @@ func (c *checkSettings) read(f *section, schedule *health.Schedule) bool {
 	f.scalar("ca", func(text string) (err error) { c.roots, err = readRoots(text); return err })
 	f.list("program", func(n *yaml.Node, path string) {
 		f.doc.scalar(n, path, func(text string) error {
-			if c.program = append(c.program, text); len(c.program) > 1 {
+			c.program = append(c.program, text)
+			if len(c.program) > 1 {
 				return checkPlaceholders(text)
 			}
 			return checkProgram(text)

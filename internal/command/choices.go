@@ -17,7 +17,7 @@ const (
 	maxCandidates = 8
 )
 
-// choiceLog are the last choices of this host's policies, with what the policies saw. Adding a choice never
+// A choiceLog has the last choices of this host's policies, with what the policies saw. Adding a choice never
 // waits for readers.
 type choiceLog struct {
 	next atomic.Uint64
@@ -30,20 +30,20 @@ type choiceSlot struct {
 	flow        lb.Flow
 	at          time.Duration    // by the clock of Pick
 	summary     *snapshotSummary // nil: unused
-	isQuota     bool             // it stands for the connections that the kernel kept after it, and has no flow
+	isQuota     bool             // it stands for the connections that the kernel served under a local quota, and has no flow
 	do          lb.Action
 	host        int32                // index of the chosen host in the snapshot
-	conns       [maxCandidates]int32 // of the scene's candidates, when it was made
+	conns       [maxCandidates]int32 // of the summary's candidates, when it was made
 	fresh       [maxCandidates]bool  // whether these were pushed
 	chosenConns int32                // connections of the chosen host, if the cluster has more hosts than candidates
 }
 
-// A snapshotSummary is what all choices from one snapshot have in common.
+// A snapshotSummary has what all choices from one snapshot have in common.
 type snapshotSummary struct {
 	service    string
 	policy     lb.Policy
-	built      time.Time     // wall clock time when the pickers' clock showed
-	clock      time.Duration // this
+	built      time.Time     // by the wall clock
+	clock      time.Duration // the time by the clock of Pick at built
 	isComplete bool          // the candidates are all hosts
 	hosts      []lb.Host     // the candidates as reported, without live counts
 	index      []int32       // their indexes in the snapshot
@@ -68,7 +68,7 @@ func summarizeSnapshot(service string, policy lb.Policy, s *lb.Snapshot) *snapsh
 	return x
 }
 
-// rankCandidate sorts this host first, then those that it watches, then by connections, and hosts that may get no connections last.
+// rankCandidate sorts this host first, then those that send it load notices, then the rest, each by connections. Ineligible hosts come last.
 func rankCandidate(s *lb.Snapshot, i int32) int {
 	switch h := &s.Hosts[i]; {
 	case s.Hosts[i].IsLocal():
@@ -88,7 +88,7 @@ func (c *choiceLog) add(x *snapshotSummary, hosts []lb.Host, f lb.Flow, now time
 	c.put(x, hosts, f, now, made, false)
 }
 
-// addQuota is like add, and remembers that the kernel may keep the next connections without asking.
+// addQuota is like add, and records that the kernel has got a local quota.
 func (c *choiceLog) addQuota(x *snapshotSummary, hosts []lb.Host) {
 	c.put(x, hosts, lb.Flow{}, x.clock+time.Since(x.built), lb.Choice{}, true)
 }
@@ -121,7 +121,7 @@ type choiceRecord struct {
 	isQuota     bool
 }
 
-// A choiceIndex is a copy of all that is remembered.
+// A choiceIndex is a copy of a choiceLog, for lookups.
 type choiceIndex struct {
 	byHash map[uint64]choiceRecord   // the last choice for each connection
 	quotas map[string][]choiceRecord // by service, the oldest first
@@ -157,16 +157,17 @@ func (e *choiceSlot) read() choiceRecord {
 const (
 	// beganTolerance is how far dpr.FlowInfo.Began may be off.
 	beganTolerance = 1100 * time.Millisecond
-	// maxChoiceAge is how long before its first packet here a connection may have been chosen for: a peer may have
-	// had it first. A quota lasts no longer, since it ends with its snapshot.
+	// maxChoiceAge is how much older than a connection's first packet here its choice may be, since the SYN may have
+	// gone to a peer first. A quota lasts no longer, since it ends with its snapshot.
 	maxChoiceAge = 4 * time.Second
 )
 
-// find returns why a connection is where it is. began is zero unless the kernel may have kept it. Then a much
-// older choice was for another connection with the same ports.
+// find returns why a connection is where it is. began is zero unless the kernel may have served it under a local
+// quota. Then a much older choice was for another connection with the same ports.
 func (r choiceIndex) find(hash uint64, service string, began time.Time) (c choiceRecord, known bool) {
 	earliest := began.Add(-beganTolerance - maxChoiceAge)
-	if c, known = r.byHash[hash]; began.IsZero() || known && c.at.After(earliest) {
+	c, known = r.byHash[hash]
+	if began.IsZero() || known && c.at.After(earliest) {
 		return c, known
 	}
 	quotas := r.quotas[service]

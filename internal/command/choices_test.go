@@ -84,7 +84,7 @@ func TestExplanations(t *testing.T) {
 	}
 }
 
-// The kernel may keep as many connections as without the wrapper, and they are explained, too.
+// The local quota is the same as without the wrapper, and its connections are explained, too.
 func TestLocalQuotaIsExplained(t *testing.T) {
 	made, s := new(choiceLog), snapshotOf(2, 9)
 	require.Zero(t, recordingInto(made, policies.Random{}).Build(s).(lb.QuotaPicker).LocalQuota())
@@ -95,21 +95,21 @@ func TestLocalQuotaIsExplained(t *testing.T) {
 	picker.Pick(lb.Flow{Conn: 2}, -time.Minute)
 	require.Equal(t, policies.LeastConnections{}.Build(s).(lb.QuotaPicker).LocalQuota(), picker.LocalQuota())
 	now := made.index().quotas["web"][0].at
-	const kept, chosen = "^the kernel kept it without asking: .* h01 had 2 connections", "^h01 .*had 2 connections"
+	const byQuota, chosen = "^the kernel served it under the local quota: .* h01 had 2 connections", "^h01 .*had 2 connections"
 	for name, tt := range map[string]struct {
 		hash    uint64
 		service string
 		began   time.Time
 		want    string
 	}{
-		"the policy was asked":        {1, "web", now, chosen},
-		"the kernel kept it":          {3, "web", now, kept},
-		"on the ports of an old one":  {2, "web", now, kept},
-		"that old one":                {2, "web", now.Add(-time.Minute), chosen},
-		"long before the quota":       {3, "web", now.Add(-time.Minute), ""},
-		"long after it":               {3, "web", now.Add(time.Minute), ""},
-		"another service":             {3, "mail", now, ""},
-		"the kernel cannot have done": {3, "web", time.Time{}, ""},
+		"the policy was asked":       {1, "web", now, chosen},
+		"under the quota":            {3, "web", now, byQuota},
+		"on the ports of an old one": {2, "web", now, byQuota},
+		"that old one":               {2, "web", now.Add(-time.Minute), chosen},
+		"long before the quota":      {3, "web", now.Add(-time.Minute), ""},
+		"long after it":              {3, "web", now.Add(time.Minute), ""},
+		"another service":            {3, "mail", now, ""},
+		"not eligible for a quota":   {3, "web", time.Time{}, ""},
 	} {
 		c, known := made.index().find(tt.hash, tt.service, tt.began)
 		require.Equal(t, tt.want != "", known, name)
@@ -147,10 +147,10 @@ func TestChoicesDoNotWait(t *testing.T) {
 	wg.Wait()
 }
 
-// The cost of remembering choices: the policy alone, and watched.
+// The cost of remembering choices: the policy alone, and recorded.
 func BenchmarkPick(b *testing.B) {
 	for _, hosts := range []int{4, 100} {
-		for name, policy := range map[string]lb.Policy{"alone": policies.PowerOfD{}, "watched": recordingInto(new(choiceLog), policies.PowerOfD{})} {
+		for name, policy := range map[string]lb.Policy{"alone": policies.PowerOfD{}, "recorded": recordingInto(new(choiceLog), policies.PowerOfD{})} {
 			b.Run(fmt.Sprintf("%s/%d", name, hosts), func(b *testing.B) {
 				picker := policy.Build(snapshotOf(make([]int32, hosts)...))
 				for i := uint64(1); b.Loop(); i++ {

@@ -13,7 +13,7 @@ import (
 	"syscall"
 )
 
-// errUnreachable marks errors where no router answered.
+// errUnreachable marks errors where no router responded.
 var errUnreachable = errors.New("the router cannot be reached")
 
 // An apiClient sends requests to the router on this host.
@@ -31,7 +31,7 @@ func newAPIClient(socket string) *apiClient {
 	}}}
 }
 
-// open sends a request and returns the body of a successful answer. The caller closes it.
+// open sends a request and returns the body of a successful response. The caller closes it.
 func (c *apiClient) open(ctx context.Context, method, path string, body any) (io.ReadCloser, error) {
 	text, err := json.Marshal(body)
 	if err != nil {
@@ -70,7 +70,7 @@ func (c *apiClient) explainDialError(err error) error {
 	return fmt.Errorf("%w: %w", errUnreachable, err)
 }
 
-// do sends a request, and decodes the answer.
+// do sends a request, and decodes the response.
 func (c *apiClient) do(ctx context.Context, method, path string, body, response any) error {
 	in, err := c.open(ctx, method, path, body)
 	if err != nil {
@@ -78,7 +78,7 @@ func (c *apiClient) do(ctx context.Context, method, path string, body, response 
 	}
 	defer in.Close()
 	if err := json.NewDecoder(in).Decode(response); err != nil {
-		return fmt.Errorf("%w: %s: the answer was cut short: %w", errUnreachable, path, err)
+		return fmt.Errorf("%w: %s: the response was cut short: %w", errUnreachable, path, err)
 	}
 	return nil
 }

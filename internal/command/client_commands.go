@@ -14,7 +14,7 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// clientCommands returns the commands that ask the running router.
+// clientCommands returns the commands that call the running router.
 func clientCommands() []*cobra.Command {
 	return []*cobra.Command{
 		statusCommand(), explainCommand(), flowsCommand(), eventsCommand(), drainCommand(), undrainCommand(), forgetCommand(), doctorCommand(), pageCommand(),
@@ -33,7 +33,7 @@ func statusCommand() *cobra.Command {
 		Use: "status", Short: "Show the whole cluster: hosts, connections, addresses, and whether this host may be stopped", Args: argCount(0, 0),
 		Long: `Show the whole cluster, as this host sees it. OPEN is the number of connections that a host serves now.
 The other figures count since its router started: connections that clients dialled there, that it served,
-that it handed over to other hosts, and that it took from them.`,
+that it redirected to other hosts, and that it received from them.`,
 	}
 	connect, asJSON := clientFlag(cmd), jsonFlag(cmd)
 	watch := cmd.Flags().BoolP("watch", "w", false, "update every two seconds")
@@ -70,7 +70,7 @@ that it handed over to other hosts, and that it took from them.`,
 func explainCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "explain CLIENT[:PORT]", Short: "Show which host serves a client, and why", Args: argCount(1, 1),
-		Long: fmt.Sprintf(`Show which host serves a client's connections, which host was dialled, since when, and what the policy
+		Long: fmt.Sprintf(`Show which host serves a client's connections, which is their entry host, since when, and what the policy
 knew about the candidates when it chose. Each host remembers its last %d choices.`, maxChoices),
 	}
 	connect, asJSON := clientFlag(cmd), jsonFlag(cmd)
@@ -108,7 +108,7 @@ func flowsCommand() *cobra.Command {
 	filters := make(map[string]*string)
 	for name, what := range map[string]string{
 		"service": "only those of this `service`", "client": "only those from this client: `address` or address:port",
-		"host": "only those that were dialled at this `host`, or that it serves",
+		"host": "only those whose entry host or serving host is this `host`",
 	} {
 		filters[name] = cmd.Flags().String(name, "", what)
 	}
@@ -136,7 +136,7 @@ const batchRows = 1000
 func printFlows(in *json.Decoder, out io.Writer, asJSON bool) error {
 	table, now := newTable(out), time.Now()
 	if !asJSON {
-		fmt.Fprintln(table, "SERVICE\tCLIENT\tADDRESS\tDIALLED HOST\tSERVED BY\tSTATE\tAGE")
+		fmt.Fprintln(table, "SERVICE\tCLIENT\tFRONTEND\tENTRY HOST\tSERVED BY\tSTATE\tAGE")
 	}
 	for n := 1; ; n++ {
 		var f struct {
@@ -223,18 +223,19 @@ func hostOrSelf(ctx context.Context, c *apiClient, args []string) (string, error
 		return args[0], nil
 	}
 	var self struct{ ID string }
-	return self.ID, c.do(ctx, "GET", "/api/self", nil, &self)
+	err := c.do(ctx, "GET", "/api/self", nil, &self)
+	return self.ID, err
 }
 
 func drainCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "drain [HOST]", Short: "Keep new connections away from a host; default: this one", Args: argCount(0, 1),
-		Long: `Keep new connections away from a host: other hosts hand it none, and it hands over those that clients
+		Long: `Keep new connections away from a host: other hosts redirect none to it, and it redirects those that clients
 still dial there. Its open connections continue. It stays drained if its router restarts, until undrain.`,
 	}
 	connect := clientFlag(cmd)
 	cmd.ValidArgsFunction = completeHostIDs(connect)
-	keep := cmd.Flags().Bool("keep", false, "hand nothing over, either: the host then serves the clients that still dial it")
+	keep := cmd.Flags().Bool("keep", false, "redirect nothing, either: the host then serves the clients that still dial it")
 	wait := cmd.Flags().Bool("wait", false, "wait until the host may be stopped")
 	timeout := cmd.Flags().Duration("timeout", 5*time.Minute, "with --wait: wait at most this long")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {

@@ -16,7 +16,7 @@ import (
 // A clusterView is what one host knows about the cluster.
 type clusterView struct {
 	Time time.Time `json:"time"`
-	Host string    `json:"host"` // the one that answers
+	Host string    `json:"host"` // the one that responds
 	// Changeable and OthersChangeable say whether the client may change this host, and the others.
 	Changeable       bool          `json:"changeable"`
 	OthersChangeable bool          `json:"others_changeable"`
@@ -25,7 +25,7 @@ type clusterView struct {
 	Addresses        []addressView `json:"addresses"`
 }
 
-// A hostView is what a host says about itself. If it does not answer, its last report is used.
+// A hostView is what a host says about itself. If it does not respond, its last report is used.
 type hostView struct {
 	ID           string                 `json:"id"`
 	State        string                 `json:"state"`
@@ -37,12 +37,12 @@ type hostView struct {
 	Services     map[string]serviceView `json:"services"`
 	RedirectedTo map[string]int         `json:"handing"` // open connections by the peer that serves them
 	Paths        map[string][]pathView  `json:"paths"`   // by peer
-	Servers      map[string]serverView  `json:"servers"` // hosts without a router, by name
-	Drain        []string               `json:"drain"`   // what it was told to stop doing: take, hand
+	Servers      map[string]serverView  `json:"servers"` // NAT backends, by ID
+	Drain        []string               `json:"drain"`   // what it was told to stop doing; see drainWords
 	// Exclusions says to which hosts it gives no new connections, and why.
 	Exclusions []exclusionView `json:"exclusions"`
 	stopView
-	// Takeovers are the addresses of missing hosts at which it answers, by owner.
+	// Takeovers are the addresses that it has taken over from unreachable hosts, by owner.
 	Takeovers map[string]takeoverView `json:"holds,omitempty"`
 	// Lacks are the addresses of its configuration that it does not have now, as beside VRRP.
 	Lacks []netip.Addr `json:"lacks,omitempty"`
@@ -82,7 +82,7 @@ type takeoverView struct {
 	Why   string       `json:"why"`
 }
 
-// An addressView says which host answers at an address.
+// An addressView says which host announces an address.
 type addressView struct {
 	Addr  netip.Addr `json:"addr"`
 	Owner string     `json:"owner"`
@@ -152,7 +152,7 @@ func newServerView(s *node.NATBackendStatus) serverView {
 	return view
 }
 
-// drainWords returns what a host no longer does: take new connections, or hand them over.
+// drainWords returns the API's words for what a host no longer does: "take" new connections, or redirect them ("hand").
 func drainWords(d node.Drain) []string {
 	words := []string{}
 	if d&node.StopServing != 0 {
@@ -164,7 +164,7 @@ func drainWords(d node.Drain) []string {
 	return words
 }
 
-// viewCluster asks all hosts for their views.
+// viewCluster collects the views of all hosts.
 func (r *router) viewCluster(ctx context.Context, authorized bool) clusterView {
 	s := r.node.Status()
 	view := clusterView{
@@ -180,8 +180,8 @@ func (r *router) viewCluster(ctx context.Context, authorized bool) clusterView {
 	results := hostRPC.callAll(ctx, r, struct{}{})
 	for i := range s.Members {
 		m := &s.Members[i]
-		h, asked := results[m.ID]
-		if !asked || h.err != nil {
+		h, called := results[m.ID]
+		if !called || h.err != nil {
 			h.response = viewFromReport(m, s.Services)
 			h.response.Error = "it is silent: these figures are from its last report"
 		}
@@ -195,18 +195,24 @@ func (r *router) viewCluster(ctx context.Context, authorized bool) clusterView {
 	return view
 }
 
+// The API's words for the states of a host that the failure detector adds to those of loadinfo.State.
+const (
+	stateUnreachable = "missing"
+	stateDead        = "dead"
+)
+
 // stateOf returns another host's state, as this host knows it.
 func stateOf(m *loadinfo.Member, s *node.Status) string {
 	switch {
 	case slices.Contains(s.Dead, m.ID):
-		return "dead"
+		return stateDead
 	case slices.Contains(s.Unreachable, m.ID):
-		return "missing"
+		return stateUnreachable
 	}
 	return m.State.String()
 }
 
-// viewFromReport returns the view of a host that does not answer, from its last report.
+// viewFromReport returns the view of a host that does not respond, from its last report.
 func viewFromReport(m *loadinfo.Member, known map[string]node.ServiceStatus) hostView {
 	view := hostView{
 		Addr: m.Node.Addr(), Since: time.Unix(0, int64(m.Incarnation)), Drain: []string{}, Services: make(map[string]serviceView),
@@ -234,7 +240,7 @@ func serviceReports(m *loadinfo.Member, known map[string]node.ServiceStatus) map
 	return named
 }
 
-// viewAddresses returns which host answers at each address that clients dial: its owner, or the host that
+// viewAddresses returns which host announces each address that clients dial: its owner, or the host that
 // has taken it over.
 func viewAddresses(members []loadinfo.Member, hosts []hostView) []addressView {
 	list := []addressView{}
@@ -249,14 +255,14 @@ func viewAddresses(members []loadinfo.Member, hosts []hostView) []addressView {
 				at.By, at.Since, at.Why = "", time.Time{}, m.ID+" does not have it"
 			}
 			switch hosts[i].State {
-			case "missing", "dead":
+			case stateUnreachable, stateDead:
 				at.By, at.Why = "", fmt.Sprintf("%s is %s", m.ID, hosts[i].State)
 			case "down":
 				at.Since, at.Why = time.Time{}, "its router is silent; the host itself serves the clients that dial it"
 			}
 			for _, other := range hosts {
-				if held := other.Takeovers[m.ID]; slices.Contains(held.Addrs, a) {
-					at.By, at.Since, at.Why = other.ID, held.Since, cmp.Or(held.Why, at.Why)
+				if takeover := other.Takeovers[m.ID]; slices.Contains(takeover.Addrs, a) {
+					at.By, at.Since, at.Why = other.ID, takeover.Since, cmp.Or(takeover.Why, at.Why)
 				}
 			}
 			list = append(list, at)
@@ -265,7 +271,7 @@ func viewAddresses(members []loadinfo.Member, hosts []hostView) []addressView {
 	return list
 }
 
-// isOnAnyHost reports whether a host that answers has an address at which it is dialled.
+// isOnAnyHost reports whether a host that responds has a frontend's address on an interface.
 func isOnAnyHost(a netip.Addr, members []loadinfo.Member, hosts []hostView) bool {
 	for i := range members {
 		if hosts[i].Error == "" && slices.Contains(members[i].Frontends, a) && !slices.Contains(hosts[i].Lacks, a) {
@@ -295,18 +301,18 @@ func (r *router) viewStop(s *node.Status) stopView {
 	case !others:
 		view.Why = "no other host is up to take its connections"
 	case served > 0 && entered > 0:
-		view.Why = fmt.Sprintf("it serves %s and forwards %d more, and no other host may answer at its address", formatConns(served), entered)
+		view.Why = fmt.Sprintf("it serves %s and forwards %d more, and no other host can take over its address", formatConns(served), entered)
 	case served > 0:
 		view.Why = "it serves " + formatConns(served)
 	case entered > 0:
-		view.Why = fmt.Sprintf("it forwards %s to other hosts, and none of them may answer at its address", formatConns(entered))
+		view.Why = fmt.Sprintf("it forwards %s to other hosts, and none of them can take over its address", formatConns(entered))
 	default:
 		view.MayStop, view.Why = true, "no connection needs it"
 	}
 	return view
 }
 
-// hasStandby reports whether another host may answer at this host's address when this one is gone.
+// hasStandby reports whether another host can take over this host's address when this one is gone.
 func (s *settings) hasStandby(members []loadinfo.Member) bool {
 	if s.NoTakeover || len(s.Keys) == 0 && !slices.ContainsFunc(s.AliasPrefixes, func(p netip.Prefix) bool { return p.Contains(s.Addr) }) {
 		return false

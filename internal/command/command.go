@@ -1,5 +1,5 @@
 // Package command is the command carom: the router with its configuration file, API, metrics and page, and the
-// subcommands that ask it. The comment of examples/carom describes it for users.
+// subcommands that call it. The comment of examples/carom describes it for users.
 package command
 
 import (

@@ -28,8 +28,8 @@ func newRoot(controller Controller) *cobra.Command {
 		Use:   "carom",
 		Short: "Distributed Packet Rewriting: each host is a server and a router",
 		Long: `carom makes a host a member of a cluster. Clients may connect to any host, and a busy
-host hands new connections to a peer that has fewer. "carom run" is the router. Most
-other commands ask the router that runs on this host, which answers for the whole
+host redirects new connections to a peer that has fewer. "carom run" is the router.
+Most other commands call the router that runs on this host, and cover the whole
 cluster.
 
 Exit status: 0 success; 1 it failed, or found a problem; 2 invalid arguments or
@@ -87,7 +87,7 @@ func configFlag(cmd *cobra.Command) *string {
 
 // clientFlag adds the flag that names the router's socket. The function that it returns connects there.
 func clientFlag(cmd *cobra.Command) func() *apiClient {
-	socket := cmd.Flags().String("socket", defaultSocket, "ask the router at this `socket`")
+	socket := cmd.Flags().String("socket", defaultSocket, "call the router at this `socket`")
 	return func() *apiClient { return newAPIClient(*socket) }
 }
 

@@ -74,9 +74,9 @@ func readBaseSettings(file string) (*settings, error) {
 		for _, name := range controlledFields {
 			if n := top.fields[name]; n != nil {
 				s.doc.fail(n, name, "this program does not take that from the file: remove it")
-				delete(top.fields, name)
 			}
 		}
+		top.omit(controlledFields)
 		s.read(top)
 	}
 	return s, s.doc.err()

@@ -16,7 +16,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 )
 
-// A scriptedController controller starts without services, and then does what a test says.
+// A scriptedController starts without services, and then does what a test says.
 type scriptedController struct {
 	cfg   node.Config
 	steer func(cfg node.Config, n *node.Node, reconfigure func(node.Config) error) error
@@ -73,6 +73,13 @@ func TestCheckOfControlledFile(t *testing.T) {
 		var out strings.Builder
 		require.Equal(t, want, RunWith(new(scriptedController), []string{"check", "--config", path}, &out, &out), "%s: %s", text, &out)
 	}
+}
+
+// The list of valid fields leaves out those that the controller supplies.
+func TestUnknownFieldOfControlledFile(t *testing.T) {
+	err := runControlled(t, filepath.Join(t.TempDir(), "carom.yaml"), "clutser: blue", new(scriptedController))
+	require.ErrorContains(t, err, "no such field: give one of cluster, state, interface,")
+	require.NotContains(t, err.Error(), "services")
 }
 
 func TestHostWithoutServicesIsNotUnhealthy(t *testing.T) {

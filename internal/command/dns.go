@@ -101,13 +101,13 @@ func (d *listeners) openDNS(at netip.AddrPort) (err error) {
 	return nil
 }
 
-// newNameServer returns one that answers with the hosts of the board, or nil if the settings have none.
-func (s *settings) newNameServer(b *loadinfo.Table) (*nameServer, error) {
+// newNameServer returns one that answers with the hosts of the load table, or nil if the settings have none.
+func (s *settings) newNameServer(table *loadinfo.Table) (*nameServer, error) {
 	if s.dns == nil {
 		return nil, nil
 	}
 	cfg := s.dns.Config
-	cfg.Table = b
+	cfg.Table = table
 	server, err := rrdns.New(cfg)
 	return &nameServer{server, s.listeners.dnsUDP, s.listeners.dnsTCP}, err
 }

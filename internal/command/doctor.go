@@ -131,7 +131,7 @@ func (r *router) examineName(ctx context.Context, name string, members []loadinf
 // examine checks this host, and its paths to others.
 func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error) {
 	f := &findings{host: r.id}
-	var trying sync.WaitGroup
+	var examining sync.WaitGroup
 	s := r.node.Status()
 	examineHost(f, &s)
 	examineExclusions(f, &s)
@@ -150,32 +150,33 @@ func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error)
 				continue
 			}
 		}
-		if state == "missing" || state == "dead" {
-			f.add("reports", id, "bad", fmt.Sprintf("%s does not answer %s at all: it is switched off, or cut off from the network; %s", id, r.id, forgetHint(id)))
+		if state == stateUnreachable || state == stateDead {
+			f.add("reports", id, "bad", fmt.Sprintf("%s is unreachable from %s: it is switched off, or cut off from the network; %s", id, r.id, forgetHint(id)))
 			continue
 		}
-		trying.Go(func() { r.examinePeer(ctx, f, id, state == "down" || state == "stale", &s) })
+		examining.Go(func() { r.examinePeer(ctx, f, id, state == "down" || state == "stale", &s) })
 	}
-	trying.Wait()
-	text, err := r.health(&s)
-	switch {
-	case err != nil:
-		text = err.Error()
-	case text == alone && len(outsiders) > 0: // the port is open, and their note says what to do
-		text = ""
-	case text == alone:
-		f.add("other hosts", "", "note", "this host receives no reports from others: if there are others, "+r.hintForNoPeers(&s))
-		text = ""
-	case !strings.Contains(text, notWell) && len(s.SyncFailed) == 0:
-		text = ""
-	default:
-		text = strings.Join(strings.Split(text, "\n")[1:], "; ") // the first line is only the state
-	}
-	f.add("health", "", "bad", text)
+	examining.Wait()
+	r.examineHealth(f, &s, len(outsiders) > 0)
 	return f.list, nil
 }
 
-// broadcastHint is the advice for hosts that rely on broadcasts, and are not heard.
+// examineHealth adds what /healthz says. Broken paths alone are left to examinePaths.
+func (r *router) examineHealth(f *findings, s *node.Status, hasOutsiders bool) {
+	health, err := r.checkHealth(s)
+	fault := ""
+	switch {
+	case err != nil:
+		fault = err.Error()
+	case len(health.unhealthy) > 0 || len(s.SyncFailed) > 0:
+		fault = strings.Join(health.problems(), "; ")
+	case health.isAlone && !hasOutsiders: // with outsiders the port is open, and their note says what to do
+		f.add("other hosts", "", "note", "this host receives no reports from others: if there are others, "+r.hintForNoPeers(s))
+	}
+	f.add("health", "", "bad", fault)
+}
+
+// broadcastHint is the advice for hosts that rely on broadcasts, and whose reports do not arrive.
 const broadcastHint = "list all hosts in peers, since broadcasts do not leave a network, and most clouds do not carry them"
 
 // usesBroadcast reports whether this host sends its reports to a broadcast address.
@@ -184,7 +185,7 @@ func usesBroadcast(s *node.Status) bool {
 	return ok
 }
 
-// hintForNoPeers says why a host may hear nobody. The others probably have a configuration like its own.
+// hintForNoPeers says why a host may receive no reports. The others probably have a configuration like its own.
 func (r *router) hintForNoPeers(s *node.Status) string {
 	open := fmt.Sprintf("open UDP port %d between them", r.initial.reportPort())
 	if usesBroadcast(s) {
@@ -196,13 +197,13 @@ func (r *router) hintForNoPeers(s *node.Status) string {
 	return fmt.Sprintf("see that their peers include %v, and %s", r.initial.Addr, open)
 }
 
-// examinePeer checks the ways to and from another host. It is silent if its reports do not arrive.
+// examinePeer checks the paths to and from another host. silent means that its reports do not arrive.
 func (r *router) examinePeer(ctx context.Context, f *findings, id string, silent bool, s *node.Status) {
-	var placed sync.WaitGroup
-	var theirs addressing // empty if it does not answer, which examineClock reports
-	placed.Go(func() { theirs, _ = addressingRPC.call(ctx, r, id, struct{}{}) })
+	var calling sync.WaitGroup
+	var theirs addressing // empty if it does not respond, which examineClock reports
+	calling.Go(func() { theirs, _ = addressingRPC.call(ctx, r, id, struct{}{}) })
 	running := r.examineClock(ctx, f, id)
-	placed.Wait()
+	calling.Wait()
 	text := ""
 	if silent {
 		text = fmt.Sprintf("%s receives no reports from %s: %s", r.id, id, r.hintForNoReports(id, &theirs))
@@ -267,7 +268,7 @@ func examineOutsiders(f *findings, outsiders []loadinfo.IgnoredHost) {
 // eventRefused is the event of a refused report in the log.
 const eventRefused = "report-refused"
 
-// examineClock asks another host for its time, which also tests the control channel. It returns false if
+// examineClock gets another host's time, which also tests the control channel. It returns false if
 // no router is running there.
 func (r *router) examineClock(ctx context.Context, f *findings, id string) bool {
 	sent := time.Now()
@@ -282,7 +283,7 @@ func (r *router) examineClock(ctx context.Context, f *findings, id string) bool 
 		if r.refusing.Load() {
 			hint = "fix keys and IDs first"
 		}
-		f.add("control channel", id, "bad", fmt.Sprintf("%s does not answer %s: %s", id, r.id, hint))
+		f.add("control channel", id, "bad", fmt.Sprintf("%s does not respond to %s: %s", id, r.id, hint))
 		return true
 	}
 	f.add("control channel", id, "ok", "")
@@ -310,10 +311,10 @@ func (r *router) examinePaths(f *findings, id string, theirs *addressing, s *nod
 		at := p.Frontend.Addr()
 		floats := slices.Contains(s.Floating, at) || slices.Contains(theirs.Lists, at) && !theirs.has(at) // see examineHost
 		if !p.OK && !floats {
-			broken = fmt.Sprintf("%s hands no connections of %s to %s: %s", r.id, p.Service, id, p.Why)
+			broken = fmt.Sprintf("%s redirects no connections of %s to %s: %s", r.id, p.Service, id, p.Why)
 		}
 		if p.Mode == dpr.TunnelSymmetric && r.initial.ForwardingMode != dpr.TunnelSymmetric {
-			symmetric = fmt.Sprintf("the network drops answers that %s sends from addresses of %s, so they go back through that host: "+
+			symmetric = fmt.Sprintf("the network drops replies that %s sends from addresses of %s, so they go back through that host: "+
 				"allow them in the source filter (the provider's source check, a switch's IP source guard)", id, r.id)
 		}
 	}
@@ -332,7 +333,7 @@ func (r *router) examinePaths(f *findings, id string, theirs *addressing, s *nod
 	f.add("full-size packets", id, "note", narrow)
 }
 
-// serveDoctor answers with the findings of all hosts.
+// serveDoctor responds with the findings of all hosts.
 func (r *router) serveDoctor(w http.ResponseWriter, req *http.Request) {
 	name := req.URL.Query().Get("name")
 	if name == "" && r.initial.dns != nil {

@@ -12,7 +12,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A addressing says where a host is in the network. Its reports say too little to tell a mistake from NAT or VRRP.
+// An addressing has a host's addresses, and those to which it reports. Its reports say too little to tell a mistake from NAT or VRRP.
 type addressing struct {
 	Has     []netip.Prefix `json:"has"`     // the addresses of its interfaces
 	Lists   []netip.Addr   `json:"lists"`   // those of its services, whether it has them or not
@@ -40,13 +40,13 @@ func (p *addressing) broadcast() (a netip.Addr, ok bool) {
 	return a, false
 }
 
-// partialAnswerSize is the smallest number of addresses at which an answer may be incomplete.
+// partialAnswerSize is the number of addresses from which on a DNS answer may list only some of the hosts.
 const partialAnswerSize = 8
 
 // A namedHost is a host as far as a name in DNS is concerned.
 type namedHost struct {
 	loadinfo.Member
-	addressing // empty if it has not answered
+	addressing // empty if it has not responded
 }
 
 func (h *namedHost) hasFrontend(a netip.Addr) bool {

@@ -24,7 +24,7 @@ func (s *settings) checkStart(ctx context.Context, warn func(text string)) error
 	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
 	defer cancel()
 	var replaced []netip.AddrPort
-	// Without an answer there is no router, or one that is in the way; Check and the doors find out which.
+	// Without a response there is no router, or one that is in the way; Check and openListeners find out which.
 	_ = newAPIClient(s.socket).do(ctx, "GET", "/api/listeners", nil, &replaced)
 	var log eventLog
 	s.Logger = slog.New(eventHandler{slog.DiscardHandler, &log})

@@ -58,7 +58,7 @@ func TestDoctor(t *testing.T) {
 	}, limit, 200*time.Millisecond)
 }
 
-// Two clusters share a network. They do not mix, and neither is ill for it, not even a host that is alone.
+// Two clusters share a network. They do not mix, and neither reports a fault, not even a host that is alone.
 func TestDoctorOfTwoClusters(t *testing.T) {
 	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
@@ -108,7 +108,7 @@ func (h *siteHost) awaitFinding(what, level, text string) (list []finding) {
 	return list
 }
 
-// If reports are not sent, or not carried, no port is blamed.
+// If reports are not sent, or do not arrive, no port is blamed.
 func TestDoctorOfUnlistedHosts(t *testing.T) {
 	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()

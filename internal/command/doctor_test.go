@@ -27,13 +27,17 @@ func TestShowFindings(t *testing.T) {
 	require.NoError(t, showFindings(&out, nil))
 	require.Empty(t, out.String())
 	require.NoError(t, showFindings(&out, []finding{
-		{"a", "", "health", "bad", "service web: its server is unhealthy"}, {"b", "", "health", "ok", ""}, {"b", "a", "paths", "bad", "b hands nothing to a"},
+		{"a", "", "health", "bad", "service web: its server is unhealthy"}, {"b", "", "health", "ok", ""}, {"b", "a", "paths", "bad", "b redirects nothing to a"},
+		{"a", "", "start", "note", "a warning"}, {"a", "", "start", "bad", "an error"},
 	}))
 	require.Equal(t, `      CHECK                  TIMES
 bad   health                 2
       - a: service web: its server is unhealthy
 bad   paths                  1
-      - b hands nothing to a
+      - b redirects nothing to a
+bad   start                  2
+      - a: a warning
+      - a: an error
 `, out.String())
 }
 
@@ -56,9 +60,9 @@ func TestStatusBesideVRRP(t *testing.T) {
 	}
 	require.Equal(t, []addressView{{Addr: vip[0], Owner: "a", By: "a"}}, viewAddresses(members, hosts))
 	text := strings.Join(clusterRemarks(&clusterView{Host: "a", Hosts: hosts}), "\n")
-	require.Contains(t, text, "a hands no connections of web to b: b does not have 192.0.2.100 now")
+	require.Contains(t, text, "a redirects no connections of web to b: b does not have 192.0.2.100 now")
 	require.NotContains(t, text, "blocked")
-	require.NotContains(t, text, "b hands")
+	require.NotContains(t, text, "b redirects")
 
 	hosts[0].Lacks = vip
 	require.Contains(t, viewAddresses(members, hosts), addressView{Addr: vip[0], Owner: "a", Why: "a does not have it"})
@@ -114,7 +118,7 @@ func TestFlowAtPrefix(t *testing.T) {
 func TestClockAhead(t *testing.T) {
 	now := time.Now()
 	for theirs, want := range map[time.Duration]time.Duration{
-		0: 0, time.Second: 0, 2 * time.Second: 0, // which may all be the way's time
+		0: 0, time.Second: 0, 2 * time.Second: 0, // which may all be the round trip
 		4 * time.Second: 3 * time.Second, -4 * time.Second: -5 * time.Second,
 	} {
 		require.Equal(t, want, clockAhead(now, 2*time.Second, now.Add(theirs)))
@@ -178,11 +182,11 @@ func TestOldPeer(t *testing.T) {
 	})
 }
 
-// If another host does not answer, the error says what to do, not just what the network reported.
+// If another host does not respond, the error says what to do, not just what the network reported.
 func TestCallErrorsSayWhatToDo(t *testing.T) {
 	for _, tt := range []struct{ said, want error }{
 		{nil, nil}, {syscall.ECONNREFUSED, errNoRouter}, {context.DeadlineExceeded, errNoResponse}, {io.EOF, errClosed},
-		{errors.New("/host: 404 page not found"), errUnsupported}, {errNoKey, errNoKey},
+		{errors.ErrUnsupported, errUnsupported}, {errNoKey, errNoKey},
 	} {
 		said := tt.said
 		if said != nil {

@@ -76,20 +76,20 @@ func (d *document) warn(path, text string) {
 
 func (d *document) err() error { return errors.Join(d.errs...) }
 
-// A section is one mapping of the file. Callers read its fields one by one; then done reports
+// A section is one mapping of the file. Callers read its fields one by one; then rejectUnknown reports
 // the fields that nobody has read.
 type section struct {
-	doc    *document
-	path   string
-	node   *yaml.Node
-	fields map[string]*yaml.Node
-	known  []string
-	gone   map[string]string // why a field of earlier versions is gone, and what to do
+	doc     *document
+	path    string
+	node    *yaml.Node
+	fields  map[string]*yaml.Node
+	known   []string
+	omitted []string // fields that are treated as absent, and are not offered
 }
 
 // section returns the mapping at n. If n is not a mapping, it has no fields.
 func (d *document) section(path string, n *yaml.Node) *section {
-	s := &section{doc: d, path: path, node: n, fields: make(map[string]*yaml.Node), gone: make(map[string]string)}
+	s := &section{doc: d, path: path, node: n, fields: make(map[string]*yaml.Node)}
 	if n.Kind != yaml.MappingNode {
 		d.fail(n, path, "%s: give fields of the form name: value", describeNode(n))
 		return s
@@ -129,18 +129,24 @@ func (s *section) pathOf(key string) string {
 	return s.path + "." + key
 }
 
-// rejectUnknown reports unknown fields.
+// omit makes fields count as absent. Errors do not list them among the valid ones.
+func (s *section) omit(keys []string) {
+	s.omitted = keys
+	for _, key := range keys {
+		delete(s.fields, key)
+	}
+}
+
+// rejectUnknown reports the fields that nobody has read, with the valid ones.
 func (s *section) rejectUnknown() {
 	if s.node.Kind != yaml.MappingNode {
 		return
 	}
+	valid := slices.DeleteFunc(slices.Clone(s.known), func(key string) bool { return slices.Contains(s.omitted, key) })
 	for i := 0; i < len(s.node.Content); i += 2 {
 		key := s.node.Content[i]
-		switch why := s.gone[key.Value]; {
-		case why != "":
-			s.doc.fail(key, s.pathOf(key.Value), "this field is gone, %s", why)
-		case !slices.Contains(s.known, key.Value):
-			s.doc.fail(key, s.pathOf(key.Value), "there is no such field: give one of %s", strings.Join(s.known, ", "))
+		if !slices.Contains(s.known, key.Value) {
+			s.doc.fail(key, s.pathOf(key.Value), "there is no such field: give one of %s", strings.Join(valid, ", "))
 		}
 	}
 }
@@ -168,16 +174,8 @@ func (d *document) scalar(n *yaml.Node, path string, parse func(text string) err
 		err = parse(n.Value)
 	}
 	if err != nil {
-		d.fail(n, path, "%s: %s", describeNode(n), beyond(describeNode(n), err))
+		d.fail(n, path, "%s: %s", describeNode(n), err)
 	}
-}
-
-// beyond returns the text of an error, without the value if it begins with it.
-func beyond(value string, err error) string {
-	if _, after, ok := strings.Cut(err.Error(), value+": "); ok {
-		return after
-	}
-	return err.Error()
 }
 
 // list calls item for each item of a field. A single value counts as a list of one.

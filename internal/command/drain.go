@@ -16,17 +16,17 @@ import (
 // A drainRequest says what a host should stop doing.
 type drainRequest struct {
 	NoNewFlows  bool `json:"take"` // take new connections
-	NoRedirects bool `json:"hand"` // hand connections to others
-	// By is the host that gave the order. HTTP clients may leave it empty.
+	NoRedirects bool `json:"hand"` // redirect connections to others
+	// By is the host that made the request. HTTP clients may leave it empty.
 	By string `json:"by"`
 }
 
 var drainRPC = rpc[drainRequest, hostView]{path: "/drain", mutates: true, respond: (*router).drain}
 
-// drain makes this host stop doing what the order says, and resume everything else.
+// drain makes this host stop doing what the request says, and resume everything else.
 func (r *router) drain(ctx context.Context, o drainRequest) (hostView, error) {
 	if o.By != "" && !loadinfo.ValidID(o.By) {
-		return hostView{}, fmt.Errorf("the order is by %q, which is no valid ID", o.By)
+		return hostView{}, fmt.Errorf("the request is by %q, which is no valid ID", o.By)
 	}
 	var what node.Drain
 	if o.NoNewFlows {
@@ -42,8 +42,8 @@ func (r *router) drain(ctx context.Context, o drainRequest) (hostView, error) {
 	r.log.Info(map[node.Drain]string{
 		0:                                       "this host takes connections again",
 		node.StopServing:                        "this host takes no new connections",
-		node.StopRedirecting:                    "this host hands no connections over",
-		node.StopServing | node.StopRedirecting: "this host takes no new connections, and hands none over",
+		node.StopRedirecting:                    "this host redirects no connections",
+		node.StopServing | node.StopRedirecting: "this host takes no new connections, and redirects none",
 	}[what], "event", "drain", "by", o.By)
 	return r.viewSelf(ctx, struct{}{})
 }
@@ -65,7 +65,7 @@ func saveDrain(socket string, what node.Drain) error {
 	return nil
 }
 
-// resumeDrain goes on with the drain of the last router, if there was one.
+// resumeDrain continues the drain of the last router, if there was one.
 func (r *router) resumeDrain() {
 	if r.initial.socket == "" {
 		return

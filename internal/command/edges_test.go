@@ -36,7 +36,7 @@ func TestSettingsAtTheirEdges(t *testing.T) {
 		"peers: '192.0.2.2:0'":                       "give an address",
 		"weight: &w 65535, max_flows: *w":            "",
 		"weight: ~, takeover: false":                 "",
-		"queues: 2":                                  "is gone",
+		"queues: 2":                                  "no such field: give one of id, .*",
 		"move: /nowhere":                             `move: "/nowhere": stat`,
 		"nat_ports: 1-65536":                         "give a port",
 		"report_port: 7, peers: '192.0.2.2:1'":       "f:1: peers.*different port",

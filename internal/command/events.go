@@ -27,7 +27,7 @@ type event struct {
 // maxEvents is how many events a host remembers. That is enough for weeks, since each is logged once.
 const maxEvents = 1000
 
-// A eventLog keeps the last events.
+// An eventLog keeps the last events.
 type eventLog struct {
 	mu     sync.Mutex
 	events []event
@@ -48,7 +48,7 @@ func (d *eventLog) since(t time.Time) []event {
 	return slices.DeleteFunc(slices.Clone(d.events), func(e event) bool { return !e.Time.After(t) })
 }
 
-// A eventHandler is a log handler that also writes to a diary.
+// An eventHandler is a log handler that also writes to an eventLog.
 type eventHandler struct {
 	slog.Handler
 	events *eventLog
@@ -81,7 +81,7 @@ func outputIn(r *slog.Record) (output string) {
 	return output
 }
 
-// Enabled implements slog.Handler. The diary keeps events regardless of the log's level.
+// Enabled implements slog.Handler. The eventLog gets events regardless of the log's level.
 func (d eventHandler) Enabled(ctx context.Context, l slog.Level) bool {
 	return l >= slog.LevelInfo || d.Handler.Enabled(ctx, l)
 }
@@ -120,7 +120,8 @@ func newEvent(r *slog.Record) event {
 		}
 		return true
 	})
-	if e.Text = r.Message; len(more) > 0 {
+	e.Text = r.Message
+	if len(more) > 0 {
 		e.Text = fmt.Sprintf("%s (%s)", r.Message, strings.Join(more, ", "))
 	}
 	e.Text += why

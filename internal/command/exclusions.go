@@ -14,7 +14,7 @@ import (
 type exclusionView struct {
 	Service  string     `json:"service"`
 	Host     string     `json:"host"`
-	Frontend netip.Addr `json:"frontend,omitzero"` // if only the connections that are dialled there are affected
+	Frontend netip.Addr `json:"frontend,omitzero"` // if only the connections to this frontend are affected
 	Reason   string     `json:"reason"`
 	Why      string     `json:"why"`
 	Fault    bool       `json:"fault"`

@@ -133,7 +133,7 @@ func (c *choiceRecord) describe(seen []candidateView, self string) string {
 	case c.choice.Action == lb.Refuse:
 		return "the policy refused it"
 	case c.isQuota && own >= 0:
-		return fmt.Sprintf("the kernel kept it without asking: at about that time %s had %d connections, and the policy would have left the next ones there",
+		return fmt.Sprintf("the kernel served it under the local quota: at about that time %s had %d connections, and the policy would have left the next ones there",
 			self, seen[own].Connections)
 	case own < 0:
 		return "this host serves no connections itself"

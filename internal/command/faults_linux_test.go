@@ -71,7 +71,7 @@ const (
 	key2 = "{id: 2, secret: ffeeddccbbaa99887766554433221100}"
 )
 
-// config returns the configuration of a host. Host a hands over all new connections, the others none.
+// config returns the configuration of a host. Host a redirects all new connections, the others none.
 func (c *cluster) config(h *siteHost) string {
 	var peers []string
 	for _, other := range c.hosts {
@@ -117,13 +117,14 @@ func (c *cluster) expected() view {
 	return v
 }
 
-// cluster asks a router.
+// cluster returns a router's view of the cluster.
 func (h *siteHost) cluster() (v clusterView, err error) {
 	text, err := get(h.local, statusAt, "/api/cluster")
 	if err != nil {
 		return v, err
 	}
-	return v, json.Unmarshal([]byte(text), &v)
+	err = json.Unmarshal([]byte(text), &v)
+	return v, err
 }
 
 // awaitPaths waits until all paths between hosts work.
@@ -159,7 +160,7 @@ func (h *siteHost) liveHosts() (view, error) {
 	}
 	v := make(view)
 	for _, m := range s.Hosts {
-		if !slices.Contains([]string{"missing", "dead", "down"}, m.State) {
+		if !slices.Contains([]string{stateUnreachable, stateDead, "down"}, m.State) {
 			v[m.ID] = m.Addr.String() + " " + m.State
 		}
 	}
@@ -181,7 +182,7 @@ func (c *cluster) running() (list []*siteHost) {
 	return list
 }
 
-// awaitView waits until the routers see that, and then checks that no kept connection has failed.
+// awaitView waits until the routers see that, and then checks that no open connection has failed.
 func (c *cluster) awaitView(what string, want view, hosts ...*siteHost) {
 	c.t.Helper()
 	began := time.Now()
@@ -202,7 +203,7 @@ func (c *cluster) requireConnsAlive(what string) {
 	}
 }
 
-// A keepAliveConn connection stays open, and is checked after each fault.
+// A keepAliveConn stays open, and is checked after each fault.
 type keepAliveConn struct {
 	net.Conn
 	in     *bufio.Reader
@@ -235,7 +236,7 @@ func (k *keepAliveConn) check() error {
 	return err
 }
 
-// request returns who answers a request.
+// request sends a request, and returns the name of the host that responds.
 func (k *keepAliveConn) request() (name string, err error) {
 	if err := k.SetDeadline(time.Now().Add(limit)); err != nil {
 		return "", err
@@ -252,7 +253,7 @@ func (k *keepAliveConn) request() (name string, err error) {
 	return string(body), err
 }
 
-// blackhole keeps packets of a host from the others, with wrong MAC addresses in its neighbour table. hear
+// blackhole keeps packets of a host from the others, with wrong MAC addresses in its neighbour table. unblackhole
 // ends this.
 func (c *cluster) blackhole(from *siteHost, to ...*siteHost) {
 	for _, n := range c.neighbours(from, to) {

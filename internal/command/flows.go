@@ -62,12 +62,12 @@ type flowEntry struct {
 	Hash     uint64         `json:"hash,string"`
 	Service  string         `json:"service"`
 	Client   netip.AddrPort `json:"client"`
-	Frontend netip.AddrPort `json:"dialled"`
+	Frontend netip.AddrPort `json:"frontend"`
 	SeenAs   netip.AddrPort `json:"seen_as,omitzero"` // the client as the server sees it, if that differs
 	State    string         `json:"state"`
-	Peer     string         `json:"peer,omitempty"` // the one that serves it; empty: this host
-	Lost     bool           `json:"lost,omitempty"` // the host that served it is gone
-	ByQuota  bool           `json:"kept,omitempty"` // Since and Why assume that the kernel kept it
+	Peer     string         `json:"peer,omitempty"`     // the one that serves it; empty: this host
+	Lost     bool           `json:"lost,omitempty"`     // the host that served it is gone
+	ByQuota  bool           `json:"by_quota,omitempty"` // Since and Why assume that the kernel served it under a local quota
 	Idle     float64        `json:"idle,omitempty"`
 	Since    time.Time      `json:"since,omitzero"` // when this host chose who serves it; zero if forgotten
 	Why      *whyView       `json:"why,omitempty"`
@@ -139,7 +139,7 @@ type flowView struct {
 	Service     string         `json:"service"`
 	Client      netip.AddrPort `json:"client"`
 	Frontend    netip.AddrPort `json:"dialled_at"`
-	EntryHost   string         `json:"dialled"`          // the host
+	EntryHost   string         `json:"dialled"`
 	ServingHost string         `json:"served"`           // "" if that host is gone
 	SeenAs      netip.AddrPort `json:"seen_as,omitzero"` // the client as the server sees it, if its port was changed
 	State       string         `json:"state"`
@@ -190,7 +190,7 @@ func (d *flowReader) setPage(page flowPage) {
 }
 
 // flows calls yield for each connection of the cluster that q selects, until it returns false. The error
-// names the hosts that did not answer; the answers of the others are complete.
+// names the hosts that did not respond; the lists of the others are complete.
 func (r *router) flows(ctx context.Context, q flowRequest, yield func(*flowView) bool) error {
 	var errs []error
 	var readers []*flowReader
@@ -250,11 +250,11 @@ func (r *router) frontendOwners() map[netip.Addr]string {
 	return owners
 }
 
-// mergeFlow combines the entries of several hosts about one connection. The host that has handed it over knows
+// mergeFlow combines the entries of several hosts about one connection. The entry host that has redirected it knows
 // who should serve it, and the serving host confirms that.
 func mergeFlow(entries map[string]*flowEntry, owners map[netip.Addr]string) *flowView {
 	var view *flowView
-	// At an address that several hosts have, the serving host may take a redirected connection for a kept one.
+	// At an address that several hosts have, the serving host may take a redirected connection for one of its local quota.
 	isRedirected := slices.ContainsFunc(slices.Collect(maps.Values(entries)), func(f *flowEntry) bool { return f.Peer != "" })
 	for _, host := range sortedKeys(entries) {
 		f := entries[host]

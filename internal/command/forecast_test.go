@@ -94,7 +94,7 @@ func TestForecastWithoutDisk(t *testing.T) {
 	require.Contains(t, said.String(), file)
 }
 
-// collectorAt collects an outlook as of a given time.
+// collectorAt collects a forecaster's metrics as of a given time.
 type collectorAt struct {
 	*forecaster
 	at time.Time

@@ -12,8 +12,8 @@ import (
 func forgetCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "forget HOST", Short: "Retire a host that has failed and will not return", Args: argCount(1, 1),
-		Long: `Retire a host that no longer reports, as "carom remove" there would have. No host answers at its addresses
-any more, so they can be given away. Connections that were dialled there or served there end. The other
+		Long: `Retire a host that no longer reports, as "carom remove" there would have. No host takes over its addresses
+any more, so they can be given away. Connections that it served, or whose entry host it was, end. The other
 hosts learn of it from this one. If the host does return, it joins like a new one.`,
 	}
 	connect := clientFlag(cmd)

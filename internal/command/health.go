@@ -17,7 +17,7 @@ import (
 )
 
 // monitor records the state of this host every two seconds, and reports it to systemd, until ctx is done. If
-// the node hangs, so does look, and systemd's watchdog (WatchdogSec) restarts the router.
+// the node hangs, so does monitor, and systemd's watchdog (WatchdogSec) restarts the router.
 func (r *router) monitor(ctx context.Context) {
 	r.notify(daemon.SdNotifyReady)
 	defer r.notify(daemon.SdNotifyStopping)
@@ -31,7 +31,8 @@ func (r *router) monitor(ctx context.Context) {
 		r.refusing.Store(now > before || time.Now().Before(until))
 		before = now
 		r.history.add(time.Now(), sampleOf(&s), s.Members)
-		text, err := r.health(&s)
+		health, err := r.checkHealth(&s)
+		text := health.String()
 		if err != nil {
 			text = err.Error()
 		}
@@ -63,25 +64,40 @@ func (r *router) notify(what ...string) {
 	}
 }
 
-const (
-	alone     = "alone"
-	noChannel = "it reports, but does not answer on the control channel: open its TCP port (tunnel_port, by default 6080)"
-	notWell   = "its server is unhealthy"
-)
+const noChannel = "it reports, but does not respond on the control channel: open its TCP port (tunnel_port, by default 6080)"
 
-// health describes the router's state in words. It returns an error if the router does not do its work.
-func (r *router) health(s *node.Status) (string, error) {
+// A healthView is the state of a router that does its work.
+type healthView struct {
+	state     loadinfo.State
+	isAlone   bool     // it has joined, and no other host reports
+	unhealthy []string // a sentence for each unhealthy service
+	blocked   []string // see describeBlockedPeers
+}
+
+func (h healthView) problems() []string { return slices.Concat(h.unhealthy, h.blocked) }
+
+// String returns a word for the state, and a line for each problem.
+func (h healthView) String() string {
+	state := h.state.String()
+	if h.isAlone {
+		state = "alone"
+	}
+	return strings.Join(append([]string{state}, h.problems()...), "\n")
+}
+
+// checkHealth returns the router's state, or an error if the router does not do its work.
+func (r *router) checkHealth(s *node.Status) (h healthView, _ error) {
 	if err := r.ended.Load(); err != nil {
-		return "", errors.Join(errors.New("the router has ended"), *err)
+		return h, errors.Join(errors.New("the router has ended"), *err)
 	}
 	if gone := s.DatapathStats.Missing; len(gone) > 0 {
-		return "", fmt.Errorf("no packets are captured on %s until there is an interface with that name again", strings.Join(gone, ", "))
+		return h, fmt.Errorf("no packets are captured on %s until there is an interface with that name again", strings.Join(gone, ", "))
 	}
 	if s.DatapathStats.Blocked != "" {
-		return "", fmt.Errorf("no packets reach the router, so this host serves only its own clients: %s", s.DatapathStats.Blocked)
+		return h, fmt.Errorf("no packets reach the router, so this host serves only its own clients: %s", s.DatapathStats.Blocked)
 	}
 	if len(s.Lost) > 0 {
-		return "", fmt.Errorf("this host has lost the addresses %v: add them again, or change the configuration", s.Lost)
+		return h, fmt.Errorf("this host has lost the addresses %v: add them again, or change the configuration", s.Lost)
 	}
 	others := 0
 	for i := range s.Members {
@@ -90,21 +106,18 @@ func (r *router) health(s *node.Status) (string, error) {
 		}
 	}
 	if why := r.describeRefusal(); others == 0 && why != "" {
-		return "", fmt.Errorf("this host cannot join the others: %s", why)
+		return h, fmt.Errorf("this host cannot join the others: %s", why)
 	}
-	lines := []string{s.State.String()}
-	if others == 0 && s.State != loadinfo.Joining {
-		lines[0] = alone
-	}
+	h = healthView{state: s.State, isAlone: others == 0 && s.State != loadinfo.Joining, blocked: describeBlockedPeers(s)}
 	for _, name := range sortedKeys(s.Services) {
-		isIdle := slices.ContainsFunc(s.Exclusions, func(x node.Exclusion) bool { // as a director is, which needs no server
+		isIdle := slices.ContainsFunc(s.Exclusions, func(x node.Exclusion) bool { // like an IPVS director, it needs no server
 			return x.Host == s.ID && x.Service == name && x.Reason == string(eligibility.NoWeight)
 		})
 		if !s.Services[name].Healthy && !isIdle {
-			lines = append(lines, fmt.Sprintf("service %s: %s", name, notWell))
+			h.unhealthy = append(h.unhealthy, fmt.Sprintf("service %s: its server is unhealthy", name))
 		}
 	}
-	return strings.Join(append(lines, describeBlockedPeers(s)...), "\n"), nil
+	return h, nil
 }
 
 // describeBlockedPeers names the peers that report, but that this host cannot use. A firewall is the usual cause.
@@ -123,7 +136,7 @@ func describeBlockedPeers(s *node.Status) (lines []string) {
 	return lines
 }
 
-// explainSyncFailure says why a host that reports may not answer: it answers only those whose reports it gets.
+// explainSyncFailure says why a host that reports may not respond: it responds only to those whose reports it gets.
 func explainSyncFailure(id string, s *node.Status) string {
 	addr, isUnlisted := s.Unlisted[id]
 	if !isUnlisted {

@@ -18,7 +18,7 @@ const (
 	historySteps = 300
 )
 
-// A ownTimeline is the history of a host. All hosts number the steps in the same way.
+// An ownTimeline is the history of a host. All hosts number the steps in the same way.
 type ownTimeline struct {
 	Last int64 `json:"last"` // the number of the last step since 1970
 	timeline
@@ -103,7 +103,7 @@ func appendStep[T any](list []*T, unknown int64, x *T) []*T {
 	return list[max(0, len(list)-historySteps):]
 }
 
-// recordPeers notes the connections of the peers that report, and forgets hosts that are no members any more.
+// recordPeers records the connections of the peers that report, and forgets hosts that are no members any more.
 func (h *history) recordPeers(step int64, members []loadinfo.Member) {
 	peers := make(map[string]*peerHistory, len(members))
 	for i := range members {
@@ -111,13 +111,15 @@ func (h *history) recordPeers(step int64, members []loadinfo.Member) {
 		if m.Local {
 			continue
 		}
-		if peers[m.ID] = h.peers[m.ID]; peers[m.ID] == nil {
-			peers[m.ID] = new(peerHistory)
+		peer := h.peers[m.ID]
+		if peer == nil {
+			peer = new(peerHistory)
 		}
+		peers[m.ID] = peer
 		if m.State == loadinfo.Down || m.State == loadinfo.Stale {
 			continue
 		}
-		at := &peers[m.ID][step%historySteps]
+		at := &peer[step%historySteps]
 		at.step, at.connections = uint32(step), 0
 		for _, service := range m.Services {
 			at.connections += service.Conns
@@ -131,7 +133,7 @@ func (h *history) fillGaps(hosts map[string]timeline, end int64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for id, peer := range h.peers {
-		if _, answered := hosts[id]; !answered {
+		if _, responded := hosts[id]; !responded {
 			hosts[id] = new(ownTimeline).upTo(end)
 		}
 		for i, known := range hosts[id].Connections {

@@ -47,7 +47,7 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 		switch {
 		case *force:
 		case err != nil:
-			return fmt.Errorf("cannot count the connections that this would end (--force does without): %w", err)
+			return fmt.Errorf("cannot count the connections that this would end (--force skips that): %w", err)
 		case left.Connections > 0:
 			return fmt.Errorf("this would end %s: wait, or start the router and drain this host, or give --force", formatConns(left.Connections))
 		}
@@ -91,7 +91,7 @@ func guardCommand() *cobra.Command {
 		Use: "guard", Short: "At boot: keep the kernel from resetting redirected connections until the router runs", Args: argCount(0, 0),
 		Long: `Run this at boot, before the network is up. The kernel then resets no connection that peers may
 serve, until the router runs, or for one minute at most. Without the BPF datapath it does nothing.
-Addresses that the configuration does not spell out are those that the last router has noted in its state folder.`,
+Addresses that the configuration does not spell out are those that the last router has saved in its state folder.`,
 	}
 	config := configFlag(cmd)
 	log := logFlags(cmd)
@@ -104,7 +104,7 @@ Addresses that the configuration does not spell out are those that the last rout
 		s.Logger, s.atBoot = logger, true
 		err = s.load()
 		if s.failedLookups > 0 && s.failedLookups == len(s.doc.errs) {
-			logger.Info("nothing guards this host, since its addresses are not known yet: the router notes them if state is set", "err", err)
+			logger.Info("nothing guards this host, since its addresses are not known yet: the router saves them if state is set", "err", err)
 			return nil
 		}
 		if err != nil {

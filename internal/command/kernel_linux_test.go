@@ -115,7 +115,7 @@ http {
 }
 `
 
-// startNginx starts a server that answers with the host's name.
+// startNginx starts a server that responds with the host's name.
 func (h *siteHost) startNginx(path string) { startAt(h, path, h.Addr4()) }
 
 func startAt(h *siteHost, path string, at netip.Addr) {
@@ -222,7 +222,7 @@ func (h *siteHost) kernelState() string {
 	return all.String()
 }
 
-// awaitServedBy repeats a client's request to a host until the named one answers. A host gets no
+// awaitServedBy repeats a client's request to a host until the named one serves it. A host gets no
 // connections until the paths to it have been probed, and that may be after it is up.
 func (s *site) awaitServedBy(c *http.Client, addr netip.Addr, name string) {
 	s.hosts[0].t.Helper()
@@ -235,8 +235,7 @@ func (s *site) awaitServedBy(c *http.Client, addr netip.Addr, name string) {
 	require.NoError(s.hosts[0].t, err)
 }
 
-// If a host takes no new connections, the other host's nginx answers, from the address that was
-// dialled.
+// If a host takes no new connections, the other host's nginx replies, from the frontend's address.
 func TestBesideNginx(t *testing.T) {
 	t.Parallel()
 	s := newSite(t)
@@ -262,7 +261,7 @@ func TestBesideNginx(t *testing.T) {
 	m, err := a.metrics()
 	require.NoError(t, err)
 	require.GreaterOrEqual(t, m[`carom_flows_decided_total{outcome="redirected",service="web"}`], 2.0)
-	for _, counter := range []string{`carom_capture_packets_total{outcome="captured-syn"}`, `carom_capture_packets_total{outcome="carried"}`} {
+	for _, counter := range []string{`carom_capture_packets_total{outcome="captured-syn"}`, `carom_capture_packets_total{outcome="offloaded"}`} {
 		require.Positive(t, m[counter], counter)
 	}
 	b.stop() // tells the others that it drains

@@ -39,14 +39,15 @@ func (s *settings) readListeners(top *section) {
 	})
 	readList(top, "http_names", &s.httpNames, parseDomain)
 	top.scalar("socket", func(text string) error {
-		if s.socket = text; !filepath.IsAbs(text) {
+		s.socket = text
+		if !filepath.IsAbs(text) {
 			return errors.New("give an absolute path, such as " + defaultSocket)
 		}
 		return nil
 	})
 }
 
-// listeners are the listeners that the command has besides those of its node. Those that are not needed are nil.
+// listeners are the sockets that the command has besides those of its node. Those that are not needed are nil.
 type listeners struct {
 	socket, http      net.Listener
 	dnsUDP            net.PacketConn
@@ -56,7 +57,7 @@ type listeners struct {
 }
 
 // openListeners opens the listeners. replaced has the addresses of a running router that a check must leave
-// alone, like its socket. Close the doors after an error, too.
+// alone, like its socket. Close the listeners after an error, too.
 func (s *settings) openListeners(replaced []netip.AddrPort) (err error) {
 	d := &s.listeners
 	if len(replaced) == 0 {
@@ -67,7 +68,7 @@ func (s *settings) openListeners(replaced []netip.AddrPort) (err error) {
 	}
 	for _, port := range s.listenPorts() {
 		if network.Overlaps(port.at, replaced...) {
-			// Any free port shows whether the address will do. If not, the real one fails as it would in a start.
+			// Any free port shows whether the address is usable. If not, the real port fails as it would at a start.
 			if err := port.open(d, netip.AddrPortFrom(port.at.Addr(), 0)); err == nil {
 				continue
 			}
@@ -181,7 +182,7 @@ func listenSocket(path string) (net.Listener, error) {
 	return ln, nil
 }
 
-// A socketListener takes the folders that were made for it along when it closes.
+// A socketListener removes the folders that were made for it when it closes.
 type socketListener struct {
 	net.Listener
 	folders []string // the innermost comes first

@@ -95,7 +95,7 @@ const (
 	flushTimeout = time.Second
 )
 
-// newAsyncWriter returns a spool, which the caller must close.
+// newAsyncWriter returns one that the caller must close.
 func newAsyncWriter(to io.Writer) *asyncWriter {
 	s := &asyncWriter{to: to, lines: make(chan []byte, maxQueuedLines), done: make(chan struct{})}
 	go func() {

@@ -104,7 +104,7 @@ func TestHistory(t *testing.T) {
 	require.Equal(t, 3, *h.own.Connections[historySteps-1])
 }
 
-// The curve of a host that does not answer comes from its reports, and ends with them.
+// The curve of a host that does not respond comes from its reports, and ends with them.
 func TestHistoryOfUnreachableHost(t *testing.T) {
 	var h history
 	now := time.Unix(1e9, 0)
@@ -191,12 +191,12 @@ func TestHealth(t *testing.T) {
 	} {
 		r := new(router)
 		r.refusing.Store(tt.refusing)
-		text, err := r.health(&tt.status)
-		require.Equal(t, tt.text, text)
+		health, err := r.checkHealth(&tt.status)
 		if tt.err != "" {
 			require.ErrorContains(t, err, tt.err)
 		} else {
 			require.NoError(t, err)
+			require.Equal(t, tt.text, health.String())
 		}
 	}
 }

@@ -104,7 +104,7 @@ type machine struct {
 	reports        *reportPipe
 	calls          pipeListener  // from the peer
 	peerCalls      pipeListener  // to it
-	peerDown       atomic.Bool   // the peer does not answer
+	peerDown       atomic.Bool   // the peer does not respond
 	socketState    atomic.Uint32 // a tracking.SocketState, of all connections
 
 	mu      sync.Mutex
@@ -136,7 +136,7 @@ func (m *machine) open(cfg node.Config) (*node.Node, error) {
 	return node.New(cfg, host)
 }
 
-// A machine is a fake host: it accepts all settings, and the test controls its answers.
+// A machine is a fake host: it accepts all settings, and the test controls its results.
 
 func (m *machine) SocketStates(_ []dpr.FlowKey, states []tracking.SocketState) error {
 	for i := range states {
@@ -157,7 +157,7 @@ func (m *machine) Stats() (datapath.Stats, error) {
 	return datapath.Stats(c), nil
 }
 
-// A tunnel is a machine's to its peer.
+// A tunnel leads from a machine to its peer.
 type tunnel struct {
 	*pipe
 	m *machine
@@ -183,7 +183,7 @@ func (t tunnel) Stats() gue.Stats {
 	return t.m.tunnel
 }
 
-// pipeListener are the connections to a host's control channel.
+// A pipeListener accepts the connections to a host's control channel.
 type pipeListener struct {
 	at     netip.Addr
 	conns  chan net.Conn
@@ -242,8 +242,8 @@ func (m *machine) dialPeer(ctx context.Context, _ netip.AddrPort) (net.Conn, err
 	return m.peerCalls.dial(ctx, ownAddr)
 }
 
-// runPeer runs the peer until ctx is done. It returns questions about connections to this host, and gives
-// the answers as its own.
+// runPeer runs the peer until ctx is done. It passes flow queries back to this host, and returns
+// the responses as its own.
 func (m *machine) runPeer(ctx context.Context) error {
 	var peer *control.Channel
 	mux := http.NewServeMux()

@@ -78,7 +78,7 @@ var (
 	descDecided = newDesc("flows_decided_total", "New flows: served here, redirected to a peer, refused, or in (redirected here by a peer).",
 		"service", "outcome")
 	descOpen      = newDesc("redirected_flows", "Open flows that the peer serves for this host.", "service", "peer")
-	descFlows     = newDesc("flows", "Entries of the engine's table, without the flows that the kernel forwards.", "state")
+	descFlows     = newDesc("flows", "Entries of the engine's table, without the flows that are offloaded to the kernel.", "state")
 	descTableFull = newDesc("flow_table_full_total", "New flows that were served here because they could not be redirected, for example because the flow table was full.")
 	descPeerGone  = newDesc("flows_lost_total", "Flows whose next packet came after their peer was gone.")
 
@@ -86,14 +86,14 @@ var (
 	descRedispatched = newDesc("connections_redispatched_total", "SYNs that went to another host after one had refused them or stayed silent.")
 	descReset        = newDesc("connections_reset_total", "Connections that were reset because the peer that served them was gone.")
 
-	descAborted = newDesc("connections_aborted_total", "Connections served here that were reset because they had been dialled at a peer that is dead.")
+	descAborted = newDesc("connections_aborted_total", "Connections served here that were reset because their entry host is dead.")
 
-	descQuerySent     = newDesc("confirm_asked_connections_total", "Connections about which this host asked peers.")
-	descQueryResolved = newDesc("confirm_told_connections_total", "Connections about which peers gave an answer.")
-	descQueryGone     = newDesc("confirm_gone_connections_total", "Connections that no longer exist, according to the peer.")
-	descQueryReceived = newDesc("confirm_answered_connections_total", "Connections about which peers asked this host.")
+	descQuerySent     = newDesc("flow_queries_sent_total", "Flows whose socket state this host queried from their serving hosts.")
+	descQueryResolved = newDesc("flow_queries_resolved_total", "Queried flows whose socket state the serving host knew.")
+	descQueryGone     = newDesc("flow_queries_gone_total", "Queried flows that no longer exist on their serving hosts.")
+	descQueryReceived = newDesc("flow_queries_received_total", "Flows whose socket state peers queried from this host.")
 
-	descTakeovers = newDesc("takeovers", "Missing hosts at whose addresses this one answers.")
+	descTakeovers = newDesc("takeovers", "Unreachable hosts whose addresses this one has taken over.")
 
 	descPackets   = newDesc("packets_total", "Packets by the engine's verdict.", "verdict")
 	descDropped   = newDesc("packets_dropped_total", "Packets that the engine dropped.", "reason")
@@ -113,18 +113,18 @@ var (
 	descReadErrors = newDesc("reports_read_errors_total", "Reads of load reports that failed.")
 	descReportsIn  = newDesc("reports_received_total", "Load reports received, by result. Foreign and unlisted ones come from hosts outside of the cluster, and are no fault.", "result")
 
-	descNoticesOut = newDesc("notices_sent_total", "Load notices sent, and watches, which ask a peer for them.", "kind")
+	descNoticesOut = newDesc("notices_sent_total", "Load notices sent, and watches, which subscribe to a peer's notices.", "kind")
 	descNoticesIn  = newDesc("notices_received_total", "Load notices and watches received. Unwanted ones came too late, and are no fault.", "result")
 
-	descExcluded = newDesc("host_excluded", "1 while this host gives the host no new connections: none at all, or none that are dialled at the frontend.",
+	descExcluded = newDesc("host_excluded", "1 while this host gives the host no new connections: none at all, or none to this frontend.",
 		"service", "host", "frontend", "reason", "fault")
 
-	descServerUp = newDesc("server_healthy", "Whether the server without a router answers.", "service", "server")
+	descServerUp = newDesc("server_healthy", "Whether the NAT backend passes its health check.", "service", "server")
 
 	descPeers      = newDesc("peers", "Other hosts of the cluster.", "state")
 	descAge        = newDesc("peer_report_age_seconds", "Age of the peer's last report.", "peer")
 	descDNSQueries = newDesc("dns_queries_total", "DNS queries, by result.", "result")
-	descPath       = newDesc("peer_path_ok", "Whether the peer answers connections that are handed to it, according to probes of all paths.", "service", "peer")
+	descPath       = newDesc("peer_path_ok", "Whether the peer replies to connections that are redirected to it, according to the probes of all frontends.", "service", "peer")
 	descPeerConns  = newDesc("peer_connections", "Established connections that the peer serves, according to its last report.", "service", "peer")
 )
 
@@ -263,7 +263,7 @@ func (to sink) collectDatapath(s *node.Status) {
 // captureOutcomes returns the datapath's counts by outcome. A 0 for what it cannot count would look like good news.
 func captureOutcomes(s *node.DatapathStats, by node.Datapath) map[string]uint64 {
 	outcomes := map[string]uint64{
-		"carried": s.Offloaded, "peer-gone": s.PeerGone,
+		"offloaded": s.Offloaded, "peer-gone": s.PeerGone,
 		"held": s.Held, "table-full": s.TableFull, "port-changed": s.PortsChanged,
 	}
 	if by != node.Userspace {
@@ -282,7 +282,7 @@ func reportResults(r *loadinfo.Stats) map[string]uint64 {
 	return map[string]uint64{
 		"accepted": r.Accepted, "own": r.Own, "truncated": r.Truncated, "bad-version": r.BadVersion,
 		"bad-tag": r.BadTag, "unknown-key": r.UnknownKey, "malformed": r.Malformed,
-		"replayed": r.Replayed, "conflict": r.Conflicts, "board-full": r.Full,
+		"replayed": r.Replayed, "conflict": r.Conflicts, "table-full": r.Full,
 		"other-cluster": r.OtherCluster, "foreign": r.Foreign, "unlisted": r.Unlisted,
 	}
 }

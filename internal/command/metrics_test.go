@@ -39,7 +39,7 @@ import (
 var (
 	client         = netip.MustParseAddr("198.51.100.1")
 	client6        = netip.MustParseAddr("2001:db8:c::1")
-	loopbackClient = netip.MustParseAddr("127.0.0.9") // who cannot be answered
+	loopbackClient = netip.MustParseAddr("127.0.0.9") // no reply can be sent there
 	web            = netip.AddrPortFrom(ownAddr, 80)
 	web6           = netip.AddrPortFrom(ownAddr6, 80)
 	game           = netip.AddrPortFrom(ownAddr, 27015)
@@ -58,7 +58,7 @@ type testNode struct {
 	seq     atomic.Uint64
 }
 
-// router returns one that answers for the scene's host.
+// router returns a router around the node.
 func (s *testNode) router() *router {
 	r := &router{id: "a", initial: new(settings), log: slog.New(slog.DiscardHandler), node: s.node}
 	r.forecaster = newForecaster(r.initial, r.log)
@@ -68,7 +68,7 @@ func (s *testNode) router() *router {
 const (
 	testPeriod = 500 * time.Millisecond
 	testFlows  = 64
-	// deathPeriods of silence have a host taken for dead.
+	// deathPeriods of silence make a host dead.
 	deathPeriods = 70
 )
 
@@ -77,7 +77,7 @@ func (s *testNode) from(addr netip.Addr) netip.AddrPort {
 	return netip.AddrPortFrom(addr, 1024+s.port)
 }
 
-// fromKernel injects a packet from the kernel, fromPeer from the tunnel.
+// fromKernel injects a packet from the kernel, and fromPeer one from the tunnel.
 func (s *testNode) fromKernel(pkt []byte) {
 	s.kernel.in <- dpr.Packet{Buf: pkt}
 	synctest.Wait()
@@ -93,7 +93,7 @@ func (s *testNode) receiveReport(msg []byte) {
 	synctest.Wait()
 }
 
-// decide sets the policy's answer for every new connection.
+// decide sets the policy's choice for every new connection.
 func (s *testNode) decide(do lb.Action) { s.do.Store(int32(do)) }
 
 func (s *testNode) syn(from netip.AddrPort) []byte {
@@ -131,8 +131,7 @@ func (s *testNode) advance(periods int) {
 	}
 }
 
-// withNode runs a test beside a peer, at whose addresses within the prefixes this host may
-// answer.
+// withNode runs a test beside a peer, whose addresses within the prefixes this host may take over.
 func withNode(t *testing.T, test func(s *testNode), takeover ...netip.Prefix) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &testNode{machine: newMachine(), t: t, metrics: newMetrics(), do: new(atomic.Int32)}
@@ -160,7 +159,7 @@ func withNode(t *testing.T, test func(s *testNode), takeover ...netip.Prefix) {
 	})
 }
 
-// idleFlow opens a flow that the peer serves and is asked about, since it is silent.
+// idleFlow opens a flow that the peer serves and lets it idle until the peer is queried.
 func idleFlow(state tracking.SocketState) func(*testNode) {
 	return func(s *testNode) {
 		s.socketState.Store(uint32(state))
@@ -277,10 +276,10 @@ var causes = []cause{
 		}
 	}},
 
-	{"carom_confirm_asked_connections_total", idleFlow(tracking.Unknown)},
-	{"carom_confirm_told_connections_total", idleFlow(tracking.Open)},
-	{"carom_confirm_gone_connections_total", idleFlow(tracking.Gone)},
-	{"carom_confirm_answered_connections_total", idleFlow(tracking.Open)},
+	{"carom_flow_queries_sent_total", idleFlow(tracking.Unknown)},
+	{"carom_flow_queries_resolved_total", idleFlow(tracking.Open)},
+	{"carom_flow_queries_gone_total", idleFlow(tracking.Gone)},
+	{"carom_flow_queries_received_total", idleFlow(tracking.Open)},
 	{"carom_connections_reset_total", func(s *testNode) {
 		flow := s.redirect(s.from(client))
 		s.peerDown.Store(true)
@@ -303,7 +302,7 @@ var causes = []cause{
 	{"carom_capture_packets_total captured-other", func(s *testNode) { s.change(func(m *machine) { m.capture.CapturedOther++ }) }},
 	{"carom_capture_packets_total limited-syn", func(s *testNode) { s.change(func(m *machine) { m.capture.LimitedSYN++ }) }},
 	{"carom_capture_packets_total tagged", func(s *testNode) { s.change(func(m *machine) { m.capture.Tagged++ }) }},
-	{"carom_capture_packets_total carried", func(s *testNode) { s.change(func(m *machine) { m.capture.Offloaded++ }) }},
+	{"carom_capture_packets_total offloaded", func(s *testNode) { s.change(func(m *machine) { m.capture.Offloaded++ }) }},
 	{"carom_capture_packets_total from-peers", func(s *testNode) { s.change(func(m *machine) { m.capture.FromPeers++ }) }},
 	{"carom_capture_packets_total to-clients", func(s *testNode) { s.change(func(m *machine) { m.capture.ToClients++ }) }},
 	{"carom_capture_packets_total peer-gone", func(s *testNode) { s.change(func(m *machine) { m.capture.PeerGone++ }) }},
@@ -376,9 +375,9 @@ var causes = []cause{
 			s.fromKernel(s.ack(netip.AddrPortFrom(client, 1025+s.port), 1))
 		}
 	}},
-	{"carom_reports_received_total board-full", func(s *testNode) {
+	{"carom_reports_received_total table-full", func(s *testNode) {
 		for i := range 5000 {
-			r := peerReport(fmt.Sprint("x", i), 1) // hosts that nobody can ask so soon
+			r := peerReport(fmt.Sprint("x", i), 1) // hosts that cannot be verified so soon
 			s.receiveReport(encode(s.t, r, nil))
 		}
 	}},
@@ -491,7 +490,7 @@ func TestGauges(t *testing.T) {
 	})
 }
 
-// While a peer is missing, this host answers at its addresses and says so.
+// While a peer is unreachable, this host takes over its addresses and says so.
 func TestTakeoverIsShown(t *testing.T) {
 	withNode(t, func(s *testNode) {
 		require.Contains(t, scrape(t, s.metrics), "carom_takeovers 0\n")

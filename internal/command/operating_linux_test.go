@@ -138,13 +138,13 @@ func TestOperating(t *testing.T) {
 	}
 }
 
-// Any host can say which host serves a connection, and which one was dialled.
+// Any host can say which host serves a connection, and which is its entry host.
 func (s *fourHosts) requireExplanations() {
-	t, redirected := s.t, 0
+	t, redirected, random := s.t, 0, rand.New(rand.NewPCG(1, 2))
 	for range 200 {
-		at := s.hosts[rand.N(2)*rand.N(len(s.hosts))] // mostly the first one
+		at := s.hosts[random.IntN(2)*random.IntN(len(s.hosts))] // mostly the first one
 		conn, served := s.open(at, 0)
-		x := s.hosts[rand.N(len(s.hosts))].explain(conn)
+		x := s.hosts[random.IntN(len(s.hosts))].explain(conn)
 		require.Equal(t, []string{conn.LocalAddr().String(), at.Name(), served}, []string{x.Client.String(), x.EntryHost, x.ServingHost})
 		require.True(t, x.Why.Known)
 		require.Len(t, x.Why.Candidates, len(s.hosts))
@@ -153,7 +153,7 @@ func (s *fourHosts) requireExplanations() {
 		}
 	}
 	require.Positive(t, redirected)
-	t.Logf("200 of 200 are right, %d of them handed over", redirected)
+	t.Logf("200 of 200 are right, %d of them redirected", redirected)
 }
 
 // explain asks a host about a connection.
@@ -186,7 +186,7 @@ func (s *fourHosts) closeServedBy(served string) {
 	delete(s.conns, served)
 }
 
-// loadFirstHost makes the first host serve more connections than the others, so that it hands over the last one.
+// loadFirstHost makes the first host serve more connections than the others, so that it redirects the last one.
 func (s *fourHosts) loadFirstHost() {
 	h1, others := s.hosts[0], s.hosts[1:]
 	for _, h := range others {
@@ -203,7 +203,7 @@ func (s *fourHosts) loadFirstHost() {
 		defer asked.Close()
 		next, _ := s.open(h1, 0)
 		defer next.Close()
-		return strings.HasPrefix(h1.explain(next).Why.Text, "the kernel kept it")
+		return strings.HasPrefix(h1.explain(next).Why.Text, "the kernel served it")
 	}, limit, 10*time.Millisecond, "with nowhere else to go, connections need not reach the router")
 	for range 8 {
 		_, served := s.open(h1, 0)
@@ -253,7 +253,7 @@ func (s *fourHosts) outputOf(name, args string) string {
 	case "forget":
 		failed, other := s.hosts[3], s.hosts[1]
 		require.NoError(s.t, s.lab.PowerOff(failed.Host))
-		other.awaitState(failed, "missing", "dead")
+		other.awaitState(failed, stateUnreachable, stateDead)
 		return other.command(args)
 	case "drain":
 		defer time.AfterFunc(2*time.Second, func() { s.closeServedBy("h3") }).Stop()

@@ -191,7 +191,7 @@ func (s *site) openHundred(t *testing.T, h *siteHost) (conns []*keepAliveConn) {
 	return conns
 }
 
-// requestUntil asks on all connections again and again, the last time after ended.
+// requestUntil sends requests on all connections again and again, the last time after ended.
 func requestUntil(ended <-chan struct{}, conns []*keepAliveConn) error {
 	for last := false; !last; {
 		select {

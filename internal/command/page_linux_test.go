@@ -49,7 +49,7 @@ func TestPage(t *testing.T) {
 	}
 	require.NoError(t, chromedp.Do(ctx, chromedp.Navigate(tunnel.URL+"/#"+link.Fragment)))
 	wait("#headline", "4 hosts up, 20 connections")
-	wait("#handing", "to h4")
+	wait("#redirected", "to h4")
 	wait("#events", "a host has joined")
 	require.NoError(t, chromedp.Do(ctx, chromedp.Navigate(tunnel.URL+"/console/?input=hands")))
 	for _, step := range [][2]string{{"4 of 4 hosts up", kb.ArrowUp}, {"Which host?", kb.ArrowRight}, {"h3", kb.ArrowUp}, {"Drain h3?", kb.ArrowDown}} {

@@ -14,7 +14,7 @@ import (
 // shared.
 const sampleMask = 1<<4 - 1
 
-// recordingPolicy is a policy whose decisions are remembered, and some of them timed.
+// A recordingPolicy is a policy whose decisions are remembered, and some of them timed.
 type recordingPolicy struct {
 	lb.Policy
 	service string
@@ -48,15 +48,15 @@ func (p *recordingPicker) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	return c
 }
 
-// LocalQuota implements lb.QuotaPicker. It remembers what the policy saw, since the kernel tells nobody of the connections
-// that it keeps.
+// LocalQuota implements lb.QuotaPicker. It records what the policy saw, since the kernel does not report the
+// connections that it serves under the quota.
 func (p *recordingPicker) LocalQuota() int {
 	picker, hasQuota := p.Picker.(lb.QuotaPicker)
 	if !hasQuota {
 		return 0
 	}
 	n := picker.LocalQuota()
-	if n > 1 { // the first is the connection that was just chosen for
+	if n > 1 { // the first is the connection of the last choice
 		p.choices.addQuota(p.summary, p.hosts)
 	}
 	return n
@@ -68,7 +68,7 @@ type parsedPolicy struct {
 	policy lb.Policy
 }
 
-// wrapPolicies wraps the policies of the settings in watched ones. It keeps the policies in use whose
+// wrapPolicies wraps the policies of the settings in recordingPolicy. It keeps the policies in use whose
 // text has not changed, since some keep state.
 func (r *router) wrapPolicies(s *settings) map[string]parsedPolicy {
 	next := make(map[string]parsedPolicy)

@@ -18,10 +18,11 @@ func checkProgram(path string) error {
 	if !filepath.IsAbs(path) {
 		return errors.New("give the absolute path of a program, such as /etc/carom/move")
 	}
-	if _, err := exec.LookPath(path); err != nil {
-		return fmt.Errorf("%w: name an executable program", err)
+	_, err := exec.LookPath(path)
+	if failed, ok := errors.AsType[*exec.Error](err); ok {
+		return fmt.Errorf("%w: name an executable program", failed.Err) // without the path, which the caller names
 	}
-	return nil
+	return err
 }
 
 // warnOfWriters warns if other users can change a program or what it obeys, or put another file in its place. They
@@ -115,7 +116,7 @@ func (p *program) run(ctx context.Context) error {
 }
 
 // A programError says how a program has failed. Its text lacks the output, which may have secrets, so that no
-// status can give them away. The diarist adds it for those who may see it.
+// status can give them away. The eventHandler adds it for those who may see it.
 type programError struct {
 	error
 	output string
@@ -126,7 +127,7 @@ func (e *programError) Unwrap() error { return e.error }
 // The last lines of a program's output say why it failed.
 const maxOutput, outputLines = 1024, 3
 
-// An tailBuffer keeps the end of what is written to it.
+// A tailBuffer keeps the end of what is written to it.
 type tailBuffer []byte
 
 func (e *tailBuffer) Write(b []byte) (int, error) {

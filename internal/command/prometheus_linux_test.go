@@ -48,7 +48,7 @@ scrape_configs: [{job_name: carom, static_configs: [{targets: [%s]}]}]
 	return &monitor{t, s.client}
 }
 
-// get asks the API, and has its data.
+// get calls the API, and decodes its data.
 func (m *monitor) get(path string, data any) error {
 	text, err := get(httpClient(m.on), monitorAt, "/api/v1/"+path)
 	if err != nil {

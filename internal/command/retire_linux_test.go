@@ -15,7 +15,7 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/neighbour"
 )
 
-// An departure is a cluster that its last host leaves, in one way or another.
+// A departure is a cluster that its last host leaves, in one way or another.
 type departure struct {
 	*site
 	t        *testing.T
@@ -85,7 +85,7 @@ func (e *departure) remove() {
 	require.Equal(e.t, "Nothing is left of a router on this host.\n", e.leaver.mustCall("remove --config "+e.leaver.config))
 }
 
-// awaitTakeover waits until clients are served at the leaver's addresses, and returns who answers there.
+// awaitTakeover waits until clients are served at the leaver's addresses, and returns the standby.
 func (e *departure) awaitTakeover() (standby *siteHost) {
 	e.t.Helper()
 	require.Eventually(e.t, func() bool {
@@ -100,7 +100,7 @@ func (e *departure) awaitTakeover() (standby *siteHost) {
 		}
 		standby = e.others[i]
 		return true
-	}, limit, 50*time.Millisecond, "a standby answers")
+	}, limit, 50*time.Millisecond, "a standby has taken over")
 	for _, a := range e.addrs {
 		_, err := get(httpClient(e.client), netip.AddrPortFrom(a, 80), "/")
 		require.NoError(e.t, err)
@@ -125,7 +125,7 @@ func (e *departure) leadsTo(a netip.Addr, h *lab.Host) bool {
 	})
 }
 
-// awaitRetired waits until no host knows the leaver, and nobody answers at its addresses.
+// awaitRetired waits until no host knows the leaver, and nobody proxies its addresses.
 func (e *departure) awaitRetired() {
 	e.t.Helper()
 	for _, h := range e.others {
@@ -134,7 +134,7 @@ func (e *departure) awaitRetired() {
 	}
 	require.Eventually(e.t, func() bool {
 		return !slices.ContainsFunc(e.addrs, func(a netip.Addr) bool { return e.speaker.IsAddrInUse(e.t.Context(), a) })
-	}, limit, time.Millisecond, "nobody answers")
+	}, limit, time.Millisecond, "nobody proxies the addresses")
 }
 
 // requireLeftAlone switches the retired leaver off, and then another host. When that one has been taken over,

@@ -104,7 +104,7 @@ func (r *router) cacheAddrs(s *settings) {
 	}
 }
 
-// newResources returns what this host reports besides its connections. The network is missing, since
+// newResources returns what this host reports besides its connections. It leaves out the network, since
 // virtual machines do not know its capacity.
 func newResources() *resource.Registry {
 	r := resource.NewRegistry()
@@ -171,7 +171,7 @@ func (r *router) startServers(running *sync.WaitGroup) (servers []*http.Server) 
 // hasKeys reports whether the cluster has a key. This cannot change while the router runs.
 func (r *router) hasKeys() bool { return len(r.initial.Keys) > 0 }
 
-// peerHandler answers questions from the routers of other hosts.
+// peerHandler serves the RPCs of the routers of other hosts.
 func (r *router) peerHandler() http.Handler {
 	mux := http.NewServeMux()
 	hostRPC.register(mux, r)

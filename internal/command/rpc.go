@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"strings"
 	"sync"
 	"syscall"
 	"time"
@@ -16,14 +15,14 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A rpc is one that each host answers about itself. This host asks itself by a function call, and other
+// An rpc is a procedure that each host runs about itself. This host calls its own directly, and those of other
 // hosts over the cluster's control channel.
 type rpc[Q, A any] struct {
 	path string
-	// mutates is set if the host changes something. Then others may only ask if the cluster has a key.
+	// mutates is set if the host changes something. Then others may only call it if the cluster has a key.
 	mutates bool
 	respond func(*router, context.Context, Q) (A, error)
-	// timeout is how long callAll waits for answers; 0 means rpcTimeout.
+	// timeout is how long callAll waits for responses; 0 means rpcTimeout.
 	timeout time.Duration
 }
 
@@ -31,12 +30,12 @@ var (
 	errNoKey       = errors.New("without a cluster key, a host can only be changed from the host itself: set keys on all hosts, or do it there")
 	errUnsupported = errors.New("its version of carom does not support this: upgrade it")
 	errNoRouter    = errors.New("no router is running there: start it")
-	errNoResponse  = errors.New("it does not answer: is its TCP port 6080 open to this host? See \"carom doctor\"")
+	errNoResponse  = errors.New("it does not respond: is its TCP port (tunnel_port, by default 6080) open to this host? See \"carom doctor\"")
 	// errClosed is for hosts that close the connection at once.
 	errClosed = errors.New("it closed the connection: it is busy, or has another key; try again, and see \"carom doctor\"")
 )
 
-// register answers the question when peers ask it.
+// register lets peers call the procedure.
 func (q rpc[Q, A]) register(mux *http.ServeMux, r *router) {
 	mux.HandleFunc("POST "+q.path, func(w http.ResponseWriter, req *http.Request) {
 		if q.mutates && !r.hasKeys() {
@@ -45,7 +44,7 @@ func (q rpc[Q, A]) register(mux *http.ServeMux, r *router) {
 		}
 		var request Q
 		if err := json.NewDecoder(req.Body).Decode(&request); err != nil {
-			http.Error(w, "question not understood: "+err.Error(), http.StatusBadRequest)
+			http.Error(w, "request not understood: "+err.Error(), http.StatusBadRequest)
 			return
 		}
 		a, err := q.respond(r, req.Context(), request)
@@ -57,7 +56,7 @@ func (q rpc[Q, A]) register(mux *http.ServeMux, r *router) {
 	})
 }
 
-// call asks one host, which may be this one.
+// call calls one host, which may be this one.
 func (q rpc[Q, A]) call(ctx context.Context, r *router, host string, request Q) (a A, err error) {
 	if host == r.id {
 		return q.respond(r, ctx, request)
@@ -65,25 +64,26 @@ func (q rpc[Q, A]) call(ctx context.Context, r *router, host string, request Q) 
 	if q.mutates && !r.hasKeys() {
 		return a, errNoKey
 	}
-	return a, explainCallError(host, r.node.Call(ctx, host, q.path, request, &a))
+	err = r.node.Call(ctx, host, q.path, request, &a)
+	return a, explainCallError(host, err)
 }
 
-// explainCallError returns an error that says what to do if a host has not answered.
+// explainCallError returns an error that says what to do if a host has not responded.
 func explainCallError(host string, err error) error {
 	switch {
-	case errors.Is(err, syscall.ECONNREFUSED): // the kernel answers, but no router
+	case errors.Is(err, syscall.ECONNREFUSED): // the kernel replies, but no router
 		return fmt.Errorf("host %s: %w", host, errNoRouter)
 	case errors.Is(err, context.DeadlineExceeded):
 		return fmt.Errorf("host %s: %w", host, errNoResponse)
 	case errors.Is(err, io.EOF):
 		return fmt.Errorf("host %s: %w", host, errClosed)
-	case err != nil && strings.Contains(err.Error(), "404 page not found"):
+	case errors.Is(err, errors.ErrUnsupported):
 		return fmt.Errorf("host %s: %w", host, errUnsupported)
 	}
 	return err
 }
 
-// A rpcResult is a host's answer, or the reason why there is none.
+// An rpcResult is a host's response, or the reason why there is none.
 type rpcResult[A any] struct {
 	response A
 	err      error
@@ -92,7 +92,7 @@ type rpcResult[A any] struct {
 // rpcTimeout is how long to wait for other hosts by default. It is short, since people wait for the result.
 const rpcTimeout = 3 * time.Second
 
-// callAll asks this host and all others that are not down.
+// callAll calls this host and all others that are not down.
 func (q rpc[Q, A]) callAll(ctx context.Context, r *router, request Q) map[string]rpcResult[A] {
 	ctx, cancel := context.WithTimeout(ctx, cmp.Or(q.timeout, rpcTimeout))
 	defer cancel()

@@ -34,7 +34,7 @@ type settings struct {
 	dns       *dnsSettings      // nil: no name server
 	move      string            // program that moves an address to this host; empty for none
 	http      netip.AddrPort    // address of the HTTP server; the zero AddrPort for none
-	httpNames []string          // further names by which it may be asked for
+	httpNames []string          // further names that its Host header may have
 	socket    string            // path of the socket for commands
 	capacity  map[string]int    // by service: connections that this host can serve; 0 if unknown
 	state     string            // folder for the load history; empty for none
@@ -43,7 +43,7 @@ type settings struct {
 
 	addrCache     map[string][]netip.Addr // by the place where they were looked for; see network.FindAddrs
 	failedLookups int                     // how many places had none
-	atBoot        bool                    // the network is not up, so found starts as the last router has left it
+	atBoot        bool                    // the network is not up, so addrCache starts as the last router has left it
 
 	controlled bool // a Controller supplies what the file lacks
 }
@@ -141,10 +141,6 @@ func (s *settings) read(top *section) {
 	s.Pin = bpf.DefaultPin
 	top.text("pin", &s.Pin)
 	s.NoPin = s.Pin == ""
-	top.gone["method"] = "since carom finds out how packets can reach each peer: remove it, or set path"
-	top.gone["capture"] = "since datapath chooses how packets are captured: remove it"
-	top.gone["queues"] = "since one queue is enough now that the kernel forwards connections: remove it"
-	top.gone["report"] = "since it is now called peers: rename it, or remove it if all hosts are on the network of addr"
 	top.number("max_flows", &s.MaxFlows, 1, 1<<30)
 	top.number("syn_rate", &s.SYNRate, 1, 1<<30)
 	s.readTimeouts(top)
@@ -188,7 +184,6 @@ func (s *settings) readService(f *section) {
 	})
 	readPorts(f, &service)
 	service.Addrs = s.readAddrs(f, len(s.Services))
-	f.gone["reply"] = "since carom finds out how answers can reach clients: remove it"
 	f.scalar("policy", func(text string) (err error) {
 		policy = text
 		service.Policy, err = policies.Parse(text)
@@ -207,7 +202,7 @@ func (s *settings) readService(f *section) {
 	s.policies[service.Name] = policy
 }
 
-// parseBackup refuses what is meant as a switch: it would name a host that never comes.
+// parseBackup refuses booleans, as in HAProxy's syntax: they would name a host that does not exist.
 func parseBackup(text string) (string, error) {
 	if slices.Contains([]string{"", "yes", "no", "true", "false"}, text) {
 		return "", errors.New("give the id of each host or server that is a backup")
@@ -271,7 +266,8 @@ func parseEndpoint(text string) (netip.AddrPort, error) {
 // readWeight returns the weight, or nil if the field is missing.
 func readWeight(f *section) *int {
 	n := -1
-	if f.number("weight", &n, 0, 65535); n < 0 {
+	f.number("weight", &n, 0, 65535)
+	if n < 0 {
 		return nil
 	}
 	return &n

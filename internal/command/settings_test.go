@@ -50,7 +50,7 @@ func TestExampleFile(t *testing.T) {
 
 // knownFields returns all existing fields.
 func knownFields(t *testing.T) (fields []string) {
-	_, err := parseSettings("f", []byte("x: 1\nservices: [{x: 1}]\nkeys: [{x: 1}]\ntimeouts: {x: 1}\ndns: {x: 1}\n"))
+	_, err := parseSettings("f", []byte("x: 1\nservices: [{x: 1, check: {x: 1}}]\nservers: [{x: 1, services: [{x: 1}]}]\nkeys: [{x: 1}]\ntimeouts: {x: 1}\ndns: {x: 1}\n"))
 	require.Error(t, err)
 	for _, m := range regexp.MustCompile(`no such field: give one of (.*)`).FindAllStringSubmatch(err.Error(), -1) {
 		fields = append(fields, strings.Split(m[1], ", ")...)
@@ -170,6 +170,8 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"an unknown field", "weight: 100", "wieght: 100", "f:9: wieght", "no such field", "give one of id, cluster, "},
 	{"an unknown field of a service", "    port: 80", "    port: 80\n    prot: tcp", "f:6: services[0].prot", "no such field", "give one of name, protocol, port"},
 	{"an unknown field of a key", "{id: 1, ", "{id: 1, name: x, ", "f:8: keys[0].name", "no such field", "give one of id, secret, file"},
+	{"an unknown field of a check", "port: 80", "port: 80\n    check: {inter: 3s}", "f:6: services[0].check.inter", "no such field", "give one of http, status, host, tls, ca, program, port, interval, timeout, rise, fall"},
+	{"an unknown field of a server's service", "syn_rate: 20000", "servers: [{id: c, services: [{name: web, port: 3}]}]", "f:12: servers[0].services[0].port", "no such field", "give one of name, at"},
 	{"an unknown timeout", "closing: 4m", "open: 4m", "f:14: timeouts.open", "no such field", "give one of embryonic"},
 	{"a field twice", "weight: 100", "weight: 100\nweight: 5", "f:10: weight", "appears twice", "remove one"},
 	{"a field of another kind", "period: 500ms", "period: [1]", "f:10: period", "this is a list", "give one value"},
@@ -203,10 +205,7 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"a backup as in HAProxy", "port: 80", "port: 80\n    backup: yes", "f:6: services[0].backup", `"yes"`, "give the id"},
 	{"a refusal", "port: 80", "port: 80\n    refuse_if_none_healthy: maybe", "f:6: services[0].refuse_if_none_healthy", `"maybe"`, "give yes or no"},
 	{"a protocol", "    port: 80", "    port: 80\n    protocol: sctp", "f:6: services[0].protocol", `"sctp"`, "give tcp or udp"},
-	{"a policy", "    port: 80", "    port: 80\n    policy: best", "f:6: services[0].policy", `"best"`, "there are least-connections"},
-	{"a capture, of earlier versions", "services:", "capture: routing\nservices:", "f:3: capture", "gone, since datapath chooses", "remove it"},
-	{"a method, of earlier versions", "services:", "method: ipip\nservices:", "f:3: method", "gone, since carom finds out how packets can reach each peer", "remove it"},
-	{"a way to answer, of earlier versions", "    port: 80", "    port: 80\n    reply: rewritten", "f:6: services[0].reply", "gone, since carom finds out how answers can reach clients", "remove it"},
+	{"a policy", "    port: 80", "    port: 80\n    policy: best", "f:6: services[0].policy", `"best"`, strings.Join(policies.Names(), ", ")},
 	{"a policy's parameter", "    port: 80", "    port: 80\n    policy: \"least-connections:d=3\"", "f:6: services[0].policy", `no parameter "d"`, "it takes gain"},
 	{"a service's address", "    port: 80", "    port: 80\n    addrs: [192.0.2.11, 0.0.0.0]", "f:6: services[0].addrs[1]", "0.0.0.0", "unicast"},
 	{"an item of addresses", "    port: 80", "    port: 80\n    addrs:\n      - 192.0.2.11\n      - x", "f:8: services[0].addrs[1]", `"x"`, "give an IPv4 or IPv6 address"},
@@ -216,7 +215,6 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"a rate of nothing", "syn_rate: 20000", "syn_rate: 0", "f:12: syn_rate", "0", "give"},
 	{"no peers for IPv6", "addr: 192.0.2.11\nservices:\n  - name: web\n    port: 80\npeers: 192.0.2.255:6082\n", "addr: 2001:db8::1\nservices:\n  - name: web\n    port: 80\n", "f: ", "peers is empty", "give"},
 	{"peers that are nobody", "192.0.2.255:6082", "0.0.0.0:6082", "f:6: peers", `"0.0.0.0:6082"`, "give an address"},
-	{"a report, of earlier versions", "peers: 192", "report: 192", "f:6: report", "gone, since it is now called peers", "rename it, or remove it"},
 	{"an address for people", "syn_rate: 20000", "http: 6090", "f:12: http", `"6090"`, "give an address of this host and a port"},
 	{"a socket of nowhere", "syn_rate: 20000", "socket: carom.sock", "f:12: socket", `"carom.sock"`, "give an absolute path"},
 	{"a key without a number", "{id: 1, ", "{", "f:8: keys[0].id", "is missing", "number the cluster's keys from 1"},
@@ -317,7 +315,7 @@ func editedSettings(t *testing.T, old, with string) []byte {
 	return []byte(strings.Replace(goodSettings, old, with, 1))
 }
 
-// Messages of other packages lose the names of these, but keep quoted text.
+// Messages of other packages lose their package names, but keep quoted text.
 func TestStripPackageNames(t *testing.T) {
 	for text, want := range map[string]string{
 		"node: bpf: set interfaces\nbpf: raw sockets": "set interfaces\nraw sockets",

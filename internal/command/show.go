@@ -13,7 +13,7 @@ import (
 	"unicode"
 )
 
-// A sanitizer writer replaces control characters. Names and reasons come from other hosts, and could
+// A sanitizer is a writer that replaces control characters. Names and reasons come from other hosts, and could
 // otherwise control the terminal.
 type sanitizer struct{ io.Writer }
 
@@ -57,12 +57,12 @@ func formatDuration(d time.Duration) string {
 // showCluster prints the output of "carom status".
 func showCluster(out io.Writer, v *clusterView) error {
 	table := newTable(out)
-	fmt.Fprintln(table, "HOST\tSTATE\tVERSION\tDATAPATH\tUPTIME\tSERVICE\tOPEN\tDIALLED\tSERVED\tHANDED OVER\tTAKEN\tMAY STOP")
+	fmt.Fprintln(table, "HOST\tSTATE\tVERSION\tDATAPATH\tUPTIME\tSERVICE\tOPEN\tDIALLED\tSERVED\tREDIRECTED\tRECEIVED\tMAY STOP")
 	for i := range v.Hosts {
 		showHost(table, &v.Hosts[i], v.Time)
 	}
 	fmt.Fprintln(table)
-	fmt.Fprintln(table, "ADDRESS\tOWNER\tANSWERED BY\tFOR\tWHY")
+	fmt.Fprintln(table, "ADDRESS\tOWNER\tANNOUNCED BY\tFOR\tWHY")
 	for _, a := range v.Addresses {
 		fmt.Fprintf(table, "%v\t%s\t%s\t%s\t%s\n", a.Addr, a.Owner, orDash(a.By), ago(a.Since, v.Time), orDash(a.Why))
 	}
@@ -100,7 +100,7 @@ func showHost(table io.Writer, h *hostView, now time.Time) {
 	}
 	state := h.State
 	if slices.Contains(h.Drain, "hand") {
-		state += ", keeps"
+		state += ", no-redirect"
 	}
 	names := sortedKeys(h.Services)
 	if len(names) == 0 {
@@ -125,14 +125,14 @@ func clusterRemarks(v *clusterView) (lines []string) {
 	modes, silent, lacks := make(map[string]int), make(map[string]bool), make(map[string][]netip.Addr)
 	for i := range v.Hosts {
 		lacks[v.Hosts[i].ID] = v.Hosts[i].Lacks
-		silent[v.Hosts[i].ID] = slices.Contains([]string{"stale", "down", "missing", "dead"}, v.Hosts[i].State)
+		silent[v.Hosts[i].ID] = slices.Contains([]string{"stale", "down", stateUnreachable, stateDead}, v.Hosts[i].State)
 	}
 	for i := range v.Hosts {
 		h := &v.Hosts[i]
 		if h.Error != "" {
 			lines = append(lines, fmt.Sprintf("%s: %s", h.ID, h.Error))
 		}
-		if h.State == "dead" {
+		if h.State == stateDead {
 			lines = append(lines, fmt.Sprintf("%s is dead: %s.", h.ID, forgetHint(h.ID)))
 		}
 		for _, peer := range sortedKeys(h.Paths) {
@@ -144,15 +144,19 @@ func clusterRemarks(v *clusterView) (lines []string) {
 				if !p.OK && slices.Contains(lacks[peer], at) {
 					p.Why = fmt.Sprintf("%s does not have %v now; this is no fault if the address moves between hosts, as with VRRP", peer, at)
 				}
-				if modes[p.Mode]++; !p.OK && !silent[peer] {
-					lines = append(lines, fmt.Sprintf("%s hands no connections of %s to %s: %s", h.ID, p.Service, peer, orDash(p.Why)))
+				modes[p.Mode]++
+				if !p.OK && !silent[peer] {
+					lines = append(lines, fmt.Sprintf("%s redirects no connections of %s to %s: %s", h.ID, p.Service, peer, orDash(p.Why)))
 				}
 			}
 		}
 		for _, id := range sortedKeys(h.Servers) {
 			s := h.Servers[id]
-			lines = append(lines, fmt.Sprintf("%s has handed %s to %s, which has no router%s", h.ID, formatConns(s.Connections), id,
-				map[bool]string{true: "", false: " and does not answer"}[s.Healthy]))
+			line := fmt.Sprintf("%s forwards %s to the NAT backend %s", h.ID, formatConns(s.Connections), id)
+			if !s.Healthy {
+				line += ", which is unhealthy"
+			}
+			lines = append(lines, line)
 		}
 	}
 	lines = append(lines, exclusionRemarks(v.Hosts)...)
@@ -165,8 +169,11 @@ func clusterRemarks(v *clusterView) (lines []string) {
 	}
 	for i := range v.Hosts {
 		if h := &v.Hosts[i]; h.ID == v.Host {
-			lines = append(lines, fmt.Sprintf("%s, this host, %s: %s.", h.ID,
-				map[bool]string{true: "may be switched off", false: "should not be switched off now"}[h.MayStop], h.Why))
+			verdict := "should not be switched off now"
+			if h.MayStop {
+				verdict = "may be switched off"
+			}
+			lines = append(lines, fmt.Sprintf("%s, this host, %s: %s.", h.ID, verdict, h.Why))
 		}
 	}
 	return lines
@@ -197,11 +204,14 @@ func showExplanation(out io.Writer, x *explanation, now time.Time) error {
 	table := newTable(out)
 	fmt.Fprintln(table, "  CANDIDATE\tCONNECTIONS\tWEIGHT\tSTATE\tREPORT AGE\tCOMPARED")
 	for _, c := range x.Why.Candidates {
-		age := fmt.Sprintf("%.1fs", c.Age)
+		age, compared := fmt.Sprintf("%.1fs", c.Age), "-"
+		if c.Compared {
+			compared = "yes"
+		}
 		if c.Fresh {
 			age = "pushed"
 		}
-		fmt.Fprintf(table, "  %s\t%d\t%d\t%s\t%s\t%s\n", c.ID, c.Connections, c.Weight, c.State, age, map[bool]string{true: "yes", false: "-"}[c.Compared])
+		fmt.Fprintf(table, "  %s\t%d\t%d\t%s\t%s\t%s\n", c.ID, c.Connections, c.Weight, c.State, age, compared)
 	}
 	err := table.Flush()
 	for _, c := range x.Why.Candidates {
@@ -229,7 +239,10 @@ func showFindings(out io.Writer, list []finding) error {
 		if f.Peer == "" && f.Host != "" {
 			text = f.Host + ": " + text
 		}
-		wrong[f.What], level[f.What] = append(wrong[f.What], text), cmp.Or(level[f.What], f.Level)
+		wrong[f.What] = append(wrong[f.What], text)
+		if level[f.What] != "bad" { // a note must not hide a failure
+			level[f.What] = f.Level
+		}
 	}
 	fmt.Fprintf(out, "%-5s %-22s %s\n", "", "CHECK", "TIMES")
 	for _, what := range sortedKeys(tried) {

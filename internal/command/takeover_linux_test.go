@@ -99,7 +99,7 @@ func TestGuard(t *testing.T) {
 	a.mustCall("remove --config " + a.config)
 }
 
-// If the dialled host dies, the connection continues: another host answers at its address, and says so.
+// powerOffEntryHost requires that a connection survives its entry host: another takes over the address, and says so.
 func (c *cluster) powerOffEntryHost() {
 	t, a := c.t, c.hosts[0]
 	require.NoError(t, c.lab.PowerOff(a.Host))
@@ -110,15 +110,15 @@ func (c *cluster) powerOffEntryHost() {
 		require.Eventually(t, func() bool {
 			s, err := h.cluster()
 			return err == nil && slices.ContainsFunc(s.Addresses, func(at addressView) bool { return at.Owner == "a" && at.By != "a" && at.By != "" })
-		}, limit, 10*time.Millisecond, "%s knows who answers", h.Name())
+		}, limit, 10*time.Millisecond, "%s knows the standby", h.Name())
 	}
-	answering := 0.0
+	takeovers := 0.0
 	for _, h := range c.hosts[1:] {
 		m, err := h.metrics()
 		require.NoError(t, err)
-		answering += m["carom_takeovers"]
+		takeovers += m["carom_takeovers"]
 	}
-	require.Equal(t, 1.0, answering)
+	require.Equal(t, 1.0, takeovers)
 	body, err := get(httpClient(c.client), netip.AddrPortFrom(a.Addr4(), 80), "/")
 	require.NoError(t, err)
 	require.NotEqual(t, "a", body)

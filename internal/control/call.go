@@ -7,6 +7,7 @@ import (
 	"crypto/tls"
 	"encoding/hex"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -48,6 +49,8 @@ func (c *Channel) Call(ctx context.Context, to Target, path string, request, res
 	status, payload, err := c.exchange(ctx, to, path, body)
 	switch {
 	case err != nil:
+	case status == http.StatusNotFound:
+		err = fmt.Errorf("%s: 404: %w", path, errors.ErrUnsupported)
 	case status != http.StatusOK:
 		err = fmt.Errorf("%s: %s", path, strings.TrimSpace(string(payload[:min(len(payload), maxHeader)])))
 	case response != nil:

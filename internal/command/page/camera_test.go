@@ -77,7 +77,7 @@ func leaning(leans []headPosition) func(float64) (u, v float64) {
 	}
 }
 
-var videos = flag.Uint64("films", 2, "how many rough films somebody drains a host in, by leaning")
+var videos = flag.Uint64("videos", 2, "how many rough videos somebody drains a host in, by leaning")
 
 // The user can drain h3 even while rolling the head, coming nearer, with a hand in front of the face, and with
 // a bad camera. Nothing is pressed while the face is hidden.
@@ -90,7 +90,7 @@ func testSteps(t *testing.T, b *browser) {
 		{16.2, .5, 1}, // Yes
 	}
 	for seed := range *videos {
-		t.Run(fmt.Sprint("film ", seed), func(t *testing.T) {
+		t.Run(fmt.Sprint("video ", seed), func(t *testing.T) {
 			t.Parallel()
 			f := &video{seconds: 21, across: 6, down: 6, aim: leaning(leans), hand: [2]float64{6.2, 7.6}, rough: true, seed: seed}
 			tab := b.console(t, "steps", "{}")
@@ -123,7 +123,7 @@ func testAbsence(t *testing.T, b *browser) {
 func TestCamera(t *testing.T) {
 	skip.Long(t, "a browser takes seconds to start")
 	t.Parallel()
-	file := t.TempDir() + "/film.mjpeg"
+	file := t.TempDir() + "/video.mjpeg"
 	(&video{seconds: 5, across: 6, down: 6, aim: leaning([]headPosition{{1.5, .5, 0}})}).write(t, file)
 	b := newBrowser(t, chromedp.Flag("use-fake-ui-for-media-stream", true), chromedp.Flag("use-fake-device-for-media-stream", "fps=30"),
 		chromedp.Flag("use-file-for-fake-video-capture", file))

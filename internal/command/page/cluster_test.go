@@ -15,15 +15,15 @@ import (
 
 const secret = "open-sesame"
 
-// A cluster answers like the API of four routers, and remembers changes.
+// A cluster responds like the API of four routers, and remembers changes.
 type cluster struct {
 	slow    sync.Once
 	mu      sync.Mutex
 	changes []string
 	drained map[string]bool
-	silent  string // a host that is missing
+	silent  string // a host that is unreachable
 	rename  string // another ID for h2
-	video   *video // that is shown at /film/
+	video   *video // that is shown at /video/
 }
 
 func newCluster() *cluster { return &cluster{drained: map[string]bool{}} }
@@ -41,7 +41,7 @@ func (c *cluster) setVideo(f *video) {
 	c.video = f
 }
 
-// serveVideo answers with some pictures of the film.
+// serveVideo responds with some pictures of the video.
 func (c *cluster) serveVideo(w http.ResponseWriter, r *http.Request) {
 	c.mu.Lock()
 	f := c.video
@@ -60,7 +60,7 @@ func (c *cluster) silence(host string) {
 	c.silent = host
 }
 
-// renameH2 gives that host another ID in all answers.
+// renameH2 gives that host another ID in all responses.
 func (c *cluster) renameH2(id string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -84,7 +84,7 @@ func (c *cluster) handler() http.Handler {
 	mux.HandleFunc("GET /api/events", c.serve(false, func(*http.Request) any { return lines(events()) }))
 	mux.HandleFunc("GET /api/flows", c.serve(true, func(r *http.Request) any { return flows(r.FormValue("host")) }))
 	mux.HandleFunc("GET /api/explain", c.serve(true, func(r *http.Request) any { return explain(r.FormValue("client")) }))
-	mux.HandleFunc("GET /film/", c.serveVideo)
+	mux.HandleFunc("GET /video/", c.serveVideo)
 	mux.HandleFunc("POST /api/hosts/{id}/{what}", c.serve(true, c.change))
 	return mux
 }
@@ -92,7 +92,7 @@ func (c *cluster) handler() http.Handler {
 // lines are written one per line instead of as a list.
 type lines []object
 
-// serve answers with the result of fn, if the client may see it.
+// serve responds with the result of fn, if the client may see it.
 func (c *cluster) serve(guarded bool, fn func(*http.Request) any) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		var body strings.Builder

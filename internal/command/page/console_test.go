@@ -31,7 +31,7 @@ func (t *tab) awaitTitle(text string) {
 
 func quote(text string) string { return "`" + text + "`" }
 
-// drainByKeyboard needs four choices. The last one is in a different place from the one before.
+// A drain by keyboard needs four choices. The last one is in a different place from the one before.
 func testConsoleKeyboard(t *testing.T, b *browser) {
 	tab := b.console(t, "hands", "{}")
 	press := func(keys string) { tab.do(chromedp.KeyEvent(keys), chromedp.KeyEvent(kb.Enter)) }
@@ -146,14 +146,14 @@ func testConsoleTry(t *testing.T, b *browser) {
 	tab.awaitTitle("4 of 4 hosts up")
 }
 
-// If the host does not answer there is still a tile. Without it, users of a switch could not continue.
+// If the host does not respond there is still a tile. Without it, users of a switch could not continue.
 func testConsoleTrouble(t *testing.T, b *browser) {
 	tab := b.console(t, "hands", "{}")
 	tab.pressTile("My way")
 	value[any](tab, "window.really = fetch; window.fetch = () => Promise.reject(Error()); null")
 	tab.pressTile("Back")
 	tab.awaitTitle("That did not work")
-	tab.wait("document.querySelector('#text').textContent === 'This host does not answer: is its router running?'")
+	tab.wait("document.querySelector('#text').textContent === 'This host does not respond: is its router running?'")
 	value[any](tab, "window.fetch = really; null")
 	tab.pressTile("Try again")
 	tab.awaitTitle("4 of 4 hosts up")

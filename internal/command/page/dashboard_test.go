@@ -46,13 +46,13 @@ func testDashboard(t *testing.T, b *browser) {
 	tab.wait("document.querySelector('#access').textContent.startsWith('Only figures are shown here')")
 
 	tab.silence("h2")
-	tab.wait("document.querySelector('#troubles').textContent.includes('h4 answers for 198.18.1.2')")
+	tab.wait("document.querySelector('#troubles').textContent.includes('h4 has taken over 198.18.1.2')")
 	require.Contains(t, value[string](tab, "document.querySelector('#headline').textContent"), "3 of 4 hosts up")
 	require.True(t, value[bool](tab, `(() => {
 		const open = [...document.querySelectorAll('#rows .connections output')].map(e => e.textContent)
 		return open[1] === '–' && document.querySelector('#headline').textContent.endsWith(' ' + (+open[0] + +open[2] + +open[3]) + ' connections')
 	})()`), "the missing host leaves the total")
-	require.Equal(t, "Gets nothing: it does not answer.", value[string](tab, "document.querySelector('[data-state=missing] .why').textContent"))
+	require.Equal(t, "Gets nothing: it is unreachable.", value[string](tab, "document.querySelector('[data-state=missing] .why').textContent"))
 	require.Equal(t, "dialled2,550served900", value[string](tab, "document.querySelector('#rows .shares').textContent"))
 }
 
@@ -107,7 +107,7 @@ func testDashboardAxe(t *testing.T, b *browser) {
 
 // TestPages runs all tests in tabs of the same browser.
 func TestPages(t *testing.T) {
-	skip.Long(t, "films take a minute")
+	skip.Long(t, "videos take a minute")
 	t.Parallel()
 	b := newBrowser(t)
 	for name, test := range map[string]func(*testing.T, *browser){

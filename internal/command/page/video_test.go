@@ -31,7 +31,7 @@ type video struct {
 	seed    uint64
 }
 
-// strip returns several pictures of the film in one image, one below the other.
+// strip returns several pictures of the video in one image, one below the other.
 func (f *video) strip(first, count, step int) []byte {
 	strip := image.NewGray(image.Rect(0, 0, width, count*height))
 	for i := range count {
@@ -79,7 +79,7 @@ func skin(x, y float64) (light, opaque float64) {
 	return light, soft((r - 1) * 60)
 }
 
-// The parts that all films share are drawn only once: the head, at several subpixel offsets.
+// The parts that all videos share are drawn only once: the head, at several subpixel offsets.
 const (
 	fine       = 16
 	headWidth  = 2 * 70 * fine
@@ -145,13 +145,13 @@ func (f *video) frame(n int) *image.Gray {
 	return m
 }
 
-// play shows a film to the console. Each picture comes as soon as the last one has been processed, so the result does
+// play shows a video to the console. Each picture comes as soon as the last one has been processed, so the result does
 // not depend on the machine's speed. It shows only a third of the pictures, like a camera in a dark room.
 const play = `async frames => {
-	const [{eye}, console] = await Promise.all([import('/console/camera.js'), import('/console/console.js')])
-	const look = eye(), canvas = new OffscreenCanvas(320, 240).getContext('2d', {willReadFrequently: true})
+	const [{createFrameHandler}, console] = await Promise.all([import('/console/camera.js'), import('/console/console.js')])
+	const look = createFrameHandler(), canvas = new OffscreenCanvas(320, 240).getContext('2d', {willReadFrequently: true})
 	const step = 3, count = 15
-	const strip = async n => createImageBitmap(await (await fetch('/film/?first=' + n + '&count=' + count + '&step=' + step)).blob())
+	const strip = async n => createImageBitmap(await (await fetch('/video/?first=' + n + '&count=' + count + '&step=' + step)).blob())
 	const seen = {Presses: [], Work: []}
 	let at = 0, now, next = strip(0)
 	addEventListener('click', e => {
@@ -169,24 +169,24 @@ const play = `async frames => {
 		canvas.drawImage(now, 0, -240 * i)
 		look(canvas.getImageData(0, 0, 320, 240).data, 1000 * at)
 		seen.Work.push(performance.now() - begin)
-		while (console.asking) await new Promise(done => setTimeout(done, 2))
+		while (console.loading) await new Promise(done => setTimeout(done, 2))
 	}
 	return seen
 }`
 
-// playResult is the result of a film.
+// playResult is the result of a video.
 type playResult struct {
 	Presses []press
 	Work    []float64 // for a picture, in ms
 }
 
 type press struct {
-	At   float64 // seconds of the film
+	At   float64 // seconds of the video
 	Name string
 	U, V float64 // the middle of the tile, 0 to 1
 }
 
-// play returns the tiles that are pressed during a film, and logs the processing time of a picture: at most 15 ms on
+// play returns the tiles that are pressed during a video, and logs the processing time of a picture: at most 15 ms on
 // an idle machine.
 func (t *tab) play(f *video) []press {
 	t.Helper()

@@ -30,7 +30,7 @@ var addressSituations = []situation{
 			h2.shell("ip addr add 198.51.100.50/24 dev eth0")
 			s.gateway.shell("ip neigh flush to 198.51.100.50")
 			if !s.control {
-				h2.awaitLine("status", "h2 hands no", "h1", "198.51.100.50")
+				h2.awaitLine("status", "h2 redirects no", "h1", "198.51.100.50")
 			}
 			h2.frontend = vip
 			require.Zero(s.t, s.countRedirects(h2, 12, useOnce))
@@ -56,7 +56,7 @@ var addressSituations = []situation{
 				require.NotEqual(s.t, "h3", c.server)
 			}
 			if !s.control {
-				s.host(1).awaitLine("doctor", "h1 hands no connections", "h3")
+				s.host(1).awaitLine("doctor", "h1 redirects no connections", "h3")
 			}
 		},
 	},

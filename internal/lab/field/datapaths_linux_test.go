@@ -110,7 +110,7 @@ func checkAllCommands(s *site) {
 	})
 	require.Equal(s.t, served["h2"], h1.readMetric(`carom_flows_decided_total{outcome="redirected",service="web"}`))
 	require.Equal(s.t, served["h2"], h2.readMetric(`carom_flows_decided_total{outcome="in",service="web"}`))
-	require.Greater(s.t, h1.readMetric(`carom_capture_packets_total{outcome="carried"}`), served["h2"])
+	require.Greater(s.t, h1.readMetric(`carom_capture_packets_total{outcome="offloaded"}`), served["h2"])
 	require.Zero(s.t, h1.readMetric("carom_capture_blocked"))
 	for _, outcome := range []string{"local", "from-peers", "captured-syn", "fail-open"} { // only the BPF datapath counts these
 		require.Equal(s.t, s.datapath == bpf, strings.Contains(h1.scrape(), `{outcome="`+outcome+`"}`), outcome)

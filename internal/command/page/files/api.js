@@ -1,47 +1,47 @@
 // The router's API. Requests use the secret from the link that "carom page" prints. It stays in
 // this tab, and is removed from the address bar at once.
-const brought = new URLSearchParams(location.hash.slice(1)).get('key')
-if (brought) {
-  sessionStorage.setItem('key', brought)
+const linkKey = new URLSearchParams(location.hash.slice(1)).get('key')
+if (linkKey) {
+  sessionStorage.setItem('key', linkKey)
   history.replaceState(null, '', location.pathname + location.search)
 }
 
 export const key = () => sessionStorage.getItem('key')
 
-// ask sends a request to the API, and returns the answer. If change is given, it is a POST. Errors say
+// request sends a request to the API, and returns the response. If change is given, it is a POST. Errors say
 // what to do.
-export async function ask(path, change) {
+export async function request(path, change) {
   const options = {headers: key() ? {Authorization: 'Bearer ' + key()} : {}, signal: AbortSignal.timeout(10000)}
   if (change) Object.assign(options, {method: 'POST', body: JSON.stringify(change)})
-  const answer = await fetch('/api/' + path, options).catch(() => {
-    throw Error('this host does not answer: is its router running?')
+  const response = await fetch('/api/' + path, options).catch(() => {
+    throw Error('this host does not respond: is its router running?')
   })
-  if (answer.status === 401) sessionStorage.removeItem('key') // it is from before the router restarted
-  const text = await answer.text(), type = answer.headers.get('Content-Type')
+  if (response.status === 401) sessionStorage.removeItem('key') // it is from before the router restarted
+  const text = await response.text(), type = response.headers.get('Content-Type')
   if (type !== 'application/x-ndjson') {
-    const said = type === 'application/json' ? JSON.parse(text) : {error: text}
-    if (!answer.ok) throw Error(said.error)
-    return said
+    const body = type === 'application/json' ? JSON.parse(text) : {error: text}
+    if (!response.ok) throw Error(body.error)
+    return body
   }
   const list = text.split('\n').filter(Boolean).map(line => JSON.parse(line))
-  const error = list.at(-1)?.error && list.pop().error // about hosts that did not answer; the rest is valid
+  const error = list.at(-1)?.error && list.pop().error // about hosts that did not respond; the rest is valid
   if (error && !list.length) throw Error(error)
   return list
 }
 
 // drain drains a host, or ends that.
-export const drain = (host, on) => ask(`hosts/${encodeURIComponent(host)}/${on ? 'drain' : 'undrain'}`, on ? {take: true} : {})
+export const drain = (host, on) => request(`hosts/${encodeURIComponent(host)}/${on ? 'drain' : 'undrain'}`, on ? {take: true} : {})
 
 // connections returns the number of a host's connections, for all services.
 export const connections = host => Object.values(host.services).reduce((n, s) => n + s.connections, 0)
 
-// reports says whether a host's figures are those of now. Otherwise they are from its last report.
-export const reports = host => ['up', 'draining', 'joining'].includes(host.state)
+// isReporting says whether a host's figures are those of now. Otherwise they are from its last report.
+export const isReporting = host => ['up', 'draining', 'joining'].includes(host.state)
 
 // total returns the number of the cluster's connections, as far as they are known.
-export const total = hosts => hosts.filter(reports).reduce((n, h) => n + connections(h), 0)
+export const total = hosts => hosts.filter(isReporting).reduce((n, h) => n + connections(h), 0)
 
-export const drains = host => host.drain.includes('take')
+export const isDraining = host => host.drain.includes('take')
 
 // whyNot returns why a host cannot be changed from here, or an empty string if it can.
 export const whyNot = (cluster, id) => cluster.others_changeable || cluster.changeable && id === cluster.host ? '' : cluster.why_not

@@ -3,11 +3,11 @@
 const height = 44
 const colour = (u, name) => getComputedStyle(u.root.querySelector('.' + name)).color
 
-// small creates a plot with a host's line in front of the range of all hosts, so that unusual
+// createPlot creates a plot with a host's line in front of the range of all hosts, so that unusual
 // values are easy to see. update takes times, the lowest, the highest and the host's own values,
 // and the top of the scale, which all plots share. point is called with the time under the cursor. With
 // spanGaps, the line continues across unknown values.
-export function small(place, point, spanGaps) {
+export function createPlot(place, point, spanGaps) {
   let top = 1
   const plot = new uPlot({
     width: place.clientWidth || 300, height,

@@ -3,7 +3,7 @@ import {plural} from '../words.js'
 import {again, home, open} from './console.js'
 import {listen} from './inputs.js'
 import {practise} from './practice.js'
-import {forget, keep, settings} from './settings.js'
+import {resetSettings, saveSettings, settings} from './settings.js'
 import {tasks} from './tasks.js'
 
 const inputs = {
@@ -14,7 +14,7 @@ const inputs = {
 }
 
 const choices = () => Object.entries(inputs).map(([input, {name, note}]) => ({name, note, press() {
-  keep({input})
+  saveSettings({input})
   listen()
   open(practise)
 }}))
@@ -31,16 +31,16 @@ export function screen() {
     {name: 'Input', note: inputs[settings.input]?.name, press: () => open(() => ({title: 'How do you want to work?', items: choices()}))},
     ...speed ? [{name: 'Speed', note: seconds(settings[speed[0]]), press: () => open(() => amount(...speed, seconds, 1.2, 'Faster', 'Slower'))}] : [],
     ...['steps', 'pointer'].includes(settings.input) ? [{name: 'Movement', note: 'How far you lean', press: () => open(() => amount('range', 'Your head moves by', v => plural(Math.round(v), 'pixel'), 1.25, 'Smaller', 'Larger'))}] : [],
-    {name: 'Tiles', note: settings.size, press: () => open(() => ({title: 'How large?', text: settings.size, items: ['large', 'medium', 'small'].map(size => ({name: size, press() { keep({size}); again() }}))}))},
+    {name: 'Tiles', note: settings.size, press: () => open(() => ({title: 'How large?', text: settings.size, items: ['large', 'medium', 'small'].map(size => ({name: size, press() { saveSettings({size}); again() }}))}))},
     {name: 'Tasks', note: 'Which, in what order', press: () => open(arrange)},
     {name: 'Try it', note: 'Half a minute', press: () => open(practise)},
-    {name: 'Start over', note: 'Forget all this', press: () => open(() => ({careful: true, title: 'Forget your settings?', items: [{name: 'Yes, forget', press() { forget(); listen(); open(home) }}]}))},
+    {name: 'Start over', note: 'Forget all this', press: () => open(() => ({careful: true, title: 'Forget your settings?', items: [{name: 'Yes, forget', press() { resetSettings(); listen(); open(home) }}]}))},
   ]}
 }
 
 // amount makes a setting smaller or larger, step by step.
 function amount(name, title, write, factor, less, more) {
-  const by = f => () => { keep({[name]: settings[name] * f}); again() }
+  const by = f => () => { saveSettings({[name]: settings[name] * f}); again() }
   return {title, text: write(settings[name]), items: [{name: less, press: by(1 / factor)}, {name: more, press: by(factor)}]}
 }
 
@@ -50,11 +50,11 @@ const arrange = () => ({title: 'Which task?', items: Object.entries(tasks).map((
 
 function place(id) {
   const others = settings.order.filter(x => x !== id), at = settings.order.indexOf(id)
-  const to = place => () => { keep({order: others.toSpliced(place, 0, id)}); again() }
+  const to = place => () => { saveSettings({order: others.toSpliced(place, 0, id)}); again() }
   if (at < 0) return {title: tasks[id].name, text: 'Hidden', items: [{name: 'Show', press: to(others.length)}]}
   return {title: tasks[id].name, text: `Place ${at + 1}`, items: [
     ...at > 0 ? [{name: 'Earlier', press: to(at - 1)}] : [],
     ...at < others.length ? [{name: 'Later', press: to(at + 1)}] : [],
-    {name: 'Hide', press() { keep({order: others}); again() }},
+    {name: 'Hide', press() { saveSettings({order: others}); again() }},
   ]}
 }

@@ -12,8 +12,8 @@ let columns, rows, pressed // pressed: the place of the last pressed tile
 
 export let shown = 0 // counts screens, so that inputs notice a new one
 export let careful = false // the screen asks for a confirmation of a change
-export let meant = 0 // when the current tile was selected
-board.addEventListener('focusin', () => { meant = performance.now() })
+export let selectedAt = 0 // when the current tile was selected
+board.addEventListener('focusin', () => { selectedAt = performance.now() })
 
 // show shows a screen: {title, text, items, wide, careful}. An item is {name, note, press}. text is
 // a string or an element; on a wide screen it fills all rows but the last. Items are as close to
@@ -25,8 +25,8 @@ export function show(screen, back) {
   let places = Array.from({length: columns * rows}, (_, i) => ({x: i % columns, y: Math.floor(i / columns)}))
   const corner = places.pop()
   if (screen.wide) places = places.filter(p => p.y === rows - 1)
-  places = places.filter(p => far(p, center)).sort((a, b) => far(a, center) - far(b, center))
-  if (screen.careful && pressed) places.sort((a, b) => Math.min(2, far(b, pressed)) - Math.min(2, far(a, pressed)))
+  places = places.filter(p => distance(p, center)).sort((a, b) => distance(a, center) - distance(b, center))
+  if (screen.careful && pressed) places.sort((a, b) => Math.min(2, distance(b, pressed)) - Math.min(2, distance(a, pressed)))
   const items = page(screen.items ?? [], places.length, screen)
   const taken = places.slice(0, items.length).sort((a, b) => a.y - b.y || a.x - b.x)
   tiles = items.map((item, i) => tile(item, taken[i]))
@@ -43,7 +43,7 @@ export function show(screen, back) {
   middle.focus()
 }
 
-const far = (a, b) => Math.hypot(a.x - b.x, a.y - b.y)
+const distance = (a, b) => Math.hypot(a.x - b.x, a.y - b.y)
 
 // page returns as many items as there are places. "More" leads to the rest.
 function page(items, places, screen) {

@@ -29,7 +29,7 @@ export function follow() {
   measure()
   place.hidden = false
   video.parentNode.hidden = true
-  start().catch(e => status.replaceChildren(...cure(e)))
+  start().catch(e => status.replaceChildren(...explainError(e)))
   return () => {
     ended = place.hidden = dot.hidden = true
     stream?.getTracks().forEach(track => track.stop())
@@ -43,7 +43,7 @@ export function follow() {
     video.parentNode.hidden = false
     await video.play()
     const context = new OffscreenCanvas(width, height).getContext('2d', {willReadFrequently: true})
-    const look = eye(), frame = now => {
+    const look = createFrameHandler(), frame = now => {
       if (ended) return
       const begin = performance.now()
       context.drawImage(video, 0, 0, width, height)
@@ -55,8 +55,8 @@ export function follow() {
   }
 }
 
-// cure returns what to do if the camera does not work.
-function cure(error) {
+// explainError returns what to do if the camera does not work.
+function explainError(error) {
   if (error.message === 'insecure') {
     const here = `http://localhost:6090/console/?input=${settings.input}`
     return ['Browsers allow the camera only for pages from the same computer. Run ',
@@ -67,8 +67,8 @@ function cure(error) {
     ?? `The camera does not work: ${error.message}. Does another program use it?`]
 }
 
-// eye returns a function that processes each picture, from its pixels and its time in ms.
-export function eye() {
+// createFrameHandler returns a function that processes each picture, from its pixels and its time in ms.
+export function createFrameHandler() {
   const tracker = new Tracker(width, height)
   const window_ = {...board, at: (u, v) => board.at(u * (innerWidth - 1), v * (innerHeight - 1))}
   let pointer, steps, last = 0, screen, lostSince

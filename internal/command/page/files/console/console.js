@@ -7,13 +7,13 @@ import {start} from './tasks.js'
 import {sentence} from '../words.js'
 
 let path = [] // functions that create the screens on the way here
-export let asking = false // the cluster, for the next screen
+export let loading = false // the next screen waits for the API
 
 // open shows the screen that a function creates, which may take a while. Errors are also shown as
 // screens. Meanwhile all input is ignored.
 export async function open(screen) {
-  if (asking) return
-  asking = true
+  if (loading) return
+  loading = true
   path.push(screen)
   try {
     const made = await screen()
@@ -21,7 +21,7 @@ export async function open(screen) {
   } catch (e) {
     put({wide: true, title: 'That did not work', text: sentence(e.message), last: {name: 'Try again', press: again}})
   }
-  asking = false
+  loading = false
 }
 
 function put(screen) {
@@ -29,7 +29,7 @@ function put(screen) {
 }
 
 export function back() {
-  if (asking || path.length < 2) return
+  if (loading || path.length < 2) return
   path.pop()
   again()
 }

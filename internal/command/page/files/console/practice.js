@@ -3,7 +3,7 @@
 import * as board from './board.js'
 import {home, open} from './console.js'
 import {measure} from './camera.js'
-import {keep, settings} from './settings.js'
+import {saveSettings, settings} from './settings.js'
 
 const targets = [1, 3, 6, 4, 0] // among seven tiles
 
@@ -13,13 +13,13 @@ export function practise() {
   const round = () => {
     const lit = performance.now()
     const press = i => () => {
-      if (i === targets[hit]) { hit++; waits.push(performance.now() - Math.max(lit, board.meant)) } else missed++
+      if (i === targets[hit]) { hit++; waits.push(performance.now() - Math.max(lit, board.selectedAt)) } else missed++
       open(hit < targets.length ? round : result)
     }
     return {title: 'Press “Here”', text: `${hit} of ${targets.length}`, items: Array.from({length: 7}, (_, i) => ({name: i === targets[hit] ? 'Here' : '·', press: press(i)}))}
   }
   const result = () => {
-    keep(learn(settings, {missed, waits, moved: range()}))
+    saveSettings(learn(settings, {missed, waits, moved: range()}))
     return {title: missed ? `Five, and ${missed} missed` : 'Five of five', text: 'The speed is now yours. You can change it under “My way”.',
       items: [{name: 'Begin', press: () => open(home)}, {name: 'Once more', press: () => open(practise)}]}
   }

@@ -15,9 +15,9 @@ export const settings = {...first, ...JSON.parse(localStorage.getItem('console')
 const asked = new URLSearchParams(location.search).get('input')
 if (['hands', 'switch', 'steps', 'pointer'].includes(asked)) settings.input = asked
 
-export function keep(changes) {
+export function saveSettings(changes) {
   Object.assign(settings, changes)
   localStorage.setItem('console', JSON.stringify(settings))
 }
 
-export const forget = () => keep(first)
+export const resetSettings = () => saveSettings(first)

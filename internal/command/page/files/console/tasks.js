@@ -1,7 +1,7 @@
-// The tasks, as screens that lead to each other. Each is a function that asks the cluster again, so
+// The tasks, as screens that lead to each other. Each is a function that calls the API again, so
 // going back shows the current state.
-import {ask, connections, drain, drains, total, whyNot} from '../api.js'
-import {clock, expected, make, number, plural, sentence, story, troubles, where} from '../words.js'
+import {connections, drain, isDraining, request, total, whyNot} from '../api.js'
+import {clock, describeFlow, listProblems, make, mergeEvents, number, plural, renderForecast, sentence} from '../words.js'
 import {home, open} from './console.js'
 import {screen as adjust} from './adjust.js'
 import {settings} from './settings.js'
@@ -14,7 +14,7 @@ export const tasks = {
 }
 
 export async function start() {
-  const {hosts} = await ask('cluster')
+  const {hosts} = await request('cluster')
   const up = hosts.filter(h => h.state === 'up').length
   return {
     title: `${up} of ${plural(hosts.length, 'host')} up`, text: plural(total(hosts), 'connection'),
@@ -25,23 +25,23 @@ export async function start() {
 const state = h => h.state === 'up' ? plural(connections(h), 'connection') : h.state
 
 async function hosts() {
-  const cluster = await ask('cluster')
+  const cluster = await request('cluster')
   return {title: 'Which host?', items: cluster.hosts.map(h => ({name: h.id, note: state(h), press: () => open(() => host(h.id))}))}
 }
 
 async function host(id) {
-  const cluster = await ask('cluster'), h = cluster.hosts.find(h => h.id === id)
+  const cluster = await request('cluster'), h = cluster.hosts.find(h => h.id === id)
   if (!h) throw Error(`${id} is no longer in the cluster.`)
-  const on = !drains(h)
+  const on = !isDraining(h)
   return {title: id, text: state(h), items: [
-    {name: on ? 'Drain' : 'Undrain', note: on ? 'No new connections' : 'New connections again', press: () => open(() => sure(cluster, h, on))},
+    {name: on ? 'Drain' : 'Undrain', note: on ? 'No new connections' : 'New connections again', press: () => open(() => confirmDrain(cluster, h, on))},
     {name: 'Connections', press: () => open(() => clients(id))},
     {name: 'How it is', press: () => open(() => about(cluster, h))},
   ]}
 }
 
-// sure asks for a confirmation before a change.
-function sure(cluster, h, on) {
+// confirmDrain asks for a confirmation before a change.
+function confirmDrain(cluster, h, on) {
   const not = whyNot(cluster, h.id)
   if (not) throw Error(not)
   return {
@@ -53,41 +53,41 @@ function sure(cluster, h, on) {
   }
 }
 
-const reading = (title, ...paragraphs) => ({wide: true, title, text: make('div', {}, ...paragraphs.map(p => p instanceof Node ? p : make('p', {}, p)))})
+const textScreen = (title, ...paragraphs) => ({wide: true, title, text: make('div', {}, ...paragraphs.map(p => p instanceof Node ? p : make('p', {}, p)))})
 
 function about(cluster, h) {
-  const own = troubles({hosts: [h], addresses: cluster.addresses.filter(a => a.owner === h.id)})
-  return reading(h.id, `${h.addr}, ${h.version && `version ${h.version}, `}${h.state}.`, ...own,
-    ...Object.entries(h.services).map(([name, s]) => `${name}: ${plural(s.connections, 'connection')}; ${number(s.handed_over)} handed over and ${number(s.taken)} taken so far.`),
+  const own = listProblems({hosts: [h], addresses: cluster.addresses.filter(a => a.owner === h.id)})
+  return textScreen(h.id, `${h.addr}, ${h.version && `version ${h.version}, `}${h.state}.`, ...own,
+    ...Object.entries(h.services).map(([name, s]) => `${name}: ${plural(s.connections, 'connection')}; ${number(s.handed_over)} redirected and ${number(s.taken)} received so far.`),
     h.may_stop ? 'It may be stopped.' : `It should not be stopped now: ${h.why}.`)
 }
 
 async function servers() {
-  const cluster = await ask('cluster')
+  const cluster = await request('cluster')
   return {title: 'Of which host?', items: cluster.hosts.map(h => ({name: h.id, note: state(h), press: () => open(() => clients(h.id))}))}
 }
 
 async function clients(id) {
-  const list = await ask(`flows?limit=100&host=${encodeURIComponent(id)}`)
+  const list = await request(`flows?limit=100&host=${encodeURIComponent(id)}`)
   const by = f => f.served === id ? 'served here' : `served by ${f.served || 'nobody'}`
   return {title: `Connections of ${id}`, text: list.length ? 'Choose a client to see why' : 'None now', items: list.map(f => ({name: f.client, note: by(f), press: () => open(() => explain(f.client))}))}
 }
 
 async function explain(client) {
-  const [f] = await ask('explain?client=' + encodeURIComponent(client))
-  return f ? reading(client, 'It ' + where(f), sentence(f.why.text)) : reading(client, 'This connection has ended.')
+  const [f] = await request('explain?client=' + encodeURIComponent(client))
+  return f ? textScreen(client, 'It ' + describeFlow(f), sentence(f.why.text)) : textScreen(client, 'This connection has ended.')
 }
 
 // events shows a few events at a time, newest first.
 const events = from => async () => {
-  const list = story(await ask('events')), some = 5
+  const list = mergeEvents(await request('events')), some = 5
   const text = make('ol', {}, ...list.slice(from, from + some).map(e => make('li', {}, make('time', {}, clock(e.time)), e.text)))
   return {wide: true, title: 'Events', text: list.length ? text : 'Nothing has happened yet.',
     items: from + some < list.length ? [{name: 'Earlier', press: () => open(events(from + some))}] : []}
 }
 
 async function services() {
-  const cluster = await ask('cluster')
+  const cluster = await request('cluster')
   return {title: 'Which service?', items: cluster.hosts.flatMap(h => Object.entries(h.services).map(([name, {forecast}]) => (
-    {name: `${name} on ${h.id}`, note: forecast.full && `May be full at ${clock(forecast.full, false)}`, press: () => open(() => reading(`${name} on ${h.id}`, ...expected(name, forecast)))})))}
+    {name: `${name} on ${h.id}`, note: forecast.full && `May be full at ${clock(forecast.full, false)}`, press: () => open(() => textScreen(`${name} on ${h.id}`, ...renderForecast(name, forecast)))})))}
 }
