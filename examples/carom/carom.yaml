@@ -41,7 +41,7 @@ services:
     # The port that clients dial and that the server listens on, a range such as 8000-8010, or a
     # list such as [80, 443, 8000-8010]. Services can share a port only at different addrs. Required.
     port: 80
-    # The addresses of this host that clients dial, IPv4, IPv6 or both. An address that ends
+    # The frontends: this host's addresses that clients dial, IPv4, IPv6 or both. An address that ends
     # in four zero groups, such as 2001:db8:1::, stands for its whole /64. Keep the same order
     # on all hosts: what is dialled at one host's second IPv4 address is served at another's second.
     # An interface or a network stands for this host's main address of each family there, as found
@@ -61,14 +61,14 @@ services:
     # Hosts or "servers", by their id, that get connections only while no other can. Then the
     # first of them that can gets all.
     #backup: [spare, old-web]        # example; default: none
-    # What happens to a client if no healthy server can take it. With no, the dialled host serves
+    # What happens to a client if no healthy server can take it. With no, the host that it has dialled serves
     # it, since a check may be wrong. Say yes if that does harm, as at a database's replica.
     #refuse_if_none_healthy: no
     # The health check, of this host's own server at the first of addrs, and of "servers" below.
     # One of these lines, or a section as in the next service:
     #   tcp                the server accepts a connection
-    #   http /healthz      it answers a GET with a status from 200 to 399
-    #   http /healthz 204  it answers with this status
+    #   http /healthz      it responds to a GET with a status from 200 to 399
+    #   http /healthz 204  it responds with this status
     #   /etc/carom/check   this program succeeds; its argument is the server's address and port
     #   /usr/bin/pg_isready -h {addr} -p {port}   the same with arguments of your choice
     # A program has no capabilities, even as root.
@@ -102,9 +102,9 @@ services:
     #  fall: 3                   # after so many failures in a row the host gets no new connections,
     #  rise: 2                   # until so many checks in a row succeed; both 1 for the default check
 
-# More servers, on hosts without a router. Their connections are translated (NAT), so the
+# NAT backends: more servers, on hosts without a router. Their connections are translated (NAT), so the
 # server sees this host as its client. Each host checks the servers itself, and counts only
-# the connections that it has handed to them. If you remove a server, its open connections
+# the connections that it has forwarded to them. If you remove a server, its open connections
 # continue.
 #servers:
 #  - id: old-web                 # must differ from the hosts' names
@@ -150,22 +150,22 @@ services:
 # This host's capacity relative to its peers, up to 65535. 0 means no new connections.
 #weight: 100
 
-# The addresses of peers from which this host may answer. Default: each peer's addr, and the
-# addresses on the same networks as those of this host's services.
+# The addresses of peers that this host may use as the source of replies. Default: each peer's
+# addr, and the addresses on the same networks as those of this host's services.
 #alias_prefixes: [192.0.2.0/24, "2001:db8::/64"]   # example
 
-# Whether this host may answer at the addresses of a missing host, until that one is back.
+# Whether this host may take over the addresses of an unreachable host, until that one is back.
 # Without keys it does so only for addresses in alias_prefixes. Must be the same on all
 # hosts. (restart)
 #takeover: yes
 
-# For how long after a host's last sign of life its addresses stay taken over. Then it is retired,
+# For how long after a host was last seen its addresses stay taken over. Then it is retired,
 # as by "carom forget". Should be the same on all hosts. (restart)
 #takeover_limit: 24h
 
 # A program that moves an address to the host on which it runs. You need it if a provider or
 # a router decides where an address leads, and not ARP or neighbour discovery. It is run as
-# "/etc/carom/move 192.0.2.12", on the host that takes over for a missing one. A host also
+# "/etc/carom/move 192.0.2.12", on the host that takes the address over. A host also
 # runs it for its own addresses, when it starts and when others appear. If the address is
 # already here, the program should change nothing and succeed. If it fails, it is run again
 # every 5 seconds, and the log has the end of its output. After a minute, or if the address
@@ -182,7 +182,7 @@ services:
 #pin: /sys/fs/bpf/carom
 
 # A folder for the load of each service in the last eight weeks, from which the router makes
-# forecasts. Without it, they start from nothing after each restart. The router also notes there
+# forecasts. Without it, they start from nothing after each restart. The router also saves there
 # which addresses it has found, for "carom guard"; under systemd that needs no setting. (restart)
 #state: /var/lib/carom           # example; default: none
 
@@ -192,7 +192,7 @@ services:
 #http: 127.0.0.1:6090
 
 # The names under which browsers may ask for the page, besides addresses, localhost and id.
-# /metrics and /healthz answer under any name. (restart)
+# /metrics and /healthz are served under any name. (restart)
 #http_names: [carom.example.org]   # example; default: none
 
 # The socket through which the commands reach this router. Only root, the router's user and
@@ -207,12 +207,15 @@ services:
 
 # What moves the packets. With bpf the kernel does: that is fastest, and connections depend on no
 # process. With userspace the router does, which needs only CAP_NET_ADMIN and CAP_NET_RAW. With auto
-# it is bpf where that can be had, and otherwise the log says why not. Hosts may differ. (restart)
+# it is bpf where that is available, and otherwise the log says why not. Hosts may differ. (restart)
 #datapath: auto
 
-# How this host's packets reach its peers: link, tunnel or tunnel-and-back. With auto, probes and
-# real handshakes find the best path to each. Otherwise a peer that cannot be reached that way
-# gets no connections. (restart)
+# The forwarding mode to the peers:
+#   link             L2: packets go unchanged to the peer's MAC address, as with IPVS's direct routing
+#   tunnel           packets go inside UDP (GUE), and the peer replies directly
+#   tunnel-and-back  symmetric tunnel: replies also return through this host
+# With auto, probes and real handshakes find the best mode for each peer. Otherwise a peer that
+# cannot be reached in that mode gets no connections. (restart)
 #path: auto
 
 # How many flows can be redirected to peers at the same time, and how many this host can serve

@@ -8,13 +8,13 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: no router answers"
-      - alert: CaromHostMissing
+          summary: "{{ $labels.instance }}: the router cannot be scraped"
+      - alert: CaromHostUnreachable
         expr: carom_takeovers > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} answers at the addresses of {{ $value }} missing hosts"
-      - alert: CaromServerNotWell
+          summary: "{{ $labels.instance }} has taken over the addresses of {{ $value }} unreachable hosts"
+      - alert: CaromServerUnhealthy
         expr: carom_service_healthy == 0
         for: 1m
         labels: {severity: critical}
@@ -25,7 +25,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.peer }} does not answer connections of {{ $labels.service }} from {{ $labels.instance }}"
+          summary: "{{ $labels.peer }} does not reply to connections of {{ $labels.service }} from {{ $labels.instance }}"
       - alert: CaromReportsRefused
         expr: sum by (instance, result) (rate(carom_reports_received_total{result=~"bad-tag|unknown-key|other-cluster|bad-version|conflict"}[5m])) > 0
         for: 5m
@@ -37,7 +37,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the router does not keep up or gets no packets, and hands nothing over"
+          summary: "{{ $labels.instance }}: the router does not keep up or gets no packets, and redirects nothing"
       - alert: CaromTableFull
         expr: increase(carom_flow_table_full_total[5m]) > 0 or increase(carom_capture_packets_total{outcome="table-full"}[5m]) > 0
         labels: {severity: warning}

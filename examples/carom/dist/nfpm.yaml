@@ -9,7 +9,7 @@ maintainer: carom <https://github.com/carom-dpr/carom>
 homepage: https://github.com/carom-dpr/carom
 description: |
   Distributed Packet Rewriting: each host is a server and a router
-  Clients may connect to any host of a cluster, and a busy host hands new connections to a peer.
+  Clients may connect to any host of a cluster, and a busy host redirects new connections to a peer.
 license: Apache-2.0
 overrides:
   deb: {depends: [systemd, passwd]}
