@@ -160,7 +160,7 @@ func TestLargeChangeIsSentEarly(t *testing.T) {
 func TestOwnStateIsSentEarly(t *testing.T) {
 	for name, change := range map[string]func(b *Table){
 		"drain":     func(b *Table) { b.SetState(Draining) },
-		"unhealthy": func(b *Table) { b.SetHealthy("www", false) },
+		"unhealthy": func(b *Table) { b.SetHealth("www", false, false) },
 		"weight": func(b *Table) {
 			_ = b.SetSelf(Self{ID: "h1", Incarnation: 1 << 62, Node: node(1), Services: []LocalService{{Name: "www", Weight: new(0)}}})
 		},

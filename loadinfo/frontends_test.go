@@ -15,26 +15,6 @@ func parseAddrs(text string) (list []netip.Addr) {
 	return list
 }
 
-func TestCounterpart(t *testing.T) {
-	from := parseAddrs("192.0.2.1 2001:db8::1 10.0.0.1 2001:db8:1::")
-	for _, row := range []struct{ name, of, to, want string }{
-		{"by position, not by value", "10.0.0.1", "192.0.2.2 10.0.0.2", "10.0.0.2"},
-		{"each family counts by itself", "2001:db8::1", "2001:db8::2 192.0.2.2", "2001:db8::2"},
-		{"too few", "10.0.0.1", "192.0.2.2 2001:db8::2", ""},
-		{"an address that is lacking", "192.0.2.1", "0.0.0.0 10.0.0.2", ""},
-		{"and keeps its place", "10.0.0.1", "0.0.0.0 10.0.0.2", "10.0.0.2"},
-		{"two prefixes", "2001:db8:1::", "2001:db8::2 2001:db8:2::", "2001:db8:2::"},
-		{"a prefix and an address", "2001:db8:1::", "2001:db8::2 2001:db8::3", ""},
-		{"no frontend", "192.0.2.9", "192.0.2.2", ""},
-	} {
-		got, ok := Counterpart(netip.MustParseAddr(row.of), from, parseAddrs(row.to))
-		require.Equal(t, row.want != "", ok, row.name)
-		if ok {
-			require.Equal(t, row.want, got.String(), row.name)
-		}
-	}
-}
-
 func TestFrontendsKeepTheirOrder(t *testing.T) {
 	r := smallReport()
 	r.Frontends = parseAddrs("2001:db8::1 192.0.2.1 10.0.0.1")

@@ -12,7 +12,6 @@ import (
 	"unicode"
 	"unicode/utf8"
 
-	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -93,23 +92,6 @@ type ConnStats struct {
 	// with the others, 2 if the server does not answer, 3 if it ends connections much too soon. Snapshots ignore
 	// it, since a chooser must not heed it for most hosts at once.
 	Ejection uint8
-}
-
-// Counterpart returns the address in to that corresponds to an address in from: the one of the same family
-// at the same position. Both lists are [ServiceReport.Frontends] of one service. It fails if there is no
-// such address, or if only one of the two stands for a /64.
-func Counterpart(a netip.Addr, from, to []netip.Addr) (counterpart netip.Addr, ok bool) {
-	otherFamily := func(b netip.Addr) bool { return a.Is4() != b.Is4() }
-	position := slices.Index(slices.DeleteFunc(slices.Clone(from), otherFamily), a)
-	candidates := slices.DeleteFunc(slices.Clone(to), otherFamily)
-	if position < 0 || position >= len(candidates) {
-		return counterpart, false
-	}
-	b := candidates[position]
-	if a.IsUnspecified() || b.IsUnspecified() || subnet.Is(a) != subnet.Is(b) {
-		return counterpart, false
-	}
-	return b, true
 }
 
 // equalExceptLoad reports whether two reports of a service differ at most in its load.

@@ -159,10 +159,7 @@ func (t *Table) SetTakeovers(hosts []string) {
 	t.updateSelf(true, func(l *localHost) { l.takeovers = list })
 }
 
-// SetHealthy sets whether the server of a service answers.
-func (t *Table) SetHealthy(service string, healthy bool) { t.SetHealth(service, healthy, false) }
-
-// SetHealth is SetHealthy, and also sets whether the server's check times out; see ServiceReport.Slow.
+// SetHealth sets the result of a service's health check; see [ServiceReport] for healthy and slow.
 func (t *Table) SetHealth(service string, healthy, slow bool) {
 	t.updateSelf(true, func(l *localHost) {
 		if s := l.service(HashService(service)); s != nil {

@@ -37,8 +37,8 @@ func TestOwnReport(t *testing.T) {
 	require.Equal(t, want, r)
 
 	b.SetState(Draining)
-	b.SetHealthy("mail", true)
-	b.SetHealthy("nothing", true)
+	b.SetHealth("mail", true, false)
+	b.SetHealth("nothing", true, false)
 	b.SetResources(lb.Resources{CPU: 0.5})
 	r, _ = b.Report(at(0))
 	want.Seq, want.State, want.Resources = 2, Draining, lb.Resources{CPU: 0.5}

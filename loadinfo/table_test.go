@@ -409,7 +409,7 @@ func TestBoardIsConcurrent(t *testing.T) {
 				policies.PowerOfD{}.Build(s).Pick(lb.Flow{Conn: uint64(i)}, 0)
 				b.Members(now)
 				b.Tick(now)
-				b.SetHealthy("www", i%2 == 0)
+				b.SetHealth("www", i%2 == 0, false)
 				_, cancel := b.Subscribe()
 				cancel()
 				b.Report(at(0))

@@ -6,6 +6,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -35,7 +36,7 @@ func (n *Node) counterparts(s *setup, m *loadinfo.Member) (list []dpr.Counterpar
 		ours := n.view.Load().own.frontends(service.Addrs)
 		for _, a := range report.Frontends {
 			mayClaim := slices.Contains(m.Frontends, a) // see believe
-			if own, ok := loadinfo.Counterpart(a, report.Frontends, ours); ok && mayClaim {
+			if own, ok := counterpartOf(a, report.Frontends, ours); ok && mayClaim {
 				list = append(list, dpr.Counterpart{Service: service.Name, Frontend: a, Local: own})
 			}
 		}
@@ -49,7 +50,7 @@ func lacksCounterpart(a netip.Addr, frontends []netip.Addr, m *loadinfo.Member, 
 	if isDialledAt(m, a) {
 		return !slices.Contains(peer.Frontends, a)
 	}
-	_, ok := loadinfo.Counterpart(a, frontends, peer.Frontends)
+	_, ok := counterpartOf(a, frontends, peer.Frontends)
 	return !ok
 }
 
@@ -104,4 +105,21 @@ func (n *Node) checkOffer() {
 		return
 	}
 	_ = n.introduce(s) // the setup was valid with all of its addresses
+}
+
+// counterpartOf returns the address in to that corresponds to an address in from: the one of the same family
+// at the same position. Both lists are the reported frontends of one service. It fails if there is no
+// such address, or if only one of the two stands for a /64.
+func counterpartOf(a netip.Addr, from, to []netip.Addr) (counterpart netip.Addr, ok bool) {
+	otherFamily := func(b netip.Addr) bool { return a.Is4() != b.Is4() }
+	position := slices.Index(slices.DeleteFunc(slices.Clone(from), otherFamily), a)
+	candidates := slices.DeleteFunc(slices.Clone(to), otherFamily)
+	if position < 0 || position >= len(candidates) {
+		return counterpart, false
+	}
+	b := candidates[position]
+	if a.IsUnspecified() || b.IsUnspecified() || subnet.Is(a) != subnet.Is(b) {
+		return counterpart, false
+	}
+	return b, true
 }

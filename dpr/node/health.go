@@ -72,7 +72,7 @@ func (m *monitor) publish(edit func(*healthResults)) {
 // run keeps connections away from unhealthy servers. It checks plain servers, and this host's
 // own servers, whose health is reported to the peers.
 func (m *monitor) run(ctx context.Context) error {
-	own, others := health.Checker{ReportSlow: m.heardOfOwn, Logger: m.log}, health.Checker{ReportSlow: m.heardOf, Logger: m.log}
+	own, others := health.Checker{Report: m.heardOfOwn, Logger: m.log}, health.Checker{Report: m.heardOf, Logger: m.log}
 	for ctx.Err() == nil {
 		setup := m.current.Load()
 		own.Services, others.Services = m.ownChecks(setup.Services), nil
@@ -191,7 +191,7 @@ func (m *monitor) setClosed(service string, closed bool) (changed bool) {
 	m.publish(func(r *healthResults) {
 		r.closed[service], r.unhealthy[service], r.slow[service] = closed, closed, false
 	})
-	m.board.SetHealthy(service, !closed)
+	m.board.SetHealth(service, !closed, false)
 	signal(m.changed)
 	return true
 }

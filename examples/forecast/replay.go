@@ -74,7 +74,7 @@ func (r *replay) run(ctx context.Context) error {
 		}
 		if m == nil || today-learned >= 7 {
 			var err error
-			if m, err = forecast.Web().Learn(ctx, r.series); err != nil {
+			if m, err = forecast.Learn(ctx, r.series); err != nil {
 				return err
 			}
 			learned = today

@@ -202,7 +202,7 @@ func (o *forecaster) loadHistory(service string, now time.Time) *serviceForecast
 func (o *forecaster) updateForecasts(ctx context.Context, now time.Time) {
 	for name, p := range o.services { // only this goroutine changes the map
 		if now.Sub(p.trained) >= 24*time.Hour {
-			if m, err := forecast.Web().Learn(ctx, p.series); err == nil { // otherwise there is too little data
+			if m, err := forecast.Learn(ctx, p.series); err == nil { // otherwise there is too little data
 				p.model, p.trained = m, now
 			}
 		}

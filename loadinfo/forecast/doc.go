@@ -5,7 +5,7 @@
 //
 //	s, err := forecast.NewSeries(start, time.Hour, 8*7*24) // the last eight weeks
 //	err = s.Add(at, value)                                 // for each observation
-//	m, err := forecast.Web().Learn(ctx, s)                 // now and then, say weekly
+//	m, err := forecast.Learn(ctx, s)                 // now and then, say weekly
 //	f, err := m.Fit(s)                                     // as often as you like
 //	p := f.At(tomorrow)                                    // p.Mean, p.Band80, p.Band95
 //

@@ -17,7 +17,7 @@ func TestExact(t *testing.T) {
 	t.Parallel()
 	const span = 28.
 	n := skip.Size(500, 2000)
-	m := &Model{kernel: Web(), variances: []float64{0.2, 0.3, 0.2, 0.05, 0.1, 0.2, 0.09}}
+	m := &Model{kernel: webKernel(), variances: []float64{0.2, 0.3, 0.2, 0.05, 0.1, 0.2, 0.09}}
 	s, err := NewSeries(monday, 10*time.Minute, span*144)
 	require.NoError(t, err)
 	rng := rand.New(rand.NewPCG(1, 3))

@@ -24,7 +24,7 @@ func Example() {
 			log.Fatal(err)
 		}
 	}
-	model, err := forecast.Web().Learn(context.Background(), series)
+	model, err := forecast.Learn(context.Background(), series)
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -28,7 +28,7 @@ func BenchmarkFit(b *testing.B) {
 				at := rng.Float64() * cells
 				s.Add(monday.Add(time.Duration(at*float64(time.Hour))), 5+math.Sin(at*math.Pi/12)+0.3*rng.NormFloat64())
 			}
-			m := &Model{kernel: Web(), variances: []float64{0.1, 0.2, 0.1, 0.01, 0.01, 0.01, 0.02}, bands: normalBands}
+			m := &Model{kernel: webKernel(), variances: []float64{0.1, 0.2, 0.1, 0.01, 0.01, 0.01, 0.02}, bands: normalBands}
 			b.ReportAllocs()
 			for b.Loop() {
 				if _, err := m.Fit(s); err != nil {
@@ -51,7 +51,7 @@ func learn(t *testing.T, step time.Duration, load func(days float64) float64) *F
 			require.NoError(t, s.Add(monday.Add(at), v))
 		}
 	}
-	m, err := Web().Learn(t.Context(), s)
+	m, err := Learn(t.Context(), s)
 	require.NoError(t, err)
 	f, err := m.Fit(s)
 	require.NoError(t, err)
@@ -116,7 +116,7 @@ func TestEmptyBeginning(t *testing.T) {
 			at := monday.Add(time.Duration(h) * time.Hour)
 			require.NoError(t, s.Add(at, (1+rng.NormFloat64()/20)*(3+rhythm(float64(h)/24))))
 		}
-		m, err := Web().Learn(t.Context(), s)
+		m, err := Learn(t.Context(), s)
 		require.NoError(t, err)
 		f, err := m.Fit(s)
 		require.NoError(t, err)
@@ -183,11 +183,11 @@ func TestBadInput(t *testing.T) {
 
 	short, err := NewSeries(monday, time.Hour, 90)
 	require.NoError(t, err)
-	_, err = Web().Learn(t.Context(), short)
+	_, err = Learn(t.Context(), short)
 	require.ErrorIs(t, err, errShort)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	_, err = Web().Learn(ctx, s)
+	_, err = Learn(ctx, s)
 	require.ErrorIs(t, err, context.Canceled)
 }
 

@@ -8,18 +8,18 @@ import (
 	"slices"
 )
 
-// A Kernel lists the components that a load may have. Their sizes are learned.
-type Kernel []part
+// A kernel lists the components that a load may have. Their sizes are learned.
+type kernel []part
 
 // A part is a component of a load. It has similar values at times that are close to each
 // other, or a number of periods apart; the longer ago, the less similar. All fields are in
 // days, except the roughness within a period.
 type part struct{ period, roughness, decay float64 }
 
-// Web returns a kernel for services that people use: daily and weekly rhythms that change
+// webKernel returns a kernel for services that people use: daily and weekly rhythms that change
 // over the months, and fluctuations of hours, days and months.
-func Web() Kernel {
-	return Kernel{{1, 0.7, 30}, {1, 0.7, 400}, {7, 0.15, 400}, {0, 1, 0.15}, {0, 1, 1}, {0, 1, 50}}
+func webKernel() kernel {
+	return kernel{{1, 0.7, 30}, {1, 0.7, 400}, {7, 0.15, 400}, {0, 1, 0.15}, {0, 1, 1}, {0, 1, 50}}
 }
 
 // covariance returns the covariance of two times at a distance in days, for a variance of
@@ -35,7 +35,7 @@ func (p part) covariance(days float64) float64 {
 }
 
 // spectra returns the eigenvalues of each part's covariance on a grid, for variances of 1.
-func (k Kernel) spectra(points int, a axis) (parts [][]float64) {
+func (k kernel) spectra(points int, a axis) (parts [][]float64) {
 	for _, p := range k {
 		t := newToeplitz(points, func(cells int) float64 { return p.covariance(a.days(float64(cells))) })
 		parts = append(parts, t.values)
@@ -45,7 +45,7 @@ func (k Kernel) spectra(points int, a axis) (parts [][]float64) {
 
 // A Model is what was learned about a load.
 type Model struct {
-	kernel    Kernel
+	kernel    kernel
 	variances []float64  // of the kernel's parts, and of the noise
 	weight    float64    // of the process relative to the smoothing
 	bands     [2]float64 // half the widths of the 80 and 95 % bands, in standard deviations
@@ -55,12 +55,12 @@ var errShort = errors.New("series: learning needs at least four days of observat
 
 // Learn learns the components of a series, which takes seconds for a few thousand cells. It
 // returns an error if the series is shorter than four days, or if ctx ends.
-func (k Kernel) Learn(ctx context.Context, s *Series) (*Model, error) {
+func Learn(ctx context.Context, s *Series) (*Model, error) {
 	days := (s.end - s.firstObserved()) / s.perDay()
 	if days < 4 {
 		return nil, errShort
 	}
-	m := &Model{kernel: k}
+	m := &Model{kernel: webKernel()}
 	if err := m.fitVariances(ctx, s.data(s.end)); err != nil {
 		return nil, err
 	}

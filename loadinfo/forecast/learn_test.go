@@ -61,7 +61,7 @@ func TestSharesAddUp(t *testing.T) {
 	s := seriesOf(t, time.Hour, 1, 5, 2, 7, 3)
 	r := newRegression(s.cells)
 	require.Equal(t, []float64{5, 88}, []float64{r.n, r.yy})
-	parts, v := Web()[2:4].spectra(len(r.b), s.axis), randomSigns(3, len(r.b))
+	parts, v := webKernel()[2:4].spectra(len(r.b), s.axis), randomSigns(3, len(r.b))
 	require.Subset(t, []float64{-1, 1}, v[0])
 	for _, variances := range [][]float64{{1, 2, 3}, {5, 1, 2}} {
 		r.set(parts, variances)
@@ -80,7 +80,7 @@ func TestNoiseIsLearned(t *testing.T) {
 		x := rng.Float64()
 		d.cells[i%60].add(x, 2*rhythm((float64(i%60)+x)/24)+0.5*rng.NormFloat64())
 	}
-	m := &Model{kernel: Kernel{{1, 2, 400}, {0, 1, 0.15}}}
+	m := &Model{kernel: kernel{{1, 2, 400}, {0, 1, 0.15}}}
 	require.NoError(t, m.fitVariances(t.Context(), d))
 	require.InEpsilon(t, 0.25, m.noise(), 0.1)
 	require.Greater(t, m.variances[0], 1.0, "there is a daily rhythm")
@@ -93,7 +93,7 @@ func TestBandsWouldHaveHeld(t *testing.T) {
 		loads[i] = 20 + 10*rhythm(float64(i)/8) + rng.NormFloat64()
 	}
 	loads[50] = math.NaN()
-	s, m := seriesOf(t, 3*time.Hour, loads...), &Model{kernel: Web()[:1], variances: []float64{0.1, 0.01}, weight: -1}
+	s, m := seriesOf(t, 3*time.Hour, loads...), &Model{kernel: webKernel()[:1], variances: []float64{0.1, 0.01}, weight: -1}
 	require.NoError(t, m.calibrate(t.Context(), s, 4))
 	require.GreaterOrEqual(t, m.weight, 0.0)
 	var within [2]int
@@ -141,7 +141,7 @@ func TestOldCellsAreForgotten(t *testing.T) {
 
 func TestOnlyTheFutureIsMixedWithTheSmoothing(t *testing.T) {
 	s := seriesOf(t, 6*time.Hour, 1, 9, 4, 2, 2, 8, 5, 3)
-	f, err := (&Model{kernel: Web()[3:4], variances: []float64{1, 1e-6}, weight: 0.25, bands: normalBands}).Fit(s)
+	f, err := (&Model{kernel: webKernel()[3:4], variances: []float64{1, 1e-6}, weight: 0.25, bands: normalBands}).Fit(s)
 	require.NoError(t, err)
 	require.InEpsilon(t, 3, f.At(s.time(7)).Mean, 0.15)
 	process, _ := f.process(8)
@@ -152,7 +152,7 @@ func TestOnlyTheFutureIsMixedWithTheSmoothing(t *testing.T) {
 }
 
 func TestCalibrationLooksOnlyADayAhead(t *testing.T) {
-	s, m := seriesOf(t, day, 1, 9, 4, 5), &Model{kernel: Web()[4:5], variances: []float64{0.1, 0.01}}
+	s, m := seriesOf(t, day, 1, 9, 4, 5), &Model{kernel: webKernel()[4:5], variances: []float64{0.1, 0.01}}
 	require.NoError(t, m.calibrate(t.Context(), s, 1))
 	require.InDelta(t, 0.2, m.fit(s, 3).PValue(s.time(3), 5), 1e-3, "the only error is the edge of the band")
 }
@@ -161,7 +161,7 @@ func TestLearningNeedsFourWholeDays(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	for days, want := range map[int]error{3: errShort, 4: context.Canceled} {
-		m, err := Web().Learn(ctx, seriesOf(t, day, make([]float64, days)...))
+		m, err := Learn(ctx, seriesOf(t, day, make([]float64, days)...))
 		require.ErrorIs(t, err, want)
 		require.Nil(t, m)
 	}
@@ -178,7 +178,7 @@ func TestLimitsOfASeries(t *testing.T) {
 func TestSolutionForZerosIsZero(t *testing.T) {
 	s := seriesOf(t, time.Hour, 1, 5, 2)
 	r := newRegression(s.cells)
-	r.set(Web()[:1].spectra(len(r.b), s.axis), []float64{1, 1})
+	r.set(webKernel()[:1].spectra(len(r.b), s.axis), []float64{1, 1})
 	x := make([]float64, len(r.b))
 	r.solve(x, slices.Clone(x), 1e-3)
 	require.Zero(t, dot(x, x))

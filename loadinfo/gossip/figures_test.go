@@ -249,7 +249,7 @@ func measureDissemination(t *testing.T, hosts []*testHost) (ticks []float64) {
 		for i := begin; i < min(begin+together, 10); i++ {
 			h := hosts[i*len(hosts)/10]
 			changes = append(changes, &change{of: h, id: h.id(), before: h.g.queue.entry(h.id()).made})
-			h.table.SetHealthy("www", false)
+			h.table.SetHealth("www", false, false)
 		}
 		within(t, time.Minute, func() bool {
 			for _, c := range changes {
@@ -259,7 +259,7 @@ func measureDissemination(t *testing.T, hosts []*testHost) (ticks []float64) {
 		})
 		for _, c := range changes {
 			ticks = append(ticks, float64(c.took)/float64(c.of.g.cfg.Interval))
-			c.of.table.SetHealthy("www", true)
+			c.of.table.SetHealth("www", true, false)
 		}
 		advance(777 * time.Millisecond)
 	}

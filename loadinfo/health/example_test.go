@@ -21,7 +21,7 @@ func ExampleChecker() {
 	defer cancel()
 	checker := health.Checker{
 		Services: []health.Target{{Name: "db", Check: health.TCP(server.Addr().String())}},
-		Report: func(service string, healthy bool) { // a program passes its board's SetHealthy
+		Report: func(service string, healthy, _ bool) { // a program passes the SetHealth of its loadinfo.Table
 			if healthy {
 				fmt.Println(service, "is healthy")
 				cancel()

@@ -9,7 +9,7 @@
 //	c := health.Checker{Services: []health.Target{
 //		{Name: "www", Check: health.HTTP("http://127.0.0.1:80/healthz", health.HTTPOptions{})},
 //		{Name: "db", Check: health.TCP("127.0.0.1:5432")},
-//	}, Report: board.SetHealthy}
+//	}, Report: table.SetHealth}
 //	err := c.Run(ctx)
 package health
 
@@ -136,14 +136,11 @@ const (
 type Checker struct {
 	// Services lists what to check.
 	Services []Target
-	// Report is called with each new verdict: the first one, and each change. Several
-	// goroutines call it, but for one service only one at a time. A board's
-	// (*loadinfo.Table).SetHealthy fits. It or ReportSlow is required.
-	Report func(service string, healthy bool)
-	// ReportSlow is like Report, but also tells timeouts from other failures, and is called when
-	// either changes. A healthy service is slow if its last check timed out. An unhealthy one is
-	// if all of its failures were timeouts, so that it may merely be busy. A board's SetHealth fits.
-	ReportSlow func(service string, healthy, slow bool)
+	// Report is called with a service's first verdict, and whenever healthy or slow changes. A healthy service
+	// is slow if its last check timed out. An unhealthy one is slow if all its failures were timeouts, so it
+	// may merely be busy. Several goroutines call Report, but only one at a time for each service. The method
+	// SetHealth of a loadinfo.Table fits. Required.
+	Report func(service string, healthy, slow bool)
 	// Logger gets each change with its reason; nil means slog.Default. A verdict that an earlier Run has
 	// logged is no change.
 	Logger *slog.Logger
@@ -174,8 +171,8 @@ func (c *Checker) Run(ctx context.Context) error {
 
 // targetsWithDefaults returns the services with their defaults.
 func (c *Checker) targetsWithDefaults() ([]Target, error) {
-	if c.Report == nil && c.ReportSlow == nil {
-		return nil, errors.New("health: Checker.Report is nil: want a function such as a board's SetHealthy")
+	if c.Report == nil {
+		return nil, errors.New("health: Checker.Report is nil: want a function such as the SetHealth of a loadinfo.Table")
 	}
 	names := map[string]bool{}
 	var list []Target
@@ -226,11 +223,8 @@ func (c *Checker) checkLoop(ctx context.Context, s Target, logged *verdict) {
 		wasSlow := v.isSlow()
 		changed := v.add(err == nil)
 		v.recordFailure(err)
-		if c.ReportSlow != nil && (changed || v.isSlow() != wasSlow) {
-			c.ReportSlow(s.Name, v.healthy, v.isSlow())
-		}
-		if changed && c.Report != nil {
-			c.Report(s.Name, v.healthy)
+		if changed || v.isSlow() != wasSlow {
+			c.Report(s.Name, v.healthy, v.isSlow())
 		}
 		if !logged.known || logged.healthy != v.healthy {
 			*logged = v

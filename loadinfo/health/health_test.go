@@ -80,7 +80,7 @@ func TestChecker(t *testing.T) {
 		var down, hang atomic.Bool
 		var mu sync.Mutex
 		var times []time.Time
-		c := Checker{Report: table.SetHealthy, Logger: quiet(), Services: []Target{{Name: "www", Check: func(ctx context.Context) error {
+		c := Checker{Report: table.SetHealth, Logger: quiet(), Services: []Target{{Name: "www", Check: func(ctx context.Context) error {
 			mu.Lock()
 			times = append(times, time.Now())
 			mu.Unlock()
@@ -128,7 +128,7 @@ func TestNothingToCheck(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()
-		c := Checker{Report: func(string, bool) {}}
+		c := Checker{Report: func(string, bool, bool) {}}
 		require.NoError(t, c.Run(ctx))
 		require.Error(t, ctx.Err(), "not before")
 	})
@@ -136,7 +136,7 @@ func TestNothingToCheck(t *testing.T) {
 
 func TestBrokenOffCheckIsNoVerdict(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := Checker{Logger: quiet(), Report: func(string, bool) { t.Error("a verdict") }, Services: []Target{{
+		c := Checker{Logger: quiet(), Report: func(string, bool, bool) { t.Error("a verdict") }, Services: []Target{{
 			Name: "www", Check: func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() },
 		}}}
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
@@ -203,7 +203,7 @@ func TestHTTP(t *testing.T) {
 
 func TestErrors(t *testing.T) {
 	check := func(context.Context) error { return nil }
-	report := func(string, bool) {}
+	report := func(string, bool, bool) {}
 	for want, c := range map[string]Checker{
 		"Report is nil":                 {},
 		"without a Name":                {Report: report, Services: []Target{{Check: check}}},
@@ -235,7 +235,7 @@ func TestChangesAreLoggedWithTheirReason(t *testing.T) {
 		}
 		c := Checker{
 			Services: []Target{{Name: "www", Check: check, Schedule: Schedule{Rise: 1, Timeout: defaultInterval}}},
-			Report:   func(string, bool) {}, Logger: slog.New(slog.NewTextHandler(&log, nil)),
+			Report:   func(string, bool, bool) {}, Logger: slog.New(slog.NewTextHandler(&log, nil)),
 		}
 		require.NoError(t, c.Run(ctx))
 		require.True(t, ended, "Run waits for its checks")
@@ -272,7 +272,7 @@ func TestDefaultsNeedSeveralResults(t *testing.T) {
 			}
 			return nil
 		}
-		c := Checker{Services: []Target{{Name: "www", Check: check}}, Logger: quiet(), Report: func(string, bool) { changes = append(changes, calls) }}
+		c := Checker{Services: []Target{{Name: "www", Check: check}}, Logger: quiet(), Report: func(string, bool, bool) { changes = append(changes, calls) }}
 		require.NoError(t, c.Run(ctx))
 		require.Equal(t, []int{1, 3, 6}, changes)
 		require.Equal(t, defaultInterval/2, timeout)
@@ -302,7 +302,7 @@ func TestNextRunLogsOnlyChanges(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log bytes.Buffer
 		reports := 0
-		c := Checker{Report: func(string, bool) { reports++ }, Logger: slog.New(slog.NewTextHandler(&log, nil))}
+		c := Checker{Report: func(string, bool, bool) { reports++ }, Logger: slog.New(slog.NewTextHandler(&log, nil))}
 		for _, result := range []error{nil, nil, io.EOF, io.EOF, nil} {
 			c.Services = []Target{{Name: "www", Check: func(context.Context) error { return result }}}
 			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)

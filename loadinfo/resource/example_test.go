@@ -15,7 +15,7 @@ func ExampleRegistry() {
 	r := resource.NewRegistry()
 	if err := errors.Join(
 		r.Add(resource.Resource{Name: "encoders", Meter: encoders}),
-		r.SetService(resource.Service{Name: "video", Demand: map[string]float64{"encoders": 2}, Healthy: true}),
+		r.SetService(resource.Service{Name: "video", Demand: map[string]float64{"encoders": 2}}),
 	); err != nil {
 		log.Fatal(err)
 	}

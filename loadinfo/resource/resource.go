@@ -91,8 +91,6 @@ type Service struct {
 	// Demand is what a connection needs of each resource, by the resource's name and in its
 	// unit. Resources that are not listed are not needed.
 	Demand map[string]float64
-	// Healthy is true if the server answers.
-	Healthy bool
 }
 
 // A Registry holds resources and services. Several goroutines may call its methods at once.

@@ -86,7 +86,7 @@ func TestLoadFactor(t *testing.T) {
 	cpu, net := &gauge{Use: Use{0.5, 1}}, &gauge{Use: Use{0.8, 1}}
 	r := registry(t, map[string]*gauge{CPU: cpu, Network: net})
 	set := func(demand map[string]float64) {
-		require.NoError(t, r.SetService(Service{Name: "www", Demand: demand, Healthy: true}))
+		require.NoError(t, r.SetService(Service{Name: "www", Demand: demand}))
 	}
 	factor := func() float64 {
 		r.Sample(at(0))

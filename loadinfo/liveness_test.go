@@ -206,9 +206,9 @@ func TestSince(t *testing.T) {
 	}
 	require.Equal(t, time.Duration(1), own(0))
 	require.Equal(t, time.Minute, own(time.Minute))
-	b.SetHealthy("www", false)
+	b.SetHealth("www", false, false)
 	require.Zero(t, own(time.Minute))
-	b.SetHealthy("www", true)
+	b.SetHealth("www", true, false)
 	b.Tick(at(2 * time.Minute))
 	require.Equal(t, time.Minute, own(3*time.Minute), "since it recovered")
 	require.NoError(t, b.SetSelf(serving))
