@@ -19,29 +19,31 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// nowhere is a tunnel, or any other part, that never receives anything.
-type nowhere struct{ closed chan struct{} }
+// nullDevice is a tunnel, or any other part, that never receives anything.
+type nullDevice struct{ closed chan struct{} }
 
-func (n nowhere) Read([]dpr.Packet) (int, error)       { <-n.closed; return 0, os.ErrClosed }
-func (n nowhere) Write(pkts []dpr.Packet) (int, error) { return len(pkts), nil }
+func (n nullDevice) Read([]dpr.Packet) (int, error)       { <-n.closed; return 0, os.ErrClosed }
+func (n nullDevice) Write(pkts []dpr.Packet) (int, error) { return len(pkts), nil }
 
-func (n nowhere) ReadFromUDPAddrPort([]byte) (int, netip.AddrPort, error) {
+func (n nullDevice) ReadFromUDPAddrPort([]byte) (int, netip.AddrPort, error) {
 	<-n.closed
 	return 0, netip.AddrPort{}, net.ErrClosed
 }
-func (n nowhere) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error) { return len(b), nil }
+func (n nullDevice) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error) { return len(b), nil }
 
-func (n nowhere) Accept() (net.Conn, error)                              { <-n.closed; return nil, net.ErrClosed }
-func (n nowhere) Addr() net.Addr                                         { return new(net.TCPAddr) }
-func (n nowhere) SetPeers([]dpr.Peer) error                              { return nil }
-func (n nowhere) HandleControl(func(dpr.PeerID, []byte))                 {}
-func (n nowhere) WriteControl([]gue.Control)                             {}
-func (n nowhere) PollControl() bool                                      { return true }
-func (n nowhere) SetKeys(...gue.Key) error                               { return nil }
-func (n nowhere) Stats() (none gue.Stats)                                { return none }
-func (n nowhere) dial(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed }
+func (n nullDevice) Accept() (net.Conn, error)              { <-n.closed; return nil, net.ErrClosed }
+func (n nullDevice) Addr() net.Addr                         { return new(net.TCPAddr) }
+func (n nullDevice) SetPeers([]dpr.Peer) error              { return nil }
+func (n nullDevice) HandleControl(func(dpr.PeerID, []byte)) {}
+func (n nullDevice) WriteControl([]gue.Control)             {}
+func (n nullDevice) PollControl() bool                      { return true }
+func (n nullDevice) SetKeys(...gue.Key) error               { return nil }
+func (n nullDevice) Stats() (none gue.Stats)                { return none }
+func (n nullDevice) dial(context.Context, netip.AddrPort) (net.Conn, error) {
+	return nil, net.ErrClosed
+}
 
-func (n nowhere) Close() error {
+func (n nullDevice) Close() error {
 	select {
 	case <-n.closed:
 	default:
@@ -53,9 +55,9 @@ func (n nowhere) Close() error {
 // shortPeriod is the report period of a node without peers.
 const shortPeriod = 50 * time.Millisecond
 
-// alone returns the parts of a node without peers.
-func alone() (node.Config, node.Host) {
-	n := nowhere{make(chan struct{})}
+// singleNodeParts returns the parts of a node without peers.
+func singleNodeParts() (node.Config, node.Host) {
+	n := nullDevice{make(chan struct{})}
 	return node.Config{
 			ID:       "a",
 			Addr:     netip.MustParseAddr("198.18.0.1"),
@@ -67,19 +69,19 @@ func alone() (node.Config, node.Host) {
 		}
 }
 
-// counting is a kernel that counts connections.
-type counting struct {
+// countingDatapath is a kernel that counts connections.
+type countingDatapath struct {
 	datapathtest.Idle
 	sockets tracking.SocketCounts
 }
 
-func (c counting) Sockets(string) tracking.SocketCounts { return c.sockets }
+func (c countingDatapath) Sockets(string) tracking.SocketCounts { return c.sockets }
 
-// lonely is a node whose host counts sockets as given.
-func lonely(t *testing.T, sockets tracking.SocketCounts) *node.Node {
+// newCountingNode is a node whose host counts sockets as given.
+func newCountingNode(t *testing.T, sockets tracking.SocketCounts) *node.Node {
 	t.Helper()
-	cfg, host := alone()
-	host = host.On(counting{sockets: sockets})
+	cfg, host := singleNodeParts()
+	host = host.WithSystem(countingDatapath{sockets: sockets})
 	n, err := node.New(cfg, host)
 	require.NoError(t, err)
 	t.Cleanup(func() {
@@ -93,7 +95,7 @@ func lonely(t *testing.T, sockets tracking.SocketCounts) *node.Node {
 func TestDrainedWaitsForConnections(t *testing.T) {
 	t.Parallel()
 	live := new(atomic.Int32)
-	n := lonely(t, tracking.SocketCounts{Live: live})
+	n := newCountingNode(t, tracking.SocketCounts{Live: live})
 	live.Store(1)
 	n.Engine().Tick(time.Now())
 	n.Drain(node.StopServing)
@@ -108,7 +110,7 @@ func TestDrainedWaitsForConnections(t *testing.T) {
 
 // A host that is only devices and sockets has the engine's word on what it serves.
 func TestEngineCountsWithoutAKernel(t *testing.T) {
-	cfg, host := alone()
+	cfg, host := singleNodeParts()
 	cfg.Services = append(cfg.Services, node.Service{Name: "dns", Proto: dpr.UDP, Port: 53})
 	n, err := node.New(cfg, host)
 	require.NoError(t, err)

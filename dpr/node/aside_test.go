@@ -7,18 +7,18 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestRouterStepsAsideForAWhile(t *testing.T) {
+func TestSlowRouterFailsOpenForAWhile(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		now := time.Now()
 		n.sendHeartbeat(now)
-		require.Zero(t, s.asides)
-		n.lag.note(now)
-		n.sendHeartbeat(now.Add(kernelServesFor - 1))
-		n.sendHeartbeat(now.Add(kernelServesFor))
-		require.Equal(t, 1, s.asides)
-		require.True(t, n.checkLag(now.Add(kernelServesFor+time.Second)), "the repeats of the last SYNs stay, too")
+		require.Zero(t, s.failOpens)
+		n.lag.record(now)
+		n.sendHeartbeat(now.Add(failOpenFor - 1))
+		n.sendHeartbeat(now.Add(failOpenFor))
+		require.Equal(t, 1, s.failOpens)
+		require.True(t, n.checkLag(now.Add(failOpenFor+time.Second)), "the repeats of the last SYNs stay, too")
 		require.Contains(t, s.logged(), "router-behind")
-		require.False(t, n.checkLag(now.Add(engineKeepsFor)))
+		require.False(t, n.checkLag(now.Add(serveLocallyFor)))
 		require.Contains(t, s.logged(), "router-keeps-up")
 	})
 }

@@ -26,7 +26,7 @@ func (w *world) requireAsNew(t *testing.T, open ...io.Closer) {
 	}
 	w.awaitAllUp(t)
 
-	told := make(map[*host]uint64) // of the hosts that redirect
+	responses := make(map[*host]uint64) // of the hosts that redirect
 	var fresh []*conn
 	for _, h := range w.hosts {
 		before, to := h.view(t), w.hosts[h.sendsTo]
@@ -34,11 +34,11 @@ func (w *world) requireAsNew(t *testing.T, open ...io.Closer) {
 			fresh = append(fresh, servedBy(t, w.client, h.at(port), h.Name()))
 			continue
 		}
-		told[h] = before.QueryResponses
+		responses[h] = before.QueryResponses
 		fresh = append(fresh, h.redirect(t, to.Name()))
 	}
 	w.awaitViews(t, "queries about the new connections get responses", func(c *assert.CollectT, h *host, v view.View) {
-		if before, redirects := told[h]; redirects {
+		if before, redirects := responses[h]; redirects {
 			assert.Greater(c, v.QueryResponses, before, "on %s", h.Name())
 		}
 	})

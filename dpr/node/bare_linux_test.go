@@ -45,11 +45,11 @@ func (h *bareHost) nic(t *testing.T, name string) netlink.Link {
 	return nic
 }
 
-// linuxAt returns a host with nothing open yet. The first of its service's addresses is the node address.
-func linuxAt(addrs ...string) *linux {
+// openerAt returns a host with nothing open yet. The first of its service's addresses is the node address.
+func openerAt(addrs ...string) *opener {
 	cfg := smallConfig()
 	cfg.Addr, cfg.Services[0].Addrs, cfg.MaxFlows = ips(addrs[0])[0], ips(addrs...), 1024
 	cfg.Datapath = BPF
 	cfg, _ = cfg.withDefaults() // some tests need addresses that it refuses
-	return &linux{cfg: cfg}
+	return &opener{cfg: cfg}
 }

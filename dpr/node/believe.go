@@ -20,28 +20,28 @@ const (
 	maxAliases = 3072
 )
 
-// believe returns the peers whose reports are plausible, each with only the addresses that it may claim.
-func (s *setup) believe(kernel network.Stack, said map[string]loadinfo.Member) (map[string]loadinfo.Member, error) {
-	peers := make(map[string]loadinfo.Member, len(said))
-	for id, m := range said {
-		if why := s.doubt(&m); why != "" {
+// filterPeers returns the peers whose reports are plausible, each with only the addresses that it may claim.
+func (s *setup) filterPeers(facts network.Stack, reported map[string]loadinfo.Member) (map[string]loadinfo.Member, error) {
+	peers := make(map[string]loadinfo.Member, len(reported))
+	for id, m := range reported {
+		if why := s.whyInvalidPeer(&m); why != "" {
 			s.Logger.Warn("a peer's report is invalid, so it gets no connections", "peer", id, "node", m.Node, "why", why)
 			continue
 		}
 		peers[id] = m
 	}
-	s.warnOfShared(peers)
-	return peers, s.limitAliases(kernel, peers)
+	s.logSharedFrontends(peers)
+	return peers, s.limitAliases(facts, peers)
 }
 
-// warnOfShared names the hosts that are dialled at the same address.
-func (s *setup) warnOfShared(peers map[string]loadinfo.Member) {
+// logSharedFrontends names the hosts that are dialled at the same address.
+func (s *setup) logSharedFrontends(peers map[string]loadinfo.Member) {
 	hosts := make(map[netip.Addr][]string)
-	for _, a := range s.dialled() {
+	for _, a := range s.frontendAddrs() {
 		hosts[a] = []string{s.ID}
 	}
 	for id, m := range peers {
-		for _, a := range unique(slices.Clone(m.Frontends)) {
+		for _, a := range sortUnique(slices.Clone(m.Frontends)) {
 			hosts[a] = append(hosts[a], id)
 		}
 	}
@@ -54,50 +54,50 @@ func (s *setup) warnOfShared(peers map[string]loadinfo.Member) {
 
 // limitAliases reduces each peer's addresses to those that this host may answer from on its behalf. It
 // also removes addresses that this host is dialled at itself.
-func (s *setup) limitAliases(kernel network.Stack, peers map[string]loadinfo.Member) error {
+func (s *setup) limitAliases(facts network.Stack, peers map[string]loadinfo.Member) error {
 	var all []netip.Addr
 	nodes := make(map[netip.Addr]string, len(peers))
 	for id, m := range peers {
 		all, nodes[m.Node.Addr()] = append(all, m.Frontends...), id
 	}
-	foreign, err := kernel.FilterPeerAddrs(unique(all), s.dialled())
+	allowed, err := facts.FilterPeerAddrs(sortUnique(all), s.frontendAddrs())
 	if err != nil {
 		return fmt.Errorf("addresses of peers: %w", err)
 	}
-	own := s.dialled()
+	own := s.frontendAddrs()
 	for id, m := range peers {
-		var doubts []string
-		some := slices.Clone(m.Frontends[:min(len(m.Frontends), max(1, maxAliases/len(peers)))])
-		m.Frontends = slices.DeleteFunc(some, func(a netip.Addr) bool {
+		var problems []string
+		limited := slices.Clone(m.Frontends[:min(len(m.Frontends), max(1, maxAliases/len(peers)))])
+		m.Frontends = slices.DeleteFunc(limited, func(a netip.Addr) bool {
 			if subnet.Covered(own, a) || slices.ContainsFunc(own, func(b netip.Addr) bool { return subnet.Covers(a, b) }) {
 				return true
 			}
-			why := s.doubtAlias(kernel, &m, a)
-			_, isForeign := slices.BinarySearchFunc(foreign, a, netip.Addr.Compare)
+			why := s.whyInvalidAlias(facts, &m, a)
+			_, isAllowed := slices.BinarySearchFunc(allowed, a, netip.Addr.Compare)
 			switch {
 			case why != "":
-			case !isForeign:
+			case !isAllowed:
 				why = "it is an address of this host, or its default gateway"
 			case nodes[a] != "" && nodes[a] != id:
 				why = "it belongs to another host"
 			}
 			if why != "" {
-				doubts = append(doubts, fmt.Sprintf("%v: %s", a, why))
+				problems = append(problems, fmt.Sprintf("%v: %s", a, why))
 			}
 			return why != ""
 		})
-		if peers[id] = m; len(doubts) > 0 {
-			s.Logger.Warn("cannot serve connections for some of a peer's addresses", "peer", id, "addrs", doubts)
+		if peers[id] = m; len(problems) > 0 {
+			s.Logger.Warn("cannot serve connections for some of a peer's addresses", "peer", id, "addrs", problems)
 		}
 	}
 	return nil
 }
 
-// doubt returns why a host cannot be a peer, or "" if it can.
-func (s *setup) doubt(m *loadinfo.Member) string {
+// whyInvalidPeer returns why a host cannot be a peer, or "" if it can.
+func (s *setup) whyInvalidPeer(m *loadinfo.Member) string {
 	at := m.Node.Addr()
 	switch {
-	case !unicast(at) || at.IsLoopback() || at.Is4() != s.Addr.Unmap().Is4() || at == s.Addr.Unmap():
+	case !isUnicast(at) || at.IsLoopback() || at.Is4() != s.Addr.Unmap().Is4() || at == s.Addr.Unmap():
 		return "its address is not usable from this host"
 	case m.Node.Port() != s.TunnelPort:
 		return "its tunnel_port differs from this host's"
@@ -107,9 +107,9 @@ func (s *setup) doubt(m *loadinfo.Member) string {
 	return ""
 }
 
-// doubtAlias returns why this host must not answer from a peer's address, or "" if it may. The peer's
+// whyInvalidAlias returns why this host must not answer from a peer's address, or "" if it may. The peer's
 // node address has already been verified.
-func (s *setup) doubtAlias(kernel network.Stack, m *loadinfo.Member, a netip.Addr) string {
+func (s *setup) whyInvalidAlias(facts network.Stack, m *loadinfo.Member, a netip.Addr) string {
 	switch {
 	case !a.IsGlobalUnicast():
 		return "no client can dial it"
@@ -117,7 +117,7 @@ func (s *setup) doubtAlias(kernel network.Stack, m *loadinfo.Member, a netip.Add
 		if !slices.ContainsFunc(s.AliasPrefixes, func(p netip.Prefix) bool { return p.Contains(a) }) {
 			return "it is outside alias_prefixes"
 		}
-	case a != m.Node.Addr() && !kernel.OnLinkPrefix(a).IsValid():
+	case a != m.Node.Addr() && !facts.OnLinkPrefix(a).IsValid():
 		return "it is not on a network of this host's services: add its network to alias_prefixes"
 	}
 	return ""

@@ -37,9 +37,9 @@ func TestWhomAPeerSpeaksFor(t *testing.T) {
 	all6 := netip.MustParsePrefix("2001:db8::/32")
 	management := netip.MustParseAddr("192.0.2.250") // another address of this host
 	for name, tt := range map[string]struct {
-		node, dialled string
-		prefixes      []netip.Prefix
-		want          bool
+		node, frontend string
+		prefixes       []netip.Prefix
+		want           bool
 	}{
 		"on this host's network":               {"192.0.2.2", "192.0.2.3", nil, true},
 		"where it is":                          {"198.51.100.2", "198.51.100.2", nil, true},
@@ -63,8 +63,8 @@ func TestWhomAPeerSpeaksFor(t *testing.T) {
 				Services: []Service{{Name: "web", Port: 80, Addrs: []netip.Addr{own, netip.MustParseAddr("2001:db8:1::"), netip.MustParseAddr("2001:db8:3::1")}}},
 			}
 			kernel := onNetwork{Prefix: network, own: []netip.Addr{own, management}}
-			addr := netip.MustParseAddr(tt.dialled)
-			peers, err := (&setup{Config: cfg}).believe(kernel, map[string]loadinfo.Member{
+			addr := netip.MustParseAddr(tt.frontend)
+			peers, err := (&setup{Config: cfg}).filterPeers(kernel, map[string]loadinfo.Member{
 				"peer":  {ID: "peer", Node: netip.AddrPortFrom(netip.MustParseAddr(tt.node), 6080), Frontends: []netip.Addr{addr}},
 				"other": {ID: "other", Node: netip.MustParseAddrPort("192.0.2.9:6080")},
 			})
@@ -76,33 +76,33 @@ func TestWhomAPeerSpeaksFor(t *testing.T) {
 }
 
 // A host is not a peer if it reports an impossible address, or has the ID of a configured server.
-func TestWhoCannotBeAPeer(t *testing.T) {
+func TestInvalidPeersAreFiltered(t *testing.T) {
 	cfg := Config{
 		Addr: netip.MustParseAddr("192.0.2.1"), TunnelPort: 6080, Logger: slog.New(slog.DiscardHandler),
 		NATBackends: []NATBackend{{ID: "plain"}},
 	}
-	said := make(map[string]loadinfo.Member)
+	reported := make(map[string]loadinfo.Member)
 	for _, at := range []string{
 		"192.0.2.2:6080", "192.0.2.2:6081", "192.0.2.2:0", "127.0.0.1:6080", "0.0.0.0:6080", "224.0.0.1:6080",
 		"192.0.2.1:6080", "[2001:db8::2]:6080", "[fe80::1]:6080", "[::]:6080",
 	} {
-		said[at] = loadinfo.Member{ID: at, Node: netip.MustParseAddrPort(at)}
+		reported[at] = loadinfo.Member{ID: at, Node: netip.MustParseAddrPort(at)}
 	}
-	said["plain"] = loadinfo.Member{ID: "plain", Node: netip.MustParseAddrPort("192.0.2.3:6080")}
-	peers, err := (&setup{Config: cfg}).believe(datapathtest.Idle{}, said)
+	reported["plain"] = loadinfo.Member{ID: "plain", Node: netip.MustParseAddrPort("192.0.2.3:6080")}
+	peers, err := (&setup{Config: cfg}).filterPeers(datapathtest.Idle{}, reported)
 	require.NoError(t, err)
 	require.Equal(t, []string{"192.0.2.2:6080"}, slices.Collect(maps.Keys(peers)))
 }
 
-func TestFirstDoubtIsLogged(t *testing.T) {
+func TestFirstProblemOfAnAliasIsLogged(t *testing.T) {
 	s, loopback := new(stub), ips("127.0.0.1")
 	require.NoError(t, s.node(t).current.Load().limitAliases(onNetwork{own: loopback}, map[string]loadinfo.Member{"b": {Frontends: loopback}}))
 	require.Contains(t, s.logged(), "no client can dial it")
 }
 
-func TestSharedAddressIsNamed(t *testing.T) {
+func TestSharedAddressIsLogged(t *testing.T) {
 	s := new(stub)
-	_, err := s.node(t).current.Load().believe(s, map[string]loadinfo.Member{
+	_, err := s.node(t).current.Load().filterPeers(s, map[string]loadinfo.Member{
 		"b": {ID: "b", Node: addrPorts("192.0.2.2:6080")[0], Frontends: ips("192.0.2.1", "192.0.2.2", "192.0.2.2")},
 	})
 	require.NoError(t, err)

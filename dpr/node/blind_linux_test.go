@@ -16,8 +16,8 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// live returns this process's live memory in bytes, excluding fixed-size tables and the race detector.
-func live() int {
+// liveMemory returns this process's live memory in bytes, excluding fixed-size tables and the race detector.
+func liveMemory() int {
 	runtime.GC()
 	var m runtime.MemStats
 	runtime.ReadMemStats(&m)
@@ -37,12 +37,12 @@ func TestBlindAttacks(t *testing.T) {
 		table = 20_000
 		real  = 100
 	)
-	w, a, _ := redirecting(t, false, func(c *node.Config) { c.MaxFlows, c.SYNRate = table, -1 })
+	w, a, _ := newRedirectingWorld(t, false, func(c *node.Config) { c.MaxFlows, c.SYNRate = table, -1 })
 	conns := make([]*conn, real)
 	for i := range conns {
 		conns[i] = servedBy(t, w.client, a.at(port), "b")
 	}
-	eventually(t, "all are confirmed", func() bool { return a.flows(dpr.Established) == real })
+	eventually(t, "all are confirmed", func() bool { return a.countFlows(dpr.Established) == real })
 	requireAlive := func() {
 		for _, c := range conns {
 			require.NoError(t, c.echo())
@@ -80,7 +80,7 @@ func TestBlindAttacks(t *testing.T) {
 			require.NoError(t, w.evil.Send(dprtest.TCP(from, a.at(port), dprtest.Options{Flags: dprtest.SYN, Seq: seq})))
 			require.NoError(t, w.evil.Send(dprtest.TCP(from, a.at(port), dprtest.Options{Flags: dprtest.ACK, Seq: seq + 1, Ack: 1})))
 			if i == *pairs/2 { // the table is full, so memory should stop growing
-				before = live()
+				before = liveMemory()
 			}
 			if i%(*pairs/10) == 0 {
 				requireAlive()
@@ -89,7 +89,7 @@ func TestBlindAttacks(t *testing.T) {
 		requireAlive()
 		growth := 0
 		eventually(t, "no more memory is used than halfway, once the queries have ended", func() bool {
-			growth = live() - before
+			growth = liveMemory() - before
 			return growth < 4<<20
 		})
 		t.Logf("%d pairs, %d bytes more: %d flows, %v", *pairs, growth, a.node.Status().Engine.Flows, a.node.Status().FlowQueries)

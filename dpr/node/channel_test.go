@@ -16,7 +16,7 @@ import (
 )
 
 // A peer's answer counts only for the addresses that it was asked about.
-func TestOnlyWhatWasAskedIsEntered(t *testing.T) {
+func TestSyncInstallsOnlyRequestedFrontends(t *testing.T) {
 	own, other := netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("192.0.2.2")
 	engine, err := dpr.New(dpr.Config{Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{own, other}}}})
 	require.NoError(t, err)
@@ -24,57 +24,57 @@ func TestOnlyWhatWasAskedIsEntered(t *testing.T) {
 	require.NoError(t, engine.SetPeers([]dpr.Peer{{Name: "b"}}))
 	n := &Node{engine: engine}
 	client := netip.MustParseAddrPort("203.0.113.1:1")
-	flow := func(a netip.Addr, port uint16, s dpr.FlowState) servedFlows {
-		return servedFlows{servedAt{dpr.TCP, netip.AddrPortFrom(a, port), s}, []netip.AddrPort{client}}
+	flow := func(a netip.Addr, port uint16, s dpr.FlowState) flowGroup {
+		return flowGroup{flowGroupKey{dpr.TCP, netip.AddrPortFrom(a, port), s}, []netip.AddrPort{client}}
 	}
-	n.installFlows("b", []servedFlows{
+	n.installFlows("b", []flowGroup{
 		flow(other, 80, dpr.Established), flow(own, 81, dpr.Established), flow(own, 80, dpr.Embryonic), flow(own, 80, 99),
-		{servedAt{Proto: dpr.TCP, State: dpr.Established}, []netip.AddrPort{{}}},
+		{flowGroupKey{Proto: dpr.TCP, State: dpr.Established}, []netip.AddrPort{{}}},
 	}, []netip.Addr{own})
 	require.Empty(t, slices.Collect(engine.Flows(time.Now())))
-	n.installFlows("b", []servedFlows{flow(own, 80, dpr.Established)}, []netip.Addr{own})
+	n.installFlows("b", []flowGroup{flow(own, 80, dpr.Established)}, []netip.Addr{own})
 	flows := slices.Collect(engine.Flows(time.Now()))
 	require.Len(t, flows, 1)
 	require.Equal(t, []any{client, netip.AddrPortFrom(own, 80), "b"}, []any{flows[0].Client, flows[0].Frontend, flows[0].Peer})
 }
 
-// looking counts the connections that a kernel is asked about.
-type looking struct {
+// queryCounter counts the connections that a kernel is asked about.
+type queryCounter struct {
 	datapathtest.Idle
-	at int
+	flows int
 }
 
-func (l *looking) SocketStates(flows []dpr.FlowKey, _ []tracking.SocketState) error {
-	l.at += len(flows)
+func (l *queryCounter) SocketStates(flows []dpr.FlowKey, _ []tracking.SocketState) error {
+	l.flows += len(flows)
 	return nil
 }
 
 // A request cannot name more connections than an engine asks about at once.
-func TestQuestionsAreBounded(t *testing.T) {
-	kernel := new(looking)
-	c := &confirmer{kernel: kernel}
-	_, err := c.lives(make(question, maxQuestions+1))
+func TestFlowQueriesAreBounded(t *testing.T) {
+	kernel := new(queryCounter)
+	c := &flowQuerier{datapath: kernel}
+	_, err := c.lookUpStates(make(question, maxQueryFlows+1))
 	require.EqualError(t, err, "4097 connections: ask about 4096 at most")
-	require.Zero(t, kernel.at)
-	lives, err := c.lives(make(question, maxQuestions))
+	require.Zero(t, kernel.flows)
+	states, err := c.lookUpStates(make(question, maxQueryFlows))
 	require.NoError(t, err)
-	require.Len(t, lives, maxQuestions)
+	require.Len(t, states, maxQueryFlows)
 }
 
-// crowded is a kernel that serves a thousand connections of one client address.
-type crowded struct {
+// crowdedDatapath is a kernel that serves a thousand connections of one client address.
+type crowdedDatapath struct {
 	datapathtest.Idle
 	client netip.AddrPort
 }
 
-func (c crowded) ServedFlows(_, _ []netip.Addr) ([]enginectl.Flow, error) {
+func (c crowdedDatapath) ServedFlows(_, _ []netip.Addr) ([]enginectl.Flow, error) {
 	return slices.Repeat([]enginectl.Flow{{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: c.client, Frontend: c.client}, State: dpr.Established}}, 1000), nil
 }
 
 // An answer may have 8 MiB. A longer one fails, and then none of its connections survive a takeover.
-func TestManyConnectionsFitIntoAnAnswer(t *testing.T) {
+func TestManyFlowsFitIntoASyncResponse(t *testing.T) {
 	for client, thousands := range map[string]int{"203.100.113.100:50000": 300, "[2001:1db8:1111:2222:3333:4444:5555:6666]:50000": 150} {
-		list, err := (&Node{host: Host{system: systemOf(crowded{client: netip.MustParseAddrPort(client)})}}).serves(t.Context(), []netip.Addr{netip.MustParseAddrPort(client).Addr()})
+		list, err := (&Node{host: Host{system: systemOf(crowdedDatapath{client: netip.MustParseAddrPort(client)})}}).listServedFlows(t.Context(), []netip.Addr{netip.MustParseAddrPort(client).Addr()})
 		require.NoError(t, err)
 		require.Len(t, list[0].Clients, 1000)
 		text, err := json.Marshal(list)

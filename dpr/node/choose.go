@@ -32,12 +32,12 @@ type Exclusion struct {
 	Fault bool
 }
 
-// choose gives each service a picker that knows the latest load. The caller holds mu.
-func (n *Node) choose(now time.Time) {
+// updatePickers gives each service a picker that knows the latest load. The caller holds mu.
+func (n *Node) updatePickers(now time.Time) {
 	v := n.view.Load()
-	alone := v.state == loadinfo.Joining || v.drain&StopRedirecting != 0
+	mustStay := v.state == loadinfo.Joining || v.drain&StopRedirecting != 0
 	members := make(map[string]loadinfo.Member)
-	for _, m := range n.board.Members(now) {
+	for _, m := range n.table.Members(now) {
 		members[m.ID] = m
 	}
 	var exclusions []Exclusion
@@ -45,38 +45,38 @@ func (n *Node) choose(now time.Time) {
 	behind := n.checkLag(now)
 	for _, s := range n.current.Load().Services {
 		policy := s.Policy
-		if alone {
+		if mustStay {
 			policy = policies.Stay{}
 		}
-		snap := n.board.Snapshot(s.Name, now)
-		n.monitor.addServers(snap, s.Name, now)
+		snap := n.table.Snapshot(s.Name, now)
+		n.monitor.addBackends(snap, s.Name, now)
 		evidence := n.gatherEvidence(&s, snap, members)
-		n.addHandshakes(&s, evidence)
-		n.reviewServers(s.Name, evidence, now)
+		n.addHandshakeEvidence(&s, evidence)
+		n.detectOutliers(s.Name, evidence, now)
 		verdicts := eligibility.Evaluate(evidence, s.Proto == dpr.UDP)
 		exclusions = append(exclusions, listExclusions(s.Name, snap, verdicts)...)
-		told := n.applyVerdicts(snap, verdicts)
-		n.addStandings(&told, &s, evidence, verdicts, now)
-		if err := enginectl.Of(n.engine).SetConstraints(s.Name, told); err != nil && n.faults.IsNew(err.Error(), now) {
+		constraints := n.applyVerdicts(snap, verdicts)
+		n.addPersistenceConstraints(&constraints, &s, evidence, verdicts, now)
+		if err := enginectl.Of(n.engine).SetConstraints(s.Name, constraints); err != nil && n.loggedErrors.IsNew(err.Error(), now) {
 			n.cfg.Logger.Error("cannot tell the engine which hosts are eligible", "service", s.Name, "err", err)
 		}
 		n.notifier.attach(s.Name, snap, verdicts)
-		if s.Proto == dpr.TCP && s.Persistence == 0 && canServe(snap, verdicts) { // the kernel knows no templates
+		if s.Proto == dpr.TCP && s.Persistence == 0 && isLocalEligible(snap, verdicts) { // the kernel knows no templates
 			servable = append(servable, s.Name)
 			if behind {
 				policy = tracking.StayWithoutQuota{} // so that it shows whether the router keeps up again
 			}
 		}
-		if err := n.engine.SetSnapshot(s.Name, policy, snap, now); err != nil && n.faults.IsNew(err.Error(), now) {
+		if err := n.engine.SetSnapshot(s.Name, policy, snap, now); err != nil && n.loggedErrors.IsNew(err.Error(), now) {
 			n.cfg.Logger.Error("a policy has failed", "service", s.Name, "err", err)
 		}
 	}
-	n.sampled = false
+	n.hasNewSamples = false
 	n.publish(func(v *view) { v.exclusions, v.servable = exclusions, servable })
 }
 
-// canServe reports whether this host may get new connections.
-func canServe(snap *lb.Snapshot, verdicts []eligibility.Verdict) bool {
+// isLocalEligible reports whether this host may get new connections.
+func isLocalEligible(snap *lb.Snapshot, verdicts []eligibility.Verdict) bool {
 	i := slices.IndexFunc(snap.Hosts, func(h lb.Host) bool { return h.IsLocal() })
 	return i >= 0 && verdicts[i].Eligible()
 }
@@ -96,12 +96,12 @@ func (n *Node) gatherEvidence(s *Service, snap *lb.Snapshot, members map[string]
 		if p := v.cluster.Peer(h.ID); p != nil {
 			h.Unreachable = p.State >= cluster.Unreachable
 		}
-		if server := n.current.Load().server(h.ID); server != nil {
-			h.Check, _ = n.monitor.checkOf(server, s.Name)
+		if server := n.current.Load().findBackend(h.ID); server != nil {
+			h.Check, _ = n.monitor.backendHealth(server, s.Name)
 			continue
 		}
 		m := members[h.ID]
-		report := reportOf(&m, s.Name)
+		report := findServiceReport(&m, s.Name)
 		if report == nil { // it has just left the board
 			h.Stale = true
 			continue
@@ -133,16 +133,16 @@ func reportedCheck(r *loadinfo.ServiceReport) eligibility.Check {
 // over. It goes by the report that the datapath has, which may be older than the board's.
 func (n *Node) gatherPaths(h *eligibility.Host, service string, ours []netip.Addr, taken [][]netip.Addr) {
 	m := n.wiring.peers[h.ID]
-	report := reportOf(&m, service)
+	report := findServiceReport(&m, service)
 	if report == nil {
 		h.Joining = true
 		return
 	}
-	h.TableFull, h.NoAddrs = report.Full, all(report.Frontends, netip.Addr.IsUnspecified)
+	h.TableFull, h.NoAddrs = report.Full, allMatch(report.Frontends, netip.Addr.IsUnspecified)
 	best := eligibility.Path{Probe: eligibility.ProbePending}
 	for _, a := range ours {
 		p := eligibility.Path{Frontend: a, NoCounterpart: lacksCounterpart(a, ours, &m, report)}
-		p.Probe, p.Problem = n.probeOf(h.ID, service, a)
+		p.Probe, p.Problem = n.probeResult(h.ID, service, a)
 		if best.Probe != eligibility.ProbePassed {
 			best = p
 		}
@@ -151,15 +151,15 @@ func (n *Node) gatherPaths(h *eligibility.Host, service string, ours []netip.Add
 	for _, frontends := range taken {
 		for _, a := range frontends { // these are not probed, but take the same way to the peer
 			p := best
-			p.Frontend, p.NoCounterpart = a, lacksCounterpart(a, frontends, &m, report) || isDialledAt(&m, a)
+			p.Frontend, p.NoCounterpart = a, lacksCounterpart(a, frontends, &m, report) || peerHasFrontend(&m, a)
 			h.Paths = append(h.Paths, p)
 		}
 	}
 }
 
-// probeOf returns what probes say about the path to a peer for one of this host's frontends.
-func (n *Node) probeOf(peer, service string, frontend netip.Addr) (_ eligibility.Probe, problem string) {
-	if !n.prober.on {
+// probeResult returns what probes say about the path to a peer for one of this host's frontends.
+func (n *Node) probeResult(peer, service string, frontend netip.Addr) (_ eligibility.Probe, problem string) {
+	if !n.prober.enabled {
 		return eligibility.ProbePassed, ""
 	}
 	for _, r := range (*n.prober.results.Load())[peer] {
@@ -167,7 +167,7 @@ func (n *Node) probeOf(peer, service string, frontend netip.Addr) (_ eligibility
 		case r.Service != service || r.Frontend.Addr() != frontend:
 		case r.OK:
 			return eligibility.ProbePassed, ""
-		case r.settled:
+		case r.hasResult:
 			return eligibility.ProbeFailed, r.Why
 		}
 	}
@@ -199,7 +199,7 @@ func (n *Node) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict) 
 			failing = append(failing, h.ID)
 		}
 	}
-	trials := listTrials(snap, verdicts)
+	trials := listEjectedPaths(snap, verdicts)
 	if n.view.Load().drain&StopRedirecting != 0 { // not even what is refused here
 		trials = nil
 		for i := range snap.Hosts {

@@ -18,12 +18,12 @@ import (
 
 const (
 	checkTUNName = "carom-check"
-	// checkLimit ends the wait for a check that hangs.
-	checkLimit = 30 * time.Second
+	// checkTimeout ends the wait for a check that hangs.
+	checkTimeout = 30 * time.Second
 )
 
 // claimTUN creates the TUN, unless another router is running that this one is not to replace.
-func (l *linux) claimTUN() (*tun.Interface, error) {
+func (l *opener) claimTUN() (*tun.Interface, error) {
 	if l.tunName != checkTUNName {
 		if err := refuseOtherRouter(); err != nil {
 			return nil, err
@@ -63,7 +63,7 @@ func refuseOtherRouter() error {
 }
 
 // awaitChecks lets a router wait until no check can have its ports.
-func (l *linux) awaitChecks() error {
+func (l *opener) awaitChecks() error {
 	pollUntil(func() bool { return l.tunName == checkTUNName || !hasInterface(checkTUNName) })
 	return nil
 }
@@ -73,9 +73,9 @@ func hasInterface(name string) bool {
 	return err == nil
 }
 
-// pollUntil calls done until it returns true, for checkLimit at most.
+// pollUntil calls done until it returns true, for checkTimeout at most.
 func pollUntil(done func() bool) {
-	for deadline := time.Now().Add(checkLimit); !done() && time.Now().Before(deadline); {
+	for deadline := time.Now().Add(checkTimeout); !done() && time.Now().Before(deadline); {
 		time.Sleep(20 * time.Millisecond)
 	}
 }

@@ -29,22 +29,22 @@ type FlowQueryStats struct {
 	Received uint64
 }
 
-// A confirmer asks serving hosts which of the connections handed to them still exist.
-type confirmer struct {
-	kernel datapath.Datapath
-	engine *dpr.Engine
-	ask    askFunc
-	log    *slog.Logger
+// A flowQuerier asks serving hosts which of the connections handed to them still exist.
+type flowQuerier struct {
+	datapath datapath.Datapath
+	engine   *dpr.Engine
+	call     callFunc
+	log      *slog.Logger
 
-	asked, told, gone, answered atomic.Uint64
+	sent, resolved, gone, received atomic.Uint64
 }
 
-func (c *confirmer) stats() FlowQueryStats {
-	return FlowQueryStats{Sent: c.asked.Load(), Resolved: c.told.Load(), Gone: c.gone.Load(), Received: c.answered.Load()}
+func (c *flowQuerier) stats() FlowQueryStats {
+	return FlowQueryStats{Sent: c.sent.Load(), Resolved: c.resolved.Load(), Gone: c.gone.Load(), Received: c.received.Load()}
 }
 
-// confirmLimit is how long a peer may take to answer. After that the engine asks again.
-const confirmLimit = 5 * time.Second
+// callTimeout is how long a peer may take to answer. After that the engine asks again.
+const callTimeout = 5 * time.Second
 
 // flowsByPeer lists flows by the peer that serves them.
 type flowsByPeer map[dpr.PeerID][]enginectl.Query
@@ -73,24 +73,24 @@ func (q *question) UnmarshalJSON(text []byte) error {
 	return err
 }
 
-// confirmWith asks one peer, and returns the connections that are gone.
-func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows []enginectl.Query) (gone question, responded bool) {
-	q, lives := make(question, len(flows)), []tracking.SocketState(nil)
+// queryPeer asks one peer, and returns the connections that are gone.
+func (c *flowQuerier) queryPeer(ctx context.Context, m *loadinfo.Member, flows []enginectl.Query) (gone question, responded bool) {
+	q, states := make(question, len(flows)), []tracking.SocketState(nil)
 	for i, f := range flows {
 		q[i] = f.FlowKey
 	}
-	ctx, cancel := context.WithTimeout(ctx, confirmLimit)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	c.asked.Add(uint64(len(flows)))
-	if err := c.ask(ctx, m, askLives, q, &lives); err != nil || len(lives) != len(flows) {
+	c.sent.Add(uint64(len(flows)))
+	if err := c.call(ctx, m, pathFlowStates, q, &states); err != nil || len(states) != len(flows) {
 		return nil, false // the engine asks again
 	}
 	for i := range flows {
-		enginectl.Of(c.engine).SetSocketState(&flows[i], lives[i], time.Now())
-		if lives[i] != tracking.Unknown {
-			c.told.Add(1)
+		enginectl.Of(c.engine).SetSocketState(&flows[i], states[i], time.Now())
+		if states[i] != tracking.Unknown {
+			c.resolved.Add(1)
 		}
-		if lives[i] == tracking.Gone {
+		if states[i] == tracking.Gone {
 			c.gone.Add(1)
 			gone = append(gone, q[i])
 		}
@@ -98,76 +98,76 @@ func (c *confirmer) confirmWith(ctx context.Context, m *loadinfo.Member, flows [
 	return gone, true
 }
 
-// settleLimit is how long a node that stops waits for its peers.
-const settleLimit = 500 * time.Millisecond
+// shutdownCallTimeout is how long a node that stops waits for its peers.
+const shutdownCallTimeout = 500 * time.Millisecond
 
-// maxSettled is about as many connections as a peer can be queried for in that time.
-const maxSettled = 16 * maxQuestions
+// maxReconciled is about as many connections as a peer can be queried for in that time.
+const maxReconciled = 16 * maxQueryFlows
 
-// settleAll finds out which redirected connections have just ended, and lets the peers do the same while
+// reconcileAll finds out which redirected connections have just ended, and lets the peers do the same while
 // this host can still tell them. Otherwise what is pinned would stay for the sake of such connections.
-func (c *confirmer) settleAll(out *cluster.Output) {
+func (c *flowQuerier) reconcileAll(out *cluster.Output) {
 	var peers []loadinfo.Member
 	for _, p := range out.Peers {
 		if p.State == cluster.Alive {
 			peers = append(peers, *p.Member)
 		}
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), settleLimit)
+	ctx, cancel := context.WithTimeout(context.Background(), shutdownCallTimeout)
 	defer cancel()
-	var asking sync.WaitGroup
+	var calls sync.WaitGroup
 	for i := range peers {
-		asking.Go(func() { _ = c.ask(ctx, &peers[i], askSettle, nil, nil) }) // if that fails, more stays pinned there
+		calls.Go(func() { _ = c.call(ctx, &peers[i], pathReconcile, nil, nil) }) // if that fails, more stays pinned there
 	}
-	c.settle(ctx, peers...)
-	asking.Wait()
+	c.reconcile(ctx, peers...)
+	calls.Wait()
 }
 
-// settle queries peers about the connections that they serve for this host, and forgets those that are gone.
-func (c *confirmer) settle(ctx context.Context, peers ...loadinfo.Member) {
+// reconcile queries peers about the connections that they serve for this host, and forgets those that are gone.
+func (c *flowQuerier) reconcile(ctx context.Context, peers ...loadinfo.Member) {
 	flows := c.listRedirected()
-	var asking sync.WaitGroup
+	var calls sync.WaitGroup
 	for i := range peers {
 		if id := enginectl.Of(c.engine).PeerID(peers[i].ID); len(flows[id]) > 0 {
-			asking.Go(func() { c.findGone(ctx, &peers[i], flows[id]) })
+			calls.Go(func() { c.findGone(ctx, &peers[i], flows[id]) })
 		}
 	}
-	asking.Wait()
+	calls.Wait()
 }
 
-// listRedirected returns the connections that each peer serves for this host, up to maxSettled.
-func (c *confirmer) listRedirected() flowsByPeer {
+// listRedirected returns the connections that each peer serves for this host, up to maxReconciled.
+func (c *flowQuerier) listRedirected() flowsByPeer {
 	flows := make(flowsByPeer)
 	for q := range enginectl.Of(c.engine).RedirectedFlows() {
-		if len(flows[q.Peer]) < maxSettled {
+		if len(flows[q.Peer]) < maxReconciled {
 			flows[q.Peer] = append(flows[q.Peer], q)
 		}
 	}
 	return flows
 }
 
-// findGone is confirmWith for any number of connections.
-func (c *confirmer) findGone(ctx context.Context, m *loadinfo.Member, flows []enginectl.Query) (gone question) {
-	for some := range slices.Chunk(flows, maxQuestions) {
-		more, _ := c.confirmWith(ctx, m, some)
+// findGone is queryPeer for any number of connections.
+func (c *flowQuerier) findGone(ctx context.Context, m *loadinfo.Member, flows []enginectl.Query) (gone question) {
+	for chunk := range slices.Chunk(flows, maxQueryFlows) {
+		more, _ := c.queryPeer(ctx, m, chunk)
 		gone = append(gone, more...)
 	}
 	return gone
 }
 
-// maxQuestions limits the connections in one request. An engine never asks about more at once.
-const maxQuestions = 4096
+// maxQueryFlows limits the connections in one request. An engine never asks about more at once.
+const maxQueryFlows = 4096
 
-// lives answers a peer's question from this host's sockets.
-func (c *confirmer) lives(q question) ([]tracking.SocketState, error) {
-	if len(q) > maxQuestions {
-		return nil, fmt.Errorf("%d connections: ask about %d at most", len(q), maxQuestions)
+// lookUpStates answers a peer's question from this host's sockets.
+func (c *flowQuerier) lookUpStates(q question) ([]tracking.SocketState, error) {
+	if len(q) > maxQueryFlows {
+		return nil, fmt.Errorf("%d connections: ask about %d at most", len(q), maxQueryFlows)
 	}
-	lives := make([]tracking.SocketState, len(q))
-	if err := c.kernel.SocketStates(q, lives); err != nil {
+	states := make([]tracking.SocketState, len(q))
+	if err := c.datapath.SocketStates(q, states); err != nil {
 		c.log.Warn("cannot tell a peer which connections still exist", "err", err)
 		return nil, err
 	}
-	c.answered.Add(uint64(len(q)))
-	return lives, nil
+	c.received.Add(uint64(len(q)))
+	return states, nil
 }

@@ -24,8 +24,8 @@ func (s *server) abort(t *testing.T) {
 	require.NoError(t, errors.Join(errs...))
 }
 
-// redirecting is a cluster in which a hands everything to b, with b's server.
-func redirecting(t *testing.T, v6 bool, change func(*node.Config)) (w *world, a *host, served *server) {
+// newRedirectingWorld is a cluster in which a hands everything to b, with b's server.
+func newRedirectingWorld(t *testing.T, v6 bool, change func(*node.Config)) (w *world, a *host, served *server) {
 	t.Helper()
 	w = newWorld(t, v6, "a", "b")
 	a, b := w.hosts["a"], w.hosts["b"]
@@ -40,7 +40,7 @@ func redirecting(t *testing.T, v6 bool, change func(*node.Config)) (w *world, a 
 	return w, a, served
 }
 
-func (h *host) flows(state dpr.FlowState) int { return h.node.Status().Engine.Flows[state] }
+func (h *host) countFlows(state dpr.FlowState) int { return h.node.Status().Engine.Flows[state] }
 
 // The entry host learns that a connection exists soon after its handshake. It learns that it is gone
 // soon after the server's reset, even though that bypasses the entry host.
@@ -49,7 +49,7 @@ func TestConnectionsAreConfirmed(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting
-		_, a, served := redirecting(t, v6, func(*node.Config) {})
+		_, a, served := newRedirectingWorld(t, v6, func(*node.Config) {})
 		w := a.w
 		const conns = 50
 		for range conns {
@@ -57,7 +57,7 @@ func TestConnectionsAreConfirmed(t *testing.T) {
 		}
 		require.GreaterOrEqual(t, a.node.Status().Engine.Open["b"][service], conns)
 		eventually(t, "all are confirmed", func() bool {
-			return a.flows(dpr.Established) == conns && a.flows(dpr.Unconfirmed) == 0
+			return a.countFlows(dpr.Established) == conns && a.countFlows(dpr.Unconfirmed) == 0
 		})
 		require.Equal(t, conns, a.node.Status().Engine.Open["b"][service])
 		served.abort(t)
@@ -81,7 +81,7 @@ func TestConnectionOfBoundServerIsConfirmed(t *testing.T) {
 	}
 	w.await(t)
 	c := servedBy(t, w.client, a.at(port), "b")
-	eventually(t, "it is confirmed", func() bool { return a.flows(dpr.Established) == 1 && a.flows(dpr.Unconfirmed) == 0 })
+	eventually(t, "it is confirmed", func() bool { return a.countFlows(dpr.Established) == 1 && a.countFlows(dpr.Unconfirmed) == 0 })
 	eventually(t, "b has said so", func() bool { return a.node.Status().FlowQueries.Resolved > 0 })
 	require.Zero(t, a.node.Status().FlowQueries.Gone)
 	require.NoError(t, c.echo())

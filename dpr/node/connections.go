@@ -23,7 +23,7 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 	for _, p := range n.view.Load().cluster.Peers {
 		peers = append(peers, p.Frontends...)
 	}
-	served, err := n.lister.ServedFlows(context.Background(), n.host.Datapath, unique(peers), s.dialled())
+	served, err := n.lister.ServedFlows(context.Background(), n.host.Datapath, sortUnique(peers), s.frontendAddrs())
 	if err != nil {
 		return nil, err
 	}
@@ -36,7 +36,7 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 				continue
 			}
 			info := dpr.FlowInfo{Service: service, Proto: f.Proto, FlowKey: f.FlowKey, Inner: f.Inner, State: f.State, Idle: f.Idle}
-			if n.host.kind == BPF {
+			if n.host.datapathKind == BPF {
 				info.Began = listed.Add(-f.Age)
 			}
 			if !yield(info) {
@@ -58,9 +58,9 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 // services that share its port, the address at which it is served decides.
 func (s *setup) serviceOf(f *enginectl.Flow) (name string) {
 	own := cmp.Or(f.Inner.Frontend, f.Frontend).Addr()
-	for _, list := range [][]Service{s.Services, s.former} {
+	for _, list := range [][]Service{s.Services, s.formerServices} {
 		for i := range list {
-			if list[i].Proto != f.Proto || !list[i].has(f.Frontend.Port()) {
+			if list[i].Proto != f.Proto || !list[i].hasPort(f.Frontend.Port()) {
 				continue
 			}
 			if subnet.Covered(list[i].Addrs, own) {

@@ -14,8 +14,8 @@ import (
 // same service, family and position. Both hosts find it from the same reports, so a flow is redirected
 // only to a host that will serve it.
 
-// reportOf returns what a member says about a service, or nil if it does not have it.
-func reportOf(m *loadinfo.Member, service string) *loadinfo.ServiceReport {
+// findServiceReport returns what a member says about a service, or nil if it does not have it.
+func findServiceReport(m *loadinfo.Member, service string) *loadinfo.ServiceReport {
 	id := loadinfo.HashService(service)
 	for i := range m.Services {
 		if m.Services[i].ID == id {
@@ -25,11 +25,11 @@ func reportOf(m *loadinfo.Member, service string) *loadinfo.ServiceReport {
 	return nil
 }
 
-// counterparts pairs a peer's addresses with this host's.
-func (n *Node) counterparts(s *setup, m *loadinfo.Member) (list []dpr.Counterpart) {
+// listCounterparts pairs a peer's addresses with this host's.
+func (n *Node) listCounterparts(s *setup, m *loadinfo.Member) (list []dpr.Counterpart) {
 	for i := range s.Services {
 		service := &s.Services[i]
-		report := reportOf(m, service.Name)
+		report := findServiceReport(m, service.Name)
 		if report == nil {
 			continue
 		}
@@ -47,17 +47,17 @@ func (n *Node) counterparts(s *setup, m *loadinfo.Member) (list []dpr.Counterpar
 // lacksCounterpart reports whether a peer has no address that corresponds to one of a host's frontends. If the peer has
 // that address itself, no other can stand for it.
 func lacksCounterpart(a netip.Addr, frontends []netip.Addr, m *loadinfo.Member, peer *loadinfo.ServiceReport) bool {
-	if isDialledAt(m, a) {
+	if peerHasFrontend(m, a) {
 		return !slices.Contains(peer.Frontends, a)
 	}
 	_, ok := counterpartOf(a, frontends, peer.Frontends)
 	return !ok
 }
 
-// pathsTo returns a path for each of a service's addresses that this host has. Why is set if the peer's
+// targetsFor returns a path for each of a service's addresses that this host has. Why is set if the peer's
 // report rules it out; the others are to be probed. There are none if the peer lacks the service.
-func (o *ownAddrs) pathsTo(m *loadinfo.Member, service *Service) (paths []PathStatus) {
-	report := reportOf(m, service.Name)
+func (o *ownAddrs) listPaths(m *loadinfo.Member, service *Service) (paths []PathStatus) {
+	report := findServiceReport(m, service.Name)
 	if report == nil {
 		return nil
 	}
@@ -71,16 +71,16 @@ func (o *ownAddrs) pathsTo(m *loadinfo.Member, service *Service) (paths []PathSt
 	return paths
 }
 
-// addRuledOut adds the paths to a status that reports rule out. A host that wants no connections needs none.
-func (n *Node) addRuledOut(s *Status) {
+// addRuledOutPaths adds the paths to a status that reports rule out. A host that wants no connections needs none.
+func (n *Node) addRuledOutPaths(s *Status) {
 	services := n.current.Load().Services
 	for i := range s.Members {
 		m := &s.Members[i]
 		for j := range services {
-			if report := reportOf(m, services[j].Name); m.Local || m.State != loadinfo.Up || report == nil || report.Weight == 0 {
+			if report := findServiceReport(m, services[j].Name); m.Local || m.State != loadinfo.Up || report == nil || report.Weight == 0 {
 				continue
 			}
-			for _, p := range n.view.Load().own.pathsTo(m, &services[j]) {
+			for _, p := range n.view.Load().own.listPaths(m, &services[j]) {
 				if p.Why != "" {
 					s.Paths[m.ID] = append(s.Paths[m.ID], p)
 				}
@@ -89,22 +89,22 @@ func (n *Node) addRuledOut(s *Status) {
 	}
 }
 
-// checkOffer tells the peers if this host has lost or regained an address, or the means to serve what they
+// refreshOwnReport tells the peers if this host has lost or regained an address, or the means to serve what they
 // redirect. The caller holds mu.
-func (n *Node) checkOffer() {
+func (n *Node) refreshOwnReport() {
 	stats, err := n.host.Datapath.Stats()
-	s, wasFull, wasBlocked := n.current.Load(), n.full, n.blocked
+	s, wasFull, wasBlocked := n.current.Load(), n.tableFull, n.blocked
 	addrsChanged := n.checkAddrs(s)
-	n.full, n.blocked = stats.Full || err != nil && wasFull, stats.Blocked != "" // the datapath logs the latter
+	n.tableFull, n.blocked = stats.Full || err != nil && wasFull, stats.Blocked != "" // the datapath logs the latter
 	switch {
-	case n.full && !wasFull:
+	case n.tableFull && !wasFull:
 		n.cfg.Logger.Warn("the NAT table is full, so peers redirect nothing to this host; its own clients are served: raise max_flows", "event", "table-full")
-	case !n.full && wasFull:
+	case !n.tableFull && wasFull:
 		n.cfg.Logger.Info("the NAT table has room again", "event", "table-room")
 	case !addrsChanged && n.blocked == wasBlocked:
 		return
 	}
-	_ = n.introduce(s) // the setup was valid with all of its addresses
+	_ = n.publishSelf(s) // the setup was valid with all of its addresses
 }
 
 // counterpartOf returns the address in to that corresponds to an address in from: the one of the same family

@@ -45,8 +45,8 @@ func (h *host) awaitWhy(t *testing.T, peer string, frontend netip.AddrPort, why 
 	})
 }
 
-// servers makes some connections to a frontend, all of which must work, and counts them by serving host.
-func (w *world) servers(t *testing.T, frontend netip.AddrPort) map[string]int {
+// countByServer makes some connections to a frontend, all of which must work, and counts them by serving host.
+func (w *world) countByServer(t *testing.T, frontend netip.AddrPort) map[string]int {
 	t.Helper()
 	count := make(map[string]int)
 	for range 30 {
@@ -78,8 +78,8 @@ func TestAddressesThatDoNotCorrespond(t *testing.T) {
 		}
 		redirected := servedBy(t, w.client, a.second(), "c")
 		require.Equal(t, c.second(), c.flowOf(t, redirected).Inner.Frontend)
-		require.NotContains(t, w.servers(t, a.second()), "b")
-		require.NotContains(t, w.servers(t, c.second()), "b", "even if the policy insists")
+		require.NotContains(t, w.countByServer(t, a.second()), "b")
+		require.NotContains(t, w.countByServer(t, c.second()), "b", "even if the policy insists")
 	})
 }
 
@@ -188,7 +188,7 @@ func TestPeerLosesItsSecondAddress(t *testing.T) {
 		restore := b.removeAddr(t, b.second().Addr())
 		a.awaitWhy(t, "b", a.second(), "no address that corresponds")
 		a.node.Refresh()
-		require.NotContains(t, w.servers(t, a.second()), "b")
+		require.NotContains(t, w.countByServer(t, a.second()), "b")
 		unharmed = append(unharmed, servedBy(t, w.client, a.at(port), "b"), mustDial(t, w.client, a.second()))
 
 		restore()
@@ -210,12 +210,12 @@ func TestPeerRefusesASecondAddress(t *testing.T) {
 		cfg.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("10.1.0.0/29")} // the first addresses
 		h.open(t, cfg)
 	}
-	for deadline := time.Now().Add(limit); w.servers(t, a.at(port))["b"] == 0; time.Sleep(period) {
-		require.NotContains(t, w.servers(t, a.second()), "b", "from the start")
+	for deadline := time.Now().Add(limit); w.countByServer(t, a.at(port))["b"] == 0; time.Sleep(period) {
+		require.NotContains(t, w.countByServer(t, a.second()), "b", "from the start")
 		require.True(t, time.Now().Before(deadline), "b serves for the first address")
 	}
 	a.awaitWhy(t, "b", a.second(), "no answer comes from the dialled address")
-	require.NotContains(t, w.servers(t, a.second()), "b")
+	require.NotContains(t, w.countByServer(t, a.second()), "b")
 	require.NoError(t, servedBy(t, w.client, a.at(port), "b").echo())
 	require.NoError(t, servedBy(t, w.client, b.second(), "b").echo())
 }
@@ -225,8 +225,8 @@ func TestFullTableStopsRedirects(t *testing.T) {
 	skip.Long(t, "it waits for NAT entries to expire")
 	t.Parallel()
 	const maxFlows = 256
-	var log logbook
-	w, a, _ := redirecting(t, false, func(cfg *node.Config) {
+	var log logBuffer
+	w, a, _ := newRedirectingWorld(t, false, func(cfg *node.Config) {
 		if cfg.ID == "b" {
 			cfg.MaxFlows, cfg.Logger = maxFlows, slog.New(slog.NewTextHandler(&log, nil))
 		}
@@ -239,7 +239,7 @@ func TestFullTableStopsRedirects(t *testing.T) {
 	}
 	a.awaitWhy(t, "b", a.at(port), "NAT table is full")
 	a.node.Refresh()
-	require.NotContains(t, w.servers(t, a.at(port)), "b")
+	require.NotContains(t, w.countByServer(t, a.at(port)), "b")
 	require.Equal(t, 1, strings.Count(log.String(), "event=table-full"), log.String())
 
 	for _, c := range direct {

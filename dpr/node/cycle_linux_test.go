@@ -36,7 +36,7 @@ func TestStartAndStopLeaveNothing(t *testing.T) {
 	cfg := h.role("").config()
 	cfg.Keys = nil
 	require.NoError(t, startAndStop(h.Host, cfg, plenty)) // triggers one-time initialisation
-	before, descriptors := traces(t, h.Host), len(openDescriptors(t))
+	before, descriptors := listNetworkState(t, h.Host), len(openDescriptors(t))
 
 	failed, spare := 0, 0
 	for range *cycles {
@@ -54,7 +54,7 @@ func TestStartAndStopLeaveNothing(t *testing.T) {
 		failed++
 		spare++
 	}
-	require.Equal(t, before, traces(t, h.Host))
+	require.Equal(t, before, listNetworkState(t, h.Host))
 	t.Logf("%d starts, %d of which failed", *cycles, failed)
 	require.NotZero(t, failed)
 	require.NoError(t, startAndStop(h.Host, cfg, plenty))
@@ -89,7 +89,7 @@ const plenty = 1000
 // startAndStop opens and closes a node with a limited number of free descriptors.
 func startAndStop(h *lab.Host, cfg node.Config, spare int) error {
 	return h.Do(func() error {
-		n, err := scarce(spare, func() (*node.Node, error) { return node.Open(cfg) })
+		n, err := withFewDescriptors(spare, func() (*node.Node, error) { return node.Open(cfg) })
 		if err != nil {
 			return err
 		}
@@ -97,8 +97,8 @@ func startAndStop(h *lab.Host, cfg node.Config, spare int) error {
 	})
 }
 
-// scarce calls f with a limited number of free descriptors.
-func scarce(spare int, f func() (*node.Node, error)) (*node.Node, error) {
+// withFewDescriptors calls f with a limited number of free descriptors.
+func withFewDescriptors(spare int, f func() (*node.Node, error)) (*node.Node, error) {
 	var was unix.Rlimit
 	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &was); err != nil {
 		return nil, err
@@ -142,8 +142,8 @@ func openDescriptors(t *testing.T) []os.DirEntry {
 	return list
 }
 
-// traces lists what a node creates in its host's network.
-func traces(t *testing.T, h *lab.Host) (all []string) {
+// listNetworkState lists what a node creates in its host's network.
+func listNetworkState(t *testing.T, h *lab.Host) (all []string) {
 	t.Helper()
 	nl := h.Netlink()
 	links, err := nl.LinkList()

@@ -91,7 +91,7 @@ func TestDeadHostWithoutTakeover(t *testing.T) {
 			h.open(t, cfg)
 		}
 		w.await(t)
-		b.awaitWay(t, "c", dpr.L2) // resets that went back through b would be lost
+		b.awaitMode(t, "c", dpr.L2) // resets that went back through b would be lost
 		entered := []*transfer{w.transfer(t, b, "c", opUpload), w.transfer(t, b, "c", opDownload)}
 		others := []*transfer{w.transfer(t, a, "c", opUpload), w.transfer(t, c, "c", opDownload)}
 		for _, x := range slices.Concat(entered, others) {
@@ -138,7 +138,7 @@ func (x *transfer) run(op byte) error {
 		if op == opUpload {
 			in, out = stream(mebibyte), io.MultiWriter(x, sum)
 		}
-		if err := x.ask(op, mebibyte); err != nil {
+		if err := x.request(op, mebibyte); err != nil {
 			return err
 		}
 		if err := x.pace(out, in); err != nil {

@@ -54,17 +54,17 @@ type ConnCounts struct {
 }
 
 // countConns returns how many connections need this host.
-func (n *Node) countConns() (needs ConnCounts) {
+func (n *Node) countConns() (counts ConnCounts) {
 	enginectl.Of(n.engine).RefreshCounts(time.Now())
 	for _, s := range n.current.Load().Services {
-		needs.Served += n.usage.conns(s.Name)
-		needs.Redirected += n.usage.handedOver(s.Name)
+		counts.Served += n.usage.served(s.Name)
+		counts.Redirected += n.usage.redirected(s.Name)
 	}
-	return needs
+	return counts
 }
 
-// drainedEvery is how often Drained polls. The engine updates its counts at the same rate.
-const drainedEvery = 100 * time.Millisecond
+// drainPollInterval is how often Drained polls. The engine updates its counts at the same rate.
+const drainPollInterval = 100 * time.Millisecond
 
 // WaitDrained waits until no connection needs this host any more. It waits for at least two report periods,
 // so that the peers learn of the drain. If ctx is done first, it returns ctx's error. The node and the
@@ -73,10 +73,10 @@ const drainedEvery = 100 * time.Millisecond
 //
 // If clients still dial this host, that can take for ever: take its address out of the DNS first.
 func (n *Node) WaitDrained(ctx context.Context) error {
-	tick := time.NewTicker(drainedEvery)
+	tick := time.NewTicker(drainPollInterval)
 	defer tick.Stop()
-	heard := time.Now().Add(joinPeriods * n.cfg.Period)
-	for time.Now().Before(heard) || n.countConns() != (ConnCounts{}) {
+	peersKnowAt := time.Now().Add(joinPeriods * n.cfg.Period)
+	for time.Now().Before(peersKnowAt) || n.countConns() != (ConnCounts{}) {
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
@@ -92,23 +92,23 @@ func (n *Node) setClosed(service string, closed bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if !n.ended && n.monitor.setClosed(service, closed) {
-		n.choose(time.Now())
+		n.updatePickers(time.Now())
 	}
 }
 
-// quietTime is how long a flow that is not established must be silent to count as ended. A UDP flow has no other
+// flowIdleLimit is how long a flow that is not established must be silent to count as ended. A UDP flow has no other
 // end, and an entry host may learn only much later that a connection has finished closing.
-const quietTime = 2 * time.Second
+const flowIdleLimit = 2 * time.Second
 
-// redirects reports whether the router forwards or translates any flow that is still in use.
-func (n *Node) redirects() bool {
+// hasActiveRedirects reports whether the router forwards or translates any flow that is still in use.
+func (n *Node) hasActiveRedirects() bool {
 	flows, err := n.Connections()
 	if err != nil {
 		return n.countConns() != ConnCounts{}
 	}
 	for f := range flows {
 		translated := f.Inner != dpr.FlowKey{} && f.Inner != f.FlowKey
-		inUse := f.State == dpr.Established || f.State == dpr.Unconfirmed || f.State != dpr.Closed && f.Idle < quietTime
+		inUse := f.State == dpr.Established || f.State == dpr.Unconfirmed || f.State != dpr.Closed && f.Idle < flowIdleLimit
 		if (f.Peer != "" || translated) && inUse {
 			return true
 		}
@@ -118,9 +118,9 @@ func (n *Node) redirects() bool {
 
 // connectionsSurvive reports whether redirected connections would outlast this node, given whether the next
 // one starts at once.
-func (n *Node) connectionsSurvive(succeeded bool) bool {
-	if n.host.kind == Userspace {
-		return succeeded && !n.cfg.NoPin
+func (n *Node) connectionsSurvive(hasSuccessor bool) bool {
+	if n.host.datapathKind == Userspace {
+		return hasSuccessor && !n.cfg.NoPin
 	}
 	return n.host.pinned
 }

@@ -9,7 +9,7 @@ import (
 )
 
 // Each Drain flag stops only what it names. Host a hands everything to b.
-func TestDrainLeavesOff(t *testing.T) {
+func TestDrainFlags(t *testing.T) {
 	t.Parallel()
 	p := newPair(t)
 	open := p.redirected(80)
@@ -35,6 +35,6 @@ func TestDrainLeavesOff(t *testing.T) {
 			return c.served == tt.served
 		})
 		require.Equal(t, tt.a, p.a.node.Status().Drain)
-		open.works()
+		open.requireEcho()
 	}
 }

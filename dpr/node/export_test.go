@@ -8,8 +8,8 @@ import (
 
 func systemOf(s datapathtest.System) system { return system{s, s} }
 
-// On returns the host with a double for its system.
-func (h Host) On(s datapathtest.System) Host {
+// WithSystem returns the host with a double for its system.
+func (h Host) WithSystem(s datapathtest.System) Host {
 	h.system = systemOf(s)
 	return h
 }
@@ -32,7 +32,7 @@ func (n *Node) refresh() error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.step(nil, nil)
-	n.wiring.measured, n.wiring.mtus = false, nil
-	defer n.choose(time.Now())
+	n.wiring.routesValid, n.wiring.mtus = false, nil
+	defer n.updatePickers(time.Now())
 	return n.wire(n.current.Load())
 }

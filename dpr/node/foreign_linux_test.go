@@ -21,8 +21,8 @@ func TestNetworkForbidsForeignSources(t *testing.T) {
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel()
 		w := newWorld(t, v6, "a", "b")
-		w.guard(t)
-		w.redirecting(t, dpr.TunnelSymmetric)
+		w.dropSpoofed(t)
+		w.startRedirecting(t, dpr.TunnelSymmetric)
 		a := w.hosts["a"]
 		c := servedBy(t, w.client, a.at(port), "b")
 		before := a.node.Status()
@@ -87,7 +87,7 @@ func TestStrictHosts(t *testing.T) {
 			require.NoError(t, h.SetSysctl("net."+key, value))
 		}
 	}
-	w.redirecting(t, dpr.L2)
+	w.startRedirecting(t, dpr.L2)
 	c := servedBy(t, w.client, a.at(port), "b")
 	for _, h := range []*host{a, b} {
 		h.loadFirewall(t)

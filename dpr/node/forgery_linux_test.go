@@ -21,7 +21,7 @@ import (
 // Without the key, an attacker can neither become a member nor impersonate one.
 func TestForgedReports(t *testing.T) {
 	t.Parallel()
-	w := cluster(t, false, map[string]string{"a": "", "b": ""})
+	w := newCluster(t, false, map[string]string{"a": "", "b": ""})
 	a, b := w.hosts["a"], w.hosts["b"]
 	mallory := loadinfo.Report{
 		ID: "mallory", Incarnation: uint64(time.Now().UnixNano()), Seq: 1, Weight: 100,
@@ -81,7 +81,7 @@ const sshPort = 22
 // services are reachable.
 func TestForgedTunnelPackets(t *testing.T) {
 	t.Parallel()
-	w := cluster(t, false, map[string]string{"a": "", "b": ""})
+	w := newCluster(t, false, map[string]string{"a": "", "b": ""})
 	a, b := w.hosts["a"], w.hosts["b"]
 	a.serve(t, sshPort)
 	right := gue.Key{ID: 1, Secret: node.TunnelSecret(secret)}
@@ -108,17 +108,17 @@ func TestForgedTunnelPackets(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			eventually(t, "the kernel has not got it", func() bool { // apart from control channel traffic
-				before, heard := a.node.Status(), tcpReceived(t, a.Host)
-				w.forge(t, tunnelled(t, c.from, a.at(gue.Port), c.packet, c.keys...))
+				before, received := a.node.Status(), tcpReceived(t, a.Host)
+				w.forge(t, encapsulate(t, c.from, a.at(gue.Port), c.packet, c.keys...))
 				eventually(t, "it is counted", func() bool { return c.count(a.node.Status()) > c.count(before) })
-				return heard == tcpReceived(t, a.Host)
+				return received == tcpReceived(t, a.Host)
 			})
 		})
 	}
 	t.Run("right key, service", func(t *testing.T) { // shows that the forgeries fail for the right reason
-		before, heard := a.node.Status(), tcpReceived(t, a.Host)
-		w.forge(t, tunnelled(t, peer, a.at(gue.Port), syn(port), right))
-		eventually(t, "the kernel has got it", func() bool { return tcpReceived(t, a.Host) > heard })
+		before, received := a.node.Status(), tcpReceived(t, a.Host)
+		w.forge(t, encapsulate(t, peer, a.at(gue.Port), syn(port), right))
+		eventually(t, "the kernel has got it", func() bool { return tcpReceived(t, a.Host) > received })
 		require.Equal(t, before.DatapathStats.FromPeers+1, a.node.Status().DatapathStats.FromPeers)
 	})
 }
@@ -129,8 +129,8 @@ func dropped(why string) func(node.Status) uint64 {
 
 func notService(s node.Status) uint64 { return s.DatapathStats.NotService }
 
-// tunnelled returns the packet as a peer with those keys sends it.
-func tunnelled(t *testing.T, from, to netip.AddrPort, packet []byte, keys ...gue.Key) []byte {
+// encapsulate returns the packet as a peer with those keys sends it.
+func encapsulate(t *testing.T, from, to netip.AddrPort, packet []byte, keys ...gue.Key) []byte {
 	t.Helper()
 	var sent datagram
 	u, err := gue.Open(gue.Config{Addr: from, Keys: keys, Conn: &sent})

@@ -69,16 +69,16 @@ func reversed(b []byte) []byte {
 	return r
 }
 
-// believed makes a host without a server count as healthy.
-func believed(netip.AddrPort) health.Check { return func(context.Context) error { return nil } }
+// alwaysHealthy makes a host without a server count as healthy.
+func alwaysHealthy(netip.AddrPort) health.Check { return func(context.Context) error { return nil } }
 
 // newEchoWorld is a world whose host a sends all datagrams to b. Neither ever sees
 // the other's answers.
-func newEchoWorld(t *testing.T, v6, guarded bool) *world {
+func newEchoWorld(t *testing.T, v6, antiSpoofing bool) *world {
 	t.Helper()
 	w := newWorld(t, v6, "a", "b")
-	if guarded {
-		w.guard(t)
+	if antiSpoofing {
+		w.dropSpoofed(t)
 	}
 	for name, to := range map[string]string{"a": "b", "b": ""} {
 		h := w.hosts[name]
@@ -87,11 +87,11 @@ func newEchoWorld(t *testing.T, v6, guarded bool) *world {
 		}
 		r := h.role(to)
 		cfg := r.config()
-		cfg.Services = []node.Service{{Name: "echo", Proto: dpr.UDP, Port: echoPort, Policy: r.policy(), Check: believed}}
+		cfg.Services = []node.Service{{Name: "echo", Proto: dpr.UDP, Port: echoPort, Policy: r.policy(), Check: alwaysHealthy}}
 		h.open(t, cfg)
 	}
 	w.await(t)
-	w.hosts["a"].awaitWay(t, "b", waysBack[guarded])
+	w.hosts["a"].awaitMode(t, "b", modeByAntiSpoofing[antiSpoofing])
 	// Once b has answered, a is known to hand over to it. An answer is the request reversed. A host
 	// without a server refuses.
 	eventually(t, "b answers", func() bool {
@@ -100,28 +100,28 @@ func newEchoWorld(t *testing.T, v6, guarded bool) *world {
 			return false
 		}
 		_ = c.SetDeadline(time.Now().Add(limit / 10))
-		answer := make([]byte, 2)
-		_, err := c.Read(answer)
-		return err == nil && string(answer) == "ba"
+		reply := make([]byte, 2)
+		_, err := c.Read(reply)
+		return err == nil && string(reply) == "ba"
 	})
 	return w
 }
 
-// mustAsk sends a datagram with the given function, and returns the answer. Since c is connected, that
+// mustRoundTrip sends a datagram with the given function, and returns the answer. Since c is connected, that
 // must come from the dialled address. It retries as clients do, because the first answer is lost if it
 // exceeds the path MTU and may not be fragmented.
-func mustAsk(t *testing.T, c net.Conn, send func()) []byte {
+func mustRoundTrip(t *testing.T, c net.Conn, send func()) []byte {
 	t.Helper()
-	answer := make([]byte, dpr.MaxPacket)
+	reply := make([]byte, dpr.MaxPacket)
 	n := 0
 	eventually(t, "there is an answer", func() bool {
 		send()
 		require.NoError(t, c.SetReadDeadline(time.Now().Add(limit/60)))
 		var err error
-		n, err = c.Read(answer)
+		n, err = c.Read(reply)
 		return err == nil
 	})
-	return answer[:n]
+	return reply[:n]
 }
 
 func (w *world) dialEcho(t *testing.T) net.Conn {
@@ -136,8 +136,8 @@ func (w *world) dialEcho(t *testing.T) net.Conn {
 // its answer reaches the client.
 func TestFragmentedDatagram(t *testing.T) {
 	t.Parallel()
-	eachWayBack(t, func(t *testing.T, v6, guarded bool) {
-		w := newEchoWorld(t, v6, guarded)
+	eachReplyPath(t, func(t *testing.T, v6, antiSpoofing bool) {
+		w := newEchoWorld(t, v6, antiSpoofing)
 		before := w.hosts["a"].node.Status().Engine.Services["echo"].RedirectedOut
 		c := w.dialEcho(t)
 		src := c.LocalAddr().(*net.UDPAddr).AddrPort()
@@ -152,7 +152,7 @@ func TestFragmentedDatagram(t *testing.T) {
 				whole := dprtest.UDP(src, w.hosts["a"].at(echoPort), dprtest.Options{ID: id, Payload: want})
 				frags := dprtest.Fragment(whole, mtu)
 				require.Len(t, frags, len(order))
-				got := mustAsk(t, c, func() {
+				got := mustRoundTrip(t, c, func() {
 					for _, i := range order {
 						require.NoError(t, w.client.Send(frags[i]))
 					}
@@ -187,10 +187,10 @@ func TestLongDatagrams(t *testing.T) {
 	}
 	for _, name := range skip.Variants(t, slices.Sorted(maps.Keys(cases))...) {
 		tt := cases[name]
-		for guarded, way := range waysBack {
+		for antiSpoofing, way := range modeByAntiSpoofing {
 			t.Run(name+", "+way.String(), func(t *testing.T) {
 				t.Parallel()
-				w := newEchoWorld(t, tt.v6, guarded)
+				w := newEchoWorld(t, tt.v6, antiSpoofing)
 				c := w.dialEcho(t)
 				if !tt.v6 {
 					setDF(t, c.(*net.UDPConn), tt.df)
@@ -199,12 +199,12 @@ func TestLongDatagrams(t *testing.T) {
 				_, err := io.ReadFull(stream(int64(tt.size)), want)
 				require.NoError(t, err)
 				entry := w.hosts["a"]
-				if tt.df && guarded { // only the tunnel reduces the MTU
-					before := tooBigs(t, w.client, tt.v6) // a host without a server may have refused
+				if tt.df && antiSpoofing { // only the tunnel reduces the MTU
+					before := countTooBig(t, w.client, tt.v6) // a host without a server may have refused
 					_, err := c.Write(want)
 					require.NoError(t, err)
-					eventually(t, "the client is told", func() bool { return tooBigs(t, w.client, tt.v6) > before })
-					require.Equal(t, entry.node.Status().Engine.Errors, tooBigs(t, w.client, tt.v6)-before)
+					eventually(t, "the client is told", func() bool { return countTooBig(t, w.client, tt.v6) > before })
+					require.Equal(t, entry.node.Status().Engine.Errors, countTooBig(t, w.client, tt.v6)-before)
 					require.ErrorIs(t, pendingError(t, c.(*net.UDPConn)), unix.EMSGSIZE)
 					if !tt.v6 { // the application has to send less
 						_, err := c.Write(want)
@@ -213,7 +213,7 @@ func TestLongDatagrams(t *testing.T) {
 					}
 				}
 				errors := entry.node.Status().Engine.Errors
-				got := mustAsk(t, c, func() {
+				got := mustRoundTrip(t, c, func() {
 					_, err := c.Write(want)
 					require.NoError(t, err)
 				})

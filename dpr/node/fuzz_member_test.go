@@ -42,34 +42,34 @@ func FuzzMember(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, script []byte) {
 		script = script[:min(len(script), 600)] // the fuzzer takes a run of ten seconds for a hang
-		synctest.Test(t, func(t *testing.T) { hearMember(t, script) })
+		synctest.Test(t, func(t *testing.T) { runScript(t, script) })
 	})
 }
 
 var (
 	memberAddr = netip.MustParseAddr("192.0.2.66")
-	hearerAddr = netip.MustParseAddr("192.0.2.1")
-	// untouchable lists the other addresses of the host under test, and its gateway's.
-	untouchable = []netip.Addr{hearerAddr, netip.MustParseAddr("192.0.2.250"), netip.MustParseAddr("192.0.2.254")}
-	// saidAddrs are the addresses that the member mentions.
-	saidAddrs = append([]netip.Addr{
+	fuzzedAddr = netip.MustParseAddr("192.0.2.1")
+	// unclaimable lists the other addresses of the host under test, and its gateway's.
+	unclaimable = []netip.Addr{fuzzedAddr, netip.MustParseAddr("192.0.2.250"), netip.MustParseAddr("192.0.2.254")}
+	// scriptAddrs are the addresses that the member mentions.
+	scriptAddrs = append([]netip.Addr{
 		{}, memberAddr, netip.MustParseAddr("192.0.2.67"), netip.MustParseAddr("2001:db8::1"), netip.MustParseAddr("198.51.100.1"),
 		netip.MustParseAddr("127.0.0.1"), netip.MustParseAddr("::1"), netip.MustParseAddr("0.0.0.0"), netip.MustParseAddr("224.0.0.1"),
 		netip.MustParseAddr("255.255.255.255"), netip.MustParseAddr("fe80::1"), netip.MustParseAddr("::ffff:192.0.2.1"),
-	}, untouchable...)
+	}, unclaimable...)
 	onlyNetwork = netip.MustParsePrefix("192.0.2.0/24")
 )
 
-// A talker is a member that says what its script says.
-type talker struct {
-	mu     sync.Mutex
-	script []byte
-	seq    uint64
-	away   atomic.Bool
+// A scriptedPeer is a member that says what its script says.
+type scriptedPeer struct {
+	mu          sync.Mutex
+	script      []byte
+	seq         uint64
+	unreachable atomic.Bool
 }
 
 // pick returns the next of n choices, the first when the script is over.
-func (m *talker) pick(n int) int {
+func (m *scriptedPeer) pick(n int) int {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if len(m.script) == 0 {
@@ -80,28 +80,30 @@ func (m *talker) pick(n int) int {
 	return int(b) % n
 }
 
-func (m *talker) over() bool {
+func (m *scriptedPeer) isDone() bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return len(m.script) == 0
 }
 
-func (m *talker) addr() netip.Addr { return saidAddrs[m.pick(len(saidAddrs))] }
+func (m *scriptedPeer) addr() netip.Addr { return scriptAddrs[m.pick(len(scriptAddrs))] }
 
-func (m *talker) end() netip.AddrPort {
+func (m *scriptedPeer) addrPort() netip.AddrPort {
 	return netip.AddrPortFrom(m.addr(), []uint16{80, 6080, 22, 0}[m.pick(4)])
 }
 
-func (m *talker) id() string { return []string{"member", "member", "other", "hearer", ""}[m.pick(5)] }
+func (m *scriptedPeer) id() string {
+	return []string{"member", "member", "other", "hearer", ""}[m.pick(5)]
+}
 
 // report returns a report with about half of its fields correct. A fully random one would be rejected at
 // once.
-func (m *talker) report() (r loadinfo.Report) {
+func (m *scriptedPeer) report() (r loadinfo.Report) {
 	m.seq++
-	r = claims(m.id(), netip.AddrPortFrom(memberAddr, 6080), memberAddr)
-	r.Seq, r.State, r.Incarnation = m.seq, loadinfo.State(m.pick(3)), uint64(lifeOfInsider+m.pick(2))
+	r = newReport(m.id(), netip.AddrPortFrom(memberAddr, 6080), memberAddr)
+	r.Seq, r.State, r.Incarnation = m.seq, loadinfo.State(m.pick(3)), uint64(insiderIncarnation+m.pick(2))
 	if m.pick(4) == 0 {
-		r.Node = m.end()
+		r.Node = m.addrPort()
 	}
 	for range m.pick(8) {
 		r.Frontends = append(r.Frontends, m.addr())
@@ -115,18 +117,18 @@ func (m *talker) report() (r loadinfo.Report) {
 	return r
 }
 
-// words returns JSON that may or may not be a valid request or answer.
-func (m *talker) words() any {
+// randomJSON returns JSON that may or may not be a valid request or answer.
+func (m *scriptedPeer) randomJSON() any {
 	switch m.pick(7) {
 	case 0:
-		return lifeOfInsider
+		return insiderIncarnation
 	case 1:
 		return []netip.Addr{m.addr(), m.addr()}
 	case 2:
-		return [][2]netip.AddrPort{{m.end(), m.end()}, {m.end(), m.end()}}
+		return [][2]netip.AddrPort{{m.addrPort(), m.addrPort()}, {m.addrPort(), m.addrPort()}}
 	case 3:
 		return []map[string]any{
-			{"proto": m.pick(256), "clients": []netip.AddrPort{m.end()}, "dialled": m.end(), "state": m.pick(256)},
+			{"proto": m.pick(256), "clients": []netip.AddrPort{m.addrPort()}, "dialled": m.addrPort(), "state": m.pick(256)},
 			{"proto": dpr.TCP, "clients": []string{"192.0.2.99:1024"}, "dialled": "192.0.2.1:80", "state": dpr.Established},
 		}
 	case 4:
@@ -138,16 +140,16 @@ func (m *talker) words() any {
 }
 
 // ServeHTTP answers what the host asks.
-func (m *talker) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (m *scriptedPeer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if r.URL.Path == "/life" && m.pick(8) > 0 {
-		_ = json.NewEncoder(w).Encode(map[string]int{"boot": lifeOfInsider})
+		_ = json.NewEncoder(w).Encode(map[string]int{"boot": insiderIncarnation})
 		return
 	}
-	_ = json.NewEncoder(w).Encode(m.words())
+	_ = json.NewEncoder(w).Encode(m.randomJSON())
 }
 
-// A hearer is a host that does nothing but record forbidden calls.
-type hearer struct {
+// A fuzzedHost is a host that does nothing but record forbidden calls.
+type fuzzedHost struct {
 	datapathtest.Idle
 	reports         chan []byte
 	context.Context // its lifetime
@@ -156,10 +158,10 @@ type hearer struct {
 	faults []string
 }
 
-// spare records any of the addresses that a peer may not claim.
-func (h *hearer) spare(what string, addrs []netip.Addr) {
+// checkClaimable records any of the addresses that a peer may not claim.
+func (h *fuzzedHost) checkClaimable(what string, addrs []netip.Addr) {
 	for _, a := range addrs {
-		if !a.IsGlobalUnicast() || slices.Contains(untouchable, a.Unmap()) || !onlyNetwork.Contains(a) {
+		if !a.IsGlobalUnicast() || slices.Contains(unclaimable, a.Unmap()) || !onlyNetwork.Contains(a) {
 			h.mu.Lock()
 			h.faults = append(h.faults, fmt.Sprintf("%s: %v", what, a))
 			h.mu.Unlock()
@@ -167,7 +169,7 @@ func (h *hearer) spare(what string, addrs []netip.Addr) {
 	}
 }
 
-func (h *hearer) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
+func (h *fuzzedHost) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
 	select {
 	case r := <-h.reports:
 		return copy(b, r), netip.AddrPortFrom(memberAddr, 6082), nil
@@ -176,59 +178,62 @@ func (h *hearer) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
 	}
 }
 
-func (h *hearer) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error) { return len(b), nil }
-func (h *hearer) Close() error                                               { return nil }
+func (h *fuzzedHost) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error) { return len(b), nil }
+func (h *fuzzedHost) Close() error                                               { return nil }
 
-func (h *hearer) OnLinkPrefix(a netip.Addr) (p netip.Prefix) {
+func (h *fuzzedHost) OnLinkPrefix(a netip.Addr) (p netip.Prefix) {
 	if onlyNetwork.Contains(a) {
 		return onlyNetwork
 	}
 	return p
 }
 
-func (h *hearer) SetProxied(list []netip.Addr) error { h.spare("answer", list); return nil }
-func (h *hearer) IsIsolated(context.Context) bool    { return false }
+func (h *fuzzedHost) SetProxied(list []netip.Addr) error {
+	h.checkClaimable("answer", list)
+	return nil
+}
+func (h *fuzzedHost) IsIsolated(context.Context) bool { return false }
 
-func (h *hearer) FilterPeerAddrs(list, _ []netip.Addr) ([]netip.Addr, error) {
-	return slices.DeleteFunc(list, func(a netip.Addr) bool { return slices.Contains(untouchable, a) }), nil
+func (h *fuzzedHost) FilterPeerAddrs(list, _ []netip.Addr) ([]netip.Addr, error) {
+	return slices.DeleteFunc(list, func(a netip.Addr) bool { return slices.Contains(unclaimable, a) }), nil
 }
 
 // Announce and Hold may also be called with the host's own address.
-func (h *hearer) Announce(list []netip.Addr) error {
-	h.spare("claim", slices.DeleteFunc(slices.Clone(list), func(a netip.Addr) bool { return a == hearerAddr }))
+func (h *fuzzedHost) Announce(list []netip.Addr) error {
+	h.checkClaimable("claim", slices.DeleteFunc(slices.Clone(list), func(a netip.Addr) bool { return a == fuzzedAddr }))
 	return nil
 }
 
-func (h *hearer) Apply(s datapath.State) error {
+func (h *fuzzedHost) Apply(s datapath.State) error {
 	claimed := slices.Collect(maps.Keys(s.Holds))
 	for _, service := range s.Services {
 		claimed = append(claimed, service.Addrs...)
 	}
 	_ = h.Announce(claimed)
 	for _, p := range s.Peers {
-		h.spare("answer for "+p.Name, append(p.Addrs, p.Node.Addr()))
+		h.checkClaimable("answer for "+p.Name, append(p.Addrs, p.Node.Addr()))
 	}
 	return nil
 }
 
-func (h *hearer) Abort(list []netip.Addr) (int, error) {
-	h.spare("end connections", list)
+func (h *fuzzedHost) Abort(list []netip.Addr) (int, error) {
+	h.checkClaimable("end connections", list)
 	return 0, nil
 }
 
-// A callee is an in-memory listener.
-type callee struct {
+// A pipeListener is an in-memory listener.
+type pipeListener struct {
 	addr  netip.AddrPort
 	calls chan net.Conn
 	done  chan struct{}
 	once  sync.Once
 }
 
-func newCallee(a netip.Addr) *callee {
-	return &callee{addr: netip.AddrPortFrom(a, 6080), calls: make(chan net.Conn), done: make(chan struct{})}
+func newPipeListener(a netip.Addr) *pipeListener {
+	return &pipeListener{addr: netip.AddrPortFrom(a, 6080), calls: make(chan net.Conn), done: make(chan struct{})}
 }
 
-func (c *callee) Accept() (net.Conn, error) {
+func (c *pipeListener) Accept() (net.Conn, error) {
 	select {
 	case conn := <-c.calls:
 		return conn, nil
@@ -237,14 +242,14 @@ func (c *callee) Accept() (net.Conn, error) {
 	}
 }
 
-func (c *callee) Addr() net.Addr { return net.TCPAddrFromAddrPort(c.addr) }
-func (c *callee) Close() error   { c.once.Do(func() { close(c.done) }); return nil }
+func (c *pipeListener) Addr() net.Addr { return net.TCPAddrFromAddrPort(c.addr) }
+func (c *pipeListener) Close() error   { c.once.Do(func() { close(c.done) }); return nil }
 
-// call connects from an address.
-func (c *callee) call(ctx context.Context, from netip.Addr) (net.Conn, error) {
+// dial connects from an address.
+func (c *pipeListener) dial(ctx context.Context, from netip.Addr) (net.Conn, error) {
 	here, there := net.Pipe()
 	select {
-	case c.calls <- called{there, netip.AddrPortFrom(from, 1024)}:
+	case c.calls <- pipeConn{there, netip.AddrPortFrom(from, 1024)}:
 		return here, nil
 	case <-c.done:
 	case <-ctx.Done():
@@ -252,41 +257,43 @@ func (c *callee) call(ctx context.Context, from netip.Addr) (net.Conn, error) {
 	return nil, syscall.ECONNREFUSED
 }
 
-type called struct {
+type pipeConn struct {
 	net.Conn
 	from netip.AddrPort
 }
 
-func (c called) RemoteAddr() net.Addr { return net.TCPAddrFromAddrPort(c.from) }
+func (c pipeConn) RemoteAddr() net.Addr { return net.TCPAddrFromAddrPort(c.from) }
 
-func hearMember(t *testing.T, script []byte) {
+func runScript(t *testing.T, script []byte) {
 	const period = 200 * time.Millisecond
 	ctx, cancel := context.WithCancel(t.Context())
-	m, h := &talker{script: script}, &hearer{reports: make(chan []byte), Context: ctx}
-	hers, his := newCallee(memberAddr), newCallee(hearerAddr)
+	m, h := &scriptedPeer{script: script}, &fuzzedHost{reports: make(chan []byte), Context: ctx}
+	peerListener, hostListener := newPipeListener(memberAddr), newPipeListener(fuzzedAddr)
 	var log strings.Builder
-	quiet := nowhere{make(chan struct{})}
+	quiet := nullDevice{make(chan struct{})}
 	logger := slog.New(slog.NewTextHandler(&log, nil))
 	key := loadinfo.Key{ID: 1, Secret: make([]byte, 32)}
 	n, err := node.New(node.Config{
-		ID: "hearer", Addr: hearerAddr, Period: period, Keys: []loadinfo.Key{key}, MaxFlows: 1024, Logger: logger, NoTakeover: m.pick(2) == 0,
-		Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{hearerAddr}}}, Peers: []netip.AddrPort{netip.AddrPortFrom(memberAddr, 6082)},
+		ID: "hearer", Addr: fuzzedAddr, Period: period, Keys: []loadinfo.Key{key}, MaxFlows: 1024, Logger: logger, NoTakeover: m.pick(2) == 0,
+		Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{fuzzedAddr}}}, Peers: []netip.AddrPort{netip.AddrPortFrom(memberAddr, 6082)},
 	}, node.Host{
-		Device: quiet, Replies: quiet, Tunnel: quiet, Reports: h, Listener: his,
+		Device: quiet, Replies: quiet, Tunnel: quiet, Reports: h, Listener: hostListener,
 		Dial: func(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
-			if m.away.Load() || to != hers.addr {
+			if m.unreachable.Load() || to != peerListener.addr {
 				<-ctx.Done()
 				return nil, ctx.Err()
 			}
-			return hers.call(ctx, hearerAddr)
+			return peerListener.dial(ctx, fuzzedAddr)
 		},
-	}.On(h))
+	}.WithSystem(h))
 	require.NoError(t, err)
 	keys, err := loadinfo.NewKeyring(key)
 	require.NoError(t, err)
 	channel, err := control.New(control.Config{
-		ID: m.id(), Keys: keys, Listener: hers, Known: func(netip.Addr) bool { return true }, Handler: m, Log: slog.New(slog.DiscardHandler),
-		Dial: func(ctx context.Context, _ netip.AddrPort) (net.Conn, error) { return his.call(ctx, memberAddr) },
+		ID: m.id(), Keys: keys, Listener: peerListener, Known: func(netip.Addr) bool { return true }, Handler: m, Log: slog.New(slog.DiscardHandler),
+		Dial: func(ctx context.Context, _ netip.AddrPort) (net.Conn, error) {
+			return hostListener.dial(ctx, memberAddr)
+		},
 	})
 	if err != nil {
 		channel = nil // it has no name
@@ -296,19 +303,19 @@ func hearMember(t *testing.T, script []byte) {
 	if channel != nil {
 		running.Go(func() { _ = channel.Run(ctx) })
 	}
-	for !m.over() {
+	for !m.isDone() {
 		switch m.pick(8) {
 		case 0:
-			m.away.Store(true)
+			m.unreachable.Store(true)
 			pause(ctx, time.Duration(m.pick(100))*period)
-			m.away.Store(false)
+			m.unreachable.Store(false)
 		case 1, 2:
 			if channel == nil {
 				break
 			}
 			path := []string{"/life", "/lives", "/served", "/holds", "/program/x", "/reset", "/keep", "/templates"}[m.pick(8)]
-			asking, done := context.WithTimeout(ctx, time.Second)
-			_ = channel.Call(asking, control.Target{ID: "hearer", Addr: his.addr}, path, m.words(), nil)
+			callCtx, done := context.WithTimeout(ctx, time.Second)
+			_ = channel.Call(callCtx, control.Target{ID: "hearer", Addr: hostListener.addr}, path, m.randomJSON(), nil)
 			done()
 		default:
 			r := m.report()

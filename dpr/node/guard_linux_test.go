@@ -10,14 +10,14 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// guard calls node.SuppressResets on the host, as after a reboot.
-func (h *host) guard(cfg node.Config) error {
+// suppressResets calls node.SuppressResets on the host, as after a reboot.
+func (h *host) suppressResets(cfg node.Config) error {
 	return h.Do(func() error { return node.SuppressResets(cfg, time.Hour) })
 }
 
 // A host reboots after a power cut, and its kernel is up before its router. A connection that it had
 // handed to a peer survives, whether or not the host's own server is listening yet.
-func TestGuard(t *testing.T) {
+func TestSuppressResets(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
 	t.Parallel()
 	each(t, map[string]bool{"with a server": true, "without": false}, func(t *testing.T, listens bool) {
@@ -32,33 +32,33 @@ func TestGuard(t *testing.T) {
 		require.NoError(t, c.echo())
 
 		require.NoError(t, w.lab.PowerOff(a.Host))
-		again, err := w.lab.AddHost("a", at(near, 1)...)
+		again, err := w.lab.AddHost("a", addrsOn(near, 1)...)
 		require.NoError(t, err)
 		a.Host = again
 		cfg := a.role("b").config()
 		cfg.Pin, cfg.NoPin = pinFolder(t), false
-		require.NoError(t, a.guard(cfg))
+		require.NoError(t, a.suppressResets(cfg))
 		if listens {
 			a.serve(t, port)
 		}
-		answered := make(chan error, 1)
-		go func() { answered <- c.echo() }()
+		echoed := make(chan error, 1)
+		go func() { echoed <- c.echo() }()
 		eventually(t, "its segment was repeated", func() bool { return c.info(t).Total_retrans > 1 })
-		require.Empty(t, answered)
+		require.Empty(t, echoed)
 		a.open(t, cfg)
-		require.NoError(t, <-answered)
+		require.NoError(t, <-echoed)
 	})
 }
 
-func TestGuardRefuses(t *testing.T) {
+func TestSuppressResetsRefuses(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
 	w := newWorld(t, false, "a")
 	a := w.hosts["a"]
 	cfg := a.role("").config()
-	require.ErrorContains(t, a.guard(cfg), "Guard without pin")
+	require.ErrorContains(t, a.suppressResets(cfg), "Guard without pin")
 	cfg.Pin, cfg.NoPin = t.TempDir(), false
-	require.ErrorContains(t, a.guard(cfg), "is in no BPF file system")
+	require.ErrorContains(t, a.suppressResets(cfg), "is in no BPF file system")
 	cfg.Pin = pinFolder(t)
 	a.open(t, cfg)
-	require.ErrorContains(t, a.guard(cfg), "another router is running")
+	require.ErrorContains(t, a.suppressResets(cfg), "another router is running")
 }

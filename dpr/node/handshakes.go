@@ -11,29 +11,29 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// judgeHandshakes gives package eligibility the handshakes that have needed help, and reports whether a verdict has
+// evaluateHandshakes gives package eligibility the handshakes that have needed help, and reports whether a verdict has
 // changed. The caller holds mu.
-func (n *Node) judgeHandshakes(now time.Time) (changed bool) {
+func (n *Node) evaluateHandshakes(now time.Time) (changed bool) {
 	engine := enginectl.Of(n.engine)
-	note := func(key eligibility.PathKey, change eligibility.Change) {
+	record := func(key eligibility.PathKey, change eligibility.Change) {
 		if change != eligibility.Unchanged {
-			n.logVerdict(key, change)
-			changed, n.wiring.measured = true, false
+			n.logPathChange(key, change)
+			changed, n.wiring.routesValid = true, false
 		}
 	}
 	for _, r := range engine.TakeRescues(nil) {
-		note(eligibility.PathKey{Host: r.Host, Service: r.Service, Frontend: r.Frontend}, n.handshakes.Add(&r, now))
+		record(eligibility.PathKey{Host: r.Host, Service: r.Service, Frontend: r.Frontend}, n.handshakes.Add(&r, now))
 	}
 	completed := func(key eligibility.PathKey) (uint32, bool) {
 		return engine.CompletedHandshakes(key.Host, key.Service, key.Frontend), engine.PeerID(key.Host) != 0
 	}
 	for _, key := range n.handshakes.Sweep(completed, now) {
-		note(key, eligibility.Reinstated)
+		record(key, eligibility.Reinstated)
 	}
 	return changed
 }
 
-func (n *Node) logVerdict(key eligibility.PathKey, change eligibility.Change) {
+func (n *Node) logPathChange(key eligibility.PathKey, change eligibility.Change) {
 	log := n.cfg.Logger.With("peer", key.Host, "service", key.Service, "dialled", key.Frontend)
 	if change == eligibility.Rerouted && n.cfg.ForwardingMode != dpr.NoPath {
 		log.Warn("clients get a peer's replies only through this host, and wait a second for them: "+
@@ -51,11 +51,11 @@ func (n *Node) logVerdict(key eligibility.PathKey, change eligibility.Change) {
 	}
 }
 
-// addHandshakes adds the verdicts of real handshakes to the evidence about a service's hosts.
-func (n *Node) addHandshakes(s *Service, hosts []eligibility.Host) {
+// addHandshakeEvidence adds the verdicts of real handshakes to the evidence about a service's hosts.
+func (n *Node) addHandshakeEvidence(s *Service, hosts []eligibility.Host) {
 	for i := range hosts {
 		h := &hosts[i]
-		if n.current.Load().server(h.ID) != nil { // nothing else tells the paths to a NAT backend apart
+		if n.current.Load().findBackend(h.ID) != nil { // nothing else tells the paths to a NAT backend apart
 			for _, a := range s.Addrs {
 				h.Paths = append(h.Paths, eligibility.Path{Frontend: a})
 			}
@@ -66,8 +66,8 @@ func (n *Node) addHandshakes(s *Service, hosts []eligibility.Host) {
 	}
 }
 
-// listTrials returns the paths that would get connections if they were not ejected.
-func listTrials(snap *lb.Snapshot, verdicts []eligibility.Verdict) (list []tracking.Ejection) {
+// listEjectedPaths returns the paths that would get connections if they were not ejected.
+func listEjectedPaths(snap *lb.Snapshot, verdicts []eligibility.Verdict) (list []tracking.Ejection) {
 	for i := range verdicts {
 		for _, u := range verdicts[i].Unserved {
 			if u.Reason == eligibility.NoHandshake && slices.Contains([]eligibility.Reason{eligibility.None, u.Reason}, verdicts[i].Reason) {

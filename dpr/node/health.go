@@ -23,11 +23,11 @@ import (
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
-// A monitor knows which servers are healthy: this host's own, and plain ones.
-type monitor struct {
-	kernel  network.Stack
+// A healthMonitor knows which servers are healthy: this host's own, and plain ones.
+type healthMonitor struct {
+	network network.Stack
 	engine  *dpr.Engine
-	board   *loadinfo.Table
+	table   *loadinfo.Table
 	current *atomic.Pointer[setup]
 	log     *slog.Logger
 	changed chan struct{} // tells run to reread the configuration
@@ -52,9 +52,9 @@ type endpointHealth struct {
 	since time.Time // when it began to answer; zero if it does not
 }
 
-func newMonitor(n *Node) *monitor {
-	m := &monitor{
-		kernel: n.host.Network, engine: n.engine, board: n.board, current: &n.current, log: n.cfg.Logger,
+func newMonitor(n *Node) *healthMonitor {
+	m := &healthMonitor{
+		network: n.host.Network, engine: n.engine, table: n.table, current: &n.current, log: n.cfg.Logger,
 		changed: make(chan struct{}, 1), mu: &n.mu,
 	}
 	m.results.Store(&healthResults{map[string]bool{}, map[string]bool{}, map[string]bool{}, map[string]endpointHealth{}})
@@ -62,7 +62,7 @@ func newMonitor(n *Node) *monitor {
 }
 
 // publish replaces the results with an edited copy. The caller holds mu.
-func (m *monitor) publish(edit func(*healthResults)) {
+func (m *healthMonitor) publish(edit func(*healthResults)) {
 	was := m.results.Load()
 	next := &healthResults{maps.Clone(was.unhealthy), maps.Clone(was.slow), maps.Clone(was.closed), maps.Clone(was.endpoints)}
 	edit(next)
@@ -71,19 +71,19 @@ func (m *monitor) publish(edit func(*healthResults)) {
 
 // run keeps connections away from unhealthy servers. It checks plain servers, and this host's
 // own servers, whose health is reported to the peers.
-func (m *monitor) run(ctx context.Context) error {
-	own, others := health.Checker{Report: m.heardOfOwn, Logger: m.log}, health.Checker{Report: m.heardOf, Logger: m.log}
+func (m *healthMonitor) run(ctx context.Context) error {
+	own, backends := health.Checker{Report: m.setOwnHealth, Logger: m.log}, health.Checker{Report: m.setBackendHealth, Logger: m.log}
 	for ctx.Err() == nil {
 		setup := m.current.Load()
-		own.Services, others.Services = m.ownChecks(setup.Services), nil
+		own.Services, backends.Services = m.ownTargets(setup.Services), nil
 		for i := range setup.NATBackends {
-			others.Services = append(others.Services, setup.NATBackends[i].checks(setup.Services)...)
+			backends.Services = append(backends.Services, setup.NATBackends[i].healthTargets(setup.Services)...)
 		}
-		m.forgetChecks(others.Services)
+		m.retainEndpoints(backends.Services)
 		working, stop := context.WithCancel(ctx)
 		ended := make(chan error, 2)
 		go func() { ended <- own.Run(working) }()
-		go func() { ended <- others.Run(working) }()
+		go func() { ended <- backends.Run(working) }()
 		select {
 		case <-ctx.Done():
 		case <-m.changed:
@@ -96,47 +96,47 @@ func (m *monitor) run(ctx context.Context) error {
 	return nil
 }
 
-// check returns the health check that Service.Check provides for a server, or nil.
-func (s *Service) check(at netip.AddrPort) health.Check {
+// newCheck returns the health check that Service.Check provides for a server, or nil.
+func (s *Service) newCheck(at netip.AddrPort) health.Check {
 	if s.Check == nil {
 		return nil
 	}
 	return s.Check(at)
 }
 
-// ownChecks returns the checks of this host's own servers, named after their services. A server that
+// ownTargets returns the checks of this host's own servers, named after their services. A server that
 // cannot be checked is assumed to be healthy.
-func (m *monitor) ownChecks(services []Service) (list []health.Target) {
+func (m *healthMonitor) ownTargets(services []Service) (list []health.Target) {
 	for i := range services {
 		s := &services[i]
 		if m.isClosed(s.Name) {
 			continue
 		}
-		if check := s.check(netip.AddrPortFrom(s.Addrs[0], s.Port)); check != nil {
+		if check := s.newCheck(netip.AddrPortFrom(s.Addrs[0], s.Port)); check != nil {
 			list = append(list, health.Target{Name: s.Name, Check: check, Schedule: s.CheckSchedule})
-		} else if m.seesServers(s.Proto) {
+		} else if m.canSeeListeners(s.Proto) {
 			schedule := s.CheckSchedule
 			schedule.Fall, schedule.Rise = max(schedule.Fall, 1), max(schedule.Rise, 1) // the kernel is reliable, so once is enough
-			list = append(list, health.Target{Name: s.Name, Check: func(context.Context) error { return m.listening(s) }, Schedule: schedule})
+			list = append(list, health.Target{Name: s.Name, Check: func(context.Context) error { return m.checkListening(s) }, Schedule: schedule})
 		} else {
-			m.heardOfOwn(s.Name, true, false) // it may have had a check before
+			m.setOwnHealth(s.Name, true, false) // it may have had a check before
 		}
 	}
 	return list
 }
 
-// seesServers reports whether the kernel can tell if a server is listening.
-func (m *monitor) seesServers(proto dpr.Proto) bool {
-	_, err := m.kernel.HasListener(proto, netip.IPv6Unspecified(), 1)
+// canSeeListeners reports whether the kernel can tell if a server is listening.
+func (m *healthMonitor) canSeeListeners(proto dpr.Proto) bool {
+	_, err := m.network.HasListener(proto, netip.IPv6Unspecified(), 1)
 	if err != nil && !errors.Is(err, errors.ErrUnsupported) {
 		m.log.Warn("cannot see whether servers are listening: those without a check are assumed to be healthy", "protocol", proto, "err", err)
 	}
 	return err == nil
 }
 
-// listening returns nil if a server listens on any address and port of the service. With UDP only the first
+// checkListening returns nil if a server listens on any address and port of the service. With UDP only the first
 // address counts, since a datagram that finds no server is not sent to another host.
-func (m *monitor) listening(s *Service) error {
+func (m *healthMonitor) checkListening(s *Service) error {
 	addrs := s.Addrs
 	if s.Proto == dpr.UDP {
 		addrs = addrs[:1]
@@ -144,7 +144,7 @@ func (m *monitor) listening(s *Service) error {
 	for _, r := range s.Ports() {
 		for port := int(r.First); port <= int(r.Last); port++ {
 			for _, a := range addrs {
-				ok, err := m.kernel.HasListener(s.Proto, a, uint16(port))
+				ok, err := m.network.HasListener(s.Proto, a, uint16(port))
 				if err != nil {
 					return fmt.Errorf("cannot see whether a server listens on %v: %w", netip.AddrPortFrom(a, uint16(port)), err)
 				}
@@ -158,22 +158,22 @@ func (m *monitor) listening(s *Service) error {
 		"if it is reached by iptables-legacy, TPROXY or BPF, give the service a check")
 }
 
-// heardOfOwn records the health of one of this host's servers. It updates the board only on a change, to
+// setOwnHealth records the health of one of this host's servers. It updates the board only on a change, to
 // avoid waking its subscribers.
-func (m *monitor) heardOfOwn(service string, well, slow bool) {
+func (m *healthMonitor) setOwnHealth(service string, healthy, slow bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	_, isKnown := m.results.Load().unhealthy[service]
-	if m.isClosed(service) || isKnown && m.isHealthy(service) == well && m.isSlow(service) == slow { // a check may have been under way when it closed
+	if m.isClosed(service) || isKnown && m.isHealthy(service) == healthy && m.isSlow(service) == slow { // a check may have been under way when it closed
 		return
 	}
-	m.publish(func(r *healthResults) { r.unhealthy[service], r.slow[service] = !well, slow })
-	m.board.SetHealth(service, well, slow)
+	m.publish(func(r *healthResults) { r.unhealthy[service], r.slow[service] = !healthy, slow })
+	m.table.SetHealth(service, healthy, slow)
 }
 
-// doubtUnchecked takes a server for unhealthy until its first check, if clients must not reach an unhealthy one. The
+// markUncheckedUnhealthy takes a server for unhealthy until its first check, if clients must not reach an unhealthy one. The
 // caller holds mu.
-func (m *monitor) doubtUnchecked(services []Service) {
+func (m *healthMonitor) markUncheckedUnhealthy(services []Service) {
 	for i := range services {
 		s := &services[i]
 		if _, isKnown := m.results.Load().unhealthy[s.Name]; s.RefuseIfNoneHealthy && !isKnown {
@@ -184,80 +184,80 @@ func (m *monitor) doubtUnchecked(services []Service) {
 
 // setClosed records whether a service lacks a socket, and reports whether that is news. A closed service is
 // unhealthy without a check. One that opens is healthy until it is checked. The caller holds mu.
-func (m *monitor) setClosed(service string, closed bool) (changed bool) {
+func (m *healthMonitor) setClosed(service string, closed bool) (changed bool) {
 	if m.isClosed(service) == closed {
 		return false
 	}
 	m.publish(func(r *healthResults) {
 		r.closed[service], r.unhealthy[service], r.slow[service] = closed, closed, false
 	})
-	m.board.SetHealth(service, !closed, false)
+	m.table.SetHealth(service, !closed, false)
 	signal(m.changed)
 	return true
 }
 
-func (m *monitor) isClosed(service string) bool { return m.results.Load().closed[service] }
+func (m *healthMonitor) isClosed(service string) bool { return m.results.Load().closed[service] }
 
 // isHealthy reports whether this host's server passes its check, or has not been checked yet.
-func (m *monitor) isHealthy(service string) bool { return !m.results.Load().unhealthy[service] }
+func (m *healthMonitor) isHealthy(service string) bool { return !m.results.Load().unhealthy[service] }
 
-func (m *monitor) isSlow(service string) bool { return m.results.Load().slow[service] }
+func (m *healthMonitor) isSlow(service string) bool { return m.results.Load().slow[service] }
 
-// serverCheck returns the name of an endpoint's health check. The name appears in the log.
-func serverCheck(id, service string, at netip.AddrPort) string {
+// backendCheckName returns the name of an endpoint's health check. The name appears in the log.
+func backendCheckName(id, service string, at netip.AddrPort) string {
 	return fmt.Sprintf("%s at %s %v", service, id, at)
 }
 
-// checks returns the checks of a plain server's endpoints.
-func (s *NATBackend) checks(services []Service) (list []health.Target) {
+// healthTargets returns the checks of a plain server's endpoints.
+func (s *NATBackend) healthTargets(services []Service) (list []health.Target) {
 	for i := range services {
 		service := &services[i]
 		for _, at := range s.Services[service.Name] {
-			check := service.check(at)
+			check := service.newCheck(at)
 			if check == nil && service.Proto == dpr.TCP {
 				check = health.TCP(at.String())
 			}
 			if check != nil {
-				list = append(list, health.Target{Name: serverCheck(s.ID, service.Name, at), Check: check, Schedule: service.CheckSchedule})
+				list = append(list, health.Target{Name: backendCheckName(s.ID, service.Name, at), Check: check, Schedule: service.CheckSchedule})
 			}
 		}
 	}
 	return list
 }
 
-// heardOf notes whether an endpoint of a plain server answers.
-func (m *monitor) heardOf(check string, answers, slow bool) {
+// setBackendHealth notes whether an endpoint of a plain server answers.
+func (m *healthMonitor) setBackendHealth(check string, healthy, slow bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	next := endpointHealth{check: reportedCheck(&loadinfo.ServiceReport{Healthy: answers, Slow: slow})}
-	if answers {
+	next := endpointHealth{check: reportedCheck(&loadinfo.ServiceReport{Healthy: healthy, Slow: slow})}
+	if healthy {
 		next.since = cmp.Or(m.results.Load().endpoints[check].since, time.Now())
 	}
 	m.publish(func(r *healthResults) { r.endpoints[check] = next })
 }
 
-// forgetChecks forgets the endpoints that are no longer checked, and notes the new ones.
-func (m *monitor) forgetChecks(checked []health.Target) {
+// retainEndpoints forgets the endpoints that are no longer checked, and notes the new ones.
+func (m *healthMonitor) retainEndpoints(checked []health.Target) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.publish(func(r *healthResults) {
-		kept := make(map[string]endpointHealth, len(checked))
+		retained := make(map[string]endpointHealth, len(checked))
 		for _, s := range checked {
 			was, known := r.endpoints[s.Name]
 			if !known {
 				was.check = eligibility.CheckPending
 			}
-			kept[s.Name] = was
+			retained[s.Name] = was
 		}
-		r.endpoints = kept
+		r.endpoints = retained
 	})
 }
 
-// checkOf returns the worst state of a plain server's endpoints for a service, and when the last of them began
+// backendHealth returns the worst state of a plain server's endpoints for a service, and when the last of them began
 // to answer, as far as is known.
-func (m *monitor) checkOf(s *NATBackend, service string) (check eligibility.Check, since time.Time) {
+func (m *healthMonitor) backendHealth(s *NATBackend, service string) (check eligibility.Check, since time.Time) {
 	for _, at := range s.Services[service] {
-		e := m.results.Load().endpoints[serverCheck(s.ID, service, at)]
+		e := m.results.Load().endpoints[backendCheckName(s.ID, service, at)]
 		check = max(check, e.check)
 		if e.since.After(since) {
 			since = e.since
@@ -266,12 +266,12 @@ func (m *monitor) checkOf(s *NATBackend, service string) (check eligibility.Chec
 	return check, since
 }
 
-// addServers adds the service's plain servers to a snapshot. Their load is the number of connections
+// addBackends adds the service's plain servers to a snapshot. Their load is the number of connections
 // that they have from this host.
-func (m *monitor) addServers(snap *lb.Snapshot, service string, now time.Time) {
-	servers := m.current.Load().NATBackends
-	for i := range servers {
-		s := &servers[i]
+func (m *healthMonitor) addBackends(snap *lb.Snapshot, service string, now time.Time) {
+	backends := m.current.Load().NATBackends
+	for i := range backends {
+		s := &backends[i]
 		same := func(h lb.Host) bool { return h.ID == s.ID }
 		snap.Hosts = slices.DeleteFunc(snap.Hosts, same) // see believe
 		if len(s.Services[service]) == 0 {
@@ -282,7 +282,7 @@ func (m *monitor) addServers(snap *lb.Snapshot, service string, now time.Time) {
 			ID: s.ID, Weight: s.weight(), Live: live, LiveAtReport: live.Load(),
 			Conns: uint32(max(live.Load(), 0)), Load: lb.Resources{CPU: -1, Memory: -1, Disk: -1, Network: -1},
 		}
-		if _, since := m.checkOf(s, service); !since.IsZero() {
+		if _, since := m.backendHealth(s, service); !since.IsZero() {
 			h.Uptime = max(now.Sub(since), 1)
 		}
 		snap.Hosts = append(snap.Hosts, h)
@@ -291,19 +291,19 @@ func (m *monitor) addServers(snap *lb.Snapshot, service string, now time.Time) {
 	snap.MembersHash = lb.HashMembers(snap.Hosts)
 }
 
-// serverStatus returns the state of all plain servers, including removed ones that still have
+// backendStatus returns the state of all plain servers, including removed ones that still have
 // connections.
-func (m *monitor) serverStatus() (list []NATBackendStatus) {
+func (m *healthMonitor) backendStatus() (list []NATBackendStatus) {
 	current := m.current.Load()
-	for _, s := range current.plain(nil) {
+	for _, s := range current.listBackends(nil) {
 		status := NATBackendStatus{ID: s.ID, Weight: s.weight(), Services: make(map[string]NATBackendService)}
-		if slices.ContainsFunc(current.gone, func(o NATBackend) bool { return o.ID == s.ID }) {
+		if slices.ContainsFunc(current.removedBackends, func(o NATBackend) bool { return o.ID == s.ID }) {
 			status.Weight = 0
 		}
 		for name, at := range s.Services {
-			check, _ := m.checkOf(&s, name)
-			answers := check <= eligibility.CheckSlow
-			status.Services[name] = NATBackendService{Proto: current.proto(name), Endpoints: at, Healthy: answers, Conns: enginectl.Of(m.engine).OpenFlows(s.ID, name)}
+			check, _ := m.backendHealth(&s, name)
+			healthy := check <= eligibility.CheckSlow
+			status.Services[name] = NATBackendService{Proto: current.protoOf(name), Endpoints: at, Healthy: healthy, Conns: enginectl.Of(m.engine).OpenFlows(s.ID, name)}
 		}
 		list = append(list, status)
 	}

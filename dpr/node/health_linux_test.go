@@ -13,7 +13,7 @@ import (
 )
 
 // A server that accepts connections but fails its own host's check gets none from peers.
-func TestServerIsNotWell(t *testing.T) {
+func TestUnhealthyServer(t *testing.T) {
 	skip.Long(t, "it waits for many rounds of health checks")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
@@ -50,7 +50,7 @@ func TestServerFailsAtOnce(t *testing.T) {
 		if name == "a" {
 			h.serve(t, port)
 		} else {
-			h.serveNobody(t)
+			h.acceptAndClose(t)
 		}
 		h.open(t, cfg)
 	}
@@ -72,8 +72,8 @@ func TestServerFailsAtOnce(t *testing.T) {
 	t.Logf("%d failed", failed)
 }
 
-// serveNobody accepts connections and closes them, until the test ends.
-func (h *host) serveNobody(t *testing.T) {
+// acceptAndClose accepts connections and closes them, until the test ends.
+func (h *host) acceptAndClose(t *testing.T) {
 	t.Helper()
 	ln, err := h.Listen("tcp", h.at(port).String())
 	require.NoError(t, err)

@@ -29,7 +29,7 @@ func TestOwnServerIsFoundOnAnyPort(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		n.setState(loadinfo.Up)
 		services := []Service{{Name: "web", Port: 80, PortEnd: 82, Addrs: ips("192.0.2.1")}}
-		target := n.monitor.ownChecks(services)[0]
+		target := n.monitor.ownTargets(services)[0]
 		require.True(t, target.Fall == 1 && target.Rise == 1, "the kernel is believed at once")
 		check := target.Check
 		for port, want := range map[uint16]bool{79: false, 80: true, 82: true, 83: false} {
@@ -40,22 +40,22 @@ func TestOwnServerIsFoundOnAnyPort(t *testing.T) {
 			require.Empty(t, s.logged())
 			s.err = err
 			require.ErrorIs(t, check(t.Context()), err)
-			n.monitor.heardOfOwn("web", false, false)
-			require.NoError(t, n.introduce(n.current.Load()))
-			require.False(t, n.board.Snapshot("web", time.Now()).Hosts[0].Flags&lb.Unhealthy == 0)
-			require.Empty(t, n.monitor.ownChecks(services))
-			require.True(t, n.board.Snapshot("web", time.Now()).Hosts[0].Flags&lb.Unhealthy == 0, "it cannot be checked")
+			n.monitor.setOwnHealth("web", false, false)
+			require.NoError(t, n.publishSelf(n.current.Load()))
+			require.False(t, n.table.Snapshot("web", time.Now()).Hosts[0].Flags&lb.Unhealthy == 0)
+			require.Empty(t, n.monitor.ownTargets(services))
+			require.True(t, n.table.Snapshot("web", time.Now()).Hosts[0].Flags&lb.Unhealthy == 0, "it cannot be checked")
 			require.Equal(t, warns, s.logged() != "")
 		}
 	})
 }
 
-func TestPlainServersInSnapshots(t *testing.T) {
+func TestNATBackendsInSnapshots(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		cfg, m := n.current.Load(), n.monitor
-		cfg.NATBackends = []NATBackend{webServer("0", "192.0.2.9:80"), webServer("1", "192.0.2.9:81"), webServer("2", "192.0.2.9:82"), {ID: "b"}}
+		cfg.NATBackends = []NATBackend{webBackend("0", "192.0.2.9:80"), webBackend("1", "192.0.2.9:81"), webBackend("2", "192.0.2.9:82"), {ID: "b"}}
 		cfg.NATBackends[1].Weight, cfg.NATBackends[2].Weight = new(7), new(0)
-		cfg.gone = []NATBackend{webServer("removed", "192.0.2.9:83")}
+		cfg.removedBackends = []NATBackend{webBackend("removed", "192.0.2.9:83")}
 		cfg.Services[0].Check = func(at netip.AddrPort) health.Check {
 			return func(ctx context.Context) error {
 				if at.Port() == 82 {
@@ -65,9 +65,9 @@ func TestPlainServersInSnapshots(t *testing.T) {
 			}
 		}
 		runUntilEnd(t, m.run)
-		snap := n.board.Snapshot("web", time.Now())
-		m.addServers(snap, "web", time.Now().Add(time.Minute))
-		require.Equal(t, []string{"1 unhealthy", "2 no-weight", "a joining"}, excluded(n))
+		snap := n.table.Snapshot("web", time.Now())
+		m.addBackends(snap, "web", time.Now().Add(time.Minute))
+		require.Equal(t, []string{"1 unhealthy", "2 no-weight", "a joining"}, listExcluded(n))
 		require.Len(t, snap.Hosts, 4, "a server hides a peer with its ID")
 		require.Equal(t, 3, snap.Self())
 		require.Equal(t, lb.HashMembers(snap.Hosts), snap.MembersHash)
@@ -88,7 +88,7 @@ func TestCheckSchedule(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		var calls [2]atomic.Int32
 		cfg := n.current.Load()
-		cfg.NATBackends = []NATBackend{webServer("s", "192.0.2.9:81")}
+		cfg.NATBackends = []NATBackend{webBackend("s", "192.0.2.9:81")}
 		cfg.Services[0].CheckSchedule = health.Schedule{Interval: 10 * time.Second, Timeout: 20 * time.Second, Fall: 2}
 		cfg.Services[0].Check = func(at netip.AddrPort) health.Check {
 			return func(ctx context.Context) error {
@@ -101,7 +101,7 @@ func TestCheckSchedule(t *testing.T) {
 		}
 		runUntilEnd(t, n.monitor.run)
 		healthy := func() []bool {
-			return []bool{n.monitor.isHealthy("web"), n.monitor.serverStatus()[0].Services["web"].Healthy}
+			return []bool{n.monitor.isHealthy("web"), n.monitor.backendStatus()[0].Services["web"].Healthy}
 		}
 		time.Sleep(57 * time.Second)
 		require.Equal(t, []bool{true, true}, healthy(), "one check has timed out")
@@ -111,9 +111,9 @@ func TestCheckSchedule(t *testing.T) {
 	})
 }
 
-// excluded returns the hosts that get no connections now, each with its reason and, if only one is affected, the frontend.
-func excluded(n *Node) (list []string) {
-	n.choose(time.Now())
+// listExcluded returns the hosts that get no connections now, each with its reason and, if only one is affected, the frontend.
+func listExcluded(n *Node) (list []string) {
+	n.updatePickers(time.Now())
 	for _, x := range n.Status().Exclusions {
 		list = append(list, x.Host+" "+x.Reason)
 		if x.Frontend.IsValid() {

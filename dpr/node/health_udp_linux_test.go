@@ -36,7 +36,7 @@ func (h *host) nameDatagrams(t *testing.T) (close func()) {
 // awaitName sends datagrams of one flow until a host of that name answers.
 func awaitName(t *testing.T, c net.Conn, name string) {
 	t.Helper()
-	eventually(t, name+" answers", func() bool { return served(c) == name })
+	eventually(t, name+" answers", func() bool { return queryName(c) == name })
 }
 
 // Nothing tells a UDP client that its server, or the path to it, is gone. So existing flows move to
@@ -77,7 +77,7 @@ func TestDatagramsFindAnotherServer(t *testing.T) {
 				old, err = w.client.DialContext(t.Context(), "udp", w.hosts["a"].at(onHost.datagram).String())
 				require.NoError(t, err)
 				t.Cleanup(func() { old.Close() })
-				return served(old) == tt.from
+				return queryName(old) == tt.from
 			})
 			tt.lose(t, w, closeServer)
 			awaitName(t, old, tt.to)
@@ -91,8 +91,8 @@ func TestDatagramsFindAnotherServer(t *testing.T) {
 	}
 }
 
-// served sends a datagram and returns the name of the host that answers promptly, if any.
-func served(c net.Conn) string {
+// queryName sends a datagram and returns the name of the host that answers promptly, if any.
+func queryName(c net.Conn) string {
 	b := make([]byte, 10)
 	_, _ = c.Write([]byte("?")) // any error refers to the previous datagram
 	_ = c.SetReadDeadline(time.Now().Add(20 * poll))

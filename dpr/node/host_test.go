@@ -16,10 +16,10 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 )
 
-func TestIdleServerIsRemovedAtOnce(t *testing.T) {
+func TestIdleBackendIsRemovedAtOnce(t *testing.T) {
 	n, was := new(stub).node(t), &setup{Config: Config{NATBackends: []NATBackend{{ID: "s"}}}}
 	require.NoError(t, n.engine.SetPeers([]dpr.Peer{{Name: "s"}}))
-	require.Empty(t, n.usage.goneServers(was, nil))
+	require.Empty(t, n.usage.removedBackends(was, nil))
 }
 
 func TestFailedMovesAreSpaced(t *testing.T) {
@@ -33,20 +33,20 @@ func TestFailedMovesAreSpaced(t *testing.T) {
 			}
 			return io.EOF
 		}
-		newMover(&n.cfg).move(ctx, missing)
-		require.Equal(t, moveAgain, time.Since(began))
+		newAddrMover(&n.cfg).move(ctx, peerAddr)
+		require.Equal(t, moveRetryInterval, time.Since(began))
 		require.Regexp(t, `^.*err=EOF\n$`, s.logged(), "a move that was cancelled has not failed")
 	})
 }
 
 // Config.MoveAddr is called until it succeeds, or until the address is no longer wanted.
-func TestMove(t *testing.T) {
+func TestMoveAddrIsRetried(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log strings.Builder
 		calls, ended := 0, false
-		m := newMover(&Config{Logger: slog.New(slog.NewTextHandler(&log, nil))})
+		m := newAddrMover(&Config{Logger: slog.New(slog.NewTextHandler(&log, nil))})
 		m.cfg.MoveAddr = func(ctx context.Context, a netip.Addr) error {
-			require.Equal(t, missing, a)
+			require.Equal(t, peerAddr, a)
 			if calls++; calls < 3 {
 				return errors.New("the provider is busy")
 			}
@@ -54,15 +54,15 @@ func TestMove(t *testing.T) {
 			ended = true
 			return ctx.Err()
 		}
-		m.want(t.Context(), []netip.Addr{missing})
-		<-time.After(2*moveAgain + time.Second)
+		m.setAddrs(t.Context(), []netip.Addr{peerAddr})
+		<-time.After(2*moveRetryInterval + time.Second)
 		synctest.Wait()
 		require.Equal(t, 3, calls)
 		require.Equal(t, 2, strings.Count(log.String(), "the provider is busy"))
 		require.False(t, ended)
-		m.want(t.Context(), []netip.Addr{missing})
+		m.setAddrs(t.Context(), []netip.Addr{peerAddr})
 		require.False(t, ended, "it is still to be here")
-		m.want(t.Context(), nil)
+		m.setAddrs(t.Context(), nil)
 		m.running.Wait()
 		require.True(t, ended)
 		require.Equal(t, 3, calls)

@@ -53,10 +53,10 @@ func (x *insider) run(part func(context.Context) error) {
 	x.t.Cleanup(func() { cancel(); running.Wait() })
 }
 
-const lifeOfInsider = 7
+const insiderIncarnation = 7
 
-// prove makes the insider answer at a port as the host with that ID.
-func (x *insider) prove(id string, port uint16) {
+// impersonate makes the insider answer at a port as the host with that ID.
+func (x *insider) impersonate(id string, port uint16) {
 	x.t.Helper()
 	ln, err := x.stack.Listen(port)
 	require.NoError(x.t, err)
@@ -64,23 +64,23 @@ func (x *insider) prove(id string, port uint16) {
 		ID: id, Keys: x.keys, Listener: ln, Known: func(netip.Addr) bool { return true },
 		Dial: func(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed },
 		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			_ = json.NewEncoder(w).Encode(map[string]int{"boot": lifeOfInsider})
+			_ = json.NewEncoder(w).Encode(map[string]int{"boot": insiderIncarnation})
 		}),
 	})
 	require.NoError(x.t, err)
 	x.run(c.Run)
 }
 
-// claims returns the report of a host at the address with plenty of spare capacity.
-func claims(id string, at netip.AddrPort, dialled ...netip.Addr) loadinfo.Report {
+// newReport returns the report of a host at the address with plenty of spare capacity.
+func newReport(id string, at netip.AddrPort, frontends ...netip.Addr) loadinfo.Report {
 	return loadinfo.Report{
-		ID: id, Incarnation: lifeOfInsider, Seq: 1, Weight: 1000, Node: at, Frontends: dialled, Resources: loadinfo.UnknownResources,
-		Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Weight: 1000, Healthy: true, Frontends: dialled}},
+		ID: id, Incarnation: insiderIncarnation, Seq: 1, Weight: 1000, Node: at, Frontends: frontends, Resources: loadinfo.UnknownResources,
+		Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Weight: 1000, Healthy: true, Frontends: frontends}},
 	}
 }
 
-// say sends a report to a host.
-func (x *insider) say(r loadinfo.Report, to *changing) {
+// sendReport sends a report to a host.
+func (x *insider) sendReport(r loadinfo.Report, to *testNode) {
 	msg, err := r.Append(nil, x.keys)
 	require.NoError(x.t, err)
 	_, err = x.conn.WriteToUDPAddrPort(msg, netip.AddrPortFrom(to.addrs[0], 6082))
@@ -93,12 +93,12 @@ func TestRecordedReports(t *testing.T) {
 	p := newPair(t)
 	x := newInsider(t, p.network, netip.MustParseAddr("198.18.0.66"))
 	before := memberOf(p.a, "b")
-	ahead := claims("b", before.Node, before.Frontends...)
+	ahead := newReport("b", before.Node, before.Frontends...)
 	ahead.Incarnation = uint64(time.Now().Add(24 * time.Hour).UnixNano()) // its clock was wrong once
 	ahead.State = loadinfo.Draining
 	moved := ahead
 	moved.Node = netip.AddrPortFrom(x.addr, gue.Port)
-	gone := claims("gone", moved.Node, moved.Node.Addr())
+	gone := newReport("gone", moved.Node, moved.Node.Addr())
 	for name, r := range map[string]loadinfo.Report{
 		"of a host that is gone, by who has its address": gone,
 		"of a life whose clock was ahead":                ahead,
@@ -106,7 +106,7 @@ func TestRecordedReports(t *testing.T) {
 	} {
 		refused := func() uint64 { s := p.a.node.Status().Reports; return s.Replayed + s.Conflicts }
 		before := refused()
-		x.say(r, p.a)
+		x.sendReport(r, p.a)
 		p.await(name, func() bool { return refused() > before })
 	}
 	accepted := p.a.node.Status().Reports.Accepted
@@ -116,7 +116,7 @@ func TestRecordedReports(t *testing.T) {
 	require.Equal(t, []any{before.Incarnation, before.Node, loadinfo.Up}, []any{after.Incarnation, after.Node, after.State})
 }
 
-func memberOf(h *changing, id string) loadinfo.Member {
+func memberOf(h *testNode, id string) loadinfo.Member {
 	for _, m := range h.node.Status().Members {
 		if m.ID == id {
 			return m
@@ -131,19 +131,19 @@ func TestNonsenseCostsItsPeerAlone(t *testing.T) {
 	p := newPair(t)
 	x := newInsider(t, p.network, netip.MustParseAddr("198.18.0.66"))
 	at := netip.AddrPortFrom(x.addr, gue.Port)
-	said := []loadinfo.Report{claims("other port", netip.AddrPortFrom(at.Addr(), 7000), at.Addr())}
-	x.prove("other port", 7000)
-	wrong := claims("wrong addresses", at)
+	reports := []loadinfo.Report{newReport("other port", netip.AddrPortFrom(at.Addr(), 7000), at.Addr())}
+	x.impersonate("other port", 7000)
+	wrong := newReport("wrong addresses", at)
 	for _, a := range []string{"0.0.0.0", "::", "224.0.0.1", "ff02::1", "127.0.0.1", "::1", "255.255.255.255", "169.254.1.1", "fe80::1", "198.18.0.1", "198.18.0.2"} {
 		wrong.Frontends = append(wrong.Frontends, netip.MustParseAddr(a))
 	}
-	x.prove(wrong.ID, gue.Port)
-	said = append(said, wrong)
+	x.impersonate(wrong.ID, gue.Port)
+	reports = append(reports, wrong)
 	x.run(func(ctx context.Context) error {
-		for tick := time.NewTicker(changingPeriod / 5); ; {
-			for _, r := range said {
+		for tick := time.NewTicker(testNodePeriod / 5); ; {
+			for _, r := range reports {
 				r.Seq = x.seq.Add(1)
-				x.say(r, p.a)
+				x.sendReport(r, p.a)
 			}
 			select {
 			case <-ctx.Done():
@@ -153,21 +153,21 @@ func TestNonsenseCostsItsPeerAlone(t *testing.T) {
 			}
 		}
 	})
-	p.await("a has heard it", func() bool { return memberOf(p.a, said[0].ID).ID != "" && memberOf(p.a, wrong.ID).ID != "" })
+	p.await("a has heard it", func() bool { return memberOf(p.a, reports[0].ID).ID != "" && memberOf(p.a, wrong.ID).ID != "" })
 
-	c := newChanging(t, p.network, "c", 3, 3)
+	c := newTestNode(t, p.network, "c", 3, 3)
 	c.cfg.Services[0].Policy = policies.Stay{}
 	x.run(c.stack.Run)
 	x.run(c.node.Run)
 	c.echo(t, 80)
 	p.a.cfg.Peers = c.cfg.Peers
-	p.a.cfg.Services[0].Policy = handTo("c")
+	p.a.cfg.Services[0].Policy = redirectTo("c")
 	p.reconfigure(p.a)
-	p.await("a hands connections to a host that came later", func() bool { return servedAt(p, p.a, "c") })
+	p.await("a hands connections to a host that came later", func() bool { return isServedBy(p, p.a, "c") })
 }
 
-// servedAt reports whether a connection that is dialled at a host is served by another.
-func servedAt(p *pair, to *changing, by string) bool {
+// isServedBy reports whether a connection that is dialled at a host is served by another.
+func isServedBy(p *pair, to *testNode, by string) bool {
 	conn, err := p.dial(p.t.Context(), netip.AddrPortFrom(to.addrs[0], 80))
 	if err != nil {
 		return false

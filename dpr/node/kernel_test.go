@@ -36,7 +36,7 @@ func (k *kernel) run() {
 		if _, err := k.stack.TUN().Read(pkts); err != nil {
 			return
 		}
-		router := k.host.working()
+		router := k.host.runningRouter()
 		toEngine, goesOn := k.steer(pkts[0].Bytes(), router != nil)
 		if goesOn {
 			k.stack.TUN().Write(pkts)
@@ -62,10 +62,10 @@ func (k *kernel) steer(pkt []byte, fresh bool) (toEngine, goesOn bool) {
 	switch {
 	case claimed:
 		return true, false
-	case src.Addr() == k.host.web:
-		held := h.TCPFlags == header.RST && time.Now().Before(k.holds[k.host.web])
+	case src.Addr() == k.host.frontend:
+		held := h.TCPFlags == header.RST && time.Now().Before(k.holds[k.host.frontend])
 		return h.TCPFlags&(header.FIN|header.RST) != 0, !held
-	case dst.Addr() != k.host.web:
+	case dst.Addr() != k.host.frontend:
 		return true, false
 	case !fresh:
 		return false, !collides
@@ -106,13 +106,13 @@ func (k *kernel) Occupied(c dpr.FlowKey, _ bool) bool {
 
 // LookUp implements userspace.Sockets.
 func (k *kernel) LookUp(list []dpr.FlowKey) ([]tracking.SocketState, error) {
-	lives := make([]tracking.SocketState, len(list))
+	states := make([]tracking.SocketState, len(list))
 	for i, c := range list {
-		if lives[i] = tracking.Gone; k.stack.Connected(c.Frontend, c.Client) {
-			lives[i] = tracking.Open
+		if states[i] = tracking.Gone; k.stack.Connected(c.Frontend, c.Client) {
+			states[i] = tracking.Open
 		}
 	}
-	return lives, nil
+	return states, nil
 }
 
 // List implements userspace.Sockets.
@@ -128,8 +128,8 @@ func (k *kernel) Abort(wanted func(dpr.FlowKey) bool) (int, error) {
 	return k.stack.Abort(func(own, remote netip.AddrPort) bool { return wanted(dpr.FlowKey{Frontend: own, Client: remote}) }), nil
 }
 
-// A lead is the datapath and the device of one router.
-type lead struct {
+// A routerDatapath is the datapath and the device of one router.
+type routerDatapath struct {
 	*userspace.Flows
 	kernel *kernel
 	in     chan dpr.Packet
@@ -137,12 +137,12 @@ type lead struct {
 	once   sync.Once
 }
 
-func newLead(k *kernel) *lead {
-	return &lead{Flows: userspace.NewFlows(k, k, k), kernel: k, in: make(chan dpr.Packet, 1024), closed: make(chan struct{})}
+func newRouterDatapath(k *kernel) *routerDatapath {
+	return &routerDatapath{Flows: userspace.NewFlows(k, k, k), kernel: k, in: make(chan dpr.Packet, 1024), closed: make(chan struct{})}
 }
 
 // Apply implements datapath.Datapath.
-func (l *lead) Apply(s datapath.State) error {
+func (l *routerDatapath) Apply(s datapath.State) error {
 	l.Prepare(s)
 	l.kernel.mu.Lock()
 	l.kernel.holds = s.Holds
@@ -152,23 +152,23 @@ func (l *lead) Apply(s datapath.State) error {
 }
 
 // Run implements datapath.Datapath.
-func (l *lead) Run(ctx context.Context) error {
+func (l *routerDatapath) Run(ctx context.Context) error {
 	for ; ctx.Err() == nil; pause(ctx, 5*time.Second) {
-		l.kernel.host.hangs()
+		l.kernel.host.awaitThaw()
 		must(l.AdoptConnections(func(netip.Addr) bool { return false }))
 	}
 	return nil
 }
 
 // ServedFlows implements datapath.Datapath.
-func (l *lead) ServedFlows(peers, own []netip.Addr) ([]enginectl.Flow, error) {
+func (l *routerDatapath) ServedFlows(peers, own []netip.Addr) ([]enginectl.Flow, error) {
 	if l.kernel.host.busy.Load() {
 		return nil, syscall.EBUSY
 	}
 	return l.Flows.ServedFlows(peers, own)
 }
 
-func (l *lead) Read(pkts []dpr.Packet) (int, error) {
+func (l *routerDatapath) Read(pkts []dpr.Packet) (int, error) {
 	select {
 	case <-l.closed:
 		return 0, os.ErrClosed
@@ -181,12 +181,12 @@ func (l *lead) Read(pkts []dpr.Packet) (int, error) {
 	}
 }
 
-func (l *lead) Write(pkts []dpr.Packet) (int, error) {
+func (l *routerDatapath) Write(pkts []dpr.Packet) (int, error) {
 	l.kernel.stack.TUN().Write(pkts) // errors do not matter once the stack is closed
 	return len(pkts), nil
 }
 
-func (l *lead) Close() error {
+func (l *routerDatapath) Close() error {
 	l.once.Do(func() { close(l.closed) })
 	return nil
 }

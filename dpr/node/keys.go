@@ -13,10 +13,10 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// seed derives the flow hash seed, which all hosts must share, from the cluster's key. Knowing the seed
+// hashSeed derives the flow hash seed, which all hosts must share, from the cluster's key. Knowing the seed
 // lets an attacker predict choices, but not forge anything. During key rotation hosts may have different
 // seeds; the only effect is that consistent policies disagree.
-func (c *Config) seed() (seed [16]byte) {
+func (c *Config) hashSeed() (seed [16]byte) {
 	if len(c.Keys) > 0 {
 		sum := sha256.Sum256(append([]byte("carom flow hash seed\x00"), c.Keys[0].Secret...))
 		copy(seed[:], sum[:])
@@ -52,20 +52,20 @@ func (c *Config) keyring() (*loadinfo.Keyring, error) {
 	return ring, nil
 }
 
-// transport creates the transport that sends and receives reports.
-func (n *Node) transport() (loadinfo.Transport, error) {
+// newTransport creates the transport that sends and receives reports.
+func (n *Node) newTransport() (loadinfo.Transport, error) {
 	ring, err := n.cfg.keyring()
 	if err != nil {
 		return nil, err
 	}
-	return n.cfg.openTransport(n.board, ring, reportSocket{n.host.Reports, n})
+	return n.cfg.openTransport(n.table, ring, reportSocket{n.host.Reports, n})
 }
 
 // openTransport opens the configured transport, or else one on the socket.
-func (c *Config) openTransport(board *loadinfo.Table, ring *loadinfo.Keyring, conn loadinfo.PacketConn) (loadinfo.Transport, error) {
+func (c *Config) openTransport(table *loadinfo.Table, ring *loadinfo.Keyring, conn loadinfo.PacketConn) (loadinfo.Transport, error) {
 	if c.Transport != nil {
 		t, err := c.Transport(loadinfo.TransportConfig{
-			Table: board, Keys: ring, Addr: netip.AddrPortFrom(c.Addr, c.ReportPort), Period: c.Period, Logger: c.Logger,
+			Table: table, Keys: ring, Addr: netip.AddrPortFrom(c.Addr, c.ReportPort), Period: c.Period, Logger: c.Logger,
 		})
 		if err == nil && t == nil {
 			err = errors.New("node: Transport returned nil and no error: return a transport")
@@ -73,24 +73,24 @@ func (c *Config) openTransport(board *loadinfo.Table, ring *loadinfo.Keyring, co
 		return t, err
 	}
 	return loadinfo.NewBroadcaster(loadinfo.BroadcasterConfig{
-		Table:  board,
+		Table:  table,
 		Conn:   conn,
-		To:     c.targets(),
+		To:     c.reportTargets(),
 		Period: c.Period,
 		Keys:   ring,
 		Logger: c.Logger,
 	})
 }
 
-// keysFollow returns an error unless a running cluster can switch from the old keys to these one host at
+// validateKeyChange returns an error unless a running cluster can switch from the old keys to these one host at
 // a time. For that, this host and those that still have the old keys must accept each other's messages.
-func (c *Config) keysFollow(old *Config) error {
+func (c *Config) validateKeyChange(old *Config) error {
 	switch {
 	case len(c.Keys) == 0 && len(old.Keys) == 0:
 		return nil
 	case len(c.Keys) == 0 || len(old.Keys) == 0:
 		return setting.Errorf("Keys", "cannot be turned on or off while the node runs: restart all nodes of the cluster")
-	case !contains(old.Keys, c.Keys[0]) || !contains(c.Keys, old.Keys[0]):
+	case !containsKey(old.Keys, c.Keys[0]) || !containsKey(c.Keys, old.Keys[0]):
 		return setting.Errorf("Keys", "cannot switch from key %d to key %d in one step, which would cut off the hosts that have not switched yet: "+
 			"add the new key after the old one on all hosts, then put it first on all, then remove the old one",
 			old.Keys[0].ID, c.Keys[0].ID)
@@ -98,7 +98,7 @@ func (c *Config) keysFollow(old *Config) error {
 	return nil
 }
 
-func contains(keys []loadinfo.Key, key loadinfo.Key) bool {
+func containsKey(keys []loadinfo.Key, key loadinfo.Key) bool {
 	return slices.ContainsFunc(keys, func(k loadinfo.Key) bool {
 		return k.ID == key.ID && bytes.Equal(k.Secret, key.Secret)
 	})

@@ -22,17 +22,17 @@ import (
 type trio struct {
 	t       *testing.T
 	network *dprtest.Network
-	hosts   map[string]*changing
-	dial    func(to *changing) *connection
+	hosts   map[string]*testNode
+	dial    func(to *testNode) *connection
 }
 
 func newTrio(t *testing.T) *trio {
 	ctx, cancel := context.WithCancel(context.Background())
-	p := &trio{t: t, network: dprtest.NewNetwork(1), hosts: make(map[string]*changing)}
+	p := &trio{t: t, network: dprtest.NewNetwork(1), hosts: make(map[string]*testNode)}
 	client := newStack(p.network, "client", netip.MustParseAddr("198.18.0.101"), nil)
 	parts := []func(context.Context) error{client.Run}
 	for i, name := range []string{"a", "b", "c"} {
-		h := newChanging(t, p.network, name, byte(i+1), 3)
+		h := newTestNode(t, p.network, name, byte(i+1), 3)
 		h.echo(t, 80)
 		p.hosts[name] = h
 		parts = append(parts, h.stack.Run, h.node.Run)
@@ -46,7 +46,7 @@ func newTrio(t *testing.T) *trio {
 		})
 	}
 	t.Cleanup(func() { cancel(); running.Wait(); p.network.Close() })
-	p.dial = func(to *changing) *connection {
+	p.dial = func(to *testNode) *connection {
 		conn, err := client.Dial(ctx, netip.AddrPort{}, netip.AddrPortFrom(to.addrs[0], 80))
 		require.NoError(t, err)
 		t.Cleanup(func() { conn.Close() })
@@ -55,7 +55,7 @@ func newTrio(t *testing.T) *trio {
 		require.NoError(t, err)
 		return &connection{conn, t, string(name)}
 	}
-	p.settle()
+	p.awaitJoined()
 	return p
 }
 
@@ -64,38 +64,38 @@ func (p *trio) await(what string, condition func() bool) {
 	require.Eventually(p.t, condition, time.Minute, time.Millisecond, what)
 }
 
-// settle waits until all know each other, and gives each host its policy.
-func (p *trio) settle() {
+// awaitJoined waits until all know each other, and gives each host its policy.
+func (p *trio) awaitJoined() {
 	for _, h := range p.hosts {
 		p.await("all are up", func() bool { return h.knows("a") && h.knows("b") && h.knows("c") })
 	}
 	for from, to := range map[string]string{"a": "b", "b": "c", "c": "a"} {
 		h := p.hosts[from]
 		h.cfg.Services = slices.Clone(h.cfg.Services)
-		h.cfg.Services[0].Policy = lb.Policy(handTo(to))
+		h.cfg.Services[0].Policy = lb.Policy(redirectTo(to))
 		require.NoError(p.t, h.node.Reconfigure(h.cfg))
 	}
 }
 
-// loaded is a connection whose client keeps sending, and reads the echo.
-type loaded struct {
+// busyConn is a connection whose client keeps sending, and reads the echo.
+type busyConn struct {
 	*connection
 	rounds chan struct{}
 	failed chan error
 }
 
-// load connects to a host, and sends traffic in both directions.
-func (p *trio) load(to, served string) *loaded {
-	c := &loaded{p.dial(p.hosts[to]), make(chan struct{}, 1), make(chan error, 1)}
+// dialBusy connects to a host, and sends traffic in both directions.
+func (p *trio) dialBusy(to, served string) *busyConn {
+	c := &busyConn{p.dial(p.hosts[to]), make(chan struct{}, 1), make(chan error, 1)}
 	require.Equal(p.t, served, c.served)
 	go func() { c.failed <- c.run() }()
 	return c
 }
 
-// read opens connections whose clients only read.
-func (p *trio) read(to, served string) (list []*loaded) {
+// dialReaders opens connections whose clients only read.
+func (p *trio) dialReaders(to, served string) (list []*busyConn) {
 	for range 2 {
-		c := &loaded{connection: p.dial(p.hosts[to]), failed: make(chan error, 1)}
+		c := &busyConn{connection: p.dial(p.hosts[to]), failed: make(chan error, 1)}
 		require.Equal(p.t, served, c.served)
 		go func() { _, err := c.Read(make([]byte, 1)); c.failed <- err }()
 		list = append(list, c)
@@ -104,7 +104,7 @@ func (p *trio) read(to, served string) (list []*loaded) {
 }
 
 // run sends and receives rounds of 64 KiB until that fails. It pauses so as not to saturate the machine.
-func (c *loaded) run() error {
+func (c *busyConn) run() error {
 	sent, got := make([]byte, 64<<10), make([]byte, 64<<10)
 	tick := time.NewTicker(skip.Size(100*time.Millisecond, 5*time.Millisecond))
 	defer tick.Stop()
@@ -133,16 +133,16 @@ func TestKilledHost(t *testing.T) {
 	skip.Long(t, "it waits 12 seconds for a host to be given up")
 	t.Parallel()
 	p := newTrio(t)
-	var served, entered, others []*loaded
+	var served, entered, others []*busyConn
 	for range 2 {
-		served = append(served, p.load("a", "b"))
-		entered = append(entered, p.load("b", "c"))
-		others = append(others, p.load("c", "a"))
+		served = append(served, p.dialBusy("a", "b"))
+		entered = append(entered, p.dialBusy("b", "c"))
+		others = append(others, p.dialBusy("c", "a"))
 	}
 	for _, c := range slices.Concat(served, entered, others) {
 		<-c.rounds
 	}
-	reading := p.read("a", "b")
+	reading := p.dialReaders("a", "b")
 	dead := p.hosts["b"]
 	p.network.SetFilter(func(from, to *dprtest.Endpoint, _ []byte) bool {
 		return !owns(from, dead) && !owns(to, dead)
@@ -169,20 +169,20 @@ func TestKilledHost(t *testing.T) {
 
 // A host that hears nobody for a while blames the network. The connections that it serves for others
 // continue once it hears them again.
-func TestDeafHost(t *testing.T) {
+func TestHostThatGetsNoReports(t *testing.T) {
 	t.Parallel()
 	p := newTrio(t)
-	c := p.load("a", "b")
+	c := p.dialBusy("a", "b")
 	<-c.rounds
-	deaf := p.hosts["b"]
+	isolated := p.hosts["b"]
 	p.network.SetFilter(func(_, to *dprtest.Endpoint, pkt []byte) bool {
-		return !owns(to, deaf) || !isReport(pkt)
+		return !owns(to, isolated) || !isReport(pkt)
 	})
 	for _, name := range []string{"a", "c"} {
-		p.await("b hears nobody", func() bool { return stateOf(deaf, name) == loadinfo.Down })
+		p.await("b hears nobody", func() bool { return stateOf(isolated, name) == loadinfo.Down })
 	}
 	p.network.SetFilter(nil)
-	p.await("b hears them again", func() bool { return deaf.knows("a") && deaf.knows("c") })
+	p.await("b hears them again", func() bool { return isolated.knows("a") && isolated.knows("c") })
 	for range 3 {
 		select {
 		case <-c.rounds:
@@ -190,7 +190,7 @@ func TestDeafHost(t *testing.T) {
 			require.NoError(t, err)
 		}
 	}
-	require.Zero(t, deaf.node.Status().Aborted)
+	require.Zero(t, isolated.node.Status().Aborted)
 }
 
 func isReport(pkt []byte) bool {
@@ -199,11 +199,11 @@ func isReport(pkt []byte) bool {
 }
 
 // owns reports whether an endpoint is one of the host's.
-func owns(e *dprtest.Endpoint, h *changing) bool {
+func owns(e *dprtest.Endpoint, h *testNode) bool {
 	return slices.ContainsFunc(e.Addrs(), func(a netip.Addr) bool { return a == h.addrs[0] || a == h.cfg.Addr })
 }
 
-func stateOf(h *changing, other string) loadinfo.State {
+func stateOf(h *testNode, other string) loadinfo.State {
 	members := h.node.Status().Members
 	return members[slices.IndexFunc(members, func(m loadinfo.Member) bool { return m.ID == other })].State
 }

@@ -10,7 +10,7 @@ import (
 
 // Peers quickly learn which objects a host holds, even ten thousand, and learn them again after a
 // restart.
-func TestHoldsSpread(t *testing.T) {
+func TestHoldingsSpread(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newTestbed(3)
 		a, b := c.machines[0], c.machines[1]

@@ -51,7 +51,7 @@ func (l *Listener) Addr() net.Addr { return l.tcp.Addr() }
 // Close stops listening, and returns at once. Accepted connections go on. If l was the service's last
 // listener, new connections go to the peers from now on.
 func (l *Listener) Close() error {
-	l.member.remove(l)
+	l.member.removeSocket(l)
 	return l.tcp.Close()
 }
 
@@ -65,7 +65,7 @@ type packetConn struct {
 }
 
 func (c *packetConn) Close() error {
-	c.member.remove(c)
+	c.member.removeSocket(c)
 	return c.UDPConn.Close()
 }
 
@@ -115,7 +115,7 @@ func (m *Member) Adopt(service string, ln net.Listener) (*Listener, error) {
 		return nil, fmt.Errorf("node: service %q: the listener is a %T: adopt the *net.TCPListener, and wrap the result", service, ln)
 	}
 	l := &Listener{tcp: tcp, member: m}
-	if err := m.add(l, service, dpr.TCP, tcp.Addr().(*net.TCPAddr).Port); err != nil {
+	if err := m.addSocket(l, service, dpr.TCP, tcp.Addr().(*net.TCPAddr).Port); err != nil {
 		return nil, err
 	}
 	return l, nil
@@ -128,14 +128,14 @@ func (m *Member) AdoptPacket(service string, conn net.PacketConn) (net.PacketCon
 		return nil, fmt.Errorf("node: service %q: the connection is a %T: adopt the *net.UDPConn, and wrap the result", service, conn)
 	}
 	c := &packetConn{UDPConn: udp, member: m}
-	if err := m.add(c, service, dpr.UDP, udp.LocalAddr().(*net.UDPAddr).Port); err != nil {
+	if err := m.addSocket(c, service, dpr.UDP, udp.LocalAddr().(*net.UDPAddr).Port); err != nil {
 		return nil, err
 	}
 	return c, nil
 }
 
-// service returns the service with the name, which must have the protocol.
-func (m *Member) service(name string, proto dpr.Proto) (*Service, error) {
+// findService returns the service with the name, which must have the protocol.
+func (m *Member) findService(name string, proto dpr.Proto) (*Service, error) {
 	i := slices.IndexFunc(m.cfg.Services, func(s Service) bool { return s.Name == name })
 	if i < 0 {
 		return nil, fmt.Errorf("node: service %q is not among the services: give the name of one", name)
@@ -149,7 +149,7 @@ func (m *Member) service(name string, proto dpr.Proto) (*Service, error) {
 
 // listenAddr returns the address at which to listen for a service.
 func (m *Member) listenAddr(name string, proto dpr.Proto) (string, error) {
-	s, err := m.service(name, proto)
+	s, err := m.findService(name, proto)
 	if err != nil {
 		return "", err
 	}
@@ -159,13 +159,13 @@ func (m *Member) listenAddr(name string, proto dpr.Proto) (string, error) {
 	return fmt.Sprintf(":%d", s.Port), nil
 }
 
-// add records an open socket of a service.
-func (m *Member) add(socket io.Closer, name string, proto dpr.Proto, port int) error {
-	s, err := m.service(name, proto)
+// addSocket records an open socket of a service.
+func (m *Member) addSocket(socket io.Closer, name string, proto dpr.Proto, port int) error {
+	s, err := m.findService(name, proto)
 	if err != nil {
 		return err
 	}
-	if !s.has(uint16(port)) {
+	if !s.hasPort(uint16(port)) {
 		return fmt.Errorf("node: service %q does not have the socket's port %d: correct its Port", name, port)
 	}
 	m.mu.Lock()
@@ -174,12 +174,12 @@ func (m *Member) add(socket io.Closer, name string, proto dpr.Proto, port int) e
 		return errLeft
 	}
 	m.sockets[socket] = name
-	m.offerLocked(name)
+	m.updateServiceLocked(name)
 	return nil
 }
 
-// remove forgets a socket that is about to be closed.
-func (m *Member) remove(socket io.Closer) {
+// removeSocket forgets a socket that is about to be closed.
+func (m *Member) removeSocket(socket io.Closer) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	service, open := m.sockets[socket]
@@ -187,14 +187,14 @@ func (m *Member) remove(socket io.Closer) {
 		return
 	}
 	delete(m.sockets, socket)
-	m.offerLocked(service)
+	m.updateServiceLocked(service)
 	if m.endsWithListeners && len(m.sockets) == 0 {
 		m.leave()
 	}
 }
 
-// offerLocked tells the router whether a service has a socket.
-func (m *Member) offerLocked(service string) {
+// updateServiceLocked tells the router whether a service has a socket.
+func (m *Member) updateServiceLocked(service string) {
 	if m.node == nil {
 		return
 	}
@@ -264,8 +264,8 @@ func (s *connSet) prune() {
 	s.pruneAt = 2*len(s.conns) + 64
 }
 
-// empty reports whether all connections are closed, and no more are being accepted.
-func (s *connSet) empty() bool {
+// isEmpty reports whether all connections are closed, and no more are being accepted.
+func (s *connSet) isEmpty() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for len(s.conns) > 0 && isClosed(s.conns[0].Value()) {

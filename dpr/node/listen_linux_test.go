@@ -21,7 +21,7 @@ import (
 func TestSecondRouterIsRefused(t *testing.T) {
 	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
-	w := cluster(t, false, map[string]string{"a": "b", "b": ""})
+	w := newCluster(t, false, map[string]string{"a": "b", "b": ""})
 	a := w.hosts["a"]
 	redirected := servedBy(t, w.client, a.at(port), "b")
 	for _, h := range w.hosts {
@@ -53,7 +53,7 @@ func TestListenNamesMissingCapabilities(t *testing.T) {
 		{"CAP_SYS_ADMIN covers BPF", "CAP_NET_ADMIN, CAP_NET_RAW", 1 << unix.CAP_SYS_ADMIN},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			var log logbook
+			var log logBuffer
 			cfg := a.role("").config()
 			cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
 			require.NoError(t, a.withCapabilities(c.caps|1<<unix.CAP_NET_BIND_SERVICE, func() error {

@@ -20,19 +20,19 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 )
 
-// A logbook is what a logger has written.
-type logbook struct {
+// A logBuffer is what a logger has written.
+type logBuffer struct {
 	mu   sync.Mutex
 	text bytes.Buffer
 }
 
-func (l *logbook) Write(b []byte) (int, error) {
+func (l *logBuffer) Write(b []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.text.Write(b)
 }
 
-func (l *logbook) String() string {
+func (l *logBuffer) String() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.text.String()
@@ -61,7 +61,7 @@ func requireServes(t *testing.T, ln net.Listener, client net.Conn) {
 
 // If no router can run, the program still listens and serves, and one log line says why.
 func TestListenWithoutARouter(t *testing.T) {
-	var log logbook
+	var log logBuffer
 	port := freePort(t)
 	ln, err := node.Listen(node.Config{
 		Addr:     netip.MustParseAddr("198.18.0.1"), // not an address of this machine
@@ -108,14 +108,14 @@ func TestListenRefuses(t *testing.T) {
 		"ListenPacket":           {Port: 7000, Proto: dpr.UDP},
 		"Port":                   {},
 	} {
-		cfg, _ := alone()
+		cfg, _ := singleNodeParts()
 		service.Name = "web"
 		cfg.Services = []node.Service{service}
 		_, err := node.Listen(cfg)
 		require.ErrorContains(t, err, want)
 		require.ErrorContains(t, err, `"web"`)
 	}
-	cfg, _ := alone()
+	cfg, _ := singleNodeParts()
 	cfg.Services = nil
 	_, err = node.Listen(cfg)
 	require.ErrorContains(t, err, "Services is empty")
@@ -125,7 +125,7 @@ func TestAdoptRefuses(t *testing.T) {
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	defer ln.Close()
-	cfg, _ := alone()
+	cfg, _ := singleNodeParts()
 	cfg.Services, cfg.Logger = []node.Service{{Name: "web", Port: 1}}, slog.New(slog.DiscardHandler)
 	m, err := node.Join(cfg)
 	require.NoError(t, err)
@@ -140,10 +140,10 @@ func TestAdoptRefuses(t *testing.T) {
 }
 
 // A peer that is not running, or is blocked by a firewall, is logged soon after startup.
-func TestPeersThatNobodyHears(t *testing.T) {
+func TestPeersWithoutReportsAreLogged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var log logbook
-		cfg, host := alone()
+		var log logBuffer
+		cfg, host := singleNodeParts()
 		cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
 		n, err := node.New(cfg, host)
 		require.NoError(t, err)

@@ -27,22 +27,22 @@ const (
 	// deadPeriods is how many report periods without a sign of life make a host dead, which ends its
 	// connections. That is 27 s by default, so that clients have their resets within 30 s.
 	deadPeriods = 54
-	// patiencePeriods is how many report periods packets are held for a peer that reports but does not sync.
-	patiencePeriods = 20
-	// minRest is the minimum time between two rounds. In a large cluster something changes all the time.
-	minRest = 10 * time.Millisecond
+	// gracePeriods is how many report periods packets are held for a peer that reports but does not sync.
+	gracePeriods = 20
+	// minRoundGap is the minimum time between two rounds. In a large cluster something changes all the time.
+	minRoundGap = 10 * time.Millisecond
 )
 
-// patience is patiencePeriods as a time. However short the period is, it leaves room for several syncs.
-func (c *Config) patience() time.Duration { return max(patiencePeriods*c.Period, 5*syncLimit) }
+// gracePeriod is gracePeriods as a time. However short the period is, it leaves room for several syncs.
+func (c *Config) gracePeriod() time.Duration { return max(gracePeriods*c.Period, 5*syncTimeout) }
 
 // newMachine returns the machine that decides about this node's peers.
 func (n *Node) newMachine() *cluster.Machine {
 	return cluster.New(cluster.Config{
 		ID: n.cfg.ID, Node: netip.AddrPortFrom(n.cfg.Addr, n.cfg.TunnelPort), MaxPeers: maxPeers,
-		Period: n.cfg.Period, DeadAfter: deadPeriods * n.cfg.Period, GracePeriod: n.cfg.patience(),
+		Period: n.cfg.Period, DeadAfter: deadPeriods * n.cfg.Period, GracePeriod: n.cfg.gracePeriod(),
 		TakeoverLimit: n.cfg.TakeoverLimit, NoTakeover: n.cfg.NoTakeover || !n.host.canHold(),
-		SameLink: n.shareLink, Admits: func(node netip.AddrPort) bool { return n.current.Load().admits(node.Addr()) },
+		SameLink: n.sharesLink, Admits: func(node netip.AddrPort) bool { return n.current.Load().admits(node.Addr()) },
 	})
 }
 
@@ -51,61 +51,61 @@ type loop struct {
 	*Node
 	ctx   context.Context
 	calls sync.WaitGroup
-	mover *mover
+	mover *addrMover
 
-	started   time.Time
-	handled   *cluster.Output // the last output whose effects were carried out
-	logged    *cluster.Output // the last one whose changes were logged
-	attracted []netip.Addr    // the addresses of other hosts that should come here
-	checked   time.Time       // when this host's addresses, table and paths were last looked at
-	// outdated says that the pickers lack some news. They are not rebuilt before chooseAt.
-	outdated bool
-	chooseAt time.Time
+	started     time.Time
+	applied     *cluster.Output // the last output whose effects were carried out
+	logged      *cluster.Output // the last one whose changes were logged
+	announced   []netip.Addr    // the addresses of other hosts that should come here
+	hostChecked time.Time       // when this host's addresses, table and paths were last looked at
+	// outdated says that the pickers lack some news. They are not rebuilt before rebuildAt.
+	outdated  bool
+	rebuildAt time.Time
 	// queries wait for the request before them to end, each peer's since the time in queued.
-	queries flowsByPeer
-	queued  map[dpr.PeerID]time.Time
-	used    map[string]time.Time // when each peer in use last had a flow of this host
-	turn    int                  // counts the checks, for expireMTUs
+	queries    flowsByPeer
+	queued     map[dpr.PeerID]time.Time
+	lastUsed   map[string]time.Time // when each peer in use last had a flow of this host
+	checkCount int                  // counts the checks, for expireMTUs
 }
 
 // runLoop makes rounds until ctx is done.
 func (n *Node) runLoop(ctx context.Context) error {
-	l := &loop{Node: n, ctx: ctx, mover: newMover(&n.cfg), started: time.Now(), handled: new(cluster.Output), logged: new(cluster.Output)}
+	l := &loop{Node: n, ctx: ctx, mover: newAddrMover(&n.cfg), started: time.Now(), applied: new(cluster.Output), logged: new(cluster.Output)}
 	l.queries, l.queued = make(flowsByPeer), make(map[dpr.PeerID]time.Time)
-	changes, cancel := n.board.SubscribeMajor()
+	changes, cancel := n.table.SubscribeMajor()
 	defer cancel()
-	reports, cancel := n.board.Subscribe()
+	reports, cancel := n.table.Subscribe()
 	defer cancel()
-	expected := time.After(expectedWithin)
+	firstReportsDue := time.After(firstReportTimeout)
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	var earliest, latest time.Time
 	for isRoundDue := true; ctx.Err() == nil; {
 		if isRoundDue {
 			pause(ctx, time.Until(earliest))
-			earliest, latest = l.makeRound()
+			earliest, latest = l.runRound()
 		}
 		timer.Reset(time.Until(earlier(latest, l.refreshPickers())))
 		// While this host redirects nothing, the figures of routine reports can wait for the next check.
-		figures := reports
+		routine := reports
 		if len(n.view.Load().inUse) == 0 {
-			figures = nil
+			routine = nil
 		}
 		isRoundDue = true
 		select {
 		case <-ctx.Done():
 		case <-timer.C:
 			isRoundDue = !time.Now().Before(latest)
-		case <-figures:
+		case <-routine:
 			l.outdated, isRoundDue = true, false
 		case <-n.wake:
 		case <-enginectl.Of(n.engine).UrgentQueries():
 		case <-changes:
 			l.outdated = true
 		case <-n.prober.changed:
-			l.outdated, l.checked = true, time.Time{}
-		case <-expected:
-			n.missPeers()
+			l.outdated, l.hostChecked = true, time.Time{}
+		case <-firstReportsDue:
+			n.logUnheardPeers()
 		}
 	}
 	l.calls.Wait()
@@ -116,40 +116,40 @@ func (n *Node) runLoop(ctx context.Context) error {
 	return nil
 }
 
-// makeRound makes one round, and returns when the next one may begin and when it must.
-func (l *loop) makeRound() (earliest, latest time.Time) {
+// runRound makes one round, and returns when the next one may begin and when it must.
+func (l *loop) runRound() (earliest, latest time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	now := time.Now()
 	l.findPeersInUse(now)
-	every := min(l.cfg.Period, pathsEvery)
-	if now.Sub(l.checked) >= every*9/10 {
-		l.checked = now
+	checkInterval := min(l.cfg.Period, mtuCheckInterval)
+	if now.Sub(l.hostChecked) >= checkInterval*9/10 {
+		l.hostChecked = now
 		l.checkHost(now)
 	}
 	joinAt := l.started.Add(joinPeriods * l.cfg.Period)
 	if !now.Before(joinAt) && l.State() == loadinfo.Joining {
 		l.setState(loadinfo.Up)
 	}
-	if l.judgeHandshakes(now) {
+	if l.evaluateHandshakes(now) {
 		l.outdated = true
 	}
 	queries := l.collectQueries(now)
 	out := l.step(l.receiveEvents(), queries)
-	if err := l.wire(l.current.Load()); err != nil && l.faults.IsNew(err.Error(), now) {
+	if err := l.wire(l.current.Load()); err != nil && l.loggedErrors.IsNew(err.Error(), now) {
 		l.cfg.Logger.Error("cannot apply a change in the cluster; it will be tried again", "err", err)
 	}
-	l.carryOut(out)
+	l.applyOutput(out)
 	l.startRequests(queries)
-	l.provoker.repeat(now)
-	if l.wiring.replaced { // a picker must not name a peer that is gone
+	l.solicitor.repeat(now)
+	if l.wiring.peersChanged { // a picker must not name a peer that is gone
 		l.rebuildPickers()
 	}
-	latest = earlier(now.Add(cadence.Wait(now, min(every, cadence.Period))), out.Next)
+	latest = earlier(now.Add(cadence.Wait(now, min(checkInterval, cadence.Period))), out.Next)
 	if joinAt.After(now) {
 		latest = earlier(latest, joinAt)
 	}
-	return l.restAfter(now, l.cfg.Period/4), latest
+	return l.nextRunAfter(now, l.cfg.Period/4), latest
 }
 
 // earlier returns the earlier of two times, or a if b is zero.
@@ -173,7 +173,7 @@ func (l *loop) collectQueries(now time.Time) flowsByPeer {
 		if len(l.queries[q.Peer]) == 0 {
 			l.queued[q.Peer] = now
 		}
-		if len(l.queries[q.Peer]) < maxQuestions {
+		if len(l.queries[q.Peer]) < maxQueryFlows {
 			l.queries[q.Peer] = append(l.queries[q.Peer], q)
 		}
 	}
@@ -183,12 +183,12 @@ func (l *loop) collectQueries(now time.Time) flowsByPeer {
 // checkHost notices what gives no sign when it changes.
 func (l *loop) checkHost(now time.Time) {
 	l.dropUnused()
-	l.takeSamples(now)
-	l.board.Tick(now)
-	l.checkOffer()
+	l.collectSamples(now)
+	l.table.Tick(now)
+	l.refreshOwnReport()
 	l.expireMTUs()
 	l.paceReports()
-	l.wiring.measured, l.outdated = false, true
+	l.wiring.routesValid, l.outdated = false, true
 }
 
 // readsPerPeriod is how often reports are read if they come more than twice as often.
@@ -206,11 +206,11 @@ func (l *loop) paceReports() {
 	}
 }
 
-// restAfter returns when work that began at a time may be done again. The pause is nine times as long as the
+// nextRunAfter returns when work that began at a time may be done again. The pause is nine times as long as the
 // work, so that it takes at most a tenth of the time, but no longer than most.
-func (n *Node) restAfter(began time.Time, most time.Duration) time.Time {
+func (n *Node) nextRunAfter(began time.Time, maxPause time.Duration) time.Time {
 	took := time.Since(began)
-	return began.Add(max(minRest, took+min(9*took, most)))
+	return began.Add(max(minRoundGap, took+min(9*took, maxPause)))
 }
 
 // refreshPickers rebuilds the pickers if they are outdated. If it is too early for that, it returns when it
@@ -218,8 +218,8 @@ func (n *Node) restAfter(began time.Time, most time.Duration) time.Time {
 func (l *loop) refreshPickers() (due time.Time) {
 	switch {
 	case !l.outdated:
-	case time.Now().Before(l.chooseAt):
-		return l.chooseAt
+	case time.Now().Before(l.rebuildAt):
+		return l.rebuildAt
 	default:
 		l.mu.Lock()
 		defer l.mu.Unlock()
@@ -231,13 +231,13 @@ func (l *loop) refreshPickers() (due time.Time) {
 // rebuildPickers gives the policies the latest reports. The caller holds mu.
 func (l *loop) rebuildPickers() {
 	now := time.Now()
-	l.choose(now)
+	l.updatePickers(now)
 	l.refreshed.Store(new(time.Now()))
-	l.outdated, l.wiring.replaced, l.chooseAt = false, false, l.restAfter(now, 2*l.cfg.Period)
+	l.outdated, l.wiring.peersChanged, l.rebuildAt = false, false, l.nextRunAfter(now, 2*l.cfg.Period)
 }
 
-// post hands an event to the loop, and fails only if ctx is done first.
-func (n *Node) post(ctx context.Context, e cluster.Event) error {
+// postEvent hands an event to the loop, and fails only if ctx is done first.
+func (n *Node) postEvent(ctx context.Context, e cluster.Event) error {
 	select {
 	case n.events <- e:
 		signal(n.wake)
@@ -247,13 +247,13 @@ func (n *Node) post(ctx context.Context, e cluster.Event) error {
 	}
 }
 
-// postClaim hands the loop a report that needs verifying, if there is room. It never blocks.
-func (n *Node) postClaim(r loadinfo.Report, at time.Time) (room bool) {
+// postUnverified hands the loop a report that needs verifying, if there is room. It never blocks.
+func (n *Node) postUnverified(r loadinfo.Report, at time.Time) (room bool) {
 	if len(n.view.Load().cluster.Verifying) >= cluster.MaxVerifications {
 		return false
 	}
 	select {
-	case n.claims <- cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: &r, Sent: at}}:
+	case n.unverified <- cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: &r, Sent: at}}:
 		signal(n.wake)
 		return true
 	default:
@@ -264,11 +264,11 @@ func (n *Node) postClaim(r loadinfo.Report, at time.Time) (room bool) {
 // receiveEvents returns the events that are waiting. It puts verified hosts on the board, so that the machine
 // learns of both in one step.
 func (n *Node) receiveEvents() (events []cluster.Event) {
-	for _, queue := range []chan cluster.Event{n.events, n.claims} {
+	for _, queue := range []chan cluster.Event{n.events, n.unverified} {
 		for range len(queue) {
 			e := <-queue
 			if e.Kind == cluster.Verify && e.OK {
-				_ = n.board.ReceiveVerified(*e.Report, e.Sent) // any error recurs with the next report
+				_ = n.table.ReceiveVerified(*e.Report, e.Sent) // any error recurs with the next report
 			}
 			events = append(events, e)
 		}
@@ -280,32 +280,32 @@ func (n *Node) receiveEvents() (events []cluster.Event) {
 func (n *Node) step(events []cluster.Event, queries flowsByPeer) *cluster.Output {
 	now, v := time.Now(), n.view.Load()
 	in := cluster.Input{
-		Now: now, Members: n.board.Members(now), Events: events, Joining: v.state == loadinfo.Joining,
-		Frontends: n.current.Load().dialled(), LostAddrs: v.own.lost, Yielded: slices.Concat(n.host.Network.YieldedAddrs(), n.wiring.refused),
+		Now: now, Members: n.table.Members(now), Events: events, Joining: v.state == loadinfo.Joining,
+		Frontends: n.current.Load().frontendAddrs(), LostAddrs: v.own.lost, Yielded: slices.Concat(n.host.Network.YieldedAddrs(), n.wiring.refused),
 	}
 	for i := range in.Members {
 		m := &in.Members[i]
 		if len(queries) > 0 && len(queries[enginectl.Of(n.engine).PeerID(m.ID)]) > 0 {
 			in.Wanted = append(in.Wanted, cluster.Request{Kind: cluster.QueryFlows, Peer: m.ID})
 		}
-		if !m.Local && m.State < loadinfo.Stale && n.board.NeedsHoldings(m.ID) {
+		if !m.Local && m.State < loadinfo.Stale && n.table.NeedsHoldings(m.ID) {
 			in.Wanted = append(in.Wanted, cluster.Request{Kind: cluster.FetchHoldings, Peer: m.ID})
 		}
 	}
 	out := n.machine.Step(in)
 	n.publish(func(v *view) { v.cluster = out })
-	n.unsent = append(n.unsent, out.Requests...)
+	n.pendingRequests = append(n.pendingRequests, out.Requests...)
 	if out.Save && n.host.pinned {
-		n.wiring.note = n.encodeNote(out)
+		n.wiring.checkpoint = n.encodeCheckpoint(out)
 	}
 	return out
 }
 
-// carryOut does what follows from the difference between an output and the one before.
-func (l *loop) carryOut(out *cluster.Output) {
-	before := l.handled
-	l.handled = out
-	l.attract(before, out)
+// applyOutput does what follows from the difference between an output and the one before.
+func (l *loop) applyOutput(out *cluster.Output) {
+	before := l.applied
+	l.applied = out
+	l.announceTakeovers(before, out)
 	for i := range out.Peers {
 		p := &out.Peers[i]
 		was := before.Peer(p.ID)
@@ -313,7 +313,7 @@ func (l *loop) carryOut(out *cluster.Output) {
 			continue
 		}
 		if was.Incarnation != p.Incarnation {
-			l.calls.Go(func() { l.resetForgotten(l.ctx, *p.Member) })
+			l.calls.Go(func() { l.resetLostFlows(l.ctx, *p.Member) })
 		}
 		if was.State < cluster.Unreachable && p.State == cluster.Unreachable {
 			l.channel.CloseIdleConnections()

@@ -29,126 +29,126 @@ import (
 // clock, with a kernel that records what it is told.
 
 var (
-	onLink  = netip.MustParsePrefix("192.0.2.0/24")
-	missing = netip.MustParseAddr("192.0.2.2")
+	onLink   = netip.MustParsePrefix("192.0.2.0/24")
+	peerAddr = netip.MustParseAddr("192.0.2.2")
 )
 
-// A scene is the kernel, the network and the log of host a, and its only peer b, which the test plays.
-type scene struct {
+// A fixture is the kernel, the network and the log of host a, and its only peer b, which the test plays.
+type fixture struct {
 	datapathtest.Idle
 	n    *Node
 	stop func()
 
 	mu sync.Mutex
-	sceneState
+	fixtureState
 	log strings.Builder
 	seq uint64
 }
 
-// A sceneState is what a test may read and change.
-type sceneState struct {
+// A fixtureState is what a test may read and change.
+type fixtureState struct {
 	reporting bool         // b's router runs
 	ping      error        // what a connection to b's control port gives
 	occupied  []netip.Addr // somebody answers there
 	lost      []netip.Addr
 	refuse    bool // the kernel takes no address of b
 
-	applied                      datapath.State
-	answered, announced, aborted []netip.Addr
-	provoked                     int
-	wrongOrder                   bool // an address was attracted before it was captured and held
+	applied                     datapath.State
+	proxied, announced, aborted []netip.Addr
+	solicited                   int
+	wrongOrder                  bool // an address was attracted before it was captured and held
 }
 
 // with lets the node settle, and then gives a test the state.
-func (s *scene) with(f func(*sceneState)) {
+func (s *fixture) with(f func(*fixtureState)) {
 	synctest.Wait()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	f(&s.sceneState)
+	f(&s.fixtureState)
 }
 
 // after waits, and returns the state.
-func (s *scene) after(d time.Duration) (state sceneState) {
+func (s *fixture) after(d time.Duration) (state fixtureState) {
 	<-time.After(d)
-	s.with(func(now *sceneState) { state = *now })
+	s.with(func(now *fixtureState) { state = *now })
 	return state
 }
 
 // locked locks the scene, and returns the function that unlocks it.
-func (s *scene) locked() func() { s.mu.Lock(); return s.mu.Unlock }
+func (s *fixture) locked() func() { s.mu.Lock(); return s.mu.Unlock }
 
-func (s *scene) OnLinkPrefix(a netip.Addr) (p netip.Prefix) {
+func (s *fixture) OnLinkPrefix(a netip.Addr) (p netip.Prefix) {
 	if onLink.Contains(a) {
 		return onLink
 	}
 	return p
 }
 
-func (s *scene) IsIsolated(context.Context) bool        { return false }
-func (s *scene) MissingAddrs([]netip.Addr) []netip.Addr { defer s.locked()(); return s.lost }
-func (s *scene) InheritedCheckpoint() []byte            { defer s.locked()(); return s.applied.Checkpoint }
-func (s *scene) Announce(a []netip.Addr) error          { defer s.locked()(); s.announced = a; return nil }
+func (s *fixture) IsIsolated(context.Context) bool        { return false }
+func (s *fixture) MissingAddrs([]netip.Addr) []netip.Addr { defer s.locked()(); return s.lost }
+func (s *fixture) InheritedCheckpoint() []byte            { defer s.locked()(); return s.applied.Checkpoint }
+func (s *fixture) Announce(a []netip.Addr) error          { defer s.locked()(); s.announced = a; return nil }
 
-func (s *scene) Abort(a []netip.Addr) (int, error) {
+func (s *fixture) Abort(a []netip.Addr) (int, error) {
 	defer s.locked()()
 	s.aborted = a
 	return 1, nil
 }
 
-func (s *scene) IsAddrInUse(_ context.Context, a netip.Addr) bool {
+func (s *fixture) IsAddrInUse(_ context.Context, a netip.Addr) bool {
 	<-time.After(200 * time.Millisecond)
 	defer s.locked()()
 	return slices.Contains(s.occupied, a)
 }
 
-func (s *scene) YieldedAddrs() []netip.Addr {
+func (s *fixture) YieldedAddrs() []netip.Addr {
 	defer s.locked()()
-	return slices.DeleteFunc(slices.Clone(s.answered), func(a netip.Addr) bool { return !slices.Contains(s.occupied, a) })
+	return slices.DeleteFunc(slices.Clone(s.proxied), func(a netip.Addr) bool { return !slices.Contains(s.occupied, a) })
 }
 
-func (s *scene) SetProxied(addrs []netip.Addr) error {
+func (s *fixture) SetProxied(addrs []netip.Addr) error {
 	defer s.locked()()
 	for _, a := range addrs {
-		s.wrongOrder = s.wrongOrder || !slices.Contains(s.answered, a) && !s.captures(a)
+		s.wrongOrder = s.wrongOrder || !slices.Contains(s.proxied, a) && !s.captures(a)
 	}
-	s.answered = addrs
+	s.proxied = addrs
 	return nil
 }
 
-func (s *scene) Apply(state datapath.State) error {
+func (s *fixture) Apply(state datapath.State) error {
 	defer s.locked()()
-	if s.refuse && slices.Contains(datapath.Frontends(state.Services), missing) {
+	if s.refuse && slices.Contains(datapath.Frontends(state.Services), peerAddr) {
 		return errors.New("map is full")
 	}
 	s.applied = state
 	return nil
 }
 
-func (s *scene) TakeHeldFlows(addrs []netip.Addr) []dpr.FlowKey {
+func (s *fixture) TakeHeldFlows(addrs []netip.Addr) []dpr.FlowKey {
 	return []dpr.FlowKey{{Client: addrPorts("203.0.113.1:1")[0], Frontend: netip.AddrPortFrom(addrs[0], 80)}}
 }
 
-func (s *sceneState) captures(a netip.Addr) bool {
+func (s *fixtureState) captures(a netip.Addr) bool {
 	return slices.Contains(datapath.Frontends(s.applied.Services), a)
 }
 
-func (s *sceneState) holds(a netip.Addr) bool { return s.applied.Holds[a].After(time.Now()) }
+func (s *fixtureState) holds(a netip.Addr) bool { return s.applied.Holds[a].After(time.Now()) }
 
 type (
-	sceneLog     struct{ *scene }
-	sceneReplies struct{ *scene }
+	fixtureLog     struct{ *fixture }
+	fixtureReplies struct{ *fixture }
 )
 
-func (s sceneLog) Write(b []byte) (int, error) { defer s.locked()(); return s.log.Write(b) }
+func (s fixtureLog) Write(b []byte) (int, error) { defer s.locked()(); return s.log.Write(b) }
 
-func (s sceneReplies) Write(p []dpr.Packet) (int, error) {
+func (s fixtureReplies) Write(p []dpr.Packet) (int, error) {
 	defer s.locked()()
-	s.provoked += len(p)
+	s.solicited += len(p)
 	return len(p), nil
 }
 
 // events returns the events that were logged since the last call.
-func (s *scene) events() string {
+func (s *fixture) events() string {
 	synctest.Wait()
 	defer s.locked()()
 	var list []string
@@ -161,7 +161,7 @@ func (s *scene) events() string {
 	return strings.Join(list, " ")
 }
 
-func (s *scene) dial(ctx context.Context, _ netip.AddrPort) (net.Conn, error) {
+func (s *fixture) dial(ctx context.Context, _ netip.AddrPort) (net.Conn, error) {
 	s.mu.Lock()
 	err := s.ping
 	s.mu.Unlock()
@@ -172,14 +172,14 @@ func (s *scene) dial(ctx context.Context, _ netip.AddrPort) (net.Conn, error) {
 }
 
 // start starts a's router, which inherits what the last one has applied.
-func (s *scene) start(t *testing.T, edit func(*Config)) {
+func (s *fixture) start(t *testing.T, edit func(*Config)) {
 	cfg := smallConfig()
-	cfg.Keys, cfg.Logger = []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}}, slog.New(slog.NewTextHandler(sceneLog{s}, nil))
+	cfg.Keys, cfg.Logger = []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}}, slog.New(slog.NewTextHandler(fixtureLog{s}, nil))
 	if edit != nil {
 		edit(&cfg)
 	}
-	n, err := assemble(cfg, Host{
-		system: systemOf(s), Device: struct{ dpr.Device }{}, Replies: sceneReplies{s}, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
+	n, err := newNode(cfg, Host{
+		system: systemOf(s), Device: struct{ dpr.Device }{}, Replies: fixtureReplies{s}, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
 		Listener: new(net.TCPListener), Dial: s.dial, pinned: true,
 	})
 	require.NoError(t, err)
@@ -191,32 +191,32 @@ func (s *scene) start(t *testing.T, edit func(*Config)) {
 }
 
 // report sends b's reports while its router runs.
-func (s *scene) report(ctx context.Context, to *Node) {
+func (s *fixture) report(ctx context.Context, to *Node) {
 	for ; ctx.Err() == nil; pause(ctx, to.cfg.Period) {
 		s.mu.Lock()
 		s.seq++
 		seq, reporting := s.seq, s.reporting
 		s.mu.Unlock()
 		if reporting {
-			_ = to.board.ReceiveVerified(loadinfo.Report{
-				ID: "b", Incarnation: 1, Seq: seq, Weight: 1, Node: netip.AddrPortFrom(missing, defaultTunnelPort), Frontends: []netip.Addr{missing},
-				Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: []netip.Addr{missing}}},
+			_ = to.table.ReceiveVerified(loadinfo.Report{
+				ID: "b", Incarnation: 1, Seq: seq, Weight: 1, Node: netip.AddrPortFrom(peerAddr, defaultTunnelPort), Frontends: []netip.Addr{peerAddr},
+				Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: []netip.Addr{peerAddr}}},
 			}, time.Now())
 		}
 	}
 }
 
-// inScene runs a test once b has joined. b never responds to a sync, so a has stopped waiting for that.
-func inScene(t *testing.T, edit func(*Config), test func(*testing.T, *scene)) {
+// withFixture runs a test once b has joined. b never responds to a sync, so a has stopped waiting for that.
+func withFixture(t *testing.T, edit func(*Config), test func(*testing.T, *fixture)) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &scene{sceneState: sceneState{reporting: true, ping: syscall.ECONNREFUSED}}
+		s := &fixture{fixtureState: fixtureState{reporting: true, ping: syscall.ECONNREFUSED}}
 		s.start(t, edit)
 		defer func() { s.stop() }()
 		first := s.after(0)
 		require.True(t, first.holds(s.n.cfg.Addr), "a new router knows no connections")
-		later := s.after(s.n.cfg.patience() + 5*time.Second)
+		later := s.after(s.n.cfg.gracePeriod() + 5*time.Second)
 		require.False(t, later.holds(s.n.cfg.Addr))
-		require.Equal(t, 4, later.provoked, "a client that was held gets two segments, twice")
+		require.Equal(t, 4, later.solicited, "a client that was held gets two segments, twice")
 		require.Equal(t, []string{"b"}, s.n.Status().SyncFailed)
 		require.Equal(t, "host-joined", s.events())
 		test(t, s)
@@ -224,31 +224,31 @@ func inScene(t *testing.T, edit func(*Config), test func(*testing.T, *scene)) {
 	})
 }
 
-func switchOff(s *sceneState) { s.reporting, s.ping = false, os.ErrDeadlineExceeded }
-func switchOn(s *sceneState)  { s.reporting, s.ping = true, syscall.ECONNREFUSED }
+func switchOff(s *fixtureState) { s.reporting, s.ping = false, os.ErrDeadlineExceeded }
+func switchOn(s *fixtureState)  { s.reporting, s.ping = true, syscall.ECONNREFUSED }
 
 // takeOver switches b off, and requires that a answers for it.
-func (s *scene) takeOver(t *testing.T) {
+func (s *fixture) takeOver(t *testing.T) {
 	t.Helper()
 	s.with(switchOff)
 	now := s.after(2 * time.Second)
-	require.Equal(t, []netip.Addr{missing}, now.answered)
-	require.True(t, now.holds(missing))
+	require.Equal(t, []netip.Addr{peerAddr}, now.proxied)
+	require.True(t, now.holds(peerAddr))
 	require.Equal(t, "host-silent address-taken", s.events())
 }
 
 func TestHostDiesAndReturns(t *testing.T) {
-	inScene(t, nil, func(t *testing.T, s *scene) {
-		handToPeer(s.n, "203.0.113.1:1")
+	withFixture(t, nil, func(t *testing.T, s *fixture) {
+		addRedirectedFlow(s.n, "203.0.113.1:1")
 		s.takeOver(t)
 		require.Equal(t, []string{"b"}, s.n.Status().Unreachable)
 		waiting := s.after(24 * time.Second)
-		require.True(t, waiting.holds(missing))
+		require.True(t, waiting.holds(peerAddr))
 
 		dead := s.after(2 * time.Second)
 		require.Equal(t, "host-dead", s.events())
-		require.False(t, dead.holds(missing))
-		require.Greater(t, dead.provoked, waiting.provoked)
+		require.False(t, dead.holds(peerAddr))
+		require.Greater(t, dead.solicited, waiting.solicited)
 		require.True(t, dead.applied.Peers[0].Dead, "the kernel still answers from its address")
 		require.Empty(t, dead.aborted, "connections that were dialled there go on")
 		status := s.n.Status()
@@ -257,8 +257,8 @@ func TestHostDiesAndReturns(t *testing.T) {
 
 		s.with(switchOn)
 		back := s.after(3 * time.Second)
-		require.Empty(t, back.answered)
-		require.False(t, back.captures(missing))
+		require.Empty(t, back.proxied)
+		require.False(t, back.captures(peerAddr))
 		require.ElementsMatch(t, []string{"address-returned", "host-back"}, strings.Fields(s.events()))
 	})
 }
@@ -273,12 +273,12 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 		"no key":                    {func(c *Config) { c.Keys = nil }, false},
 		"no key, but AliasPrefixes": {func(c *Config) { c.Keys, c.AliasPrefixes = nil, []netip.Prefix{onLink} }, true},
 		"outside of AliasPrefixes":  {func(c *Config) { c.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("198.51.100.0/24")} }, false},
-		"this host has it, too":     {func(c *Config) { c.Services[0].Addrs = []netip.Addr{c.Addr, missing} }, false},
+		"this host has it, too":     {func(c *Config) { c.Services[0].Addrs = []netip.Addr{c.Addr, peerAddr} }, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			inScene(t, tt.edit, func(t *testing.T, s *scene) {
+			withFixture(t, tt.edit, func(t *testing.T, s *fixture) {
 				s.with(switchOff)
-				require.Equal(t, tt.taken, len(s.after(5*time.Second).answered) == 1)
+				require.Equal(t, tt.taken, len(s.after(5*time.Second).proxied) == 1)
 				servesNone := name == "outside of AliasPrefixes" || name == "this host has it, too"
 				require.Equal(t, !tt.taken && !servesNone, s.after(30*time.Second).aborted != nil,
 					"connections that were dialled there are reset unless somebody answers for it")
@@ -288,27 +288,27 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 }
 
 func TestWhatEndsATakeover(t *testing.T) {
-	for name, end := range map[string]func(*scene){
-		"another machine": func(s *scene) { s.with(func(s *sceneState) { s.occupied = []netip.Addr{missing} }) },
-		"Forget":          func(s *scene) { require.NoError(t, s.n.Forget("b")) },
-		"the limit":       func(*scene) { <-time.After(time.Minute) },
+	for name, end := range map[string]func(*fixture){
+		"another machine": func(s *fixture) { s.with(func(s *fixtureState) { s.occupied = []netip.Addr{peerAddr} }) },
+		"Forget":          func(s *fixture) { require.NoError(t, s.n.Forget("b")) },
+		"the limit":       func(*fixture) { <-time.After(time.Minute) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			limit := func(c *Config) { c.TakeoverLimit = map[string]time.Duration{"the limit": time.Minute}[name] }
-			inScene(t, limit, func(t *testing.T, s *scene) {
+			withFixture(t, limit, func(t *testing.T, s *fixture) {
 				require.ErrorContains(t, s.n.Forget("b"), "still reports")
 				require.ErrorContains(t, s.n.Forget("x"), `no other host is called "x"`)
 				s.takeOver(t)
 				end(s)
 				ended := s.after(time.Second)
-				require.Empty(t, ended.answered)
-				require.False(t, ended.captures(missing))
+				require.Empty(t, ended.proxied)
+				require.False(t, ended.captures(peerAddr))
 				require.Contains(t, s.events(), "address-returned")
 				require.Equal(t, name == "another machine", len(s.n.Status().Members) == 2)
 
 				s.stop()
 				s.start(t, limit)
-				require.Empty(t, s.after(time.Minute).answered, "the next router leaves it alone, too")
+				require.Empty(t, s.after(time.Minute).proxied, "the next router leaves it alone, too")
 				require.NotContains(t, s.events(), "address-taken")
 			})
 		})
@@ -318,20 +318,20 @@ func TestWhatEndsATakeover(t *testing.T) {
 func TestNextRouterInheritsPeersAndTakeovers(t *testing.T) {
 	for _, back := range []bool{false, true} {
 		t.Run(fmt.Sprint("back=", back), func(t *testing.T) {
-			inScene(t, nil, func(t *testing.T, s *scene) {
+			withFixture(t, nil, func(t *testing.T, s *fixture) {
 				s.takeOver(t)
 				s.stop()
 				s.start(t, nil)
 				first := s.after(0)
-				require.True(t, first.captures(missing) && first.holds(missing))
+				require.True(t, first.captures(peerAddr) && first.holds(peerAddr))
 				require.Equal(t, "b", first.applied.Peers[0].Name)
-				require.Empty(t, first.answered, "it looks first")
+				require.Empty(t, first.proxied, "it looks first")
 				if back {
 					s.with(switchOn)
 				}
 				later := s.after(3 * time.Second)
-				require.Equal(t, !back, later.captures(missing))
-				require.Equal(t, !back, len(later.answered) == 1)
+				require.Equal(t, !back, later.captures(peerAddr))
+				require.Equal(t, !back, len(later.proxied) == 1)
 				s.after(30 * time.Second)
 				require.Equal(t, !back, slices.Contains(s.n.Status().Dead, "b"))
 			})
@@ -342,7 +342,7 @@ func TestNextRouterInheritsPeersAndTakeovers(t *testing.T) {
 func TestRouterOfAnotherClusterInheritsNothing(t *testing.T) {
 	named := func(name string) func(*Config) { return func(c *Config) { c.Cluster = name } }
 	for name, peers := range map[string]int{"blue": 1, "green": 0} {
-		inScene(t, named("blue"), func(t *testing.T, s *scene) {
+		withFixture(t, named("blue"), func(t *testing.T, s *fixture) {
 			s.takeOver(t)
 			s.stop()
 			s.start(t, named(name))
@@ -351,20 +351,20 @@ func TestRouterOfAnotherClusterInheritsNothing(t *testing.T) {
 	}
 }
 
-func TestAddressThatCannotBeCapturedIsNotAttracted(t *testing.T) {
-	inScene(t, nil, func(t *testing.T, s *scene) {
-		s.with(func(s *sceneState) { switchOff(s); s.refuse = true })
-		require.Empty(t, s.after(10*time.Second).answered)
-		s.with(func(*sceneState) { require.Equal(t, 1, strings.Count(s.log.String(), "map is full")) })
-		s.with(func(s *sceneState) { s.refuse = false })
-		require.Len(t, s.after(5*time.Second).answered, 1)
+func TestAddressThatCannotBeCapturedIsNotAnnounced(t *testing.T) {
+	withFixture(t, nil, func(t *testing.T, s *fixture) {
+		s.with(func(s *fixtureState) { switchOff(s); s.refuse = true })
+		require.Empty(t, s.after(10*time.Second).proxied)
+		s.with(func(*fixtureState) { require.Equal(t, 1, strings.Count(s.log.String(), "map is full")) })
+		s.with(func(s *fixtureState) { s.refuse = false })
+		require.Len(t, s.after(5*time.Second).proxied, 1)
 	})
 }
 
 func TestLostAddressIsLoggedOnce(t *testing.T) {
-	inScene(t, nil, func(t *testing.T, s *scene) {
+	withFixture(t, nil, func(t *testing.T, s *fixture) {
 		for _, lost := range [][]netip.Addr{{s.n.cfg.Addr}, {s.n.cfg.Addr}, nil} {
-			s.with(func(s *sceneState) { s.lost = lost })
+			s.with(func(s *fixtureState) { s.lost = lost })
 			s.after(time.Second)
 			require.Equal(t, lost, s.n.Status().Lost)
 		}
@@ -375,9 +375,9 @@ func TestLostAddressIsLoggedOnce(t *testing.T) {
 func TestMoveFollowsTakeovers(t *testing.T) {
 	var moves sync.Map
 	move := func(ctx context.Context, a netip.Addr) error { moves.Store(a, ctx); return nil }
-	inScene(t, func(c *Config) { c.MoveAddr = move }, func(t *testing.T, s *scene) {
+	withFixture(t, func(c *Config) { c.MoveAddr = move }, func(t *testing.T, s *fixture) {
 		s.takeOver(t)
-		moving, _ := moves.Load(missing)
+		moving, _ := moves.Load(peerAddr)
 		require.NoError(t, moving.(context.Context).Err())
 		s.with(switchOn)
 		s.after(time.Second)
@@ -388,14 +388,14 @@ func TestMoveFollowsTakeovers(t *testing.T) {
 // A host that still answers at one address is taken over only if it has evidently lost its node address. All
 // addresses are probed at once.
 func TestHostThatKeepsAnAddress(t *testing.T) {
-	inScene(t, func(c *Config) { c.MoveAddr = func(context.Context, netip.Addr) error { return nil } }, func(t *testing.T, s *scene) {
-		s.with(func(s *sceneState) { s.occupied = []netip.Addr{missing} })
+	withFixture(t, func(c *Config) { c.MoveAddr = func(context.Context, netip.Addr) error { return nil } }, func(t *testing.T, s *fixture) {
+		s.with(func(s *fixtureState) { s.occupied = []netip.Addr{peerAddr} })
 		for node, there := range map[string]bool{"192.0.2.3": false, "192.0.2.2": true, "203.0.113.2": true} {
 			began := time.Now()
 			b := loadinfo.Member{ID: "b", Node: addrPorts(node + ":6080")[0], Frontends: ips(node, "192.0.2.2", "192.0.2.4")}
-			vacant, ownerIsThere := s.n.probeAddrs(t.Context(), b)
-			require.Equal(t, there, ownerIsThere, node)
-			require.NotContains(t, vacant, missing)
+			free, ownerIsUp := s.n.probeAddrs(t.Context(), b)
+			require.Equal(t, there, ownerIsUp, node)
+			require.NotContains(t, free, peerAddr)
 			require.Equal(t, 200*time.Millisecond, time.Since(began))
 		}
 	})
@@ -403,12 +403,12 @@ func TestHostThatKeepsAnAddress(t *testing.T) {
 
 func TestReportsNeedVerifying(t *testing.T) {
 	withPeer(t, func(t *testing.T, a *Node, s *stub) {
-		b, _ := answeringPeer(t, a)
+		b, _ := newRespondingPeer(t, a)
 		host := a.wiring.peers["b"]
-		_, err := a.verify(t.Context(), &host, b.boot)
+		_, err := a.verify(t.Context(), &host, b.incarnation)
 		require.NoError(t, err)
-		_, err = a.verify(t.Context(), &host, b.boot-1)
-		require.ErrorIs(t, err, errFormerLife)
+		_, err = a.verify(t.Context(), &host, b.incarnation-1)
+		require.ErrorIs(t, err, errOtherIncarnation)
 		for id, want := range map[string]string{"b": "has not confirmed", "c": `one node address.*\[b c\]`} {
 			for range 2 {
 				a.logUnverified(&loadinfo.Member{ID: id, Node: host.Node}, io.EOF)

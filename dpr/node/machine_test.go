@@ -32,32 +32,32 @@ import (
 type machine struct {
 	network.NopStack
 	*testbed
-	number int
-	addr   netip.Addr // where other hosts reach it
-	web    netip.Addr // where clients dial it, and where others may answer in its place
+	number   int
+	addr     netip.Addr // where other hosts reach it
+	frontend netip.Addr // where clients dial it, and where others may answer in its place
 
-	life     atomic.Int32 // counts its boots; negative while it is off
-	endpoint atomic.Pointer[dprtest.Endpoint]
-	stack    *netstack.Host
-	kernel   *kernel
-	off      func() // ends the kernel
+	bootCount atomic.Int32 // counts its boots; negative while it is off
+	endpoint  atomic.Pointer[dprtest.Endpoint]
+	stack     *netstack.Host
+	kernel    *kernel
+	off       func() // ends the kernel
 
-	mu       sync.Mutex
-	router   *lead // nil while none runs
-	node     *node.Node
-	stop     func()
-	thawed   chan struct{} // closed unless the router hangs
-	answered []netip.Addr  // of missing hosts
+	mu      sync.Mutex
+	router  *routerDatapath // nil while none runs
+	node    *node.Node
+	stop    func()
+	thawed  chan struct{} // closed unless the router hangs
+	proxied []netip.Addr  // of missing hosts
 }
 
 func (m *machine) name() string { return string(rune('a' + m.number)) }
 
 // boot switches the machine on, without a router.
 func (m *machine) boot() {
-	m.life.Store(-m.life.Load() + 1)
-	m.answered, m.thawed = nil, make(chan struct{})
+	m.bootCount.Store(-m.bootCount.Load() + 1)
+	m.proxied, m.thawed = nil, make(chan struct{})
 	close(m.thawed)
-	wire, stack := m.join(m.name(), netstack.Ports(dpr.TCP, 80, 80), m.addr, m.web)
+	wire, stack := m.join(m.name(), netstack.Ports(dpr.TCP, 80, 80), m.addr, m.frontend)
 	m.endpoint.Store(wire)
 	m.stack, m.kernel = stack, &kernel{host: m, stack: stack, tuples: make(map[steer.Tuple]uint32)}
 	ctx, cancel := context.WithCancel(context.Background())
@@ -69,13 +69,13 @@ func (m *machine) boot() {
 	running.Go(m.kernel.run)
 	m.off = func() { cancel(); ln.Close(); running.Wait() }
 	must(wire.Add(m.addr))
-	m.own(m, m.web, false)
+	m.routeTo(m, m.frontend, false)
 }
 
-// die cuts the power.
-func (m *machine) die() {
+// powerOff cuts the power.
+func (m *machine) powerOff() {
 	m.endpoint.Load().Close()
-	m.life.Store(-m.life.Load())
+	m.bootCount.Store(-m.bootCount.Load())
 	m.stopRouter()
 	m.off()
 }
@@ -92,14 +92,14 @@ func (m *machine) serve(ln net.Listener) {
 		}
 		serving.Go(func() {
 			defer conn.Close()
-			m.talk(conn)
+			m.serveConn(conn)
 		})
 	}
 }
 
-func (m *machine) talk(conn net.Conn) {
+func (m *machine) serveConn(conn net.Conn) {
 	first := make([]byte, 1)
-	if _, err := conn.Write([]byte{byte(m.number), byte(m.life.Load())}); err != nil {
+	if _, err := conn.Write([]byte{byte(m.number), byte(m.bootCount.Load())}); err != nil {
 		return
 	}
 	if _, err := conn.Read(first); err != nil {
@@ -117,7 +117,7 @@ func (m *machine) talk(conn net.Conn) {
 	}
 }
 
-func (m *machine) working() *lead {
+func (m *machine) runningRouter() *routerDatapath {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	select {
@@ -148,19 +148,19 @@ func (m *machine) startRouter() {
 	must(err)
 	reports, err := m.stack.ListenPacket(netip.AddrPortFrom(m.addr, loadinfo.DefaultPort))
 	must(err)
-	device := newLead(m.kernel)
+	device := newRouterDatapath(m.kernel)
 	must(device.Load())
 	n, err := node.New(m.config(), node.Host{
 		Device: device.Filter(device), Replies: m.stack.Sender(), Tunnel: slowUplink{uplink, m},
 		Reports: slowReports{reports, m}, Listener: slowListener{m.listen(), m}, Dial: m.dial,
-	}.Pinned().On(struct {
+	}.Pinned().WithSystem(struct {
 		datapath.Datapath
 		network.Stack
 	}{device, m}))
 	must(err)
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan struct{})
-	go func() { defer close(ended); m.failed(m, n.Run(ctx)) }()
+	go func() { defer close(ended); m.logRouterError(m, n.Run(ctx)) }()
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.router, m.node, m.stop = device, n, func() { cancel(); <-ended }
@@ -180,7 +180,7 @@ func (m *machine) listen() net.Listener {
 func (m *machine) config() node.Config {
 	c := node.Config{
 		ID: m.name(), Addr: m.addr,
-		Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{m.web}, Policy: policies.Random{}}},
+		Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{m.frontend}, Policy: policies.Random{}}},
 		Keys:     []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}},
 		Pin:      "the stack",
 		Handler:  http.HandlerFunc(m.greet),
@@ -233,8 +233,8 @@ func (m *machine) thaw() {
 	}
 }
 
-// hangs waits while the router hangs.
-func (m *machine) hangs() {
+// awaitThaw waits while the router hangs.
+func (m *machine) awaitThaw() {
 	m.mu.Lock()
 	thawed := m.thawed
 	m.mu.Unlock()
@@ -242,7 +242,7 @@ func (m *machine) hangs() {
 }
 
 func (m *machine) dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
-	m.hangs()
+	m.awaitThaw()
 	conn, err := m.stack.Dial(ctx, netip.AddrPort{}, to)
 	if err != nil && strings.Contains(err.Error(), "refused") {
 		return nil, syscall.ECONNREFUSED
@@ -275,24 +275,24 @@ type (
 
 func (s slowUplink) Read(pkts []dpr.Packet) (int, error) {
 	n, err := s.Uplink.Read(pkts)
-	s.m.hangs()
+	s.m.awaitThaw()
 	return n, err
 }
 
 func (s slowReports) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
 	n, from, err := s.PacketConn.ReadFromUDPAddrPort(b)
-	s.m.hangs()
+	s.m.awaitThaw()
 	return n, from, err
 }
 
 func (s slowReports) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
-	s.m.hangs()
+	s.m.awaitThaw()
 	return s.PacketConn.WriteToUDPAddrPort(b, to)
 }
 
 func (s slowListener) Accept() (net.Conn, error) {
 	conn, err := s.Listener.Accept()
-	if s.m.hangs(); err != nil {
+	if s.m.awaitThaw(); err != nil {
 		return nil, err
 	}
 	return slowConn{conn, s.m}, nil
@@ -300,6 +300,6 @@ func (s slowListener) Accept() (net.Conn, error) {
 
 func (s slowConn) Read(b []byte) (int, error) {
 	n, err := s.Conn.Read(b)
-	s.m.hangs()
+	s.m.awaitThaw()
 	return n, err
 }

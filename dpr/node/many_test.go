@@ -32,7 +32,7 @@ func TestManyPeers(t *testing.T) {
 		Listener: new(net.TCPListener), Dial: func(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed },
 	})
 	require.NoError(t, err)
-	n.prober.on = true
+	n.prober.enabled = true
 	ctx, cancel := context.WithTimeout(t.Context(), limit)
 	defer cancel()
 	next := netip.MustParseAddr("10.0.0.0")
@@ -45,11 +45,11 @@ func TestManyPeers(t *testing.T) {
 				r.Frontends = append(r.Frontends, next)
 			}
 			r.Services = []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: r.Frontends}}
-			require.NoError(t, n.board.ReceiveVerified(r, time.Now()))
+			require.NoError(t, n.table.ReceiveVerified(r, time.Now()))
 		}
 		for name, work := range map[string]func(){
 			"round":  n.Refresh,
-			"probes": func() { n.prober.follow(n.probeLoop.targets()) },
+			"probes": func() { n.prober.setTargets(n.probeLoop.listTargets()) },
 			"status": func() { n.Status() },
 			"records": func() {
 				records := n.view.Load().cluster.Records(time.Now())
@@ -57,7 +57,7 @@ func TestManyPeers(t *testing.T) {
 			},
 			"members": func() {
 				for i := range hosts {
-					n.board.Member(fmt.Sprint("x", i), time.Now())
+					n.table.Member(fmt.Sprint("x", i), time.Now())
 				}
 			},
 		} {

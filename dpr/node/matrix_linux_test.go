@@ -44,14 +44,14 @@ func (s site) services(h *host) []node.Service {
 }
 
 // HTTP, long transfers and long datagrams work over every way.
-func TestEveryWay(t *testing.T) {
+func TestEveryForwardingMode(t *testing.T) {
 	skip.Long(t, "it builds eight routed networks with containers")
 	t.Parallel()
 	for _, tt := range []struct {
-		name    string
-		place   byte // b's network
-		guarded bool
-		way     dpr.ForwardingMode
+		name         string
+		place        byte // b's network
+		antiSpoofing bool
+		mode         dpr.ForwardingMode
 	}{
 		{"same link, direct", near, false, dpr.L2},
 		{"same link, through the entry host", near, true, dpr.TunnelSymmetric},
@@ -62,12 +62,12 @@ func TestEveryWay(t *testing.T) {
 			t.Run(tt.name+", "+family, func(t *testing.T) {
 				t.Parallel() // half of it is waiting
 				w := newRoutedWorld(t, v6, map[string]byte{"b": tt.place})
-				if tt.guarded {
-					w.guard(t)
+				if tt.antiSpoofing {
+					w.dropSpoofed(t)
 				}
 				hosts := w.serveSites(t)
 				a, b := w.hosts["a"], w.hosts["b"]
-				a.awaitWay(t, "b", tt.way)
+				a.awaitMode(t, "b", tt.mode)
 				away := w.addAt(t, remote, "away", 102)
 				for _, s := range []site{onHost, inContainer} {
 					t.Run(s.name, func(t *testing.T) {
@@ -138,7 +138,7 @@ func (w *world) requireServedWithoutICMP(t *testing.T, servers []*lab.Host) {
 	t.Helper()
 	client := w.addAt(t, remote, "uninformed", 103)
 	for _, r := range w.routers {
-		silence(t, r)
+		dropTooBig(t, r)
 	}
 	for _, h := range append(servers, client) {
 		require.NoError(t, h.SetSysctl("net.ipv4.tcp_mtu_probing", "1"))
@@ -154,8 +154,8 @@ func (w *world) requireServedWithoutICMP(t *testing.T, servers []*lab.Host) {
 	}
 }
 
-// silence stops a router from reporting packets that are too long.
-func silence(t *testing.T, router *lab.Host) {
+// dropTooBig stops a router from reporting packets that are too long.
+func dropTooBig(t *testing.T, router *lab.Host) {
 	t.Helper()
 	require.NoError(t, router.Do(func() error {
 		conn, err := nftables.New()
@@ -219,10 +219,10 @@ func (h *host) serveDatagrams(t *testing.T, port uint16) {
 
 func (h *host) serveDatagramsAt(t *testing.T, at netip.AddrPort) {
 	t.Helper()
-	h.answerDatagrams(t, at, func(b []byte, _ net.Addr) []byte { return reversed(b) })
+	h.replyToDatagrams(t, at, func(b []byte, _ net.Addr) []byte { return reversed(b) })
 }
 
-func (h *host) answerDatagrams(t *testing.T, at netip.AddrPort, answer func(b []byte, from net.Addr) []byte) {
+func (h *host) replyToDatagrams(t *testing.T, at netip.AddrPort, reply func(b []byte, from net.Addr) []byte) {
 	t.Helper()
 	c, err := h.ListenPacket("udp", at.String())
 	require.NoError(t, err)
@@ -235,7 +235,7 @@ func (h *host) answerDatagrams(t *testing.T, at netip.AddrPort, answer func(b []
 			if err != nil {
 				return
 			}
-			_, _ = c.WriteTo(answer(b[:n], from), from) // one that is too long for its path is lost
+			_, _ = c.WriteTo(reply(b[:n], from), from) // one that is too long for its path is lost
 		}
 	}()
 	t.Cleanup(func() {

@@ -26,24 +26,24 @@ var errLeft = fmt.Errorf("node: the member has left the cluster: %w", net.ErrClo
 // A service gets connections while it has a listener. Closing the last one sends new connections to the
 // peers, and leaves open ones alone. The methods may be called from several goroutines.
 type Member struct {
-	cfg  Config
-	home namespace
+	cfg       Config
+	namespace namespace
 	// endsWithListeners makes the member shut down when its last listener is closed; see Listen.
 	endsWithListeners bool
 
-	stopped context.Context // done when the router must end at once
-	stop    context.CancelFunc
-	leaving context.Context // done when Shutdown or Close was called
-	leave   context.CancelFunc
-	ended   chan struct{} // closed when there is no router, and will be none
-	failure error         // from ending the router; read it after ended
+	stopped  context.Context // done when the router must end at once
+	stop     context.CancelFunc
+	leaving  context.Context // done when Shutdown or Close was called
+	leave    context.CancelFunc
+	ended    chan struct{} // closed when there is no router, and will be none
+	closeErr error         // from ending the router; read it after ended
 
 	accepted connSet
 
-	mu      sync.Mutex
-	node    *Node                // nil while the host serves alone
-	why     error                // why it does
-	sockets map[io.Closer]string // the open listeners and packet connections, with their services
+	mu        sync.Mutex
+	node      *Node                // nil while the host serves alone
+	routerErr error                // routerErr it does
+	sockets   map[io.Closer]string // the open listeners and packet connections, with their services
 }
 
 // Join makes this host a member of the cluster that cfg describes. Call [Member.Listen] next, and
@@ -89,16 +89,16 @@ func (c *Config) closeTUN() {
 
 // start makes the first attempt at a router on the caller's thread, which decides the network namespace.
 func (m *Member) start() {
-	m.home = currentNamespace()
+	m.namespace = currentNamespace()
 	n, err := Open(m.cfg)
 	m.setNode(n, err)
 	if err != nil {
-		m.logAlone(err)
+		m.logNoRouter(err)
 	}
 	go func() {
 		defer close(m.ended)
-		defer m.home.close()
-		if mayPass(err) {
+		defer m.namespace.close()
+		if isTemporary(err) {
 			n = m.awaitRouter(err)
 		}
 		if n == nil {
@@ -109,16 +109,16 @@ func (m *Member) start() {
 	}()
 }
 
-// mayPass reports whether an error of Open is one that ends when another process does.
-func mayPass(err error) bool { return errors.Is(err, ErrRouterRunning) || portInUse(err) }
+// isTemporary reports whether an error of Open is one that ends when another process does.
+func isTemporary(err error) bool { return errors.Is(err, ErrRouterRunning) || isPortInUse(err) }
 
-// logAlone logs why this host serves alone.
-func (m *Member) logAlone(why error) {
+// logNoRouter logs why this host serves alone.
+func (m *Member) logNoRouter(why error) {
 	if errors.Is(why, ErrRouterRunning) {
 		m.cfg.Logger.Warn("this program serves without a router, and starts its own when the other one ends", "why", why)
 		return
 	}
-	if portInUse(why) {
+	if isPortInUse(why) {
 		m.cfg.Logger.Warn("this program serves without a router, and starts one when its ports are free", "why", why)
 		return
 	}
@@ -129,43 +129,43 @@ func (m *Member) logAlone(why error) {
 func (m *Member) setNode(n *Node, why error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.node, m.why = n, why
+	m.node, m.routerErr = n, why
 	for _, s := range m.cfg.Services {
-		m.offerLocked(s.Name)
+		m.updateServiceLocked(s.Name)
 	}
 }
 
 const (
-	// memberPoll is how often a member looks at what it waits for.
-	memberPoll = 25 * time.Millisecond
-	// longestRetry is the longest pause between two attempts to get the router's ports. Each loads the datapath.
-	longestRetry = 30 * time.Second
+	// memberPollInterval is how often a member looks at what it waits for.
+	memberPollInterval = 25 * time.Millisecond
+	// maxRetryInterval is the longest pause between two attempts to get the router's ports. Each loads the datapath.
+	maxRetryInterval = 30 * time.Second
 )
 
 // awaitRouter opens the router once no other router runs and its ports are free. why is the error of the first
 // attempt. It returns nil if opening fails for another reason, or if the member leaves first.
 func (m *Member) awaitRouter(why error) (n *Node) {
-	err := m.home.do(func() (err error) {
-		var place successorPlace
-		defer place.release()
-		for wait := memberPoll; sleep(m.leaving, wait); {
-			if routerRuns() {
-				place.claim()
-				wait = memberPoll
+	err := m.namespace.do(func() (err error) {
+		var marker successorMarker
+		defer marker.release()
+		for wait := memberPollInterval; sleep(m.leaving, wait); {
+			if isRouterRunning() {
+				marker.claim()
+				wait = memberPollInterval
 				continue
 			}
 			n, err = Open(m.cfg)
-			if !mayPass(err) {
+			if !isTemporary(err) {
 				return err
 			}
-			if portInUse(err) {
-				place.release() // no router must leave its connections to a program that cannot start one
-				wait = min(2*wait, longestRetry)
+			if isPortInUse(err) {
+				marker.release() // no router must leave its connections to a program that cannot start one
+				wait = min(2*wait, maxRetryInterval)
 			}
-			if portInUse(err) != portInUse(why) {
+			if isPortInUse(err) != isPortInUse(why) {
 				why = err
 				m.setNode(nil, why)
-				m.logAlone(why)
+				m.logNoRouter(why)
 			}
 		}
 		return errLeft
@@ -175,7 +175,7 @@ func (m *Member) awaitRouter(why error) (n *Node) {
 	case err == nil:
 		m.cfg.Logger.Info("nothing is in the way any more, and this program has started its router")
 	case err != errLeft:
-		m.logAlone(err)
+		m.logNoRouter(err)
 	}
 	return n
 }
@@ -183,12 +183,12 @@ func (m *Member) awaitRouter(why error) (n *Node) {
 // run runs the router until it fails, the member is closed, or a shutdown no longer needs it.
 func (m *Member) run(n *Node) {
 	running, end := context.WithCancel(m.stopped)
-	var retiring sync.WaitGroup
-	retiring.Go(func() {
+	var draining sync.WaitGroup
+	draining.Go(func() {
 		defer end()
 		select {
 		case <-m.leaving.Done():
-			m.retire(running, n)
+			m.drainRouter(running, n)
 		case <-running.Done():
 		}
 		m.setNode(nil, errLeft)
@@ -196,14 +196,14 @@ func (m *Member) run(n *Node) {
 	err := n.Run(running)
 	failed := running.Err() == nil
 	end()
-	retiring.Wait()
+	draining.Wait()
 	if failed {
 		err = fmt.Errorf("the router has failed: %w: restart the program, and keep its TUN open while it runs", err)
 		m.setNode(nil, err)
-		m.logAlone(err)
+		m.logNoRouter(err)
 		return
 	}
-	m.failure = err
+	m.closeErr = err
 }
 
 // sleep waits for d, and reports whether ctx is still not done.
@@ -228,19 +228,19 @@ func (m *Member) Node() *Node {
 func (m *Member) WaitReady(ctx context.Context) error {
 	for {
 		m.mu.Lock()
-		n, why := m.node, m.why
+		n, why := m.node, m.routerErr
 		m.mu.Unlock()
 		switch {
 		case m.leaving.Err() != nil:
 			return errLeft
 		case n != nil && n.State() != loadinfo.Joining:
 			return nil
-		case n == nil && why != errLeft && !mayPass(why):
+		case n == nil && why != errLeft && !isTemporary(why):
 			return why
 		case ctx.Err() != nil:
 			return errors.Join(ctx.Err(), why)
 		}
-		pause(ctx, memberPoll)
+		pause(ctx, memberPollInterval)
 	}
 }
 
@@ -266,8 +266,8 @@ func (m *Member) Shutdown(ctx context.Context) error {
 		return ctx.Err()
 	}
 	m.closeSockets(isListener)
-	for !m.accepted.empty() && m.stopped.Err() == nil {
-		if !sleep(ctx, memberPoll) {
+	for !m.accepted.isEmpty() && m.stopped.Err() == nil {
+		if !sleep(ctx, memberPollInterval) {
 			return ctx.Err()
 		}
 	}
@@ -281,15 +281,15 @@ func (m *Member) Close() error {
 	m.stop()
 	m.closeSockets(func(io.Closer) bool { return true })
 	<-m.ended
-	return m.failure
+	return m.closeErr
 }
 
-// lastWords is how long a router that is about to end waits for connections that would survive it. Short
+// lingerTime is how long a router that is about to end waits for connections that would survive it. Short
 // ones then need no adoption, and leave nothing pinned.
-const lastWords = 300 * time.Millisecond
+const lingerTime = 300 * time.Millisecond
 
-// retire drains the host, and returns when the router may end, or ctx is done.
-func (m *Member) retire(ctx context.Context, n *Node) {
+// drainRouter drains the host, and returns when the router may end, or ctx is done.
+func (m *Member) drainRouter(ctx context.Context, n *Node) {
 	if ctx.Err() != nil {
 		return
 	}
@@ -299,16 +299,16 @@ func (m *Member) retire(ctx context.Context, n *Node) {
 		return
 	}
 	m.closeSockets(isListener)
-	succeeded := m.hasSuccessor(n)
-	for ; !succeeded && !m.accepted.empty(); succeeded = m.hasSuccessor(n) {
-		if !sleep(ctx, drainedEvery) {
+	hasSuccessor := m.hasSuccessor(n)
+	for ; !hasSuccessor && !m.accepted.isEmpty(); hasSuccessor = m.hasSuccessor(n) {
+		if !sleep(ctx, drainPollInterval) {
 			return
 		}
 	}
 	// As long as clients that dial this host are redirected, some connection will need the router.
 	n.Drain(StopServing | StopRedirecting)
-	for began := time.Now(); sleep(ctx, drainedEvery) && n.redirects(); {
-		if time.Since(began) >= lastWords && n.connectionsSurvive(m.hasSuccessor(n)) {
+	for began := time.Now(); sleep(ctx, drainPollInterval) && n.hasActiveRedirects(); {
+		if time.Since(began) >= lingerTime && n.connectionsSurvive(m.hasSuccessor(n)) {
 			return
 		}
 	}
@@ -317,15 +317,15 @@ func (m *Member) retire(ctx context.Context, n *Node) {
 // hasSuccessor reports whether another program waits for the router, and has a server for one of the services.
 // Neither is enough: the program may have other services, and an init system may hold the socket.
 func (m *Member) hasSuccessor(n *Node) (found bool) {
-	_ = m.home.do(func() error { // if that fails, the shutdown only takes longer
-		found = successorWaits()
+	_ = m.namespace.do(func() error { // if that fails, the shutdown only takes longer
+		found = isSuccessorWaiting()
 		return nil
 	})
 	if !found {
 		return false
 	}
 	for i := range m.cfg.Services {
-		if n.monitor.listening(&m.cfg.Services[i]) == nil {
+		if n.monitor.checkListening(&m.cfg.Services[i]) == nil {
 			return true
 		}
 	}

@@ -45,30 +45,30 @@ func (ns namespace) close() {
 	}
 }
 
-// routerRuns reports whether a router has this host. It asks the kernel about one interface.
-func routerRuns() bool { return errors.Is(refuseOtherRouter(), ErrRouterRunning) }
+// isRouterRunning reports whether a router has this host. It asks the kernel about one interface.
+func isRouterRunning() bool { return errors.Is(refuseOtherRouter(), ErrRouterRunning) }
 
-func portInUse(err error) bool { return errors.Is(err, unix.EADDRINUSE) }
+func isPortInUse(err error) bool { return errors.Is(err, unix.EADDRINUSE) }
 
 // successorTUNName is the interface by which a program shows that it waits for the router. As with the
 // router's own, only a privileged process can have it, and the kernel removes it when that process ends.
 const successorTUNName = "carom-next"
 
-// A successorPlace tells the running router that this process will open the next one.
-type successorPlace struct{ tun *tun.Interface }
+// A successorMarker tells the running router that this process will open the next one.
+type successorMarker struct{ tun *tun.Interface }
 
 // claim takes the place if it is free. Without it, the router only takes longer to end.
-func (p *successorPlace) claim() {
-	if p.tun == nil && !successorWaits() {
+func (p *successorMarker) claim() {
+	if p.tun == nil && !isSuccessorWaiting() {
 		p.tun, _ = tun.Open(tun.Config{Name: successorTUNName})
 	}
 }
 
-func (p *successorPlace) release() {
+func (p *successorMarker) release() {
 	if p.tun != nil {
 		p.tun.Close()
 		p.tun = nil
 	}
 }
 
-func successorWaits() bool { return hasInterface(successorTUNName) }
+func isSuccessorWaiting() bool { return hasInterface(successorTUNName) }

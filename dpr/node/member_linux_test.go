@@ -48,13 +48,13 @@ func eachMemberDatapath(t *testing.T, test func(*testing.T, node.Datapath)) {
 // join makes the host a member until the test ends.
 func (h *host) join(t *testing.T, cfg node.Config) *node.Member {
 	t.Helper()
-	m := on(t, h, func() (*node.Member, error) { return node.Join(cfg) })
+	m := callOn(t, h, func() (*node.Member, error) { return node.Join(cfg) })
 	t.Cleanup(func() { require.NoError(t, m.Close()) })
 	return m
 }
 
-// on returns the result of calling f on a host.
-func on[T any](t *testing.T, h *host, f func() (T, error)) (result T) {
+// callOn returns the result of calling f on a host.
+func callOn[T any](t *testing.T, h *host, f func() (T, error)) (result T) {
 	t.Helper()
 	require.NoError(t, h.Do(func() (err error) {
 		result, err = f()
@@ -67,7 +67,7 @@ func (h *host) hasRouter() bool {
 	return errors.Is(h.Do(bpf.CheckNoRouter), node.ErrRouterRunning)
 }
 
-func limited(t *testing.T, d time.Duration) context.Context {
+func withTimeout(t *testing.T, d time.Duration) context.Context {
 	ctx, cancel := context.WithTimeout(t.Context(), d)
 	t.Cleanup(cancel)
 	return ctx
@@ -83,11 +83,11 @@ func TestConnectionsOutliveTheirListener(t *testing.T) {
 		a.open(t, a.role("b").config())
 		cfg := b.role("a").config()
 		cfg.Datapath = datapath
-		ln := on(t, b, func() (*node.Listener, error) { return node.Listen(cfg) })
+		ln := callOn(t, b, func() (*node.Listener, error) { return node.Listen(cfg) })
 		m := ln.Member()
 		t.Cleanup(func() { require.NoError(t, m.Close()) })
 		b.serveOn(t, ln)
-		require.NoError(t, m.WaitReady(limited(t, limit)))
+		require.NoError(t, m.WaitReady(withTimeout(t, limit)))
 		served, entered := servedBy(t, w.client, a.at(port), "b"), servedBy(t, w.client, b.at(port), "a")
 
 		require.NoError(t, ln.Close())
@@ -104,7 +104,7 @@ func TestConnectionsOutliveTheirListener(t *testing.T) {
 			require.NoError(t, c.Close())
 		}
 		eventually(t, "the router ends by itself", func() bool { return !b.hasRouter() })
-		require.NoError(t, m.Shutdown(limited(t, limit)))
+		require.NoError(t, m.Shutdown(withTimeout(t, limit)))
 	})
 }
 
@@ -134,14 +134,14 @@ func TestListenersCloseSeparately(t *testing.T) {
 		a.open(t, config(a, "b"))
 		m := b.join(t, config(b, ""))
 		listen := func(service string) *node.Listener {
-			ln := on(t, b, func() (*node.Listener, error) { return m.Listen(service) })
+			ln := callOn(t, b, func() (*node.Listener, error) { return m.Listen(service) })
 			b.serveOn(t, ln)
 			return ln
 		}
 		listen(service)
 		tls := listen("tls")
-		quic := on(t, b, func() (net.PacketConn, error) { return m.ListenPacket("quic") })
-		require.NoError(t, m.WaitReady(limited(t, limit)))
+		quic := callOn(t, b, func() (net.PacketConn, error) { return m.ListenPacket("quic") })
+		require.NoError(t, m.WaitReady(withTimeout(t, limit)))
 		old := servedBy(t, w.client, a.at(tlsPort), "b")
 		require.Equal(t, "b", mustDialOnce(t, w, b.at(tlsPort)))
 		healthy := func(service string) bool { return m.Node().Status().Services[service].Healthy }
@@ -165,37 +165,37 @@ func TestMemberOutlivesRouters(t *testing.T) {
 	eachMemberDatapath(t, func(t *testing.T, datapath node.Datapath) {
 		w := newWorld(t, false, "a")
 		a := w.hosts["a"]
-		var log logbook
+		var log logBuffer
 		cfg := a.role("").config()
 		cfg.Datapath = datapath
 		first := a.join(t, cfg)
 		cfg.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
 		if datapath == node.Userspace {
-			cfg.TUN = on(t, a, func() (*water.Interface, error) { return water.New(water.Config{DeviceType: water.TUN}) })
+			cfg.TUN = callOn(t, a, func() (*water.Interface, error) { return water.New(water.Config{DeviceType: water.TUN}) })
 		}
 		m := a.join(t, cfg)
-		a.serveOn(t, on(t, a, func() (*node.Listener, error) { return m.Listen(service) }))
+		a.serveOn(t, callOn(t, a, func() (*node.Listener, error) { return m.Listen(service) }))
 		require.Equal(t, "a", mustDialOnce(t, w, a.at(port)))
-		err := m.WaitReady(limited(t, period))
+		err := m.WaitReady(withTimeout(t, period))
 		require.ErrorIs(t, err, node.ErrRouterRunning)
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.Nil(t, m.Node())
 		require.Equal(t, 1, strings.Count(log.String(), "starts its own when the other one ends"), log.String())
 
 		require.NoError(t, first.Close())
-		require.NoError(t, m.WaitReady(limited(t, limit)))
+		require.NoError(t, m.WaitReady(withTimeout(t, limit)))
 
 		if cfg.TUN != nil {
 			require.NoError(t, cfg.TUN.Close())
 		} else {
-			require.NoError(t, a.Netlink().LinkDel(on(t, a, func() (netlink.Link, error) { return netlink.LinkByName(bpf.TUNName) })))
+			require.NoError(t, a.Netlink().LinkDel(callOn(t, a, func() (netlink.Link, error) { return netlink.LinkByName(bpf.TUNName) })))
 		}
 		eventually(t, "the router ends", func() bool { return strings.Contains(log.String(), "this host serves all its own clients") })
 		require.Nil(t, m.Node(), "a failed node would still report that it is up")
 		require.ErrorContains(t, m.WaitReady(t.Context()), "restart the program")
 		require.Equal(t, 1, strings.Count(log.String(), "restart the program"), log.String())
 		require.Equal(t, "a", mustDialOnce(t, w, a.at(port)))
-		require.NoError(t, m.Shutdown(limited(t, limit)))
+		require.NoError(t, m.Shutdown(withTimeout(t, limit)))
 	})
 }
 
@@ -218,7 +218,7 @@ func replaceUnderLoad(t *testing.T, datapath node.Datapath, shared, pinned bool)
 	b.embed(t, embedder{Role: b.role("a"), Name: "b", Datapath: datapath}, nil)
 	var socket *os.File
 	if shared {
-		socket = on(t, a, listenRaw)
+		socket = callOn(t, a, listenRaw)
 		defer socket.Close()
 	}
 	e := embedder{Role: a.role("b"), Name: "old", Datapath: datapath}
@@ -235,12 +235,12 @@ func replaceUnderLoad(t *testing.T, datapath node.Datapath, shared, pinned bool)
 	halt := sync.OnceFunc(func() { close(stop); clients.Wait() })
 	defer halt()
 	for range 3 {
-		for dialled, last := range map[*host]*atomic.Value{a: &viaA, b: &viaB} {
+		for entry, last := range map[*host]*atomic.Value{a: &viaA, b: &viaB} {
 			clients.Go(func() {
 				for client := w.httpClient(); !isDone(stop); requests.Add(1) {
-					name, err := askName(client, dialled)
+					name, err := getName(client, entry)
 					if err != nil {
-						t.Errorf("a request to %s failed: %v", dialled.Name(), err)
+						t.Errorf("a request to %s failed: %v", entry.Name(), err)
 						return
 					}
 					last.Store(name)
@@ -300,8 +300,8 @@ func (w *world) httpClient() *http.Client {
 	return &http.Client{Timeout: limit, Transport: &http.Transport{DialContext: w.client.DialContext, DisableKeepAlives: true}}
 }
 
-func askName(client *http.Client, dialled *host) (string, error) {
-	r, err := client.Get("http://" + dialled.at(port).String())
+func getName(client *http.Client, entry *host) (string, error) {
+	r, err := client.Get("http://" + entry.at(port).String())
 	if err != nil {
 		return "", err
 	}
@@ -311,11 +311,11 @@ func askName(client *http.Client, dialled *host) (string, error) {
 }
 
 // upgrade returns a connection on which the named embedder echoes.
-func upgrade(t *testing.T, w *world, dialled *host, name string) (c net.Conn) {
+func upgrade(t *testing.T, w *world, entry *host, name string) (c net.Conn) {
 	t.Helper()
 	eventually(t, "served by "+name, func() bool {
 		var err error
-		if c, err = w.client.DialContext(t.Context(), "tcp", dialled.at(port).String()); err != nil {
+		if c, err = w.client.DialContext(t.Context(), "tcp", entry.at(port).String()); err != nil {
 			return false
 		}
 		fmt.Fprint(c, "GET /echo HTTP/1.0\r\n\r\n")
@@ -357,7 +357,7 @@ func (h *host) embed(t *testing.T, e embedder, socket *os.File) *exec.Cmd {
 		_ = cmd.Process.Kill()
 		_ = cmd.Wait()
 	})
-	require.Equal(t, ready, line(t, bufio.NewReader(out)))
+	require.Equal(t, ready, readLine(t, bufio.NewReader(out)))
 	return cmd
 }
 

@@ -32,7 +32,7 @@ func TestNewRefuses(t *testing.T) {
 	}
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
-			cfg, host := alone()
+			cfg, host := singleNodeParts()
 			test.spoil(&cfg, &host)
 			_, err := node.New(cfg, host)
 			require.ErrorContains(t, err, test.want)
@@ -47,7 +47,7 @@ func TestValidateRefusesPolicies(t *testing.T) {
 		"SlowStart.Settled":        &policies.SlowStart{Policy: policies.Stay{}, WarmPolicy: (*policies.Maglev)(nil)},
 		"nil *policies.Maglev":     &policies.SlowStart{Policy: &policies.SlowStart{Policy: (*policies.Maglev)(nil)}},
 	} {
-		cfg, _ := alone()
+		cfg, _ := singleNodeParts()
 		cfg.Services[0].Policy = policy
 		err := cfg.Validate()
 		require.ErrorContains(t, err, want)
@@ -59,7 +59,7 @@ func TestValidateRefusesNumbers(t *testing.T) {
 	for want, spoil := range map[string]func(*node.Config){
 		"MaxFlows is": func(c *node.Config) { c.MaxFlows = math.MaxInt },
 	} {
-		cfg, host := alone()
+		cfg, host := singleNodeParts()
 		spoil(&cfg)
 		require.ErrorContains(t, cfg.Validate(), want)
 		_, err := node.New(cfg, host)

@@ -8,22 +8,22 @@ import (
 	"time"
 )
 
-// moveAgain is the time after which a failed call of Config.MoveAddr is repeated.
-const moveAgain = 5 * time.Second
+// moveRetryInterval is the time after which a failed call of Config.MoveAddr is repeated.
+const moveRetryInterval = 5 * time.Second
 
-// A mover calls Config.MoveAddr for the addresses that should lead to this host.
-type mover struct {
+// A addrMover calls Config.MoveAddr for the addresses that should lead to this host.
+type addrMover struct {
 	cfg     *Config
 	cancel  map[netip.Addr]context.CancelFunc
 	running sync.WaitGroup
 }
 
-func newMover(cfg *Config) *mover {
-	return &mover{cfg: cfg, cancel: make(map[netip.Addr]context.CancelFunc)}
+func newAddrMover(cfg *Config) *addrMover {
+	return &addrMover{cfg: cfg, cancel: make(map[netip.Addr]context.CancelFunc)}
 }
 
-// want starts to move the addresses that are new in the list, and stops moving those that have left it.
-func (m *mover) want(ctx context.Context, addrs []netip.Addr) {
+// setAddrs starts to move the addresses that are new in the list, and stops moving those that have left it.
+func (m *addrMover) setAddrs(ctx context.Context, addrs []netip.Addr) {
 	if m.cfg.MoveAddr == nil {
 		return
 	}
@@ -43,13 +43,13 @@ func (m *mover) want(ctx context.Context, addrs []netip.Addr) {
 }
 
 // move calls Config.MoveAddr until it succeeds.
-func (m *mover) move(ctx context.Context, a netip.Addr) {
+func (m *addrMover) move(ctx context.Context, a netip.Addr) {
 	for ctx.Err() == nil {
 		err := m.cfg.MoveAddr(ctx, a)
 		if err == nil || ctx.Err() != nil {
 			return
 		}
 		m.cfg.Logger.Warn("an address cannot be moved to this host yet", "addr", a, "err", err)
-		pause(ctx, moveAgain)
+		pause(ctx, moveRetryInterval)
 	}
 }

@@ -14,7 +14,7 @@ import (
 
 // If a path silently drops long packets, probes detect that on each way. TCP's own black hole detection
 // is off, as it is by default.
-func TestNarrowPathThatNobodyTellsOf(t *testing.T) {
+func TestMTUBlackHole(t *testing.T) {
 	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
 	onLink := func(t *testing.T, v6 bool) *world {
@@ -23,32 +23,32 @@ func TestNarrowPathThatNobodyTellsOf(t *testing.T) {
 		return w
 	}
 	for _, path := range []struct {
-		way  dpr.ForwardingMode
+		mode dpr.ForwardingMode
 		make func(t *testing.T, v6 bool) *world
-	}{{dpr.L2, onLink}, {dpr.Tunnel, routed("b", remote)}, {dpr.TunnelSymmetric, routed("b", remote)}} {
-		t.Run(path.way.String(), func(t *testing.T) {
+	}{{dpr.L2, onLink}, {dpr.Tunnel, routedWorld("b", remote)}, {dpr.TunnelSymmetric, routedWorld("b", remote)}} {
+		t.Run(path.mode.String(), func(t *testing.T) {
 			t.Parallel()
 			eachFamily(t, func(t *testing.T, v6 bool) {
 				t.Parallel()
 				w := path.make(t, v6)
 				want := header.IPv6MinMTU
-				if path.way != dpr.L2 {
+				if path.mode != dpr.L2 {
 					want -= overhead(v6)
 				}
-				if path.way == dpr.TunnelSymmetric {
-					w.guard(t)
+				if path.mode == dpr.TunnelSymmetric {
+					w.dropSpoofed(t)
 				}
 				for _, r := range w.routers {
 					if r != nil {
-						silence(t, r)
+						dropTooBig(t, r)
 					}
 				}
-				w.redirecting(t, path.way)
+				w.startRedirecting(t, path.mode)
 				a := w.hosts["a"]
 				eventually(t, "the node knows", func() bool { return a.node.Status().MTU["b"] == want })
 				c := servedBy(t, w.client, a.at(port), "b")
 				c.upload(t, mebibyte)
-				if path.way == dpr.TunnelSymmetric { // otherwise the answers take another path
+				if path.mode == dpr.TunnelSymmetric { // otherwise the answers take another path
 					c.download(t, mebibyte)
 				}
 			})
@@ -58,7 +58,7 @@ func TestNarrowPathThatNobodyTellsOf(t *testing.T) {
 
 // If the network drops foreign source addresses from only one host, the two directions use different
 // ways, with different MTUs.
-func TestOneHostIsGuarded(t *testing.T) {
+func TestAntiSpoofingOnOneHost(t *testing.T) {
 	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
@@ -75,8 +75,8 @@ func TestOneHostIsGuarded(t *testing.T) {
 		}
 		w.await(t)
 		a, b := w.hosts["a"], w.hosts["b"]
-		a.awaitWay(t, "b", dpr.TunnelSymmetric)
-		b.awaitWay(t, "a", dpr.L2)
+		a.awaitMode(t, "b", dpr.TunnelSymmetric)
+		b.awaitMode(t, "a", dpr.L2)
 		b.awaitMTU(t, "a", ethernet)
 		c := servedBy(t, w.client, a.at(port), "b")
 		c.upload(t, mebibyte)

@@ -9,13 +9,13 @@ import (
 )
 
 // A host that has exited cannot be asked, so its last report must show that it has no connections left.
-func TestServedBy(t *testing.T) {
+func TestCountRedirected(t *testing.T) {
 	web := loadinfo.HashService("web")
 	tests := []struct {
-		name  string
-		word  loadinfo.State
-		conns uint32
-		want  int
+		name     string
+		reported loadinfo.State
+		conns    uint32
+		want     int
 	}{
 		{"it works", loadinfo.Up, 3, 3},
 		{"its report was made before the connections", loadinfo.Up, 0, 3},
@@ -25,11 +25,11 @@ func TestServedBy(t *testing.T) {
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			members := []loadinfo.Member{{ID: "a", Local: true}, {
-				ID: "b", State: loadinfo.Down, Reported: tt.word,
+				ID: "b", State: loadinfo.Down, Reported: tt.reported,
 				Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("db"), Conns: 7}, {ID: web, Conns: tt.conns}},
 			}}
 			open := map[string]map[string]int{"b": {"web": 3, "db": 7}, "plain server": {"web": 1}}
-			require.Equal(t, tt.want+1, servedBy(members, open, "web"))
+			require.Equal(t, tt.want+1, countRedirected(members, open, "web"))
 		})
 	}
 }

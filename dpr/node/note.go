@@ -7,32 +7,32 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 )
 
-// A note is what a router leaves with its pinned state. The kernel goes on forwarding to the peers, and for the
+// A checkpoint is what a router leaves with its pinned state. The kernel goes on forwarding to the peers, and for the
 // hosts that were taken over, so the next router must judge these although it may never hear from them.
-type note struct {
+type checkpoint struct {
 	Cluster string           `json:"cluster"`
 	Written time.Time        `json:"written"`
 	Records []cluster.Record `json:"records"`
 }
 
-func (n *Node) encodeNote(out *cluster.Output) []byte {
-	text, _ := json.Marshal(note{n.cfg.Cluster, out.Now, out.Records(out.Now)}) // it has only plain data
+func (n *Node) encodeCheckpoint(out *cluster.Output) []byte {
+	text, _ := json.Marshal(checkpoint{n.cfg.Cluster, out.Now, out.Records(out.Now)}) // it has only plain data
 	return text
 }
 
-// inherit returns the machine's first event. A host that has moved to another cluster inherits nothing.
-func (n *Node) inherit() cluster.Event {
-	var left note
+// readCheckpoint returns the machine's first event. A host that has moved to another cluster inherits nothing.
+func (n *Node) readCheckpoint() cluster.Event {
+	var saved checkpoint
 	if text := n.host.Datapath.InheritedCheckpoint(); len(text) > 0 {
-		if err := json.Unmarshal(text, &left); err != nil {
+		if err := json.Unmarshal(text, &saved); err != nil {
 			n.cfg.Logger.Warn("cannot read which peers the last router knew, so their connections pause until they have reported", "err", err)
 		}
 	}
-	if left.Cluster != n.cfg.Cluster {
-		left.Records = nil
+	if saved.Cluster != n.cfg.Cluster {
+		saved.Records = nil
 	}
-	for i := range left.Records {
-		left.Records[i].AddAge(time.Since(left.Written))
+	for i := range saved.Records {
+		saved.Records[i].AddAge(time.Since(saved.Written))
 	}
-	return cluster.Event{Request: cluster.Request{Kind: cluster.Inherit}, Records: left.Records}
+	return cluster.Event{Request: cluster.Request{Kind: cluster.Inherit}, Records: saved.Records}
 }

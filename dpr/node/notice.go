@@ -15,61 +15,61 @@ import (
 // thing happens to several hosts at once, they share a line. Each line is a difference between two outputs of
 // the machine.
 
-// A standing is a host's state as the log tells it.
-type standing uint8
+// A loggedState is a host's state as the log tells it.
+type loggedState uint8
 
 const (
-	unheard standing = iota
-	here
-	stopped // its last report said that it was draining
-	silent
-	dead
-	retired
+	stateUnknown loggedState = iota
+	stateUp
+	stateStopped // its last report said that it was draining
+	stateSilent
+	stateDead
+	stateRetired
 )
 
-// tidings are the transitions that are logged.
-var tidings = []struct {
+// loggedTransitions are the transitions that are logged.
+var loggedTransitions = []struct {
 	event, text string
-	grave       bool
-	to          standing
-	from        []standing
+	warn        bool
+	to          loggedState
+	from        []loggedState
 }{
-	{"host-joined", "a host has joined", false, here, []standing{unheard, stopped, retired}},
-	{"host-back", "a host is back", false, here, []standing{silent, dead}},
-	{"host-left", "a host has left", false, stopped, []standing{here}},
-	{"host-silent", "a host is silent and gets no new connections: its router, the host or the network is down", true, silent, []standing{here}},
-	{"host-dead", "a host is dead: connections that it served are reset", true, dead, []standing{here, silent}},
-	{"host-retired", "a host is retired: nobody answers at its addresses", false, retired, []standing{here, stopped, silent, dead}},
+	{"host-joined", "a host has joined", false, stateUp, []loggedState{stateUnknown, stateStopped, stateRetired}},
+	{"host-back", "a host is back", false, stateUp, []loggedState{stateSilent, stateDead}},
+	{"host-left", "a host has left", false, stateStopped, []loggedState{stateUp}},
+	{"host-silent", "a host is silent and gets no new connections: its router, the host or the network is down", true, stateSilent, []loggedState{stateUp}},
+	{"host-dead", "a host is dead: connections that it served are reset", true, stateDead, []loggedState{stateUp, stateSilent}},
+	{"host-retired", "a host is retired: nobody answers at its addresses", false, stateRetired, []loggedState{stateUp, stateStopped, stateSilent, stateDead}},
 }
 
 // silentPeriods is how many report periods a host can be quiet before it counts as silent.
 const silentPeriods = 3
 
-func (c *Config) standingOf(p *cluster.Peer) standing {
+func (c *Config) loggedStateOf(p *cluster.Peer) loggedState {
 	switch {
 	case p == nil:
-		return unheard
+		return stateUnknown
 	case p.State == cluster.Left:
-		return retired
+		return stateRetired
 	case p.State == cluster.Dead:
-		return dead
+		return stateDead
 	case p.Reporting && p.Member.State < loadinfo.Stale && p.Age <= silentPeriods*max(p.Period, c.Period):
-		return here
+		return stateUp
 	case p.Reported == loadinfo.Draining:
-		return stopped
+		return stateStopped
 	}
-	return silent
+	return stateSilent
 }
 
 // logChanges logs what has happened to other hosts between two outputs.
 func (c *Config) logChanges(before, now *cluster.Output) {
-	hosts, since := make([][]string, len(tidings)), make([]time.Time, len(tidings))
+	hosts, since := make([][]string, len(loggedTransitions)), make([]time.Time, len(loggedTransitions))
 	for i := range now.Peers {
 		p := &now.Peers[i]
 		was := before.Peer(p.ID)
 		c.logTakeover(was, p, now.Now)
-		from, to := c.standingOf(was), c.standingOf(p)
-		for j, t := range tidings {
+		from, to := c.loggedStateOf(was), c.loggedStateOf(p)
+		for j, t := range loggedTransitions {
 			if t.to != to || !slices.Contains(t.from, from) {
 				continue
 			}
@@ -85,10 +85,10 @@ func (c *Config) logChanges(before, now *cluster.Output) {
 			c.logTakeover(was, nil, now.Now)
 		}
 	}
-	for j, t := range tidings {
+	for j, t := range loggedTransitions {
 		switch {
 		case len(hosts[j]) == 0:
-		case t.grave:
+		case t.warn:
 			c.Logger.Warn(t.text, "event", t.event, "hosts", hosts[j], "since", since[j].Format(time.TimeOnly))
 		default:
 			c.Logger.Info(t.text, "event", t.event, "hosts", hosts[j])
@@ -119,22 +119,22 @@ func (c *Config) logSync(was, p *cluster.Peer) {
 	}
 }
 
-// expectedWithin is how soon after startup each peer in Config.Peers should have reported.
-const expectedWithin = 10 * time.Second
+// firstReportTimeout is how soon after startup each peer in Config.Peers should have reported.
+const firstReportTimeout = 10 * time.Second
 
-// missPeers logs the peers that have not reported since startup.
-func (n *Node) missPeers() {
+// logUnheardPeers logs the peers that have not reported since startup.
+func (n *Node) logUnheardPeers() {
 	current := n.current.Load()
-	if silent := unheardOf(current.targets(), n.board.Members(time.Now()), network.Prefixes()); len(silent) > 0 {
+	if silent := listUnheard(current.reportTargets(), n.table.Members(time.Now()), network.Prefixes()); len(silent) > 0 {
 		n.cfg.Logger.Warn("no reports from some peers: they are not running, their peers lack this host, a firewall blocks their reports, "+
 			"the network carries no broadcasts, or this host rejects them (which is logged separately)",
 			"event", "peers-unheard", "peers", silent, "open", fmt.Sprintf("UDP port %d", current.ReportPort))
 	}
 }
 
-// unheardOf returns the targets that no report has come from. It includes a broadcast address only if no
+// listUnheard returns the targets that no report has come from. It includes a broadcast address only if no
 // peer has reported at all.
-func unheardOf(targets []netip.AddrPort, members []loadinfo.Member, networks []netip.Prefix) (silent []netip.Addr) {
+func listUnheard(targets []netip.AddrPort, members []loadinfo.Member, networks []netip.Prefix) (silent []netip.Addr) {
 	members = slices.DeleteFunc(members, func(m loadinfo.Member) bool { return m.Local })
 	for _, to := range targets {
 		a := to.Addr().Unmap()

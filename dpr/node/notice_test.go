@@ -14,7 +14,7 @@ import (
 )
 
 // Each host logs a change in another host's state once.
-func TestNews(t *testing.T) {
+func TestStateChangesAreLoggedOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newTestbed(4)
 		d := c.machines[3]
@@ -25,7 +25,7 @@ func TestNews(t *testing.T) {
 			want    []string
 		}{
 			{"all start", func() {}, 5 * time.Second, []string{"host-joined [b c d]"}},
-			{"a host dies", d.die, time.Minute, []string{"host-silent [d]", "host-dead [d]"}},
+			{"a host dies", d.powerOff, time.Minute, []string{"host-silent [d]", "host-dead [d]"}},
 			{"it is back", func() { d.boot(); d.startRouter() }, time.Minute, []string{"host-back [d]"}},
 			{"a router hangs", d.freeze, 5 * time.Second, []string{"host-silent [d]"}},
 			{"it goes on", d.thaw, time.Minute, []string{"host-back [d]"}},
@@ -37,7 +37,7 @@ func TestNews(t *testing.T) {
 			for i := range steps {
 				steps[i].happens()
 				<-time.After(steps[i].lasts)
-				got[i] = c.news("a")
+				got[i] = c.takeHostEvents("a")
 			}
 		})
 		for i := range steps {
@@ -48,8 +48,8 @@ func TestNews(t *testing.T) {
 	})
 }
 
-// news returns what a machine has logged about others since the last call.
-func (c *testbed) news(on string) (list []string) {
+// takeHostEvents returns what a machine has logged about others since the last call.
+func (c *testbed) takeHostEvents(on string) (list []string) {
 	c.log.mu.Lock()
 	defer c.log.mu.Unlock()
 	text := c.log.text.String()
@@ -61,18 +61,18 @@ func (c *testbed) news(on string) (list []string) {
 }
 
 // Programs can send requests over the control channel, which identifies the sender.
-func TestAsk(t *testing.T) {
+func TestCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, said, errs := newTestbed(3), "", make(map[string]error)
+		c, response, errs := newTestbed(3), "", make(map[string]error)
 		c.run(func() {
 			<-time.After(5 * time.Second)
 			for _, name := range []string{"a", "b", "x"} {
-				errs[name] = c.machines[0].node.Call(t.Context(), name, "/greet", nil, &said)
+				errs[name] = c.machines[0].node.Call(t.Context(), name, "/greet", nil, &response)
 			}
 			errs["else"] = c.machines[0].node.Call(t.Context(), "b", "/else", nil, nil)
 		})
 		require.NoError(t, errs["b"])
-		require.Equal(t, "b greets a", said)
+		require.Equal(t, "b greets a", response)
 		require.ErrorContains(t, errs["a"], `no other host is called "a"`)
 		require.ErrorContains(t, errs["x"], `no other host is called "x"`)
 		require.ErrorContains(t, errs["else"], "greet only")
@@ -99,13 +99,13 @@ func TestConnections(t *testing.T) {
 				known[m.name()] = slices.Collect(flows)
 			}
 		})
-		served, handed := make(map[uint64]string), make(map[uint64]string)
+		served, redirected := make(map[uint64]string), make(map[uint64]string)
 		for name, flows := range known {
 			for _, f := range flows {
 				require.Equal(t, "web", f.Service)
 				hash := c.machines[0].node.HashFlow(f.Proto, f.FlowKey).Conn
 				require.Equal(t, hash, c.machines[2].node.HashFlow(f.Proto, f.FlowKey).Conn)
-				of, who := handed, f.Peer
+				of, who := redirected, f.Peer
 				if who == "" {
 					of, who = served, name
 				}
@@ -114,8 +114,8 @@ func TestConnections(t *testing.T) {
 			}
 		}
 		require.Len(t, served, len(sessions))
-		require.NotEmpty(t, handed)
-		for hash, peer := range handed {
+		require.NotEmpty(t, redirected)
+		for hash, peer := range redirected {
 			require.Equal(t, peer, served[hash])
 		}
 		right := make(map[string]int)

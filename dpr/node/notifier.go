@@ -18,9 +18,9 @@ import (
 // needs the counts of peers.
 type notifier struct {
 	*loadinfo.Notices
-	engine enginectl.Control
-	tunnel Tunnel
-	onMove func(func())
+	engine        enginectl.Control
+	tunnel        Tunnel
+	onCountChange func(func())
 
 	names atomic.Pointer[map[dpr.PeerID]string]
 	retry *time.Timer   // for a call of Notify that came too early
@@ -28,13 +28,13 @@ type notifier struct {
 }
 
 func (n *Node) newNotifier() (_ *notifier, err error) {
-	t := &notifier{engine: enginectl.Of(n.engine), tunnel: n.host.Tunnel, onMove: n.host.Datapath.OnCountChange}
+	t := &notifier{engine: enginectl.Of(n.engine), tunnel: n.host.Tunnel, onCountChange: n.host.Datapath.OnCountChange}
 	keys, err := n.cfg.keyring()
 	if err != nil {
 		return nil, err
 	}
 	t.Notices, err = loadinfo.NewNotices(loadinfo.NoticesConfig{
-		ID: n.cfg.ID, Incarnation: n.boot, Keys: keys, Send: t.send, Poll: t.tunnel.PollControl, ArmNotify: t.listen,
+		ID: n.cfg.ID, Incarnation: n.incarnation, Keys: keys, Send: t.send, Poll: t.tunnel.PollControl, ArmNotify: t.armNotify,
 	})
 	if err != nil {
 		return nil, err
@@ -92,12 +92,12 @@ func (t *notifier) receive(from dpr.PeerID, data []byte) {
 	}
 }
 
-func (t *notifier) listen(on bool) {
+func (t *notifier) armNotify(on bool) {
 	if !on {
-		t.onMove(nil)
+		t.onCountChange(nil)
 		return
 	}
-	t.onMove(t.notify)
+	t.onCountChange(t.notify)
 	t.engine.RefreshCounts(time.Now())
 }
 
@@ -109,6 +109,6 @@ func (t *notifier) notify() {
 
 // stop withdraws the calls that are still to come.
 func (t *notifier) stop() {
-	t.onMove(nil)
+	t.onCountChange(nil)
 	t.retry.Stop()
 }

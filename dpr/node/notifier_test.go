@@ -28,7 +28,7 @@ func TestEvenClientsAreNotShuffled(t *testing.T) {
 					<-time.After(5 * time.Millisecond)
 					s.mu.Lock()
 					require.NotNil(t, s.by)
-					if s.by != s.dialled {
+					if s.by != s.entry {
 						redirected++
 					}
 					s.mu.Unlock()

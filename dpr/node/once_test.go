@@ -12,20 +12,20 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 )
 
-// used counts the calls to a kernel.
-type used struct {
+// callCounter counts the calls to a kernel.
+type callCounter struct {
 	datapathtest.Idle
 	closed, changed int
 }
 
-func (u *used) Close() error               { u.closed++; return nil }
-func (u *used) Apply(datapath.State) error { u.changed++; return nil }
+func (u *callCounter) Close() error               { u.closed++; return nil }
+func (u *callCounter) Apply(datapath.State) error { u.changed++; return nil }
 
 // A host is closed once, however often Run is called, and is not used afterwards.
 func TestRunsOnce(t *testing.T) {
-	cfg, host := alone()
-	kernel := new(used)
-	n, err := node.New(cfg, host.On(kernel))
+	cfg, host := singleNodeParts()
+	kernel := new(callCounter)
+	n, err := node.New(cfg, host.WithSystem(kernel))
 	require.NoError(t, err)
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()

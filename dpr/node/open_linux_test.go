@@ -26,12 +26,12 @@ import (
 
 func TestPortsFailToOpen(t *testing.T) {
 	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
-	for _, step := range []func(*linux) error{(*linux).openTunnel, (*linux).openChannel, (*linux).openReports} {
+	for _, step := range []func(*opener) error{(*opener).openTunnel, (*opener).openChannel, (*opener).openReports} {
 		for in := range lab.Injections(t) {
 			if strings.Contains(in.Site, "gue.setOptions") || strings.Contains(in.Site, "SetReadBuffer") || strings.Contains(in.Site, "gue.openSideSocket") {
 				continue // the sockets do without some options, and the tunnel without its second socket
 			}
-			l := linuxAt("192.0.2.1")
+			l := openerAt("192.0.2.1")
 			require.ErrorIs(t, h.inject(in, func() error { return step(l) }), in.Err(), in.Site)
 			require.True(t, in.Err() != nil || l.host.Tunnel != nil || l.host.Listener != nil || l.host.Reports != nil)
 			require.NoError(t, l.host.close())
@@ -40,15 +40,15 @@ func TestPortsFailToOpen(t *testing.T) {
 }
 
 func TestWhereReportsAreReceived(t *testing.T) {
-	require.Equal(t, ips("0.0.0.0", "::"), []netip.Addr{reportAddr(missing), reportAddr(netip.IPv6Loopback())})
-	l := new(linux)
+	require.Equal(t, ips("0.0.0.0", "::"), []netip.Addr{reportListenAddr(peerAddr), reportListenAddr(netip.IPv6Loopback())})
+	l := new(opener)
 	l.cfg.Transport = func(loadinfo.TransportConfig) (loadinfo.Transport, error) { return nil, nil }
 	require.NoError(t, l.openReports())
 	require.Nil(t, l.host.Reports, "the transport may need the port")
 }
 
 func TestControlChannelSendsShortSegments(t *testing.T) {
-	l := &linux{cfg: Config{Addr: ips("127.0.0.1")[0]}}
+	l := &opener{cfg: Config{Addr: ips("127.0.0.1")[0]}}
 	require.NoError(t, l.openChannel())
 	defer l.host.close()
 	c, err := net.Dial("tcp", l.host.Listener.Addr().String())
@@ -59,7 +59,7 @@ func TestControlChannelSendsShortSegments(t *testing.T) {
 	require.NoError(t, raw.Control(func(fd uintptr) { mss, _ = unix.GetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_MAXSEG) }))
 	require.Contains(t, []int{1208, 1220}, mss, "with or without timestamps")
 	require.NoError(t, c.Close())
-	require.ErrorIs(t, shortSegments("", "", raw), net.ErrClosed)
+	require.ErrorIs(t, limitSegmentSize("", "", raw), net.ErrClosed)
 }
 
 // bpfFolder returns a folder for Config.Pin.
@@ -74,7 +74,7 @@ func TestOnlyAHostWithAPinIsPinned(t *testing.T) {
 	skip.Long(t, "it loads the datapath twice")
 	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
 	for _, pin := range []string{"", bpfFolder(t)} {
-		l := linuxAt("192.0.2.1")
+		l := openerAt("192.0.2.1")
 		l.cfg.Pin, l.cfg.NoPin = pin, pin == ""
 		require.NoError(t, errors.Join(h.Do(l.openNetwork), h.Do(l.openBPF)))
 		require.NoError(t, h.Do(l.attach))
@@ -83,23 +83,23 @@ func TestOnlyAHostWithAPinIsPinned(t *testing.T) {
 	}
 }
 
-func TestGuardBeforeTheNetworkIsUp(t *testing.T) {
+func TestSuppressResetsBeforeTheNetworkIsUp(t *testing.T) {
 	skip.Long(t, "it loads the datapath")
-	h, cfg := addBareHost(t, emptyLab(t), "a"), linuxAt("192.0.2.1").cfg
+	h, cfg := addBareHost(t, emptyLab(t), "a"), openerAt("192.0.2.1").cfg
 	cfg.Pin, cfg.NoPin = bpfFolder(t), false
 	limit, sites := time.Duration(0), ""
-	guard := func() error { limit += time.Hour; return SuppressResets(cfg, limit) }
+	suppress := func() error { limit += time.Hour; return SuppressResets(cfg, limit) }
 	for in := range lab.Injections(t) {
 		if sites += in.Site; regexp.MustCompile(`^$|ethernets|tun\.Open|bpf\.setEndpoints`).MatchString(in.Site) {
-			require.ErrorIs(t, h.inject(in, guard), in.Err(), in.Site)
+			require.ErrorIs(t, h.inject(in, suppress), in.Err(), in.Site)
 		}
 	}
 	require.Contains(t, sites, "bpf.setEndpoints")
 	cfg.Interfaces = []string{"eth9"}
-	require.ErrorContains(t, h.Do(guard), "Interfaces includes eth9")
+	require.ErrorContains(t, h.Do(suppress), "Interfaces includes eth9")
 }
 
-func TestOnlyEthernetIsGuarded(t *testing.T) {
+func TestListEthernetInterfaces(t *testing.T) {
 	t.Parallel()
 	h := addBareHost(t, emptyLab(t), "a")
 	require.NoError(t, h.Netlink().LinkSetHardwareAddr(h.nic(t, "lo"), net.HardwareAddr{2, 0, 0, 0, 0, 1}))
@@ -107,38 +107,38 @@ func TestOnlyEthernetIsGuarded(t *testing.T) {
 		device, err := tun.Open(tun.Config{})
 		require.NoError(t, err)
 		defer device.Close()
-		names, err := ethernets()
+		names, err := listEthernetInterfaces()
 		require.Equal(t, []string{"eth0"}, names)
 		return err
 	}))
 }
 
-// A hangUp is a listener that tells when its only connection is closed.
-type hangUp struct {
+// A closeReporter is a listener that tells when its only connection is closed.
+type closeReporter struct {
 	net.Listener
 	closed func()
 }
 
-type hangUpConn struct {
+type closeReporterConn struct {
 	net.Conn
 	closed func()
 }
 
-func (l hangUp) Accept() (net.Conn, error) {
+func (l closeReporter) Accept() (net.Conn, error) {
 	c, err := l.Listener.Accept()
-	return hangUpConn{c, l.closed}, err
+	return closeReporterConn{c, l.closed}, err
 }
-func (c hangUpConn) Close() error { c.closed(); return c.Conn.Close() }
+func (c closeReporterConn) Close() error { c.closed(); return c.Conn.Close() }
 
-func TestLeavingHostTellsAllPeersThatItCan(t *testing.T) {
+func TestRetiringHostNotifiesReachablePeers(t *testing.T) {
 	ln, err := net.Listen("tcp", "127.0.60.2:0")
 	require.NoError(t, err)
-	at, heard := netip.MustParseAddrPort(ln.Addr().String()), make(chan string, 1)
+	at, called := netip.MustParseAddrPort(ln.Addr().String()), make(chan string, 1)
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
 	b, err := control.New(control.Config{
-		ID: "b", Listener: hangUp{ln, cancel}, Known: netip.Addr.IsLoopback,
-		Handler: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { heard <- control.CallerID(r) + r.URL.Path }),
+		ID: "b", Listener: closeReporter{ln, cancel}, Known: netip.Addr.IsLoopback,
+		Handler: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { called <- control.CallerID(r) + r.URL.Path }),
 	})
 	require.NoError(t, err)
 	ended := make(chan error, 1)
@@ -146,22 +146,22 @@ func TestLeavingHostTellsAllPeersThatItCan(t *testing.T) {
 
 	cfg := Config{Addr: at.Addr(), TunnelPort: at.Port(), Keys: make([]loadinfo.Key, 1)}
 	away := []dpr.Peer{{Name: "away", Node: addrPorts("127.0.60.3:0")[0]}}
-	require.ErrorContains(t, cfg.retire(away), "Keys")
+	require.ErrorContains(t, cfg.notifyPeers(away), "Keys")
 	cfg.Keys = nil
-	require.ErrorIs(t, cfg.retire(away), syscall.EADDRINUSE, "a node is still running")
+	require.ErrorIs(t, cfg.notifyPeers(away), syscall.EADDRINUSE, "a node is still running")
 	cfg.Addr = at.Addr().Prev()
-	require.ErrorContains(t, cfg.retire(away), "ID is empty")
+	require.ErrorContains(t, cfg.notifyPeers(away), "ID is empty")
 	cfg.ID, cfg.Peers = "a", addrPorts("127.0.60.1:9", "255.255.255.255:9")
-	require.NoError(t, cfg.retire(nil), "without a key it can have no peers but those that it lists")
-	require.ErrorContains(t, cfg.retire(away), "away")
+	require.NoError(t, cfg.notifyPeers(nil), "without a key it can have no peers but those that it lists")
+	require.ErrorContains(t, cfg.notifyPeers(away), "away")
 	cfg.Peers = append(cfg.Peers, at)
-	require.NoError(t, cfg.retire(away), "one is enough, and its ID need not be known")
-	require.Equal(t, "a"+askLeave, <-heard)
+	require.NoError(t, cfg.notifyPeers(away), "one is enough, and its ID need not be known")
+	require.Equal(t, "a"+pathRetire, <-called)
 	require.NoError(t, <-ended)
 	require.Equal(t, context.Canceled, ctx.Err(), "no connection stays open")
 }
 
-func TestAutoFallsBackOnlyWhereBPFCannotBeHad(t *testing.T) {
+func TestAutoFallsBackOnlyWithoutBPF(t *testing.T) {
 	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
 	require.NoError(t, h.Do(func() error {
 		vpn, err := tun.Open(tun.Config{Name: "vpn0"})
@@ -169,11 +169,11 @@ func TestAutoFallsBackOnlyWhereBPFCannotBeHad(t *testing.T) {
 		return err
 	}))
 	for name, tt := range map[string]struct {
-		asked, runs Datapath
-		nic         string
-		lacks       int // a capability, beside CAP_SYS_ADMIN
-		synRate     int
-		why         string // in the log if it falls back, otherwise in the error
+		configured, runs Datapath
+		nic              string
+		lacks            int // a capability, beside CAP_SYS_ADMIN
+		synRate          int
+		why              string // in the log if it falls back, otherwise in the error
 	}{
 		"all is well":         {Auto, BPF, "eth0", 0, 0, ""},
 		"no Ethernet":         {Auto, Userspace, "vpn0", 0, 0, "no Ethernet headers"},
@@ -183,8 +183,8 @@ func TestAutoFallsBackOnlyWhereBPFCannotBeHad(t *testing.T) {
 		"user space by name":  {Userspace, Userspace, "eth0", 0, 0, ""},
 	} {
 		var log strings.Builder
-		l := linuxAt("192.0.2.1")
-		l.cfg.Datapath, l.cfg.Interfaces, l.cfg.SYNRate, l.cfg.Logger = tt.asked, []string{tt.nic}, tt.synRate, slog.New(slog.NewTextHandler(&log, nil))
+		l := openerAt("192.0.2.1")
+		l.cfg.Datapath, l.cfg.Interfaces, l.cfg.SYNRate, l.cfg.Logger = tt.configured, []string{tt.nic}, tt.synRate, slog.New(slog.NewTextHandler(&log, nil))
 		err := h.Do(func() error {
 			if tt.lacks != 0 {
 				header := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
@@ -200,8 +200,8 @@ func TestAutoFallsBackOnlyWhereBPFCannotBeHad(t *testing.T) {
 			return l.openDatapath()
 		})
 		require.NoError(t, l.host.close(), name)
-		require.Equal(t, tt.runs, l.host.kind, name)
-		fellBack := tt.asked == Auto && tt.runs == Userspace
+		require.Equal(t, tt.runs, l.host.datapathKind, name)
+		fellBack := tt.configured == Auto && tt.runs == Userspace
 		require.Equal(t, fellBack, strings.Contains(log.String(), "BPF datapath cannot be used"), name)
 		switch {
 		case fellBack:

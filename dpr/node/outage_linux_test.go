@@ -55,13 +55,13 @@ type flow struct {
 func (r role) addFaultServices(cfg *node.Config) {
 	cfg.Services = append(cfg.Services,
 		node.Service{Name: "stay", Port: stayPort, Policy: policies.Stay{}},
-		node.Service{Name: "backend", Port: backendPort, Policy: sendTo("n"), Check: believed},
-		node.Service{Name: "peer-udp", Proto: dpr.UDP, Port: peerUDPPort, Policy: r.policy(), Check: believed},
-		node.Service{Name: "backend-udp", Proto: dpr.UDP, Port: backendUDPPort, Policy: sendTo("n"), Check: believed})
+		node.Service{Name: "backend", Port: backendPort, Policy: sendTo("n"), Check: alwaysHealthy},
+		node.Service{Name: "peer-udp", Proto: dpr.UDP, Port: peerUDPPort, Policy: r.policy(), Check: alwaysHealthy},
+		node.Service{Name: "backend-udp", Proto: dpr.UDP, Port: backendUDPPort, Policy: sendTo("n"), Check: alwaysHealthy})
 	cfg.Timeouts.Closed = time.Second
 	cfg.NATBackends = []node.NATBackend{{ID: "n", Services: map[string][]netip.AddrPort{
-		"backend":     {netip.AddrPortFrom(r.Backend, plainPort(backendPort))},
-		"backend-udp": {netip.AddrPortFrom(r.Backend, plainPort(backendUDPPort))},
+		"backend":     {netip.AddrPortFrom(r.Backend, backendPortOf(backendPort))},
+		"backend-udp": {netip.AddrPortFrom(r.Backend, backendPortOf(backendUDPPort))},
 	}}}
 }
 
@@ -78,8 +78,8 @@ func newFaultWorld(t *testing.T, v6 bool) *faultWorld {
 		h.serveNames(t, peerUDPPort)
 		h.serveNames(t, backendUDPPort)
 	}
-	w.n.serve(t, plainPort(backendPort))
-	w.n.serveNames(t, plainPort(backendUDPPort))
+	w.n.serve(t, backendPortOf(backendPort))
+	w.n.serveNames(t, backendPortOf(backendUDPPort))
 	observer := w.c.role("")
 	observer.Backend = w.n.addr
 	w.c.open(t, observer.config())
@@ -106,20 +106,20 @@ func (w *faultWorld) startRouters(t *testing.T, hosts ...*host) {
 // serveNames answers each datagram with the host's name and the client's address.
 func (h *host) serveNames(t *testing.T, port uint16) {
 	t.Helper()
-	h.answerDatagrams(t, h.at(port), func(_ []byte, from net.Addr) []byte { return fmt.Append(nil, h.Name(), " ", from) })
+	h.replyToDatagrams(t, h.at(port), func(_ []byte, from net.Addr) []byte { return fmt.Append(nil, h.Name(), " ", from) })
 }
 
-// askServer returns the answer of serveNames. It repeats the question, as UDP clients do.
-func askServer(c net.Conn) (string, error) {
-	answer := make([]byte, 128)
+// queryServer returns the answer of serveNames. It repeats the question, as UDP clients do.
+func queryServer(c net.Conn) (string, error) {
+	reply := make([]byte, 128)
 	for deadline := time.Now().Add(limit); ; {
 		_ = c.SetDeadline(time.Now().Add(limit / 100))
 		n, err := c.Write([]byte("who?"))
 		if err == nil {
-			n, err = c.Read(answer)
+			n, err = c.Read(reply)
 		}
 		if !errors.Is(err, os.ErrDeadlineExceeded) || time.Now().After(deadline) {
-			return string(answer[:n]), err
+			return string(reply[:n]), err
 		}
 	}
 }
@@ -134,12 +134,12 @@ func (w *faultWorld) addDatagrams(t *testing.T, to netip.AddrPort, server string
 		if c, err = w.client.DialContext(t.Context(), "udp", to.String()); err != nil {
 			return false
 		}
-		first, _ = askServer(c)
+		first, _ = queryServer(c)
 		return strings.HasPrefix(first, server) || c.Close() != nil
 	})
 	t.Cleanup(func() { c.Close() })
 	w.flows = append(w.flows, &flow{name: "UDP to " + server, needs: needs, end: func() {}, use: func() error {
-		got, err := askServer(c)
+		got, err := queryServer(c)
 		if err == nil && got != first {
 			err = fmt.Errorf("the answer was %q, and is %q now", first, got)
 		}

@@ -12,9 +12,9 @@ import (
 // A serverKey names a server of a service: this host's own, or that of a NAT backend.
 type serverKey struct{ host, service string }
 
-// takeSamples gives the datapath's samples to the watches, of which each of this host's servers has one, and each TCP
+// collectSamples gives the datapath's samples to the watches, of which each of this host's servers has one, and each TCP
 // server without a router. The caller holds mu.
-func (n *Node) takeSamples(now time.Time) {
+func (n *Node) collectSamples(now time.Time) {
 	samples := make(map[serverKey][]tracking.Sample)
 	for _, s := range n.host.Datapath.Samples() {
 		key := serverKey{s.Host, s.Service}
@@ -23,44 +23,44 @@ func (n *Node) takeSamples(now time.Time) {
 		}
 		samples[key] = append(samples[key], s)
 	}
-	watches := make(map[serverKey]*eligibility.OutlierDetector, len(n.watches))
-	keep := func(key serverKey, add func(*eligibility.OutlierDetector, []tracking.Sample, time.Time)) {
-		w := n.watches[key]
+	detectors := make(map[serverKey]*eligibility.OutlierDetector, len(n.outliers))
+	feed := func(key serverKey, add func(*eligibility.OutlierDetector, []tracking.Sample, time.Time)) {
+		w := n.outliers[key]
 		if w == nil {
 			w = new(eligibility.OutlierDetector)
 		}
 		add(w, samples[key], now)
-		watches[key] = w
+		detectors[key] = w
 	}
 	current := n.current.Load()
 	for i := range current.Services {
 		s := &current.Services[i]
 		if s.Proto == dpr.UDP {
-			keep(serverKey{n.cfg.ID, s.Name}, (*eligibility.OutlierDetector).AddDatagrams)
+			feed(serverKey{n.cfg.ID, s.Name}, (*eligibility.OutlierDetector).AddDatagrams)
 			continue
 		}
-		keep(serverKey{n.cfg.ID, s.Name}, (*eligibility.OutlierDetector).Add)
-		for _, server := range current.NATBackends {
-			if len(server.Services[s.Name]) > 0 {
-				keep(serverKey{server.ID, s.Name}, (*eligibility.OutlierDetector).Add)
+		feed(serverKey{n.cfg.ID, s.Name}, (*eligibility.OutlierDetector).Add)
+		for _, backend := range current.NATBackends {
+			if len(backend.Services[s.Name]) > 0 {
+				feed(serverKey{backend.ID, s.Name}, (*eligibility.OutlierDetector).Add)
 			}
 		}
 	}
-	n.watches, n.sampled = watches, true
+	n.outliers, n.hasNewSamples = detectors, true
 }
 
-// reviewServers adds what the watches know to a service's evidence, and reports that about this host's own server. If
+// detectOutliers adds what the watches know to a service's evidence, and reports that about this host's own server. If
 // there are new samples, the watches first judge by them. The caller holds mu.
-func (n *Node) reviewServers(service string, hosts []eligibility.Host, now time.Time) {
+func (n *Node) detectOutliers(service string, hosts []eligibility.Host, now time.Time) {
 	for i := range hosts {
-		if w := n.watches[serverKey{hosts[i].ID, service}]; w != nil {
+		if w := n.outliers[serverKey{hosts[i].ID, service}]; w != nil {
 			hosts[i].Stats, hosts[i].Ejection = w.Stats(), w.Ejection()
 		}
 	}
 	for i := range hosts {
 		h := &hosts[i]
-		w := n.watches[serverKey{h.ID, service}]
-		if w == nil || !n.sampled {
+		w := n.outliers[serverKey{h.ID, service}]
+		if w == nil || !n.hasNewSamples {
 			continue
 		}
 		was := h.Ejection
@@ -70,7 +70,7 @@ func (n *Node) reviewServers(service string, hosts []eligibility.Host, now time.
 			n.cfg.Logger.Warn("a server gets no connections for a while: "+reason.Description(), "host", h.ID, "service", service, "event", "server-ejected")
 		}
 		if h.Local {
-			n.board.SetConnStats(service, loadinfo.ConnStats{Duration: h.Stats.Duration, ResponseBytes: h.Stats.Bytes, Ejection: uint8(h.Ejection)})
+			n.table.SetConnStats(service, loadinfo.ConnStats{Duration: h.Stats.Duration, ResponseBytes: h.Stats.Bytes, Ejection: uint8(h.Ejection)})
 		}
 	}
 }

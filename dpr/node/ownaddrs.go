@@ -16,7 +16,7 @@ import (
 // ownAddrs says which of the configured addresses this host has. It is immutable.
 type ownAddrs struct {
 	lost []netip.Addr // those that are not on this host
-	had  []netip.Addr // those that are, or were earlier
+	seen []netip.Addr // those that are, or were earlier
 	// withheld are those on this host's networks that it has never had. Reports leave them out, or a peer
 	// would take over a mistyped one.
 	withheld []netip.Addr
@@ -28,14 +28,14 @@ func (o *ownAddrs) isLost(a netip.Addr) bool { return slices.Contains(o.lost, a)
 // checkAddrs finds out which addresses of a setup this host has, logs losses, and reports whether anything
 // has changed. The caller holds mu.
 func (n *Node) checkAddrs(s *setup) (changed bool) {
-	configured := unique(append(s.dialled(), s.Addr))
+	configured := sortUnique(append(s.frontendAddrs(), s.Addr))
 	was, now := n.view.Load().own, &ownAddrs{lost: n.host.Network.MissingAddrs(configured)}
 	for _, a := range configured {
 		network := n.host.Network.OnLinkPrefix(a)
 		now.networks = append(now.networks, network)
 		switch {
-		case !now.isLost(a) || slices.Contains(was.had, a):
-			now.had = append(now.had, a)
+		case !now.isLost(a) || slices.Contains(was.seen, a):
+			now.seen = append(now.seen, a)
 		case network.IsValid():
 			now.withheld = append(now.withheld, a)
 		}
@@ -64,7 +64,7 @@ func (o *ownAddrs) reportable(addrs []netip.Addr) []netip.Addr {
 func (o *ownAddrs) frontends(addrs []netip.Addr) []netip.Addr {
 	list := slices.Clone(addrs)
 	for i, a := range list {
-		switch lacking := slices.Contains(o.withheld, a) || o.isLost(a) && slices.Contains(o.had, a); {
+		switch lacking := slices.Contains(o.withheld, a) || o.isLost(a) && slices.Contains(o.seen, a); {
 		case lacking && a.Is4():
 			list[i] = netip.IPv4Unspecified()
 		case lacking:
@@ -74,9 +74,9 @@ func (o *ownAddrs) frontends(addrs []netip.Addr) []netip.Addr {
 	return list
 }
 
-// wanted returns the lost addresses that a configuration still names.
-func (o *ownAddrs) wanted(c *Config) []netip.Addr {
-	named := append(c.dialled(), c.Addr)
+// lostIn returns the lost addresses that a configuration still names.
+func (o *ownAddrs) lostIn(c *Config) []netip.Addr {
+	named := append(c.frontendAddrs(), c.Addr)
 	return slices.DeleteFunc(slices.Clone(o.lost), func(a netip.Addr) bool { return !slices.Contains(named, a) })
 }
 

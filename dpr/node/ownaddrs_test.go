@@ -12,7 +12,7 @@ import (
 
 // A multihomed kernel has a /24 around each IPv4 address, and no network around IPv6 addresses.
 type multihomed struct {
-	serving
+	servingDatapath
 	absent []netip.Addr
 }
 
@@ -32,7 +32,7 @@ func (k *multihomed) configure(t *testing.T, n *Node, addrs ...string) *multihom
 	cfg := n.cfg
 	n.host.system, cfg.Services = systemOf(k), []Service{{Name: "web", Port: 80, Addrs: ips(addrs...)}}
 	require.NoError(t, n.Reconfigure(cfg))
-	n.checkOffer()
+	n.refreshOwnReport()
 	return k
 }
 
@@ -49,7 +49,7 @@ func TestAddressesThatWereNeverThere(t *testing.T) {
 func TestHostWithoutItsNodeAddressIsSilent(t *testing.T) {
 	n := new(stub).node(t)
 	new(multihomed).configure(t, n, "192.0.2.1").absent = ips("192.0.2.1")
-	n.checkOffer()
+	n.refreshOwnReport()
 	_, err := reportSocket{nil, n}.WriteToUDPAddrPort(nil, addrPorts("192.0.2.2:6082")[0])
 	require.ErrorIs(t, err, syscall.EADDRNOTAVAIL)
 }
@@ -60,14 +60,14 @@ func TestOnlyOwnedAddressesAreReported(t *testing.T) {
 	n, link := new(stub).node(t), &multihomed{absent: both[1:]}
 	n.host.system, n.current.Load().Services[0].Addrs = systemOf(link), both
 	reported := func() []netip.Addr {
-		n.checkOffer()
-		return n.board.Members(time.Now())[0].Frontends
+		n.refreshOwnReport()
+		return n.table.Members(time.Now())[0].Frontends
 	}
-	require.NoError(t, n.introduce(n.current.Load()))
+	require.NoError(t, n.publishSelf(n.current.Load()))
 	require.Equal(t, both[:1], reported())
 	link.absent = nil
 	require.Equal(t, both, reported())
 	link.absent = both[1:]
-	require.NoError(t, n.introduce(n.current.Load()))
+	require.NoError(t, n.publishSelf(n.current.Load()))
 	require.Equal(t, both, reported(), "it may come back")
 }

@@ -25,7 +25,7 @@ func TestConfigIsCheckedBeforeTheKernel(t *testing.T) {
 		require.ErrorContains(t, err, want)
 		require.ErrorContains(t, SuppressResets(cfg, 0), want)
 	}
-	require.Empty(t, remedy(io.EOF))
+	require.Empty(t, portInUseAdvice(io.EOF))
 	require.Contains(t, network.Prefixes(), netip.MustParsePrefix("127.0.0.1/8"))
 }
 
@@ -36,7 +36,7 @@ func TestPartsOfALinuxHost(t *testing.T) {
 	cfg.Datapath = BPF
 	cfg, err := cfg.withDefaults()
 	require.NoError(t, err)
-	l, second := &linux{cfg: cfg}, &linux{cfg: cfg}
+	l, second := &opener{cfg: cfg}, &opener{cfg: cfg}
 	require.NoError(t, h.Do(func() error { return cmp.Or(l.prepare(cfg), l.attach()) }))
 	defer l.host.close()
 	require.False(t, l.host.pinned, "the folder is in no BPF file system")

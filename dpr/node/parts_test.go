@@ -22,14 +22,14 @@ import (
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
-// A fussy kernel fails in one operation, once.
-type fussy struct {
+// A failingSystem kernel fails in one operation, once.
+type failingSystem struct {
 	datapathtest.Idle
 	failing string
 	calls   []string
 }
 
-func (f *fussy) call(name string) error {
+func (f *failingSystem) call(name string) error {
 	if f.calls = append(f.calls, name); f.failing != name {
 		return nil
 	}
@@ -37,19 +37,21 @@ func (f *fussy) call(name string) error {
 	return errors.New(name + " failed")
 }
 
-func (f *fussy) CheckServices([]dpr.Service) error                       { return f.call("check") }
-func (f *fussy) SetProxied([]netip.Addr) error                           { return f.call("answer") }
-func (f *fussy) FilterPeerAddrs(a, _ []netip.Addr) ([]netip.Addr, error) { return a, f.call("foreign") }
-func (f *fussy) Stats() (datapath.Stats, error)                          { return datapath.Stats{Held: 7}, nil }
+func (f *failingSystem) CheckServices([]dpr.Service) error { return f.call("check") }
+func (f *failingSystem) SetProxied([]netip.Addr) error     { return f.call("answer") }
+func (f *failingSystem) FilterPeerAddrs(a, _ []netip.Addr) ([]netip.Addr, error) {
+	return a, f.call("foreign")
+}
+func (f *failingSystem) Stats() (datapath.Stats, error) { return datapath.Stats{Held: 7}, nil }
 
-func (f *fussy) Apply(datapath.State) error { return f.call("apply") }
+func (f *failingSystem) Apply(datapath.State) error { return f.call("apply") }
 
 func TestKernelErrorsAreReported(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		k, cfg, old := new(fussy), n.cfg, n.current.Load()
+		k, cfg, old := new(failingSystem), n.cfg, n.current.Load()
 		n.host.system, cfg.Services = systemOf(k), []Service{{Name: "mail", Port: 25}}
 		for _, step := range []string{"check", "foreign", "apply"} {
-			*k = fussy{failing: step}
+			*k = failingSystem{failing: step}
 			require.ErrorContains(t, n.Reconfigure(cfg), step+" failed")
 			require.Same(t, old, n.current.Load())
 			require.False(t, n.wiring.failed, "all is set back")
@@ -88,7 +90,7 @@ func TestDefaultsOfAHost(t *testing.T) {
 	n.host.Reports = nil
 	at := addrPorts("203.0.113.1:1", "192.0.2.1:80")
 	require.Equal(t, n.HashFlow(dpr.TCP, dpr.FlowKey{Client: at[0], Frontend: at[1]}), n.HashFlow(0, dpr.FlowKey{Client: at[0], Frontend: at[1]}))
-	require.Equal(t, 10*time.Second, cfg.patience())
+	require.Equal(t, 10*time.Second, cfg.gracePeriod())
 	require.Len(t, n.Status().Tunnel.Dropped, int(gue.NumReasons)-1, "all reasons are listed")
 	require.NoError(t, n.host.validate(&cfg), "a transport has its own sockets")
 	cfg = n.cfg
@@ -96,7 +98,7 @@ func TestDefaultsOfAHost(t *testing.T) {
 	cfg.Transport, cfg.Peers = nil, smallConfig().Peers
 	require.ErrorContains(t, n.Reconfigure(cfg), "from custom to broadcast")
 	n.cfg.Transport = func(loadinfo.TransportConfig) (loadinfo.Transport, error) { return nil, io.EOF }
-	require.ErrorIs(t, n.equip(n.current.Load()), io.EOF)
+	require.ErrorIs(t, n.initParts(n.current.Load()), io.EOF)
 }
 
 func TestOwnCheckFollowsTheConfiguration(t *testing.T) {
@@ -109,36 +111,36 @@ func TestOwnCheckFollowsTheConfiguration(t *testing.T) {
 		cfg.Services = []Service{{Name: "web", Port: 80, Check: func(netip.AddrPort) health.Check { return func(context.Context) error { return nil } }}}
 		require.NoError(t, n.Reconfigure(cfg))
 		require.True(t, healthy())
-		check, _ := n.monitor.checkOf(new(webServer("s", "192.0.2.9:80")), "web")
+		check, _ := n.monitor.backendHealth(new(webBackend("s", "192.0.2.9:80")), "web")
 		require.Zero(t, check, "a server without a check")
 	})
 }
 
 func TestOneWorkingPathIsEnough(t *testing.T) {
-	p, list := probed(), pathsTo(false, "b", "b")
+	p, list := newTestProber(), targetsFor(false, "b", "b")
 	list[1].key.frontend = ips("2001:db8::1")[0]
-	p.follow(list)
+	p.setTargets(list)
 	x := p.paths[list[0].key]
-	for _, change := range []func(){func() { x.tries[1].ok = true }, func() { x.tries[0].ok = true }, func() { x.tries[2].ok = true }} {
+	for _, change := range []func(){func() { x.candidates[1].ok = true }, func() { x.candidates[0].ok = true }, func() { x.candidates[2].ok = true }} {
 		change()
-		p.judge(x, func(*path) {})
+		p.evaluatePath(x, func(*probedPath) {})
 		p.publish()
 		require.Len(t, p.changed, 1, "the node hears of a new way, and of a new state")
 		<-p.changed
 	}
 	require.True(t, p.canRelay("b"), "a broken path has no say")
 	for _, works := range []bool{true, false} { // a broken path starts again when its host is back
-		x.used = map[bool]*try{true: &x.tries[0]}[works]
-		for _, away := range []bool{false, true, true} {
-			p.follow(pathsTo(away, "b"))
-			require.True(t, x.settled)
+		x.best = map[bool]*candidate{true: &x.candidates[0]}[works]
+		for _, silent := range []bool{false, true, true} {
+			p.setTargets(targetsFor(silent, "b"))
+			require.True(t, x.hasResult)
 		}
-		p.follow(pathsTo(false, "b"))
-		require.Equal(t, works, x.settled)
+		p.setTargets(targetsFor(false, "b"))
+		require.Equal(t, works, x.hasResult)
 	}
 	off := newProber(true, false, dpr.NoPath)
-	way, _ := off.wayTo("b")
-	require.Equal(t, dpr.L2, way)
+	mode, _ := off.modeTo("b")
+	require.Equal(t, dpr.L2, mode)
 	require.NoError(t, (&probeLoop{prober: off}).run(t.Context()))
 }
 
@@ -147,31 +149,31 @@ func TestWhatIsProbed(t *testing.T) {
 		l := n.probeLoop
 		for _, after := range []time.Duration{0, 2 * time.Second, time.Minute} {
 			<-time.After(after)
-			require.Len(t, l.targets(), 1)
-			require.Equal(t, after > 0, l.targets()[0].away)
+			require.Len(t, l.listTargets(), 1)
+			require.Equal(t, after > 0, l.listTargets()[0].silent)
 		}
 		// Only while others are heard does the board count "b" as down.
-		require.NoError(t, n.board.ReceiveVerified(loadinfo.Report{ID: "c", Incarnation: 1, Frontends: n.wiring.peers["b"].Frontends, Services: n.wiring.peers["b"].Services}, time.Now()))
-		require.Equal(t, loadinfo.Down, n.board.Member("b", time.Now()).State)
-		require.True(t, l.targets()[0].away)
+		require.NoError(t, n.table.ReceiveVerified(loadinfo.Report{ID: "c", Incarnation: 1, Frontends: n.wiring.peers["b"].Frontends, Services: n.wiring.peers["b"].Services}, time.Now()))
+		require.Equal(t, loadinfo.Down, n.table.Member("b", time.Now()).State)
+		require.True(t, l.listTargets()[0].silent)
 		require.NoError(t, n.engine.SetPeers(nil))
-		require.Empty(t, l.targets())
-		require.False(t, serves(&loadinfo.Member{Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web")}}}, "web"))
-		var x path
-		for _, x.why = range []string{"", whyTried, whyUnanswered, whyTried, whyUnanswered, "", ""} {
+		require.Empty(t, l.listTargets())
+		require.False(t, isServing(&loadinfo.Member{Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web")}}}, "web"))
+		var x probedPath
+		for _, x.why = range []string{"", whyProbing, whyNoReply, whyProbing, whyNoReply, "", ""} {
 			l.logPath(&x)
 		}
 		require.Regexp(t, `^(.*path-broken.*\n){2}.*path-works.*\n$`, s.logged())
 	})
 }
 
-// A script is a device that delivers batches of packets, and then fails.
-type script struct {
+// A scriptedDevice is a device that delivers batches of packets, and then fails.
+type scriptedDevice struct {
 	*stub
 	batches [][]dpr.Packet
 }
 
-func (s *script) Read(pkts []dpr.Packet) (int, error) {
+func (s *scriptedDevice) Read(pkts []dpr.Packet) (int, error) {
 	if len(s.batches) == 0 {
 		return 0, io.EOF
 	}
@@ -182,8 +184,8 @@ func (s *script) Read(pkts []dpr.Packet) (int, error) {
 func TestEngineDoesNotReadRepliesToProbes(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		at := addrPorts("203.0.113.1:1", "192.0.2.1:80")
-		reply, ordinary := replyTo(t, bare(netip.AddrPortFrom(n.cfg.Addr, probeport.First), at[1], header.SYN, 0)), bare(at[0], at[1], header.ACK, 0)
-		h, pkts := hearing{&script{s, [][]dpr.Packet{{reply}, {reply, ordinary}}}, n.probeLoop}, make([]dpr.Packet, 2)
+		reply, ordinary := replyTo(t, emptySegment(netip.AddrPortFrom(n.cfg.Addr, probeport.First), at[1], header.SYN, 0)), emptySegment(at[0], at[1], header.ACK, 0)
+		h, pkts := probeFilter{&scriptedDevice{s, [][]dpr.Packet{{reply}, {reply, ordinary}}}, n.probeLoop}, make([]dpr.Packet, 2)
 		count, _ := h.Read(pkts)
 		require.Equal(t, []dpr.Packet{ordinary}, pkts[:count])
 		_, err := h.Read(pkts)
@@ -195,29 +197,29 @@ func TestWhatMayReplaceABusyService(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		old, own := n.current.Load(), ips("192.0.2.1")
 		renamed := Service{Name: "www", Proto: dpr.TCP, Port: 80, Addrs: own}
-		require.NoError(t, n.usage.succeeds(&old.Services[0], &renamed))
-		handToPeer(n, "203.0.113.1:1")
+		require.NoError(t, n.usage.validateReplacement(&old.Services[0], &renamed))
+		addRedirectedFlow(n, "203.0.113.1:1")
 		<-time.After(time.Second)
-		_, err := n.usage.successor(old, Config{Services: []Service{renamed}})
+		_, err := n.usage.nextSetup(old, Config{Services: []Service{renamed}})
 		require.ErrorContains(t, err, "still has 1 connections")
 		for i, s := range []Service{
 			old.Services[0], {Proto: dpr.UDP, Port: 80, Addrs: own}, {Proto: dpr.TCP, Port: 81, Addrs: own}, {Proto: dpr.TCP, Port: 80, Addrs: ips("192.0.2.7")},
 		} {
-			next, err := n.usage.successor(old, Config{Services: []Service{s}})
+			next, err := n.usage.nextSetup(old, Config{Services: []Service{s}})
 			require.NoError(t, err)
-			require.Len(t, next.former, min(i, 1))
-			require.Contains(t, next.dialled(), own[0])
+			require.Len(t, next.formerServices, min(i, 1))
+			require.Contains(t, next.frontendAddrs(), own[0])
 		}
 		old.NATBackends = []NATBackend{{ID: "b"}, {ID: "idle"}}
-		require.Empty(t, n.usage.goneServers(old, old.NATBackends))
-		require.Equal(t, old.NATBackends[1:], old.plain(n.wiring.peers))
-		next, _ := n.usage.successor(old, n.cfg)
-		require.Equal(t, old.NATBackends[:1], next.gone)
-		next.gone = old.NATBackends
+		require.Empty(t, n.usage.removedBackends(old, old.NATBackends))
+		require.Equal(t, old.NATBackends[1:], old.listBackends(n.wiring.peers))
+		next, _ := n.usage.nextSetup(old, n.cfg)
+		require.Equal(t, old.NATBackends[:1], next.removedBackends)
+		next.removedBackends = old.NATBackends
 		n.current.Store(next)
 		n.dropUnused()
 		kept := n.current.Load()
-		require.Equal(t, old.NATBackends[:1], kept.gone)
+		require.Equal(t, old.NATBackends[:1], kept.removedBackends)
 		n.dropUnused()
 		require.Same(t, kept, n.current.Load())
 	})

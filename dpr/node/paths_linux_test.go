@@ -50,7 +50,7 @@ const (
 	gateway = 254
 )
 
-func at(network, last byte) []netip.Prefix {
+func addrsOn(network, last byte) []netip.Prefix {
 	return []netip.Prefix{
 		netip.PrefixFrom(netip.AddrFrom4([4]byte{10, network, 0, last}), 24),
 		netip.PrefixFrom(netip.AddrFrom16([16]byte{0: 0xfd, 1: network, 15: last}), 64),
@@ -66,15 +66,15 @@ func newRoutedWorld(t *testing.T, v6 bool, places map[string]byte) *world {
 	w := newEmptyWorld(t)
 	var err error
 	port := func(network, last byte, mtu int) lab.Port {
-		return lab.Port{Segment: segment(network), Addrs: at(network, last), MTU: mtu}
+		return lab.Port{Segment: segment(network), Addrs: addrsOn(network, last), MTU: mtu}
 	}
 	w.routers[0], err = w.lab.AddRouter("router", port(near, gateway, 0), port(far, gateway, 0), port(middle, 1, narrow))
 	require.NoError(t, err)
 	w.routers[1], err = w.lab.AddRouter("remote-router", port(remote, gateway, 0), port(middle, 2, narrow))
 	require.NoError(t, err)
-	for i := range at(0, 0) {
-		require.NoError(t, w.routers[0].AddRoute(at(remote, 0)[i], at(middle, 2)[i].Addr()))
-		require.NoError(t, w.routers[1].AddRoute(everywhere[i], at(middle, 1)[i].Addr()))
+	for i := range addrsOn(0, 0) {
+		require.NoError(t, w.routers[0].AddRoute(addrsOn(remote, 0)[i], addrsOn(middle, 2)[i].Addr()))
+		require.NoError(t, w.routers[1].AddRoute(everywhere[i], addrsOn(middle, 1)[i].Addr()))
 	}
 	w.client = w.addAt(t, max(near, places["client"]), "client", 101)
 	for i, name := range []string{"a", "b"} {
@@ -86,18 +86,18 @@ func newRoutedWorld(t *testing.T, v6 bool, places map[string]byte) *world {
 // addAt adds a host to a network of a world with routers.
 func (w *world) addAt(t *testing.T, network byte, name string, last byte) *lab.Host {
 	t.Helper()
-	h, err := w.lab.AddHostWithPorts(name, lab.Port{Segment: segment(network), Addrs: at(network, last)})
+	h, err := w.lab.AddHostWithPorts(name, lab.Port{Segment: segment(network), Addrs: addrsOn(network, last)})
 	require.NoError(t, err)
 	for i, to := range everywhere {
-		require.NoError(t, h.AddRoute(to, at(network, gateway)[i].Addr()))
+		require.NoError(t, h.AddRoute(to, addrsOn(network, gateway)[i].Addr()))
 	}
 	return h
 }
 
 var everywhere = []netip.Prefix{netip.PrefixFrom(netip.IPv4Unspecified(), 0), netip.PrefixFrom(netip.IPv6Unspecified(), 0)}
 
-// guard makes the network drop the hosts' packets that have a foreign source address.
-func (w *world) guard(t *testing.T) {
+// dropSpoofed makes the network drop the hosts' packets that have a foreign source address.
+func (w *world) dropSpoofed(t *testing.T) {
 	t.Helper()
 	for _, h := range w.hosts {
 		require.NoError(t, w.lab.DropSpoofed(h.Host))
@@ -115,9 +115,9 @@ func limitRoute(t *testing.T, h *lab.Host, to netip.Addr, mtu int) {
 	}))
 }
 
-// redirecting starts servers and nodes on a and b; a hands all its connections to b in the given way. It
+// startRedirecting starts servers and nodes on a and b; a hands all its connections to b in the given way. It
 // returns b's server.
-func (w *world) redirecting(t *testing.T, way dpr.ForwardingMode) *server {
+func (w *world) startRedirecting(t *testing.T, mode dpr.ForwardingMode) *server {
 	t.Helper()
 	a, b := w.hosts["a"], w.hosts["b"]
 	a.serve(t, port)
@@ -125,32 +125,32 @@ func (w *world) redirecting(t *testing.T, way dpr.ForwardingMode) *server {
 	a.open(t, a.role("b").config())
 	b.open(t, b.role("").config())
 	w.await(t)
-	a.awaitWay(t, "b", way)
+	a.awaitMode(t, "b", mode)
 	return s
 }
 
-// awaitWay returns when the host reaches a peer by that way.
-func (h *host) awaitWay(t *testing.T, peer string, way dpr.ForwardingMode) {
+// awaitMode returns when the host reaches a peer by that way.
+func (h *host) awaitMode(t *testing.T, peer string, mode dpr.ForwardingMode) {
 	t.Helper()
-	eventually(t, "the way is "+way.String(), func() bool { return h.reaches(peer, way) })
+	eventually(t, "the way is "+mode.String(), func() bool { return h.reaches(peer, mode) })
 }
 
 // reaches reports whether the host reaches a peer by that way.
-func (h *host) reaches(peer string, way dpr.ForwardingMode) bool {
+func (h *host) reaches(peer string, mode dpr.ForwardingMode) bool {
 	paths := h.node.Status().Paths[peer]
-	return len(paths) > 0 && !slices.ContainsFunc(paths, func(p node.PathStatus) bool { return !p.OK || p.Mode != way })
+	return len(paths) > 0 && !slices.ContainsFunc(paths, func(p node.PathStatus) bool { return !p.OK || p.Mode != mode })
 }
 
 // servedOver returns a connection to the host that the peer serves, opened while both used the given way
 // and MTU. On a busy machine answers to probes are late, so another way may be chosen for a while.
-func (h *host) servedOver(t *testing.T, peer string, way dpr.ForwardingMode, mtu int) *conn {
+func (h *host) servedOver(t *testing.T, peer string, mode dpr.ForwardingMode, mtu int) *conn {
 	t.Helper()
 	other := h.w.hosts[peer]
 	known := func() bool {
-		return h.reaches(peer, way) && h.node.Status().MTU[peer] == mtu && other.node.Status().MTU[h.Name()] == mtu
+		return h.reaches(peer, mode) && h.node.Status().MTU[peer] == mtu && other.node.Status().MTU[h.Name()] == mtu
 	}
 	for {
-		eventually(t, fmt.Sprintf("both know the way %v, for %d bytes", way, mtu), known)
+		eventually(t, fmt.Sprintf("both know the way %v, for %d bytes", mode, mtu), known)
 		if c := servedBy(t, h.w.client, h.at(port), peer); known() {
 			return c
 		}
@@ -205,9 +205,9 @@ func (c *conn) requireFits(t *testing.T, v6 bool, mtu int) {
 	}
 }
 
-// tooBigs returns how many ICMP "too big" errors the host has received. For IPv4 the count includes all
+// countTooBig returns how many ICMP "too big" errors the host has received. For IPv4 the count includes all
 // other "destination unreachable" errors.
-func tooBigs(t *testing.T, h *lab.Host, v6 bool) (n uint64) {
+func countTooBig(t *testing.T, h *lab.Host, v6 bool) (n uint64) {
 	t.Helper()
 	if !v6 {
 		return snmp(t, h, "Icmp:", "InDestUnreachs")
@@ -253,22 +253,22 @@ func TestPaths(t *testing.T) {
 	t.Parallel()
 	const size = 8 * mebibyte
 	cases := map[string]struct {
-		make    func(t *testing.T, v6 bool) *world
-		guarded bool
-		way     dpr.ForwardingMode
+		make         func(t *testing.T, v6 bool) *world
+		antiSpoofing bool
+		mode         dpr.ForwardingMode
 		// By v6: the MTU of the way, and the path MTUs that the client and the serving host end up with.
 		mtu, upload, download func(v6 bool) int
 		// The client learns the MTU from the entry host, since the serving host does not know it, or
 		// from a router.
-		told, routed bool
+		getsTooBig, routed bool
 	}{
 		"1500 everywhere": {
-			make: oneLink, way: dpr.L2,
+			make: oneLink, mode: dpr.L2,
 			mtu: exactly(ethernet), upload: exactly(ethernet), download: exactly(ethernet),
 		},
 		"1500 everywhere, and back": {
-			make: oneLink, guarded: true, way: dpr.TunnelSymmetric,
-			mtu: less(ethernet), upload: exactly(ethernet), download: exactly(ethernet),
+			make: oneLink, antiSpoofing: true, mode: dpr.TunnelSymmetric,
+			mtu: minusTunnel(ethernet), upload: exactly(ethernet), download: exactly(ethernet),
 		},
 		"serving host on 1280": {
 			make: func(t *testing.T, v6 bool) *world {
@@ -277,8 +277,8 @@ func TestPaths(t *testing.T) {
 				limitRoute(t, w.hosts["a"].Host, w.hosts["b"].addr, 1280)
 				return w
 			},
-			way: dpr.L2,
-			mtu: exactly(1280), upload: exactly(ethernet), download: exactly(1280),
+			mode: dpr.L2,
+			mtu:  exactly(1280), upload: exactly(ethernet), download: exactly(1280),
 		},
 		"route to the peer of 1280": {
 			make: func(t *testing.T, v6 bool) *world {
@@ -286,27 +286,27 @@ func TestPaths(t *testing.T) {
 				limitRoute(t, w.hosts["a"].Host, w.hosts["b"].addr, 1280)
 				return w
 			},
-			way: dpr.L2,
-			mtu: exactly(1280), upload: exactly(1280), download: exactly(ethernet),
-			told: true,
+			mode: dpr.L2,
+			mtu:  exactly(1280), upload: exactly(1280), download: exactly(ethernet),
+			getsTooBig: true,
 		},
 		"remote client": {
-			make: routed("client", remote), way: dpr.L2,
+			make: routedWorld("client", remote), mode: dpr.L2,
 			mtu: exactly(ethernet), upload: exactly(narrow), download: exactly(narrow),
 			routed: true,
 		},
 		"remote client, and back": {
-			make: routed("client", remote), guarded: true, way: dpr.TunnelSymmetric,
-			mtu: less(ethernet), upload: exactly(narrow), download: exactly(narrow),
+			make: routedWorld("client", remote), antiSpoofing: true, mode: dpr.TunnelSymmetric,
+			mtu: minusTunnel(ethernet), upload: exactly(narrow), download: exactly(narrow),
 			routed: true,
 		},
 		"remote serving host": {
-			make: routed("b", remote), way: dpr.Tunnel,
-			mtu: less(narrow), upload: exactly(ethernet), download: exactly(narrow),
+			make: routedWorld("b", remote), mode: dpr.Tunnel,
+			mtu: minusTunnel(narrow), upload: exactly(ethernet), download: exactly(narrow),
 		},
 		"remote serving host, and back": {
-			make: routed("b", remote), guarded: true, way: dpr.TunnelSymmetric,
-			mtu: less(narrow), upload: exactly(ethernet), download: exactly(ethernet),
+			make: routedWorld("b", remote), antiSpoofing: true, mode: dpr.TunnelSymmetric,
+			mtu: minusTunnel(narrow), upload: exactly(ethernet), download: exactly(ethernet),
 		},
 	}
 	for _, name := range skip.Variants(t, slices.Sorted(maps.Keys(cases))...) {
@@ -316,19 +316,19 @@ func TestPaths(t *testing.T) {
 			eachFamily(t, func(t *testing.T, v6 bool) {
 				t.Parallel()
 				w := path.make(t, v6)
-				if path.guarded {
-					w.guard(t)
+				if path.antiSpoofing {
+					w.dropSpoofed(t)
 				}
-				server := w.redirecting(t, path.way)
+				server := w.startRedirecting(t, path.mode)
 				a := w.hosts["a"]
 				var c *conn
-				if path.told {
+				if path.getsTooBig {
 					c = servedBy(t, w.client, a.at(port), "b")
 				} else { // hosts advertise an MSS that fits, once they know the MTU
-					c = a.servedOver(t, "b", path.way, path.mtu(v6))
+					c = a.servedOver(t, "b", path.mode, path.mtu(v6))
 				}
 				end := server.end(t, c)
-				mustBeTold := path.told && int(c.info(t).Snd_mss) > path.mtu(v6) // the serving host may have been quicker
+				needsTooBig := path.getsTooBig && int(c.info(t).Snd_mss) > path.mtu(v6) // the serving host may have been quicker
 
 				began := time.Now()
 				c.upload(t, size)
@@ -339,13 +339,13 @@ func TestPaths(t *testing.T) {
 
 				status := a.node.Status()
 				t.Logf("MTU %d, path MTUs: client %d, server %d; engine's errors %d, received by client %d",
-					status.MTU["b"], c.pathMTU(t, v6), end.pathMTU(t, v6), status.Engine.Errors, tooBigs(t, w.client, v6))
+					status.MTU["b"], c.pathMTU(t, v6), end.pathMTU(t, v6), status.Engine.Errors, countTooBig(t, w.client, v6))
 				require.Equal(t, path.mtu(v6), status.MTU["b"])
 				c.requireFits(t, v6, path.upload(v6))
 				end.requireFits(t, v6, path.download(v6))
-				require.Equal(t, mustBeTold, status.Engine.Errors > 0)
+				require.Equal(t, needsTooBig, status.Engine.Errors > 0)
 				if !path.routed {
-					require.Equal(t, status.Engine.Errors, tooBigs(t, w.client, v6), "each error of the engine comes to the client")
+					require.Equal(t, status.Engine.Errors, countTooBig(t, w.client, v6), "each error of the engine comes to the client")
 				}
 			})
 		})
@@ -354,19 +354,19 @@ func TestPaths(t *testing.T) {
 
 func oneLink(t *testing.T, v6 bool) *world { return newWorld(t, v6, "a", "b") }
 
-func routed(name string, network byte) func(*testing.T, bool) *world {
+func routedWorld(name string, network byte) func(*testing.T, bool) *world {
 	return func(t *testing.T, v6 bool) *world { return newRoutedWorld(t, v6, map[string]byte{name: network}) }
 }
 
-// waysBack are the best ways on one link, by whether it forbids foreign sources.
-var waysBack = map[bool]dpr.ForwardingMode{false: dpr.L2, true: dpr.TunnelSymmetric}
+// modeByAntiSpoofing are the best ways on one link, by whether it forbids foreign sources.
+var modeByAntiSpoofing = map[bool]dpr.ForwardingMode{false: dpr.L2, true: dpr.TunnelSymmetric}
 
-// eachWayBack runs a test in each family for answers that leave directly, and for those that
+// eachReplyPath runs a test in each family for answers that leave directly, and for those that
 // return through the entry host.
-func eachWayBack(t *testing.T, test func(t *testing.T, v6, guarded bool)) {
-	for _, guarded := range skip.Variants(t, false, true) {
-		t.Run(waysBack[guarded].String(), func(t *testing.T) {
-			eachFamily(t, func(t *testing.T, v6 bool) { test(t, v6, guarded) })
+func eachReplyPath(t *testing.T, test func(t *testing.T, v6, antiSpoofing bool)) {
+	for _, antiSpoofing := range skip.Variants(t, false, true) {
+		t.Run(modeByAntiSpoofing[antiSpoofing].String(), func(t *testing.T) {
+			eachFamily(t, func(t *testing.T, v6 bool) { test(t, v6, antiSpoofing) })
 		})
 	}
 }
@@ -379,7 +379,7 @@ func TestPathChanges(t *testing.T) {
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel()
 		w := newWorld(t, v6, "a", "b")
-		server := w.redirecting(t, dpr.L2)
+		server := w.startRedirecting(t, dpr.L2)
 		a, b := w.hosts["a"], w.hosts["b"]
 		c := servedBy(t, w.client, a.at(port), "b")
 		for _, mtu := range []int{1300, 1280, ethernet} {
@@ -398,27 +398,27 @@ func TestPeerMoves(t *testing.T) {
 	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
 	w := newRoutedWorld(t, false, nil)
-	a, b, there := w.hosts["a"], w.hosts["b"], at(far, 2)
+	a, b, there := w.hosts["a"], w.hosts["b"], addrsOn(far, 2)
 	w.reports = append(w.reports, netip.AddrPortFrom(there[0].Addr(), 6082))
-	w.redirecting(t, dpr.L2)
+	w.startRedirecting(t, dpr.L2)
 	c := servedBy(t, w.client, a.at(port), "b")
 	b.stop()
 	plug, err := w.lab.Unplug(b.Host, 0, lab.Port{Segment: segment(far), Addrs: there})
 	require.NoError(t, err)
 	require.NoError(t, plug())
 	for i, to := range everywhere {
-		require.NoError(t, b.AddRoute(to, at(far, gateway)[i].Addr()))
+		require.NoError(t, b.AddRoute(to, addrsOn(far, gateway)[i].Addr()))
 	}
 	b.addr = there[0].Addr()
 	b.open(t, b.role("").config())
 	requireReset(t, c)
-	a.awaitWay(t, "b", dpr.Tunnel)
+	a.awaitMode(t, "b", dpr.Tunnel)
 	c = servedBy(t, w.client, a.at(port), "b")
 	c.download(t, mebibyte)
 	c.upload(t, mebibyte)
 }
 
-func less(link int) func(bool) int { return func(v6 bool) int { return link - overhead(v6) } }
+func minusTunnel(link int) func(bool) int { return func(v6 bool) int { return link - overhead(v6) } }
 
 func exactly(mtu int) func(bool) int { return func(bool) int { return mtu } }
 
@@ -434,7 +434,7 @@ func logTransfer(t *testing.T, what string, size int, took, stalled time.Duratio
 // downloadWatched is like download, but returns the longest stall.
 func (c *conn) downloadWatched(t *testing.T, size int64) time.Duration {
 	t.Helper()
-	require.NoError(t, c.ask(opDownload, size))
+	require.NoError(t, c.request(opDownload, size))
 	sum, in := sha256.New(), watch(c)
 	_, err := io.CopyN(sum, in, size)
 	require.NoError(t, err)
@@ -447,20 +447,20 @@ func (c *conn) downloadWatched(t *testing.T, size int64) time.Duration {
 func TestAdvertisedMSS(t *testing.T) {
 	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
-	eachWayBack(t, func(t *testing.T, v6, guarded bool) {
+	eachReplyPath(t, func(t *testing.T, v6, antiSpoofing bool) {
 		t.Parallel()
 		w := newWorld(t, v6, "a", "b")
 		// Without timestamps, a segment is as long as the other end's MSS option says.
 		require.NoError(t, w.client.SetSysctl("net.ipv4.tcp_timestamps", "0"))
 		full := uint32(ethernet - headers(v6))
 		fits, mtu := full-uint32(overhead(v6)), ethernet // on any way, since the connection may have to take the tunnel
-		if guarded {
-			w.guard(t)
+		if antiSpoofing {
+			w.dropSpoofed(t)
 			mtu -= overhead(v6)
 		}
-		server := w.redirecting(t, waysBack[guarded])
+		server := w.startRedirecting(t, modeByAntiSpoofing[antiSpoofing])
 
-		c := w.hosts["a"].servedOver(t, "b", waysBack[guarded], mtu)
+		c := w.hosts["a"].servedOver(t, "b", modeByAntiSpoofing[antiSpoofing], mtu)
 		require.Equal(t, fits, c.info(t).Snd_mss, "redirected: MTU - overhead - headers")
 		require.Equal(t, fits, server.end(t, c).info(t).Snd_mss, "redirected: the answers")
 

@@ -26,26 +26,26 @@ import (
 
 const (
 	// Connections are listed renewalsPerPersistence times in the shortest Persistence, and at least once in
-	// longestRenewal. A template outlasts its time by at most two such intervals.
+	// maxRenewalInterval. A template outlasts its time by at most two such intervals.
 	renewalsPerPersistence = 8
-	longestRenewal         = 30 * time.Second
-	// templateRest is how many times as long as a listing or a round of copies the pause after it is at least.
-	templateRest = 20
+	maxRenewalInterval     = 30 * time.Second
+	// templatePauseFactor is how many times as long as a listing or a round of copies the pause after it is at least.
+	templatePauseFactor = 20
 	// maxTemplates is how many templates fit into a request or a response, even with IPv6.
 	maxTemplates = 1 << 17
 )
 
-// addStandings adds what persistence and refusals need to the engine's verdicts. The caller holds mu.
-func (n *Node) addStandings(r *tracking.Constraints, s *Service, hosts []eligibility.Host, verdicts []eligibility.Verdict, now time.Time) {
+// addPersistenceConstraints adds what persistence and refusals need to the engine's verdicts. The caller holds mu.
+func (n *Node) addPersistenceConstraints(r *tracking.Constraints, s *Service, hosts []eligibility.Host, verdicts []eligibility.Verdict, now time.Time) {
 	if s.Persistence == 0 && !s.RefuseIfNoneHealthy {
-		delete(n.pauses, s.Name)
+		delete(n.outages, s.Name)
 		return
 	}
 	v := n.view.Load()
-	n.pauses[s.Name] = cmp.Or(n.pauses[s.Name], new(eligibility.Outages))
-	r.Persistence, r.TemplatesUnsynced = s.Persistence, v.isUnsure()
-	for i, standing := range n.pauses[s.Name].Evaluate(hosts, verdicts, now) {
-		c := tracking.Candidate{Hash: uint32(loadinfo.HashHost(hosts[i].ID)), Usable: standing.Usable, Awaited: standing.ReturnsSoon}
+	n.outages[s.Name] = cmp.Or(n.outages[s.Name], new(eligibility.Outages))
+	r.Persistence, r.TemplatesUnsynced = s.Persistence, v.isSyncing()
+	for i, verdict := range n.outages[s.Name].Evaluate(hosts, verdicts, now) {
+		c := tracking.Candidate{Hash: uint32(loadinfo.HashHost(hosts[i].ID)), Usable: verdict.Usable, Awaited: verdict.ReturnsSoon}
 		switch {
 		case hosts[i].Local:
 			r.LocalExcluded = verdicts[i].NoFallback
@@ -61,8 +61,8 @@ func (n *Node) addStandings(r *tracking.Constraints, s *Service, hosts []eligibi
 	}
 }
 
-// isUnsure reports whether peers may know of flows at this host's addresses that it does not.
-func (v *view) isUnsure() bool { return v.state == loadinfo.Joining || len(v.cluster.Hold) > 0 }
+// isSyncing reports whether peers may know of flows at this host's addresses that it does not.
+func (v *view) isSyncing() bool { return v.state == loadinfo.Joining || len(v.cluster.Hold) > 0 }
 
 // shortestPersistence returns 0 if no service is persistent.
 func (s *setup) shortestPersistence() (d time.Duration) {
@@ -76,43 +76,43 @@ func (s *setup) shortestPersistence() (d time.Duration) {
 
 // BoundTo returns the ID of the host or Server that a client is bound to by [Service.Persistence], for what it dials
 // at an address and port of this host.
-func (n *Node) BoundTo(proto dpr.Proto, client netip.Addr, dialled netip.AddrPort) (host string, isBound bool) {
-	c, isBound := enginectl.Of(n.engine).FindTemplate(cmp.Or(proto, dpr.TCP), dpr.FlowKey{Client: netip.AddrPortFrom(client, 0), Frontend: dialled})
+func (n *Node) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPort) (host string, isBound bool) {
+	c, isBound := enginectl.Of(n.engine).FindTemplate(cmp.Or(proto, dpr.TCP), dpr.FlowKey{Client: netip.AddrPortFrom(client, 0), Frontend: frontend})
 	if !isBound {
 		return "", false
 	}
 	return cmp.Or(c.ID, n.cfg.ID), true
 }
 
-// A templateKeeper is what only the goroutine of keepTemplates uses.
-type templateKeeper struct {
+// A templateWorker is what only the goroutine of maintainTemplates uses.
+type templateWorker struct {
 	*Node
 	listed, listAt time.Time // when connections were last listed, and when they may be again
 	setup          *setup    // that of the last listing
 	wasChanging    bool
 	restored       bool                 // Config.TemplateFile was read
-	boots          map[string]uint64    // those of the holders
+	incarnations   map[string]uint64    // those of the holders
 	sent           map[string]time.Time // by holder: it has all templates that were last used before
 }
 
-// keepTemplates renews, expires and copies templates until ctx is done. It sleeps while no service is persistent.
-func (n *Node) keepTemplates(ctx context.Context) error {
-	k := &templateKeeper{Node: n}
+// maintainTemplates renews, expires and copies templates until ctx is done. It sleeps while no service is persistent.
+func (n *Node) maintainTemplates(ctx context.Context) error {
+	w := &templateWorker{Node: n}
 	for {
 		select {
 		case <-n.persistent:
 		case <-ctx.Done():
-			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), settleLimit)
+			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), shutdownCallTimeout)
 			defer cancel()
-			k.sendCopies(last)
-			k.save()
+			w.sendCopies(last)
+			w.save()
 			return nil
 		}
 		for s := n.current.Load(); s.shortestPersistence() > 0 && ctx.Err() == nil; s = n.current.Load() {
-			k.restore()
-			k.renew(s)
-			took := k.sendCopies(ctx)
-			pause(ctx, cadence.Wait(time.Now(), max(loadinfo.DefaultPeriod, templateRest*took)))
+			w.restore()
+			w.renew(s)
+			took := w.sendCopies(ctx)
+			pause(ctx, cadence.Wait(time.Now(), max(loadinfo.DefaultPeriod, templatePauseFactor*took)))
 		}
 		if ctx.Err() == nil {
 			enginectl.Of(n.engine).ExpireTemplates(time.Now())
@@ -122,13 +122,13 @@ func (n *Node) keepTemplates(ctx context.Context) error {
 
 // renew lists the connections if that is due, renews their templates, expires the others, and saves the rest. While flows are being
 // restored or services change, and once more afterwards, it is always due, so that their clients are soon bound.
-func (k *templateKeeper) renew(s *setup) {
-	began, engine := time.Now(), enginectl.Of(k.engine)
-	every, isChanging := min(s.shortestPersistence()/renewalsPerPersistence, longestRenewal), k.view.Load().isUnsure() || s != k.setup
-	if began.Before(k.listAt) || began.Sub(k.listed) < every && !isChanging && !k.wasChanging {
+func (w *templateWorker) renew(s *setup) {
+	began, engine := time.Now(), enginectl.Of(w.engine)
+	interval, isChanging := min(s.shortestPersistence()/renewalsPerPersistence, maxRenewalInterval), w.view.Load().isSyncing() || s != w.setup
+	if began.Before(w.listAt) || began.Sub(w.listed) < interval && !isChanging && !w.wasChanging {
 		return
 	}
-	flows, err := k.Connections()
+	flows, err := w.Connections()
 	if err != nil {
 		return // no template expires until they can be listed
 	}
@@ -137,31 +137,31 @@ func (k *templateKeeper) renew(s *setup) {
 			engine.RenewTemplate(f.Proto, f.FlowKey, f.Peer, began)
 		}
 	}
-	if !k.listed.IsZero() {
-		engine.ExpireTemplates(k.listed) // a connection that was seen then may have ended only now
+	if !w.listed.IsZero() {
+		engine.ExpireTemplates(w.listed) // a connection that was seen then may have ended only now
 	}
-	k.save()
-	k.listed, k.listAt, k.setup, k.wasChanging = began, began.Add(templateRest*time.Since(began)), s, isChanging
+	w.save()
+	w.listed, w.listAt, w.setup, w.wasChanging = began, began.Add(templatePauseFactor*time.Since(began)), s, isChanging
 }
 
 // sendCopies sends the holders the templates that were used since they last got some, and returns the time that it
 // took to find these.
-func (k *templateKeeper) sendCopies(ctx context.Context) (took time.Duration) {
-	began, s, out := time.Now(), k.current.Load(), k.view.Load().cluster
+func (w *templateWorker) sendCopies(ctx context.Context) (took time.Duration) {
+	began, s, out := time.Now(), w.current.Load(), w.view.Load().cluster
 	if s.shortestPersistence() == 0 {
 		return 0
 	}
-	holders, frontends := findHolders(s, out), s.dialled()
+	replicas, frontends := findReplicaPeers(s, out), s.frontendAddrs()
 	for i := range out.Peers {
 		frontends = append(frontends, out.Peers[i].Takeover.Addrs...)
 	}
-	if !maps.Equal(holders.boots, k.boots) { // some have lost their copies, or get those of others
-		k.boots, k.sent = holders.boots, make(map[string]time.Time)
+	if !maps.Equal(replicas.incarnations, w.incarnations) { // some have lost their copies, or get those of others
+		w.incarnations, w.sent = replicas.incarnations, make(map[string]time.Time)
 	}
 	due := make(map[*cluster.Peer][]tracking.Template)
-	for t := range enginectl.Of(k.engine).Templates(began) {
+	for t := range enginectl.Of(w.engine).Templates(began) {
 		used := began.Add(cadence.Period - t.Idle) // the time is taken a little before it is stored
-		if p := holders.of(&t); p != nil && used.After(k.sent[p.ID]) && subnet.Covered(frontends, t.Frontend) {
+		if p := replicas.peerFor(&t); p != nil && used.After(w.sent[p.ID]) && subnet.Covered(frontends, t.Frontend) {
 			due[p] = append(due[p], t)
 		}
 	}
@@ -170,35 +170,35 @@ func (k *templateKeeper) sendCopies(ctx context.Context) (took time.Duration) {
 	reached := make(chan string, len(due))
 	for p, list := range due {
 		sending.Go(func() {
-			if k.sendTo(ctx, p.Member, list, began) == nil {
+			if w.sendTemplates(ctx, p.Member, list, began) == nil {
 				reached <- p.ID
 			}
 		})
 	}
 	sending.Wait()
 	for range len(reached) {
-		k.sent[<-reached] = began
+		w.sent[<-reached] = began
 	}
 	return took
 }
 
-// holders are the peers that take copies.
-type holders struct {
-	boots  map[string]uint64 // by ID
-	byHash map[uint32]*cluster.Peer
-	next   map[string]*cluster.Peer // by service: the next one after this host that has it
+// replicaPeers are the peers that take copies.
+type replicaPeers struct {
+	incarnations map[string]uint64 // by ID
+	byHash       map[uint32]*cluster.Peer
+	next         map[string]*cluster.Peer // by service: the next one after this host that has it
 }
 
-func findHolders(s *setup, out *cluster.Output) holders {
-	h := holders{make(map[string]uint64), make(map[uint32]*cluster.Peer), make(map[string]*cluster.Peer)}
+func findReplicaPeers(s *setup, out *cluster.Output) replicaPeers {
+	h := replicaPeers{make(map[string]uint64), make(map[uint32]*cluster.Peer), make(map[string]*cluster.Peer)}
 	for i := range out.Peers {
 		p := &out.Peers[i]
 		if p.State != cluster.Alive || p.Reported == loadinfo.Joining {
 			continue
 		}
-		h.boots[p.ID], h.byHash[uint32(loadinfo.HashHost(p.ID))] = p.Incarnation, p
+		h.incarnations[p.ID], h.byHash[uint32(loadinfo.HashHost(p.ID))] = p.Incarnation, p
 		for j := range s.Services {
-			if name := s.Services[j].Name; serves(p.Member, name) && (h.next[name] == nil || comesSooner(p.ID, h.next[name].ID, s.ID)) {
+			if name := s.Services[j].Name; isServing(p.Member, name) && (h.next[name] == nil || precedesInRing(p.ID, h.next[name].ID, s.ID)) {
 				h.next[name] = p
 			}
 		}
@@ -206,25 +206,25 @@ func findHolders(s *setup, out *cluster.Output) holders {
 	return h
 }
 
-// of returns a template's holder, or nil. If possible that is its serving host, whose death makes it useless anyway.
-func (h holders) of(t *tracking.Template) *cluster.Peer {
+// peerFor returns a template's holder, or nil. If possible that is its serving host, whose death makes it useless anyway.
+func (h replicaPeers) peerFor(t *tracking.Template) *cluster.Peer {
 	return cmp.Or(h.byHash[t.Host], h.next[t.Service])
 }
 
-// comesSooner reports whether the ID a is before b, in a circle that begins after the ID self.
-func comesSooner(a, b, self string) bool {
+// precedesInRing reports whether the ID a is before b, in a circle that begins after the ID self.
+func precedesInRing(a, b, self string) bool {
 	if (a > self) != (b > self) {
 		return a > self
 	}
 	return a < b
 }
 
-// sendTo gives a peer copies of templates, whose Idle counts up to a time.
-func (n *Node) sendTo(ctx context.Context, peer *loadinfo.Member, list []tracking.Template, at time.Time) error {
-	ctx, cancel := context.WithTimeout(ctx, confirmLimit)
+// sendTemplates gives a peer copies of templates, whose Idle counts up to a time.
+func (n *Node) sendTemplates(ctx context.Context, peer *loadinfo.Member, list []tracking.Template, at time.Time) error {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	for some := range slices.Chunk(list, maxQuestions) {
-		if err := n.ask(ctx, peer, askKeep, groupTemplates(some, time.Since(at)), nil); err != nil {
+	for chunk := range slices.Chunk(list, maxQueryFlows) {
+		if err := n.callPeer(ctx, peer, pathStoreTemplates, groupTemplates(chunk, time.Since(at)), nil); err != nil {
 			return err
 		}
 	}
@@ -233,13 +233,13 @@ func (n *Node) sendTo(ctx context.Context, peer *loadinfo.Member, list []trackin
 
 // A templateGroup is templates on the control channel that differ only in their clients.
 type templateGroup struct {
-	templateTerms
+	templateGroupKey
 	Clients []netip.Addr `json:"clients"`
 	// Idle has each client's idle time, in milliseconds.
 	Idle []uint32 `json:"idle"`
 }
 
-type templateTerms struct {
+type templateGroupKey struct {
 	Service  string     `json:"service"`
 	Frontend netip.Addr `json:"frontend"`
 	Host     uint32     `json:"host"`
@@ -248,12 +248,12 @@ type templateTerms struct {
 
 // groupTemplates encodes templates that were listed some time ago.
 func groupTemplates(list []tracking.Template, ago time.Duration) (groups []templateGroup) {
-	index := make(map[templateTerms]int)
+	index := make(map[templateGroupKey]int)
 	for _, t := range list {
-		terms := templateTerms{t.Service, t.Frontend, t.Host, t.Provisional}
-		i, known := index[terms]
+		key := templateGroupKey{t.Service, t.Frontend, t.Host, t.Provisional}
+		i, known := index[key]
 		if !known {
-			i, index[terms], groups = len(groups), len(groups), append(groups, templateGroup{templateTerms: terms})
+			i, index[key], groups = len(groups), len(groups), append(groups, templateGroup{templateGroupKey: key})
 		}
 		g := &groups[i]
 		g.Clients, g.Idle = append(g.Clients, t.Client), append(g.Idle, uint32((t.Idle+ago).Milliseconds()))
@@ -277,10 +277,10 @@ func (n *Node) mergeTemplates(groups []templateGroup, ago time.Duration, isWante
 	}
 }
 
-// keepCopies stores the templates that a peer has sent. It has no say about the clients of this host, unless it is dialled
+// storeCopies stores the templates that a peer has sent. It has no say about the clients of this host, unless it is dialled
 // at the same address.
-func (n *Node) keepCopies(from string, groups []templateGroup) error {
-	peer, own := n.view.Load().cluster.Peer(from), n.current.Load().dialled()
+func (n *Node) storeCopies(from string, groups []templateGroup) error {
+	peer, own := n.view.Load().cluster.Peer(from), n.current.Load().frontendAddrs()
 	if peer == nil || enginectl.Of(n.engine).PeerID(from) == 0 {
 		return errors.New("this host does not know the sender's addresses yet")
 	}
@@ -291,7 +291,7 @@ func (n *Node) keepCopies(from string, groups []templateGroup) error {
 // listTemplates returns the templates for some frontends. If there are too many, those are left out that were idle
 // for longest.
 func (n *Node) listTemplates(frontends []netip.Addr) ([]templateGroup, error) {
-	if len(frontends) > maxQuestions {
+	if len(frontends) > maxQueryFlows {
 		return nil, errors.New("too many addresses")
 	}
 	var list []tracking.Template
@@ -313,10 +313,10 @@ func (n *Node) fetchTemplates(ctx context.Context, peer *loadinfo.Member, fronte
 	if len(frontends) == 0 || n.current.Load().shortestPersistence() == 0 {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, syncLimit)
+	ctx, cancel := context.WithTimeout(ctx, syncTimeout)
 	defer cancel()
 	var groups []templateGroup
-	if n.ask(ctx, peer, askTemplates, frontends, &groups) == nil {
+	if n.callPeer(ctx, peer, pathListTemplates, frontends, &groups) == nil {
 		n.mergeTemplates(groups, 0, func(a netip.Addr) bool { return subnet.Covered(frontends, a) })
 	}
 }

@@ -20,19 +20,19 @@ import (
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
-// A crowd is clients with addresses of their own, who all dial the first machine of a testbed.
-type crowd struct {
+// A clientGroup is clients with addresses of their own, who all dial the first machine of a testbed.
+type clientGroup struct {
 	*testbed
 	t     *testing.T
 	stack *netstack.Host
 	addrs []netip.Addr
 }
 
-// withCrowd runs a test with three machines, whose service is changed by a function.
-func withCrowd(t *testing.T, edit func(*machine, *node.Service), test func(*crowd)) {
+// withClients runs a test with three machines, whose service is changed by a function.
+func withClients(t *testing.T, edit func(*machine, *node.Service), test func(*clientGroup)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := &crowd{testbed: newTestbed(3), t: t}
+		c := &clientGroup{testbed: newTestbed(3), t: t}
 		c.configure = func(m *machine, cfg *node.Config) {
 			cfg.MaxFlows = 4096
 			edit(m, &cfg.Services[0])
@@ -57,7 +57,7 @@ func withCrowd(t *testing.T, edit func(*machine, *node.Service), test func(*crow
 
 // connect opens a connection from each client, all at once. It returns the names of their hosts, with a dash for one
 // that has failed.
-func (c *crowd) connect() (hosts string, closeAll func()) {
+func (c *clientGroup) connect() (hosts string, closeAll func()) {
 	names, conns := make([]byte, len(c.addrs)), make([]net.Conn, len(c.addrs))
 	ctx, cancel := context.WithTimeout(context.Background(), 2*dialFor)
 	defer cancel()
@@ -65,7 +65,7 @@ func (c *crowd) connect() (hosts string, closeAll func()) {
 	for i, a := range c.addrs {
 		dialling.Go(func() {
 			names[i] = '-'
-			conn, err := c.stack.Dial(ctx, netip.AddrPortFrom(a, 0), netip.AddrPortFrom(c.machines[0].web, 80))
+			conn, err := c.stack.Dial(ctx, netip.AddrPortFrom(a, 0), netip.AddrPortFrom(c.machines[0].frontend, 80))
 			if err != nil {
 				return
 			}
@@ -87,14 +87,14 @@ func (c *crowd) connect() (hosts string, closeAll func()) {
 }
 
 // visit is connect for connections that end at once.
-func (c *crowd) visit() string {
+func (c *clientGroup) visit() string {
 	hosts, closeAll := c.connect()
 	closeAll()
 	return hosts
 }
 
 // expect does not end the test, since the machines must be stopped.
-func (c *crowd) expect(pattern, hosts, when string) {
+func (c *clientGroup) expect(pattern, hosts, when string) {
 	c.t.Helper()
 	if !regexp.MustCompile("^" + pattern + "$").MatchString(hosts) {
 		c.t.Errorf("%s: the clients are at %s, not at %s\n%s", when, hosts, pattern, &c.log.text)
@@ -102,7 +102,7 @@ func (c *crowd) expect(pattern, hosts, when string) {
 }
 
 // expectSpread expects that all clients are served, and by all machines.
-func (c *crowd) expectSpread(hosts, when string) {
+func (c *clientGroup) expectSpread(hosts, when string) {
 	c.t.Helper()
 	for _, name := range []string{"a", "b", "c"} {
 		c.expect("[abc]*"+name+"[abc]*", hosts, when)
@@ -115,14 +115,14 @@ func persistFor(d time.Duration) func(*machine, *node.Service) {
 
 func TestPersistenceLastsWhileOpenAndAfterwards(t *testing.T) {
 	const persistence = 8 * time.Second
-	withCrowd(t, persistFor(persistence), func(c *crowd) {
+	withClients(t, persistFor(persistence), func(c *clientGroup) {
 		first, closeAll := c.connect()
 		c.expectSpread(first, "at first")
 		time.Sleep(3 * persistence)
 		closeAll()
 		time.Sleep(persistence - time.Second/10)
 		c.expect(first, c.visit(), "before the time is over")
-		host, _ := c.machines[0].node.BoundTo(0, c.addrs[0], netip.AddrPortFrom(c.machines[0].web, 80))
+		host, _ := c.machines[0].node.BoundTo(0, c.addrs[0], netip.AddrPortFrom(c.machines[0].frontend, 80))
 		c.expect(first[:1], host, "according to BoundTo")
 		time.Sleep(persistence + 20*time.Second) // an entry host learns late that a connection has finished closing
 		if c.visit() == first {
@@ -132,7 +132,7 @@ func TestPersistenceLastsWhileOpenAndAfterwards(t *testing.T) {
 }
 
 func TestNewPersistenceBindsOpenConnections(t *testing.T) {
-	withCrowd(t, persistFor(0), func(c *crowd) {
+	withClients(t, persistFor(0), func(c *clientGroup) {
 		first, closeAll := c.connect()
 		defer closeAll()
 		time.Sleep(3 * time.Second) // until the sockets have confirmed them
@@ -145,7 +145,7 @@ func TestNewPersistenceBindsOpenConnections(t *testing.T) {
 }
 
 func TestPersistenceSurvivesRestarts(t *testing.T) {
-	withCrowd(t, persistFor(time.Hour), func(c *crowd) {
+	withClients(t, persistFor(time.Hour), func(c *clientGroup) {
 		first := c.visit()
 		c.expectSpread(first, "at first")
 		for _, m := range c.machines[1:] {
@@ -173,7 +173,7 @@ func TestPersistenceSurvivesRestarts(t *testing.T) {
 
 func TestIdleClientsSurviveInAFile(t *testing.T) {
 	dir := t.TempDir()
-	withCrowd(t, persistFor(time.Minute), func(c *crowd) {
+	withClients(t, persistFor(time.Minute), func(c *clientGroup) {
 		configure := c.configure
 		c.configure = func(m *machine, cfg *node.Config) { configure(m, cfg); cfg.TemplateFile = filepath.Join(dir, m.name()) }
 		must(os.WriteFile(filepath.Join(dir, "a"), []byte("damaged"), 0o600))
@@ -192,7 +192,7 @@ func TestIdleClientsSurviveInAFile(t *testing.T) {
 }
 
 // restartAll stops all routers, starts them after a pause, and waits until they have joined.
-func (c *crowd) restartAll(pause time.Duration) {
+func (c *clientGroup) restartAll(pause time.Duration) {
 	for _, m := range c.machines {
 		m.stopRouter()
 	}
@@ -204,11 +204,11 @@ func (c *crowd) restartAll(pause time.Duration) {
 }
 
 func TestPersistenceSurvivesTakeover(t *testing.T) {
-	withCrowd(t, persistFor(time.Hour), func(c *crowd) {
+	withClients(t, persistFor(time.Hour), func(c *clientGroup) {
 		first := c.visit()
 		c.expectSpread(first, "at first")
 		time.Sleep(time.Second)
-		c.machines[0].die()
+		c.machines[0].powerOff()
 		time.Sleep(5 * time.Second)
 		second := c.visit()
 		c.expect(strings.ReplaceAll(first, "a", "[bc]"), second, "after the takeover")
@@ -240,7 +240,7 @@ func (f *failingChecks) fail(names string) {
 
 func TestPersistenceYields(t *testing.T) {
 	var checks failingChecks
-	withCrowd(t, func(m *machine, s *node.Service) { s.Persistence = time.Hour; checks.add(m, s) }, func(c *crowd) {
+	withClients(t, func(m *machine, s *node.Service) { s.Persistence = time.Hour; checks.add(m, s) }, func(c *clientGroup) {
 		first := c.visit()
 		c.expectSpread(first, "at first")
 		checks.fail("b")
@@ -255,10 +255,10 @@ func TestPersistenceYields(t *testing.T) {
 
 func TestBackupHostsAndRefusal(t *testing.T) {
 	var checks failingChecks
-	withCrowd(t, func(m *machine, s *node.Service) {
+	withClients(t, func(m *machine, s *node.Service) {
 		s.Backup, s.RefuseIfNoneHealthy = []string{"c", "a"}, true
 		checks.add(m, s)
-	}, func(c *crowd) {
+	}, func(c *clientGroup) {
 		for _, step := range [][2]string{{"", "b+"}, {"b", "c+"}, {"bc", "a+"}, {"abc", "-+"}, {"a", "b+"}} {
 			checks.fail(step[0])
 			c.expect(step[1], c.visit(), "with the checks of "+step[0]+" failing")

@@ -31,7 +31,7 @@ type pinnedPair struct {
 	a, b    *host
 	folder  string
 	configs map[string]node.Config
-	logs    map[string]*logbook
+	logs    map[string]*logBuffer
 	before  map[string][]string // the hosts without nodes
 }
 
@@ -40,11 +40,11 @@ func newPinnedPair(t *testing.T) *pinnedPair {
 	w := newWorld(t, false, "a", "b")
 	p := &pinnedPair{
 		world: w, a: w.hosts["a"], b: w.hosts["b"], folder: pinFolder(t),
-		configs: map[string]node.Config{}, logs: map[string]*logbook{}, before: map[string][]string{},
+		configs: map[string]node.Config{}, logs: map[string]*logBuffer{}, before: map[string][]string{},
 	}
 	for name, h := range w.hosts {
 		h.serve(t, port)
-		p.before[name], p.logs[name] = dump(t, h.Host), new(logbook)
+		p.before[name], p.logs[name] = dump(t, h.Host), new(logBuffer)
 		cfg := h.role("b").config()
 		cfg.Pin, cfg.NoPin, cfg.Logger = p.folder, false, slog.New(slog.NewTextHandler(p.logs[name], nil))
 		p.configs[name] = cfg
@@ -165,7 +165,7 @@ func TestRemoveTellsThePeers(t *testing.T) {
 func TestUnpinnedEndResetsTranslatedConnections(t *testing.T) {
 	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
-	w := cluster(t, false, map[string]string{"a": "b", "b": ""})
+	w := newCluster(t, false, map[string]string{"a": "b", "b": ""})
 	a, b := w.hosts["a"], w.hosts["b"]
 	redirected, direct := servedBy(t, w.client, a.at(port), "b"), servedBy(t, w.client, b.at(port), "b")
 	b.stop()
@@ -200,7 +200,7 @@ func TestListenIsNotDrainingAfterARestart(t *testing.T) {
 	}
 	ln := listen()
 	redirected := servedBy(t, w.client, a.at(port), "b")
-	require.NoError(t, ln.Member().Shutdown(limited(t, limit)), "it does not wait for a connection that survives it")
+	require.NoError(t, ln.Member().Shutdown(withTimeout(t, limit)), "it does not wait for a connection that survives it")
 	require.DirExists(t, cfg.Pin)
 
 	ln = listen()

@@ -21,11 +21,13 @@ func (s *Service) Ports() []PortRange {
 	return list
 }
 
-// has reports whether the port is one of the service's.
-func (s *Service) has(port uint16) bool { return findShared(s.Ports(), PortRange{port, port}) != 0 }
+// hasPort reports whether the port is one of the service's.
+func (s *Service) hasPort(port uint16) bool {
+	return findSharedPort(s.Ports(), PortRange{port, port}) != 0
+}
 
-// findShared returns a port that is in one of the ranges and in one of the others, or 0.
-func findShared(ranges []PortRange, others ...PortRange) uint16 {
+// findSharedPort returns a port that is in one of the ranges and in one of the others, or 0.
+func findSharedPort(ranges []PortRange, others ...PortRange) uint16 {
 	for _, a := range ranges {
 		for _, b := range others {
 			if first := max(a.First, b.First); first <= min(a.Last, b.Last) {
@@ -36,12 +38,12 @@ func findShared(ranges []PortRange, others ...PortRange) uint16 {
 	return 0
 }
 
-// overlap returns a port that both services have at the same address, or 0.
-func overlap(a, b *Service) uint16 {
+// findOverlap returns a port that both services have at the same address, or 0.
+func findOverlap(a, b *Service) uint16 {
 	if a.Proto != b.Proto || !slices.ContainsFunc(a.Addrs, func(x netip.Addr) bool { return slices.Contains(b.Addrs, x) }) {
 		return 0
 	}
-	return findShared(a.Ports(), b.Ports()...)
+	return findSharedPort(a.Ports(), b.Ports()...)
 }
 
 func (s *Service) validateMorePorts() error {
@@ -50,7 +52,7 @@ func (s *Service) validateMorePorts() error {
 		if r.First == 0 || r.Last != 0 && r.Last < r.First {
 			return setting.Errorf(setting.Item("MorePorts", i), "is %d to %d: give a port, or the first and the last of a range", r.First, r.Last)
 		}
-		if port := findShared(all[:i+1], all[i+1]); port != 0 {
+		if port := findSharedPort(all[:i+1], all[i+1]); port != 0 {
 			return setting.Errorf(setting.Item("MorePorts", i), "has port %d a second time: remove one", port)
 		}
 	}

@@ -29,7 +29,7 @@ func TestPortIsTaken(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t, false, "a")
 			a := w.hosts["a"]
-			taken := on(t, a, tt.take)
+			taken := callOn(t, a, tt.take)
 			defer taken.Close()
 			cfg := a.role("").config()
 			cfg.Datapath = node.Userspace // it opens faster, and the ports are the same
@@ -37,21 +37,21 @@ func TestPortIsTaken(t *testing.T) {
 			require.ErrorIs(t, err, unix.EADDRINUSE)
 			require.ErrorContains(t, err, tt.named)
 
-			var log logbook
+			var log logBuffer
 			cfg.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
-			ln := on(t, a, func() (*node.Listener, error) { return node.Listen(cfg) })
+			ln := callOn(t, a, func() (*node.Listener, error) { return node.Listen(cfg) })
 			m := ln.Member()
 			t.Cleanup(func() { require.NoError(t, m.Close()) })
 			a.serveOn(t, ln)
 			alone := mustDial(t, w.client, a.at(port))
 			eventually(t, "the log names the port", func() bool { return strings.Contains(log.String(), tt.named) })
-			err = m.WaitReady(limited(t, period))
+			err = m.WaitReady(withTimeout(t, period))
 			require.ErrorIs(t, err, context.DeadlineExceeded)
 			require.ErrorContains(t, err, tt.named)
 			require.Nil(t, m.Node())
 
 			require.NoError(t, taken.Close())
-			require.NoError(t, m.WaitReady(limited(t, limit)))
+			require.NoError(t, m.WaitReady(withTimeout(t, limit)))
 			require.NoError(t, alone.echo())
 			require.Equal(t, "a", mustDialOnce(t, w, a.at(port)))
 			require.Equal(t, 1, strings.Count(log.String(), tt.named), log.String())

@@ -38,7 +38,7 @@ func TestPrefix(t *testing.T) {
 	}
 	w.await(t)
 	a := w.hosts["a"]
-	a.awaitWay(t, "b", dpr.L2)
+	a.awaitMode(t, "b", dpr.L2)
 	film := netip.AddrPortFrom(netip.MustParseAddr("2001:db8:a::1:0:0:7"), port)
 	c := servedBy(t, w.client, film, "b")
 	require.NoError(t, c.echo())

@@ -32,14 +32,14 @@ type PathStatus struct {
 }
 
 const (
-	// probeEvery is the time between two probes of a path in use. It takes three times as long to notice that a
+	// probeInterval is the time between two probes of a path in use. It takes three times as long to notice that a
 	// peer has stopped answering.
-	probeEvery = time.Second
-	// probeSoon is the shorter interval for a new path, so that the result is ready when the peer has
+	probeInterval = time.Second
+	// fastProbeInterval is the shorter interval for a new path, so that the result is ready when the peer has
 	// joined.
-	probeSoon = 100 * time.Millisecond
-	// soonProbes is how many probes are sent at that interval.
-	soonProbes = 20
+	fastProbeInterval = 100 * time.Millisecond
+	// fastProbes is how many probes are sent at that interval.
+	fastProbes = 20
 	// probeFall is how many probes in a row are lost before the path counts as broken.
 	probeFall = 3
 	// probeSpacing bounds what a large cluster's probes cost: 100 a second.
@@ -48,13 +48,13 @@ const (
 
 // Why a path is not OK.
 const (
-	whyTried      = "the host is new or was silent, and is being probed"
-	whyUnanswered = "no answer comes from the dialled address: the path is blocked in at least one direction, or the peer does not answer for that address," +
+	whyProbing = "the host is new or was silent, and is being probed"
+	whyNoReply = "no answer comes from the dialled address: the path is blocked in at least one direction, or the peer does not answer for that address," +
 		" which must be in its alias_prefixes if it is on another network"
 	// A peer may report an address of its configuration without having it; see ownAddrs.frontends.
-	whyUnshared = "no answer comes from the dialled address, which both hosts list: one of them does not have it now," +
+	whySharedNoReply = "no answer comes from the dialled address, which both hosts list: one of them does not have it now," +
 		" which is no fault if it moves between hosts, as with VRRP; or else the path is blocked"
-	whyFixed = "no answer comes %v, and the configuration allows no other way: open that one, or remove Path (path)"
+	whyFixedMode = "no answer comes %v, and the configuration allows no other way: open that one, or remove Path (path)"
 )
 
 // A pathKey names a path.
@@ -63,42 +63,42 @@ type pathKey struct {
 	frontend netip.Addr
 }
 
-// A target is what the configuration and the reports say about a path.
-type target struct {
+// A probeTarget is what the configuration and the reports say about a path.
+type probeTarget struct {
 	key      pathKey
 	peer     dpr.PeerID
 	services []PathStatus // those that take it; probes go to the port of the first, which filters between the hosts admit
 	from     netip.Addr   // the probes' source, an address of this host
-	tag      uint32       // see tagOf
+	tag      uint32       // see probeTag
 	shared   bool         // the peer has the frontend, too
-	away     bool         // the peer is silent, so lost probes are expected
+	silent   bool         // the peer is silent, so lost probes are expected
 	unused   bool         // the peer has had no flows of this host lately
 }
 
-// A path is the state of probing one peer for one frontend. Probes test the way in use, all better ones, and the
+// A probedPath is the state of probing one peer for one frontend. Probes test the way in use, all better ones, and the
 // tunnel and back, which single flows may need.
-type path struct {
-	target
-	only    dpr.ForwardingMode // the only way that may be used, unless it is Unreached
-	tries   []try              // best first
-	used    *try               // the best one that works
-	mtu     int                // of the one that was used last, since flows go on while the peer's router is away
-	relays  bool               // the tunnel and back works, with that MTU
-	sent    int                // rounds of probes sent; matters only while it is new
-	probed  time.Time          // when the last ones were
-	client  uint32             // numbers the probes, so that each has a new source port
-	why     string             // what is wrong; empty if nothing is
-	settled bool               // the first result is in, good or bad
-	told    bool               // the problem was logged
+type probedPath struct {
+	probeTarget
+	onlyMode   dpr.ForwardingMode // the only way that may be used, unless it is Unreached
+	candidates []candidate        // best first
+	best       *candidate         // the best one that works
+	mtu        int                // of the one that was used last, since flows go on while the peer's router is away
+	relays     bool               // the tunnel and back works, with that MTU
+	rounds     int                // rounds of probes sent; matters only while it is new
+	lastProbed time.Time          // when the last ones were
+	probeCount uint32             // numbers the probes, so that each has a new source port
+	why        string             // what is wrong; empty if nothing is
+	hasResult  bool               // the first result is in, good or bad
+	logged     bool               // the problem was logged
 }
 
-// A try is the state of one way on a path.
-type try struct {
-	way  dpr.ForwardingMode
-	mtu  int    // the probes' length, unless the way's MTU is known to be smaller
-	seq  uint32 // the SYN's sequence number, which identifies the answer
-	open int    // probes that were not answered
-	ok   bool
+// A candidate is the state of one way on a path.
+type candidate struct {
+	mode    dpr.ForwardingMode
+	mtu     int    // the probes' length, unless the way's MTU is known to be smaller
+	seq     uint32 // the SYN's sequence number, which identifies the answer
+	pending int    // probes that were not answered
+	ok      bool
 }
 
 // A prober tests the paths to the peers. It sends a SYN as if a client had dialled this host, and expects the
@@ -107,48 +107,48 @@ type try struct {
 //
 // One goroutine owns it. Others call only the methods that read results.
 type prober struct {
-	on      bool
-	fixed   dpr.ForwardingMode // the only way to try, unless it is Unreached
-	untried dpr.ForwardingMode // the way that is assumed to work if probing is off
-	changed chan struct{}      // signalled when a path has changed
-	peers   chan struct{}      // signalled when peers have come or gone
+	enabled      bool
+	fixedMode    dpr.ForwardingMode // the only way to try, unless it is Unreached
+	defaultMode  dpr.ForwardingMode // the way that is assumed to work if probing is off
+	changed      chan struct{}      // signalled when a path has changed
+	peersChanged chan struct{}      // signalled when peers have come or gone
 	// results is what publish has last found, by peer. It is replaced, never changed.
-	results atomic.Pointer[map[string][]result]
+	results atomic.Pointer[map[string][]pathResult]
 
-	paths    map[pathKey]*path
-	outdated bool // results lacks some news
-	bySeq    map[uint32]*path
-	round    time.Time // when all paths are probed next
+	paths     map[pathKey]*probedPath
+	outdated  bool // results lacks some news
+	bySeq     map[uint32]*probedPath
+	nextRound time.Time // when all paths are probed next
 }
 
-// ways lists the ways to try, best first. A path's MTU may be smaller than reported, so if no way
+// candidateModes lists the ways to try, best first. A path's MTU may be smaller than reported, so if no way
 // carries full-size packets, the prober falls back to the minimum MTU.
-var ways = [...]try{
-	{way: dpr.L2, mtu: dpr.MaxPacket}, {way: dpr.Tunnel, mtu: dpr.MaxPacket}, {way: dpr.TunnelSymmetric, mtu: dpr.MaxPacket},
-	{way: dpr.L2, mtu: header.IPv6MinMTU}, {way: dpr.Tunnel, mtu: header.IPv6MinMTU}, {way: dpr.TunnelSymmetric, mtu: header.IPv6MinMTU},
+var candidateModes = [...]candidate{
+	{mode: dpr.L2, mtu: dpr.MaxPacket}, {mode: dpr.Tunnel, mtu: dpr.MaxPacket}, {mode: dpr.TunnelSymmetric, mtu: dpr.MaxPacket},
+	{mode: dpr.L2, mtu: header.IPv6MinMTU}, {mode: dpr.Tunnel, mtu: header.IPv6MinMTU}, {mode: dpr.TunnelSymmetric, mtu: header.IPv6MinMTU},
 }
 
 // newProber returns a prober. carries says whether the kernel forwards flows to the peers; if not, they
 // all use the tunnel.
-func newProber(carries, check bool, fixed dpr.ForwardingMode) *prober {
-	untried := dpr.Tunnel
-	if carries {
-		untried = dpr.L2
+func newProber(offloads, check bool, fixed dpr.ForwardingMode) *prober {
+	defaultMode := dpr.Tunnel
+	if offloads {
+		defaultMode = dpr.L2
 	}
 	p := &prober{
-		on: carries && check, fixed: fixed, untried: cmp.Or(fixed, untried), changed: make(chan struct{}, 1), peers: make(chan struct{}, 1),
-		paths: make(map[pathKey]*path), bySeq: make(map[uint32]*path),
+		enabled: offloads && check, fixedMode: fixed, defaultMode: cmp.Or(fixed, defaultMode), changed: make(chan struct{}, 1), peersChanged: make(chan struct{}, 1),
+		paths: make(map[pathKey]*probedPath), bySeq: make(map[uint32]*probedPath),
 	}
-	p.results.Store(new(map[string][]result))
+	p.results.Store(new(map[string][]pathResult))
 	return p
 }
 
-// A result is what others may know about a path.
-type result struct {
+// A pathResult is what others may know about a path.
+type pathResult struct {
 	PathStatus
-	mtu     int  // of Way, including tunnel headers
-	settled bool // it is not just untried
-	relays  bool
+	mtu       int  // of Way, including tunnel headers
+	hasResult bool // it is not just untried
+	relays    bool
 }
 
 // publish shows the news to other goroutines.
@@ -156,11 +156,11 @@ func (p *prober) publish() {
 	if !p.outdated {
 		return
 	}
-	results := make(map[string][]result)
+	results := make(map[string][]pathResult)
 	for key, x := range p.paths {
-		for _, about := range x.services {
-			about.OK, about.Mode, about.Why = x.why == "", x.way(), x.why
-			results[key.peer] = append(results[key.peer], result{about, x.mtu, x.settled, x.relays})
+		for _, status := range x.services {
+			status.OK, status.Mode, status.Why = x.why == "", x.mode(), x.why
+			results[key.peer] = append(results[key.peer], pathResult{status, x.mtu, x.hasResult, x.relays})
 		}
 	}
 	p.outdated = false
@@ -171,93 +171,93 @@ func (p *prober) publish() {
 // A probe is a segment, the way to send it, and the length to pad it to; 0 means no padding.
 type probe struct {
 	dpr.Packet
-	way dpr.ForwardingMode
-	mtu int
+	mode dpr.ForwardingMode
+	mtu  int
 }
 
-// follow adds the new paths in the list, and forgets those that are not in it.
-func (p *prober) follow(list []target) {
+// setTargets adds the new paths in the list, and forgets those that are not in it.
+func (p *prober) setTargets(list []probeTarget) {
 	keep := make(map[pathKey]bool, len(list))
 	for _, to := range list {
 		keep[to.key] = true
 		switch x := p.paths[to.key]; {
 		case x == nil:
-			p.add(to)
+			p.addPath(to)
 		case x.shared != to.shared:
-			p.forget(x)
-			p.add(to)
+			p.removePath(x)
+			p.addPath(to)
 		default:
-			if x.away && !to.away && x.used == nil {
-				x.settled, x.sent, p.outdated = false, 0, true // treat it as new
+			if x.silent && !to.silent && x.best == nil {
+				x.hasResult, x.rounds, p.outdated = false, 0, true // treat it as new
 			}
 			p.outdated = p.outdated || !slices.Equal(x.services, to.services)
-			x.target = to
+			x.probeTarget = to
 		}
 	}
 	for key, x := range p.paths {
 		if !keep[key] {
-			p.forget(x)
+			p.removePath(x)
 		}
 	}
 }
 
-func (p *prober) add(to target) {
-	x := &path{target: to, only: p.fixed, mtu: dpr.MaxPacket, why: whyTried, client: rand.Uint32()}
+func (p *prober) addPath(to probeTarget) {
+	x := &probedPath{probeTarget: to, onlyMode: p.fixedMode, mtu: dpr.MaxPacket, why: whyProbing, probeCount: rand.Uint32()}
 	if x.shared {
-		x.only = dpr.TunnelSymmetric // no other answer would find this host
+		x.onlyMode = dpr.TunnelSymmetric // no other answer would find this host
 	}
-	for _, t := range ways {
-		if !x.mayUse(&t) && t.way != dpr.TunnelSymmetric {
+	for _, c := range candidateModes {
+		if !x.mayUse(&c) && c.mode != dpr.TunnelSymmetric {
 			continue
 		}
-		t.seq = rand.Uint32()
-		for p.bySeq[t.seq] != nil {
-			t.seq = rand.Uint32()
+		c.seq = rand.Uint32()
+		for p.bySeq[c.seq] != nil {
+			c.seq = rand.Uint32()
 		}
-		x.tries, p.bySeq[t.seq] = append(x.tries, t), x
+		x.candidates, p.bySeq[c.seq] = append(x.candidates, c), x
 	}
 	p.paths[x.key], p.outdated = x, true
 }
 
-func (p *prober) forget(x *path) {
+func (p *prober) removePath(x *probedPath) {
 	delete(p.paths, x.key)
 	p.outdated = true
-	for i := range x.tries {
-		delete(p.bySeq, x.tries[i].seq)
+	for i := range x.candidates {
+		delete(p.bySeq, x.candidates[i].seq)
 	}
 }
 
-// next evaluates the probes sent so far. It returns those that are due now, and how long to wait for the
-// next round. It calls log for paths whose state changes.
+// nextProbes evaluates the probes sent so far. It returns those that are due now, and how long to wait for the
+// nextProbes round. It calls log for paths whose state changes.
 //
 // New paths do not speed up the probing of the others, whose probes would then count as lost before
 // their answers could arrive.
 //
 // Of the resting paths, each round probes only one. Without that, a path that breaks while no client comes would
 // go unnoticed until it has kept the first ones waiting.
-func (p *prober) next(now time.Time, log func(*path)) (probes []probe, wait time.Duration) {
-	all, unknown := !now.Before(p.round), 0
-	turn := p.findLongestResting()
+func (p *prober) nextProbes(now time.Time, log func(*probedPath)) (probes []probe, wait time.Duration) {
+	isFullRound, newProbes := !now.Before(p.nextRound), 0
+	turn := p.findLongestIdle()
 	for _, x := range p.paths {
-		if !x.isNew() && (!all || x.isResting() && x != turn) {
+		if !x.isNew() && (!isFullRound || x.isIdle() && x != turn) {
 			continue
 		}
-		if !x.settled && x.sent == soonProbes {
-			x.settled, p.outdated = true, true
+		if !x.hasResult && x.rounds == fastProbes {
+			x.hasResult, p.outdated = true, true
 		}
-		p.judge(x, log)
-		x.sent, x.probed = x.sent+1, now
-		probes = x.probe(probes)
+		p.evaluatePath(x, log)
+		x.rounds, x.lastProbed = x.rounds+1, now
+		probes = x.appendProbes(probes)
 		if x.isNew() {
-			unknown += len(x.tries)
+			newProbes += len(x.candidates)
 		}
 	}
-	if all {
-		p.round = now.Add(max(cadence.Wait(now, probeEvery), time.Duration(len(probes))*probeSpacing))
+	if isFullRound {
+		p.nextRound = now.Add(max(cadence.Wait(now, probeInterval), time.Duration(len(probes))*probeSpacing))
 	}
-	wait = p.round.Sub(now)
-	if unknown > 0 {
-		wait = min(wait, max(probeSoon, time.Duration(unknown)*probeSpacing))
+	wait = p.nextRound.Sub(now)
+	if newProbes > 0 {
+		wait = min(wait, max(fastProbeInterval, time.Duration(newProbes)*probeSpacing))
 	}
 	return probes, wait
 }
@@ -265,93 +265,97 @@ func (p *prober) next(now time.Time, log func(*path)) (probes []probe, wait time
 // isNew reports whether a path is still probed at the shorter interval. The first probe of the best way may be lost
 // for want of a neighbour's address. If that way were found only later, flows would move to it that no handshake
 // has tested it for.
-func (x *path) isNew() bool {
-	isSecondBest := x.used != nil && x.only == dpr.NoPath && x.used != &x.tries[0]
-	return !x.settled || isSecondBest && x.sent <= probeFall
+func (x *probedPath) isNew() bool {
+	isSecondBest := x.best != nil && x.onlyMode == dpr.NoPath && x.best != &x.candidates[0]
+	return !x.hasResult || isSecondBest && x.rounds <= probeFall
 }
 
-// isResting reports whether a path is neither in use nor in doubt.
-func (x *path) isResting() bool {
-	isInDoubt := func(t try) bool { return t.ok && t.open > 0 }
-	return x.unused && !x.away && x.settled && x.used != nil && !slices.ContainsFunc(x.tries, isInDoubt)
+// isIdle reports whether a path is neither in use nor in doubt.
+func (x *probedPath) isIdle() bool {
+	hasLostProbe := func(c candidate) bool { return c.ok && c.pending > 0 }
+	return x.unused && !x.silent && x.hasResult && x.best != nil && !slices.ContainsFunc(x.candidates, hasLostProbe)
 }
 
-// findLongestResting returns the resting path whose last probes are the oldest, or nil.
-func (p *prober) findLongestResting() (oldest *path) {
+// findLongestIdle returns the resting path whose last probes are the oldest, or nil.
+func (p *prober) findLongestIdle() (oldest *probedPath) {
 	for _, x := range p.paths {
-		if x.isResting() && (oldest == nil || x.probed.Before(oldest.probed)) {
+		if x.isIdle() && (oldest == nil || x.lastProbed.Before(oldest.lastProbed)) {
 			oldest = x
 		}
 	}
 	return oldest
 }
 
-// probe appends a probe for the way in use, for each better one, and for the tunnel and back. If the last probe on the
+// appendProbes appends a probe for the way in use, for each better one, and for the tunnel and back. If the last probe on the
 // way in use is unanswered, it probes the other ways, too. Those that it leaves out must prove themselves again when they
 // are needed.
-func (x *path) probe(probes []probe) []probe {
+func (x *probedPath) appendProbes(probes []probe) []probe {
 	isWorse := false
-	for i := range x.tries {
-		t := &x.tries[i]
-		if isWorse && !x.provesRelay(t) {
-			t.ok = false
+	for i := range x.candidates {
+		c := &x.candidates[i]
+		if isWorse && !x.testsRelay(c) {
+			c.ok = false
 			continue
 		}
-		isWorse = isWorse || t == x.used && t.open == 0
-		t.open++
-		x.client++
-		probes = append(probes, x.packet(t))
+		isWorse = isWorse || c == x.best && c.pending == 0
+		c.pending++
+		x.probeCount++
+		probes = append(probes, x.newProbe(c))
 	}
 	return probes
 }
 
-// judge updates a path's state after a round of probes, or an answer.
-func (p *prober) judge(x *path, log func(*path)) {
-	var best *try
-	for i := range x.tries {
-		t := &x.tries[i]
-		t.ok = t.ok && t.open < probeFall
-		if best == nil && t.ok && x.mayUse(t) {
-			best = t
+// evaluatePath updates a path's state after a round of probes, or an answer.
+func (p *prober) evaluatePath(x *probedPath, log func(*probedPath)) {
+	var best *candidate
+	for i := range x.candidates {
+		c := &x.candidates[i]
+		c.ok = c.ok && c.pending < probeFall
+		if best == nil && c.ok && x.mayUse(c) {
+			best = c
 		}
 	}
 	why := ""
 	switch {
 	case best != nil:
 		x.mtu = best.mtu
-	case x.away:
-		why = whyTried
-	case p.fixed != dpr.NoPath && !x.shared:
-		why = fmt.Sprintf(whyFixed, p.fixed)
+	case x.silent:
+		why = whyProbing
+	case p.fixedMode != dpr.NoPath && !x.shared:
+		why = fmt.Sprintf(whyFixedMode, p.fixedMode)
 	default:
-		why = whyUnanswered
+		why = whyNoReply
 		if x.shared {
-			why = whyUnshared
+			why = whySharedNoReply
 		}
 	}
-	relays := slices.ContainsFunc(x.tries, func(t try) bool { return t.ok && x.provesRelay(&t) })
-	p.outdated = p.outdated || best != x.used || relays != x.relays
-	x.used, x.relays = best, relays
-	if why != x.why && (x.settled || why == "") {
-		x.why, x.settled = why, true
+	relays := slices.ContainsFunc(x.candidates, func(c candidate) bool { return c.ok && x.testsRelay(&c) })
+	p.outdated = p.outdated || best != x.best || relays != x.relays
+	x.best, x.relays = best, relays
+	if why != x.why && (x.hasResult || why == "") {
+		x.why, x.hasResult = why, true
 		p.outdated = true
 		log(x)
 	}
 }
 
-func (x *path) mayUse(t *try) bool { return x.only == dpr.NoPath || t.way == x.only }
+func (x *probedPath) mayUse(c *candidate) bool {
+	return x.onlyMode == dpr.NoPath || c.mode == x.onlyMode
+}
 
-func (x *path) provesRelay(t *try) bool { return t.way == dpr.TunnelSymmetric && t.mtu == x.mtu }
+func (x *probedPath) testsRelay(c *candidate) bool {
+	return c.mode == dpr.TunnelSymmetric && c.mtu == x.mtu
+}
 
-// way returns the way that flows take.
-func (x *path) way() dpr.ForwardingMode {
+// mode returns the way that flows take.
+func (x *probedPath) mode() dpr.ForwardingMode {
 	switch {
-	case x.used == nil:
+	case x.best == nil:
 		return dpr.NoPath
 	case x.shared:
 		return dpr.Tunnel
 	}
-	return x.used.way
+	return x.best.mode
 }
 
 // signal wakes the channel's receiver without blocking.
@@ -362,28 +366,28 @@ func signal(to chan struct{}) {
 	}
 }
 
-// wayTo returns the best way that suits all working paths to a peer, and its MTU according to the
+// modeTo returns the best way that suits all working paths to a peer, and its MTU according to the
 // probes. The MTU includes tunnel headers.
-func (p *prober) wayTo(peer string) (way dpr.ForwardingMode, mtu int) {
+func (p *prober) modeTo(peer string) (mode dpr.ForwardingMode, mtu int) {
 	mtu = dpr.MaxPacket
-	if !p.on {
-		return p.untried, mtu
+	if !p.enabled {
+		return p.defaultMode, mtu
 	}
 	for _, r := range (*p.results.Load())[peer] {
-		way, mtu = max(way, r.Mode), min(mtu, r.mtu)
+		mode, mtu = max(mode, r.Mode), min(mtu, r.mtu)
 	}
-	return way, mtu
+	return mode, mtu
 }
 
 // canRelay reports whether the tunnel and back works on all working paths to a peer. Without probes it is taken to.
 func (p *prober) canRelay(peer string) bool {
 	results := (*p.results.Load())[peer]
-	works := func(r result) bool { return r.OK }
-	return !slices.ContainsFunc(results, func(r result) bool { return !r.relays && (r.OK || !slices.ContainsFunc(results, works)) })
+	works := func(r pathResult) bool { return r.OK }
+	return !slices.ContainsFunc(results, func(r pathResult) bool { return !r.relays && (r.OK || !slices.ContainsFunc(results, works)) })
 }
 
-// all returns each peer's paths, sorted.
-func (p *prober) all() map[string][]PathStatus {
+// listPaths returns each peer's paths, sorted.
+func (p *prober) listPaths() map[string][]PathStatus {
 	list := make(map[string][]PathStatus)
 	for peer, results := range *p.results.Load() {
 		for _, r := range results {
@@ -396,28 +400,30 @@ func (p *prober) all() map[string][]PathStatus {
 	return list
 }
 
-// wayOf returns the way of a probe from a port.
-func wayOf(port uint16) dpr.ForwardingMode { return dpr.ForwardingMode(port) & dpr.TunnelSymmetric }
-
-// packet returns the next probe. A port is reused only after minutes, when filters on the path have forgotten it.
-func (x *path) packet(t *try) probe {
-	port := probeport.First + uint16(x.client<<2|uint32(t.way))%probeport.Count
-	fields := header.TCPFields{Seq: t.seq, Flags: header.SYN, Window: probeport.Window}
-	if t.way == dpr.TunnelSymmetric {
-		fields.Ack = x.tag
-	}
-	p := segment(netip.AddrPortFrom(x.from, port), x.services[0].Frontend, fields)
-	p.Peer, p.Verdict = x.peer, dpr.Forward
-	return probe{p, t.way, t.mtu}
+// modeOfPort returns the way of a probe from a port.
+func modeOfPort(port uint16) dpr.ForwardingMode {
+	return dpr.ForwardingMode(port) & dpr.TunnelSymmetric
 }
 
-// answered records the answer to a probe.
-func (p *prober) answered(h *header.Packet, log func(*path)) {
+// newProbe returns the next probe. A port is reused only after minutes, when filters on the path have forgotten it.
+func (x *probedPath) newProbe(c *candidate) probe {
+	port := probeport.First + uint16(x.probeCount<<2|uint32(c.mode))%probeport.Count
+	fields := header.TCPFields{Seq: c.seq, Flags: header.SYN, Window: probeport.Window}
+	if c.mode == dpr.TunnelSymmetric {
+		fields.Ack = x.tag
+	}
+	p := newSegment(netip.AddrPortFrom(x.from, port), x.services[0].Frontend, fields)
+	p.Peer, p.Verdict = x.peer, dpr.Forward
+	return probe{p, c.mode, c.mtu}
+}
+
+// handleReply records the answer to a probe.
+func (p *prober) handleReply(h *header.Packet, log func(*probedPath)) {
 	x := p.bySeq[h.Ack-1]
 	if x == nil || h.Source().Addr() != x.key.frontend || h.Destination().Addr() != x.from {
 		return
 	}
-	t := &x.tries[slices.IndexFunc(x.tries, func(t try) bool { return t.seq == h.Ack-1 })]
-	t.open, t.ok = 0, true
-	p.judge(x, log)
+	c := &x.candidates[slices.IndexFunc(x.candidates, func(c candidate) bool { return c.seq == h.Ack-1 })]
+	c.pending, c.ok = 0, true
+	p.evaluatePath(x, log)
 }

@@ -19,33 +19,33 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// probed returns a prober that knows a path to each of the peers.
-func probed(peers ...string) *prober {
+// newTestProber returns a prober that knows a path to each of the peers.
+func newTestProber(peers ...string) *prober {
 	p := newProber(true, true, dpr.NoPath)
-	p.follow(pathsTo(false, peers...))
+	p.setTargets(targetsFor(false, peers...))
 	return p
 }
 
-func pathsTo(away bool, peers ...string) (list []target) {
+func targetsFor(silent bool, peers ...string) (list []probeTarget) {
 	web := netip.MustParseAddrPort("192.0.2.1:80")
 	for _, peer := range peers {
-		list = append(list, target{key: pathKey{peer, web.Addr()}, services: []PathStatus{{Service: "web", Frontend: web}}, from: web.Addr(), away: away})
+		list = append(list, probeTarget{key: pathKey{peer, web.Addr()}, services: []PathStatus{{Service: "web", Frontend: web}}, from: web.Addr(), silent: silent})
 	}
 	return list
 }
 
 // A new peer is probed often. Known peers keep their own pace; otherwise one round trip would be long
 // enough to mark them as broken.
-func TestPeerThatJoinsHurriesNoOther(t *testing.T) {
-	p := probed("old", "new")
-	old := p.paths[pathsTo(false, "old")[0].key]
-	old.tries[0].ok = true
-	p.judge(old, func(*path) {})
+func TestNewPeerDoesNotSpeedUpOtherProbes(t *testing.T) {
+	p := newTestProber("old", "new")
+	old := p.paths[targetsFor(false, "old")[0].key]
+	old.candidates[0].ok = true
+	p.evaluatePath(old, func(*probedPath) {})
 	now := time.Now()
-	now = now.Add(cadence.Wait(now, probeEvery)) // whole rounds
+	now = now.Add(cadence.Wait(now, probeInterval)) // whole rounds
 	var broken []time.Duration
 	for at := time.Duration(0); at < 5*time.Second; {
-		_, wait := p.next(now.Add(at), func(x *path) {
+		_, wait := p.nextProbes(now.Add(at), func(x *probedPath) {
 			if x == old {
 				broken = append(broken, at)
 			}
@@ -53,7 +53,7 @@ func TestPeerThatJoinsHurriesNoOther(t *testing.T) {
 		require.Positive(t, wait)
 		at += wait
 	}
-	require.Equal(t, []time.Duration{probeFall * probeEvery}, broken)
+	require.Equal(t, []time.Duration{probeFall * probeInterval}, broken)
 }
 
 func TestProbesOfManyPeersAreBounded(t *testing.T) {
@@ -61,46 +61,46 @@ func TestProbesOfManyPeersAreBounded(t *testing.T) {
 	for i := range peers {
 		peers[i] = string(rune('a' + i))
 	}
-	p := probed(peers...)
+	p := newTestProber(peers...)
 	sent, now := 0, time.Now()
 	for at := time.Duration(0); at < time.Minute; {
-		probes, wait := p.next(now.Add(at), func(*path) {})
+		probes, wait := p.nextProbes(now.Add(at), func(*probedPath) {})
 		sent += len(probes)
 		at += wait
 	}
-	require.LessOrEqual(t, sent, int(time.Minute/probeSpacing)+len(peers)*len(ways), "one round more")
+	require.LessOrEqual(t, sent, int(time.Minute/probeSpacing)+len(peers)*len(candidateModes), "one round more")
 	require.NotZero(t, sent)
 }
 
 // No alias_prefixes would help a peer that lists an address without having it.
-func TestSharedAddressThatDoesNotAnswer(t *testing.T) {
-	p, list := probed(), pathsTo(false, "b", "c")
+func TestSharedAddressWithoutReplies(t *testing.T) {
+	p, list := newTestProber(), targetsFor(false, "b", "c")
 	list[0].shared = true
-	p.follow(list)
+	p.setTargets(list)
 	now := time.Now()
 	for at := time.Duration(0); at < time.Minute; {
-		_, wait := p.next(now.Add(at), func(*path) {})
+		_, wait := p.nextProbes(now.Add(at), func(*probedPath) {})
 		at += wait
 	}
 	p.publish()
-	require.Equal(t, whyUnshared, p.all()["b"][0].Why)
-	require.Equal(t, whyUnanswered, p.all()["c"][0].Why)
+	require.Equal(t, whySharedNoReply, p.listPaths()["b"][0].Why)
+	require.Equal(t, whyNoReply, p.listPaths()["c"][0].Why)
 }
 
 // However many peers are unused, they cost as much as one. A path that breaks meanwhile is found all the same.
 func TestUnusedPathsTakeTurns(t *testing.T) {
-	list := pathsTo(false, strings.Split("abcdefghijklmnopqrst", "")...)
+	list := targetsFor(false, strings.Split("abcdefghijklmnopqrst", "")...)
 	for i := range list {
 		list[i].peer, list[i].unused = dpr.PeerID(i), i > 0
 	}
-	p := probed()
-	p.follow(list)
+	p := newTestProber()
+	p.setTargets(list)
 	round := func(broken dpr.PeerID) (peers map[dpr.PeerID]bool) {
 		peers = make(map[dpr.PeerID]bool)
-		probes, _ := p.next(p.round.Add(probeEvery), func(*path) {})
+		probes, _ := p.nextProbes(p.nextRound.Add(probeInterval), func(*probedPath) {})
 		for i := range probes {
 			if peers[probes[i].Peer] = true; probes[i].Peer != broken {
-				p.answer(t, &probes[i])
+				p.replyTo(t, &probes[i])
 			}
 		}
 		p.publish()
@@ -116,35 +116,35 @@ func TestUnusedPathsTakeTurns(t *testing.T) {
 	for range len(list) + probeFall {
 		round(list[1].peer)
 	}
-	require.Equal(t, whyUnanswered, p.all()["b"][0].Why)
+	require.Equal(t, whyNoReply, p.listPaths()["b"][0].Why)
 	round(none)
-	require.True(t, p.all()["b"][0].OK)
+	require.True(t, p.listPaths()["b"][0].OK)
 }
 
-// answer simulates a peer's answer to a probe's SYN.
-func (p *prober) answer(t *testing.T, syn *probe) {
+// replyTo simulates a peer's answer to a probe's SYN.
+func (p *prober) replyTo(t *testing.T, syn *probe) {
 	t.Helper()
 	var h header.Packet
 	require.Equal(t, header.OK, h.Parse(syn.Bytes()))
 	h.Src, h.Dst, h.SrcPort, h.DstPort = h.Dst, h.Src, h.DstPort, h.SrcPort
 	h.Ack = h.Seq + 1
-	p.answered(&h, func(*path) {})
+	p.handleReply(&h, func(*probedPath) {})
 }
 
 // A filter between the hosts must take each probe for a new connection.
 func TestProbesAreNewClients(t *testing.T) {
-	p, now := probed("b"), time.Now()
+	p, now := newTestProber("b"), time.Now()
 	const memory = 2 * time.Minute // how long Linux tracks a SYN
 	seen := map[uint16]time.Duration{}
 	for at := time.Duration(0); at < 5*memory; {
-		probes, wait := p.next(now.Add(at), func(*path) {})
+		probes, wait := p.nextProbes(now.Add(at), func(*probedPath) {})
 		at += wait
 		for i := range probes {
 			from := parsed(t, probes[i].Packet).SrcPort
 			last, known := seen[from]
 			require.False(t, known && at-last < memory, "port %d after %v", from, at-last)
 			require.True(t, probeport.Is(from))
-			require.Equal(t, probes[i].way, wayOf(from))
+			require.Equal(t, probes[i].mode, modeOfPort(from))
 			seen[from] = at
 		}
 	}
@@ -152,64 +152,64 @@ func TestProbesAreNewClients(t *testing.T) {
 
 // A host that was silent counts as new, and gets
 // connections as soon as it answers. Meanwhile no other way to it is assumed to work.
-func TestHostThatWasAway(t *testing.T) {
-	p, now := probed("b"), time.Now()
-	x := p.paths[pathsTo(false, "b")[0].key]
+func TestSilentHostIsProbedAsNew(t *testing.T) {
+	p, now := newTestProber("b"), time.Now()
+	x := p.paths[targetsFor(false, "b")[0].key]
 	for at := time.Duration(0); at < 5*time.Minute; {
 		second := int(at/time.Second) % 30
 		silent := 10 <= second && second < 12 || 15 <= second && second < 24
-		p.follow(pathsTo(silent, "b"))
-		probes, wait := p.next(now.Add(at), func(*path) {})
+		p.setTargets(targetsFor(silent, "b"))
+		probes, wait := p.nextProbes(now.Add(at), func(*probedPath) {})
 		at += wait
 		if silent {
-			require.Equal(t, map[dpr.ForwardingMode]string{dpr.NoPath: whyTried}[x.way()], x.why)
-			require.Contains(t, []dpr.ForwardingMode{dpr.L2, dpr.NoPath}, x.way())
+			require.Equal(t, map[dpr.ForwardingMode]string{dpr.NoPath: whyProbing}[x.mode()], x.why)
+			require.Contains(t, []dpr.ForwardingMode{dpr.L2, dpr.NoPath}, x.mode())
 			continue
 		}
 		for i := range probes {
-			p.answer(t, &probes[i])
+			p.replyTo(t, &probes[i])
 		}
 		require.Empty(t, x.why)
-		require.Equal(t, dpr.L2, x.way())
+		require.Equal(t, dpr.L2, x.mode())
 	}
 }
 
 // replyTo returns a peer's answer to a probe.
 func replyTo(t *testing.T, syn dpr.Packet) dpr.Packet {
 	h := parsed(t, syn)
-	return segment(h.Destination(), h.Source(), header.TCPFields{Ack: h.Seq + 1, Flags: header.RST | header.ACK, Window: probeport.Window})
+	return newSegment(h.Destination(), h.Source(), header.TCPFields{Ack: h.Seq + 1, Flags: header.RST | header.ACK, Window: probeport.Window})
 }
 
-func TestWhatAnswersAProbe(t *testing.T) {
+func TestWhichRepliesMatchAProbe(t *testing.T) {
 	for name, tt := range map[string]struct {
 		change func(*header.Packet)
 		why    string
 	}{
 		"the answer":           {func(*header.Packet) {}, ""},
-		"another number":       {func(h *header.Packet) { h.Ack++ }, whyUnanswered},
-		"from another address": {func(h *header.Packet) { h.Src[15]++ }, whyUnanswered},
-		"to another address":   {func(h *header.Packet) { h.Dst[15]++ }, whyUnanswered},
+		"another number":       {func(h *header.Packet) { h.Ack++ }, whyNoReply},
+		"from another address": {func(h *header.Packet) { h.Src[15]++ }, whyNoReply},
+		"to another address":   {func(h *header.Packet) { h.Dst[15]++ }, whyNoReply},
 	} {
-		p := probed("b")
-		for round := range int64(soonProbes + 1) {
-			probes, _ := p.next(time.Unix(2*round, 0), func(*path) {})
+		p := newTestProber("b")
+		for round := range int64(fastProbes + 1) {
+			probes, _ := p.nextProbes(time.Unix(2*round, 0), func(*probedPath) {})
 			h := parsed(t, replyTo(t, probes[0].Packet))
 			tt.change(&h)
-			p.answered(&h, func(*path) {})
+			p.handleReply(&h, func(*probedPath) {})
 		}
 		p.publish()
-		require.Equal(t, tt.why, p.all()["b"][0].Why, name)
-		require.Equal(t, tt.why == "", p.all()["b"][0].OK, name)
+		require.Equal(t, tt.why, p.listPaths()["b"][0].Why, name)
+		require.Equal(t, tt.why == "", p.listPaths()["b"][0].OK, name)
 	}
 }
 
-// answerRounds sends enough rounds of probes for a way to fail, answers those that work, and returns the last round.
-func (p *prober) answerRounds(t *testing.T, works func(*probe) bool) (probes []probe) {
+// replyRounds sends enough rounds of probes for a way to fail, answers those that work, and returns the last round.
+func (p *prober) replyRounds(t *testing.T, works func(*probe) bool) (probes []probe) {
 	for range probeFall + 1 {
-		probes, _ = p.next(p.round.Add(probeEvery), func(*path) {})
+		probes, _ = p.nextProbes(p.nextRound.Add(probeInterval), func(*probedPath) {})
 		for i := range probes {
 			if works(&probes[i]) {
-				p.answer(t, &probes[i])
+				p.replyTo(t, &probes[i])
 			}
 		}
 	}
@@ -217,83 +217,83 @@ func (p *prober) answerRounds(t *testing.T, works func(*probe) bool) (probes []p
 	return probes
 }
 
-func TestRelayIsProvenBesideABetterWay(t *testing.T) {
-	p := probed("b")
+func TestRelayIsProbedBesideABetterMode(t *testing.T) {
+	p := newTestProber("b")
 	for _, works := range []bool{true, false, true} {
-		require.Len(t, p.answerRounds(t, func(x *probe) bool { return works || x.way == dpr.L2 }), 2)
-		way, _ := p.wayTo("b")
-		require.Equal(t, dpr.L2, way)
+		require.Len(t, p.replyRounds(t, func(x *probe) bool { return works || x.mode == dpr.L2 }), 2)
+		mode, _ := p.modeTo("b")
+		require.Equal(t, dpr.L2, mode)
 		require.Equal(t, works, p.canRelay("b"))
 	}
 }
 
 // Flows go on while a peer's router is away, and their packets must not grow.
-func TestNarrowPathStaysNarrowWithoutAnswers(t *testing.T) {
-	p := probed("b")
-	p.answerRounds(t, func(x *probe) bool { return x.mtu == header.IPv6MinMTU })
-	p.answerRounds(t, func(*probe) bool { return false })
-	way, mtu := p.wayTo("b")
-	require.Equal(t, dpr.NoPath, way)
+func TestMTUStaysLowWithoutReplies(t *testing.T) {
+	p := newTestProber("b")
+	p.replyRounds(t, func(x *probe) bool { return x.mtu == header.IPv6MinMTU })
+	p.replyRounds(t, func(*probe) bool { return false })
+	mode, mtu := p.modeTo("b")
+	require.Equal(t, dpr.NoPath, mode)
 	require.Equal(t, header.IPv6MinMTU, mtu)
 }
 
-func TestBestWayThatWorksIsUsed(t *testing.T) {
-	p, now := probed("b"), time.Unix(0, 0)
+func TestBestWorkingModeIsUsed(t *testing.T) {
+	p, now := newTestProber("b"), time.Unix(0, 0)
 	for _, best := range []int{0, 1, 5, 4, 3, 2, 0} {
 		var probes []probe
 		for range probeFall + 1 {
-			now = now.Add(2 * probeEvery)
-			probes, _ = p.next(now, func(*path) {})
+			now = now.Add(2 * probeInterval)
+			probes, _ = p.nextProbes(now, func(*probedPath) {})
 			p.publish()
-			require.NotEqual(t, whyUnanswered, p.all()["b"][0].Why, "the next way is ready when one fails")
+			require.NotEqual(t, whyNoReply, p.listPaths()["b"][0].Why, "the next way is ready when one fails")
 			for i := best; i < len(probes); i++ {
-				p.answer(t, &probes[i])
+				p.replyTo(t, &probes[i])
 			}
 		}
 		p.publish()
-		way, mtu := p.wayTo("b")
-		require.Equal(t, []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelSymmetric}[best%3], way)
+		mode, mtu := p.modeTo("b")
+		require.Equal(t, []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelSymmetric}[best%3], mode)
 		require.Equal(t, []int{dpr.MaxPacket, 1280}[best/3], mtu)
 		require.Len(t, probes, min(best+2, best/3*3+3), "of the worse ways, only the tunnel and back is probed")
 		require.Equal(t, mtu, probes[best].mtu)
 		require.Len(t, p.changed, 1)
 		<-p.changed
 	}
-	_, wait := p.next(now, func(*path) {})
-	require.Greater(t, wait, probeSoon, "no path is new")
-	p.follow(nil)
+	_, wait := p.nextProbes(now, func(*probedPath) {})
+	require.Greater(t, wait, fastProbeInterval, "no path is new")
+	p.setTargets(nil)
 	p.publish()
-	require.Empty(t, p.all())
+	require.Empty(t, p.listPaths())
 	require.Empty(t, p.bySeq)
 }
 
-func TestFixedWayHasNoFallback(t *testing.T) {
+func TestFixedModeHasNoFallback(t *testing.T) {
 	p := newProber(true, true, dpr.Tunnel)
-	p.follow(pathsTo(false, "b"))
-	for round := range int64(soonProbes + 1) {
-		probes, _ := p.next(time.Unix(2*round, 0), func(*path) {})
+	p.setTargets(targetsFor(false, "b"))
+	for round := range int64(fastProbes + 1) {
+		probes, _ := p.nextProbes(time.Unix(2*round, 0), func(*probedPath) {})
 		for i := range probes {
-			if probes[i].way != dpr.Tunnel {
-				p.answer(t, &probes[i])
+			if probes[i].mode != dpr.Tunnel {
+				p.replyTo(t, &probes[i])
 			}
 		}
 	}
 	p.publish()
-	require.Contains(t, p.all()["b"][0].Why, "no answer comes by tunnel, and the configuration")
-	way, _ := newProber(true, false, dpr.TunnelSymmetric).wayTo("b")
-	require.Equal(t, dpr.TunnelSymmetric, way)
+	require.Contains(t, p.listPaths()["b"][0].Why, "no answer comes by tunnel, and the configuration")
+	mode, _ := newProber(true, false, dpr.TunnelSymmetric).modeTo("b")
+	require.Equal(t, dpr.TunnelSymmetric, mode)
 }
 
-func TestAnswerCountsWhileABetterWayIsInDoubt(t *testing.T) {
-	p := probed("b")
+func TestReplyCountsWhileABetterModeIsFailing(t *testing.T) {
+	p := newTestProber("b")
 	for round := range int64(probeFall + 2) {
-		probes, _ := p.next(time.Unix(2*round, 0), func(*path) {})
-		if way, answers := map[int64]int{0: 0, 2: 1}[round]; answers {
-			p.answer(t, &probes[way])
+		probes, _ := p.nextProbes(time.Unix(2*round, 0), func(*probedPath) {})
+		if mode, replies := map[int64]int{0: 0, 2: 1}[round]; replies {
+			p.replyTo(t, &probes[mode])
 		}
 	}
 	p.publish()
-	require.Equal(t, dpr.Tunnel, p.all()["b"][0].Mode)
+	require.Equal(t, dpr.Tunnel, p.listPaths()["b"][0].Mode)
 }
 
 func TestProbesOfBothFamilies(t *testing.T) {
@@ -303,16 +303,16 @@ func TestProbesOfBothFamilies(t *testing.T) {
 		b := n.wiring.peers["b"]
 		b.Frontends = ips("192.0.2.2", "2001:db8::2")
 		web := []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: b.Frontends}}
-		require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Incarnation: 1, Seq: 2, Node: b.Node, Frontends: b.Frontends, Services: web}, time.Now()))
+		require.NoError(t, n.table.Receive(loadinfo.Report{ID: "b", Incarnation: 1, Seq: 2, Node: b.Node, Frontends: b.Frontends, Services: web}, time.Now()))
 		cfg.Services = append(cfg.Services, Service{Name: "not on b", Port: 25, Addrs: ips("192.0.2.7")})
 		b.Services = append(web[:1:1], loadinfo.ServiceReport{ID: loadinfo.HashService("game"), Healthy: true, Weight: 1, Frontends: b.Frontends})
-		require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Incarnation: 1, Seq: 3, Node: b.Node, Frontends: b.Frontends, Services: b.Services}, time.Now()))
+		require.NoError(t, n.table.Receive(loadinfo.Report{ID: "b", Incarnation: 1, Seq: 3, Node: b.Node, Frontends: b.Frontends, Services: b.Services}, time.Now()))
 		cfg.Services = append(cfg.Services, Service{Name: "game", Proto: dpr.UDP, Port: 99, Addrs: ips("192.0.2.7")})
-		require.Len(t, l.targets(), 2, "services share the probes of an address")
-		l.prober.follow(l.targets())
+		require.Len(t, l.listTargets(), 2, "services share the probes of an address")
+		l.prober.setTargets(l.listTargets())
 		var probes []probe
-		for range soonProbes + 1 {
-			probes, _ = l.prober.next(time.Now(), l.logPath)
+		for range fastProbes + 1 {
+			probes, _ = l.prober.nextProbes(time.Now(), l.logPath)
 		}
 		require.Equal(t, 2, strings.Count(s.logged(), "path-broken"))
 		for _, p := range probes {
@@ -322,7 +322,7 @@ func TestProbesOfBothFamilies(t *testing.T) {
 			require.Equal(t, dpr.Forward, p.Verdict)
 			require.EqualValues(t, header.SYN, syn.TCPFlags)
 			require.NoError(t, dprtest.Check(p.Bytes()))
-			require.True(t, l.heard(&reply))
+			require.True(t, l.consumeProbe(&reply))
 			l.receiveReplies()
 		}
 		require.Equal(t, 2, strings.Count(s.logged(), "event=path-"))
@@ -331,24 +331,24 @@ func TestProbesOfBothFamilies(t *testing.T) {
 		require.Equal(t, map[string][]PathStatus{"b": {
 			{"game", addrPorts("192.0.2.7:99")[0], true, dpr.L2, ""}, {"web", at[0], true, dpr.L2, ""}, {"web", at[1], true, dpr.L2, ""},
 		}}, n.Status().Paths)
-		client := bare(at[2], netip.AddrPortFrom(at[0].Addr(), probeport.First), header.SYN, 0)
-		require.False(t, l.heard(&client))
+		client := emptySegment(at[2], netip.AddrPortFrom(at[0].Addr(), probeport.First), header.SYN, 0)
+		require.False(t, l.consumeProbe(&client))
 		to := netip.AddrPortFrom(n.cfg.Addr, probeport.First)
-		datagram, malformed := dprtest.UDP(at[0], to, dprtest.Options{}), bare(at[0], to, header.ACK, 0)
+		datagram, malformed := dprtest.UDP(at[0], to, dprtest.Options{}), emptySegment(at[0], to, header.ACK, 0)
 		malformed.Bytes()[header.IPv4Len+12] = 0 // the length of the TCP header
-		require.False(t, l.heard(&malformed))
-		require.False(t, l.heard(&dpr.Packet{Buf: datagram, Len: len(datagram)}))
+		require.False(t, l.consumeProbe(&malformed))
+		require.False(t, l.consumeProbe(&dpr.Packet{Buf: datagram, Len: len(datagram)}))
 	})
 }
 
 func TestNewPathIsProbedOften(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		n.prober.on = true
-		ctx, cancel := context.WithTimeout(t.Context(), 5*probeSoon/2)
+		n.prober.enabled = true
+		ctx, cancel := context.WithTimeout(t.Context(), 5*fastProbeInterval/2)
 		defer cancel()
-		<-n.prober.peers
+		<-n.prober.peersChanged
 		require.NoError(t, n.probeLoop.run(ctx))
-		require.Len(t, s.sent, 3*len(ways))
+		require.Len(t, s.sent, 3*len(candidateModes))
 	})
 }
 
@@ -357,8 +357,8 @@ func TestNewAddressAwaitsItsProbe(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		b, web := n.wiring.peers["b"], &n.current.Load().Services[0]
 		b.Services = []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Frontends: ips("192.0.2.2", "192.0.2.12")}}
-		n.wiring.peers["b"], n.prober.on = b, true
-		n.prober.follow(n.probeLoop.targets())
+		n.wiring.peers["b"], n.prober.enabled = b, true
+		n.prober.setTargets(n.probeLoop.listTargets())
 		for _, x := range n.prober.paths {
 			if x.key.frontend == n.cfg.Addr {
 				x.why = ""

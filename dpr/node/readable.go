@@ -21,52 +21,52 @@ func (s Status) MarshalJSON() ([]byte, error) {
 	for i := range s.Members {
 		names[loadinfo.HashHost(s.Members[i].ID)] = s.Members[i].ID
 	}
-	return json.Marshal(readable(reflect.ValueOf(s), names))
+	return json.Marshal(readableValue(reflect.ValueOf(s), names))
 }
 
-// readable returns what to marshal in place of v. The types themselves must still marshal as numbers,
+// readableValue returns what to marshal in place of v. The types themselves must still marshal as numbers,
 // because hosts exchange some of them in that form.
-func readable(v reflect.Value, names map[any]string) any {
-	switch said := v.Interface().(type) {
+func readableValue(v reflect.Value, names map[any]string) any {
+	switch value := v.Interface().(type) {
 	case time.Time:
-		return said
+		return value
 	case time.Duration:
-		return said.Round(time.Millisecond).String()
+		return value.Round(time.Millisecond).String()
 	case loadinfo.ServiceID, loadinfo.HostHash:
-		return cmp.Or(names[said], fmt.Sprintf("#%08x", said))
+		return cmp.Or(names[value], fmt.Sprintf("#%08x", value))
 	case fmt.Stringer:
-		return said.String()
+		return value.String()
 	}
 	switch v.Kind() {
 	case reflect.Struct:
-		var fields object
+		var fields orderedObject
 		for field, f := range v.Fields() {
 			empty := (f.Kind() == reflect.Slice || f.Kind() == reflect.Map) && f.Len() == 0
 			if unknown := f.CanFloat() && f.Float() < 0; !empty && !unknown {
-				fields = append(fields, map[string]any{field.Name: readable(f, names)})
+				fields = append(fields, map[string]any{field.Name: readableValue(f, names)})
 			}
 		}
 		return fields
 	case reflect.Map:
 		items := make(map[string]any)
 		for key, item := range v.Seq2() {
-			items[fmt.Sprint(key)] = readable(item, names)
+			items[fmt.Sprint(key)] = readableValue(item, names)
 		}
 		return items
 	case reflect.Slice:
 		items := []any{}
 		for _, item := range v.Seq2() {
-			items = append(items, readable(item, names))
+			items = append(items, readableValue(item, names))
 		}
 		return items
 	}
 	return v.Interface()
 }
 
-// An object is a JSON object that keeps its fields in order. Each map holds one of them.
-type object []map[string]any
+// An orderedObject is a JSON object that keeps its fields in order. Each map holds one of them.
+type orderedObject []map[string]any
 
-func (o object) MarshalJSON() ([]byte, error) {
+func (o orderedObject) MarshalJSON() ([]byte, error) {
 	var fields []string
 	for _, field := range o {
 		text, err := json.Marshal(field)

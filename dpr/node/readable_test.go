@@ -30,20 +30,20 @@ func TestStatusIsReadable(t *testing.T) {
 		Paths:         map[string][]node.PathStatus{"b": {{}}},
 	})
 	require.NoError(t, err)
-	var said struct {
+	var decoded struct {
 		ID, State, Drain string
 		Members          []struct{ Node, State, Age string }
 		Engine           struct{ Flows map[string]int }
 		MTU              map[string]int
 	}
-	require.NoError(t, json.Unmarshal(text, &said))
-	require.Equal(t, "a \"b\"\x01", said.ID)
-	require.Equal(t, "draining", said.State)
-	require.Equal(t, "take nothing", said.Drain)
-	require.Equal(t, "10.0.0.2:6080", said.Members[0].Node)
-	require.Equal(t, (394 * time.Millisecond).String(), said.Members[0].Age)
-	require.Equal(t, map[string]int{"established": 3}, said.Engine.Flows)
-	require.Equal(t, map[string]int{"b": 1456}, said.MTU)
+	require.NoError(t, json.Unmarshal(text, &decoded))
+	require.Equal(t, "a \"b\"\x01", decoded.ID)
+	require.Equal(t, "draining", decoded.State)
+	require.Equal(t, "take nothing", decoded.Drain)
+	require.Equal(t, "10.0.0.2:6080", decoded.Members[0].Node)
+	require.Equal(t, (394 * time.Millisecond).String(), decoded.Members[0].Age)
+	require.Equal(t, map[string]int{"established": 3}, decoded.Engine.Flows)
+	require.Equal(t, map[string]int{"b": 1456}, decoded.MTU)
 
 	number, err := json.Marshal(dpr.Established)
 	require.NoError(t, err)

@@ -35,7 +35,7 @@ import (
 //
 // On Linux, a node from Open must be reconfigured in the network namespace that it was opened in.
 func (n *Node) Reconfigure(cfg Config) error {
-	cfg.Logger, cfg.names = n.cfg.Logger, n.cfg.names
+	cfg.Logger, cfg.resolver = n.cfg.Logger, n.cfg.resolver
 	if len(cfg.NAT.Sources) == 0 {
 		cfg.NAT.Sources = n.cfg.NAT.Sources
 	}
@@ -46,21 +46,21 @@ func (n *Node) Reconfigure(cfg Config) error {
 	if err != nil {
 		return err
 	}
-	cfg.resolve(context.Background(), resolveTime)
+	cfg.resolvePeerNames(context.Background(), resolveTimeout)
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.ended {
 		return errors.New("node: Reconfigure after Run has ended: make another node")
 	}
 	old := n.current.Load()
-	if err := cfg.follows(&old.Config); err != nil {
+	if err := cfg.validateChange(&old.Config); err != nil {
 		return fmt.Errorf("node: %w", err)
 	}
-	next, err := n.usage.successor(old, cfg)
+	next, err := n.usage.nextSetup(old, cfg)
 	if err != nil {
 		return err
 	}
-	return n.replace(old, next)
+	return n.replaceSetup(old, next)
 }
 
 // Validate checks the configuration as far as possible without opening a node. It does not check that
@@ -80,11 +80,11 @@ func (c Config) Validate() error {
 	if err := errors.Join(c.NAT.Validate(), (dpr.Config{Services: s.endpoints(), MaxFlows: c.MaxFlows, Timeouts: c.Timeouts}).Validate()); err != nil {
 		return err
 	}
-	return loadinfo.NewTable(loadinfo.TableConfig{}).SetSelf(s.self())
+	return loadinfo.NewTable(loadinfo.TableConfig{}).SetSelf(s.ownReport())
 }
 
-// follows returns an error if a running node cannot switch from the old configuration to this one.
-func (c *Config) follows(old *Config) error {
+// validateChange returns an error if a running node cannot switch from the old configuration to this one.
+func (c *Config) validateChange(old *Config) error {
 	for _, f := range []struct {
 		name     string
 		was, now any
@@ -94,7 +94,7 @@ func (c *Config) follows(old *Config) error {
 		{"Addr", old.Addr, c.Addr},
 		{"TunnelPort", old.TunnelPort, c.TunnelPort},
 		{"ReportPort", old.ReportPort, c.ReportPort},
-		{"Transport", old.carrier(), c.carrier()},
+		{"Transport", old.transportName(), c.transportName()},
 		{"Interface", old.Interface, c.Interface},
 		{"Interfaces", old.Interfaces, c.Interfaces},
 		{"Period", old.Period, c.Period},
@@ -116,7 +116,7 @@ func (c *Config) follows(old *Config) error {
 	if !sameTUN(old.TUN, c.TUN) {
 		return setting.Errorf("TUN", "cannot change while the node runs: restart it")
 	}
-	return c.keysFollow(old)
+	return c.validateKeyChange(old)
 }
 
 // sameTUN compares names, since the values need not be comparable, and are in use.
@@ -130,49 +130,49 @@ func natPorts(n dpr.NAT) string {
 	return fmt.Sprintf("%d-%d", first, last)
 }
 
-// carrier names the report transport, for error messages.
-func (c *Config) carrier() string {
+// transportName names the report transport, for error messages.
+func (c *Config) transportName() string {
 	if c.Transport != nil {
 		return "custom"
 	}
 	return "broadcast"
 }
 
-// replace applies the next setup, and rolls back to the old one if any part rejects it.
-func (n *Node) replace(old, next *setup) error {
+// replaceSetup applies the next setup, and rolls back to the old one if any part rejects it.
+func (n *Node) replaceSetup(old, next *setup) error {
 	if !reflect.DeepEqual(next.endpoints(), old.endpoints()) { // an address that this host has lost must not block other changes
 		for _, s := range next.endpoints() {
 			if err := n.host.Network.CheckServices([]dpr.Service{s}); err != nil {
-				return fmt.Errorf("node: %w", setting.Within(next.fieldOf(s.Name), err))
+				return fmt.Errorf("node: %w", setting.Within(next.serviceField(s.Name), err))
 			}
 		}
 	}
-	if err := n.apply(next); err != nil {
-		return errors.Join(err, n.apply(old))
+	if err := n.applySetup(next); err != nil {
+		return errors.Join(err, n.applySetup(old))
 	}
 	n.current.Store(next)
 	signal(n.monitor.changed)
-	n.choose(time.Now())
+	n.updatePickers(time.Now())
 	return nil
 }
 
-// fieldOf returns the path of a service's field, or of the whole list if the service is not in it.
-func (c *Config) fieldOf(service string) string {
+// serviceField returns the path of a service's field, or of the whole list if the service is not in it.
+func (c *Config) serviceField(service string) string {
 	if i := slices.IndexFunc(c.Services, func(s Service) bool { return s.Name == service }); i >= 0 {
 		return setting.Item("Services", i)
 	}
 	return "Services"
 }
 
-// apply passes a setup to all parts. It is idempotent. Steps that can fail come before those that peers
+// applySetup passes a setup to all parts. It is idempotent. Steps that can fail come before those that peers
 // can see.
-func (n *Node) apply(s *setup) error {
-	n.host.Network.SetFrontends(s.dialled())
+func (n *Node) applySetup(s *setup) error {
+	n.host.Network.SetFrontends(s.frontendAddrs())
 	n.checkAddrs(s)
 	if err := n.wire(s); err != nil {
 		return err
 	}
-	if err := n.countSockets(s); err != nil {
+	if err := n.attachCounters(s); err != nil {
 		return err
 	}
 	if err := n.engine.SetTimeouts(s.Timeouts); err != nil {
@@ -184,7 +184,7 @@ func (n *Node) apply(s *setup) error {
 	if err := n.setTargets(s); err != nil {
 		return err
 	}
-	return n.introduce(s)
+	return n.publishSelf(s)
 }
 
 // setKeys passes the keys to all parts but the datapath, which gets them from wire.
@@ -196,7 +196,7 @@ func (n *Node) setKeys(s *setup) error {
 	if err := n.host.Tunnel.SetKeys(tunnelKeys(s.Keys)...); err != nil {
 		return fmt.Errorf("node: %w", setting.Within("Keys", err))
 	}
-	n.reports.SetKeys(ring)
+	n.transport.SetKeys(ring)
 	n.notifier.SetKeys(ring)
 	return n.channel.SetKeys(ring)
 }
@@ -204,20 +204,20 @@ func (n *Node) setKeys(s *setup) error {
 // dropUnused drops former services and servers whose last connection has ended.
 func (n *Node) dropUnused() {
 	old := n.current.Load()
-	if len(old.former) == 0 && len(old.gone) == 0 {
+	if len(old.formerServices) == 0 && len(old.removedBackends) == 0 {
 		return
 	}
 	n.engine.Tick(time.Now()) // updates its connection counts
-	next := &setup{Config: old.Config, gone: n.usage.goneServers(old, old.NATBackends)}
-	for _, was := range old.former {
-		if n.usage.busy(was.Name) {
-			next.former = append(next.former, was)
+	next := &setup{Config: old.Config, removedBackends: n.usage.removedBackends(old, old.NATBackends)}
+	for _, was := range old.formerServices {
+		if n.usage.hasConns(was.Name) {
+			next.formerServices = append(next.formerServices, was)
 		}
 	}
-	if len(next.former) == len(old.former) && len(next.gone) == len(old.gone) {
+	if len(next.formerServices) == len(old.formerServices) && len(next.removedBackends) == len(old.removedBackends) {
 		return
 	}
-	if err := n.replace(old, next); err != nil {
+	if err := n.replaceSetup(old, next); err != nil {
 		n.cfg.Logger.Error("cannot remove former services and servers", "err", err)
 	}
 }

@@ -28,10 +28,10 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// handTo is a policy that hands every connection to the host of that name.
-type handTo string
+// redirectTo is a policy that hands every connection to the host of that name.
+type redirectTo string
 
-func (p handTo) Build(s *lb.Snapshot) lb.Picker {
+func (p redirectTo) Build(s *lb.Snapshot) lb.Picker {
 	i := slices.IndexFunc(s.Hosts, func(h lb.Host) bool { return h.ID == string(p) && h.Eligible() })
 	if i < 0 || s.Hosts[i].IsLocal() {
 		return policies.Stay{}.Build(s)
@@ -45,12 +45,12 @@ func (i sameHost) Pick(lb.Flow, time.Duration) lb.Choice {
 	return lb.Choice{Action: lb.Redirect, Host: int(i)}
 }
 
-// changingPeriod is short enough for a host to be declared dead after 12 seconds.
-const changingPeriod = 200 * time.Millisecond
+// testNodePeriod is short enough for a host to be declared dead after 12 seconds.
+const testNodePeriod = 200 * time.Millisecond
 
-// A changing is an in-memory node with two addresses. Its host captures the services last passed to
+// A testNode is an in-memory node with two addresses. Its host captures the services last passed to
 // Apply.
-type changing struct {
+type testNode struct {
 	datapath.EngineOnly
 	network.NopStack
 	*memoryHost
@@ -62,10 +62,10 @@ type changing struct {
 	refuse error // returned by the next change of services
 }
 
-// newChanging creates one numbered host of a cluster of the given size.
-func newChanging(t *testing.T, network *dprtest.Network, name string, number, hosts byte) *changing {
+// newTestNode creates one numbered host of a cluster of the given size.
+func newTestNode(t *testing.T, network *dprtest.Network, name string, number, hosts byte) *testNode {
 	t.Helper()
-	c := &changing{addrs: [2]netip.Addr{{}, netip.AddrFrom4([4]byte{198, 18, 2, number})}}
+	c := &testNode{addrs: [2]netip.Addr{{}, netip.AddrFrom4([4]byte{198, 18, 2, number})}}
 	c.addrs[0] = netip.AddrFrom4([4]byte{198, 18, 0, number})
 	stack := newStack(network, name, c.addrs[0], c.captures)
 	tunnel, err := stack.ListenPacket(netip.AddrPortFrom(c.addrs[0], gue.Port))
@@ -83,7 +83,7 @@ func newChanging(t *testing.T, network *dprtest.Network, name string, number, ho
 		Services: []node.Service{{Name: "web", Port: 80, PortEnd: 81, Addrs: c.addrs[:1]}},
 		NAT:      dpr.NAT{Sources: c.addrs[:1]},
 		Keys:     []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}},
-		Period:   changingPeriod,
+		Period:   testNodePeriod,
 		// Peers do not reach it at its second address.
 		AliasPrefixes: []netip.Prefix{netip.MustParsePrefix("198.18.0.0/16")},
 	}
@@ -95,14 +95,14 @@ func newChanging(t *testing.T, network *dprtest.Network, name string, number, ho
 	require.NoError(t, err)
 	n, err := node.New(c.cfg, node.Host{
 		Device: stack.TUN(), Replies: stack.Sender(), Tunnel: uplink, Reports: conn, Listener: ln, Dial: c.dial,
-	}.On(c))
+	}.WithSystem(c))
 	require.NoError(t, err)
 	c.node = n
 	return c
 }
 
 // Abort implements datapath.Datapath.
-func (c *changing) Abort(lost []netip.Addr) (int, error) {
+func (c *testNode) Abort(lost []netip.Addr) (int, error) {
 	flows, err := c.ServedFlows(lost, nil)
 	return c.stack.Abort(func(own, remote netip.AddrPort) bool {
 		return slices.ContainsFunc(flows, func(f enginectl.Flow) bool { return f.Inner == dpr.FlowKey{Client: remote, Frontend: own} })
@@ -110,7 +110,7 @@ func (c *changing) Abort(lost []netip.Addr) (int, error) {
 }
 
 // Apply implements datapath.Datapath.
-func (c *changing) Apply(s datapath.State) (err error) {
+func (c *testNode) Apply(s datapath.State) (err error) {
 	c.mu.Lock()
 	if !reflect.DeepEqual(c.served, s.Services) {
 		err, c.refuse = c.refuse, nil
@@ -120,13 +120,13 @@ func (c *changing) Apply(s datapath.State) (err error) {
 	return err
 }
 
-func (c *changing) services() []dpr.Service {
+func (c *testNode) services() []dpr.Service {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.served
 }
 
-func (c *changing) captures(pkt []byte, leaving bool) bool {
+func (c *testNode) captures(pkt []byte, leaving bool) bool {
 	var h header.Packet
 	if !leaving && h.Parse(pkt) == header.OK && h.SrcPort == 8080 { // from a server without a router
 		return true
@@ -137,7 +137,7 @@ func (c *changing) captures(pkt []byte, leaving bool) bool {
 }
 
 // echo serves ports until the test ends. It sends the host's name, and then echoes the client's data.
-func (c *changing) echo(t *testing.T, ports ...uint16) {
+func (c *testNode) echo(t *testing.T, ports ...uint16) {
 	for _, port := range ports {
 		ln, err := c.stack.Listen(port)
 		require.NoError(t, err)
@@ -162,7 +162,7 @@ func (c *changing) echo(t *testing.T, ports ...uint16) {
 // pair is two hosts and a client. a hands everything to b.
 type pair struct {
 	t       *testing.T
-	a, b    *changing
+	a, b    *testNode
 	dial    func(context.Context, netip.AddrPort) (net.Conn, error)
 	network *dprtest.Network
 }
@@ -170,7 +170,7 @@ type pair struct {
 func newPair(t *testing.T) *pair {
 	ctx, cancel := context.WithCancel(context.Background())
 	network := dprtest.NewNetwork(1)
-	p := &pair{t: t, network: network, a: newChanging(t, network, "a", 1, 2), b: newChanging(t, network, "b", 2, 2)}
+	p := &pair{t: t, network: network, a: newTestNode(t, network, "a", 1, 2), b: newTestNode(t, network, "b", 2, 2)}
 	client := newStack(network, "client", netip.MustParseAddr("198.18.0.101"), nil)
 	var running sync.WaitGroup
 	for _, run := range []func(context.Context) error{
@@ -191,7 +191,7 @@ func newPair(t *testing.T) *pair {
 		return client.Dial(ctx, netip.AddrPort{}, to)
 	}
 	p.await("both are up", func() bool { return p.a.knows("b") && p.b.knows("a") })
-	p.a.cfg.Services[0].Policy, p.b.cfg.Services[0].Policy = handTo("b"), policies.Stay{}
+	p.a.cfg.Services[0].Policy, p.b.cfg.Services[0].Policy = redirectTo("b"), policies.Stay{}
 	p.reconfigure(p.a)
 	p.reconfigure(p.b)
 	return p
@@ -202,7 +202,7 @@ func (p *pair) await(what string, condition func() bool) {
 	require.Eventually(p.t, condition, time.Minute, time.Millisecond, what)
 }
 
-func (p *pair) reconfigure(c *changing) {
+func (p *pair) reconfigure(c *testNode) {
 	p.t.Helper()
 	require.NoError(p.t, c.node.Reconfigure(c.cfg))
 }
@@ -239,7 +239,7 @@ func (p *pair) redirected(port uint16) (c *connection) {
 	return c
 }
 
-func (c *connection) works() {
+func (c *connection) requireEcho() {
 	c.t.Helper()
 	_, err := io.WriteString(c, "hello")
 	require.NoError(c.t, err)
@@ -254,40 +254,40 @@ func (c *connection) works() {
 func TestReconfigureKeepsConnections(t *testing.T) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
-		change func(c *changing)
-		given  bool // port 80 is removed
+		change  func(c *testNode)
+		removed bool // port 80 is removed
 	}{
-		"port moves":          {func(c *changing) { c.cfg.Services[0].Port, c.cfg.Services[0].PortEnd = 443, 0 }, true},
-		"range shrinks":       {func(c *changing) { c.cfg.Services[0].Port = 81 }, true},
-		"range grows":         {func(c *changing) { c.cfg.Services[0].PortEnd = 82 }, false},
-		"addresses change":    {func(c *changing) { c.cfg.Services[0].Addrs = c.addrs[1:] }, true},
-		"addresses come":      {func(c *changing) { c.cfg.Services[0].Addrs = c.addrs[:] }, false},
-		"service goes":        {func(c *changing) { c.cfg.Services = []node.Service{{Name: "other", Port: 443, Addrs: c.addrs[:1]}} }, true},
-		"service comes":       {func(c *changing) { c.cfg.Services = append(c.cfg.Services, node.Service{Name: "b", Port: 443}) }, false},
-		"policy changes":      {func(c *changing) { c.cfg.Services[0].Policy = policies.Stay{} }, false},
-		"weight":              {func(c *changing) { c.cfg.Weight = new(0) }, false},
-		"weight of a service": {func(c *changing) { c.cfg.Services[0].Weight = new(7) }, false},
-		"timeouts":            {func(c *changing) { c.cfg.Timeouts.Established = time.Hour }, false},
-		"reports": {func(c *changing) {
+		"port moves":          {func(c *testNode) { c.cfg.Services[0].Port, c.cfg.Services[0].PortEnd = 443, 0 }, true},
+		"range shrinks":       {func(c *testNode) { c.cfg.Services[0].Port = 81 }, true},
+		"range grows":         {func(c *testNode) { c.cfg.Services[0].PortEnd = 82 }, false},
+		"addresses change":    {func(c *testNode) { c.cfg.Services[0].Addrs = c.addrs[1:] }, true},
+		"addresses come":      {func(c *testNode) { c.cfg.Services[0].Addrs = c.addrs[:] }, false},
+		"service goes":        {func(c *testNode) { c.cfg.Services = []node.Service{{Name: "other", Port: 443, Addrs: c.addrs[:1]}} }, true},
+		"service comes":       {func(c *testNode) { c.cfg.Services = append(c.cfg.Services, node.Service{Name: "b", Port: 443}) }, false},
+		"policy changes":      {func(c *testNode) { c.cfg.Services[0].Policy = policies.Stay{} }, false},
+		"weight":              {func(c *testNode) { c.cfg.Weight = new(0) }, false},
+		"weight of a service": {func(c *testNode) { c.cfg.Services[0].Weight = new(7) }, false},
+		"timeouts":            {func(c *testNode) { c.cfg.Timeouts.Established = time.Hour }, false},
+		"reports": {func(c *testNode) {
 			c.cfg.Peers = []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:6082"), netip.MustParseAddrPort("198.18.0.1:6082")}
 		}, false},
-		"a key comes":   {func(c *changing) { c.cfg.Keys = append(c.cfg.Keys, loadinfo.Key{ID: 2, Secret: make([]byte, 16)}) }, false},
-		"alias allowed": {func(c *changing) { c.cfg.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("198.18.0.0/16")} }, false},
+		"a key comes":   {func(c *testNode) { c.cfg.Keys = append(c.cfg.Keys, loadinfo.Key{ID: 2, Secret: make([]byte, 16)}) }, false},
+		"alias allowed": {func(c *testNode) { c.cfg.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("198.18.0.0/16")} }, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel() // most of it is waiting for reports
 			p := newPair(t)
 			open := p.redirected(80)
-			for _, c := range []*changing{p.a, p.b} {
+			for _, c := range []*testNode{p.a, p.b} {
 				tt.change(c)
 				p.reconfigure(c)
-				open.works()
+				open.requireEcho()
 			}
-			former := func(c *changing) bool {
+			former := func(c *testNode) bool {
 				return slices.ContainsFunc(c.services(), func(s dpr.Service) bool { return s.Removed })
 			}
-			require.Equal(t, tt.given, former(p.a) && former(p.b))
-			if name == "weight" || name == "policy changes" || tt.given {
+			require.Equal(t, tt.removed, former(p.a) && former(p.b))
+			if name == "weight" || name == "policy changes" || tt.removed {
 				p.await("new connections stay", func() bool {
 					c := p.connect(p.a.addrs[0], 80)
 					c.Close()
@@ -296,9 +296,9 @@ func TestReconfigureKeepsConnections(t *testing.T) {
 			} else {
 				p.redirected(80)
 			}
-			open.works()
+			open.requireEcho()
 			require.NoError(t, open.Close())
-			if tt.given {
+			if tt.removed {
 				p.await("a has forgotten", func() bool { return !former(p.a) })
 			}
 		})
@@ -340,7 +340,7 @@ func TestReconfigureRefuses(t *testing.T) {
 		change(&cfg)
 		require.ErrorContains(t, p.a.node.Reconfigure(cfg), want)
 		require.Equal(t, was, p.a.services(), want)
-		open.works()
+		open.requireEcho()
 		p.redirected(80)
 	}
 }
@@ -375,15 +375,15 @@ func TestReconfigureTellsTheCluster(t *testing.T) {
 		members := p.a.node.Status().Members
 		return members[slices.IndexFunc(members, func(m loadinfo.Member) bool { return m.ID == "b" })]
 	}
-	boot := seen().Incarnation
+	incarnation := seen().Incarnation
 	p.await("a knows", func() bool {
 		m := seen()
 		return m.State == loadinfo.Draining && m.Weight == 5 && m.Services[0].Weight == 7
 	})
-	require.Equal(t, boot, seen().Incarnation, "it is the same life")
+	require.Equal(t, incarnation, seen().Incarnation, "it is the same life")
 	p.b.node.Drain(0)
 	for _, ids := range [][]uint8{{1, 2}, {2, 1}, {2}} {
-		for _, c := range []*changing{p.a, p.b} {
+		for _, c := range []*testNode{p.a, p.b} {
 			c.cfg.Keys = nil
 			for _, id := range ids {
 				c.cfg.Keys = append(c.cfg.Keys, loadinfo.Key{ID: id, Secret: make([]byte, 30+id)})
@@ -396,9 +396,9 @@ func TestReconfigureTellsTheCluster(t *testing.T) {
 			}
 			p.reconfigure(c)
 		}
-		heard := func(c *changing) uint64 { return c.node.Status().Reports.Accepted }
-		ofA, ofB := heard(p.a), heard(p.b)
-		p.await("they hear each other", func() bool { return heard(p.a) > ofA+1 && heard(p.b) > ofB+1 })
+		accepted := func(c *testNode) uint64 { return c.node.Status().Reports.Accepted }
+		ofA, ofB := accepted(p.a), accepted(p.b)
+		p.await("they hear each other", func() bool { return accepted(p.a) > ofA+1 && accepted(p.b) > ofB+1 })
 		p.redirected(80)
 	}
 	require.Zero(t, p.a.node.Status().Reports.UnknownKey)
@@ -427,16 +427,16 @@ func TestAliasPrefixesChange(t *testing.T) {
 }
 
 // A host that is only devices and sockets reaches a server without a router, too.
-func TestServerWithoutARouter(t *testing.T) {
+func TestNATBackendInMemory(t *testing.T) {
 	t.Parallel()
 	p := newPair(t)
 	at := netip.MustParseAddrPort("198.18.0.50:8080")
-	plain := &changing{memoryHost: &memoryHost{stack: newStack(p.network, "s", at.Addr(), nil)}, cfg: node.Config{ID: "s"}}
+	backend := &testNode{memoryHost: &memoryHost{stack: newStack(p.network, "s", at.Addr(), nil)}, cfg: node.Config{ID: "s"}}
 	var running sync.WaitGroup
-	running.Go(func() { plain.stack.Run(t.Context()) })
+	running.Go(func() { backend.stack.Run(t.Context()) })
 	t.Cleanup(running.Wait)
-	plain.echo(t, at.Port())
-	p.a.cfg.Services = []node.Service{{Name: "web", Port: 80, Addrs: p.a.addrs[:1], Policy: handTo("s")}}
+	backend.echo(t, at.Port())
+	p.a.cfg.Services = []node.Service{{Name: "web", Port: 80, Addrs: p.a.addrs[:1], Policy: redirectTo("s")}}
 	p.a.cfg.NATBackends = []node.NATBackend{{ID: "s", Services: map[string][]netip.AddrPort{"web": {at}}}}
 	p.reconfigure(p.a)
 	p.await("s serves", func() bool { return p.connect(p.a.addrs[0], 80).served == "s" })

@@ -121,10 +121,10 @@ func TestOpenWithoutCapabilities(t *testing.T) {
 		{"enough", []uintptr{files, unix.CAP_NET_ADMIN, unix.CAP_NET_RAW, unix.CAP_BPF, unix.CAP_PERFMON}, []string{ready}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			said := a.unprivileged(t, c.caps)
-			t.Log(said)
+			output := a.unprivileged(t, c.caps)
+			t.Log(output)
 			for _, word := range c.words {
-				require.Contains(t, said, word)
+				require.Contains(t, output, word)
 			}
 			requireSame(t, before, dump(t, a.Host))
 		})

@@ -48,19 +48,19 @@ func Remove(cfg Config) error {
 		return fmt.Errorf("node: %w", err)
 	}
 	left, _ := bpf.ReadLeftovers(cfg.Pin) // there are other ways to find the peers
-	cfg.resolve(context.Background(), resolveTime)
-	untold := cfg.retire(left.Peers)
-	if err := errors.Join(bpf.Remove(cfg.Pin), userspace.Remove()); err != nil || untold == nil {
+	cfg.resolvePeerNames(context.Background(), resolveTimeout)
+	notifyErr := cfg.notifyPeers(left.Peers)
+	if err := errors.Join(bpf.Remove(cfg.Pin), userspace.Remove()); err != nil || notifyErr == nil {
 		return err
 	}
 	return fmt.Errorf("%w: if the cluster has other hosts, make one of them forget this one (\"carom forget %s\"), or they may take over its addresses: %w",
-		ErrNoPeerNotified, cfg.ID, untold)
+		ErrNoPeerNotified, cfg.ID, notifyErr)
 }
 
-// retire tells the peers that this host has left for good. They cannot find that out, since its kernel
+// notifyPeers tells the peers that this host has left for good. They cannot find that out, since its kernel
 // keeps answering, and later it looks like any host that has failed. It succeeds if one was told, or if
 // there can be none.
-func (c *Config) retire(pinned []dpr.Peer) error {
+func (c *Config) notifyPeers(pinned []dpr.Peer) error {
 	ring, err := c.keyring()
 	if err != nil {
 		return err
@@ -83,23 +83,23 @@ func (c *Config) retire(pinned []dpr.Peer) error {
 		return err
 	}
 	defer channel.CloseIdleConnections()
-	peers, unheard := c.findPeers(ring, pinned)
-	errs, telling := make([]error, len(peers)), sync.WaitGroup{}
+	peers, discoveryErr := c.findPeers(ring, pinned)
+	errs, calls := make([]error, len(peers)), sync.WaitGroup{}
 	for i, to := range peers {
-		telling.Go(func() { errs[i] = channel.Call(context.Background(), to, askLeave, nil, nil) })
+		calls.Go(func() { errs[i] = channel.Call(context.Background(), to, pathRetire, nil, nil) })
 	}
-	telling.Wait()
+	calls.Wait()
 	if slices.Contains(errs, nil) {
 		return nil
 	}
-	return errors.Join(append(errs, unheard)...)
+	return errors.Join(append(errs, discoveryErr)...)
 }
 
 // findPeers returns the peers that are listed, pinned or heard. The error says why there may be others.
 func (c *Config) findPeers(ring *loadinfo.Keyring, pinned []dpr.Peer) (peers []control.Target, err error) {
 	ids, networks := map[netip.Addr]string{}, network.Prefixes()
 	unlisted := c.Transport != nil || len(c.Keys) > 0 || c.AcceptUnlisted // whether peers need not be listed
-	for _, to := range c.listed() {
+	for _, to := range c.listedPeers() {
 		if a := to.Addr().Unmap(); !a.IsMulticast() && !network.IsBroadcast(a, networks) {
 			ids[a] = ""
 		}
@@ -108,9 +108,9 @@ func (c *Config) findPeers(ring *loadinfo.Keyring, pinned []dpr.Peer) (peers []c
 		ids[p.Node.Addr()] = p.Name
 	}
 	if unlisted {
-		var heard []loadinfo.Member
-		heard, err = c.hearPeers(ring)
-		for _, m := range heard {
+		var discovered []loadinfo.Member
+		discovered, err = c.discoverPeers(ring)
+		for _, m := range discovered {
 			ids[m.Node.Addr()] = m.ID
 		}
 	}
@@ -122,38 +122,38 @@ func (c *Config) findPeers(ring *loadinfo.Keyring, pinned []dpr.Peer) (peers []c
 }
 
 const (
-	// Remove waits hearPeriods and hearTime for the first report.
-	hearPeriods = 6
-	hearTime    = 2 * time.Second
-	// joinTime is added for a Config.Transport. If this host is the only seed of its gossip, it must wait
+	// Remove waits discoveryPeriods and discoveryTime for the first report.
+	discoveryPeriods = 6
+	discoveryTime    = 2 * time.Second
+	// transportJoinTime is added for a Config.Transport. If this host is the only seed of its gossip, it must wait
 	// until the others look for it, which they do every 15 s.
-	joinTime = 20 * time.Second
-	// morePeriods is how long it then waits for the reports of the other hosts.
-	morePeriods = 2
+	transportJoinTime = 20 * time.Second
+	// extraPeriods is how long it then waits for the reports of the other hosts.
+	extraPeriods = 2
 )
 
 var errNoReports = errors.New("no reports have arrived")
 
-// hearPeers listens to the reports for a few periods, and returns the other hosts that make them.
-func (c *Config) hearPeers(ring *loadinfo.Keyring) ([]loadinfo.Member, error) {
-	board := loadinfo.NewTable(loadinfo.TableConfig{Period: c.Period, MaxHosts: maxPeers, Admits: c.admits})
+// discoverPeers listens to the reports for a few periods, and returns the other hosts that make them.
+func (c *Config) discoverPeers(ring *loadinfo.Keyring) ([]loadinfo.Member, error) {
+	table := loadinfo.NewTable(loadinfo.TableConfig{Period: c.Period, MaxHosts: maxPeers, Admits: c.admits})
 	// A transport may have to speak in order to hear. Nodes ignore a host that has no address, whereas a
 	// report with this host's ID and address would look like its return.
-	if err := board.SetSelf(loadinfo.Self{Cluster: c.Cluster, ID: "(a host that retires)", State: loadinfo.Draining}); err != nil {
+	if err := table.SetSelf(loadinfo.Self{Cluster: c.Cluster, ID: "(a host that retires)", State: loadinfo.Draining}); err != nil {
 		return nil, err
 	}
-	transport, err := c.openListening(board, ring)
+	transport, err := c.openReceiveOnly(table, ring)
 	if err != nil {
 		return nil, err
 	}
 	peers := func() []loadinfo.Member {
-		return slices.DeleteFunc(board.Members(time.Now()), func(m loadinfo.Member) bool { return !m.Node.IsValid() || m.Node.Addr() == c.Addr })
+		return slices.DeleteFunc(table.Members(time.Now()), func(m loadinfo.Member) bool { return !m.Node.IsValid() || m.Node.Addr() == c.Addr })
 	}
-	changes, unsubscribe := board.Subscribe()
+	changes, unsubscribe := table.Subscribe()
 	defer unsubscribe()
-	limit := hearPeriods*c.Period + hearTime
+	limit := discoveryPeriods*c.Period + discoveryTime
 	if c.Transport != nil {
-		limit += joinTime
+		limit += transportJoinTime
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	var waiting sync.WaitGroup
@@ -167,29 +167,29 @@ func (c *Config) hearPeers(ring *loadinfo.Keyring) ([]loadinfo.Member, error) {
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(morePeriods * c.Period):
+		case <-time.After(extraPeriods * c.Period):
 		}
 	})
 	err = transport.Run(ctx)
 	cancel()
 	waiting.Wait()
-	heard := peers()
-	if err == nil && len(heard) == 0 {
+	discovered := peers()
+	if err == nil && len(discovered) == 0 {
 		err = errNoReports
 	}
-	return heard, err
+	return discovered, err
 }
 
-// openListening opens the transport of reports for a host that only listens.
-func (c *Config) openListening(board *loadinfo.Table, ring *loadinfo.Keyring) (loadinfo.Transport, error) {
+// openReceiveOnly opens the transport of reports for a host that only listens.
+func (c *Config) openReceiveOnly(table *loadinfo.Table, ring *loadinfo.Keyring) (loadinfo.Transport, error) {
 	if c.Transport != nil {
-		return c.openTransport(board, ring, nil)
+		return c.openTransport(table, ring, nil)
 	}
-	conn, err := loadinfo.Listen(netip.AddrPortFrom(reportAddr(c.Addr), c.ReportPort))
+	conn, err := loadinfo.Listen(netip.AddrPortFrom(reportListenAddr(c.Addr), c.ReportPort))
 	if err != nil {
 		return nil, fmt.Errorf("node: %w", setting.Errorf("ReportPort", "%d: %w", c.ReportPort, err))
 	}
-	transport, err := c.openTransport(board, ring, readOnlySocket{conn})
+	transport, err := c.openTransport(table, ring, readOnlySocket{conn})
 	if err != nil {
 		return nil, errors.Join(err, conn.Close())
 	}

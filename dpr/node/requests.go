@@ -17,22 +17,22 @@ import (
 )
 
 const (
-	// syncLimit is how long one sync may take. Ten thousand connections take a tenth of a second.
-	syncLimit = 2 * time.Second
-	// verifyEvery is the retry interval for a host that does not confirm its report. It may not have heard of
+	// syncTimeout is how long one sync may take. Ten thousand connections take a tenth of a second.
+	syncTimeout = 2 * time.Second
+	// verifyRetryInterval is the retry interval for a host that does not confirm its report. It may not have heard of
 	// this one yet.
-	verifyEvery = 100 * time.Millisecond
+	verifyRetryInterval = 100 * time.Millisecond
 )
 
 // startRequests starts the I/O that the machine has asked for. Each result becomes an event.
 func (l *loop) startRequests(queries flowsByPeer) {
 	out := l.view.Load().cluster
 	var held question
-	if slices.ContainsFunc(l.unsent, func(r cluster.Request) bool { return r.Kind == cluster.Sync && len(r.Addrs) > 0 }) {
+	if slices.ContainsFunc(l.pendingRequests, func(r cluster.Request) bool { return r.Kind == cluster.Sync && len(r.Addrs) > 0 }) {
 		held = l.collectHeld(out.Hold)
-		held = slices.Clone(held[max(len(held)-maxQuestions, 0):])
+		held = slices.Clone(held[max(len(held)-maxQueryFlows, 0):])
 	}
-	for _, r := range l.unsent {
+	for _, r := range l.pendingRequests {
 		host := loadinfo.Member{ID: r.Peer, Node: r.Node}
 		if p := out.Peer(r.Peer); p != nil && p.Node == r.Node {
 			host = *p.Member
@@ -42,13 +42,13 @@ func (l *loop) startRequests(queries flowsByPeer) {
 			peer := enginectl.Of(l.engine).PeerID(r.Peer)
 			flows, queries[peer] = queries[peer], nil
 		}
-		l.calls.Go(func() { _ = l.post(l.ctx, l.perform(l.ctx, r, &host, flows, held)) }) // it fails when the loop has ended
+		l.calls.Go(func() { _ = l.postEvent(l.ctx, l.performRequest(l.ctx, r, &host, flows, held)) }) // it fails when the loop has ended
 	}
-	l.unsent = nil
+	l.pendingRequests = nil
 }
 
-// perform makes a request, and returns its result. flows are those of QueryFlows, and held those of Sync.
-func (n *Node) perform(ctx context.Context, r cluster.Request, host *loadinfo.Member, flows []enginectl.Query, held question) cluster.Event {
+// performRequest makes a request, and returns its result. flows are those of QueryFlows, and held those of Sync.
+func (n *Node) performRequest(ctx context.Context, r cluster.Request, host *loadinfo.Member, flows []enginectl.Query, held question) cluster.Event {
 	e := cluster.Event{Request: r}
 	switch r.Kind {
 	case cluster.Ping:
@@ -63,12 +63,12 @@ func (n *Node) perform(ctx context.Context, r cluster.Request, host *loadinfo.Me
 			n.fetchTemplates(ctx, host, r.Addrs)
 		}
 	case cluster.QueryFlows:
-		_, e.OK = n.confirmer.confirmWith(ctx, host, flows)
+		_, e.OK = n.querier.queryPeer(ctx, host, flows)
 	case cluster.FetchHoldings:
 		e.OK = n.fetchHoldings(ctx, host)
 	case cluster.Verify:
 		pinned, err := n.verify(ctx, host, r.Report.Incarnation)
-		e.OK, e.Refused, e.Pinned = err == nil, errors.Is(err, errFormerLife), pinned
+		e.OK, e.Refused, e.Pinned = err == nil, errors.Is(err, errOtherIncarnation), pinned
 		if err != nil && ctx.Err() == nil {
 			n.logUnverified(host, err)
 		}
@@ -89,24 +89,24 @@ func (n *Node) ping(ctx context.Context, node netip.AddrPort) (responded, refuse
 	return err == nil || refused, refused
 }
 
-var errFormerLife = errors.New("the report is from a different run of that host's router")
+var errOtherIncarnation = errors.New("the report is from a different run of that host's router")
 
 // verify asks a host whether its router is the one that started at boot. If it is not, or does not respond,
 // the call lasts until its timeout, which limits how often a false report is checked.
-func (n *Node) verify(ctx context.Context, host *loadinfo.Member, boot uint64) (pinned bool, why error) {
+func (n *Node) verify(ctx context.Context, host *loadinfo.Member, incarnation uint64) (pinned bool, why error) {
 	ctx, cancel := context.WithTimeout(ctx, joinPeriods*n.cfg.Period)
 	defer cancel()
 	for ctx.Err() == nil {
-		var now life
-		switch err := n.ask(ctx, host, askLife, nil, &now); {
-		case err == nil && now.Incarnation == boot:
-			return now.Pinned, nil
+		var response incarnationResponse
+		switch err := n.callPeer(ctx, host, pathIncarnation, nil, &response); {
+		case err == nil && response.Incarnation == incarnation:
+			return response.Pinned, nil
 		case err == nil:
-			why = errFormerLife
+			why = errOtherIncarnation
 			<-ctx.Done()
 		default:
 			why = cmp.Or(why, err) // keep the first error: the last may be just the timeout
-			pause(ctx, verifyEvery)
+			pause(ctx, verifyRetryInterval)
 		}
 	}
 	return false, cmp.Or(why, ctx.Err())
@@ -114,11 +114,11 @@ func (n *Node) verify(ctx context.Context, host *loadinfo.Member, boot uint64) (
 
 // logUnverified warns of a report that was not confirmed, at most once a minute.
 func (n *Node) logUnverified(host *loadinfo.Member, why error) {
-	now, last := time.Now(), n.warned.Load()
-	if last != nil && now.Sub(*last) < time.Minute || !n.warned.CompareAndSwap(last, &now) {
+	now, last := time.Now(), n.warnedUnverified.Load()
+	if last != nil && now.Sub(*last) < time.Minute || !n.warnedUnverified.CompareAndSwap(last, &now) {
 		return
 	}
-	if other := n.board.HostAt(host.Node); other != "" && other != host.ID {
+	if other := n.table.HostAt(host.Node); other != "" && other != host.ID {
 		n.cfg.Logger.Warn("two hosts report from one node address: give each its own", "hosts", []string{other, host.ID}, "node", host.Node)
 		return
 	}
@@ -128,25 +128,25 @@ func (n *Node) logUnverified(host *loadinfo.Member, why error) {
 
 // fetchHoldings fetches the list of objects that a host's report refers to.
 func (n *Node) fetchHoldings(ctx context.Context, host *loadinfo.Member) (ok bool) {
-	ctx, cancel := context.WithTimeout(ctx, syncLimit)
+	ctx, cancel := context.WithTimeout(ctx, syncTimeout)
 	defer cancel()
-	var holds loadinfo.Holdings
-	if n.ask(ctx, host, askHolds, struct{}{}, &holds) != nil {
+	var holdings loadinfo.Holdings
+	if n.callPeer(ctx, host, pathHoldings, struct{}{}, &holdings) != nil {
 		return false
 	}
-	n.board.SetHoldings(host.ID, holds)
+	n.table.SetHoldings(host.ID, holdings)
 	return true
 }
 
 // syncWith exchanges records with a peer, and gives the engine the flows that it serves at the addresses.
-func (n *Node) syncWith(ctx context.Context, host *loadinfo.Member, dialled []netip.Addr, held question) (records []cluster.Record, ok bool) {
-	ctx, cancel := context.WithTimeout(ctx, syncLimit)
+func (n *Node) syncWith(ctx context.Context, host *loadinfo.Member, frontends []netip.Addr, held question) (records []cluster.Record, ok bool) {
+	ctx, cancel := context.WithTimeout(ctx, syncTimeout)
 	defer cancel()
 	var response syncResponse
-	if n.ask(ctx, host, askSync, syncRequest{dialled, held, n.view.Load().cluster.SyncRecords(time.Now())}, &response) != nil {
+	if n.callPeer(ctx, host, pathSync, syncRequest{frontends, held, n.view.Load().cluster.SyncRecords(time.Now())}, &response) != nil {
 		return nil, false
 	}
-	return limitRecords(response.Records), len(response.Flows) == 0 || n.installFlows(host.ID, response.Flows, dialled)
+	return limitRecords(response.Records), len(response.Flows) == 0 || n.installFlows(host.ID, response.Flows, frontends)
 }
 
 // limitRecords bounds the work that a peer can cause.
@@ -154,7 +154,7 @@ func limitRecords(list []cluster.Record) []cluster.Record { return list[:min(len
 
 // installFlows gives the engine the flows that a peer serves, but only those at the addresses that the peer
 // was asked about. It fails if the engine does not know the peer.
-func (n *Node) installFlows(host string, flows []servedFlows, dialled []netip.Addr) bool {
+func (n *Node) installFlows(host string, flows []flowGroup, frontends []netip.Addr) bool {
 	n.mu.Lock() // so that the kernel knows each peer that the engine knows
 	defer n.mu.Unlock()
 	peer, now := enginectl.Of(n.engine).PeerID(host), time.Now()
@@ -163,11 +163,11 @@ func (n *Node) installFlows(host string, flows []servedFlows, dialled []netip.Ad
 	}
 	for _, f := range flows {
 		open := f.State == dpr.Established || f.State == dpr.Closing || f.State == dpr.UDPFlow
-		if !open || !subnet.Covered(dialled, f.Dialled.Addr()) {
+		if !open || !subnet.Covered(frontends, f.Frontend.Addr()) {
 			continue
 		}
 		for _, client := range f.Clients {
-			enginectl.Of(n.engine).AddFlow(&enginectl.Flow{Proto: f.Proto, FlowKey: dpr.FlowKey{Client: client, Frontend: f.Dialled}, State: f.State, Peer: peer}, now)
+			enginectl.Of(n.engine).AddFlow(&enginectl.Flow{Proto: f.Proto, FlowKey: dpr.FlowKey{Client: client, Frontend: f.Frontend}, State: f.State, Peer: peer}, now)
 		}
 	}
 	return true

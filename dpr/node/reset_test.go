@@ -14,23 +14,26 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// oneHeld is a kernel that has held one connection, and counts the packets for its client.
-type oneHeld struct {
+// holdingDatapath is a kernel that has held one connection, and counts the packets for its client.
+type holdingDatapath struct {
 	datapathtest.Idle
 	sent int
 }
 
-func (*oneHeld) TakeHeldFlows([]netip.Addr) []dpr.FlowKey {
-	return []dpr.FlowKey{{Client: netip.MustParseAddrPort("203.0.113.1:1024"), Frontend: netip.AddrPortFrom(missing, 80)}}
+func (*holdingDatapath) TakeHeldFlows([]netip.Addr) []dpr.FlowKey {
+	return []dpr.FlowKey{{Client: netip.MustParseAddrPort("203.0.113.1:1024"), Frontend: netip.AddrPortFrom(peerAddr, 80)}}
 }
 
-func (k *oneHeld) Write(pkts []dpr.Packet) (int, error) { k.sent += len(pkts); return len(pkts), nil }
+func (k *holdingDatapath) Write(pkts []dpr.Packet) (int, error) {
+	k.sent += len(pkts)
+	return len(pkts), nil
+}
 
 // A client that ignores the first two ACKs gets two more, after its rate limit has passed.
-func TestHeldClientsAreProvokedTwice(t *testing.T) {
-	k := new(oneHeld)
-	p := provoker{replies: k}
-	p.provoke(k.TakeHeldFlows(nil))
+func TestACKsAreSolicitedTwice(t *testing.T) {
+	k := new(holdingDatapath)
+	p := ackSolicitor{replies: k}
+	p.solicit(k.TakeHeldFlows(nil))
 	var sent []int
 	for _, after := range []time.Duration{time.Second / 2, time.Second, 2 * time.Second} {
 		p.repeat(p.last.Add(after))
@@ -41,9 +44,9 @@ func TestHeldClientsAreProvokedTwice(t *testing.T) {
 
 // The clients of a dead host are found before the engine hears of the death. Afterwards, its sweep was
 // sometimes faster, and they were never told.
-func TestDoomedConnections(t *testing.T) {
-	web := netip.AddrPortFrom(missing, 80)
-	engine, err := dpr.New(dpr.Config{MaxFlows: 2 * maxProvoked, Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{missing}}}})
+func TestFlowsOfDeadPeers(t *testing.T) {
+	web := netip.AddrPortFrom(peerAddr, 80)
+	engine, err := dpr.New(dpr.Config{MaxFlows: 2 * maxSolicited, Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{peerAddr}}}})
 	require.NoError(t, err)
 	defer engine.Close()
 	peers := []dpr.Peer{{Name: "gone"}, {Name: "dead"}, {Name: "well"}, {Name: "plain server"}}
@@ -60,20 +63,20 @@ func TestDoomedConnections(t *testing.T) {
 	client := netip.MustParseAddr("198.18.0.0")
 	enter(client, dpr.Closed)
 	n := &Node{engine: engine, wiring: wiring{peers: map[string]loadinfo.Member{"gone": {}, "dead": {}, "well": {}}}}
-	require.ElementsMatch(t, flows[:2], n.doomed(map[string]loadinfo.Member{"dead": {State: loadinfo.Down}, "well": {State: loadinfo.Up}}))
-	for range maxProvoked {
+	require.ElementsMatch(t, flows[:2], n.listFlowsOfDeadPeers(map[string]loadinfo.Member{"dead": {State: loadinfo.Down}, "well": {State: loadinfo.Up}}))
+	for range maxSolicited {
 		client = client.Next()
 		enter(client, dpr.Established)
 	}
-	require.Equal(t, maxProvoked, len(n.doomed(nil)))
+	require.Equal(t, maxSolicited, len(n.listFlowsOfDeadPeers(nil)))
 	n.engine, n.wiring.peers["dead"] = nil, loadinfo.Member{State: loadinfo.Down}
-	require.Empty(t, n.doomed(n.wiring.peers), "without a new death the flows are not read")
+	require.Empty(t, n.listFlowsOfDeadPeers(n.wiring.peers), "without a new death the flows are not read")
 }
 
 func TestRepeatsAreBoundedAndOnTime(t *testing.T) {
-	p := provoker{replies: new(oneHeld), again: make(question, maxProvoked-1)}
-	p.provoke(nil)
+	p := ackSolicitor{replies: new(holdingDatapath), repeats: make(question, maxSolicited-1)}
+	p.solicit(nil)
 	require.Zero(t, p.last, "only new clients put off the repeat")
-	p.provoke(slices.Repeat(new(oneHeld).TakeHeldFlows(nil), 2))
-	require.Equal(t, maxProvoked, len(p.again))
+	p.solicit(slices.Repeat(new(holdingDatapath).TakeHeldFlows(nil), 2))
+	require.Equal(t, maxSolicited, len(p.repeats))
 }

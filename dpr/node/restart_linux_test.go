@@ -18,12 +18,12 @@ import (
 
 // withControl runs a story twice. The two runs differ in one step, so if only the one with the fault fails,
 // that step is the cause.
-func withControl(t *testing.T, story func(t *testing.T, fault bool)) {
+func withControl(t *testing.T, scenario func(t *testing.T, fault bool)) {
 	t.Parallel()
 	for name, fault := range map[string]bool{"control": false, "fault": true} {
 		t.Run(name, func(t *testing.T) {
 			if ownProcess(t) { // other tests' children would keep the stopped routers' sockets open
-				story(t, fault)
+				scenario(t, fault)
 			}
 		})
 	}
@@ -60,8 +60,8 @@ func TestPeerIsQueriedAfterALongRestart(t *testing.T) {
 		configs := w.openPinned(t, map[string]string{"a": "b"}, func(c *node.Config) { c.Timeouts.Established = timeout })
 		old := servedBy(t, w.client, a.at(port), "b")
 		b.stop()
-		if asked := a.node.Status().FlowQueries.Sent; fault {
-			eventually(t, "a queries b in vain", func() bool { return a.node.Status().FlowQueries.Sent > asked })
+		if sent := a.node.Status().FlowQueries.Sent; fault {
+			eventually(t, "a queries b in vain", func() bool { return a.node.Status().FlowQueries.Sent > sent })
 			<-time.After(outage) // this is the fault, and nothing is waited for
 		}
 		b.open(t, configs[b])
@@ -72,7 +72,7 @@ func TestPeerIsQueriedAfterALongRestart(t *testing.T) {
 		for range 20 {
 			require.NoError(t, servedBy(t, w.client, a.at(port), "b").Close())
 		}
-		eventually(t, "only one flow is left", func() bool { return a.node.Status().Conns.Redirected == 1 && a.flows(dpr.Closing) == 0 })
+		eventually(t, "only one flow is left", func() bool { return a.node.Status().Conns.Redirected == 1 && a.countFlows(dpr.Closing) == 0 })
 		eventually(t, "it has been idle for longer than the timeout", func() bool {
 			return time.Duration(idle.info(t).Last_data_sent)*time.Millisecond > timeout+3*time.Second
 		})

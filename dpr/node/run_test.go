@@ -20,15 +20,15 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A quiet is a device and a tunnel where nothing arrives. Its readers take a second to see that it is closed.
-type quiet struct {
+// A slowDevice is a device and a tunnel where nothing arrives. Its readers take a second to see that it is closed.
+type slowDevice struct {
 	stubTunnel
 	closed  chan struct{}
 	once    sync.Once
 	readers atomic.Int32
 }
 
-func (q *quiet) Read([]dpr.Packet) (int, error) {
+func (q *slowDevice) Read([]dpr.Packet) (int, error) {
 	q.readers.Add(1)
 	defer q.readers.Add(-1)
 	<-q.closed
@@ -36,7 +36,7 @@ func (q *quiet) Read([]dpr.Packet) (int, error) {
 	return 0, os.ErrClosed
 }
 
-func (q *quiet) Close() error { q.once.Do(func() { close(q.closed) }); return nil }
+func (q *slowDevice) Close() error { q.once.Do(func() { close(q.closed) }); return nil }
 
 type noReports struct {
 	*loadinfo.Broadcaster
@@ -46,26 +46,26 @@ type noReports struct {
 func (*noReports) Run(context.Context) error     { return nil }
 func (r *noReports) SetKeys(k *loadinfo.Keyring) { r.keys = k }
 
-// A lively kernel counts heartbeats, and fails to close.
-type lively struct {
+// A heartbeatCounter kernel counts heartbeats, and fails to close.
+type heartbeatCounter struct {
 	datapathtest.Idle
 	beats atomic.Int32
 }
 
-func (k *lively) Heartbeat()   { k.beats.Add(1) }
-func (k *lively) Close() error { return io.ErrClosedPipe }
+func (k *heartbeatCounter) Heartbeat()   { k.beats.Add(1) }
+func (k *heartbeatCounter) Close() error { return io.ErrClosedPipe }
 
 func TestHowRunEnds(t *testing.T) {
 	for _, end := range []string{"failure", "context", "Close"} {
 		withPeer(t, func(t *testing.T, n *Node, _ *stub) {
-			q, k, h, ended := &quiet{closed: make(chan struct{})}, new(lively), &n.host, false
-			h.system, h.Device, h.Tunnel, h.Reports, h.Listener = systemOf(k), q, q, nil, line{closed: make(chan struct{})}
+			q, k, h, ended := &slowDevice{closed: make(chan struct{})}, new(heartbeatCounter), &n.host, false
+			h.system, h.Device, h.Tunnel, h.Reports, h.Listener = systemOf(k), q, q, nil, pipeListener{closed: make(chan struct{})}
 			n.channel, _ = n.newChannel()
-			n.reports, h.Listener = new(noReports), nil
-			h.runs = append(h.runs, func(context.Context) error { <-time.After(2 * time.Second); ended = true; return io.EOF })
+			n.transport, h.Listener = new(noReports), nil
+			h.workers = append(h.workers, func(context.Context) error { <-time.After(2 * time.Second); ended = true; return io.EOF })
 			ctx, cancel := context.WithTimeout(t.Context(), map[string]time.Duration{"failure": time.Minute, "context": time.Second}[end])
 			defer cancel()
-			handToPeer(n, "203.0.113.1:1")
+			addRedirectedFlow(n, "203.0.113.1:1")
 			var err error
 			if end == "Close" {
 				err = n.Close()
@@ -82,36 +82,36 @@ func TestHowRunEnds(t *testing.T) {
 	}
 }
 
-// A spy is a policy that keeps the last snapshot, and has a bug.
-type spy struct{ last *lb.Snapshot }
+// A spyPolicy is a policy that keeps the last snapshot, and has a bug.
+type spyPolicy struct{ last *lb.Snapshot }
 
-func (s *spy) Build(snap *lb.Snapshot) lb.Picker { s.last = snap; return nil }
+func (s *spyPolicy) Build(snap *lb.Snapshot) lb.Picker { s.last = snap; return nil }
 
 func TestWhatPoliciesSee(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		policy, cfg := new(spy), n.current.Load()
-		cfg.Services[0].Policy, cfg.NATBackends = policy, []NATBackend{webServer("s", "192.0.2.9:80")}
-		n.choose(time.Now())
+		policy, cfg := new(spyPolicy), n.current.Load()
+		cfg.Services[0].Policy, cfg.NATBackends = policy, []NATBackend{webBackend("s", "192.0.2.9:80")}
+		n.updatePickers(time.Now())
 		require.Nil(t, policy.last, "a host that is joining serves its own clients")
 		n.setState(loadinfo.Up)
 		for _, drain := range []Drain{StopRedirecting, StopServing, 0} {
 			n.Drain(drain)
-			n.choose(time.Now())
+			n.updatePickers(time.Now())
 			require.Equal(t, drain == StopRedirecting, policy.last == nil)
 		}
 		usable := func() bool {
-			require.NoError(t, n.replace(cfg, cfg))
+			require.NoError(t, n.replaceSetup(cfg, cfg))
 			return policy.last.Hosts[1].Flags&lb.Unhealthy == 0
 		}
 		for seq := range uint64(10) { // until the peer has joined
 			now := <-time.After(n.cfg.Period)
 			b := n.wiring.peers["b"]
-			require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Incarnation: 1, Seq: 2 + seq, Weight: 1, Node: b.Node, Frontends: b.Frontends, Services: b.Services}, now))
+			require.NoError(t, n.table.Receive(loadinfo.Report{ID: "b", Incarnation: 1, Seq: 2 + seq, Weight: 1, Node: b.Node, Frontends: b.Frontends, Services: b.Services}, now))
 		}
 		require.True(t, usable())
 		require.Len(t, policy.last.Hosts, 3)
 		require.Equal(t, 10*n.cfg.Period, policy.last.Taken)
-		n.prober.on = true
+		n.prober.enabled = true
 		require.False(t, usable())
 		require.Equal(t, 1, strings.Count(s.logged(), "level=ERROR"))
 	})
@@ -120,12 +120,12 @@ func TestWhatPoliciesSee(t *testing.T) {
 func TestWhatReconfigureKeepsAndChecks(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		cfg, reports := smallConfig(), new(noReports)
-		cfg.MaxFlows, cfg.Services[0].Addrs, n.reports = n.cfg.MaxFlows, ips("2001:db8::1"), reports
+		cfg.MaxFlows, cfg.Services[0].Addrs, n.transport = n.cfg.MaxFlows, ips("2001:db8::1"), reports
 		cfg.Keys = []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}}
 		n.current.Load().Keys = cfg.Keys
 		require.NoError(t, n.Reconfigure(cfg), "the sources for NAT stay")
 		require.Same(t, n.cfg.Logger, n.current.Load().Logger)
-		require.Empty(t, n.current.Load().former, "the old address had no connections")
+		require.Empty(t, n.current.Load().formerServices, "the old address had no connections")
 		require.NotNil(t, reports.keys)
 		cfg.Services[0].Proto = dpr.UDP
 		require.ErrorContains(t, n.Reconfigure(cfg), "give it another name")
@@ -134,15 +134,15 @@ func TestWhatReconfigureKeepsAndChecks(t *testing.T) {
 	})
 }
 
-func TestWhichAddressesAreAbandoned(t *testing.T) {
+func TestOrphanedFlowsAreAborted(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		n.wiring.peers = map[string]loadinfo.Member{"b": {Frontends: ips("192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4")}, "c": {}}
 		next := map[string]loadinfo.Member{"b": {Frontends: ips("192.0.2.2")}, "c": {Frontends: ips("192.0.2.3")}}
-		n.abandon(n.current.Load(), next, next)
+		n.abortOrphanedFlows(n.current.Load(), next, next)
 		require.Equal(t, ips("192.0.2.4"), s.aborted)
 		require.Contains(t, s.logged(), "peers=[b]")
 		n.host.system = systemOf(datapathtest.Idle{})
-		n.abandon(n.current.Load(), next, next)
+		n.abortOrphanedFlows(n.current.Load(), next, next)
 		require.Empty(t, s.logged(), "there were no connections")
 	})
 }

@@ -87,7 +87,7 @@ func (s *server) run(name string) {
 		s.conns[c] = true
 		s.mu.Unlock()
 		s.wg.Go(func() {
-			_ = s.answer(c, name)
+			_ = s.serveConn(c, name)
 			s.mu.Lock()
 			defer s.mu.Unlock()
 			delete(s.conns, c)
@@ -111,8 +111,8 @@ func (s *server) closeConns() {
 	}
 }
 
-// answer serves one connection until its client ends it.
-func (s *server) answer(c net.Conn, name string) error {
+// serveConn serves one connection until its client ends it.
+func (s *server) serveConn(c net.Conn, name string) error {
 	if _, err := io.WriteString(c, name[:nameLen]); err != nil {
 		return err
 	}
@@ -178,7 +178,7 @@ func mustDial(t *testing.T, from *lab.Host, to netip.AddrPort) *conn {
 	return c
 }
 
-// servedBy dials until a host of that name serves, and returns that connection. Another host may serve first,
+// countRedirected dials until a host of that name serves, and returns that connection. Another host may serve first,
 // since a router that is starting or late leaves connections where they are. But every dial must succeed.
 func servedBy(t *testing.T, from *lab.Host, to netip.AddrPort, name string) *conn {
 	t.Helper()
@@ -208,7 +208,7 @@ func awaitServer(t *testing.T, from *lab.Host, to netip.AddrPort) {
 	}
 }
 
-func (c *conn) ask(op byte, size int64) error {
+func (c *conn) request(op byte, size int64) error {
 	_, err := c.Write(binary.BigEndian.AppendUint64([]byte{op}, uint64(size)))
 	return err
 }
@@ -216,7 +216,7 @@ func (c *conn) ask(op byte, size int64) error {
 // download requests size bytes and requires that they arrive intact.
 func (c *conn) download(t *testing.T, size int64) {
 	t.Helper()
-	require.NoError(t, c.ask(opDownload, size))
+	require.NoError(t, c.request(opDownload, size))
 	sum := sha256.New()
 	_, err := io.CopyN(sum, c, size)
 	require.NoError(t, err)
@@ -226,7 +226,7 @@ func (c *conn) download(t *testing.T, size int64) {
 // upload sends size bytes and requires that they arrive intact.
 func (c *conn) upload(t *testing.T, size int64) {
 	t.Helper()
-	require.NoError(t, c.ask(opUpload, size))
+	require.NoError(t, c.request(opUpload, size))
 	sum := sha256.New()
 	_, err := io.Copy(io.MultiWriter(c, sum), stream(size))
 	require.NoError(t, err)
@@ -244,7 +244,7 @@ func (c *conn) requireSum(t *testing.T, want []byte) {
 // echo sends a little and returns an error unless it comes back.
 func (c *conn) echo() error {
 	want := []byte("there and back")
-	if err := c.ask(opEcho, int64(len(want))); err != nil {
+	if err := c.request(opEcho, int64(len(want))); err != nil {
 		return err
 	}
 	if _, err := c.Write(want); err != nil {
@@ -318,7 +318,7 @@ func TestBoundServers(t *testing.T) {
 			cfg.Services = onHost.services(h)
 			h.open(t, cfg)
 		}
-		a.awaitWay(t, "b", dpr.L2)
+		a.awaitMode(t, "b", dpr.L2)
 		c := servedBy(t, w.client, a.at(onHost.stream), "b")
 		c.upload(t, mebibyte)
 		c.download(t, mebibyte)

@@ -9,7 +9,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 )
 
-func TestServerErrors(t *testing.T) {
+func TestNATBackendErrors(t *testing.T) {
 	at := func(list ...string) map[string][]netip.AddrPort {
 		m := map[string][]netip.AddrPort{"web": {}}
 		for _, s := range list {

@@ -173,7 +173,7 @@ func TestSeveralServices(t *testing.T) {
 		require.ErrorIs(t, err, unix.ECONNREFUSED, "redirected to a port without a listener")
 		for _, at := range []netip.AddrPort{a.at(5001), a.at(5003), b.at(5003)} {
 			for range 3 {
-				eventually(t, "answered by b", func() bool { return askUDP(t, w.client, at) == "b" })
+				eventually(t, "answered by b", func() bool { return queryUDP(t, w.client, at) == "b" })
 			}
 		}
 		out, in := a.node.Status().Engine.Services, b.node.Status().Engine.Services
@@ -238,9 +238,9 @@ func sourceOf(control []byte) []byte {
 	return control
 }
 
-// askUDP sends a datagram from a new port and returns the answer, which must come
+// queryUDP sends a datagram from a new port and returns the answer, which must come
 // from the address that was asked.
-func askUDP(t *testing.T, from *lab.Host, to netip.AddrPort) string {
+func queryUDP(t *testing.T, from *lab.Host, to netip.AddrPort) string {
 	t.Helper()
 	c, err := from.DialContext(t.Context(), "udp", to.String())
 	require.NoError(t, err)
@@ -248,8 +248,8 @@ func askUDP(t *testing.T, from *lab.Host, to netip.AddrPort) string {
 	require.NoError(t, c.SetDeadline(time.Now().Add(limit/3)))
 	_, err = c.Write([]byte("who?"))
 	require.NoError(t, err)
-	var answer [16]byte
-	n, err := c.Read(answer[:])
+	var reply [16]byte
+	n, err := c.Read(reply[:])
 	require.NoError(t, err)
-	return string(answer[:n])
+	return string(reply[:n])
 }

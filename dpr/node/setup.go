@@ -13,21 +13,21 @@ import (
 // It is immutable.
 type setup struct {
 	Config
-	// former holds earlier versions of services that still have connections. Their endpoints may overlap
+	// formerServices holds earlier versions of services that still have connections. Their endpoints may overlap
 	// those of current services.
-	former []Service
-	// gone holds removed servers that still have connections.
-	gone []NATBackend
+	formerServices []Service
+	// removedBackends holds removed servers that still have connections.
+	removedBackends []NATBackend
 }
 
 // endpoints returns this host's endpoints. Removed ones are included unless a current one covers them.
 func (s *setup) endpoints() []dpr.Service {
-	list := make([]dpr.Service, 0, len(s.Services)+len(s.former))
+	list := make([]dpr.Service, 0, len(s.Services)+len(s.formerServices))
 	for i := range s.Services {
 		list = append(list, s.Services[i].endpoints()...)
 	}
-	for i := range s.former {
-		list = append(list, s.former[i].leftBy(list)...)
+	for i := range s.formerServices {
+		list = append(list, s.formerServices[i].endpointsNotIn(list)...)
 	}
 	return list
 }
@@ -37,8 +37,8 @@ func (s *setup) initialState() datapath.State {
 	return datapath.State{Services: s.endpoints(), Keys: tunnelKeys(s.Keys), Timeouts: s.Timeouts}
 }
 
-// dialledAt reports whether a service is dialled at the address.
-func (s *setup) dialledAt(a netip.Addr) bool {
+// hasFrontend reports whether a service is dialled at the address.
+func (s *setup) hasFrontend(a netip.Addr) bool {
 	return slices.ContainsFunc(s.Services, func(s Service) bool { return slices.Contains(s.Addrs, a) })
 }
 
@@ -50,21 +50,21 @@ func (s *Service) endpoints() (list []dpr.Service) {
 	return list
 }
 
-// leftBy returns the service's endpoints that are not in the list, marked as Removed.
-func (s *Service) leftBy(list []dpr.Service) (rest []dpr.Service) {
+// endpointsNotIn returns the service's endpoints that are not in the list, marked as Removed.
+func (s *Service) endpointsNotIn(list []dpr.Service) (rest []dpr.Service) {
 	for _, part := range s.endpoints() {
-		rest = append(rest, without(part, list)...)
+		rest = append(rest, subtractEndpoints(part, list)...)
 	}
 	return rest
 }
 
-// without returns the endpoints of s that are not in the list, marked as Removed.
-func without(s dpr.Service, list []dpr.Service) (rest []dpr.Service) {
+// subtractEndpoints returns the endpoints of s that are not in the list, marked as Removed.
+func subtractEndpoints(s dpr.Service, list []dpr.Service) (rest []dpr.Service) {
 	for _, a := range s.Addrs {
 		ranges := [][2]uint16{{s.Port, max(s.Port, s.PortEnd)}}
 		for _, o := range list {
 			if o.Proto == s.Proto && slices.ContainsFunc(o.Addrs, func(b netip.Addr) bool { return a.Unmap() == b.Unmap() }) {
-				ranges = cut(ranges, o.Port, max(o.Port, o.PortEnd))
+				ranges = subtractPorts(ranges, o.Port, max(o.Port, o.PortEnd))
 			}
 		}
 		for _, r := range ranges {
@@ -76,8 +76,8 @@ func without(s dpr.Service, list []dpr.Service) (rest []dpr.Service) {
 	return rest
 }
 
-// cut takes the ports from first to last out of the ranges.
-func cut(ranges [][2]uint16, first, last uint16) (rest [][2]uint16) {
+// subtractPorts takes the ports from first to last out of the ranges.
+func subtractPorts(ranges [][2]uint16, first, last uint16) (rest [][2]uint16) {
 	for _, r := range ranges {
 		if last < r[0] || r[1] < first {
 			rest = append(rest, r)
@@ -104,23 +104,23 @@ func addEndpoint(list []dpr.Service, s dpr.Service) []dpr.Service {
 	return append(list, s)
 }
 
-// dialled returns the addresses at which this host is dialled, without duplicates. It includes former
+// frontendAddrs returns the addresses at which this host is dialled, without duplicates. It includes former
 // ones, because peers must answer from them while their connections last.
-func (s *setup) dialled() []netip.Addr {
-	list := s.Config.dialled()
-	for _, service := range s.former {
+func (s *setup) frontendAddrs() []netip.Addr {
+	list := s.Config.frontendAddrs()
+	for _, service := range s.formerServices {
 		list = append(list, service.Addrs...)
 	}
-	return unique(list)
+	return sortUnique(list)
 }
 
-// self returns the part of this host's report that comes from the configuration.
-func (s *setup) self() loadinfo.Self {
+// ownReport returns the part of this host's report that comes from the configuration.
+func (s *setup) ownReport() loadinfo.Self {
 	self := loadinfo.Self{
 		Cluster:   s.Cluster,
 		ID:        s.ID,
 		Node:      netip.AddrPortFrom(s.Addr, s.TunnelPort),
-		Frontends: s.dialled(),
+		Frontends: s.frontendAddrs(),
 		Weight:    s.Weight,
 	}
 	for _, service := range s.Services {

@@ -24,16 +24,16 @@ func endpointSet(list []dpr.Service) map[string]bool {
 	return set
 }
 
-func TestWithout(t *testing.T) {
-	dice := rand.New(rand.NewPCG(1, 2))
+func TestSubtractEndpoints(t *testing.T) {
+	rng := rand.New(rand.NewPCG(1, 2))
 	service := func(name string) dpr.Service {
-		first := uint16(1 + dice.IntN(12))
-		s := dpr.Service{Name: name, Proto: dpr.TCP, Port: first, PortEnd: first + uint16(dice.IntN(6))}
-		if dice.IntN(4) == 0 {
+		first := uint16(1 + rng.IntN(12))
+		s := dpr.Service{Name: name, Proto: dpr.TCP, Port: first, PortEnd: first + uint16(rng.IntN(6))}
+		if rng.IntN(4) == 0 {
 			s.Proto = dpr.UDP
 		}
 		for i := range byte(3) {
-			if dice.IntN(2) == 0 {
+			if rng.IntN(2) == 0 {
 				s.Addrs = append(s.Addrs, netip.AddrFrom4([4]byte{10, 0, 0, i}))
 			}
 		}
@@ -42,14 +42,14 @@ func TestWithout(t *testing.T) {
 	for range 2000 {
 		s := service("old")
 		var list []dpr.Service
-		for range dice.IntN(4) {
+		for range rng.IntN(4) {
 			list = append(list, service("new"))
 		}
 		want := endpointSet([]dpr.Service{s})
 		for e := range endpointSet(list) {
 			delete(want, e)
 		}
-		rest := without(s, list)
+		rest := subtractEndpoints(s, list)
 		require.Equal(t, want, endpointSet(rest), "%v without %v", s, list)
 		sum := 0
 		for _, r := range rest {
@@ -60,11 +60,11 @@ func TestWithout(t *testing.T) {
 	}
 }
 
-func TestCutAtTheEnds(t *testing.T) {
+func TestSubtractPortsAtTheEnds(t *testing.T) {
 	all := [][2]uint16{{1, 65535}}
-	require.Equal(t, [][2]uint16{{1, 65534}}, cut(all, 65535, 65535))
-	require.Equal(t, [][2]uint16{{2, 65535}}, cut(all, 1, 1))
-	require.Empty(t, cut(all, 1, 65535))
+	require.Equal(t, [][2]uint16{{1, 65534}}, subtractPorts(all, 65535, 65535))
+	require.Equal(t, [][2]uint16{{2, 65535}}, subtractPorts(all, 1, 1))
+	require.Empty(t, subtractPorts(all, 1, 65535))
 }
 
 func TestEndpointsOfFormerServices(t *testing.T) {
@@ -72,7 +72,7 @@ func TestEndpointsOfFormerServices(t *testing.T) {
 	web := func(port, end uint16, addrs ...netip.Addr) Service {
 		return Service{Name: "web", Proto: dpr.TCP, Port: port, PortEnd: end, Addrs: addrs}
 	}
-	s := &setup{Config: Config{Services: []Service{web(85, 95, own)}}, former: []Service{web(80, 90, own), web(88, 99, own)}}
+	s := &setup{Config: Config{Services: []Service{web(85, 95, own)}}, formerServices: []Service{web(80, 90, own), web(88, 99, own)}}
 	require.Equal(t, []dpr.Service{
 		{Name: "web", Proto: dpr.TCP, Port: 85, PortEnd: 95, Addrs: []netip.Addr{own}},
 		{Name: "web", Proto: dpr.TCP, Port: 80, PortEnd: 84, Addrs: []netip.Addr{own}, Removed: true},
@@ -92,6 +92,6 @@ func TestReportsAreForOthers(t *testing.T) {
 		"[10.0.0.255:6082 10.0.0.2:6082]": {netip.MustParseAddrPort("10.0.0.255:6082"), peer},
 	} {
 		c := Config{Addr: own.Addr(), ReportPort: own.Port(), Peers: report}
-		require.Equal(t, want, fmt.Sprint(c.targets()))
+		require.Equal(t, want, fmt.Sprint(c.reportTargets()))
 	}
 }

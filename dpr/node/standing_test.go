@@ -13,10 +13,10 @@ import (
 func TestTargetsWithoutReports(t *testing.T) {
 	networks := []netip.Prefix{netip.MustParsePrefix("192.0.2.0/24"), netip.MustParsePrefix("10.0.0.0/31")}
 	targets := addrPorts("192.0.2.2:1", "192.0.2.3:1", "192.0.2.255:1", "255.255.255.255:1", "192.0.2.4:1", "10.0.0.1:1", "10.0.0.255:1")
-	require.Len(t, unheardOf(targets, []loadinfo.Member{{Local: true}}, networks), len(targets))
+	require.Len(t, listUnheard(targets, []loadinfo.Member{{Local: true}}, networks), len(targets))
 	require.False(t, network.IsBroadcast(ips("ffff:ffff::1")[0], networks))
 	peer := loadinfo.Member{Node: targets[0], Frontends: ips("192.0.2.3")}
-	require.Equal(t, ips("192.0.2.4", "10.0.0.1", "10.0.0.255"), unheardOf(targets, []loadinfo.Member{peer}, networks))
+	require.Equal(t, ips("192.0.2.4", "10.0.0.1", "10.0.0.255"), listUnheard(targets, []loadinfo.Member{peer}, networks))
 }
 
 func TestNetworksOfThisHost(t *testing.T) {

@@ -16,7 +16,7 @@ func (n *Node) State() loadinfo.State { return n.view.Load().state }
 // setState changes what this host reports. The caller holds mu.
 func (n *Node) setState(to loadinfo.State) {
 	n.publish(func(v *view) { v.state = to })
-	n.board.SetState(to)
+	n.table.SetState(to)
 }
 
 // A Status is a snapshot of a node's state. It marshals to human-readable JSON.
@@ -165,41 +165,41 @@ func (n *Node) Status() Status {
 		ID:          n.cfg.ID,
 		State:       v.state,
 		Drain:       v.drain,
-		Lost:        v.own.wanted(&n.current.Load().Config),
-		Datapath:    n.host.kind,
+		Lost:        v.own.lostIn(&n.current.Load().Config),
+		Datapath:    n.host.datapathKind,
 		Services:    make(map[string]ServiceStatus),
 		Engine:      n.engine.Stats(),
-		Reports:     n.reports.Stats(),
+		Reports:     n.transport.Stats(),
 		Notices:     n.notifier.Stats(),
-		FlowQueries: n.confirmer.stats(),
+		FlowQueries: n.querier.stats(),
 		Aborted:     n.aborted.Load(),
 	}
 	n.describeCluster(&s, v.cluster)
 	s.separateFloating(n.cfg.Addr)
 	s.describeTargets(&n.current.Load().Config, v.cluster)
 	s.Conns, s.Exclusions = n.countConns(), slices.Clone(v.exclusions)
-	s.Paths = n.prober.all()
+	s.Paths = n.prober.listPaths()
 	for id, paths := range s.Paths {
 		for i := range paths {
-			if paths[i].OK && v.ways[id].by == dpr.TunnelSymmetric { // real handshakes may have overruled the probes
+			if paths[i].OK && v.routes[id].mode == dpr.TunnelSymmetric { // real handshakes may have overruled the probes
 				paths[i].Mode = dpr.TunnelSymmetric
 			}
 		}
 	}
-	n.addRuledOut(&s)
-	s.NATBackends = n.monitor.serverStatus()
+	n.addRuledOutPaths(&s)
+	s.NATBackends = n.monitor.backendStatus()
 	capture, _ := n.host.Datapath.Stats() // the only error is that the host is closed
 	s.DatapathStats = DatapathStats(capture)
 	s.Tunnel = tunnelStats(n.host.Tunnel.Stats())
-	s.MTU = make(map[string]int, len(v.ways))
-	for id, w := range v.ways {
+	s.MTU = make(map[string]int, len(v.routes))
+	for id, w := range v.routes {
 		s.MTU[id] = w.mtu
 	}
 	for _, service := range n.current.Load().Services {
 		s.Services[service.Name] = ServiceStatus{
 			Addrs:   slices.Clone(service.Addrs),
 			Backup:  slices.Clone(service.Backup),
-			Conns:   n.usage.conns(service.Name),
+			Conns:   n.usage.served(service.Name),
 			Healthy: n.monitor.isHealthy(service.Name),
 		}
 	}
@@ -225,7 +225,7 @@ func (s *Status) describeTargets(c *Config, out *cluster.Output) {
 	if c.Transport != nil {
 		return
 	}
-	for _, to := range c.targets() {
+	for _, to := range c.reportTargets() {
 		s.Targets = append(s.Targets, to.Addr().Unmap())
 	}
 	s.Unlisted = make(map[string]netip.Addr)
@@ -238,7 +238,7 @@ func (s *Status) describeTargets(c *Config, out *cluster.Output) {
 
 // Table returns the node's board, for code that needs the cluster's state, such as an rrdns.Server. Do
 // not change this host's own entry: the node maintains it.
-func (n *Node) Table() *loadinfo.Table { return n.board }
+func (n *Node) Table() *loadinfo.Table { return n.table }
 
 // Engine returns the node's engine, for its flows and counters.
 func (n *Node) Engine() *dpr.Engine { return n.engine }

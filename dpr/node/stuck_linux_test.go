@@ -12,33 +12,33 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// A trap blocks its callers while it is armed, until the test ends. It serves as a log and as a policy.
-type trap struct {
-	t             *testing.T
-	armed, sprung atomic.Bool
+// A blocker blocks its callers while it is armed, until the test ends. It serves as a log and as a policy.
+type blocker struct {
+	t              *testing.T
+	armed, blocked atomic.Bool
 }
 
-func (p *trap) block() {
+func (p *blocker) block() {
 	if p.armed.Load() {
-		p.sprung.Store(true)
+		p.blocked.Store(true)
 		<-p.t.Context().Done()
 	}
 }
 
-func (p *trap) Write(b []byte) (int, error) {
+func (p *blocker) Write(b []byte) (int, error) {
 	p.block()
 	return len(b), nil
 }
 
-func (p *trap) Build(s *lb.Snapshot) lb.Picker { return trappedPicker{sendTo("b").Build(s), p} }
+func (p *blocker) Build(s *lb.Snapshot) lb.Picker { return blockingPicker{sendTo("b").Build(s), p} }
 
-type trappedPicker struct {
+type blockingPicker struct {
 	lb.Picker
-	trap *trap
+	blocker *blocker
 }
 
-func (p trappedPicker) Pick(f lb.Flow, now time.Duration) lb.Choice {
-	p.trap.block()
+func (p blockingPicker) Pick(f lb.Flow, now time.Duration) lb.Choice {
+	p.blocker.block()
 	return p.Picker.Pick(f, now)
 }
 
@@ -56,7 +56,7 @@ func testStuckRouter(t *testing.T, in string) {
 	t.Parallel()
 	w := newWorld(t, false, "a", "b", "c")
 	a, b := w.hosts["a"], w.hosts["b"]
-	log, policy := &trap{t: t}, &trap{t: t}
+	log, policy := &blocker{t: t}, &blocker{t: t}
 	a.serve(t, port)
 	b.serve(t, port)
 	ofA, ofB := a.role("").config(), b.role("").config()
@@ -69,7 +69,7 @@ func testStuckRouter(t *testing.T, in string) {
 		log.armed.Store(true)
 		c := w.hosts["c"]
 		c.open(t, c.role("").config()) // a logs that it has joined
-		eventually(t, "the log blocks", log.sprung.Load)
+		eventually(t, "the log blocks", log.blocked.Load)
 		eventually(t, "a keeps its clients", func() bool { return mustDial(t, w.client, a.at(port)).served == "a" })
 	} else {
 		policy.armed.Store(true)

@@ -28,17 +28,17 @@ import (
 // A failure prints the seed that reproduces the sequences. Goroutine scheduling varies, so it may take
 // several runs to fail again.
 func TestSurvival(t *testing.T) {
-	playFew(t)
+	setDefaultChecks(t)
 	rapid.Check(t, func(rt *rapid.T) {
 		hosts := rapid.IntRange(2, 5).Draw(rt, "hosts")
 		events := rapid.SliceOfN(rapid.Custom(func(rt *rapid.T) event {
 			return event{
-				Kind:  kind(rapid.IntRange(0, int(kinds)-1).Draw(rt, "kind")),
+				Kind:  faultKind(rapid.IntRange(0, int(kinds)-1).Draw(rt, "kind")),
 				Host:  rapid.IntRange(0, hosts-1).Draw(rt, "host"),
 				Sides: rapid.IntRange(1, 1<<hosts-2).Draw(rt, "sides"),
 				Lasts: rapid.IntRange(1, 20).Draw(rt, "lasts"),
 				Then:  rapid.IntRange(5, 20).Draw(rt, "then"),
-				Also:  rapid.SampledFrom([]kind{none, none, none, routerStops, routerHangs}).Draw(rt, "also"),
+				Also:  rapid.SampledFrom([]faultKind{none, none, none, routerStops, routerHangs}).Draw(rt, "also"),
 			}
 		}), 1, 8).Draw(rt, "events")
 		if faults, log := play(t, hosts, events); len(faults) > 0 {
@@ -47,17 +47,17 @@ func TestSurvival(t *testing.T) {
 	})
 }
 
-// few is the number of sequences unless the command line sets it. They are always the same; random ones
+// defaultChecks is the number of sequences unless the command line sets it. They are always the same; random ones
 // are for bug hunting. Each takes about a second of processor time.
-var few = skip.Size(1, 5)
+var defaultChecks = skip.Size(1, 5)
 
-func playFew(t *testing.T) {
+func setDefaultChecks(t *testing.T) {
 	given := false
 	flag.Visit(func(f *flag.Flag) { given = given || f.Name == "rapid.checks" || f.Name == "rapid.seed" })
 	if given {
 		return
 	}
-	for name, value := range map[string]string{"rapid.checks": fmt.Sprint(few), "rapid.seed": "1"} {
+	for name, value := range map[string]string{"rapid.checks": fmt.Sprint(defaultChecks), "rapid.seed": "1"} {
 		setting := flag.Lookup(name).Value
 		was := setting.String()
 		require.NoError(t, setting.Set(value))
@@ -65,24 +65,24 @@ func playFew(t *testing.T) {
 	}
 }
 
-// A kind is a type of fault.
-type kind int
+// A faultKind is a type of fault.
+type faultKind int
 
 const (
-	none kind = iota - 1
+	none faultKind = iota - 1
 	routerStops
 	routerHangs
 	hostDies
-	linkLost    // of one host
-	parted      // hosts hear only those on their side; clients reach all
-	reportsLost // all of them
-	deaf        // one host gets no reports
-	lossy       // 3 % of what a host sends and gets is lost
+	linkLost       // of one host
+	partitioned    // hosts hear only those on their side; clients reach all
+	reportsLost    // all of them
+	reportsBlocked // one host gets no reports
+	lossy          // 3 % of what a host sends and gets is lost
 	kinds
 	channelClosed // a firewall closes one host's control channel; not among the random faults
 )
 
-func (k kind) String() string {
+func (k faultKind) String() string {
 	return [...]string{"router stops", "router hangs", "host dies", "link lost", "parted", "reports lost", "deaf", "lossy"}[k]
 }
 
@@ -90,11 +90,11 @@ func (k kind) String() string {
 // dead host stays dead until its next event of that kind, which switches it on again. Halfway through,
 // the next host's router may fail, too; it recovers a little after everything else.
 type event struct {
-	Kind        kind
+	Kind        faultKind
 	Host        int
 	Sides       int // the partition: one bit per host
 	Lasts, Then int
-	Also        kind
+	Also        faultKind
 }
 
 func (e event) String() string {
@@ -104,7 +104,7 @@ func (e event) String() string {
 	}
 	where := fmt.Sprintf(" %c", 'a'+e.Host)
 	switch e.Kind {
-	case parted:
+	case partitioned:
 		where = fmt.Sprintf(" %b", e.Sides)
 	case reportsLost:
 		where = ""
@@ -112,19 +112,19 @@ func (e event) String() string {
 	return fmt.Sprintf("{%v%s for %d s%s, %d s}", e.Kind, where, e.Lasts, also, e.Then)
 }
 
-// loses reports whether the network drops a packet between two hosts; -1 stands for the clients.
-func (e *event) loses(from, to int, pkt []byte) bool {
+// drops reports whether the network drops a packet between two hosts; -1 stands for the clients.
+func (e *event) drops(from, to int, pkt []byte) bool {
 	switch e.Kind {
 	case linkLost:
 		return from == e.Host || to == e.Host
-	case parted:
+	case partitioned:
 		return from >= 0 && to >= 0 && e.Sides>>from&1 != e.Sides>>to&1
 	case reportsLost:
 		return isReport(pkt)
 	case channelClosed:
 		flow, _ := tcpFlow(pkt)
 		return to == e.Host && flow[1].Port() == gue.Port
-	case deaf:
+	case reportsBlocked:
 		return to == e.Host && isReport(pkt)
 	}
 	return false
@@ -139,11 +139,11 @@ func play(t *testing.T, hosts int, events []event) (faults []string, log string)
 			c.dial()
 			<-time.After(5 * time.Second)
 			for i := range events {
-				c.suffer(&events[i])
+				c.playEvent(&events[i])
 				c.dial()
 			}
-			c.calm()
-			if faults = c.verdict(); len(faults) == 0 {
+			c.since()
+			if faults = c.listFailures(); len(faults) == 0 {
 				faults = c.checkAsNew()
 			}
 		})
@@ -182,10 +182,10 @@ func await(limit time.Duration, condition func() bool) bool {
 	return true
 }
 
-// suffer plays an event, if it is allowed now.
-func (c *testbed) suffer(e *event) {
+// playEvent plays an event, if it is allowed now.
+func (c *testbed) playEvent(e *event) {
 	m := c.machines[e.Host]
-	if !c.may(e.Kind, m) {
+	if !c.isAllowed(e.Kind, m) {
 		return
 	}
 	c.log.note("%v", e)
@@ -195,7 +195,7 @@ func (c *testbed) suffer(e *event) {
 	also := func() {}
 	// A router that starts with nothing pinned asks all serving hosts, so they must be reachable.
 	starts := e.Kind == routerStops || e.Kind == hostDies
-	if next := c.machines[(e.Host+1)%len(c.machines)]; e.Also != none && !starts && c.may(e.Also, next) {
+	if next := c.machines[(e.Host+1)%len(c.machines)]; e.Also != none && !starts && c.isAllowed(e.Also, next) {
 		also = c.begin(&event{Kind: e.Also}, next)
 	}
 	<-time.After(half)
@@ -208,17 +208,17 @@ func (c *testbed) suffer(e *event) {
 
 const alsoLater = 3 * time.Second
 
-// may reports whether a fault is allowed now. If half of the hosts are silent, the others blame the
+// isAllowed reports whether a fault is allowed now. If half of the hosts are silent, the others blame the
 // network, except in a cluster of two. And a host that starts while its only peer is dead cannot ask
 // anybody who owns which address.
-func (c *testbed) may(k kind, m *machine) bool {
+func (c *testbed) isAllowed(k faultKind, m *machine) bool {
 	dead := 0
 	for _, o := range c.machines {
-		if o.life.Load() < 0 {
+		if o.bootCount.Load() < 0 {
 			dead++
 		}
 	}
-	switch on := m.life.Load() > 0; {
+	switch on := m.bootCount.Load() > 0; {
 	case k == hostDies && on:
 		return 2*(dead+1) < len(c.machines) || len(c.machines) == 2 && dead == 0
 	case k == routerStops:
@@ -238,8 +238,8 @@ func (c *testbed) begin(e *event, m *machine) (end func()) {
 		m.freeze()
 		return m.thaw
 	case hostDies:
-		if m.life.Load() > 0 {
-			m.die()
+		if m.bootCount.Load() > 0 {
+			m.powerOff()
 			return func() {}
 		}
 		m.boot()
@@ -254,16 +254,16 @@ func (c *testbed) begin(e *event, m *machine) (end func()) {
 	return func() { c.fault.Store(nil) }
 }
 
-// standstill is how long a connection may stall when there is no fault.
-const standstill = 45 * time.Second
+// maxSessionStall is how long a connection may stall when there is no fault.
+const maxSessionStall = 45 * time.Second
 
-// calm waits as long as any connection may need to resume. TCP doubles its retransmission timeout each
+// since waits as long as any connection may need to resume. TCP doubles its retransmission timeout each
 // time. If only the ACK was lost, the backoff continues even though data arrived.
-func (c *testbed) calm() {
+func (c *testbed) since() {
 	c.log.note("calm")
-	calm := time.Now()
+	since := time.Now()
 	for _, s := range c.sessions {
-		for s.waits(calm) {
+		for s.isRecovering(since) {
 			<-time.After(time.Second)
 		}
 	}
@@ -273,38 +273,38 @@ func (c *testbed) calm() {
 // after a reboot, and the time until the host is dead.
 const resetLimit = 90 * time.Second
 
-// waits reports whether a connection has neither resumed nor been reset yet, but still has time to.
-func (s *session) waits(calm time.Time) bool {
+// isRecovering reports whether a connection has neither resumed nor been reset yet, but still has time to.
+func (s *session) isRecovering(since time.Time) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.awaitsReset() {
-		return time.Since(calm) < resetLimit+calm.Sub(s.last)
+		return time.Since(since) < resetLimit+since.Sub(s.last)
 	}
-	return s.by != nil && s.broken == "" && !s.last.After(calm) && time.Since(calm) < standstill+max(calm.Sub(s.last), 2*s.gap)
+	return s.by != nil && s.broken == "" && !s.last.After(since) && time.Since(since) < maxSessionStall+max(since.Sub(s.last), 2*s.gap)
 }
 
 // awaitsReset reports whether the client must be told that its server has died, and has not been yet. Only
 // the host that it dialled can tell a client that does not send. The caller holds the lock.
 func (s *session) awaitsReset() bool {
-	orphaned := s.by != nil && s.broken == "" && s.by.life.Load() != s.life
-	return orphaned && (s.kind == 'e' || s.dialledLife > 0 && s.dialled.life.Load() == s.dialledLife)
+	orphaned := s.by != nil && s.broken == "" && s.by.bootCount.Load() != s.serverBoot
+	return orphaned && (s.kind == 'e' || s.entryBoot > 0 && s.entry.bootCount.Load() == s.entryBoot)
 }
 
-// verdict lists the connections that never opened, that broke or hang though their server lives, and that were
+// listFailures lists the connections that never opened, that broke or hang though their server lives, and that were
 // not reset though it has died. Clients dial only while there is no fault, other than dead hosts.
-func (c *testbed) verdict() (faults []string) {
+func (c *testbed) listFailures() (faults []string) {
 	for _, s := range c.sessions {
 		s.mu.Lock()
 		still := time.Since(s.last)
 		switch {
 		case s.by == nil:
-			faults = append(faults, fmt.Sprintf("%c-connection to %s never opened: %s", s.kind, s.dialled.name(), s.broken))
+			faults = append(faults, fmt.Sprintf("%c-connection to %s never opened: %s", s.kind, s.entry.name(), s.broken))
 		case s.awaitsReset():
 			s.broken = fmt.Sprintf("has waited %v for its reset", still)
 			faults = append(faults, s.String())
 		case strings.HasPrefix(s.broken, "broken"):
 			faults = append(faults, s.String())
-		case s.broken == "" && still > standstill && s.by.life.Load() == s.life:
+		case s.broken == "" && still > maxSessionStall && s.by.bootCount.Load() == s.serverBoot:
 			s.broken = fmt.Sprintf("stands still for %v", still)
 			faults = append(faults, s.String())
 		}
@@ -318,7 +318,7 @@ func (c *testbed) checkAsNew() (faults []string) {
 	c.log.note("as new?")
 	awaitViews := func(what string, wanted func(*machine, view.View) bool) {
 		for _, m := range c.machines {
-			if len(faults) == 0 && m.life.Load() > 0 && !await(resetLimit, func() bool { return wanted(m, view.Of(m.node, "web")) }) {
+			if len(faults) == 0 && m.bootCount.Load() > 0 && !await(resetLimit, func() bool { return wanted(m, view.Of(m.node, "web")) }) {
 				faults = append(faults, fmt.Sprintf("in the end %s never %s: %+v", m.name(), what, view.Of(m.node, "web")))
 			}
 		}
@@ -329,7 +329,7 @@ func (c *testbed) checkAsNew() (faults []string) {
 	}
 	closeAll()
 	for _, m := range c.machines {
-		if m.life.Load() < 0 {
+		if m.bootCount.Load() < 0 {
 			m.boot()
 			m.startRouter()
 		}
@@ -346,7 +346,7 @@ func (c *testbed) checkAsNew() (faults []string) {
 	awaitViews("gets responses to its queries", func(m *machine, v view.View) bool { return v.QueryResponses > before[m].QueryResponses })
 	awaitViews("resets a stray packet", func(m *machine, _ view.View) bool { return c.resetsStray(m) })
 	await(dialFor, c.hasDialled)
-	faults = append(faults, c.verdict()...)
+	faults = append(faults, c.listFailures()...)
 	closeAll()
 	return faults
 }
@@ -362,7 +362,7 @@ func (c *testbed) endSessions() {
 func (c *testbed) resetsStray(m *machine) bool {
 	const strayPort = 1 // no session has it
 	from := netip.AddrPortFrom(c.clients.Addrs()[0], strayPort)
-	ack := dprtest.TCP(from, netip.AddrPortFrom(m.web, 80), dprtest.Options{Flags: dprtest.ACK, Seq: 1, Ack: 1})
+	ack := dprtest.TCP(from, netip.AddrPortFrom(m.frontend, 80), dprtest.Options{Flags: dprtest.ACK, Seq: 1, Ack: 1})
 	reset := fmt.Sprintf("%s resets %v,", m.name(), from)
 	_, err := c.clients.Write([]dpr.Packet{{Buf: ack, Len: len(ack)}})
 	must(err)
@@ -374,5 +374,5 @@ func (c *testbed) resetsStray(m *machine) bool {
 
 // String describes a session. The caller holds its lock.
 func (s *session) String() string {
-	return fmt.Sprintf("%c-connection to %s, served by %s: %s", s.kind, s.dialled.name(), s.by.name(), s.broken)
+	return fmt.Sprintf("%c-connection to %s, served by %s: %s", s.kind, s.entry.name(), s.by.name(), s.broken)
 }

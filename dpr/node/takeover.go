@@ -46,7 +46,7 @@ func (n *Node) Forget(host string) error {
 	case p.State == cluster.Alive:
 		return fmt.Errorf("node: host %q still reports: stop its router first", host)
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), syncLimit)
+	ctx, cancel := context.WithTimeout(context.Background(), syncTimeout)
 	defer cancel()
 	if n.postRetirement(ctx, host) != nil {
 		return fmt.Errorf("node: host %q cannot be forgotten, since this node is not running", host)
@@ -55,14 +55,14 @@ func (n *Node) Forget(host string) error {
 }
 
 func (n *Node) postRetirement(ctx context.Context, host string) error {
-	return n.post(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.Retire, Peer: host}})
+	return n.postEvent(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.Retire, Peer: host}})
 }
 
-// attract makes the network bring the packets for the addresses that this host has taken over, and says so in
+// announceTakeovers makes the network bring the packets for the addresses that this host has taken over, and says so in
 // its reports.
-func (l *loop) attract(before, out *cluster.Output) {
+func (l *loop) announceTakeovers(before, out *cluster.Output) {
 	if owners := listOwners(out); !slices.Equal(owners, listOwners(before)) {
-		l.board.SetTakeovers(owners)
+		l.table.SetTakeovers(owners)
 	}
 	var taken []netip.Addr
 	for i := range out.Peers {
@@ -70,29 +70,29 @@ func (l *loop) attract(before, out *cluster.Output) {
 			taken = append(taken, t.Addrs...)
 		}
 	}
-	if err := l.host.Network.SetProxied(taken); err != nil && l.faults.IsNew(err.Error(), out.Now) {
+	if err := l.host.Network.SetProxied(taken); err != nil && l.loggedErrors.IsNew(err.Error(), out.Now) {
 		l.cfg.Logger.Error("cannot answer at the addresses of missing hosts", "err", err)
 	}
 	if ended := listEndedInheritances(before, out); len(ended) > 0 {
 		l.host.Network.AnnounceOwners(ended)
 	}
-	changed := !slices.Equal(taken, l.attracted)
+	changed := !slices.Equal(taken, l.announced)
 	if !changed && !out.Announce && !out.Reroute {
 		return
 	}
-	l.attracted = taken
+	l.announced = taken
 	// It must not attract the packets for addresses that it has lost.
-	present := slices.DeleteFunc(l.current.Load().dialled(), l.view.Load().own.isLost)
+	present := slices.DeleteFunc(l.current.Load().frontendAddrs(), l.view.Load().own.isLost)
 	if out.Announce {
 		if err := l.host.Network.Announce(slices.Concat(present, taken)); err != nil {
 			l.cfg.Logger.Warn("cannot announce addresses to the neighbours", "addrs", present, "err", err)
 		}
 	}
 	if out.Reroute {
-		l.mover.want(l.ctx, nil) // so that all are moved again
+		l.mover.setAddrs(l.ctx, nil) // so that all are moved again
 	}
 	if changed || out.Reroute {
-		l.mover.want(l.ctx, slices.Concat(present, taken))
+		l.mover.setAddrs(l.ctx, slices.Concat(present, taken))
 	}
 }
 
@@ -130,15 +130,15 @@ func takenFrontends(out *cluster.Output, service string) (lists [][]netip.Addr) 
 		if p.Takeover.Phase == cluster.Idle {
 			continue
 		}
-		if report := reportOf(p.Member, service); report != nil {
+		if report := findServiceReport(p.Member, service); report != nil {
 			lists = append(lists, report.Frontends)
 		}
 	}
 	return lists
 }
 
-// shareLink reports whether a standby shares one of this host's networks with the owner of some addresses.
-func (n *Node) shareLink(owner, standby *loadinfo.Member) bool {
+// sharesLink reports whether a standby shares one of this host's networks with the owner of some addresses.
+func (n *Node) sharesLink(owner, standby *loadinfo.Member) bool {
 	return slices.ContainsFunc(owner.Frontends, func(a netip.Addr) bool {
 		network := n.host.Network.OnLinkPrefix(a)
 		return n.cfg.MoveAddr != nil || network.Contains(standby.Node.Addr()) || slices.ContainsFunc(standby.Frontends, network.Contains)
@@ -147,29 +147,29 @@ func (n *Node) shareLink(owner, standby *loadinfo.Member) bool {
 
 // probeAddrs returns those of a missing host's addresses that this host may take, and at which no neighbour
 // answers. It asks for all at once, since each of those takes a timeout.
-func (n *Node) probeAddrs(ctx context.Context, owner loadinfo.Member) (vacant []netip.Addr, ownerIsThere bool) {
+func (n *Node) probeAddrs(ctx context.Context, owner loadinfo.Member) (free []netip.Addr, ownerIsUp bool) {
 	link, permitted := n.host.Network, n.permittedAddrs(owner)
-	vacant = make([]netip.Addr, len(permitted))
+	free = make([]netip.Addr, len(permitted))
 	var probing sync.WaitGroup
 	for i, a := range permitted {
 		probing.Go(func() {
 			if !link.IsAddrInUse(ctx, a) {
-				vacant[i] = a
+				free[i] = a
 			}
 		})
 	}
 	probing.Wait()
-	vacant = slices.DeleteFunc(vacant, func(a netip.Addr) bool { return !a.IsValid() })
+	free = slices.DeleteFunc(free, func(a netip.Addr) bool { return !a.IsValid() })
 	// A host that has lost its node address is missing, even if it keeps others.
-	lostNode := slices.Contains(vacant, owner.Node.Addr()) && link.OnLinkPrefix(owner.Node.Addr()).IsValid()
-	return vacant, len(vacant) < len(permitted) && !lostNode
+	lostNode := slices.Contains(free, owner.Node.Addr()) && link.OnLinkPrefix(owner.Node.Addr()).IsValid()
+	return free, len(free) < len(permitted) && !lostNode
 }
 
 // permittedAddrs returns the addresses of a missing host that this one may take over. Without a key, the
 // configuration must name them.
 func (n *Node) permittedAddrs(owner loadinfo.Member) []netip.Addr {
 	s := *n.current.Load()
-	if len(s.Keys) == 0 && len(s.AliasPrefixes) == 0 || s.doubt(&owner) != "" {
+	if len(s.Keys) == 0 && len(s.AliasPrefixes) == 0 || s.whyInvalidPeer(&owner) != "" {
 		return nil
 	}
 	s.Logger = slog.New(slog.DiscardHandler) // the doubts were logged when the host joined
@@ -191,7 +191,7 @@ func explainNoTakeover(c *Config, link network.Stack) string {
 	if c.NoTakeover || c.MoveAddr != nil {
 		return ""
 	}
-	for _, a := range c.dialled() {
+	for _, a := range c.frontendAddrs() {
 		if err := link.CheckProxy(a); err != nil {
 			return fmt.Sprintf("this host cannot take over addresses on the network of %v: %v", a, err)
 		}
@@ -202,7 +202,7 @@ func explainNoTakeover(c *Config, link network.Stack) string {
 // describeCluster fills in what a status says about other hosts.
 func (n *Node) describeCluster(s *Status, out *cluster.Output) {
 	now := time.Now()
-	s.Members = slices.DeleteFunc(n.board.Members(now), func(m loadinfo.Member) bool {
+	s.Members = slices.DeleteFunc(n.table.Members(now), func(m loadinfo.Member) bool {
 		p := out.Peer(m.ID)
 		return p != nil && (p.State == cluster.Left || !p.Reporting)
 	})

@@ -59,7 +59,7 @@ func TestTakeover(t *testing.T) {
 
 // A router that has lost its flows gets them back, even from a peer that probes do not reach. That is
 // so for a moment after any outage, and for good if the peer's server has closed its listener.
-func TestRecallWithoutProbes(t *testing.T) {
+func TestSyncWithoutProbes(t *testing.T) {
 	skip.Long(t, "it starts routers for a special case")
 	if !ownProcess(t) { // other tests' children would keep the stopped router's sockets open
 		return
@@ -87,7 +87,7 @@ func TestAddressReplaced(t *testing.T) {
 	if !ownProcess(t) { // other tests' children would keep the stopped router's sockets open
 		return
 	}
-	w := cluster(t, false, map[string]string{"a": "b", "b": "", "c": ""})
+	w := newCluster(t, false, map[string]string{"a": "b", "b": "", "c": ""})
 	a, next := w.hosts["a"], netip.MustParseAddr("10.1.0.50")
 	c := servedBy(t, w.client, a.at(port), "b")
 	a.removeAddr(t, a.addr)
@@ -119,7 +119,7 @@ func TestNodeAddressRemoved(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting
-		w := cluster(t, v6, map[string]string{"a": "b", "b": "", "c": ""})
+		w := newCluster(t, v6, map[string]string{"a": "b", "b": "", "c": ""})
 		a := w.hosts["a"]
 		redirected := servedBy(t, w.client, a.at(port), "b")
 		restore := a.removeAddr(t, a.addr)

@@ -10,19 +10,19 @@ import (
 )
 
 const (
-	// resolveEvery is the time between two lookups of Config.PeerNames.
-	resolveEvery = 15 * time.Second
-	// resolveTime limits a lookup that a start or a reload waits for.
-	resolveTime = 2 * time.Second
+	// resolveInterval is the time between two lookups of Config.PeerNames.
+	resolveInterval = 15 * time.Second
+	// resolveTimeout limits a lookup that a start or a reload waits for.
+	resolveTimeout = 2 * time.Second
 )
 
-// listed returns Report, and the addresses of PeerNames that a peer can have.
-func (c *Config) listed() []netip.AddrPort {
+// listedPeers returns Report, and the addresses of PeerNames that a peer can have.
+func (c *Config) listedPeers() []netip.AddrPort {
 	list := slices.Clip(c.Peers)
 	for _, name := range c.PeerNames {
-		for _, a := range c.names.Addrs(name) {
+		for _, a := range c.resolver.Addrs(name) {
 			// A host's own name often leads to a loopback address.
-			if to := netip.AddrPortFrom(a, c.ReportPort); unicast(a) && !a.IsLoopback() && !slices.Contains(list, to) {
+			if to := netip.AddrPortFrom(a, c.ReportPort); isUnicast(a) && !a.IsLoopback() && !slices.Contains(list, to) {
 				list = append(list, to)
 			}
 		}
@@ -30,11 +30,11 @@ func (c *Config) listed() []netip.AddrPort {
 	return list
 }
 
-// targets returns the destinations of reports. It leaves out this host's own address, so that the node
+// reportTargets returns the destinations of reports. It leaves out this host's own address, so that the node
 // is not woken by its own reports, unless there is no other.
-func (c *Config) targets() []netip.AddrPort {
+func (c *Config) reportTargets() []netip.AddrPort {
 	own := netip.AddrPortFrom(c.Addr.Unmap(), c.ReportPort)
-	others := slices.DeleteFunc(slices.Clone(c.listed()), func(a netip.AddrPort) bool {
+	others := slices.DeleteFunc(slices.Clone(c.listedPeers()), func(a netip.AddrPort) bool {
 		return netip.AddrPortFrom(a.Addr().Unmap(), a.Port()) == own
 	})
 	if len(others) == 0 {
@@ -47,27 +47,27 @@ func (c *Config) targets() []netip.AddrPort {
 // admits nobody, since no host can answer there to confirm its report.
 func (c *Config) admits(node netip.Addr) bool {
 	isListed := func(to netip.AddrPort) bool { return to.Addr().Unmap() == node.Unmap() }
-	return len(c.Keys) > 0 || c.AcceptUnlisted || slices.ContainsFunc(c.listed(), isListed)
+	return len(c.Keys) > 0 || c.AcceptUnlisted || slices.ContainsFunc(c.listedPeers(), isListed)
 }
 
-// resolve looks up PeerNames, for at most limit.
-func (c *Config) resolve(ctx context.Context, limit time.Duration) {
+// resolvePeerNames looks up PeerNames, for at most limit.
+func (c *Config) resolvePeerNames(ctx context.Context, limit time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	family := "ip6"
 	if c.Addr.Unmap().Is4() {
 		family = "ip4"
 	}
-	c.names.Refresh(ctx, family, c.PeerNames, c.Logger)
+	c.resolver.Refresh(ctx, family, c.PeerNames, c.Logger)
 }
 
-// followNames sends reports to wherever PeerNames lead, until ctx is done.
-func (n *Node) followNames(ctx context.Context) (err error) {
-	for ; ctx.Err() == nil && err == nil; pause(ctx, resolveEvery) {
-		n.current.Load().resolve(ctx, resolveEvery)
+// watchPeerNames sends reports to wherever PeerNames lead, until ctx is done.
+func (n *Node) watchPeerNames(ctx context.Context) (err error) {
+	for ; ctx.Err() == nil && err == nil; pause(ctx, resolveInterval) {
+		n.current.Load().resolvePeerNames(ctx, resolveInterval)
 		n.mu.Lock()
 		s := n.current.Load()
-		s.names.Retain(s.PeerNames)
+		s.resolver.Retain(s.PeerNames)
 		err = n.setTargets(s)
 		n.mu.Unlock()
 	}
@@ -76,8 +76,8 @@ func (n *Node) followNames(ctx context.Context) (err error) {
 
 // setTargets tells the transport where reports go, unless it finds the peers by itself. The caller holds mu.
 func (n *Node) setTargets(s *setup) error {
-	if b, ok := n.reports.(*loadinfo.Broadcaster); ok && s.Transport == nil {
-		return b.SetTargets(s.targets())
+	if b, ok := n.transport.(*loadinfo.Broadcaster); ok && s.Transport == nil {
+		return b.SetTargets(s.reportTargets())
 	}
 	return nil
 }

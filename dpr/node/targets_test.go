@@ -35,11 +35,11 @@ func TestWhoIsAdmitted(t *testing.T) {
 }
 
 // Reports follow a name's addresses, and so does admission without a key.
-func TestReportNames(t *testing.T) {
+func TestPeerNames(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var answer atomic.Pointer[[]netip.Addr]
 		n := new(stub).node(t)
-		n.cfg.names.Lookup = func(_ context.Context, network, name string) ([]netip.Addr, error) {
+		n.cfg.resolver.Lookup = func(_ context.Context, network, name string) ([]netip.Addr, error) {
 			if addrs := answer.Load(); addrs != nil && network+" "+name == "ip4 www.example.org" {
 				return *addrs, nil
 			}
@@ -49,7 +49,7 @@ func TestReportNames(t *testing.T) {
 		cfg.Peers, cfg.PeerNames, cfg.AcceptUnlisted = nil, []string{"www.example.org"}, false
 		require.NoError(t, n.Reconfigure(cfg), "a name need not resolve yet")
 		require.Equal(t, ips("192.0.2.1"), n.Status().Targets)
-		runUntilEnd(t, n.followNames)
+		runUntilEnd(t, n.watchPeerNames)
 		for _, step := range []struct {
 			answer *[]netip.Addr
 			want   string
@@ -57,7 +57,7 @@ func TestReportNames(t *testing.T) {
 			{new(ips("192.0.2.1", "127.0.1.1", "192.0.2.2")), "192.0.2.2"}, {nil, "192.0.2.2"}, {new(ips("192.0.2.3")), "192.0.2.3"},
 		} {
 			answer.Store(step.answer)
-			time.Sleep(resolveEvery + time.Second)
+			time.Sleep(resolveInterval + time.Second)
 			require.Equal(t, ips(step.want), n.Status().Targets)
 			for _, peer := range ips("192.0.2.2", "192.0.2.3") {
 				require.Equal(t, peer.String() == step.want, n.current.Load().admits(peer))

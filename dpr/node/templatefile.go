@@ -21,32 +21,32 @@ type savedTemplates struct {
 
 // restore reads the file once the node has joined. Before that, the clients of hosts that it has yet to hear from
 // would move.
-func (k *templateKeeper) restore() {
-	if k.restored || k.cfg.TemplateFile == "" || k.State() == loadinfo.Joining {
+func (w *templateWorker) restore() {
+	if w.restored || w.cfg.TemplateFile == "" || w.State() == loadinfo.Joining {
 		return
 	}
-	k.restored = true
+	w.restored = true
 	var saved savedTemplates
-	text, err := os.ReadFile(k.cfg.TemplateFile)
+	text, err := os.ReadFile(w.cfg.TemplateFile)
 	if err == nil {
 		err = json.Unmarshal(text, &saved)
 	}
 	switch {
 	case err == nil:
-		k.mergeTemplates(saved.Groups, max(time.Since(saved.Written), 0), func(netip.Addr) bool { return true })
+		w.mergeTemplates(saved.Groups, max(time.Since(saved.Written), 0), func(netip.Addr) bool { return true })
 	case !errors.Is(err, fs.ErrNotExist):
-		k.cfg.Logger.Warn("cannot read to which hosts the last router has bound clients, so idle ones may move", "file", k.cfg.TemplateFile, "err", err)
+		w.cfg.Logger.Warn("cannot read to which hosts the last router has bound clients, so idle ones may move", "file", w.cfg.TemplateFile, "err", err)
 	}
 }
 
 // save replaces the file, unless it has yet to be read. Without templates there is none.
-func (k *templateKeeper) save() {
-	if !k.restored {
+func (w *templateWorker) save() {
+	if !w.restored {
 		return
 	}
-	now, file := time.Now(), k.cfg.TemplateFile
+	now, file := time.Now(), w.cfg.TemplateFile
 	var err error
-	if list := slices.Collect(enginectl.Of(k.engine).Templates(now)); len(list) == 0 {
+	if list := slices.Collect(enginectl.Of(w.engine).Templates(now)); len(list) == 0 {
 		if err = os.Remove(file); errors.Is(err, fs.ErrNotExist) {
 			err = nil
 		}
@@ -56,7 +56,7 @@ func (k *templateKeeper) save() {
 			err = os.Rename(file+".new", file)
 		}
 	}
-	if err != nil && k.faults.IsNew(err.Error(), now) {
-		k.cfg.Logger.Warn("cannot save to which hosts clients are bound, so the next router depends on its peers for that", "err", err)
+	if err != nil && w.loggedErrors.IsNew(err.Error(), now) {
+		w.cfg.Logger.Warn("cannot save to which hosts clients are bound, so the next router depends on its peers for that", "err", err)
 	}
 }

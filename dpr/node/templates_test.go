@@ -28,14 +28,14 @@ func TestPeerBindsOnlyItsOwnClients(t *testing.T) {
 		n.current.Load().Services[0].Persistence = time.Minute
 		n.Refresh()
 		group := func(frontend string, idle ...uint32) templateGroup {
-			return templateGroup{templateTerms{Service: "web", Frontend: netip.MustParseAddr(frontend)}, ips("203.0.113.1"), idle}
+			return templateGroup{templateGroupKey{Service: "web", Frontend: netip.MustParseAddr(frontend)}, ips("203.0.113.1"), idle}
 		}
 		bad := []templateGroup{{}, group("192.0.2.1", 0), group("192.0.2.77", 0), group("192.0.2.2"), group("192.0.2.2", 1<<31)}
-		require.NoError(t, n.keepCopies("b", bad))
-		require.Error(t, n.keepCopies("stranger", []templateGroup{group("192.0.2.2", 5)}))
+		require.NoError(t, n.storeCopies("b", bad))
+		require.Error(t, n.storeCopies("stranger", []templateGroup{group("192.0.2.2", 5)}))
 		require.Empty(t, slices.Collect(enginectl.Of(n.engine).Templates(time.Now())))
 
-		require.NoError(t, n.keepCopies("b", []templateGroup{group("192.0.2.2", 5)}))
+		require.NoError(t, n.storeCopies("b", []templateGroup{group("192.0.2.2", 5)}))
 		copies, err := n.listTemplates(ips("192.0.2.2"))
 		require.NoError(t, err)
 		require.Equal(t, []templateGroup{group("192.0.2.2", 5)}, copies)

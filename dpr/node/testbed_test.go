@@ -66,7 +66,7 @@ func newTestbed(hosts int) *testbed {
 	c.network.SetFilter(c.passes)
 	for i := range hosts {
 		c.machines = append(c.machines, &machine{
-			testbed: c, number: i, addr: netip.AddrFrom4([4]byte{198, 18, 0, byte(i + 1)}), web: netip.AddrFrom4([4]byte{198, 18, 1, byte(i + 1)}),
+			testbed: c, number: i, addr: netip.AddrFrom4([4]byte{198, 18, 0, byte(i + 1)}), frontend: netip.AddrFrom4([4]byte{198, 18, 1, byte(i + 1)}),
 		})
 	}
 	addr := netip.MustParseAddr("198.18.2.1")
@@ -104,8 +104,8 @@ func (c *testbed) run(f func()) {
 	f()
 	c.endSessions()
 	for _, m := range c.machines {
-		if m.life.Load() > 0 {
-			m.die()
+		if m.bootCount.Load() > 0 {
+			m.powerOff()
 		}
 	}
 	cancel()
@@ -113,14 +113,14 @@ func (c *testbed) run(f func()) {
 	c.network.Close()
 }
 
-func (c *testbed) failed(m *machine, err error) {
-	if err != nil && m.life.Load() > 0 {
+func (c *testbed) logRouterError(m *machine, err error) {
+	if err != nil && m.bootCount.Load() > 0 {
 		c.log.note("router of %s: %v", m.name(), err)
 	}
 }
 
-// own routes an address to a machine. Unless the caller insists, a machine that has it keeps it.
-func (c *testbed) own(m *machine, a netip.Addr, insist bool) {
+// routeTo routes an address to a machine. Unless the caller insists, a machine that has it keeps it.
+func (c *testbed) routeTo(m *machine, a netip.Addr, insist bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, o := range c.machines {
@@ -143,20 +143,20 @@ func (m *machine) OnLinkPrefix(netip.Addr) netip.Prefix {
 // SetProxied implements network.Stack. Addresses that are no longer listed return to their owners.
 func (m *machine) SetProxied(addrs []netip.Addr) error {
 	m.mu.Lock()
-	before := m.answered
-	m.answered = slices.Clone(addrs)
+	before := m.proxied
+	m.proxied = slices.Clone(addrs)
 	m.mu.Unlock()
 	for _, a := range addrs {
-		if !slices.Contains(before, a) && !m.cut(m) {
-			m.own(m, a, true)
+		if !slices.Contains(before, a) && !m.isLinkDown(m) {
+			m.routeTo(m, a, true)
 		}
 	}
 	for _, a := range before {
 		owner := m.machines[a.As4()[3]-1]
 		if !slices.Contains(addrs, a) && slices.Contains(m.endpoint.Load().Addrs(), a) {
 			m.endpoint.Load().Remove(a)
-			if owner.life.Load() > 0 {
-				m.own(owner, a, false)
+			if owner.bootCount.Load() > 0 {
+				m.routeTo(owner, a, false)
 			}
 		}
 	}
@@ -166,18 +166,20 @@ func (m *machine) SetProxied(addrs []netip.Addr) error {
 // Announce implements network.Stack.
 func (m *machine) Announce(addrs []netip.Addr) error {
 	for _, a := range addrs {
-		if !m.cut(m) {
-			m.own(m, a, true)
+		if !m.isLinkDown(m) {
+			m.routeTo(m, a, true)
 		}
 	}
 	return nil
 }
 
 // IsIsolated implements network.Stack. A router that hangs does not ask.
-func (m *machine) IsIsolated(context.Context) bool { return m.cut(m) || m.working() == nil }
+func (m *machine) IsIsolated(context.Context) bool {
+	return m.isLinkDown(m) || m.runningRouter() == nil
+}
 
-// cut reports whether a machine's link is down.
-func (c *testbed) cut(m *machine) bool {
+// isLinkDown reports whether a machine's link is down.
+func (c *testbed) isLinkDown(m *machine) bool {
 	e := c.fault.Load()
 	return e != nil && e.Kind == linkLost && e.Host == m.number
 }
@@ -185,16 +187,16 @@ func (c *testbed) cut(m *machine) bool {
 // passes is the network's filter.
 func (c *testbed) passes(from, to *dprtest.Endpoint, pkt []byte) bool {
 	a, b := c.numberOf(from), c.numberOf(to)
-	if b < 0 && resets(pkt) {
+	if b < 0 && isRST(pkt) {
 		flow, _ := tcpFlow(pkt)
 		c.log.note("%s resets %v, which dialled %v", c.machines[a].name(), flow[1], flow[0])
 	}
 	e := c.fault.Load()
-	return e == nil || !e.loses(a, b, pkt)
+	return e == nil || !e.drops(a, b, pkt)
 }
 
-// resets reports whether a packet is a reset.
-func resets(pkt []byte) bool {
+// isRST reports whether a packet is a reset.
+func isRST(pkt []byte) bool {
 	var h header.Packet
 	return h.Parse(pkt) == header.OK && h.Proto == header.ProtoTCP && h.TCPFlags&header.RST != 0
 }
@@ -207,18 +209,18 @@ func (c *testbed) numberOf(e *dprtest.Endpoint) int {
 // A session is a client connection that receives data every second.
 type session struct {
 	*testbed
-	dialled     *machine
-	dialledLife int32 // its boot count then
-	kind        byte  // 'e': the client sends, 's': it only reads
-	stop        context.CancelFunc
-	ended       chan struct{}
+	entry     *machine
+	entryBoot int32 // its boot count then
+	kind      byte  // 'e': the client sends, 's': it only reads
+	stop      context.CancelFunc
+	ended     chan struct{}
 
-	mu     sync.Mutex
-	by     *machine // the serving host, nil until the connection is open
-	life   int32    // by's boot count
-	last   time.Time
-	gap    time.Duration // the longest time without progress
-	broken string        // why it ended; empty while it is open
+	mu         sync.Mutex
+	by         *machine // the serving host, nil until the connection is open
+	serverBoot int32    // by's boot count
+	last       time.Time
+	gap        time.Duration // the longest time without progress
+	broken     string        // why it ended; empty while it is open
 }
 
 // dialFor is how long a client tries to connect.
@@ -226,12 +228,12 @@ const dialFor = 10 * time.Second
 
 func (c *testbed) open(m *machine, kind byte) *session {
 	ctx, cancel := context.WithCancel(context.Background())
-	s := &session{testbed: c, dialled: m, dialledLife: m.life.Load(), kind: kind, stop: cancel, ended: make(chan struct{})}
+	s := &session{testbed: c, entry: m, entryBoot: m.bootCount.Load(), kind: kind, stop: cancel, ended: make(chan struct{})}
 	c.sessions = append(c.sessions, s)
 	go func() {
 		defer close(s.ended)
 		if err := s.run(ctx); err != nil && ctx.Err() == nil {
-			s.broke(err)
+			s.recordEnd(err)
 		}
 	}()
 	return s
@@ -242,7 +244,7 @@ func (s *session) end() { s.stop(); <-s.ended }
 func (s *session) run(ctx context.Context) error {
 	dialling, cancel := context.WithTimeout(ctx, dialFor)
 	defer cancel()
-	conn, err := s.client.Dial(dialling, netip.AddrPort{}, netip.AddrPortFrom(s.dialled.web, 80))
+	conn, err := s.client.Dial(dialling, netip.AddrPort{}, netip.AddrPortFrom(s.entry.frontend, 80))
 	if err != nil {
 		return err
 	}
@@ -254,7 +256,7 @@ func (s *session) run(ctx context.Context) error {
 			return err
 		}
 	}
-	s.progress(s.machines[who[0]], int32(who[1]))
+	s.recordProgress(s.machines[who[0]], int32(who[1]))
 	if _, err := conn.Write([]byte{s.kind}); err != nil {
 		return err
 	}
@@ -268,7 +270,7 @@ func (s *session) run(ctx context.Context) error {
 		if _, err := conn.Read(b); err != nil {
 			return err
 		}
-		s.progress(nil, 0)
+		s.recordProgress(nil, 0)
 	}
 }
 
@@ -279,7 +281,7 @@ func pause(ctx context.Context, d time.Duration) {
 	}
 }
 
-func (s *session) progress(by *machine, life int32) {
+func (s *session) recordProgress(by *machine, serverBoot int32) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	now := time.Now()
@@ -287,17 +289,17 @@ func (s *session) progress(by *machine, life int32) {
 		s.gap = max(s.gap, now.Sub(s.last))
 	}
 	if s.last = now; by != nil {
-		s.by, s.life = by, life
+		s.by, s.serverBoot = by, serverBoot
 	}
 }
 
-// broke records that the connection ended. That is a failure only if it was open and its server is
+// recordEnd records that the connection ended. That is a failure only if it was open and its server is
 // alive.
-func (s *session) broke(err error) {
+func (s *session) recordEnd(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.broken = err.Error()
-	if s.by != nil && s.by.life.Load() == s.life {
+	if s.by != nil && s.by.bootCount.Load() == s.serverBoot {
 		s.broken = fmt.Sprintf("broken at %.3f s: %v", time.Since(s.log.begin).Seconds(), err)
 		s.log.note("BROKEN: %v", s)
 	}

@@ -17,9 +17,9 @@ import (
 
 const mebibyte = 1 << 20
 
-// long returns a transfer size that is large enough to show a connection's cost. It is smaller when CI
+// longTransfer returns a transfer size that is large enough to show a connection's cost. It is smaller when CI
 // runs the race detector.
-func long() int64 {
+func longTransfer() int64 {
 	return skip.Size[int64](8, 64) * mebibyte
 }
 
@@ -56,8 +56,8 @@ func (h *host) since(before node.Status) traffic {
 	return d
 }
 
-// fragments returns how many packets the host's kernel has fragmented or reassembled.
-func fragments(t *testing.T, h *lab.Host) (n uint64) {
+// countFragments returns how many packets the host's kernel has fragmented or reassembled.
+func countFragments(t *testing.T, h *lab.Host) (n uint64) {
 	t.Helper()
 	var names []string
 	for line := range strings.Lines(readNetwork(t, h, "snmp")) {
@@ -94,9 +94,9 @@ func fragmentCount(t *testing.T, name, value string) uint64 {
 // the answers bypass the entry host.
 func TestRedirectedTransfer(t *testing.T) {
 	t.Parallel()
-	sizes := map[bool]int64{false: 4 * long(), true: long() / 2} // by v6
+	sizes := map[bool]int64{false: 4 * longTransfer(), true: longTransfer() / 2} // by v6
 	eachFamily(t, func(t *testing.T, v6 bool) {
-		w := cluster(t, v6, map[string]string{"a": "b", "b": ""})
+		w := newCluster(t, v6, map[string]string{"a": "b", "b": ""})
 		a, b, size := w.hosts["a"], w.hosts["b"], sizes[v6]
 
 		t.Run("download", func(t *testing.T) {
@@ -110,7 +110,7 @@ func TestRedirectedTransfer(t *testing.T) {
 				in, out = a.since(entry), b.since(serving)
 				return in.capture.Offloaded == out.capture.FromPeers
 			})
-			report(t, "download", size, took, in, out)
+			logTraffic(t, "download", size, took, in, out)
 			sent := uint64(c.info(t).Segs_out)
 			t.Logf("the client sent %d segments and received %d", sent, c.info(t).Segs_in)
 
@@ -127,17 +127,17 @@ func TestRedirectedTransfer(t *testing.T) {
 			entry, serving := a.node.Status(), b.node.Status()
 			began := time.Now()
 			c.upload(t, size)
-			report(t, "upload", size, time.Since(began), a.since(entry), b.since(serving))
+			logTraffic(t, "upload", size, time.Since(began), a.since(entry), b.since(serving))
 			t.Logf("the client sends segments of %d bytes, with timestamps", c.info(t).Snd_mss)
 			require.Zero(t, a.since(entry).errors, "nobody had to be told that a packet is too big")
 		})
 		for _, h := range []*lab.Host{a.Host, b.Host, w.client} {
-			require.Zero(t, fragments(t, h), h.Name())
+			require.Zero(t, countFragments(t, h), h.Name())
 		}
 	})
 }
 
-func report(t *testing.T, what string, size int64, took time.Duration, entry, serving traffic) {
+func logTraffic(t *testing.T, what string, size int64, took time.Duration, entry, serving traffic) {
 	t.Helper()
 	t.Logf("%s of %d MiB in %v, %.2f Gbit/s; engines: entry %v, serving %v", what, size/mebibyte,
 		took.Round(time.Millisecond), float64(size)*8/1e9/took.Seconds(), entry.engine, serving.engine)
@@ -147,13 +147,13 @@ func report(t *testing.T, what string, size int64, took time.Duration, entry, se
 func TestLocalConnection(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
-		w := cluster(t, v6, map[string]string{"a": ""})
+		w := newCluster(t, v6, map[string]string{"a": ""})
 		a := w.hosts["a"]
 		c := mustDial(t, w.client, a.at(port))
 		t.Logf("until it is served: engine %v", a.node.Status().Engine.Verdicts)
 		before := a.node.Status()
-		c.download(t, long())
-		c.upload(t, long())
+		c.download(t, longTransfer())
+		c.upload(t, longTransfer())
 		d := a.since(before)
 		t.Logf("two transfers: engine %v, capture %+v", d.engine, d.capture)
 		require.Zero(t, d.total)
@@ -175,7 +175,7 @@ func TestLocalConnection(t *testing.T) {
 // A spoofed SYN does not harm a redirected connection either.
 func TestRedirectedConnectionMeetsBlindSYN(t *testing.T) {
 	t.Parallel()
-	w := cluster(t, false, map[string]string{"a": "b", "b": ""})
+	w := newCluster(t, false, map[string]string{"a": "b", "b": ""})
 	a := w.hosts["a"]
 	c := servedBy(t, w.client, a.at(port), "b")
 	before := a.node.Status()

@@ -15,67 +15,69 @@ import (
 // removal from the configuration.
 type usage struct {
 	engine *dpr.Engine
-	board  *loadinfo.Table
+	table  *loadinfo.Table
 }
 
-// successor returns the setup that replaces old when cfg takes effect.
-func (u usage) successor(old *setup, cfg Config) (*setup, error) {
+// nextSetup returns the setup that replaces old when cfg takes effect.
+func (u usage) nextSetup(old *setup, cfg Config) (*setup, error) {
 	next := &setup{Config: cfg}
 	u.engine.Tick(time.Now()) // updates its connection counts
-	next.gone = u.goneServers(old, cfg.NATBackends)
-	for _, was := range slices.Concat(old.former, old.Services) {
+	next.removedBackends = u.removedBackends(old, cfg.NATBackends)
+	for _, was := range slices.Concat(old.formerServices, old.Services) {
 		for i := range cfg.Services {
-			if err := u.succeeds(&was, &cfg.Services[i]); err != nil {
+			if err := u.validateReplacement(&was, &cfg.Services[i]); err != nil {
 				return nil, fmt.Errorf("node: %w", setting.Within(setting.Item("Services", i), err))
 			}
 		}
-		if len(was.leftBy(next.endpoints())) > 0 && u.busy(was.Name) {
-			next.former = append(next.former, was)
+		if len(was.endpointsNotIn(next.endpoints())) > 0 && u.hasConns(was.Name) {
+			next.formerServices = append(next.formerServices, was)
 		}
 	}
 	return next, nil
 }
 
-// succeeds returns an error if configuring the new service would break connections of the old one.
-func (u usage) succeeds(was, is *Service) error {
-	if was.Name == is.Name && was.Proto != is.Proto {
+// validateReplacement returns an error if configuring the new service would break connections of the old one.
+func (u usage) validateReplacement(was, next *Service) error {
+	if was.Name == next.Name && was.Proto != next.Proto {
 		return setting.Errorf("Proto", "of %q cannot change from %v to %v while the node runs: give it another name, or restart",
-			is.Name, was.Proto, is.Proto)
+			next.Name, was.Proto, next.Proto)
 	}
-	shared := overlap(was, is)
-	if was.Name == is.Name || shared == 0 || u.handedOver(was.Name) == 0 {
+	shared := findOverlap(was, next)
+	if was.Name == next.Name || shared == 0 || u.redirected(was.Name) == 0 {
 		return nil
 	}
 	return setting.Errorf("Name", "%q would take %v port %d from %q, which still has %d %w:"+
 		" keep the name, or remove the port first and wait until they have ended",
-		is.Name, is.Proto, shared, was.Name, u.handedOver(was.Name), ErrPortBusy)
+		next.Name, next.Proto, shared, was.Name, u.redirected(was.Name), ErrPortBusy)
 }
 
-// busy reports whether the service has connections, served here or by peers.
-func (u usage) busy(service string) bool { return u.conns(service) > 0 || u.handedOver(service) > 0 }
+// hasConns reports whether the service has connections, served here or by peers.
+func (u usage) hasConns(service string) bool {
+	return u.served(service) > 0 || u.redirected(service) > 0
+}
 
-// conns returns the number of the service's connections that this host serves.
-func (u usage) conns(service string) int {
+// served returns the number of the service's connections that this host serves.
+func (u usage) served(service string) int {
 	return int(enginectl.Of(u.engine).ServingGauge(service).Load())
 }
 
-// handedOver returns the number of the service's connections that peers serve.
-func (u usage) handedOver(service string) int {
-	return servedBy(u.board.Members(time.Now()), u.engine.Stats().Open, service)
+// redirected returns the number of the service's connections that peers serve.
+func (u usage) redirected(service string) int {
+	return countRedirected(u.table.Members(time.Now()), u.engine.Stats().Open, service)
 }
 
-// goneServers returns the servers that are not in next but still have connections.
-func (u usage) goneServers(was *setup, next []NATBackend) (gone []NATBackend) {
-	for _, s := range slices.Concat(was.NATBackends, was.gone) {
+// removedBackends returns the servers that are not in next but still have connections.
+func (u usage) removedBackends(was *setup, next []NATBackend) (removed []NATBackend) {
+	for _, s := range slices.Concat(was.NATBackends, was.removedBackends) {
 		stays := slices.ContainsFunc(next, func(o NATBackend) bool { return o.ID == s.ID })
-		if !stays && u.hasServer(s.ID) {
-			gone = append(gone, s)
+		if !stays && u.backendHasConns(s.ID) {
+			removed = append(removed, s)
 		}
 	}
-	return gone
+	return removed
 }
 
-func (u usage) hasServer(id string) bool {
+func (u usage) backendHasConns(id string) bool {
 	for _, open := range u.engine.Stats().Open[id] {
 		if open > 0 {
 			return true
@@ -84,9 +86,9 @@ func (u usage) hasServer(id string) bool {
 	return false
 }
 
-// servedBy returns how many of the open connections the hosts still serve. It skips draining hosts that
+// countRedirected returns how many of the open connections the hosts still serve. It skips draining hosts that
 // report none: such a host may exit before it has confirmed that its last connections are gone.
-func servedBy(members []loadinfo.Member, open map[string]map[string]int, service string) (sum int) {
+func countRedirected(members []loadinfo.Member, open map[string]map[string]int, service string) (sum int) {
 	for _, services := range open {
 		sum += services[service]
 	}

@@ -29,8 +29,8 @@ func TestUserspace(t *testing.T) {
 		{"ab", "interface made again over IPv6", TestInterfaceMadeAgain},
 		{"abc", "prefix", TestPrefix},
 		{"ab", "refused address", TestPeerRefusesASecondAddress},
-		{"a", "plain server", TestPlainServer},
-		{"a", "reconfigure", TestReconfigureServers},
+		{"a", "plain server", TestNATBackend},
+		{"a", "reconfigure", TestReconfigureNATBackends},
 		{"ab", "blocked log", func(t *testing.T) { testStuckRouter(t, "log") }},
 		{"ab", "nothing is left", TestNothingIsLeft},
 	} {
@@ -54,21 +54,21 @@ func TestMixedCluster(t *testing.T) {
 	t.Parallel()
 	type row struct {
 		userspace string // a is the entry host, and b serves
-		way       dpr.ForwardingMode
+		mode      dpr.ForwardingMode
 		v6        bool // of the node addresses
 	}
 	var rows []row
 	for _, hosts := range []string{"a", "b", "ab"} {
-		for _, way := range []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelSymmetric} {
-			rows = append(rows, row{hosts, way, len(rows)%2 == 1})
+		for _, mode := range []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelSymmetric} {
+			rows = append(rows, row{hosts, mode, len(rows)%2 == 1})
 		}
 	}
 	for _, tt := range skip.Variants(t, rows...) {
-		t.Run(inUserspace+tt.userspace+" "+tt.way.String(), func(t *testing.T) {
+		t.Run(inUserspace+tt.userspace+" "+tt.mode.String(), func(t *testing.T) {
 			t.Parallel()
-			w := newRoutedWorld(t, tt.v6, map[string]byte{"b": map[dpr.ForwardingMode]byte{dpr.Tunnel: far}[tt.way]})
-			if tt.way == dpr.TunnelSymmetric {
-				w.guard(t)
+			w := newRoutedWorld(t, tt.v6, map[string]byte{"b": map[dpr.ForwardingMode]byte{dpr.Tunnel: far}[tt.mode]})
+			if tt.mode == dpr.TunnelSymmetric {
+				w.dropSpoofed(t)
 			}
 			a, b := w.hosts["a"], w.hosts["b"]
 			b.serveDatagramsAt(t, netip.AddrPortFrom(b.Addr4(), onHost.datagram))
@@ -78,8 +78,8 @@ func TestMixedCluster(t *testing.T) {
 				cfg, both := h.role("b").config(), []netip.Addr{h.Addr4(), h.Addr6()}
 				cfg.Services = []node.Service{
 					{Name: service, Port: port, Addrs: both, Policy: sendTo("b")},
-					{Name: "echo", Proto: dpr.UDP, Port: onHost.datagram, Addrs: both, Policy: sendTo("b"), Check: believed},
-					{Name: "closed", Proto: dpr.UDP, Port: closedPort, Addrs: both, Policy: sendTo("b"), Check: believed},
+					{Name: "echo", Proto: dpr.UDP, Port: onHost.datagram, Addrs: both, Policy: sendTo("b"), Check: alwaysHealthy},
+					{Name: "closed", Proto: dpr.UDP, Port: closedPort, Addrs: both, Policy: sendTo("b"), Check: alwaysHealthy},
 				}
 				cfg.AliasPrefixes = everywhere
 				h.open(t, cfg)
@@ -87,7 +87,7 @@ func TestMixedCluster(t *testing.T) {
 			}
 			a.serveDatagrams(t, closedPort) // so that only b refuses
 			away := w.addAt(t, remote, "away", 102)
-			a.awaitWay(t, "b", tt.way)
+			a.awaitMode(t, "b", tt.mode)
 			for _, addr := range []netip.Addr{a.Addr4(), a.Addr6()} {
 				// The path to the second client is narrow, which the server learns from ICMP errors that go to a.
 				for client, size := range map[*lab.Host]int64{w.client: 4 * mebibyte, away: mebibyte} {
@@ -95,7 +95,7 @@ func TestMixedCluster(t *testing.T) {
 					for deadline := time.Now().Add(limit); ; { // on a busy machine another way may be chosen for a while
 						before := a.countReceived(t)
 						c.download(t, size)
-						if passed := a.countReceived(t)-before >= size; passed == (tt.way == dpr.TunnelSymmetric) {
+						if passed := a.countReceived(t)-before >= size; passed == (tt.mode == dpr.TunnelSymmetric) {
 							break
 						}
 						require.True(t, time.Now().Before(deadline), "the replies take another way")
@@ -138,7 +138,7 @@ func (h *host) countReceived(t *testing.T) int64 {
 }
 
 // A server without a router refuses datagrams, and their client learns of it.
-func TestUserspacePlainServerRefuses(t *testing.T) {
+func TestUserspaceNATBackendRefuses(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		w := newWorld(t, v6, "a", "b")
@@ -146,8 +146,8 @@ func TestUserspacePlainServerRefuses(t *testing.T) {
 		a := w.hosts["a"]
 		a.serveDatagrams(t, closedPort) // so that only b refuses
 		cfg := a.role("").config()
-		cfg.Services = []node.Service{{Name: "closed", Proto: dpr.UDP, Port: closedPort, Policy: sendTo("b"), Check: believed}}
-		cfg.NATBackends = []node.NATBackend{{ID: "b", Services: map[string][]netip.AddrPort{"closed": {w.hosts["b"].at(plainPort(closedPort))}}}}
+		cfg.Services = []node.Service{{Name: "closed", Proto: dpr.UDP, Port: closedPort, Policy: sendTo("b"), Check: alwaysHealthy}}
+		cfg.NATBackends = []node.NATBackend{{ID: "b", Services: map[string][]netip.AddrPort{"closed": {w.hosts["b"].at(backendPortOf(closedPort))}}}}
 		a.open(t, cfg)
 		requireRefused(t, w.client, a.at(closedPort))
 	})

@@ -51,7 +51,7 @@ const (
 // opened, and anticipates the parts' own checks, so that errors refer to this package's fields. The flow
 // table's limits are left to dpr, whose fields have the same names.
 func (c *Config) validate() error {
-	for _, check := range []func() error{c.validateSelf, c.validateNetwork, c.validateKeys, c.validateServices, c.validateServers} {
+	for _, check := range []func() error{c.validateSelf, c.validateNetwork, c.validateKeys, c.validateServices, c.validateBackends} {
 		if err := check(); err != nil {
 			return fmt.Errorf("node: %w", err)
 		}
@@ -65,9 +65,9 @@ func (c *Config) validateSelf() error {
 		return invalidID(c.ID)
 	case !c.Addr.IsValid():
 		return setting.Errorf("Addr", "is missing: give the unicast address at which peers reach this host")
-	case !unicast(c.Addr) || c.Addr.IsLoopback():
+	case !isUnicast(c.Addr) || c.Addr.IsLoopback():
 		return setting.Errorf("Addr", "%v: give the unicast address at which peers reach this host", c.Addr)
-	case !validWeight(c.Weight):
+	case !isValidWeight(c.Weight):
 		return setting.Errorf("Weight", "%d: give 0 to %d", *c.Weight, maxWeight)
 	case c.Datapath != Auto && c.Datapath != BPF && c.Datapath != Userspace:
 		return setting.Errorf("Datapath", "%q: give %s, %s or %s", c.Datapath, Auto, BPF, Userspace)
@@ -87,11 +87,11 @@ func invalidID(id string) error {
 	return setting.Errorf("ID", "%q: give 1 to %d bytes of UTF-8 without control characters", id, loadinfo.MaxIDLen)
 }
 
-// unicast reports whether other hosts can send to the address.
-func unicast(a netip.Addr) bool {
+// isUnicast reports whether other hosts can send to the address.
+func isUnicast(a netip.Addr) bool {
 	a = a.Unmap()
-	oneLink := a.Is6() && a.IsLinkLocalUnicast() // unusable without a zone
-	return a.IsValid() && a.Zone() == "" && !a.IsUnspecified() && !a.IsMulticast() && !oneLink
+	isLinkLocal := a.Is6() && a.IsLinkLocalUnicast() // unusable without a zone
+	return a.IsValid() && a.Zone() == "" && !a.IsUnspecified() && !a.IsMulticast() && !isLinkLocal
 }
 
 func (c *Config) validateNetwork() error {
@@ -162,7 +162,7 @@ func (c *Config) validateServices() error {
 	if n := len(c.Services); n > loadinfo.MaxServices {
 		return setting.Errorf("Services", "has %d items: give at most %d", n, loadinfo.MaxServices)
 	}
-	if n := len(c.dialled()); n > loadinfo.MaxFrontends {
+	if n := len(c.frontendAddrs()); n > loadinfo.MaxFrontends {
 		return setting.Errorf("Services", "has %d addresses in all: give at most %d", n, loadinfo.MaxFrontends)
 	}
 	ranges := 0
@@ -172,7 +172,7 @@ func (c *Config) validateServices() error {
 			err = setting.Errorf("Port", "brings the services to %w: join some into a range", ErrTooManyPorts)
 		}
 		for j := 0; err == nil && j < i; j++ {
-			err = c.Services[i].conflict(&c.Services[j])
+			err = c.Services[i].validateAgainst(&c.Services[j])
 		}
 		if err != nil {
 			return fmt.Errorf("service %q: %w", c.Services[i].Name, setting.Within(setting.Item("Services", i), err))
@@ -197,15 +197,15 @@ func (c *Config) validateService(s *Service) error {
 		return setting.Errorf("Port", "is 0: give the port that clients dial")
 	case s.PortEnd != 0 && s.PortEnd < s.Port:
 		return setting.Errorf("PortEnd", "%d is less than port %d: give the last port of a range, or 0", s.PortEnd, s.Port)
-	case !validWeight(s.Weight):
+	case !isValidWeight(s.Weight):
 		return setting.Errorf("Weight", "%d: give 0 to %d", *s.Weight, maxWeight)
 	case s.Persistence != 0 && (s.Persistence < minPersistence || s.Persistence > maxPersistence):
 		return setting.Errorf("Persistence", "%v: give %v to %v", s.Persistence, minPersistence, maxPersistence)
 	case slices.ContainsFunc(s.Backup, func(id string) bool { return !loadinfo.ValidID(id) }):
 		return setting.Errorf("Backup", "%q: give the names of hosts or servers, of 1 to %d bytes each", s.Backup, loadinfo.MaxIDLen)
-	case s.has(c.TunnelPort): // the tunnel uses it over UDP, the control channel over TCP
+	case s.hasPort(c.TunnelPort): // the tunnel uses it over UDP, the control channel over TCP
 		return setting.Errorf("Port", "includes %d, which is the tunnel_port: give others", c.TunnelPort)
-	case s.Proto == dpr.UDP && s.has(c.ReportPort):
+	case s.Proto == dpr.UDP && s.hasPort(c.ReportPort):
 		return setting.Errorf("Port", "includes %d, which is the report_port: give others", c.ReportPort)
 	}
 	if err := s.validateMorePorts(); err != nil {
@@ -215,16 +215,16 @@ func (c *Config) validateService(s *Service) error {
 		return setting.Within("Policy", err)
 	}
 	for i, a := range s.Addrs {
-		if !unicast(a) {
+		if !isUnicast(a) {
 			return setting.Errorf(setting.Item("Addrs", i), "is %v: give a unicast address that is valid beyond one link", a)
 		}
 	}
 	return nil
 }
 
-// conflict returns an error if the services cannot coexist. They may share a port at different addresses.
-func (s *Service) conflict(o *Service) error {
-	switch port := overlap(s, o); {
+// validateAgainst returns an error if the services cannot coexist. They may share a port at different addresses.
+func (s *Service) validateAgainst(o *Service) error {
+	switch port := findOverlap(s, o); {
 	case s.Name == o.Name:
 		return setting.Errorf("Name", "%q is used twice: give each service its own", s.Name)
 	case port != 0:
@@ -233,4 +233,4 @@ func (s *Service) conflict(o *Service) error {
 	return nil
 }
 
-func validWeight(w *int) bool { return w == nil || 0 <= *w && *w <= maxWeight }
+func isValidWeight(w *int) bool { return w == nil || 0 <= *w && *w <= maxWeight }

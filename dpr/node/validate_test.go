@@ -32,7 +32,7 @@ func smallConfig() Config {
 	return Config{ID: "a", Addr: ips("192.0.2.1")[0], Services: []Service{{Name: "web", Port: 80}}, Peers: addrPorts("192.0.2.2:0"), NoPin: true, AcceptUnlisted: true}
 }
 
-func webServer(id string, at ...string) NATBackend {
+func webBackend(id string, at ...string) NATBackend {
 	return NATBackend{ID: id, Services: map[string][]netip.AddrPort{"web": addrPorts(at...)}}
 }
 
@@ -41,7 +41,7 @@ func requireRange[T any](t *testing.T, field string, set func(*Config, T), good 
 	t.Helper()
 	for i, value := range slices.Concat(good, bad) {
 		cfg := smallConfig()
-		cfg.NATBackends = []NATBackend{webServer("s", "192.0.2.9:80")}
+		cfg.NATBackends = []NATBackend{webBackend("s", "192.0.2.9:80")}
 		set(&cfg, value)
 		if _, err := cfg.withDefaults(); i < len(good) {
 			require.NoError(t, err, "%s %v", field, value)
@@ -110,25 +110,25 @@ func TestLimitsOfServices(t *testing.T) {
 	}...)
 }
 
-func TestLimitsOfServers(t *testing.T) {
+func TestLimitsOfNATBackends(t *testing.T) {
 	requireRange(t, "NATBackends[0].ID", func(c *Config, s string) { c.NATBackends[0].ID = s }, []string{letters(64)}, letters(65), "a\r")
 	requireRange(t, "Weight", func(c *Config, n int) { c.NATBackends[0].Weight = new(n) }, []int{0, 65535}, -1, 65536)
 	requireRange(t, "NAT", func(c *Config, n int) { c.NATBackends, c.TunnelPort = c.NATBackends[:n], 61000 }, []int{0}, 1)
 	requireRange(t, "NAT", func(c *Config, p uint16) { c.NAT.Last, c.TunnelPort = 62000, p }, []uint16{62001}, 62000)
 	requireRange(t, "NATBackends[1]", func(c *Config, at string) {
 		c.Services[0].Addrs = ips("192.0.2.7", "2001:db8::1")
-		c.NATBackends = append(c.NATBackends, webServer("t", at))
+		c.NATBackends = append(c.NATBackends, webBackend("t", at))
 	}, []string{"192.0.2.9:81", "192.0.2.8:80", "[2001:db8::9]:80"}, "[::ffff:192.0.2.9]:80", "224.0.0.1:80", "192.0.2.7:80")
 }
 
 func TestConfigIsCopied(t *testing.T) {
 	given := smallConfig()
-	given.Interface, given.NATBackends = "eth0", []NATBackend{webServer("s", "192.0.2.9:80")}
+	given.Interface, given.NATBackends = "eth0", []NATBackend{webBackend("s", "192.0.2.9:80")}
 	cfg, err := given.withDefaults()
 	require.NoError(t, err)
 	clear(given.NATBackends[0].Services["web"])
 	clear(given.Peers)
-	require.Equal(t, []NATBackend{webServer("s", "192.0.2.9:80")}, cfg.NATBackends)
+	require.Equal(t, []NATBackend{webBackend("s", "192.0.2.9:80")}, cfg.NATBackends)
 	require.EqualValues(t, defaultReportPort, cfg.Peers[0].Port())
 	require.Equal(t, []string{"eth0"}, cfg.Interfaces)
 	require.NotNil(t, cfg.Logger)
@@ -162,11 +162,11 @@ func TestKeyChanges(t *testing.T) {
 		"change the ID":     {keys{a}, keys{{ID: 2, Secret: a.Secret}}, false},
 		"change the secret": {keys{a}, keys{{ID: 1, Secret: b.Secret}}, false},
 	} {
-		require.Equal(t, tt.ok, (&Config{Keys: tt.to}).keysFollow(&Config{Keys: tt.from}) == nil, name)
+		require.Equal(t, tt.ok, (&Config{Keys: tt.to}).validateKeyChange(&Config{Keys: tt.from}) == nil, name)
 	}
 	tunnel := tunnelKeys(keys{a, b})
 	derived := map[[16]byte]bool{
-		tunnel[0].Secret: true, tunnel[1].Secret: true, (&Config{Keys: keys{a}}).seed(): true, (&Config{Keys: keys{b}}).seed(): true,
+		tunnel[0].Secret: true, tunnel[1].Secret: true, (&Config{Keys: keys{a}}).hashSeed(): true, (&Config{Keys: keys{b}}).hashSeed(): true,
 	}
 	require.Len(t, derived, 4, "each key and each purpose has its own secret")
 }
@@ -195,9 +195,9 @@ func TestATUNImpliesUserSpace(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, Userspace, old.Datapath)
 	next := old
-	require.NoError(t, next.follows(&old))
+	require.NoError(t, next.validateChange(&old))
 	for _, next.TUN = range []TUN{nil, namedTUN{name: "tun1"}} {
-		require.ErrorContains(t, next.follows(&old), "TUN cannot change")
+		require.ErrorContains(t, next.validateChange(&old), "TUN cannot change")
 	}
 	cfg.Datapath = BPF
 	require.ErrorContains(t, cfg.Validate(), "TUN is for the datapath in user space")

@@ -23,19 +23,19 @@ import (
 // wiring holds what wire has computed and applied. What it has passed on is replaced, never changed.
 type wiring struct {
 	// What the peers were last computed from.
-	setup *setup
-	own   *ownAddrs
-	said  map[string]loadinfo.Member // the peers as they describe themselves
+	setup    *setup
+	own      *ownAddrs
+	reported map[string]loadinfo.Member // the peers as they describe themselves
 
-	peers    map[string]loadinfo.Member // said, filtered by believe
-	ways     map[string]way             // to the peers and the NAT backends
-	mtus     map[netip.Addr]int         // of the routes to the peers, by node address
-	measured bool                       // ways is up to date
-	list     []dpr.Peer                 // as the engine has them
-	listed   bool                       // list is up to date
-	replaced bool                       // list has changed since the pickers were built
-	shared   map[netip.Addr]int         // see datapath.State
-	note     []byte                     // for the next router
+	peers        map[string]loadinfo.Member // said, filtered by believe
+	routes       map[string]route           // to the peers and the NAT backends
+	mtus         map[netip.Addr]int         // of the routes to the peers, by node address
+	routesValid  bool                       // ways is up to date
+	enginePeers  []dpr.Peer                 // as the engine has them
+	peersApplied bool                       // list is up to date
+	peersChanged bool                       // list has changed since the pickers were built
+	shared       map[netip.Addr]int         // see datapath.State
+	checkpoint   []byte                     // for the next router
 
 	applied datapath.State
 	failed  bool         // the datapath may have parts of another state
@@ -68,12 +68,12 @@ func (n *Node) wire(s *setup) error {
 // applyState does the rest of wire, once the engine has the services.
 func (n *Node) applyState(s *setup, services []dpr.Service, out *cluster.Output) error {
 	w := &n.wiring
-	doomed, err := n.wirePeers(s, out)
-	defer n.provoker.provoke(doomed)
-	if !maps.Equal(w.ways, n.view.Load().ways) { // not before the datapath has them
-		defer n.publish(func(v *view) { v.ways = w.ways })
+	lost, err := n.wirePeers(s, out)
+	defer n.solicitor.solicit(lost)
+	if !maps.Equal(w.routes, n.view.Load().routes) { // not before the datapath has them
+		defer n.publish(func(v *view) { v.routes = w.routes })
 	}
-	next := datapath.State{Services: services, Peers: w.list, Keys: tunnelKeys(s.Keys), Timeouts: s.Timeouts, Checkpoint: w.note}
+	next := datapath.State{Services: services, Peers: w.enginePeers, Keys: tunnelKeys(s.Keys), Timeouts: s.Timeouts, Checkpoint: w.checkpoint}
 	next.Servable, next.Shared = n.view.Load().servable, w.shared
 	var released []netip.Addr
 	next.Holds, released = n.listHolds(s, out)
@@ -94,7 +94,7 @@ func (n *Node) applyState(s *setup, services []dpr.Service, out *cluster.Output)
 		}
 		return !subnet.Covered(out.Hold, f.Frontend.Addr())
 	})
-	n.provoker.provoke(ended) // their next retransmission may be half a minute away
+	n.solicitor.solicit(ended) // their next retransmission may be half a minute away
 	return err
 }
 
@@ -109,7 +109,7 @@ func (n *Node) collectHeld(addrs []netip.Addr) question {
 		known[f] = true
 	}
 	for _, f := range n.host.Datapath.TakeHeldFlows(addrs) {
-		if !known[f] && len(w.held) < maxProvoked {
+		if !known[f] && len(w.held) < maxSolicited {
 			w.held = append(w.held, f)
 		}
 	}
@@ -123,7 +123,7 @@ func withTakeovers(services []dpr.Service, out *cluster.Output) []dpr.Service {
 		for _, a := range p.Takeover.Addrs {
 			for j := range services {
 				s := &services[j]
-				if offer := reportOf(p.Member, s.Name); offer != nil && !s.Removed && slices.Contains(offer.Frontends, a) && !slices.Contains(s.Addrs, a) {
+				if report := findServiceReport(p.Member, s.Name); report != nil && !s.Removed && slices.Contains(report.Frontends, a) && !slices.Contains(s.Addrs, a) {
 					s.Addrs = append(s.Addrs, a)
 				}
 			}
@@ -148,48 +148,48 @@ func (n *Node) listHolds(s *setup, out *cluster.Output) (holds map[netip.Addr]ti
 			holds[a] = until
 		}
 	}
-	add(s.dialled(), n.cfg.patience())
+	add(s.frontendAddrs(), n.cfg.gracePeriod())
 	for i := range out.Peers {
-		add(out.Peers[i].Takeover.Addrs, max(deadPeriods*n.cfg.Period, n.cfg.patience()))
+		add(out.Peers[i].Takeover.Addrs, max(deadPeriods*n.cfg.Period, n.cfg.gracePeriod()))
 	}
 	return holds, released
 }
 
 // wirePeers gives the engine and the tunnel the peers and the ways to them, if these have changed. It returns
 // the connections that have lost their serving host by that.
-func (n *Node) wirePeers(s *setup, out *cluster.Output) (doomed []dpr.FlowKey, err error) {
+func (n *Node) wirePeers(s *setup, out *cluster.Output) (lost []dpr.FlowKey, err error) {
 	w, v := &n.wiring, n.view.Load()
-	if said := listPeers(out); s != w.setup || v.own != w.own || !maps.EqualFunc(w.said, said, sameWiring) {
-		peers, err := s.believe(n.host.Network, said)
+	if reported := listPeers(out); s != w.setup || v.own != w.own || !maps.EqualFunc(w.reported, reported, sameWiring) {
+		peers, err := s.filterPeers(n.host.Network, reported)
 		if err != nil {
 			return nil, err
 		}
-		doomed = n.doomed(peers)
-		n.abandon(s, peers, said)
-		w.setup, w.own, w.said, w.peers, w.measured, w.listed = s, v.own, said, peers, false, false
+		lost = n.listFlowsOfDeadPeers(peers)
+		n.abortOrphanedFlows(s, peers, reported)
+		w.setup, w.own, w.reported, w.peers, w.routesValid, w.peersApplied = s, v.own, reported, peers, false, false
 	}
-	ways := w.ways
-	if !w.measured {
-		ways, w.measured = n.measure(s, w.peers), true
+	routes := w.routes
+	if !w.routesValid {
+		routes, w.routesValid = n.measureRoutes(s, w.peers), true
 	}
-	if w.listed && maps.Equal(ways, w.ways) {
-		return doomed, nil
+	if w.peersApplied && maps.Equal(routes, w.routes) {
+		return lost, nil
 	}
-	w.ways = ways
-	list, routers := n.describePeers(s, w.peers, ways)
-	w.listed = false
+	w.routes = routes
+	list, routers := n.describePeers(s, w.peers, routes)
+	w.peersApplied = false
 	if err := n.engine.SetPeers(list); err != nil {
-		return doomed, err
+		return lost, err
 	}
-	w.list, w.shared, w.replaced = list, v.own.measureShared(s, w.peers, ways), true
-	n.probeLoop.reflector.follow(s, v.own, list[:routers], func(id string) []netip.Addr { return v.own.listShared(s, new(w.peers[id])) })
+	w.enginePeers, w.shared, w.peersChanged = list, v.own.sharedMTUs(s, w.peers, routes), true
+	n.probeLoop.reflector.setOffers(s, v.own, list[:routers], func(id string) []netip.Addr { return v.own.listShared(s, new(w.peers[id])) })
 	n.notifier.setPeers(list[:routers])
-	signal(n.prober.peers)
+	signal(n.prober.peersChanged)
 	if err := n.host.Tunnel.SetPeers(list[:routers]); err != nil {
-		return doomed, fmt.Errorf("tunnels to peers: %w", err)
+		return lost, fmt.Errorf("tunnels to peers: %w", err)
 	}
-	w.listed = true
-	return doomed, nil
+	w.peersApplied = true
+	return lost, nil
 }
 
 // listPeers returns the hosts that the parts must know. A host that is dead counts only while its addresses are
@@ -216,8 +216,8 @@ func listPeers(out *cluster.Output) map[string]loadinfo.Member {
 // sameWiring reports whether the parts need no update when a peer changes from a to b. A restart needs
 // none: if only the router restarted, the flows continue; if the host rebooted, its kernel resets them.
 func sameWiring(a, b loadinfo.Member) bool {
-	sameOffer := func(x, y loadinfo.ServiceReport) bool {
+	sameService := func(x, y loadinfo.ServiceReport) bool {
 		return x.ID == y.ID && x.Full == y.Full && slices.Equal(x.Frontends, y.Frontends)
 	}
-	return a.Node == b.Node && a.State == b.State && slices.Equal(a.Frontends, b.Frontends) && slices.EqualFunc(a.Services, b.Services, sameOffer)
+	return a.Node == b.Node && a.State == b.State && slices.Equal(a.Frontends, b.Frontends) && slices.EqualFunc(a.Services, b.Services, sameService)
 }

@@ -30,18 +30,18 @@ import (
 // node's steps itself.
 type stub struct {
 	datapathtest.Idle
-	log     bytes.Buffer
-	err     error // what its operations return
-	mtu     int
-	port    uint16 // where a server listens
-	peers   []dpr.Peer
-	aborted []netip.Addr
-	held    question
-	sent    []dpr.Packet
-	asides  int
+	log       bytes.Buffer
+	err       error // what its operations return
+	mtu       int
+	port      uint16 // where a server listens
+	peers     []dpr.Peer
+	aborted   []netip.Addr
+	held      question
+	sent      []dpr.Packet
+	failOpens int
 }
 
-func (s *stub) FailOpen() { s.asides++ }
+func (s *stub) FailOpen() { s.failOpens++ }
 
 func (s *stub) PathMTU(netip.Addr, bool) (int, error)                    { return s.mtu, nil }
 func (s *stub) Apply(d datapath.State) error                             { s.peers = d.Peers; return s.err }
@@ -71,8 +71,8 @@ func (stubTunnel) Stats() gue.Stats          { return gue.Stats{Sent: 1} }
 func (s *stub) node(t *testing.T) *Node { return s.nodeWith(t, smallConfig()) }
 
 func (s *stub) nodeWith(t *testing.T, cfg Config) *Node {
-	cfg.Logger, cfg.MaxFlows = slog.New(slog.NewTextHandler(&s.log, nil)), 4*maxQuestions
-	n, err := assemble(cfg, Host{
+	cfg.Logger, cfg.MaxFlows = slog.New(slog.NewTextHandler(&s.log, nil)), 4*maxQueryFlows
+	n, err := newNode(cfg, Host{
 		system: systemOf(s), Device: struct{ dpr.Device }{}, Replies: s, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
 		Listener: new(net.TCPListener), Dial: func(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed },
 	})
@@ -86,7 +86,7 @@ func withPeer(t *testing.T, test func(*testing.T, *Node, *stub)) {
 	synctest.Test(t, func(t *testing.T) {
 		s := new(stub)
 		n := s.node(t)
-		require.NoError(t, n.board.ReceiveVerified(loadinfo.Report{
+		require.NoError(t, n.table.ReceiveVerified(loadinfo.Report{
 			ID: "b", Incarnation: 1, Seq: 1, Weight: 1, State: loadinfo.Up, Node: addrPorts("192.0.2.2:6080")[0], Frontends: ips("192.0.2.2"),
 			Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: ips("192.0.2.2")}},
 		}, time.Now()))
@@ -96,8 +96,8 @@ func withPeer(t *testing.T, test func(*testing.T, *Node, *stub)) {
 	})
 }
 
-// handToPeer makes an established connection that "b" serves.
-func handToPeer(n *Node, client string) enginectl.Query {
+// addRedirectedFlow makes an established connection that "b" serves.
+func addRedirectedFlow(n *Node, client string) enginectl.Query {
 	q := enginectl.Query{Peer: enginectl.Of(n.engine).PeerID("b"), FlowKey: dpr.FlowKey{Client: addrPorts(client)[0], Frontend: addrPorts("192.0.2.1:80")[0]}}
 	enginectl.Of(n.engine).AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: q.FlowKey, State: dpr.Established, Peer: q.Peer}, time.Now())
 	return q
@@ -117,13 +117,13 @@ func TestDrainBeforeRun(t *testing.T) {
 	require.Equal(t, loadinfo.Draining, n.State())
 	require.Equal(t, StopServing, n.Status().Drain)
 	n.Drain(0)
-	require.Equal(t, loadinfo.Up, n.board.Members(time.Now())[0].Reported)
+	require.Equal(t, loadinfo.Up, n.table.Members(time.Now())[0].Reported)
 }
 
 func TestMTUsFollowThePath(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		n.current.Load().NATBackends = []NATBackend{webServer("s", "192.0.2.9:80")}
-		for path, want := range map[int]int{9000: 9000, minPathMTU: minPathMTU, minPathMTU - 1: etherMTU} {
+		n.current.Load().NATBackends = []NATBackend{webBackend("s", "192.0.2.9:80")}
+		for path, want := range map[int]int{9000: 9000, minPathMTU: minPathMTU, minPathMTU - 1: ethernetMTU} {
 			s.mtu = path
 			n.Refresh()
 			require.Equal(t, map[string]int{"b": want - gue.Overhead(false), "s": want}, n.Status().MTU)
@@ -134,7 +134,7 @@ func TestMTUsFollowThePath(t *testing.T) {
 		}
 		s.err = errors.New("map is full")
 		require.NoError(t, n.refresh(), "without a change the kernel is left alone")
-		s.mtu, n.prober.untried = 1400, dpr.L2
+		s.mtu, n.prober.defaultMode = 1400, dpr.L2
 		for range 2 {
 			require.ErrorContains(t, n.refresh(), "map is full", "it is tried again")
 		}
@@ -145,22 +145,22 @@ func TestMTUsFollowThePath(t *testing.T) {
 	})
 }
 
-func TestAnswersAboutConnectionsAreCounted(t *testing.T) {
+func TestFlowQueriesAreCounted(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		c := n.confirmer
-		flows := []enginectl.Query{handToPeer(n, "203.0.113.1:1"), handToPeer(n, "203.0.113.1:2"), handToPeer(n, "203.0.113.1:3")}
-		for _, lives := range [][]tracking.SocketState{{tracking.Gone}, {tracking.Unknown, tracking.Open, tracking.Gone}} { // the first is too short
-			c.ask = func(_ context.Context, _ *loadinfo.Member, _ string, q, answer any) error {
+		c := n.querier
+		flows := []enginectl.Query{addRedirectedFlow(n, "203.0.113.1:1"), addRedirectedFlow(n, "203.0.113.1:2"), addRedirectedFlow(n, "203.0.113.1:3")}
+		for _, states := range [][]tracking.SocketState{{tracking.Gone}, {tracking.Unknown, tracking.Open, tracking.Gone}} { // the first is too short
+			c.call = func(_ context.Context, _ *loadinfo.Member, _ string, q, response any) error {
 				require.Equal(t, flows[2].Client, q.(question)[2].Client)
-				*answer.(*[]tracking.SocketState) = lives
+				*response.(*[]tracking.SocketState) = states
 				return s.err
 			}
-			c.confirmWith(t.Context(), nil, flows)
+			c.queryPeer(t.Context(), nil, flows)
 		}
 		s.err = errors.New("a malformed answer")
-		c.confirmWith(t.Context(), nil, flows)
+		c.queryPeer(t.Context(), nil, flows)
 		for _, s.err = range []error{nil, errors.New("no netlink")} {
-			_, err := c.lives(make(question, 4))
+			_, err := c.lookUpStates(make(question, 4))
 			require.Equal(t, s.err, err)
 		}
 		require.Contains(t, s.logged(), "no netlink")
@@ -189,9 +189,9 @@ func TestRemovedServiceStaysForItsConnections(t *testing.T) {
 	})
 }
 
-func TestRemovedServerIsForgottenOnceIdle(t *testing.T) {
+func TestRemovedBackendIsForgottenOnceIdle(t *testing.T) {
 	n := new(stub).node(t)
-	n.current.Load().gone = []NATBackend{webServer("s", "192.0.2.9:80")}
+	n.current.Load().removedBackends = []NATBackend{webBackend("s", "192.0.2.9:80")}
 	n.dropUnused()
 	require.Empty(t, n.Status().NATBackends)
 }
@@ -201,7 +201,7 @@ func TestDrainedWaitsUntilPeersKnow(t *testing.T) {
 		began := time.Now()
 		require.NoError(t, n.WaitDrained(t.Context()))
 		require.Equal(t, joinPeriods*n.cfg.Period, time.Since(began))
-		handToPeer(n, "203.0.113.1:1")
+		addRedirectedFlow(n, "203.0.113.1:1")
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 		defer cancel()
 		require.ErrorIs(t, n.WaitDrained(ctx), context.DeadlineExceeded)
@@ -236,7 +236,7 @@ func TestUDPFlowsLeaveAServerThatFails(t *testing.T) {
 		enginectl.Of(n.engine).AddFlow(&enginectl.Flow{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: at[0], Frontend: at[1]}, State: dpr.UDPFlow, Peer: enginectl.Of(n.engine).PeerID("b")}, time.Now())
 		for i, healthy := range []bool{true, false} {
 			services := []loadinfo.ServiceReport{{ID: loadinfo.HashService("dns"), Healthy: healthy, Weight: 1, Frontends: b.Frontends}}
-			require.NoError(t, n.board.Receive(loadinfo.Report{ID: "b", Incarnation: 1, Seq: uint64(2 + i), Node: b.Node, Frontends: b.Frontends, Services: services}, time.Now()))
+			require.NoError(t, n.table.Receive(loadinfo.Report{ID: "b", Incarnation: 1, Seq: uint64(2 + i), Node: b.Node, Frontends: b.Frontends, Services: services}, time.Now()))
 			n.Refresh()
 			data := dprtest.UDP(at[0], at[1], dprtest.Options{})
 			pkts := []dpr.Packet{{Buf: append(make([]byte, dpr.Headroom), data...), Off: dpr.Headroom, Len: len(data)}}
@@ -251,7 +251,7 @@ type keylessTunnel struct{ stubTunnel }
 func (keylessTunnel) SetKeys(...gue.Key) error { return errors.ErrUnsupported }
 
 // The parts have checks of their own, which Validate may fail to anticipate.
-func TestObjectionsOfPartsArePassedOn(t *testing.T) {
+func TestErrorsOfPartsArePassedOn(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		for want, spoil := range map[string]func(*setup){
 			"appears twice": func(s *setup) { s.Services = slices.Repeat(s.Services, 2) },
@@ -261,47 +261,47 @@ func TestObjectionsOfPartsArePassedOn(t *testing.T) {
 		} {
 			next := &setup{Config: n.cfg}
 			spoil(next)
-			require.ErrorContains(t, n.apply(next), want)
+			require.ErrorContains(t, n.applySetup(next), want)
 		}
 		first := n.current.Load()
 		n.host.Tunnel = keylessTunnel{}
-		require.ErrorIs(t, n.equip(first), errors.ErrUnsupported)
+		require.ErrorIs(t, n.initParts(first), errors.ErrUnsupported)
 		n.host.Tunnel = stubTunnel{}
 		first.Weight = new(-1)
-		require.ErrorContains(t, n.equip(first), "Weight")
+		require.ErrorContains(t, n.initParts(first), "Weight")
 		first.Services[0].Name = "unknown"
 		n.host.system = systemOf(countingKernel{sockets: tracking.SocketCounts{Live: new(atomic.Int32)}})
-		require.ErrorContains(t, n.equip(first), "no service")
-		n.choose(time.Now())
+		require.ErrorContains(t, n.initParts(first), "no service")
+		n.updatePickers(time.Now())
 		require.Regexp(t, "cannot tell the engine.*no service", s.logged())
 	})
 }
 
 // A busy host has more connections that have just ended than fit in one query.
-func TestAllEndedFlowsAreSettled(t *testing.T) {
+func TestAllEndedFlowsAreReconciled(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		engine, web := enginectl.Of(n.engine), n.current.Load().Services[0]
-		for port := range uint16(2*maxQuestions + 1) {
+		for port := range uint16(2*maxQueryFlows + 1) {
 			require.True(t, engine.AddFlow(&enginectl.Flow{
 				Proto: dpr.TCP, State: dpr.Closing, Peer: engine.PeerID("b"),
 				FlowKey: dpr.FlowKey{Client: netip.AddrPortFrom(netip.MustParseAddr("192.0.2.1"), port+1), Frontend: netip.AddrPortFrom(web.Addrs[0], web.Port)},
 			}, time.Now()))
 		}
-		n.confirmer.ask = func(_ context.Context, _ *loadinfo.Member, _ string, q, answer any) error {
-			require.LessOrEqual(t, len(q.(question)), maxQuestions)
-			*answer.(*[]tracking.SocketState) = slices.Repeat([]tracking.SocketState{tracking.Gone}, len(q.(question)))
+		n.querier.call = func(_ context.Context, _ *loadinfo.Member, _ string, q, response any) error {
+			require.LessOrEqual(t, len(q.(question)), maxQueryFlows)
+			*response.(*[]tracking.SocketState) = slices.Repeat([]tracking.SocketState{tracking.Gone}, len(q.(question)))
 			return nil
 		}
-		n.confirmer.settle(t.Context(), n.wiring.peers["b"])
-		require.Equal(t, 2*maxQuestions+1, n.engine.Stats().Flows[dpr.Closed])
+		n.querier.reconcile(t.Context(), n.wiring.peers["b"])
+		require.Equal(t, 2*maxQueryFlows+1, n.engine.Stats().Flows[dpr.Closed])
 	})
 }
 
 // A peer may answer before the engine knows it. Its connections must not be taken for this host's.
-func TestAnswerOfAnUnknownPeerWaits(t *testing.T) {
+func TestSyncOfAnUnknownPeerFails(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		at := addrPorts("203.0.113.1:9", "192.0.2.1:80")
-		flows := []servedFlows{{servedAt{dpr.TCP, at[1], dpr.Established}, at[:1]}}
+		flows := []flowGroup{{flowGroupKey{dpr.TCP, at[1], dpr.Established}, at[:1]}}
 		require.False(t, n.installFlows("c", flows, ips("192.0.2.1")))
 		require.Empty(t, slices.Collect(n.engine.Flows(time.Now())))
 		require.True(t, n.installFlows("b", flows, ips("192.0.2.1")))

@@ -129,7 +129,7 @@ func newWorld(t *testing.T, v6 bool, names ...string) *world {
 	t.Helper()
 	w := newEmptyWorld(t)
 	add := func(name string, last byte) *lab.Host {
-		h, err := w.lab.AddHost(name, at(near, last)...)
+		h, err := w.lab.AddHost(name, addrsOn(near, last)...)
 		require.NoError(t, err)
 		return h
 	}
@@ -203,7 +203,7 @@ func (r role) policy() lb.Policy {
 	return sendTo(r.SendTo)
 }
 
-// sendTo is a policy that sends every connection to the named host, as long as it is eligible.
+// sendTemplates is a policy that sends every connection to the named host, as long as it is eligible.
 type sendTo string
 
 func (p sendTo) Build(s *lb.Snapshot) lb.Picker {
@@ -246,9 +246,9 @@ func (h *host) open(t *testing.T, cfg node.Config) {
 	t.Cleanup(h.stop)
 }
 
-// cluster makes a world whose hosts all run, serve, and know each other. They are
+// newCluster makes a world whose hosts all run, serve, and know each other. They are
 // named by the map; its values name the host to which each sends connections.
-func cluster(t *testing.T, v6 bool, sendTo map[string]string) *world {
+func newCluster(t *testing.T, v6 bool, sendTo map[string]string) *world {
 	t.Helper()
 	names := make([]string, 0, len(sendTo))
 	for _, name := range []string{"a", "b", "c"} {
@@ -337,9 +337,9 @@ func (h *host) launch(t *testing.T, r role) (_ *os.Process, await func()) {
 	cmd, out := h.command(t, r)
 	h.sendsTo, h.view = r.SendTo, func(t require.TestingT) (v view.View) {
 		require.NoError(t, cmd.Process.Signal(unix.SIGUSR1))
-		said, err := out.ReadBytes('\n')
+		output, err := out.ReadBytes('\n')
 		require.NoError(t, err)
-		require.NoError(t, json.Unmarshal(said, &v), "%s", said)
+		require.NoError(t, json.Unmarshal(output, &v), "%s", output)
 		return v
 	}
 	ended := false
@@ -357,7 +357,7 @@ func (h *host) launch(t *testing.T, r role) (_ *os.Process, await func()) {
 			_ = cmd.Wait()
 		}
 	})
-	return cmd.Process, func() { require.Equal(t, ready, line(t, out)) }
+	return cmd.Process, func() { require.Equal(t, ready, readLine(t, out)) }
 }
 
 // command starts a child. What it logs goes where this process's log goes.
@@ -399,18 +399,18 @@ func (h *host) unprivileged(t *testing.T, caps []uintptr) string {
 	err = h.Start(cmd)
 	in.Close()
 	require.NoError(t, err)
-	var said strings.Builder
+	var output strings.Builder
 	for lines := bufio.NewScanner(out); lines.Scan(); {
-		fmt.Fprintln(&said, lines.Text())
+		fmt.Fprintln(&output, lines.Text())
 		if lines.Text() == ready {
 			_ = cmd.Process.Signal(unix.SIGTERM)
 		}
 	}
 	_ = cmd.Wait() // a failure shows in the output
-	return said.String()
+	return output.String()
 }
 
-func line(t *testing.T, r *bufio.Reader) string {
+func readLine(t *testing.T, r *bufio.Reader) string {
 	t.Helper()
 	s, err := r.ReadString('\n')
 	require.NoError(t, err)
@@ -449,14 +449,14 @@ func (r role) run() error {
 		case <-tick.C:
 		}
 	}
-	asked := make(chan os.Signal, 1)
-	signal.Notify(asked, unix.SIGUSR1)
+	viewRequests := make(chan os.Signal, 1)
+	signal.Notify(viewRequests, unix.SIGUSR1)
 	fmt.Println(ready)
 	for {
 		select {
 		case err := <-done:
 			return err
-		case <-asked:
+		case <-viewRequests:
 			if err := json.NewEncoder(os.Stdout).Encode(view.Of(n, service)); err != nil {
 				return err
 			}
