@@ -32,10 +32,10 @@ func write(t testing.TB, u *Uplink, pkts ...dpr.Packet) {
 	require.Equal(t, len(pkts), n)
 }
 
-// greet makes a hear from b, and so learn whether b takes GSO.
+// greet makes a receive a packet from b, and so learn whether b accepts GSO.
 func greet(t testing.TB, a, b *Uplink) {
 	t.Helper()
-	a.peers.Load().byID[peerB].noteSent(time.Hour) // so that b gets no reminder
+	a.peers.Load().byID[peerB].noteSent(time.Hour) // so that b gets no keepalive
 	write(t, b, packet(inner4, peerA))
 	_, err := a.Read(dpr.NewPackets(1, dpr.MaxPacket))
 	require.NoError(t, err)
@@ -85,11 +85,11 @@ func TestHostThatOnlyReceivesOffersGRO(t *testing.T) {
 		}
 		write(t, b, packet(inner6, peerA))
 		if !understands {
-			require.Len(t, receive(t, a, headerLen+len(inner6)), 1, "the kernel's program would count a reminder as bad")
+			require.Len(t, receive(t, a, headerLen+len(inner6)), 1, "the BPF datapath would count a keepalive as bad")
 			continue
 		}
 		msgs := receive(t, a, 2*headerLen+len(inner6))
-		require.Len(t, msgs, 2, "one reminder is enough")
+		require.Len(t, msgs, 2, "one keepalive is enough")
 		a.unread = msgs[:1]
 		require.Zero(t, a.unpack(dpr.NewPackets(1, dpr.MaxPacket)))
 		require.Zero(t, a.Stats().Dropped)

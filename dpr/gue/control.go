@@ -20,8 +20,8 @@ type Control struct {
 // MaxControl is the length of the longest control message, in bytes.
 const MaxControl = 240
 
-// A sideSocket shares the tunnel's port. It gets the deferrable messages, and nobody waits for it. It also sends all
-// control messages, so that they never wait behind packets.
+// A sideSocket shares the tunnel's port. It gets the deferrable messages, and no goroutine blocks on it. It also sends
+// all control messages, so that they never wait behind packets.
 type sideSocket interface {
 	// poll passes on the datagrams that have arrived, and reports whether the socket has dropped none.
 	poll(handle func(b []byte, from netip.Addr)) (complete bool)
@@ -76,8 +76,9 @@ func (u *Uplink) sendControls(msgs []message) (sent int) {
 	return sent
 }
 
-// PollControl passes the deferred control messages to the handler, without waiting for any. It reports whether all of
-// them have found room since the last call; a few hundred do. Any goroutine may call it.
+// PollControl passes the deferred control messages to the handler, without waiting for any. It returns false if some
+// were lost since the last call because the socket's buffer, which holds a few hundred, was full. Any goroutine may
+// call it.
 func (u *Uplink) PollControl() (complete bool) { return u.side == nil || u.side.poll(u.onDeferred) }
 
 // receiveDeferred passes on a datagram of the side socket, which gets only control messages.

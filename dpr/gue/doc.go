@@ -3,7 +3,7 @@
 //
 // An [Uplink] is a [dpr.Device] over one UDP socket, or over anything that sends and
 // receives datagrams. It is for routers that run in user space, on any system, and for the
-// rare packets that the kernel's program leaves to the router. On Linux it sends and
+// rare packets that the BPF datapath leaves to the router. On Linux it sends and
 // receives in batches; see also [Config.GRO].
 //
 // # On the wire
@@ -15,28 +15,28 @@
 //	+-------+-+-------------+---------------+-------------------------------+
 //	| 0     |C| Hlen = 3    | Proto: 4 or 41| Flags = 0                     |
 //	+---------------+---------------+-------+-------------------------------+
-//	| Hop count     | Key ID        | Back: 0 or 1  | Zero              | G |
+//	| Hop count     | Key ID        | Mode          | Zero              | G |
 //	+---------------+---------------+---------------+-----------------------+
 //	| Cookie, 64 bits: 0 if the key ID is 0                                 |
 //	|                                                                       |
 //	+-----------------------------------------------------------------------+
 //
-// Back is 1 if the sender wants answers to its clients back through the tunnel. G, the
+// Mode is the forwarding mode: 0 for [dpr.Tunnel], 1 for [dpr.TunnelSymmetric] and 2 for [dpr.Relayed]. G, the
 // lowest bit, is 1 if the sender reads the tunnel from a socket alone. Only such a host is sent
 // several datagrams as one (UDP GSO), for three seconds after its last datagram: over a virtual
-// link they arrive as one, and the kernel's program cannot cut them. Between two such hosts, one
-// that only receives sends a bare header with Proto 59 now and then, as a reminder.
+// link they arrive as one, and the BPF datapath cannot segment them. Between two such hosts, one
+// that only receives sends a bare header with Proto 59 now and then, as a keepalive.
 //
 // A control message has the flag C, the type 255 in place of Proto, and its data in place of a packet. Its
-// Back is 1 if it is deferrable. See [Uplink.WriteControl].
+// Mode is 1 if it is deferrable. See [Uplink.WriteControl].
 //
 // The system writes the outer header. If the path's MTU is too small, the system fragments
 // outer packets once it has learned that. Packets lost until then are repeated by their
 // original senders.
 //
 // With a *net.UDPConn on Linux, DSCP and ECN are copied to the outer header, and a mark of
-// congestion back to the inner one (RFC 2983, RFC 6040), as by the kernel's program (see package
-// bpf). Other Conns send both as 0, and see no marks.
+// congestion back to the inner one (RFC 2983, RFC 6040), as by the BPF datapath.
+// Other Conns send both as 0, and see no marks.
 //
 // # Who may send
 //

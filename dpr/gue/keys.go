@@ -14,13 +14,12 @@ type Key struct {
 	// all hosts, then remove the old one.
 	ID uint8
 	// Secret is the key itself: 16 bytes from a good random source.
-	Secret [siphash.KeySize]byte
+	Secret [16]byte
 }
 
-// Cookie returns the cookie that packets from one host to another carry, in big-endian
-// order, to prove that their sender has the key. It is SipHash-2-4 with the secret as key,
-// over the outer source address and then the destination, each in 16 bytes, IPv4 as
-// ::ffff:192.0.2.1.
+// Cookie returns the cookie that packets from one host to another carry, in big-endian order, to show that their
+// sender has the key. It is SipHash-2-4 with the secret as key, over the outer source address and then the
+// destination, each in 16 bytes, IPv4 as ::ffff:192.0.2.1.
 func (k Key) Cookie(src, dst netip.Addr) uint64 {
 	var ends [32]byte
 	from, to := src.As16(), dst.As16()
@@ -44,7 +43,7 @@ func newKeyring(keys []Key) (*keyring, error) {
 			return nil, fmt.Errorf("gue: Keys[%d].ID is 0, which means no key: number keys from 1", i)
 		case r.keys[k.ID].ID != 0:
 			return nil, fmt.Errorf("gue: Keys[%d].ID %d belongs to another key, too: give each its own", i, k.ID)
-		case k.Secret == [siphash.KeySize]byte{}:
+		case k.Secret == [len(k.Secret)]byte{}:
 			return nil, fmt.Errorf("gue: Keys[%d].Secret is all zeros: take 16 random bytes", i)
 		}
 		r.keys[k.ID] = k

@@ -20,12 +20,13 @@ type peer struct {
 	addr netip.AddrPort
 	// groUntil is until when the peer takes UDP GSO, as a time.Duration since Uplink.opened.
 	groUntil atomic.Int64
-	// keepaliveAt is when the peer must hear from this host again, by the same clock, to go on with UDP GSO.
+	// keepaliveAt is when this host must send the peer something, by the same clock, for the peer to go on with UDP
+	// GSO.
 	keepaliveAt atomic.Int64
 }
 
-// groTTL is how long a peer's GRO option holds. The peer may be replaced by one that runs the kernel's
-// program, and has nothing to send.
+// groTTL is how long a peer's GRO option holds. The peer may be replaced by one that runs the BPF
+// datapath, and has nothing to send.
 const groTTL = 3 * time.Second
 
 func (p *peer) takesGSO(now time.Duration) bool { return int64(now) < p.groUntil.Load() }
@@ -38,7 +39,7 @@ func (p *peer) noteGRO(offered bool, now time.Duration) {
 	p.groUntil.Store(int64(until))
 }
 
-// noteSent puts off the next reminder.
+// noteSent postpones the next keepalive.
 func (p *peer) noteSent(now time.Duration) { p.keepaliveAt.Store(int64(now + groTTL/2)) }
 
 // SetPeers replaces all peers at once. On an error they stay as they were.

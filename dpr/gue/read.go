@@ -9,10 +9,10 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/segment"
 )
 
-// Read waits for packets from peers, and returns as many as have arrived together. Their Way is TunnelSymmetric
-// if the sender wants the replies through the tunnel, and otherwise Tunnel. They may be super-frames or
-// have partial checksums if Config.GRO is set, or if the kernel's program sent them over a virtual link.
-// Buffers made for [dpr.MaxPacket] bytes hold every packet; longer ones are dropped.
+// Read waits for packets from peers, and returns as many as have arrived together. Their Peer is the sender, and their
+// Mode is the one it gave: Tunnel, TunnelSymmetric or Relayed. They may be GSO packets or have partial checksums if
+// Config.GRO is set, or if the BPF datapath sent them over a virtual link. Buffers made for [dpr.MaxPacket] bytes hold
+// every packet; longer ones are dropped. After Close the error matches os.ErrClosed.
 func (u *Uplink) Read(pkts []dpr.Packet) (n int, err error) {
 	for n == 0 && len(pkts) > 0 {
 		if len(u.unread) == 0 || u.closed.Load() {
@@ -57,7 +57,8 @@ func (u *Uplink) unpack(pkts []dpr.Packet) (n int) {
 			u.count.received.Add(1)
 			u.sendKeepalive(from, now)
 		}
-		if m.b = m.b[len(datagram):]; len(m.b) == 0 {
+		m.b = m.b[len(datagram):]
+		if len(m.b) == 0 {
 			u.unread = u.unread[1:]
 		}
 	}
@@ -69,7 +70,7 @@ func (m *message) first() []byte {
 	if m.size == 0 || len(m.b) <= max(m.size, headerLen) {
 		return m.b
 	}
-	// If the kernel's program sent a super-frame of UDP uncut, the size is that of the inner datagrams.
+	// If the BPF datapath sent a UDP GSO packet unsegmented, the size is that of the inner datagrams.
 	if inner, _ := segment.TrimPadding(m.b[headerLen:]); headerLen+len(inner) == len(m.b) {
 		return m.b
 	}
@@ -113,10 +114,10 @@ func (u *Uplink) decapDatagram(b []byte, from *peer, outerTOS uint8) (inner []by
 	return inner, OK
 }
 
-// offloadOf returns what a network card would still have had to do with a packet. Over a virtual link, such
-// as veth, what the kernel's program sends meets no card, and a socket does not tell. The sign is a checksum
-// field with the sum of the pseudo-header. If that is the right checksum by chance, completing it changes nothing.
-// udpSize is the segment size that the socket reported.
+// offloadOf returns the offloads that are still pending for a packet. Over a virtual link, such as veth, what the BPF
+// datapath sends passes no network card, and the socket does not report that. It shows in a checksum field that has
+// only the sum of the pseudo-header. If that is the right checksum by chance, completing it changes nothing. udpSize
+// is the segment size that the socket reported.
 func offloadOf(b []byte, udpSize int) dpr.GSO {
 	var h header.Packet
 	if h.Parse(b) != header.OK || h.Fragment || h.Proto != header.ProtoTCP && h.Proto != header.ProtoUDP {

@@ -70,7 +70,8 @@ func sharePort(first int, gro bool) (fd int, err error) {
 		return 0, err
 	}
 	// GRO never joins datagrams without a checksum, so no packet gets to the wrong socket behind a control message.
-	// GRO also asks either socket whether to work at all. Errors are for the other family's options.
+	// The kernel may look at either socket's UDP_GRO option, so both must have it. Errors are for the other family's
+	// options.
 	_ = unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_NO_CHECK, 1)
 	_ = unix.SetsockoptInt(fd, unix.SOL_UDP, unix.UDP_NO_CHECK6_TX, 1)
 	_ = unix.SetsockoptInt(fd, unix.SOL_UDP, unix.UDP_NO_CHECK6_RX, 1)

@@ -77,7 +77,7 @@ func TestUplink(t *testing.T) {
 	}
 }
 
-// A super-frame is sent as its segments, each with its own checksum.
+// A GSO packet is sent as its segments, each with its own checksum.
 func TestGSOPacket(t *testing.T) {
 	a, b := pair(t, "127.0.0.1", Config{})
 	p := packet(dprtest.TCP(client4, server4, dprtest.Options{

@@ -31,7 +31,7 @@ const (
 
 	controlFirstByte = 0x20 | privateLen/4 // the flag C, and the header's length
 	controlType      = 255                 // for experiments
-	deferrable       = 1                   // in place of Back
+	deferrable       = 1                   // at modeOffset
 )
 
 var be = binary.BigEndian
@@ -52,7 +52,7 @@ func (r *keyring) putHeader(b []byte, version uint8, src, dst netip.Addr) {
 	}
 }
 
-// decap returns the packet inside a datagram, as a slice of it, or nil for a reminder.
+// decap returns the packet inside a datagram, as a slice of it, or nil for a keepalive.
 func (r *keyring) decap(b []byte, src, dst netip.Addr) (inner []byte, why Reason) {
 	switch {
 	case len(b) < baseLen || len(b) < baseLen+int(b[0]&hlenMask)*4:
@@ -141,7 +141,7 @@ const (
 
 	// NoPeer: the packet's Peer is not in the list.
 	NoPeer
-	// Malformed: this is not an IP packet, or not a valid super-frame.
+	// Malformed: this is not an IP packet, or not a valid GSO packet.
 	Malformed
 	// Refused: the system did not send the datagram, because of a missing route, a
 	// firewall, or its length.

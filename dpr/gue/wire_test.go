@@ -42,8 +42,8 @@ func (r *keyring) datagram(inner []byte, src, dst netip.Addr) []byte {
 	return b
 }
 
-// TestWire fixes the bytes that hosts of different versions must agree on, including the
-// kernel's program. The cookies were computed with another implementation of SipHash-2-4.
+// TestWire fixes the bytes that hosts of different versions must agree on, including the BPF datapath. The cookies
+// were computed with another implementation of SipHash-2-4.
 func TestWire(t *testing.T) {
 	for name, tc := range map[string]struct {
 		inner    []byte
@@ -84,7 +84,7 @@ func TestDecapRefuses(t *testing.T) {
 		want     Reason
 	}{
 		"good":                      {gue4 + private + good, nil, OK},
-		"answers come back":         {gue4 + "\x00\x00\x01\x00" + private[4:] + good, nil, OK},
+		"symmetric":                 {gue4 + "\x00\x00\x01\x00" + private[4:] + good, nil, OK},
 		"a cookie without need":     {gue4 + "\x00\x09\x00\x00" + "12345678" + good, nil, OK},
 		"padding":                   {gue4 + private + good + "\x00\x00", nil, OK},
 		"empty":                     {"", nil, Short},

@@ -31,8 +31,9 @@ type outbox struct {
 	lastRefused int // the index of the last one
 }
 
-// Write sends each packet to its Peer, with any padding that follows the IP packet, and super-frames as
-// their segments. If a packet's Way is TunnelSymmetric or Relayed, it asks the peer to send the replies through the tunnel.
+// Write sends each packet to its Peer, with any padding that follows the IP packet, and GSO packets as their segments.
+// If a packet's Mode is TunnelSymmetric or Relayed, the peer is to send the replies through the tunnel. Write may wait
+// for room in the socket's buffer. The only error matches os.ErrClosed.
 func (u *Uplink) Write(pkts []dpr.Packet) (sent int, err error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()

@@ -9,7 +9,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/tun"
 )
 
-// This hands every packet that is routed into a TUN to a server on the same Ethernet, unchanged. It needs
+// This forwards every packet that is routed into a TUN to a server on the same Ethernet, unchanged. It needs
 // CAP_NET_ADMIN and CAP_NET_RAW.
 func Example() {
 	in, err := tun.Open(tun.Config{Up: true})

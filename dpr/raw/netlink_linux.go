@@ -104,7 +104,7 @@ type nextHop struct {
 	addr  netip.Addr
 }
 
-// A route is the kernel's answer for one destination.
+// A route is the result of a lookup for one destination.
 type route struct {
 	kind   uint8 // RTN_UNICAST, RTN_LOCAL and so on; RTN_UNSPEC if there is no route
 	encap  bool  // the route adds headers of its own

@@ -38,7 +38,7 @@ var (
 	remote  = []netip.Addr{addr("203.0.113.9"), addr("2001:db8:1::9")}
 )
 
-// A world is three hosts on one segment. Host a sends, and b receives for the addresses in far.
+// A world is three hosts on one segment. Host a sends, and b receives for the addresses in remote.
 type world struct {
 	t        *testing.T
 	a, b, c  *lab.Host
@@ -381,7 +381,7 @@ func TestDropsByReason(t *testing.T) {
 	require.Equal(t, 1, n)
 	require.Equal(t, [NumReasons]uint64{Malformed: 3, NoPeer: 1, NoRoute: 2, Unresolved: 2, TooLong: 3}, w.out.Stats().Dropped)
 	w.requireRead(w.atB, short())
-	require.Equal(t, "refused", (NumReasons - 1).String())
+	require.Equal(t, "refused", (NumReasons - 1).String(), "each reason has a name")
 }
 
 func TestCostPerPacket(t *testing.T) {
@@ -398,7 +398,8 @@ func TestCostPerPacket(t *testing.T) {
 	client := pkts[:1]
 	client[0].Buf[16] = 11
 	require.Zero(t, testing.AllocsPerRun(2*maxRoutes, func() {
-		if client[0].Buf[19]++; client[0].Buf[19] == 0 {
+		client[0].Buf[19]++
+		if client[0].Buf[19] == 0 {
 			client[0].Buf[18]++
 		}
 		w.out.routes.expires = time.Now().Add(time.Hour)

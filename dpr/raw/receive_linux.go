@@ -189,7 +189,8 @@ func (r *receiver) accept(p *dpr.Packet, end int) bool {
 	}
 	owners := *r.owners.Load()
 	_, dst := addrsOf(b)
-	if p.Peer, ok = owners[dst]; !ok {
+	p.Peer, ok = owners[dst]
+	if !ok {
 		p.Peer, ok = owners[subnet.Of(dst)]
 	}
 	return ok

@@ -12,7 +12,7 @@ import (
 )
 
 const (
-	// cacheTTL is how long the kernel's answers are used, and so how late a change is followed.
+	// cacheTTL is how long the results of lookups are used, and so how late a change takes effect.
 	cacheTTL = 500 * time.Millisecond
 	// maxRoutes bounds the cache to a few megabytes. Beyond that many destinations within cacheTTL,
 	// some are looked up more often, which takes a few microseconds each time.
@@ -195,9 +195,9 @@ func (c *routeCache) isLocal(a netip.Addr) bool {
 
 // resolve returns a neighbour's MAC address, if it is known.
 //
-// The kernel verifies only neighbours that it sends to, and does not see what a packet socket sends. So it
-// is told. Without the right to do that, a stale neighbour counts as unresolved, until a packet through the
-// raw IP socket has had the same effect.
+// The kernel verifies only neighbours that it sends to, and does not see what a packet socket sends. So resolve marks
+// the neighbour as used (NTF_USE). Without CAP_NET_ADMIN, a stale neighbour counts as unresolved until a packet
+// through the raw IP socket has had the same effect.
 func (c *routeCache) resolve(hop nextHop) (macAddr, bool) {
 	const (
 		usable = unix.NUD_REACHABLE | unix.NUD_DELAY | unix.NUD_PROBE | unix.NUD_PERMANENT | unix.NUD_NOARP

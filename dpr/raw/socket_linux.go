@@ -102,9 +102,9 @@ func setOptions(fd, family int, mark uint32) error {
 	return nil
 }
 
-// SetPeers replaces all peers at once. It uses their ID, Node and Addrs. A peer's MAC address is that of
-// the first of its Node and Addrs that is on an Ethernet with this host, preferably of the packet's family.
-// A peer with ID 0 is only received for.
+// SetPeers replaces all peers at once. It uses their ID, Node and Addrs. A peer's MAC address is that of the first of
+// its Node and Addrs that is on an Ethernet with this host, preferably of the packet's family. For a peer with ID 0,
+// packets are received but none are sent.
 func (s *Socket) SetPeers(peers []dpr.Peer) error {
 	addrs := make(map[dpr.PeerID][]netip.Addr, len(peers))
 	for _, p := range peers {
@@ -171,13 +171,13 @@ func (s *Socket) Write(pkts []dpr.Packet) (int, error) {
 	return int(s.count.sent.Load() - before), nil
 }
 
-// Read waits for IP packets that arrive on Config.Interfaces for this host's MAC address and one of the
-// peers' Addrs, and returns as many as are waiting. Their Peer is the address's owner, their Way L2.
-// Buffers made for [dpr.MaxPacket] bytes hold every packet; longer ones are dropped and counted.
-// After Close the error matches os.ErrClosed.
+// Read waits for IP packets that arrive on Config.Interfaces for this host's MAC address and one of the peers' Addrs,
+// and returns as many as are waiting. Their Peer is the address's owner, and their Mode is L2. Buffers made for
+// [dpr.MaxPacket] bytes hold every packet; longer ones are dropped and counted. After Close the error matches
+// os.ErrClosed.
 //
-// The packets are copies. The kernel drops the originals, unless it forwards packets: then a firewall or
-// a route must drop them.
+// The packets are copies. The kernel drops the originals, unless it forwards packets: then a firewall or a route must
+// drop them.
 func (s *Socket) Read(pkts []dpr.Packet) (n int, err error) {
 	if s.in == nil {
 		<-s.closed

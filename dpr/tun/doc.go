@@ -1,12 +1,10 @@
-// Package tun carries packets between the engine and the host's kernel through a
-// Linux TUN interface.
+// Package tun carries packets between the engine and the host's kernel through a Linux TUN interface.
 //
-// Every packet has a virtio_net_hdr before it. So a TCP super-frame of 64 KiB, or a
-// checksum left to the hardware, passes in one system call, both ways. With one ordinary
-// packet per call a TUN is ten times slower. The interface disappears when it is closed.
+// Every packet has a virtio_net_hdr before it. So a TCP GSO packet of 64 KiB, or a checksum left to the hardware,
+// passes in one system call, both ways. With one ordinary packet per call a TUN is ten times slower. The interface
+// disappears when it is closed.
 //
-// On other systems [Open] returns an error; package dpr has an adapter for other TUN
-// packages.
+// On other systems [Open] returns an error; package dpr has an adapter for other TUN packages.
 package tun
 
 import (
@@ -62,7 +60,7 @@ func (c Config) withDefaults() (Config, error) {
 
 // Stats counts packets of an interface since it was opened.
 type Stats struct {
-	// Read and Written count the packets that passed. A super-frame counts as one.
+	// Read and Written count the packets that passed. A GSO packet counts as one.
 	Read, Written uint64
 	// Truncated counts packets that were longer than the reader's buffer, Malformed those that
 	// the kernel should not have sent. Both were dropped.

@@ -93,7 +93,7 @@ func (i *Interface) Read(pkts []dpr.Packet) (int, error) {
 	return r.n, nil // an error shows again in the next Read
 }
 
-// batchBytes ends a batch of super-frames while the processor's cache still has them.
+// batchBytes ends a batch of GSO packets while the processor's cache still has them.
 const batchBytes = 256 << 10
 
 // readWaiting reads the packets that are waiting, and reports whether Read may return.
@@ -144,9 +144,8 @@ func (i *Interface) accept(p *dpr.Packet, n int) bool {
 	return ok
 }
 
-// Write passes packets to the kernel, including super-frames and partial checksums. If the
-// kernel refuses a packet because of its content, the packet is dropped and counted. The
-// error matches os.ErrClosed, [ErrGone] or [ErrDown].
+// Write passes packets to the kernel, including GSO packets and partial checksums. If the kernel refuses a packet
+// because of its content, the packet is dropped and counted. The error matches os.ErrClosed, [ErrGone] or [ErrDown].
 func (i *Interface) Write(pkts []dpr.Packet) (sent int, err error) {
 	write := i.file.Write
 	if len(pkts) < longBatch {
@@ -160,14 +159,16 @@ func (i *Interface) Write(pkts []dpr.Packet) (sent int, err error) {
 		}
 		b := p.Buf[p.Off-vnet.Len : p.Off+p.Len]
 		vnet.Put(b, p.Bytes(), p.GSO, 0)
-		if _, err := write(b); err == nil {
+		_, err := write(b)
+		if err == nil {
 			sent++
-		} else if err = i.wrapError("write", err); isFatal(err) {
+			continue
+		}
+		if err := i.wrapError("write", err); isFatal(err) {
 			i.count.written.Add(uint64(sent))
 			return sent, err
-		} else {
-			i.count.refused.Add(1)
 		}
+		i.count.refused.Add(1)
 	}
 	i.count.written.Add(uint64(sent))
 	return sent, nil

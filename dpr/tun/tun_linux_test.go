@@ -108,8 +108,8 @@ func reflect(p *dpr.Packet) {
 	swap(40, 2)
 }
 
-// TestEcho sends datagrams, one at a time and in a super-frame, into the
-// interface and back to the kernel, which checks every checksum.
+// TestEcho sends datagrams, one at a time and in a GSO packet, into the interface and back to the kernel, which checks
+// every checksum.
 func TestEcho(t *testing.T) {
 	for _, cfg := range []Config{
 		{Name: "echo0", Up: true, MTU: 1400},
@@ -164,7 +164,7 @@ func echo(t *testing.T, cfg Config, far string) {
 	}
 	require.Equal(t, payload, back)
 	if skip.HasLinux(6, 2) { // before, the kernel cuts those of UDP
-		require.Equal(t, 3, <-got, "the super-frame comes whole")
+		require.Equal(t, 3, <-got, "the GSO packet comes whole")
 	}
 	require.NoError(t, i.Close())
 	require.NoError(t, i.Close())
@@ -201,8 +201,8 @@ func bounce(d dpr.Device, got chan<- int) {
 	}
 }
 
-// TestTCPGSOPackets runs a TCP connection out of the interface and back into it, and
-// checks that super-frames pass in both directions.
+// TestTCPGSOPackets runs a TCP connection out of the interface and back into it, and checks that GSO packets pass in
+// both directions.
 func TestTCPGSOPackets(t *testing.T) {
 	inNamespace(t, func() {
 		i := open(t, Config{Up: true})

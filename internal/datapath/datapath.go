@@ -1,5 +1,6 @@
-// Package datapath says what a node needs from the part that moves its host's packets. There are two
-// such parts: BPF programs in the kernel, and the engine between a TUN interface and raw sockets.
+// Package datapath is the interface between a node and the part that moves its host's packets. There are two
+// implementations: BPF programs in the kernel (package bpf), and the engine between a TUN interface and raw sockets
+// (package userspace).
 package datapath
 
 import (
@@ -13,26 +14,24 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// A State is all that a node wants of its datapath. Nobody changes what its fields refer to, so a
-// datapath may keep them, and compare them with the next.
+// A State is the desired state of a datapath. What its fields refer to is immutable, so a datapath may keep them, and
+// compare them with the next.
 //
-// What an earlier process has left stays in effect until the first Apply. Whatever a State does not name is
-// removed. Only a datapath that keeps no Note lets inherited flows wait a while for their peers to be named,
-// since the node cannot know these at first.
+// What an earlier process has left stays in effect until the first Apply. Whatever a State does not name is removed.
+// Only a datapath that stores no Checkpoint lets inherited flows wait a while for their peers to be named, since the
+// node cannot know these at first.
 type State struct {
-	// Services are the endpoints whose packets are captured, including Removed ones. Their Addrs are this
-	// host's own, and those of missing peers that it has taken over, which Peers must have, too.
+	// Services are the endpoints whose packets are captured, including Removed ones. Their Addrs are this host's own,
+	// and those of unreachable peers that it has taken over, which Peers must have, too.
 	Services []dpr.Service
 	// Servable names the TCP services whose new connections this host can serve; see Datapath.FailOpen.
 	Servable []string
-	// Peers are the hosts that flows go to, and from whose addresses this host answers. They include dead
-	// hosts whose addresses somebody has taken over, with ID 0, and hosts without a router, with Servers.
-	// Flows to a peer that is left out end. One whose Way is Unreached keeps its way and MTU, also
-	// those of an earlier process.
+	// Peers are the hosts that flows go to, and from whose addresses this host sends replies. They include dead hosts
+	// whose addresses were taken over, with ID 0, and NAT backends, with Servers. Flows to a peer that is left out
+	// end. One whose Mode is NoPath keeps its forwarding mode and MTU, also those of an earlier process.
 	Peers []dpr.Peer
-	// Shared are the addresses of Services that peers have, too, each with the length of the longest packet that fits
-	// their tunnels, in bytes. What a peer sends there through the tunnel is served here, and servers tell their
-	// clients to send nothing longer.
+	// Shared are the addresses of Services that peers have, too, each with the MTU of their tunnels, in bytes. What a
+	// peer sends there through the tunnel is served here, and the servers' MSS is clamped to fit.
 	Shared map[netip.Addr]int
 	// Keys are the tunnel's keys. The first is one of the previous State's.
 	Keys []gue.Key
@@ -48,7 +47,7 @@ type State struct {
 	Checkpoint []byte
 }
 
-// FailOpenDuration is how long a call of Datapath.FailOpen lasts: three beats.
+// FailOpenDuration is how long a call of Datapath.FailOpen lasts: three heartbeat periods.
 const FailOpenDuration = 750 * time.Millisecond
 
 // A Datapath moves a host's packets. Its methods may be called concurrently, on any thread.
@@ -56,22 +55,23 @@ type Datapath interface {
 	// NewEngine makes the engine that works with this datapath. Call it once, before all other methods but
 	// Close. The caller closes the engine, after the datapath.
 	NewEngine(dpr.Config) (*dpr.Engine, error)
-	// InheritedCheckpoint returns the Note of the last State that an earlier process has applied. It is nil if there
-	// is none, or if the datapath keeps none. Call it once the datapath is attached; Apply does not change it.
+	// InheritedCheckpoint returns the Checkpoint of the last State that an earlier process has applied. It is nil if
+	// there is none, or if the datapath stores none. Call it once the datapath is attached; Apply does not change it.
 	InheritedCheckpoint() []byte
 	// Apply puts a state into effect. It costs little if nothing has changed. After an error any part of
 	// the state may be in effect, and the next call tries the rest again.
 	Apply(State) error
 	// Run does the background work until ctx is done, which is not an error. Call it once.
 	Run(ctx context.Context) error
-	// Heartbeat is called four times a second while the router works. Without it, the kernel serves new flows.
+	// Heartbeat is called four times a second while the router works. Without it the datapath fails open: the kernel
+	// serves new flows.
 	Heartbeat()
 	// FailOpen makes the kernel serve the new connections of State.Servable for FailOpenDuration. It does not block.
 	FailOpen()
-	// SendProbe sends a TCP packet to its Peer in the given way, whatever way the peer's flows take. It
-	// pads the packet to the longest that fits the way, but to at most mtu bytes on the wire; with an mtu
-	// of 0 it does not pad. It fails at once if the way cannot be used. Unreached stands for the route of a
-	// reply to a client, and is for answers to probes.
+	// SendProbe sends a TCP packet to its Peer in the given forwarding mode, whichever the peer's flows use. It pads
+	// the packet to the path's MTU, but to at most mtu bytes on the wire; with an mtu of 0 it does not pad. It fails
+	// at once if the mode cannot be used. With NoPath the packet is routed like a reply to a client; that is for
+	// responses to probes.
 	SendProbe(p *dpr.Packet, mode dpr.ForwardingMode, mtu int) error
 	// Stats returns the counters. It is called once in each report period, and fails after Close.
 	Stats() (Stats, error)
@@ -79,21 +79,20 @@ type Datapath interface {
 	// Sockets returns a service's connection counters. If there are none, the engine does the counting.
 	Sockets(service string) tracking.SocketCounts
 	// OnCountChange makes the datapath call f once, on a goroutine of its own, when a flow that this host serves next
-	// begins or ends. Nil withdraws that. It does not block.
+	// begins or ends. A nil f cancels that. It does not block.
 	OnCountChange(f func())
 	// Samples returns how some connections have begun and ended since the last call.
 	Samples() []tracking.Sample
-	// SocketStates sets lives[i] to the socket state of flows[i], which a peer has redirected here.
+	// SocketStates sets states[i] to the socket state of flows[i], which a peer has redirected here.
 	SocketStates(flows []dpr.FlowKey, states []tracking.SocketState) error
-	// ServedFlows returns the flows that this host serves, at the given addresses of peers and of its own. It
-	// fills in their Proto, Client, Dialled and State, and what else it knows. It walks all flows, so call it through a Lister.
+	// ServedFlows returns the flows that this host serves at the given frontend addresses, of peers and of its own. It
+	// fills in their Proto, Client, Frontend and State, and what else it knows. It walks all flows, so call it through
+	// a FlowLister.
 	ServedFlows(peers, own []netip.Addr) ([]enginectl.Flow, error)
-	// Abort resets this host's TCP connections that were dialled at one of the addresses, and returns
-	// their number. Ten thousand may take a second. It is called when a peer is dead, before Apply
-	// removes its addresses.
+	// Abort resets this host's TCP connections whose frontend has one of the addresses, and returns their number. Ten
+	// thousand may take a second. It is called when a peer is dead, before Apply removes its addresses.
 	Abort([]netip.Addr) (int, error)
-	// TakeHeldFlows returns and forgets the connections whose packets a hold has dropped at the addresses, each as
-	// the client's end and the dialled one.
+	// TakeHeldFlows returns and forgets the connections whose packets a hold has dropped at the addresses.
 	TakeHeldFlows([]netip.Addr) []dpr.FlowKey
 
 	// Close undoes the changes to the host. It is called before the devices are closed, so that no packet

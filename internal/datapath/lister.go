@@ -10,17 +10,17 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 )
 
-// A FlowLister lets one listing of a datapath's flows answer all who are waiting for one. A listing walks the whole
-// table. If each caller had its own, they would slow each other down until they time out, and come again.
+// A FlowLister coalesces concurrent calls of Datapath.ServedFlows into one listing, which walks the whole table. If
+// each caller had its own, they would slow each other down until they time out and retry.
 //
-// The zero Lister is ready, and may be used by several goroutines at once.
+// The zero FlowLister is ready, and may be used by several goroutines at once.
 type FlowLister struct {
 	mu      sync.Mutex
 	waiting []*request
 	running chan struct{} // closed when the current listing ends; nil if there is none
 }
 
-// A request is one call of Lister.ServedFlows.
+// A request is one call of FlowLister.ServedFlows.
 type request struct {
 	peers, own []netip.Addr
 	listing    *listing // nil until one has ended that began after the call
@@ -32,11 +32,11 @@ type listing struct {
 	err   error
 }
 
-// ServedFlows returns what d.Served does, from a listing that began after the call: an older one may lack a flow that
-// the caller relies on. At most one listing runs at a time, and all calls must have the same d.
+// ServedFlows returns what d.ServedFlows does, from a listing that began after the call: an older one may lack a flow
+// that the caller relies on. At most one listing runs at a time, and all calls must have the same d.
 //
-// A caller stops waiting when ctx is done. But a listing runs on the goroutine of one of its callers, who finishes
-// it in any case. So none outlives the calls, and the engine may be closed after them.
+// A caller stops waiting when ctx is done. But a listing runs on the goroutine of one of its callers, who finishes it
+// in any case. So none outlives the calls, and the engine may be closed after them.
 func (l *FlowLister) ServedFlows(ctx context.Context, d Datapath, peers, own []netip.Addr) ([]enginectl.Flow, error) {
 	shared, err := l.awaitListing(ctx, d, &request{peers: peers, own: own})
 	if err != nil {

@@ -7,8 +7,8 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-// PadProbe returns a probe with the padding that Datapath.SendProbe describes. node is the peer's address, and
-// fits the length of the longest packet that the way takes.
+// PadProbe returns a probe with the padding that Datapath.SendProbe describes. node is the peer's address, and pathMTU
+// the length of the longest inner packet in that forwarding mode.
 func PadProbe(p *dpr.Packet, mode dpr.ForwardingMode, node netip.Addr, mtu, pathMTU int) dpr.Packet {
 	if mtu == 0 {
 		return *p

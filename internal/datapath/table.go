@@ -24,10 +24,10 @@ func Frontends(services []dpr.Service) (list []netip.Addr) {
 	return list
 }
 
-// A EngineOnly is a Datapath without a kernel: the engine sees all packets of the services, and its table of flows
-// has all answers. It holds no packets, resets no connections and sends no probes.
+// An EngineOnly is a Datapath without a kernel: the engine sees all packets of the services, so its flow table has all
+// the state. It holds no packets, resets no connections and sends no probes.
 type EngineOnly struct {
-	// Steering is for a datapath that embeds the Table, and shows the engine only some packets.
+	// Steering is for a datapath that embeds EngineOnly, and shows the engine only some packets.
 	Steering enginectl.Steering
 	// Engine is set by NewEngine.
 	Engine *dpr.Engine
@@ -39,7 +39,7 @@ func (t *EngineOnly) NewEngine(cfg dpr.Config) (_ *dpr.Engine, err error) {
 	return t.Engine, err
 }
 
-// InheritedCheckpoint implements Datapath. A Table keeps no note.
+// InheritedCheckpoint implements Datapath. None is stored.
 func (*EngineOnly) InheritedCheckpoint() []byte { return nil }
 
 // Apply implements Datapath. The engine has all of the state that matters.

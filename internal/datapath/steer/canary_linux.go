@@ -11,10 +11,11 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-// What Write delivers leaves an interface before a filter turns it around. So it passes the nftables chains of the
-// interface's egress hook, where a rule against forged sources drops it. The router would then lose every packet that it
-// takes. So a canary goes that way before each beat, and no beat follows if it is dropped. The kernel tells that at
-// once, and the router's own table drops the canaries that arrive.
+// What Write delivers passes an interface's egress path before a tc filter redirects it to ingress. So it passes the
+// nftables chains of the egress hook, where an anti-spoofing rule would drop it, and the router would lose every
+// packet that it captures. Therefore a canary takes that path before each heartbeat, and the heartbeat is skipped if
+// the canary is dropped. The kernel reports the drop at once, and the router's own table drops the canaries that
+// arrive.
 
 // A canary looks like a client's packet for a service.
 type canary struct {
@@ -22,7 +23,7 @@ type canary struct {
 	on     nic
 }
 
-// makeCanaries returns one for each service, family and interface of arrival.
+// makeCanaries returns one for each service, family and ingress interface.
 func (p *addrTable) makeCanaries(services []dpr.Service) (list []canary) {
 	for _, s := range services {
 		covered := map[[2]int]bool{}
@@ -37,7 +38,7 @@ func (p *addrTable) makeCanaries(services []dpr.Service) (list []canary) {
 	return list
 }
 
-// makeCanaryPacket returns a stranger's first packet.
+// makeCanaryPacket returns the first packet of a flow from the family's canarySource.
 func makeCanaryPacket(proto dpr.Proto, to netip.AddrPort) dpr.Packet {
 	const port, length, hops = 49152, header.TCPLen, 64
 	f := families[to.Addr().BitLen()/128]
@@ -73,7 +74,7 @@ func (d *Device) checkDelivery() error {
 		_, err := b.Send(d.packet, 0)
 		b.Reset()
 		if errors.Is(err, unix.ENOBUFS) {
-			return fmt.Errorf("a filter on %s drops clients' packets, which the router delivers by that interface's exit: "+
+			return fmt.Errorf("a filter on %s drops clients' packets, which the router delivers through that interface's egress: "+
 				"let its nftables chain with \"hook egress\" begin with: meta mark %#x accept", c.on.name, uint32(markDeliver))
 		}
 	}

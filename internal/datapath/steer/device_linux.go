@@ -24,7 +24,7 @@ type nic struct {
 	mac   net.HardwareAddr // nil without Ethernet headers
 }
 
-// A addrRole says what an address is to this host.
+// An addrRole says what an address is to this host.
 type addrRole uint8
 
 const (
@@ -103,8 +103,8 @@ func undoDup(b []byte, p *addrTable) bool {
 	return true
 }
 
-// ingressOf returns the interface on which a packet from the engine arrives, or that it is the copy of a reply, whose
-// original has left.
+// ingressOf returns the interface on which to deliver a packet from the engine, or reports that it is the copy of a
+// reply whose original was already sent.
 func (p *addrTable) ingressOf(b []byte) (on nic, isCopy bool) {
 	var h header.Packet
 	f := families[0]
@@ -114,7 +114,7 @@ func (p *addrTable) ingressOf(b []byte) (on nic, isCopy bool) {
 	if p == nil || len(b) < int(f.headerLen) {
 		return nic{}, false
 	}
-	_ = h.Parse(b) // a bad packet that is given back is the kernel's to judge
+	_ = h.Parse(b) // the kernel validates packets that the engine gives back
 	src, _ := netip.AddrFromSlice(b[f.src:][:f.size])
 	dst, _ := netip.AddrFromSlice(b[f.dst:][:f.size])
 	switch to := p.lookUp(dst); {
@@ -193,7 +193,7 @@ func (d *Device) Write(pkts []dpr.Packet) (sent int, err error) {
 // Dropped returns how many packets Write has dropped.
 func (d *Device) Dropped() uint64 { return d.dropped.Load() }
 
-// Close closes the TUN, and ends Read, Write and the effect of Beat. Release must still be called.
+// Close closes the TUN, and ends Read, Write and the effect of Heartbeat. Release must still be called.
 func (d *Device) Close() error {
 	if d.closed.Swap(true) {
 		return nil

@@ -12,9 +12,9 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/mmsg"
 )
 
-// Each exit has three filters on the egress hook of its clsact qdisc. They are classic BPF, which needs no
-// right to call bpf(2), and is the only classifier for marks that all kernels are built with. A filter's handle
-// is the mark that it acts on.
+// Each interface by which replies may leave has three filters on the egress hook of its clsact qdisc. They are classic
+// BPF, which needs no right to call bpf(2), and is the only classifier for marks that all kernels are built with. A
+// filter's handle is the mark that it acts on.
 var filterMarks = []uint32{markSteal, markCopy, markDeliver}
 
 const (
@@ -59,7 +59,7 @@ func ownFilters(all []filter) []filter {
 	return slices.DeleteFunc(slices.Clone(all), func(f filter) bool { return !f.own })
 }
 
-// checkQdisc returns an error if an interface has a qdisc in the place of clsact that will not do.
+// checkQdisc returns an error if an interface has an ingress qdisc instead of clsact, or shares its egress filters.
 func checkQdisc(c *conn, link *netlink.LinkAttrs) error {
 	list, err := c.dump(unix.RTM_GETQDISC, tcHeader(0, 0, 0, 0))
 	if err != nil {

@@ -81,7 +81,7 @@ func openControl(f *family, tun string) (*controlSocket, error) {
 // markOption makes a mark fit an int of 32 bits.
 func markOption(mark uint32) int { return int(int32(mark)) }
 
-// sendControl reports whether a rule has consumed the packet, which the kernel tells by EPERM.
+// sendControl reports whether a rule has consumed the packet, which the kernel signals with EPERM.
 func (d *Device) sendControl(proto dpr.Proto, src, dst netip.Addr, hops uint8, l4 []byte) bool {
 	var b [header.IPv6Len + controlLen]byte
 	i, n := 0, header.IPv4Len
@@ -126,8 +126,8 @@ func (d *Device) Add(t Tuple, value uint32) bool {
 	if d.changeFlow(t, addFlow, value) {
 		return true
 	}
-	// The kernel refuses elements while its hash table waits to be enlarged. A table that is full or gone looks
-	// the same, so after a wait in vain there is none for a while.
+	// The kernel refuses elements while its hash table waits to be enlarged. A table that is full or gone looks the
+	// same, so after a wait has timed out, Add does not wait again for a second.
 	if last := d.lastFailedWait.Load(); last != nil && time.Since(*last) < time.Second {
 		return false
 	}
@@ -181,7 +181,7 @@ func listTuples(nft *conn) (map[Tuple]uint32, error) {
 	return all, nil
 }
 
-// maxDumps ends the listing of a set that a router is changing.
+// maxDumps limits how often a set is dumped while a router is changing it.
 const maxDumps = 4
 
 func (f *family) listFlows(c *conn, all map[Tuple]uint32) error {
@@ -217,10 +217,10 @@ func (d *Device) Heartbeat() {
 	notify(d.heartbeatSent)
 }
 
-// FailOpen leaves the SYNs of State.Servable to the kernel, for as long as a beat lasts. It does not block.
+// FailOpen leaves the SYNs of State.Servable to the kernel, for 750 ms. It does not block.
 func (d *Device) FailOpen() { d.sendSignal(failOpenPort) }
 
-// The destination ports of beats, and of the packets that FailOpen sends the same way.
+// The destination ports of the signal packets that Heartbeat and FailOpen send.
 const heartbeatPort, failOpenPort = 9, 10
 
 func (d *Device) sendHeartbeats() {

@@ -10,9 +10,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// This file speaks netlink by hand. The libraries know neither classic programs in tc filters nor
-// trial transactions, and they ask for an answer to each message of a transaction, which overflows
-// the buffer that a socket may have in a user namespace.
+// This file speaks netlink by hand. The libraries know neither classic programs in tc filters nor dry runs of
+// transactions, and they request an ACK for each message of a transaction, which overflows the buffer that a socket
+// may have in a user namespace.
 
 var native, big = binary.NativeEndian, binary.BigEndian
 
@@ -111,9 +111,9 @@ func (c *conn) join(group int) error {
 	return unix.SetsockoptInt(c.fd, unix.SOL_NETLINK, unix.NETLINK_ADD_MEMBERSHIP, group)
 }
 
-// exchange sends messages in one datagram, passes the answers to each, and returns the first error among
-// them. It never waits: the kernel has answered when the call that sends returns, and makes the next part of
-// a listing while the last is read.
+// exchange sends messages in one datagram, passes the responses to each, and returns the first error among them. It
+// never waits: the kernel has responded when the write returns, and makes the next part of a dump while the last is
+// read.
 func (c *conn) exchange(list []message, each func(message)) error {
 	c.seq++
 	var b []byte
@@ -155,7 +155,7 @@ func (c *conn) exchange(list []message, each func(message)) error {
 	}
 }
 
-// do sends a request that has no answer but an error.
+// do sends a request whose only response is an error.
 func (c *conn) do(kind, flags uint16, body ...[]byte) error {
 	return c.exchange([]message{{kind: kind, flags: flags, body: slices.Concat(body...)}}, nil)
 }

@@ -106,7 +106,7 @@ func newHosts(t testing.TB) *testbed {
 		}
 	}
 	require.NoError(t, r.server.AddLocalRoute(netip.PrefixFrom(wide, 64)))
-	require.NoError(t, r.server.SetSysctl("net.ipv4.conf.eth0.accept_local", "1")) // for answers to probes
+	require.NoError(t, r.server.SetSysctl("net.ipv4.conf.eth0.accept_local", "1")) // for responses to probes
 	for _, h := range []*lab.Host{r.client, r.server} {
 		r.taps[h] = map[[2]int]int{}
 		for domain, icmp := range map[int]int{unix.AF_INET: unix.IPPROTO_ICMP, unix.AF_INET6: unix.IPPROTO_ICMPV6} {
@@ -215,7 +215,7 @@ func (r *testbed) logged(words string) int {
 	return strings.Count(r.lines.String(), words)
 }
 
-// setHeartbeats makes the named sets of beats last for the rest of the test, and empties the other.
+// setHeartbeats makes the named heartbeat sets last for the rest of the test, and empties the others.
 func (r *testbed) setHeartbeats(t testing.TB, sets ...string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -285,8 +285,8 @@ func (r *testbed) received(h *lab.Host, packet []byte) (found bool) {
 	}
 }
 
-// send sends a packet, in fragments if it is long, and returns its fate and what the engine got of it. Sentinels follow it
-// to the other host and through the TUN, so that nothing depends on waiting.
+// send sends a packet, in fragments if it is long, and returns its receiver and what the engine got of it. Sentinels
+// follow it to the other host and through the TUN, so that nothing depends on waiting.
 func (r *testbed) send(t testing.TB, from *lab.Host, packet []byte) (f receiver, got []byte) {
 	t.Helper()
 	p, pieces := parse(packet), [][]byte{packet}
@@ -340,7 +340,7 @@ func (r *testbed) expect(t testing.TB, want receiver, from *lab.Host, packet []b
 
 func (r *testbed) syn(a addrs) []byte { return r.tcp(at(a.client, 30000), at(a.own, 80), dprtest.SYN) }
 
-// awaitSteering beats until SYNs of both families reach the engine.
+// awaitSteering sends heartbeats until SYNs of both families reach the engine.
 func (r *testbed) awaitSteering(t testing.TB) {
 	t.Helper()
 	for _, a := range []addrs{v4, v6} {

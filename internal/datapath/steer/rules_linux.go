@@ -23,18 +23,18 @@ import (
 const Mark = 0xca800010
 
 const (
-	markControl = Mark + 1 + iota // a beat, or a change of the flows
+	markControl = Mark + 1 + iota // a heartbeat, or a change of the flows
 	markEngine                    // a copy on its way to the TUN
-	markSteal                     // the exit's filter moves the packet to the TUN
-	markCopy                      // the exit's filter copies the packet to the TUN
-	markDeliver                   // the exit's filter makes the packet arrive
+	markSteal                     // the egress filter moves the packet to the TUN
+	markCopy                      // the egress filter copies the packet to the TUN
+	markDeliver                   // the egress filter redirects the packet to ingress
 )
 
 // The named sets.
 const (
 	setFresh    = "fresh"
 	setAlive    = "alive"
-	setFailOpen = "aside"
+	setFailOpen = "fail_open"
 	setHeld     = "held"
 	// The flows' values are in a map of their own, by a digest of the tuple: nft 1.0.6 aborts when it loads a
 	// rule that adds a key of more than 16 bytes to a map. Also, a value is replaced by deleting and adding
@@ -43,7 +43,7 @@ const (
 	setValues = "values"
 )
 
-// How long a beat lasts.
+// How long a heartbeat keeps the sets fresh and alive filled.
 const (
 	freshTimeout = 750 * time.Millisecond
 	aliveTimeout = 30 * time.Second
@@ -228,18 +228,18 @@ type ruleset struct {
 	interfaces        map[netip.Addr]string // the captured interface that has an address, if any
 }
 
-// write makes the table, or replaces the rules in it. The flows and the beats stay.
+// write makes the table, or replaces the rules in it. The flows and the heartbeats stay.
 func (r *ruleset) write(t *table) {
 	t.create()
 	t.queue(unix.NFT_MSG_DELRULE, 0)
 	r.writeSets(t)
-	// Arriving and control packets are seen before defragmentation (-400) and connection tracking, leaving
-	// ones after address translation and all firewalls.
+	// Incoming and control packets are seen before defragmentation (-400) and connection tracking, outgoing ones after
+	// address translation and all firewalls.
 	t.addHook("prerouting", unix.NF_INET_PRE_ROUTING, -450)
 	t.addHook("output", unix.NF_INET_LOCAL_OUT, -450)
 	t.addHook("postrouting", unix.NF_INET_POST_ROUTING, math.MaxInt32-1)
 	for _, name := range []string{
-		"delivered", "arriving", "fragments", "errors", "backends", "foreign", "own", "servable", "own_tcp", "take", "offer",
+		"delivered", "arriving", "fragments", "errors", "backends", "foreign", "own", "servable", "own_tcp", "capture", "try_capture",
 		"control", "copies", "own_errors", "closing", "own_closing", "accepting",
 	} {
 		t.addChain(name)
@@ -273,9 +273,9 @@ func (r *ruleset) writeSets(t *table) {
 	t.addElements(setHeld, id, held)
 }
 
-// A packet that is offered goes to the engine if the router runs, and else to the kernel. One that is taken must not get
-// to the kernel, so it is dropped until the next router is overdue.
-var capture, tryCapture = goTo("take"), goTo("offer")
+// Both send a packet to the engine if the router runs. Otherwise tryCapture leaves it to the kernel. With capture it
+// must not get to the kernel, so it is dropped until the set alive expires.
+var capture, tryCapture = goTo("capture"), goTo("try_capture")
 
 // addOwnRule is addRuleFor for this host's addresses. It leaves packets to the kernel that came by another interface
 // than their address's. A peer would deliver them on the address's own, which its firewall may trust more.
@@ -323,10 +323,10 @@ func (r *ruleset) writeIngress(t *table) {
 		}
 	}
 
-	t.addRule("take", stale, alive, drop)
-	t.addRule("take", tryCapture)
-	t.addRule("offer", fresh, t.copyToEngine(), drop)
-	t.addRule("offer", accept)
+	t.addRule("capture", stale, alive, drop)
+	t.addRule("capture", tryCapture)
+	t.addRule("try_capture", fresh, t.copyToEngine(), drop)
+	t.addRule("try_capture", accept)
 }
 
 // writePortless adds the rules for fragments and ICMP errors, in which no rule can find the ports.

@@ -10,7 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Blocked returns why beats do not get through to the TUN, so that the host serves its own clients, or nil if
+// Blocked returns why heartbeats do not get through to the TUN, so that the host serves its own clients, or nil if
 // they do. Run finds that out, and logs it.
 func (d *Device) Blocked() error {
 	if why := d.blocked.Load(); why != nil {
@@ -19,8 +19,8 @@ func (d *Device) Blocked() error {
 	return nil
 }
 
-// Run repairs what others change, until ctx ends or Release is called; call it once. If the tables are deleted, flushed,
-// changed or replaced, it makes them anew without any flow, and calls lost, which should add the flows again
+// Run repairs what others change, until ctx ends or Release is called; call it once. If the tables are deleted,
+// flushed, changed or replaced, it recreates them without any flow, and calls lost, which should add the flows again
 // and may call any method. It also puts filters back, and on interfaces that appear.
 func (d *Device) Run(ctx context.Context, lost func()) {
 	ctx, cancel := context.WithCancel(ctx)
@@ -43,7 +43,7 @@ func (d *Device) Run(ctx context.Context, lost func()) {
 	var lastHeartbeat time.Time
 	var misses int
 	for {
-		// An error in a repair makes beats fail. Then the repair is tried again, and the error is logged.
+		// An error in a repair makes heartbeats fail. Then the repair is tried again, and the error is logged.
 		select {
 		case <-ctx.Done():
 			return
@@ -58,7 +58,7 @@ func (d *Device) Run(ctx context.Context, lost func()) {
 				d.sendHeartbeats()
 			}
 			lost()
-			d.log.Warn("another program has changed the nftables table " + tableName + ", which was made anew; redirected connections may have been reset")
+			d.log.Warn("another program has changed the nftables table " + tableName + ", which was recreated; redirected connections may have been reset")
 		case <-d.heartbeatSent:
 			lastHeartbeat = time.Now()
 			err := d.whileApplied(d.checkHeartbeats)
@@ -97,7 +97,7 @@ func (c *conn) watch(each func(message), missed func()) {
 	}
 }
 
-// watchTables tells when a transaction of another process has touched the tables, and when events were lost.
+// watchTables signals when a transaction of another process has touched the tables, and when events were lost.
 func (d *Device) watchTables(touched, eventsLost chan<- struct{}) {
 	var ours bool
 	endTransaction := func() {
@@ -121,7 +121,7 @@ func (d *Device) watchTables(touched, eventsLost chan<- struct{}) {
 	})
 }
 
-// repairTables makes the tables anew if they are not as they were written.
+// repairTables recreates the tables if they are not as they were written.
 func (d *Device) repairTables() error {
 	for i, f := range families {
 		if d.ruleCounts[i] == 0 {
@@ -139,7 +139,7 @@ func (d *Device) repairTables() error {
 	return nil
 }
 
-// checkHeartbeats returns why the last beat has not counted, after it has repaired what it can for the next.
+// checkHeartbeats returns why the last heartbeat has not counted, after it has repaired what it can for the next.
 func (d *Device) checkHeartbeats() error {
 	arrived := true
 	for i, f := range families {
@@ -171,13 +171,13 @@ func (d *Device) checkHeartbeats() error {
 		"(nftables: oifname %[1]q accept, in output and postrouting chains; iptables -I OUTPUT -o %[1]s -j ACCEPT)", d.rules.tun)
 }
 
-// reportHeartbeats logs when beats stop counting, and when they count again.
+// reportHeartbeats logs when heartbeats stop getting through, and when they do again.
 func (d *Device) reportHeartbeats(misses int, why error) {
-	const timeout = 2 // the first miss may have been repaired
+	const maxMisses = 2 // the first miss may have been repaired
 	switch {
 	case misses == 0 && d.blocked.Swap(nil) != nil:
 		d.log.Info("packets reach the router again")
-	case misses >= timeout && d.blocked.Swap(&why) == nil:
+	case misses >= maxMisses && d.blocked.Swap(&why) == nil:
 		d.log.Warn("no packets reach the router, so this host serves its own clients", "err", why)
 	}
 }

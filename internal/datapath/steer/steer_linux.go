@@ -42,18 +42,19 @@ type Config struct {
 
 // State is what the kernel is to do. IPv4 addresses may be mapped into IPv6.
 type State struct {
-	// Packets are taken from Interfaces, by which clients arrive, and from NodeInterface, by which peers do.
-	// They need not exist at all times.
+	// Packets are captured on Interfaces, by which clients arrive, and from NodeInterface, by which peers do. They
+	// need not exist at all times.
 	Interfaces    []string
 	NodeInterface string
-	// Services have this host's own addresses, and Foreign those of its peers.
+	// Services have this host's own addresses, and PeerServices those of its peers.
 	Services, PeerServices []dpr.Service
 	// Servable names the Services whose SYNs are left to the kernel after FailOpen.
 	Servable []string
 	// Shared has an MTU for some addresses of Services, in bytes. The MSS in their SYN-ACKs is lowered to fit it.
 	Shared map[netip.Addr]int
-	// PeerIngress names, for an address of Foreign, the one interface besides NodeInterface from which its packets are taken.
-	// From any other, a stranger would get to the interface on which they are delivered, which a firewall may trust more.
+	// PeerIngress names, for an address of PeerServices, the one interface besides NodeInterface on which its packets
+	// are captured. From any other, an outsider could reach the interface on which they are delivered, which a
+	// firewall may trust more.
 	PeerIngress map[netip.Addr]string
 	// Ingress is the index of the interface on which packets for an address are delivered. The default is the
 	// captured interface that has the address, or else the first that exists.
@@ -68,7 +69,7 @@ type State struct {
 	Holds map[netip.Addr]time.Time
 }
 
-// normalized returns a copy that shares no memory with s, and has no mapped address and no own one among the foreign.
+// normalized returns a copy that shares no memory with s, and has no mapped address and no own one in PeerServices.
 func (s State) normalized() State {
 	unmapped := func(addrs []netip.Addr, except map[netip.Addr]bool) (all []netip.Addr) {
 		for _, a := range addrs {
@@ -116,8 +117,8 @@ func (s *State) needs(f *family) bool {
 	return slices.ContainsFunc(slices.Concat(addrsOf(s.Services, dpr.TCP, dpr.UDP), addrsOf(s.PeerServices, dpr.TCP, dpr.UDP), s.NATSources), f.has)
 }
 
-// A Device is the engine's way to the kernel of its host. One goroutine may Read; all other
-// methods may be called by any goroutines at once, on any thread.
+// A Device connects the engine to the kernel of its host. One goroutine may Read; all other methods may be called by
+// any goroutines at once, on any thread.
 type Device struct {
 	tun      dpr.Device
 	tunIndex int
@@ -289,9 +290,9 @@ func (d *Device) closeSockets() {
 	d.packet = -1
 }
 
-// Apply makes the kernel do what a state says, and keeps none of its memory. The rules change at once. The
-// first call takes the place of an earlier router, whose flows and beats stay. A call with the same state as
-// the last does nothing. After an error, call it again or call Release.
+// Apply makes the kernel do what a state says, and keeps none of its memory. The rules change at once. The first call
+// takes the place of an earlier router, whose flows and heartbeats stay. A call with the same state as the last does
+// nothing. After an error, call it again or call Release.
 func (d *Device) Apply(s State) error {
 	s = s.normalized()
 	d.mu.Lock()
@@ -348,7 +349,8 @@ func (d *Device) findAddrInterfaces() error {
 	return nil
 }
 
-// syncFilters puts filters on the interfaces that need them, takes them off all others, and tells Write.
+// syncFilters puts filters on the interfaces that need them, removes them from all others, and publishes the
+// addrTable.
 func (d *Device) syncFilters() error {
 	var errs []error
 	var first nic
@@ -375,7 +377,7 @@ func (d *Device) syncFilters() error {
 	}
 	for _, name := range d.rules.captured() {
 		link, err := d.links.LinkByName(name)
-		if missing := isGone(err); !missing {
+		if !isGone(err) {
 			errs = append(errs, install(link, err))
 		}
 	}
@@ -403,7 +405,8 @@ func (d *Device) syncFilters() error {
 	p.canaries = p.makeCanaries(d.rules.Services)
 
 	unneeded := slices.Collect(maps.Keys(d.egress))
-	if d.addrs.Swap(p) == nil { // an earlier router may have had other exits
+	previous := d.addrs.Swap(p)
+	if previous == nil { // an earlier router may have used other interfaces
 		var err error
 		unneeded, err = listClsact(d.route)
 		errs = append(errs, err)
@@ -417,7 +420,7 @@ func (d *Device) syncFilters() error {
 	return errors.Join(errs...)
 }
 
-// routeOf returns the route that leads copies to the TUN. It is in the table that is asked first, so that no
+// routeOf returns the route that leads copies to the TUN. It is in the table that is searched first, so that no
 // routing rule leads them elsewhere.
 func (d *Device) routeOf(f *family) *netlink.Route {
 	return &netlink.Route{LinkIndex: d.tunIndex, Dst: netlink.NewIPNet(f.tunNextHop.AsSlice()), Table: unix.RT_TABLE_LOCAL, Scope: netlink.SCOPE_LINK}
@@ -439,7 +442,7 @@ func (d *Device) addRoutes() error {
 	return nil
 }
 
-// writeTables writes the rules. The sets of a router's tables stay, unless anew is set.
+// writeTables writes the rules. The sets of a router's tables stay, unless recreate is set.
 func (d *Device) writeTables(recreate bool) error {
 	var x transaction
 	var counts [len(families)]int
@@ -493,7 +496,7 @@ func (d *Device) Release(keep bool) error {
 	d.released = true
 	d.addrs.Store(nil)
 	for _, f := range families {
-		_ = d.links.RouteDel(d.routeOf(f)) // if it is there; no beat counts from now on
+		_ = d.links.RouteDel(d.routeOf(f)) // if it is there; no heartbeat counts from now on
 	}
 	var err error
 	switch {

@@ -77,8 +77,8 @@ func TestRules(t *testing.T) {
 				{"foreign address, other port", in, r.tcp(client, at(a.foreign, 83), ack), stack, stack, stack},
 				{"foreign fragments", in, r.udp(client, at(a.foreign, 53), 2000), engine, nobody, stack},
 				{"foreign error", in, icmp(r.udp(at(a.foreign, 53), client, 0)), engine, nobody, stack},
-				{"answer to a probe", in, r.tcp(web, at(a.nat, probeport.First), syn|ack), engine, stack, stack},
-				{"answer to a client", in, r.tcp(client, at(a.nat, probeport.First), syn|ack), stack, stack, stack},
+				{"response to a probe", in, r.tcp(web, at(a.nat, probeport.First), syn|ack), engine, stack, stack},
+				{"SYN-ACK from a client", in, r.tcp(client, at(a.nat, probeport.First), syn|ack), stack, stack, stack},
 				{"backend's fragments", in, r.udp(at(a.backend, 53), at(a.nat, 9), 2000), engine, stack, stack},
 				{"stranger's fragments", in, r.udp(client, at(a.nat, 9), 2000), stack, stack, stack},
 				{"backend's error", in, icmp(r.udp(at(a.nat, 9), at(a.backend, 53), 0)), engine, stack, stack},
@@ -166,6 +166,7 @@ func TestSYNRate(t *testing.T) {
 }
 
 func TestFailOpenOnRequest(t *testing.T) {
+	t.Parallel()
 	r := newTestbed(t, Config{})
 	r.setHeartbeats(t, setFresh, setAlive, setFailOpen)
 	eachFamily(t, func(t *testing.T, a addrs) { r.expect(t, engine, r.client, r.syn(a)) })
@@ -243,7 +244,6 @@ func TestManyFlowsAndPeers(t *testing.T) {
 	require.Equal(t, flows, len(all))
 }
 
-// The engine's part in a connection is to give everything back.
 // Bursts make the kernel's tables grow, as when a router claims all its flows again.
 func TestBurstsOfFlows(t *testing.T) {
 	t.Parallel()
@@ -261,6 +261,7 @@ func TestBurstsOfFlows(t *testing.T) {
 	}
 }
 
+// The engine's part in this connection is to give everything back.
 func TestConnectionThroughDevice(t *testing.T) {
 	t.Parallel()
 	r := newTestbed(t, Config{})

@@ -17,7 +17,7 @@ const tableName = "carom"
 // versionStamp is in the user data of the sets that a router has made. Its first byte is a type that nft does not
 // know, and so does not save: tables that were loaded from a file are not mistaken for those of an earlier
 // process. Its last byte is the version of the named sets and the chains.
-var versionStamp = []byte{0xca, 1, 1}
+var versionStamp = []byte{0xca, 1, 2}
 
 // A family is what differs between IPv4 and IPv6.
 type family struct {
@@ -53,7 +53,7 @@ type tableState int
 const (
 	absent  tableState = iota
 	foreign            // loaded from a file, or of another version
-	stamped
+	stamped            // made by a router of this version
 )
 
 func (f *family) inspectTable(c *conn) (tableState, error) {
@@ -97,7 +97,7 @@ func batchEdge(kind uint16) message {
 
 func (x *transaction) commit(c *conn) error { return x.send(c, batchEdge(unix.NFNL_MSG_BATCH_END)) }
 
-// dryRun has the kernel check the transaction. Without an end, it takes everything back.
+// dryRun has the kernel check the transaction. Without the message that ends a batch, it rolls everything back.
 func (x *transaction) dryRun(c *conn) error { return x.send(c) }
 
 func (x *transaction) send(c *conn, end ...message) error {

@@ -54,9 +54,9 @@ type Datapath struct {
 	tunnel  dpr.Writer
 	// counterparts has this host's address for each of its peers'.
 	counterparts atomic.Pointer[map[netip.Addr]netip.Addr]
-	// bypassed says that the kernel may have served connections without asking since the last listing.
+	// bypassed says that connections may have bypassed the engine since the last scan of the sockets.
 	bypassed      atomic.Bool
-	lastHeartbeat atomic.Pointer[time.Time] // when Beat was last called
+	lastHeartbeat atomic.Pointer[time.Time] // when Heartbeat was last called
 
 	mu                sync.Mutex
 	state             datapath.State
@@ -100,7 +100,7 @@ func Open(host *network.Host, cfg Config) (_ *Datapath, err error) {
 	return d, nil
 }
 
-// Attach reads the flows that an earlier router has left, which no longer runs. The first Apply takes its place.
+// Attach reads the flows of an earlier router, which must have stopped. The first Apply takes its place.
 func (d *Datapath) Attach(tunnel dpr.Writer) error {
 	d.tunnel = tunnel
 	return d.Load()
@@ -138,8 +138,8 @@ func (d *Datapath) Apply(s datapath.State) error {
 	return d.syncKernel()
 }
 
-// coarsenHolds returns the holds, but with their former ends if those are nearly as late. Holds are renewed twice a
-// second, and each change of the rules makes others who list them start again.
+// coarsenHolds returns the holds, but with their former deadlines if those are nearly as late. Holds are renewed twice
+// a second, and each change of the rules interrupts other programs' dumps of the ruleset.
 func coarsenHolds(holds, former map[netip.Addr]time.Time, now time.Time) map[netip.Addr]time.Time {
 	holds = maps.Clone(holds)
 	for a, until := range holds {
@@ -150,7 +150,7 @@ func coarsenHolds(holds, former map[netip.Addr]time.Time, now time.Time) map[net
 	return holds
 }
 
-// syncKernel makes the kernel follow the state and the host's interfaces.
+// syncKernel brings the kernel in line with the state and the host's interfaces.
 func (d *Datapath) syncKernel() error {
 	s := &d.state
 	d.applied = steer.State{} // so that the next Apply tries again
@@ -262,7 +262,7 @@ func (d *Datapath) Run(ctx context.Context) error {
 	})
 }
 
-// reclaimFlows tells the kernel about all flows after its tables were removed.
+// reclaimFlows adds all flows to the kernel again after its tables were removed.
 func (d *Datapath) reclaimFlows() {
 	d.bypassed.Store(true)
 	d.journal.flushRelease()
@@ -271,25 +271,28 @@ func (d *Datapath) reclaimFlows() {
 }
 
 const (
-	// The pause between two listings of the host's connections is scanBackoff times as long as the last one took,
+	// The pause between two scans of the host's connections is scanBackoff times as long as the last one took,
 	// and at least minScanInterval.
 	scanBackoff     = 200
 	minScanInterval = 5 * time.Second
-	// idleScanRatio is one in how many listings is made while no sign says that the kernel has served a connection.
+	// While nothing suggests that a connection has bypassed the engine, only one in idleScanRatio scans is made.
 	idleScanRatio = 12
-	// maxHeartbeatGap is a pause between two beats after which the kernel may have.
+	// After a longer gap between two heartbeats than maxHeartbeatGap, the kernel may have failed open.
 	maxHeartbeatGap = cadence.Period * 3 / 2
 )
 
-// scanSockets gives the engine the connections that the kernel has served without asking, so that they count as
-// load: before this router, while it was stuck, or beyond the rate of SYNs. It returns when ctx is done.
+// scanSockets gives the engine the connections that have bypassed it, so that they count as load: those from before
+// this router, from while it was stuck, and beyond the rate of SYNs. It returns when ctx is done.
 func (d *Datapath) scanSockets(ctx context.Context) {
 	var decided uint64
-	for pause, skipped := minScanInterval, 0; ; {
+	pause, skipped := minScanInterval, 0
+	for {
 		d.restorePending()
 		began, before := time.Now(), decided
 		decided = d.countDecisions()
-		if skipped++; d.bypassed.Swap(false) || decided != before || skipped == idleScanRatio {
+		bypassed := d.bypassed.Swap(false)
+		skipped++
+		if bypassed || decided != before || skipped == idleScanRatio {
 			if err := d.adoptConnections(); err != nil && ctx.Err() == nil {
 				d.cfg.Log.Warn("cannot list this host's connections, so some may not count as load", "err", err)
 			}
@@ -331,7 +334,9 @@ func (d *Datapath) adoptConnections() error {
 // Heartbeat implements datapath.Datapath.
 func (d *Datapath) Heartbeat() {
 	now := time.Now()
-	if last := d.lastHeartbeat.Swap(&now); last == nil || now.Sub(*last) > maxHeartbeatGap || d.kernel.Blocked() != nil {
+	last := d.lastHeartbeat.Swap(&now)
+	isLate := last == nil || now.Sub(*last) > maxHeartbeatGap
+	if isLate || d.kernel.Blocked() != nil {
 		d.bypassed.Store(true)
 	}
 	d.journal.flushRelease()
@@ -366,7 +371,7 @@ func (d *Datapath) SendProbe(p *dpr.Packet, mode dpr.ForwardingMode, mtu int) er
 		routed = routed && route.OnLink
 	}
 	if !routed || pathMTU <= 0 {
-		return fmt.Errorf("userspace: SendProbe: no way %v to %s", mode, peers[i].Name)
+		return fmt.Errorf("userspace: SendProbe: no %v path to %s", mode, peers[i].Name)
 	}
 	padded := datapath.PadProbe(p, mode, node, mtu, pathMTU)
 	padded.Verdict, padded.Mode = dpr.Forward, mode
@@ -388,9 +393,10 @@ func (d *Datapath) Stats() (datapath.Stats, error) {
 			s.Dropped["send-"+raw.Reason(why).String()] = n
 		}
 	}
-	// Peers are told before there is no room left, since some flows are on their way.
+	// Full is reported early, since some flows are on their way, and with hysteresis.
 	lasting, part := enginectl.Of(d.Engine).UnevictableFlows(), d.cfg.MaxFlows/32
-	d.full = lasting >= d.cfg.MaxFlows-4*part || d.full && lasting >= d.cfg.MaxFlows-6*part
+	highWater, lowWater := d.cfg.MaxFlows-4*part, d.cfg.MaxFlows-6*part
+	d.full = lasting >= highWater || d.full && lasting >= lowWater
 	s.Full, s.Missing = d.full, d.missingInterfaces
 	if why := d.kernel.Blocked(); why != nil {
 		s.Blocked = why.Error()
@@ -415,7 +421,7 @@ func (d *Datapath) Close() error {
 		d.cfg.Log.Info("the datapath's rules stay in the kernel, since connections need them: these pause until the next router "+
 			`takes them over, or "carom remove" removes the rules`, "connections", needed)
 	} else if needed > 0 {
-		// Their clients would hang otherwise. That is a courtesy, which not all kernels allow.
+		// Their clients would hang otherwise. This is best effort, since not all kernels allow it.
 		if n, _ := d.abortTranslated(func(*dpr.FlowInfo) bool { return true }); n > 0 {
 			time.Sleep(resetDrainTime)
 		}

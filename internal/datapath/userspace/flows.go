@@ -35,13 +35,13 @@ type Flows struct {
 	journal *journal
 }
 
-// NewFlows returns the flows of a kernel. The packet loop asks quick, and all others slow.
+// NewFlows returns the flows of a kernel. The packet loop uses fastPath, and all others slowPath.
 func NewFlows(kernel TupleSet, fastPath, slowPath Sockets) *Flows {
 	j := newJournal(kernel, fastPath, slowPath)
 	return &Flows{datapath.EngineOnly{Steering: j}, j}
 }
 
-// Load reads the flows that an earlier router has left, which no longer runs.
+// Load reads the flows of an earlier router, which must have stopped.
 func (d *Flows) Load() error { return d.journal.load(time.Now()) }
 
 // Filter returns the kernel's device as the engine is to see it.
@@ -56,8 +56,8 @@ func (d *Flows) Prepare(s datapath.State) {
 // Restore gives the engine the loaded flows that depend on the peers, which it and the kernel know by now.
 func (d *Flows) Restore(peers []dpr.Peer) { d.journal.restore(d.Engine, peers, time.Now()) }
 
-// AdoptConnections gives the engine the connections that the kernel has served without asking, except those
-// from this host's own addresses.
+// AdoptConnections gives the engine the connections that have bypassed it, except those from this host's own
+// addresses.
 func (d *Flows) AdoptConnections(isOwn func(netip.Addr) bool) error {
 	var open []dpr.FlowKey
 	err := d.journal.slowPath.List(func(c dpr.FlowKey, closing bool) {

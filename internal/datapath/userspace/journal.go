@@ -28,11 +28,11 @@ const (
 )
 
 const (
-	// pendingTimeout is how long the flows of an earlier router wait for their peers to be heard from. By then these
-	// have given them up.
+	// pendingTimeout is how long the flows of an earlier router wait for their peers to become known. By then the
+	// peers have given them up.
 	pendingTimeout = 30 * time.Second
-	// pendingSYNTimeout is how long a SYN waits for its flow. It may repeat one that the flow's server is answering, and
-	// a client that gets SYN-ACKs from two sockets may be reset. Later the peer is probably gone.
+	// pendingSYNTimeout is how long a SYN waits for its flow. It may repeat one that the flow's server is replying to,
+	// and a client that gets SYN-ACKs from two sockets may be reset. Later the peer is probably gone.
 	pendingSYNTimeout = 10 * time.Second
 	// maxHeld limits the connections that are remembered during holds.
 	maxHeld = 1 << 16
@@ -44,7 +44,7 @@ type flowID struct {
 	dpr.FlowKey
 }
 
-// An journalEntry flow is one of an earlier router.
+// A journalEntry is what the kernel's tuples say about a flow.
 type journalEntry struct {
 	value uint32      // of its client's tuple
 	inner dpr.FlowKey // zero if it is only redirected
@@ -61,9 +61,9 @@ type journal struct {
 	loadedAt           time.Time // when pending was read
 	anyPending         atomic.Bool
 
-	// leaving is the flow that was released last, if the kernel still has it. A client that uses its port again ends a
-	// flow and begins the same one. The kernel keeps deleted tuples for a second, and refuses to add more once many
-	// are alike.
+	// released is the flow that was released last, if the kernel still has it. Its removal is deferred because a
+	// client that reuses its port ends a flow and begins the same one. The kernel keeps deleted tuples for a second,
+	// and refuses to add more once many are alike.
 	releasedMu sync.Mutex
 	released   enginectl.Flow
 
@@ -145,12 +145,14 @@ func (j *journal) Release(f enginectl.Flow) { j.replaceReleased(f, enginectl.Flo
 // flushRelease completes the last Release.
 func (j *journal) flushRelease() { j.Release(enginectl.Flow{}) }
 
-// replaceReleased removes the leaving flow from the kernel, unless it is the wanted one, which it reports.
+// replaceReleased puts next in the place of the released flow. It removes that one from the kernel unless it equals
+// wanted, and reports whether it does.
 func (j *journal) replaceReleased(next, wanted enginectl.Flow) (kept bool) {
 	j.releasedMu.Lock()
 	defer j.releasedMu.Unlock()
 	if f := &j.released; f.Client.IsValid() {
-		if kept = *f == wanted; !kept {
+		kept = *f == wanted
+		if !kept {
 			j.remove(idOf(f), f.Inner)
 		}
 	}
@@ -184,7 +186,7 @@ func (j *journal) setHolds(holds map[netip.Addr]time.Time) { j.holds.Store(&hold
 func (j *journal) ShouldHold(outer dpr.FlowKey, redirected bool) bool {
 	now, holds := time.Now(), false
 	for a, until := range *j.holds.Load() {
-		// While this host answers for a missing one, it also gets what others redirect to that one.
+		// A standby also gets what others redirect to the host that it has taken over.
 		holds = holds || now.Before(until) && (redirected || subnet.Covers(a, outer.Frontend.Addr()))
 	}
 	if !holds {
@@ -234,8 +236,8 @@ func (j *journal) dropEndedFlows() {
 	}
 }
 
-// pairTuples returns the flows that the kernel's tuples stand for. It leaves in all the halves of those that a
-// router was adding or removing when it ended.
+// pairTuples returns the flows that the kernel's tuples stand for, and deletes their tuples from all. What remains are
+// the halves of flows that a router was adding or removing when it ended.
 func pairTuples(all map[steer.Tuple]uint32) map[flowID]journalEntry {
 	flows, replies := make(map[flowID]journalEntry), make(map[uint32]steer.Tuple)
 	for t, value := range all {
@@ -306,14 +308,15 @@ func (j *journal) restore(e *dpr.Engine, peers []dpr.Peer, now time.Time) {
 	for id, was := range j.listPending() {
 		f := was.flow(id)
 		if f.Proto == dpr.TCP {
-			f.State = dpr.Unconfirmed // it may have ended meanwhile, so the engine is to ask soon
+			f.State = dpr.Unconfirmed // it may have ended meanwhile, so the engine is to query it soon
 		}
 		f.Peer = byServer[was.inner.Frontend]
 		if !was.inner.Client.IsValid() {
 			f.Peer = byHash[was.value&^kindBits]
 		}
 		hasServer := f.Peer != 0 || was.isServedHere(id)
-		if entered := hasServer && enginectl.Of(e).AddFlow(&f, now); entered || now.Sub(j.loadedAt) > pendingTimeout {
+		entered := hasServer && enginectl.Of(e).AddFlow(&f, now)
+		if entered || now.Sub(j.loadedAt) > pendingTimeout {
 			j.finishPending(id, entered)
 		}
 	}
@@ -366,7 +369,7 @@ func (j *journal) countPending() int {
 	return len(j.pending)
 }
 
-// pendingAt returns the pending flows that this host serves and that were dialled at the addresses.
+// pendingAt returns the pending flows that this host serves and whose frontend has one of the addresses.
 func (j *journal) pendingAt(addrs []netip.Addr) (list []enginectl.Flow) {
 	for id, f := range j.listPending() {
 		if f.isServedHere(id) && subnet.Covered(addrs, id.Frontend.Addr()) {

@@ -25,7 +25,7 @@ func CountLeftoverFlows() (flows int, err error) {
 
 // Remove removes what a router has left in the calling thread's network namespace. None may be running there.
 func Remove() error {
-	// Servers would keep their translated connections. To end them is a courtesy, which not all kernels allow.
+	// Servers would keep their translated connections. Aborting them is best effort, since not all kernels allow it.
 	_ = withLeftoverFlows(func(served []dpr.FlowKey, _ int, sockets *network.Sockets) error {
 		translated := make(map[dpr.FlowKey]bool, len(served))
 		for _, c := range served {

@@ -207,7 +207,7 @@ func saveAndLoadRulesets(s *site) {
 	for _, h := range s.hosts {
 		h.shell("nft -f " + h.dir + "/nftables.conf")
 		if !s.control {
-			await(s.t, "the router has made its tables anew", func() (string, bool) { return "", strings.Contains(h.router.logged(), "made anew") })
+			await(s.t, "the router has recreated its tables", func() (string, bool) { return "", strings.Contains(h.router.logged(), "was recreated") })
 		}
 		require.Contains(s.t, h.shell("nft list table ip filter"), "tcp dport 6379 drop")
 	}

@@ -97,7 +97,10 @@ func (r *Rules) readSet(conn *nftables.Conn, table *nftables.Table, set string) 
 		if order := bytes.Compare(a.Key, b.Key); order != 0 || a.IntervalEnd == b.IntervalEnd {
 			return order
 		}
-		return map[bool]int{true: -1, false: 1}[a.IntervalEnd] // one interval ends where the next begins
+		if a.IntervalEnd { // one interval ends where the next begins
+			return -1
+		}
+		return 1
 	})
 	r.sets[objectName{table.Family, table.Name, set}] = elements
 }
@@ -295,7 +298,8 @@ func (w *walk) addXTarget(t *expr.Target) {
 		}
 	}
 	addr, ok := netip.AddrFromSlice(to.MinIP)
-	if addr = addr.Unmap(); !ok || addr.IsUnspecified() {
+	addr = addr.Unmap()
+	if !ok || addr.IsUnspecified() {
 		addr = w.to.Addr()
 	}
 	if to.MinPort == 0 {

@@ -101,7 +101,8 @@ func (c *Conn) ReadFromUDPAddrPort(b []byte) (n int, from netip.AddrPort, err er
 	}
 }
 
-// awaitDatagram returns when a datagram may have come. Like call, it does not tell Go's scheduler of its system calls.
+// awaitDatagram returns when a datagram may have come. Like rawSyscall, it does not tell Go's scheduler of its system
+// calls.
 func (c *Conn) awaitDatagram() error {
 	var errno unix.Errno
 	isArmed := false

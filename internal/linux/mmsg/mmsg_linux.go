@@ -99,7 +99,8 @@ func (b *Batch) Receive(conn syscall.RawConn) (int, error) {
 // Poll is Receive without waiting. It returns 0 if no message is there, or the socket fails.
 func (b *Batch) Poll(fd int) int {
 	b.resetLengths()
-	if b.receiveWaiting(uintptr(fd)); b.errno != 0 {
+	b.receiveWaiting(uintptr(fd))
+	if b.errno != 0 {
 		return 0
 	}
 	return b.received

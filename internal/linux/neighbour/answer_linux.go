@@ -14,45 +14,45 @@ import (
 )
 
 const (
-	// recheckInterval is how often this host asks for an address that it answers for. That finds an owner that
-	// says nothing by itself.
+	// recheckInterval is how often this host solicits an address that it proxies. That finds an owner that does not
+	// announce itself.
 	recheckInterval = 3 * time.Second
-	// announceHoldDown is how long an address is not announced after somebody has checked whether it is free. It
-	// covers the pauses of such a check (PROBE_MAX and ANNOUNCE_WAIT of RFC 5227), which an announcement
-	// would make fail.
+	// announceHoldDown is how long an address is not announced after another machine has probed for it. It covers the
+	// pauses of duplicate address detection (PROBE_MAX and ANNOUNCE_WAIT of RFC 5227), which an announcement would
+	// make fail.
 	announceHoldDown = 2500 * time.Millisecond
 	// ownerLookupTimeout is how long the owner of an address that was given up is looked for.
 	ownerLookupTimeout = 3 * retransTimer
 )
 
-// A entryState says how far an adoption is. It only moves forward.
+// An entryState is the state of an entry. It only increases.
 type entryState uint8
 
 const (
 	pending  entryState = iota // Run has not begun to work on it
-	checking                   // somebody else may have the address
-	active                     // nobody had it
+	checking                   // another machine may have the address
+	active                     // none had it, so this host proxies it
 	yielded                    // another machine has claimed it
-	removed                    // Answer no longer names it
+	removed                    // SetProxied no longer names it
 )
 
-// An entry is an address of another host that [Proxy.SetProxied] has named. Speaker.mu guards it.
+// An entry is an address of another host that [Proxy.SetProxied] has named. Proxy.mu guards it.
 type entry struct {
 	state     entryState
 	unsent    int              // how many announcements are still to be made
-	lastProbe time.Time        // when somebody last checked whether the address is free
+	lastProbe time.Time        // of another machine's duplicate address detection
 	owner     net.HardwareAddr // of the machine that has claimed the address
-	wake      chan struct{}    // ends the pause between two looks
+	wake      chan struct{}    // ends the pause between two checks
 }
 
-// SetProxied replaces the set of addresses that this host answers for. It waits for nothing: Run does the work.
+// SetProxied replaces the set of addresses that this host proxies. It does not block: Run does the work.
 //
-// Run asks whether anybody has a new address. If nobody does, it answers for it and announces it. It asks
-// again before each announcement, and every 3 s. As soon as another machine claims the address, this host
-// yields: see [Proxy.HasYielded]. For addresses that are no longer in the set, it stops answering at once.
-// In both cases it tells the neighbours who has the address.
+// Run checks whether a new address is in use. If not, it proxies and announces it. It checks again before each
+// announcement, and every 3 s. As soon as another machine claims the address, this host yields: see
+// [Proxy.HasYielded]. Addresses that are no longer in the set stop being proxied at once. In both cases it announces
+// the address's owner to the neighbours.
 //
-// An error names the addresses that it cannot answer for; the others are not affected.
+// An error names the addresses that it cannot proxy; the others are not affected.
 func (s *Proxy) SetProxied(addrs []netip.Addr) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -71,7 +71,7 @@ func (s *Proxy) SetProxied(addrs []netip.Addr) error {
 		}
 		switch {
 		case err != nil:
-			errs = append(errs, fmt.Errorf("neighbour: interface %s: answer for %v: %w", s.cfg.Interface, a, err))
+			errs = append(errs, fmt.Errorf("neighbour: interface %s: proxy %v: %w", s.cfg.Interface, a, err))
 		case s.entries[a] == nil:
 			s.entries[a] = &entry{unsent: announceCount, wake: make(chan struct{}, 1)}
 			delete(s.repeats, a)
@@ -81,8 +81,8 @@ func (s *Proxy) SetProxied(addrs []netip.Addr) error {
 	return errors.Join(errs...)
 }
 
-// HasYielded reports whether another machine has claimed an address that Answer has named. This host answers
-// for it again only if one call of Answer leaves it out and a later one names it.
+// HasYielded reports whether another machine has claimed an address that SetProxied has named. This host proxies it
+// again only if one call of SetProxied leaves it out and a later one names it.
 func (s *Proxy) HasYielded(a netip.Addr) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -90,8 +90,8 @@ func (s *Proxy) HasYielded(a netip.Addr) bool {
 	return e != nil && e.state == yielded
 }
 
-// AnnounceOwners tells the neighbours who has an address, if anybody does, as after [Proxy.SetProxied] has given it up.
-// Use it for one that an earlier process has answered for. It waits for nothing: Run does the work.
+// AnnounceOwners resolves addresses and announces their owners, if any, as happens after [Proxy.SetProxied] has
+// dropped one. Use it for those that an earlier process has proxied. It does not block: Run does the work.
 func (s *Proxy) AnnounceOwners(addrs []netip.Addr) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -101,7 +101,7 @@ func (s *Proxy) AnnounceOwners(addrs []netip.Addr) {
 	}
 }
 
-// takeNewEntries returns the adoptions that Run has yet to work on, each of them once.
+// takeNewEntries returns the entries that Run has yet to work on, each of them once.
 func (s *Proxy) takeNewEntries() map[netip.Addr]*entry {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -115,10 +115,10 @@ func (s *Proxy) takeNewEntries() map[netip.Addr]*entry {
 	return begun
 }
 
-// runEntry sees an adoption through, until it has ended or ctx is done.
+// runEntry checks, announces and proxies an address, until its entry has ended or ctx is done.
 func (s *Proxy) runEntry(ctx context.Context, a netip.Addr, e *entry) {
 	if a.Is4() {
-		release, _ := s.useARP() // each look tries again, and reports the error
+		release, _ := s.useARP() // each check tries again, and reports the error
 		defer release()
 	}
 	joined, warned := false, false
@@ -129,14 +129,14 @@ func (s *Proxy) runEntry(ctx context.Context, a netip.Addr, e *entry) {
 			joined = err == nil
 		}
 		if err == nil && !s.takeUnusedResult(a) {
-			_, err = s.checkInUse(ctx, a) // an answer is a claim, like any other
+			_, err = s.checkInUse(ctx, a) // a reply is a claim, like any other
 		}
 		wait := retransTimer
 		if err == nil {
 			wait, err = s.activate(a, e)
 		}
 		if err != nil && !warned && ctx.Err() == nil {
-			s.cfg.Log.Warn("cannot answer for the address of another host: it will be tried again", "addr", a, "interface", s.cfg.Interface, "err", err)
+			s.cfg.Log.Warn("cannot proxy the address of another host: it will be tried again", "addr", a, "interface", s.cfg.Interface, "err", err)
 		}
 		warned = err != nil
 		select {
@@ -157,9 +157,8 @@ func (s *Proxy) hasEnded(e *entry) bool {
 	return e.state >= yielded
 }
 
-// activate follows a look. Unless the address was claimed, it answers for it and makes the announcement that
-// is due. It holds the lock meanwhile, so that no announcement follows a claim. It returns the time until
-// the next look.
+// activate is called after a check. Unless the address was claimed, it proxies it and makes the announcement that is
+// due. It holds the lock meanwhile, so that no announcement follows a claim. It returns the time until the next check.
 func (s *Proxy) activate(a netip.Addr, e *entry) (time.Duration, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -180,9 +179,8 @@ func (s *Proxy) activate(a netip.Addr, e *entry) (time.Duration, error) {
 	return retransTimer - replyTimeout, err
 }
 
-// announceOwner announces an address in the place of its owner, if it has one. An owner without a router
-// announces nothing, and neighbours would go on sending here for as long as any of their connections gets
-// answers.
+// announceOwner announces an address on behalf of its owner, if it has one. An owner without a router announces
+// nothing, and neighbours would go on sending here for as long as any of their connections gets replies.
 func (s *Proxy) announceOwner(ctx context.Context, a netip.Addr, e *entry) {
 	s.mu.Lock()
 	owner, probed := e.owner, e.lastProbe
@@ -199,13 +197,13 @@ func (s *Proxy) announceOwner(ctx context.Context, a netip.Addr, e *entry) {
 		}
 	}
 	if owner != nil {
-		_ = s.announce(a, owner) // neighbours that miss it ask, sooner or later
+		_ = s.announce(a, owner) // neighbours that miss it solicit, sooner or later
 	}
 }
 
-// handleSolicitation reports whether this host answers a neighbour's question for an address. A question without
-// a sender is duplicate address detection: an owner is coming, and would give its address up if it got an
-// answer or an announcement. That is no claim yet, since it may only be somebody who is curious.
+// handleSolicitation reports whether this host replies to an ARP request or neighbour solicitation. One without a
+// sender is duplicate address detection: an owner is coming, and would give its address up if it got a reply or an
+// announcement. That is no claim yet, since any tool may probe like that.
 func (s *Proxy) handleSolicitation(sender, addr netip.Addr) (reply bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -221,8 +219,8 @@ func (s *Proxy) handleSolicitation(sender, addr netip.Addr) (reply bool) {
 	return false
 }
 
-// handleClaim handles a frame which says that an address is at a MAC address. If that is this host's, the
-// frame is its own, or another host refers the neighbours to it.
+// handleClaim handles a frame which says that an address is at a MAC address. If that is this host's, the frame is its
+// own, or another host announces it as the owner.
 func (s *Proxy) handleClaim(by net.HardwareAddr, addr netip.Addr) {
 	if bytes.Equal(by, s.ifi.HardwareAddr) {
 		return
@@ -251,7 +249,7 @@ func (s *Proxy) joinGroup(a netip.Addr) error {
 		}
 	}
 	s.groups[group]++
-	_ = s.updateTap() // each look tries again, and reports the error
+	_ = s.updateTap() // each check tries again, and reports the error
 	return nil
 }
 

@@ -16,8 +16,8 @@ var broadcast = net.HardwareAddr{0xff, 0xff, 0xff, 0xff, 0xff, 0xff}
 // noFrames is the program of a socket that is not needed.
 var noFrames = []bpf.Instruction{bpf.RetConstant{Val: 0}}
 
-// useARP lets frames of ARP reach this process until a while after release, for the sake of vacancies. Otherwise
-// each broadcast on the link would wake it. Call release even after an error.
+// useARP lets ARP frames reach this process until a while after release, so that a claim can still invalidate
+// unusedSince. Otherwise each broadcast on the link would wake it. Call release even after an error.
 func (s *Proxy) useARP() (release func(), err error) {
 	return func() {
 		time.AfterFunc(2*unusedResultTTL, func() { _ = s.countARPUsers(-1) }) // if that fails, the process only wakes more often
@@ -60,7 +60,7 @@ func (s *Proxy) handleARP(frame []byte, from net.HardwareAddr) {
 	case arp.OperationRequest:
 		// A request for the sender's own address is an announcement.
 		if p.SenderIP != p.TargetIP && s.handleSolicitation(p.SenderIP, p.TargetIP) {
-			_ = s.sendARP(arp.OperationReply, s.ifi.HardwareAddr, p.TargetIP, p.SenderIP, from) // a host that misses it asks again
+			_ = s.sendARP(arp.OperationReply, s.ifi.HardwareAddr, p.TargetIP, p.SenderIP, from) // a host that misses it repeats its request
 		}
 	}
 }

@@ -24,7 +24,7 @@ func TestOpenPassesOnFailures(t *testing.T) {
 		err := in.Do(func() error {
 			return h.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err })
 		})
-		if strings.Contains(in.Site, "joiner") {
+		if strings.Contains(in.Site, "openGroupSocket") {
 			require.NoError(t, err, "IPv4 works without IPv6")
 		} else {
 			require.ErrorIs(t, err, in.Err(), in.Site)
@@ -68,7 +68,7 @@ func TestBrokenSocketOfARPEndsRun(t *testing.T) {
 	require.NoError(t, h.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err }))
 	require.NoError(t, s.arp.Close())
 	require.ErrorContains(t, s.Run(t.Context()), "interface eth0")
-	require.NoError(t, s.countResolving(1), "a closed Speaker taps nothing")
+	require.NoError(t, s.countResolving(1), "a closed Proxy taps nothing")
 }
 
 func TestSourcesAndFailures(t *testing.T) {
@@ -91,7 +91,7 @@ func TestSourcesAndFailures(t *testing.T) {
 	cancel()
 	for _, text := range []string{"::ffff:10.1.0.9", "fe80::1%eth0", "127.0.0.1"} {
 		require.ErrorContains(t, s.Announce([]netip.Addr{netip.MustParseAddr(text)}), "must be a unicast")
-		require.ErrorContains(t, s.SetProxied([]netip.Addr{netip.MustParseAddr(text)}), "answer for "+text+": it must be a unicast")
+		require.ErrorContains(t, s.SetProxied([]netip.Addr{netip.MustParseAddr(text)}), "proxy "+text+": it must be a unicast")
 	}
 	resolve := func(a netip.Addr) error { _, err := s.Resolve(ended, a); return err }
 	require.ErrorContains(t, resolve(netip.Addr{}), "must be a unicast")

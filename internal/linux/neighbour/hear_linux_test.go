@@ -17,14 +17,14 @@ import (
 
 var otherMAC, thirdMAC = net.HardwareAddr{2, 0, 0, 0, 0, 2}, net.HardwareAddr{2, 0, 0, 0, 0, 3}
 
-// A reaction is what a frame makes a Speaker do.
+// A reaction is what a frame makes a Proxy do.
 type reaction struct {
 	replies  [][]byte
 	yielded  bool
 	resolved net.HardwareAddr
 }
 
-// react gives a frame from otherMAC to a Speaker that answers for an address and asks for it.
+// react gives a frame from otherMAC to a Proxy that proxies an address and is resolving it.
 func react(handle func(*Proxy, []byte, net.HardwareAddr), addr netip.Addr, frame []byte) reaction {
 	s, r, _, _ := newRecordedProxy()
 	reply := make(chan net.HardwareAddr, 1)
@@ -52,16 +52,16 @@ func TestReactionsToARP(t *testing.T) {
 		frame []byte
 		want  reaction
 	}{
-		"request":               {frame(request, otherMAC, other, broadcast, addr), reaction{replies: [][]byte{frame(reply, own, addr, otherMAC, other)}}},
-		"request for another":   {frame(request, otherMAC, other, broadcast, other.Next()), reaction{}},
-		"announcement":          {frame(request, otherMAC, addr, broadcast, addr), reaction{yielded: true}},
-		"reply":                 {frame(reply, otherMAC, addr, own, other), reaction{yielded: true, resolved: otherMAC}},
-		"reply to all":          {frame(reply, otherMAC, addr, broadcast, other), reaction{yielded: true}},
-		"own announcement":      {frame(request, own, addr, broadcast, addr), reaction{}},
-		"referral to this host": {frame(reply, own, addr, broadcast, addr), reaction{}},
-		"probe":                 {frame(request, otherMAC, netip.IPv4Unspecified(), broadcast, addr), reaction{}},
-		"request of the owner":  {frame(request, otherMAC, addr, broadcast, other), reaction{yielded: true}},
-		"not Ethernet":          {frame(request, long, addr, long, addr), reaction{}},
+		"request":              {frame(request, otherMAC, other, broadcast, addr), reaction{replies: [][]byte{frame(reply, own, addr, otherMAC, other)}}},
+		"request for another":  {frame(request, otherMAC, other, broadcast, other.Next()), reaction{}},
+		"announcement":         {frame(request, otherMAC, addr, broadcast, addr), reaction{yielded: true}},
+		"reply":                {frame(reply, otherMAC, addr, own, other), reaction{yielded: true, resolved: otherMAC}},
+		"reply to all":         {frame(reply, otherMAC, addr, broadcast, other), reaction{yielded: true}},
+		"own announcement":     {frame(request, own, addr, broadcast, addr), reaction{}},
+		"owner is this host":   {frame(reply, own, addr, broadcast, addr), reaction{}},
+		"probe":                {frame(request, otherMAC, netip.IPv4Unspecified(), broadcast, addr), reaction{}},
+		"request of the owner": {frame(request, otherMAC, addr, broadcast, other), reaction{yielded: true}},
+		"not Ethernet":         {frame(request, long, addr, long, addr), reaction{}},
 	} {
 		require.Equal(t, tt.want, react((*Proxy).handleARP, addr, tt.frame), name)
 	}
@@ -96,16 +96,16 @@ func TestReactionsToNeighbourDiscovery(t *testing.T) {
 		frame []byte
 		want  reaction
 	}{
-		"request":               {request, reaction{replies: [][]byte{advert(true, &ndp.LinkLayerAddress{Direction: ndp.Target, Addr: s.ifi.HardwareAddr})}}},
-		"request of the owner":  {frame(&ndp.NeighborSolicitation{TargetAddress: other}, addr, other), reaction{yielded: true}},
-		"announcement":          {advert(false, ndp.NewMTU(1500), &ndp.LinkLayerAddress{Direction: ndp.Source, Addr: thirdMAC}), reaction{yielded: true}},
-		"reply without a MAC":   {advert(true, &ndp.LinkLayerAddress{Direction: ndp.Source, Addr: thirdMAC}), reaction{yielded: true, resolved: otherMAC}},
-		"another protocol":      {foreign, reaction{}},
-		"reply for a third":     {advert(true, &ndp.LinkLayerAddress{Direction: ndp.Target, Addr: thirdMAC}), reaction{yielded: true, resolved: thirdMAC}},
-		"referral to this host": {advert(false, linkLayer(ndp.Target, s.ifi.HardwareAddr)...), reaction{}},
-		"cut in an extension":   {cut, reaction{}},
-		"wrong checksum":        {damaged, reaction{}},
-		"fragment (RFC 6980)":   {fragment, reaction{}},
+		"request":              {request, reaction{replies: [][]byte{advert(true, &ndp.LinkLayerAddress{Direction: ndp.Target, Addr: s.ifi.HardwareAddr})}}},
+		"request of the owner": {frame(&ndp.NeighborSolicitation{TargetAddress: other}, addr, other), reaction{yielded: true}},
+		"announcement":         {advert(false, ndp.NewMTU(1500), &ndp.LinkLayerAddress{Direction: ndp.Source, Addr: thirdMAC}), reaction{yielded: true}},
+		"reply without a MAC":  {advert(true, &ndp.LinkLayerAddress{Direction: ndp.Source, Addr: thirdMAC}), reaction{yielded: true, resolved: otherMAC}},
+		"another protocol":     {foreign, reaction{}},
+		"reply for a third":    {advert(true, &ndp.LinkLayerAddress{Direction: ndp.Target, Addr: thirdMAC}), reaction{yielded: true, resolved: thirdMAC}},
+		"owner is this host":   {advert(false, linkLayer(ndp.Target, s.ifi.HardwareAddr)...), reaction{}},
+		"cut in an extension":  {cut, reaction{}},
+		"wrong checksum":       {damaged, reaction{}},
+		"fragment (RFC 6980)":  {fragment, reaction{}},
 	} {
 		require.Equal(t, tt.want, react((*Proxy).handleNDP, addr, tt.frame), name)
 	}

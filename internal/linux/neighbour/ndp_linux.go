@@ -60,11 +60,11 @@ func (s *Proxy) handleNDP(frame []byte, from net.HardwareAddr) {
 		sender := netip.AddrFrom16(p.Src)
 		s.handleClaim(from, sender)
 		if s.handleSolicitation(sender, m.TargetAddress) {
-			// Without the override flag, as required of a host that answers for others (RFC
-			// 4861, section 7.2.4). Then the owner's answer counts, whichever comes first.
+			// Without the override flag, as required of a proxy (RFC 4861, section 7.2.4). Then the owner's reply
+			// counts, whichever comes first.
 			na := newAdvertisement(m.TargetAddress, s.ifi.HardwareAddr)
 			na.Solicited = true
-			_ = s.sendNDP(na, m.TargetAddress, sender, from) // a host that misses it asks again
+			_ = s.sendNDP(na, m.TargetAddress, sender, from) // a host that misses it repeats its request
 		}
 	case *ndp.NeighborAdvertisement:
 		by := targetMAC(m, from)

@@ -31,8 +31,7 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m)
 }
 
-// A world is a link with a client, the owner of some addresses, and another host that
-// answers for them.
+// A world is a link with a client, the owner of some addresses, and a standby that proxies them.
 type world struct {
 	*testing.T
 	lab                    *lab.Lab
@@ -52,7 +51,7 @@ func newLoneHost(t *testing.T) (world, *lab.Host) {
 func newWorld(t *testing.T) world {
 	t.Parallel() // tests mostly wait for the kernel
 	w, client := newLoneHost(t)
-	w.client, w.owner, w.standby = client, w.host("owner", "2"), w.host("adopter", "3")
+	w.client, w.owner, w.standby = client, w.host("owner", "2"), w.host("standby", "3")
 	return w
 }
 
@@ -62,7 +61,7 @@ func (w world) host(name, number string) *lab.Host {
 	return h
 }
 
-// runProxy runs a Speaker on a host until the test ends.
+// runProxy runs a Proxy on a host until the test ends.
 func (w world) runProxy(h *lab.Host) *Proxy {
 	var s *Proxy
 	require.NoError(w, h.Do(func() (err error) {
@@ -135,7 +134,7 @@ func (w world) receive(tap *packet.Conn, a netip.Addr) {
 	}
 }
 
-// setProxied makes a Speaker answer for addresses, and waits until it does.
+// setProxied makes a Proxy proxy addresses, and waits until it does.
 func (w world) setProxied(s *Proxy, addrs ...netip.Addr) {
 	require.NoError(w, s.SetProxied(addrs))
 	require.Eventually(w, func() bool {
@@ -143,7 +142,7 @@ func (w world) setProxied(s *Proxy, addrs ...netip.Addr) {
 	}, limit, time.Millisecond)
 }
 
-// awaitAnnounced waits until a Speaker has made all announcements of an address.
+// awaitAnnounced waits until a Proxy has made all announcements of an address.
 func (w world) awaitAnnounced(s *Proxy, a netip.Addr) {
 	require.Eventually(w, func() bool {
 		s.mu.Lock()
@@ -152,13 +151,13 @@ func (w world) awaitAnnounced(s *Proxy, a netip.Addr) {
 	}, limit, time.Millisecond)
 }
 
-// addAddr gives a host an address, of which its kernel says nothing.
+// addAddr gives a host an address, which its kernel does not announce.
 func (w world) addAddr(h *lab.Host, a netip.Addr) {
 	net := &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(a.BitLen()-8, a.BitLen())}
 	require.NoError(w, h.Netlink().AddrAdd(w.link(h), &netlink.Addr{IPNet: net, Flags: unix.IFA_F_NODAD}))
 }
 
-// setNeighbour makes the client's kernel believe that an address is at a host.
+// setNeighbour gives the client a neighbour entry that leads an address to a host.
 func (w world) setNeighbour(a netip.Addr, at *lab.Host) {
 	require.NoError(w, w.client.Netlink().NeighSet(&netlink.Neigh{
 		LinkIndex: w.link(w.client).Attrs().Index, IP: a.AsSlice(), HardwareAddr: w.mac(at), State: netlink.NUD_STALE,
@@ -173,7 +172,7 @@ func inBothFamilies(t *testing.T, test func(w world, a netip.Addr)) {
 	}
 }
 
-// Neighbours that know the dead owner send their frames to the adopter, until the owner is back.
+// Neighbours that know the dead owner send their frames to the standby, until the owner is back.
 func TestTakeover(t *testing.T) {
 	inBothFamilies(t, func(w world, a netip.Addr) {
 		s, back := w.runProxy(w.standby), w.runProxy(w.owner)
@@ -183,7 +182,7 @@ func TestTakeover(t *testing.T) {
 		tap := w.tap(w.standby, unix.ETH_P_ALL)
 		w.send(a)
 		w.receive(tap, a)
-		require.NoError(w, back.Announce([]netip.Addr{a})) // its kernel lacks the address, so no look finds it
+		require.NoError(w, back.Announce([]netip.Addr{a})) // its kernel lacks the address, so no check finds it
 		w.awaitNeighbour(a, w.owner)
 		require.Eventually(w, func() bool { return s.HasYielded(a) }, limit, time.Millisecond)
 		require.False(w, back.IsAddrInUse(w.Context(), a))
@@ -204,7 +203,7 @@ func TestSilentOwnerIsFound(t *testing.T) {
 	})
 }
 
-// The owner may have come while nobody was looking: before a restart, or between two announcements.
+// The owner may have come unnoticed: before a restart, or between two announcements.
 func TestSolicitsBeforeEachAnnouncement(t *testing.T) {
 	inBothFamilies(t, func(w world, a netip.Addr) {
 		s := w.runProxy(w.standby)
@@ -216,7 +215,7 @@ func TestSolicitsBeforeEachAnnouncement(t *testing.T) {
 			require.NoError(w, err)
 			frames += describe(b[:n], a)
 		}
-		require.Regexp(w, "^((look )+announce )+$", frames) // a busy machine looks more than once
+		require.Regexp(w, "^((solicit )+announce )+$", frames) // a busy machine solicits more than once
 	})
 }
 
@@ -224,11 +223,11 @@ func TestSolicitsBeforeEachAnnouncement(t *testing.T) {
 func describe(frame []byte, a netip.Addr) string {
 	var p arp.Packet
 	if p.UnmarshalBinary(frame) == nil && p.Operation == arp.OperationRequest && p.TargetIP == a {
-		return map[bool]string{false: "look ", true: "announce "}[p.SenderIP == a]
+		return map[bool]string{false: "solicit ", true: "announce "}[p.SenderIP == a]
 	}
 	m, _ := ndp.ParseMessage(frame[min(len(frame), header.IPv6Len):])
 	if ns, ok := m.(*ndp.NeighborSolicitation); ok && ns.TargetAddress == a {
-		return "look "
+		return "solicit "
 	}
 	if na, ok := m.(*ndp.NeighborAdvertisement); ok && na.TargetAddress == a {
 		return "announce "
@@ -242,13 +241,13 @@ func TestIsAddrInUseSavesTheFirstSolicitation(t *testing.T) {
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
 	require.False(t, s.IsAddrInUse(ended, a))
-	require.Empty(t, s.unusedSince, "it has not waited for an answer")
+	require.Empty(t, s.unusedSince, "it has not waited for a reply")
 	require.False(t, s.IsAddrInUse(t.Context(), a))
 	require.Contains(t, s.unusedSince, a)
 	require.Eventually(t, func() bool { return s.IsAddrInUse(t.Context(), w.owner.Addr4()) }, limit, time.Millisecond)
 }
 
-// Resolve finds hosts and adopted addresses, and fails for unused ones.
+// Resolve finds hosts and proxied addresses, and fails for unused ones.
 func TestResolve(t *testing.T) {
 	w := newWorld(t)
 	s, resolver := w.runProxy(w.standby), w.runProxy(w.client)
@@ -266,7 +265,7 @@ func TestResolve(t *testing.T) {
 			_, err := resolver.Resolve(ctx, a)
 			cancel()
 			require.ErrorIs(t, err, context.DeadlineExceeded)
-			require.ErrorContains(t, err, "eth0: no answer for "+a.String())
+			require.ErrorContains(t, err, "eth0: no reply for "+a.String())
 		}
 	}
 	for _, a := range []netip.Addr{w.owner.Addr4(), w.owner.Addr6()} {
@@ -284,8 +283,8 @@ func TestResolve(t *testing.T) {
 	none(free...)
 }
 
-// Duplicate address detection gets no answer, and neither do frames for another host's MAC
-// address. Frames stay in order, so a wrong answer would arrive before the expected one.
+// Duplicate address detection gets no reply, and neither do frames for another host's MAC address. Frames stay in
+// order, so a wrong reply would arrive before the expected one.
 func TestWhatGetsNoReply(t *testing.T) {
 	w := newWorld(t)
 	require.NoError(t, w.standby.Netlink().SetPromiscOn(w.link(w.standby)))
@@ -325,7 +324,7 @@ func TestWhatGetsNoReply(t *testing.T) {
 	}
 }
 
-// The owner's kernel can get an adopted address back: duplicate address detection succeeds.
+// The owner's kernel can get a proxied address back: duplicate address detection succeeds.
 func TestOwnerPassesDuplicateDetection(t *testing.T) {
 	w := newWorld(t)
 	a := netip.MustParseAddr("fd01::77")
@@ -351,7 +350,7 @@ func TestOwnerPassesDuplicateDetection(t *testing.T) {
 	require.True(t, s.HasYielded(a))
 }
 
-// A neighbour checks by unicast whether an adopted address is still reachable.
+// A neighbour checks by unicast whether a proxied address is still reachable.
 func TestReachabilityIsConfirmed(t *testing.T) {
 	w := newWorld(t)
 	s, resolver := w.runProxy(w.standby), w.runProxy(w.client)
@@ -367,7 +366,7 @@ func TestReachabilityIsConfirmed(t *testing.T) {
 	case mac := <-reply:
 		require.Equal(t, w.mac(w.standby), mac)
 	case <-time.After(limit):
-		t.Fatal("no answer")
+		t.Fatal("no reply")
 	}
 }
 
@@ -399,14 +398,13 @@ func TestErrors(t *testing.T) {
 	s := w.runProxy(w.standby)
 	good := netip.MustParseAddr("10.1.0.77")
 	err = s.SetProxied([]netip.Addr{netip.MustParseAddr("224.0.0.1"), good})
-	require.ErrorContains(t, err, "answer for 224.0.0.1: it must be a unicast address")
+	require.ErrorContains(t, err, "proxy 224.0.0.1: it must be a unicast address")
 	mac, err := w.runProxy(w.client).Resolve(t.Context(), good)
 	require.NoError(t, err)
 	require.Equal(t, w.mac(w.standby), mac)
 }
 
-// The groups of adopted addresses are joined only while they are needed, and Run ends with
-// the interface.
+// The groups of proxied addresses are joined only while they are needed, and Run ends with the interface.
 func TestGroups(t *testing.T) {
 	w := newWorld(t)
 	var s *Proxy
@@ -465,7 +463,7 @@ func TestTapsOnlyWhileNeeded(t *testing.T) {
 	require.Contains(t, string(raw), " 00000000:00000000 ", "nothing piles up in the socket that joins groups")
 }
 
-// Neighbours return to an owner that says nothing by itself.
+// Neighbours return to an owner that does not announce itself.
 func TestOwnerIsAnnouncedAfterTheEnd(t *testing.T) {
 	inBothFamilies(t, func(w world, a netip.Addr) {
 		s := w.runProxy(w.standby)

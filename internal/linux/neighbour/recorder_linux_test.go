@@ -22,7 +22,7 @@ func (r *recorder) WriteTo(b []byte, _ net.Addr) (int, error) {
 	return len(b), nil
 }
 
-// newRecordedProxy returns a Speaker that answers for two addresses, and a recorder of what it sends.
+// newRecordedProxy returns a Proxy for two addresses, and a recorder of what it sends.
 func newRecordedProxy() (s *Proxy, r *recorder, a4, a6 netip.Addr) {
 	r, a4, a6 = new(recorder), netip.MustParseAddr("10.1.0.2"), netip.MustParseAddr("fd01::2")
 	s = newProxy(Config{})
@@ -47,7 +47,7 @@ func TestOwnAddressesAreAnnouncedThreeTimes(t *testing.T) {
 	})
 }
 
-// A check whether an address is free puts announcements off. Only a claim ends them.
+// Duplicate address detection delays announcements. Only a claim ends them.
 func TestProbeDelaysAnnouncements(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, r, a, _ := newRecordedProxy()
@@ -111,12 +111,12 @@ func TestOnlyNewAddressesGetEntries(t *testing.T) {
 	s, r, kept, gone := newRecordedProxy()
 	added, ended := kept.Next(), s.entries[gone]
 	s.handleClaim(otherMAC, kept)
-	require.ErrorContains(t, s.SetProxied([]netip.Addr{netip.IPv4Unspecified(), kept, added}), "answer for 0.0.0.0")
+	require.ErrorContains(t, s.SetProxied([]netip.Addr{netip.IPv4Unspecified(), kept, added}), "proxy 0.0.0.0")
 	require.True(t, s.HasYielded(kept))
 	require.True(t, s.hasEnded(ended))
 	require.Equal(t, map[netip.Addr]*entry{added: s.entries[added]}, s.takeNewEntries())
 	require.Empty(t, s.takeNewEntries())
-	require.False(t, s.handleSolicitation(kept, added), "it has not looked yet")
+	require.False(t, s.handleSolicitation(kept, added), "it has not checked yet")
 	require.Empty(t, r.frames)
 }
 

@@ -15,15 +15,15 @@ import (
 )
 
 const (
-	// replyTimeout is how long a neighbour has to answer before its address counts as vacant.
+	// replyTimeout is how long a neighbour has to reply before its address counts as unused.
 	replyTimeout = 200 * time.Millisecond
-	// maxLateRetries is how often a question is repeated because its wait has ended late.
+	// maxLateRetries is how often a solicitation is repeated because its timer has fired late.
 	maxLateRetries = 3
-	// unusedResultTTL is how long such a finding spares the look before the first announcement.
+	// unusedResultTTL is how long such a result replaces the check before the first announcement.
 	unusedResultTTL = 500 * time.Millisecond
 )
 
-// IsAddrInUse reports whether a neighbour answers at an address within 200 ms. Run must be running.
+// IsAddrInUse reports whether a neighbour replies for an address within 200 ms. Run must be running.
 func (s *Proxy) IsAddrInUse(ctx context.Context, a netip.Addr) bool {
 	taken, err := s.checkInUse(ctx, a)
 	s.mu.Lock()
@@ -35,7 +35,7 @@ func (s *Proxy) IsAddrInUse(ctx context.Context, a netip.Addr) bool {
 	return taken
 }
 
-// takeUnusedResult reports, once, that Taken has just found nobody at an address.
+// takeUnusedResult reports, once, that IsAddrInUse has just found an address unused.
 func (s *Proxy) takeUnusedResult(a netip.Addr) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -44,29 +44,27 @@ func (s *Proxy) takeUnusedResult(a netip.Addr) bool {
 	return time.Since(at) <= unusedResultTTL
 }
 
-// checkInUse asks once whether anybody has an address. After an error that is unknown.
+// checkInUse solicits an address once, and reports whether there was a reply. After an error that is unknown.
 func (s *Proxy) checkInUse(ctx context.Context, a netip.Addr) (taken bool, err error) {
 	mac, err := s.resolve(ctx, a, replyTimeout, 1)
 	return mac != nil, err
 }
 
-// Resolve asks on the link which host has an address, once a second, and returns the MAC
-// address of the first that answers. That may be a host that answers for a dead owner, but
-// never this host itself. If nobody has answered when the context is done, the error is the
-// context's. Run must be running.
+// Resolve solicits an address once a second, and returns the MAC address in the first reply. That may be another
+// proxy's, but never this host's. If there is no reply when the context is done, the error is the context's. Run must
+// be running.
 //
-// It asks like an ordinary neighbour, not like duplicate address detection. An owner that
-// is just checking its address would take that for another host's check, and give the
-// address up.
+// It solicits like an ordinary neighbour, not like duplicate address detection. An owner that is just probing for its
+// address would take that for another host's probe, and give the address up.
 func (s *Proxy) Resolve(ctx context.Context, addr netip.Addr) (net.HardwareAddr, error) {
 	mac, err := s.resolve(ctx, addr.WithZone(""), retransTimer, math.MaxInt)
 	if err != nil {
-		return nil, fmt.Errorf("neighbour: interface %s: no answer for %v: %w", s.cfg.Interface, addr, err)
+		return nil, fmt.Errorf("neighbour: interface %s: no reply for %v: %w", s.cfg.Interface, addr, err)
 	}
 	return mac, nil
 }
 
-// resolve returns nil if it has asked a number of times in vain. Each wait begins when the question has left,
+// resolve returns nil if a number of solicitations got no reply. Each wait begins when the solicitation has left,
 // since getting ready for IPv6 takes a while.
 func (s *Proxy) resolve(ctx context.Context, addr netip.Addr, wait time.Duration, times int) (net.HardwareAddr, error) {
 	if err := validateAddr(addr); err != nil {
@@ -111,7 +109,7 @@ func (s *Proxy) resolve(ctx context.Context, addr netip.Addr, wait time.Duration
 			return nil, ctx.Err()
 		case <-time.After(wait):
 		}
-		// If this process was held up, the answer may still be in the socket.
+		// If this process was held up, the reply may still be in the socket.
 		if time.Since(sentAt) > wait+wait/8 && extra > 0 {
 			extra, times = extra-1, min(times, math.MaxInt-1)+1
 		}
@@ -126,10 +124,9 @@ func (s *Proxy) countResolving(change int) error {
 	return s.updateTap()
 }
 
-// sourceAddr returns the address of this interface to ask from. For IPv4 it is one in the same
-// network, if there is one, since some hosts answer no others. If the interface has none,
-// it is 0.0.0.0, as in duplicate address detection. For IPv6 it is the link-local address,
-// for which no other host ever answers.
+// sourceAddr returns the address of this interface to solicit from. For IPv4 it is one in the same network, if there
+// is one, since some hosts reply to no others. If the interface has none, it is 0.0.0.0, as in duplicate address
+// detection. For IPv6 it is the link-local address, which no other host ever proxies.
 func (s *Proxy) sourceAddr(addr netip.Addr) (best netip.Addr, err error) {
 	family := netlink.FAMILY_V6
 	if addr.Is4() {
@@ -157,12 +154,12 @@ func (s *Proxy) sourceAddr(addr netip.Addr) (best netip.Addr, err error) {
 		}
 	}
 	if !best.IsValid() {
-		return best, errors.New("the interface has no IPv6 address to ask from")
+		return best, errors.New("the interface has no IPv6 address to solicit from")
 	}
 	return best, nil
 }
 
-// notifyWaiters passes an answer to everybody who has asked for the address.
+// notifyWaiters passes a reply to all that are resolving the address.
 func (s *Proxy) notifyWaiters(addr netip.Addr, by net.HardwareAddr) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -170,7 +167,7 @@ func (s *Proxy) notifyWaiters(addr netip.Addr, by net.HardwareAddr) {
 		if a == addr {
 			select {
 			case waiter <- by:
-			default: // it already has an answer
+			default: // it already has a reply
 			}
 		}
 	}

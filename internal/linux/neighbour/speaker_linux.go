@@ -22,8 +22,7 @@ import (
 )
 
 const (
-	// retransTimer is the time between two questions or announcements for one address
-	// (RetransTimer of RFC 4861).
+	// retransTimer is the time between two solicitations or announcements for one address (RetransTimer of RFC 4861).
 	retransTimer = time.Second
 	// announceCount is how often an address is announced, since a frame can be lost
 	// (MAX_NEIGHBOR_ADVERTISEMENT of RFC 4861).
@@ -33,7 +32,7 @@ const (
 	maxFrame = 1500
 )
 
-// Config configures a Speaker.
+// Config configures a Proxy.
 type Config struct {
 	// Interface is the name of an Ethernet interface in the current network namespace.
 	Interface string
@@ -41,36 +40,36 @@ type Config struct {
 	Log *slog.Logger
 }
 
-// A Proxy answers for addresses on one link. Several goroutines may call its methods at
-// once, from any network namespace.
+// A Proxy replies to ARP and neighbour discovery for other hosts' addresses on one link. Several goroutines may call
+// its methods at once, from any network namespace.
 type Proxy struct {
 	cfg          Config
 	ifi          *net.Interface
 	arp, ndp     net.PacketConn
 	repeatsAdded chan struct{} // signals that repeats is not empty
-	entriesAdded chan struct{} // signals that there are new adoptions
+	entriesAdded chan struct{} // signals that there are new entries
 	groupSocket  *ndp.Conn     // holds the memberships of multicast groups; nil without IPv6
 	closed       atomic.Bool
 	close        func() error
 
 	mu           sync.Mutex
-	entries      map[netip.Addr]*entry                  // the addresses that Answer has named
-	ownerLookups map[netip.Addr]*entry                  // those that Refer has named, until Run takes them
-	unusedSince  map[netip.Addr]time.Time               // when Taken found nobody at an address
+	entries      map[netip.Addr]*entry                  // the addresses that SetProxied has named
+	ownerLookups map[netip.Addr]*entry                  // those that AnnounceOwners has named, until Run takes them
+	unusedSince  map[netip.Addr]time.Time               // when IsAddrInUse found an address unused
 	repeats      map[netip.Addr]int                     // how many more announcements each address of this host needs
-	waiters      map[chan<- net.HardwareAddr]netip.Addr // those that still wait for an answer
+	waiters      map[chan<- net.HardwareAddr]netip.Addr // the calls of resolve that wait for a reply
 
 	kernelMu   sync.Mutex         // guards the rest; taken before mu
 	nl         *netlink.Handle    // for the interface's own addresses, which may change
-	groups     map[netip.Addr]int // how many adoptions need each multicast group
-	tapped     uint16             // the protocol that ndp receives; see tap
+	groups     map[netip.Addr]int // how many entries need each multicast group
+	tapped     uint16             // the protocol that ndp receives; see updateTap
 	arpUsers   int                // users of arp; see useARP
 	arpEnabled bool               // its filter lets frames pass
 	resolving  int                // calls of Resolve that wait for neighbour discovery
 }
 
-// Open opens the sockets of a Speaker, which needs CAP_NET_RAW. It answers only while Run
-// runs. Call either Run or Close.
+// Open opens the sockets of a Proxy, which needs CAP_NET_RAW. It replies only while Run runs. Call either Run or
+// Close.
 func Open(cfg Config) (*Proxy, error) {
 	s := newProxy(cfg)
 	if err := s.open(); err != nil {
@@ -90,8 +89,8 @@ func newProxy(cfg Config) *Proxy {
 	return s
 }
 
-// Matches reports whether an interface is still as it was when the Speaker was opened. If it is not, the
-// Speaker would give the neighbours a wrong MAC address: close it, and open another.
+// Matches reports whether an interface is still as it was when the Proxy was opened. If it is not, the Proxy would
+// give the neighbours a wrong MAC address: close it, and open another.
 func (s *Proxy) Matches(index int, mac net.HardwareAddr) bool {
 	return index == s.ifi.Index && slices.Equal(mac, s.ifi.HardwareAddr)
 }
@@ -116,10 +115,9 @@ func (s *Proxy) open() (err error) {
 	return s.updateTap()
 }
 
-// listen opens a socket for the frames of a protocol that a program accepts. The sockets of
-// packages arp and ndp do not work here. The first needs an IPv4 address. The second
-// receives only packets for this host's own addresses, and so misses neighbours' checks
-// whether an adopted address is still reachable.
+// listen opens a socket for the frames of a protocol that a program accepts. The sockets of packages arp and ndp do
+// not work here. The first needs an IPv4 address. The second receives only packets for this host's own addresses, and
+// so misses neighbours' checks whether a proxied address is still reachable.
 func listen(ifi *net.Interface, protocol int, program []bpf.Instruction) (net.PacketConn, error) {
 	filter, err := assemble(program)
 	if err != nil {
@@ -134,8 +132,7 @@ func listen(ifi *net.Interface, protocol int, program []bpf.Instruction) (net.Pa
 
 // assemble returns the filter for the frames that a program does not drop.
 func assemble(program []bpf.Instruction) ([]bpf.RawInstruction, error) {
-	// On a promiscuous interface, frames for other hosts arrive, too. Answering them would
-	// impersonate a live host.
+	// On a promiscuous interface, frames for other hosts arrive, too. Replying to them would impersonate a live host.
 	return bpf.Assemble(slices.Concat([]bpf.Instruction{
 		bpf.LoadExtension{Num: bpf.ExtType},
 		bpf.JumpIf{Cond: bpf.JumpNotEqual, Val: unix.PACKET_OTHERHOST, SkipTrue: 1},
@@ -147,12 +144,12 @@ func assemble(program []bpf.Instruction) ([]bpf.RawInstruction, error) {
 // are rare, and its filter drops them.
 const idleProtocol = unix.ETH_P_LOOP
 
-// updateTap lets the socket for neighbour discovery see frames only while there is an IPv6 address to answer or
-// to ask for, since that slows down every packet of the interface. The caller holds kernel.
+// updateTap lets the socket for neighbour discovery see frames only while there is an IPv6 address to proxy or to
+// resolve, since that slows down every packet of the interface. The caller holds kernelMu.
 //
-// The socket taps all protocols, and so comes before the interface's BPF programs. A socket for IPv6 would
-// share each frame with the kernel's stack, which then works on a copy. That copy lacks the server's
-// socket that a program may have chosen.
+// The socket taps all protocols, and so comes before the interface's BPF programs. A socket for IPv6 would share each
+// frame with the kernel's stack, which then works on a copy. That copy lacks the server's socket that a program may
+// have chosen.
 func (s *Proxy) updateTap() error {
 	protocol := uint16(idleProtocol)
 	if len(s.groups) > 0 || s.resolving > 0 {
@@ -176,7 +173,7 @@ func (s *Proxy) updateTap() error {
 	return err
 }
 
-// Close ends Run and stops answering for all addresses. It may be called more than once.
+// Close ends Run and stops proxying all addresses. It may be called more than once.
 func (s *Proxy) Close() error { return s.close() }
 
 func (s *Proxy) closeSockets() error {
@@ -199,9 +196,8 @@ func (s *Proxy) closeSockets() error {
 	return errors.Join(errs...)
 }
 
-// Run answers until the context is done or the Speaker is closed, which is not an error. It
-// returns an error if the interface goes down or disappears; open another Speaker once it
-// is back. The Speaker is closed when Run returns.
+// Run proxies until the context is done or the Proxy is closed, which is not an error. It returns an error if the
+// interface goes down or disappears; open another Proxy once it is back. The Proxy is closed when Run returns.
 func (s *Proxy) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -215,7 +211,7 @@ func (s *Proxy) Run(ctx context.Context) error {
 	return cmp.Or(arpErr, ndpErr, err) // an error of one socket ends the other, too
 }
 
-// runEntries sends all that is not an answer, until the context is done.
+// runEntries sends solicitations and announcements until the context is done.
 func (s *Proxy) runEntries(ctx context.Context) {
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
@@ -232,7 +228,7 @@ func (s *Proxy) runEntries(ctx context.Context) {
 	}
 }
 
-// handle passes all frames of a socket to handle, until the socket is closed.
+// readFrames passes all frames of a socket to handle, until the socket is closed.
 func (s *Proxy) handle(conn net.PacketConn, handle func(frame []byte, from net.HardwareAddr)) error {
 	b := make([]byte, maxFrame)
 	for {
@@ -247,10 +243,9 @@ func (s *Proxy) handle(conn net.PacketConn, handle func(frame []byte, from net.H
 	}
 }
 
-// Announce tells the link that addresses are at this host, now and twice more within the
-// next seconds. Use it for the host's own addresses when it comes back after another host
-// has answered for them. An address that Answer has named is announced a little later, and only if
-// nobody else turns out to have it.
+// Announce sends gratuitous ARP or unsolicited neighbour advertisements, now and twice more within the next seconds.
+// Use it for the host's own addresses when it comes back after a standby has proxied them. An address that SetProxied
+// has named is announced a little later, and only if no other machine turns out to have it.
 func (s *Proxy) Announce(addrs []netip.Addr) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -306,7 +301,8 @@ func (s *Proxy) announceAgain() (more bool) {
 	defer s.mu.Unlock()
 	for a := range s.repeats {
 		_ = s.announce(a, s.ifi.HardwareAddr) // if the link is broken, Run ends
-		if s.repeats[a]--; s.repeats[a] == 0 {
+		s.repeats[a]--
+		if s.repeats[a] == 0 {
 			delete(s.repeats, a)
 		}
 	}

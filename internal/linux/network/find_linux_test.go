@@ -16,7 +16,8 @@ func TestFindAddrs(t *testing.T) {
 	find := func(place string) (text string) {
 		require.NoError(t, h.Do(func() error {
 			addrs, err := FindAddrs(place)
-			if text = fmt.Sprint(addrs); err != nil {
+			text = fmt.Sprint(addrs)
+			if err != nil {
 				text = err.Error()
 			}
 			return nil

@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	// resyncPeriod is how long a change can go unnoticed if the kernel sends no notice of it. A repair lists all
+	// resyncPeriod is how long a change can go unnoticed if the kernel sends no notification of it. A repair lists all
 	// addresses and interfaces, so if it takes longer than quickResync the period grows in proportion, up to
 	// maxResyncBackoff times.
 	resyncPeriod     = 10 * time.Second
@@ -36,7 +36,7 @@ func (h *Host) Watch(ctx context.Context, repair func() error) error {
 	})
 }
 
-// watch calls repair after the notices of a socket, which it closes in the end, and after signals on changed.
+// watch calls repair after the notifications of a socket, which it closes in the end, and after signals on changed.
 func (h *Host) watch(ctx context.Context, notifications *nl.NetlinkSocket, changed chan struct{}, repair func() error) error {
 	done := make(chan struct{})
 	go func() {
@@ -65,8 +65,8 @@ func (h *Host) watch(ctx context.Context, notifications *nl.NetlinkSocket, chang
 	}
 }
 
-// forwardNotifications reports the kernel's notices that concern the router, including lost ones, and finally that the socket is
-// closed: then it returns nothing but errors.
+// forwardNotifications signals changed after each relevant notification of the kernel, and when some were lost. It
+// returns after two other errors in a row, which mean that the socket is closed.
 func forwardNotifications(receive func() (relevant bool, err error), changed chan<- struct{}) {
 	for failed := 0; failed < 2; {
 		relevant, err := receive()

@@ -27,7 +27,7 @@ type Config struct {
 	Node netip.Addr
 	// Frontends are the addresses of the services.
 	Frontends []netip.Addr
-	// Interfaces are those that clients' packets arrive on. The default is those that have Dialled.
+	// Interfaces are those that clients' packets arrive on. The default is those that have the Frontends.
 	Interfaces []string
 	// Log gets messages about repairs. The default is slog.Default.
 	Log *slog.Logger
@@ -41,7 +41,7 @@ type Host struct {
 	cfg        Config
 	interfaces []Interface       // without their links; mu guards the list
 	loopback   int               // its index
-	changes    *nl.NetlinkSocket // the kernel's notices about links, addresses and routes, for Follow
+	changes    *nl.NetlinkSocket // the kernel's notifications about links, addresses and routes, for Watch
 	proxyState
 	nat atomic.Pointer[natRules]
 
@@ -50,7 +50,7 @@ type Host struct {
 
 	mu     sync.Mutex
 	nl     *netlink.Handle
-	meter  *pathmtu.Meter // nil until somebody asks for pings
+	meter  *pathmtu.Meter // nil until PathMTU first pings
 	cache  kernelCache
 	closed bool
 }

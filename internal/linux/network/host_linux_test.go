@@ -180,7 +180,7 @@ func TestInterruptedListsAreRepeated(t *testing.T) {
 	require.ErrorIs(t, err, io.EOF)
 }
 
-// Only two errors in a row mean that the socket is closed. Lost notices are no errors.
+// Only two errors in a row mean that the socket is closed. Lost notifications are no errors.
 func TestNotificationsSurviveSingleErrors(t *testing.T) {
 	errs := []error{io.EOF, nil, io.EOF, unix.ENOBUFS, io.EOF, io.EOF}
 	changed := make(chan struct{}, 1)

@@ -16,11 +16,11 @@ import (
 	"github.com/carom-dpr/carom/internal/setting"
 )
 
-// An Interface concerns the router. It is identified by its name: if it is deleted and created again, the
-// new one takes its place. One that is neither for Clients nor for the Node is an exit: replies may leave
-// there although their requests came by another.
+// An Interface is one that the router uses. It is identified by its name: if it is deleted and created again, the new
+// one takes its place. One that is neither for Clients nor for the Node is egress-only: replies may leave there
+// although their requests came by another.
 type Interface struct {
-	// Name stays the same for the Host's life.
+	// Name never changes.
 	Name string
 	// Link is nil while there is no interface with the name.
 	Link netlink.Link
@@ -104,8 +104,8 @@ func (h *Host) interfaceOf(a netip.Addr, own map[netip.Addr]int) (netlink.Link, 
 	return link, nil
 }
 
-// findEgressInterfaces adds the other interfaces that have an address or a default route, and forgets the exits that
-// are gone.
+// findEgressInterfaces adds the other interfaces that have an address or a default route, and removes the egress-only
+// ones that are gone.
 func (h *Host) findEgressInterfaces() error {
 	view, err := h.View(h.cfg.Frontends)
 	if err != nil {
@@ -185,7 +185,7 @@ func isAddr(a net.Addr, addr netip.Addr) bool {
 	return ip.Unmap() == addr
 }
 
-// CheckServices implements Facts.
+// CheckServices implements Stack.
 func (h *Host) CheckServices(services []dpr.Service) error {
 	if len(h.cfg.Interfaces) > 0 {
 		return nil // trust the operator's list

@@ -13,13 +13,13 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/gateway"
 )
 
-// kernelCache is what the kernel has said since its last notice that concerns the router. It also says which notices
-// do: other programs may have a million routes and thousands of interfaces, and change them all the time.
+// A kernelCache has the results of lookups since the last relevant notification. It also decides which notifications
+// are relevant: other programs may have a million routes and thousands of interfaces, and change them all the time.
 type kernelCache struct {
-	// watching says that Follow reads the notices. Without them, nothing that is known may be used.
+	// watching says that Watch reads the notifications. Without them, nothing in the cache may be used.
 	watching bool
 	own      map[netip.Addr]int         // see View; nil if unknown
-	routes   map[netip.Addr]cachedRoute // to all addresses that were asked about
+	routes   map[netip.Addr]cachedRoute // to all addresses that were looked up
 	links    map[int]netlink.Link       // the interfaces of these routes, by index
 	indexes  []int                      // of the interfaces that have an address or a default route
 }
@@ -31,13 +31,13 @@ type cachedRoute struct {
 }
 
 const (
-	// routeLifetime bounds the age of a route, since the kernel sends no notice of what ICMP changes.
+	// routeLifetime bounds the age of a route, since the kernel sends no notification of what ICMP changes.
 	routeLifetime = 10 * time.Second
 	// maxRoutes is more than the peers' addresses and the NAT backends that a router has room for.
 	maxRoutes = 1 << 14
 )
 
-// invalidate outdates the answers, but keeps what tells which notices matter.
+// invalidate expires all results, but keeps what decides which notifications are relevant.
 func (k *kernelCache) invalidate() {
 	k.own = nil
 	for a, r := range k.routes {
@@ -46,7 +46,7 @@ func (k *kernelCache) invalidate() {
 	clear(k.links)
 }
 
-// setWatching says whether Follow runs.
+// setWatching records whether Watch runs.
 func (h *Host) setWatching(watching bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -54,7 +54,7 @@ func (h *Host) setWatching(watching bool) {
 	h.cache.watching = watching
 }
 
-// receiveNotifications waits for notices, and reports whether they may concern the router, as lost ones may.
+// receiveNotifications waits for notifications, and reports whether they may concern the router, as lost ones may.
 func (h *Host) receiveNotifications(from *nl.NetlinkSocket) (relevant bool, err error) {
 	notifications, _, err := from.Receive()
 	h.mu.Lock()
@@ -66,7 +66,7 @@ func (h *Host) receiveNotifications(from *nl.NetlinkSocket) (relevant bool, err 
 	return relevant, err
 }
 
-// isRelevant reports whether a notice may concern the router. The caller holds mu.
+// isRelevant reports whether a notification may concern the router. The caller holds mu.
 func (h *Host) isRelevant(msg syscall.NetlinkMessage) bool {
 	attrs, err := syscall.ParseNetlinkRouteAttr(&msg) // it knows links, addresses and routes
 	if err != nil {

@@ -9,13 +9,13 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// While changes are followed, answers come from memory, and are as right as the kernel's.
+// While changes are watched, results come from the cache, and are as right as the kernel's.
 func TestWhichNotificationsAreRelevant(t *testing.T) {
 	t.Parallel()
 	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
 	n, peer := h.open(t, "192.0.2.1"), ips("192.0.2.2")[0]
 	n.setWatching(true)
-	// concerns makes a change, and reports whether its first notice in a group concerns the router.
+	// concerns makes a change, and reports whether its first notification in a group concerns the router.
 	concerns := func(group uint, change func()) bool {
 		var notifications *nl.NetlinkSocket
 		require.NoError(t, h.Do(func() (err error) { notifications, err = nl.Subscribe(unix.NETLINK_ROUTE, group); return err }))

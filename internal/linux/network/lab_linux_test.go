@@ -59,7 +59,7 @@ func ips(texts ...string) (addrs []netip.Addr) {
 	return addrs
 }
 
-// open opens the host's network until the test ends. The first of the dialled addresses is the node address.
+// open opens the host's network until the test ends. The first of the frontends is the node address.
 func (h *bareHost) open(t *testing.T, frontends ...string) (l *Host) {
 	require.NoError(t, h.Do(func() (err error) {
 		l, err = Open(Config{Node: ips(frontends...)[0], Frontends: ips(frontends...), Interfaces: []string{"eth0"}})
@@ -69,7 +69,7 @@ func (h *bareHost) open(t *testing.T, frontends ...string) (l *Host) {
 	return l
 }
 
-// runProxies speaks on the networks of the addresses until the test ends.
+// runProxies runs the proxies on the networks of the addresses until the test ends.
 func (h *bareHost) runProxies(t *testing.T, addrs ...string) *Host {
 	l, ended := h.open(t, addrs...), make(chan error)
 	require.NoError(t, h.Do(l.OpenProxies))

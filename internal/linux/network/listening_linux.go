@@ -8,7 +8,7 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/dnat"
 )
 
-// HasListener implements Facts.
+// HasListener implements Stack.
 func (h *Host) HasListener(proto dpr.Proto, a netip.Addr, port uint16) (bool, error) {
 	at := netip.AddrPortFrom(a, port)
 	if found, err := h.Sockets.diag.HasListener(uint8(proto), at); found || err != nil || a.IsUnspecified() {

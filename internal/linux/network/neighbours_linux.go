@@ -20,29 +20,29 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/neighbour"
 )
 
-// proxyState is the part of a Host that speaks ARP and neighbour discovery.
+// proxyState is the part of a Host that does proxy ARP and proxy neighbour discovery.
 type proxyState struct {
-	notifications *nl.NetlinkSocket // the kernel's notices about links and addresses, for Speak
-	stale         chan struct{}     // signals that networks or speakers may be out of date
+	notifications *nl.NetlinkSocket // about links and addresses, for RunProxies
+	stale         chan struct{}     // signals that networks or proxies may be out of date
 
 	proxyMu   sync.Mutex                  // guards the rest; nothing waits while it is held
 	frontends []netip.Addr                // the addresses of the services now
-	networks  map[netip.Addr]attachment   // by dialled address
+	networks  map[netip.Addr]attachment   // by frontend
 	proxies   map[string]*neighbour.Proxy // by interface
-	proxied   []netip.Addr                // as passed to Answer
-	yielded   []netip.Addr                // those of answered that are known to have been claimed
+	proxied   []netip.Addr                // as passed to SetProxied
+	yielded   []netip.Addr                // those of proxied that are known to have been claimed
 }
 
-// An attachment says where one of this host's addresses is, or was last. It outlasts the address, so that
-// a new lease or a restart of an interface does not turn all peers into strangers.
+// An attachment says where one of this host's addresses is, or was last. It outlasts the address, so that a new lease
+// or a restart of an interface does not make all peers off-link.
 type attachment struct {
 	network netip.Prefix // the zero Prefix for a single address
 	name    string       // of the interface
 	kind    string       // of the interface, such as "bond"
 }
 
-// OpenProxies opens a neighbour.Proxy on the network of each dialled address; until then the host has no
-// networks. It needs CAP_NET_RAW. Call it once, and then run Speak.
+// OpenProxies opens a neighbour.Proxy on the network of each frontend; until then the host has no networks. It needs
+// CAP_NET_RAW. Call it once, and then call RunProxies.
 func (h *Host) OpenProxies() error {
 	err := h.InNamespace(func() (err error) {
 		h.notifications, err = nl.Subscribe(unix.NETLINK_ROUTE, unix.RTNLGRP_LINK, unix.RTNLGRP_IPV4_IFADDR, unix.RTNLGRP_IPV6_IFADDR)
@@ -54,8 +54,8 @@ func (h *Host) OpenProxies() error {
 	return h.updateNetworks()
 }
 
-// RunProxies answers the neighbours until ctx is done. It follows the addresses and interfaces: those that come
-// later, go down, are made again or get another MAC address.
+// RunProxies runs the proxies until ctx is done. It keeps up with addresses and interfaces that come later, go down,
+// are recreated or get another MAC address.
 func (h *Host) RunProxies(ctx context.Context) error {
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
@@ -91,7 +91,7 @@ func (h *Host) markStale() {
 	}
 }
 
-// SetFrontends implements Facts.
+// SetFrontends implements Stack.
 func (h *Host) SetFrontends(addrs []netip.Addr) {
 	h.proxyMu.Lock()
 	defer h.proxyMu.Unlock()
@@ -101,8 +101,7 @@ func (h *Host) SetFrontends(addrs []netip.Addr) {
 	}
 }
 
-// updateNetworks finds the network of each dialled address, and has a speaker on each of their interfaces
-// that is up.
+// updateNetworks finds the network of each frontend, and has a proxy on each of their interfaces that is up.
 func (h *Host) updateNetworks() error {
 	links, addrs, err := h.listLinks()
 	if err != nil {
@@ -163,8 +162,8 @@ func (h *Host) listLinks() (map[int]netlink.Link, []netlink.Addr, error) {
 	return links, addrs, nil
 }
 
-// findAttachments returns where the dialled addresses are, or else were before. It leaves out those that
-// are routed here, or come later.
+// findAttachments returns where the frontends are, or else were before. It leaves out those that are routed here, or
+// come later.
 func findAttachments(frontends []netip.Addr, before map[netip.Addr]attachment, links map[int]netlink.Link, addrs []netlink.Addr) map[netip.Addr]attachment {
 	found := maps.Clone(before)
 	for _, a := range addrs {
@@ -203,7 +202,7 @@ func (h *Host) openProxy(name string) error {
 	return nil
 }
 
-// dropProxy forgets a speaker that is closed, but not what it has yielded.
+// dropProxy forgets a proxy that is closed, but not what it has yielded.
 func (h *Host) dropProxy(name string, s *neighbour.Proxy) {
 	h.proxyMu.Lock()
 	defer h.proxyMu.Unlock()
@@ -227,8 +226,8 @@ func (h *Host) closeProxies() error {
 	return errors.Join(errs...)
 }
 
-// attachmentOf returns the network that contains an address. Of overlapping networks it returns the smallest,
-// as routing would. The caller holds speaking.
+// attachmentOf returns the network that contains an address. Of overlapping networks it returns the smallest, as
+// routing would. The caller holds proxyMu.
 func (h *Host) attachmentOf(a netip.Addr) (best attachment) {
 	for _, own := range h.frontends {
 		if at := h.networks[own]; at.network.Contains(a.Unmap()) && at.network.Bits() > best.network.Bits() {
@@ -238,22 +237,22 @@ func (h *Host) attachmentOf(a netip.Addr) (best attachment) {
 	return best
 }
 
-// OnLinkPrefix implements Facts.
+// OnLinkPrefix implements Stack.
 func (h *Host) OnLinkPrefix(a netip.Addr) netip.Prefix {
 	h.proxyMu.Lock()
 	defer h.proxyMu.Unlock()
 	return h.attachmentOf(a).network
 }
 
-// proxyFor returns the speaker on the network of an address, or nil.
+// proxyFor returns the proxy on the network of an address, or nil.
 func (h *Host) proxyFor(a netip.Addr) *neighbour.Proxy {
 	h.proxyMu.Lock()
 	defer h.proxyMu.Unlock()
 	return h.proxies[h.attachmentOf(a).name]
 }
 
-// forEachProxy calls f for each interface, with the addresses that are on its networks and have not been
-// yielded. The caller holds speaking.
+// forEachProxy calls f for each interface, with the addresses that are on its networks and have not been yielded. The
+// caller holds proxyMu.
 func (h *Host) forEachProxy(addrs []netip.Addr, f func(s *neighbour.Proxy, addrs []netip.Addr) error) error {
 	h.collectYielded()
 	var errs []error
@@ -265,12 +264,12 @@ func (h *Host) forEachProxy(addrs []netip.Addr, f func(s *neighbour.Proxy, addrs
 	return errors.Join(errs...)
 }
 
-// distributeProxied gives each speaker its part of the answered addresses. The caller holds speaking.
+// distributeProxied gives each proxy its part of the proxied addresses. The caller holds proxyMu.
 func (h *Host) distributeProxied() error {
 	return h.forEachProxy(h.proxied, (*neighbour.Proxy).SetProxied)
 }
 
-// collectYielded brings yielded up to date. The caller holds speaking.
+// collectYielded brings yielded up to date. The caller holds proxyMu.
 func (h *Host) collectYielded() {
 	h.yielded = slices.DeleteFunc(slices.Clone(h.proxied), func(a netip.Addr) bool {
 		for _, s := range h.proxies {
@@ -282,7 +281,7 @@ func (h *Host) collectYielded() {
 	})
 }
 
-// CheckProxy implements Facts. All ipvlan interfaces of a parent share its MAC address, so the kernel tells
+// CheckProxy implements Stack. All ipvlan interfaces of a parent share its MAC address, so the kernel tells
 // them apart by their IP addresses, and leaves the packets for any other to the parent. Adding the address
 // would be no cure: the kernel would defend it against its owner, and keep it if the router is killed.
 func (h *Host) CheckProxy(a netip.Addr) error {
@@ -294,7 +293,7 @@ func (h *Host) CheckProxy(a netip.Addr) error {
 	return nil
 }
 
-// SetProxied implements Facts.
+// SetProxied implements Stack.
 func (h *Host) SetProxied(addrs []netip.Addr) error {
 	h.proxyMu.Lock()
 	defer h.proxyMu.Unlock()
@@ -302,7 +301,7 @@ func (h *Host) SetProxied(addrs []netip.Addr) error {
 	return h.distributeProxied()
 }
 
-// YieldedAddrs implements Facts.
+// YieldedAddrs implements Stack.
 func (h *Host) YieldedAddrs() []netip.Addr {
 	h.proxyMu.Lock()
 	defer h.proxyMu.Unlock()
@@ -310,7 +309,7 @@ func (h *Host) YieldedAddrs() []netip.Addr {
 	return slices.Clone(h.yielded)
 }
 
-// AnnounceOwners implements Facts.
+// AnnounceOwners implements Stack.
 func (h *Host) AnnounceOwners(addrs []netip.Addr) {
 	h.proxyMu.Lock()
 	defer h.proxyMu.Unlock()
@@ -320,23 +319,23 @@ func (h *Host) AnnounceOwners(addrs []netip.Addr) {
 	})
 }
 
-// Announce implements Facts.
+// Announce implements Stack.
 func (h *Host) Announce(addrs []netip.Addr) error {
 	h.proxyMu.Lock()
 	defer h.proxyMu.Unlock()
 	return h.forEachProxy(addrs, (*neighbour.Proxy).Announce)
 }
 
-// IsAddrInUse implements Facts.
+// IsAddrInUse implements Stack.
 func (h *Host) IsAddrInUse(ctx context.Context, a netip.Addr) bool {
 	s := h.proxyFor(a)
 	return s != nil && s.IsAddrInUse(ctx, a)
 }
 
-// gatewayTimeout is how long to wait for a gateway's answer.
+// gatewayTimeout is how long to wait for a gateway's reply.
 const gatewayTimeout = 300 * time.Millisecond
 
-// IsIsolated implements Facts. A host whose gateway answers is not alone.
+// IsIsolated implements Stack.
 func (h *Host) IsIsolated(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, gatewayTimeout)
 	defer cancel()
@@ -348,8 +347,8 @@ func (h *Host) IsIsolated(ctx context.Context) bool {
 	return true
 }
 
-// defaultGateways yields the gateways for the family of the node address that are on this host's networks,
-// each with the speaker there. After an error there are none.
+// defaultGateways yields the gateways for the family of the node address that are on this host's networks, each with
+// the proxy there. After an error there are none.
 func (h *Host) defaultGateways(yield func(netip.Addr, *neighbour.Proxy) bool) {
 	h.proxyMu.Lock()
 	proxies := maps.Clone(h.proxies)

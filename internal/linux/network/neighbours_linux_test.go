@@ -17,7 +17,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// requireSoon repeats a question to the neighbours, since a busy machine may miss its time limit.
+// requireSoon repeats a check, since a busy machine may miss the time limit of a solicitation.
 func requireSoon(t *testing.T, what string, condition func() bool) {
 	t.Helper()
 	require.Eventually(t, condition, time.Minute, time.Millisecond, what)
@@ -59,8 +59,8 @@ func TestMissingAddrs(t *testing.T) {
 		var lost []netip.Addr
 		_ = in.Do(func() error { lost = l.MissingAddrs(ips("192.0.2.1", "192.0.2.2")); return nil })
 		require.NotContains(t, lost, h.Addr4(), in.Site)
-		if strings.Contains(in.Site, "InterfaceAddrs") {
-			require.Empty(t, lost, "an error proves no loss")
+		if strings.Contains(in.Site, "AddrList") {
+			require.Empty(t, lost, "after an error nothing is known to be missing")
 		}
 	}
 	require.False(t, isAddr(new(net.IPAddr), h.Addr4()))
@@ -84,7 +84,7 @@ func TestHostIsIsolatedUnlessItsGatewayReplies(t *testing.T) {
 		requireSoon(t, gateway, func() bool { return !v6.IsIsolated(t.Context()) })
 	}
 	h.route(t, "0.0.0.0/0", "192.0.2.9")
-	h.route(t, "0.0.0.0/1", "192.0.2.9") // the first answer is enough
+	h.route(t, "0.0.0.0/1", "192.0.2.9") // the first reply is enough
 	requireSoon(t, "IPv4", func() bool { return !v4.IsIsolated(t.Context()) })
 }
 
@@ -111,7 +111,7 @@ func TestYieldedAddressStaysYielded(t *testing.T) {
 	neighbour := client.runProxies(t, "192.0.2.9")
 	taken := ips("192.0.2.2", "192.0.2.3", "203.0.113.2") // the last is not announced on this network
 	require.NoError(t, l.SetProxied(taken))
-	requireSoon(t, "referred", func() bool { return client.leadsTo(t, "192.0.2.2", owner) && client.leadsTo(t, "192.0.2.3", h) })
+	requireSoon(t, "the owner is announced", func() bool { return client.leadsTo(t, "192.0.2.2", owner) && client.leadsTo(t, "192.0.2.3", h) })
 	require.Equal(t, taken[:1], l.YieldedAddrs())
 
 	owner.change(t, (*netlink.Handle).AddrDel, "192.0.2.2/24")
@@ -139,7 +139,7 @@ func TestProxyResumesWhenItsInterfaceIsBack(t *testing.T) {
 	plug, err := network.Unplug(h.Host, 0, portWith("192.0.2.1/24"))
 	require.NoError(t, err)
 	requireSoon(t, "gone", func() bool { return l.proxyFor(a) == nil })
-	require.True(t, l.OnLinkPrefix(a).IsValid(), "peers do not become strangers")
+	require.True(t, l.OnLinkPrefix(a).IsValid(), "peers stay on-link")
 	require.NoError(t, plug())
 	requireSoon(t, "made again", func() bool { return other.IsAddrInUse(t.Context(), a) })
 }

@@ -10,20 +10,20 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 )
 
-// Stack are the questions that a node asks about its host's network, and what it tells the neighbours.
-// All methods may be called concurrently.
+// A Stack is the host's network stack as a node uses it: lookups, and proxy ARP and neighbour discovery. All methods
+// may be called concurrently.
 type Stack interface {
 	// FilterPeerAddrs returns those of the addresses that can belong to a peer, in their order: not this host's, nor
-	// those of the default gateways that replies from the dialled addresses take.
+	// those of the default gateways that replies from the frontends take.
 	FilterPeerAddrs(addrs, frontends []netip.Addr) ([]netip.Addr, error)
 	// MissingAddrs returns those of the addresses that this host's kernel does not accept.
 	MissingAddrs([]netip.Addr) []netip.Addr
 	// CheckServices returns an error if the packets of a service would arrive on an interface that the router
 	// does not watch. The set of interfaces is fixed when the node is opened.
 	CheckServices([]dpr.Service) error
-	// PathMTU returns the length of the longest packet that fits the path to an address now, in bytes, as
-	// the interface, the route and routers on the path say (RFC 1191, RFC 8201). With ping, it also sends
-	// echo requests to measure the path. There is no notice of changes, so call it now and then.
+	// PathMTU returns the length of the longest packet that fits the path to an address now, in bytes, as the
+	// interface, the route and routers on the path say (RFC 1191, RFC 8201). With ping, it also sends echo requests to
+	// measure the path. There is no notification of changes, so call it now and then.
 	PathMTU(to netip.Addr, ping bool) (int, error)
 	// HasListener reports whether a server gets new connections, or datagrams from any client, at an address
 	// and a port, also if destination NAT leads them to it. An error means that this is unknown;
@@ -35,25 +35,24 @@ type Stack interface {
 	SetFrontends([]netip.Addr)
 	// OnLinkPrefix returns this host's network that contains an address, or the zero Prefix.
 	OnLinkPrefix(netip.Addr) netip.Prefix
-	// CheckProxy returns an error if Answer would not bring the packets for an address on one of this host's
+	// CheckProxy returns an error if SetProxied would not bring the packets for an address on one of this host's
 	// networks to its router. The error names the interface and the remedy.
 	CheckProxy(netip.Addr) error
-	// SetProxied sets the addresses of others for which this host answers ARP and neighbour discovery, as long as
-	// nobody else does. It tells the neighbours who has those that it gives up. It waits for nothing, and
-	// costs little if nothing has changed.
+	// SetProxied sets the addresses of others that this host proxies in ARP and neighbour discovery, as long as no
+	// other machine claims them. It announces the owners of those that it gives up. It does not block, and costs
+	// little if nothing has changed.
 	SetProxied([]netip.Addr) error
-	// YieldedAddrs returns those of the addresses last passed to Answer that another machine has claimed. This
-	// host answers for one again only if a call of Answer leaves it out and a later one names it. It waits
-	// for nothing.
+	// YieldedAddrs returns those of the addresses last passed to SetProxied that another machine has claimed. This
+	// host proxies one again only if a call of SetProxied leaves it out and a later one names it. It does not block.
 	YieldedAddrs() []netip.Addr
-	// AnnounceOwners tells the neighbours who has addresses for which an earlier router has answered. It waits for nothing.
+	// AnnounceOwners tells the neighbours who has addresses that an earlier router has proxied. It does not block.
 	AnnounceOwners([]netip.Addr)
-	// Announce tells the neighbours that addresses are here. Of those passed to Answer, it first makes sure
-	// that nobody else has them.
+	// Announce tells the neighbours that addresses are here. Of those passed to SetProxied, it first makes sure that
+	// nobody else has them.
 	Announce([]netip.Addr) error
-	// IsAddrInUse reports whether any neighbour answers at an address.
+	// IsAddrInUse reports whether any neighbour replies to a solicitation for an address.
 	IsAddrInUse(context.Context, netip.Addr) bool
-	// IsIsolated reports whether nobody answers this host, not even its gateway.
+	// IsIsolated reports whether no default gateway replies to this host.
 	IsIsolated(context.Context) bool
 }
 

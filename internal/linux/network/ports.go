@@ -5,7 +5,7 @@ import (
 	"slices"
 )
 
-// Overlaps reports whether a socket at an address would be in the way of one of the others.
+// Overlaps reports whether a socket at an address would conflict with one of the others.
 func Overlaps(at netip.AddrPort, others ...netip.AddrPort) bool {
 	return slices.ContainsFunc(others, func(other netip.AddrPort) bool {
 		a, b := at.Addr().Unmap(), other.Addr().Unmap()

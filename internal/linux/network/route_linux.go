@@ -23,8 +23,8 @@ type Route struct {
 	OnLink bool
 }
 
-// RouteTo returns the route to another host, and whether there is one. While Follow runs it rarely asks the kernel,
-// so the MTU may lack what ICMP has told in the last 10 s.
+// RouteTo returns the route to another host, and whether there is one. While Watch runs it rarely asks the kernel, so
+// the MTU may lack what ICMP has reported in the last 10 s.
 func (h *Host) RouteTo(a netip.Addr) (r Route, ok bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -34,7 +34,7 @@ func (h *Host) RouteTo(a netip.Addr) (r Route, ok bool) {
 	return h.lookUpRoute(a.Unmap())
 }
 
-// lookUpRoute asks the kernel, and remembers the answer. The caller holds mu.
+// lookUpRoute asks the kernel, and caches the result. The caller holds mu.
 func (h *Host) lookUpRoute(a netip.Addr) (r Route, ok bool) {
 	if h.closed {
 		return r, false
@@ -62,7 +62,7 @@ func (h *Host) lookUpRoute(a netip.Addr) (r Route, ok bool) {
 	return r, true
 }
 
-// PathMTU implements Facts. Pings need CAP_NET_RAW.
+// PathMTU implements Stack. Pings need CAP_NET_RAW.
 func (h *Host) PathMTU(to netip.Addr, ping bool) (int, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

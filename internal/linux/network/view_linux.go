@@ -16,8 +16,8 @@ import (
 
 // A View has a host's interfaces, addresses and default gateways at one moment.
 type View struct {
-	// Interfaces are first those for clients and peers, always in the same order. Then come the exits, which
-	// Follow keeps up to date.
+	// Interfaces are first those for clients and peers, always in the same order. Then come the egress-only ones,
+	// which Watch keeps up to date.
 	Interfaces []Interface
 	// Own has the host's addresses, with the indexes of their interfaces. Do not change it.
 	Own map[netip.Addr]int
@@ -55,7 +55,7 @@ func (h *Host) View(frontends []netip.Addr) (*View, error) {
 	return v, err
 }
 
-// WhyNotPeerAddr returns the reason why this host must not answer from a peer's address, or "".
+// WhyNotPeerAddr returns the reason why this host must not send replies from a peer's address, or "".
 func (v *View) WhyNotPeerAddr(a netip.Addr) string {
 	if !a.IsGlobalUnicast() || a.Zone() != "" {
 		return "not a global unicast address"
@@ -71,7 +71,7 @@ func (v *View) WhyNotPeerAddr(a netip.Addr) string {
 	return ""
 }
 
-// FilterPeerAddrs implements Facts.
+// FilterPeerAddrs implements Stack.
 func (h *Host) FilterPeerAddrs(addrs, frontends []netip.Addr) ([]netip.Addr, error) {
 	view, err := h.View(frontends)
 	if err != nil {
@@ -125,7 +125,7 @@ func RetryDump[T any](list func() ([]T, error)) (all []T, err error) {
 	return all, err
 }
 
-// ownAddrs returns this host's addresses, with the indexes of their interfaces. It remembers them for Lost. The
+// ownAddrs returns this host's addresses, with the indexes of their interfaces. It caches them for MissingAddrs. The
 // caller holds mu.
 func (h *Host) ownAddrs() (map[netip.Addr]int, error) {
 	addrs, err := RetryDump(func() ([]netlink.Addr, error) { return h.nl.AddrList(nil, netlink.FAMILY_ALL) })
@@ -141,7 +141,7 @@ func (h *Host) ownAddrs() (map[netip.Addr]int, error) {
 	return own, nil
 }
 
-// MissingAddrs implements Facts.
+// MissingAddrs implements Stack.
 func (h *Host) MissingAddrs(addrs []netip.Addr) (lost []netip.Addr) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -150,7 +150,7 @@ func (h *Host) MissingAddrs(addrs []netip.Addr) (lost []netip.Addr) {
 	}
 	if h.cache.own == nil || !h.cache.watching {
 		if _, err := h.ownAddrs(); err != nil {
-			return nil // nothing is known to be lost
+			return nil // nothing is known to be missing
 		}
 	}
 	for _, a := range addrs {

@@ -1,7 +1,6 @@
-// Package pathmtu measures the path MTU to hosts that do not run carom. It pings them with
-// long packets (ICMP echo), since routers that drop long packets may not report it (RFC
-// 2923, section 2.1). With IPv6 the answers have to fit as well; with IPv4 they may be
-// fragmented.
+// Package pathmtu measures the path MTU to hosts that do not run carom. It pings them with long packets (ICMP echo),
+// since routers that drop long packets may not report it (RFC 2923, section 2.1). With IPv6 the replies have to fit as
+// well; with IPv4 they may be fragmented.
 package pathmtu
 
 import (
@@ -21,16 +20,15 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// sizes are the lengths to try, in bytes, besides the longest that the kernel believes to
-// fit: those of common links and tunnels, and the minimum of IPv6 and IPv4. Some hosts
-// answer only a few pings at once, so the long ones are sent first.
+// sizes are the lengths to try, in bytes, besides the kernel's estimate: those of common links and tunnels, and the
+// minimum of IPv6 and IPv4. Some hosts reply to only a few pings at once, so the long ones are sent first.
 var sizes = []int{8900, 4352, 1500, 1492, 1480, 1460, 1440, 1420, 1400, 1350, 1300, 1280, 576}
 
 const (
-	// maxShortRounds is how many rounds must agree before packets get shorter, since pings get
-	// lost, too. A host that answers no pings is also asked that many times.
+	// maxShortRounds is how many rounds must agree before packets get shorter, since pings get lost, too. A host that
+	// never replies also gets that many rounds in quick succession.
 	maxShortRounds = 3
-	// pathTTL is the time after which a host is forgotten if nobody asks about it.
+	// pathTTL is how long a path is kept after the last call of MTU for it.
 	pathTTL = time.Minute
 )
 
@@ -39,7 +37,7 @@ const (
 type Meter struct {
 	conns [2]*net.IPConn // IPv4 and IPv6; nil without IPv6
 	id    uint16
-	token [8]byte // answers must contain it, so that nobody else can fake them
+	token [8]byte // replies must contain it, so that nobody else can fake them
 	// The times between rounds of pings, until the result is clear and after that.
 	fastInterval, slowInterval time.Duration
 
@@ -49,8 +47,8 @@ type Meter struct {
 
 type path struct {
 	mtu          int // the measured value; 0 if it is unknown
-	longestReply int // the longest ping of this round that was answered
-	shortRounds  int // successive rounds without an answer of even that length
+	longestReply int // in this round, in bytes
+	shortRounds  int // successive rounds without a reply of that length
 	nextRound    time.Time
 	lastUsed     time.Time
 }
@@ -77,8 +75,8 @@ func Open() (*Meter, error) {
 	return m, nil
 }
 
-// setOptions makes a socket send packets unfragmented, whatever MTU the kernel believes a path
-// to have, and receive only echo replies.
+// setOptions makes a socket send packets unfragmented, whatever path MTU the kernel has cached, and receive only echo
+// replies.
 func setOptions(conn *net.IPConn, is6 bool) error {
 	raw, err := conn.SyscallConn()
 	if err != nil {
@@ -117,14 +115,10 @@ func (m *Meter) Close() error {
 	return errors.Join(errs...)
 }
 
-// MTU returns the length in bytes of the longest packet that reaches a host. The upper
-// limit is most, the kernel's estimate. For a new host, or one that answers no pings, it
-// returns most. MTU itself sends the pings, so call it now and then. A nil Meter believes
-// the kernel.
+// MTU returns the length in bytes of the longest packet that reaches a host, but at most limit, the kernel's estimate.
+// For a new host, or one that replies to no pings, it returns limit. MTU itself sends the pings, so call it now and
+// then.
 func (m *Meter) MTU(to netip.Addr, limit int) int {
-	if m == nil {
-		return limit
-	}
 	to = to.Unmap()
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -155,7 +149,7 @@ func (m *Meter) expirePaths(now time.Time) {
 	}
 }
 
-// endRound evaluates a round of pings, the longest of which had most bytes.
+// endRound evaluates a round of pings, the longest of which had limit bytes.
 func (m *Meter) endRound(p *path, limit int, now time.Time) {
 	expected := limit
 	if p.mtu > 0 {
@@ -196,7 +190,7 @@ func (m *Meter) ping(to netip.Addr, limit int) {
 
 const echoHeader = 8
 
-// readReplies records the answers until the socket is closed.
+// readReplies records the replies until the socket is closed.
 func (m *Meter) readReplies(conn *net.IPConn, headers int) {
 	b := make([]byte, 1<<16)
 	for {

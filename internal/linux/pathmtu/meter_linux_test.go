@@ -77,7 +77,6 @@ func TestRounds(t *testing.T) {
 			require.Len(t, m.paths, known)
 		}
 		require.NoError(t, m.Close())
-		require.Equal(t, 1500, (*Meter)(nil).MTU(to, 1500))
 	})
 }
 
@@ -108,7 +107,7 @@ func openMeter(t *testing.T) (m *Meter) {
 	return m
 }
 
-// awaitReply waits until the longest answer from an address has the given length.
+// awaitReply waits until the longest reply from an address has the given length.
 func awaitReply(t *testing.T, m *Meter, from netip.Addr, length int) {
 	t.Helper()
 	longestReply := func() int {

@@ -47,13 +47,12 @@ const (
 	offReqID       = 8  // in struct inet_diag_req_v2
 	offMsgID       = 4  // in struct inet_diag_msg
 	sockDiagFamily = 20 // SOCK_DIAG_BY_FAMILY
-	// batchSize is how many requests are sent at once: their answers, of 1 to 2 KiB including
-	// the kernel's overhead, fit the smallest receive buffer.
+	// batchSize is how many requests are sent at once: their responses, of 1 to 2 KiB including the kernel's overhead,
+	// fit the smallest receive buffer.
 	batchSize = 32
 	// bufferLen is the most that the kernel puts into one message of a dump, in bytes.
 	bufferLen = 32 << 10
-	// receiveTimeout only matters if an answer was lost, since the kernel answers during the
-	// request.
+	// receiveTimeout only matters if a response was lost, since the kernel responds during the request.
 	receiveTimeout = 5 * time.Second
 )
 
@@ -101,7 +100,7 @@ func (s *Socket) States(pairs []dpr.FlowKey, states []State) error {
 	return nil
 }
 
-// queryStates sends a batch of requests in one message, and reads the answers.
+// queryStates sends a batch of requests in one message, and reads the responses.
 func (s *Socket) queryStates(pairs []dpr.FlowKey, states []State) error {
 	return s.exchange(len(pairs), func(b []byte, i int, seq uint32) []byte {
 		return appendRequest(b, seq, &pairs[i])
@@ -111,8 +110,8 @@ func (s *Socket) queryStates(pairs []dpr.FlowKey, states []State) error {
 	})
 }
 
-// exchange sends n requests in one message, and reads an answer to each. It skips answers
-// to an earlier batch that failed, by their sequence numbers.
+// exchange sends n requests in one message, and reads a response to each. It skips responses to an earlier batch that
+// failed, by their sequence numbers.
 func (s *Socket) exchange(n int, request func(b []byte, i int, seq uint32) []byte, handle func(i int, kind uint16, body []byte) error) error {
 	first := s.seq
 	s.seq += uint32(n)
@@ -138,8 +137,8 @@ func (s *Socket) send() error {
 	return os.NewSyscallError("sendto", err)
 }
 
-// receive reads one datagram, and passes on the messages that answer the n requests
-// starting at a sequence number. It returns how many there were.
+// receive reads one datagram, and passes on the messages that respond to the n requests starting at a sequence number.
+// It returns how many there were.
 func (s *Socket) receive(first uint32, n int, handle func(i int, kind uint16, body []byte) error) (got int, err error) {
 	for {
 		size, _, err := unix.Recvfrom(s.fd, s.in, 0)
@@ -186,8 +185,8 @@ func appendRequest(b []byte, seq uint32, p *dpr.FlowKey) []byte {
 
 var errShort = errors.New("truncated netlink message")
 
-// parse passes on the messages of a datagram that answer the n requests starting at the
-// sequence number first, and returns how many there were.
+// parse passes on the messages of a datagram that respond to the n requests starting at the sequence number first, and
+// returns how many there were.
 func parse(b []byte, first uint32, n int, handle func(i int, kind uint16, body []byte) error) (got int, err error) {
 	ne := binary.NativeEndian
 	for len(b) >= unix.SizeofNlMsghdr {
@@ -209,7 +208,7 @@ func parse(b []byte, first uint32, n int, handle func(i int, kind uint16, body [
 	return got, nil
 }
 
-// parseState reads one answer.
+// parseState reads one response.
 func parseState(kind uint16, body []byte) (State, error) {
 	switch {
 	case kind == sockDiagFamily && len(body) >= sizeofMsg:
