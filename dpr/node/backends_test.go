@@ -18,9 +18,9 @@ func TestNATBackendErrors(t *testing.T) {
 		return m
 	}
 	for want, list := range map[string][]node.NATBackend{
-		`Servers[0].ID "": give 1 to`:            {{Services: at("192.0.2.3:8080")}},
-		`Servers[0].ID is this host's own`:       {{ID: "a", Services: at("192.0.2.3:8080")}},
-		`Servers[1].ID is used twice`:            {{ID: "c", Services: at("192.0.2.3:8080")}, {ID: "c", Services: at("192.0.2.4:8080")}},
+		`NATBackends[0].ID "": give 1 to`:        {{Services: at("192.0.2.3:8080")}},
+		`NATBackends[0].ID is this host's own`:   {{ID: "a", Services: at("192.0.2.3:8080")}},
+		`NATBackends[1].ID is used twice`:        {{ID: "c", Services: at("192.0.2.3:8080")}, {ID: "c", Services: at("192.0.2.4:8080")}},
 		"Weight 65536: give 0 to 65535":          {{ID: "c", Weight: new(65536), Services: at("192.0.2.3:8080")}},
 		"Services is empty":                      {{ID: "c"}},
 		`"other": is not among the services`:     {{ID: "c", Services: map[string][]netip.AddrPort{"other": {netip.MustParseAddrPort("192.0.2.3:8080")}}}},
@@ -29,7 +29,7 @@ func TestNATBackendErrors(t *testing.T) {
 		"127.0.0.1:80: give the unicast address": {{ID: "c", Services: at("127.0.0.1:80")}},
 		"192.0.2.1:8080 is this host's own":      {{ID: "c", Services: at("192.0.2.1:8080")}},
 		"no address of its family":               {{ID: "c", Services: at("[2001:db8::3]:8080")}},
-		`Servers[1].Services "web": 192.0.2.3:8080 is an endpoint of "c", too`: {
+		`NATBackends[1].Services "web": 192.0.2.3:8080 is an endpoint of "c", too`: {
 			{ID: "c", Services: at("192.0.2.3:8080")}, {ID: "d", Services: at("192.0.2.3:8080")},
 		},
 		"another endpoint has the same address family": {{ID: "c", Services: at("192.0.2.3:8080", "192.0.2.3:8081")}},
