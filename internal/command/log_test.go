@@ -21,20 +21,22 @@ import (
 
 // A log that nobody reads blocks nobody. When it is read again, it says how many lines were lost.
 func TestBlockedLog(t *testing.T) {
-	in, out := io.Pipe()
-	s := newAsyncWriter(out)
-	log := slog.New(slog.NewTextHandler(s, nil))
-	for range 2 * maxQueuedLines {
-		log.Info("line")
-	}
-	text := make(chan string, 1)
-	go func() {
-		b, _ := io.ReadAll(in)
-		text <- string(b)
-	}()
-	s.close()
-	out.Close()
-	require.Regexp(t, `(?m)^\d+ lines of the log were lost`, <-text)
+	synctest.Test(t, func(t *testing.T) {
+		in, out := io.Pipe()
+		s := newAsyncWriter(out)
+		log := slog.New(slog.NewTextHandler(s, nil))
+		for range 2 * maxQueuedLines {
+			log.Info("line")
+		}
+		text := make(chan string, 1)
+		go func() {
+			b, _ := io.ReadAll(in)
+			text <- string(b)
+		}()
+		s.close()
+		out.Close()
+		require.Regexp(t, `(?m)^\d+ lines of the log were lost`, <-text)
+	})
 
 	synctest.Test(t, func(t *testing.T) {
 		in, out := io.Pipe()
@@ -79,7 +81,8 @@ func TestEvents(t *testing.T) {
 		Time: all[0].Time, Level: "warn", Event: "host-silent", Text: "a host is silent (hosts h2 h3, since 12:03:10)", About: "h2 h3",
 	}, all[0])
 	require.Equal(t, event{Time: all[1].Time, Level: "info", Event: "log", Text: "configuration changed: pin is wrong"}, all[1])
-	require.Len(t, d.since(all[0].Time), 1)
+	require.Empty(t, d.since(all[1].Time))
+	require.Equal(t, all, d.since(all[0].Time.Add(-time.Nanosecond)))
 	for range 2 * maxEvents {
 		log.Info("again")
 	}

@@ -58,7 +58,7 @@ func newFourHosts(t *testing.T) *fourHosts {
 			}
 		}
 		return err == nil && len(v.Hosts) == len(s.hosts)
-	}, limit, 50*time.Millisecond, "all hosts are up, and all paths well")
+	}, limit, 50*time.Millisecond, "all hosts are up, and all paths work")
 	return s
 }
 

@@ -68,7 +68,7 @@ func (h *siteHost) boot(root string) *debian {
 		}
 		state, _ := d.try("systemctl", "is-system-running")
 		return state == "running\n"
-	}, limit, 50*time.Millisecond, "systemd runs, and all of its units are well")
+	}, limit, 50*time.Millisecond, "systemd runs, and all of its units have started")
 	return d
 }
 
