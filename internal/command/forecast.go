@@ -54,7 +54,7 @@ type hourView struct {
 	Band95 [2]float64 `json:"band95"`
 }
 
-// An forecaster predicts the load of this host's services from their history.
+// A forecaster predicts the load of this host's services from their history.
 type forecaster struct {
 	folder string // where the past is stored; empty: only in memory
 	log    *slog.Logger

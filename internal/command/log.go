@@ -80,7 +80,7 @@ func (j journal) Write(line []byte) (int, error) {
 	return j.Writer.Write(line)
 }
 
-// A asyncWriter buffers lines for a writer that may be slow or hang, so that logging never blocks. When maxQueuedLines
+// An asyncWriter buffers lines for a writer that may be slow or hang, so that logging never blocks. When maxQueuedLines
 // are waiting, further lines are lost, and it logs how many.
 type asyncWriter struct {
 	to    io.Writer
