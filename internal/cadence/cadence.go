@@ -11,7 +11,7 @@ import (
 )
 
 // Period is the time between two ticks. Two of them make a default report period, and are
-// the time after which a capture program considers a router silent.
+// the time after which the BPF programs consider a router hung.
 const Period = 250 * time.Millisecond
 
 // phase differs between processes, so that hosts with synchronized clocks do not work in

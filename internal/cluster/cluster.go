@@ -1,5 +1,6 @@
-// Package cluster decides which peers are there, for whose addresses this host answers, and whether it
-// knows all flows at those addresses. Nothing else in a node judges that.
+// Package cluster decides which peers are alive, whose addresses this host takes over, and whether it knows all
+// flows at its frontends. It holds the failure detector, the election of standbys and the flow sync. Nothing else
+// in a node decides those things.
 //
 // A [Machine] has no lock, goroutine, clock or I/O, like the core of etcd's raft. Its driver calls
 // [Machine.Step] after each event and by [Output.Next] at the latest, makes the host match the Output, and
@@ -29,14 +30,14 @@ type Config struct {
 	GracePeriod time.Duration
 	// TakeoverLimit is how long after a host's last sign of life its addresses may be taken over.
 	TakeoverLimit time.Duration
-	// NoTakeover keeps this host from answering for others.
+	// NoTakeover keeps this host from taking over others' addresses.
 	NoTakeover bool
 	// MaxPeers limits the hosts that are remembered although they do not report.
 	MaxPeers int
-	// Admits reports whether a host with a node address may be a peer. Hearsay about others is ignored, and
+	// Admits reports whether a host with a node address may be a peer. Records of others are ignored, and
 	// their addresses are left alone, but connections that they serve go on. It must not block. Nil admits all.
 	Admits func(node netip.AddrPort) bool
-	// SameLink reports whether standby could answer for owner. It must not block.
+	// SameLink reports whether standby could take over owner's addresses. It must not block.
 	SameLink func(owner, standby *loadinfo.Member) bool
 }
 
@@ -51,10 +52,10 @@ type Input struct {
 	// Wanted are the requests that the driver wants to make; only Kind and Peer matter. Those whose turn has
 	// come are in the Output.
 	Wanted []Request
-	// Frontends are the addresses at which this host is dialled. Lost are those of its addresses that it no longer
-	// has, perhaps with its node address.
+	// Frontends are the addresses that clients dial at this host. LostAddrs are those of its addresses that it no
+	// longer has, perhaps with its node address.
 	Frontends, LostAddrs []netip.Addr
-	// Yielded are the addresses of other hosts that this one cannot answer for, mostly because another
+	// Yielded are the addresses of other hosts that this one cannot proxy, mostly because another
 	// machine has claimed them.
 	Yielded []netip.Addr
 	// Joining says that this host may not have heard from all peers yet.
@@ -68,7 +69,7 @@ type Output struct {
 	Now, Next time.Time
 	// Peers are all other hosts that are known, sorted by ID. They say which addresses are taken over.
 	Peers []Peer
-	// Hold lists the addresses at which packets of unknown flows are dropped, and not answered with a reset.
+	// Hold lists the addresses at which packets of unknown flows are dropped instead of reset.
 	Hold []netip.Addr
 	// Verifying lists the node addresses of reports that are being verified. Requests from there must be
 	// admitted, or two new hosts would wait for each other.
@@ -82,7 +83,7 @@ type Output struct {
 	// Announce says that another host may have attracted the packets for this host's addresses, so the
 	// neighbours must be told. Reroute says the same about routes that are moved by other means.
 	Announce, Reroute bool
-	// Save says that the result of Records should be kept for the next router.
+	// Save says that the result of Records should be saved for the next router.
 	Save bool
 }
 
@@ -101,7 +102,7 @@ type Machine struct {
 	started time.Time
 	saved   time.Time // when Save was last set
 	out     *Output
-	// stall is the last time in which a step was overdue, from the step before until the socket has been read.
+	// stall is the last interval in which a step was overdue: from the step before it until the socket was read.
 	stall struct{ from, to time.Time }
 
 	peers    []*peer // sorted by ID
@@ -126,7 +127,7 @@ func (m *Machine) Step(in Input) *Output {
 	} else if in.Now.Sub(m.out.Next) > m.cfg.Period/2 {
 		m.stall.from, m.stall.to = m.now, in.Now.Add(m.cfg.Period/2)
 	}
-	// A longer gap means that this process was suspended, and then the peers' silence proves nothing.
+	// A longer gap means that this process was suspended, and then the peers' silence does not count.
 	listened := min(in.Now.Sub(m.now), m.periods(pausePeriods))
 	m.now, m.out = in.Now, &Output{Now: in.Now, Next: in.Now.Add(2 * m.cfg.Period)}
 	m.observeMembers(in.Members)
@@ -161,7 +162,7 @@ func (m *Machine) exportPeers() {
 	}
 }
 
-// wakeAt asks for a step at a time, unless that has passed.
+// wakeAt schedules a step at a time, unless that has passed.
 func (m *Machine) wakeAt(t time.Time) {
 	if t.After(m.now) && t.Before(m.out.Next) {
 		m.out.Next = t

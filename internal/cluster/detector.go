@@ -18,9 +18,9 @@ const (
 	pausePeriods = 4
 	// idlePeriods is the time between two requests about hosts that are dead, in periods.
 	idlePeriods = 8
-	// absenceLimit is how long a host counts without reports, as one whose flows may be unknown here, and
-	// without any sign of life, as one that has a vote. Otherwise a cluster that has lost half of its hosts at
-	// once would never act again.
+	// absenceLimit is how long packets are held for a host that sends no reports, and how long a host that shows
+	// no sign of life has a vote. Otherwise a cluster that has lost half of its hosts at once would never act
+	// again.
 	absenceLimit = time.Hour
 )
 
@@ -92,7 +92,7 @@ func (m *Machine) detectFailures(listened time.Duration) {
 		if p.timely {
 			p.detector = detector{silence: p.Age}
 			p.calls[Ping].notBefore, p.calls[ProbeAddrs] = time.Time{}, call{}
-		} else if pinged.IsZero() || m.since(pinged) <= m.periods(pausePeriods) { // while a result is overdue, nobody listens
+		} else if pinged.IsZero() || m.since(pinged) <= m.periods(pausePeriods) { // an overdue result means that this host stalls
 			p.detector.silence += listened
 		}
 		p.state = m.stateOf(p)
@@ -110,7 +110,8 @@ func (m *Machine) detectFailures(listened time.Duration) {
 			continue
 		}
 		m.checkSilence(p)
-		if p.state = m.stateOf(p); p.state != Left {
+		p.state = m.stateOf(p)
+		if p.state != Left {
 			m.request(p, Ping, nil)
 		}
 	}
@@ -126,7 +127,7 @@ func (m *Machine) checkSilence(p *peer) {
 		if m.since(m.quorum.lostSince) >= m.periods(pausePeriods) {
 			d.silence = 0
 		}
-	case d.silence-m.since(d.lastPing) < m.cfg.DeadAfter: // pings from before a suspension prove nothing
+	case d.silence-m.since(d.lastPing) < m.cfg.DeadAfter: // pings from before a suspension do not count
 	case d.lostPings >= maxLostPings || d.routerless:
 		d.dead, p.diedAt, m.sync.lastDeparture = true, m.now, m.now
 		p.lastStandby = latest(p.lastStandby, m.quorum.lastWithout) // no standby could act until then
@@ -158,9 +159,9 @@ func (m *Machine) stateOf(p *peer) State {
 	return Suspect
 }
 
-// hasQuorum reports whether this host hears most of the others. If it does not, the network must be the
-// cause: each side carries on, and neither acts for the other. A host that hears nobody and misses at most
-// one may act if its gateway responds.
+// hasQuorum reports whether this host hears most of the others. If it does not, the network must be the cause:
+// each side carries on, and neither acts for the other. A host that hears nobody may act if at most one voter is
+// absent and its gateway responds.
 func (m *Machine) hasQuorum() bool {
 	present, absent, voteless := 1, 0, 0
 	for _, p := range m.peers {

@@ -16,7 +16,7 @@ import (
 const (
 	joinTime    = 2 * period
 	syncTimeout = 2 * period
-	// probeInterval is how often a standby checks that no other machine answers for its addresses.
+	// probeInterval is how often a standby checks that no other machine has its addresses.
 	probeInterval = 5 * period
 )
 
@@ -132,7 +132,7 @@ func (w *world) receiveReport(h *host, report *loadinfo.Report, sent int) {
 	}
 }
 
-// acceptReport puts a report on the board. One that only repeats the last in time causes no step: that halves
+// acceptReport puts a report in the load table. One that only repeats the last in time causes no step: that halves
 // the cost, and shows that Output.Next is enough.
 func (h *host) acceptReport(report *loadinfo.Report, sent, heard int) {
 	n := numberOf(report.ID)
@@ -185,7 +185,7 @@ func formatOutput(out *cluster.Output) string {
 	for _, p := range out.Peers {
 		fmt.Fprintf(&b, "%s %v%s", p.ID, p.State, [...]string{"", " INHERITED", " SYNCING", " ACTIVE", " FINAL"}[p.Takeover.Phase])
 		if p.HasStandby {
-			b.WriteString(" covered")
+			b.WriteString(" has-standby")
 		}
 		if p.SyncFailed {
 			b.WriteString(" sync-failed")
@@ -197,13 +197,13 @@ func formatOutput(out *cluster.Output) string {
 
 func (w *world) applyOutput(h *host) {
 	r, k := h.router, &h.kernel
-	var captured, attracted set
+	var captured, announced set
 	for i := range r.out.Peers {
 		p := &r.out.Peers[i]
 		peer := w.hosts[numberOf(p.ID)]
 		captured |= setOf(p.Takeover.Addrs)
 		if p.Takeover.IsAnnounced() {
-			attracted |= setOf(p.Takeover.Addrs)
+			announced |= setOf(p.Takeover.Addrs)
 		}
 		if p.State >= cluster.Dead {
 			w.resetFlows(h, k.known&peer.served, "their serving host is gone")
@@ -220,11 +220,11 @@ func (w *world) applyOutput(h *host) {
 		report.Takeovers = hashesOf(captured)
 		r.report, r.takeoversChanged = &report, w.now
 	}
-	fresh := attracted &^ r.announced
-	k.captured, r.announced, r.yielded, r.held = captured, attracted, r.yielded&attracted, setOf(r.out.Hold)
+	fresh := announced &^ r.announced
+	k.captured, r.announced, r.yielded, r.held = captured, announced, r.yielded&announced, setOf(r.out.Hold)
 	w.counts[takeovers] += fresh.size()
 	if r.out.Announce {
-		fresh = attracted &^ r.yielded
+		fresh = announced &^ r.yielded
 		w.announce(h, h)
 	}
 	for i := range fresh.all() {
@@ -273,7 +273,8 @@ func (w *world) startRequest(h *host, q *cluster.Request) {
 			w.respond(r, period/2, e)
 		}
 	case cluster.ProbeAddrs:
-		if e.OK = len(q.Addrs) > 0 && w.isAddrInUse(h, peer); !e.OK {
+		e.OK = len(q.Addrs) > 0 && w.isAddrInUse(h, peer)
+		if !e.OK {
 			e.FreeAddrs = q.Addrs
 		}
 		w.respond(r, period/2, e)

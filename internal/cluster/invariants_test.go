@@ -16,16 +16,16 @@ func (w *world) resetFlows(entry *host, flows set, why string) {
 		return
 	}
 	w.counts[flowsReset] += flows.size()
-	var astray set // nothing tells the entry host that a rival for the address has opened these
+	var splitFlows set // nothing tells the entry host that a rival for the address has opened these
 	for _, rival := range w.hosts {
 		if rival.splitFlows&flows != 0 && rival != entry && w.mayReset(entry, rival) {
-			astray |= rival.splitFlows
+			splitFlows |= rival.splitFlows
 		}
 	}
 	for _, server := range w.hosts {
 		switch lost := flows & server.served; {
 		case lost == 0, !reaches(entry, server):
-		case w.mayReset(entry, server), lost&^astray == 0:
+		case w.mayReset(entry, server), lost&^splitFlows == 0:
 			w.counts[resetsWithinLimits] += lost.size()
 		default:
 			w.failf("%s resets the flows %#x because %s, but %s serves them", entry.id, uint64(lost), why, server.id)
@@ -38,12 +38,12 @@ func (w *world) resetFlows(entry *host, flows set, why string) {
 func (w *world) mayReset(entry, server *host) bool {
 	r := entry.router
 	// It could not be reached for DeadAfter, or was retired, and no report has said since that it is back.
-	givenUp := server.declaredDead != never && (r.table[server.n].report == nil || r.table[server.n].received <= server.declaredDead+lateAfter)
+	declaredDead := server.declaredDead != never && (r.table[server.n].report == nil || r.table[server.n].received <= server.declaredDead+lateAfter)
 	// A router that starts without pinned state knows only the hosts whose reports get through.
 	unknown := !entry.kernel.verified.has(server.n) && r.out.Peer(server.id) == nil && max(entry.lastFault, server.lastFault) >= r.started
-	// It reports, but has not synced for Patience, or has not reported for an hour.
+	// It reports, but has not synced for GracePeriod, or has not reported for an hour.
 	failed := r.failing[server.n] != 0 && w.now-r.failing[server.n] > w.gracePeriod
-	return givenUp || unknown || failed || w.duration(w.now-r.table[server.n].received) >= time.Hour
+	return declaredDead || unknown || failed || w.duration(w.now-r.table[server.n].received) >= time.Hour
 }
 
 // abortFlows ends the flows that a host serves at the address of an owner that is gone. No host that it has been
@@ -67,7 +67,7 @@ func (w *world) abortFlows(server, owner *host) {
 	w.closeFlows(flows)
 }
 
-// checkPeerStates requires a reason for each host that a router's last step has given up.
+// checkPeerStates requires a reason for each host that a router's last step has declared dead or left.
 func (w *world) checkPeerStates(h *host, before *cluster.Output) {
 	for i := range h.router.out.Peers {
 		p := &h.router.out.Peers[i]
@@ -179,13 +179,13 @@ type violation struct {
 
 func (f violation) String() string { return fmt.Sprintf(f.format, f.who, f.how) }
 
-// findViolation returns the zero flaw if the cluster is as it must be after the faults. Without a quorum, hosts may wait
-// for those that are gone, and need not take them over.
+// findViolation returns the zero violation if the cluster is as it must be after the faults. Without a quorum,
+// hosts may wait for those that are gone, and need not take them over.
 func (w *world) findViolation(quorum bool) violation {
 	willing := slices.ContainsFunc(w.hosts, func(h *host) bool { return h.runs() && !h.noTakeover })
 	for _, owner := range w.hosts {
 		fate := w.finalStateOf(owner)
-		var standbys, answering, dissenting set
+		var standbys, proxying, dissenting set
 		for _, h := range w.hosts {
 			if h == owner || !h.runs() {
 				continue
@@ -194,7 +194,7 @@ func (w *world) findViolation(quorum bool) violation {
 				standbys |= only(h.n)
 			}
 			if h.repliesFor(owner) {
-				answering |= only(h.n)
+				proxying |= only(h.n)
 			}
 			if !agrees(h.router.out.Peer(owner.id), fate, willing) {
 				dissenting |= only(h.n)
@@ -207,8 +207,8 @@ func (w *world) findViolation(quorum bool) violation {
 		case dissenting != 0 && (quorum || fate == running || owner.retired >= owner.lastRan):
 			return violation{"what has become of %v is not known to %v", who, dissenting}
 		case !quorum:
-		case standbys != answering:
-			return violation{"the address of %v is not answered by %v", who, standbys}
+		case standbys != proxying:
+			return violation{"the address of %v is not proxied by %v", who, standbys}
 		case fate == running && owner.router.held != 0:
 			return violation{"%v holds packets for %v", who, owner.router.held}
 		case fate == running || taken:
@@ -223,12 +223,12 @@ func (w *world) findViolation(quorum bool) violation {
 }
 
 // agrees reports whether a router's view of a host, which may be nil, matches that host's fate.
-func agrees(p *cluster.Peer, f finalState, covered bool) bool {
+func agrees(p *cluster.Peer, f finalState, hasStandby bool) bool {
 	switch f {
 	case running:
 		return p != nil && p.State == cluster.Alive && !p.SyncFailed
 	case dead:
-		return p != nil && p.State == cluster.Dead && p.HasStandby == covered
+		return p != nil && p.State == cluster.Dead && p.HasStandby == hasStandby
 	case retired:
 		return p == nil || p.State == cluster.Left
 	}

@@ -229,7 +229,7 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 		"all":                   {func(*harness) {}, []netip.Addr{node, other}},
 		"not one of a peer":     {func(b *harness) { b.members[1].Frontends = []netip.Addr{other} }, []netip.Addr{node}},
 		"not one of this host":  {func(b *harness) { b.in.Frontends = []netip.Addr{other} }, []netip.Addr{node}},
-		"only those vacant":     {probe(func(e *cluster.Event) { e.FreeAddrs = e.FreeAddrs[:1] }), []netip.Addr{node}},
+		"only free ones":        {probe(func(e *cluster.Event) { e.FreeAddrs = e.FreeAddrs[:1] }), []netip.Addr{node}},
 		"none if it is there":   {probe(func(e *cluster.Event) { e.OK = true }), nil},
 		"none that it has not":  {probe(func(e *cluster.Event) { e.FreeAddrs = []netip.Addr{addrOf(7)} }), nil},
 		"none if a peer has it": {func(b *harness) { b.members[1].Takeovers = hashesOf(only(1)) }, nil},
@@ -288,7 +288,7 @@ func TestRecordsKillNoHostThatReports(t *testing.T) {
 	require.Equal(t, b.in.Frontends, b.out.Hold)
 }
 
-// Its peers have given up its flows by then, and no sync can tell it more.
+// Its peers have reset its flows by then, and no sync can tell it more.
 func TestHostWithoutNodeAddressStopsHolding(t *testing.T) {
 	b := newHarness(time.Second)
 	b.in.Frontends = []netip.Addr{addrOf(0), addrOf(8)}
@@ -300,8 +300,8 @@ func TestHostWithoutNodeAddressStopsHolding(t *testing.T) {
 	require.Equal(t, b.in.LostAddrs, b.out.Hold)
 }
 
-func reportFrom(id string, boot uint64) cluster.Event {
-	return cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: &loadinfo.Report{ID: id, Incarnation: boot, Node: memberOf(3).Node}}}
+func reportFrom(id string, incarnation uint64) cluster.Event {
+	return cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: &loadinfo.Report{ID: id, Incarnation: incarnation, Node: memberOf(3).Node}}}
 }
 
 func TestVerificationsAreUniqueAndBounded(t *testing.T) {
@@ -325,14 +325,14 @@ func TestVerificationsAreUniqueAndBounded(t *testing.T) {
 func TestDuplicateIDDoesNotDisplaceAnInheritedPeer(t *testing.T) {
 	b := newHarness(time.Second)
 	b.members = nil
-	twin := reportFrom("d", 2)
+	duplicate := reportFrom("d", 2)
 	first := cluster.Record{ID: "d", Incarnation: 1, Node: memberOf(2).Node}
-	require.NotEqual(t, first.Node, twin.Report.Node)
-	b.step(0, cluster.Event{Request: cluster.Request{Kind: cluster.Inherit}, Records: []cluster.Record{first}}, twin)
+	require.NotEqual(t, first.Node, duplicate.Report.Node)
+	b.step(0, cluster.Event{Request: cluster.Request{Kind: cluster.Inherit}, Records: []cluster.Record{first}}, duplicate)
 	require.Empty(t, b.out.Verifying)
 	b.run(11)
-	b.step(0, twin)
-	require.NotEmpty(t, b.out.Verifying, "from now on the board decides: the host may have moved")
+	b.step(0, duplicate)
+	require.NotEmpty(t, b.out.Verifying, "from now in the load table decides: the host may have moved")
 }
 
 func TestHostThatNeverConfirmsIsNamed(t *testing.T) {

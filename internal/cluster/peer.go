@@ -10,7 +10,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// State is the failure detector's verdict on a peer. From Dead on, it serves no flows and has no vote.
+// State is the failure detector's view of a peer. From Dead on, it serves no flows and has no vote.
 type State uint8
 
 const (
@@ -43,9 +43,9 @@ type Peer struct {
 	State State
 	// Reporting says that Member is among the input's Members.
 	Reporting bool
-	// LastReport is when its last report came, here or at the host that told of it.
+	// LastReport is when its last report came, here or at the host whose record says so.
 	LastReport time.Time
-	// HasStandby says that some host answers at its addresses, did a moment ago, or may yet have to take its turn.
+	// HasStandby says that some host has taken over its addresses, had them a moment ago, or may be about to.
 	HasStandby bool
 	// SyncFailed says that it reports but does not sync, and that packets no longer wait for it.
 	SyncFailed bool
@@ -58,7 +58,7 @@ type Peer struct {
 
 // A peer holds all evidence about one host.
 type peer struct {
-	inherited bool // the last router knew it, and had not given it up
+	inherited bool // the last router knew it, and had not declared it dead
 
 	*loadinfo.Member
 	state        State
@@ -70,7 +70,7 @@ type peer struct {
 	lastSeen     time.Time // its last sign of life
 	diedAt       time.Time // when this host or another last declared it dead
 	retiredAt    time.Time // since when it is gone for good; zero if it is not
-	lastStandby  time.Time // when some host last answered at its addresses
+	lastStandby  time.Time // when it last had a standby
 
 	detector detector
 	sync     peerSync
@@ -84,7 +84,7 @@ type savedState struct {
 	state      State
 	phase      Phase
 	hasStandby bool
-	expected   bool // it is not given up
+	expected   bool // it is not declared dead
 }
 
 func (m *Machine) findIndex(id string) (int, bool) {
@@ -141,23 +141,23 @@ func (m *Machine) observeMembers(members []loadinfo.Member) {
 }
 
 func (m *Machine) observeMember(p *peer, member *loadinfo.Member) {
-	heard, lateAfter := m.now.Add(-member.Age), cadence.LateAfter(max(member.Period, m.cfg.Period))
+	reported, lateAfter := m.now.Add(-member.Age), cadence.LateAfter(max(member.Period, m.cfg.Period))
 	p.timely = member.Age <= lateAfter
 	if p.timely {
-		m.wakeAt(heard.Add(lateAfter + time.Millisecond))
-	} else if p.lastReport.Sub(heard) > lateAfter {
-		return // a peer has told of a later report
+		m.wakeAt(reported.Add(lateAfter + time.Millisecond))
+	} else if p.lastReport.Sub(reported) > lateAfter {
+		return // a peer's record has a later report
 	}
 	m.out.Save = m.out.Save || !sameDescription(p.Member, member)
 	p.Member, p.reporting = member, true
-	if heard.Sub(p.lastReceived) < time.Millisecond {
+	if reported.Sub(p.lastReceived) < time.Millisecond {
 		return
 	}
-	if heard.Sub(p.lastReceived) > lateAfter+m.periodOf(p) {
+	if reported.Sub(p.lastReceived) > lateAfter+m.periodOf(p) {
 		m.sync.dirtyAt = m.now // it had the time to take this host over, and to give the addresses back
 	}
-	p.lastReceived = heard
-	m.recordReport(p, m.earliestArrival(heard))
+	p.lastReceived = reported
+	m.recordReport(p, m.earliestArrival(reported))
 }
 
 // earliestArrival returns when a message that was read at a time may have arrived. After a stall it may have
@@ -183,8 +183,8 @@ func (m *Machine) reportedAfter(p *peer, t time.Time) bool {
 	return p.lastReport.Sub(t) > cadence.LateAfter(m.periodOf(p))
 }
 
-// retire records that a peer has been gone for good since a time, unless it has reported since. The other
-// hosts are told.
+// retire records that a peer has been gone for good since a time, unless it has reported since. The next syncs
+// tell the other hosts.
 func (m *Machine) retire(p *peer, at time.Time) {
 	if !m.reportedAfter(p, at) {
 		p.retiredAt, m.sync.lastDeparture, m.out.Save = at, m.now, true
@@ -205,16 +205,16 @@ func sameDescription(a, b *loadinfo.Member) bool {
 
 func (m *Machine) exportPeer(p *peer) Peer {
 	// The grace period lets another standby step in, or a host that is back start its router.
-	covered := p.state != Left && m.since(p.lastStandby) < m.cfg.GracePeriod+m.periods(2*turnPeriods)
+	hasStandby := p.state != Left && m.since(p.lastStandby) < m.cfg.GracePeriod+m.periods(2*turnPeriods)
 	var died time.Time
 	if m.isDeclaredDead(p) {
 		died = p.diedAt
 	}
-	if now := (savedState{p.state, p.takeover.Phase, covered, died.IsZero()}); now != p.saved {
+	if now := (savedState{p.state, p.takeover.Phase, hasStandby, died.IsZero()}); now != p.saved {
 		p.saved, m.out.Save = now, true
 	}
 	return Peer{
-		Member: p.Member, State: p.state, Reporting: p.reporting, LastReport: p.lastReport, HasStandby: covered, SyncFailed: p.sync.failed,
+		Member: p.Member, State: p.state, Reporting: p.reporting, LastReport: p.lastReport, HasStandby: hasStandby, SyncFailed: p.sync.failed,
 		Takeover: p.takeover.Takeover, pinned: p.pinned, lastSeen: p.lastSeen, diedAt: died, retiredAt: p.retiredAt,
 	}
 }

@@ -10,28 +10,30 @@ import (
 )
 
 // A Record is what a router knows about a host, for its peers or for the next router. Those may never hear
-// from the host, and still have to wait for its flows, answer for it, or leave its addresses alone.
+// from the host, and still have to wait for its flows, take it over, or leave its addresses alone.
 type Record struct {
 	ID          string         `json:"id"`
-	Incarnation uint64         `json:"boot"`
+	Incarnation uint64         `json:"incarnation"`
 	Node        netip.AddrPort `json:"node"`
-	Frontends   []netip.Addr   `json:"dialled"`
+	Frontends   []netip.Addr   `json:"frontends"`
 	// Offers are the host's services.
 	Offers []Offer `json:"offers"`
 	// Pinned says that the flows that the host serves for others outlive its router.
 	Pinned bool  `json:"pinned"`
 	State  State `json:"state"`
-	// SinceReport, Seen and Retired are the times since its last report, since its last sign of life and, if it has
-	// Left, since then. Hosts share no clock.
-	SinceReport  time.Duration `json:"heard"`
-	SinceSeen    time.Duration `json:"seen"`
-	SinceRetired time.Duration `json:"retired,omitzero"`
-	// DeclaredDead says that it was declared dead, Died ago, and has not reported since, whatever its State is by now.
-	DeclaredDead bool          `json:"given_up,omitzero"`
-	SinceDead    time.Duration `json:"died,omitzero"`
-	// HasStandby and Taken matter only to the next router. Taken lists the addresses that this host has taken over.
-	HasStandby bool         `json:"covered,omitzero"`
-	TakenOver  []netip.Addr `json:"taken,omitempty"`
+	// SinceReport, SinceSeen and SinceRetired are the times since its last report, since its last sign of life
+	// and, if its State is Left, since it left. Hosts share no clock.
+	SinceReport  time.Duration `json:"since_report"`
+	SinceSeen    time.Duration `json:"since_seen"`
+	SinceRetired time.Duration `json:"since_retired,omitzero"`
+	// DeclaredDead says that it was declared dead, SinceDead ago, and has not reported since, whatever its State
+	// is by now.
+	DeclaredDead bool          `json:"declared_dead,omitzero"`
+	SinceDead    time.Duration `json:"since_dead,omitzero"`
+	// HasStandby and TakenOver matter only to the next router. TakenOver lists the addresses that this host has
+	// taken over.
+	HasStandby bool         `json:"has_standby,omitzero"`
+	TakenOver  []netip.Addr `json:"taken_over,omitempty"`
 }
 
 // An Offer lists the addresses at which a host offers a service; see loadinfo.ServiceReport.
@@ -49,8 +51,8 @@ func (o *Output) Records(now time.Time) []Record {
 	return list
 }
 
-// SyncRecords returns the records that a [Sync] carries in both directions: those of the peers that do not
-// speak for themselves.
+// SyncRecords returns the records that a [Sync] sends in both directions: those of the peers that are not alive,
+// or are retired.
 func (o *Output) SyncRecords(now time.Time) (list []Record) {
 	for i := range o.Peers {
 		if p := &o.Peers[i]; p.State != Alive || !p.retiredAt.IsZero() {
@@ -85,15 +87,15 @@ func (r *Record) AddAge(by time.Duration) {
 
 // isValid reports whether a report could say what the record says.
 func (r *Record) isValid() bool {
-	isOdd := func(a netip.Addr) bool { return !a.IsValid() || a.Zone() != "" }
+	isInvalid := func(a netip.Addr) bool { return !a.IsValid() || a.Zone() != "" }
 	switch {
 	case !loadinfo.ValidID(r.ID), r.State > Left, min(r.SinceReport, r.SinceSeen, r.SinceDead, r.SinceRetired) < 0:
 		return false
-	case isOdd(r.Node.Addr()), len(r.Frontends) > loadinfo.MaxFrontends, slices.ContainsFunc(r.Frontends, isOdd):
+	case isInvalid(r.Node.Addr()), len(r.Frontends) > loadinfo.MaxFrontends, slices.ContainsFunc(r.Frontends, isInvalid):
 		return false
 	}
 	return len(r.Offers) <= loadinfo.MaxServices && !slices.ContainsFunc(r.Offers, func(o Offer) bool {
-		return len(o.Frontends) > loadinfo.MaxFrontends || slices.ContainsFunc(o.Frontends, isOdd)
+		return len(o.Frontends) > loadinfo.MaxFrontends || slices.ContainsFunc(o.Frontends, isInvalid)
 	})
 }
 
@@ -106,7 +108,8 @@ func (r *Record) member() *loadinfo.Member {
 	return m
 }
 
-// mergeRecords takes what is news. It never makes a known host dead: only this host's own pings do.
+// mergeRecords merges the records that are newer than what is known. It never makes a known host dead: only this
+// host's own pings do.
 func (m *Machine) mergeRecords(e *Event) {
 	// The records were made between Sent and now. A delay must not make a report seem later than a retirement.
 	made, inherited := m.now, e.Kind == Inherit

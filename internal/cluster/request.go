@@ -13,11 +13,12 @@ type Kind uint8
 // Each request leads to one event of its kind.
 const (
 	// Ping connects to the peer's control port. Its kernel accepts or refuses that, whatever its router does.
-	// The request should be given up after half a period.
+	// The request should time out after half a period.
 	Ping Kind = iota
 	// Sync exchanges records with the peer, and installs the flows that it serves at Addrs, if there are any.
 	Sync
-	// ProbeAddrs finds out at which of the peer's Addrs no neighbour answers.
+	// ProbeAddrs finds out which of the peer's Addrs are free: no machine replies to ARP or neighbour discovery
+	// for them.
 	ProbeAddrs
 	// QueryFlows asks the peer which flows still exist, and FetchHoldings which objects it holds. The driver
 	// says when they are needed.
@@ -54,7 +55,7 @@ type Request struct {
 	Sent time.Time
 }
 
-// An Event is the result of a Request, which it repeats, or news. It may be late, come twice, or never come.
+// An Event is the result of a Request, which it repeats, or new input. It may be late, come twice, or never come.
 type Event struct {
 	Request
 	// OK says that the request got a response. For Verify that response must confirm the report.
@@ -66,7 +67,7 @@ type Event struct {
 	// FreeAddrs lists for ProbeAddrs the addresses that this host may take. Then OK says that the owner's kernel
 	// is there, although nothing else gets through.
 	FreeAddrs []netip.Addr
-	// Records are those of Sync, Hearsay and Inherit.
+	// Records are those of Sync, PeerRecords and Inherit.
 	Records []Record
 }
 
@@ -84,7 +85,7 @@ const (
 	maxBackoff = 4
 )
 
-// request asks for I/O that concerns a peer, if its turn has come.
+// request lists a request to a peer in the output, if its turn has come.
 func (m *Machine) request(p *peer, kind Kind, addrs []netip.Addr) {
 	if kind < peerCalls && m.startCall(&p.calls[kind]) {
 		m.out.Requests = append(m.out.Requests, Request{Kind: kind, Peer: p.ID, Node: p.Node, Addrs: addrs, Sent: m.now})

@@ -53,9 +53,9 @@ var countNames = [...]string{
 // At all times, no reset goes to a flow whose serving host lives and can be reached, and no host is declared dead
 // unless it was out of reach for DeadAfter and the judge has a quorum. The exceptions are the limits in
 // docs/FAULTS.md: the entry host has no running router; it has started without pinned state, and the serving
-// host's reports do not get through; the serving host does not sync for Patience; or it was given up with good
-// reason, and has not reported since. Or just two hosts cannot reach each other, both answer for the address, and
-// the flow began at the one that the other does not know or has given up.
+// host's reports do not get through; the serving host does not sync for GracePeriod; or it was declared dead with good
+// reason, and has not reported since. Or just two hosts cannot reach each other, both proxy the address, and
+// the flow began at the one that the other does not know or has declared dead.
 //
 // After the faults, a live host's address is held by that host alone. A dead host's is held by exactly one other,
 // while there is a quorum and the takeover has not ended. That of a retired host, or one that a stranger has, is
@@ -239,7 +239,7 @@ func (w *world) injectFault() {
 		w.split(w.chance(25))
 	case kind < 17:
 		i := w.rng.IntN(3)
-		setFor(w, h.id+[]string{" deaf", " mute", " closed"}[i], []*bool{&h.dropsInbound, &h.dropsOutbound, &h.portClosed}[i], true)
+		setFor(w, h.id+[]string{" drops inbound reports", " drops outbound reports", " port closed"}[i], []*bool{&h.dropsInbound, &h.dropsOutbound, &h.portClosed}[i], true)
 	case kind < 18:
 		setFor(w, "loss", &w.loss, 1+w.rng.IntN(40))
 	case kind < 19:
@@ -289,8 +289,8 @@ func (w *world) endFaults() {
 func (w *world) repeatForget() {
 	for _, gone := range w.hosts {
 		told := slices.ContainsFunc(w.hosts, func(h *host) bool { return h.runs() && h.kernel.knownLeft.has(gone.n) })
-		mourned := slices.ContainsFunc(w.hosts, func(h *host) bool { return h.runs() && h.kernel.confirmedDead.has(gone.n) })
-		if !gone.runs() && !told && (gone.retired >= gone.lastRan || gone.stranger && !mourned) {
+		confirmedDead := slices.ContainsFunc(w.hosts, func(h *host) bool { return h.runs() && h.kernel.confirmedDead.has(gone.n) })
+		if !gone.runs() && !told && (gone.retired >= gone.lastRan || gone.stranger && !confirmedDead) {
 			_ = slices.ContainsFunc(w.hosts, func(h *host) bool { return w.forget(h, gone) })
 		}
 	}
@@ -300,7 +300,7 @@ func (w *world) repeatForget() {
 func (w *world) settle() {
 	// Each host in turn may have the rank to take over but not the permission, and a lost event takes time.
 	limit := w.now + w.deadAfter + 2*w.gracePeriod + (4*len(w.hosts)+30)*period
-	stay, patient := 4*period, w.seed%32 == 0
+	stay, waitsAnHour := 4*period, w.seed%32 == 0
 	if w.chance(3) || w.takeoverLimit == shortLimit {
 		stay, limit = shortLimit+6*period, limit+shortLimit
 	}
@@ -316,7 +316,7 @@ func (w *world) settle() {
 		case w.now-good < stay:
 		case quorum:
 			return
-		case !patient:
+		case !waitsAnHour:
 			w.counts[quorumsLost]++
 			return
 		default: // after an hour, those that are gone have no vote

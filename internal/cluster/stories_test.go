@@ -32,7 +32,8 @@ func newStory(t *testing.T, hosts int, options ...func(*world)) story {
 	}
 	s := story{w, t}
 	t.Cleanup(func() {
-		if w.endFaults(); !t.Failed() {
+		w.endFaults()
+		if !t.Failed() {
 			w.settle()
 		}
 		if t.Failed() || w.failure != "" {
@@ -55,7 +56,7 @@ func (s story) timeUntil(limit time.Duration, holds func() bool) time.Duration {
 	return s.duration(s.now - began)
 }
 
-// standbyOf returns the host that answers for an owner, or nil.
+// standbyOf returns the host that has taken over an owner, or nil.
 func (s story) standbyOf(owner *host) *host {
 	if i := slices.IndexFunc(s.hosts, func(h *host) bool { return h != owner && h.repliesFor(owner) }); i >= 0 {
 		return s.hosts[i]

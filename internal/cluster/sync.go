@@ -27,8 +27,8 @@ type peerSync struct {
 	lastFlows    time.Time // when the last successful sync of flows was sent
 	lastRecords  time.Time // the same for any sync, since each exchanges records
 	failingSince time.Time // since when requests fail; zero if they do not
-	overdue      bool      // it is late, and packets wait for it
-	failed       bool      // they have failed for so long that no packets wait for them
+	overdue      bool      // its report is late, and packets wait for it
+	failed       bool      // requests have failed for so long that no packets wait for them
 }
 
 func (m *Machine) stepSync(in *Input) {
@@ -39,10 +39,11 @@ func (m *Machine) stepSync(in *Input) {
 	} else if m.sync.offlineSince.IsZero() {
 		m.sync.offlineSince = m.now
 	}
-	addrs, owed := slices.Clip(in.Frontends), []netip.Addr(nil) // at owed, flows wait for their owner
-	unsure := m.since(m.started) < m.cfg.GracePeriod && (in.Joining || len(m.peers) == 0 || len(m.verifier.inFlight) > 0)
+	addrs := slices.Clip(in.Frontends)
+	var owed []netip.Addr // taken over from an owner that may be back for its flows
+	unsynced := m.since(m.started) < m.cfg.GracePeriod && (in.Joining || len(m.peers) == 0 || len(m.verifier.inFlight) > 0)
 	for _, p := range m.peers {
-		// A peer that has failed out of sight may have answered for this host until then.
+		// A peer that has failed out of sight may have been this host's standby until then.
 		if p.sync.overdue && !m.holdsFor(p) {
 			m.sync.dirtyAt = m.now
 		}
@@ -54,18 +55,18 @@ func (m *Machine) stepSync(in *Input) {
 	}
 	for _, p := range m.peers {
 		synced := false
-		if p.state == Alive && !offline { // or all syncs would fail, and the peers get the blame
+		if p.state == Alive && !offline { // offline, all syncs would fail and count against the peers
 			synced = m.syncWith(p, addrs)
 		} else {
 			p.sync.failingSince, p.sync.failed = time.Time{}, p.sync.failed && p.state < Unreachable
 			p.calls[Sync].failures, p.calls[Sync].notBefore = 0, time.Time{}
 		}
-		unsure = unsure || !synced && m.holdsFor(p)
+		unsynced = unsynced || !synced && m.holdsFor(p)
 	}
 	switch {
-	case offline && m.since(m.sync.offlineSince) > m.cfg.DeadAfter: // the peers have given up its flows
+	case offline && m.since(m.sync.offlineSince) > m.cfg.DeadAfter: // the peers have reset its flows
 		m.out.Hold = slices.DeleteFunc(slices.Clone(addrs), func(a netip.Addr) bool { return !slices.Contains(in.LostAddrs, a) })
-	case unsure:
+	case unsynced:
 		m.out.Hold = addrs
 	default:
 		m.out.Hold = owed
@@ -75,14 +76,14 @@ func (m *Machine) stepSync(in *Input) {
 // detectConflicts notices if a peer claims this host's addresses, or some that this host has taken over. Flows may
 // begin there until it stops.
 func (m *Machine) detectConflicts() {
-	contested := m.anyPeer(func(rival *peer) bool {
+	conflict := m.anyPeer(func(rival *peer) bool {
 		if rival.state != Alive || len(rival.Takeovers) == 0 {
 			return false
 		}
 		return rival.claimsID(m.cfg.ID) || m.anyPeer(func(owner *peer) bool { return owner.takeover.Phase != Idle && rival.claims(owner) })
 	})
-	if s := &m.sync; contested != s.conflict || contested && m.since(s.dirtyAt) >= m.cfg.Period {
-		s.dirtyAt, s.conflict, m.out.Announce = m.now, contested, true
+	if s := &m.sync; conflict != s.conflict || conflict && m.since(s.dirtyAt) >= m.cfg.Period {
+		s.dirtyAt, s.conflict, m.out.Announce = m.now, conflict, true
 	}
 }
 
@@ -104,7 +105,7 @@ func (m *Machine) syncWith(p *peer, addrs []netip.Addr) (synced bool) {
 	return synced
 }
 
-// steadySince returns since when a peer's reports have come without a gap. Before that it may have answered at
+// steadySince returns since when a peer's reports have come without a gap. Before that it may have taken over
 // this host's addresses.
 func (m *Machine) steadySince(p *peer) time.Time { return m.now.Add(-p.OnTimeFor) }
 

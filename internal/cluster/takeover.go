@@ -33,7 +33,7 @@ const (
 	Inherited
 	// Syncing means that the peers are asked for their flows at the addresses.
 	Syncing
-	// Active means that this host answers for the addresses. Packets of unknown flows wait for the owner.
+	// Active means that this host proxies the addresses. Packets of unknown flows wait for the owner.
 	Active
 	// Final means that the owner is dead, so unknown flows are reset.
 	Final
@@ -97,7 +97,7 @@ func (m *Machine) stepTakeover(p *peer, in *Input) {
 	}
 }
 
-// mayTakeOver reports whether anything but other standbys keeps this host from answering for an owner.
+// mayTakeOver reports whether this host may take over an owner, other standbys aside.
 func (m *Machine) mayTakeOver(owner *peer) bool {
 	d := &owner.detector
 	backWithoutRouter := !d.respondingSince.IsZero() && d.lastResponse.Sub(d.respondingSince) > m.cfg.GracePeriod
@@ -168,7 +168,7 @@ func (m *Machine) unclaimedAddrs(owner *peer, own []netip.Addr) []netip.Addr {
 	})
 }
 
-// isStandbyFor reports whether a peer is the standby for an owner. Only a running router answers for others.
+// isStandbyFor reports whether a peer is the standby for an owner. Only a running router proxies others' addresses.
 func (m *Machine) isStandbyFor(standby, owner *peer) bool {
 	return standby.claims(owner) && standby.state < Unreachable && m.since(standby.lastReceived) < turnPeriods*m.periodOf(standby)
 }

@@ -9,14 +9,14 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A report only proves that somebody once had the cluster's key. It may be a replay, and its host may since
+// A report only shows that somebody once had the cluster's key. It may be a replay, and its host may since
 // have left, moved or restarted. So a report of a new host, address or router counts only after the host at
 // that address has confirmed it.
 
 // MaxVerifications bounds how many reports are verified at once. Others wait for their next report.
 const MaxVerifications = 1024
 
-// A routerID is the part of a report that needs verifying.
+// A routerID names one run of a router. It is the part of a report that needs verifying.
 type routerID struct {
 	id          string
 	node        netip.AddrPort
@@ -30,11 +30,11 @@ type verifier struct {
 	failures map[string]verifyFailures // by host ID
 }
 
-// A verifyFailures counts the claims in a row about which a host has not responded.
+// verifyFailures counts the verifications in a row to which a host has not responded.
 type verifyFailures struct {
 	count int
 	last  time.Time
-	node  netip.AddrPort // of the last
+	node  netip.AddrPort // of the last one
 }
 
 func (m *Machine) startVerification(e *Event) {
@@ -53,17 +53,19 @@ func (m *Machine) startVerification(e *Event) {
 	m.out.Requests = append(m.out.Requests, Request{Kind: Verify, Peer: key.id, Node: key.node, Report: e.Report, Sent: e.Sent})
 }
 
-// duplicateIDPeriods is how long an inherited peer has to report, before its ID may be at another address. A board
-// waits as long for the hosts that it knows.
+// duplicateIDPeriods is how long an inherited peer has to report, before its ID may be at another address. A load
+// table waits as long for the hosts that it knows.
 const duplicateIDPeriods = 10
 
-// mayBeDuplicateID reports whether a claim may be that of a second host with a peer's ID, which a new board cannot tell.
+// mayBeDuplicateID reports whether a report may be from a second host with a peer's ID, which a new load table
+// cannot tell.
 func (m *Machine) mayBeDuplicateID(c routerID) bool {
 	p := m.findPeer(c.id)
 	return p != nil && p.inherited && p.Node != c.node && m.since(m.started) < m.periods(duplicateIDPeriods)
 }
 
-// finishVerification ends a claim. If it was true, the driver has made its host a member before this step.
+// finishVerification handles the result of a Verify request. If the report was confirmed, the driver has made its
+// host a member before this step.
 func (m *Machine) finishVerification(e *Event) {
 	if e.Report == nil {
 		return

@@ -95,7 +95,7 @@ type host struct {
 	firewalled bool // which ignores pings
 
 	route      int // where the gateway sends the packets for its address
-	routeValid int // when that host last answered for it
+	routeValid int // when that host last replied for it
 
 	splitFlows            set // flows that began here while this host and just one other could not reach each other
 	frontendFlows, served set // the flows at its address, and those that it serves
@@ -195,20 +195,20 @@ func (h *host) isOffline() bool { return h.unplugged || h.addrless }
 // reaches reports whether a's packets get to b's kernel.
 func reaches(a, b *host) bool { return a == b || b.on && linked(a, b) }
 
-// repliesFor reports whether a host answers ARP for an owner's address.
+// repliesFor reports whether a host replies to ARP for an owner's address.
 func (h *host) repliesFor(owner *host) bool {
 	return h.on && h == owner || h.runs() && (h.router.announced&^h.router.yielded).has(owner.n)
 }
 
-// isAddrInUse reports whether a host that asks for an owner's address gets an answer from another machine.
-func (w *world) isAddrInUse(asker, owner *host) bool {
-	answered := owner.stranger && linked(asker, owner) ||
-		slices.ContainsFunc(w.hosts, func(o *host) bool { return o != asker && o.repliesFor(owner) && linked(asker, o) })
-	if !answered || w.routed {
+// isAddrInUse reports whether another machine replies when a host probes an owner's address.
+func (w *world) isAddrInUse(prober, owner *host) bool {
+	inUse := owner.stranger && linked(prober, owner) ||
+		slices.ContainsFunc(w.hosts, func(o *host) bool { return o != prober && o.repliesFor(owner) && linked(prober, o) })
+	if !inUse || w.routed {
 		return false
 	}
 	firstIsLost := w.chance(w.loss)
-	return !firstIsLost || !w.chance(w.loss) // it asks twice
+	return !firstIsLost || !w.chance(w.loss) // it probes twice
 }
 
 // announce tells the link that a host has an owner's address. Standbys that hear it yield.
@@ -288,13 +288,13 @@ func (w *world) recordContacts(h *host) {
 	}
 }
 
-// resolve is the gateway's neighbour cache, which asks again when an entry has been wrong for a while.
+// resolve is the gateway's neighbour cache, which resolves again when an entry has been wrong for a while.
 func (w *world) resolve(owner *host) {
-	answers := func(h *host) bool { return h.repliesFor(owner) && !h.isOffline() }
-	if owner.route != nobody && answers(w.hosts[owner.route]) {
+	replies := func(h *host) bool { return h.repliesFor(owner) && !h.isOffline() }
+	if owner.route != nobody && replies(w.hosts[owner.route]) {
 		owner.routeValid = w.now
 	} else if owner.route == nobody || w.now-owner.routeValid > 6*period {
-		owner.route = slices.IndexFunc(w.hosts, answers)
+		owner.route = slices.IndexFunc(w.hosts, replies)
 	}
 }
 
@@ -385,7 +385,8 @@ func (w *world) powerOff(h *host) {
 
 func (w *world) stopRouter(h *host) {
 	w.logf("%s's router stops", h.id)
-	if h.router = nil; !h.pinned {
+	h.router = nil
+	if !h.pinned {
 		h.kernel, h.served = kernel{}, h.served&h.frontendFlows
 	}
 }

@@ -43,9 +43,9 @@ func (l *listener) Accept() (net.Conn, error) {
 	l.open = append(l.open, c)
 	l.perClient[c.client]++
 	if len(l.open) > l.max {
-		last := l.pickVictim()
-		l.remove(last)
-		_ = last.Conn.Close() // its handler notices
+		victim := l.pickVictim()
+		l.remove(victim)
+		_ = victim.Conn.Close() // its handler notices
 	}
 	return c, nil
 }
@@ -61,7 +61,8 @@ func (l *listener) remove(c *conn) {
 		return
 	}
 	l.open = slices.Delete(l.open, i, i+1)
-	if l.perClient[c.client]--; l.perClient[c.client] == 0 {
+	l.perClient[c.client]--
+	if l.perClient[c.client] == 0 {
 		delete(l.perClient, c.client)
 	}
 }

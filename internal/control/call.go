@@ -17,7 +17,7 @@ import (
 	"strings"
 )
 
-// A Target is a host to ask: its address, and the ID that it must have.
+// A Target is a host to call: its address, and the ID that it must have.
 type Target struct {
 	ID   string
 	Addr netip.AddrPort
@@ -25,7 +25,7 @@ type Target struct {
 	AnyID bool
 }
 
-// expectID returns the ID that the other side of a connection must prove to have.
+// expectID returns the ID that the other side of a connection must have.
 func (t Target) expectID(cs tls.ConnectionState) string {
 	if t.AnyID {
 		return claimedID(cs)
@@ -33,16 +33,15 @@ func (t Target) expectID(cs tls.ConnectionState) string {
 	return t.ID
 }
 
-// Call sends a question to a peer's Handler, by POST, and waits for the answer, for at most
-// 10 seconds. Both are encoded as JSON. answer is a pointer, or nil if only success
+// Call sends a request to a peer's Handler, by POST, and waits for the response, for at most
+// 10 seconds. Both are encoded as JSON. response is a pointer, or nil if only success
 // matters. The text that a handler passes to http.Error is in the returned error.
 //
-// A question may arrive twice, if a kept connection turns out to be dead. So it must do no
-// harm to ask twice.
+// A request may arrive twice, if a reused connection turns out to be dead. So calls must be idempotent.
 func (c *Channel) Call(ctx context.Context, to Target, path string, request, response any) error {
 	body, err := json.Marshal(request)
 	if err != nil {
-		return fmt.Errorf("control: the question %s for host %s: %w", path, to.ID, err)
+		return fmt.Errorf("control: the request %s for host %s: %w", path, to.ID, err)
 	}
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -62,7 +61,7 @@ func (c *Channel) Call(ctx context.Context, to Target, path string, request, res
 	return fmt.Errorf("control: host %s at %s: %w", cmp.Or(to.ID, "of unknown ID"), to.Addr, err)
 }
 
-// CloseIdleConnections makes the next questions use new connections. Call it after a peer was silent: old
+// CloseIdleConnections makes the next calls use new connections. Call it after a peer was silent: old
 // connections may be dead without showing it.
 func (c *Channel) CloseIdleConnections() {
 	if k := c.keys.Load(); k.client != nil {
@@ -70,7 +69,7 @@ func (c *Channel) CloseIdleConnections() {
 	}
 }
 
-// exchange returns the peer's answer.
+// exchange sends a request, and returns the status and body of the response.
 func (c *Channel) exchange(ctx context.Context, to Target, path string, body []byte) (status int, payload []byte, err error) {
 	k := c.keys.Load()
 	if k.client == nil {
@@ -88,7 +87,7 @@ func (c *Channel) exchange(ctx context.Context, to Target, path string, body []b
 	defer res.Body.Close()
 	payload, err = io.ReadAll(io.LimitReader(res.Body, maxBody+1))
 	if len(payload) > maxBody {
-		err = fmt.Errorf("%s: the answer has more than %d bytes", path, maxBody)
+		err = fmt.Errorf("%s: the response has more than %d bytes", path, maxBody)
 	}
 	return res.StatusCode, payload, err
 }
@@ -97,9 +96,8 @@ func (c *Channel) exchange(ctx context.Context, to Target, path string, body []b
 // each connection is opened for the request's peer, and the attempt ends with the request.
 type connectKey struct{}
 
-// send returns the start of the peer's answer. It asks again as long as kept connections
-// turn out to be dead. The HTTP transport would do so, too, but not after part of a long
-// question has been written.
+// send returns the start of the peer's response. It repeats the request as long as reused connections
+// turn out to be dead. The HTTP transport would do so, too, but not after part of a long request has been written.
 func (c *Channel) send(ctx context.Context, k *keys, to Target, path string, body []byte) (*http.Response, error) {
 	reused := false
 	callCtx := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(i httptrace.GotConnInfo) { reused = i.Reused }})

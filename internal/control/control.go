@@ -1,12 +1,11 @@
-// Package control lets the hosts of a cluster ask each other what does not fit into a
-// datagram. Each host has one TCP port, which uses TLS 1.3, and JSON over HTTP/1.1.
+// Package control is the RPC channel between the hosts of a cluster, for what does not fit into a datagram. Each
+// host has one TCP port, which uses TLS 1.3, and JSON over HTTP/1.1.
 //
-// Each host proves its identity with its own private key, which is computed from the
-// cluster's key and the host's ID. Both sides check it, and the caller also checks for the
-// ID that it expects. If all hosts had one identity, a stranger could relay a connection to
-// another member and pretend to be the host that was asked. Without a cluster's key anybody
-// can compute the private keys of all hosts, and the identity proves nothing: then only
-// Config.Known decides whom this host answers.
+// Each host authenticates with its own private key, which is derived from the cluster's key and the host's ID.
+// Both sides check it, and the caller also checks for the ID that it expects. If all hosts had one identity, a
+// stranger could relay a connection to another member and pretend to be the host that was called. Without a
+// cluster's key anybody can compute the private keys of all hosts, and authentication is worthless: then only
+// Config.Known decides who may call.
 package control
 
 import (
@@ -33,7 +32,7 @@ import (
 type Config struct {
 	// ID is this host's ID.
 	ID string
-	// Keys are the cluster's keys: the host proves its identity with the first, and accepts
+	// Keys are the cluster's keys: the host authenticates with the first, and accepts
 	// peers that use any. See the package documentation for the meaning of nil.
 	Keys *loadinfo.Keyring
 	// Listener accepts peers' connections. The channel owns it once New has returned
@@ -44,10 +43,9 @@ type Config struct {
 	// Known reports whether a peer may connect from the address. It is called for each
 	// connection, before a byte is read, and must not block.
 	Known func(netip.Addr) bool
-	// Handler answers questions. After 10 seconds their context is done. From returns who
-	// asks. Bodies have at most 8 MiB. The same question may come twice. If an address
-	// keeps this host busy for more than a tenth of the time, or for more than a second at
-	// once, its next answers are delayed, but not those of others.
+	// Handler handles calls. After 10 seconds their context is done. [CallerID] returns who calls. Bodies have at
+	// most 8 MiB. The same call may come twice. If an address keeps this host busy for more than a tenth of the
+	// time, or for more than a second at once, its next calls are delayed, but not those of others.
 	Handler http.Handler
 	// Log gets messages about handlers that panic and, at debug level, about failed
 	// connections. Default slog.Default().
@@ -55,26 +53,25 @@ type Config struct {
 }
 
 const (
-	// handshakeTimeout limits the time for the other side to prove its identity, and then the
-	// time for a question's header.
+	// handshakeTimeout limits the time for the other side to authenticate, and then the time for a request's header.
 	handshakeTimeout = time.Second
-	// callTimeout limits the time for a question and its answer.
+	// callTimeout limits the time for a request and its response.
 	callTimeout = 10 * time.Second
-	// idleTimeout is how long the asked host keeps a connection without questions. The caller
-	// closes it earlier, so that questions seldom arrive just as it ends.
+	// idleTimeout is how long the called host keeps an idle connection. The caller closes it earlier, so that
+	// requests seldom arrive just as it ends.
 	idleTimeout = time.Minute
 	// maxHeader and maxBody are in bytes. A body has room for a list of tens of thousands of
 	// connections.
 	maxHeader = 4 << 10
 	maxBody   = 8 << 20
 	// maxConns limits the connections from one host to another, in each direction. With
-	// two, short questions can be asked while a long one is being answered.
+	// two, short calls can pass a long one.
 	maxConns = 2
 	// maxInbound limits the connections from all hosts to this one.
 	maxInbound = 1024
 )
 
-// A Channel asks and answers for one host. Several goroutines may call its methods at once.
+// A Channel makes and handles the calls of one host. Several goroutines may call its methods at once.
 type Channel struct {
 	cfg        Config
 	keys       atomic.Pointer[keys] // empty after Run has returned
@@ -86,7 +83,7 @@ type Channel struct {
 	inbound map[netip.Addr][]*inboundConn
 }
 
-// New returns a Channel that can ask. It answers while Run runs.
+// New returns a Channel that can make calls. It handles those of peers while Run runs.
 func New(cfg Config) (*Channel, error) {
 	if cfg.Dial == nil {
 		cfg.Dial = func(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
@@ -104,7 +101,7 @@ func New(cfg Config) (*Channel, error) {
 	case cfg.Known == nil:
 		return nil, errors.New("control: Config.Known is nil: say from which addresses peers call")
 	case cfg.Handler == nil:
-		return nil, errors.New("control: Config.Handler is nil: give it one that answers questions")
+		return nil, errors.New("control: Config.Handler is nil: give it one that handles calls")
 	}
 	k, err := newKeys(cfg.ID, cfg.Keys)
 	if err != nil {
@@ -115,9 +112,9 @@ func New(cfg Config) (*Channel, error) {
 	return c, nil
 }
 
-// Run answers peers until ctx is done, which is not an error, or the listener fails. Then
+// Run handles peers' calls until ctx is done, which is not an error, or the listener fails. Then
 // it closes the listener and all connections, and waits for handlers, whose contexts are
-// done. After that Ask fails. Run can be called once.
+// done. After that Call fails. Run can be called once.
 func (c *Channel) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	server := c.newServer(ctx)
@@ -129,7 +126,7 @@ func (c *Channel) Run(ctx context.Context) error {
 	if errors.Is(err, http.ErrServerClosed) {
 		return nil
 	}
-	return fmt.Errorf("control: answering at %s: %w", c.cfg.Listener.Addr(), err)
+	return fmt.Errorf("control: serving at %s: %w", c.cfg.Listener.Addr(), err)
 }
 
 func (c *Channel) newServer(ctx context.Context) *http.Server {
@@ -171,14 +168,14 @@ func (c *Channel) handleCall(w http.ResponseWriter, r *http.Request) {
 	r.Body = io.NopCloser(bytes.NewReader(request))
 	from := addrOf(r.RemoteAddr)
 	if c.limiter.wait(ctx, from) != nil {
-		http.Error(w, "this address asks too many questions", http.StatusTooManyRequests)
+		http.Error(w, "this address makes too many calls", http.StatusTooManyRequests)
 		return
 	}
 	c.limiter.charge(from, callCost)
 	c.limiter.charge(from, c.measureCPU(func() { c.cfg.Handler.ServeHTTP(w, r.WithContext(ctx)) }))
 }
 
-// CallerID returns the ID of the host that asks, which has been proved, or "" for a request
+// CallerID returns the verified ID of the host that calls, or "" for a request
 // that did not come through a Channel.
 func CallerID(r *http.Request) string {
 	if r.TLS == nil || len(r.TLS.PeerCertificates) == 0 {
@@ -187,10 +184,9 @@ func CallerID(r *http.Request) string {
 	return claimedID(*r.TLS)
 }
 
-// SetKeys changes the cluster's keys. Connections with the old keys are closed; if a
-// question is in progress, after its answer. To change a key, follow the steps in
-// loadinfo.Keyring: hosts that are one step apart understand each other. After an error, or
-// after Run has returned, nothing changes.
+// SetKeys changes the cluster's keys. Connections with the old keys are closed; if a call is in progress, after
+// its response. To change a key, follow the steps in loadinfo.Keyring: hosts that are one step apart understand
+// each other. After an error, or after Run has returned, nothing changes.
 func (c *Channel) SetKeys(ring *loadinfo.Keyring) error {
 	k, err := newKeys(c.cfg.ID, ring)
 	if err == nil {

@@ -30,14 +30,14 @@ func TestCall(t *testing.T) {
 			require.Equal(t, []any{"a", "/greet", "hello"}, response)
 		}
 		require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/greet", nil, nil))
-		require.Equal(t, 1, n.countDials(), "the connection is kept")
+		require.Equal(t, 1, n.countDials(), "the connection is reused")
 		<-time.After(2 * idleTimeout)
 		require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/greet", nil, nil))
 		require.Equal(t, 2, n.countDials(), "but not for long")
 	})
 }
 
-// Uses the kernel's TCP. A peer answers, also right after a restart. While it is down,
+// Uses the kernel's TCP. A peer responds, also right after a restart. While it is down,
 // connections are refused.
 func TestTCP(t *testing.T) {
 	start := func(id, at string) (*Channel, Target, func()) {
@@ -97,7 +97,7 @@ func TestHandlerErrors(t *testing.T) {
 			{"/explain", nil, "control: host b at 203.0.113.2:6081: /explain: no such service: www"},
 			{"/panic", nil, "control: host b at 203.0.113.2:6081: /panic: the handler panicked: see the log of that host"},
 			{"/slow", nil, "control: host b at 203.0.113.2:6081: context deadline exceeded"},
-			{"/long", nil, "control: host b at 203.0.113.2:6081: /long: the answer has more than 8388608 bytes"},
+			{"/long", nil, "control: host b at 203.0.113.2:6081: /long: the response has more than 8388608 bytes"},
 			{"/text", nil, "control: host b at 203.0.113.2:6081: invalid character 'h' looking for beginning of value"},
 			{"/read", strings.Repeat("x", maxBody+1-len(`""`)), "control: host b at 203.0.113.2:6081: /read: http: request body too large"},
 		} {
@@ -156,7 +156,7 @@ func TestPeerThatDoesNotRespond(t *testing.T) {
 	}{
 		{"nobody listens", func(*testing.T, *network) {}, "connection refused", 0},
 		{"nobody accepts", func(_ *testing.T, n *network) { n.listen(2) }, "it accepts connections, but: context deadline exceeded", handshakeTimeout},
-		{"another host", func(t *testing.T, n *network) { run(t, n.config("c", 2, ring(t, 1))) }, `says it is "c" and does not prove to be "b"`, handshakeTimeout},
+		{"another host", func(t *testing.T, n *network) { run(t, n.config("c", 2, ring(t, 1))) }, `says it is "c" and cannot be verified as "b"`, handshakeTimeout},
 		{"a black hole", func(_ *testing.T, n *network) { n.lost[addr(2)] = true }, "context deadline exceeded", 10 * time.Second},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -202,7 +202,7 @@ func TestListenerFails(t *testing.T) {
 	c, err := New(cfg)
 	require.NoError(t, err)
 	require.NoError(t, cfg.Listener.Close())
-	require.ErrorContains(t, c.Run(t.Context()), "control: answering at 203.0.113.1:6081: ")
+	require.ErrorContains(t, c.Run(t.Context()), "control: serving at 203.0.113.1:6081: ")
 }
 
 // Idle connections keep no member out, wherever they come from, and no host has more than
@@ -226,13 +226,13 @@ func TestSilentConnections(t *testing.T) {
 				<-time.After(handshakeTimeout)
 				synctest.Wait()
 				require.Equal(t, 1, b.countInbound()[addr(1).Addr()])
-				require.Zero(t, b.countInbound()[addr(3).Addr()], "only who has asked is still there")
+				require.Zero(t, b.countInbound()[addr(3).Addr()], "only who has called is still there")
 			})
 		})
 	}
 }
 
-// If a host is asked more than it can handle at once, callers wait, and all get answers.
+// If a host gets more calls than it can handle at once, callers wait, and all get responses.
 func TestManyCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()

@@ -8,7 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Only work counts, not the time spent waiting for an answer.
+// Only work counts, not the time spent waiting for a response.
 func TestMeasureCPU(t *testing.T) {
 	work := func() {
 		for began := threadTime(); threadTime()-began < 2*time.Millisecond; {

@@ -17,7 +17,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// keys are what a host uses to prove its identity and to check others, until the cluster's
+// keys are what a host uses to authenticate itself and to verify others, until the cluster's
 // keys change. They also include the connections that it has made with them.
 type keys struct {
 	secrets [][]byte // one from each of the cluster's keys, in their order
@@ -72,7 +72,7 @@ func (k *keys) tlsConfig(expected func(tls.ConnectionState) string) *tls.Config 
 		ClientAuth:             tls.RequireAnyClientCert,
 		InsecureSkipVerify:     true, // VerifyConnection does
 		VerifyConnection:       func(cs tls.ConnectionState) error { return k.verify(cs, expected(cs)) },
-		SessionTicketsDisabled: true, // each connection proves its identity again
+		SessionTicketsDisabled: true, // each connection is authenticated again
 	}
 }
 
@@ -86,6 +86,6 @@ func (k *keys) verify(cs tls.ConnectionState, id string) error {
 			return nil
 		}
 	}
-	return fmt.Errorf("the host there says it is %q and does not prove to be %q: is it another host, or are the cluster's keys different?",
+	return fmt.Errorf("the host there says it is %q and cannot be verified as %q: is it another host, or are the cluster's keys different?",
 		claimedID(cs), id)
 }

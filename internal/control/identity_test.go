@@ -26,8 +26,8 @@ func TestRelay(t *testing.T) {
 		to   int
 		want string
 	}{
-		{"to another member", 3, `says it is "c" and does not prove to be "b"`},
-		{"back to the caller", 1, `says it is "a" and does not prove to be "b"`},
+		{"to another member", 3, `says it is "c" and cannot be verified as "b"`},
+		{"back to the caller", 1, `says it is "a" and cannot be verified as "b"`},
 		{"to the host that is meant, as any network does", 4, ""},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -50,7 +50,7 @@ func TestRelay(t *testing.T) {
 					return
 				}
 				require.ErrorContains(t, err, tt.want)
-				require.Zero(t, calls.Load(), "the question stays with the caller")
+				require.Zero(t, calls.Load(), "the request stays with the caller")
 			})
 		})
 	}
@@ -63,8 +63,8 @@ func TestAnyIDStillNeedsTheKey(t *testing.T) {
 		run(t, n.config("b", 2, ring(t, 1)))
 		run(t, n.config("stranger", 3, ring(t, 2)))
 		require.NoError(t, a.Call(t.Context(), Target{Addr: addr(2), AnyID: true}, "/", nil, nil))
-		require.ErrorContains(t, a.Call(t.Context(), Target{Addr: addr(2)}, "/", nil, nil), "does not prove")
-		require.ErrorContains(t, a.Call(t.Context(), Target{Addr: addr(3), AnyID: true}, "/", nil, nil), "does not prove")
+		require.ErrorContains(t, a.Call(t.Context(), Target{Addr: addr(2)}, "/", nil, nil), "cannot be verified")
+		require.ErrorContains(t, a.Call(t.Context(), Target{Addr: addr(3), AnyID: true}, "/", nil, nil), "cannot be verified")
 	})
 }
 
@@ -117,7 +117,7 @@ func TestRotation(t *testing.T) {
 		steps := []*loadinfo.Keyring{ring(t, 1), ring(t, 1, 2), ring(t, 2, 1), ring(t, 2)}
 		a, _ := run(t, n.config("a", 1, steps[0]))
 		b, _ := run(t, n.config("b", 2, steps[0]))
-		ask := func() {
+		callBoth := func() {
 			t.Helper()
 			before := n.countDials()
 			for range 2 {
@@ -126,25 +126,25 @@ func TestRotation(t *testing.T) {
 			}
 			require.Equal(t, 2, n.countDials()-before, "connections under the former keys have ended")
 		}
-		ask()
+		callBoth()
 		for _, step := range steps[1:] {
 			require.NoError(t, a.SetKeys(step))
 			synctest.Wait()
-			require.Zero(t, a.countInbound()[addr(2).Addr()], "not one more question is answered under the former keys")
+			require.Zero(t, a.countInbound()[addr(2).Addr()], "not one more call is handled under the former keys")
 			require.Zero(t, b.countInbound()[addr(1).Addr()])
-			ask()
+			callBoth()
 			require.NoError(t, b.SetKeys(step))
-			ask()
+			callBoth()
 		}
 		require.NoError(t, a.SetKeys(steps[0]))
 		require.Error(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil), "the first key is worth nothing any more")
 	})
 }
 
-// If the keys change while a question is in progress, it is answered, and then its
+// If the keys change while a call is in progress, it completes, and then its
 // connection is closed, whichever side's keys change.
 func TestRotationMeanwhile(t *testing.T) {
-	for _, side := range []string{"caller", "asked"} {
+	for _, side := range []string{"caller", "callee"} {
 		t.Run(side, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork()
@@ -157,7 +157,7 @@ func TestRotationMeanwhile(t *testing.T) {
 					}
 					echo(w, r)
 				})
-				hosts["asked"], _ = run(t, cfg)
+				hosts["callee"], _ = run(t, cfg)
 				require.NoError(t, hosts["caller"].Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/rotate", nil, nil))
 				require.NoError(t, hosts["caller"].Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
 				require.Equal(t, 2, n.countDials())
@@ -166,7 +166,7 @@ func TestRotationMeanwhile(t *testing.T) {
 	}
 }
 
-// SetKeys cannot close the connection of a question that has only just chosen its keys.
+// SetKeys cannot close the connection of a call that has only just chosen its keys.
 func TestCallClosesItsOutdatedConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()

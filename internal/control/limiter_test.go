@@ -14,7 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A caller asks without pause, and each answer takes a tenth of a second of work. After an
+// A host calls without pause, and each call takes a tenth of a second of work. After an
 // initial second it gets a tenth of the time, and others do not wait.
 func TestBusyCaller(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -52,7 +52,7 @@ func TestBusyCaller(t *testing.T) {
 	})
 }
 
-// Handshakes count as work, even without questions.
+// Handshakes count as work, even without calls.
 func TestBusyHandshakes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b, err := New(newNetwork().config("b", 2, nil))

@@ -24,7 +24,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 type network struct {
 	mu    sync.Mutex
 	at    map[netip.AddrPort]*listener
-	lost  map[netip.AddrPort]bool // addresses where nothing answers, not even a refusal
+	lost  map[netip.AddrPort]bool // addresses where nothing replies, not even a refusal
 	dials int
 }
 
@@ -119,7 +119,7 @@ func (n *network) config(id string, i int, ring *loadinfo.Keyring) Config {
 	}
 }
 
-// echo answers with the name of the caller and its question.
+// echo responds with the caller's ID, the path and the request.
 func echo(w http.ResponseWriter, r *http.Request) {
 	var request any
 	if err := json.NewDecoder(r.Body).Decode(&request); err != nil {
@@ -176,10 +176,10 @@ func (n *network) relay(t *testing.T, i int, to netip.AddrPort) {
 				_ = in.Close()
 				continue
 			}
-			for _, way := range [][2]net.Conn{{in, out}, {out, in}} {
+			for _, ends := range [][2]net.Conn{{in, out}, {out, in}} {
 				go func() {
-					_, _ = io.Copy(way[0], way[1])
-					_ = way[0].Close()
+					_, _ = io.Copy(ends[0], ends[1])
+					_ = ends[0].Close()
 				}()
 			}
 		}

@@ -5,7 +5,7 @@ import "slices"
 // excludeBackups excludes all backup hosts while a primary one is eligible, and otherwise all but the first that is.
 // That is what HAProxy's backup and keepalived's sorry_server do.
 //
-// It comes before ejections, which compare servers that should be alike. A backup may only show an apology.
+// It comes before ejections, which compare servers that should be alike. A backup may only serve an error page.
 func excludeBackups(hosts []Host, verdicts []Verdict) {
 	if slices.ContainsFunc(hosts, func(h Host) bool { return h.Local && h.Joining }) { // it may not have heard of the others yet
 		for i := range hosts {

@@ -37,10 +37,10 @@ func TestBackups(t *testing.T) {
 }
 
 func TestStrictHostsAreNoFallbackWhileUnhealthy(t *testing.T) {
-	for checks, barred := range map[string]string{"pf": ".x", "ff": "xx", "tp": "x.", "tt": "xx", "ll": "..", "df": ".x"} {
+	for checks, noFallback := range map[string]string{"pf": ".x", "ff": "xx", "tp": "x.", "tt": "xx", "ll": "..", "df": ".x"} {
 		hosts := hostsWithChecks(checks)
 		require.NotContains(t, marks(Evaluate(hosts, true), func(v *Verdict) bool { return v.NoFallback }), "x", checks)
 		hosts[0].Strict, hosts[1].Strict = true, true
-		require.Equal(t, barred, marks(Evaluate(hosts, true), func(v *Verdict) bool { return v.NoFallback && v.Failing }), checks)
+		require.Equal(t, noFallback, marks(Evaluate(hosts, true), func(v *Verdict) bool { return v.NoFallback && v.Failing }), checks)
 	}
 }

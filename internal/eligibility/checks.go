@@ -9,17 +9,17 @@ const (
 	CheckSlow                  // the last one timed out, but not yet enough of them in a row
 	CheckTimesOut              // several in a row have timed out
 	CheckPending               // there is no result yet
-	CheckFails                 // it was refused, or answered with an error
+	CheckFails                 // it was refused, or got an error
 )
 
-// excludeTimeouts excludes the hosts whose checks time out, unless most do, which it reports.
+// excludeTimeouts excludes the hosts whose checks time out. If most do, it excludes none and returns true.
 //
 // A check waits in the same queue as the clients. If all servers are busy, each exclusion adds to the load of the
 // others, until the last one gets it all. So, as with Envoy's panic threshold, timeouts count only while at
-// least half of the candidates answer in time. Those that lag are not among them: by the time they are
+// least half of the candidates pass in time. Slow ones are not among them: by the time they are
 // excluded too, their queues would be seconds long.
 //
-// A host whose own server answers in time believes all timeouts. The others may hang, and its own clients
+// A host whose own server passes in time honours all timeouts. The others may hang, and its own clients
 // are no more than it would have without a cluster.
 func excludeTimeouts(hosts []Host, verdicts []Verdict) (allBusy bool) {
 	candidates, prompt, promptHere := 0, 0, false

@@ -3,7 +3,7 @@
 // The node gathers what it knows about each [Host], and [Evaluate] returns a [Verdict] for each. The package
 // has no I/O, goroutine or clock, so its rules can be tested as tables.
 //
-// A new kind of evidence needs a field in Host or Path, a [Reason] with its words, and a case in
+// A new kind of evidence needs a field in Host or Path, a [Reason] with its description, and a case in
 // Host.healthCause or Path.cause.
 package eligibility
 
@@ -20,7 +20,7 @@ type Host struct {
 	Local bool
 	// Weight is the host's capacity for the service.
 	Weight uint16
-	// Joining, Draining and Stale are its state, as the board of reports has it.
+	// Joining, Draining and Stale are its state, according to the load table.
 	Joining, Draining, Stale bool
 	// Unreachable says that it responds to no ping either, and Age is that of its last report.
 	Unreachable bool
@@ -40,11 +40,11 @@ type Host struct {
 	TableFull bool
 	// NoAddrs says that a peer has none of its addresses for the service.
 	NoAddrs bool
-	// Paths has one entry for each frontend at which this host is dialled. This host has none.
+	// Paths has one entry for each of this host's frontends. It is empty for this host.
 	Paths []Path
 }
 
-// A Path is what is known about the way to a peer, for connections that are dialled at one frontend.
+// A Path is what is known about the path to a peer, for the connections of one frontend.
 type Path struct {
 	Frontend netip.Addr
 	// NoCounterpart says that the peer has no address that corresponds to Frontend.
@@ -52,7 +52,7 @@ type Path struct {
 	// Probe is the result of probing the path, and Problem says in words what the probes have found.
 	Probe   Probe
 	Problem string
-	// Ejected says that real clients were not answered; see [Handshakes].
+	// Ejected says that real clients got no SYN-ACK; see [Handshakes].
 	Ejected bool
 }
 
@@ -77,7 +77,7 @@ type Verdict struct {
 	Unserved []Unserved
 	// Failing says that it cannot serve the UDP flows that it has either, so they should move.
 	Failing bool
-	// NoFallback says that it is not even the last resort, which the dialled host otherwise is.
+	// NoFallback says that it is not even the last resort, which the entry host otherwise is.
 	NoFallback bool
 	// MinConns is the least number of connections that policies should see at the host.
 	MinConns uint32
@@ -104,14 +104,15 @@ func Evaluate(hosts []Host, udp bool) []Verdict {
 		excludeOutliers(hosts, verdicts)
 	}
 	setMinConns(hosts, verdicts)
-	alternative := slices.ContainsFunc(verdicts, func(v Verdict) bool { return v.Eligible() })
+	hasAlternative := slices.ContainsFunc(verdicts, func(v Verdict) bool { return v.Eligible() })
 	for i := range hosts {
-		// Nothing tells a UDP client that its server is gone. Silence is no proof of that: a router may be
+		// Nothing tells a UDP client that its server is gone. Missing reports do not show that: a router may be
 		// restarting while its server works. With no alternative, this host keeps its flows.
 		h, v := &hosts[i], &verdicts[i]
 		serverGone := h.Check == CheckFails || h.Check == CheckTimesOut && !v.Eligible()
 		v.NoFallback = h.Strict && serverGone
-		if udp && (serverGone || v.Reason == NoReplies) && (alternative || !h.Local || v.NoFallback) {
+		mayMove := hasAlternative || !h.Local || v.NoFallback
+		if udp && mayMove && (serverGone || v.Reason == NoReplies) {
 			v.Failing = true
 		}
 	}
@@ -135,10 +136,10 @@ func (h *Host) evaluate() Verdict {
 	return v
 }
 
-// exclude keeps new connections away from an unfit host. An earlier cause stays.
+// exclude keeps new connections away from a host. An earlier cause stays.
 func (v *Verdict) exclude(c Cause) { v.Cause, v.Excluded = cmp.Or(v.Cause, c), true }
 
-// stateCause returns why the host is no candidate, however well its server is.
+// stateCause returns why the host is no candidate, however healthy its server is.
 func (h *Host) stateCause() Cause {
 	switch {
 	case h.Draining:
@@ -151,7 +152,7 @@ func (h *Host) stateCause() Cause {
 	return Cause{}
 }
 
-// healthCause returns why the host cannot serve, wherever a connection is dialled.
+// healthCause returns why the host cannot serve, whatever the frontend.
 func (h *Host) healthCause() Cause {
 	switch {
 	case h.Joining:

@@ -9,34 +9,35 @@ import (
 )
 
 // Probes come from a host and pass no gateway, so they may get through where clients do not. Real handshakes
-// decide: each that needed help is a strike against its path, and any that needed none clears them.
+// decide: each that needed a relay or a redispatch counts as a failure of its path, and any that needed neither
+// resets the count.
 
 const (
 	// A verdict needs minFailures, over at least minFailureSpan. A short outage makes many clients repeat their
 	// SYNs, but all at once.
 	minFailures    = 4
 	minFailureSpan = 500 * time.Millisecond
-	// failureTTL is how long strikes count if no more follow.
+	// failureTTL is how long failures count if no more follow.
 	failureTTL = 10 * time.Minute
 	// A peer's replies are relayed for baseRelayTime, and twice as long after each further verdict. Only clients can
 	// find out that they are no longer dropped, and those wait a second if they still are.
 	baseRelayTime, maxRelayTime = 10 * time.Minute, 24 * time.Hour
 )
 
-// A PathKey names the path to a host for the connections of a service that are dialled at a frontend.
+// A PathKey names the path to a host for the connections of one service and frontend.
 type PathKey struct {
 	Host, Service string
 	Frontend      netip.Addr
 }
 
-// Handshakes judges paths and peers by the handshakes that needed help. The zero value knows of none.
+// Handshakes evaluates paths and peers by the handshakes that needed help. The zero value knows of none.
 type Handshakes struct {
 	paths  map[PathKey]*pathRecord
 	relays map[string]relay // by host
 }
 
 type pathRecord struct {
-	completed             uint32 // the path's count, which has not changed since the first strike
+	completed             uint32 // the path's count, which has not changed since the first failure
 	relayed, redispatched failureCount
 	ejected               bool
 	last                  time.Time
@@ -47,9 +48,10 @@ type failureCount struct {
 	first time.Time
 }
 
-// add counts a strike, and reports whether there are enough.
+// add counts a failure, and reports whether there are enough.
 func (s *failureCount) add(now time.Time) bool {
-	if s.n++; s.n == 1 {
+	s.n++
+	if s.n == 1 {
 		s.first = now
 	}
 	return s.n >= minFailures && now.Sub(s.first) >= minFailureSpan
@@ -122,10 +124,10 @@ func (h *Handshakes) Sweep(completed func(PathKey) (n uint32, isPeer bool), now 
 	return reinstated
 }
 
-// IsEjected reports whether a host has left clients unanswered on a path, and has served none since.
+// IsEjected reports whether a host has failed to reply to clients on a path, and has served none since.
 func (h *Handshakes) IsEjected(key PathKey) bool { return h.paths[key] != nil && h.paths[key].ejected }
 
-// NeedsRelay reports whether a host's replies reach clients only through the host that they dialled.
+// NeedsRelay reports whether a host's replies reach clients only through the entry host.
 func (h *Handshakes) NeedsRelay(host string, now time.Time) bool {
 	return now.Before(h.relays[host].until)
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// A pathTest feeds one path's handshakes to a judge.
+// A pathTest feeds one path's handshakes to Handshakes.
 type pathTest struct {
 	Handshakes
 	now       time.Time

@@ -10,11 +10,11 @@ import (
 
 // A server that fails at once has the fewest connections, and would attract all new ones. Whoever sees its
 // replies watches it: its own host or, for a NAT backend, each entry host. A host reports its verdict on its own
-// server, so all peers heed it at once.
+// server, so all peers act on it at once.
 //
 // Nothing here knows a protocol, so a server is only ever compared with the others. Clients can make any server
 // look bad. So an ejection is also an experiment: the server's clients go to the others, and if those then look
-// the same, it is acquitted.
+// the same, it was a false alarm.
 
 const (
 	// A server is judged by its last minWindowConns connections, and by all of the last minWindowSpan, so that a burst
@@ -30,18 +30,18 @@ const (
 	durationRatio = 10
 	// maxDuration caps the durations that are compared, since the ends of long connections may be missed.
 	maxDuration = 8 * time.Second
-	// minClientWait is how long a client must have waited before the lack of an answer is the server's fault.
+	// minClientWait is how long a client must have waited before the lack of a reply is the server's fault.
 	minClientWait = 250 * time.Millisecond
-	// A server's Figures are those of its last statsSamples connections within maxWindow, and need minStatsSamples.
+	// A server's Stats are those of its last statsSamples connections within maxWindow, and need minStatsSamples.
 	statsSamples, minStatsSamples = 16, 3
 	// The first ejection lasts baseEjectionTime, and each further one four times as long, up to maxEjectionTime.
 	baseEjectionTime = 2 * time.Second
 	maxEjectionTime  = 30 * time.Second
 	// suppressTime is how long a server is not suspected of the same again.
 	suppressTime = 30 * time.Second
-	// maxSamples bounds the samples that a Watch keeps.
+	// maxSamples bounds the samples that an OutlierDetector keeps.
 	maxSamples = 256
-	// A UDP request counts as unanswered after replyTimeout, if the server has sent nothing to anybody for quietTime.
+	// A UDP request counts as failed after replyTimeout, if the server has sent nothing to anybody for quietTime.
 	replyTimeout, quietTime = time.Second, 10 * time.Second
 )
 
@@ -52,7 +52,7 @@ type Ejection uint8
 const (
 	NotEjected       Ejection = iota
 	EjectedFirstTime          // for the first time: its clients may be at fault
-	EjectedNoReplies          // again, because it does not answer
+	EjectedNoReplies          // again, because it does not reply
 	EjectedTooQuick           // again, because it ends connections far sooner than the others
 )
 
@@ -60,11 +60,11 @@ const (
 type Stats struct {
 	// Duration is a duration that three quarters of them reach.
 	Duration time.Duration
-	// Bytes is the median length of their answers; 0 if a quarter get none.
+	// Bytes is the median length of their replies; 0 if a quarter get none.
 	Bytes uint32
 }
 
-// A OutlierDetector judges one server of one service. The zero Watch is ready.
+// An OutlierDetector decides whether one server of one service is ejected. The zero value is ready.
 type OutlierDetector struct {
 	samples []timedSample // the latest samples, oldest first
 	lastAdd time.Time     // of the last Add
@@ -87,48 +87,48 @@ type timedSample struct {
 	after, before time.Time
 }
 
-// isAborted reports whether the client left before it could expect an answer, as probes and port checks do.
+// isAborted reports whether the client left before it could expect a reply, as probes and port checks do.
 func (n *timedSample) isAborted() bool {
 	return n.Ended && n.Bytes == 0 && !n.ByServer && n.Duration < minClientWait
 }
 
 // Add adds the samples since the last call. Call it regularly, also without any.
-func (w *OutlierDetector) Add(samples []tracking.Sample, now time.Time) {
+func (d *OutlierDetector) Add(samples []tracking.Sample, now time.Time) {
 	for _, s := range samples {
-		w.samples = append(w.samples, timedSample{s, cmp.Or(w.lastAdd, now), now})
+		d.samples = append(d.samples, timedSample{s, cmp.Or(d.lastAdd, now), now})
 	}
-	w.lastAdd = now
-	w.samples = w.samples[max(len(w.samples)-maxSamples, 0):]
-	w.samples = slices.DeleteFunc(w.samples, func(n timedSample) bool { return now.Sub(n.before) > maxWindow })
+	d.lastAdd = now
+	d.samples = d.samples[max(len(d.samples)-maxSamples, 0):]
+	d.samples = slices.DeleteFunc(d.samples, func(n timedSample) bool { return now.Sub(n.before) > maxWindow })
 }
 
-// AddDatagrams is Add for a UDP service, whose firewall no handshake tests. Replies count as connections that were
-// answered, and requests as ones that were not, but only while the server is silent to all. So requests that deserve no
-// reply cannot make a server look bad that has real clients.
-func (w *OutlierDetector) AddDatagrams(samples []tracking.Sample, now time.Time) {
+// AddDatagrams is Add for a UDP service, whose firewall no handshake tests. Replies count as connections that
+// were served, and requests as ones that were not, but only while the server is silent to all. So requests that
+// deserve no reply cannot make a server look bad that has real clients.
+func (d *OutlierDetector) AddDatagrams(samples []tracking.Sample, now time.Time) {
 	var ends []tracking.Sample
 	for _, s := range samples {
 		if s.Ended {
-			w.pending, w.lastReply = nil, now
+			d.pending, d.lastReply = nil, now
 			ends = append(ends, tracking.Sample{Ended: true, Duration: replyTimeout, Bytes: 1})
-		} else if len(w.pending) < maxSamples {
-			w.pending = append(w.pending, timedSample{Sample: s, before: now})
+		} else if len(d.pending) < maxSamples {
+			d.pending = append(d.pending, timedSample{Sample: s, before: now})
 		}
 	}
-	for len(w.pending) > 0 && now.Sub(w.pending[0].before) >= replyTimeout && now.Sub(w.lastReply) >= quietTime {
-		ends = append(ends, tracking.Sample{Ended: true, Duration: replyTimeout, Redirected: w.pending[0].Redirected})
-		w.pending = w.pending[1:]
+	for len(d.pending) > 0 && now.Sub(d.pending[0].before) >= replyTimeout && now.Sub(d.lastReply) >= quietTime {
+		ends = append(ends, tracking.Sample{Ended: true, Duration: replyTimeout, Redirected: d.pending[0].Redirected})
+		d.pending = d.pending[1:]
 	}
-	w.Add(ends, now)
+	d.Add(ends, now)
 }
 
-// Ejection returns the verdict of the last Review.
-func (w *OutlierDetector) Ejection() Ejection { return w.ejection }
+// Ejection returns the verdict of the last Update.
+func (d *OutlierDetector) Ejection() Ejection { return d.ejection }
 
 // Stats returns what other servers are compared with.
-func (w *OutlierDetector) Stats() Stats {
+func (d *OutlierDetector) Stats() Stats {
 	var ends []tracking.Sample
-	for _, n := range slices.Backward(w.samples) {
+	for _, n := range slices.Backward(d.samples) {
 		if n.Ended && !n.isAborted() && len(ends) < statsSamples {
 			ends = append(ends, n.Sample)
 		}
@@ -137,7 +137,7 @@ func (w *OutlierDetector) Stats() Stats {
 		return Stats{}
 	}
 	// A server is suspected only of what is rare at the others. If they have both kinds of connections, it
-	// would now and then have a run of the worse kind by chance.
+	// would now and then have a series of the worse kind by chance.
 	f := Stats{Duration: quantile(ends, 4, durationOf)}
 	if quantile(ends, 4, bytesOf) > 0 {
 		ends = slices.DeleteFunc(ends, func(s tracking.Sample) bool { return s.Bytes == 0 })
@@ -162,43 +162,43 @@ func quantile[T any, V cmp.Ordered](list []T, parts int, of func(T) V) V {
 	return values[(len(values)-1)/parts]
 }
 
-// A window is a server's latest connections.
+// A window holds a server's latest connections.
 type window struct {
 	Stats                   // their medians
 	begun int               // some of these may still be open
-	ends  []tracking.Sample // none is meaningless
+	ends  []tracking.Sample // none is aborted
 }
 
-// latestWindow returns the shortest run that is long enough to judge by, if there is one.
-func (w *OutlierDetector) latestWindow(now time.Time) (r window, ok bool) {
+// latestWindow returns the shortest window that is long enough to judge by, if there is one.
+func (d *OutlierDetector) latestWindow(now time.Time) (w window, ok bool) {
 	redirected := 0
-	for i, n := range slices.Backward(w.samples) {
-		if !n.before.After(w.since) {
+	for i, n := range slices.Backward(d.samples) {
+		if !n.before.After(d.since) {
 			break
 		}
 		switch {
 		case !n.Ended:
-			r.begun++
-		case n.before.Add(-n.Duration).Before(w.since):
+			w.begun++
+		case n.before.Add(-n.Duration).Before(d.since):
 		case n.isAborted():
-			r.begun--
+			w.begun--
 		default:
-			r.ends = append(r.ends, n.Sample)
+			w.ends = append(w.ends, n.Sample)
 			if n.Redirected {
 				redirected++
 			}
 		}
-		firstOfItsTime := i == 0 || w.samples[i-1].before.Before(n.before)
-		if firstOfItsTime && len(r.ends) >= minWindowConns && now.Sub(n.after) >= minWindowSpan {
-			r.Stats = Stats{quantile(r.ends, 2, durationOf), quantile(r.ends, 2, bytesOf)}
-			return r, redirected >= minRedirected || now.Sub(n.before) <= maxLocalWindow
+		firstOfItsTime := i == 0 || d.samples[i-1].before.Before(n.before)
+		if firstOfItsTime && len(w.ends) >= minWindowConns && now.Sub(n.after) >= minWindowSpan {
+			w.Stats = Stats{quantile(w.ends, 2, durationOf), quantile(w.ends, 2, bytesOf)}
+			return w, redirected >= minRedirected || now.Sub(n.before) <= maxLocalWindow
 		}
 	}
-	return r, false
+	return w, false
 }
 
-func (r *window) count(is func(tracking.Sample) bool) (n int) {
-	for _, s := range r.ends {
+func (w *window) count(is func(tracking.Sample) bool) (n int) {
+	for _, s := range w.ends {
 		if is(s) {
 			n++
 		}
@@ -206,30 +206,30 @@ func (r *window) count(is func(tracking.Sample) bool) (n int) {
 	return n
 }
 
-// resembles reports whether a run is no worse than an earlier one.
-func (r *window) resembles(earlier *window) bool {
-	return (r.Bytes == 0) == (earlier.Bytes == 0) && r.Duration >= earlier.Duration/4
+// resembles reports whether a window is no worse than an earlier one.
+func (w *window) resembles(earlier *window) bool {
+	return (w.Bytes == 0) == (earlier.Bytes == 0) && w.Duration >= earlier.Duration/4
 }
 
-// compare compares a run with the other servers, and returns what is wrong with it, if anything. Connections that
+// compare compares a window with the other servers, and returns what is wrong with it, if anything. Connections that
 // are still open count in its favour.
-func (r *window) compare(others *baseline) Ejection {
-	all := max(r.begun, len(r.ends))
-	unanswered := r.count(func(s tracking.Sample) bool { return s.Bytes == 0 })
-	if unanswered == len(r.ends) && 4*unanswered >= 3*all {
-		// If no connection has ended at the others, they can only be compared with one that slams the door.
-		if others.Bytes > 0 || others.onlyOpenConns && r.Duration < minClientWait {
+func (w *window) compare(others *baseline) Ejection {
+	all := max(w.begun, len(w.ends))
+	withoutReply := w.count(func(s tracking.Sample) bool { return s.Bytes == 0 })
+	if withoutReply == len(w.ends) && 4*withoutReply >= 3*all {
+		// If no connection has ended at the others, they can only be compared with one that closes connections at once.
+		if others.Bytes > 0 || others.onlyOpenConns && w.Duration < minClientWait {
 			return EjectedNoReplies
 		}
 	}
-	// A server that gives the same answers is merely fast, and the others may be overloaded.
-	sameAnswers := max(r.Bytes, others.Bytes)-min(r.Bytes, others.Bytes) <= 2+others.Bytes/64
-	if others.Bytes == 0 || r.Bytes == 0 || sameAnswers || r.Duration*durationRatio > others.Duration {
+	// A server that gives the same replies is merely fast, and the others may be overloaded.
+	sameReplies := max(w.Bytes, others.Bytes)-min(w.Bytes, others.Bytes) <= 2+others.Bytes/64
+	if others.Bytes == 0 || w.Bytes == 0 || sameReplies || w.Duration*durationRatio > others.Duration {
 		return NotEjected
 	}
 	// Good connections are what a malicious client cannot take away, so very few of them clear a server.
-	usual := r.count(func(s tracking.Sample) bool { return s.Duration >= others.Duration })
-	quick := r.count(func(s tracking.Sample) bool { return s.Duration < others.Duration/2 })
+	usual := w.count(func(s tracking.Sample) bool { return s.Duration >= others.Duration })
+	quick := w.count(func(s tracking.Sample) bool { return s.Duration < others.Duration/2 })
 	if usual <= all/64 && 8*quick >= 7*all {
 		return EjectedTooQuick
 	}
@@ -239,10 +239,10 @@ func (r *window) compare(others *baseline) Ejection {
 // A baseline is what the other servers of a service are like.
 type baseline struct {
 	Stats              // the lower medians of theirs
-	onlyOpenConns bool // they have connections, but none has figures
+	onlyOpenConns bool // they have connections, but none has Stats
 }
 
-// baselineFor returns the reference for a host: all others that are known to be well.
+// baselineFor returns the baseline for a host: all others that are known to be healthy.
 func baselineFor(id string, hosts []Host) (ref baseline) {
 	var known []Stats
 	for i := range hosts {
@@ -265,37 +265,38 @@ func baselineFor(id string, hosts []Host) (ref baseline) {
 }
 
 // Update ejects the server, or ends its ejection. id is its host's among the hosts of the service.
-func (w *OutlierDetector) Update(id string, hosts []Host, now time.Time) {
-	if w.ejection != NotEjected {
+func (d *OutlierDetector) Update(id string, hosts []Host, now time.Time) {
+	if d.ejection != NotEjected {
 		others := baselineFor(id, hosts)
 		others.Duration *= 3 // chance alone moves it a little
-		innocent := w.evidence.compare(&others) == NotEjected
-		if innocent && others.Duration > 0 {
-			w.falseAlarm, w.suppressUntil, w.ejectionTime = w.evidence, now.Add(suppressTime), 0
+		isCleared := d.evidence.compare(&others) == NotEjected
+		if isCleared && others.Duration > 0 {
+			d.falseAlarm, d.suppressUntil, d.ejectionTime = d.evidence, now.Add(suppressTime), 0
 		}
-		if innocent || !now.Before(w.until) { // it is tried again
-			w.ejection, w.until, w.since = NotEjected, now, now
+		if isCleared || !now.Before(d.until) { // it is tried again
+			d.ejection, d.until, d.since = NotEjected, now, now
 		}
 		return
 	}
-	r, ok := w.latestWindow(now)
-	if !ok || now.Before(w.suppressUntil) && r.resembles(&w.falseAlarm) {
+	w, ok := d.latestWindow(now)
+	isSuppressed := now.Before(d.suppressUntil) && w.resembles(&d.falseAlarm)
+	if !ok || isSuppressed {
 		return
 	}
 	others := baselineFor(id, hosts)
-	fault := r.compare(&others)
-	if now.Sub(w.until) > maxWindow || fault == NotEjected && !r.resembles(&w.evidence) {
-		w.ejectionTime = 0
+	fault := w.compare(&others)
+	if now.Sub(d.until) > maxWindow || fault == NotEjected && !w.resembles(&d.evidence) {
+		d.ejectionTime = 0
 	}
 	switch {
 	case fault == NotEjected:
 		return
-	case w.ejectionTime == 0:
-		w.ejection, w.ejectionTime = EjectedFirstTime, baseEjectionTime
+	case d.ejectionTime == 0:
+		d.ejection, d.ejectionTime = EjectedFirstTime, baseEjectionTime
 	default:
-		w.ejection, w.ejectionTime = fault, min(4*w.ejectionTime, maxEjectionTime)
+		d.ejection, d.ejectionTime = fault, min(4*d.ejectionTime, maxEjectionTime)
 	}
-	w.evidence, w.until = r, now.Add(w.ejectionTime)
+	d.evidence, d.until = w, now.Add(d.ejectionTime)
 }
 
 // excludeOutliers excludes the servers that were ejected, but no more than half of the candidates. Those that were
@@ -323,7 +324,7 @@ func (e Ejection) Reason() Reason {
 	return map[Ejection]Reason{EjectedFirstTime: Suspect, EjectedNoReplies: NoReplies, EjectedTooQuick: TooQuick}[e]
 }
 
-// setMinConns keeps a server with quick connections from attracting all new ones before any other has figures to
+// setMinConns keeps a server with quick connections from attracting all new ones before any other has Stats to
 // compare with. It counts as no less loaded than the lightest of those, so some connections go there.
 func setMinConns(hosts []Host, verdicts []Verdict) {
 	var lightest *Host

@@ -65,7 +65,7 @@ func (w world) simulate(length time.Duration) outcome {
 		at time.Time
 	}
 	r, n := rand.New(rand.NewPCG(1, 2)), len(w.servers)
-	hosts, watches, due := hostsWithChecks("pppppppp"[:n]), make([]OutlierDetector, n), make([][]pending, n)
+	hosts, detectors, due := hostsWithChecks("pppppppp"[:n]), make([]OutlierDetector, n), make([][]pending, n)
 	o, start := outcome{rounds: map[Reason]int{}}, time.Unix(1e9, 0)
 	for now := start; now.Sub(start) < length; now = now.Add(round) {
 		var eligible []int
@@ -75,9 +75,9 @@ func (w world) simulate(length time.Duration) outcome {
 			for ; len(due[i]) > 0 && !due[i][0].at.After(now); due[i] = due[i][1:] {
 				samples = append(samples, due[i][0].Sample)
 			}
-			watches[i].Add(samples, now)
-			watches[i].Update(hosts[i].ID, hosts, now)
-			hosts[i].Stats, hosts[i].Ejection = watches[i].Stats(), watches[i].Ejection()
+			detectors[i].Add(samples, now)
+			detectors[i].Update(hosts[i].ID, hosts, now)
+			hosts[i].Stats, hosts[i].Ejection = detectors[i].Stats(), detectors[i].Ejection()
 		}
 		for i, v := range Evaluate(hosts, false) {
 			switch {
@@ -121,7 +121,7 @@ func TestFailingServerIsEjected(t *testing.T) {
 	for name, tt := range map[string]struct {
 		server server
 		want   Reason
-	}{"slams": {closesAtOnce, NoReplies}, "hangs": {hangs, NoReplies}, "errs": {sendsError, TooQuick}} {
+	}{"closes at once": {closesAtOnce, NoReplies}, "hangs": {hangs, NoReplies}, "sends an error": {sendsError, TooQuick}} {
 		for _, hosts := range skip.Size([]int{2}, []int{2, 3, 8}) {
 			for _, rate := range []int{4 * hosts, 50 * hosts} {
 				o := world{servers: oneOf(hosts, tt.server, healthy), rate: rate}.simulate(5 * time.Minute)
@@ -141,7 +141,7 @@ func TestHealthyServersStay(t *testing.T) {
 		"much slower":            oneOf(3, repliesAfter(2*time.Second), repliesAfter(2*ms)),
 		"short and long":         oneOf(2, both, both),
 		"scanned":                oneOf(2, either(50, closesAtOnce, healthy), either(50, closesAtOnce, healthy)),
-		"nobody answers":         oneOf(3, onlyReads, onlyReads),
+		"nobody replies":         oneOf(3, onlyReads, onlyReads),
 		"all fail":               oneOf(3, closesAtOnce, closesAtOnce),
 	} {
 		o := world{servers: servers, rate: 40}.simulate(skip.Size(4, time.Duration(20)) * time.Minute)
@@ -166,7 +166,8 @@ func TestMaliciousClientEjectsNobody(t *testing.T) {
 func TestRepairedServerComesBack(t *testing.T) {
 	failures := 0
 	o := world{rate: 40, servers: oneOf(2, func(r *rand.Rand) tracking.Sample {
-		if failures++; failures < 60 {
+		failures++
+		if failures < 60 {
 			return closesAtOnce(r)
 		}
 		return healthy(r)
@@ -207,7 +208,7 @@ func TestUDPServerThatDoesNotReply(t *testing.T) {
 		"a rare reply amid junk":         {19, true, None, false},
 		"no server of this kind replies": {0, false, None, false},
 	} {
-		hosts, watches, start := hostsWithChecks("pp"), make([]OutlierDetector, 2), time.Unix(1e9, 0)
+		hosts, detectors, start := hostsWithChecks("pp"), make([]OutlierDetector, 2), time.Unix(1e9, 0)
 		var reason Reason
 		var moved bool
 		for round := range 60 {
@@ -219,9 +220,9 @@ func TestUDPServerThatDoesNotReply(t *testing.T) {
 				samples[1] = []tracking.Sample{request, reply}
 			}
 			for i := range hosts {
-				watches[i].AddDatagrams(samples[i], now)
-				watches[i].Update(hosts[i].ID, hosts, now)
-				hosts[i].Stats, hosts[i].Ejection = watches[i].Stats(), watches[i].Ejection()
+				detectors[i].AddDatagrams(samples[i], now)
+				detectors[i].Update(hosts[i].ID, hosts, now)
+				hosts[i].Stats, hosts[i].Ejection = detectors[i].Stats(), detectors[i].Ejection()
 			}
 			v := Evaluate(hosts, true)
 			require.True(t, v[1].Eligible(), name)

@@ -8,7 +8,7 @@ import (
 // A client that persistence binds to a host loses its session if it goes elsewhere. So it needs better reasons for
 // that than a new client does. Above all, a router that restarts says nothing about its server.
 
-// A PersistenceVerdict says what a host is worth to the clients that are bound to it. If neither field is true, they move.
+// A PersistenceVerdict says what the clients that are bound to a host should do. If neither field is true, they move.
 type PersistenceVerdict struct {
 	// Usable says that they go there, unless their frontend is among the verdict's Unserved.
 	Usable bool
@@ -17,11 +17,11 @@ type PersistenceVerdict struct {
 }
 
 const (
-	// maxRestartTime is how long a host is awaited. That is enough for its router, or this one, to restart, join and
-	// probe. Linux and Windows repeat a SYN after 7 s at the latest.
+	// maxRestartTime is how long clients wait for a host. That is enough for its router, or this one, to restart,
+	// join and probe. Linux and Windows repeat a SYN after 7 s at the latest.
 	maxRestartTime = 6 * time.Second
-	// drainConfirmTime is how long after a host's first report that it drains another one proves that it has not
-	// merely stopped its router, whose last report says the same.
+	// drainConfirmTime tells a drain from a stop, since a router's last report also says that it drains: a host
+	// really drains if it still says so this much later.
 	drainConfirmTime = 200 * time.Millisecond
 )
 
@@ -30,16 +30,16 @@ type Outages struct{ byHost map[string]outage }
 
 type outage struct {
 	since   time.Time
-	expired bool // the host is no longer awaited, until it has been eligible again
+	expired bool // clients no longer wait for the host, until it has been eligible again
 }
 
-// Evaluate returns the standing of each host, given its verdict.
+// Evaluate returns the persistence verdict for each host, given its verdict.
 func (p *Outages) Evaluate(hosts []Host, verdicts []Verdict, now time.Time) []PersistenceVerdict {
-	standings, next := make([]PersistenceVerdict, len(hosts)), make(map[string]outage)
+	result, next := make([]PersistenceVerdict, len(hosts)), make(map[string]outage)
 	for i := range hosts {
 		h, v := &hosts[i], &verdicts[i]
 		servesAlready := h.Local && v.Reason == Joining && h.Check <= CheckSlow && h.Backup == 0
-		standings[i].Usable = v.Eligible() || v.Reason == Suspect || servesAlready
+		result[i].Usable = v.Eligible() || v.Reason == Suspect || servesAlready
 		reason := v.Reason
 		if v.Eligible() && slices.ContainsFunc(v.Unserved, func(u Unserved) bool { return u.Reason == Unprobed }) {
 			reason = Unprobed
@@ -47,18 +47,18 @@ func (p *Outages) Evaluate(hosts []Host, verdicts []Verdict, now time.Time) []Pe
 		if reason == None || reason == Suspect {
 			continue
 		}
-		x, goesOn := p.byHost[h.ID]
-		if !goesOn {
-			x.since = now
+		o, continues := p.byHost[h.ID]
+		if !continues {
+			o.since = now
 		}
-		x.expired = x.expired || h.Unreachable || now.Sub(x.since) >= maxRestartTime || !h.mayBeRestarting(reason, now.Sub(x.since))
-		next[h.ID], standings[i].ReturnsSoon = x, !x.expired
+		o.expired = o.expired || h.Unreachable || now.Sub(o.since) >= maxRestartTime || !h.mayBeRestarting(reason, now.Sub(o.since))
+		next[h.ID], result[i].ReturnsSoon = o, !o.expired
 	}
 	p.byHost = next
-	return standings
+	return result
 }
 
-// mayBeRestarting reports whether a router's restart can explain a reason, in a pause that has lasted for a time.
+// mayBeRestarting reports whether a router's restart can explain a reason, in an outage that has lasted for a time.
 func (h *Host) mayBeRestarting(r Reason, lasted time.Duration) bool {
 	switch r {
 	case Stale, Joining, Unchecked, Unprobed:

@@ -26,11 +26,11 @@ const (
 	Backup        Reason = "backup"
 )
 
-// reasons has the words for each reason, as a format. A fault is what an operator should look into; the rest
+// reasons has the description of each reason, as a format. A fault is what an operator should look into; the rest
 // is intended, or passes by itself.
 var reasons = map[Reason]struct {
-	fault bool
-	words string
+	fault  bool
+	format string
 }{
 	Draining:  {false, "it is draining"},
 	NoWeight:  {false, "its weight is 0"},
@@ -40,9 +40,9 @@ var reasons = map[Reason]struct {
 	Unchecked: {false, "its server has not been checked yet"},
 	Unhealthy: {true, "its server is unhealthy: it does not listen, or fails its check"},
 	TimedOut:  {true, "its server does not answer its check in time: it hangs, or is overloaded"},
-	Suspect:   {false, "its server's last connections have ended strangely, so the others get its clients for a moment, to compare"},
+	Suspect:   {false, "its server's last connections have ended unusually, so the others get its clients for a moment, to compare"},
 	NoReplies: {true, "its server, unlike the others, does not answer the clients that it gets: look at that server and, with UDP, at its firewall"},
-	TooQuick:  {true, "its server ends connections much sooner than the others, and with another answer, such as an error: look at that server"},
+	TooQuick:  {true, "its server ends connections much sooner than the others, and with a different reply, such as an error: look at that server"},
 	NoCounterpart: {true, "the peer has no address that corresponds to %v, so connections that are dialled there do not go to it:" +
 		" on both hosts the service needs as many addrs of each family, in the same order, and the hosts must really have them;" +
 		" this is no fault if the address moves between hosts, as with VRRP"},
@@ -56,15 +56,15 @@ var reasons = map[Reason]struct {
 // IsFault reports whether an operator should look into the reason.
 func (r Reason) IsFault() bool { return reasons[r].fault }
 
-// Description returns the words for a reason that has no details.
-func (r Reason) Description() string { return reasons[r].words }
+// Description returns the description of a reason that has no details.
+func (r Reason) Description() string { return reasons[r].format }
 
-// A Cause is a reason with words for the operator. The zero Cause means that there is none.
+// A Cause is a reason with its description for the operator. The zero Cause means that there is none.
 type Cause struct {
 	Reason Reason
 	Why    string
 }
 
 func newCause(r Reason, details ...any) Cause {
-	return Cause{r, fmt.Sprintf(reasons[r].words, details...)}
+	return Cause{r, fmt.Sprintf(reasons[r].format, details...)}
 }

@@ -14,7 +14,7 @@ const (
 	maxKinds = 256
 )
 
-// A Filter remembers recent events. It is safe for concurrent use, and its zero value is
+// A Filter remembers recent events, to tell new ones from repeats. It is safe for concurrent use, and its zero value is
 // ready.
 type Filter struct {
 	mu   sync.Mutex

@@ -30,7 +30,7 @@ type entry struct {
 	failing bool
 }
 
-// Refresh looks up names, and returns when all have an answer or ctx is done. network is ip, ip4 or ip6. A name
+// Refresh looks up names, and returns when all have a result or ctx is done. network is ip, ip4 or ip6. A name
 // that fails keeps its addresses. That is logged once, and so is its recovery.
 func (c *Cache) Refresh(ctx context.Context, network string, names []string, log *slog.Logger) {
 	lookup := c.Lookup
