@@ -1,5 +1,4 @@
-// Package dprtest helps to test code that handles packets: it builds packets, checks them,
-// and carries them.
+// Package dprtest helps to test code that handles packets: it builds packets, checks them, and forwards them in memory.
 //
 // [TCP], [UDP], [ICMP] and similar functions build whole IP packets, valid by default and
 // invalid on request. [Check] validates a packet independently, with gopacket as its
@@ -234,13 +233,12 @@ func DestOpts(n int) Extension {
 	return Extension{header.ProtoDestOpts, b}
 }
 
-// Routing returns a routing header of type 0 with the given stops, of which the last left
-// are still ahead. RFC 5095 deprecates the type, but checksums after it must still be
-// right.
+// Routing returns a routing header of type 0 that lists hops. left is its Segments Left field: how many of them
+// are still ahead. RFC 5095 deprecates the type, but checksums after it must still be right.
 func Routing(left int, hops ...netip.Addr) Extension {
 	b := []byte{0, byte(2 * len(hops)), 0, byte(left), 0, 0, 0, 0}
-	for _, stop := range hops {
-		b = append(b, stop.AsSlice()...)
+	for _, hop := range hops {
+		b = append(b, hop.AsSlice()...)
 	}
 	return Extension{header.ProtoRouting, b}
 }
@@ -276,7 +274,7 @@ func finalDestination(dst netip.Addr, extensions []Extension) header.Addr {
 const (
 	// ShortQuote is what RFC 792 promises: the first eight bytes.
 	ShortQuote = 8
-	// LongQuote is as much as fits a packet that every link carries: 576 bytes in IPv4 (RFC
+	// LongQuote is as much as fits a packet that every link forwards: 576 bytes in IPv4 (RFC
 	// 1812, section 4.3.2.3), 1,280 bytes in IPv6 (RFC 4443).
 	LongQuote = 1 << 16
 )
@@ -304,13 +302,13 @@ func PortUnreachable(from netip.Addr, pkt []byte, quote int) []byte {
 // after the IP header.
 func ICMPError(from netip.Addr, pkt []byte, kind, code uint8, rest uint32, quote int) []byte {
 	p := mustParse(pkt)
-	longest, ipLen := 576-header.IPv4Len-header.ICMPLen, 0
+	maxQuote, ipLen := 576-header.IPv4Len-header.ICMPLen, 0
 	if p.Version == 4 {
 		ipLen = header.IPv4(pkt).HeaderLen()
 	} else {
-		longest, ipLen = header.IPv6MinMTU-header.IPv6Len-header.ICMPLen, header.IPv6Len
+		maxQuote, ipLen = header.IPv6MinMTU-header.IPv6Len-header.ICMPLen, header.IPv6Len
 	}
-	quoted := pkt[:min(ipLen+quote, longest, p.Len)]
+	quoted := pkt[:min(ipLen+quote, maxQuote, p.Len)]
 	return ICMP(from, p.Source().Addr(), kind, code, rest, Options{Payload: quoted})
 }
 

@@ -37,7 +37,7 @@ func TestTCPBytes(t *testing.T) {
 
 func TestBuiltPacketsAreValid(t *testing.T) {
 	payload := []byte("an odd number of bytes.")
-	stop := netip.MustParseAddr("2001:db8:f::99")
+	hop := netip.MustParseAddr("2001:db8:f::99")
 	for name, pkt := range map[string][]byte{
 		"tcp4":         dprtest.TCP(client4, vip4, dprtest.Options{Flags: dprtest.ACK, Payload: payload}),
 		"tcp6":         dprtest.TCP(client6, vip6, dprtest.Options{Flags: dprtest.SYN, MSS: 1440, TCPOptions: []byte{4, 2, 1}}),
@@ -52,9 +52,9 @@ func TestBuiltPacketsAreValid(t *testing.T) {
 		"sctp":         dprtest.IP(client4.Addr(), vip4.Addr(), 132, dprtest.Options{Payload: payload}),
 		"experimental": dprtest.IP(client6.Addr(), vip6.Addr(), 253, dprtest.Options{Payload: payload}),
 		"extensions": dprtest.TCP(client6, vip6, dprtest.Options{Payload: payload, Extensions: []dprtest.Extension{
-			dprtest.HopByHop(), dprtest.DestOpts(24), dprtest.Routing(0, stop), dprtest.Auth(1, 2)}}),
+			dprtest.HopByHop(), dprtest.DestOpts(24), dprtest.Routing(0, hop), dprtest.Auth(1, 2)}}),
 		"routing, not there yet": dprtest.TCP(client6, vip6, dprtest.Options{Payload: payload, Extensions: []dprtest.Extension{
-			dprtest.Routing(1, router6, stop)}}),
+			dprtest.Routing(1, router6, hop)}}),
 		"atomic fragment": dprtest.UDP(client6, vip6, dprtest.Options{Payload: payload, Extensions: []dprtest.Extension{
 			dprtest.AtomicFragment(7), dprtest.DestOpts(8)}}),
 		"long": dprtest.UDP(client6, vip6, dprtest.Options{Payload: make([]byte, 65527)}),
@@ -239,8 +239,9 @@ func FuzzFragment(f *testing.F) {
 			require.Equal(t, whole, frags[0])
 			return
 		}
+		ipLen := l4
 		if v6 {
-			l4 += 8
+			l4 += 8 // the fragment header
 		}
 		var body []byte
 		for _, frag := range frags {
@@ -248,7 +249,6 @@ func FuzzFragment(f *testing.F) {
 			require.LessOrEqual(t, len(frag), int(mtu))
 			body = append(body, frag[l4:]...)
 		}
-		require.Equal(t, whole[len(whole)-len(body):], body)
-		require.Equal(t, len(whole), len(body)+len(whole)-len(body))
+		require.Equal(t, whole[ipLen:], body)
 	})
 }

@@ -68,12 +68,12 @@ func TestCheckFindsFaults(t *testing.T) {
 }
 
 // A packet from another source (zeek's test traffic, BSD-3-Clause): its checksum covers the
-// last stop of a routing header.
+// last hop of a routing header.
 func TestCheckForeignPacket(t *testing.T) {
 	pkt := captured(t)
 	require.NoError(t, dprtest.Check(pkt))
-	require.ErrorContains(t, dprtest.Check(replaced(pkt, 79, pkt[79]+1)), "TCP checksum", "the last stop counts")
-	require.NoError(t, dprtest.Check(replaced(pkt, 39, pkt[39]+1)), "the next stop does not")
+	require.ErrorContains(t, dprtest.Check(replaced(pkt, 79, pkt[79]+1)), "TCP checksum", "the last hop counts")
+	require.NoError(t, dprtest.Check(replaced(pkt, 39, pkt[39]+1)), "the next hop does not")
 }
 
 // IPv6, routing header with a segment left, SYN.

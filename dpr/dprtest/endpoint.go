@@ -15,12 +15,12 @@ import (
 
 // Stats counts packets of an endpoint.
 type Stats struct {
-	Sent     uint64 // handed to Write
-	Received uint64 // handed out by Read
+	Sent     uint64 // given to Write
+	Received uint64 // returned by Read
 
 	// These count sent packets that never reached another endpoint's queue:
 	Malformed uint64 // not an IP packet
-	Offload   uint64 // a super-frame, or a checksum left to the device
+	Offload   uint64 // a GSO packet, or a checksum left to the device
 	NoRoute   uint64 // no endpoint for the address
 	TooBig    uint64 // longer than the MTU of either link
 	Filtered  uint64 // dropped by the network's filter
@@ -33,13 +33,12 @@ type Stats struct {
 
 // An Endpoint is a host's place in a network. It is a dpr.Device: packets written to it go
 // to the endpoints that own the destination addresses, and Read returns packets for its own
-// addresses. It ignores Peer on Write, and leaves it zero on Read. No packet is ever a
-// super-frame.
+// addresses. It ignores Peer on Write, and leaves it zero on Read. No packet is ever a GSO packet.
 type Endpoint struct {
 	net  *Network
 	link atomic.Pointer[Link]
 
-	sendMu sync.Mutex // guards dice: packets draw one after another
+	sendMu sync.Mutex // guards rng, so that packets draw their random numbers in order
 	rng    *rand.Rand
 
 	mu       sync.Mutex
@@ -280,7 +279,8 @@ func (e *Endpoint) deliverDue() {
 	}
 }
 
-// Read fills pkts with packets for the endpoint's addresses, as dpr.Device requires.
+// Read fills pkts with packets for the endpoint's addresses, as dpr.Device requires. It blocks until there is at
+// least one. After Close it returns an error that matches os.ErrClosed.
 func (e *Endpoint) Read(pkts []dpr.Packet) (int, error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()

@@ -24,7 +24,7 @@ type Link struct {
 	// overtake each other. Without both, a packet arrives before Write returns.
 	Delay, Jitter time.Duration
 	// MTU is the length, in bytes, of the longest packet. Default 1500. Longer
-	// packets are dropped without an answer, as by a switch.
+	// packets are dropped silently, as by a switch.
 	MTU int
 	// Queue limits how many packets may be on their way to the endpoint or wait to be read;
 	// more are dropped. Default 1024.
@@ -57,7 +57,7 @@ func (l Link) withDefaults() (Link, error) {
 	return l, nil
 }
 
-// A Network is a switch in memory that carries IP packets between endpoints by their
+// A Network is a switch in memory that forwards IP packets between endpoints by their
 // destination address. Its methods may be called from any goroutine. It starts no
 // goroutines; a timer delivers delayed packets.
 type Network struct {
@@ -76,7 +76,8 @@ func NewNetwork(seed uint64) *Network {
 	return &Network{seed: seed, owners: map[netip.Addr]*Endpoint{}}
 }
 
-// Join returns a new endpoint that owns the given addresses.
+// Join returns a new endpoint that owns the given addresses. It returns an error if the link is invalid, or if
+// another endpoint owns one of them.
 func (n *Network) Join(link Link, addrs ...netip.Addr) (*Endpoint, error) {
 	link, err := link.withDefaults()
 	if err != nil {

@@ -108,9 +108,9 @@ func TestWhatCannotBeSent(t *testing.T) {
 	elsewhere := dprtest.UDP(client4, netip.MustParseAddrPort("203.0.113.9:1"), dprtest.Options{})
 	require.Equal(t, 1, write(t, client, fits, tooBig, elsewhere, []byte("no packet"), nil))
 
-	super := dpr.Packet{Buf: fits, Len: len(fits), GSO: dpr.GSO{Type: dpr.GSOUDP}}
+	gso := dpr.Packet{Buf: fits, Len: len(fits), GSO: dpr.GSO{Type: dpr.GSOUDP}}
 	partial := dpr.Packet{Buf: fits, Len: len(fits), GSO: dpr.GSO{NeedsCsum: true}}
-	sent, err := client.Write([]dpr.Packet{super, partial})
+	sent, err := client.Write([]dpr.Packet{gso, partial})
 	require.NoError(t, err)
 	require.Zero(t, sent)
 	require.Equal(t, dprtest.Stats{Sent: 7, TooBig: 1, NoRoute: 1, Malformed: 2, Offload: 2}, client.Stats())

@@ -83,7 +83,7 @@ func listens(t *testing.T, client, h *lab.Host) bool {
 
 var bodyPattern = regexp.MustCompile(`^10\.0\.0\.101:\d+ asked 10\.0\.0\.1, (10\.0\.0\.[123]) answers\n$`)
 
-// get sends a request to the first host, and returns who answered. The connection stays open as load.
+// get sends a request to the first host, and returns which host served it. The connection stays open as load.
 func get(t *testing.T, client *lab.Host) (served string) {
 	t.Helper()
 	c := &http.Client{Timeout: waitLimit, Transport: &http.Transport{DialContext: client.DialContext}}

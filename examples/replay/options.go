@@ -40,12 +40,12 @@ func parseOptions(args []string, stderr io.Writer) (*options, error) {
 		f.PrintDefaults()
 	}
 	f.Func("service", "`name=proto:port@address[,address]`, or port-port; once for each service", o.addService)
-	f.Func("peer", "`id[,mtu=bytes][,conns=n][,weight=n]` of a host that flows may be handed to; once for each", o.addPeer)
+	f.Func("peer", "`id[,mtu=bytes][,conns=n][,weight=n]` of a host that flows may be redirected to; once for each", o.addPeer)
 	f.Func("self", "`id[,conns=n][,weight=n]` of the host that the engine runs on (default self)", o.setSelf)
 	policy := f.String("policy", "least-connections", "\"send-to id\", \"refuse\", or a policy of package lb with its parameters, such as stay, least-connections or maglev:by=client")
 	f.StringVar(&o.uplink, "uplink", "", "treat the packets as coming through the tunnel from the peer with this `id`")
 	f.IntVar(&o.config.MaxFlows, "max-flows", 0, "size of the flow table (default 1,048,576)")
-	f.IntVar(&o.gso, "gso", 0, "treat TCP packets with more payload than this, in `bytes`, as super-frames with segments of this size")
+	f.IntVar(&o.gso, "gso", 0, "treat TCP packets with more payload than this, in `bytes`, as GSO packets with segments of this size")
 	f.BoolVar(&o.still, "still", false, "stop the clock, instead of following the capture's timestamps")
 	f.StringVar(&o.write, "w", "", "write packets that would leave the engine to this pcapng `file`")
 	if err := f.Parse(args); err != nil {
@@ -180,7 +180,7 @@ func parseHost(arg string) (h lb.Host, mtu int, err error) {
 	return h, mtu, nil
 }
 
-// parsePolicy parses the policies of package lb, and two that always give the same answer.
+// parsePolicy parses the policies of package lb, and two that always make the same choice.
 func (o *options) parsePolicy(spec string) (lb.Policy, error) {
 	if id, ok := strings.CutPrefix(spec, "send-to "); ok {
 		if !o.hasPeer(id) {
@@ -201,7 +201,7 @@ func (o *options) parsePolicy(spec string) (lb.Policy, error) {
 	return policy, nil
 }
 
-// always is a policy that always gives the same answer.
+// always is a policy that always makes the same choice.
 type always struct {
 	do     lb.Action
 	id     string // of the host for Send

@@ -105,7 +105,7 @@ func (r *replay) processPacket(data []byte, at time.Time) error {
 	return r.printReleased(at)
 }
 
-// headerRoom is enough for answers to a short packet, such as a reset.
+// headerRoom is enough for replies to a short packet, such as a reset.
 const headerRoom = 128
 
 // printReleased prints packets that waited for this one, or that this one was split into.
@@ -194,7 +194,7 @@ func (r *replay) takeNotes() string {
 		}
 	}
 	if n := sum(r.before.Flows) - sum(after.Flows); n > 0 {
-		notes = append(notes, fmt.Sprintf("%d forgotten", n))
+		notes = append(notes, fmt.Sprintf("%d expired", n))
 	}
 	r.before = after
 	return strings.Join(notes, ", ")
@@ -279,7 +279,7 @@ func describeChanges(in []byte, p *dpr.Packet) string {
 	out := p.Bytes()
 	switch {
 	case p.Verdict == dpr.Reply:
-		return "answered: " + describeReply(out)
+		return "with: " + describeReply(out)
 	case p.Verdict == dpr.Drop || p.Verdict == dpr.Hold:
 		return ""
 	}

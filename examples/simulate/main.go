@@ -1,5 +1,5 @@
 // Command simulate simulates clusters and shows the results. The simulator, internal/sim, runs
-// the real policies and boards of this module on simulated hosts.
+// the real policies and load tables of this module on simulated hosts.
 //
 //	simulate -hosts 100 -period 5 -policy least-connections
 //	simulate -hosts 10 -sweep "period=0.5 1 2 5 10" -sweep "policy=least-connections power-of-d" -x period -plot out.svg

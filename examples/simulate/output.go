@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"text/tabwriter"
@@ -134,7 +135,7 @@ func (s *study) writeCSV(w io.Writer, results []sim.Result) error {
 	c := csv.NewWriter(w)
 	fields := []string{"name", "hosts", "policy", "period", "load", "seed"}
 	for _, a := range s.Sweep {
-		if !contains(fields, a.Field) {
+		if !slices.Contains(fields, a.Field) {
 			fields = append(fields, a.Field)
 		}
 	}
@@ -159,13 +160,4 @@ func (s *study) writeCSV(w io.Writer, results []sim.Result) error {
 	}
 	c.Flush()
 	return c.Error()
-}
-
-func contains(list []string, s string) bool {
-	for _, x := range list {
-		if x == s {
-			return true
-		}
-	}
-	return false
 }

@@ -19,7 +19,7 @@ var usage = map[string]string{
 	"slots":       "`NUMBER` of connections that a host serves at a time (default 1, with -sharing no limit)",
 	"sharing":     "the connections that a host serves share its speed, as processes share a processor",
 	"limit":       "`NUMBER` of connections that a host accepts, including waiting ones; 0: no limit",
-	"view":        "what routers know, a `KIND`: boards (one for each router), shared (one for all) or partial (default by the number of hosts)",
+	"view":        "what routers know, a `KIND`: tables (a load table for each router), shared (one for all) or partial (default by the number of hosts)",
 	"known":       "`NUMBER` of other hosts whose reports a router receives; 0: all, or 16 in a partial view",
 	"period":      "`LIFETIMES` between two reports of a host; 0: routers always know the current counts",
 	"least":       "minimum `LIFETIMES` between two reports of a host, which reports early if its count has changed much; 0: no early reports",

@@ -1,5 +1,5 @@
 // Command webserver is a web server that balances its load with its peers on other hosts.
-// Clients may dial any of them. The dialled server hands the connection to a peer that
+// Clients may dial any of them. The one that is dialled redirects the connection to a peer that
 // has clearly fewer. Run this on each host, as root:
 //
 //	webserver -addr 10.0.0.1 -peer 10.0.0.2 -peer 10.0.0.3

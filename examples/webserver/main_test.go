@@ -59,7 +59,7 @@ func TestTwoServersShareRequests(t *testing.T) {
 		require.Eventually(t, func() bool { return listens(t, client, h) }, waitLimit, poll, "the program serves")
 	}
 
-	// Open connections fill a until it hands some to b.
+	// Open connections fill a until it redirects some to b.
 	require.Eventually(t, func() bool { return get(t, client, a, true) == "b" }, waitLimit, poll, "a redirects")
 	require.Eventually(t, func() bool { return get(t, client, b, true) == "b" }, waitLimit, poll, "b serves")
 
@@ -103,7 +103,7 @@ func listens(t *testing.T, client, h *lab.Host) bool {
 
 var bodyPattern = regexp.MustCompile(`^10\.0\.0\.101:\d+ asked ([\d.]+), ([ab]) answers\n$`)
 
-// get sends a request to a host on a new connection, and returns which host answered. The connection
+// get sends a request to a host on a new connection, and returns which host served it. The connection
 // may stay open until the test ends.
 func get(t *testing.T, client, entry *lab.Host, open bool) (served string) {
 	t.Helper()

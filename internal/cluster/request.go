@@ -49,9 +49,9 @@ type Request struct {
 	Node netip.AddrPort
 	// Addrs are those of Sync and ProbeAddrs.
 	Addrs []netip.Addr
-	// Report is that of Verify and Claim.
+	// Report is that of Verify and UnverifiedReport.
 	Report *loadinfo.Report
-	// Sent tells requests apart. For Verify and Claim it is when the report came.
+	// Sent tells requests apart. For Verify and UnverifiedReport it is when the report came.
 	Sent time.Time
 }
 

@@ -27,8 +27,8 @@ func (sc Scenario) Arrivals() (iter.Seq[Arrival], error) {
 		c, length := newClients(&sc), lifetimes(sc.Length)
 		for at := c.next(0); at <= length; {
 			next := c.next(at)
-			entry, work, come := c.dial(at)
-			if come && !yield(Arrival{At: at, Work: work, Entry: entry}) {
+			entry, work, arrives := c.dial(at)
+			if arrives && !yield(Arrival{At: at, Work: work, Entry: entry}) {
 				return
 			}
 			at = next
@@ -62,7 +62,7 @@ func (c *clients) next(now time.Duration) time.Duration {
 
 // dial draws the host that a client dials, and its service time. Arrivals are drawn at the
 // rate of a crowd. Without a crowd, the additional ones are dropped.
-func (c *clients) dial(now time.Duration) (entry int, work time.Duration, come bool) {
+func (c *clients) dial(now time.Duration) (entry int, work time.Duration, arrives bool) {
 	extra := c.crowd.Times > 1 && c.arrivals.Float64()*c.crowd.Times >= 1
 	entry = c.entry(c.arrivals)
 	work = time.Duration(c.service(c.services) * float64(time.Second))

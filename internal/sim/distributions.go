@@ -3,6 +3,7 @@ package sim
 import (
 	"bufio"
 	"fmt"
+	"maps"
 	"math"
 	"math/rand/v2"
 	"os"
@@ -42,13 +43,7 @@ func parseSpec(field, text string, known map[string]map[string]float64) (spec, e
 	return s, nil
 }
 
-func names[V any](m map[string]V) (list []string) {
-	for name := range m {
-		list = append(list, name)
-	}
-	slices.Sort(list)
-	return list
-}
+func names[V any](m map[string]V) []string { return slices.Sorted(maps.Keys(m)) }
 
 // A service draws service times with mean 1.
 type service func(r *rand.Rand) float64

@@ -1,5 +1,5 @@
 // Package sim simulates clusters whose hosts choose for themselves, event by event. It uses
-// the real policies of package lb and the real boards and notices of package loadinfo. Only the hosts'
+// the real policies of package lb and the real load tables and notices of package loadinfo. Only the hosts'
 // servers, the network and the clients are simulated.
 //
 // A [Scenario] describes a cluster; [Run] simulates it and returns a [Result]. The same
@@ -8,12 +8,12 @@
 // so two policies get the same connections.
 //
 // The unit of time is the lifetime: the mean service time of a connection on a host of
-// speed 1. Policies and boards use real units, in which a lifetime is a second.
+// speed 1. Policies and load tables use real units, in which a lifetime is a second.
 //
-// What a chooser knows has four forms, see [Scenario.View]: a Table for each host, with all
-// hosts or a few of them; one Table for all, on which each host sees its own count exactly,
-// and its own redirects added; the latest reports of a few hosts, for clusters that are too
-// large for Boards; or the current counts, as if reports were free and instant.
+// A balancer is whatever chooses a connection's host: the entry host, or a separate router. What it knows has
+// four forms, see [Scenario.View]: a Table for each host, with all hosts or a few of them; one Table for all, on
+// which each host sees its own count exactly, and its own redirects added; the latest reports of a few hosts, for
+// clusters that are too large for tables; or the current counts, as if reports were free and instant.
 //
 // [MaxLoad] and [Disruption] are two more experiments from the literature: unit jobs that
 // never end, and keys that move when hosts leave.

@@ -5,7 +5,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// exactView is the view of choosers that see the current counts.
+// exactView is the view of balancers that see the current counts.
 type exactView struct {
 	*simulation
 	hosts   []lb.Host
@@ -37,7 +37,7 @@ func (v *exactView) setHostState(int32, state) {
 }
 
 func (v *exactView) pick(c *balancer, f lb.Flow) (int32, bool) {
-	if c.ownHost != none { // all choosers share the hosts, so each marks its own only while it picks
+	if c.ownHost != none { // all balancers share the hosts, so each marks its own only while it picks
 		own := &v.hosts[c.ownHost]
 		own.Flags |= lb.Local
 		defer func() { own.Flags &^= lb.Local }()
@@ -51,6 +51,6 @@ func (v *exactView) pick(c *balancer, f lb.Flow) (int32, bool) {
 	return v.choose(c, f)
 }
 
-func (v *exactView) addConns(*balancer, int32, int32)           {}
-func (v *exactView) receivers(int32) ([]int32, bool)            { return nil, true }
-func (v *exactView) receive(receiver int32, r *loadinfo.Report) {}
+func (v *exactView) addConns(*balancer, int32, int32) {}
+func (v *exactView) receivers(int32) ([]int32, bool)  { return nil, true }
+func (v *exactView) receive(int32, *loadinfo.Report)  {}

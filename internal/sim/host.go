@@ -13,35 +13,14 @@ type conn struct {
 	work     time.Duration // the service time that is needed at speed 1
 	server   int32
 	balancer int32
-	next     int32 // the next one in a queue, or the next free one
+	next     int32 // the next one in a queue
 
-	// The lives of both hosts when it began. Later lives do not know it.
+	// The incarnations of both hosts when it began. Later ones do not know it.
 	serverIncarnation, balancerIncarnation uint32
 }
 
 // none ends a list of connections.
 const none = -1
-
-// conns is a slab of connections, so that a run with millions produces no garbage.
-type conns struct {
-	slab []conn
-	free int32
-}
-
-func (c *conns) add(x conn) int32 {
-	if c.free == none {
-		c.slab = append(c.slab, x)
-		return int32(len(c.slab) - 1)
-	}
-	i := c.free
-	c.free = c.slab[i].next
-	c.slab[i] = x
-	return i
-}
-
-func (c *conns) drop(i int32) {
-	c.slab[i].next, c.free = c.free, i
-}
 
 // state is what a host can do.
 type state uint8
@@ -57,7 +36,7 @@ type host struct {
 	id          string
 	speed       float64
 	state       state
-	incarnation uint32 // counts its lives, to recognize events of a former one
+	incarnation uint32 // counts its deaths, to recognize events from before the last
 	conns       atomic.Int32
 	table       *loadinfo.Table   // makes its reports; in some views it hears others too
 	notices     *loadinfo.Notices // nil if the scenario has none
@@ -79,12 +58,12 @@ type host struct {
 }
 
 // enqueue appends a connection to the queue.
-func (h *host) enqueue(c *conns, i int32) {
-	c.slab[i].next = none
+func (h *host) enqueue(c *slab[conn], i int32) {
+	c.items[i].next = none
 	if h.first == none {
 		h.first = i
 	} else {
-		c.slab[h.last].next = i
+		c.items[h.last].next = i
 	}
 	h.last = i
 }

@@ -9,7 +9,7 @@ import (
 )
 
 // Jobs is the balls-and-bins experiment: unit jobs arrive one after another at hosts that
-// are empty at first, and never end. The chooser serves nothing itself and sees the current
+// are empty at first, and never end. The balancer serves nothing itself and sees the current
 // counts.
 type Jobs struct {
 	// Policy makes a policy for each trial.

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"math"
 	"slices"
-	"sync/atomic"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -73,10 +72,9 @@ func TestSweep(t *testing.T) {
 	require.ErrorContains(t, err, "no policy")
 }
 
-func TestEachStops(t *testing.T) {
-	broken, calls := errors.New("broken"), atomic.Int64{}
+func TestEachReturnsTheError(t *testing.T) {
+	broken := errors.New("broken")
 	err := Each(context.Background(), 1000, func(_ context.Context, i int) error {
-		calls.Add(1)
 		if i == 3 {
 			return broken
 		}

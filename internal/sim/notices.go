@@ -14,7 +14,7 @@ type noticeInFlight struct {
 	length   int
 }
 
-// newNotices makes the notices for one life of a host, or returns nil if the scenario has none.
+// newNotices makes the notices for one incarnation of a host, or returns nil if the scenario has none.
 func (s *simulation) newNotices(n int32) *loadinfo.Notices {
 	if s.sc.NoticeLoss == 1 {
 		return nil

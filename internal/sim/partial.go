@@ -9,8 +9,8 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// partialView is the view of choosers that keep the latest reports of the few hosts that they
-// know, in a snapshot that is updated in place. It is a reduced board, for a hundred
+// partialView is the view of balancers that keep the latest reports of the few hosts that they
+// know, in a snapshot that is updated in place. It is a reduced table, for a hundred
 // thousand hosts: silence makes hosts stale, but none is ever removed, and a new one counts
 // at once.
 type partialView struct {
@@ -22,7 +22,7 @@ type partialView struct {
 const never = -1
 
 // stalePeriods is the number of periods without a report after which a host is stale, as on a
-// board.
+// table.
 const stalePeriods = 3
 
 func newPartialView(s *simulation) *partialView {
@@ -36,7 +36,7 @@ func newPartialView(s *simulation) *partialView {
 	return v
 }
 
-// resetSnapshot makes a chooser's snapshot, with nobody heard.
+// resetSnapshot makes a balancer's snapshot, with nobody heard.
 func (v *partialView) resetSnapshot(c *balancer) {
 	members := slices.Clone(c.state.peers)
 	own := &c.state.snapshot
@@ -50,7 +50,8 @@ func (v *partialView) resetSnapshot(c *balancer) {
 	for i, n := range members {
 		h := &v.hosts[n]
 		own.Hosts[i] = lb.Host{ID: h.id, Live: lb.GaugeOf(&c.state.counts[i]), Age: 1, Flags: lb.Unhealthy}
-		if c.state.lastReport[i] = never; n == c.ownHost {
+		c.state.lastReport[i] = never
+		if n == c.ownHost {
 			own.Hosts[i] = lb.Host{ID: h.id, Weight: uint16(v.sc.WeightOf(int(n))), Live: lb.GaugeOf(&h.conns), Flags: lb.Local}
 		}
 	}
@@ -58,7 +59,7 @@ func (v *partialView) resetSnapshot(c *balancer) {
 	c.snapshot, c.picker = own, nil
 }
 
-// indexOf returns the index of a host in a chooser's snapshot.
+// indexOf returns the index of a host in a balancer's snapshot.
 func (v *partialView) indexOf(c *balancer, host int32) int {
 	at, _ := slices.BinarySearch(c.state.peers, host)
 	if c.ownHost != none && host > c.ownHost {
@@ -89,10 +90,10 @@ func (v *partialView) receive(receiver int32, r *loadinfo.Report) {
 	if v.ignoresReport(c, r) {
 		return
 	}
-	at, said := v.indexOf(c, hostIndex(r.ID)), &r.Services[0]
+	at, svc := v.indexOf(c, hostIndex(r.ID)), &r.Services[0]
 	h := &c.state.snapshot.Hosts[at]
-	h.Weight, h.Conns, h.LiveAtReport, h.Load = said.Weight, said.Conns, h.Live.Load(), r.Resources
-	h.Uptime = said.Uptime
+	h.Weight, h.Conns, h.LiveAtReport, h.Load = svc.Weight, svc.Conns, h.Live.Load(), r.Resources
+	h.Uptime = svc.Uptime
 	h.Flags = 0
 	if r.State == loadinfo.Draining {
 		h.Flags = lb.Draining

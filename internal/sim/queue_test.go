@@ -45,15 +45,6 @@ func TestSharingHeap(t *testing.T) {
 	}
 }
 
-func TestConns(t *testing.T) {
-	c := conns{free: none}
-	a, b := c.add(conn{server: 1}), c.add(conn{server: 2})
-	c.drop(a)
-	require.Equal(t, a, c.add(conn{server: 3}), "places are used again")
-	require.EqualValues(t, 3, c.slab[a].server)
-	require.EqualValues(t, 2, c.slab[b].server)
-}
-
 func TestHistogram(t *testing.T) {
 	r := rand.New(rand.NewPCG(5, 6))
 	var h histogram

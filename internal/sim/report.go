@@ -11,7 +11,8 @@ import (
 // headers is the length of an IPv4 and a UDP header, in bytes.
 const headers = 20 + 8
 
-// A slab holds what is on its way, so that events can refer to it by number.
+// A slab holds connections or messages, so that events can refer to them by index, and a run with millions makes
+// no garbage.
 type slab[T any] struct {
 	items []T
 	free  []int32
@@ -66,20 +67,20 @@ func (s *simulation) sendReport(n int32) {
 	}
 	h.lastCount, h.lastReport = uint32(h.conns.Load()), s.now
 	h.table.SetResources(s.resources(h))
-	said, _ := h.table.Report(clock(s.now))
+	r, _ := h.table.Report(clock(s.now))
 	var err error
-	if s.wire, err = said.Append(s.wire[:0], nil); err != nil {
+	if s.wire, err = r.Append(s.wire[:0], nil); err != nil {
 		panic(err) // cannot happen, since we made it
 	}
-	hearers, broadcast := s.view.receivers(n)
-	copies := uint64(len(hearers))
+	receivers, broadcast := s.view.receivers(n)
+	copies := uint64(len(receivers))
 	if broadcast {
 		copies = 1
 	}
 	s.tally.reports += copies
 	s.tally.bytes += copies * uint64(len(s.wire)+headers)
-	for _, to := range hearers {
-		s.transmit(&said, to)
+	for _, to := range receivers {
+		s.transmit(&r, to)
 	}
 }
 
@@ -105,7 +106,7 @@ func (s *simulation) resources(h *host) lb.Resources {
 	return r
 }
 
-// transmit delivers a report to one hearer, unless it is lost.
+// transmit delivers a report to one receiver, unless it is lost.
 func (s *simulation) transmit(r *loadinfo.Report, to int32) {
 	if s.sc.Loss > 0 && s.random.network.Float64() < s.sc.Loss {
 		return
@@ -126,7 +127,7 @@ func (s *simulation) deliver(i int32) {
 	s.view.receive(m.receiver, m.report)
 }
 
-// newTable makes a board for one life of a host. It knows no other hosts.
+// newTable makes a table for one incarnation of a host. It knows no other hosts.
 func (s *simulation) newTable(n int32, cfg loadinfo.TableConfig) *loadinfo.Table {
 	h := &s.hosts[n]
 	cfg.Period = s.period()

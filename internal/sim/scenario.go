@@ -1,9 +1,11 @@
 package sim
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"strings"
 	"time"
 
@@ -22,7 +24,7 @@ type Scenario struct {
 
 	// Hosts is the number of hosts; 0 means 10.
 	Hosts int `json:"hosts,omitempty"`
-	// Routers is the number of choosers that serve nothing themselves. Clients spread
+	// Routers is the number of balancers that serve nothing themselves. Clients spread
 	// evenly over them. 0 means that every host is both entry and server.
 	Routers int `json:"routers,omitempty"`
 	// Policy is the policy, as in policies.Parse; "" means least-connections. There are also
@@ -69,15 +71,15 @@ type Scenario struct {
 	// once. These count as refused. Simulated hosts do not eject them.
 	Failing int `json:"failing,omitempty"`
 
-	// View is what choosers see: "boards", a loadinfo.Table for each of them; "shared", one
+	// View is what balancers see: "tables", a loadinfo.Table for each of them; "shared", one
 	// Table for all; "partial", the latest reports of the hosts that they know. "" decides
-	// by the number of hosts: boards up to 1,000, or 10,000 if Known is set, shared up to
+	// by the number of hosts: tables up to 1,000, or 10,000 if Known is set, shared up to
 	// 10,000 otherwise, and partial above.
 	View string `json:"view,omitempty"`
-	// Known is how many random other hosts a chooser hears; 0 means all, and 16 in a
+	// Known is how many random other hosts a balancer hears; 0 means all, and 16 in a
 	// partial view. A shared view ignores it.
 	Known int `json:"known,omitempty"`
-	// Period is the time between two reports of a host. 0 means that choosers always see
+	// Period is the time between two reports of a host. 0 means that balancers always see
 	// the current counts.
 	Period float64 `json:"period,omitempty"`
 	// Least is the minimum time between two reports of a host. A host reports early if its
@@ -85,25 +87,25 @@ type Scenario struct {
 	Least float64 `json:"least,omitempty"`
 	// Sync makes all hosts report at the same moments, instead of each with its own phase.
 	Sync bool `json:"sync,omitempty"`
-	// Rebuild is the minimum time between two snapshots of a chooser; 0 means a new one for
-	// each connection, if there is news.
+	// Rebuild is the minimum time between two snapshots of a balancer; 0 means a new one for
+	// each connection, if a report has come.
 	Rebuild float64 `json:"rebuild,omitempty"`
-	// Loss is the probability that a report does not reach a chooser. Delay is how long a
+	// Loss is the probability that a report does not reach a balancer. Delay is how long a
 	// report takes, and Jitter the mean of an additional random delay.
 	Loss   float64 `json:"loss,omitempty"`
 	Delay  float64 `json:"delay,omitempty"`
 	Jitter float64 `json:"jitter,omitempty"`
-	// Correction is what a chooser adds to a report: "live" (the default), the
+	// Correction is what a balancer adds to a report: "live" (the default), the
 	// change of the number of its own connections there, see lb.Host.Estimate;
 	// "sent", what it has sent there since the report; or "none".
 	Correction string `json:"correction,omitempty"`
-	// Unseen is the probability that a chooser does not see a redirected connection
+	// Unseen is the probability that a balancer does not see a redirected connection
 	// end.
 	Unseen float64 `json:"unseen,omitempty"`
 	// Hop is how long a redirected connection takes to its host, and a load notice to its watcher.
 	Hop float64 `json:"hop,omitempty"`
 	// NoticeLoss is the probability that a load notice or a watch is lost. With 1 there are none, as
-	// in all views but boards.
+	// in all views but tables.
 	NoticeLoss float64 `json:"notice_loss,omitempty"`
 	// Distance is the time of a round trip to the clients. A host chooses at the SYN, and the request
 	// comes that much later. Routers are proxies, which choose when it comes. It is not part of
@@ -144,12 +146,12 @@ type Event struct {
 
 // The values of Scenario.View.
 const (
-	viewTables  = "boards"
+	viewTables  = "tables"
 	viewShared  = "shared"
 	viewPartial = "partial"
 )
 
-// maxTables is the largest number of hosts that each have a board with all others, which
+// maxTables is the largest number of hosts that each have a table with all others, which
 // takes a gigabyte. maxShared is the largest number for which a snapshot includes all
 // hosts.
 const (
@@ -163,15 +165,15 @@ const defaultKnown = 16
 
 // WithDefaults returns the scenario with defaults for its zero fields.
 func (sc Scenario) WithDefaults() Scenario {
-	sc.Hosts = orInt(sc.Hosts, 10)
-	sc.Policy = orString(sc.Policy, "least-connections")
-	sc.Length = orFloat(sc.Length, 1000)
-	sc.Warm = max(orFloat(sc.Warm, sc.Length/10), 0)
-	sc.Load = orFloat(sc.Load, 0.9)
-	sc.Entry = orString(sc.Entry, "uniform")
-	sc.Service = orString(sc.Service, "exp")
-	sc.Correction = orString(sc.Correction, "live")
-	sc.Samples = orInt(sc.Samples, 200)
+	sc.Hosts = cmp.Or(sc.Hosts, 10)
+	sc.Policy = cmp.Or(sc.Policy, "least-connections")
+	sc.Length = cmp.Or(sc.Length, 1000)
+	sc.Warm = max(cmp.Or(sc.Warm, sc.Length/10), 0)
+	sc.Load = cmp.Or(sc.Load, 0.9)
+	sc.Entry = cmp.Or(sc.Entry, "uniform")
+	sc.Service = cmp.Or(sc.Service, "exp")
+	sc.Correction = cmp.Or(sc.Correction, "live")
+	sc.Samples = cmp.Or(sc.Samples, 200)
 	sc.Crowd.Times = max(sc.Crowd.Times, 1)
 	if len(sc.Speeds) == 0 {
 		sc.Speeds = []float64{1}
@@ -179,9 +181,9 @@ func (sc Scenario) WithDefaults() Scenario {
 	if sc.Slots == 0 && !sc.Sharing {
 		sc.Slots = 1
 	}
-	sc.View = orString(sc.View, sc.viewFor())
+	sc.View = cmp.Or(sc.View, sc.viewFor())
 	if sc.View == viewPartial {
-		sc.Known = orInt(sc.Known, min(defaultKnown, sc.Hosts))
+		sc.Known = cmp.Or(sc.Known, min(defaultKnown, sc.Hosts))
 	}
 	return sc
 }
@@ -194,27 +196,6 @@ func (sc *Scenario) viewFor() string {
 		return viewShared
 	}
 	return viewTables
-}
-
-func orInt(n, def int) int {
-	if n == 0 {
-		return def
-	}
-	return n
-}
-
-func orFloat(x, def float64) float64 {
-	if x == 0 {
-		return def
-	}
-	return x
-}
-
-func orString(s, def string) string {
-	if s == "" {
-		return def
-	}
-	return s
 }
 
 // Validate returns an error that names each invalid field.
@@ -291,15 +272,13 @@ func checkRange(field string, x, lo, hi float64) error {
 }
 
 func checkOneOf(field, value string, words ...string) error {
-	for _, w := range words {
-		if value == w {
-			return nil
-		}
+	if slices.Contains(words, value) {
+		return nil
 	}
 	return fmt.Errorf("sim: %s: there is no %q: use %s", field, value, strings.Join(words, ", "))
 }
 
-// policy returns a new instance of the policy for a chooser.
+// policy returns a new instance of the policy for a balancer.
 func (sc *Scenario) policy() (lb.Policy, error) {
 	if sc.Policy == "basic-li" || sc.Policy == "aggressive-li" {
 		return loadInterpretation{aggressive: sc.Policy == "aggressive-li", rate: sc.rate(), period: lifetimes(sc.Period)}, nil
@@ -307,7 +286,7 @@ func (sc *Scenario) policy() (lb.Policy, error) {
 	return policies.Parse(sc.Policy)
 }
 
-// lifetimes converts a time for boards and policies.
+// lifetimes converts a time for tables and policies.
 func lifetimes(x float64) time.Duration { return time.Duration(x * float64(time.Second)) }
 
 // speed returns the speed of a host.

@@ -4,7 +4,7 @@ import "time"
 
 // enter brings a connection to its host.
 func (s *simulation) enter(i int32) {
-	c := &s.conns.slab[i]
+	c := &s.conns.items[i]
 	h := &s.hosts[c.server]
 	switch n := h.conns.Load(); {
 	case h.state == gone:
@@ -30,7 +30,7 @@ func (s *simulation) enter(i int32) {
 
 // admit serves a connection's request, or lets it wait for a slot.
 func (s *simulation) admit(i int32) {
-	c := &s.conns.slab[i]
+	c := &s.conns.items[i]
 	h := &s.hosts[c.server]
 	if c.serverIncarnation != h.incarnation {
 		s.removeConn(i) // its host died
@@ -46,19 +46,19 @@ func (s *simulation) admit(i int32) {
 // serve begins to serve a connection.
 func (s *simulation) serve(h *host, i int32) {
 	h.addServed(+1, s.now)
-	work := s.conns.slab[i].work
+	work := s.conns.items[i].work
 	if !s.sc.Sharing {
 		s.events.push(event{s.now + time.Duration(float64(work)/h.speed), finish, i})
 		return
 	}
 	h.share.advance(s.now, h.speed)
 	h.share.push(end{h.share.done + work.Seconds(), i})
-	s.events.push(event{h.share.next(h.speed), share, s.conns.slab[i].server})
+	s.events.push(event{h.share.next(h.speed), share, s.conns.items[i].server})
 }
 
 // finish ends a connection, and starts to serve the one that has waited longest.
 func (s *simulation) finish(i int32) {
-	c := &s.conns.slab[i]
+	c := &s.conns.items[i]
 	h := &s.hosts[c.server]
 	if c.serverIncarnation != h.incarnation {
 		s.removeConn(i) // its host died
@@ -71,7 +71,7 @@ func (s *simulation) finish(i int32) {
 	s.tally.addFinished(s.now, s.now-c.arrived)
 	s.removeConn(i)
 	if next := h.first; next != none {
-		h.first = s.conns.slab[next].next
+		h.first = s.conns.items[next].next
 		s.serve(h, next)
 	}
 }
@@ -101,21 +101,21 @@ func (s *simulation) setSpeed(n int32, speed float64) {
 	}
 }
 
-// removeConn removes a connection. Its chooser may notice.
+// removeConn removes a connection. Its balancer may notice.
 func (s *simulation) removeConn(i int32) {
-	c := &s.conns.slab[i]
+	c := &s.conns.items[i]
 	if s.sc.Correction == "live" && c.server != s.balancers[c.balancer].ownHost && c.balancerIncarnation == s.incarnationOf(c.balancer) {
 		if s.sc.Unseen == 0 || s.random.network.Float64() >= s.sc.Unseen {
 			s.view.addConns(&s.balancers[c.balancer], c.server, -1)
 		}
 	}
-	s.conns.drop(i)
+	s.conns.take(i)
 }
 
-// incarnationOf returns the number of a chooser's current life; routers do not die.
-func (s *simulation) incarnationOf(chooser int32) uint32 {
-	if home := s.balancers[chooser].ownHost; home != none {
-		return s.hosts[home].incarnation
+// incarnationOf returns a balancer's current incarnation; routers do not die.
+func (s *simulation) incarnationOf(balancer int32) uint32 {
+	if ownHost := s.balancers[balancer].ownHost; ownHost != none {
+		return s.hosts[ownHost].incarnation
 	}
 	return 0
 }
@@ -129,7 +129,7 @@ func (s *simulation) killHost(h *host) {
 	h.addServed(-h.served, s.now)
 	h.state, h.incarnation = gone, h.incarnation+1
 	for i := h.first; i != none; {
-		next := s.conns.slab[i].next
+		next := s.conns.items[i].next
 		s.removeConn(i)
 		i = next
 	}

@@ -8,11 +8,10 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// sharedView is the view of hosts that share one board. A chooser knows two things better than
-// the board: its own count and its own redirects. They are added before it picks and
-// removed afterwards: the hosts of the only snapshot point to counters that hold these
-// differences, and its own host has the flag lb.Local meanwhile. So the memory
-// for a chooser is only what it knows itself.
+// sharedView is the view of hosts that share one table. A balancer has two things that are newer than the table:
+// its own count and its own redirects. They are added before it picks and removed afterwards: the hosts of the
+// only snapshot point to counters that hold these differences, and its own host has the flag lb.Local meanwhile.
+// So the memory for a balancer is only what it knows itself.
 type sharedView struct {
 	*simulation
 	table      *loadinfo.Table
@@ -21,17 +20,17 @@ type sharedView struct {
 	taken      time.Duration
 	index      []int32         // index of a host in the snapshot, or none
 	lastReport []time.Duration // by host: the time of its latest report
-	active     *balancer       // the chooser whose knowledge is added now
-	deltas     []atomic.Int32  // by host: what that chooser knows better
+	active     *balancer       // the balancer whose deltas are applied
+	deltas     []atomic.Int32  // by host: that balancer's difference from the table
 }
 
-// A correction is the change of a chooser's connections at a host since a report.
+// A correction is the change of a balancer's connections at a host since a report.
 type correction struct {
 	by    int32
 	since time.Duration // the report's time
 }
 
-// soleReceiver is the only hearer of a shared view.
+// soleReceiver is the only receiver of a shared view.
 var soleReceiver = []int32{0}
 
 func newSharedView(s *simulation) *sharedView {
@@ -66,7 +65,7 @@ func (v *sharedView) setHostState(n int32, to state) {
 func (v *sharedView) receivers(int32) ([]int32, bool) { return soleReceiver, true }
 
 func (v *sharedView) receive(_ int32, r *loadinfo.Report) {
-	v.activate(nil) // the board reads the counters with each report, so they must be 0
+	v.activate(nil) // the table reads the counters with each report, so they must be 0
 	if v.table.Receive(*r, clock(v.now)) == nil {
 		v.dirty = true
 		v.lastReport[hostIndex(r.ID)] = v.now
@@ -96,7 +95,7 @@ func (v *sharedView) indexOf(host int32) int32 {
 }
 
 // takeSnapshot takes a snapshot, and drops the pickers of the previous one at once: for ten
-// thousand choosers and as many hosts they take gigabytes.
+// thousand balancers and as many hosts they take gigabytes.
 func (v *sharedView) takeSnapshot() {
 	v.activate(nil)
 	v.snapshot = v.table.Snapshot(serviceName, clock(v.now))
@@ -113,11 +112,12 @@ func (v *sharedView) takeSnapshot() {
 	}
 }
 
-// activate adds what a chooser knows better. Nil means nothing.
+// activate applies a balancer's deltas in place of the last one's. Nil removes them.
 func (v *sharedView) activate(c *balancer) {
 	if v.active != c {
 		v.clearDeltas()
-		if v.active = c; c != nil {
+		v.active = c
+		if c != nil {
 			v.applyDeltas(c)
 		}
 	}

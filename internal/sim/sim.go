@@ -23,7 +23,7 @@ type simulation struct {
 	events    queue
 	hosts     []host
 	balancers []balancer
-	conns     conns
+	conns     slab[conn]
 	messages  slab[message]
 	notices   slab[noticeInFlight]
 	wire      []byte // the last report
@@ -52,15 +52,15 @@ type streams struct {
 
 func stream(seed, n uint64) *rand.Rand { return rand.New(rand.NewPCG(seed, n)) }
 
-// origin is the start of simulations on the clocks of boards and policies. It is not 0,
+// origin is the start of simulations on the clocks of tables and policies. It is not 0,
 // since that means unknown in a snapshot.
 const origin = time.Hour
 
-// epoch is the zero of boards' times. Only their differences matter. It includes a reading
+// epoch is the zero of tables' times. Only their differences matter. It includes a reading
 // of the monotonic clock, as real times do, which makes computing with them cheap.
 var epoch = time.Now()
 
-// clock converts a time for boards.
+// clock converts a time for tables.
 func clock(now time.Duration) time.Time { return epoch.Add(origin + now) }
 
 // Run simulates a scenario. It calls progress, if not nil, at least a few hundred times,
@@ -97,7 +97,7 @@ func newSimulation(sc Scenario) (*simulation, error) {
 	}
 	sc = sc.WithDefaults()
 	s := &simulation{
-		sc: sc, length: lifetimes(sc.Length), conns: conns{free: none}, clients: newClients(&sc),
+		sc: sc, length: lifetimes(sc.Length), clients: newClients(&sc),
 		random: streams{stream(sc.Seed, 3), stream(sc.Seed, 4), stream(sc.Seed, 5)}, slots: max(sc.Slots, 1),
 	}
 	s.tally.warm = lifetimes(sc.Warm)
@@ -154,8 +154,8 @@ func (s *simulation) makeBalancers() {
 }
 
 // isShareable reports whether all that a policy remembers is a large table that depends on the
-// hosts alone. Choosers share such a policy, to save memory and time. A policy that is
-// missing here is still simulated correctly, since each chooser gets its own.
+// hosts alone. Balancers share such a policy, to save memory and time. A policy that is
+// missing here is still simulated correctly, since each balancer gets its own.
 func isShareable(p lb.Policy) bool {
 	switch p.(type) {
 	case *policies.Geometric, *policies.Maglev:
@@ -177,7 +177,7 @@ func (s *simulation) scheduleFirstEvents() {
 	if s.sc.Period == 0 {
 		return
 	}
-	if s.sc.View == viewTables { // a board trusts a host only after it has heard it for two periods
+	if s.sc.View == viewTables { // a new host's hold-down lasts two periods
 		for _, s.now = range []time.Duration{-2 * s.period(), -s.period()} {
 			s.exchangeFirstReports()
 		}
@@ -203,10 +203,10 @@ func (s *simulation) exchangeFirstReports() {
 		if h.state == gone {
 			continue
 		}
-		said, _ := h.table.Report(clock(s.now))
-		hearers, _ := s.view.receivers(int32(i))
-		for _, to := range hearers {
-			s.view.receive(to, &said)
+		r, _ := h.table.Report(clock(s.now))
+		receivers, _ := s.view.receivers(int32(i))
+		for _, to := range receivers {
+			s.view.receive(to, &r)
 		}
 	}
 }
@@ -244,9 +244,9 @@ func (s *simulation) handle(e event) {
 
 // arrive lets a client dial, and lets its host or router choose.
 func (s *simulation) arrive() {
-	n, work, come := s.clients.dial(s.now)
+	n, work, arrives := s.clients.dial(s.now)
 	flow := s.drawFlow()
-	if !come {
+	if !arrives {
 		return
 	}
 	entryHost, there := s.entryFor(n)
@@ -278,9 +278,9 @@ func (s *simulation) arrive() {
 	s.enter(i)
 }
 
-// entryFor returns the chooser for a client that dials the n-th host. If that host is gone,
+// entryFor returns the balancer for a client that dials the n-th host. If that host is gone,
 // the client tries the next one.
-func (s *simulation) entryFor(n int) (chooser int32, there bool) {
+func (s *simulation) entryFor(n int) (balancer int32, there bool) {
 	if s.sc.Routers > 0 {
 		return int32(n % s.sc.Routers), true
 	}

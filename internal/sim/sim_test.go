@@ -131,28 +131,27 @@ func TestSameConnections(t *testing.T) {
 	require.Equal(t, one.Arrived, run(t, sc).Arrived)
 }
 
-// TestViewsAgree simulates the same cluster with a board for each host and with a shared
+// TestViewsAgree simulates the same cluster with a table for each host and with a shared
 // one. If no reports are lost, both must agree.
 func TestViewsAgree(t *testing.T) {
 	t.Parallel()
 	for _, policy := range skip.Variants(t, "power-of-d:gain=1", "least-connections:max-age=1h", "basic-li") {
 		for _, sync := range []bool{true, false} {
-			sc := Scenario{Hosts: 10, Policy: policy, Period: 3, Sync: sync, Length: 2_500, View: "boards", NoticeLoss: 1}
-			boards := run(t, sc)
+			sc := Scenario{Hosts: 10, Policy: policy, Period: 3, Sync: sync, Length: 2_500, View: "tables", NoticeLoss: 1}
+			tables := run(t, sc)
 			sc.View = "shared"
 			shared := run(t, sc)
-			near(t, boards.Mean, shared.Mean, 0.08, policy)
-			near(t, boards.Share, shared.Share, 0.02, policy)
+			near(t, tables.Mean, shared.Mean, 0.08, policy)
+			near(t, tables.Share, shared.Share, 0.02, policy)
 			sc.View, sc.Known = "partial", 9
 			partial := run(t, sc)
-			near(t, boards.Mean, partial.Mean, 0.08, policy)
-			near(t, boards.Share, partial.Share, 0.02, policy)
+			near(t, tables.Mean, partial.Mean, 0.08, policy)
+			near(t, tables.Share, partial.Share, 0.02, policy)
 		}
 	}
 }
 
-// TestCorrections checks what docs/DESIGN.md says of the two corrections:
-// all clients on one of four hosts, load 0.9.
+// TestCorrections compares the corrections of old reports, with all clients on one of four hosts, load 0.9.
 func TestCorrections(t *testing.T) {
 	sc := Scenario{Hosts: 4, Entry: "one", Policy: "least-connections:max-age=1h", NoticeLoss: 1, Length: 20_000, Period: 20}
 	live := run(t, sc).Mean
@@ -202,7 +201,7 @@ func last(r Result) Point { return r.Series[len(r.Series)-1] }
 
 // TestDrain checks that a draining host ends up empty, in every view.
 func TestDrain(t *testing.T) {
-	for _, view := range []string{"boards", "shared", "partial", ""} {
+	for _, view := range []string{"tables", "shared", "partial", ""} {
 		s, err := newSimulation(Scenario{Hosts: 4, Load: 0.5, View: view, Period: periodOf(view), Events: []Event{{At: 50, Host: 2, What: "drain"}}})
 		require.NoError(t, err)
 		for s.now.Seconds() < 100 {
@@ -265,7 +264,7 @@ func TestValidate(t *testing.T) {
 		{"no speed", Scenario{Events: []Event{{What: "speed"}}}, "events: speed: 0 is not above 0"},
 		{"loss", Scenario{Loss: 2}, "loss: 2 is not from 0 to 1"},
 		{"not a number", Scenario{Delay: math.NaN()}, "delay: NaN"},
-		{"view", Scenario{View: "all"}, "use boards, shared, partial"},
+		{"view", Scenario{View: "all"}, "use tables, shared, partial"},
 		{"event", Scenario{Events: []Event{{What: "fly", Host: 10}}}, "use join, drain, die, return, speed"},
 		{"event's host", Scenario{Events: []Event{{What: "die", Host: 9, Count: 2}}}, "events: count: 2 is not from 0 to 1"},
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// tablesView is the view of hosts that each have their own board, as in a real cluster.
+// tablesView is the view of hosts that each have their own table, as in a real cluster.
 type tablesView struct {
 	*simulation
 	subscriptions
@@ -35,7 +35,7 @@ func (v *tablesView) config(c *balancer) loadinfo.TableConfig {
 	}
 }
 
-// counterOf returns a chooser's counter of its connections at a host.
+// counterOf returns a balancer's counter of its connections at a host.
 func (v *tablesView) counterOf(c *balancer, host int32) *atomic.Int32 {
 	if c.state.peers == nil {
 		return &c.state.counts[host]
@@ -44,14 +44,14 @@ func (v *tablesView) counterOf(c *balancer, host int32) *atomic.Int32 {
 	return &c.state.counts[at]
 }
 
-// resetTable gives a chooser an empty board.
+// resetTable gives a balancer an empty table.
 func (v *tablesView) resetTable(c *balancer, b *loadinfo.Table) {
 	n := len(c.state.peers)
 	if c.state.peers == nil {
 		n = len(v.hosts)
 	}
 	c.state.table, c.state.counts, c.state.redirected, c.state.dirty = b, make([]atomic.Int32, n), 0, true
-	b.Snapshot(serviceName, clock(v.now)) // so that the board asks for the counters from now on
+	b.Snapshot(serviceName, clock(v.now)) // so that the table asks for the counters from now on
 }
 
 func (v *tablesView) setHostState(n int32, to state) {

@@ -11,7 +11,7 @@ type Result struct {
 	// Scenario is the simulated scenario, including defaults.
 	Scenario Scenario `json:"scenario"`
 	// Arrived counts connections that came, Finished those that were served, Redirected
-	// those that a chooser sent to another host, Refused those that found no room, and Lost
+	// those that a balancer sent to another host, Refused those that found no room, and Lost
 	// those whose host died.
 	Arrived    uint64 `json:"arrived"`
 	Finished   uint64 `json:"finished"`
@@ -35,7 +35,7 @@ type Result struct {
 	Tail []float64 `json:"tail"`
 	// Reports counts the datagrams sent, ReportBytes their bytes including IPv4 and UDP
 	// headers, and ReportRate the bytes per host and lifetime. If all hosts hear all others
-	// a datagram is broadcast; otherwise each hearer gets its own. These cover the whole
+	// a datagram is broadcast; otherwise each receiver gets its own. These cover the whole
 	// run.
 	Reports     uint64  `json:"reports"`
 	ReportBytes uint64  `json:"report_bytes"`

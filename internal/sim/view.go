@@ -10,29 +10,29 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A view is what choosers know about hosts.
+// A view is what balancers know about hosts.
 type view interface {
 	// pick returns the host for a connection; ok is false if it is refused.
 	pick(c *balancer, f lb.Flow) (server int32, ok bool)
-	// addConns records that a chooser has one connection more or less at a host, as far as it
+	// addConns records that a balancer has one connection more or less at a host, as far as it
 	// knows.
 	addConns(c *balancer, host int32, by int32)
 	// receivers returns who gets a host's reports, in the view's own numbering, and whether a
 	// broadcast reaches them.
 	receivers(host int32) (list []int32, broadcast bool)
-	// receive delivers a report to one of the hearers, which may keep it.
+	// receive delivers a report to one of the receivers, which may keep it.
 	receive(receiver int32, r *loadinfo.Report)
 	// setHostState records that a host has joined, drains or is gone.
 	setHostState(host int32, to state)
 }
 
-// A viewState is what a view keeps for a chooser. Each kind of view uses its own part.
+// A viewState is what a view stores for a balancer. Each kind of view uses its own part.
 type viewState struct {
 	peers    []int32     // the hosts that it hears, sorted; nil means all
 	snapshot lb.Snapshot // its own snapshot, if it has one
 	dirty    bool        // something has changed since the snapshot
 
-	// For a view with boards:
+	// For a view with tables:
 	table      *loadinfo.Table
 	taken      time.Duration
 	counts     []atomic.Int32 // its connections, by peer
@@ -60,7 +60,7 @@ func (s *simulation) newView() view {
 	return newTablesView(s)
 }
 
-// choose asks a chooser's picker. If no host may serve, a host serves the connection
+// choose asks a balancer's picker. If no host may serve, a host serves the connection
 // itself, and a router refuses it.
 func (s *simulation) choose(c *balancer, f lb.Flow) (server int32, ok bool) {
 	choice := c.picker.Pick(f, origin+s.now)
@@ -73,13 +73,13 @@ func (s *simulation) choose(c *balancer, f lb.Flow) (server int32, ok bool) {
 	return c.ownHost, true
 }
 
-// An subscriptions says who hears whom.
+// subscriptions say which balancers get each host's reports.
 type subscriptions struct {
-	byHost [][]int32 // by host: the choosers that hear it; nil means all
+	byHost [][]int32 // by host: the balancers that hear it; nil means all
 	all    []int32
 }
 
-// newSubscriptions draws the hosts that each chooser hears.
+// newSubscriptions draws the hosts that each balancer hears.
 func newSubscriptions(s *simulation) subscriptions {
 	var a subscriptions
 	if s.sc.Known > 0 {
@@ -118,7 +118,7 @@ func (a *subscriptions) receivers(host int32) ([]int32, bool) {
 	return a.byHost[host], false
 }
 
-// ignoresReport reports whether a chooser gets no report, because its own host is gone or made it.
+// ignoresReport reports whether a balancer gets no report, because its own host is gone or made it.
 func (s *simulation) ignoresReport(c *balancer, r *loadinfo.Report) bool {
 	return c.ownHost != none && (s.hosts[c.ownHost].state == gone || s.hosts[c.ownHost].id == r.ID)
 }

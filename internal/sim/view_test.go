@@ -9,13 +9,13 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// spy is a policy that shows what choosers see, and compares it with what they
+// spy is a policy that shows what balancers see, and compares it with what they
 // should: a host's count at its last report, and their own connections there, kept
 // in the plainest way.
 type spy struct {
 	t      *testing.T
 	s      *simulation
-	mine   map[[2]int32]int64 // by chooser and host: connections there now
+	mine   map[[2]int32]int64 // by balancer and host: connections there now
 	then   map[[2]int32]int64 // at the host's last report
 	posted map[int32]int64
 	looked int
@@ -30,21 +30,21 @@ func (p *spy) checkEstimates(c *balancer) {
 			want = int64(p.s.hosts[n].conns.Load())
 			require.Equal(p.t, i, c.snapshot.Self())
 		}
-		require.Equal(p.t, max(want, 0), h.Estimate(), "host %d as chooser %d sees it at %v", n, c.number, p.s.now)
+		require.Equal(p.t, max(want, 0), h.Estimate(), "host %d as balancer %d sees it at %v", n, c.number, p.s.now)
 		p.looked++
 	}
 }
 
-// TestEstimates checks after every event what all choosers see, in both views that rely on
+// TestEstimates checks after every event what all balancers see, in both views that rely on
 // reports, against a spy's records.
 func TestEstimates(t *testing.T) {
 	for _, sc := range []Scenario{
 		{View: "shared", Period: 2, Sync: true},
 		{View: "shared", Period: 2},
 		{View: "shared", Period: 0.5, Routers: 2},
-		{View: "boards", Period: 2},
-		{View: "boards", Period: 0.5, Routers: 3},
-		{View: "boards", Period: 2, Known: 3},
+		{View: "tables", Period: 2},
+		{View: "tables", Period: 0.5, Routers: 3},
+		{View: "tables", Period: 2, Known: 3},
 		{View: "shared", Period: 2, Loss: 0.2},
 		{View: "partial", Period: 2, Known: 3},
 		{View: "partial", Period: 0.5, Routers: 3, Sync: true},

@@ -19,7 +19,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // waitLimit limits the wait for what must happen.
 const waitLimit = time.Minute
 
-// A lan carries packets between its ports by destination address.
+// A lan forwards packets between its ports by destination address.
 type lan struct {
 	mu    sync.RWMutex
 	ports map[netip.Addr]*port

@@ -147,7 +147,7 @@ func (h *Host) sendLoop() error {
 }
 
 // handleOutbound puts a packet from the stack into pkts[n] and returns the new number of packets.
-// Packets to the host itself turn back here.
+// Packets to the host itself loop back here.
 func (h *Host) handleOutbound(pkts []dpr.Packet, n int, pb *stack.PacketBuffer) int {
 	defer pb.DecRef()
 	p := &pkts[n]
@@ -184,7 +184,7 @@ func (h *Host) drain() {
 // A sender writes to the wire.
 type sender struct{ h *Host }
 
-// Write implements [dpr.Writer]. It sends super-frames segment by segment.
+// Write implements [dpr.Writer]. It sends GSO packets segment by segment.
 func (s sender) Write(pkts []dpr.Packet) (n int, err error) {
 	var split segment.Splitter
 	for i := range pkts {

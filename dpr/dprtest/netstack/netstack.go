@@ -7,8 +7,7 @@
 // the stack goes to the TUN if the [Capture] takes it, and otherwise on its way. What the
 // router writes to the TUN is not captured again.
 //
-// Unlike on Linux, packets from a host to itself do not use a loopback interface, but turn
-// back before the wire.
+// Unlike on Linux, packets from a host to itself do not use a loopback interface, but loop back before the wire.
 package netstack
 
 import (
@@ -44,9 +43,8 @@ type Config struct {
 	// TimeWait is how long a closed connection holds its port. The default is one second:
 	// in memory no packet is delayed for longer, and a test opens thousands of connections.
 	TimeWait time.Duration
-	// Synctest is for hosts in a bubble of testing/synctest. There, time stands still while
-	// the stack's own goroutines wait for work. With Bubble they run only as long as there
-	// is work.
+	// Synctest must be set for a host in a bubble of testing/synctest. Otherwise the stack's idle goroutines keep
+	// the bubble's clock from advancing.
 	Synctest bool
 }
 
@@ -55,7 +53,7 @@ type Config struct {
 // not keep or change the bytes.
 type Capture func(pkt []byte, leaving bool) bool
 
-// Ports captures what a node needs of a service: the packets that arrive for the ports from
+// Ports returns a Capture for what a node needs of a service: the packets that arrive for the ports from
 // first to last, and those that leave from them. It takes no ICMP errors, and of a datagram in
 // fragments only the first.
 func Ports(proto dpr.Proto, first, last uint16) Capture {
@@ -132,7 +130,7 @@ type Host struct {
 
 	mu sync.Mutex // held while the devices are closed
 
-	stackMu sync.Mutex // held while the stack works; see turns
+	stackMu sync.Mutex // held while the stack works; see pollStack
 
 	closing   chan struct{}
 	closeOnce sync.Once
@@ -188,7 +186,8 @@ func (h *Host) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	var sendErr error
 	wg.Go(func() {
-		if sendErr = h.sendLoop(); sendErr != nil {
+		sendErr = h.sendLoop()
+		if sendErr != nil {
 			h.closeDevices()
 		}
 	})

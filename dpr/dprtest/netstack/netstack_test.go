@@ -21,8 +21,8 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 )
 
-// serve runs a web server on the host until the test ends. GET / answers with the host's
-// name, and with the length and hash of the request's body; GET /blob answers with blob.
+// serve runs a web server on the host until the test ends. GET / responds with the host's
+// name, and with the length and hash of the request's body; GET /blob responds with blob.
 func serve(t testing.TB, h *Host, port uint16, blob []byte) {
 	t.Helper()
 	l, err := h.Listen(port)
@@ -53,7 +53,7 @@ func url(a netip.Prefix, port uint16, path string) string {
 	return "http://" + netip.AddrPortFrom(a.Addr(), port).String() + path
 }
 
-// post sends the body and returns the name of the host that answered. The answer must prove
+// post sends the body and returns the name of the host that responded. The response must show
 // that the body arrived complete.
 func post(t testing.TB, c *http.Client, url string, body []byte) string {
 	t.Helper()
@@ -160,24 +160,24 @@ func TestUDP(t *testing.T) {
 			require.NoError(t, err)
 			defer client.Close()
 
-			_, err = client.WriteTo([]byte("question"), net.UDPAddrFromAddrPort(netip.AddrPortFrom(f.a.Addr(), 53)))
+			_, err = client.WriteTo([]byte("request"), net.UDPAddrFromAddrPort(netip.AddrPortFrom(f.a.Addr(), 53)))
 			require.NoError(t, err)
 			var buf [64]byte
 			n, from, err := server.ReadFrom(buf[:])
 			require.NoError(t, err)
-			require.Equal(t, "question", string(buf[:n]))
+			require.Equal(t, "request", string(buf[:n]))
 			require.Equal(t, netip.AddrPortFrom(f.c.Addr(), 4000).String(), from.String())
-			_, err = server.WriteTo([]byte("answer"), from)
+			_, err = server.WriteTo([]byte("reply"), from)
 			require.NoError(t, err)
 			n, from, err = client.ReadFrom(buf[:])
 			require.NoError(t, err)
-			require.Equal(t, "answer", string(buf[:n]))
+			require.Equal(t, "reply", string(buf[:n]))
 			require.Equal(t, netip.AddrPortFrom(f.a.Addr(), 53).String(), from.String())
 		})
 	}
 }
 
-// A router's own packets bypass the TUN. Packets to the host itself turn back.
+// A router's own packets bypass the TUN. Packets to the host itself loop back.
 func TestSender(t *testing.T) {
 	f := families[0]
 	l := newLAN()
@@ -196,9 +196,9 @@ func TestSender(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, "hello", string(buf[:n]))
 		require.Equal(t, "192.0.2.2:9", from.String())
-		super := datagram(f.b.Addr(), dst, 9, 7, "hello, world")
-		super.GSO.Type, super.GSO.Size = dpr.GSOUDP, 5
-		_, err = a.Sender().Write([]dpr.Packet{super})
+		gso := datagram(f.b.Addr(), dst, 9, 7, "hello, world")
+		gso.GSO.Type, gso.GSO.Size = dpr.GSOUDP, 5
+		_, err = a.Sender().Write([]dpr.Packet{gso})
 		require.NoError(t, err)
 		for _, want := range []string{"hello", ", wor", "ld"} {
 			n, _, err := server.ReadFrom(buf[:])

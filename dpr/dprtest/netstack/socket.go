@@ -48,8 +48,7 @@ func (h *Host) ListenPacket(local netip.AddrPort) (*PacketConn, error) {
 	return &PacketConn{c}, nil
 }
 
-// A PacketConn is a UDP socket. It has the methods of *net.UDPConn that load reports and
-// uplinks use.
+// A PacketConn is a UDP socket. It has the methods of *net.UDPConn that carom needs for load reports and the tunnel.
 type PacketConn struct{ net.PacketConn }
 
 // ReadFromUDPAddrPort is ReadFrom with another form of address.

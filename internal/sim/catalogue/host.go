@@ -70,7 +70,7 @@ func (h *host) applyReports(now, every float64) {
 	h.notices = append(h.notices[:0], h.notices[n:]...)
 }
 
-// viewFrom returns the host as a chooser sees it.
+// viewFrom returns the host as an entry host sees it.
 func (h *host) viewFrom(entry int, live *atomic.Int32) lb.Host {
 	conns, since := h.reported, 0
 	for _, c := range h.changes {

@@ -76,7 +76,7 @@ type refuse struct{}
 func (refuse) Build(*lb.Snapshot) lb.Picker          { return refuse{} }
 func (refuse) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{Action: lb.Refuse} }
 
-// choose returns the host to which the dialled one sends a viewer, or none if it refuses.
+// choose returns the host to which the entry host sends a viewer, or none if it refuses.
 func (w *world) choose(entry, title int) int {
 	live := make([]atomic.Int32, len(w.hosts))
 	s := &lb.Snapshot{}
@@ -99,7 +99,7 @@ func (w *world) choose(entry, title int) int {
 	return entry
 }
 
-// isFull reports whether a host cannot serve a title, or has no room for it, as far as the chooser knows.
+// isFull reports whether a host cannot serve a title, or has no room for it, as far as the entry host knows.
 func (w *world) isFull(h *lb.Host, title int) bool {
 	_, holds := slices.BinarySearch(h.Objects, uint64(title))
 	return h.Estimate() >= int64(h.Weight) || !holds && h.Load.Disk >= 1

@@ -27,7 +27,8 @@ func (j *collector) done(check, seed int, m measured) error {
 	defer j.mu.Unlock()
 	j.all[check][seed] = m
 	j.left[check]--
-	if j.finished++; j.progress != nil {
+	j.finished++
+	if j.progress != nil {
 		j.progress(float64(j.finished) / float64(len(j.checks)*j.seeds))
 	}
 	for ; j.next < len(j.checks) && j.left[j.next] == 0; j.next++ {

@@ -2,6 +2,7 @@ package figures
 
 import (
 	"context"
+	"slices"
 
 	"github.com/carom-dpr/carom/internal/sim"
 	"github.com/carom-dpr/carom/lb"
@@ -97,7 +98,7 @@ var queueTables = []queueTable{
 // individual makes each host report at its own phase.
 func individual(sc *sim.Scenario) { sc.Sync = false }
 
-// continuous lets choosers see the state as it was a period ago: reports are frequent and
+// continuous lets balancers see the state as it was a period ago: reports are frequent and
 // late, so that their mean age is the period.
 func continuous(sc *sim.Scenario) {
 	age := sc.Period
@@ -124,7 +125,7 @@ func queueFigures() []check {
 			{"p2 redirected n=10 T=1", 0.415, 0, 0.03},
 			{"p2 redirected n=100 T=10", 0.415, 0, 0.03},
 		}}, redirects()},
-		derivedCheck{expected{"figure 56", []value{{"p2 / d=2 on the board, n=100 T=10", 3.57 / 5.11, 0.04, 0}}}, ownCount()},
+		derivedCheck{expected{"figure 56", []value{{"p2 / d=2 on the table, n=100 T=10", 3.57 / 5.11, 0.04, 0}}}, ownCount()},
 	}
 }
 
@@ -143,7 +144,7 @@ type jobTable struct {
 }
 
 // jobTables are also from an independent simulation.
-var jobTables = concat(
+var jobTables = slices.Concat(
 	uniformJobs(1<<8, 1000, 1000,
 		"3:0.4 4:35.8 5:49.5 6:12.0 7:1.9 8:0.4", "2:8.2 3:91.8", "2:87.6 3:12.4", "2:99.4 3:0.6"),
 	uniformJobs(1<<12, 1000, 1000,

@@ -12,7 +12,7 @@ import (
 // An experiment derives values from the results of scenarios. The scenarios are data, so
 // that they can be validated without running them.
 type experiment struct {
-	scenarios []sim.Scenario // the seed of a run is added to theirs
+	scenarios []sim.Scenario // the seed of a run is added to refTrials
 	values    func([]sim.Result) []float64
 }
 
@@ -49,7 +49,7 @@ func redirects() experiment {
 	}
 }
 
-// ownCount measures how much better two choices get if one of them is the chooser's own
+// ownCount measures how much better two choices get if one of them is the balancer's own
 // host, and its own redirects are counted.
 func ownCount() experiment {
 	return experiment{

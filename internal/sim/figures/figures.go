@@ -2,8 +2,8 @@
 // other sources: the literature, formulas, and an independent program. The expected figures
 // are in separate tables and are only compared with the results.
 //
-// Some figures are for choosers that correct reports by what they have sent since. The
-// simulated choosers then do the same. Package lb uses a better correction, the change of a
+// Some figures are for balancers that correct reports by what they have sent since. The
+// simulated balancers then do the same. Package lb uses a better correction, the change of a
 // live count; [CompareCorrections] shows both side by side.
 package figures
 

@@ -61,7 +61,7 @@ func TestEveryScenarioRuns(t *testing.T) {
 			require.Positive(t, m.maxLoads[0], c.label())
 		}
 	}
-	start("shipped", correctionScenarios(1))
+	start("corrections", correctionScenarios(1))
 }
 
 func TestInvalidScenarioIsNamed(t *testing.T) {

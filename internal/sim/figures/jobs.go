@@ -17,8 +17,6 @@ import (
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
-func concat(lists ...[]jobTable) []jobTable { return slices.Concat(lists...) }
-
 func uniform(d int) func() lb.Policy {
 	return func() lb.Policy { return policies.PowerOfD{D: d, Gain: 1} }
 }
@@ -28,39 +26,39 @@ func ring(d, points int, ties policies.Ties) func() lb.Policy {
 }
 
 // uniformJobs returns a row of a table: shares for 1, 2, ... choices.
-func uniformJobs(n, trials, theirs int, shares ...string) []jobTable {
-	return jobRow("uniform", n, trials, theirs, false, uniform, shares)
+func uniformJobs(n, trials, refTrials int, shares ...string) []jobTable {
+	return jobRow("uniform", n, trials, refTrials, false, uniform, shares)
 }
 
-func ringJobs(n, trials, theirs int, ties policies.Ties, shares ...string) []jobTable {
+func ringJobs(n, trials, refTrials int, ties policies.Ties, shares ...string) []jobTable {
 	names := [...]string{"smaller", "larger", "left", "random"}
 	policy := func(d int) func() lb.Policy { return ring(d, 1, ties) }
-	return jobRow("ring, ties "+names[ties], n, trials, theirs, true, policy, shares)
+	return jobRow("ring, ties "+names[ties], n, trials, refTrials, true, policy, shares)
 }
 
-func torusJobs(n, trials, theirs int, shares ...string) []jobTable {
+func torusJobs(n, trials, refTrials int, shares ...string) []jobTable {
 	policy := func(d int) func() lb.Policy {
 		return func() lb.Policy { return &policies.Geometric{Space: policies.OnTorus, D: d, Ties: policies.ToAny} }
 	}
-	return jobRow("torus", n, trials, theirs, true, policy, shares)
+	return jobRow("torus", n, trials, refTrials, true, policy, shares)
 }
 
 // leftJobs begins with two choices, since with one there is no left.
-func leftJobs(n, trials, theirs int, shares ...string) []jobTable {
+func leftJobs(n, trials, refTrials int, shares ...string) []jobTable {
 	policy := func(d int) func() lb.Policy {
 		return func() lb.Policy { return sim.GoLeft{D: d} }
 	}
-	return jobRow("uniform, ties left", n, trials, theirs, false, policy, append([]string{""}, shares...))
+	return jobRow("uniform, ties left", n, trials, refTrials, false, policy, append([]string{""}, shares...))
 }
 
-func jobRow(space string, n, trials, theirs int, moving bool, policy func(d int) func() lb.Policy, shares []string) (list []jobTable) {
+func jobRow(space string, n, trials, refTrials int, moving bool, policy func(d int) func() lb.Policy, shares []string) (list []jobTable) {
 	for i, s := range shares {
 		if s == "" {
 			continue
 		}
 		list = append(list, jobTable{
 			source: "§2.2", what: fmt.Sprintf("%s n=2^%d d=%d", space, bits.Len(uint(n))-1, i+1),
-			policy: policy(i + 1), hosts: n, conns: n, moving: moving, trials: trials, refTrials: theirs, shares: s,
+			policy: policy(i + 1), hosts: n, conns: n, moving: moving, trials: trials, refTrials: refTrials, shares: s,
 		})
 	}
 	return list
@@ -107,9 +105,9 @@ func (t jobTable) matches(want, got map[int]float64) bool {
 	loads := maps.Clone(want)
 	maps.Copy(loads, got)
 	for load := range loads {
-		ours, theirs := float64(t.trials), float64(t.refTrials)
-		p := (want[load]*theirs + got[load]*ours) / (ours + theirs) / 100
-		sigma := 100 * math.Sqrt(p*(1-p)*(1/ours+1/theirs))
+		ours, refTrials := float64(t.trials), float64(t.refTrials)
+		p := (want[load]*refTrials + got[load]*ours) / (ours + refTrials) / 100
+		sigma := 100 * math.Sqrt(p*(1-p)*(1/ours+1/refTrials))
 		if math.Abs(want[load]-got[load]) > 4*sigma+0.5 {
 			return false
 		}

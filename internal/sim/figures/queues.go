@@ -17,12 +17,12 @@ type method struct {
 	correction string
 	tolerance  float64 // of the mean
 	share      float64 // of the share redirected; 0 means 0.015
-	herds      bool    // many choosers send to the same host
+	herds      bool    // many balancers send to the same host
 }
 
 // methods are the columns of the tables. Their tolerances come with the figures.
 var methods = map[string]method{
-	// One dispatcher that sees only the board.
+	// One dispatcher that sees only the table.
 	"random":        {policy: "random", routers: 1, correction: "none", tolerance: 0.03},
 	"d=2":           {policy: "power-of-d:d=2,gain=1", routers: 1, correction: "none", tolerance: 0.02},
 	"d=3":           {policy: "power-of-d:d=3,gain=1", routers: 1, correction: "none", tolerance: 0.02},
