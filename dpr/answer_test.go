@@ -20,9 +20,9 @@ var (
 	own6 = netip.MustParseAddr("2001:db8:f::2")
 )
 
-// newServing returns the engine of such a host. Its tunnel is GUE over IPv6 on Ethernet,
+// newServingHost returns the engine of such a host. Its tunnel is GUE over IPv6 on Ethernet,
 // with a private field of four bytes.
-func newServing(t *testing.T) *bench {
+func newServingHost(t *testing.T) *fixture {
 	t.Helper()
 	addrs := []netip.Addr{own, own6, vip.Addr(), vip6.Addr()}
 	e, err := dpr.New(dpr.Config{Services: []dpr.Service{
@@ -35,7 +35,7 @@ func newServing(t *testing.T) *bench {
 		{Name: "other", Addrs: []netip.Addr{netip.MustParseAddr("198.51.100.3")}},
 		{Name: "entry", Addrs: []netip.Addr{vip.Addr(), vip6.Addr()}, MTU: tunnelMTU},
 	}))
-	return &bench{t: t, Engine: e, Control: enginectl.Of(e), now: time.Now()}
+	return &fixture{t: t, Engine: e, Control: enginectl.Of(e), now: time.Now()}
 }
 
 const tunnelMTU = 1500 - 48 - 4
@@ -60,33 +60,33 @@ func hopLimit(b []byte) byte {
 
 // The serving host hands its server's answers to the host that was dialled, and nothing
 // else that its kernel sends.
-func TestServingHostTunnelsAnswers(t *testing.T) {
+func TestServingHostTunnelsReplies(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
-		b := newServing(t)
+		b := newServingHost(t)
 		answer := dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: ack, Seq: 1, Payload: make([]byte, 100), TTL: 64, DF: true})
-		p := b.from(answer)
+		p := b.fromNetwork(answer)
 		b.requireForward(p, "entry")
 		require.Equal(t, byte(64), hopLimit(p.Bytes()), "it begins here")
-		b.requireForward(b.from(dprtest.UDP(x.udp, x.client, dprtest.Options{Payload: []byte("answer")})), "entry")
-		require.Zero(t, b.flows())
+		b.requireForward(b.fromNetwork(dprtest.UDP(x.udp, x.client, dprtest.Options{Payload: []byte("answer")})), "entry")
+		require.Zero(t, b.countFlows())
 
 		for name, other := range map[string][]byte{
 			"another port": dprtest.TCP(netip.AddrPortFrom(x.tcp.Addr(), 81), x.client, dprtest.Options{Flags: ack}),
 			"its own":      dprtest.TCP(netip.AddrPortFrom(own, 80), client, dprtest.Options{Flags: ack}),
 			"its own IPv6": dprtest.TCP(netip.AddrPortFrom(own6, 80), client6, dprtest.Options{Flags: ack}),
 		} {
-			require.Equal(t, dpr.Pass, b.from(other).Verdict, name)
+			require.Equal(t, dpr.Pass, b.fromNetwork(other).Verdict, name)
 		}
 		require.NoError(t, b.SetPeers(nil))
-		require.Equal(t, dpr.Pass, b.from(answer).Verdict, "the host that was dialled is gone")
+		require.Equal(t, dpr.Pass, b.fromNetwork(answer).Verdict, "the host that was dialled is gone")
 	})
 }
 
 // If a packet does not fit the tunnel, this host's own kernel is told.
 func TestServingHostLearnsWhatFits(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
-		b := newServing(t)
-		p := b.from(dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: ack, Payload: make([]byte, 1460), DF: true}))
+		b := newServingHost(t)
+		p := b.fromNetwork(dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: ack, Payload: make([]byte, 1460), DF: true}))
 		require.Equal(t, dpr.Local, p.Verdict)
 		require.NoError(t, dprtest.Check(p.Bytes()))
 		src, dst := addresses(p.Bytes())
@@ -97,16 +97,16 @@ func TestServingHostLearnsWhatFits(t *testing.T) {
 		}
 		require.EqualValues(t, tunnelMTU, binary.BigEndian.Uint32(mtu))
 
-		super := packet(dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: ack, Payload: make([]byte, 20_000), DF: true, Checksum: dprtest.ChecksumPartial}))
-		super.GSO = dpr.GSO{Type: dpr.GSOTCP4, NeedsCsum: true, Size: 1300}
-		pkts := []dpr.Packet{super}
+		gsoPacket := packet(dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: ack, Payload: make([]byte, 20_000), DF: true, Checksum: dprtest.ChecksumPartial}))
+		gsoPacket.GSO = dpr.GSO{Type: dpr.GSOTCP4, NeedsCsum: true, Size: 1300}
+		pkts := []dpr.Packet{gsoPacket}
 		b.Process(pkts, b.now)
 		require.Equal(t, dpr.Forward, pkts[0].Verdict, "its segments fit")
 	})
-	b := newServing(t)
-	first := b.from(dprtest.UDP(dns, client, dprtest.Options{Payload: make([]byte, 3000), ID: 1}))
+	b := newServingHost(t)
+	first := b.fromNetwork(dprtest.UDP(dns, client, dprtest.Options{Payload: make([]byte, 3000), ID: 1}))
 	require.Equal(t, dpr.Forward, first.Verdict)
-	rest := b.extra()
+	rest := b.takeDeferred()
 	require.Len(t, rest, 2)
 	for _, p := range append(rest, first) {
 		b.requireForward(p, "entry")
@@ -116,11 +116,11 @@ func TestServingHostLearnsWhatFits(t *testing.T) {
 
 // The entry host transmits answers only for flows that it handed to the peer that sends
 // them.
-func TestEntryHostTransmitsAnswers(t *testing.T) {
+func TestEntryHostTransmitsReplies(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
-		b := newBenchWith(t, dpr.Config{}, enginectl.Options{QueryPeers: true})
-		b.requireForward(b.from(tcpFrom(x.client, syn, 1000, 0)), "h2")
-		b.requireForward(b.from(datagram(x.client, 10, dprtest.Options{})), "h2")
+		b := newFixtureWith(t, dpr.Config{}, enginectl.Options{QueryPeers: true})
+		b.requireForward(b.fromNetwork(tcpFrom(x.client, syn, 1000, 0)), "h2")
+		b.requireForward(b.fromNetwork(datagram(x.client, 10, dprtest.Options{})), "h2")
 		for _, answer := range [][]byte{
 			dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: syn | ack, Seq: 9, Ack: 1001, TTL: 63}),
 			dprtest.UDP(x.udp, x.client, dprtest.Options{Payload: []byte("answer"), TTL: 63}),
@@ -130,7 +130,7 @@ func TestEntryHostTransmitsAnswers(t *testing.T) {
 			require.NoError(t, dprtest.Check(p.Bytes()))
 			require.Equal(t, byte(62), hopLimit(p.Bytes()))
 			require.Equal(t, dpr.Drop, b.fromPeer("h3", answer).Verdict, "of a peer that does not serve it")
-			require.Equal(t, dpr.Pass, b.from(answer).Verdict, "from the network")
+			require.Equal(t, dpr.Pass, b.fromNetwork(answer).Verdict, "from the network")
 		}
 		elsewhere := netip.AddrPortFrom(x.client.Addr(), 5)
 		require.Equal(t, dpr.Drop, b.fromPeer("h2", dprtest.TCP(x.tcp, elsewhere, dprtest.Options{Flags: ack})).Verdict)
@@ -139,22 +139,22 @@ func TestEntryHostTransmitsAnswers(t *testing.T) {
 		require.Equal(t, dpr.Drop, b.fromPeer("h2", dprtest.TCP(netip.AddrPortFrom(x.tcp.Addr(), 81), x.client, dprtest.Options{Flags: ack})).Verdict)
 		require.EqualValues(t, 1, b.Stats().Drops[dpr.NotService])
 		b.choose("self")
-		b.from(tcpFrom(elsewhere, syn, 1, 0))
+		b.fromNetwork(tcpFrom(elsewhere, syn, 1, 0))
 		require.Equal(t, dpr.Drop, b.fromPeer("h2", dprtest.TCP(x.tcp, elsewhere, dprtest.Options{Flags: ack})).Verdict, "served here")
 	})
 }
 
 // No packet loops: a packet from a peer goes to no other peer, whatever its hop limit.
-func TestAnswersEndAtTheEntryHost(t *testing.T) {
+func TestRepliesEndAtTheEntryHost(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
-		b := newBench(t, dpr.Config{})
+		b := newFixture(t, dpr.Config{})
 		require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3", Addrs: []netip.Addr{own, own6}}}))
-		b.from(tcpFrom(x.client, syn, 1000, 0))
+		b.fromNetwork(tcpFrom(x.client, syn, 1000, 0))
 		last := dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: ack, TTL: 1})
 		p := b.fromPeer("h2", last)
 		require.Equal(t, dpr.Drop, p.Verdict)
 		require.EqualValues(t, 1, b.Stats().Drops[dpr.HopLimit])
-		both := newServing(t)
+		both := newServingHost(t)
 		for range 70 {
 			require.Equal(t, dpr.Drop, both.fromPeer("other", dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: ack})).Verdict)
 		}
@@ -164,15 +164,15 @@ func TestAnswersEndAtTheEntryHost(t *testing.T) {
 // The flow follows the server's packets: data opens the connection, a reset ends it.
 func TestEntryHostFollowsTheServer(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
-		b := newBenchWith(t, dpr.Config{}, enginectl.Options{QueryPeers: true})
+		b := newFixtureWith(t, dpr.Config{}, enginectl.Options{QueryPeers: true})
 		answer := func(flags dprtest.Flags, toSeq uint32, n int) dpr.Packet {
 			return b.fromPeer("h2", dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: flags, Seq: 10, Ack: toSeq, Payload: make([]byte, n)}))
 		}
 		in := func(s dpr.FlowState) int { return b.Stats().Flows[s] }
-		b.from(tcpFrom(x.client, syn, 1000, 0))
+		b.fromNetwork(tcpFrom(x.client, syn, 1000, 0))
 		answer(syn|ack, 1001, 0)
 		require.Equal(t, 1, in(dpr.Embryonic))
-		b.from(tcpFrom(x.client, ack, 1001, 0))
+		b.fromNetwork(tcpFrom(x.client, ack, 1001, 0))
 		answer(ack, 1001, 0)
 		require.Equal(t, 1, in(dpr.Unconfirmed), "an ACK may answer a forger's")
 		answer(ack, 1001, 10)
@@ -181,20 +181,20 @@ func TestEntryHostFollowsTheServer(t *testing.T) {
 		require.Equal(t, 1, in(dpr.Established), "a reset that is not for it")
 		answer(rstAck, 1001, 0)
 		require.Equal(t, 1, in(dpr.Closed))
-		require.Zero(t, b.open("h2", "web"))
-		b.from(tcpFrom(x.client, ack, 1001, 5))
+		require.Zero(t, b.openFlows("h2", "web"))
+		b.fromNetwork(tcpFrom(x.client, ack, 1001, 5))
 		require.Equal(t, 1, in(dpr.Unconfirmed), "the client goes on")
-		require.Equal(t, 1, b.open("h2", "web"))
+		require.Equal(t, 1, b.openFlows("h2", "web"))
 		answer(finAck, 1001, 0)
 		require.Equal(t, 1, in(dpr.Established))
-		b.from(tcpFrom(x.client, finAck, 1006, 0))
+		b.fromNetwork(tcpFrom(x.client, finAck, 1006, 0))
 		for range 3 { // a half-closed transfer
-			b.pass(3 * time.Minute)
+			b.advance(3 * time.Minute)
 			require.Equal(t, dpr.Transmit, answer(ack, 1007, 100).Verdict)
 		}
 		require.Equal(t, 1, in(dpr.Closing))
 
-		b.from(datagram(x.client, 10, dprtest.Options{}))
+		b.fromNetwork(datagram(x.client, 10, dprtest.Options{}))
 		require.Equal(t, 1, in(dpr.UDPNew))
 		b.fromPeer("h2", dprtest.UDP(x.udp, x.client, dprtest.Options{}))
 		require.Equal(t, 1, in(dpr.UDPFlow))
@@ -202,19 +202,19 @@ func TestEntryHostFollowsTheServer(t *testing.T) {
 }
 
 // Fragments of an answer pass both hosts. They may reach the dialled one in any order.
-func TestFragmentsOfAnswers(t *testing.T) {
+func TestFragmentsOfReplies(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
 		frags := dprtest.Fragment(dprtest.UDP(x.udp, x.client, dprtest.Options{Payload: make([]byte, 3000), ID: 7}), 1300)
-		serving := newServing(t)
+		serving := newServingHost(t)
 		for _, f := range frags {
-			serving.requireForward(serving.from(f), "entry")
+			serving.requireForward(serving.fromNetwork(f), "entry")
 		}
 		for _, order := range [][]int{{0, 1, 2}, {1, 2, 0}, {2, 0, 1}} {
-			b := newBench(t, dpr.Config{})
-			b.from(datagram(x.client, 10, dprtest.Options{}))
+			b := newFixture(t, dpr.Config{})
+			b.fromNetwork(datagram(x.client, 10, dprtest.Options{}))
 			sent := 0
 			for _, i := range order {
-				for _, p := range append([]dpr.Packet{b.fromPeer("h2", frags[i])}, b.extra()...) {
+				for _, p := range append([]dpr.Packet{b.fromPeer("h2", frags[i])}, b.takeDeferred()...) {
 					if p.Verdict != dpr.Hold {
 						require.Equal(t, dpr.Transmit, p.Verdict)
 						require.NoError(t, dprtest.Check(p.Bytes()))
@@ -224,7 +224,7 @@ func TestFragmentsOfAnswers(t *testing.T) {
 			}
 			require.Equal(t, 3, sent, "order %v", order)
 		}
-		b := newBench(t, dpr.Config{})
+		b := newFixture(t, dpr.Config{})
 		require.Equal(t, dpr.Drop, b.fromPeer("h2", frags[0]).Verdict, "of no flow")
 		require.Equal(t, dpr.Hold, b.fromPeer("h2", frags[1]).Verdict)
 	})
@@ -233,23 +233,23 @@ func TestFragmentsOfAnswers(t *testing.T) {
 // A client may itself be a host of the cluster, and dial from an address at which it is
 // dialled.
 func TestFragmentsBetweenHosts(t *testing.T) {
-	for name, x := range map[string]struct{ peer, dialled netip.Addr }{"IPv4": {own, vip.Addr()}, "IPv6": {own6, vip6.Addr()}} {
+	for name, x := range map[string]struct{ peer, frontends netip.Addr }{"IPv4": {own, vip.Addr()}, "IPv6": {own6, vip6.Addr()}} {
 		t.Run(name, func(t *testing.T) {
-			b := newBench(t, dpr.Config{})
+			b := newFixture(t, dpr.Config{})
 			require.NoError(t, b.SetServices([]dpr.Service{
-				{Name: "dns", Proto: dpr.UDP, Port: 53, Addrs: []netip.Addr{x.dialled, x.peer}},
+				{Name: "dns", Proto: dpr.UDP, Port: 53, Addrs: []netip.Addr{x.frontends, x.peer}},
 			}))
 			require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3", Addrs: []netip.Addr{x.peer}}}))
-			question := dprtest.UDP(netip.AddrPortFrom(x.peer, 999), netip.AddrPortFrom(x.dialled, 53), dprtest.Options{Payload: make([]byte, 3000), ID: 7})
-			for _, f := range dprtest.Fragment(question, 1300) {
-				b.requireForward(b.from(f), "h2")
+			request := dprtest.UDP(netip.AddrPortFrom(x.peer, 999), netip.AddrPortFrom(x.frontends, 53), dprtest.Options{Payload: make([]byte, 3000), ID: 7})
+			for _, f := range dprtest.Fragment(request, 1300) {
+				b.requireForward(b.fromNetwork(f), "h2")
 			}
-			answer := dprtest.UDP(netip.AddrPortFrom(x.dialled, 53), netip.AddrPortFrom(x.peer, 999), dprtest.Options{Payload: make([]byte, 3000), ID: 7})
+			answer := dprtest.UDP(netip.AddrPortFrom(x.frontends, 53), netip.AddrPortFrom(x.peer, 999), dprtest.Options{Payload: make([]byte, 3000), ID: 7})
 			for _, f := range dprtest.Fragment(answer, 1300) {
 				require.Equal(t, dpr.Transmit, b.fromPeer("h2", f).Verdict)
 			}
 			// The same for a request to h3's own address that h3 hands to this host.
-			redirected := dprtest.UDP(netip.AddrPortFrom(x.dialled, 999), netip.AddrPortFrom(x.peer, 53), dprtest.Options{Payload: make([]byte, 3000), ID: 8})
+			redirected := dprtest.UDP(netip.AddrPortFrom(x.frontends, 999), netip.AddrPortFrom(x.peer, 53), dprtest.Options{Payload: make([]byte, 3000), ID: 8})
 			for _, f := range dprtest.Fragment(redirected, 1300) {
 				require.Equal(t, dpr.Local, b.fromPeer("h3", f).Verdict)
 			}
@@ -261,16 +261,16 @@ func TestFragmentsBetweenHosts(t *testing.T) {
 // An error about an answer goes to the serving host.
 func TestICMPErrorsOfTunnelledFlows(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
-		question := datagram(x.client, 10, dprtest.Options{})
-		refused := dprtest.PortUnreachable(x.udp.Addr(), question, dprtest.LongQuote)
-		serving := newServing(t)
-		serving.requireForward(serving.from(refused), "entry")
-		stranger := dprtest.PortUnreachable(x.client.Addr(), question, dprtest.LongQuote)
-		require.Equal(t, dpr.Pass, serving.from(stranger).Verdict, "not from who was asked")
+		request := datagram(x.client, 10, dprtest.Options{})
+		refused := dprtest.PortUnreachable(x.udp.Addr(), request, dprtest.LongQuote)
+		serving := newServingHost(t)
+		serving.requireForward(serving.fromNetwork(refused), "entry")
+		stranger := dprtest.PortUnreachable(x.client.Addr(), request, dprtest.LongQuote)
+		require.Equal(t, dpr.Pass, serving.fromNetwork(stranger).Verdict, "not from who was asked")
 
-		b := newBench(t, dpr.Config{})
+		b := newFixture(t, dpr.Config{})
 		require.Equal(t, dpr.Drop, b.fromPeer("h2", refused).Verdict, "of no flow")
-		b.from(question)
+		b.fromNetwork(request)
 		p := b.fromPeer("h2", refused)
 		require.Equal(t, dpr.Transmit, p.Verdict)
 		require.NoError(t, dprtest.Check(p.Bytes()))
@@ -283,7 +283,7 @@ func TestICMPErrorsOfTunnelledFlows(t *testing.T) {
 			from = router6
 		}
 		about := dprtest.TooBig(from, answer, 1300, dprtest.ShortQuote)
-		b.requireForward(b.from(about), "h2")
+		b.requireForward(b.fromNetwork(about), "h2")
 		require.Equal(t, dpr.Local, serving.fromPeer("entry", about).Verdict)
 	})
 }
@@ -311,11 +311,11 @@ func TestSegmentSizes(t *testing.T) {
 				build := func(from, to netip.AddrPort, flags dprtest.Flags, ttl byte, options []byte) []byte {
 					return dprtest.TCP(from, to, dprtest.Options{Flags: flags, Seq: 7, TCPOptions: options, Checksum: checksum, TTL: ttl})
 				}
-				b := newServing(t)
+				b := newServingHost(t)
 				p := b.fromPeer("entry", build(x.client, x.tcp, syn, 64, tt.options))
 				require.Equal(t, dpr.Local, p.Verdict)
 				require.Empty(t, dprtest.Diff(build(x.client, x.tcp, syn, 64, tt.want), p.Bytes()), "SYN, %s", name)
-				p = b.from(build(x.tcp, x.client, syn|ack, 64, tt.options))
+				p = b.fromNetwork(build(x.tcp, x.client, syn|ack, 64, tt.options))
 				b.requireForwardRaw(p, "entry")
 				require.Empty(t, dprtest.Diff(build(x.tcp, x.client, syn|ack, 64, tt.want), p.Bytes()), "SYN-ACK, %s", name)
 
@@ -329,7 +329,7 @@ func TestSegmentSizes(t *testing.T) {
 }
 
 // requireForwardRaw is requireForward for packets that came in with a wrong checksum.
-func (b *bench) requireForwardRaw(p dpr.Packet, peer string) {
+func (b *fixture) requireForwardRaw(p dpr.Packet, peer string) {
 	b.t.Helper()
 	require.Equal(b.t, dpr.Forward, p.Verdict)
 	require.Equal(b.t, b.PeerID(peer), p.Peer)

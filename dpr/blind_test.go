@@ -41,16 +41,16 @@ func TestBlindPacketsEndFewFlows(t *testing.T) {
 		for _, confirm := range []bool{false, true} {
 			t.Run(name, func(t *testing.T) {
 				trials := skip.Size(1<<12, 1<<17) // few find an attack that works; of many, about 4 succeed
-				b := newBenchWith(t, dpr.Config{MaxFlows: trials + trials/4}, enginectl.Options{QueryPeers: confirm})
+				b := newFixtureWith(t, dpr.Config{MaxFlows: trials + trials/4}, enginectl.Options{QueryPeers: confirm})
 				dice := rand.New(rand.NewPCG(1, 2))
 				pkts := dpr.NewPackets(2+len(attack), 128)
 				for i := range trials {
 					from := netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, byte(i >> 16), byte(i >> 8)}), uint16(1024+i&0xff))
 					own, drawn := dice.Uint32(), dice.Uint32()
-					put(&pkts[0], from, syn, own)
-					put(&pkts[1], from, ack, own+1)
+					putClientSegment(&pkts[0], from, syn, own)
+					putClientSegment(&pkts[1], from, ack, own+1)
 					for j, f := range attack {
-						put(&pkts[2+j], from, f.flags, drawn+f.beyond)
+						putClientSegment(&pkts[2+j], from, f.flags, drawn+f.beyond)
 					}
 					b.Process(pkts, b.now)
 				}
@@ -67,8 +67,8 @@ func TestBlindPacketsEndFewFlows(t *testing.T) {
 // blindPackets are the packets that put copies, by flags.
 var blindPackets = map[dprtest.Flags][]byte{}
 
-// put fills p with a client's packet. Packets with an ACK carry 10 bytes of data.
-func put(p *dpr.Packet, from netip.AddrPort, flags dprtest.Flags, seq uint32) {
+// putClientSegment fills p with a client's packet. Packets with an ACK carry 10 bytes of data.
+func putClientSegment(p *dpr.Packet, from netip.AddrPort, flags dprtest.Flags, seq uint32) {
 	template := blindPackets[flags]
 	if template == nil {
 		n := 0
@@ -87,26 +87,26 @@ func put(p *dpr.Packet, from netip.AddrPort, flags dprtest.Flags, seq uint32) {
 
 // If data was lost on the way here, the flow still follows the data after it. Then the
 // serving host says when the connection ends.
-func TestFlowThatLeaptEndsByTheServersWord(t *testing.T) {
-	c := newConfirmer(t, dpr.Config{})
-	c.introduce()
-	c.alive[client] = tracking.Open
-	c.from(tcp(syn, 1000, 0))
-	c.from(tcp(ack, 1001, 0))
-	c.live(2 * time.Second)
+func TestFlowEndsByQueryAfterASequenceJump(t *testing.T) {
+	c := newQueryFixture(t, dpr.Config{})
+	c.warmUpPeer()
+	c.sockets[client] = tracking.Open
+	c.fromNetwork(tcp(syn, 1000, 0))
+	c.fromNetwork(tcp(ack, 1001, 0))
+	c.run(2 * time.Second)
 	seq := uint32(1001)
 	for range 100 { // 100 MiB, of which nearly all is lost
 		seq += 1 << 20
-		c.requireForward(c.from(tcp(ack, seq, 1000)), "h2")
+		c.requireForward(c.fromNetwork(tcp(ack, seq, 1000)), "h2")
 	}
 	require.Equal(t, "established", c.state(client))
-	c.requireForward(c.from(tcp(finAck, seq+1000, 0)), "h2")
-	c.requireForward(c.from(tcp(rst, seq+1001, 0)), "h2")
+	c.requireForward(c.fromNetwork(tcp(finAck, seq+1000, 0)), "h2")
+	c.requireForward(c.fromNetwork(tcp(rst, seq+1001, 0)), "h2")
 	require.Equal(t, "established", c.state(client), "anybody may have sent these")
-	require.Equal(t, 1, c.open("h2", "web"))
-	delete(c.alive, client)
-	c.live(16 * time.Second)
-	require.Zero(t, c.open("h2", "web"))
-	c.live(11 * time.Second)
-	require.Zero(t, c.flows())
+	require.Equal(t, 1, c.openFlows("h2", "web"))
+	delete(c.sockets, client)
+	c.run(16 * time.Second)
+	require.Zero(t, c.openFlows("h2", "web"))
+	c.run(11 * time.Second)
+	require.Zero(t, c.countFlows())
 }

@@ -38,7 +38,7 @@ type captureRun struct {
 
 	// verdicts has one letter for each IP packet; see verdictLetters.
 	verdicts string
-	extra    string // the verdicts of packets that were held
+	deferred string // the verdicts of packets that were held
 	drops    map[dpr.Reason]uint64
 	states   map[dpr.FlowState]int
 	unknown  uint64
@@ -122,10 +122,10 @@ func isIP(t layers.EthernetType) bool {
 }
 
 func (r *captureRun) test(t *testing.T, pkts []captured) {
-	b := r.bench(t)
+	b := r.newFixture(t)
 	start := b.now
 	if r.first != nil {
-		b.requireForward(b.from(r.first), "h2")
+		b.requireForward(b.fromNetwork(r.first), "h2")
 	}
 	var verdicts, extra strings.Builder
 	var held [][]byte
@@ -142,23 +142,23 @@ func (r *captureRun) test(t *testing.T, pkts []captured) {
 		if p.Verdict == dpr.Hold {
 			held = append(held, in.data)
 		}
-		for _, p := range b.extra() {
+		for _, p := range b.takeDeferred() {
 			extra.WriteByte(verdictLetters[p.Verdict])
-			i := slices.IndexFunc(held, func(in []byte) bool { return lowered(in, p.Bytes()) })
+			i := slices.IndexFunc(held, func(in []byte) bool { return isSameWithLowerTTL(in, p.Bytes()) })
 			require.GreaterOrEqual(t, i, 0, "no packet that was held: %s", dprtest.Describe(p.Bytes()))
 			held = slices.Delete(held, i, i+1)
 		}
 	}
 	require.Equal(t, r.verdicts, verdicts.String())
-	require.Equal(t, r.extra, extra.String())
+	require.Equal(t, r.deferred, extra.String())
 	r.requireStats(t, b)
 }
 
-func (r *captureRun) bench(t *testing.T) *bench {
+func (r *captureRun) newFixture(t *testing.T) *fixture {
 	e, err := dpr.New(dpr.Config{Services: []dpr.Service{r.service}})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, e.Close()) })
-	b := &bench{t: t, Engine: e, Control: enginectl.Of(e), now: time.Now(), policy: sendTo("h2")}
+	b := &fixture{t: t, Engine: e, Control: enginectl.Of(e), now: time.Now(), policy: sendTo("h2")}
 	require.NoError(t, e.SetPeers([]dpr.Peer{{Name: "h2", MTU: r.mtu}}))
 	require.NoError(t, e.SetSnapshot("s", b.policy, &lb.Snapshot{Hosts: []lb.Host{
 		{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: "h2", Weight: 1},
@@ -166,7 +166,7 @@ func (r *captureRun) bench(t *testing.T) *bench {
 	return b
 }
 
-func (r *captureRun) process(b *bench, data []byte) dpr.Packet {
+func (r *captureRun) process(b *fixture, data []byte) dpr.Packet {
 	pkts := []dpr.Packet{packet(data)}
 	pkts[0].GSO = r.gso
 	if r.peer {
@@ -176,7 +176,7 @@ func (r *captureRun) process(b *bench, data []byte) dpr.Packet {
 	return pkts[0]
 }
 
-func (r *captureRun) requireStats(t *testing.T, b *bench) {
+func (r *captureRun) requireStats(t *testing.T, b *fixture) {
 	s := b.Stats()
 	drops, states := map[dpr.Reason]uint64{}, map[dpr.FlowState]int{}
 	for reason, n := range s.Drops {
@@ -203,7 +203,7 @@ func (r *captureRun) requireStats(t *testing.T, b *bench) {
 	require.Equal(t, r.open, s.Open["h2"]["s"], "open")
 	require.Equal(t, uint64(strings.Count(r.verdicts, "r")), s.Errors, "errors")
 	for v, letter := range verdictLetters {
-		n := strings.Count(r.verdicts+r.extra, string(letter))
+		n := strings.Count(r.verdicts+r.deferred, string(letter))
 		if r.first != nil && letter == 'f' {
 			n++
 		}
@@ -212,7 +212,7 @@ func (r *captureRun) requireStats(t *testing.T, b *bench) {
 }
 
 // requireRight checks a packet that leaves the engine, decoding it with gopacket.
-func (r *captureRun) requireRight(b *bench, in []byte, p *dpr.Packet) {
+func (r *captureRun) requireRight(b *fixture, in []byte, p *dpr.Packet) {
 	t, out := b.t, p.Bytes()
 	t.Helper()
 	switch p.Verdict {
@@ -222,7 +222,7 @@ func (r *captureRun) requireRight(b *bench, in []byte, p *dpr.Packet) {
 		require.Equal(t, b.PeerID("h2"), p.Peer)
 		require.Equal(t, r.gso, p.GSO)
 		in = r.asRedirected(in)
-		require.True(t, lowered(in, out), dprtest.Diff(in[:length(in)], out))
+		require.True(t, isSameWithLowerTTL(in, out), dprtest.Diff(in[:length(in)], out))
 	case dpr.Reply:
 		r.requireError(t, in, out)
 	}
@@ -300,9 +300,9 @@ func addresses(pkt []byte) (src, dst netip.Addr) {
 	return src, dst
 }
 
-// lowered reports whether out is in without its padding and with a TTL one lower. All other
+// isSameWithLowerTTL reports whether out is in without its padding and with a TTL one lower. All other
 // bytes must be equal, and each checksum as right or as wrong as before.
-func lowered(in, out []byte) bool {
+func isSameWithLowerTTL(in, out []byte) bool {
 	if length(in) != len(out) || length(out) != len(out) {
 		return false
 	}

@@ -16,18 +16,18 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// enter lets the kernel carry a connection to h2.
-func (c *carrying) enter(port int, state dpr.FlowState) {
+// install lets the kernel carry a connection to h2.
+func (c *offloadFixture) install(port int, state dpr.FlowState) {
 	f := enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(port), Frontend: vip}, Peer: c.PeerID("h2")}
 	require.True(c.t, c.AddFlow(&f, c.now))
-	c.kernel.flows[ends(&f)].State, c.alive[f.Client] = state, tracking.Open
+	c.kernel.flows[ends(&f)].State, c.sockets[f.Client] = state, tracking.Open
 }
 
-func TestCarriedFlowsAreListed(t *testing.T) {
-	c := newCarrying(t)
-	c.enter(1, dpr.Established)
-	c.enter(2, dpr.Established)
-	require.Equal(t, 2, c.flows())
+func TestOffloadedFlowsAreListed(t *testing.T) {
+	c := newOffloadFixture(t)
+	c.install(1, dpr.Established)
+	c.install(2, dpr.Established)
+	require.Equal(t, 2, c.countFlows())
 	for f := range c.Flows(c.now) {
 		if f.Service == "web" {
 			return
@@ -36,101 +36,101 @@ func TestCarriedFlowsAreListed(t *testing.T) {
 	require.Fail(t, "the flows do not name their service")
 }
 
-func TestCarriedFlowsAreCountedOnceASecond(t *testing.T) {
-	c := newCarrying(t)
-	c.pass(time.Second)
-	c.enter(1, dpr.Established)
+func TestOffloadedFlowsAreCountedOnceASecond(t *testing.T) {
+	c := newOffloadFixture(t)
+	c.advance(time.Second)
+	c.install(1, dpr.Established)
 	for want := range 2 {
-		c.pass(time.Second / 2)
+		c.advance(time.Second / 2)
 		require.Equal(t, want, c.Stats().Flows[dpr.Established])
 	}
 }
 
-func TestRepeatedSYNOfACarriedFlowCountsOnce(t *testing.T) {
-	c := newCarrying(t)
+func TestRepeatedSYNOfAnOffloadedFlowCountsOnce(t *testing.T) {
+	c := newOffloadFixture(t)
 	c.send(tcp(syn, 0, 0), tcp(syn, 0, 0))
 	require.EqualValues(t, 1, c.Stats().Services["web"].RedirectedOut)
 }
 
-func TestDatagramsServedHereAreCarried(t *testing.T) {
-	c := newCarrying(t)
+func TestLocalUDPFlowsAreOffloaded(t *testing.T) {
+	c := newOffloadFixture(t)
 	c.choose("self")
 	c.send(datagram(client, 1, dprtest.Options{}))
-	c.live(2 * time.Second)
+	c.run(2 * time.Second)
 	require.Len(t, c.kernel.flows, 1)
-	require.False(t, c.only().Lost)
+	require.False(t, c.onlyFlow().PeerGone)
 }
 
-func TestPacketsOfCarriedFlowsThatNeedTheEngine(t *testing.T) {
-	c := newCarrying(t)
-	first, second := halves(client, dns, 1)
+func TestPacketsOfOffloadedFlowsThatNeedTheEngine(t *testing.T) {
+	c := newOffloadFixture(t)
+	first, second := twoFragments(client, dns, 1)
 	c.send(first)
-	require.Equal(t, c.PeerID("h2"), c.from(second).Peer)
-	require.Equal(t, dpr.Reply, c.from(datagram(client, 1, dprtest.Options{TTL: 1})).Verdict)
-	require.Equal(t, dpr.Local, c.from(datagram(client, 1, dprtest.Options{TTL: 2})).Verdict)
+	require.Equal(t, c.PeerID("h2"), c.fromNetwork(second).Peer)
+	require.Equal(t, dpr.Reply, c.fromNetwork(datagram(client, 1, dprtest.Options{TTL: 1})).Verdict)
+	require.Equal(t, dpr.Local, c.fromNetwork(datagram(client, 1, dprtest.Options{TTL: 2})).Verdict)
 }
 
 // Fragments come to the engine, and so do datagrams that were sent before the first was decided about.
-func TestPolicyIsAskedOnceAboutACarriedUDPFlow(t *testing.T) {
+func TestPolicyIsAskedOnceAboutAnOffloadedUDPFlow(t *testing.T) {
 	for _, host := range []string{"h2", "self"} {
-		c := newCarrying(t)
+		c := newOffloadFixture(t)
 		c.choose(host)
 		c.send(datagram(client, 1, dprtest.Options{}))
 		c.choose("") // it would refuse
-		first, second := halves(client, dns, 1)
+		first, second := twoFragments(client, dns, 1)
 		for _, data := range [][]byte{first, second, datagram(client, 1, dprtest.Options{})} {
-			require.Contains(t, []dpr.Verdict{dpr.Local, dpr.Forward}, c.from(data).Verdict, host)
+			require.Contains(t, []dpr.Verdict{dpr.Local, dpr.Forward}, c.fromNetwork(data).Verdict, host)
 		}
 	}
 }
 
-func TestOnlyCarriedUDPFlowsLeaveAFailingServer(t *testing.T) {
-	c := newCarrying(t)
-	c.enter(1, dpr.Established)
-	c.enter(2, dpr.Embryonic)
+func TestOnlyOffloadedUDPFlowsLeaveAFailingServer(t *testing.T) {
+	c := newOffloadFixture(t)
+	c.install(1, dpr.Established)
+	c.install(2, dpr.Embryonic)
 	c.send(datagram(client, 1, dprtest.Options{}))
 	require.NoError(t, c.SetConstraints("dns", tracking.Constraints{Failing: []string{"h2"}}))
-	c.live(time.Second)
-	require.Equal(t, 2, c.flows())
+	c.run(time.Second)
+	require.Equal(t, 2, c.countFlows())
 	require.NoError(t, c.SetConstraints("web", tracking.Constraints{Failing: []string{"h2"}}))
-	c.live(time.Second)
-	require.Equal(t, 2, c.flows())
+	c.run(time.Second)
+	require.Equal(t, 2, c.countFlows())
 }
 
-func TestCarriedFlowsTimeOutWithoutConfirm(t *testing.T) {
-	k := newKernel()
-	b := newBenchWith(t, dpr.Config{MaxFlows: 1}, enginectl.Options{Offload: k})
+func TestOffloadedFlowsTimeOutWithoutQueries(t *testing.T) {
+	k := newFakeOffload()
+	b := newFixtureWith(t, dpr.Config{MaxFlows: 1}, enginectl.Options{Offload: k})
 	b.send(tcp(syn, 0, 0))
 	k.now = k.now.Add(time.Minute)
-	b.pass(time.Minute)
+	b.advance(time.Minute)
 	require.Empty(t, k.flows)
 }
 
-func TestSweepPausesWhileQuestionsAreFull(t *testing.T) {
-	c := newCarrying(t)
+func TestSweepPausesWhileTheQueryQueueIsFull(t *testing.T) {
+	c := newOffloadFixture(t)
 	c.kernel.room = 4100
 	for port := range c.kernel.room {
-		c.enter(1+port, dpr.Closing)
+		c.install(1+port, dpr.Closing)
 	}
-	c.live(time.Second)
-	require.Equal(t, 4096, c.asked)
-	c.live(time.Second / 2)
-	require.Equal(t, 4100, c.asked)
-	c.live(time.Second / 2) // Close must end this round, or TestMain finds its goroutine
+	c.run(time.Second)
+	require.Equal(t, 4096, c.queried)
+	c.run(time.Second / 2)
+	require.Equal(t, 4100, c.queried)
+	c.run(time.Second / 2) // Close must end this round, or TestMain finds its goroutine
 }
 
-// A keeper is a policy that serves all here. It calls itself to say how many may follow.
-type keeper func() int
+// A quotaPolicy is a policy that serves all here. It calls itself to say how many may follow.
+type quotaPolicy func() int
 
-func (k keeper) Build(*lb.Snapshot) lb.Picker        { return k }
-func (keeper) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{} }
-func (k keeper) LocalQuota() int                     { return k() }
+func (k quotaPolicy) Build(*lb.Snapshot) lb.Picker        { return k }
+func (quotaPolicy) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{} }
+func (k quotaPolicy) LocalQuota() int                     { return k() }
 
-func TestReplacedPolicyKeepsNothing(t *testing.T) {
-	c := newCarrying(t)
+func TestReplacedPolicyGrantsNoQuota(t *testing.T) {
+	c := newOffloadFixture(t)
 	require.NoError(t, c.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32)}))
 	var err error
-	require.NoError(t, c.SetSnapshot("web", keeper(func() int {
+	require.NoError(t, c.SetSnapshot("web", quotaPolicy(func() int {
 		err = c.SetSnapshot("web", c.policy, &lb.Snapshot{}, c.now)
 		return 9
 	}), &lb.Snapshot{}, c.now))
@@ -140,80 +140,80 @@ func TestReplacedPolicyKeepsNothing(t *testing.T) {
 }
 
 // No timeout ends a carried flow while its peer answers questions.
-func TestCarriedFlowOfARemovedServiceEndsWithItsSocket(t *testing.T) {
-	c := newCarrying(t)
-	c.enter(1, dpr.Established)
-	c.enter(2, dpr.Established)
+func TestOffloadedFlowOfARemovedServiceEndsWithItsSocket(t *testing.T) {
+	c := newOffloadFixture(t)
+	c.install(1, dpr.Established)
+	c.install(2, dpr.Established)
 	require.NoError(t, c.SetServices(nil))
-	c.alive[clientPort(1)] = tracking.Gone
-	c.live(3 * time.Second)
-	require.Equal(t, clientPort(2), c.only().Client)
+	c.sockets[clientPort(1)] = tracking.Gone
+	c.run(3 * time.Second)
+	require.Equal(t, clientPort(2), c.onlyFlow().Client)
 }
 
-func TestKeeperWithAFault(t *testing.T) {
-	b := newBench(t, small)
+func TestLocalQuotaThatPanics(t *testing.T) {
+	b := newFixture(t, small)
 	require.NoError(t, b.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32)}))
-	require.NoError(t, b.SetSnapshot("web", keeper(func() int { panic("not today") }), &lb.Snapshot{}, b.now))
-	require.Equal(t, dpr.Local, b.from(tcp(syn, 0, 0)).Verdict)
+	require.NoError(t, b.SetSnapshot("web", quotaPolicy(func() int { panic("not today") }), &lb.Snapshot{}, b.now))
+	require.Equal(t, dpr.Local, b.fromNetwork(tcp(syn, 0, 0)).Verdict)
 	require.ErrorContains(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{}, b.now), "not today")
 }
 
-func TestNoPeerAnswersForAFlowThatWasJustLeftHere(t *testing.T) {
-	c := newCarrying(t)
+func TestNoPeerRepliesForALocalPendingFlow(t *testing.T) {
+	c := newOffloadFixture(t)
 	c.choose("self")
 	c.send(tcp(syn, 0, 0))
-	c.enter(int(client.Port()), dpr.Established)
+	c.install(int(client.Port()), dpr.Established)
 	require.Equal(t, dpr.Drop, c.fromPeer("h2", dprtest.TCP(vip, client, dprtest.Options{Flags: ack})).Verdict)
 }
 
 func TestSweepKeepsFlowsOfPeersThatCameMeanwhile(t *testing.T) {
-	c := newCarrying(t)
+	c := newOffloadFixture(t)
 	require.NoError(t, c.SetPeers(nil))
 	c.kernel.listing = sync.OnceFunc(func() {
 		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2"}}))
-		c.enter(1, dpr.Established)
+		c.install(1, dpr.Established)
 	})
-	c.pass(time.Second)
+	c.advance(time.Second)
 	require.Len(t, c.kernel.flows, 1)
 }
 
-func TestOldCarriedFlowIsAskedAboutAfterASilence(t *testing.T) {
-	c := newCarrying(t)
-	c.enter(1, dpr.Established)
+func TestOldOffloadedFlowIsQueriedWhenIdle(t *testing.T) {
+	c := newOffloadFixture(t)
+	c.install(1, dpr.Established)
 	for _, f := range c.kernel.flows {
 		f.since = f.since.Add(-time.Hour)
 	}
 	for want := range 2 {
-		c.live(10 * time.Second)
-		require.Equal(t, want, c.asked)
+		c.run(10 * time.Second)
+		require.Equal(t, want, c.queried)
 	}
 }
 
 // The kernel compares counters that wrap, so more would look like less.
-func TestKeeperGetsLessThanHalfOfTheCounter(t *testing.T) {
-	c := newCarrying(t)
+func TestLocalQuotaIsLessThanHalfOfTheCounter(t *testing.T) {
+	c := newOffloadFixture(t)
 	require.NoError(t, c.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32)}))
-	require.NoError(t, c.SetSnapshot("web", keeper(func() int { return math.MaxInt }), &lb.Snapshot{}, c.now))
+	require.NoError(t, c.SetSnapshot("web", quotaPolicy(func() int { return math.MaxInt }), &lb.Snapshot{}, c.now))
 	c.send(tcp(syn, 0, 0))
 	require.Positive(t, int32(c.kernel.Counters("", "web").QuotaLimit.Load()))
 }
 
-func TestPiecesOfAnAnswerBypassTheKernel(t *testing.T) {
-	c := newCarrying(t)
+func TestFragmentsOfAReplyBypassTheKernel(t *testing.T) {
+	c := newOffloadFixture(t)
 	require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2", Node: vip}}))
-	c.requireForward(c.from(dprtest.UDP(dns, client, dprtest.Options{Payload: make([]byte, 2000)})), "h2")
-	c.requireForward(c.extra()[0], "h2")
+	c.requireForward(c.fromNetwork(dprtest.UDP(dns, client, dprtest.Options{Payload: make([]byte, 2000)})), "h2")
+	c.requireForward(c.takeDeferred()[0], "h2")
 }
 
 // Under a light load, a request each second would cost more than the connections do.
-func TestQueriesAboutEndedFlowsGather(t *testing.T) {
+func TestQueriesAboutEndedFlowsAreBatched(t *testing.T) {
 	for perSecond, want := range map[int]int{2: 20, 40: 5} {
-		c, port, requests := newCarrying(t), 0, 0
+		c, port, requests := newOffloadFixture(t), 0, 0
 		for second := range 30 {
 			for range perSecond {
 				port++
-				c.enter(port, dpr.Closing)
-				c.alive[clientPort(port)] = tracking.Gone
+				c.install(port, dpr.Closing)
+				c.sockets[clientPort(port)] = tracking.Gone
 			}
 			for _, f := range c.kernel.flows { // the newest have ended just before the next round
 				if f.since.Equal(c.kernel.now) {
@@ -221,13 +221,13 @@ func TestQueriesAboutEndedFlowsGather(t *testing.T) {
 				}
 			}
 			before := len(c.kernel.flows)
-			c.live(time.Second)
+			c.run(time.Second)
 			if second >= 10 && len(c.kernel.flows) < before {
 				requests++
 			}
 		}
 		require.Equal(t, want, requests)
-		c.live(2 * time.Second)
+		c.run(2 * time.Second)
 		require.Empty(t, c.kernel.flows, "the last ones do not wait")
 	}
 }

@@ -7,40 +7,40 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// An exclusion lists the hosts that a flow must not go to, since it was there already; 0 is this host.
-type exclusion []PeerID
+// An excludedHosts lists the hosts that a flow must not go to, since it was there already; 0 is this host.
+type excludedHosts []PeerID
 
-// choose returns the peer that is to serve a new flow, 0 for this host.
-func (d *decider) choose(j *job) (peer PeerID, refused bool) {
-	c := j.service.choice.Load()
+// chooseHost returns the peer that is to serve a new flow, 0 for this host.
+func (d *decider) chooseHost(j *job) (peer PeerID, refused bool) {
+	c := j.service.balancer.Load()
 	if c == nil || j.service.Removed { // a removed endpoint only waits for its old flows to end
 		return 0, false
 	}
 	j.service.refreshServing(d.now)
-	flow := d.flow(j.hdr, j.service)
+	flow := d.policyFlow(j.hdr, j.service)
 	peer, refused = c.pick(flow, d.now)
 	if refused || peer == 0 || d.canServe(j, peer) {
 		return peer, refused
 	}
-	if other, found := d.chooseOther(j, c, nil); found {
+	if other, found := d.chooseAlternative(j, c, nil); found {
 		return other, false
 	}
 	// The client's own server is the only healthy one, and cannot be reached from here.
 	to := d.view.peer(peer)
-	return 0, to != nil && to.has(netip.AddrFrom16(j.hdr.Src)) && c.homeHas(lb.Unhealthy)
+	return 0, to != nil && to.hasAddr(netip.AddrFrom16(j.hdr.Src)) && c.localHasFlag(lb.Unhealthy)
 }
 
 // maxPicks is how often a policy is asked again about a flow, while it chooses hosts that cannot serve it.
 const maxPicks = 3
 
-// chooseOther chooses among the eligible hosts that can serve a flow, after the policy's choice could not. The
+// chooseAlternative chooses among the eligible hosts that can serve a flow, after the policy's choice could not. The
 // policy is asked first. If it insists, the least loaded of them is taken, by weight.
-func (d *decider) chooseOther(j *job, c *choice, tried exclusion) (peer PeerID, found bool) {
+func (d *decider) chooseAlternative(j *job, c *balancer, tried excludedHosts) (peer PeerID, found bool) {
 	isCandidate := func(host int) bool {
 		h, id := &c.snap.Hosts[host], c.peers[host]
 		return h.Eligible() && !slices.Contains(tried, id) && (h.IsLocal() || d.canServe(j, id))
 	}
-	flow := d.flow(j.hdr, j.service)
+	flow := d.policyFlow(j.hdr, j.service)
 	for range maxPicks {
 		flow.Conn = flow.Conn*0x9e3779b97f4a7c15 + 1 // most policies draw their lots from it
 		id, refused := c.pick(flow, d.now)
@@ -54,58 +54,58 @@ func (d *decider) chooseOther(j *job, c *choice, tried exclusion) (peer PeerID, 
 	}
 	var best *lb.Host
 	for i := range c.snap.Hosts {
-		if h := &c.snap.Hosts[i]; isCandidate(i) && (best == nil || isLighter(h, best)) {
+		if h := &c.snap.Hosts[i]; isCandidate(i) && (best == nil || isLessLoaded(h, best)) {
 			best, peer = h, c.peers[i]
 		}
 	}
 	return peer, best != nil
 }
 
-// isLighter reports whether a host would have fewer connections for its weight than another. This host wins a tie.
-func isLighter(h, than *lb.Host) bool {
+// isLessLoaded reports whether a host would have fewer connections for its weight than another. This host wins a tie.
+func isLessLoaded(h, than *lb.Host) bool {
 	a, b := (h.Estimate()+1)*int64(than.Weight), (than.Estimate()+1)*int64(h.Weight)
 	return a < b || a == b && h.IsLocal()
 }
 
-// chooseNext chooses where a handshake goes on after the hosts that were tried have refused it, or were silent.
+// chooseForRedispatch chooses where a handshake goes on after the hosts that were tried have refused it, or were silent.
 // This host comes first if it is preferred. Otherwise it is the last resort, unless its server fails its check.
-func (d *decider) chooseNext(j *job, tried exclusion, preferHome bool) (peer PeerID, found bool) {
-	c := j.service.choice.Load()
+func (d *decider) chooseForRedispatch(j *job, tried excludedHosts, preferLocal bool) (peer PeerID, found bool) {
+	c := j.service.balancer.Load()
 	if c == nil || j.service.Removed {
 		return 0, !slices.Contains(tried, 0)
 	}
 	if peer, canGo := d.findBoundHost(j); canGo && len(tried) < maxTries && !slices.Contains(tried, peer) {
 		return peer, true // another of the client's connections has gone on already
 	}
-	homeIsLeft := c.self >= 0 && !slices.Contains(tried, 0) && !c.homeHas(lb.Unhealthy)
+	localIsUntried := c.self >= 0 && !slices.Contains(tried, 0) && !c.localHasFlag(lb.Unhealthy)
 	isLastTry := len(tried) >= maxTries-1
-	if homeIsLeft && (isLastTry || preferHome && c.snap.Hosts[c.self].Eligible()) {
+	if localIsUntried && (isLastTry || preferLocal && c.snap.Hosts[c.self].Eligible()) {
 		return 0, true
 	}
 	if len(tried) == maxTries {
 		return 0, false
 	}
-	peer, found = d.chooseOther(j, c, tried)
-	return peer, found || homeIsLeft
+	peer, found = d.chooseAlternative(j, c, tried)
+	return peer, found || localIsUntried
 }
 
-// homeHas reports whether the snapshot gives this host a flag.
-func (c *choice) homeHas(flag lb.Flags) bool {
+// localHasFlag reports whether the snapshot gives this host a flag.
+func (c *balancer) localHasFlag(flag lb.Flags) bool {
 	return c.self >= 0 && c.snap.Hosts[c.self].Flags&flag != 0
 }
 
 // canServe reports whether a peer can serve a new flow.
 func (d *decider) canServe(j *job, peer PeerID) bool {
 	to := d.view.peer(peer)
-	return to != nil && j.service.serves(to, netip.AddrFrom16(j.hdr.Dst)) && d.reaches(j, to)
+	return to != nil && j.service.canServeFrontend(to, netip.AddrFrom16(j.hdr.Dst)) && d.canReach(j, to)
 }
 
-// reaches reports whether a flow can get to a peer's server.
-func (d *decider) reaches(j *job, to *peer) bool {
+// canReach reports whether a flow can get to a peer's server.
+func (d *decider) canReach(j *job, to *peer) bool {
 	if len(to.servers) == 0 {
-		return !to.has(netip.AddrFrom16(j.hdr.Src)) // it would take packets from its own address for forged ones
+		return !to.hasAddr(netip.AddrFrom16(j.hdr.Src)) // it would take packets from its own address for forged ones
 	}
-	server, hasServer := to.server(j.service.Name, netip.AddrFrom16(j.hdr.Dst))
+	server, hasServer := to.backendFor(j.service.Name, netip.AddrFrom16(j.hdr.Dst))
 	_, hasSource := d.engine.cfg.NAT.Source(server.Addr())
 	return hasServer && hasSource
 }
@@ -116,17 +116,17 @@ const trialShare = 8
 
 // chooseTrial returns the ejected peer that a new connection is to try, or 0.
 func (d *decider) chooseTrial(j *job) PeerID {
-	ejected, c := j.service.loadVerdicts().Ejected, j.service.choice.Load()
-	if len(ejected) == 0 || c == nil || j.service.Removed || !opens(j.hdr) {
+	ejected, c := j.service.loadConstraints().Ejected, j.service.balancer.Load()
+	if len(ejected) == 0 || c == nil || j.service.Removed || !isSYN(j.hdr) {
 		return 0
 	}
-	lot, share := d.flow(j.hdr, j.service).Conn>>16, uint64(max(trialShare, len(c.peers))) // policies use the lower bits
-	if lot%share != 0 {
+	random, share := d.policyFlow(j.hdr, j.service).Conn>>16, uint64(max(trialShare, len(c.peers))) // policies use the lower bits
+	if random%share != 0 {
 		return 0
 	}
 	for i := range ejected {
-		e := &ejected[(lot/share+uint64(i))%uint64(len(ejected))]
-		if to := d.view.peer(d.view.ids[e.Host]); to != nil && e.Frontend == d.view.addrs[j.key.Addr] && d.reaches(j, to) {
+		e := &ejected[(random/share+uint64(i))%uint64(len(ejected))]
+		if to := d.view.peer(d.view.ids[e.Host]); to != nil && e.Frontend == d.view.addrs[j.key.Addr] && d.canReach(j, to) {
 			return to.id
 		}
 	}

@@ -31,8 +31,8 @@ var (
 
 const peerMTU = 1400
 
-// translatingPeers returns h2, whose clients get replies directly, h3, which wants them back, and plain.
-func translatingPeers() []dpr.Peer {
+// natPeers returns h2, whose clients get replies directly, h3, which wants them back, and plain.
+func natPeers() []dpr.Peer {
 	offers := func(frontends []netip.Addr) (all []dpr.Counterpart) {
 		for i, a := range frontends {
 			all = append(all, dpr.Counterpart{Service: "web", Frontend: a, Local: ownAddrs[i]}, dpr.Counterpart{Service: "dns", Frontend: a, Local: ownAddrs[i]})
@@ -46,16 +46,16 @@ func translatingPeers() []dpr.Peer {
 	}
 }
 
-// A translator is a bench with the translatingPeers. It serves new flows itself at first.
-type translator struct {
-	*bench
-	kernel *steering
+// A natFixture is a bench with the natPeers. It serves new flows itself at first.
+type natFixture struct {
+	*fixture
+	kernel *fakeSteering
 }
 
-// newTranslator returns a translator whose engine has its kernel as a Steering if steered is set.
-func newTranslator(t *testing.T, cfg dpr.Config, steered bool) *translator {
+// newNATFixture returns a translator whose engine has its kernel as a Steering if steered is set.
+func newNATFixture(t *testing.T, cfg dpr.Config, steered bool) *natFixture {
 	t.Helper()
-	x := &translator{kernel: &steering{claims: map[enginectl.Flow]bool{}, sockets: map[dpr.FlowKey]tracking.SocketState{}}}
+	x := &natFixture{kernel: &fakeSteering{claims: map[enginectl.Flow]bool{}, sockets: map[dpr.FlowKey]tracking.SocketState{}}}
 	var opts enginectl.Options
 	if steered {
 		opts = enginectl.Options{Steering: x.kernel, QueryPeers: true}
@@ -64,8 +64,8 @@ func newTranslator(t *testing.T, cfg dpr.Config, steered bool) *translator {
 	if cfg.MaxFlows == 0 {
 		cfg.MaxFlows = 1000
 	}
-	x.bench = newBenchWith(t, cfg, opts)
-	require.NoError(t, x.SetPeers(translatingPeers()))
+	x.fixture = newFixtureWith(t, cfg, opts)
+	require.NoError(t, x.SetPeers(natPeers()))
 	hosts := []lb.Host{{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: "h2", Weight: 1}, {ID: "plain", Weight: 1}}
 	for _, s := range []string{"web", "dns"} {
 		require.NoError(t, x.SetSnapshot(s, x.policy, &lb.Snapshot{Hosts: hosts}, x.now))
@@ -75,27 +75,27 @@ func newTranslator(t *testing.T, cfg dpr.Config, steered bool) *translator {
 }
 
 // wait lets time pass, with a tick each second at first.
-func (x *translator) wait(d time.Duration) {
+func (x *natFixture) wait(d time.Duration) {
 	for step := 0; d > 0; step++ {
 		next := min(d, time.Second)
 		if step >= 90 {
 			next = min(d, 15*time.Second)
 		}
-		x.pass(next)
+		x.advance(next)
 		d -= next
 	}
 }
 
 // load returns the number of flows that count for this host or its peers.
-func (x *translator) load() (n int) {
+func (x *natFixture) load() (n int) {
 	for _, s := range []string{"web", "dns"} {
-		n += int(x.Live("", s).Load()) + x.open("h2", s) + x.open("plain", s)
+		n += int(x.Live("", s).Load()) + x.openFlows("h2", s) + x.openFlows("plain", s)
 	}
 	return n
 }
 
 // requireEmpty requires that nothing is left after a time.
-func (x *translator) requireEmpty(after time.Duration) {
+func (x *natFixture) requireEmpty(after time.Duration) {
 	x.t.Helper()
 	x.wait(after)
 	require.Zero(x.t, x.Entries(), "entries of both tables")
@@ -104,8 +104,8 @@ func (x *translator) requireEmpty(after time.Duration) {
 	require.Empty(x.t, x.kernel.faults)
 }
 
-// A steering is a kernel with sockets. It notes claims, and releases of what is not claimed.
-type steering struct {
+// A fakeSteering is a kernel with sockets. It notes claims, and releases of what is not claimed.
+type fakeSteering struct {
 	firewall bool // a server listens, so resets come from a firewall
 	mu       sync.Mutex
 	claims   map[enginectl.Flow]bool              // nil: they are not noted
@@ -116,7 +116,7 @@ type steering struct {
 	broken   bool // the sockets cannot be read
 }
 
-func (s *steering) Claim(f enginectl.Flow) bool {
+func (s *fakeSteering) Claim(f enginectl.Flow) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.full && s.claims != nil {
@@ -125,7 +125,7 @@ func (s *steering) Claim(f enginectl.Flow) bool {
 	return !s.full
 }
 
-func (s *steering) Release(f enginectl.Flow) {
+func (s *fakeSteering) Release(f enginectl.Flow) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.claims[f] && !s.full && s.claims != nil {
@@ -134,30 +134,30 @@ func (s *steering) Release(f enginectl.Flow) {
 	delete(s.claims, f)
 }
 
-func (s *steering) HasListener(dpr.FlowKey) bool { return s.firewall }
+func (s *fakeSteering) HasListener(dpr.FlowKey) bool { return s.firewall }
 
-func (s *steering) HasConnection(inner dpr.FlowKey, timeWait bool) bool {
-	life, exists := s.sockets[inner]
-	return exists && (life != tracking.Gone || timeWait)
+func (s *fakeSteering) HasConnection(inner dpr.FlowKey, timeWait bool) bool {
+	socket, exists := s.sockets[inner]
+	return exists && (socket != tracking.Gone || timeWait)
 }
 
-func (s *steering) SocketStates(inner []dpr.FlowKey) (lives []tracking.SocketState, err error) {
+func (s *fakeSteering) SocketStates(inner []dpr.FlowKey) (sockets []tracking.SocketState, err error) {
 	if s.broken {
 		return nil, errors.New("no sockets")
 	}
 	for _, ends := range inner {
-		life, exists := s.sockets[ends]
+		socket, exists := s.sockets[ends]
 		if !exists {
-			life = tracking.Gone
+			socket = tracking.Gone
 		}
-		lives = append(lives, life)
+		sockets = append(sockets, socket)
 	}
-	return lives, nil
+	return sockets, nil
 }
 
-func (s *steering) ShouldHold(dpr.FlowKey, bool) bool { return s.holds }
+func (s *fakeSteering) ShouldHold(dpr.FlowKey, bool) bool { return s.holds }
 
-func (s *steering) claimed() map[enginectl.Flow]bool { return maps.Clone(s.claims) }
+func (s *fakeSteering) claimed() map[enginectl.Flow]bool { return maps.Clone(s.claims) }
 
 // A route is a way in which a flow is translated, and the verdicts of its packets.
 type route struct {
@@ -168,19 +168,19 @@ type route struct {
 }
 
 var (
-	byLink    = route{"from a peer", h2Addrs, "", "self", dpr.Local, dpr.Transmit}
-	andBack   = route{"from a peer and back", h3Addrs, "h3", "self", dpr.Local, dpr.Forward}
-	toBackend = route{"to a backend", ownAddrs, "", "plain", dpr.Transmit, dpr.Transmit}
-	direct    = route{"dialled here", ownAddrs, "", "self", dpr.Local, dpr.Pass}
+	viaL2              = route{"from a peer", h2Addrs, "", "self", dpr.Local, dpr.Transmit}
+	viaSymmetricTunnel = route{"from a peer and back", h3Addrs, "h3", "self", dpr.Local, dpr.Forward}
+	toBackend          = route{"to a backend", ownAddrs, "", "plain", dpr.Transmit, dpr.Transmit}
+	direct             = route{"dialled here", ownAddrs, "", "self", dpr.Local, dpr.Pass}
 )
 
 // eachRoute runs a test on a new connection for each kind of translation, with and without a Steering.
 func eachRoute(t *testing.T, test func(t *testing.T, c *connection)) {
-	for _, r := range []route{byLink, andBack, toBackend} {
+	for _, r := range []route{viaL2, viaSymmetricTunnel, toBackend} {
 		for i, from := range []netip.AddrPort{client, client6} {
 			for _, steered := range []bool{false, true} {
 				t.Run(fmt.Sprintf("%s, IPv%d, steered %v", r.name, 4+2*i, steered), func(t *testing.T) {
-					test(t, newTranslator(t, dpr.Config{}, steered).dial(r, from))
+					test(t, newNATFixture(t, dpr.Config{}, steered).dial(r, from))
 				})
 			}
 		}
@@ -189,20 +189,20 @@ func eachRoute(t *testing.T, test func(t *testing.T, c *connection)) {
 
 // A connection sends the segments of both of its ends, and requires that each is translated.
 type connection struct {
-	*translator
+	*natFixture
 	route        route
 	outer, inner dpr.FlowKey
 	seq, ack     uint32 // the next numbers of the client and of the server
 }
 
 // plan returns a connection that has sent nothing.
-func (x *translator) plan(r route, from netip.AddrPort) *connection {
+func (x *natFixture) plan(r route, from netip.AddrPort) *connection {
 	frontend := r.frontends[map[bool]int{true: 1}[from.Addr().Is6()]]
-	return &connection{translator: x, route: r, outer: dpr.FlowKey{Client: from, Frontend: netip.AddrPortFrom(frontend, 80)}, seq: 1000, ack: 3 << 30}
+	return &connection{natFixture: x, route: r, outer: dpr.FlowKey{Client: from, Frontend: netip.AddrPortFrom(frontend, 80)}, seq: 1000, ack: 3 << 30}
 }
 
 // dial returns a connection after its SYN.
-func (x *translator) dial(r route, from netip.AddrPort) *connection {
+func (x *natFixture) dial(r route, from netip.AddrPort) *connection {
 	x.t.Helper()
 	c := x.plan(r, from)
 	c.sendSYN()
@@ -236,7 +236,7 @@ func (c *connection) arriving(b []byte) dpr.Packet {
 
 func (c *connection) inject(b []byte) dpr.Packet { return c.process(c.arriving(b)) }
 
-func (b *bench) process(p dpr.Packet) dpr.Packet {
+func (b *fixture) process(p dpr.Packet) dpr.Packet {
 	pkts := []dpr.Packet{p}
 	b.Process(pkts, b.now)
 	return pkts[0]
@@ -261,7 +261,7 @@ func (c *connection) request(o dprtest.Options) {
 // reply sends a segment of the server with any numbers.
 func (c *connection) reply(o dprtest.Options) {
 	c.t.Helper()
-	p := c.from(dprtest.TCP(c.inner.Frontend, c.inner.Client, o))
+	p := c.fromNetwork(dprtest.TCP(c.inner.Frontend, c.inner.Client, o))
 	require.Equal(c.t, c.route.reply, p.Verdict, "the server's %v", o.Flags)
 	require.Empty(c.t, dprtest.Diff(dprtest.TCP(c.outer.Frontend, c.outer.Client, c.hopped(o)), p.Bytes()))
 }
@@ -296,9 +296,9 @@ func (c *connection) accept() *connection {
 }
 
 // setSocket sets the state of the connection's socket, if this host has one.
-func (c *connection) setSocket(life tracking.SocketState) {
+func (c *connection) setSocket(socket tracking.SocketState) {
 	if c.route.chosen == "self" {
-		c.kernel.sockets[c.inner] = life
+		c.kernel.sockets[c.inner] = socket
 	}
 }
 

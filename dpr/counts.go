@@ -24,15 +24,15 @@ func (e *Engine) Live(host, service string) lb.Gauge {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if host == "" {
-		return lb.GaugeOf(&e.stateOf(service).here.open)
+		return lb.GaugeOf(&e.stateOf(service).local.open)
 	}
-	return lb.GaugeOf(&e.counters(host, service).Live)
+	return lb.GaugeOf(&e.sharedCounters(host, service).Live)
 }
 
 // stateOf returns the state of the service with this name, which need not exist yet.
 func (e *Engine) stateOf(service string) *serviceState {
 	if e.stateByName[service] == nil {
-		e.stateByName[service] = &serviceState{here: flowCounters{Counters: e.counters("", service), onMove: &e.onMove}}
+		e.stateByName[service] = &serviceState{local: flowCounters{Counters: e.sharedCounters("", service), onCountChange: &e.onCountChange}}
 	}
 	return e.stateByName[service]
 }
@@ -63,7 +63,7 @@ func (e *Engine) growCounters(v *view) {
 		copy(count, p.count)
 		for name, index := range e.serviceIndex {
 			if count[index] == nil {
-				count[index] = &flowCounters{Counters: e.counters(p.name, name)}
+				count[index] = &flowCounters{Counters: e.sharedCounters(p.name, name)}
 			}
 		}
 		p.count = count
@@ -72,16 +72,16 @@ func (e *Engine) growCounters(v *view) {
 
 type hostService struct{ host, service string }
 
-// counters returns the counters of one service on one host. An empty host is this one.
-func (e *Engine) counters(host, service string) *tracking.Counters {
+// sharedCounters returns the counters of one service on one host. An empty host is this one.
+func (e *Engine) sharedCounters(host, service string) *tracking.Counters {
 	if e.cfg.Offload != nil {
 		return e.cfg.Offload.Counters(host, service)
 	}
 	key := hostService{host, service}
-	if e.counted[key] == nil {
-		e.counted[key] = new(tracking.Counters)
+	if e.ownCounters[key] == nil {
+		e.ownCounters[key] = new(tracking.Counters)
 	}
-	return e.counted[key]
+	return e.ownCounters[key]
 }
 
 // SetSocketCounts tells the engine where this host's own connections of a TCP service are
@@ -89,7 +89,7 @@ func (e *Engine) counters(host, service string) *tracking.Counters {
 func (e control) SetSocketCounts(service string, s tracking.SocketCounts) error {
 	for _, have := range e.view.Load().services {
 		if have != nil && have.Name == service {
-			have.own.sockets.Store(&s)
+			have.load.sockets.Store(&s)
 			return nil
 		}
 	}
@@ -107,21 +107,21 @@ func (e control) SetSocketCounts(service string, s tracking.SocketCounts) error 
 func (e control) ServingGauge(service string) lb.Gauge {
 	for _, s := range e.view.Load().services {
 		if s != nil && s.Name == service {
-			return lb.GaugeOf(&s.own.serving)
+			return lb.GaugeOf(&s.load.serving)
 		}
 	}
 	return lb.Gauge{}
 }
 
-// ownCount counts what this host serves of a service.
-type ownCount struct {
+// localLoad counts what this host serves of a service.
+type localLoad struct {
 	serving atomic.Int32
 	sockets atomic.Pointer[tracking.SocketCounts]
 	// floor and last are the least difference between connections chosen for this host and
 	// connections opened, in this window of time and in the one before. That many will
 	// never open.
-	window      atomic.Int64
-	floor, last atomic.Int32
+	window             atomic.Int64
+	minGap, lastMinGap atomic.Int32
 }
 
 // handshakeTime is the length of a window. It is far longer than any handshake, so that at
@@ -131,45 +131,45 @@ const handshakeTime = time.Second
 
 // refreshServing updates the service's serving count.
 func (s *service) refreshServing(now time.Duration) {
-	sockets := s.own.sockets.Load()
+	sockets := s.load.sockets.Load()
 	switch {
 	case sockets == nil:
-		s.own.serving.Store(s.here.total())
+		s.load.serving.Store(s.local.total())
 	case sockets.Opened == nil:
-		s.own.serving.Store(sockets.Live.Load())
+		s.load.serving.Store(sockets.Live.Load())
 	default:
-		chosen := uint32(s.count.served.Load()+s.count.in.Load()) + s.here.RedirectedIn.Load() + s.here.QuotaUsed.Load()
-		under := s.own.underWay(int32(chosen-sockets.Opened.Load()), now)
-		s.own.serving.Store(sockets.Live.Load() + under)
+		chosen := uint32(s.count.served.Load()+s.count.redirectedIn.Load()) + s.local.RedirectedIn.Load() + s.local.QuotaUsed.Load()
+		pending := s.load.pendingHandshakes(int32(chosen-sockets.Opened.Load()), now)
+		s.load.serving.Store(sockets.Live.Load() + pending)
 	}
 }
 
-// underWay returns how many connections are about to be established. gap is the number that
+// pendingHandshakes returns how many connections are about to be established. gap is the number that
 // were chosen but have not been established. Goroutines that run this at once may each
 // begin a new window, which makes the count wrong by a few connections for one window.
-func (o *ownCount) underWay(gap int32, now time.Duration) int32 {
+func (o *localLoad) pendingHandshakes(gap int32, now time.Duration) int32 {
 	if begin := o.window.Load(); int64(now)-begin > int64(handshakeTime) {
-		o.last.Store(o.floor.Load())
-		o.floor.Store(gap)
+		o.lastMinGap.Store(o.minGap.Load())
+		o.minGap.Store(gap)
 		o.window.Store(int64(now))
 	}
-	if gap-o.floor.Load() < 0 {
-		o.floor.Store(gap)
+	if gap-o.minGap.Load() < 0 {
+		o.minGap.Store(gap)
 	}
-	return max(gap-o.floor.Load(), gap-o.last.Load(), 0)
+	return max(gap-o.minGap.Load(), gap-o.lastMinGap.Load(), 0)
 }
 
 // ServedCounts returns the counts of the service's flows in the table that this host serves.
 func (e control) ServedCounts(service string) tracking.SocketCounts {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	here := &e.stateOf(service).here
+	here := &e.stateOf(service).local
 	return tracking.SocketCounts{Live: &here.open, Opened: &here.opened}
 }
 
 // OnCountChange makes the engine call f once, when a flow in its table that this host serves next begins or ends. f runs
 // on the packet path, and must neither block nor call the engine. Nil withdraws it.
-func (e control) OnCountChange(f *func()) { e.onMove.Store(f) }
+func (e control) OnCountChange(f *func()) { e.onCountChange.Store(f) }
 
 // UnevictableFlows returns the number of flows in the table that cannot be evicted.
 func (e control) UnevictableFlows() int {

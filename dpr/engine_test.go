@@ -27,24 +27,24 @@ var (
 	router6 = netip.MustParseAddr("2001:db8:c::fe")
 )
 
-// to is a policy that sends every flow to one host. It serves the flow here for "self", and
+// fixedPolicy is a policy that sends every flow to one host. It serves the flow here for "self", and
 // refuses it for "".
-type to struct{ id *atomic.Pointer[string] }
+type fixedPolicy struct{ id *atomic.Pointer[string] }
 
-func sendTo(id string) to {
-	t := to{new(atomic.Pointer[string])}
+func sendTo(id string) fixedPolicy {
+	t := fixedPolicy{new(atomic.Pointer[string])}
 	t.id.Store(&id)
 	return t
 }
 
-func (t to) Build(s *lb.Snapshot) lb.Picker { return toPicker{t, s} }
+func (t fixedPolicy) Build(s *lb.Snapshot) lb.Picker { return fixedPicker{t, s} }
 
-type toPicker struct {
-	to
+type fixedPicker struct {
+	fixedPolicy
 	s *lb.Snapshot
 }
 
-func (t toPicker) Pick(lb.Flow, time.Duration) lb.Choice {
+func (t fixedPicker) Pick(lb.Flow, time.Duration) lb.Choice {
 	switch id := *t.id.Load(); id {
 	case "":
 		return lb.Choice{Action: lb.Refuse}
@@ -60,21 +60,21 @@ func (t toPicker) Pick(lb.Flow, time.Duration) lb.Choice {
 	}
 }
 
-// A bench is an engine with the peers h2 and h3. The test controls its clock.
-type bench struct {
+// A fixture is an engine with the peers h2 and h3. The test controls its clock.
+type fixture struct {
 	t *testing.T
 	*dpr.Engine
 	enginectl.Control
 	now    time.Time
-	policy to
+	policy fixedPolicy
 }
 
-func newBench(t *testing.T, cfg dpr.Config) *bench {
+func newFixture(t *testing.T, cfg dpr.Config) *fixture {
 	t.Helper()
-	return newBenchWith(t, cfg, enginectl.Options{})
+	return newFixtureWith(t, cfg, enginectl.Options{})
 }
 
-func newBenchWith(t *testing.T, cfg dpr.Config, opts enginectl.Options) *bench {
+func newFixtureWith(t *testing.T, cfg dpr.Config, opts enginectl.Options) *fixture {
 	t.Helper()
 	cfg.Services = append(cfg.Services,
 		dpr.Service{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{vip.Addr(), vip6.Addr()}},
@@ -83,7 +83,7 @@ func newBenchWith(t *testing.T, cfg dpr.Config, opts enginectl.Options) *bench {
 	e, err := enginectl.New(cfg, opts)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, e.Close()) })
-	b := &bench{t: t, Engine: e, Control: enginectl.Of(e), now: time.Now(), policy: sendTo("h2")}
+	b := &fixture{t: t, Engine: e, Control: enginectl.Of(e), now: time.Now(), policy: sendTo("h2")}
 	require.NoError(t, e.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3"}}))
 	for _, s := range []string{"web", "dns"} {
 		require.NoError(t, e.SetSnapshot(s, b.policy, &lb.Snapshot{
@@ -97,8 +97,8 @@ func newBenchWith(t *testing.T, cfg dpr.Config, opts enginectl.Options) *bench {
 	return b
 }
 
-func (b *bench) choose(id string)     { b.policy.id.Store(&id) }
-func (b *bench) pass(d time.Duration) { b.now = b.now.Add(d); b.Tick(b.now) }
+func (b *fixture) choose(id string)        { b.policy.id.Store(&id) }
+func (b *fixture) advance(d time.Duration) { b.now = b.now.Add(d); b.Tick(b.now) }
 
 // packet puts bytes into a buffer, as a device would.
 func packet(data []byte) dpr.Packet {
@@ -107,8 +107,8 @@ func packet(data []byte) dpr.Packet {
 	return p
 }
 
-// from passes one packet from the network to the engine.
-func (b *bench) from(data []byte) dpr.Packet {
+// fromNetwork passes one packet from the network to the engine.
+func (b *fixture) fromNetwork(data []byte) dpr.Packet {
 	b.t.Helper()
 	pkts := []dpr.Packet{packet(data)}
 	b.Process(pkts, b.now)
@@ -116,7 +116,7 @@ func (b *bench) from(data []byte) dpr.Packet {
 }
 
 // fromPeer passes one packet from the tunnel to the engine.
-func (b *bench) fromPeer(peer string, data []byte) dpr.Packet {
+func (b *fixture) fromPeer(peer string, data []byte) dpr.Packet {
 	b.t.Helper()
 	pkts := []dpr.Packet{packet(data)}
 	pkts[0].Peer = b.PeerID(peer)
@@ -124,16 +124,16 @@ func (b *bench) fromPeer(peer string, data []byte) dpr.Packet {
 	return pkts[0]
 }
 
-func (b *bench) requireForward(p dpr.Packet, peer string) {
+func (b *fixture) requireForward(p dpr.Packet, peer string) {
 	b.t.Helper()
 	require.Equal(b.t, dpr.Forward, p.Verdict)
 	require.Equal(b.t, b.PeerID(peer), p.Peer)
 	require.NoError(b.t, dprtest.Check(p.Bytes()))
 }
 
-func (b *bench) open(peer, service string) int { return b.Stats().Open[peer][service] }
+func (b *fixture) openFlows(peer, service string) int { return b.Stats().Open[peer][service] }
 
-func (b *bench) flows() int {
+func (b *fixture) countFlows() int {
 	n := 0
 	for range b.Flows(b.now) {
 		n++
@@ -165,79 +165,79 @@ const (
 func TestRedirectedConnection(t *testing.T) {
 	for _, from := range []netip.AddrPort{client, client6} {
 		t.Run(from.Addr().String(), func(t *testing.T) {
-			b := newBench(t, dpr.Config{})
+			b := newFixture(t, dpr.Config{})
 			in := tcpFrom(from, syn, 1000, 0)
-			p := b.from(in)
+			p := b.fromNetwork(in)
 			b.requireForward(p, "h2")
 			require.Equal(t, len(in), p.Len)
 			require.Equal(t, in[len(in)-20:], p.Bytes()[len(in)-20:], "the TCP header must not change")
-			require.Equal(t, 1, b.open("h2", "web"))
+			require.Equal(t, 1, b.openFlows("h2", "web"))
 
 			b.choose("h3") // the flow keeps its first host
-			b.requireForward(b.from(tcpFrom(from, ack, 1001, 0)), "h2")
-			b.requireForward(b.from(tcpFrom(from, ack|dprtest.PSH, 1001, 500)), "h2")
+			b.requireForward(b.fromNetwork(tcpFrom(from, ack, 1001, 0)), "h2")
+			b.requireForward(b.fromNetwork(tcpFrom(from, ack|dprtest.PSH, 1001, 500)), "h2")
 			require.Equal(t, 1, b.Stats().Flows[dpr.Established])
-			b.requireForward(b.from(tcpFrom(from, finAck, 1501, 0)), "h2")
-			require.Equal(t, 0, b.open("h2", "web"))
+			b.requireForward(b.fromNetwork(tcpFrom(from, finAck, 1501, 0)), "h2")
+			require.Equal(t, 0, b.openFlows("h2", "web"))
 			require.Equal(t, int32(0), b.Live("h2", "web").Load())
-			b.requireForward(b.from(tcpFrom(from, ack, 1502, 0)), "h2")
+			b.requireForward(b.fromNetwork(tcpFrom(from, ack, 1502, 0)), "h2")
 
-			b.pass(4*time.Minute + time.Second)
-			require.Zero(t, b.flows())
+			b.advance(4*time.Minute + time.Second)
+			require.Zero(t, b.countFlows())
 			require.Equal(t, uint64(1), b.Stats().Services["web"].RedirectedOut)
 		})
 	}
 }
 
 func TestTTLIsLoweredOnTheWayOut(t *testing.T) {
-	b := newBench(t, dpr.Config{})
-	p := b.from(dprtest.TCP(client, vip, dprtest.Options{Flags: syn, TTL: 9}))
+	b := newFixture(t, dpr.Config{})
+	p := b.fromNetwork(dprtest.TCP(client, vip, dprtest.Options{Flags: syn, TTL: 9}))
 	b.requireForward(p, "h2")
 	require.Equal(t, byte(8), p.Bytes()[8])
-	p = b.from(dprtest.TCP(client6, vip6, dprtest.Options{Flags: syn, TTL: 9}))
+	p = b.fromNetwork(dprtest.TCP(client6, vip6, dprtest.Options{Flags: syn, TTL: 9}))
 	b.requireForward(p, "h2")
 	require.Equal(t, byte(8), p.Bytes()[7])
-	p = b.from(dprtest.TCP(client, vip, dprtest.Options{Flags: syn, TTL: 1}))
+	p = b.fromNetwork(dprtest.TCP(client, vip, dprtest.Options{Flags: syn, TTL: 1}))
 	require.Equal(t, dpr.Reply, p.Verdict)
 	require.NoError(t, dprtest.Check(p.Bytes()))
 	require.Equal(t, byte(11), p.Bytes()[20], "time exceeded")
 }
 
 func TestServedHere(t *testing.T) {
-	b := newBenchWith(t, dpr.Config{}, enginectl.Options{Offload: newKernel()})
+	b := newFixtureWith(t, dpr.Config{}, enginectl.Options{Offload: newFakeOffload()})
 	b.choose("self")
 	in := tcp(syn, 1, 0)
-	p := b.from(in)
+	p := b.fromNetwork(in)
 	require.Equal(t, dpr.Local, p.Verdict)
 	require.Equal(t, in, p.Bytes())
 	b.choose("h2")
-	require.Equal(t, dpr.Local, b.from(in).Verdict, "the network may double a SYN before it has a socket")
+	require.Equal(t, dpr.Local, b.fromNetwork(in).Verdict, "the network may double a SYN before it has a socket")
 	require.Equal(t, uint64(1), b.Stats().Services["web"].Served)
-	b.from(tcp(syn, 5000, 0))
+	b.fromNetwork(tcp(syn, 5000, 0))
 	require.Equal(t, uint64(1), b.Stats().Services["web"].RedirectedOut, "another connection")
 	b.choose("self")
-	b.from(tcpFrom(client6, syn, 1, 0))
-	b.pass(11 * time.Second)
-	require.Equal(t, 1, b.flows(), "then the kernel's socket table knows local flows")
-	b = newBench(t, dpr.Config{})
+	b.fromNetwork(tcpFrom(client6, syn, 1, 0))
+	b.advance(11 * time.Second)
+	require.Equal(t, 1, b.countFlows(), "then the kernel's socket table knows local flows")
+	b = newFixture(t, dpr.Config{})
 	// The local stack answers packets that belong to no flow.
-	require.Equal(t, dpr.Local, b.from(tcp(ack, 2, 10)).Verdict)
+	require.Equal(t, dpr.Local, b.fromNetwork(tcp(ack, 2, 10)).Verdict)
 	require.Equal(t, uint64(1), b.Stats().Unknown)
 }
 
 func TestLocalFlowsAreTrackedWithoutOffload(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	b.choose("self")
-	require.Equal(t, dpr.Local, b.from(tcp(syn, 1, 0)).Verdict)
+	require.Equal(t, dpr.Local, b.fromNetwork(tcp(syn, 1, 0)).Verdict)
 	b.choose("h2")
-	require.Equal(t, dpr.Local, b.from(tcp(syn, 1, 0)).Verdict, "a repeated SYN")
-	require.Equal(t, dpr.Local, b.from(tcp(ack, 2, 0)).Verdict)
-	b.pass(time.Hour)
-	require.Equal(t, 1, b.flows())
+	require.Equal(t, dpr.Local, b.fromNetwork(tcp(syn, 1, 0)).Verdict, "a repeated SYN")
+	require.Equal(t, dpr.Local, b.fromNetwork(tcp(ack, 2, 0)).Verdict)
+	b.advance(time.Hour)
+	require.Equal(t, 1, b.countFlows())
 	require.Equal(t, uint64(1), b.Stats().Services["web"].Served)
 }
 
-func TestWhatIsNotOursPasses(t *testing.T) {
+func TestPacketsForNoServicePass(t *testing.T) {
 	other := netip.MustParseAddrPort("198.51.100.1:443")
 	for name, data := range map[string][]byte{
 		"another port":     dprtest.TCP(client, other, dprtest.Options{Flags: syn}),
@@ -247,8 +247,8 @@ func TestWhatIsNotOursPasses(t *testing.T) {
 		"IPIP":             dprtest.IP(client.Addr(), vip.Addr(), 4, dprtest.Options{Payload: tcp(syn, 1, 0)}),
 	} {
 		t.Run(name, func(t *testing.T) {
-			b := newBench(t, dpr.Config{})
-			p := b.from(data)
+			b := newFixture(t, dpr.Config{})
+			p := b.fromNetwork(data)
 			require.Equal(t, dpr.Pass, p.Verdict)
 			require.Equal(t, data, p.Bytes())
 			p = b.fromPeer("h2", data)
@@ -259,123 +259,123 @@ func TestWhatIsNotOursPasses(t *testing.T) {
 }
 
 func TestRedirectedInIsServedAndNeverRedirected(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	in := tcp(syn, 1, 0)
 	p := b.fromPeer("h2", in)
 	require.Equal(t, dpr.Local, p.Verdict)
 	require.Equal(t, in, p.Bytes())
-	require.Equal(t, 1, b.flows(), "it is followed, to be counted")
+	require.Equal(t, 1, b.countFlows(), "it is followed, to be counted")
 	require.Equal(t, uint64(1), b.Stats().Services["web"].RedirectedIn)
 	require.Equal(t, uint64(1), b.Stats().FromPeers)
 }
 
 func TestRepeatedSYNKeepsItsHost(t *testing.T) {
-	b := newBench(t, dpr.Config{})
-	b.requireForward(b.from(tcp(syn, 1000, 0)), "h2")
+	b := newFixture(t, dpr.Config{})
+	b.requireForward(b.fromNetwork(tcp(syn, 1000, 0)), "h2")
 	b.choose("h3")
-	b.pass(time.Second)
-	b.requireForward(b.from(tcp(syn, 1000, 0)), "h2")
-	require.Equal(t, 1, b.open("h2", "web"))
+	b.advance(time.Second)
+	b.requireForward(b.fromNetwork(tcp(syn, 1000, 0)), "h2")
+	require.Equal(t, 1, b.openFlows("h2", "web"))
 	// When the first host goes, the flow moves, and so does the count.
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h3"}}))
-	b.pass(2 * time.Second)
-	b.requireForward(b.from(tcp(syn, 1000, 0)), "h3")
-	require.Equal(t, 1, b.flows())
-	require.Equal(t, 1, b.open("h3", "web"))
-	require.Zero(t, b.open("h2", "web"))
+	b.advance(2 * time.Second)
+	b.requireForward(b.fromNetwork(tcp(syn, 1000, 0)), "h3")
+	require.Equal(t, 1, b.countFlows())
+	require.Equal(t, 1, b.openFlows("h3", "web"))
+	require.Zero(t, b.openFlows("h2", "web"))
 }
 
 func TestPortReuseStartsANewChoice(t *testing.T) {
 	for name, end := range map[string][]byte{"after FIN": tcp(finAck, 1001, 0), "after RST": tcp(rst, 1001, 0)} {
 		t.Run(name, func(t *testing.T) {
-			b := newBench(t, dpr.Config{})
-			b.from(tcp(syn, 1000, 0))
-			b.from(tcp(ack, 1001, 0))
-			b.requireForward(b.from(end), "h2")
+			b := newFixture(t, dpr.Config{})
+			b.fromNetwork(tcp(syn, 1000, 0))
+			b.fromNetwork(tcp(ack, 1001, 0))
+			b.requireForward(b.fromNetwork(end), "h2")
 			b.choose("h3")
-			b.pass(2 * time.Second)
-			b.requireForward(b.from(tcp(syn, 1000, 0)), "h2") // the old SYN, late
-			b.requireForward(b.from(tcp(syn, 900000, 0)), "h3")
-			require.Equal(t, 0, b.open("h2", "web"))
-			require.Equal(t, 1, b.open("h3", "web"))
-			require.Equal(t, 1, b.flows())
+			b.advance(2 * time.Second)
+			b.requireForward(b.fromNetwork(tcp(syn, 1000, 0)), "h2") // the old SYN, late
+			b.requireForward(b.fromNetwork(tcp(syn, 900000, 0)), "h3")
+			require.Equal(t, 0, b.openFlows("h2", "web"))
+			require.Equal(t, 1, b.openFlows("h3", "web"))
+			require.Equal(t, 1, b.countFlows())
 		})
 	}
 }
 
 func TestRefusedConnectionLeaves(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	for port := range 1000 {
 		from := netip.AddrPortFrom(client.Addr(), uint16(10000+port))
-		b.from(tcpFrom(from, syn, 7, 0)) // and the server's RST does not pass this host
+		b.fromNetwork(tcpFrom(from, syn, 7, 0)) // and the server's RST does not pass this host
 	}
-	require.Equal(t, 1000, b.open("h2", "web"))
-	b.pass(61 * time.Second)
-	require.Zero(t, b.open("h2", "web"))
-	require.Zero(t, b.flows())
+	require.Equal(t, 1000, b.openFlows("h2", "web"))
+	b.advance(61 * time.Second)
+	require.Zero(t, b.openFlows("h2", "web"))
+	require.Zero(t, b.countFlows())
 	require.Equal(t, int32(1000), b.Live("h2", "web").Load(), "a timeout is no end that could be subtracted from a report")
 }
 
 func TestForgedResets(t *testing.T) {
-	b := newBench(t, dpr.Config{})
-	b.from(tcp(syn, 1000, 0))
-	b.from(tcp(ack, 1001, 0))
+	b := newFixture(t, dpr.Config{})
+	b.fromNetwork(tcp(syn, 1000, 0))
+	b.fromNetwork(tcp(ack, 1001, 0))
 
-	b.from(tcp(rst, 0x40000000, 0)) // far from the expected number: no effect
-	require.Equal(t, 1, b.open("h2", "web"))
+	b.fromNetwork(tcp(rst, 0x40000000, 0)) // far from the expected number: no effect
+	require.Equal(t, 1, b.openFlows("h2", "web"))
 
-	b.from(tcp(rst, 1001, 0)) // as the client would send it, but then its data goes on
-	require.Equal(t, 0, b.open("h2", "web"))
-	b.requireForward(b.from(tcp(ack, 1001, 100)), "h2")
-	require.Equal(t, 1, b.open("h2", "web"), "data beyond the RST revives")
+	b.fromNetwork(tcp(rst, 1001, 0)) // as the client would send it, but then its data goes on
+	require.Equal(t, 0, b.openFlows("h2", "web"))
+	b.requireForward(b.fromNetwork(tcp(ack, 1001, 100)), "h2")
+	require.Equal(t, 1, b.openFlows("h2", "web"), "data beyond the RST revives")
 	require.Equal(t, int32(1), b.Live("h2", "web").Load())
 
-	b.from(tcp(rst, 1101, 0)) // a real one, and one late packet
-	b.requireForward(b.from(tcp(ack, 1001, 100)), "h2")
-	b.requireForward(b.from(tcp(ack, 1101, 0)), "h2")
-	require.Equal(t, 0, b.open("h2", "web"), "a late packet does not")
-	b.from(tcp(ack, 1101, 0)) // but the client of a download keeps sending ACKs
-	require.Equal(t, 1, b.open("h2", "web"))
+	b.fromNetwork(tcp(rst, 1101, 0)) // a real one, and one late packet
+	b.requireForward(b.fromNetwork(tcp(ack, 1001, 100)), "h2")
+	b.requireForward(b.fromNetwork(tcp(ack, 1101, 0)), "h2")
+	require.Equal(t, 0, b.openFlows("h2", "web"), "a late packet does not")
+	b.fromNetwork(tcp(ack, 1101, 0)) // but the client of a download keeps sending ACKs
+	require.Equal(t, 1, b.openFlows("h2", "web"))
 }
 
 func TestCountsFallOncePerFlow(t *testing.T) {
 	ends := [][]byte{tcp(finAck, 1001, 0), tcp(finAck, 1001, 0), tcp(rst, 1002, 0), tcp(rstAck, 1002, 0)}
 	for first := range ends {
-		b := newBench(t, dpr.Config{})
-		b.from(tcp(syn, 1000, 0))
-		b.from(tcp(ack, 1001, 0))
+		b := newFixture(t, dpr.Config{})
+		b.fromNetwork(tcp(syn, 1000, 0))
+		b.fromNetwork(tcp(ack, 1001, 0))
 		for i := range ends {
-			b.from(ends[(first+i)%len(ends)])
-			require.Zero(t, b.open("h2", "web"))
+			b.fromNetwork(ends[(first+i)%len(ends)])
+			require.Zero(t, b.openFlows("h2", "web"))
 			require.Zero(t, b.Live("h2", "web").Load())
 		}
-		b.pass(time.Hour)
-		require.Zero(t, b.flows())
+		b.advance(time.Hour)
+		require.Zero(t, b.countFlows())
 		require.NoError(t, b.SetPeers(nil))
 		require.Zero(t, b.Live("h2", "web").Load())
 	}
 }
 
 func TestPeerGone(t *testing.T) {
-	b := newBench(t, dpr.Config{})
-	b.from(tcp(syn, 1000, 0))
-	b.from(tcp(ack, 1001, 0))
+	b := newFixture(t, dpr.Config{})
+	b.fromNetwork(tcp(syn, 1000, 0))
+	b.fromNetwork(tcp(ack, 1001, 0))
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h3"}}))
-	require.Equal(t, dpr.Reply, b.from(tcp(ack, 1001, 10)).Verdict)
+	require.Equal(t, dpr.Reply, b.fromNetwork(tcp(ack, 1001, 10)).Verdict)
 	require.Equal(t, uint64(1), b.Stats().PeerGone)
-	require.Zero(t, b.flows())
+	require.Zero(t, b.countFlows())
 	// The host comes back, but the flow does not: the slot has a new generation.
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3"}}))
-	require.Equal(t, dpr.Local, b.from(tcp(ack, 1001, 10)).Verdict)
-	b.requireForward(b.from(tcp(syn, 5000, 0)), "h2")
-	require.Equal(t, 1, b.open("h2", "web"))
+	require.Equal(t, dpr.Local, b.fromNetwork(tcp(ack, 1001, 10)).Verdict)
+	b.requireForward(b.fromNetwork(tcp(syn, 5000, 0)), "h2")
+	require.Equal(t, 1, b.openFlows("h2", "web"))
 }
 
 func TestRefused(t *testing.T) {
 	for _, from := range []netip.AddrPort{client, client6} {
-		b := newBench(t, dpr.Config{})
+		b := newFixture(t, dpr.Config{})
 		b.choose("")
-		p := b.from(tcpFrom(from, syn, 1000, 0))
+		p := b.fromNetwork(tcpFrom(from, syn, 1000, 0))
 		require.Equal(t, dpr.Reply, p.Verdict)
 		require.NoError(t, dprtest.Check(p.Bytes()))
 		segment := p.Bytes()[p.Len-20:]
@@ -383,36 +383,36 @@ func TestRefused(t *testing.T) {
 		require.Equal(t, []byte{0, 0, 3, 233}, segment[8:12], "acknowledges the SYN")
 		require.Equal(t, uint64(1), b.Stats().Services["web"].Refused)
 	}
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	b.choose("")
-	p := b.from(dprtest.UDP(client, netip.AddrPortFrom(vip.Addr(), 53), dprtest.Options{}))
+	p := b.fromNetwork(dprtest.UDP(client, netip.AddrPortFrom(vip.Addr(), 53), dprtest.Options{}))
 	require.Equal(t, dpr.Drop, p.Verdict)
 	require.Equal(t, uint64(1), b.Stats().Drops[dpr.Refused])
 }
 
 func TestUDPFlow(t *testing.T) {
 	for _, host := range []string{"h2", "self"} {
-		b := newBench(t, dpr.Config{})
+		b := newFixture(t, dpr.Config{})
 		b.choose(host)
 		data := dprtest.UDP(client, netip.AddrPortFrom(vip.Addr(), 53), dprtest.Options{Payload: []byte("query")})
-		first := b.from(data)
+		first := b.fromNetwork(data)
 		require.Equal(t, 1, b.Stats().Flows[dpr.UDPNew])
 		b.choose("h3")
-		second := b.from(data)
+		second := b.fromNetwork(data)
 		require.Equal(t, first.Verdict, second.Verdict)
 		require.Equal(t, first.Peer, second.Peer)
 		require.Equal(t, 1, b.Stats().Flows[dpr.UDPFlow])
-		b.pass(5*time.Minute + time.Second)
-		require.Zero(t, b.flows())
+		b.advance(5*time.Minute + time.Second)
+		require.Zero(t, b.countFlows())
 	}
 }
 
 func TestUDPFlowsServedHereAreCounted(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	serving := b.ServingGauge("dns")
 	require.Zero(t, b.ServingGauge("nothing"))
 	b.choose("self")
-	b.from(datagram(client, 10, dprtest.Options{}))
+	b.fromNetwork(datagram(client, 10, dprtest.Options{}))
 	b.Tick(b.now)
 	require.Equal(t, int32(1), serving.Load())
 	for range 3 {
@@ -421,12 +421,12 @@ func TestUDPFlowsServedHereAreCounted(t *testing.T) {
 	b.Tick(b.now)
 	require.Equal(t, int32(2), serving.Load())
 	require.Equal(t, uint64(1), b.Stats().Services["dns"].RedirectedIn)
-	b.pass(time.Hour)
+	b.advance(time.Hour)
 	require.Zero(t, serving.Load())
 }
 
 func TestConnectionsUnderWayCount(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	var live atomic.Int32
 	var opened atomic.Uint32
 	require.ErrorContains(t, b.SetSocketCounts("nothing", tracking.SocketCounts{Live: &live}), `no service "nothing"`)
@@ -435,7 +435,7 @@ func TestConnectionsUnderWayCount(t *testing.T) {
 	count := func() int32 { b.RefreshCounts(b.now); return serving.Load() }
 	b.choose("self")
 	for port := range 10 { // a burst: none is established yet
-		b.from(tcpFrom(netip.AddrPortFrom(client.Addr(), uint16(1000+port)), syn, 1, 0))
+		b.fromNetwork(tcpFrom(netip.AddrPortFrom(client.Addr(), uint16(1000+port)), syn, 1, 0))
 		require.Equal(t, int32(port+1), count())
 	}
 	for range 8 {
@@ -445,8 +445,8 @@ func TestConnectionsUnderWayCount(t *testing.T) {
 	}
 	live.Add(-8)
 	require.Equal(t, int32(2), count())
-	b.pass(3 * time.Second / 2)
-	b.pass(3 * time.Second / 2)
+	b.advance(3 * time.Second / 2)
+	b.advance(3 * time.Second / 2)
 	require.Zero(t, count(), "two never will be")
 	b.fromPeer("h2", tcpFrom(client6, syn, 1, 0))
 	require.Equal(t, int32(1), count(), "a redirected one counts from its SYN, too")
@@ -455,24 +455,24 @@ func TestConnectionsUnderWayCount(t *testing.T) {
 	require.Equal(t, int32(1), count())
 	// Without Opened, only the sockets count.
 	require.NoError(t, b.SetSocketCounts("web", tracking.SocketCounts{Live: &live}))
-	b.from(tcp(syn, 1, 0))
+	b.fromNetwork(tcp(syn, 1, 0))
 	require.Equal(t, int32(1), count())
 }
 
 func TestFullTable(t *testing.T) {
-	b := newBench(t, dpr.Config{MaxFlows: 100})
+	b := newFixture(t, dpr.Config{MaxFlows: 100})
 	established := netip.AddrPortFrom(client.Addr(), 1)
-	b.from(tcpFrom(established, syn, 1, 0))
-	b.from(tcpFrom(established, ack, 2, 0))
+	b.fromNetwork(tcpFrom(established, syn, 1, 0))
+	b.fromNetwork(tcpFrom(established, ack, 2, 0))
 	for port := range 1000 {
-		b.from(tcpFrom(netip.AddrPortFrom(client.Addr(), uint16(10000+port)), syn, 1, 0))
+		b.fromNetwork(tcpFrom(netip.AddrPortFrom(client.Addr(), uint16(10000+port)), syn, 1, 0))
 	}
-	require.LessOrEqual(t, b.flows(), 100)
+	require.LessOrEqual(t, b.countFlows(), 100)
 	require.Zero(t, b.Stats().TableFull, "embryonic flows make room")
-	b.requireForward(b.from(tcpFrom(established, ack, 2, 10)), "h2")
+	b.requireForward(b.fromNetwork(tcpFrom(established, ack, 2, 10)), "h2")
 
 	// Established flows are not evicted, and new ones are served here.
-	b = newBench(t, dpr.Config{MaxFlows: 100})
+	b = newFixture(t, dpr.Config{MaxFlows: 100})
 	for port := range 200 {
 		from := netip.AddrPortFrom(client.Addr(), uint16(10000+port))
 		want := dpr.Forward
@@ -480,34 +480,34 @@ func TestFullTable(t *testing.T) {
 			want = dpr.Local
 		}
 		for _, data := range [][]byte{tcpFrom(from, syn, 1, 0), tcpFrom(from, syn, 1, 0), tcpFrom(from, ack, 2, 0)} {
-			require.Equal(t, want, b.from(data).Verdict)
+			require.Equal(t, want, b.fromNetwork(data).Verdict)
 		}
 	}
 	require.EqualValues(t, 200, b.Stats().TableFull)
 	require.Equal(t, dpr.ServiceStats{Served: 200, RedirectedOut: 100}, b.Stats().Services["web"])
-	require.Equal(t, 100, b.flows())
+	require.Equal(t, 100, b.countFlows())
 }
 
 func TestServicesChangeWhilePacketsFlow(t *testing.T) {
-	b := newBench(t, dpr.Config{})
-	b.from(tcp(syn, 1, 0))
+	b := newFixture(t, dpr.Config{})
+	b.fromNetwork(tcp(syn, 1, 0))
 	web := dpr.Service{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{vip.Addr()}}
 	more := dpr.Service{Name: "more", Proto: dpr.TCP, Port: 8000, PortEnd: 8010, Addrs: []netip.Addr{vip.Addr()}}
 	require.NoError(t, b.SetServices([]dpr.Service{more, web}))
 	b.choose("h3")
-	b.requireForward(b.from(tcp(ack, 2, 0)), "h2")
-	p := b.from(dprtest.TCP(client, netip.AddrPortFrom(vip.Addr(), 8005), dprtest.Options{Flags: syn}))
+	b.requireForward(b.fromNetwork(tcp(ack, 2, 0)), "h2")
+	p := b.fromNetwork(dprtest.TCP(client, netip.AddrPortFrom(vip.Addr(), 8005), dprtest.Options{Flags: syn}))
 	require.Equal(t, dpr.Local, p.Verdict, "no snapshot yet: served here")
 	require.NoError(t, b.SetServices([]dpr.Service{more}))
-	require.Equal(t, dpr.Pass, b.from(tcp(ack, 2, 0)).Verdict)
+	require.Equal(t, dpr.Pass, b.fromNetwork(tcp(ack, 2, 0)).Verdict)
 	require.NoError(t, b.SetServices([]dpr.Service{more, web}))
-	b.requireForward(b.from(tcp(ack, 2, 0)), "h2")
+	b.requireForward(b.fromNetwork(tcp(ack, 2, 0)), "h2")
 }
 
 func TestPaddingIsCutOff(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	data := tcp(syn, 1, 0)
-	p := b.from(append(bytes.Clone(data), make([]byte, 6)...))
+	p := b.fromNetwork(append(bytes.Clone(data), make([]byte, 6)...))
 	b.requireForward(p, "h2")
 	require.Equal(t, len(data), p.Len)
 }
@@ -517,11 +517,11 @@ func TestEveryPrefixIsShort(t *testing.T) {
 		tcp(ack, 1, 100), tcpFrom(client6, ack, 1, 100),
 		dprtest.UDP(client, netip.AddrPortFrom(vip.Addr(), 53), dprtest.Options{Payload: make([]byte, 50)}),
 	} {
-		b := newBench(t, dpr.Config{})
+		b := newFixture(t, dpr.Config{})
 		for n := range len(whole) {
-			require.Equal(t, dpr.Drop, b.from(whole[:n]).Verdict, "prefix of %d bytes", n)
+			require.Equal(t, dpr.Drop, b.fromNetwork(whole[:n]).Verdict, "prefix of %d bytes", n)
 		}
-		require.Zero(t, b.flows())
+		require.Zero(t, b.countFlows())
 		require.Equal(t, uint64(len(whole)), b.Stats().Verdicts[dpr.Drop])
 	}
 }
@@ -552,7 +552,7 @@ func TestProcessAllocatesNothing(t *testing.T) {
 	if raceDetector {
 		t.Skip("sync.Pool allocates at random under the race detector")
 	}
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	const n = 32
 	pkts := dpr.NewPackets(n, 2048)
 	run := func(data func(i int) []byte) float64 {
@@ -596,41 +596,41 @@ func TestReasonsHaveNames(t *testing.T) {
 
 // A UDP flow leaves a server that is known to fail, and then stays with the new one.
 func TestFailingServer(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	datagram := dprtest.UDP(client, dns, dprtest.Options{})
-	b.requireForward(b.from(datagram), "h2")
+	b.requireForward(b.fromNetwork(datagram), "h2")
 	b.choose("h3")
-	b.requireForward(b.from(datagram), "h2")
+	b.requireForward(b.fromNetwork(datagram), "h2")
 	require.NoError(t, b.SetConstraints("dns", tracking.Constraints{Failing: []string{"h2"}}))
-	b.requireForward(b.from(datagram), "h3")
+	b.requireForward(b.fromNetwork(datagram), "h3")
 	require.NoError(t, b.SetConstraints("dns", tracking.Constraints{Failing: []string{""}}))
-	b.requireForward(b.from(datagram), "h3")
+	b.requireForward(b.fromNetwork(datagram), "h3")
 	b.choose("self")
 	require.NoError(t, b.SetConstraints("dns", tracking.Constraints{Failing: []string{"h3"}}))
-	require.Equal(t, dpr.Local, b.from(datagram).Verdict)
+	require.Equal(t, dpr.Local, b.fromNetwork(datagram).Verdict)
 	b.choose("h2")
-	require.Equal(t, dpr.Local, b.from(datagram).Verdict)
+	require.Equal(t, dpr.Local, b.fromNetwork(datagram).Verdict)
 	require.NoError(t, b.SetConstraints("dns", tracking.Constraints{Failing: []string{""}}))
-	b.requireForward(b.from(datagram), "h2")
-	require.Equal(t, 1, b.flows())
+	b.requireForward(b.fromNetwork(datagram), "h2")
+	require.Equal(t, 1, b.countFlows())
 	require.ErrorContains(t, b.SetConstraints("other", tracking.Constraints{}), "no service")
 }
 
 // A flow stays here if the policy insists on a host that cannot serve its address.
 func TestUnservedAddress(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	require.NoError(t, b.SetConstraints("web", tracking.Constraints{UnservedFrontends: map[string][]netip.Addr{"h2": {vip.Addr()}, "h3": {vip.Addr().Next()}}}))
-	require.Equal(t, dpr.Local, b.from(tcp(syn, 1, 0)).Verdict)
+	require.Equal(t, dpr.Local, b.fromNetwork(tcp(syn, 1, 0)).Verdict)
 	b.choose("h3")
-	b.requireForward(b.from(tcpFrom(clientPort(2), syn, 1, 0)), "h3")
+	b.requireForward(b.fromNetwork(tcpFrom(clientPort(2), syn, 1, 0)), "h3")
 }
 
 // A SYN stays with its host even if that fails: SYN-ACKs from two hosts break clients behind NAT.
 func TestConnectionsStayOnAFailingServer(t *testing.T) {
-	b := newBench(t, dpr.Config{})
-	b.requireForward(b.from(tcp(syn, 1, 0)), "h2")
+	b := newFixture(t, dpr.Config{})
+	b.requireForward(b.fromNetwork(tcp(syn, 1, 0)), "h2")
 	b.choose("h3")
 	require.NoError(t, b.SetConstraints("web", tracking.Constraints{Failing: []string{"h2"}}))
-	b.requireForward(b.from(tcp(syn, 1, 0)), "h2")
-	b.requireForward(b.from(tcp(ack, 2, 0)), "h2")
+	b.requireForward(b.fromNetwork(tcp(syn, 1, 0)), "h2")
+	b.requireForward(b.fromNetwork(tcp(ack, 2, 0)), "h2")
 }

@@ -10,17 +10,17 @@ import (
 // it see a server's reset. So it queries the serving hosts, which have the sockets. This file has the one rule for
 // when it does, and for when a flow expires. The flow table and an Offload only supply the facts.
 const (
-	// lookSoon is longer than most handshakes and many connections take, so those cost no query.
-	lookSoon = time.Second
-	// lookLater keeps counts right to within seconds, at one query for each silence of that length.
-	lookLater = 15 * time.Second
-	// lookLast is when a peer is queried about a connection that its client has reset: the
+	// shortInterval is longer than most handshakes and many connections take, so those cost no query.
+	shortInterval = time.Second
+	// idleInterval keeps counts right to within seconds, at one query for each silence of that length.
+	idleInterval = 15 * time.Second
+	// closedInterval is when a peer is queried about a connection that its client has reset: the
 	// server may have ignored the reset (RFC 5961, section 3.2).
-	lookLast = 5 * time.Second
+	closedInterval = 5 * time.Second
 	// The pauses between queries about a flow double, up to these lengths. An unconfirmed flow expires soon, and
 	// needs enough queries that lost responses do no harm.
-	longestPauseUnconfirmed = 4 * lookSoon
-	longestPause            = 128 * lookLater
+	longestPauseUnconfirmed = 4 * shortInterval
+	longestPause            = 128 * idleInterval
 
 	// unresponsiveAfter is how long queries to a peer may go without a response before the peer counts as
 	// unresponsive. It is many round trips, and less than the life of an unconfirmed flow.
@@ -34,11 +34,11 @@ const (
 	forever = time.Duration(math.MaxInt64)
 )
 
-// A fate is what is to be done with a flow.
-type fate uint8
+// A flowAction is what is to be done with a flow.
+type flowAction uint8
 
 const (
-	keepFlow fate = iota
+	keepFlow flowAction = iota
 	queryFlow
 	expireFlow
 	// establishFlow believes the client of an Unconfirmed flow, since nobody says otherwise.
@@ -72,16 +72,16 @@ type serverFacts struct {
 
 func (s *serverFacts) isUnresponsive() bool { return s.silence >= unresponsiveAfter }
 
-// judge decides about a flow.
+// nextAction decides about a flow.
 //
 // A connection lives as long as its socket. So one that is presumed open times out only if its serving host has
 // been silent for as long as its client: until then that host would have said that it is gone.
-func (f *flowFacts) judge() fate {
+func (f *flowFacts) nextAction() flowAction {
 	s := &f.server
 	var (
-		timedOut   = f.idle >= f.timeout
-		busy       = f.idle == 0
-		vouchedFor = f.presumedOpen && s.canQuery && s.silence < max(f.timeout, unresponsiveAfter)
+		timedOut        = f.idle >= f.timeout
+		busy            = f.idle == 0
+		peerWouldReport = f.presumedOpen && s.canQuery && s.silence < max(f.timeout, unresponsiveAfter)
 		// The peer has not had the whole time to confirm the flow.
 		wasUnresponsive = s.isUnresponsive() || s.sinceRecovery < f.timeout
 	)
@@ -90,7 +90,7 @@ func (f *flowFacts) judge() fate {
 		return expireFlow
 	case f.state == Unconfirmed && (busy && s.isUnresponsive() || timedOut && wasUnresponsive):
 		return establishFlow
-	case timedOut && !vouchedFor:
+	case timedOut && !peerWouldReport:
 		return expireFlow
 	case !s.canQuery:
 		return keepFlow
@@ -120,7 +120,7 @@ func (f *flowFacts) isDue() bool {
 		return f.hasPassedMark(f.age, first, max(first, longestPauseUnconfirmed))
 	}
 	longest := min(longestPause, f.timeout)
-	return f.hasPassedMark(f.age, first, longest) || f.hasPassedMark(f.idle, lookLater, longest)
+	return f.hasPassedMark(f.age, first, longest) || f.hasPassedMark(f.idle, idleInterval, longest)
 }
 
 // hasPassedMark reports whether t has reached a mark within the last round. The marks are at first, at twice
@@ -136,9 +136,9 @@ func (f *flowFacts) hasPassedMark(t, first, longest time.Duration) bool {
 func firstQuery(s FlowState) time.Duration {
 	switch s {
 	case Established: // the client has sent more than a SYN, so this is most likely true
-		return 2 * lookSoon
+		return 2 * shortInterval
 	case Closed:
-		return lookLast
+		return closedInterval
 	}
-	return lookSoon
+	return shortInterval
 }

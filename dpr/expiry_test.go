@@ -15,8 +15,8 @@ import (
 
 // A store is an engine with a peer h2, whose flows are in its own table or else in a kernel.
 type store struct {
-	*confirmer
-	kernel *kernel
+	*queryFixture
+	kernel *fakeOffload
 }
 
 // eachStore runs a test with both places for flows. newStore takes the timeout of open connections.
@@ -26,10 +26,10 @@ func eachStore(t *testing.T, test func(t *testing.T, newStore func(timeout time.
 			test(t, func(timeout time.Duration) *store {
 				s, opts := new(store), enginectl.Options{QueryPeers: true}
 				if name == "kernel" {
-					s.kernel = newKernel()
+					s.kernel = newFakeOffload()
 					opts.Offload = s.kernel
 				}
-				s.confirmer = confirming(newBenchWith(t, dpr.Config{MaxFlows: 1000, Timeouts: dpr.Timeouts{Established: timeout}}, opts))
+				s.queryFixture = withQueries(newFixtureWith(t, dpr.Config{MaxFlows: 1000, Timeouts: dpr.Timeouts{Established: timeout}}, opts))
 				if s.kernel != nil {
 					s.kernel.now, s.kernel.names[s.PeerID("h2")] = s.now, "h2"
 				}
@@ -39,25 +39,25 @@ func eachStore(t *testing.T, test func(t *testing.T, newStore func(timeout time.
 	}
 }
 
-func (s *store) live(d time.Duration) {
+func (s *store) run(d time.Duration) {
 	if s.kernel == nil {
-		s.confirmer.live(d)
+		s.queryFixture.run(d)
 		return
 	}
-	(&carrying{s.confirmer, s.kernel}).live(d)
+	(&offloadFixture{s.queryFixture, s.kernel}).run(d)
 }
 
 // dial opens a connection that h2 serves.
 func (s *store) dial(from netip.AddrPort) {
-	s.alive[from] = tracking.Open
-	s.from(tcpFrom(from, syn, 1, 0))
+	s.sockets[from] = tracking.Open
+	s.fromNetwork(tcpFrom(from, syn, 1, 0))
 	s.touch(from)
 }
 
 // touch sends a client's ACK.
 func (s *store) touch(from netip.AddrPort) {
 	if s.kernel == nil {
-		s.from(tcpFrom(from, ack, 2, 0))
+		s.fromNetwork(tcpFrom(from, ack, 2, 0))
 		return
 	}
 	f := s.kernel.flows[dpr.FlowKey{Client: from, Frontend: vip}]
@@ -71,13 +71,13 @@ func TestSilentPeerIsQueriedAgain(t *testing.T) {
 		for _, silence := range []time.Duration{0, 15 * time.Second, 10 * time.Minute} {
 			s := newStore(time.Hour)
 			s.dial(clientPort(1))
-			s.mute = true
-			s.live(silence)
-			s.mute = false
+			s.unresponsive = true
+			s.run(silence)
+			s.unresponsive = false
 			s.dial(clientPort(2))
-			s.alive[clientPort(2)] = tracking.Gone
-			s.live(longestBackOff + 30*time.Second)
-			require.Equal(t, clientPort(1), s.only().Client, silence)
+			s.sockets[clientPort(2)] = tracking.Gone
+			s.run(longestBackOff + 30*time.Second)
+			require.Equal(t, clientPort(1), s.onlyFlow().Client, silence)
 		}
 	})
 }
@@ -87,25 +87,25 @@ func TestIdleFlowSurvivesALostQuery(t *testing.T) {
 	eachStore(t, func(t *testing.T, newStore func(time.Duration) *store) {
 		s := newStore(5 * time.Minute)
 		s.dial(clientPort(1))
-		s.live(time.Hour)
-		s.mute = true
-		for asked := s.asked; s.asked == asked; {
-			s.live(time.Second)
+		s.run(time.Hour)
+		s.unresponsive = true
+		for asked := s.queried; s.queried == asked; {
+			s.run(time.Second)
 		}
-		s.mute = false
-		s.live(time.Hour)
-		require.Equal(t, clientPort(1), s.only().Client)
+		s.unresponsive = false
+		s.run(time.Hour)
+		require.Equal(t, clientPort(1), s.onlyFlow().Client)
 	})
 }
 
 // The peer may recover just before the flow's time is up, and be queried about another one.
 func TestUnconfirmedFlowSurvivesALateRecovery(t *testing.T) {
-	c := newConfirmer(t, small)
-	c.mute = true
+	c := newQueryFixture(t, small)
+	c.unresponsive = true
 	c.connect()
-	c.live(59 * time.Second)
+	c.run(59 * time.Second)
 	c.SetSocketState(&enginectl.Query{Peer: c.PeerID("h2"), FlowKey: dpr.FlowKey{Client: clientPort(9), Frontend: vip}}, tracking.Gone, c.now)
-	c.live(time.Second)
+	c.run(time.Second)
 	require.Equal(t, "established", c.state(client))
 }
 
@@ -114,12 +114,12 @@ func TestLongIdleFlowSurvivesAShortSilence(t *testing.T) {
 	eachStore(t, func(t *testing.T, newStore func(time.Duration) *store) {
 		s := newStore(5 * time.Minute)
 		s.dial(clientPort(1))
-		s.live(time.Hour)
-		s.mute = true
+		s.run(time.Hour)
+		s.unresponsive = true
 		s.dial(clientPort(2)) // so that the silence is noticed
-		s.live(time.Minute)
-		s.mute = false
-		s.live(time.Hour)
+		s.run(time.Minute)
+		s.unresponsive = false
+		s.run(time.Hour)
 		require.Equal(t, "established", s.state(clientPort(1)))
 	})
 }
@@ -127,51 +127,51 @@ func TestLongIdleFlowSurvivesAShortSilence(t *testing.T) {
 func TestQueriesToASilentPeerBackOff(t *testing.T) {
 	eachStore(t, func(t *testing.T, newStore func(time.Duration) *store) {
 		s := newStore(time.Hour)
-		s.mute = true
+		s.unresponsive = true
 		for port := range 100 {
 			s.dial(clientPort(1 + port))
 		}
-		s.live(15 * time.Second)
-		s.asked = 0
-		s.live(20 * time.Minute)
-		require.InDelta(t, 2*20, s.asked, 4, "one query in half a minute, however many flows there are")
+		s.run(15 * time.Second)
+		s.queried = 0
+		s.run(20 * time.Minute)
+		require.InDelta(t, 2*20, s.queried, 4, "one query in half a minute, however many flows there are")
 
-		s.mute = false
-		clear(s.alive)
-		s.live(time.Minute)
-		require.Zero(t, s.open("h2", "web"), "the queries that it has missed are made up for")
+		s.unresponsive = false
+		clear(s.sockets)
+		s.run(time.Minute)
+		require.Zero(t, s.openFlows("h2", "web"), "the queries that it has missed are made up for")
 	})
 }
 
-// A ledger is what the model of expiry knows: when each client last sent, and when the peer was silent.
-type ledger struct {
+// A expiryModel is what the model of expiry knows: when each client last sent, and when the peer was silent.
+type expiryModel struct {
 	*store
-	timeout time.Duration
-	clients int
-	seen    map[netip.AddrPort]time.Time
-	muted   time.Time // when the peer last fell silent
+	timeout     time.Duration
+	clients     int
+	seen        map[netip.AddrPort]time.Time
+	silentSince time.Time // when the peer last fell silent
 }
 
 // longestBackOff is how long the engine may take to notice that a peer responds again.
 const longestBackOff = 45 * time.Second
 
-func (l *ledger) pick(t *rapid.T) netip.AddrPort {
+func (l *expiryModel) pick(t *rapid.T) netip.AddrPort {
 	from := clientPort(rapid.IntRange(0, l.clients).Draw(t, "client"))
-	if l.alive[from] != tracking.Open || l.state(from) == "none" {
+	if l.sockets[from] != tracking.Open || l.state(from) == "none" {
 		t.Skip("there is no such connection")
 	}
 	return from
 }
 
-func (l *ledger) wait(t *rapid.T) {
+func (l *expiryModel) wait(t *rapid.T) {
 	for range rapid.SampledFrom([]int{1, 3, 11, 40, 150}).Draw(t, "seconds") {
-		l.live(time.Second)
+		l.run(time.Second)
 		for from, seen := range l.seen {
-			lost := l.alive[from] == tracking.Open && l.state(from) == "none"
+			lost := l.sockets[from] == tracking.Open && l.state(from) == "none"
 			if lost {
-				require.True(t, l.mute, "%v is lost though its server has it, and would say so", from)
+				require.True(t, l.unresponsive, "%v is lost though its server has it, and would say so", from)
 				require.GreaterOrEqual(t, l.now.Sub(seen)+time.Second, l.timeout, "%v was not idle", from)
-				require.GreaterOrEqual(t, l.now.Sub(l.muted), l.timeout, "%v: its peer was silent only briefly", from)
+				require.GreaterOrEqual(t, l.now.Sub(l.silentSince), l.timeout, "%v: its peer was silent only briefly", from)
 				delete(l.seen, from)
 			}
 		}
@@ -179,16 +179,16 @@ func (l *ledger) wait(t *rapid.T) {
 }
 
 // recover ends the peer's silence. Flows may still time out until the engine has noticed that, but not new ones.
-func (l *ledger) recover(t *rapid.T) {
-	if !l.mute {
+func (l *expiryModel) recover(t *rapid.T) {
+	if !l.unresponsive {
 		t.Skip("it responds")
 	}
-	l.mute = false
+	l.unresponsive = false
 	l.clients++
 	l.dial(clientPort(l.clients))
-	l.live(longestBackOff)
+	l.run(longestBackOff)
 	for from := range l.seen {
-		if l.state(from) == "none" && l.now.Sub(l.muted) >= l.timeout {
+		if l.state(from) == "none" && l.now.Sub(l.silentSince) >= l.timeout {
 			delete(l.seen, from)
 		}
 	}
@@ -201,7 +201,7 @@ func TestExpiryModel(t *testing.T) {
 	eachStore(t, func(t *testing.T, newStore func(time.Duration) *store) {
 		rapid.Check(t, func(t *rapid.T) {
 			timeout := rapid.SampledFrom([]time.Duration{8 * time.Second, 100 * time.Second, 4 * time.Minute}).Draw(t, "timeout")
-			l := &ledger{store: newStore(timeout), timeout: timeout, seen: map[netip.AddrPort]time.Time{}}
+			l := &expiryModel{store: newStore(timeout), timeout: timeout, seen: map[netip.AddrPort]time.Time{}}
 			t.Repeat(map[string]func(*rapid.T){
 				"dial": func(*rapid.T) {
 					l.clients++
@@ -213,32 +213,32 @@ func TestExpiryModel(t *testing.T) {
 					l.touch(from)
 					l.seen[from] = l.now
 				},
-				"abort": func(t *rapid.T) { l.alive[l.pick(t)] = tracking.Gone },
+				"abort": func(t *rapid.T) { l.sockets[l.pick(t)] = tracking.Gone },
 				"fall silent": func(*rapid.T) {
-					if !l.mute {
-						l.mute, l.muted = true, l.now
+					if !l.unresponsive {
+						l.unresponsive, l.silentSince = true, l.now
 					}
 				},
 				"recover": l.recover, "wait": l.wait,
 			})
-			l.mute = false
-			l.live(timeout + longestBackOff)
+			l.unresponsive = false
+			l.run(timeout + longestBackOff)
 			for f := range l.Flows(l.now) {
-				require.Equal(t, tracking.Open, l.alive[f.Client], "%v is over", f.Client)
+				require.Equal(t, tracking.Open, l.sockets[f.Client], "%v is over", f.Client)
 			}
-			require.Equal(t, l.flows(), l.open("h2", "web"))
+			require.Equal(t, l.countFlows(), l.openFlows("h2", "web"))
 		})
 	})
 }
 
 // A response cannot reach a flow of a service that is gone, so the timeout has to end it.
 func TestFlowOfARemovedServiceLeavesTheTable(t *testing.T) {
-	c := newConfirmer(t, dpr.Config{Timeouts: dpr.Timeouts{Established: time.Minute}})
-	c.alive[client] = tracking.Open
+	c := newQueryFixture(t, dpr.Config{Timeouts: dpr.Timeouts{Established: time.Minute}})
+	c.sockets[client] = tracking.Open
 	c.connect()
-	c.live(2 * time.Second)
+	c.run(2 * time.Second)
 	require.NoError(t, c.SetServices(nil))
 	require.Equal(t, 1, c.Entries()[0])
-	c.live(2 * time.Minute)
+	c.run(2 * time.Minute)
 	require.Zero(t, c.Entries()[0])
 }

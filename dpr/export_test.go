@@ -11,20 +11,20 @@ type (
 	Options = options
 )
 
-// Late begins a call of Process. The returned function finishes it with the services and
+// BeginProcess begins a call of Process. The returned function finishes it with the services and
 // peers as they are now, even if they change in between.
-func (e *Engine) Late(now time.Time) func([]Packet) {
-	b := e.start(now)
+func (e *Engine) BeginProcess(now time.Time) func([]Packet) {
+	b := e.startBatch(now)
 	return func(pkts []Packet) {
 		b.run(pkts)
-		e.finish(b)
+		e.finishBatch(b)
 	}
 }
 
 // Predicts processes a packet, and reports whether that needed neither the parser nor a lock.
 func (e *Engine) Predicts(p Packet, now time.Time) bool {
-	b := e.start(now)
-	defer e.finish(b)
+	b := e.startBatch(now)
+	defer e.finishBatch(b)
 	b.hdrs[0].Version = 0
 	b.run([]Packet{p})
 	return b.hdrs[0].Version == 0
@@ -37,13 +37,15 @@ func (e *Engine) UseNames(n int) {
 	}
 }
 
-// Waiting returns the counts of held packets, which let most calls skip a lock.
-func (e *Engine) Waiting() [2]int32 { return [2]int32{e.extra.held.Load(), e.extra.ready.Load()} }
+// DeferredCounts returns the counts of held packets, which let most calls skip a lock.
+func (e *Engine) DeferredCounts() [2]int32 {
+	return [2]int32{e.deferred.held.Load(), e.deferred.ready.Load()}
+}
 
 // BlockHolding makes calls of Process wait before they hold a fragment.
 func (e *Engine) BlockHolding() (unblock func()) {
-	e.extra.mu.Lock()
-	return e.extra.mu.Unlock
+	e.deferred.mu.Lock()
+	return e.deferred.mu.Unlock
 }
 
 // Entries returns the lengths of the flow table and of the NAT table.

@@ -11,58 +11,58 @@ import (
 // These limit the fragments that wait for their first one. A sender of nothing but later
 // fragments can make the engine keep 64 packets for a second.
 const (
-	maxHeld = 64
+	maxDeferred = 64
 	// holdTime is far longer than any reordering, and shorter than the time after which a
 	// sender repeats a lost datagram (RFC 6298, section 2.1: 1 s).
 	holdTime = time.Second
 )
 
-// extras are packets that leave the engine later than the call of Process that they came in
+// deferredQueue are packets that leave the engine later than the call of Process that they came in
 // with: fragments that wait for the first one of their datagram, and the later pieces of
 // packets that had to be fragmented.
-type extras struct {
+type deferredQueue struct {
 	ready atomic.Int32 // packets that can go
 	held  atomic.Int32 // packets that wait for their first fragment
 	mu    sync.Mutex
-	list  []extra // buffers are reused
-	n     int     // list[:n] are in use
+	list  []deferredPacket // buffers are reused
+	n     int              // list[:n] are in use
 }
 
-// An extra is one packet that waits.
-type extra struct {
-	data   []byte
-	key    flowtable.Key
-	course course // that of the first fragment, once it has come
+// An deferredPacket is one packet that waits.
+type deferredPacket struct {
+	data  []byte
+	key   flowtable.Key
+	route route // that of the first fragment, once it has come
 	// A piece of a packet that was fragmented is finished: it has its verdict, peer and way.
 	finished bool
 	verdict  Verdict
 	peer     PeerID
-	way      ForwardingMode
+	mode     ForwardingMode
 	ready    bool
 	expires  time.Duration
 }
 
 // add returns room for one more packet, or nil if too many wait already.
-func (x *extras) add(data []byte) *extra {
-	if x.n == maxHeld {
+func (x *deferredQueue) add(data []byte) *deferredPacket {
+	if x.n == maxDeferred {
 		return nil
 	}
 	if x.n == len(x.list) {
-		x.list = append(x.list, extra{})
+		x.list = append(x.list, deferredPacket{})
 	}
 	slot := &x.list[x.n]
-	*slot = extra{data: append(slot.data[:0], data...)}
+	*slot = deferredPacket{data: append(slot.data[:0], data...)}
 	x.n++
 	return slot
 }
 
-func (x *extras) remove(i int) {
+func (x *deferredQueue) remove(i int) {
 	x.n--
 	x.list[i], x.list[x.n] = x.list[x.n], x.list[i]
 }
 
 // expire drops the fragments that waited in vain and returns their number.
-func (x *extras) expire(now time.Duration) (lost int) {
+func (x *deferredQueue) expire(now time.Duration) (lost int) {
 	if x.held.Load() == 0 {
 		return 0
 	}
@@ -79,7 +79,7 @@ func (x *extras) expire(now time.Duration) (lost int) {
 }
 
 // release lets the packets go that waited for the key.
-func (x *extras) release(key flowtable.Key, c *course, now time.Duration) {
+func (x *deferredQueue) release(key flowtable.Key, c *route, now time.Duration) {
 	if x.held.Load() == 0 {
 		return
 	}
@@ -87,7 +87,7 @@ func (x *extras) release(key flowtable.Key, c *course, now time.Duration) {
 	defer x.mu.Unlock()
 	for i := range x.list[:x.n] {
 		if s := &x.list[i]; !s.ready && s.key == key && s.expires > now {
-			s.ready, s.course = true, *c
+			s.ready, s.route = true, *c
 			x.held.Add(-1)
 			x.ready.Add(1)
 		}
@@ -96,7 +96,7 @@ func (x *extras) release(key flowtable.Key, c *course, now time.Duration) {
 
 // take copies a packet that can go into p. Unless it is finished, c says where it goes. take fails if there
 // is none.
-func (x *extras) take(p *Packet, c *course) (finished, ok bool) {
+func (x *deferredQueue) take(p *Packet, c *route) (finished, ok bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	for i := x.n - 1; i >= 0; i-- {
@@ -104,8 +104,8 @@ func (x *extras) take(p *Packet, c *course) (finished, ok bool) {
 		if !s.ready {
 			continue
 		}
-		*p = Packet{Buf: p.Buf, Off: Headroom, Peer: s.peer, Mode: s.way, Verdict: s.verdict}
-		*c, finished = s.course, s.finished
+		*p = Packet{Buf: p.Buf, Off: Headroom, Peer: s.peer, Mode: s.mode, Verdict: s.verdict}
+		*c, finished = s.route, s.finished
 		if Headroom+len(s.data) <= len(p.Buf) {
 			p.Len = copy(p.Buf[Headroom:], s.data)
 		}

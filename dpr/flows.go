@@ -28,14 +28,14 @@ type FlowInfo struct {
 	State FlowState
 	// Peer is the host that serves it; empty for this host.
 	Peer string
-	// Lost means that the host that served the flow is no longer a peer, so the flow's next
+	// PeerGone means that the host that served the flow is no longer a peer, so the flow's next
 	// packet is answered with a reset.
-	Lost bool
+	PeerGone bool
 	// Idle is the time since the last packet.
 	Idle time.Duration
-	// Began is when its first packet came here, to within about a second. Only a node with the BPF datapath knows
+	// Started is when its first packet came here, to within about a second. Only a node with the BPF datapath knows
 	// that, of the flows that it serves; otherwise it is zero.
-	Began time.Time
+	Started time.Time
 }
 
 // Flows iterates over the flow table and, in a node, the flows that the kernel carries, in no
@@ -44,20 +44,20 @@ type FlowInfo struct {
 func (e *Engine) Flows(now time.Time) iter.Seq[FlowInfo] {
 	return func(yield func(FlowInfo) bool) {
 		// The view is loaded after each flow, whose address or peer may be new.
-		w := e.watch.Load()
+		w := e.schedule.Load()
 		if e.cfg.Offload != nil {
 			for f := range e.cfg.Offload.Flows() {
-				if !yield(e.view.Load().carried(&f)) {
+				if !yield(e.view.Load().describeOffloaded(&f)) {
 					return
 				}
 			}
 		}
 		for entry := range e.table.All() {
-			f, ok := e.view.Load().flow(&entry, e.millis(now))
+			f, ok := e.view.Load().describeEntry(&entry, e.millis(now))
 			if ok && e.hasInnerEnds(PeerID(entry.Peer()), entry.Flags()) {
 				f.Inner = e.findInner(&entry.Key)
 			}
-			f.Idle += time.Duration(entry.Waits()) * w.every[entry.Class()]
+			f.Idle += time.Duration(entry.Renewals()) * w.interval[entry.Class()]
 			if ok && !yield(f) {
 				return
 			}
@@ -65,19 +65,19 @@ func (e *Engine) Flows(now time.Time) iter.Seq[FlowInfo] {
 	}
 }
 
-// carried describes a flow that the Offload has.
-func (v *view) carried(f *flowRecord) FlowInfo {
+// describeOffloaded describes a flow that the Offload has.
+func (v *view) describeOffloaded(f *flowRecord) FlowInfo {
 	flow := FlowInfo{Service: f.Service, Proto: f.Proto, FlowKey: f.FlowKey, State: f.State, Idle: f.Idle}
 	if p := v.peer(f.Peer); p != nil {
 		flow.Peer = p.name
 	} else {
-		flow.Lost = f.Peer != 0
+		flow.PeerGone = f.Peer != 0
 	}
 	return flow
 }
 
-// flow describes an entry. It fails for fragments and for flows of removed services.
-func (v *view) flow(e *flowtable.Entry, now uint32) (FlowInfo, bool) {
+// describeEntry describes an entry. It fails for fragments and for flows of removed services.
+func (v *view) describeEntry(e *flowtable.Entry, now uint32) (FlowInfo, bool) {
 	index := int(e.Key.Service)
 	if index >= len(v.services) || v.services[index] == nil {
 		return FlowInfo{}, false
@@ -85,14 +85,14 @@ func (v *view) flow(e *flowtable.Entry, now uint32) (FlowInfo, bool) {
 	f := FlowInfo{
 		Service: v.services[index].Name,
 		Proto:   v.services[index].Proto,
-		FlowKey: FlowKey{Client: netip.AddrPortFrom(addrOf(e.Key.Client), e.Key.ClientPort), Frontend: v.at(&e.Key)},
+		FlowKey: FlowKey{Client: netip.AddrPortFrom(addrOf(e.Key.Client), e.Key.ClientPort), Frontend: v.frontendOf(&e.Key)},
 		State:   FlowState(e.Class()),
 		Idle:    time.Duration(int32(now-e.Touched())) * time.Millisecond,
 	}
 	if p := v.peer(PeerID(e.Peer())); p != nil {
 		f.Peer = p.name
 	} else {
-		f.Lost = e.Peer() != 0
+		f.PeerGone = e.Peer() != 0
 	}
 	return f, true
 }
@@ -113,7 +113,7 @@ func (e *Engine) findInner(key *flowtable.Key) FlowKey {
 // that peer lost the client's SYN, the client may have come in by another host since. Enter
 // fails if there is no such service or peer, if another flow has the inner ends, or if there is no room.
 func (e control) AddFlow(f *flowRecord, now time.Time) (ok bool) {
-	c := call{engine: e.Engine, view: e.view.Load(), millis: e.millis(now)}
+	c := callState{engine: e.Engine, view: e.view.Load(), millis: e.millis(now)}
 	key, service := c.view.keyOf(f.Proto, f.FlowKey)
 	if service == nil || c.view.peer(f.Peer) == nil && (f.Peer != 0 || e.nat == nil) {
 		return false
@@ -133,17 +133,17 @@ func (e control) AddFlow(f *flowRecord, now time.Time) (ok bool) {
 	}
 	// The next sequence number is unknown, so only the server can say when the flow ends.
 	flow := newFlow{shard: shard, key: &key, hash: e.table.Hash(&key)}
-	flow.start = flowtable.Start{Class: flowtable.Class(f.State), Peer: uint32(f.Peer), Flags: leapt}
+	flow.start = flowtable.Start{Class: flowtable.Class(f.State), Peer: uint32(f.Peer), Flags: flagSeqJumped}
 	inner := f.FlowKey
 	if f.Inner.Client.IsValid() && f.Inner != inner {
-		inner, flow.start.Flags = f.Inner, leapt|translated
+		inner, flow.start.Flags = f.Inner, flagSeqJumped|flagTranslated
 	}
-	if e.hasInnerEnds(f.Peer, flow.start.Flags) && !c.takeEnds(&flow, f.Proto, inner) {
+	if e.hasInnerEnds(f.Peer, flow.start.Flags) && !c.reserveEnds(&flow, f.Proto, inner) {
 		return false
 	}
-	entry = c.insert(&flow)
+	entry = c.insertFlow(&flow)
 	if entry != nil && (f.State != Closing || f.Peer != 0) {
-		c.view.begin(entry)
+		c.view.countOpen(entry)
 	}
 	return entry != nil
 }

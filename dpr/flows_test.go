@@ -16,16 +16,16 @@ import (
 )
 
 func TestFlowsNameTheirPeer(t *testing.T) {
-	b := newBench(t, small)
+	b := newFixture(t, small)
 	b.connect()
-	require.Equal(t, "h2", b.only().Peer)
+	require.Equal(t, "h2", b.onlyFlow().Peer)
 	require.NoError(t, b.SetPeers(nil))
-	require.True(t, b.only().Lost)
+	require.True(t, b.onlyFlow().PeerGone)
 	require.NoError(t, b.SetServices(nil))
-	require.Zero(t, b.flows())
+	require.Zero(t, b.countFlows())
 }
 
-func TestEnterReplacesOnlyUnconfirmedFlowsOfOtherPeers(t *testing.T) {
+func TestAddFlowReplacesOnlyUnconfirmedFlowsOfOtherPeers(t *testing.T) {
 	for _, tt := range []struct {
 		was      dpr.FlowState
 		by, want string
@@ -36,7 +36,7 @@ func TestEnterReplacesOnlyUnconfirmedFlowsOfOtherPeers(t *testing.T) {
 		{dpr.Closing, "h3", "h2", dpr.Closing},
 		{dpr.UDPFlow, "h3", "h2", dpr.UDPFlow},
 	} {
-		b := newBench(t, small)
+		b := newFixture(t, small)
 		f := enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: b.PeerID("h2"), State: tt.was}
 		if tt.was == dpr.UDPFlow {
 			f.Proto, f.Frontend = dpr.UDP, dns
@@ -44,13 +44,13 @@ func TestEnterReplacesOnlyUnconfirmedFlowsOfOtherPeers(t *testing.T) {
 		require.True(t, b.AddFlow(&f, b.now))
 		f.Peer, f.State = b.PeerID(tt.by), dpr.Established
 		require.True(t, b.AddFlow(&f, b.now))
-		require.Equal(t, tt.want, b.only().Peer, tt)
-		require.Equal(t, tt.state, b.only().State, tt)
+		require.Equal(t, tt.want, b.onlyFlow().Peer, tt)
+		require.Equal(t, tt.state, b.onlyFlow().State, tt)
 	}
 }
 
 func TestCountsOfAPeerOutlastChangesOfServices(t *testing.T) {
-	b := newBench(t, small)
+	b := newFixture(t, small)
 	b.connect()
 	require.NoError(t, b.SetServices([]dpr.Service{service("web", 80, vip.Addr()), service("mail", 25, vip.Addr())}))
 	require.Equal(t, map[string]int{"web": 1, "mail": 0}, b.Stats().Open["h2"])
@@ -61,18 +61,18 @@ func TestCountsOfAPeerOutlastChangesOfServices(t *testing.T) {
 }
 
 func TestServingIsTheCountOfSockets(t *testing.T) {
-	b := newBench(t, small)
+	b := newFixture(t, small)
 	require.NoError(t, b.SetServices([]dpr.Service{service("new", 80, vip.Addr())}))
 	var live atomic.Int32
 	live.Store(7)
 	require.NoError(t, b.SetSocketCounts("new", tracking.SocketCounts{Live: &live}))
-	require.Equal(t, dpr.Local, b.from(tcp(syn, 0, 0)).Verdict, "there is no snapshot yet")
+	require.Equal(t, dpr.Local, b.fromNetwork(tcp(syn, 0, 0)).Verdict, "there is no snapshot yet")
 	b.RefreshCounts(b.now)
 	require.EqualValues(t, 7, b.ServingGauge("new").Load())
 }
 
 func TestHandshakesThatNeverEndStopCounting(t *testing.T) {
-	b := newBench(t, small)
+	b := newFixture(t, small)
 	var opened atomic.Uint32
 	require.NoError(t, b.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32), Opened: &opened}))
 	port := 1000
@@ -81,7 +81,7 @@ func TestHandshakesThatNeverEndStopCounting(t *testing.T) {
 			port++
 			b.fromPeer("h2", tcpFrom(clientPort(port), syn, 0, 0))
 		}
-		b.pass(after)
+		b.advance(after)
 		return int(b.ServingGauge("web").Load())
 	}
 	require.Equal(t, 5, serving(5, 2*time.Second))
@@ -90,8 +90,8 @@ func TestHandshakesThatNeverEndStopCounting(t *testing.T) {
 	require.Equal(t, 3, serving(3, 2*time.Second), "the four are given up")
 }
 
-func TestPolicyNeedNotKeep(t *testing.T) {
-	b := newBench(t, small)
+func TestPolicyNeedsNoLocalQuota(t *testing.T) {
+	b := newFixture(t, small)
 	require.NoError(t, b.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32)}))
 	b.choose("self")
 	b.connect()
@@ -99,21 +99,21 @@ func TestPolicyNeedNotKeep(t *testing.T) {
 }
 
 func TestNoFlowGoesToTheNodeThatItComesFrom(t *testing.T) {
-	b := newBench(t, small)
+	b := newFixture(t, small)
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", Node: clientPort(6080)}}))
-	require.Equal(t, dpr.Local, b.from(tcp(syn, 0, 0)).Verdict)
+	require.Equal(t, dpr.Local, b.fromNetwork(tcp(syn, 0, 0)).Verdict)
 }
 
 func TestFlowsYoungerThanTheListing(t *testing.T) {
-	c := newCarrying(t)
-	c.enter(1, dpr.Established)
+	c := newOffloadFixture(t)
+	c.install(1, dpr.Established)
 	c.choose("self")
 	added := netip.AddrPortFrom(own, 80)
-	var dialled []netip.AddrPort
+	var frontends []netip.AddrPort
 	for f := range c.Flows(c.now) { // carried flows come first
-		dialled = append(dialled, f.Frontend)
-		require.NoError(t, c.webAt(vip.Addr(), own))
+		frontends = append(frontends, f.Frontend)
+		require.NoError(t, c.setWebFrontends(vip.Addr(), own))
 		c.send(dprtest.TCP(client, added, dprtest.Options{Flags: syn}))
 	}
-	require.Equal(t, []netip.AddrPort{vip, added}, dialled)
+	require.Equal(t, []netip.AddrPort{vip, added}, frontends)
 }

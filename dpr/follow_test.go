@@ -14,28 +14,28 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 )
 
-// halves returns the two fragments of a datagram.
-func halves(from, to netip.AddrPort, id uint16) (first, second []byte) {
+// twoFragments returns the two fragments of a datagram.
+func twoFragments(from, to netip.AddrPort, id uint16) (first, second []byte) {
 	frags := dprtest.Fragment(dprtest.UDP(from, to, dprtest.Options{ID: id, Payload: make([]byte, 2000)}), 1300)
 	return frags[0], frags[1]
 }
 
 func TestFirstFragmentReleasesOnlyItsOwn(t *testing.T) {
-	b := newBench(t, small)
-	firstA, secondA := halves(client, dns, 1)
-	firstB, secondB := halves(client, dns, 2)
+	b := newFixture(t, small)
+	firstA, secondA := twoFragments(client, dns, 1)
+	firstB, secondB := twoFragments(client, dns, 2)
 	b.send(secondA, secondB)
 	for _, first := range [][]byte{firstA, firstB} {
 		b.send(first, first) // the network may duplicate it
-		got := b.extra()
+		got := b.takeDeferred()
 		require.Len(t, got, 1)
 		require.Equal(t, first[4:6], got[0].Bytes()[4:6], "the identification")
 	}
 }
 
 func TestFirstFragmentPassesOnAnotherQueueMeanwhile(t *testing.T) {
-	b := newBench(t, small)
-	first, second := halves(client, dns, 1)
+	b := newFixture(t, small)
+	first, second := twoFragments(client, dns, 1)
 	unblock := b.BlockHolding()
 	var queue sync.WaitGroup
 	queue.Go(func() { b.send(second) })
@@ -46,34 +46,34 @@ func TestFirstFragmentPassesOnAnotherQueueMeanwhile(t *testing.T) {
 	b.send(first)
 	unblock()
 	queue.Wait()
-	require.Len(t, b.extra(), 1)
+	require.Len(t, b.takeDeferred(), 1)
 }
 
-func TestHeldFragmentOfAnAnswerNeedsNoRoomInTheTable(t *testing.T) {
-	b, query := newBench(t, dpr.Config{MaxFlows: 1}), datagram(client, 1, dprtest.Options{})
+func TestHeldFragmentOfAReplyNeedsNoRoomInTheTable(t *testing.T) {
+	b, query := newFixture(t, dpr.Config{MaxFlows: 1}), datagram(client, 1, dprtest.Options{})
 	b.send(query, query)
-	first, second := halves(dns, client, 1)
+	first, second := twoFragments(dns, client, 1)
 	b.fromPeer("h2", second)
 	b.fromPeer("h2", first)
-	require.Equal(t, dpr.Transmit, b.extra()[0].Verdict)
+	require.Equal(t, dpr.Transmit, b.takeDeferred()[0].Verdict)
 }
 
 func TestHeldFragmentsExpireWithoutTicks(t *testing.T) {
-	b := newBench(t, small)
-	firstA, secondA := halves(client, dns, 1)
-	firstB, secondB := halves(client, dns, 2)
-	_, secondC := halves(client, dns, 3)
+	b := newFixture(t, small)
+	firstA, secondA := twoFragments(client, dns, 1)
+	firstB, secondB := twoFragments(client, dns, 2)
+	_, secondC := twoFragments(client, dns, 3)
 	b.send(secondA, secondB, firstA)
 	b.now = b.now.Add(time.Second)
 	b.send(firstB, secondC)
 	require.EqualValues(t, 1, b.Stats().Drops[dpr.FragmentLost], "B came too late")
-	require.Len(t, b.extra(), 1, "A was ready in time")
-	require.Equal(t, [2]int32{1, 0}, b.Waiting(), "only C is left")
+	require.Len(t, b.takeDeferred(), 1, "A was ready in time")
+	require.Equal(t, [2]int32{1, 0}, b.DeferredCounts(), "only C is left")
 }
 
-func TestExtraFillsOnlyWhatItGets(t *testing.T) {
-	b := newBench(t, small)
-	first, second := halves(client, dns, 1)
+func TestTakeDeferredRespectsBufferSizes(t *testing.T) {
+	b := newFixture(t, small)
+	first, second := twoFragments(client, dns, 1)
 	b.send(second, second, first)
 	for length, want := range map[int]dpr.Verdict{len(second): dpr.Forward, len(second) - 1: dpr.Drop} {
 		pkts := dpr.NewPackets(1, length)
@@ -85,74 +85,74 @@ func TestExtraFillsOnlyWhatItGets(t *testing.T) {
 }
 
 func TestEachFragmentKeepsItsDatagramKnown(t *testing.T) {
-	b := newBench(t, small)
-	first, second := halves(client, dns, 1)
+	b := newFixture(t, small)
+	first, second := twoFragments(client, dns, 1)
 	b.send(first)
 	for range 2 {
-		b.pass(10 * time.Second)
-		b.requireForward(b.from(second), "h2")
+		b.advance(10 * time.Second)
+		b.requireForward(b.fromNetwork(second), "h2")
 	}
 }
 
 func TestIdentificationIsUsedAgain(t *testing.T) {
-	b := newBench(t, small)
+	b := newFixture(t, small)
 	for port, peer := range []string{"h2", "h3"} {
 		b.choose(peer)
-		first, second := halves(clientPort(1+port), dns, 1)
+		first, second := twoFragments(clientPort(1+port), dns, 1)
 		b.send(first)
-		b.requireForward(b.from(second), peer)
+		b.requireForward(b.fromNetwork(second), peer)
 	}
 }
 
 func TestLaterFragmentFromAPeerDivertsNoOthers(t *testing.T) {
-	b := newBench(t, small)
-	first, second := halves(client, dns, 1)
+	b := newFixture(t, small)
+	first, second := twoFragments(client, dns, 1)
 	b.send(first)
 	require.Equal(t, dpr.Local, b.fromPeer("h3", second).Verdict)
-	b.requireForward(b.from(second), "h2")
+	b.requireForward(b.fromNetwork(second), "h2")
 }
 
-func TestFragmentsOfAnswersReachOnlyTheirClient(t *testing.T) {
-	b := newBench(t, small)
+func TestFragmentsOfRepliesReachOnlyTheirClient(t *testing.T) {
+	b := newFixture(t, small)
 	b.send(datagram(client6, 1, dprtest.Options{}))
-	first, _ := halves(dns6, client6, 1)
-	_, stray := halves(dns6, netip.MustParseAddrPort("[2001:db8:d::10]:40000"), 1)
+	first, _ := twoFragments(dns6, client6, 1)
+	_, stray := twoFragments(dns6, netip.MustParseAddrPort("[2001:db8:d::10]:40000"), 1)
 	copy(stray[44:48], first[44:48]) // the identification
 	require.Equal(t, dpr.Transmit, b.fromPeer("h2", first).Verdict)
 	require.Equal(t, dpr.Hold, b.fromPeer("h2", stray).Verdict)
 }
 
-func TestFragmentsThatAreNoAnswers(t *testing.T) {
-	b, ownDNS := newServing(t), netip.AddrPortFrom(own, 53)
-	first, second := halves(ownDNS, dns, 1)
-	require.Equal(t, b.from(first).Verdict, b.from(second).Verdict, "this host is the client")
+func TestFragmentsThatAreNoReplies(t *testing.T) {
+	b, ownDNS := newServingHost(t), netip.AddrPortFrom(own, 53)
+	first, second := twoFragments(ownDNS, dns, 1)
+	require.Equal(t, b.fromNetwork(first).Verdict, b.fromNetwork(second).Verdict, "this host is the client")
 
-	first, second = halves(vip, ownDNS, 2)
+	first, second = twoFragments(vip, ownDNS, 2)
 	b.fromPeer("other", first)
 	require.Equal(t, dpr.Local, b.fromPeer("other", second).Verdict, "a peer is the client")
 
-	_, second = halves(client, netip.AddrPortFrom(router, 53), 3)
+	_, second = twoFragments(client, netip.AddrPortFrom(router, 53), 3)
 	require.Equal(t, dpr.Drop, b.fromPeer("other", second).Verdict, "between strangers")
 }
 
-func TestErrorsThatAreNoAnswers(t *testing.T) {
-	b := newServing(t)
+func TestErrorsThatAreNoReplies(t *testing.T) {
+	b := newServingHost(t)
 	query := dprtest.UDP(netip.AddrPortFrom(own, 4000), dns, dprtest.Options{})
-	require.Equal(t, dpr.Pass, b.from(dprtest.PortUnreachable(vip.Addr(), query, 8)).Verdict, "this host is the client")
+	require.Equal(t, dpr.Pass, b.fromNetwork(dprtest.PortUnreachable(vip.Addr(), query, 8)).Verdict, "this host is the client")
 
 	stray := dprtest.ICMP(vip.Addr(), router, 3, 3, 0, dprtest.Options{Payload: datagram(client, 0, dprtest.Options{})})
-	require.Equal(t, dpr.Pass, b.from(stray).Verdict, "it does not go to the client")
+	require.Equal(t, dpr.Pass, b.fromNetwork(stray).Verdict, "it does not go to the client")
 
 	query = dprtest.UDP(client, netip.AddrPortFrom(vip.Addr(), 54), dprtest.Options{})
 	require.Equal(t, dpr.Drop, b.fromPeer("entry", dprtest.PortUnreachable(vip.Addr(), query, 8)).Verdict, "no service")
 }
 
 func TestFragmentedErrorFollowsItsFlow(t *testing.T) {
-	b := newBench(t, small)
+	b := newFixture(t, small)
 	b.connect()
 	answer := dprtest.TCP(vip, client, dprtest.Options{Flags: ack, Payload: make([]byte, 500)})
 	for _, piece := range dprtest.Fragment(dprtest.TooBig(router, answer, 300, 500), 300) {
-		b.requireForward(b.from(piece), "h2")
+		b.requireForward(b.fromNetwork(piece), "h2")
 	}
 }
 
@@ -166,9 +166,9 @@ func TestOneBitTellsDatagramsApart(t *testing.T) {
 		"protocol of an answer":            {"h2", dns, client, 9},
 		"upper half of the identification": {"", client6, dns6, 45},
 	} {
-		b := newBench(t, small)
+		b := newFixture(t, small)
 		b.send(datagram(client, 1, dprtest.Options{}))
-		first, second := halves(tt.from, tt.to, 1)
+		first, second := twoFragments(tt.from, tt.to, 1)
 		require.Equal(t, b.fromPeer(tt.peer, first).Verdict, b.fromPeer(tt.peer, second).Verdict, name)
 		second[tt.at] ^= 1
 		require.Equal(t, dpr.Hold, b.fromPeer(tt.peer, second).Verdict, name)

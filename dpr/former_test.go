@@ -11,13 +11,13 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 )
 
-func TestFormerEndpoints(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+func TestRemovedEndpoints(t *testing.T) {
+	b := newFixture(t, dpr.Config{})
 	addrs := []netip.Addr{vip.Addr(), vip6.Addr()}
 	dns := dpr.Service{Name: "dns", Proto: dpr.UDP, Port: 53, Addrs: addrs}
 	web := dpr.Service{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: addrs, Removed: true}
-	b.from(tcp(syn, 1, 0))
-	b.from(tcp(ack, 2, 0))
+	b.fromNetwork(tcp(syn, 1, 0))
+	b.fromNetwork(tcp(ack, 2, 0))
 	other := netip.AddrPortFrom(client.Addr(), 4321)
 	moved := netip.AddrPortFrom(vip.Addr(), 8080)
 	for name, services := range map[string][]dpr.Service{
@@ -26,15 +26,15 @@ func TestFormerEndpoints(t *testing.T) {
 		"the service is gone": {dns, web},
 	} {
 		require.NoError(t, b.SetServices(services), name)
-		b.requireForward(b.from(tcp(ack, 2, 10)), "h2")
-		require.Equal(t, dpr.Local, b.from(tcpFrom(other, syn, 1, 0)).Verdict, name)
+		b.requireForward(b.fromNetwork(tcp(ack, 2, 10)), "h2")
+		require.Equal(t, dpr.Local, b.fromNetwork(tcpFrom(other, syn, 1, 0)).Verdict, name)
 		require.Equal(t, dpr.Local, b.fromPeer("h3", tcpFrom(other, ack, 2, 10)).Verdict, name)
-		require.Equal(t, 1, b.open("h2", "web"), name)
-		p := b.from(dprtest.TCP(other, moved, dprtest.Options{Flags: syn, Seq: uint32(len(name))}))
+		require.Equal(t, 1, b.openFlows("h2", "web"), name)
+		p := b.fromNetwork(dprtest.TCP(other, moved, dprtest.Options{Flags: syn, Seq: uint32(len(name))}))
 		if len(services) == 3 {
 			b.requireForward(p, "h2")
-			b.from(dprtest.TCP(other, moved, dprtest.Options{Flags: dprtest.RST, Seq: uint32(len(name)) + 1}))
-			b.pass(time.Minute)
+			b.fromNetwork(dprtest.TCP(other, moved, dprtest.Options{Flags: dprtest.RST, Seq: uint32(len(name)) + 1}))
+			b.advance(time.Minute)
 		} else {
 			require.Equal(t, dpr.Pass, p.Verdict, name)
 		}
@@ -42,18 +42,18 @@ func TestFormerEndpoints(t *testing.T) {
 }
 
 func TestSetTimeouts(t *testing.T) {
-	b := newBench(t, dpr.Config{})
-	b.from(tcp(syn, 1, 0))
-	b.from(tcp(ack, 2, 0))
+	b := newFixture(t, dpr.Config{})
+	b.fromNetwork(tcp(syn, 1, 0))
+	b.fromNetwork(tcp(ack, 2, 0))
 	require.ErrorContains(t, b.SetTimeouts(dpr.Timeouts{Established: -1}), "Timeouts.Established is -1ns")
-	b.pass(time.Hour)
-	require.Equal(t, 1, b.flows())
+	b.advance(time.Hour)
+	require.Equal(t, 1, b.countFlows())
 	require.NoError(t, b.SetTimeouts(dpr.Timeouts{Established: 2 * time.Hour}))
-	b.pass(time.Hour - time.Minute)
-	require.Equal(t, 1, b.flows())
+	b.advance(time.Hour - time.Minute)
+	require.Equal(t, 1, b.countFlows())
 	require.NoError(t, b.SetTimeouts(dpr.Timeouts{Established: time.Hour}))
-	b.pass(0)
-	require.Zero(t, b.flows(), "of flows that are there, too")
+	b.advance(0)
+	require.Zero(t, b.countFlows(), "of flows that are there, too")
 }
 
 func TestConfigValidate(t *testing.T) {

@@ -17,14 +17,14 @@ func addrsOf(services []Service) map[netip.Addr]bool {
 	return set
 }
 
-// withPeers returns the services with the addresses of the peers added. Each gets all that are not listed, since
+// withPeerFrontends returns the services with the addresses of the peers added. Each gets all that are not listed, since
 // a flow may outlast its peer's offer. But among services that share a port, an address goes to the one that is
 // offered there, or else stays with the one that has it in the view.
-func (v *view) withPeers(services []Service, peers []Peer, listed map[netip.Addr]bool) []Service {
+func (v *view) withPeerFrontends(services []Service, peers []Peer, ownFrontends map[netip.Addr]bool) []Service {
 	offers := make(map[netip.Addr][]string)
 	var addrs []netip.Addr
 	note := func(a netip.Addr, service ...string) {
-		if _, known := offers[a]; !known && isHost(a) {
+		if _, known := offers[a]; !known && isUnicast(a) {
 			addrs = append(addrs, a)
 		}
 		offers[a] = append(offers[a], service...)
@@ -51,7 +51,7 @@ func (v *view) withPeers(services []Service, peers []Peer, listed map[netip.Addr
 				hasClaim := slices.Contains(offers[a], o.Name) || has != nil && has.Name == o.Name
 				return slices.Contains(o.Addrs, a) || hasClaim && !offered
 			}
-			wanted := !listed[a] || offered && !slices.Contains(s.Addrs, a)
+			wanted := !ownFrontends[a] || offered && !slices.Contains(s.Addrs, a)
 			if wanted && !slices.ContainsFunc(services, isRival) {
 				s.Addrs = append(s.Addrs, a)
 			}
@@ -96,7 +96,7 @@ func (e *Engine) addServers(v *view, services []Service, peers []Peer) error {
 
 func (e *Engine) addCounterpart(v *view, c Counterpart) {
 	index, known := e.addrIndex[c.Frontend.As16()]
-	for s := v.named(c.Service, e.serviceIndex); s != nil && known; s = s.next {
+	for s := v.serviceNamed(c.Service, e.serviceIndex); s != nil && known; s = s.next {
 		if s.Removed {
 			continue
 		}
@@ -121,7 +121,7 @@ func (e *Engine) addSources(v *view) error {
 }
 
 // describeAddrs fills in what a view knows about each address.
-func (e *Engine) describeAddrs(v *view, listed map[netip.Addr]bool) {
+func (e *Engine) describeAddrs(v *view, ownFrontends map[netip.Addr]bool) {
 	n := len(v.addrs)
 	v.upper, v.owner, v.entryHost = make([]uint64, n), make([]PeerID, n), make([]PeerID, n)
 	v.foreign = make([]bool, n)
@@ -133,7 +133,7 @@ func (e *Engine) describeAddrs(v *view, listed map[netip.Addr]bool) {
 		}
 	}
 	for i, a := range v.addrs {
-		v.upper[i], v.foreign[i] = wordsOf(a)[0], !listed[a]
+		v.upper[i], v.foreign[i] = wordsOf(a)[0], !ownFrontends[a]
 		if v.foreign[i] {
 			v.entryHost[i] = v.owner[i]
 		}

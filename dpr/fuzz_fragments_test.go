@@ -27,11 +27,11 @@ func FuzzFragments(f *testing.F) {
 	datagrams := fragmented()
 	f.Fuzz(func(t *testing.T, steps []byte) {
 		steps = steps[:min(len(steps), 150)] // enough to fill all places
-		r := fragmentRun{bench: newBench(t, dpr.Config{MaxFlows: 1000}), datagrams: datagrams, went: map[int]way{}, room: dpr.NewPackets(8, 1500)}
+		r := fragmentRun{fixture: newFixture(t, dpr.Config{MaxFlows: 1000}), datagrams: datagrams, went: map[int]destination{}, room: dpr.NewPackets(8, 1500)}
 		for _, step := range steps {
 			r.step(step)
 		}
-		r.pass(2 * time.Second)
+		r.advance(2 * time.Second)
 		require.Equal(t, r.refused+r.held-r.released, int(r.Stats().Drops[dpr.FragmentLost]))
 	})
 }
@@ -57,9 +57,9 @@ func fragmented() (all [][][]byte) {
 
 // A fragmentRun is the slow reference: it remembers where each first fragment went.
 type fragmentRun struct {
-	*bench
+	*fixture
 	datagrams [][][]byte
-	went      map[int]way // by datagram
+	went      map[int]destination // by datagram
 	waiting   []waiter
 	room      []dpr.Packet
 	uplink    bool
@@ -67,8 +67,8 @@ type fragmentRun struct {
 	held, released, refused int
 }
 
-// A way is where the first fragment of a datagram went, and when the last one was seen.
-type way struct {
+// A destination is where the first fragment of a datagram went, and when the last one was seen.
+type destination struct {
 	verdict dpr.Verdict
 	peer    dpr.PeerID
 	last    time.Time
@@ -87,7 +87,7 @@ type waiter struct {
 func (r *fragmentRun) step(step byte) {
 	switch {
 	case step&0x80 != 0:
-		r.pass(time.Duration(step&0x7f) * 20 * time.Millisecond)
+		r.advance(time.Duration(step&0x7f) * 20 * time.Millisecond)
 		r.waiting = slices.DeleteFunc(r.waiting, func(w waiter) bool { return r.now.Sub(w.since) >= time.Second })
 	case step&0x40 != 0:
 		r.uplink = !r.uplink
@@ -112,11 +112,11 @@ func (r *fragmentRun) fragment(datagram, index int) {
 	case p.Verdict == dpr.Drop:
 		r.refused++
 	case index == 0:
-		r.went[datagram] = way{p.Verdict, p.Peer, r.now}
+		r.went[datagram] = destination{p.Verdict, p.Peer, r.now}
 		require.True(r.t, sameButTTL(in, p.Bytes()))
 	default:
 		require.True(r.t, known)
-		r.requireWay(&waiter{datagram, in, r.uplink, r.now}, &p)
+		r.requireDestination(&waiter{datagram, in, r.uplink, r.now}, &p)
 	}
 	for n := r.TakeDeferred(r.room, r.now); n > 0; n = r.TakeDeferred(r.room, r.now) {
 		for i := range r.room[:n] {
@@ -134,14 +134,14 @@ func (r *fragmentRun) send(in []byte) dpr.Packet {
 	if r.uplink {
 		return r.fromPeer("h3", in)
 	}
-	return r.from(in)
+	return r.fromNetwork(in)
 }
 
 // free expects p to be one of the waiting fragments.
 func (r *fragmentRun) free(p *dpr.Packet) {
 	for i := range r.waiting {
 		if w := r.waiting[i]; sameButTTL(w.data, p.Bytes()) && w.uplink == (p.Peer == r.PeerID("h3") && p.Verdict != dpr.Forward) {
-			r.requireWay(&w, p)
+			r.requireDestination(&w, p)
 			r.waiting = slices.Delete(r.waiting, i, i+1)
 			r.released++
 			return
@@ -150,9 +150,9 @@ func (r *fragmentRun) free(p *dpr.Packet) {
 	require.Fail(r.t, "nobody waited", dprtest.Describe(p.Bytes()))
 }
 
-// requireWay expects a fragment to go where the first one of its datagram went. A fragment
+// requireDestination expects a fragment to go where the first one of its datagram went. A fragment
 // from a peer stays on this host.
-func (r *fragmentRun) requireWay(w *waiter, p *dpr.Packet) {
+func (r *fragmentRun) requireDestination(w *waiter, p *dpr.Packet) {
 	first := r.went[w.datagram]
 	first.last = r.now
 	r.went[w.datagram] = first
@@ -199,14 +199,14 @@ func FuzzQuotes(f *testing.F) {
 	f.Add(dprtest.TooBig(router, answer, 1400, dprtest.ShortQuote))
 	f.Fuzz(func(t *testing.T, quote []byte) {
 		quote = quote[:min(len(quote), 1000)]
-		b := newBench(t, dpr.Config{MaxFlows: 1000})
-		b.from(tcp(syn, 1, 0))
-		b.from(tcpFrom(client6, syn, 1, 0))
+		b := newFixture(t, dpr.Config{MaxFlows: 1000})
+		b.fromNetwork(tcp(syn, 1, 0))
+		b.fromNetwork(tcpFrom(client6, syn, 1, 0))
 		for _, data := range [][]byte{
 			dprtest.ICMP(router, vip.Addr(), 3, 4, 1400, dprtest.Options{Payload: quote}),
 			dprtest.ICMP(router6, vip6.Addr(), 2, 0, 1400, dprtest.Options{Payload: quote}),
 		} {
-			p := b.from(data)
+			p := b.fromNetwork(data)
 			require.Contains(t, []dpr.Verdict{dpr.Pass, dpr.Local, dpr.Forward}, p.Verdict)
 			if p.Verdict == dpr.Forward {
 				require.True(t, sameButTTL(data, p.Bytes()))
@@ -214,7 +214,7 @@ func FuzzQuotes(f *testing.F) {
 			}
 			require.NotEqual(t, dpr.Forward, b.fromPeer("h2", data).Verdict)
 		}
-		require.Equal(t, 2, b.flows())
+		require.Equal(t, 2, b.countFlows())
 		require.Zero(t, b.Stats().Errors)
 	})
 }

@@ -20,7 +20,7 @@ func FuzzProcess(f *testing.F) {
 		datagram(client, 20, dprtest.Options{}), datagram(client6, 20, dprtest.Options{}),
 		dprtest.Fragment(datagram(client, 3000, dprtest.Options{}), 1300)[1],
 		dprtest.Fragment(datagram(client6, 3000, dprtest.Options{}), 1300)[1],
-		dprtest.TooBig(router, tcpBack(), 1400, 8), tcpBack(),
+		dprtest.TooBig(router, tcpReply(), 1400, 8), tcpReply(),
 		dprtest.TCP(client6, vip6, dprtest.Options{Flags: syn, Extensions: []dprtest.Extension{dprtest.HopByHop(), dprtest.DestOpts(8)}}),
 		dprtest.TCP(client, vip, dprtest.Options{Flags: syn, IPOptions: []byte{7, 7, 4, 0, 0, 0, 0}}),
 		dprtest.TCP(vip, client, dprtest.Options{Flags: syn | ack, Ack: 2, MSS: 1460}),
@@ -33,8 +33,8 @@ func FuzzProcess(f *testing.F) {
 		if len(data) > 4096 {
 			return
 		}
-		b := newBench(t, dpr.Config{MaxFlows: 64})
-		b.from(tcp(syn, 1, 0))
+		b := newFixture(t, dpr.Config{MaxFlows: 64})
+		b.fromNetwork(tcp(syn, 1, 0))
 		p := dpr.NewPackets(1, len(data)+16)[0]
 		p.Len = copy(p.Buf[p.Off:], data)
 		tail := p.Buf[p.Off+p.Len:]
@@ -84,12 +84,12 @@ func FuzzTranslation(f *testing.F) {
 		}
 	}
 	f.Fuzz(func(t *testing.T, data []byte, uplink bool) {
-		x, from := newTranslator(t, dpr.Config{MaxFlows: 64, Timeouts: dpr.Timeouts{Established: time.Minute}}, false), client
+		x, from := newNATFixture(t, dpr.Config{MaxFlows: 64, Timeouts: dpr.Timeouts{Established: time.Minute}}, false), client
 		if len(data) > 0 && data[0]>>4 == 6 {
 			from = client6
 		}
 		var open []*connection
-		for _, r := range []route{toBackend, byLink, andBack} {
+		for _, r := range []route{toBackend, viaL2, viaSymmetricTunnel} {
 			open = append(open, x.dial(r, from).accept())
 		}
 		p := packet(data)
@@ -97,22 +97,22 @@ func FuzzTranslation(f *testing.F) {
 			p.Peer, p.Mode = x.PeerID("h3"), dpr.TunnelSymmetric
 		}
 		x.choose("plain")
-		for _, out := range append([]dpr.Packet{x.process(p)}, x.extra()...) {
+		for _, out := range append([]dpr.Packet{x.process(p)}, x.takeDeferred()...) {
 			if out.Verdict != dpr.Drop && out.Verdict != dpr.Hold && dprtest.Check(data) == nil {
 				require.NoError(t, dprtest.Check(out.Bytes()))
 			}
 		}
 		for _, c := range open {
-			p := x.from(dprtest.TCP(c.inner.Frontend, c.inner.Client, dprtest.Options{Flags: ack}))
+			p := x.fromNetwork(dprtest.TCP(c.inner.Frontend, c.inner.Client, dprtest.Options{Flags: ack}))
 			isReplaced := uplink && endsIn(packet(data)) == c.outer // a peer may send a new flow to a shared address
 			require.True(t, isReplaced || endsIn(p) == dpr.FlowKey{Client: c.outer.Frontend, Frontend: c.outer.Client}, c.route.name)
 		}
-		x.pass(10 * time.Minute)
-		x.pass(forgotten)
+		x.advance(10 * time.Minute)
+		x.advance(closedLinger)
 		x.requireEmpty(0)
 	})
 }
 
-func tcpBack() []byte {
+func tcpReply() []byte {
 	return dprtest.TCP(vip, netip.MustParseAddrPort("192.0.2.10:40000"), dprtest.Options{Flags: ack, DF: true})
 }

@@ -22,15 +22,15 @@ type handshake struct {
 	tries uint8
 	next  PeerID // where a refused SYN goes
 
-	repeats   uint8
-	completed uint32        // the count of the current host's path when it got the SYN
-	serverISN uint32        // from the relayed SYN-ACK
-	silent    PeerID        // the host that it has left for its silence, if any
-	silentAt  uint32        // completed, for that host
-	since     time.Duration // when it entered its stage
-	due       time.Duration // when it needs attention; 0 for never
-	wasDue    time.Duration // the last due time that has come
-	listed    bool          // it is among the waiting ones
+	retransmits     uint8
+	completed       uint32        // the count of the current host's path when it got the SYN
+	serverISN       uint32        // from the relayed SYN-ACK
+	silentHost      PeerID        // the host that it has left for its silence, if any
+	silentCompleted uint32        // completed, for that host
+	since           time.Duration // when it entered its stage
+	due             time.Duration // when it needs attention; 0 for never
+	wasDue          time.Duration // the last due time that has come
+	isWaiting       bool          // it is among the waiting ones
 
 	gso    GSO
 	length uint8
@@ -41,14 +41,14 @@ type handshake struct {
 type stage uint8
 
 const (
-	forgotten  stage = iota
-	sent             // nothing: all is well, as far as is known
-	asked            // the answer to a relayed SYN
-	askedAgain       // the same, since a packet between the hosts may have been lost
-	answered         // the client's ACK of that answer
-	refused          // its turn to go to the next host
-	parked           // the peer's word that the last connection on these ports is over
-	atHome           // this host's stack to complete it, after a peer was silent
+	stageFree         stage = iota
+	stageSent               // nothing: all is well, as far as is known
+	stageRelayed            // the answer to a relayed SYN
+	stageRelayedAgain       // the same, since a packet between the hosts may have been lost
+	stageReplied            // the client's ACK of that answer
+	stageRefused            // its turn to go to the next host
+	stageParked             // the peer's word that the last connection on these ports is over
+	stageLocal              // this host's stack to complete it, after a peer was silent
 )
 
 const (
@@ -66,8 +66,8 @@ const (
 
 func (s *handshake) host() PeerID { return s.tried[s.tries-1] }
 
-// handshakes is a direct-mapped table. Its lock may be taken while a shard is locked, but not the other way round.
-type handshakes struct {
+// handshakeTable is a direct-mapped table. Its lock may be taken while a shard is locked, but not the other way round.
+type handshakeTable struct {
 	due atomic.Int64 // the earliest due time; 0 if none is waiting
 	// wake tells the Router that due is earlier than it was.
 	wake    chan struct{}
@@ -78,41 +78,41 @@ type handshakes struct {
 	waiting []*handshake // those that may have a due time
 }
 
-func (t *handshakes) init(maxFlows int) {
+func (t *handshakeTable) init(maxFlows int) {
 	n := min(maxFlows, maxHandshakes)
 	t.wake, t.slots, t.waiting = make(chan struct{}, 1), make([]handshake, n), make([]*handshake, 0, n)
 	t.rescues = make(chan tracking.Rescue, maxRescues)
 }
 
-func (t *handshakes) slot(hash uint64) *handshake { return &t.slots[hash>>32%uint64(len(t.slots))] }
+func (t *handshakeTable) slot(hash uint64) *handshake { return &t.slots[hash>>32%uint64(len(t.slots))] }
 
 // find returns a flow's handshake, or nil.
-func (t *handshakes) find(key *flowtable.Key, hash uint64) *handshake {
-	if s := t.slot(hash); s.stage != forgotten && s.key == *key {
+func (t *handshakeTable) find(key *flowtable.Key, hash uint64) *handshake {
+	if s := t.slot(hash); s.stage != stageFree && s.key == *key {
 		return s
 	}
 	return nil
 }
 
-// begin saves a SYN. It returns nil if there is no room.
-func (t *handshakes) begin(p *Packet, j *job, now time.Duration) *handshake {
+// saveSYN saves a SYN. It returns nil if there is no room.
+func (t *handshakeTable) saveSYN(p *Packet, j *job, now time.Duration) *handshake {
 	s := t.slot(*j.hash)
-	isBusy := s.stage > sent && s.key != *j.key && now-s.since < rescueTime
+	isBusy := s.stage > stageSent && s.key != *j.key && now-s.since < rescueTime
 	if isBusy || j.hdr.Fragment || j.hdr.Len-j.hdr.PayloadLen > maxSavedSYN {
 		return nil
 	}
-	*s = handshake{key: *j.key, isn: j.hdr.Seq, stage: sent, since: now, listed: s.listed}
+	*s = handshake{key: *j.key, isn: j.hdr.Seq, stage: stageSent, since: now, isWaiting: s.isWaiting}
 	saved, h := *p, *j.hdr
 	saved.Buf, saved.Off = s.syn[:], 0
 	copy(saved.Buf, p.Bytes())
-	cutData(&saved, &h, p.Bytes()[h.Len-h.PayloadLen:h.Len])
+	stripSYNData(&saved, &h, p.Bytes()[h.Len-h.PayloadLen:h.Len])
 	s.gso, s.length = saved.GSO, uint8(saved.Len)
 	return s
 }
 
-// cutData removes the data from a SYN (RFC 7413), which its client then sends again after the handshake. So a
+// stripSYNData removes the data from a SYN (RFC 7413), which its client then sends again after the handshake. So a
 // server runs no request before the client has chosen among the hosts that may answer.
-func cutData(p *Packet, h *header.Packet, data []byte) {
+func stripSYNData(p *Packet, h *header.Packet, data []byte) {
 	if len(data) == 0 {
 		return
 	}
@@ -120,8 +120,8 @@ func cutData(p *Packet, h *header.Packet, data []byte) {
 	p.GSO.Type, p.GSO.Size = GSONone, 0
 }
 
-// enter moves a handshake to a stage, which needs attention after a time, unless that is negative.
-func (t *handshakes) enter(s *handshake, next stage, now, after time.Duration) {
+// setStage moves a handshake to a stage, which needs attention after a time, unless that is negative.
+func (t *handshakeTable) setStage(s *handshake, next stage, now, after time.Duration) {
 	if s.stage != next {
 		s.stage, s.since = next, now
 	}
@@ -130,8 +130,8 @@ func (t *handshakes) enter(s *handshake, next stage, now, after time.Duration) {
 		return
 	}
 	s.due = max(now+after, 1)
-	if !s.listed {
-		s.listed, t.waiting = true, append(t.waiting, s)
+	if !s.isWaiting {
+		s.isWaiting, t.waiting = true, append(t.waiting, s)
 	}
 	if earliest := t.due.Load(); earliest == 0 || int64(s.due) < earliest {
 		t.due.Store(int64(s.due))
@@ -143,28 +143,28 @@ func (t *handshakes) enter(s *handshake, next stage, now, after time.Duration) {
 const never = -1
 
 // isDue reports whether some handshake may need attention.
-func (t *handshakes) isDue(now time.Duration) bool {
+func (t *handshakeTable) isDue(now time.Duration) bool {
 	due := t.due.Load()
 	return due != 0 && due <= int64(now)
 }
 
 // takeDue copies the SYNs of the handshakes that need attention into packets, and returns their number.
-func (t *handshakes) takeDue(pkts []Packet, now time.Duration) (n int) {
+func (t *handshakeTable) takeDue(pkts []Packet, now time.Duration) (n int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	var earliest time.Duration
 	t.waiting = slices.DeleteFunc(t.waiting, func(s *handshake) bool {
-		if s.stage != forgotten && s.due != 0 && s.due <= now && n < len(pkts) {
+		if s.stage != stageFree && s.due != 0 && s.due <= now && n < len(pkts) {
 			p := &pkts[n]
 			*p = Packet{Buf: p.Buf, Off: min(Headroom, len(p.Buf)), GSO: s.gso}
 			p.Len, s.wasDue, s.due = copy(p.Buf[p.Off:], s.syn[:s.length]), s.due, 0
 			n++
 		}
-		s.listed = s.stage != forgotten && s.due != 0
-		if s.listed && (earliest == 0 || s.due < earliest) {
+		s.isWaiting = s.stage != stageFree && s.due != 0
+		if s.isWaiting && (earliest == 0 || s.due < earliest) {
 			earliest = s.due
 		}
-		return !s.listed
+		return !s.isWaiting
 	})
 	t.due.Store(int64(earliest))
 	return n
@@ -188,7 +188,7 @@ func (e control) TakeRescues(list []tracking.Rescue) []tracking.Rescue {
 func (e control) CompletedHandshakes(host, service string, frontend netip.Addr) uint32 {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	return e.counters(host, service).Completed[tracking.PathIndex(e.addrIndex[frontend.As16()])].Load()
+	return e.sharedCounters(host, service).Completed[tracking.PathIndex(e.addrIndex[frontend.As16()])].Load()
 }
 
 // releaseParked lets a SYN go on that has waited for the end of the last connection on its ports.
@@ -196,8 +196,8 @@ func (e *Engine) releaseParked(key *flowtable.Key, now time.Duration) {
 	t := &e.handshakes
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if s := t.find(key, e.table.Hash(key)); s != nil && s.stage == parked {
-		t.enter(s, parked, now, 0)
+	if s := t.find(key, e.table.Hash(key)); s != nil && s.stage == stageParked {
+		t.setStage(s, stageParked, now, 0)
 	}
 }
 

@@ -45,20 +45,20 @@ func TestKindsOfConnections(t *testing.T) {
 		"checksum left to the card": {[][]byte{with(dprtest.Options{Flags: syn, Checksum: dprtest.ChecksumPartial})}, dpr.Embryonic},
 	} {
 		t.Run(name, func(t *testing.T) {
-			b := newBench(t, dpr.Config{})
+			b := newFixture(t, dpr.Config{})
 			for _, in := range tt.pkts {
-				p := b.from(in)
+				p := b.fromNetwork(in)
 				require.Equal(t, dpr.Forward, p.Verdict)
-				require.True(t, lowered(in, p.Bytes()), dprtest.Diff(in, p.Bytes()))
+				require.True(t, isSameWithLowerTTL(in, p.Bytes()), dprtest.Diff(in, p.Bytes()))
 			}
 			require.Equal(t, 1, b.Stats().Flows[tt.state])
-			require.Equal(t, 1, b.flows())
+			require.Equal(t, 1, b.countFlows())
 			require.Equal(t, uint64(1), b.Stats().Services["web"].RedirectedOut)
 			want := 1
 			if tt.state == dpr.Closing || tt.state == dpr.Closed {
 				want = 0
 			}
-			require.Equal(t, want, b.open("h2", "web"))
+			require.Equal(t, want, b.openFlows("h2", "web"))
 		})
 	}
 }
@@ -99,10 +99,10 @@ func TestMalformedPacketsAreDroppedByReason(t *testing.T) {
 		"next eight bytes of a TCP header":  {dprtest.Fragment(tcp(syn, 1, 0), 28)[1], header.BadFragment},
 	} {
 		t.Run(name, func(t *testing.T) {
-			b := newBench(t, dpr.Config{})
-			require.Equal(t, dpr.Drop, b.from(tt.pkt).Verdict)
+			b := newFixture(t, dpr.Config{})
+			require.Equal(t, dpr.Drop, b.fromNetwork(tt.pkt).Verdict)
 			require.Equal(t, uint64(1), b.Stats().Drops[dpr.Reason(tt.want)], tt.want)
-			require.Zero(t, b.flows())
+			require.Zero(t, b.countFlows())
 		})
 	}
 }
@@ -114,13 +114,13 @@ func TestEveryPrefixOfAnyPacketIsShort(t *testing.T) {
 		}),
 		"IP in IP": dprtest.IP(client.Addr(), vip.Addr(), 4, dprtest.Options{Payload: tcp(syn, 1, 0)}),
 		"options":  dprtest.TCP(client, vip, dprtest.Options{Flags: syn, IPOptions: []byte{7, 7, 4, 0, 0, 0, 0}, MSS: 1460}),
-		"error":    dprtest.TooBig(router, tcpBack(), 1400, dprtest.ShortQuote),
+		"error":    dprtest.TooBig(router, tcpReply(), 1400, dprtest.ShortQuote),
 	} {
-		b := newBench(t, dpr.Config{})
+		b := newFixture(t, dpr.Config{})
 		for n := range len(whole) {
-			require.Equal(t, dpr.Drop, b.from(whole[:n]).Verdict, "%s: prefix of %d bytes", name, n)
+			require.Equal(t, dpr.Drop, b.fromNetwork(whole[:n]).Verdict, "%s: prefix of %d bytes", name, n)
 		}
-		require.Zero(t, b.flows(), name)
+		require.Zero(t, b.countFlows(), name)
 		require.Equal(t, uint64(len(whole)), b.Stats().Drops[dpr.Reason(header.Short)], name)
 	}
 }
@@ -135,11 +135,11 @@ func TestOptionsAreKept(t *testing.T) {
 		"stream id":      {136, 4, 0, 1},
 		"unknown option": {158, 6, 1, 2, 3, 4},
 	} {
-		b := newBench(t, dpr.Config{})
+		b := newFixture(t, dpr.Config{})
 		in := dprtest.TCP(client, vip, dprtest.Options{Flags: syn, IPOptions: opts})
-		p := b.from(in)
+		p := b.fromNetwork(in)
 		b.requireForward(p, "h2")
-		require.True(t, lowered(in, p.Bytes()), name)
+		require.True(t, isSameWithLowerTTL(in, p.Bytes()), name)
 	}
 }
 
@@ -149,24 +149,24 @@ func TestChainsThatEndInNothing(t *testing.T) {
 		"no next header behind options, at the packet's end": dprtest.IP(client6.Addr(), vip6.Addr(), 59,
 			dprtest.Options{Extensions: []dprtest.Extension{dprtest.HopByHop(), dprtest.DestOpts(8)}}),
 	} {
-		b := newBench(t, dpr.Config{})
-		require.Equal(t, dpr.Pass, b.from(data).Verdict, name)
+		b := newFixture(t, dpr.Config{})
+		require.Equal(t, dpr.Pass, b.fromNetwork(data).Verdict, name)
 	}
 }
 
 func TestTunnelsOfOthersPass(t *testing.T) {
 	gre := append([]byte{0, 0, 8, 0}, tcp(syn, 1, 0)...)
-	b := newBench(t, dpr.Config{})
-	require.Equal(t, dpr.Pass, b.from(dprtest.IP(client.Addr(), vip.Addr(), 47, dprtest.Options{Payload: gre})).Verdict)
+	b := newFixture(t, dpr.Config{})
+	require.Equal(t, dpr.Pass, b.fromNetwork(dprtest.IP(client.Addr(), vip.Addr(), 47, dprtest.Options{Payload: gre})).Verdict)
 	require.Equal(t, dpr.Drop, b.fromPeer("h2", dprtest.IP(client.Addr(), vip.Addr(), 47, dprtest.Options{Payload: gre})).Verdict)
 }
 
 func TestNoChecksumStaysNone(t *testing.T) {
-	b := newBench(t, dpr.Config{})
-	p := b.from(datagram(client, 50, dprtest.Options{Checksum: dprtest.ChecksumZero}))
+	b := newFixture(t, dpr.Config{})
+	p := b.fromNetwork(datagram(client, 50, dprtest.Options{Checksum: dprtest.ChecksumZero}))
 	b.requireForward(p, "h2")
 	require.Zero(t, binary.BigEndian.Uint16(p.Bytes()[26:]))
-	p = b.from(datagram(client, 2000, dprtest.Options{Checksum: dprtest.ChecksumZero})) // in two fragments
+	p = b.fromNetwork(datagram(client, 2000, dprtest.Options{Checksum: dprtest.ChecksumZero})) // in two fragments
 	b.requireForward(p, "h2")
 	require.Zero(t, binary.BigEndian.Uint16(p.Bytes()[26:]))
 }
@@ -174,14 +174,14 @@ func TestNoChecksumStaysNone(t *testing.T) {
 func TestNoChecksumOverIPv6IsDropped(t *testing.T) {
 	whole := datagram(client6, 50, dprtest.Options{Checksum: dprtest.ChecksumZero})
 	first := dprtest.Fragment(datagram(client6, 2000, dprtest.Options{Checksum: dprtest.ChecksumZero}), 1300)[0]
-	b := newBench(t, dpr.Config{})
-	require.Equal(t, dpr.Drop, b.from(whole).Verdict)
-	require.Equal(t, dpr.Drop, b.from(first).Verdict)
+	b := newFixture(t, dpr.Config{})
+	require.Equal(t, dpr.Drop, b.fromNetwork(whole).Verdict)
+	require.Equal(t, dpr.Drop, b.fromNetwork(first).Verdict)
 	require.Equal(t, dpr.Drop, b.fromPeer("h2", whole).Verdict)
 	require.Equal(t, uint64(3), b.Stats().Drops[dpr.NoChecksum])
-	require.Zero(t, b.flows())
+	require.Zero(t, b.countFlows())
 	other := dprtest.UDP(client6, netip.AddrPortFrom(vip6.Addr(), 4789), dprtest.Options{Checksum: dprtest.ChecksumZero})
-	require.Equal(t, dpr.Pass, b.from(other).Verdict, "some tunnels may (RFC 6935)")
+	require.Equal(t, dpr.Pass, b.fromNetwork(other).Verdict, "some tunnels may (RFC 6935)")
 }
 
 // A partial checksum is completed if the packet must be fragmented, and stays partial
@@ -190,12 +190,12 @@ func TestPartialChecksums(t *testing.T) {
 	whole := datagram(client, 2000, dprtest.Options{ID: 3})
 	partial := packet(datagram(client, 2000, dprtest.Options{ID: 3, Checksum: dprtest.ChecksumPartial}))
 	partial.GSO = dpr.GSO{NeedsCsum: true, CsumStart: 20, CsumOffset: 6}
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	pkts := []dpr.Packet{partial}
 	b.Process(pkts, b.now)
 	b.requireForward(pkts[0], "h2")
 	require.Equal(t, dpr.GSO{}, pkts[0].GSO)
-	require.Equal(t, whole[20:], reassemble(t, append(pkts, b.extra()...)))
+	require.Equal(t, whole[20:], reassemble(t, append(pkts, b.takeDeferred()...)))
 
 	in := datagram(client, 100, dprtest.Options{Checksum: dprtest.ChecksumPartial})
 	pkts[0] = packet(in)
@@ -207,23 +207,23 @@ func TestPartialChecksums(t *testing.T) {
 }
 
 func TestTooBigNeverSaysTooLittle(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 1000}, {Name: "h3"}}))
-	b.from(tcpFrom(client6, syn, 1000, 0))
-	p := b.from(tcpFrom(client6, ack, 1001, 1300))
+	b.fromNetwork(tcpFrom(client6, syn, 1000, 0))
+	p := b.fromNetwork(tcpFrom(client6, ack, 1001, 1300))
 	require.Equal(t, dpr.Reply, p.Verdict)
 	require.Equal(t, uint32(1280), binary.BigEndian.Uint32(p.Bytes()[44:]), "RFC 8200, section 5")
-	b.requireForward(b.from(tcpFrom(client6, ack, 1001, 1220)), "h2") // 1,280 bytes: IPv6 knows no smaller MTU
-	require.Equal(t, dpr.Reply, b.from(tcpFrom(client6, ack, 1001, 1221)).Verdict)
-	b.from(tcp(syn, 1000, 0))
-	p = b.from(tcp(ack, 1001, 1300))
+	b.requireForward(b.fromNetwork(tcpFrom(client6, ack, 1001, 1220)), "h2") // 1,280 bytes: IPv6 knows no smaller MTU
+	require.Equal(t, dpr.Reply, b.fromNetwork(tcpFrom(client6, ack, 1001, 1221)).Verdict)
+	b.fromNetwork(tcp(syn, 1000, 0))
+	p = b.fromNetwork(tcp(ack, 1001, 1300))
 	require.Equal(t, uint16(1000), binary.BigEndian.Uint16(p.Bytes()[26:]))
 }
 
 // The MTU of a path changes while flows use it.
 func TestMTUOfPeerChanges(t *testing.T) {
-	b := newBench(t, dpr.Config{})
-	b.from(tcp(syn, 1000, 0))
+	b := newFixture(t, dpr.Config{})
+	b.fromNetwork(tcp(syn, 1000, 0))
 	id := b.PeerID("h2")
 	for _, tt := range []struct {
 		mtu  int
@@ -231,23 +231,23 @@ func TestMTUOfPeerChanges(t *testing.T) {
 	}{{0, dpr.Forward}, {1399, dpr.Reply}, {1400, dpr.Forward}, {0, dpr.Forward}} {
 		require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: tt.mtu}, {Name: "h3"}}))
 		require.Equal(t, id, b.PeerID("h2"))
-		require.Equal(t, tt.want, b.from(tcp(ack, 1001, 1360)).Verdict, "MTU %d", tt.mtu)
+		require.Equal(t, tt.want, b.fromNetwork(tcp(ack, 1001, 1360)).Verdict, "MTU %d", tt.mtu)
 	}
-	require.Equal(t, 1, b.flows())
+	require.Equal(t, 1, b.countFlows())
 }
 
 func TestLongestPackets(t *testing.T) {
 	for _, from := range []netip.AddrPort{client, client6} {
 		for _, n := range []int{9014, dpr.MaxPacket} {
-			b := newBench(t, dpr.Config{})
+			b := newFixture(t, dpr.Config{})
 			require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: dpr.MaxPacket}, {Name: "h3"}}))
-			b.from(tcpFrom(from, syn, 1, 0))
+			b.fromNetwork(tcpFrom(from, syn, 1, 0))
 			in := tcpFrom(from, ack, 2, n-len(tcpFrom(from, ack, 2, 0)))
-			p := b.from(in)
+			p := b.fromNetwork(in)
 			require.Equal(t, dpr.Forward, p.Verdict)
 			require.Equal(t, n, p.Len)
 			require.True(t, bytes.Equal(in[20:], p.Bytes()[20:]) || from.Addr().Is6())
-			require.True(t, lowered(in, p.Bytes()))
+			require.True(t, isSameWithLowerTTL(in, p.Bytes()))
 		}
 	}
 }
@@ -259,35 +259,35 @@ func TestFragmentsOfNoServicePass(t *testing.T) {
 	ping := dprtest.ICMP(client6.Addr(), vip6.Addr(), 128, 0, 1, dprtest.Options{Payload: make([]byte, 3000)})
 	for _, data := range [][]byte{other, ping} {
 		for _, order := range [][]int{{0, 1, 2}, {1, 2, 0}, {2, 0, 1}} {
-			b := newBench(t, dpr.Config{})
+			b := newFixture(t, dpr.Config{})
 			frags := dprtest.Fragment(data, 1300)
 			require.Len(t, frags, 3)
 			passed := 0
 			for _, i := range order {
-				if p := b.from(frags[i]); p.Verdict != dpr.Hold {
+				if p := b.fromNetwork(frags[i]); p.Verdict != dpr.Hold {
 					require.Equal(t, dpr.Pass, p.Verdict)
 					require.Equal(t, frags[i], p.Bytes())
 					passed++
 				}
-				for _, p := range b.extra() {
+				for _, p := range b.takeDeferred() {
 					require.Equal(t, dpr.Pass, p.Verdict)
 					passed++
 				}
 			}
 			require.Equal(t, 3, passed, "order %v", order)
-			require.Zero(t, b.flows())
+			require.Zero(t, b.countFlows())
 		}
 	}
 }
 
 func TestFragmentsOfNoServiceFromAPeer(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	other := dprtest.UDP(client, netip.AddrPortFrom(vip.Addr(), 22), dprtest.Options{ID: 5, Payload: make([]byte, 2000)})
 	for _, f := range dprtest.Fragment(other, 1300) {
 		require.NotEqual(t, dpr.Pass, b.fromPeer("h2", f).Verdict)
 	}
-	require.Empty(t, b.extra())
-	b.pass(time.Second)
+	require.Empty(t, b.takeDeferred())
+	b.advance(time.Second)
 	require.Equal(t, uint64(1), b.Stats().Drops[dpr.NotService])
 	require.Equal(t, uint64(1), b.Stats().Drops[dpr.FragmentLost])
 }
@@ -295,45 +295,45 @@ func TestFragmentsOfNoServiceFromAPeer(t *testing.T) {
 // Fragments from a tunnel are served here, wherever the first one went.
 func TestFragmentsFromAPeerAreNotRedirected(t *testing.T) {
 	frags := dprtest.Fragment(datagram(client, 2000, dprtest.Options{ID: 7}), 1300)
-	b := newBench(t, dpr.Config{})
-	b.requireForward(b.from(frags[0]), "h2")
+	b := newFixture(t, dpr.Config{})
+	b.requireForward(b.fromNetwork(frags[0]), "h2")
 	require.Equal(t, dpr.Local, b.fromPeer("h3", frags[1]).Verdict)
 
-	b = newBench(t, dpr.Config{})
+	b = newFixture(t, dpr.Config{})
 	require.Equal(t, dpr.Hold, b.fromPeer("h3", frags[1]).Verdict)
-	b.requireForward(b.from(frags[0]), "h2")
-	late := b.extra()
+	b.requireForward(b.fromNetwork(frags[0]), "h2")
+	late := b.takeDeferred()
 	require.Len(t, late, 1)
 	require.Equal(t, dpr.Local, late[0].Verdict)
 }
 
 func TestHeldFragmentsAreCountedWhenTheyAreLost(t *testing.T) {
-	b := newBench(t, dpr.Config{})
-	b.from(dprtest.Fragment(datagram(client, 3000, dprtest.Options{ID: 1}), 1300)[1])
-	b.pass(time.Second - time.Millisecond)
+	b := newFixture(t, dpr.Config{})
+	b.fromNetwork(dprtest.Fragment(datagram(client, 3000, dprtest.Options{ID: 1}), 1300)[1])
+	b.advance(time.Second - time.Millisecond)
 	require.Zero(t, b.Stats().Drops[dpr.FragmentLost])
-	b.pass(time.Millisecond)
+	b.advance(time.Millisecond)
 	require.Equal(t, uint64(1), b.Stats().Drops[dpr.FragmentLost], "though no other one came")
 }
 
 // An error about an error could loop for ever (RFC 1122, section 3.2.2; RFC 4443, section
 // 2.4).
 func TestNoErrorAboutAnError(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 500}, {Name: "h3"}}))
-	b.from(tcp(syn, 1000, 0))
-	b.from(tcpFrom(client6, syn, 1000, 0))
+	b.fromNetwork(tcp(syn, 1000, 0))
+	b.fromNetwork(tcpFrom(client6, syn, 1000, 0))
 	answer := dprtest.TCP(vip, client, dprtest.Options{Flags: ack, Payload: make([]byte, 1400)})
 	long := dprtest.ICMP(router, vip.Addr(), 3, 4, 1400, dprtest.Options{DF: true, Payload: answer[:548]})
 	answer6 := dprtest.TCP(vip6, client6, dprtest.Options{Flags: ack, Payload: make([]byte, 1400)})
 	long6 := dprtest.ICMP(router6, vip6.Addr(), 2, 0, 1400, dprtest.Options{Payload: answer6[:1280]})
-	require.Equal(t, dpr.Drop, b.from(long).Verdict)
-	require.Equal(t, dpr.Drop, b.from(long6).Verdict)
+	require.Equal(t, dpr.Drop, b.fromNetwork(long).Verdict)
+	require.Equal(t, dpr.Drop, b.fromNetwork(long6).Verdict)
 	require.Equal(t, uint64(2), b.Stats().Drops[dpr.TooBig])
 
 	dying := dprtest.TooBig(router, answer, 1400, dprtest.ShortQuote)
 	dying[8] = 1
-	require.Equal(t, dpr.Drop, b.from(dying).Verdict)
+	require.Equal(t, dpr.Drop, b.fromNetwork(dying).Verdict)
 	require.Equal(t, uint64(1), b.Stats().Drops[dpr.HopLimit])
 	require.Zero(t, b.Stats().Errors)
 }
@@ -342,7 +342,7 @@ func TestNoErrorAboutAnError(t *testing.T) {
 func TestFragmentsInOneBatch(t *testing.T) {
 	for _, from := range []netip.AddrPort{client, client6} {
 		for _, order := range [][]int{{0, 1, 2}, {1, 2, 0}, {2, 0, 1}} {
-			b := newBench(t, dpr.Config{})
+			b := newFixture(t, dpr.Config{})
 			frags := dprtest.Fragment(datagram(from, 3000, dprtest.Options{ID: 0x1234}), 1300)
 			var pkts []dpr.Packet
 			for _, i := range order {
@@ -350,7 +350,7 @@ func TestFragmentsInOneBatch(t *testing.T) {
 			}
 			b.Process(pkts, b.now)
 			forwarded := 0
-			for _, p := range append(pkts, b.extra()...) {
+			for _, p := range append(pkts, b.takeDeferred()...) {
 				if p.Verdict == dpr.Forward {
 					require.Equal(t, b.PeerID("h2"), p.Peer)
 					forwarded++
@@ -362,7 +362,7 @@ func TestFragmentsInOneBatch(t *testing.T) {
 }
 
 func TestNoRoomForAnError(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	for _, data := range [][]byte{
 		dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.SYN, TTL: 1}),
 		dprtest.TCP(client6, vip6, dprtest.Options{Flags: dprtest.SYN, TTL: 1}),

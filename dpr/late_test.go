@@ -13,12 +13,12 @@ import (
 // A goroutine may have loaded its view of the peers before another one binds a flow to a
 // new peer.
 func TestFlowYoungerThanTheBatch(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}}))
-	late := b.Late(b.now)
+	late := b.BeginProcess(b.now)
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3"}}))
 	b.choose("h3")
-	b.requireForward(b.from(dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.SYN, Seq: 1})), "h3")
+	b.requireForward(b.fromNetwork(dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.SYN, Seq: 1})), "h3")
 	pkts := []dpr.Packet{packet(dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.ACK, Seq: 2}))}
 	late(pkts)
 	b.requireForward(pkts[0], "h3")
@@ -26,35 +26,35 @@ func TestFlowYoungerThanTheBatch(t *testing.T) {
 
 // The SYN is served here, so the rest of its connection must not go to the new peer.
 func TestChosenPeerYoungerThanTheBatch(t *testing.T) {
-	b := newBench(t, small)
+	b := newFixture(t, small)
 	require.NoError(t, b.SetPeers(nil))
-	late := b.Late(b.now)
+	late := b.BeginProcess(b.now)
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}}))
 	pkts := []dpr.Packet{packet(tcp(syn, 0, 0))}
 	late(pkts)
 	require.Equal(t, dpr.Local, pkts[0].Verdict)
-	require.Equal(t, dpr.Local, b.from(tcp(ack, 1, 0)).Verdict)
+	require.Equal(t, dpr.Local, b.fromNetwork(tcp(ack, 1, 0)).Verdict)
 }
 
 func TestResetFromAPeerYoungerThanTheBatchLeavesNoCount(t *testing.T) {
-	b := newBench(t, small)
+	b := newFixture(t, small)
 	require.NoError(t, b.SetPeers(nil))
-	late := b.Late(b.now)
+	late := b.BeginProcess(b.now)
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}}))
 	b.connect()
 	reset := packet(dprtest.TCP(vip, client, dprtest.Options{Flags: rst}))
 	reset.Peer = b.PeerID("h2")
 	late([]dpr.Packet{reset})
-	b.pass(time.Minute)
+	b.advance(time.Minute)
 	require.Zero(t, b.OpenFlows("h2", "web"))
 }
 
 func TestDatagramYoungerThanTheBatch(t *testing.T) {
-	b := newBench(t, small)
+	b := newFixture(t, small)
 	require.NoError(t, b.SetPeers(nil))
-	late := b.Late(b.now)
+	late := b.BeginProcess(b.now)
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}}))
-	first, second := halves(client, dns, 1)
+	first, second := twoFragments(client, dns, 1)
 	b.send(first)
 	pkts := []dpr.Packet{packet(second)}
 	late(pkts)

@@ -47,7 +47,7 @@ func TestLimitsOfConfig(t *testing.T) {
 }
 
 func TestLimitsOfPeers(t *testing.T) {
-	b := newBench(t, small)
+	b := newFixture(t, small)
 	crowd := make([]dpr.Peer, 1<<16)
 	for i := range crowd {
 		crowd[i].Name = strconv.Itoa(i)
@@ -71,19 +71,19 @@ func TestLimitsOfPeers(t *testing.T) {
 func TestServicesWithAllPorts(t *testing.T) {
 	one, other := service("one", 1, own), service("other", 1, own6)
 	one.PortEnd, other.PortEnd = 65535, 65535
-	b := newBench(t, dpr.Config{MaxFlows: 1, Services: []dpr.Service{one, other}})
+	b := newFixture(t, dpr.Config{MaxFlows: 1, Services: []dpr.Service{one, other}})
 	b.send(dprtest.TCP(client6, netip.AddrPortFrom(own6, 1), dprtest.Options{Flags: syn}))
-	require.Equal(t, "other", b.only().Service)
+	require.Equal(t, "other", b.onlyFlow().Service)
 }
 
 func TestServiceMayGetAnAddressAfterItsPeer(t *testing.T) {
-	b, addr := newServing(t), netip.MustParseAddrPort("198.51.100.3:80")
+	b, addr := newServingHost(t), netip.MustParseAddrPort("198.51.100.3:80")
 	require.NoError(t, b.SetServices([]dpr.Service{service("web", 80, addr.Addr())}))
-	b.requireForward(b.from(dprtest.TCP(addr, client, dprtest.Options{Flags: ack})), "other")
+	b.requireForward(b.fromNetwork(dprtest.TCP(addr, client, dprtest.Options{Flags: ack})), "other")
 }
 
-func TestServiceComesBackWithoutSocketsAndVerdicts(t *testing.T) {
-	b := newBench(t, small)
+func TestServiceComesBackWithoutSocketsAndConstraints(t *testing.T) {
+	b := newFixture(t, small)
 	b.send(tcp(syn, 0, 0))
 	var live atomic.Int32
 	live.Store(7)
@@ -92,14 +92,14 @@ func TestServiceComesBackWithoutSocketsAndVerdicts(t *testing.T) {
 	require.NoError(t, b.SetServices(nil))
 	require.NoError(t, b.SetServices([]dpr.Service{service("web", 80, vip.Addr())}))
 	require.NoError(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{Hosts: []lb.Host{{ID: "h2", Weight: 1}}}, b.now))
-	b.requireForward(b.from(tcpFrom(clientPort(2), syn, 0, 0)), "h2")
+	b.requireForward(b.fromNetwork(tcpFrom(clientPort(2), syn, 0, 0)), "h2")
 	b.RefreshCounts(b.now)
 	require.Zero(t, b.ServingGauge("web").Load())
 }
 
 // Higher indexes would be taken for those of fragments.
 func TestTooManyNames(t *testing.T) {
-	b := newBench(t, small)
+	b := newFixture(t, small)
 	b.UseNames(0xfd00)
 	require.ErrorContains(t, b.SetServices([]dpr.Service{service("new", 80, own)}), "64768 names in its life")
 }
@@ -115,7 +115,7 @@ func manyAddrs(network byte, n int) []netip.Addr {
 	return list
 }
 
-func (b *bench) webAt(addrs ...netip.Addr) error {
+func (b *fixture) setWebFrontends(addrs ...netip.Addr) error {
 	return b.SetServices([]dpr.Service{service("web", 80, addrs...)})
 }
 
@@ -124,53 +124,53 @@ func TestTooManyAddresses(t *testing.T) {
 	_, err := dpr.New(dpr.Config{Services: tooMany})
 	require.ErrorContains(t, err, "65,535 addresses")
 
-	b := newBench(t, small)
+	b := newFixture(t, small)
 	require.Error(t, b.SetServices(tooMany))
 	require.Zero(t, b.OpenFlows("h2", "new"))
 	require.Error(t, b.SetSnapshot("new", b.policy, &lb.Snapshot{}, b.now))
-	require.NoError(t, b.webAt(own6, own), "refused addresses make room")
+	require.NoError(t, b.setWebFrontends(own6, own), "refused addresses make room")
 	b.send(dprtest.TCP(client6, netip.AddrPortFrom(own6, 80), dprtest.Options{Flags: syn}))
-	require.Equal(t, own6, b.only().Frontend.Addr())
+	require.Equal(t, own6, b.onlyFlow().Frontend.Addr())
 }
 
 func TestAddressesInUseAreNotForgotten(t *testing.T) {
-	b := newBench(t, small)
+	b := newFixture(t, small)
 	b.connect()
-	require.NoError(t, b.webAt(own))
+	require.NoError(t, b.setWebFrontends(own))
 	// A flow uses vip, the old service own, and the new one vip6.
-	require.Error(t, b.webAt(append(manyAddrs(1, maxAddrs-2), vip6.Addr())...))
-	require.NoError(t, b.webAt(append(manyAddrs(2, maxAddrs-3), vip6.Addr())...))
+	require.Error(t, b.setWebFrontends(append(manyAddrs(1, maxAddrs-2), vip6.Addr())...))
+	require.NoError(t, b.setWebFrontends(append(manyAddrs(2, maxAddrs-3), vip6.Addr())...))
 	b.send(tcpFrom(client6, syn, 0, 0))
-	var dialled []netip.AddrPort
+	var frontends []netip.AddrPort
 	for f := range b.Flows(b.now) {
-		dialled = append(dialled, f.Frontend)
+		frontends = append(frontends, f.Frontend)
 	}
-	require.ElementsMatch(t, []netip.AddrPort{vip, vip6}, dialled)
+	require.ElementsMatch(t, []netip.AddrPort{vip, vip6}, frontends)
 }
 
 func TestAddressThatCameBackKeepsItsFlows(t *testing.T) {
-	b := newBench(t, small)
-	require.NoError(t, b.webAt(manyAddrs(1, maxAddrs-2)...))
-	require.NoError(t, b.webAt(manyAddrs(1, 1)...))
-	require.NoError(t, b.webAt(own))        // frees nearly all indexes
-	require.NoError(t, b.webAt(vip.Addr())) // vip gets another index, and its first stays free
+	b := newFixture(t, small)
+	require.NoError(t, b.setWebFrontends(manyAddrs(1, maxAddrs-2)...))
+	require.NoError(t, b.setWebFrontends(manyAddrs(1, 1)...))
+	require.NoError(t, b.setWebFrontends(own))        // frees nearly all indexes
+	require.NoError(t, b.setWebFrontends(vip.Addr())) // vip gets another index, and its first stays free
 	b.connect()
-	require.NoError(t, b.webAt(append(manyAddrs(2, maxAddrs-2), vip.Addr())...))
-	b.requireForward(b.from(tcp(ack, 1, 0)), "h2")
+	require.NoError(t, b.setWebFrontends(append(manyAddrs(2, maxAddrs-2), vip.Addr())...))
+	b.requireForward(b.fromNetwork(tcp(ack, 1, 0)), "h2")
 }
 
 func TestForgottenAddressGetsANewIndex(t *testing.T) {
-	b := newBench(t, small)
-	require.NoError(t, b.webAt(manyAddrs(1, maxAddrs-2)...))
-	require.NoError(t, b.webAt(own)) // takes the index of vip6
-	require.NoError(t, b.webAt(vip6.Addr()))
+	b := newFixture(t, small)
+	require.NoError(t, b.setWebFrontends(manyAddrs(1, maxAddrs-2)...))
+	require.NoError(t, b.setWebFrontends(own)) // takes the index of vip6
+	require.NoError(t, b.setWebFrontends(vip6.Addr()))
 	b.send(tcpFrom(client6, syn, 0, 0))
-	require.Equal(t, vip6, b.only().Frontend)
+	require.Equal(t, vip6, b.onlyFlow().Frontend)
 }
 
 func TestWhichFlowsMakeRoom(t *testing.T) {
 	for state := range dpr.Unconfirmed + 1 {
-		b := newBench(t, dpr.Config{MaxFlows: 1})
+		b := newFixture(t, dpr.Config{MaxFlows: 1})
 		enter := func(port int) bool {
 			return b.AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(port), Frontend: vip}, Peer: b.PeerID("h2"), State: state}, b.now)
 		}
@@ -184,10 +184,10 @@ func TestWhichFlowsMakeRoom(t *testing.T) {
 }
 
 func TestManyCallsAndLongBatchesAreCounted(t *testing.T) {
-	b := newBench(t, small)
+	b := newFixture(t, small)
 	var calls [20]func([]dpr.Packet)
 	for i := range calls {
-		calls[i] = b.Late(b.now)
+		calls[i] = b.BeginProcess(b.now)
 	}
 	b.Process(dpr.NewPackets(200, 0), b.now)
 	for _, finish := range calls {

@@ -20,15 +20,15 @@ import (
 // A modelFlow is what the model knows about a connection: no more than the documents say
 // about the table of flows.
 type modelFlow struct {
-	state   string
-	host    string // the host that serves it
-	isn     uint32
-	next    uint32 // the next sequence number from the client
-	counted bool
-	denied  bool
-	late    bool
-	leapt   bool
-	seen    time.Time // time of the last packet
+	state      string
+	host       string // the host that serves it
+	isn        uint32
+	next       uint32 // the next sequence number from the client
+	counted    bool
+	socketGone bool
+	late       bool
+	seqJumped  bool
+	seen       time.Time // time of the last packet
 }
 
 // modelLimits are the idle times from the documents. If a peer confirms a flow, it lives
@@ -40,7 +40,7 @@ var modelLimits = map[string]time.Duration{
 
 // A model is the table of flows as one would explain it: a map.
 type model struct {
-	bench *bench
+	bench *fixture
 	flows map[netip.AddrPort]*modelFlow
 	hosts []string // the members
 }
@@ -102,12 +102,12 @@ func (f *modelFlow) follow(flags dprtest.Flags, seq uint32, payload int) {
 	open := f.state == "established" || f.state == "unconfirmed"
 	switch {
 	case flags&(syn|ack) == syn:
-		if f.state == "closed" && f.denied {
-			f.state, f.denied, f.leapt = "embryonic", false, false
+		if f.state == "closed" && f.socketGone {
+			f.state, f.socketGone, f.seqJumped = "embryonic", false, false
 			f.begin()
 		}
 		if f.state == "closing" && seq != f.isn { // the host stays, in case the SYN is forged
-			f.state, f.leapt = "embryonic", false
+			f.state, f.seqJumped = "embryonic", false
 			f.begin()
 		}
 		if f.state == "embryonic" {
@@ -117,15 +117,15 @@ func (f *modelFlow) follow(flags dprtest.Flags, seq uint32, payload int) {
 			f.isn = seq
 		}
 	case flags&rst != 0:
-		if within(seq, f.next, 64<<10) && !f.leapt {
-			f.state, f.late, f.denied = "closed", false, false
+		if within(seq, f.next, 64<<10) && !f.seqJumped {
+			f.state, f.late, f.socketGone = "closed", false, false
 			f.end()
 		}
 	case flags&ack == 0:
 	case within(seq, f.next, 16<<20):
 		f.advance(flags, seq, payload)
 	case open && seq == f.isn+1:
-		f.next, f.leapt = seq, true
+		f.next, f.seqJumped = seq, true
 		f.advance(flags, seq, payload)
 	}
 }
@@ -140,21 +140,21 @@ func (f *modelFlow) advance(flags dprtest.Flags, seq uint32, payload int) {
 		}
 	}
 	ahead := int32(end-f.next) > 0
-	revived := ahead || f.denied || f.state == "closed" && exact && f.late
+	revived := ahead || f.socketGone || f.state == "closed" && exact && f.late
 	switch {
 	case f.state == "embryonic":
 		f.state = "unconfirmed"
 	case f.state == "established" || f.state == "unconfirmed":
 	case revived:
-		f.state, f.denied = "unconfirmed", false
+		f.state, f.socketGone = "unconfirmed", false
 		f.begin()
 	case f.state == "closed" && exact:
 		f.late = true
 	}
 	if int32(seq-f.next) > 64<<10 {
-		f.leapt = true
+		f.seqJumped = true
 	}
-	near := within(seq, f.next, 64<<10) && !f.leapt
+	near := within(seq, f.next, 64<<10) && !f.seqJumped
 	if ahead {
 		f.next = end
 	}
@@ -164,17 +164,17 @@ func (f *modelFlow) advance(flags dprtest.Flags, seq uint32, payload int) {
 	}
 }
 
-// answer applies a serving host's answer.
-func (m *model) answer(q enginectl.Query, life tracking.SocketState, peer string, now time.Time) {
+// applyResponse applies a serving host's answer.
+func (m *model) applyResponse(q enginectl.Query, socket tracking.SocketState, peer string, now time.Time) {
 	f := m.flows[q.Client]
-	if f == nil || f.host != peer || f.state == "closed" && (life == tracking.Gone || f.denied) {
+	if f == nil || f.host != peer || f.state == "closed" && (socket == tracking.Gone || f.socketGone) {
 		return
 	}
 	switch {
-	case life == tracking.Gone:
-		f.state, f.denied, f.seen = "closed", true, now
+	case socket == tracking.Gone:
+		f.state, f.socketGone, f.seen = "closed", true, now
 		f.end()
-	case life == tracking.Open && (f.state == "embryonic" || f.state == "unconfirmed" || f.state == "closed"):
+	case socket == tracking.Open && (f.state == "embryonic" || f.state == "unconfirmed" || f.state == "closed"):
 		f.state, f.late, f.seen = "established", false, now
 		f.begin()
 	}
@@ -193,7 +193,7 @@ func (m *model) count(host string) (n int) {
 // machine runs an engine and the model side by side.
 type machine struct {
 	*model
-	questions []enginectl.Query
+	queries []enginectl.Query
 }
 
 func modelClient(n int) netip.AddrPort { return netip.AddrPortFrom(client.Addr(), uint16(1000+n)) }
@@ -238,10 +238,10 @@ func (m *machine) send(t *rapid.T) {
 // questions.
 func (m *machine) wait(t *rapid.T) {
 	b := m.bench
-	b.pass(time.Duration(rapid.SampledFrom([]int{1, 3, 11, 50, 70}).Draw(t, "seconds")) * time.Second)
+	b.advance(time.Duration(rapid.SampledFrom([]int{1, 3, 11, 50, 70}).Draw(t, "seconds")) * time.Second)
 	m.sync(t)
-	m.questions = b.TakeQueries(m.questions)
-	slices.SortFunc(m.questions, func(a, b enginectl.Query) int { // the same order in each run
+	m.queries = b.TakeQueries(m.queries)
+	slices.SortFunc(m.queries, func(a, b enginectl.Query) int { // the same order in each run
 		return cmp.Or(cmp.Compare(a.Peer, b.Peer), a.Client.Compare(b.Client))
 	})
 }
@@ -272,22 +272,22 @@ func (m *machine) sync(t *rapid.T) {
 }
 
 func (m *machine) reply(t *rapid.T) {
-	if len(m.questions) == 0 {
+	if len(m.queries) == 0 {
 		return
 	}
-	i := rapid.IntRange(0, len(m.questions)-1).Draw(t, "question")
-	q := m.questions[i]
-	life := rapid.SampledFrom([]tracking.SocketState{tracking.Unknown, tracking.Opening, tracking.Open, tracking.Gone}).Draw(t, "life")
+	i := rapid.IntRange(0, len(m.queries)-1).Draw(t, "question")
+	q := m.queries[i]
+	socket := rapid.SampledFrom([]tracking.SocketState{tracking.Unknown, tracking.Opening, tracking.Open, tracking.Gone}).Draw(t, "life")
 	peer := ""
 	for _, h := range m.hosts {
 		if m.bench.PeerID(h) == q.Peer {
 			peer = h
 		}
 	}
-	m.bench.SetSocketState(&q, life, m.bench.now)
-	m.answer(q, life, peer, m.bench.now)
+	m.bench.SetSocketState(&q, socket, m.bench.now)
+	m.applyResponse(q, socket, peer, m.bench.now)
 	if rapid.Bool().Draw(t, "forget") {
-		m.questions = slices.Delete(m.questions, i, i+1)
+		m.queries = slices.Delete(m.queries, i, i+1)
 	}
 }
 
@@ -320,7 +320,7 @@ func (m *machine) check(t *rapid.T) {
 		require.Equal(t, m.flows[f.Client].state, f.State.String(), "%v", f.Client)
 	}
 	for _, host := range m.hosts {
-		require.Equal(t, m.count(host), b.open(host, "web"), "flows of %s", host)
+		require.Equal(t, m.count(host), b.openFlows(host, "web"), "flows of %s", host)
 	}
 	require.EqualValues(t, m.count("local"), b.Live("", "web").Load(), "flows served here")
 }
@@ -330,19 +330,19 @@ func (m *machine) check(t *rapid.T) {
 // end.
 func TestModel(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		b := newBenchWith(t, dpr.Config{MaxFlows: 1000, ErrorsPerSecond: 1_000_000_000}, enginectl.Options{QueryPeers: true})
+		b := newFixtureWith(t, dpr.Config{MaxFlows: 1000, ErrorsPerSecond: 1_000_000_000}, enginectl.Options{QueryPeers: true})
 		m := &machine{model: &model{bench: b, flows: map[netip.AddrPort]*modelFlow{}, hosts: []string{"h2", "h3"}}}
 		rt.Repeat(map[string]func(*rapid.T){
 			"send": m.send, "sent": m.send, "sand": m.send, "wait": m.wait, "reply": m.reply, "members": m.members, "": m.check,
 		})
 		for range 700 { // enough rounds for every state
-			b.pass(3 * time.Hour)
+			b.advance(3 * time.Hour)
 		}
-		require.Zero(t, b.flows())
+		require.Zero(t, b.countFlows())
 		m.hosts, m.flows = []string{"h2", "h3"}, nil
 		m.join(t)
 		for _, host := range m.hosts {
-			require.Zero(t, b.open(host, "web"))
+			require.Zero(t, b.openFlows(host, "web"))
 		}
 	})
 }

@@ -45,7 +45,7 @@ func (n NAT) Validate() error {
 	}
 	for i, a := range n.Sources {
 		switch {
-		case !isHost(a):
+		case !isUnicast(a):
 			return fmt.Errorf("NAT.Sources: %v: must be a unicast address without a zone", a)
 		case slices.ContainsFunc(n.Sources[:i], func(b netip.Addr) bool { return a.Unmap().Is4() == b.Unmap().Is4() }):
 			return fmt.Errorf("NAT.Sources: %v: give one address of each family", a)
@@ -74,22 +74,22 @@ func (n NAT) Source(server netip.Addr) (netip.Addr, bool) {
 
 // The classes of the NAT table's entries.
 const (
-	inUse   flowtable.Class = iota // it lasts as long as its twin
-	resting                        // its flow is over, but a server may keep it in TIME_WAIT
+	inUse      flowtable.Class = iota // it lasts as long as its twin
+	inTimeWait                        // its flow is over, but a server may keep it in TIME_WAIT
 )
 
-// restTime is the length of TIME_WAIT on Linux. A server would take a new connection on the same ports for
+// timeWaitTime is the length of TIME_WAIT on Linux. A server would take a new connection on the same ports for
 // part of the old one (RFC 5961, section 4).
-const restTime = time.Minute
+const timeWaitTime = time.Minute
 
 func newNATTable(maxFlows int) (*flowtable.Table, error) {
 	const inserting = 1024 // a new flow takes its inner ends before it can evict another
 	cfg := flowtable.Config{
 		MaxFlows: int(min(int64(maxFlows)+inserting, flowtable.MaxFlows)),
-		Evict:    []flowtable.Class{resting},
+		Evict:    []flowtable.Class{inTimeWait},
 		Renew:    func(e *flowtable.Entry) (flowtable.Class, bool) { return inUse, e.Class() == inUse },
 	}
-	cfg.Timeouts[resting] = restTime
+	cfg.Timeouts[inTimeWait] = timeWaitTime
 	return flowtable.New(cfg)
 }
 
@@ -114,11 +114,11 @@ func (v *view) innerEnds(k *flowtable.Key) FlowKey {
 
 // outerEnds converts a key of the flow table.
 func (v *view) outerEnds(k *flowtable.Key) FlowKey {
-	return FlowKey{Client: netip.AddrPortFrom(addrOf(k.Client), k.ClientPort), Frontend: v.at(k)}
+	return FlowKey{Client: netip.AddrPortFrom(addrOf(k.Client), k.ClientPort), Frontend: v.frontendOf(k)}
 }
 
-// isTaken reports whether a flow has the inner ends.
-func (e *Engine) isTaken(inner *flowtable.Key) bool {
+// isReserved reports whether a flow has the inner ends.
+func (e *Engine) isReserved(inner *flowtable.Key) bool {
 	shard, entry := e.nat.Find(inner)
 	defer shard.Unlock()
 	return entry != nil
@@ -133,8 +133,8 @@ type newFlow struct {
 	inner flowtable.Key
 }
 
-// take enters a flow's inner ends into the NAT table. If another flow has them, it returns that one's key.
-func (c *call) take(f *newFlow) (holder flowtable.Key, taken bool) {
+// reserveInner enters a flow's inner ends into the NAT table. If another flow has them, it returns that one's key.
+func (c *callState) reserveInner(f *newFlow) (holder flowtable.Key, reserved bool) {
 	nat := c.engine.nat
 	hash := nat.Hash(&f.inner)
 	shard := nat.Lock(hash)
@@ -142,46 +142,46 @@ func (c *call) take(f *newFlow) (holder flowtable.Key, taken bool) {
 	if entry := shard.Lookup(&f.inner, hash); entry != nil {
 		return *nat.Twin(entry), false
 	}
-	start := flowtable.Start{Class: inUse, Peer: f.start.Peer, Flags: f.start.Flags & (translated | relayed), Twin: f.key}
+	start := flowtable.Start{Class: inUse, Peer: f.start.Peer, Flags: f.start.Flags & (flagTranslated | flagRelayed), Twin: f.key}
 	return holder, shard.Insert(&f.inner, hash, c.millis, &start) != nil
 }
 
-// takeEnds enters a flow into the NAT table with exactly these inner ends.
-func (c *call) takeEnds(f *newFlow, proto Proto, inner FlowKey) (taken bool) {
+// reserveEnds enters a flow into the NAT table with exactly these inner ends.
+func (c *callState) reserveEnds(f *newFlow, proto Proto, inner FlowKey) (reserved bool) {
 	var ok bool
 	f.inner, ok = c.view.innerKey(uint8(proto), wordsOf(inner.Client.Addr()), wordsOf(inner.Frontend.Addr()), inner.Client.Port(), inner.Frontend.Port())
 	if ok {
-		_, taken = c.take(f)
+		_, reserved = c.reserveInner(f)
 	}
-	return taken
+	return reserved
 }
 
 // clientPortTries is how many other client ports a flow tries.
 const clientPortTries = 8
 
-// takeClientPort enters the inner ends of a flow that this host serves. If they are taken, the flow gets another
+// reserveClientPort enters the inner ends of a flow that this host serves. If they are taken, the flow gets another
 // client port, which cannot be guessed (RFC 6056, section 3.3.1). known says that a socket with these ends
 // can only be the flow's own.
-func (c *call) takeClientPort(f *newFlow, known bool) bool {
-	if known || !c.isOccupied(&f.inner, true) {
-		if _, taken := c.take(f); taken {
+func (c *callState) reserveClientPort(f *newFlow, known bool) bool {
+	if known || !c.hasUnknownSocket(&f.inner, true) {
+		if _, reserved := c.reserveInner(f); reserved {
 			return true
 		}
 	}
-	f.start.Flags |= translated
+	f.start.Flags |= flagTranslated
 	for try := range clientPortTries {
 		const first = 1024
 		f.inner.ClientPort = uint16(first + rand.IntN(1<<16-first))
 		// Closed and forged flows could take all ports of a client, so they give way in the end.
 		urgent, last := try >= clientPortTries/2, try == clientPortTries-1
-		if c.isOccupied(&f.inner, !urgent) {
+		if c.hasUnknownSocket(&f.inner, !urgent) {
 			continue
 		}
-		holder, taken := c.take(f)
-		if !taken && urgent && c.engine.table.DeleteIf(f.shard, &holder, func(e *flowtable.Entry) bool { return givesWay(e, last) }) {
-			_, taken = c.take(f)
+		holder, reserved := c.reserveInner(f)
+		if !reserved && urgent && c.engine.table.DeleteIf(f.shard, &holder, func(e *flowtable.Entry) bool { return isEvictableForPort(e, last) }) {
+			_, reserved = c.reserveInner(f)
 		}
-		if taken {
+		if reserved {
 			c.count[portsChanged]++
 			return true
 		}
@@ -189,16 +189,16 @@ func (c *call) takeClientPort(f *newFlow, known bool) bool {
 	return false
 }
 
-// givesWay reports whether a flow may be evicted for its port. Nothing tells a forged UDP flow from a real
+// isEvictableForPort reports whether a flow may be evicted for its port. Nothing tells a forged UDP flow from a real
 // one, so at the last try any may.
-func givesWay(entry *flowtable.Entry, lastTry bool) bool {
+func isEvictableForPort(entry *flowtable.Entry, lastTry bool) bool {
 	state := FlowState(entry.Class())
 	return state == Closed || lastTry && (state == Embryonic || isUDP(state))
 }
 
-// isOccupied reports whether a connection that the engine does not know has the inner ends. It is older than the
+// hasUnknownSocket reports whether a connection that the engine does not know has the inner ends. It is older than the
 // engine, came while that was away, or has just ended.
-func (c *call) isOccupied(inner *flowtable.Key, timeWait bool) bool {
+func (c *callState) hasUnknownSocket(inner *flowtable.Key, timeWait bool) bool {
 	s := c.engine.cfg.Steering
 	return s != nil && Proto(inner.Service) == TCP && s.HasConnection(c.view.innerEnds(inner), timeWait)
 }
@@ -207,33 +207,33 @@ func (c *call) isOccupied(inner *flowtable.Key, timeWait bool) bool {
 // thousand finds none.
 const sourcePortTries = 64
 
-// takeSourcePort enters the inner ends of a flow to a server without a router, from one of this host's ports.
-func (c *call) takeSourcePort(f *newFlow, proto uint8, server netip.AddrPort) bool {
+// reserveSourcePort enters the inner ends of a flow to a server without a router, from one of this host's ports.
+func (c *callState) reserveSourcePort(f *newFlow, proto uint8, server netip.AddrPort) bool {
 	nat := &c.engine.cfg.NAT
 	source, _ := nat.Source(server.Addr())
 	first, last := nat.Ports()
 	f.inner, _ = c.view.innerKey(proto, wordsOf(source), wordsOf(server.Addr()), 0, server.Port())
-	f.start.Flags |= translated
+	f.start.Flags |= flagTranslated
 	for range sourcePortTries {
 		f.inner.ClientPort = first + uint16(rand.IntN(int(last-first)+1))
-		if _, taken := c.take(f); taken {
+		if _, reserved := c.reserveInner(f); reserved {
 			return true
 		}
 	}
 	return false
 }
 
-// insert adds a flow to the flow table, and claims its packets. If it has inner ends, it has taken them. insert
+// insertFlow adds a flow to the flow table, and claims its packets. If it has inner ends, it has taken them. insert
 // fails, and gives them back, if there is no room.
-func (c *call) insert(f *newFlow) *flowtable.Entry {
+func (c *callState) insertFlow(f *newFlow) *flowtable.Entry {
 	e, start := c.engine, f.start // a pointer from f to itself would move it to the heap
 	if e.hasInnerEnds(PeerID(start.Peer), start.Flags) {
 		start.Twin = &f.inner
 	}
 	var claim flowRecord
-	needsClaim := e.cfg.Steering != nil && isSteered(start.Peer, start.Flags)
+	needsClaim := e.cfg.Steering != nil && mustClaim(start.Peer, start.Flags)
 	if needsClaim {
-		claim = c.engine.view.Load().describe(f.key, &f.inner, &start)
+		claim = c.engine.view.Load().claimOf(f.key, &f.inner, &start)
 	}
 	var entry *flowtable.Entry
 	if !needsClaim || e.cfg.Steering.Claim(claim) {
@@ -243,65 +243,65 @@ func (c *call) insert(f *newFlow) *flowtable.Entry {
 		}
 	}
 	if entry == nil && start.Twin != nil {
-		e.vacate(&f.inner, false)
+		e.releaseInner(&f.inner, false)
 	}
 	return entry
 }
 
 func (e *Engine) hasInnerEnds(peer PeerID, flags uint16) bool {
-	return e.nat != nil && (peer == 0 || flags&translated != 0)
+	return e.nat != nil && (peer == 0 || flags&flagTranslated != 0)
 }
 
-// isSteered reports whether a kernel must be told to bring a flow's packets to the engine.
-func isSteered(peer uint32, flags uint16) bool { return peer != 0 || flags&translated != 0 }
+// mustClaim reports whether a kernel must be told to bring a flow's packets to the engine.
+func mustClaim(peer uint32, flags uint16) bool { return peer != 0 || flags&flagTranslated != 0 }
 
 func (e *Engine) isClaimed(entry *flowtable.Entry) bool {
-	return e.cfg.Steering != nil && isSteered(entry.Peer(), entry.Flags())
+	return e.cfg.Steering != nil && mustClaim(entry.Peer(), entry.Flags())
 }
 
-// describe converts an entry for the Steering. Its shard is locked.
-func (e *Engine) describe(entry *flowtable.Entry) flowRecord {
-	return e.view.Load().describe(&entry.Key, e.table.Twin(entry), &flowtable.Start{Class: entry.Class(), Flags: entry.Flags(), Peer: entry.Peer()})
+// claimOf converts an entry for the Steering. Its shard is locked.
+func (e *Engine) claimOf(entry *flowtable.Entry) flowRecord {
+	return e.view.Load().claimOf(&entry.Key, e.table.Twin(entry), &flowtable.Start{Class: entry.Class(), Flags: entry.Flags(), Peer: entry.Peer()})
 }
 
-func (v *view) describe(key, inner *flowtable.Key, s *flowtable.Start) flowRecord {
+func (v *view) claimOf(key, inner *flowtable.Key, s *flowtable.Start) flowRecord {
 	outer := v.outerEnds(key)
 	f := flowRecord{Proto: TCP, FlowKey: outer, Peer: PeerID(s.Peer)}
 	if isUDP(FlowState(s.Class)) {
 		f.Proto = UDP
 	}
-	if s.Flags&translated != 0 {
+	if s.Flags&flagTranslated != 0 {
 		f.Inner = v.innerEnds(inner)
 	}
 	return f
 }
 
-// removed undoes what belongs to an entry that leaves the flow table.
-func (e *Engine) removed(entry *flowtable.Entry, cause flowtable.Cause) {
+// onRemove undoes what belongs to an entry that leaves the flow table.
+func (e *Engine) onRemove(entry *flowtable.Entry, cause flowtable.Cause) {
 	state, peer := FlowState(entry.Class()), PeerID(entry.Peer())
 	if state == Fragment {
 		return
 	}
-	if c := e.view.Load().countsOf(entry); c != nil && entry.Flags()&counted != 0 {
+	if c := e.view.Load().countersOfEntry(entry); c != nil && entry.Flags()&flagCounted != 0 {
 		c.open.Add(-1)
 	}
 	if cause == flowtable.Flushed {
 		return // what is claimed stays for the next engine
 	}
 	if e.isClaimed(entry) {
-		e.cfg.Steering.Release(e.describe(entry))
+		e.cfg.Steering.Release(e.claimOf(entry))
 	}
 	if e.hasInnerEnds(peer, entry.Flags()) {
-		e.vacate(e.table.Twin(entry), peer != 0 && !isUDP(state))
+		e.releaseInner(e.table.Twin(entry), peer != 0 && !isUDP(state))
 	}
 }
 
-// vacate removes inner ends from the NAT table, at once or after they have rested.
-func (e *Engine) vacate(inner *flowtable.Key, rest bool) {
+// releaseInner removes inner ends from the NAT table, at once or after they have rested.
+func (e *Engine) releaseInner(inner *flowtable.Key, timeWait bool) {
 	shard, entry := e.nat.Find(inner)
 	defer shard.Unlock()
-	if rest {
-		shard.Move(entry, resting, uint32(time.Duration(e.ticked.Load())/time.Millisecond))
+	if timeWait {
+		shard.Move(entry, inTimeWait, uint32(time.Duration(e.lastTick.Load())/time.Millisecond))
 	} else {
 		shard.Delete(entry)
 	}
@@ -315,7 +315,7 @@ func (e control) ClaimAll() {
 		}
 		shard, entry := e.table.Find(&seen.Key)
 		if entry != nil && e.isClaimed(entry) {
-			e.cfg.Steering.Claim(e.describe(entry)) // if that fails, nothing can save the flow
+			e.cfg.Steering.Claim(e.claimOf(entry)) // if that fails, nothing can save the flow
 		}
 		shard.Unlock()
 	}

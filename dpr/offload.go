@@ -9,45 +9,45 @@ import (
 )
 
 const (
-	// sweepFlows limits how many carried flows one Tick looks at. That many take some
+	// maxSweepFlows limits how many carried flows one Tick looks at. That many take some
 	// milliseconds, so a round over a million flows takes a quarter of a minute.
-	sweepFlows = 16384
-	// sweepEvery is the least time between the starts of two rounds.
-	sweepEvery = time.Second
+	maxSweepFlows = 16384
+	// sweepInterval is the least time between the starts of two rounds.
+	sweepInterval = time.Second
 	// A request to a peer costs as much as several connections. So while new flows keep coming, and from
-	// fewEnded to manyEnded have ended, these are asked about only once in gatherFor.
-	gatherFor           = 4 * time.Second
+	// fewEnded to manyEnded have ended, these are asked about only once in endedQueryInterval.
+	endedQueryInterval  = 4 * time.Second
 	fewEnded, manyEnded = 16, 1024
 )
 
 // A sweep looks at all carried flows, round after round. Flows do not record when they were
 // looked at: what to do follows from the time since the last round.
 type sweep struct {
-	mu            sync.Mutex
-	began, before time.Duration // of this round and the last one, since epoch
-	gathered      time.Duration // when the last round began that asked about ended flows
-	endedRound    time.Duration // the time since then for this round, or 0 if it does not ask
-	sawNew        bool          // the round has seen a flow that has just begun or ended
-	next          func() (flowRecord, bool)
-	stop          func() // nil between rounds
-	seen          [numStates]int32
-	last          [numStates]atomic.Int32 // what the last complete round saw, for Stats
+	mu               sync.Mutex
+	began, lastBegan time.Duration // of this round and the last one, since epoch
+	lastEndedRound   time.Duration // when the last round began that asked about ended flows
+	endedRound       time.Duration // the time since then for this round, or 0 if it does not ask
+	sawNew           bool          // the round has seen a flow that has just begun or ended
+	next             func() (flowRecord, bool)
+	stop             func() // nil between rounds
+	seen             [numStates]int32
+	last             [numStates]atomic.Int32 // what the last complete round saw, for Stats
 }
 
-// sweep asks about carried flows and forgets those that are over.
-func (e *Engine) sweep(now time.Duration) {
-	s := &e.carried
+// sweepOffloaded asks about carried flows and forgets those that are over.
+func (e *Engine) sweepOffloaded(now time.Duration) {
+	s := &e.offloadSweep
 	s.mu.Lock() // the router calls this, and so does anybody who reconfigures
 	defer s.mu.Unlock()
-	if e.cfg.Offload == nil || s.stop == nil && now-s.began < sweepEvery {
+	if e.cfg.Offload == nil || s.stop == nil && now-s.began < sweepInterval {
 		return
 	}
 	if s.stop == nil {
 		s.begin(now)
 		s.next, s.stop = iter.Pull(e.cfg.Offload.Flows())
 	}
-	w := e.watch.Load()
-	for range min(sweepFlows, e.questions.room()) { // when the questions are full, the peers are asked first
+	w := e.schedule.Load()
+	for range min(maxSweepFlows, e.queries.free()) { // when the questions are full, the peers are asked first
 		f, more := s.next()
 		if !more {
 			for state := range s.last {
@@ -57,22 +57,22 @@ func (e *Engine) sweep(now time.Duration) {
 			return
 		}
 		s.seen[f.State]++
-		round := s.began - s.before
-		s.sawNew = s.sawNew || f.Age < sweepEvery
+		round := s.began - s.lastBegan
+		s.sawNew = s.sawNew || f.Age < sweepInterval
 		if f.State == Closing || f.State == Closed {
 			round = s.endedRound
 		}
-		e.reviewCarried(e.view.Load(), w, &f, round) // an earlier view may not have the flow's peer
+		e.reviewOffloaded(e.view.Load(), w, &f, round) // an earlier view may not have the flow's peer
 	}
 }
 
 // begin begins a round.
 func (s *sweep) begin(now time.Duration) {
 	ended := s.last[Closing].Load() + s.last[Closed].Load()
-	gathers := s.sawNew && fewEnded <= ended && ended <= manyEnded && now-s.gathered < gatherFor
-	s.before, s.began, s.sawNew, s.endedRound = s.began, now, false, 0
-	if !gathers {
-		s.gathered, s.endedRound = now, now-s.gathered
+	postpones := s.sawNew && fewEnded <= ended && ended <= manyEnded && now-s.lastEndedRound < endedQueryInterval
+	s.lastBegan, s.began, s.sawNew, s.endedRound = s.began, now, false, 0
+	if !postpones {
+		s.lastEndedRound, s.endedRound = now, now-s.lastEndedRound
 	}
 }
 
@@ -83,16 +83,16 @@ func (s *sweep) end() {
 	s.next, s.stop, s.seen = nil, nil, [numStates]int32{}
 }
 
-// reviewCarried decides about one carried flow. round is the time since the last round.
-func (e *Engine) reviewCarried(v *view, w *watch, f *flowRecord, round time.Duration) {
-	p, now := v.peer(f.Peer), time.Duration(e.ticked.Load())
+// reviewOffloaded decides about one carried flow. round is the time since the last round.
+func (e *Engine) reviewOffloaded(v *view, w *reviewSchedule, f *flowRecord, round time.Duration) {
+	p, now := v.peer(f.Peer), time.Duration(e.lastTick.Load())
 	var (
 		peerRemoved  = f.Peer != 0 && p == nil
-		serverFailed = f.Proto == UDP && v.failed(f)
+		serverFailed = f.Proto == UDP && v.isServerFailing(f)
 	)
 	// An Offload does not record confirmations, so any of its flows may have had one.
 	facts := flowFacts{
-		state: f.State, age: f.Age, idle: f.Idle, round: round, timeout: w.limit[f.State],
+		state: f.State, age: f.Age, idle: f.Idle, round: round, timeout: w.timeout[f.State],
 		presumedOpen: true, abandoned: peerRemoved || serverFailed,
 	}
 	if f.State == Embryonic {
@@ -101,17 +101,17 @@ func (e *Engine) reviewCarried(v *view, w *watch, f *flowRecord, round time.Dura
 		facts.idle, facts.age = f.Age, max(f.Age-time.Second, 0)
 	}
 	if p != nil && f.Proto == TCP {
-		facts.server = p.describe(e.cfg.QueryPeers, now)
+		facts.server = p.facts(e.cfg.QueryPeers, now)
 	}
-	switch facts.judge() {
+	switch facts.nextAction() {
 	case expireFlow:
 		e.cfg.Offload.Delete(f)
 	case queryFlow:
-		e.put(p, now, flowQuery{FlowKey: f.FlowKey, Generation: f.Generation})
+		e.enqueueQuery(p, now, flowQuery{FlowKey: f.FlowKey, Generation: f.Generation})
 	}
 }
 
-// failed reports whether the server of a carried flow is known to be down.
-func (v *view) failed(f *flowRecord) bool {
-	return slices.ContainsFunc(v.services, func(s *service) bool { return s != nil && s.Name == f.Service && s.fails(v, f.Peer) })
+// isServerFailing reports whether the server of a carried flow is known to be down.
+func (v *view) isServerFailing(f *flowRecord) bool {
+	return slices.ContainsFunc(v.services, func(s *service) bool { return s != nil && s.Name == f.Service && s.isFailing(v, f.Peer) })
 }

@@ -18,30 +18,30 @@ import (
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
-// A kernel stands in for one that carries flows. The test controls its clock.
-type kernel struct {
+// A fakeOffload stands in for one that carries flows. The test controls its clock.
+type fakeOffload struct {
 	now      time.Time
 	room     int
-	flows    map[dpr.FlowKey]*carriedFlow
+	flows    map[dpr.FlowKey]*offloadedFlow
 	counters map[[2]string]*tracking.Counters
 	names    map[dpr.PeerID]string
 	listing  func() // if set, it runs before flows are listed
 }
 
-type carriedFlow struct {
+type offloadedFlow struct {
 	enginectl.Flow
 	since, seen time.Time
 }
 
-func newKernel() *kernel {
-	return &kernel{
-		room: 1000, flows: map[dpr.FlowKey]*carriedFlow{}, counters: map[[2]string]*tracking.Counters{}, names: map[dpr.PeerID]string{},
+func newFakeOffload() *fakeOffload {
+	return &fakeOffload{
+		room: 1000, flows: map[dpr.FlowKey]*offloadedFlow{}, counters: map[[2]string]*tracking.Counters{}, names: map[dpr.PeerID]string{},
 	}
 }
 
 func ends(f *enginectl.Flow) dpr.FlowKey { return f.FlowKey }
 
-func (k *kernel) Install(f *enginectl.Flow) (known, ok bool) {
+func (k *fakeOffload) Install(f *enginectl.Flow) (known, ok bool) {
 	if have := k.flows[ends(f)]; have != nil {
 		f.Peer = have.Peer
 		return true, true
@@ -53,14 +53,14 @@ func (k *kernel) Install(f *enginectl.Flow) (known, ok bool) {
 	if f.Proto == dpr.UDP {
 		f.State = dpr.UDPNew
 	}
-	k.flows[ends(f)] = &carriedFlow{*f, k.now, k.now}
+	k.flows[ends(f)] = &offloadedFlow{*f, k.now, k.now}
 	c := k.Counters(k.names[f.Peer], f.Service)
 	c.Live.Add(1)
 	c.Open.Add(1)
 	return false, true
 }
 
-func (k *kernel) Find(f *enginectl.Flow) bool {
+func (k *fakeOffload) Find(f *enginectl.Flow) bool {
 	have := k.flows[ends(f)]
 	if have != nil {
 		f.Peer, f.State, f.ISN, f.Relayed = have.Peer, have.State, have.ISN, have.Relayed
@@ -68,10 +68,10 @@ func (k *kernel) Find(f *enginectl.Flow) bool {
 	return have != nil
 }
 
-func (k *kernel) SetRelayed(f *enginectl.Flow)   { k.flows[ends(f)].Relayed = true }
-func (k *kernel) IsAssured(*enginectl.Flow) bool { return false }
+func (k *fakeOffload) SetRelayed(f *enginectl.Flow)   { k.flows[ends(f)].Relayed = true }
+func (k *fakeOffload) IsAssured(*enginectl.Flow) bool { return false }
 
-func (k *kernel) Flows() iter.Seq[enginectl.Flow] {
+func (k *fakeOffload) Flows() iter.Seq[enginectl.Flow] {
 	return func(yield func(enginectl.Flow) bool) {
 		if k.listing != nil {
 			k.listing()
@@ -85,14 +85,14 @@ func (k *kernel) Flows() iter.Seq[enginectl.Flow] {
 	}
 }
 
-func (k *kernel) Delete(f *enginectl.Flow) {
+func (k *fakeOffload) Delete(f *enginectl.Flow) {
 	if have := k.flows[ends(f)]; have != nil && have.Proto == f.Proto {
 		delete(k.flows, ends(f))
 		k.Counters(k.names[have.Peer], have.Service).Open.Add(-1)
 	}
 }
 
-func (k *kernel) Counters(host, service string) *tracking.Counters {
+func (k *fakeOffload) Counters(host, service string) *tracking.Counters {
 	key := [2]string{host, service}
 	if k.counters[key] == nil {
 		k.counters[key] = new(tracking.Counters)
@@ -100,16 +100,16 @@ func (k *kernel) Counters(host, service string) *tracking.Counters {
 	return k.counters[key]
 }
 
-// carrying is a bench with a kernel that carries its flows, and with peers that answer
+// offloadFixture is a bench with a kernel that carries its flows, and with peers that answer
 // questions.
-type carrying struct {
-	*confirmer
-	kernel *kernel
+type offloadFixture struct {
+	*queryFixture
+	kernel *fakeOffload
 }
 
-func newCarrying(t *testing.T) *carrying {
-	k := newKernel()
-	c := &carrying{confirming(newBenchWith(t, dpr.Config{}, enginectl.Options{QueryPeers: true, Offload: k})), k}
+func newOffloadFixture(t *testing.T) *offloadFixture {
+	k := newFakeOffload()
+	c := &offloadFixture{withQueries(newFixtureWith(t, dpr.Config{}, enginectl.Options{QueryPeers: true, Offload: k})), k}
 	k.now = c.now
 	for _, peer := range []string{"h2", "h3"} {
 		k.names[c.PeerID(peer)] = peer
@@ -117,21 +117,21 @@ func newCarrying(t *testing.T) *carrying {
 	return c
 }
 
-// live is confirmer.live, and moves the kernel's clock as well.
-func (c *carrying) live(d time.Duration) {
+// run is confirmer.run, and moves the kernel's clock as well.
+func (c *offloadFixture) run(d time.Duration) {
 	for range d / (500 * time.Millisecond) {
 		c.kernel.now = c.kernel.now.Add(500 * time.Millisecond)
-		c.confirmer.live(500 * time.Millisecond)
+		c.queryFixture.run(500 * time.Millisecond)
 	}
 }
 
 // The engine decides once and gives the packet back. It keeps no entry for the flow.
 func TestOffload(t *testing.T) {
-	c := newCarrying(t)
-	require.Equal(t, dpr.Local, c.from(tcpFrom(clientPort(1), syn, 1, 0)).Verdict)
+	c := newOffloadFixture(t)
+	require.Equal(t, dpr.Local, c.fromNetwork(tcpFrom(clientPort(1), syn, 1, 0)).Verdict)
 	require.Len(t, c.kernel.flows, 1)
 	require.Zero(t, c.Stats().Flows[dpr.Embryonic])
-	require.Equal(t, 1, c.open("h2", "web"))
+	require.Equal(t, 1, c.openFlows("h2", "web"))
 	require.EqualValues(t, 1, c.Stats().Services["web"].RedirectedOut)
 	for f := range c.Flows(c.now) {
 		require.Equal(t, dpr.FlowInfo{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(1), Frontend: vip}, State: dpr.Embryonic, Peer: "h2"}, f)
@@ -144,18 +144,18 @@ func TestOffload(t *testing.T) {
 	})
 	t.Run("served here", func(t *testing.T) {
 		c.choose("h1")
-		require.Equal(t, dpr.Local, c.from(tcpFrom(clientPort(2), syn, 1, 0)).Verdict)
+		require.Equal(t, dpr.Local, c.fromNetwork(tcpFrom(clientPort(2), syn, 1, 0)).Verdict)
 		require.Len(t, c.kernel.flows, 1)
 		require.Equal(t, 1, c.Stats().Flows[dpr.LocalPending], "for a SYN that comes twice")
 	})
 	t.Run("what comes up of a known flow", func(t *testing.T) {
 		c.choose("h3")
-		require.Equal(t, dpr.Local, c.from(tcpFrom(clientPort(1), ack, 2, 10)).Verdict, "it belongs to the kernel")
-		require.Equal(t, dpr.Reply, c.from(tcpFrom(clientPort(1), ack, 2, 1460)).Verdict, "it is too long for the way")
+		require.Equal(t, dpr.Local, c.fromNetwork(tcpFrom(clientPort(1), ack, 2, 10)).Verdict, "it belongs to the kernel")
+		require.Equal(t, dpr.Reply, c.fromNetwork(tcpFrom(clientPort(1), ack, 2, 1460)).Verdict, "it is too long for the way")
 	})
 	t.Run("no room", func(t *testing.T) {
 		c.kernel.room = 1
-		require.Equal(t, dpr.Local, c.from(tcpFrom(clientPort(3), syn, 1, 0)).Verdict)
+		require.Equal(t, dpr.Local, c.fromNetwork(tcpFrom(clientPort(3), syn, 1, 0)).Verdict)
 		require.Len(t, c.kernel.flows, 1)
 		require.EqualValues(t, 1, c.Stats().TableFull)
 		require.EqualValues(t, 2, c.Stats().Services["web"].Served)
@@ -163,104 +163,104 @@ func TestOffload(t *testing.T) {
 	})
 	t.Run("to its own client", func(t *testing.T) {
 		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3", Addrs: []netip.Addr{clientPort(5).Addr()}}}))
-		require.Equal(t, dpr.Local, c.from(tcpFrom(clientPort(5), syn, 1, 0)).Verdict)
+		require.Equal(t, dpr.Local, c.fromNetwork(tcpFrom(clientPort(5), syn, 1, 0)).Verdict)
 		require.EqualValues(t, 1, c.Stats().TableFull, "nobody asked the kernel")
 	})
 }
 
 // Peers are asked about carried flows at growing intervals, and sooner once the client has
 // ended them. Flows that are gone are forgotten.
-func TestOffloadAsks(t *testing.T) {
-	c := newCarrying(t)
-	c.from(tcpFrom(clientPort(1), syn, 1, 0))
+func TestOffloadQueries(t *testing.T) {
+	c := newOffloadFixture(t)
+	c.fromNetwork(tcpFrom(clientPort(1), syn, 1, 0))
 	flow := c.kernel.flows[dpr.FlowKey{Client: clientPort(1), Frontend: vip}]
 	flow.State = dpr.Established
-	c.alive[clientPort(1)] = tracking.Open
+	c.sockets[clientPort(1)] = tracking.Open
 
-	c.live(time.Minute)
+	c.run(time.Minute)
 	require.Len(t, c.kernel.flows, 1)
-	require.InDelta(t, 7, c.asked, 1, "at 2, 4, 8, 16, 32 s, and after 15 and 30 s of silence")
+	require.InDelta(t, 7, c.queried, 1, "at 2, 4, 8, 16, 32 s, and after 15 and 30 s of silence")
 
-	c.asked = 0
+	c.queried = 0
 	flow.State, flow.since = dpr.Closing, c.kernel.now
-	c.live(10 * time.Second)
-	require.GreaterOrEqual(t, c.asked, 3, "half closed: at 1, 2, 4, 8 s")
+	c.run(10 * time.Second)
+	require.GreaterOrEqual(t, c.queried, 3, "half closed: at 1, 2, 4, 8 s")
 	require.Len(t, c.kernel.flows, 1)
 
-	c.alive[clientPort(1)] = tracking.Gone
-	c.live(8 * time.Second)
+	c.sockets[clientPort(1)] = tracking.Gone
+	c.run(8 * time.Second)
 	require.Empty(t, c.kernel.flows)
-	require.Zero(t, c.open("h2", "web"))
+	require.Zero(t, c.openFlows("h2", "web"))
 }
 
 // An open connection lives as long as its socket, whatever the timeouts. They apply only if
 // nobody answers questions.
 func TestOffloadTimeouts(t *testing.T) {
-	for name, mute := range map[string]bool{"answered": false, "mute": true} {
+	for name, unresponsive := range map[string]bool{"answered": false, "mute": true} {
 		t.Run(name, func(t *testing.T) {
-			c := newCarrying(t)
-			c.mute = mute
-			c.from(tcpFrom(clientPort(1), syn, 1, 0))
+			c := newOffloadFixture(t)
+			c.unresponsive = unresponsive
+			c.fromNetwork(tcpFrom(clientPort(1), syn, 1, 0))
 			c.kernel.flows[dpr.FlowKey{Client: clientPort(1), Frontend: vip}].State = dpr.Established
-			c.alive[clientPort(1)] = tracking.Open
-			c.live(2*time.Hour + time.Minute)
+			c.sockets[clientPort(1)] = tracking.Open
+			c.run(2*time.Hour + time.Minute)
 			require.Len(t, c.kernel.flows, 1)
-			c.live(10 * time.Minute)
-			require.Equal(t, mute, len(c.kernel.flows) == 0)
+			c.run(10 * time.Minute)
+			require.Equal(t, unresponsive, len(c.kernel.flows) == 0)
 		})
 	}
 	t.Run("a mute peer", func(t *testing.T) {
-		c := newCarrying(t)
+		c := newOffloadFixture(t)
 		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2", NoQueries: true}}))
-		c.from(tcpFrom(clientPort(1), syn, 1, 0))
-		c.live(59 * time.Second)
+		c.fromNetwork(tcpFrom(clientPort(1), syn, 1, 0))
+		c.run(59 * time.Second)
 		require.Len(t, c.kernel.flows, 1)
-		c.live(2 * time.Second)
+		c.run(2 * time.Second)
 		require.Empty(t, c.kernel.flows)
-		require.Zero(t, c.asked)
+		require.Zero(t, c.queried)
 	})
 	t.Run("a client that tries again and again", func(t *testing.T) {
-		c := newCarrying(t)
+		c := newOffloadFixture(t)
 		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2", NoQueries: true}}))
-		c.from(tcpFrom(clientPort(1), syn, 1, 0))
+		c.fromNetwork(tcpFrom(clientPort(1), syn, 1, 0))
 		flow := c.kernel.flows[dpr.FlowKey{Client: clientPort(1), Frontend: vip}]
 		for range 61 {
 			flow.seen = c.kernel.now
-			c.live(time.Second)
+			c.run(time.Second)
 		}
 		require.Empty(t, c.kernel.flows)
 	})
 	t.Run("datagrams", func(t *testing.T) {
-		c := newCarrying(t)
-		c.from(dprtest.UDP(clientPort(1), netip.AddrPortFrom(vip.Addr(), 53), dprtest.Options{Payload: []byte("question")}))
-		c.live(29 * time.Second)
+		c := newOffloadFixture(t)
+		c.fromNetwork(dprtest.UDP(clientPort(1), netip.AddrPortFrom(vip.Addr(), 53), dprtest.Options{Payload: []byte("question")}))
+		c.run(29 * time.Second)
 		require.Len(t, c.kernel.flows, 1)
-		c.live(2 * time.Second)
+		c.run(2 * time.Second)
 		require.Empty(t, c.kernel.flows)
-		require.Zero(t, c.asked)
+		require.Zero(t, c.queried)
 	})
 }
 
 // Flows of a peer that is gone are forgotten. Until then their packets go back to the
 // kernel unchanged.
 func TestOffloadPeerGone(t *testing.T) {
-	c := newCarrying(t)
-	c.from(tcpFrom(clientPort(1), syn, 1, 0))
+	c := newOffloadFixture(t)
+	c.fromNetwork(tcpFrom(clientPort(1), syn, 1, 0))
 	require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h3"}}))
 	for f := range c.Flows(c.now) {
-		require.True(t, f.Lost)
+		require.True(t, f.PeerGone)
 	}
 	for _, data := range [][]byte{tcpFrom(clientPort(1), ack, 2, 0), tcpFrom(clientPort(1), syn, 1, 0)} {
-		require.Equal(t, dpr.Local, c.from(data).Verdict)
+		require.Equal(t, dpr.Local, c.fromNetwork(data).Verdict)
 	}
-	c.live(2 * time.Second)
+	c.run(2 * time.Second)
 	require.Empty(t, c.kernel.flows)
 }
 
 // The policy says in advance how many connections stay, and the kernel need not ask about
 // these. Each snapshot starts over.
-func TestOffloadKeeps(t *testing.T) {
-	c := newCarrying(t)
+func TestOffloadLocalQuota(t *testing.T) {
+	c := newOffloadFixture(t)
 	own := c.kernel.Counters("", "web")
 	left := func() int32 { return int32(own.QuotaLimit.Load() - own.QuotaUsed.Load()) }
 	snapshot := func(policy lb.Policy, peer uint32) {
@@ -273,7 +273,7 @@ func TestOffloadKeeps(t *testing.T) {
 	connect := func() dpr.PeerID {
 		next++
 		before := len(c.kernel.flows)
-		require.Equal(t, dpr.Local, c.from(tcpFrom(clientPort(next), syn, 1, 0)).Verdict)
+		require.Equal(t, dpr.Local, c.fromNetwork(tcpFrom(clientPort(next), syn, 1, 0)).Verdict)
 		return dpr.PeerID(len(c.kernel.flows) - before)
 	}
 
@@ -301,8 +301,8 @@ func TestOffloadKeeps(t *testing.T) {
 
 // A host may keep a SYN that its server drops, as while its router starts. The client's repeat gets another chance.
 func TestRepeatedSYNLeavesAnUnhealthyHost(t *testing.T) {
-	c := newCarrying(t)
-	h := handshake{c.bench, client, vip}
+	c := newOffloadFixture(t)
+	h := handshake{c.fixture, client, vip}
 	c.choose("h1")
 	h.send(syn, 1000, 0)
 	c.choose("h2")
@@ -311,6 +311,6 @@ func TestRepeatedSYNLeavesAnUnhealthyHost(t *testing.T) {
 
 	h.setFlags(map[string]lb.Flags{"h1": lb.Unhealthy})
 	h.send(syn, 1000, 0)
-	require.Equal(t, 1, c.open("h2", "web"))
+	require.Equal(t, 1, c.openFlows("h2", "web"))
 	require.Zero(t, c.Stats().Flows[dpr.LocalPending])
 }

@@ -30,8 +30,8 @@ func datagram(from netip.AddrPort, n int, o dprtest.Options) []byte {
 	return dprtest.UDP(from, dns, o)
 }
 
-// extra returns all packets that the engine held back.
-func (b *bench) extra() []dpr.Packet {
+// takeDeferred returns all packets that the engine held back.
+func (b *fixture) takeDeferred() []dpr.Packet {
 	b.t.Helper()
 	pkts := dpr.NewPackets(8, 2048)
 	var all []dpr.Packet
@@ -48,44 +48,44 @@ func (b *bench) extra() []dpr.Packet {
 func TestFragmentsInAnyOrder(t *testing.T) {
 	for _, from := range []netip.AddrPort{client, client6} {
 		for _, order := range [][]int{{0, 1, 2}, {1, 2, 0}, {0, 2, 1}, {2, 0, 1}} {
-			b := newBench(t, dpr.Config{})
+			b := newFixture(t, dpr.Config{})
 			frags := dprtest.Fragment(datagram(from, 3000, dprtest.Options{ID: 0x1234}), 1300)
 			require.Len(t, frags, 3)
 			sent := 0
 			for _, i := range order {
-				p := b.from(frags[i])
+				p := b.fromNetwork(frags[i])
 				if p.Verdict == dpr.Forward {
 					require.Equal(t, b.PeerID("h2"), p.Peer)
 					sent++
 				} else {
 					require.Equal(t, dpr.Hold, p.Verdict)
 				}
-				for _, p := range b.extra() {
+				for _, p := range b.takeDeferred() {
 					require.Equal(t, dpr.Forward, p.Verdict)
 					require.Equal(t, b.PeerID("h2"), p.Peer)
 					sent++
 				}
 			}
 			require.Equal(t, 3, sent, "order %v", order)
-			require.Equal(t, 1, b.flows(), "later fragments are no flows of port 0")
+			require.Equal(t, 1, b.countFlows(), "later fragments are no flows of port 0")
 		}
 	}
 }
 
 func TestLaterFragmentsAlone(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	frags := dprtest.Fragment(datagram(client, 3000, dprtest.Options{ID: 1}), 1300)
-	require.Equal(t, dpr.Hold, b.from(frags[1]).Verdict)
-	require.Equal(t, dpr.Hold, b.from(frags[2]).Verdict)
-	require.Empty(t, b.extra())
-	b.pass(2 * time.Second)
-	b.requireForward(b.from(frags[0]), "h2")
-	require.Empty(t, b.extra(), "they waited too long")
+	require.Equal(t, dpr.Hold, b.fromNetwork(frags[1]).Verdict)
+	require.Equal(t, dpr.Hold, b.fromNetwork(frags[2]).Verdict)
+	require.Empty(t, b.takeDeferred())
+	b.advance(2 * time.Second)
+	b.requireForward(b.fromNetwork(frags[0]), "h2")
+	require.Empty(t, b.takeDeferred(), "they waited too long")
 	// Only a few may wait.
 	held := 0
 	for id := range 1000 {
 		f := dprtest.Fragment(datagram(client, 3000, dprtest.Options{ID: uint16(id + 2)}), 1300)
-		if b.from(f[1]).Verdict == dpr.Hold {
+		if b.fromNetwork(f[1]).Verdict == dpr.Hold {
 			held++
 		}
 	}
@@ -94,33 +94,33 @@ func TestLaterFragmentsAlone(t *testing.T) {
 }
 
 func TestTwoClientsWithOneID(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	other := netip.MustParseAddrPort("192.0.2.11:40000")
 	one := dprtest.Fragment(datagram(client, 2000, dprtest.Options{ID: 7}), 1300)
 	two := dprtest.Fragment(datagram(other, 2000, dprtest.Options{ID: 7}), 1300)
-	b.requireForward(b.from(one[0]), "h2")
+	b.requireForward(b.fromNetwork(one[0]), "h2")
 	b.choose("h3")
-	b.requireForward(b.from(two[0]), "h3")
-	b.requireForward(b.from(one[1]), "h2")
-	b.requireForward(b.from(two[1]), "h3")
+	b.requireForward(b.fromNetwork(two[0]), "h3")
+	b.requireForward(b.fromNetwork(one[1]), "h2")
+	b.requireForward(b.fromNetwork(two[1]), "h3")
 }
 
 func TestFragmentsFromAPeer(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	frags := dprtest.Fragment(datagram(client, 2000, dprtest.Options{ID: 7}), 1300)
 	require.Equal(t, dpr.Hold, b.fromPeer("h2", frags[1]).Verdict)
 	require.Equal(t, dpr.Local, b.fromPeer("h2", frags[0]).Verdict)
-	late := b.extra()
+	late := b.takeDeferred()
 	require.Len(t, late, 1)
 	require.Equal(t, dpr.Local, late[0].Verdict)
 }
 
 func TestFragmentsServedHere(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	b.choose("self")
 	frags := dprtest.Fragment(datagram(client, 2000, dprtest.Options{ID: 7}), 1300)
-	require.Equal(t, dpr.Local, b.from(frags[0]).Verdict)
-	require.Equal(t, dpr.Local, b.from(frags[1]).Verdict)
+	require.Equal(t, dpr.Local, b.fromNetwork(frags[0]).Verdict)
+	require.Equal(t, dpr.Local, b.fromNetwork(frags[1]).Verdict)
 }
 
 // reassemble puts IPv4 fragments together by their offsets.
@@ -147,10 +147,10 @@ func TestTooBigForTheTunnel(t *testing.T) {
 	full := func(df bool) []byte {
 		return dprtest.TCP(client, vip, dprtest.Options{Flags: ack, Seq: 1001, Payload: make([]byte, 1460), DF: df})
 	}
-	b := newBench(t, dpr.Config{})
-	b.from(tcp(syn, 1000, 0))
+	b := newFixture(t, dpr.Config{})
+	b.fromNetwork(tcp(syn, 1000, 0))
 
-	p := b.from(full(true))
+	p := b.fromNetwork(full(true))
 	require.Equal(t, dpr.Reply, p.Verdict)
 	require.NoError(t, dprtest.Check(p.Bytes()))
 	icmp := p.Bytes()[20:]
@@ -162,9 +162,9 @@ func TestTooBigForTheTunnel(t *testing.T) {
 	require.Zero(t, binary.BigEndian.Uint16(p.Bytes()[6:]), "no fragment bits")
 
 	whole := full(false)
-	p = b.from(whole)
+	p = b.fromNetwork(whole)
 	b.requireForward(p, "h2")
-	pieces := append([]dpr.Packet{p}, b.extra()...)
+	pieces := append([]dpr.Packet{p}, b.takeDeferred()...)
 	require.Equal(t, 2, len(pieces))
 	for i := range pieces {
 		require.LessOrEqual(t, pieces[i].Len, mtu)
@@ -172,8 +172,8 @@ func TestTooBigForTheTunnel(t *testing.T) {
 	}
 	require.Equal(t, whole[20:], reassemble(t, pieces))
 
-	b.from(tcpFrom(client6, syn, 1000, 0))
-	p = b.from(dprtest.TCP(client6, vip6, dprtest.Options{Flags: ack, Seq: 1001, Payload: make([]byte, 1440)}))
+	b.fromNetwork(tcpFrom(client6, syn, 1000, 0))
+	p = b.fromNetwork(dprtest.TCP(client6, vip6, dprtest.Options{Flags: ack, Seq: 1001, Payload: make([]byte, 1440)}))
 	require.Equal(t, dpr.Reply, p.Verdict)
 	require.NoError(t, dprtest.Check(p.Bytes()))
 	require.Equal(t, byte(2), p.Bytes()[40])
@@ -182,13 +182,13 @@ func TestTooBigForTheTunnel(t *testing.T) {
 }
 
 func TestFragmentationKeepsWhatItMust(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	// A record route option (not copied) and a stream ID option (copied).
 	options := []byte{7, 7, 4, 0, 0, 0, 0, 0x88, 4, 0x12, 0x34, 0}
 	whole := datagram(client, 1440, dprtest.Options{ID: 99, IPOptions: options, TOS: 0x2e << 2})
-	p := b.from(whole)
+	p := b.fromNetwork(whole)
 	b.requireForward(p, "h2")
-	pieces := append([]dpr.Packet{p}, b.extra()...)
+	pieces := append([]dpr.Packet{p}, b.takeDeferred()...)
 	require.Equal(t, 2, len(pieces))
 	require.Equal(t, whole[32:], reassemble(t, pieces))
 	later := pieces[1].Bytes()
@@ -197,32 +197,32 @@ func TestFragmentationKeepsWhatItMust(t *testing.T) {
 	require.Equal(t, byte(0x2e<<2), later[1])
 	require.Equal(t, []byte{0, 99}, later[4:6])
 	// A fragment that is itself too long is fragmented again.
-	b = newBench(t, dpr.Config{})
+	b = newFixture(t, dpr.Config{})
 	whole = datagram(client, 2800, dprtest.Options{ID: 100})
 	pieces = nil
 	for _, f := range dprtest.Fragment(whole, 1500) {
-		p := b.from(f)
+		p := b.fromNetwork(f)
 		b.requireForward(p, "h2")
-		pieces = append(append(pieces, p), b.extra()...)
+		pieces = append(append(pieces, p), b.takeDeferred()...)
 	}
 	require.Equal(t, 3, len(pieces))
 	require.Equal(t, whole[20:], reassemble(t, pieces))
 }
 
 func TestNoErrorAboutALaterFragment(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 1280}, {Name: "h3"}}))
 	frags := dprtest.Fragment(datagram(client6, 3000, dprtest.Options{}), 1500)
-	require.Equal(t, dpr.Reply, b.from(frags[0]).Verdict)
-	require.Equal(t, dpr.Hold, b.from(frags[1]).Verdict)
+	require.Equal(t, dpr.Reply, b.fromNetwork(frags[0]).Verdict)
+	require.Equal(t, dpr.Hold, b.fromNetwork(frags[1]).Verdict)
 }
 
 func TestErrorsAreRateLimited(t *testing.T) {
-	b := newBench(t, dpr.Config{ErrorsPerSecond: 10})
-	b.from(tcp(syn, 1000, 0))
+	b := newFixture(t, dpr.Config{ErrorsPerSecond: 10})
+	b.fromNetwork(tcp(syn, 1000, 0))
 	count := func() (replies int) {
 		for range 1000 {
-			if b.from(tcp(ack, 1001, 1460)).Verdict == dpr.Reply {
+			if b.fromNetwork(tcp(ack, 1001, 1460)).Verdict == dpr.Reply {
 				replies++
 			}
 		}
@@ -234,37 +234,37 @@ func TestErrorsAreRateLimited(t *testing.T) {
 	require.InDelta(t, 2000-75, b.Stats().Drops[dpr.TooBig], 2)
 }
 
-func TestNoErrorToWhoCannotBeAnswered(t *testing.T) { // RFC 1122, section 3.2.2
+func TestNoErrorToInvalidSources(t *testing.T) { // RFC 1122, section 3.2.2
 	for _, from := range []string{"255.255.255.255:1", "224.0.0.1:1", "0.0.0.0:1", "127.0.0.1:1", "[ff02::1]:1", "[::]:1"} {
-		b := newBench(t, dpr.Config{})
+		b := newFixture(t, dpr.Config{})
 		b.choose("")
-		require.Equal(t, dpr.Drop, b.from(tcpFrom(netip.MustParseAddrPort(from), syn, 1, 0)).Verdict, from)
+		require.Equal(t, dpr.Drop, b.fromNetwork(tcpFrom(netip.MustParseAddrPort(from), syn, 1, 0)).Verdict, from)
 	}
 }
 
-func TestSuperFramesAreJudgedByTheirSegments(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+func TestGSOPacketsAreJudgedByTheirSegments(t *testing.T) {
+	b := newFixture(t, dpr.Config{})
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 1466}, {Name: "h3"}}))
-	b.from(tcp(syn, 1000, 0))
-	super := func(size uint16) dpr.Packet {
+	b.fromNetwork(tcp(syn, 1000, 0))
+	gsoPacket := func(size uint16) dpr.Packet {
 		p := packet(dprtest.TCP(client, vip, dprtest.Options{Flags: ack, Seq: 1001, Payload: make([]byte, 20036), DF: true}))
 		p.GSO = dpr.GSO{Type: dpr.GSOTCP4, NeedsCsum: true, CsumStart: 20, CsumOffset: 16, HdrLen: 40, Size: size}
 		pkts := []dpr.Packet{p}
 		b.Process(pkts, b.now)
 		return pkts[0]
 	}
-	p := super(1400)
+	p := gsoPacket(1400)
 	require.Equal(t, dpr.Forward, p.Verdict)
 	require.Equal(t, uint16(1400), p.GSO.Size)
-	require.Equal(t, dpr.Reply, super(1460).Verdict)
+	require.Equal(t, dpr.Reply, gsoPacket(1460).Verdict)
 }
 
 // A super-frame is cut to fit the path if that is allowed: into shorter TCP segments, or
 // into datagrams, which the uplink then fragments.
-func TestSuperFramesThatMayBeFragmented(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+func TestGSOPacketsThatMayBeFragmented(t *testing.T) {
+	b := newFixture(t, dpr.Config{})
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 1466}, {Name: "h3"}}))
-	b.from(tcp(syn, 1000, 0))
+	b.fromNetwork(tcp(syn, 1000, 0))
 	o := dprtest.Options{Flags: ack, Seq: 1001, Payload: make([]byte, 20036)}
 	for _, c := range []struct {
 		data []byte
@@ -291,9 +291,9 @@ func padded(b []byte, n int) []byte {
 }
 
 func TestICMPErrorsFollowTheFlowTheyQuote(t *testing.T) {
-	b := newBench(t, dpr.Config{})
-	b.from(tcp(syn, 1000, 0))
-	b.from(tcpFrom(client6, syn, 1000, 0))
+	b := newFixture(t, dpr.Config{})
+	b.fromNetwork(tcp(syn, 1000, 0))
+	b.fromNetwork(tcpFrom(client6, syn, 1000, 0))
 	answer := dprtest.TCP(vip, client, dprtest.Options{Flags: ack, Payload: make([]byte, 1400), DF: true})
 	answer6 := dprtest.TCP(vip6, client6, dprtest.Options{Flags: ack, Payload: make([]byte, 1400)})
 	for name, data := range map[string][]byte{
@@ -303,28 +303,28 @@ func TestICMPErrorsFollowTheFlowTheyQuote(t *testing.T) {
 		"IPv6":               dprtest.TooBig(router6, answer6, 1400, 8),
 		"port unreachable":   dprtest.PortUnreachable(client.Addr(), answer, 8),
 	} {
-		p := b.from(data)
+		p := b.fromNetwork(data)
 		require.Equal(t, dpr.Forward, p.Verdict, name)
 		require.Equal(t, b.PeerID("h2"), p.Peer)
 		require.Equal(t, dpr.Local, b.fromPeer("h2", data).Verdict, name)
 	}
-	require.Equal(t, 2, b.flows())
+	require.Equal(t, 2, b.countFlows())
 
 	stranger := netip.MustParseAddrPort("192.0.2.77:1")
 	unknown := dprtest.TooBig(router, dprtest.TCP(vip, stranger, dprtest.Options{Flags: ack, DF: true}), 1400, 8)
-	require.Equal(t, dpr.Local, b.from(unknown).Verdict, "a flow of this host's own")
-	require.Equal(t, dpr.Pass, b.from(dprtest.TooBig(router, answer, 1400, 2)).Verdict, "too little quoted")
+	require.Equal(t, dpr.Local, b.fromNetwork(unknown).Verdict, "a flow of this host's own")
+	require.Equal(t, dpr.Pass, b.fromNetwork(dprtest.TooBig(router, answer, 1400, 2)).Verdict, "too little quoted")
 	other := dprtest.TCP(netip.MustParseAddrPort("198.51.100.1:22"), client, dprtest.Options{Flags: ack})
-	require.Equal(t, dpr.Pass, b.from(dprtest.TooBig(router, other, 1400, 8)).Verdict, "no service")
+	require.Equal(t, dpr.Pass, b.fromNetwork(dprtest.TooBig(router, other, 1400, 8)).Verdict, "no service")
 	require.Equal(t, dpr.Drop, b.fromPeer("h2", dprtest.TooBig(router, other, 1400, 8)).Verdict)
 }
 
 func TestSourceRoutesAreRefused(t *testing.T) {
-	b := newBench(t, dpr.Config{})
-	p := b.from(dprtest.TCP(client, vip, dprtest.Options{Flags: syn, IPOptions: []byte{131, 7, 4, 1, 2, 3, 4}}))
+	b := newFixture(t, dpr.Config{})
+	p := b.fromNetwork(dprtest.TCP(client, vip, dprtest.Options{Flags: syn, IPOptions: []byte{131, 7, 4, 1, 2, 3, 4}}))
 	require.Equal(t, dpr.Drop, p.Verdict)
 	in := dprtest.TCP(client, vip, dprtest.Options{Flags: syn, IPOptions: []byte{1, 1, 1, 0}})
-	b.requireForward(b.from(in), "h2")
+	b.requireForward(b.fromNetwork(in), "h2")
 }
 
 func TestExtensionHeaders(t *testing.T) {
@@ -334,26 +334,26 @@ func TestExtensionHeaders(t *testing.T) {
 		"used routing header":        {dprtest.Routing(0, router6)},
 		"authentication":             {dprtest.Auth(1, 1)},
 	} {
-		b := newBench(t, dpr.Config{})
-		p := b.from(dprtest.TCP(client6, vip6, dprtest.Options{Flags: syn, Extensions: ext}))
+		b := newFixture(t, dpr.Config{})
+		p := b.fromNetwork(dprtest.TCP(client6, vip6, dprtest.Options{Flags: syn, Extensions: ext}))
 		require.Equal(t, dpr.Forward, p.Verdict, name)
-		require.Equal(t, 1, b.flows(), name)
+		require.Equal(t, 1, b.countFlows(), name)
 	}
-	b := newBench(t, dpr.Config{})
-	p := b.from(dprtest.TCP(client6, vip6, dprtest.Options{Flags: syn, Extensions: []dprtest.Extension{dprtest.Routing(1, router6)}}))
+	b := newFixture(t, dpr.Config{})
+	p := b.fromNetwork(dprtest.TCP(client6, vip6, dprtest.Options{Flags: syn, Extensions: []dprtest.Extension{dprtest.Routing(1, router6)}}))
 	require.Equal(t, dpr.Pass, p.Verdict, "a stop on its way is the kernel's to judge")
 }
 
 func TestWrongChecksumsStayWrong(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	in := dprtest.TCP(client, vip, dprtest.Options{Flags: syn, Checksum: dprtest.ChecksumWrong})
-	p := b.from(in)
+	p := b.fromNetwork(in)
 	require.Equal(t, dpr.Forward, p.Verdict)
 	require.Equal(t, in[20:], p.Bytes()[20:])
 	require.Error(t, dprtest.Check(p.Bytes()))
 	bad := tcp(syn, 1, 0)
 	bad[10] ^= 0x55 // the IPv4 header's checksum
-	p = b.from(bad)
+	p = b.fromNetwork(bad)
 	require.Error(t, dprtest.Check(p.Bytes()), "lowering the TTL must not repair it")
 }
 
@@ -365,9 +365,9 @@ func TestFlowHashVector(t *testing.T) {
 	for i := range cfg.Seed {
 		cfg.Seed[i] = byte(i)
 	}
-	b := newBench(t, cfg)
+	b := newFixture(t, cfg)
 	require.NoError(t, b.SetSnapshot("web", recorder(got), &lb.Snapshot{Hosts: []lb.Host{{ID: "h1", Weight: 1}}}, b.now))
-	b.from(tcpFrom(netip.MustParseAddrPort("192.0.2.10:31337"), syn, 1, 0))
+	b.fromNetwork(tcpFrom(netip.MustParseAddrPort("192.0.2.10:31337"), syn, 1, 0))
 	f := <-got
 	require.Equal(t, lb.Flow{Conn: flowVectorConn, Client: flowVectorClient, Object: 80}, f)
 	f = b.Hash(dpr.TCP, dpr.FlowKey{Client: netip.MustParseAddrPort("[2001:db8::9]:31337"), Frontend: netip.MustParseAddrPort("[2001:db8:1:2:3:4:5:6]:80")})

@@ -18,27 +18,27 @@ import (
 // Nothing is evicted, since a SYN or a datagram does not tell whether its client is real. While the table is
 // full, new clients are placed by a rule that needs no memory, much as SYN cookies stand in for a full queue.
 
-// templates are those of all services: for this host's frontends, and copies of those that peers have sent.
+// templateTable are those of all services: for this host's frontends, and copies of those that peers have sent.
 //
 // An entry's key has no ports. Its Peer is the hash of its host, and its Seq the time of its last use. Its ISN is
 // that of the SYN which has placed it, and which takes it along if that goes on to another host. A shard's lock may be
 // taken while any other is held.
-type templates struct {
+type templateTable struct {
 	table  atomic.Pointer[flowtable.Table] // nil until a service is persistent
 	fullAt atomic.Int64                    // when a client last found no room, since the engine's epoch; 0 for never
 }
 
 // The flags of a template.
 const (
-	guessed = 1 << iota // see tracking.Template
-	hasISN              // a SYN has placed it
+	provisional = 1 << iota // see tracking.Template
+	hasISN                  // a SYN has placed it
 )
 
 // flowsPerTemplate is Config.MaxFlows divided by the size of the table.
 const flowsPerTemplate = 4
 
-// open makes the table, unless it exists. The caller holds the engine's lock.
-func (t *templates) open(maxFlows int) error {
+// create makes the table, unless it exists. The caller holds the engine's lock.
+func (t *templateTable) create(maxFlows int) error {
 	if t.table.Load() != nil {
 		return nil
 	}
@@ -47,14 +47,14 @@ func (t *templates) open(maxFlows int) error {
 	return err
 }
 
-func (t *templates) close() error {
+func (t *templateTable) close() error {
 	if table := t.table.Load(); table != nil {
 		return table.Close()
 	}
 	return nil
 }
 
-func (t *templates) all() iter.Seq[flowtable.Entry] {
+func (t *templateTable) all() iter.Seq[flowtable.Entry] {
 	if table := t.table.Load(); table != nil {
 		return table.All()
 	}
@@ -70,44 +70,44 @@ type templateSlot struct {
 }
 
 // lock returns the slot for the client of a flow. Its service must be persistent, or have been.
-func (t *templates) lock(flow *flowtable.Key) templateSlot {
+func (t *templateTable) lock(flow *flowtable.Key) templateSlot {
 	s, table := templateSlot{key: *flow}, t.table.Load()
 	s.key.ClientPort, s.key.Port = 0, 0
 	s.hash = table.Hash(&s.key)
-	s.Shard, s.entry = table.Guessed(&s.key, s.hash, 0)
+	s.Shard, s.entry = table.FindGuessed(&s.key, s.hash, 0)
 	return s
 }
 
 // bind makes or replaces the template, and reports whether there was room.
-func (s *templateSlot) bind(host, used uint32, isGuess bool) bool {
+func (s *templateSlot) bind(host, used uint32, isProvisional bool) bool {
 	if s.entry == nil {
 		if s.entry = s.Insert(&s.key, s.hash, used, &flowtable.Start{}); s.entry == nil {
 			return false
 		}
 	}
 	s.entry.Bind(host, used)
-	if s.entry.Unmark(guessed | hasISN); isGuess {
-		s.entry.Mark(guessed)
+	if s.entry.ClearFlags(provisional | hasISN); isProvisional {
+		s.entry.SetFlags(provisional)
 	}
 	return true
 }
 
-// noteSYN records the SYN that has placed the client.
-func (s *templateSlot) noteSYN(isn uint32) {
+// recordSYN records the SYN that has placed the client.
+func (s *templateSlot) recordSYN(isn uint32) {
 	s.entry.ISN = isn
-	s.entry.Mark(hasISN)
+	s.entry.SetFlags(hasISN)
 }
 
 // wasFull reports whether a client that had no room may still count on persistence.
-func (t *templates) wasFull(persistence, now time.Duration) bool {
+func (t *templateTable) wasFull(persistence, now time.Duration) bool {
 	at := time.Duration(t.fullAt.Load())
 	return at != 0 && now-at < 2*persistence // the end of its last flow is noticed late
 }
 
-func (t *templates) noteFull(now time.Duration) { t.fullAt.Store(max(int64(now), 1)) }
+func (t *templateTable) markFull(now time.Duration) { t.fullAt.Store(max(int64(now), 1)) }
 
-// placeClient decides about a new flow of a persistent service.
-func (d *decider) placeClient(j *job, r rules) placement {
+// placePersistent decides about a new flow of a persistent service.
+func (d *decider) placePersistent(j *job, r constraints) placement {
 	t := &d.engine.templates
 	slot := t.lock(j.key) // until the end, so that flows that begin together agree
 	defer slot.Unlock()
@@ -115,27 +115,27 @@ func (d *decider) placeClient(j *job, r rules) placement {
 	if !isNew {
 		slot.entry.SetSeq(d.millis)
 		if at, holds := d.followTemplate(j, r.findHash(slot.entry.Peer())); holds {
-			if at.how == onTrial {
-				slot.noteSYN(j.hdr.Seq)
+			if at.outcome == onTrial {
+				slot.recordSYN(j.hdr.Seq)
 			}
 			return at
 		}
 	}
 	if isNew && !slot.bind(0, d.millis, false) {
-		t.noteFull(d.now)
+		t.markFull(d.now)
 	}
 	at, found := placement{}, false
 	if isNew && t.wasFull(r.Persistence, d.now) {
-		at.peer, found = d.placeWithoutMemory(j, r)
+		at.peer, found = d.placeStateless(j, r)
 	}
 	if !found {
 		at = d.placeByLoad(j, r)
 	}
 	switch host := d.findCandidate(r, at.peer); {
 	case slot.entry == nil:
-	case host != nil && at.how < denial:
+	case host != nil && at.outcome < rejected:
 		slot.bind(host.Hash, d.millis, isNew && r.TemplatesUnsynced)
-		slot.noteSYN(j.hdr.Seq)
+		slot.recordSYN(j.hdr.Seq)
 	case isNew:
 		slot.Delete(slot.entry)
 	}
@@ -152,10 +152,10 @@ func (d *decider) followTemplate(j *job, host *tracking.Candidate) (at placement
 	switch {
 	case canGo:
 		return placement{peer: peer}, true
-	case d.mayTry(j, host.ID): // it has served this client, and may have been ejected for others
+	case d.canTry(j, host.ID): // it has served this client, and may have been ejected for others
 		return placement{peer, onTrial}, true
 	}
-	return placement{how: delay}, host.Awaited
+	return placement{outcome: delayed}, host.Awaited
 }
 
 // findUsable returns the peer of a host, and whether a flow can go there now.
@@ -164,14 +164,14 @@ func (d *decider) findUsable(j *job, host *tracking.Candidate) (peer PeerID, can
 	return peer, host.Usable && (host.ID == "" || d.canServe(j, peer))
 }
 
-// mayTry reports whether a flow can be a trial of an ejected peer.
-func (d *decider) mayTry(j *job, host string) bool {
+// canTry reports whether a flow can be a trial of an ejected peer.
+func (d *decider) canTry(j *job, host string) bool {
 	to, path := d.view.peer(d.view.ids[host]), tracking.Ejection{Host: host, Frontend: d.view.addrs[j.key.Addr]}
-	return to != nil && opens(j.hdr) && d.reaches(j, to) && slices.Contains(j.service.loadVerdicts().Ejected, path)
+	return to != nil && isSYN(j.hdr) && d.canReach(j, to) && slices.Contains(j.service.loadConstraints().Ejected, path)
 }
 
 // findCandidate returns the host that a peer is, or nil.
-func (d *decider) findCandidate(r rules, peer PeerID) *tracking.Candidate {
+func (d *decider) findCandidate(r constraints, peer PeerID) *tracking.Candidate {
 	if peer == 0 {
 		return r.findID("")
 	}
@@ -181,12 +181,12 @@ func (d *decider) findCandidate(r rules, peer PeerID) *tracking.Candidate {
 	return nil
 }
 
-// placeWithoutMemory chooses the same host for all flows of a client. That is this host, where the kernel also
+// placeStateless chooses the same host for all flows of a client. That is this host, where the kernel also
 // leaves what exceeds the rate of SYNs. If it cannot serve, rendezvous hashing decides.
-func (d *decider) placeWithoutMemory(j *job, r rules) (peer PeerID, found bool) {
+func (d *decider) placeStateless(j *job, r constraints) (peer PeerID, found bool) {
 	var best uint64
-	var lot [20]byte
-	copy(lot[4:], j.hdr.Src[:])
+	var input [20]byte
+	copy(input[4:], j.hdr.Src[:])
 	for i := range r.Hosts {
 		id, canGo := d.findUsable(j, &r.Hosts[i])
 		if !canGo {
@@ -195,8 +195,8 @@ func (d *decider) placeWithoutMemory(j *job, r rules) (peer PeerID, found bool) 
 		if id == 0 {
 			return 0, true
 		}
-		be.PutUint32(lot[:], r.Hosts[i].Hash)
-		if score := siphash.Sum64(d.engine.seed, lot[:]); score >= best {
+		be.PutUint32(input[:], r.Hosts[i].Hash)
+		if score := siphash.Sum64(d.engine.seed, input[:]); score >= best {
 			best, peer, found = score, id, true
 		}
 	}
@@ -205,7 +205,7 @@ func (d *decider) placeWithoutMemory(j *job, r rules) (peer PeerID, found bool) 
 
 // findBoundHost returns the host that a flow's client is bound to, if the flow can go there.
 func (d *decider) findBoundHost(j *job) (peer PeerID, canGo bool) {
-	r := j.service.getRules()
+	r := j.service.activeConstraints()
 	if !r.isPersistent() {
 		return 0, false
 	}
@@ -220,10 +220,10 @@ func (d *decider) findBoundHost(j *job) (peer PeerID, canGo bool) {
 	return 0, false
 }
 
-// takeTemplateAlong binds a client to the host that has got a SYN, if that SYN has placed the client. Later ones move
+// moveTemplate binds a client to the host that has got a SYN, if that SYN has placed the client. Later ones move
 // nobody: they may be forged, or for a port at which no host listens.
-func (d *decider) takeTemplateAlong(j *job, peer PeerID) {
-	r := j.service.getRules()
+func (d *decider) moveTemplate(j *job, peer PeerID) {
+	r := j.service.activeConstraints()
 	if !r.isPersistent() {
 		return
 	}
@@ -237,19 +237,19 @@ func (d *decider) takeTemplateAlong(j *job, peer PeerID) {
 	}
 }
 
-// findOwnClient returns the key and the rules of a flow, if it was dialled here and its service is persistent.
-func (v *view) findOwnClient(proto Proto, ends FlowKey) (key flowtable.Key, r rules, found bool) {
+// findPersistentFlow returns the key and the rules of a flow, if it was dialled here and its service is persistent.
+func (v *view) findPersistentFlow(proto Proto, ends FlowKey) (key flowtable.Key, r constraints, found bool) {
 	key, s := v.keyOf(proto, ends)
 	if s == nil || v.foreign[key.Addr] {
 		return key, r, false
 	}
-	r = s.getRules()
+	r = s.activeConstraints()
 	return key, r, r.isPersistent()
 }
 
 // FindTemplate returns the host that the client of a flow is bound to, if the flow was dialled here.
 func (e control) FindTemplate(proto Proto, ends FlowKey) (host tracking.Candidate, found bool) {
-	key, r, found := e.view.Load().findOwnClient(proto, ends)
+	key, r, found := e.view.Load().findPersistentFlow(proto, ends)
 	if !found {
 		return host, false
 	}
@@ -266,7 +266,7 @@ func (e control) FindTemplate(proto Proto, ends FlowKey) (host tracking.Candidat
 // RenewTemplate says that a flow is open; host serves it, or this one if that is empty. A client without a template
 // is bound to that host: the flow is older than this engine, or the kernel has served it without asking.
 func (e control) RenewTemplate(proto Proto, ends FlowKey, host string, now time.Time) {
-	key, r, found := e.view.Load().findOwnClient(proto, ends)
+	key, r, found := e.view.Load().findPersistentFlow(proto, ends)
 	if !found {
 		return
 	}
@@ -275,7 +275,7 @@ func (e control) RenewTemplate(proto Proto, ends FlowKey, host string, now time.
 	if slot.entry != nil {
 		slot.entry.SetSeq(e.millis(now))
 	} else if h := r.findID(host); h != nil && !slot.bind(h.Hash, e.millis(now), r.TemplatesUnsynced) {
-		e.templates.noteFull(e.clock(now))
+		e.templates.markFull(e.clock(now))
 	}
 }
 
@@ -284,7 +284,7 @@ func (e control) RenewTemplate(proto Proto, ends FlowKey, host string, now time.
 func (e control) MergeTemplate(t *tracking.Template, now time.Time) {
 	v := e.view.Load()
 	i := slices.IndexFunc(v.services, func(s *service) bool { return s != nil && s.Name == t.Service })
-	if i < 0 || t.Idle < 0 || t.Idle > 2*v.services[i].loadVerdicts().Persistence {
+	if i < 0 || t.Idle < 0 || t.Idle > 2*v.services[i].loadConstraints().Persistence {
 		return
 	}
 	s := v.services[i]
@@ -292,7 +292,7 @@ func (e control) MergeTemplate(t *tracking.Template, now time.Time) {
 		s = s.next
 	}
 	key, at := v.keyOf(s.Proto, FlowKey{Client: netip.AddrPortFrom(t.Client, 0), Frontend: netip.AddrPortFrom(t.Frontend, s.Port)})
-	if at == nil || at.index != s.index || !s.getRules().isPersistent() {
+	if at == nil || at.index != s.index || !s.activeConstraints().isPersistent() {
 		return
 	}
 	slot, used := e.templates.lock(&key), e.millis(now.Add(-t.Idle))
@@ -301,14 +301,14 @@ func (e control) MergeTemplate(t *tracking.Template, now time.Time) {
 		slot.bind(t.Host, used, t.Provisional)
 		return
 	}
-	isGuess, isNewer := slot.entry.Flags()&guessed != 0, int32(used-slot.entry.Seq()) > 0
+	isProvisional, isNewer := slot.entry.Flags()&provisional != 0, int32(used-slot.entry.Seq()) > 0
 	if !isNewer {
 		used = slot.entry.Seq()
 	}
 	switch {
 	case slot.entry.Peer() == t.Host:
-		slot.bind(t.Host, used, isGuess && t.Provisional)
-	case isGuess && !t.Provisional, isGuess == t.Provisional && isNewer:
+		slot.bind(t.Host, used, isProvisional && t.Provisional)
+	case isProvisional && !t.Provisional, isProvisional == t.Provisional && isNewer:
 		slot.bind(t.Host, used, t.Provisional)
 	}
 }
@@ -320,8 +320,8 @@ func (e control) Templates(now time.Time) iter.Seq[tracking.Template] {
 			v := e.view.Load() // the entry's address may be new
 			s := v.services[entry.Key.Service]
 			if s != nil && !yield(tracking.Template{
-				Service: s.Name, Client: addrOf(entry.Key.Client), Frontend: v.at(&entry.Key).Addr(),
-				Host: entry.Peer(), Idle: idleTime(&entry, e.millis(now)), Provisional: entry.Flags()&guessed != 0,
+				Service: s.Name, Client: addrOf(entry.Key.Client), Frontend: v.frontendOf(&entry.Key).Addr(),
+				Host: entry.Peer(), Idle: idleTime(&entry, e.millis(now)), Provisional: entry.Flags()&provisional != 0,
 			}) {
 				return
 			}
@@ -333,7 +333,7 @@ func (e control) Templates(now time.Time) iter.Seq[tracking.Template] {
 // were open then must have been passed to RenewTemplate.
 func (e control) ExpireTemplates(at time.Time) {
 	isOver := func(entry *flowtable.Entry) bool {
-		r := rules{e.view.Load().states[entry.Key.Service].loadVerdicts()}
+		r := constraints{e.view.Load().states[entry.Key.Service].loadConstraints()}
 		return !r.isPersistent() || idleTime(entry, e.millis(at)) >= r.Persistence
 	}
 	for entry := range e.templates.all() {

@@ -20,11 +20,11 @@ const persistence = 5 * time.Minute
 // What becomes of a new flow, if no host gets it.
 const dropped, wasReset = "dropped", "reset"
 
-// setStandings makes both services persistent. Hosts are usable, unless a word says otherwise.
-func (b *bench) setStandings(standings map[string]string, edits ...func(*tracking.Constraints)) {
+// setCandidates makes both services persistent. Hosts are usable, unless a word says otherwise.
+func (b *fixture) setCandidates(states map[string]string, edits ...func(*tracking.Constraints)) {
 	r := &tracking.Constraints{Persistence: persistence}
 	for i, id := range []string{"self", "h2", "h3"} {
-		c := tracking.Candidate{ID: id, Hash: uint32(i + 1), Usable: standings[id] == "", Awaited: standings[id] == "awaited"}
+		c := tracking.Candidate{ID: id, Hash: uint32(i + 1), Usable: states[id] == "", Awaited: states[id] == "awaited"}
 		if i == 0 {
 			c.ID = ""
 		}
@@ -37,23 +37,23 @@ func (b *bench) setStandings(standings map[string]string, edits ...func(*trackin
 	require.NoError(b.t, b.SetConstraints("dns", *r))
 }
 
-// A visitor is a client that opens flows from ever new ports.
-type visitor struct {
-	*bench
+// A persistentClient is a client that opens flows from ever new ports.
+type persistentClient struct {
+	*fixture
 	from, to netip.AddrPort
 }
 
 // dial opens a flow, and returns who gets it. With port 53 it is UDP.
-func (v *visitor) dial() string {
+func (v *persistentClient) dial() string {
 	v.from = netip.AddrPortFrom(v.from.Addr(), v.from.Port()+1)
 	data := dprtest.TCP(v.from, v.to, dprtest.Options{Flags: syn, Seq: uint32(v.from.Port())})
 	if v.to.Port() == 53 {
 		data = dprtest.UDP(v.from, v.to, dprtest.Options{})
 	}
-	return v.nameHost(v.bench.from(data))
+	return v.hostOf(v.fixture.fromNetwork(data))
 }
 
-func (b *bench) nameHost(p dpr.Packet) string {
+func (b *fixture) hostOf(p dpr.Packet) string {
 	if p.Verdict == dpr.Forward {
 		return map[dpr.PeerID]string{b.PeerID("h2"): "h2", b.PeerID("h3"): "h3"}[p.Peer]
 	}
@@ -61,35 +61,35 @@ func (b *bench) nameHost(p dpr.Packet) string {
 }
 
 // refuseAt lets a peer refuse the last SYN, and returns who gets it next.
-func (v *visitor) refuseAt(peer string) string {
+func (v *persistentClient) refuseAt(peer string) string {
 	v.fromPeer(peer, dprtest.TCP(v.to, v.from, dprtest.Options{Flags: rstAck, Ack: uint32(v.from.Port()) + 1, Window: refusalWindow}))
-	return v.nameHost(v.extra()[0])
+	return v.hostOf(v.takeDeferred()[0])
 }
 
 // next returns a visitor with another address.
-func (v *visitor) next() *visitor {
-	return &visitor{v.bench, netip.AddrPortFrom(v.from.Addr().Next(), 1000), v.to}
+func (v *persistentClient) next() *persistentClient {
+	return &persistentClient{v.fixture, netip.AddrPortFrom(v.from.Addr().Next(), 1000), v.to}
 }
 
-func eachVisitor(t *testing.T, cfg dpr.Config, test func(t *testing.T, v *visitor)) {
+func eachPersistentClient(t *testing.T, cfg dpr.Config, test func(t *testing.T, v *persistentClient)) {
 	for name, ends := range map[string]dpr.FlowKey{
 		"TCP": {client, vip}, "TCP6": {client6, vip6},
 		"UDP": {client, netip.AddrPortFrom(vip.Addr(), 53)}, "UDP6": {client6, netip.AddrPortFrom(vip6.Addr(), 53)},
 	} {
 		t.Run(name, func(t *testing.T) {
-			v := &visitor{newBench(t, cfg), ends.Client, ends.Frontend}
-			v.setStandings(nil)
+			v := &persistentClient{newFixture(t, cfg), ends.Client, ends.Frontend}
+			v.setCandidates(nil)
 			test(t, v)
 		})
 	}
 }
 
-func (v *visitor) proto() dpr.Proto {
+func (v *persistentClient) proto() dpr.Proto {
 	return map[uint16]dpr.Proto{80: dpr.TCP, 53: dpr.UDP}[v.to.Port()]
 }
 
 func TestClientFollowsItsFirstFlow(t *testing.T) {
-	eachVisitor(t, dpr.Config{}, func(t *testing.T, v *visitor) {
+	eachPersistentClient(t, dpr.Config{}, func(t *testing.T, v *persistentClient) {
 		require.Equal(t, "h2", v.dial())
 		v.choose("self")
 		other := v.next()
@@ -97,9 +97,9 @@ func TestClientFollowsItsFirstFlow(t *testing.T) {
 		v.choose("h3")
 		require.Equal(t, []string{"h2", "self"}, []string{v.dial(), other.dial()})
 
-		v.pass(persistence - time.Second)
+		v.advance(persistence - time.Second)
 		v.RenewTemplate(v.proto(), dpr.FlowKey{Client: v.from, Frontend: v.to}, "h3", v.now)
-		v.pass(time.Second)
+		v.advance(time.Second)
 		v.ExpireTemplates(v.now)
 		require.Equal(t, []string{"h2", "h3"}, []string{v.dial(), other.dial()}, "only the first has a flow, wherever that is")
 
@@ -112,34 +112,34 @@ func TestClientFollowsItsFirstFlow(t *testing.T) {
 
 func TestTemplateHoldsForAllPortsAtOneAddress(t *testing.T) {
 	second := netip.MustParseAddr("198.51.100.11")
-	b := newBench(t, dpr.Config{Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 443, Addrs: []netip.Addr{vip.Addr(), second}}}})
-	b.setStandings(nil)
-	require.Equal(t, "h2", (&visitor{b, client, vip}).dial())
+	b := newFixture(t, dpr.Config{Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 443, Addrs: []netip.Addr{vip.Addr(), second}}}})
+	b.setCandidates(nil)
+	require.Equal(t, "h2", (&persistentClient{b, client, vip}).dial())
 	b.choose("h3")
-	require.Equal(t, "h2", (&visitor{b, client, netip.AddrPortFrom(vip.Addr(), 443)}).dial())
-	require.Equal(t, "h3", (&visitor{b, client, netip.AddrPortFrom(second, 443)}).dial())
-	require.Equal(t, "h3", (&visitor{b, client, netip.AddrPortFrom(vip.Addr(), 53)}).dial(), "another service")
+	require.Equal(t, "h2", (&persistentClient{b, client, netip.AddrPortFrom(vip.Addr(), 443)}).dial())
+	require.Equal(t, "h3", (&persistentClient{b, client, netip.AddrPortFrom(second, 443)}).dial())
+	require.Equal(t, "h3", (&persistentClient{b, client, netip.AddrPortFrom(vip.Addr(), 53)}).dial(), "another service")
 	require.EqualValues(t, 80, b.Hash(dpr.TCP, dpr.FlowKey{Client: client6, Frontend: vip6}).Object, "the service has several ports")
 }
 
 func TestClientWaitsOrMoves(t *testing.T) {
-	eachVisitor(t, dpr.Config{}, func(t *testing.T, v *visitor) {
+	eachPersistentClient(t, dpr.Config{}, func(t *testing.T, v *persistentClient) {
 		require.Equal(t, "h2", v.dial())
 		v.choose("h3")
-		v.setStandings(map[string]string{"h2": "awaited"})
+		v.setCandidates(map[string]string{"h2": "awaited"})
 		require.Equal(t, dropped, v.dial())
-		v.setStandings(nil)
+		v.setCandidates(nil)
 		require.Equal(t, "h2", v.dial())
-		v.setStandings(map[string]string{"h2": "unhealthy"})
+		v.setCandidates(map[string]string{"h2": "unhealthy"})
 		require.Equal(t, "h3", v.dial())
-		v.setStandings(nil)
+		v.setCandidates(nil)
 		v.choose("h2")
 		require.Equal(t, "h3", v.dial(), "it does not go back")
 	})
 }
 
 func TestFloodEvictsNoClient(t *testing.T) {
-	eachVisitor(t, dpr.Config{MaxFlows: 256}, func(t *testing.T, v *visitor) {
+	eachPersistentClient(t, dpr.Config{MaxFlows: 256}, func(t *testing.T, v *persistentClient) {
 		require.Equal(t, "h2", v.dial())
 		v.choose("h3")
 		late := v.next()
@@ -149,12 +149,12 @@ func TestFloodEvictsNoClient(t *testing.T) {
 		}
 		require.Len(t, slices.Collect(v.Templates(v.now)), 64)
 		for range 300 { // the flood's flows end, and its templates stay
-			v.pass(time.Second / 4)
+			v.advance(time.Second / 4)
 		}
 		require.Equal(t, "h2", v.dial())
 		require.Equal(t, "self", late.dial())
 
-		v.setStandings(map[string]string{"self": "unhealthy"})
+		v.setCandidates(map[string]string{"self": "unhealthy"})
 		hosts := map[string]int{}
 		for other := late.next(); hosts["h2"] == 0 || hosts["h3"] == 0; other = other.next() {
 			first := other.dial()
@@ -163,18 +163,18 @@ func TestFloodEvictsNoClient(t *testing.T) {
 			require.Less(t, hosts[first], 30)
 		}
 
-		v.setStandings(nil)
-		v.pass(persistence - time.Minute)
+		v.setCandidates(nil)
+		v.advance(persistence - time.Minute)
 		v.ExpireTemplates(v.now)
 		require.Equal(t, "self", late.dial(), "there is room, but it has had none")
-		v.pass(2 * persistence)
+		v.advance(2 * persistence)
 		require.Equal(t, "h3", late.next().dial())
 	})
 }
 
-func TestOnlyTheFirstSYNTakesItsClientAlong(t *testing.T) {
-	v := &visitor{newBench(t, dpr.Config{}), client, vip}
-	v.setStandings(nil)
+func TestOnlyTheFirstSYNMovesATemplate(t *testing.T) {
+	v := &persistentClient{newFixture(t, dpr.Config{}), client, vip}
+	v.setCandidates(nil)
 	require.Equal(t, "h2", v.dial())
 	first := *v
 	require.Equal(t, "h2", v.dial())
@@ -188,9 +188,9 @@ func TestOnlyTheFirstSYNTakesItsClientAlong(t *testing.T) {
 }
 
 func TestTrialsKeepClientsTogether(t *testing.T) {
-	v := &visitor{newBench(t, dpr.Config{}), client, vip}
+	v := &persistentClient{newFixture(t, dpr.Config{}), client, vip}
 	v.choose("h3")
-	v.setStandings(map[string]string{"h2": "ejected"}, func(r *tracking.Constraints) { r.Ejected = []tracking.Ejection{{Host: "h2", Frontend: vip.Addr()}} })
+	v.setCandidates(map[string]string{"h2": "ejected"}, func(r *tracking.Constraints) { r.Ejected = []tracking.Ejection{{Host: "h2", Frontend: vip.Addr()}} })
 	for first := ""; first != "h2"; {
 		v = v.next()
 		first = v.dial()
@@ -198,22 +198,22 @@ func TestTrialsKeepClientsTogether(t *testing.T) {
 			require.Equal(t, first, v.dial())
 		}
 		if first != "h2" {
-			handshake{bench: v.bench}.after(10 * time.Second) // or their SYNs could crowd out the next ones
+			handshake{fixture: v.fixture}.after(10 * time.Second) // or their SYNs could crowd out the next ones
 		}
 	}
-	handshake{bench: v.bench}.after(time.Second) // h2 stays silent
+	handshake{fixture: v.fixture}.after(time.Second) // h2 stays silent
 	require.Equal(t, "self", v.dial())
 }
 
 func TestMergedTemplates(t *testing.T) {
-	v := &visitor{newBench(t, dpr.Config{}), client, vip}
-	merge := func(host uint32, idle time.Duration, guessed bool) string {
-		v.MergeTemplate(&tracking.Template{Service: "web", Client: client.Addr(), Frontend: vip.Addr(), Host: host, Idle: idle, Provisional: guessed}, v.now)
-		defer v.pass(time.Second)
+	v := &persistentClient{newFixture(t, dpr.Config{}), client, vip}
+	merge := func(host uint32, idle time.Duration, provisional bool) string {
+		v.MergeTemplate(&tracking.Template{Service: "web", Client: client.Addr(), Frontend: vip.Addr(), Host: host, Idle: idle, Provisional: provisional}, v.now)
+		defer v.advance(time.Second)
 		return v.dial()
 	}
 	require.Equal(t, "h2", merge(3, 0, false), "the service is not persistent")
-	v.setStandings(nil, func(r *tracking.Constraints) { r.TemplatesUnsynced = true })
+	v.setCandidates(nil, func(r *tracking.Constraints) { r.TemplatesUnsynced = true })
 	require.Equal(t, "h2", v.dial())
 	require.Equal(t, "h3", merge(3, time.Minute, false), "a guess gives way")
 	require.Equal(t, "h3", merge(2, time.Minute, false), "an older one")
@@ -226,17 +226,17 @@ func TestMergedTemplates(t *testing.T) {
 	require.Len(t, slices.Collect(v.Templates(v.now)), 1)
 }
 
-func TestBarredHostServesNobody(t *testing.T) {
+func TestExcludedHostServesNobody(t *testing.T) {
 	bar := func(r *tracking.Constraints) { r.Persistence, r.LocalExcluded = 0, true }
-	eachVisitor(t, dpr.Config{MaxFlows: 64}, func(t *testing.T, v *visitor) {
+	eachPersistentClient(t, dpr.Config{MaxFlows: 64}, func(t *testing.T, v *persistentClient) {
 		v.choose("self")
-		v.setStandings(nil, bar)
+		v.setCandidates(nil, bar)
 		require.Equal(t, "h2", v.dial(), "whatever the policy says")
 		for _, s := range []string{"web", "dns"} {
 			require.NoError(t, v.SetSnapshot(s, v.policy, &lb.Snapshot{Hosts: []lb.Host{{ID: "h1", Flags: lb.Local | lb.Unhealthy}}}, v.now))
 		}
 		require.Equal(t, map[dpr.Proto]string{dpr.TCP: wasReset, dpr.UDP: dropped}[v.proto()], v.dial())
-		v.setStandings(map[string]string{"h2": "awaited"}, bar)
+		v.setCandidates(map[string]string{"h2": "awaited"}, bar)
 		require.Equal(t, dropped, v.dial())
 	})
 }
@@ -245,8 +245,8 @@ func TestPersistenceAllocatesNothing(t *testing.T) {
 	if raceDetector {
 		t.Skip("sync.Pool allocates at random under the race detector")
 	}
-	b := newBench(t, dpr.Config{MaxFlows: 256})
-	b.setStandings(nil)
+	b := newFixture(t, dpr.Config{MaxFlows: 256})
+	b.setCandidates(nil)
 	data, pkts, n := tcp(syn, 1, 0), dpr.NewPackets(2, 2048), byte(0)
 	require.Zero(t, testing.AllocsPerRun(100, func() { // a new client with two flows, until the table is full
 		n++
@@ -259,15 +259,15 @@ func TestPersistenceAllocatesNothing(t *testing.T) {
 	require.Len(t, slices.Collect(b.Templates(b.now)), 64)
 }
 
-func TestKernelKeepsNoConnectionOfAPersistentService(t *testing.T) {
-	c := newCarrying(t)
+func TestPersistentServiceHasNoLocalQuota(t *testing.T) {
+	c := newOffloadFixture(t)
 	require.NoError(t, c.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32)}))
-	v := &visitor{c.bench, client, vip}
+	v := &persistentClient{c.fixture, client, vip}
 	for _, isPersistent := range []bool{false, true} {
 		if isPersistent {
-			c.setStandings(nil)
+			c.setCandidates(nil)
 		}
-		require.NoError(t, c.SetSnapshot("web", keeper(func() int { return 9 }), &lb.Snapshot{}, c.now))
+		require.NoError(t, c.SetSnapshot("web", quotaPolicy(func() int { return 9 }), &lb.Snapshot{}, c.now))
 		v.dial()
 		require.Equal(t, isPersistent, c.kernel.Counters("", "web").QuotaLimit.Load() == 0)
 	}

@@ -8,88 +8,88 @@ import (
 
 // A placement says what becomes of a new flow.
 type placement struct {
-	peer PeerID // 0 is this host
-	how  outcome
+	peer    PeerID // 0 is this host
+	outcome outcome
 }
 
 type outcome uint8
 
 const (
-	placed  outcome = iota
-	onTrial         // at an ejected peer
-	denial          // the client is refused
-	delay           // the packet is dropped, since a host will soon be there when the client repeats it
+	placed   outcome = iota
+	onTrial          // at an ejected peer
+	rejected         // the client is refused
+	delayed          // the packet is dropped, since a host will soon be there when the client repeats it
 )
 
-// rules are a service's verdicts, as they apply to new flows.
-type rules struct{ *tracking.Constraints }
+// constraints are a service's verdicts, as they apply to new flows.
+type constraints struct{ *tracking.Constraints }
 
-// getRules returns the rules of an endpoint. A removed one has none.
-func (s *service) getRules() rules {
+// activeConstraints returns the rules of an endpoint. A removed one has none.
+func (s *service) activeConstraints() constraints {
 	if s.Removed {
-		return rules{&noVerdicts}
+		return constraints{&noConstraints}
 	}
-	return rules{s.loadVerdicts()}
+	return constraints{s.loadConstraints()}
 }
 
-func (r rules) isPersistent() bool { return r.Persistence > 0 }
+func (r constraints) isPersistent() bool { return r.Persistence > 0 }
 
 // find returns the first host of which something is true, or nil.
-func (r rules) find(is func(tracking.Candidate) bool) *tracking.Candidate {
+func (r constraints) find(is func(tracking.Candidate) bool) *tracking.Candidate {
 	if i := slices.IndexFunc(r.Hosts, is); i >= 0 {
 		return &r.Hosts[i]
 	}
 	return nil
 }
 
-func (r rules) findHash(hash uint32) *tracking.Candidate {
+func (r constraints) findHash(hash uint32) *tracking.Candidate {
 	return r.find(func(h tracking.Candidate) bool { return h.Hash == hash })
 }
 
-func (r rules) findID(id string) *tracking.Candidate {
+func (r constraints) findID(id string) *tracking.Candidate {
 	return r.find(func(h tracking.Candidate) bool { return h.ID == id })
 }
 
-// place decides about a new flow.
-func (d *decider) place(j *job) placement {
-	r := j.service.getRules()
+// placeFlow decides about a new flow.
+func (d *decider) placeFlow(j *job) placement {
+	r := j.service.activeConstraints()
 	if r.isPersistent() {
-		return d.placeClient(j, r)
+		return d.placePersistent(j, r)
 	}
 	return d.placeByLoad(j, r)
 }
 
 // placeByLoad decides about a flow whatever became of its client's others.
-func (d *decider) placeByLoad(j *job, r rules) placement {
+func (d *decider) placeByLoad(j *job, r constraints) placement {
 	if peer := d.chooseTrial(j); peer != 0 {
 		return placement{peer, onTrial}
 	}
-	peer, isRefused := d.choose(j)
+	peer, isRefused := d.chooseHost(j)
 	switch {
 	case isRefused:
-		return placement{how: denial}
+		return placement{outcome: rejected}
 	case peer != 0 || !r.LocalExcluded:
 		return placement{peer: peer}
 	}
-	if c := j.service.choice.Load(); c != nil {
-		if peer, found := d.chooseOther(j, c, exclusion{0}); found {
+	if c := j.service.balancer.Load(); c != nil {
+		if peer, found := d.chooseAlternative(j, c, excludedHosts{0}); found {
 			return placement{peer: peer}
 		}
 	}
 	if r.find(func(h tracking.Candidate) bool { return h.Awaited }) != nil {
-		return placement{how: delay}
+		return placement{outcome: delayed}
 	}
-	return placement{how: denial}
+	return placement{outcome: rejected}
 }
 
-// turnAway gives a packet its verdict if its flow has no host, and reports whether it has.
-func (d *decider) turnAway(p *Packet, j *job, at placement) bool {
-	switch at.how {
-	case denial:
-		d.refuse(p, j)
-	case delay:
-		d.count[held]++
+// rejectOrDelay gives a packet its verdict if its flow has no host, and reports whether it has.
+func (d *decider) rejectOrDelay(p *Packet, j *job, at placement) bool {
+	switch at.outcome {
+	case rejected:
+		d.refuseFlow(p, j)
+	case delayed:
+		d.count[heldPackets]++
 		p.Verdict = Drop
 	}
-	return at.how >= denial
+	return at.outcome >= rejected
 }

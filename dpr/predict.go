@@ -21,9 +21,9 @@ const (
 	toClient               // its key is for the NAT table
 )
 
-// A dialled is the destination of the last predicted packet of a batch, and the service
+// A cachedFrontend is the destination of the last predicted packet of a batch, and the service
 // there. The next packet most likely has the same.
-type dialled struct {
+type cachedFrontend struct {
 	addr    [2]uint64
 	port    uint16
 	index   uint16 // of the address
@@ -32,10 +32,10 @@ type dialled struct {
 }
 
 const (
-	plainIPv4   = 4<<4 | header.IPv4Len/4 // the first byte of a header without options
-	fragmented  = 0x3fff                  // more-fragments flag and fragment offset
-	significant = header.FIN | header.SYN | header.RST | header.ACK
-	mappedIPv4  = 0xffff << 32
+	plainIPv4  = 4<<4 | header.IPv4Len/4 // the first byte of a header without options
+	fragmented = 0x3fff                  // more-fragments flag and fragment offset
+	stateFlags = header.FIN | header.SYN | header.RST | header.ACK
+	mappedIPv4 = 0xffff << 32
 )
 
 // predict recognizes TCP segments that neither open nor end a connection, and fills in their keys and sequence
@@ -51,7 +51,7 @@ func (b *batch) predict(pkts []Packet) (firstReply, others int) {
 		switch last := &b.last; {
 		case !ok || p.Peer != 0 && b.engine.nat == nil:
 		case key.Port == last.port && key.Frontend == last.addr[1] && upper == last.addr[0] && last.known,
-			b.view.ports[protoIndex(TCP)].has(key.Port) && b.dials(upper, key.Frontend, key.Port):
+			b.view.ports[protoIndex(TCP)].has(key.Port) && b.cacheFrontend(upper, key.Frontend, key.Port):
 			j.predicted, key.Service, key.Addr = fromClient, last.service, last.index
 			continue
 		case p.Peer == 0 && b.engine.nat != nil:
@@ -92,7 +92,7 @@ func readSegment(p *Packet, j *job, key *flowtable.Key) (upper uint64, ok bool) 
 		return 0, false
 	}
 	tcpLen := int(tcp[12]>>4) * 4
-	if tcp[13]&significant != header.ACK || tcpLen < header.TCPLen || length < l4+tcpLen || length > len(pkt) {
+	if tcp[13]&stateFlags != header.ACK || tcpLen < header.TCPLen || length < l4+tcpLen || length > len(pkt) {
 		return 0, false
 	}
 	key.ClientPort, key.Port = be.Uint16(tcp[:]), be.Uint16(tcp[2:])
@@ -100,53 +100,53 @@ func readSegment(p *Packet, j *job, key *flowtable.Key) (upper uint64, ok bool) 
 	return upper, true
 }
 
-// dials finds the service at an address and port.
-func (b *batch) dials(upper, lower uint64, port uint16) bool {
+// cacheFrontend finds the service at an address and port.
+func (b *batch) cacheFrontend(upper, lower uint64, port uint16) bool {
 	addr := [2]uint64{upper, lower}
 	s, index := b.view.lookup(TCP, new(bytes16(addr)), port)
 	if s != nil {
-		b.last = dialled{addr, port, index, s.index, true}
+		b.last = cachedFrontend{addr, port, index, s.index, true}
 	}
 	return s != nil
 }
 
-// passRequest handles a predicted packet of a client if its flow is open and the packet continues it, the
+// forwardPredictedRequest handles a predicted packet of a client if its flow is open and the packet continues it, the
 // peer is there, and the packet fits. It takes no lock, because it changes only the flow's
 // expected sequence number. If anything else in the entry has to change, the locked path
 // handles the packet. If another goroutine changes the entry meanwhile, this packet counts
 // as having come just before.
-func (b *batch) passRequest(p *Packet, j *job, key *flowtable.Key, entry *flowtable.Entry) bool {
+func (b *batch) forwardPredictedRequest(p *Packet, j *job, key *flowtable.Key, entry *flowtable.Entry) bool {
 	status, table := entry.Status(), b.engine.table
 	switch state := FlowState(status.Class()); {
-	case status.Flags()&relayed != 0:
+	case status.Flags()&flagRelayed != 0:
 		return false
 	case state == Established:
-		if status.Waits() != 0 || !table.Fresh(status, b.millis) {
+		if status.Renewals() != 0 || !table.IsFresh(status, b.millis) {
 			return false
 		}
-	case state != Unconfirmed || status.Flags()&heard == 0:
+	case state != Unconfirmed || status.Flags()&flagActive == 0:
 		return false
 	}
 	var inner flowtable.Key
-	bound, isTranslated := entry.Binding(), status.Flags()&translated != 0
+	bound, isTranslated := entry.Binding(), status.Flags()&flagTranslated != 0
 	if isTranslated {
 		if inner.Load(table.Twin(entry)); int(inner.Addr) >= len(b.view.prefixes) {
 			return false
 		}
 	}
 	ahead := int32(j.seq - bound.Seq())
-	if ahead < -dataWindow || ahead > endWindow || !entry.Holds(key, status, bound) {
+	if ahead < -dataWindow || ahead > endWindow || !entry.Matches(key, status, bound) {
 		return false
 	}
 	verdict, pkt := Local, p.Bytes()
 	if peer := PeerID(bound.Peer()); peer != 0 {
 		to := b.view.peer(peer)
-		if to == nil || b.view.isRedirected(p, key.Addr) || p.longest(int(j.payload)) > to.mtu || isLastHop(pkt) {
+		if to == nil || b.view.isRedirected(p, key.Addr) || p.maxSegmentLen(int(j.payload)) > to.mtu || isLastHop(pkt) {
 			return false
 		}
 		header.DecrementHops(pkt)
 		if verdict = Transmit; !isTranslated {
-			p.Peer, p.Mode, verdict = peer, to.way, Forward
+			p.Peer, p.Mode, verdict = peer, to.mode, Forward
 		}
 	} else if p.Peer != 0 {
 		b.count[fromUplink]++
@@ -164,17 +164,17 @@ func (b *batch) passRequest(p *Packet, j *job, key *flowtable.Key, entry *flowta
 	return true
 }
 
-// passReply handles a predicted packet of a server, like passRequest. About once a second one takes the full
+// forwardPredictedReply handles a predicted packet of a server, like forwardPredictedRequest. About once a second one takes the full
 // path, which keeps its flow alive.
-func (b *batch) passReply(p *Packet, j *job, key *flowtable.Key, entry *flowtable.Entry) bool {
+func (b *batch) forwardPredictedReply(p *Packet, j *job, key *flowtable.Key, entry *flowtable.Entry) bool {
 	status, nat := entry.Status(), b.engine.nat
-	if status.Class() != inUse || status.Flags() != translated || !nat.Fresh(status, b.millis) {
+	if status.Class() != inUse || status.Flags() != flagTranslated || !nat.IsFresh(status, b.millis) {
 		return false
 	}
 	var outer flowtable.Key
 	bound := entry.Binding()
 	outer.Load(nat.Twin(entry))
-	if !entry.Holds(key, status, bound) || int(outer.Addr) >= len(b.view.upper) {
+	if !entry.Matches(key, status, bound) || int(outer.Addr) >= len(b.view.upper) {
 		return false
 	}
 	verdict, pkt := Transmit, p.Bytes()
@@ -184,10 +184,10 @@ func (b *batch) passReply(p *Packet, j *job, key *flowtable.Key, entry *flowtabl
 		}
 		header.DecrementHops(pkt)
 	} else if via := b.view.peer(b.view.entryHost[outer.Addr]); via != nil && via.wantsReplies() {
-		if p.longest(int(j.payload)) > via.tunnelMTU {
+		if p.maxSegmentLen(int(j.payload)) > via.tunnelMTU {
 			return false
 		}
-		p.Peer, p.Mode, verdict = via.id, max(via.way, Tunnel), Forward
+		p.Peer, p.Mode, verdict = via.id, max(via.mode, Tunnel), Forward
 	}
 	var ends header.PackedTuple
 	b.view.setOutward(&ends, &outer)

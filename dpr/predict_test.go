@@ -29,10 +29,10 @@ func TestPredictionChangesNothing(t *testing.T) {
 			ErrorsPerSecond: 1_000_000_000,
 		}
 		opts := enginectl.Options{QueryPeers: rapid.Bool().Draw(rt, "confirm")}
-		plain, other := newBenchWith(t, cfg, opts), newBenchWith(t, cfg, opts)
+		plain, other := newFixtureWith(t, cfg, opts), newFixtureWith(t, cfg, opts)
 		plain.now = other.now // both began at different times
 		peers := func(names []string) {
-			for _, b := range []*bench{plain, other} {
+			for _, b := range []*fixture{plain, other} {
 				var list []dpr.Peer
 				for _, name := range names {
 					mtu := 1000
@@ -59,7 +59,7 @@ func TestPredictionChangesNothing(t *testing.T) {
 			for i := range a {
 				require.Equal(rt, b[i].Verdict, a[i].Verdict, "packet %d", i)
 				if a[i].Verdict == dpr.Forward {
-					require.Equal(rt, other.name(b[i].Peer), plain.name(a[i].Peer))
+					require.Equal(rt, other.peerName(b[i].Peer), plain.peerName(a[i].Peer))
 					require.Equal(rt, b[i].Bytes()[8], a[i].Bytes()[8], "TTL")
 					require.Equal(rt, b[i].Len, a[i].Len+options)
 					require.NoError(rt, dprtest.Check(a[i].Bytes()))
@@ -70,14 +70,14 @@ func TestPredictionChangesNothing(t *testing.T) {
 			"batch": batch, "botch": batch,
 			"wait": func(rt *rapid.T) {
 				d := rapid.SampledFrom([]time.Duration{time.Millisecond, time.Second, time.Minute, time.Hour}).Draw(rt, "wait")
-				plain.pass(d)
-				other.pass(d)
+				plain.advance(d)
+				other.advance(d)
 			},
 			"peers": func(rt *rapid.T) {
 				peers(rapid.SampledFrom([][]string{{"h2", "h3"}, {"h2"}, {"h3"}, nil}).Draw(rt, "peers"))
 			},
 			"": func(rt *rapid.T) {
-				require.Equal(rt, other.table(), plain.table())
+				require.Equal(rt, other.flowsByClient(), plain.flowsByClient())
 				require.ElementsMatch(rt, clients(other.respond()), clients(plain.respond()))
 				require.Equal(rt, other.Stats(), plain.Stats())
 			},
@@ -87,7 +87,7 @@ func TestPredictionChangesNothing(t *testing.T) {
 
 // respond returns the queries, after a response to each that changes no flow. Which flow a silent peer is queried
 // about depends on the table's secret hash.
-func (b *bench) respond() []enginectl.Query {
+func (b *fixture) respond() []enginectl.Query {
 	list := b.TakeQueries(nil)
 	for i := range list {
 		b.SetSocketState(&list[i], tracking.Opening, b.now)
@@ -128,7 +128,7 @@ func drawPredictable(rt *rapid.T) (plain, other dpr.Packet) {
 // more than the table has room for. Packets in the middle of a connection are handled
 // without a lock, and each must go where its flow is bound.
 func TestPredictionFromSeveralGoroutines(t *testing.T) {
-	b := newBench(t, dpr.Config{MaxFlows: 20, Services: []dpr.Service{
+	b := newFixture(t, dpr.Config{MaxFlows: 20, Services: []dpr.Service{
 		{Name: "other", Proto: dpr.TCP, Port: 81, Addrs: []netip.Addr{vip.Addr()}},
 	}})
 	for service, peer := range map[string]string{"web": "h2", "other": "h3"} {
@@ -167,7 +167,7 @@ func TestPredictionFromSeveralGoroutines(t *testing.T) {
 				}
 				if worker == 0 && i%50 == 0 {
 					peers := []dpr.Peer{{Name: "h2"}, {Name: "h3"}, {Name: "h4"}}
-					failed.Add(count(b.SetPeers(peers)) + count(b.SetPeers(peers[:2])))
+					failed.Add(countError(b.SetPeers(peers)) + countError(b.SetPeers(peers[:2])))
 				}
 			}
 		})
@@ -176,11 +176,11 @@ func TestPredictionFromSeveralGoroutines(t *testing.T) {
 	require.Greater(t, forwarded.Load(), int64(rounds))
 	require.Zero(t, wrong.Load(), "of %d", forwarded.Load())
 	require.Zero(t, failed.Load(), "SetPeers")
-	b.pass(200 * time.Hour)
-	require.Zero(t, b.flows())
+	b.advance(200 * time.Hour)
+	require.Zero(t, b.countFlows())
 }
 
-func count(err error) int64 {
+func countError(err error) int64 {
 	if err != nil {
 		return 1
 	}
@@ -195,8 +195,8 @@ func clients(asked []enginectl.Query) (all []netip.AddrPort) {
 	return all
 }
 
-// name returns the name of a peer.
-func (b *bench) name(id dpr.PeerID) string {
+// peerName returns the name of a peer.
+func (b *fixture) peerName(id dpr.PeerID) string {
 	for _, name := range []string{"h2", "h3"} {
 		if b.PeerID(name) == id {
 			return name
@@ -205,8 +205,8 @@ func (b *bench) name(id dpr.PeerID) string {
 	return ""
 }
 
-// table returns the flows by client.
-func (b *bench) table() map[netip.AddrPort]dpr.FlowInfo {
+// flowsByClient returns the flows by client.
+func (b *fixture) flowsByClient() map[netip.AddrPort]dpr.FlowInfo {
 	all := map[netip.AddrPort]dpr.FlowInfo{}
 	for f := range b.Flows(b.now) {
 		all[f.Client] = f
@@ -238,7 +238,7 @@ func TestWhatIsPredicted(t *testing.T) {
 		"UDP":                 {with(9, 17), false},
 		"a short TCP header":  {with(32, 0x40), false},
 	} {
-		b := newBench(t, small)
+		b := newFixture(t, small)
 		b.connect()
 		require.Equal(t, tt.want, b.Predicts(packet(tt.data), b.now), name)
 	}
@@ -246,7 +246,7 @@ func TestWhatIsPredicted(t *testing.T) {
 
 func TestLocalAndUnconfirmedFlowsArePredicted(t *testing.T) {
 	for host, verdict := range map[string]dpr.Verdict{"self": dpr.Local, "h2": dpr.Forward} {
-		c := newConfirmer(t, dpr.Config{MaxFlows: 100})
+		c := newQueryFixture(t, dpr.Config{MaxFlows: 100})
 		c.choose(host)
 		c.connect()
 		c.send(tcp(ack, 1, 0), tcpFrom(client6, syn, 0, 0)) // the second leaves its key in the batch
@@ -260,8 +260,8 @@ func TestPredictionTellsSimilarAddressesApart(t *testing.T) {
 		return dprtest.TCP(client, netip.MustParseAddrPort(addr+":80"), dprtest.Options{Flags: flags})
 	}
 	const web = "20.0.0.2"
-	b := newBench(t, small)
-	require.NoError(t, b.webAt(netip.MustParseAddr(web)))
+	b := newFixture(t, small)
+	require.NoError(t, b.setWebFrontends(netip.MustParseAddr(web)))
 	b.send(dial(web, syn), dial(web, ack))
 	require.True(t, b.Predicts(packet(dial(web, ack)), b.now))
 	for _, other := range []string{"20.0.0.3", "10.0.0.1", "40.0.0.4"} { // the next, half and twice

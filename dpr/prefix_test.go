@@ -33,8 +33,8 @@ var (
 	filmsOfH2 = netip.MustParseAddr("2001:db8:2::")
 )
 
-func newFilms(t *testing.T, proto dpr.Proto) *bench {
-	b := newBench(t, dpr.Config{Services: []dpr.Service{{Name: "films", Proto: proto, Port: 8080, Addrs: []netip.Addr{filmsHere, filmsOfH2}}}})
+func newFilms(t *testing.T, proto dpr.Proto) *fixture {
+	b := newFixture(t, dpr.Config{Services: []dpr.Service{{Name: "films", Proto: proto, Port: 8080, Addrs: []netip.Addr{filmsHere, filmsOfH2}}}})
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", Addrs: []netip.Addr{filmsOfH2}}, {Name: "h3"}}))
 	require.NoError(t, b.SetSnapshot("films", byObject{}, &lb.Snapshot{Hosts: []lb.Host{{ID: "h1", Flags: lb.Local}, {ID: "h2"}, {ID: "h3"}}}, b.now))
 	return b
@@ -47,24 +47,24 @@ func TestPrefix(t *testing.T) {
 	const films = 1000
 	b := newFilms(t, dpr.TCP)
 	where := func(n int) string { return []string{"h2", "h3"}[n%2] }
-	var dialled []netip.AddrPort
+	var frontends []netip.AddrPort
 	for n := range films {
 		at := film(filmsHere, n)
-		dialled = append(dialled, at)
-		b.requireForward(b.from(dprtest.TCP(client6, at, dprtest.Options{Flags: syn, Seq: 1})), where(n))
+		frontends = append(frontends, at)
+		b.requireForward(b.fromNetwork(dprtest.TCP(client6, at, dprtest.Options{Flags: syn, Seq: 1})), where(n))
 	}
-	for n, at := range dialled {
-		b.requireForward(b.from(dprtest.TCP(client6, at, dprtest.Options{Flags: ack, Seq: 2, Payload: []byte("GET")})), where(n))
+	for n, at := range frontends {
+		b.requireForward(b.fromNetwork(dprtest.TCP(client6, at, dprtest.Options{Flags: ack, Seq: 2, Payload: []byte("GET")})), where(n))
 		quoted := dprtest.TCP(at, client6, dprtest.Options{Flags: ack})
-		b.requireForward(b.from(dprtest.ICMP(router6, at.Addr(), 2, 0, 1280, dprtest.Options{Payload: quoted[:64]})), where(n))
+		b.requireForward(b.fromNetwork(dprtest.ICMP(router6, at.Addr(), 2, 0, 1280, dprtest.Options{Payload: quoted[:64]})), where(n))
 	}
 	var known []netip.AddrPort
 	for f := range b.Flows(b.now) {
 		known = append(known, f.Frontend)
 	}
-	require.ElementsMatch(t, dialled, known)
+	require.ElementsMatch(t, frontends, known)
 	next := netip.AddrPortFrom(netip.MustParseAddr("2001:db8:1:1::"), 8080)
-	require.Equal(t, dpr.Pass, b.from(dprtest.TCP(client6, next, dprtest.Options{Flags: syn})).Verdict)
+	require.Equal(t, dpr.Pass, b.fromNetwork(dprtest.TCP(client6, next, dprtest.Options{Flags: syn})).Verdict)
 }
 
 // Connections that a peer hands over from its prefix are served here. If the answers reach
@@ -72,9 +72,9 @@ func TestPrefix(t *testing.T) {
 func TestPrefixOfPeer(t *testing.T) {
 	b, at := newFilms(t, dpr.TCP), film(filmsOfH2, 7)
 	require.Equal(t, dpr.Local, b.fromPeer("h2", dprtest.TCP(client6, at, dprtest.Options{Flags: syn})).Verdict)
-	b.requireForward(b.from(dprtest.TCP(at, client6, dprtest.Options{Flags: syn | ack})), "h2")
+	b.requireForward(b.fromNetwork(dprtest.TCP(at, client6, dprtest.Options{Flags: syn | ack})), "h2")
 	// No host gets flows that come from its own addresses.
-	require.Equal(t, dpr.Local, b.from(dprtest.TCP(film(filmsOfH2, 9), film(filmsHere, 2), dprtest.Options{Flags: syn})).Verdict)
+	require.Equal(t, dpr.Local, b.fromNetwork(dprtest.TCP(film(filmsOfH2, 9), film(filmsHere, 2), dprtest.Options{Flags: syn})).Verdict)
 }
 
 // Fragments follow the first one of their own datagram, even if another film's datagram has
@@ -88,11 +88,11 @@ func TestPrefixFragments(t *testing.T) {
 		for _, part := range parts {
 			binary.BigEndian.PutUint32(part[44:], 5) // the identification
 		}
-		b.requireForward(b.from(parts[0]), []string{"h2", "h3"}[n%2])
+		b.requireForward(b.fromNetwork(parts[0]), []string{"h2", "h3"}[n%2])
 		later = append(later, parts[1])
 	}
 	for n, part := range later {
-		b.requireForward(b.from(part), []string{"h2", "h3"}[n%2])
+		b.requireForward(b.fromNetwork(part), []string{"h2", "h3"}[n%2])
 	}
 }
 

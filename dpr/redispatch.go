@@ -21,14 +21,14 @@ import (
 // its peer must get no new connections, the SYN waits until the peer has confirmed the end.
 
 const (
-	// askAgainAfter and silentAfter are how long a peer has to answer the first and the second relayed SYN.
-	askAgainAfter, silentAfter = 50 * time.Millisecond, 100 * time.Millisecond
-	// patienceWhenLate is how long the peer is asked while this process does not keep its times.
-	patienceWhenLate = time.Second
+	// relayRetryAfter and silentAfter are how long a peer has to answer the first and the second relayed SYN.
+	relayRetryAfter, silentAfter = 50 * time.Millisecond, 100 * time.Millisecond
+	// maxWaitWhenStalled is how long the peer is asked while this process does not keep its times.
+	maxWaitWhenStalled = time.Second
 	// parkTime is how long a peer has to confirm an end. It is less than a client waits to repeat its SYN.
 	parkTime = 750 * time.Millisecond
-	// lookHomeEvery is how often a handshake that has come home is looked at.
-	lookHomeEvery = 250 * time.Millisecond
+	// localCheckInterval is how often a handshake that has come home is looked at.
+	localCheckInterval = 250 * time.Millisecond
 )
 
 // A resetMark tells the entry host why a SYN was answered with a reset. It is the reset's window, which means
@@ -42,7 +42,7 @@ const (
 )
 
 func markOf(p *Packet, h *header.Packet) resetMark {
-	if !answersSYN(h) {
+	if !refusesSYN(h) {
 		return unmarked
 	}
 	if mark := resetMark(header.TCP(p.Bytes()[h.L4:]).Window()); mark == noListener || mark == byFirewall {
@@ -54,8 +54,8 @@ func markOf(p *Packet, h *header.Packet) resetMark {
 // maxBans is how many resets in a row from a peer's firewall are taken for bans of single clients.
 const maxBans = 3
 
-// bans counts the resets from a peer's firewall since the last handshake that was completed on a path.
-type bans struct {
+// banCount counts the resets from a peer's firewall since the last handshake that was completed on a path.
+type banCount struct {
 	completed uint32
 	n         uint8
 }
@@ -63,20 +63,20 @@ type bans struct {
 // isBan reports whether a reset from a peer's firewall is to reach its client. If the peer admits nobody, it is
 // only the dialled host's firewall that may refuse a client.
 func (d *decider) isBan(key *flowtable.Key, peer PeerID) bool {
-	c := d.view.counts(key.Service, peer)
+	c := d.view.countersOf(key.Service, peer)
 	if c == nil {
 		return true
 	}
-	b, completed := &c.bans[tracking.PathIndex(key.Addr)], d.view.countCompleted(key, peer)
+	b, completed := &c.bans[tracking.PathIndex(key.Addr)], d.view.completedHandshakes(key, peer)
 	if b.completed != completed {
-		*b = bans{completed: completed}
+		*b = banCount{completed: completed}
 	}
 	b.n = min(b.n+1, maxBans+1)
 	return completed != 0 && b.n <= maxBans
 }
 
-// answersSYN reports whether a segment is the reset with which a stack answers a SYN (RFC 9293, section 3.10.7.1).
-func answersSYN(h *header.Packet) bool {
+// refusesSYN reports whether a segment is the reset with which a stack answers a SYN (RFC 9293, section 3.10.7.1).
+func refusesSYN(h *header.Packet) bool {
 	return h.TCPFlags&(header.RST|header.ACK) == header.RST|header.ACK && h.Seq == 0
 }
 
@@ -89,15 +89,15 @@ type binding struct {
 // findBinding returns the binding of a client's packet, whose entry may be nil. Unknown flows are this host's, and
 // closed. The result is valid until the next call.
 func (d *decider) findBinding(j *job, entry *flowtable.Entry) *binding {
-	b := &d.found
-	b.flowRecord, b.entry = carriable(j), entry
+	b := &d.lastBinding
+	b.flowRecord, b.entry = flowRecordOf(j), entry
 	switch o := d.engine.cfg.Offload; {
 	case o != nil && o.Find(&b.flowRecord):
 		b.entry = nil
 	case entry != nil:
 		b.Peer, b.State, b.ISN = PeerID(entry.Peer()), FlowState(entry.Class()), entry.ISN
-		b.Relayed = entry.Flags()&relayed != 0
-		if b.State == Embryonic && entry.Flags()&reused != 0 {
+		b.Relayed = entry.Flags()&flagRelayed != 0
+		if b.State == Embryonic && entry.Flags()&flagReused != 0 {
 			b.State = Established // the SYN may be forged
 		}
 	default:
@@ -106,52 +106,52 @@ func (d *decider) findBinding(j *job, entry *flowtable.Entry) *binding {
 	return b
 }
 
-// unbind forgets a flow.
-func (d *decider) unbind(shard *flowtable.Shard, b *binding) {
+// unbindFlow forgets a flow.
+func (d *decider) unbindFlow(shard *flowtable.Shard, b *binding) {
 	if b.entry != nil {
-		d.view.end(b.entry)
+		d.view.countClosed(b.entry)
 		shard.Delete(b.entry)
 	} else if b.Peer != 0 {
 		d.engine.cfg.Offload.Delete(&b.flowRecord)
 	}
 }
 
-// pass sends a packet where its flow is bound.
-func (d *decider) pass(p *Packet, j *job, b *binding) {
+// sendByBinding sends a packet where its flow is bound.
+func (d *decider) sendByBinding(p *Packet, j *job, b *binding) {
 	if b.entry != nil {
-		d.out.route(p, j, b.entry)
+		d.sender.sendByEntry(p, j, b.entry)
 	} else {
-		j.course.relayed = b.Relayed
-		d.out.hand(p, j, b.Peer)
+		j.route.relayed = b.Relayed
+		d.sender.sendToHost(p, j, b.Peer)
 	}
 }
 
-// relay makes a flow's packets take the tunnel, and its replies pass this host. Those of a server without a router
+// setRelayed makes a flow's packets take the tunnel, and its replies pass this host. Those of a server without a router
 // do that anyway, but the engine gets to see them.
-func (d *decider) relay(b *binding) {
+func (d *decider) setRelayed(b *binding) {
 	if to := d.view.peer(b.Peer); b.Relayed || to == nil || to.noRelay {
 		return
 	}
 	d.count[flowsRelayed]++
 	if b.entry != nil {
-		b.entry.Mark(relayed)
+		b.entry.SetFlags(flagRelayed)
 	} else {
 		d.engine.cfg.Offload.SetRelayed(&b.flowRecord)
 	}
 }
 
-// countCompleted returns how many handshakes were completed without help on the path of a flow.
-func (v *view) countCompleted(key *flowtable.Key, peer PeerID) uint32 {
-	if c := v.counts(key.Service, peer); c != nil {
+// completedHandshakes returns how many handshakes were completed without help on the path of a flow.
+func (v *view) completedHandshakes(key *flowtable.Key, peer PeerID) uint32 {
+	if c := v.countersOf(key.Service, peer); c != nil {
 		return c.Completed[tracking.PathIndex(key.Addr)].Load()
 	}
 	return 0
 }
 
-// revise looks at a client's TCP packet of a flow that a peer serves, and reports whether it has kept it.
-func (d *decider) revise(p *Packet, j *job, b *binding) (kept bool) {
+// reviseHandshake looks at a client's TCP packet of a flow that a peer serves, and reports whether it has kept it.
+func (d *decider) reviseHandshake(p *Packet, j *job, b *binding) (consumed bool) {
 	to, h := d.view.peer(b.Peer), j.hdr
-	if to == nil || h.Fragment || !opens(h) && (b.State != Embryonic || !b.Relayed) {
+	if to == nil || h.Fragment || !isSYN(h) && (b.State != Embryonic || !b.Relayed) {
 		return false
 	}
 	t := &d.engine.handshakes
@@ -159,64 +159,64 @@ func (d *decider) revise(p *Packet, j *job, b *binding) (kept bool) {
 	defer t.mu.Unlock()
 	s := t.find(j.key, *j.hash)
 	switch {
-	case !opens(h):
-		d.noteAck(s, j)
+	case !isSYN(h):
+		d.handleAck(s, j)
 	case b.State == Embryonic:
-		d.noteRepeat(p, j, b, s)
-	case b.State == Closing && !to.mute && to.count[j.key.Service].Quiesced.Load() != 0:
-		return d.park(p, j, b, s)
+		d.handleRepeatedSYN(p, j, b, s)
+	case b.State == Closing && !to.noQueries && to.count[j.key.Service].Quiesced.Load() != 0:
+		return d.parkSYN(p, j, b, s)
 	}
 	return false
 }
 
-// noteRepeat asks the peer about a SYN that its client has repeated, if it is time for that.
-func (d *decider) noteRepeat(p *Packet, j *job, b *binding, s *handshake) {
-	t, completed := &d.engine.handshakes, d.view.countCompleted(j.key, b.Peer)
+// handleRepeatedSYN asks the peer about a SYN that its client has repeated, if it is time for that.
+func (d *decider) handleRepeatedSYN(p *Packet, j *job, b *binding, s *handshake) {
+	t, completed := &d.engine.handshakes, d.view.completedHandshakes(j.key, b.Peer)
 	isAnother := j.hdr.Seq != b.ISN // a new attempt, or a forged one
-	if s == nil || s.stage == sent && (isAnother || s.host() != b.Peer) {
-		if s = t.begin(p, j, d.now); s == nil {
+	if s == nil || s.stage == stageSent && (isAnother || s.host() != b.Peer) {
+		if s = t.saveSYN(p, j, d.now); s == nil {
 			return
 		}
 		s.tried[0], s.tries, s.completed = b.Peer, 1, completed
 	}
-	if isAnother || s.stage != sent || j.hdr.Seq != s.isn {
+	if isAnother || s.stage != stageSent || j.hdr.Seq != s.isn {
 		return
 	}
-	s.repeats = min(s.repeats+1, 2)
+	s.retransmits = min(s.retransmits+1, 2)
 	// If others have got through meanwhile, the loss is most likely this client's own.
-	if isDoubtful := completed != s.completed || d.view.peer(b.Peer).noRelay; isDoubtful && s.repeats < 2 {
+	if shouldWait := completed != s.completed || d.view.peer(b.Peer).noRelay; shouldWait && s.retransmits < 2 {
 		return
 	}
-	d.relay(b)
-	t.enter(s, asked, d.now, askAgainAfter)
+	d.setRelayed(b)
+	t.setStage(s, stageRelayed, d.now, relayRetryAfter)
 }
 
-// noteAck ends a rescue when the client goes on with the host that has its flow.
-func (d *decider) noteAck(s *handshake, j *job) {
+// handleAck ends a rescue when the client goes on with the host that has its flow.
+func (d *decider) handleAck(s *handshake, j *job) {
 	h := j.hdr
-	if s == nil || h.TCPFlags&(header.SYN|header.RST|header.ACK) != header.ACK || !near(h.Seq, s.isn, endWindow) {
+	if s == nil || h.TCPFlags&(header.SYN|header.RST|header.ACK) != header.ACK || !isWithin(h.Seq, s.isn, endWindow) {
 		return
 	}
-	if s.stage == answered && h.Ack == s.serverISN+1 { // which nobody can guess
+	if s.stage == stageReplied && h.Ack == s.serverISN+1 { // which nobody can guess
 		d.reportRescue(s, j, s.host(), s.completed, tracking.RescuedByRelay)
-		d.reportRescue(s, j, s.silent, s.silentAt, tracking.RescuedByRedispatch)
+		d.reportRescue(s, j, s.silentHost, s.silentCompleted, tracking.RescuedByRedispatch)
 	}
-	s.stage = forgotten
+	s.stage = stageFree
 }
 
 // reportRescue tells the node that a peer has not served a client without help. completed is its path's count from
 // when it got the SYN.
-func (d *decider) reportRescue(s *handshake, j *job, peer PeerID, completed uint32, how tracking.RescueKind) {
+func (d *decider) reportRescue(s *handshake, j *job, peer PeerID, completed uint32, kind tracking.RescueKind) {
 	to := d.view.peer(peer)
 	if to == nil {
 		return
 	}
-	if how == tracking.RescuedByRelay && (s.repeats == 0 || peer != s.tried[0]) {
-		how = tracking.TrialPassed // no other way was tried
+	if kind == tracking.RescuedByRelay && (s.retransmits == 0 || peer != s.tried[0]) {
+		kind = tracking.TrialPassed // no other way was tried
 	}
 	r := tracking.Rescue{
-		Host: to.name, Service: j.service.Name, Frontend: d.view.addrs[j.key.Addr], Kind: how,
-		CompletedBefore: completed, CompletedAfter: d.view.countCompleted(j.key, peer),
+		Host: to.name, Service: j.service.Name, Frontend: d.view.addrs[j.key.Addr], Kind: kind,
+		CompletedBefore: completed, CompletedAfter: d.view.completedHandshakes(j.key, peer),
 	}
 	select {
 	case d.engine.handshakes.rescues <- r:
@@ -224,160 +224,160 @@ func (d *decider) reportRescue(s *handshake, j *job, peer PeerID, completed uint
 	}
 }
 
-// park keeps a SYN, and asks the peer whether the last connection on its ports is over.
-func (d *decider) park(p *Packet, j *job, b *binding, s *handshake) (kept bool) {
+// parkSYN keeps a SYN, and asks the peer whether the last connection on its ports is over.
+func (d *decider) parkSYN(p *Packet, j *job, b *binding, s *handshake) (consumed bool) {
 	t, to := &d.engine.handshakes, d.view.peer(b.Peer)
-	if s == nil || s.stage != parked {
-		if !d.engine.cfg.QueryPeers || !to.answers(d.now) {
+	if s == nil || s.stage != stageParked {
+		if !d.engine.cfg.QueryPeers || !to.isResponsive(d.now) {
 			return false
 		}
-		if s = t.begin(p, j, d.now); s == nil {
+		if s = t.saveSYN(p, j, d.now); s == nil {
 			return false
 		}
 		s.tried[0], s.tries = b.Peer, 1
-		t.enter(s, parked, d.now, parkTime)
-		d.engine.put(to, d.now, flowQuery{FlowKey: b.FlowKey, Generation: b.Generation})
-		signal(d.engine.questions.urgent)
+		t.setStage(s, stageParked, d.now, parkTime)
+		d.engine.enqueueQuery(to, d.now, flowQuery{FlowKey: b.FlowKey, Generation: b.Generation})
+		signal(d.engine.queries.urgent)
 	}
 	p.Verdict = Hold
 	return true
 }
 
-// dispatch binds a handshake, which may be nil, to a host and sends its SYN there. A doubted peer is asked at once.
-func (d *decider) dispatch(p *Packet, j *job, shard *flowtable.Shard, s *handshake, peer PeerID, doubted bool) {
+// dispatchSYN binds a handshake, which may be nil, to a host and sends its SYN there. A doubted peer is asked at once.
+func (d *decider) dispatchSYN(p *Packet, j *job, shard *flowtable.Shard, s *handshake, peer PeerID, isSuspect bool) {
 	if peer != 0 && !j.hdr.Fragment {
-		cutData(p, j.hdr, p.Bytes()[j.hdr.Len-j.hdr.PayloadLen:])
+		stripSYNData(p, j.hdr, p.Bytes()[j.hdr.Len-j.hdr.PayloadLen:])
 	}
-	asks := doubted && s != nil && peer != 0 && !d.view.peer(peer).noRelay
-	peer = d.bind(p, j, shard, peer, asks)
-	d.takeTemplateAlong(j, peer)
+	relays := isSuspect && s != nil && peer != 0 && !d.view.peer(peer).noRelay
+	peer = d.bindFlow(p, j, shard, peer, relays)
+	d.moveTemplate(j, peer)
 	if s == nil {
 		return
 	}
 	t := &d.engine.handshakes
-	s.tried[s.tries], s.completed = peer, d.view.countCompleted(j.key, peer)
+	s.tried[s.tries], s.completed = peer, d.view.completedHandshakes(j.key, peer)
 	s.tries++
 	switch {
-	case asks && peer != 0:
-		t.enter(s, asked, d.now, askAgainAfter)
-	case s.silent != 0 && peer == 0:
-		t.enter(s, atHome, d.now, lookHomeEvery)
+	case relays && peer != 0:
+		t.setStage(s, stageRelayed, d.now, relayRetryAfter)
+	case s.silentHost != 0 && peer == 0:
+		t.setStage(s, stageLocal, d.now, localCheckInterval)
 	default:
-		t.enter(s, sent, d.now, never)
+		t.setStage(s, stageSent, d.now, never)
 	}
 }
 
 // openConnection decides about the first SYN of a connection.
 func (d *decider) openConnection(p *Packet, j *job, shard *flowtable.Shard) {
-	at := d.place(j)
-	if d.turnAway(p, j, at) {
+	at := d.placeFlow(j)
+	if d.rejectOrDelay(p, j, at) {
 		return
 	}
-	peer, isTrial := at.peer, at.how == onTrial
+	peer, isTrial := at.peer, at.outcome == onTrial
 	t := &d.engine.handshakes
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	s := t.begin(p, j, d.now)
+	s := t.saveSYN(p, j, d.now)
 	if isTrial && s == nil {
 		peer = 0 // nothing would rescue it
 	}
-	d.dispatch(p, j, shard, s, peer, isTrial)
+	d.dispatchSYN(p, j, shard, s, peer, isTrial)
 }
 
-// resume goes on with a handshake that is due. p is its saved SYN, and keeps the verdict Hold if it is not to be sent.
-func (d *decider) resume(p *Packet, j *job, shard *flowtable.Shard, entry *flowtable.Entry) {
+// resumeHandshake goes on with a handshake that is due. p is its saved SYN, and keeps the verdict Hold if it is not to be sent.
+func (d *decider) resumeHandshake(p *Packet, j *job, shard *flowtable.Shard, entry *flowtable.Entry) {
 	t, b := &d.engine.handshakes, d.findBinding(j, entry)
 	t.mu.Lock()
 	p.Verdict = Hold
 	s := t.find(j.key, *j.hash)
-	if s != nil && s.stage == parked {
-		s.stage = forgotten
+	if s != nil && s.stage == stageParked {
+		s.stage = stageFree
 		t.mu.Unlock()
-		d.unpark(p, j, shard, b)
+		d.unparkSYN(p, j, shard, b)
 		return
 	}
 	defer t.mu.Unlock()
 	switch {
-	case s == nil || s.due != 0 || s.stage == sent || s.stage == answered: // a packet has come meanwhile
-	case s.stage == atHome:
-		d.lookAtHome(s, j, b)
-	case s.stage == refused && (b.Peer == s.host() || b.State == Closed):
+	case s == nil || s.due != 0 || s.stage == stageSent || s.stage == stageReplied: // a packet has come meanwhile
+	case s.stage == stageLocal:
+		d.checkLocalHandshake(s, j, b)
+	case s.stage == stageRefused && (b.Peer == s.host() || b.State == Closed):
 		d.count[redispatched]++
-		d.unbind(shard, b)
-		d.dispatch(p, j, shard, s, d.orHome(s.next), s.silent != 0)
+		d.unbindFlow(shard, b)
+		d.dispatchSYN(p, j, shard, s, d.peerOrLocal(s.next), s.silentHost != 0)
 	case b.Peer != s.host() || b.State != Embryonic:
-		s.stage = forgotten
+		s.stage = stageFree
 	case b.SeenReply: // the SYN-ACK waits in the engine's queue
-	case s.stage == asked, d.isLate(s):
-		t.enter(s, askedAgain, d.now, silentAfter)
-		d.pass(p, j, b)
+	case s.stage == stageRelayed, d.wasStalled(s):
+		t.setStage(s, stageRelayedAgain, d.now, silentAfter)
+		d.sendByBinding(p, j, b)
 	default:
 		d.leaveSilentHost(p, j, shard, s, b)
 	}
 }
 
-// isLate reports whether this process was held up while it waited for an answer, which may then be in its queue.
-func (d *decider) isLate(s *handshake) bool {
-	return d.now-s.wasDue > silentAfter/4 && d.now-s.since < patienceWhenLate
+// wasStalled reports whether this process was held up while it waited for an answer, which may then be in its queue.
+func (d *decider) wasStalled(s *handshake) bool {
+	return d.now-s.wasDue > silentAfter/4 && d.now-s.since < maxWaitWhenStalled
 }
 
-// orHome returns a peer, or 0 if it is gone by now.
-func (d *decider) orHome(peer PeerID) PeerID {
+// peerOrLocal returns a peer, or 0 if it is gone by now.
+func (d *decider) peerOrLocal(peer PeerID) PeerID {
 	if d.view.peer(peer) == nil {
 		return 0
 	}
 	return peer
 }
 
-// unpark sends a SYN on that has waited: as a new connection if the last one is over, or else after that one.
-func (d *decider) unpark(p *Packet, j *job, shard *flowtable.Shard, b *binding) {
+// unparkSYN sends a SYN on that has waited: as a new connection if the last one is over, or else after that one.
+func (d *decider) unparkSYN(p *Packet, j *job, shard *flowtable.Shard, b *binding) {
 	if b.State == Closed {
-		d.unbind(shard, b)
+		d.unbindFlow(shard, b)
 		d.openConnection(p, j, shard)
 		return
 	}
 	if b.entry != nil {
-		d.tracker.track(shard, b.entry, j.hdr)
+		d.tracker.trackRequest(shard, b.entry, j.hdr)
 	}
-	d.pass(p, j, b)
+	d.sendByBinding(p, j, b)
 }
 
 // leaveSilentHost gives a SYN to another host. If there is none, the client's next repeat asks again.
 func (d *decider) leaveSilentHost(p *Packet, j *job, shard *flowtable.Shard, s *handshake, b *binding) {
-	next, found := d.chooseNext(j, s.tried[:s.tries], true)
+	next, found := d.chooseForRedispatch(j, s.tried[:s.tries], true)
 	if !found {
-		d.engine.handshakes.enter(s, sent, d.now, never)
+		d.engine.handshakes.setStage(s, stageSent, d.now, never)
 		return
 	}
-	if s.silent == 0 {
-		s.silent, s.silentAt = s.host(), s.completed
+	if s.silentHost == 0 {
+		s.silentHost, s.silentCompleted = s.host(), s.completed
 	}
 	d.count[redispatched]++
-	d.unbind(shard, b)
-	d.dispatch(p, j, shard, s, next, true)
+	d.unbindFlow(shard, b)
+	d.dispatchSYN(p, j, shard, s, next, true)
 }
 
-// lookAtHome reports a rescue once this host's stack has completed the handshake that a peer did not answer.
-func (d *decider) lookAtHome(s *handshake, j *job, b *binding) {
+// checkLocalHandshake reports a rescue once this host's stack has completed the handshake that a peer did not answer.
+func (d *decider) checkLocalHandshake(s *handshake, j *job, b *binding) {
 	var isComplete bool
 	if o := d.engine.cfg.Offload; o != nil {
 		isComplete = o.IsAssured(&b.flowRecord)
 	} else if b.entry != nil && b.Peer == 0 {
-		isComplete = b.State == Established || b.entry.Flags()&finished != 0
+		isComplete = b.State == Established || b.entry.Flags()&flagServerFIN != 0
 	}
 	if isComplete {
-		d.reportRescue(s, j, s.silent, s.silentAt, tracking.RescuedByRedispatch)
+		d.reportRescue(s, j, s.silentHost, s.silentCompleted, tracking.RescuedByRedispatch)
 	}
 	if isComplete || d.now-s.since > rescueTime {
-		s.stage = forgotten
+		s.stage = stageFree
 		return
 	}
-	d.engine.handshakes.enter(s, atHome, d.now, lookHomeEvery)
+	d.engine.handshakes.setStage(s, stageLocal, d.now, localCheckInterval)
 }
 
-// noteReply looks at a server's packet on its way through the entry host, and reports whether it is to go no
+// inspectReply looks at a server's packet on its way through the entry host, and reports whether it is to go no
 // further.
-func (d *decider) noteReply(key *flowtable.Key, h *header.Packet, mark resetMark) (kept bool) {
+func (d *decider) inspectReply(key *flowtable.Key, h *header.Packet, mark resetMark) (consumed bool) {
 	if h.TCPFlags&(header.SYN|header.RST) == 0 {
 		return false
 	}
@@ -387,42 +387,42 @@ func (d *decider) noteReply(key *flowtable.Key, h *header.Packet, mark resetMark
 	if j.service, _ = d.view.lookup(TCP, &j.hdr.Dst, key.Port); j.service == nil {
 		return false
 	}
-	shard, entry := d.engine.table.Guessed(key, hash, 0)
+	shard, entry := d.engine.table.FindGuessed(key, hash, 0)
 	defer shard.Unlock()
 	t := &d.engine.handshakes
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	s, isRefusal := t.find(key, hash), mark == noListener
-	switch isAnswer := s != nil && s.stage != parked && h.TCPFlags&header.ACK != 0 && near(h.Ack, s.isn, endWindow); {
-	case !isAnswer && isRefusal:
+	switch isReply := s != nil && s.stage != stageParked && h.TCPFlags&header.ACK != 0 && isWithin(h.Ack, s.isn, endWindow); {
+	case !isReply && isRefusal:
 		// Without a saved SYN the client's repeat is chosen for, which takes a second. That is better than a
 		// refusal that the dialled host would not have given.
 		b := d.findBinding(&j, entry)
 		if to := d.view.peer(b.Peer); to != nil && len(to.servers) == 0 {
-			d.unbind(shard, b)
+			d.unbindFlow(shard, b)
 			return true
 		}
-	case !isAnswer:
-	case mark != unmarked && s.stage == refused:
+	case !isReply:
+	case mark != unmarked && s.stage == stageRefused:
 		return true
 	case isRefusal:
-		if s.next, kept = d.chooseNext(&j, s.tried[:s.tries], false); kept {
-			t.enter(s, refused, d.now, 0)
+		if s.next, consumed = d.chooseForRedispatch(&j, s.tried[:s.tries], false); consumed {
+			t.setStage(s, stageRefused, d.now, 0)
 			return true
 		}
-		s.stage = forgotten
+		s.stage = stageFree
 	case mark == byFirewall && s.host() != 0 && !d.isBan(key, s.host()):
-		if next, found := d.chooseNext(&j, s.tried[:s.tries], true); found && next == 0 {
-			s.next, s.silent, s.silentAt = 0, s.host(), s.completed
-			t.enter(s, refused, d.now, 0)
+		if next, found := d.chooseForRedispatch(&j, s.tried[:s.tries], true); found && next == 0 {
+			s.next, s.silentHost, s.silentCompleted = 0, s.host(), s.completed
+			t.setStage(s, stageRefused, d.now, 0)
 			return true
 		}
-		s.stage = forgotten
+		s.stage = stageFree
 	case h.TCPFlags&header.RST != 0:
-		s.stage = forgotten
-	case s.stage == asked || s.stage == askedAgain || s.stage == answered:
+		s.stage = stageFree
+	case s.stage == stageRelayed || s.stage == stageRelayedAgain || s.stage == stageReplied:
 		s.serverISN = h.Seq
-		t.enter(s, answered, d.now, never)
+		t.setStage(s, stageReplied, d.now, never)
 	}
 	return false
 }
@@ -437,8 +437,8 @@ func (b *batch) resumeHandshakes(pkts []Packet) (n int) {
 			if b.parse(p, j); j.service == nil || b.view.foreign[j.key.Addr] {
 				continue
 			}
-			shard, entry := b.engine.table.Guessed(j.key, *j.hash, 0)
-			b.decider.resume(p, j, shard, entry)
+			shard, entry := b.engine.table.FindGuessed(j.key, *j.hash, 0)
+			b.decider.resumeHandshake(p, j, shard, entry)
 			shard.Unlock()
 			if p.Verdict != Hold {
 				b.count[p.Verdict]++

@@ -20,14 +20,14 @@ const refusalWindow, firewallWindow = 0xca80, 0xca82
 
 // A handshake is one client's, with the number 1000, at a bench.
 type handshake struct {
-	*bench
+	*fixture
 	from, to netip.AddrPort
 }
 
 func eachFamily(t *testing.T, test func(t *testing.T, h handshake)) {
 	for name, ends := range map[string]dpr.FlowKey{"IPv4": {Client: client, Frontend: vip}, "IPv6": {Client: client6, Frontend: vip6}} {
 		t.Run(name, func(t *testing.T) {
-			test(t, handshake{newBenchWith(t, dpr.Config{}, enginectl.Options{QueryPeers: true}), ends.Client, ends.Frontend})
+			test(t, handshake{newFixtureWith(t, dpr.Config{}, enginectl.Options{QueryPeers: true}), ends.Client, ends.Frontend})
 		})
 	}
 }
@@ -37,7 +37,7 @@ func (h handshake) segment(flags dprtest.Flags, seq, acked uint32) []byte {
 }
 
 func (h handshake) send(flags dprtest.Flags, seq, acked uint32) dpr.Packet {
-	return h.bench.from(h.segment(flags, seq, acked))
+	return h.fixture.fromNetwork(h.segment(flags, seq, acked))
 }
 
 func (h handshake) reset(window uint16) []byte {
@@ -47,7 +47,7 @@ func (h handshake) reset(window uint16) []byte {
 // after returns what the engine sends by itself within a time.
 func (h handshake) after(d time.Duration) (sent []dpr.Packet) {
 	for end := h.now.Add(d); ; h.now = h.now.Add(10 * time.Millisecond) {
-		sent = append(sent, h.extra()...)
+		sent = append(sent, h.takeDeferred()...)
 		if !h.now.Before(end) {
 			return sent
 		}
@@ -62,7 +62,7 @@ func (h handshake) setFlags(flags map[string]lb.Flags) {
 	require.NoError(h.t, h.SetSnapshot("web", h.policy, &lb.Snapshot{Hosts: hosts}, h.now))
 }
 
-func (h handshake) remedies() (list []tracking.RescueKind) {
+func (h handshake) rescueKinds() (list []tracking.RescueKind) {
 	for _, r := range h.TakeRescues(nil) {
 		require.Equal(h.t, tracking.Rescue{Host: "h2", Service: "web", Frontend: h.to.Addr(), Kind: r.Kind}, r)
 		list = append(list, r.Kind)
@@ -79,7 +79,7 @@ func TestRefusedSYNGoesToEachHostOnce(t *testing.T) {
 		require.Equal(t, dpr.Local, home[0].Verdict)
 		require.Equal(t, h.segment(syn, 1000, 0), home[0].Bytes())
 
-		require.Equal(t, dpr.Drop, h.bench.from(h.reset(1)).Verdict)
+		require.Equal(t, dpr.Drop, h.fixture.fromNetwork(h.reset(1)).Verdict)
 		h.requireForward(h.after(0)[0], "h3")
 		require.Equal(t, dpr.Drop, h.fromPeer("h2", h.reset(refusalWindow)).Verdict, "it no longer has the flow")
 
@@ -87,7 +87,7 @@ func TestRefusedSYNGoesToEachHostOnce(t *testing.T) {
 		require.Equal(t, dpr.Transmit, last.Verdict, "nobody listens")
 		require.Empty(t, h.after(time.Second))
 		require.EqualValues(t, 2, h.Stats().Redispatched)
-		require.Zero(t, h.open("h2", "web")+h.open("h3", "web"))
+		require.Zero(t, h.openFlows("h2", "web")+h.openFlows("h3", "web"))
 	})
 }
 
@@ -125,16 +125,16 @@ func TestRefusedSYNAvoidsUnhealthyHosts(t *testing.T) {
 
 func TestServingHostMarksItsResets(t *testing.T) {
 	for _, firewall := range []bool{false, true} {
-		x := newTranslator(t, dpr.Config{}, true)
+		x := newNATFixture(t, dpr.Config{}, true)
 		x.kernel.firewall = firewall
-		c := x.dial(byLink, client)
-		p := x.from(dprtest.TCP(c.inner.Frontend, c.inner.Client, dprtest.Options{Flags: rstAck, Ack: c.seq}))
+		c := x.dial(viaL2, client)
+		p := x.fromNetwork(dprtest.TCP(c.inner.Frontend, c.inner.Client, dprtest.Options{Flags: rstAck, Ack: c.seq}))
 		require.Equal(t, dpr.Forward, p.Verdict)
 		require.Equal(t, map[bool]uint16{false: refusalWindow, true: firewallWindow}[firewall], header.TCP(p.Bytes()[20:]).Window())
 	}
 }
 
-func TestRepeatedSYNAsksThePeerFirst(t *testing.T) {
+func TestRepeatedSYNIsRelayedToTheSamePeerFirst(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		require.Equal(t, dpr.Tunnel, h.send(syn, 1000, 0).Mode)
 		require.Empty(t, h.after(time.Second))
@@ -144,9 +144,9 @@ func TestRepeatedSYNAsksThePeerFirst(t *testing.T) {
 		answer := dprtest.TCP(h.to, h.from, dprtest.Options{Flags: syn | ack, Seq: 77, Ack: 1001})
 		require.Equal(t, dpr.Transmit, h.fromPeer("h2", answer).Verdict)
 		require.Empty(t, h.after(time.Second), "no other host may answer now")
-		require.Empty(t, h.remedies(), "the client may be forged")
+		require.Empty(t, h.rescueKinds(), "the client may be forged")
 		require.Equal(t, dpr.Relayed, h.send(ack, 1001, 78).Mode)
-		require.Equal(t, []tracking.RescueKind{tracking.RescuedByRelay}, h.remedies())
+		require.Equal(t, []tracking.RescueKind{tracking.RescuedByRelay}, h.rescueKinds())
 		require.Equal(t, dpr.Relayed, h.send(ack, 1001, 99).Mode)
 	})
 }
@@ -157,7 +157,7 @@ func TestGuessedACKIsNoEvidence(t *testing.T) {
 		h.send(syn, 1000, 0)
 		h.fromPeer("h2", dprtest.TCP(h.to, h.from, dprtest.Options{Flags: syn | ack, Seq: 77, Ack: 1001}))
 		h.send(ack, 1001, 5)
-		require.Empty(t, h.remedies())
+		require.Empty(t, h.rescueKinds())
 	})
 }
 
@@ -171,14 +171,14 @@ func TestSYNLeavesASilentPeer(t *testing.T) {
 		require.Equal(t, dpr.Local, sent[1].Verdict)
 		late := dprtest.TCP(h.to, h.from, dprtest.Options{Flags: syn | ack, Seq: 77, Ack: 1001})
 		require.Equal(t, dpr.Drop, h.fromPeer("h2", late).Verdict, "the client gets one SYN-ACK")
-		require.Empty(t, h.remedies())
+		require.Empty(t, h.rescueKinds())
 		require.Equal(t, dpr.Local, h.send(ack, 1001, 5).Verdict)
 		require.Empty(t, h.after(time.Second))
-		require.Equal(t, []tracking.RescueKind{tracking.RescuedByRedispatch}, h.remedies())
+		require.Equal(t, []tracking.RescueKind{tracking.RescuedByRedispatch}, h.rescueKinds())
 	})
 }
 
-func TestRouterThatWasHeldUpAsksAgain(t *testing.T) {
+func TestStalledRouterRelaysAgain(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		h.send(syn, 1000, 0)
 		h.send(syn, 1000, 0)
@@ -202,7 +202,7 @@ func TestSYNLeavesASilentPeerForAThirdHost(t *testing.T) {
 func TestFirstRepeatIsOnlyForwardedWhileOthersGetThrough(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		h.send(syn, 1000, 0)
-		other := handshake{h.bench, netip.AddrPortFrom(h.from.Addr(), 9), h.to}
+		other := handshake{h.fixture, netip.AddrPortFrom(h.from.Addr(), 9), h.to}
 		other.send(syn, 1, 0)
 		other.send(ack, 2, 1)
 		require.Equal(t, dpr.Tunnel, h.send(syn, 1000, 0).Mode)
@@ -227,7 +227,7 @@ func TestForgedSYNsMoveNoConnection(t *testing.T) {
 }
 
 func TestReusedPortRespectsADrain(t *testing.T) {
-	for life, want := range map[tracking.SocketState]string{tracking.Gone: "h3", tracking.Open: "h2", tracking.Unknown: "h2"} {
+	for socket, want := range map[tracking.SocketState]string{tracking.Gone: "h3", tracking.Open: "h2", tracking.Unknown: "h2"} {
 		eachFamily(t, func(t *testing.T, h handshake) {
 			h.send(syn, 1000, 0)
 			h.send(ack, 1001, 1)
@@ -236,8 +236,8 @@ func TestReusedPortRespectsADrain(t *testing.T) {
 			h.choose("h3")
 			require.Equal(t, dpr.Hold, h.send(syn, 5000, 0).Verdict)
 			require.Len(t, h.UrgentQueries(), 1)
-			h.SetSocketState(&h.TakeQueries(nil)[0], life, h.now)
-			sent := h.after(map[bool]time.Duration{true: time.Second}[life == tracking.Unknown])
+			h.SetSocketState(&h.TakeQueries(nil)[0], socket, h.now)
+			sent := h.after(map[bool]time.Duration{true: time.Second}[socket == tracking.Unknown])
 			require.Len(t, sent, 1)
 			h.requireForward(sent[0], want)
 		})
@@ -275,7 +275,7 @@ func TestEjectedPeerIsTriedWithASmallShare(t *testing.T) {
 }
 
 func TestHandshakesAreBounded(t *testing.T) {
-	h := handshake{newBench(t, dpr.Config{MaxFlows: 1 << 16}), client, vip}
+	h := handshake{newFixture(t, dpr.Config{MaxFlows: 1 << 16}), client, vip}
 	for port := range uint16(30000) {
 		h.from = netip.AddrPortFrom(client.Addr(), 1+port)
 		h.send(syn, 1000, 0)
@@ -283,7 +283,7 @@ func TestHandshakesAreBounded(t *testing.T) {
 	}
 	h.now = h.now.Add(time.Second)
 	asked := 0
-	for pkts := h.extra(); len(pkts) > 0; pkts = h.extra() {
+	for pkts := h.takeDeferred(); len(pkts) > 0; pkts = h.takeDeferred() {
 		asked += len(pkts)
 	}
 	require.Greater(t, asked, 4096)

@@ -18,37 +18,37 @@ import (
 // be opened all the time.
 func TestHalfOpenFlood(t *testing.T) {
 	const table, real = 1000, 100
-	b := newBench(t, dpr.Config{MaxFlows: table})
+	b := newFixture(t, dpr.Config{MaxFlows: table})
 	for n := range real {
-		b.from(tcpFrom(clientPort(n+1), syn, 1, 0))
-		b.from(tcpFrom(clientPort(n+1), ack, 2, 0))
+		b.fromNetwork(tcpFrom(clientPort(n+1), syn, 1, 0))
+		b.fromNetwork(tcpFrom(clientPort(n+1), ack, 2, 0))
 	}
 	opened := 0
 	for n := range 2 * table {
 		forged := netip.AddrPortFrom(netip.AddrFrom4([4]byte{203, 0, byte(n >> 8), byte(n)}), 1)
-		b.from(tcpFrom(forged, syn, 1, 0))
+		b.fromNetwork(tcpFrom(forged, syn, 1, 0))
 		if n%200 == 0 {
 			opened++
-			b.requireForward(b.from(tcpFrom(clientPort(2000+n), syn, 1, 0)), "h2")
-			b.requireForward(b.from(tcpFrom(clientPort(2000+n), ack, 2, 0)), "h2")
+			b.requireForward(b.fromNetwork(tcpFrom(clientPort(2000+n), syn, 1, 0)), "h2")
+			b.requireForward(b.fromNetwork(tcpFrom(clientPort(2000+n), ack, 2, 0)), "h2")
 		}
 	}
 	require.Equal(t, real+opened, b.Stats().Flows[dpr.Established])
-	require.LessOrEqual(t, b.flows(), table)
-	b.pass(61 * time.Second)
-	require.Equal(t, real+opened, b.flows())
-	require.Equal(t, real+opened, b.open("h2", "web"))
+	require.LessOrEqual(t, b.countFlows(), table)
+	b.advance(61 * time.Second)
+	require.Equal(t, real+opened, b.countFlows())
+	require.Equal(t, real+opened, b.openFlows("h2", "web"))
 }
 
 func TestSpoofedDatagrams(t *testing.T) {
-	b := newBench(t, dpr.Config{MaxFlows: 1000})
+	b := newFixture(t, dpr.Config{MaxFlows: 1000})
 	for n := range 5000 {
 		from := netip.AddrPortFrom(netip.AddrFrom4([4]byte{203, 0, byte(n >> 8), byte(n)}), 9)
-		b.from(datagram(from, 8, dprtest.Options{}))
+		b.fromNetwork(datagram(from, 8, dprtest.Options{}))
 	}
-	require.LessOrEqual(t, b.flows(), 1000)
-	b.requireForward(b.from(tcp(syn, 1, 0)), "h2")
-	b.requireForward(b.from(tcp(ack, 2, 0)), "h2")
+	require.LessOrEqual(t, b.countFlows(), 1000)
+	b.requireForward(b.fromNetwork(tcp(syn, 1, 0)), "h2")
+	b.requireForward(b.fromNetwork(tcp(ack, 2, 0)), "h2")
 	require.Zero(t, b.Stats().TableFull)
 }
 
@@ -57,19 +57,19 @@ func TestSpoofedDatagrams(t *testing.T) {
 func TestIdleAndKeepalive(t *testing.T) {
 	for name, probe := range map[string][]byte{"without data": tcp(ack, 1000, 0), "with one byte": tcp(ack, 1000, 1)} {
 		t.Run(name, func(t *testing.T) {
-			b := newBench(t, dpr.Config{})
-			b.from(tcp(syn, 1000, 0))
-			b.from(tcp(ack, 1001, 0))
+			b := newFixture(t, dpr.Config{})
+			b.fromNetwork(tcp(syn, 1000, 0))
+			b.fromNetwork(tcp(ack, 1001, 0))
 			b.choose("h3")
 			for range 10 {
-				b.pass(7201 * time.Second)
-				b.requireForward(b.from(probe), "h2")
+				b.advance(7201 * time.Second)
+				b.requireForward(b.fromNetwork(probe), "h2")
 			}
-			b.pass(7201 * time.Second)
-			b.requireForward(b.from(tcp(ack, 1001, 100)), "h2")
-			b.pass(2*time.Hour + 6*time.Minute)
-			require.Equal(t, dpr.Local, b.from(tcp(ack, 1101, 1)).Verdict, "the local stack resets it")
-			require.Zero(t, b.flows(), "and nobody remembers it")
+			b.advance(7201 * time.Second)
+			b.requireForward(b.fromNetwork(tcp(ack, 1001, 100)), "h2")
+			b.advance(2*time.Hour + 6*time.Minute)
+			require.Equal(t, dpr.Local, b.fromNetwork(tcp(ack, 1101, 1)).Verdict, "the local stack resets it")
+			require.Zero(t, b.countFlows(), "and nobody remembers it")
 		})
 	}
 }
@@ -77,75 +77,75 @@ func TestIdleAndKeepalive(t *testing.T) {
 // A packet outside of every window goes to the same host unchanged, and does not change the
 // flow.
 func TestOutOfWindow(t *testing.T) {
-	b := newBench(t, dpr.Config{})
-	b.from(tcp(syn, 1000, 0))
-	b.from(tcp(ack, 1001, 0))
+	b := newFixture(t, dpr.Config{})
+	b.fromNetwork(tcp(syn, 1000, 0))
+	b.fromNetwork(tcp(ack, 1001, 0))
 	for _, flags := range []dprtest.Flags{ack, finAck, rst, rstAck} {
-		p := b.from(tcp(flags, 1001+0x30000000, 10))
+		p := b.fromNetwork(tcp(flags, 1001+0x30000000, 10))
 		b.requireForward(p, "h2")
 		require.Equal(t, uint32(1001+0x30000000), binary.BigEndian.Uint32(p.Bytes()[24:]))
-		require.Equal(t, 1, b.open("h2", "web"))
+		require.Equal(t, 1, b.openFlows("h2", "web"))
 	}
-	b.requireForward(b.from(tcp(ack, 1001, 10)), "h2")
+	b.requireForward(b.fromNetwork(tcp(ack, 1001, 10)), "h2")
 	require.Equal(t, 1, b.Stats().Flows[dpr.Established])
 }
 
 // Either the server closes its half, and this host sees only the client's ACK of that. Or
 // the client closes its half, and keeps acknowledging its download.
 func TestHalfClosedTransfers(t *testing.T) {
-	b := newBench(t, dpr.Config{})
-	b.from(tcp(syn, 1000, 0))
-	b.from(tcp(ack, 1001, 0))
-	b.from(tcp(ack, 1001, 0)) // acknowledges the server's FIN
-	b.pass(1700 * time.Second)
-	b.requireForward(b.from(tcp(ack|dprtest.PSH, 1001, 100)), "h2")
-	b.requireForward(b.from(tcp(finAck, 1101, 0)), "h2")
+	b := newFixture(t, dpr.Config{})
+	b.fromNetwork(tcp(syn, 1000, 0))
+	b.fromNetwork(tcp(ack, 1001, 0))
+	b.fromNetwork(tcp(ack, 1001, 0)) // acknowledges the server's FIN
+	b.advance(1700 * time.Second)
+	b.requireForward(b.fromNetwork(tcp(ack|dprtest.PSH, 1001, 100)), "h2")
+	b.requireForward(b.fromNetwork(tcp(finAck, 1101, 0)), "h2")
 	for range 100 { // a download of an hour and more
-		b.pass(50 * time.Second)
-		b.requireForward(b.from(tcp(ack, 1102, 0)), "h2")
+		b.advance(50 * time.Second)
+		b.requireForward(b.fromNetwork(tcp(ack, 1102, 0)), "h2")
 	}
-	require.Zero(t, b.open("h2", "web"), "it ended for its client")
+	require.Zero(t, b.openFlows("h2", "web"), "it ended for its client")
 }
 
 // A half-closed flow lives as long as its server says, and is forgotten when it is gone. If
 // the table is full, it is evicted before open flows.
 func TestHalfClosedFlowsLeave(t *testing.T) {
-	c := newConfirmer(t, dpr.Config{MaxFlows: 1000})
-	c.alive[client] = tracking.Open
-	c.from(tcp(syn, 1000, 0))
-	c.from(tcp(ack, 1001, 0))
-	c.live(2 * time.Second)
-	c.from(tcp(finAck, 1001, 0))
-	c.live(time.Hour)
+	c := newQueryFixture(t, dpr.Config{MaxFlows: 1000})
+	c.sockets[client] = tracking.Open
+	c.fromNetwork(tcp(syn, 1000, 0))
+	c.fromNetwork(tcp(ack, 1001, 0))
+	c.run(2 * time.Second)
+	c.fromNetwork(tcp(finAck, 1001, 0))
+	c.run(time.Hour)
 	require.Equal(t, "closing", c.state(client))
-	delete(c.alive, client)
-	c.live(10 * time.Minute)
-	require.Zero(t, c.flows())
+	delete(c.sockets, client)
+	c.run(10 * time.Minute)
+	require.Zero(t, c.countFlows())
 
-	b := newBench(t, dpr.Config{MaxFlows: 1000})
+	b := newFixture(t, dpr.Config{MaxFlows: 1000})
 	for n := range 900 { // both ends vanish after the client's FIN
-		b.from(tcpFrom(clientPort(1+n), syn, 1, 0))
-		b.from(tcpFrom(clientPort(1+n), finAck, 2, 0))
+		b.fromNetwork(tcpFrom(clientPort(1+n), syn, 1, 0))
+		b.fromNetwork(tcpFrom(clientPort(1+n), finAck, 2, 0))
 	}
 	for n := range 500 {
-		b.from(tcpFrom(clientPort(2000+n), syn, 1, 0))
-		b.requireForward(b.from(tcpFrom(clientPort(2000+n), ack, 2, 0)), "h2")
+		b.fromNetwork(tcpFrom(clientPort(2000+n), syn, 1, 0))
+		b.requireForward(b.fromNetwork(tcpFrom(clientPort(2000+n), ack, 2, 0)), "h2")
 	}
 	require.Zero(t, b.Stats().TableFull)
 	require.Equal(t, 500, b.Stats().Flows[dpr.Established])
 }
 
 func TestDatagramsOfADeadHostMove(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	for range 20 {
-		b.requireForward(b.from(datagram(client, 8, dprtest.Options{})), "h2")
-		b.pass(100 * time.Millisecond)
+		b.requireForward(b.fromNetwork(datagram(client, 8, dprtest.Options{})), "h2")
+		b.advance(100 * time.Millisecond)
 	}
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h3"}}))
 	b.choose("h3")
-	b.requireForward(b.from(datagram(client, 8, dprtest.Options{})), "h3")
-	require.Equal(t, 1, b.open("h3", "dns"))
-	require.Zero(t, b.open("h2", "dns"))
+	b.requireForward(b.fromNetwork(datagram(client, 8, dprtest.Options{})), "h3")
+	require.Equal(t, 1, b.openFlows("h3", "dns"))
+	require.Zero(t, b.openFlows("h2", "dns"))
 }
 
 // A SYN opens a connection whatever else it carries: ECN bits, PSH, data (Fast Open),
@@ -159,21 +159,21 @@ func TestEverySYNOpens(t *testing.T) {
 		"MP_CAPABLE":             {Flags: syn, TCPOptions: []byte{30, 4, 1, 0}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			b := newBench(t, dpr.Config{})
+			b := newFixture(t, dpr.Config{})
 			o.Seq = 1000
 			in := dprtest.TCP(client, vip, o)
-			p := b.from(in)
+			p := b.fromNetwork(in)
 			b.requireForward(p, "h2")
 			bare := o
 			bare.Payload = nil // the client sends it again, so that no request runs on two hosts
 			require.Equal(t, dprtest.TCP(client, vip, bare)[20:], p.Bytes()[20:], "nothing else of TCP changes")
 			require.True(t, header.IPv4(p.Bytes()).ChecksumOK())
 			b.choose("h3")
-			b.requireForward(b.from(in), "h2")
+			b.requireForward(b.fromNetwork(in), "h2")
 			next := uint32(1001 + len(o.Payload))
-			b.requireForward(b.from(tcp(ack, next, 10)), "h2")
+			b.requireForward(b.fromNetwork(tcp(ack, next, 10)), "h2")
 			require.Equal(t, 1, b.Stats().Flows[dpr.Established])
-			require.Equal(t, 1, b.open("h2", "web"))
+			require.Equal(t, 1, b.openFlows("h2", "web"))
 		})
 	}
 }
@@ -181,21 +181,21 @@ func TestEverySYNOpens(t *testing.T) {
 // An additional subflow of Multipath TCP is treated like any other connection. Its token
 // means nothing to this host, and its option is not changed (RFC 8684, section 3.2).
 func TestSubflowsAreLeftAlone(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	join := []byte{30, 12, 0x10, 1, 0xde, 0xad, 0xbe, 0xef, 1, 2, 3, 4}
 	in := dprtest.TCP(client, vip, dprtest.Options{Flags: syn, Seq: 1, TCPOptions: join})
-	p := b.from(in)
+	p := b.fromNetwork(in)
 	b.requireForward(p, "h2")
 	require.Equal(t, in[20:], p.Bytes()[20:])
 }
 
 func TestUrgentPointer(t *testing.T) {
-	b := newBench(t, dpr.Config{})
-	b.from(tcp(syn, 1000, 0))
+	b := newFixture(t, dpr.Config{})
+	b.fromNetwork(tcp(syn, 1000, 0))
 	in := tcp(ack|dprtest.URG, 1001, 10)
 	binary.BigEndian.PutUint16(in[38:], 1)
 	binary.BigEndian.PutUint16(in[36:], binary.BigEndian.Uint16(in[36:])-1) // the checksum, since the sum is one higher
-	p := b.from(in)
+	p := b.fromNetwork(in)
 	b.requireForward(p, "h2")
 	require.Equal(t, in[20:], p.Bytes()[20:])
 }
@@ -203,42 +203,42 @@ func TestUrgentPointer(t *testing.T) {
 // Both ends open at once, as RFC 9293 allows. The client's SYN-ACK opens no new flow, and
 // goes where its SYN went.
 func TestSimultaneousOpen(t *testing.T) {
-	b := newBench(t, dpr.Config{})
-	b.from(tcp(syn, 1000, 0))
+	b := newFixture(t, dpr.Config{})
+	b.fromNetwork(tcp(syn, 1000, 0))
 	b.choose("h3")
-	b.requireForward(b.from(tcp(syn|ack, 1000, 0)), "h2")
-	b.requireForward(b.from(tcp(ack, 1001, 10)), "h2")
-	require.Equal(t, 1, b.open("h2", "web"))
+	b.requireForward(b.fromNetwork(tcp(syn|ack, 1000, 0)), "h2")
+	b.requireForward(b.fromNetwork(tcp(ack, 1001, 10)), "h2")
+	require.Equal(t, 1, b.openFlows("h2", "web"))
 	require.Equal(t, 1, b.Stats().Flows[dpr.Established])
 }
 
 // A host may open connections from the address at which it is dialled. Answers to them
 // belong to no flow, and their port to no service, so the kernel gets them back.
-func TestOutgoingFromTheDialledAddress(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+func TestOutgoingConnectionFromAFrontend(t *testing.T) {
+	b := newFixture(t, dpr.Config{})
 	mail := netip.AddrPortFrom(client.Addr(), 25)
 	own := netip.AddrPortFrom(vip.Addr(), 50000)
-	require.Equal(t, dpr.Pass, b.from(dprtest.TCP(mail, own, dprtest.Options{Flags: syn | ack, Seq: 1, Ack: 2})).Verdict)
-	require.Equal(t, dpr.Local, b.from(tcp(syn|ack, 1, 0)).Verdict, "from a service's port: not supported, so reset")
-	require.Zero(t, b.flows())
+	require.Equal(t, dpr.Pass, b.fromNetwork(dprtest.TCP(mail, own, dprtest.Options{Flags: syn | ack, Seq: 1, Ack: 2})).Verdict)
+	require.Equal(t, dpr.Local, b.fromNetwork(tcp(syn|ack, 1, 0)).Verdict, "from a service's port: not supported, so reset")
+	require.Zero(t, b.countFlows())
 }
 
 // The cluster splits into two halves that cannot see each other. Each half keeps its flows
 // to the hosts that it sees. When the others are back, they get new flows.
 func TestPartition(t *testing.T) {
-	b := newBench(t, dpr.Config{})
-	b.from(tcp(syn, 1000, 0))
-	b.from(tcp(ack, 1001, 0))
+	b := newFixture(t, dpr.Config{})
+	b.fromNetwork(tcp(syn, 1000, 0))
+	b.fromNetwork(tcp(ack, 1001, 0))
 	b.choose("h3")
 	other := clientPort(5)
-	b.from(tcpFrom(other, syn, 1000, 0))
-	b.from(tcpFrom(other, ack, 1001, 0))
+	b.fromNetwork(tcpFrom(other, syn, 1000, 0))
+	b.fromNetwork(tcpFrom(other, ack, 1001, 0))
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}}))
-	b.requireForward(b.from(tcp(ack, 1001, 10)), "h2")
-	require.Equal(t, dpr.Reply, b.from(tcpFrom(other, ack, 1001, 10)).Verdict, "a reset, not silence")
+	b.requireForward(b.fromNetwork(tcp(ack, 1001, 10)), "h2")
+	require.Equal(t, dpr.Reply, b.fromNetwork(tcpFrom(other, ack, 1001, 10)).Verdict, "a reset, not silence")
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3"}}))
-	b.requireForward(b.from(tcp(ack, 1011, 10)), "h2")
-	b.requireForward(b.from(tcpFrom(other, syn, 9000, 0)), "h3")
-	require.Equal(t, 1, b.open("h2", "web"))
-	require.Equal(t, 1, b.open("h3", "web"))
+	b.requireForward(b.fromNetwork(tcp(ack, 1011, 10)), "h2")
+	b.requireForward(b.fromNetwork(tcpFrom(other, syn, 9000, 0)), "h3")
+	require.Equal(t, 1, b.openFlows("h2", "web"))
+	require.Equal(t, 1, b.openFlows("h3", "web"))
 }

@@ -37,13 +37,13 @@ func TestDeadHostsConnectionsAreReset(t *testing.T) {
 	for name, tt := range tests {
 		for _, ends := range []dpr.FlowKey{{Client: client, Frontend: vip}, {Client: client6, Frontend: vip6}} {
 			t.Run(name+" from "+ends.Client.Addr().String(), func(t *testing.T) {
-				b := newBench(t, dpr.Config{})
-				b.from(tcpFrom(ends.Client, syn, 1000, 0))
-				b.from(tcpFrom(ends.Client, ack, 1001, 0))
+				b := newFixture(t, dpr.Config{})
+				b.fromNetwork(tcpFrom(ends.Client, syn, 1000, 0))
+				b.fromNetwork(tcpFrom(ends.Client, ack, 1001, 0))
 				require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h3"}}))
-				p := b.from(dprtest.TCP(ends.Client, ends.Frontend, tt.in))
+				p := b.fromNetwork(dprtest.TCP(ends.Client, ends.Frontend, tt.in))
 				require.Equal(t, tt.want.verdict, p.Verdict)
-				require.Zero(t, b.flows(), "nothing is remembered")
+				require.Zero(t, b.countFlows(), "nothing is remembered")
 				require.Equal(t, uint64(1), b.Stats().PeerGone)
 				if p.Verdict != dpr.Reply {
 					require.Zero(t, b.Stats().Resets)
@@ -65,10 +65,10 @@ func TestDeadHostsConnectionsAreReset(t *testing.T) {
 }
 
 // A super-frame to a dead host is answered with a single ordinary reset.
-func TestDeadHostsSuperFrameIsReset(t *testing.T) {
-	b := newBench(t, dpr.Config{})
-	b.from(tcp(syn, 1000, 0))
-	b.from(tcp(ack, 1001, 0))
+func TestDeadHostsGSOPacketIsReset(t *testing.T) {
+	b := newFixture(t, dpr.Config{})
+	b.fromNetwork(tcp(syn, 1000, 0))
+	b.fromNetwork(tcp(ack, 1001, 0))
 	require.NoError(t, b.SetPeers(nil))
 	pkts := []dpr.Packet{packet(tcp(ack, 1001, 40_000))}
 	pkts[0].GSO = dpr.GSO{Type: dpr.GSOTCP4, NeedsCsum: true, CsumStart: 20, CsumOffset: 16, HdrLen: 40, Size: 1400}
@@ -81,18 +81,18 @@ func TestDeadHostsSuperFrameIsReset(t *testing.T) {
 
 // Resets are limited like ICMP errors. Beyond the limit, the local stack answers.
 func TestDeadHostsResetsAreLimited(t *testing.T) {
-	b := newBench(t, dpr.Config{ErrorsPerSecond: 10})
+	b := newFixture(t, dpr.Config{ErrorsPerSecond: 10})
 	from := func(n int) netip.AddrPort { return netip.AddrPortFrom(client.Addr(), uint16(10_000+n)) }
 	const flows = 200
 	for n := range flows {
-		b.from(tcpFrom(from(n), syn, 1000, 0))
+		b.fromNetwork(tcpFrom(from(n), syn, 1000, 0))
 	}
 	require.NoError(t, b.SetPeers(nil))
 	verdicts := map[dpr.Verdict]int{}
 	for n := range flows {
-		verdicts[b.from(tcpFrom(from(n), ack, 1001, 0)).Verdict]++
+		verdicts[b.fromNetwork(tcpFrom(from(n), ack, 1001, 0)).Verdict]++
 	}
 	require.Equal(t, map[dpr.Verdict]int{dpr.Reply: 65, dpr.Local: flows - 65}, verdicts)
 	require.Equal(t, uint64(65), b.Stats().Resets)
-	require.Equal(t, dpr.Local, b.from(tcpFrom(from(0), ack, 1001, 0)).Verdict)
+	require.Equal(t, dpr.Local, b.fromNetwork(tcpFrom(from(0), ack, 1001, 0)).Verdict)
 }

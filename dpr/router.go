@@ -54,23 +54,23 @@ func (r *Router) Run(ctx context.Context) error {
 	working, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	var wg sync.WaitGroup
-	var loops []*progress
-	for _, devices := range r.all() {
+	var loops []*loopProgress
+	for _, devices := range r.allDevices() {
 		for i, d := range devices {
-			batches := new(progress)
+			batches := new(loopProgress)
 			loops = append(loops, batches)
 			wg.Go(func() {
-				if err := r.loop(d, r.paths(i), batches); ctx.Err() == nil { // after ctx is done, a device may fail because it was removed
+				if err := r.readLoop(d, r.outputsFor(i), batches); ctx.Err() == nil { // after ctx is done, a device may fail because it was removed
 					cancel(err)
 				}
 			})
 		}
 	}
-	wg.Go(func() { cancel(r.resumeHandshakes(working, r.paths(0))) })
+	wg.Go(func() { cancel(r.resumeHandshakes(working, r.outputsFor(0))) })
 	// In a flood of SYNs a tick may take seconds to look up sockets. Packets pass meanwhile, so the beats go on.
 	wg.Go(func() { repeat(working, r.Engine.Tick) })
-	repeat(working, func(now time.Time) { r.beat(now, loops) })
-	r.close()
+	repeat(working, func(now time.Time) { r.reportProgress(now, loops) })
+	r.closeDevices()
 	wg.Wait()
 	if err := context.Cause(working); err != context.Cause(ctx) && !errors.Is(err, os.ErrClosed) {
 		return err
@@ -88,15 +88,15 @@ func (r *Router) validate() error {
 	return nil
 }
 
-// A progress shows whether a loop gets through its batches.
-type progress struct {
+// A loopProgress shows whether a loop gets through its batches.
+type loopProgress struct {
 	steps atomic.Uint64 // counts the beginnings and ends of batches, so it is odd during one
 	seen  uint64        // steps at the last check
 
-	since   time.Time   // since when all batches have been long
-	backlog int         // their packets
-	behind  atomic.Bool // the backlog has lasted too long, at some time since the last check
-	_       [8]byte     // each loop has its own cache line
+	since      time.Time   // since when all batches have been long
+	backlog    int         // their packets
+	backlogged atomic.Bool // the backlog has lasted too long, at some time since the last check
+	_          [8]byte     // each loop has its own cache line
 }
 
 const (
@@ -109,8 +109,8 @@ const (
 	smallBurst                  = 1000
 )
 
-// noteBatch records that a batch of n packets was read.
-func (p *progress) noteBatch(n int, now time.Time) {
+// recordBatch records that a batch of n packets was read.
+func (p *loopProgress) recordBatch(n int, now time.Time) {
 	if n < longBatch {
 		p.backlog = 0
 		return
@@ -120,12 +120,12 @@ func (p *progress) noteBatch(n int, now time.Time) {
 	}
 	p.backlog = min(p.backlog+n, smallBurst)
 	if lasted := now.Sub(p.since); lasted >= maxSmallBacklog || lasted >= maxBacklog && p.backlog == smallBurst {
-		p.behind.Store(true)
+		p.backlogged.Store(true)
 	}
 }
 
 // checkStuck reports whether the loop is in the same batch as at the last call.
-func (p *progress) checkStuck() bool {
+func (p *loopProgress) checkStuck() bool {
 	before := p.seen
 	p.seen = p.steps.Load()
 	return p.seen%2 == 1 && p.seen == before
@@ -143,14 +143,14 @@ func repeat(ctx context.Context, f func(now time.Time)) {
 	}
 }
 
-// beat calls Behind if a loop is, and Beat unless one is stuck. The first loops are those of the Devices.
-func (r *Router) beat(now time.Time, loops []*progress) {
-	stuck, behind := false, false
+// reportProgress calls Behind if a loop is, and Beat unless one is stuck. The first loops are those of the Devices.
+func (r *Router) reportProgress(now time.Time, loops []*loopProgress) {
+	stuck, backlogged := false, false
 	for i, loop := range loops {
 		stuck = loop.checkStuck() || stuck
-		behind = loop.behind.Swap(false) && i < len(r.Devices) || behind
+		backlogged = loop.backlogged.Swap(false) && i < len(r.Devices) || backlogged
 	}
-	if r.OnBacklog != nil && behind {
+	if r.OnBacklog != nil && backlogged {
 		r.OnBacklog(now)
 	}
 	if r.Heartbeat != nil && !stuck {
@@ -158,36 +158,36 @@ func (r *Router) beat(now time.Time, loops []*progress) {
 	}
 }
 
-// all returns the devices of each kind.
-func (r *Router) all() [][]Device {
+// allDevices returns the devices of each kind.
+func (r *Router) allDevices() [][]Device {
 	if r.Link == nil {
 		return [][]Device{r.Devices, r.Uplinks}
 	}
 	return [][]Device{r.Devices, r.Uplinks, {r.Link}}
 }
 
-func (r *Router) close() {
-	for _, d := range slices.Concat(r.all()...) {
+func (r *Router) closeDevices() {
+	for _, d := range slices.Concat(r.allDevices()...) {
 		d.Close()
 	}
 }
 
-// A path is a kind of destination.
-type path uint8
+// A output is a kind of destination.
+type output uint8
 
 const (
-	toDevice path = iota
+	toDevice output = iota
 	toUplink
 	toLink
 	toNetwork
 	nowhere
 )
 
-// paths are the destinations of the packets from one queue. Packets for a nil one are dropped.
-type paths [nowhere]Writer
+// outputs are the destinations of the packets from one queue. Packets for a nil one are dropped.
+type outputs [nowhere]Writer
 
-func (r *Router) paths(i int) paths {
-	p := paths{toDevice: r.Devices[i%len(r.Devices)], toNetwork: r.Replies}
+func (r *Router) outputsFor(i int) outputs {
+	p := outputs{toDevice: r.Devices[i%len(r.Devices)], toNetwork: r.Replies}
 	if len(r.Uplinks) > 0 {
 		p[toUplink], p[toLink] = r.Uplinks[i%len(r.Uplinks)], r.Uplinks[i%len(r.Uplinks)]
 	}
@@ -197,7 +197,7 @@ func (r *Router) paths(i int) paths {
 	return p
 }
 
-func pathOf(p *Packet) path {
+func outputOf(p *Packet) output {
 	switch {
 	case p.Verdict == Local, p.Verdict == Pass:
 		return toDevice
@@ -211,8 +211,8 @@ func pathOf(p *Packet) path {
 	return nowhere
 }
 
-// loop reads from one device until it fails.
-func (r *Router) loop(d Device, out paths, batches *progress) error {
+// readLoop reads from one device until it fails.
+func (r *Router) readLoop(d Device, out outputs, batches *loopProgress) error {
 	pkts := NewPackets(maxBatch, MaxPacket)
 	sorted := make([]Packet, 0, maxBatch)
 	for {
@@ -225,7 +225,7 @@ func (r *Router) loop(d Device, out paths, batches *progress) error {
 		}
 		batches.steps.Add(1)
 		now := time.Now()
-		batches.noteBatch(n, now)
+		batches.recordBatch(n, now)
 		r.Engine.Process(pkts[:n], now)
 		for n > 0 {
 			if err := out.write(pkts[:n], sorted); err != nil {
@@ -238,7 +238,7 @@ func (r *Router) loop(d Device, out paths, batches *progress) error {
 }
 
 // resumeHandshakes sends the SYNs whose time comes while no packet does, until ctx is done or a device fails.
-func (r *Router) resumeHandshakes(ctx context.Context, out paths) error {
+func (r *Router) resumeHandshakes(ctx context.Context, out outputs) error {
 	const batch = 4
 	pkts, sorted, t := NewPackets(batch, MaxPacket), make([]Packet, 0, batch), &r.Engine.handshakes
 	timer := time.NewTimer(0)
@@ -260,11 +260,11 @@ func (r *Router) resumeHandshakes(ctx context.Context, out paths) error {
 }
 
 // write sends the packets by verdict, and keeps their order. sorted is scratch space.
-func (p *paths) write(pkts, sorted []Packet) error {
+func (p *outputs) write(pkts, sorted []Packet) error {
 	for i, to := range p {
 		sorted = sorted[:0]
 		for j := range pkts {
-			if pathOf(&pkts[j]) == path(i) {
+			if outputOf(&pkts[j]) == output(i) {
 				sorted = append(sorted, pkts[j])
 			}
 		}

@@ -75,7 +75,7 @@ func receive(t *testing.T, p *pipe) dpr.Packet {
 }
 
 func TestRouterMovesPacketsByVerdict(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	device, uplink, replies := newPipe(), newPipe(), newPipe()
 	var beats atomic.Int32
 	r := &dpr.Router{
@@ -116,7 +116,7 @@ func TestRouterMovesPacketsByVerdict(t *testing.T) {
 }
 
 func TestRouterEndsWithAFailingDevice(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	device, uplink := newPipe(), newPipe()
 	r := &dpr.Router{Engine: b.Engine, Devices: []dpr.Device{device}, Uplinks: []dpr.Device{uplink}}
 	gone := errors.New("interface was deleted")
@@ -145,7 +145,7 @@ func (b *backlog) Read(pkts []dpr.Packet) (int, error) {
 	return n, nil
 }
 
-func TestRouterIsBehindOnlyAfterALongBacklog(t *testing.T) {
+func TestRouterReportsOnlyALongBacklog(t *testing.T) {
 	for _, tt := range []struct {
 		waiting int
 		pause   time.Duration
@@ -154,7 +154,7 @@ func TestRouterIsBehindOnlyAfterALongBacklog(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			var behind atomic.Bool
 			r := &dpr.Router{
-				Engine: newBench(t, dpr.Config{}).Engine, Devices: []dpr.Device{&backlog{newPipe(), tt.waiting, tt.pause}},
+				Engine: newFixture(t, dpr.Config{}).Engine, Devices: []dpr.Device{&backlog{newPipe(), tt.waiting, tt.pause}},
 				OnBacklog: func(time.Time) { behind.Store(true) },
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
@@ -172,7 +172,7 @@ func TestHeartbeatPausesWhileABatchIsStuck(t *testing.T) {
 		uplink.out = make(chan dpr.Packet) // so Write blocks
 		var beats atomic.Int32
 		r := &dpr.Router{
-			Engine: newBench(t, dpr.Config{}).Engine, Devices: []dpr.Device{device}, Uplinks: []dpr.Device{uplink},
+			Engine: newFixture(t, dpr.Config{}).Engine, Devices: []dpr.Device{device}, Uplinks: []dpr.Device{uplink},
 			Heartbeat: func(time.Time) { beats.Add(1) },
 		}
 		go r.Run(t.Context())
@@ -193,17 +193,17 @@ func TestHeartbeatPausesWhileABatchIsStuck(t *testing.T) {
 	})
 }
 
-// A broken writer fails, after a second.
-type broken struct{}
+// A failingWriter writer fails, after a second.
+type failingWriter struct{}
 
-func (broken) Write([]dpr.Packet) (int, error) {
+func (failingWriter) Write([]dpr.Packet) (int, error) {
 	<-time.After(time.Second)
 	return 0, io.ErrShortWrite
 }
 
 func TestRouterEndsWithAFailingWriter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b, device, uplink := newBench(t, small), newPipe(), newPipe()
+		b, device, uplink := newFixture(t, small), newPipe(), newPipe()
 		b.connect()
 		for _, data := range [][]byte{tcpFrom(client6, syn, 0, 0), dprtest.TCP(vip, client, dprtest.Options{Flags: ack})} {
 			p := packet(data)
@@ -212,7 +212,7 @@ func TestRouterEndsWithAFailingWriter(t *testing.T) {
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		r := &dpr.Router{Engine: b.Engine, Devices: []dpr.Device{device}, Uplinks: []dpr.Device{uplink}, Replies: broken{}}
+		r := &dpr.Router{Engine: b.Engine, Devices: []dpr.Device{device}, Uplinks: []dpr.Device{uplink}, Replies: failingWriter{}}
 		require.ErrorIs(t, r.Run(ctx), io.ErrShortWrite)
 		require.EqualValues(t, 1, b.Stats().Verdicts[dpr.Transmit], "only the answer needed the writer")
 	})
@@ -221,12 +221,12 @@ func TestRouterEndsWithAFailingWriter(t *testing.T) {
 // The engine may be closed as soon as Run returns.
 func TestRouterWaitsForItsGoroutines(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b, device := newBench(t, small), newPipe()
+		b, device := newFixture(t, small), newPipe()
 		b.choose("")
 		device.in <- packet(tcp(syn, 0, 0))
 		ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 		defer cancel()
-		require.NoError(t, (&dpr.Router{Engine: b.Engine, Devices: []dpr.Device{device}, Replies: broken{}}).Run(ctx))
+		require.NoError(t, (&dpr.Router{Engine: b.Engine, Devices: []dpr.Device{device}, Replies: failingWriter{}}).Run(ctx))
 		require.Equal(t, time.Second, time.Since(b.now))
 	})
 }
@@ -234,7 +234,7 @@ func TestRouterWaitsForItsGoroutines(t *testing.T) {
 func TestRouterWithOnlyADevice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		here, there := net.Pipe()
-		b, device := newBench(t, small), dpr.FromReadWriter(here)
+		b, device := newFixture(t, small), dpr.FromReadWriter(here)
 		go func() {
 			there.Write(tcp(syn, 0, 0))
 			there.Write(tcp(rst, 1, 0))
@@ -242,13 +242,13 @@ func TestRouterWithOnlyADevice(t *testing.T) {
 		time.AfterFunc(11*time.Second, func() { device.Close() })
 		require.NoError(t, (&dpr.Router{Engine: b.Engine, Devices: []dpr.Device{device}}).Run(t.Context()), "closing is no failure")
 		require.EqualValues(t, 2, b.Stats().Verdicts[dpr.Forward], "a buffer's last peer is not the next packet's sender")
-		require.Zero(t, b.flows(), "the router lets flows expire")
+		require.Zero(t, b.countFlows(), "the router lets flows expire")
 	})
 }
 
 func TestRouterNeedsItsParts(t *testing.T) {
 	require.ErrorContains(t, (&dpr.Router{}).Run(t.Context()), "Router.Engine is nil")
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	require.ErrorContains(t, (&dpr.Router{Engine: b.Engine}).Run(t.Context()), "Router.Devices is empty")
 }
 
@@ -297,7 +297,7 @@ var (
 func TestRouterBeatsFourTimesASecond(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		beats := 0
-		r := &dpr.Router{Engine: newBench(t, small).Engine, Devices: []dpr.Device{newPipe()}, Heartbeat: func(time.Time) { beats++ }}
+		r := &dpr.Router{Engine: newFixture(t, small).Engine, Devices: []dpr.Device{newPipe()}, Heartbeat: func(time.Time) { beats++ }}
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
 		require.NoError(t, r.Run(ctx))
@@ -320,10 +320,10 @@ func (s *slowSockets) SocketStates(inner []dpr.FlowKey) ([]tracking.SocketState,
 	return make([]tracking.SocketState, len(inner)), nil
 }
 
-func TestRouterBeatsDuringASlowTick(t *testing.T) {
+func TestHeartbeatGoesOnDuringASlowTick(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		beats, sockets := 0, new(slowSockets)
-		b := newBenchWith(t, small, enginectl.Options{Steering: sockets, QueryPeers: true})
+		b := newFixtureWith(t, small, enginectl.Options{Steering: sockets, QueryPeers: true})
 		b.choose("self")
 		b.send(tcp(syn, 0, 0))
 		r := &dpr.Router{Engine: b.Engine, Devices: []dpr.Device{newPipe()}, Heartbeat: func(time.Time) { beats++ }}

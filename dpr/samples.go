@@ -13,8 +13,8 @@ import (
 // and some replies of UDP servers.
 type sampler struct {
 	mu      sync.Mutex
-	watched [tracking.MaxSamples]watched // a new connection displaces the one in its place
-	next    map[series]time.Duration     // when the next one of each series may be taken
+	conns   [tracking.MaxSamples]sampledConn // a new connection displaces the one in its place
+	next    map[series]time.Duration         // when the next one of each series may be taken
 	samples []tracking.Sample
 }
 
@@ -24,8 +24,8 @@ type series struct {
 	replies bool
 }
 
-// A watched is a connection that has not ended yet.
-type watched struct {
+// A sampledConn is a connection that has not ended yet.
+type sampledConn struct {
 	key                      flowtable.Key
 	open                     bool
 	serverFirst, clientFirst uint32 // the sequence numbers of their first bytes
@@ -47,8 +47,8 @@ func (e control) TakeSamples() []tracking.Sample {
 	return samples
 }
 
-// sample shows a segment of a flow to the sampler.
-func (t tracker) sample(entry *flowtable.Entry, h *header.Packet, fromServer bool) {
+// sampleSegment shows a segment of a flow to the sampler.
+func (t tracker) sampleSegment(entry *flowtable.Entry, h *header.Packet, fromServer bool) {
 	const ends = header.FIN | header.RST
 	begins := fromServer && h.TCPFlags&(header.SYN|ends) == header.SYN
 	if !begins && h.TCPFlags&ends == 0 {
@@ -60,7 +60,7 @@ func (t tracker) sample(entry *flowtable.Entry, h *header.Packet, fromServer boo
 	}
 	key := &entry.Key
 	const golden = 0x9e3779b97f4a7c15
-	w := &s.watched[(key.Client[1]^uint64(key.ClientPort)<<16^uint64(key.Port))*golden>>48%tracking.MaxSamples]
+	w := &s.conns[(key.Client[1]^uint64(key.ClientPort)<<16^uint64(key.Port))*golden>>48%tracking.MaxSamples]
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	known := w.open && w.key == *key
@@ -70,14 +70,14 @@ func (t tracker) sample(entry *flowtable.Entry, h *header.Packet, fromServer boo
 	if known {
 		w.open = false
 	}
-	sample, ok := t.describe(entry)
+	sample, ok := t.newSample(entry)
 	server := series{hostService: hostService{sample.Host, sample.Service}}
 	switch {
 	case !ok || len(s.samples) >= tracking.MaxSamples, begins && t.now < s.next[server]:
 		return
 	case begins:
 		s.next[server] = t.now + tracking.SampleInterval
-		*w = watched{key: *key, open: true, serverFirst: h.Seq + 1, clientFirst: h.Ack, began: t.now}
+		*w = sampledConn{key: *key, open: true, serverFirst: h.Seq + 1, clientFirst: h.Ack, began: t.now}
 	case fromServer:
 		// The client's FIN may have bypassed the engine. It takes one sequence number, and no request is that short.
 		sample.ByServer = h.Ack != w.clientFirst+1
@@ -91,14 +91,14 @@ func (t tracker) sample(entry *flowtable.Entry, h *header.Packet, fromServer boo
 
 // sampleDatagram shows a datagram of a flow to the sampler.
 func (t tracker) sampleDatagram(entry *flowtable.Entry, fromServer bool) {
-	s, wasReplied := t.engine.sampler.Load(), entry.Flags()&replied != 0
+	s, wasReplied := t.engine.sampler.Load(), entry.Flags()&flagSeenReply != 0
 	if s == nil || entry.Peer() != 0 || wasReplied && !fromServer {
 		return
 	}
 	if fromServer && !wasReplied {
-		entry.Mark(replied)
+		entry.SetFlags(flagSeenReply)
 	}
-	sample, ok := t.describe(entry)
+	sample, ok := t.newSample(entry)
 	sample.Ended, sample.Redirected = fromServer, sample.Redirected && !fromServer
 	kind := series{hostService{sample.Host, sample.Service}, fromServer}
 	s.mu.Lock()
@@ -108,8 +108,8 @@ func (t tracker) sampleDatagram(entry *flowtable.Entry, fromServer bool) {
 	}
 }
 
-// describe returns a sample that names a flow's server, unless that or the service is gone.
-func (t tracker) describe(entry *flowtable.Entry) (sample tracking.Sample, ok bool) {
+// newSample returns a sample that names a flow's server, unless that or the service is gone.
+func (t tracker) newSample(entry *flowtable.Entry) (sample tracking.Sample, ok bool) {
 	v, key := t.view, &entry.Key
 	if int(key.Service) >= len(v.services) || v.services[key.Service] == nil {
 		return sample, false

@@ -17,10 +17,10 @@ func TestSamples(t *testing.T) {
 		begun tracking.Sample
 	}{
 		{direct, tracking.Sample{Service: "web"}},
-		{byLink, tracking.Sample{Service: "web", Redirected: true}},
+		{viaL2, tracking.Sample{Service: "web", Redirected: true}},
 		{toBackend, tracking.Sample{Host: "plain", Service: "web", Redirected: true}},
 	} {
-		x := newSteered(t)
+		x := newSteeredFixture(t)
 		require.Empty(t, x.TakeSamples())
 		var open []*connection
 		for port := range 20 { // they are open together, and none displaces another
@@ -46,20 +46,20 @@ func TestSamples(t *testing.T) {
 
 // Requests are sampled until their flow has had a reply, and replies always. Each kind has its own rate.
 func TestSamplesOfDatagrams(t *testing.T) {
-	for _, r := range []route{direct, byLink} {
-		x := newSteered(t)
+	for _, r := range []route{direct, viaL2} {
+		x := newSteeredFixture(t)
 		require.Empty(t, x.TakeSamples())
 		c := x.plan(r, client)
 		x.choose(r.chosen)
 		request := dprtest.UDP(client, netip.AddrPortFrom(c.outer.Frontend.Addr(), 53), dprtest.Options{})
 		inner := endsIn(c.inject(request))
-		asked, replied := tracking.Sample{Service: "dns", Redirected: r.name == byLink.name}, tracking.Sample{Service: "dns", Ended: true}
+		asked, replied := tracking.Sample{Service: "dns", Redirected: r.name == viaL2.name}, tracking.Sample{Service: "dns", Ended: true}
 		require.Equal(t, []tracking.Sample{asked}, x.TakeSamples())
 		for range 2 {
 			c.inject(request)
 		}
 		for range 2 {
-			x.from(dprtest.UDP(inner.Frontend, inner.Client, dprtest.Options{}))
+			x.fromNetwork(dprtest.UDP(inner.Frontend, inner.Client, dprtest.Options{}))
 		}
 		require.Equal(t, []tracking.Sample{asked, replied}, x.TakeSamples())
 		c.inject(request)

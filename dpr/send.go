@@ -10,45 +10,45 @@ import (
 
 // A sender is the last stage. It gives a packet its verdict, makes it fit the path to its
 // peer, or turns it into a reply.
-type sender struct{ *call }
+type sender struct{ *callState }
 
-// hand gives a packet to the peer, or to this host if peer is 0 or gone. Packets for
+// sendToHost gives a packet to the peer, or to this host if peer is 0 or gone. Packets for
 // the Offload go back to this host's device.
-func (s sender) hand(p *Packet, j *job, peer PeerID) {
+func (s sender) sendToHost(p *Packet, j *job, peer PeerID) {
 	to, mtu := s.view.peer(peer), 0
 	if to != nil {
-		if mtu = to.mtu; j.course.relayed {
+		if mtu = to.mtu; j.route.relayed {
 			mtu = to.tunnelMTU
 		}
 	}
 	switch {
 	case to == nil:
-		s.deliver(p, j.hdr)
+		s.deliverLocal(p, j.hdr)
 	case s.engine.cfg.Offload == nil || j.hdr.HopLimit <= 1:
-		s.forward(p, j, to, mtu)
-	case s.fits(p, j.hdr, mtu):
+		s.forwardToPeer(p, j, to, mtu)
+	case s.enforceMTU(p, j.hdr, mtu):
 		p.Verdict, p.Peer = Local, to.id // for later fragments
-		s.split(p, mtu)
+		s.fragmentToFit(p, mtu)
 	}
 }
 
-// deliver gives a packet to this host's stack as it is, unless it is only the Steering's copy of a reset.
-func (s sender) deliver(p *Packet, h *header.Packet) {
+// deliverLocal gives a packet to this host's stack as it is, unless it is only the Steering's copy of a reset.
+func (s sender) deliverLocal(p *Packet, h *header.Packet) {
 	p.Verdict = Local
 	if s.engine.cfg.Steering != nil && h.TCPFlags&header.RST != 0 && p.Peer == 0 {
 		p.Verdict = Pass
 	}
 }
 
-// forward sends a packet to a peer.
-func (s sender) forward(p *Packet, j *job, to *peer, mtu int) {
-	if s.fits(p, j.hdr, mtu) && s.hop(p, j.hdr) {
+// forwardToPeer sends a packet to a peer.
+func (s sender) forwardToPeer(p *Packet, j *job, to *peer, mtu int) {
+	if s.enforceMTU(p, j.hdr, mtu) && s.decrementTTL(p, j.hdr) {
 		j.hdr.ClampMSS(p.Bytes(), to.tunnelMTU, p.GSO.NeedsCsum) // the replies may have to take the tunnel later
-		p.Verdict, p.Peer, p.Mode = Forward, to.id, to.way
-		if j.course.relayed {
+		p.Verdict, p.Peer, p.Mode = Forward, to.id, to.mode
+		if j.route.relayed {
 			p.Mode = Relayed
 		}
-		s.split(p, mtu)
+		s.fragmentToFit(p, mtu)
 	}
 }
 
@@ -59,13 +59,13 @@ func (s sender) transmit(p *Packet, h *header.Packet) {
 		s.drop(p, HopLimit)
 		return
 	}
-	s.hop(p, h)
+	s.decrementTTL(p, h)
 	p.Verdict = Transmit
 }
 
-// notOurs gives a packet that is for no service back to the kernel. If a peer sent it, it
+// passOrDrop gives a packet that is for no service back to the kernel. If a peer sent it, it
 // is dropped.
-func (s sender) notOurs(p *Packet) {
+func (s sender) passOrDrop(p *Packet) {
 	if p.Peer != 0 {
 		s.drop(p, NotService)
 		return
@@ -78,33 +78,33 @@ func (s sender) drop(p *Packet, r Reason) {
 	s.count[firstReason+int(r)]++
 }
 
-// hop lowers the packet's TTL or hop limit, the last guard against loops.
-func (s sender) hop(p *Packet, h *header.Packet) bool {
+// decrementTTL lowers the packet's TTL or hop limit, the last guard against loops.
+func (s sender) decrementTTL(p *Packet, h *header.Packet) bool {
 	ok := lowerHopLimit(p.Bytes())
 	if !ok {
-		s.expired(p, h)
+		s.replyTimeExceeded(p, h)
 	}
 	return ok
 }
 
-// clampFor lowers the MSS that either end of a connection announces to what fits the tunnel to
+// clampMSSFor lowers the MSS that either end of a connection announces to what fits the tunnel to
 // the peer that is dialled at the address. The client's packets pass here on their way in,
 // and the server's on their way back.
-func (s sender) clampFor(p *Packet, h *header.Packet, addr uint16) {
+func (s sender) clampMSSFor(p *Packet, h *header.Packet, addr uint16) {
 	if entry := s.view.peer(s.view.owner[addr]); entry != nil {
 		h.ClampMSS(p.Bytes(), entry.tunnelMTU, p.GSO.NeedsCsum)
 	}
 }
 
-// fits reports whether the packet, or each of its segments, fits the path to the peer. An
+// enforceMTU reports whether the packet, or each of its segments, fits the path to the peer. An
 // IPv4 packet that is too long but may be fragmented does, once it has been split or cut into shorter
 // segments. Others become an ICMP error that says what would fit (RFC 1191, RFC 8201). IPv6
 // packets of up to 1280 bytes fit every tunnel.
-func (s sender) fits(p *Packet, h *header.Packet, mtu int) bool {
+func (s sender) enforceMTU(p *Packet, h *header.Packet, mtu int) bool {
 	if h.Version == 6 {
 		mtu = max(mtu, header.IPv6MinMTU)
 	}
-	if p.longest(h.PayloadLen) <= mtu {
+	if p.maxSegmentLen(h.PayloadLen) <= mtu {
 		return true
 	}
 	switch room := mtu - (p.Len - h.PayloadLen); {
@@ -115,13 +115,13 @@ func (s sender) fits(p *Packet, h *header.Packet, mtu int) bool {
 	default: // the uplink fragments the datagrams of a super-frame
 		return true
 	}
-	s.tooBig(p, h, mtu)
+	s.replyTooBig(p, h, mtu)
 	return false
 }
 
-// split fragments a finished IPv4 packet if it is too long for the path (RFC 791, section 3.2). The
+// fragmentToFit fragments a finished IPv4 packet if it is too long for the path (RFC 791, section 3.2). The
 // first fragment stays in p; the others become extras.
-func (s sender) split(p *Packet, mtu int) {
+func (s sender) fragmentToFit(p *Packet, mtu int) {
 	ip := header.IPv4(p.Bytes())
 	if p.Len <= mtu || p.GSO.Size != 0 || header.Version(ip) != 4 {
 		return
@@ -133,7 +133,7 @@ func (s sender) split(p *Packet, mtu int) {
 		p.GSO = GSO{}
 	}
 	length, room := len(ip.Payload()), header.FragmentRoom(ip, mtu)
-	x := &s.engine.extra
+	x := &s.engine.deferred
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	for at := room; at < length; at += room {
@@ -144,7 +144,7 @@ func (s sender) split(p *Packet, mtu int) {
 		}
 		slot.data = header.AppendFragment(slot.data, ip, at, room)
 		slot.ready, slot.finished = true, true
-		slot.verdict, slot.peer, slot.way = p.Verdict, p.Peer, p.Mode
+		slot.verdict, slot.peer, slot.mode = p.Verdict, p.Peer, p.Mode
 		x.ready.Add(1)
 	}
 	p.Len = ip.HeaderLen() + room
@@ -153,22 +153,22 @@ func (s sender) split(p *Packet, mtu int) {
 	ip.ComputeChecksum()
 }
 
-// tooBig tells the sender how long the packet may be.
-func (s sender) tooBig(p *Packet, h *header.Packet, mtu int) {
+// replyTooBig tells the sender how long the packet may be.
+func (s sender) replyTooBig(p *Packet, h *header.Packet, mtu int) {
 	f := header.ICMPFields{Type: header.ICMPUnreachable, Code: header.ICMPCodeFragNeed, Rest: uint32(mtu)}
 	if h.Version == 6 {
 		f = header.ICMPFields{Type: header.ICMPv6TooBig, Rest: uint32(mtu)}
 	}
-	s.icmpError(p, h, TooBig, f)
+	s.replyICMPError(p, h, TooBig, f)
 }
 
-// expired tells the sender that the packet's TTL or hop limit is used up.
-func (s sender) expired(p *Packet, h *header.Packet) {
+// replyTimeExceeded tells the sender that the packet's TTL or hop limit is used up.
+func (s sender) replyTimeExceeded(p *Packet, h *header.Packet) {
 	f := header.ICMPFields{Type: header.ICMPTimeExceeded}
 	if h.Version == 6 {
 		f.Type = header.ICMPv6TimeExceeded
 	}
-	s.icmpError(p, h, HopLimit, f)
+	s.replyICMPError(p, h, HopLimit, f)
 }
 
 // The most that an ICMP error quotes of a packet, in bytes. It keeps the error within 576
@@ -178,10 +178,10 @@ const (
 	maxQuote6 = header.IPv6MinMTU - header.IPv6Len - header.ICMPLen
 )
 
-// icmpError turns the packet into an ICMP error about itself, in place: the quoted part
+// replyICMPError turns the packet into an ICMP error about itself, in place: the quoted part
 // stays where it is and the new headers go into the headroom. If too many errors were sent
 // already, or the packet must not be answered, it is dropped for the given reason.
-func (s sender) icmpError(p *Packet, h *header.Packet, reason Reason, f header.ICMPFields) {
+func (s sender) replyICMPError(p *Packet, h *header.Packet, reason Reason, f header.ICMPFields) {
 	if h.FragOffset > 0 || h.IsICMPError() || !s.mayReply(h) {
 		s.drop(p, reason)
 		return
@@ -200,34 +200,34 @@ func (s sender) icmpError(p *Packet, h *header.Packet, reason Reason, f header.I
 	message := p.Bytes()[ip:]
 	header.PutICMP(message, &f)
 	header.PutChecksum(message, proto, &h.Dst, &h.Src)
-	s.reply(p, h, proto)
+	s.finishReply(p, h, proto)
 }
 
 // refuse answers a SYN with a reset, and drops all other packets.
 func (s sender) refuse(p *Packet, h *header.Packet) {
-	if !opens(h) || !s.mayReply(h) {
+	if !isSYN(h) || !s.mayReply(h) {
 		s.drop(p, Refused)
 		return
 	}
-	s.reset(p, h)
+	s.replyReset(p, h)
 }
 
-// disown resets a connection whose peer is gone, so that its client connects again at once.
+// resetOrphan resets a connection whose peer is gone, so that its client connects again at once.
 // The reset takes its sequence number from the client's ACK, so the client accepts it. If
 // the packet must not be answered, or too many were, it goes to the local stack, which does
 // not know the connection either.
-func (s sender) disown(p *Packet, h *header.Packet) {
+func (s sender) resetOrphan(p *Packet, h *header.Packet) {
 	if h.TCPFlags&header.RST != 0 || !s.mayReply(h) {
 		p.Verdict = Local
 		return
 	}
 	s.count[resetsSent]++
-	s.reset(p, h)
+	s.replyReset(p, h)
 }
 
-// reset turns a segment into the reset with which a host answers if it does not know the
+// replyReset turns a segment into the reset with which a host answers if it does not know the
 // connection (RFC 9293, section 3.10.7.1).
-func (s sender) reset(p *Packet, h *header.Packet) {
+func (s sender) replyReset(p *Packet, h *header.Packet) {
 	ip := header.IPv4Len
 	if h.Version == 6 {
 		ip = header.IPv6Len
@@ -240,20 +240,20 @@ func (s sender) reset(p *Packet, h *header.Packet) {
 	segment := p.Bytes()[ip:]
 	header.PutTCP(segment, &f)
 	header.PutChecksum(segment, header.ProtoTCP, &h.Dst, &h.Src)
-	s.reply(p, h, header.ProtoTCP)
+	s.finishReply(p, h, header.ProtoTCP)
 }
 
 // replyTTL is the initial TTL or hop limit of packets that the engine makes. Most hosts use
 // the same.
 const replyTTL = 64
 
-// reply puts an IP header before a message that answers packet h. The source is the address
+// finishReply puts an IP header before a message that answers packet h. The source is the address
 // that h was sent to.
-func (s sender) reply(p *Packet, h *header.Packet, proto uint8) {
+func (s sender) finishReply(p *Packet, h *header.Packet, proto uint8) {
 	if h.Version == 4 {
 		header.PutIPv4(p.Bytes(), &header.IPv4Fields{
 			TotalLen: p.Len, TTL: replyTTL, Protocol: proto, Src: h.Dst, Dst: h.Src,
-			ID: uint16(s.engine.stats.of(errorsSent)) + uint16(s.count[errorsSent]),
+			ID: uint16(s.engine.stats.total(errorsSent)) + uint16(s.count[errorsSent]),
 		})
 	} else {
 		header.PutIPv6(p.Bytes(), &header.IPv6Fields{
@@ -272,7 +272,7 @@ func (s sender) mayReply(h *header.Packet) bool {
 	if src.IsUnspecified() || src.IsMulticast() || src.IsLoopback() || src == broadcast {
 		return false
 	}
-	return s.engine.errors.allow(s.now)
+	return s.engine.errorLimiter.allow(s.now)
 }
 
 var broadcast = netip.AddrFrom4([4]byte{255, 255, 255, 255})

@@ -11,8 +11,8 @@ import (
 )
 
 // newNarrow returns a bench whose path to h2 carries 48 bytes after an IPv4 header.
-func newNarrow(t *testing.T) *bench {
-	b := newBench(t, small)
+func newNarrow(t *testing.T) *fixture {
+	b := newFixture(t, small)
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 68}}))
 	return b
 }
@@ -20,10 +20,10 @@ func newNarrow(t *testing.T) *bench {
 func TestNumberOfFragments(t *testing.T) {
 	for _, tt := range []struct{ pieces, extra, lost int }{{2, 1, 0}, {65, 64, 0}, {66, 64, 1}} {
 		b := newNarrow(t)
-		first := b.from(datagram(client, tt.pieces*48-8, dprtest.Options{}))
+		first := b.fromNetwork(datagram(client, tt.pieces*48-8, dprtest.Options{}))
 		require.False(t, header.IPv4(first.Bytes()).DF())
-		require.Len(t, b.extra(), tt.extra)
-		require.Zero(t, b.Waiting())
+		require.Len(t, b.takeDeferred(), tt.extra)
+		require.Zero(t, b.DeferredCounts())
 		require.EqualValues(t, tt.lost, b.Stats().Drops[dpr.FragmentLost])
 	}
 }
@@ -31,20 +31,20 @@ func TestNumberOfFragments(t *testing.T) {
 func TestRubbishAfterIPOptionsIsNotCopiedToFragments(t *testing.T) {
 	b := newNarrow(t)
 	b.send(datagram(client, 48, dprtest.Options{IPOptions: []byte{0, 0x82, 255, 0}}))
-	require.EqualValues(t, 0x45, b.extra()[0].Bytes()[0])
+	require.EqualValues(t, 0x45, b.takeDeferred()[0].Bytes()[0])
 }
 
 func TestHeadersThatFillThePathAreTooBig(t *testing.T) {
 	data := dprtest.TCP(client, vip, dprtest.Options{Flags: ack, Seq: 1, TCPOptions: make([]byte, 28), Payload: []byte{1, 2}})
 	b := newNarrow(t)
-	b.requireForward(b.from(tcp(syn, 0, 0)), "h2")
-	require.Equal(t, dpr.Reply, b.from(data).Verdict)
+	b.requireForward(b.fromNetwork(tcp(syn, 0, 0)), "h2")
+	require.Equal(t, dpr.Reply, b.fromNetwork(data).Verdict)
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 69}}))
-	b.requireForward(b.from(data), "h2")
+	b.requireForward(b.fromNetwork(data), "h2")
 }
 
 func TestTimeExceededNeedsRoomOnlyForItsHeaders(t *testing.T) {
-	b := newBench(t, small)
+	b := newFixture(t, small)
 	data := datagram(client6, 1, dprtest.Options{TTL: 1})
 	pkts := []dpr.Packet{{Buf: append(make([]byte, 48), data...), Off: 48, Len: len(data)}}
 	b.Process(pkts, b.now)
@@ -53,21 +53,21 @@ func TestTimeExceededNeedsRoomOnlyForItsHeaders(t *testing.T) {
 }
 
 func TestLaterFragmentExpiresSilently(t *testing.T) {
-	b := newBench(t, small)
-	first, second := halves(client, dns, 1)
+	b := newFixture(t, small)
+	first, second := twoFragments(client, dns, 1)
 	second[8] = 1 // TTL
 	b.send(first)
-	require.Equal(t, dpr.Drop, b.from(second).Verdict)
+	require.Equal(t, dpr.Drop, b.fromNetwork(second).Verdict)
 }
 
 func TestOneHopLeftIsEnough(t *testing.T) {
-	b, o := newBench(t, small), dprtest.Options{TTL: 2}
-	b.requireForward(b.from(dprtest.UDP(client, dns, o)), "h2")
+	b, o := newFixture(t, small), dprtest.Options{TTL: 2}
+	b.requireForward(b.fromNetwork(dprtest.UDP(client, dns, o)), "h2")
 	require.Equal(t, dpr.Transmit, b.fromPeer("h2", dprtest.UDP(dns, client, o)).Verdict)
 }
 
 func TestIPHeadersOfReplies(t *testing.T) {
-	b, o := newBench(t, small), dprtest.Options{TTL: 1}
+	b, o := newFixture(t, small), dprtest.Options{TTL: 1}
 	expired, expired6 := datagram(client, 1, o), datagram(client6, 1, o)
 	b.send(expired, expired6)
 	b.choose("")

@@ -13,51 +13,51 @@ import (
 func (d *decider) serveRedirected(p *Packet, j *job, shard *flowtable.Shard, entry *flowtable.Entry) {
 	if d.engine.nat == nil { // the Offload records and translates it
 		p.Verdict = Local
-		d.out.clampFor(p, j.hdr, j.key.Addr)
-		if opens(j.hdr) {
-			j.service.count.in.Add(1)
+		d.sender.clampMSSFor(p, j.hdr, j.key.Addr)
+		if isSYN(j.hdr) {
+			j.service.count.redirectedIn.Add(1)
 		}
 		return
 	}
 	if from := d.view.peer(d.view.entryHost[j.key.Addr]); from != nil {
-		from.listener.noteWay(p.Mode)
+		from.activity.recordMode(p.Mode)
 	}
-	if entry != nil && entry.Peer() == 0 && !d.reopens(entry, j.hdr) {
-		d.noteRelay(entry, p.Mode == Relayed)
-		d.tracker.track(shard, entry, j.hdr)
-		d.out.route(p, j, entry)
-	} else if d.admit(p, j, shard, entry) && opensFlow(j.hdr) {
-		j.service.count.in.Add(1)
+	if entry != nil && entry.Peer() == 0 && !d.isNewConnection(entry, j.hdr) {
+		d.updateRelayed(entry, p.Mode == Relayed)
+		d.tracker.trackRequest(shard, entry, j.hdr)
+		d.sender.sendByEntry(p, j, entry)
+	} else if d.serveLocally(p, j, shard, entry) && mayOpenFlow(j.hdr) {
+		j.service.count.redirectedIn.Add(1)
 	}
-	if p.Verdict == Local && j.course.leg == untranslated {
-		d.out.clampFor(p, j.hdr, j.key.Addr) // the reply may not pass here
+	if p.Verdict == Local && j.route.nat == untranslated {
+		d.sender.clampMSSFor(p, j.hdr, j.key.Addr) // the reply may not pass here
 	}
 }
 
-// noteRelay makes a flow's replies follow its latest packet: to the entry host if that was Relayed.
-func (d *decider) noteRelay(entry *flowtable.Entry, isRelayed bool) {
-	if isRelayed == (entry.Flags()&relayed != 0) {
+// updateRelayed makes a flow's replies follow its latest packet: to the entry host if that was Relayed.
+func (d *decider) updateRelayed(entry *flowtable.Entry, isRelayed bool) {
+	if isRelayed == (entry.Flags()&flagRelayed != 0) {
 		return
 	}
 	shard, twin := d.engine.nat.Find(d.engine.table.Twin(entry))
 	defer shard.Unlock()
 	for _, e := range [...]*flowtable.Entry{entry, twin} {
-		if e.Unmark(relayed); isRelayed {
-			e.Mark(relayed)
+		if e.ClearFlags(flagRelayed); isRelayed {
+			e.SetFlags(flagRelayed)
 		}
 	}
 }
 
-// admit gives a packet to this host's server, and records its flow in place of the entry, if there is one. It
+// serveLocally gives a packet to this host's server, and records its flow in place of the entry, if there is one. It
 // reports whether the flow is served.
-func (d *decider) admit(p *Packet, j *job, shard *flowtable.Shard, former *flowtable.Entry) bool {
+func (d *decider) serveLocally(p *Packet, j *job, shard *flowtable.Shard, former *flowtable.Entry) bool {
 	h, e := j.hdr, d.engine
 	own, offered := j.service.counterpart(d.view, j.key.Addr, h)
 	if !offered {
-		d.out.notOurs(p)
+		d.sender.passOrDrop(p)
 		return false
 	}
-	f := newFlow{shard: shard, key: j.key, hash: *j.hash, start: firstOf(h, 0)}
+	f := newFlow{shard: shard, key: j.key, hash: *j.hash, start: initialEntry(h, 0)}
 	f.inner, _ = d.view.innerKey(h.Proto, j.key.Client, own, h.SrcPort, h.DstPort)
 	movesAddr := own != header.AddrWords(&h.Dst)
 	socketIsOwn := !movesAddr
@@ -69,67 +69,67 @@ func (d *decider) admit(p *Packet, j *job, shard *flowtable.Shard, former *flowt
 		}
 	}
 	if movesAddr || f.inner.ClientPort != h.SrcPort {
-		f.start.Flags |= translated
+		f.start.Flags |= flagTranslated
 	}
 	if p.Mode == Relayed {
-		f.start.Flags |= relayed
+		f.start.Flags |= flagRelayed
 	}
 	wanted := f.inner
 	switch {
-	case h.Proto == header.ProtoTCP && mayWait(h) && d.isHeld(p, j):
-		d.count[held]++
+	case h.Proto == header.ProtoTCP && mayHold(h) && d.shouldHold(p, j):
+		d.count[heldPackets]++
 		p.Verdict = Drop
 		return false
-	case h.TCPFlags&header.RST != 0, !opensFlow(h) && !movesAddr:
+	case h.TCPFlags&header.RST != 0, !mayOpenFlow(h) && !movesAddr:
 		// The stack knows what to do with it. Other strays get an entry, or its reset would not reach the client.
 	default:
 		if former != nil {
 			shard.Delete(former)
 		}
-		if entry := d.record(&f, socketIsOwn, opensFlow(h)); entry != nil {
+		if entry := d.insertLocal(&f, socketIsOwn, mayOpenFlow(h)); entry != nil {
 			if h.Proto == header.ProtoUDP {
 				d.tracker.sampleDatagram(entry, false)
 			}
-			d.out.route(p, j, entry)
+			d.sender.sendByEntry(p, j, entry)
 			return true
 		}
 		d.count[tableFull]++
 	}
-	return d.out.deliverUnrecorded(p, h, &wanted, movesAddr)
+	return d.sender.deliverUnrecorded(p, h, &wanted, movesAddr)
 }
 
 // deliverUnrecorded gives a packet of a flow without an entry to this host's stack, and reports whether it could.
 // It cannot if the flow needs translation: to another address, or because another flow has its inner ends.
 func (s sender) deliverUnrecorded(p *Packet, h *header.Packet, inner *flowtable.Key, movesAddr bool) bool {
-	if movesAddr || s.engine.isTaken(inner) {
+	if movesAddr || s.engine.isReserved(inner) {
 		s.drop(p, NoNATEntry)
 		return false
 	}
-	s.deliver(p, h)
+	s.deliverLocal(p, h)
 	return true
 }
 
-// record enters a flow that this host serves into both tables. It counts as load if this packet opens it.
-func (d *decider) record(f *newFlow, socketIsOwn, opens bool) *flowtable.Entry {
+// insertLocal enters a flow that this host serves into both tables. It counts as load if this packet opens it.
+func (d *decider) insertLocal(f *newFlow, socketIsOwn, opens bool) *flowtable.Entry {
 	if !opens {
-		f.start.Flags |= leapt
+		f.start.Flags |= flagSeqJumped
 	}
-	if !d.takeClientPort(f, socketIsOwn) {
+	if !d.reserveClientPort(f, socketIsOwn) {
 		return nil
 	}
-	entry := d.insert(f)
+	entry := d.insertFlow(f)
 	if entry != nil && opens {
-		d.view.begin(entry)
+		d.view.countOpen(entry)
 	}
 	return entry
 }
 
-// mayWait reports whether a segment of an unknown flow can be dropped instead of being refused, since its
+// mayHold reports whether a segment of an unknown flow can be dropped instead of being refused, since its
 // sender repeats it. A reset never waits: a client needs it to end an earlier connection in TIME_WAIT on the
 // same ports (RFC 9293, section 3.5.1).
-func mayWait(h *header.Packet) bool { return !opens(h) && h.TCPFlags&header.RST == 0 }
+func mayHold(h *header.Packet) bool { return !isSYN(h) && h.TCPFlags&header.RST == 0 }
 
-func (d *decider) isHeld(p *Packet, j *job) bool {
+func (d *decider) shouldHold(p *Packet, j *job) bool {
 	s := d.engine.cfg.Steering
 	return s != nil && s.ShouldHold(FlowKey{Client: j.hdr.Source(), Frontend: j.hdr.Destination()}, d.view.isRedirected(p, j.key.Addr))
 }

@@ -29,8 +29,8 @@ func (e *Engine) SetServices(services []Service) error {
 
 // publish completes a view that has its peers, and puts it into effect.
 func (e *Engine) publish(next *view, services []Service, peers []Peer) error {
-	listed := addrsOf(services)
-	all := next.withPeers(services, peers, listed)
+	ownFrontends := addrsOf(services)
+	all := next.withPeerFrontends(services, peers, ownFrontends)
 	e.reclaimAddrs(all)
 	next.services = make([]*service, len(e.states), len(e.states)+len(services))
 	next.ports = [2]portMap{}
@@ -43,23 +43,23 @@ func (e *Engine) publish(next *view, services []Service, peers []Peer) error {
 		return err
 	}
 	for _, s := range next.services {
-		s.notePorts()
+		s.updateHasPorts()
 	}
 	next.states, next.addrs = e.states, e.addrs
-	e.describeAddrs(next, listed)
+	e.describeAddrs(next, ownFrontends)
 	e.growCounters(next)
 	e.view.Store(next)
 	e.services, e.peers = services, peers
 	for i, s := range next.services {
 		if s == nil {
-			next.states[i].leave()
+			next.states[i].reset()
 		}
 	}
 	return nil
 }
 
-// notePorts sets hasPorts in all entries of a service, which may be nil.
-func (s *service) notePorts() {
+// updateHasPorts sets hasPorts in all entries of a service, which may be nil.
+func (s *service) updateHasPorts() {
 	current := 0
 	for o := s; o != nil; o = o.next {
 		if !o.Removed {
@@ -67,15 +67,15 @@ func (s *service) notePorts() {
 		}
 	}
 	for ; s != nil; s = s.next {
-		s.hasPorts = current > 1 || s.last() > s.Port
+		s.hasPorts = current > 1 || s.lastPort() > s.Port
 	}
 }
 
-// leave clears what has to be set again if the service comes back.
-func (s *serviceState) leave() {
-	s.choice.Store(nil)
-	s.own.sockets.Store(nil)
-	s.verdicts.Store(nil)
+// reset clears what has to be set again if the service comes back.
+func (s *serviceState) reset() {
+	s.balancer.Store(nil)
+	s.load.sockets.Store(nil)
+	s.constraints.Store(nil)
 }
 
 // addService puts s into v, with its earlier state. Each name keeps its index for the
@@ -96,7 +96,7 @@ func (e *Engine) addService(v *view, s Service) error {
 		return err
 	}
 	v.services[index] = next
-	for p := int(s.Port); p <= int(s.last()); p++ {
+	for p := int(s.Port); p <= int(s.lastPort()); p++ {
 		v.ports[protoIndex(s.Proto)].add(uint16(p), next)
 	}
 	return nil
@@ -107,12 +107,12 @@ func (m *portMap) add(port uint16, s *service) {
 		m.index, m.lists = make([]uint16, 1<<16), make([][]*service, 1)
 	}
 	list := m.lists[m.index[port]]
-	m.index[port] = m.number(append(list[:len(list):len(list)], s))
+	m.index[port] = m.listIndex(append(list[:len(list):len(list)], s))
 }
 
-// number returns the number of the list. Equal lists are stored once, for services with
+// listIndex returns the number of the list. Equal lists are stored once, for services with
 // port ranges.
-func (m *portMap) number(list []*service) uint16 {
+func (m *portMap) listIndex(list []*service) uint16 {
 	for n, have := range m.lists {
 		if slices.Equal(have, list) {
 			return uint16(n)

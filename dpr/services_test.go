@@ -25,17 +25,17 @@ func TestFlowsOfAServiceThatComesBack(t *testing.T) {
 		"when they ended": {time.Hour, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
-			b := newBench(t, dpr.Config{})
+			b := newFixture(t, dpr.Config{})
 			b.choose("self")
-			require.Equal(t, dpr.Local, b.from(tcp(syn, 1, 0)).Verdict)
+			require.Equal(t, dpr.Local, b.fromNetwork(tcp(syn, 1, 0)).Verdict)
 			require.NoError(t, b.SetServices(nil))
-			b.pass(tt.away)
+			b.advance(tt.away)
 			require.NoError(t, b.SetServices(web))
-			b.pass(0)
+			b.advance(0)
 			require.Equal(t, tt.left, b.ServingGauge("web").Load())
 			require.Equal(t, uint64(1), b.Stats().Services["web"].Served, "since the engine was made")
-			b.pass(time.Hour)
-			require.Zero(t, b.flows())
+			b.advance(time.Hour)
+			require.Zero(t, b.countFlows())
 			require.Zero(t, b.ServingGauge("web").Load())
 		})
 	}
@@ -43,21 +43,21 @@ func TestFlowsOfAServiceThatComesBack(t *testing.T) {
 
 // A service that comes back has no policy until it gets a snapshot again.
 func TestAServiceThatComesBackHasNoSnapshot(t *testing.T) {
-	b := newBench(t, dpr.Config{})
-	b.requireForward(b.from(tcp(syn, 1, 0)), "h2")
+	b := newFixture(t, dpr.Config{})
+	b.requireForward(b.fromNetwork(tcp(syn, 1, 0)), "h2")
 	require.NoError(t, b.SetServices(nil))
 	require.NoError(t, b.SetServices([]dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{vip.Addr()}}}))
 	other := netip.AddrPortFrom(client.Addr(), client.Port()+1)
-	require.Equal(t, dpr.Local, b.from(dprtest.TCP(other, vip, dprtest.Options{Flags: syn})).Verdict)
+	require.Equal(t, dpr.Local, b.fromNetwork(dprtest.TCP(other, vip, dprtest.Options{Flags: syn})).Verdict)
 }
 
 // Refused services leave nothing behind.
 func TestServicesAfterRefusedOnes(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	bad := dpr.Service{Name: "new", Proto: dpr.TCP, Addrs: []netip.Addr{vip.Addr()}}
 	require.Error(t, b.SetServices([]dpr.Service{bad}))
 	require.Zero(t, b.OpenFlows("h2", "new"))
-	b.requireForward(b.from(tcp(syn, 1, 0)), "h2") // nothing changed
+	b.requireForward(b.fromNetwork(tcp(syn, 1, 0)), "h2") // nothing changed
 	require.Error(t, b.SetSnapshot("new", b.policy, &lb.Snapshot{}, b.now))
 	require.Zero(t, b.ServingGauge("new"))
 	good := dpr.Service{Name: "new", Proto: dpr.TCP, Port: 8080, Addrs: []netip.Addr{vip.Addr()}}
@@ -73,19 +73,19 @@ func TestLateBatchesAndPeersThatComeBack(t *testing.T) {
 		"a flow ends":   {tcp(syn, 1, 0), tcp(rst, 2, 0)},
 	} {
 		t.Run(name, func(t *testing.T) {
-			b := newBench(t, dpr.Config{})
+			b := newFixture(t, dpr.Config{})
 			if tt.before != nil {
-				b.requireForward(b.from(tt.before), "h2")
+				b.requireForward(b.fromNetwork(tt.before), "h2")
 			}
-			late := b.Late(b.now)
+			late := b.BeginProcess(b.now)
 			require.NoError(t, b.SetPeers(nil))
 			require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}}))
 			late([]dpr.Packet{packet(tt.late)})
-			require.Zero(t, b.open("h2", "web"))
+			require.Zero(t, b.openFlows("h2", "web"))
 			require.Zero(t, b.OpenFlows("h2", "web"))
-			b.pass(3 * time.Hour)
-			require.Zero(t, b.flows())
-			require.Zero(t, b.open("h2", "web"))
+			b.advance(3 * time.Hour)
+			require.Zero(t, b.countFlows())
+			require.Zero(t, b.openFlows("h2", "web"))
 		})
 	}
 }
@@ -93,9 +93,9 @@ func TestLateBatchesAndPeersThatComeBack(t *testing.T) {
 // Peers may keep coming with new addresses. Old addresses are forgotten, unless flows use
 // them.
 func TestAddressesThatChangeForEver(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	b.choose("self")
-	require.Equal(t, dpr.Local, b.from(tcp(syn, 1, 0)).Verdict)
+	require.Equal(t, dpr.Local, b.fromNetwork(tcp(syn, 1, 0)).Verdict)
 	was := slices.Collect(b.Flows(b.now))
 	web := dpr.Service{Name: "web", Proto: dpr.TCP, Port: 80}
 	next := netip.MustParseAddr("10.0.0.0")
@@ -109,10 +109,10 @@ func TestAddressesThatChangeForEver(t *testing.T) {
 	}
 	require.Equal(t, was, slices.Collect(b.Flows(b.now)))
 	last := netip.AddrPortFrom(next, 80)
-	require.Equal(t, dpr.Local, b.from(dprtest.TCP(client, last, dprtest.Options{Flags: syn})).Verdict)
-	var dialled []netip.AddrPort
+	require.Equal(t, dpr.Local, b.fromNetwork(dprtest.TCP(client, last, dprtest.Options{Flags: syn})).Verdict)
+	var frontends []netip.AddrPort
 	for f := range b.Flows(b.now) {
-		dialled = append(dialled, f.Frontend)
+		frontends = append(frontends, f.Frontend)
 	}
-	require.ElementsMatch(t, []netip.AddrPort{vip, last}, dialled)
+	require.ElementsMatch(t, []netip.AddrPort{vip, last}, frontends)
 }

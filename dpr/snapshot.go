@@ -43,39 +43,39 @@ func (e *Engine) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot, n
 	}
 	dated := *snap
 	dated.Taken = e.clock(now)
-	next := &choice{snap: &dated, picker: tracking.StayWithoutQuota{}, self: self}
-	next.build(policy)
+	next := &balancer{snap: &dated, picker: tracking.StayWithoutQuota{}, self: self}
+	next.buildPicker(policy)
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	v := e.view.Load()
-	s := v.named(name, e.serviceIndex)
+	s := v.serviceNamed(name, e.serviceIndex)
 	if s == nil {
 		return fmt.Errorf("dpr: there is no service %q", name)
 	}
-	next.peers = routes(snap, v.ids)
-	last := s.choice.Swap(next)
-	v.markAvoided(s.index, next)
-	s.here.keep(0) // withdraws what the last picker allowed
-	return errors.Join(last.err(name), next.err(name))
+	next.peers = peersOf(snap, v.ids)
+	last := s.balancer.Swap(next)
+	v.markQuiesced(s.index, next)
+	s.local.setLocalQuota(0) // withdraws what the last picker allowed
+	return errors.Join(last.takeError(name), next.takeError(name))
 }
 
-// markAvoided marks the peers that must get no connections on reused ports either. A silent one cannot confirm
+// markQuiesced marks the peers that must get no connections on reused ports either. A silent one cannot confirm
 // that the last one has ended.
-func (v *view) markAvoided(service uint16, c *choice) {
+func (v *view) markQuiesced(service uint16, c *balancer) {
 	for i, id := range c.peers {
 		if p, h := v.peer(id), &c.snap.Hosts[i]; p != nil {
-			var avoid uint32
+			var quiesced uint32
 			if !h.Eligible() && h.Flags&lb.Stale == 0 {
-				avoid = 1
+				quiesced = 1
 			}
-			p.count[service].Quiesced.Store(avoid)
+			p.count[service].Quiesced.Store(quiesced)
 		}
 	}
 }
 
-// build replaces the picker, unless the policy fails.
-func (c *choice) build(policy lb.Policy) {
-	defer c.survive()
+// buildPicker replaces the picker, unless the policy fails.
+func (c *balancer) buildPicker(policy lb.Policy) {
+	defer c.recoverPanic()
 	picker := policy.Build(c.snap)
 	if picker == nil {
 		panic("Build returned no picker")
@@ -83,12 +83,12 @@ func (c *choice) build(policy lb.Policy) {
 	c.picker = picker
 }
 
-// err returns what was wrong with the policy, and clears it.
-func (c *choice) err(service string) error {
+// takeError returns what was wrong with the policy, and clears it.
+func (c *balancer) takeError(service string) error {
 	if c == nil {
 		return nil
 	}
-	if what := c.failed.Swap(nil); what != nil {
+	if what := c.fault.Swap(nil); what != nil {
 		return fmt.Errorf("dpr: service %q: its policy has a fault, and connections are served here: %s", service, *what)
 	}
 	return nil
@@ -96,36 +96,36 @@ func (c *choice) err(service string) error {
 
 // SetConstraints tells the engine what a snapshot cannot say about the hosts of a service. Each call replaces the one
 // before. The engine keeps the verdicts' map and lists: do not change them.
-func (e control) SetConstraints(service string, verdicts tracking.Constraints) error {
+func (e control) SetConstraints(service string, c tracking.Constraints) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	s := e.view.Load().named(service, e.serviceIndex)
+	s := e.view.Load().serviceNamed(service, e.serviceIndex)
 	if s == nil {
 		return fmt.Errorf("dpr: there is no service %q", service)
 	}
-	if verdicts.Persistence > 0 {
-		if err := e.templates.open(e.cfg.MaxFlows); err != nil {
+	if c.Persistence > 0 {
+		if err := e.templates.create(e.cfg.MaxFlows); err != nil {
 			return fmt.Errorf("dpr: service %q: %w", service, err)
 		}
 	}
-	s.verdicts.Store(&verdicts)
+	s.constraints.Store(&c)
 	return nil
 }
 
-var noVerdicts tracking.Constraints
+var noConstraints tracking.Constraints
 
-func (s *serviceState) loadVerdicts() *tracking.Constraints {
-	return cmp.Or(s.verdicts.Load(), &noVerdicts)
+func (s *serviceState) loadConstraints() *tracking.Constraints {
+	return cmp.Or(s.constraints.Load(), &noConstraints)
 }
 
-// serves reports whether a peer can serve the flows that were dialled at an address.
-func (s *serviceState) serves(p *peer, frontend netip.Addr) bool {
-	return !slices.ContainsFunc(s.loadVerdicts().UnservedFrontends[p.name], func(a netip.Addr) bool { return subnet.Covers(a, frontend) })
+// canServeFrontend reports whether a peer can serve the flows that were dialled at an address.
+func (s *serviceState) canServeFrontend(p *peer, frontend netip.Addr) bool {
+	return !slices.ContainsFunc(s.loadConstraints().UnservedFrontends[p.name], func(a netip.Addr) bool { return subnet.Covers(a, frontend) })
 }
 
-// fails reports whether a host cannot serve the UDP flows that it has.
-func (s *serviceState) fails(v *view, peer PeerID) bool {
-	failing, name := s.loadVerdicts().Failing, ""
+// isFailing reports whether a host cannot serve the UDP flows that it has.
+func (s *serviceState) isFailing(v *view, peer PeerID) bool {
+	failing, name := s.loadConstraints().Failing, ""
 	if len(failing) == 0 {
 		return false
 	}
@@ -135,8 +135,8 @@ func (s *serviceState) fails(v *view, peer PeerID) bool {
 	return slices.Contains(failing, name)
 }
 
-// routes returns the peer of each host of the snapshot.
-func routes(snap *lb.Snapshot, ids map[string]PeerID) []PeerID {
+// peersOf returns the peer of each host of the snapshot.
+func peersOf(snap *lb.Snapshot, ids map[string]PeerID) []PeerID {
 	peers := make([]PeerID, len(snap.Hosts))
 	for i := range snap.Hosts {
 		if !snap.Hosts[i].IsLocal() {
@@ -146,16 +146,16 @@ func routes(snap *lb.Snapshot, ids map[string]PeerID) []PeerID {
 	return peers
 }
 
-// relink finds the peers of all snapshots again, after the peers changed.
-func (v *view) relink() {
+// refreshBalancers finds the peers of all snapshots again, after the peers changed.
+func (v *view) refreshBalancers() {
 	for _, s := range v.services {
 		if s == nil {
 			continue
 		}
-		if c := s.choice.Load(); c != nil {
-			next := &choice{snap: c.snap, picker: c.picker, peers: routes(c.snap, v.ids), self: c.self}
-			next.failed.Store(c.failed.Load())
-			s.choice.Store(next)
+		if c := s.balancer.Load(); c != nil {
+			next := &balancer{snap: c.snap, picker: c.picker, peers: peersOf(c.snap, v.ids), self: c.self}
+			next.fault.Store(c.fault.Load())
+			s.balancer.Store(next)
 		}
 	}
 }
@@ -164,8 +164,8 @@ func (v *view) relink() {
 // Config.Seed.
 func (e control) Hash(proto Proto, key FlowKey) lb.Flow {
 	src, dst, port := key.Client.Addr().As16(), key.Frontend.Addr().As16(), key.Frontend.Port()
-	f := e.hash(proto, &src, &dst, key.Client.Port(), port)
+	f := e.hashFlow(proto, &src, &dst, key.Client.Port(), port)
 	s, _ := e.view.Load().lookup(proto, &dst, port)
-	f.Object = s.object(&dst, port)
+	f.Object = s.objectID(&dst, port)
 	return f
 }

@@ -24,60 +24,60 @@ func TestSetSnapshotRefuses(t *testing.T) {
 	require.ErrorContains(t, e.SetSnapshot("web", policies.Stay{}, new(lb.Snapshot), time.Now()), "no service")
 }
 
-// A wrong is a faulty policy.
-type wrong struct {
+// A faultyPolicy is a faulty policy.
+type faultyPolicy struct {
 	build func() lb.Picker
 	pick  func() lb.Choice
 }
 
-func (w wrong) Build(*lb.Snapshot) lb.Picker {
+func (w faultyPolicy) Build(*lb.Snapshot) lb.Picker {
 	if w.build != nil {
 		return w.build()
 	}
 	return w
 }
 
-func (w wrong) Pick(lb.Flow, time.Duration) lb.Choice { return w.pick() }
+func (w faultyPolicy) Pick(lb.Flow, time.Duration) lb.Choice { return w.pick() }
 
 // A faulty policy does not stop the server: connections are served here, and there is an
 // error.
 func TestPolicyWithAFault(t *testing.T) {
-	for fault, policy := range map[string]wrong{
+	for fault, policy := range map[string]faultyPolicy{
 		"no picker":    {build: func() lb.Picker { return nil }},
 		"not today":    {build: func() lb.Picker { panic("not today") }},
 		"not this one": {pick: func() lb.Choice { panic("not this one") }},
 		"out of range": {pick: func() lb.Choice { return lb.Choice{Action: lb.Redirect, Host: 7} }},
 	} {
 		t.Run(fault, func(t *testing.T) {
-			b := newBench(t, dpr.Config{})
+			b := newFixture(t, dpr.Config{})
 			snap := &lb.Snapshot{Hosts: []lb.Host{{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: "h2", Weight: 1}}}
 			first := b.SetSnapshot("web", policy, snap, b.now)
 			for i := range uint16(3) {
-				got := b.from(dprtest.TCP(netip.AddrPortFrom(client.Addr(), 1000+i), vip, dprtest.Options{Flags: dprtest.SYN}))
+				got := b.fromNetwork(dprtest.TCP(netip.AddrPortFrom(client.Addr(), 1000+i), vip, dprtest.Options{Flags: dprtest.SYN}))
 				require.Equal(t, dpr.Local, got.Verdict)
 			}
 			require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}})) // the fault must outlast this
 			require.ErrorContains(t, errors.Join(first, b.SetSnapshot("web", b.policy, snap, b.now)), fault)
-			b.requireForward(b.from(dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.SYN})), "h2")
+			b.requireForward(b.fromNetwork(dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.SYN})), "h2")
 			require.NoError(t, b.SetSnapshot("web", b.policy, snap, b.now), "told once")
 		})
 	}
 }
 
-// building is a policy that keeps the snapshot that it was last given.
-type building struct {
+// recordingPolicy is a policy that keeps the snapshot that it was last given.
+type recordingPolicy struct {
 	lb.Policy
 	last *lb.Snapshot
 }
 
-func (p *building) Build(s *lb.Snapshot) lb.Picker {
+func (p *recordingPolicy) Build(s *lb.Snapshot) lb.Picker {
 	p.last = s
 	return p.Policy.Build(s)
 }
 
 func TestSnapshotIsDated(t *testing.T) {
-	b, snap := newBench(t, dpr.Config{}), &lb.Snapshot{}
-	policy := &building{Policy: b.policy}
+	b, snap := newFixture(t, dpr.Config{}), &lb.Snapshot{}
+	policy := &recordingPolicy{Policy: b.policy}
 	require.NoError(t, b.SetSnapshot("web", policy, snap, b.now))
 	first := policy.last
 	require.NoError(t, b.SetSnapshot("web", policy, snap, b.now.Add(time.Minute)))
@@ -86,10 +86,10 @@ func TestSnapshotIsDated(t *testing.T) {
 }
 
 func TestThisHostIsTheOneWithTheFlag(t *testing.T) {
-	b, port := newBench(t, dpr.Config{}), 0
+	b, port := newFixture(t, dpr.Config{}), 0
 	syn := func() dpr.Packet {
 		port++
-		return b.from(dprtest.TCP(clientPort(port), vip, dprtest.Options{Flags: dprtest.SYN}))
+		return b.fromNetwork(dprtest.TCP(clientPort(port), vip, dprtest.Options{Flags: dprtest.SYN}))
 	}
 	set := func(h2, h3 lb.Flags) error {
 		hosts := []lb.Host{{ID: "h2", Weight: 1, Flags: h2}, {ID: "h3", Weight: 1, Conns: 100, Flags: h3}}
@@ -104,22 +104,22 @@ func TestThisHostIsTheOneWithTheFlag(t *testing.T) {
 }
 
 func TestSetPeersFillsInIDs(t *testing.T) {
-	b, peers := newBench(t, dpr.Config{}), []dpr.Peer{{Name: "new", ID: 7}, {Name: "h2"}}
+	b, peers := newFixture(t, dpr.Config{}), []dpr.Peer{{Name: "new", ID: 7}, {Name: "h2"}}
 	require.NoError(t, b.SetPeers(peers))
-	require.Equal(t, peers[1].ID, b.from(dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.SYN})).Peer)
+	require.Equal(t, peers[1].ID, b.fromNetwork(dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.SYN})).Peer)
 	require.NotContains(t, []dpr.PeerID{0, 7, peers[1].ID}, peers[0].ID)
 }
 
 func TestOwnCountIsAlwaysUpToDate(t *testing.T) {
-	b := newBench(t, dpr.Config{})
+	b := newFixture(t, dpr.Config{})
 	own := b.Live("", "later")
 	require.NoError(t, b.SetServices([]dpr.Service{{Name: "later", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{vip.Addr()}}}))
-	b.from(dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.SYN}))
+	b.fromNetwork(dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.SYN}))
 	require.EqualValues(t, 1, own.Load())
 	b.fromPeer("h2", dprtest.TCP(clientPort(1), vip, dprtest.Options{Flags: dprtest.SYN}))
 	require.EqualValues(t, 2, own.Load(), "what peers hand over is served here, too")
-	b.from(dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.RST, Seq: 1}))
+	b.fromNetwork(dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.RST, Seq: 1}))
 	require.EqualValues(t, 1, own.Load())
-	b.pass(time.Hour)
+	b.advance(time.Hour)
 	require.Zero(t, own.Load(), "a flow that times out is no load")
 }

@@ -83,7 +83,7 @@ const (
 	errorsSent
 	resetsSent
 	portsChanged
-	held
+	heldPackets
 	flowsRelayed
 	redispatched
 	firstReason
@@ -92,9 +92,9 @@ const (
 
 type counters [numCounters]atomic.Uint64
 
-// A tally holds several copies of the engine's counters. Batches that run at the same time
+// A stripedCounters holds several copies of the engine's counters. Batches that run at the same time
 // mostly add to different copies, on cache lines that no other processor writes to.
-type tally [8]struct {
+type stripedCounters [8]struct {
 	_ [cacheLine]byte
 	counters
 	_ [cacheLine]byte
@@ -104,8 +104,8 @@ type tally [8]struct {
 // fetches them in pairs.
 const cacheLine = 128
 
-// of returns the sum of a counter.
-func (t *tally) of(counter int) (sum uint64) {
+// total returns the sum of a counter.
+func (t *stripedCounters) total(counter int) (sum uint64) {
 	for i := range t {
 		sum += t[i].counters[counter].Load()
 	}
@@ -114,7 +114,7 @@ func (t *tally) of(counter int) (sum uint64) {
 
 // serviceCounters counts decisions, each once per flow.
 type serviceCounters struct {
-	served, out, in, refused atomic.Uint64
+	served, redirectedOut, redirectedIn, refused atomic.Uint64
 }
 
 // Stats is what an engine has counted since it was made.
@@ -166,28 +166,28 @@ func (e *Engine) Stats() Stats {
 	s := Stats{
 		Verdicts:     make(map[Verdict]uint64, numVerdicts),
 		Drops:        make(map[Reason]uint64, numReasons),
-		FromPeers:    e.stats.of(fromUplink),
-		PeerGone:     e.stats.of(peerGone),
-		TableFull:    e.stats.of(tableFull),
-		Unknown:      e.stats.of(unknownFlow),
-		Errors:       e.stats.of(errorsSent),
-		Resets:       e.stats.of(resetsSent),
-		PortsChanged: e.stats.of(portsChanged),
-		Held:         e.stats.of(held),
-		Relayed:      e.stats.of(flowsRelayed),
-		Redispatched: e.stats.of(redispatched),
+		FromPeers:    e.stats.total(fromUplink),
+		PeerGone:     e.stats.total(peerGone),
+		TableFull:    e.stats.total(tableFull),
+		Unknown:      e.stats.total(unknownFlow),
+		Errors:       e.stats.total(errorsSent),
+		Resets:       e.stats.total(resetsSent),
+		PortsChanged: e.stats.total(portsChanged),
+		Held:         e.stats.total(heldPackets),
+		Relayed:      e.stats.total(flowsRelayed),
+		Redispatched: e.stats.total(redispatched),
 		Flows:        make(map[FlowState]int, numStates),
 		Services:     make(map[string]ServiceStats),
 		Open:         make(map[string]map[string]int),
 	}
 	for v := range numVerdicts {
-		s.Verdicts[v] = e.stats.of(int(v))
+		s.Verdicts[v] = e.stats.total(int(v))
 	}
 	for _, r := range Reasons() {
-		s.Drops[r] = e.stats.of(firstReason + int(r))
+		s.Drops[r] = e.stats.total(firstReason + int(r))
 	}
 	for state := range numStates {
-		s.Flows[state] = e.table.Count(flowtable.Class(state)) + int(e.carried.last[state].Load())
+		s.Flows[state] = e.table.Count(flowtable.Class(state)) + int(e.offloadSweep.last[state].Load())
 	}
 	e.view.Load().addTo(&s)
 	return s
@@ -200,10 +200,10 @@ func (v *view) addTo(s *Stats) {
 		}
 		c := &service.count
 		s.Services[service.Name] = ServiceStats{
-			Served:        c.served.Load() + uint64(service.here.QuotaUsed.Load()),
-			RedirectedOut: c.out.Load() + uint64(service.here.PortReuses.Load()),
+			Served:        c.served.Load() + uint64(service.local.QuotaUsed.Load()),
+			RedirectedOut: c.redirectedOut.Load() + uint64(service.local.PortReuses.Load()),
 			Refused:       c.refused.Load(),
-			RedirectedIn:  c.in.Load() + uint64(service.here.RedirectedIn.Load()),
+			RedirectedIn:  c.redirectedIn.Load() + uint64(service.local.RedirectedIn.Load()),
 		}
 		for slot := range v.peers {
 			p := &v.peers[slot]

@@ -12,10 +12,10 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-func newSteered(t *testing.T) *translator { return newTranslator(t, dpr.Config{}, true) }
+func newSteeredFixture(t *testing.T) *natFixture { return newNATFixture(t, dpr.Config{}, true) }
 
 // bypass opens a connection of which the engine sees only the SYN.
-func (x *translator) bypass(port int) *connection {
+func (x *natFixture) bypass(port int) *connection {
 	x.t.Helper()
 	c := x.dial(direct, clientPort(port))
 	c.seq, c.ack = c.seq+1<<28, c.ack+1<<28
@@ -24,11 +24,11 @@ func (x *translator) bypass(port int) *connection {
 }
 
 func TestOnlyFlowsThatNeedTheEngineAreClaimed(t *testing.T) {
-	x := newSteered(t)
+	x := newSteeredFixture(t)
 	x.bypass(1)
 	require.Empty(t, x.kernel.claims)
-	served, backend := x.dial(byLink, clientPort(2)), x.dial(toBackend, clientPort(3))
-	x.requireForward(x.from(tcp(syn, 0, 0)), "h2")
+	served, backend := x.dial(viaL2, clientPort(2)), x.dial(toBackend, clientPort(3))
+	x.requireForward(x.fromNetwork(tcp(syn, 0, 0)), "h2")
 	want := map[enginectl.Flow]bool{
 		{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(2), Frontend: served.outer.Frontend}, Inner: served.inner}:         true,
 		{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(3), Frontend: vip}, Inner: backend.inner, Peer: x.PeerID("plain")}: true,
@@ -39,28 +39,28 @@ func TestOnlyFlowsThatNeedTheEngineAreClaimed(t *testing.T) {
 	x.ClaimAll()
 	require.Equal(t, want, x.kernel.claims)
 	clear(x.kernel.sockets)
-	x.requireEmpty(time.Minute + forgotten)
+	x.requireEmpty(time.Minute + closedLinger)
 }
 
 func TestClaimsOutlastTheEngine(t *testing.T) {
-	x := newSteered(t)
-	x.dial(byLink, client)
+	x := newSteeredFixture(t)
+	x.dial(viaL2, client)
 	require.NoError(t, x.Close())
 	require.Len(t, x.kernel.claims, 1)
 }
 
 // A flow whose packets would not come to the engine must not depend on it.
 func TestFlowsThatCannotBeClaimed(t *testing.T) {
-	x := newSteered(t)
+	x := newSteeredFixture(t)
 	x.kernel.full = true
 	for i, chosen := range []string{"h2", "plain"} {
 		x.choose(chosen)
-		require.Equal(t, dpr.Local, x.from(tcpFrom(clientPort(1+i), syn, 0, 0)).Verdict)
+		require.Equal(t, dpr.Local, x.fromNetwork(tcpFrom(clientPort(1+i), syn, 0, 0)).Verdict)
 	}
-	c := x.plan(byLink, client)
+	c := x.plan(viaL2, client)
 	require.Equal(t, dpr.Drop, c.inject(dprtest.TCP(client, c.outer.Frontend, dprtest.Options{Flags: syn})).Verdict)
 	require.Equal(t, 2, x.load())
-	x.requireEmpty(forgotten)
+	x.requireEmpty(closedLinger)
 }
 
 // The kernel has sent the originals of a bypassed connection's FINs and resets.
@@ -75,34 +75,34 @@ func TestCopiesOfEndsPass(t *testing.T) {
 		"the client's reset": func(c *connection) []byte { return tcpFrom(c.outer.Client, rst, c.seq, 0) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			x := newSteered(t)
+			x := newSteeredFixture(t)
 			c := x.bypass(1)
 			x.wait(2 * time.Second)
 			require.Equal(t, 1, x.load())
-			p := x.from(end(c))
+			p := x.fromNetwork(end(c))
 			require.Equal(t, []any{dpr.Pass, end(c)}, []any{p.Verdict, p.Bytes()})
 			require.Zero(t, x.load())
 			c.setSocket(tracking.Gone)
 			x.requireEmpty(20 * time.Second)
-			require.Equal(t, dpr.Pass, x.from(end(c)).Verdict, "of an unknown flow")
+			require.Equal(t, dpr.Pass, x.fromNetwork(end(c)).Verdict, "of an unknown flow")
 		})
 	}
 }
 
 // The sockets say what the engine cannot see.
 func TestSocketsSettleBypassedConnections(t *testing.T) {
-	x := newSteered(t)
+	x := newSteeredFixture(t)
 	lasting, ending, forged := x.bypass(1), x.bypass(2), x.bypass(3)
 	forged.setSocket(tracking.Opening)
 	require.Equal(t, 3, x.load())
 	x.wait(2 * time.Second)
 	require.Equal(t, 2, x.load(), "a handshake that takes so long may be forged")
 
-	x.from(tcpFrom(lasting.outer.Client, rst, 1, 0)) // a blind one
+	x.fromNetwork(tcpFrom(lasting.outer.Client, rst, 1, 0)) // a blind one
 	ending.setSocket(tracking.Gone)
 	x.wait(3 * time.Hour)
 	require.Equal(t, 1, x.load())
-	require.NotEqual(t, lasting.inner, x.dial(byLink, lasting.outer.Client).inner)
+	require.NotEqual(t, lasting.inner, x.dial(viaL2, lasting.outer.Client).inner)
 
 	x.kernel.broken = true
 	x.wait(10 * time.Minute)
@@ -114,56 +114,56 @@ func TestSocketsSettleBypassedConnections(t *testing.T) {
 
 // A socket that the engine does not know keeps its ends.
 func TestSocketsWithoutEntries(t *testing.T) {
-	for _, life := range []tracking.SocketState{tracking.Open, tracking.Gone} {
-		x := newSteered(t)
-		x.kernel.sockets[dpr.FlowKey{Client: client, Frontend: vip}] = life
-		c := x.dial(byLink, client)
-		require.NotEqual(t, client, c.inner.Client, life)
+	for _, socket := range []tracking.SocketState{tracking.Open, tracking.Gone} {
+		x := newSteeredFixture(t)
+		x.kernel.sockets[dpr.FlowKey{Client: client, Frontend: vip}] = socket
+		c := x.dial(viaL2, client)
+		require.NotEqual(t, client, c.inner.Client, socket)
 		c.accept().exchange()
 	}
 }
 
 // The kernel has served a copy of a SYN while that waited for the engine.
 func TestLateSYNStaysWithItsSocket(t *testing.T) {
-	for life, want := range map[tracking.SocketState]dpr.Verdict{tracking.Opening: dpr.Local, tracking.Open: dpr.Local, tracking.Gone: dpr.Forward} {
-		x := newSteered(t)
+	for socket, want := range map[tracking.SocketState]dpr.Verdict{tracking.Opening: dpr.Local, tracking.Open: dpr.Local, tracking.Gone: dpr.Forward} {
+		x := newSteeredFixture(t)
 		x.choose("h2")
-		x.kernel.sockets[dpr.FlowKey{Client: client, Frontend: vip}] = life
-		p := x.from(tcp(syn, 0, 0))
-		require.Equal(t, []any{want, client}, []any{p.Verdict, endsIn(p).Client}, life)
+		x.kernel.sockets[dpr.FlowKey{Client: client, Frontend: vip}] = socket
+		p := x.fromNetwork(tcp(syn, 0, 0))
+		require.Equal(t, []any{want, client}, []any{p.Verdict, endsIn(p).Client}, socket)
 	}
 }
 
 func TestHoldsOfASteering(t *testing.T) {
-	x := newSteered(t)
-	known, unknown := x.dial(byLink, clientPort(1)).accept(), x.plan(byLink, client)
+	x := newSteeredFixture(t)
+	known, unknown := x.dial(viaL2, clientPort(1)).accept(), x.plan(viaL2, client)
 	stray := dprtest.TCP(client, unknown.outer.Frontend, dprtest.Options{Flags: ack, Seq: 7, Ack: 9})
 	x.kernel.holds = true
-	require.Equal(t, dpr.Drop, x.from(stray).Verdict)
-	require.Equal(t, dpr.Pass, x.from(dprtest.TCP(vip, client, dprtest.Options{Flags: rst})).Verdict, "the stack's refusal")
+	require.Equal(t, dpr.Drop, x.fromNetwork(stray).Verdict)
+	require.Equal(t, dpr.Pass, x.fromNetwork(dprtest.TCP(vip, client, dprtest.Options{Flags: rst})).Verdict, "the stack's refusal")
 	require.EqualValues(t, 2, x.Stats().Held)
 	known.exchange()
-	x.dial(byLink, clientPort(2)).server(rstAck, 0)
+	x.dial(viaL2, clientPort(2)).server(rstAck, 0)
 	require.Equal(t, 2, x.Entries()[0])
 
 	x.kernel.holds = false
-	unknown.inner = endsIn(x.from(stray))
+	unknown.inner = endsIn(x.fromNetwork(stray))
 	unknown.reply(dprtest.Options{Flags: rst, Seq: 9})
 	require.Equal(t, 1, x.load(), "a stray is no load")
 	known.close()
-	x.requireEmpty(forgotten)
+	x.requireEmpty(closedLinger)
 }
 
 // The next engine goes on with the flows that the last one has claimed.
 func TestRestoredFlows(t *testing.T) {
-	for _, r := range []route{byLink, andBack, toBackend} {
+	for _, r := range []route{viaL2, viaSymmetricTunnel, toBackend} {
 		t.Run(r.name, func(t *testing.T) {
-			last, x := newSteered(t), newSteered(t)
+			last, x := newSteeredFixture(t), newSteeredFixture(t)
 			if r.chosen == "self" {
 				last.bypass(int(client.Port())) // so that the port is changed
 			}
 			c := last.dial(r, client).accept()
-			c.translator = x
+			c.natFixture = x
 			c.setSocket(tracking.Open)
 			for f := range last.kernel.claimed() {
 				f.State = dpr.Established
@@ -179,20 +179,20 @@ func TestRestoredFlows(t *testing.T) {
 			c.exchange()
 			c.close()
 			require.Zero(t, x.load())
-			x.requireEmpty(forgotten)
+			x.requireEmpty(closedLinger)
 		})
 	}
 }
 
 // Peers ask about the connections that they have redirected here.
-func TestLivesOfServedConnections(t *testing.T) {
-	x := newSteered(t)
-	var questions []dpr.FlowKey
+func TestSocketStatesOfServedConnections(t *testing.T) {
+	x := newSteeredFixture(t)
+	var queries []dpr.FlowKey
 	var want []tracking.SocketState
-	expect := func(life tracking.SocketState, play func(c *connection)) {
-		c := x.plan(byLink, clientPort(1+len(want)))
+	expect := func(socket tracking.SocketState, play func(c *connection)) {
+		c := x.plan(viaL2, clientPort(1+len(want)))
 		play(c)
-		questions, want = append(questions, c.outer), append(want, life)
+		queries, want = append(queries, c.outer), append(want, socket)
 	}
 	open := func(c *connection) *connection { c.sendSYN(); return c.accept() }
 	expect(tracking.Gone, func(*connection) {})
@@ -202,9 +202,9 @@ func TestLivesOfServedConnections(t *testing.T) {
 	expect(tracking.Gone, func(c *connection) { open(c).close() })
 	expect(tracking.Gone, func(c *connection) { open(c).setSocket(tracking.Gone) }) // the ACK was forged
 	expect(tracking.Open, func(c *connection) { open(c).client(rst, 0) })           // the stack has ignored it
-	lives := make([]tracking.SocketState, len(want))
-	require.NoError(t, x.SocketStates(questions, lives))
-	require.Equal(t, want, lives)
+	sockets := make([]tracking.SocketState, len(want))
+	require.NoError(t, x.SocketStates(queries, sockets))
+	require.Equal(t, want, sockets)
 	x.kernel.broken = true
-	require.Error(t, x.SocketStates(questions, lives))
+	require.Error(t, x.SocketStates(queries, sockets))
 }

@@ -38,37 +38,37 @@ func (s FlowState) String() string {
 
 // The flags of a table entry.
 const (
-	// counted marks a flow that has not ended and is included in its peer's counts.
-	counted = 1 << iota
-	// late marks a closed flow that has had one more packet since, which the RST may merely
+	// flagCounted marks a flow that has not ended and is included in its peer's counts.
+	flagCounted = 1 << iota
+	// flagLatePacket marks a closed flow that has had one more packet since, which the RST may merely
 	// have overtaken. An open flow has it beside leapt if its expected sequence number is that
 	// after a FIN, which counts once the server acknowledges it.
-	late
-	// denied marks a flow that is closed because its serving host said that there is no
+	flagLatePacket
+	// flagSocketGone marks a flow that is closed because its serving host said that there is no
 	// such connection, not because the client ended it.
-	denied
-	// heard marks an unconfirmed flow that has had a packet in this round. A busy
+	flagSocketGone
+	// flagActive marks an unconfirmed flow that has had a packet in this round. A busy
 	// connection is never silent, so the serving host is asked by the flow's age.
-	heard
-	// leapt marks a flow whose expected sequence number jumped by more than endWindow:
+	flagActive
+	// flagSeqJumped marks a flow whose expected sequence number jumped by more than endWindow:
 	// either data was lost on the way here, or somebody forged some. A forger would know
 	// the flow's sequence number now, so a FIN or RST no longer counts, and the serving
 	// host says when the flow ends.
-	leapt
-	// translated marks a flow whose inner ends differ from its outer ones.
-	translated
-	// finished marks a flow whose server has sent its FIN. The entry's ISN is then the number that
+	flagSeqJumped
+	// flagTranslated marks a flow whose inner ends differ from its outer ones.
+	flagTranslated
+	// flagServerFIN marks a flow whose server has sent its FIN. The entry's ISN is then the number that
 	// acknowledges it.
-	finished
-	// relayed marks a flow whose Way is Relayed.
-	relayed
-	// reused marks a flow that a SYN has opened again, while its last connection may not be over.
-	reused
+	flagServerFIN
+	// flagRelayed marks a flow whose Way is Relayed.
+	flagRelayed
+	// flagReused marks a flow that a SYN has opened again, while its last connection may not be over.
+	flagReused
 
 	// A finished flow needs neither late nor heard, so their bits say who has acknowledged the other's FIN.
-	ackedByClient, ackedByServer = late, heard
-	// replied marks a UDP flow that has had a reply. It has no other use for that bit.
-	replied = finished
+	flagAckedByClient, flagAckedByServer = flagLatePacket, flagActive
+	// flagSeenReply marks a UDP flow that has had a reply. It has no other use for that bit.
+	flagSeenReply = flagServerFIN
 )
 
 const (
@@ -82,102 +82,102 @@ const (
 )
 
 // A tracker updates the states of known flows. Its callers hold the lock of the flow's shard.
-type tracker struct{ *call }
+type tracker struct{ *callState }
 
-// track updates the flow's state and restarts its idle timeout.
-func (t tracker) track(shard *flowtable.Shard, entry *flowtable.Entry, h *header.Packet) {
+// trackRequest updates the flow's state and restarts its idle timeout.
+func (t tracker) trackRequest(shard *flowtable.Shard, entry *flowtable.Entry, h *header.Packet) {
 	state := FlowState(entry.Class())
 	if h.Proto == header.ProtoTCP {
-		t.sample(entry, h, false)
-		state = t.tcpState(entry, h)
+		t.sampleSegment(entry, h, false)
+		state = t.stateAfterSegment(entry, h)
 	} else {
 		t.sampleDatagram(entry, false)
-		if !shard.Fills(flowtable.Class(UDPFlow)) { // beyond half of the table, UDP flows can be evicted
+		if !shard.FillsHalf(flowtable.Class(UDPFlow)) { // beyond half of the table, UDP flows can be evicted
 			state = UDPFlow
 		}
 	}
 	if state == Unconfirmed && FlowState(entry.Class()) == Unconfirmed {
-		entry.Mark(heard)
+		entry.SetFlags(flagActive)
 		return
 	}
 	shard.Move(entry, flowtable.Class(state), t.millis)
 }
 
-// tcpState returns the state after one more packet from the client, and updates the
+// stateAfterSegment returns the state after one more packet from the client, and updates the
 // expected sequence number and the counts.
-func (t tracker) tcpState(entry *flowtable.Entry, h *header.Packet) FlowState {
+func (t tracker) stateAfterSegment(entry *flowtable.Entry, h *header.Packet) FlowState {
 	state, bound := FlowState(entry.Class()), entry.Binding()
 	seq := bound.Seq()
 	switch {
 	case state == LocalPending:
 		return state
-	case opens(h):
-		return t.repeatedSYN(entry, h, state)
+	case isSYN(h):
+		return t.stateAfterSYN(entry, h, state)
 	case h.TCPFlags&header.RST != 0:
-		if fits := entry.Flags()&leapt == 0 && near(h.Seq, seq, endWindow); !fits && !t.engine.isBypassed(entry) {
+		if fits := entry.Flags()&flagSeqJumped == 0 && isWithin(h.Seq, seq, endWindow); !fits && !t.engine.isBypassed(entry) {
 			return state
 		}
-		t.view.end(entry)
-		entry.Unmark(late | denied)
+		t.view.countClosed(entry)
+		entry.ClearFlags(flagLatePacket | flagSocketGone)
 		return Closed
 	case h.TCPFlags&header.ACK == 0:
 		return state
-	case h.TCPFlags&header.FIN != 0 && state != Closed && entry.Flags()&(leapt|translated) == leapt|translated:
+	case h.TCPFlags&header.FIN != 0 && state != Closed && entry.Flags()&(flagSeqJumped|flagTranslated) == flagSeqJumped|flagTranslated:
 		entry.SetSeq(h.Seq + segmentLen(h))
-		entry.Mark(late)
+		entry.SetFlags(flagLatePacket)
 		return state
-	case near(h.Seq, seq, dataWindow):
+	case isWithin(h.Seq, seq, dataWindow):
 	case h.Seq == entry.ISN+1 && (state == Established || state == Unconfirmed):
 		seq = h.Seq // the server took a repeated SYN for a new connection
 		entry.SetSeq(seq)
 		bound = entry.Binding()
-		entry.Mark(leapt)
+		entry.SetFlags(flagSeqJumped)
 	default:
 		return state
 	}
 	if int32(h.Seq-seq) > endWindow {
-		entry.Mark(leapt)
+		entry.SetFlags(flagSeqJumped)
 	}
-	ends := h.TCPFlags&header.FIN != 0 && entry.Flags()&leapt == 0 && near(h.Seq, seq, endWindow)
+	ends := h.TCPFlags&header.FIN != 0 && entry.Flags()&flagSeqJumped == 0 && isWithin(h.Seq, seq, endWindow)
 	ahead := int32(h.Seq + segmentLen(h) - seq)
-	next := t.revive(entry, state, ahead, h.Seq == seq)
+	next := t.stateAfterACK(entry, state, ahead, h.Seq == seq)
 	if ahead > 0 {
 		entry.Advance(bound, uint32(ahead))
 	}
 	if ends {
-		t.view.end(entry)
+		t.view.countClosed(entry)
 		next = Closing
 	}
-	if isFinished := entry.Flags()&finished != 0; isFinished && h.Ack == entry.ISN {
-		entry.Mark(ackedByClient)
+	if isFinished := entry.Flags()&flagServerFIN != 0; isFinished && h.Ack == entry.ISN {
+		entry.SetFlags(flagAckedByClient)
 	} else if !isFinished && isBackend(entry) {
 		entry.ISN = h.Ack // see mayBeForged
 	}
-	return t.settle(entry, next)
+	return t.closeIfAcked(entry, next)
 }
 
-// settle closes a flow once both FINs are acknowledged. Before that, data may have to be repeated.
-func (t tracker) settle(entry *flowtable.Entry, state FlowState) FlowState {
-	over := uint16(finished | ackedByClient | ackedByServer)
+// closeIfAcked closes a flow once both FINs are acknowledged. Before that, data may have to be repeated.
+func (t tracker) closeIfAcked(entry *flowtable.Entry, state FlowState) FlowState {
+	over := uint16(flagServerFIN | flagAckedByClient | flagAckedByServer)
 	if t.engine.isBypassed(entry) {
-		over &^= ackedByServer
+		over &^= flagAckedByServer
 	}
 	if state != Closing || entry.Flags()&over != over {
 		return state
 	}
-	entry.Mark(denied) // there is nothing left to ask
+	entry.SetFlags(flagSocketGone) // there is nothing left to ask
 	return Closed
 }
 
 // isBackend reports whether a flow goes to a server whose host runs no router.
 func isBackend(entry *flowtable.Entry) bool {
-	return entry.Peer() != 0 && entry.Flags()&translated != 0
+	return entry.Peer() != 0 && entry.Flags()&flagTranslated != 0
 }
 
 // mayBeForged reports whether a backend's segment would change a flow's state, and has none of its numbers. Only this
 // host's own stack is trusted. The entry's ISN is a recent acknowledgement of the client.
 func mayBeForged(entry *flowtable.Entry, h *header.Packet) bool {
-	fits := h.TCPFlags&header.ACK != 0 && near(h.Ack, entry.Seq(), endWindow) || near(h.Seq, entry.ISN, endWindow)
+	fits := h.TCPFlags&header.ACK != 0 && isWithin(h.Ack, entry.Seq(), endWindow) || isWithin(h.Seq, entry.ISN, endWindow)
 	return isBackend(entry) && h.TCPFlags&(header.SYN|header.FIN|header.RST) != 0 && !fits
 }
 
@@ -192,28 +192,28 @@ func (t tracker) trackReply(shard *flowtable.Shard, entry *flowtable.Entry, h *h
 	if h.Proto == header.ProtoTCP && mayBeForged(entry, h) {
 		return
 	}
-	t.sample(entry, h, true)
+	t.sampleSegment(entry, h, true)
 	state := FlowState(entry.Class())
 	switch {
 	case h.Proto != header.ProtoTCP:
 		t.sampleDatagram(entry, true)
 	case h.TCPFlags&header.RST != 0:
 		// One without an ACK may answer a forged packet, so the client or the socket can revive the flow.
-		if h.TCPFlags&header.ACK != 0 && near(h.Ack, entry.Seq(), endWindow) {
-			entry.Mark(denied)
+		if h.TCPFlags&header.ACK != 0 && isWithin(h.Ack, entry.Seq(), endWindow) {
+			entry.SetFlags(flagSocketGone)
 		}
-		t.view.end(entry)
+		t.view.countClosed(entry)
 		state = Closed
 	case h.TCPFlags&header.SYN != 0 && state == Embryonic:
 		if h.Ack == entry.Seq() {
-			entry.Unmark(leapt)
+			entry.ClearFlags(flagSeqJumped)
 		}
 		return
 	case h.TCPFlags&header.SYN != 0: // a new connection, whatever was before
-		entry.Unmark(late | denied | leapt | finished)
+		entry.ClearFlags(flagLatePacket | flagSocketGone | flagSeqJumped | flagServerFIN)
 		entry.ISN = h.Ack - 1
 		entry.SetSeq(h.Ack)
-		t.view.begin(entry)
+		t.view.countOpen(entry)
 		state = Embryonic
 	default:
 		state = t.trackServerData(entry, h, state)
@@ -225,26 +225,26 @@ func (t tracker) trackReply(shard *flowtable.Shard, entry *flowtable.Entry, h *h
 
 // trackServerData returns the state after a server's segment in the middle of a connection, or its FIN.
 func (t tracker) trackServerData(entry *flowtable.Entry, h *header.Packet, state FlowState) FlowState {
-	awaitsAck := state != Closed && entry.Flags()&(leapt|late) == leapt|late
+	awaitsAck := state != Closed && entry.Flags()&(flagSeqJumped|flagLatePacket) == flagSeqJumped|flagLatePacket
 	switch {
 	case awaitsAck && h.Ack == entry.Seq():
-		entry.Unmark(leapt | late)
-		t.view.end(entry)
+		entry.ClearFlags(flagSeqJumped | flagLatePacket)
+		t.view.countClosed(entry)
 		state = Closing
-	case awaitsAck && near(h.Ack, entry.Seq(), dataWindow): // it may not have got that far
-	case entry.Flags()&leapt != 0: // the server knows best what its client has sent
+	case awaitsAck && isWithin(h.Ack, entry.Seq(), dataWindow): // it may not have got that far
+	case entry.Flags()&flagSeqJumped != 0: // the server knows best what its client has sent
 		entry.SetSeq(h.Ack)
-		entry.Unmark(leapt | late)
+		entry.ClearFlags(flagSeqJumped | flagLatePacket)
 	}
 	fin := h.TCPFlags&header.FIN != 0
-	if fin && entry.Flags()&finished == 0 {
-		t.view.end(entry)
-		entry.Unmark(ackedByClient | ackedByServer)
-		entry.Mark(finished)
+	if fin && entry.Flags()&flagServerFIN == 0 {
+		t.view.countClosed(entry)
+		entry.ClearFlags(flagAckedByClient | flagAckedByServer)
+		entry.SetFlags(flagServerFIN)
 		entry.ISN = h.Seq + segmentLen(h)
 	}
-	if state == Closing && entry.Flags()&finished != 0 && h.Ack == entry.Seq() {
-		entry.Mark(ackedByServer)
+	if state == Closing && entry.Flags()&flagServerFIN != 0 && h.Ack == entry.Seq() {
+		entry.SetFlags(flagAckedByServer)
 	}
 	switch {
 	case fin && t.engine.isBypassed(entry):
@@ -252,85 +252,85 @@ func (t tracker) trackServerData(entry *flowtable.Entry, h *header.Packet, state
 	case state == Unconfirmed && (fin || h.PayloadLen > 0):
 		return Established
 	}
-	return t.settle(entry, state)
+	return t.closeIfAcked(entry, state)
 }
 
-// repeatedSYN keeps the choice. A flow that is not open takes the sequence number of the
+// stateAfterSYN keeps the choice. A flow that is not open takes the sequence number of the
 // client's latest SYN. An open one keeps its own until that SYN's ACK.
 //
 // After the client's FIN, a SYN begins another connection with the same server, or is forged. A peer says which
 // when it is asked, and other servers by their replies.
-func (t tracker) repeatedSYN(entry *flowtable.Entry, h *header.Packet, state FlowState) FlowState {
-	if state == Closed && entry.Flags()&denied != 0 {
-		entry.Unmark(denied | leapt | reused) // the first SYN was lost, or its socket did not exist yet
-		t.view.begin(entry)
+func (t tracker) stateAfterSYN(entry *flowtable.Entry, h *header.Packet, state FlowState) FlowState {
+	if state == Closed && entry.Flags()&flagSocketGone != 0 {
+		entry.ClearFlags(flagSocketGone | flagSeqJumped | flagReused) // the first SYN was lost, or its socket did not exist yet
+		t.view.countOpen(entry)
 		state = Embryonic
 	}
 	if state == Closing && entry.Peer() != 0 && h.Seq != entry.ISN {
-		entry.Unmark(finished | leapt | relayed)
-		entry.Mark(reused)
+		entry.ClearFlags(flagServerFIN | flagSeqJumped | flagRelayed)
+		entry.SetFlags(flagReused)
 		if isBackend(entry) {
-			entry.Mark(leapt)
+			entry.SetFlags(flagSeqJumped)
 		}
-		t.view.begin(entry)
+		t.view.countOpen(entry)
 		state = Embryonic
 	}
 	if state == Embryonic {
 		entry.SetSeq(h.Seq + 1)
 	}
-	if entry.Flags()&finished == 0 && (state == Embryonic || state == Established || state == Unconfirmed) {
+	if entry.Flags()&flagServerFIN == 0 && (state == Embryonic || state == Established || state == Unconfirmed) {
 		entry.ISN = h.Seq
 	}
 	return state
 }
 
-// revive returns the state after an ACK. The flow is open, unless it has ended and the ACK
+// stateAfterACK returns the state after an ACK. The flow is open, unless it has ended and the ACK
 // may be older than the end. If new data follows a FIN or RST, that was forged, since a
 // client sends no data after its end. An ACK without data, at exactly the RST's number,
 // proves the same the second time.
-func (t tracker) revive(entry *flowtable.Entry, state FlowState, ahead int32, exact bool) FlowState {
+func (t tracker) stateAfterACK(entry *flowtable.Entry, state FlowState, ahead int32, exact bool) FlowState {
 	switch {
 	case state == Established || state == Unconfirmed:
 		return state
 	case state == Embryonic:
-		if c := t.view.countsOf(entry); c != nil && entry.Flags()&relayed == 0 {
+		if c := t.view.countersOfEntry(entry); c != nil && entry.Flags()&flagRelayed == 0 {
 			c.Completed[tracking.PathIndex(entry.Key.Addr)].Add(1)
 		}
-	case state == Closed && entry.Flags()&finished != 0:
+	case state == Closed && entry.Flags()&flagServerFIN != 0:
 		return state
-	case ahead > 0 || entry.Flags()&denied != 0:
-	case state == Closed && exact && entry.Flags()&late != 0:
+	case ahead > 0 || entry.Flags()&flagSocketGone != 0:
+	case state == Closed && exact && entry.Flags()&flagLatePacket != 0:
 	case state == Closed && exact:
-		entry.Mark(late)
+		entry.SetFlags(flagLatePacket)
 		return state
 	default:
 		return state
 	}
-	entry.Unmark(denied)
-	t.view.begin(entry)
-	return t.opened(entry)
+	entry.ClearFlags(flagSocketGone)
+	t.view.countOpen(entry)
+	return t.openState(entry)
 }
 
-// opened returns the state of a flow that is open according to its client.
-func (t tracker) opened(entry *flowtable.Entry) FlowState {
+// openState returns the state of a flow that is open according to its client.
+func (t tracker) openState(entry *flowtable.Entry) FlowState {
 	p := t.view.peer(PeerID(entry.Peer()))
-	canAsk := t.engine.cfg.QueryPeers && p != nil && p.answers(t.now) || entry.Peer() == 0 && t.engine.cfg.Steering != nil
-	if canAsk && entry.Flags()&finished == 0 {
+	canQuery := t.engine.cfg.QueryPeers && p != nil && p.isResponsive(t.now) || entry.Peer() == 0 && t.engine.cfg.Steering != nil
+	if canQuery && entry.Flags()&flagServerFIN == 0 {
 		return Unconfirmed
 	}
 	return Established
 }
 
-// near reports whether two sequence numbers are at most window apart.
-func near(a, b uint32, window int32) bool {
+// isWithin reports whether two sequence numbers are at most window apart.
+func isWithin(a, b uint32, window int32) bool {
 	d := int32(a - b)
 	return -window <= d && d <= window
 }
 
-// begin adds a flow to its peer's counts; end removes it. Both may be called repeatedly.
-func (v *view) begin(entry *flowtable.Entry) {
-	if c := v.countsOf(entry); c != nil && entry.Flags()&(counted|finished) == 0 {
-		entry.Mark(counted)
+// countOpen adds a flow to its peer's counts; end removes it. Both may be called repeatedly.
+func (v *view) countOpen(entry *flowtable.Entry) {
+	if c := v.countersOfEntry(entry); c != nil && entry.Flags()&(flagCounted|flagServerFIN) == 0 {
+		entry.SetFlags(flagCounted)
 		c.add(1)
 		if entry.Peer() == 0 {
 			c.opened.Add(1)
@@ -338,19 +338,19 @@ func (v *view) begin(entry *flowtable.Entry) {
 	}
 }
 
-func (v *view) end(entry *flowtable.Entry) {
-	if c := v.countsOf(entry); c != nil && entry.Flags()&counted != 0 {
-		entry.Unmark(counted)
+func (v *view) countClosed(entry *flowtable.Entry) {
+	if c := v.countersOfEntry(entry); c != nil && entry.Flags()&flagCounted != 0 {
+		entry.ClearFlags(flagCounted)
 		c.add(-1)
 	}
 }
 
-// trackServer follows a flow by the server's packets. Data and a FIN prove that there is a
+// trackTunnelledReply follows a flow by the server's packets. Data and a FIN prove that there is a
 // connection. An ACK does not, since it may answer one that was forged during the
 // handshake. A reset says that there is no connection, just as a serving host's answer to a
 // question would. It may belong to an earlier connection, so the client's packets can
 // revert it.
-func (t tracker) trackServer(shard *flowtable.Shard, entry *flowtable.Entry, h *header.Packet) {
+func (t tracker) trackTunnelledReply(shard *flowtable.Shard, entry *flowtable.Entry, h *header.Packet) {
 	state := FlowState(entry.Class())
 	switch {
 	case h.Proto != header.ProtoTCP:
@@ -358,8 +358,8 @@ func (t tracker) trackServer(shard *flowtable.Shard, entry *flowtable.Entry, h *
 	case h.TCPFlags&header.SYN != 0:
 		return
 	case h.TCPFlags&header.RST != 0:
-		if h.TCPFlags&header.ACK == 0 || near(h.Ack, entry.Seq(), endWindow) {
-			t.engine.applyLife(t.view, shard, entry, tracking.Gone, t.millis)
+		if h.TCPFlags&header.ACK == 0 || isWithin(h.Ack, entry.Seq(), endWindow) {
+			t.engine.applySocketState(t.view, shard, entry, tracking.Gone, t.millis)
 		}
 		return
 	case state == Unconfirmed && (h.PayloadLen > 0 || h.TCPFlags&header.FIN != 0):
@@ -370,35 +370,35 @@ func (t tracker) trackServer(shard *flowtable.Shard, entry *flowtable.Entry, h *
 	shard.Move(entry, flowtable.Class(state), t.millis)
 }
 
-// applyLife applies the serving host's answer to an entry.
-func (e *Engine) applyLife(v *view, shard *flowtable.Shard, entry *flowtable.Entry, life tracking.SocketState, now uint32) {
+// applySocketState applies the serving host's answer to an entry.
+func (e *Engine) applySocketState(v *view, shard *flowtable.Shard, entry *flowtable.Entry, socket tracking.SocketState, now uint32) {
 	state := FlowState(entry.Class())
 	switch {
-	case lookEvery(state) == 0: // not asked about: the answer is late
-	case state == Closed && (life == tracking.Gone || entry.Flags()&denied != 0): // already known
-	case life == tracking.Gone:
-		v.end(entry)
-		entry.Mark(denied)
+	case reviewInterval(state) == 0: // not asked about: the answer is late
+	case state == Closed && (socket == tracking.Gone || entry.Flags()&flagSocketGone != 0): // already known
+	case socket == tracking.Gone:
+		v.countClosed(entry)
+		entry.SetFlags(flagSocketGone)
 		shard.Move(entry, flowtable.Class(Closed), now)
-	case life == tracking.Opening && state == Embryonic && entry.Peer() == 0:
-		v.end(entry) // it may be forged, and counts again when it opens
-	case life != tracking.Open:
+	case socket == tracking.Opening && state == Embryonic && entry.Peer() == 0:
+		v.countClosed(entry) // it may be forged, and counts again when it opens
+	case socket != tracking.Open:
 	case state == Embryonic || state == Unconfirmed || state == Closed:
-		v.begin(entry)
+		v.countOpen(entry)
 		shard.Move(entry, flowtable.Class(Established), now)
 	}
 }
 
-// lookEvery returns the length of a round for the table's flows in this state; 0 if they are never
+// reviewInterval returns the length of a round for the table's flows in this state; 0 if they are never
 // queried about.
-func lookEvery(s FlowState) time.Duration {
+func reviewInterval(s FlowState) time.Duration {
 	switch s {
 	case Embryonic, Unconfirmed:
-		return lookSoon
+		return shortInterval
 	case Established, Closing:
-		return lookLater
+		return idleInterval
 	case Closed:
-		return lookLast
+		return closedInterval
 	}
 	return 0
 }

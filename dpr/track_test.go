@@ -21,20 +21,20 @@ const endWindow, dataWindow = 64 << 10, 16 << 20
 var small = dpr.Config{MaxFlows: 100}
 
 // send passes packets from the network to the engine, one at a time.
-func (b *bench) send(pkts ...[]byte) {
+func (b *fixture) send(pkts ...[]byte) {
 	for _, data := range pkts {
-		b.from(data)
+		b.fromNetwork(data)
 	}
 }
 
 // connect opens the client's connection. Its next sequence number is 1.
-func (b *bench) connect() { b.send(tcp(syn, 0, 0), tcp(ack, 1, 0)) }
+func (b *fixture) connect() { b.send(tcp(syn, 0, 0), tcp(ack, 1, 0)) }
 
-// answer passes a segment from the server on h2 to the engine.
-func (b *bench) answer(o dprtest.Options) { b.fromPeer("h2", dprtest.TCP(vip, client, o)) }
+// replyFromH2 passes a segment from the server on h2 to the engine.
+func (b *fixture) replyFromH2(o dprtest.Options) { b.fromPeer("h2", dprtest.TCP(vip, client, o)) }
 
-// only returns the only flow.
-func (b *bench) only() dpr.FlowInfo {
+// onlyFlow returns the only flow.
+func (b *fixture) onlyFlow() dpr.FlowInfo {
 	b.t.Helper()
 	flows := slices.Collect(b.Flows(b.now))
 	require.Len(b.t, flows, 1)
@@ -42,12 +42,12 @@ func (b *bench) only() dpr.FlowInfo {
 }
 
 // requireNext requires that the flow expects exactly this sequence number, and ends it.
-func (b *bench) requireNext(seq uint32) {
+func (b *fixture) requireNext(seq uint32) {
 	b.t.Helper()
-	b.answer(dprtest.Options{Flags: rstAck, Ack: seq - endWindow - 1})
-	require.NotEqual(b.t, dpr.Closed, b.only().State, "it expects less")
-	b.answer(dprtest.Options{Flags: rstAck, Ack: seq - endWindow})
-	require.Equal(b.t, dpr.Closed, b.only().State, "it expects more, or far less")
+	b.replyFromH2(dprtest.Options{Flags: rstAck, Ack: seq - endWindow - 1})
+	require.NotEqual(b.t, dpr.Closed, b.onlyFlow().State, "it expects less")
+	b.replyFromH2(dprtest.Options{Flags: rstAck, Ack: seq - endWindow})
+	require.Equal(b.t, dpr.Closed, b.onlyFlow().State, "it expects more, or far less")
 }
 
 func TestExpectedSequenceNumber(t *testing.T) {
@@ -66,7 +66,7 @@ func TestExpectedSequenceNumber(t *testing.T) {
 		"one with lower numbers":        {[][]byte{tcp(ack, 1, 0), tcp(syn, 3*far, 0), tcp(ack, 3*far+1, 10)}, 3*far + 11},
 	} {
 		t.Run(name, func(t *testing.T) {
-			for _, b := range []*bench{newBench(t, small), newConfirmer(t, small).bench} {
+			for _, b := range []*fixture{newFixture(t, small), newQueryFixture(t, small).fixture} {
 				b.send(tcp(syn, 0, 0))
 				b.send(tt.pkts...)
 				b.requireNext(tt.want)
@@ -96,84 +96,84 @@ func TestWhatEndsAFlow(t *testing.T) {
 		"a FIN after a forged reset":      {[][]byte{reset, idle, tcp(finAck, 1, 0), tcp(ack, 2, 0)}, dpr.Closing},
 		"the first data again":            {append(upload, tcp(finAck, 1+dataWindow, 0), tcp(ack, 1, 10)), dpr.Closing},
 	} {
-		b := newBench(t, small)
+		b := newFixture(t, small)
 		b.connect()
 		b.send(tt.pkts...)
-		require.Equal(t, tt.want, b.only().State, name)
-		require.Equal(t, tt.want == dpr.Established, b.open("h2", "web") == 1, name)
+		require.Equal(t, tt.want, b.onlyFlow().State, name)
+		require.Equal(t, tt.want == dpr.Established, b.openFlows("h2", "web") == 1, name)
 	}
 }
 
 func TestServersACKsKeepOnlyOpenFlowsAlive(t *testing.T) {
 	for last, idle := range map[dprtest.Flags]time.Duration{syn: 5 * time.Second, ack: 0, finAck: 0, rst: 5 * time.Second} {
-		b := newBench(t, small)
+		b := newFixture(t, small)
 		b.send(tcp(syn, 0, 0), tcp(last, 1, 0))
-		b.pass(5 * time.Second)
-		b.answer(dprtest.Options{Flags: ack})
-		require.Equal(t, idle, b.only().Idle, b.only().State)
+		b.advance(5 * time.Second)
+		b.replyFromH2(dprtest.Options{Flags: ack})
+		require.Equal(t, idle, b.onlyFlow().Idle, b.onlyFlow().State)
 	}
 }
 
 func TestServersSYNConfirmsNothing(t *testing.T) {
-	c := newConfirmer(t, small)
+	c := newQueryFixture(t, small)
 	c.connect()
-	c.answer(dprtest.Options{Flags: syn | ack, Payload: []byte("fast open")})
-	require.Equal(t, dpr.Unconfirmed, c.only().State)
-	c.answer(dprtest.Options{Flags: ack, Payload: []byte{1}})
-	require.Equal(t, dpr.Established, c.only().State, "one byte after it does")
+	c.replyFromH2(dprtest.Options{Flags: syn | ack, Payload: []byte("fast open")})
+	require.Equal(t, dpr.Unconfirmed, c.onlyFlow().State)
+	c.replyFromH2(dprtest.Options{Flags: ack, Payload: []byte{1}})
+	require.Equal(t, dpr.Established, c.onlyFlow().State, "one byte after it does")
 }
 
 func TestServersResetNeedsNoACK(t *testing.T) {
 	for _, flags := range []dprtest.Flags{rst, rst | dprtest.FIN} {
-		b := newBench(t, small)
+		b := newFixture(t, small)
 		b.send(tcp(syn, 1<<30, 0))
-		b.answer(dprtest.Options{Flags: flags})
-		require.Equal(t, dpr.Closed, b.only().State)
+		b.replyFromH2(dprtest.Options{Flags: flags})
+		require.Equal(t, dpr.Closed, b.onlyFlow().State)
 	}
 }
 
 func TestFlowsServedHereAreTracked(t *testing.T) {
-	b := newBench(t, small)
+	b := newFixture(t, small)
 	for range 2 {
 		b.fromPeer("h2", datagram(client, 1, dprtest.Options{}))
 	}
-	require.Equal(t, dpr.UDPFlow, b.only().State)
-	require.False(t, b.only().Lost)
+	require.Equal(t, dpr.UDPFlow, b.onlyFlow().State)
+	require.False(t, b.onlyFlow().PeerGone)
 
-	b = newBench(t, dpr.Config{MaxFlows: 1})
+	b = newFixture(t, dpr.Config{MaxFlows: 1})
 	b.choose("self")
 	b.connect()
-	require.Equal(t, dpr.Established, b.only().State)
+	require.Equal(t, dpr.Established, b.onlyFlow().State)
 }
 
-func TestWhatRevivesAFlowThatWasEnteredAsClosed(t *testing.T) {
-	for name, revive := range map[string]func(*bench){
-		"data": func(b *bench) { b.send(tcp(ack, 0, 1)) },
-		"its peer": func(b *bench) {
+func TestWhatRevivesAFlowThatWasAddedAsClosed(t *testing.T) {
+	for name, revive := range map[string]func(*fixture){
+		"data": func(b *fixture) { b.send(tcp(ack, 0, 1)) },
+		"its peer": func(b *fixture) {
 			b.SetSocketState(&enginectl.Query{Peer: b.PeerID("h2"), FlowKey: dpr.FlowKey{Client: client, Frontend: vip}}, tracking.Open, b.now)
 		},
 	} {
-		b := newBench(t, small)
+		b := newFixture(t, small)
 		require.True(t, b.AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: b.PeerID("h2"), State: dpr.Closed}, b.now))
 		b.send(tcp(syn, 0, 0), tcp(ack, 0, 0))
-		require.Equal(t, dpr.Closed, b.only().State, "late packets do not")
+		require.Equal(t, dpr.Closed, b.onlyFlow().State, "late packets do not")
 		revive(b)
-		require.Equal(t, dpr.Established, b.only().State, name)
-		require.Equal(t, 1, b.open("h2", "web"), name)
+		require.Equal(t, dpr.Established, b.onlyFlow().State, name)
+		require.Equal(t, 1, b.openFlows("h2", "web"), name)
 	}
 }
 
 // After a leap in the sequence numbers, a client's FIN counts once the backend acknowledges it. Nobody could be
 // asked about such a flow, so it would stay for hours.
-func TestFINAfterALeap(t *testing.T) {
+func TestFINAfterASequenceJump(t *testing.T) {
 	source, server := netip.MustParseAddr("198.51.100.1"), netip.MustParseAddrPort("198.51.100.9:8080")
-	b := newBench(t, dpr.Config{MaxFlows: 100, NAT: dpr.NAT{Sources: []netip.Addr{source}}})
+	b := newFixture(t, dpr.Config{MaxFlows: 100, NAT: dpr.NAT{Sources: []netip.Addr{source}}})
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", Servers: map[string][]netip.AddrPort{"web": {server}}}}))
 	b.choose("h2")
 	b.connect()
 	const end = 4 * endWindow
 	b.send(tcp(ack, end, 100), tcp(ack|dprtest.FIN, end+100, 0))
-	require.Equal(t, dpr.Established, b.only().State, "both may be forged")
-	b.send(dprtest.TCP(server, b.only().Inner.Client, dprtest.Options{Flags: ack | dprtest.FIN, Ack: end + 101}))
-	require.Equal(t, dpr.Closing, b.only().State)
+	require.Equal(t, dpr.Established, b.onlyFlow().State, "both may be forged")
+	b.send(dprtest.TCP(server, b.onlyFlow().Inner.Client, dprtest.Options{Flags: ack | dprtest.FIN, Ack: end + 101}))
+	require.Equal(t, dpr.Closing, b.onlyFlow().State)
 }

@@ -18,8 +18,8 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// forgotten is the time after which nothing is left of a closed connection, whose port may rest for a minute.
-const forgotten = 75 * time.Second
+// closedLinger is the time after which nothing is left of a closed connection, whose port may rest for a minute.
+const closedLinger = 75 * time.Second
 
 // A connection counts until it ends, in whichever way, and soon afterwards nothing is left of it.
 func TestEndsOfTranslatedConnections(t *testing.T) {
@@ -56,7 +56,7 @@ func TestEndsOfTranslatedConnections(t *testing.T) {
 				end(c)
 				c.setSocket(tracking.Gone)
 				require.Zero(t, c.load())
-				c.requireEmpty(forgotten)
+				c.requireEmpty(closedLinger)
 			})
 		})
 	}
@@ -67,10 +67,10 @@ func TestUnfinishedConnectionsAreForgotten(t *testing.T) {
 		play  func(c *connection)
 		after time.Duration
 	}{
-		"refused":       {func(c *connection) { c.server(rstAck, 0) }, forgotten},
-		"unanswered":    {func(*connection) {}, time.Minute + forgotten},
-		"never opened":  {func(c *connection) { c.server(syn|ack, 0) }, time.Minute + forgotten},
-		"half closed":   {func(c *connection) { c.accept().client(finAck, 0) }, 4*time.Minute + forgotten},
+		"refused":       {func(c *connection) { c.server(rstAck, 0) }, closedLinger},
+		"unanswered":    {func(*connection) {}, time.Minute + closedLinger},
+		"never opened":  {func(c *connection) { c.server(syn|ack, 0) }, time.Minute + closedLinger},
+		"half closed":   {func(c *connection) { c.accept().client(finAck, 0) }, 4*time.Minute + closedLinger},
 		"fallen silent": {func(c *connection) { c.accept() }, 3 * time.Hour},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -96,7 +96,7 @@ func TestHalfClosedTransferOutlastsAnOutage(t *testing.T) {
 			c.wait(outage)
 			c.reply(dprtest.Options{Flags: finAck, Seq: c.ack - 1001, Ack: c.seq, Payload: make([]byte, 1000)})
 			c.client(ack, 0)
-			c.requireEmpty(forgotten)
+			c.requireEmpty(closedLinger)
 		})
 	})
 	t.Run("upload", func(t *testing.T) {
@@ -109,7 +109,7 @@ func TestHalfClosedTransferOutlastsAnOutage(t *testing.T) {
 			c.wait(outage)
 			c.request(dprtest.Options{Flags: ack, Seq: lost, Ack: c.ack, Payload: make([]byte, 1000)})
 			c.server(ack, 0)
-			c.requireEmpty(forgotten)
+			c.requireEmpty(closedLinger)
 		})
 	})
 }
@@ -135,7 +135,7 @@ func TestBlindPacketsEndNoTranslation(t *testing.T) {
 			require.Equal(t, 1, c.load())
 			c.exchange()
 			c.close()
-			c.requireEmpty(forgotten)
+			c.requireEmpty(closedLinger)
 		})
 	})
 	t.Run("half closed", func(t *testing.T) {
@@ -153,13 +153,13 @@ func TestBlindPacketsEndNoTranslation(t *testing.T) {
 
 // A SYN after the client's FIN may be forged, too, if a peer serves the connection.
 func TestBlindSYNMovesNoHalfClosedConnection(t *testing.T) {
-	c := newConfirmer(t, small)
+	c := newQueryFixture(t, small)
 	c.connect()
 	c.send(tcp(finAck, 1, 0))
 	c.choose("h3")
-	c.requireForward(c.from(tcp(syn, 1<<30, 0)), "h2")
-	c.requireForward(c.from(tcp(ack, 2, 0)), "h2")
-	require.Equal(t, 1, c.open("h2", "web"), "it may as well be a new connection")
+	c.requireForward(c.fromNetwork(tcp(syn, 1<<30, 0)), "h2")
+	c.requireForward(c.fromNetwork(tcp(ack, 2, 0)), "h2")
+	require.Equal(t, 1, c.openFlows("h2", "web"), "it may as well be a new connection")
 }
 
 // The next connection from the same port counts again, whether or not the engine has seen the last one end.
@@ -183,7 +183,7 @@ func TestClientUsesItsPortAgain(t *testing.T) {
 				require.Equal(t, 1, c.load())
 				c.close()
 				require.Zero(t, c.load())
-				c.requireEmpty(forgotten)
+				c.requireEmpty(closedLinger)
 			})
 		})
 	}
@@ -192,10 +192,10 @@ func TestClientUsesItsPortAgain(t *testing.T) {
 // Three connections come from one port. Whichever ends, the others keep their inner ends.
 func TestEndOfAConnectionLeavesOthersAlone(t *testing.T) {
 	for first := range 3 {
-		x := newTranslator(t, dpr.Config{}, false)
+		x := newNATFixture(t, dpr.Config{}, false)
 		var all []*connection
 		for i := range 3 {
-			r := []route{direct, byLink, andBack}[(first+i)%3]
+			r := []route{direct, viaL2, viaSymmetricTunnel}[(first+i)%3]
 			if r.name == direct.name && i > 0 {
 				r.reply = dpr.Transmit
 			}
@@ -205,7 +205,7 @@ func TestEndOfAConnectionLeavesOthersAlone(t *testing.T) {
 		require.EqualValues(t, 2, x.Stats().PortsChanged)
 		for i, c := range all {
 			c.close()
-			x.wait(forgotten)
+			x.wait(closedLinger)
 			for _, other := range all[i+1:] {
 				other.exchange()
 			}
@@ -216,10 +216,10 @@ func TestEndOfAConnectionLeavesOthersAlone(t *testing.T) {
 
 // A proxy makes 100,000 short connections in ten seconds, to three frontends, beside one that stays.
 func TestOneClientDoesNotRunOutOfPorts(t *testing.T) {
-	x := newTranslator(t, dpr.Config{MaxFlows: 1 << 17}, false)
-	lasting := x.dial(byLink, client).accept()
+	x := newNATFixture(t, dpr.Config{MaxFlows: 1 << 17}, false)
+	lasting := x.dial(viaL2, client).accept()
 	x.choose("self")
-	routes := []*connection{x.plan(direct, client), x.plan(byLink, client), x.plan(andBack, client)}
+	routes := []*connection{x.plan(direct, client), x.plan(viaL2, client), x.plan(viaSymmetricTunnel, client)}
 	pkts := dpr.NewPackets(1, 100)
 	send := func(c *connection, from, to netip.AddrPort, flags dprtest.Flags, seq, ackNumber uint32) *dpr.Packet {
 		p := &pkts[0]
@@ -242,14 +242,14 @@ func TestOneClientDoesNotRunOutOfPorts(t *testing.T) {
 		send(nil, inner.Frontend, inner.Client, finAck, 1, seq+2)
 		send(c, from, c.outer.Frontend, ack, seq+2, 2)
 		if i%2500 == 0 {
-			x.pass(250 * time.Millisecond)
+			x.advance(250 * time.Millisecond)
 		}
 	}
 	require.Greater(t, x.Stats().PortsChanged, uint64(60_000))
 	require.Equal(t, 1, x.load())
 	lasting.exchange()
 	lasting.close()
-	x.requireEmpty(forgotten)
+	x.requireEmpty(closedLinger)
 }
 
 var bareSegment = tcp(ack, 0, 0)
@@ -265,11 +265,11 @@ func putSegment(p *dpr.Packet, from, to netip.AddrPort, flags dprtest.Flags, seq
 }
 
 // A backend may keep a connection in TIME_WAIT, so its port rests. Meanwhile this host serves.
-func TestPortsToBackendsRest(t *testing.T) {
-	x := newTranslator(t, dpr.Config{NAT: dpr.NAT{First: 5000, Last: 5000}, Timeouts: dpr.Timeouts{UDPNew: time.Second}}, false)
+func TestPortsToBackendsWaitOutTimeWait(t *testing.T) {
+	x := newNATFixture(t, dpr.Config{NAT: dpr.NAT{First: 5000, Last: 5000}, Timeouts: dpr.Timeouts{UDPNew: time.Second}}, false)
 	try := func(b []byte) dpr.Verdict {
 		x.choose("plain")
-		return x.from(b).Verdict
+		return x.fromNetwork(b).Verdict
 	}
 	first := x.dial(toBackend, client).accept()
 	require.Equal(t, dpr.FlowKey{Client: netip.AddrPortFrom(vip.Addr(), 5000), Frontend: backends[0]}, first.inner)
@@ -277,7 +277,7 @@ func TestPortsToBackendsRest(t *testing.T) {
 	first.close()
 	x.wait(65 * time.Second)
 	require.Equal(t, dpr.Local, try(tcpFrom(clientPort(2), syn, 0, 0)), "it rests")
-	require.Equal(t, dpr.Pass, x.from(dprtest.TCP(first.inner.Frontend, first.inner.Client, dprtest.Options{Flags: ack})).Verdict)
+	require.Equal(t, dpr.Pass, x.fromNetwork(dprtest.TCP(first.inner.Frontend, first.inner.Client, dprtest.Options{Flags: ack})).Verdict)
 	x.wait(7 * time.Second)
 	x.dial(toBackend, clientPort(3)).accept().exchange()
 
@@ -288,36 +288,36 @@ func TestPortsToBackendsRest(t *testing.T) {
 
 // If open connections fill the table, only flows that need no translation are served.
 func TestTranslationWithAFullTable(t *testing.T) {
-	x := newTranslator(t, dpr.Config{MaxFlows: 10}, false)
+	x := newNATFixture(t, dpr.Config{MaxFlows: 10}, false)
 	var open []*connection
 	for port := range 10 {
-		open = append(open, x.dial(byLink, clientPort(port+1)).accept())
+		open = append(open, x.dial(viaL2, clientPort(port+1)).accept())
 	}
 	for port := 11; port < 3000; port++ {
-		c := x.plan(byLink, clientPort(port))
+		c := x.plan(viaL2, clientPort(port))
 		require.Equal(t, dpr.Drop, c.inject(dprtest.TCP(c.outer.Client, c.outer.Frontend, dprtest.Options{Flags: syn})).Verdict)
 	}
 	require.Equal(t, [2]int{10, 10}, x.Entries())
 	for _, chosen := range []string{"self", "plain"} {
 		x.choose(chosen)
-		require.Equal(t, dpr.Local, x.from(tcp(syn, 0, 0)).Verdict)
-		require.Equal(t, dpr.Drop, x.from(tcpFrom(clientPort(1), syn, 0, 0)).Verdict, "its ends are another connection's")
+		require.Equal(t, dpr.Local, x.fromNetwork(tcp(syn, 0, 0)).Verdict)
+		require.Equal(t, dpr.Drop, x.fromNetwork(tcpFrom(clientPort(1), syn, 0, 0)).Verdict, "its ends are another connection's")
 	}
 	for _, c := range open {
 		c.exchange()
 		c.close()
 	}
-	x.requireEmpty(forgotten)
+	x.requireEmpty(closedLinger)
 }
 
 // A client may close its side long before its download ends.
 func TestFullTableKeepsHalfClosedConnections(t *testing.T) {
-	x := newTranslator(t, dpr.Config{MaxFlows: 1}, true)
-	c := x.dial(byLink, clientPort(1)).accept()
+	x := newNATFixture(t, dpr.Config{MaxFlows: 1}, true)
+	c := x.dial(viaL2, clientPort(1)).accept()
 	c.exchange()
 	c.client(finAck, 0)
 	for port := 2; port < 100; port++ {
-		late := x.plan(byLink, clientPort(port))
+		late := x.plan(viaL2, clientPort(port))
 		require.Equal(t, dpr.Drop, late.inject(dprtest.TCP(late.outer.Client, late.outer.Frontend, dprtest.Options{Flags: syn})).Verdict)
 	}
 	c.server(ack, 100)
@@ -357,7 +357,7 @@ func TestTranslatedDatagrams(t *testing.T) {
 		inner := endsIn(c.inject(dprtest.UDP(c.outer.Client, dns, dprtest.Options{})))
 		for range 5 {
 			c.wait(20 * time.Second)
-			p := c.from(dprtest.UDP(inner.Frontend, inner.Client, dprtest.Options{}))
+			p := c.fromNetwork(dprtest.UDP(inner.Frontend, inner.Client, dprtest.Options{}))
 			require.Equal(t, c.route.reply, p.Verdict)
 			require.Empty(t, dprtest.Diff(dprtest.UDP(dns, c.outer.Client, c.hopped(dprtest.Options{})), p.Bytes()))
 			require.Equal(t, 1, c.load())
@@ -369,18 +369,18 @@ func TestTranslatedDatagrams(t *testing.T) {
 // Two services have port 80, at different addresses. Each address of a peer leads to the one that is offered there.
 func TestCounterpartsOfServicesWithOnePort(t *testing.T) {
 	shop, shopOfH2 := netip.MustParseAddr("198.51.100.101"), netip.MustParseAddr("198.51.100.102")
-	x := newTranslator(t, dpr.Config{Services: []dpr.Service{service("shop", 80, shop)}}, false)
-	peers := translatingPeers()
+	x := newNATFixture(t, dpr.Config{Services: []dpr.Service{service("shop", 80, shop)}}, false)
+	peers := natPeers()
 	peers[0].Addrs = append(slices.Clone(h2Addrs), shopOfH2)
 	peers[0].Counterparts = append(peers[0].Counterparts, dpr.Counterpart{Service: "shop", Frontend: shopOfH2, Local: shop})
 	require.NoError(t, x.SetPeers(peers))
-	toShop := byLink
+	toShop := viaL2
 	toShop.frontends = []netip.Addr{shopOfH2}
-	a, b := x.dial(byLink, client).accept(), x.dial(toShop, client).accept()
+	a, b := x.dial(viaL2, client).accept(), x.dial(toShop, client).accept()
 	require.Equal(t, dpr.FlowKey{Client: client, Frontend: vip}, a.inner)
 	require.Equal(t, dpr.FlowKey{Client: client, Frontend: netip.AddrPortFrom(shop, 80)}, b.inner)
 	require.EqualValues(t, []int32{1, 1}, []int32{x.Live("", "web").Load(), x.Live("", "shop").Load()})
-	require.Equal(t, dpr.Pass, x.from(dprtest.UDP(client, netip.AddrPortFrom(shopOfH2, 53), dprtest.Options{})).Verdict, "it is not offered there")
+	require.Equal(t, dpr.Pass, x.fromNetwork(dprtest.UDP(client, netip.AddrPortFrom(shopOfH2, 53), dprtest.Options{})).Verdict, "it is not offered there")
 
 	peers[0].Counterparts = nil
 	for range 2 {
@@ -394,52 +394,52 @@ func TestOpenFlowKeepsItsInnerEnds(t *testing.T) {
 	other := netip.MustParseAddr("2001:db8:e::1")
 	web := func(addrs ...netip.Addr) []dpr.Service { return []dpr.Service{service("web", 80, addrs...)} }
 	for name, tt := range map[string]struct {
-		change func(x *translator, h2 *dpr.Peer) error
+		change func(x *natFixture, h2 *dpr.Peer) error
 		next   netip.Addr // serves the next connection
 	}{
-		"the offer is withdrawn": {func(_ *translator, h2 *dpr.Peer) error { h2.Counterparts = nil; return nil }, netip.Addr{}},
-		"another counterpart": {func(x *translator, h2 *dpr.Peer) error {
+		"the offer is withdrawn": {func(_ *natFixture, h2 *dpr.Peer) error { h2.Counterparts = nil; return nil }, netip.Addr{}},
+		"another counterpart": {func(x *natFixture, h2 *dpr.Peer) error {
 			h2.Counterparts = []dpr.Counterpart{{Service: "web", Frontend: h2Addrs[1], Local: other}}
 			return x.SetServices(web(other))
 		}, other},
-		"the service is removed": {func(x *translator, _ *dpr.Peer) error {
+		"the service is removed": {func(x *natFixture, _ *dpr.Peer) error {
 			list := web(ownAddrs...)
 			list[0].Removed = true
 			return x.SetServices(list)
 		}, netip.Addr{}},
-		"the peer dies": {func(_ *translator, h2 *dpr.Peer) error { h2.Dead = true; return nil }, vip6.Addr()},
-		"its address is taken over": {func(x *translator, _ *dpr.Peer) error {
+		"the peer dies": {func(_ *natFixture, h2 *dpr.Peer) error { h2.Dead = true; return nil }, vip6.Addr()},
+		"its address is taken over": {func(x *natFixture, _ *dpr.Peer) error {
 			x.choose("self")
 			return x.SetServices(web(vip6.Addr(), h2Addrs[1]))
 		}, vip6.Addr()},
 	} {
 		t.Run(name, func(t *testing.T) {
-			x, peers := newTranslator(t, dpr.Config{}, true), translatingPeers()
-			c := x.dial(byLink, client6).accept()
+			x, peers := newNATFixture(t, dpr.Config{}, true), natPeers()
+			c := x.dial(viaL2, client6).accept()
 			require.NoError(t, tt.change(x, &peers[0]))
 			require.NoError(t, x.SetPeers(peers))
 			x.wait(2 * time.Second)
 			c.exchange()
-			p := x.from(dprtest.TCP(netip.AddrPortFrom(client6.Addr(), 1), c.outer.Frontend, dprtest.Options{Flags: syn}))
+			p := x.fromNetwork(dprtest.TCP(netip.AddrPortFrom(client6.Addr(), 1), c.outer.Frontend, dprtest.Options{Flags: syn}))
 			if tt.next.IsValid() {
 				require.Equal(t, []any{dpr.Local, tt.next}, []any{p.Verdict, endsIn(p).Frontend.Addr()})
 			} else {
 				require.Equal(t, dpr.Pass, p.Verdict)
 			}
 			c.close()
-			x.requireEmpty(forgotten)
+			x.requireEmpty(closedLinger)
 		})
 	}
 }
 
 // The stack must not get a packet with a peer's address, nor one with the ends of another flow.
 func TestErrorsAboutUnknownFlowsAreNotDelivered(t *testing.T) {
-	x := newTranslator(t, dpr.Config{}, false)
+	x := newNATFixture(t, dpr.Config{}, false)
 	about := func(frontend netip.Addr) dpr.Verdict {
-		return x.from(dprtest.TooBig(router, dprtest.TCP(netip.AddrPortFrom(frontend, 80), client, dprtest.Options{}), 1280, dprtest.ShortQuote)).Verdict
+		return x.fromNetwork(dprtest.TooBig(router, dprtest.TCP(netip.AddrPortFrom(frontend, 80), client, dprtest.Options{}), 1280, dprtest.ShortQuote)).Verdict
 	}
 	require.Equal(t, []dpr.Verdict{dpr.Local, dpr.Drop}, []dpr.Verdict{about(vip.Addr()), about(h2Addrs[0])})
-	x.dial(byLink, client)
+	x.dial(viaL2, client)
 	require.Equal(t, []dpr.Verdict{dpr.Drop, dpr.Local}, []dpr.Verdict{about(vip.Addr()), about(h2Addrs[0])})
 }
 
@@ -485,7 +485,7 @@ func TestTranslationAllocatesNothing(t *testing.T) {
 // Workers make connections from the same few ports, in a table that is too small, while peers change. No packet
 // gets the ends of another client's flow, and nothing is left in the end.
 func TestTranslationFromSeveralGoroutines(t *testing.T) {
-	x := newTranslator(t, dpr.Config{MaxFlows: 40}, true)
+	x := newNATFixture(t, dpr.Config{MaxFlows: 40}, true)
 	x.choose("plain")
 	var wrong, translated atomic.Int64
 	var working sync.WaitGroup
@@ -516,7 +516,7 @@ func TestTranslationFromSeveralGoroutines(t *testing.T) {
 				if worker == 0 && i%50 == 0 {
 					x.Tick(now)
 				} else if worker == 1 && i%500 == 0 {
-					wrong.Add(count(x.SetPeers(translatingPeers()[:2])) + count(x.SetPeers(translatingPeers())))
+					wrong.Add(countError(x.SetPeers(natPeers()[:2])) + countError(x.SetPeers(natPeers())))
 					x.ClaimAll()
 				}
 			}

@@ -37,14 +37,14 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 			}
 			info := dpr.FlowInfo{Service: service, Proto: f.Proto, FlowKey: f.FlowKey, Inner: f.Inner, State: f.State, Idle: f.Idle}
 			if n.host.datapathKind == BPF {
-				info.Began = listed.Add(-f.Age)
+				info.Started = listed.Add(-f.Age)
 			}
 			if !yield(info) {
 				return
 			}
 		}
 		for f := range n.engine.Flows(time.Now()) {
-			if f.Peer == "" && !f.Lost { // the datapath has listed it
+			if f.Peer == "" && !f.PeerGone { // the datapath has listed it
 				continue
 			}
 			if !yield(f) {

@@ -133,7 +133,7 @@ func (w *templateWorker) renew(s *setup) {
 		return // no template expires until they can be listed
 	}
 	for f := range flows {
-		if !f.Lost && f.State != dpr.Embryonic && f.State != dpr.Closed {
+		if !f.PeerGone && f.State != dpr.Embryonic && f.State != dpr.Closed {
 			engine.RenewTemplate(f.Proto, f.FlowKey, f.Peer, began)
 		}
 	}

@@ -155,7 +155,7 @@ func (e *choiceSlot) read() choiceRecord {
 }
 
 const (
-	// beganTolerance is how far dpr.FlowInfo.Began may be off.
+	// beganTolerance is how far dpr.FlowInfo.Started may be off.
 	beganTolerance = 1100 * time.Millisecond
 	// maxChoiceAge is how much older than a connection's first packet here its choice may be, since the SYN may have
 	// gone to a peer first. A quota lasts no longer, since it ends with its snapshot.

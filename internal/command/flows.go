@@ -97,13 +97,13 @@ func (r *router) listFlows(ctx context.Context, q flowRequest) (page flowPage, e
 		if hash := r.node.HashFlow(f.Proto, f.FlowKey).Conn; hash > q.After {
 			entry := flowEntry{
 				Hash: hash, Service: f.Service, Client: f.Client, Frontend: f.Frontend, State: f.State.String(),
-				Peer: f.Peer, Lost: f.Lost, Idle: f.Idle.Seconds(),
+				Peer: f.Peer, Lost: f.PeerGone, Idle: f.Idle.Seconds(),
 			}
 			if q.Why {
 				entry.Why = r.explainPersistence(&f)
 			}
 			if f.Proto == dpr.TCP && f.Inner.Frontend == f.Frontend {
-				entry.began = f.Began
+				entry.began = f.Started
 			}
 			if f.Inner.Client != f.Client {
 				entry.SeenAs = f.Inner.Client

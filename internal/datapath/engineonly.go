@@ -92,7 +92,7 @@ func (t *EngineOnly) SocketStates(flows []dpr.FlowKey, states []tracking.SocketS
 func (t *EngineOnly) ServedFlows(peers, own []netip.Addr) (list []enginectl.Flow, _ error) {
 	for f := range t.Engine.Flows(time.Now()) {
 		open := f.State != dpr.Embryonic && f.State != dpr.Closed
-		if !open || f.Peer != "" || f.Lost || !subnet.Covered(peers, f.Frontend.Addr()) && !subnet.Covered(own, f.Frontend.Addr()) {
+		if !open || f.Peer != "" || f.PeerGone || !subnet.Covered(peers, f.Frontend.Addr()) && !subnet.Covered(own, f.Frontend.Addr()) {
 			continue
 		}
 		if f.State == dpr.Unconfirmed {

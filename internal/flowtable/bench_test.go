@@ -91,9 +91,9 @@ func BenchmarkBatch(b *testing.B) {
 				keys[j] = pick()
 				hashes[j] = t.Hash(&keys[j])
 			}
-			t.Touch(hashes[:], guesses[:])
+			t.Prefetch(hashes[:], guesses[:])
 			for j, h := range hashes {
-				s, e := t.Guessed(&keys[j], h, guesses[j])
+				s, e := t.FindGuessed(&keys[j], h, guesses[j])
 				s.Move(e, 0, clock(i))
 				s.Unlock()
 			}

@@ -32,8 +32,8 @@ func bucketOf(buckets []bucket, hash uint32) uint32 {
 // tag returns the tag of a hash, shifted to its place in a link.
 func tag(hash, mask uint32) uint32 { return hash * (mask + 1) }
 
-// home returns the first link of the quarter of its bucket that a hash chooses.
-func home(h uint64) int { return int(h % 4 * quarterLinks) }
+// quarterStart returns the first link of the quarter of its bucket that a hash chooses.
+func quarterStart(h uint64) int { return int(h % 4 * quarterLinks) }
 
 // guess writes to guesses, for each hash, the entry that most likely has it, or 0. On
 // entry, guesses holds the hashes' buckets. It needs no lock. The loop over the quarter is
@@ -42,11 +42,11 @@ func (t *Table) guess(hashes []uint64, guesses []uint32) {
 	buckets, mask := t.buckets, t.mask
 	for i, h := range hashes {
 		b, want := &buckets[guesses[i]], tag(hashOf(h), mask)
-		q := (*[quarterLinks]uint32)(b[home(h):])
-		entry := either(0, &q[0], want, mask)
-		entry = either(entry, &q[1], want, mask)
-		entry = either(entry, &q[2], want, mask)
-		entry = either(entry, &q[3], want, mask)
+		q := (*[quarterLinks]uint32)(b[quarterStart(h):])
+		entry := matchLink(0, &q[0], want, mask)
+		entry = matchLink(entry, &q[1], want, mask)
+		entry = matchLink(entry, &q[2], want, mask)
+		entry = matchLink(entry, &q[3], want, mask)
 		if entry == 0 {
 			entry = b.search(want, mask)
 		}
@@ -57,32 +57,32 @@ func (t *Table) guess(hashes []uint64, guesses []uint32) {
 // search returns the entry of a link with the tag, or 0 if there is none.
 func (b *bucket) search(want, mask uint32) (entry uint32) {
 	for i := range b {
-		entry = either(entry, &b[i], want, mask)
+		entry = matchLink(entry, &b[i], want, mask)
 	}
 	return entry
 }
 
-// either returns the link's entry if it has the tag, and other if not. It avoids a branch,
+// matchLink returns the link's entry if it has the tag, and other if not. It avoids a branch,
 // which the processor could not predict.
-func either(other uint32, link *uint32, want, mask uint32) uint32 {
+func matchLink(other uint32, link *uint32, want, mask uint32) uint32 {
 	if x := atomic.LoadUint32(link) ^ want; x-1 < mask {
 		return x
 	}
 	return other
 }
 
-// rest returns the first entry of the list of those that did not fit into the bucket.
-func (s *Shard) rest(b *bucket) uint32 {
+// overflowHead returns the first entry of the list of those that did not fit into the bucket.
+func (s *Shard) overflowHead(b *bucket) uint32 {
 	if b[lastLink] == 0 {
 		return 0
 	}
 	return s.entries[b[lastLink]&s.mask].next
 }
 
-// place links entry i, whose hash is h, into its bucket, in its quarter if possible.
-func (s *Shard) place(i uint32, e *Entry, h uint64) {
+// addLink links entry i, whose hash is h, into its bucket, in its quarter if possible.
+func (s *Shard) addLink(i uint32, e *Entry, h uint64) {
 	index := bucketOf(s.buckets, hashOf(h))
-	b, at := &s.buckets[index], home(h)
+	b, at := &s.buckets[index], quarterStart(h)
 	e.next = 0
 	for n := range bucketLinks {
 		if link := &b[n^at]; *link == 0 {
@@ -97,8 +97,8 @@ func (s *Shard) place(i uint32, e *Entry, h uint64) {
 	e.next, last.next = last.next, i
 }
 
-// displace removes entry i from its bucket.
-func (s *Shard) displace(i uint32, e *Entry) {
+// removeLink removes entry i from its bucket.
+func (s *Shard) removeLink(i uint32, e *Entry) {
 	// If next is no position, it may point anywhere, even into another shard. Only one link leads to i.
 	index, n := e.next/bucketLinks, e.next%bucketLinks
 	if int(index) < len(s.buckets) && atomic.LoadUint32(&s.buckets[index][n])&s.mask == i {
@@ -122,7 +122,7 @@ func (s *Shard) displace(i uint32, e *Entry) {
 // is the last link, the list continues from there.
 func (s *Shard) refill(index, n uint32) {
 	b := &s.buckets[index]
-	first := s.rest(b)
+	first := s.overflowHead(b)
 	if first == 0 {
 		atomic.StoreUint32(&b[n], 0)
 		return

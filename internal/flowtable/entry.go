@@ -68,10 +68,10 @@ type Status uint64
 
 // The fields of a status, by their lowest bits.
 const (
-	classBits   = 0  // 4
-	flagsBits   = 4  // 12
-	waitsBits   = 16 // 16
-	touchedBits = 32 // 32: time of the last Insert or effective Move, in milliseconds of the caller's clock
+	classBits    = 0  // 4
+	flagsBits    = 4  // 12
+	renewalsBits = 16 // 16
+	touchedBits  = 32 // 32: time of the last Insert or effective Move, in milliseconds of the caller's clock
 
 	classMask, flagsMask = 0xf, 0xfff
 )
@@ -119,9 +119,9 @@ func (s Status) Class() Class { return Class(s >> classBits & classMask) }
 // Flags returns the caller's flags.
 func (s Status) Flags() uint16 { return uint16(s >> flagsBits & flagsMask) }
 
-// Waits returns the value of SetWaits: how often, for the caller, Config.Renew has renewed the
+// Renewals returns the value of SetRenewals: how often, for the caller, Config.Renew has renewed the
 // entry.
-func (s Status) Waits() uint16 { return uint16(s >> waitsBits) }
+func (s Status) Renewals() uint16 { return uint16(s >> renewalsBits) }
 
 // Touched returns the time of the entry's Insert or last effective Move, in milliseconds
 // of the caller's clock.
@@ -151,20 +151,20 @@ func (e *Entry) Class() Class { return e.Status().Class() }
 // Flags returns the status's flags.
 func (e *Entry) Flags() uint16 { return e.Status().Flags() }
 
-// Waits returns the status's Waits.
-func (e *Entry) Waits() uint16 { return e.Status().Waits() }
+// Renewals returns the status's Waits.
+func (e *Entry) Renewals() uint16 { return e.Status().Renewals() }
 
 // Touched returns the status's time.
 func (e *Entry) Touched() uint32 { return e.Status().Touched() }
 
-// Mark sets flags.
-func (e *Entry) Mark(flags uint16) { e.set(flagsBits, flagsMask, Status(e.Flags()|flags)) }
+// SetFlags sets flags.
+func (e *Entry) SetFlags(flags uint16) { e.set(flagsBits, flagsMask, Status(e.Flags()|flags)) }
 
-// Unmark clears flags.
-func (e *Entry) Unmark(flags uint16) { e.set(flagsBits, flagsMask, Status(e.Flags()&^flags)) }
+// ClearFlags clears flags.
+func (e *Entry) ClearFlags(flags uint16) { e.set(flagsBits, flagsMask, Status(e.Flags()&^flags)) }
 
-// SetWaits sets what Waits returns.
-func (e *Entry) SetWaits(n uint16) { e.set(waitsBits, 0xffff, Status(n)) }
+// SetRenewals sets what Waits returns.
+func (e *Entry) SetRenewals(n uint16) { e.set(renewalsBits, 0xffff, Status(n)) }
 
 // Binding returns the entry's binding.
 func (e *Entry) Binding() Binding { return Binding(atomic.LoadUint64((*uint64)(&e.bound))) }
@@ -188,10 +188,10 @@ func (e *Entry) Advance(was Binding, n uint32) {
 	atomic.CompareAndSwapUint64((*uint64)(&e.bound), uint64(was), uint64(bind(was.Peer(), was.Seq()+n)))
 }
 
-// Holds reports whether the entry belonged to the key when it had the status, which must be
+// Matches reports whether the entry belonged to the key when it had the status, which must be
 // that of an entry in use, and the binding. It needs no lock: while an entry passes to
 // another key it is unused, so its status differs either before or after the key was read.
-func (e *Entry) Holds(k *Key, s Status, bound Binding) bool {
+func (e *Entry) Matches(k *Key, s Status, bound Binding) bool {
 	// Written out, so that it is inlined.
 	return k.equal((*[4]uint64)(unsafe.Pointer(e))) && atomic.LoadUint64((*uint64)(&e.status)) == uint64(s) &&
 		atomic.LoadUint64((*uint64)(&e.bound)) == uint64(bound)
@@ -207,7 +207,7 @@ func (k *Key) store(from *Key) {
 	}
 }
 
-// Load copies a key that may be changing. Entry.Holds tells afterwards whether it was.
+// Load copies a key that may be changing. Entry.Matches tells afterwards whether it was.
 func (k *Key) Load(from *Key) {
 	to, w := k.words(), from.words()
 	to[0], to[1], to[2], to[3] = atomic.LoadUint64(&w[0]), atomic.LoadUint64(&w[1]), atomic.LoadUint64(&w[2]), atomic.LoadUint64(&w[3])

@@ -38,7 +38,7 @@ func (s *Shard) expire(now uint32, max int) (seen, removed int) {
 				break
 			}
 			seen++
-			if s.renewed(e, now) {
+			if s.tryRenew(e, now) {
 				continue
 			}
 			s.remove(e, Expired)
@@ -49,8 +49,8 @@ func (s *Shard) expire(now uint32, max int) (seen, removed int) {
 	return seen, removed
 }
 
-// renewed asks whether an entry should stay, and if so touches it.
-func (s *Shard) renewed(e *Entry, now uint32) bool {
+// tryRenew asks whether an entry should stay, and if so touches it.
+func (s *Shard) tryRenew(e *Entry, now uint32) bool {
 	if s.table.renew == nil {
 		return false
 	}

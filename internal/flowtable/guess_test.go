@@ -10,7 +10,7 @@ import (
 )
 
 // A wrong guess only costs a lock, so nothing else shows whether guesses are right.
-func TestTouchGuessesEachEntryOfABucket(t *testing.T) {
+func TestPrefetchGuessesEachEntryOfABucket(t *testing.T) {
 	tab := newTable(t, Config{MaxFlows: 100, Shards: 1})
 	var hashes []uint64
 	for i := range bucketLinks {
@@ -23,7 +23,7 @@ func TestTouchGuessesEachEntryOfABucket(t *testing.T) {
 	}
 	tab.hash = hash{} // all keys hash to 0, so Close finds them in that bucket
 	guesses := make([]uint32, bucketLinks+1)
-	tab.Touch(append(hashes, 99<<32), guesses)
+	tab.Prefetch(append(hashes, 99<<32), guesses)
 	for i := range bucketLinks {
 		require.Equal(t, key(i), tab.Entry(guesses[i]).Key)
 	}
@@ -41,12 +41,12 @@ func TestLastEntryIsFound(t *testing.T) {
 		require.True(t, has(tab, key(flows-1)))
 		hashes, guesses := make([]uint64, 1), make([]uint32, 1)
 		tab.Hashes([]Key{key(flows - 1)}, hashes)
-		tab.Touch(hashes, guesses)
+		tab.Prefetch(hashes, guesses)
 		require.EqualValues(t, last, guesses[0])
 	}
 }
 
-func TestChangedEntryNoLongerHolds(t *testing.T) {
+func TestChangedEntryNoLongerMatches(t *testing.T) {
 	for name, change := range map[string]func(*Shard, *Entry){
 		"deleted":  (*Shard).Delete,
 		"advanced": func(_ *Shard, e *Entry) { e.SetSeq(1) },
@@ -56,9 +56,9 @@ func TestChangedEntryNoLongerHolds(t *testing.T) {
 		var e *Entry
 		with(tab, k, func(_ *Shard, found *Entry) { e = found })
 		status, bound := e.Status(), e.Binding()
-		require.True(t, e.Holds(&k, status, bound))
+		require.True(t, e.Matches(&k, status, bound))
 		with(tab, k, change)
-		require.False(t, e.Holds(&k, status, bound), name)
+		require.False(t, e.Matches(&k, status, bound), name)
 	}
 }
 
@@ -79,9 +79,9 @@ func TestLockExcludes(t *testing.T) {
 
 func TestEmptyLinksMatchNoTag(t *testing.T) {
 	tab, k, guesses := newTable(t, Config{MaxFlows: 1, Shards: 1}), key(1), make([]uint32, 1)
-	tab.Touch(nil, nil)
+	tab.Prefetch(nil, nil)
 	for tag := range uint64(3) {
-		tab.Touch([]uint64{tag << 32}, guesses)
+		tab.Prefetch([]uint64{tag << 32}, guesses)
 		require.Zero(t, guesses[0])
 		require.Nil(t, tab.shards[0].Lookup(&k, tag<<32))
 	}

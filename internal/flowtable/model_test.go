@@ -71,8 +71,8 @@ func (o *oracle) remove(r *record, cause Cause) {
 }
 
 func (o *oracle) move(r *record, class Class, now uint64) {
-	grain := uint64(min(o.cfg.Timeouts[class]/256, time.Second).Milliseconds())
-	if r.class == class && now < r.touched+grain {
+	interval := uint64(min(o.cfg.Timeouts[class]/256, time.Second).Milliseconds())
+	if r.class == class && now < r.touched+interval {
 		return
 	}
 	o.touch(r, class, now)
@@ -181,8 +181,8 @@ func (m *machine) packet(t *rapid.T) {
 	now := m.now - min(m.now, uint64(rapid.IntRange(0, 2).Draw(t, "late")))
 	h := m.table.Hash(&k)
 	var guess [1]uint32
-	m.table.Touch([]uint64{h}, guess[:])
-	s, e := m.table.Guessed(&k, h, guess[0])
+	m.table.Prefetch([]uint64{h}, guess[:])
+	s, e := m.table.FindGuessed(&k, h, guess[0])
 	defer s.Unlock()
 	r := m.oracle.records[k]
 	require.Equal(t, r != nil, e != nil, "lookup")

@@ -41,8 +41,8 @@ func (s *Shard) ring(c Class) uint32 { return s.base + uint32(c) }
 // Unlock unlocks the shard. Entries that it returned must not be used any more.
 func (s *Shard) Unlock() { s.mu.Unlock() }
 
-// Fills reports whether the entries of a class take at least half of the shard's share of the table.
-func (s *Shard) Fills(c Class) bool {
+// FillsHalf reports whether the entries of a class take at least half of the shard's share of the table.
+func (s *Shard) FillsHalf(c Class) bool {
 	return int64(s.count[c])*int64(len(s.table.shards))*2 >= s.table.max
 }
 
@@ -57,7 +57,7 @@ func (s *Shard) Lookup(k *Key, h uint64) *Entry {
 			}
 		}
 	}
-	for i := s.rest(b); i != 0; i = s.entries[i].next {
+	for i := s.overflowHead(b); i != 0; i = s.entries[i].next {
 		if e := &s.entries[i]; k.equal(e.Key.words()) {
 			return e
 		}
@@ -75,13 +75,13 @@ func (s *Shard) Insert(k *Key, h uint64, now uint32, start *Start) *Entry {
 		s.full++
 		return nil
 	}
-	i := s.take()
+	i := s.allocate()
 	e := &s.entries[i]
 	if start.Twin != nil {
 		s.table.slab.twins[i].store(start.Twin)
 	}
 	e.fill(k, now, start)
-	s.place(i, e, h)
+	s.addLink(i, e, h)
 	s.link(i, e, start.Class, now)
 	s.inserted++
 	return e
@@ -108,7 +108,7 @@ func (t *Table) claim() bool {
 // evict removes the first entry that may be evicted, and keeps its room claimed.
 func (s *Shard) evict() bool {
 	for _, c := range s.table.flooding {
-		if s.Fills(c) && s.evictFrom(c) {
+		if s.FillsHalf(c) && s.evictFrom(c) {
 			return true
 		}
 	}
@@ -125,9 +125,9 @@ func (s *Shard) evictFrom(c Class) bool {
 	return true
 }
 
-// take returns an unused entry: the one that was freed last, which is most likely still in
+// allocate returns an unused entry: the one that was freed last, which is most likely still in
 // the cache.
-func (s *Shard) take() uint32 {
+func (s *Shard) allocate() uint32 {
 	i := s.free
 	if i == 0 {
 		i = s.used
@@ -146,8 +146,8 @@ func (s *Shard) take() uint32 {
 // would load its neighbours' cache lines; this saves busy flows, whose packets come in
 // quick succession, most of that cost.
 func (s *Shard) Move(e *Entry, class Class, now uint32) {
-	e.SetWaits(0)
-	if status := e.Status(); status.Class() != class || !s.table.Fresh(status, now) {
+	e.SetRenewals(0)
+	if status := e.Status(); status.Class() != class || !s.table.IsFresh(status, now) {
 		s.move(e, class, now)
 	}
 }
@@ -166,7 +166,7 @@ func (s *Shard) remove(e *Entry, cause Cause) {
 		s.table.onRemove(e, cause)
 	}
 	i := s.unlink(e)
-	s.displace(i, e)
+	s.removeLink(i, e)
 	e.touch(unused, 0)
 	e.next, s.free = s.free, i
 	s.removed[cause]++

@@ -93,20 +93,20 @@ func (c Cause) String() string {
 // A Table is a table of flows. Several goroutines may call all its methods at once, except
 // Close, which must come after all others.
 type Table struct {
-	hash     hash
-	shift    uint // hash >> 1 >> shift is the index of the shard
-	shards   []Shard
-	max      int64
-	timeouts [Classes]atomic.Int32 // milliseconds
-	grains   [Classes]atomic.Int32 // shortest time between touches that have an effect, in milliseconds
-	evict    []Class
-	flooding []Class
-	onRemove func(*Entry, Cause)
-	renew    func(*Entry) (Class, bool)
-	slab     slab
-	entries  []Entry
-	buckets  []bucket
-	mask     uint32 // the bits of a link that hold the index of an entry
+	hash           hash
+	shift          uint // hash >> 1 >> shift is the index of the shard
+	shards         []Shard
+	max            int64
+	timeouts       [Classes]atomic.Int32 // milliseconds
+	touchIntervals [Classes]atomic.Int32 // shortest time between touches that have an effect, in milliseconds
+	evict          []Class
+	flooding       []Class
+	onRemove       func(*Entry, Cause)
+	renew          func(*Entry) (Class, bool)
+	slab           slab
+	entries        []Entry
+	buckets        []bucket
+	mask           uint32 // the bits of a link that hold the index of an entry
 
 	_      [cacheLine]byte
 	live   atomic.Int64  // entries in all shards, and slots being reserved
@@ -167,7 +167,7 @@ func (t *Table) SetTimeout(c Class, d time.Duration) {
 	}
 	millis := int32((d + time.Millisecond - 1) / time.Millisecond)
 	t.timeouts[c].Store(millis)
-	t.grains[c].Store(min(millis/256, 1000))
+	t.touchIntervals[c].Store(min(millis/256, 1000))
 }
 
 func (cfg *Config) validate() error {
@@ -230,11 +230,11 @@ func (t *Table) Hash(k *Key) uint64 {
 // Hashes writes the hash of each key into hashes.
 func (t *Table) Hashes(keys []Key, hashes []uint64) { t.hash.sum(keys, hashes) }
 
-// Touch loads into the cache, without a lock, what looking up these hashes will read: their
+// Prefetch loads into the cache, without a lock, what looking up these hashes will read: their
 // buckets, and for each hash the entry that most likely has it. It writes these entries to
 // guesses, 0 for none. It waits only for the buckets; the entries are loaded while the
 // caller goes on.
-func (t *Table) Touch(hashes []uint64, guesses []uint32) {
+func (t *Table) Prefetch(hashes []uint64, guesses []uint32) {
 	if len(hashes) == 0 {
 		return
 	}
@@ -256,8 +256,8 @@ func (t *Table) Twin(e *Entry) *Key {
 	return &t.slab.twins[(uintptr(unsafe.Pointer(e))-uintptr(unsafe.Pointer(&t.entries[0])))/entrySize]
 }
 
-// TouchTwins loads the twins of guesses from Touch into the cache. It overwrites lines, which is as long.
-func (t *Table) TouchTwins(guesses, lines []uint32) {
+// PrefetchTwins loads the twins of guesses from Touch into the cache. It overwrites lines, which is as long.
+func (t *Table) PrefetchTwins(guesses, lines []uint32) {
 	for i, guess := range guesses {
 		lines[i] = guess / (entrySize / keySize)
 	}
@@ -283,10 +283,10 @@ func (t *Table) DeleteIf(held *Shard, k *Key, agrees func(*Entry) bool) (deleted
 	return true
 }
 
-// Fresh reports whether Move would do nothing for an entry with this status, if the class
+// IsFresh reports whether Move would do nothing for an entry with this status, if the class
 // stays the same.
-func (t *Table) Fresh(s Status, now uint32) bool {
-	return int32(now-s.Touched()) < t.grains[s.Class()].Load()
+func (t *Table) IsFresh(s Status, now uint32) bool {
+	return int32(now-s.Touched()) < t.touchIntervals[s.Class()].Load()
 }
 
 // shardOf returns the index of the hash's shard.
@@ -312,10 +312,10 @@ func (t *Table) Lock(h uint64) *Shard {
 }
 
 // Find locks the key's shard, as Lock does, and looks the key up.
-func (t *Table) Find(k *Key) (*Shard, *Entry) { return t.Guessed(k, t.Hash(k), 0) }
+func (t *Table) Find(k *Key) (*Shard, *Entry) { return t.FindGuessed(k, t.Hash(k), 0) }
 
-// Guessed is Find for a key whose hash is h and for which Touch returned the guess.
-func (t *Table) Guessed(k *Key, h uint64, guess uint32) (*Shard, *Entry) {
+// FindGuessed is Find for a key whose hash is h and for which Touch returned the guess.
+func (t *Table) FindGuessed(k *Key, h uint64, guess uint32) (*Shard, *Entry) {
 	s := t.Lock(h)
 	if e := &t.entries[guess]; k.equal(e.Key.words()) && e.Class() != unused {
 		return s, e

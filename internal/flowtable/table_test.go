@@ -96,17 +96,17 @@ func TestEntryKeepsTheCallersFields(t *testing.T) {
 	require.Equal(t, uint32(7), e.Touched())
 	require.Equal(t, [...]uint32{0xfffffffe, 1, 0xfffffffb, 2, 0, uint32(established)}, fields(e))
 	e.SetSeq(2)
-	e.Mark(6)
-	e.SetWaits(7)
+	e.SetFlags(6)
+	e.SetRenewals(7)
 	s.Unlock()
 	with(tab, k, func(s *Shard, e *Entry) {
 		require.Equal(t, [...]uint32{0xfffffffe, 1, 2, 6, 7, uint32(established)}, fields(e))
 		e.Advance(bind(0xfffffffe, 1), 20)
 		e.Advance(bind(0xffffffff, 2), 20)
-		e.Mark(9)
-		require.EqualValues(t, 7, e.Waits())
-		e.Unmark(3)
-		e.SetWaits(0xffff)
+		e.SetFlags(9)
+		require.EqualValues(t, 7, e.Renewals())
+		e.ClearFlags(3)
+		e.SetRenewals(0xffff)
 		require.Equal(t, [...]uint32{0xfffffffe, 1, 2, 12, 0xffff, uint32(established)}, fields(e))
 		e.Advance(e.Binding(), 18)
 		s.Move(e, closed, 8)
@@ -122,7 +122,7 @@ func TestEntryKeepsTheCallersFields(t *testing.T) {
 
 func fields(e *Entry) [6]uint32 {
 	return [...]uint32{
-		e.Peer(), e.ISN, e.Seq(), uint32(e.Flags()), uint32(e.Waits()), uint32(e.Class()),
+		e.Peer(), e.ISN, e.Seq(), uint32(e.Flags()), uint32(e.Renewals()), uint32(e.Class()),
 	}
 }
 
@@ -163,7 +163,7 @@ func TestClockThatStepsBack(t *testing.T) {
 	require.Equal(t, 2, tab.Expire(110, 10))
 }
 
-func TestFrequentTouchesCountOnceAGrain(t *testing.T) {
+func TestFrequentTouchesCountOncePerInterval(t *testing.T) {
 	for _, c := range []struct {
 		name           string
 		timeout        time.Duration
@@ -403,8 +403,8 @@ func TestNoAllocation(t *testing.T) {
 	require.Zero(t, testing.AllocsPerRun(1000, func() {
 		now += 2000
 		h := tab.Hash(&k)
-		tab.Touch([]uint64{h}, guess[:])
-		s, e := tab.Guessed(&k, h, guess[0])
+		tab.Prefetch([]uint64{h}, guess[:])
+		s, e := tab.FindGuessed(&k, h, guess[0])
 		if e == nil {
 			e = s.Insert(&k, h, now, &Start{})
 		}
@@ -436,8 +436,8 @@ func TestConcurrentUse(t *testing.T) {
 				now := uint32(i)
 				k := key((i*7919 + g*104729) % keys)
 				h := tab.Hash(&k)
-				tab.Touch([]uint64{h}, guess[:])
-				s, e := tab.Guessed(&k, h, guess[0])
+				tab.Prefetch([]uint64{h}, guess[:])
+				s, e := tab.FindGuessed(&k, h, guess[0])
 				switch {
 				case e == nil:
 					s.Insert(&k, h, now, &Start{Class: Class(i & 1)})
@@ -503,7 +503,7 @@ func TestReadWithoutTheLock(t *testing.T) {
 				k := key(rand.IntN(keys))
 				e := tab.Entry(uint32(rand.IntN(len(tab.entries)))) // a completely random guess
 				status, bound := e.Status(), e.Binding()
-				if status.Class() != established || !e.Holds(&k, status, bound) {
+				if status.Class() != established || !e.Matches(&k, status, bound) {
 					continue
 				}
 				mine++

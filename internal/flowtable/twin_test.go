@@ -20,8 +20,8 @@ func TestTwins(t *testing.T) {
 		with(table, k, func(s *Shard, _ *Entry) { require.NotNil(t, s.Insert(&k, table.Hash(&k), 0, &Start{Twin: &twin})) })
 
 		guess, line := make([]uint32, 1), make([]uint32, 1)
-		table.Touch([]uint64{table.Hash(&k)}, guess)
-		table.TouchTwins(guess, line)
+		table.Prefetch([]uint64{table.Hash(&k)}, guess)
+		table.PrefetchTwins(guess, line)
 		if e := table.Entry(guess[0]); e.Key == k { // a guess may be wrong
 			var loaded Key
 			loaded.Load(table.Twin(e))
@@ -58,8 +58,8 @@ func TestClassFillsHalfOfAShard(t *testing.T) {
 	table := newTable(t, Config{MaxFlows: 10, Shards: 1})
 	for n := range 6 {
 		with(table, key(n), func(s *Shard, _ *Entry) {
-			require.Equal(t, n >= 5, s.Fills(established))
-			require.False(t, s.Fills(closed))
+			require.Equal(t, n >= 5, s.FillsHalf(established))
+			require.False(t, s.FillsHalf(closed))
 		})
 		insert(table, key(n), established, 0)
 	}

@@ -439,7 +439,7 @@ func (d *Datapath) countDependentFlows() int {
 	var served []dpr.FlowKey
 	for f := range d.Engine.Flows(time.Now()) {
 		switch {
-		case f.State == dpr.Closed, f.Lost, f.Peer == "" && !isTranslated(&f):
+		case f.State == dpr.Closed, f.PeerGone, f.Peer == "" && !isTranslated(&f):
 		case f.Peer == "" && f.Proto == dpr.TCP:
 			served = append(served, f.Inner)
 		default:

@@ -114,7 +114,7 @@ func TestUpdateAgainstRecomputation(t *testing.T) {
 	}
 }
 
-func TestUpdateNeverLaunders(t *testing.T) {
+func TestUpdateKeepsWrongChecksumsWrong(t *testing.T) {
 	rng := rand.New(rand.NewPCG(5, 6))
 	b := make([]byte, 40)
 	for range 20_000 {

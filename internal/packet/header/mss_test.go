@@ -124,7 +124,7 @@ func TestClampMSSLeavesTheRest(t *testing.T) {
 
 // A path that claims an impossibly small MTU is not believed: tiny segments would be an
 // attack.
-func TestClampMSSHasALeast(t *testing.T) {
+func TestClampMSSHasAMinimum(t *testing.T) {
 	for family, want := range map[string]uint16{"IPv4": 28, "IPv6": 1220} {
 		for _, mtu := range []int{-1, 0, 60, 68} {
 			var p header.Packet

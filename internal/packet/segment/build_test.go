@@ -176,8 +176,8 @@ func (s spec) segments(size int) [][]byte {
 	return out
 }
 
-// super returns the packet as a super-frame.
-func (s spec) super(size int) dpr.Packet {
+// gsoPacket returns the packet as a super-frame.
+func (s spec) gsoPacket(size int) dpr.Packet {
 	g := dpr.GSO{
 		Type: dpr.GSOTCP4, NeedsCsum: true, CsumStart: uint16(s.ipLen()), CsumOffset: 16,
 		HdrLen: uint16(s.hdrLen()), Size: uint16(size),

@@ -10,7 +10,7 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/segment"
 )
 
-func roomy(b []byte) dpr.Packet {
+func withSpareRoom(b []byte) dpr.Packet {
 	p := dpr.NewPackets(1, 2*dpr.MaxPacket)[0]
 	p.Len = copy(p.Buf[p.Off:], b)
 	return p
@@ -20,11 +20,11 @@ func TestJoinUndoesSplit(t *testing.T) {
 	for _, s := range []spec{tcp4(3501), tcp6(3501)} {
 		s.flags |= psh
 		segments := s.segments(1000)
-		p := roomy(segments[0])
+		p := withSpareRoom(segments[0])
 		for _, next := range segments[1:] {
 			require.True(t, segment.Join(&p, next))
 		}
-		want := s.super(1000)
+		want := s.gsoPacket(1000)
 		require.Equal(t, want.Bytes(), p.Bytes())
 		require.Equal(t, want.GSO, p.GSO)
 	}
@@ -32,7 +32,7 @@ func TestJoinUndoesSplit(t *testing.T) {
 
 func TestJoinStopsAtTheLongestPacket(t *testing.T) {
 	s := tcp6(1000)
-	p := roomy(s.bytes(false))
+	p := withSpareRoom(s.bytes(false))
 	for s.seq += 1000; segment.Join(&p, s.bytes(false)); s.seq += 1000 {
 	}
 	require.Equal(t, s.hdrLen()+65000, p.Len)
@@ -53,7 +53,7 @@ func TestJoinRefuses(t *testing.T) {
 			next := first
 			next.seq, next.id = next.seq+100, next.id+1
 			change(&next)
-			p := roomy(first.bytes(false))
+			p := withSpareRoom(first.bytes(false))
 			require.Equal(t, name == "nothing", segment.Join(&p, next.bytes(false)), name)
 		}
 	}
@@ -62,7 +62,7 @@ func TestJoinRefuses(t *testing.T) {
 		for at := range segments[which] {
 			damaged := [][]byte{slices.Clone(segments[0]), slices.Clone(segments[1])}
 			damaged[which][at] ^= 0x10
-			p := roomy(damaged[0])
+			p := withSpareRoom(damaged[0])
 			require.False(t, segment.Join(&p, damaged[1]), "byte %d of segment %d", at, which)
 			require.Equal(t, damaged[0], p.Bytes())
 		}
@@ -74,7 +74,7 @@ func FuzzJoin(f *testing.F) {
 		f.Add(s.segments(10)[0], s.segments(10)[1])
 	}
 	f.Fuzz(func(t *testing.T, first, next []byte) {
-		if p := roomy(first); segment.Join(&p, next) {
+		if p := withSpareRoom(first); segment.Join(&p, next) {
 			require.Len(t, split(t, &p, 2), 2)
 		}
 	})

@@ -56,7 +56,7 @@ func TestSplit(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			want := tc.spec.segments(tc.size)
-			p := tc.spec.super(tc.size)
+			p := tc.spec.gsoPacket(tc.size)
 			p.Peer = 7
 			require.Equal(t, want, split(t, &p, 64))
 			for _, batch := range []int{len(want) - 1, len(want), len(want) + 1} {
@@ -95,14 +95,14 @@ func TestSplitRefuses(t *testing.T) {
 		"empty":                            func(p *dpr.Packet) { p.Len = 0 },
 		"TCP header cut before its length": func(p *dpr.Packet) { p.Len = 30 },
 		"too long":                         func(p *dpr.Packet) { p.Buf, p.Len = append(p.Buf, 0), dpr.MaxPacket+1 },
-		"short IPv4 header":                func(p *dpr.Packet) { *p = udp4(100).super(10); p.Bytes()[0], p.GSO.CsumStart = 0x44, 16 },
-		"UDP inside the IPv6 header":       func(p *dpr.Packet) { *p = udp6(100).super(10); p.GSO.CsumStart = 32 },
-		"UDP without IP":                   func(p *dpr.Packet) { *p = udp6(100).super(10); p.Bytes()[0] = 0x90 },
+		"short IPv4 header":                func(p *dpr.Packet) { *p = udp4(100).gsoPacket(10); p.Bytes()[0], p.GSO.CsumStart = 0x44, 16 },
+		"UDP inside the IPv6 header":       func(p *dpr.Packet) { *p = udp6(100).gsoPacket(10); p.GSO.CsumStart = 32 },
+		"UDP without IP":                   func(p *dpr.Packet) { *p = udp6(100).gsoPacket(10); p.Bytes()[0] = 0x90 },
 		"ordinary and empty":               func(p *dpr.Packet) { p.Len, p.GSO = 0, dpr.GSO{} },
 		"ordinary, checksum outside":       func(p *dpr.Packet) { p.GSO.Type, p.GSO.CsumStart = dpr.GSONone, 65000 },
 	} {
 		t.Run(name, func(t *testing.T) {
-			p := tcp4(100).super(10)
+			p := tcp4(100).gsoPacket(10)
 			var s segment.Splitter
 			require.True(t, s.Start(&p))
 			spoil(&p)
@@ -113,7 +113,7 @@ func TestSplitRefuses(t *testing.T) {
 }
 
 func TestSplitShortBufferLosesNothing(t *testing.T) {
-	p := tcp4(250).super(100)
+	p := tcp4(250).gsoPacket(100)
 	var s segment.Splitter
 	require.True(t, s.Start(&p))
 	dst := dpr.NewPackets(3, s.MaxLen())
@@ -128,7 +128,7 @@ func TestSplitShortBufferLosesNothing(t *testing.T) {
 }
 
 func TestSplitNeedsNoSpareRoom(t *testing.T) {
-	p := udp4(150).super(100)
+	p := udp4(150).gsoPacket(100)
 	var s segment.Splitter
 	require.True(t, s.Start(&p))
 	require.Equal(t, 128, s.MaxLen())
@@ -147,7 +147,7 @@ func TestOrdinaryPacketIsItsOnlySegment(t *testing.T) {
 }
 
 func TestSplitKeepsWrongChecksumsWrong(t *testing.T) {
-	p := tcp4(250).super(100)
+	p := tcp4(250).gsoPacket(100)
 	p.Bytes()[10] ^= 1     // IPv4
 	p.Bytes()[20+16] ^= 16 // TCP
 	for i, b := range split(t, &p, 3) {
@@ -157,7 +157,7 @@ func TestSplitKeepsWrongChecksumsWrong(t *testing.T) {
 	}
 }
 
-func TestComplete(t *testing.T) {
+func TestCompleteChecksum(t *testing.T) {
 	for name, s := range map[string]spec{
 		"tcp4": tcp4(101), "tcp6": tcp6(100), "udp4": udp4(7), "udp6": udp6(0), "udp4 zero": func() spec {
 			s := zeroSum()
@@ -166,20 +166,20 @@ func TestComplete(t *testing.T) {
 		}(),
 	} {
 		t.Run(name, func(t *testing.T) {
-			p := s.super(1)
+			p := s.gsoPacket(1)
 			p.GSO.Type = dpr.GSONone
 			require.True(t, segment.CompleteChecksum(&p))
 			require.Equal(t, s.bytes(false), p.Bytes())
 			require.Zero(t, p.GSO)
 		})
 	}
-	p := tcp4(10).super(5)
+	p := tcp4(10).gsoPacket(5)
 	require.False(t, segment.CompleteChecksum(&p), "a super-frame is not one packet")
 	p.GSO.Type, p.GSO.CsumStart = dpr.GSONone, uint16(p.Len-17)
 	require.False(t, segment.CompleteChecksum(&p), "the field ends one byte beyond the packet")
 }
 
-func TestWhole(t *testing.T) {
+func TestTrimPadding(t *testing.T) {
 	pad := make([]byte, 9)
 	for name, tc := range map[string]struct {
 		b    []byte
@@ -209,7 +209,7 @@ func TestWhole(t *testing.T) {
 }
 
 func TestNothingAllocates(t *testing.T) {
-	p := tcp4(64000).super(1448)
+	p := tcp4(64000).gsoPacket(1448)
 	dst := dpr.NewPackets(64, 2000)
 	var s segment.Splitter
 	require.Zero(t, testing.AllocsPerRun(10, func() {
@@ -222,7 +222,7 @@ func TestNothingAllocates(t *testing.T) {
 // FuzzSplit feeds a super-frame of any bytes with any offload state.
 func FuzzSplit(f *testing.F) {
 	for _, s := range []spec{tcp4(500), tcp6(500), udp4(500), udp6(500)} {
-		p := s.super(100)
+		p := s.gsoPacket(100)
 		f.Add(p.Bytes(), uint8(p.GSO.Type), true, p.GSO.CsumStart, p.GSO.CsumOffset, p.GSO.Size)
 	}
 	f.Fuzz(func(t *testing.T, b []byte, typ uint8, needs bool, start, offset, size uint16) {
@@ -247,7 +247,7 @@ func FuzzSplit(f *testing.F) {
 }
 
 func BenchmarkSplit(b *testing.B) {
-	p := tcp4(64000).super(1448)
+	p := tcp4(64000).gsoPacket(1448)
 	dst := dpr.NewPackets(64, 2000)
 	var s segment.Splitter
 	b.SetBytes(int64(p.Len))

@@ -37,7 +37,7 @@ func (s *Splitter) Start(p *dpr.Packet) bool {
 		s.pkt, s.size, s.n = *p, p.Len, 1
 		return true
 	}
-	l4, hdr, ok := superframe(p)
+	l4, hdr, ok := checkGSO(p)
 	if !ok {
 		return false
 	}
@@ -49,9 +49,9 @@ func (s *Splitter) Start(p *dpr.Packet) bool {
 	return true
 }
 
-// superframe checks that the headers of p and its GSO agree. It returns the
+// checkGSO checks that the headers of p and its GSO agree. It returns the
 // offsets of its transport header and of its payload.
-func superframe(p *dpr.Packet) (l4, hdr int, ok bool) {
+func checkGSO(p *dpr.Packet) (l4, hdr int, ok bool) {
 	b, g := p.Bytes(), p.GSO
 	l4 = int(g.CsumStart)
 	if !g.NeedsCsum || g.Size == 0 || len(b) > dpr.MaxPacket || l4 < header.IPv4Len || l4+header.UDPLen > len(b) {
@@ -113,16 +113,16 @@ func (s *Splitter) Segment(buf []byte) (hdr, payload []byte) {
 	hdr, payload = buf[:s.hdr], b[s.at:end]
 	if s.hdr > 0 {
 		copy(hdr, b)
-		s.network(hdr, len(payload))
-		s.transport(hdr[s.l4:], payload)
+		s.writeIPHeader(hdr, len(payload))
+		s.writeTransportHeader(hdr[s.l4:], payload)
 	}
 	s.at = end
 	s.index++
 	return hdr, payload
 }
 
-// network writes the lengths, identification and checksum of the IP header.
-func (s *Splitter) network(hdr []byte, payload int) {
+// writeIPHeader writes the lengths, identification and checksum of the IP header.
+func (s *Splitter) writeIPHeader(hdr []byte, payload int) {
 	if header.Version(hdr) == 6 {
 		header.IPv6(hdr).SetPayloadLen(s.hdr - header.IPv6Len + payload)
 		return
@@ -135,8 +135,8 @@ func (s *Splitter) network(hdr []byte, payload int) {
 	ip.SetChecksum(checksum.Update16(sum, id, ip.ID()))
 }
 
-// transport writes the sequence number and flags, or the length, and the checksum.
-func (s *Splitter) transport(l4, payload []byte) {
+// writeTransportHeader writes the sequence number and flags, or the length, and the checksum.
+func (s *Splitter) writeTransportHeader(l4, payload []byte) {
 	length := uint32(len(l4) + len(payload))
 	pseudo := checksum.Fold(s.partial + length)
 	if s.pkt.GSO.Type == dpr.GSOUDP {
