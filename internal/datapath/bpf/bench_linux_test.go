@@ -48,7 +48,7 @@ func BenchmarkCapture(b *testing.B) {
 				defer d.close()
 				require.NoError(b, d.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{h.Addr4()}}}, nil))
 				var beat routerState
-				require.NoError(b, beat.open(d.objects.Routers))
+				require.NoError(b, beat.open(d.objects.RouterState))
 				beat.origin += uint64(time.Hour) // more than the benchmark takes
 				beat.writeHeartbeat()
 				_, each, err := d.objects.Ingress.Benchmark(ackFrame(bench.sport, bench.dport), b.N, nil)

@@ -337,9 +337,9 @@ func (n *Datapath) loadPrograms() (err error) {
 	}
 	n.progs.noTCX = n.cfg.noTCX
 	first, last := n.cfg.NAT.Ports()
-	ports := &backendPorts{entries: n.progs.objects.Sessions, first: first, last: last, ticks: n.router.ticks}
+	ports := &backendPorts{entries: n.progs.objects.BackendPorts, first: first, last: last, ticks: n.router.ticks}
 	n.flows = newOffload(n.progs.flows, n.progs.nat, ports, n.progs.counters, n.router.ticks)
-	if err := n.router.open(n.progs.objects.Routers); err != nil {
+	if err := n.router.open(n.progs.objects.RouterState); err != nil {
 		return err
 	}
 	if set.pinDir != "" && !n.progs.sharesNAT {

@@ -23,7 +23,7 @@ type datapathArrival struct {
 	Frontend datapathAddr
 	Ifindex  uint32
 	Port     uint16
-	Zero     uint16
+	Pad      uint16
 }
 
 type datapathArrivalKey struct {
@@ -31,6 +31,14 @@ type datapathArrivalKey struct {
 	Client   datapathAddr
 	Port     uint16
 	Protocol uint16
+}
+
+type datapathBackendPortKey struct {
+	_           structs.HostLayout
+	Backend     datapathAddr
+	BackendPort uint16
+	NatPort     uint16
+	Protocol    uint32
 }
 
 type datapathBucket struct {
@@ -44,16 +52,16 @@ type datapathBucket struct {
 }
 
 type datapathCounter struct {
-	_         structs.HostLayout
-	Live      int32
-	Open      int32
-	Entered   uint32
-	Again     uint32
-	Kept      uint32
-	KeepUntil uint32
-	Avoid     uint32
-	Zero      uint32
-	Completed [8]uint32
+	_            structs.HostLayout
+	Live         int32
+	Open         int32
+	RedirectedIn uint32
+	PortReuses   uint32
+	QuotaUsed    uint32
+	QuotaLimit   uint32
+	Quiesced     uint32
+	Pad          uint32
+	Completed    [8]uint32
 }
 
 type datapathCounterpart struct {
@@ -84,43 +92,36 @@ type datapathFilter struct {
 }
 
 type datapathFlow struct {
-	_        structs.HostLayout
-	Isn      uint32
-	Seen     uint32
-	Since    uint32
-	Peer     uint32
-	Counter  uint32
-	State    uint32
-	Port     uint32
-	Answer   uint32
-	Relayed  uint8
-	Answered uint8
-	Path     uint16
+	_         structs.HostLayout
+	ClientSeq uint32
+	LastSeen  uint32
+	Since     uint32
+	Peer      uint32
+	Counter   uint32
+	State     uint32
+	NatPort   uint32
+	ServerSeq uint32
+	Relayed   uint8
+	SeenReply uint8
+	Path      uint16
 }
 
 type datapathFlowKey struct {
-	_          structs.HostLayout
-	Client     datapathAddr
-	Dialled    datapathAddr
-	ClientPort uint16
-	Port       uint16
-	Protocol   uint8
-	Zero       [3]uint8
+	_            structs.HostLayout
+	Client       datapathAddr
+	Frontend     datapathAddr
+	ClientPort   uint16
+	FrontendPort uint16
+	Protocol     uint8
+	Pad          [3]uint8
 }
 
-type datapathFragmentKey struct {
+type datapathFragKey struct {
 	_        structs.HostLayout
-	Client   datapathAddr
-	Dialled  datapathAddr
+	Src      datapathAddr
+	Dst      datapathAddr
 	Id       uint32
 	Protocol uint32
-}
-
-type datapathInnerEnds struct {
-	_          structs.HostLayout
-	Addr       datapathAddr
-	ClientPort uint16
-	Zero       uint16
 }
 
 type datapathNatEntry struct {
@@ -132,13 +133,20 @@ type datapathNatEntry struct {
 	Flags      uint32
 	Frontend   datapathAddr
 	ClientPort uint16
-	Load       uint16
+	LoadIndex  uint16
 	ServerSeq  uint32
 	ServerAck  uint32
 	ClientFin  uint32
 	Since      uint32
-	Seen       uint32
+	LastSeen   uint32
 	Ticket     uint32
+}
+
+type datapathNatInner struct {
+	_          structs.HostLayout
+	Addr       datapathAddr
+	ClientPort uint16
+	Pad        uint16
 }
 
 type datapathNatSummary struct {
@@ -148,39 +156,39 @@ type datapathNatSummary struct {
 		Established int32
 		Opened      uint32
 		Service     uint64
-		Unused      [48]uint8
+		Pad         [48]uint8
 	}
 	Ports      [65536]uint8
 	Entries    int32
 	AssuredUdp int32
 	Queued     [2]int32
-	Listening  uint32
-	Zero       uint32
+	Notify     uint32
+	Pad        uint32
 }
 
 type datapathPeer struct {
-	_       structs.HostLayout
-	Way     uint32
-	Ifindex uint32
-	Mtu     uint32
-	Via4    uint32
-	Via6    datapathAddr
-	Node    datapathAddr
-	Own     datapathAddr
-	Cookie  uint64
-	Port    uint32
-	NoRelay uint32
-	Name    [64]uint8
+	_           structs.HostLayout
+	Mode        uint32
+	Ifindex     uint32
+	Mtu         uint32
+	NextHop4    uint32
+	NextHop6    datapathAddr
+	Addr        datapathAddr
+	NatSource   datapathAddr
+	Cookie      uint64
+	BackendPort uint32
+	NoRelay     uint32
+	Name        [64]uint8
 }
 
 type datapathRouter struct {
-	_           structs.HostLayout
-	Heartbeat   uint64
-	Aside       uint64
-	Held        uint32
-	Bridged     uint32
-	NodeIfindex uint32
-	_           [4]byte
+	_             structs.HostLayout
+	Heartbeat     uint64
+	FailOpenUntil uint64
+	HoldUntil     uint32
+	Bridged       uint32
+	NodeIfindex   uint32
+	_             [4]byte
 }
 
 type datapathSample struct {
@@ -192,87 +200,79 @@ type datapathSample struct {
 }
 
 type datapathService struct {
-	_         structs.HostLayout
-	Until     uint32
-	Counter   uint32
-	Load      uint32
-	Ifindex   uint32
-	OnlyThere uint32
-	TakenOver uint32
-	Servable  uint32
-	SharedMtu uint32
+	_              structs.HostLayout
+	HoldUntil      uint32
+	Counter        uint32
+	LoadIndex      uint32
+	Ifindex        uint32
+	IfindexHasAddr uint32
+	TakenOver      uint32
+	Servable       uint32
+	SharedMtu      uint32
 }
 
-type datapathSessionKey struct {
-	_        structs.HostLayout
-	Server   datapathAddr
-	Port     uint16
-	Own      uint16
-	Protocol uint32
-}
-
-type datapathSource struct {
+type datapathTunnelSource struct {
 	_       structs.HostLayout
 	Cookies [4]uint64
 	Peer    uint32
-	Zero    uint32
+	Pad     uint32
 }
 
 // Names of all BPF objects in the ELF.
 //
 // Used for safe lookups in a Collection or CollectionSpec.
 const (
-	datapathMapAnswers       = "answers"
-	datapathMapArrivals      = "arrivals"
-	datapathMapCounterparts  = "counterparts"
-	datapathMapCounters      = "counters"
-	datapathMapDoorbell      = "doorbell"
-	datapathMapEngine        = "engine"
-	datapathMapFlowFilter    = "flow_filter"
-	datapathMapFlows         = "flows"
-	datapathMapFragments     = "fragments"
-	datapathMapNatCheap      = "nat_cheap"
-	datapathMapNatDear       = "nat_dear"
-	datapathMapNatEntries    = "nat_entries"
-	datapathMapNatFragments  = "nat_fragments"
-	datapathMapNatInner      = "nat_inner"
-	datapathMapNatSummaries  = "nat_summaries"
-	datapathMapNextSamples   = "next_samples"
-	datapathMapOutcomes      = "outcomes"
-	datapathMapPeerAddrs     = "peer_addrs"
-	datapathMapPeers         = "peers"
-	datapathMapReturning     = "returning"
-	datapathMapRouters       = "routers"
-	datapathMapSamples       = "samples"
-	datapathMapServices      = "services"
-	datapathMapSessions      = "sessions"
-	datapathMapSources       = "sources"
-	datapathMapSynBucket     = "syn_bucket"
-	datapathMapWatched       = "watched"
-	datapathProgEgress       = "egress"
-	datapathProgExpire       = "expire"
-	datapathProgIngress      = "ingress"
-	datapathProgIntoTun      = "into_tun"
-	datapathProgReturned     = "returned"
-	datapathVarFirstPort     = "first_port"
-	datapathVarKeyId         = "key_id"
-	datapathVarLastPort      = "last_port"
-	datapathVarMaxAssuredUdp = "max_assured_udp"
-	datapathVarMaxDirect     = "max_direct"
-	datapathVarMaxForeign    = "max_foreign"
-	datapathVarMaxQueued     = "max_queued"
-	datapathVarNicIfindex    = "nic_ifindex"
-	datapathVarNode          = "node"
-	datapathVarProbePort     = "probe_port"
-	datapathVarProbePorts    = "probe_ports"
-	datapathVarProbeWindow   = "probe_window"
-	datapathVarSynBurst      = "syn_burst"
-	datapathVarSynInterval   = "syn_interval"
-	datapathVarTunIfindex    = "tun_ifindex"
-	datapathVarTunnelPort    = "tunnel_port"
+	datapathMapArrivals       = "arrivals"
+	datapathMapBackendPorts   = "backend_ports"
+	datapathMapClientFrags    = "client_frags"
+	datapathMapCounterparts   = "counterparts"
+	datapathMapCounters       = "counters"
+	datapathMapEngineProg     = "engine_prog"
+	datapathMapFlowFilter     = "flow_filter"
+	datapathMapFlows          = "flows"
+	datapathMapLoadEvents     = "load_events"
+	datapathMapNatByOuter     = "nat_by_outer"
+	datapathMapNatEntries     = "nat_entries"
+	datapathMapNatEvictRisky  = "nat_evict_risky"
+	datapathMapNatEvictSafe   = "nat_evict_safe"
+	datapathMapNatFrags       = "nat_frags"
+	datapathMapNatSummaries   = "nat_summaries"
+	datapathMapNextSampleAt   = "next_sample_at"
+	datapathMapPeerFrontends  = "peer_frontends"
+	datapathMapPeers          = "peers"
+	datapathMapReplyFrags     = "reply_frags"
+	datapathMapRouterState    = "router_state"
+	datapathMapSampledConns   = "sampled_conns"
+	datapathMapSamples        = "samples"
+	datapathMapServices       = "services"
+	datapathMapStats          = "stats"
+	datapathMapSymmetricPeers = "symmetric_peers"
+	datapathMapSynBucket      = "syn_bucket"
+	datapathMapTunnelSources  = "tunnel_sources"
+	datapathProgEgress        = "egress"
+	datapathProgFromEngine    = "from_engine"
+	datapathProgIngress       = "ingress"
+	datapathProgNatExpire     = "nat_expire"
+	datapathProgToEngine      = "to_engine"
+	datapathVarFirstNatPort   = "first_nat_port"
+	datapathVarFirstProbePort = "first_probe_port"
+	datapathVarKeyId          = "key_id"
+	datapathVarLastNatPort    = "last_nat_port"
+	datapathVarMaxAssuredUdp  = "max_assured_udp"
+	datapathVarMaxDirect      = "max_direct"
+	datapathVarMaxQueued      = "max_queued"
+	datapathVarMaxRedirected  = "max_redirected"
+	datapathVarNicIfindex     = "nic_ifindex"
+	datapathVarNodeAddr       = "node_addr"
+	datapathVarProbePortCount = "probe_port_count"
+	datapathVarProbeWindow    = "probe_window"
+	datapathVarSynBurst       = "syn_burst"
+	datapathVarSynInterval    = "syn_interval"
+	datapathVarTunIfindex     = "tun_ifindex"
+	datapathVarTunnelPort     = "tunnel_port"
 )
 
-// loadPrograms returns the embedded CollectionSpec for datapath.
+// loadDatapath returns the embedded CollectionSpec for datapath.
 func loadDatapath() (*ebpf.CollectionSpec, error) {
 	reader := bytes.NewReader(_DatapathBytes)
 	spec, err := ebpf.LoadCollectionSpecFromReader(reader)
@@ -314,66 +314,66 @@ type datapathSpecs struct {
 //
 // It can be passed ebpf.CollectionSpec.Assign.
 type datapathProgramSpecs struct {
-	Egress   *ebpf.ProgramSpec `ebpf:"egress"`
-	Expire   *ebpf.ProgramSpec `ebpf:"expire"`
-	Ingress  *ebpf.ProgramSpec `ebpf:"ingress"`
-	IntoTun  *ebpf.ProgramSpec `ebpf:"into_tun"`
-	Returned *ebpf.ProgramSpec `ebpf:"returned"`
+	Egress     *ebpf.ProgramSpec `ebpf:"egress"`
+	FromEngine *ebpf.ProgramSpec `ebpf:"from_engine"`
+	Ingress    *ebpf.ProgramSpec `ebpf:"ingress"`
+	NatExpire  *ebpf.ProgramSpec `ebpf:"nat_expire"`
+	ToEngine   *ebpf.ProgramSpec `ebpf:"to_engine"`
 }
 
 // datapathMapSpecs contains maps before they are loaded into the kernel.
 //
 // It can be passed ebpf.CollectionSpec.Assign.
 type datapathMapSpecs struct {
-	Answers      *ebpf.MapSpec `ebpf:"answers"`
-	Arrivals     *ebpf.MapSpec `ebpf:"arrivals"`
-	Counterparts *ebpf.MapSpec `ebpf:"counterparts"`
-	Counters     *ebpf.MapSpec `ebpf:"counters"`
-	Doorbell     *ebpf.MapSpec `ebpf:"doorbell"`
-	Engine       *ebpf.MapSpec `ebpf:"engine"`
-	FlowFilter   *ebpf.MapSpec `ebpf:"flow_filter"`
-	Flows        *ebpf.MapSpec `ebpf:"flows"`
-	Fragments    *ebpf.MapSpec `ebpf:"fragments"`
-	NatCheap     *ebpf.MapSpec `ebpf:"nat_cheap"`
-	NatDear      *ebpf.MapSpec `ebpf:"nat_dear"`
-	NatEntries   *ebpf.MapSpec `ebpf:"nat_entries"`
-	NatFragments *ebpf.MapSpec `ebpf:"nat_fragments"`
-	NatInner     *ebpf.MapSpec `ebpf:"nat_inner"`
-	NatSummaries *ebpf.MapSpec `ebpf:"nat_summaries"`
-	NextSamples  *ebpf.MapSpec `ebpf:"next_samples"`
-	Outcomes     *ebpf.MapSpec `ebpf:"outcomes"`
-	PeerAddrs    *ebpf.MapSpec `ebpf:"peer_addrs"`
-	Peers        *ebpf.MapSpec `ebpf:"peers"`
-	Returning    *ebpf.MapSpec `ebpf:"returning"`
-	Routers      *ebpf.MapSpec `ebpf:"routers"`
-	Samples      *ebpf.MapSpec `ebpf:"samples"`
-	Services     *ebpf.MapSpec `ebpf:"services"`
-	Sessions     *ebpf.MapSpec `ebpf:"sessions"`
-	Sources      *ebpf.MapSpec `ebpf:"sources"`
-	SynBucket    *ebpf.MapSpec `ebpf:"syn_bucket"`
-	Watched      *ebpf.MapSpec `ebpf:"watched"`
+	Arrivals       *ebpf.MapSpec `ebpf:"arrivals"`
+	BackendPorts   *ebpf.MapSpec `ebpf:"backend_ports"`
+	ClientFrags    *ebpf.MapSpec `ebpf:"client_frags"`
+	Counterparts   *ebpf.MapSpec `ebpf:"counterparts"`
+	Counters       *ebpf.MapSpec `ebpf:"counters"`
+	EngineProg     *ebpf.MapSpec `ebpf:"engine_prog"`
+	FlowFilter     *ebpf.MapSpec `ebpf:"flow_filter"`
+	Flows          *ebpf.MapSpec `ebpf:"flows"`
+	LoadEvents     *ebpf.MapSpec `ebpf:"load_events"`
+	NatByOuter     *ebpf.MapSpec `ebpf:"nat_by_outer"`
+	NatEntries     *ebpf.MapSpec `ebpf:"nat_entries"`
+	NatEvictRisky  *ebpf.MapSpec `ebpf:"nat_evict_risky"`
+	NatEvictSafe   *ebpf.MapSpec `ebpf:"nat_evict_safe"`
+	NatFrags       *ebpf.MapSpec `ebpf:"nat_frags"`
+	NatSummaries   *ebpf.MapSpec `ebpf:"nat_summaries"`
+	NextSampleAt   *ebpf.MapSpec `ebpf:"next_sample_at"`
+	PeerFrontends  *ebpf.MapSpec `ebpf:"peer_frontends"`
+	Peers          *ebpf.MapSpec `ebpf:"peers"`
+	ReplyFrags     *ebpf.MapSpec `ebpf:"reply_frags"`
+	RouterState    *ebpf.MapSpec `ebpf:"router_state"`
+	SampledConns   *ebpf.MapSpec `ebpf:"sampled_conns"`
+	Samples        *ebpf.MapSpec `ebpf:"samples"`
+	Services       *ebpf.MapSpec `ebpf:"services"`
+	Stats          *ebpf.MapSpec `ebpf:"stats"`
+	SymmetricPeers *ebpf.MapSpec `ebpf:"symmetric_peers"`
+	SynBucket      *ebpf.MapSpec `ebpf:"syn_bucket"`
+	TunnelSources  *ebpf.MapSpec `ebpf:"tunnel_sources"`
 }
 
 // datapathVariableSpecs contains global variables before they are loaded into the kernel.
 //
 // It can be passed ebpf.CollectionSpec.Assign.
 type datapathVariableSpecs struct {
-	FirstPort     *ebpf.VariableSpec `ebpf:"first_port"`
-	KeyId         *ebpf.VariableSpec `ebpf:"key_id"`
-	LastPort      *ebpf.VariableSpec `ebpf:"last_port"`
-	MaxAssuredUdp *ebpf.VariableSpec `ebpf:"max_assured_udp"`
-	MaxDirect     *ebpf.VariableSpec `ebpf:"max_direct"`
-	MaxForeign    *ebpf.VariableSpec `ebpf:"max_foreign"`
-	MaxQueued     *ebpf.VariableSpec `ebpf:"max_queued"`
-	NicIfindex    *ebpf.VariableSpec `ebpf:"nic_ifindex"`
-	Node          *ebpf.VariableSpec `ebpf:"node"`
-	ProbePort     *ebpf.VariableSpec `ebpf:"probe_port"`
-	ProbePorts    *ebpf.VariableSpec `ebpf:"probe_ports"`
-	ProbeWindow   *ebpf.VariableSpec `ebpf:"probe_window"`
-	SynBurst      *ebpf.VariableSpec `ebpf:"syn_burst"`
-	SynInterval   *ebpf.VariableSpec `ebpf:"syn_interval"`
-	TunIfindex    *ebpf.VariableSpec `ebpf:"tun_ifindex"`
-	TunnelPort    *ebpf.VariableSpec `ebpf:"tunnel_port"`
+	FirstNatPort   *ebpf.VariableSpec `ebpf:"first_nat_port"`
+	FirstProbePort *ebpf.VariableSpec `ebpf:"first_probe_port"`
+	KeyId          *ebpf.VariableSpec `ebpf:"key_id"`
+	LastNatPort    *ebpf.VariableSpec `ebpf:"last_nat_port"`
+	MaxAssuredUdp  *ebpf.VariableSpec `ebpf:"max_assured_udp"`
+	MaxDirect      *ebpf.VariableSpec `ebpf:"max_direct"`
+	MaxQueued      *ebpf.VariableSpec `ebpf:"max_queued"`
+	MaxRedirected  *ebpf.VariableSpec `ebpf:"max_redirected"`
+	NicIfindex     *ebpf.VariableSpec `ebpf:"nic_ifindex"`
+	NodeAddr       *ebpf.VariableSpec `ebpf:"node_addr"`
+	ProbePortCount *ebpf.VariableSpec `ebpf:"probe_port_count"`
+	ProbeWindow    *ebpf.VariableSpec `ebpf:"probe_window"`
+	SynBurst       *ebpf.VariableSpec `ebpf:"syn_burst"`
+	SynInterval    *ebpf.VariableSpec `ebpf:"syn_interval"`
+	TunIfindex     *ebpf.VariableSpec `ebpf:"tun_ifindex"`
+	TunnelPort     *ebpf.VariableSpec `ebpf:"tunnel_port"`
 }
 
 // datapathObjects contains all objects after they have been loaded into the kernel.
@@ -396,64 +396,64 @@ func (o *datapathObjects) Close() error {
 //
 // It can be passed to loadDatapathObjects or ebpf.CollectionSpec.LoadAndAssign.
 type datapathMaps struct {
-	Answers      *ebpf.Map `ebpf:"answers"`
-	Arrivals     *ebpf.Map `ebpf:"arrivals"`
-	Counterparts *ebpf.Map `ebpf:"counterparts"`
-	Counters     *ebpf.Map `ebpf:"counters"`
-	Doorbell     *ebpf.Map `ebpf:"doorbell"`
-	Engine       *ebpf.Map `ebpf:"engine"`
-	FlowFilter   *ebpf.Map `ebpf:"flow_filter"`
-	Flows        *ebpf.Map `ebpf:"flows"`
-	Fragments    *ebpf.Map `ebpf:"fragments"`
-	NatCheap     *ebpf.Map `ebpf:"nat_cheap"`
-	NatDear      *ebpf.Map `ebpf:"nat_dear"`
-	NatEntries   *ebpf.Map `ebpf:"nat_entries"`
-	NatFragments *ebpf.Map `ebpf:"nat_fragments"`
-	NatInner     *ebpf.Map `ebpf:"nat_inner"`
-	NatSummaries *ebpf.Map `ebpf:"nat_summaries"`
-	NextSamples  *ebpf.Map `ebpf:"next_samples"`
-	Outcomes     *ebpf.Map `ebpf:"outcomes"`
-	PeerAddrs    *ebpf.Map `ebpf:"peer_addrs"`
-	Peers        *ebpf.Map `ebpf:"peers"`
-	Returning    *ebpf.Map `ebpf:"returning"`
-	Routers      *ebpf.Map `ebpf:"routers"`
-	Samples      *ebpf.Map `ebpf:"samples"`
-	Services     *ebpf.Map `ebpf:"services"`
-	Sessions     *ebpf.Map `ebpf:"sessions"`
-	Sources      *ebpf.Map `ebpf:"sources"`
-	SynBucket    *ebpf.Map `ebpf:"syn_bucket"`
-	Watched      *ebpf.Map `ebpf:"watched"`
+	Arrivals       *ebpf.Map `ebpf:"arrivals"`
+	BackendPorts   *ebpf.Map `ebpf:"backend_ports"`
+	ClientFrags    *ebpf.Map `ebpf:"client_frags"`
+	Counterparts   *ebpf.Map `ebpf:"counterparts"`
+	Counters       *ebpf.Map `ebpf:"counters"`
+	EngineProg     *ebpf.Map `ebpf:"engine_prog"`
+	FlowFilter     *ebpf.Map `ebpf:"flow_filter"`
+	Flows          *ebpf.Map `ebpf:"flows"`
+	LoadEvents     *ebpf.Map `ebpf:"load_events"`
+	NatByOuter     *ebpf.Map `ebpf:"nat_by_outer"`
+	NatEntries     *ebpf.Map `ebpf:"nat_entries"`
+	NatEvictRisky  *ebpf.Map `ebpf:"nat_evict_risky"`
+	NatEvictSafe   *ebpf.Map `ebpf:"nat_evict_safe"`
+	NatFrags       *ebpf.Map `ebpf:"nat_frags"`
+	NatSummaries   *ebpf.Map `ebpf:"nat_summaries"`
+	NextSampleAt   *ebpf.Map `ebpf:"next_sample_at"`
+	PeerFrontends  *ebpf.Map `ebpf:"peer_frontends"`
+	Peers          *ebpf.Map `ebpf:"peers"`
+	ReplyFrags     *ebpf.Map `ebpf:"reply_frags"`
+	RouterState    *ebpf.Map `ebpf:"router_state"`
+	SampledConns   *ebpf.Map `ebpf:"sampled_conns"`
+	Samples        *ebpf.Map `ebpf:"samples"`
+	Services       *ebpf.Map `ebpf:"services"`
+	Stats          *ebpf.Map `ebpf:"stats"`
+	SymmetricPeers *ebpf.Map `ebpf:"symmetric_peers"`
+	SynBucket      *ebpf.Map `ebpf:"syn_bucket"`
+	TunnelSources  *ebpf.Map `ebpf:"tunnel_sources"`
 }
 
 func (m *datapathMaps) Close() error {
 	return _DatapathClose(
-		m.Answers,
 		m.Arrivals,
+		m.BackendPorts,
+		m.ClientFrags,
 		m.Counterparts,
 		m.Counters,
-		m.Doorbell,
-		m.Engine,
+		m.EngineProg,
 		m.FlowFilter,
 		m.Flows,
-		m.Fragments,
-		m.NatCheap,
-		m.NatDear,
+		m.LoadEvents,
+		m.NatByOuter,
 		m.NatEntries,
-		m.NatFragments,
-		m.NatInner,
+		m.NatEvictRisky,
+		m.NatEvictSafe,
+		m.NatFrags,
 		m.NatSummaries,
-		m.NextSamples,
-		m.Outcomes,
-		m.PeerAddrs,
+		m.NextSampleAt,
+		m.PeerFrontends,
 		m.Peers,
-		m.Returning,
-		m.Routers,
+		m.ReplyFrags,
+		m.RouterState,
+		m.SampledConns,
 		m.Samples,
 		m.Services,
-		m.Sessions,
-		m.Sources,
+		m.Stats,
+		m.SymmetricPeers,
 		m.SynBucket,
-		m.Watched,
+		m.TunnelSources,
 	)
 }
 
@@ -461,42 +461,42 @@ func (m *datapathMaps) Close() error {
 //
 // It can be passed to loadDatapathObjects or ebpf.CollectionSpec.LoadAndAssign.
 type datapathVariables struct {
-	FirstPort     *ebpf.Variable `ebpf:"first_port"`
-	KeyId         *ebpf.Variable `ebpf:"key_id"`
-	LastPort      *ebpf.Variable `ebpf:"last_port"`
-	MaxAssuredUdp *ebpf.Variable `ebpf:"max_assured_udp"`
-	MaxDirect     *ebpf.Variable `ebpf:"max_direct"`
-	MaxForeign    *ebpf.Variable `ebpf:"max_foreign"`
-	MaxQueued     *ebpf.Variable `ebpf:"max_queued"`
-	NicIfindex    *ebpf.Variable `ebpf:"nic_ifindex"`
-	Node          *ebpf.Variable `ebpf:"node"`
-	ProbePort     *ebpf.Variable `ebpf:"probe_port"`
-	ProbePorts    *ebpf.Variable `ebpf:"probe_ports"`
-	ProbeWindow   *ebpf.Variable `ebpf:"probe_window"`
-	SynBurst      *ebpf.Variable `ebpf:"syn_burst"`
-	SynInterval   *ebpf.Variable `ebpf:"syn_interval"`
-	TunIfindex    *ebpf.Variable `ebpf:"tun_ifindex"`
-	TunnelPort    *ebpf.Variable `ebpf:"tunnel_port"`
+	FirstNatPort   *ebpf.Variable `ebpf:"first_nat_port"`
+	FirstProbePort *ebpf.Variable `ebpf:"first_probe_port"`
+	KeyId          *ebpf.Variable `ebpf:"key_id"`
+	LastNatPort    *ebpf.Variable `ebpf:"last_nat_port"`
+	MaxAssuredUdp  *ebpf.Variable `ebpf:"max_assured_udp"`
+	MaxDirect      *ebpf.Variable `ebpf:"max_direct"`
+	MaxQueued      *ebpf.Variable `ebpf:"max_queued"`
+	MaxRedirected  *ebpf.Variable `ebpf:"max_redirected"`
+	NicIfindex     *ebpf.Variable `ebpf:"nic_ifindex"`
+	NodeAddr       *ebpf.Variable `ebpf:"node_addr"`
+	ProbePortCount *ebpf.Variable `ebpf:"probe_port_count"`
+	ProbeWindow    *ebpf.Variable `ebpf:"probe_window"`
+	SynBurst       *ebpf.Variable `ebpf:"syn_burst"`
+	SynInterval    *ebpf.Variable `ebpf:"syn_interval"`
+	TunIfindex     *ebpf.Variable `ebpf:"tun_ifindex"`
+	TunnelPort     *ebpf.Variable `ebpf:"tunnel_port"`
 }
 
 // datapathPrograms contains all programs after they have been loaded into the kernel.
 //
 // It can be passed to loadDatapathObjects or ebpf.CollectionSpec.LoadAndAssign.
 type datapathPrograms struct {
-	Egress   *ebpf.Program `ebpf:"egress"`
-	Expire   *ebpf.Program `ebpf:"expire"`
-	Ingress  *ebpf.Program `ebpf:"ingress"`
-	IntoTun  *ebpf.Program `ebpf:"into_tun"`
-	Returned *ebpf.Program `ebpf:"returned"`
+	Egress     *ebpf.Program `ebpf:"egress"`
+	FromEngine *ebpf.Program `ebpf:"from_engine"`
+	Ingress    *ebpf.Program `ebpf:"ingress"`
+	NatExpire  *ebpf.Program `ebpf:"nat_expire"`
+	ToEngine   *ebpf.Program `ebpf:"to_engine"`
 }
 
 func (p *datapathPrograms) Close() error {
 	return _DatapathClose(
 		p.Egress,
-		p.Expire,
+		p.FromEngine,
 		p.Ingress,
-		p.IntoTun,
-		p.Returned,
+		p.NatExpire,
+		p.ToEngine,
 	)
 }
 

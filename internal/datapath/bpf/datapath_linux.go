@@ -123,32 +123,32 @@ func (s *settings) apply(spec *ebpf.CollectionSpec) error {
 	spec.Maps[datapathMapFlows].MaxEntries = uint32(s.maxFlows)
 	spec.Maps[datapathMapArrivals].MaxEntries = min(spec.Maps[datapathMapArrivals].MaxEntries, uint32(max(s.maxFlows, minArrivals)))
 	spec.Maps[datapathMapNatEntries].MaxEntries = uint32(s.maxFlows)
-	spec.Maps[datapathMapNatInner].MaxEntries = uint32(s.maxFlows)
+	spec.Maps[datapathMapNatByOuter].MaxEntries = uint32(s.maxFlows)
 	const processors = 512 // that may add to a queue at the same time
 	limits := natLimitsFor(s.maxFlows)
-	spec.Maps[datapathMapNatCheap].MaxEntries = uint32(limits.queued + processors)
-	spec.Maps[datapathMapNatDear].MaxEntries = uint32(limits.queued + processors)
+	spec.Maps[datapathMapNatEvictSafe].MaxEntries = uint32(limits.queued + processors)
+	spec.Maps[datapathMapNatEvictRisky].MaxEntries = uint32(limits.queued + processors)
 	if s.editSpec != nil {
 		s.editSpec(spec)
 	}
 	first, last := s.nat.Ports()
 	set := map[string]any{
-		datapathVarFirstPort:     first,
-		datapathVarLastPort:      last,
-		datapathVarTunIfindex:    uint32(s.tun),
-		datapathVarNicIfindex:    uint32(s.nic),
-		datapathVarProbePort:     uint16(probeport.First),
-		datapathVarProbePorts:    uint16(probeport.Count),
-		datapathVarProbeWindow:   uint16(probeport.Window),
-		datapathVarTunnelPort:    s.node.Port(),
-		datapathVarKeyId:         s.keyID,
-		datapathVarMaxQueued:     limits.queued,
-		datapathVarMaxForeign:    limits.redirected,
-		datapathVarMaxDirect:     limits.direct,
-		datapathVarMaxAssuredUdp: limits.assuredUDP,
+		datapathVarFirstNatPort:   first,
+		datapathVarLastNatPort:    last,
+		datapathVarTunIfindex:     uint32(s.tun),
+		datapathVarNicIfindex:     uint32(s.nic),
+		datapathVarFirstProbePort: uint16(probeport.First),
+		datapathVarProbePortCount: uint16(probeport.Count),
+		datapathVarProbeWindow:    uint16(probeport.Window),
+		datapathVarTunnelPort:     s.node.Port(),
+		datapathVarKeyId:          s.keyID,
+		datapathVarMaxQueued:      limits.queued,
+		datapathVarMaxRedirected:  limits.redirected,
+		datapathVarMaxDirect:      limits.direct,
+		datapathVarMaxAssuredUdp:  limits.assuredUDP,
 	}
 	if s.node.IsValid() {
-		set[datapathVarNode] = encodeAddr(s.node.Addr())
+		set[datapathVarNodeAddr] = encodeAddr(s.node.Addr())
 	}
 	if s.synRate >= 0 {
 		set[datapathVarSynInterval] = uint64(time.Second) / uint64(s.synRate)
@@ -164,7 +164,7 @@ func (s *settings) apply(spec *ebpf.CollectionSpec) error {
 
 // connect maps the counters and opens the path to the engine, which ends with this process.
 func (d *programs) connect() (err error) {
-	if err := d.objects.Engine.Put(uint32(0), d.objects.IntoTun); err != nil {
+	if err := d.objects.EngineProg.Put(uint32(0), d.objects.ToEngine); err != nil {
 		return fmt.Errorf("datapath: way to the engine: %w", err)
 	}
 	if d.flows, err = openFlowTable(d.objects.Flows, d.objects.FlowFilter); err != nil {
@@ -181,7 +181,7 @@ func (d *programs) connect() (err error) {
 
 // disconnectEngine closes the path to the engine.
 func (d *programs) disconnectEngine() error {
-	return ignore(d.objects.Engine.Delete(uint32(0)), ebpf.ErrKeyNotExist)
+	return ignore(d.objects.EngineProg.Delete(uint32(0)), ebpf.ErrKeyNotExist)
 }
 
 // setServices updates the datapath's maps for the services. Entries that stay are not
@@ -193,7 +193,7 @@ func (d *programs) setServices(services []dpr.Service, holds map[datapathAddr]ui
 	}
 	here := map[datapathEndpoint]datapathService{}
 	for e, name := range want {
-		s := datapathService{Until: holds[encodeAddr(e.addr)], Counter: d.counters.index("", name), Load: d.nat.loadIndex(name)}
+		s := datapathService{HoldUntil: holds[encodeAddr(e.addr)], Counter: d.counters.index("", name), LoadIndex: d.nat.loadIndex(name)}
 		s.SharedMtu = uint32(d.shared[e.addr.Unmap()])
 		if slices.Contains(d.servable, name) {
 			s.Servable = 1
@@ -212,7 +212,7 @@ func (d *programs) putServices(want map[datapathEndpoint]datapathService) error 
 			f = d.describeAddr(e.Addr)
 			facts[e.Addr] = f
 		}
-		s.TakenOver, s.Ifindex, s.OnlyThere = f.TakenOver, f.Ifindex, f.OnlyThere
+		s.TakenOver, s.Ifindex, s.IfindexHasAddr = f.TakenOver, f.Ifindex, f.IfindexHasAddr
 		want[e] = s
 	}
 	return reconcile(d.objects.Services, d.services, want)
@@ -227,14 +227,14 @@ func (d *programs) describeAddr(a datapathAddr) (s datapathService) {
 	index, has := d.ingressOf(a.addr())
 	s.Ifindex = uint32(index)
 	if has {
-		s.OnlyThere = 1
+		s.IfindexHasAddr = 1
 	}
 	return s
 }
 
 // serviceAt returns this host's service that a flow with the inner ends belongs to.
 func (d *programs) serviceAt(inner *datapathFlowKey) (s datapathService, ok bool) {
-	e := datapathEndpoint{Addr: inner.Dialled, Port: inner.Port, Protocol: inner.Protocol}
+	e := datapathEndpoint{Addr: inner.Frontend, Port: inner.FrontendPort, Protocol: inner.Protocol}
 	if s, ok = d.services[e]; !ok {
 		e.Addr = encodeAddr(subnet.Of(e.Addr.addr()))
 		s, ok = d.services[e]
@@ -288,7 +288,7 @@ func (d *programs) stats() (s datapath.Stats, err error) {
 		&s.TableFull, &s.PortsChanged,
 	} {
 		var perCPU []uint64
-		if err := d.objects.Outcomes.Lookup(uint32(i), &perCPU); err != nil {
+		if err := d.objects.Stats.Lookup(uint32(i), &perCPU); err != nil {
 			return datapath.Stats{}, fmt.Errorf("bpf: counters: %w", err)
 		}
 		for _, n := range perCPU {
@@ -356,7 +356,7 @@ func (d *programs) detachOthers(nl *netlink.Handle, attached []string) error {
 // attachToTUN attaches the program for packets that the engine gives back. It is called before there
 // are pins, since the TUN ends with this process.
 func (d *programs) attachToTUN(nl *netlink.Handle, tun netlink.Link) error {
-	detach, err := d.attach(nl, tun, d.objects.Returned, ebpf.AttachTCXIngress)
+	detach, err := d.attach(nl, tun, d.objects.FromEngine, ebpf.AttachTCXIngress)
 	switch {
 	case err == nil:
 		d.detach = append(d.detach, detach)

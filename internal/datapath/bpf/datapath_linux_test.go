@@ -29,7 +29,7 @@ func TestSettings(t *testing.T) {
 		require.NoError(t, spec.Variables[name].Get(&got))
 		require.EqualValues(t, want, got, name)
 	}
-	for name, want := range map[string]uint16{datapathVarProbePort: probeport.First, datapathVarProbePorts: probeport.Count} {
+	for name, want := range map[string]uint16{datapathVarFirstProbePort: probeport.First, datapathVarProbePortCount: probeport.Count} {
 		var got uint16
 		require.NoError(t, spec.Variables[name].Get(&got))
 		require.Equal(t, want, got, name)
@@ -43,12 +43,12 @@ func TestHoldsOfServices(t *testing.T) {
 		return lookUp[datapathService](t, r.progs.objects.Services, new(endpoint{addr: a, protocol: protocolTCP, port: port}.key()))
 	}
 	require.NoError(t, r.setServices(servicesAt(r.host, adopted)))
-	require.Zero(t, web(adopted[0]).Until)
+	require.Zero(t, web(adopted[0]).HoldUntil)
 	require.NoError(t, r.holdFor(adopted, time.Hour))
-	require.Greater(t, web(adopted[0]).Until, r.router.ticks())
+	require.Greater(t, web(adopted[0]).HoldUntil, r.router.ticks())
 	require.NoError(t, r.holdFor(nil, 0))
-	require.Zero(t, web(adopted[0]).Until+web(own).Until)
-	require.Greater(t, r.router.shared.Held, r.router.ticks())
+	require.Zero(t, web(adopted[0]).HoldUntil+web(own).HoldUntil)
+	require.Greater(t, r.router.shared.HoldUntil, r.router.ticks())
 
 	client := r.flow(0, 0).Client
 	for i, protocol := range []uint16{heldTCP, protocolTCP} {
@@ -79,7 +79,7 @@ func TestStatsAndClock(t *testing.T) {
 		perCPU := make([]uint64, ebpf.MustPossibleCPU())
 		perCPU[0] = uint64(i)
 		perCPU[len(perCPU)-1]++
-		require.NoError(t, r.progs.objects.Outcomes.Put(i, perCPU))
+		require.NoError(t, r.progs.objects.Stats.Put(i, perCPU))
 	}
 	got, err := r.Stats()
 	require.NoError(t, err)
@@ -93,5 +93,5 @@ func TestStatsAndClock(t *testing.T) {
 	now, err := monotonic()
 	require.NoError(t, err)
 	require.IsNonDecreasing(t, []uint64{r.router.origin, r.router.shared.Heartbeat, now})
-	require.Equal(t, datapathRouter{Heartbeat: r.router.shared.Heartbeat, NodeIfindex: uint32(r.nics[0].link.Attrs().Index)}, lookUp[datapathRouter](t, r.progs.objects.Routers, new(uint32)))
+	require.Equal(t, datapathRouter{Heartbeat: r.router.shared.Heartbeat, NodeIfindex: uint32(r.nics[0].link.Attrs().Index)}, lookUp[datapathRouter](t, r.progs.objects.RouterState, new(uint32)))
 }

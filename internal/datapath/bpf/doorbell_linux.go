@@ -20,7 +20,7 @@ func (n *Datapath) OnCountChange(f func()) {
 		n.onMove.Store(&f)
 		listening = 1
 	}
-	atomic.StoreUint32(&n.progs.nat.summary.Listening, listening)
+	atomic.StoreUint32(&n.progs.nat.summary.Notify, listening)
 }
 
 // A loadEvents is a BPF ring buffer whose records say nothing. Go's poller waits for it: the library's reader blocks in
@@ -86,7 +86,7 @@ func (n *Datapath) watchLoad(ctx context.Context) error {
 	n.mu.Lock()
 	bell, err := (*loadEvents)(nil), error(os.ErrClosed)
 	if !n.closed {
-		bell, err = openLoadEvents(n.progs.objects.Doorbell)
+		bell, err = openLoadEvents(n.progs.objects.LoadEvents)
 	}
 	n.mu.Unlock()
 	if err == nil {

@@ -60,9 +60,9 @@ func TestFailuresOfLoading(t *testing.T) {
 	for want, edit := range map[string]func(*ebpf.CollectionSpec){
 		"map the counters":  func(s *ebpf.CollectionSpec) { s.Maps[datapathMapCounters].Flags = 0 },
 		"map the filter":    func(s *ebpf.CollectionSpec) { s.Maps[datapathMapFlowFilter].Flags = 0 },
-		"map the heartbeat": func(s *ebpf.CollectionSpec) { s.Maps[datapathMapRouters].Flags = 0 },
+		"map the heartbeat": func(s *ebpf.CollectionSpec) { s.Maps[datapathMapRouterState].Flags = 0 },
 		"map the summary":   func(s *ebpf.CollectionSpec) { s.Maps[datapathMapNatSummaries].Flags = 0 },
-		"marshaling":        func(s *ebpf.CollectionSpec) { s.Variables[datapathVarKeyId] = s.Variables[datapathVarNode] },
+		"marshaling":        func(s *ebpf.CollectionSpec) { s.Variables[datapathVarKeyId] = s.Variables[datapathVarNodeAddr] },
 	} {
 		r.config.editSpec = func(s *ebpf.CollectionSpec) { stubPrograms(s); edit(s) }
 		_, err := open(r.host, r.config)
@@ -94,7 +94,7 @@ func TestFailuresOfApply(t *testing.T) {
 		require.NoError(t, r.setPeers([]dpr.Peer{peer}))
 		r.requireReported(in, func() error { return r.setPeers(nil) })
 		require.NoError(t, r.setPeers(nil))
-		require.Zero(t, countKeys(t, r.progs.objects.Counterparts)+countKeys(t, r.progs.objects.PeerAddrs), in.Site)
+		require.Zero(t, countKeys(t, r.progs.objects.Counterparts)+countKeys(t, r.progs.objects.PeerFrontends), in.Site)
 	}
 }
 
@@ -137,7 +137,7 @@ func TestFailuresOfRestore(t *testing.T) {
 	r.config.Pin, r.config.KeepPinned = pinFolder(t), true
 	r.start(testPeer(l2Peer), testPeer(natBackend))
 	require.True(t, r.installs(r.flow(1, natBackend)))
-	require.NoError(t, errors.Join(r.holdFor(addrs(r.host), time.Hour), r.progs.objects.Returning.Put(uint32(1), uint32(1))))
+	require.NoError(t, errors.Join(r.holdFor(addrs(r.host), time.Hour), r.progs.objects.SymmetricPeers.Put(uint32(1), uint32(1))))
 	pins := r.progs.pins
 	r.config.Pin = "" // so that the old maps stay
 	d := r.start().progs

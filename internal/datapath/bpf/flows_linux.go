@@ -108,9 +108,9 @@ func (m *offload) Install(f *enginectl.Flow) (known, ok bool) {
 	}
 	key, now := keyOf(f), m.ticks()
 	next := datapathFlow{
-		Isn: f.ISN, Seen: now, Since: now, Peer: slot, Counter: m.counters.index(m.hosts[slot].name, f.Service), State: initialState(f.State),
-		Answer: rand.Uint32(), // or a blind ACK could complete the handshake before a plain server has answered
-		Path:   uint16(f.Path),
+		ClientSeq: f.ISN, LastSeen: now, Since: now, Peer: slot, Counter: m.counters.index(m.hosts[slot].name, f.Service), State: initialState(f.State),
+		ServerSeq: rand.Uint32(), // or a blind ACK could complete the handshake before a plain server has answered
+		Path:      uint16(f.Path),
 	}
 	if f.Relayed {
 		next.Relayed = 1
@@ -152,12 +152,12 @@ func (m *offload) insertFlow(f *enginectl.Flow, key *datapathFlowKey, next *data
 	}
 	server := m.hosts[next.Peer].backend
 	if server.IsValid() {
-		if next.Port, err = m.ports.allocate(server, key); err != nil {
+		if next.NatPort, err = m.ports.allocate(server, key); err != nil {
 			return false, err
 		}
 	}
-	if err = m.flows.add(key, next); err != nil && next.Port != 0 { // the map is full
-		m.ports.release(server, key.Protocol, next.Port)
+	if err = m.flows.add(key, next); err != nil && next.NatPort != 0 { // the map is full
+		m.ports.release(server, key.Protocol, next.NatPort)
 	}
 	return false, err
 }
@@ -171,8 +171,8 @@ func (m *offload) Find(f *enginectl.Flow) bool {
 	if m.slots == nil || !m.flows.find(&key, &have) {
 		return false
 	}
-	f.Peer, f.State, f.ISN = m.hosts[have.Peer].id, engineStates[min(have.State, flowClosed)], have.Isn
-	f.Generation, f.Relayed, f.SeenReply = have.Since, have.Relayed != 0, have.Answered != 0
+	f.Peer, f.State, f.ISN = m.hosts[have.Peer].id, engineStates[min(have.State, flowClosed)], have.ClientSeq
+	f.Generation, f.Relayed, f.SeenReply = have.Since, have.Relayed != 0, have.SeenReply != 0
 	return f.Peer != 0 || f.Proto == dpr.UDP && have.Peer == 0
 }
 
@@ -228,8 +228,8 @@ func (m *offload) deleteFlow(key *datapathFlowKey, have *datapathFlow) {
 		return
 	}
 	m.counters.removeFlow(have)
-	if have.Port != 0 {
-		m.ports.release(m.hosts[have.Peer].backend, key.Protocol, have.Port)
+	if have.NatPort != 0 {
+		m.ports.release(m.hosts[have.Peer].backend, key.Protocol, have.NatPort)
 	}
 }
 
@@ -322,13 +322,13 @@ func (m *offload) decodeFlow(k *datapathFlowKey, f *datapathFlow) (c enginectl.F
 func (k *datapathFlowKey) decodeFlow(f *datapathFlow, peer dpr.PeerID, now uint32) enginectl.Flow {
 	c := enginectl.Flow{
 		Proto: dpr.Proto(k.Protocol), FlowKey: dpr.FlowKey{Client: k.client(), Frontend: k.frontend()},
-		Peer: peer, ISN: f.Isn, Generation: f.Since,
-		Age: time.Duration(now-f.Since) * tick, Idle: time.Duration(now-f.Seen) * tick,
+		Peer: peer, ISN: f.ClientSeq, Generation: f.Since,
+		Age: time.Duration(now-f.Since) * tick, Idle: time.Duration(now-f.LastSeen) * tick,
 		State: engineStates[min(f.State, flowClosed)],
 	}
 	if c.Proto == dpr.UDP {
 		c.State = dpr.UDPNew
-		if f.Seen-f.Since > 1 {
+		if f.LastSeen-f.Since > 1 {
 			c.State = dpr.UDPFlow
 		}
 	}
@@ -337,8 +337,8 @@ func (k *datapathFlowKey) decodeFlow(f *datapathFlow, peer dpr.PeerID, now uint3
 
 func keyOf(f *enginectl.Flow) datapathFlowKey {
 	return datapathFlowKey{
-		Client: encodeAddr(f.Client.Addr()), Dialled: encodeAddr(f.Frontend.Addr()),
-		ClientPort: htons(f.Client.Port()), Port: htons(f.Frontend.Port()), Protocol: uint8(f.Proto),
+		Client: encodeAddr(f.Client.Addr()), Frontend: encodeAddr(f.Frontend.Addr()),
+		ClientPort: htons(f.Client.Port()), FrontendPort: htons(f.Frontend.Port()), Protocol: uint8(f.Proto),
 	}
 }
 

@@ -120,7 +120,7 @@ func TestFlowsKeepTheirStateAndHost(t *testing.T) {
 func TestTCPPortsAreQuarantined(t *testing.T) {
 	s, now := newRig(t).start().flows.ports, uint32(0)
 	s.ticks = func() uint32 { return now }
-	s.quarantine(datapathSessionKey{Protocol: protocolTCP})
+	s.quarantine(datapathBackendPortKey{Protocol: protocolTCP})
 	for _, now = range []uint32{59, 60} {
 		require.Len(t, s.quarantined, 1)
 		s.freeExpired()

@@ -48,7 +48,7 @@ func (h *routerState) writeHeartbeat() { atomic.StoreUint64(&h.shared.Heartbeat,
 
 // failOpen leaves SYNs to the kernel until a beat comes that is later by d.
 func (h *routerState) failOpen(d time.Duration) {
-	atomic.StoreUint64(&h.shared.Aside, h.now()+uint64(d))
+	atomic.StoreUint64(&h.shared.FailOpenUntil, h.now()+uint64(d))
 }
 
 func (h *routerState) now() uint64 { return h.origin + uint64(time.Since(h.start)) }
@@ -70,5 +70,5 @@ func (h *routerState) setInterfaces(bridged bool, node int) {
 // holdRedirected makes packets of unknown flows that peers redirect here wait until a time, in the unit of
 // flows, unless they wait longer already.
 func (h *routerState) holdRedirected(until uint32) {
-	atomic.StoreUint32(&h.shared.Held, max(until, atomic.LoadUint32(&h.shared.Held)))
+	atomic.StoreUint32(&h.shared.HoldUntil, max(until, atomic.LoadUint32(&h.shared.HoldUntil)))
 }

@@ -80,7 +80,7 @@ func TestExpectedAckCannotBeGuessed(t *testing.T) {
 		k.flows.Install(&f)
 		var flow datapathFlow
 		require.NoError(t, k.progs.objects.Flows.Lookup(new(keyOf(&f)), &flow))
-		seen[flow.Answer] = true
+		seen[flow.ServerSeq] = true
 	}
 	require.Greater(t, len(seen), 1)
 }

@@ -47,7 +47,7 @@ func (r *rig) takeSnapshot() mapSnapshot {
 	}
 	nameOf := func(slot uint32) string { p := d.peers[slot]; return p.name() }
 	for _, peer := range d.peers {
-		if peer.Way != 0 {
+		if peer.Mode != 0 {
 			p.peers[peer.name()] = peer
 		}
 	}
@@ -58,7 +58,7 @@ func (r *rig) takeSnapshot() mapSnapshot {
 		p.sources[a.addr()] = s.Cookies
 	}
 	for e, s := range d.services {
-		p.services[e] = struct{ held, takenOver bool }{s.Until != 0, s.TakenOver != 0}
+		p.services[e] = struct{ held, takenOver bool }{s.HoldUntil != 0, s.TakenOver != 0}
 	}
 	for key, f := range r.flows.all() {
 		p.flows[key.client().Port()] = nameOf(f.Peer)

@@ -146,8 +146,8 @@ func (k *runner) clearNAT(t *testing.T) {
 		require.NoError(t, k.progs.nat.remove(inner, e))
 	}
 	require.Zero(t, k.progs.nat.size())
-	clearMap[datapathFragmentKey](t, k.progs.objects.NatFragments)
-	clearMap[datapathFragmentKey](t, k.progs.objects.Fragments)
+	clearMap[datapathFragKey](t, k.progs.objects.NatFrags)
+	clearMap[datapathFragKey](t, k.progs.objects.ClientFrags)
 }
 
 func frameType(packet []byte) uint16 {
@@ -178,7 +178,7 @@ func (k *runner) counts(t testing.TB) (all [len(statNames)]uint64) {
 	t.Helper()
 	for i := range all {
 		var perCPU []uint64
-		require.NoError(t, k.progs.objects.Outcomes.Lookup(uint32(i), &perCPU))
+		require.NoError(t, k.progs.objects.Stats.Lookup(uint32(i), &perCPU))
 		for _, n := range perCPU {
 			all[i] += n
 		}

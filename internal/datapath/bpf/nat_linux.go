@@ -68,7 +68,7 @@ func openNATTable(objects *datapathObjects) (*natTable, error) {
 		return nil, fmt.Errorf("map the summary of the NAT table: %w", os.NewSyscallError("mmap", err))
 	}
 	return &natTable{
-		entries: objects.NatEntries, byOuter: objects.NatInner, expire: objects.Expire,
+		entries: objects.NatEntries, byOuter: objects.NatByOuter, expire: objects.NatExpire,
 		summary: (*datapathNatSummary)(unsafe.Pointer(unsafe.SliceData(b))), loads: map[string]uint32{},
 	}, nil
 }
@@ -129,13 +129,13 @@ func (t *natTable) loadIndex(service string) uint32 {
 
 // add records a flow that the programs have not seen begin, unless its ends are taken.
 func (t *natTable) add(inner *datapathFlowKey, e *datapathNatEntry) error {
-	t.summary.Ports[inner.Port] = 1
+	t.summary.Ports[inner.FrontendPort] = 1
 	if err := t.entries.Update(inner, e, ebpf.UpdateNoExist); err != nil {
 		return ignore(err, ebpf.ErrKeyExist)
 	}
 	atomic.AddInt32(&t.summary.Entries, 1)
 	if e.isEstablished() {
-		t.counts(uint32(e.Load)).Live.Add(1)
+		t.counts(uint32(e.LoadIndex)).Live.Add(1)
 	}
 	if e.has(natUDP) && e.has(natAssured) {
 		atomic.AddInt32(&t.summary.AssuredUdp, 1)
@@ -144,15 +144,15 @@ func (t *natTable) add(inner *datapathFlowKey, e *datapathNatEntry) error {
 		return nil
 	}
 	outer := e.outer(inner)
-	return t.byOuter.Put(&outer, &datapathInnerEnds{Addr: inner.Dialled, ClientPort: inner.ClientPort})
+	return t.byOuter.Put(&outer, &datapathNatInner{Addr: inner.Frontend, ClientPort: inner.ClientPort})
 }
 
 // find returns the entry of the flow with the outer ends, and its key.
 func (t *natTable) find(outer *datapathFlowKey) (inner datapathFlowKey, e datapathNatEntry, found bool) {
 	inner = *outer
-	var ends datapathInnerEnds
+	var ends datapathNatInner
 	if t.byOuter.Lookup(outer, &ends) == nil {
-		inner.Dialled, inner.ClientPort = ends.Addr, ends.ClientPort
+		inner.Frontend, inner.ClientPort = ends.Addr, ends.ClientPort
 	}
 	found = t.entries.Lookup(&inner, &e) == nil && e.outer(&inner) == *outer
 	return inner, e, found
@@ -172,7 +172,7 @@ func (t *natTable) all() iter.Seq2[*datapathFlowKey, *datapathNatEntry] {
 func (t *natTable) remove(inner *datapathFlowKey, e *datapathNatEntry) error {
 	const ethernetHeader = 14
 	packet, _ := binary.Append(make([]byte, ethernetHeader), binary.NativeEndian, inner) // it has a fixed size
-	_, err := t.expire.Run(&ebpf.RunOptions{Data: binary.NativeEndian.AppendUint32(packet, e.Seen)})
+	_, err := t.expire.Run(&ebpf.RunOptions{Data: binary.NativeEndian.AppendUint32(packet, e.LastSeen)})
 	return err
 }
 
@@ -193,13 +193,13 @@ func (e *datapathNatEntry) isTranslated(inner *datapathFlowKey) bool { return e.
 // outer returns the ends that the flow has on the wire.
 func (e *datapathNatEntry) outer(inner *datapathFlowKey) datapathFlowKey {
 	k := *inner
-	k.Dialled, k.ClientPort = e.Frontend, e.ClientPort
+	k.Frontend, k.ClientPort = e.Frontend, e.ClientPort
 	return k
 }
 
 // idle returns the time since the last packet. now is in the unit of flows.
 func (e *datapathNatEntry) idle(now uint32) time.Duration {
-	return time.Duration(max(int32(now-e.Seen), 0)) * tick
+	return time.Duration(max(int32(now-e.LastSeen), 0)) * tick
 }
 
 // udpTimeout returns how long a UDP flow may be idle.
@@ -227,7 +227,7 @@ func (e *datapathNatEntry) state() (s dpr.FlowState, open bool) {
 }
 
 func (k *datapathFlowKey) client() netip.AddrPort   { return k.Client.withPort(k.ClientPort) }
-func (k *datapathFlowKey) frontend() netip.AddrPort { return k.Dialled.withPort(k.Port) }
+func (k *datapathFlowKey) frontend() netip.AddrPort { return k.Frontend.withPort(k.FrontendPort) }
 
 func tcpKey(client, frontend netip.AddrPort) datapathFlowKey {
 	return keyOf(&enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: frontend}})

@@ -63,14 +63,14 @@ func TestKernelHelpersFail(t *testing.T) {
 
 		p := k.withFailingHelpers(t, asm.FnSkbStoreBytes)
 		k.check(t, p.Ingress, []packetCase{inside})
-		require.EqualValues(t, shot, returns(p.Returned))
+		require.EqualValues(t, shot, returns(p.FromEngine))
 
 		p = k.withFailingHelpers(t, asm.FnSkbAdjustRoom, asm.FnSkbChangeHead)
 		forget, long := k.install(t, s, symmetricPeer), dprtest.Options{Seq: 1, Payload: make([]byte, 100)}
 		k.expect(t, "pass, from peer", encapsulated(peer, own, dprtest.TCP(s.client, at, syn), true))
 		k.check(t, p.Ingress, []packetCase{inside, {"to a peer", dprtest.TCP(s.client, s.own, long), "drop, carried", nil}})
 		k.check(t, p.Egress, []packetCase{{"back to a peer", dprtest.TCP(s.own, s.client, long), "drop", nil}})
-		k.check(t, p.Returned, []packetCase{{"from the engine", answer, "drop", nil}})
+		k.check(t, p.FromEngine, []packetCase{{"from the engine", answer, "drop", nil}})
 		forget()
 
 		p = k.withFailingHelpers(t, asm.FnSkbVlanPop, asm.FnMapUpdateElem, asm.FnMapDeleteElem)

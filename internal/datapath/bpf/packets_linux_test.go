@@ -219,7 +219,7 @@ func checksumCarries(t *testing.T, k *runner, s testAddrs) {
 	be.PutUint16(node[2:], lack(out()))
 	slot := k.flows.slots[target{peer: tunnelPeer}]
 	to := lookUp[datapathPeer](t, k.progs.objects.Peers, slot)
-	to.Node = encodeAddr(netip.AddrFrom4(node))
+	to.Addr = encodeAddr(netip.AddrFrom4(node))
 	put(t, k.progs.objects.Peers, slot, to)
 	k.check(t, k.progs.objects.Ingress, []packetCase{{"inner and outer", b, "redirect, carried", out()}})
 }

@@ -39,7 +39,7 @@ func pathsToPeers(t *testing.T, k *runner, s testAddrs) {
 	overhead := gue.Overhead(far.Addr().Is6())
 	best := func(node netip.AddrPort, way dpr.ForwardingMode, slot uint32) []int {
 		d := k.bestPath(&dpr.Peer{Name: "1", Node: node, Mode: way, MTU: 9000}, slot)
-		return []int{int(d.Way), int(d.Mtu)}
+		return []int{int(d.Mode), int(d.Mtu)}
 	}
 	used := k.flows.slots[target{peer: l2Peer}]
 	require.Equal(t, []int{int(dpr.Tunnel), 1500 - overhead}, best(near, dpr.NoPath, 99))
@@ -60,7 +60,7 @@ func pathsToPeers(t *testing.T, k *runner, s testAddrs) {
 	require.Equal(t, 1400, mtu)
 	d, first := datapathPeer{Ifindex: k.nic}, peerAddrs(l2Peer)
 	k.setNextHops(&d, &dpr.Peer{Node: far, Addrs: []netip.Addr{first[0], first[0].Next(), first[1], first[1].Next()}})
-	require.Equal(t, datapathPeer{Ifindex: k.nic, Via4: encodeAddr(first[0]).Word[3], Via6: encodeAddr(first[1])}, d)
+	require.Equal(t, datapathPeer{Ifindex: k.nic, NextHop4: encodeAddr(first[0]).Word[3], NextHop6: encodeAddr(first[1])}, d)
 
 	var length lengthRecorder
 	b := dprtest.TCP(s.own, s.own, syn)
@@ -71,7 +71,7 @@ func pathsToPeers(t *testing.T, k *runner, s testAddrs) {
 	}{{dpr.L2, 0, len(b)}, {dpr.L2, 9000, 1500}, {dpr.L2, 600, least}, {dpr.Tunnel, 1400, k.mtu(dpr.Tunnel) - 100}} {
 		require.NoError(t, k.sendProbe(&p, tt.by, tt.mtu, &length))
 		require.EqualValues(t, tt.want, length)
-		require.EqualValues(t, tt.by, lookUp[datapathPeer](t, k.progs.objects.Peers, uint32(probeSlot)).Way)
+		require.EqualValues(t, tt.by, lookUp[datapathPeer](t, k.progs.objects.Peers, uint32(probeSlot)).Mode)
 	}
 	long := datapath.PadProbe(&p, dpr.L2, far.Addr(), 1500, 600)
 	require.Equal(t, b, long.Bytes()[:len(b)])
@@ -112,7 +112,7 @@ func offloadRules(t *testing.T, k *runner, s testAddrs) {
 	_, known := m.decodeFlow(&key, &datapathFlow{Peer: 99})
 	require.False(t, known)
 	key.Protocol = protocolUDP
-	c := key.decodeFlow(&datapathFlow{Since: 3, Seen: 4}, 0, 10)
+	c := key.decodeFlow(&datapathFlow{Since: 3, LastSeen: 4}, 0, 10)
 	require.Equal(t, []any{dpr.UDPNew, 7 * tick, 6 * tick}, []any{c.State, c.Age, c.Idle})
 	require.Empty(t, m.counters.service(uint32(len(m.counters.names))))
 }
@@ -161,8 +161,8 @@ func TestPinnedStateIsRestored(t *testing.T) {
 	defer old.Close()
 	server := netip.AddrPortFrom(w.client.Addr4(), 8080)
 	peers := []dpr.Peer{peerAt(w.b, dpr.L2), {ID: 2, Name: "s", Servers: map[string][]netip.AddrPort{"web": {server}}}}
-	require.NoError(t, errors.Join(old.setPeers(peers), old.holdFor(addrs(w.a), time.Hour), old.progs.objects.Returning.Put(uint32(1), uint32(1)),
-		old.progs.objects.Peers.Put(uint32(probeSlot), &datapathPeer{Way: 1})))
+	require.NoError(t, errors.Join(old.setPeers(peers), old.holdFor(addrs(w.a), time.Hour), old.progs.objects.SymmetricPeers.Put(uint32(1), uint32(1)),
+		old.progs.objects.Peers.Put(uint32(probeSlot), &datapathPeer{Mode: 1})))
 	f := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: server, Frontend: netip.AddrPortFrom(w.a.Addr4(), port)}, Peer: 2}
 	old.flows.Install(&f)
 	old.flows.ports.allocate(server, new(keyOf(&f))) // of an earlier connection on the same ports
@@ -183,21 +183,21 @@ func TestPinnedStateIsRestored(t *testing.T) {
 	d := n.progs
 	require.Equal(t, old.progs.peerMaps, d.peerMaps)
 	require.Equal(t, map[uint32]slotHost{1: {name: "b"}, 2: {name: "s", backend: server}}, n.hosts)
-	require.Equal(t, uint32(1), lookUp[uint32](t, d.objects.Returning, uint32(1)))
-	require.NotZero(t, d.services[endpoint{addr: w.a.Addr4(), protocol: protocolTCP, port: port}.key()].Until)
+	require.Equal(t, uint32(1), lookUp[uint32](t, d.objects.SymmetricPeers, uint32(1)))
+	require.NotZero(t, d.services[endpoint{addr: w.a.Addr4(), protocol: protocolTCP, port: port}.key()].HoldUntil)
 	require.Len(t, n.flows.ports.quarantined, 1)
-	require.Equal(t, keyOf(&f), lookUp[datapathFlowKey](t, d.objects.Sessions, &n.flows.ports.quarantined[0].key))
+	require.Equal(t, keyOf(&f), lookUp[datapathFlowKey](t, d.objects.BackendPorts, &n.flows.ports.quarantined[0].key))
 	require.Contains(t, log.String(), "connections=1")
 	require.Error(t, n.restoreFlows(d.pins.dir), "they are there already")
 	require.NoError(t, errors.Join(n.setPeers(peers), n.setPeers(peers[1:])))
 	require.Empty(t, d.tunnelSources, "the peer is left out")
 	require.NoError(t, n.setPeers(peers))
 
-	zero := map[datapathAddr]datapathSource{{}: {}}
-	require.NoError(t, reconcile(d.objects.Sources, map[datapathAddr]datapathSource{}, zero))
-	require.NoError(t, d.objects.Sources.Delete(new(datapathAddr)), "a zero value is stored, too")
+	zero := map[datapathAddr]datapathTunnelSource{{}: {}}
+	require.NoError(t, reconcile(d.objects.TunnelSources, map[datapathAddr]datapathTunnelSource{}, zero))
+	require.NoError(t, d.objects.TunnelSources.Delete(new(datapathAddr)), "a zero value is stored, too")
 	require.ErrorContains(t, n.setServices([]dpr.Service{{}}), "Services[0]")
-	require.NoError(t, errors.Join(d.objects.Sources.Close(), d.objects.Services.Close(), d.objects.Outcomes.Close()))
+	require.NoError(t, errors.Join(d.objects.TunnelSources.Close(), d.objects.Services.Close(), d.objects.Stats.Close()))
 	require.ErrorContains(t, n.setPeers(nil), "datapath: remove")
 	require.ErrorContains(t, n.holdFor(addrs(w.a), time.Hour), "datapath: add")
 	_, err = n.Stats()

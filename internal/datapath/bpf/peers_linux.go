@@ -21,12 +21,12 @@ type peerMaps struct {
 	peers         map[uint32]datapathPeer
 	peerFrontends map[datapathAddr]uint32
 	counterparts  map[datapathCounterpartKey]datapathCounterpart
-	tunnelSources map[datapathAddr]datapathSource
+	tunnelSources map[datapathAddr]datapathTunnelSource
 }
 
 func newPeerMaps() peerMaps {
 	return peerMaps{
-		map[uint32]datapathPeer{}, map[datapathAddr]uint32{}, map[datapathCounterpartKey]datapathCounterpart{}, map[datapathAddr]datapathSource{},
+		map[uint32]datapathPeer{}, map[datapathAddr]uint32{}, map[datapathCounterpartKey]datapathCounterpart{}, map[datapathAddr]datapathTunnelSource{},
 	}
 }
 
@@ -88,7 +88,7 @@ func (n *Datapath) syncPeers() error {
 // onlyInterface returns the index of an interface if it leads to all peers, and otherwise 0.
 func (c *peerMaps) onlyInterface(index int) int {
 	for _, p := range c.peers {
-		if p.Way != 0 && p.Way != modeNAT && int(p.Ifindex) != index {
+		if p.Mode != 0 && p.Mode != modeNAT && int(p.Ifindex) != index {
 			return 0
 		}
 	}
@@ -203,8 +203,8 @@ func (n *Datapath) pathToBackend(name string, at netip.AddrPort) (d datapathPeer
 	}
 	mtu, err := n.network.PathMTU(at.Addr(), true)
 	d = datapathPeer{
-		Way: modeNAT, Ifindex: uint32(route.Link.Attrs().Index), Mtu: uint32(mtu),
-		Node: encodeAddr(at.Addr()), Port: uint32(htons(at.Port())), Own: encodeAddr(own),
+		Mode: modeNAT, Ifindex: uint32(route.Link.Attrs().Index), Mtu: uint32(mtu),
+		Addr: encodeAddr(at.Addr()), BackendPort: uint32(htons(at.Port())), NatSource: encodeAddr(own),
 	}
 	copy(d.Name[:], name)
 	return d, err
@@ -223,7 +223,7 @@ func (n *Datapath) currentPath(name string, slot uint32) (none datapathPeer) {
 // none, it is the tunnel, since answers to the peer's probes may have to return through it.
 func (n *Datapath) bestPath(p *dpr.Peer, slot uint32) datapathPeer {
 	have, way := n.currentPath(p.Name, slot), p.Mode
-	if way == dpr.NoPath && have.Way == uint32(dpr.NoPath) {
+	if way == dpr.NoPath && have.Mode == uint32(dpr.NoPath) {
 		way = dpr.Tunnel
 	}
 	for ; dpr.L2 <= way && way <= dpr.TunnelSymmetric; way++ {
@@ -231,8 +231,8 @@ func (n *Datapath) bestPath(p *dpr.Peer, slot uint32) datapathPeer {
 			return d
 		}
 	}
-	if have.Way != uint32(dpr.NoPath) {
-		have.Cookie = n.cookieFor(have.Node.addr()) // the keys may have changed
+	if have.Mode != uint32(dpr.NoPath) {
+		have.Cookie = n.cookieFor(have.Addr.addr()) // the keys may have changed
 	}
 	return have
 }
@@ -243,7 +243,7 @@ func (n *Datapath) pathTo(p *dpr.Peer, by dpr.ForwardingMode) (d datapathPeer, o
 	if !ok || by == dpr.L2 && !route.OnLink {
 		return d, false
 	}
-	d = datapathPeer{Way: uint32(by), Ifindex: uint32(route.Link.Attrs().Index), Node: encodeAddr(p.Node.Addr())}
+	d = datapathPeer{Mode: uint32(by), Ifindex: uint32(route.Link.Attrs().Index), Addr: encodeAddr(p.Node.Addr())}
 	copy(d.Name[:], p.Name)
 	d.Cookie = n.cookieFor(p.Node.Addr())
 	if p.NoRelay {
@@ -283,17 +283,17 @@ func (n *Datapath) setNextHops(d *datapathPeer, p *dpr.Peer) {
 			continue
 		}
 		switch w := encodeAddr(a); {
-		case a.Unmap().Is4() && d.Via4 == 0:
-			d.Via4 = w.Word[3]
-		case !a.Unmap().Is4() && d.Via6 == datapathAddr{}:
-			d.Via6 = w
+		case a.Unmap().Is4() && d.NextHop4 == 0:
+			d.NextHop4 = w.Word[3]
+		case !a.Unmap().Is4() && d.NextHop6 == datapathAddr{}:
+			d.NextHop6 = w
 		}
 	}
 }
 
 // tunnelSourceOf returns what the peer's packets inside UDP must look like.
-func (n *Datapath) tunnelSourceOf(p *dpr.Peer, slot uint32) datapathSource {
-	s := datapathSource{Peer: slot}
+func (n *Datapath) tunnelSourceOf(p *dpr.Peer, slot uint32) datapathTunnelSource {
+	s := datapathTunnelSource{Peer: slot}
 	for i := range s.Cookies {
 		if len(n.state.Keys) > 0 { // a cookie of 0 is for clusters without a key
 			s.Cookies[i] = encodeCookie(n.state.Keys[min(i, len(n.state.Keys)-1)].Cookie(p.Node.Addr(), n.cfg.Node.Addr()))
@@ -311,9 +311,9 @@ func encodeCookie(cookie uint64) uint64 {
 func (d *programs) setPeerMaps(want *peerMaps) error {
 	return errors.Join(
 		reconcile(d.objects.Counterparts, d.counterparts, want.counterparts),
-		reconcile(d.objects.PeerAddrs, d.peerFrontends, want.peerFrontends),
+		reconcile(d.objects.PeerFrontends, d.peerFrontends, want.peerFrontends),
 		d.putServices(maps.Clone(d.services)),
-		reconcile(d.objects.Sources, d.tunnelSources, want.tunnelSources),
+		reconcile(d.objects.TunnelSources, d.tunnelSources, want.tunnelSources),
 		reconcile(d.objects.Peers, d.peers, want.peers),
 	)
 }

@@ -86,16 +86,16 @@ func TestPeerMaps(t *testing.T) {
 		require.Equal(t, encodeCookie(keys[0].Cookie(own, node)), r.progs.peers[1].Cookie)
 		require.Equal(t, encodeCookie(keys[last].Cookie(node, own)), r.progs.tunnelSources[encodeAddr(node)].Cookies[1])
 	}
-	require.EqualValues(t, dpr.L2, r.progs.peers[1].Way)
-	require.EqualValues(t, dpr.Tunnel, r.bestPath(&dpr.Peer{Node: p.Node}, 2).Way, "for answers to a new peer's probes")
-	require.Equal(t, encodeAddr(node).Word[3], r.progs.peers[1].Via4)
-	require.Equal(t, encodeAddr(p.Addrs[1]), r.progs.peers[1].Via6)
+	require.EqualValues(t, dpr.L2, r.progs.peers[1].Mode)
+	require.EqualValues(t, dpr.Tunnel, r.bestPath(&dpr.Peer{Node: p.Node}, 2).Mode, "for answers to a new peer's probes")
+	require.Equal(t, encodeAddr(node).Word[3], r.progs.peers[1].NextHop4)
+	require.Equal(t, encodeAddr(p.Addrs[1]), r.progs.peers[1].NextHop6)
 	elsewhere := datapathPeer{Ifindex: 99}
 	r.setNextHops(&elsewhere, &p)
 	require.Equal(t, datapathPeer{Ifindex: 99}, elsewhere)
 	only6 := datapathPeer{Ifindex: r.progs.peers[1].Ifindex}
 	r.setNextHops(&only6, &dpr.Peer{Node: netip.AddrPortFrom(p.Addrs[1], 6080)})
-	require.Zero(t, only6.Via4)
+	require.Zero(t, only6.NextHop4)
 
 	var length lengthRecorder
 	b := dprtest.TCP(p.Node, p.Node, syn)

@@ -271,10 +271,10 @@ func (d *programs) pinMaps() error {
 	}
 	for name, m := range map[string]*ebpf.Map{
 		datapathMapFlows: d.objects.Flows, datapathMapPeers: d.objects.Peers,
-		datapathMapPeerAddrs: d.objects.PeerAddrs, datapathMapCounterparts: d.objects.Counterparts, datapathMapSources: d.objects.Sources,
-		datapathMapSessions: d.objects.Sessions, datapathMapReturning: d.objects.Returning, datapathMapServices: d.objects.Services,
-		datapathMapNatEntries: d.objects.NatEntries, datapathMapNatInner: d.objects.NatInner, datapathMapNatSummaries: d.objects.NatSummaries,
-		datapathMapNatCheap: d.objects.NatCheap, datapathMapNatDear: d.objects.NatDear,
+		datapathMapPeerFrontends: d.objects.PeerFrontends, datapathMapCounterparts: d.objects.Counterparts, datapathMapTunnelSources: d.objects.TunnelSources,
+		datapathMapBackendPorts: d.objects.BackendPorts, datapathMapSymmetricPeers: d.objects.SymmetricPeers, datapathMapServices: d.objects.Services,
+		datapathMapNatEntries: d.objects.NatEntries, datapathMapNatByOuter: d.objects.NatByOuter, datapathMapNatSummaries: d.objects.NatSummaries,
+		datapathMapNatEvictSafe: d.objects.NatEvictSafe, datapathMapNatEvictRisky: d.objects.NatEvictRisky,
 	} {
 		if err := pinDuplicate(m, filepath.Join(next, name)); err != nil {
 			return err
@@ -307,11 +307,11 @@ func openSharedMaps(dir string, spec *ebpf.CollectionSpec) map[string]*ebpf.Map 
 		return nil
 	}
 	types, err := readTypes(filepath.Join(dir, pinnedMaps, pinnedTypes))
-	if err != nil || !sameLayouts(types, spec.Types, "flow_key", "nat_entry", "inner_ends", "nat_summary", "load") {
+	if err != nil || !sameLayouts(types, spec.Types, "flow_key", "nat_entry", "nat_inner", "nat_summary", "load") {
 		return nil
 	}
 	shared := map[string]*ebpf.Map{}
-	for _, name := range []string{datapathMapNatEntries, datapathMapNatInner, datapathMapNatSummaries, datapathMapNatCheap, datapathMapNatDear} {
+	for _, name := range []string{datapathMapNatEntries, datapathMapNatByOuter, datapathMapNatSummaries, datapathMapNatEvictSafe, datapathMapNatEvictRisky} {
 		m, err := ebpf.LoadPinnedMap(filepath.Join(dir, pinnedMaps, name), nil)
 		if err == nil {
 			shared[name], err = m, spec.Maps[name].Compatible(m)
@@ -359,7 +359,7 @@ func (n *Datapath) migrateNAT() (lost int, err error) {
 	}
 	var spare []entry // their flows do not need them, so they get the room that is left
 	err = readPinned(d.pins.dir, datapathMapNatEntries, "flow_key", "nat_entry", func(inner *datapathFlowKey, e *datapathNatEntry) {
-		e.Load = uint16(d.nat.loadIndex(n.serviceOf(inner)))
+		e.LoadIndex = uint16(d.nat.loadIndex(n.serviceOf(inner)))
 		switch {
 		case e.has(natRemoved):
 		case !e.isTranslated(inner), e.isClosed():
@@ -402,10 +402,10 @@ func (n *Datapath) restorePinned() error {
 	}
 	dir, left, slot := n.progs.pins.dir, newPeerMaps(), uint32(0)
 	err := readPinned(dir, datapathMapPeers, "", "peer", func(_ *uint32, p *datapathPeer) {
-		if p.Way != 0 && slot != probeSlot {
+		if p.Mode != 0 && slot != probeSlot {
 			h := slotHost{name: p.name()}
-			if p.Way == modeNAT {
-				h.backend = netip.AddrPortFrom(p.Node.addr(), htons(uint16(p.Port)))
+			if p.Mode == modeNAT {
+				h.backend = netip.AddrPortFrom(p.Addr.addr(), htons(uint16(p.BackendPort)))
 			}
 			n.hosts[slot] = h
 			left.peers[slot] = *p
@@ -416,11 +416,11 @@ func (n *Datapath) restorePinned() error {
 		return nil
 	}
 	err = errors.Join(err,
-		readPinned(dir, datapathMapPeerAddrs, "addr", "", func(a *datapathAddr, slot *uint32) { left.peerFrontends[*a] = *slot }),
+		readPinned(dir, datapathMapPeerFrontends, "addr", "", func(a *datapathAddr, slot *uint32) { left.peerFrontends[*a] = *slot }),
 		readPinned(dir, datapathMapCounterparts, "counterpart_key", "counterpart", func(k *datapathCounterpartKey, c *datapathCounterpart) {
 			left.counterparts[*k] = *c
 		}),
-		readPinned(dir, datapathMapSources, "addr", "source", func(from *datapathAddr, s *datapathSource) { left.tunnelSources[*from] = *s }),
+		readPinned(dir, datapathMapTunnelSources, "addr", "tunnel_source", func(from *datapathAddr, s *datapathTunnelSource) { left.tunnelSources[*from] = *s }),
 	)
 	if err := ignore(err, fs.ErrNotExist); err != nil { // another version may have other maps
 		return err
@@ -435,7 +435,7 @@ func (n *Datapath) restoreServices(dir string) error {
 	err := readPinned(dir, datapathMapServices, "endpoint", "service", func(e *datapathEndpoint, left *datapathService) {
 		s, here := want[*e]
 		if _, peers := n.progs.peerFrontends[e.Addr]; here || peers {
-			s.Until = cmp.Or(s.Until, left.Until)
+			s.HoldUntil = cmp.Or(s.HoldUntil, left.HoldUntil)
 			want[*e] = s
 		}
 	})
@@ -445,9 +445,9 @@ func (n *Datapath) restoreServices(dir string) error {
 // restoreSymmetricPeers copies which peers want answers back through the tunnel.
 func (n *Datapath) restoreSymmetricPeers(dir string) error {
 	var failed error
-	err := readPinned(dir, datapathMapReturning, "", "", func(slot, back *uint32) {
+	err := readPinned(dir, datapathMapSymmetricPeers, "", "", func(slot, back *uint32) {
 		if *back != 0 {
-			failed = errors.Join(failed, n.progs.objects.Returning.Put(slot, back))
+			failed = errors.Join(failed, n.progs.objects.SymmetricPeers.Put(slot, back))
 		}
 	})
 	return errors.Join(ignore(err, fs.ErrNotExist), failed)
@@ -457,10 +457,10 @@ func (n *Datapath) restoreSymmetricPeers(dir string) error {
 func (n *Datapath) restoreBackendPorts(dir string) error {
 	s := n.flows.ports
 	var failed error
-	err := readPinned(dir, datapathMapSessions, "session_key", "flow_key", func(k *datapathSessionKey, f *datapathFlowKey) {
+	err := readPinned(dir, datapathMapBackendPorts, "backend_port_key", "flow_key", func(k *datapathBackendPortKey, f *datapathFlowKey) {
 		var flow datapathFlow
 		failed = errors.Join(failed, s.entries.Put(k, f))
-		if n.progs.objects.Flows.Lookup(f, &flow) != nil || flow.Port != uint32(k.Own) {
+		if n.progs.objects.Flows.Lookup(f, &flow) != nil || flow.NatPort != uint32(k.NatPort) {
 			s.quarantine(*k)
 		}
 	})
@@ -490,10 +490,10 @@ func (n *Datapath) restoreFlows(dir string) error {
 // it, the address decides.
 func (n *Datapath) serviceOf(k *datapathFlowKey) (name string) {
 	for _, s := range n.state.Services {
-		if port := htons(k.Port); uint8(s.Proto) != k.Protocol || port < s.Port || port > lastPort(s) {
+		if port := htons(k.FrontendPort); uint8(s.Proto) != k.Protocol || port < s.Port || port > lastPort(s) {
 			continue
 		}
-		if subnet.Covered(s.Addrs, k.Dialled.addr()) {
+		if subnet.Covered(s.Addrs, k.Frontend.addr()) {
 			return s.Name
 		}
 		name = cmp.Or(name, s.Name)

@@ -310,7 +310,7 @@ func TestWhatStaysUntilTheFirstApply(t *testing.T) {
 	require.Contains(t, d.services, endpoint{addr: adopted[0], protocol: protocolUDP, port: 1000}.key())
 	require.NotContains(t, d.services, endpoint{addr: r.host.Addr4(), protocol: protocolUDP, port: 1000}.key())
 	require.Len(t, r.flows.ports.quarantined, 1)
-	require.Equal(t, r.host.Addr4(), r.flows.ports.quarantined[0].key.Server.addr(), "the port without a flow")
+	require.Equal(t, r.host.Addr4(), r.flows.ports.quarantined[0].key.Backend.addr(), "the port without a flow")
 	require.EqualValues(t, 1, r.flows.Counters("1", "web").Open.Load())
 	require.Empty(t, slices.Collect(r.flows.Flows()), "the engine does not know their hosts yet")
 	require.NoError(t, r.Apply(datapath.State{Services: servicesAt(r.host, peerAddrs(l2Peer)), Peers: []dpr.Peer{testPeer(l2Peer)}}))

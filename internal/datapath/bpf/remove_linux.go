@@ -108,8 +108,8 @@ func ReadLeftovers(folder string) (left Leftovers, err error) {
 		open, err := d.count(sockets)
 		left.Connections += open
 		return errors.Join(err, ignore(readPinned(dir, datapathMapPeers, "", "peer", func(slot *uint32, p *datapathPeer) {
-			if p.Way != 0 && p.Way != modeNAT && *slot != probeSlot {
-				left.Peers = append(left.Peers, dpr.Peer{Name: p.name(), Node: netip.AddrPortFrom(p.Node.addr(), 0)})
+			if p.Mode != 0 && p.Mode != modeNAT && *slot != probeSlot {
+				left.Peers = append(left.Peers, dpr.Peer{Name: p.name(), Node: netip.AddrPortFrom(p.Addr.addr(), 0)})
 			}
 		}), fs.ErrNotExist))
 	})

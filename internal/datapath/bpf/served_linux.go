@@ -88,11 +88,11 @@ func (n *Datapath) ServedFlows(peers, own []netip.Addr) (list []enginectl.Flow, 
 		now := n.router.ticks()
 		for inner, e := range t.all() {
 			wanted := peers
-			if e.Frontend == inner.Dialled {
+			if e.Frontend == inner.Frontend {
 				wanted = own
 			}
 			outer := e.outer(inner)
-			if state, open := e.state(); open && subnet.Covered(wanted, outer.Dialled.addr()) {
+			if state, open := e.state(); open && subnet.Covered(wanted, outer.Frontend.addr()) {
 				list = append(list, enginectl.Flow{
 					Proto: dpr.Proto(inner.Protocol), FlowKey: dpr.FlowKey{Client: outer.client(), Frontend: outer.frontend()}, State: state, Idle: e.idle(now),
 					Age:   time.Duration(max(int32(now-e.Since), 0)) * tick,
@@ -112,7 +112,7 @@ func (n *Datapath) Abort(frontends []netip.Addr) (aborted int, err error) {
 		aborted, err = n.network.Sockets.Abort(func(c dpr.FlowKey) bool {
 			inner := tcpKey(c.Client, c.Frontend)
 			var e datapathNatEntry
-			return t.entries.Lookup(&inner, &e) == nil && e.Frontend != inner.Dialled && subnet.Covered(frontends, e.Frontend.addr())
+			return t.entries.Lookup(&inner, &e) == nil && e.Frontend != inner.Frontend && subnet.Covered(frontends, e.Frontend.addr())
 		})
 		return err
 	})
@@ -140,7 +140,7 @@ func (n *Datapath) importConnections() error {
 		if !isService || t.size() >= limit || failed != nil {
 			return
 		}
-		e := datapathNatEntry{Flags: natAssured, Frontend: inner.Dialled, ClientPort: inner.ClientPort, Load: uint16(s.Load), Since: now, Seen: now}
+		e := datapathNatEntry{Flags: natAssured, Frontend: inner.Frontend, ClientPort: inner.ClientPort, LoadIndex: uint16(s.LoadIndex), Since: now, LastSeen: now}
 		if closing {
 			e.Flags |= natServerFIN
 		}

@@ -153,17 +153,17 @@ func flowStates(t *testing.T, k *runner, s testAddrs) {
 		for name, tt := range list {
 			t.Run(way+", "+name, func(t *testing.T) {
 				f := lookUp[datapathFlow](t, flows, &key)
-				f.State, f.Isn, f.Answer, f.Seen, f.Since = tt.was, 100, 200, 0, 0
+				f.State, f.ClientSeq, f.ServerSeq, f.LastSeen, f.Since = tt.was, 100, 200, 0, 0
 				require.NoError(t, flows.Put(&key, &f))
 				count := &k.progs.counters.at(f.Counter).Live
 				count.Store(live[tt.was])
 				k.run(t, k.progs.objects.Ingress, dprtest.TCP(from, to, dprtest.Options{Flags: tt.flags, Seq: tt.seq, Ack: tt.ack}))
-				f.State, f.Isn, f.Answer, f.Seen = tt.is, tt.clients, tt.servers, now
+				f.State, f.ClientSeq, f.ServerSeq, f.LastSeen = tt.is, tt.clients, tt.servers, now
 				if tt.is != tt.was && max(tt.is, tt.was) > flowOpen {
 					f.Since = now
 				}
 				if way == "from a server" && tt.flags&synFlag != 0 {
-					f.Answered = 1
+					f.SeenReply = 1
 				}
 				require.Equal(t, f, lookUp[datapathFlow](t, flows, &key))
 				require.Equal(t, live[tt.is], count.Load())
@@ -200,7 +200,7 @@ func countsOfRedirects(t *testing.T, k *runner, s testAddrs) {
 func probesFromNodes(t *testing.T, k *runner, s testAddrs) {
 	count := &k.flows.Counters("", "web").RedirectedIn
 	count.Store(0)
-	put(t, k.progs.objects.Sources, encodeAddr(s.client.Addr()), datapathSource{Peer: k.flows.slots[target{peer: l2Peer}]})
+	put(t, k.progs.objects.TunnelSources, encodeAddr(s.client.Addr()), datapathTunnelSource{Peer: k.flows.slots[target{peer: l2Peer}]})
 	k.expect(t, "redirect", dprtest.TCP(withPort(s.client, probeport.First), s.peer[dpr.L2], probeSYN))
 	require.Zero(t, count.Load())
 
@@ -216,9 +216,9 @@ func reinjectedPackets(t *testing.T, k *runner, s testAddrs) {
 	segment, adopted := dprtest.TCP(s.client, s.own, data), dprtest.TCP(withPort(s.client, 9), s.peer[dpr.L2], data)
 	k.expect(t, "pass", dprtest.TCP(s.client, s.own, syn), segment, cut(adopted, 10))
 	k.expect(t, "pass, from peer", adopted)
-	put(t, k.progs.objects.Services, endpoint{addr: s.own.Addr(), port: port, protocol: protocolTCP}.key(), datapathService{Until: 1 << 31})
+	put(t, k.progs.objects.Services, endpoint{addr: s.own.Addr(), port: port, protocol: protocolTCP}.key(), datapathService{HoldUntil: 1 << 31})
 	k.expect(t, "drop, held", segment)
-	code, _, err := k.progs.objects.Returned.Test(make([]byte, 60))
+	code, _, err := k.progs.objects.FromEngine.Test(make([]byte, 60))
 	require.NoError(t, err)
 	require.EqualValues(t, shot, code, "not a packet")
 }
@@ -245,7 +245,7 @@ func heartbeat(t *testing.T, k *runner, s testAddrs) {
 	k.expect(t, "redirect, captured SYN", dprtest.TCP(s.client, s.own, syn)) // this host cannot serve it
 	require.NoError(t, k.change(func(s *datapath.State) { s.Servable = []string{"web"} }))
 	k.expect(t, "pass, limited SYN", dprtest.TCP(s.client, s.own, syn))
-	k.router.shared.Aside = 0
+	k.router.shared.FailOpenUntil = 0
 	k.expect(t, "redirect, captured SYN", dprtest.TCP(s.client, s.own, syn))
 	require.NoError(t, k.change(func(s *datapath.State) { s.Servable = nil }))
 	k.setAge(time.Second)
@@ -267,7 +267,7 @@ func holding(t *testing.T, k *runner, s testAddrs) {
 	k.expect(t, "pass, fail open", request)
 	k.Heartbeat()
 	require.NoError(t, k.holdFor(addrs(k.host), 0))
-	k.router.shared.Held = 0
+	k.router.shared.HoldUntil = 0
 }
 
 func natEdges(t *testing.T, k *runner, s testAddrs) {
@@ -276,7 +276,7 @@ func natEdges(t *testing.T, k *runner, s testAddrs) {
 	defer k.Heartbeat()
 	k.setAge(time.Second) // otherwise fragments go to the engine
 	for _, number := range []uint16{first, last} {
-		clearMap[datapathSessionKey](t, ports.entries)
+		clearMap[datapathBackendPortKey](t, ports.entries)
 		ports.first, ports.last = number, number
 		forget, own := k.install(t, s, natBackend), withPort(s.own, number)
 		jumbo, fits := syn, withLowerTTL(syn)
@@ -309,8 +309,8 @@ func natEdges(t *testing.T, k *runner, s testAddrs) {
 func lateSYN(t *testing.T, k *runner, s testAddrs) {
 	serveEcho(t, k.host, s.own.String())
 	s.client = addrPort(dial(t, k.host, s.own).LocalAddr())
-	sessions, count, e := k.progs.objects.Sessions, k.flows.Counters("plain", "web"), fakeEngine{tun: k.tun}
-	clearMap[datapathSessionKey](t, sessions)
+	sessions, count, e := k.progs.objects.BackendPorts, k.flows.Counters("plain", "web"), fakeEngine{tun: k.tun}
+	clearMap[datapathBackendPortKey](t, sessions)
 	live, open := count.Live.Load(), count.Open.Load()
 	k.expect(t, "pass, local", dprtest.TCP(s.client, s.own, syn))
 	f := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: natBackend, State: dpr.Established}
@@ -329,7 +329,7 @@ func lateSYN(t *testing.T, k *runner, s testAddrs) {
 	e.write(t, dprtest.TCP(s.client, s.own, syn))
 	require.False(t, k.flows.Find(&f))
 	require.Equal(t, []int32{live, open}, []int32{count.Live.Load(), count.Open.Load()})
-	require.ErrorIs(t, sessions.NextKey(nil, new(datapathSessionKey)), ebpf.ErrKeyNotExist, "its port is free")
+	require.ErrorIs(t, sessions.NextKey(nil, new(datapathBackendPortKey)), ebpf.ErrKeyNotExist, "its port is free")
 }
 
 // A super-frame fits a way if its segments do.

@@ -25,7 +25,7 @@ func TestFlowsThatShareACount(t *testing.T) {
 	for f := range k.flows.Flows() {
 		key := keyOf(&f)
 		require.Error(t, table.add(&key, new(datapathFlow)))
-		key.Port++
+		key.FrontendPort++
 		require.Error(t, table.remove(&key))
 	}
 	require.Equal(t, "redirect, carried", verdict(s))

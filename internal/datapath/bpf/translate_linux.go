@@ -22,7 +22,7 @@ type backendPorts struct {
 
 // A quarantinedPort port belonged to a flow that is over.
 type quarantinedPort struct {
-	key   datapathSessionKey
+	key   datapathBackendPortKey
 	until uint32
 }
 
@@ -43,11 +43,11 @@ var errNoPort = errors.New("bpf: all ports to the server are in use, or were unt
 // section 3.3.1).
 func (s *backendPorts) allocate(server netip.AddrPort, flow *datapathFlowKey) (port uint32, err error) {
 	s.freeExpired()
-	key := datapathSessionKey{Server: encodeAddr(server.Addr()), Port: htons(server.Port()), Protocol: uint32(flow.Protocol)}
+	key := datapathBackendPortKey{Backend: encodeAddr(server.Addr()), BackendPort: htons(server.Port()), Protocol: uint32(flow.Protocol)}
 	for range portTries {
-		key.Own = htons(s.first + uint16(rand.IntN(int(s.last-s.first)+1)))
+		key.NatPort = htons(s.first + uint16(rand.IntN(int(s.last-s.first)+1)))
 		if err = s.entries.Update(&key, flow, ebpf.UpdateNoExist); !errors.Is(err, ebpf.ErrKeyExist) {
-			return uint32(key.Own), err
+			return uint32(key.NatPort), err
 		}
 	}
 	return 0, errNoPort
@@ -55,10 +55,10 @@ func (s *backendPorts) allocate(server netip.AddrPort, flow *datapathFlowKey) (p
 
 // release gives a flow's port back.
 func (s *backendPorts) release(server netip.AddrPort, protocol uint8, port uint32) {
-	s.quarantine(datapathSessionKey{Server: encodeAddr(server.Addr()), Port: htons(server.Port()), Own: uint16(port), Protocol: uint32(protocol)})
+	s.quarantine(datapathBackendPortKey{Backend: encodeAddr(server.Addr()), BackendPort: htons(server.Port()), NatPort: uint16(port), Protocol: uint32(protocol)})
 }
 
-func (s *backendPorts) quarantine(key datapathSessionKey) {
+func (s *backendPorts) quarantine(key datapathBackendPortKey) {
 	until := s.ticks()
 	if key.Protocol == protocolTCP {
 		until += quarantineTicks

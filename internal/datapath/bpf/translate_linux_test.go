@@ -17,7 +17,7 @@ func (k *runner) natPort(t *testing.T, proto dpr.Proto, client, dialled netip.Ad
 	var f datapathFlow
 	key := keyOf(&enginectl.Flow{Proto: proto, FlowKey: dpr.FlowKey{Client: client, Frontend: dialled}})
 	require.NoError(t, k.progs.objects.Flows.Lookup(&key, &f))
-	return htons(uint16(f.Port))
+	return htons(uint16(f.NatPort))
 }
 
 // Packets to and from servers whose hosts run no router get other addresses and ports, and
@@ -71,7 +71,7 @@ func refusedByBackend(t *testing.T, k *runner, s testAddrs) {
 	defer k.install(t, s, natBackend)()
 	key := tcpKey(s.client, s.own)
 	opening := lookUp[datapathFlow](t, k.progs.objects.Flows, &key)
-	opening.State, opening.Isn = flowOpening, 1000
+	opening.State, opening.ClientSeq = flowOpening, 1000
 	require.NoError(t, k.progs.objects.Flows.Put(&key, &opening))
 	server := s.backend()
 	first := netip.AddrPortFrom(s.own.Addr(), k.natPort(t, dpr.TCP, s.client, s.own))

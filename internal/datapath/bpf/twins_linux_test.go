@@ -274,11 +274,11 @@ func (s *diffHost) newBPFHost(t *testing.T, chosen dpr.PeerID) bpfHost {
 		require.NoError(t, s.progs.flows.remove(key))
 	}
 	s.clearNAT(t)
-	clearMap[datapathSessionKey](t, objects.Sessions)
+	clearMap[datapathBackendPortKey](t, objects.BackendPorts)
 	s.flows.ports.quarantined = nil
-	clearMap[datapathFragmentKey](t, objects.Answers)
+	clearMap[datapathFragKey](t, objects.ReplyFrags)
 	for slot, h := range s.hosts {
-		require.NoError(t, objects.Returning.Put(slot, map[bool]uint32{true: 1}[h.name == peerNames[symmetricPeer]]))
+		require.NoError(t, objects.SymmetricPeers.Put(slot, map[bool]uint32{true: 1}[h.name == peerNames[symmetricPeer]]))
 	}
 	return bpfHost{s.newEngineHost(t, s.flows, chosen)}
 }

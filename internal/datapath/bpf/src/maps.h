@@ -2,35 +2,35 @@
 
 /* maps.h: what the programs share with each other and with the router's process. */
 
-/* What happened to a packet, in the order of Stats on the Go side. */
-enum outcome {
-	NOT_SERVICE,
-	LOCAL,
-	CARRIED,
-	FROM_PEER,
-	CAPTURED_SYN,
-	CAPTURED_OTHER,
-	FAIL_OPEN,
-	LIMITED_SYN,
-	TAGGED,
-	PEER_GONE,
-	NO_ENTRY,
-	UNKNOWN_PEER,
-	BAD_COOKIE,
-	UNSOLICITED,
-	TO_CLIENT,
-	HELD,
-	TABLE_FULL,
-	PORT_CHANGED,
-	OUTCOMES,
+/* What happened to a packet, in the order in which programs.stats reads them. */
+enum stat {
+	STAT_NOT_SERVICE,
+	STAT_LOCAL,
+	STAT_OFFLOADED,
+	STAT_FROM_PEER,
+	STAT_CAPTURED_SYN,
+	STAT_CAPTURED_OTHER,
+	STAT_FAIL_OPEN,
+	STAT_LIMITED_SYN,
+	STAT_TAGGED,
+	STAT_PEER_GONE,
+	STAT_NO_ENTRY,
+	STAT_UNKNOWN_PEER,
+	STAT_BAD_COOKIE,
+	STAT_UNSOLICITED,
+	STAT_TO_CLIENT,
+	STAT_HELD,
+	STAT_TABLE_FULL,
+	STAT_PORT_CHANGED,
+	STAT_MAX,
 };
 
 struct {
 	__uint(type, BPF_MAP_TYPE_PERCPU_ARRAY);
-	__uint(max_entries, OUTCOMES);
+	__uint(max_entries, STAT_MAX);
 	__type(key, __u32);
 	__type(value, __u64);
-} outcomes SEC(".maps");
+} stats SEC(".maps");
 
 /* An endpoint of a service. If fragment is set it stands for all ports, since only the
  * first fragment of a datagram has ports. */
@@ -42,14 +42,14 @@ struct endpoint {
 };
 
 struct service {
-	__u32 until;   /* packets of unknown flows wait until then, in the unit of struct flow; or 0 */
-	__u32 counter; /* of the flows that this host serves; 0 if it is not known yet */
-	__u32 load;    /* its place in struct nat_summary */
-	__u32 ifindex; /* the interface by which its clients arrive */
-	__u32 only_there; /* whether that interface has the address; then what comes by another is not redirected */
-	__u32 taken_over; /* whether the address is a peer's; that saves a lookup in peer_addrs */
-	__u32 servable;   /* whether this host can serve new connections, should the engine be behind */
-	__u32 shared_mtu; /* if peers have the address too, the length of the longest packet that fits their tunnels; else 0 */
+	__u32 hold_until;       /* packets of unknown flows are dropped until this tick; 0 if they are not */
+	__u32 counter;          /* index in counters for the flows that this host serves; 0 if not known yet */
+	__u32 load_index;       /* index in loads of struct nat_summary */
+	__u32 ifindex;          /* the interface by which its clients arrive */
+	__u32 ifindex_has_addr; /* that interface has the address; packets from other ones are not redirected */
+	__u32 taken_over;       /* the address is a peer's; this saves a lookup in peer_frontends */
+	__u32 servable;         /* this host can serve new connections if the router fails open */
+	__u32 shared_mtu;       /* if peers have the address too, the MTU of their tunnels; else 0 */
 };
 
 struct {
@@ -60,27 +60,36 @@ struct {
 	__type(value, struct service);
 } services SEC(".maps");
 
-/* The state of a flow, as its client's packets show it. */
-enum flow_state { OPENING, OPEN, ENDED_BY_SERVER, ENDED, OVER };
+/* Times in maps are ticks of the monotonic clock. A tick is 2^30 ns, about a second. */
+#define TICK_SHIFT 30
 
-/* A new flow takes packets up to this far after its SYN: the largest window without
- * scaling, and more than any initial window. */
-#define FIRST_WINDOW 65536
+/* The state of a flow at its entry host, which sees only the client's packets. The exception is a
+ * flow to a NAT backend, and only that gets the states marked "NAT". The order matters. */
+enum flow_state {
+	FLOW_OPENING,
+	FLOW_OPEN,
+	FLOW_SERVER_CLOSED, /* NAT */
+	FLOW_CLIENT_CLOSED, /* the client has sent a FIN or a reset */
+	FLOW_CLOSED,        /* NAT */
+};
 
-/* A flow and the host that serves it. Times are in units of 2^30 ns of the monotonic clock,
- * about a second. */
+/* How far a sequence number may be from the expected one: the largest window without scaling,
+ * and more than any initial window. */
+#define SEQ_WINDOW 65536
+
+/* An offloaded flow and the host that serves it. */
 struct flow {
-	__u32 isn;     /* the sequence number of the client's SYN, or the last one that its server acknowledged */
-	__u32 seen;    /* when its last packet came */
-	__u32 since;   /* when it began, or ended */
-	__u32 peer;    /* slot in peers; 0: this host */
-	__u32 counter; /* the flow's place in counters */
-	__u32 state;
-	__u32 port;    /* the port that stands for a translated flow, in network byte order */
-	__u32 answer;  /* the same for the server of a translated flow */
-	__u8 relayed;  /* its packets take the tunnel, and its replies come back through it */
-	__u8 answered; /* a SYN-ACK has, though the engine may not have read it yet */
-	__u16 path;    /* its place in completed of struct counter */
+	__u32 client_seq; /* sequence number of the client's SYN, or the last one that a NAT backend acknowledged */
+	__u32 last_seen;  /* tick of its last packet */
+	__u32 since;      /* tick at which it began, or closed */
+	__u32 peer;       /* slot in peers; 0 is this host */
+	__u32 counter;    /* index in counters */
+	__u32 state;      /* enum flow_state */
+	__u32 nat_port;   /* source port towards a NAT backend, in network byte order; 0 for other flows */
+	__u32 server_seq; /* like client_seq, for a NAT backend */
+	__u8 relayed;     /* its packets take the tunnel, and its replies come back through it */
+	__u8 seen_reply;  /* a SYN-ACK has passed, though the engine may not have read it yet */
+	__u16 path;       /* index in completed of struct counter */
 };
 
 struct {
@@ -109,7 +118,7 @@ struct {
 	__type(value, struct filter);
 } flow_filter SEC(".maps");
 
-static __always_inline __u32 *filter_count(struct flow_key *k)
+static __always_inline __u32 *filter_bucket(struct flow_key *k)
 {
 	__u32 zero = 0;
 	struct filter *f = bpf_map_lookup_elem(&flow_filter, &zero);
@@ -121,57 +130,44 @@ static __always_inline __u32 *filter_count(struct flow_key *k)
 	return f ? &f->flows[port % FILTER_SIZE] : 0;
 }
 
-static __always_inline struct flow *find_flow(struct flow_key *k)
+static __always_inline struct flow *lookup_flow(struct flow_key *k)
 {
-	__u32 *n = filter_count(k);
+	__u32 *n = filter_bucket(k);
 
 	return n && *n ? bpf_map_lookup_elem(&flows, k) : 0;
 }
 
-/* add_flow tells whether it has added the flow. */
-static __always_inline int add_flow(struct flow_key *k, struct flow *f)
+static __always_inline void delete_flow(struct flow_key *k)
 {
-	__u32 *n = filter_count(k);
-
-	if (!n)
-		return 0;
-	__sync_fetch_and_add(n, 1);
-	if (!bpf_map_update_elem(&flows, k, f, BPF_NOEXIST))
-		return 1;
-	__sync_fetch_and_add(n, -1);
-	return 0;
-}
-
-static __always_inline void remove_flow(struct flow_key *k)
-{
-	__u32 *n = filter_count(k);
+	__u32 *n = filter_bucket(k);
 
 	if (n && !bpf_map_delete_elem(&flows, k))
 		__sync_fetch_and_add(n, -1);
 }
 
-/* How packets reach a peer, and how its answers reach the client. */
-enum way {
-	GONE,
-	BY_LINK,   /* by its MAC address */
-	BY_TUNNEL, /* inside UDP */
-	AND_BACK,  /* and its answers come back inside UDP, since its network forbids foreign sources */
-	TRANSLATED /* it runs no router: see backends.h */
+/* How packets reach a peer, and how its replies reach the client. The first four are those of
+ * dpr.ForwardingMode. */
+enum forwarding_mode {
+	MODE_NONE,
+	MODE_L2,               /* to its MAC address, with direct server return */
+	MODE_TUNNEL,           /* in GUE, with direct server return */
+	MODE_TUNNEL_SYMMETRIC, /* in GUE both ways, since its network drops spoofed sources */
+	MODE_NAT,              /* it is a NAT backend: see backends.h */
 };
 
-/* A peer. The name is only for the router's process. */
+/* A peer or a NAT backend, and the path to it. */
 struct peer {
-	__u32 way;
-	__u32 ifindex;    /* index of the interface that leads there */
-	__u32 mtu;        /* length of the longest packet that fits the way, in bytes */
-	__be32 via4;      /* its addresses on the interface's link */
-	struct addr via6;
-	struct addr node; /* the other end of the tunnel, or a server */
-	struct addr own;  /* this host's end of translated flows */
-	__u64 cookie;     /* the cookie that the peer expects */
-	__u32 port;       /* the server's, in network byte order */
-	__u32 no_relay;   /* the tunnel is known not to work */
-	__u8 name[64];
+	__u32 mode;             /* enum forwarding_mode */
+	__u32 ifindex;          /* the interface that leads there */
+	__u32 mtu;              /* of that mode, in bytes, before encapsulation */
+	__be32 next_hop4;       /* MODE_L2: its addresses on the link */
+	struct addr next_hop6;
+	struct addr addr;       /* the other end of the tunnel, or the NAT backend */
+	struct addr nat_source; /* MODE_NAT: this host's address towards the backend */
+	__u64 cookie;           /* the tunnel's cookie that the peer expects */
+	__u32 backend_port;     /* MODE_NAT: in network byte order */
+	__u32 no_relay;         /* the tunnel is known not to work */
+	__u8 name[64];          /* only for the router's process */
 };
 
 #define MAX_PEERS 4096
@@ -183,15 +179,15 @@ struct {
 	__type(value, struct peer);
 } peers SEC(".maps");
 
-#define PATHS 8
+#define NUM_PATHS 8
 
 /* Counts the flows of one service on one host, like tracking.Counters. */
 struct counter {
 	__s32 live, open;
-	__u32 entered, again;
-	__u32 kept, keep_until;
-	__u32 avoid, zero; /* the map rounds the size up to 8 bytes */
-	__u32 completed[PATHS];
+	__u32 redirected_in, port_reuses;
+	__u32 quota_used, quota_limit;
+	__u32 quiesced, pad; /* the map rounds the size up to 8 bytes */
+	__u32 completed[NUM_PATHS];
 };
 
 #define MAX_COUNTERS 16384
@@ -204,14 +200,13 @@ struct {
 	__type(value, struct counter);
 } counters SEC(".maps");
 
-/* The addresses at which peers are dialled, with the slot of each one's owner: 0 while this host has
- * taken it over. */
+/* The addresses of peers' frontends, each with the slot of its owner: 0 while this host has taken it over. */
 struct {
 	__uint(type, BPF_MAP_TYPE_HASH);
 	__uint(max_entries, MAX_PEERS);
 	__type(key, struct addr);
 	__type(value, __u32);
-} peer_addrs SEC(".maps");
+} peer_frontends SEC(".maps");
 
 /* For each address of a peer, a list of the services that the peer offers there, each with the address
  * that this host has in its place. */
@@ -236,79 +231,80 @@ struct {
 	__type(value, struct counterpart);
 } counterparts SEC(".maps");
 
-/* find looks up the address that a key begins with, or else its /64, which is represented
- * by an address whose lower half is 0. */
-static __always_inline void *find(void *map, struct addr *key)
+/* lookup_addr_or_prefix looks up a key that begins with an address. If that fails for IPv6, it tries the
+ * /64, which is stored as an address whose lower half is 0. */
+static __always_inline void *lookup_addr_or_prefix(void *map, struct addr *key)
 {
 	__be32 low = key->word[2], lowest = key->word[3];
-	void *known = bpf_map_lookup_elem(map, key);
+	void *value = bpf_map_lookup_elem(map, key);
 
-	if (known || !(key->word[0] | key->word[1]))
-		return known;
+	if (value || !(key->word[0] | key->word[1]))
+		return value;
 	key->word[2] = key->word[3] = 0;
-	known = bpf_map_lookup_elem(map, key);
+	value = bpf_map_lookup_elem(map, key);
 	key->word[2] = low;
 	key->word[3] = lowest;
-	return known;
+	return value;
 }
 
-/* one completes an address that stands for a /64, with the lower half of another address. */
-static __always_inline void one(struct addr *of, struct addr *like)
+/* complete_prefix fills in the lower half of an address that stands for a /64. */
+static __always_inline void complete_prefix(struct addr *prefix, struct addr *from)
 {
-	if (of->word[2] | of->word[3])
+	if (prefix->word[2] | prefix->word[3])
 		return;
-	of->word[2] = like->word[2];
-	of->word[3] = like->word[3];
+	prefix->word[2] = from->word[2];
+	prefix->word[3] = from->word[3];
 }
 
-/* Which peers want the answers to their clients back inside UDP, by slot. */
+/* By slot: whether a peer uses MODE_TUNNEL_SYMMETRIC, and so wants all replies back through the tunnel. */
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
 	__uint(max_entries, MAX_PEERS);
 	__type(key, __u32);
 	__type(value, __u32);
-} returning SEC(".maps");
+} symmetric_peers SEC(".maps");
 
-/* Who may send inside UDP, by source address, with the cookies that prove that the sender
- * is a member of the cluster: one for each key in use. */
+/* The peers that may send through the tunnel, by source address. Each has one valid cookie for each key in
+ * use. */
 #define MAX_KEYS 4
 
-struct source {
+struct tunnel_source {
 	__u64 cookies[MAX_KEYS];
 	__u32 peer;
-	__u32 zero;
+	__u32 pad;
 };
 
 struct {
 	__uint(type, BPF_MAP_TYPE_HASH);
 	__uint(max_entries, MAX_PEERS);
 	__type(key, struct addr);
-	__type(value, struct source);
-} sources SEC(".maps");
+	__type(value, struct tunnel_source);
+} tunnel_sources SEC(".maps");
 
-/* Where the first fragment of a datagram went (RFC 791; RFC 8200, section 4.5). */
-struct fragment_key {
-	struct addr client, dialled;
+/* Identifies the fragments of one datagram (RFC 791; RFC 8200, section 4.5). */
+struct frag_key {
+	struct addr src, dst;
 	__u32 id, protocol;
 };
 
+/* The slot that the first fragment of a client's datagram went to. */
 struct {
 	__uint(type, BPF_MAP_TYPE_LRU_HASH);
 	__uint(max_entries, 4096);
-	__type(key, struct fragment_key);
+	__type(key, struct frag_key);
 	__type(value, __u32);
-} fragments SEC(".maps");
+} client_frags SEC(".maps");
 
 /* The flow that the first fragment of a server's datagram belonged to. */
 struct {
 	__uint(type, BPF_MAP_TYPE_LRU_HASH);
 	__uint(max_entries, 4096);
-	__type(key, struct fragment_key);
+	__type(key, struct frag_key);
 	__type(value, struct flow_key);
-} answers SEC(".maps");
+} reply_frags SEC(".maps");
 
-/* How a client's first packet came, for packets that the engine gives back and for replies that this
- * host forwards. */
+/* Where a client's first packet came in. Packets that the engine reinjects enter by that interface again,
+ * and replies that this host forwards leave by it. */
 struct arrival_key {
 	struct addr client;
 	__be16 port;
@@ -319,7 +315,7 @@ struct arrival {
 	struct addr frontend;
 	__u32 ifindex;
 	__be16 port; /* the frontend's */
-	__u16 zero;
+	__u16 pad;
 };
 
 /* The protocol in the key of a packet that was held. So a new connection from the same port does not
@@ -335,11 +331,11 @@ struct {
 
 /* What the router's process tells the programs. */
 struct router {
-	__u64 beat;     /* the monotonic time of its last heartbeat, in nanoseconds */
-	__u64 aside;    /* the time until which the kernel serves what it can, since the engine is behind */
-	__u32 held;     /* the time until which packets of unknown flows wait if a peer hands them over */
-	__u32 bridged;  /* whether one of the interfaces is a bridge */
-	__u32 node_ifindex; /* the interface by which peers' packets arrive; 0 if that may be any */
+	__u64 heartbeat;       /* monotonic time of the last one, in ns */
+	__u64 fail_open_until; /* until this heartbeat the kernel serves what it can, since the engine is overloaded */
+	__u32 hold_until;      /* until this tick, redirected packets of unknown flows are dropped */
+	__u32 bridged;         /* one of the interfaces is a bridge */
+	__u32 node_ifindex;    /* the interface by which peers' packets arrive; 0 if that may be any */
 };
 
 struct {
@@ -348,7 +344,7 @@ struct {
 	__uint(max_entries, 1);
 	__type(key, __u32);
 	__type(value, struct router);
-} routers SEC(".maps");
+} router_state SEC(".maps");
 
 /* The token bucket for SYNs, stored as the time at which it is full again: each token taken
  * adds syn_interval (the generic cell rate algorithm, ITU-T I.371). */
@@ -364,11 +360,11 @@ struct {
 	__type(value, struct bucket);
 } syn_bucket SEC(".maps");
 
-/* The program that leads to the engine. The kernel empties such a map when the last process
- * closes it, even if programs still use it. */
+/* Holds the program to_engine. The kernel empties a PROG_ARRAY when the last process closes it, even if
+ * programs still use it. So tail calls fail, and the datapath fails open, once the router is gone. */
 struct {
 	__uint(type, BPF_MAP_TYPE_PROG_ARRAY);
 	__uint(max_entries, 1);
 	__type(key, __u32);
 	__type(value, __u32);
-} engine SEC(".maps");
+} engine_prog SEC(".maps");

@@ -24,37 +24,38 @@ struct addr {
 	__be32 word[4];
 };
 
-/* The ends of a flow, as in its client's packets. */
+/* The 5-tuple of a flow, as in its client's packets. parse_packet puts the source into client and the
+ * destination into frontend, so the key of a reply needs reverse_key. */
 struct flow_key {
-	struct addr client, dialled;
-	__be16 client_port, port;
-	__u8 protocol, zero[3];
+	struct addr client, frontend;
+	__be16 client_port, frontend_port;
+	__u8 protocol, pad[3];
 };
 
 /* Whether a packet is a fragment, and which. Only the first one has ports. */
-enum fragment { WHOLE, FIRST, LATER };
+enum fragment { FRAG_NONE, FRAG_FIRST, FRAG_LATER };
 
-/* The flow that a packet belongs to. Most packets say it in their own headers. An ICMP
- * error quotes a packet of the flow that went the other way. */
+/* A parsed packet. Offsets count from its IP header. An ICMP error belongs to the flow of the packet
+ * that it quotes, which went the other way. */
 struct packet {
 	struct flow_key flow;
-	struct tcphdr tcp; /* zero unless the packet itself is TCP */
-	__u32 transport;   /* offset of its own transport header from the IP header */
-	__u32 quote;       /* offset of the quoted packet; 0 if there is none */
-	__u32 quoted_transport;
-	__u32 id;          /* identification of the datagram, for a fragment */
-	__u8 fragment;
+	struct tcphdr tcp;  /* zero unless the packet itself is TCP */
+	__u32 l4_off;       /* of its own transport header */
+	__u32 quote_off;    /* of the quoted packet; 0 unless this is an ICMP error */
+	__u32 quote_l4_off; /* of the quoted transport header */
+	__u32 frag_id;      /* identification of the datagram, for a fragment */
+	__u8 fragment;      /* enum fragment */
 	__u8 ipv4;
-	__u8 back; /* see struct gue */
-	__u8 handed; /* a peer handed it over */
-	__u8 foreign; /* it was dialled at a peer's address */
+	__u8 reply_mode;    /* from its GUE header */
+	__u8 redirected;    /* a peer has sent it here */
+	__u8 peer_frontend; /* its destination is a peer's frontend */
 	__u8 tunnelled;
-	__u32 owner; /* the slot of that peer; 0 while this host has taken the address over */
+	__u32 entry_peer;   /* the slot of that frontend's owner; 0 while this host has taken it over */
 };
 
-/* load copies bytes of a frame, counted from its IP header, wherever they are stored: a network
+/* load_bytes copies bytes of a frame, counted from its IP header, wherever they are stored: a network
  * card may leave headers outside of the linear part. It returns 0 on success. */
-static __always_inline long load(struct __sk_buff *skb, __u32 off, void *to, __u32 len)
+static __always_inline long load_bytes(struct __sk_buff *skb, __u32 off, void *to, __u32 len)
 {
 	return bpf_skb_load_bytes(skb, ETH_HLEN + off, to, len);
 }
@@ -69,15 +70,16 @@ static __always_inline long load_words(struct __sk_buff *skb, const __u32 off, v
 	asm volatile("%[from] = *(u32 *)(%[skb] + %[data])\n"
 		     "%[end] = *(u32 *)(%[skb] + %[data_end])"
 		     : [from] "=&r"(from), [end] "=r"(end)
-		     : [skb] "r"(skb), [data] "i"(offsetof(struct __sk_buff, data)), [data_end] "i"(offsetof(struct __sk_buff, data_end)));
+		     : [skb] "r"(skb), [data] "i"(offsetof(struct __sk_buff, data)),
+		       [data_end] "i"(offsetof(struct __sk_buff, data_end)));
 	from = (void *)from + ETH_HLEN + off;
 	if ((void *)from + len > (void *)end)
-		return load(skb, off, to, len);
+		return load_bytes(skb, off, to, len);
 	__builtin_memcpy((__u32 *)to, from, len);
 	return 0;
 }
 
-static __always_inline void map_ipv4(struct addr *to, __be32 addr)
+static __always_inline void set_mapped_ipv4(struct addr *to, __be32 addr)
 {
 	to->word[0] = 0;
 	to->word[1] = 0;
@@ -85,24 +87,27 @@ static __always_inline void map_ipv4(struct addr *to, __be32 addr)
 	to->word[3] = addr;
 }
 
-/* parse_transport reads the ports, and returns whether there are any. usual is their offset in
- * packets without options. */
-static __always_inline int parse_transport(struct __sk_buff *skb, struct packet *p, __u8 protocol, __u32 off, const __u32 usual)
+/* parse_transport reads the ports, and returns whether there are any. fixed_off is their offset in packets
+ * without options. */
+static __always_inline int parse_transport(struct __sk_buff *skb, struct packet *p, __u8 protocol, __u32 off,
+					   const __u32 fixed_off)
 {
 	struct udphdr udp __attribute__((aligned(4)));
 
 	p->flow.protocol = protocol;
 	if (protocol == IPPROTO_TCP) {
-		if (off == usual ? load_words(skb, usual, &p->tcp, sizeof(p->tcp)) : load(skb, off, &p->tcp, sizeof(p->tcp)))
+		if (off == fixed_off ? load_words(skb, fixed_off, &p->tcp, sizeof(p->tcp)) :
+				       load_bytes(skb, off, &p->tcp, sizeof(p->tcp)))
 			return 0;
 		p->flow.client_port = p->tcp.source;
-		p->flow.port = p->tcp.dest;
+		p->flow.frontend_port = p->tcp.dest;
 		return 1;
 	}
-	if (protocol != IPPROTO_UDP || (off == usual ? load_words(skb, usual, &udp, sizeof(udp)) : load(skb, off, &udp, sizeof(udp))))
+	if (protocol != IPPROTO_UDP ||
+	    (off == fixed_off ? load_words(skb, fixed_off, &udp, sizeof(udp)) : load_bytes(skb, off, &udp, sizeof(udp))))
 		return 0;
 	p->flow.client_port = udp.source;
-	p->flow.port = udp.dest;
+	p->flow.frontend_port = udp.dest;
 	return 1;
 }
 
@@ -112,11 +117,11 @@ static __always_inline int parse_quoted_ports(struct __sk_buff *skb, struct pack
 {
 	__be16 ports[2];
 
-	if ((protocol != IPPROTO_TCP && protocol != IPPROTO_UDP) || load(skb, off, ports, sizeof(ports)))
+	if ((protocol != IPPROTO_TCP && protocol != IPPROTO_UDP) || load_bytes(skb, off, ports, sizeof(ports)))
 		return 0;
-	p->quoted_transport = off;
+	p->quote_l4_off = off;
 	p->flow.protocol = protocol;
-	p->flow.port = ports[0];
+	p->flow.frontend_port = ports[0];
 	p->flow.client_port = ports[1];
 	return 1;
 }
@@ -126,18 +131,18 @@ static __always_inline int parse_icmp(struct __sk_buff *skb, struct packet *p, _
 	struct icmp icmp;
 	struct iphdr ip;
 
-	if (load(skb, off, &icmp, sizeof(icmp)))
+	if (load_bytes(skb, off, &icmp, sizeof(icmp)))
 		return 0;
 	if (icmp.type != ICMP_UNREACHABLE && icmp.type != ICMP_TIME_EXCEEDED && icmp.type != ICMP_PARAMETER)
 		return 0;
-	p->quote = off + sizeof(icmp);
-	if (load(skb, p->quote, &ip, sizeof(ip)) || ip.version != 4 || ip.ihl < 5)
+	p->quote_off = off + sizeof(icmp);
+	if (load_bytes(skb, p->quote_off, &ip, sizeof(ip)) || ip.version != 4 || ip.ihl < 5)
 		return 0;
-	map_ipv4(&p->flow.dialled, ip.saddr);
-	map_ipv4(&p->flow.client, ip.daddr);
+	set_mapped_ipv4(&p->flow.frontend, ip.saddr);
+	set_mapped_ipv4(&p->flow.client, ip.daddr);
 	if (ip.frag_off & bpf_htons(IPV4_OFFSET))
 		return 0;
-	return parse_quoted_ports(skb, p, ip.protocol, p->quote + ip.ihl * 4);
+	return parse_quoted_ports(skb, p, ip.protocol, p->quote_off + ip.ihl * 4);
 }
 
 /* The IPv6 fragment header (RFC 8200, section 4.5). */
@@ -153,18 +158,18 @@ static __always_inline int parse_icmpv6(struct __sk_buff *skb, struct packet *p,
 	struct icmp icmp;
 	struct ipv6hdr ip;
 
-	if (load(skb, off, &icmp, sizeof(icmp)) || icmp.type >= ICMPV6_FIRST_INFO)
+	if (load_bytes(skb, off, &icmp, sizeof(icmp)) || icmp.type >= ICMPV6_FIRST_INFO)
 		return 0;
-	p->quote = off + sizeof(icmp);
-	if (load(skb, p->quote, &ip, sizeof(ip)) || ip.version != 6)
+	p->quote_off = off + sizeof(icmp);
+	if (load_bytes(skb, p->quote_off, &ip, sizeof(ip)) || ip.version != 6)
 		return 0;
-	__builtin_memcpy(&p->flow.dialled, &ip.saddr, sizeof(p->flow.dialled));
+	__builtin_memcpy(&p->flow.frontend, &ip.saddr, sizeof(p->flow.frontend));
 	__builtin_memcpy(&p->flow.client, &ip.daddr, sizeof(p->flow.client));
-	off = p->quote + sizeof(ip);
+	off = p->quote_off + sizeof(ip);
 	if (ip.nexthdr != IPPROTO_FRAGMENT)
 		return parse_quoted_ports(skb, p, ip.nexthdr, off);
 	/* Long datagrams leave in fragments, and errors about fragments tell the path's MTU. */
-	if (load(skb, off, &frag, sizeof(frag)) || frag.offset & bpf_htons(IPV6_OFFSET))
+	if (load_bytes(skb, off, &frag, sizeof(frag)) || frag.offset & bpf_htons(IPV6_OFFSET))
 		return 0;
 	return parse_quoted_ports(skb, p, frag.next, off + sizeof(frag));
 }
@@ -176,20 +181,20 @@ static __always_inline int parse_ipv4(struct __sk_buff *skb, struct packet *p)
 	if (load_words(skb, 0, &ip, sizeof(ip)) || ip.ihl < 5)
 		return 0;
 	p->ipv4 = 1;
-	map_ipv4(&p->flow.dialled, ip.daddr);
-	map_ipv4(&p->flow.client, ip.saddr);
+	set_mapped_ipv4(&p->flow.frontend, ip.daddr);
+	set_mapped_ipv4(&p->flow.client, ip.saddr);
 	if (ip.frag_off & bpf_htons(IPV4_FRAGMENT)) {
-		p->fragment = ip.frag_off & bpf_htons(IPV4_OFFSET) ? LATER : FIRST;
-		p->id = ip.id;
+		p->fragment = ip.frag_off & bpf_htons(IPV4_OFFSET) ? FRAG_LATER : FRAG_FIRST;
+		p->frag_id = ip.id;
 	}
-	if (p->fragment == LATER) {
+	if (p->fragment == FRAG_LATER) {
 		p->flow.protocol = ip.protocol;
 		return 1;
 	}
-	p->transport = ip.ihl * 4;
+	p->l4_off = ip.ihl * 4;
 	if (ip.protocol == IPPROTO_ICMP)
-		return parse_icmp(skb, p, p->transport);
-	return parse_transport(skb, p, ip.protocol, p->transport, sizeof(ip));
+		return parse_icmp(skb, p, p->l4_off);
+	return parse_transport(skb, p, ip.protocol, p->l4_off, sizeof(ip));
 }
 
 static __always_inline int parse_ipv6(struct __sk_buff *skb, struct packet *p)
@@ -202,45 +207,45 @@ static __always_inline int parse_ipv6(struct __sk_buff *skb, struct packet *p)
 
 	if (load_words(skb, 0, &ip, sizeof(ip)))
 		return 0;
-	__builtin_memcpy(&p->flow.dialled, &ip.daddr, sizeof(p->flow.dialled));
+	__builtin_memcpy(&p->flow.frontend, &ip.daddr, sizeof(p->flow.frontend));
 	__builtin_memcpy(&p->flow.client, &ip.saddr, sizeof(p->flow.client));
 	next = ip.nexthdr;
 	for (int i = 0; i < MAX_EXTENSIONS; i++) {
 		if (next != IPPROTO_HOPOPTS && next != IPPROTO_DSTOPTS)
 			break;
-		if (load(skb, off, &ext, sizeof(ext)))
+		if (load_bytes(skb, off, &ext, sizeof(ext)))
 			return 0;
 		next = ext.nexthdr;
 		off += (ext.hdrlen + 1) * 8;
 	}
 	if (next == IPPROTO_FRAGMENT) {
-		if (load(skb, off, &frag, sizeof(frag)))
+		if (load_bytes(skb, off, &frag, sizeof(frag)))
 			return 0;
-		p->fragment = frag.offset & bpf_htons(IPV6_OFFSET) ? LATER : FIRST;
-		p->id = frag.id;
+		p->fragment = frag.offset & bpf_htons(IPV6_OFFSET) ? FRAG_LATER : FRAG_FIRST;
+		p->frag_id = frag.id;
 		next = frag.next;
 		off += sizeof(frag);
-		if (p->fragment == FIRST && next == IPPROTO_DSTOPTS) {
-			if (load(skb, off, &ext, sizeof(ext)))
+		if (p->fragment == FRAG_FIRST && next == IPPROTO_DSTOPTS) {
+			if (load_bytes(skb, off, &ext, sizeof(ext)))
 				return 0;
 			next = ext.nexthdr;
 			off += (ext.hdrlen + 1) * 8;
 		}
 	}
-	if (p->fragment == LATER) {
+	if (p->fragment == FRAG_LATER) {
 		p->flow.protocol = next;
 		return 1;
 	}
-	p->transport = off;
+	p->l4_off = off;
 	if (next == IPPROTO_ICMPV6)
 		return parse_icmpv6(skb, p, off);
 	return parse_transport(skb, p, next, off, sizeof(ip));
 }
 
-/* forget returns the number, of which the verifier then knows nothing. It follows all that comes
- * after once for each kind of packet that it can tell apart, and most of what loading costs is
- * that. */
-static __always_inline __u32 forget(struct __sk_buff *skb, __u32 n)
+/* hide_from_verifier returns n, but makes the verifier lose what it knows about the value. The verifier
+ * walks the rest of a program once for each state that it can tell apart, which is most of the time that
+ * loading takes. Hidden values let it prune those states. */
+static __always_inline __u32 hide_from_verifier(struct __sk_buff *skb, __u32 n)
 {
 	asm volatile("*(u32 *)(%[skb] + %[cb]) = %[n]\n"
 		     "%[n] = *(u32 *)(%[skb] + %[cb])"
@@ -248,20 +253,20 @@ static __always_inline __u32 forget(struct __sk_buff *skb, __u32 n)
 	return n;
 }
 
-/* parse returns whether the packet has all that names a flow, or is a fragment. */
-static __always_inline int parse(struct __sk_buff *skb, struct packet *p)
+/* parse_packet fills in p, and returns whether the packet has a whole 5-tuple or is a fragment. */
+static __always_inline int parse_packet(struct __sk_buff *skb, struct packet *p)
 {
-	const __u8 zero = forget(skb, 0);
-	int known = 0;
+	const __u8 zero = hide_from_verifier(skb, 0);
+	int ok = 0;
 
 	__builtin_memset(p, zero, sizeof(*p));
 	if (skb->protocol == bpf_htons(ETH_P_IP))
-		known = parse_ipv4(skb, p);
+		ok = parse_ipv4(skb, p);
 	else if (skb->protocol == bpf_htons(ETH_P_IPV6))
-		known = parse_ipv6(skb, p);
-	p->quote = forget(skb, p->quote);
-	p->quoted_transport = forget(skb, p->quoted_transport);
-	p->flow.dialled.word[0] = forget(skb, p->flow.dialled.word[0]);
-	p->flow.dialled.word[2] = forget(skb, p->flow.dialled.word[2]);
-	return known;
+		ok = parse_ipv6(skb, p);
+	p->quote_off = hide_from_verifier(skb, p->quote_off);
+	p->quote_l4_off = hide_from_verifier(skb, p->quote_l4_off);
+	p->flow.frontend.word[0] = hide_from_verifier(skb, p->flow.frontend.word[0]);
+	p->flow.frontend.word[2] = hide_from_verifier(skb, p->flow.frontend.word[2]);
+	return ok;
 }

@@ -5,60 +5,55 @@
 #define AF_INET 2
 #define AF_INET6 10
 
-/* States of a socket, as in the kernel's net/tcp_states.h. */
-#define STATE_TIME_WAIT 6
-#define STATE_LISTEN 10
-#define STATE_NEW_SYN_RECV 12
-
-/* find_socket returns the TCP socket that has the ends, or else the one that listens there. The caller
+/* lookup_socket returns the TCP socket with the tuple k, or else the one that listens there. The caller
  * must release it. */
-static __always_inline struct bpf_sock *find_socket(struct __sk_buff *skb, struct packet *p, struct flow_key *k)
+static __always_inline struct bpf_sock *lookup_socket(struct __sk_buff *skb, struct packet *p, struct flow_key *k)
 {
 	struct bpf_sock_tuple t;
 
 	if (p->ipv4) {
 		t.ipv4.saddr = k->client.word[3];
-		t.ipv4.daddr = k->dialled.word[3];
+		t.ipv4.daddr = k->frontend.word[3];
 		t.ipv4.sport = k->client_port;
-		t.ipv4.dport = k->port;
+		t.ipv4.dport = k->frontend_port;
 		return bpf_skc_lookup_tcp(skb, &t, sizeof(t.ipv4), BPF_F_CURRENT_NETNS, 0);
 	}
 	/* A flow's key begins like such a tuple. */
 	return bpf_skc_lookup_tcp(skb, (struct bpf_sock_tuple *)k, sizeof(t.ipv6), BPF_F_CURRENT_NETNS, 0);
 }
 
-/* listener_owns tells whether the packet completes the handshake of a listener that
- * answered with a SYN cookie, and so has no socket for it yet. */
-static __always_inline int listener_owns(struct __sk_buff *skb, struct packet *p, void *listener)
+/* is_valid_syncookie tells whether the packet completes the handshake of a listener that sent a SYN
+ * cookie, and so has no socket for it yet. */
+static __always_inline int is_valid_syncookie(struct __sk_buff *skb, struct packet *p, void *listener)
 {
 	struct ipv6hdr ip; /* or an IPv4 header, and what follows it */
 
-	if (!p->tcp.ack || p->tcp.syn || p->tcp.rst || load(skb, 0, &ip, sizeof(ip)))
+	if (!p->tcp.ack || p->tcp.syn || p->tcp.rst || load_bytes(skb, 0, &ip, sizeof(ip)))
 		return 0;
 	return !bpf_tcp_check_syncookie(listener, &ip, sizeof(ip), &p->tcp, sizeof(p->tcp));
 }
 
-/* socket_owns tells whether a local TCP socket owns a packet whose flow has the inner ends. A socket in
+/* has_socket tells whether a local TCP socket owns a packet whose flow has the inner tuple. A socket in
  * TIME_WAIT owns nothing, since a new connection may reuse its ports. */
-static __always_inline int socket_owns(struct __sk_buff *skb, struct packet *p, struct flow_key *inner)
+static __always_inline int has_socket(struct __sk_buff *skb, struct packet *p, struct flow_key *inner)
 {
-	struct bpf_sock *sk = find_socket(skb, p, inner);
+	struct bpf_sock *sk = lookup_socket(skb, p, inner);
 	int owns;
 
 	if (!sk)
 		return 0;
-	if (sk->state == STATE_LISTEN)
-		owns = listener_owns(skb, p, sk);
+	if (sk->state == BPF_TCP_LISTEN)
+		owns = is_valid_syncookie(skb, p, sk);
 	else
-		owns = sk->state != STATE_TIME_WAIT;
+		owns = sk->state != BPF_TCP_TIME_WAIT;
 	bpf_sk_release(sk);
 	return owns;
 }
 
-/* listens tells whether a server here accepts a connection with the inner ends. */
-static __always_inline int listens(struct __sk_buff *skb, struct packet *p, struct flow_key *inner)
+/* has_listener tells whether a server here accepts a connection with the inner tuple. */
+static __always_inline int has_listener(struct __sk_buff *skb, struct packet *p, struct flow_key *inner)
 {
-	struct bpf_sock *sk = find_socket(skb, p, inner);
+	struct bpf_sock *sk = lookup_socket(skb, p, inner);
 
 	if (sk)
 		bpf_sk_release(sk);

@@ -1,27 +1,32 @@
 /* SPDX-License-Identifier: BSD-2-Clause OR GPL-2.0-only */
 
 /*
- * tunnel.h: packets between hosts that cannot use the link directly. They go inside Generic
- * UDP Encapsulation (draft-ietf-intarea-gue, variant 0) with a private field of 12 bytes.
- * Its cookie proves that the sender is a member of the cluster, like that of RFC 3931,
- * section 4.1.2.2. It is the same for all packets from one host to another.
+ * tunnel.h: encapsulation between hosts that cannot use L2 forwarding: Generic UDP Encapsulation
+ * (draft-ietf-intarea-gue, variant 0) with a private field of 12 bytes. Its cookie shows that the
+ * sender is a member of the cluster, like that of RFC 3931, section 4.1.2.2. It is the same for all
+ * packets from one host to another.
  */
+
+/* Which replies the serving host must send back through the tunnel. */
+enum reply_mode {
+	REPLY_DIRECT,    /* none */
+	REPLY_SYMMETRIC, /* those of all flows from this sender */
+	REPLY_RELAYED,   /* those of this flow */
+};
 
 struct gue {
 	__u8 hlen;  /* length of the private field, in words of 4 bytes */
-	__u8 proto; /* protocol of the packet inside */
+	__u8 proto; /* protocol of the inner packet */
 	__be16 flags;
 	__u8 hops, key;
-	__u8 back; /* which replies must come back inside UDP: none, BACK_FOR_ALL or BACK_FOR_FLOW */
-	__u8 zero;
+	__u8 reply_mode;
+	__u8 pad;
 	__u32 cookie[2]; /* 64 bits, aligned to 32 */
 };
 
 #define GUE_HLEN 3
 #define GUE_CONTROL 0x20 /* a flag beside hlen: a message for the router follows */
 #define GUE_CONTROL_TYPE 255
-#define BACK_FOR_ALL 1
-#define BACK_FOR_FLOW 2
 
 struct outer4 {
 	struct iphdr ip;
@@ -35,9 +40,9 @@ struct outer6 {
 	struct gue gue;
 };
 
-#define TTL 64
+#define OUTER_TTL 64
 #define IPV4_DF 0x4000
-#define ECN 3
+#define ECN_MASK 3
 #define ECN_CE 3
 
 #ifndef BPF_F_ADJ_ROOM_DECAP_L3_IPV4 /* Linux 6.3; before, a packet keeps its family's ethertype */
@@ -45,31 +50,30 @@ struct outer6 {
 #define BPF_F_ADJ_ROOM_DECAP_L3_IPV6 (1ULL << 8)
 #endif
 
-/* This host's end of all tunnels. Set by the loader, as the cookie's key. */
-const volatile struct addr node = {};
+/* This host's end of all tunnels. The loader sets it, and the number of the cookies' key. */
+const volatile struct addr node_addr = {};
 const volatile __u16 tunnel_port = 0;
 const volatile __u8 key_id = 0;
 
-/* tos returns the DSCP and ECN byte, which is copied to the outer header (RFC 2983, RFC
+/* load_tos returns the DSCP and ECN byte, which is copied to the outer header (RFC 2983, RFC
  * 6040). */
-static __always_inline __u8 tos(struct __sk_buff *skb, struct packet *p)
+static __always_inline __u8 load_tos(struct __sk_buff *skb, struct packet *p)
 {
 	__be16 word = 0;
 
-	load(skb, 0, &word, sizeof(word));
+	load_bytes(skb, 0, &word, sizeof(word));
 	return p->ipv4 ? bpf_ntohs(word) & 0xff : bpf_ntohs(word) >> 4 & 0xff;
 }
 
-/* length returns the length of the longest packet that will be sent for this one. For a
- * super-frame these are its segments. */
-static __always_inline __u32 length(struct __sk_buff *skb, struct packet *p)
+/* wire_length returns the length of an IP packet or, for a GSO packet, of its segments. */
+static __always_inline __u32 wire_length(struct __sk_buff *skb, struct packet *p)
 {
 	if (!skb->gso_size)
 		return skb->len - ETH_HLEN;
-	return p->transport + (p->flow.protocol == IPPROTO_TCP ? p->tcp.doff * 4 : sizeof(struct udphdr)) + skb->gso_size;
+	return p->l4_off + (p->flow.protocol == IPPROTO_TCP ? p->tcp.doff * 4 : sizeof(struct udphdr)) + skb->gso_size;
 }
 
-static __always_inline __u16 header_checksum(struct iphdr *ip)
+static __always_inline __u16 ipv4_csum(struct iphdr *ip)
 {
 	__u32 sum = 0;
 
@@ -79,41 +83,53 @@ static __always_inline __u16 header_checksum(struct iphdr *ip)
 	return ~((sum & 0xffff) + (sum >> 16));
 }
 
-static __always_inline int is_ipv4(const volatile struct addr *a) { return a->word[2] == bpf_htonl(0xffff) && !a->word[0]; }
-
-/* tunnel_mtu returns the length of the longest packet that fits the tunnel to a peer, whatever its way is. */
-static __always_inline __u32 tunnel_mtu(struct peer *to)
+static __always_inline int is_ipv4(const volatile struct addr *a)
 {
-	if (to->way != BY_LINK)
-		return to->mtu;
-	return to->mtu - (is_ipv4(&node) ? sizeof(struct outer4) : sizeof(struct outer6));
+	return a->word[2] == bpf_htonl(0xffff) && !a->word[0];
 }
 
-/* enclose puts a packet inside UDP for a peer. It returns 0 on success. */
-static __always_inline long enclose(struct __sk_buff *skb, struct packet *p, struct peer *to, int relayed)
+/* tunnel_mtu returns the MTU of the tunnel to a peer, whatever its forwarding mode is. */
+static __always_inline __u32 tunnel_mtu(struct peer *to)
 {
-	struct gue gue = {.hlen = GUE_HLEN, .proto = p->ipv4 ? IPPROTO_IPIP : IPPROTO_IPV6, .key = key_id, .back = relayed ? BACK_FOR_FLOW : to->way == AND_BACK};
-	struct udphdr udp = {.source = bpf_htons(0xc000 | (bpf_get_hash_recalc(skb) & 0x3fff)), .dest = bpf_htons(tunnel_port)};
+	if (to->mode != MODE_L2)
+		return to->mtu;
+	return to->mtu - (is_ipv4(&node_addr) ? sizeof(struct outer4) : sizeof(struct outer6));
+}
+
+/* gue_encap encapsulates a packet for a peer. It returns 0 on success. */
+static __always_inline long gue_encap(struct __sk_buff *skb, struct packet *p, struct peer *to, int relayed)
+{
+	struct gue gue = {
+		.hlen = GUE_HLEN,
+		.proto = p->ipv4 ? IPPROTO_IPIP : IPPROTO_IPV6,
+		.key = key_id,
+		.reply_mode = relayed ? REPLY_RELAYED : to->mode == MODE_TUNNEL_SYMMETRIC ? REPLY_SYMMETRIC : REPLY_DIRECT,
+	};
+	/* The source port is a hash of the flow, so that flows spread over ECMP paths and receive queues. */
+	struct udphdr udp = {
+		.source = bpf_htons(0xc000 | (bpf_get_hash_recalc(skb) & 0x3fff)),
+		.dest = bpf_htons(tunnel_port),
+	};
 	const __u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_ENCAP_L4_UDP;
 	struct outer4 o4 = {};
 	struct outer6 o6 = {};
-	__u8 class = tos(skb, p);
+	__u8 tos = load_tos(skb, p);
 	__be16 type;
 
 	__builtin_memcpy(gue.cookie, &to->cookie, sizeof(gue.cookie));
-	if (is_ipv4(&node)) {
+	if (is_ipv4(&node_addr)) {
 		if (bpf_skb_adjust_room(skb, sizeof(o4), BPF_ADJ_ROOM_MAC, flags | BPF_F_ADJ_ROOM_ENCAP_L3_IPV4))
 			return -1;
 		o4.ip.version = 4;
 		o4.ip.ihl = sizeof(o4.ip) / 4;
-		o4.ip.tos = class;
+		o4.ip.tos = tos;
 		o4.ip.tot_len = bpf_htons(skb->len - ETH_HLEN);
 		o4.ip.frag_off = bpf_htons(IPV4_DF);
-		o4.ip.ttl = TTL;
+		o4.ip.ttl = OUTER_TTL;
 		o4.ip.protocol = IPPROTO_UDP;
-		o4.ip.saddr = node.word[3];
-		o4.ip.daddr = to->node.word[3];
-		o4.ip.check = header_checksum(&o4.ip);
+		o4.ip.saddr = node_addr.word[3];
+		o4.ip.daddr = to->addr.word[3];
+		o4.ip.check = ipv4_csum(&o4.ip);
 		o4.udp = udp;
 		o4.udp.len = bpf_htons(skb->len - ETH_HLEN - sizeof(o4.ip));
 		o4.gue = gue;
@@ -123,13 +139,13 @@ static __always_inline long enclose(struct __sk_buff *skb, struct packet *p, str
 	}
 	if (bpf_skb_adjust_room(skb, sizeof(o6), BPF_ADJ_ROOM_MAC, flags | BPF_F_ADJ_ROOM_ENCAP_L3_IPV6))
 		return -1;
-	*(__be32 *)&o6.ip = bpf_htonl(6 << 28 | class << 20);
+	*(__be32 *)&o6.ip = bpf_htonl(6 << 28 | tos << 20);
 	o6.ip.payload_len = bpf_htons(skb->len - ETH_HLEN - sizeof(o6.ip));
 	o6.ip.nexthdr = IPPROTO_UDP;
-	o6.ip.hop_limit = TTL;
+	o6.ip.hop_limit = OUTER_TTL;
 	for (int i = 0; i < 4; i++)
-		o6.ip.saddr.in6_u.u6_addr32[i] = node.word[i];
-	__builtin_memcpy(&o6.ip.daddr, &to->node, sizeof(to->node));
+		o6.ip.saddr.in6_u.u6_addr32[i] = node_addr.word[i];
+	__builtin_memcpy(&o6.ip.daddr, &to->addr, sizeof(to->addr));
 	o6.udp = udp; /* Without a checksum, as tunnels may (RFC 6935): what is inside has its own. */
 	o6.udp.len = o6.ip.payload_len;
 	o6.gue = gue;
@@ -138,48 +154,51 @@ static __always_inline long enclose(struct __sk_buff *skb, struct packet *p, str
 	       bpf_skb_store_bytes(skb, ETH_HLEN, &o6, sizeof(o6), 0);
 }
 
-static __always_inline int same(const volatile struct addr *a, const volatile struct addr *b)
+static __always_inline int addr_equal(const volatile struct addr *a, const volatile struct addr *b)
 {
 	return a->word[3] == b->word[3] && a->word[0] == b->word[0] && a->word[1] == b->word[1] && a->word[2] == b->word[2];
 }
 
-static __always_inline int is_node(struct addr *a) { return same(a, &node); }
-
-/* is_tunnelled tells whether a packet came inside UDP to this host's end of the tunnels. */
-static __always_inline int is_tunnelled(struct packet *p)
+static __always_inline int is_node_addr(struct addr *a)
 {
-	return p->flow.protocol == IPPROTO_UDP && p->flow.port == bpf_htons(tunnel_port) && !p->fragment && !p->quote &&
-	       is_node(&p->flow.dialled);
+	return addr_equal(a, &node_addr);
 }
 
-/* disclose removes the outer headers of a packet, and reads the inner ones. It returns the
- * sender, or 0 and a verdict. */
-static __always_inline struct source *disclose(struct __sk_buff *skb, struct packet *p, int *verdict)
+/* is_tunnel_packet tells whether a packet is a datagram for this host's end of the tunnels. */
+static __always_inline int is_tunnel_packet(struct packet *p)
 {
-	__u32 outer = p->transport + sizeof(struct udphdr) + sizeof(struct gue);
+	return p->flow.protocol == IPPROTO_UDP && p->flow.frontend_port == bpf_htons(tunnel_port) && !p->fragment && !p->quote_off &&
+	       is_node_addr(&p->flow.frontend);
+}
+
+/* gue_decap validates and removes the outer headers of a packet, and parses the inner ones. It returns the
+ * sender, or 0 and a verdict. */
+static __always_inline struct tunnel_source *gue_decap(struct __sk_buff *skb, struct packet *p, int *verdict)
+{
+	__u32 outer_len = p->l4_off + sizeof(struct udphdr) + sizeof(struct gue);
 	__u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO;
-	struct source *from;
+	struct tunnel_source *from;
 	struct gue gue;
-	__u8 ce = (tos(skb, p) & ECN) == ECN_CE;
+	__u8 ce = (load_tos(skb, p) & ECN_MASK) == ECN_CE;
 	__be16 type;
-	int known = 0;
+	int cookie_ok = 0;
 	__u64 cookie;
 
 	*verdict = TC_ACT_UNSPEC;
-	if (load(skb, p->transport + sizeof(struct udphdr), &gue, sizeof(gue)))
+	if (load_bytes(skb, p->l4_off + sizeof(struct udphdr), &gue, sizeof(gue)))
 		return 0; /* too short for a packet: the socket counts it */
-	from = bpf_map_lookup_elem(&sources, &p->flow.client);
+	from = bpf_map_lookup_elem(&tunnel_sources, &p->flow.client);
 	if (!from) {
-		*verdict = drop(UNKNOWN_PEER);
+		*verdict = drop(STAT_UNKNOWN_PEER);
 		return 0;
 	}
 	__builtin_memcpy(&cookie, gue.cookie, sizeof(cookie));
 	for (int i = 0; i < MAX_KEYS; i++)
-		known |= from->cookies[i] == cookie;
-	if (known && gue.hlen == (GUE_CONTROL | GUE_HLEN) && gue.proto == GUE_CONTROL_TYPE)
+		cookie_ok |= from->cookies[i] == cookie;
+	if (cookie_ok && gue.hlen == (GUE_CONTROL | GUE_HLEN) && gue.proto == GUE_CONTROL_TYPE)
 		return 0; /* for the router's socket */
-	if (!known || gue.hlen != GUE_HLEN || (gue.proto != IPPROTO_IPIP && gue.proto != IPPROTO_IPV6)) {
-		*verdict = drop(BAD_COOKIE);
+	if (!cookie_ok || gue.hlen != GUE_HLEN || (gue.proto != IPPROTO_IPIP && gue.proto != IPPROTO_IPV6)) {
+		*verdict = drop(STAT_BAD_COOKIE);
 		return 0;
 	}
 	if (p->ipv4 && gue.proto == IPPROTO_IPV6)
@@ -188,13 +207,13 @@ static __always_inline struct source *disclose(struct __sk_buff *skb, struct pac
 		flags |= BPF_F_ADJ_ROOM_DECAP_L3_IPV4;
 	type = gue.proto == IPPROTO_IPIP ? bpf_htons(ETH_P_IP) : bpf_htons(ETH_P_IPV6);
 	*verdict = TC_ACT_SHOT;
-	if (bpf_skb_adjust_room(skb, -(__s32)outer, BPF_ADJ_ROOM_MAC, flags) ||
+	if (bpf_skb_adjust_room(skb, -(__s32)outer_len, BPF_ADJ_ROOM_MAC, flags) ||
 	    bpf_skb_store_bytes(skb, offsetof(struct ethhdr, h_proto), &type, sizeof(type), 0) ||
 	    (ce && !bpf_skb_ecn_set_ce(skb)))
 		return 0;
-	if (!parse(skb, p))
+	if (!parse_packet(skb, p))
 		return 0;
-	p->back = gue.back;
+	p->reply_mode = gue.reply_mode;
 	return from;
 }
 
@@ -202,33 +221,32 @@ static __always_inline struct source *disclose(struct __sk_buff *skb, struct pac
 #define TCPOPT_NOP 1
 #define TCPOPT_MSS 2
 #define TCPOLEN_MSS 4
-#define MAX_OPTIONS 10
+#define MAX_TCP_OPTIONS 10
 
-/* clamp lowers the MSS in a SYN to what fits a way, wherever the option
- * is. */
-static __always_inline void clamp(struct __sk_buff *skb, struct packet *p, __u32 mtu)
+/* clamp_mss lowers the MSS option of a SYN to what fits an MTU. */
+static __always_inline void clamp_mss(struct __sk_buff *skb, struct packet *p, __u32 mtu)
 {
-	__be16 was, is = bpf_htons(mtu - sizeof(struct tcphdr) - (p->ipv4 ? sizeof(struct iphdr) : sizeof(struct ipv6hdr)));
-	__u32 at = p->transport + sizeof(struct tcphdr), end = p->transport + p->tcp.doff * 4;
-	const __u32 check = ETH_HLEN + p->transport + offsetof(struct tcphdr, check);
+	__be16 old, new = bpf_htons(mtu - sizeof(struct tcphdr) - (p->ipv4 ? sizeof(struct iphdr) : sizeof(struct ipv6hdr)));
+	__u32 off = p->l4_off + sizeof(struct tcphdr), end = p->l4_off + p->tcp.doff * 4;
+	const __u32 check = ETH_HLEN + p->l4_off + offsetof(struct tcphdr, check);
 	struct { __u8 kind, len; } option;
 
-	for (int i = 0; i < MAX_OPTIONS; i++) {
-		if (at + 2 > end || load(skb, at, &option, sizeof(option)) || option.kind == TCPOPT_EOL)
+	for (int i = 0; i < MAX_TCP_OPTIONS; i++) {
+		if (off + 2 > end || load_bytes(skb, off, &option, sizeof(option)) || option.kind == TCPOPT_EOL)
 			return;
 		if (option.kind == TCPOPT_MSS && option.len == TCPOLEN_MSS)
 			break;
 		if (option.kind != TCPOPT_NOP && option.len < 2)
 			return;
-		at += option.kind == TCPOPT_NOP ? 1 : option.len;
+		off += option.kind == TCPOPT_NOP ? 1 : option.len;
 	}
-	if (option.kind != TCPOPT_MSS || option.len != TCPOLEN_MSS || at + TCPOLEN_MSS > end)
+	if (option.kind != TCPOPT_MSS || option.len != TCPOLEN_MSS || off + TCPOLEN_MSS > end)
 		return;
-	if (load(skb, at + 2, &was, sizeof(was)) || bpf_ntohs(was) <= bpf_ntohs(is))
+	if (load_bytes(skb, off + 2, &old, sizeof(old)) || bpf_ntohs(old) <= bpf_ntohs(new))
 		return;
-	bpf_skb_store_bytes(skb, ETH_HLEN + at + 2, &is, sizeof(is), 0);
-	if ((at - p->transport) & 1) /* its bytes lie in two words of the sum */
-		bpf_l4_csum_replace(skb, check, __builtin_bswap16(was), __builtin_bswap16(is), sizeof(is));
+	bpf_skb_store_bytes(skb, ETH_HLEN + off + 2, &new, sizeof(new), 0);
+	if ((off - p->l4_off) & 1) /* its bytes lie in two words of the sum */
+		bpf_l4_csum_replace(skb, check, __builtin_bswap16(old), __builtin_bswap16(new), sizeof(new));
 	else
-		bpf_l4_csum_replace(skb, check, was, is, sizeof(is));
+		bpf_l4_csum_replace(skb, check, old, new, sizeof(new));
 }
