@@ -13,7 +13,7 @@ import (
 )
 
 // privileged lists the packages that can do nothing without privileges, so that go test cannot run their examples.
-var privileged = []string{"internal/datapath/bpf", "dpr/raw", "dpr/tun"}
+var privileged = []string{"dpr/raw", "dpr/tun"}
 
 // Each public package shows how it is used, in an example whose output go test checks.
 func TestPublicPackagesHaveExamples(t *testing.T) {
