@@ -30,11 +30,11 @@ func open(h *lab.Host, cfg Config, interfaces ...string) (n *testDatapath, err e
 }
 
 func openNetwork(cfg Config, interfaces ...string) (*network.Host, error) {
-	var dialled []netip.Addr
+	var frontends []netip.Addr
 	for _, s := range cfg.Services {
-		dialled = append(dialled, s.Addrs...)
+		frontends = append(frontends, s.Addrs...)
 	}
-	return network.Open(network.Config{Node: cfg.Node.Addr(), Frontends: dialled, Interfaces: interfaces, Log: cfg.Log})
+	return network.Open(network.Config{Node: cfg.Node.Addr(), Frontends: frontends, Interfaces: interfaces, Log: cfg.Log})
 }
 
 func openOnly(cfg Config, interfaces ...string) (*testDatapath, error) {

@@ -12,10 +12,10 @@ import (
 )
 
 // natPort returns the port that stands for a flow.
-func (k *runner) natPort(t *testing.T, proto dpr.Proto, client, dialled netip.AddrPort) uint16 {
+func (k *runner) natPort(t *testing.T, proto dpr.Proto, client, frontends netip.AddrPort) uint16 {
 	t.Helper()
 	var f datapathFlow
-	key := keyOf(&enginectl.Flow{Proto: proto, FlowKey: dpr.FlowKey{Client: client, Frontend: dialled}})
+	key := keyOf(&enginectl.Flow{Proto: proto, FlowKey: dpr.FlowKey{Client: client, Frontend: frontends}})
 	require.NoError(t, k.progs.objects.Flows.Lookup(&key, &f))
 	return htons(uint16(f.NatPort))
 }
@@ -28,8 +28,8 @@ func translatedPackets(t *testing.T, k *runner, s testAddrs) {
 	own := netip.AddrPortFrom(s.own.Addr(), k.natPort(t, dpr.TCP, s.client, s.own))
 	ownGame := netip.AddrPortFrom(s.own.Addr(), k.natPort(t, dpr.UDP, s.client, s.game))
 	require.GreaterOrEqual(t, own.Port(), uint16(61000))
-	unsummed, last := data, data
-	unsummed.Checksum, last.TTL = dprtest.ChecksumZero, 1
+	noChecksum, last := data, data
+	noChecksum.Checksum, last.TTL = dprtest.ChecksumZero, 1
 	inner := k.segmentSize(s, dpr.L2)
 	clamped := syn
 	clamped.MSS = min(syn.MSS, inner)
@@ -59,8 +59,8 @@ func translatedPackets(t *testing.T, k *runner, s testAddrs) {
 	}
 	if s.own.Addr().Is4() {
 		list = append(list,
-			packetCase{"without sum", dprtest.UDP(s.client, s.game, unsummed), "redirect, carried", dprtest.UDP(ownGame, server, withLowerTTL(unsummed))},
-			packetCase{"without sum, back", dprtest.UDP(server, ownGame, unsummed), "redirect, to client", dprtest.UDP(s.game, s.client, withLowerTTL(unsummed))})
+			packetCase{"without sum", dprtest.UDP(s.client, s.game, noChecksum), "redirect, carried", dprtest.UDP(ownGame, server, withLowerTTL(noChecksum))},
+			packetCase{"without sum, back", dprtest.UDP(server, ownGame, noChecksum), "redirect, to client", dprtest.UDP(s.game, s.client, withLowerTTL(noChecksum))})
 	}
 	k.check(t, k.progs.objects.Ingress, list)
 }

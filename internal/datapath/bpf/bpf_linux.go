@@ -28,7 +28,7 @@ import (
 // A Datapath is what Open has set up on this host. Its methods may be called from several
 // goroutines at once, on any thread.
 type Datapath struct {
-	onMove atomic.Pointer[func()] // see OnCountChange
+	onCountChange atomic.Pointer[func()] // see OnCountChange
 
 	cfg     Config
 	network *network.Host
@@ -46,7 +46,7 @@ type Datapath struct {
 	state        datapath.State // as last applied
 	applied      bool           // state has come from Apply; until then what an earlier process has left is in effect
 	inSync       bool           // the maps are known to equal state
-	notes        notes
+	checkpoints  checkpoints
 	nics         []*nic
 	progs        *programs
 	flows        *offload
@@ -122,10 +122,10 @@ func newDatapath(host *network.Host, cfg Config) *Datapath {
 func (n *Datapath) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var others sync.WaitGroup
-	var bellErr error
+	var watchErr error
 	others.Go(func() { n.runSweeper(ctx) })
 	others.Go(func() {
-		if bellErr = n.watchLoad(ctx); bellErr != nil {
+		if watchErr = n.watchLoad(ctx); watchErr != nil {
 			cancel()
 		}
 	})
@@ -139,7 +139,7 @@ func (n *Datapath) Run(ctx context.Context) error {
 	})
 	cancel()
 	others.Wait()
-	return errors.Join(err, bellErr)
+	return errors.Join(err, watchErr)
 }
 
 // Heartbeat tells the datapath that the engine's router works. The router's own loop must call
@@ -163,7 +163,7 @@ func (n *Datapath) Apply(next datapath.State) error {
 		return fmt.Errorf("bpf: Apply: %w", os.ErrClosed)
 	}
 	// The note comes first, so that a successor finds nothing in the maps that it does not mention.
-	errs := []error{n.saveNote(next.Checkpoint)}
+	errs := []error{n.saveCheckpoint(next.Checkpoint)}
 	differs := func(a, b any) bool { return !n.inSync || !reflect.DeepEqual(a, b) }
 	services, holds := differs(n.state.Services, next.Services), differs(n.state.Holds, next.Holds)
 	keys, peers := differs(n.state.Keys, next.Keys), differs(n.state.Peers, next.Peers)
@@ -377,7 +377,7 @@ func (n *Datapath) setPinError(reason error) {
 func (n *Datapath) attachPrograms() error {
 	for _, step := range []func() error{
 		func() error { return n.setEndpoints(n.state.Services, n.state.Holds) },
-		n.restorePinned, n.restoreNote,
+		n.restorePinned, n.restoreCheckpoint,
 		func() error { _, err := n.migrateNAT(); return err },
 		n.syncPeers, n.attachToNICs, n.finishNATMigration, n.importConnections, n.progs.pinMaps,
 	} {

@@ -386,14 +386,14 @@ func TestNegativeSYNRateIsNoLimit(t *testing.T) {
 // Only answers to this host's own probes go to the engine.
 func TestProbeReplies(t *testing.T) {
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
-		answer := func(from netip.Addr, sport, dport layers.TCPPort) []byte {
+		reply := func(from netip.Addr, sport, dport layers.TCPPort) []byte {
 			return packet(t, from, a, layers.IPProtocolTCP, &layers.TCP{SrcPort: sport, DstPort: dport, Seq: 1, Ack: 1, SYN: true, ACK: true})
 		}
 		send(t, w.client,
-			answer(client, port, probeport.First), // not from an address of a service
-			answer(a, port+1, probeport.First),
-			answer(a, port, probeport.First+probeport.Count))
-		want := answer(a, port, probeport.First)
+			reply(client, port, probeport.First), // not from an address of a service
+			reply(a, port+1, probeport.First),
+			reply(a, port, probeport.First+probeport.Count))
+		want := reply(a, port, probeport.First)
 		send(t, w.client, want)
 		got := e.await(t, 1)
 		require.Len(t, got, 1)

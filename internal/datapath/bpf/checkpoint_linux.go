@@ -16,62 +16,62 @@ import (
 // A BPF file system has no plain files, so the note is an array that no program uses. Its entries, joined, hold
 // the note's length in network byte order, the note, and padding.
 const (
-	pinnedNote = "note"
-	nextNote   = "next-note"
-	noteHeader = 4
-	// noteEntry is small, since the kernel needs that much memory in one piece to copy an entry.
-	noteEntry = 4096
+	pinnedCheckpoint = "note"
+	nextCheckpoint   = "next-note"
+	checkpointHeader = 4
+	// checkpointEntry is small, since the kernel needs that much memory in one piece to copy an entry.
+	checkpointEntry = 4096
 )
 
-// notes are the Notes of two states.
-type notes struct{ inherited, pinned []byte }
+// checkpoints are the Notes of two states.
+type checkpoints struct{ inherited, pinned []byte }
 
 // InheritedCheckpoint returns the Note of the last state that an earlier process has applied with the same
 // Config.Pin, or nil. Call it after [Datapath.Attach]. The caller must not change the result.
 func (n *Datapath) InheritedCheckpoint() []byte {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.notes.inherited
+	return n.checkpoints.inherited
 }
 
-// restoreNote reads the note that an earlier process has left.
-func (n *Datapath) restoreNote() error {
+// restoreCheckpoint reads the note that an earlier process has left.
+func (n *Datapath) restoreCheckpoint() error {
 	if n.progs.pins == nil {
 		return nil
 	}
-	note, err := readNote(filepath.Join(n.progs.pins.dir, pinnedNote))
-	n.notes = notes{inherited: note, pinned: note}
+	checkpoint, err := readCheckpoint(filepath.Join(n.progs.pins.dir, pinnedCheckpoint))
+	n.checkpoints = checkpoints{inherited: checkpoint, pinned: checkpoint}
 	return wrap(ignore(err, fs.ErrNotExist), "read the last router's note")
 }
 
-// saveNote replaces the pinned note, unless it is the same. Whenever the process is killed, the old one
+// saveCheckpoint replaces the pinned note, unless it is the same. Whenever the process is killed, the old one
 // or the new one is there, whole.
-func (n *Datapath) saveNote(note []byte) error {
+func (n *Datapath) saveCheckpoint(checkpoint []byte) error {
 	pins := n.progs.pins
-	if pins == nil || bytes.Equal(note, n.notes.pinned) {
+	if pins == nil || bytes.Equal(checkpoint, n.checkpoints.pinned) {
 		return nil
 	}
-	next := filepath.Join(pins.dir, nextNote)
+	next := filepath.Join(pins.dir, nextCheckpoint)
 	err := ignore(os.Remove(next), fs.ErrNotExist)
 	if err == nil {
-		err = pinNote(next, note)
+		err = pinCheckpoint(next, checkpoint)
 	}
 	if err == nil {
-		err = os.Rename(next, filepath.Join(pins.dir, pinnedNote))
+		err = os.Rename(next, filepath.Join(pins.dir, pinnedCheckpoint))
 	}
 	if err == nil {
-		n.notes.pinned = note
+		n.checkpoints.pinned = checkpoint
 	}
 	return wrap(err, "pin the note for the next router")
 }
 
-func pinNote(path string, note []byte) error {
-	entries := (noteHeader + len(note) + noteEntry - 1) / noteEntry
-	padded := make([]byte, entries*noteEntry)
-	binary.BigEndian.PutUint32(padded, uint32(len(note)))
-	copy(padded[noteHeader:], note)
-	spec := &ebpf.MapSpec{Name: pinnedNote, Type: ebpf.Array, KeySize: 4, ValueSize: noteEntry, MaxEntries: uint32(entries)}
-	for entry := range slices.Chunk(padded, noteEntry) {
+func pinCheckpoint(path string, checkpoint []byte) error {
+	entries := (checkpointHeader + len(checkpoint) + checkpointEntry - 1) / checkpointEntry
+	padded := make([]byte, entries*checkpointEntry)
+	binary.BigEndian.PutUint32(padded, uint32(len(checkpoint)))
+	copy(padded[checkpointHeader:], checkpoint)
+	spec := &ebpf.MapSpec{Name: pinnedCheckpoint, Type: ebpf.Array, KeySize: 4, ValueSize: checkpointEntry, MaxEntries: uint32(entries)}
+	for entry := range slices.Chunk(padded, checkpointEntry) {
 		spec.Contents = append(spec.Contents, ebpf.MapKV{Key: uint32(len(spec.Contents)), Value: entry})
 	}
 	m, err := ebpf.NewMap(spec)
@@ -81,8 +81,8 @@ func pinNote(path string, note []byte) error {
 	return errors.Join(m.Pin(path), m.Close())
 }
 
-// readNote reads what pinNote has pinned. An empty note is nil.
-func readNote(path string) ([]byte, error) {
+// readCheckpoint reads what pinCheckpoint has pinned. An empty note is nil.
+func readCheckpoint(path string) ([]byte, error) {
 	m, err := ebpf.LoadPinnedMap(path, nil)
 	if err != nil {
 		return nil, err
@@ -96,8 +96,8 @@ func readNote(path string) ([]byte, error) {
 		}
 		padded = append(padded, entry...)
 	}
-	if len(padded) < noteHeader || uint64(binary.BigEndian.Uint32(padded)) > uint64(len(padded)-noteHeader) {
+	if len(padded) < checkpointHeader || uint64(binary.BigEndian.Uint32(padded)) > uint64(len(padded)-checkpointHeader) {
 		return nil, fmt.Errorf("%s is not a note: delete it", path)
 	}
-	return append([]byte(nil), padded[noteHeader:][:binary.BigEndian.Uint32(padded)]...), nil
+	return append([]byte(nil), padded[checkpointHeader:][:binary.BigEndian.Uint32(padded)]...), nil
 }

@@ -11,27 +11,27 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/relayout"
 )
 
-func (n *testDatapath) setNote(note []byte) error {
-	return n.change(func(s *datapath.State) { s.Checkpoint = note })
+func (n *testDatapath) setCheckpoint(checkpoint []byte) error {
+	return n.change(func(s *datapath.State) { s.Checkpoint = checkpoint })
 }
 
-func TestNoteReachesTheNextRouter(t *testing.T) {
+func TestCheckpointReachesTheNextRouter(t *testing.T) {
 	r := newRig(t)
 	r.config.Pin, r.config.KeepPinned = pinFolder(t), true
 	require.Nil(t, r.start().InheritedCheckpoint())
-	for _, size := range []int{1, noteEntry - noteHeader, noteEntry - noteHeader + 1, 1 << 20} {
-		note, inherited := make([]byte, size), r.InheritedCheckpoint()
-		rand.Read(note)
-		require.NoError(t, r.setNote([]byte("an earlier one")))
-		require.NoError(t, pinNote(filepath.Join(r.progs.pins.dir, nextNote), []byte("of a router that was killed")))
-		require.NoError(t, r.setNote(note))
+	for _, size := range []int{1, checkpointEntry - checkpointHeader, checkpointEntry - checkpointHeader + 1, 1 << 20} {
+		checkpoint, inherited := make([]byte, size), r.InheritedCheckpoint()
+		rand.Read(checkpoint)
+		require.NoError(t, r.setCheckpoint([]byte("an earlier one")))
+		require.NoError(t, pinCheckpoint(filepath.Join(r.progs.pins.dir, nextCheckpoint), []byte("of a router that was killed")))
+		require.NoError(t, r.setCheckpoint(checkpoint))
 		require.Equal(t, inherited, r.InheritedCheckpoint())
-		require.Equal(t, note, r.start().InheritedCheckpoint())
+		require.Equal(t, checkpoint, r.start().InheritedCheckpoint())
 	}
-	require.NoError(t, r.setNote(nil))
+	require.NoError(t, r.setCheckpoint(nil))
 	require.Nil(t, r.start().InheritedCheckpoint())
 
-	require.NoError(t, r.setNote([]byte("for another version")))
+	require.NoError(t, r.setCheckpoint([]byte("for another version")))
 	require.NoError(t, r.Close())
 	require.NoError(t, relayout.Relayout(r.config.Pin))
 	r.config.KeepPinned = false

@@ -171,7 +171,7 @@ func TestCloseWhileTheEngineWorks(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, n.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 	o, f := n.Offload(), enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: netip.MustParseAddrPort("192.0.2.7:1"), Frontend: netip.AddrPortFrom(w.a.Addr4(), port)}, Peer: 1}
-	carried, done := make(chan struct{}), make(chan struct{})
+	installed, done := make(chan struct{}), make(chan struct{})
 	go func() {
 		defer close(done)
 		for first := true; ; first = false {
@@ -180,7 +180,7 @@ func TestCloseWhileTheEngineWorks(t *testing.T) {
 				break
 			}
 			if first {
-				close(carried)
+				close(installed)
 			}
 			for f := range o.Flows() {
 				o.Find(&f)
@@ -188,7 +188,7 @@ func TestCloseWhileTheEngineWorks(t *testing.T) {
 			}
 		}
 	}()
-	<-carried
+	<-installed
 	require.NoError(t, n.Close())
 	<-done
 	require.False(t, o.Find(&f))

@@ -121,8 +121,8 @@ var differences = []difference{
 		"the way back",
 		"The programs learn from a peer's new flows whether it wants replies back. The engine learns from others, too, since it forgets that in a restart.",
 		func(x *trial) bool {
-			goesBack := func(sent []output) bool { return len(sent) > 0 && sent[0].to != toNetwork }
-			return x.isOutbound(x.in) && goesBack(x.engine) != goesBack(x.bpf) && x.replyModeChanged()
+			isRelayed := func(sent []output) bool { return len(sent) > 0 && sent[0].to != toNetwork }
+			return x.isOutbound(x.in) && isRelayed(x.engine) != isRelayed(x.bpf) && x.replyModeChanged()
 		},
 	},
 	{
@@ -250,19 +250,19 @@ var skippedChains = regexp.MustCompile(`^[\x00\x3c]{0,4}(\x2c\x3c?)?$`)
 // replyModeChanged reports whether a peer has asked for another way back than before, and not only in a SYN.
 func (x *trial) replyModeChanged() bool {
 	for _, p := range x.peers[:symmetricPeer] {
-		wantsBack, ways := p.Mode == dpr.TunnelSymmetric, map[bool]bool{}
+		symmetric, modes := p.Mode == dpr.TunnelSymmetric, map[bool]bool{}
 		for _, b := range x.before {
 			var h header.Packet
 			if h.Parse(x.inner(b)) != header.OK || !slices.ContainsFunc(p.Addrs, func(a netip.Addr) bool { return subnet.Covers(a, h.Destination().Addr()) }) {
 				continue
 			}
-			if len(ways) == 0 && h.TCPFlags != header.SYN {
-				ways[wantsBack] = true
+			if len(modes) == 0 && h.TCPFlags != header.SYN {
+				modes[symmetric] = true
 			}
 			datagram, _ := x.datagramIn(b)
-			ways[len(datagram) > gueLen && datagram[6] != 0] = true
+			modes[len(datagram) > gueLen && datagram[6] != 0] = true
 		}
-		if len(ways) > 1 {
+		if len(modes) > 1 {
 			return true
 		}
 	}

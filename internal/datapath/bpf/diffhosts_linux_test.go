@@ -299,9 +299,9 @@ func (h bpfHost) handle(t *testing.T, b []byte, _ bool) []output {
 	}
 	verdict, out := s.run(t, program, b)
 	datagram, _ := s.datagramIn(out)
-	isProbeAnswer := !leaves && (verdict == "redirect" || verdict == "redirect, not service")
+	isProbeReply := !leaves && (verdict == "redirect" || verdict == "redirect, not service")
 	switch {
-	case isProbeAnswer: // the node takes it out before the engine
+	case isProbeReply: // the node takes it out before the engine
 		return []output{{toStack, out}}
 	case strings.Contains(verdict, "captured"), datagram != nil && strings.HasPrefix(verdict, "pass"):
 		h.process(t, out, false, false, func(p *dpr.Packet) { h.reinject(t, completeChecksum(p)) })
@@ -337,14 +337,14 @@ func (h bpfHost) recordOutput(verdict string, out []byte, leaves bool) {
 	s, to := h.site, toNetwork
 	src, dst := addrsIn(out)
 	outer := gue.Overhead(src.Is6()) - gueLen
-	isEnclosed := src == s.cfg.Node.Addr() && len(out) > outer && be.Uint16(out[outer-6:]) == s.cfg.Node.Port()
+	isEncapsulated := src == s.cfg.Node.Addr() && len(out) > outer && be.Uint16(out[outer-6:]) == s.cfg.Node.Port()
 	isBackend := dst == backends[0].Addr() || dst == backends[1].Addr()
 	switch redirected := strings.HasPrefix(verdict, "redirect"); {
 	case strings.HasPrefix(verdict, "drop"):
 		return
 	case !redirected && !leaves:
 		to = toStack
-	case redirected && isEnclosed:
+	case redirected && isEncapsulated:
 		to, out = destination(netip.AddrPortFrom(dst, s.cfg.Node.Port()).String()), out[outer:]
 	case strings.Contains(verdict, "carried") && !isBackend:
 		to = toLink

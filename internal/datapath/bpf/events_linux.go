@@ -17,7 +17,7 @@ import (
 func (n *Datapath) OnCountChange(f func()) {
 	var listening uint32
 	if f != nil {
-		n.onMove.Store(&f)
+		n.onCountChange.Store(&f)
 		listening = 1
 	}
 	atomic.StoreUint32(&n.progs.nat.summary.Notify, listening)
@@ -84,14 +84,14 @@ func (d *loadEvents) close() {
 // watchLoad carries out OnCountChange until ctx is done.
 func (n *Datapath) watchLoad(ctx context.Context) error {
 	n.mu.Lock()
-	bell, err := (*loadEvents)(nil), error(os.ErrClosed)
+	events, err := (*loadEvents)(nil), error(os.ErrClosed)
 	if !n.closed {
-		bell, err = openLoadEvents(n.progs.objects.LoadEvents)
+		events, err = openLoadEvents(n.progs.objects.LoadEvents)
 	}
 	n.mu.Unlock()
 	if err == nil {
-		err = bell.watch(ctx, func() {
-			if f := n.onMove.Load(); f != nil {
+		err = events.watch(ctx, func() {
+			if f := n.onCountChange.Load(); f != nil {
 				(*f)()
 			}
 		})

@@ -128,19 +128,19 @@ func servicesAt(h *lab.Host, others []netip.Addr) []dpr.Service {
 func TestTakenOverAddress(t *testing.T) {
 	eachRunner(t, func(t *testing.T, k *runner, s testAddrs) {
 		k.requireTunnel(t, s)
-		adopted := peerAddrs(symmetricPeer)
+		peerFrontend := peerAddrs(symmetricPeer)
 		own, peer := k.tunnelEnds(symmetricPeer)
 		web := s.peer[dpr.TunnelSymmetric]
 		game := netip.AddrPortFrom(web.Addr(), 1000)
 		k.run(t, k.progs.objects.Ingress, encapsulated(peer, own, dprtest.TCP(s.client, web, syn), true)) // the peer wants answers back
 		k.clearNAT(t)
 		served := k.connection(t, withPort(s.client, 3), web).handshake().client
-		require.NoError(t, k.setServices(servicesAt(k.host, adopted)))
+		require.NoError(t, k.setServices(servicesAt(k.host, peerFrontend)))
 		defer func() { require.NoError(t, k.setServices(services(k.host))) }()
 
-		carried, here := netip.AddrPortFrom(s.client.Addr(), 1), netip.AddrPortFrom(s.client.Addr(), 2)
+		installed, here := netip.AddrPortFrom(s.client.Addr(), 1), netip.AddrPortFrom(s.client.Addr(), 2)
 		for _, f := range []enginectl.Flow{
-			{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: carried, Frontend: web}, Peer: l2Peer, State: dpr.Established},
+			{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: installed, Frontend: web}, Peer: l2Peer, State: dpr.Established},
 			{Service: "game", Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: here, Frontend: game}},
 		} {
 			_, ok := k.flows.Install(&f)
@@ -152,17 +152,17 @@ func TestTakenOverAddress(t *testing.T) {
 			{"SYN", opens, "redirect, captured SYN", nil},
 			{"datagram", dprtest.UDP(s.client, game, data), "redirect, captured other", nil},
 			{"datagram of a flow here", datagram, "pass, local, from peer", dprtest.UDP(here, s.game, data)},
-			{"segment of a carried flow", dprtest.TCP(carried, web, data), "redirect, carried", afterHop(dprtest.TCP(carried, web, data))},
+			{"segment of a carried flow", dprtest.TCP(installed, web, data), "redirect, carried", afterHop(dprtest.TCP(installed, web, data))},
 			{"segment of a connection here", dprtest.TCP(served, web, data), "pass, local, from peer", dprtest.TCP(served, s.own, data)},
 			{"error", errorAbout(s, dprtest.TCP(web, served, data)), "pass, local, from peer", errorAbout(s, dprtest.TCP(s.own, served, data))},
 		}
 		k.check(t, k.progs.objects.Ingress, append(always, packetCase{"segment", segment, "pass, local, from peer", dprtest.TCP(s.client, s.own, data)}))
-		require.NoError(t, k.holdFor(adopted, time.Hour))
+		require.NoError(t, k.holdFor(peerFrontend, time.Hour))
 		defer func() { require.NoError(t, k.holdFor(nil, 0)) }()
 		k.check(t, k.progs.objects.Ingress, append(always, packetCase{"segment that waits", segment, "drop, held", nil}))
 		k.expect(t, "pass, from peer", encapsulated(peer, own, opens, true)) // that no longer counts
-		answer := dprtest.TCP(s.own, s.client, accept)
-		k.check(t, k.progs.objects.Egress, []packetCase{{"answer", answer, "pass", dprtest.TCP(web, s.client, accept)}})
+		reply := dprtest.TCP(s.own, s.client, accept)
+		k.check(t, k.progs.objects.Egress, []packetCase{{"answer", reply, "pass", dprtest.TCP(web, s.client, accept)}})
 
 		defer k.Heartbeat()
 		k.setAge(time.Second)
@@ -183,9 +183,9 @@ func TestTakeoverOfADeadHost(t *testing.T) {
 	w := newTopology(t)
 	dead := []netip.Addr{netip.MustParseAddr("10.1.0.9"), netip.MustParseAddr("fd01::9")}
 	gone := dpr.Peer{ID: 2, Name: "dead", Node: netip.AddrPortFrom(dead[0], 6080), Addrs: dead, MTU: 1500}
-	var hands atomic.Bool
+	var redirects atomic.Bool
 	a := startEngine(t, w.a, w.config(w.a, false), func(e *fakeEngine, packet []byte) {
-		if hands.Load() {
+		if redirects.Load() {
 			redirectToPeer(e, packet)
 		}
 	})
@@ -207,11 +207,11 @@ func TestTakeoverOfADeadHost(t *testing.T) {
 		setNeighbour(t, w.client, addr, w.a)
 		to := netip.AddrPortFrom(addr, port)
 		require.NoError(t, a.dp.holdFor(dead, time.Hour))
-		hands.Store(false)
+		redirects.Store(false)
 		here := dial(t, w.client, to)
 		echo(t, here, 1<<20)
 
-		hands.Store(true)
+		redirects.Store(true)
 		there := dial(t, w.client, to)
 		echo(t, there, 1<<20)
 		flows := slices.Collect(a.dp.Offload().Flows())

@@ -76,15 +76,15 @@ func openNATTable(objects *datapathObjects) (*natTable, error) {
 // release gives the summary back to the kernel. Pointers to counts stay valid, and keep their last values.
 func (t *natTable) release() error {
 	last := map[uint32][2]uint32{}
-	for _, place := range t.loads {
-		s := t.counts(place)
-		last[place] = [2]uint32{uint32(s.Live.Load()), s.Opened.Load()}
+	for _, index := range t.loads {
+		s := t.counts(index)
+		last[index] = [2]uint32{uint32(s.Live.Load()), s.Opened.Load()}
 	}
 	if err := makePrivate(unsafe.Pointer(t.summary), unsafe.Sizeof(*t.summary)); err != nil {
 		return fmt.Errorf("bpf: release the summary of the NAT table: %w", err)
 	}
-	for place, values := range last {
-		s := t.counts(place)
+	for index, values := range last {
+		s := t.counts(index)
 		s.Live.Store(int32(values[0]))
 		s.Opened.Store(values[1])
 	}
@@ -94,33 +94,33 @@ func (t *natTable) release() error {
 func (t *natTable) size() int32 { return atomic.LoadInt32(&t.summary.Entries) }
 
 // counts returns the counts at a place of the summary.
-func (t *natTable) counts(place uint32) tracking.SocketCounts {
-	load := &t.summary.Loads[place]
+func (t *natTable) counts(index uint32) tracking.SocketCounts {
+	load := &t.summary.Loads[index]
 	return tracking.SocketCounts{Live: (*atomic.Int32)(unsafe.Pointer(&load.Established)), Opened: (*atomic.Uint32)(unsafe.Pointer(&load.Opened))}
 }
 
 // loadIndex returns a service's place in the summary: the one that it had under an earlier process, or else
 // one that no service of this process and no connection has. Place 0 is for all that get none.
 func (t *natTable) loadIndex(service string) uint32 {
-	if place, known := t.loads[service]; known || service == "" {
-		return place
+	if index, known := t.loads[service]; known || service == "" {
+		return index
 	}
 	hash := fnv.New64a()
 	hash.Write([]byte(service))
 	id, taken := hash.Sum64()|1, map[uint32]bool{}
-	for _, place := range t.loads {
-		taken[place] = true
+	for _, index := range t.loads {
+		taken[index] = true
 	}
 	chosen := uint32(0)
-	for place := uint32(len(t.summary.Loads)) - 1; place > 0; place-- {
-		if t.summary.Loads[place].Service == id {
-			chosen = place
+	for index := uint32(len(t.summary.Loads)) - 1; index > 0; index-- {
+		if t.summary.Loads[index].Service == id {
+			chosen = index
 			break
 		}
-		isFree := !taken[place] && t.counts(place).Live.Load() == 0
+		isFree := !taken[index] && t.counts(index).Live.Load() == 0
 		// A place that was never used is better: an earlier process's service may yet be named.
-		if isFree && (chosen == 0 || t.summary.Loads[place].Service == 0) {
-			chosen = place
+		if isFree && (chosen == 0 || t.summary.Loads[index].Service == 0) {
+			chosen = index
 		}
 	}
 	t.summary.Loads[chosen].Service, t.loads[service] = id, chosen

@@ -370,11 +370,11 @@ func queries(t *testing.T, k *runner, s testAddrs) {
 	k.connection(t, s.client, s.own).handshake()
 	changed := k.connection(t, s.client, web).handshake()
 	k.connection(t, withPort(s.client, 1), web).handshake().request(rstFlag)
-	lives := make([]tracking.SocketState, 3)
+	states := make([]tracking.SocketState, 3)
 	require.NoError(t, k.SocketStates([]dpr.FlowKey{
 		{Client: s.client, Frontend: web}, {Client: withPort(s.client, 1), Frontend: web}, {Client: s.client, Frontend: s.peer[dpr.TunnelSymmetric]},
-	}, lives))
-	require.Equal(t, []tracking.SocketState{tracking.Open, tracking.Gone, tracking.Gone}, lives)
+	}, states))
+	require.Equal(t, []tracking.SocketState{tracking.Open, tracking.Gone, tracking.Gone}, states)
 
 	list, err := k.ServedFlows([]netip.Addr{web.Addr()}, nil)
 	require.NoError(t, err)

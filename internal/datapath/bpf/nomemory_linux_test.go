@@ -48,7 +48,7 @@ func TestKernelHelpersFail(t *testing.T) {
 		k := newRunner(t, family)
 		s := k.addrsOf(family)
 		own, peer := k.tunnelEnds(symmetricPeer)
-		at, answer := s.peer[dpr.TunnelSymmetric], dprtest.TCP(s.own, s.client, data)
+		at, reply := s.peer[dpr.TunnelSymmetric], dprtest.TCP(s.own, s.client, data)
 		inside := packetCase{"inside UDP", encapsulated(peer, own, dprtest.TCP(s.own, s.client, data), false), "drop", nil}
 		// A test run wants an Ethernet header, and finds the type of IPv4 in this source address.
 		raw := testAddrs{client: netip.MustParseAddrPort("8.0.0.1:1"), own: k.addrsOf(0).own}
@@ -70,7 +70,7 @@ func TestKernelHelpersFail(t *testing.T) {
 		k.expect(t, "pass, from peer", encapsulated(peer, own, dprtest.TCP(s.client, at, syn), true))
 		k.check(t, p.Ingress, []packetCase{inside, {"to a peer", dprtest.TCP(s.client, s.own, long), "drop, carried", nil}})
 		k.check(t, p.Egress, []packetCase{{"back to a peer", dprtest.TCP(s.own, s.client, long), "drop", nil}})
-		k.check(t, p.FromEngine, []packetCase{{"from the engine", answer, "drop", nil}})
+		k.check(t, p.FromEngine, []packetCase{{"from the engine", reply, "drop", nil}})
 		forget()
 
 		p = k.withFailingHelpers(t, asm.FnSkbVlanPop, asm.FnMapUpdateElem, asm.FnMapDeleteElem)

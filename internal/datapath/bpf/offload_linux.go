@@ -142,13 +142,13 @@ func initialState(s dpr.FlowState) uint32 {
 // has said that it is gone, the new one goes to the same host, whose TCP stack decides. But
 // a flow that a serving host reports replaces one whose handshake is not complete.
 func (m *offload) insertFlow(f *enginectl.Flow, key *datapathFlowKey, next *datapathFlow) (known bool, err error) {
-	var have datapathFlow
-	if m.flows.find(key, &have) {
-		if told := have.State == flowOpening && next.State != flowOpening && have.Peer != next.Peer; have.State != flowClosed && !told {
-			f.Peer = m.hosts[have.Peer].id
+	var current datapathFlow
+	if m.flows.find(key, &current) {
+		if corrects := current.State == flowOpening && next.State != flowOpening && current.Peer != next.Peer; current.State != flowClosed && !corrects {
+			f.Peer = m.hosts[current.Peer].id
 			return true, nil
 		}
-		m.deleteFlow(key, &have)
+		m.deleteFlow(key, &current)
 	}
 	server := m.hosts[next.Peer].backend
 	if server.IsValid() {
@@ -166,14 +166,14 @@ func (m *offload) insertFlow(f *enginectl.Flow, key *datapathFlowKey, next *data
 func (m *offload) Find(f *enginectl.Flow) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	var have datapathFlow
+	var current datapathFlow
 	key := keyOf(f)
-	if m.slots == nil || !m.flows.find(&key, &have) {
+	if m.slots == nil || !m.flows.find(&key, &current) {
 		return false
 	}
-	f.Peer, f.State, f.ISN = m.hosts[have.Peer].id, engineStates[min(have.State, flowClosed)], have.ClientSeq
-	f.Generation, f.Relayed, f.SeenReply = have.Since, have.Relayed != 0, have.SeenReply != 0
-	return f.Peer != 0 || f.Proto == dpr.UDP && have.Peer == 0
+	f.Peer, f.State, f.ISN = m.hosts[current.Peer].id, engineStates[min(current.State, flowClosed)], current.ClientSeq
+	f.Generation, f.Relayed, f.SeenReply = current.Since, current.Relayed != 0, current.SeenReply != 0
+	return f.Peer != 0 || f.Proto == dpr.UDP && current.Peer == 0
 }
 
 // SetRelayed implements enginectl.Offload. An ACK that passes between the lookup and the update is missed, and the next
@@ -181,11 +181,11 @@ func (m *offload) Find(f *enginectl.Flow) bool {
 func (m *offload) SetRelayed(f *enginectl.Flow) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	var have datapathFlow
+	var current datapathFlow
 	key := keyOf(f)
-	if m.slots != nil && m.flows.find(&key, &have) && have.State == flowOpening {
-		have.Relayed = 1
-		_ = m.flows.entries.Update(&key, &have, ebpf.UpdateExist) // if it fails, the peer seems silent
+	if m.slots != nil && m.flows.find(&key, &current) && current.State == flowOpening {
+		current.Relayed = 1
+		_ = m.flows.entries.Update(&key, &current, ebpf.UpdateExist) // if it fails, the peer seems silent
 	}
 }
 
@@ -204,10 +204,10 @@ func (m *offload) IsAssured(f *enginectl.Flow) bool {
 func (m *offload) Delete(f *enginectl.Flow) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	var have datapathFlow
+	var current datapathFlow
 	key := keyOf(f)
-	if m.slots != nil && m.flows.find(&key, &have) && have.Since == f.Generation {
-		m.deleteFlow(&key, &have)
+	if m.slots != nil && m.flows.find(&key, &current) && current.Since == f.Generation {
+		m.deleteFlow(&key, &current)
 	}
 }
 
@@ -223,13 +223,13 @@ func (m *offload) deleteFlowsExcept(hosts map[slotHost]bool) {
 	}
 }
 
-func (m *offload) deleteFlow(key *datapathFlowKey, have *datapathFlow) {
+func (m *offload) deleteFlow(key *datapathFlowKey, current *datapathFlow) {
 	if m.flows.remove(key) != nil {
 		return
 	}
-	m.counters.removeFlow(have)
-	if have.NatPort != 0 {
-		m.ports.release(m.hosts[have.Peer].backend, key.Protocol, have.NatPort)
+	m.counters.removeFlow(current)
+	if current.NatPort != 0 {
+		m.ports.release(m.hosts[current.Peer].backend, key.Protocol, current.NatPort)
 	}
 }
 

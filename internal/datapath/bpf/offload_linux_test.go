@@ -52,9 +52,9 @@ func TestFullMapOfFlows(t *testing.T) {
 	require.Len(t, all, flowBatch+1)
 	for _, f := range all {
 		require.Equal(t, "web", f.Service)
-		have := lookUp[datapathFlow](t, r.progs.objects.Flows, new(keyOf(&f)))
+		current := lookUp[datapathFlow](t, r.progs.objects.Flows, new(keyOf(&f)))
 		r.flows.Delete(&f)
-		r.flows.deleteFlow(new(keyOf(&f)), &have) // as if another goroutine had been faster
+		r.flows.deleteFlow(new(keyOf(&f)), &current) // as if another goroutine had been faster
 	}
 	require.Zero(t, r.flows.Counters("1", "web").Open.Load())
 	require.Len(t, r.flows.ports.quarantined, 1)
@@ -108,9 +108,9 @@ func TestFlowsKeepTheirStateAndHost(t *testing.T) {
 			f := r.flow(1, peer)
 			f.State, f.Proto = state, proto
 			require.True(t, r.installs(f))
-			have := lookUp[datapathFlow](t, r.progs.objects.Flows, new(keyOf(f)))
-			require.Equal(t, state == dpr.Embryonic || state == dpr.UDPNew, have.State == flowOpening, state)
-			got, known := r.flows.decodeFlow(new(keyOf(f)), &have)
+			current := lookUp[datapathFlow](t, r.progs.objects.Flows, new(keyOf(f)))
+			require.Equal(t, state == dpr.Embryonic || state == dpr.UDPNew, current.State == flowOpening, state)
+			got, known := r.flows.decodeFlow(new(keyOf(f)), &current)
 			require.Equal(t, []any{true, state, peer}, []any{known, got.State, got.Peer})
 			r.flows.Delete(&got)
 		}

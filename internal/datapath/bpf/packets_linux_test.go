@@ -58,9 +58,9 @@ func (k *runner) addrsOf(i int) (s testAddrs) {
 	s.client = netip.AddrPortFrom([]netip.Addr{netip.MustParseAddr("192.0.2.7"), netip.MustParseAddr("2001:db8::7")}[i], 40000)
 	s.own = netip.AddrPortFrom(addrs(k.host)[i], port)
 	s.game = netip.AddrPortFrom(addrs(k.host)[i], 1000)
-	for way := dpr.L2; way <= dpr.TunnelSymmetric; way++ {
-		a := peerAddrs(dpr.PeerID(way))[i]
-		s.peer[way] = netip.AddrPortFrom(a, port)
+	for mode := dpr.L2; mode <= dpr.TunnelSymmetric; mode++ {
+		a := peerAddrs(dpr.PeerID(mode))[i]
+		s.peer[mode] = netip.AddrPortFrom(a, port)
 	}
 	return s
 }
@@ -168,22 +168,22 @@ func withOptions(s testAddrs, o dprtest.Options) dprtest.Options {
 }
 
 func packetsToPeers(t *testing.T, k *runner, s testAddrs) {
-	for way := dpr.L2; way <= dpr.TunnelSymmetric; way++ {
-		t.Run(way.String(), func(t *testing.T) {
-			defer k.install(t, s, dpr.PeerID(way))()
+	for mode := dpr.L2; mode <= dpr.TunnelSymmetric; mode++ {
+		t.Run(mode.String(), func(t *testing.T) {
+			defer k.install(t, s, dpr.PeerID(mode))()
 			on := func(b []byte) []byte { // after one more hop
-				if way == dpr.L2 {
+				if mode == dpr.L2 {
 					return b
 				}
-				from, to := k.tunnelEnds(dpr.PeerID(way))
-				return encapsulated(from, to, b, way == dpr.TunnelSymmetric)
+				from, to := k.tunnelEnds(dpr.PeerID(mode))
+				return encapsulated(from, to, b, mode == dpr.TunnelSymmetric)
 			}
 			clamped, last, marked := syn, data, data
 			clamped.MSS = k.segmentSize(s, dpr.TunnelSymmetric)
 			last.TTL = 1
 			marked.TOS = 0xb9 // expedited, and ECN-capable
 			long := data
-			long.Payload = make([]byte, k.mtu(way)-len(dprtest.TCP(s.client, s.own, dprtest.Options{})))
+			long.Payload = make([]byte, k.mtu(mode)-len(dprtest.TCP(s.client, s.own, dprtest.Options{})))
 			longer := long
 			longer.Payload = append(longer.Payload, 0)
 			k.check(t, k.progs.objects.Ingress, []packetCase{
@@ -255,11 +255,11 @@ func cut(b []byte, n int) []byte { return b[:len(b)-n] }
 // ICMP errors about answers follow the flow.
 func errorsToPeers(t *testing.T, k *runner, s testAddrs) {
 	defer k.install(t, s, l2Peer)()
-	answer, datagram := dprtest.TCP(s.own, s.client, data), dprtest.UDP(s.game, s.client, data)
+	reply, datagram := dprtest.TCP(s.own, s.client, data), dprtest.UDP(s.game, s.client, data)
 	long := dprtest.Fragment(dprtest.UDP(s.game, s.client, dprtest.Options{Payload: make([]byte, 3000)}), 1500)
 	var list []packetCase
 	for name, quoted := range map[string][]byte{
-		"segment": answer, "datagram": datagram, "headers between": dprtest.TCP(s.own, s.client, withIPv4Options(s, data)), "first fragment": long[0],
+		"segment": reply, "datagram": datagram, "headers between": dprtest.TCP(s.own, s.client, withIPv4Options(s, data)), "first fragment": long[0],
 	} {
 		b := aboutFragment(s, quoted)
 		list = append(list, packetCase{name, b, "redirect, carried", afterHop(b)})
@@ -351,16 +351,16 @@ func segmentSizes(t *testing.T, k *runner, s testAddrs) {
 }
 
 // mtu returns the MTU of a way.
-func (k *runner) mtu(way dpr.ForwardingMode) int {
-	if way == dpr.L2 {
+func (k *runner) mtu(mode dpr.ForwardingMode) int {
+	if mode == dpr.L2 {
 		return 1500
 	}
 	return 1500 - gue.Overhead(k.cfg.Node.Addr().Is6())
 }
 
 // segmentSize returns the MSS that fits a way.
-func (k *runner) segmentSize(s testAddrs, way dpr.ForwardingMode) uint16 {
-	return uint16(k.mtu(way) - len(dprtest.TCP(s.client, s.own, dprtest.Options{})))
+func (k *runner) segmentSize(s testAddrs, mode dpr.ForwardingMode) uint16 {
+	return uint16(k.mtu(mode) - len(dprtest.TCP(s.client, s.own, dprtest.Options{})))
 }
 
 // withTOS sets the DSCP and ECN byte of an IP header.

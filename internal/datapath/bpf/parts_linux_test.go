@@ -37,8 +37,8 @@ func (w *lengthRecorder) Write(p []dpr.Packet) (int, error) {
 func pathsToPeers(t *testing.T, k *runner, s testAddrs) {
 	nl, near, far := k.host.Netlink(), s.peer[dpr.L2], s.client
 	overhead := gue.Overhead(far.Addr().Is6())
-	best := func(node netip.AddrPort, way dpr.ForwardingMode, slot uint32) []int {
-		d := k.bestPath(&dpr.Peer{Name: "1", Node: node, Mode: way, MTU: 9000}, slot)
+	best := func(node netip.AddrPort, mode dpr.ForwardingMode, slot uint32) []int {
+		d := k.bestPath(&dpr.Peer{Name: "1", Node: node, Mode: mode, MTU: 9000}, slot)
 		return []int{int(d.Mode), int(d.Mtu)}
 	}
 	used := k.flows.slots[target{peer: l2Peer}]

@@ -32,11 +32,11 @@ func newPeerMaps() peerMaps {
 
 // syncPeers updates the datapath for the peers, and for this host's addresses and routes.
 func (n *Datapath) syncPeers() error {
-	var dialled []netip.Addr
+	var frontends []netip.Addr
 	for _, s := range n.state.Services {
-		dialled = append(dialled, s.Addrs...)
+		frontends = append(frontends, s.Addrs...)
 	}
-	view, err := n.network.View(dialled)
+	view, err := n.network.View(frontends)
 	if err != nil {
 		return err
 	}
@@ -124,8 +124,8 @@ func (n *Datapath) addPeerFrontend(c *peerMaps, p *dpr.Peer, a netip.Addr, slot 
 
 // inheritedPeerMaps returns the peers of an earlier process, without the addresses that this host must not answer from.
 func (n *Datapath) inheritedPeerMaps(view *network.View) peerMaps {
-	have := &n.progs.peerMaps
-	c := peerMaps{maps.Clone(have.peers), maps.Clone(have.peerFrontends), maps.Clone(have.counterparts), maps.Clone(have.tunnelSources)}
+	current := &n.progs.peerMaps
+	c := peerMaps{maps.Clone(current.peers), maps.Clone(current.peerFrontends), maps.Clone(current.counterparts), maps.Clone(current.tunnelSources)}
 	maps.DeleteFunc(c.peerFrontends, func(a datapathAddr, _ uint32) bool { return view.WhyNotPeerAddr(a.addr()) != "" })
 	return c
 }
@@ -152,10 +152,10 @@ func unmapPort(at netip.AddrPort) netip.AddrPort {
 // assignSlot returns the slot of a host or server. When a host goes, its slot is reused only
 // after all others, so that no flow refers to it any more.
 func (n *Datapath) assignSlot(h slotHost) (uint32, error) {
-	for slot, have := range n.hosts {
-		if have.name == h.name && have.backend == h.backend {
+	for slot, current := range n.hosts {
+		if current.name == h.name && current.backend == h.backend {
 			if h.id == 0 {
-				h.id = have.id // the engine knows flows by this ID, and may have to forget them
+				h.id = current.id // the engine knows flows by this ID, and may have to forget them
 			}
 			n.hosts[slot] = h
 			return slot, nil
@@ -212,8 +212,8 @@ func (n *Datapath) pathToBackend(name string, at netip.AddrPort) (d datapathPeer
 
 // currentPath returns how the datapath reaches a host so far. It is zero if the slot has been another host's.
 func (n *Datapath) currentPath(name string, slot uint32) (none datapathPeer) {
-	if have := n.progs.peers[slot]; have.name() == name {
-		return have
+	if current := n.progs.peers[slot]; current.name() == name {
+		return current
 	}
 	return none
 }
@@ -222,19 +222,19 @@ func (n *Datapath) currentPath(name string, slot uint32) (none datapathPeer) {
 // tunnel. If nothing can be used, or no way is known, it is the previous one. If there was
 // none, it is the tunnel, since answers to the peer's probes may have to return through it.
 func (n *Datapath) bestPath(p *dpr.Peer, slot uint32) datapathPeer {
-	have, way := n.currentPath(p.Name, slot), p.Mode
-	if way == dpr.NoPath && have.Mode == uint32(dpr.NoPath) {
-		way = dpr.Tunnel
+	current, mode := n.currentPath(p.Name, slot), p.Mode
+	if mode == dpr.NoPath && current.Mode == uint32(dpr.NoPath) {
+		mode = dpr.Tunnel
 	}
-	for ; dpr.L2 <= way && way <= dpr.TunnelSymmetric; way++ {
-		if d, ok := n.pathTo(p, way); ok {
+	for ; dpr.L2 <= mode && mode <= dpr.TunnelSymmetric; mode++ {
+		if d, ok := n.pathTo(p, mode); ok {
 			return d
 		}
 	}
-	if have.Mode != uint32(dpr.NoPath) {
-		have.Cookie = n.cookieFor(have.Addr.addr()) // the keys may have changed
+	if current.Mode != uint32(dpr.NoPath) {
+		current.Cookie = n.cookieFor(current.Addr.addr()) // the keys may have changed
 	}
-	return have
+	return current
 }
 
 // pathTo returns how the datapath reaches a peer in a given way, and whether it can.
@@ -343,17 +343,17 @@ func (n *Datapath) SendProbe(p *dpr.Packet, by dpr.ForwardingMode, mtu int) erro
 	}
 	peer := n.state.Peers[i]
 	peer.MTU = dpr.MaxPacket // the MTU of its flows' way does not apply to this one
-	way, ok := n.pathTo(&peer, by)
+	mode, ok := n.pathTo(&peer, by)
 	if by == dpr.NoPath {
-		way, ok = n.pathToClient(h.Destination().Addr())
+		mode, ok = n.pathToClient(h.Destination().Addr())
 	}
 	if !ok {
 		return fmt.Errorf("bpf: SendProbe: no way %v to %s", by, peer.Name)
 	}
-	long := datapath.PadProbe(p, by, peer.Node.Addr(), mtu, int(way.Mtu))
-	way.Mtu = max(way.Mtu, uint32(long.Len))
+	long := datapath.PadProbe(p, by, peer.Node.Addr(), mtu, int(mode.Mtu))
+	mode.Mtu = max(mode.Mtu, uint32(long.Len))
 	// The kernel handles the packet during the write, so the slot is needed only until then.
-	err := n.progs.objects.Peers.Put(uint32(probeSlot), &way)
+	err := n.progs.objects.Peers.Put(uint32(probeSlot), &mode)
 	if err == nil {
 		_, err = n.cfg.Device.Write([]dpr.Packet{long})
 	}

@@ -108,11 +108,11 @@ func TestPeerMaps(t *testing.T) {
 	require.Zero(t, r.progs.peers[1])
 	require.Equal(t, l2Peer, r.hosts[1].id, "the engine knows its flows by that")
 	require.True(t, r.installs(r.flow(1, natBackend)))
-	way := r.progs.peers[2]
+	mode := r.progs.peers[2]
 	r.cfg.NAT.Sources = nil
 	require.NoError(t, r.setPeers([]dpr.Peer{server}))
 	require.False(t, r.installs(r.flow(2, natBackend)), "there is no way for new flows")
-	require.Equal(t, way, r.progs.peers[2], "old ones keep theirs")
+	require.Equal(t, mode, r.progs.peers[2], "old ones keep theirs")
 
 	for slot := range uint32(probeSlot) {
 		r.hosts[slot] = slotHost{name: "another", backend: p.Node}

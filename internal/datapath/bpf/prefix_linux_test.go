@@ -27,9 +27,9 @@ func ownPrefix(t *testing.T, w *topology, h *lab.Host, prefix string) netip.Addr
 // sees the same address of its own prefix.
 func TestPrefix(t *testing.T) {
 	t.Parallel()
-	for _, way := range skip.Variants(t, dpr.L2, dpr.Tunnel, dpr.TunnelSymmetric) {
-		t.Run(way.String(), func(t *testing.T) {
-			if way != dpr.L2 {
+	for _, mode := range skip.Variants(t, dpr.L2, dpr.Tunnel, dpr.TunnelSymmetric) {
+		t.Run(mode.String(), func(t *testing.T) {
+			if mode != dpr.L2 {
 				requireMixedTunnels(t)
 			}
 			w := newTopology(t)
@@ -44,13 +44,13 @@ func TestPrefix(t *testing.T) {
 				engines[i] = startEngine(t, h, cfg, decide)
 			}
 			for i, h := range []*lab.Host{w.b, w.a} {
-				peer := peerAt(h, way)
+				peer := peerAt(h, mode)
 				peer.Addrs = append(peer.Addrs, prefixes[1-i])
 				peer.Counterparts = append(peer.Counterparts, dpr.Counterpart{Service: "web", Frontend: prefixes[1-i], Local: prefixes[i]})
 				require.NoError(t, engines[i].dp.setPeers([]dpr.Peer{peer}))
 				engines[i].dp.Heartbeat()
 			}
-			if way == dpr.TunnelSymmetric {
+			if mode == dpr.TunnelSymmetric {
 				require.NoError(t, w.lab.DropSpoofed(w.b))
 			}
 
@@ -63,19 +63,19 @@ func TestPrefix(t *testing.T) {
 					c.Close()
 				}
 			}()
-			if way == dpr.TunnelSymmetric {
+			if mode == dpr.TunnelSymmetric {
 				prefixes = prefixes[:1] // the network lets b send only from its own addresses
 			}
 			for _, prefix := range prefixes {
-				for _, film := range []string{"::1", "::2", "::1:0:0:2", "::ffff:ffff:ffff:ffff"} {
-					a, low := prefix.As16(), netip.MustParseAddr(film).As16()
+				for _, suffix := range []string{"::1", "::2", "::1:0:0:2", "::ffff:ffff:ffff:ffff"} {
+					a, low := prefix.As16(), netip.MustParseAddr(suffix).As16()
 					copy(a[8:], low[8:])
 					at := netip.AddrPortFrom(netip.AddrFrom16(a), port)
 					c := dial(t, w.client, at)
-					said := make([]byte, 100)
-					n, err := c.Read(said)
+					reply := make([]byte, 100)
+					n, err := c.Read(reply)
 					require.NoError(t, err)
-					require.Equal(t, strings.Replace(at.String(), "db8:a:", "db8:b:", 1), string(said[:n]))
+					require.Equal(t, strings.Replace(at.String(), "db8:a:", "db8:b:", 1), string(reply[:n]))
 					require.NoError(t, c.Close())
 				}
 			}

@@ -243,21 +243,21 @@ func (d *programs) serviceAt(inner *datapathFlowKey) (s datapathService, ok bool
 }
 
 // reconcile makes a map equal to want, and updates have, which mirrors the map.
-func reconcile[K, V comparable](m *ebpf.Map, have, want map[K]V) error {
-	for k := range have {
+func reconcile[K, V comparable](m *ebpf.Map, current, want map[K]V) error {
+	for k := range current {
 		if _, stays := want[k]; !stays {
 			if err := m.Delete(k); err != nil {
 				return fmt.Errorf("datapath: remove %v: %w", k, err)
 			}
-			delete(have, k)
+			delete(current, k)
 		}
 	}
 	for k, v := range want {
-		if old, there := have[k]; !there || old != v {
+		if old, there := current[k]; !there || old != v {
 			if err := m.Put(k, v); err != nil {
 				return fmt.Errorf("datapath: add %v: %w", k, err)
 			}
-			have[k] = v
+			current[k] = v
 		}
 	}
 	return nil

@@ -38,26 +38,26 @@ func TestSettings(t *testing.T) {
 
 func TestHoldsOfServices(t *testing.T) {
 	r := newRig(t).start(testPeer(l2Peer))
-	own, adopted := r.host.Addr4(), peerAddrs(l2Peer)[:1]
+	own, peerFrontend := r.host.Addr4(), peerAddrs(l2Peer)[:1]
 	web := func(a netip.Addr) datapathService {
 		return lookUp[datapathService](t, r.progs.objects.Services, new(endpoint{addr: a, protocol: protocolTCP, port: port}.key()))
 	}
-	require.NoError(t, r.setServices(servicesAt(r.host, adopted)))
-	require.Zero(t, web(adopted[0]).HoldUntil)
-	require.NoError(t, r.holdFor(adopted, time.Hour))
-	require.Greater(t, web(adopted[0]).HoldUntil, r.router.ticks())
+	require.NoError(t, r.setServices(servicesAt(r.host, peerFrontend)))
+	require.Zero(t, web(peerFrontend[0]).HoldUntil)
+	require.NoError(t, r.holdFor(peerFrontend, time.Hour))
+	require.Greater(t, web(peerFrontend[0]).HoldUntil, r.router.ticks())
 	require.NoError(t, r.holdFor(nil, 0))
-	require.Zero(t, web(adopted[0]).HoldUntil+web(own).HoldUntil)
+	require.Zero(t, web(peerFrontend[0]).HoldUntil+web(own).HoldUntil)
 	require.Greater(t, r.router.shared.HoldUntil, r.router.ticks())
 
 	client := r.flow(0, 0).Client
 	for i, protocol := range []uint16{heldTCP, protocolTCP} {
 		require.NoError(t, r.progs.objects.Arrivals.Put(&datapathArrivalKey{Client: encodeAddr(client.Addr()), Port: uint16(i), Protocol: protocol},
-			&datapathArrival{Frontend: encodeAddr(adopted[0]), Port: htons(port)}))
+			&datapathArrival{Frontend: encodeAddr(peerFrontend[0]), Port: htons(port)}))
 	}
 	require.Empty(t, r.TakeHeldFlows(addrs(r.host)))
-	require.Equal(t, []dpr.FlowKey{{Client: client, Frontend: netip.AddrPortFrom(adopted[0], port)}}, r.TakeHeldFlows(adopted))
-	require.Empty(t, r.TakeHeldFlows(adopted))
+	require.Equal(t, []dpr.FlowKey{{Client: client, Frontend: netip.AddrPortFrom(peerFrontend[0], port)}}, r.TakeHeldFlows(peerFrontend))
+	require.Empty(t, r.TakeHeldFlows(peerFrontend))
 }
 
 func TestSharedMemoryIsReleased(t *testing.T) {

@@ -20,17 +20,17 @@ import (
 )
 
 // newRedirectingPair returns a world whose host a hands all new flows to b.
-func newRedirectingPair(t *testing.T, way dpr.ForwardingMode) (w *topology, a, b *fakeEngine) {
+func newRedirectingPair(t *testing.T, mode dpr.ForwardingMode) (w *topology, a, b *fakeEngine) {
 	t.Helper()
 	w = newTopology(t)
 	b = startEngine(t, w.b, w.config(w.b, false), nil)
 	a = startEngine(t, w.a, w.config(w.a, false), redirectToPeer)
-	require.NoError(t, b.dp.setPeers([]dpr.Peer{peerAt(w.a, way)}))
-	require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, way)}))
+	require.NoError(t, b.dp.setPeers([]dpr.Peer{peerAt(w.a, mode)}))
+	require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, mode)}))
 	for _, e := range []*fakeEngine{a, b} {
 		e.dp.Heartbeat()
 	}
-	if way == dpr.TunnelSymmetric {
+	if mode == dpr.TunnelSymmetric {
 		require.NoError(t, w.lab.DropSpoofed(w.b))
 	}
 	return w, a, b
@@ -47,28 +47,28 @@ func redirectToPeer(e *fakeEngine, packet []byte) {
 }
 
 // eachMode runs a test for all ways between two hosts, over both address families.
-func eachMode(t *testing.T, test func(t *testing.T, w *topology, a, b *fakeEngine, way dpr.ForwardingMode, i int)) {
+func eachMode(t *testing.T, test func(t *testing.T, w *topology, a, b *fakeEngine, mode dpr.ForwardingMode, i int)) {
 	t.Parallel()
-	for _, way := range []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelSymmetric} {
+	for _, mode := range []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelSymmetric} {
 		for _, i := range skip.Variants(t, 0, 1) {
-			t.Run(way.String()+[]string{"/IPv4", "/IPv6"}[i], func(t *testing.T) {
-				if way != dpr.L2 && i == 1 {
+			t.Run(mode.String()+[]string{"/IPv4", "/IPv6"}[i], func(t *testing.T) {
+				if mode != dpr.L2 && i == 1 {
 					requireMixedTunnels(t)
 				}
-				w, a, b := newRedirectingPair(t, way)
-				test(t, w, a, b, way, i)
+				w, a, b := newRedirectingPair(t, mode)
+				test(t, w, a, b, mode, i)
 			})
 		}
 	}
 }
 
 func TestConnectionsAreRedirected(t *testing.T) {
-	eachMode(t, func(t *testing.T, w *topology, a, b *fakeEngine, way dpr.ForwardingMode, i int) {
+	eachMode(t, func(t *testing.T, w *topology, a, b *fakeEngine, mode dpr.ForwardingMode, i int) {
 		ln, err := w.b.Listen("tcp", ":80")
 		require.NoError(t, err)
 		defer ln.Close()
-		dialled := netip.AddrPortFrom(addrs(w.a)[i], port)
-		c := dial(t, w.client, dialled)
+		frontends := netip.AddrPortFrom(addrs(w.a)[i], port)
+		c := dial(t, w.client, frontends)
 		s, err := ln.Accept()
 		require.NoError(t, err)
 		require.Equal(t, netip.AddrPortFrom(addrs(w.b)[i], port), addrPort(s.LocalAddr()))
@@ -82,24 +82,24 @@ func TestConnectionsAreRedirected(t *testing.T) {
 		echo(t, c, 1<<20)
 		a.requireOnlySYN(t)
 		require.Empty(t, b.take())
-		require.Equal(t, mac(t, w.a), neighbourMAC(t, w.client, dialled.Addr()))
+		require.Equal(t, mac(t, w.a), neighbourMAC(t, w.client, frontends.Addr()))
 		finish(t, c)
 		<-done
 	})
 }
 
 func TestDatagramsAreRedirected(t *testing.T) {
-	eachMode(t, func(t *testing.T, w *topology, a, b *fakeEngine, way dpr.ForwardingMode, i int) {
-		dialled := netip.AddrPortFrom(addrs(w.a)[i], 1000)
+	eachMode(t, func(t *testing.T, w *topology, a, b *fakeEngine, mode dpr.ForwardingMode, i int) {
+		frontends := netip.AddrPortFrom(addrs(w.a)[i], 1000)
 		for _, at := range []string{":1000", netip.AddrPortFrom(addrs(w.b)[i], 1000).String()} {
 			server, err := w.b.ListenPacket("udp", at)
 			require.NoError(t, err)
 			require.NoError(t, server.SetDeadline(time.Now().Add(limit)))
-			c, err := w.client.DialContext(t.Context(), "udp", dialled.String())
+			c, err := w.client.DialContext(t.Context(), "udp", frontends.String())
 			require.NoError(t, err)
 			require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
 			for _, size := range []int{10, 1400, 4000} {
-				if size > 1500 && way != dpr.L2 {
+				if size > 1500 && mode != dpr.L2 {
 					continue // the engine handles packets that are too long for a tunnel
 				}
 				_, err = c.Write(make([]byte, size))

@@ -48,10 +48,10 @@ func (d *dependentFlows) addEntry(inner *datapathFlowKey, e *datapathNatEntry) {
 
 // count returns the number of open flows. Connections count only if their sockets are still there.
 func (d *dependentFlows) count(sockets *network.Sockets) (int, error) {
-	lives, err := lookUpSockets(sockets, d.tcp)
+	states, err := lookUpSockets(sockets, d.tcp)
 	sum := d.redirected + d.udp
-	for _, life := range lives {
-		if life != tracking.Gone {
+	for _, state := range states {
+		if state != tracking.Gone {
 			sum++
 		}
 	}

@@ -46,8 +46,8 @@ func (n *Datapath) serverOf(s *sample) hostService {
 	if s.Flags&sampleBackend != 0 {
 		return n.progs.counters.name(uint32(s.Server))
 	}
-	for service, place := range n.progs.nat.loads {
-		if place == uint32(s.Server) && place != 0 {
+	for service, index := range n.progs.nat.loads {
+		if index == uint32(s.Server) && index != 0 {
 			return hostService{service: service}
 		}
 	}

@@ -214,9 +214,9 @@ func (d *dialogue) addStrays() {
 // collisions returns scripts in which a client dials two addresses from one port, and this host serves both.
 func (s *diffHost) collisions(family int) (all []script) {
 	own := addrs(s.host)[family]
-	direct, byLink := role{frontend: own, server: own}, role{frontend: peerAddrs(l2Peer)[family], server: own}
-	andBack := role{frontend: peerAddrs(symmetricPeer)[family], server: own, via: symmetricPeer, symmetric: true}
-	for i, pair := range [][2]role{{direct, byLink}, {byLink, direct}, {byLink, andBack}, {andBack, {frontend: takenOver[family], server: own}}} {
+	direct, overL2 := role{frontend: own, server: own}, role{frontend: peerAddrs(l2Peer)[family], server: own}
+	symmetric := role{frontend: peerAddrs(symmetricPeer)[family], server: own, via: symmetricPeer, symmetric: true}
+	for i, pair := range [][2]role{{direct, overL2}, {overL2, direct}, {overL2, symmetric}, {symmetric, {frontend: takenOver[family], server: own}}} {
 		pair[1].portChanged = true
 		first, second := s.newDialogue(pair[0], s.addrsOf(family).client), s.newDialogue(pair[1], s.addrsOf(family).client)
 		first.begin()
@@ -243,8 +243,8 @@ func (s *diffHost) probes(family int) (all []script) {
 		d.addReplies(dprtest.TCP(d.web, d.client, dprtest.Options{Flags: synFlag | ackFlag, Ack: 1, MSS: 9000}))
 		d.addRequests(dprtest.TCP(d.client, d.web, dprtest.Options{Flags: dprtest.RST, Seq: 1}))
 		c.packets = d.packets
-		answer := dprtest.TCP(s.addrsOf(family).own, withPort(s.addrsOf(family).own, probeport.First), accept)
-		c.packets = append(c.packets, answer, encapsulated(peer, own, answer, false))
+		reply := dprtest.TCP(s.addrsOf(family).own, withPort(s.addrsOf(family).own, probeport.First), accept)
+		c.packets = append(c.packets, reply, encapsulated(peer, own, reply, false))
 		all = append(all, c)
 	}
 	return all
@@ -304,16 +304,16 @@ func (s *diffHost) flowsOfAllKinds(family int, chosen dpr.PeerID) (begin, procee
 // edgePackets returns packets that are cut short, or nearly match a rule.
 func edgePackets(k *runner, s testAddrs) [][]byte {
 	own, peer := k.tunnelEnds(symmetricPeer)
-	answer, bare := dprtest.TCP(s.own, s.client, data), len(dprtest.TCP(s.own, s.client, dprtest.Options{}))
-	about := errorAbout(s, answer)
+	reply, bare := dprtest.TCP(s.own, s.client, data), len(dprtest.TCP(s.own, s.client, dprtest.Options{}))
+	about := errorAbout(s, reply)
 	patched := func(b []byte, at int, with ...byte) []byte { return slices.Concat(b[:at], with, b[at+len(with):]) }
 	headed := func(e ...dprtest.Extension) []byte {
 		return dprtest.TCP(s.client, s.own, dprtest.Options{Seq: 1, Extensions: e})
 	}
 	list := [][]byte{
 		patched(about, len(about)/2, 0x55), patched(about, len(about)/2, 0x44),
-		errorAbout(s, dprtest.IP(s.own.Addr(), s.client.Addr(), 47, dprtest.Options{Payload: answer[bare-20:]})),
-		encapsulated(peer, own, answer[:bare-1], false), encapsulated(peer, peer, answer, false), dprtest.TCP(peer, own, data),
+		errorAbout(s, dprtest.IP(s.own.Addr(), s.client.Addr(), 47, dprtest.Options{Payload: reply[bare-20:]})),
+		encapsulated(peer, own, reply[:bare-1], false), encapsulated(peer, peer, reply, false), dprtest.TCP(peer, own, data),
 		dprtest.UDP(peer, withPort(own, 9), data), fragments(testAddrs{client: peer, game: own})[0],
 		errorAbout(s, dprtest.TCP(withPort(s.own, probeport.First), s.own, data)), dprtest.UDP(s.game, withPort(s.own, probeport.First), data),
 		dprtest.TCP(s.game, withPort(s.own, probeport.First), data), dprtest.TCP(withPort(s.own, 9), withPort(s.own, probeport.First), data),
@@ -323,7 +323,7 @@ func edgePackets(k *runner, s testAddrs) [][]byte {
 	ports := dprtest.Options{ID: 7, Payload: bytes.Repeat(be.AppendUint16(be.AppendUint16(nil, 1000), s.client.Port()), 500)}
 	list = append(list,
 		dprtest.Fragment(dprtest.UDP(s.client, s.peer[dpr.L2], ports), 1280)[1],
-		dprtest.IP(s.client.Addr(), s.own.Addr(), 47, dprtest.Options{Payload: answer}), patched(answer, 0, 0x44), cut(about, dprtest.ShortQuote-3),
+		dprtest.IP(s.client.Addr(), s.own.Addr(), 47, dprtest.Options{Payload: reply}), patched(reply, 0, 0x44), cut(about, dprtest.ShortQuote-3),
 		aboutFragment(s, dprtest.Fragment(dprtest.UDP(s.game, s.client, ports), 1280)[1]), // its data looks like ports
 		replaceAddr(about, 0, s.own.Addr(), s.client.Addr()),                              // only the quote counts
 		encapsulated(peer, own, dprtest.TCP(s.own, withPort(s.own, probeport.First), data), false), fragments(s)[0])
@@ -334,7 +334,7 @@ func edgePackets(k *runner, s testAddrs) [][]byte {
 		list = append(list, dprtest.TooBig(peer.Addr(), quoted, 1280, dprtest.ShortQuote))
 	}
 	for i := 0; own.Addr().Is6() && i < 16; i += 4 { // each word of the address counts
-		list = append(list, patched(encapsulated(peer, own, answer, false), 24+i, 0x20))
+		list = append(list, patched(encapsulated(peer, own, reply, false), 24+i, 0x20))
 	}
 	for _, o := range [][]byte{{0, 2, 2, 4, 99, 99}, {30, 1, 2, 4, 99, 99}, {30, 2, 30, 4, 99, 99, 2, 4, 99, 99}, {1, 1, 1, 1, 1, 1, 1, 1, 1, 30, 4, 99, 99, 99, 99, 99, 99}} {
 		list = append(list, dprtest.TCP(s.client, s.own, dprtest.Options{Flags: synFlag, TCPOptions: o}))

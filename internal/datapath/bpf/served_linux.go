@@ -48,26 +48,26 @@ func (n *Datapath) updateFull() bool {
 const synRetransmitTime = 2 * time.Second
 
 // SocketStates sets lives[i] to the state on this host of the TCP connection flows[i].
-func (n *Datapath) SocketStates(flows []dpr.FlowKey, lives []tracking.SocketState) error {
+func (n *Datapath) SocketStates(flows []dpr.FlowKey, states []tracking.SocketState) error {
 	return n.withNATTable("Lives", func(t *natTable) error {
-		var doubtful []datapathFlowKey
-		var at []int
+		var uncertain []datapathFlowKey
+		var indexes []int
 		for i, f := range flows {
 			outer := tcpKey(f.Client, f.Frontend)
 			switch inner, e, found := t.find(&outer); {
 			case found && !e.has(natAssured) && e.idle(n.router.ticks()) < synRetransmitTime:
-				lives[i] = tracking.Opening // with or without a socket
+				states[i] = tracking.Opening // with or without a socket
 			case !found, e.isClosed():
-				lives[i] = tracking.Gone
+				states[i] = tracking.Gone
 			case e.isEstablished():
-				lives[i] = tracking.Open // if its socket is gone, the sweep finds that out
+				states[i] = tracking.Open // if its socket is gone, the sweep finds that out
 			default:
-				doubtful, at = append(doubtful, inner), append(at, i)
+				uncertain, indexes = append(uncertain, inner), append(indexes, i)
 			}
 		}
-		states, err := lookUpSockets(n.network.Sockets, doubtful)
-		for i, state := range states {
-			lives[at[i]] = state
+		found, err := lookUpSockets(n.network.Sockets, uncertain)
+		for i, state := range found {
+			states[indexes[i]] = state
 		}
 		return err
 	})

@@ -33,8 +33,8 @@ func replaceAddr(b []byte, at int, was, is netip.Addr) []byte {
 // Packets that peers redirect get this host's address, whichever way they come.
 func packetsFromPeers(t *testing.T, k *runner, s testAddrs) {
 	k.requireTunnel(t, s)
-	for way := dpr.L2; way <= dpr.TunnelSymmetric; way++ {
-		own, peer := k.tunnelEnds(dpr.PeerID(way))
+	for mode := dpr.L2; mode <= dpr.TunnelSymmetric; mode++ {
+		own, peer := k.tunnelEnds(dpr.PeerID(mode))
 		for _, inside := range []bool{false, true} {
 			come := func(b []byte) []byte {
 				if inside {
@@ -43,12 +43,12 @@ func packetsFromPeers(t *testing.T, k *runner, s testAddrs) {
 				return b
 			}
 			list, inner := []packetCase{}, requests(s.client, s.client, s.own)
-			for i, b := range requests(s.client, s.client, s.peer[way]) {
+			for i, b := range requests(s.client, s.client, s.peer[mode]) {
 				list = append(list, packetCase{dprtest.Describe(b), come(b), "pass, from peer", inner[i]})
 			}
-			other := dprtest.TCP(s.client, withPort(s.peer[way], 81), syn)
+			other := dprtest.TCP(s.client, withPort(s.peer[mode], 81), syn)
 			list = append(list, packetCase{"another port", come(other), map[bool]string{false: "pass, not service", true: "drop, not service"}[inside], nil})
-			t.Run(way.String()+map[bool]string{false: "", true: ", inside UDP"}[inside], func(t *testing.T) {
+			t.Run(mode.String()+map[bool]string{false: "", true: ", inside UDP"}[inside], func(t *testing.T) {
 				k.clearNAT(t)
 				k.check(t, k.progs.objects.Ingress, list)
 			})
@@ -135,13 +135,13 @@ func repliesFromPeers(t *testing.T, k *runner, s testAddrs) {
 	defer k.install(t, s, symmetricPeer)()
 	own, peer := k.tunnelEnds(symmetricPeer)
 	_, other := k.tunnelEnds(tunnelPeer)
-	answer, last := dprtest.TCP(s.own, s.client, data), data
+	reply, last := dprtest.TCP(s.own, s.client, data), data
 	last.TTL = 1
 	game := dprtest.UDP(s.game, s.client, data)
 	none := dprtest.TCP(s.own, s.game, data)
 	parts := dprtest.Fragment(dprtest.UDP(s.game, s.client, dprtest.Options{Payload: make([]byte, 3000)}), 1280)
 	k.check(t, k.progs.objects.Ingress, []packetCase{
-		{"segment", encapsulated(peer, own, answer, false), "redirect, to client", afterHop(answer)},
+		{"segment", encapsulated(peer, own, reply, false), "redirect, to client", afterHop(reply)},
 		{"datagram", encapsulated(peer, own, game, false), "redirect, to client", afterHop(game)},
 		{"later fragment", encapsulated(peer, own, parts[1], false), "drop, unsolicited", nil},
 		{"first fragment", encapsulated(peer, own, parts[0], false), "redirect, to client", afterHop(parts[0])},
@@ -149,19 +149,19 @@ func repliesFromPeers(t *testing.T, k *runner, s testAddrs) {
 		{"no fragment of it", encapsulated(peer, own, dprtest.UDP(s.game, withPort(s.client, 9), data), false), "drop, unsolicited", nil},
 		{"last hop", encapsulated(peer, own, dprtest.TCP(s.own, s.client, last), false), "drop, unsolicited", nil},
 		{"of no flow", encapsulated(peer, own, none, false), "drop, unsolicited", nil},
-		{"of another peer's", encapsulated(other, own, answer, false), "drop, unsolicited", nil},
+		{"of another peer's", encapsulated(other, own, reply, false), "drop, unsolicited", nil},
 	})
 }
 
 // Replies leave from the address that was dialled, and inside UDP if that peer wants it.
 func repliesToPeers(t *testing.T, k *runner, s testAddrs) {
 	k.requireTunnel(t, s)
-	for way := dpr.L2; way <= dpr.TunnelSymmetric; way++ {
-		at := s.peer[way]
-		own, peer := k.tunnelEnds(dpr.PeerID(way))
+	for mode := dpr.L2; mode <= dpr.TunnelSymmetric; mode++ {
+		at := s.peer[mode]
+		own, peer := k.tunnelEnds(dpr.PeerID(mode))
 		accepted := accept
 		accepted.MSS = min(accepted.MSS, k.segmentSize(s, dpr.TunnelSymmetric))
-		for _, inside := range []bool{false, true}[:min(2, int(way))] {
+		for _, inside := range []bool{false, true}[:min(2, int(mode))] {
 			k.clearNAT(t)
 			for _, b := range [][]byte{dprtest.TCP(s.client, at, syn), dprtest.UDP(s.client, withPort(at, 1000), data)} {
 				k.expect(t, "pass, from peer", encapsulated(peer, own, b, inside))
@@ -174,12 +174,12 @@ func repliesToPeers(t *testing.T, k *runner, s testAddrs) {
 				if h.Parse(b); inside && h.Fragment {
 					p.verdict = "redirect, captured other"
 				} else if inside {
-					p.verdict, p.out = "redirect", encapsulated(own, peer, p.out, way == dpr.TunnelSymmetric)
+					p.verdict, p.out = "redirect", encapsulated(own, peer, p.out, mode == dpr.TunnelSymmetric)
 				}
 				list = append(list, p)
 			}
 			list = append(list, packetCase{"of another flow", dprtest.TCP(s.own, withPort(s.client, 9), accept), "pass", nil})
-			t.Run(way.String()+map[bool]string{false: "", true: ", inside UDP"}[inside], func(t *testing.T) {
+			t.Run(mode.String()+map[bool]string{false: "", true: ", inside UDP"}[inside], func(t *testing.T) {
 				k.check(t, k.progs.objects.Egress, list)
 			})
 		}

@@ -144,14 +144,14 @@ func flowStates(t *testing.T, k *runner, s testAddrs) {
 	defer k.Heartbeat()
 	k.setAge(time.Second) // or the engine would get some of the segments
 	now, live := uint32(k.router.shared.Heartbeat>>30), map[uint32]int32{flowOpening: 1, flowOpen: 1}
-	for way, list := range transitions {
-		forget := k.install(t, s, map[bool]dpr.PeerID{true: l2Peer, false: natBackend}[way == "to a peer"])
+	for mode, list := range transitions {
+		forget := k.install(t, s, map[bool]dpr.PeerID{true: l2Peer, false: natBackend}[mode == "to a peer"])
 		from, to := s.client, s.own
-		if way == "from a server" {
+		if mode == "from a server" {
 			from, to = s.backend(), withPort(s.own, k.natPort(t, dpr.TCP, s.client, s.own))
 		}
 		for name, tt := range list {
-			t.Run(way+", "+name, func(t *testing.T) {
+			t.Run(mode+", "+name, func(t *testing.T) {
 				f := lookUp[datapathFlow](t, flows, &key)
 				f.State, f.ClientSeq, f.ServerSeq, f.LastSeen, f.Since = tt.was, 100, 200, 0, 0
 				require.NoError(t, flows.Put(&key, &f))
@@ -162,7 +162,7 @@ func flowStates(t *testing.T, k *runner, s testAddrs) {
 				if tt.is != tt.was && max(tt.is, tt.was) > flowOpen {
 					f.Since = now
 				}
-				if way == "from a server" && tt.flags&synFlag != 0 {
+				if mode == "from a server" && tt.flags&synFlag != 0 {
 					f.SeenReply = 1
 				}
 				require.Equal(t, f, lookUp[datapathFlow](t, flows, &key))
@@ -213,9 +213,9 @@ func probesFromNodes(t *testing.T, k *runner, s testAddrs) {
 func reinjectedPackets(t *testing.T, k *runner, s testAddrs) {
 	k.mark = reinjectedMark
 	defer func() { k.mark = 0 }()
-	segment, adopted := dprtest.TCP(s.client, s.own, data), dprtest.TCP(withPort(s.client, 9), s.peer[dpr.L2], data)
-	k.expect(t, "pass", dprtest.TCP(s.client, s.own, syn), segment, cut(adopted, 10))
-	k.expect(t, "pass, from peer", adopted)
+	segment, peerFrontend := dprtest.TCP(s.client, s.own, data), dprtest.TCP(withPort(s.client, 9), s.peer[dpr.L2], data)
+	k.expect(t, "pass", dprtest.TCP(s.client, s.own, syn), segment, cut(peerFrontend, 10))
+	k.expect(t, "pass, from peer", peerFrontend)
 	put(t, k.progs.objects.Services, endpoint{addr: s.own.Addr(), port: port, protocol: protocolTCP}.key(), datapathService{HoldUntil: 1 << 31})
 	k.expect(t, "drop, held", segment)
 	code, _, err := k.progs.objects.FromEngine.Test(make([]byte, 60))

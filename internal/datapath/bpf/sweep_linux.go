@@ -72,9 +72,9 @@ func (n *Datapath) sweep(t *natTable, start, last, now uint32) (due time.Duratio
 			err = t.remove(inner, e)
 		}
 	}
-	lives, failed := lookUpSockets(n.network.Sockets, keys)
-	for i, life := range lives {
-		if life == tracking.Gone && err == nil {
+	states, failed := lookUpSockets(n.network.Sockets, keys)
+	for i, state := range states {
+		if state == tracking.Gone && err == nil {
 			err = t.remove(&keys[i], &entries[i])
 		}
 	}

@@ -94,13 +94,13 @@ func (w *topology) config(h *lab.Host, noTCX bool) Config {
 }
 
 // peerAt describes host a as the only peer of b, or b as that of a.
-func peerAt(h *lab.Host, way dpr.ForwardingMode) dpr.Peer {
+func peerAt(h *lab.Host, mode dpr.ForwardingMode) dpr.Peer {
 	step := netip.Addr.Next
 	if h.Name() == "b" {
 		step = netip.Addr.Prev
 	}
 	return dpr.Peer{
-		ID: 1, Name: h.Name(), Node: netip.AddrPortFrom(h.Addr4(), 6080), Mode: way, MTU: 1500,
+		ID: 1, Name: h.Name(), Node: netip.AddrPortFrom(h.Addr4(), 6080), Mode: mode, MTU: 1500,
 		Addrs: addrs(h), Counterparts: counterparts(addrs(h), []netip.Addr{step(h.Addr4()), step(h.Addr6())}),
 	}
 }
