@@ -7,6 +7,7 @@ require (
 	github.com/chromedp/chromedp v0.24.2
 	github.com/cilium/ebpf v0.22.0
 	github.com/coreos/go-systemd/v22 v22.8.0
+	github.com/dchest/siphash v1.2.3
 	github.com/google/gopacket v1.1.19
 	github.com/google/nftables v0.3.0
 	github.com/hashicorp/memberlist v0.7.0

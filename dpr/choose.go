@@ -4,6 +4,7 @@ import (
 	"net/netip"
 	"slices"
 
+	"github.com/carom-dpr/carom/internal/splitmix"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -42,7 +43,7 @@ func (d *decider) chooseAlternative(j *job, c *balancer, tried excludedHosts) (p
 	}
 	flow := d.policyFlow(j.hdr, j.service)
 	for range maxPicks {
-		flow.Conn = flow.Conn*0x9e3779b97f4a7c15 + 1 // most policies draw their lots from it
+		flow.Conn = flow.Conn*splitmix.Gamma + 1 // most policies draw their lots from it
 		id, refused := c.pick(flow, d.now)
 		host := c.self
 		if id != 0 {

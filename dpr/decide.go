@@ -8,9 +8,10 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/dchest/siphash"
+
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/siphash"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -182,9 +183,15 @@ func (e *Engine) hashFlow(proto Proto, src, dst *header.Addr, srcPort, dstPort u
 	binary.BigEndian.PutUint16(buf[34:], srcPort)
 	buf[36] = byte(proto)
 	return lb.Flow{
-		Conn:   siphash.Sum64(e.seed, buf[:]),
-		Client: siphash.Sum64(e.seed, src[:]),
+		Conn:   e.keyedHash(buf[:]),
+		Client: e.keyedHash(src[:]),
 	}
+}
+
+// keyedHash is SipHash-2-4 with the cluster's seed as its key.
+func (e *Engine) keyedHash(b []byte) uint64 {
+	key := e.cfg.Seed[:]
+	return siphash.Hash(binary.LittleEndian.Uint64(key), binary.LittleEndian.Uint64(key[8:]), b)
 }
 
 // objectID returns what tells apart the things that a service serves: the port, or the lower

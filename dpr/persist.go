@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flowtable"
-	"github.com/carom-dpr/carom/internal/siphash"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -196,7 +195,7 @@ func (d *decider) placeStateless(j *job, r constraints) (peer PeerID, found bool
 			return 0, true
 		}
 		be.PutUint32(input[:], r.Hosts[i].Hash)
-		if score := siphash.Sum64(d.engine.seed, input[:]); score >= best {
+		if score := d.engine.keyedHash(input[:]); score >= best {
 			best, peer, found = score, id, true
 		}
 	}

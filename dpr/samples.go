@@ -6,6 +6,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/splitmix"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -59,8 +60,7 @@ func (t tracker) sampleSegment(entry *flowtable.Entry, h *header.Packet, fromSer
 		return
 	}
 	key := &entry.Key
-	const golden = 0x9e3779b97f4a7c15
-	w := &s.conns[(key.Client[1]^uint64(key.ClientPort)<<16^uint64(key.Port))*golden>>48%tracking.MaxSamples]
+	w := &s.conns[(key.Client[1]^uint64(key.ClientPort)<<16^uint64(key.Port))*splitmix.Gamma>>48%tracking.MaxSamples]
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	known := w.open && w.key == *key

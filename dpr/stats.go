@@ -14,7 +14,7 @@ type Reason uint8
 // all.
 const (
 	// NotService: a peer sent a packet that is for no service of this host.
-	NotService Reason = Reason(header.NumReasons) + iota
+	NotService Reason = 13 + iota
 	// HopLimit: the TTL or hop limit is used up.
 	HopLimit
 	// TooBig: the packet does not fit the tunnel, and no ICMP error could be sent because
@@ -37,7 +37,8 @@ const (
 	numReasons
 )
 
-func parseReason(r header.Reason) Reason { return Reason(r) }
+// This compiles only if the engine's reasons begin where the parser's end.
+var _ [NotService]struct{} = [header.NumReasons]struct{}{}
 
 // String returns the reason in lower-case words joined by hyphens, for use as a label of
 // metrics.

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/splitmix"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -43,7 +44,7 @@ func (n *Notices) Attach(service string, snap *lb.Snapshot, redirected int) {
 	var conns float64
 	for i := range snap.Hosts {
 		if h := &snap.Hosts[i]; h.Eligible() && !h.IsLocal() && h.Age > 0 {
-			peers = append(peers, rankedHost{mix(uint64(n.self)<<32 | uint64(HashHost(h.ID))), h})
+			peers = append(peers, rankedHost{splitmix.Mix(uint64(n.self)<<32 | uint64(HashHost(h.ID))), h})
 			conns += float64(h.Conns)
 		}
 	}
@@ -67,13 +68,6 @@ func (n *Notices) Attach(service string, snap *lb.Snapshot, redirected int) {
 type rankedHost struct {
 	rank uint64
 	*lb.Host
-}
-
-// mix is the finaliser of splitmix64.
-func mix(x uint64) uint64 {
-	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
-	x = (x ^ x>>27) * 0x94d049bb133111eb
-	return x ^ x>>31
 }
 
 // setWanted replaces the peers to watch.

@@ -1,10 +1,11 @@
 package gue
 
 import (
+	"encoding/binary"
 	"fmt"
 	"net/netip"
 
-	"github.com/carom-dpr/carom/internal/siphash"
+	"github.com/dchest/siphash"
 )
 
 // A Key is a secret that all hosts of a cluster share.
@@ -25,7 +26,7 @@ func (k Key) Cookie(src, dst netip.Addr) uint64 {
 	from, to := src.As16(), dst.As16()
 	copy(ends[:], from[:])
 	copy(ends[16:], to[:])
-	return siphash.Sum64(siphash.KeyFromBytes(k.Secret[:]), ends[:])
+	return siphash.Hash(binary.LittleEndian.Uint64(k.Secret[:]), binary.LittleEndian.Uint64(k.Secret[8:]), ends[:])
 }
 
 // keyring is an immutable set of keys, by ID. ID 0 is no key.

@@ -52,8 +52,17 @@ func (l *opener) claimTUN() (*tun.Interface, error) {
 // errTUNTaken also covers a router that is starting or ending, whose interface does not name it.
 var errTUNTaken = fmt.Errorf("%w, or another program has the interface %s: stop it, or remove the interface", ErrRouterRunning, bpf.TUNName)
 
+// checkNoRouter returns ErrRouterRunning, and names the router, if this host has one.
+func checkNoRouter() error {
+	who, err := bpf.FindRouter()
+	if who != "" {
+		return fmt.Errorf("%w (%s): stop it first", ErrRouterRunning, who)
+	}
+	return err
+}
+
 func refuseOtherRouter() error {
-	if err := bpf.CheckNoRouter(); err != nil {
+	if err := checkNoRouter(); err != nil {
 		return fmt.Errorf("%w, or let all programs share one: run the carom command with a service for each, and let the programs just listen", err)
 	}
 	if hasInterface(bpf.TUNName) {

@@ -9,12 +9,11 @@ import (
 	"sync"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/datapath/bpf"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // ErrRouterRunning means that another process has this host's router.
-var ErrRouterRunning = bpf.ErrRouterRunning
+var ErrRouterRunning = errors.New("another router is running on this host")
 
 // errLeft is why a Member has no router after Shutdown or Close.
 var errLeft = fmt.Errorf("node: the member has left the cluster: %w", net.ErrClosed)

@@ -64,7 +64,12 @@ func callOn[T any](t *testing.T, h *host, f func() (T, error)) (result T) {
 }
 
 func (h *host) hasRouter() bool {
-	return errors.Is(h.Do(bpf.CheckNoRouter), node.ErrRouterRunning)
+	var who string
+	err := h.Do(func() (err error) {
+		who, err = bpf.FindRouter()
+		return err
+	})
+	return err == nil && who != ""
 }
 
 func withTimeout(t *testing.T, d time.Duration) context.Context {

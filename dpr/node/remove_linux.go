@@ -44,7 +44,7 @@ func Remove(cfg Config) error {
 	if err != nil {
 		return err
 	}
-	if err := bpf.CheckNoRouter(); err != nil {
+	if err := checkNoRouter(); err != nil {
 		return fmt.Errorf("node: %w", err)
 	}
 	left, _ := bpf.ReadLeftovers(cfg.Pin) // there are other ways to find the peers

@@ -5,8 +5,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/dchest/siphash"
+
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/siphash"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -189,5 +190,5 @@ func (m *Machine) outranks(standby, owner *peer) bool {
 // (rendezvous hashing, Thaler and Ravishankar 1998).
 func rank(owner, standby string) uint64 {
 	var room [2*loadinfo.MaxIDLen + 1]byte
-	return siphash.Sum64(siphash.Key{}, append(append(append(room[:0], owner...), 0), standby...))
+	return siphash.Hash(0, 0, append(append(append(room[:0], owner...), 0), standby...))
 }

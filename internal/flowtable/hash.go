@@ -4,6 +4,8 @@ import (
 	"crypto/rand"
 	"encoding/binary"
 	"math/bits"
+
+	"github.com/carom-dpr/carom/internal/splitmix"
 )
 
 // A hash is a secret function. Two keys have the same hash for at most one secret in 2^63.
@@ -11,8 +13,8 @@ import (
 // NH, as in UMAC but with words of 64 bits (Black, Halevi, Krawczyk, Krovetz, Rogaway,
 // "UMAC: fast and secure message authentication", 1999), followed by pair-multiply-shift
 // (Thorup, "High speed hashing for integers and strings", 2015), which reduces its 128 bits
-// evenly to 64, and a mixer. It takes a few multiplications, and the keys of a batch are
-// hashed in parallel.
+// evenly to 64. A one-to-one mixer then scatters the evenly spaced sums of consecutive keys, which would cluster for
+// one secret in a few hundred. It all takes a few multiplications, and the keys of a batch are hashed in parallel.
 type hash struct {
 	nh                         [4]uint64
 	a0, a1, b0, b1, add0, add1 uint64 // three 128-bit numbers, low half first
@@ -42,15 +44,6 @@ func (h *hash) sum(keys []Key, sums []uint64) {
 		top, low := bits.Mul64(x, y)
 		top += x*(b1+carryY) + (a1+carryX)*y
 		_, carry = bits.Add64(low, add0, 0)
-		sums[i] = mix(top + add1 + carry)
+		sums[i] = splitmix.Mix(top + add1 + carry)
 	}
-}
-
-// mix scatters the evenly spaced sums of consecutive keys, which would cluster for one
-// secret in a few hundred. It is one-to-one, so it adds no collisions. The numbers are
-// David Stafford's ("Better Bit Mixing", 2011, variant 13).
-func mix(x uint64) uint64 {
-	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
-	x = (x ^ x>>27) * 0x94d049bb133111eb
-	return x ^ x>>31
 }

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/carom-dpr/carom/internal/splitmix"
 	"github.com/stretchr/testify/require"
 )
 
@@ -67,9 +68,8 @@ func TestHashAgainstDefinition(t *testing.T) {
 		product := mul(add(wide(h.a0, h.a1), word(nh, 0)), add(wide(h.b0, h.b1), word(nh, 1)))
 		var got [1]uint64
 		h.sum([]Key{k}, got[:])
-		require.Equal(t, mix(word(add(product, wide(h.add0, h.add1)), 1).Uint64()), got[0])
+		require.Equal(t, splitmix.Mix(word(add(product, wide(h.add0, h.add1)), 1).Uint64()), got[0])
 	}
-	require.Equal(t, uint64(0xe220a8397b1dcdaf), mix(0x9e3779b97f4a7c15), "the first number of SplitMix64")
 }
 
 func TestWordsOfTheSecretDiffer(t *testing.T) {

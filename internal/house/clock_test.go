@@ -13,7 +13,7 @@ import (
 
 // clockless lists the packages that get the time as an argument, so that a test or a
 // simulator controls it. They import package time only for Duration.
-var clockless = patterns{"./lb/...", "./internal/flowtable", "./internal/packet/header", "./internal/packet/checksum", "./internal/siphash", "./loadinfo/forecast", "./internal/holtwinters", "./internal/cluster", "./internal/eligibility"}
+var clockless = patterns{"./lb/...", "./internal/flowtable", "./internal/packet/header", "./internal/packet/checksum", "./internal/splitmix", "./loadinfo/forecast", "./internal/holtwinters", "./internal/cluster", "./internal/eligibility"}
 
 // clocks lists the functions of package time that read or wait for the clock.
 var clocks = []string{"After", "AfterFunc", "NewTicker", "NewTimer", "Now", "Since", "Sleep", "Tick", "Until"}

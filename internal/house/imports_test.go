@@ -49,7 +49,7 @@ var rules = []rule{
 		why:  "it steers the router through the public API, as any other program would have to",
 	},
 	{
-		pkgs: patterns{"./lb/..."}, only: patterns{"std", "!syscall", "./lb/..."}, never: patterns{"net/..."},
+		pkgs: patterns{"./lb/..."}, only: patterns{"std", "!syscall", "./lb/...", "./internal/splitmix"}, never: patterns{"net/..."},
 		why: "policies run unchanged in a router, a test and a simulator, so they see no network",
 	},
 	{
@@ -58,7 +58,7 @@ var rules = []rule{
 	},
 	{
 		pkgs:  patterns{"./dpr"},
-		only:  patterns{"std", "!syscall", "./lb", "./internal/cadence", "./internal/packet/checksum", "./internal/flowtable", "./internal/packet/header", "./internal/setting", "./internal/siphash", "./internal/packet/subnet", "./internal/tracking"},
+		only:  patterns{"std", "!syscall", "./lb", "./internal/cadence", "./internal/packet/checksum", "./internal/flowtable", "./internal/packet/header", "./internal/setting", "./internal/splitmix", "github.com/dchest/siphash", "./internal/packet/subnet", "./internal/tracking"},
 		never: patterns{"net/...", "!net/netip", "./loadinfo/...", "./dpr/..."},
 		why:   "the engine decides and rewrites; policies, devices, sockets and reports reach it through its interfaces",
 	},
@@ -72,11 +72,11 @@ var rules = []rule{
 	},
 	{
 		// x/sys is for mapping the slab.
-		pkgs: patterns{"./internal/flowtable"}, only: patterns{"std", "./internal/siphash", "golang.org/x/sys/unix"}, never: patterns{"net/..."},
+		pkgs: patterns{"./internal/flowtable"}, only: patterns{"std", "./internal/splitmix", "golang.org/x/sys/unix"}, never: patterns{"net/..."},
 		why: "the table knows neither packets nor hosts",
 	},
 	{
-		pkgs: patterns{"./internal/packet/header", "./internal/packet/checksum", "./internal/siphash"},
+		pkgs: patterns{"./internal/packet/header", "./internal/packet/checksum", "./internal/splitmix"},
 		only: patterns{"std", "!syscall", "./internal/packet/checksum"}, never: patterns{"net/...", "!net/netip"},
 		why: "these are functions of bytes",
 	},
@@ -88,7 +88,7 @@ var rules = []rule{
 	},
 	{
 		pkgs:  patterns{"./internal/cluster"},
-		only:  patterns{"cmp", "maps", "net/netip", "slices", "time", "./internal/cadence", "./internal/siphash", "./loadinfo"},
+		only:  patterns{"cmp", "maps", "net/netip", "slices", "time", "./internal/cadence", "github.com/dchest/siphash", "./loadinfo"},
 		never: patterns{"./dpr/..."},
 		why:   "the state machine has no lock, context, randomness or I/O, so that a simulation shows what it does",
 	},

@@ -22,6 +22,7 @@ var licences = [][2]string{
 	{"SIL OPEN FONT LICENSE", "OFL-1.1"},
 	{"FreeType License", "FTL"},
 	{"Creative Commons Attribution 4.0", "CC-BY-4.0"},
+	{"CC0 1.0 Universal", "CC0-1.0"},
 	{"Apache License", "Apache-2.0"},
 	{"Permission is hereby granted, free of charge", "MIT"},
 	{"Permission to use, copy, modify, and/or distribute", "ISC"},

@@ -44,6 +44,7 @@ func readTree(t *testing.T) graph {
 	t.Helper()
 	module, g := modulePath(t), graph{}
 	eachFile(t, parser.ImportsOnly, func(pkg string, f *ast.File) {
+		g[pkg] = slices.Clip(g[pkg]) // a package without imports exists, too
 		for _, spec := range f.Imports {
 			imp, err := strconv.Unquote(spec.Path.Value)
 			require.NoError(t, err)

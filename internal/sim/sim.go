@@ -7,6 +7,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/splitmix"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -306,10 +307,7 @@ func (s *simulation) drawFlow() lb.Flow {
 // hash mixes two numbers: the finaliser of splitmix64, twice.
 func hash(x, y uint64) uint64 {
 	for _, z := range [2]uint64{y, x} {
-		x += z + 0x9e3779b97f4a7c15
-		x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
-		x = (x ^ x>>27) * 0x94d049bb133111eb
-		x ^= x >> 31
+		x = splitmix.Mix(x + z + splitmix.Gamma)
 	}
 	return x
 }

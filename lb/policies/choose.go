@@ -5,6 +5,7 @@ import (
 	"math"
 	"math/bits"
 
+	"github.com/carom-dpr/carom/internal/splitmix"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -149,11 +150,8 @@ func (l *lightest) beats(h *lb.Host, margin int64) bool {
 type draws uint64
 
 func (d *draws) next() uint64 {
-	*d += 0x9e3779b97f4a7c15
-	z := uint64(*d)
-	z = (z ^ z>>30) * 0xbf58476d1ce4e5b9
-	z = (z ^ z>>27) * 0x94d049bb133111eb
-	return z ^ z>>31
+	*d += splitmix.Gamma
+	return splitmix.Mix(uint64(*d))
 }
 
 // below returns a number from 0 to n-1. Its bias, n/2^64, is negligible.
