@@ -57,7 +57,7 @@ func (l *Lab) plugContainer(on, c *Host) error {
 	if err != nil {
 		return err
 	}
-	port := Port{MTU: l.cfg.MTU}
+	port := Port{MTU: defaultMTU}
 	for _, g := range gateways {
 		addr := g.Addr()
 		for range on.containers {
@@ -69,9 +69,9 @@ func (l *Lab) plugContainer(on, c *Host) error {
 		return err
 	}
 	// Unlike a switch's bridge, this one is also an interface of a host.
-	err = on.SetMTU(fmt.Sprintf("port%d", l.ports), l.cfg.MTU)
+	err = on.SetMTU(fmt.Sprintf("port%d", l.ports), defaultMTU)
 	if first { // the bridge has a carrier from now on
-		err = errors.Join(err, on.configureInterface(docker0, Port{MTU: l.cfg.MTU, Addrs: gateways}),
+		err = errors.Join(err, on.configureInterface(docker0, Port{MTU: defaultMTU, Addrs: gateways}),
 			on.awaitCarrier(docker0), on.awaitIPv6(docker0))
 	}
 	for _, g := range gateways {

@@ -12,9 +12,9 @@ import (
 )
 
 // ExhaustDescriptors calls open with a limit of no file descriptors, then of one more each time, until it
-// succeeds. So each step of open fails once.
-// Starve returns an error if that of open does not wrap EMFILE, or if open or Close leaks a
-// descriptor. The limit applies to the whole process: do not use it in parallel tests.
+// succeeds. So each step of open fails once. It returns an error if that of open does not wrap EMFILE,
+// or if open or Close leaks a descriptor. The limit applies to the whole process:
+// do not use it in parallel tests.
 func ExhaustDescriptors[T io.Closer](open func() (T, error)) error {
 	cycle := func() error {
 		c, err := open()

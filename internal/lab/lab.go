@@ -21,31 +21,23 @@ import (
 // LAN is the name of the segment that [Lab.AddHost] attaches hosts to.
 const LAN = "lan"
 
-// Config configures a lab. The zero Config is ready for use.
-type Config struct {
-	// Name is the prefix of the lab's namespaces; host h is at /run/netns/NAME-h. A lab
-	// with the same name that a killed process left behind is removed, so two labs with one
-	// name cannot exist at the same time. The default is a name that is unique to the
-	// process and the lab; New then removes what dead processes left under such names.
-	Name string
-	// MTU is the MTU of every interface whose Port does not set one, in bytes. The default
-	// is 1500.
-	MTU int
-	// Keep leaves the namespaces in place after Close, so that you can look around.
-	// Processes started by [Host.Start] are still ended.
-	Keep bool
-}
+// defaultMTU is that of Ethernet, in bytes.
+const defaultMTU = 1500
+
+// Config is empty.
+type Config struct{}
 
 // A Lab is a set of hosts and the segments that connect them. Several goroutines may call
 // its methods at once.
 type Lab struct {
-	cfg Config
+	name string // begins the names of its namespaces and folders
 
 	mu       sync.Mutex
 	segments *Host           // the namespace with the bridges
 	bridges  map[string]bool // the segments made so far
 	ports    int             // the number of interfaces made so far
 	hosts    []*Host         // all namespaces, including that of the segments
+	dirs     []string        // its temporary folders
 	closed   bool
 }
 
@@ -54,7 +46,7 @@ type Port struct {
 	// Segment names the Ethernet segment that the port is attached to. A segment is created
 	// with its first port. The default is [LAN].
 	Segment string
-	// MTU of the interface, in bytes. The default is the lab's.
+	// MTU of the interface, in bytes. The default is 1500.
 	MTU int
 	// Addrs are the interface's addresses, with the prefix length of their network.
 	Addrs []netip.Prefix
@@ -67,21 +59,14 @@ type Port struct {
 // segmentsName is the host name of the namespace that holds the bridges.
 const segmentsName = "segments"
 
-// labCount numbers the labs of this process, for their default names.
+// labCount numbers the labs of this process, for their names.
 var labCount atomic.Uint32
 
-// New creates an empty lab. On an error nothing is left behind. The lab must be closed.
-func New(cfg Config) (*Lab, error) {
-	if cfg.MTU == 0 {
-		cfg.MTU = 1500
-	}
-	if cfg.Name == "" {
-		_ = cleanupDead() // leftovers do no harm, since their names differ
-		cfg.Name = fmt.Sprintf("%s%d.%d", autoPrefix, os.Getpid(), labCount.Add(1))
-	} else if err := Cleanup(cfg.Name); err != nil {
-		return nil, err
-	}
-	l := &Lab{cfg: cfg, bridges: map[string]bool{}}
+// New creates an empty lab, and removes what the labs of dead processes have left behind. After an error
+// nothing of the new one is left. The lab must be closed.
+func New(Config) (*Lab, error) {
+	removeLeftovers()
+	l := &Lab{name: fmt.Sprintf("%s%d.%d", namePrefix, os.Getpid(), labCount.Add(1)), bridges: map[string]bool{}}
 	var err error
 	if l.segments, err = l.addNamespace(segmentsName); err != nil {
 		return nil, err
@@ -117,7 +102,7 @@ func (l *Lab) addHost(name string, connect func(*Host) error) (*Host, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.closed {
-		return nil, fmt.Errorf("lab %s: host %s: %w", l.cfg.Name, name, os.ErrClosed)
+		return nil, fmt.Errorf("lab %s: host %s: %w", l.name, name, os.ErrClosed)
 	}
 	h, err := l.addNamespace(name)
 	if err != nil {
@@ -125,7 +110,7 @@ func (l *Lab) addHost(name string, connect func(*Host) error) (*Host, error) {
 	}
 	if err := connect(h); err != nil {
 		l.hosts = l.hosts[:len(l.hosts)-1]
-		return nil, errors.Join(fmt.Errorf("lab %s: host %s: %w", l.cfg.Name, name, err), h.remove())
+		return nil, errors.Join(fmt.Errorf("lab %s: host %s: %w", l.name, name, err), h.remove())
 	}
 	return h, nil
 }
@@ -166,7 +151,7 @@ func (l *Lab) Close() error {
 
 // addNamespace creates the namespace of a host and prepares it.
 func (l *Lab) addNamespace(name string) (*Host, error) {
-	h := &Host{name: name, netns: l.cfg.Name + "-" + name}
+	h := &Host{name: name, netns: l.name + "-" + name}
 	var err error
 	if h.ns, err = newNamespace(h.netns); err != nil {
 		err = fmt.Errorf("lab: namespace %s: %w", h.netns, err)
@@ -212,7 +197,7 @@ func (l *Lab) attachPort(h *Host, i int, p Port) error {
 		p.Segment = LAN
 	}
 	if p.MTU == 0 {
-		p.MTU = l.cfg.MTU
+		p.MTU = defaultMTU
 	}
 	bridge, err := l.segment(p.Segment)
 	if err != nil {

@@ -3,7 +3,6 @@
 package lab
 
 import (
-	"fmt"
 	"path/filepath"
 
 	"golang.org/x/sys/unix"
@@ -37,14 +36,6 @@ func PinDir(t TB) string {
 	failOn(t, MountBPF(dir))
 	t.Cleanup(func() { failOn(t, unix.Unmount(dir, unix.MNT_DETACH)) })
 	return filepath.Join(dir, "carom")
-}
-
-// MountBPF mounts a new BPF file system on a folder.
-func MountBPF(dir string) error {
-	if err := unix.Mount("bpf", dir, "bpf", 0, ""); err != nil {
-		return fmt.Errorf("lab: mount a BPF file system on %s: %w", dir, err)
-	}
-	return nil
 }
 
 func failOn(t TB, err error) {

@@ -1,0 +1,133 @@
+// Package inmem runs a cluster in this process: routers on gVisor's TCP stacks, connected by a network in
+// memory. It is the counterpart of package launch, for any system and without privileges.
+package inmem
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net"
+	"net/netip"
+	"sync"
+
+	gvisorlog "gvisor.dev/gvisor/pkg/log"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/dpr/dprtest/netstack"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/loadinfo"
+)
+
+// PerfectLink has the MTU of Ethernet, and loses nothing.
+var PerfectLink = dprtest.Link{MTU: 1500, Queue: 4096}
+
+// A Cluster is a network with hosts. Only one goroutine at a time may change it.
+type Cluster struct {
+	link          dprtest.Link
+	network       *dprtest.Network
+	nodes, stacks *group
+}
+
+// New returns an empty cluster, whose hosts will have this kind of link. It must be closed.
+func New(link dprtest.Link) *Cluster {
+	gvisorlog.SetTarget(gvisorlog.GoogleEmitter{Writer: &gvisorlog.Writer{Next: io.Discard}}) // it logs lost handshakes
+	return &Cluster{link: link, network: dprtest.NewNetwork(1), nodes: newGroup(), stacks: newGroup()}
+}
+
+// A Host is a TCP stack in a cluster.
+type Host struct {
+	*netstack.Host
+	addr netip.Addr
+}
+
+// AddHost adds a host. capture selects the packets for its router, and is nil if it has none. wrap, unless
+// it is nil, may replace the host's network card.
+func (c *Cluster) AddHost(name string, addr netip.Prefix, capture netstack.Capture, wrap func(dpr.Device) dpr.Device) (*Host, error) {
+	var wire dpr.Device
+	wire, err := c.network.Join(c.link, addr.Addr())
+	if err != nil {
+		return nil, err
+	}
+	if wrap != nil {
+		wire = wrap(wire)
+	}
+	stack, err := netstack.New(netstack.Config{Name: name, Addrs: []netip.Prefix{addr}, MTU: c.link.MTU, Wire: wire, Capture: capture})
+	if err != nil {
+		return nil, err
+	}
+	c.stacks.run(stack.Run)
+	return &Host{stack, addr.Addr()}, nil
+}
+
+// DialTCP connects from the host.
+func (h *Host) DialTCP(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
+	return h.Dial(ctx, netip.AddrPort{}, to)
+}
+
+// StartRouter runs a router on a host, with the default ports, until the cluster is closed.
+func (c *Cluster) StartRouter(h *Host, cfg node.Config) (*node.Node, error) {
+	tunnelAddr := netip.AddrPortFrom(h.addr, gue.Port)
+	tunnelConn, err := h.ListenPacket(tunnelAddr)
+	if err != nil {
+		return nil, err
+	}
+	parts := node.Host{Device: h.TUN(), Replies: h.Sender(), Dial: h.DialTCP}
+	if parts.Tunnel, err = gue.Open(gue.Config{Addr: tunnelAddr, Conn: tunnelConn}); err != nil {
+		return nil, err
+	}
+	if parts.Listener, err = h.Listen(gue.Port); err != nil {
+		return nil, err
+	}
+	if cfg.Transport == nil {
+		if parts.Reports, err = h.ListenPacket(netip.AddrPortFrom(h.addr, loadinfo.DefaultPort)); err != nil {
+			return nil, err
+		}
+	}
+	n, err := node.New(cfg, parts)
+	if err != nil {
+		return nil, err
+	}
+	c.Go(n.Run)
+	return n, nil
+}
+
+// Go runs a function, such as a server, until Close cancels its context. Close returns its error.
+func (c *Cluster) Go(f func(context.Context) error) { c.nodes.run(f) }
+
+// Close stops the routers and the functions of Go, and then the stacks that they use.
+func (c *Cluster) Close() error {
+	return errors.Join(c.nodes.stop(), c.stacks.stop(), c.network.Close())
+}
+
+// A group is goroutines that stop together.
+type group struct {
+	ctx     context.Context
+	cancel  context.CancelFunc
+	running sync.WaitGroup
+
+	mu  sync.Mutex
+	err error
+}
+
+func newGroup() *group {
+	ctx, cancel := context.WithCancel(context.Background())
+	return &group{ctx: ctx, cancel: cancel}
+}
+
+func (g *group) run(f func(context.Context) error) {
+	g.running.Go(func() {
+		err := f(g.ctx)
+		g.mu.Lock()
+		defer g.mu.Unlock()
+		g.err = errors.Join(g.err, err)
+	})
+}
+
+// stop stops the goroutines and returns their errors.
+func (g *group) stop() error {
+	g.cancel()
+	g.running.Wait()
+	return g.err
+}
