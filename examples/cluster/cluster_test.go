@@ -2,8 +2,6 @@ package main
 
 import (
 	"bytes"
-	"context"
-	"encoding/json"
 	"flag"
 	"fmt"
 	"io"
@@ -18,6 +16,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/inmem"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -25,9 +24,7 @@ import (
 const argsVariable = "CAROM_CLUSTER_ARGS"
 
 func TestMain(m *testing.M) {
-	if role := os.Getenv(roleVariable); role != "" { // a child of a kernel cluster
-		os.Exit(play(context.Background(), role))
-	}
+	runIfChild()
 	if args := os.Getenv(argsVariable); args != "" {
 		os.Args = append(os.Args[:1], strings.Fields(args)...)
 		main()
@@ -50,9 +47,9 @@ func runCluster(t *testing.T, link dprtest.Link, args ...string) *result {
 	require.NoError(t, err)
 	c, err := build(t.Context(), o)
 	require.NoError(t, err)
-	err = <-c.start(t.Context())
+	err = c.runLoad(t.Context())
 	r := resultOf(c, &o)
-	require.NoError(t, c.close())
+	require.NoError(t, c.Close())
 	require.NoError(t, err)
 	r.print(&out)
 	t.Log(out.String())
@@ -85,7 +82,7 @@ func TestMemoryEntryOne(t *testing.T) {
 	t.Parallel()
 	for _, family := range skip.Variants(t, "-6=false", "-6") {
 		n := requests()
-		r := runCluster(t, perfectLink, "-net=memory", "-entry=one", fmt.Sprint("-requests=", n), family)
+		r := runCluster(t, inmem.PerfectLink, "-net=memory", "-entry=one", fmt.Sprint("-requests=", n), family)
 		requireBalanced(t, r, n)
 		require.Equal(t, n, r.Hosts[0].Dialled)
 	}
@@ -94,7 +91,7 @@ func TestMemoryEntryOne(t *testing.T) {
 func TestMemoryEntryAll(t *testing.T) {
 	t.Parallel()
 	n := max(requests(), 400) // fewer would not spread evenly
-	r := runCluster(t, perfectLink, "-net=memory", "-entry=all", fmt.Sprint("-requests=", n))
+	r := runCluster(t, inmem.PerfectLink, "-net=memory", "-entry=all", fmt.Sprint("-requests=", n))
 	requireBalanced(t, r, n)
 	for _, h := range r.Hosts {
 		require.InDelta(t, n/4, h.Dialled, float64(n)/10)
@@ -105,8 +102,8 @@ func TestMemoryEntryAll(t *testing.T) {
 func TestOverloadedHostIsRelieved(t *testing.T) {
 	skip.Long(t, "clients queue in real time")
 	args := []string{"-net=memory", "-requests=100", "-service-time=100ms", "-slots=2", "-concurrency=0", "-load=0.8"}
-	without := runCluster(t, perfectLink, append(args, "-policy=stay")...)
-	with := runCluster(t, perfectLink, args...)
+	without := runCluster(t, inmem.PerfectLink, append(args, "-policy=stay")...)
+	with := runCluster(t, inmem.PerfectLink, args...)
 	for _, r := range []*result{without, with} {
 		require.Equal(t, 100, r.Requests)
 		require.Zero(t, r.Failed, r.firstError)
@@ -123,6 +120,21 @@ func TestOverloadedHostIsRelieved(t *testing.T) {
 	require.Contains(t, text, " % of the clients dialled h1.\n")
 	require.Regexp(t, `without carom +with carom \(least-connections\)\nh1 served +█+.* \d+ +█+.* \d+\n`, text)
 	require.True(t, strings.HasSuffix(text, nextSteps))
+}
+
+func TestMemoryGossipAndDNS(t *testing.T) {
+	t.Parallel()
+	testGossipAndDNS(t, "memory")
+}
+
+// Hosts find each other by gossip, and clients find the hosts by the cluster's name.
+func testGossipAndDNS(t *testing.T, network string) {
+	n := requests()
+	r := runCluster(t, inmem.PerfectLink, "-net="+network, "-gossip=memberlist", "-dns", fmt.Sprint("-requests=", n))
+	requireBalanced(t, r, n)
+	for _, h := range r.Hosts {
+		require.InDelta(t, n/4, h.Dialled, float64(n)/8, "the DNS answers name all hosts")
+	}
 }
 
 func TestBars(t *testing.T) {
@@ -158,7 +170,7 @@ func TestRuns(t *testing.T) {
 func TestMemoryStay(t *testing.T) {
 	t.Parallel()
 	n := skip.Size(100, 300)
-	r := runCluster(t, perfectLink, "-net=memory", "-entry=one", "-policy=stay", fmt.Sprint("-requests=", n))
+	r := runCluster(t, inmem.PerfectLink, "-net=memory", "-entry=one", "-policy=stay", fmt.Sprint("-requests=", n))
 	require.Equal(t, n, r.Hosts[0].Served)
 	require.Zero(t, r.Failed, r.firstError)
 }
@@ -168,7 +180,7 @@ func TestMemoryStay(t *testing.T) {
 func TestMemoryBadNetwork(t *testing.T) {
 	skip.Long(t, "lost packets are repeated in real time")
 	bad := dprtest.Link{
-		MTU: mtu, Queue: 4096,
+		MTU: 1500, Queue: 4096,
 		Loss: 0.01, Duplicate: 0.01, Delay: 200 * time.Microsecond, Jitter: time.Millisecond,
 	}
 	r := runCluster(t, bad, "-net=memory", "-entry=one", "-requests=400", "-concurrency=32")
@@ -205,6 +217,7 @@ func TestOptionErrors(t *testing.T) {
 		`-gossip "serf": give broadcast`:                          {"-gossip=serf"},
 		"-server nginx needs the kernel's":                        {"-server=nginx", "-net=memory"},
 		"-server container needs the kernel's":                    {"-server=container", "-net=memory"},
+		"-entry one is for clients that do not":                   {"-entry=one", "-dns"},
 		`unexpected argument "now"`:                               {"now"},
 		"flag provided but not defined: -bogus":                   {"-bogus"},
 	} {
@@ -226,7 +239,6 @@ func TestJSONFormat(t *testing.T) {
 		"latency_ms":{"p50":0,"p99":0,"max":0},"imbalance":0,
 		"without":{"net":"memory","policy":"stay","requests_per_second":0,"hosts":null,"requests":0,"failed":0,"wrong_source":0,
 			"latency_ms":{"p50":0,"p99":0,"max":0},"imbalance":0}}`, string(b))
-	require.True(t, json.Valid(b))
 	_, err = (&options{JSON: filepath.Join(path, "x")}).openJSON()
 	require.ErrorContains(t, err, "give a writable file")
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/inmem"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -21,12 +22,19 @@ func TestKernelEntryOne(t *testing.T) {
 			t.Run(server+family, func(t *testing.T) {
 				t.Parallel()
 				n := requests()
-				r := runCluster(t, perfectLink, "-net=kernel", "-datapath=bpf", "-entry=one", "-server="+server, fmt.Sprint("-requests=", n), family)
+				r := runCluster(t, inmem.PerfectLink, "-net=kernel", "-datapath=bpf", "-entry=one", "-server="+server, fmt.Sprint("-requests=", n), family)
 				require.Equal(t, "bpf", r.Datapath)
 				requireBalanced(t, r, n)
 			})
 		}
 	}
+}
+
+func TestKernelGossipAndDNS(t *testing.T) {
+	skip.Long(t, "it starts four more routers")
+	lab.Require(t)
+	t.Parallel()
+	testGossipAndDNS(t, "kernel")
 }
 
 // Namespaces can be made, but routers cannot start in them.

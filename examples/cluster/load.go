@@ -19,7 +19,7 @@ import (
 // dialer opens a connection from a client.
 type dialer func(ctx context.Context, to netip.AddrPort) (net.Conn, error)
 
-// workload is one client's share of the requests. The simulator generates them, and the clients
+// A workload is one client's share of the requests. The simulator generates them, and the clients
 // take them in turn.
 type workload struct {
 	Scenario        sim.Scenario
@@ -53,7 +53,7 @@ type load struct {
 	workload
 	dial     dialer
 	requests []sim.Arrival
-	finder   *resolver // finds the host for a request; nil: the simulator's choice
+	resolver *resolver // finds the host for a request; nil: the simulator's choice
 
 	began   time.Time
 	next    atomic.Int64
@@ -63,7 +63,7 @@ type load struct {
 
 	mu        sync.Mutex
 	latencies []time.Duration
-	elapsed   time.Duration // from the start to the last answer so far
+	elapsed   time.Duration // from the start to the last response so far
 	firstErr  error
 }
 
@@ -71,12 +71,12 @@ type load struct {
 // reach it.
 const requestTimeout = 30 * time.Second
 
-func newLoad(w workload, dial dialer, find *resolver) (*load, error) {
+func newLoad(w workload, dial dialer, dns *resolver) (*load, error) {
 	requests, err := w.arrivals()
-	return &load{workload: w, dial: dial, requests: requests, finder: find, dialled: make([]atomic.Int64, len(w.Targets))}, err
+	return &load{workload: w, dial: dial, requests: requests, resolver: dns, dialled: make([]atomic.Int64, len(w.Targets))}, err
 }
 
-// run sends all requests. It returns when all are answered or ctx is done.
+// run sends all requests. It returns when all have ended or ctx is done.
 func (l *load) run(ctx context.Context) {
 	l.began = time.Now()
 	var wg sync.WaitGroup
@@ -112,8 +112,8 @@ func (l *load) worker(ctx context.Context) {
 // send sends request n, which was due at the given time.
 func (l *load) send(ctx context.Context, n int, due time.Time) {
 	target, err := l.requests[n].Entry, error(nil)
-	if l.finder != nil {
-		target, err = l.finder.nextHost(ctx, l.Targets)
+	if l.resolver != nil {
+		target, err = l.resolver.nextHost(ctx, l.Targets)
 	}
 	if err == nil {
 		l.dialled[target].Add(1)
@@ -159,7 +159,7 @@ func (l *load) request(ctx context.Context, to netip.AddrPort) error {
 		return err
 	}
 	if resp.StatusCode != http.StatusOK {
-		return fmt.Errorf("%s answered %s", to, resp.Status)
+		return fmt.Errorf("%s responded with %s", to, resp.Status)
 	}
 	return nil
 }
@@ -170,11 +170,11 @@ type clientProgress struct {
 	Dialled                   []int
 	Seconds                   float64         // elapsed
 	FirstError                string          `json:",omitempty"`
-	Latencies                 []time.Duration `json:",omitempty"` // only at the end
+	Latencies                 []time.Duration `json:",omitempty"` // a child process sends them only at the end
 }
 
-// state returns the progress of the load.
-func (l *load) state(wrong int) *clientProgress {
+// progress returns the progress of the load.
+func (l *load) progress(wrong int) *clientProgress {
 	s := &clientProgress{Done: int(l.done.Load()), Failed: int(l.failed.Load()), WrongSource: wrong}
 	for i := range l.dialled {
 		s.Dialled = append(s.Dialled, int(l.dialled[i].Load()))
@@ -219,4 +219,14 @@ func (w *webServer) ServeHTTP(rw http.ResponseWriter, _ *http.Request) {
 	time.Sleep(w.serviceTime)
 	w.served.Add(1)
 	io.WriteString(rw, "served\n")
+}
+
+// serve serves HTTP until ctx is done.
+func (w *webServer) serve(ctx context.Context, ln net.Listener) error {
+	server := &http.Server{Handler: w}
+	context.AfterFunc(ctx, func() { server.Close() })
+	if err := server.Serve(ln); ctx.Err() == nil {
+		return err
+	}
+	return nil
 }

@@ -1,6 +1,6 @@
 // Command cluster builds a whole carom cluster on one machine, and sends HTTP requests to it,
 // each on its own connection. In a first run the hosts serve the clients that dial them, as
-// with round-robin DNS alone. In a second run they also hand connections over. Each host can
+// with round-robin DNS alone. In a second run they also redirect connections. Each host can
 // serve a limited number of requests at a time, and clients dial some hosts more than others.
 //
 // With -net kernel each host is a network namespace with the kernel's TCP stack, a TUN, a
@@ -10,7 +10,7 @@
 // one it uses. If routers cannot start in the kernel's network, it says why, and uses memory.
 // In the kernel's network, -datapath chooses between BPF and the router in user space.
 //
-// Exit status: 0 if every request was answered from the address that was dialled, 1 if not or
+// Exit status: 0 if every request got its response from the address that was dialled, 1 if not or
 // if the cluster could not be built, 2 for invalid arguments.
 package main
 
@@ -27,15 +27,13 @@ import (
 )
 
 func main() {
+	runIfChild()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop) // a second signal ends the program at once
 	os.Exit(run(ctx))
 }
 
 func run(ctx context.Context) int {
-	if role := os.Getenv(roleVariable); role != "" {
-		return play(ctx, role)
-	}
 	o, err := parseOptions(os.Args[1:], os.Stderr)
 	if errors.Is(err, flag.ErrHelp) {
 		return 0
@@ -70,15 +68,13 @@ func run(ctx context.Context) int {
 
 // A cluster is what runs the load: kernel or memory.
 type cluster interface {
-	// start starts the load. done receives a value when it has ended.
-	start(ctx context.Context) (done <-chan error)
+	// runLoad returns when all requests have ended.
+	runLoad(ctx context.Context) error
 	// result returns the counts so far.
-	result() result
-	// progress returns how many requests have ended.
-	progress() int
+	result() *result
 	// enterInstructions returns how to enter the hosts, for -keep.
 	enterInstructions() string
-	close() error
+	Close() error
 }
 
 // runAndShow does all runs, shows their results, and returns the last one.
@@ -98,6 +94,7 @@ func runAndShow(ctx context.Context, o options) (last *result, err error) {
 	return last, err
 }
 
+// runAll does all runs in one kind of cluster.
 func (s *screen) runAll(ctx context.Context, build builder, o *options) (last *result, err error) {
 	runs := o.runs()
 	for i := range runs {
@@ -115,7 +112,7 @@ func (s *screen) runOnce(ctx context.Context, build builder, o *options, before 
 	if err != nil {
 		return nil, err
 	}
-	defer func() { err = errors.Join(err, c.close()) }()
+	defer func() { err = errors.Join(err, c.Close()) }()
 	if err := s.watch(ctx, c, o); err != nil {
 		return nil, err
 	}
@@ -140,15 +137,18 @@ func (s *screen) runOnce(ctx context.Context, build builder, o *options, before 
 	return r, nil
 }
 
+// resultOf returns the final result of a run.
 func resultOf(c cluster, o *options) *result {
 	r := c.result()
 	r.Policy, r.Imbalance = o.Policy, imbalance(r.Hosts)
-	return &r
+	r.LatencyMS = summarize(r.latencies)
+	return r
 }
 
 // watch runs the load and shows its progress.
 func (s *screen) watch(ctx context.Context, c cluster, o *options) error {
-	done := c.start(ctx)
+	done := make(chan error, 1)
+	go func() { done <- c.runLoad(ctx) }()
 	tick := time.NewTicker(200 * time.Millisecond)
 	defer tick.Stop()
 	for {
@@ -156,9 +156,8 @@ func (s *screen) watch(ctx context.Context, c cluster, o *options) error {
 		case err := <-done:
 			return err
 		case now := <-tick.C:
-			s.draw(label(o.Policy), c.result().Hosts, c.progress(), o.Requests, now)
-		case <-ctx.Done():
-			return errInterrupted
+			r := c.result()
+			s.draw(label(o.Policy), r.Hosts, r.Requests, o.Requests, now)
 		}
 	}
 }

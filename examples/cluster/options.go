@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr/dprtest"
-	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/internal/lab/inmem"
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
@@ -44,12 +44,12 @@ var entries = map[string]string{"resolvers": "resolvers", "all": "uniform", "one
 
 // parseOptions reads the command line. Errors name the flag and the remedy.
 func parseOptions(args []string, stderr io.Writer) (options, error) {
-	o := options{link: perfectLink}
+	o := options{link: inmem.PerfectLink}
 	f := flag.NewFlagSet("cluster", flag.ContinueOnError)
 	f.SetOutput(stderr)
 	f.IntVar(&o.Hosts, "hosts", 4, "number of hosts, 1 to 64")
 	f.StringVar(&o.Entry, "entry", "resolvers", "which hosts the clients dial: resolvers (the addresses that a few large and many small DNS resolvers have cached), all (evenly), or one (as with a broken DNS cache)")
-	f.StringVar(&o.Policy, "policy", "least-connections", "the policy that chooses the serving host, from docs/POLICIES.md, such as least-connections or power-of-d:d=3; stay hands nothing over")
+	f.StringVar(&o.Policy, "policy", "least-connections", "the policy that chooses the serving host, from docs/POLICIES.md, such as least-connections or power-of-d:d=3; stay redirects nothing")
 	f.BoolVar(&o.Once, "once", false, "do only the run with carom")
 	f.StringVar(&o.Compare, "compare", "", "compare any two policies, such as stay,least-connections, instead of with and without carom")
 	f.IntVar(&o.Requests, "requests", 2000, "number of HTTP requests in a run, one connection each")
@@ -105,8 +105,6 @@ func (o *options) validate() error {
 		return fmt.Errorf("-datapath %s needs the kernel's network: give -net kernel, or no -datapath", o.Datapath)
 	case !slices.Contains([]string{"broadcast", "memberlist"}, o.Gossip):
 		return fmt.Errorf("-gossip %q: give broadcast or memberlist", o.Gossip)
-	case gossiping == nil && (o.DNS || o.Gossip == "memberlist"):
-		return errors.New("-gossip memberlist and -dns need a build tag: go run -tags gossip ./examples/cluster …")
 	case o.DNS && o.Entry == "one":
 		return errors.New("-entry one is for clients that do not use DNS: give -entry all, or no -dns")
 	case o.Server != "builtin" && o.Net == "memory":
@@ -128,8 +126,8 @@ func (o *options) validatePolicies() error {
 		}
 	}
 	for _, run := range o.runs() {
-		if _, err := run.policy(); err != nil {
-			return err
+		if _, err := policies.Parse(run.Policy); err != nil {
+			return fmt.Errorf("-policy %s: %w", run.Policy, err)
 		}
 	}
 	return nil
@@ -162,14 +160,6 @@ func splitPolicies(text string) (list []string) {
 		}
 	}
 	return list
-}
-
-func (o *options) policy() (lb.Policy, error) {
-	p, err := policies.Parse(o.Policy)
-	if err != nil {
-		return nil, fmt.Errorf("-policy %s: %w", o.Policy, err)
-	}
-	return p, nil
 }
 
 func (o *options) String() string {

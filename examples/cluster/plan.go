@@ -1,6 +1,7 @@
 package main
 
 import (
+	"fmt"
 	"net/netip"
 	"time"
 
@@ -13,13 +14,12 @@ const (
 	servicePort = 80
 	// containerPort is the port of a server in a container: a different one, as is usual.
 	containerPort = 8080
-	reportPort    = 6082
 	// maxClients is the maximum number of client hosts. More would be too many for a small machine.
 	maxClients = 4
 	// reportEvery is the interval of reports from child processes.
 	reportEvery = 100 * time.Millisecond
-	// startTimeout is how long a part may take to be ready on a busy machine.
-	startTimeout = 30 * time.Second
+	// settleTime lets the counts of routers and servers become final after the last request.
+	settleTime = 3 * reportEvery
 )
 
 // A group is a range of addresses. All groups are in the same network.
@@ -73,7 +73,7 @@ func (o *options) clients() int {
 	return min(maxClients, o.Concurrency, o.Requests)
 }
 
-// workload returns the work of the i-th client.
+// workload returns the requests of the i-th client.
 func (o *options) workload(i int) workload {
 	n := o.clients()
 	return workload{
@@ -90,10 +90,5 @@ func (o *options) scenario() sim.Scenario {
 // share returns the i-th of n nearly equal parts of total.
 func share(total, n, i int) int { return total*(i+1)/n - total*i/n }
 
-// A dialledAddr is a client's port and an address that it dialled from there. Answers to the port must
-// come from such an address. If a port was used again there are several, and all are valid, since
-// answers to earlier dials may be late.
-type dialledAddr struct {
-	port uint16
-	addr netip.Addr
-}
+func hostName(i int) string   { return fmt.Sprint("h", i+1) }
+func clientName(i int) string { return fmt.Sprint("c", i+1) }

@@ -21,12 +21,14 @@ type result struct {
 	WrongSource int          `json:"wrong_source"`
 	LatencyMS   latencies    `json:"latency_ms"`
 	Imbalance   float64      `json:"imbalance"`
-	// PerSecond is the number of answered requests per second.
+	// PerSecond is the number of successful requests per second.
 	PerSecond float64 `json:"requests_per_second"`
 	// Without is the run that this one is compared with, by default the one without carom.
 	Without *result `json:"without,omitempty"`
-	// seconds is the time from the first request to the last answer.
+	// seconds is the time from the first request to the last response.
 	seconds float64
+	// latencies are those of all requests.
+	latencies []time.Duration
 	// firstError says why the first request failed.
 	firstError string
 }
@@ -75,8 +77,17 @@ func imbalance(hosts []hostResult) float64 {
 	return float64(most) * float64(len(hosts)) / float64(sum)
 }
 
-// add adds a client's counts.
-func (r *result) add(m *clientProgress) {
+// addHost adds the counts of a host.
+func (r *result) addHost(h *routerRole, counts routerCounts, served int) {
+	r.Hosts = append(r.Hosts, hostResult{
+		Name: h.ID, Addr: h.Addr.String(), Served: served,
+		RedirectedOut: counts.RedirectedOut, RedirectedIn: counts.RedirectedIn, established: counts.Established,
+	})
+}
+
+// addClient adds the counts of a client, after those of all hosts.
+func (r *result) addClient(m *clientProgress) {
+	r.latencies = append(r.latencies, m.Latencies...)
 	r.Requests += m.Done
 	r.Failed += m.Failed
 	r.WrongSource += m.WrongSource
@@ -101,7 +112,7 @@ func (r *result) print(w io.Writer) {
 	for _, h := range r.Hosts {
 		redirected += h.RedirectedOut
 	}
-	fmt.Fprintf(w, "\nrequests %d, failed %d, answers from a wrong address %d\n", r.Requests, r.Failed, r.WrongSource)
+	fmt.Fprintf(w, "\nrequests %d, failed %d, replies from a wrong address %d\n", r.Requests, r.Failed, r.WrongSource)
 	r.printFailure(w)
 	fmt.Fprintf(w, "redirected %.0f %%, imbalance (max/mean served) %.2f\n", 100*float64(redirected)/float64(total), r.Imbalance)
 	fmt.Fprintf(w, "latency p50 %.1f ms, p99 %.1f ms, max %.1f ms\n", r.LatencyMS.P50, r.LatencyMS.P99, r.LatencyMS.Max)

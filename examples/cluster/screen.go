@@ -84,8 +84,8 @@ func (s *screen) compare(a, b *result) {
 		barRow{"median, ms", [2]float64{a.LatencyMS.P50, b.LatencyMS.P50}, 2},
 		barRow{"99th percentile, ms", [2]float64{a.LatencyMS.P99, b.LatencyMS.P99}, 2},
 	)
-	crowded := slices.MaxFunc(a.Hosts, func(x, y hostResult) int { return cmp.Compare(x.Dialled, y.Dialled) })
-	fmt.Fprintf(s.w, "\n%.0f %% of the clients dialled %s.\n", 100*float64(crowded.Dialled)/float64(a.Requests), crowded.Name)
+	busiest := slices.MaxFunc(a.Hosts, func(x, y hostResult) int { return cmp.Compare(x.Dialled, y.Dialled) })
+	fmt.Fprintf(s.w, "\n%.0f %% of the clients dialled %s.\n", 100*float64(busiest.Dialled)/float64(a.Requests), busiest.Name)
 	width := max(barWidth+numberWidth, len(label(a.Policy)))
 	fmt.Fprintf(s.w, "\n%-*s  %-*s  %s\n", nameWidth, "", width, label(a.Policy), label(b.Policy))
 	for i, l := range lines {
@@ -102,7 +102,7 @@ func (s *screen) compare(a, b *result) {
 	}
 	for _, r := range []*result{a, b} {
 		if r.Failed > 0 || r.WrongSource > 0 {
-			fmt.Fprintf(s.w, "\n%s: %d of %d requests failed, %d answers came from a wrong address\n", label(r.Policy), r.Failed, r.Requests, r.WrongSource)
+			fmt.Fprintf(s.w, "\n%s: %d of %d requests failed, %d replies came from a wrong address\n", label(r.Policy), r.Failed, r.Requests, r.WrongSource)
 			r.printFailure(s.w)
 		}
 	}

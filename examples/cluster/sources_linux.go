@@ -4,7 +4,6 @@ import (
 	"context"
 	"net"
 	"net/netip"
-	"sync"
 	"syscall"
 
 	"golang.org/x/sys/unix"
@@ -15,15 +14,12 @@ import (
 // A sourceWatch opens connections, and checks the source of all SYN-ACKs that arrive at its host.
 // It also sees those that TCP drops because nobody dialled their source.
 type sourceWatch struct {
+	sourceCheck
 	raw  *net.IPConn
 	done chan struct{}
-
-	mu      sync.Mutex
-	dialled map[dialledAddr]bool
-	wrong   int
 }
 
-// watchSources watches the answers that arrive in this process's network namespace.
+// watchSources watches the replies that arrive in this process's network namespace.
 func watchSources(ipv6 bool) (*sourceWatch, error) {
 	network := "ip4:tcp"
 	if ipv6 {
@@ -33,7 +29,7 @@ func watchSources(ipv6 bool) (*sourceWatch, error) {
 	if err != nil {
 		return nil, err
 	}
-	w := &sourceWatch{raw: raw, done: make(chan struct{}), dialled: make(map[dialledAddr]bool)}
+	w := &sourceWatch{raw: raw, done: make(chan struct{})}
 	go w.read()
 	return w, nil
 }
@@ -47,21 +43,13 @@ func (w *sourceWatch) read() {
 			return
 		}
 		if h := header.TCP(buf); n == len(buf) && h.Flags()&(header.SYN|header.ACK) == header.SYN|header.ACK {
-			w.checkSynAck(from, h.DstPort())
+			source, _ := netip.AddrFromSlice(from.IP)
+			w.checkSynAck(h.DstPort(), source)
 		}
 	}
 }
 
-func (w *sourceWatch) checkSynAck(from *net.IPAddr, port uint16) {
-	addr, _ := netip.AddrFromSlice(from.IP)
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if !w.dialled[dialledAddr{port, addr.Unmap()}] {
-		w.wrong++
-	}
-}
-
-// dial is a dialer. It binds before it connects, so that the port is known before the answer
+// dial is a dialer. It binds before it connects, so that the port is known before the reply
 // arrives.
 func (w *sourceWatch) dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 	d := net.Dialer{Control: func(_, _ string, c syscall.RawConn) (err error) {
@@ -74,33 +62,24 @@ func (w *sourceWatch) dial(ctx context.Context, to netip.AddrPort) (net.Conn, er
 }
 
 func (w *sourceWatch) bind(fd int, to netip.Addr) error {
-	var any unix.Sockaddr = &unix.SockaddrInet4{}
+	var wildcard unix.Sockaddr = &unix.SockaddrInet4{}
 	if to.Is6() {
-		any = &unix.SockaddrInet6{}
+		wildcard = &unix.SockaddrInet6{}
 	}
-	if err := unix.Bind(fd, any); err != nil {
+	if err := unix.Bind(fd, wildcard); err != nil {
 		return err
 	}
 	bound, err := unix.Getsockname(fd)
 	if err != nil {
 		return err
 	}
-	w.mu.Lock()
-	defer w.mu.Unlock()
 	switch a := bound.(type) {
 	case *unix.SockaddrInet4:
-		w.dialled[dialledAddr{uint16(a.Port), to}] = true
+		w.recordDial(uint16(a.Port), to)
 	case *unix.SockaddrInet6:
-		w.dialled[dialledAddr{uint16(a.Port), to}] = true
+		w.recordDial(uint16(a.Port), to)
 	}
 	return nil
-}
-
-// countWrongSources returns how many answers came from addresses that were not dialled.
-func (w *sourceWatch) countWrongSources() int {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.wrong
 }
 
 func (w *sourceWatch) close() {

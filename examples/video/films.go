@@ -58,7 +58,7 @@ func readFilms(dir string) ([]film, error) {
 	return list, nil
 }
 
-// maxFile is the largest file that fits into an answer of node.Config.Handler, encoded as JSON.
+// maxFile is the largest file that fits into a response of node.Config.Handler, encoded as JSON.
 const maxFile = 5 << 20
 
 // makeFilm generates an HLS playlist and its segments, of one second each.

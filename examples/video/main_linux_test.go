@@ -16,10 +16,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	if os.Getenv("CAROM_VIDEO_HOST") != "" { // a host's process
-		main()
-		return
-	}
+	runIfChild()
 	os.Exit(m.Run())
 }
 
@@ -30,7 +27,7 @@ const limit = time.Minute
 // be watched from any host at any time.
 func TestFilmsFollowDemand(t *testing.T) {
 	skip.Long(t, "demand shifts in real time")
-	for name, begin := range map[string]starter{"memory": inMemory, "namespaces": inNamespaces} {
+	for name, start := range map[string]starter{"memory": inMemory, "namespaces": inNamespaces} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			if name == "namespaces" {
@@ -39,36 +36,36 @@ func TestFilmsFollowDemand(t *testing.T) {
 			films, err := readFilms("")
 			require.NoError(t, err)
 			ctx, cancel := context.WithCancel(t.Context())
-			a, end, err := startAudience(ctx, begin, films, "")
+			a, stop, err := startAudience(ctx, start, films, "")
 			require.NoError(t, err)
 			a.pace = 20 * time.Millisecond
 			for v := range films { // from any host, whether it holds the film or not
 				require.NoError(t, a.watch(ctx, v))
 			}
 
-			gone := make(chan struct{})
-			go func() { defer close(gone); a.run(ctx, 14) }()
-			spare := func(film int) (copies, marked int) {
+			finished := make(chan struct{})
+			go func() { defer close(finished); a.run(ctx, 14) }()
+			countCopies := func(film int) (copies, marked int) {
 				list, err := a.states(ctx)
 				require.NoError(t, err)
 				for _, st := range list {
-					if f, there := st[film]; there && f.Spare {
+					if f, isHeld := st[film]; isHeld && f.Spare {
 						marked++
-					} else if there {
+					} else if isHeld {
 						copies++
 					}
 				}
 				return copies, marked
 			}
 			a.favourite.Store(2)
-			require.Eventually(t, func() bool { copies, _ := spare(2); return copies > 1 }, limit, period, "it is copied")
+			require.Eventually(t, func() bool { copies, _ := countCopies(2); return copies > 1 }, limit, period, "it is copied")
 			a.favourite.Store(1)
-			require.Eventually(t, func() bool { copies, _ := spare(2); return copies == 1 }, limit, period, "copies are marked, or gone")
+			require.Eventually(t, func() bool { copies, _ := countCopies(2); return copies == 1 }, limit, period, "copies are marked, or gone")
 			cancel()
-			<-gone
+			<-finished
 			require.Empty(t, a.failures())
 			require.Positive(t, a.watched.Load())
-			require.NoError(t, end())
+			require.NoError(t, stop())
 		})
 	}
 }

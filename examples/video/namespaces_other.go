@@ -2,12 +2,15 @@
 
 package main
 
-import "errors"
+import (
+	"context"
+	"errors"
+)
 
 func namespacesAvailable() error { return errors.New("network namespaces need Linux") }
 
-func inNamespaces([]film, string) (dialer, func() error, error) {
+func inNamespaces(context.Context, []film, string) (dialer, func() error, error) {
 	return nil, nil, namespacesAvailable()
 }
 
-func beHost([]film) (bool, error) { return false, nil }
+func runIfChild() {}

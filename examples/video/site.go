@@ -2,14 +2,15 @@ package main
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
+	"log/slog"
 	"maps"
 	"net"
 	"net/http"
 	"net/netip"
+	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -52,7 +53,7 @@ type site struct {
 	copying map[int]chan struct{} // closed when the copy is complete or has failed
 }
 
-// replica is a film on a host.
+// A replica is a film on a host.
 type replica struct {
 	film
 	original bool    // an original, which is never deleted
@@ -60,7 +61,7 @@ type replica struct {
 	worth    float64 // among these, the lowest is deleted first
 }
 
-// state is a host's report about its films: their viewers, and whether they may be deleted.
+// A state is a host's report about its films: their viewers, and whether they may be deleted.
 type state map[int]filmState
 
 type filmState struct {
@@ -88,9 +89,10 @@ func newSite(i int, films []film) *site {
 func hostName(i int) string { return fmt.Sprintf("h%d", i+1) }
 
 // config returns the configuration of the site's node.
-func (s *site) config(addr netip.Addr, reports []netip.AddrPort) node.Config {
+func (s *site) config(addr netip.Addr) node.Config {
 	return node.Config{
-		ID: s.id, Addr: addr, Peers: reports, Period: period, Handler: http.HandlerFunc(s.serveRPC),
+		ID: s.id, Addr: addr, Peers: reportAddrs(), Period: period, Handler: http.HandlerFunc(s.serveRPC),
+		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
 		Services: []node.Service{{Name: service, Port: firstPort, PortEnd: uint16(firstPort + s.filmCount - 1), Policy: policy()}},
 	}
 }
@@ -120,7 +122,7 @@ func (s *site) run(ctx context.Context, listen func(port uint16) (net.Listener, 
 	}
 }
 
-// filmAt returns the number of the film for a dialled address, or -1 for the port of states.
+// filmAt returns the number of the film for a frontend, or -1 for the port of states.
 func filmAt(at net.Addr) int {
 	return int(netip.MustParseAddrPort(at.String()).Port()) - firstPort
 }
@@ -191,19 +193,14 @@ func (s *site) getFilm(ctx context.Context, v int) (film, error) {
 
 // holders returns the peers that may have a film. The first one has the original.
 func (s *site) holders(v int) []string {
-	first := hostName(v % hosts)
-	return slices.SortedFunc(slices.Values(s.peers), func(a, b string) int {
-		return cmp.Or(-cmp.Compare(btoi(a == first), btoi(b == first)), cmp.Compare(a, b))
-	})
-}
-
-func btoi(b bool) int {
-	if b {
-		return 1
+	list := slices.Clone(s.peers)
+	if i := slices.Index(list, hostName(v%hosts)); i > 0 {
+		list[0], list[i] = list[i], list[0]
 	}
-	return 0
+	return list
 }
 
+// fetch copies a film from the first of the peers that has it.
 func (s *site) fetch(v int, from []string, done chan struct{}) {
 	var f film
 	for _, host := range from {
@@ -220,8 +217,8 @@ func (s *site) fetch(v int, from []string, done chan struct{}) {
 	close(done)
 }
 
-// A fileRequest is a question from a peer: for a file of a film, or without a name for the list of its files. A
-// whole film may be too large for an answer.
+// A fileRequest asks a peer for a file of a film, or without a name for the list of its files. A
+// whole film may be too large for a response.
 type fileRequest struct {
 	Film int
 	File string
@@ -244,7 +241,7 @@ func (s *site) fetchFrom(host string, v int) film {
 	return f
 }
 
-// serveRPC answers peers: with films, or with this host's state.
+// serveRPC responds to peers with films, or with this host's state.
 func (s *site) serveRPC(w http.ResponseWriter, r *http.Request) {
 	if r.URL.Path != "/film" {
 		json.NewEncoder(w).Encode(s.state())
@@ -278,7 +275,7 @@ func (s *site) state() state {
 	return st
 }
 
-// exchangeStates tells the board which films are here, and asks peers for their states.
+// exchangeStates tells the load table which films are here, and asks peers for their states.
 func (s *site) exchangeStates(ctx context.Context) {
 	viewers := 0
 	for _, host := range append([]string{s.id}, s.peers...) {

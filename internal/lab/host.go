@@ -297,16 +297,13 @@ func ipNet(p netip.Prefix) *net.IPNet {
 	return &net.IPNet{IP: p.Masked().Addr().AsSlice(), Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen())}
 }
 
-// release closes everything in this process that keeps the namespace open.
-func (h *Host) release() error {
+// remove closes everything in this process that keeps the namespace open, and removes its name.
+func (h *Host) remove() error {
 	for _, p := range h.proxies {
 		p.Close()
 	}
 	if h.nl != nil {
 		h.nl.Close()
 	}
-	return h.ns.Close()
+	return errors.Join(h.ns.Close(), removeNamespace(h.netns))
 }
-
-// remove closes the namespace and removes its name.
-func (h *Host) remove() error { return errors.Join(h.release(), removeNamespace(h.netns)) }

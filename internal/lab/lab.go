@@ -125,8 +125,8 @@ func (l *Lab) AddRouter(name string, ports ...Port) (*Host, error) {
 	return h, h.enableForwarding()
 }
 
-// Close ends the processes that [Host.Start] started and removes all namespaces, unless
-// Config.KeepRules is set. It may be called more than once. Sockets that are still open keep
+// Close ends the processes that [Host.Start] started and removes all namespaces and
+// temporary folders. It may be called more than once. Sockets that are still open keep
 // their namespace alive, without a name, until they are closed.
 func (l *Lab) Close() error {
 	l.mu.Lock()
@@ -140,11 +140,10 @@ func (l *Lab) Close() error {
 		h.killProcesses()
 	}
 	for _, h := range l.hosts {
-		if l.cfg.Keep {
-			errs = append(errs, h.release())
-		} else {
-			errs = append(errs, h.remove())
-		}
+		errs = append(errs, h.remove())
+	}
+	for _, dir := range l.dirs {
+		errs = append(errs, unmountAndRemove(dir))
 	}
 	return errors.Join(errs...)
 }

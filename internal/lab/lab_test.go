@@ -191,7 +191,7 @@ func currentNamespace(t *testing.T) string {
 
 func TestCloseLeavesNothing(t *testing.T) {
 	Require(t)
-	l, err := New(Config{Name: "carom-close-test"})
+	l, err := New(Config{})
 	require.NoError(t, err)
 	_, err = l.AddHost("a", netip.MustParsePrefix("10.1.0.1/24"))
 	require.NoError(t, err)
@@ -199,32 +199,28 @@ func TestCloseLeavesNothing(t *testing.T) {
 	require.ErrorContains(t, err, "10.1.0.1/24")
 	_, err = l.AddHost("a")
 	require.Error(t, err, "a name is taken once")
-	require.Len(t, namespacesMatching(t, "carom-close-test-*"), 2, "the failed host is gone, the first of its name is not")
+	require.Len(t, namespacesMatching(t, l.name+"-*"), 2, "the failed host is gone, the first of its name is not")
 	require.NoError(t, l.Close())
 	require.NoError(t, l.Close())
-	require.Empty(t, namespacesMatching(t, "carom-close-test-*"))
+	require.Empty(t, namespacesMatching(t, l.name+"-*"))
 	_, err = l.AddHost("late")
 	require.ErrorIs(t, err, os.ErrClosed)
 }
 
 func TestNewRemovesLeftovers(t *testing.T) {
-	Require(t)
-	kept, err := New(Config{Name: "carom-keep-test", Keep: true})
+	t.Setenv("TMPDIR", t.TempDir())
+	living, err := NewForTest(t).TempDir()
 	require.NoError(t, err)
-	require.NoError(t, kept.Close())
-	require.Len(t, namespacesMatching(t, "carom-keep-test-*"), 1)
-	again, err := New(Config{Name: "carom-keep-test"})
-	require.NoError(t, err)
-	require.NoError(t, again.Close())
-	require.Empty(t, namespacesMatching(t, "carom-keep-test-*"))
+	const dead = namePrefix + "4194305.1-h" // no process has an ID above 4194304
+	require.NoError(t, os.WriteFile(filepath.Join(namespaceDir, dead), nil, 0o600))
+	deadDir := filepath.Join(os.TempDir(), dead)
+	require.NoError(t, os.Mkdir(deadDir, 0o700))
+	require.NoError(t, MountBPF(deadDir))
 
-	// No process has an id above the kernel's limit of 4194304.
-	_, err = newNamespace(autoPrefix + "4194305.1-h")
-	require.NoError(t, err)
-	l, err := New(Config{})
-	require.NoError(t, err)
-	require.NoError(t, l.Close())
-	require.Empty(t, namespacesMatching(t, autoPrefix+"4194305.*"))
+	NewForTest(t)
+	require.Empty(t, namespacesMatching(t, dead))
+	require.NoDirExists(t, deadDir)
+	require.DirExists(t, living)
 }
 
 // A name can be removed even if iproute2 has created its first one meanwhile.

@@ -5,11 +5,10 @@ package lab
 import (
 	"errors"
 	"fmt"
-	"io/fs"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strconv"
-	"strings"
 	"sync"
 
 	"github.com/cilium/ebpf"
@@ -25,9 +24,9 @@ import (
 const (
 	// namespaceDir is where iproute2 and package netns keep named namespaces.
 	namespaceDir = "/run/netns"
-	// autoPrefix begins the default names of labs. The process's ID follows, so that labs
+	// namePrefix begins the names of labs. The process's ID follows, so that labs
 	// of dead processes can be recognized.
-	autoPrefix = "carom-"
+	namePrefix = "carom-"
 )
 
 // Available reports whether this process can create labs: it returns nil, or an error that
@@ -52,7 +51,7 @@ var available = sync.OnceValue(func() error {
 		return err
 	}
 	// A named namespace is a mount, which needs another capability.
-	name := fmt.Sprintf("%s%d.0-probe", autoPrefix, os.Getpid())
+	name := fmt.Sprintf("%s%d.0-probe", namePrefix, os.Getpid())
 	ns, err := newNamespace(name)
 	if err != nil {
 		return errors.Join(fmt.Errorf("lab: namespace %s: %w", name, err), removeNamespace(name))
@@ -80,34 +79,24 @@ var probeDevices = sync.OnceValue(func() error {
 	return nil
 })
 
-// Cleanup removes the namespaces of a lab with this name that a killed process, or one with
-// Keep set, left behind. Do not call it while the lab is in use.
-func Cleanup(name string) error {
-	return removeIf(func(ns string) bool { return strings.HasPrefix(ns, name+"-") })
-}
+// leftoverName matches the names of namespaces and temporary folders of labs, and captures the process's ID.
+var leftoverName = regexp.MustCompile(`^` + namePrefix + `(\d+)\.\d+-`)
 
-// cleanupDead removes labs with a default name whose process has died.
-func cleanupDead() error {
-	return removeIf(func(ns string) bool {
-		rest, ok := strings.CutPrefix(ns, autoPrefix)
-		digits, _, dot := strings.Cut(rest, ".")
-		pid, err := strconv.Atoi(digits)
-		return ok && dot && err == nil && unix.Kill(pid, 0) == unix.ESRCH
-	})
-}
-
-func removeIf(match func(name string) bool) error {
-	entries, err := os.ReadDir(namespaceDir)
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("lab: clean up: %w", err)
-	}
-	var errs []error
-	for _, e := range entries {
-		if match(e.Name()) {
-			errs = append(errs, removeNamespace(e.Name()))
+// removeLeftovers removes the namespaces and temporary folders of labs whose process has died. It ignores
+// errors: leftovers do no harm, since their names differ.
+func removeLeftovers() {
+	for _, dir := range []string{namespaceDir, os.TempDir()} {
+		entries, _ := os.ReadDir(dir)
+		for _, e := range entries {
+			match := leftoverName.FindStringSubmatch(e.Name())
+			if match == nil {
+				continue
+			}
+			if pid, err := strconv.Atoi(match[1]); err == nil && unix.Kill(pid, 0) == unix.ESRCH {
+				_ = unmountAndRemove(filepath.Join(dir, e.Name()))
+			}
 		}
 	}
-	return errors.Join(errs...)
 }
 
 // mountNamespaceDir makes the directory of names a mount, as iproute2 does before it creates its
@@ -133,16 +122,5 @@ func mountNamespaceDir() error {
 }
 
 // removeNamespace removes a namespace's name, even if the file was created but nothing was
-// mounted on it. It is not an error if the name is gone, since two processes may clean up
-// after the same dead one.
-func removeNamespace(name string) error {
-	path := filepath.Join(namespaceDir, name)
-	err := unix.Unmount(path, unix.MNT_DETACH)
-	if err != nil && err != unix.EINVAL && err != unix.ENOENT {
-		return fmt.Errorf("lab: unmount %s: %w", path, err)
-	}
-	if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("lab: %w", err)
-	}
-	return nil
-}
+// mounted on it.
+func removeNamespace(name string) error { return unmountAndRemove(filepath.Join(namespaceDir, name)) }

@@ -97,9 +97,12 @@ func (c *Cluster) StartRouter(i int, r Role) (err error) {
 	return err
 }
 
+// Spawn starts a child with a role, and does not wait for it.
+func (c *Cluster) Spawn(h *lab.Host, r Role) (*Child, error) { return c.startRole(self, h, r) }
+
 // Start starts a child with a role, and waits until it is ready.
 func (c *Cluster) Start(h *lab.Host, r Role) (*Child, error) {
-	child, err := c.startRole(self, h, r)
+	child, err := c.Spawn(h, r)
 	if err != nil {
 		return nil, err
 	}
@@ -112,7 +115,7 @@ func (c *Cluster) Start(h *lab.Host, r Role) (*Child, error) {
 
 // Run runs a child with a role until it ends. It decodes the last report into result, unless that is nil.
 func (c *Cluster) Run(h *lab.Host, r Role, result any) (*Child, error) {
-	child, err := c.startRole(self, h, r)
+	child, err := c.Spawn(h, r)
 	if err != nil {
 		return nil, err
 	}
@@ -135,10 +138,10 @@ func (c *Cluster) startRole(program string, h *lab.Host, r Role) (*Child, error)
 	if err != nil {
 		return nil, err
 	}
-	return c.spawn(h, cmd)
+	return c.startCommand(h, cmd)
 }
 
-func (c *Cluster) spawn(h *lab.Host, cmd *exec.Cmd) (_ *Child, err error) {
+func (c *Cluster) startCommand(h *lab.Host, cmd *exec.Cmd) (_ *Child, err error) {
 	if err := c.ctx.Err(); err != nil {
 		return nil, err
 	}
@@ -192,7 +195,7 @@ func (c *Cluster) startServer(h *lab.Host, config, program string, args ...strin
 	if err := os.WriteFile(filepath.Join(cmd.Dir, "server.conf"), []byte(config), 0o600); err != nil {
 		return nil, err
 	}
-	child, err := c.spawn(h, cmd)
+	child, err := c.startCommand(h, cmd)
 	if err != nil {
 		return nil, err
 	}

@@ -1,0 +1,103 @@
+package main
+
+import (
+	"context"
+	"net"
+	"net/netip"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab/launch"
+	"github.com/carom-dpr/carom/internal/lab/view"
+	"github.com/carom-dpr/carom/loadinfo/gossip"
+	"github.com/carom-dpr/carom/loadinfo/rrdns"
+)
+
+// runIfChild does not return in the child processes of a kernel cluster.
+func runIfChild() { launch.Main(new(routerRole), new(serverRole), new(clientRole)) }
+
+// Run runs a router, which is ready when it knows that all hosts are up.
+func (r *routerRole) Run(ctx context.Context) error {
+	cfg, err := r.config()
+	if err != nil {
+		return err
+	}
+	cfg.Datapath = r.Datapath
+	cfg.NoPin = true // the namespaces end with the example
+	if r.Gossip {
+		cfg.Peers, cfg.Transport = nil, gossip.Via(r.seeds()...)
+	}
+	n, err := node.Open(cfg)
+	if err != nil {
+		return err
+	}
+	go launch.ReportEvery(ctx, reportEvery, func() routerCounts { return countsOf(n) })
+	go launch.ReadyWhen(ctx, reportEvery, func() bool { return view.CountUp(n) == len(r.Peers) })
+	if !r.DNS {
+		return n.Run(ctx)
+	}
+	conn, ln, err := rrdns.Listen(netip.AddrPortFrom(r.Addr, dnsPort))
+	if err != nil {
+		return err
+	}
+	ended := make(chan error, 1)
+	go func() { ended <- serveDNS(ctx, n, conn, ln) }()
+	if err := n.Run(ctx); err != nil {
+		return err
+	}
+	return <-ended
+}
+
+// A serverRole is a host's web server, on all addresses or on a Unix socket. It reports how many requests it
+// has served.
+type serverRole struct {
+	Network, Address string
+	ServiceTime      time.Duration
+	Slots            int
+}
+
+func (r *serverRole) Run(ctx context.Context) error {
+	ln, err := net.Listen(r.Network, r.Address)
+	if err != nil {
+		return err
+	}
+	w := newWebServer(r.ServiceTime, r.Slots)
+	launch.Ready()
+	go launch.ReportEvery(ctx, reportEvery, w.served.Load)
+	return w.serve(ctx, ln)
+}
+
+// A clientRole sends requests, and reports its progress.
+type clientRole struct {
+	Work workload
+	DNS  []netip.AddrPort // the name servers; none if clients dial addresses
+}
+
+func (r *clientRole) Run(ctx context.Context) error {
+	watch, err := watchSources(r.Work.Targets[0].Addr().Is6())
+	if err != nil {
+		return err
+	}
+	defer watch.close()
+	var dns *resolver
+	if len(r.DNS) > 0 {
+		dns = newResolver(r.DNS, func(ctx context.Context, network string, to netip.AddrPort) (net.Conn, error) {
+			return new(net.Dialer).DialContext(ctx, network, to.String())
+		})
+	}
+	l, err := newLoad(r.Work, watch.dial, dns)
+	if err != nil {
+		return err
+	}
+	running, finish := context.WithCancel(ctx)
+	go func() {
+		defer finish()
+		l.run(ctx)
+	}()
+	progress := func() *clientProgress { return l.progress(watch.countWrongSources()) }
+	launch.ReportEvery(running, reportEvery, progress)
+	last := progress()
+	last.Latencies = l.copyLatencies()
+	launch.Report(last)
+	return nil
+}

@@ -1,0 +1,77 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net"
+	"net/netip"
+	"os"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/lb/policies"
+	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/loadinfo/rrdns"
+)
+
+// A routerRole has the settings of a host's router, in either kind of cluster.
+type routerRole struct {
+	ID       string
+	Addr     netip.Addr
+	Peers    []netip.AddrPort // where load reports go
+	Policy   string
+	Datapath node.Datapath
+	Gossip   bool // instead of broadcast
+	DNS      bool // also run a name server
+}
+
+// router returns the settings of the i-th host's router.
+func (o *options) router(i int) *routerRole {
+	return &routerRole{
+		ID: hostName(i), Addr: address(o.IPv6, hosts, i), Peers: o.hostAddrs(loadinfo.DefaultPort, 0), Policy: o.Policy,
+		Datapath: node.Datapath(o.Datapath), Gossip: o.Gossip == "memberlist", DNS: o.DNS,
+	}
+}
+
+// config returns the node's configuration, for reports by broadcast.
+func (r *routerRole) config() (node.Config, error) {
+	policy, err := policies.Parse(r.Policy)
+	return node.Config{
+		ID:       r.ID,
+		Addr:     r.Addr,
+		Services: []node.Service{{Name: serviceName, Port: servicePort, Addrs: []netip.Addr{r.Addr}, Policy: policy}},
+		Peers:    r.Peers,
+		Keys:     []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}}, // gossip needs one, though nobody else is on this network
+		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
+	}, err
+}
+
+// seeds returns the hosts through which gossip finds the others: the first two.
+func (r *routerRole) seeds() (list []string) {
+	for _, p := range r.Peers[:min(2, len(r.Peers))] {
+		list = append(list, p.String())
+	}
+	return list
+}
+
+// routerCounts are what a router adds to the result.
+type routerCounts struct {
+	RedirectedOut, RedirectedIn int
+	Established                 int
+	Datapath                    string
+}
+
+func countsOf(n *node.Node) routerCounts {
+	s := n.Status()
+	flows := s.Engine.Services[serviceName]
+	return routerCounts{int(flows.RedirectedOut), int(flows.RedirectedIn), s.Services[serviceName].Conns, string(s.Datapath)}
+}
+
+// serveDNS runs a name server for the cluster's name until ctx is done, and closes the sockets.
+func serveDNS(ctx context.Context, n *node.Node, conn net.PacketConn, ln net.Listener) error {
+	s, err := rrdns.New(rrdns.Config{Table: n.Table(), Name: clusterName, TTL: dnsTTL})
+	if err != nil {
+		return errors.Join(err, conn.Close(), ln.Close())
+	}
+	return s.Run(ctx, conn, ln)
+}
