@@ -10,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/sim"
 	"github.com/carom-dpr/carom/internal/sim/catalogue"
 )
@@ -82,11 +83,11 @@ func start(t *testing.T, args ...string) {
 	}
 }
 
-// shrink returns the scenario with about twenty connections and at most a thousand hosts,
-// since larger clusters take seconds to set up. It keeps the view of the full size.
+// shrink returns the scenario with about twenty connections and a limited number of hosts, since a thousand take
+// seconds to set up. It keeps the view of the full size.
 func shrink(sc sim.Scenario) sim.Scenario {
 	sc = sc.WithDefaults()
-	sc.Hosts = min(sc.Hosts, 1000)
+	sc.Hosts = min(sc.Hosts, skip.Size(100, 1000))
 	sc.Length *= 20 / sc.Conns()
 	sc.Warm, sc.Samples = -1, 1
 	return sc

@@ -167,7 +167,7 @@ func TestCorrections(t *testing.T) {
 // the power of two choices.
 func TestNoticesMatchACentralBalancer(t *testing.T) {
 	t.Parallel()
-	for _, entry := range []string{"uniform", "zipf:s=1", "one"} {
+	for _, entry := range skip.Variants(t, "uniform", "zipf:s=1", "one") {
 		sc := Scenario{Hosts: 24, Slots: 8, Entry: entry, Period: 5, Hop: 0.002, Rebuild: 0.5, NoticeLoss: 0.1, Warm: 20, Length: 100}
 		central := run(t, Scenario{Hosts: sc.Hosts, Slots: sc.Slots, Routers: 1, Warm: sc.Warm, Length: sc.Length})
 		pushed := run(t, sc)

@@ -2,6 +2,7 @@ package field
 
 import (
 	"net/netip"
+	"regexp"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
@@ -30,7 +31,7 @@ var addressSituations = []situation{
 			h2.shell("ip addr add 198.51.100.50/24 dev eth0")
 			s.gateway.shell("ip neigh flush to 198.51.100.50")
 			if !s.control {
-				h2.awaitLine("status", "h2 redirects no", "h1", "198.51.100.50")
+				h2.awaitLine("status", "h2 "+redirectsNone, "h1", "198.51.100.50")
 			}
 			h2.frontend = vip
 			require.Zero(s.t, s.countRedirects(h2, 12, useOnce))
@@ -56,7 +57,7 @@ var addressSituations = []situation{
 				require.NotEqual(s.t, "h3", c.server)
 			}
 			if !s.control {
-				s.host(1).awaitLine("doctor", "h1 redirects no connections", "h3")
+				s.host(1).awaitLine("doctor", "h1 "+redirectsNone, "h3")
 			}
 		},
 	},
@@ -88,12 +89,14 @@ func balanceSharedAddresses(s *site) {
 	if s.control {
 		return
 	}
-	out, _ := h1.carom("status")
-	require.Regexp(s.t, `Paths between hosts: \d+ by tunnel\.`, out)
+	await(s.t, "all paths take the tunnel", func() (string, bool) {
+		out, _ := h1.carom("status")
+		return out, regexp.MustCompile(`Paths between hosts: \d+ by tunnel\.`).MatchString(out)
+	})
 	for _, h := range s.hosts[1:] {
 		require.Zero(s.t, h.readMetric(`carom_flows_decided_total{outcome="redirected",service="web"}`), "%s has decided again", h.Name())
 	}
-	// The next router of h1 inherits nothing, and must ask its peers for its connections.
+	// The next router of h1 inherits nothing, and must sync its flows with its peers.
 	h1.stopRouter(unix.SIGKILL)
 	s.gateway.shell("nft 'add rule inet quiet forward meta l4proto tcp drop'") // or h1's kernel would reset them meanwhile
 	removal, status := h1.carom("remove", "--force")

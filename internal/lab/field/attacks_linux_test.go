@@ -34,7 +34,7 @@ var attackSituations = []situation{
 			s.configureAll("services", webRoundRobin)
 			s.shellOnAll("echo $((0x603)) >/proc/sys/net/ipv4/tcp_fastopen")
 			s.client.shell("echo 5 >/proc/sys/net/ipv4/tcp_fastopen")
-			s.host(2).shell("nft 'table ip mute { chain out { type filter hook output priority filter; tcp sport 80 tcp flags syn counter drop; }; }'")
+			s.host(2).shell("nft 'table ip synack { chain out { type filter hook output priority filter; tcp sport 80 tcp flags syn counter drop; }; }'")
 			for _, h := range s.hosts {
 				h.listen = ""
 			}
@@ -43,7 +43,7 @@ var attackSituations = []situation{
 	},
 }
 
-// hostStatus is what a router's status says about the hosts that it chooses among.
+// A hostStatus is what a router's status says about the hosts that it chooses among.
 type hostStatus struct {
 	ID         string
 	Paths      map[string][]struct{ Way string }
@@ -75,12 +75,12 @@ func (v hostStatus) listExcluded(reasons ...eligibility.Reason) (hosts []string)
 	return slices.Compact(hosts)
 }
 
-// evaluationTime is more than a router takes to judge the handshakes that it has seen. It is a wait for something that
-// must not happen, so a busy machine fails no test by it.
+// evaluationTime is more than a router takes to evaluate the handshakes that it has seen. It is a wait for
+// something that must not happen, so a busy machine fails no test by it.
 const evaluationTime = time.Second
 
 // forgeHandshakes sends blind SYNs, FINs and resets on the ports of open connections, and then handshakes from addresses
-// that do not exist. Nothing may break, and no verdict may follow.
+// that do not exist. Nothing may break, and no peer may be ejected.
 func forgeHandshakes(s *site) {
 	h1 := s.host(1)
 	holdConnections(s)
@@ -106,7 +106,7 @@ func forgeHandshakes(s *site) {
 		}
 	}
 	for _, packets := range [][][]byte{blind, spoofed} {
-		for burst := range slices.Chunk(packets, 7) { // they take longer than the strikes for a verdict must
+		for burst := range slices.Chunk(packets, 7) { // they take longer than the failures for an ejection must
 			require.NoError(s.t, s.nat.Send(burst...))
 			time.Sleep(10 * time.Millisecond)
 		}
@@ -148,7 +148,7 @@ func fakePeerFailures(s *site) {
 	}
 	await(s.t, "the attacker has changed the paths", func() (string, bool) {
 		v := h1.readStatus()
-		require.Empty(s.t, v.listExcluded(eligibility.NoHandshake), "the peers have answered it")
+		require.Empty(s.t, v.listExcluded(eligibility.NoHandshake), "the peers have replied to it")
 		return fmt.Sprint(v), v.Paths["h2"][0].Way != "by link" && v.Paths["h3"][0].Way != "by link"
 	})
 	s.requireShareOfPeers(h1)
@@ -179,8 +179,8 @@ func (s *site) requireShareOfPeers(to *host) {
 	}
 }
 
-// attack makes handshakes with a host until stop is called. It repeats each SYN at once, as if no answer had come, and
-// every other first SYN has a wrong checksum. Then it completes the handshake with whoever answers, and has the
+// attack makes handshakes with a host until stop is called. It repeats each SYN at once, as if no reply had come, and
+// every other first SYN has a wrong checksum. Then it completes the handshake with whoever replies, and has the
 // server end the connection.
 func (s *site) attack(to *host) (stop func()) {
 	replies, err := s.nat.ListenPacket("ip4:tcp", "0.0.0.0")
@@ -237,7 +237,7 @@ func (s *site) attack(to *host) (stop func()) {
 	}
 }
 
-// runRequestsOnce sends requests by TCP Fast Open (RFC 7413). Each must be answered, and must have run at one server.
+// runRequestsOnce sends requests by TCP Fast Open (RFC 7413). Each must get a reply, and must have run at one server.
 func runRequestsOnce(s *site) {
 	const length = 4
 	h1, h2 := s.host(1), s.host(2)
@@ -280,8 +280,8 @@ func runRequestsOnce(s *site) {
 		for i := range n {
 			want[name(i)] = 1
 		}
-		hasAnswered := !strings.Contains(h2.shell("nft list table ip mute"), "packets 0 ")
-		return fmt.Sprint(servers), s.control || hasAnswered && slices.Contains(servers, "h3")
+		hasReplied := !strings.Contains(h2.shell("nft list table ip synack"), "packets 0 ")
+		return fmt.Sprint(servers), s.control || hasReplied && slices.Contains(servers, "h3")
 	})
 	require.Regexp(s.t, `TCPFastOpenPassive +[1-9]`, h1.shell("nstat -asz"), "SYNs have had data")
 	mu.Lock()

@@ -51,7 +51,7 @@ var balanceSituations = []situation{
 	},
 }
 
-// requireNotices requires that a peer sends notices because its count moves, and not only to answer watches.
+// requireNotices requires that a peer sends notices because its count moves, and not only to respond to watches.
 func requireNotices(s *site, dial func()) {
 	h1 := s.host(1)
 	await(s.t, "h1 gets many more notices than it asks for", func() (string, bool) {

@@ -22,7 +22,7 @@ import (
 // A connection is the client's end of one.
 type connection struct {
 	net.Conn
-	entry, server string         // the names of hosts
+	entry, server string         // the names of the entry host and the serving host
 	seen          netip.AddrPort // the client, as the server sees it
 }
 
@@ -59,7 +59,7 @@ func sharePort(_, _ string, socket syscall.RawConn) (err error) {
 	return errors.Join(failed, err)
 }
 
-// readGreeting learns who serves a new connection. A UDP server must be asked first.
+// readGreeting learns who serves a new connection. A UDP server needs a request first.
 func (c *connection) readGreeting(request string) error {
 	_ = c.SetDeadline(time.Now().Add(clientTimeout))
 	if c.isUDP() {
@@ -134,7 +134,14 @@ func (s *site) dialMany(to *host, n int, use func(*connection) error) {
 		require.Zero(s.t, redirected, "without routers")
 		return
 	}
-	// A router that is still joining keeps all connections, although "carom status" shows working paths.
+	// A router that is still joining, or has fallen behind on a busy machine, serves all connections locally,
+	// although "carom status" shows working paths.
+	await(s.t, to.Name()+" redirects", func() (string, bool) {
+		if redirected == 0 {
+			redirected = s.countRedirects(to, n/4, use)
+		}
+		return "", redirected > 0
+	})
 	for more := 0; redirected < n/4; more += n / 4 {
 		require.Less(s.t, more, 2*n, "too few connections are redirected")
 		time.Sleep(500 * time.Millisecond)

@@ -37,7 +37,7 @@ var collisionSituations = []situation{
 type collisions struct {
 	name    string
 	path    string // between the hosts, in the words of "carom status"
-	narrow  bool   // the way to the client has a small MTU, which servers must learn by ICMP
+	narrow  bool   // the path to the client has a small MTU, which servers must learn by ICMP
 	flood   bool   // forged SYNs arrive meanwhile
 	death   bool   // h1 fails in the end
 	arrange func(*site)

@@ -21,15 +21,15 @@ import (
 )
 
 var (
-	combinations = flag.Uint64("combinations", 4, "how many random sets of ingredients TestCombinations tries")
+	combinations = flag.Uint64("combinations", 4, "how many random sets of factors TestCombinations tries")
 	firstSeed    = flag.Uint64("seed", 1, "the seed of the first one")
 )
 
-// A combination is a site that ingredients are being added to.
+// A combination is a site that factors are being added to.
 type combination struct {
 	*site
 	is6 bool
-	// causes are the words by which doctor names what the ingredients do that may prevent all redirects.
+	// causes are the words by which doctor names what the factors do that may prevent all redirects.
 	causes *[]string
 }
 
@@ -147,11 +147,11 @@ var factors = [][]factor{
 	},
 }
 
-// TestCombinations tries random sets of ingredients. Wherever the client is served without routers, it is with them.
-// Wherever they then redirect nothing, "carom doctor" fails, and names for each peer a cause that is among the ingredients.
+// TestCombinations tries random sets of factors. Wherever the client is served without routers, it is with them.
+// Wherever they then redirect nothing, "carom doctor" fails, and names for each peer a cause that is among the factors.
 func TestCombinations(t *testing.T) {
 	skip.Long(t, "each combination runs a cluster for seconds")
-	var next, sound, balanced atomic.Uint64
+	var next, working, balanced atomic.Uint64
 	var running sync.WaitGroup
 	for range 4 {
 		running.Go(func() {
@@ -169,7 +169,7 @@ func TestCombinations(t *testing.T) {
 						t.Log("the client is not served without routers either")
 						return
 					}
-					sound.Add(1)
+					working.Add(1)
 					if s.servesAll() {
 						balanced.Add(1)
 					}
@@ -178,7 +178,7 @@ func TestCombinations(t *testing.T) {
 		})
 	}
 	running.Wait()
-	t.Logf("%d combinations, %d of them sound, %d balanced", *combinations, sound.Load(), balanced.Load())
+	t.Logf("%d combinations, %d of them working, %d balanced", *combinations, working.Load(), balanced.Load())
 	require.True(t, *combinations < 4 || balanced.Load() > 0, "nothing was redirected")
 }
 

@@ -81,6 +81,7 @@ var datapathSituations = []situation{
 // requireOneWarning requires that one line of the router's log has a text, and that it is a warning with the other words.
 func (h *host) requireOneWarning(text string, words ...string) {
 	h.t.Helper()
+	await(h.t, h.Name()+" logs "+text, func() (string, bool) { return "", strings.Contains(h.router.logged(), text) })
 	log := h.router.logged()
 	require.Equal(h.t, 1, strings.Count(log, text), log)
 	for line := range strings.Lines(log) {
@@ -160,7 +161,7 @@ func (h *host) moveToUserNamespace() {
 func blockAndAdmitTUN(s *site) {
 	h1, h2 := s.host(1), s.host(2)
 	const symptom, advice = "no packets reach the router", `oifname "carom0" accept`
-	requireEachAlone := func() {
+	requireNoRedirects := func() {
 		if !s.control {
 			h2.awaitLine("doctor", "h2", symptom, advice)
 			h1.awaitLine("status", "h2", "no packets reach its router")
@@ -173,7 +174,7 @@ func blockAndAdmitTUN(s *site) {
 	if !s.control {
 		s.launchRouters()
 	}
-	requireEachAlone()
+	requireNoRedirects()
 	if !s.control {
 		h2.requireOneWarning(symptom, strings.ReplaceAll(advice, `"`, `\"`))
 	}
@@ -187,7 +188,7 @@ func blockAndAdmitTUN(s *site) {
 
 	s.closeHeld((*connection).isRedirected) // they need the TUN
 	h2.shell("nft 'flush chain inet filter output; add rule inet filter output oifname { lo, eth0 } accept'")
-	requireEachAlone()
+	requireNoRedirects()
 }
 
 func saveAndLoadRulesets(s *site) {

@@ -3,7 +3,7 @@
 //
 // Each situation is a row in situations_linux_test.go, or in the file for its topic. It runs as a
 // control and with each datapath, each time on a new network with a gateway and a client behind NAT. In the control
-// no router runs, which shows that the situation is sound. With routers, no connection may fail, and some must be
+// no router runs, which shows that the set-up works. With routers, no connection may fail, and some must be
 // redirected: carom fails open, so connections also work when it does nothing.
 //
 // The build tag kernels adds the situations that .ci/kernels runs on Debian's kernels.

@@ -228,7 +228,7 @@ func ejectClosedPeer(s *site) {
 	h1 := s.host(1)
 	var clients []net.Conn
 	var servers []string
-	// ask adds some clients, and lets all that have had no reply send a request. It returns their number.
+	// sendRequests adds some clients, and lets all that have had no reply send a request. It returns their number.
 	sendRequests := func(more int) (unserved int) {
 		for range more {
 			c, err := s.client.DialContext(s.t.Context(), "udp", netip.AddrPortFrom(h1.frontend, 80).String())

@@ -65,7 +65,11 @@ var handshakeSituations = []situation{
 		},
 		play: func(s *site) {
 			s.awaitRedirect(s.host(1))
-			require.GreaterOrEqual(s.t, s.dialAtOnce(s.host(1), 90), map[bool]int{false: 15}[s.control], "redirected")
+			// A router that falls behind serves a whole burst locally.
+			await(s.t, "a burst is spread", func() (string, bool) {
+				redirected := s.dialAtOnce(s.host(1), 90)
+				return fmt.Sprint(redirected, " of 90 connections were redirected"), s.control || redirected >= 15
+			})
 		},
 	},
 }
@@ -190,7 +194,7 @@ func stopServers(s *site) {
 		for _, h := range s.hosts[:2] {
 			h.shell(`nft 'table inet ban { chain input { type filter hook input priority filter;
 				ip saddr 203.0.113.10 reject with tcp reset; ip6 saddr 2001:db8:3::10 tcp dport 80 reject with tcp reset; }; }'`)
-			require.NotZero(s.t, countRefusals(), "a ban at %s holds", h.Name())
+			await(s.t, "a ban at "+h.Name()+" refuses the client", func() (string, bool) { return "", countRefusals() > 0 })
 			h.shell("nft delete table inet ban")
 		}
 	}

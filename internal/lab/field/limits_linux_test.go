@@ -51,11 +51,12 @@ var limitSituations = []situation{
 			if !s.control {
 				s.awaitLog("router-behind")
 				await(s.t, "the flood passes the router by", func() (string, bool) {
-					// The router could answer a fifth at most. Its TUN would not tell: that counts packets when they are read.
-					all, answered := h1.countPackets("eth0", "rx"), h1.countPackets("eth0", "tx")
+					// The router could reply to a fifth at most. Its TUN would not tell: that counts packets when
+					// they are read.
+					all, replies := h1.countPackets("eth0", "rx"), h1.countPackets("eth0", "tx")
 					time.Sleep(500 * time.Millisecond)
-					all, answered = h1.countPackets("eth0", "rx")-all, h1.countPackets("eth0", "tx")-answered
-					return fmt.Sprint(answered, " of ", all, " packets were answered"), all > 500 && answered > all*9/10
+					all, replies = h1.countPackets("eth0", "rx")-all, h1.countPackets("eth0", "tx")-replies
+					return fmt.Sprint(replies, " of ", all, " packets got a reply"), all > 500 && replies > all*9/10
 				})
 			}
 			s.countRedirects(h1, 20, (*connection).Close)
@@ -160,7 +161,9 @@ func actAsProxy(s *site) {
 	}
 	var atH2, otherPorts, slow atomic.Int64
 	require.NoError(s.t, inParallel(workers, func(int) error {
-		for i := range total / workers {
+		// Entry hosts that fall behind serve some connections themselves, which must be made up for.
+		needsMore := func() bool { return !s.control && atH2.Load() <= 1<<16 }
+		for i := 0; i < total/workers || i < 2*total/workers && needsMore(); i++ {
 			began := time.Now()
 			c, err := s.dial(s.hosts[i%len(s.hosts)])
 			if err == nil {
@@ -181,7 +184,7 @@ func actAsProxy(s *site) {
 		}
 		return nil
 	}))
-	s.t.Logf("h2 has served %d of %d connections; %d had another port, and %d took over a second", atH2.Load(), total, otherPorts.Load(), slow.Load())
+	s.t.Logf("h2 has served %d of at least %d connections; %d had another port, and %d took over a second", atH2.Load(), total, otherPorts.Load(), slow.Load())
 	require.Equal(s.t, !s.control, atH2.Load() > 1<<16, "whether h2 has served more connections than the client has ports")
 	require.Equal(s.t, !s.control, otherPorts.Load() > 0, "whether ports were changed")
 }

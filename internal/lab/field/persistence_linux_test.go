@@ -30,7 +30,7 @@ var persistenceSituations = []situation{
 		play: dialTwice,
 	},
 	{
-		// h1 is dialled, and is a backup. The last resort is h3, which runs no router.
+		// h1 is the entry host, and a backup. The last resort is h3, a NAT backend.
 		name: "backups", manual: true,
 		arrange: func(s *site) {
 			checkByScript(s)
@@ -72,7 +72,7 @@ func (s *site) dialAs(client int, k kind, port uint16) *connection {
 	return c
 }
 
-// dialAsAll connects each client in each way, and returns the connections and their servers.
+// dialAsAll connects each client with each kind, and returns the connections and their servers.
 func (s *site) dialAsAll(kinds []kind, port uint16) (all []*connection, servers []string) {
 	s.t.Helper()
 	for _, k := range kinds {
@@ -84,7 +84,8 @@ func (s *site) dialAsAll(kinds []kind, port uint16) (all []*connection, servers 
 	return all, servers
 }
 
-// awaitChoice waits until any host may get the connections of a service. A router that is still joining keeps all.
+// awaitChoice waits until any host may get the connections of a service. A router that is still joining serves
+// all locally.
 func (s *site) awaitChoice(service string) {
 	if !s.control {
 		await(s.t, "any host may get "+service, func() (string, bool) {

@@ -145,6 +145,10 @@ func (r *router) stop(by unix.Signal) {
 	<-r.ended
 }
 
+// redirectsNone is what status and doctor say about a host that cannot use its path to a peer. Some situations wait
+// for these words, so that a change of them fails a test, and does not just end startRouters too early.
+const redirectsNone = "redirects no connections"
+
 // startRouters starts the routers that do not run, and waits until each can redirect to all others. It
 // does nothing in the control.
 func (s *site) startRouters() {
@@ -160,7 +164,7 @@ func (s *site) startRouters() {
 		if match := regexp.MustCompile(`Paths between hosts: (\d+) by [a-z ]+\.`).FindStringSubmatch(out); match != nil {
 			paths, _ = strconv.Atoi(match[1])
 		}
-		return out, paths >= n*(n-1) && strings.Count(out, " up ") == n && !strings.Contains(out, "hands no connections")
+		return out, paths >= n*(n-1) && strings.Count(out, " up ") == n && !strings.Contains(out, redirectsNone)
 	})
 }
 
