@@ -5,7 +5,7 @@ import (
 	"slices"
 )
 
-// frontendAddrs returns the addresses at which this host is dialled, without duplicates.
+// frontendAddrs returns the addresses of all services, without duplicates.
 func (c *Config) frontendAddrs() []netip.Addr {
 	var list []netip.Addr
 	for _, s := range c.Services {
@@ -20,7 +20,7 @@ func sortUnique(list []netip.Addr) []netip.Addr {
 	return slices.Compact(list)
 }
 
-// allMatch reports whether something is true of each item.
-func allMatch[T any](list []T, is func(T) bool) bool {
-	return !slices.ContainsFunc(list, func(x T) bool { return !is(x) })
+// allMatch reports whether f is true for each item.
+func allMatch[T any](list []T, f func(T) bool) bool {
+	return !slices.ContainsFunc(list, func(x T) bool { return !!f(x) })
 }

@@ -12,9 +12,9 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A NATBackend is a host that runs no node. It is reached by NAT, so it needs nothing but its server
-// program. It sends no reports, so each node relies on health checks and on its own count of the
-// connections that it has sent there.
+// A NATBackend is a serving host that runs no router; carom.yaml lists these under servers. It is reached by
+// NAT, so it needs nothing but its server program. It sends no reports, so each node relies on health checks
+// and on its own count of the connections that it has sent there.
 type NATBackend struct {
 	// ID names the host. It must differ from the IDs of all peers.
 	ID string
@@ -48,8 +48,8 @@ func (s *NATBackend) weight() uint16 {
 	return uint16(*s.Weight)
 }
 
-// listBackends returns the servers that the engine must know: configured ones, and removed ones that still have
-// connections. It skips any that share an ID with a peer.
+// listBackends returns the NAT backends that the engine must know: configured ones, and removed ones that still
+// have connections. It skips any that share an ID with a peer.
 func (s *setup) listBackends(peers map[string]loadinfo.Member) (list []NATBackend) {
 	for _, backend := range slices.Concat(s.NATBackends, s.removedBackends) {
 		if _, taken := peers[backend.ID]; !taken {
@@ -59,7 +59,7 @@ func (s *setup) listBackends(peers map[string]loadinfo.Member) (list []NATBacken
 	return list
 }
 
-// findBackend returns the configured server with an ID, or nil.
+// findBackend returns the configured NAT backend with an ID, or nil.
 func (s *setup) findBackend(id string) *NATBackend {
 	for i := range s.NATBackends {
 		if s.NATBackends[i].ID == id {
@@ -79,8 +79,8 @@ func (s *setup) protoOf(service string) dpr.Proto {
 	return 0
 }
 
-// natSources returns the default source addresses for connections to plain servers: the node address,
-// and the first service address of the other family.
+// natSources returns the default source addresses for connections to NAT backends: the node address, and the
+// first service address of the other family.
 func (c *Config) natSources() []netip.Addr {
 	list := []netip.Addr{c.Addr}
 	for _, s := range c.Services {
@@ -188,9 +188,9 @@ func (c *Config) validateEndpoints(name string, list []netip.AddrPort) error {
 	return nil
 }
 
-// NATBackendStatus is the state of a plain server, as this host sees it.
+// NATBackendStatus is the state of a NAT backend, as this host sees it.
 type NATBackendStatus struct {
-	// ID identifies the server.
+	// ID identifies the backend.
 	ID string
 	// Weight is its capacity.
 	Weight uint16
@@ -198,14 +198,14 @@ type NATBackendStatus struct {
 	Services map[string]NATBackendService
 }
 
-// NATBackendService is the state of one service on a plain server.
+// NATBackendService is the state of one service on a NAT backend.
 type NATBackendService struct {
 	// Proto is the service's protocol.
 	Proto dpr.Proto
 	// Endpoints are the addresses that the server listens on.
 	Endpoints []netip.AddrPort
-	// Healthy says that they answer.
+	// Healthy says that they pass their checks.
 	Healthy bool
-	// Conns is the number of connections that this host has given it.
+	// Conns is the number of connections that this host has redirected to it.
 	Conns int
 }

@@ -13,10 +13,9 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// Connections iterates over the current connections and UDP flows of this host's services, in no
-// particular order. It yields those that this host serves, wherever they were dialled (their Peer is
-// empty), and those that were dialled here and that peers serve. An error means that the kernel cannot list
-// its connections. On a busy host it takes a tenth of a second.
+// Connections iterates over the current connections and UDP flows of this host's services, in no particular order. It
+// yields those that this host serves, whichever their entry host is (their Peer is empty), and those that it has
+// redirected. An error means that the kernel cannot list its connections. On a busy host it takes a tenth of a second.
 func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 	s := n.current.Load()
 	var peers []netip.Addr
@@ -72,7 +71,8 @@ func (s *setup) serviceOf(f *enginectl.Flow) (name string) {
 	return name
 }
 
-// HashFlow returns a connection as policies see it. The result is the same on all hosts.
+// HashFlow returns the hashes of a connection, as policies see them. Protocol 0 means TCP. The result is the
+// same on all hosts that were started with the same first key.
 func (n *Node) HashFlow(proto dpr.Proto, key dpr.FlowKey) lb.Flow {
 	return enginectl.Of(n.engine).Hash(cmp.Or(proto, dpr.TCP), key)
 }

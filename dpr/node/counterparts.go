@@ -10,9 +10,8 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A host serves a flow that was dialled at a peer at its own counterpart of that address: the one with the
-// same service, family and position. Both hosts find it from the same reports, so a flow is redirected
-// only to a host that will serve it.
+// A host serves a redirected flow at its own counterpart of the frontend: the address with the same service, family and
+// position. Both hosts find it from the same reports, so a flow is redirected only to a host that will serve it.
 
 // findServiceReport returns what a member says about a service, or nil if it does not have it.
 func findServiceReport(m *loadinfo.Member, service string) *loadinfo.ServiceReport {
@@ -35,7 +34,7 @@ func (n *Node) listCounterparts(s *setup, m *loadinfo.Member) (list []dpr.Counte
 		}
 		ours := n.view.Load().own.frontends(service.Addrs)
 		for _, a := range report.Frontends {
-			mayClaim := slices.Contains(m.Frontends, a) // see believe
+			mayClaim := slices.Contains(m.Frontends, a) // see filterPeers
 			if own, ok := counterpartOf(a, report.Frontends, ours); ok && mayClaim {
 				list = append(list, dpr.Counterpart{Service: service.Name, Frontend: a, Local: own})
 			}
@@ -71,7 +70,8 @@ func (o *ownAddrs) listPaths(m *loadinfo.Member, service *Service) (paths []Path
 	return paths
 }
 
-// addRuledOutPaths adds the paths to a status that reports rule out. A host that wants no connections needs none.
+// addRuledOutPaths adds to a status the paths that the peers' reports rule out. A host that wants no
+// connections needs none.
 func (n *Node) addRuledOutPaths(s *Status) {
 	services := n.current.Load().Services
 	for i := range s.Members {
@@ -89,8 +89,8 @@ func (n *Node) addRuledOutPaths(s *Status) {
 	}
 }
 
-// refreshOwnReport tells the peers if this host has lost or regained an address, or the means to serve what they
-// redirect. The caller holds mu.
+// refreshOwnReport updates this host's report if it has lost or regained an address, or the ability to serve
+// redirected flows. The caller holds mu.
 func (n *Node) refreshOwnReport() {
 	stats, err := n.host.Datapath.Stats()
 	s, wasFull, wasBlocked := n.current.Load(), n.tableFull, n.blocked

@@ -1,22 +1,38 @@
-// Package node connects the parts of one cluster host: the engine and its router, the host's network,
-// the uplink to the peers, and the load reports.
+// Package node runs one host of a cluster. It connects the packet router of package dpr to the host's
+// network, to its peers and to their load reports.
 //
-// A server calls [Listen] instead of net.Listen, and needs nothing else. One with several listeners, or
-// with a socket of its own, calls [Join]. Both give it a [Member], which runs a [Node] for it.
+// # Which function to call
 //
-// [Open] creates a node on a Linux host whose servers are separate programs. [New] builds one from parts
-// that the caller supplies, for tests and other systems. [Node.Run] does the work until its context is
-// done. It then undoes all changes to the host, except for what Config.Pin keeps for the next node.
+//   - [Listen], if your program is the server and has one TCP port. It replaces net.Listen. Start here.
+//   - [Join], if your program is the server and has several listeners, UDP, or an inherited socket.
+//   - [Open], if the servers are other programs on this Linux host. The carom command does this.
+//   - [New], if you supply the devices and sockets yourself: in tests, or on other systems than Linux.
 //
-// After each start, a node first listens to its peers for two report periods. During that time it serves
-// all its own clients, and its peers hand it nothing.
+// Listen and Join return listeners that work in any case. Their [Member] starts and stops a [Node] in the
+// background, and the program serves without one where none can run. Open and New return the Node itself, or
+// an error; you then call [Node.Run].
+//
+// # Terms
+//
+// A frontend is an address at which clients dial a service. The host that has it is a connection's entry host.
+// It chooses the serving host, and if that is a peer, it redirects the connection there. A router is a running
+// Node. When a host is unreachable, a peer takes over its frontends.
+//
+// # Starting and stopping
+//
+// After each start, a node listens to its peers for two report periods. During that time it serves all its own
+// clients, and its peers redirect nothing to it. When it stops, it undoes all changes to the host, except for
+// what open connections still need; see Config.Pin.
+//
+// [Check], [SuppressResets] and [Remove] are for programs that manage a host while no node runs on it: before
+// a start, during a boot, and when it leaves the cluster for good.
 package node
 
 // Where to start reading:
 //
-//   - One loop (loop.go) gives reports and events to the machine of package cluster, which decides about peers
-//     and takeovers. wire (wiring.go) makes engine, datapath and tunnel match its output, and requests.go does
-//     the I/O that it asks for.
-//   - A setting goes from Reconfigure to apply (reconfigure.go), which calls wire and the other parts in turn.
-//   - A report goes from its transport to loadinfo.Table.Receive. That wakes the loop, and choose (node.go)
-//     gives a snapshot of the board to each service's policy.
+//   - One loop (loop.go) feeds reports and events to the state machine of package cluster, which decides about
+//     peers and takeovers. wire (wiring.go) makes engine, datapath and tunnel match its output, and requests.go
+//     does the I/O that it requests.
+//   - A setting goes from Reconfigure to applySetup (reconfigure.go), which calls wire and the other parts in turn.
+//   - A report goes from its transport to loadinfo.Table.Receive. That wakes the loop, and updatePickers
+//     (pickers.go) gives a snapshot of the load table to each service's policy.

@@ -9,26 +9,25 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A Drain is a set of flags that say what a host should stop doing. 0 means normal operation.
+// A Drain is a set of flags that say what a host stops doing for new connections. 0 means normal operation.
 type Drain uint32
 
 const (
-	// StopServing keeps new connections away from this host. Peers hand it none, and it hands those of
-	// its own clients to peers.
+	// StopServing keeps new connections away from this host. Peers redirect none to it, and it redirects those
+	// of its own clients.
 	StopServing Drain = 1 << iota
-	// StopRedirecting keeps this host from handing connections over, so that fewer and fewer connections
-	// pass through it. Together with StopServing it still serves the clients that dial it: take its
-	// address out of the DNS first.
+	// StopRedirecting makes this host redirect no new connections, so that fewer and fewer pass through it. Even
+	// together with StopServing it then serves the clients that dial it: remove its address from the DNS first.
 	StopRedirecting
 )
 
-// String describes the flags in words.
+// String says what is stopped, such as "serving".
 func (d Drain) String() string {
-	return [...]string{"nothing", "take nothing", "hand nothing", "take and hand nothing"}[d&(StopServing|StopRedirecting)]
+	return [...]string{"nothing", "serving", "redirecting", "serving and redirecting"}[d&(StopServing|StopRedirecting)]
 }
 
-// Drain sets what this host should stop doing. Existing connections continue. It may be called
-// before Run. The next node does not inherit the setting.
+// Drain sets what this host should stop doing. Existing connections continue. It returns at once, and may be
+// called before Run; see [Node.WaitDrained]. The next node does not inherit the setting.
 func (n *Node) Drain(what Drain) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -43,17 +42,17 @@ func (n *Node) Drain(what Drain) {
 	n.setState(state) // this wakes the loop, even if the state stays
 }
 
-// ConnCounts counts the connections that need this host. Unless Config.NoPin is set, none of them needs its
-// router.
+// ConnCounts counts the connections that depend on this host. Unless Config.NoPin is set, they survive a
+// restart of its router.
 type ConnCounts struct {
 	// Served counts the connections that this host serves. They end if it goes down.
 	Served int
-	// Redirected counts the connections that were dialled here and that peers serve. They survive this host
-	// if another one may take over its addresses; see Config.NoTakeover.
+	// Redirected counts the connections that this host has redirected. They survive this host if another one
+	// may take over its addresses; see Config.NoTakeover.
 	Redirected int
 }
 
-// countConns returns how many connections need this host.
+// countConns returns how many connections depend on this host.
 func (n *Node) countConns() (counts ConnCounts) {
 	enginectl.Of(n.engine).RefreshCounts(time.Now())
 	for _, s := range n.current.Load().Services {
@@ -63,15 +62,15 @@ func (n *Node) countConns() (counts ConnCounts) {
 	return counts
 }
 
-// drainPollInterval is how often Drained polls. The engine updates its counts at the same rate.
+// drainPollInterval is how often WaitDrained polls. The engine updates its counts at the same rate.
 const drainPollInterval = 100 * time.Millisecond
 
-// WaitDrained waits until no connection needs this host any more. It waits for at least two report periods,
-// so that the peers learn of the drain. If ctx is done first, it returns ctx's error. The node and the
-// server must keep running meanwhile. The server should close idle connections, as an http.Server does
-// after SetKeepAlivesEnabled(false).
+// WaitDrained waits until no connection depends on this host any more. It waits for at least two report
+// periods, so that the peers learn of the drain. If ctx is done first, it returns ctx's error. The node and the
+// server must keep running meanwhile. The server should close idle connections, as an http.Server does after
+// SetKeepAlivesEnabled(false).
 //
-// If clients still dial this host, that can take for ever: take its address out of the DNS first.
+// If clients still dial this host, that can take for ever: remove its address from the DNS first.
 func (n *Node) WaitDrained(ctx context.Context) error {
 	tick := time.NewTicker(drainPollInterval)
 	defer tick.Stop()

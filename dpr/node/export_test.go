@@ -3,6 +3,7 @@ package node
 import (
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 )
 
@@ -19,6 +20,9 @@ func (h Host) Pinned() Host {
 	h.pinned = true
 	return h
 }
+
+// Engine returns the node's engine.
+func (n *Node) Engine() *dpr.Engine { return n.engine }
 
 // Refresh returns when the engine acts on all that Status has shown.
 func (n *Node) Refresh() {

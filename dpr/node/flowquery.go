@@ -19,17 +19,17 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// FlowQueryStats counts the connections that hosts have asked each other about. A connection counts each
-// time it is asked about.
+// FlowQueryStats counts flow queries. An entry host sees only a client's packets, so it queries the serving
+// host to learn whether a connection still exists. A connection counts each time it is queried.
 type FlowQueryStats struct {
-	// Sent counts the connections that this host asked its peers about, Told those whose state a peer
-	// reported, and Gone those that it reported as gone.
+	// Sent counts the connections about which this host queried its peers. Resolved counts those whose state a
+	// peer reported, and Gone those that it reported as gone.
 	Sent, Resolved, Gone uint64
-	// Received counts the connections that peers asked this host about.
+	// Received counts the connections about which peers queried this host.
 	Received uint64
 }
 
-// A flowQuerier asks serving hosts which of the connections handed to them still exist.
+// A flowQuerier queries serving hosts which redirected connections still exist, and responds to their queries.
 type flowQuerier struct {
 	datapath datapath.Datapath
 	engine   *dpr.Engine
@@ -43,18 +43,18 @@ func (c *flowQuerier) stats() FlowQueryStats {
 	return FlowQueryStats{Sent: c.sent.Load(), Resolved: c.resolved.Load(), Gone: c.gone.Load(), Received: c.received.Load()}
 }
 
-// callTimeout is how long a peer may take to answer. After that the engine asks again.
+// callTimeout is how long a peer may take to respond. After that the engine repeats its queries.
 const callTimeout = 5 * time.Second
 
 // flowsByPeer lists flows by the peer that serves them.
 type flowsByPeer map[dpr.PeerID][]enginectl.Query
 
-// A question lists connections. In JSON each is a pair of the client and the frontend, which is shorter than an
-// object.
-type question []dpr.FlowKey
+// flowKeys lists connections in an RPC. In JSON each is a pair of the client and the frontend, which is shorter
+// than an object.
+type flowKeys []dpr.FlowKey
 
 // MarshalJSON implements json.Marshaler.
-func (q question) MarshalJSON() ([]byte, error) {
+func (q flowKeys) MarshalJSON() ([]byte, error) {
 	pairs := make([][2]netip.AddrPort, len(q))
 	for i, key := range q {
 		pairs[i] = [2]netip.AddrPort{key.Client, key.Frontend}
@@ -63,19 +63,19 @@ func (q question) MarshalJSON() ([]byte, error) {
 }
 
 // UnmarshalJSON implements json.Unmarshaler.
-func (q *question) UnmarshalJSON(text []byte) error {
+func (q *flowKeys) UnmarshalJSON(text []byte) error {
 	var pairs [][2]netip.AddrPort
 	err := json.Unmarshal(text, &pairs)
-	*q = make(question, len(pairs))
+	*q = make(flowKeys, len(pairs))
 	for i, pair := range pairs {
 		(*q)[i] = dpr.FlowKey{Client: pair[0], Frontend: pair[1]}
 	}
 	return err
 }
 
-// queryPeer asks one peer, and returns the connections that are gone.
-func (c *flowQuerier) queryPeer(ctx context.Context, m *loadinfo.Member, flows []enginectl.Query) (gone question, responded bool) {
-	q, states := make(question, len(flows)), []tracking.SocketState(nil)
+// queryPeer queries one peer, gives the engine the states, and returns the connections that are gone.
+func (c *flowQuerier) queryPeer(ctx context.Context, m *loadinfo.Member, flows []enginectl.Query) (gone flowKeys, responded bool) {
+	q, states := make(flowKeys, len(flows)), []tracking.SocketState(nil)
 	for i, f := range flows {
 		q[i] = f.FlowKey
 	}
@@ -83,7 +83,7 @@ func (c *flowQuerier) queryPeer(ctx context.Context, m *loadinfo.Member, flows [
 	defer cancel()
 	c.sent.Add(uint64(len(flows)))
 	if err := c.call(ctx, m, pathFlowStates, q, &states); err != nil || len(states) != len(flows) {
-		return nil, false // the engine asks again
+		return nil, false // the engine repeats the queries
 	}
 	for i := range flows {
 		enginectl.Of(c.engine).SetSocketState(&flows[i], states[i], time.Now())
@@ -101,11 +101,11 @@ func (c *flowQuerier) queryPeer(ctx context.Context, m *loadinfo.Member, flows [
 // shutdownCallTimeout is how long a node that stops waits for its peers.
 const shutdownCallTimeout = 500 * time.Millisecond
 
-// maxReconciled is about as many connections as a peer can be queried for in that time.
+// maxReconciled is about how many connections a peer can be queried about in that time.
 const maxReconciled = 16 * maxQueryFlows
 
 // reconcileAll finds out which redirected connections have just ended, and lets the peers do the same while
-// this host can still tell them. Otherwise what is pinned would stay for the sake of such connections.
+// this host can still respond. Otherwise such connections would keep the pinned state in the kernel.
 func (c *flowQuerier) reconcileAll(out *cluster.Output) {
 	var peers []loadinfo.Member
 	for _, p := range out.Peers {
@@ -147,7 +147,7 @@ func (c *flowQuerier) listRedirected() flowsByPeer {
 }
 
 // findGone is queryPeer for any number of connections.
-func (c *flowQuerier) findGone(ctx context.Context, m *loadinfo.Member, flows []enginectl.Query) (gone question) {
+func (c *flowQuerier) findGone(ctx context.Context, m *loadinfo.Member, flows []enginectl.Query) (gone flowKeys) {
 	for chunk := range slices.Chunk(flows, maxQueryFlows) {
 		more, _ := c.queryPeer(ctx, m, chunk)
 		gone = append(gone, more...)
@@ -155,13 +155,13 @@ func (c *flowQuerier) findGone(ctx context.Context, m *loadinfo.Member, flows []
 	return gone
 }
 
-// maxQueryFlows limits the connections in one request. An engine never asks about more at once.
+// maxQueryFlows limits the connections in one request. An engine never queries more at once.
 const maxQueryFlows = 4096
 
-// lookUpStates answers a peer's question from this host's sockets.
-func (c *flowQuerier) lookUpStates(q question) ([]tracking.SocketState, error) {
+// lookUpStates responds to a peer's flow query from this host's sockets.
+func (c *flowQuerier) lookUpStates(q flowKeys) ([]tracking.SocketState, error) {
 	if len(q) > maxQueryFlows {
-		return nil, fmt.Errorf("%d connections: ask about %d at most", len(q), maxQueryFlows)
+		return nil, fmt.Errorf("%d connections: query %d at most", len(q), maxQueryFlows)
 	}
 	states := make([]tracking.SocketState, len(q))
 	if err := c.datapath.SocketStates(q, states); err != nil {

@@ -11,8 +11,8 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// evaluateHandshakes gives package eligibility the handshakes that have needed help, and reports whether a verdict has
-// changed. The caller holds mu.
+// evaluateHandshakes gives package eligibility the handshakes that needed a relay or a redispatch, and reports
+// whether a verdict has changed. The caller holds mu.
 func (n *Node) evaluateHandshakes(now time.Time) (changed bool) {
 	engine := enginectl.Of(n.engine)
 	record := func(key eligibility.PathKey, change eligibility.Change) {
@@ -34,20 +34,20 @@ func (n *Node) evaluateHandshakes(now time.Time) (changed bool) {
 }
 
 func (n *Node) logPathChange(key eligibility.PathKey, change eligibility.Change) {
-	log := n.cfg.Logger.With("peer", key.Host, "service", key.Service, "dialled", key.Frontend)
+	log := n.cfg.Logger.With("peer", key.Host, "service", key.Service, "frontend", key.Frontend)
 	if change == eligibility.Rerouted && n.cfg.ForwardingMode != dpr.NoPath {
 		log.Warn("clients get a peer's replies only through this host, and wait a second for them: "+
-			"remove Path (path) from the configuration, or give tunnel and back", "event", "way-unfit")
+			"remove path from the configuration, or give tunnel and back", "event", "mode-unfit")
 		return
 	}
 	switch change {
 	case eligibility.Rerouted:
 		log.Warn("clients get a peer's replies only through this host, so they all take the tunnel back: "+
-			"a gateway may drop packets from an address that is not their sender's", "event", "way-changed")
+			"a gateway may drop packets from an address that is not their sender's", "event", "mode-changed")
 	case eligibility.Ejected:
-		log.Warn("a peer does not answer clients that other hosts serve, so it gets only a few to try: check its firewall", "event", "peer-ejected")
+		log.Warn("a peer does not reply to clients that other hosts serve, so it gets only a few to try: check its firewall", "event", "peer-ejected")
 	case eligibility.Reinstated:
-		log.Info("a peer answers clients again", "event", "peer-reinstated")
+		log.Info("a peer replies to clients again", "event", "peer-reinstated")
 	}
 }
 

@@ -23,7 +23,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
-// A healthMonitor knows which servers are healthy: this host's own, and plain ones.
+// A healthMonitor knows which servers are healthy: this host's own, and NAT backends.
 type healthMonitor struct {
 	network network.Stack
 	engine  *dpr.Engine
@@ -42,14 +42,14 @@ type healthResults struct {
 	unhealthy map[string]bool // by service
 	slow      map[string]bool // by service; see loadinfo.ServiceReport.Slow
 	closed    map[string]bool // the services for which a Member has no socket
-	// endpoints holds the checks of plain servers, by name.
+	// endpoints holds the checks of NAT backends, by name.
 	endpoints map[string]endpointHealth
 }
 
-// endpointHealth is the state of one endpoint of a plain server.
+// endpointHealth is the state of one endpoint of a NAT backend.
 type endpointHealth struct {
 	check eligibility.Check
-	since time.Time // when it began to answer; zero if it does not
+	since time.Time // when it became healthy; zero if it is not
 }
 
 func newMonitor(n *Node) *healthMonitor {
@@ -69,8 +69,8 @@ func (m *healthMonitor) publish(edit func(*healthResults)) {
 	m.results.Store(next)
 }
 
-// run keeps connections away from unhealthy servers. It checks plain servers, and this host's
-// own servers, whose health is reported to the peers.
+// run keeps connections away from unhealthy servers. It checks NAT backends, and this host's own servers, whose
+// health is reported to the peers.
 func (m *healthMonitor) run(ctx context.Context) error {
 	own, backends := health.Checker{Report: m.setOwnHealth, Logger: m.log}, health.Checker{Report: m.setBackendHealth, Logger: m.log}
 	for ctx.Err() == nil {
@@ -154,25 +154,26 @@ func (m *healthMonitor) checkListening(s *Service) error {
 			}
 		}
 	}
-	return errors.New("no server listens: peers hand this host no connections until you start it; " +
+	return errors.New("no server listens: peers redirect no connections to this host until you start it; " +
 		"if it is reached by iptables-legacy, TPROXY or BPF, give the service a check")
 }
 
-// setOwnHealth records the health of one of this host's servers. It updates the board only on a change, to
+// setOwnHealth records the health of one of this host's servers. It updates the load table only on a change, to
 // avoid waking its subscribers.
 func (m *healthMonitor) setOwnHealth(service string, healthy, slow bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	_, isKnown := m.results.Load().unhealthy[service]
-	if m.isClosed(service) || isKnown && m.isHealthy(service) == healthy && m.isSlow(service) == slow { // a check may have been under way when it closed
+	isUnchanged := isKnown && m.isHealthy(service) == healthy && m.isSlow(service) == slow
+	if isUnchanged || m.isClosed(service) { // a check may have been under way when it closed
 		return
 	}
 	m.publish(func(r *healthResults) { r.unhealthy[service], r.slow[service] = !healthy, slow })
 	m.table.SetHealth(service, healthy, slow)
 }
 
-// markUncheckedUnhealthy takes a server for unhealthy until its first check, if clients must not reach an unhealthy one. The
-// caller holds mu.
+// markUncheckedUnhealthy counts a server as unhealthy until its first check, if clients must not reach an
+// unhealthy one. The caller holds mu.
 func (m *healthMonitor) markUncheckedUnhealthy(services []Service) {
 	for i := range services {
 		s := &services[i]
@@ -182,7 +183,7 @@ func (m *healthMonitor) markUncheckedUnhealthy(services []Service) {
 	}
 }
 
-// setClosed records whether a service lacks a socket, and reports whether that is news. A closed service is
+// setClosed records whether a service lacks a socket, and reports whether that has changed. A closed service is
 // unhealthy without a check. One that opens is healthy until it is checked. The caller holds mu.
 func (m *healthMonitor) setClosed(service string, closed bool) (changed bool) {
 	if m.isClosed(service) == closed {
@@ -208,7 +209,7 @@ func backendCheckName(id, service string, at netip.AddrPort) string {
 	return fmt.Sprintf("%s at %s %v", service, id, at)
 }
 
-// healthTargets returns the checks of a plain server's endpoints.
+// healthTargets returns the checks of a NAT backend's endpoints.
 func (s *NATBackend) healthTargets(services []Service) (list []health.Target) {
 	for i := range services {
 		service := &services[i]
@@ -225,7 +226,7 @@ func (s *NATBackend) healthTargets(services []Service) (list []health.Target) {
 	return list
 }
 
-// setBackendHealth notes whether an endpoint of a plain server answers.
+// setBackendHealth records the health of an endpoint of a NAT backend.
 func (m *healthMonitor) setBackendHealth(check string, healthy, slow bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -236,7 +237,7 @@ func (m *healthMonitor) setBackendHealth(check string, healthy, slow bool) {
 	m.publish(func(r *healthResults) { r.endpoints[check] = next })
 }
 
-// retainEndpoints forgets the endpoints that are no longer checked, and notes the new ones.
+// retainEndpoints forgets the endpoints that are no longer checked, and marks the new ones as pending.
 func (m *healthMonitor) retainEndpoints(checked []health.Target) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -253,8 +254,8 @@ func (m *healthMonitor) retainEndpoints(checked []health.Target) {
 	})
 }
 
-// backendHealth returns the worst state of a plain server's endpoints for a service, and when the last of them began
-// to answer, as far as is known.
+// backendHealth returns the worst state of a NAT backend's endpoints for a service, and when the last of them
+// became healthy, as far as is known.
 func (m *healthMonitor) backendHealth(s *NATBackend, service string) (check eligibility.Check, since time.Time) {
 	for _, at := range s.Services[service] {
 		e := m.results.Load().endpoints[backendCheckName(s.ID, service, at)]
@@ -266,14 +267,14 @@ func (m *healthMonitor) backendHealth(s *NATBackend, service string) (check elig
 	return check, since
 }
 
-// addBackends adds the service's plain servers to a snapshot. Their load is the number of connections
-// that they have from this host.
+// addBackends adds the service's NAT backends to a snapshot. Their load is the number of connections that they
+// have from this host.
 func (m *healthMonitor) addBackends(snap *lb.Snapshot, service string, now time.Time) {
 	backends := m.current.Load().NATBackends
 	for i := range backends {
 		s := &backends[i]
 		same := func(h lb.Host) bool { return h.ID == s.ID }
-		snap.Hosts = slices.DeleteFunc(snap.Hosts, same) // see believe
+		snap.Hosts = slices.DeleteFunc(snap.Hosts, same) // see whyInvalidPeer
 		if len(s.Services[service]) == 0 {
 			continue
 		}
@@ -291,8 +292,7 @@ func (m *healthMonitor) addBackends(snap *lb.Snapshot, service string, now time.
 	snap.MembersHash = lb.HashMembers(snap.Hosts)
 }
 
-// backendStatus returns the state of all plain servers, including removed ones that still have
-// connections.
+// backendStatus returns the state of all NAT backends, including removed ones that still have connections.
 func (m *healthMonitor) backendStatus() (list []NATBackendStatus) {
 	current := m.current.Load()
 	for _, s := range current.listBackends(nil) {

@@ -64,7 +64,7 @@ func (x *insider) impersonate(id string, port uint16) {
 		ID: id, Keys: x.keys, Listener: ln, Known: func(netip.Addr) bool { return true },
 		Dial: func(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed },
 		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			_ = json.NewEncoder(w).Encode(map[string]int{"boot": insiderIncarnation})
+			_ = json.NewEncoder(w).Encode(map[string]int{"incarnation": insiderIncarnation})
 		}),
 	})
 	require.NoError(x.t, err)

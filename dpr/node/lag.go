@@ -5,16 +5,16 @@ import (
 	"time"
 )
 
-// A router that is behind would make clients wait, and lose their SYNs. So it steps aside: the kernel serves new
-// connections of the services that this host can serve. Whether the flood is over shows only when the router
-// takes them again.
+// A router that falls behind would make clients wait, and lose their SYNs. So it fails open: the kernel accepts
+// new connections of the services that this host can serve. Only when the router gets them again does it learn
+// whether the flood is over.
 
 const (
-	// failOpenFor is how long the kernel serves after the router was last behind.
+	// failOpenFor is how long the datapath fails open after the router was last behind.
 	failOpenFor = 2 * time.Second
-	// serveLocallyFor is how long the engine keeps the new connections that it gets. In a flood the kernel answers
-	// with SYN cookies, which leave no socket. If a client repeats such a SYN after a second, no peer may answer,
-	// too: SYN-ACKs from two hosts break clients behind NAT.
+	// serveLocallyFor is how long the engine redirects no new connections after that. In a flood the kernel
+	// replies with SYN cookies, which leave no socket. If the client retransmits such a SYN after a second, it
+	// must not go to a peer: SYN-ACKs from two hosts break clients behind NAT.
 	serveLocallyFor = failOpenFor + 1500*time.Millisecond
 )
 
@@ -32,7 +32,8 @@ func (l *lag) wasBehindWithin(d time.Duration, now time.Time) bool {
 	return last != nil && now.Sub(*last) < d
 }
 
-// checkLag reports whether the engine is to keep new connections, and logs when that changes. The caller holds mu.
+// checkLag reports whether the engine must serve new connections locally, and logs when that changes. The
+// caller holds mu.
 func (n *Node) checkLag(now time.Time) (serveLocally bool) {
 	serveLocally = n.lag.wasBehindWithin(serveLocallyFor, now)
 	switch {

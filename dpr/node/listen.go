@@ -36,7 +36,7 @@ func Listen(cfg Config) (*Listener, error) {
 	return ln, nil
 }
 
-// A Listener accepts a service's connections that this host serves, wherever they were dialled.
+// A Listener accepts a service's connections that this host serves, whichever their entry host is.
 type Listener struct {
 	tcp    *net.TCPListener
 	member *Member
@@ -257,8 +257,8 @@ func (s *connSet) accept(ln *net.TCPListener) (net.Conn, error) {
 	return c, nil
 }
 
-// prune forgets the closed connections. It is due again when their number has doubled, so that accept costs
-// the same however many are open.
+// prune forgets the closed connections. It runs again when their number has doubled, so that accept costs the
+// same however many are open.
 func (s *connSet) prune() {
 	s.conns = slices.DeleteFunc(s.conns, func(p weak.Pointer[net.TCPConn]) bool { return isClosed(p.Value()) })
 	s.pruneAt = 2*len(s.conns) + 64
@@ -274,7 +274,7 @@ func (s *connSet) isEmpty() bool {
 	return len(s.conns) == 0 && s.accepting == 0
 }
 
-// isClosed makes no system call.
+// isClosed reports whether c is closed or was collected. It makes no system call.
 func isClosed(c *net.TCPConn) bool {
 	if c == nil {
 		return true

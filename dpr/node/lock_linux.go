@@ -13,8 +13,8 @@ import (
 )
 
 // A router and a check need the same ports, and a check must not keep a router from starting. So each first
-// creates a TUN with its own fixed name, and then looks for the other's. A check that finds a router's gives
-// up; a router that finds a check's waits.
+// creates a TUN with its own fixed name, and then looks for the other's. A check that finds a router's TUN
+// gives up; a router that finds a check's TUN waits.
 
 const (
 	checkTUNName = "carom-check"
@@ -71,7 +71,7 @@ func refuseOtherRouter() error {
 	return nil
 }
 
-// awaitChecks lets a router wait until no check can have its ports.
+// awaitChecks makes a router wait until no check holds its ports.
 func (l *opener) awaitChecks() error {
 	pollUntil(func() bool { return l.tunName == checkTUNName || !hasInterface(checkTUNName) })
 	return nil

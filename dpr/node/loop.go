@@ -15,17 +15,17 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// One loop drives the node. In each round it observes the board and the host, steps the machine of package
-// cluster, makes the host match the machine's output, and starts the requests that the output lists. Their
-// results are events for a later round, so a round waits for no peer. There is a round at each tick, and after
-// news. A routine report is no news: it only outdates the pickers.
+// One loop drives the node. In each round it reads the load table and the host's state, steps the state machine
+// of package cluster, makes the host match the machine's output, and starts the requests that the output lists.
+// Their results are events for a later round, so a round waits for no peer. There is a round at each tick, and
+// after each event or major change. A routine report starts none: it only outdates the pickers.
 
 const (
 	// joinPeriods is how many report periods a node listens before it takes part. Every peer reports in the
 	// first; the second allows for a lost report.
 	joinPeriods = 2
-	// deadPeriods is how many report periods without a sign of life make a host dead, which ends its
-	// connections. That is 27 s by default, so that clients have their resets within 30 s.
+	// deadPeriods is how many report periods of silence make a host dead, which ends its connections. That is
+	// 27 s by default, so that clients have their resets within 30 s.
 	deadPeriods = 54
 	// gracePeriods is how many report periods packets are held for a peer that reports but does not sync.
 	gracePeriods = 20
@@ -46,7 +46,7 @@ func (n *Node) newMachine() *cluster.Machine {
 	})
 }
 
-// A loop is what only the goroutine of runLoop uses.
+// A loop holds the state that only the goroutine of runLoop uses.
 type loop struct {
 	*Node
 	ctx   context.Context
@@ -54,21 +54,21 @@ type loop struct {
 	mover *addrMover
 
 	started     time.Time
-	applied     *cluster.Output // the last output whose effects were carried out
+	applied     *cluster.Output // the last output that was applied
 	logged      *cluster.Output // the last one whose changes were logged
-	announced   []netip.Addr    // the addresses of other hosts that should come here
+	announced   []netip.Addr    // the addresses that this host has taken over
 	hostChecked time.Time       // when this host's addresses, table and paths were last looked at
-	// outdated says that the pickers lack some news. They are not rebuilt before rebuildAt.
+	// outdated says that the pickers lack some changes. They are not rebuilt before rebuildAt.
 	outdated  bool
 	rebuildAt time.Time
-	// queries wait for the request before them to end, each peer's since the time in queued.
+	// queries wait until the previous call to their peer has ended. queued says since when.
 	queries    flowsByPeer
 	queued     map[dpr.PeerID]time.Time
 	lastUsed   map[string]time.Time // when each peer in use last had a flow of this host
 	checkCount int                  // counts the checks, for expireMTUs
 }
 
-// runLoop makes rounds until ctx is done.
+// runLoop runs rounds until ctx is done.
 func (n *Node) runLoop(ctx context.Context) error {
 	l := &loop{Node: n, ctx: ctx, mover: newAddrMover(&n.cfg), started: time.Now(), applied: new(cluster.Output), logged: new(cluster.Output)}
 	l.queries, l.queued = make(flowsByPeer), make(map[dpr.PeerID]time.Time)
@@ -82,11 +82,11 @@ func (n *Node) runLoop(ctx context.Context) error {
 	var earliest, latest time.Time
 	for isRoundDue := true; ctx.Err() == nil; {
 		if isRoundDue {
-			pause(ctx, time.Until(earliest))
+			sleep(ctx, time.Until(earliest))
 			earliest, latest = l.runRound()
 		}
 		timer.Reset(time.Until(earlier(latest, l.refreshPickers())))
-		// While this host redirects nothing, the figures of routine reports can wait for the next check.
+		// While this host redirects nothing, routine reports can wait for the next check.
 		routine := reports
 		if len(n.view.Load().inUse) == 0 {
 			routine = nil
@@ -111,12 +111,12 @@ func (n *Node) runLoop(ctx context.Context) error {
 	l.calls.Wait()
 	l.mover.running.Wait()
 	if err := n.host.Network.SetProxied(nil); err != nil {
-		return fmt.Errorf("node: addresses of missing hosts: %w", err)
+		return fmt.Errorf("node: addresses of unreachable hosts: %w", err)
 	}
 	return nil
 }
 
-// runRound makes one round, and returns when the next one may begin and when it must.
+// runRound runs one round, and returns when the next one may begin and when it must.
 func (l *loop) runRound() (earliest, latest time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -180,7 +180,7 @@ func (l *loop) collectQueries(now time.Time) flowsByPeer {
 	return l.queries
 }
 
-// checkHost notices what gives no sign when it changes.
+// checkHost polls what changes without a notification.
 func (l *loop) checkHost(now time.Time) {
 	l.dropUnused()
 	l.collectSamples(now)
@@ -194,8 +194,8 @@ func (l *loop) checkHost(now time.Time) {
 // readsPerPeriod is how often reports are read if they come more than twice as often.
 const readsPerPeriod = 10
 
-// paceReports lets the reports of a large cluster gather, so that they wake this process no more often than those
-// of a small one. A host that redirects reads them at once: its estimates assume that a report is new.
+// paceReports lets the reports of a large cluster queue up, so that they wake this process no more often than
+// those of a small one. A host that redirects reads them at once: its estimates assume that a report is new.
 func (l *loop) paceReports() {
 	var pause time.Duration
 	if v := l.view.Load(); len(v.cluster.Peers) > 2*readsPerPeriod && len(v.inUse) == 0 {
@@ -207,14 +207,14 @@ func (l *loop) paceReports() {
 }
 
 // nextRunAfter returns when work that began at a time may be done again. The pause is nine times as long as the
-// work, so that it takes at most a tenth of the time, but no longer than most.
+// work, so that it takes at most a tenth of the time, but no longer than maxPause.
 func (n *Node) nextRunAfter(began time.Time, maxPause time.Duration) time.Time {
 	took := time.Since(began)
 	return began.Add(max(minRoundGap, took+min(9*took, maxPause)))
 }
 
-// refreshPickers rebuilds the pickers if they are outdated. If it is too early for that, it returns when it
-// will not be.
+// refreshPickers rebuilds the pickers if they are outdated. If it is too early for that, it returns the time at
+// which to call it again.
 func (l *loop) refreshPickers() (due time.Time) {
 	switch {
 	case !l.outdated:
@@ -236,7 +236,7 @@ func (l *loop) rebuildPickers() {
 	l.outdated, l.wiring.peersChanged, l.rebuildAt = false, false, l.nextRunAfter(now, 2*l.cfg.Period)
 }
 
-// postEvent hands an event to the loop, and fails only if ctx is done first.
+// postEvent queues an event for the loop, and fails only if ctx is done first.
 func (n *Node) postEvent(ctx context.Context, e cluster.Event) error {
 	select {
 	case n.events <- e:
@@ -247,7 +247,7 @@ func (n *Node) postEvent(ctx context.Context, e cluster.Event) error {
 	}
 }
 
-// postUnverified hands the loop a report that needs verifying, if there is room. It never blocks.
+// postUnverified queues a report that needs verifying for the loop, if there is room. It never blocks.
 func (n *Node) postUnverified(r loadinfo.Report, at time.Time) (room bool) {
 	if len(n.view.Load().cluster.Verifying) >= cluster.MaxVerifications {
 		return false
@@ -261,8 +261,8 @@ func (n *Node) postUnverified(r loadinfo.Report, at time.Time) (room bool) {
 	}
 }
 
-// receiveEvents returns the events that are waiting. It puts verified hosts on the board, so that the machine
-// learns of both in one step.
+// receiveEvents returns the events that are waiting. It puts verified hosts into the load table, so that the
+// machine learns of both in one step.
 func (n *Node) receiveEvents() (events []cluster.Event) {
 	for _, queue := range []chan cluster.Event{n.events, n.unverified} {
 		for range len(queue) {
@@ -301,7 +301,7 @@ func (n *Node) step(events []cluster.Event, queries flowsByPeer) *cluster.Output
 	return out
 }
 
-// applyOutput does what follows from the difference between an output and the one before.
+// applyOutput acts on the difference between an output and the one before.
 func (l *loop) applyOutput(out *cluster.Output) {
 	before := l.applied
 	l.applied = out
@@ -325,13 +325,14 @@ func (l *loop) applyOutput(out *cluster.Output) {
 	}
 }
 
-// pause waits for d, or until ctx is done.
-func pause(ctx context.Context, d time.Duration) {
+// sleep waits for d, or until ctx is done. It reports whether ctx is still active.
+func sleep(ctx context.Context, d time.Duration) bool {
 	if d <= 0 {
-		return
+		return ctx.Err() == nil
 	}
 	select {
 	case <-ctx.Done():
 	case <-time.After(d):
 	}
+	return ctx.Err() == nil
 }

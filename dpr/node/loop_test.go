@@ -192,7 +192,7 @@ func (s *fixture) start(t *testing.T, edit func(*Config)) {
 
 // report sends b's reports while its router runs.
 func (s *fixture) report(ctx context.Context, to *Node) {
-	for ; ctx.Err() == nil; pause(ctx, to.cfg.Period) {
+	for ; ctx.Err() == nil; sleep(ctx, to.cfg.Period) {
 		s.mu.Lock()
 		s.seq++
 		seq, reporting := s.seq, s.reporting

@@ -18,8 +18,8 @@ var ErrRouterRunning = errors.New("another router is running on this host")
 // errLeft is why a Member has no router after Shutdown or Close.
 var errLeft = fmt.Errorf("node: the member has left the cluster: %w", net.ErrClosed)
 
-// A Member is a server program's part in a cluster. It has the program's listeners, and runs the host's
-// router for them whenever it can. Without a router they are plain listeners: the host then *serves alone*,
+// A Member is a server program's membership in a cluster. It owns the program's listeners, and runs the host's
+// router for them whenever it can. Without a router they are ordinary listeners: the host then serves alone,
 // which means that it serves all its own clients and no others.
 //
 // A service gets connections while it has a listener. Closing the last one sends new connections to the
@@ -49,8 +49,8 @@ type Member struct {
 // [Member.Shutdown] or [Member.Close] in the end. Join fails only for mistakes in cfg. The member closes
 // Config.TUN when it has no more use for it, and so does Join if it fails.
 //
-// A router needs Linux, and root or the capabilities listed at [Open]. If none can run, or it fails later,
-// the host serves alone, and Config.Logger gets one line that says why. [Member.WaitReady] tells that, too.
+// A router needs Linux, and root or the capabilities listed at [Open]. If none can run, or it fails later, the host
+// serves alone, and Config.Logger gets one line that says why. [Member.WaitReady] returns that reason, too.
 //
 // A host has room for one router. If another program has it, such as the one that this one replaces, the
 // host serves alone until that router ends; the member then starts its own at once. If another process
@@ -108,7 +108,7 @@ func (m *Member) start() {
 	}()
 }
 
-// isTemporary reports whether an error of Open is one that ends when another process does.
+// isTemporary reports whether an error of Open will go away when another process ends.
 func isTemporary(err error) bool { return errors.Is(err, ErrRouterRunning) || isPortInUse(err) }
 
 // logNoRouter logs why this host serves alone.
@@ -135,7 +135,7 @@ func (m *Member) setNode(n *Node, why error) {
 }
 
 const (
-	// memberPollInterval is how often a member looks at what it waits for.
+	// memberPollInterval is how often a member checks a condition that it waits for.
 	memberPollInterval = 25 * time.Millisecond
 	// maxRetryInterval is the longest pause between two attempts to get the router's ports. Each loads the datapath.
 	maxRetryInterval = 30 * time.Second
@@ -172,7 +172,7 @@ func (m *Member) awaitRouter(why error) (n *Node) {
 	m.setNode(n, err)
 	switch {
 	case err == nil:
-		m.cfg.Logger.Info("nothing is in the way any more, and this program has started its router")
+		m.cfg.Logger.Info("this program has now started its router")
 	case err != errLeft:
 		m.logNoRouter(err)
 	}
@@ -205,12 +205,6 @@ func (m *Member) run(n *Node) {
 	m.closeErr = err
 }
 
-// sleep waits for d, and reports whether ctx is still not done.
-func sleep(ctx context.Context, d time.Duration) bool {
-	pause(ctx, d)
-	return ctx.Err() == nil
-}
-
 // Node returns the member's router, for its Status and Table, or nil while the host serves alone. That can
 // change at any time, so check the result of every call. The member runs and stops the node.
 func (m *Member) Node() *Node {
@@ -220,10 +214,10 @@ func (m *Member) Node() *Node {
 }
 
 // WaitReady waits until the router has heard its peers and shares connections with them, which takes two report
-// periods. If the host serves alone for good, Ready returns the reason. If ctx is done first, the error
+// periods. If the host serves alone for good, WaitReady returns the reason. If ctx is done first, the error
 // wraps ctx's, and also what the member waits for: [ErrRouterRunning], or the error about a port that is taken.
 //
-// Listeners work before that. So a program that replaces another tells it to stop first, and then calls Ready.
+// Listeners work before that. So a program that replaces another tells it to stop first, and then calls WaitReady.
 func (m *Member) WaitReady(ctx context.Context) error {
 	for {
 		m.mu.Lock()
@@ -239,7 +233,7 @@ func (m *Member) WaitReady(ctx context.Context) error {
 		case ctx.Err() != nil:
 			return errors.Join(ctx.Err(), why)
 		}
-		pause(ctx, memberPollInterval)
+		sleep(ctx, memberPollInterval)
 	}
 }
 
@@ -293,7 +287,7 @@ func (m *Member) drainRouter(ctx context.Context, n *Node) {
 		return
 	}
 	n.Drain(StopServing)
-	// A listener that closes resets the connections in its queue, so first none must be on their way here.
+	// A listener that closes resets the connections in its queue, so at that time none may be in flight to this host.
 	if m.hasListeners() && !sleep(ctx, joinPeriods*m.cfg.Period) {
 		return
 	}

@@ -11,7 +11,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/tun"
 )
 
-// A namespace is the network namespace in which a member was made.
+// A namespace is the network namespace of the thread that called into this package.
 type namespace struct {
 	handle netns.NsHandle // not open without /proc; all threads are then taken to be in one namespace
 }
@@ -31,7 +31,7 @@ func (ns namespace) do(f func() error) error {
 		if !ns.handle.IsOpen() || here.handle.Equal(ns.handle) {
 			defer runtime.UnlockOSThread()
 		} else if err := netns.Set(ns.handle); err != nil { // the thread stays locked, and ends with the goroutine
-			result <- fmt.Errorf("node: enter the network namespace in which Join was called: %w", err)
+			result <- fmt.Errorf("node: enter the caller's network namespace: %w", err)
 			return
 		}
 		result <- f()
@@ -45,7 +45,7 @@ func (ns namespace) close() {
 	}
 }
 
-// isRouterRunning reports whether a router has this host. It asks the kernel about one interface.
+// isRouterRunning reports whether a router has this host. It only looks up one interface.
 func isRouterRunning() bool { return errors.Is(refuseOtherRouter(), ErrRouterRunning) }
 
 func isPortInUse(err error) bool { return errors.Is(err, unix.EADDRINUSE) }
@@ -57,7 +57,7 @@ const successorTUNName = "carom-next"
 // A successorMarker tells the running router that this process will open the next one.
 type successorMarker struct{ tun *tun.Interface }
 
-// claim takes the place if it is free. Without it, the router only takes longer to end.
+// claim creates the marker, unless another process has it. Without it, the router only takes longer to end.
 func (p *successorMarker) claim() {
 	if p.tun == nil && !isSuccessorWaiting() {
 		p.tun, _ = tun.Open(tun.Config{Name: successorTUNName})

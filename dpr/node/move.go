@@ -11,7 +11,7 @@ import (
 // moveRetryInterval is the time after which a failed call of Config.MoveAddr is repeated.
 const moveRetryInterval = 5 * time.Second
 
-// A addrMover calls Config.MoveAddr for the addresses that should lead to this host.
+// A addrMover calls Config.MoveAddr for the addresses that should be routed to this host.
 type addrMover struct {
 	cfg     *Config
 	cancel  map[netip.Addr]context.CancelFunc
@@ -50,6 +50,6 @@ func (m *addrMover) move(ctx context.Context, a netip.Addr) {
 			return
 		}
 		m.cfg.Logger.Warn("an address cannot be moved to this host yet", "addr", a, "err", err)
-		pause(ctx, moveRetryInterval)
+		sleep(ctx, moveRetryInterval)
 	}
 }

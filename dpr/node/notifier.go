@@ -13,9 +13,9 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A notifier carries load notices as control messages of the tunnel, so they need no port of their own. It has no
-// goroutine: the datapath calls it when this host's load moves, the tunnel when a watch comes, and a picker when it
-// needs the counts of peers.
+// A notifier carries load notices as control messages of the tunnel, so they need no port of their own. It has
+// no goroutine: the datapath calls it when this host's load changes, the tunnel when a watch comes, and a
+// picker when it needs the counts of peers.
 type notifier struct {
 	*loadinfo.Notices
 	engine        enginectl.Control
@@ -62,7 +62,7 @@ func (t *notifier) setServices(services []Service) {
 	t.SetServices(conns)
 }
 
-// attach gives a snapshot fresh counts, except for hosts whose counts must not attract connections.
+// attach connects a snapshot to the latest counts, except for hosts whose counts must not attract connections.
 func (t *notifier) attach(service string, snap *lb.Snapshot, verdicts []eligibility.Verdict) {
 	redirected := 0
 	for i := range snap.Hosts {
@@ -107,7 +107,7 @@ func (t *notifier) notify() {
 	}
 }
 
-// stop withdraws the calls that are still to come.
+// stop cancels all future callbacks.
 func (t *notifier) stop() {
 	t.onCountChange(nil)
 	t.retry.Stop()

@@ -12,8 +12,8 @@ import (
 // A serverKey names a server of a service: this host's own, or that of a NAT backend.
 type serverKey struct{ host, service string }
 
-// collectSamples gives the datapath's samples to the watches, of which each of this host's servers has one, and each TCP
-// server without a router. The caller holds mu.
+// collectSamples gives the datapath's samples to the outlier detectors. Each of this host's servers has one,
+// and so has each TCP service of a NAT backend. The caller holds mu.
 func (n *Node) collectSamples(now time.Time) {
 	samples := make(map[serverKey][]tracking.Sample)
 	for _, s := range n.host.Datapath.Samples() {
@@ -49,8 +49,8 @@ func (n *Node) collectSamples(now time.Time) {
 	n.outliers, n.hasNewSamples = detectors, true
 }
 
-// detectOutliers adds what the watches know to a service's evidence, and reports that about this host's own server. If
-// there are new samples, the watches first judge by them. The caller holds mu.
+// detectOutliers adds the detectors' results to a service's evidence, and puts those about this host's own
+// server into its report. If there are new samples, the detectors evaluate them first. The caller holds mu.
 func (n *Node) detectOutliers(service string, hosts []eligibility.Host, now time.Time) {
 	for i := range hosts {
 		if w := n.outliers[serverKey{hosts[i].ID, service}]; w != nil {

@@ -9,9 +9,9 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// Somebody may remove an address from a running host. If it is the node address, the host falls silent,
-// and a peer takes over. Of any other address its reports say that it lacks it, so that peers redirect
-// nothing to it. Connections that have it fare as they would without carom.
+// Somebody may remove an address from a running host. If it is the node address, the host falls silent, and a
+// peer takes over. If it is any other address, the host's reports mark it as absent, so that peers redirect
+// nothing to it. Connections that use it behave as they would without carom.
 
 // ownAddrs says which of the configured addresses this host has. It is immutable.
 type ownAddrs struct {

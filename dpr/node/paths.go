@@ -42,7 +42,7 @@ func (l *loop) findPeersInUse(now time.Time) {
 	}
 }
 
-// expireMTUs makes measure read the MTUs again of the peers in use, and of one other. A host that serves
+// expireMTUs makes measureRoutes reread the MTUs of the peers in use, and of one other. A host that serves
 // connections may send their replies through any peer.
 func (l *loop) expireMTUs() {
 	v := l.view.Load()
@@ -62,7 +62,7 @@ type route struct {
 	noRelay bool // see dpr.Peer
 }
 
-// measureRoutes returns the ways to the peers, and to the plain servers, by ID.
+// measureRoutes returns the routes to the peers and the NAT backends, by ID.
 func (n *Node) measureRoutes(s *setup, peers map[string]loadinfo.Member) map[string]route {
 	routes, mtus := make(map[string]route, len(peers)), make(map[netip.Addr]int, len(peers))
 	for id, m := range peers {
@@ -77,7 +77,8 @@ func (n *Node) measureRoutes(s *setup, peers map[string]loadinfo.Member) map[str
 			mode = max(mode, dpr.Tunnel)
 		}
 		at := m.Node.Addr()
-		if mtus[at] = n.wiring.mtus[at]; mtus[at] == 0 {
+		mtus[at] = n.wiring.mtus[at]
+		if mtus[at] == 0 {
 			mtus[at] = n.pathMTU(at, false)
 		}
 		mtu = min(mtu, mtus[at])
@@ -99,8 +100,8 @@ func (n *Node) measureRoutes(s *setup, peers map[string]loadinfo.Member) map[str
 	return routes
 }
 
-// pathMTU returns the length of the longest packet that fits the path to an address, in bytes. Probes
-// measure the paths to peers; those to plain servers need pings.
+// pathMTU returns the length of the longest packet that fits the path to an address, in bytes. Probes measure
+// the paths to peers; those to NAT backends need pings.
 func (n *Node) pathMTU(to netip.Addr, ping bool) int {
 	if mtu, err := n.host.Network.PathMTU(to, ping); err == nil && mtu >= minPathMTU {
 		return mtu
@@ -114,7 +115,8 @@ const ethernetMTU = 1500
 // minPathMTU leaves room for IPv4's minimum MTU of 68 bytes inside any tunnel.
 const minPathMTU = 68 + 64
 
-// describePeers returns the peers and the plain servers as the engine needs them. The first ones have routers.
+// describePeers returns the peers and the NAT backends as the engine needs them. The first withRouters of them
+// have running routers.
 func (n *Node) describePeers(s *setup, peers map[string]loadinfo.Member, routes map[string]route) (list []dpr.Peer, withRouters int) {
 	var routers, backends, dead []dpr.Peer
 	for _, id := range slices.Sorted(maps.Keys(peers)) {

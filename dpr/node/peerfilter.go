@@ -10,12 +10,12 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A peer's report decides which addresses this host answers from, and whose connections it ends. So
+// A peer's report decides which source addresses this host uses in replies, and whose connections it resets. So
 // implausible claims are filtered out here, where they affect only the peer that made them.
 
 const (
-	// maxPeers limits the hosts that this one knows, and maxAliases the peer addresses that it answers
-	// from. The kernel's maps have room for 4096 of each, including plain servers.
+	// maxPeers limits the hosts that this one knows, and maxAliases the peer addresses that it replies from.
+	// The kernel's maps have room for 4096 of each, including NAT backends.
 	maxPeers   = 3072
 	maxAliases = 3072
 )
@@ -34,7 +34,7 @@ func (s *setup) filterPeers(facts network.Stack, reported map[string]loadinfo.Me
 	return peers, s.limitAliases(facts, peers)
 }
 
-// logSharedFrontends names the hosts that are dialled at the same address.
+// logSharedFrontends logs the frontends that several hosts have.
 func (s *setup) logSharedFrontends(peers map[string]loadinfo.Member) {
 	hosts := make(map[netip.Addr][]string)
 	for _, a := range s.frontendAddrs() {
@@ -46,19 +46,21 @@ func (s *setup) logSharedFrontends(peers map[string]loadinfo.Member) {
 		}
 	}
 	for a, ids := range hosts {
-		if slices.Sort(ids); len(ids) > 1 {
+		if len(ids) > 1 {
+			slices.Sort(ids)
 			s.Logger.Info("several hosts list the same address: those that have it are reached by tunnel, and nobody will take it over", "addr", a, "hosts", ids)
 		}
 	}
 }
 
-// limitAliases reduces each peer's addresses to those that this host may answer from on its behalf. It
-// also removes addresses that this host is dialled at itself.
+// limitAliases reduces each peer's addresses to those that this host may reply from on its behalf. It also
+// removes this host's own frontends.
 func (s *setup) limitAliases(facts network.Stack, peers map[string]loadinfo.Member) error {
 	var all []netip.Addr
 	nodes := make(map[netip.Addr]string, len(peers))
 	for id, m := range peers {
-		all, nodes[m.Node.Addr()] = append(all, m.Frontends...), id
+		all = append(all, m.Frontends...)
+		nodes[m.Node.Addr()] = id
 	}
 	allowed, err := facts.FilterPeerAddrs(sortUnique(all), s.frontendAddrs())
 	if err != nil {
@@ -86,7 +88,8 @@ func (s *setup) limitAliases(facts network.Stack, peers map[string]loadinfo.Memb
 			}
 			return why != ""
 		})
-		if peers[id] = m; len(problems) > 0 {
+		peers[id] = m
+		if len(problems) > 0 {
 			s.Logger.Warn("cannot serve connections for some of a peer's addresses", "peer", id, "addrs", problems)
 		}
 	}
@@ -107,8 +110,8 @@ func (s *setup) whyInvalidPeer(m *loadinfo.Member) string {
 	return ""
 }
 
-// whyInvalidAlias returns why this host must not answer from a peer's address, or "" if it may. The peer's
-// node address has already been verified.
+// whyInvalidAlias returns why this host must not reply from a peer's address, or "" if it may. The peer's node
+// address has already been verified.
 func (s *setup) whyInvalidAlias(facts network.Stack, m *loadinfo.Member, a netip.Addr) string {
 	switch {
 	case !a.IsGlobalUnicast():

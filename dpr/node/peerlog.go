@@ -15,7 +15,7 @@ import (
 // thing happens to several hosts at once, they share a line. Each line is a difference between two outputs of
 // the machine.
 
-// A loggedState is a host's state as the log tells it.
+// A loggedState is a host's state as the log shows it.
 type loggedState uint8
 
 const (
@@ -39,7 +39,7 @@ var loggedTransitions = []struct {
 	{"host-left", "a host has left", false, stateStopped, []loggedState{stateUp}},
 	{"host-silent", "a host is silent and gets no new connections: its router, the host or the network is down", true, stateSilent, []loggedState{stateUp}},
 	{"host-dead", "a host is dead: connections that it served are reset", true, stateDead, []loggedState{stateUp, stateSilent}},
-	{"host-retired", "a host is retired: nobody answers at its addresses", false, stateRetired, []loggedState{stateUp, stateStopped, stateSilent, stateDead}},
+	{"host-retired", "a host is retired: nobody takes over its addresses", false, stateRetired, []loggedState{stateUp, stateStopped, stateSilent, stateDead}},
 }
 
 // silentPeriods is how many report periods a host can be quiet before it counts as silent.
@@ -101,10 +101,10 @@ func (c *Config) logTakeover(was, p *cluster.Peer, now time.Time) {
 	had, has := was != nil && was.Takeover.IsAnnounced(), p != nil && p.Takeover.IsAnnounced()
 	switch {
 	case has && !had:
-		c.Logger.Warn("a host is missing: this one answers at its addresses", "event", "address-taken", "host", p.ID, "addrs", p.Takeover.Addrs,
+		c.Logger.Warn("a host is unreachable: this one has taken over its addresses", "event", "address-taken", "host", p.ID, "addrs", p.Takeover.Addrs,
 			"silent", now.Sub(p.LastReport).Round(time.Millisecond))
 	case had && !has:
-		c.Logger.Info("this host no longer answers at the addresses of another", "event", "address-returned", "host", was.ID,
+		c.Logger.Info("this host has released the addresses of another", "event", "address-returned", "host", was.ID,
 			"back", p != nil && p.State == cluster.Alive)
 	}
 }
@@ -112,10 +112,10 @@ func (c *Config) logTakeover(was, p *cluster.Peer, now time.Time) {
 func (c *Config) logSync(was, p *cluster.Peer) {
 	switch failed := was != nil && was.SyncFailed; {
 	case p.SyncFailed && !failed:
-		c.Logger.Warn("a peer reports but does not answer queries, so this host may reset connections that it serves: open its TCP port",
+		c.Logger.Warn("a peer reports but does not respond to queries, so this host may reset connections that it serves: open its TCP port",
 			"peer", p.ID, "at", p.Node)
 	case failed && !p.SyncFailed && p.State == cluster.Alive:
-		c.Logger.Info("a peer answers queries again", "peer", p.ID)
+		c.Logger.Info("a peer responds to queries again", "peer", p.ID)
 	}
 }
 

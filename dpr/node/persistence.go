@@ -29,13 +29,13 @@ const (
 	// maxRenewalInterval. A template outlasts its time by at most two such intervals.
 	renewalsPerPersistence = 8
 	maxRenewalInterval     = 30 * time.Second
-	// templatePauseFactor is how many times as long as a listing or a round of copies the pause after it is at least.
+	// The pause after a listing or a round of copies is at least templatePauseFactor times as long as that work.
 	templatePauseFactor = 20
 	// maxTemplates is how many templates fit into a request or a response, even with IPv6.
 	maxTemplates = 1 << 17
 )
 
-// addPersistenceConstraints adds what persistence and refusals need to the engine's verdicts. The caller holds mu.
+// addPersistenceConstraints adds what persistence and refusals need to the engine's constraints. The caller holds mu.
 func (n *Node) addPersistenceConstraints(r *tracking.Constraints, s *Service, hosts []eligibility.Host, verdicts []eligibility.Verdict, now time.Time) {
 	if s.Persistence == 0 && !s.RefuseIfNoneHealthy {
 		delete(n.outages, s.Name)
@@ -74,8 +74,8 @@ func (s *setup) shortestPersistence() (d time.Duration) {
 	return d
 }
 
-// BoundTo returns the ID of the host or Server that a client is bound to by [Service.Persistence], for what it dials
-// at an address and port of this host.
+// BoundTo returns the ID of the host or NAT backend to which [Service.Persistence] binds a client, for one of
+// this host's frontends. Protocol 0 means TCP.
 func (n *Node) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPort) (host string, isBound bool) {
 	c, isBound := enginectl.Of(n.engine).FindTemplate(cmp.Or(proto, dpr.TCP), dpr.FlowKey{Client: netip.AddrPortFrom(client, 0), Frontend: frontend})
 	if !isBound {
@@ -84,15 +84,15 @@ func (n *Node) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPo
 	return cmp.Or(c.ID, n.cfg.ID), true
 }
 
-// A templateWorker is what only the goroutine of maintainTemplates uses.
+// A templateWorker holds the state that only the goroutine of maintainTemplates uses.
 type templateWorker struct {
 	*Node
 	listed, listAt time.Time // when connections were last listed, and when they may be again
 	setup          *setup    // that of the last listing
 	wasChanging    bool
 	restored       bool                 // Config.TemplateFile was read
-	incarnations   map[string]uint64    // those of the holders
-	sent           map[string]time.Time // by holder: it has all templates that were last used before
+	incarnations   map[string]uint64    // those of the replica peers
+	sent           map[string]time.Time // by peer: it has all templates that were last used before this time
 }
 
 // maintainTemplates renews, expires and copies templates until ctx is done. It sleeps while no service is persistent.
@@ -112,7 +112,7 @@ func (n *Node) maintainTemplates(ctx context.Context) error {
 			w.restore()
 			w.renew(s)
 			took := w.sendCopies(ctx)
-			pause(ctx, cadence.Wait(time.Now(), max(loadinfo.DefaultPeriod, templatePauseFactor*took)))
+			sleep(ctx, cadence.Wait(time.Now(), max(loadinfo.DefaultPeriod, templatePauseFactor*took)))
 		}
 		if ctx.Err() == nil {
 			enginectl.Of(n.engine).ExpireTemplates(time.Now())
@@ -124,8 +124,10 @@ func (n *Node) maintainTemplates(ctx context.Context) error {
 // restored or services change, and once more afterwards, it is always due, so that their clients are soon bound.
 func (w *templateWorker) renew(s *setup) {
 	began, engine := time.Now(), enginectl.Of(w.engine)
-	interval, isChanging := min(s.shortestPersistence()/renewalsPerPersistence, maxRenewalInterval), w.view.Load().isSyncing() || s != w.setup
-	if began.Before(w.listAt) || began.Sub(w.listed) < interval && !isChanging && !w.wasChanging {
+	interval := min(s.shortestPersistence()/renewalsPerPersistence, maxRenewalInterval)
+	isChanging := w.view.Load().isSyncing() || s != w.setup
+	isDue := began.Sub(w.listed) >= interval || isChanging || w.wasChanging
+	if !isDue || began.Before(w.listAt) {
 		return
 	}
 	flows, err := w.Connections()
@@ -141,11 +143,12 @@ func (w *templateWorker) renew(s *setup) {
 		engine.ExpireTemplates(w.listed) // a connection that was seen then may have ended only now
 	}
 	w.save()
-	w.listed, w.listAt, w.setup, w.wasChanging = began, began.Add(templatePauseFactor*time.Since(began)), s, isChanging
+	w.listed, w.listAt = began, began.Add(templatePauseFactor*time.Since(began))
+	w.setup, w.wasChanging = s, isChanging
 }
 
-// sendCopies sends the holders the templates that were used since they last got some, and returns the time that it
-// took to find these.
+// sendCopies sends the replica peers the templates that were used since they last got some, and returns the
+// time that it took to find these.
 func (w *templateWorker) sendCopies(ctx context.Context) (took time.Duration) {
 	began, s, out := time.Now(), w.current.Load(), w.view.Load().cluster
 	if s.shortestPersistence() == 0 {
@@ -182,7 +185,7 @@ func (w *templateWorker) sendCopies(ctx context.Context) (took time.Duration) {
 	return took
 }
 
-// replicaPeers are the peers that take copies.
+// replicaPeers are the peers that store copies of templates.
 type replicaPeers struct {
 	incarnations map[string]uint64 // by ID
 	byHash       map[uint32]*cluster.Peer
@@ -206,12 +209,13 @@ func findReplicaPeers(s *setup, out *cluster.Output) replicaPeers {
 	return h
 }
 
-// peerFor returns a template's holder, or nil. If possible that is its serving host, whose death makes it useless anyway.
+// peerFor returns the peer that stores a template's copy, or nil. If possible that is its serving host, whose
+// death makes it useless anyway.
 func (h replicaPeers) peerFor(t *tracking.Template) *cluster.Peer {
 	return cmp.Or(h.byHash[t.Host], h.next[t.Service])
 }
 
-// precedesInRing reports whether the ID a is before b, in a circle that begins after the ID self.
+// precedesInRing reports whether the ID a is before b, in a ring that begins after the ID self.
 func precedesInRing(a, b, self string) bool {
 	if (a > self) != (b > self) {
 		return a > self
@@ -219,7 +223,7 @@ func precedesInRing(a, b, self string) bool {
 	return a < b
 }
 
-// sendTemplates gives a peer copies of templates, whose Idle counts up to a time.
+// sendTemplates gives a peer copies of templates, whose Idle was measured at the given time.
 func (n *Node) sendTemplates(ctx context.Context, peer *loadinfo.Member, list []tracking.Template, at time.Time) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -231,7 +235,7 @@ func (n *Node) sendTemplates(ctx context.Context, peer *loadinfo.Member, list []
 	return nil
 }
 
-// A templateGroup is templates on the control channel that differ only in their clients.
+// A templateGroup holds templates in an RPC that differ only in their clients.
 type templateGroup struct {
 	templateGroupKey
 	Clients []netip.Addr `json:"clients"`
@@ -246,14 +250,16 @@ type templateGroupKey struct {
 	Guessed  bool       `json:"guessed,omitempty"`
 }
 
-// groupTemplates encodes templates that were listed some time ago.
+// groupTemplates encodes templates. ago is the time since they were listed.
 func groupTemplates(list []tracking.Template, ago time.Duration) (groups []templateGroup) {
 	index := make(map[templateGroupKey]int)
 	for _, t := range list {
 		key := templateGroupKey{t.Service, t.Frontend, t.Host, t.Provisional}
 		i, known := index[key]
 		if !known {
-			i, index[key], groups = len(groups), len(groups), append(groups, templateGroup{templateGroupKey: key})
+			i = len(groups)
+			index[key] = i
+			groups = append(groups, templateGroup{templateGroupKey: key})
 		}
 		g := &groups[i]
 		g.Clients, g.Idle = append(g.Clients, t.Client), append(g.Idle, uint32((t.Idle+ago).Milliseconds()))
@@ -261,7 +267,7 @@ func groupTemplates(list []tracking.Template, ago time.Duration) (groups []templ
 	return groups
 }
 
-// mergeTemplates gives the engine those templates whose frontends are wanted. They were grouped some time ago.
+// mergeTemplates gives the engine those templates whose frontends are wanted. ago is the time since they were grouped.
 func (n *Node) mergeTemplates(groups []templateGroup, ago time.Duration, isWanted func(frontend netip.Addr) bool) {
 	now := time.Now()
 	for _, g := range groups {
@@ -277,8 +283,8 @@ func (n *Node) mergeTemplates(groups []templateGroup, ago time.Duration, isWante
 	}
 }
 
-// storeCopies stores the templates that a peer has sent. It has no say about the clients of this host, unless it is dialled
-// at the same address.
+// storeCopies stores the templates that a peer has sent. Those for this host's frontends are ignored, unless
+// the peer shares the frontend.
 func (n *Node) storeCopies(from string, groups []templateGroup) error {
 	peer, own := n.view.Load().cluster.Peer(from), n.current.Load().frontendAddrs()
 	if peer == nil || enginectl.Of(n.engine).PeerID(from) == 0 {
@@ -307,8 +313,8 @@ func (n *Node) listTemplates(frontends []netip.Addr) ([]templateGroup, error) {
 	return groupTemplates(list, 0), nil
 }
 
-// fetchTemplates gets a peer's templates for some frontends. If that fails, no packets wait for it: a second sync
-// follows each first one, and clients with connections are bound by these.
+// fetchTemplates gets a peer's templates for some frontends. If that fails, no packets wait for it: a second
+// sync follows each first one, and open connections bind their clients anyway.
 func (n *Node) fetchTemplates(ctx context.Context, peer *loadinfo.Member, frontends []netip.Addr) {
 	if len(frontends) == 0 || n.current.Load().shortestPersistence() == 0 {
 		return

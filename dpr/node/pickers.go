@@ -15,14 +15,14 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// Package eligibility says which hosts may get new connections. The code here only gathers the evidence, and
-// passes the verdicts on.
+// This file gathers the evidence from which package eligibility decides which hosts may get new connections,
+// and passes its verdicts on to the engine.
 
 // An Exclusion says why this host gives another, or itself, no new connections of a service.
 type Exclusion struct {
-	// Service is the service's name, and Host the ID of this host, a peer or a Server.
+	// Service is the service's name, and Host the ID of this host, a peer or a NAT backend.
 	Service, Host string
-	// Frontend is valid if only the connections that are dialled at that address are affected.
+	// Frontend is valid if only the connections to that frontend are affected.
 	Frontend netip.Addr
 	// Reason is a fixed word for programs, such as "draining" or "unhealthy"; docs/OPERATING.md lists them.
 	Reason string
@@ -64,7 +64,7 @@ func (n *Node) updatePickers(now time.Time) {
 		if s.Proto == dpr.TCP && s.Persistence == 0 && isLocalEligible(snap, verdicts) { // the kernel knows no templates
 			servable = append(servable, s.Name)
 			if behind {
-				policy = tracking.StayWithoutQuota{} // so that it shows whether the router keeps up again
+				policy = tracking.StayWithoutQuota{} // without a quota the engine gets all SYNs, and so learns whether it keeps up again
 			}
 		}
 		if err := n.engine.SetSnapshot(s.Name, policy, snap, now); err != nil && n.loggedErrors.IsNew(err.Error(), now) {
@@ -102,13 +102,13 @@ func (n *Node) gatherEvidence(s *Service, snap *lb.Snapshot, members map[string]
 		}
 		m := members[h.ID]
 		report := findServiceReport(&m, s.Name)
-		if report == nil { // it has just left the board
+		if report == nil { // it has just left the load table
 			h.Stale = true
 			continue
 		}
 		h.Check, h.Ejection = reportedCheck(report), eligibility.Ejection(report.ConnStats.Ejection)
 		h.Stats = eligibility.Stats{Duration: report.ConnStats.Duration, Bytes: report.ConnStats.ResponseBytes}
-		h.Joining = from.Flags&lb.Unhealthy != 0 && (report.Healthy || m.State == loadinfo.Joining) // the board has one flag for both
+		h.Joining = from.Flags&lb.Unhealthy != 0 && (report.Healthy || m.State == loadinfo.Joining) // a snapshot has one flag for both
 		if !h.Local {
 			n.gatherPaths(h, s.Name, ours, taken)
 		}
@@ -130,7 +130,7 @@ func reportedCheck(r *loadinfo.ServiceReport) eligibility.Check {
 }
 
 // gatherPaths adds a peer's paths: for this host's own frontends, and for the lists of those that it has taken
-// over. It goes by the report that the datapath has, which may be older than the board's.
+// over. It goes by the report that the datapath has, which may be older than the load table's.
 func (n *Node) gatherPaths(h *eligibility.Host, service string, ours []netip.Addr, taken [][]netip.Addr) {
 	m := n.wiring.peers[h.ID]
 	report := findServiceReport(&m, service)
@@ -149,7 +149,7 @@ func (n *Node) gatherPaths(h *eligibility.Host, service string, ours []netip.Add
 		h.Paths = append(h.Paths, p)
 	}
 	for _, frontends := range taken {
-		for _, a := range frontends { // these are not probed, but take the same way to the peer
+		for _, a := range frontends { // these are not probed, but take the same path to the peer
 			p := best
 			p.Frontend, p.NoCounterpart = a, lacksCounterpart(a, frontends, &m, report) || peerHasFrontend(&m, a)
 			h.Paths = append(h.Paths, p)
@@ -174,7 +174,7 @@ func (n *Node) probeResult(peer, service string, frontend netip.Addr) (_ eligibi
 	return eligibility.ProbePending, ""
 }
 
-// applyVerdicts marks the hosts of a snapshot, and returns what a snapshot cannot say.
+// applyVerdicts marks the hosts of a snapshot, and returns the constraints that a snapshot cannot express.
 func (n *Node) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict) tracking.Constraints {
 	var failing []string
 	unserved := make(map[string][]netip.Addr)
@@ -211,7 +211,7 @@ func (n *Node) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict) 
 	return tracking.Constraints{Failing: failing, UnservedFrontends: unserved, Ejected: trials}
 }
 
-// listExclusions returns the verdicts that an operator may ask about.
+// listExclusions returns the verdicts that explain to an operator why a host gets no connections.
 func listExclusions(service string, snap *lb.Snapshot, verdicts []eligibility.Verdict) (list []Exclusion) {
 	for i := range verdicts {
 		v := &verdicts[i]
@@ -221,7 +221,7 @@ func listExclusions(service string, snap *lb.Snapshot, verdicts []eligibility.Ve
 		}
 		for _, u := range parts {
 			x := Exclusion{service, snap.Hosts[i].ID, u.Frontend, string(u.Reason), u.Why, u.Reason.IsFault()}
-			if !slices.Contains(list, x) { // two missing hosts may have had the same address
+			if !slices.Contains(list, x) { // two unreachable hosts may have had the same address
 				list = append(list, x)
 			}
 		}

@@ -16,24 +16,24 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
 
-// A PathStatus is the result of probing the route that a client's packets take: to a peer, and back from the
-// dialled address. Services with the same address share their probes.
+// A PathStatus is the result of probing the path that a client's packets take: to a peer, and back from the
+// frontend. Services with the same address share their probes.
 type PathStatus struct {
 	// Service is the name of the service.
 	Service string
 	// Frontend is its endpoint, at one of this host's addresses.
 	Frontend netip.AddrPort
-	// OK says that the peer answers. Until it does, it gets no connections that are dialled there.
+	// OK says that the peer replies. Until it does, it gets no connections of this frontend.
 	OK bool
-	// Mode is the best way that works.
+	// Mode is the best forwarding mode that works.
 	Mode dpr.ForwardingMode
 	// Why describes the problem in words; it is empty if OK.
 	Why string
 }
 
 const (
-	// probeInterval is the time between two probes of a path in use. It takes three times as long to notice that a
-	// peer has stopped answering.
+	// probeInterval is the time between two probes of a path in use. It takes three times as long to notice
+	// that a peer has stopped replying.
 	probeInterval = time.Second
 	// fastProbeInterval is the shorter interval for a new path, so that the result is ready when the peer has
 	// joined.
@@ -49,12 +49,12 @@ const (
 // Why a path is not OK.
 const (
 	whyProbing = "the host is new or was silent, and is being probed"
-	whyNoReply = "no answer comes from the dialled address: the path is blocked in at least one direction, or the peer does not answer for that address," +
+	whyNoReply = "no reply comes from the frontend: the path is blocked in at least one direction, or the peer does not accept that address," +
 		" which must be in its alias_prefixes if it is on another network"
 	// A peer may report an address of its configuration without having it; see ownAddrs.frontends.
-	whySharedNoReply = "no answer comes from the dialled address, which both hosts list: one of them does not have it now," +
+	whySharedNoReply = "no reply comes from the frontend, which both hosts list: one of them does not have it now," +
 		" which is no fault if it moves between hosts, as with VRRP; or else the path is blocked"
-	whyFixedMode = "no answer comes %v, and the configuration allows no other way: open that one, or remove Path (path)"
+	whyFixedMode = "no reply comes %v, and the configuration allows no other forwarding mode: unblock that one, or remove path"
 )
 
 // A pathKey names a path.
@@ -67,7 +67,7 @@ type pathKey struct {
 type probeTarget struct {
 	key      pathKey
 	peer     dpr.PeerID
-	services []PathStatus // those that take it; probes go to the port of the first, which filters between the hosts admit
+	services []PathStatus // those that use the path; probes go to the first one's port, which firewalls between the hosts admit
 	from     netip.Addr   // the probes' source, an address of this host
 	tag      uint32       // see probeTag
 	shared   bool         // the peer has the frontend, too
@@ -75,61 +75,60 @@ type probeTarget struct {
 	unused   bool         // the peer has had no flows of this host lately
 }
 
-// A probedPath is the state of probing one peer for one frontend. Probes test the way in use, all better ones, and the
-// tunnel and back, which single flows may need.
+// A probedPath is the state of probing one peer for one frontend. Probes test the mode in use, all better ones,
+// and TunnelSymmetric, which relayed flows need.
 type probedPath struct {
 	probeTarget
-	onlyMode   dpr.ForwardingMode // the only way that may be used, unless it is Unreached
+	onlyMode   dpr.ForwardingMode // the only mode that may be used; NoPath allows all
 	candidates []candidate        // best first
 	best       *candidate         // the best one that works
-	mtu        int                // of the one that was used last, since flows go on while the peer's router is away
-	relays     bool               // the tunnel and back works, with that MTU
+	mtu        int                // of the last best candidate, since flows go on while the peer's router is away
+	relays     bool               // TunnelSymmetric works, with that MTU
 	rounds     int                // rounds of probes sent; matters only while it is new
-	lastProbed time.Time          // when the last ones were
+	lastProbed time.Time          // when the last probes were sent
 	probeCount uint32             // numbers the probes, so that each has a new source port
 	why        string             // what is wrong; empty if nothing is
 	hasResult  bool               // the first result is in, good or bad
 	logged     bool               // the problem was logged
 }
 
-// A candidate is the state of one way on a path.
+// A candidate is one forwarding mode and MTU that a path may use, with the state of its probes.
 type candidate struct {
 	mode    dpr.ForwardingMode
-	mtu     int    // the probes' length, unless the way's MTU is known to be smaller
-	seq     uint32 // the SYN's sequence number, which identifies the answer
-	pending int    // probes that were not answered
+	mtu     int    // the probes' length, unless the route's MTU is known to be smaller
+	seq     uint32 // the SYN's sequence number, which identifies the reply
+	pending int    // probes since the last reply
 	ok      bool
 }
 
-// A prober tests the paths to the peers. It sends a SYN as if a client had dialled this host, and expects the
-// peer's reflector to answer from the dialled address. Whether the peer's firewall and server let clients in shows in
-// real handshakes.
+// A prober tests the paths to the peers. It sends a SYN as if a client had dialled this host, and expects the peer's
+// reflector to reply from the frontend. Whether the peer's firewall and server let clients in shows in real handshakes.
 //
 // One goroutine owns it. Others call only the methods that read results.
 type prober struct {
 	enabled      bool
-	fixedMode    dpr.ForwardingMode // the only way to try, unless it is Unreached
-	defaultMode  dpr.ForwardingMode // the way that is assumed to work if probing is off
+	fixedMode    dpr.ForwardingMode // the only mode to try; NoPath allows all
+	defaultMode  dpr.ForwardingMode // the mode that is assumed to work if probing is off
 	changed      chan struct{}      // signalled when a path has changed
 	peersChanged chan struct{}      // signalled when peers have come or gone
 	// results is what publish has last found, by peer. It is replaced, never changed.
 	results atomic.Pointer[map[string][]pathResult]
 
 	paths     map[pathKey]*probedPath
-	outdated  bool // results lacks some news
+	outdated  bool // results lacks some changes
 	bySeq     map[uint32]*probedPath
 	nextRound time.Time // when all paths are probed next
 }
 
-// candidateModes lists the ways to try, best first. A path's MTU may be smaller than reported, so if no way
+// candidateModes lists the modes to try, best first. A path's MTU may be smaller than reported, so if no mode
 // carries full-size packets, the prober falls back to the minimum MTU.
 var candidateModes = [...]candidate{
 	{mode: dpr.L2, mtu: dpr.MaxPacket}, {mode: dpr.Tunnel, mtu: dpr.MaxPacket}, {mode: dpr.TunnelSymmetric, mtu: dpr.MaxPacket},
 	{mode: dpr.L2, mtu: header.IPv6MinMTU}, {mode: dpr.Tunnel, mtu: header.IPv6MinMTU}, {mode: dpr.TunnelSymmetric, mtu: header.IPv6MinMTU},
 }
 
-// newProber returns a prober. carries says whether the kernel forwards flows to the peers; if not, they
-// all use the tunnel.
+// newProber returns a prober. offloads says whether the kernel forwards flows to the peers; if not, they all
+// use the tunnel.
 func newProber(offloads, check bool, fixed dpr.ForwardingMode) *prober {
 	defaultMode := dpr.Tunnel
 	if offloads {
@@ -143,15 +142,15 @@ func newProber(offloads, check bool, fixed dpr.ForwardingMode) *prober {
 	return p
 }
 
-// A pathResult is what others may know about a path.
+// A pathResult is what other goroutines may know about a path.
 type pathResult struct {
 	PathStatus
-	mtu       int  // of Way, including tunnel headers
-	hasResult bool // it is not just untried
+	mtu       int  // of Mode, including tunnel headers
+	hasResult bool // false while the first probes are pending
 	relays    bool
 }
 
-// publish shows the news to other goroutines.
+// publish shows the changes to other goroutines.
 func (p *prober) publish() {
 	if !p.outdated {
 		return
@@ -168,7 +167,7 @@ func (p *prober) publish() {
 	signal(p.changed)
 }
 
-// A probe is a segment, the way to send it, and the length to pad it to; 0 means no padding.
+// A probe is a segment, the mode in which to send it, and the length to pad it to; 0 means no padding.
 type probe struct {
 	dpr.Packet
 	mode dpr.ForwardingMode
@@ -204,7 +203,7 @@ func (p *prober) setTargets(list []probeTarget) {
 func (p *prober) addPath(to probeTarget) {
 	x := &probedPath{probeTarget: to, onlyMode: p.fixedMode, mtu: dpr.MaxPacket, why: whyProbing, probeCount: rand.Uint32()}
 	if x.shared {
-		x.onlyMode = dpr.TunnelSymmetric // no other answer would find this host
+		x.onlyMode = dpr.TunnelSymmetric // no other reply would reach this host
 	}
 	for _, c := range candidateModes {
 		if !x.mayUse(&c) && c.mode != dpr.TunnelSymmetric {
@@ -230,11 +229,11 @@ func (p *prober) removePath(x *probedPath) {
 // nextProbes evaluates the probes sent so far. It returns those that are due now, and how long to wait for the
 // nextProbes round. It calls log for paths whose state changes.
 //
-// New paths do not speed up the probing of the others, whose probes would then count as lost before
-// their answers could arrive.
+// New paths do not speed up the probing of the others, whose probes would then count as lost before their
+// replies could arrive.
 //
-// Of the resting paths, each round probes only one. Without that, a path that breaks while no client comes would
-// go unnoticed until it has kept the first ones waiting.
+// Of the idle paths, each round probes only one. Without that, a path that breaks while no client comes would
+// go unnoticed until it has delayed the first clients.
 func (p *prober) nextProbes(now time.Time, log func(*probedPath)) (probes []probe, wait time.Duration) {
 	isFullRound, newProbes := !now.Before(p.nextRound), 0
 	turn := p.findLongestIdle()
@@ -262,21 +261,21 @@ func (p *prober) nextProbes(now time.Time, log func(*probedPath)) (probes []prob
 	return probes, wait
 }
 
-// isNew reports whether a path is still probed at the shorter interval. The first probe of the best way may be lost
-// for want of a neighbour's address. If that way were found only later, flows would move to it that no handshake
-// has tested it for.
+// isNew reports whether a path is still probed at the shorter interval. The first probe in the best mode may be
+// lost while a neighbour's address is resolved. If that mode were found only later, existing flows would move
+// to it although no real handshake has tested it.
 func (x *probedPath) isNew() bool {
 	isSecondBest := x.best != nil && x.onlyMode == dpr.NoPath && x.best != &x.candidates[0]
 	return !x.hasResult || isSecondBest && x.rounds <= probeFall
 }
 
-// isIdle reports whether a path is neither in use nor in doubt.
+// isIdle reports whether a path is unused, works, and has lost no recent probe.
 func (x *probedPath) isIdle() bool {
 	hasLostProbe := func(c candidate) bool { return c.ok && c.pending > 0 }
 	return x.unused && !x.silent && x.hasResult && x.best != nil && !slices.ContainsFunc(x.candidates, hasLostProbe)
 }
 
-// findLongestIdle returns the resting path whose last probes are the oldest, or nil.
+// findLongestIdle returns the idle path whose last probes are the oldest, or nil.
 func (p *prober) findLongestIdle() (oldest *probedPath) {
 	for _, x := range p.paths {
 		if x.isIdle() && (oldest == nil || x.lastProbed.Before(oldest.lastProbed)) {
@@ -286,9 +285,9 @@ func (p *prober) findLongestIdle() (oldest *probedPath) {
 	return oldest
 }
 
-// appendProbes appends a probe for the way in use, for each better one, and for the tunnel and back. If the last probe on the
-// way in use is unanswered, it probes the other ways, too. Those that it leaves out must prove themselves again when they
-// are needed.
+// appendProbes appends a probe for the mode in use, for each better one, and for TunnelSymmetric. If the last
+// probe in the mode in use got no reply, it probes the other modes, too. Those that it leaves out count as
+// broken until they are probed again.
 func (x *probedPath) appendProbes(probes []probe) []probe {
 	isWorse := false
 	for i := range x.candidates {
@@ -305,7 +304,7 @@ func (x *probedPath) appendProbes(probes []probe) []probe {
 	return probes
 }
 
-// evaluatePath updates a path's state after a round of probes, or an answer.
+// evaluatePath updates a path's state after a round of probes, or a reply.
 func (p *prober) evaluatePath(x *probedPath, log func(*probedPath)) {
 	var best *candidate
 	for i := range x.candidates {
@@ -347,7 +346,7 @@ func (x *probedPath) testsRelay(c *candidate) bool {
 	return c.mode == dpr.TunnelSymmetric && c.mtu == x.mtu
 }
 
-// mode returns the way that flows take.
+// mode returns the forwarding mode of the path's flows.
 func (x *probedPath) mode() dpr.ForwardingMode {
 	switch {
 	case x.best == nil:
@@ -366,8 +365,8 @@ func signal(to chan struct{}) {
 	}
 }
 
-// modeTo returns the best way that suits all working paths to a peer, and its MTU according to the
-// probes. The MTU includes tunnel headers.
+// modeTo returns the best mode that suits all working paths to a peer, and its MTU according to the probes. The
+// MTU includes tunnel headers.
 func (p *prober) modeTo(peer string) (mode dpr.ForwardingMode, mtu int) {
 	mtu = dpr.MaxPacket
 	if !p.enabled {
@@ -379,7 +378,7 @@ func (p *prober) modeTo(peer string) (mode dpr.ForwardingMode, mtu int) {
 	return mode, mtu
 }
 
-// canRelay reports whether the tunnel and back works on all working paths to a peer. Without probes it is taken to.
+// canRelay reports whether TunnelSymmetric works on all working paths to a peer. Without probes it is assumed to.
 func (p *prober) canRelay(peer string) bool {
 	results := (*p.results.Load())[peer]
 	works := func(r pathResult) bool { return r.OK }
@@ -400,7 +399,7 @@ func (p *prober) listPaths() map[string][]PathStatus {
 	return list
 }
 
-// modeOfPort returns the way of a probe from a port.
+// modeOfPort returns the mode that a probe's source port encodes.
 func modeOfPort(port uint16) dpr.ForwardingMode {
 	return dpr.ForwardingMode(port) & dpr.TunnelSymmetric
 }
@@ -417,7 +416,7 @@ func (x *probedPath) newProbe(c *candidate) probe {
 	return probe{p, c.mode, c.mtu}
 }
 
-// handleReply records the answer to a probe.
+// handleReply records the reply to a probe.
 func (p *prober) handleReply(h *header.Packet, log func(*probedPath)) {
 	x := p.bySeq[h.Ack-1]
 	if x == nil || h.Source().Addr() != x.key.frontend || h.Destination().Addr() != x.from {

@@ -17,16 +17,16 @@ import (
 // it returns, new connections follow the new configuration. On an error the old one stays fully in
 // effect. It fails after Run has returned.
 //
-// Services and Servers can be added, removed and changed. Report, PeerNames, AcceptUnlisted, Keys, Weight,
-// AliasPrefixes and Timeouts can change, too. Logger and Resources are ignored. Any other change is an error that names
-// the field. The Drain setting is kept. A custom Transport keeps running, with the new Keys.
+// Services and NATBackends can be added, removed and changed. Peers, PeerNames, AcceptUnlisted, Keys, Weight,
+// AliasPrefixes and Timeouts can change, too. Logger and Resources are ignored. Any other change is an error
+// that names the field. The Drain setting is kept. A custom Transport keeps running, with the new Keys.
 //
-// Removed servers keep their existing connections. So do peers that are no longer accepted: they count as silent.
+// Removed NAT backends keep their existing connections. So do peers that are no longer accepted: they count as silent.
 //
-// Services are identified by name. If a service, port or address is removed, its packets are still
-// captured until the service's last connection has ended, but new connections to it are not handed over.
-// A service cannot change its protocol, or take endpoints from a service whose connections peers still
-// serve: that would break connections.
+// Services are identified by name. If a service, port or address is removed, its packets are still captured
+// until the service's last connection has ended, but new connections to it are not redirected. A service cannot
+// change its protocol, or take endpoints from a service whose connections peers still serve: that would break
+// connections. The latter error wraps [ErrPortBusy].
 //
 // Rotate keys in three steps, and finish each on all hosts before the next: add the new key after the
 // old one, move it to the front, remove the old one. Consistent policies use a seed that is derived from
@@ -201,7 +201,7 @@ func (n *Node) setKeys(s *setup) error {
 	return n.channel.SetKeys(ring)
 }
 
-// dropUnused drops former services and servers whose last connection has ended.
+// dropUnused drops the removed services and NAT backends whose last connection has ended.
 func (n *Node) dropUnused() {
 	old := n.current.Load()
 	if len(old.formerServices) == 0 && len(old.removedBackends) == 0 {

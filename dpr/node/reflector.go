@@ -14,8 +14,8 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
 
-// A reflector answers the probes of peers, from the address that was dialled. It answers only for the frontends whose
-// flows this host would serve, and only to the peer that has them, so strangers can aim it at nobody.
+// A reflector replies to the probes of peers, from the probed frontend. It replies only for frontends whose flows this
+// host would serve, and only to the peer that has them, so strangers cannot use it for reflection attacks.
 type reflector struct {
 	datapath datapath.Datapath
 	offers   atomic.Pointer[map[netip.Addr][]offer] // by frontend
@@ -32,7 +32,7 @@ type offer struct {
 	shared  bool     // this host has the frontend, too
 }
 
-// probeTag returns what a probe through the tunnel and back has in place of an acknowledgment. It names the sender among
+// probeTag returns the acknowledgment number of a probe in the mode TunnelSymmetric. It names the sender among
 // hosts that share an address, and clients of that address cannot guess it if there is a key.
 func probeTag(key gue.Key, from, to netip.Addr) uint32 {
 	return uint32(key.Cookie(from, to)) ^ crc32.ChecksumIEEE(from.AsSlice())
@@ -74,7 +74,7 @@ func (r *reflector) setOffers(s *setup, own *ownAddrs, peers []dpr.Peer, shared 
 	r.offers.Store(&offers)
 }
 
-// queueReply queues the answer to a probe, if it deserves one.
+// queueReply queues the reply to a probe, if an offer matches it.
 func (r *reflector) queueReply(h *header.Packet) {
 	offers := r.offers.Load()
 	if offers == nil {
@@ -103,7 +103,7 @@ func (r *reflector) queueReply(h *header.Packet) {
 	}
 }
 
-// run sends the answers until ctx is done. It has a goroutine of its own, since the prober's may wait for the log.
+// run sends the replies until ctx is done. It has a goroutine of its own, since the prober's may wait for the log.
 func (r *reflector) run(ctx context.Context) error {
 	for {
 		select {

@@ -8,12 +8,9 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
-	"runtime"
 	"slices"
 	"sync"
 	"time"
-
-	"github.com/vishvananda/netns"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/control"
@@ -24,7 +21,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// ErrNoPeerNotified is in the error of a [Remove] that has done its work on this host, but has reached no peer.
+// ErrNoPeerNotified is wrapped by the error of a [Remove] that has cleaned up this host, but has reached no peer.
 var ErrNoPeerNotified = errors.New("node: no other host has been told that this one is retired")
 
 // Remove retires this host: it tells the cluster that the host has left for good, and removes what stopped
@@ -35,8 +32,8 @@ var ErrNoPeerNotified = errors.New("node: no other host has been told that this 
 // The connections that need what is removed end: Remove resets them here, and the peers do the same.
 //
 // Remove finds the peers by their reports, for which it calls Config.Transport. It also tries those in
-// Config.Peers and those that are pinned. One that is told tells the others. That takes a few seconds, and
-// up to 40 if peers do not answer.
+// Config.Peers and those that are pinned. A peer that is notified passes the news on. That takes a few seconds,
+// and up to 40 if peers do not respond.
 //
 // Remove needs the privileges of [Open], and fails while a node is running.
 func Remove(cfg Config) error {
@@ -58,8 +55,8 @@ func Remove(cfg Config) error {
 }
 
 // notifyPeers tells the peers that this host has left for good. They cannot find that out, since its kernel
-// keeps answering, and later it looks like any host that has failed. It succeeds if one was told, or if
-// there can be none.
+// keeps responding to pings, and later it looks like any host that has failed. It succeeds if one was notified,
+// or if there can be none.
 func (c *Config) notifyPeers(pinned []dpr.Peer) error {
 	ring, err := c.keyring()
 	if err != nil {
@@ -70,13 +67,10 @@ func (c *Config) notifyPeers(pinned []dpr.Peer) error {
 		return fmt.Errorf("node: %w", setting.Errorf("TunnelPort", "%d: %w", c.TunnelPort, err))
 	}
 	defer ln.Close()
-	home, err := netns.Get()
-	if err != nil {
-		return fmt.Errorf("node: network namespace: %w", err)
-	}
-	defer home.Close()
+	home := currentNamespace()
+	defer home.close()
 	channel, err := control.New(control.Config{
-		ID: c.ID, Keys: ring, Listener: ln, Dial: dialIn(home, c.dialer()), Log: c.Logger,
+		ID: c.ID, Keys: ring, Listener: ln, Dial: home.dialer(c.dialer()), Log: c.Logger,
 		Known: func(netip.Addr) bool { return false }, Handler: http.NotFoundHandler(),
 	})
 	if err != nil {
@@ -95,7 +89,7 @@ func (c *Config) notifyPeers(pinned []dpr.Peer) error {
 	return errors.Join(append(errs, discoveryErr)...)
 }
 
-// findPeers returns the peers that are listed, pinned or heard. The error says why there may be others.
+// findPeers returns the peers that are listed, pinned or discovered. The error says why there may be others.
 func (c *Config) findPeers(ring *loadinfo.Keyring, pinned []dpr.Peer) (peers []control.Target, err error) {
 	ids, networks := map[netip.Addr]string{}, network.Prefixes()
 	unlisted := c.Transport != nil || len(c.Keys) > 0 || c.AcceptUnlisted // whether peers need not be listed
@@ -134,10 +128,10 @@ const (
 
 var errNoReports = errors.New("no reports have arrived")
 
-// discoverPeers listens to the reports for a few periods, and returns the other hosts that make them.
+// discoverPeers listens to the reports for a few periods, and returns the other hosts that send them.
 func (c *Config) discoverPeers(ring *loadinfo.Keyring) ([]loadinfo.Member, error) {
 	table := loadinfo.NewTable(loadinfo.TableConfig{Period: c.Period, MaxHosts: maxPeers, Admits: c.admits})
-	// A transport may have to speak in order to hear. Nodes ignore a host that has no address, whereas a
+	// A transport may have to send in order to receive. Nodes ignore a host that has no address, whereas a
 	// report with this host's ID and address would look like its return.
 	if err := table.SetSelf(loadinfo.Self{Cluster: c.Cluster, ID: "(a host that retires)", State: loadinfo.Draining}); err != nil {
 		return nil, err
@@ -201,32 +195,15 @@ type readOnlySocket struct{ loadinfo.PacketConn }
 
 func (readOnlySocket) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error) { return len(b), nil }
 
-// dialIn makes a dial function use a network namespace, whichever thread it is called on.
-func dialIn(home netns.NsHandle, dial dialFunc) dialFunc {
-	return func(ctx context.Context, to netip.AddrPort) (conn net.Conn, err error) {
-		var dialling sync.WaitGroup
-		dialling.Go(func() {
-			runtime.LockOSThread() // for good: the thread ends with this goroutine
-			if err = enter(home); err == nil {
-				conn, err = dial(ctx, to)
-			}
-		})
-		dialling.Wait()
-		return conn, err
-	}
-}
-
 type dialFunc = func(context.Context, netip.AddrPort) (net.Conn, error)
 
-// enter moves this thread to a network namespace. That needs CAP_SYS_ADMIN, unless it is there already.
-func enter(ns netns.NsHandle) error {
-	here, err := netns.Get()
-	if err != nil {
-		return err
+// dialer makes a dial function use the namespace, whichever thread it is called on.
+func (ns namespace) dialer(dial dialFunc) dialFunc {
+	return func(ctx context.Context, to netip.AddrPort) (conn net.Conn, err error) {
+		err = ns.do(func() (err error) {
+			conn, err = dial(ctx, to)
+			return err
+		})
+		return conn, err
 	}
-	defer here.Close()
-	if here.Equal(ns) {
-		return nil
-	}
-	return netns.Set(ns)
 }

@@ -24,10 +24,10 @@ const (
 	verifyRetryInterval = 100 * time.Millisecond
 )
 
-// startRequests starts the I/O that the machine has asked for. Each result becomes an event.
+// startRequests starts the I/O that the state machine has requested. Each result becomes an event.
 func (l *loop) startRequests(queries flowsByPeer) {
 	out := l.view.Load().cluster
-	var held question
+	var held flowKeys
 	if slices.ContainsFunc(l.pendingRequests, func(r cluster.Request) bool { return r.Kind == cluster.Sync && len(r.Addrs) > 0 }) {
 		held = l.collectHeld(out.Hold)
 		held = slices.Clone(held[max(len(held)-maxQueryFlows, 0):])
@@ -48,7 +48,7 @@ func (l *loop) startRequests(queries flowsByPeer) {
 }
 
 // performRequest makes a request, and returns its result. flows are those of QueryFlows, and held those of Sync.
-func (n *Node) performRequest(ctx context.Context, r cluster.Request, host *loadinfo.Member, flows []enginectl.Query, held question) cluster.Event {
+func (n *Node) performRequest(ctx context.Context, r cluster.Request, host *loadinfo.Member, flows []enginectl.Query, held flowKeys) cluster.Event {
 	e := cluster.Event{Request: r}
 	switch r.Kind {
 	case cluster.Ping:
@@ -59,7 +59,8 @@ func (n *Node) performRequest(ctx context.Context, r cluster.Request, host *load
 		host.Frontends = r.Addrs
 		e.FreeAddrs, e.OK = n.probeAddrs(ctx, *host)
 	case cluster.Sync:
-		if e.Records, e.OK = n.syncWith(ctx, host, r.Addrs, held); e.OK {
+		e.Records, e.OK = n.syncWith(ctx, host, r.Addrs, held)
+		if e.OK {
 			n.fetchTemplates(ctx, host, r.Addrs)
 		}
 	case cluster.QueryFlows:
@@ -91,8 +92,8 @@ func (n *Node) ping(ctx context.Context, node netip.AddrPort) (responded, refuse
 
 var errOtherIncarnation = errors.New("the report is from a different run of that host's router")
 
-// verify asks a host whether its router is the one that started at boot. If it is not, or does not respond,
-// the call lasts until its timeout, which limits how often a false report is checked.
+// verify checks with a host that its router has the incarnation. If it has not, or does not respond, the call
+// lasts until its timeout, which limits how often a false report is checked.
 func (n *Node) verify(ctx context.Context, host *loadinfo.Member, incarnation uint64) (pinned bool, why error) {
 	ctx, cancel := context.WithTimeout(ctx, joinPeriods*n.cfg.Period)
 	defer cancel()
@@ -106,7 +107,7 @@ func (n *Node) verify(ctx context.Context, host *loadinfo.Member, incarnation ui
 			<-ctx.Done()
 		default:
 			why = cmp.Or(why, err) // keep the first error: the last may be just the timeout
-			pause(ctx, verifyRetryInterval)
+			sleep(ctx, verifyRetryInterval)
 		}
 	}
 	return false, cmp.Or(why, ctx.Err())
@@ -115,7 +116,8 @@ func (n *Node) verify(ctx context.Context, host *loadinfo.Member, incarnation ui
 // logUnverified warns of a report that was not confirmed, at most once a minute.
 func (n *Node) logUnverified(host *loadinfo.Member, why error) {
 	now, last := time.Now(), n.warnedUnverified.Load()
-	if last != nil && now.Sub(*last) < time.Minute || !n.warnedUnverified.CompareAndSwap(last, &now) {
+	isRecent := last != nil && now.Sub(*last) < time.Minute
+	if isRecent || !n.warnedUnverified.CompareAndSwap(last, &now) {
 		return
 	}
 	if other := n.table.HostAt(host.Node); other != "" && other != host.ID {
@@ -138,8 +140,8 @@ func (n *Node) fetchHoldings(ctx context.Context, host *loadinfo.Member) (ok boo
 	return true
 }
 
-// syncWith exchanges records with a peer, and gives the engine the flows that it serves at the addresses.
-func (n *Node) syncWith(ctx context.Context, host *loadinfo.Member, frontends []netip.Addr, held question) (records []cluster.Record, ok bool) {
+// syncWith exchanges records with a peer, and gives the engine the flows that it serves for the frontends.
+func (n *Node) syncWith(ctx context.Context, host *loadinfo.Member, frontends []netip.Addr, held flowKeys) (records []cluster.Record, ok bool) {
 	ctx, cancel := context.WithTimeout(ctx, syncTimeout)
 	defer cancel()
 	var response syncResponse
@@ -152,8 +154,8 @@ func (n *Node) syncWith(ctx context.Context, host *loadinfo.Member, frontends []
 // limitRecords bounds the work that a peer can cause.
 func limitRecords(list []cluster.Record) []cluster.Record { return list[:min(len(list), maxPeers)] }
 
-// installFlows gives the engine the flows that a peer serves, but only those at the addresses that the peer
-// was asked about. It fails if the engine does not know the peer.
+// installFlows gives the engine the flows that a peer serves, but only those of the requested frontends. It
+// fails if the engine does not know the peer.
 func (n *Node) installFlows(host string, flows []flowGroup, frontends []netip.Addr) bool {
 	n.mu.Lock() // so that the kernel knows each peer that the engine knows
 	defer n.mu.Unlock()

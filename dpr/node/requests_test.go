@@ -112,7 +112,7 @@ func TestHandshakeThatStraddlesAMove(t *testing.T) {
 	for state, found := range map[tracking.SocketState]int{tracking.Opening: 1, tracking.Gone: 0} {
 		withPeer(t, func(t *testing.T, a *Node, s *stub) {
 			_, kernel := newRespondingPeer(t, a)
-			kernel.state, s.held = state, question{{Client: addrPorts("203.0.113.1:9")[0], Frontend: addrPorts("192.0.2.1:80")[0]}}
+			kernel.state, s.held = state, flowKeys{{Client: addrPorts("203.0.113.1:9")[0], Frontend: addrPorts("192.0.2.1:80")[0]}}
 			l := &loop{Node: a, ctx: t.Context()}
 			l.startRequests(nil)
 			l.calls.Wait()

@@ -12,10 +12,10 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// abortOrphanedFlows resets the connections served here whose entry host is gone: it is not in next, and nobody has
-// taken over its addresses. The same goes for an address that its host no longer lists in said.
-// Their clients' packets go nowhere, so they would hang until TCP gives up.
-// Call it before removing the peers: a reset may have to go back through one.
+// abortOrphanedFlows resets the connections served here whose entry host is gone: it is not in next, and nobody
+// has taken over its addresses. The same goes for an address that its host no longer lists in reported. Their
+// clients' packets go nowhere, so they would hang until TCP gives up. Call it before removing the peers: a
+// reset may have to go back through one.
 func (n *Node) abortOrphanedFlows(s *setup, next, reported map[string]loadinfo.Member) {
 	var peers []string
 	var addrs []netip.Addr
@@ -42,9 +42,8 @@ func (n *Node) abortOrphanedFlows(s *setup, next, reported map[string]loadinfo.M
 	}
 }
 
-// listFlowsOfDeadPeers returns the open connections whose serving host is dead or gone in next, each as the client's
-// address and the dialled one. Call it while the engine still knows these hosts: after that it may forget
-// their flows at any moment.
+// listFlowsOfDeadPeers returns the open connections whose serving host is dead or gone in next. Call it while
+// the engine still knows these hosts: after that it may forget their flows at any moment.
 func (n *Node) listFlowsOfDeadPeers(next map[string]loadinfo.Member) (flows []dpr.FlowKey) {
 	gone := make(map[string]bool)
 	for id, was := range n.wiring.peers {
@@ -66,11 +65,11 @@ func (n *Node) listFlowsOfDeadPeers(next map[string]loadinfo.Member) (flows []dp
 	return flows
 }
 
-// resetLostFlows provokes the clients of the connections that a peer has lost since its last router, as in a
-// reboot. It waits until the peer has stopped holding packets, which would keep the resets back.
+// resetLostFlows solicits ACKs from the clients of the connections that a peer has lost since its last router,
+// as in a reboot. It waits until the peer has stopped holding packets, which would delay the resets.
 func (n *Node) resetLostFlows(ctx context.Context, m loadinfo.Member) {
-	flows := n.querier.listRedirected()[enginectl.Of(n.engine).PeerID(m.ID)] // before routine questions remove some
-	if pause(ctx, 4*joinPeriods*n.cfg.Period); ctx.Err() != nil {
+	flows := n.querier.listRedirected()[enginectl.Of(n.engine).PeerID(m.ID)] // before routine queries remove some
+	if !sleep(ctx, 4*joinPeriods*n.cfg.Period) {
 		return
 	}
 	gone := n.querier.findGone(ctx, &m, flows)
@@ -80,15 +79,15 @@ func (n *Node) resetLostFlows(ctx context.Context, m loadinfo.Member) {
 		n.solicitor.solicit(gone)
 	}
 	solicit()
-	if pause(ctx, n.cfg.gracePeriod()); ctx.Err() == nil { // it may have held them for longer
+	if sleep(ctx, n.cfg.gracePeriod()) { // it may have held them for longer
 		solicit()
 	}
 }
 
-// A ackSolicitor draws a packet from clients whose connection is gone, so that they get a reset. Otherwise a
-// client that only reads would wait for its keepalive, or for ever. A client must acknowledge a segment
-// that is outside its window (RFC 9293, section 3.10.7.4). The window is unknown, but it cannot contain
-// two sequence numbers that are 2^31 apart, so each client gets both.
+// An ackSolicitor makes clients whose connection is gone send a packet, so that they get a reset. Otherwise a
+// client that only reads would wait for its keepalive, or for ever. A client must acknowledge a segment that is
+// outside its window (RFC 9293, section 3.10.7.4). The window is unknown, but it cannot contain two sequence
+// numbers that are 2^31 apart, so each client gets both.
 type ackSolicitor struct {
 	replies dpr.Writer
 	repeats []dpr.FlowKey
@@ -103,8 +102,8 @@ func (p *ackSolicitor) solicit(flows []dpr.FlowKey) {
 	p.repeats, p.last = append(p.repeats, flows[:min(len(flows), maxSolicited-len(p.repeats))]...), time.Now()
 }
 
-// repeat sends the segments once more, when it is time. They may be lost, and Linux ignores them for half
-// a second after it has answered a similar one, such as a keepalive (tcp_invalid_ratelimit).
+// repeat sends the segments once more, when it is time. They may be lost, and Linux ignores them for half a
+// second after it has replied to a similar one, such as a keepalive (tcp_invalid_ratelimit).
 func (p *ackSolicitor) repeat(now time.Time) {
 	if now.Sub(p.last) > time.Second/2 {
 		p.send(p.repeats)
@@ -123,8 +122,8 @@ func (p *ackSolicitor) send(flows []dpr.FlowKey) {
 }
 
 const (
-	// maxSolicited limits the clients provoked after one death. This many take less than a second, during
-	// which membership changes have to wait.
+	// maxSolicited limits the clients that are solicited after one death. This many take less than a second,
+	// during which membership changes have to wait.
 	maxSolicited = 1 << 16
 	solicitBatch = 64
 )
@@ -134,7 +133,7 @@ func isOpen(s dpr.FlowState) bool {
 	return s == dpr.Established || s == dpr.Unconfirmed || s == dpr.Closing
 }
 
-// hasFrontend reports whether clients dial one of the peers at the address.
+// hasFrontend reports whether the address is a frontend of one of the peers.
 func anyHasFrontend(peers map[string]loadinfo.Member, a netip.Addr) bool {
 	for _, m := range peers {
 		if slices.Contains(m.Frontends, a) {

@@ -74,7 +74,7 @@ func TestFlowsOfDeadPeers(t *testing.T) {
 }
 
 func TestRepeatsAreBoundedAndOnTime(t *testing.T) {
-	p := ackSolicitor{replies: new(holdingDatapath), repeats: make(question, maxSolicited-1)}
+	p := ackSolicitor{replies: new(holdingDatapath), repeats: make(flowKeys, maxSolicited-1)}
 	p.solicit(nil)
 	require.Zero(t, p.last, "only new clients put off the repeat")
 	p.solicit(slices.Repeat(new(holdingDatapath).TakeHeldFlows(nil), 2))

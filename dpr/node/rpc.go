@@ -16,23 +16,23 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// The requests of the control channel.
+// The paths of the RPCs on the control channel.
 const (
-	pathIncarnation = "/life"   // when did your router start, and is it pinned?
-	pathFlowStates  = "/lives"  // which of these connections do you serve?
-	pathSync        = "/sync"   // which of your connections were dialled at these addresses, and which hosts do you miss?
-	pathHoldings    = "/holds"  // which objects do you hold?
-	pathRetire      = "/leave"  // the sender is gone for good
-	pathReconcile   = "/settle" // query the sender about its connections now, since its router is about to stop
-	// pathStoreTemplates and pathListTemplates are for persistence: keep copies of these templates; which have you for these addresses?
-	pathStoreTemplates, pathListTemplates = "/keep", "/templates"
+	pathIncarnation    = "/incarnation"     // which incarnation is your router, and is it pinned?
+	pathFlowStates     = "/flow-states"     // what are the socket states of these flows?
+	pathSync           = "/sync"            // which flows of these frontends do you serve, and which hosts are silent?
+	pathHoldings       = "/holdings"        // which objects do you hold?
+	pathRetire         = "/retire"          // the sender is gone for good
+	pathReconcile      = "/reconcile"       // query the sender about its flows now, since its router is about to stop
+	pathStoreTemplates = "/templates/store" // store copies of these persistence templates
+	pathListTemplates  = "/templates/list"  // which templates do you have for these frontends?
 	// pathHandler is the prefix of the paths of Config.Handler.
 	pathHandler = "/program"
 )
 
-// A incarnationResponse describes one run of a router to its peers.
+// An incarnationResponse describes one run of a router to its peers.
 type incarnationResponse struct {
-	Incarnation uint64 `json:"boot"`
+	Incarnation uint64 `json:"incarnation"`
 	// Pinned says that the connections that the host serves for others outlive the router.
 	Pinned bool `json:"pinned"`
 }
@@ -76,7 +76,7 @@ func (n *Node) newChannel() (*control.Channel, error) {
 }
 
 // isKnownPeer reports whether requests from the address are allowed. Hosts that are still being verified may
-// ask, too: otherwise two new hosts could wait for each other.
+// call, too: otherwise two new hosts could wait for each other.
 func (n *Node) isKnownPeer(from netip.Addr) bool {
 	node := netip.AddrPortFrom(from, n.cfg.TunnelPort)
 	out := n.view.Load().cluster
@@ -89,7 +89,7 @@ func handleJSON[Q, A any](f func(Q) (A, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		var q Q
 		if err := json.NewDecoder(r.Body).Decode(&q); err != nil {
-			http.Error(w, "question not understood: "+err.Error(), http.StatusBadRequest)
+			http.Error(w, "invalid request: "+err.Error(), http.StatusBadRequest)
 			return
 		}
 		a, err := f(q)
@@ -98,22 +98,22 @@ func handleJSON[Q, A any](f func(Q) (A, error)) http.HandlerFunc {
 			return
 		}
 		w.Header().Set("Content-Type", "application/json")
-		_ = json.NewEncoder(w).Encode(a) // if the answer is lost, the peer asks again
+		_ = json.NewEncoder(w).Encode(a) // if the response is lost, the peer repeats the call
 	}
 }
 
-// An callFunc is Node.callPeer, for parts that know nothing else of the control channel.
+// A callFunc is Node.callPeer, for parts that need nothing else of the control channel.
 type callFunc func(ctx context.Context, m *loadinfo.Member, path string, request, response any) error
 
-// callPeer sends a request to a peer.
+// callPeer makes an RPC to a peer.
 func (n *Node) callPeer(ctx context.Context, m *loadinfo.Member, path string, request, response any) error {
 	return n.channel.Call(ctx, control.Target{ID: m.ID, Addr: m.Node}, path, request, response)
 }
 
-// Call posts a question to another host's Config.Handler, and waits up to 10 seconds for the answer. Both
-// are sent as JSON; answer is a pointer, or nil if only success matters. If the handler calls
-// http.Error, the returned error contains its text. A question may arrive twice. The answer is only as
-// trustworthy as the host that sent it.
+// Call posts a request to a path of another host's Config.Handler, and waits up to 10 seconds for the response.
+// host is that host's ID. Request and response are sent as JSON; response is a pointer, or nil if only success
+// matters. If the handler calls http.Error, the returned error contains its text. A request may arrive twice.
+// The response is only as trustworthy as the host that sent it.
 func (n *Node) Call(ctx context.Context, host, path string, request, response any) error {
 	m := n.table.Member(host, time.Now())
 	if !m.Node.IsValid() {
@@ -126,13 +126,12 @@ func (n *Node) Call(ctx context.Context, host, path string, request, response an
 // it. Without Config.Keys, anybody who can send from a peer's address can claim that ID.
 func CallerID(r *http.Request) string { return control.CallerID(r) }
 
-// A syncRequest asks for the connections that were dialled at some addresses. It may name none, and only
-// exchange records.
+// A syncRequest requests the flows that a peer serves for some frontends. It may name none, and only exchange records.
 type syncRequest struct {
-	Frontends []netip.Addr `json:"dialled"`
-	// Held lists connections whose packets the sender has dropped. If one of those was the last of a handshake,
-	// the connection stays half-open, and would be in no list.
-	Held    question         `json:"held,omitempty"`
+	Frontends []netip.Addr `json:"frontends"`
+	// Held lists the flows whose packets the sender has dropped. If such a packet was the last of a handshake,
+	// the connection is still half-open, and the response would otherwise omit it.
+	Held    flowKeys         `json:"held,omitempty"`
 	Records []cluster.Record `json:"records"`
 }
 
@@ -157,9 +156,8 @@ func (n *Node) serveSync(ctx context.Context, request syncRequest) (response syn
 	return response, err
 }
 
-// findOpening returns those of the connections whose handshake is under way here. For their clients they are
-// established.
-func (n *Node) findOpening(held question) (list []flowGroup, err error) {
+// findOpening returns those of the flows whose handshake is under way here. For their clients they are established.
+func (n *Node) findOpening(held flowKeys) (list []flowGroup, err error) {
 	states, err := n.querier.lookUpStates(held)
 	for i, state := range states {
 		if state == tracking.Opening {
@@ -169,8 +167,8 @@ func (n *Node) findOpening(held question) (list []flowGroup, err error) {
 	return list, err
 }
 
-// flowGroup are connections in a syncResponse that differ only in their clients. Grouped
-// like this, 300,000 connections over IPv4 fit into an answer, or half as many over IPv6.
+// A flowGroup holds the flows of a syncResponse that differ only in their clients. Grouped like this, 300,000
+// flows over IPv4 fit into a response, or half as many over IPv6.
 type flowGroup struct {
 	flowGroupKey
 	Clients []netip.AddrPort `json:"clients"`
@@ -178,12 +176,11 @@ type flowGroup struct {
 
 type flowGroupKey struct {
 	Proto    dpr.Proto      `json:"proto"`
-	Frontend netip.AddrPort `json:"dialled"`
+	Frontend netip.AddrPort `json:"frontend"`
 	State    dpr.FlowState  `json:"state"`
 }
 
-// listServedFlows returns the connections that this host serves and that were dialled at the given peer
-// addresses.
+// listServedFlows returns the flows that this host serves for the given frontends of peers.
 func (n *Node) listServedFlows(ctx context.Context, frontends []netip.Addr) (list []flowGroup, err error) {
 	flows, err := n.lister.ServedFlows(ctx, n.host.Datapath, frontends, nil)
 	groups := make(map[flowGroupKey][]netip.AddrPort)

@@ -53,10 +53,10 @@ func (l *queryCounter) SocketStates(flows []dpr.FlowKey, _ []tracking.SocketStat
 func TestFlowQueriesAreBounded(t *testing.T) {
 	kernel := new(queryCounter)
 	c := &flowQuerier{datapath: kernel}
-	_, err := c.lookUpStates(make(question, maxQueryFlows+1))
+	_, err := c.lookUpStates(make(flowKeys, maxQueryFlows+1))
 	require.EqualError(t, err, "4097 connections: ask about 4096 at most")
 	require.Zero(t, kernel.flows)
-	states, err := c.lookUpStates(make(question, maxQueryFlows))
+	states, err := c.lookUpStates(make(flowKeys, maxQueryFlows))
 	require.NoError(t, err)
 	require.Len(t, states, maxQueryFlows)
 }

@@ -16,7 +16,7 @@ type setup struct {
 	// formerServices holds earlier versions of services that still have connections. Their endpoints may overlap
 	// those of current services.
 	formerServices []Service
-	// removedBackends holds removed servers that still have connections.
+	// removedBackends holds removed NAT backends that still have connections.
 	removedBackends []NATBackend
 }
 
@@ -37,7 +37,7 @@ func (s *setup) initialState() datapath.State {
 	return datapath.State{Services: s.endpoints(), Keys: tunnelKeys(s.Keys), Timeouts: s.Timeouts}
 }
 
-// hasFrontend reports whether a service is dialled at the address.
+// hasFrontend reports whether the address is a frontend of a current service.
 func (s *setup) hasFrontend(a netip.Addr) bool {
 	return slices.ContainsFunc(s.Services, func(s Service) bool { return slices.Contains(s.Addrs, a) })
 }
@@ -61,7 +61,7 @@ func (s *Service) endpointsNotIn(list []dpr.Service) (rest []dpr.Service) {
 // subtractEndpoints returns the endpoints of s that are not in the list, marked as Removed.
 func subtractEndpoints(s dpr.Service, list []dpr.Service) (rest []dpr.Service) {
 	for _, a := range s.Addrs {
-		ranges := [][2]uint16{{s.Port, max(s.Port, s.PortEnd)}}
+		ranges := []PortRange{{s.Port, max(s.Port, s.PortEnd)}}
 		for _, o := range list {
 			if o.Proto == s.Proto && slices.ContainsFunc(o.Addrs, func(b netip.Addr) bool { return a.Unmap() == b.Unmap() }) {
 				ranges = subtractPorts(ranges, o.Port, max(o.Port, o.PortEnd))
@@ -69,25 +69,25 @@ func subtractEndpoints(s dpr.Service, list []dpr.Service) (rest []dpr.Service) {
 		}
 		for _, r := range ranges {
 			rest = addEndpoint(rest, dpr.Service{
-				Name: s.Name, Proto: s.Proto, Port: r[0], PortEnd: r[1], Addrs: []netip.Addr{a}, Removed: true,
+				Name: s.Name, Proto: s.Proto, Port: r.First, PortEnd: r.Last, Addrs: []netip.Addr{a}, Removed: true,
 			})
 		}
 	}
 	return rest
 }
 
-// subtractPorts takes the ports from first to last out of the ranges.
-func subtractPorts(ranges [][2]uint16, first, last uint16) (rest [][2]uint16) {
+// subtractPorts removes the ports from first to last from the ranges.
+func subtractPorts(ranges []PortRange, first, last uint16) (rest []PortRange) {
 	for _, r := range ranges {
-		if last < r[0] || r[1] < first {
+		if last < r.First || r.Last < first {
 			rest = append(rest, r)
 			continue
 		}
-		if r[0] < first {
-			rest = append(rest, [2]uint16{r[0], first - 1})
+		if r.First < first {
+			rest = append(rest, PortRange{r.First, first - 1})
 		}
-		if last < r[1] {
-			rest = append(rest, [2]uint16{last + 1, r[1]})
+		if last < r.Last {
+			rest = append(rest, PortRange{last + 1, r.Last})
 		}
 	}
 	return rest
@@ -104,8 +104,8 @@ func addEndpoint(list []dpr.Service, s dpr.Service) []dpr.Service {
 	return append(list, s)
 }
 
-// frontendAddrs returns the addresses at which this host is dialled, without duplicates. It includes former
-// ones, because peers must answer from them while their connections last.
+// frontendAddrs returns the addresses of all services, without duplicates. It includes those of former
+// services, because peers must reply from them while their connections last.
 func (s *setup) frontendAddrs() []netip.Addr {
 	list := s.Config.frontendAddrs()
 	for _, service := range s.formerServices {

@@ -61,9 +61,9 @@ func TestSubtractEndpoints(t *testing.T) {
 }
 
 func TestSubtractPortsAtTheEnds(t *testing.T) {
-	all := [][2]uint16{{1, 65535}}
-	require.Equal(t, [][2]uint16{{1, 65534}}, subtractPorts(all, 65535, 65535))
-	require.Equal(t, [][2]uint16{{2, 65535}}, subtractPorts(all, 1, 1))
+	all := []PortRange{{1, 65535}}
+	require.Equal(t, []PortRange{{1, 65534}}, subtractPorts(all, 65535, 65535))
+	require.Equal(t, []PortRange{{2, 65535}}, subtractPorts(all, 1, 1))
 	require.Empty(t, subtractPorts(all, 1, 65535))
 }
 

@@ -7,9 +7,9 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// Hosts may be dialled at the same address, as behind ECMP. A peer cannot tell whether a packet for it comes from a
-// client or from this host, and would decide again, unless it comes through the tunnel. The peer's replies go straight
-// to the client, since they cannot name the entry host.
+// Hosts may share a frontend, as behind ECMP. A peer cannot tell whether a packet for it comes from a client or
+// from this host, and would decide again, unless it comes through the tunnel. The peer's replies go straight to
+// the client, since they cannot name the entry host.
 
 // peerHasFrontend reports whether a peer offers any service at an address.
 func peerHasFrontend(m *loadinfo.Member, a netip.Addr) bool {

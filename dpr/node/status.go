@@ -25,15 +25,15 @@ type Status struct {
 	ID string
 	// State is the state that this host reports: joining, up or draining.
 	State loadinfo.State
-	// Datapath is BPF or Userspace; it is empty for a node from New.
+	// Datapath is [BPF] or [Userspace]; it is empty for a node from [New].
 	Datapath Datapath
-	// Drain is what this host no longer does.
+	// Drain is what this host has stopped doing; see [Node.Drain].
 	Drain Drain
-	// Conns counts the connections that need this host.
+	// Conns counts the connections that depend on this host.
 	Conns ConnCounts
 	// Members are all hosts that this one knows of, itself included, but not those that were retired.
 	Members []loadinfo.Member
-	// NATBackends are the hosts that run no node.
+	// NATBackends are those of the configuration, and removed ones that still have connections.
 	NATBackends []NATBackendStatus
 	// Services holds this host's services, by name.
 	Services map[string]ServiceStatus
@@ -46,23 +46,23 @@ type Status struct {
 	Reports loadinfo.Stats
 	// Notices counts load notices, and the watches that ask for them.
 	Notices loadinfo.NoticeStats
-	// FlowQueries counts the questions to serving hosts about their connections.
+	// FlowQueries counts the queries between entry hosts and serving hosts about their connections.
 	FlowQueries FlowQueryStats
 	// Lost lists the addresses of the configuration that this host no longer has. Those that a peer has
 	// now, as with VRRP, are in Floating instead.
 	Lost, Floating []netip.Addr
 	// Targets are the addresses to which reports go. It is empty with a Config.Transport.
 	Targets []netip.Addr
-	// SyncFailed lists the hosts that send reports but do not answer on the control channel. A firewall may be
+	// SyncFailed lists the hosts that send reports but do not respond on the control channel. A firewall may be
 	// blocking their TCP port.
 	SyncFailed []string
-	// Unlisted has the node addresses of those in Mute that are not among the Targets, by ID. A host does not
-	// answer another from which it gets no reports.
+	// Unlisted has the node addresses of those in SyncFailed that are not among the Targets, by ID. A host does
+	// not respond to another from which it gets no reports.
 	Unlisted map[string]netip.Addr
-	// Unreachable lists the hosts that neither report nor answer questions. Dead lists those that have been
+	// Unreachable lists the hosts that neither report nor respond to pings. Dead lists those that have been
 	// silent for so long that their connections are reset.
 	Unreachable, Dead []string
-	// Takeovers lists the missing hosts whose addresses have been taken over.
+	// Takeovers lists the unreachable hosts whose addresses have been taken over.
 	Takeovers []Takeover
 	// NoTakeover says why this host cannot take over although its configuration allows it, as on ipvlan. It
 	// is empty otherwise.
@@ -72,7 +72,7 @@ type Status struct {
 	// DatapathStats counts incoming packets before they reach the engine. It is zero if the host does not
 	// count them, and after Run has returned.
 	DatapathStats DatapathStats
-	// Tunnel counts the packets between the hosts that the kernel does not carry.
+	// Tunnel counts the packets between the hosts that are not offloaded to the kernel.
 	Tunnel TunnelStats
 	// MTU is the length of the longest packet that fits the tunnel to each peer, in
 	// bytes, by the peer's ID.
@@ -81,22 +81,21 @@ type Status struct {
 	Paths map[string][]PathStatus
 }
 
-// DatapathStats counts the packets that the datapath has seen since Open, by what happened to them.
-// A super-frame counts as one packet. The datapath in user space sees only the packets that reach the engine, and
-// leaves NotService, Local, FromPeers, ToClients, CapturedSYN, CapturedOther, FailOpen, LimitedSYN and Tagged at 0.
+// DatapathStats counts the packets that the datapath has seen since Open, by what happened to them. A GSO packet counts
+// as one packet. The datapath in user space sees only the packets that reach the engine, and leaves NotService, Local,
+// FromPeers, ToClients, CapturedSYN, CapturedOther, FailOpen, LimitedSYN and Tagged at 0.
 type DatapathStats struct {
 	// NotService packets were not for an endpoint of a service.
 	NotService uint64
 	// Local packets are for a service and stayed with the kernel, which knows their flow.
 	Local uint64
-	// Offloaded packets went to the peer that serves their flow. FromPeers packets were for a
-	// peer's address and went to a server on this host. ToClients packets came back from a
-	// peer inside UDP.
+	// Offloaded packets went to the peer that serves their flow. FromPeers packets were for a peer's address
+	// and went to a server on this host. ToClients packets came back from a peer through the tunnel.
 	Offloaded, FromPeers, ToClients uint64
 	// CapturedSYN packets are TCP connection requests that went to the engine,
 	// CapturedOther all others that did.
 	CapturedSYN, CapturedOther uint64
-	// FailOpen packets stayed with the kernel because the engine was not beating.
+	// FailOpen packets stayed with the kernel because the router's heartbeat had stopped.
 	FailOpen uint64
 	// LimitedSYN packets are TCP connection requests above Config.SYNRate, or came while the router was behind.
 	// They stayed with the kernel.
@@ -106,17 +105,17 @@ type DatapathStats struct {
 	Tagged uint64
 	// PeerGone packets belonged to flows whose peer is gone. The kernel refused them.
 	PeerGone uint64
-	// Held packets were dropped so that their senders repeat them, while their serving host was unknown.
+	// Held packets were dropped so that their senders retransmit them, while their serving host was unknown.
 	Held uint64
 	// TableFull packets found no room for their flow in the NAT table, or no free client port. Those that
 	// needed no translation were served all the same.
 	TableFull uint64
 	// PortsChanged counts the flows that got another client port, since theirs was taken.
 	PortsChanged uint64
-	// Dropped packets were invalid. The reasons are no-nat-entry: it needed translation, and its flow
-	// has no entry; unknown-peer and bad-cookie: it came inside UDP from a sender that is not a
-	// member; unsolicited: it was an answer to no flow of this host. In user space they are
-	// refused-by-kernel: it could not be delivered; and those that begin with send-: it could not be sent.
+	// Dropped counts invalid packets by reason. "no-nat-entry": the packet needed translation, and its flow has
+	// no entry. "unknown-peer" and "bad-cookie": it came through the tunnel from a sender that is not a member.
+	// "unsolicited": it was a reply that belongs to no flow of this host. In user space, "refused-by-kernel":
+	// it could not be delivered; and reasons that begin with "send-": it could not be sent.
 	Dropped map[string]uint64
 	// Full says that this host serves so many flows that peers redirect no more to it.
 	Full bool
@@ -130,7 +129,7 @@ type DatapathStats struct {
 	Unpinned string
 }
 
-// TunnelStats counts the packets in the tunnels. A super-frame counts as its segments.
+// TunnelStats counts the packets in the tunnels. A GSO packet counts as its segments.
 type TunnelStats struct {
 	// Sent and Received count the packets that passed.
 	Sent, Received uint64
@@ -220,7 +219,7 @@ func (s *Status) separateFloating(node netip.Addr) {
 	})
 }
 
-// describeTargets fills in where reports go, and where they may be missed.
+// describeTargets fills in where reports go, and which unverified hosts get none.
 func (s *Status) describeTargets(c *Config, out *cluster.Output) {
 	if c.Transport != nil {
 		return
@@ -236,9 +235,6 @@ func (s *Status) describeTargets(c *Config, out *cluster.Output) {
 	}
 }
 
-// Table returns the node's board, for code that needs the cluster's state, such as an rrdns.Server. Do
-// not change this host's own entry: the node maintains it.
+// Table returns the node's load table, for code that needs the cluster's state, such as an rrdns.Server. Do not
+// change this host's own entry: the node maintains it.
 func (n *Node) Table() *loadinfo.Table { return n.table }
-
-// Engine returns the node's engine, for its flows and counters.
-func (n *Node) Engine() *dpr.Engine { return n.engine }

@@ -11,8 +11,8 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// MarshalJSON writes the status in readable form: states, reasons and times are text, services and hosts
-// have their names, and empty lists and unknown shares are omitted.
+// MarshalJSON writes the status in readable form. The keys are the names of the fields; states, reasons and
+// times are text, services and hosts have their names, and empty lists and unknown shares are omitted.
 func (s Status) MarshalJSON() ([]byte, error) {
 	names := make(map[any]string)
 	for name := range s.Services {

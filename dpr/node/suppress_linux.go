@@ -11,20 +11,22 @@ import (
 )
 
 // SuppressResets keeps this host from resetting unknown connections, which peers may be serving, until its node
-// runs or limit has passed. It covers the time after a reboot when the kernel already answers but there
-// is no node yet. Call it with the node's configuration before the network is up. It returns at once and
-// leaves its setup in the kernel, so it needs [BPF], and Config.NoPin must not be set. It needs the same privileges and returns
-// the same errors as Open, and fails while a node is running.
+// runs or limit has passed. It covers the time after a reboot when the kernel already replies to packets, but
+// there is no node yet.
+//
+// Call it with the node's configuration before the network is up. It returns at once and leaves its programs in
+// the kernel, so it needs [BPF], and Config.NoPin must not be set. It needs the same privileges and returns the
+// same errors as [Open], and fails while a node is running.
 func SuppressResets(cfg Config, limit time.Duration) error {
 	cfg, err := cfg.withValidDefaults()
 	if err != nil {
 		return err
 	}
 	if cfg.NoPin {
-		return errors.New("node: Guard without pin: nothing would outlive this process")
+		return errors.New("node: resets cannot be suppressed without pin: nothing would outlive this process")
 	}
 	if cfg.Datapath == Userspace {
-		return errors.New("node: Guard with datapath userspace: nothing would outlive this process")
+		return errors.New("node: resets cannot be suppressed with datapath userspace: nothing would outlive this process")
 	}
 	cfg.Datapath = BPF
 	l := &opener{cfg: cfg, tunName: bpf.TUNName, suppressesResets: true, holds: make(map[netip.Addr]time.Time)}

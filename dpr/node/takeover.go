@@ -17,11 +17,11 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// Package cluster decides about takeovers. This file has what they need of the network.
+// This file has the network side of takeovers. The decisions are made in package cluster.
 
-// A Takeover says which host answers at the addresses of a missing one.
+// A Takeover says which host has taken over the addresses of an unreachable one.
 type Takeover struct {
-	// Host is the ID of the missing host, By that of the host that answers in its place.
+	// Host is the ID of the unreachable host, and By that of the standby that has taken over.
 	Host, By string
 	// Addrs are the addresses. They are set only in the status of By.
 	Addrs []netip.Addr
@@ -58,8 +58,8 @@ func (n *Node) postRetirement(ctx context.Context, host string) error {
 	return n.postEvent(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.Retire, Peer: host}})
 }
 
-// announceTakeovers makes the network bring the packets for the addresses that this host has taken over, and says so in
-// its reports.
+// announceTakeovers makes the network deliver the packets for the addresses that this host has taken over, and
+// lists the takeovers in its reports.
 func (l *loop) announceTakeovers(before, out *cluster.Output) {
 	if owners := listOwners(out); !slices.Equal(owners, listOwners(before)) {
 		l.table.SetTakeovers(owners)
@@ -71,7 +71,7 @@ func (l *loop) announceTakeovers(before, out *cluster.Output) {
 		}
 	}
 	if err := l.host.Network.SetProxied(taken); err != nil && l.loggedErrors.IsNew(err.Error(), out.Now) {
-		l.cfg.Logger.Error("cannot answer at the addresses of missing hosts", "err", err)
+		l.cfg.Logger.Error("cannot proxy the addresses of unreachable hosts", "err", err)
 	}
 	if ended := listEndedInheritances(before, out); len(ended) > 0 {
 		l.host.Network.AnnounceOwners(ended)
@@ -145,8 +145,8 @@ func (n *Node) sharesLink(owner, standby *loadinfo.Member) bool {
 	})
 }
 
-// probeAddrs returns those of a missing host's addresses that this host may take, and at which no neighbour
-// answers. It asks for all at once, since each of those takes a timeout.
+// probeAddrs returns those of an unreachable host's addresses that this host may take over, and that no
+// neighbour uses. It probes all at once, since each free one takes a timeout.
 func (n *Node) probeAddrs(ctx context.Context, owner loadinfo.Member) (free []netip.Addr, ownerIsUp bool) {
 	link, permitted := n.host.Network, n.permittedAddrs(owner)
 	free = make([]netip.Addr, len(permitted))
@@ -160,22 +160,22 @@ func (n *Node) probeAddrs(ctx context.Context, owner loadinfo.Member) (free []ne
 	}
 	probing.Wait()
 	free = slices.DeleteFunc(free, func(a netip.Addr) bool { return !a.IsValid() })
-	// A host that has lost its node address is missing, even if it keeps others.
+	// A host that has lost its node address is unreachable, even if it keeps others.
 	lostNode := slices.Contains(free, owner.Node.Addr()) && link.OnLinkPrefix(owner.Node.Addr()).IsValid()
 	return free, len(free) < len(permitted) && !lostNode
 }
 
-// permittedAddrs returns the addresses of a missing host that this one may take over. Without a key, the
+// permittedAddrs returns the addresses of an unreachable host that this one may take over. Without a key, the
 // configuration must name them.
 func (n *Node) permittedAddrs(owner loadinfo.Member) []netip.Addr {
 	s := *n.current.Load()
 	if len(s.Keys) == 0 && len(s.AliasPrefixes) == 0 || s.whyInvalidPeer(&owner) != "" {
 		return nil
 	}
-	s.Logger = slog.New(slog.DiscardHandler) // the doubts were logged when the host joined
+	s.Logger = slog.New(slog.DiscardHandler) // the problems were logged when the host joined
 	owners := map[string]loadinfo.Member{owner.ID: owner}
 	if err := s.limitAliases(n.host.Network, owners); err != nil {
-		n.cfg.Logger.Error("cannot find out which addresses of a missing host may be taken over", "host", owner.ID, "err", err)
+		n.cfg.Logger.Error("cannot find out which addresses of an unreachable host may be taken over", "host", owner.ID, "err", err)
 		return nil
 	}
 	return slices.DeleteFunc(owners[owner.ID].Frontends, func(a netip.Addr) bool {
@@ -186,7 +186,7 @@ func (n *Node) permittedAddrs(owner loadinfo.Member) []netip.Addr {
 	})
 }
 
-// explainNoTakeover says why this host cannot take over although it is to, or returns "".
+// explainNoTakeover says why this host cannot take over although it is configured to, or returns "".
 func explainNoTakeover(c *Config, link network.Stack) string {
 	if c.NoTakeover || c.MoveAddr != nil {
 		return ""

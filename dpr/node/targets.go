@@ -16,7 +16,7 @@ const (
 	resolveTimeout = 2 * time.Second
 )
 
-// listedPeers returns Report, and the addresses of PeerNames that a peer can have.
+// listedPeers returns Peers, and the addresses of PeerNames that a peer can have.
 func (c *Config) listedPeers() []netip.AddrPort {
 	list := slices.Clip(c.Peers)
 	for _, name := range c.PeerNames {
@@ -43,8 +43,8 @@ func (c *Config) reportTargets() []netip.AddrPort {
 	return others
 }
 
-// admits reports whether the host with this node address may be a peer. A broadcast address in Report
-// admits nobody, since no host can answer there to confirm its report.
+// admits reports whether the host with this node address may be a peer. A broadcast address in Peers admits
+// nobody, since no report can be verified by calling that address.
 func (c *Config) admits(node netip.Addr) bool {
 	isListed := func(to netip.AddrPort) bool { return to.Addr().Unmap() == node.Unmap() }
 	return len(c.Keys) > 0 || c.AcceptUnlisted || slices.ContainsFunc(c.listedPeers(), isListed)
@@ -63,7 +63,7 @@ func (c *Config) resolvePeerNames(ctx context.Context, limit time.Duration) {
 
 // watchPeerNames sends reports to wherever PeerNames lead, until ctx is done.
 func (n *Node) watchPeerNames(ctx context.Context) (err error) {
-	for ; ctx.Err() == nil && err == nil; pause(ctx, resolveInterval) {
+	for ; ctx.Err() == nil && err == nil; sleep(ctx, resolveInterval) {
 		n.current.Load().resolvePeerNames(ctx, resolveInterval)
 		n.mu.Lock()
 		s := n.current.Load()

@@ -11,8 +11,8 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// usage tells which services and servers still have connections, and so must outlive their
-// removal from the configuration.
+// usage reports which services and NAT backends still have connections, and so must outlive their removal from
+// the configuration.
 type usage struct {
 	engine *dpr.Engine
 	table  *loadinfo.Table
@@ -66,7 +66,7 @@ func (u usage) redirected(service string) int {
 	return countRedirected(u.table.Members(time.Now()), u.engine.Stats().Open, service)
 }
 
-// removedBackends returns the servers that are not in next but still have connections.
+// removedBackends returns the NAT backends that are not in next but still have connections.
 func (u usage) removedBackends(was *setup, next []NATBackend) (removed []NATBackend) {
 	for _, s := range slices.Concat(was.NATBackends, was.removedBackends) {
 		stays := slices.ContainsFunc(next, func(o NATBackend) bool { return o.ID == s.ID })

@@ -84,7 +84,7 @@ func (l *opener) removeRules() {
 	}
 }
 
-// labelTUN makes the TUN say whose it is; see bpf.CheckNoRouter.
+// labelTUN names this router in the TUN's alias; see bpf.CheckNoRouter.
 func labelTUN(tun, id string) error {
 	link, err := netlink.LinkByName(tun)
 	if err != nil {

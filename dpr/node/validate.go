@@ -74,7 +74,7 @@ func (c *Config) validateSelf() error {
 	case c.Datapath == BPF && c.TUN != nil:
 		return setting.Errorf("TUN", "is for the datapath in user space, and datapath is %s: remove one of them", BPF)
 	case c.ForwardingMode > dpr.TunnelSymmetric:
-		return setting.Errorf("ForwardingMode", "%d: give dpr.ByLink, dpr.ByTunnel or dpr.AndBack, or leave it out", c.ForwardingMode)
+		return setting.Errorf("ForwardingMode", "%d: give dpr.L2, dpr.Tunnel or dpr.TunnelSymmetric, or leave it out", c.ForwardingMode)
 	case c.TakeoverLimit < 0:
 		return setting.Errorf("TakeoverLimit", "%v: give a positive time, or turn takeover off", c.TakeoverLimit)
 	case c.Period < minPeriod || c.Period > maxPeriod:
@@ -168,7 +168,8 @@ func (c *Config) validateServices() error {
 	ranges := 0
 	for i := range c.Services {
 		err := c.validateService(&c.Services[i])
-		if ranges += len(c.Services[i].Ports()); err == nil && ranges > maxRanges {
+		ranges += len(c.Services[i].Ports())
+		if err == nil && ranges > maxRanges {
 			err = setting.Errorf("Port", "brings the services to %w: join some into a range", ErrTooManyPorts)
 		}
 		for j := 0; err == nil && j < i; j++ {

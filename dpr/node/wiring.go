@@ -27,19 +27,19 @@ type wiring struct {
 	own      *ownAddrs
 	reported map[string]loadinfo.Member // the peers as they describe themselves
 
-	peers        map[string]loadinfo.Member // said, filtered by believe
+	peers        map[string]loadinfo.Member // reported, filtered by filterPeers
 	routes       map[string]route           // to the peers and the NAT backends
 	mtus         map[netip.Addr]int         // of the routes to the peers, by node address
-	routesValid  bool                       // ways is up to date
+	routesValid  bool                       // routes is up to date
 	enginePeers  []dpr.Peer                 // as the engine has them
-	peersApplied bool                       // list is up to date
-	peersChanged bool                       // list has changed since the pickers were built
+	peersApplied bool                       // enginePeers is up to date
+	peersChanged bool                       // enginePeers has changed since the pickers were built
 	shared       map[netip.Addr]int         // see datapath.State
 	checkpoint   []byte                     // for the next router
 
 	applied datapath.State
 	failed  bool         // the datapath may have parts of another state
-	held    question     // the connections whose packets the current holds have dropped
+	held    flowKeys     // the connections whose packets the current holds have dropped
 	refused []netip.Addr // addresses of other hosts that could not be captured
 }
 
@@ -54,7 +54,8 @@ func (n *Node) wire(s *setup) error {
 	}
 	err := n.engine.SetServices(services)
 	if err == nil {
-		if err = n.applyState(s, services, out); !w.failed {
+		err = n.applyState(s, services, out)
+		if !w.failed {
 			return err
 		}
 		err = errors.Join(err, n.engine.SetServices(w.applied.Services))
@@ -87,7 +88,7 @@ func (n *Node) applyState(s *setup, services []dpr.Service, out *cluster.Output)
 	}
 	w.applied = next
 	n.collectHeld(released)
-	var ended question
+	var ended flowKeys
 	w.held = slices.DeleteFunc(w.held, func(f dpr.FlowKey) bool {
 		if subnet.Covered(released, f.Frontend.Addr()) {
 			ended = append(ended, f)
@@ -99,7 +100,7 @@ func (n *Node) applyState(s *setup, services []dpr.Service, out *cluster.Output)
 }
 
 // collectHeld fetches the connections whose packets were held at some addresses, and returns all that are known.
-func (n *Node) collectHeld(addrs []netip.Addr) question {
+func (n *Node) collectHeld(addrs []netip.Addr) flowKeys {
 	w := &n.wiring
 	if len(addrs) == 0 {
 		return w.held
@@ -155,7 +156,7 @@ func (n *Node) listHolds(s *setup, out *cluster.Output) (holds map[netip.Addr]ti
 	return holds, released
 }
 
-// wirePeers gives the engine and the tunnel the peers and the ways to them, if these have changed. It returns
+// wirePeers gives the engine and the tunnel the peers and the routes to them, if these have changed. It returns
 // the connections that have lost their serving host by that.
 func (n *Node) wirePeers(s *setup, out *cluster.Output) (lost []dpr.FlowKey, err error) {
 	w, v := &n.wiring, n.view.Load()
@@ -192,9 +193,8 @@ func (n *Node) wirePeers(s *setup, out *cluster.Output) (lost []dpr.FlowKey, err
 	return lost, nil
 }
 
-// listPeers returns the hosts that the parts must know. A host that is dead counts only while its addresses are
-// taken over, because the connections that were dialled there go on. Its State is then Down, that of all others
-// is Up.
+// listPeers returns the hosts that the parts must know. A host that is dead counts only while its addresses are taken
+// over, because the connections to those frontends go on. Its State is then Down, that of all others is Up.
 func listPeers(out *cluster.Output) map[string]loadinfo.Member {
 	peers := make(map[string]loadinfo.Member, len(out.Peers))
 	for i := range out.Peers {

@@ -36,7 +36,7 @@ type stub struct {
 	port      uint16 // where a server listens
 	peers     []dpr.Peer
 	aborted   []netip.Addr
-	held      question
+	held      flowKeys
 	sent      []dpr.Packet
 	failOpens int
 }
@@ -151,7 +151,7 @@ func TestFlowQueriesAreCounted(t *testing.T) {
 		flows := []enginectl.Query{addRedirectedFlow(n, "203.0.113.1:1"), addRedirectedFlow(n, "203.0.113.1:2"), addRedirectedFlow(n, "203.0.113.1:3")}
 		for _, states := range [][]tracking.SocketState{{tracking.Gone}, {tracking.Unknown, tracking.Open, tracking.Gone}} { // the first is too short
 			c.call = func(_ context.Context, _ *loadinfo.Member, _ string, q, response any) error {
-				require.Equal(t, flows[2].Client, q.(question)[2].Client)
+				require.Equal(t, flows[2].Client, q.(flowKeys)[2].Client)
 				*response.(*[]tracking.SocketState) = states
 				return s.err
 			}
@@ -160,7 +160,7 @@ func TestFlowQueriesAreCounted(t *testing.T) {
 		s.err = errors.New("a malformed answer")
 		c.queryPeer(t.Context(), nil, flows)
 		for _, s.err = range []error{nil, errors.New("no netlink")} {
-			_, err := c.lookUpStates(make(question, 4))
+			_, err := c.lookUpStates(make(flowKeys, 4))
 			require.Equal(t, s.err, err)
 		}
 		require.Contains(t, s.logged(), "no netlink")
@@ -288,8 +288,8 @@ func TestAllEndedFlowsAreReconciled(t *testing.T) {
 			}, time.Now()))
 		}
 		n.querier.call = func(_ context.Context, _ *loadinfo.Member, _ string, q, response any) error {
-			require.LessOrEqual(t, len(q.(question)), maxQueryFlows)
-			*response.(*[]tracking.SocketState) = slices.Repeat([]tracking.SocketState{tracking.Gone}, len(q.(question)))
+			require.LessOrEqual(t, len(q.(flowKeys)), maxQueryFlows)
+			*response.(*[]tracking.SocketState) = slices.Repeat([]tracking.SocketState{tracking.Gone}, len(q.(flowKeys)))
 			return nil
 		}
 		n.querier.reconcile(t.Context(), n.wiring.peers["b"])

@@ -247,11 +247,11 @@ func (m *machine) dialPeer(ctx context.Context, _ netip.AddrPort) (net.Conn, err
 func (m *machine) runPeer(ctx context.Context) error {
 	var peer *control.Channel
 	mux := http.NewServeMux()
-	mux.HandleFunc("POST /lives", func(w http.ResponseWriter, r *http.Request) {
+	mux.HandleFunc("POST /flow-states", func(w http.ResponseWriter, r *http.Request) {
 		var query, states json.RawMessage
 		err := json.NewDecoder(r.Body).Decode(&query)
 		if err == nil {
-			err = peer.Call(r.Context(), control.Target{ID: "a", Addr: netip.AddrPortFrom(ownAddr, 6080)}, "/lives", query, &states)
+			err = peer.Call(r.Context(), control.Target{ID: "a", Addr: netip.AddrPortFrom(ownAddr, 6080)}, "/flow-states", query, &states)
 		}
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusInternalServerError)
@@ -259,8 +259,8 @@ func (m *machine) runPeer(ctx context.Context) error {
 		}
 		writeJSON(w, states)
 	})
-	mux.HandleFunc("POST /life", func(w http.ResponseWriter, _ *http.Request) {
-		writeJSON(w, map[string]uint64{"boot": peerReport("b", 1).Incarnation})
+	mux.HandleFunc("POST /incarnation", func(w http.ResponseWriter, _ *http.Request) {
+		writeJSON(w, map[string]uint64{"incarnation": peerReport("b", 1).Incarnation})
 	})
 	mux.HandleFunc("POST /served", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, []int{}) })
 	peer, err := control.New(control.Config{

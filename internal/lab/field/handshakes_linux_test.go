@@ -135,7 +135,7 @@ func learnToRelay(is6 bool) func(*site) {
 		if is6 {
 			h1.frontend = h1.Addr6()
 		}
-		s.dialUntilLogged("way-changed")
+		s.dialUntilLogged("mode-changed")
 		if !s.control {
 			h1.awaitLine("doctor", "h1", "h2", "source filter")
 		}
