@@ -5,15 +5,16 @@ import (
 	"net/netip"
 	"sync"
 	"syscall"
-	"unsafe"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/linux/mmsg"
 )
 
-// A rawSideSocket is kept out of Go's poller, which would wake a thread for each datagram even if nobody reads.
+// A rawSideSocket is the sideSocket of Linux. Its datagrams wake no thread.
 type rawSideSocket struct {
+	socket *mmsg.Socket
+
 	inMu  sync.Mutex
 	in    *mmsg.Batch
 	bufs  [receiveBatch][headerLen + MaxControl]byte
@@ -21,8 +22,6 @@ type rawSideSocket struct {
 
 	outMu sync.Mutex
 	out   *mmsg.Batch
-
-	fd int // -1 when closed; changed under both locks
 }
 
 // steering gives deferrable control messages to the second socket of a port, and all else to the first.
@@ -45,10 +44,11 @@ func openSideSocket(conn Conn, gro bool) sideSocket {
 	if err != nil {
 		return nil
 	}
-	s := &rawSideSocket{in: mmsg.NewBatch(receiveBatch), out: mmsg.NewBatch(sendBatch)}
-	if raw.Control(func(first uintptr) { s.fd, err = sharePort(int(first), gro) }) != nil || err != nil {
+	var fd int
+	if raw.Control(func(first uintptr) { fd, err = sharePort(int(first), gro) }) != nil || err != nil {
 		return nil
 	}
+	s := &rawSideSocket{socket: mmsg.NewSocket(fd), in: mmsg.NewBatch(receiveBatch), out: mmsg.NewBatch(sendBatch)}
 	for i := range s.bufs {
 		s.in.Add(nil, s.bufs[i][:])
 	}
@@ -100,11 +100,11 @@ func (s *rawSideSocket) poll(handle func([]byte, netip.Addr)) (complete bool) {
 	}
 	defer s.inMu.Unlock()
 	total := 0
-	for n := receiveBatch; n == receiveBatch && s.fd >= 0; total += n {
+	for n := receiveBatch; n == receiveBatch; total += n {
 		if total >= maxPolled {
 			return false
 		}
-		n = s.in.Poll(s.fd)
+		n, _ = s.socket.Receive(s.in) // after an error it is 0
 		for i := range n {
 			handle(s.bufs[i][:s.in.At(i).Len()], s.in.At(i).Addr())
 		}
@@ -113,37 +113,22 @@ func (s *rawSideSocket) poll(handle func([]byte, netip.Addr)) (complete bool) {
 		return true
 	}
 	before := s.drops
-	s.drops = countDrops(s.fd)
+	s.drops = s.socket.Drops()
 	return s.drops == before
-}
-
-// countDrops returns how many datagrams a socket has dropped, or 0 if the system does not say.
-func countDrops(fd int) uint32 {
-	var info [unix.SK_MEMINFO_VARS]uint32
-	length := uint32(unsafe.Sizeof(info))
-	_, _, _ = unix.RawSyscall6(unix.SYS_GETSOCKOPT, uintptr(fd), unix.SOL_SOCKET, unix.SO_MEMINFO, uintptr(unsafe.Pointer(&info)), uintptr(unsafe.Pointer(&length)), 0)
-	return info[unix.SK_MEMINFO_DROPS]
 }
 
 func (s *rawSideSocket) send(msgs []message) (sent int) {
 	s.outMu.Lock()
 	defer s.outMu.Unlock()
-	for len(msgs) > 0 && s.fd >= 0 {
+	for len(msgs) > 0 {
 		s.out.Reset()
 		for _, m := range msgs[:min(len(msgs), sendBatch)] {
 			s.out.Add(nil, m.b).SetAddr(m.addr)
 		}
-		n, _ := s.out.Send(s.fd, 0)
+		n, _ := s.socket.Send(s.out)
 		sent, msgs = sent+n, msgs[max(n, 1):] // one that fails must not hold up the others
 	}
 	return sent
 }
 
-func (s *rawSideSocket) close() {
-	s.inMu.Lock()
-	defer s.inMu.Unlock()
-	s.outMu.Lock()
-	defer s.outMu.Unlock()
-	unix.Close(s.fd)
-	s.fd = -1
-}
+func (s *rawSideSocket) close() { _ = s.socket.Close() }

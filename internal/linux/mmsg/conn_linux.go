@@ -13,26 +13,26 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A Conn is a UDP socket whose datagrams wake the process only a bounded number of times a second. Waking costs
-// far more than a datagram does. Go's poller wakes for each datagram of a socket that it knows, whether or not anybody
-// reads. So it knows only an epoll instance, which watches the socket while a read waits.
+// A Conn is a UDP [Socket] with reads that wait, and whose datagrams wake the process only a bounded number of times
+// a second. Go's poller knows only an epoll instance, which watches the socket while a read waits.
 //
 // One goroutine may read at a time, and one write.
 type Conn struct {
-	socket, poller *os.File
-	raw, polling   syscall.RawConn
-	is6            bool
-	in, out        *Batch
-	pause          func() time.Duration
-	closed         chan struct{}
-	close          func() error
+	socket  *Socket
+	poller  *os.File
+	polling syscall.RawConn
+	is6     bool
+	in, out *Batch
+	pause   func() time.Duration
+	closed  chan struct{}
+	close   func() error
 }
 
 // NewConn takes over a socket, and closes the original, also if it fails. When no datagram is left, a read sleeps
 // for as long as pause says, and then waits for one only if none has come meanwhile.
 func NewConn(original *net.UDPConn, pause func() time.Duration) (_ *Conn, err error) {
 	defer original.Close()
-	c := &Conn{in: NewBatch(1), out: NewBatch(1), pause: pause, closed: make(chan struct{})}
+	c := &Conn{socket: NewSocket(-1), in: NewBatch(1), out: NewBatch(1), pause: pause, closed: make(chan struct{})}
 	c.is6 = original.LocalAddr().(*net.UDPAddr).IP.To4() == nil
 	c.close = sync.OnceValue(func() error {
 		close(c.closed)
@@ -43,31 +43,26 @@ func NewConn(original *net.UDPConn, pause func() time.Duration) (_ *Conn, err er
 		return nil, err
 	}
 	if failed := raw.Control(func(fd uintptr) { err = c.open(fd) }); failed != nil || err != nil {
-		_ = c.Close() // some files may be nil
+		_ = c.Close() // its parts may not be open
 		return nil, errors.Join(failed, err)
 	}
 	return c, nil
 }
 
-// open makes the files. Package os gives those to the poller that do not block when it gets them.
+// open duplicates the socket, and makes the epoll instance. Package os gives that to the poller, since it is non-blocking.
 func (c *Conn) open(original uintptr) error {
 	fd, err := unix.FcntlInt(original, unix.F_DUPFD_CLOEXEC, 0)
 	if err != nil {
 		return os.NewSyscallError("fcntl", err)
 	}
-	err = unix.SetNonblock(fd, false)
-	c.socket = os.NewFile(uintptr(fd), "socket")
-	if err != nil {
-		return os.NewSyscallError("fcntl", err)
-	}
+	c.socket = NewSocket(fd)
 	epoll, err := unix.EpollCreate1(unix.EPOLL_CLOEXEC)
 	if err != nil {
 		return os.NewSyscallError("epoll_create1", err)
 	}
 	err = errors.Join(unix.SetNonblock(epoll, true), unix.EpollCtl(epoll, unix.EPOLL_CTL_ADD, fd, &unix.EpollEvent{Events: unix.EPOLLONESHOT}))
 	c.poller = os.NewFile(uintptr(epoll), "epoll")
-	c.raw, _ = c.socket.SyscallConn() // it fails only for nil
-	c.polling, _ = c.poller.SyscallConn()
+	c.polling, _ = c.poller.SyscallConn() // it fails only for nil
 	return os.NewSyscallError("epoll_ctl", err)
 }
 
@@ -79,16 +74,12 @@ func (c *Conn) ReadFromUDPAddrPort(b []byte) (n int, from netip.AddrPort, err er
 	c.in.Reset()
 	m := c.in.Add(b, nil)
 	for hasPaused := false; ; hasPaused = true {
-		m.hdr.Namelen = unix.SizeofSockaddrInet6
-		var errno unix.Errno
-		if c.raw.Control(func(fd uintptr) { _, errno = rawSyscall(unix.SYS_RECVMMSG, fd, c.in.hdrs) }) != nil {
-			return 0, from, net.ErrClosed
-		}
-		switch {
-		case errno == 0:
+		switch _, err := c.socket.Receive(c.in); err {
+		case nil:
 			return m.Len(), netip.AddrPortFrom(m.Addr(), NetOrder(m.name.Port)), nil // both families have the port there
-		case errno != unix.EAGAIN:
-			return 0, from, os.NewSyscallError("recvmmsg", errno)
+		case unix.EAGAIN:
+		default:
+			return 0, from, os.NewSyscallError("recvmmsg", err)
 		}
 		if d := c.pause(); d > 0 && !hasPaused {
 			select {
@@ -112,8 +103,9 @@ func (c *Conn) awaitDatagram() error {
 			_, _, _ = unix.RawSyscall6(unix.SYS_EPOLL_PWAIT, epoll, uintptr(unsafe.Pointer(&event)), 1, 0, 0, 0)
 			return true
 		}
-		isArmed = c.raw.Control(func(fd uintptr) {
-			_, _, errno = unix.RawSyscall6(unix.SYS_EPOLL_CTL, epoll, unix.EPOLL_CTL_MOD, fd, uintptr(unsafe.Pointer(&event)), 0, 0)
+		isArmed = c.socket.control(func(fd int) error {
+			_, _, errno = unix.RawSyscall6(unix.SYS_EPOLL_CTL, epoll, unix.EPOLL_CTL_MOD, uintptr(fd), uintptr(unsafe.Pointer(&event)), 0, 0)
+			return nil
 		}) == nil && errno == 0
 		return !isArmed
 	})
@@ -135,9 +127,7 @@ func (c *Conn) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (n int, err error
 			at = netip.AddrPortFrom(netip.AddrFrom16(to.Addr().As16()), to.Port())
 		}
 		c.out.Add(b, nil).SetAddr(at)
-		if c.raw.Control(func(fd uintptr) { _, err = c.out.Send(int(fd), 0) }) != nil {
-			return 0, net.ErrClosed
-		}
+		_, err = c.socket.Send(c.out)
 		if err == nil {
 			return len(b), nil
 		}
@@ -146,10 +136,25 @@ func (c *Conn) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (n int, err error
 		}
 	}
 	// Package net knows zones, and can wait for room.
-	conn, err := net.FilePacketConn(c.socket)
+	conn, err := c.duplicate()
 	if err != nil {
 		return 0, err
 	}
 	defer conn.Close()
 	return conn.(*net.UDPConn).WriteToUDPAddrPort(b, to)
+}
+
+// duplicate returns the socket as one of package net.
+func (c *Conn) duplicate() (conn net.PacketConn, err error) {
+	err = c.socket.control(func(fd int) error {
+		fd, err = unix.FcntlInt(uintptr(fd), unix.F_DUPFD_CLOEXEC, 0)
+		if err != nil {
+			return os.NewSyscallError("fcntl", err)
+		}
+		file := os.NewFile(uintptr(fd), "socket")
+		defer file.Close()
+		conn, err = net.FilePacketConn(file)
+		return err
+	})
+	return conn, err
 }

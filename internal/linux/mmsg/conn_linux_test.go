@@ -57,3 +57,12 @@ func TestCloseEndsAWaitOrAPause(t *testing.T) {
 		require.ErrorIs(t, err, net.ErrClosed)
 	}
 }
+
+func TestWriteToAnAddressWithAZone(t *testing.T) {
+	c, self, _ := listen(t, "udp", 0)
+	_, err := c.WriteToUDPAddrPort([]byte("zone"), netip.AddrPortFrom(netip.MustParseAddr("::1%lo"), self.Port()))
+	require.NoError(t, err)
+	n, _, err := c.ReadFromUDPAddrPort(make([]byte, 5))
+	require.NoError(t, err)
+	require.Equal(t, len("zone"), n)
+}

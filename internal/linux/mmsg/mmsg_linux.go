@@ -90,20 +90,15 @@ func (b *Batch) Receive(conn syscall.RawConn) (int, error) {
 	if err := conn.Read(b.tryReceive); err != nil {
 		return 0, err
 	}
+	return b.result()
+}
+
+// result returns the outcome of the last receiveWaiting.
+func (b *Batch) result() (int, error) {
 	if b.errno != 0 {
 		return 0, b.errno
 	}
 	return b.received, nil
-}
-
-// Poll is Receive without waiting. It returns 0 if no message is there, or the socket fails.
-func (b *Batch) Poll(fd int) int {
-	b.resetLengths()
-	b.receiveWaiting(uintptr(fd))
-	if b.errno != 0 {
-		return 0
-	}
-	return b.received
 }
 
 // resetLengths lets the kernel write addresses and control messages.
