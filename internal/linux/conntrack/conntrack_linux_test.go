@@ -1,22 +1,20 @@
 package conntrack
 
 import (
-	"errors"
 	"net/netip"
-	"slices"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"github.com/vishvananda/netlink/nl"
-	"golang.org/x/sys/unix"
+	"github.com/ti-mo/conntrack"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 )
 
 // A connection to a container's published port is open until its client closes it. A
 // connection to the host itself is also tracked, but does not lead elsewhere.
-func TestTranslated(t *testing.T) {
+func TestOpenDNAT(t *testing.T) {
 	lab.Require(t)
 	l, err := lab.New(lab.Config{})
 	require.NoError(t, err)
@@ -45,7 +43,7 @@ func TestTranslated(t *testing.T) {
 	require.NoError(t, client.Do(func() error {
 		untracked, err := Open()
 		require.NoError(t, err)
-		require.False(t, untracked.Any(), "this host has no firewall")
+		require.False(t, untracked.MayHaveEntries(), "this host has no firewall")
 		return untracked.Close()
 	}))
 	for in := range lab.Injections(t) {
@@ -57,79 +55,48 @@ func TestTranslated(t *testing.T) {
 			return s.Close()
 		}), in.Err(), in.Site)
 	}
+	unused := dpr.FlowKey{Client: netip.AddrPortFrom(client.Addr4(), 9), Frontend: netip.AddrPortFrom(host.Addr4(), 80)}
 	for _, addr := range []netip.Addr{host.Addr4(), host.Addr6()} {
 		for port, want := range map[uint16]bool{80: true, 81: false} {
 			to := netip.AddrPortFrom(addr, port)
 			c, err := client.DialContext(t.Context(), "tcp", to.String())
 			require.NoError(t, err)
-			from := netip.MustParseAddrPort(c.LocalAddr().String())
+			key := dpr.FlowKey{Client: netip.MustParseAddrPort(c.LocalAddr().String()), Frontend: to}
 			translated := func(want bool) func() bool {
 				return func() bool {
-					got, err := s.Translated(from, to)
+					got, err := s.HasOpenDNAT(key)
 					require.NoError(t, err)
 					return got == want
 				}
 			}
 			require.True(t, translated(want)(), "%v", to)
-			var listed []netip.AddrPort
-			require.NoError(t, s.Connections(func(client, dialled netip.AddrPort, closing bool) {
+			var listed []dpr.FlowKey
+			require.NoError(t, s.ListOpenDNAT(func(key dpr.FlowKey, closing bool) {
 				require.False(t, closing)
-				listed = append(listed, client, dialled)
+				listed = append(listed, key)
 			}))
-			require.Equal(t, map[bool][]netip.AddrPort{true: {from, to}}[want], listed)
-			require.True(t, s.Any())
+			require.Equal(t, map[bool][]dpr.FlowKey{true: {key}}[want], listed)
+			require.True(t, s.MayHaveEntries())
 			require.NoError(t, c.(interface{ SetLinger(int) error }).SetLinger(0))
 			require.NoError(t, c.Close())
 			require.Eventually(t, translated(false), time.Minute, time.Millisecond)
 		}
-		unknown, err := s.Translated(netip.AddrPortFrom(client.Addr4(), 9), netip.AddrPortFrom(host.Addr4(), 80))
+		unknown, err := s.HasOpenDNAT(unused)
 		require.NoError(t, err)
 		require.False(t, unknown)
 	}
 	require.NoError(t, s.Close())
-	require.True(t, s.Any(), "if it is unknown")
-	require.Error(t, s.Connections(nil))
-	_, err = s.Translated(netip.AddrPort{}, netip.AddrPort{})
+	require.True(t, s.MayHaveEntries(), "if it is unknown")
+	require.Error(t, s.ListOpenDNAT(nil))
+	_, err = s.HasOpenDNAT(unused)
 	require.Error(t, err)
 }
 
 func TestWhichEntriesAreOpen(t *testing.T) {
-	status := nl.NewRtAttr(nl.CTA_STATUS, []byte{0, 0, 0, statusDNAT}).Serialize()
-	otherBits := nl.NewRtAttr(nl.CTA_STATUS, []byte{0xff, 0xff, 0xff, 0xff &^ statusDNAT}).Serialize()
-	require.Zero(t, translated(status), "not TCP")
-	for state, want := range map[byte]byte{established - 1: 0, established: established, lastACK: lastACK, lastACK + 1: 0} {
-		info := nl.NewRtAttr(nl.CTA_PROTOINFO, nil)
-		info.AddRtAttr(nl.CTA_PROTOINFO_TCP, nil).AddRtAttr(nl.CTA_PROTOINFO_TCP_STATE, []byte{state})
-		require.Equal(t, want, translated(append(info.Serialize(), status...)))
-		require.Zero(t, translated(info.Serialize()))
-		require.Zero(t, translated(append(info.Serialize(), otherBits...)))
+	require.False(t, isOpenDNAT(&conntrack.Flow{Status: conntrack.StatusDstNAT}), "not TCP")
+	for state, want := range map[byte]bool{established - 1: false, established: true, lastACK: true, lastACK + 1: false} {
+		info := conntrack.ProtoInfo{TCP: &conntrack.ProtoInfoTCP{State: state}}
+		require.Equal(t, want, isOpenDNAT(&conntrack.Flow{Status: conntrack.StatusDstNAT, ProtoInfo: info}))
+		require.False(t, isOpenDNAT(&conntrack.Flow{Status: ^conntrack.StatusDstNAT, ProtoInfo: info}), "old kernels list these, too")
 	}
-}
-
-func TestAnswersWithoutAConnection(t *testing.T) {
-	head := make([]byte, nl.SizeofNfgenmsg)
-	for name, tt := range map[string]struct {
-		msgs      [][]byte
-		err, want error
-	}{
-		"unknown":       {nil, unix.ENOENT, nil},
-		"failed":        {[][]byte{head}, unix.EPERM, unix.EPERM},
-		"nothing":       {nil, nil, errShort},
-		"cut":           {[][]byte{head[1:]}, nil, errShort},
-		"no attributes": {[][]byte{head}, nil, nil},
-	} {
-		open, err := parseAnswer(tt.msgs, tt.err)
-		require.Equal(t, tt.want, errors.Unwrap(err), name)
-		require.False(t, open, name)
-	}
-}
-
-func FuzzAttributes(f *testing.F) {
-	at := netip.MustParseAddrPort("192.0.2.1:80")
-	f.Add(tuple(at, at).Serialize())
-	f.Add(nl.NewRtAttr(nl.CTA_STATUS, []byte{1}).Serialize()[:5]) // without its padding
-	f.Fuzz(func(t *testing.T, attrs []byte) {
-		require.LessOrEqual(t, translated(attrs), uint8(lastACK))
-		ends(find(slices.Clone(attrs), nl.CTA_TUPLE_ORIG))
-	})
 }

@@ -2,7 +2,6 @@ package network
 
 import (
 	"errors"
-	"net/netip"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/linux/conntrack"
@@ -17,7 +16,7 @@ type Sockets struct {
 	conntrack *conntrack.Socket // nil without connection tracking
 }
 
-// OpenSockets works for good on the network namespace of the calling thread.
+// OpenSockets opens sockets that stay in the network namespace of the calling thread.
 func OpenSockets() (*Sockets, error) {
 	diag, err := sockdiag.Open()
 	if err != nil {
@@ -35,7 +34,9 @@ func (t *Sockets) Close() error {
 	return errors.Join(t.conntrack.Close(), t.diag.Close())
 }
 
-func (t *Sockets) hasConntrackEntries() bool { return t.conntrack != nil && t.conntrack.Any() }
+func (t *Sockets) hasConntrackEntries() bool {
+	return t.conntrack != nil && t.conntrack.MayHaveEntries()
+}
 
 // LookUp returns the state of each connection.
 func (t *Sockets) LookUp(pairs []dpr.FlowKey) ([]tracking.SocketState, error) {
@@ -49,7 +50,7 @@ func (t *Sockets) LookUp(pairs []dpr.FlowKey) ([]tracking.SocketState, error) {
 		if results[i] != tracking.Gone || !tracks {
 			continue
 		}
-		open, err := t.conntrack.Translated(pairs[i].Client, pairs[i].Frontend)
+		open, err := t.conntrack.HasOpenDNAT(pairs[i])
 		if err != nil {
 			return nil, err
 		}
@@ -60,21 +61,23 @@ func (t *Sockets) LookUp(pairs []dpr.FlowKey) ([]tracking.SocketState, error) {
 	return results, nil
 }
 
-// Occupied reports whether a connection has the ends, or whether that is unknown. timeWait says whether one
-// counts that has just ended.
+// Occupied reports whether a connection has the key, or whether that is unknown. timeWait says whether a socket
+// in TIME-WAIT counts.
 func (t *Sockets) Occupied(c dpr.FlowKey, timeWait bool) bool {
 	var state [1]sockdiag.State
-	if err := t.diag.States([]dpr.FlowKey{c}, state[:]); err != nil || socketStateOf(state[0]) != tracking.Gone || timeWait && state[0] == sockdiag.TimeWait {
+	err := t.diag.States([]dpr.FlowKey{c}, state[:])
+	hasSocket := socketStateOf(state[0]) != tracking.Gone || timeWait && state[0] == sockdiag.TimeWait
+	if err != nil || hasSocket {
 		return true
 	}
 	if !t.hasConntrackEntries() {
 		return false
 	}
-	open, _ := t.conntrack.Translated(c.Client, c.Frontend) // a kernel may track connections without answering about them
+	open, _ := t.conntrack.HasOpenDNAT(c) // a kernel may track connections and lack the netlink interface
 	return open
 }
 
-// Listens reports whether a socket would get a SYN with the ends, or whether that is unknown.
+// Listens reports whether a socket would get a SYN with the key, or whether that is unknown.
 func (t *Sockets) Listens(c dpr.FlowKey) bool {
 	var state [1]sockdiag.State
 	return t.diag.States([]dpr.FlowKey{c}, state[:]) != nil || state[0] != sockdiag.None
@@ -86,9 +89,7 @@ func (t *Sockets) List(each func(c dpr.FlowKey, closing bool)) error {
 	if err != nil || !t.hasConntrackEntries() {
 		return err
 	}
-	return t.conntrack.Connections(func(client, local netip.AddrPort, closing bool) {
-		each(dpr.FlowKey{Frontend: local, Client: client}, closing)
-	})
+	return t.conntrack.ListOpenDNAT(each)
 }
 
 // Abort resets the wanted connections, and returns their number. It cannot reach those of containers.
