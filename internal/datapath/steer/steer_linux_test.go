@@ -453,13 +453,13 @@ func TestTUNClosedByOwner(t *testing.T) {
 
 func TestRepairsTables(t *testing.T) {
 	t.Parallel()
-	r := newTestbed(t, Config{})
 	flow := Tuple{dpr.TCP, at(v4.client, 1), at(v4.own, 80)}
 	for name, damage := range map[string]func(*table){
 		"deleted":       (*table).remove,
 		"rules flushed": func(t *table) { t.queue(unix.NFT_MSG_DELRULE, 0) },
 		"flows flushed": func(t *table) { t.flushSet(setFlows) },
 	} {
+		r := newTestbed(t, Config{}) // the check of an earlier heartbeat could cause a second repair
 		require.True(t, r.Add(flow, 1))
 		r.changeTables(t, damage, tableName)
 		require.Eventually(t, func() bool { return len(r.lost) > 0 }, timeout, tick, name)

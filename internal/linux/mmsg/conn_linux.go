@@ -35,7 +35,7 @@ func NewConn(original *net.UDPConn, pause func() time.Duration) (_ *Conn, err er
 	c := &Conn{socket: NewSocket(-1), in: NewBatch(1), out: NewBatch(1), pause: pause, closed: make(chan struct{})}
 	c.is6 = original.LocalAddr().(*net.UDPAddr).IP.To4() == nil
 	c.close = sync.OnceValue(func() error {
-		close(c.closed)
+		defer close(c.closed) // last, so that a read that has paused finds the socket closed
 		return errors.Join(c.poller.Close(), c.socket.Close())
 	})
 	raw, err := original.SyscallConn()

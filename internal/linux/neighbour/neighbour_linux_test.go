@@ -422,6 +422,7 @@ func TestGroups(t *testing.T) {
 	a, b := netip.MustParseAddr("fd01::1:ab:77"), netip.MustParseAddr("fd01::2:ab:77")
 	w.setProxied(s, a, b)
 	require.True(t, joined())
+	w.addAddr(w.owner, a) // otherwise the search for the owner would take 3 s
 	w.setProxied(s, b)
 	require.Eventually(t, func() bool {
 		s.kernelMu.Lock()
@@ -429,6 +430,7 @@ func TestGroups(t *testing.T) {
 		return s.groups[netip.MustParseAddr("ff02::1:ffab:77")] == 1
 	}, limit, time.Millisecond)
 	require.True(t, joined())
+	w.addAddr(w.owner, b)
 	w.setProxied(s)
 	require.Eventually(t, func() bool { return !joined() }, limit, 10*time.Millisecond)
 	require.NoError(t, w.standby.Netlink().LinkSetDown(w.link(w.standby)))
@@ -451,6 +453,7 @@ func TestTapsOnlyWhileNeeded(t *testing.T) {
 	require.False(t, taps())
 	w.setProxied(s, netip.MustParseAddr("fd01::9"))
 	require.True(t, taps())
+	w.addAddr(w.owner, netip.MustParseAddr("fd01::9")) // otherwise the search for the owner would take 3 s
 	w.setProxied(s)
 	require.Eventually(t, func() bool { return !taps() }, limit, 10*time.Millisecond)
 	ctx, cancel := context.WithTimeout(t.Context(), limit)
