@@ -135,6 +135,10 @@ func callSite(stack string) (names, lines string) {
 	if strings.Contains(stack, "/netlink/nl.") && strings.Contains(stack, "unix.Bind(") {
 		return "", ""
 	}
+	// If a call fails there, that library leaves its descriptor to the garbage collector, which would look like a leak.
+	if strings.Contains(stack, "mdlayher/socket.New(") {
+		return "", ""
+	}
 	for rows := strings.Split(stack, "\n")[1:]; len(rows) >= 2; rows = rows[2:] {
 		function, line := rows[0][:max(0, strings.LastIndex(rows[0], "("))], rows[1]
 		switch {

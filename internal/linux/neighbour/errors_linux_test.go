@@ -19,7 +19,7 @@ import (
 func TestOpenPassesOnFailures(t *testing.T) {
 	skip.Long(t, "the kernel takes a while to close each packet socket")
 	_, h := newLoneHost(t)
-	check := func(in lab.Injection) {
+	for in := range lab.Injections(t) {
 		var s *Proxy
 		err := in.Do(func() error {
 			return h.Do(func() (err error) { s, err = Open(Config{Interface: "eth0"}); return err })
@@ -31,14 +31,6 @@ func TestOpenPassesOnFailures(t *testing.T) {
 		}
 		if err == nil {
 			require.NoError(t, s.Close())
-		}
-	}
-	for in := range lab.Injections(t) {
-		if strings.HasSuffix(in.Site, "packet.Listen") {
-			// This library leaves its socket to the garbage collector, which the loop would take for a leak.
-			t.Cleanup(func() { check(in) })
-		} else {
-			check(in)
 		}
 	}
 }
