@@ -80,7 +80,7 @@ func TestRules(t *testing.T) {
 				{"response to a probe", in, r.tcp(web, at(a.nat, probeport.First), syn|ack), engine, stack, stack},
 				{"SYN-ACK from a client", in, r.tcp(client, at(a.nat, probeport.First), syn|ack), stack, stack, stack},
 				{"backend's fragments", in, r.udp(at(a.backend, 53), at(a.nat, 9), 2000), engine, stack, stack},
-				{"stranger's fragments", in, r.udp(client, at(a.nat, 9), 2000), stack, stack, stack},
+				{"client's fragments for a NAT source", in, r.udp(client, at(a.nat, 9), 2000), stack, stack, stack},
 				{"backend's error", in, icmp(r.udp(at(a.nat, 9), at(a.backend, 53), 0)), engine, stack, stack},
 
 				{"reply of a known flow", out, r.tcp(web, translated, ack), engine, engine, stack},

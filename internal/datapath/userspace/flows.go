@@ -66,7 +66,7 @@ func (d *Flows) AdoptConnections(isOwn func(netip.Addr) bool) error {
 		}
 	})
 	for _, c := range d.journal.withoutPending(open) {
-		// It may have ended since, so the engine is to look it up soon. Enter ignores other ports.
+		// It may have ended since, so the engine is to look it up soon. AddFlow ignores other ports.
 		enginectl.Of(d.Engine).AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: c, State: dpr.Unconfirmed}, time.Now())
 	}
 	return err

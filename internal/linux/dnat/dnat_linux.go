@@ -20,7 +20,7 @@ type Rules struct {
 	sets   map[objectName][]nftables.SetElement // in ascending order; only those of ports and addresses
 }
 
-// A objectName is that of a chain or a set.
+// An objectName identifies a chain or a set.
 type objectName struct {
 	family      nftables.TableFamily
 	table, name string

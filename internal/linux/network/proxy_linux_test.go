@@ -124,7 +124,7 @@ func TestYieldedAddressStaysYielded(t *testing.T) {
 	require.NoError(t, l.SetProxied(taken[1:]))
 	require.Empty(t, l.YieldedAddrs())
 	require.NoError(t, l.SetProxied(taken))
-	requireSoon(t, "named anew", func() bool { return client.leadsTo(t, "192.0.2.2", h) })
+	requireSoon(t, "named again", func() bool { return client.leadsTo(t, "192.0.2.2", h) })
 	require.Empty(t, l.YieldedAddrs())
 }
 

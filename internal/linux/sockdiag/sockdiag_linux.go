@@ -84,7 +84,7 @@ func (s *Socket) Close() error {
 	return unix.Close(fd)
 }
 
-// States fills states, which must be as long as pairs, with the states of their sockets. It
+// States fills states, which must be as long as keys, with the states of their sockets. It
 // takes a few microseconds for each. IPv6 sockets that carry IPv4 are found by their IPv4
 // addresses.
 func (s *Socket) States(pairs []dpr.FlowKey, states []State) error {
