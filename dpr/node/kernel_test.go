@@ -98,14 +98,14 @@ func (k *kernel) All() (map[steer.Tuple]uint32, error) {
 }
 
 // Occupied implements userspace.Sockets.
-func (k *kernel) Listens(dpr.FlowKey) bool { return false } // it has no firewall
+func (k *kernel) HasListener(dpr.FlowKey) bool { return false } // it has no firewall
 
-func (k *kernel) Occupied(c dpr.FlowKey, _ bool) bool {
+func (k *kernel) HasConnection(c dpr.FlowKey, _ bool) bool {
 	return k.stack.Connected(c.Frontend, c.Client)
 }
 
-// LookUp implements userspace.Sockets.
-func (k *kernel) LookUp(list []dpr.FlowKey) ([]tracking.SocketState, error) {
+// SocketStates implements userspace.Sockets.
+func (k *kernel) SocketStates(list []dpr.FlowKey) ([]tracking.SocketState, error) {
 	states := make([]tracking.SocketState, len(list))
 	for i, c := range list {
 		if states[i] = tracking.Gone; k.stack.Connected(c.Frontend, c.Client) {

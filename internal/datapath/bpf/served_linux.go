@@ -125,7 +125,7 @@ func lookUpSockets(sockets *network.Sockets, keys []datapathFlowKey) ([]tracking
 	for i := range keys {
 		ends[i] = dpr.FlowKey{Frontend: keys[i].frontend(), Client: keys[i].client()}
 	}
-	return sockets.LookUp(ends)
+	return sockets.SocketStates(ends)
 }
 
 // importConnections gives the services' connections an entry if they have none. They began before

@@ -354,9 +354,9 @@ func (d *Device) findAddrInterfaces() error {
 func (d *Device) syncFilters() error {
 	var errs []error
 	var first nic
-	exits, byIndex, byName := map[int]*egressFilters{}, map[int]nic{}, map[string]nic{}
+	egress, byIndex, byName := map[int]*egressFilters{}, map[int]nic{}, map[string]nic{}
 	install := func(link netlink.Link, err error) error {
-		if err != nil || exits[link.Attrs().Index] != nil {
+		if err != nil || egress[link.Attrs().Index] != nil {
 			return err
 		}
 		a := link.Attrs()
@@ -372,7 +372,7 @@ func (d *Device) syncFilters() error {
 		if first.index == 0 {
 			first = n
 		}
-		exits[a.Index], byIndex[a.Index], byName[a.Name] = e, n, n
+		egress[a.Index], byIndex[a.Index], byName[a.Name] = e, n, n
 		return nil
 	}
 	for _, name := range d.rules.captured() {
@@ -382,7 +382,7 @@ func (d *Device) syncFilters() error {
 		}
 	}
 	for _, index := range slices.Concat(d.rules.Egress, slices.Sorted(maps.Values(d.rules.Ingress))) {
-		if index > 0 && index != d.tunIndex && exits[index] == nil {
+		if index > 0 && index != d.tunIndex && egress[index] == nil {
 			_ = install(d.links.LinkByIndex(index)) // one that will not do is no reason to fail
 		}
 	}
@@ -412,11 +412,11 @@ func (d *Device) syncFilters() error {
 		errs = append(errs, err)
 	}
 	for _, index := range unneeded {
-		if exits[index] == nil {
+		if egress[index] == nil {
 			errs = append(errs, removeFilters(d.route, index, d.egress[index]))
 		}
 	}
-	d.egress = exits
+	d.egress = egress
 	return errors.Join(errs...)
 }
 
@@ -516,7 +516,7 @@ func (d *Device) Release(keep bool) error {
 	return err
 }
 
-func removeAll(nft, route *conn, exits map[int]*egressFilters) error {
+func removeAll(nft, route *conn, egress map[int]*egressFilters) error {
 	var x transaction
 	var errs []error
 	for _, f := range families {
@@ -529,7 +529,7 @@ func removeAll(nft, route *conn, exits map[int]*egressFilters) error {
 	errs = append(errs, wrapNftError(x.commit(nft)))
 	indexes, err := listClsact(route)
 	for _, index := range indexes {
-		if err := removeFilters(route, index, exits[index]); err != nil {
+		if err := removeFilters(route, index, egress[index]); err != nil {
 			errs = append(errs, fmt.Errorf("filters of interface %d: %w", index, err))
 		}
 	}

@@ -21,9 +21,9 @@ type TupleSet interface {
 
 // Sockets are the kernel's TCP connections. *network.Sockets is one.
 type Sockets interface {
-	Occupied(c dpr.FlowKey, timeWait bool) bool
-	Listens(c dpr.FlowKey) bool
-	LookUp([]dpr.FlowKey) ([]tracking.SocketState, error)
+	HasConnection(c dpr.FlowKey, timeWait bool) bool
+	HasListener(c dpr.FlowKey) bool
+	SocketStates([]dpr.FlowKey) ([]tracking.SocketState, error)
 	List(each func(c dpr.FlowKey, closing bool)) error
 	Abort(wanted func(dpr.FlowKey) bool) (int, error)
 }

@@ -169,15 +169,15 @@ func (j *journal) remove(id flowID, inner dpr.FlowKey) {
 
 // HasConnection implements enginectl.Steering.
 func (j *journal) HasConnection(inner dpr.FlowKey, timeWait bool) bool {
-	return j.fastPath.Occupied(inner, timeWait)
+	return j.fastPath.HasConnection(inner, timeWait)
 }
 
 // HasListener implements enginectl.Steering.
-func (j *journal) HasListener(inner dpr.FlowKey) bool { return j.fastPath.Listens(inner) }
+func (j *journal) HasListener(inner dpr.FlowKey) bool { return j.fastPath.HasListener(inner) }
 
 // SocketStates implements enginectl.Steering.
 func (j *journal) SocketStates(inner []dpr.FlowKey) ([]tracking.SocketState, error) {
-	return j.slowPath.LookUp(inner)
+	return j.slowPath.SocketStates(inner)
 }
 
 func (j *journal) setHolds(holds map[netip.Addr]time.Time) { j.holds.Store(&holds) }

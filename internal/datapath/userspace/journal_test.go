@@ -67,7 +67,7 @@ type socketsAt struct {
 	open map[uint16]bool
 }
 
-func (s socketsAt) LookUp(list []dpr.FlowKey) (states []tracking.SocketState, _ error) {
+func (s socketsAt) SocketStates(list []dpr.FlowKey) (states []tracking.SocketState, _ error) {
 	for _, c := range list {
 		states = append(states, map[bool]tracking.SocketState{true: tracking.Open, false: tracking.Gone}[s.open[c.Client.Port()]])
 	}

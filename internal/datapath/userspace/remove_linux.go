@@ -11,7 +11,7 @@ import (
 // [Remove] would end. The kernel does not know whether a redirected one has just ended, so those count, too.
 func CountLeftoverFlows() (flows int, err error) {
 	err = withLeftoverFlows(func(served []dpr.FlowKey, others int, sockets *network.Sockets) error {
-		states, err := sockets.LookUp(served)
+		states, err := sockets.SocketStates(served)
 		flows = others
 		for _, state := range states {
 			if state != tracking.Gone {

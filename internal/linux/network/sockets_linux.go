@@ -38,19 +38,19 @@ func (t *Sockets) hasConntrackEntries() bool {
 	return t.conntrack != nil && t.conntrack.MayHaveEntries()
 }
 
-// LookUp returns the state of each connection.
-func (t *Sockets) LookUp(pairs []dpr.FlowKey) ([]tracking.SocketState, error) {
-	states, results := make([]sockdiag.State, len(pairs)), make([]tracking.SocketState, len(pairs))
-	if err := t.diag.States(pairs, states); err != nil {
+// SocketStates returns the state of each connection.
+func (t *Sockets) SocketStates(keys []dpr.FlowKey) ([]tracking.SocketState, error) {
+	states, results := make([]sockdiag.State, len(keys)), make([]tracking.SocketState, len(keys))
+	if err := t.diag.States(keys, states); err != nil {
 		return nil, err
 	}
-	tracks := len(pairs) > 0 && t.hasConntrackEntries()
+	tracks := len(keys) > 0 && t.hasConntrackEntries()
 	for i, state := range states {
 		results[i] = socketStateOf(state)
 		if results[i] != tracking.Gone || !tracks {
 			continue
 		}
-		open, err := t.conntrack.HasOpenDNAT(pairs[i])
+		open, err := t.conntrack.HasOpenDNAT(keys[i])
 		if err != nil {
 			return nil, err
 		}
@@ -61,9 +61,9 @@ func (t *Sockets) LookUp(pairs []dpr.FlowKey) ([]tracking.SocketState, error) {
 	return results, nil
 }
 
-// Occupied reports whether a connection has the key, or whether that is unknown. timeWait says whether a socket
+// HasConnection reports whether a connection has the key, or whether that is unknown. timeWait says whether a socket
 // in TIME-WAIT counts.
-func (t *Sockets) Occupied(c dpr.FlowKey, timeWait bool) bool {
+func (t *Sockets) HasConnection(c dpr.FlowKey, timeWait bool) bool {
 	var state [1]sockdiag.State
 	err := t.diag.States([]dpr.FlowKey{c}, state[:])
 	hasSocket := socketStateOf(state[0]) != tracking.Gone || timeWait && state[0] == sockdiag.TimeWait
@@ -77,8 +77,8 @@ func (t *Sockets) Occupied(c dpr.FlowKey, timeWait bool) bool {
 	return open
 }
 
-// Listens reports whether a socket would get a SYN with the key, or whether that is unknown.
-func (t *Sockets) Listens(c dpr.FlowKey) bool {
+// HasListener reports whether a socket would get a SYN with the key, or whether that is unknown.
+func (t *Sockets) HasListener(c dpr.FlowKey) bool {
 	var state [1]sockdiag.State
 	return t.diag.States([]dpr.FlowKey{c}, state[:]) != nil || state[0] != sockdiag.None
 }

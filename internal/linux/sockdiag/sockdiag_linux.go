@@ -87,23 +87,23 @@ func (s *Socket) Close() error {
 // States fills states, which must be as long as keys, with the states of their sockets. It
 // takes a few microseconds for each. IPv6 sockets that carry IPv4 are found by their IPv4
 // addresses.
-func (s *Socket) States(pairs []dpr.FlowKey, states []State) error {
+func (s *Socket) States(keys []dpr.FlowKey, states []State) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for len(pairs) > 0 {
-		n := min(len(pairs), batchSize)
-		if err := s.queryStates(pairs[:n], states[:n]); err != nil {
+	for len(keys) > 0 {
+		n := min(len(keys), batchSize)
+		if err := s.queryStates(keys[:n], states[:n]); err != nil {
 			return fmt.Errorf("sockdiag: %w", err)
 		}
-		pairs, states = pairs[n:], states[n:]
+		keys, states = keys[n:], states[n:]
 	}
 	return nil
 }
 
 // queryStates sends a batch of requests in one message, and reads the responses.
-func (s *Socket) queryStates(pairs []dpr.FlowKey, states []State) error {
-	return s.exchange(len(pairs), func(b []byte, i int, seq uint32) []byte {
-		return appendRequest(b, seq, &pairs[i])
+func (s *Socket) queryStates(keys []dpr.FlowKey, states []State) error {
+	return s.exchange(len(keys), func(b []byte, i int, seq uint32) []byte {
+		return appendRequest(b, seq, &keys[i])
 	}, func(i int, kind uint16, body []byte) (err error) {
 		states[i], err = parseState(kind, body)
 		return err

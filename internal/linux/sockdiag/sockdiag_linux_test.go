@@ -43,11 +43,11 @@ func TestStates(t *testing.T) {
 			s, err := Open()
 			require.NoError(t, err)
 			defer s.Close()
-			pair := dpr.FlowKey{Frontend: addrPort(server.LocalAddr()), Client: addrPort(server.RemoteAddr())}
-			other := dpr.FlowKey{Frontend: pair.Frontend, Client: netip.AddrPortFrom(pair.Client.Addr(), 1)}
+			key := dpr.FlowKey{Frontend: addrPort(server.LocalAddr()), Client: addrPort(server.RemoteAddr())}
+			other := dpr.FlowKey{Frontend: key.Frontend, Client: netip.AddrPortFrom(key.Client.Addr(), 1)}
 			state := func() State {
 				var states [2]State
-				require.NoError(t, s.States([]dpr.FlowKey{pair, other}, states[:]))
+				require.NoError(t, s.States([]dpr.FlowKey{key, other}, states[:]))
 				require.Contains(t, []State{None, Listen}, states[1])
 				return states[0]
 			}
@@ -58,7 +58,7 @@ func TestStates(t *testing.T) {
 			require.Equal(t, CloseWait, state())
 			listed := map[dpr.FlowKey]State{}
 			require.NoError(t, s.Connections(func(p dpr.FlowKey, state State) { listed[p] = state }))
-			require.Equal(t, CloseWait, listed[pair])
+			require.Equal(t, CloseWait, listed[key])
 			require.NoError(t, server.SetLinger(0))
 			require.NoError(t, server.Close()) // a reset
 			require.Equal(t, None, state())
@@ -74,16 +74,16 @@ func TestListenerIsNoConnection(t *testing.T) {
 	s, err := Open()
 	require.NoError(t, err)
 	defer s.Close()
-	pairs := make([]dpr.FlowKey, 3*batchSize+1) // more than one batch
-	for i := range pairs {
-		pairs[i] = dpr.FlowKey{Frontend: addrPort(ln.Addr()), Client: netip.AddrPortFrom(netip.MustParseAddr("127.0.0.9"), uint16(i+1))}
+	keys := make([]dpr.FlowKey, 3*batchSize+1) // more than one batch
+	for i := range keys {
+		keys[i] = dpr.FlowKey{Frontend: addrPort(ln.Addr()), Client: netip.AddrPortFrom(netip.MustParseAddr("127.0.0.9"), uint16(i+1))}
 	}
-	states := make([]State, len(pairs))
+	states := make([]State, len(keys))
 	for i := range states {
 		states[i] = TimeWait
 	}
-	require.NoError(t, s.States(pairs, states))
-	require.Equal(t, slices.Repeat([]State{Listen}, len(pairs)), states)
+	require.NoError(t, s.States(keys, states))
+	require.Equal(t, slices.Repeat([]State{Listen}, len(keys)), states)
 }
 
 func FuzzParse(f *testing.F) {
@@ -102,15 +102,15 @@ func BenchmarkStates(b *testing.B) {
 	s, err := Open()
 	require.NoError(b, err)
 	defer s.Close()
-	pairs := make([]dpr.FlowKey, 200)
-	for i := range pairs {
-		pairs[i] = dpr.FlowKey{Frontend: netip.MustParseAddrPort("127.0.0.1:9"), Client: netip.AddrPortFrom(netip.MustParseAddr("127.0.0.9"), uint16(i+1))}
+	keys := make([]dpr.FlowKey, 200)
+	for i := range keys {
+		keys[i] = dpr.FlowKey{Frontend: netip.MustParseAddrPort("127.0.0.1:9"), Client: netip.AddrPortFrom(netip.MustParseAddr("127.0.0.9"), uint16(i+1))}
 	}
-	states := make([]State, len(pairs))
+	states := make([]State, len(keys))
 	for b.Loop() {
-		require.NoError(b, s.States(pairs, states))
+		require.NoError(b, s.States(keys, states))
 	}
-	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*len(pairs)), "ns/socket")
+	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*len(keys)), "ns/socket")
 }
 
 // If a descriptor is closed twice, it may be another file the second time.
