@@ -63,8 +63,8 @@ func hopLimit(b []byte) byte {
 func TestServingHostTunnelsReplies(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
 		b := newServingHost(t)
-		answer := dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: ack, Seq: 1, Payload: make([]byte, 100), TTL: 64, DF: true})
-		p := b.fromNetwork(answer)
+		reply := dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: ack, Seq: 1, Payload: make([]byte, 100), TTL: 64, DF: true})
+		p := b.fromNetwork(reply)
 		b.requireForward(p, "entry")
 		require.Equal(t, byte(64), hopLimit(p.Bytes()), "it begins here")
 		b.requireForward(b.fromNetwork(dprtest.UDP(x.udp, x.client, dprtest.Options{Payload: []byte("answer")})), "entry")
@@ -78,7 +78,7 @@ func TestServingHostTunnelsReplies(t *testing.T) {
 			require.Equal(t, dpr.Pass, b.fromNetwork(other).Verdict, name)
 		}
 		require.NoError(t, b.SetPeers(nil))
-		require.Equal(t, dpr.Pass, b.fromNetwork(answer).Verdict, "the host that was dialled is gone")
+		require.Equal(t, dpr.Pass, b.fromNetwork(reply).Verdict, "the host that was dialled is gone")
 	})
 }
 
@@ -121,16 +121,16 @@ func TestEntryHostTransmitsReplies(t *testing.T) {
 		b := newFixtureWith(t, dpr.Config{}, enginectl.Options{QueryPeers: true})
 		b.requireForward(b.fromNetwork(tcpFrom(x.client, syn, 1000, 0)), "h2")
 		b.requireForward(b.fromNetwork(datagram(x.client, 10, dprtest.Options{})), "h2")
-		for _, answer := range [][]byte{
+		for _, reply := range [][]byte{
 			dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: syn | ack, Seq: 9, Ack: 1001, TTL: 63}),
 			dprtest.UDP(x.udp, x.client, dprtest.Options{Payload: []byte("answer"), TTL: 63}),
 		} {
-			p := b.fromPeer("h2", answer)
+			p := b.fromPeer("h2", reply)
 			require.Equal(t, dpr.Transmit, p.Verdict)
 			require.NoError(t, dprtest.Check(p.Bytes()))
 			require.Equal(t, byte(62), hopLimit(p.Bytes()))
-			require.Equal(t, dpr.Drop, b.fromPeer("h3", answer).Verdict, "of a peer that does not serve it")
-			require.Equal(t, dpr.Pass, b.fromNetwork(answer).Verdict, "from the network")
+			require.Equal(t, dpr.Drop, b.fromPeer("h3", reply).Verdict, "of a peer that does not serve it")
+			require.Equal(t, dpr.Pass, b.fromNetwork(reply).Verdict, "from the network")
 		}
 		elsewhere := netip.AddrPortFrom(x.client.Addr(), 5)
 		require.Equal(t, dpr.Drop, b.fromPeer("h2", dprtest.TCP(x.tcp, elsewhere, dprtest.Options{Flags: ack})).Verdict)
@@ -165,32 +165,32 @@ func TestRepliesEndAtTheEntryHost(t *testing.T) {
 func TestEntryHostFollowsTheServer(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
 		b := newFixtureWith(t, dpr.Config{}, enginectl.Options{QueryPeers: true})
-		answer := func(flags dprtest.Flags, toSeq uint32, n int) dpr.Packet {
+		reply := func(flags dprtest.Flags, toSeq uint32, n int) dpr.Packet {
 			return b.fromPeer("h2", dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: flags, Seq: 10, Ack: toSeq, Payload: make([]byte, n)}))
 		}
 		in := func(s dpr.FlowState) int { return b.Stats().Flows[s] }
 		b.fromNetwork(tcpFrom(x.client, syn, 1000, 0))
-		answer(syn|ack, 1001, 0)
+		reply(syn|ack, 1001, 0)
 		require.Equal(t, 1, in(dpr.Embryonic))
 		b.fromNetwork(tcpFrom(x.client, ack, 1001, 0))
-		answer(ack, 1001, 0)
+		reply(ack, 1001, 0)
 		require.Equal(t, 1, in(dpr.Unconfirmed), "an ACK may answer a forger's")
-		answer(ack, 1001, 10)
+		reply(ack, 1001, 10)
 		require.Equal(t, 1, in(dpr.Established))
-		answer(rstAck, 1001+1<<20, 0)
+		reply(rstAck, 1001+1<<20, 0)
 		require.Equal(t, 1, in(dpr.Established), "a reset that is not for it")
-		answer(rstAck, 1001, 0)
+		reply(rstAck, 1001, 0)
 		require.Equal(t, 1, in(dpr.Closed))
 		require.Zero(t, b.openFlows("h2", "web"))
 		b.fromNetwork(tcpFrom(x.client, ack, 1001, 5))
 		require.Equal(t, 1, in(dpr.Unconfirmed), "the client goes on")
 		require.Equal(t, 1, b.openFlows("h2", "web"))
-		answer(finAck, 1001, 0)
+		reply(finAck, 1001, 0)
 		require.Equal(t, 1, in(dpr.Established))
 		b.fromNetwork(tcpFrom(x.client, finAck, 1006, 0))
 		for range 3 { // a half-closed transfer
 			b.advance(3 * time.Minute)
-			require.Equal(t, dpr.Transmit, answer(ack, 1007, 100).Verdict)
+			require.Equal(t, dpr.Transmit, reply(ack, 1007, 100).Verdict)
 		}
 		require.Equal(t, 1, in(dpr.Closing))
 
@@ -244,8 +244,8 @@ func TestFragmentsBetweenHosts(t *testing.T) {
 			for _, f := range dprtest.Fragment(request, 1300) {
 				b.requireForward(b.fromNetwork(f), "h2")
 			}
-			answer := dprtest.UDP(netip.AddrPortFrom(x.frontends, 53), netip.AddrPortFrom(x.peer, 999), dprtest.Options{Payload: make([]byte, 3000), ID: 7})
-			for _, f := range dprtest.Fragment(answer, 1300) {
+			reply := dprtest.UDP(netip.AddrPortFrom(x.frontends, 53), netip.AddrPortFrom(x.peer, 999), dprtest.Options{Payload: make([]byte, 3000), ID: 7})
+			for _, f := range dprtest.Fragment(reply, 1300) {
 				require.Equal(t, dpr.Transmit, b.fromPeer("h2", f).Verdict)
 			}
 			// The same for a request to h3's own address that h3 hands to this host.
@@ -277,12 +277,12 @@ func TestICMPErrorsOfTunnelledFlows(t *testing.T) {
 		require.Equal(t, dpr.Drop, b.fromPeer("h3", refused).Verdict)
 		require.EqualValues(t, 2, b.Stats().Drops[dpr.Unsolicited])
 
-		answer := dprtest.UDP(x.udp, x.client, dprtest.Options{})
+		reply := dprtest.UDP(x.udp, x.client, dprtest.Options{})
 		from := router
 		if x.client.Addr().Is6() {
 			from = router6
 		}
-		about := dprtest.TooBig(from, answer, 1300, dprtest.ShortQuote)
+		about := dprtest.TooBig(from, reply, 1300, dprtest.ShortQuote)
 		b.requireForward(b.fromNetwork(about), "h2")
 		require.Equal(t, dpr.Local, serving.fromPeer("entry", about).Verdict)
 	})

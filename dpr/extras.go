@@ -79,7 +79,7 @@ func (x *deferredQueue) expire(now time.Duration) (lost int) {
 }
 
 // release lets the packets go that waited for the key.
-func (x *deferredQueue) release(key flowtable.Key, c *route, now time.Duration) {
+func (x *deferredQueue) release(key flowtable.Key, r *route, now time.Duration) {
 	if x.held.Load() == 0 {
 		return
 	}
@@ -87,7 +87,7 @@ func (x *deferredQueue) release(key flowtable.Key, c *route, now time.Duration) 
 	defer x.mu.Unlock()
 	for i := range x.list[:x.n] {
 		if s := &x.list[i]; !s.ready && s.key == key && s.expires > now {
-			s.ready, s.route = true, *c
+			s.ready, s.route = true, *r
 			x.held.Add(-1)
 			x.ready.Add(1)
 		}
@@ -96,7 +96,7 @@ func (x *deferredQueue) release(key flowtable.Key, c *route, now time.Duration) 
 
 // take copies a packet that can go into p. Unless it is finished, c says where it goes. take fails if there
 // is none.
-func (x *deferredQueue) take(p *Packet, c *route) (finished, ok bool) {
+func (x *deferredQueue) take(p *Packet, r *route) (finished, ok bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	for i := x.n - 1; i >= 0; i-- {
@@ -105,7 +105,7 @@ func (x *deferredQueue) take(p *Packet, c *route) (finished, ok bool) {
 			continue
 		}
 		*p = Packet{Buf: p.Buf, Off: Headroom, Peer: s.peer, Mode: s.mode, Verdict: s.verdict}
-		*c, finished = s.route, s.finished
+		*r, finished = s.route, s.finished
 		if Headroom+len(s.data) <= len(p.Buf) {
 			p.Len = copy(p.Buf[Headroom:], s.data)
 		}

@@ -150,8 +150,8 @@ func TestErrorsThatAreNoReplies(t *testing.T) {
 func TestFragmentedErrorFollowsItsFlow(t *testing.T) {
 	b := newFixture(t, small)
 	b.connect()
-	answer := dprtest.TCP(vip, client, dprtest.Options{Flags: ack, Payload: make([]byte, 500)})
-	for _, piece := range dprtest.Fragment(dprtest.TooBig(router, answer, 300, 500), 300) {
+	reply := dprtest.TCP(vip, client, dprtest.Options{Flags: ack, Payload: make([]byte, 500)})
+	for _, piece := range dprtest.Fragment(dprtest.TooBig(router, reply, 300, 500), 300) {
 		b.requireForward(b.fromNetwork(piece), "h2")
 	}
 }

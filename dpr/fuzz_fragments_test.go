@@ -185,18 +185,18 @@ func sameButTTL(a, b []byte) bool {
 // if it quotes the addresses and ports of a redirected flow, and no error may cause
 // another.
 func FuzzQuotes(f *testing.F) {
-	answer := dprtest.TCP(vip, client, dprtest.Options{Flags: ack, Payload: make([]byte, 100)})
+	reply := dprtest.TCP(vip, client, dprtest.Options{Flags: ack, Payload: make([]byte, 100)})
 	answer6 := dprtest.TCP(vip6, client6, dprtest.Options{Flags: ack, Payload: make([]byte, 100)})
-	f.Add(answer)
-	f.Add(answer[:28])
-	f.Add(answer[:24])
-	f.Add(answer[:20])
+	f.Add(reply)
+	f.Add(reply[:28])
+	f.Add(reply[:24])
+	f.Add(reply[:20])
 	f.Add(answer6)
 	f.Add(answer6[:48])
 	f.Add(dprtest.TCP(vip, client, dprtest.Options{Flags: ack, IPOptions: []byte{7, 7, 4, 0, 0, 0, 0}}))
 	f.Add(dprtest.TCP(vip6, client6, dprtest.Options{Flags: ack, Extensions: []dprtest.Extension{dprtest.HopByHop(), dprtest.AtomicFragment(1)}}))
 	f.Add(dprtest.Fragment(dprtest.UDP(dns, client, dprtest.Options{Payload: make([]byte, 3000)}), 1300)[1])
-	f.Add(dprtest.TooBig(router, answer, 1400, dprtest.ShortQuote))
+	f.Add(dprtest.TooBig(router, reply, 1400, dprtest.ShortQuote))
 	f.Fuzz(func(t *testing.T, quote []byte) {
 		quote = quote[:min(len(quote), 1000)]
 		b := newFixture(t, dpr.Config{MaxFlows: 1000})

@@ -74,9 +74,9 @@ func FuzzTranslation(f *testing.F) {
 	for i, from := range []netip.AddrPort{client, client6} {
 		for _, to := range []netip.Addr{ownAddrs[i], h2Addrs[i], h3Addrs[i]} {
 			web, dns := netip.AddrPortFrom(to, 80), netip.AddrPortFrom(to, 53)
-			answer, long := dprtest.TCP(web, from, dprtest.Options{Flags: finAck}), dprtest.Options{Payload: make([]byte, 1500)}
+			reply, long := dprtest.TCP(web, from, dprtest.Options{Flags: finAck}), dprtest.Options{Payload: make([]byte, 1500)}
 			for n, seed := range [][]byte{
-				dprtest.TCP(from, web, dprtest.Options{Flags: syn, MSS: 9000}), answer, dprtest.TooBig(from.Addr(), answer, 1280, dprtest.ShortQuote),
+				dprtest.TCP(from, web, dprtest.Options{Flags: syn, MSS: 9000}), reply, dprtest.TooBig(from.Addr(), reply, 1280, dprtest.ShortQuote),
 				dprtest.UDP(from, dns, long), dprtest.Fragment(dprtest.UDP(dns, from, long), 1280)[0],
 			} {
 				f.Add(seed, n%2 == 0)

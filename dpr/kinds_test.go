@@ -323,15 +323,15 @@ func TestNoErrorAboutAnError(t *testing.T) {
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 500}, {Name: "h3"}}))
 	b.fromNetwork(tcp(syn, 1000, 0))
 	b.fromNetwork(tcpFrom(client6, syn, 1000, 0))
-	answer := dprtest.TCP(vip, client, dprtest.Options{Flags: ack, Payload: make([]byte, 1400)})
-	long := dprtest.ICMP(router, vip.Addr(), 3, 4, 1400, dprtest.Options{DF: true, Payload: answer[:548]})
+	reply := dprtest.TCP(vip, client, dprtest.Options{Flags: ack, Payload: make([]byte, 1400)})
+	long := dprtest.ICMP(router, vip.Addr(), 3, 4, 1400, dprtest.Options{DF: true, Payload: reply[:548]})
 	answer6 := dprtest.TCP(vip6, client6, dprtest.Options{Flags: ack, Payload: make([]byte, 1400)})
 	long6 := dprtest.ICMP(router6, vip6.Addr(), 2, 0, 1400, dprtest.Options{Payload: answer6[:1280]})
 	require.Equal(t, dpr.Drop, b.fromNetwork(long).Verdict)
 	require.Equal(t, dpr.Drop, b.fromNetwork(long6).Verdict)
 	require.Equal(t, uint64(2), b.Stats().Drops[dpr.TooBig])
 
-	dying := dprtest.TooBig(router, answer, 1400, dprtest.ShortQuote)
+	dying := dprtest.TooBig(router, reply, 1400, dprtest.ShortQuote)
 	dying[8] = 1
 	require.Equal(t, dpr.Drop, b.fromNetwork(dying).Verdict)
 	require.Equal(t, uint64(1), b.Stats().Drops[dpr.HopLimit])

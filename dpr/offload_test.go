@@ -138,9 +138,9 @@ func TestOffload(t *testing.T) {
 	}
 
 	t.Run("an answer in fragments of the tunnel", func(t *testing.T) {
-		answer := dprtest.TCP(vip, clientPort(1), dprtest.Options{Flags: ack, Payload: make([]byte, 10)})
-		require.Equal(t, dpr.Transmit, c.fromPeer("h2", answer).Verdict)
-		require.Equal(t, dpr.Drop, c.fromPeer("h3", answer).Verdict, "it serves another flow")
+		reply := dprtest.TCP(vip, clientPort(1), dprtest.Options{Flags: ack, Payload: make([]byte, 10)})
+		require.Equal(t, dpr.Transmit, c.fromPeer("h2", reply).Verdict)
+		require.Equal(t, dpr.Drop, c.fromPeer("h3", reply).Verdict, "it serves another flow")
 	})
 	t.Run("served here", func(t *testing.T) {
 		c.choose("h1")

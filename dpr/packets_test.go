@@ -294,14 +294,14 @@ func TestICMPErrorsFollowTheFlowTheyQuote(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	b.fromNetwork(tcp(syn, 1000, 0))
 	b.fromNetwork(tcpFrom(client6, syn, 1000, 0))
-	answer := dprtest.TCP(vip, client, dprtest.Options{Flags: ack, Payload: make([]byte, 1400), DF: true})
+	reply := dprtest.TCP(vip, client, dprtest.Options{Flags: ack, Payload: make([]byte, 1400), DF: true})
 	answer6 := dprtest.TCP(vip6, client6, dprtest.Options{Flags: ack, Payload: make([]byte, 1400)})
 	for name, data := range map[string][]byte{
-		"eight bytes quoted": dprtest.TooBig(router, answer, 1400, 8),
-		"padded with zeros":  padded(dprtest.TooBig(router, answer, 1400, 20), 12),
-		"all quoted":         dprtest.TooBig(router, answer, 1400, 500),
+		"eight bytes quoted": dprtest.TooBig(router, reply, 1400, 8),
+		"padded with zeros":  padded(dprtest.TooBig(router, reply, 1400, 20), 12),
+		"all quoted":         dprtest.TooBig(router, reply, 1400, 500),
 		"IPv6":               dprtest.TooBig(router6, answer6, 1400, 8),
-		"port unreachable":   dprtest.PortUnreachable(client.Addr(), answer, 8),
+		"port unreachable":   dprtest.PortUnreachable(client.Addr(), reply, 8),
 	} {
 		p := b.fromNetwork(data)
 		require.Equal(t, dpr.Forward, p.Verdict, name)
@@ -313,7 +313,7 @@ func TestICMPErrorsFollowTheFlowTheyQuote(t *testing.T) {
 	stranger := netip.MustParseAddrPort("192.0.2.77:1")
 	unknown := dprtest.TooBig(router, dprtest.TCP(vip, stranger, dprtest.Options{Flags: ack, DF: true}), 1400, 8)
 	require.Equal(t, dpr.Local, b.fromNetwork(unknown).Verdict, "a flow of this host's own")
-	require.Equal(t, dpr.Pass, b.fromNetwork(dprtest.TooBig(router, answer, 1400, 2)).Verdict, "too little quoted")
+	require.Equal(t, dpr.Pass, b.fromNetwork(dprtest.TooBig(router, reply, 1400, 2)).Verdict, "too little quoted")
 	other := dprtest.TCP(netip.MustParseAddrPort("198.51.100.1:22"), client, dprtest.Options{Flags: ack})
 	require.Equal(t, dpr.Pass, b.fromNetwork(dprtest.TooBig(router, other, 1400, 8)).Verdict, "no service")
 	require.Equal(t, dpr.Drop, b.fromPeer("h2", dprtest.TooBig(router, other, 1400, 8)).Verdict)

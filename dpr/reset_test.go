@@ -14,7 +14,7 @@ import (
 // If the serving host is gone, the connection's next packet is answered with a reset, as in
 // RFC 9293, section 3.10.7.1.
 func TestDeadHostsConnectionsAreReset(t *testing.T) {
-	type answer struct {
+	type reply struct {
 		verdict  dpr.Verdict
 		seq, ack uint32
 		flags    dprtest.Flags
@@ -23,16 +23,16 @@ func TestDeadHostsConnectionsAreReset(t *testing.T) {
 	payload := make([]byte, 10)
 	tests := map[string]struct {
 		in   dprtest.Options
-		want answer
+		want reply
 	}{
-		"an ACK":                     {dprtest.Options{Flags: ack, Seq: 1001, Ack: theirs}, answer{dpr.Reply, theirs, 0, rst}},
-		"data":                       {dprtest.Options{Flags: ack | dprtest.PSH, Seq: 1001, Ack: theirs, Payload: payload}, answer{dpr.Reply, theirs, 0, rst}},
-		"a FIN":                      {dprtest.Options{Flags: finAck, Seq: 1001, Ack: theirs}, answer{dpr.Reply, theirs, 0, rst}},
-		"the second half of opening": {dprtest.Options{Flags: syn | ack, Seq: 1000, Ack: theirs}, answer{dpr.Reply, theirs, 0, rst}},
-		"without ACK":                {dprtest.Options{Flags: dprtest.PSH, Seq: 1001, Payload: payload}, answer{dpr.Reply, 0, 1011, rstAck}},
-		"a FIN without ACK":          {dprtest.Options{Flags: dprtest.FIN, Seq: 0xffffffff}, answer{dpr.Reply, 0, 0, rstAck}},
-		"a reset":                    {dprtest.Options{Flags: rst, Seq: 1001}, answer{verdict: dpr.Local}},
-		"a reset with ACK":           {dprtest.Options{Flags: rstAck, Seq: 1001, Ack: theirs}, answer{verdict: dpr.Local}},
+		"an ACK":                     {dprtest.Options{Flags: ack, Seq: 1001, Ack: theirs}, reply{dpr.Reply, theirs, 0, rst}},
+		"data":                       {dprtest.Options{Flags: ack | dprtest.PSH, Seq: 1001, Ack: theirs, Payload: payload}, reply{dpr.Reply, theirs, 0, rst}},
+		"a FIN":                      {dprtest.Options{Flags: finAck, Seq: 1001, Ack: theirs}, reply{dpr.Reply, theirs, 0, rst}},
+		"the second half of opening": {dprtest.Options{Flags: syn | ack, Seq: 1000, Ack: theirs}, reply{dpr.Reply, theirs, 0, rst}},
+		"without ACK":                {dprtest.Options{Flags: dprtest.PSH, Seq: 1001, Payload: payload}, reply{dpr.Reply, 0, 1011, rstAck}},
+		"a FIN without ACK":          {dprtest.Options{Flags: dprtest.FIN, Seq: 0xffffffff}, reply{dpr.Reply, 0, 0, rstAck}},
+		"a reset":                    {dprtest.Options{Flags: rst, Seq: 1001}, reply{verdict: dpr.Local}},
+		"a reset with ACK":           {dprtest.Options{Flags: rstAck, Seq: 1001, Ack: theirs}, reply{verdict: dpr.Local}},
 	}
 	for name, tt := range tests {
 		for _, ends := range []dpr.FlowKey{{Client: client, Frontend: vip}, {Client: client6, Frontend: vip6}} {
@@ -51,7 +51,7 @@ func TestDeadHostsConnectionsAreReset(t *testing.T) {
 				}
 				require.NoError(t, dprtest.Check(p.Bytes()))
 				segment := p.Bytes()[p.Len-20:]
-				require.Equal(t, tt.want, answer{
+				require.Equal(t, tt.want, reply{
 					p.Verdict, binary.BigEndian.Uint32(segment[4:]), binary.BigEndian.Uint32(segment[8:]), dprtest.Flags(segment[13]),
 				})
 				src, dst := addresses(p.Bytes())

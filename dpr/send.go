@@ -91,8 +91,8 @@ func (s sender) decrementTTL(p *Packet, h *header.Packet) bool {
 // the peer that is dialled at the address. The client's packets pass here on their way in,
 // and the server's on their way back.
 func (s sender) clampMSSFor(p *Packet, h *header.Packet, addr uint16) {
-	if entry := s.view.peer(s.view.owner[addr]); entry != nil {
-		h.ClampMSS(p.Bytes(), entry.tunnelMTU, p.GSO.NeedsCsum)
+	if entryHost := s.view.peer(s.view.owner[addr]); entryHost != nil {
+		h.ClampMSS(p.Bytes(), entryHost.tunnelMTU, p.GSO.NeedsCsum)
 	}
 }
 
