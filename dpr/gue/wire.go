@@ -93,7 +93,7 @@ func (r *keyring) putControlHeader(b []byte, isDeferrable bool, src, dst netip.A
 	}
 }
 
-// receiveControl returns the control message inside a datagram, as a slice of it.
+// decapControl returns the control message inside a datagram, as a slice of it.
 func (r *keyring) decapControl(b []byte, src, dst netip.Addr) (data []byte, why Reason) {
 	switch {
 	case len(b) < headerLen:

@@ -65,7 +65,7 @@ type Stats struct {
 	// Truncated counts packets that were longer than the reader's buffer, Malformed those that
 	// the kernel should not have sent. Both were dropped.
 	Truncated, Malformed uint64
-	// Refused counts packets that the kernel refused, Headless those without room for the
+	// Refused counts packets that the kernel refused, NoHeadroom those without room for the
 	// virtio_net_hdr before them. Both were dropped.
 	Refused, NoHeadroom uint64
 }

@@ -203,8 +203,8 @@ func (s *Proxy) Run(ctx context.Context) error {
 	defer cancel()
 	var tasks sync.WaitGroup
 	var arpErr, ndpErr error
-	tasks.Go(func() { defer cancel(); arpErr = s.handle(s.arp, s.handleARP) })
-	tasks.Go(func() { defer cancel(); ndpErr = s.handle(s.ndp, s.handleNDP) })
+	tasks.Go(func() { defer cancel(); arpErr = s.readFrames(s.arp, s.handleARP) })
+	tasks.Go(func() { defer cancel(); ndpErr = s.readFrames(s.ndp, s.handleNDP) })
 	s.runEntries(ctx)
 	err := s.Close()
 	tasks.Wait()
@@ -229,7 +229,7 @@ func (s *Proxy) runEntries(ctx context.Context) {
 }
 
 // readFrames passes all frames of a socket to handle, until the socket is closed.
-func (s *Proxy) handle(conn net.PacketConn, handle func(frame []byte, from net.HardwareAddr)) error {
+func (s *Proxy) readFrames(conn net.PacketConn, handle func(frame []byte, from net.HardwareAddr)) error {
 	b := make([]byte, maxFrame)
 	for {
 		n, from, err := conn.ReadFrom(b)
