@@ -17,10 +17,10 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/network"
 )
 
-// A testDatapath is a Net with a network of its own. Its methods change one part of the state each.
+// A testDatapath is a Datapath with a network of its own. Its methods change one part of the state each.
 type testDatapath struct{ *Datapath }
 
-// open opens and attaches a Net on a host. The interfaces are those for clients, if not the default ones.
+// open opens and attaches a Datapath on a host. The interfaces are those for clients, if not the default ones.
 func open(h *lab.Host, cfg Config, interfaces ...string) (n *testDatapath, err error) {
 	err = h.Do(func() (err error) {
 		n, err = openAndAttach(cfg, interfaces...)
@@ -60,7 +60,7 @@ func openAndAttach(cfg Config, interfaces ...string) (*testDatapath, error) {
 	return n, nil
 }
 
-// newUnopened returns a Net that has nothing but its network.
+// newUnopened returns a Datapath that has nothing but its network.
 func newUnopened(t *testing.T, h *lab.Host, cfg Config) *testDatapath {
 	t.Helper()
 	var host *network.Host
@@ -68,48 +68,48 @@ func newUnopened(t *testing.T, h *lab.Host, cfg Config) *testDatapath {
 	return &testDatapath{newDatapath(host, cfg)}
 }
 
-func (n *testDatapath) Close() error { return errors.Join(n.Datapath.Close(), n.network.Close()) }
+func (dp *testDatapath) Close() error { return errors.Join(dp.Datapath.Close(), dp.network.Close()) }
 
-func (n *testDatapath) change(edit func(*datapath.State)) error {
-	n.mu.Lock()
-	s := n.state
-	n.mu.Unlock()
+func (dp *testDatapath) change(edit func(*datapath.State)) error {
+	dp.mu.Lock()
+	s := dp.state
+	dp.mu.Unlock()
 	edit(&s)
-	return n.Apply(s)
+	return dp.Apply(s)
 }
 
-func (n *testDatapath) setServices(list []dpr.Service) error {
-	return n.change(func(s *datapath.State) { s.Services = slices.Clone(list) })
+func (dp *testDatapath) setServices(list []dpr.Service) error {
+	return dp.change(func(s *datapath.State) { s.Services = slices.Clone(list) })
 }
 
-func (n *testDatapath) setPeers(list []dpr.Peer) error {
-	return n.change(func(s *datapath.State) { s.Peers = slices.Clone(list) })
+func (dp *testDatapath) setPeers(list []dpr.Peer) error {
+	return dp.change(func(s *datapath.State) { s.Peers = slices.Clone(list) })
 }
 
-func (n *testDatapath) setKeys(list []gue.Key) error {
-	return n.change(func(s *datapath.State) { s.Keys = list })
+func (dp *testDatapath) setKeys(list []gue.Key) error {
+	return dp.change(func(s *datapath.State) { s.Keys = list })
 }
 
-func (n *testDatapath) setTimeouts(t dpr.Timeouts) {
-	_ = n.change(func(s *datapath.State) { s.Timeouts = t }) // nothing else changes
+func (dp *testDatapath) setTimeouts(t dpr.Timeouts) {
+	_ = dp.change(func(s *datapath.State) { s.Timeouts = t }) // nothing else changes
 }
 
 // holdFor replaces all holds.
-func (n *testDatapath) holdFor(addrs []netip.Addr, d time.Duration) error {
+func (dp *testDatapath) holdFor(addrs []netip.Addr, d time.Duration) error {
 	holds := map[netip.Addr]time.Time{}
 	for _, a := range addrs {
 		holds[a] = time.Now().Add(d)
 	}
-	return n.change(func(s *datapath.State) { s.Holds = holds })
+	return dp.change(func(s *datapath.State) { s.Holds = holds })
 }
 
-func (n *testDatapath) sendProbe(p *dpr.Packet, by dpr.ForwardingMode, mtu int, to dpr.Writer) error {
-	n.cfg.Device = to
-	return n.SendProbe(p, by, mtu)
+func (dp *testDatapath) sendProbe(p *dpr.Packet, by dpr.ForwardingMode, mtu int, to dpr.Writer) error {
+	dp.cfg.Device = to
+	return dp.SendProbe(p, by, mtu)
 }
 
-func (n *testDatapath) tableFull() bool {
-	s, _ := n.Stats()
+func (dp *testDatapath) tableFull() bool {
+	s, _ := dp.Stats()
 	return s.Full
 }
 

@@ -9,8 +9,8 @@ import (
 	"github.com/cilium/ebpf"
 )
 
-// The backendPorts are this host's ports that stand for translated flows. They are stored only
-// in the map, which outlives the process together with the flows.
+// backendPorts allocates the source ports of flows to NAT backends. They are stored only in the map, which
+// outlives the process together with the flows.
 type backendPorts struct {
 	entries     *ebpf.Map
 	first, last uint16
@@ -20,30 +20,36 @@ type backendPorts struct {
 	quarantined []quarantinedPort // ordered by time
 }
 
-// A quarantinedPort port belonged to a flow that is over.
+// A quarantinedPort belonged to a flow that is over, and is not free yet.
 type quarantinedPort struct {
 	key   datapathBackendPortKey
 	until uint32
 }
 
 const (
-	// quarantineTicks is how long a TCP port is not reused. The server may keep the connection in
-	// TIME_WAIT, for 60 s on Linux, and would answer a new one on the same port as part of
-	// the old one (RFC 5961, section 4). A UDP flow has already been silent for long enough
-	// when it is forgotten.
+	// quarantineTicks is how long a TCP port is not reused. The backend may keep the connection in TIME_WAIT, for
+	// 60 s on Linux, and would take a new one on the same port for part of the old one (RFC 5961, section 4). A
+	// UDP flow has already been idle for long enough when it is deleted.
 	quarantineTicks = 60
 	// portTries is how many ports a flow tries: with 9 of 10 in use, one flow in a thousand
 	// finds none.
 	portTries = 64
 )
 
-var errNoPort = errors.New("bpf: all ports to the server are in use, or were until a minute ago")
+var errNoPort = errors.New("bpf: all ports to the backend are in use, or were until a minute ago")
 
-// allocate gives a flow a port towards a server, in an order that cannot be guessed (RFC 6056,
+// portKey returns the key of a port, which is in network byte order.
+func portKey(backend netip.AddrPort, protocol uint8, port uint16) datapathBackendPortKey {
+	return datapathBackendPortKey{
+		Backend: encodeAddr(backend.Addr()), BackendPort: htons(backend.Port()), NatPort: port, Protocol: uint32(protocol),
+	}
+}
+
+// allocate gives a flow a port towards a backend, in an order that cannot be guessed (RFC 6056,
 // section 3.3.1).
-func (s *backendPorts) allocate(server netip.AddrPort, flow *datapathFlowKey) (port uint32, err error) {
+func (s *backendPorts) allocate(backend netip.AddrPort, flow *datapathFlowKey) (port uint32, err error) {
 	s.freeExpired()
-	key := datapathBackendPortKey{Backend: encodeAddr(server.Addr()), BackendPort: htons(server.Port()), Protocol: uint32(flow.Protocol)}
+	key := portKey(backend, flow.Protocol, 0)
 	for range portTries {
 		key.NatPort = htons(s.first + uint16(rand.IntN(int(s.last-s.first)+1)))
 		if err = s.entries.Update(&key, flow, ebpf.UpdateNoExist); !errors.Is(err, ebpf.ErrKeyExist) {
@@ -54,8 +60,8 @@ func (s *backendPorts) allocate(server netip.AddrPort, flow *datapathFlowKey) (p
 }
 
 // release gives a flow's port back.
-func (s *backendPorts) release(server netip.AddrPort, protocol uint8, port uint32) {
-	s.quarantine(datapathBackendPortKey{Backend: encodeAddr(server.Addr()), BackendPort: htons(server.Port()), NatPort: uint16(port), Protocol: uint32(protocol)})
+func (s *backendPorts) release(backend netip.AddrPort, protocol uint8, port uint32) {
+	s.quarantine(portKey(backend, protocol, uint16(port)))
 }
 
 func (s *backendPorts) quarantine(key datapathBackendPortKey) {
@@ -69,7 +75,7 @@ func (s *backendPorts) quarantine(key datapathBackendPortKey) {
 	s.freeExpired()
 }
 
-// freeExpired frees ports that have rested. UDP ports may wait behind TCP ports.
+// freeExpired frees the ports whose quarantine is over. UDP ports may wait behind TCP ports.
 func (s *backendPorts) freeExpired() {
 	now := s.ticks()
 	s.mu.Lock()

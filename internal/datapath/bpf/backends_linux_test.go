@@ -20,7 +20,7 @@ func (k *runner) natPort(t *testing.T, proto dpr.Proto, client, frontends netip.
 	return htons(uint16(f.NatPort))
 }
 
-// Packets to and from servers whose hosts run no router get other addresses and ports, and
+// Packets to and from NAT backends get other addresses and ports, and
 // are valid afterwards.
 func translatedPackets(t *testing.T, k *runner, s testAddrs) {
 	defer k.install(t, s, natBackend)()
@@ -39,27 +39,27 @@ func translatedPackets(t *testing.T, k *runner, s testAddrs) {
 	copy(zero.Payload, b[len(b)-6:])
 
 	list := []packetCase{
-		{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, carried", dprtest.TCP(own, server, withLowerTTL(clamped))},
+		{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, offloaded", dprtest.TCP(own, server, withLowerTTL(clamped))},
 		{"SYN and ACK", dprtest.TCP(server, own, accept), "redirect, to client", dprtest.TCP(s.own, s.client, withLowerTTL(dprtest.Options{Flags: accept.Flags, MSS: clamped.MSS}))},
-		{"segment", dprtest.TCP(s.client, s.own, data), "redirect, carried", dprtest.TCP(own, server, withLowerTTL(data))},
+		{"segment", dprtest.TCP(s.client, s.own, data), "redirect, offloaded", dprtest.TCP(own, server, withLowerTTL(data))},
 		{"segment back", dprtest.TCP(server, own, data), "redirect, to client", dprtest.TCP(s.own, s.client, withLowerTTL(data))},
-		{"headers between", dprtest.TCP(s.client, s.own, withOptions(s, data)), "redirect, carried", dprtest.TCP(own, server, withLowerTTL(withOptions(s, data)))},
+		{"headers between", dprtest.TCP(s.client, s.own, withOptions(s, data)), "redirect, offloaded", dprtest.TCP(own, server, withLowerTTL(withOptions(s, data)))},
 		{"headers between, back", dprtest.TCP(server, own, withOptions(s, data)), "redirect, to client", dprtest.TCP(s.own, s.client, withLowerTTL(withOptions(s, data)))},
-		{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, carried", dprtest.UDP(ownGame, server, withLowerTTL(data))},
+		{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, offloaded", dprtest.UDP(ownGame, server, withLowerTTL(data))},
 		{"datagram back", dprtest.UDP(server, ownGame, data), "redirect, to client", dprtest.UDP(s.game, s.client, withLowerTTL(data))},
-		{"checksum 0", dprtest.TCP(s.client, s.own, zero), "redirect, carried", dprtest.TCP(own, server, withLowerTTL(zero))},
+		{"checksum 0", dprtest.TCP(s.client, s.own, zero), "redirect, offloaded", dprtest.TCP(own, server, withLowerTTL(zero))},
 		{"fragment back", segmentFragments(server, own, data)[0], "redirect, captured other", nil},
 		{"last hop", dprtest.TCP(s.client, s.own, last), "redirect, captured other", nil},
 		{"last hop back", dprtest.TCP(server, own, last), "drop", nil},
 		{"of another server", dprtest.TCP(netip.AddrPortFrom(server.Addr(), 8081), own, data), "pass, not service", nil},
-		{"error about an answer", dprtest.TooBig(router, dprtest.TCP(s.own, s.client, data), 1280, dprtest.ShortQuote),
-			"redirect, carried", afterHop(dprtest.TooBig(own.Addr(), dprtest.TCP(server, own, data), 1280, dprtest.ShortQuote))},
+		{"error about a reply", dprtest.TooBig(router, dprtest.TCP(s.own, s.client, data), 1280, dprtest.ShortQuote),
+			"redirect, offloaded", afterHop(dprtest.TooBig(own.Addr(), dprtest.TCP(server, own, data), 1280, dprtest.ShortQuote))},
 		{"error on the way to the server", dprtest.TooBig(router, dprtest.TCP(own, server, data), 1280, dprtest.ShortQuote),
 			"redirect, to client", afterHop(dprtest.TooBig(s.own.Addr(), dprtest.TCP(s.client, s.own, data), 1280, dprtest.ShortQuote))},
 	}
 	if s.own.Addr().Is4() {
 		list = append(list,
-			packetCase{"without sum", dprtest.UDP(s.client, s.game, noChecksum), "redirect, carried", dprtest.UDP(ownGame, server, withLowerTTL(noChecksum))},
+			packetCase{"without sum", dprtest.UDP(s.client, s.game, noChecksum), "redirect, offloaded", dprtest.UDP(ownGame, server, withLowerTTL(noChecksum))},
 			packetCase{"without sum, back", dprtest.UDP(server, ownGame, noChecksum), "redirect, to client", dprtest.UDP(s.game, s.client, withLowerTTL(noChecksum))})
 	}
 	k.check(t, k.progs.objects.Ingress, list)
@@ -69,7 +69,7 @@ func translatedPackets(t *testing.T, k *runner, s testAddrs) {
 // another server. Late packets from the first one do not belong to the new connection.
 func refusedByBackend(t *testing.T, k *runner, s testAddrs) {
 	defer k.install(t, s, natBackend)()
-	key := tcpKey(s.client, s.own)
+	key := tcpKey(dpr.FlowKey{Client: s.client, Frontend: s.own})
 	opening := lookUp[datapathFlow](t, k.progs.objects.Flows, &key)
 	opening.State, opening.ClientSeq = flowOpening, 1000
 	require.NoError(t, k.progs.objects.Flows.Put(&key, &opening))

@@ -16,13 +16,9 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// BenchmarkCapture measures the program's time per packet, for each way to treat one.
+// BenchmarkCapture measures the program's time per packet, for each kind.
 func BenchmarkCapture(b *testing.B) {
-	lab.Require(b)
-	l, err := lab.New(lab.Config{})
-	require.NoError(b, err)
-	defer l.Close()
-	h, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.2/24"))
+	h, err := lab.NewForTest(b).AddHost("a", netip.MustParsePrefix("10.1.0.2/24"))
 	require.NoError(b, err)
 	ln, err := h.Listen("tcp", "10.1.0.2:80")
 	require.NoError(b, err)
@@ -47,10 +43,10 @@ func BenchmarkCapture(b *testing.B) {
 				require.NoError(b, err)
 				defer d.close()
 				require.NoError(b, d.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{h.Addr4()}}}, nil))
-				var beat routerState
-				require.NoError(b, beat.open(d.objects.RouterState))
-				beat.origin += uint64(time.Hour) // more than the benchmark takes
-				beat.writeHeartbeat()
+				var router routerState
+				require.NoError(b, router.open(d.objects.RouterState))
+				router.origin += uint64(time.Hour) // more than the benchmark takes
+				router.writeHeartbeat()
 				_, each, err := d.objects.Ingress.Benchmark(ackFrame(bench.sport, bench.dport), b.N, nil)
 				require.NoError(b, err)
 				b.ReportMetric(float64(each)/float64(time.Nanosecond), "ns/packet")
@@ -120,8 +116,8 @@ func BenchmarkFlows(b *testing.B) {
 	}
 }
 
-// BenchmarkBeat shows that a heartbeat needs no system call.
-func BenchmarkBeat(b *testing.B) {
+// BenchmarkHeartbeat shows that a heartbeat needs no system call.
+func BenchmarkHeartbeat(b *testing.B) {
 	h := routerState{shared: new(datapathRouter), start: time.Now()}
 	for b.Loop() {
 		h.writeHeartbeat()

@@ -25,8 +25,8 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/network"
 )
 
-// A Datapath is what Open has set up on this host. Its methods may be called from several
-// goroutines at once, on any thread.
+// A Datapath is the BPF programs of a host, with their maps. Its methods may be called concurrently, on any
+// thread.
 type Datapath struct {
 	onCountChange atomic.Pointer[func()] // see OnCountChange
 
@@ -50,9 +50,9 @@ type Datapath struct {
 	nics         []*nic
 	progs        *programs
 	flows        *offload
-	hosts        map[uint32]slotHost // by slot in the datapath
+	hosts        map[uint32]slotHost // by slot in the map of peers
 	lastSlot     uint32              // the last one assigned
-	refusedAddrs map[netip.Addr]bool // addresses of peers that this host does not answer from
+	refusedAddrs map[netip.Addr]bool // peers' addresses whose flows this host does not serve; logged once
 	full         bool                // see updateFull
 	attached     bool                // Attach has succeeded
 	closed       bool
@@ -60,22 +60,22 @@ type Datapath struct {
 
 var _ datapath.Datapath = (*Datapath)(nil)
 
-// Open loads the datapath for the services, and makes sure that it can be attached. Call it in the
-// namespace of the host, which must stay open until after Close. It changes nothing but Config.TUN, so it is harmless beside
-// a running router. Call [Datapath.Attach] next, or [Datapath.Close]. An error is one line that names the cause
-// and the remedy.
+// Open loads the programs, and makes sure that they can be attached. Call it in the network namespace of host,
+// which must stay open until after Close. It changes nothing but Config.TUN, so it is harmless beside a running
+// router. Call [Datapath.Attach] next, or [Datapath.Close]. An error is one line that names the cause and the
+// remedy.
 func Open(host *network.Host, cfg Config) (*Datapath, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
 		return nil, err
 	}
-	n := newDatapath(host, cfg)
-	for _, step := range []func() error{n.findInterfaces, n.bringUpTUN, n.loadPrograms} {
+	dp := newDatapath(host, cfg)
+	for _, step := range []func() error{dp.findInterfaces, dp.bringUpTUN, dp.loadPrograms} {
 		if err := step(); err != nil {
-			return nil, errors.Join(fmt.Errorf("bpf: %w", err), n.Close())
+			return nil, errors.Join(fmt.Errorf("bpf: %w", err), dp.Close())
 		}
 	}
-	return n, nil
+	return dp, nil
 }
 
 // Attach puts the datapath to work. Call it once, in the network namespace of Open, and before
@@ -85,121 +85,120 @@ func Open(host *network.Host, cfg Config) (*Datapath, error) {
 //
 // After an error, Close leaves everything as it was before, except that pinned programs of an earlier
 // router may have been replaced. The engine gets nothing until the first [Datapath.Heartbeat].
-func (n *Datapath) Attach() error {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.closed {
+func (dp *Datapath) Attach() error {
+	dp.mu.Lock()
+	defer dp.mu.Unlock()
+	if dp.closed {
 		return fmt.Errorf("bpf: Attach: %w", os.ErrClosed)
 	}
-	d := n.progs
-	if n.cfg.Pin != "" && n.pinErr == nil {
+	progs := dp.progs
+	if dp.cfg.Pin != "" && dp.pinErr == nil {
 		var err error
-		d.pins, err = openPins(n.nl, &n.cfg)
-		n.setPinError(err)
+		progs.pins, err = openPins(dp.nl, &dp.cfg)
+		dp.setPinError(err)
 	}
-	inherits := d.pins != nil && exists(filepath.Join(d.pins.dir, pinnedMaps))
-	err := n.attachPrograms()
-	n.attached = err == nil
-	if err != nil && d.pins != nil && !inherits { // no connection needs what is pinned so far
-		err = errors.Join(err, removePinned(n.nl, d.pins.dir), removeIfEmpty(n.cfg.Pin))
+	hasPinnedMaps := progs.pins != nil && exists(filepath.Join(progs.pins.dir, pinnedMaps))
+	err := dp.attachPrograms()
+	dp.attached = err == nil
+	if err != nil && progs.pins != nil && !hasPinnedMaps { // no connection needs what is pinned so far
+		err = errors.Join(err, removePinned(dp.nl, progs.pins.dir), removeIfEmpty(dp.cfg.Pin))
 	}
 	return wrap(err, "bpf")
 }
 
 func newDatapath(host *network.Host, cfg Config) *Datapath {
-	n := &Datapath{
+	dp := &Datapath{
 		cfg: cfg, network: host, state: datapath.State{Services: cfg.Services, Keys: cfg.Keys, Holds: cfg.Holds},
 		hosts: map[uint32]slotHost{}, refusedAddrs: map[netip.Addr]bool{},
 	}
-	n.timeouts.Store(new(dpr.Timeouts{}.WithDefaults()))
-	return n
+	dp.timeouts.Store(new(dpr.Timeouts{}.WithDefaults()))
+	return dp
 }
 
-// Run follows the host's interfaces, addresses and routes until ctx is done, which is not
-// an error. When an interface is deleted and created again with the same name, Run captures
-// on it again. It updates the paths to peers, and removes the NAT entries of flows that
-// are over. Call it once.
-func (n *Datapath) Run(ctx context.Context) error {
+// Run watches the host's interfaces, addresses and routes until ctx is done, which is not an error. It attaches
+// the programs to an interface that is created again with the same name, updates the paths to peers, and expires
+// NAT entries. Call it once.
+func (dp *Datapath) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var others sync.WaitGroup
 	var watchErr error
-	others.Go(func() { n.runSweeper(ctx) })
+	others.Go(func() { dp.runSweeper(ctx) })
 	others.Go(func() {
-		if watchErr = n.watchLoad(ctx); watchErr != nil {
+		watchErr = dp.watchLoad(ctx)
+		if watchErr != nil {
 			cancel()
 		}
 	})
-	err := n.network.Watch(ctx, func() error {
-		n.mu.Lock()
-		defer n.mu.Unlock()
-		if n.closed {
+	err := dp.network.Watch(ctx, func() error {
+		dp.mu.Lock()
+		defer dp.mu.Unlock()
+		if dp.closed {
 			return fmt.Errorf("bpf: Run: %w", os.ErrClosed)
 		}
-		return errors.Join(n.syncNICs(), n.addEgressNICs(), n.syncPeers())
+		return errors.Join(dp.syncNICs(), dp.addEgressNICs(), dp.syncPeers())
 	})
 	cancel()
 	others.Wait()
 	return errors.Join(err, watchErr)
 }
 
-// Heartbeat tells the datapath that the engine's router works. The router's own loop must call
-// it at least every 250 ms, even when there is nothing to do. After 500 ms without a beat,
-// new connections and datagrams stay with the kernel. Beat costs one store to memory, and
-// does nothing after Close.
-func (n *Datapath) Heartbeat() { n.router.writeHeartbeat() }
+// Heartbeat tells the programs that the router works. The router's own loop must call it at least every 250 ms,
+// even when it is idle. After 500 ms without a heartbeat the datapath fails open. It costs one store to memory,
+// and has no effect after Close.
+func (dp *Datapath) Heartbeat() { dp.router.writeHeartbeat() }
 
-// FailOpen makes the kernel serve new connections for 750 ms, of the services that the state calls servable. Call it
-// with each beat while the router is behind. It costs one store to memory.
-func (n *Datapath) FailOpen() { n.router.failOpen(datapath.FailOpenDuration) }
+// FailOpen makes the kernel serve the new connections of State.Servable for datapath.FailOpenDuration. Call it
+// with each heartbeat while the router is overloaded. It costs one store to memory.
+func (dp *Datapath) FailOpen() { dp.router.failOpen(datapath.FailOpenDuration) }
 
 // Apply changes what differs from the last state, and removes whatever the state does not name, even if an
 // earlier process has left it. Connections of services and peers that stay are not touched, and
 // open flows keep their counterparts. A peer's addresses that are also this host's own or a
 // default gateway's are ignored, and logged.
-func (n *Datapath) Apply(next datapath.State) error {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.closed {
+func (dp *Datapath) Apply(next datapath.State) error {
+	dp.mu.Lock()
+	defer dp.mu.Unlock()
+	if dp.closed {
 		return fmt.Errorf("bpf: Apply: %w", os.ErrClosed)
 	}
-	// The note comes first, so that a successor finds nothing in the maps that it does not mention.
-	errs := []error{n.saveCheckpoint(next.Checkpoint)}
-	differs := func(a, b any) bool { return !n.inSync || !reflect.DeepEqual(a, b) }
-	services, holds := differs(n.state.Services, next.Services), differs(n.state.Holds, next.Holds)
-	keys, peers := differs(n.state.Keys, next.Keys), differs(n.state.Peers, next.Peers)
-	n.inSync = false
+	// The checkpoint comes first, so that a successor finds nothing in the maps that it does not mention.
+	errs := []error{dp.saveCheckpoint(next.Checkpoint)}
+	differs := func(a, b any) bool { return !dp.inSync || !reflect.DeepEqual(a, b) }
+	servicesChanged, holdsChanged := differs(dp.state.Services, next.Services), differs(dp.state.Holds, next.Holds)
+	keysChanged, peersChanged := differs(dp.state.Keys, next.Keys), differs(dp.state.Peers, next.Peers)
+	dp.inSync = false
 	var before map[datapathEndpoint]datapathService
-	if services {
-		before = maps.Clone(n.progs.services)
+	if servicesChanged {
+		before = maps.Clone(dp.progs.services)
 	}
-	if services || holds || !slices.Equal(n.state.Servable, next.Servable) || !maps.Equal(n.state.Shared, next.Shared) {
-		n.progs.servable, n.progs.shared = next.Servable, next.Shared
-		if err := n.setEndpoints(next.Services, next.Holds); err != nil {
+	if servicesChanged || holdsChanged || !slices.Equal(dp.state.Servable, next.Servable) || !maps.Equal(dp.state.Shared, next.Shared) {
+		dp.progs.servable, dp.progs.shared = next.Servable, next.Shared
+		if err := dp.setEndpoints(next.Services, next.Holds); err != nil {
 			return err
 		}
 	}
-	if !n.applied {
-		n.flows.deleteFlowsExcept(hostsOf(next.Peers)) // before other hosts get their slots
+	if !dp.applied {
+		dp.flows.deleteFlowsExcept(hostsOf(next.Peers)) // before other hosts get their slots
 	}
-	n.state, n.applied = next, true
-	n.timeouts.Store(new(next.Timeouts.WithDefaults()))
-	if services || keys || peers { // peers' addresses may be among the services'
-		errs = append(errs, n.syncPeers())
+	dp.state, dp.applied = next, true
+	dp.timeouts.Store(new(next.Timeouts.WithDefaults()))
+	if servicesChanged || keysChanged || peersChanged { // peers' addresses may be among the services'
+		errs = append(errs, dp.syncPeers())
 	}
-	if keys {
-		errs = append(errs, n.progs.pins.renameForKey(&n.cfg, next.Keys))
+	if keysChanged {
+		errs = append(errs, dp.progs.pins.renameForKey(&dp.cfg, next.Keys))
 	}
-	if services && n.progs.hasNewEndpoints(before) {
-		errs = append(errs, n.importConnections())
+	if servicesChanged && dp.progs.hasNewEndpoints(before) {
+		errs = append(errs, dp.importConnections())
 	}
 	err := errors.Join(errs...)
-	n.inSync = err == nil
+	dp.inSync = err == nil
 	return wrap(err, "bpf: Apply")
 }
 
 // hasNewEndpoints reports whether this host has an endpoint of its own that it did not have before.
-func (d *programs) hasNewEndpoints(before map[datapathEndpoint]datapathService) bool {
-	for e, s := range d.services {
+func (progs *programs) hasNewEndpoints(before map[datapathEndpoint]datapathService) bool {
+	for e, s := range progs.services {
 		if _, known := before[e]; !known && s.TakenOver == 0 {
 			return true
 		}
@@ -209,32 +208,28 @@ func (d *programs) hasNewEndpoints(before map[datapathEndpoint]datapathService) 
 
 // PinError returns the reason why Config.Pin cannot be used, in which case nothing outlives
 // this process; nil if it can.
-func (n *Datapath) PinError() error { return n.pinErr }
+func (dp *Datapath) PinError() error { return dp.pinErr }
 
-// NewEngine makes an engine that leaves its flows to the kernel.
-func (n *Datapath) NewEngine(cfg dpr.Config) (*dpr.Engine, error) {
-	return enginectl.New(cfg, enginectl.Options{Offload: n.Offload(), QueryPeers: true})
+// NewEngine makes an engine that offloads its flows to the kernel.
+func (dp *Datapath) NewEngine(cfg dpr.Config) (*dpr.Engine, error) {
+	return enginectl.New(cfg, enginectl.Options{Offload: dp.flows, QueryPeers: true})
 }
 
-// Offload returns the enginectl.Offload of such an engine. It makes the kernel carry flows to the
-// peers of [Datapath.Apply].
-func (n *Datapath) Offload() enginectl.Offload { return n.flows }
-
 // Stats returns the datapath's counters, and the interfaces that are missing.
-func (n *Datapath) Stats() (s datapath.Stats, err error) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.closed {
+func (dp *Datapath) Stats() (s datapath.Stats, err error) {
+	dp.mu.Lock()
+	defer dp.mu.Unlock()
+	if dp.closed {
 		return datapath.Stats{}, fmt.Errorf("bpf: Stats: %w", os.ErrClosed)
 	}
-	s, err = n.progs.stats()
-	s.Full = n.updateFull()
-	if n.pinErr != nil {
-		s.Unpinned = n.pinErr.Error()
+	s, err = dp.progs.stats()
+	s.Full = dp.updateFull()
+	if dp.pinErr != nil {
+		s.Unpinned = dp.pinErr.Error()
 	}
-	for _, c := range n.nics {
-		if c.link == nil && !c.egressOnly {
-			s.Missing = append(s.Missing, c.name)
+	for _, nic := range dp.nics {
+		if nic.link == nil && !nic.egressOnly {
+			s.Missing = append(s.Missing, nic.name)
 		}
 	}
 	return s, err
@@ -244,35 +239,35 @@ func (n *Datapath) Stats() (s datapath.Stats, err error) {
 // stays if a connection needs it, and one line in the log says so. Without, redirected connections end, and
 // so do those whose client port was changed; all others go on. Close may be called more than once. Call
 // it before closing the TUN, or packets on their way to the engine are lost.
-func (n *Datapath) Close() error {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.closed {
+func (dp *Datapath) Close() error {
+	dp.mu.Lock()
+	defer dp.mu.Unlock()
+	if dp.closed {
 		return nil
 	}
-	n.closed = true
-	n.natMu.Lock()
-	n.natClosed = true
-	n.natMu.Unlock()
+	dp.closed = true
+	dp.natMu.Lock()
+	dp.natClosed = true
+	dp.natMu.Unlock()
 	var errs []error
-	if n.progs != nil {
-		errs = append(errs, n.stopPrograms())
+	if dp.progs != nil {
+		errs = append(errs, dp.stopPrograms())
 	}
-	if n.tun != nil && n.tun.Attrs().Flags&net.FlagUp == 0 {
-		errs = append(errs, ignore(n.nl.LinkSetDown(n.tun), unix.ENODEV))
+	if dp.tun != nil && dp.tun.Attrs().Flags&net.FlagUp == 0 {
+		errs = append(errs, ignore(dp.nl.LinkSetDown(dp.tun), unix.ENODEV))
 	}
-	if n.nl != nil {
-		n.nl.Close()
+	if dp.nl != nil {
+		dp.nl.Close()
 	}
 	return errors.Join(errs...)
 }
 
-// findInterfaces finds the interfaces to attach to. An exit without Ethernet headers is no reason to fail.
-func (n *Datapath) findInterfaces() (err error) {
-	if n.nl, err = netlink.NewHandle(unix.NETLINK_ROUTE); err != nil {
+// findInterfaces finds the interfaces to attach to. It skips an egress-only one without Ethernet headers.
+func (dp *Datapath) findInterfaces() (err error) {
+	if dp.nl, err = netlink.NewHandle(unix.NETLINK_ROUTE); err != nil {
 		return fmt.Errorf("netlink: %w", err)
 	}
-	view, err := n.network.View(nil)
+	view, err := dp.network.View(nil)
 	if err != nil {
 		return err
 	}
@@ -286,10 +281,10 @@ func (n *Datapath) findInterfaces() (err error) {
 		if err := requireEthernet(c.Link); err != nil {
 			return err
 		}
-		n.nics = append(n.nics, &nic{name: c.Name, link: c.Link, egressOnly: c.IsEgressOnly()})
+		dp.nics = append(dp.nics, &nic{name: c.Name, link: c.Link, egressOnly: c.IsEgressOnly()})
 	}
-	if n.tun, err = n.nl.LinkByName(n.cfg.TUN); err != nil {
-		return fmt.Errorf("TUN %s: %w", n.cfg.TUN, err)
+	if dp.tun, err = dp.nl.LinkByName(dp.cfg.TUN); err != nil {
+		return fmt.Errorf("TUN %s: %w", dp.cfg.TUN, err)
 	}
 	return nil
 }
@@ -299,87 +294,87 @@ func (n *Datapath) findInterfaces() (err error) {
 // again.
 const tunQueue = 10_000
 
-// bringUpTUN brings the TUN up. It has no addresses, and so none of the packets that come
-// with them.
-func (n *Datapath) bringUpTUN() error {
+// bringUpTUN brings the TUN up without a link-local address, so that the kernel sends no neighbour discovery to
+// the engine.
+func (dp *Datapath) bringUpTUN() error {
 	const modeNone = 1 // IN6_ADDR_GEN_MODE_NONE
-	err := n.nl.LinkSetIP6AddrGenMode(n.tun, modeNone)
+	err := dp.nl.LinkSetIP6AddrGenMode(dp.tun, modeNone)
 	if err := ignore(err, unix.EAFNOSUPPORT, unix.EOPNOTSUPP); err != nil {
-		return fmt.Errorf("%s: IPv6 autoconfiguration: %w", n.cfg.TUN, err)
+		return fmt.Errorf("%s: IPv6 autoconfiguration: %w", dp.cfg.TUN, err)
 	}
-	if err := n.nl.LinkSetTxQLen(n.tun, tunQueue); err != nil {
-		return fmt.Errorf("%s: length of its queue: %w", n.cfg.TUN, err)
+	if err := dp.nl.LinkSetTxQLen(dp.tun, tunQueue); err != nil {
+		return fmt.Errorf("%s: length of its queue: %w", dp.cfg.TUN, err)
 	}
-	if n.cfg.ID != "" {
-		if err := n.nl.LinkSetAlias(n.tun, TUNAlias(n.cfg.ID)); err != nil {
-			return fmt.Errorf("%s: alias: %w", n.cfg.TUN, err)
+	if dp.cfg.ID != "" {
+		if err := dp.nl.LinkSetAlias(dp.tun, TUNAlias(dp.cfg.ID)); err != nil {
+			return fmt.Errorf("%s: alias: %w", dp.cfg.TUN, err)
 		}
 	}
-	if err := n.nl.LinkSetUp(n.tun); err != nil {
-		return fmt.Errorf("set %s up: %w", n.cfg.TUN, err)
+	if err := dp.nl.LinkSetUp(dp.tun); err != nil {
+		return fmt.Errorf("set %s up: %w", dp.cfg.TUN, err)
 	}
 	return nil
 }
 
 // loadPrograms loads the programs, and tests what attaching them needs.
-func (n *Datapath) loadPrograms() (err error) {
-	set := n.settings()
-	if n.cfg.Pin != "" {
-		n.pinErr = checkPinRoot(n.cfg.Pin)
+func (dp *Datapath) loadPrograms() (err error) {
+	set := dp.settings()
+	if dp.cfg.Pin != "" {
+		dp.pinErr = checkPinRoot(dp.cfg.Pin)
 	}
-	if n.cfg.Pin != "" && n.pinErr == nil {
-		if set.pinDir, err = findPinDir(&n.cfg); err != nil {
+	if dp.cfg.Pin != "" && dp.pinErr == nil {
+		if set.pinDir, err = findPinDir(&dp.cfg); err != nil {
 			return err
 		}
 	}
-	if n.progs, err = openPrograms(set); err != nil {
+	if dp.progs, err = openPrograms(set); err != nil {
 		return err
 	}
-	n.progs.noTCX = n.cfg.noTCX
-	first, last := n.cfg.NAT.Ports()
-	ports := &backendPorts{entries: n.progs.objects.BackendPorts, first: first, last: last, ticks: n.router.ticks}
-	n.flows = newOffload(n.progs.flows, n.progs.nat, ports, n.progs.counters, n.router.ticks)
-	if err := n.router.open(n.progs.objects.RouterState); err != nil {
+	dp.progs.noTCX = dp.cfg.noTCX
+	first, last := dp.cfg.NAT.Ports()
+	ports := &backendPorts{entries: dp.progs.objects.BackendPorts, first: first, last: last, ticks: dp.router.ticks}
+	dp.flows = newOffload(dp.progs.flows, dp.progs.nat, ports, dp.progs.counters, dp.router.ticks)
+	if err := dp.router.open(dp.progs.objects.RouterState); err != nil {
 		return err
 	}
-	if set.pinDir != "" && !n.progs.sharesNAT {
-		if err := checkMaxFlows(set.pinDir, n.cfg.MaxFlows); err != nil {
+	if set.pinDir != "" && !dp.progs.sharesNAT {
+		if err := checkMaxFlows(set.pinDir, dp.cfg.MaxFlows); err != nil {
 			return err
 		}
 	}
 	// The services wait for Attach, since they write to maps that a running router may share.
-	if _, err := endpoints(n.state.Services); err != nil {
+	if _, err := endpoints(dp.state.Services); err != nil {
 		return err
 	}
 	// This also shows whether the kernel can attach programs, and in which way.
-	if err := n.progs.attachToTUN(n.nl, n.tun); err != nil {
+	if err := dp.progs.attachToTUN(dp.nl, dp.tun); err != nil {
 		return err
 	}
-	n.nics = slices.DeleteFunc(n.nics, func(c *nic) bool { return c.egressOnly && n.checkInterface(c.link) != nil })
-	for _, c := range n.nics {
-		if err := n.checkInterface(c.link); err != nil {
+	dp.nics = slices.DeleteFunc(dp.nics, func(c *nic) bool { return c.egressOnly && dp.checkInterface(c.link) != nil })
+	for _, nic := range dp.nics {
+		if err := dp.checkInterface(nic.link); err != nil {
 			return err
 		}
 	}
-	n.setPinError(n.pinErr) // only now, since it is no matter if the programs cannot be used
+	dp.setPinError(dp.pinErr) // logged only now, since it is irrelevant if the programs cannot be used
 	return nil
 }
 
 // setPinError records and logs the reason why Config.Pin cannot be used, if there is one.
-func (n *Datapath) setPinError(reason error) {
-	n.pinErr = reason
+func (dp *Datapath) setPinError(reason error) {
+	dp.pinErr = reason
 	if reason != nil {
-		n.cfg.Log.Warn("bpf: pin cannot be used, so redirected connections end with this process", "err", reason)
+		dp.cfg.Log.Warn("bpf: pin cannot be used, so redirected connections end with this process", "err", reason)
 	}
 }
 
 // attachPrograms takes over what an earlier process has left, and attaches the programs.
-func (n *Datapath) attachPrograms() error {
+func (dp *Datapath) attachPrograms() error {
 	for _, step := range []func() error{
-		func() error { return n.setEndpoints(n.state.Services, n.state.Holds) },
-		n.restorePinned, n.restoreCheckpoint,
-		func() error { _, err := n.migrateNAT(); return err },
-		n.syncPeers, n.attachToNICs, n.finishNATMigration, n.importConnections, n.progs.pinMaps,
+		func() error { return dp.setEndpoints(dp.state.Services, dp.state.Holds) },
+		dp.restorePinned, dp.restoreCheckpoint,
+		func() error { _, err := dp.migrateNAT(); return err },
+		dp.syncPeers, dp.attachToNICs, dp.finishNATMigration, dp.importConnections, dp.progs.pinMaps,
 	} {
 		if err := step(); err != nil {
 			return err
@@ -388,28 +383,28 @@ func (n *Datapath) attachPrograms() error {
 	return nil
 }
 
-func (n *Datapath) attachToNICs() error {
+func (dp *Datapath) attachToNICs() error {
 	var attached []string
-	for _, c := range n.nics {
-		if err := n.attachToNIC(c); err != nil {
+	for _, nic := range dp.nics {
+		if err := dp.attachToNIC(nic); err != nil {
 			return err
 		}
-		attached = append(attached, attachmentName(ebpf.AttachTCXEgress, c.link.Attrs().Index))
-		if !c.egressOnly {
-			attached = append(attached, attachmentName(ebpf.AttachTCXIngress, c.link.Attrs().Index))
+		attached = append(attached, attachmentName(ebpf.AttachTCXEgress, nic.link.Attrs().Index))
+		if !nic.egressOnly {
+			attached = append(attached, attachmentName(ebpf.AttachTCXIngress, nic.link.Attrs().Index))
 		}
 	}
-	return n.progs.detachOthers(n.nl, attached)
+	return dp.progs.detachOthers(dp.nl, attached)
 }
 
-// settings are the constants of the datapath's programs.
-func (n *Datapath) settings() settings {
+// settings returns the constants of the programs.
+func (dp *Datapath) settings() settings {
 	s := settings{
-		tun: n.tun.Attrs().Index, nic: n.nics[0].link.Attrs().Index,
-		synRate: n.cfg.SYNRate, node: n.cfg.Node, nat: n.cfg.NAT, maxFlows: n.cfg.MaxFlows, editSpec: n.cfg.editSpec,
+		tun: dp.tun.Attrs().Index, nic: dp.nics[0].link.Attrs().Index,
+		synRate: dp.cfg.SYNRate, node: dp.cfg.Node, nat: dp.cfg.NAT, maxFlows: dp.cfg.MaxFlows, editSpec: dp.cfg.editSpec,
 	}
-	if len(n.state.Keys) > 0 {
-		s.keyID = n.state.Keys[0].ID
+	if len(dp.state.Keys) > 0 {
+		s.keyID = dp.state.Keys[0].ID
 	}
 	return s
 }
@@ -421,17 +416,17 @@ const drainTime = 20 * time.Millisecond
 
 // stopPrograms first closes the path to the engine. Then it detaches and unloads the
 // programs, unless they stay pinned.
-func (n *Datapath) stopPrograms() error {
-	errs := []error{n.progs.disconnectEngine()}
+func (dp *Datapath) stopPrograms() error {
+	errs := []error{dp.progs.disconnectEngine()}
 	time.Sleep(drainTime)
-	if n.attached && !n.cfg.KeepPinned {
-		errs = append(errs, n.removeUnneededState())
+	if dp.attached && !dp.cfg.KeepPinned {
+		errs = append(errs, dp.removeUnneededState())
 	}
-	for _, c := range n.nics {
-		errs = append(errs, c.release())
+	for _, nic := range dp.nics {
+		errs = append(errs, nic.release())
 	}
-	n.flows.close()
-	errs = append(errs, n.progs.close())
+	dp.flows.close()
+	errs = append(errs, dp.progs.close())
 	return errors.Join(errs...)
 }
 

@@ -69,7 +69,7 @@ func TestLocalConnectionStaysInKernel(t *testing.T) {
 }
 
 // A firewall that accepts SYNs only from the network interface sees them come from there.
-// So does the reverse path filter, which is strict in all worlds.
+// So does the reverse path filter, which is strict in all topologies.
 func TestSYNReturnsToItsInterface(t *testing.T) {
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		require.NoError(t, w.a.SetSysctl("net.ipv4.ip_forward", "0"))
@@ -105,8 +105,8 @@ func TestLocalQuota(t *testing.T) {
 		require.NoError(t, e.dp.setServices(append(services(w.a), other)))
 		to := netip.AddrPortFrom(a, port)
 		serveEcho(t, w.a, to.String())
-		e.dp.Offload().Counters("", "other").QuotaLimit.Store(100)
-		count := e.dp.Offload().Counters("", services(w.a)[0].Name)
+		e.dp.flows.Counters("", "other").QuotaLimit.Store(100)
+		count := e.dp.flows.Counters("", services(w.a)[0].Name)
 		count.QuotaLimit.Store(2)
 		for range 3 {
 			require.Empty(t, e.take())
@@ -189,6 +189,7 @@ func TestPortReuseInTimeWaitIsANewConnection(t *testing.T) {
 }
 
 func TestUnknownFlowStaysWithTheKernel(t *testing.T) {
+	skip.Long(t, "it loads the programs for a rule that TestPackets covers, too")
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		serveEcho(t, w.a, netip.AddrPortFrom(a, port).String())
 		send(t, w.client, packet(t, client, a, layers.IPProtocolTCP, &layers.TCP{SrcPort: 40001, DstPort: port, Seq: 1, Ack: 1, ACK: true}))
@@ -199,6 +200,7 @@ func TestUnknownFlowStaysWithTheKernel(t *testing.T) {
 }
 
 func TestStaleHeartbeatFailsOpen(t *testing.T) {
+	skip.Long(t, "it loads the programs for a rule that TestProgramState covers, too")
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		to := netip.AddrPortFrom(a, port)
 		serveEcho(t, w.a, to.String())
@@ -209,7 +211,7 @@ func TestStaleHeartbeatFailsOpen(t *testing.T) {
 			e.dp.setAge(c.age)
 			conn := dial(t, w.client, to)
 			echo(t, conn, 1000)
-			require.Equal(t, c.want, slices.Compact(tcpFlags(t, e.take())), "last beat %v ago", c.age)
+			require.Equal(t, c.want, slices.Compact(tcpFlags(t, e.take())), "last heartbeat %v ago", c.age)
 		}
 	})
 }
@@ -274,6 +276,7 @@ func TestFragmentsOfProtocolsWithoutService(t *testing.T) {
 }
 
 func TestErrorsAreNotCaptured(t *testing.T) {
+	skip.Long(t, "it loads the programs for a rule that TestPackets covers, too")
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		to := netip.AddrPortFrom(a, port)
 		serveEcho(t, w.a, to.String())
@@ -348,8 +351,8 @@ func sendSYNBurst(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr
 
 func TestSYNsAboveTheRateStayWithTheKernel(t *testing.T) {
 	const syns, rate = 300, 5 // a minute's worth
-	for i, family := range []string{"IPv4", "IPv6"} {
-		t.Run(family, func(t *testing.T) {
+	for _, i := range skip.Variants(t, 0, 1) {
+		t.Run([]string{"IPv4", "IPv6"}[i], func(t *testing.T) {
 			w := newTopology(t)
 			e := startEngine(t, w.a, Config{Services: services(w.a), SYNRate: rate}, nil)
 			e.dp.Heartbeat()
@@ -374,6 +377,7 @@ func TestSYNsAboveTheRateStayWithTheKernel(t *testing.T) {
 }
 
 func TestNegativeSYNRateIsNoLimit(t *testing.T) {
+	skip.Long(t, "it loads the programs for a rule that TestProgramState covers, too")
 	w := newTopology(t)
 	e := startEngine(t, w.a, Config{Services: services(w.a), SYNRate: -1}, nil)
 	e.dp.Heartbeat()
@@ -383,7 +387,7 @@ func TestNegativeSYNRateIsNoLimit(t *testing.T) {
 	require.Equal(t, uint64(300), got.CapturedSYN)
 }
 
-// Only answers to this host's own probes go to the engine.
+// Only replies to this host's own probes go to the engine.
 func TestProbeReplies(t *testing.T) {
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		reply := func(from netip.Addr, sport, dport layers.TCPPort) []byte {

@@ -13,42 +13,42 @@ import (
 	"github.com/cilium/ebpf"
 )
 
-// A BPF file system has no plain files, so the note is an array that no program uses. Its entries, joined, hold
-// the note's length in network byte order, the note, and padding.
+// A BPF file system has no plain files, so the checkpoint is an array that no program uses. Its entries, joined,
+// hold the checkpoint's length in network byte order, the checkpoint, and padding.
 const (
-	pinnedCheckpoint = "note"
-	nextCheckpoint   = "next-note"
+	pinnedCheckpoint = "checkpoint"
+	nextCheckpoint   = "next-checkpoint"
 	checkpointHeader = 4
 	// checkpointEntry is small, since the kernel needs that much memory in one piece to copy an entry.
 	checkpointEntry = 4096
 )
 
-// checkpoints are the Notes of two states.
+// checkpoints are the last router's, and the one that is pinned now.
 type checkpoints struct{ inherited, pinned []byte }
 
-// InheritedCheckpoint returns the Note of the last state that an earlier process has applied with the same
+// InheritedCheckpoint returns the Checkpoint of the last state that an earlier process has applied with the same
 // Config.Pin, or nil. Call it after [Datapath.Attach]. The caller must not change the result.
-func (n *Datapath) InheritedCheckpoint() []byte {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return n.checkpoints.inherited
+func (dp *Datapath) InheritedCheckpoint() []byte {
+	dp.mu.Lock()
+	defer dp.mu.Unlock()
+	return dp.checkpoints.inherited
 }
 
-// restoreCheckpoint reads the note that an earlier process has left.
-func (n *Datapath) restoreCheckpoint() error {
-	if n.progs.pins == nil {
+// restoreCheckpoint reads the checkpoint that an earlier process has left.
+func (dp *Datapath) restoreCheckpoint() error {
+	if dp.progs.pins == nil {
 		return nil
 	}
-	checkpoint, err := readCheckpoint(filepath.Join(n.progs.pins.dir, pinnedCheckpoint))
-	n.checkpoints = checkpoints{inherited: checkpoint, pinned: checkpoint}
-	return wrap(ignore(err, fs.ErrNotExist), "read the last router's note")
+	checkpoint, err := readCheckpoint(filepath.Join(dp.progs.pins.dir, pinnedCheckpoint))
+	dp.checkpoints = checkpoints{inherited: checkpoint, pinned: checkpoint}
+	return wrap(ignore(err, fs.ErrNotExist), "read the last router's checkpoint")
 }
 
-// saveCheckpoint replaces the pinned note, unless it is the same. Whenever the process is killed, the old one
+// saveCheckpoint replaces the pinned checkpoint, unless it is the same. Whenever the process is killed, the old one
 // or the new one is there, whole.
-func (n *Datapath) saveCheckpoint(checkpoint []byte) error {
-	pins := n.progs.pins
-	if pins == nil || bytes.Equal(checkpoint, n.checkpoints.pinned) {
+func (dp *Datapath) saveCheckpoint(checkpoint []byte) error {
+	pins := dp.progs.pins
+	if pins == nil || bytes.Equal(checkpoint, dp.checkpoints.pinned) {
 		return nil
 	}
 	next := filepath.Join(pins.dir, nextCheckpoint)
@@ -60,9 +60,9 @@ func (n *Datapath) saveCheckpoint(checkpoint []byte) error {
 		err = os.Rename(next, filepath.Join(pins.dir, pinnedCheckpoint))
 	}
 	if err == nil {
-		n.checkpoints.pinned = checkpoint
+		dp.checkpoints.pinned = checkpoint
 	}
-	return wrap(err, "pin the note for the next router")
+	return wrap(err, "pin the checkpoint for the next router")
 }
 
 func pinCheckpoint(path string, checkpoint []byte) error {
@@ -81,7 +81,7 @@ func pinCheckpoint(path string, checkpoint []byte) error {
 	return errors.Join(m.Pin(path), m.Close())
 }
 
-// readCheckpoint reads what pinCheckpoint has pinned. An empty note is nil.
+// readCheckpoint reads what pinCheckpoint has pinned. An empty checkpoint is nil.
 func readCheckpoint(path string) ([]byte, error) {
 	m, err := ebpf.LoadPinnedMap(path, nil)
 	if err != nil {
@@ -97,7 +97,7 @@ func readCheckpoint(path string) ([]byte, error) {
 		padded = append(padded, entry...)
 	}
 	if len(padded) < checkpointHeader || uint64(binary.BigEndian.Uint32(padded)) > uint64(len(padded)-checkpointHeader) {
-		return nil, fmt.Errorf("%s is not a note: delete it", path)
+		return nil, fmt.Errorf("%s is not a checkpoint: delete it", path)
 	}
 	return append([]byte(nil), padded[checkpointHeader:][:binary.BigEndian.Uint32(padded)]...), nil
 }

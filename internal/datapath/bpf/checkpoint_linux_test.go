@@ -8,16 +8,17 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/relayout"
 )
 
-func (n *testDatapath) setCheckpoint(checkpoint []byte) error {
-	return n.change(func(s *datapath.State) { s.Checkpoint = checkpoint })
+func (dp *testDatapath) setCheckpoint(checkpoint []byte) error {
+	return dp.change(func(s *datapath.State) { s.Checkpoint = checkpoint })
 }
 
 func TestCheckpointReachesTheNextRouter(t *testing.T) {
 	r := newRig(t)
-	r.config.Pin, r.config.KeepPinned = pinFolder(t), true
+	r.config.Pin, r.config.KeepPinned = lab.PinDir(t), true
 	require.Nil(t, r.start().InheritedCheckpoint())
 	for _, size := range []int{1, checkpointEntry - checkpointHeader, checkpointEntry - checkpointHeader + 1, 1 << 20} {
 		checkpoint, inherited := make([]byte, size), r.InheritedCheckpoint()
@@ -37,5 +38,5 @@ func TestCheckpointReachesTheNextRouter(t *testing.T) {
 	r.config.KeepPinned = false
 	require.Equal(t, "for another version", string(r.start().InheritedCheckpoint()))
 	require.NoError(t, r.Close())
-	require.NoDirExists(t, r.config.Pin, "a note alone is no reason to stay")
+	require.NoDirExists(t, r.config.Pin, "a checkpoint alone is no reason to stay")
 }

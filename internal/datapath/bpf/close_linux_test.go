@@ -170,7 +170,7 @@ func TestCloseWhileTheEngineWorks(t *testing.T) {
 	n, err := open(w.a, withStubs(w.config(w.a, false)))
 	require.NoError(t, err)
 	require.NoError(t, n.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
-	o, f := n.Offload(), enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: netip.MustParseAddrPort("192.0.2.7:1"), Frontend: netip.AddrPortFrom(w.a.Addr4(), port)}, Peer: 1}
+	o, f := n.flows, enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: netip.MustParseAddrPort("192.0.2.7:1"), Frontend: netip.AddrPortFrom(w.a.Addr4(), port)}, Peer: 1}
 	installed, done := make(chan struct{}), make(chan struct{})
 	go func() {
 		defer close(done)
@@ -204,7 +204,7 @@ func TestFailedAttachLeavesNothing(t *testing.T) {
 			w := newTopology(t)
 			openTUN(t, w.a, "carom0")
 			before := dump(t, w.a)
-			for _, pin := range []string{"", pinFolder(t)} {
+			for _, pin := range []string{"", lab.PinDir(t)} {
 				gone := &netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "gone"}, PeerName: "gone1"}
 				require.NoError(t, w.a.Netlink().LinkAdd(gone))
 				cfg := withStubs(w.config(w.a, noTCX))
@@ -242,7 +242,7 @@ func TestRefusedProgramIsNotAMissingCapability(t *testing.T) {
 // Before Linux 6.6 the programs share a qdisc with those of others.
 func TestOtherUsersOfTheQdisc(t *testing.T) {
 	r := newRig(t)
-	r.config.noTCX, r.config.Pin, r.config.KeepPinned = true, pinFolder(t), true
+	r.config.noTCX, r.config.Pin, r.config.KeepPinned = true, lab.PinDir(t), true
 	nl := r.host.Netlink()
 	eth0, err := nl.LinkByName("eth0")
 	require.NoError(t, err)
@@ -279,7 +279,7 @@ func TestOtherUsersOfTheQdisc(t *testing.T) {
 	require.Len(t, runTwiceAndRemove(), 3, "beside a filter in its usual place")
 }
 
-// A router that ends closes its TUN, so the interface may disappear before the Net is
+// A router that ends closes its TUN, so the interface may disappear before the Datapath is
 // closed.
 func TestCloseAfterTheTUN(t *testing.T) {
 	w := newTopology(t)

@@ -15,8 +15,7 @@ import (
 	"github.com/carom-dpr/carom/internal/setting"
 )
 
-// Config configures a Net. TUN and Services are required. Node is required if there are
-// peers.
+// Config configures a Datapath. TUN is required, and Node if there are peers or a Pin.
 type Config struct {
 	// TUN is the name of the interface that leads to the engine. Leave it down: Open brings
 	// it up once its settings are in place, and Close takes it down again. Nothing else may
@@ -26,25 +25,22 @@ type Config struct {
 	ID string
 	// Device writes to the TUN, for [Datapath.SendProbe].
 	Device dpr.Writer
-	// Services are the endpoints whose packets go to the engine until the first [Datapath.Apply].
+	// Services are captured until the first [Datapath.Apply].
 	//
-	// Their Addrs are those that clients dial on this host. They may include addresses of a
-	// missing peer (see dpr.Peer.Addrs) for which this host answers; the caller must direct
-	// their packets here. An address that stands for a /64 is on no interface: its packets
-	// are routed here, and the kernel must accept them, as after "ip -6 route add local
-	// PREFIX dev lo".
+	// Their Addrs are this host's frontends. They may include those of an unreachable peer that this host has
+	// taken over; the caller must attract their packets. An address that stands for a /64 is on no interface: its
+	// packets are routed here, and the kernel must accept them, as after "ip -6 route add local PREFIX dev lo".
 	Services []dpr.Service
 	// Node is the address and UDP port of this host's end of the tunnels to its peers.
 	Node netip.AddrPort
-	// Keys are the tunnels' keys until then; see gue.Config.
+	// Keys are the tunnels' keys until the first Apply; see gue.Config.
 	Keys []gue.Key
-	// NAT configures how flows reach dpr.Peer.Servers.
+	// NAT configures how flows reach NAT backends.
 	NAT dpr.NAT
-	// SYNRate limits how many TCP connection requests a second go to the engine, on average
-	// over 50 ms. The kernel keeps the rest: if it has a listener, that answers, in a flood
-	// with SYN cookies; if not, the kernel refuses them. The default is 20,000: a quarter
-	// of what one core takes from a TUN, and more connections a second than a small server
-	// can serve. A negative rate sets no limit.
+	// SYNRate limits how many SYNs a second go to the engine, on average over 50 ms. The rest go to the stack,
+	// which accepts them, in a flood with SYN cookies, or refuses them if no server listens. The default is
+	// 20,000: a quarter of what one core takes from a TUN, and more connections a second than a small server can
+	// serve. A negative rate sets no limit.
 	SYNRate int
 	// MaxFlows limits how many flows are redirected, and how many that this host serves are recorded. UDP
 	// gets at most half of either. The default is 1,048,576.
@@ -71,7 +67,7 @@ type Config struct {
 // DefaultPin is in the BPF file system of most Linux distributions.
 const DefaultPin = "/sys/fs/bpf/carom"
 
-// modeNAT is the datapath's way to dpr.Peer.Servers.
+// modeNAT is MODE_NAT of maps.h, the forwarding mode for NAT backends.
 const modeNAT = uint32(dpr.TunnelSymmetric) + 1
 
 func isValidFrontend(a netip.Addr) bool {
@@ -89,7 +85,7 @@ type unavailableError struct{ error }
 func (u unavailableError) Unwrap() []error { return []error{u.error, ErrUnavailable} }
 
 const (
-	maxMaxFlows = 1 << 26       // a gigabyte before the first one
+	maxMaxFlows = 1 << 26       // the empty buckets alone take a gigabyte
 	minArrivals = 1 << 12       // clients that are remembered, however few flows there may be
 	maxSYNRate  = 1_000_000_000 // the bucket counts nanoseconds
 	// synBurst is how long twice the limit is allowed: at the default rate, for a thousand
@@ -130,7 +126,7 @@ func (c Config) withDefaults() (Config, error) {
 	case c.TUN == "":
 		return c, fmt.Errorf("bpf: %w", setting.Errorf("TUN", "is missing: name the interface that leads to the engine"))
 	case c.Pin != "" && !c.Node.IsValid():
-		return c, fmt.Errorf("bpf: Node is missing: Pin needs it, to tell whose connections it keeps")
+		return c, errors.New("bpf: Node is missing: Pin needs it, to tell whose connections it keeps")
 	case c.MaxFlows < 0 || c.MaxFlows > maxMaxFlows:
 		return c, fmt.Errorf("bpf: %w", setting.Errorf("MaxFlows", "%d: give 1 to %d", c.MaxFlows, maxMaxFlows))
 	case c.SYNRate > maxSYNRate:

@@ -12,15 +12,14 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// A counterArray is the memory of the datapath's counters. There is one for each pair of a
-// host and a service. The datapath counts the ends of flows as it sees them, so a policy
-// can read the counts without a system call.
+// A counterArray is the map of counters, mapped into memory. There is one for each pair of a host and a service.
+// The programs count flows as they close, so a policy reads current counts without a system call.
 type counterArray struct {
 	cells []tracking.Counters
 
 	mu      sync.RWMutex
 	indexes map[hostService]uint32
-	names   []hostService // by number
+	names   []hostService // by index
 }
 
 // A hostService names a service on a host. Without a host, it is this one.
@@ -64,7 +63,7 @@ func makePrivate(at unsafe.Pointer, size uintptr) error {
 	return os.NewSyscallError("mmap", err)
 }
 
-// index returns the number of a pair's counter. It stays the same for the memory's life.
+// index returns the index of a pair's counter, which never changes.
 func (m *counterArray) index(host, service string) uint32 {
 	key := hostService{host, service}
 	m.mu.RLock()
@@ -75,7 +74,8 @@ func (m *counterArray) index(host, service string) uint32 {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if n, known = m.indexes[key]; known || len(m.names) == maxCounters {
+	n, known = m.indexes[key]
+	if known || len(m.names) == maxCounters {
 		return n
 	}
 	n = uint32(len(m.names))
@@ -84,21 +84,21 @@ func (m *counterArray) index(host, service string) uint32 {
 }
 
 // service returns the name of the service that a counter counts.
-func (m *counterArray) service(number uint32) string { return m.name(number).service }
+func (m *counterArray) service(index uint32) string { return m.name(index).service }
 
 // name returns what a counter counts.
-func (m *counterArray) name(number uint32) hostService {
+func (m *counterArray) name(index uint32) hostService {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	if int(number) >= len(m.names) {
+	if int(index) >= len(m.names) {
 		return hostService{}
 	}
-	return m.names[number]
+	return m.names[index]
 }
 
-func (m *counterArray) at(number uint32) *tracking.Counters { return &m.cells[number%maxCounters] }
+func (m *counterArray) at(index uint32) *tracking.Counters { return &m.cells[index%maxCounters] }
 
-// addFlow counts a flow that is added to the map, forget one that is removed.
+// addFlow counts a flow that is added to the map, removeFlow one that is removed.
 func (m *counterArray) addFlow(f *datapathFlow)    { m.count(f, 1) }
 func (m *counterArray) removeFlow(f *datapathFlow) { m.count(f, -1) }
 

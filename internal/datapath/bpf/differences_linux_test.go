@@ -25,8 +25,8 @@ var differences = []difference{
 		func(x *trial) bool {
 			datagram, _ := x.datagramIn(x.in)
 			isCutShort := datagram != nil && len(datagram) <= gueLen
-			if _, hasEnds := endsOf(x.packet); x.invalid == header.OK && !isCutShort {
-				return x.hdr.IsICMPError() && !hasEnds && x.ignored(x.engine)
+			if _, hasTuple := tupleOf(x.packet); x.invalid == header.OK && !isCutShort {
+				return x.hdr.IsICMPError() && !hasTuple && x.ignored(x.engine)
 			}
 			return len(x.engine) == 0
 		},
@@ -57,8 +57,8 @@ var differences = []difference{
 				return false
 			}
 			var a, b header.Packet
-			e, _ := endsOf(x.engine[0].b)
-			f, _ := endsOf(x.bpf[0].b)
+			e, _ := tupleOf(x.engine[0].b)
+			f, _ := tupleOf(x.bpf[0].b)
 			a.Parse(x.engine[0].b)
 			b.Parse(x.bpf[0].b)
 			b.FragID = a.FragID // it counts the errors
@@ -68,25 +68,25 @@ var differences = []difference{
 	},
 	{
 		"errors of third parties in the tunnel",
-		"The engine relays an error only from the address that was dialled. The programs look at the quote alone. Serving hosts send no others.",
+		"The engine relays an error only from the frontend. The programs look at the quote alone. Serving hosts send no others.",
 		func(x *trial) bool {
-			e, ok := endsOf(x.packet)
-			quotesItsEnds := e.from.Addr() == x.hdr.Source().Addr() && e.to.Addr() == x.hdr.Destination().Addr()
-			return x.fromTunnel() && x.hdr.IsICMPError() && ok && !quotesItsEnds && len(x.engine) == 0
+			e, ok := tupleOf(x.packet)
+			quotesItsAddrs := e.from.Addr() == x.hdr.Source().Addr() && e.to.Addr() == x.hdr.Destination().Addr()
+			return x.fromTunnel() && x.hdr.IsICMPError() && ok && !quotesItsAddrs && len(x.engine) == 0
 		},
 	},
 	{
-		"answers to probes",
+		"replies to probes",
 		"The programs show them to the node. In user space the node takes them out before the engine, to which they are unsolicited.",
 		func(x *trial) bool {
-			return x.fromTunnel() && probeport.Is(x.hdr.DstPort) && x.isOwn(x.hdr.Destination().Addr()) && len(x.engine) == 0 && x.unchanged(x.bpf)
+			return x.fromTunnel() && probeport.Is(x.hdr.DstPort) && x.isOwnAddr(x.hdr.Destination().Addr()) && len(x.engine) == 0 && x.unchanged(x.bpf)
 		},
 	},
 	{
 		"errors for another host than the quoted sender",
 		"The engine leaves them alone (RFC 5508, section 4.2). The programs save the comparison, and the stack that gets such an error ignores it.",
 		func(x *trial) bool {
-			e, ok := endsOf(x.packet)
+			e, ok := tupleOf(x.packet)
 			return x.hdr.IsICMPError() && ok && e.to.Addr() != x.hdr.Destination().Addr() && x.ignored(x.engine)
 		},
 	},
@@ -94,7 +94,7 @@ var differences = []difference{
 		"errors about the tunnel's datagrams",
 		"The programs send from many ports, and give such errors that of the socket, so that the kernel learns the path's MTU. Package gue sends from the socket.",
 		func(x *trial) bool {
-			e, _ := endsOf(x.packet)
+			e, _ := tupleOf(x.packet)
 			return x.hdr.IsICMPError() && e.from.Port() == x.cfg.Node.Port() && x.bothTo(toStack) && x.unchanged(x.engine)
 		},
 	},
@@ -102,7 +102,7 @@ var differences = []difference{
 		"this host's own addresses in the tunnel",
 		"An embedder's hosts may share an address, so the engine serves what peers send there. The programs do that only at addresses that are known to be shared.",
 		func(x *trial) bool {
-			return x.fromTunnel() && x.isOwn(x.hdr.Destination().Addr()) && len(x.bpf) == 0 && len(x.engine) > 0 && x.engine[0].to == toStack
+			return x.fromTunnel() && x.isOwnAddr(x.hdr.Destination().Addr()) && len(x.bpf) == 0 && len(x.engine) > 0 && x.engine[0].to == toStack
 		},
 	},
 	{
@@ -118,7 +118,7 @@ var differences = []difference{
 		},
 	},
 	{
-		"the way back",
+		"reply modes",
 		"The programs learn from a peer's new flows whether it wants replies back. The engine learns from others, too, since it forgets that in a restart.",
 		func(x *trial) bool {
 			isRelayed := func(sent []output) bool { return len(sent) > 0 && sent[0].to != toNetwork }
@@ -127,7 +127,7 @@ var differences = []difference{
 	},
 	{
 		"handshakes after a reset",
-		"The programs note neither a peer's resets nor a SYN that stays here, so they take the next SYN for a repeated or a new one. Its client has given up.",
+		"The programs record neither a peer's resets nor a SYN that stays here, so they take the next SYN for a repeated or a new one. Its client has given up.",
 		func(x *trial) bool {
 			isReset := slices.ContainsFunc(x.before, func(b []byte) bool {
 				var h header.Packet
@@ -151,19 +151,19 @@ var differences = []difference{
 		},
 	},
 	{
-		"entries for strays",
+		"entries for stray segments",
 		"A segment of an unknown connection may need an entry, so that the stack's reset reaches the client. The engine makes one only if the " +
 			"address changes, which spares the kernel a claim. Until that reset, its entry also keeps a SYN here.",
 		func(x *trial) bool {
-			known := map[ends]bool{}
+			known := map[tuple]bool{}
 			for _, b := range append(slices.Clone(x.before), x.in) {
 				var h header.Packet
-				e, _ := endsOf(x.inner(b))
+				e, _ := tupleOf(x.inner(b))
 				if h.Parse(x.inner(b)) != header.OK || h.Proto != header.ProtoTCP || e.from != x.hdr.Source() {
 					continue
 				}
 				if !known[e] && h.TCPFlags&(header.SYN|header.RST) == 0 {
-					return x.hdr.Proto == header.ProtoTCP && x.differInEnds()
+					return x.hdr.Proto == header.ProtoTCP && x.differInTuple()
 				}
 				known[e] = true
 			}
@@ -200,17 +200,17 @@ var differences = []difference{
 	},
 }
 
-// differInEnds reports whether the hosts disagree about a packet's flow, and not only about other bytes.
-func (x *trial) differInEnds() bool {
+// differInTuple reports whether the hosts disagree about a packet's flow, and not only about other bytes.
+func (x *trial) differInTuple() bool {
 	if len(x.engine) != 1 || !x.bothTo(x.engine[0].to) {
 		return true
 	}
-	a, _ := endsOf(x.engine[0].packet())
-	b, _ := endsOf(x.bpf[0].packet())
+	a, _ := tupleOf(x.engine[0].packet())
+	b, _ := tupleOf(x.bpf[0].packet())
 	return a.from != b.from && a.to == b.to
 }
 
-// bothTo reports whether each host has sent one packet, to a place.
+// bothTo reports whether each host has sent one packet, to a destination.
 func (x *trial) bothTo(p destination) bool {
 	return len(x.engine) == 1 && len(x.bpf) == 1 && x.engine[0].to == p && x.bpf[0].to == p
 }
@@ -230,7 +230,8 @@ func (x *trial) isTooDeep() bool {
 	var chain []byte
 	for next, at := x.packet[6], header.IPv6Len; at < int(x.hdr.L4); {
 		size := 8 + 8*int(x.packet[at+1])
-		if chain = append(chain, next); next == header.ProtoFragment {
+		chain = append(chain, next)
+		if next == header.ProtoFragment {
 			size = header.IPv6FragmentLen
 		}
 		next, at = x.packet[at], at+size
@@ -247,7 +248,7 @@ func (x *trial) isTooDeep() bool {
 // skippedChains matches the numbers of headers: hop-by-hop options are 0, a fragment is 44, destination options are 60.
 var skippedChains = regexp.MustCompile(`^[\x00\x3c]{0,4}(\x2c\x3c?)?$`)
 
-// replyModeChanged reports whether a peer has asked for another way back than before, and not only in a SYN.
+// replyModeChanged reports whether a peer has asked for another reply mode than before, and not only in a SYN.
 func (x *trial) replyModeChanged() bool {
 	for _, p := range x.peers[:symmetricPeer] {
 		symmetric, modes := p.Mode == dpr.TunnelSymmetric, map[bool]bool{}

@@ -55,7 +55,8 @@ func FuzzDifferential(f *testing.F) {
 	for outer, s := range sites {
 		for _, script := range slices.Concat(s.scripts(0), s.scripts(1)) {
 			for _, b := range script.packets {
-				if n++; n%397 == 0 { // TestDifferential has them all
+				n++
+				if n%397 == 0 { // TestDifferential has them all
 					f.Add(b, uint8(script.chosen), outer == 1)
 				}
 			}
@@ -91,7 +92,8 @@ func canRun(b []byte) bool {
 // withChecksums returns the packet with correct checksums.
 func withChecksums(b []byte) []byte {
 	var h header.Packet
-	if b = slices.Clone(b); h.Parse(b) != header.OK {
+	b = slices.Clone(b)
+	if h.Parse(b) != header.OK {
 		return b
 	}
 	b = b[:h.Len]
@@ -138,7 +140,7 @@ func (s *diffHost) playPart(t *testing.T, c script, seen coverage) (done int) {
 	defer bpf.Close()
 	used := map[uint16]bool{}
 	for _, b := range packets {
-		e, _ := endsOf(s.inner(b))
+		e, _ := tupleOf(s.inner(b))
 		used[e.from.Port()], used[e.to.Port()] = true, true
 	}
 	hosts := [2]*portMasker{newPortMasker(s, engine, used), newPortMasker(s, bpf, used)}
@@ -225,33 +227,34 @@ func (x *trial) count(seen coverage) {
 	seen[fmt.Sprintf("IPv%d %s %s", out.Version, kind, to)]++
 }
 
-// ends are those of a packet's flow, in the packet's direction.
-type ends struct {
+// A tuple identifies a packet's flow, in the packet's direction.
+type tuple struct {
 	proto    uint8
 	from, to netip.AddrPort
 }
 
-func (e ends) reversed() ends { return ends{e.proto, e.to, e.from} }
+func (e tuple) reversed() tuple { return tuple{e.proto, e.to, e.from} }
 
-// endsOf fails unless a packet has ports, or quotes one that does.
-func endsOf(b []byte) (e ends, ok bool) {
+// tupleOf fails unless a packet has ports, or quotes one that does.
+func tupleOf(b []byte) (e tuple, ok bool) {
 	var h header.Packet
 	if h.Parse(b) != header.OK {
 		return e, false
 	}
 	if !h.IsICMPError() {
-		return ends{h.Proto, h.Source(), h.Destination()}, h.SrcPort|h.DstPort != 0
+		return tuple{h.Proto, h.Source(), h.Destination()}, h.SrcPort|h.DstPort != 0
 	}
 	if h.ParseQuote(header.ICMP(b[h.L4:h.Len]).Body()) != header.OK {
 		return e, false
 	}
-	return ends{h.Proto, h.Destination(), h.Source()}, h.SrcPort|h.DstPort != 0
+	return tuple{h.Proto, h.Destination(), h.Source()}, h.SrcPort|h.DstPort != 0
 }
 
-// withEnds returns a packet with other ends. Wrong checksums stay equally wrong.
-func withEnds(b []byte, e ends) []byte {
+// withTuple returns a packet with another tuple. Wrong checksums stay equally wrong.
+func withTuple(b []byte, e tuple) []byte {
 	var h header.Packet
-	if b = slices.Clone(b); h.Parse(b) == header.OK {
+	b = slices.Clone(b)
+	if h.Parse(b) == header.OK {
 		from, to := e.from.Addr().As16(), e.to.Addr().As16()
 		h.Rewrite(b, &header.PackedTuple{Src: header.AddrWords(&from), Dst: header.AddrWords(&to), SrcPort: e.from.Port(), DstPort: e.to.Port()}, false)
 	}
@@ -267,23 +270,23 @@ func alias(client, frontend netip.AddrPort) uint16 {
 // requires that valid packets stay valid.
 type portMasker struct {
 	packetHandler
-	site     *diffHost
+	diff     *diffHost
 	used     map[uint16]bool
-	collided bool            // it has drawn a used port
-	drawn    map[ends]uint16 // by the inner ends with the alias
-	aliases  map[ends]uint16 // by the real ones
+	collided bool             // it has drawn a used port
+	drawn    map[tuple]uint16 // by the inner tuple with the alias
+	aliases  map[tuple]uint16 // by the real ones
 }
 
 func newPortMasker(s *diffHost, host packetHandler, used map[uint16]bool) *portMasker {
-	return &portMasker{packetHandler: host, site: s, used: used, drawn: map[ends]uint16{}, aliases: map[ends]uint16{}}
+	return &portMasker{packetHandler: host, diff: s, used: used, drawn: map[tuple]uint16{}, aliases: map[tuple]uint16{}}
 }
 
 func (r *portMasker) handle(t *testing.T, b []byte, partial bool) []output {
 	t.Helper()
-	packet := r.site.inner(b)
-	outer, hasPorts := endsOf(packet)
+	packet := r.diff.inner(b)
+	outer, hasPorts := tupleOf(packet)
 	if port, known := r.drawn[outer.reversed()]; known && len(packet) == len(b) {
-		b = withEnds(b, ends{outer.proto, outer.from, withPort(outer.to, port)})
+		b = withTuple(b, tuple{outer.proto, outer.from, withPort(outer.to, port)})
 	}
 	sent := r.packetHandler.handle(t, b, partial)
 	for i, s := range sent {
@@ -292,25 +295,25 @@ func (r *portMasker) handle(t *testing.T, b []byte, partial bool) []output {
 			require.Equal(t, header.OK, h.Parse(s.packet())) // what follows a packet in the tunnel may stay
 			require.NoError(t, dprtest.Check(s.packet()[:h.Len]), "%T: %s", r.packetHandler, dprtest.Describe(packet))
 		}
-		inner, ok := endsOf(s.b)
+		inner, ok := tupleOf(s.b)
 		if s.tunnelled() || !ok {
 			continue
 		}
-		changed := s.to == toStack && inner.to.Port() == outer.to.Port() && inner.from.Port() != outer.from.Port() && r.site.isOwn(inner.to.Addr())
+		changed := s.to == toStack && inner.to.Port() == outer.to.Port() && inner.from.Port() != outer.from.Port() && r.diff.isOwnAddr(inner.to.Addr())
 		if hasPorts && (changed || inner.to != outer.to && slices.Contains(backends, inner.to) && inner != outer.reversed()) {
 			r.learn(inner, alias(outer.from, outer.to))
 		}
 		if port, known := r.aliases[inner]; known {
-			sent[i].b = withEnds(s.b, ends{inner.proto, withPort(inner.from, port), inner.to})
+			sent[i].b = withTuple(s.b, tuple{inner.proto, withPort(inner.from, port), inner.to})
 		} else if port, known := r.aliases[inner.reversed()]; known {
-			sent[i].b = withEnds(s.b, ends{inner.proto, inner.from, withPort(inner.to, port)})
+			sent[i].b = withTuple(s.b, tuple{inner.proto, inner.from, withPort(inner.to, port)})
 		}
 	}
 	return sent
 }
 
-func (r *portMasker) learn(inner ends, alias uint16) {
+func (r *portMasker) learn(inner tuple, alias uint16) {
 	r.collided = r.collided || r.used[inner.from.Port()]
 	r.aliases[inner] = alias
-	r.drawn[ends{inner.proto, withPort(inner.from, alias), inner.to}] = inner.from.Port()
+	r.drawn[tuple{inner.proto, withPort(inner.from, alias), inner.to}] = inner.from.Port()
 }

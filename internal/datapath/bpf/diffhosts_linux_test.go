@@ -22,18 +22,18 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// This file has the same host twice: as an engine alone, and as the BPF programs with the engine that they ask.
+// This file has the same host twice: as an engine alone, and as the BPF programs with the engine behind them.
 
-// The addresses that the hosts of the differential test have beyond those of a kernel.
+// The addresses that the hosts of the differential test have beyond those of a runner.
 var (
 	ownNetwork  = netip.MustParseAddr("2001:db8:a::") // a /64
-	peerNetwork = netip.MustParseAddr("2001:db8:b::") // that of the peer linked
+	peerNetwork = netip.MustParseAddr("2001:db8:b::") // that of l2Peer
 	takenOver   = []netip.Addr{netip.MustParseAddr("10.1.0.30"), netip.MustParseAddr("fd01::30")}
 	backends    = []netip.AddrPort{netip.MustParseAddrPort("10.1.0.20:8080"), netip.MustParseAddrPort("[fd01::20]:8080")}
 )
 
-// peerNames are by the constants linked, tunnelled, back and plain; the first is this host's.
-var peerNames = []string{"self", "linked", "tunnelled", "back", "plain"}
+// peerNames are by the constants l2Peer, tunnelPeer, symmetricPeer and natBackend; the first is this host's.
+var peerNames = []string{"self", "L2", "tunnel", "symmetric", "backend"}
 
 // A destination is where a packet goes. That of a tunnel is the peer's end.
 type destination string
@@ -44,7 +44,7 @@ const (
 	toNetwork destination = "network" // by its destination
 )
 
-// A output is a packet that a host has finished with. In a tunnel it begins with GUE's header.
+// An output is a packet that a host has finished with. In a tunnel it begins with GUE's header.
 type output struct {
 	to destination
 	b  []byte
@@ -68,7 +68,7 @@ type packetHandler interface {
 	handle(t *testing.T, b []byte, partial bool) []output
 }
 
-// A diffHost is a kernel with all kinds of addresses and peers.
+// A diffHost is a runner with all kinds of addresses and peers.
 type diffHost struct {
 	*runner
 	services []dpr.Service
@@ -99,8 +99,8 @@ func newDiffHost(t testing.TB, outer int) *diffHost {
 	return s
 }
 
-// isOwn reports whether this host's stack has an address.
-func (s *diffHost) isOwn(a netip.Addr) bool {
+// isOwnAddr reports whether this host's stack has an address.
+func (s *diffHost) isOwnAddr(a netip.Addr) bool {
 	return slices.Contains(addrs(s.host), a) || subnet.Covers(ownNetwork, a)
 }
 
@@ -110,7 +110,7 @@ func (s *diffHost) isOutbound(b []byte) bool {
 	isFrontend := slices.ContainsFunc(s.peers, func(p dpr.Peer) bool {
 		return slices.ContainsFunc(p.Addrs, func(a netip.Addr) bool { return subnet.Covers(a, dst) })
 	})
-	return !s.isOwn(dst) && (s.isOwn(src) || !isFrontend)
+	return !s.isOwnAddr(dst) && (s.isOwnAddr(src) || !isFrontend)
 }
 
 // addrsIn returns the addresses of an IP header, whatever else is wrong with the packet.
@@ -136,7 +136,7 @@ func (s *diffHost) datagramIn(b []byte) (payload []byte, from netip.AddrPort) {
 // An engineHost is an engine with a tunnel. It is the socket of that tunnel.
 type engineHost struct {
 	*dpr.Engine
-	site   *diffHost
+	diff   *diffHost
 	uplink *gue.Uplink
 	now    time.Time
 	buffer []dpr.Packet
@@ -160,7 +160,7 @@ func (s *diffHost) newEngineHost(t testing.TB, offload enginectl.Offload, chosen
 	cfg := dpr.Config{Services: s.services, MaxFlows: 1024, NAT: dpr.NAT{Sources: addrs(s.host)}, ErrorsPerSecond: 1e9}
 	e, err := enginectl.New(cfg, enginectl.Options{Offload: offload})
 	require.NoError(t, err)
-	h := &engineHost{Engine: e, site: s, now: time.Now(), buffer: dpr.NewPackets(1, longestRun)}
+	h := &engineHost{Engine: e, diff: s, now: time.Now(), buffer: dpr.NewPackets(1, longestRun)}
 	h.uplink, err = gue.Open(gue.Config{Addr: s.cfg.Node, Conn: fakeSocket{h}, Keys: []gue.Key{testKey}})
 	require.NoError(t, err)
 	require.NoError(t, errors.Join(e.SetPeers(s.peers), h.uplink.SetPeers(s.peers[:symmetricPeer])))
@@ -197,7 +197,7 @@ func (s fakeSocket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error)
 func (fakeSocket) Close() error { return nil }
 
 func (h *engineHost) handle(t *testing.T, b []byte, partial bool) []output {
-	h.process(t, b, partial, h.site.isOutbound(b), func(p *dpr.Packet) { h.sent = append(h.sent, output{toStack, completeChecksum(p)}) })
+	h.process(t, b, partial, h.diff.isOutbound(b), func(p *dpr.Packet) { h.sent = append(h.sent, output{toStack, completeChecksum(p)}) })
 	return h.takeSent()
 }
 
@@ -212,7 +212,8 @@ func (h *engineHost) process(t *testing.T, b []byte, partial, leaves bool, keep 
 	t.Helper()
 	p := &h.buffer[0]
 	*p = dpr.Packet{Buf: p.Buf, Off: dpr.Headroom, Len: copy(p.Buf[dpr.Headroom:], b)}
-	if h.unread, h.from = h.site.datagramIn(b); h.unread != nil {
+	h.unread, h.from = h.diff.datagramIn(b)
+	if h.unread != nil {
 		if _, err := h.uplink.Read(h.buffer); err != nil {
 			return // it was dropped
 		}
@@ -263,7 +264,7 @@ func completeChecksum(p *dpr.Packet) []byte {
 	return b
 }
 
-// A bpfHost is a site's programs, and an engine for the packets that they capture.
+// A bpfHost is a diffHost's programs, and an engine for the packets that they capture.
 type bpfHost struct{ *engineHost }
 
 // newBPFHost makes the programs forget all flows.
@@ -292,7 +293,7 @@ func clearMap[K any](t *testing.T, m *ebpf.Map) {
 
 // handle ignores partial: a test run has no such packets.
 func (h bpfHost) handle(t *testing.T, b []byte, _ bool) []output {
-	s := h.site
+	s := h.diff
 	program, leaves := s.progs.objects.Ingress, s.isOutbound(b)
 	if leaves {
 		program = s.progs.objects.Egress
@@ -311,18 +312,18 @@ func (h bpfHost) handle(t *testing.T, b []byte, _ bool) []output {
 	return h.takeSent()
 }
 
-// reinject stands for the program returned, which a test run cannot give a packet without an Ethernet header.
+// reinject stands for the program from_engine, which a test run cannot give a packet without an Ethernet header.
 // While the engine is away, ingress takes the same steps.
 func (h bpfHost) reinject(t *testing.T, b []byte) {
 	t.Helper()
-	if e, _ := endsOf(b); e.proto == header.ProtoTCP && e.from.Port() == port && isReplyToSYN(b) {
+	if e, _ := tupleOf(b); e.proto == header.ProtoTCP && e.from.Port() == port && isReplyToSYN(b) {
 		h.sent = append(h.sent, output{toNetwork, b})
 		return
 	}
-	h.site.setAge(time.Second)
-	defer h.site.Heartbeat()
-	verdict, out := h.site.run(t, h.site.progs.objects.Ingress, b)
-	if !strings.Contains(verdict, "captured") { // returned drops it
+	h.diff.setAge(time.Second)
+	defer h.diff.Heartbeat()
+	verdict, out := h.diff.run(t, h.diff.progs.objects.Ingress, b)
+	if !strings.Contains(verdict, "captured") { // from_engine drops it
 		h.recordOutput(verdict, out, false)
 	}
 }
@@ -334,7 +335,7 @@ func isReplyToSYN(b []byte) bool {
 
 // recordOutput records where a program has sent a packet.
 func (h bpfHost) recordOutput(verdict string, out []byte, leaves bool) {
-	s, to := h.site, toNetwork
+	s, to := h.diff, toNetwork
 	src, dst := addrsIn(out)
 	outer := gue.Overhead(src.Is6()) - gueLen
 	isEncapsulated := src == s.cfg.Node.Addr() && len(out) > outer && be.Uint16(out[outer-6:]) == s.cfg.Node.Port()
@@ -346,7 +347,7 @@ func (h bpfHost) recordOutput(verdict string, out []byte, leaves bool) {
 		to = toStack
 	case redirected && isEncapsulated:
 		to, out = destination(netip.AddrPortFrom(dst, s.cfg.Node.Port()).String()), out[outer:]
-	case strings.Contains(verdict, "carried") && !isBackend:
+	case strings.Contains(verdict, "offloaded") && !isBackend:
 		to = toLink
 	}
 	h.sent = append(h.sent, output{to, out})

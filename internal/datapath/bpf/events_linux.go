@@ -12,22 +12,22 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// OnCountChange makes Run call f once, when a flow that this host serves next begins or ends. Nil withdraws that. It costs
-// two stores to memory.
-func (n *Datapath) OnCountChange(f func()) {
-	var listening uint32
+// OnCountChange makes Run call f once, when a flow that this host serves next begins or ends. Nil cancels that. It
+// costs two stores to memory.
+func (dp *Datapath) OnCountChange(f func()) {
+	var notify uint32
 	if f != nil {
-		n.onCountChange.Store(&f)
-		listening = 1
+		dp.onCountChange.Store(&f)
+		notify = 1
 	}
-	atomic.StoreUint32(&n.progs.nat.summary.Notify, listening)
+	atomic.StoreUint32(&dp.progs.nat.summary.Notify, notify)
 }
 
-// A loadEvents is a BPF ring buffer whose records say nothing. Go's poller waits for it: the library's reader blocks in
-// a system call, which would wake the scheduler's monitor thread with each ring.
+// loadEvents is the ring buffer load_events, whose records only wake this process. Go's poller waits for it: the
+// library's reader blocks in a system call, which would wake the scheduler's monitor thread with each event.
 type loadEvents struct {
 	file  *os.File
-	pages [2][]byte // begin with the positions of the consumer and of the producer
+	pages [2][]byte // they begin with the positions of the consumer and of the producer
 }
 
 func openLoadEvents(m *ebpf.Map) (_ *loadEvents, err error) {
@@ -36,26 +36,27 @@ func openLoadEvents(m *ebpf.Map) (_ *loadEvents, err error) {
 		return nil, os.NewSyscallError("fcntl", err)
 	}
 	err = unix.SetNonblock(fd, true)
-	d, size := &loadEvents{file: os.NewFile(uintptr(fd), "doorbell")}, os.Getpagesize()
+	e, size := &loadEvents{file: os.NewFile(uintptr(fd), datapathMapLoadEvents)}, os.Getpagesize()
 	for i, access := range [...]int{unix.PROT_READ | unix.PROT_WRITE, unix.PROT_READ} {
 		if err == nil {
-			d.pages[i], err = unix.Mmap(fd, int64(i*size), size, access, unix.MAP_SHARED)
+			e.pages[i], err = unix.Mmap(fd, int64(i*size), size, access, unix.MAP_SHARED)
 		}
 	}
 	if err != nil {
-		d.close()
+		e.close()
 		return nil, err
 	}
-	return d, nil
+	return e, nil
 }
 
-// watch calls f after each ring, until ctx is done. Then it closes the doorbell.
-func (d *loadEvents) watch(ctx context.Context, f func()) error {
-	defer d.close()
-	defer context.AfterFunc(ctx, func() { d.file.Close() })()
-	raw, err := d.file.SyscallConn()
+// watch calls f after each wake-up, until ctx is done. Then it closes the ring buffer.
+func (e *loadEvents) watch(ctx context.Context, f func()) error {
+	defer e.close()
+	defer context.AfterFunc(ctx, func() { e.file.Close() })()
+	raw, err := e.file.SyscallConn()
 	for err == nil {
-		if err = raw.Read(d.discardRecords); err == nil {
+		err = raw.Read(e.discardRecords)
+		if err == nil {
 			f()
 		}
 	}
@@ -66,32 +67,32 @@ func (d *loadEvents) watch(ctx context.Context, f func()) error {
 }
 
 // discardRecords empties the ring, and reports whether it had records.
-func (d *loadEvents) discardRecords(uintptr) bool {
-	consumer, producer := (*uintptr)(unsafe.Pointer(&d.pages[0][0])), (*uintptr)(unsafe.Pointer(&d.pages[1][0]))
+func (e *loadEvents) discardRecords(uintptr) bool {
+	consumer, producer := (*uintptr)(unsafe.Pointer(&e.pages[0][0])), (*uintptr)(unsafe.Pointer(&e.pages[1][0]))
 	end := atomic.LoadUintptr(producer)
 	return atomic.SwapUintptr(consumer, end) != end
 }
 
-func (d *loadEvents) close() {
-	d.file.Close()
-	for _, page := range d.pages {
+func (e *loadEvents) close() {
+	e.file.Close()
+	for _, page := range e.pages {
 		if page != nil {
 			_ = unix.Munmap(page) // it fails only for a bad address
 		}
 	}
 }
 
-// watchLoad carries out OnCountChange until ctx is done.
-func (n *Datapath) watchLoad(ctx context.Context) error {
-	n.mu.Lock()
+// watchLoad calls the function of OnCountChange when the programs ask for that, until ctx is done.
+func (dp *Datapath) watchLoad(ctx context.Context) error {
+	dp.mu.Lock()
 	events, err := (*loadEvents)(nil), error(os.ErrClosed)
-	if !n.closed {
-		events, err = openLoadEvents(n.progs.objects.LoadEvents)
+	if !dp.closed {
+		events, err = openLoadEvents(dp.progs.objects.LoadEvents)
 	}
-	n.mu.Unlock()
+	dp.mu.Unlock()
 	if err == nil {
 		err = events.watch(ctx, func() {
-			if f := n.onCountChange.Load(); f != nil {
+			if f := dp.onCountChange.Load(); f != nil {
 				(*f)()
 			}
 		})

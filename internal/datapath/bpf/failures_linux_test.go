@@ -56,7 +56,7 @@ func TestFailuresOfStart(t *testing.T) {
 
 func TestFailuresOfLoading(t *testing.T) {
 	r := newRig(t)
-	r.config.Pin = pinFolder(t)
+	r.config.Pin = lab.PinDir(t)
 	for want, edit := range map[string]func(*ebpf.CollectionSpec){
 		"map the counters":  func(s *ebpf.CollectionSpec) { s.Maps[datapathMapCounters].Flags = 0 },
 		"map the filter":    func(s *ebpf.CollectionSpec) { s.Maps[datapathMapFlowFilter].Flags = 0 },
@@ -85,7 +85,7 @@ func TestFailuresOfApply(t *testing.T) {
 	r, peer := newFailingRig(t).start(), testPeer(l2Peer)
 	peer.Counterparts = counterparts(peer.Addrs, addrs(r.host))
 	for in := range lab.Injections(t) {
-		r.requireReported(in, func() error { return r.setPeers([]dpr.Peer{peer}) }, "RouteTo") // the peer keeps its way
+		r.requireReported(in, func() error { return r.setPeers([]dpr.Peer{peer}) }, "RouteTo") // the peer keeps its path
 		require.NoError(t, r.setPeers([]dpr.Peer{peer}))
 		require.Equal(t, len(peer.Counterparts), countKeys(t, r.progs.objects.Counterparts), in.Site)
 		require.NoError(t, r.setPeers(nil))
@@ -109,7 +109,7 @@ func TestFailuresOfRequests(t *testing.T) {
 			return r.sendProbe(&dpr.Packet{Buf: b, Len: len(b), Peer: l2Peer}, dpr.Tunnel, 0, new(lengthRecorder))
 		})
 		if strings.Contains(in.Site, "RouteTo") {
-			require.ErrorContains(t, err, "no way")
+			require.ErrorContains(t, err, "no path")
 		} else {
 			require.ErrorIs(t, err, in.Err(), in.Site)
 		}
@@ -134,7 +134,7 @@ func TestFailuresOfRepair(t *testing.T) {
 
 func TestFailuresOfRestore(t *testing.T) {
 	r := newFailingRig(t)
-	r.config.Pin, r.config.KeepPinned = pinFolder(t), true
+	r.config.Pin, r.config.KeepPinned = lab.PinDir(t), true
 	r.start(testPeer(l2Peer), testPeer(natBackend))
 	require.True(t, r.installs(r.flow(1, natBackend)))
 	require.NoError(t, errors.Join(r.holdFor(addrs(r.host), time.Hour), r.progs.objects.SymmetricPeers.Put(uint32(1), uint32(1))))
@@ -147,15 +147,15 @@ func TestFailuresOfRestore(t *testing.T) {
 	for in := range lab.Injections(t) {
 		d.peerMaps = newPeerMaps()
 		require.NoError(t, r.holdFor(addrs(r.host), 0))
-		_ = d.flows.remove(new(keyOf(r.flow(1, natBackend))))                     // the last round may not have added it
-		r.requireReported(in, r.restorePinned, "adoptSessions.func1 ebpf.Lookup") // the port then rests
+		_ = d.flows.remove(new(keyOf(r.flow(1, natBackend))))                           // the last round may not have added it
+		r.requireReported(in, r.restorePinned, "restoreBackendPorts.func1 ebpf.Lookup") // the port is then quarantined
 	}
 }
 
 // After a failure the next router still finds all that was pinned.
 func TestFailuresOfPinning(t *testing.T) {
 	r := newFailingRig(t)
-	r.config.Pin = pinFolder(t)
+	r.config.Pin = lab.PinDir(t)
 	r.start(testPeer(l2Peer))
 	for in := range lab.Injections(t) {
 		d, err := openPrograms(r.settings())
@@ -170,7 +170,7 @@ func TestFailuresOfPinning(t *testing.T) {
 
 func TestFailuresOfPinnedLinks(t *testing.T) {
 	r := newFailingRig(t)
-	r.config.Pin = pinFolder(t)
+	r.config.Pin = lab.PinDir(t)
 	d := r.start().progs
 	attach := func(to netlink.Link) error {
 		detach, err := d.pins.attachLink("test", d.objects.Ingress, func() (link.Link, error) {
@@ -203,7 +203,7 @@ func (r *rig) otherClustersDir() string {
 
 func TestFailuresOfRemoval(t *testing.T) {
 	r := newFailingRig(t).start()
-	r.config.Pin = pinFolder(t)
+	r.config.Pin = lab.PinDir(t)
 	for _, folder := range []string{"", r.config.Pin} {
 		for in := range lab.Injections(t) {
 			_, err := addFilter(r.nl, &netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: "lo", Index: 1}}, r.progs.objects.Ingress, ebpf.AttachTCXIngress, filterPrefix)
@@ -215,7 +215,7 @@ func TestFailuresOfRemoval(t *testing.T) {
 
 func TestFailuresOfTheFolder(t *testing.T) {
 	r := newFailingRig(t)
-	r.config.Pin = pinFolder(t)
+	r.config.Pin = lab.PinDir(t)
 	for in := range lab.Injections(t) {
 		require.NoError(t, errors.Join(os.RemoveAll(r.config.Pin), os.MkdirAll(r.otherClustersDir(), 0o700)))
 		r.requireReported(in, func() error {

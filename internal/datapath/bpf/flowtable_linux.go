@@ -133,8 +133,8 @@ func (t *flowTable) removeHint(key *datapathFlowKey) {
 	delete(t.keys, *key)
 }
 
-// lookUpAll reads the flows one by one, and reports whether these are all. If they are not, walk the map, and
-// note its keys.
+// lookUpAll reads the flows of the hinted keys, and reports whether these are all. If not, the caller walks the
+// map, and adds its keys as hints.
 func (t *flowTable) lookUpAll() (keys []datapathFlowKey, values []datapathFlow, all bool) {
 	size := t.size()
 	if size == 0 || size > t.maxKeys {

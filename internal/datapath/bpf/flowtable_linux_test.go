@@ -12,6 +12,7 @@ import (
 
 // The filter hides no flow that shares its count with others, whoever adds or removes these.
 func TestFlowsThatShareACount(t *testing.T) {
+	t.Parallel()
 	k := newRunner(t, 0)
 	table, s, other := k.progs.flows, k.addrsOf(0), k.addrsOf(0)
 	other.client = netip.AddrPortFrom(s.client.Addr(), s.client.Port()+uint16(len(table.filter)))
@@ -28,7 +29,7 @@ func TestFlowsThatShareACount(t *testing.T) {
 		key.FrontendPort++
 		require.Error(t, table.remove(&key))
 	}
-	require.Equal(t, "redirect, carried", verdict(s))
+	require.Equal(t, "redirect, offloaded", verdict(s))
 	forget()
 	require.Zero(t, table.size())
 }
@@ -36,7 +37,8 @@ func TestFlowsThatShareACount(t *testing.T) {
 // A few flows are found without a walk over the map, whoever has removed others. A flow whose key is not known
 // causes one.
 func TestFewFlowsAreLookedUp(t *testing.T) {
-	k := newRunner(t, 0)
+	t.Parallel()
+	k := newRunner(t, 0, useStubs)
 	table := k.progs.flows
 	table.maxKeys = 4
 	requireFlows := func(n int, isLookedUp bool) {

@@ -15,7 +15,7 @@ import (
 )
 
 // Many network cards put only the outer headers into the linear part of a buffer. So does a socket
-// with UDP_SEGMENT. The datapath used to miss the headers behind them.
+// with UDP_SEGMENT. The programs must find the headers behind them.
 func TestHeadersOutsideOfTheLinearPart(t *testing.T) {
 	w := newTopology(t)
 	own, peer := netip.AddrPortFrom(w.a.Addr4(), gue.Port), netip.AddrPortFrom(w.b.Addr4(), gue.Port)

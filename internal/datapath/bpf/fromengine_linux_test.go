@@ -69,7 +69,7 @@ func TestPacketsFromEngine(t *testing.T) {
 }
 
 // If the kernel served a connection while the engine was away, the connection stays here,
-// and a flow that the engine has handed over meanwhile is forgotten.
+// and a flow that the engine has installed meanwhile is deleted.
 func TestLateDecision(t *testing.T) {
 	w := newTopology(t)
 	a := startEngine(t, w.a, w.config(w.a, false), nil)
@@ -78,11 +78,11 @@ func TestLateDecision(t *testing.T) {
 	serveEcho(t, w.a, to.String())
 	c := dial(t, w.client, to)
 	again := dprtest.TCP(addrPort(c.LocalAddr()), to, syn)
-	count := a.dp.Offload().Counters("b", "web")
+	count := a.dp.flows.Counters("b", "web")
 	redirectToPeer(a, again)
 	require.EqualValues(t, 1, count.Open.Load())
 	a.write(t, again)
-	require.Empty(t, slices.Collect(a.dp.Offload().Flows()))
+	require.Empty(t, slices.Collect(a.dp.flows.Flows()))
 	require.Zero(t, a.dp.progs.flows.size())
 	require.Zero(t, count.Live.Load())
 	require.Zero(t, count.Open.Load())

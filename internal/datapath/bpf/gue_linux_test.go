@@ -11,21 +11,21 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/raw"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // Host a runs the programs, and b reads and writes the tunnel with a socket. Over veth nothing cuts
 // their GSO packets on the way.
 func TestTunnelToASocket(t *testing.T) {
-	for i, name := range []string{"IPv4", "IPv6"} {
-		t.Run(name, func(t *testing.T) {
+	for _, i := range skip.Variants(t, 0, 1) {
+		t.Run([]string{"IPv4", "IPv6"}[i], func(t *testing.T) {
 			w := newTopology(t)
 			at := func(addrs []netip.Addr, port uint16) netip.AddrPort { return netip.AddrPortFrom(addrs[i], port) }
 			cfg, peer := w.config(w.a, false), peerAt(w.b, dpr.TunnelSymmetric)
 			cfg.Node, peer.Node = at(addrs(w.a), gue.Port), at(addrs(w.b), gue.Port)
 			a := startEngine(t, w.a, cfg, redirectToPeer)
 			require.NoError(t, a.dp.setPeers([]dpr.Peer{peer}))
-			a.dp.Offload()
 			a.dp.Heartbeat()
 			var b *gue.Uplink
 			require.NoError(t, w.b.Do(func() (err error) {
@@ -77,7 +77,8 @@ func TestTunnelToASocket(t *testing.T) {
 			read()
 			write(client, dprtest.UDP(from, at(addrs(w.a), 1000), data), gso)
 			for left := 5000; left > 0; left -= got.Len - int(gso.HdrLen) {
-				if got = read(); got.Len != int(gso.HdrLen+gso.Size) { // before Linux 6.2 the client cuts it
+				got = read()
+				if got.Len != int(gso.HdrLen+gso.Size) { // before Linux 6.2 the client cuts it
 					require.Equal(t, gso, got.GSO)
 				}
 			}

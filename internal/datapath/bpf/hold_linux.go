@@ -9,41 +9,41 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 )
 
-// setEndpoints sets the services, and until when packets of unknown flows wait at their addresses, or up to a
-// second less. A hold ends by itself, even without this process.
-func (n *Datapath) setEndpoints(services []dpr.Service, holds map[netip.Addr]time.Time) error {
+// setEndpoints sets the services, and the holds at their addresses, rounded down to a tick. A hold ends by itself,
+// even without this process.
+func (dp *Datapath) setEndpoints(services []dpr.Service, holds map[netip.Addr]time.Time) error {
 	now, err := monotonic()
 	if err != nil {
 		return err
 	}
-	ends := make(map[datapathAddr]uint32, len(holds))
+	deadlines := make(map[datapathAddr]uint32, len(holds))
 	for a, end := range holds {
 		until := uint32(0)
 		if d := time.Until(end); d > 0 {
 			until = uint32(min((now+uint64(d))/uint64(tick), math.MaxUint32))
 		}
-		// Packets from peers wait until the longest hold ends, since the address may belong to
+		// Packets from peers are held until the longest hold ends, since the address may belong to
 		// another host by then.
-		n.router.holdRedirected(until)
-		ends[encodeAddr(a)] = until
+		dp.router.holdRedirected(until)
+		deadlines[encodeAddr(a)] = until
 	}
-	return n.progs.setServices(services, ends)
+	return dp.progs.setServices(services, deadlines)
 }
 
 // heldTCP is HELD_TCP of maps.h.
 const heldTCP = 0x100 | uint16(protocolTCP)
 
-// TakeHeldFlows returns the client and the dialled end of the TCP flows whose packets were held at
-// the addresses, as far as there was room to remember them. It then forgets them.
-func (n *Datapath) TakeHeldFlows(addrs []netip.Addr) (flows []dpr.FlowKey) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.closed {
+// TakeHeldFlows returns and forgets the TCP flows whose packets were held at the addresses, as far as there was
+// room to record them.
+func (dp *Datapath) TakeHeldFlows(addrs []netip.Addr) (flows []dpr.FlowKey) {
+	dp.mu.Lock()
+	defer dp.mu.Unlock()
+	if dp.closed {
 		return nil
 	}
 	var key datapathArrivalKey
 	var value datapathArrival
-	arrivals := n.progs.objects.Arrivals
+	arrivals := dp.progs.objects.Arrivals
 	for each := arrivals.Iterate(); each.Next(&key, &value); {
 		if key.Protocol != heldTCP {
 			continue

@@ -19,7 +19,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// A packet of an unknown flow waits for a time, unless it opens one.
+// A packet of an unknown flow is held for a time, unless it opens one.
 func TestHold(t *testing.T) {
 	eachRunner(t, func(t *testing.T, k *runner, s testAddrs) {
 		all := addrs(k.host)
@@ -43,7 +43,7 @@ func TestHold(t *testing.T) {
 			{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, captured other", nil},
 			{"error", errorAbout(s, dprtest.TCP(s.own, s.client, data)), "pass, local", nil},
 			{"segment of a socket", socket, "pass, local", nil},
-			{"segment of a carried flow", dprtest.TCP(other, s.own, far), "redirect, carried", afterHop(dprtest.TCP(other, s.own, far))},
+			{"segment of an offloaded flow", dprtest.TCP(other, s.own, far), "redirect, offloaded", afterHop(dprtest.TCP(other, s.own, far))},
 		})
 		require.NoError(t, k.setServices(k.state.Services))
 		passes("segment", "drop, held")
@@ -60,9 +60,11 @@ func TestHold(t *testing.T) {
 	})
 }
 
-// A router that starts replaces the guard's programs before it calls Beat. Packets that
-// came in between used to be refused.
+// A router that starts replaces the guard's programs before its first heartbeat. Packets that come in between are
+// held, too.
 func TestHoldWhileRouterStarts(t *testing.T) {
+	skip.Long(t, "it loads the programs for a rule that TestTakenOverAddress covers, too")
+	t.Parallel()
 	k := newRunner(t, 0)
 	s := k.addrsOf(0)
 	require.NoError(t, k.holdFor(addrs(k.host), time.Hour))
@@ -70,10 +72,10 @@ func TestHoldWhileRouterStarts(t *testing.T) {
 	k.check(t, k.progs.objects.Ingress, []packetCase{{"segment", dprtest.TCP(s.client, s.own, data), "drop, held", nil}})
 }
 
-// The acknowledgement number that a new flow expects used to be 1 until its server had answered.
+// Until a NAT backend has replied, no blind ACK may complete the handshake.
 func TestExpectedAckCannotBeGuessed(t *testing.T) {
 	t.Parallel()
-	k, seen := newRunner(t, 0), map[uint32]bool{}
+	k, seen := newRunner(t, 0, useStubs), map[uint32]bool{}
 	s := k.addrsOf(0)
 	for port := range uint16(3) {
 		f := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: netip.AddrPortFrom(s.client.Addr(), 1+port), Frontend: s.own}, Peer: l2Peer}
@@ -85,10 +87,10 @@ func TestExpectedAckCannotBeGuessed(t *testing.T) {
 	require.Greater(t, len(seen), 1)
 }
 
-// A flow is carried and counted in the state that it is reported in.
+// A flow is installed and counted in the state that it is reported in.
 func TestInstalledStates(t *testing.T) {
 	t.Parallel()
-	k := newRunner(t, 0)
+	k := newRunner(t, 0, useStubs)
 	s := k.addrsOf(0)
 	for _, c := range []struct {
 		proto      dpr.Proto
@@ -114,7 +116,7 @@ func TestInstalledStates(t *testing.T) {
 	}
 }
 
-// servicesAt returns a host's services as they are dialled at other addresses.
+// servicesAt returns a host's services with further frontends.
 func servicesAt(h *lab.Host, others []netip.Addr) []dpr.Service {
 	list := services(h)
 	for i := range list {
@@ -123,8 +125,8 @@ func servicesAt(h *lab.Host, others []netip.Addr) []dpr.Service {
 	return list
 }
 
-// This host answers for a peer's address as it does for its own, except that packets that
-// stay get this host's address.
+// This host treats a frontend that it has taken over like its own, except that packets that stay get this host's
+// address.
 func TestTakenOverAddress(t *testing.T) {
 	eachRunner(t, func(t *testing.T, k *runner, s testAddrs) {
 		k.requireTunnel(t, s)
@@ -132,7 +134,7 @@ func TestTakenOverAddress(t *testing.T) {
 		own, peer := k.tunnelEnds(symmetricPeer)
 		web := s.peer[dpr.TunnelSymmetric]
 		game := netip.AddrPortFrom(web.Addr(), 1000)
-		k.run(t, k.progs.objects.Ingress, encapsulated(peer, own, dprtest.TCP(s.client, web, syn), true)) // the peer wants answers back
+		k.run(t, k.progs.objects.Ingress, encapsulated(peer, own, dprtest.TCP(s.client, web, syn), true)) // the peer wants replies back
 		k.clearNAT(t)
 		served := k.connection(t, withPort(s.client, 3), web).handshake().client
 		require.NoError(t, k.setServices(servicesAt(k.host, peerFrontend)))
@@ -152,7 +154,7 @@ func TestTakenOverAddress(t *testing.T) {
 			{"SYN", opens, "redirect, captured SYN", nil},
 			{"datagram", dprtest.UDP(s.client, game, data), "redirect, captured other", nil},
 			{"datagram of a flow here", datagram, "pass, local, from peer", dprtest.UDP(here, s.game, data)},
-			{"segment of a carried flow", dprtest.TCP(installed, web, data), "redirect, carried", afterHop(dprtest.TCP(installed, web, data))},
+			{"segment of an offloaded flow", dprtest.TCP(installed, web, data), "redirect, offloaded", afterHop(dprtest.TCP(installed, web, data))},
 			{"segment of a connection here", dprtest.TCP(served, web, data), "pass, local, from peer", dprtest.TCP(served, s.own, data)},
 			{"error", errorAbout(s, dprtest.TCP(web, served, data)), "pass, local, from peer", errorAbout(s, dprtest.TCP(s.own, served, data))},
 		}
@@ -162,7 +164,7 @@ func TestTakenOverAddress(t *testing.T) {
 		k.check(t, k.progs.objects.Ingress, append(always, packetCase{"segment that waits", segment, "drop, held", nil}))
 		k.expect(t, "pass, from peer", encapsulated(peer, own, opens, true)) // that no longer counts
 		reply := dprtest.TCP(s.own, s.client, accept)
-		k.check(t, k.progs.objects.Egress, []packetCase{{"answer", reply, "pass", dprtest.TCP(web, s.client, accept)}})
+		k.check(t, k.progs.objects.Egress, []packetCase{{"reply", reply, "pass", dprtest.TCP(web, s.client, accept)}})
 
 		defer k.Heartbeat()
 		k.setAge(time.Second)
@@ -173,12 +175,12 @@ func TestTakenOverAddress(t *testing.T) {
 			{"SYN without engine", dprtest.TCP(another, web, syn), "pass, from peer, fail open", dprtest.TCP(another, s.own, syn)},
 			{"segment without engine", dprtest.TCP(withPort(s.client, 4), web, data), "drop, held", nil},
 		})
-		require.Zero(t, entered.Load(), "no peer has handed it over")
+		require.Zero(t, entered.Load(), "no peer has redirected it")
 	})
 }
 
-// A host answers for a dead one: it serves new connections, and carries connections that
-// others serve as soon as they report them.
+// A host takes over a dead one's addresses: it serves new connections, and forwards those that others serve as
+// soon as they report them.
 func TestTakeoverOfADeadHost(t *testing.T) {
 	w := newTopology(t)
 	dead := []netip.Addr{netip.MustParseAddr("10.1.0.9"), netip.MustParseAddr("fd01::9")}
@@ -214,30 +216,30 @@ func TestTakeoverOfADeadHost(t *testing.T) {
 		redirects.Store(true)
 		there := dial(t, w.client, to)
 		echo(t, there, 1<<20)
-		flows := slices.Collect(a.dp.Offload().Flows())
+		flows := slices.Collect(a.dp.flows.Flows())
 		require.Len(t, flows, 1)
-		a.dp.Offload().Delete(&flows[0])
+		a.dp.flows.Delete(&flows[0])
 		before := a.held(t)
 		_, err := there.Write([]byte("x"))
 		require.NoError(t, err)
 		require.Eventually(t, func() bool { return a.held(t) > before }, limit, time.Millisecond)
 		known := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: addrPort(there.LocalAddr()), Frontend: to}, Peer: 1, State: dpr.Established}
-		_, ok := a.dp.Offload().Install(&known)
+		_, ok := a.dp.flows.Install(&known)
 		require.True(t, ok)
 		_, err = there.Read(make([]byte, 1))
 		require.NoError(t, err)
 		echo(t, there, 1<<20)
 		finish(t, there)
 		finish(t, here)
-		a.dp.Offload().Delete(&slices.Collect(a.dp.Offload().Flows())[0])
+		a.dp.flows.Delete(&slices.Collect(a.dp.flows.Flows())[0])
 	}
 }
 
-// The next router takes over adopted addresses and waiting packets before it knows of them.
+// The next router keeps taken-over addresses and holds before it knows of them.
 func TestTakeoverOutlivesTheRouter(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
 	w := newTopology(t)
-	pin, dead := pinFolder(t), netip.MustParseAddr("10.1.0.9")
+	pin, dead := lab.PinDir(t), netip.MustParseAddr("10.1.0.9")
 	setNeighbour(t, w.client, dead, w.a)
 	a, _ := startPinnedEngine(t, w, w.a, pin)
 	require.NoError(t, a.dp.setPeers([]dpr.Peer{{
@@ -267,7 +269,7 @@ func TestTakeoverOutlivesTheRouter(t *testing.T) {
 	require.False(t, a.dp.progs.hasFrontend(encodeAddr(dead)))
 }
 
-// Packets that come back from the engine wait as well.
+// Reinjected packets are held as well.
 func TestReinjectedPacketsAreHeld(t *testing.T) {
 	w := newTopology(t)
 	a := startEngine(t, w.a, w.config(w.a, false), nil)
@@ -297,10 +299,10 @@ func setNeighbour(t *testing.T, from *lab.Host, a netip.Addr, to *lab.Host) {
 	}))
 }
 
-// A flow that a serving host reports replaces one whose SYN nobody has answered.
+// A flow that a serving host reports replaces one whose SYN has had no reply.
 func TestSyncedFlowReplacesOpeningOne(t *testing.T) {
 	t.Parallel()
-	k := newRunner(t, 0)
+	k := newRunner(t, 0, useStubs)
 	s := k.addrsOf(0)
 	f := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: l2Peer}
 	_, ok := k.flows.Install(&f)

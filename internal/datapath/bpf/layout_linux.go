@@ -66,7 +66,7 @@ func pinTypes(path string) error {
 		return err
 	}
 	m, err := ebpf.NewMap(&ebpf.MapSpec{
-		Name: "types", Type: ebpf.Array, KeySize: 4, ValueSize: uint32(len(types)), MaxEntries: 1,
+		Name: pinnedTypes, Type: ebpf.Array, KeySize: 4, ValueSize: uint32(len(types)), MaxEntries: 1,
 		Contents: []ebpf.MapKV{{Key: uint32(0), Value: types}},
 	})
 	if err != nil {
@@ -103,11 +103,11 @@ func findStruct(types *btf.Spec, name string) (*btf.Struct, error) {
 	return nil, fmt.Errorf("there is no structure %s", name)
 }
 
-// sameLayouts reports whether the structures have the same fields at the same places in both versions.
-func sameLayouts(was, is *btf.Spec, names ...string) bool {
+// sameLayouts reports whether the structures have the same fields at the same offsets in both versions.
+func sameLayouts(pinned, current *btf.Spec, names ...string) bool {
 	for _, name := range names {
-		a, errA := findStruct(was, name)
-		b, errB := findStruct(is, name)
+		a, errA := findStruct(pinned, name)
+		b, errB := findStruct(current, name)
 		if errA != nil || errB != nil || a.Size != b.Size ||
 			!slices.EqualFunc(a.Members, b.Members, func(x, y btf.Member) bool { return x.Name == y.Name && x.Offset == y.Offset }) {
 			return false
@@ -117,7 +117,9 @@ func sameLayouts(was, is *btf.Spec, names ...string) bool {
 }
 
 // fieldCopies copy the fields that two structures have in common.
-type fieldCopies []struct{ from, to, size int }
+type fieldCopies []fieldCopy
+
+type fieldCopy struct{ from, to, size int } // in bytes
 
 // planCopies returns how to convert a structure with that name to a Go structure.
 func planCopies(types *btf.Spec, name string, to reflect.Type) (list fieldCopies, err error) {
@@ -130,13 +132,13 @@ func planCopies(types *btf.Spec, name string, to reflect.Type) (list fieldCopies
 	}
 	for _, member := range from.Members {
 		wanted := strings.ReplaceAll(member.Name, "_", "")
-		f, there := to.FieldByNameFunc(func(field string) bool { return strings.EqualFold(field, wanted) })
+		f, found := to.FieldByNameFunc(func(field string) bool { return strings.EqualFold(field, wanted) })
 		size, err := btf.Sizeof(member.Type)
 		if err != nil {
 			return nil, err
 		}
-		if there && size == int(f.Type.Size()) {
-			list = append(list, struct{ from, to, size int }{int(member.Offset.Bytes()), int(f.Offset), size})
+		if found && size == int(f.Type.Size()) {
+			list = append(list, fieldCopy{int(member.Offset.Bytes()), int(f.Offset), size})
 		}
 	}
 	return list, nil

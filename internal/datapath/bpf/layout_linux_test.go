@@ -11,6 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/relayout"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
@@ -19,7 +20,7 @@ import (
 func TestStateOfAnotherLayout(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
 	w := newTopology(t)
-	pin := pinFolder(t)
+	pin := lab.PinDir(t)
 	b := startEngine(t, w.b, w.config(w.b, false), nil)
 	require.NoError(t, b.dp.setPeers([]dpr.Peer{peerAt(w.a, dpr.L2)}))
 	serveEcho(t, w.b, ":80")
@@ -42,7 +43,7 @@ func TestStateOfAnotherLayout(t *testing.T) {
 
 // flowsWithoutTimes returns a host's flows without their ages.
 func flowsWithoutTimes(n *testDatapath) (all []enginectl.Flow) {
-	for f := range n.Offload().Flows() {
+	for f := range n.flows.Flows() {
 		f.Age, f.Idle = 0, 0
 		all = append(all, f)
 	}

@@ -1,6 +1,7 @@
 package bpf
 
 import (
+	"errors"
 	"testing"
 
 	"github.com/google/gopacket"
@@ -9,6 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // A packetSocket sends and receives frames on a host's eth0.
@@ -44,11 +46,15 @@ func (s packetSocket) receive(t *testing.T) gopacket.Packet {
 	t.Helper()
 	b := make([]byte, 2000)
 	n, _, err := unix.Recvfrom(s.fd, b, 0)
+	for errors.Is(err, unix.EINTR) { // a call with a timeout is not restarted after a signal
+		n, _, err = unix.Recvfrom(s.fd, b, 0)
+	}
 	require.NoError(t, err)
 	return gopacket.NewPacket(b[:n], layers.LayerTypeEthernet, gopacket.Default)
 }
 
 func TestExtensionHeaders(t *testing.T) {
+	skip.Long(t, "it loads the programs for a rule that TestPackets covers, too")
 	w := newTopology(t)
 	e := startEngine(t, w.a, Config{Services: services(w.a)}, nil)
 	e.dp.Heartbeat()

@@ -12,7 +12,7 @@ import (
 )
 
 // TUNName is the name for a router's TUN interface. Two routers in one network namespace would capture
-// each other's packets and remove each other's addresses, so the name also serves as a lock: only one
+// each other's packets and remove each other's programs, so the name also serves as a lock: only one
 // process can have it, only with CAP_NET_ADMIN, and the kernel frees it when that process ends.
 const TUNName = "carom0"
 

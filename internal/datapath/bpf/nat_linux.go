@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"hash/fnv"
 	"iter"
-	"net/netip"
 	"os"
 	"sync/atomic"
 	"time"
@@ -19,13 +18,13 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// A natTable is the kernel's table of the flows that this host serves; see src/nat.h. Its keys are inner
-// ends, as this host's sockets have them.
+// A natTable is the kernel's table of the flows that this host serves; see src/nat.h. Its keys are inner tuples,
+// as this host's sockets have them.
 type natTable struct {
 	entries, byOuter *ebpf.Map
 	expire           *ebpf.Program
 	summary          *datapathNatSummary // shared with the kernel
-	loads            map[string]uint32   // places in the summary, by service
+	loads            map[string]uint32   // indexes in the summary's loads, by service
 }
 
 // The flags of an entry, as in nat.h.
@@ -47,18 +46,19 @@ type natLimits struct {
 	queued     int32 // in each of the two queues of entries that may be evicted
 	assuredUDP int32 // further UDP flows may be evicted
 	direct     int32 // beyond this, only translated flows get an entry
-	redirected int32 // and beyond this, only those that were dialled here and need another port
-	// Peers are told to send nothing from full on, until there are fewer entries than relieved. The rest is
-	// for what is on its way.
+	redirected int32 // and beyond this, only those to this host's own frontends that need another port
+	// From highWater on peers are told to redirect nothing here, until there are fewer entries than lowWater. The
+	// rest is for flows that are on their way.
 	highWater, lowWater int32
 }
 
 func natLimitsFor(maxFlows int) natLimits {
 	const longestQueue = 1 << 15 // a second of SYNs from a peer at its limit, and more
-	parts := func(n int) int32 { return int32(max(int64(maxFlows)*int64(n)/32, 1)) }
+	// share returns n/32 of the table.
+	share := func(n int) int32 { return int32(max(int64(maxFlows)*int64(n)/32, 1)) }
 	return natLimits{
-		queued: min(parts(4), longestQueue), assuredUDP: parts(16),
-		lowWater: parts(26), highWater: parts(28), direct: parts(29), redirected: parts(30),
+		queued: min(share(4), longestQueue), assuredUDP: share(16),
+		lowWater: share(26), highWater: share(28), direct: share(29), redirected: share(30),
 	}
 }
 
@@ -75,32 +75,36 @@ func openNATTable(objects *datapathObjects) (*natTable, error) {
 
 // release gives the summary back to the kernel. Pointers to counts stay valid, and keep their last values.
 func (t *natTable) release() error {
-	last := map[uint32][2]uint32{}
+	type counts struct {
+		live   int32
+		opened uint32
+	}
+	last := map[uint32]counts{}
 	for _, index := range t.loads {
 		s := t.counts(index)
-		last[index] = [2]uint32{uint32(s.Live.Load()), s.Opened.Load()}
+		last[index] = counts{s.Live.Load(), s.Opened.Load()}
 	}
 	if err := makePrivate(unsafe.Pointer(t.summary), unsafe.Sizeof(*t.summary)); err != nil {
 		return fmt.Errorf("bpf: release the summary of the NAT table: %w", err)
 	}
 	for index, values := range last {
 		s := t.counts(index)
-		s.Live.Store(int32(values[0]))
-		s.Opened.Store(values[1])
+		s.Live.Store(values.live)
+		s.Opened.Store(values.opened)
 	}
 	return nil
 }
 
 func (t *natTable) size() int32 { return atomic.LoadInt32(&t.summary.Entries) }
 
-// counts returns the counts at a place of the summary.
+// counts returns the counts at an index of the summary's loads.
 func (t *natTable) counts(index uint32) tracking.SocketCounts {
 	load := &t.summary.Loads[index]
 	return tracking.SocketCounts{Live: (*atomic.Int32)(unsafe.Pointer(&load.Established)), Opened: (*atomic.Uint32)(unsafe.Pointer(&load.Opened))}
 }
 
-// loadIndex returns a service's place in the summary: the one that it had under an earlier process, or else
-// one that no service of this process and no connection has. Place 0 is for all that get none.
+// loadIndex returns a service's index in the summary's loads: the one that it had under an earlier process, or
+// else one that no service of this process and no connection has. Index 0 is for all that get none.
 func (t *natTable) loadIndex(service string) uint32 {
 	if index, known := t.loads[service]; known || service == "" {
 		return index
@@ -118,7 +122,7 @@ func (t *natTable) loadIndex(service string) uint32 {
 			break
 		}
 		isFree := !taken[index] && t.counts(index).Live.Load() == 0
-		// A place that was never used is better: an earlier process's service may yet be named.
+		// An index that was never used is better: an earlier process's service may yet be named.
 		if isFree && (chosen == 0 || t.summary.Loads[index].Service == 0) {
 			chosen = index
 		}
@@ -127,7 +131,7 @@ func (t *natTable) loadIndex(service string) uint32 {
 	return chosen
 }
 
-// add records a flow that the programs have not seen begin, unless its ends are taken.
+// add records a flow that the programs have not seen begin, unless its tuple is taken.
 func (t *natTable) add(inner *datapathFlowKey, e *datapathNatEntry) error {
 	t.summary.Ports[inner.FrontendPort] = 1
 	if err := t.entries.Update(inner, e, ebpf.UpdateNoExist); err != nil {
@@ -147,12 +151,12 @@ func (t *natTable) add(inner *datapathFlowKey, e *datapathNatEntry) error {
 	return t.byOuter.Put(&outer, &datapathNatInner{Addr: inner.Frontend, ClientPort: inner.ClientPort})
 }
 
-// find returns the entry of the flow with the outer ends, and its key.
+// find returns the entry of the flow with the outer tuple, and its key.
 func (t *natTable) find(outer *datapathFlowKey) (inner datapathFlowKey, e datapathNatEntry, found bool) {
 	inner = *outer
-	var ends datapathNatInner
-	if t.byOuter.Lookup(outer, &ends) == nil {
-		inner.Frontend, inner.ClientPort = ends.Addr, ends.ClientPort
+	var mapping datapathNatInner
+	if t.byOuter.Lookup(outer, &mapping) == nil {
+		inner.Frontend, inner.ClientPort = mapping.Addr, mapping.ClientPort
 	}
 	found = t.entries.Lookup(&inner, &e) == nil && e.outer(&inner) == *outer
 	return inner, e, found
@@ -190,14 +194,14 @@ func (e *datapathNatEntry) isEstablished() bool {
 
 func (e *datapathNatEntry) isTranslated(inner *datapathFlowKey) bool { return e.outer(inner) != *inner }
 
-// outer returns the ends that the flow has on the wire.
+// outer returns the tuple that the flow has on the wire.
 func (e *datapathNatEntry) outer(inner *datapathFlowKey) datapathFlowKey {
 	k := *inner
 	k.Frontend, k.ClientPort = e.Frontend, e.ClientPort
 	return k
 }
 
-// idle returns the time since the last packet. now is in the unit of flows.
+// idle returns the time since the last packet. now is in ticks.
 func (e *datapathNatEntry) idle(now uint32) time.Duration {
 	return time.Duration(max(int32(now-e.LastSeen), 0)) * tick
 }
@@ -226,9 +230,10 @@ func (e *datapathNatEntry) state() (s dpr.FlowState, open bool) {
 	return dpr.Established, true
 }
 
-func (k *datapathFlowKey) client() netip.AddrPort   { return k.Client.withPort(k.ClientPort) }
-func (k *datapathFlowKey) frontend() netip.AddrPort { return k.Frontend.withPort(k.FrontendPort) }
+func (k *datapathFlowKey) decode() dpr.FlowKey {
+	return dpr.FlowKey{Client: k.Client.withPort(k.ClientPort), Frontend: k.Frontend.withPort(k.FrontendPort)}
+}
 
-func tcpKey(client, frontend netip.AddrPort) datapathFlowKey {
-	return keyOf(&enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: frontend}})
+func tcpKey(k dpr.FlowKey) datapathFlowKey {
+	return keyOf(&enginectl.Flow{Proto: dpr.TCP, FlowKey: k})
 }

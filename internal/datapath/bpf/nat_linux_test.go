@@ -21,7 +21,7 @@ import (
 // smallTable is the MaxFlows of TestNATTable.
 const smallTable = 256
 
-// The life of NAT entries. The parts share a kernel, since loading the programs takes longer than all of them.
+// NAT entries from their creation to their end. The parts share a runner, since loading the programs takes longer than all of them.
 func TestNATTable(t *testing.T) {
 	t.Parallel()
 	k := newRunner(t, 0, func(cfg *Config) { cfg.MaxFlows = smallTable })
@@ -31,7 +31,7 @@ func TestNATTable(t *testing.T) {
 			test func(*testing.T, *runner, testAddrs)
 		}{
 			{"offered services", offeredServices}, {"changed counterpart", changedCounterpart}, {"counts", countsOfConnections},
-			{"forged packets", forgedPackets}, {"floods", floods}, {"socket in the way", conflictingSocket}, {"full", fullTable},
+			{"forged packets", forgedPackets}, {"floods", floods}, {"conflicting socket", conflictingSocket}, {"full", fullTable},
 			{"sweep of connections", sweptConnections}, {"sweep of UDP flows", sweptUDPFlows}, {"queries", queries},
 		} {
 			k.setAge(0) // no entry ages, unless a part moves the clock
@@ -55,7 +55,7 @@ func TestNATTable(t *testing.T) {
 	})
 }
 
-func (n *Datapath) live(service string) int32 { return n.Sockets(service).Live.Load() }
+func (dp *Datapath) live(service string) int32 { return dp.Sockets(service).Live.Load() }
 
 // advanceClock moves the programs' clock ahead by some units of flows, and returns the time in that unit.
 func (k *runner) advanceClock(seconds uint32) (now uint32) {
@@ -63,7 +63,7 @@ func (k *runner) advanceClock(seconds uint32) (now uint32) {
 	return uint32(k.router.shared.Heartbeat / uint64(tick))
 }
 
-// setCounterparts replaces the counterparts of the peer linked, until the test ends.
+// setCounterparts replaces the counterparts of l2Peer, until the test ends.
 func (k *runner) setCounterparts(t *testing.T, list ...dpr.Counterpart) {
 	t.Helper()
 	was, peers := k.state.Peers, slices.Clone(k.state.Peers)
@@ -142,7 +142,7 @@ func (c *connection) play(script string) (counts string) {
 
 // isKnown reports whether a connection has a NAT entry.
 func (c *connection) isKnown() bool {
-	_, _, found := c.k.progs.nat.find(new(tcpKey(c.client, c.frontend)))
+	_, _, found := c.k.progs.nat.find(new(tcpKey(dpr.FlowKey{Client: c.client, Frontend: c.frontend})))
 	return found
 }
 
@@ -262,7 +262,7 @@ func floods(t *testing.T, k *runner, s testAddrs) {
 	require.Equal(t, "223", k.connection(t, withPort(s.client, 2), web).play("cS sSA cA"))
 }
 
-// A socket without a NAT entry keeps its ends.
+// A socket without a NAT entry keeps its tuple.
 func conflictingSocket(t *testing.T, k *runner, s testAddrs) {
 	serveEcho(t, k.host, s.own.String())
 	client := addrPort(dial(t, k.host, s.own).LocalAddr())
@@ -289,19 +289,19 @@ func fullTable(t *testing.T, k *runner, s testAddrs) {
 	fill(limits.redirected, web)
 	k.expect(t, "drop, no entry, table full", dprtest.TCP(s.client, web, syn))
 	redirected := all[limits.direct:]
-	for _, c := range redirected { // the rest is for flows that were dialled here, and collide
+	for _, c := range redirected { // the rest is for flows to this host's frontends that collide
 		verdict, _ := k.run(t, k.progs.objects.Ingress, dprtest.TCP(c.client, s.own, data))
 		require.Equal(t, "pass, local, port changed", verdict)
 	}
 	for i := range int32(len(redirected)) {
-		inner, e, _ := k.progs.nat.find(new(tcpKey(redirected[i].client, s.own)))
+		inner, e, _ := k.progs.nat.find(new(tcpKey(dpr.FlowKey{Client: redirected[i].client, Frontend: s.own})))
 		require.NoError(t, k.progs.nat.remove(&inner, &e))
 	}
 	require.Equal(t, limits.redirected, k.live("web"))
 
 	for _, c := range all[:limits.redirected-limits.lowWater+1] {
 		require.True(t, k.tableFull())
-		inner, e, _ := k.progs.nat.find(new(tcpKey(c.client, c.frontend)))
+		inner, e, _ := k.progs.nat.find(new(tcpKey(dpr.FlowKey{Client: c.client, Frontend: c.frontend})))
 		require.NoError(t, k.progs.nat.remove(&inner, &e))
 	}
 	require.False(t, k.tableFull())
@@ -324,7 +324,7 @@ func sweptConnections(t *testing.T, k *runner, s testAddrs) {
 	closed := k.connection(t, withPort(s.client, 1), s.peer[dpr.L2]).handshake()
 	closed.request(rstFlag)
 
-	inner, e, _ := k.progs.nat.find(new(tcpKey(vanished.client, vanished.frontend)))
+	inner, e, _ := k.progs.nat.find(new(tcpKey(dpr.FlowKey{Client: vanished.client, Frontend: vanished.frontend})))
 	k.advanceClock(1)
 	vanished.request(ackFlag)
 	require.NoError(t, k.progs.nat.remove(&inner, &e))
@@ -364,7 +364,7 @@ func sweptUDPFlows(t *testing.T, k *runner, s testAddrs) {
 	require.Zero(t, k.live("game"))
 }
 
-// Peers and operators ask by outer ends.
+// Flow queries and listings use the outer tuple.
 func queries(t *testing.T, k *runner, s testAddrs) {
 	web := s.peer[dpr.L2]
 	k.connection(t, s.client, s.own).handshake()
@@ -385,12 +385,12 @@ func queries(t *testing.T, k *runner, s testAddrs) {
 	}, list[0])
 }
 
-// A connection plays both ends of a TCP connection that a kernel serves.
+// A connection plays both ends of a TCP connection that a runner's host serves.
 type connection struct {
 	t                    *testing.T
 	k                    *runner
-	client, frontend     netip.AddrPort // the outer ends
-	remote, local        netip.AddrPort // the inner ends, as the last packet of the client had them
+	client, frontend     netip.AddrPort // the outer tuple
+	remote, local        netip.AddrPort // the inner tuple, as the last packet of the client had them
 	clientSeq, serverSeq uint32         // the next sequence numbers
 }
 
@@ -421,7 +421,7 @@ func (c *connection) request(flags dprtest.Flags) {
 	c.remote, c.local = c.k.deliver(c.t, dprtest.TCP(c.client, c.frontend, segment(flags, &c.clientSeq, c.serverSeq)))
 }
 
-// reply sends a segment of the server, which must leave with the outer ends.
+// reply sends a segment of the server, which must leave with the outer tuple.
 func (c *connection) reply(flags dprtest.Flags) {
 	c.t.Helper()
 	o := segment(flags, &c.serverSeq, c.clientSeq)
@@ -430,8 +430,8 @@ func (c *connection) reply(flags dprtest.Flags) {
 	require.Empty(c.t, dprtest.Diff(want, out[len(out)-len(want):]))
 }
 
-// deliver requires that a packet reaches the stack, after the engine has given it back if it went there. It
-// returns the inner ends.
+// deliver requires that a packet reaches the stack, after reinjection if it was captured. It
+// returns the inner tuple.
 func (k *runner) deliver(t *testing.T, packet []byte) (remote, local netip.AddrPort) {
 	t.Helper()
 	verdict, out := k.run(t, k.progs.objects.Ingress, packet)
@@ -442,7 +442,7 @@ func (k *runner) deliver(t *testing.T, packet []byte) (remote, local netip.AddrP
 	}
 	require.Regexp(t, "^pass", verdict, dprtest.Describe(packet))
 	require.NoError(t, dprtest.Check(out))
-	e, _ := endsOf(out)
+	e, _ := tupleOf(out)
 	return e.from, e.to
 }
 

@@ -14,7 +14,7 @@ type nic struct {
 	name   string
 	link   netlink.Link // nil while there is no interface with the name
 	detach func() error // removes the datapath there; nil if there is none
-	// egressOnly says that only replies that leave by it concern the datapath.
+	// egressOnly means that the interface gets only the egress program, for replies that leave by it.
 	egressOnly bool
 }
 
@@ -36,28 +36,28 @@ func requireEthernet(link netlink.Link) error {
 }
 
 // checkInterface returns an error if the datapath cannot work on an interface.
-func (n *Datapath) checkInterface(link netlink.Link) error {
-	if err := requireEthernet(link); err != nil || !n.progs.noTCX {
+func (dp *Datapath) checkInterface(link netlink.Link) error {
+	if err := requireEthernet(link); err != nil || !dp.progs.noTCX {
 		return err
 	}
 	return checkQdisc(link)
 }
 
-// attachToNIC attaches the datapath to an interface.
-func (n *Datapath) attachToNIC(c *nic) (err error) {
-	if err := n.checkInterface(c.link); err != nil {
+// attachToNIC attaches the programs to an interface.
+func (dp *Datapath) attachToNIC(c *nic) (err error) {
+	if err := dp.checkInterface(c.link); err != nil {
 		return err
 	}
-	c.detach, err = n.progs.attachTo(n.nl, c.link, c.egressOnly)
+	c.detach, err = dp.progs.attachTo(dp.nl, c.link, c.egressOnly)
 	return err
 }
 
 // syncNICs releases interfaces that are gone, and attaches the programs to those that
 // have come back.
-func (n *Datapath) syncNICs() error {
+func (dp *Datapath) syncNICs() error {
 	var errs []error
-	for _, c := range n.nics {
-		link, err := n.nl.LinkByName(c.name)
+	for _, c := range dp.nics {
+		link, err := dp.nl.LinkByName(c.name)
 		if err != nil && !errors.As(err, new(netlink.LinkNotFoundError)) {
 			errs = append(errs, fmt.Errorf("interface %s: %w", c.name, err))
 			continue
@@ -66,52 +66,53 @@ func (n *Datapath) syncNICs() error {
 			continue
 		}
 		if c.link != nil && !c.egressOnly {
-			n.cfg.Log.Warn("bpf: the interface is gone, and nothing is captured on it until it is back", "interface", c.name)
+			dp.cfg.Log.Warn("bpf: the interface is gone, and nothing is captured on it until it is back", "interface", c.name)
 		}
 		if c.link != nil {
 			_ = c.release() // fails, since the interface is gone
 		}
 		if err == nil {
-			errs = append(errs, n.reattach(c, link))
+			errs = append(errs, dp.reattach(c, link))
 		}
 	}
-	n.nics = slices.DeleteFunc(n.nics, func(c *nic) bool { return c.egressOnly && c.link == nil })
+	dp.nics = slices.DeleteFunc(dp.nics, func(c *nic) bool { return c.egressOnly && c.link == nil })
 	return errors.Join(errs...)
 }
 
-// addEgressNICs attaches the datapath to the exits that have appeared, such as an uplink that gets its address late.
-func (n *Datapath) addEgressNICs() error {
-	view, err := n.network.View(nil)
+// addEgressNICs attaches the egress program to interfaces that have appeared, such as an uplink that gets its
+// address late.
+func (dp *Datapath) addEgressNICs() error {
+	view, err := dp.network.View(nil)
 	if err != nil {
 		return err
 	}
 	var errs []error
-	for _, exit := range view.Interfaces {
-		known := slices.ContainsFunc(n.nics, func(c *nic) bool { return c.name == exit.Name })
-		if known || exit.Link == nil {
+	for _, iface := range view.Interfaces {
+		known := slices.ContainsFunc(dp.nics, func(c *nic) bool { return c.name == iface.Name })
+		if known || iface.Link == nil {
 			continue
 		}
-		c := &nic{name: exit.Name, link: exit.Link, egressOnly: true}
-		errs = append(errs, n.network.InNamespace(func() error {
-			if n.checkInterface(c.link) != nil { // as at the start, that is no reason to complain
+		c := &nic{name: iface.Name, link: iface.Link, egressOnly: true}
+		errs = append(errs, dp.network.InNamespace(func() error {
+			if dp.checkInterface(c.link) != nil { // as at the start, that is no reason to complain
 				return nil
 			}
-			if err := n.attachToNIC(c); err != nil {
+			if err := dp.attachToNIC(c); err != nil {
 				return fmt.Errorf("interface %s, by which replies may leave: %w", c.name, errors.Join(err, c.release()))
 			}
-			n.nics = append(n.nics, c)
+			dp.nics = append(dp.nics, c)
 			return nil
 		}))
 	}
 	return errors.Join(errs...)
 }
 
-// reattach captures on an interface again.
-func (n *Datapath) reattach(c *nic, link netlink.Link) error {
+// reattach attaches the programs to an interface that was created again.
+func (dp *Datapath) reattach(c *nic, link netlink.Link) error {
 	c.link = link
-	if err := n.network.InNamespace(func() error { return n.attachToNIC(c) }); err != nil {
+	if err := dp.network.InNamespace(func() error { return dp.attachToNIC(c) }); err != nil {
 		return fmt.Errorf("interface %s, which is back: %w", c.name, errors.Join(err, c.release()))
 	}
-	n.cfg.Log.Info("bpf: the interface is back, and packets are captured on it", "interface", c.name)
+	dp.cfg.Log.Info("bpf: the interface is back, and packets are captured on it", "interface", c.name)
 	return nil
 }

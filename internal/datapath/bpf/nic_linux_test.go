@@ -21,39 +21,37 @@ import (
 // again with the same name, packets are captured on it as before.
 func TestInterfaceIsRecreated(t *testing.T) {
 	t.Parallel()
-	for name, noTCX := range map[string]bool{"tcx": false, "clsact": true} {
-		t.Run(name, func(t *testing.T) {
-			w := newTopology(t)
-			var log bytes.Buffer
-			cfg := w.config(w.a, noTCX)
-			cfg.Log = slog.New(slog.NewTextHandler(&log, nil))
-			e := startEngine(t, w.a, cfg, nil)
-			require.NoError(t, e.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
-			e.dp.Heartbeat()
-			to := netip.AddrPortFrom(w.a.Addr4(), port)
-			serveEcho(t, w.a, to.String())
-			ctx, cancel := context.WithCancel(t.Context())
-			done := make(chan error, 1)
-			go func() { done <- e.dp.Run(ctx) }()
+	eachHook(t, func(t *testing.T, noTCX bool) {
+		w := newTopology(t)
+		var log bytes.Buffer
+		cfg := w.config(w.a, noTCX)
+		cfg.Log = slog.New(slog.NewTextHandler(&log, nil))
+		e := startEngine(t, w.a, cfg, nil)
+		require.NoError(t, e.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
+		e.dp.Heartbeat()
+		to := netip.AddrPortFrom(w.a.Addr4(), port)
+		serveEcho(t, w.a, to.String())
+		ctx, cancel := context.WithCancel(t.Context())
+		done := make(chan error, 1)
+		go func() { done <- e.dp.Run(ctx) }()
 
-			plug, err := w.lab.Unplug(w.a, 0, lab.Port{Addrs: []netip.Prefix{
-				netip.PrefixFrom(w.a.Addr4(), 24), netip.PrefixFrom(w.a.Addr6(), 64),
-			}})
-			require.NoError(t, err)
-			require.Eventually(t, func() bool { return slices.Equal(e.missing(t), []string{"eth0"}) }, limit, time.Millisecond)
-			require.NoError(t, e.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}), "what is known of peers stays")
-			require.NoError(t, plug())
-			require.Eventually(t, func() bool { return e.missing(t) == nil }, limit, time.Millisecond)
+		plug, err := w.lab.Unplug(w.a, 0, lab.Port{Addrs: []netip.Prefix{
+			netip.PrefixFrom(w.a.Addr4(), 24), netip.PrefixFrom(w.a.Addr6(), 64),
+		}})
+		require.NoError(t, err)
+		require.Eventually(t, func() bool { return slices.Equal(e.missing(t), []string{"eth0"}) }, limit, time.Millisecond)
+		require.NoError(t, e.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}), "what is known of peers stays")
+		require.NoError(t, plug())
+		require.Eventually(t, func() bool { return e.missing(t) == nil }, limit, time.Millisecond)
 
-			c := dial(t, w.client, to)
-			echo(t, c, 1000)
-			require.Equal(t, "S", tcpFlags(t, e.take())[0])
-			cancel()
-			require.NoError(t, <-done)
-			require.Equal(t, 1, bytes.Count(log.Bytes(), []byte("interface is gone")), log.String())
-			require.Equal(t, 1, bytes.Count(log.Bytes(), []byte("interface is back")), log.String())
-		})
-	}
+		c := dial(t, w.client, to)
+		echo(t, c, 1000)
+		require.Equal(t, "S", tcpFlags(t, e.take())[0])
+		cancel()
+		require.NoError(t, <-done)
+		require.Equal(t, 1, bytes.Count(log.Bytes(), []byte("interface is gone")), log.String())
+		require.Equal(t, 1, bytes.Count(log.Bytes(), []byte("interface is back")), log.String())
+	})
 }
 
 // missing returns the interfaces that are gone.

@@ -49,7 +49,7 @@ func TestKernelHelpersFail(t *testing.T) {
 		s := k.addrsOf(family)
 		own, peer := k.tunnelEnds(symmetricPeer)
 		at, reply := s.peer[dpr.TunnelSymmetric], dprtest.TCP(s.own, s.client, data)
-		inside := packetCase{"inside UDP", encapsulated(peer, own, dprtest.TCP(s.own, s.client, data), false), "drop", nil}
+		inside := packetCase{"tunnelled", encapsulated(peer, own, dprtest.TCP(s.own, s.client, data), false), "drop", nil}
 		// A test run wants an Ethernet header, and finds the type of IPv4 in this source address.
 		raw := testAddrs{client: netip.MustParseAddrPort("8.0.0.1:1"), own: k.addrsOf(0).own}
 		returns := func(p *ebpf.Program) uint32 {
@@ -68,7 +68,7 @@ func TestKernelHelpersFail(t *testing.T) {
 		p = k.withFailingHelpers(t, asm.FnSkbAdjustRoom, asm.FnSkbChangeHead)
 		forget, long := k.install(t, s, symmetricPeer), dprtest.Options{Seq: 1, Payload: make([]byte, 100)}
 		k.expect(t, "pass, from peer", encapsulated(peer, own, dprtest.TCP(s.client, at, syn), true))
-		k.check(t, p.Ingress, []packetCase{inside, {"to a peer", dprtest.TCP(s.client, s.own, long), "drop, carried", nil}})
+		k.check(t, p.Ingress, []packetCase{inside, {"to a peer", dprtest.TCP(s.client, s.own, long), "drop, offloaded", nil}})
 		k.check(t, p.Egress, []packetCase{{"back to a peer", dprtest.TCP(s.own, s.client, long), "drop", nil}})
 		k.check(t, p.FromEngine, []packetCase{{"from the engine", reply, "drop", nil}})
 		forget()

@@ -17,34 +17,33 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// A offload is the engine's view of the kernel's map of flows. Flows are stored only there;
+// An offload is the engine's view of the kernel's map of flows. Flows are stored only there;
 // this type gives names to the numbers in the map.
 type offload struct {
 	flows    *flowTable
 	nat      *natTable
 	ports    *backendPorts
 	counters *counterArray
-	ticks    func() uint32 // the current time, in the unit of flows
+	ticks    func() uint32 // the current time
 
 	mu    sync.RWMutex
 	slots map[target]uint32   // slots that the datapath can use, including this host's; nil after close
 	hosts map[uint32]slotHost // by slot
 }
 
-// A target is what the engine chooses: a peer or, if the peer has no router, its server for
-// a service and address family.
+// A target is what the engine chooses: a peer or, if the peer has no router, its NAT backend for a service and
+// address family.
 type target struct {
 	peer    dpr.PeerID
 	service string
 	is6     bool
-	// established is for flows that the peer serves already. They have nowhere else to go, so they are
-	// carried even while no probe reaches the peer.
+	// established is for flows that the peer serves already. They have nowhere else to go, so they are installed
+	// even while no probe reaches the peer.
 	established bool
 }
 
-// A slotHost is what a slot of the peers' map stands for: a host, or a server of a host
-// that runs no router. Its ID is 0 while the engine does not know it, which for a host of an
-// earlier process is until the first Apply.
+// A slotHost is what a slot in the map of peers stands for: a peer, or a NAT backend. Its ID is 0 while the engine
+// does not know it, which for a host of an earlier process is until the first Apply.
 type slotHost struct {
 	name    string
 	backend netip.AddrPort
@@ -53,81 +52,80 @@ type slotHost struct {
 
 var _ enginectl.Offload = (*offload)(nil)
 
-// tick is the unit of time in the map.
+// tick is the unit of time in the maps; see TICK_SHIFT in maps.h.
 const tick = time.Duration(1 << 30)
 
 // The states of flows in the map, as in maps.h.
 const (
 	flowOpening = iota
 	flowOpen
-	flowServerClosed // only for translated flows, since their servers' packets pass here
+	flowServerClosed // only for flows to NAT backends, whose replies pass here
 	flowClientClosed
 	flowClosed
 )
 
 var engineStates = [...]dpr.FlowState{dpr.Embryonic, dpr.Established, dpr.Closing, dpr.Closing, dpr.Closed}
 
-// newOffload returns a map that carries nothing until setHosts.
+// newOffload returns an offload that installs nothing until setHosts.
 func newOffload(flows *flowTable, nat *natTable, sessions *backendPorts, counters *counterArray, ticks func() uint32) *offload {
 	return &offload{flows: flows, nat: nat, ports: sessions, counters: counters, ticks: ticks}
 }
 
 // setHosts sets which host each slot stands for, and which targets the datapath can reach.
-func (m *offload) setHosts(hosts map[uint32]slotHost, slots map[target]uint32) {
+func (o *offload) setHosts(hosts map[uint32]slotHost, slots map[target]uint32) {
 	hosts[0], slots[target{}] = slotHost{}, 0
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.hosts, m.slots = hosts, slots
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.hosts, o.slots = hosts, slots
 }
 
 // close stops the use of the maps. The engine may still be processing packets.
-func (m *offload) close() {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.slots = nil
+func (o *offload) close() {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.slots = nil
 }
 
 // Counters implements enginectl.Offload.
-func (m *offload) Counters(host, service string) *tracking.Counters {
-	return m.counters.at(m.counters.index(host, service))
+func (o *offload) Counters(host, service string) *tracking.Counters {
+	return o.counters.at(o.counters.index(host, service))
 }
 
 // Install implements enginectl.Offload.
-func (m *offload) Install(f *enginectl.Flow) (known, ok bool) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	slot, reached := m.slots[target{peer: f.Peer}]
-	if !reached {
-		slot, reached = m.slots[target{peer: f.Peer, service: f.Service, is6: f.Frontend.Addr().Is6()}]
+func (o *offload) Install(f *enginectl.Flow) (known, ok bool) {
+	o.mu.RLock()
+	defer o.mu.RUnlock()
+	slot, reachable := o.slots[target{peer: f.Peer}]
+	if !reachable {
+		slot, reachable = o.slots[target{peer: f.Peer, service: f.Service, is6: f.Frontend.Addr().Is6()}]
 	}
-	if !reached && initialState(f.State) != flowOpening {
-		slot, reached = m.slots[target{peer: f.Peer, established: true}]
+	if !reachable && initialState(f.State) != flowOpening {
+		slot, reachable = o.slots[target{peer: f.Peer, established: true}]
 	}
-	if !reached {
+	if !reachable {
 		return false, false
 	}
-	key, now := keyOf(f), m.ticks()
+	key, now := keyOf(f), o.ticks()
 	next := datapathFlow{
-		ClientSeq: f.ISN, LastSeen: now, Since: now, Peer: slot, Counter: m.counters.index(m.hosts[slot].name, f.Service), State: initialState(f.State),
-		ServerSeq: rand.Uint32(), // or a blind ACK could complete the handshake before a plain server has answered
+		ClientSeq: f.ISN, LastSeen: now, Since: now, Peer: slot, Counter: o.counters.index(o.hosts[slot].name, f.Service), State: initialState(f.State),
+		ServerSeq: rand.Uint32(), // or a blind ACK could complete the handshake before a NAT backend has replied
 		Path:      uint16(f.Path),
 	}
 	if f.Relayed {
 		next.Relayed = 1
 	}
 	if f.State == dpr.UDPFlow {
-		next.Since -= 2 // so that carried can tell it from a new flow
+		next.Since -= 2 // so that decodeFlow can tell it from a new flow
 	}
-	if known, err := m.insertFlow(f, &key, &next); known || err != nil {
+	if known, err := o.insertFlow(f, &key, &next); known || err != nil {
 		return known, known
 	}
-	m.counters.addFlow(&next)
+	o.counters.addFlow(&next)
 	return false, true
 }
 
-// initialState returns the state with which a flow enters the map. If a peer reported the flow,
-// it may have been open for long. Then its sequence numbers are unknown, and need not
-// follow a SYN.
+// initialState returns the state with which a flow is installed. One that flow sync has found may have been open
+// for long. Then its sequence numbers are unknown, and need not follow a SYN.
 func initialState(s dpr.FlowState) uint32 {
 	switch s {
 	case dpr.Established, dpr.UDPFlow:
@@ -138,98 +136,100 @@ func initialState(s dpr.FlowState) uint32 {
 	return flowOpening
 }
 
-// insertFlow puts a flow into the map. If a connection with the same ports is there, and nobody
-// has said that it is gone, the new one goes to the same host, whose TCP stack decides. But
-// a flow that a serving host reports replaces one whose handshake is not complete.
-func (m *offload) insertFlow(f *enginectl.Flow, key *datapathFlowKey, next *datapathFlow) (known bool, err error) {
+// insertFlow puts a flow into the map. If a connection with the same ports is there, and is not known to be
+// closed, the new one goes to the same host, whose TCP stack decides. But a flow that its serving host reports
+// replaces one whose handshake is not complete.
+func (o *offload) insertFlow(f *enginectl.Flow, key *datapathFlowKey, next *datapathFlow) (known bool, err error) {
 	var current datapathFlow
-	if m.flows.find(key, &current) {
-		if corrects := current.State == flowOpening && next.State != flowOpening && current.Peer != next.Peer; current.State != flowClosed && !corrects {
-			f.Peer = m.hosts[current.Peer].id
+	if o.flows.find(key, &current) {
+		corrects := current.State == flowOpening && next.State != flowOpening && current.Peer != next.Peer
+		if current.State != flowClosed && !corrects {
+			f.Peer = o.hosts[current.Peer].id
 			return true, nil
 		}
-		m.deleteFlow(key, &current)
+		o.deleteFlow(key, &current)
 	}
-	server := m.hosts[next.Peer].backend
-	if server.IsValid() {
-		if next.NatPort, err = m.ports.allocate(server, key); err != nil {
+	backend := o.hosts[next.Peer].backend
+	if backend.IsValid() {
+		if next.NatPort, err = o.ports.allocate(backend, key); err != nil {
 			return false, err
 		}
 	}
-	if err = m.flows.add(key, next); err != nil && next.NatPort != 0 { // the map is full
-		m.ports.release(server, key.Protocol, next.NatPort)
+	err = o.flows.add(key, next)
+	if err != nil && next.NatPort != 0 { // the map is full
+		o.ports.release(backend, key.Protocol, next.NatPort)
 	}
 	return false, err
 }
 
 // Find implements enginectl.Offload.
-func (m *offload) Find(f *enginectl.Flow) bool {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
+func (o *offload) Find(f *enginectl.Flow) bool {
+	o.mu.RLock()
+	defer o.mu.RUnlock()
 	var current datapathFlow
 	key := keyOf(f)
-	if m.slots == nil || !m.flows.find(&key, &current) {
+	if o.slots == nil || !o.flows.find(&key, &current) {
 		return false
 	}
-	f.Peer, f.State, f.ISN = m.hosts[current.Peer].id, engineStates[min(current.State, flowClosed)], current.ClientSeq
+	f.Peer, f.State, f.ISN = o.hosts[current.Peer].id, engineStates[min(current.State, flowClosed)], current.ClientSeq
 	f.Generation, f.Relayed, f.SeenReply = current.Since, current.Relayed != 0, current.SeenReply != 0
 	return f.Peer != 0 || f.Proto == dpr.UDP && current.Peer == 0
 }
 
 // SetRelayed implements enginectl.Offload. An ACK that passes between the lookup and the update is missed, and the next
 // packet completes the handshake instead.
-func (m *offload) SetRelayed(f *enginectl.Flow) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
+func (o *offload) SetRelayed(f *enginectl.Flow) {
+	o.mu.RLock()
+	defer o.mu.RUnlock()
 	var current datapathFlow
 	key := keyOf(f)
-	if m.slots != nil && m.flows.find(&key, &current) && current.State == flowOpening {
+	if o.slots != nil && o.flows.find(&key, &current) && current.State == flowOpening {
 		current.Relayed = 1
-		_ = m.flows.entries.Update(&key, &current, ebpf.UpdateExist) // if it fails, the peer seems silent
+		_ = o.flows.entries.Update(&key, &current, ebpf.UpdateExist) // if it fails, the peer seems silent
 	}
 }
 
 // IsAssured implements enginectl.Offload.
-func (m *offload) IsAssured(f *enginectl.Flow) bool {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	if m.slots == nil {
+func (o *offload) IsAssured(f *enginectl.Flow) bool {
+	o.mu.RLock()
+	defer o.mu.RUnlock()
+	if o.slots == nil {
 		return false
 	}
-	_, e, found := m.nat.find(new(keyOf(f)))
+	_, e, found := o.nat.find(new(keyOf(f)))
 	return found && e.has(natAssured)
 }
 
 // Delete implements enginectl.Offload.
-func (m *offload) Delete(f *enginectl.Flow) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
+func (o *offload) Delete(f *enginectl.Flow) {
+	o.mu.RLock()
+	defer o.mu.RUnlock()
 	var current datapathFlow
 	key := keyOf(f)
-	if m.slots != nil && m.flows.find(&key, &current) && current.Since == f.Generation {
-		m.deleteFlow(&key, &current)
+	if o.slots != nil && o.flows.find(&key, &current) && current.Since == f.Generation {
+		o.deleteFlow(&key, &current)
 	}
 }
 
-// deleteFlowsExcept removes the flows that go neither to one of the hosts nor to this one. The engine does that for
-// hosts that it has known, but never sees the other flows of an earlier process.
-func (m *offload) deleteFlowsExcept(hosts map[slotHost]bool) {
-	for key, f := range m.all() {
-		m.mu.RLock()
-		if f.Peer != 0 && !hosts[m.hosts[f.Peer]] {
-			m.deleteFlow(key, f)
+// deleteFlowsExcept deletes the flows that go neither to one of the hosts nor to this one. The engine does that
+// for hosts that it has known, but never sees the other flows of an earlier process.
+func (o *offload) deleteFlowsExcept(hosts map[slotHost]bool) {
+	for key, f := range o.all() {
+		o.mu.RLock()
+		if f.Peer != 0 && !hosts[o.hosts[f.Peer]] {
+			o.deleteFlow(key, f)
 		}
-		m.mu.RUnlock()
+		o.mu.RUnlock()
 	}
 }
 
-func (m *offload) deleteFlow(key *datapathFlowKey, current *datapathFlow) {
-	if m.flows.remove(key) != nil {
+func (o *offload) deleteFlow(key *datapathFlowKey, current *datapathFlow) {
+	if o.flows.remove(key) != nil {
 		return
 	}
-	m.counters.removeFlow(current)
+	o.counters.removeFlow(current)
 	if current.NatPort != 0 {
-		m.ports.release(m.hosts[current.Peer].backend, key.Protocol, current.NatPort)
+		o.ports.release(o.hosts[current.Peer].backend, key.Protocol, current.NatPort)
 	}
 }
 
@@ -237,10 +237,10 @@ func (m *offload) deleteFlow(key *datapathFlowKey, current *datapathFlow) {
 const flowBatch = 1024
 
 // Flows implements enginectl.Offload.
-func (m *offload) Flows() iter.Seq[enginectl.Flow] {
+func (o *offload) Flows() iter.Seq[enginectl.Flow] {
 	return func(yield func(enginectl.Flow) bool) {
-		for key, value := range m.all() {
-			if f, known := m.decodeFlow(key, value); known && !yield(f) {
+		for key, value := range o.all() {
+			if f, known := o.decodeFlow(key, value); known && !yield(f) {
 				return
 			}
 		}
@@ -248,11 +248,11 @@ func (m *offload) Flows() iter.Seq[enginectl.Flow] {
 }
 
 // all iterates over the map, until it is closed.
-func (m *offload) all() iter.Seq2[*datapathFlowKey, *datapathFlow] {
+func (o *offload) all() iter.Seq2[*datapathFlowKey, *datapathFlow] {
 	return func(yield func(*datapathFlowKey, *datapathFlow) bool) {
-		keys, values, isAll := m.lookUpAll()
+		keys, values, isAll := o.lookUpAll()
 		if !isAll {
-			inBatches(m.readBatch)(yield)
+			inBatches(o.readBatch)(yield)
 			return
 		}
 		for i := range keys {
@@ -263,13 +263,13 @@ func (m *offload) all() iter.Seq2[*datapathFlowKey, *datapathFlow] {
 	}
 }
 
-func (m *offload) lookUpAll() (keys []datapathFlowKey, values []datapathFlow, all bool) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	if m.slots == nil {
+func (o *offload) lookUpAll() (keys []datapathFlowKey, values []datapathFlow, all bool) {
+	o.mu.RLock()
+	defer o.mu.RUnlock()
+	if o.slots == nil {
 		return nil, nil, true
 	}
-	return m.flows.lookUpAll()
+	return o.flows.lookUpAll()
 }
 
 // inBatches iterates over a map of flows. read is the map's BatchLookup.
@@ -291,48 +291,48 @@ func inBatches[V any](read func(*ebpf.MapBatchCursor, []datapathFlowKey, []V) (i
 }
 
 // readBatch reads the next flows.
-func (m *offload) readBatch(cursor *ebpf.MapBatchCursor, keys []datapathFlowKey, values []datapathFlow) (n int, err error) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	if m.slots == nil {
+func (o *offload) readBatch(cursor *ebpf.MapBatchCursor, keys []datapathFlowKey, values []datapathFlow) (n int, err error) {
+	o.mu.RLock()
+	defer o.mu.RUnlock()
+	if o.slots == nil {
 		return 0, os.ErrClosed
 	}
-	n, err = m.flows.entries.BatchLookup(cursor, keys, values, nil)
+	n, err = o.flows.entries.BatchLookup(cursor, keys, values, nil)
 	for i := range n {
-		m.flows.addHint(&keys[i])
+		o.flows.addHint(&keys[i])
 	}
 	return n, err
 }
 
 // decodeFlow converts a flow of the map for the engine. It fails if the engine does not know
 // the flow's host yet.
-func (m *offload) decodeFlow(k *datapathFlowKey, f *datapathFlow) (c enginectl.Flow, known bool) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	host := m.hosts[f.Peer]
+func (o *offload) decodeFlow(k *datapathFlowKey, f *datapathFlow) (flow enginectl.Flow, known bool) {
+	o.mu.RLock()
+	defer o.mu.RUnlock()
+	host := o.hosts[f.Peer]
 	if f.Peer != 0 && host.id == 0 {
-		return c, false
+		return flow, false
 	}
-	c = k.decodeFlow(f, host.id, m.ticks())
-	c.Service = m.counters.service(f.Counter)
-	return c, true
+	flow = k.decodeFlow(f, host.id, o.ticks())
+	flow.Service = o.counters.service(f.Counter)
+	return flow, true
 }
 
 // decodeFlow converts a flow of the map for the engine.
 func (k *datapathFlowKey) decodeFlow(f *datapathFlow, peer dpr.PeerID, now uint32) enginectl.Flow {
-	c := enginectl.Flow{
-		Proto: dpr.Proto(k.Protocol), FlowKey: dpr.FlowKey{Client: k.client(), Frontend: k.frontend()},
+	flow := enginectl.Flow{
+		Proto: dpr.Proto(k.Protocol), FlowKey: k.decode(),
 		Peer: peer, ISN: f.ClientSeq, Generation: f.Since,
 		Age: time.Duration(now-f.Since) * tick, Idle: time.Duration(now-f.LastSeen) * tick,
 		State: engineStates[min(f.State, flowClosed)],
 	}
-	if c.Proto == dpr.UDP {
-		c.State = dpr.UDPNew
+	if flow.Proto == dpr.UDP {
+		flow.State = dpr.UDPNew
 		if f.LastSeen-f.Since > 1 {
-			c.State = dpr.UDPFlow
+			flow.State = dpr.UDPFlow
 		}
 	}
-	return c
+	return flow
 }
 
 func keyOf(f *enginectl.Flow) datapathFlowKey {
@@ -360,7 +360,7 @@ func (w *datapathAddr) addr() netip.Addr {
 	return netip.AddrFrom16(b).Unmap()
 }
 
-// findByAddr returns the value for an address, or else for its /64, as find in maps.h does.
+// findByAddr returns the value for an address, or else for its /64, like lookup_addr_or_prefix in maps.h.
 func findByAddr[V any](known map[datapathAddr]V, a netip.Addr) (v V, ok bool) {
 	if v, ok = known[encodeAddr(a)]; !ok {
 		v, ok = known[encodeAddr(subnet.Of(a))]

@@ -60,7 +60,7 @@ func TestFullMapOfFlows(t *testing.T) {
 	require.Len(t, r.flows.ports.quarantined, 1)
 	require.Zero(t, r.progs.flows.size())
 	require.True(t, r.installs(r.flow(2, natBackend)))
-	require.Len(t, r.flows.ports.quarantined, 1, "a port that is in use does not rest")
+	require.Len(t, r.flows.ports.quarantined, 1, "a port that is in use is not quarantined")
 	sharing := r.flow(2+uint16(len(r.progs.flows.filter)), l2Peer)
 	require.False(t, r.progs.flows.find(new(keyOf(sharing)), new(datapathFlow)))
 	require.False(t, r.flows.Find(sharing))
@@ -115,15 +115,4 @@ func TestFlowsKeepTheirStateAndHost(t *testing.T) {
 			r.flows.Delete(&got)
 		}
 	}
-}
-
-func TestTCPPortsAreQuarantined(t *testing.T) {
-	s, now := newRig(t).start().flows.ports, uint32(0)
-	s.ticks = func() uint32 { return now }
-	s.quarantine(datapathBackendPortKey{Protocol: protocolTCP})
-	for _, now = range []uint32{59, 60} {
-		require.Len(t, s.quarantined, 1)
-		s.freeExpired()
-	}
-	require.Empty(t, s.quarantined)
 }

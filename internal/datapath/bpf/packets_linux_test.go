@@ -20,7 +20,7 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-// What the programs do with single packets. The parts share a kernel, since loading the programs
+// What the programs do with single packets. The parts share a runner, since loading the programs
 // takes longer than all of them.
 func TestPackets(t *testing.T) {
 	onRunners(t, []int{0, 1}, func(t *testing.T, k *runner, s testAddrs) {
@@ -30,8 +30,8 @@ func TestPackets(t *testing.T) {
 		}{
 			{"of no flow", packetsOfNoFlow}, {"to peers", packetsToPeers}, {"malformed packets", malformedPackets},
 			{"errors to peers", errorsToPeers}, {"fragments without engine", fragmentsWithoutEngine}, {"segment sizes", segmentSizes},
-			{"from peers", packetsFromPeers}, {"inside UDP", tunnelledPackets}, {"answers from peers", repliesFromPeers},
-			{"answers to peers", repliesToPeers}, {"translated packets", translatedPackets}, {"refused by server", refusedByBackend},
+			{"from peers", packetsFromPeers}, {"tunnelled", tunnelledPackets}, {"replies from peers", repliesFromPeers},
+			{"replies to peers", repliesToPeers}, {"translated packets", translatedPackets}, {"refused by backend", refusedByBackend},
 			{"checksums", checksumCarries}, {"changed ports", changedPorts}, {"sums of network cards", completeChecksums},
 		} {
 			k.clearNAT(t)
@@ -50,8 +50,8 @@ type packetCase struct {
 
 // A testAddrs has the addresses for packets of one family.
 type testAddrs struct {
-	client, own, game netip.AddrPort                          // services are dialled at own and game here
-	peer              [dpr.TunnelSymmetric + 1]netip.AddrPort // by the way to the peer
+	client, own, game netip.AddrPort                          // own and game are this host's frontends
+	peer              [dpr.TunnelSymmetric + 1]netip.AddrPort // peers' frontends, by forwarding mode
 }
 
 func (k *runner) addrsOf(i int) (s testAddrs) {
@@ -187,13 +187,13 @@ func packetsToPeers(t *testing.T, k *runner, s testAddrs) {
 			longer := long
 			longer.Payload = append(longer.Payload, 0)
 			k.check(t, k.progs.objects.Ingress, []packetCase{
-				{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, carried", on(dprtest.TCP(s.client, s.own, withLowerTTL(clamped)))},
-				{"segment", dprtest.TCP(s.client, s.own, data), "redirect, carried", on(dprtest.TCP(s.client, s.own, withLowerTTL(data)))},
-				{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, carried", on(dprtest.UDP(s.client, s.game, withLowerTTL(data)))},
-				{"headers between", dprtest.TCP(s.client, s.own, withOptions(s, data)), "redirect, carried",
+				{"SYN", dprtest.TCP(s.client, s.own, syn), "redirect, offloaded", on(dprtest.TCP(s.client, s.own, withLowerTTL(clamped)))},
+				{"segment", dprtest.TCP(s.client, s.own, data), "redirect, offloaded", on(dprtest.TCP(s.client, s.own, withLowerTTL(data)))},
+				{"datagram", dprtest.UDP(s.client, s.game, data), "redirect, offloaded", on(dprtest.UDP(s.client, s.game, withLowerTTL(data)))},
+				{"headers between", dprtest.TCP(s.client, s.own, withOptions(s, data)), "redirect, offloaded",
 					on(dprtest.TCP(s.client, s.own, withOptions(s, withLowerTTL(data))))},
-				{"class", dprtest.UDP(s.client, s.game, marked), "redirect, carried", withTOS(on(dprtest.UDP(s.client, s.game, withLowerTTL(marked))), marked.TOS)},
-				{"longest", dprtest.TCP(s.client, s.own, long), "redirect, carried", on(dprtest.TCP(s.client, s.own, withLowerTTL(long)))},
+				{"class", dprtest.UDP(s.client, s.game, marked), "redirect, offloaded", withTOS(on(dprtest.UDP(s.client, s.game, withLowerTTL(marked))), marked.TOS)},
+				{"longest", dprtest.TCP(s.client, s.own, long), "redirect, offloaded", on(dprtest.TCP(s.client, s.own, withLowerTTL(long)))},
 				{"too long", dprtest.TCP(s.client, s.own, longer), "redirect, captured other", nil},
 				{"last hop", dprtest.TCP(s.client, s.own, last), "redirect, captured other", nil},
 			})
@@ -221,7 +221,7 @@ func checksumCarries(t *testing.T, k *runner, s testAddrs) {
 	to := lookUp[datapathPeer](t, k.progs.objects.Peers, slot)
 	to.Addr = encodeAddr(netip.AddrFrom4(node))
 	put(t, k.progs.objects.Peers, slot, to)
-	k.check(t, k.progs.objects.Ingress, []packetCase{{"inner and outer", b, "redirect, carried", out()}})
+	k.check(t, k.progs.objects.Ingress, []packetCase{{"inner and outer", b, "redirect, offloaded", out()}})
 }
 
 // Malformed packets and packets for no service are left alone, whatever the map contains.
@@ -252,7 +252,7 @@ func malformedPackets(t *testing.T, k *runner, s testAddrs) {
 
 func cut(b []byte, n int) []byte { return b[:len(b)-n] }
 
-// ICMP errors about answers follow the flow.
+// ICMP errors about replies follow the flow.
 func errorsToPeers(t *testing.T, k *runner, s testAddrs) {
 	defer k.install(t, s, l2Peer)()
 	reply, datagram := dprtest.TCP(s.own, s.client, data), dprtest.UDP(s.game, s.client, data)
@@ -262,7 +262,7 @@ func errorsToPeers(t *testing.T, k *runner, s testAddrs) {
 		"segment": reply, "datagram": datagram, "headers between": dprtest.TCP(s.own, s.client, withIPv4Options(s, data)), "first fragment": long[0],
 	} {
 		b := aboutFragment(s, quoted)
-		list = append(list, packetCase{name, b, "redirect, carried", afterHop(b)})
+		list = append(list, packetCase{name, b, "redirect, offloaded", afterHop(b)})
 	}
 	k.check(t, k.progs.objects.Ingress, append(list, packetCase{"second fragment", aboutFragment(s, long[1]), "pass, not service", nil}))
 }
@@ -300,10 +300,10 @@ func fragmentsWithoutEngine(t *testing.T, k *runner, s testAddrs) {
 	all := fragments(s)
 	k.check(t, k.progs.objects.Ingress, []packetCase{
 		{"before the first", all[1], "pass, fail open", nil},
-		{"first", all[0], "redirect, carried", afterHop(all[0])},
-		{"second", all[1], "redirect, carried", afterHop(all[1])},
+		{"first", all[0], "redirect, offloaded", afterHop(all[0])},
+		{"second", all[1], "redirect, offloaded", afterHop(all[1])},
 		{"of another datagram", dprtest.Fragment(dprtest.UDP(s.client, s.game, dprtest.Options{ID: 8, Payload: make([]byte, 2000)}), 1280)[1], "pass, fail open", nil},
-		{"last", all[2], "redirect, carried", afterHop(all[2])},
+		{"last", all[2], "redirect, offloaded", afterHop(all[2])},
 	})
 }
 
@@ -339,18 +339,18 @@ func segmentSizes(t *testing.T, k *runner, s testAddrs) {
 		was.MSS, is.MSS = 0, 0
 		was.TCPOptions = slices.Concat(c.before, size(c.was), c.rest)
 		is.TCPOptions = slices.Concat(c.before, size(c.is), c.rest)
-		list = append(list, packetCase{c.name, dprtest.TCP(s.client, s.own, was), "redirect, carried", encapsulated(from, to, dprtest.TCP(s.client, s.own, is), true)})
+		list = append(list, packetCase{c.name, dprtest.TCP(s.client, s.own, was), "redirect, offloaded", encapsulated(from, to, dprtest.TCP(s.client, s.own, is), true)})
 	}
 	// The header cuts an option off, and the data looks like the rest of it.
 	was, is := syn, withLowerTTL(syn)
 	was.MSS, is.MSS = 0, 0
 	was.TCPOptions, was.Payload = []byte{1, 1, 2, 4}, []byte{0xff, 0xff}
 	is.TCPOptions, is.Payload = was.TCPOptions, was.Payload
-	list = append(list, packetCase{"cut off", dprtest.TCP(s.client, s.own, was), "redirect, carried", encapsulated(from, to, dprtest.TCP(s.client, s.own, is), true)})
+	list = append(list, packetCase{"cut off", dprtest.TCP(s.client, s.own, was), "redirect, offloaded", encapsulated(from, to, dprtest.TCP(s.client, s.own, is), true)})
 	k.check(t, k.progs.objects.Ingress, list)
 }
 
-// mtu returns the MTU of a way.
+// mtu returns the MTU of a forwarding mode.
 func (k *runner) mtu(mode dpr.ForwardingMode) int {
 	if mode == dpr.L2 {
 		return 1500
@@ -358,7 +358,7 @@ func (k *runner) mtu(mode dpr.ForwardingMode) int {
 	return 1500 - gue.Overhead(k.cfg.Node.Addr().Is6())
 }
 
-// segmentSize returns the MSS that fits a way.
+// segmentSize returns the MSS that fits a forwarding mode.
 func (k *runner) segmentSize(s testAddrs, mode dpr.ForwardingMode) uint16 {
 	return uint16(k.mtu(mode) - len(dprtest.TCP(s.client, s.own, dprtest.Options{})))
 }

@@ -43,7 +43,7 @@ func pathsToPeers(t *testing.T, k *runner, s testAddrs) {
 	}
 	used := k.flows.slots[target{peer: l2Peer}]
 	require.Equal(t, []int{int(dpr.Tunnel), 1500 - overhead}, best(near, dpr.NoPath, 99))
-	require.Equal(t, []int{int(dpr.L2), 1500}, best(near, dpr.NoPath, used), "it keeps its way")
+	require.Equal(t, []int{int(dpr.L2), 1500}, best(near, dpr.NoPath, used), "it keeps its path")
 	for _, unreachable := range []netip.AddrPort{far, s.own} {
 		require.Equal(t, []int{0, 0}, best(unreachable, dpr.L2, 99))
 		_, err := k.network.PathMTU(unreachable.Addr(), false)
@@ -76,7 +76,7 @@ func pathsToPeers(t *testing.T, k *runner, s testAddrs) {
 	long := datapath.PadProbe(&p, dpr.L2, far.Addr(), 1500, 600)
 	require.Equal(t, b, long.Bytes()[:len(b)])
 	require.EqualValues(t, least, long.Len)
-	for peer, want := range map[dpr.PeerID]string{99: "no such peer", natBackend: "no way"} {
+	for peer, want := range map[dpr.PeerID]string{99: "no such peer", natBackend: "no path"} {
 		p.Peer = peer
 		require.ErrorContains(t, k.sendProbe(&p, dpr.L2, 0, &length), want)
 	}
@@ -117,7 +117,7 @@ func offloadRules(t *testing.T, k *runner, s testAddrs) {
 	require.Empty(t, m.counters.service(uint32(len(m.counters.names))))
 }
 
-// The port of a translated TCP flow rests before it is used again.
+// The port of a NAT backend's TCP flow is quarantined before it is used again.
 func natPorts(t *testing.T, k *runner, s testAddrs) {
 	m, now := k.flows, uint32(0)
 	defer func(was *backendPorts) { m.ports = was }(m.ports)
@@ -153,7 +153,7 @@ func TestPinnedStateIsRestored(t *testing.T) {
 	w := newTopology(t)
 	var log bytes.Buffer
 	cfg := withStubs(w.config(w.a, false))
-	cfg.Pin, cfg.NAT.Sources, cfg.Log = pinFolder(t), addrs(w.a), slog.New(slog.NewTextHandler(&log, nil))
+	cfg.Pin, cfg.NAT.Sources, cfg.Log = lab.PinDir(t), addrs(w.a), slog.New(slog.NewTextHandler(&log, nil))
 	cfg.KeepPinned = true
 	openTUN(t, w.a, cfg.TUN)
 	old, err := open(w.a, cfg)
@@ -211,7 +211,7 @@ func (f closeFunc) Close() error { return f() }
 func TestStepsBeforeThePrograms(t *testing.T) {
 	w := newSerialTopology(t)
 	cfg := w.config(w.a, false)
-	cfg.Pin = pinFolder(t)
+	cfg.Pin = lab.PinDir(t)
 	openTUN(t, w.a, cfg.TUN)
 	n := newUnopened(t, w.a, cfg)
 	defer n.Close()

@@ -50,8 +50,8 @@ func (s *diffHost) captureRoles(family int) []role {
 	return []role{
 		{name: "entry host", frontend: own, chosen: symmetricPeer},
 		{name: "for a backend", frontend: own, chosen: natBackend},
-		{name: "serving by link", frontend: peerAddrs(l2Peer)[family], server: own},
-		{name: "serving and back", frontend: peerAddrs(symmetricPeer)[family], server: own, via: symmetricPeer, symmetric: true},
+		{name: "serving by L2", frontend: peerAddrs(l2Peer)[family], server: own},
+		{name: "serving by symmetric tunnel", frontend: peerAddrs(symmetricPeer)[family], server: own, via: symmetricPeer, symmetric: true},
 	}
 }
 
@@ -65,7 +65,7 @@ func (s *diffHost) rewriteForRoles(packets [][]byte, roles [2]role) (all [][]byt
 		}
 		family := map[bool]int{true: 1}[b[0]>>4 == 6]
 		r, client := roles[family], s.addrsOf(family).client.Addr()
-		e, hasPorts := endsOf(b)
+		e, hasPorts := tupleOf(b)
 		src, dst := addrsIn(b)
 		isReply := hasPorts && e.from.Port() < e.to.Port() || !hasPorts && servers[src]
 		if isReply {
@@ -73,7 +73,7 @@ func (s *diffHost) rewriteForRoles(packets [][]byte, roles [2]role) (all [][]byt
 		}
 		servers[e.to.Addr()] = true
 		frontend := netip.AddrPortFrom(r.frontend, map[bool]uint16{false: port, true: 1000}[e.proto == uint8(dpr.UDP)])
-		e = ends{e.proto, netip.AddrPortFrom(client, e.from.Port()), frontend}
+		e = tuple{e.proto, netip.AddrPortFrom(client, e.from.Port()), frontend}
 		var h header.Packet
 		isValid := h.Parse(b) == header.OK
 		if isValid {
@@ -84,9 +84,9 @@ func (s *diffHost) rewriteForRoles(packets [][]byte, roles [2]role) (all [][]byt
 			at := [2]int{16, 24}[family]
 			all = append(all, s.request(r, slices.Concat(b[:at], r.frontend.AsSlice(), b[at+dst.BitLen()/8:])))
 		case isReply:
-			all = append(all, s.reply(r, e.reversed(), withEnds(b, e.reversed())))
+			all = append(all, s.reply(r, e.reversed(), withTuple(b, e.reversed())))
 		default:
-			all = append(all, s.request(r, withEnds(b, e)))
+			all = append(all, s.request(r, withTuple(b, e)))
 		}
 	}
 	return all

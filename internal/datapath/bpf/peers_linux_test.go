@@ -16,7 +16,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 )
 
-// This host answers from a peer's address, unless it is its own, a default gateway's, or not global.
+// This host serves a peer's frontend, unless it is its own, a default gateway's, or not global.
 func TestAddressesOfPeers(t *testing.T) {
 	w := newTopology(t)
 	require.NoError(t, w.b.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), netip.MustParseAddr("10.1.0.254")))
@@ -87,7 +87,7 @@ func TestPeerMaps(t *testing.T) {
 		require.Equal(t, encodeCookie(keys[last].Cookie(node, own)), r.progs.tunnelSources[encodeAddr(node)].Cookies[1])
 	}
 	require.EqualValues(t, dpr.L2, r.progs.peers[1].Mode)
-	require.EqualValues(t, dpr.Tunnel, r.bestPath(&dpr.Peer{Node: p.Node}, 2).Mode, "for answers to a new peer's probes")
+	require.EqualValues(t, dpr.Tunnel, r.bestPath(&dpr.Peer{Node: p.Node}, 2).Mode, "for replies to a new peer's probes")
 	require.Equal(t, encodeAddr(node).Word[3], r.progs.peers[1].NextHop4)
 	require.Equal(t, encodeAddr(p.Addrs[1]), r.progs.peers[1].NextHop6)
 	elsewhere := datapathPeer{Ifindex: 99}
@@ -101,7 +101,7 @@ func TestPeerMaps(t *testing.T) {
 	b := dprtest.TCP(p.Node, p.Node, syn)
 	p.MTU = 1000
 	require.NoError(t, errors.Join(r.setPeers([]dpr.Peer{p}), r.sendProbe(&dpr.Packet{Buf: b, Len: len(b), Peer: l2Peer}, dpr.L2, 9000, &length)))
-	require.EqualValues(t, 1500, length, "a probe may find a better way")
+	require.EqualValues(t, 1500, length, "a probe may find a better path")
 
 	p.ID, server.Servers["web"][0] = 0, netip.MustParseAddrPort("[::ffff:10.1.0.20]:8080")
 	require.NoError(t, r.setPeers([]dpr.Peer{p, server}))
@@ -111,7 +111,7 @@ func TestPeerMaps(t *testing.T) {
 	mode := r.progs.peers[2]
 	r.cfg.NAT.Sources = nil
 	require.NoError(t, r.setPeers([]dpr.Peer{server}))
-	require.False(t, r.installs(r.flow(2, natBackend)), "there is no way for new flows")
+	require.False(t, r.installs(r.flow(2, natBackend)), "there is no path for new flows")
 	require.Equal(t, mode, r.progs.peers[2], "old ones keep theirs")
 
 	for slot := range uint32(probeSlot) {

@@ -24,17 +24,17 @@ import (
 	"github.com/carom-dpr/carom/internal/setting"
 )
 
-// Pins keep the datapath in a folder of a BPF file system, so that it outlives the process:
+// pins keep the datapath in a folder of a BPF file system, so that it outlives the process:
 //
 //	<Config.Pin>/<owner>/<link>       what is attached, and where
 //	<Config.Pin>/<owner>/maps/<map>   what a successor goes on with
-//	<Config.Pin>/<owner>/note         the Note of the last state
+//	<Config.Pin>/<owner>/checkpoint   the Checkpoint of the last state
 //
 // The owner's name is derived from the network namespace, Config.Node and the cluster's
 // key. A successor may be of another version and need other maps. So it creates maps of its
 // own and copies the contents of the old ones. Then it replaces the old programs with its
 // own, and finally the old maps. So whenever a process is killed, the next one finds
-// complete maps. The old programs write to the NAT table to the last, so the successor shares
+// complete maps. The old programs write to the NAT table until they are replaced, so the successor shares
 // that, unless its layout or size differs.
 type pins struct {
 	dir   string
@@ -48,7 +48,7 @@ const (
 	pinnedTypes = "types" // in the folder of the maps
 )
 
-// findPinDir returns the owner's part of the folder, which need not exist. It may still be named after an
+// findPinDir returns the owner's folder below Config.Pin, which need not exist. It may still be named after an
 // older key.
 func findPinDir(cfg *Config) (dir string, err error) {
 	p := new(pins)
@@ -87,7 +87,7 @@ func identifyNamespace() (uint64, error) {
 	return s.Ino, wrap(err, "network namespace")
 }
 
-// openPins opens the owner's part of a folder, and removes the others of this network namespace.
+// openPins opens and locks the owner's folder, and removes those of other owners in this network namespace.
 func openPins(nl *netlink.Handle, cfg *Config) (p *pins, err error) {
 	p = new(pins)
 	if p.netns, err = identifyNamespace(); err != nil {
@@ -96,7 +96,8 @@ func openPins(nl *netlink.Handle, cfg *Config) (p *pins, err error) {
 	if p.dir, err = findPinDir(cfg); err != nil {
 		return nil, err
 	}
-	if err = os.MkdirAll(p.dir, 0o700); errors.Is(err, fs.ErrNotExist) {
+	err = os.MkdirAll(p.dir, 0o700)
+	if errors.Is(err, fs.ErrNotExist) {
 		err = os.MkdirAll(p.dir, 0o700) // the router of another namespace has just removed the empty folder
 	}
 	if err != nil {
@@ -112,12 +113,12 @@ func openPins(nl *netlink.Handle, cfg *Config) (p *pins, err error) {
 	return p, nil
 }
 
-// dirFor returns the owner's part of the folder. It depends on the address and the key.
+// dirFor returns the owner's folder. Its name depends on the namespace, the node address and the key.
 func (p *pins) dirFor(cfg *Config, key gue.Key) string {
 	return filepath.Join(cfg.Pin, fmt.Sprintf("%x-%016x", p.netns, key.Cookie(cfg.Node.Addr(), cfg.Node.Addr())))
 }
 
-// renameForKey renames the owner's part of the folder after the first of the cluster's keys.
+// renameForKey renames the owner's folder after the first of the cluster's keys.
 func (p *pins) renameForKey(cfg *Config, keys []gue.Key) error {
 	if p == nil {
 		return nil
@@ -140,26 +141,26 @@ func exists(dir string) bool {
 // checkPinRoot returns an error unless this process can pin in a folder, which need not exist yet.
 func checkPinRoot(dir string) error {
 	var s unix.Statfs_t
-	there := dir // if dir does not exist yet, its parent
-	for !exists(there) && there != filepath.Dir(there) {
-		there = filepath.Dir(there)
+	existing := dir // if dir does not exist yet, its parent
+	for !exists(existing) && existing != filepath.Dir(existing) {
+		existing = filepath.Dir(existing)
 	}
-	if err := unix.Statfs(there, &s); err != nil {
-		return &fs.PathError{Op: "statfs", Path: there, Err: err}
+	if err := unix.Statfs(existing, &s); err != nil {
+		return &fs.PathError{Op: "statfs", Path: existing, Err: err}
 	}
 	if uint32(s.Type) != unix.BPF_FS_MAGIC {
 		return fmt.Errorf("%s is in no BPF file system: give a folder in one, or mount one (mount -t bpf bpf /sys/fs/bpf)", dir)
 	}
-	if strings.Contains(strings.TrimPrefix(filepath.Clean(dir), filepath.Clean(there)), ".") {
+	if strings.Contains(strings.TrimPrefix(filepath.Clean(dir), filepath.Clean(existing)), ".") {
 		return fmt.Errorf("%s: a BPF file system reserves names with dots: choose another", dir)
 	}
-	if err := unix.Faccessat(unix.AT_FDCWD, there, unix.W_OK|unix.X_OK, unix.AT_EACCESS); err != nil {
-		return fmt.Errorf("%s: %w: let the router's user write there", there, err)
+	if err := unix.Faccessat(unix.AT_FDCWD, existing, unix.W_OK|unix.X_OK, unix.AT_EACCESS); err != nil {
+		return fmt.Errorf("%s: %w: let the router's user write there", existing, err)
 	}
 	return nil
 }
 
-// lockPinDir keeps other processes from using or removing an owner's part until the file is closed.
+// lockPinDir keeps other processes from using or removing an owner's folder until the file is closed.
 func lockPinDir(dir string) (*os.File, error) {
 	f, err := os.Open(dir)
 	if err != nil {
@@ -174,8 +175,8 @@ func lockPinDir(dir string) (*os.File, error) {
 // pinDirName matches the names that pins.dirFor returns.
 var pinDirName = regexp.MustCompile(`^[0-9a-f]{1,16}-[0-9a-f]{16}$`)
 
-// listPinDirs returns the parts of a folder that routers have made, in this thread's network namespace and
-// in others. All else belongs to other programs.
+// listPinDirs returns the owners' folders below a Config.Pin: those of this thread's network namespace, and those
+// of others. All else there belongs to other programs.
 func listPinDirs(folder string) (here, elsewhere []string, err error) {
 	netns, err := identifyNamespace()
 	if err != nil {
@@ -261,30 +262,38 @@ func readPinned[K, V any](dir, name, key, value string, each func(*K, *V)) error
 }
 
 // pinMaps pins the maps that a successor will take over, in place of the old ones.
-func (d *programs) pinMaps() error {
-	if d.pins == nil {
+func (progs *programs) pinMaps() error {
+	if progs.pins == nil {
 		return nil
 	}
-	next, now := filepath.Join(d.pins.dir, nextMaps), filepath.Join(d.pins.dir, pinnedMaps)
+	next, current := filepath.Join(progs.pins.dir, nextMaps), filepath.Join(progs.pins.dir, pinnedMaps)
 	if err := errors.Join(os.RemoveAll(next), os.Mkdir(next, 0o700), pinTypes(filepath.Join(next, pinnedTypes))); err != nil {
 		return err
 	}
 	for name, m := range map[string]*ebpf.Map{
-		datapathMapFlows: d.objects.Flows, datapathMapPeers: d.objects.Peers,
-		datapathMapPeerFrontends: d.objects.PeerFrontends, datapathMapCounterparts: d.objects.Counterparts, datapathMapTunnelSources: d.objects.TunnelSources,
-		datapathMapBackendPorts: d.objects.BackendPorts, datapathMapSymmetricPeers: d.objects.SymmetricPeers, datapathMapServices: d.objects.Services,
-		datapathMapNatEntries: d.objects.NatEntries, datapathMapNatByOuter: d.objects.NatByOuter, datapathMapNatSummaries: d.objects.NatSummaries,
-		datapathMapNatEvictSafe: d.objects.NatEvictSafe, datapathMapNatEvictRisky: d.objects.NatEvictRisky,
+		datapathMapServices:       progs.objects.Services,
+		datapathMapFlows:          progs.objects.Flows,
+		datapathMapBackendPorts:   progs.objects.BackendPorts,
+		datapathMapPeers:          progs.objects.Peers,
+		datapathMapPeerFrontends:  progs.objects.PeerFrontends,
+		datapathMapCounterparts:   progs.objects.Counterparts,
+		datapathMapTunnelSources:  progs.objects.TunnelSources,
+		datapathMapSymmetricPeers: progs.objects.SymmetricPeers,
+		datapathMapNatEntries:     progs.objects.NatEntries,
+		datapathMapNatByOuter:     progs.objects.NatByOuter,
+		datapathMapNatSummaries:   progs.objects.NatSummaries,
+		datapathMapNatEvictSafe:   progs.objects.NatEvictSafe,
+		datapathMapNatEvictRisky:  progs.objects.NatEvictRisky,
 	} {
 		if err := pinDuplicate(m, filepath.Join(next, name)); err != nil {
 			return err
 		}
 	}
-	if unix.Renameat2(unix.AT_FDCWD, next, unix.AT_FDCWD, now, unix.RENAME_EXCHANGE) == nil {
+	if unix.Renameat2(unix.AT_FDCWD, next, unix.AT_FDCWD, current, unix.RENAME_EXCHANGE) == nil {
 		return os.RemoveAll(next)
 	}
 	// There are no old maps, or the kernel is older than 5.16 and needs two steps.
-	return errors.Join(os.RemoveAll(now), os.Rename(next, now))
+	return errors.Join(os.RemoveAll(current), os.Rename(next, current))
 }
 
 // pinDuplicate pins a map. Map.Pin would move the pin of a shared one, which must stay until all are replaced.
@@ -348,9 +357,9 @@ func checkMaxFlows(dir string, maxFlows int) error {
 // migrateNAT copies the NAT table of an earlier process, unless it is shared. Entries that are there
 // already stay. Packets of flows that are still missing wait for the next copy. It returns how many
 // translated flows have found no room.
-func (n *Datapath) migrateNAT() (lost int, err error) {
-	d := n.progs
-	if d.pins == nil || d.sharesNAT {
+func (dp *Datapath) migrateNAT() (lost int, err error) {
+	progs := dp.progs
+	if progs.pins == nil || progs.sharesNAT {
 		return 0, nil
 	}
 	type entry struct {
@@ -358,32 +367,34 @@ func (n *Datapath) migrateNAT() (lost int, err error) {
 		datapathNatEntry
 	}
 	var spare []entry // their flows do not need them, so they get the room that is left
-	err = readPinned(d.pins.dir, datapathMapNatEntries, "flow_key", "nat_entry", func(inner *datapathFlowKey, e *datapathNatEntry) {
-		e.LoadIndex = uint16(d.nat.loadIndex(n.serviceOf(inner)))
+	err = readPinned(progs.pins.dir, datapathMapNatEntries, "flow_key", "nat_entry", func(inner *datapathFlowKey, e *datapathNatEntry) {
+		e.LoadIndex = uint16(progs.nat.loadIndex(dp.serviceOf(inner)))
 		switch {
 		case e.has(natRemoved):
 		case !e.isTranslated(inner), e.isClosed():
 			spare = append(spare, entry{*inner, *e})
-		case d.nat.add(inner, e) != nil:
-			lost++
+		default:
+			if err := progs.nat.add(inner, e); err != nil {
+				lost++
+			}
 		}
 	})
 	if errors.Is(err, fs.ErrNotExist) {
 		return 0, nil
 	}
-	for i := 0; i < len(spare) && d.nat.size() < natLimitsFor(n.cfg.MaxFlows).direct; i++ {
-		_ = d.nat.add(&spare[i].inner, &spare[i].datapathNatEntry)
+	for i := 0; i < len(spare) && progs.nat.size() < natLimitsFor(dp.cfg.MaxFlows).direct; i++ {
+		_ = progs.nat.add(&spare[i].inner, &spare[i].datapathNatEntry)
 	}
-	const copyTime = 3 // in the unit of flows
-	n.router.holdRedirected(n.router.ticks() + copyTime)
+	const copyTime = 3 // ticks
+	dp.router.holdRedirected(dp.router.ticks() + copyTime)
 	return lost, wrap(err, "copy the NAT table")
 }
 
 // finishNATMigration copies what the programs of an earlier process have added until they were replaced.
-func (n *Datapath) finishNATMigration() error {
-	lost, err := n.migrateNAT()
+func (dp *Datapath) finishNATMigration() error {
+	lost, err := dp.migrateNAT()
 	if lost > 0 {
-		n.cfg.Log.Warn("bpf: connections of an earlier process end, since the NAT table has no room for them: raise max_flows", "connections", lost)
+		dp.cfg.Log.Warn("bpf: connections of an earlier process end, since the NAT table has no room for them: raise max_flows", "connections", lost)
 	}
 	return err
 }
@@ -396,19 +407,19 @@ func (p *pins) close() error {
 }
 
 // restorePinned takes over the peers and flows that an earlier process has left.
-func (n *Datapath) restorePinned() error {
-	if n.progs.pins == nil {
+func (dp *Datapath) restorePinned() error {
+	if dp.progs.pins == nil {
 		return nil
 	}
-	dir, left, slot := n.progs.pins.dir, newPeerMaps(), uint32(0)
+	dir, pinned, slot := dp.progs.pins.dir, newPeerMaps(), uint32(0)
 	err := readPinned(dir, datapathMapPeers, "", "peer", func(_ *uint32, p *datapathPeer) {
 		if p.Mode != 0 && slot != probeSlot {
 			h := slotHost{name: p.name()}
 			if p.Mode == modeNAT {
 				h.backend = netip.AddrPortFrom(p.Addr.addr(), htons(uint16(p.BackendPort)))
 			}
-			n.hosts[slot] = h
-			left.peers[slot] = *p
+			dp.hosts[slot] = h
+			pinned.peers[slot] = *p
 		}
 		slot++
 	})
@@ -416,51 +427,51 @@ func (n *Datapath) restorePinned() error {
 		return nil
 	}
 	err = errors.Join(err,
-		readPinned(dir, datapathMapPeerFrontends, "addr", "", func(a *datapathAddr, slot *uint32) { left.peerFrontends[*a] = *slot }),
+		readPinned(dir, datapathMapPeerFrontends, "addr", "", func(a *datapathAddr, slot *uint32) { pinned.peerFrontends[*a] = *slot }),
 		readPinned(dir, datapathMapCounterparts, "counterpart_key", "counterpart", func(k *datapathCounterpartKey, c *datapathCounterpart) {
-			left.counterparts[*k] = *c
+			pinned.counterparts[*k] = *c
 		}),
-		readPinned(dir, datapathMapTunnelSources, "addr", "tunnel_source", func(from *datapathAddr, s *datapathTunnelSource) { left.tunnelSources[*from] = *s }),
+		readPinned(dir, datapathMapTunnelSources, "addr", "tunnel_source", func(from *datapathAddr, s *datapathTunnelSource) { pinned.tunnelSources[*from] = *s }),
 	)
 	if err := ignore(err, fs.ErrNotExist); err != nil { // another version may have other maps
 		return err
 	}
-	return errors.Join(n.progs.setPeerMaps(&left), n.restoreServices(dir), n.restoreSymmetricPeers(dir), n.restoreFlows(dir), n.restoreBackendPorts(dir))
+	return errors.Join(dp.progs.setPeerMaps(&pinned), dp.restoreServices(dir), dp.restoreSymmetricPeers(dir), dp.restoreFlows(dir), dp.restoreBackendPorts(dir))
 }
 
 // restoreServices copies the services at addresses that were taken over, and the holds that Config.Holds does
 // not replace.
-func (n *Datapath) restoreServices(dir string) error {
-	want := maps.Clone(n.progs.services)
-	err := readPinned(dir, datapathMapServices, "endpoint", "service", func(e *datapathEndpoint, left *datapathService) {
-		s, here := want[*e]
-		if _, peers := n.progs.peerFrontends[e.Addr]; here || peers {
-			s.HoldUntil = cmp.Or(s.HoldUntil, left.HoldUntil)
+func (dp *Datapath) restoreServices(dir string) error {
+	want := maps.Clone(dp.progs.services)
+	err := readPinned(dir, datapathMapServices, "endpoint", "service", func(e *datapathEndpoint, pinned *datapathService) {
+		s, isOwn := want[*e]
+		if _, isPeers := dp.progs.peerFrontends[e.Addr]; isOwn || isPeers {
+			s.HoldUntil = cmp.Or(s.HoldUntil, pinned.HoldUntil)
 			want[*e] = s
 		}
 	})
-	return errors.Join(ignore(err, fs.ErrNotExist), n.progs.putServices(want))
+	return errors.Join(ignore(err, fs.ErrNotExist), dp.progs.putServices(want))
 }
 
-// restoreSymmetricPeers copies which peers want answers back through the tunnel.
-func (n *Datapath) restoreSymmetricPeers(dir string) error {
+// restoreSymmetricPeers copies which peers want their replies back through the tunnel.
+func (dp *Datapath) restoreSymmetricPeers(dir string) error {
 	var failed error
-	err := readPinned(dir, datapathMapSymmetricPeers, "", "", func(slot, back *uint32) {
-		if *back != 0 {
-			failed = errors.Join(failed, n.progs.objects.SymmetricPeers.Put(slot, back))
+	err := readPinned(dir, datapathMapSymmetricPeers, "", "", func(slot, symmetric *uint32) {
+		if *symmetric != 0 {
+			failed = errors.Join(failed, dp.progs.objects.SymmetricPeers.Put(slot, symmetric))
 		}
 	})
 	return errors.Join(ignore(err, fs.ErrNotExist), failed)
 }
 
-// restoreBackendPorts copies the ports of translated flows, including those that rest.
-func (n *Datapath) restoreBackendPorts(dir string) error {
-	s := n.flows.ports
+// restoreBackendPorts copies the ports of flows to NAT backends, including quarantined ones.
+func (dp *Datapath) restoreBackendPorts(dir string) error {
+	s := dp.flows.ports
 	var failed error
 	err := readPinned(dir, datapathMapBackendPorts, "backend_port_key", "flow_key", func(k *datapathBackendPortKey, f *datapathFlowKey) {
 		var flow datapathFlow
 		failed = errors.Join(failed, s.entries.Put(k, f))
-		if n.progs.objects.Flows.Lookup(f, &flow) != nil || flow.NatPort != uint32(k.NatPort) {
+		if dp.progs.objects.Flows.Lookup(f, &flow) != nil || flow.NatPort != uint32(k.NatPort) {
 			s.quarantine(*k)
 		}
 	})
@@ -468,28 +479,28 @@ func (n *Datapath) restoreBackendPorts(dir string) error {
 }
 
 // restoreFlows copies the flows and counts them.
-func (n *Datapath) restoreFlows(dir string) error {
+func (dp *Datapath) restoreFlows(dir string) error {
 	flows := 0
 	var failed error
 	err := readPinned(dir, datapathMapFlows, "flow_key", "flow", func(k *datapathFlowKey, f *datapathFlow) {
-		f.Counter = n.progs.counters.index(n.hosts[f.Peer].name, n.serviceOf(k))
-		if err := n.progs.flows.restore(k, f); err != nil {
+		f.Counter = dp.progs.counters.index(dp.hosts[f.Peer].name, dp.serviceOf(k))
+		if err := dp.progs.flows.restore(k, f); err != nil {
 			failed = cmp.Or(ignore(err, errUDPShare), failed)
 			return
 		}
 		flows++
-		n.progs.counters.addFlow(f)
+		dp.progs.counters.addFlow(f)
 	})
 	if flows > 0 {
-		n.cfg.Log.Info("bpf: connections of an earlier process go on", "connections", flows)
+		dp.cfg.Log.Info("bpf: connections of an earlier process go on", "connections", flows)
 	}
 	return errors.Join(err, failed)
 }
 
 // serviceOf returns the name of the service that has a flow's port, "" if there is none. If several share
 // it, the address decides.
-func (n *Datapath) serviceOf(k *datapathFlowKey) (name string) {
-	for _, s := range n.state.Services {
+func (dp *Datapath) serviceOf(k *datapathFlowKey) (name string) {
+	for _, s := range dp.state.Services {
 		if port := htons(k.FrontendPort); uint8(s.Proto) != k.Protocol || port < s.Port || port > lastPort(s) {
 			continue
 		}

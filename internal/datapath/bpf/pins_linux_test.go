@@ -28,15 +28,6 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// pinFolder returns a folder of a BPF file system that is removed when the test ends.
-func pinFolder(t *testing.T) string {
-	t.Helper()
-	dir := t.TempDir()
-	require.NoError(t, unix.Mount("bpf", dir, "bpf", 0, ""))
-	t.Cleanup(func() { require.NoError(t, unix.Unmount(dir, unix.MNT_DETACH)) })
-	return filepath.Join(dir, "carom")
-}
-
 // eachHook runs a test with both ways to attach programs.
 func eachHook(t *testing.T, test func(t *testing.T, noTCX bool)) {
 	for _, name := range skip.Variants(t, "tcx", "clsact") {
@@ -49,7 +40,7 @@ func eachHook(t *testing.T, test func(t *testing.T, noTCX bool)) {
 func TestConnectionsOutliveTheirRouter(t *testing.T) {
 	eachHook(t, func(t *testing.T, noTCX bool) {
 		w := newSerialTopology(t)
-		pin := pinFolder(t)
+		pin := lab.PinDir(t)
 		b := startEngine(t, w.b, w.config(w.b, false), nil)
 		require.NoError(t, b.dp.setPeers([]dpr.Peer{peerAt(w.a, dpr.L2)}))
 		serveEcho(t, w.b, ":80")
@@ -69,10 +60,10 @@ func TestConnectionsOutliveTheirRouter(t *testing.T) {
 			echo(t, c, 1000)
 			require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 			echo(t, c, 1000)
-			flows := slices.Collect(a.dp.Offload().Flows())
+			flows := slices.Collect(a.dp.flows.Flows())
 			require.Len(t, flows, 1)
 			require.Equal(t, []any{"web", dpr.PeerID(1), addrPort(c.LocalAddr())}, []any{flows[0].Service, flows[0].Peer, flows[0].Client})
-			require.EqualValues(t, 1, a.dp.Offload().Counters("b", "web").Open.Load())
+			require.EqualValues(t, 1, a.dp.flows.Counters("b", "web").Open.Load())
 			require.NoError(t, a.dp.Close())
 			require.NoError(t, a.tun.Close())
 			echo(t, c, 1000)
@@ -115,7 +106,7 @@ func keysOf(names ...string) (keys []gue.Key) {
 func TestPinsFollowTheKeys(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
 	w := newTopology(t)
-	pin := pinFolder(t)
+	pin := lab.PinDir(t)
 	a, _ := startPinnedEngine(t, w, w.a, pin, "one")
 	require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 	redirectToPeer(a, packet(t, w.client.Addr4(), w.a.Addr4(), layers.IPProtocolTCP, &layers.TCP{SrcPort: 1, DstPort: port, SYN: true}))
@@ -126,7 +117,7 @@ func TestPinsFollowTheKeys(t *testing.T) {
 		require.NoError(t, a.tun.Close())
 		a, _ = startPinnedEngine(t, w, w.a, pin, next...)
 		require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
-		require.Len(t, slices.Collect(a.dp.Offload().Flows()), 1, next)
+		require.Len(t, slices.Collect(a.dp.flows.Flows()), 1, next)
 	}
 }
 
@@ -157,7 +148,7 @@ func TestServersOutliveTheirRouter(t *testing.T) {
 	echo(t, older, 1)
 
 	cfg := w.config(w.b, false)
-	cfg.Pin, cfg.Log = pinFolder(t), slog.New(slog.DiscardHandler)
+	cfg.Pin, cfg.Log = lab.PinDir(t), slog.New(slog.DiscardHandler)
 	b := startEngine(t, w.b, cfg, nil)
 	require.NoError(t, b.dp.setPeers([]dpr.Peer{testPeer(tunnelPeer), peerAt(w.a, dpr.TunnelSymmetric)}))
 	all := []*net.TCPConn{ // of each pair, the second gets another port
@@ -224,18 +215,18 @@ func dialFrom(t *testing.T, h *lab.Host, from int, to netip.Addr) *net.TCPConn {
 func TestAnotherOwner(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
 	w := newTopology(t)
-	pin := pinFolder(t)
+	pin := lab.PinDir(t)
 	first, _ := startPinnedEngine(t, w, w.a, pin, "one")
 	require.NoError(t, first.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
 	redirectToPeer(first, packet(t, w.client.Addr4(), w.a.Addr4(), layers.IPProtocolTCP, &layers.TCP{SrcPort: 1, DstPort: port, SYN: true}))
-	require.Len(t, slices.Collect(first.dp.Offload().Flows()), 1)
+	require.Len(t, slices.Collect(first.dp.flows.Flows()), 1)
 	require.NoError(t, first.dp.Close())
 	require.NoError(t, first.tun.Close())
 
 	second, log := startPinnedEngine(t, w, w.a, pin, "two")
 	require.Contains(t, log.String(), "removing what a router")
 	require.NoError(t, second.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
-	require.Empty(t, slices.Collect(second.dp.Offload().Flows()))
+	require.Empty(t, slices.Collect(second.dp.flows.Flows()))
 	entries, err := os.ReadDir(pin)
 	require.NoError(t, err)
 	require.Len(t, entries, 1)
@@ -245,7 +236,7 @@ func TestAnotherOwner(t *testing.T) {
 func TestPinCannotBeUsed(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
 	w := newTopology(t)
-	pin := pinFolder(t)
+	pin := lab.PinDir(t)
 	for folder, reason := range map[string]string{
 		pin + ".d":           "names with dots",
 		t.TempDir():          "is in no BPF file system",
@@ -263,7 +254,7 @@ func TestPinCannotBeUsed(t *testing.T) {
 // A router that removes the filters of a stranger keeps its own.
 func TestAnotherOwnerOfFilters(t *testing.T) {
 	r := newRig(t)
-	r.config.Pin, r.config.KeepPinned, r.config.noTCX = pinFolder(t), true, true
+	r.config.Pin, r.config.KeepPinned, r.config.noTCX = lab.PinDir(t), true, true
 	before := listNetwork(t, r.start().host)
 	r.config.Keys = keysOf("two")
 	requireSame(t, before, listNetwork(t, r.start().host))
@@ -273,7 +264,7 @@ func TestAnotherOwnerOfFilters(t *testing.T) {
 func TestFolderIsNamedAfterTheFirstKey(t *testing.T) {
 	r := newRig(t)
 	cfg := &r.config
-	cfg.Pin = filepath.Join(pinFolder(t), "below")
+	cfg.Pin = filepath.Join(lab.PinDir(t), "below")
 	reopen := func(keys ...string) *pins {
 		cfg.Keys = keysOf(keys...)
 		p, err := openPins(r.host.Netlink(), cfg)
@@ -297,7 +288,7 @@ func TestFolderIsNamedAfterTheFirstKey(t *testing.T) {
 // What a router leaves stays until its successor applies a state.
 func TestWhatStaysUntilTheFirstApply(t *testing.T) {
 	r := newSerialRig(t)
-	r.config.Pin, r.config.KeepPinned, r.config.noTCX = pinFolder(t), true, true
+	r.config.Pin, r.config.KeepPinned, r.config.noTCX = lab.PinDir(t), true, true
 	r.start(testPeer(l2Peer), testPeer(tunnelPeer), testPeer(natBackend))
 	peerFrontend, eth0 := peerAddrs(tunnelPeer), r.nics[0].link
 	require.NoError(t, r.setServices(servicesAt(r.host, peerFrontend)))
@@ -314,7 +305,7 @@ func TestWhatStaysUntilTheFirstApply(t *testing.T) {
 	require.EqualValues(t, 1, r.flows.Counters("1", "web").Open.Load())
 	require.Empty(t, slices.Collect(r.flows.Flows()), "the engine does not know their hosts yet")
 	require.NoError(t, r.Apply(datapath.State{Services: servicesAt(r.host, peerAddrs(l2Peer)), Peers: []dpr.Peer{testPeer(l2Peer)}}))
-	require.Zero(t, d.peerFrontends[encodeAddr(peerAddrs(l2Peer)[0])], "this host answers for it now")
+	require.Zero(t, d.peerFrontends[encodeAddr(peerAddrs(l2Peer)[0])], "this host has taken it over")
 	require.Len(t, slices.Collect(r.flows.Flows()), 1)
 	require.NoError(t, r.Close())
 	require.True(t, r.has("filter eth0"))
@@ -336,7 +327,7 @@ func TestWhatStaysUntilTheFirstApply(t *testing.T) {
 func TestRoutersInSuccession(t *testing.T) {
 	skip.BeforeLinux(t, 6, 6, "TCX")
 	r := newRig(t)
-	r.config.Pin, r.config.KeepPinned = pinFolder(t), true
+	r.config.Pin, r.config.KeepPinned = lab.PinDir(t), true
 	links := map[link.ID]bool{}
 	for range 3 {
 		r.start(testPeer(l2Peer))

@@ -19,14 +19,14 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// childEnv makes a process of this test run a life instead of the tests.
-const childEnv = "CAROM_HOSTNET_LIFE"
+// childEnv makes a process of this test run a router instead of the tests.
+const childEnv = "CAROM_BPF_CHILD"
 
-// A childConfig describes a router's process on host a, which hands all new flows to b.
+// A childConfig describes a router's process on host a, which redirects all new flows to b.
 type childConfig struct {
 	Own   netip.Addr
 	NoTCX bool
-	Lead  time.Duration // how far its beats are ahead of the clock
+	Lead  time.Duration // how far its heartbeats are ahead of the clock
 	Pin   string
 }
 
@@ -59,7 +59,7 @@ func runChild() {
 	}
 }
 
-// startChild starts a process that runs a life on h.
+// startChild starts a process that runs a router on h.
 func startChild(t *testing.T, h *lab.Host, l childConfig) *exec.Cmd {
 	t.Helper()
 	l.Own = h.Addr4()

@@ -77,18 +77,18 @@ func openPrograms(set settings) (*programs, error) {
 	}
 	shared := openSharedMaps(set.pinDir, spec)
 	defer closeAll(shared)
-	d := &programs{
+	progs := &programs{
 		services: map[datapathEndpoint]datapathService{}, peerMaps: newPeerMaps(), sharesNAT: len(shared) > 0,
 		ingressOf: func(netip.Addr) (int, bool) { return set.nic, false },
 	}
-	err = spec.LoadAndAssign(&d.objects, &ebpf.CollectionOptions{Cache: kerneltypes.Cache(), MapReplacements: shared})
+	err = spec.LoadAndAssign(&progs.objects, &ebpf.CollectionOptions{Cache: kerneltypes.Cache(), MapReplacements: shared})
 	if err != nil {
 		return nil, explainLoadError(err)
 	}
-	if err := d.connect(); err != nil {
-		return nil, errors.Join(err, d.objects.Close())
+	if err := progs.connect(); err != nil {
+		return nil, errors.Join(err, progs.objects.Close())
 	}
-	return d, nil
+	return progs, nil
 }
 
 func isShortage(err error) bool {
@@ -162,69 +162,69 @@ func (s *settings) apply(spec *ebpf.CollectionSpec) error {
 	return nil
 }
 
-// connect maps the counters and opens the path to the engine, which ends with this process.
-func (d *programs) connect() (err error) {
-	if err := d.objects.EngineProg.Put(uint32(0), d.objects.ToEngine); err != nil {
-		return fmt.Errorf("datapath: way to the engine: %w", err)
+// connect maps the shared memory and opens the path to the engine, which ends with this process.
+func (progs *programs) connect() (err error) {
+	if err := progs.objects.EngineProg.Put(uint32(0), progs.objects.ToEngine); err != nil {
+		return fmt.Errorf("datapath: path to the engine: %w", err)
 	}
-	if d.flows, err = openFlowTable(d.objects.Flows, d.objects.FlowFilter); err != nil {
+	if progs.flows, err = openFlowTable(progs.objects.Flows, progs.objects.FlowFilter); err != nil {
 		return err
 	}
-	if d.counters, err = mapCounters(d.objects.Counters); err != nil {
+	if progs.counters, err = mapCounters(progs.objects.Counters); err != nil {
 		return err
 	}
-	if d.nat, err = openNATTable(&d.objects); err != nil {
-		return errors.Join(err, d.counters.release())
+	if progs.nat, err = openNATTable(&progs.objects); err != nil {
+		return errors.Join(err, progs.counters.release())
 	}
 	return nil
 }
 
 // disconnectEngine closes the path to the engine.
-func (d *programs) disconnectEngine() error {
-	return ignore(d.objects.EngineProg.Delete(uint32(0)), ebpf.ErrKeyNotExist)
+func (progs *programs) disconnectEngine() error {
+	return ignore(progs.objects.EngineProg.Delete(uint32(0)), ebpf.ErrKeyNotExist)
 }
 
 // setServices updates the datapath's maps for the services. Entries that stay are not
-// touched. holds has the ends of the holds, in the unit of flows.
-func (d *programs) setServices(services []dpr.Service, holds map[datapathAddr]uint32) error {
+// touched. holds has the ends of the holds, in ticks.
+func (progs *programs) setServices(services []dpr.Service, holds map[datapathAddr]uint32) error {
 	want, err := endpoints(services)
 	if err != nil {
 		return err
 	}
-	here := map[datapathEndpoint]datapathService{}
+	entries := map[datapathEndpoint]datapathService{}
 	for e, name := range want {
-		s := datapathService{HoldUntil: holds[encodeAddr(e.addr)], Counter: d.counters.index("", name), LoadIndex: d.nat.loadIndex(name)}
-		s.SharedMtu = uint32(d.shared[e.addr.Unmap()])
-		if slices.Contains(d.servable, name) {
+		s := datapathService{HoldUntil: holds[encodeAddr(e.addr)], Counter: progs.counters.index("", name), LoadIndex: progs.nat.loadIndex(name)}
+		s.SharedMtu = uint32(progs.shared[e.addr.Unmap()])
+		if slices.Contains(progs.servable, name) {
 			s.Servable = 1
 		}
-		here[e.key()] = s
+		entries[e.key()] = s
 	}
-	return d.putServices(here)
+	return progs.putServices(entries)
 }
 
 // putServices makes the map of services equal to want, after filling in what follows from their addresses.
-func (d *programs) putServices(want map[datapathEndpoint]datapathService) error {
+func (progs *programs) putServices(want map[datapathEndpoint]datapathService) error {
 	facts := map[datapathAddr]datapathService{} // an address may have thousands of ports
 	for e, s := range want {
 		f, known := facts[e.Addr]
 		if !known {
-			f = d.describeAddr(e.Addr)
+			f = progs.describeAddr(e.Addr)
 			facts[e.Addr] = f
 		}
 		s.TakenOver, s.Ifindex, s.IfindexHasAddr = f.TakenOver, f.Ifindex, f.IfindexHasAddr
 		want[e] = s
 	}
-	return reconcile(d.objects.Services, d.services, want)
+	return reconcile(progs.objects.Services, progs.services, want)
 }
 
 // describeAddr returns the fields of a service that follow from its address. The clients of a peer's address
 // arrive like those of its counterpart.
-func (d *programs) describeAddr(a datapathAddr) (s datapathService) {
-	if _, peers := findByAddr(d.peerFrontends, a.addr()); peers {
-		s.TakenOver, a = 1, d.counterparts[datapathCounterpartKey{Frontend: a}].Own
+func (progs *programs) describeAddr(a datapathAddr) (s datapathService) {
+	if _, isPeers := findByAddr(progs.peerFrontends, a.addr()); isPeers {
+		s.TakenOver, a = 1, progs.counterparts[datapathCounterpartKey{Frontend: a}].Own
 	}
-	index, has := d.ingressOf(a.addr())
+	index, has := progs.ingressOf(a.addr())
 	s.Ifindex = uint32(index)
 	if has {
 		s.IfindexHasAddr = 1
@@ -232,17 +232,18 @@ func (d *programs) describeAddr(a datapathAddr) (s datapathService) {
 	return s
 }
 
-// serviceAt returns this host's service that a flow with the inner ends belongs to.
-func (d *programs) serviceAt(inner *datapathFlowKey) (s datapathService, ok bool) {
+// serviceAt returns this host's service that a flow with the inner tuple belongs to.
+func (progs *programs) serviceAt(inner *datapathFlowKey) (s datapathService, ok bool) {
 	e := datapathEndpoint{Addr: inner.Frontend, Port: inner.FrontendPort, Protocol: inner.Protocol}
-	if s, ok = d.services[e]; !ok {
+	s, ok = progs.services[e]
+	if !ok {
 		e.Addr = encodeAddr(subnet.Of(e.Addr.addr()))
-		s, ok = d.services[e]
+		s, ok = progs.services[e]
 	}
 	return s, ok
 }
 
-// reconcile makes a map equal to want, and updates have, which mirrors the map.
+// reconcile makes a map equal to want, and updates current, which mirrors the map.
 func reconcile[K, V comparable](m *ebpf.Map, current, want map[K]V) error {
 	for k := range current {
 		if _, stays := want[k]; !stays {
@@ -253,7 +254,7 @@ func reconcile[K, V comparable](m *ebpf.Map, current, want map[K]V) error {
 		}
 	}
 	for k, v := range want {
-		if old, there := current[k]; !there || old != v {
+		if old, found := current[k]; !found || old != v {
 			if err := m.Put(k, v); err != nil {
 				return fmt.Errorf("datapath: add %v: %w", k, err)
 			}
@@ -264,9 +265,9 @@ func reconcile[K, V comparable](m *ebpf.Map, current, want map[K]V) error {
 }
 
 // hasFrontend reports whether this host has a service at the address.
-func (d *programs) hasFrontend(a datapathAddr) bool {
-	_, tcp := d.services[datapathEndpoint{Addr: a, Protocol: protocolTCP, Fragment: 1}]
-	_, udp := d.services[datapathEndpoint{Addr: a, Protocol: protocolUDP, Fragment: 1}]
+func (progs *programs) hasFrontend(a datapathAddr) bool {
+	_, tcp := progs.services[datapathEndpoint{Addr: a, Protocol: protocolTCP, Fragment: 1}]
+	_, udp := progs.services[datapathEndpoint{Addr: a, Protocol: protocolUDP, Fragment: 1}]
 	return tcp || udp
 }
 
@@ -279,8 +280,8 @@ func (e endpoint) key() datapathEndpoint {
 	return k
 }
 
-// stats returns the datapath's counters, in the order of enum outcome.
-func (d *programs) stats() (s datapath.Stats, err error) {
+// stats returns the datapath's counters, in the order of enum stat in maps.h.
+func (progs *programs) stats() (s datapath.Stats, err error) {
 	var noEntry, unknown, cookie, unsolicited uint64
 	for i, field := range []*uint64{
 		&s.NotService, &s.Local, &s.Offloaded, &s.FromPeers, &s.CapturedSYN, &s.CapturedOther,
@@ -288,7 +289,7 @@ func (d *programs) stats() (s datapath.Stats, err error) {
 		&s.TableFull, &s.PortsChanged,
 	} {
 		var perCPU []uint64
-		if err := d.objects.Stats.Lookup(uint32(i), &perCPU); err != nil {
+		if err := progs.objects.Stats.Lookup(uint32(i), &perCPU); err != nil {
 			return datapath.Stats{}, fmt.Errorf("bpf: counters: %w", err)
 		}
 		for _, n := range perCPU {
@@ -301,15 +302,15 @@ func (d *programs) stats() (s datapath.Stats, err error) {
 
 // attachTo attaches the programs for packets that a network interface receives and sends, or only
 // for the latter.
-func (d *programs) attachTo(nl *netlink.Handle, nic netlink.Link, egressOnly bool) (detach func() error, err error) {
+func (progs *programs) attachTo(nl *netlink.Handle, nic netlink.Link, egressOnly bool) (detach func() error, err error) {
 	if egressOnly {
-		return d.attach(nl, nic, d.objects.Egress, ebpf.AttachTCXEgress)
+		return progs.attach(nl, nic, progs.objects.Egress, ebpf.AttachTCXEgress)
 	}
-	in, err := d.attach(nl, nic, d.objects.Ingress, ebpf.AttachTCXIngress)
+	in, err := progs.attach(nl, nic, progs.objects.Ingress, ebpf.AttachTCXIngress)
 	if err != nil {
 		return nil, err
 	}
-	out, err := d.attach(nl, nic, d.objects.Egress, ebpf.AttachTCXEgress)
+	out, err := progs.attach(nl, nic, progs.objects.Egress, ebpf.AttachTCXEgress)
 	if err != nil {
 		return nil, errors.Join(err, in())
 	}
@@ -318,10 +319,10 @@ func (d *programs) attachTo(nl *netlink.Handle, nic netlink.Link, egressOnly boo
 
 // attach attaches a program to an interface. It goes before others, since a CNI's program
 // ends the chain.
-func (d *programs) attach(nl *netlink.Handle, nic netlink.Link, p *ebpf.Program, at ebpf.AttachType) (detach func() error, err error) {
+func (progs *programs) attach(nl *netlink.Handle, nic netlink.Link, p *ebpf.Program, at ebpf.AttachType) (detach func() error, err error) {
 	name := attachmentName(at, nic.Attrs().Index)
-	detach, err = d.pins.attachLink(name, p, func() (link.Link, error) {
-		if d.noTCX {
+	detach, err = progs.pins.attachLink(name, p, func() (link.Link, error) {
+		if progs.noTCX {
 			return nil, ebpf.ErrNotSupported
 		}
 		return link.AttachTCX(link.TCXOptions{Interface: nic.Attrs().Index, Program: p, Attach: at, Anchor: link.Head()})
@@ -329,9 +330,9 @@ func (d *programs) attach(nl *netlink.Handle, nic netlink.Link, p *ebpf.Program,
 	if !errors.Is(err, ebpf.ErrNotSupported) {
 		return detach, wrap(err, "attach to %s", nic.Attrs().Name)
 	}
-	d.noTCX = true
+	progs.noTCX = true
 	detach, err = addFilter(nl, nic, p, at, name)
-	if d.pins != nil {
+	if progs.pins != nil {
 		detach = func() error { return nil } // it outlives the process anyway
 	}
 	return detach, wrap(err, "attach to %s", nic.Attrs().Name)
@@ -343,23 +344,23 @@ func attachmentName(at ebpf.AttachType, ifindex int) string {
 
 // detachOthers removes the programs of an earlier process that this one has not replaced. They would
 // translate packets a second time, as on the ports of a bond.
-func (d *programs) detachOthers(nl *netlink.Handle, attached []string) error {
-	if d.noTCX {
+func (progs *programs) detachOthers(nl *netlink.Handle, attached []string) error {
+	if progs.noTCX {
 		return removeFilters(nl, attached)
 	}
-	if d.pins == nil {
+	if progs.pins == nil {
 		return nil
 	}
-	return removeLinks(d.pins.dir, attached)
+	return removeLinks(progs.pins.dir, attached)
 }
 
-// attachToTUN attaches the program for packets that the engine gives back. It is called before there
+// attachToTUN attaches the program for packets that the engine writes. It is called before there
 // are pins, since the TUN ends with this process.
-func (d *programs) attachToTUN(nl *netlink.Handle, tun netlink.Link) error {
-	detach, err := d.attach(nl, tun, d.objects.FromEngine, ebpf.AttachTCXIngress)
+func (progs *programs) attachToTUN(nl *netlink.Handle, tun netlink.Link) error {
+	detach, err := progs.attach(nl, tun, progs.objects.FromEngine, ebpf.AttachTCXIngress)
 	switch {
 	case err == nil:
-		d.detach = append(d.detach, detach)
+		progs.detach = append(progs.detach, detach)
 	case ignore(err, unix.ENOENT, unix.EOPNOTSUPP) == nil: // the kernel lacks the qdisc or the classifier
 		return unavailableError{err}
 	}
@@ -367,12 +368,12 @@ func (d *programs) attachToTUN(nl *netlink.Handle, tun netlink.Link) error {
 }
 
 // close detaches and unloads everything that is not pinned.
-func (d *programs) close() error {
+func (progs *programs) close() error {
 	var errs []error
-	for _, detach := range d.detach {
+	for _, detach := range progs.detach {
 		errs = append(errs, detach())
 	}
-	return errors.Join(append(errs, d.counters.release(), d.nat.release(), d.objects.Close(), d.pins.close())...)
+	return errors.Join(append(errs, progs.counters.release(), progs.nat.release(), progs.objects.Close(), progs.pins.close())...)
 }
 
 // wrap prefixes an error with text. A nil error stays nil.

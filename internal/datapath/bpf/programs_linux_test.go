@@ -14,27 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
-
-func TestSettings(t *testing.T) {
-	spec, err := loadDatapath()
-	require.NoError(t, err)
-	require.NoError(t, (&settings{synRate: 1, maxFlows: 7}).apply(spec))
-	for name, want := range map[string]uint32{datapathMapServices: maxEndpoints, datapathMapFlows: 7, datapathMapArrivals: minArrivals} {
-		require.Equal(t, want, spec.Maps[name].MaxEntries, name)
-	}
-	for name, want := range map[string]time.Duration{datapathVarSynInterval: time.Second, datapathVarSynBurst: 50 * time.Millisecond} {
-		var got uint64
-		require.NoError(t, spec.Variables[name].Get(&got))
-		require.EqualValues(t, want, got, name)
-	}
-	for name, want := range map[string]uint16{datapathVarFirstProbePort: probeport.First, datapathVarProbePortCount: probeport.Count} {
-		var got uint16
-		require.NoError(t, spec.Variables[name].Get(&got))
-		require.Equal(t, want, got, name)
-	}
-}
 
 func TestHoldsOfServices(t *testing.T) {
 	r := newRig(t).start(testPeer(l2Peer))

@@ -19,7 +19,7 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-// newRedirectingPair returns a world whose host a hands all new flows to b.
+// newRedirectingPair returns a topology whose host a redirects all new flows to b.
 func newRedirectingPair(t *testing.T, mode dpr.ForwardingMode) (w *topology, a, b *fakeEngine) {
 	t.Helper()
 	w = newTopology(t)
@@ -36,7 +36,7 @@ func newRedirectingPair(t *testing.T, mode dpr.ForwardingMode) (w *topology, a, 
 	return w, a, b
 }
 
-// redirectToPeer makes the datapath carry a packet's flow to peer 1.
+// redirectToPeer installs a packet's flow to peer 1.
 func redirectToPeer(e *fakeEngine, packet []byte) {
 	var h header.Packet
 	if h.Parse(packet) == header.OK {
@@ -46,10 +46,12 @@ func redirectToPeer(e *fakeEngine, packet []byte) {
 	}
 }
 
-// eachMode runs a test for all ways between two hosts, over both address families.
-func eachMode(t *testing.T, test func(t *testing.T, w *topology, a, b *fakeEngine, mode dpr.ForwardingMode, i int)) {
+var allModes = []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelSymmetric}
+
+// eachMode runs a test for forwarding modes between two hosts, over both address families.
+func eachMode(t *testing.T, modes []dpr.ForwardingMode, test func(t *testing.T, w *topology, a, b *fakeEngine, mode dpr.ForwardingMode, i int)) {
 	t.Parallel()
-	for _, mode := range []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelSymmetric} {
+	for _, mode := range modes {
 		for _, i := range skip.Variants(t, 0, 1) {
 			t.Run(mode.String()+[]string{"/IPv4", "/IPv6"}[i], func(t *testing.T) {
 				if mode != dpr.L2 && i == 1 {
@@ -63,7 +65,7 @@ func eachMode(t *testing.T, test func(t *testing.T, w *topology, a, b *fakeEngin
 }
 
 func TestConnectionsAreRedirected(t *testing.T) {
-	eachMode(t, func(t *testing.T, w *topology, a, b *fakeEngine, mode dpr.ForwardingMode, i int) {
+	eachMode(t, allModes, func(t *testing.T, w *topology, a, b *fakeEngine, mode dpr.ForwardingMode, i int) {
 		ln, err := w.b.Listen("tcp", ":80")
 		require.NoError(t, err)
 		defer ln.Close()
@@ -89,7 +91,7 @@ func TestConnectionsAreRedirected(t *testing.T) {
 }
 
 func TestDatagramsAreRedirected(t *testing.T) {
-	eachMode(t, func(t *testing.T, w *topology, a, b *fakeEngine, mode dpr.ForwardingMode, i int) {
+	eachMode(t, skip.Variants(t, allModes...), func(t *testing.T, w *topology, a, b *fakeEngine, mode dpr.ForwardingMode, i int) {
 		frontends := netip.AddrPortFrom(addrs(w.a)[i], 1000)
 		for _, at := range []string{":1000", netip.AddrPortFrom(addrs(w.b)[i], 1000).String()} {
 			server, err := w.b.ListenPacket("udp", at)

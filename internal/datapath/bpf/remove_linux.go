@@ -21,7 +21,7 @@ import (
 
 // dependentFlows are the flows that end if the datapath is removed.
 type dependentFlows struct {
-	redirected, halfClosed int // peers serve them; the clients of halfClosed ones have sent their last
+	redirected, halfClosed int // peers serve them; the clients of halfClosed ones have sent a FIN or reset
 	udp                    int // translated here
 	tcp                    []datapathFlowKey
 }
@@ -58,40 +58,40 @@ func (d *dependentFlows) count(sockets *network.Sockets) (int, error) {
 	return sum, err
 }
 
-// abort resets the translated connections, whose clients would hang otherwise. That is a courtesy, which
-// not all kernels allow.
+// abort resets the translated connections, whose clients would hang otherwise. Not all kernels allow
+// that, so errors are ignored.
 func (d *dependentFlows) abort(sockets *network.Sockets) {
 	translated := make(map[datapathFlowKey]bool, len(d.tcp))
 	for _, inner := range d.tcp {
 		translated[inner] = true
 	}
 	if len(translated) > 0 {
-		_, _ = sockets.Abort(func(c dpr.FlowKey) bool { return translated[tcpKey(c.Client, c.Frontend)] })
+		_, _ = sockets.Abort(func(c dpr.FlowKey) bool { return translated[tcpKey(c)] })
 	}
 }
 
 // removeUnneededState ends the translated connections if nothing is pinned, and otherwise removes what is pinned
 // unless a connection needs it.
-func (n *Datapath) removeUnneededState() error {
+func (dp *Datapath) removeUnneededState() error {
 	var d dependentFlows
-	for inner, e := range n.progs.nat.all() {
+	for inner, e := range dp.progs.nat.all() {
 		d.addEntry(inner, e)
 	}
-	pins := n.progs.pins
+	pins := dp.progs.pins
 	if pins == nil {
-		d.abort(n.network.Sockets)
+		d.abort(dp.network.Sockets)
 		return nil
 	}
-	for _, f := range n.flows.all() {
+	for _, f := range dp.flows.all() {
 		d.addFlow(f)
 	}
-	open, err := d.count(n.network.Sockets)
+	open, err := d.count(dp.network.Sockets)
 	if err != nil || open+d.halfClosed > 0 {
-		n.cfg.Log.Info("bpf: the datapath stays in the kernel, since connections need it: the next router takes it over, "+
+		dp.cfg.Log.Info("bpf: the datapath stays in the kernel, since connections need it: the next router takes it over, "+
 			`or "carom remove" ends them and removes it`, "connections", open+d.halfClosed, "folder", pins.dir)
 		return err
 	}
-	return errors.Join(removePinned(n.nl, pins.dir), removeIfEmpty(n.cfg.Pin))
+	return errors.Join(removePinned(dp.nl, pins.dir), removeIfEmpty(dp.cfg.Pin))
 }
 
 // Leftovers describes what routers of the calling thread's network namespace have left in the kernel.
@@ -113,7 +113,7 @@ func ReadLeftovers(folder string) (left Leftovers, err error) {
 			}
 		}), fs.ErrNotExist))
 	})
-	return left, wrap(err, "bpf: Left")
+	return left, wrap(err, "bpf: ReadLeftovers")
 }
 
 // Remove removes everything that routers of the calling thread's network namespace have left in the
@@ -147,8 +147,7 @@ func Remove(folder string) error {
 	return wrap(errors.Join(err, removeFilters(nl, nil)), "bpf: Remove")
 }
 
-// eachPinDir calls f for each part of a folder that a router of this network namespace has made, with the
-// flows that depend on it.
+// eachPinDir calls f for each owner's folder of this network namespace, with the flows that depend on it.
 func eachPinDir(folder string, f func(dir string, d *dependentFlows, sockets *network.Sockets) error) error {
 	if folder == "" {
 		return nil
@@ -186,7 +185,7 @@ func removeLinks(dir string, except []string) error {
 			continue
 		}
 		path := filepath.Join(dir, f.Name())
-		if l, notLink := link.LoadPinnedLink(path, nil); notLink == nil {
+		if l, loadErr := link.LoadPinnedLink(path, nil); loadErr == nil {
 			err = errors.Join(err, l.Detach(), l.Close())
 		}
 		err = errors.Join(err, os.Remove(path))
@@ -208,7 +207,7 @@ func removeOrphans(folder string) error {
 		if len(links) == 0 || slices.ContainsFunc(links, isAttached) {
 			continue
 		}
-		if lock, busy := lockPinDir(dir); busy == nil {
+		if lock, lockErr := lockPinDir(dir); lockErr == nil {
 			err = errors.Join(err, os.RemoveAll(dir), lock.Close())
 		}
 	}

@@ -28,17 +28,17 @@ func leftoversOn(t *testing.T, h *lab.Host, folder string) (left Leftovers) {
 	return left
 }
 
-// addNATEntry adds the NAT entry of a flow that a client has dialled at a frontend.
+// addNATEntry adds the NAT entry of a flow to a frontend.
 func (r *rig) addNATEntry(client netip.AddrPort, frontend netip.Addr, flags uint32) {
 	r.t.Helper()
-	inner := tcpKey(client, netip.AddrPortFrom(r.host.Addr4(), port))
+	inner := tcpKey(dpr.FlowKey{Client: client, Frontend: netip.AddrPortFrom(r.host.Addr4(), port)})
 	if flags&natUDP != 0 {
 		inner.Protocol = protocolUDP
 	}
 	require.NoError(r.t, r.progs.nat.add(&inner, &datapathNatEntry{Flags: flags, Frontend: encodeAddr(frontend), ClientPort: inner.ClientPort}))
 }
 
-// connect opens a connection on the rig's host, and records it as dialled at a frontend.
+// connect opens a connection on the rig's host, and records it as one to a frontend.
 func (r *rig) connect(frontend netip.Addr) net.Conn {
 	r.t.Helper()
 	c := dial(r.t, r.host, netip.AddrPortFrom(r.host.Addr4(), port))
@@ -72,7 +72,7 @@ func TestCleanEnd(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			r := newRig(t)
 			serveEcho(t, r.host, ":80")
-			r.config.Pin, r.config.noTCX = pinFolder(t), tt.noTCX
+			r.config.Pin, r.config.noTCX = lab.PinDir(t), tt.noTCX
 			before := listNetwork(t, r.host)
 			tt.flows(r.start(testPeer(l2Peer)))
 			require.NoError(t, r.Close())
@@ -104,7 +104,7 @@ func TestTranslatedConnectionsAreReset(t *testing.T) {
 			r := newRig(t)
 			serveEcho(t, r.host, ":80")
 			if name == "Remove" {
-				r.config.Pin = pinFolder(t)
+				r.config.Pin = lab.PinDir(t)
 			}
 			r.start()
 			r.connect(peer.Next())
@@ -122,7 +122,7 @@ func TestTranslatedConnectionsAreReset(t *testing.T) {
 // A router without an ID is known only by the lock on its folder.
 func TestRemoveSparesARunningRouter(t *testing.T) {
 	r := newRig(t)
-	r.config.Pin, r.config.noTCX = pinFolder(t), true
+	r.config.Pin, r.config.noTCX = lab.PinDir(t), true
 	before := listNetwork(t, r.start().host)
 	require.ErrorContains(t, r.host.Do(func() error { return Remove(r.config.Pin) }), "a router that runs")
 	requireSame(t, before, listNetwork(t, r.host))
@@ -131,7 +131,7 @@ func TestRemoveSparesARunningRouter(t *testing.T) {
 // Routers of several namespaces share a folder. What one has left stays as long as its namespace.
 func TestStateOfOtherNamespaces(t *testing.T) {
 	skip.BeforeLinux(t, 6, 6, "TCX")
-	r, pin := newRig(t), pinFolder(t)
+	r, pin := newRig(t), lab.PinDir(t)
 	l, err := lab.New(lab.Config{})
 	require.NoError(t, err)
 	defer l.Close()
@@ -164,7 +164,7 @@ func TestInterfaceNoLongerUsed(t *testing.T) {
 	eachHook(t, func(t *testing.T, noTCX bool) {
 		r := newRig(t)
 		r.addLink("eth1")
-		r.config.Pin, r.config.KeepPinned, r.config.noTCX = pinFolder(t), true, noTCX
+		r.config.Pin, r.config.KeepPinned, r.config.noTCX = lab.PinDir(t), true, noTCX
 		hasPrograms := func(name string) bool {
 			return slices.ContainsFunc(listNetwork(t, r.host), func(s string) bool {
 				return strings.HasPrefix(s, "filter "+name) || strings.HasPrefix(s, "tcx "+name) && strings.HasSuffix(s, " 1 programs")
@@ -185,7 +185,7 @@ func TestInterfaceNoLongerUsed(t *testing.T) {
 func TestConversionToASmallerTable(t *testing.T) {
 	const translated, direct = 12, 200
 	r := newRig(t)
-	r.config.Pin, r.config.KeepPinned = pinFolder(t), true
+	r.config.Pin, r.config.KeepPinned = lab.PinDir(t), true
 	r.start()
 	for i := range uint16(translated + direct) {
 		frontend := r.host.Addr4()

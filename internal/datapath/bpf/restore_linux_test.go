@@ -11,13 +11,14 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/lab"
 )
 
-// newBusyRig returns a rig whose router has flows to two peers and a plain server, and has taken over the
+// newBusyRig returns a rig whose router has flows to two peers and a NAT backend, and has taken over the
 // addresses of a dead host, where packets are held. It also returns that router's state.
 func newBusyRig(t *testing.T) (*rig, datapath.State) {
 	r := newRig(t)
-	r.config.Pin, r.config.KeepPinned, r.config.Keys = pinFolder(t), true, keysOf("one")
+	r.config.Pin, r.config.KeepPinned, r.config.Keys = lab.PinDir(t), true, keysOf("one")
 	narrow, dead := testPeer(l2Peer), testPeer(symmetricPeer)
 	narrow.MTU, dead.ID, dead.Dead, dead.Counterparts = 1400, 0, true, counterparts(dead.Addrs, addrs(r.host))
 	state := datapath.State{
@@ -32,7 +33,7 @@ func newBusyRig(t *testing.T) (*rig, datapath.State) {
 // A mapSnapshot is what decides about packets, without the numbers that differ from one process to the next.
 type mapSnapshot struct {
 	peers        map[string]datapathPeer
-	owners       map[netip.Addr]string // by dialled address; "" for this host, or for a dead one
+	owners       map[netip.Addr]string // by frontend; "" for this host, or for a dead one
 	sources      map[netip.Addr][4]uint64
 	counterparts map[datapathCounterpartKey]datapathCounterpart
 	services     map[datapathEndpoint]struct{ held, takenOver bool }
@@ -61,12 +62,12 @@ func (r *rig) takeSnapshot() mapSnapshot {
 		p.services[e] = struct{ held, takenOver bool }{s.HoldUntil != 0, s.TakenOver != 0}
 	}
 	for key, f := range r.flows.all() {
-		p.flows[key.client().Port()] = nameOf(f.Peer)
+		p.flows[key.decode().Client.Port()] = nameOf(f.Peer)
 	}
 	return p
 }
 
-// A router knows the names and addresses of its predecessor's peers at once, but not yet the ways there.
+// A router knows the names and addresses of its predecessor's peers at once, but not yet the paths there.
 func TestWhatTheFirstApplyNamesIsUnchanged(t *testing.T) {
 	r, state := newBusyRig(t)
 	before := r.takeSnapshot()
@@ -111,7 +112,7 @@ func TestWhatTheFirstApplyLeavesOutIsRemoved(t *testing.T) {
 			require.Zero(t, r.flows.Counters("1", "web").Open.Load())
 			require.Len(t, r.flows.ports.quarantined, 1)
 
-			r.config.Pin = pinFolder(t)
+			r.config.Pin = lab.PinDir(t)
 			require.NoError(t, r.start().Apply(state))
 			require.Equal(t, r.takeSnapshot(), after, "it is as good as new")
 		})

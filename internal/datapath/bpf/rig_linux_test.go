@@ -20,27 +20,29 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// withStubs replaces the programs with ones that let everything pass, and shrinks the maps. Such a
-// datapath loads several times as fast.
+// withStubs replaces the programs with ones that let everything pass, and shrinks the maps. Such a datapath loads
+// several times as fast.
 func withStubs(cfg Config) Config {
 	cfg.editSpec = stubPrograms
 	return cfg
 }
+
+// useStubs is withStubs for newRunner, if the test runs no packets.
+func useStubs(cfg *Config) { *cfg = withStubs(*cfg) }
 
 func stubPrograms(spec *ebpf.CollectionSpec) {
 	for _, p := range spec.Programs {
 		p.Instructions = asm.Instructions{asm.Mov.Imm(asm.R0, -1), asm.Return()}
 	}
 	for _, m := range spec.Maps {
-		if m.Key, m.Value = nil, nil; m.Type != ebpf.Array {
-			if m.Type != ebpf.RingBuf { // its size is in pages
-				m.MaxEntries = min(m.MaxEntries, 2*flowBatch)
-			}
+		m.Key, m.Value = nil, nil
+		if m.Type != ebpf.Array && m.Type != ebpf.RingBuf { // the size of a ring buffer is in pages
+			m.MaxEntries = min(m.MaxEntries, 2*flowBatch)
 		}
 	}
 }
 
-// A rig is a single host for tests that send no packets. It has a Net, which is hollow, after start.
+// A rig is a single host for tests that send no packets. It has a Datapath, with stub programs, after start.
 type rig struct {
 	*testDatapath
 	t          *testing.T
@@ -66,10 +68,7 @@ func newFailingRig(t *testing.T) *rig {
 
 func newSerialRig(t *testing.T) *rig {
 	t.Helper()
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	l := lab.NewForTest(t)
 	h, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.2/24"), netip.MustParsePrefix("fd01::2/64"))
 	require.NoError(t, err)
 	r := &rig{t: t, lab: l, host: h}
@@ -80,7 +79,7 @@ func newSerialRig(t *testing.T) *rig {
 	return r
 }
 
-// start opens a Net, after closing the last one.
+// start opens a Datapath, after closing the last one.
 func (r *rig) start(peers ...dpr.Peer) *rig {
 	r.t.Helper()
 	if r.testDatapath != nil {
@@ -89,7 +88,8 @@ func (r *rig) start(peers ...dpr.Peer) *rig {
 	n, err := open(r.host, r.config, r.interfaces...)
 	require.NoError(r.t, err)
 	r.t.Cleanup(func() { require.NoError(r.t, n.Close()) })
-	if r.testDatapath = n; peers != nil {
+	r.testDatapath = n
+	if peers != nil {
 		require.NoError(r.t, r.setPeers(peers))
 	}
 	return r
@@ -135,11 +135,11 @@ func (r *rig) installs(f *enginectl.Flow) bool {
 	return ok
 }
 
-// testPeer returns the peer linked, tunnelled, back or plain.
+// testPeer returns the peer l2Peer, tunnelPeer, symmetricPeer or natBackend.
 func testPeer(id dpr.PeerID) dpr.Peer {
 	a := peerAddrs(id)
 	if id == natBackend {
-		return dpr.Peer{ID: id, Name: "plain", Servers: map[string][]netip.AddrPort{"web": {netip.AddrPortFrom(a[0], 8080)}}}
+		return dpr.Peer{ID: id, Name: "backend", Servers: map[string][]netip.AddrPort{"web": {netip.AddrPortFrom(a[0], 8080)}}}
 	}
 	return dpr.Peer{ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(a[0], 6080), Addrs: a, Mode: dpr.ForwardingMode(id), MTU: 1500}
 }

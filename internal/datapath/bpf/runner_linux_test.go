@@ -31,13 +31,13 @@ type runner struct {
 	nic  uint32
 	tun  *tun.Interface
 
-	gsoSize uint32 // if it is not 0, packets are super-frames with segments of this size
+	gsoSize uint32 // if it is not 0, packets are GSO packets with segments of this size
 	mark    uint32 // of the packets
 	flags   uint32 // of the test run
 	forged  uint16 // the last port of a flood
 }
 
-// The peers of a kernel, named after the way to each.
+// The peers of a runner, named after their forwarding modes.
 const (
 	l2Peer        = dpr.PeerID(dpr.L2)
 	tunnelPeer    = dpr.PeerID(dpr.Tunnel)
@@ -60,14 +60,10 @@ var testKey = gue.Key{ID: 7, Secret: [16]byte{1, 2, 3}}
 // newRunner opens a datapath with tunnels over IPv4 if family is 0, over IPv6 if it is 1.
 func newRunner(t testing.TB, family int, changes ...func(*Config)) *runner {
 	t.Helper()
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
+	l := lab.NewForTest(t)
+	host, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.2/24"), netip.MustParsePrefix("fd01::2/64"))
 	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
-	k := &runner{}
-	k.host, err = l.AddHost("a", netip.MustParsePrefix("10.1.0.2/24"), netip.MustParsePrefix("fd01::2/64"))
-	require.NoError(t, err)
-	k.tun = openTUN(t, k.host, "carom0")
+	k := &runner{host: host, tun: openTUN(t, host, "carom0")}
 	cfg := Config{
 		TUN: "carom0", Services: services(k.host), Node: netip.AddrPortFrom(addrs(k.host)[family], 6080),
 		Keys: []gue.Key{testKey}, SYNRate: -1, MaxFlows: fewFlows, NAT: dpr.NAT{Sources: addrs(k.host)},
@@ -88,7 +84,7 @@ func newRunner(t testing.TB, family int, changes ...func(*Config)) *runner {
 		})
 	}
 	servers := []netip.AddrPort{netip.MustParseAddrPort("10.1.0.20:8080"), netip.MustParseAddrPort("[fd01::20]:8080")}
-	peers = append(peers, dpr.Peer{ID: natBackend, Name: "plain", Servers: map[string][]netip.AddrPort{"web": servers, "game": servers}})
+	peers = append(peers, dpr.Peer{ID: natBackend, Name: "backend", Servers: map[string][]netip.AddrPort{"web": servers, "game": servers}})
 	require.NoError(t, k.setPeers(peers))
 	link, err := k.host.Netlink().LinkByName("eth0")
 	require.NoError(t, err)
@@ -97,9 +93,9 @@ func newRunner(t testing.TB, family int, changes ...func(*Config)) *runner {
 	return k
 }
 
-// statNames are the names of the outcomes, as in maps.h.
+// statNames are the names of enum stat in maps.h.
 var statNames = [...]string{
-	"not service", "local", "carried", "from peer", "captured SYN", "captured other", "fail open", "limited SYN", "tagged",
+	"not service", "local", "offloaded", "from peer", "captured SYN", "captured other", "fail open", "limited SYN", "tagged",
 	"peer gone", "no entry", "unknown peer", "bad cookie", "unsolicited", "to client", "held", "table full", "port changed",
 }
 
@@ -157,7 +153,7 @@ func frameType(packet []byte) uint16 {
 	return 0x0800
 }
 
-// hidePort puts the port of this host's end into a packet that it sends inside UDP. The
+// hidePort puts the port of this host's end into a packet that it encapsulates. The
 // datapath uses a hash of the packet's flow as the source port, so that flows spread over
 // paths (RFC 7510).
 func (k *runner) hidePort(b []byte) []byte {
@@ -168,10 +164,10 @@ func (k *runner) hidePort(b []byte) []byte {
 	return b
 }
 
-// setAge sets the age of the last beat.
-func (n *Datapath) setAge(age time.Duration) {
-	n.Heartbeat()
-	atomic.AddUint64(&n.router.shared.Heartbeat, -uint64(heartbeatLead+age))
+// setAge sets the age of the last heartbeat.
+func (dp *Datapath) setAge(age time.Duration) {
+	dp.Heartbeat()
+	atomic.AddUint64(&dp.router.shared.Heartbeat, -uint64(heartbeatLead+age))
 }
 
 func (k *runner) counts(t testing.TB) (all [len(statNames)]uint64) {
@@ -186,7 +182,7 @@ func (k *runner) counts(t testing.TB) (all [len(statNames)]uint64) {
 	return all
 }
 
-// requireTunnel skips a test if this kernel cannot take the sight's packets out of its tunnels.
+// requireTunnel skips a test if this kernel cannot take the packets of s out of its tunnels.
 func (k *runner) requireTunnel(t testing.TB, s testAddrs) {
 	t.Helper()
 	if k.cfg.Node.Addr().Is4() != s.client.Addr().Is4() {
@@ -199,7 +195,7 @@ func requireMixedTunnels(t testing.TB) {
 	skip.BeforeLinux(t, 6, 3, "a tunnel for the other address family")
 }
 
-// tunnelEnds returns both ends of the tunnel between a kernel and a peer.
+// tunnelEnds returns both ends of the tunnel between a runner's host and a peer.
 func (k *runner) tunnelEnds(id dpr.PeerID) (own, peer netip.AddrPort) {
 	own = k.cfg.Node
 	a := peerAddrs(id)[0]
@@ -221,7 +217,7 @@ func gueHead(from, to netip.AddrPort, inner []byte, back bool) []byte {
 	return binary.BigEndian.AppendUint64(b, testKey.Cookie(from.Addr(), to.Addr()))
 }
 
-// encapsulated returns a packet inside UDP, without a UDP checksum, even over IPv6 (RFC 6935).
+// encapsulated returns a packet in the tunnel, without a UDP checksum, even over IPv6 (RFC 6935).
 func encapsulated(from, to netip.AddrPort, inner []byte, back bool) []byte {
 	return dprtest.UDP(from, to, dprtest.Options{
 		DF: true, Checksum: dprtest.ChecksumZero, Payload: append(gueHead(from, to, inner, back), inner...),

@@ -23,15 +23,15 @@ const (
 )
 
 // Samples returns how some connections have begun and ended since the last call. After Close there are none.
-func (n *Datapath) Samples() (list []tracking.Sample) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
+func (dp *Datapath) Samples() (list []tracking.Sample) {
+	dp.mu.Lock()
+	defer dp.mu.Unlock()
 	var s sample
 	for range tracking.MaxSamples {
-		if n.progs.objects.Samples.LookupAndDelete(nil, &s) != nil {
+		if dp.progs.objects.Samples.LookupAndDelete(nil, &s) != nil {
 			break
 		}
-		server := n.serverOf(&s)
+		server := dp.serverOf(&s)
 		next := tracking.Sample{Host: server.host, Service: server.service, Redirected: s.Flags&sampleRedirected != 0, Ended: s.Flags&sampleEnded != 0}
 		if next.Ended && s.Flags&sampleDatagram == 0 {
 			next.ByServer, next.Duration, next.Bytes = s.Flags&sampleByServer != 0, time.Duration(s.Time), s.Bytes
@@ -42,11 +42,11 @@ func (n *Datapath) Samples() (list []tracking.Sample) {
 }
 
 // serverOf returns the host and the service of a sample. They are empty if they are no longer known.
-func (n *Datapath) serverOf(s *sample) hostService {
+func (dp *Datapath) serverOf(s *sample) hostService {
 	if s.Flags&sampleBackend != 0 {
-		return n.progs.counters.name(uint32(s.Server))
+		return dp.progs.counters.name(uint32(s.Server))
 	}
-	for service, index := range n.progs.nat.loads {
+	for service, index := range dp.progs.nat.loads {
 		if index == uint32(s.Server) && index != 0 {
 			return hostService{service: service}
 		}

@@ -45,9 +45,9 @@ func (s *diffHost) roles(family int) (all []role) {
 	for id := l2Peer; id <= symmetricPeer; id++ {
 		name, at := "serving "+peerNames[id], peerAddrs(id)[family]
 		all = append(all,
-			role{name: name + " by link", frontend: at, server: own},
+			role{name: name + " by L2", frontend: at, server: own},
 			role{name: name + " by tunnel", frontend: at, server: own, via: id},
-			role{name: name + " and back", frontend: at, server: own, via: id, symmetric: true})
+			role{name: name + " by symmetric tunnel", frontend: at, server: own, via: id, symmetric: true})
 	}
 	return all
 }
@@ -61,8 +61,8 @@ func (s *diffHost) request(r role, b []byte) []byte {
 	return encapsulated(peer, own, b, r.symmetric)
 }
 
-// reply returns a packet from the frontend to the client as the host gets it from the server. outer has its ends.
-func (s *diffHost) reply(r role, outer ends, b []byte) []byte {
+// reply returns a packet from the frontend to the client as the host gets it from the server. outer is its tuple.
+func (s *diffHost) reply(r role, outer tuple, b []byte) []byte {
 	inner := outer
 	switch family := map[bool]int{true: 1}[r.frontend.Is6()]; {
 	case r.server.IsValid():
@@ -76,7 +76,7 @@ func (s *diffHost) reply(r role, outer ends, b []byte) []byte {
 		own, peer := s.tunnelEnds(r.chosen)
 		return encapsulated(peer, own, b, false)
 	}
-	return withEnds(b, inner)
+	return withTuple(b, inner)
 }
 
 // A dialogue collects the packets of a client's connection and UDP flow in a role.
@@ -98,9 +98,9 @@ func (d *dialogue) addRequests(packets ...[]byte) {
 	}
 }
 
-// addReplies adds packets for the client. Those without ports take the ends of the first.
+// addReplies adds packets for the client. Those without ports take the tuple of the first.
 func (d *dialogue) addReplies(packets ...[]byte) {
-	outer, _ := endsOf(packets[0])
+	outer, _ := tupleOf(packets[0])
 	for _, b := range packets {
 		d.packets = append(d.packets, d.reply(d.role, outer, b))
 	}
@@ -204,7 +204,7 @@ func (d *dialogue) addStrays() {
 	if i := slices.Index(takenOver, own.server); i >= 0 {
 		own.server = addrs(d.host)[i]
 	}
-	d.packets = append(d.packets, d.reply(own, ends{header.ProtoTCP, d.web, d.client}, dprtest.TCP(d.web, d.client, reset)))
+	d.packets = append(d.packets, d.reply(own, tuple{header.ProtoTCP, d.web, d.client}, dprtest.TCP(d.web, d.client, reset)))
 	for _, seq := range []uint32{1000, 1000, 5000} {
 		d.addRequests(dprtest.TCP(d.client, d.web, dprtest.Options{Flags: synFlag, Seq: seq}))
 		d.addReplies(dprtest.TCP(d.web, d.client, dprtest.Options{Flags: dprtest.RST | ackFlag, Ack: seq + 1}))
@@ -230,7 +230,7 @@ func (s *diffHost) collisions(family int) (all []script) {
 	return all
 }
 
-// probes returns scripts with clients that use the ports of probes, and answers to this host's probes.
+// probes returns scripts with clients that use the ports of probes, and replies to this host's probes.
 func (s *diffHost) probes(family int) (all []script) {
 	for _, r := range s.roles(family) {
 		if r.via == 0 {

@@ -35,20 +35,20 @@ func packetsFromPeers(t *testing.T, k *runner, s testAddrs) {
 	k.requireTunnel(t, s)
 	for mode := dpr.L2; mode <= dpr.TunnelSymmetric; mode++ {
 		own, peer := k.tunnelEnds(dpr.PeerID(mode))
-		for _, inside := range []bool{false, true} {
-			come := func(b []byte) []byte {
-				if inside {
+		for _, tunnelled := range []bool{false, true} {
+			arrive := func(b []byte) []byte {
+				if tunnelled {
 					return encapsulated(peer, own, b, false)
 				}
 				return b
 			}
 			list, inner := []packetCase{}, requests(s.client, s.client, s.own)
 			for i, b := range requests(s.client, s.client, s.peer[mode]) {
-				list = append(list, packetCase{dprtest.Describe(b), come(b), "pass, from peer", inner[i]})
+				list = append(list, packetCase{dprtest.Describe(b), arrive(b), "pass, from peer", inner[i]})
 			}
 			other := dprtest.TCP(s.client, withPort(s.peer[mode], 81), syn)
-			list = append(list, packetCase{"another port", come(other), map[bool]string{false: "pass, not service", true: "drop, not service"}[inside], nil})
-			t.Run(mode.String()+map[bool]string{false: "", true: ", inside UDP"}[inside], func(t *testing.T) {
+			list = append(list, packetCase{"another port", arrive(other), map[bool]string{false: "pass, not service", true: "drop, not service"}[tunnelled], nil})
+			t.Run(mode.String()+map[bool]string{false: "", true: ", tunnelled"}[tunnelled], func(t *testing.T) {
 				k.clearNAT(t)
 				k.check(t, k.progs.objects.Ingress, list)
 			})
@@ -128,7 +128,7 @@ func tunnelledPackets(t *testing.T, k *runner, s testAddrs) {
 	})
 }
 
-// Answers that come back inside UDP go to their clients if the flow was handed to the peer
+// Replies that come back through the tunnel go to their clients if the flow was redirected to the peer
 // that sends them.
 func repliesFromPeers(t *testing.T, k *runner, s testAddrs) {
 	k.requireTunnel(t, s)
@@ -153,7 +153,7 @@ func repliesFromPeers(t *testing.T, k *runner, s testAddrs) {
 	})
 }
 
-// Replies leave from the address that was dialled, and inside UDP if that peer wants it.
+// Replies leave from the frontend, and through the tunnel if that peer wants it.
 func repliesToPeers(t *testing.T, k *runner, s testAddrs) {
 	k.requireTunnel(t, s)
 	for mode := dpr.L2; mode <= dpr.TunnelSymmetric; mode++ {
@@ -161,33 +161,34 @@ func repliesToPeers(t *testing.T, k *runner, s testAddrs) {
 		own, peer := k.tunnelEnds(dpr.PeerID(mode))
 		accepted := accept
 		accepted.MSS = min(accepted.MSS, k.segmentSize(s, dpr.TunnelSymmetric))
-		for _, inside := range []bool{false, true}[:min(2, int(mode))] {
+		for _, tunnelled := range []bool{false, true}[:min(2, int(mode))] {
 			k.clearNAT(t)
 			for _, b := range [][]byte{dprtest.TCP(s.client, at, syn), dprtest.UDP(s.client, withPort(at, 1000), data)} {
-				k.expect(t, "pass, from peer", encapsulated(peer, own, b, inside))
+				k.expect(t, "pass, from peer", encapsulated(peer, own, b, tunnelled))
 			}
 			var list []packetCase
 			outer := append(replies(at, s.client, s.client), dprtest.TCP(at, s.client, accepted))
 			for i, b := range append(replies(s.own, s.client, s.client), dprtest.TCP(s.own, s.client, accept)) {
 				p := packetCase{dprtest.Describe(b), b, "pass", outer[i]}
 				var h header.Packet
-				if h.Parse(b); inside && h.Fragment {
+				h.Parse(b)
+				if tunnelled && h.Fragment {
 					p.verdict = "redirect, captured other"
-				} else if inside {
+				} else if tunnelled {
 					p.verdict, p.out = "redirect", encapsulated(own, peer, p.out, mode == dpr.TunnelSymmetric)
 				}
 				list = append(list, p)
 			}
 			list = append(list, packetCase{"of another flow", dprtest.TCP(s.own, withPort(s.client, 9), accept), "pass", nil})
-			t.Run(mode.String()+map[bool]string{false: "", true: ", inside UDP"}[inside], func(t *testing.T) {
+			t.Run(mode.String()+map[bool]string{false: "", true: ", tunnelled"}[tunnelled], func(t *testing.T) {
 				k.check(t, k.progs.objects.Egress, list)
 			})
 		}
 	}
 }
 
-// When two flows would have the same inner ends, the later one gets another client port, in packets of all
-// kinds. That may be the one that was dialled here.
+// When two flows would have the same inner tuple, the later one gets another client port, in packets of all
+// kinds. That may be the one to this host's own frontend.
 func changedPorts(t *testing.T, k *runner, s testAddrs) {
 	defer k.Heartbeat()
 	k.setAge(time.Second) // the engine gets nothing
@@ -236,7 +237,7 @@ func completeChecksums(t *testing.T, k *runner, s testAddrs) {
 	}
 	for _, id := range []dpr.PeerID{l2Peer, natBackend} {
 		forget, jumbo := k.install(t, s, id), dprtest.Options{Flags: synFlag, MSS: 9000}
-		k.expect(t, "redirect, carried", dprtest.TCP(s.client, s.own, jumbo), dprtest.UDP(s.client, s.game, data), errorAbout(s, dprtest.TCP(s.own, s.client, data)))
+		k.expect(t, "redirect, offloaded", dprtest.TCP(s.client, s.own, jumbo), dprtest.UDP(s.client, s.game, data), errorAbout(s, dprtest.TCP(s.own, s.client, data)))
 		if id == natBackend {
 			own := withPort(s.own, k.natPort(t, dpr.TCP, s.client, s.own))
 			k.expect(t, "redirect, to client", dprtest.TCP(s.backend(), own, jumbo), errorAbout(s, dprtest.TCP(own, s.backend(), data)))

@@ -25,10 +25,10 @@ func TestProgramState(t *testing.T) {
 			name string
 			test func(*testing.T, *runner, testAddrs)
 		}{
-			{"flow states", flowStates}, {"handed over", countsOfRedirects}, {"heartbeat", heartbeat},
-			{"holding", holding}, {"NAT", natEdges}, {"late SYN", lateSYN}, {"super-frames", gsoPackets},
-			{"probes", probesFromNodes}, {"given back", reinjectedPackets}, {"exits", packetsFromEngine}, {"tags", priorityTags},
-			{"ways", pathsToPeers}, {"flow map", offloadRules}, {"NAT ports", natPorts},
+			{"flow states", flowStates}, {"counts of redirects", countsOfRedirects}, {"heartbeat", heartbeat},
+			{"holding", holding}, {"NAT", natEdges}, {"late SYN", lateSYN}, {"GSO packets", gsoPackets},
+			{"probes", probesFromNodes}, {"reinjected", reinjectedPackets}, {"from the engine", packetsFromEngine}, {"tags", priorityTags},
+			{"paths", pathsToPeers}, {"offload", offloadRules}, {"NAT ports", natPorts},
 		} {
 			k.clearNAT(t)
 			t.Run(part.name, func(t *testing.T) { part.test(t, k, s) })
@@ -74,7 +74,7 @@ func withPort(at netip.AddrPort, port uint16) netip.AddrPort {
 	return netip.AddrPortFrom(at.Addr(), port)
 }
 
-// backend returns the endpoint of the peer plain.
+// backend returns the endpoint of natBackend.
 func (s testAddrs) backend() netip.AddrPort {
 	return netip.MustParseAddrPort(map[bool]string{true: "10.1.0.20:8080", false: "[fd01::20]:8080"}[s.own.Addr().Is4()])
 }
@@ -111,7 +111,7 @@ var transitions = map[string]map[string]struct {
 		"last ACK":          {flowClientClosed, ackFlag, 7, 0, flowClientClosed, 100, 200},
 		"ports used again":  {flowClosed, synFlag, 7, 0, flowOpen, 100, 200},
 	},
-	"to a server": {
+	"to a backend": {
 		"handshake":        {flowOpening, ackFlag, 101, 201, flowOpen, 100, 200},
 		"forged handshake": {flowOpening, ackFlag, 101, 201 + firstWindow, flowOpening, 100, 200},
 		"ACK of nothing":   {flowOpening, ackFlag, 101, 200, flowOpening, 100, 200},
@@ -125,7 +125,7 @@ var transitions = map[string]map[string]struct {
 		"last ACK":         {flowClosed, ackFlag, 101, 202, flowClosed, 100, 201},
 		"ports used again": {flowClientClosed, synFlag, 7, 0, flowOpen, 100, 200},
 	},
-	"from a server": {
+	"from a backend": {
 		"accepted":          {flowOpening, synFlag | ackFlag, 7, 101, flowOpening, 100, 7},
 		"refused":           {flowOpening, rstFlag | ackFlag, 0, 101, flowClosed, 100, 200},
 		"another refused":   {flowOpening, rstFlag | ackFlag, 0, 102, flowOpening, 101, 200},
@@ -147,7 +147,7 @@ func flowStates(t *testing.T, k *runner, s testAddrs) {
 	for mode, list := range transitions {
 		forget := k.install(t, s, map[bool]dpr.PeerID{true: l2Peer, false: natBackend}[mode == "to a peer"])
 		from, to := s.client, s.own
-		if mode == "from a server" {
+		if mode == "from a backend" {
 			from, to = s.backend(), withPort(s.own, k.natPort(t, dpr.TCP, s.client, s.own))
 		}
 		for name, tt := range list {
@@ -162,7 +162,7 @@ func flowStates(t *testing.T, k *runner, s testAddrs) {
 				if tt.is != tt.was && max(tt.is, tt.was) > flowOpen {
 					f.Since = now
 				}
-				if mode == "from a server" && tt.flags&synFlag != 0 {
+				if mode == "from a backend" && tt.flags&synFlag != 0 {
 					f.SeenReply = 1
 				}
 				require.Equal(t, f, lookUp[datapathFlow](t, flows, &key))
@@ -196,7 +196,7 @@ func countsOfRedirects(t *testing.T, k *runner, s testAddrs) {
 	require.EqualValues(t, 1, udp.RedirectedIn.Load())
 }
 
-// A host probes from its node address, which need not be the one that is dialled.
+// A host probes from its node address, which need not be a frontend.
 func probesFromNodes(t *testing.T, k *runner, s testAddrs) {
 	count := &k.flows.Counters("", "web").RedirectedIn
 	count.Store(0)
@@ -209,7 +209,7 @@ func probesFromNodes(t *testing.T, k *runner, s testAddrs) {
 	k.expect(t, "redirect, not service", dprtest.TCP(second, withPort(k.cfg.Node, probeport.First), accept))
 }
 
-// What the engine has given back is not captured again, and loses its mark.
+// A reinjected packet is not captured again, and loses its mark.
 func reinjectedPackets(t *testing.T, k *runner, s testAddrs) {
 	k.mark = reinjectedMark
 	defer func() { k.mark = 0 }()
@@ -223,7 +223,7 @@ func reinjectedPackets(t *testing.T, k *runner, s testAddrs) {
 	require.EqualValues(t, shot, code, "not a packet")
 }
 
-// An engine that is late gets nothing.
+// An engine whose heartbeat is stale gets nothing.
 func heartbeat(t *testing.T, k *runner, s testAddrs) {
 	segment, count := dprtest.TCP(s.client, s.own, data), k.flows.Counters("", "web")
 	others := [][]byte{dprtest.UDP(s.client, s.game, data), segmentFragments(s.client, s.own, syn)[0]}
@@ -283,9 +283,9 @@ func natEdges(t *testing.T, k *runner, s testAddrs) {
 		jumbo.MSS, fits.MSS = 9000, k.segmentSize(s, dpr.L2)
 		late := dprtest.Options{Flags: ackFlag, Seq: 1, MSS: 9000} // the option means nothing here
 		k.check(t, k.progs.objects.Ingress, []packetCase{
-			{"SYN", dprtest.TCP(s.client, s.own, jumbo), "redirect, carried", dprtest.TCP(own, s.backend(), fits)},
+			{"SYN", dprtest.TCP(s.client, s.own, jumbo), "redirect, offloaded", dprtest.TCP(own, s.backend(), fits)},
 			{"SYN back", dprtest.TCP(s.backend(), own, jumbo), "redirect, to client", dprtest.TCP(s.own, s.client, fits)},
-			{"segment", dprtest.TCP(s.client, s.own, late), "redirect, carried", dprtest.TCP(own, s.backend(), withLowerTTL(late))},
+			{"segment", dprtest.TCP(s.client, s.own, late), "redirect, offloaded", dprtest.TCP(own, s.backend(), withLowerTTL(late))},
 			{"segment back", dprtest.TCP(s.backend(), own, late), "redirect, to client", dprtest.TCP(s.own, s.client, withLowerTTL(late))},
 		})
 		want := fragments(testAddrs{client: s.game, game: s.client})
@@ -309,7 +309,7 @@ func natEdges(t *testing.T, k *runner, s testAddrs) {
 func lateSYN(t *testing.T, k *runner, s testAddrs) {
 	serveEcho(t, k.host, s.own.String())
 	s.client = addrPort(dial(t, k.host, s.own).LocalAddr())
-	sessions, count, e := k.progs.objects.BackendPorts, k.flows.Counters("plain", "web"), fakeEngine{tun: k.tun}
+	sessions, count, e := k.progs.objects.BackendPorts, k.flows.Counters("backend", "web"), fakeEngine{tun: k.tun}
 	clearMap[datapathBackendPortKey](t, sessions)
 	live, open := count.Live.Load(), count.Open.Load()
 	k.expect(t, "pass, local", dprtest.TCP(s.client, s.own, syn))
@@ -332,14 +332,14 @@ func lateSYN(t *testing.T, k *runner, s testAddrs) {
 	require.ErrorIs(t, sessions.NextKey(nil, new(datapathBackendPortKey)), ebpf.ErrKeyNotExist, "its port is free")
 }
 
-// A super-frame fits a way if its segments do.
+// A GSO packet fits a forwarding mode if its segments do.
 func gsoPackets(t *testing.T, k *runner, s testAddrs) {
 	defer k.install(t, s, l2Peer)()
 	defer func() { k.gsoSize = 0 }()
 	long := dprtest.Options{Seq: 1, TCPOptions: []byte{1, 1, 1, 1}, Payload: make([]byte, 3000)}
 	for _, b := range [][]byte{dprtest.TCP(s.client, s.own, long), dprtest.UDP(s.client, s.game, long)} {
 		k.gsoSize = uint32(1500 - len(b) + len(long.Payload))
-		k.expect(t, "redirect, carried", b)
+		k.expect(t, "redirect, offloaded", b)
 		k.gsoSize++
 		k.expect(t, "redirect, captured other", b)
 	}

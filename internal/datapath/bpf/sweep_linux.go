@@ -23,56 +23,57 @@ const (
 )
 
 // runSweeper removes the entries of flows that are over, until ctx is done.
-func (n *Datapath) runSweeper(ctx context.Context) {
+func (dp *Datapath) runSweeper(ctx context.Context) {
 	// Without a router the programs have no clock, so idle times count from this one's start.
-	start := n.router.ticks()
+	start := dp.router.ticks()
 	for last, pause := start, shortestPause; ; {
 		select {
 		case <-ctx.Done():
 			return
 		case <-time.After(cadence.Wait(time.Now(), pause+cadence.Period)):
 		}
-		began, now := time.Now(), n.router.ticks()
+		began, now := time.Now(), dp.router.ticks()
 		var due time.Duration
-		err := n.withNATTable("sweep", func(t *natTable) (err error) {
-			due, err = n.sweep(t, start, last, now)
+		err := dp.withNATTable("sweep", func(t *natTable) (err error) {
+			due, err = dp.sweep(t, start, last, now)
 			return err
 		})
 		if err != nil && ctx.Err() == nil {
-			n.cfg.Log.Warn("bpf: cannot remove the NAT entries of flows that are over, will try again", "err", err)
+			dp.cfg.Log.Warn("bpf: cannot remove the NAT entries of flows that are over, will try again", "err", err)
 		}
 		last, pause = now, max(due, min(max(sweepCost*time.Since(began), shortestPause), longestPause))
 	}
 }
 
-// sweep looks at each entry once. The times, in the unit of flows, are those of this process's start, of
-// the last sweep, and of this one. It returns the time until the next entry is due, which may be one that is yet to come.
-// Closed connections are in no hurry: they are no load, and are evicted if they are many.
-func (n *Datapath) sweep(t *natTable, start, last, now uint32) (due time.Duration, err error) {
-	running, round, timeouts := time.Duration(now-start)*tick, time.Duration(now-last)*tick, n.timeouts.Load()
+// sweep looks at each entry once. start, last and now are the ticks of this process's start, of the last sweep,
+// and of this one. It returns the time until the next entry is due, which may be one that does not exist yet.
+// Closed connections are never due: they are no load, and are evicted if they are many.
+func (dp *Datapath) sweep(t *natTable, start, last, now uint32) (due time.Duration, err error) {
+	running, sinceLast, timeouts := time.Duration(now-start)*tick, time.Duration(now-last)*tick, dp.timeouts.Load()
 	due = min(firstLookUp, timeouts.UDPNew, timeouts.UDP)
 	var keys []datapathFlowKey
 	var entries []datapathNatEntry
 	for inner, e := range t.all() {
-		idle, over := min(e.idle(now), running), false
+		idle, expired := min(e.idle(now), running), false
 		switch {
 		case e.has(natUDP):
-			if over = idle >= e.udpTimeout(timeouts); !over {
+			expired = idle >= e.udpTimeout(timeouts)
+			if !expired {
 				due = min(due, e.udpTimeout(timeouts)-idle)
 			}
 		case e.isClosed():
-			over = idle >= timeWait
+			expired = idle >= timeWait
 		default:
-			if lookUpsAfter(idle) > lookUpsAfter(idle-round) {
+			if lookUpsAfter(idle) > lookUpsAfter(idle-sinceLast) {
 				keys, entries = append(keys, *inner), append(entries, *e)
 			}
 			due = min(due, firstLookUp+time.Duration(lookUpsAfter(idle))*nextLookUp-idle)
 		}
-		if over && err == nil {
+		if expired && err == nil {
 			err = t.remove(inner, e)
 		}
 	}
-	states, failed := lookUpSockets(n.network.Sockets, keys)
+	states, failed := lookUpSockets(dp.network.Sockets, keys)
 	for i, state := range states {
 		if state == tracking.Gone && err == nil {
 			err = t.remove(&keys[i], &entries[i])

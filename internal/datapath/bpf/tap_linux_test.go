@@ -20,7 +20,7 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
 
-// A tap sees where packets really go, which a test run does not tell. It gives a kernel's host a
+// A tap sees where packets really go, which a test run does not tell. It gives a runner's host a
 // second interface, eth1, and holds the other end of its cable.
 type tap struct {
 	*runner
@@ -101,7 +101,7 @@ func packetsFromEngine(t *testing.T, k *runner, s testAddrs) {
 	defer nl.RouteDel(route)
 	tun, err := nl.LinkByName(k.tun.Name)
 	require.NoError(t, err)
-	reset := dprtest.Options{Flags: rstFlag} // which nobody answers
+	reset := dprtest.Options{Flags: rstFlag} // which gets no reply
 	in, out := dprtest.TCP(s.client, s.own, reset), dprtest.TCP(s.own, s.client, reset)
 	came := func(index int) {
 		require.NoError(t, k.progs.objects.Arrivals.Put(arrivalOf(s.client, protocolTCP), &datapathArrival{Ifindex: uint32(index)}))

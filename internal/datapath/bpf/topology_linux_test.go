@@ -56,11 +56,9 @@ func newTopology(t *testing.T) *topology {
 // that another test closes then would outlive its Close.
 func newSerialTopology(t *testing.T) *topology {
 	t.Helper()
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	l := lab.NewForTest(t)
 	w := &topology{lab: l}
+	var err error
 	for _, h := range []struct {
 		host   **lab.Host
 		name   string
@@ -88,7 +86,7 @@ func services(h *lab.Host) []dpr.Service {
 	}
 }
 
-// config returns the configuration of a router on a host of the world.
+// config returns the configuration of a router on a host of the topology.
 func (w *topology) config(h *lab.Host, noTCX bool) Config {
 	return Config{TUN: "carom0", Services: services(h), Node: netip.AddrPortFrom(h.Addr4(), 6080), MaxFlows: fewFlows, noTCX: noTCX}
 }
@@ -117,7 +115,7 @@ func hostNet(a netip.Addr) *net.IPNet {
 	return &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(a.BitLen(), a.BitLen())}
 }
 
-// An fakeEngine stands in for the real one: it records what it reads from the TUN and writes it
+// A fakeEngine stands in for the real one: it records what it reads from the TUN and writes it
 // back.
 type fakeEngine struct {
 	dp     *testDatapath
@@ -129,8 +127,8 @@ type fakeEngine struct {
 	got  chan struct{} // signalled after each packet
 }
 
-// startEngine sets up a host and starts an engine on it. The engine beats only when told
-// to, and each beat is dated an hour ahead, so that no test is too slow for it.
+// startEngine sets up a host and starts an engine on it. It sends heartbeats only when told to, and each is dated
+// an hour ahead, so that no test is too slow for it.
 func startEngine(t *testing.T, h *lab.Host, cfg Config, decide func(e *fakeEngine, packet []byte), interfaces ...string) *fakeEngine {
 	t.Helper()
 	e := &fakeEngine{decide: decide, got: make(chan struct{}, 1)}
@@ -229,7 +227,7 @@ func (e *fakeEngine) await(t *testing.T, n int) []gopacket.Packet {
 // limit ends a test that hangs; no result depends on it.
 const limit = time.Minute
 
-// heartbeatLead is how far the beats of a test's engine are ahead of the clock.
+// heartbeatLead is how far the heartbeats of a test's engine are ahead of the clock.
 const heartbeatLead = time.Hour
 
 // tcpFlags returns S, A, F, R of each TCP packet and fails on any other packet.
@@ -254,7 +252,7 @@ func tcpFlags(t *testing.T, pkts []gopacket.Packet) []string {
 }
 
 // requireOnlySYN requires that the engine has read nothing but the SYN of a connection. A client
-// that waits long for the answer repeats it.
+// that waits long for the reply repeats it.
 func (e *fakeEngine) requireOnlySYN(t *testing.T) {
 	t.Helper()
 	require.Equal(t, []string{"S"}, slices.Compact(tcpFlags(t, e.take())))

@@ -37,7 +37,7 @@ func Relayout(pin string) error {
 }
 
 func rearrange(dir string) error {
-	was, err := readTypes(filepath.Join(dir, typesName))
+	oldTypes, err := readTypes(filepath.Join(dir, typesName))
 	if err != nil {
 		return err
 	}
@@ -53,7 +53,7 @@ func rearrange(dir string) error {
 		if m.Name() == typesName {
 			continue
 		}
-		if err := replace(filepath.Join(dir, m.Name()), was, types); err != nil {
+		if err := replace(filepath.Join(dir, m.Name()), oldTypes, types); err != nil {
 			return fmt.Errorf("%s: %w", m.Name(), err)
 		}
 	}
@@ -89,7 +89,7 @@ func replaceTypes(path string, types *btf.Builder) error {
 }
 
 // replace replaces a pinned map with one that has the same entries, and adds its types.
-func replace(path string, was *btf.Spec, types *btf.Builder) error {
+func replace(path string, oldTypes *btf.Spec, types *btf.Builder) error {
 	old, err := ebpf.LoadPinnedMap(path, nil)
 	if err != nil {
 		return err
@@ -102,7 +102,7 @@ func replace(path string, was *btf.Spec, types *btf.Builder) error {
 	if info.Type == ebpf.Queue {
 		return nil // nobody converts a queue
 	}
-	key, value, err := layoutsOf(was, filepath.Base(path))
+	key, value, err := layoutsOf(oldTypes, filepath.Base(path))
 	if err != nil {
 		return err
 	}
@@ -178,7 +178,7 @@ func reverse(of btf.Type) (*layout, error) {
 		return &layout{of: of, size: uint32(size), parts: []part{{size: uint32(size)}}}, err
 	}
 	const word = 8
-	s := &btf.Struct{Name: old.Name, Size: word, Members: []btf.Member{{Name: "novelty", Type: &btf.Int{Name: "long", Size: word}}}}
+	s := &btf.Struct{Name: old.Name, Size: word, Members: []btf.Member{{Name: "added", Type: &btf.Int{Name: "long", Size: word}}}}
 	l := &layout{of: s}
 	for _, f := range slices.Backward(old.Members) {
 		size, err := btf.Sizeof(f.Type)

@@ -8,9 +8,9 @@ import (
 	"github.com/cilium/ebpf/btf"
 )
 
-// keptFor is how long the types stay after they were last asked for. Reading them takes longer than loading most
+// ttl is how long the types stay after they were last asked for. Reading them takes longer than loading most
 // programs, but keeping them costs 3.5 MB, and as much again for the garbage collector.
-const keptFor = 2 * time.Second
+const ttl = 2 * time.Second
 
 var (
 	mu     sync.Mutex
@@ -27,7 +27,7 @@ func Cache() *btf.Cache {
 	} else {
 		expiry.Stop()
 	}
-	expiry = time.AfterFunc(keptFor, func() {
+	expiry = time.AfterFunc(ttl, func() {
 		mu.Lock()
 		defer mu.Unlock()
 		cache = nil
