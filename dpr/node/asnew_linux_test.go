@@ -54,7 +54,7 @@ func (w *world) requireAsNew(t *testing.T, open ...io.Closer) {
 	})
 }
 
-// awaitAllUp waits until all routers, also those of children, have no doubt about any host, and all takeovers
+// awaitAllUp waits until all routers, also those of children, see all hosts up, and all takeovers
 // have ended. A handshake that is under way while an address moves may be reset; see docs/FAULTS.md.
 func (w *world) awaitAllUp(t *testing.T) {
 	t.Helper()
@@ -88,7 +88,7 @@ func (w *world) awaitViews(t *testing.T, what string, check func(*assert.Collect
 }
 
 // redirect returns a connection that the host itself has redirected to a peer. Clients may still send to
-// the host that answered in its place.
+// the host that had taken over from it.
 func (h *host) redirect(t *testing.T, peer string) *conn {
 	t.Helper()
 	for range polls(t, h.Name()+" redirects to "+peer) {

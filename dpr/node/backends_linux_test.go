@@ -16,7 +16,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
-// A backendWorld has two hosts. a serves, but hands everything to b. b runs no node, and its servers
+// A backendWorld has two hosts. a serves, but redirects everything to b. b runs no node, and its servers
 // listen on different ports.
 type backendWorld struct {
 	*world
@@ -90,7 +90,7 @@ func (w *backendWorld) reconfigure(t *testing.T) {
 	require.NoError(t, w.a.Do(func() error { return w.a.node.Reconfigure(w.cfg) }))
 }
 
-// A host without a router serves everything that a peer can, even when it is the client itself.
+// A NAT backend serves everything that a peer can, even when it is the client itself.
 func TestNATBackend(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {

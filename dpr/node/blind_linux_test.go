@@ -100,7 +100,7 @@ func TestBlindAttacks(t *testing.T) {
 }
 
 // The same holds for connections to containers, which have no socket on the host, whether they arrived
-// directly or were handed over.
+// directly or were redirected.
 func TestBlindAttacksOnContainers(t *testing.T) {
 	skip.Long(t, "it needs worlds of containers")
 	t.Parallel()

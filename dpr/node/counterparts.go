@@ -53,7 +53,7 @@ func lacksCounterpart(a netip.Addr, frontends []netip.Addr, m *loadinfo.Member, 
 	return !ok
 }
 
-// targetsFor returns a path for each of a service's addresses that this host has. Why is set if the peer's
+// listPaths returns a path for each of a service's addresses that this host has. Why is set if the peer's
 // report rules it out; the others are to be probed. There are none if the peer lacks the service.
 func (o *ownAddrs) listPaths(m *loadinfo.Member, service *Service) (paths []PathStatus) {
 	report := findServiceReport(m, service.Name)

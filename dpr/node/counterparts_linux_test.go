@@ -198,7 +198,7 @@ func TestPeerLosesItsSecondAddress(t *testing.T) {
 	})
 }
 
-// Host b refuses to answer from a's second address. Connections that are dialled there stay at a.
+// Host b refuses to reply from a's second address. Connections that are dialled there stay at a.
 func TestPeerRefusesASecondAddress(t *testing.T) {
 	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
@@ -214,7 +214,7 @@ func TestPeerRefusesASecondAddress(t *testing.T) {
 		require.NotContains(t, w.countByServer(t, a.second()), "b", "from the start")
 		require.True(t, time.Now().Before(deadline), "b serves for the first address")
 	}
-	a.awaitWhy(t, "b", a.second(), "no answer comes from the dialled address")
+	a.awaitWhy(t, "b", a.second(), "no reply comes from the frontend")
 	require.NotContains(t, w.countByServer(t, a.second()), "b")
 	require.NoError(t, servedBy(t, w.client, a.at(port), "b").echo())
 	require.NoError(t, servedBy(t, w.client, b.second(), "b").echo())

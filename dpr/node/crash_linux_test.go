@@ -72,9 +72,9 @@ func requireReset(t *testing.T, c *conn) {
 }
 
 // Without pinning, connections end with the serving host's router. If it stays down they are reset, even
-// though its kernel still answers: otherwise their clients would hang.
+// though its kernel still responds to pings: otherwise their clients would hang.
 func TestRouterThatStaysAway(t *testing.T) {
-	skip.Long(t, "it waits 12 seconds for a host to be given up")
+	skip.Long(t, "it waits 12 seconds for a host to be declared dead")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b", "c")
 	a, b, c := w.hosts["a"], w.hosts["b"], w.hosts["c"]

@@ -34,7 +34,7 @@ func isReset(err error) bool { return errors.Is(err, unix.ECONNRESET) || errors.
 // A host is cut off during transfers. Once it is declared dead its clients are reset, even silent ones.
 // Other connections are unaffected.
 func TestDeadHost(t *testing.T) {
-	skip.Long(t, "it waits 11 seconds for a host to be given up")
+	skip.Long(t, "it waits 11 seconds for a host to be declared dead")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting
@@ -78,7 +78,7 @@ func TestDeadHost(t *testing.T) {
 // Without a takeover, serving hosts end the connections whose entry host is dead. That includes servers
 // bound to their host's own address.
 func TestDeadHostWithoutTakeover(t *testing.T) {
-	skip.Long(t, "it waits 11 seconds for a host to be given up")
+	skip.Long(t, "it waits 11 seconds for a host to be declared dead")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting
@@ -184,7 +184,7 @@ func (x *transfer) finish(t *testing.T) {
 	require.NoError(t, <-x.done)
 }
 
-// When an entry host's router is killed, the connections that it handed over are reset. The peers' other
+// When an entry host's router is killed, the connections that it redirected are reset. The peers' other
 // connections continue.
 func TestDeadEntryHost(t *testing.T) {
 	skip.Long(t, "TestKilledRouter is enough for a short run")
@@ -200,7 +200,7 @@ func TestDeadEntryHost(t *testing.T) {
 	entered := servedBy(t, w.client, a.at(port), "b")
 	other := servedBy(t, w.client, c.at(port), "b")
 	require.NoError(t, entered.echo())
-	require.Equal(t, 2, b.node.Status().Conns.Served, "what a peer has handed over counts at once")
+	require.Equal(t, 2, b.node.Status().Conns.Served, "what a peer has redirected counts at once")
 	kill(t, process)
 	requireReset(t, entered)
 	require.NoError(t, other.echo())

@@ -8,33 +8,34 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 )
 
-// Each Drain flag stops only what it names. Host a hands everything to b.
+// Each Drain flag stops only what it names. Host a redirects everything to b.
 func TestDrainFlags(t *testing.T) {
 	t.Parallel()
-	p := newPair(t)
-	open := p.redirected(80)
-	p.await("a counts what b serves", func() bool { return p.a.node.Status().Conns == node.ConnCounts{Redirected: 1} })
-	p.await("b counts it, too", func() bool { return p.b.node.Status().Conns == node.ConnCounts{Served: 1} })
-	for _, tt := range []struct {
-		name   string
-		a, b   node.Drain
-		served string // the host that serves a's clients
-	}{
-		{"b takes nothing", 0, node.StopServing, "a"},
-		{"b hands nothing", 0, node.StopRedirecting, "b"},
-		{"a hands nothing", node.StopRedirecting, 0, "a"},
-		{"a takes nothing", node.StopServing, 0, "b"},
-		{"a neither", node.StopServing | node.StopRedirecting, 0, "a"},
-		{"nobody leaves off anything", 0, 0, "b"},
-	} {
-		p.a.node.Drain(tt.a)
-		p.b.node.Drain(tt.b)
-		p.await(tt.name, func() bool {
-			c := p.connect(p.a.addrs[0], 80)
-			defer c.Close()
-			return c.served == tt.served
-		})
-		require.Equal(t, tt.a, p.a.node.Status().Drain)
-		open.requireEcho()
-	}
+	withPair(t, func(t *testing.T, p *pair) {
+		open := p.redirected(80)
+		p.await("a counts what b serves", func() bool { return p.a.node.Status().Conns == node.ConnCounts{Redirected: 1} })
+		p.await("b counts it, too", func() bool { return p.b.node.Status().Conns == node.ConnCounts{Served: 1} })
+		for _, tt := range []struct {
+			name   string
+			a, b   node.Drain
+			served string // the host that serves a's clients
+		}{
+			{"b stops serving", 0, node.StopServing, "a"},
+			{"b stops redirecting", 0, node.StopRedirecting, "b"},
+			{"a stops redirecting", node.StopRedirecting, 0, "a"},
+			{"a stops serving", node.StopServing, 0, "b"},
+			{"a stops both", node.StopServing | node.StopRedirecting, 0, "a"},
+			{"nobody drains", 0, 0, "b"},
+		} {
+			p.a.node.Drain(tt.a)
+			p.b.node.Drain(tt.b)
+			p.await(tt.name, func() bool {
+				c := p.connect(p.a.addrs[0], 80)
+				defer c.Close()
+				return c.served == tt.served
+			})
+			require.Equal(t, tt.a, p.a.node.Status().Drain)
+			open.requireEcho()
+		}
+	})
 }

@@ -47,14 +47,14 @@ func ExampleNew() {
 		served[string(name)]++
 	}
 	fmt.Println("a and b serve, of those who dialled a:", served["a"] > 0, served["b"] > 0)
-	fmt.Println("a handed over what b serves:", a.node.Status().Engine.Services["web"].RedirectedOut == uint64(served["b"]))
+	fmt.Println("a redirected what b serves:", a.node.Status().Engine.Services["web"].RedirectedOut == uint64(served["b"]))
 
 	client.Close()
 	cancel()
 	fmt.Println(errors.Join(<-done, <-done))
 	// Output:
 	// a and b serve, of those who dialled a: true true
-	// a handed over what b serves: true
+	// a redirected what b serves: true
 	// <nil>
 }
 

@@ -26,7 +26,7 @@ func ExampleOpen() {
 		},
 		Peers: []netip.AddrPort{netip.MustParseAddrPort("10.0.0.255:6082")}, // a broadcast address
 		Keys:  []loadinfo.Key{{ID: 1, Secret: []byte("thirty-two bytes of randomness..")}},
-		// This host answers only from peer addresses in these networks.
+		// This host replies only from peer addresses in these networks.
 		AliasPrefixes: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/24")},
 	})
 	if err != nil {

@@ -14,8 +14,8 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 )
 
-// If the network drops foreign source addresses, answers return through the entry host. It forwards them
-// only for connections that it has handed over.
+// If the network drops foreign source addresses, replies return through the entry host. It forwards them
+// only for connections that it has redirected.
 func TestNetworkForbidsForeignSources(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {

@@ -24,7 +24,7 @@ func (s *server) abort(t *testing.T) {
 	require.NoError(t, errors.Join(errs...))
 }
 
-// newRedirectingWorld is a cluster in which a hands everything to b, with b's server.
+// newRedirectingWorld is a cluster in which a redirects everything to b, with b's server.
 func newRedirectingWorld(t *testing.T, v6 bool, change func(*node.Config)) (w *world, a *host, served *server) {
 	t.Helper()
 	w = newWorld(t, v6, "a", "b")
@@ -45,7 +45,7 @@ func (h *host) countFlows(state dpr.FlowState) int { return h.node.Status().Engi
 // The entry host learns that a connection exists soon after its handshake. It learns that it is gone
 // soon after the server's reset, even though that bypasses the entry host.
 func TestConnectionsAreConfirmed(t *testing.T) {
-	skip.Long(t, "it waits for questions about idle connections")
+	skip.Long(t, "it waits for queries about idle connections")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting
@@ -68,7 +68,7 @@ func TestConnectionsAreConfirmed(t *testing.T) {
 
 // Confirmation also works with a server bound to its host's address, and a non-default tunnel port.
 func TestConnectionOfBoundServerIsConfirmed(t *testing.T) {
-	skip.Long(t, "it waits for questions about idle connections")
+	skip.Long(t, "it waits for queries about idle connections")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
 	a, b := w.hosts["a"], w.hosts["b"]

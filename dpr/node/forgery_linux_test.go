@@ -3,8 +3,6 @@ package node_test
 import (
 	"net"
 	"net/netip"
-	"strconv"
-	"strings"
 	"testing"
 	"time"
 
@@ -44,7 +42,7 @@ func TestForgedReports(t *testing.T) {
 		{"new host, unknown key", mallory, &loadinfo.Key{ID: 2, Secret: secret}, func(s loadinfo.Stats) uint64 { return s.Foreign }},
 		{"new host, no key", mallory, nil, func(s loadinfo.Stats) uint64 { return s.Foreign }},
 		{"member, wrong key", drained, &loadinfo.Key{ID: 1, Secret: make([]byte, 32)}, func(s loadinfo.Stats) uint64 { return s.BadTag }},
-		{"member, recorded in a former life", old, &loadinfo.Key{ID: 1, Secret: secret}, func(s loadinfo.Stats) uint64 { return s.Replayed }},
+		{"member, recorded in a former incarnation", old, &loadinfo.Key{ID: 1, Secret: secret}, func(s loadinfo.Stats) uint64 { return s.Replayed }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			var ring *loadinfo.Keyring
@@ -108,17 +106,17 @@ func TestForgedTunnelPackets(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			eventually(t, "the kernel has not got it", func() bool { // apart from control channel traffic
-				before, received := a.node.Status(), tcpReceived(t, a.Host)
+				before, received := a.node.Status(), snmp(t, a.Host, "Tcp:", "InSegs")
 				w.forge(t, encapsulate(t, c.from, a.at(gue.Port), c.packet, c.keys...))
 				eventually(t, "it is counted", func() bool { return c.count(a.node.Status()) > c.count(before) })
-				return received == tcpReceived(t, a.Host)
+				return received == snmp(t, a.Host, "Tcp:", "InSegs")
 			})
 		})
 	}
 	t.Run("right key, service", func(t *testing.T) { // shows that the forgeries fail for the right reason
-		before, received := a.node.Status(), tcpReceived(t, a.Host)
+		before, received := a.node.Status(), snmp(t, a.Host, "Tcp:", "InSegs")
 		w.forge(t, encapsulate(t, peer, a.at(gue.Port), syn(port), right))
-		eventually(t, "the kernel has got it", func() bool { return tcpReceived(t, a.Host) > received })
+		eventually(t, "the kernel has got it", func() bool { return snmp(t, a.Host, "Tcp:", "InSegs") > received })
 		require.Equal(t, before.DatapathStats.FromPeers+1, a.node.Status().DatapathStats.FromPeers)
 	})
 }
@@ -154,20 +152,3 @@ func (d *datagram) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error) {
 func (*datagram) ReadFromUDPAddrPort([]byte) (int, netip.AddrPort, error) { panic("nobody reads") }
 
 func (*datagram) Close() error { return nil }
-
-// tcpReceived returns how many TCP segments the host's kernel has received.
-func tcpReceived(t *testing.T, h *lab.Host) uint64 {
-	t.Helper()
-	for line := range strings.Lines(readNetwork(t, h, "snmp")) {
-		// Tcp: RtoAlgorithm RtoMin RtoMax MaxConn ActiveOpens PassiveOpens
-		// AttemptFails EstabResets CurrEstab InSegs
-		words := strings.Fields(line)
-		if words[0] == "Tcp:" && words[10] != "InSegs" {
-			n, err := strconv.ParseUint(words[10], 10, 64)
-			require.NoError(t, err)
-			return n
-		}
-	}
-	require.FailNow(t, "no line about TCP")
-	return 0
-}

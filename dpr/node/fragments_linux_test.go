@@ -3,7 +3,6 @@ package node_test
 import (
 	"bytes"
 	"context"
-	"fmt"
 	"io"
 	"maps"
 	"net"
@@ -25,40 +24,11 @@ import (
 // echoPort is the port of the UDP echo server.
 const echoPort = 7
 
-// echoUDP answers each datagram with its bytes in reverse, from the address that it
+// echoUDP replies to each datagram with its bytes in reverse, from the address that it
 // came to, until the test ends.
 func (h *host) echoUDP(t *testing.T) {
 	t.Helper()
-	network, level, option := "udp4", unix.SOL_IP, unix.IP_PKTINFO
-	if h.addr.Is6() {
-		network, level, option = "udp6", unix.SOL_IPV6, unix.IPV6_RECVPKTINFO
-	}
-	c, err := h.ListenPacket(network, fmt.Sprintf(":%d", echoPort))
-	require.NoError(t, err)
-	conn := c.(*net.UDPConn)
-	raw, err := conn.SyscallConn()
-	require.NoError(t, err)
-	require.NoError(t, raw.Control(func(fd uintptr) {
-		err = unix.SetsockoptInt(int(fd), level, option, 1)
-	}))
-	require.NoError(t, err)
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		in, control := make([]byte, dpr.MaxPacket), make([]byte, 256)
-		for {
-			n, c, _, from, err := conn.ReadMsgUDPAddrPort(in, control)
-			if err != nil {
-				return
-			}
-			// Any error refers to an earlier answer that was too long for its path.
-			_, _, _ = conn.WriteMsgUDPAddrPort(reversed(in[:n]), sourceOf(control[:c]), from)
-		}
-	}()
-	t.Cleanup(func() {
-		conn.Close()
-		<-done
-	})
+	h.replyFromDestination(t, echoPort, reversed)
 }
 
 func reversed(b []byte) []byte {
@@ -73,7 +43,7 @@ func reversed(b []byte) []byte {
 func alwaysHealthy(netip.AddrPort) health.Check { return func(context.Context) error { return nil } }
 
 // newEchoWorld is a world whose host a sends all datagrams to b. Neither ever sees
-// the other's answers.
+// the other's replies.
 func newEchoWorld(t *testing.T, v6, antiSpoofing bool) *world {
 	t.Helper()
 	w := newWorld(t, v6, "a", "b")
@@ -92,9 +62,9 @@ func newEchoWorld(t *testing.T, v6, antiSpoofing bool) *world {
 	}
 	w.await(t)
 	w.hosts["a"].awaitMode(t, "b", modeByAntiSpoofing[antiSpoofing])
-	// Once b has answered, a is known to hand over to it. An answer is the request reversed. A host
+	// Once b has replied, a is known to redirect to it. A reply is the request reversed. A host
 	// without a server refuses.
-	eventually(t, "b answers", func() bool {
+	eventually(t, "b replies", func() bool {
 		c := w.dialEcho(t)
 		if _, err := c.Write([]byte("ab")); err != nil {
 			return false
@@ -107,14 +77,14 @@ func newEchoWorld(t *testing.T, v6, antiSpoofing bool) *world {
 	return w
 }
 
-// mustRoundTrip sends a datagram with the given function, and returns the answer. Since c is connected, that
-// must come from the dialled address. It retries as clients do, because the first answer is lost if it
+// mustRoundTrip sends a datagram with the given function, and returns the reply. Since c is connected, that
+// must come from the frontend. It retries as clients do, because the first reply is lost if it
 // exceeds the path MTU and may not be fragmented.
 func mustRoundTrip(t *testing.T, c net.Conn, send func()) []byte {
 	t.Helper()
 	reply := make([]byte, dpr.MaxPacket)
 	n := 0
-	eventually(t, "there is an answer", func() bool {
+	eventually(t, "there is a reply", func() bool {
 		send()
 		require.NoError(t, c.SetReadDeadline(time.Now().Add(limit/60)))
 		var err error
@@ -133,7 +103,7 @@ func (w *world) dialEcho(t *testing.T) net.Conn {
 }
 
 // A redirected datagram of 3,000 bytes reaches the serving host whatever the order of its fragments, and
-// its answer reaches the client.
+// its reply reaches the client.
 func TestFragmentedDatagram(t *testing.T) {
 	t.Parallel()
 	eachReplyPath(t, func(t *testing.T, v6, antiSpoofing bool) {
@@ -187,8 +157,8 @@ func TestLongDatagrams(t *testing.T) {
 	}
 	for _, name := range skip.Variants(t, slices.Sorted(maps.Keys(cases))...) {
 		tt := cases[name]
-		for antiSpoofing, way := range modeByAntiSpoofing {
-			t.Run(name+", "+way.String(), func(t *testing.T) {
+		for antiSpoofing, mode := range modeByAntiSpoofing {
+			t.Run(name+", "+mode.String(), func(t *testing.T) {
 				t.Parallel()
 				w := newEchoWorld(t, tt.v6, antiSpoofing)
 				c := w.dialEcho(t)

@@ -29,9 +29,9 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// FuzzMember lets a member that knows the cluster's key send arbitrary reports, requests and answers.
+// FuzzMember lets a member that knows the cluster's key send arbitrary reports, requests and responses.
 // The host must keep running. If no peer may claim an address, the host must never end its connections,
-// answer for it, or accept its packets.
+// proxy it, or accept its packets.
 func FuzzMember(f *testing.F) {
 	for seed := range uint64(12) {
 		random, script := rand.New(rand.NewPCG(seed, 0)), make([]byte, 400)
@@ -58,6 +58,10 @@ var (
 		netip.MustParseAddr("255.255.255.255"), netip.MustParseAddr("fe80::1"), netip.MustParseAddr("::ffff:192.0.2.1"),
 	}, unclaimable...)
 	onlyNetwork = netip.MustParsePrefix("192.0.2.0/24")
+	rpcPaths    = []string{
+		"/incarnation", "/flow-states", "/sync", "/holdings", "/retire", "/reconcile", "/templates/store", "/templates/list",
+		"/program/x", "/unknown",
+	}
 )
 
 // A scriptedPeer is a member that says what its script says.
@@ -93,7 +97,7 @@ func (m *scriptedPeer) addrPort() netip.AddrPort {
 }
 
 func (m *scriptedPeer) id() string {
-	return []string{"member", "member", "other", "hearer", ""}[m.pick(5)]
+	return []string{"member", "member", "other", "host", ""}[m.pick(5)]
 }
 
 // report returns a report with about half of its fields correct. A fully random one would be rejected at
@@ -117,7 +121,7 @@ func (m *scriptedPeer) report() (r loadinfo.Report) {
 	return r
 }
 
-// randomJSON returns JSON that may or may not be a valid request or answer.
+// randomJSON returns JSON that may or may not be a valid request or response.
 func (m *scriptedPeer) randomJSON() any {
 	switch m.pick(7) {
 	case 0:
@@ -127,10 +131,10 @@ func (m *scriptedPeer) randomJSON() any {
 	case 2:
 		return [][2]netip.AddrPort{{m.addrPort(), m.addrPort()}, {m.addrPort(), m.addrPort()}}
 	case 3:
-		return []map[string]any{
-			{"proto": m.pick(256), "clients": []netip.AddrPort{m.addrPort()}, "dialled": m.addrPort(), "state": m.pick(256)},
-			{"proto": dpr.TCP, "clients": []string{"192.0.2.99:1024"}, "dialled": "192.0.2.1:80", "state": dpr.Established},
-		}
+		return map[string]any{"frontends": []netip.Addr{m.addr()}, "flows": []map[string]any{
+			{"proto": m.pick(256), "clients": []netip.AddrPort{m.addrPort()}, "frontend": m.addrPort(), "state": m.pick(256)},
+			{"proto": dpr.TCP, "clients": []string{"192.0.2.99:1024"}, "frontend": "192.0.2.1:80", "state": dpr.Established},
+		}}
 	case 4:
 		return map[string]any{"web": []uint64{1, 2, uint64(m.pick(256)) << 56}}
 	case 5:
@@ -139,10 +143,10 @@ func (m *scriptedPeer) randomJSON() any {
 	return nil
 }
 
-// ServeHTTP answers what the host asks.
+// ServeHTTP responds to the host's RPCs.
 func (m *scriptedPeer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	if r.URL.Path == "/life" && m.pick(8) > 0 {
-		_ = json.NewEncoder(w).Encode(map[string]int{"boot": insiderIncarnation})
+	if r.URL.Path == "/incarnation" && m.pick(8) > 0 {
+		_ = json.NewEncoder(w).Encode(map[string]int{"incarnation": insiderIncarnation})
 		return
 	}
 	_ = json.NewEncoder(w).Encode(m.randomJSON())
@@ -189,7 +193,7 @@ func (h *fuzzedHost) OnLinkPrefix(a netip.Addr) (p netip.Prefix) {
 }
 
 func (h *fuzzedHost) SetProxied(list []netip.Addr) error {
-	h.checkClaimable("answer", list)
+	h.checkClaimable("proxy", list)
 	return nil
 }
 func (h *fuzzedHost) IsIsolated(context.Context) bool { return false }
@@ -211,7 +215,7 @@ func (h *fuzzedHost) Apply(s datapath.State) error {
 	}
 	_ = h.Announce(claimed)
 	for _, p := range s.Peers {
-		h.checkClaimable("answer for "+p.Name, append(p.Addrs, p.Node.Addr()))
+		h.checkClaimable("reply for "+p.Name, append(p.Addrs, p.Node.Addr()))
 	}
 	return nil
 }
@@ -274,7 +278,7 @@ func runScript(t *testing.T, script []byte) {
 	logger := slog.New(slog.NewTextHandler(&log, nil))
 	key := loadinfo.Key{ID: 1, Secret: make([]byte, 32)}
 	n, err := node.New(node.Config{
-		ID: "hearer", Addr: fuzzedAddr, Period: period, Keys: []loadinfo.Key{key}, MaxFlows: 1024, Logger: logger, NoTakeover: m.pick(2) == 0,
+		ID: "host", Addr: fuzzedAddr, Period: period, Keys: []loadinfo.Key{key}, MaxFlows: 1024, Logger: logger, NoTakeover: m.pick(2) == 0,
 		Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{fuzzedAddr}}}, Peers: []netip.AddrPort{netip.AddrPortFrom(memberAddr, 6082)},
 	}, node.Host{
 		Device: quiet, Replies: quiet, Tunnel: quiet, Reports: h, Listener: hostListener,
@@ -313,9 +317,9 @@ func runScript(t *testing.T, script []byte) {
 			if channel == nil {
 				break
 			}
-			path := []string{"/life", "/lives", "/served", "/holds", "/program/x", "/reset", "/keep", "/templates"}[m.pick(8)]
+			path := rpcPaths[m.pick(len(rpcPaths))]
 			callCtx, done := context.WithTimeout(ctx, time.Second)
-			_ = channel.Call(callCtx, control.Target{ID: "hearer", Addr: hostListener.addr}, path, m.randomJSON(), nil)
+			_ = channel.Call(callCtx, control.Target{ID: "host", Addr: hostListener.addr}, path, m.randomJSON(), nil)
 			done()
 		default:
 			r := m.report()

@@ -30,7 +30,7 @@ func TestOwnServerIsFoundOnAnyPort(t *testing.T) {
 		n.setState(loadinfo.Up)
 		services := []Service{{Name: "web", Port: 80, PortEnd: 82, Addrs: ips("192.0.2.1")}}
 		target := n.monitor.ownTargets(services)[0]
-		require.True(t, target.Fall == 1 && target.Rise == 1, "the kernel is believed at once")
+		require.True(t, target.Fall == 1 && target.Rise == 1, "the kernel is trusted at once")
 		check := target.Check
 		for port, want := range map[uint16]bool{79: false, 80: true, 82: true, 83: false} {
 			s.port = port
@@ -83,7 +83,7 @@ func TestNATBackendsInSnapshots(t *testing.T) {
 	})
 }
 
-// The schedule of a service holds for this host's server and for those without a router.
+// The schedule of a service holds for this host's server and for NAT backends.
 func TestCheckSchedule(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		var calls [2]atomic.Int32

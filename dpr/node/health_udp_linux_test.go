@@ -15,7 +15,7 @@ import (
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
-// nameDatagrams answers each datagram with the host's name, until the test ends or close is called.
+// nameDatagrams replies to each datagram with the host's name, until the test ends or close is called.
 func (h *host) nameDatagrams(t *testing.T) (close func()) {
 	t.Helper()
 	c, err := h.ListenPacket("udp", netip.AddrPortFrom(netip.IPv4Unspecified(), onHost.datagram).String())
@@ -33,10 +33,10 @@ func (h *host) nameDatagrams(t *testing.T) (close func()) {
 	return func() { c.Close() }
 }
 
-// awaitName sends datagrams of one flow until a host of that name answers.
+// awaitName sends datagrams of one flow until a host of that name replies.
 func awaitName(t *testing.T, c net.Conn, name string) {
 	t.Helper()
-	eventually(t, name+" answers", func() bool { return queryName(c) == name })
+	eventually(t, name+" replies", func() bool { return queryName(c) == name })
 }
 
 // Nothing tells a UDP client that its server, or the path to it, is gone. So existing flows move to
@@ -51,7 +51,7 @@ func TestDatagramsFindAnotherServer(t *testing.T) {
 	}{
 		"a peer's server is gone": {"b", "a", sendTo("b"), func(_ *testing.T, _ *world, closeServer map[string]func()) { closeServer["b"]() }},
 		"own server is gone":      {"a", "b", policies.Random{}, func(_ *testing.T, _ *world, closeServer map[string]func()) { closeServer["a"]() }},
-		"the way is closed": {"b", "a", sendTo("b"), func(t *testing.T, w *world, _ map[string]func()) {
+		"the path is blocked": {"b", "a", sendTo("b"), func(t *testing.T, w *world, _ map[string]func()) {
 			b := w.hosts["b"]
 			cfg := b.datagramConfig(policies.Stay{})
 			cfg.AliasPrefixes = []netip.Prefix{netip.PrefixFrom(b.addr, b.addr.BitLen())}
@@ -91,7 +91,7 @@ func TestDatagramsFindAnotherServer(t *testing.T) {
 	}
 }
 
-// queryName sends a datagram and returns the name of the host that answers promptly, if any.
+// queryName sends a datagram and returns the name of the host that replies promptly, if any.
 func queryName(c net.Conn) string {
 	b := make([]byte, 10)
 	_, _ = c.Write([]byte("?")) // any error refers to the previous datagram

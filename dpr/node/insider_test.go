@@ -35,7 +35,7 @@ type insider struct {
 
 func newInsider(t *testing.T, network *dprtest.Network, addr netip.Addr) *insider {
 	t.Helper()
-	x := &insider{t: t, addr: addr, stack: newStack(network, "insider", addr, nil)}
+	x := &insider{t: t, addr: addr, stack: newBubbleStack(network, "insider", addr, nil)}
 	var err error
 	x.conn, err = x.stack.ListenPacket(netip.AddrPortFrom(addr, 6082))
 	require.NoError(t, err)
@@ -55,7 +55,7 @@ func (x *insider) run(part func(context.Context) error) {
 
 const insiderIncarnation = 7
 
-// impersonate makes the insider answer at a port as the host with that ID.
+// impersonate makes the insider respond at a port as the host with that ID.
 func (x *insider) impersonate(id string, port uint16) {
 	x.t.Helper()
 	ln, err := x.stack.Listen(port)
@@ -90,80 +90,73 @@ func (x *insider) sendReport(r loadinfo.Report, to *testNode) {
 // A replayed report neither adds a member nor fakes a restart, because its host must confirm it.
 func TestRecordedReports(t *testing.T) {
 	t.Parallel()
-	p := newPair(t)
-	x := newInsider(t, p.network, netip.MustParseAddr("198.18.0.66"))
-	before := memberOf(p.a, "b")
-	ahead := newReport("b", before.Node, before.Frontends...)
-	ahead.Incarnation = uint64(time.Now().Add(24 * time.Hour).UnixNano()) // its clock was wrong once
-	ahead.State = loadinfo.Draining
-	moved := ahead
-	moved.Node = netip.AddrPortFrom(x.addr, gue.Port)
-	gone := newReport("gone", moved.Node, moved.Node.Addr())
-	for name, r := range map[string]loadinfo.Report{
-		"of a host that is gone, by who has its address": gone,
-		"of a life whose clock was ahead":                ahead,
-		"of a life at another address":                   moved,
-	} {
-		refused := func() uint64 { s := p.a.node.Status().Reports; return s.Replayed + s.Conflicts }
-		before := refused()
-		x.sendReport(r, p.a)
-		p.await(name, func() bool { return refused() > before })
-	}
-	accepted := p.a.node.Status().Reports.Accepted
-	p.await("b is still heard", func() bool { return p.a.node.Status().Reports.Accepted > accepted+2 })
-	require.Empty(t, memberOf(p.a, "gone"))
-	after := memberOf(p.a, "b")
-	require.Equal(t, []any{before.Incarnation, before.Node, loadinfo.Up}, []any{after.Incarnation, after.Node, after.State})
-}
-
-func memberOf(h *testNode, id string) loadinfo.Member {
-	for _, m := range h.node.Status().Members {
-		if m.ID == id {
-			return m
+	withPair(t, func(t *testing.T, p *pair) {
+		x := newInsider(t, p.network, netip.MustParseAddr("198.18.0.66"))
+		before := member(p.a.node, "b")
+		ahead := newReport("b", before.Node, before.Frontends...)
+		ahead.Incarnation = uint64(time.Now().Add(24 * time.Hour).UnixNano()) // its clock was wrong once
+		ahead.State = loadinfo.Draining
+		moved := ahead
+		moved.Node = netip.AddrPortFrom(x.addr, gue.Port)
+		gone := newReport("gone", moved.Node, moved.Node.Addr())
+		for name, r := range map[string]loadinfo.Report{
+			"of a host that is gone, by who has its address": gone,
+			"of an incarnation whose clock was ahead":        ahead,
+			"of an incarnation at another address":           moved,
+		} {
+			refused := func() uint64 { s := p.a.node.Status().Reports; return s.Replayed + s.Conflicts }
+			before := refused()
+			x.sendReport(r, p.a)
+			p.await(name, func() bool { return refused() > before })
 		}
-	}
-	return loadinfo.Member{}
+		accepted := p.a.node.Status().Reports.Accepted
+		p.await("b is still heard", func() bool { return p.a.node.Status().Reports.Accepted > accepted+2 })
+		require.Empty(t, member(p.a.node, "gone"))
+		after := member(p.a.node, "b")
+		require.Equal(t, []any{before.Incarnation, before.Node, loadinfo.Up}, []any{after.Incarnation, after.Node, after.State})
+	})
 }
 
 // An invalid report from one peer does not affect the other peers.
 func TestNonsenseCostsItsPeerAlone(t *testing.T) {
 	t.Parallel()
-	p := newPair(t)
-	x := newInsider(t, p.network, netip.MustParseAddr("198.18.0.66"))
-	at := netip.AddrPortFrom(x.addr, gue.Port)
-	reports := []loadinfo.Report{newReport("other port", netip.AddrPortFrom(at.Addr(), 7000), at.Addr())}
-	x.impersonate("other port", 7000)
-	wrong := newReport("wrong addresses", at)
-	for _, a := range []string{"0.0.0.0", "::", "224.0.0.1", "ff02::1", "127.0.0.1", "::1", "255.255.255.255", "169.254.1.1", "fe80::1", "198.18.0.1", "198.18.0.2"} {
-		wrong.Frontends = append(wrong.Frontends, netip.MustParseAddr(a))
-	}
-	x.impersonate(wrong.ID, gue.Port)
-	reports = append(reports, wrong)
-	x.run(func(ctx context.Context) error {
-		for tick := time.NewTicker(testNodePeriod / 5); ; {
-			for _, r := range reports {
-				r.Seq = x.seq.Add(1)
-				x.sendReport(r, p.a)
-			}
-			select {
-			case <-ctx.Done():
-				tick.Stop()
-				return nil
-			case <-tick.C:
-			}
+	withPair(t, func(t *testing.T, p *pair) {
+		x := newInsider(t, p.network, netip.MustParseAddr("198.18.0.66"))
+		at := netip.AddrPortFrom(x.addr, gue.Port)
+		reports := []loadinfo.Report{newReport("other port", netip.AddrPortFrom(at.Addr(), 7000), at.Addr())}
+		x.impersonate("other port", 7000)
+		wrong := newReport("wrong addresses", at)
+		for _, a := range []string{"0.0.0.0", "::", "224.0.0.1", "ff02::1", "127.0.0.1", "::1", "255.255.255.255", "169.254.1.1", "fe80::1", "198.18.0.1", "198.18.0.2"} {
+			wrong.Frontends = append(wrong.Frontends, netip.MustParseAddr(a))
 		}
-	})
-	p.await("a has heard it", func() bool { return memberOf(p.a, reports[0].ID).ID != "" && memberOf(p.a, wrong.ID).ID != "" })
+		x.impersonate(wrong.ID, gue.Port)
+		reports = append(reports, wrong)
+		x.run(func(ctx context.Context) error {
+			for tick := time.NewTicker(testNodePeriod / 5); ; {
+				for _, r := range reports {
+					r.Seq = x.seq.Add(1)
+					x.sendReport(r, p.a)
+				}
+				select {
+				case <-ctx.Done():
+					tick.Stop()
+					return nil
+				case <-tick.C:
+				}
+			}
+		})
+		p.await("a has heard it", func() bool { return member(p.a.node, reports[0].ID).ID != "" && member(p.a.node, wrong.ID).ID != "" })
 
-	c := newTestNode(t, p.network, "c", 3, 3)
-	c.cfg.Services[0].Policy = policies.Stay{}
-	x.run(c.stack.Run)
-	x.run(c.node.Run)
-	c.echo(t, 80)
-	p.a.cfg.Peers = c.cfg.Peers
-	p.a.cfg.Services[0].Policy = redirectTo("c")
-	p.reconfigure(p.a)
-	p.await("a hands connections to a host that came later", func() bool { return isServedBy(p, p.a, "c") })
+		c := newTestNode(t, p.network, "c", 3, 3)
+		c.cfg.Services[0].Policy = policies.Stay{}
+		x.run(c.stack.Run)
+		x.run(c.node.Run)
+		c.echo(t, 80)
+		p.a.cfg.Peers = c.cfg.Peers
+		p.a.cfg.Services[0].Policy = sendTo("c")
+		p.reconfigure(p.a)
+		p.await("a redirects connections to a host that came later", func() bool { return isServedBy(p, p.a, "c") })
+	})
 }
 
 // isServedBy reports whether a connection that is dialled at a host is served by another.

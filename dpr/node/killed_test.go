@@ -7,6 +7,7 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -14,11 +15,10 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// trio is three in-memory hosts and a client. a hands everything to b, b to c, and c to a.
+// trio is three in-memory hosts and a client. a redirects everything to b, b to c, and c to a.
 type trio struct {
 	t       *testing.T
 	network *dprtest.Network
@@ -26,10 +26,15 @@ type trio struct {
 	dial    func(to *testNode) *connection
 }
 
+// withTrio runs a test in virtual time.
+func withTrio(t *testing.T, test func(*testing.T, *trio)) {
+	synctest.Test(t, func(t *testing.T) { test(t, newTrio(t)) })
+}
+
 func newTrio(t *testing.T) *trio {
 	ctx, cancel := context.WithCancel(context.Background())
 	p := &trio{t: t, network: dprtest.NewNetwork(1), hosts: make(map[string]*testNode)}
-	client := newStack(p.network, "client", netip.MustParseAddr("198.18.0.101"), nil)
+	client := newBubbleStack(p.network, "client", netip.MustParseAddr("198.18.0.101"), nil)
 	parts := []func(context.Context) error{client.Run}
 	for i, name := range []string{"a", "b", "c"} {
 		h := newTestNode(t, p.network, name, byte(i+1), 3)
@@ -61,7 +66,7 @@ func newTrio(t *testing.T) *trio {
 
 func (p *trio) await(what string, condition func() bool) {
 	p.t.Helper()
-	require.Eventually(p.t, condition, time.Minute, time.Millisecond, what)
+	require.Eventually(p.t, condition, time.Minute, testNodePeriod/10, what)
 }
 
 // awaitJoined waits until all know each other, and gives each host its policy.
@@ -72,7 +77,7 @@ func (p *trio) awaitJoined() {
 	for from, to := range map[string]string{"a": "b", "b": "c", "c": "a"} {
 		h := p.hosts[from]
 		h.cfg.Services = slices.Clone(h.cfg.Services)
-		h.cfg.Services[0].Policy = lb.Policy(redirectTo(to))
+		h.cfg.Services[0].Policy = sendTo(to)
 		require.NoError(p.t, h.node.Reconfigure(h.cfg))
 	}
 }
@@ -106,7 +111,7 @@ func (p *trio) dialReaders(to, served string) (list []*busyConn) {
 // run sends and receives rounds of 64 KiB until that fails. It pauses so as not to saturate the machine.
 func (c *busyConn) run() error {
 	sent, got := make([]byte, 64<<10), make([]byte, 64<<10)
-	tick := time.NewTicker(skip.Size(100*time.Millisecond, 5*time.Millisecond))
+	tick := time.NewTicker(testNodePeriod)
 	defer tick.Stop()
 	for range tick.C {
 		written := make(chan error, 1)
@@ -130,33 +135,60 @@ func (c *busyConn) run() error {
 // A host drops off the network during transfers. Connections are reset if it was their serving host or
 // their entry host. The others are unaffected.
 func TestKilledHost(t *testing.T) {
-	skip.Long(t, "it waits 12 seconds for a host to be given up")
+	skip.Long(t, "it keeps six connections busy until a host is declared dead")
 	t.Parallel()
-	p := newTrio(t)
-	var served, entered, others []*busyConn
-	for range 2 {
-		served = append(served, p.dialBusy("a", "b"))
-		entered = append(entered, p.dialBusy("b", "c"))
-		others = append(others, p.dialBusy("c", "a"))
-	}
-	for _, c := range slices.Concat(served, entered, others) {
-		<-c.rounds
-	}
-	reading := p.dialReaders("a", "b")
-	dead := p.hosts["b"]
-	p.network.SetFilter(func(from, to *dprtest.Endpoint, _ []byte) bool {
-		return !owns(from, dead) && !owns(to, dead)
+	withTrio(t, func(t *testing.T, p *trio) {
+		var served, entered, others []*busyConn
+		for range 2 {
+			served = append(served, p.dialBusy("a", "b"))
+			entered = append(entered, p.dialBusy("b", "c"))
+			others = append(others, p.dialBusy("c", "a"))
+		}
+		for _, c := range slices.Concat(served, entered, others) {
+			<-c.rounds
+		}
+		reading := p.dialReaders("a", "b")
+		dead := p.hosts["b"]
+		p.network.SetFilter(func(from, to *dprtest.Endpoint, _ []byte) bool {
+			return !owns(from, dead) && !owns(to, dead)
+		})
+		for _, name := range []string{"a", "c"} {
+			p.await("b is down", func() bool { return member(p.hosts[name].node, "b").State == loadinfo.Down })
+		}
+		for _, c := range slices.Concat(served, entered, reading) {
+			require.ErrorContains(t, <-c.failed, "reset")
+		}
+		require.NotZero(t, p.hosts["a"].node.Status().Engine.Resets)
+		p.await("c has counted them", func() bool { return p.hosts["c"].node.Status().Aborted == uint64(len(entered)) })
+		require.Zero(t, p.hosts["a"].node.Status().Aborted)
+		for _, c := range others {
+			for range 3 {
+				select {
+				case <-c.rounds:
+				case err := <-c.failed:
+					require.NoError(t, err)
+				}
+			}
+		}
 	})
-	for _, name := range []string{"a", "c"} {
-		p.await("b is down", func() bool { return stateOf(p.hosts[name], "b") == loadinfo.Down })
-	}
-	for _, c := range slices.Concat(served, entered, reading) {
-		require.ErrorContains(t, <-c.failed, "reset")
-	}
-	require.NotZero(t, p.hosts["a"].node.Status().Engine.Resets)
-	p.await("c has counted them", func() bool { return p.hosts["c"].node.Status().Aborted == uint64(len(entered)) })
-	require.Zero(t, p.hosts["a"].node.Status().Aborted)
-	for _, c := range others {
+}
+
+// A host that hears nobody for a while blames the network. The connections that it serves for others
+// continue once it hears them again.
+func TestHostThatGetsNoReports(t *testing.T) {
+	t.Parallel()
+	withTrio(t, func(t *testing.T, p *trio) {
+		c := p.dialBusy("a", "b")
+		<-c.rounds
+		isolated := p.hosts["b"]
+		p.network.SetFilter(func(_, to *dprtest.Endpoint, pkt []byte) bool {
+			return !owns(to, isolated) || !isReport(pkt)
+		})
+		for _, name := range []string{"a", "c"} {
+			p.await("b hears nobody", func() bool { return member(isolated.node, name).State == loadinfo.Down })
+		}
+		p.network.SetFilter(nil)
+		p.await("b hears them again", func() bool { return isolated.knows("a") && isolated.knows("c") })
 		for range 3 {
 			select {
 			case <-c.rounds:
@@ -164,33 +196,8 @@ func TestKilledHost(t *testing.T) {
 				require.NoError(t, err)
 			}
 		}
-	}
-}
-
-// A host that hears nobody for a while blames the network. The connections that it serves for others
-// continue once it hears them again.
-func TestHostThatGetsNoReports(t *testing.T) {
-	t.Parallel()
-	p := newTrio(t)
-	c := p.dialBusy("a", "b")
-	<-c.rounds
-	isolated := p.hosts["b"]
-	p.network.SetFilter(func(_, to *dprtest.Endpoint, pkt []byte) bool {
-		return !owns(to, isolated) || !isReport(pkt)
+		require.Zero(t, isolated.node.Status().Aborted)
 	})
-	for _, name := range []string{"a", "c"} {
-		p.await("b hears nobody", func() bool { return stateOf(isolated, name) == loadinfo.Down })
-	}
-	p.network.SetFilter(nil)
-	p.await("b hears them again", func() bool { return isolated.knows("a") && isolated.knows("c") })
-	for range 3 {
-		select {
-		case <-c.rounds:
-		case err := <-c.failed:
-			require.NoError(t, err)
-		}
-	}
-	require.Zero(t, isolated.node.Status().Aborted)
 }
 
 func isReport(pkt []byte) bool {
@@ -201,9 +208,4 @@ func isReport(pkt []byte) bool {
 // owns reports whether an endpoint is one of the host's.
 func owns(e *dprtest.Endpoint, h *testNode) bool {
 	return slices.ContainsFunc(e.Addrs(), func(a netip.Addr) bool { return a == h.addrs[0] || a == h.cfg.Addr })
-}
-
-func stateOf(h *testNode, other string) loadinfo.State {
-	members := h.node.Status().Members
-	return members[slices.IndexFunc(members, func(m loadinfo.Member) bool { return m.ID == other })].State
 }

@@ -49,7 +49,7 @@ type fixture struct {
 type fixtureState struct {
 	reporting bool         // b's router runs
 	ping      error        // what a connection to b's control port gives
-	occupied  []netip.Addr // somebody answers there
+	occupied  []netip.Addr // somebody uses them
 	lost      []netip.Addr
 	refuse    bool // the kernel takes no address of b
 
@@ -74,7 +74,7 @@ func (s *fixture) after(d time.Duration) (state fixtureState) {
 	return state
 }
 
-// locked locks the scene, and returns the function that unlocks it.
+// locked locks the fixture, and returns the function that unlocks it.
 func (s *fixture) locked() func() { s.mu.Lock(); return s.mu.Unlock }
 
 func (s *fixture) OnLinkPrefix(a netip.Addr) (p netip.Prefix) {
@@ -227,7 +227,7 @@ func withFixture(t *testing.T, edit func(*Config), test func(*testing.T, *fixtur
 func switchOff(s *fixtureState) { s.reporting, s.ping = false, os.ErrDeadlineExceeded }
 func switchOn(s *fixtureState)  { s.reporting, s.ping = true, syscall.ECONNREFUSED }
 
-// takeOver switches b off, and requires that a answers for it.
+// takeOver switches b off, and requires that a takes over.
 func (s *fixture) takeOver(t *testing.T) {
 	t.Helper()
 	s.with(switchOff)
@@ -249,7 +249,7 @@ func TestHostDiesAndReturns(t *testing.T) {
 		require.Equal(t, "host-dead", s.events())
 		require.False(t, dead.holds(peerAddr))
 		require.Greater(t, dead.solicited, waiting.solicited)
-		require.True(t, dead.applied.Peers[0].Dead, "the kernel still answers from its address")
+		require.True(t, dead.applied.Peers[0].Dead, "the kernel still replies from its address")
 		require.Empty(t, dead.aborted, "connections that were dialled there go on")
 		status := s.n.Status()
 		require.Equal(t, []string{"b"}, status.Dead)
@@ -281,7 +281,7 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 				require.Equal(t, tt.taken, len(s.after(5*time.Second).proxied) == 1)
 				servesNone := name == "outside of AliasPrefixes" || name == "this host has it, too"
 				require.Equal(t, !tt.taken && !servesNone, s.after(30*time.Second).aborted != nil,
-					"connections that were dialled there are reset unless somebody answers for it")
+					"connections that were dialled there are reset unless somebody takes over")
 			})
 		})
 	}
@@ -385,7 +385,7 @@ func TestMoveFollowsTakeovers(t *testing.T) {
 	})
 }
 
-// A host that still answers at one address is taken over only if it has evidently lost its node address. All
+// A host that still uses one address is taken over only if it has evidently lost its node address. All
 // addresses are probed at once.
 func TestHostThatKeepsAnAddress(t *testing.T) {
 	withFixture(t, func(c *Config) { c.MoveAddr = func(context.Context, netip.Addr) error { return nil } }, func(t *testing.T, s *fixture) {

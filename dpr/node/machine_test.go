@@ -34,7 +34,7 @@ type machine struct {
 	*testbed
 	number   int
 	addr     netip.Addr // where other hosts reach it
-	frontend netip.Addr // where clients dial it, and where others may answer in its place
+	frontend netip.Addr // where clients dial it, and what others may take over
 
 	bootCount atomic.Int32 // counts its boots; negative while it is off
 	endpoint  atomic.Pointer[dprtest.Endpoint]
@@ -47,7 +47,7 @@ type machine struct {
 	node    *node.Node
 	stop    func()
 	thawed  chan struct{} // closed unless the router hangs
-	proxied []netip.Addr  // of missing hosts
+	proxied []netip.Addr  // of unreachable hosts
 }
 
 func (m *machine) name() string { return string(rune('a' + m.number)) }
@@ -195,7 +195,7 @@ func (m *machine) config() node.Config {
 	return c
 }
 
-// greet answers what the programs of other machines ask.
+// greet handles the calls of other machines' programs.
 func (m *machine) greet(w http.ResponseWriter, r *http.Request) {
 	if r.URL.Path != "/greet" {
 		http.Error(w, "greet only", http.StatusTeapot)

@@ -43,7 +43,7 @@ func (s site) services(h *host) []node.Service {
 	}
 }
 
-// HTTP, long transfers and long datagrams work over every way.
+// HTTP, long transfers and long datagrams work in every forwarding mode.
 func TestEveryForwardingMode(t *testing.T) {
 	skip.Long(t, "it builds eight routed networks with containers")
 	t.Parallel()
@@ -179,7 +179,7 @@ func dropTooBig(t *testing.T, router *lab.Host) {
 	}))
 }
 
-// serveHTTP answers requests with the first letter of the host's name.
+// serveHTTP responds to requests with the first letter of the host's name.
 func (h *host) serveHTTP(t *testing.T, at netip.AddrPort) {
 	t.Helper()
 	ln, err := h.Listen("tcp", at.String())
@@ -210,7 +210,7 @@ func get(t *testing.T, from *lab.Host, to netip.AddrPort) string {
 	return string(body)
 }
 
-// serveDatagrams answers each datagram with its bytes reversed. It uses a wildcard socket, and ignores
+// serveDatagrams replies to each datagram with its bytes reversed. It uses a wildcard socket, and ignores
 // the datagram's destination address.
 func (h *host) serveDatagrams(t *testing.T, port uint16) {
 	t.Helper()

@@ -232,8 +232,8 @@ func replaceUnderLoad(t *testing.T, datapath node.Datapath, shared, pinned bool)
 	}
 	old := a.embed(t, e, socket)
 
-	// Each host redirects to the other, so the cluster is balancing if both answer for each other.
-	var viaA, viaB atomic.Value // who answered last
+	// Each host redirects to the other, so the cluster is balancing if both serve for each other.
+	var viaA, viaB atomic.Value // who served last
 	stop := make(chan struct{})
 	var clients sync.WaitGroup
 	var requests atomic.Int64
@@ -337,7 +337,7 @@ func upgrade(t *testing.T, w *world, entry *host, name string) (c net.Conn) {
 // embedderVariable holds the embedder that a child process is, as JSON.
 const embedderVariable = "CAROM_NODE_EMBEDDER"
 
-// An embedder is a web server that answers with its name, and shuts down at SIGTERM.
+// An embedder is a web server that responds with its name, and shuts down at SIGTERM.
 type embedder struct {
 	Role     role
 	Name     string

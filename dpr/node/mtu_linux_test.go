@@ -12,7 +12,7 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
 
-// If a path silently drops long packets, probes detect that on each way. TCP's own black hole detection
+// If a path silently drops long packets, probes detect that in each mode. TCP's own black hole detection
 // is off, as it is by default.
 func TestMTUBlackHole(t *testing.T) {
 	skip.Long(t, "it waits for many rounds of probes")
@@ -48,7 +48,7 @@ func TestMTUBlackHole(t *testing.T) {
 				eventually(t, "the node knows", func() bool { return a.node.Status().MTU["b"] == want })
 				c := servedBy(t, w.client, a.at(port), "b")
 				c.upload(t, mebibyte)
-				if path.mode == dpr.TunnelSymmetric { // otherwise the answers take another path
+				if path.mode == dpr.TunnelSymmetric { // otherwise the replies take another path
 					c.download(t, mebibyte)
 				}
 			})
@@ -57,7 +57,7 @@ func TestMTUBlackHole(t *testing.T) {
 }
 
 // If the network drops foreign source addresses from only one host, the two directions use different
-// ways, with different MTUs.
+// modes, with different MTUs.
 func TestAntiSpoofingOnOneHost(t *testing.T) {
 	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()

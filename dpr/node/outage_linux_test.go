@@ -27,13 +27,13 @@ import (
 
 // The ports of a faultWorld's further services, by who serves them.
 const (
-	stayPort       = 81 // the host that was dialled
+	stayPort       = 81 // the entry host
 	backendPort    = 82
 	peerUDPPort    = 5000
 	backendUDPPort = 5001
 )
 
-// A faultWorld has two routers in user space, each in a process of its own. a hands connections to b, and to n,
+// A faultWorld has two routers in user space, each in a process of its own. a redirects connections to b, and to n,
 // which runs no router. c only reads their reports.
 type faultWorld struct {
 	*world
@@ -103,13 +103,13 @@ func (w *faultWorld) startRouters(t *testing.T, hosts ...*host) {
 	}
 }
 
-// serveNames answers each datagram with the host's name and the client's address.
+// serveNames replies to each datagram with the host's name and the client's address.
 func (h *host) serveNames(t *testing.T, port uint16) {
 	t.Helper()
 	h.replyToDatagrams(t, h.at(port), func(_ []byte, from net.Addr) []byte { return fmt.Append(nil, h.Name(), " ", from) })
 }
 
-// queryServer returns the answer of serveNames. It repeats the question, as UDP clients do.
+// queryServer returns the reply of serveNames. It repeats the request, as UDP clients do.
 func queryServer(c net.Conn) (string, error) {
 	reply := make([]byte, 128)
 	for deadline := time.Now().Add(limit); ; {
@@ -141,7 +141,7 @@ func (w *faultWorld) addDatagrams(t *testing.T, to netip.AddrPort, server string
 	w.flows = append(w.flows, &flow{name: "UDP to " + server, needs: needs, end: func() {}, use: func() error {
 		got, err := queryServer(c)
 		if err == nil && got != first {
-			err = fmt.Errorf("the answer was %q, and is %q now", first, got)
+			err = fmt.Errorf("the reply was %q, and is %q now", first, got)
 		}
 		return err
 	}})
@@ -365,7 +365,7 @@ func TestUserspaceOutage(t *testing.T) {
 			}
 			w.flows = nil
 			w.awaitCounts(t)
-			if !skip.Short() && len(out) == 2 { // hosts ask about flows after 15 seconds of silence
+			if !skip.Short() && len(out) == 2 { // hosts query flows after 15 seconds of silence
 				require.EventuallyWithT(t, func(c *assert.CollectT) {
 					require.Empty(c, append(w.listSteered(w.a), w.listSteered(w.b)...))
 				}, limit, 10*poll, "the kernels forget all flows")
@@ -388,7 +388,7 @@ func (h *host) flushRuleset(t *testing.T) {
 // The kernel's list of flows may get lost, or a router may not come back. Redirected connections then go on, or
 // are reset even if their clients only read.
 func TestUserspaceLosses(t *testing.T) {
-	skip.Long(t, "it waits 11 seconds for a router to be given up")
+	skip.Long(t, "it waits 11 seconds for a router to be declared dead")
 	t.Parallel()
 	flushed := func(t *testing.T, w *faultWorld, h *host) {
 		h.flushRuleset(t)
@@ -409,7 +409,7 @@ func TestUserspaceLosses(t *testing.T) {
 	}{
 		"entry host flushed":              {"a", flushed, true},
 		"serving host flushed":            {"b", flushed, true},
-		"entry host flushed while down":   {"a", flushedWhileDown, true}, // it asks the serving host
+		"entry host flushed while down":   {"a", flushedWhileDown, true}, // it syncs with the serving host
 		"serving host flushed while down": {"b", flushedWhileDown, false},
 		"entry host stays down":           {"a", staysDown, false},
 		"serving host stays down":         {"b", staysDown, false},

@@ -11,13 +11,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 func TestConfigIsCheckedBeforeTheKernel(t *testing.T) {
 	cfg := smallConfig()
-	require.ErrorContains(t, SuppressResets(cfg, 0), "Guard without pin")
+	require.ErrorContains(t, SuppressResets(cfg, 0), "cannot be suppressed without pin")
 	require.ErrorContains(t, Remove(Config{}), "Addr is missing")
 	cfg.Peers = nil
 	for want, cfg := range map[string]Config{"Addr is missing": {}, "Peers is empty": cfg} {
@@ -26,7 +25,6 @@ func TestConfigIsCheckedBeforeTheKernel(t *testing.T) {
 		require.ErrorContains(t, SuppressResets(cfg, 0), want)
 	}
 	require.Empty(t, portInUseAdvice(io.EOF))
-	require.Contains(t, network.Prefixes(), netip.MustParsePrefix("127.0.0.1/8"))
 }
 
 func TestPartsOfALinuxHost(t *testing.T) {

@@ -22,7 +22,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
-// A failingSystem kernel fails in one operation, once.
+// A failingSystem fails in one operation, once.
 type failingSystem struct {
 	datapathtest.Idle
 	failing string
@@ -38,7 +38,7 @@ func (f *failingSystem) call(name string) error {
 }
 
 func (f *failingSystem) CheckServices([]dpr.Service) error { return f.call("check") }
-func (f *failingSystem) SetProxied([]netip.Addr) error     { return f.call("answer") }
+func (f *failingSystem) SetProxied([]netip.Addr) error     { return f.call("proxy") }
 func (f *failingSystem) FilterPeerAddrs(a, _ []netip.Addr) ([]netip.Addr, error) {
 	return a, f.call("foreign")
 }
@@ -65,8 +65,8 @@ func TestKernelErrorsAreReported(t *testing.T) {
 		require.Contains(t, s.logged(), "foreign failed")
 		ended, cancel := context.WithCancel(t.Context())
 		cancel()
-		k.failing = "answer"
-		require.ErrorContains(t, n.runLoop(ended), "answer failed")
+		k.failing = "proxy"
+		require.ErrorContains(t, n.runLoop(ended), "proxy failed")
 		status := n.Status()
 		require.Equal(t, []uint64{7, 1}, []uint64{status.DatapathStats.Held, status.Tunnel.Sent})
 		require.Len(t, status.Tunnel.Dropped, int(gue.NumReasons)-1)
@@ -125,7 +125,7 @@ func TestOneWorkingPathIsEnough(t *testing.T) {
 		change()
 		p.evaluatePath(x, func(*probedPath) {})
 		p.publish()
-		require.Len(t, p.changed, 1, "the node hears of a new way, and of a new state")
+		require.Len(t, p.changed, 1, "the node hears of a new mode, and of a new state")
 		<-p.changed
 	}
 	require.True(t, p.canRelay("b"), "a broken path has no say")
@@ -152,7 +152,7 @@ func TestWhatIsProbed(t *testing.T) {
 			require.Len(t, l.listTargets(), 1)
 			require.Equal(t, after > 0, l.listTargets()[0].silent)
 		}
-		// Only while others are heard does the board count "b" as down.
+		// Only while others are heard does the load table count "b" as down.
 		require.NoError(t, n.table.ReceiveVerified(loadinfo.Report{ID: "c", Incarnation: 1, Frontends: n.wiring.peers["b"].Frontends, Services: n.wiring.peers["b"].Services}, time.Now()))
 		require.Equal(t, loadinfo.Down, n.table.Member("b", time.Now()).State)
 		require.True(t, l.listTargets()[0].silent)
@@ -202,6 +202,7 @@ func TestWhatMayReplaceABusyService(t *testing.T) {
 		<-time.After(time.Second)
 		_, err := n.usage.nextSetup(old, Config{Services: []Service{renamed}})
 		require.ErrorContains(t, err, "still has 1 connections")
+		require.ErrorIs(t, err, ErrPortBusy)
 		for i, s := range []Service{
 			old.Services[0], {Proto: dpr.UDP, Port: 80, Addrs: own}, {Proto: dpr.TCP, Port: 81, Addrs: own}, {Proto: dpr.TCP, Port: 80, Addrs: ips("192.0.2.7")},
 		} {

@@ -115,7 +115,7 @@ func limitRoute(t *testing.T, h *lab.Host, to netip.Addr, mtu int) {
 	}))
 }
 
-// startRedirecting starts servers and nodes on a and b; a hands all its connections to b in the given way. It
+// startRedirecting starts servers and nodes on a and b; a redirects all its connections to b in the given mode. It
 // returns b's server.
 func (w *world) startRedirecting(t *testing.T, mode dpr.ForwardingMode) *server {
 	t.Helper()
@@ -129,20 +129,20 @@ func (w *world) startRedirecting(t *testing.T, mode dpr.ForwardingMode) *server 
 	return s
 }
 
-// awaitMode returns when the host reaches a peer by that way.
+// awaitMode returns when the host reaches a peer in that mode.
 func (h *host) awaitMode(t *testing.T, peer string, mode dpr.ForwardingMode) {
 	t.Helper()
-	eventually(t, "the way is "+mode.String(), func() bool { return h.reaches(peer, mode) })
+	eventually(t, "the mode is "+mode.String(), func() bool { return h.reaches(peer, mode) })
 }
 
-// reaches reports whether the host reaches a peer by that way.
+// reaches reports whether the host reaches a peer in that mode.
 func (h *host) reaches(peer string, mode dpr.ForwardingMode) bool {
 	paths := h.node.Status().Paths[peer]
 	return len(paths) > 0 && !slices.ContainsFunc(paths, func(p node.PathStatus) bool { return !p.OK || p.Mode != mode })
 }
 
-// servedOver returns a connection to the host that the peer serves, opened while both used the given way
-// and MTU. On a busy machine answers to probes are late, so another way may be chosen for a while.
+// servedOver returns a connection to the host that the peer serves, opened while both used the given mode
+// and MTU. On a busy machine replies to probes are late, so another mode may be chosen for a while.
 func (h *host) servedOver(t *testing.T, peer string, mode dpr.ForwardingMode, mtu int) *conn {
 	t.Helper()
 	other := h.w.hosts[peer]
@@ -150,18 +150,18 @@ func (h *host) servedOver(t *testing.T, peer string, mode dpr.ForwardingMode, mt
 		return h.reaches(peer, mode) && h.node.Status().MTU[peer] == mtu && other.node.Status().MTU[h.Name()] == mtu
 	}
 	for {
-		eventually(t, fmt.Sprintf("both know the way %v, for %d bytes", mode, mtu), known)
+		eventually(t, fmt.Sprintf("both know the mode %v, for %d bytes", mode, mtu), known)
 		if c := servedBy(t, h.w.client, h.at(port), peer); known() {
 			return c
 		}
 	}
 }
 
-// awaitMTU waits until the host uses the given MTU for a peer. A short probe may be answered before a
+// awaitMTU waits until the host uses the given MTU for a peer. A short probe may get its reply before a
 // long one.
 func (h *host) awaitMTU(t *testing.T, peer string, mtu int) {
 	t.Helper()
-	eventually(t, fmt.Sprintf("the way takes %d bytes", mtu), func() bool { return h.node.Status().MTU[peer] == mtu })
+	eventually(t, fmt.Sprintf("the route takes %d bytes", mtu), func() bool { return h.node.Status().MTU[peer] == mtu })
 }
 
 // end returns the server's end of the client's connection.
@@ -256,7 +256,7 @@ func TestPaths(t *testing.T) {
 		make         func(t *testing.T, v6 bool) *world
 		antiSpoofing bool
 		mode         dpr.ForwardingMode
-		// By v6: the MTU of the way, and the path MTUs that the client and the serving host end up with.
+		// By v6: the MTU of the route, and the path MTUs that the client and the serving host end up with.
 		mtu, upload, download func(v6 bool) int
 		// The client learns the MTU from the entry host, since the serving host does not know it, or
 		// from a router.
@@ -266,7 +266,7 @@ func TestPaths(t *testing.T) {
 			make: oneLink, mode: dpr.L2,
 			mtu: exactly(ethernet), upload: exactly(ethernet), download: exactly(ethernet),
 		},
-		"1500 everywhere, and back": {
+		"1500 everywhere, symmetric": {
 			make: oneLink, antiSpoofing: true, mode: dpr.TunnelSymmetric,
 			mtu: minusTunnel(ethernet), upload: exactly(ethernet), download: exactly(ethernet),
 		},
@@ -295,7 +295,7 @@ func TestPaths(t *testing.T) {
 			mtu: exactly(ethernet), upload: exactly(narrow), download: exactly(narrow),
 			routed: true,
 		},
-		"remote client, and back": {
+		"remote client, symmetric": {
 			make: routedWorld("client", remote), antiSpoofing: true, mode: dpr.TunnelSymmetric,
 			mtu: minusTunnel(ethernet), upload: exactly(narrow), download: exactly(narrow),
 			routed: true,
@@ -304,7 +304,7 @@ func TestPaths(t *testing.T) {
 			make: routedWorld("b", remote), mode: dpr.Tunnel,
 			mtu: minusTunnel(narrow), upload: exactly(ethernet), download: exactly(narrow),
 		},
-		"remote serving host, and back": {
+		"remote serving host, symmetric": {
 			make: routedWorld("b", remote), antiSpoofing: true, mode: dpr.TunnelSymmetric,
 			mtu: minusTunnel(narrow), upload: exactly(ethernet), download: exactly(ethernet),
 		},
@@ -358,10 +358,10 @@ func routedWorld(name string, network byte) func(*testing.T, bool) *world {
 	return func(t *testing.T, v6 bool) *world { return newRoutedWorld(t, v6, map[string]byte{name: network}) }
 }
 
-// modeByAntiSpoofing are the best ways on one link, by whether it forbids foreign sources.
+// modeByAntiSpoofing are the best modes on one link, by whether it forbids foreign sources.
 var modeByAntiSpoofing = map[bool]dpr.ForwardingMode{false: dpr.L2, true: dpr.TunnelSymmetric}
 
-// eachReplyPath runs a test in each family for answers that leave directly, and for those that
+// eachReplyPath runs a test in each family for replies that leave directly, and for those that
 // return through the entry host.
 func eachReplyPath(t *testing.T, test func(t *testing.T, v6, antiSpoofing bool)) {
 	for _, antiSpoofing := range skip.Variants(t, false, true) {
@@ -392,7 +392,7 @@ func TestPathChanges(t *testing.T) {
 	})
 }
 
-// A host that comes back on another network, with a new address, is reached by the way that works now.
+// A host that comes back on another network, with a new address, is reached in the mode that works now.
 // Connections that it served at its old address are reset.
 func TestPeerMoves(t *testing.T) {
 	skip.Long(t, "it waits for many rounds of probes")
@@ -442,7 +442,7 @@ func (c *conn) downloadWatched(t *testing.T, size int64) time.Duration {
 	return in.longest
 }
 
-// The serving host advertises an MSS that fits the tunnel from the entry host, whatever the way is. Its own
+// The serving host advertises an MSS that fits the tunnel from the entry host, whatever the mode is. Its own
 // clients get the full MSS.
 func TestAdvertisedMSS(t *testing.T) {
 	skip.Long(t, "it starts routers for a special case")
@@ -453,7 +453,7 @@ func TestAdvertisedMSS(t *testing.T) {
 		// Without timestamps, a segment is as long as the other end's MSS option says.
 		require.NoError(t, w.client.SetSysctl("net.ipv4.tcp_timestamps", "0"))
 		full := uint32(ethernet - headers(v6))
-		fits, mtu := full-uint32(overhead(v6)), ethernet // on any way, since the connection may have to take the tunnel
+		fits, mtu := full-uint32(overhead(v6)), ethernet // in any mode, since the connection may have to take the tunnel
 		if antiSpoofing {
 			w.dropSpoofed(t)
 			mtu -= overhead(v6)
@@ -462,7 +462,7 @@ func TestAdvertisedMSS(t *testing.T) {
 
 		c := w.hosts["a"].servedOver(t, "b", modeByAntiSpoofing[antiSpoofing], mtu)
 		require.Equal(t, fits, c.info(t).Snd_mss, "redirected: MTU - overhead - headers")
-		require.Equal(t, fits, server.end(t, c).info(t).Snd_mss, "redirected: the answers")
+		require.Equal(t, fits, server.end(t, c).info(t).Snd_mss, "redirected: the replies")
 
 		c = servedBy(t, w.client, w.hosts["b"].at(port), "b")
 		require.Equal(t, full, c.info(t).Snd_mss, "local")

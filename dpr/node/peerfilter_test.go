@@ -79,7 +79,7 @@ func TestWhomAPeerSpeaksFor(t *testing.T) {
 func TestInvalidPeersAreFiltered(t *testing.T) {
 	cfg := Config{
 		Addr: netip.MustParseAddr("192.0.2.1"), TunnelPort: 6080, Logger: slog.New(slog.DiscardHandler),
-		NATBackends: []NATBackend{{ID: "plain"}},
+		NATBackends: []NATBackend{{ID: "backend"}},
 	}
 	reported := make(map[string]loadinfo.Member)
 	for _, at := range []string{
@@ -88,7 +88,7 @@ func TestInvalidPeersAreFiltered(t *testing.T) {
 	} {
 		reported[at] = loadinfo.Member{ID: at, Node: netip.MustParseAddrPort(at)}
 	}
-	reported["plain"] = loadinfo.Member{ID: "plain", Node: netip.MustParseAddrPort("192.0.2.3:6080")}
+	reported["backend"] = loadinfo.Member{ID: "backend", Node: netip.MustParseAddrPort("192.0.2.3:6080")}
 	peers, err := (&setup{Config: cfg}).filterPeers(datapathtest.Idle{}, reported)
 	require.NoError(t, err)
 	require.Equal(t, []string{"192.0.2.2:6080"}, slices.Collect(maps.Keys(peers)))

@@ -54,6 +54,6 @@ func TestPrefix(t *testing.T) {
 	require.NoError(t, c.echo(), "after a restart")
 
 	a.unplug(t)
-	require.NoError(t, c.echo(), "while the host is away that was dialled")
+	require.NoError(t, c.echo(), "while the entry host is away")
 	require.NotEqual(t, "a", mustDial(t, w.client, film).served)
 }

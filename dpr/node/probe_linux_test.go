@@ -23,7 +23,7 @@ func (h *host) awaitPath(t *testing.T, peer string, ok bool, why string) {
 	require.Equal(t, h.at(port), paths[0].Frontend)
 }
 
-// A peer that answers its own clients, but not this host's, gets no connections from here, and the
+// A peer that replies to its own clients, but not this host's, gets no connections from here, and the
 // reason is reported.
 func TestPathCheck(t *testing.T) {
 	skip.Long(t, "it waits for many rounds of probes")
@@ -44,7 +44,7 @@ func pathWithoutAlias(t *testing.T, v6 bool) {
 	b.open(t, cfg)
 	a.open(t, a.role("b").config())
 	w.await(t)
-	a.requireBroken(t, b, "no answer comes from the dialled address")
+	a.requireBroken(t, b, "no reply comes from the frontend")
 
 	cfg.AliasPrefixes = nil
 	require.NoError(t, b.Do(func() error { return b.node.Reconfigure(cfg) }))
@@ -55,7 +55,7 @@ func pathWithoutAlias(t *testing.T, v6 bool) {
 func (h *host) requireBroken(t *testing.T, peer *host, why string) {
 	t.Helper()
 	h.awaitPath(t, peer.Name(), false, why)
-	require.Equal(t, peer.Name(), mustDial(t, h.w.client, peer.at(port)).served, "it answers those who dial it")
+	require.Equal(t, peer.Name(), mustDial(t, h.w.client, peer.at(port)).served, "it serves its own clients")
 	eventually(t, "it says that all is well", func() bool { return allUp(h.node, 2) })
 	require.Equal(t, h.Name(), mustDial(t, h.w.client, h.at(port)).served, "it gets nothing")
 }

@@ -121,7 +121,7 @@ func TestUnusedPathsTakeTurns(t *testing.T) {
 	require.True(t, p.listPaths()["b"][0].OK)
 }
 
-// replyTo simulates a peer's answer to a probe's SYN.
+// replyTo simulates a peer's reply to a probe's SYN.
 func (p *prober) replyTo(t *testing.T, syn *probe) {
 	t.Helper()
 	var h header.Packet
@@ -151,7 +151,7 @@ func TestProbesAreNewClients(t *testing.T) {
 }
 
 // A host that was silent counts as new, and gets
-// connections as soon as it answers. Meanwhile no other way to it is assumed to work.
+// connections as soon as it replies. Meanwhile no other mode to it is assumed to work.
 func TestSilentHostIsProbedAsNew(t *testing.T) {
 	p, now := newTestProber("b"), time.Now()
 	x := p.paths[targetsFor(false, "b")[0].key]
@@ -174,7 +174,7 @@ func TestSilentHostIsProbedAsNew(t *testing.T) {
 	}
 }
 
-// replyTo returns a peer's answer to a probe.
+// replyTo returns a peer's reply to a probe.
 func replyTo(t *testing.T, syn dpr.Packet) dpr.Packet {
 	h := parsed(t, syn)
 	return newSegment(h.Destination(), h.Source(), header.TCPFields{Ack: h.Seq + 1, Flags: header.RST | header.ACK, Window: probeport.Window})
@@ -185,7 +185,7 @@ func TestWhichRepliesMatchAProbe(t *testing.T) {
 		change func(*header.Packet)
 		why    string
 	}{
-		"the answer":           {func(*header.Packet) {}, ""},
+		"the reply":            {func(*header.Packet) {}, ""},
 		"another number":       {func(h *header.Packet) { h.Ack++ }, whyNoReply},
 		"from another address": {func(h *header.Packet) { h.Src[15]++ }, whyNoReply},
 		"to another address":   {func(h *header.Packet) { h.Dst[15]++ }, whyNoReply},
@@ -203,7 +203,7 @@ func TestWhichRepliesMatchAProbe(t *testing.T) {
 	}
 }
 
-// replyRounds sends enough rounds of probes for a way to fail, answers those that work, and returns the last round.
+// replyRounds sends enough rounds of probes for a mode to fail, replies to those that work, and returns the last round.
 func (p *prober) replyRounds(t *testing.T, works func(*probe) bool) (probes []probe) {
 	for range probeFall + 1 {
 		probes, _ = p.nextProbes(p.nextRound.Add(probeInterval), func(*probedPath) {})
@@ -245,7 +245,7 @@ func TestBestWorkingModeIsUsed(t *testing.T) {
 			now = now.Add(2 * probeInterval)
 			probes, _ = p.nextProbes(now, func(*probedPath) {})
 			p.publish()
-			require.NotEqual(t, whyNoReply, p.listPaths()["b"][0].Why, "the next way is ready when one fails")
+			require.NotEqual(t, whyNoReply, p.listPaths()["b"][0].Why, "the next mode is ready when one fails")
 			for i := best; i < len(probes); i++ {
 				p.replyTo(t, &probes[i])
 			}
@@ -254,7 +254,7 @@ func TestBestWorkingModeIsUsed(t *testing.T) {
 		mode, mtu := p.modeTo("b")
 		require.Equal(t, []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelSymmetric}[best%3], mode)
 		require.Equal(t, []int{dpr.MaxPacket, 1280}[best/3], mtu)
-		require.Len(t, probes, min(best+2, best/3*3+3), "of the worse ways, only the tunnel and back is probed")
+		require.Len(t, probes, min(best+2, best/3*3+3), "of the worse modes, only TunnelSymmetric is probed")
 		require.Equal(t, mtu, probes[best].mtu)
 		require.Len(t, p.changed, 1)
 		<-p.changed
@@ -279,7 +279,7 @@ func TestFixedModeHasNoFallback(t *testing.T) {
 		}
 	}
 	p.publish()
-	require.Contains(t, p.listPaths()["b"][0].Why, "no answer comes by tunnel, and the configuration")
+	require.Contains(t, p.listPaths()["b"][0].Why, "no reply comes by tunnel, and the configuration")
 	mode, _ := newProber(true, false, dpr.TunnelSymmetric).modeTo("b")
 	require.Equal(t, dpr.TunnelSymmetric, mode)
 }

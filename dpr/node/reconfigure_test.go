@@ -10,6 +10,7 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -28,22 +29,21 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// redirectTo is a policy that hands every connection to the host of that name.
-type redirectTo string
+// sendTo is a policy that sends every connection to the named host, as long as it is eligible.
+type sendTo string
 
-func (p redirectTo) Build(s *lb.Snapshot) lb.Picker {
-	i := slices.IndexFunc(s.Hosts, func(h lb.Host) bool { return h.ID == string(p) && h.Eligible() })
-	if i < 0 || s.Hosts[i].IsLocal() {
-		return policies.Stay{}.Build(s)
+func (p sendTo) Build(s *lb.Snapshot) lb.Picker {
+	for i := range s.Hosts {
+		if h := &s.Hosts[i]; h.ID == string(p) && h.Eligible() && !s.Hosts[i].IsLocal() {
+			return always(lb.Choice{Action: lb.Redirect, Host: i})
+		}
 	}
-	return sameHost(i)
+	return always{}
 }
 
-type sameHost int
+type always lb.Choice
 
-func (i sameHost) Pick(lb.Flow, time.Duration) lb.Choice {
-	return lb.Choice{Action: lb.Redirect, Host: int(i)}
-}
+func (a always) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice(a) }
 
 // testNodePeriod is short enough for a host to be declared dead after 12 seconds.
 const testNodePeriod = 200 * time.Millisecond
@@ -67,7 +67,7 @@ func newTestNode(t *testing.T, network *dprtest.Network, name string, number, ho
 	t.Helper()
 	c := &testNode{addrs: [2]netip.Addr{{}, netip.AddrFrom4([4]byte{198, 18, 2, number})}}
 	c.addrs[0] = netip.AddrFrom4([4]byte{198, 18, 0, number})
-	stack := newStack(network, name, c.addrs[0], c.captures)
+	stack := newBubbleStack(network, name, c.addrs[0], c.captures)
 	tunnel, err := stack.ListenPacket(netip.AddrPortFrom(c.addrs[0], gue.Port))
 	require.NoError(t, err)
 	uplink, err := gue.Open(gue.Config{
@@ -84,6 +84,7 @@ func newTestNode(t *testing.T, network *dprtest.Network, name string, number, ho
 		NAT:      dpr.NAT{Sources: c.addrs[:1]},
 		Keys:     []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}},
 		Period:   testNodePeriod,
+		MaxFlows: 4096,
 		// Peers do not reach it at its second address.
 		AliasPrefixes: []netip.Prefix{netip.MustParsePrefix("198.18.0.0/16")},
 	}
@@ -128,7 +129,7 @@ func (c *testNode) services() []dpr.Service {
 
 func (c *testNode) captures(pkt []byte, leaving bool) bool {
 	var h header.Packet
-	if !leaving && h.Parse(pkt) == header.OK && h.SrcPort == 8080 { // from a server without a router
+	if !leaving && h.Parse(pkt) == header.OK && h.SrcPort == 8080 { // from a NAT backend
 		return true
 	}
 	return slices.ContainsFunc(c.services(), func(s dpr.Service) bool {
@@ -159,7 +160,17 @@ func (c *testNode) echo(t *testing.T, ports ...uint16) {
 	}
 }
 
-// pair is two hosts and a client. a hands everything to b.
+// member returns what a node knows of a host.
+func member(n *node.Node, id string) loadinfo.Member {
+	for _, m := range n.Status().Members {
+		if m.ID == id {
+			return m
+		}
+	}
+	return loadinfo.Member{}
+}
+
+// pair is two hosts and a client. a redirects everything to b.
 type pair struct {
 	t       *testing.T
 	a, b    *testNode
@@ -167,11 +178,27 @@ type pair struct {
 	network *dprtest.Network
 }
 
+// withPair runs a test in virtual time, so that no report is late on a busy machine.
+func withPair(t *testing.T, test func(*testing.T, *pair)) {
+	synctest.Test(t, func(t *testing.T) { test(t, newPair(t)) })
+}
+
+// newBubbleStack makes a TCP stack on the network, for a test in virtual time.
+func newBubbleStack(network *dprtest.Network, name string, addr netip.Addr, capture netstack.Capture) *netstack.Host {
+	wire, err := network.Join(cable, addr)
+	must(err)
+	stack, err := netstack.New(netstack.Config{
+		Name: name, Addrs: []netip.Prefix{netip.PrefixFrom(addr, 16)}, Wire: wire, Capture: capture, Synctest: true,
+	})
+	must(err)
+	return stack
+}
+
 func newPair(t *testing.T) *pair {
 	ctx, cancel := context.WithCancel(context.Background())
 	network := dprtest.NewNetwork(1)
 	p := &pair{t: t, network: network, a: newTestNode(t, network, "a", 1, 2), b: newTestNode(t, network, "b", 2, 2)}
-	client := newStack(network, "client", netip.MustParseAddr("198.18.0.101"), nil)
+	client := newBubbleStack(network, "client", netip.MustParseAddr("198.18.0.101"), nil)
 	var running sync.WaitGroup
 	for _, run := range []func(context.Context) error{
 		p.a.stack.Run, p.b.stack.Run, client.Run, p.a.node.Run, p.b.node.Run,
@@ -191,7 +218,7 @@ func newPair(t *testing.T) *pair {
 		return client.Dial(ctx, netip.AddrPort{}, to)
 	}
 	p.await("both are up", func() bool { return p.a.knows("b") && p.b.knows("a") })
-	p.a.cfg.Services[0].Policy, p.b.cfg.Services[0].Policy = redirectTo("b"), policies.Stay{}
+	p.a.cfg.Services[0].Policy, p.b.cfg.Services[0].Policy = sendTo("b"), policies.Stay{}
 	p.reconfigure(p.a)
 	p.reconfigure(p.b)
 	return p
@@ -199,7 +226,7 @@ func newPair(t *testing.T) *pair {
 
 func (p *pair) await(what string, condition func() bool) {
 	p.t.Helper()
-	require.Eventually(p.t, condition, time.Minute, time.Millisecond, what)
+	require.Eventually(p.t, condition, time.Minute, testNodePeriod/10, what)
 }
 
 func (p *pair) reconfigure(c *testNode) {
@@ -275,169 +302,172 @@ func TestReconfigureKeepsConnections(t *testing.T) {
 		"alias allowed": {func(c *testNode) { c.cfg.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("198.18.0.0/16")} }, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			t.Parallel() // most of it is waiting for reports
-			p := newPair(t)
-			open := p.redirected(80)
-			for _, c := range []*testNode{p.a, p.b} {
-				tt.change(c)
-				p.reconfigure(c)
+			t.Parallel()
+			withPair(t, func(t *testing.T, p *pair) {
+				open := p.redirected(80)
+				for _, c := range []*testNode{p.a, p.b} {
+					tt.change(c)
+					p.reconfigure(c)
+					open.requireEcho()
+				}
+				former := func(c *testNode) bool {
+					return slices.ContainsFunc(c.services(), func(s dpr.Service) bool { return s.Removed })
+				}
+				require.Equal(t, tt.removed, former(p.a) && former(p.b))
+				if name == "weight" || name == "policy changes" || tt.removed {
+					p.await("new connections stay", func() bool {
+						c := p.connect(p.a.addrs[0], 80)
+						c.Close()
+						return c.served == "a"
+					})
+				} else {
+					p.redirected(80)
+				}
 				open.requireEcho()
-			}
-			former := func(c *testNode) bool {
-				return slices.ContainsFunc(c.services(), func(s dpr.Service) bool { return s.Removed })
-			}
-			require.Equal(t, tt.removed, former(p.a) && former(p.b))
-			if name == "weight" || name == "policy changes" || tt.removed {
-				p.await("new connections stay", func() bool {
-					c := p.connect(p.a.addrs[0], 80)
-					c.Close()
-					return c.served == "a"
-				})
-			} else {
-				p.redirected(80)
-			}
-			open.requireEcho()
-			require.NoError(t, open.Close())
-			if tt.removed {
-				p.await("a has forgotten", func() bool { return !former(p.a) })
-			}
+				require.NoError(t, open.Close())
+				if tt.removed {
+					p.await("a has forgotten", func() bool { return !former(p.a) })
+				}
+			})
 		})
 	}
 }
 
 func TestReconfigureRefuses(t *testing.T) {
 	t.Parallel()
-	p := newPair(t)
-	open := p.redirected(80)
-	was := p.a.services()
-	key2 := loadinfo.Key{ID: 2, Secret: make([]byte, 16)}
-	for want, change := range map[string]func(c *node.Config){
-		"ID cannot change from a to z":                   func(c *node.Config) { c.ID = "z" },
-		"Addr cannot change from 198.18.0.1":             func(c *node.Config) { c.Addr = netip.MustParseAddr("198.18.1.9") },
-		"TunnelPort cannot change from 6080":             func(c *node.Config) { c.TunnelPort = 1 },
-		"ReportPort cannot change":                       func(c *node.Config) { c.ReportPort = 1 },
-		"Interface cannot change from  to x":             func(c *node.Config) { c.Interface = "x" },
-		"Interfaces cannot change from [] to":            func(c *node.Config) { c.Interfaces = []string{"x"} },
-		"Period cannot change from 200ms to":             func(c *node.Config) { c.Period = time.Second },
-		"NAT cannot change from 61000-65535":             func(c *node.Config) { c.NAT.First = 50000 },
-		"Pin cannot change from /sys/fs/bpf/carom to /x": func(c *node.Config) { c.Pin = "/x" },
-		"MaxFlows cannot change from 0 to 9":             func(c *node.Config) { c.MaxFlows = 9 },
-		"Cluster cannot change":                          func(c *node.Config) { c.Cluster = "blue" },
-		"Peers is empty":                                 func(c *node.Config) { c.Peers = nil },
-		"cannot be turned on or off":                     func(c *node.Config) { c.Keys = nil },
-		"from key 1 to key 2 in one step":                func(c *node.Config) { c.Keys = []loadinfo.Key{key2} },
-		"add the new key after the old one":              func(c *node.Config) { c.Keys = []loadinfo.Key{key2, c.Keys[0]} },
-		"fewer than 16":                                  func(c *node.Config) { c.Keys = append(c.Keys, loadinfo.Key{ID: 2}) },
-		"Timeouts.Closing is -1ns":                       func(c *node.Config) { c.Timeouts.Closing = -1 },
-		"give it another name, or restart":               func(c *node.Config) { c.Services[0].Proto = dpr.UDP },
-		`"www" would take tcp port 80 from "web", which still has`: func(c *node.Config) {
-			c.Services[0].Name = "www"
-		},
-	} {
-		cfg := p.a.cfg
-		cfg.Services = slices.Clone(cfg.Services)
-		cfg.Keys = slices.Clone(cfg.Keys)
-		change(&cfg)
-		require.ErrorContains(t, p.a.node.Reconfigure(cfg), want)
-		require.Equal(t, was, p.a.services(), want)
-		open.requireEcho()
-		p.redirected(80)
-	}
+	withPair(t, func(t *testing.T, p *pair) {
+		open := p.redirected(80)
+		was := p.a.services()
+		key2 := loadinfo.Key{ID: 2, Secret: make([]byte, 16)}
+		for want, change := range map[string]func(c *node.Config){
+			"ID cannot change from a to z":                   func(c *node.Config) { c.ID = "z" },
+			"Addr cannot change from 198.18.0.1":             func(c *node.Config) { c.Addr = netip.MustParseAddr("198.18.1.9") },
+			"TunnelPort cannot change from 6080":             func(c *node.Config) { c.TunnelPort = 1 },
+			"ReportPort cannot change":                       func(c *node.Config) { c.ReportPort = 1 },
+			"Interface cannot change from  to x":             func(c *node.Config) { c.Interface = "x" },
+			"Interfaces cannot change from [] to":            func(c *node.Config) { c.Interfaces = []string{"x"} },
+			"Period cannot change from 200ms to":             func(c *node.Config) { c.Period = time.Second },
+			"NAT cannot change from 61000-65535":             func(c *node.Config) { c.NAT.First = 50000 },
+			"Pin cannot change from /sys/fs/bpf/carom to /x": func(c *node.Config) { c.Pin = "/x" },
+			"MaxFlows cannot change from 4096 to 9":          func(c *node.Config) { c.MaxFlows = 9 },
+			"Cluster cannot change":                          func(c *node.Config) { c.Cluster = "blue" },
+			"Peers is empty":                                 func(c *node.Config) { c.Peers = nil },
+			"cannot be turned on or off":                     func(c *node.Config) { c.Keys = nil },
+			"from key 1 to key 2 in one step":                func(c *node.Config) { c.Keys = []loadinfo.Key{key2} },
+			"add the new key after the old one":              func(c *node.Config) { c.Keys = []loadinfo.Key{key2, c.Keys[0]} },
+			"fewer than 16":                                  func(c *node.Config) { c.Keys = append(c.Keys, loadinfo.Key{ID: 2}) },
+			"Timeouts.Closing is -1ns":                       func(c *node.Config) { c.Timeouts.Closing = -1 },
+			"give it another name, or restart":               func(c *node.Config) { c.Services[0].Proto = dpr.UDP },
+			`"www" would take tcp port 80 from "web", which still has`: func(c *node.Config) {
+				c.Services[0].Name = "www"
+			},
+		} {
+			cfg := p.a.cfg
+			cfg.Services = slices.Clone(cfg.Services)
+			cfg.Keys = slices.Clone(cfg.Keys)
+			change(&cfg)
+			require.ErrorContains(t, p.a.node.Reconfigure(cfg), want)
+			require.Equal(t, was, p.a.services(), want)
+			open.requireEcho()
+			p.redirected(80)
+		}
+	})
 }
 
 // If the host fails halfway through, everything is rolled back.
 func TestReconfigureIsAllOrNothing(t *testing.T) {
 	t.Parallel()
-	p := newPair(t)
-	was := p.a.services()
-	refused := errors.New("no room")
-	p.a.mu.Lock()
-	p.a.refuse = refused
-	p.a.mu.Unlock()
-	cfg := p.a.cfg
-	cfg.Services = []node.Service{{Name: "other", Port: 443, Addrs: p.a.addrs[:1]}}
-	require.ErrorIs(t, p.a.node.Reconfigure(cfg), refused)
-	require.Equal(t, was, p.a.services())
-	require.Contains(t, p.a.node.Status().Services, "web")
-	p.redirected(80)
-	p.reconfigure(p.a)
+	withPair(t, func(t *testing.T, p *pair) {
+		was := p.a.services()
+		refused := errors.New("no room")
+		p.a.mu.Lock()
+		p.a.refuse = refused
+		p.a.mu.Unlock()
+		cfg := p.a.cfg
+		cfg.Services = []node.Service{{Name: "other", Port: 443, Addrs: p.a.addrs[:1]}}
+		require.ErrorIs(t, p.a.node.Reconfigure(cfg), refused)
+		require.Equal(t, was, p.a.services())
+		require.Contains(t, p.a.node.Status().Services, "web")
+		p.redirected(80)
+		p.reconfigure(p.a)
+	})
 }
 
 // Drain outlasts a change of the configuration; weights and keys reach their users.
 func TestReconfigureTellsTheCluster(t *testing.T) {
 	t.Parallel()
-	p := newPair(t)
-	p.b.node.Drain(node.StopServing)
-	p.b.cfg.Weight, p.b.cfg.Services[0].Weight = new(5), new(7)
-	p.reconfigure(p.b)
-	require.Equal(t, loadinfo.Draining, p.b.node.State())
-	seen := func() loadinfo.Member {
-		members := p.a.node.Status().Members
-		return members[slices.IndexFunc(members, func(m loadinfo.Member) bool { return m.ID == "b" })]
-	}
-	incarnation := seen().Incarnation
-	p.await("a knows", func() bool {
-		m := seen()
-		return m.State == loadinfo.Draining && m.Weight == 5 && m.Services[0].Weight == 7
-	})
-	require.Equal(t, incarnation, seen().Incarnation, "it is the same life")
-	p.b.node.Drain(0)
-	for _, ids := range [][]uint8{{1, 2}, {2, 1}, {2}} {
-		for _, c := range []*testNode{p.a, p.b} {
-			c.cfg.Keys = nil
-			for _, id := range ids {
-				c.cfg.Keys = append(c.cfg.Keys, loadinfo.Key{ID: id, Secret: make([]byte, 30+id)})
+	withPair(t, func(t *testing.T, p *pair) {
+		p.b.node.Drain(node.StopServing)
+		p.b.cfg.Weight, p.b.cfg.Services[0].Weight = new(5), new(7)
+		p.reconfigure(p.b)
+		require.Equal(t, loadinfo.Draining, p.b.node.State())
+		seen := func() loadinfo.Member { return member(p.a.node, "b") }
+		incarnation := seen().Incarnation
+		p.await("a knows", func() bool {
+			m := seen()
+			return m.State == loadinfo.Draining && m.Weight == 5 && m.Services[0].Weight == 7
+		})
+		require.Equal(t, incarnation, seen().Incarnation, "it is the same incarnation")
+		p.b.node.Drain(0)
+		for _, ids := range [][]uint8{{1, 2}, {2, 1}, {2}} {
+			for _, c := range []*testNode{p.a, p.b} {
+				c.cfg.Keys = nil
+				for _, id := range ids {
+					c.cfg.Keys = append(c.cfg.Keys, loadinfo.Key{ID: id, Secret: make([]byte, 30+id)})
+				}
+				if ids[0] == 1 {
+					c.cfg.Keys[0].Secret = make([]byte, 32)
+				}
+				if len(ids) == 2 && ids[1] == 1 {
+					c.cfg.Keys[1].Secret = make([]byte, 32)
+				}
+				p.reconfigure(c)
 			}
-			if ids[0] == 1 {
-				c.cfg.Keys[0].Secret = make([]byte, 32)
-			}
-			if len(ids) == 2 && ids[1] == 1 {
-				c.cfg.Keys[1].Secret = make([]byte, 32)
-			}
-			p.reconfigure(c)
+			accepted := func(c *testNode) uint64 { return c.node.Status().Reports.Accepted }
+			ofA, ofB := accepted(p.a), accepted(p.b)
+			p.await("they hear each other", func() bool { return accepted(p.a) > ofA+1 && accepted(p.b) > ofB+1 })
+			p.redirected(80)
 		}
-		accepted := func(c *testNode) uint64 { return c.node.Status().Reports.Accepted }
-		ofA, ofB := accepted(p.a), accepted(p.b)
-		p.await("they hear each other", func() bool { return accepted(p.a) > ofA+1 && accepted(p.b) > ofB+1 })
-		p.redirected(80)
-	}
-	require.Zero(t, p.a.node.Status().Reports.UnknownKey)
+		require.Zero(t, p.a.node.Status().Reports.UnknownKey)
+	})
 }
 
 // A host whose address is outside the prefixes is still a peer.
 func TestAliasPrefixesChange(t *testing.T) {
 	t.Parallel()
-	p := newPair(t)
-	p.b.cfg.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")}
-	p.reconfigure(p.b)
-	dropped := func() uint64 { return p.b.node.Status().Engine.Drops[dpr.NotService] }
-	before := dropped()
-	p.await("b does not answer for a's address", func() bool {
-		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
-		defer cancel()
-		conn, err := p.dial(ctx, netip.AddrPortFrom(p.a.addrs[0], 80))
-		if err == nil { // it stayed: b's reports were late
-			conn.Close()
-		}
-		return dropped() > before
+	withPair(t, func(t *testing.T, p *pair) {
+		p.b.cfg.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")}
+		p.reconfigure(p.b)
+		dropped := func() uint64 { return p.b.node.Status().Engine.Drops[dpr.NotService] }
+		before := dropped()
+		p.await("b does not accept a's address", func() bool {
+			ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+			defer cancel()
+			conn, err := p.dial(ctx, netip.AddrPortFrom(p.a.addrs[0], 80))
+			if err == nil { // it stayed: b's reports were late
+				conn.Close()
+			}
+			return dropped() > before
+		})
+		p.b.cfg.AliasPrefixes = nil
+		p.reconfigure(p.b)
+		p.redirected(80)
 	})
-	p.b.cfg.AliasPrefixes = nil
-	p.reconfigure(p.b)
-	p.redirected(80)
 }
 
-// A host that is only devices and sockets reaches a server without a router, too.
+// A host that is only devices and sockets reaches a NAT backend, too.
 func TestNATBackendInMemory(t *testing.T) {
 	t.Parallel()
-	p := newPair(t)
-	at := netip.MustParseAddrPort("198.18.0.50:8080")
-	backend := &testNode{memoryHost: &memoryHost{stack: newStack(p.network, "s", at.Addr(), nil)}, cfg: node.Config{ID: "s"}}
-	var running sync.WaitGroup
-	running.Go(func() { backend.stack.Run(t.Context()) })
-	t.Cleanup(running.Wait)
-	backend.echo(t, at.Port())
-	p.a.cfg.Services = []node.Service{{Name: "web", Port: 80, Addrs: p.a.addrs[:1], Policy: redirectTo("s")}}
-	p.a.cfg.NATBackends = []node.NATBackend{{ID: "s", Services: map[string][]netip.AddrPort{"web": {at}}}}
-	p.reconfigure(p.a)
-	p.await("s serves", func() bool { return p.connect(p.a.addrs[0], 80).served == "s" })
+	withPair(t, func(t *testing.T, p *pair) {
+		at := netip.MustParseAddrPort("198.18.0.50:8080")
+		backend := &testNode{memoryHost: &memoryHost{stack: newBubbleStack(p.network, "s", at.Addr(), nil)}, cfg: node.Config{ID: "s"}}
+		var running sync.WaitGroup
+		running.Go(func() { backend.stack.Run(t.Context()) })
+		t.Cleanup(running.Wait)
+		backend.echo(t, at.Port())
+		p.a.cfg.Services = []node.Service{{Name: "web", Port: 80, Addrs: p.a.addrs[:1], Policy: sendTo("s")}}
+		p.a.cfg.NATBackends = []node.NATBackend{{ID: "s", Services: map[string][]netip.AddrPort{"web": {at}}}}
+		p.reconfigure(p.a)
+		p.await("s serves", func() bool { return p.connect(p.a.addrs[0], 80).served == "s" })
+	})
 }

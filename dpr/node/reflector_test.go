@@ -24,16 +24,16 @@ func TestOnlyProbesOfPeersAreReflected(t *testing.T) {
 		shared, lost        bool
 		consumed, reflected bool
 	}{
-		"by link":                    {from: b, to: b + ":80", mode: dpr.L2, consumed: true, reflected: true},
-		"and back":                   {from: b, to: b + ":80", mode: dpr.TunnelSymmetric, tag: tag, consumed: true, reflected: true},
-		"and back, with another tag": {from: b, to: b + ":80", mode: dpr.TunnelSymmetric, consumed: true},
-		"a stranger is a client":     {from: stranger, to: b + ":80", mode: dpr.L2},
-		"not the peer's address":     {from: stranger, to: stranger + ":80", mode: dpr.L2, consumed: true},
-		"no service's port":          {from: b, to: b + ":81", mode: dpr.L2, consumed: true},
-		"this host's address":        {from: b, to: a + ":80", mode: dpr.TunnelSymmetric, tag: tag, consumed: true},
-		"shared":                     {from: a, to: a + ":80", mode: dpr.TunnelSymmetric, tag: tag, shared: true, consumed: true, reflected: true},
-		"shared, from anywhere":      {from: b, to: a + ":80", mode: dpr.L2, shared: true, consumed: true},
-		"shared, but not here":       {from: b, to: a + ":80", mode: dpr.TunnelSymmetric, tag: tag, shared: true, lost: true, consumed: true},
+		"L2":                          {from: b, to: b + ":80", mode: dpr.L2, consumed: true, reflected: true},
+		"symmetric":                   {from: b, to: b + ":80", mode: dpr.TunnelSymmetric, tag: tag, consumed: true, reflected: true},
+		"symmetric, with another tag": {from: b, to: b + ":80", mode: dpr.TunnelSymmetric, consumed: true},
+		"a stranger is a client":      {from: stranger, to: b + ":80", mode: dpr.L2},
+		"not the peer's address":      {from: stranger, to: stranger + ":80", mode: dpr.L2, consumed: true},
+		"no service's port":           {from: b, to: b + ":81", mode: dpr.L2, consumed: true},
+		"this host's address":         {from: b, to: a + ":80", mode: dpr.TunnelSymmetric, tag: tag, consumed: true},
+		"shared":                      {from: a, to: a + ":80", mode: dpr.TunnelSymmetric, tag: tag, shared: true, consumed: true, reflected: true},
+		"shared, from anywhere":       {from: b, to: a + ":80", mode: dpr.L2, shared: true, consumed: true},
+		"shared, but not here":        {from: b, to: a + ":80", mode: dpr.TunnelSymmetric, tag: tag, shared: true, lost: true, consumed: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withPeer(t, func(t *testing.T, n *Node, _ *stub) {

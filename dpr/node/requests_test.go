@@ -44,7 +44,7 @@ func (l pipeListener) dial(context.Context, netip.AddrPort) (net.Conn, error) {
 	return here, nil
 }
 
-// A servingDatapath kernel lists connections, and says the same about the first of any that it is asked about.
+// A servingDatapath lists connections, and says the same about the first of any that is queried.
 type servingDatapath struct {
 	stub
 	flows []enginectl.Flow
@@ -60,7 +60,7 @@ func (s *servingDatapath) SocketStates(_ []dpr.FlowKey, states []tracking.Socket
 	return s.err
 }
 
-// newRespondingPeer returns a node "b" whose control channel answers a.
+// newRespondingPeer returns a node "b" whose control channel responds to a.
 func newRespondingPeer(t *testing.T, a *Node) (*Node, *servingDatapath) {
 	s, cfg, l := new(servingDatapath), smallConfig(), pipeListener{calls: make(chan net.Conn, 8), closed: make(chan struct{})}
 	cfg.ID, cfg.Addr = "b", peerAddr

@@ -133,7 +133,7 @@ func isOpen(s dpr.FlowState) bool {
 	return s == dpr.Established || s == dpr.Unconfirmed || s == dpr.Closing
 }
 
-// hasFrontend reports whether the address is a frontend of one of the peers.
+// anyHasFrontend reports whether the address is a frontend of one of the peers.
 func anyHasFrontend(peers map[string]loadinfo.Member, a netip.Addr) bool {
 	for _, m := range peers {
 		if slices.Contains(m.Frontends, a) {

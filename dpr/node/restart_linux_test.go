@@ -16,7 +16,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// withControl runs a story twice. The two runs differ in one step, so if only the one with the fault fails,
+// withControl runs a scenario twice. The two runs differ in one step, so if only the one with the fault fails,
 // that step is the cause.
 func withControl(t *testing.T, scenario func(t *testing.T, fault bool)) {
 	t.Parallel()
@@ -108,7 +108,7 @@ func TestTakeoverEndsAcrossARestart(t *testing.T) {
 		for range 10 {
 			require.NoError(t, servedBy(t, w.client, a.at(port), "b").Close())
 		}
-		require.Equal(t, before, standby.redirected(), "nobody dialled b, and a peer's packet is never handed on")
+		require.Equal(t, before, standby.redirected(), "nobody dialled b, and a peer's packet is never redirected again")
 		require.NoError(t, lasting.echo())
 		w.requireAsNew(t, lasting)
 	})
@@ -117,7 +117,7 @@ func TestTakeoverEndsAcrossARestart(t *testing.T) {
 // The clients of a dead host are reset even if the entry host's router restarts meanwhile, and so never hears
 // from it.
 func TestPeerDiesAroundARestart(t *testing.T) {
-	skip.Long(t, "it waits 11 seconds for a host to be given up")
+	skip.Long(t, "it waits 11 seconds for a host to be declared dead")
 	withControl(t, func(t *testing.T, fault bool) {
 		w := newWorld(t, false, "a", "b", "c")
 		a, b := w.hosts["a"], w.hosts["b"]
@@ -142,10 +142,10 @@ func TestPeerDiesAroundARestart(t *testing.T) {
 	})
 }
 
-// Hosts that were removed and switched off are not missing. Otherwise, after half of a cluster has been retired,
+// Hosts that were removed and switched off do not count as unreachable. Otherwise, after half of a cluster has been retired,
 // the others would blame the network for the next death. Nobody takes their addresses, either.
 func TestRetiredHostsHaveNoVote(t *testing.T) {
-	skip.Long(t, "it waits 11 seconds for a host to be given up")
+	skip.Long(t, "it waits 11 seconds for a host to be declared dead")
 	withControl(t, func(t *testing.T, fault bool) {
 		w := newWorld(t, false, "a", "b", "c", "d", "e", "f")
 		a, c := w.hosts["a"], w.hosts["c"]

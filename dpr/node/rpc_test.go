@@ -15,7 +15,7 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// A peer's answer counts only for the addresses that it was asked about.
+// A peer's response counts only for the requested frontends.
 func TestSyncInstallsOnlyRequestedFrontends(t *testing.T) {
 	own, other := netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("192.0.2.2")
 	engine, err := dpr.New(dpr.Config{Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{own, other}}}})
@@ -38,7 +38,7 @@ func TestSyncInstallsOnlyRequestedFrontends(t *testing.T) {
 	require.Equal(t, []any{client, netip.AddrPortFrom(own, 80), "b"}, []any{flows[0].Client, flows[0].Frontend, flows[0].Peer})
 }
 
-// queryCounter counts the connections that a kernel is asked about.
+// queryCounter counts the connections that are queried.
 type queryCounter struct {
 	datapathtest.Idle
 	flows int
@@ -49,12 +49,12 @@ func (l *queryCounter) SocketStates(flows []dpr.FlowKey, _ []tracking.SocketStat
 	return nil
 }
 
-// A request cannot name more connections than an engine asks about at once.
+// A request cannot name more connections than an engine queries at once.
 func TestFlowQueriesAreBounded(t *testing.T) {
 	kernel := new(queryCounter)
 	c := &flowQuerier{datapath: kernel}
 	_, err := c.lookUpStates(make(flowKeys, maxQueryFlows+1))
-	require.EqualError(t, err, "4097 connections: ask about 4096 at most")
+	require.EqualError(t, err, "4097 connections: query 4096 at most")
 	require.Zero(t, kernel.flows)
 	states, err := c.lookUpStates(make(flowKeys, maxQueryFlows))
 	require.NoError(t, err)
@@ -71,7 +71,7 @@ func (c crowdedDatapath) ServedFlows(_, _ []netip.Addr) ([]enginectl.Flow, error
 	return slices.Repeat([]enginectl.Flow{{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: c.client, Frontend: c.client}, State: dpr.Established}}, 1000), nil
 }
 
-// An answer may have 8 MiB. A longer one fails, and then none of its connections survive a takeover.
+// A response may have 8 MiB. A longer one fails, and then none of its connections survive a takeover.
 func TestManyFlowsFitIntoASyncResponse(t *testing.T) {
 	for client, thousands := range map[string]int{"203.100.113.100:50000": 300, "[2001:1db8:1111:2222:3333:4444:5555:6666]:50000": 150} {
 		list, err := (&Node{host: Host{system: systemOf(crowdedDatapath{client: netip.MustParseAddrPort(client)})}}).listServedFlows(t.Context(), []netip.Addr{netip.MustParseAddrPort(client).Addr()})

@@ -46,7 +46,7 @@ type noReports struct {
 func (*noReports) Run(context.Context) error     { return nil }
 func (r *noReports) SetKeys(k *loadinfo.Keyring) { r.keys = k }
 
-// A heartbeatCounter kernel counts heartbeats, and fails to close.
+// A heartbeatCounter counts heartbeats, and fails to close.
 type heartbeatCounter struct {
 	datapathtest.Idle
 	beats atomic.Int32

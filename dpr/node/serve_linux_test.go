@@ -178,7 +178,7 @@ func mustDial(t *testing.T, from *lab.Host, to netip.AddrPort) *conn {
 	return c
 }
 
-// countRedirected dials until a host of that name serves, and returns that connection. Another host may serve first,
+// servedBy dials until a host of that name serves, and returns that connection. Another host may serve first,
 // since a router that is starting or late leaves connections where they are. But every dial must succeed.
 func servedBy(t *testing.T, from *lab.Host, to netip.AddrPort, name string) *conn {
 	t.Helper()
@@ -324,6 +324,6 @@ func TestBoundServers(t *testing.T) {
 		c.download(t, mebibyte)
 		before := a.node.Status().DatapathStats.Offloaded
 		eventually(t, "datagrams", func() bool { return echoes(t, w.client, a.at(onHost.datagram), 1000) })
-		require.Greater(t, a.node.Status().DatapathStats.Offloaded, before, "b has answered")
+		require.Greater(t, a.node.Status().DatapathStats.Offloaded, before, "b has replied")
 	})
 }

@@ -56,7 +56,7 @@ func TestServerThatDoesNotListen(t *testing.T) {
 	}
 }
 
-// A host that drains hands new connections to peers and keeps those that it has.
+// A host that drains redirects new connections to peers and keeps those that it has.
 func TestDrain(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
@@ -132,16 +132,6 @@ func TestNoServices(t *testing.T) {
 	}
 }
 
-// member returns what a node knows of a host.
-func member(n *node.Node, id string) loadinfo.Member {
-	for _, m := range n.Status().Members {
-		if m.ID == id {
-			return m
-		}
-	}
-	return loadinfo.Member{}
-}
-
 // Services with different protocols, ports and policies are balanced independently.
 func TestSeveralServices(t *testing.T) {
 	skip.Long(t, "it starts routers for a special case")
@@ -173,7 +163,7 @@ func TestSeveralServices(t *testing.T) {
 		require.ErrorIs(t, err, unix.ECONNREFUSED, "redirected to a port without a listener")
 		for _, at := range []netip.AddrPort{a.at(5001), a.at(5003), b.at(5003)} {
 			for range 3 {
-				eventually(t, "answered by b", func() bool { return queryUDP(t, w.client, at) == "b" })
+				eventually(t, "served by b", func() bool { return queryUDP(t, w.client, at) == "b" })
 			}
 		}
 		out, in := a.node.Status().Engine.Services, b.node.Status().Engine.Services
@@ -184,8 +174,14 @@ func TestSeveralServices(t *testing.T) {
 	})
 }
 
-// serveUDP answers each datagram with the host's name, from the address that it came to.
+// serveUDP replies to each datagram with the host's name, from the address that it came to.
 func (h *host) serveUDP(t *testing.T, port uint16) {
+	t.Helper()
+	h.replyFromDestination(t, port, func([]byte) []byte { return []byte(h.Name()) })
+}
+
+// replyFromDestination replies to each datagram from the address that it came to, until the test ends.
+func (h *host) replyFromDestination(t *testing.T, port uint16, reply func(request []byte) []byte) {
 	t.Helper()
 	network, level, option := "udp4", unix.SOL_IP, unix.IP_PKTINFO
 	if h.addr.Is6() {
@@ -203,16 +199,14 @@ func (h *host) serveUDP(t *testing.T, port uint16) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		var in, control [256]byte
+		in, control := make([]byte, dpr.MaxPacket), make([]byte, 256)
 		for {
-			_, n, _, from, err := conn.ReadMsgUDPAddrPort(in[:], control[:])
+			n, controlLen, _, from, err := conn.ReadMsgUDPAddrPort(in, control)
 			if err != nil {
 				return
 			}
-			_, _, err = conn.WriteMsgUDPAddrPort([]byte(h.Name()), sourceOf(control[:n]), from)
-			if err != nil {
-				t.Errorf("%s: answer to %v: %v", h.Name(), from, err)
-			}
+			// Any error refers to an earlier reply that was too long for its path.
+			_, _, _ = conn.WriteMsgUDPAddrPort(reply(in[:n]), sourceOf(control[:controlLen]), from)
 		}
 	}()
 	t.Cleanup(func() {
@@ -221,7 +215,7 @@ func (h *host) serveUDP(t *testing.T, port uint16) {
 	})
 }
 
-// sourceOf turns the control message with a datagram's destination into one that sets the answer's
+// sourceOf turns the control message with a datagram's destination into one that sets the reply's
 // source, on any interface.
 func sourceOf(control []byte) []byte {
 	hdr, data, _, err := unix.ParseOneSocketControlMessage(control)
@@ -238,8 +232,8 @@ func sourceOf(control []byte) []byte {
 	return control
 }
 
-// queryUDP sends a datagram from a new port and returns the answer, which must come
-// from the address that was asked.
+// queryUDP sends a datagram from a new port and returns the reply, which must come
+// from the address that it was sent to.
 func queryUDP(t *testing.T, from *lab.Host, to netip.AddrPort) string {
 	t.Helper()
 	c, err := from.DialContext(t.Context(), "udp", to.String())

@@ -39,7 +39,7 @@ func TestStatusIsReadable(t *testing.T) {
 	require.NoError(t, json.Unmarshal(text, &decoded))
 	require.Equal(t, "a \"b\"\x01", decoded.ID)
 	require.Equal(t, "draining", decoded.State)
-	require.Equal(t, "take nothing", decoded.Drain)
+	require.Equal(t, "serving", decoded.Drain)
 	require.Equal(t, "10.0.0.2:6080", decoded.Members[0].Node)
 	require.Equal(t, (394 * time.Millisecond).String(), decoded.Members[0].Age)
 	require.Equal(t, map[string]int{"established": 3}, decoded.Engine.Flows)

@@ -16,7 +16,7 @@ func (h *host) suppressResets(cfg node.Config) error {
 }
 
 // A host reboots after a power cut, and its kernel is up before its router. A connection that it had
-// handed to a peer survives, whether or not the host's own server is listening yet.
+// redirected to a peer survives, whether or not the host's own server is listening yet.
 func TestSuppressResets(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
 	t.Parallel()
@@ -55,7 +55,7 @@ func TestSuppressResetsRefuses(t *testing.T) {
 	w := newWorld(t, false, "a")
 	a := w.hosts["a"]
 	cfg := a.role("").config()
-	require.ErrorContains(t, a.suppressResets(cfg), "Guard without pin")
+	require.ErrorContains(t, a.suppressResets(cfg), "cannot be suppressed without pin")
 	cfg.Pin, cfg.NoPin = t.TempDir(), false
 	require.ErrorContains(t, a.suppressResets(cfg), "is in no BPF file system")
 	cfg.Pin = pinFolder(t)

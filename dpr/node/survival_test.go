@@ -193,7 +193,7 @@ func (c *testbed) playEvent(e *event) {
 	half := time.Duration(e.Lasts) * time.Second / 2
 	<-time.After(half)
 	also := func() {}
-	// A router that starts with nothing pinned asks all serving hosts, so they must be reachable.
+	// A router that starts with nothing pinned syncs with all serving hosts, so they must be reachable.
 	starts := e.Kind == routerStops || e.Kind == hostDies
 	if next := c.machines[(e.Host+1)%len(c.machines)]; e.Also != none && !starts && c.isAllowed(e.Also, next) {
 		also = c.begin(&event{Kind: e.Also}, next)

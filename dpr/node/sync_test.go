@@ -9,7 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// requireSurvival runs a story on three hosts in virtual time, and requires that it breaks no connection
+// requireSurvival runs a scenario on three hosts in virtual time, and requires that it breaks no connection
 // whose serving host lives.
 func requireSurvival(t *testing.T, scenario func(c *testbed, first *machine)) (log string) {
 	synctest.Test(t, func(t *testing.T) {
@@ -27,7 +27,7 @@ func requireSurvival(t *testing.T, scenario func(c *testbed, first *machine)) (l
 	return log
 }
 
-// countRedirected dials a machine until each of the servers has a connection. A story that cannot get there
+// servedBy dials a machine until each of the servers has a connection. A scenario that cannot get there
 // would test nothing, so it panics.
 func (c *testbed) servedBy(entry *machine, servers ...*machine) {
 	has := make(map[*machine]bool)
@@ -45,7 +45,7 @@ func (c *testbed) servedBy(entry *machine, servers ...*machine) {
 	}
 }
 
-// standby returns the machine that answers at another's address.
+// standby returns the machine that has taken over another's address.
 func (c *testbed) standby() *machine {
 	for _, m := range c.machines {
 		m.mu.Lock()
@@ -78,20 +78,20 @@ func TestLateFailback(t *testing.T) {
 		standby := c.standby()
 		restore := c.begin(&event{Kind: reportsBlocked, Host: standby.number}, standby)
 		<-time.After(4*time.Second + 100*time.Millisecond)
-		c.routeTo(standby, a.frontend, true) // its answer to the clients' ARP request came last
+		c.routeTo(standby, a.frontend, true) // its reply to the clients' ARP request came last
 		c.servedBy(a, standby)
 		restore()
 		<-time.After(5 * time.Second)
 	})
 }
 
-// Packets for a missing host used to wait for one minute only, even if nothing showed that it was dead.
+// Packets for an unreachable host used to wait for one minute only, even if nothing showed that it was dead.
 func TestUnreachableForLong(t *testing.T) {
 	requireSurvival(t, func(c *testbed, a *machine) {
 		c.servedBy(a, a)
 		end := c.begin(&event{Kind: linkLost}, a)
 		<-time.After(5 * time.Second)
-		c.machines[3-c.standby().number].powerOff() // now most hosts are missing, so the network gets the blame
+		c.machines[3-c.standby().number].powerOff() // now most hosts are unreachable, so the network gets the blame
 		<-time.After(110 * time.Second)
 		end()
 	})

@@ -14,7 +14,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// redirected counts the connections that a host has handed over.
+// redirected counts the connections that a host has redirected.
 func (h *host) redirected() uint64 { return h.node.Status().Engine.Services[service].RedirectedOut }
 
 // A host is unplugged for a while. Others serve at its address, and connections that it had handed
@@ -40,7 +40,7 @@ func TestTakeover(t *testing.T) {
 		require.NotEqual(t, "b", meanwhile.served)
 		for _, x := range []*transfer{up, down} {
 			was := x.moved.Load()
-			eventually(t, "a transfer goes on without the host that was dialled", func() bool { return x.moved.Load() > was+mebibyte })
+			eventually(t, "a transfer goes on without the entry host", func() bool { return x.moved.Load() > was+mebibyte })
 		}
 		takeovers := w.hosts["a"].node.Status().Takeovers
 		require.Len(t, takeovers, 1)

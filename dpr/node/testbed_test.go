@@ -173,7 +173,7 @@ func (m *machine) Announce(addrs []netip.Addr) error {
 	return nil
 }
 
-// IsIsolated implements network.Stack. A router that hangs does not ask.
+// IsIsolated implements network.Stack. A router that hangs does not ping.
 func (m *machine) IsIsolated(context.Context) bool {
 	return m.isLinkDown(m) || m.runningRouter() == nil
 }

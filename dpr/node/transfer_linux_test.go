@@ -91,7 +91,7 @@ func fragmentCount(t *testing.T, name, value string) uint64 {
 }
 
 // A redirected transfer arrives intact and unfragmented at an MTU of 1500. It bypasses the engines, and
-// the answers bypass the entry host.
+// the replies bypass the entry host.
 func TestRedirectedTransfer(t *testing.T) {
 	t.Parallel()
 	sizes := map[bool]int64{false: 4 * longTransfer(), true: longTransfer() / 2} // by v6
@@ -116,9 +116,9 @@ func TestRedirectedTransfer(t *testing.T) {
 
 			require.NotZero(t, in.capture.Offloaded)
 			require.LessOrEqual(t, in.capture.Offloaded, sent, "entry host: the client's packets only")
-			require.Zero(t, in.capture.ToClients, "entry host: no packet of the answer")
+			require.Zero(t, in.capture.ToClients, "entry host: no reply packet")
 			for _, host := range []traffic{in, out} {
-				require.Zero(t, host.total, "the kernels carry it all")
+				require.Zero(t, host.total, "all is offloaded")
 				require.Zero(t, host.capture.CapturedSYN+host.capture.CapturedOther)
 			}
 		})

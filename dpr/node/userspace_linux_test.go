@@ -29,7 +29,7 @@ func TestUserspace(t *testing.T) {
 		{"ab", "interface made again over IPv6", TestInterfaceMadeAgain},
 		{"abc", "prefix", TestPrefix},
 		{"ab", "refused address", TestPeerRefusesASecondAddress},
-		{"a", "plain server", TestNATBackend},
+		{"a", "NAT backend", TestNATBackend},
 		{"a", "reconfigure", TestReconfigureNATBackends},
 		{"ab", "blocked log", func(t *testing.T) { testStuckRouter(t, "log") }},
 		{"ab", "nothing is left", TestNothingIsLeft},
@@ -49,7 +49,7 @@ func TestUserspaceTakeover(t *testing.T) {
 	}
 }
 
-// The datapaths work together, on every way and for both families of clients.
+// The datapaths work together, in every mode and for both families of clients.
 func TestMixedCluster(t *testing.T) {
 	t.Parallel()
 	type row struct {
@@ -92,13 +92,13 @@ func TestMixedCluster(t *testing.T) {
 				// The path to the second client is narrow, which the server learns from ICMP errors that go to a.
 				for client, size := range map[*lab.Host]int64{w.client: 4 * mebibyte, away: mebibyte} {
 					c := servedBy(t, client, netip.AddrPortFrom(addr, port), "b")
-					for deadline := time.Now().Add(limit); ; { // on a busy machine another way may be chosen for a while
+					for deadline := time.Now().Add(limit); ; { // on a busy machine another mode may be chosen for a while
 						before := a.countReceived(t)
 						c.download(t, size)
 						if passed := a.countReceived(t)-before >= size; passed == (tt.mode == dpr.TunnelSymmetric) {
 							break
 						}
-						require.True(t, time.Now().Before(deadline), "the replies take another way")
+						require.True(t, time.Now().Before(deadline), "the replies take another path")
 						time.Sleep(period)
 					}
 					c.upload(t, size)
@@ -137,7 +137,7 @@ func (h *host) countReceived(t *testing.T) int64 {
 	return int64(link.Attrs().Statistics.RxBytes)
 }
 
-// A server without a router refuses datagrams, and their client learns of it.
+// A NAT backend refuses datagrams, and their client learns of it.
 func TestUserspaceNATBackendRefuses(t *testing.T) {
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {

@@ -130,7 +130,7 @@ func TestMTUsFollowThePath(t *testing.T) {
 			require.Len(t, s.peers, 2)
 			require.NotZero(t, s.peers[1].ID)
 			require.Equal(t, dpr.Tunnel, s.peers[0].Mode)
-			require.True(t, s.peers[1].NoQueries, "a plain server answers no questions")
+			require.True(t, s.peers[1].NoQueries, "a NAT backend responds to no queries")
 		}
 		s.err = errors.New("map is full")
 		require.NoError(t, n.refresh(), "without a change the kernel is left alone")
@@ -157,7 +157,7 @@ func TestFlowQueriesAreCounted(t *testing.T) {
 			}
 			c.queryPeer(t.Context(), nil, flows)
 		}
-		s.err = errors.New("a malformed answer")
+		s.err = errors.New("a malformed response")
 		c.queryPeer(t.Context(), nil, flows)
 		for _, s.err = range []error{nil, errors.New("no netlink")} {
 			_, err := c.lookUpStates(make(flowKeys, 4))
@@ -297,7 +297,7 @@ func TestAllEndedFlowsAreReconciled(t *testing.T) {
 	})
 }
 
-// A peer may answer before the engine knows it. Its connections must not be taken for this host's.
+// A peer may respond before the engine knows it. Its connections must not be taken for this host's.
 func TestSyncOfAnUnknownPeerFails(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		at := addrPorts("203.0.113.1:9", "192.0.2.1:80")

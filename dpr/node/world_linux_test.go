@@ -97,7 +97,7 @@ type host struct {
 
 	node    *node.Node
 	stop    func()                           // ends the node, returns when all is undone
-	view    func(require.TestingT) view.View // asks the node, also in a child process
+	view    func(require.TestingT) view.View // queries the node, also in a child process
 	sendsTo string                           // the host that its policy chooses
 	servers []*server
 }
@@ -160,7 +160,7 @@ type role struct {
 	Level    slog.Level // the log level
 	Pin      string     // without it nothing is pinned
 	Datapath node.Datapath
-	// Backend is a host without a router. If it is set, the node has the services of a faultWorld.
+	// Backend is a NAT backend. If it is set, the node has the services of a faultWorld.
 	Backend netip.Addr
 }
 
@@ -202,22 +202,6 @@ func (r role) policy() lb.Policy {
 	}
 	return sendTo(r.SendTo)
 }
-
-// sendTemplates is a policy that sends every connection to the named host, as long as it is eligible.
-type sendTo string
-
-func (p sendTo) Build(s *lb.Snapshot) lb.Picker {
-	for i := range s.Hosts {
-		if h := &s.Hosts[i]; h.ID == string(p) && h.Eligible() && !s.Hosts[i].IsLocal() {
-			return always(lb.Choice{Action: lb.Redirect, Host: i})
-		}
-	}
-	return always{}
-}
-
-type always lb.Choice
-
-func (a always) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice(a) }
 
 // open runs a node in this process.
 func (h *host) open(t *testing.T, cfg node.Config) {
