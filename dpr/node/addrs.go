@@ -22,5 +22,5 @@ func sortUnique(list []netip.Addr) []netip.Addr {
 
 // allMatch reports whether f is true for each item.
 func allMatch[T any](list []T, f func(T) bool) bool {
-	return !slices.ContainsFunc(list, func(x T) bool { return !!f(x) })
+	return !slices.ContainsFunc(list, func(x T) bool { return !f(x) })
 }

@@ -93,7 +93,9 @@ type busyConn struct {
 func (p *trio) dialBusy(to, served string) *busyConn {
 	c := &busyConn{p.dial(p.hosts[to]), make(chan struct{}, 1), make(chan error, 1)}
 	require.Equal(p.t, served, c.served)
-	go func() { c.failed <- c.run() }()
+	var running sync.WaitGroup
+	running.Go(func() { c.failed <- c.run() })
+	p.t.Cleanup(func() { c.Close(); running.Wait() })
 	return c
 }
 
