@@ -140,6 +140,7 @@ func TestNATBackendIsDown(t *testing.T) {
 
 // The same holds for a server that is removed from the configuration, until its last connection ends.
 func TestReconfigureNATBackends(t *testing.T) {
+	skip.Long(t, "TestWhatMayReplaceABusyService is enough for a short run")
 	t.Parallel()
 	w := newBackendWorld(t, false)
 	at, servers := w.a.at(onHost.stream), w.cfg.NATBackends

@@ -13,11 +13,13 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // Without the key, an attacker can neither become a member nor impersonate one.
 func TestForgedReports(t *testing.T) {
+	skip.Long(t, "package loadinfo tests the same without a kernel")
 	t.Parallel()
 	w := newCluster(t, false, map[string]string{"a": "", "b": ""})
 	a, b := w.hosts["a"], w.hosts["b"]

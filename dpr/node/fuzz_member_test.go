@@ -26,6 +26,7 @@ import (
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -33,7 +34,7 @@ import (
 // The host must keep running. If no peer may claim an address, the host must never end its connections,
 // proxy it, or accept its packets.
 func FuzzMember(f *testing.F) {
-	for seed := range uint64(12) {
+	for seed := range skip.Size[uint64](4, 12) {
 		random, script := rand.New(rand.NewPCG(seed, 0)), make([]byte, 400)
 		for i := range script {
 			script[i] = byte(random.Uint32())

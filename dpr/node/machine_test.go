@@ -183,6 +183,7 @@ func (m *machine) config() node.Config {
 		Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{m.frontend}, Policy: policies.Random{}}},
 		Keys:     []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}},
 		Pin:      "the stack",
+		MaxFlows: 4096,
 		Handler:  http.HandlerFunc(m.greet),
 		Logger:   slog.New(slog.NewTextHandler(&m.log, nil)).With("on", m.name()),
 	}

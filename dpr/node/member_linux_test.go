@@ -32,12 +32,10 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// memberDatapaths are the datapaths on which members are tested.
-var memberDatapaths = []node.Datapath{node.BPF, node.Userspace}
-
+// eachMemberDatapath runs a test on both datapaths, or in a short run on the one that opens faster.
 func eachMemberDatapath(t *testing.T, test func(*testing.T, node.Datapath)) {
 	t.Parallel()
-	for _, datapath := range memberDatapaths {
+	for _, datapath := range append([]node.Datapath{node.Userspace}, skip.Size(nil, []node.Datapath{node.BPF})...) {
 		t.Run(string(datapath), func(t *testing.T) {
 			t.Parallel()
 			test(t, datapath)

@@ -28,7 +28,8 @@ func TestNewRefuses(t *testing.T) {
 			c.Peers = nil
 			c.Transport = func(loadinfo.TransportConfig) (loadinfo.Transport, error) { return nil, nil }
 		}, "Transport returned nil"},
-		"policy": {func(c *node.Config, _ *node.Host) { c.Services[0].Policy = &policies.SlowStart{} }, "Policy cannot be used: SlowStart.Policy"},
+		"too many flows": {func(c *node.Config, _ *node.Host) { c.MaxFlows = math.MaxInt }, "MaxFlows is"},
+		"policy":         {func(c *node.Config, _ *node.Host) { c.Services[0].Policy = &policies.SlowStart{} }, "Policy cannot be used: SlowStart.Policy"},
 	}
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
@@ -52,17 +53,5 @@ func TestValidateRefusesPolicies(t *testing.T) {
 		err := cfg.Validate()
 		require.ErrorContains(t, err, want)
 		require.ErrorContains(t, err, `Services[0].Policy`)
-	}
-}
-
-func TestValidateRefusesNumbers(t *testing.T) {
-	for want, spoil := range map[string]func(*node.Config){
-		"MaxFlows is": func(c *node.Config) { c.MaxFlows = math.MaxInt },
-	} {
-		cfg, host := singleNodeParts()
-		spoil(&cfg)
-		require.ErrorContains(t, cfg.Validate(), want)
-		_, err := node.New(cfg, host)
-		require.ErrorContains(t, err, want)
 	}
 }

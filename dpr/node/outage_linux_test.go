@@ -333,8 +333,9 @@ func (w *faultWorld) endOutage(t *testing.T, by unix.Signal, hosts ...*host) {
 // No flow breaks when routers in user space are out for four seconds. Meanwhile their hosts serve new
 // connections, and those that are not translated go on.
 func TestUserspaceOutage(t *testing.T) {
+	skip.Long(t, "it takes twenty seconds to use and end flows of all kinds")
 	t.Parallel()
-	for i, hosts := range skip.Size([]string{"ab"}, []string{"ab", "a", "b"}) {
+	for i, hosts := range []string{"ab", "a", "b"} {
 		t.Run(hosts, func(t *testing.T) {
 			t.Parallel()
 			w := newFaultWorld(t, i%2 == 1)
@@ -343,9 +344,9 @@ func TestUserspaceOutage(t *testing.T) {
 				out = append(out, w.hosts[string(name)])
 			}
 			w.addFlows(t)
-			for _, by := range skip.Size([]unix.Signal{unix.SIGKILL}, []unix.Signal{unix.SIGSTOP, unix.SIGKILL, unix.SIGTERM}) {
+			for _, by := range []unix.Signal{unix.SIGSTOP, unix.SIGKILL, unix.SIGTERM} {
 				w.beginOutage(t, by, out...)
-				over := time.After(skip.Size(0, 4*time.Second))
+				over := time.After(4 * time.Second)
 				for _, h := range out {
 					c := mustDial(t, w.client, h.at(port))
 					require.Equal(t, h.Name(), c.served)
@@ -365,7 +366,7 @@ func TestUserspaceOutage(t *testing.T) {
 			}
 			w.flows = nil
 			w.awaitCounts(t)
-			if !skip.Short() && len(out) == 2 { // hosts query flows after 15 seconds of silence
+			if len(out) == 2 { // hosts query flows after 15 seconds of silence
 				require.EventuallyWithT(t, func(c *assert.CollectT) {
 					require.Empty(c, append(w.listSteered(w.a), w.listSteered(w.b)...))
 				}, limit, 10*poll, "the kernels forget all flows")

@@ -33,10 +33,7 @@ func withClients(t *testing.T, edit func(*machine, *node.Service), test func(*cl
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := &clientGroup{testbed: newTestbed(3), t: t}
-		c.configure = func(m *machine, cfg *node.Config) {
-			cfg.MaxFlows = 4096
-			edit(m, &cfg.Services[0])
-		}
+		c.configure = func(m *machine, cfg *node.Config) { edit(m, &cfg.Services[0]) }
 		for i := range 30 {
 			c.addrs = append(c.addrs, netip.AddrFrom4([4]byte{198, 18, 3, byte(i + 1)}))
 		}

@@ -4,7 +4,9 @@ import (
 	"context"
 	"io"
 	"log/slog"
+	"maps"
 	"net"
+	"slices"
 	"strings"
 	"testing"
 
@@ -12,20 +14,23 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // A port that is taken is an error for Open. A program that embeds the router serves alone, and starts the
 // router when the port is free.
 func TestPortIsTaken(t *testing.T) {
 	t.Parallel()
-	for name, tt := range map[string]struct {
+	cases := map[string]struct {
 		take  func() (io.Closer, error)
 		named string
 	}{
 		"tunnel":          {func() (io.Closer, error) { return net.ListenPacket("udp", ":6080") }, "TunnelPort 6080: "},
 		"control channel": {func() (io.Closer, error) { return net.Listen("tcp", ":6080") }, "TunnelPort 6080: "},
 		"reports":         {func() (io.Closer, error) { return net.ListenPacket("udp", ":6082") }, "ReportPort 6082: "},
-	} {
+	}
+	for _, name := range skip.Variants(t, slices.Sorted(maps.Keys(cases))...) {
+		tt := cases[name]
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t, false, "a")
 			a := w.hosts["a"]

@@ -58,6 +58,7 @@ func TestServerThatDoesNotListen(t *testing.T) {
 
 // A host that drains redirects new connections to peers and keeps those that it has.
 func TestDrain(t *testing.T) {
+	skip.Long(t, "TestDrainFlags is enough for a short run")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
 	a, b := w.hosts["a"], w.hosts["b"]

@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/stretchr/testify/require"
 )
 
@@ -87,6 +88,7 @@ func TestLateFailback(t *testing.T) {
 
 // Packets for an unreachable host used to wait for one minute only, even if nothing showed that it was dead.
 func TestUnreachableForLong(t *testing.T) {
+	skip.Long(t, "it plays two minutes of a cluster")
 	requireSurvival(t, func(c *testbed, a *machine) {
 		c.servedBy(a, a)
 		end := c.begin(&event{Kind: linkLost}, a)

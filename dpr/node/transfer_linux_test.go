@@ -17,10 +17,10 @@ import (
 
 const mebibyte = 1 << 20
 
-// longTransfer returns a transfer size that is large enough to show a connection's cost. It is smaller when CI
-// runs the race detector.
+// longTransfer returns a transfer size that is large enough to show a connection's cost. It is smaller in a
+// short run.
 func longTransfer() int64 {
-	return skip.Size[int64](8, 64) * mebibyte
+	return skip.Size[int64](2, 64) * mebibyte
 }
 
 // traffic is what a host has counted between two moments.
@@ -166,7 +166,7 @@ func TestLocalConnection(t *testing.T) {
 			return a.since(before).capture.Local >= forgedSYNs
 		})
 		require.Zero(t, a.since(before).total, "they meet the socket")
-		c.download(t, 8*mebibyte)
+		c.download(t, longTransfer())
 		require.NoError(t, c.echo())
 		require.Zero(t, a.since(before).total)
 	})
@@ -174,6 +174,7 @@ func TestLocalConnection(t *testing.T) {
 
 // A spoofed SYN does not harm a redirected connection either.
 func TestRedirectedConnectionMeetsBlindSYN(t *testing.T) {
+	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	w := newCluster(t, false, map[string]string{"a": "b", "b": ""})
 	a := w.hosts["a"]
@@ -181,7 +182,7 @@ func TestRedirectedConnectionMeetsBlindSYN(t *testing.T) {
 	before := a.node.Status()
 	forgeSYNs(t, w, c, a)
 	eventually(t, "the forged SYNs have come", func() bool { return a.since(before).capture.Offloaded >= forgedSYNs })
-	c.download(t, 8*mebibyte)
+	c.download(t, longTransfer())
 	require.NoError(t, c.echo())
 	require.Equal(t, before.Engine.Services[service].RedirectedOut, a.node.Status().Engine.Services[service].RedirectedOut)
 }

@@ -110,6 +110,24 @@ func TestLimitsOfServices(t *testing.T) {
 	}...)
 }
 
+func TestTooManyPorts(t *testing.T) {
+	cfg := smallConfig()
+	for port := range uint16(maxRanges) {
+		require.NoError(t, cfg.Validate())
+		cfg.Services[0].MorePorts = append(cfg.Services[0].MorePorts, PortRange{First: 1000 + port})
+	}
+	require.ErrorIs(t, cfg.Validate(), ErrTooManyPorts)
+}
+
+// The fields that package dpr validates have a FieldError, too.
+func TestFieldErrorOfTheEngine(t *testing.T) {
+	cfg := smallConfig()
+	cfg.MaxFlows = -1
+	var wrong FieldError
+	require.ErrorAs(t, cfg.Validate(), &wrong)
+	require.Equal(t, "MaxFlows", wrong.Field())
+}
+
 func TestLimitsOfNATBackends(t *testing.T) {
 	requireRange(t, "NATBackends[0].ID", func(c *Config, s string) { c.NATBackends[0].ID = s }, []string{letters(64)}, letters(65), "a\r")
 	requireRange(t, "Weight", func(c *Config, n int) { c.NATBackends[0].Weight = new(n) }, []int{0, 65535}, -1, 65536)
