@@ -33,9 +33,10 @@ func (t Target) expectID(cs tls.ConnectionState) string {
 	return t.ID
 }
 
-// Call sends a request to a peer's Handler, by POST, and waits for the response, for at most
-// 10 seconds. Both are encoded as JSON. response is a pointer, or nil if only success
-// matters. The text that a handler passes to http.Error is in the returned error.
+// Call sends a request to a peer's Handler, by POST, and waits for the response, for at most 10 seconds. Both are
+// encoded as JSON. response is a pointer, or nil if only success matters. The text that a handler passes to
+// http.Error is in the returned error. Only status 404 differs: it means that the peer lacks the path, and the
+// error matches errors.ErrUnsupported.
 //
 // A request may arrive twice, if a reused connection turns out to be dead. So calls must be idempotent.
 func (c *Channel) Call(ctx context.Context, to Target, path string, request, response any) error {

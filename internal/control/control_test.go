@@ -84,8 +84,10 @@ func TestHandlerErrors(t *testing.T) {
 			case "/read":
 				_, err := io.ReadAll(r.Body)
 				http.Error(w, err.Error(), http.StatusRequestEntityTooLarge)
+			case "/explain":
+				http.Error(w, "no such service: www", http.StatusBadRequest)
 			default:
-				http.Error(w, "no such service: www", http.StatusNotFound)
+				http.NotFound(w, r)
 			}
 		})
 		run(t, cfg)
@@ -95,6 +97,7 @@ func TestHandlerErrors(t *testing.T) {
 			want    string
 		}{
 			{"/explain", nil, "control: host b at 203.0.113.2:6081: /explain: no such service: www"},
+			{"/newer", nil, "control: host b at 203.0.113.2:6081: /newer: 404: unsupported operation"},
 			{"/panic", nil, "control: host b at 203.0.113.2:6081: /panic: the handler panicked: see the log of that host"},
 			{"/slow", nil, "control: host b at 203.0.113.2:6081: context deadline exceeded"},
 			{"/long", nil, "control: host b at 203.0.113.2:6081: /long: the response has more than 8388608 bytes"},
