@@ -57,8 +57,8 @@ var connectionCaptures = map[string][]captureRun{
 			"ppppppffffffpf",
 		states: states{dpr.Closing: 1}, out: 1,
 	}},
-	// Two dozen SYNs with different sequence numbers are all attempts at one connection,
-	// until one is answered. The client's 1,500 bytes are too long for the tunnel.
+	// Two dozen SYNs with different sequence numbers are all attempts at one connection, until one gets a reply. The
+	// client's 1,500 bytes are too long for the tunnel.
 	"tcp_same_tuple_many_isn": {
 		{
 			service:  captureService(dpr.TCP, 80, "203.0.113.2"),
@@ -78,7 +78,7 @@ var connectionCaptures = map[string][]captureRun{
 		verdicts: "pfffpppppfffpf",
 		states:   states{dpr.Closing: 1}, out: 1,
 	}},
-	// The client answers the server's bare SYN with SYN and ACK, and finally resets.
+	// The client replies to the server's bare SYN with SYN and ACK, and finally resets.
 	"tcp_split_handshake_4way": {{
 		service:  captureService(dpr.TCP, 80, "203.0.113.2"),
 		verdicts: "fpfpfpf",
@@ -165,7 +165,7 @@ var connectionCaptures = map[string][]captureRun{
 			peer:    true,
 			verdicts: "ldlldllddlllllllldlldlldlldldllldlldlldddlldllddlldddldldlld" +
 				"llddldddlddlldllld",
-			drops: map[dpr.Reason]uint64{dpr.NotService: 1, dpr.Unsolicited: 31}, // the servers' answers
+			drops: map[dpr.Reason]uint64{dpr.NotService: 1, dpr.Unsolicited: 31}, // the servers' replies
 			in:    8, states: states{dpr.Established: 8},
 		},
 	},
@@ -178,8 +178,8 @@ var connectionCaptures = map[string][]captureRun{
 
 // Packets that may be too long, for a field or for a tunnel.
 var sizeCaptures = map[string][]captureRun{
-	// A loopback interface with an MTU of 64 KiB. Packets that are too long for the tunnel
-	// cannot be answered, since nobody may send to ::1 from outside.
+	// A loopback interface with an MTU of 64 KiB. Packets that are too long for the tunnel get no reply, since nobody
+	// may send to ::1 from outside.
 	"tcp_zero_window_jumbo_v6_loopback": {
 		{
 			name:     "tunnel of 65535 bytes",
@@ -270,8 +270,7 @@ var (
 	gsoFirst   = firstPacket(dpr.TCP, "10.25.132.11:38407", "10.25.132.13:39701", 964901298)
 )
 
-// gsoOf returns what a virtio header says about the super-frame: 20 bytes of IPv4, 32 of
-// TCP.
+// gsoOf returns what a virtio header says about the GSO packet: 20 bytes of IPv4, 32 of TCP.
 func gsoOf(size uint16) dpr.GSO {
 	return dpr.GSO{Type: dpr.GSOTCP4, NeedsCsum: true, CsumStart: 20, CsumOffset: 16, HdrLen: 52, Size: size}
 }
@@ -291,8 +290,7 @@ var fragmentCaptures = map[string][]captureRun{
 		verdicts: "ddd",
 		drops:    map[dpr.Reason]uint64{dpr.Reason(header.FirstFragmentShort): 1, dpr.Reason(header.BadFragment): 2},
 	}},
-	// Three queries from two ports. The second answer lost its first fragment, the third is
-	// complete.
+	// Three queries from two ports. The second reply lost its first fragment, the third is complete.
 	"frag6_dns": {
 		{
 			service:  captureService(dpr.UDP, 53, "2001:db8::2"),
@@ -300,7 +298,7 @@ var fragmentCaptures = map[string][]captureRun{
 			states:   states{dpr.UDPNew: 1, dpr.UDPFlow: 1}, out: 2, open: 2,
 		},
 		{
-			name:     "answers are for the service, tunnel of 1500 bytes",
+			name:     "replies are for the service, tunnel of 1500 bytes",
 			service:  captureService(dpr.UDP, 51851, "2001:db8::1"),
 			mtu:      1500,
 			verdicts: "ppphpfff",
@@ -308,7 +306,7 @@ var fragmentCaptures = map[string][]captureRun{
 			states:   states{dpr.UDPNew: 1, dpr.Fragment: 1}, out: 1, open: 1,
 		},
 		{
-			name:     "answers are for the service, and too long for the tunnel",
+			name:     "replies are for the service, and too long for the tunnel",
 			service:  captureService(dpr.UDP, 51851, "2001:db8::1"),
 			verdicts: "ppphprhh",
 			drops:    map[dpr.Reason]uint64{dpr.FragmentLost: 1},

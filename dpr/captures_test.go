@@ -231,7 +231,8 @@ func (r *captureRun) requireRight(b *fixture, in []byte, p *dpr.Packet) {
 // asRedirected returns a SYN without its data and with an MSS that fits the tunnel, and other packets as they are.
 func (r *captureRun) asRedirected(in []byte) []byte {
 	var h header.Packet
-	if in = slices.Clone(in); h.Parse(in) == header.OK && h.TCPFlags&header.SYN != 0 {
+	in = slices.Clone(in)
+	if h.Parse(in) == header.OK && h.TCPFlags&header.SYN != 0 {
 		if h.TCPFlags&header.ACK == 0 && h.PayloadLen > 0 {
 			in = in[:h.CutPayload(in, in[h.Len-h.PayloadLen:h.Len], r.gso.NeedsCsum)]
 		}

@@ -8,7 +8,7 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// An excludedHosts lists the hosts that a flow must not go to, since it was there already; 0 is this host.
+// excludedHosts are those that a flow must not go to, since they were tried already; 0 is this host.
 type excludedHosts []PeerID
 
 // chooseHost returns the peer that is to serve a new flow, 0 for this host.
@@ -43,7 +43,7 @@ func (d *decider) chooseAlternative(j *job, c *balancer, tried excludedHosts) (p
 	}
 	flow := d.policyFlow(j.hdr, j.service)
 	for range maxPicks {
-		flow.Conn = flow.Conn*splitmix.Gamma + 1 // most policies draw their lots from it
+		flow.Conn = flow.Conn*splitmix.Gamma + 1 // most policies derive their random numbers from it
 		id, refused := c.pick(flow, d.now)
 		host := c.self
 		if id != 0 {
@@ -111,8 +111,8 @@ func (d *decider) canReach(j *job, to *peer) bool {
 	return hasServer && hasSource
 }
 
-// trialShare is one in how many new connections try an ejected peer, or fewer in a larger cluster. A share cannot
-// be used up by an attacker, as trials at certain times could.
+// One in trialShare new connections tries an ejected peer, or fewer in a larger cluster. An attacker cannot use up a
+// share, as it could use up trials at fixed times.
 const trialShare = 8
 
 // chooseTrial returns the ejected peer that a new connection is to try, or 0.

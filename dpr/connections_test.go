@@ -31,7 +31,7 @@ var (
 
 const peerMTU = 1400
 
-// natPeers returns h2, whose clients get replies directly, h3, which wants them back, and plain.
+// natPeers returns h2, whose clients get replies directly, h3, which wants them back, and the NAT backend.
 func natPeers() []dpr.Peer {
 	offers := func(frontends []netip.Addr) (all []dpr.Counterpart) {
 		for i, a := range frontends {
@@ -42,17 +42,17 @@ func natPeers() []dpr.Peer {
 	return []dpr.Peer{
 		{Name: "h2", Mode: dpr.L2, MTU: peerMTU, Addrs: h2Addrs, Counterparts: offers(h2Addrs)},
 		{Name: "h3", Mode: dpr.TunnelSymmetric, MTU: peerMTU, Addrs: h3Addrs, Counterparts: offers(h3Addrs)},
-		{Name: "plain", MTU: peerMTU, Servers: map[string][]netip.AddrPort{"web": backends, "dns": backends}},
+		{Name: "backend", MTU: peerMTU, Servers: map[string][]netip.AddrPort{"web": backends, "dns": backends}},
 	}
 }
 
-// A natFixture is a bench with the natPeers. It serves new flows itself at first.
+// A natFixture is a fixture with the natPeers. It serves new flows itself at first.
 type natFixture struct {
 	*fixture
 	kernel *fakeSteering
 }
 
-// newNATFixture returns a translator whose engine has its kernel as a Steering if steered is set.
+// newNATFixture returns a natFixture whose engine has its kernel as a Steering if steered is set.
 func newNATFixture(t *testing.T, cfg dpr.Config, steered bool) *natFixture {
 	t.Helper()
 	x := &natFixture{kernel: &fakeSteering{claims: map[enginectl.Flow]bool{}, sockets: map[dpr.FlowKey]tracking.SocketState{}}}
@@ -66,7 +66,7 @@ func newNATFixture(t *testing.T, cfg dpr.Config, steered bool) *natFixture {
 	}
 	x.fixture = newFixtureWith(t, cfg, opts)
 	require.NoError(t, x.SetPeers(natPeers()))
-	hosts := []lb.Host{{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: "h2", Weight: 1}, {ID: "plain", Weight: 1}}
+	hosts := []lb.Host{{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: "h2", Weight: 1}, {ID: "backend", Weight: 1}}
 	for _, s := range []string{"web", "dns"} {
 		require.NoError(t, x.SetSnapshot(s, x.policy, &lb.Snapshot{Hosts: hosts}, x.now))
 	}
@@ -89,7 +89,7 @@ func (x *natFixture) wait(d time.Duration) {
 // load returns the number of flows that count for this host or its peers.
 func (x *natFixture) load() (n int) {
 	for _, s := range []string{"web", "dns"} {
-		n += int(x.Live("", s).Load()) + x.openFlows("h2", s) + x.openFlows("plain", s)
+		n += int(x.Live("", s).Load()) + x.openFlows("h2", s) + x.openFlows("backend", s)
 	}
 	return n
 }
@@ -170,7 +170,7 @@ type route struct {
 var (
 	viaL2              = route{"from a peer", h2Addrs, "", "self", dpr.Local, dpr.Transmit}
 	viaSymmetricTunnel = route{"from a peer and back", h3Addrs, "h3", "self", dpr.Local, dpr.Forward}
-	toBackend          = route{"to a backend", ownAddrs, "", "plain", dpr.Transmit, dpr.Transmit}
+	toBackend          = route{"to a backend", ownAddrs, "", "backend", dpr.Transmit, dpr.Transmit}
 	direct             = route{"dialled here", ownAddrs, "", "self", dpr.Local, dpr.Pass}
 )
 
@@ -244,7 +244,7 @@ func (b *fixture) process(p dpr.Packet) dpr.Packet {
 
 // hopped returns the options of a packet after it has passed the engine.
 func (c *connection) hopped(o dprtest.Options) dprtest.Options {
-	if c.route.chosen == "plain" {
+	if c.route.chosen == "backend" {
 		o.TTL = 63
 	}
 	return o

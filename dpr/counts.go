@@ -9,17 +9,16 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// Live returns a count of the service's flows on a host, for lb.Host.Live. It is always up to
-// date, and stays valid for the engine's life. It may be asked for before the host is a peer, or
-// the service exists.
+// Live returns a count of the service's flows on a host, for lb.Host.Live. It is always up to date, and stays valid for
+// the engine's life. Live may be called before the host is a peer, or the service exists.
 //
-// For a peer, it is the number of flows that the engine has handed to it, less those that it has
-// seen end. Only differences mean something: flows that time out, or whose peer leaves, are never
-// subtracted. Stats has counts that return to 0. The method fits loadinfo.TableConfig.Live.
+// For a peer, it is the number of flows that the engine has redirected to it, less those that it has seen end. Only
+// differences mean something: flows that time out, or whose peer leaves, are never subtracted. Stats has counts that
+// return to 0. The method fits loadinfo.TableConfig.Live.
 //
-// The empty host is this one. Its count is the number of open flows in the table that are served
-// here, whoever was dialled, as loadinfo.LocalService.Conns wants it. A node counts its sockets
-// instead, and has the result in its status.
+// The empty host is this one. Its count is the number of open flows in the table that are served here, whichever host
+// is their entry host, as loadinfo.LocalService.Conns wants it. A node counts its sockets instead, and has the result
+// in its status.
 func (e *Engine) Live(host, service string) lb.Gauge {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -37,8 +36,8 @@ func (e *Engine) stateOf(service string) *serviceState {
 	return e.stateByName[service]
 }
 
-// OpenFlows returns the number of the service's flows that were handed to the host, are still
-// open and are in the table; 0 if the host is not a peer.
+// OpenFlows returns the number of the service's flows that were redirected to the host, are still open and are in the
+// table; 0 if the host is not a peer.
 func (e control) OpenFlows(host, service string) int {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -84,8 +83,8 @@ func (e *Engine) sharedCounters(host, service string) *tracking.Counters {
 	return e.ownCounters[key]
 }
 
-// SetSocketCounts tells the engine where this host's own connections of a TCP service are
-// counted, so that Serving is right.
+// SetSocketCounts tells the engine where this host's own connections of a TCP service are counted, so that ServingGauge
+// is right.
 func (e control) SetSocketCounts(service string, s tracking.SocketCounts) error {
 	for _, have := range e.view.Load().services {
 		if have != nil && have.Name == service {
@@ -96,9 +95,9 @@ func (e control) SetSocketCounts(service string, s tracking.SocketCounts) error 
 	return fmt.Errorf("dpr: there is no service %q", service)
 }
 
-// ServingGauge returns the number of open connections of the service that this host serves.
-// Point lb.Host.Live of this host to it. The engine updates it before each choice, in Count
-// and in Tick. It is zero if there is no such service.
+// ServingGauge returns the number of open connections of the service that this host serves. Point lb.Host.Live of this
+// host to it. The engine updates it before each choice, in RefreshCounts and in Tick. It is zero if there is no such
+// service.
 //
 // For a TCP service it is the count of SetSocketCounts. If that includes Opened, connections
 // that were chosen for this host but are not yet established are added: in a burst of SYNs
@@ -117,9 +116,8 @@ func (e control) ServingGauge(service string) lb.Gauge {
 type localLoad struct {
 	serving atomic.Int32
 	sockets atomic.Pointer[tracking.SocketCounts]
-	// floor and last are the least difference between connections chosen for this host and
-	// connections opened, in this window of time and in the one before. That many will
-	// never open.
+	// minGap and lastMinGap are the least difference between connections chosen for this host and connections opened,
+	// in this window of time and in the one before. That many will never open.
 	window             atomic.Int64
 	minGap, lastMinGap atomic.Int32
 }

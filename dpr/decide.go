@@ -19,13 +19,13 @@ import (
 // A decider decides about packets for a service. Those of a known flow go where the flow is
 // bound. For a new flow it asks the policy, and binds the flow to the host that was chosen.
 //
-// A call is what one call of Process shares, and a job what is known about one packet. The
-// Offload is the kernel's side, which carries a flow once it is bound.
+// A callState is what one call of Process shares, and a job what is known about one packet. The Offload is the kernel's
+// side, which forwards a flow once it is bound.
 type decider struct {
 	*callState
 	tracker tracker
 	sender  sender
-	// asClient describes the client's packets of a flow whose reply is looked at.
+	// asClient describes the client's packets of a flow whose reply is inspected.
 	asClient    header.Packet
 	lastBinding binding // see findBinding
 }
@@ -85,15 +85,15 @@ func (d *decider) isNewConnection(entry *flowtable.Entry, h *header.Packet) bool
 // redispatch.go.
 func (d *decider) mustReschedule(j *job, entry *flowtable.Entry) bool {
 	if FlowState(entry.Class()) == LocalPending {
-		// It may have stayed for lack of peers, as when the router starts. The Offload passes a repeated SYN on only
-		// if this host has not answered it, so no client gets two SYN-ACKs.
+		// It may be local for lack of peers, as when the router starts. The Offload passes a repeated SYN on only if
+		// this host has not replied to it, so no client gets two SYN-ACKs.
 		c := j.service.balancer.Load()
 		return isSYN(j.hdr) && c != nil && c.localHasFlag(lb.Unhealthy)
 	}
 	return j.hdr.Proto == header.ProtoUDP && j.service.isFailing(d.view, PeerID(entry.Peer()))
 }
 
-// forwardOffloaded reports whether the Offload carries a packet's flow, and if so gives the packet its verdict.
+// forwardOffloaded reports whether a packet's flow is offloaded, and if so gives the packet its verdict.
 func (d *decider) forwardOffloaded(p *Packet, j *job) bool {
 	if d.engine.cfg.Offload == nil {
 		return false
@@ -108,8 +108,8 @@ func (d *decider) forwardOffloaded(p *Packet, j *job) bool {
 	return true
 }
 
-// handleUnknownFlow gives a TCP packet that opens no connection, and belongs to none, to the local stack. That answers with a
-// reset.
+// handleUnknownFlow gives a TCP packet that opens no connection, and belongs to none, to the local stack. That replies
+// with a reset.
 func (d *decider) handleUnknownFlow(p *Packet, j *job, shard *flowtable.Shard) {
 	d.count[unknownFlow]++
 	if d.engine.cfg.Offload == nil {
@@ -247,7 +247,7 @@ func (d *decider) installFlow(j *job, peer PeerID, isRelayed bool) (serves PeerI
 	return 0, false, false
 }
 
-// recordLocalFlow remembers a flow that this host serves, and that the Offload does not carry.
+// recordLocalFlow remembers a flow that this host serves, and that is not offloaded.
 func (d *decider) recordLocalFlow(j *job, shard *flowtable.Shard) {
 	start := initialEntry(j.hdr, 0)
 	if j.hdr.Proto == header.ProtoTCP {
@@ -300,9 +300,8 @@ func initialEntry(h *header.Packet, peer PeerID) flowtable.Start {
 	return flowtable.Start{Class: flowtable.Class(state), Peer: uint32(peer), ISN: h.Seq, Seq: h.Seq + segmentLen(h)}
 }
 
-// grantLocalQuota lets the Offload leave connections to this host without asking: as many as the
-// policy is sure about, if SetSocketCounts counts them. The connection that was just left here
-// is not counted yet.
+// grantLocalQuota lets the Offload leave connections to this host without the engine: as many as the policy is sure
+// about, if SetSocketCounts counts them. The connection that was just left here is not counted yet.
 func (s *serviceState) grantLocalQuota() {
 	c := s.balancer.Load()
 	if c == nil || s.load.sockets.Load() == nil || needsAllSYNs(s.loadConstraints()) {

@@ -1,7 +1,6 @@
-// Package dpr is the engine of a distributed packet router: every host of a
-// cluster accepts connections on its own address and decides, once per
-// connection, whether to serve it or to hand it, packet by packet, to a less
-// loaded peer that answers the client directly.
+// Package dpr is the engine of a distributed packet router. Every host of a cluster accepts connections at its own
+// frontend address. This entry host decides, once per connection, whether to serve it or to redirect it, packet by
+// packet, to a less loaded peer: the serving host, which replies to the client directly.
 //
 // # Parts
 //
@@ -26,12 +25,10 @@
 //
 // # Life of a packet
 //
-// A packet from a device is parsed once. If it is not for a [Service], it goes back to the
-// kernel. If its flow is known, it goes where the flow was bound when it began. If it may
-// open a flow (a SYN, or any UDP datagram), the service's policy decides. Only a
-// SYN that is refused or unanswered then goes to another host. Any other
-// packet belongs to no flow that this host knows, and goes to the local stack, which
-// answers with a reset.
+// A packet from a device is parsed once. If it is not for a [Service], it goes back to the kernel. If its flow is
+// known, it goes where the flow was bound when it began. If it may open a flow (a SYN, or any UDP datagram), the
+// service's policy decides. Only a SYN that is refused or gets no reply then goes to another host. Any other packet
+// belongs to no flow that this host knows, and goes to the local stack, which replies with a reset.
 //
 // A packet from an uplink, or for a peer's address, was redirected by a peer. It is served here
 // and never redirected again, so no packet can loop. From an uplink, only packets for a service's
@@ -39,27 +36,28 @@
 //
 // # Translation
 //
-// A redirected flow gets this host's address in place of the one that was dialled (see
-// [Counterpart]), and another client port if its own is taken, so that the server sees a connection
-// like any other. The server's replies must pass the engine, too, which puts the dialled address
-// back. Flows to servers without a router get both addresses replaced (see [NAT]). The engine corrects
-// checksums, lowers the MSS to what a tunnel carries, and translates fragments and ICMP errors with
-// their flows (RFC 3022, RFC 5508).
+// A redirected flow gets this host's address in place of the entry host's frontend (see [Counterpart]), and another
+// client port if its own is taken, so that the server sees a connection like any other. The server's replies must pass
+// the engine, too, which puts the frontend back. Flows to NAT backends, which run no router, get both addresses
+// replaced (see [NAT]). The engine corrects checksums, lowers the MSS to what a tunnel carries, and translates
+// fragments and ICMP errors with their flows (RFC 3022, RFC 5508).
 //
 // # The source
 //
 // A packet passes these stages, and none calls an earlier one:
 //
-//	process.go  batch     parses packets and looks up their flows; predict.go is its fast path
-//	decide.go   decider   packets for a service; choose.go asks the policy about new flows
-//	place.go              or follows the client's earlier ones, by the templates of persist.go
-//	redispatch.go         gives a refused or unanswered SYN to another host
-//	serve.go              those that this host serves; nat.go gives them their inner ends
-//	follow.go   follower  or else: servers' replies, ICMP errors, fragments
-//	track.go    tracker   updates the flow's state
-//	send.go     sender    gives the verdict; translate.go rewrites the packet
+//	process.go  batch           parses packets and looks up their flows; predict.go is its fast path
+//	decide.go   decider         handles packets for a service; choose.go asks the policy about new flows
+//	place.go                    or follows the client's earlier ones, by the templates of persist.go
+//	redispatch.go               gives a SYN to another host, from the copy in handshake.go
+//	serve.go                    handles the flows that this host serves; nat.go gives them their inner ends
+//	related.go  relatedHandler  handles the other packets: servers' replies, ICMP errors, fragments
+//	track.go    tracker         updates the flow's state
+//	send.go     sender          gives the verdict; translate.go rewrites the packet
 //
-// All of them read services and peers from a view (view.go).
+// All of them read services and peers from a view (view.go). Packets that leave later wait in deferred.go. Between
+// packets, expiry.go decides when a flow expires or its serving host is queried: queries.go applies that rule to the
+// flow table, and offload.go to the flows that a kernel forwards.
 //
 // The method, its one-way view of a connection (the entry host sees only the
 // client's half) and its use of connection counts are those of Bestavros,

@@ -220,7 +220,7 @@ func TestServedHere(t *testing.T) {
 	b.advance(11 * time.Second)
 	require.Equal(t, 1, b.countFlows(), "then the kernel's socket table knows local flows")
 	b = newFixture(t, dpr.Config{})
-	// The local stack answers packets that belong to no flow.
+	// The local stack resets packets that belong to no flow.
 	require.Equal(t, dpr.Local, b.fromNetwork(tcp(ack, 2, 10)).Verdict)
 	require.Equal(t, uint64(1), b.Stats().Unknown)
 }

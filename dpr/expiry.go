@@ -41,15 +41,15 @@ const (
 	keepFlow flowAction = iota
 	queryFlow
 	expireFlow
-	// establishFlow believes the client of an Unconfirmed flow, since nobody says otherwise.
+	// establishFlow takes an Unconfirmed flow for open, since its serving host does not respond.
 	establishFlow
 )
 
-// flowFacts are what is known of a flow when it is looked at.
+// flowFacts are what is known of a flow when it is reviewed.
 type flowFacts struct {
 	state FlowState
-	// age is the time in that state, or 0 if the serving host is known to have confirmed it. idle is the time
-	// since the last packet, and round the time since the last look.
+	// age is the time in that state, or 0 if the serving host is known to have confirmed it. idle is the time since the
+	// last packet, and round the time since the last review.
 	age, idle, round time.Duration
 	timeout          time.Duration
 	// presumedOpen says that the serving host may have confirmed the flow.

@@ -143,7 +143,7 @@ func TestQueriesToASilentPeerBackOff(t *testing.T) {
 	})
 }
 
-// A expiryModel is what the model of expiry knows: when each client last sent, and when the peer was silent.
+// An expiryModel is what the model of expiry knows: when each client last sent, and when the peer was silent.
 type expiryModel struct {
 	*store
 	timeout     time.Duration

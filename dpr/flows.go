@@ -28,8 +28,7 @@ type FlowInfo struct {
 	State FlowState
 	// Peer is the host that serves it; empty for this host.
 	Peer string
-	// PeerGone means that the host that served the flow is no longer a peer, so the flow's next
-	// packet is answered with a reset.
+	// PeerGone means that the host that served the flow is no longer a peer, so the flow's next packet gets a reset.
 	PeerGone bool
 	// Idle is the time since the last packet.
 	Idle time.Duration
@@ -38,9 +37,9 @@ type FlowInfo struct {
 	Started time.Time
 }
 
-// Flows iterates over the flow table and, in a node, the flows that the kernel carries, in no
-// order. Packets are processed meanwhile: a flow that comes or goes may be seen or not, and
-// one that stays is seen once. The loop's body may take its time, since no lock is held.
+// Flows iterates over the flow table and, in a node, the flows that are offloaded to the kernel, in no order. Packets
+// are processed meanwhile: a flow that comes or goes may be seen or not, and one that stays is seen once. The loop's
+// body may take its time, since no lock is held.
 func (e *Engine) Flows(now time.Time) iter.Seq[FlowInfo] {
 	return func(yield func(FlowInfo) bool) {
 		// The view is loaded after each flow, whose address or peer may be new.
@@ -107,11 +106,11 @@ func (e *Engine) findInner(key *flowtable.Key) FlowKey {
 	return e.view.Load().innerEnds(e.table.Twin(entry))
 }
 
-// AddFlow adds a flow that has begun without this engine: an earlier one had it, this host answers for the
-// one that redirected it, or the kernel has served it. Set Proto, Client, Dialled, State and Peer of f, and
-// Inner if the flow is translated. A known flow stays as it is, unless a peer has it and has not confirmed it: if
-// that peer lost the client's SYN, the client may have come in by another host since. Enter
-// fails if there is no such service or peer, if another flow has the inner ends, or if there is no room.
+// AddFlow adds a flow that has begun without this engine: an earlier one had it, this host has taken over its entry
+// host's address, or the kernel has served it. Set FlowKey, Proto, State and Peer of f, and Inner if the flow is
+// translated. A known flow stays as it is, unless a peer has it and has not confirmed it: if that peer lost the
+// client's SYN, the client may have come in by another host since. AddFlow fails if there is no such service or peer,
+// if another flow has the inner ends, or if there is no room.
 func (e control) AddFlow(f *flowRecord, now time.Time) (ok bool) {
 	c := callState{engine: e.Engine, view: e.view.Load(), millis: e.millis(now)}
 	key, service := c.view.keyOf(f.Proto, f.FlowKey)

@@ -110,7 +110,7 @@ func TestFlowsYoungerThanTheListing(t *testing.T) {
 	c.choose("self")
 	added := netip.AddrPortFrom(own, 80)
 	var frontends []netip.AddrPort
-	for f := range c.Flows(c.now) { // carried flows come first
+	for f := range c.Flows(c.now) { // offloaded flows come first
 		frontends = append(frontends, f.Frontend)
 		require.NoError(t, c.setWebFrontends(vip.Addr(), own))
 		c.send(dprtest.TCP(client, added, dprtest.Options{Flags: syn}))

@@ -17,9 +17,9 @@ func addrsOf(services []Service) map[netip.Addr]bool {
 	return set
 }
 
-// withPeerFrontends returns the services with the addresses of the peers added. Each gets all that are not listed, since
-// a flow may outlast its peer's offer. But among services that share a port, an address goes to the one that is
-// offered there, or else stays with the one that has it in the view.
+// withPeerFrontends returns the services with the addresses of the peers added. Each gets all that are not this host's
+// own, since a flow may outlast its peer's offer. But among services that share a port, an address goes to the one that
+// is offered there, or else stays with the one that has it in the view.
 func (v *view) withPeerFrontends(services []Service, peers []Peer, ownFrontends map[netip.Addr]bool) []Service {
 	offers := make(map[netip.Addr][]string)
 	var addrs []netip.Addr
@@ -107,7 +107,7 @@ func (e *Engine) addCounterpart(v *view, c Counterpart) {
 	}
 }
 
-// addSources lets fragments from servers without a router wait for their first one, like those of clients.
+// addSources lets fragments from NAT backends wait for their first one, like those of clients.
 func (e *Engine) addSources(v *view) error {
 	v.sources = addrSet{}
 	for _, a := range e.cfg.NAT.Sources {

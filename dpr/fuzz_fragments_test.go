@@ -104,7 +104,7 @@ func (r *fragmentRun) fragment(datagram, index int) {
 	switch {
 	case p.Verdict == dpr.Hold:
 		require.NotZero(r.t, index)
-		require.False(r.t, known && r.now.Sub(w.last) < 14*time.Second, "the way is known")
+		require.False(r.t, known && r.now.Sub(w.last) < 14*time.Second, "the destination is known")
 		r.held++
 		r.waiting = append(r.waiting, waiter{datagram, in, r.uplink, r.now})
 	case p.Verdict == dpr.Drop && r.Stats().Drops[dpr.NotService] > refusals:

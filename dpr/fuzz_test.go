@@ -60,7 +60,7 @@ func FuzzProcess(f *testing.F) {
 			require.False(t, uplink, "what a peer sent is never redirected")
 		}
 		if out.Verdict == dpr.Transmit && uplink {
-			require.Equal(t, client.Addr().AsSlice(), out.Bytes()[16:20], "an answer goes to the client of the peer's flow")
+			require.Equal(t, client.Addr().AsSlice(), out.Bytes()[16:20], "a reply goes to the client of the peer's flow")
 		}
 		more := dpr.NewPackets(8, 8192)
 		for b.TakeDeferred(more, b.now.Add(time.Millisecond)) > 0 {
@@ -96,7 +96,7 @@ func FuzzTranslation(f *testing.F) {
 		if uplink {
 			p.Peer, p.Mode = x.PeerID("h3"), dpr.TunnelSymmetric
 		}
-		x.choose("plain")
+		x.choose("backend")
 		for _, out := range append([]dpr.Packet{x.process(p)}, x.takeDeferred()...) {
 			if out.Verdict != dpr.Drop && out.Verdict != dpr.Hold && dprtest.Check(data) == nil {
 				require.NoError(t, dprtest.Check(out.Bytes()))

@@ -43,11 +43,11 @@ type stage uint8
 const (
 	stageFree         stage = iota
 	stageSent               // nothing: all is well, as far as is known
-	stageRelayed            // the answer to a relayed SYN
+	stageRelayed            // the reply to a relayed SYN
 	stageRelayedAgain       // the same, since a packet between the hosts may have been lost
-	stageReplied            // the client's ACK of that answer
+	stageReplied            // the client's ACK of that reply
 	stageRefused            // its turn to go to the next host
-	stageParked             // the peer's word that the last connection on these ports is over
+	stageParked             // the peer's confirmation that the last connection on these ports is over
 	stageLocal              // this host's stack to complete it, after a peer was silent
 )
 
@@ -111,7 +111,7 @@ func (t *handshakeTable) saveSYN(p *Packet, j *job, now time.Duration) *handshak
 }
 
 // stripSYNData removes the data from a SYN (RFC 7413), which its client then sends again after the handshake. So a
-// server runs no request before the client has chosen among the hosts that may answer.
+// server runs no request before the client has chosen among the hosts that may reply.
 func stripSYNData(p *Packet, h *header.Packet, data []byte) {
 	if len(data) == 0 {
 		return
@@ -139,7 +139,7 @@ func (t *handshakeTable) setStage(s *handshake, next stage, now, after time.Dura
 	}
 }
 
-// never is the time after which a stage needs no attention.
+// never tells setStage that a stage needs no attention.
 const never = -1
 
 // isDue reports whether some handshake may need attention.
@@ -183,8 +183,7 @@ func (e control) TakeRescues(list []tracking.Rescue) []tracking.Rescue {
 	return list
 }
 
-// CompletedHandshakes returns how many handshakes that were dialled at an address a peer has completed without help. It may
-// wrap.
+// CompletedHandshakes returns how many handshakes at a frontend a peer has completed without help. The count may wrap.
 func (e control) CompletedHandshakes(host, service string, frontend netip.Addr) uint32 {
 	e.mu.Lock()
 	defer e.mu.Unlock()

@@ -252,8 +252,8 @@ func TestLongestPackets(t *testing.T) {
 	}
 }
 
-// If the first fragment of a datagram is for no service, neither are the others, in any
-// order: a fragmented ping, another server's answers.
+// If the first fragment of a datagram is for no service, neither are the others, in any order: a fragmented ping,
+// another server's replies.
 func TestFragmentsOfNoServicePass(t *testing.T) {
 	other := dprtest.UDP(netip.AddrPortFrom(router, 53), netip.AddrPortFrom(vip.Addr(), 40000), dprtest.Options{ID: 5, Payload: make([]byte, 3000)})
 	ping := dprtest.ICMP(client6.Addr(), vip6.Addr(), 128, 0, 1, dprtest.Options{Payload: make([]byte, 3000)})

@@ -31,8 +31,8 @@ type modelFlow struct {
 	seen       time.Time // time of the last packet
 }
 
-// modelLimits are the idle times from the documents. If a peer confirms a flow, it lives
-// on, so with questions the model knows only a range.
+// modelLimits are the idle times from the documents. If a peer confirms a flow, it lives on, so with queries the model
+// knows only a range.
 var modelLimits = map[string]time.Duration{
 	"embryonic": time.Minute, "unconfirmed": time.Minute, "established": 2*time.Hour + 5*time.Minute,
 	"closing": 4 * time.Minute, "closed": 10 * time.Second,
@@ -57,7 +57,8 @@ func (m *model) packet(from netip.AddrPort, flags dprtest.Flags, seq uint32, pay
 	opens := flags&(syn|ack) == syn
 	if f != nil && f.host != "local" && !slices.Contains(m.hosts, f.host) {
 		delete(m.flows, from)
-		if f = nil; !opens {
+		f = nil
+		if !opens {
 			if flags&rst != 0 {
 				return "local"
 			}
@@ -90,7 +91,7 @@ func (m *model) packet(from netip.AddrPort, flags dprtest.Flags, seq uint32, pay
 		return f.host
 	}
 	f.follow(flags, seq, payload)
-	if f.host == "local" && f.state == "unconfirmed" { // there is nobody to ask
+	if f.host == "local" && f.state == "unconfirmed" { // there is nobody to query
 		f.state = "established"
 	}
 	f.seen = now
@@ -164,7 +165,7 @@ func (f *modelFlow) advance(flags dprtest.Flags, seq uint32, payload int) {
 	}
 }
 
-// applyResponse applies a serving host's answer.
+// applyResponse applies a serving host's response.
 func (m *model) applyResponse(q enginectl.Query, socket tracking.SocketState, peer string, now time.Time) {
 	f := m.flows[q.Client]
 	if f == nil || f.host != peer || f.state == "closed" && (socket == tracking.Gone || f.socketGone) {
@@ -234,8 +235,7 @@ func (m *machine) send(t *rapid.T) {
 	}
 }
 
-// wait lets time pass, in steps shorter than the distance between two timeouts, and takes
-// questions.
+// wait lets time pass, in steps shorter than the distance between two timeouts, and takes queries.
 func (m *machine) wait(t *rapid.T) {
 	b := m.bench
 	b.advance(time.Duration(rapid.SampledFrom([]int{1, 3, 11, 50, 70}).Draw(t, "seconds")) * time.Second)
@@ -263,7 +263,7 @@ func (m *machine) sync(t *rapid.T) {
 			continue
 		}
 		if f.state == "unconfirmed" && have.State == dpr.Established {
-			f.state = "established" // its peer was silent for too long to be asked
+			f.state = "established" // its peer was silent for too long to be queried
 			f.seen = b.now
 		}
 		delete(there, from)
@@ -275,9 +275,9 @@ func (m *machine) reply(t *rapid.T) {
 	if len(m.queries) == 0 {
 		return
 	}
-	i := rapid.IntRange(0, len(m.queries)-1).Draw(t, "question")
+	i := rapid.IntRange(0, len(m.queries)-1).Draw(t, "query")
 	q := m.queries[i]
-	socket := rapid.SampledFrom([]tracking.SocketState{tracking.Unknown, tracking.Opening, tracking.Open, tracking.Gone}).Draw(t, "life")
+	socket := rapid.SampledFrom([]tracking.SocketState{tracking.Unknown, tracking.Opening, tracking.Open, tracking.Gone}).Draw(t, "socket state")
 	peer := ""
 	for _, h := range m.hosts {
 		if m.bench.PeerID(h) == q.Peer {
@@ -325,15 +325,14 @@ func (m *machine) check(t *rapid.T) {
 	require.EqualValues(t, m.count("local"), b.Live("", "web").Load(), "flows served here")
 }
 
-// Sends random packets of random flows, with answers, membership changes and time. The
-// engine must do what the model says. No count may be negative, and all must be 0 at the
-// end.
+// Sends random packets of random flows, with responses, membership changes and time. The engine must do what the model
+// says. No count may be negative, and all must be 0 at the end.
 func TestModel(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		b := newFixtureWith(t, dpr.Config{MaxFlows: 1000, ErrorsPerSecond: 1_000_000_000}, enginectl.Options{QueryPeers: true})
 		m := &machine{model: &model{bench: b, flows: map[netip.AddrPort]*modelFlow{}, hosts: []string{"h2", "h3"}}}
 		rt.Repeat(map[string]func(*rapid.T){
-			"send": m.send, "sent": m.send, "sand": m.send, "wait": m.wait, "reply": m.reply, "members": m.members, "": m.check,
+			"send": m.send, "send 2": m.send, "send 3": m.send, "wait": m.wait, "reply": m.reply, "members": m.members, "": m.check,
 		})
 		for range 700 { // enough rounds for every state
 			b.advance(3 * time.Hour)

@@ -14,17 +14,16 @@ import (
 	"github.com/carom-dpr/carom/internal/setting"
 )
 
-// NAT configures how flows reach servers whose hosts run no router; see Peer.Servers. Such a server sees
-// this host as its client, and replies to it.
+// NAT configures how flows reach NAT backends: servers whose hosts run no router; see Peer.Servers. A backend sees this
+// host as its client, and replies to it.
 type NAT struct {
-	// Sources are this host's addresses that such flows leave from: at most one of each
-	// address family. Servers of a family without a source get no flows.
+	// Sources are this host's addresses that such flows leave from: at most one of each address family. Backends of a
+	// family without a source get no flows.
 	Sources []netip.Addr
-	// First and Last limit the ports that such flows leave from. Nothing else on this host
-	// should use these ports. Each server has the whole range. The default is 61000 to
-	// 65535, above the ports that Linux chooses from. A TCP port is not reused for a minute
-	// after its connection has been forgotten, so the default allows about 75 connections a
-	// second to each server.
+	// First and Last limit the ports that such flows leave from. Nothing else on this host should use these ports. Each
+	// backend has the whole range. The default is 61000 to 65535, above the ports that Linux chooses from. A TCP port
+	// is not reused for a minute after its connection has been forgotten, so the default allows about 75 connections a
+	// second to each backend.
 	First, Last uint16
 }
 
@@ -41,7 +40,7 @@ func (n NAT) Ports() (first, last uint16) {
 // Validate returns an error that names the invalid field.
 func (n NAT) Validate() error {
 	if first, last := n.Ports(); first > last {
-		return setting.Errorf("NAT.First", "%d lies behind Last %d: give a range of ports", first, last)
+		return setting.Errorf("NAT.First", "%d is greater than Last %d: give a range of ports", first, last)
 	}
 	for i, a := range n.Sources {
 		switch {
@@ -64,11 +63,11 @@ func (n NAT) Source(server netip.Addr) (netip.Addr, bool) {
 	return netip.Addr{}, false
 }
 
-// A flow has outer ends, as its client sees them, and inner ends, as its server does. The flow table is keyed
-// by the outer ends. The NAT table is keyed by the inner ones, and has each flow that this host or a server
-// without a router serves, even if both are the same, since no two flows may share them. Each entry's twin is
-// the key in the other table, so a packet is translated by giving it the ends of its entry's twin, as conntrack
-// does. A shard of the NAT table may be locked while one of the flow table is, but not the other way round.
+// A flow has outer ends, as its client sees them, and inner ends, as its server does. The flow table is keyed by the
+// outer ends. The NAT table is keyed by the inner ones, and has each flow that this host or a NAT backend serves, even
+// if both are the same, since no two flows may share them. Each entry's twin is the key in the other table, so a packet
+// is translated by giving it the ends of its entry's twin, as conntrack does. A shard of the NAT table may be locked
+// while one of the flow table is, but not the other way round.
 //
 // In an inner key, Service is the protocol, and Addr is an index of view.prefixes.
 
@@ -83,7 +82,7 @@ const (
 const timeWaitTime = time.Minute
 
 func newNATTable(maxFlows int) (*flowtable.Table, error) {
-	const inserting = 1024 // a new flow takes its inner ends before it can evict another
+	const inserting = 1024 // a new flow reserves its inner ends before it can evict another
 	cfg := flowtable.Config{
 		MaxFlows: int(min(int64(maxFlows)+inserting, flowtable.MaxFlows)),
 		Evict:    []flowtable.Class{inTimeWait},
@@ -203,11 +202,11 @@ func (c *callState) hasUnknownSocket(inner *flowtable.Key, timeWait bool) bool {
 	return s != nil && Proto(inner.Service) == TCP && s.HasConnection(c.view.innerEnds(inner), timeWait)
 }
 
-// sourcePortTries is how many ports a flow to a server without a router tries: with 9 of 10 in use, one flow in a
-// thousand finds none.
+// sourcePortTries is how many ports a flow to a NAT backend tries: with 9 of 10 in use, one flow in a thousand finds
+// none.
 const sourcePortTries = 64
 
-// reserveSourcePort enters the inner ends of a flow to a server without a router, from one of this host's ports.
+// reserveSourcePort enters the inner ends of a flow to a NAT backend, from one of this host's ports.
 func (c *callState) reserveSourcePort(f *newFlow, proto uint8, server netip.AddrPort) bool {
 	nat := &c.engine.cfg.NAT
 	source, _ := nat.Source(server.Addr())
@@ -223,8 +222,8 @@ func (c *callState) reserveSourcePort(f *newFlow, proto uint8, server netip.Addr
 	return false
 }
 
-// insertFlow adds a flow to the flow table, and claims its packets. If it has inner ends, it has taken them. insert
-// fails, and gives them back, if there is no room.
+// insertFlow adds a flow to the flow table, and claims its packets. If it has inner ends, it has reserved them.
+// insertFlow fails, and gives them back, if there is no room.
 func (c *callState) insertFlow(f *newFlow) *flowtable.Entry {
 	e, start := c.engine, f.start // a pointer from f to itself would move it to the heap
 	if e.hasInnerEnds(PeerID(start.Peer), start.Flags) {
@@ -296,7 +295,7 @@ func (e *Engine) onRemove(entry *flowtable.Entry, cause flowtable.Cause) {
 	}
 }
 
-// releaseInner removes inner ends from the NAT table, at once or after they have rested.
+// releaseInner removes inner ends from the NAT table, at once or after TIME_WAIT.
 func (e *Engine) releaseInner(inner *flowtable.Key, timeWait bool) {
 	shard, entry := e.nat.Find(inner)
 	defer shard.Unlock()

@@ -9,24 +9,24 @@ import (
 )
 
 const (
-	// maxSweepFlows limits how many carried flows one Tick looks at. That many take some
-	// milliseconds, so a round over a million flows takes a quarter of a minute.
+	// maxSweepFlows limits how many offloaded flows one Tick looks at. That many take some milliseconds, so a round
+	// over a million flows takes a quarter of a minute.
 	maxSweepFlows = 16384
 	// sweepInterval is the least time between the starts of two rounds.
 	sweepInterval = time.Second
-	// A request to a peer costs as much as several connections. So while new flows keep coming, and from
-	// fewEnded to manyEnded have ended, these are asked about only once in endedQueryInterval.
+	// An RPC costs as much as several connections. So while new flows keep coming, and between fewEnded and manyEnded
+	// have ended, the queries about these are batched, and made only once in endedQueryInterval.
 	endedQueryInterval  = 4 * time.Second
 	fewEnded, manyEnded = 16, 1024
 )
 
-// A sweep looks at all carried flows, round after round. Flows do not record when they were
-// looked at: what to do follows from the time since the last round.
+// A sweep looks at all offloaded flows, round after round. Flows do not record when they were reviewed: what to do
+// follows from the time since the last round.
 type sweep struct {
 	mu               sync.Mutex
 	began, lastBegan time.Duration // of this round and the last one, since epoch
-	lastEndedRound   time.Duration // when the last round began that asked about ended flows
-	endedRound       time.Duration // the time since then for this round, or 0 if it does not ask
+	lastEndedRound   time.Duration // when the last round began that queried ended flows
+	endedRound       time.Duration // the time since then for this round, or 0 if it makes no such queries
 	sawNew           bool          // the round has seen a flow that has just begun or ended
 	next             func() (flowRecord, bool)
 	stop             func() // nil between rounds
@@ -34,7 +34,7 @@ type sweep struct {
 	last             [numStates]atomic.Int32 // what the last complete round saw, for Stats
 }
 
-// sweepOffloaded asks about carried flows and forgets those that are over.
+// sweepOffloaded queries peers about offloaded flows, and deletes those that are over.
 func (e *Engine) sweepOffloaded(now time.Duration) {
 	s := &e.offloadSweep
 	s.mu.Lock() // the router calls this, and so does anybody who reconfigures
@@ -47,7 +47,7 @@ func (e *Engine) sweepOffloaded(now time.Duration) {
 		s.next, s.stop = iter.Pull(e.cfg.Offload.Flows())
 	}
 	w := e.schedule.Load()
-	for range min(maxSweepFlows, e.queries.free()) { // when the questions are full, the peers are asked first
+	for range min(maxSweepFlows, e.queries.free()) { // a full queue must be taken first
 		f, more := s.next()
 		if !more {
 			for state := range s.last {
@@ -83,7 +83,7 @@ func (s *sweep) end() {
 	s.next, s.stop, s.seen = nil, nil, [numStates]int32{}
 }
 
-// reviewOffloaded decides about one carried flow. round is the time since the last round.
+// reviewOffloaded decides about one offloaded flow. round is the time since the last round.
 func (e *Engine) reviewOffloaded(v *view, w *reviewSchedule, f *flowRecord, round time.Duration) {
 	p, now := v.peer(f.Peer), time.Duration(e.lastTick.Load())
 	var (
@@ -111,7 +111,7 @@ func (e *Engine) reviewOffloaded(v *view, w *reviewSchedule, f *flowRecord, roun
 	}
 }
 
-// isServerFailing reports whether the server of a carried flow is known to be down.
+// isServerFailing reports whether the server of an offloaded flow is known to be down.
 func (v *view) isServerFailing(f *flowRecord) bool {
 	return slices.ContainsFunc(v.services, func(s *service) bool { return s != nil && s.Name == f.Service && s.isFailing(v, f.Peer) })
 }

@@ -18,7 +18,7 @@ import (
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
-// A fakeOffload stands in for one that carries flows. The test controls its clock.
+// A fakeOffload stands in for a kernel that forwards flows. The test controls its clock.
 type fakeOffload struct {
 	now      time.Time
 	room     int
@@ -100,8 +100,7 @@ func (k *fakeOffload) Counters(host, service string) *tracking.Counters {
 	return k.counters[key]
 }
 
-// offloadFixture is a bench with a kernel that carries its flows, and with peers that answer
-// questions.
+// An offloadFixture is a fixture with a fakeOffload, and with peers that respond to queries.
 type offloadFixture struct {
 	*queryFixture
 	kernel *fakeOffload
@@ -117,7 +116,7 @@ func newOffloadFixture(t *testing.T) *offloadFixture {
 	return c
 }
 
-// run is confirmer.run, and moves the kernel's clock as well.
+// run is queryFixture.run, and moves the kernel's clock as well.
 func (c *offloadFixture) run(d time.Duration) {
 	for range d / (500 * time.Millisecond) {
 		c.kernel.now = c.kernel.now.Add(500 * time.Millisecond)
@@ -137,7 +136,7 @@ func TestOffload(t *testing.T) {
 		require.Equal(t, dpr.FlowInfo{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(1), Frontend: vip}, State: dpr.Embryonic, Peer: "h2"}, f)
 	}
 
-	t.Run("an answer in fragments of the tunnel", func(t *testing.T) {
+	t.Run("a reply in fragments of the tunnel", func(t *testing.T) {
 		reply := dprtest.TCP(vip, clientPort(1), dprtest.Options{Flags: ack, Payload: make([]byte, 10)})
 		require.Equal(t, dpr.Transmit, c.fromPeer("h2", reply).Verdict)
 		require.Equal(t, dpr.Drop, c.fromPeer("h3", reply).Verdict, "it serves another flow")
@@ -151,7 +150,7 @@ func TestOffload(t *testing.T) {
 	t.Run("what comes up of a known flow", func(t *testing.T) {
 		c.choose("h3")
 		require.Equal(t, dpr.Local, c.fromNetwork(tcpFrom(clientPort(1), ack, 2, 10)).Verdict, "it belongs to the kernel")
-		require.Equal(t, dpr.Reply, c.fromNetwork(tcpFrom(clientPort(1), ack, 2, 1460)).Verdict, "it is too long for the way")
+		require.Equal(t, dpr.Reply, c.fromNetwork(tcpFrom(clientPort(1), ack, 2, 1460)).Verdict, "it is too long for the path")
 	})
 	t.Run("no room", func(t *testing.T) {
 		c.kernel.room = 1
@@ -168,8 +167,8 @@ func TestOffload(t *testing.T) {
 	})
 }
 
-// Peers are asked about carried flows at growing intervals, and sooner once the client has
-// ended them. Flows that are gone are forgotten.
+// Peers are queried about offloaded flows at growing intervals, and sooner once the client has ended them. Flows that
+// are gone are forgotten.
 func TestOffloadQueries(t *testing.T) {
 	c := newOffloadFixture(t)
 	c.fromNetwork(tcpFrom(clientPort(1), syn, 1, 0))
@@ -193,10 +192,9 @@ func TestOffloadQueries(t *testing.T) {
 	require.Zero(t, c.openFlows("h2", "web"))
 }
 
-// An open connection lives as long as its socket, whatever the timeouts. They apply only if
-// nobody answers questions.
+// An open connection lives as long as its socket, whatever the timeouts. They apply only if nobody responds to queries.
 func TestOffloadTimeouts(t *testing.T) {
-	for name, unresponsive := range map[string]bool{"answered": false, "mute": true} {
+	for name, unresponsive := range map[string]bool{"responsive": false, "unresponsive": true} {
 		t.Run(name, func(t *testing.T) {
 			c := newOffloadFixture(t)
 			c.unresponsive = unresponsive
@@ -209,7 +207,7 @@ func TestOffloadTimeouts(t *testing.T) {
 			require.Equal(t, unresponsive, len(c.kernel.flows) == 0)
 		})
 	}
-	t.Run("a mute peer", func(t *testing.T) {
+	t.Run("a peer with NoQueries", func(t *testing.T) {
 		c := newOffloadFixture(t)
 		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2", NoQueries: true}}))
 		c.fromNetwork(tcpFrom(clientPort(1), syn, 1, 0))
@@ -232,7 +230,7 @@ func TestOffloadTimeouts(t *testing.T) {
 	})
 	t.Run("datagrams", func(t *testing.T) {
 		c := newOffloadFixture(t)
-		c.fromNetwork(dprtest.UDP(clientPort(1), netip.AddrPortFrom(vip.Addr(), 53), dprtest.Options{Payload: []byte("question")}))
+		c.fromNetwork(dprtest.UDP(clientPort(1), netip.AddrPortFrom(vip.Addr(), 53), dprtest.Options{Payload: []byte("query")}))
 		c.run(29 * time.Second)
 		require.Len(t, c.kernel.flows, 1)
 		c.run(2 * time.Second)
@@ -285,7 +283,7 @@ func TestOffloadLocalQuota(t *testing.T) {
 	require.EqualValues(t, 8, left(), "with ten here it is one more than there")
 	own.QuotaUsed.Add(8)
 	require.EqualValues(t, 10, c.Stats().Services["web"].Served)
-	require.NotZero(t, connect(), "those that the kernel kept count, though they are not established yet")
+	require.NotZero(t, connect(), "those that the kernel served by quota count, though they are not established yet")
 	snapshot(policies.LeastConnections{}, 0)
 	require.NotZero(t, connect())
 	require.Zero(t, left())

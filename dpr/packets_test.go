@@ -259,8 +259,8 @@ func TestGSOPacketsAreJudgedByTheirSegments(t *testing.T) {
 	require.Equal(t, dpr.Reply, gsoPacket(1460).Verdict)
 }
 
-// A super-frame is cut to fit the path if that is allowed: into shorter TCP segments, or
-// into datagrams, which the uplink then fragments.
+// A GSO packet is cut to fit the path if that is allowed: into shorter TCP segments, or into datagrams, which the
+// uplink then fragments.
 func TestGSOPacketsThatMayBeFragmented(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 1466}, {Name: "h3"}}))

@@ -14,14 +14,15 @@ import (
 // Persistence works as in IPVS. A client's first flow is placed by load, and leaves a template that its other flows
 // follow. The engine does not see when flows end, so the node renews the templates of open ones, and expires the rest.
 //
-// Nothing is evicted, since a SYN or a datagram does not tell whether its client is real. While the table is
-// full, new clients are placed by a rule that needs no memory, much as SYN cookies stand in for a full queue.
+// Nothing is evicted, since a SYN or a datagram does not tell whether its client is real. While the table is full, new
+// clients are placed by a stateless rule, much as SYN cookies stand in for a full queue.
 
-// templateTable are those of all services: for this host's frontends, and copies of those that peers have sent.
+// A templateTable has the persistence templates of all services: for this host's frontends, and copies of those that
+// peers have sent.
 //
-// An entry's key has no ports. Its Peer is the hash of its host, and its Seq the time of its last use. Its ISN is
-// that of the SYN which has placed it, and which takes it along if that goes on to another host. A shard's lock may be
-// taken while any other is held.
+// An entry's key has no ports. Its Peer is the hash of its host, and its Seq the time of its last use. Its ISN is that
+// of the SYN which has placed it, and the template follows that SYN if it is redispatched. A shard's lock may be taken
+// while any other is held.
 type templateTable struct {
 	table  atomic.Pointer[flowtable.Table] // nil until a service is persistent
 	fullAt atomic.Int64                    // when a client last found no room, since the engine's epoch; 0 for never
@@ -85,7 +86,8 @@ func (s *templateSlot) bind(host, used uint32, isProvisional bool) bool {
 		}
 	}
 	s.entry.Bind(host, used)
-	if s.entry.ClearFlags(provisional | hasISN); isProvisional {
+	s.entry.ClearFlags(provisional | hasISN)
+	if isProvisional {
 		s.entry.SetFlags(provisional)
 	}
 	return true
@@ -141,8 +143,8 @@ func (d *decider) placePersistent(j *job, r constraints) placement {
 	return at
 }
 
-// followTemplate places a flow at the host that its client is bound to, which is nil if it is gone. It fails if the client
-// has to move.
+// followTemplate places a flow at the host that its client is bound to, which is nil if it is gone. It fails if the
+// client has to move.
 func (d *decider) followTemplate(j *job, host *tracking.Candidate) (at placement, holds bool) {
 	if host == nil {
 		return at, false
@@ -236,7 +238,8 @@ func (d *decider) moveTemplate(j *job, peer PeerID) {
 	}
 }
 
-// findPersistentFlow returns the key and the rules of a flow, if it was dialled here and its service is persistent.
+// findPersistentFlow returns the key and the constraints of a flow, if it was dialled here and its service is
+// persistent.
 func (v *view) findPersistentFlow(proto Proto, ends FlowKey) (key flowtable.Key, r constraints, found bool) {
 	key, s := v.keyOf(proto, ends)
 	if s == nil || v.foreign[key.Addr] {
@@ -262,8 +265,8 @@ func (e control) FindTemplate(proto Proto, ends FlowKey) (host tracking.Candidat
 	return host, false
 }
 
-// RenewTemplate says that a flow is open; host serves it, or this one if that is empty. A client without a template
-// is bound to that host: the flow is older than this engine, or the kernel has served it without asking.
+// RenewTemplate says that a flow is open; host serves it, or this one if that is empty. A client without a template is
+// bound to that host: the flow is older than this engine, or the kernel has served it without the engine.
 func (e control) RenewTemplate(proto Proto, ends FlowKey, host string, now time.Time) {
 	key, r, found := e.view.Load().findPersistentFlow(proto, ends)
 	if !found {
@@ -279,7 +282,8 @@ func (e control) RenewTemplate(proto Proto, ends FlowKey, host string, now time.
 }
 
 // MergeTemplate adds a template that another host has sent, if its service is persistent here, its frontend is known,
-// it is not long overdue and there is room. Of two for one client, a guess gives way, and otherwise the one that was used earlier.
+// it is not long overdue and there is room. Of two for one client, a provisional one gives way, and otherwise the one
+// that was used earlier.
 func (e control) MergeTemplate(t *tracking.Template, now time.Time) {
 	v := e.view.Load()
 	i := slices.IndexFunc(v.services, func(s *service) bool { return s != nil && s.Name == t.Service })

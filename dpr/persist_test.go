@@ -66,7 +66,7 @@ func (v *persistentClient) refuseAt(peer string) string {
 	return v.hostOf(v.takeDeferred()[0])
 }
 
-// next returns a visitor with another address.
+// next returns a client with another address.
 func (v *persistentClient) next() *persistentClient {
 	return &persistentClient{v.fixture, netip.AddrPortFrom(v.from.Addr().Next(), 1000), v.to}
 }
@@ -215,9 +215,9 @@ func TestMergedTemplates(t *testing.T) {
 	require.Equal(t, "h2", merge(3, 0, false), "the service is not persistent")
 	v.setCandidates(nil, func(r *tracking.Constraints) { r.TemplatesUnsynced = true })
 	require.Equal(t, "h2", v.dial())
-	require.Equal(t, "h3", merge(3, time.Minute, false), "a guess gives way")
+	require.Equal(t, "h3", merge(3, time.Minute, false), "a provisional one gives way")
 	require.Equal(t, "h3", merge(2, time.Minute, false), "an older one")
-	require.Equal(t, "h3", merge(2, 0, true), "a guess")
+	require.Equal(t, "h3", merge(2, 0, true), "a provisional one")
 	require.Equal(t, "h3", merge(2, -time.Hour, false), "one from the future")
 	require.Equal(t, "self", merge(1, 0, false), "a newer one")
 	for _, odd := range []tracking.Template{{}, {Service: "web"}, {Service: "web", Client: client.Addr(), Frontend: router}} {

@@ -21,10 +21,10 @@ const (
 	delayed          // the packet is dropped, since a host will soon be there when the client repeats it
 )
 
-// constraints are a service's verdicts, as they apply to new flows.
+// constraints add lookups to a service's tracking.Constraints.
 type constraints struct{ *tracking.Constraints }
 
-// activeConstraints returns the rules of an endpoint. A removed one has none.
+// activeConstraints returns the constraints of an endpoint. A removed one has none.
 func (s *service) activeConstraints() constraints {
 	if s.Removed {
 		return constraints{&noConstraints}

@@ -130,7 +130,8 @@ func (b *batch) forwardPredictedRequest(p *Packet, j *job, key *flowtable.Key, e
 	var inner flowtable.Key
 	bound, isTranslated := entry.Binding(), status.Flags()&flagTranslated != 0
 	if isTranslated {
-		if inner.Load(table.Twin(entry)); int(inner.Addr) >= len(b.view.prefixes) {
+		inner.Load(table.Twin(entry))
+		if int(inner.Addr) >= len(b.view.prefixes) {
 			return false
 		}
 	}
@@ -145,7 +146,8 @@ func (b *batch) forwardPredictedRequest(p *Packet, j *job, key *flowtable.Key, e
 			return false
 		}
 		header.DecrementHops(pkt)
-		if verdict = Transmit; !isTranslated {
+		verdict = Transmit
+		if !isTranslated {
 			p.Peer, p.Mode, verdict = peer, to.mode, Forward
 		}
 	} else if p.Peer != 0 {
@@ -158,14 +160,15 @@ func (b *batch) forwardPredictedRequest(p *Packet, j *job, key *flowtable.Key, e
 	}
 	p.Verdict = verdict
 	b.count[verdict]++
-	if ahead += int32(j.payload); ahead > 0 {
+	ahead += int32(j.payload)
+	if ahead > 0 {
 		entry.Advance(bound, uint32(ahead))
 	}
 	return true
 }
 
-// forwardPredictedReply handles a predicted packet of a server, like forwardPredictedRequest. About once a second one takes the full
-// path, which keeps its flow alive.
+// forwardPredictedReply handles a predicted packet of a server, like forwardPredictedRequest. About once a second one
+// takes the full path, which keeps its flow alive.
 func (b *batch) forwardPredictedReply(p *Packet, j *job, key *flowtable.Key, entry *flowtable.Entry) bool {
 	status, nat := entry.Status(), b.engine.nat
 	if status.Class() != inUse || status.Flags() != flagTranslated || !nat.IsFresh(status, b.millis) {

@@ -67,7 +67,7 @@ func TestPredictionChangesNothing(t *testing.T) {
 			}
 		}
 		rt.Repeat(map[string]func(*rapid.T){
-			"batch": batch, "botch": batch,
+			"batch": batch, "batch 2": batch,
 			"wait": func(rt *rapid.T) {
 				d := rapid.SampledFrom([]time.Duration{time.Millisecond, time.Second, time.Minute, time.Hour}).Draw(rt, "wait")
 				plain.advance(d)
@@ -187,7 +187,7 @@ func countError(err error) int64 {
 	return 0
 }
 
-// clients returns the clients of the flows that are asked about.
+// clients returns the clients of the flows that are queried about.
 func clients(asked []enginectl.Query) (all []netip.AddrPort) {
 	for _, q := range asked {
 		all = append(all, q.Client)
@@ -290,7 +290,8 @@ func TestPredictionOfTranslatedFlows(t *testing.T) {
 				run := func(o dprtest.Options) dpr.Packet {
 					p := wrap(dprtest.TCP(in.Client, in.Frontend, o))
 					p.GSO.NeedsCsum = o.Checksum == dprtest.ChecksumPartial
-					if p = c.process(p); endsIn(p) == out {
+					p = c.process(p)
+					if endsIn(p) == out {
 						o.TTL = hopLimit(p.Bytes())
 						require.Empty(t, dprtest.Diff(dprtest.TCP(out.Client, out.Frontend, o), p.Bytes()))
 					}

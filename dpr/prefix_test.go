@@ -13,7 +13,7 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// byObject sends flows to h2 or h3, depending on the dialled address.
+// byObject sends flows to h2 or h3, depending on the frontend address.
 type byObject struct{}
 
 func (o byObject) Build(*lb.Snapshot) lb.Picker { return o }
@@ -67,8 +67,8 @@ func TestPrefix(t *testing.T) {
 	require.Equal(t, dpr.Pass, b.fromNetwork(dprtest.TCP(client6, next, dprtest.Options{Flags: syn})).Verdict)
 }
 
-// Connections that a peer hands over from its prefix are served here. If the answers reach
-// the engine, they go back to the peer.
+// Connections that a peer redirects from its prefix are served here. If the replies reach the engine, they go back to
+// the peer.
 func TestPrefixOfPeer(t *testing.T) {
 	b, at := newFilms(t, dpr.TCP), film(filmsOfH2, 7)
 	require.Equal(t, dpr.Local, b.fromPeer("h2", dprtest.TCP(client6, at, dprtest.Options{Flags: syn})).Verdict)

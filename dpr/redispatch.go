@@ -13,26 +13,26 @@ import (
 // A host where no server listens sends its reset to the entry host, which gives the SYN to another host at once,
 // like HAProxy's redispatch. A reset from a peer's firewall reaches the client, unless that peer admits nobody.
 //
-// A client that repeats its SYN may not have been answered. It must never get SYN-ACKs from two hosts, which
-// breaks connections through NAT. So the same peer is asked first: the SYN goes there by tunnel, and the flow's
-// replies are relayed by the entry host. Only if the peer stays silent does the SYN go elsewhere.
+// A client that repeats its SYN may have got no reply. It must never get SYN-ACKs from two hosts, which breaks
+// connections through NAT. So the same peer is tried first: the SYN goes there by tunnel, and the flow's replies are
+// relayed by the entry host. Only if the peer stays silent does the SYN go elsewhere.
 //
 // A SYN on the ports of a connection that has ended follows that connection, since its end may have been forged. If
 // its peer must get no new connections, the SYN waits until the peer has confirmed the end.
 
 const (
-	// relayRetryAfter and silentAfter are how long a peer has to answer the first and the second relayed SYN.
+	// relayRetryAfter and silentAfter are how long a peer has to reply to the first and the second relayed SYN.
 	relayRetryAfter, silentAfter = 50 * time.Millisecond, 100 * time.Millisecond
-	// maxWaitWhenStalled is how long the peer is asked while this process does not keep its times.
+	// maxWaitWhenStalled is how long the same peer is tried while this process is too slow to keep its timers.
 	maxWaitWhenStalled = time.Second
 	// parkTime is how long a peer has to confirm an end. It is less than a client waits to repeat its SYN.
 	parkTime = 750 * time.Millisecond
-	// localCheckInterval is how often a handshake that has come home is looked at.
+	// localCheckInterval is how often a handshake is checked that was redispatched to this host.
 	localCheckInterval = 250 * time.Millisecond
 )
 
-// A resetMark tells the entry host why a SYN was answered with a reset. It is the reset's window, which means
-// nothing otherwise (RFC 9293, section 3.10.7.3).
+// A resetMark tells the entry host why a SYN got a reset. It is the reset's window, which means nothing otherwise (RFC
+// 9293, section 3.10.7.3).
 type resetMark uint16
 
 const (
@@ -60,8 +60,8 @@ type banCount struct {
 	n         uint8
 }
 
-// isBan reports whether a reset from a peer's firewall is to reach its client. If the peer admits nobody, it is
-// only the dialled host's firewall that may refuse a client.
+// isBan reports whether a reset from a peer's firewall is to reach its client. If the peer admits nobody, it is only
+// the entry host's firewall that may refuse a client.
 func (d *decider) isBan(key *flowtable.Key, peer PeerID) bool {
 	c := d.view.countersOf(key.Service, peer)
 	if c == nil {
@@ -75,7 +75,7 @@ func (d *decider) isBan(key *flowtable.Key, peer PeerID) bool {
 	return completed != 0 && b.n <= maxBans
 }
 
-// refusesSYN reports whether a segment is the reset with which a stack answers a SYN (RFC 9293, section 3.10.7.1).
+// refusesSYN reports whether a segment is the reset with which a stack refuses a SYN (RFC 9293, section 3.10.7.1).
 func refusesSYN(h *header.Packet) bool {
 	return h.TCPFlags&(header.RST|header.ACK) == header.RST|header.ACK && h.Seq == 0
 }
@@ -126,8 +126,8 @@ func (d *decider) sendByBinding(p *Packet, j *job, b *binding) {
 	}
 }
 
-// setRelayed makes a flow's packets take the tunnel, and its replies pass this host. Those of a server without a router
-// do that anyway, but the engine gets to see them.
+// setRelayed makes a flow's packets take the tunnel, and its replies pass this host. Those of a NAT backend do that
+// anyway, but the engine gets to see them.
 func (d *decider) setRelayed(b *binding) {
 	if to := d.view.peer(b.Peer); b.Relayed || to == nil || to.noRelay {
 		return
@@ -148,7 +148,8 @@ func (v *view) completedHandshakes(key *flowtable.Key, peer PeerID) uint32 {
 	return 0
 }
 
-// reviseHandshake looks at a client's TCP packet of a flow that a peer serves, and reports whether it has kept it.
+// reviseHandshake looks at a client's TCP packet of a flow that a peer serves, and reports whether it has consumed the
+// packet.
 func (d *decider) reviseHandshake(p *Packet, j *job, b *binding) (consumed bool) {
 	to, h := d.view.peer(b.Peer), j.hdr
 	if to == nil || h.Fragment || !isSYN(h) && (b.State != Embryonic || !b.Relayed) {
@@ -169,12 +170,13 @@ func (d *decider) reviseHandshake(p *Packet, j *job, b *binding) (consumed bool)
 	return false
 }
 
-// handleRepeatedSYN asks the peer about a SYN that its client has repeated, if it is time for that.
+// handleRepeatedSYN relays a SYN that its client has repeated to the same peer, if it is time for that.
 func (d *decider) handleRepeatedSYN(p *Packet, j *job, b *binding, s *handshake) {
 	t, completed := &d.engine.handshakes, d.view.completedHandshakes(j.key, b.Peer)
 	isAnother := j.hdr.Seq != b.ISN // a new attempt, or a forged one
 	if s == nil || s.stage == stageSent && (isAnother || s.host() != b.Peer) {
-		if s = t.saveSYN(p, j, d.now); s == nil {
+		s = t.saveSYN(p, j, d.now)
+		if s == nil {
 			return
 		}
 		s.tried[0], s.tries, s.completed = b.Peer, 1, completed
@@ -212,7 +214,7 @@ func (d *decider) reportRescue(s *handshake, j *job, peer PeerID, completed uint
 		return
 	}
 	if kind == tracking.RescuedByRelay && (s.retransmits == 0 || peer != s.tried[0]) {
-		kind = tracking.TrialPassed // no other way was tried
+		kind = tracking.TrialPassed // no other mode was tried
 	}
 	r := tracking.Rescue{
 		Host: to.name, Service: j.service.Name, Frontend: d.view.addrs[j.key.Addr], Kind: kind,
@@ -220,18 +222,19 @@ func (d *decider) reportRescue(s *handshake, j *job, peer PeerID, completed uint
 	}
 	select {
 	case d.engine.handshakes.rescues <- r:
-	default: // a verdict needs only a few
+	default: // a few are evidence enough
 	}
 }
 
-// parkSYN keeps a SYN, and asks the peer whether the last connection on its ports is over.
+// parkSYN holds a SYN, and queries the peer whether the last connection on its ports is over.
 func (d *decider) parkSYN(p *Packet, j *job, b *binding, s *handshake) (consumed bool) {
 	t, to := &d.engine.handshakes, d.view.peer(b.Peer)
 	if s == nil || s.stage != stageParked {
 		if !d.engine.cfg.QueryPeers || !to.isResponsive(d.now) {
 			return false
 		}
-		if s = t.saveSYN(p, j, d.now); s == nil {
+		s = t.saveSYN(p, j, d.now)
+		if s == nil {
 			return false
 		}
 		s.tried[0], s.tries = b.Peer, 1
@@ -243,7 +246,8 @@ func (d *decider) parkSYN(p *Packet, j *job, b *binding, s *handshake) (consumed
 	return true
 }
 
-// dispatchSYN binds a handshake, which may be nil, to a host and sends its SYN there. A doubted peer is asked at once.
+// dispatchSYN binds a handshake, which may be nil, to a host and sends its SYN there. A suspect peer gets it relayed at
+// once.
 func (d *decider) dispatchSYN(p *Packet, j *job, shard *flowtable.Shard, s *handshake, peer PeerID, isSuspect bool) {
 	if peer != 0 && !j.hdr.Fragment {
 		stripSYNData(p, j.hdr, p.Bytes()[j.hdr.Len-j.hdr.PayloadLen:])
@@ -284,7 +288,8 @@ func (d *decider) openConnection(p *Packet, j *job, shard *flowtable.Shard) {
 	d.dispatchSYN(p, j, shard, s, peer, isTrial)
 }
 
-// resumeHandshake goes on with a handshake that is due. p is its saved SYN, and keeps the verdict Hold if it is not to be sent.
+// resumeHandshake goes on with a handshake that is due. p is its saved SYN, and keeps the verdict Hold if it is not to
+// be sent.
 func (d *decider) resumeHandshake(p *Packet, j *job, shard *flowtable.Shard, entry *flowtable.Entry) {
 	t, b := &d.engine.handshakes, d.findBinding(j, entry)
 	t.mu.Lock()
@@ -316,7 +321,7 @@ func (d *decider) resumeHandshake(p *Packet, j *job, shard *flowtable.Shard, ent
 	}
 }
 
-// wasStalled reports whether this process was held up while it waited for an answer, which may then be in its queue.
+// wasStalled reports whether this process was held up while it waited for a reply, which may then be in its queue.
 func (d *decider) wasStalled(s *handshake) bool {
 	return d.now-s.wasDue > silentAfter/4 && d.now-s.since < maxWaitWhenStalled
 }
@@ -342,7 +347,7 @@ func (d *decider) unparkSYN(p *Packet, j *job, shard *flowtable.Shard, b *bindin
 	d.sendByBinding(p, j, b)
 }
 
-// leaveSilentHost gives a SYN to another host. If there is none, the client's next repeat asks again.
+// leaveSilentHost gives a SYN to another host. If there is none, the client's next repeated SYN tries the peer again.
 func (d *decider) leaveSilentHost(p *Packet, j *job, shard *flowtable.Shard, s *handshake, b *binding) {
 	next, found := d.chooseForRedispatch(j, s.tried[:s.tries], true)
 	if !found {
@@ -357,7 +362,7 @@ func (d *decider) leaveSilentHost(p *Packet, j *job, shard *flowtable.Shard, s *
 	d.dispatchSYN(p, j, shard, s, next, true)
 }
 
-// checkLocalHandshake reports a rescue once this host's stack has completed the handshake that a peer did not answer.
+// checkLocalHandshake reports a rescue once this host's stack has completed the handshake that a peer did not reply to.
 func (d *decider) checkLocalHandshake(s *handshake, j *job, b *binding) {
 	var isComplete bool
 	if o := d.engine.cfg.Offload; o != nil {
@@ -384,7 +389,8 @@ func (d *decider) inspectReply(key *flowtable.Key, h *header.Packet, mark resetM
 	j, hash := job{key: key, hdr: &d.asClient}, d.engine.table.Hash(key)
 	ends := d.view.outerEnds(key)
 	*j.hdr = header.Packet{Proto: header.ProtoTCP, Src: ends.Client.Addr().As16(), Dst: ends.Frontend.Addr().As16(), SrcPort: key.ClientPort, DstPort: key.Port}
-	if j.service, _ = d.view.lookup(TCP, &j.hdr.Dst, key.Port); j.service == nil {
+	j.service, _ = d.view.lookup(TCP, &j.hdr.Dst, key.Port)
+	if j.service == nil {
 		return false
 	}
 	shard, entry := d.engine.table.FindGuessed(key, hash, 0)
@@ -395,8 +401,8 @@ func (d *decider) inspectReply(key *flowtable.Key, h *header.Packet, mark resetM
 	s, isRefusal := t.find(key, hash), mark == noListener
 	switch isReply := s != nil && s.stage != stageParked && h.TCPFlags&header.ACK != 0 && isWithin(h.Ack, s.isn, endWindow); {
 	case !isReply && isRefusal:
-		// Without a saved SYN the client's repeat is chosen for, which takes a second. That is better than a
-		// refusal that the dialled host would not have given.
+		// Without a saved SYN, a host is chosen when the client repeats it, which takes a second. That is better than a
+		// refusal that the entry host would not have given.
 		b := d.findBinding(&j, entry)
 		if to := d.view.peer(b.Peer); to != nil && len(to.servers) == 0 {
 			d.unbindFlow(shard, b)
@@ -406,7 +412,8 @@ func (d *decider) inspectReply(key *flowtable.Key, h *header.Packet, mark resetM
 	case mark != unmarked && s.stage == stageRefused:
 		return true
 	case isRefusal:
-		if s.next, consumed = d.chooseForRedispatch(&j, s.tried[:s.tries], false); consumed {
+		s.next, consumed = d.chooseForRedispatch(&j, s.tried[:s.tries], false)
+		if consumed {
 			t.setStage(s, stageRefused, d.now, 0)
 			return true
 		}
@@ -434,7 +441,8 @@ func (b *batch) resumeHandshakes(pkts []Packet) (n int) {
 		for i := range b.engine.handshakes.takeDue(pkts, b.now) {
 			p := &pkts[i]
 			j.slot, j.predicted = 0, fromClient // so that it is hashed
-			if b.parse(p, j); j.service == nil || b.view.foreign[j.key.Addr] {
+			b.parse(p, j)
+			if j.service == nil || b.view.foreign[j.key.Addr] {
 				continue
 			}
 			shard, entry := b.engine.table.FindGuessed(j.key, *j.hash, 0)

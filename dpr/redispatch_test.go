@@ -18,7 +18,7 @@ import (
 // How a serving host marks its resets on the wire: no server listens, or its firewall has made them.
 const refusalWindow, firewallWindow = 0xca80, 0xca82
 
-// A handshake is one client's, with the number 1000, at a bench.
+// A handshake is one client's, with the number 1000, at a fixture.
 type handshake struct {
 	*fixture
 	from, to netip.AddrPort
@@ -103,7 +103,7 @@ func TestResetOfAFirewallHoldsWhileThePeerAdmitsOthers(t *testing.T) {
 				require.Empty(t, h.after(0))
 				return true
 			}
-			require.Equal(t, dpr.Local, h.after(0)[0].Verdict, "only the dialled host may get it")
+			require.Equal(t, dpr.Local, h.after(0)[0].Verdict, "only the entry host may get it")
 			return false
 		}
 		require.False(t, isRefused(), "the peer has never admitted anybody")
@@ -143,7 +143,7 @@ func TestRepeatedSYNIsRelayedToTheSamePeerFirst(t *testing.T) {
 		require.Equal(t, dpr.Relayed, repeat.Mode)
 		reply := dprtest.TCP(h.to, h.from, dprtest.Options{Flags: syn | ack, Seq: 77, Ack: 1001})
 		require.Equal(t, dpr.Transmit, h.fromPeer("h2", reply).Verdict)
-		require.Empty(t, h.after(time.Second), "no other host may answer now")
+		require.Empty(t, h.after(time.Second), "no other host may reply now")
 		require.Empty(t, h.rescueKinds(), "the client may be forged")
 		require.Equal(t, dpr.Relayed, h.send(ack, 1001, 78).Mode)
 		require.Equal(t, []tracking.RescueKind{tracking.RescuedByRelay}, h.rescueKinds())

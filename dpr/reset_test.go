@@ -11,8 +11,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 )
 
-// If the serving host is gone, the connection's next packet is answered with a reset, as in
-// RFC 9293, section 3.10.7.1.
+// If the serving host is gone, the connection's next packet gets a reset, as in RFC 9293, section 3.10.7.1.
 func TestDeadHostsConnectionsAreReset(t *testing.T) {
 	type reply struct {
 		verdict  dpr.Verdict
@@ -64,7 +63,7 @@ func TestDeadHostsConnectionsAreReset(t *testing.T) {
 	}
 }
 
-// A super-frame to a dead host is answered with a single ordinary reset.
+// A GSO packet to a dead host gets a single ordinary reset.
 func TestDeadHostsGSOPacketIsReset(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	b.fromNetwork(tcp(syn, 1000, 0))
@@ -79,7 +78,7 @@ func TestDeadHostsGSOPacketIsReset(t *testing.T) {
 	require.NoError(t, dprtest.Check(pkts[0].Bytes()))
 }
 
-// Resets are limited like ICMP errors. Beyond the limit, the local stack answers.
+// Resets are limited like ICMP errors. Beyond the limit, the local stack resets them.
 func TestDeadHostsResetsAreLimited(t *testing.T) {
 	b := newFixture(t, dpr.Config{ErrorsPerSecond: 10})
 	from := func(n int) netip.AddrPort { return netip.AddrPortFrom(client.Addr(), uint16(10_000+n)) }

@@ -24,25 +24,24 @@ type Router struct {
 	// queues there. At least one Device is required. Without Uplinks, packets that should
 	// be forwarded are dropped. Run closes all of them.
 	Devices, Uplinks []Device
-	// Replies sends packets that leave this host as its own: the engine's ICMP errors and
-	// resets, and packets to be transmitted. It must be safe for concurrent use, and accept
-	// super-frames and partial checksums. Nil drops them.
+	// Replies sends packets that leave this host as its own: the engine's ICMP errors and resets, and packets to be
+	// transmitted. It must be safe for concurrent use, and accept GSO packets and partial checksums. Nil drops them.
 	Replies Writer
-	// Link leads to the peers whose Way is L2, as a raw socket of package dpr/raw does. Without it their
-	// packets go to the Uplinks. Run reads from it, too, and closes it.
+	// Link leads to the peers whose Mode is L2, as a raw socket of package dpr/raw does. Without it their packets go to
+	// the Uplinks. Run reads from it, too, and closes it.
 	Link Device
 	// Heartbeat, if not nil, is called four times a second as long as the router works: it pauses
 	// while a batch of packets is stuck, in a policy or in a device's Write. Use it to tell
 	// others that the router is alive.
 	Heartbeat func(now time.Time)
-	// OnBacklog, if not nil, is called before Beat if packets have lately been waiting at one of the Devices for
+	// OnBacklog, if not nil, is called before Heartbeat if packets have lately been waiting at one of the Devices for
 	// 200 ms on end, or for a second if they were fewer than a thousand. A burst that is over sooner does not count.
 	// Use it to let the kernel serve new connections.
 	OnBacklog func(now time.Time)
 }
 
-// tickPeriod is much shorter than every timeout, and than the 500 ms after which a capture
-// program considers a silent router dead.
+// tickPeriod is much shorter than every timeout, and than the 500 ms without a heartbeat after which the datapath fails
+// open.
 const tickPeriod = cadence.Period
 
 // Run moves packets until ctx is done, which is not an error, or until a device fails. Then
@@ -67,7 +66,7 @@ func (r *Router) Run(ctx context.Context) error {
 		}
 	}
 	wg.Go(func() { cancel(r.resumeHandshakes(working, r.outputsFor(0))) })
-	// In a flood of SYNs a tick may take seconds to look up sockets. Packets pass meanwhile, so the beats go on.
+	// In a flood of SYNs a tick may take seconds to look up sockets. Packets pass meanwhile, so the heartbeats go on.
 	wg.Go(func() { repeat(working, r.Engine.Tick) })
 	repeat(working, func(now time.Time) { r.reportProgress(now, loops) })
 	r.closeDevices()
@@ -143,7 +142,8 @@ func repeat(ctx context.Context, f func(now time.Time)) {
 	}
 }
 
-// reportProgress calls Behind if a loop is, and Beat unless one is stuck. The first loops are those of the Devices.
+// reportProgress calls OnBacklog if a loop is backlogged, and Heartbeat unless one is stuck. The first loops are those
+// of the Devices.
 func (r *Router) reportProgress(now time.Time, loops []*loopProgress) {
 	stuck, backlogged := false, false
 	for i, loop := range loops {
@@ -172,7 +172,7 @@ func (r *Router) closeDevices() {
 	}
 }
 
-// A output is a kind of destination.
+// An output is a kind of destination.
 type output uint8
 
 const (

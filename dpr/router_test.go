@@ -214,7 +214,7 @@ func TestRouterEndsWithAFailingWriter(t *testing.T) {
 		defer cancel()
 		r := &dpr.Router{Engine: b.Engine, Devices: []dpr.Device{device}, Uplinks: []dpr.Device{uplink}, Replies: failingWriter{}}
 		require.ErrorIs(t, r.Run(ctx), io.ErrShortWrite)
-		require.EqualValues(t, 1, b.Stats().Verdicts[dpr.Transmit], "only the answer needed the writer")
+		require.EqualValues(t, 1, b.Stats().Verdicts[dpr.Transmit], "only the reply needed the writer")
 	})
 }
 

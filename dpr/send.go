@@ -17,7 +17,8 @@ type sender struct{ *callState }
 func (s sender) sendToHost(p *Packet, j *job, peer PeerID) {
 	to, mtu := s.view.peer(peer), 0
 	if to != nil {
-		if mtu = to.mtu; j.route.relayed {
+		mtu = to.mtu
+		if j.route.relayed {
 			mtu = to.tunnelMTU
 		}
 	}
@@ -87,9 +88,8 @@ func (s sender) decrementTTL(p *Packet, h *header.Packet) bool {
 	return ok
 }
 
-// clampMSSFor lowers the MSS that either end of a connection announces to what fits the tunnel to
-// the peer that is dialled at the address. The client's packets pass here on their way in,
-// and the server's on their way back.
+// clampMSSFor lowers the MSS that either end of a connection announces to what fits the tunnel to the peer that owns
+// the frontend. The client's packets pass here on their way in, and the server's on their way back.
 func (s sender) clampMSSFor(p *Packet, h *header.Packet, addr uint16) {
 	if entryHost := s.view.peer(s.view.owner[addr]); entryHost != nil {
 		h.ClampMSS(p.Bytes(), entryHost.tunnelMTU, p.GSO.NeedsCsum)
@@ -112,15 +112,15 @@ func (s sender) enforceMTU(p *Packet, h *header.Packet, mtu int) bool {
 	case p.GSO.Size != 0 && h.Proto == header.ProtoTCP:
 		p.GSO.Size = uint16(room) // with shorter segments, nothing needs to be fragmented
 		return true
-	default: // the uplink fragments the datagrams of a super-frame
+	default: // the uplink fragments the datagrams of a GSO packet
 		return true
 	}
 	s.replyTooBig(p, h, mtu)
 	return false
 }
 
-// fragmentToFit fragments a finished IPv4 packet if it is too long for the path (RFC 791, section 3.2). The
-// first fragment stays in p; the others become extras.
+// fragmentToFit fragments a finished IPv4 packet if it is too long for the path (RFC 791, section 3.2). The first
+// fragment stays in p; the others are deferred.
 func (s sender) fragmentToFit(p *Packet, mtu int) {
 	ip := header.IPv4(p.Bytes())
 	if p.Len <= mtu || p.GSO.Size != 0 || header.Version(ip) != 4 {
@@ -178,9 +178,9 @@ const (
 	maxQuote6 = header.IPv6MinMTU - header.IPv6Len - header.ICMPLen
 )
 
-// replyICMPError turns the packet into an ICMP error about itself, in place: the quoted part
-// stays where it is and the new headers go into the headroom. If too many errors were sent
-// already, or the packet must not be answered, it is dropped for the given reason.
+// replyICMPError turns the packet into an ICMP error about itself, in place: the quoted part stays where it is and the
+// new headers go into the headroom. If too many errors were sent already, or the packet must get no reply, it is
+// dropped for the given reason.
 func (s sender) replyICMPError(p *Packet, h *header.Packet, reason Reason, f header.ICMPFields) {
 	if h.FragOffset > 0 || h.IsICMPError() || !s.mayReply(h) {
 		s.drop(p, reason)
@@ -203,7 +203,7 @@ func (s sender) replyICMPError(p *Packet, h *header.Packet, reason Reason, f hea
 	s.finishReply(p, h, proto)
 }
 
-// refuse answers a SYN with a reset, and drops all other packets.
+// refuse replies to a SYN with a reset, and drops all other packets.
 func (s sender) refuse(p *Packet, h *header.Packet) {
 	if !isSYN(h) || !s.mayReply(h) {
 		s.drop(p, Refused)
@@ -212,10 +212,9 @@ func (s sender) refuse(p *Packet, h *header.Packet) {
 	s.replyReset(p, h)
 }
 
-// resetOrphan resets a connection whose peer is gone, so that its client connects again at once.
-// The reset takes its sequence number from the client's ACK, so the client accepts it. If
-// the packet must not be answered, or too many were, it goes to the local stack, which does
-// not know the connection either.
+// resetOrphan resets a connection whose peer is gone, so that its client connects again at once. The reset takes its
+// sequence number from the client's ACK, so the client accepts it. If the packet must get no reply, or the rate limit
+// is reached, it goes to the local stack, which does not know the connection either.
 func (s sender) resetOrphan(p *Packet, h *header.Packet) {
 	if h.TCPFlags&header.RST != 0 || !s.mayReply(h) {
 		p.Verdict = Local
@@ -225,8 +224,8 @@ func (s sender) resetOrphan(p *Packet, h *header.Packet) {
 	s.replyReset(p, h)
 }
 
-// replyReset turns a segment into the reset with which a host answers if it does not know the
-// connection (RFC 9293, section 3.10.7.1).
+// replyReset turns a segment into the reset with which a host replies if it does not know the connection (RFC 9293,
+// section 3.10.7.1).
 func (s sender) replyReset(p *Packet, h *header.Packet) {
 	ip := header.IPv4Len
 	if h.Version == 6 {
@@ -247,8 +246,7 @@ func (s sender) replyReset(p *Packet, h *header.Packet) {
 // the same.
 const replyTTL = 64
 
-// finishReply puts an IP header before a message that answers packet h. The source is the address
-// that h was sent to.
+// finishReply puts an IP header before a reply to packet h. The source is the address that h was sent to.
 func (s sender) finishReply(p *Packet, h *header.Packet, proto uint8) {
 	if h.Version == 4 {
 		header.PutIPv4(p.Bytes(), &header.IPv4Fields{
@@ -264,9 +262,8 @@ func (s sender) finishReply(p *Packet, h *header.Packet, proto uint8) {
 	s.count[errorsSent]++
 }
 
-// mayReply reports whether the packet's sender may be answered and the rate limit allows
-// it. Answers to multicast or unspecified addresses could be used against third parties
-// (RFC 1122, section 3.2.2; RFC 4443, section 2.4).
+// mayReply reports whether the packet's sender may get a reply and the rate limit allows it. Replies to multicast or
+// unspecified addresses could be used against third parties (RFC 1122, section 3.2.2; RFC 4443, section 2.4).
 func (s sender) mayReply(h *header.Packet) bool {
 	src := netip.AddrFrom16(h.Src).Unmap()
 	if src.IsUnspecified() || src.IsMulticast() || src.IsLoopback() || src == broadcast {

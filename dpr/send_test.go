@@ -10,7 +10,7 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-// newNarrow returns a bench whose path to h2 carries 48 bytes after an IPv4 header.
+// newNarrow returns a fixture whose path to h2 carries 48 bytes after an IPv4 header.
 func newNarrow(t *testing.T) *fixture {
 	b := newFixture(t, small)
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 68}}))

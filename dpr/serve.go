@@ -42,7 +42,8 @@ func (d *decider) updateRelayed(entry *flowtable.Entry, isRelayed bool) {
 	shard, twin := d.engine.nat.Find(d.engine.table.Twin(entry))
 	defer shard.Unlock()
 	for _, e := range [...]*flowtable.Entry{entry, twin} {
-		if e.ClearFlags(flagRelayed); isRelayed {
+		e.ClearFlags(flagRelayed)
+		if isRelayed {
 			e.SetFlags(flagRelayed)
 		}
 	}
@@ -81,7 +82,8 @@ func (d *decider) serveLocally(p *Packet, j *job, shard *flowtable.Shard, former
 		p.Verdict = Drop
 		return false
 	case h.TCPFlags&header.RST != 0, !mayOpenFlow(h) && !movesAddr:
-		// The stack knows what to do with it. Other strays get an entry, or its reset would not reach the client.
+		// The stack knows what to do with it. Other stray packets get an entry, or the stack's reset would not reach
+		// the client.
 	default:
 		if former != nil {
 			shard.Delete(former)
@@ -134,11 +136,11 @@ func (d *decider) shouldHold(p *Packet, j *job) bool {
 	return s != nil && s.ShouldHold(FlowKey{Client: j.hdr.Source(), Frontend: j.hdr.Destination()}, d.view.isRedirected(p, j.key.Addr))
 }
 
-// isRedirected reports whether a peer has sent a packet here that is for the address with the index.
+// isRedirected reports whether a peer has redirected a packet here. addr is the index of its frontend.
 func (v *view) isRedirected(p *Packet, addr uint16) bool { return p.Peer != 0 || v.foreign[addr] }
 
-// counterpart returns the address at which this host serves a new flow that was dialled at the one with the
-// index. It fails if that is a peer's, which does not offer the service there.
+// counterpart returns the address at which this host serves a new flow. addr is the index of its frontend. counterpart
+// fails if that is a peer's, which does not offer the service there.
 func (s *service) counterpart(v *view, addr uint16, h *header.Packet) (own [2]uint64, offered bool) {
 	if a, ok := s.counterparts[addr]; ok {
 		return wordsOf(subnet.WithInterfaceID(a, netip.AddrFrom16(h.Dst))), true

@@ -95,7 +95,7 @@ func (c *balancer) takeError(service string) error {
 }
 
 // SetConstraints tells the engine what a snapshot cannot say about the hosts of a service. Each call replaces the one
-// before. The engine keeps the verdicts' map and lists: do not change them.
+// before. The engine keeps the map and the lists: do not change them.
 func (e control) SetConstraints(service string, c tracking.Constraints) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()

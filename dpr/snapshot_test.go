@@ -24,7 +24,7 @@ func TestSetSnapshotRefuses(t *testing.T) {
 	require.ErrorContains(t, e.SetSnapshot("web", policies.Stay{}, new(lb.Snapshot), time.Now()), "no service")
 }
 
-// A faultyPolicy is a faulty policy.
+// A faultyPolicy builds and picks as the test says.
 type faultyPolicy struct {
 	build func() lb.Picker
 	pick  func() lb.Choice
@@ -117,7 +117,7 @@ func TestOwnCountIsAlwaysUpToDate(t *testing.T) {
 	b.fromNetwork(dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.SYN}))
 	require.EqualValues(t, 1, own.Load())
 	b.fromPeer("h2", dprtest.TCP(clientPort(1), vip, dprtest.Options{Flags: dprtest.SYN}))
-	require.EqualValues(t, 2, own.Load(), "what peers hand over is served here, too")
+	require.EqualValues(t, 2, own.Load(), "what peers redirect here is served here, too")
 	b.fromNetwork(dprtest.TCP(client, vip, dprtest.Options{Flags: dprtest.RST, Seq: 1}))
 	require.EqualValues(t, 1, own.Load())
 	b.advance(time.Hour)

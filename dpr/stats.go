@@ -27,7 +27,7 @@ const (
 	FragmentLost
 	// NoChecksum: a UDP datagram over IPv6 has no checksum (RFC 8200, section 8.1).
 	NoChecksum
-	// Unsolicited: a peer sent an answer for a flow that it does not serve for this host.
+	// Unsolicited: a peer sent a reply for a flow that it does not serve for this host.
 	Unsolicited
 	// NoNATEntry: a packet needed translation, and its flow has no entry, or it cannot be translated.
 	NoNATEntry
@@ -93,8 +93,8 @@ const (
 
 type counters [numCounters]atomic.Uint64
 
-// A stripedCounters holds several copies of the engine's counters. Batches that run at the same time
-// mostly add to different copies, on cache lines that no other processor writes to.
+// stripedCounters hold several copies of the engine's counters. Batches that run at the same time mostly add to
+// different copies, on cache lines that no other processor writes to.
 type stripedCounters [8]struct {
 	_ [cacheLine]byte
 	counters
@@ -142,22 +142,20 @@ type Stats struct {
 	// Relayed counts the connections that became Relayed since their clients repeated a SYN. Redispatched counts
 	// the SYNs that went to another host after one had refused them or stayed silent.
 	Relayed, Redispatched uint64
-	// Flows counts flows by state. The numbers for flows that the kernel carries are a
-	// second old or more.
+	// Flows counts flows by state. The numbers for flows that are offloaded to the kernel are a second old or more.
 	Flows map[FlowState]int
 	// Services counts decisions by service name.
 	Services map[string]ServiceStats
-	// Open counts the open flows that were handed to each peer, by host ID and service
-	// name.
+	// Open counts the open flows that were redirected to each peer, by host ID and service name.
 	Open map[string]map[string]int
 }
 
 // ServiceStats counts a service's flows since the engine was made.
 type ServiceStats struct {
-	// Served counts new flows that this host kept, RedirectedOut those that it handed to
-	// peers, and Refused those that the policy refused.
+	// Served counts new flows that this host chose to serve, RedirectedOut those that it redirected to peers, and
+	// Refused those that the policy refused.
 	Served, RedirectedOut, Refused uint64
-	// RedirectedIn counts new flows that peers handed to this host.
+	// RedirectedIn counts new flows that peers redirected to this host.
 	RedirectedIn uint64
 }
 

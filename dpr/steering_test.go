@@ -30,9 +30,9 @@ func TestOnlyFlowsThatNeedTheEngineAreClaimed(t *testing.T) {
 	served, backend := x.dial(viaL2, clientPort(2)), x.dial(toBackend, clientPort(3))
 	x.requireForward(x.fromNetwork(tcp(syn, 0, 0)), "h2")
 	want := map[enginectl.Flow]bool{
-		{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(2), Frontend: served.outer.Frontend}, Inner: served.inner}:         true,
-		{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(3), Frontend: vip}, Inner: backend.inner, Peer: x.PeerID("plain")}: true,
-		{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: x.PeerID("h2")}:                                 true,
+		{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(2), Frontend: served.outer.Frontend}, Inner: served.inner}:           true,
+		{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(3), Frontend: vip}, Inner: backend.inner, Peer: x.PeerID("backend")}: true,
+		{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: x.PeerID("h2")}:                                   true,
 	}
 	require.Equal(t, want, x.kernel.claims)
 	clear(x.kernel.claims)
@@ -53,7 +53,7 @@ func TestClaimsOutlastTheEngine(t *testing.T) {
 func TestFlowsThatCannotBeClaimed(t *testing.T) {
 	x := newSteeredFixture(t)
 	x.kernel.full = true
-	for i, chosen := range []string{"h2", "plain"} {
+	for i, chosen := range []string{"h2", "backend"} {
 		x.choose(chosen)
 		require.Equal(t, dpr.Local, x.fromNetwork(tcpFrom(clientPort(1+i), syn, 0, 0)).Verdict)
 	}
@@ -184,7 +184,7 @@ func TestRestoredFlows(t *testing.T) {
 	}
 }
 
-// Peers ask about the connections that they have redirected here.
+// Peers query this host about the connections that they have redirected here.
 func TestSocketStatesOfServedConnections(t *testing.T) {
 	x := newSteeredFixture(t)
 	var queries []dpr.FlowKey

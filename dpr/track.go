@@ -9,8 +9,8 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// FlowState is how far a flow has come, as the entry host sees it. Servers answer clients
-// directly, so only the client's packets pass, and the states follow the client alone.
+// FlowState is how far a flow has come, as the entry host sees it. Servers reply to clients directly, so only the
+// client's packets pass, and the states follow the client alone.
 type FlowState uint8
 
 // The states of a flow. Each has its own idle timeout; see Timeouts.
@@ -40,15 +40,15 @@ func (s FlowState) String() string {
 const (
 	// flagCounted marks a flow that has not ended and is included in its peer's counts.
 	flagCounted = 1 << iota
-	// flagLatePacket marks a closed flow that has had one more packet since, which the RST may merely
-	// have overtaken. An open flow has it beside leapt if its expected sequence number is that
-	// after a FIN, which counts once the server acknowledges it.
+	// flagLatePacket marks a closed flow that has had one more packet since, which the RST may merely have overtaken.
+	// An open flow has it beside flagSeqJumped if its expected sequence number is that after a FIN, which counts once
+	// the server acknowledges it.
 	flagLatePacket
 	// flagSocketGone marks a flow that is closed because its serving host said that there is no
 	// such connection, not because the client ended it.
 	flagSocketGone
-	// flagActive marks an unconfirmed flow that has had a packet in this round. A busy
-	// connection is never silent, so the serving host is asked by the flow's age.
+	// flagActive marks an unconfirmed flow that has had a packet in this round. A busy connection is never silent, so
+	// the serving host is queried by the flow's age.
 	flagActive
 	// flagSeqJumped marks a flow whose expected sequence number jumped by more than endWindow:
 	// either data was lost on the way here, or somebody forged some. A forger would know
@@ -60,12 +60,13 @@ const (
 	// flagServerFIN marks a flow whose server has sent its FIN. The entry's ISN is then the number that
 	// acknowledges it.
 	flagServerFIN
-	// flagRelayed marks a flow whose Way is Relayed.
+	// flagRelayed marks a flow whose forwarding mode is Relayed.
 	flagRelayed
 	// flagReused marks a flow that a SYN has opened again, while its last connection may not be over.
 	flagReused
 
-	// A finished flow needs neither late nor heard, so their bits say who has acknowledged the other's FIN.
+	// A flow with flagServerFIN needs neither flagLatePacket nor flagActive, so their bits say who has acknowledged the
+	// other's FIN.
 	flagAckedByClient, flagAckedByServer = flagLatePacket, flagActive
 	// flagSeenReply marks a UDP flow that has had a reply. It has no other use for that bit.
 	flagSeenReply = flagServerFIN
@@ -165,11 +166,11 @@ func (t tracker) closeIfAcked(entry *flowtable.Entry, state FlowState) FlowState
 	if state != Closing || entry.Flags()&over != over {
 		return state
 	}
-	entry.SetFlags(flagSocketGone) // there is nothing left to ask
+	entry.SetFlags(flagSocketGone) // there is nothing left to query
 	return Closed
 }
 
-// isBackend reports whether a flow goes to a server whose host runs no router.
+// isBackend reports whether a flow goes to a NAT backend.
 func isBackend(entry *flowtable.Entry) bool {
 	return entry.Peer() != 0 && entry.Flags()&flagTranslated != 0
 }
@@ -181,8 +182,8 @@ func mayBeForged(entry *flowtable.Entry, h *header.Packet) bool {
 	return isBackend(entry) && h.TCPFlags&(header.SYN|header.FIN|header.RST) != 0 && !fits
 }
 
-// isBypassed reports whether the engine sees only how a TCP flow begins and ends. It then knows no sequence
-// numbers, and the host's sockets settle any doubt.
+// isBypassed reports whether the engine sees only how a TCP flow begins and ends. It then knows no sequence numbers,
+// and the host's sockets decide.
 func (e *Engine) isBypassed(entry *flowtable.Entry) bool {
 	return e.cfg.Steering != nil && !e.isClaimed(entry)
 }
@@ -198,7 +199,7 @@ func (t tracker) trackReply(shard *flowtable.Shard, entry *flowtable.Entry, h *h
 	case h.Proto != header.ProtoTCP:
 		t.sampleDatagram(entry, true)
 	case h.TCPFlags&header.RST != 0:
-		// One without an ACK may answer a forged packet, so the client or the socket can revive the flow.
+		// One without an ACK may be the reply to a forged packet, so the client or the socket can revive the flow.
 		if h.TCPFlags&header.ACK != 0 && isWithin(h.Ack, entry.Seq(), endWindow) {
 			entry.SetFlags(flagSocketGone)
 		}
@@ -258,8 +259,8 @@ func (t tracker) trackServerData(entry *flowtable.Entry, h *header.Packet, state
 // stateAfterSYN keeps the choice. A flow that is not open takes the sequence number of the
 // client's latest SYN. An open one keeps its own until that SYN's ACK.
 //
-// After the client's FIN, a SYN begins another connection with the same server, or is forged. A peer says which
-// when it is asked, and other servers by their replies.
+// After the client's FIN, a SYN begins another connection with the same server, or is forged. A peer says which when it
+// is queried, and NAT backends by their replies.
 func (t tracker) stateAfterSYN(entry *flowtable.Entry, h *header.Packet, state FlowState) FlowState {
 	if state == Closed && entry.Flags()&flagSocketGone != 0 {
 		entry.ClearFlags(flagSocketGone | flagSeqJumped | flagReused) // the first SYN was lost, or its socket did not exist yet
@@ -327,7 +328,7 @@ func isWithin(a, b uint32, window int32) bool {
 	return -window <= d && d <= window
 }
 
-// countOpen adds a flow to its peer's counts; end removes it. Both may be called repeatedly.
+// countOpen adds a flow to its peer's counts; countClosed removes it. Both may be called repeatedly.
 func (v *view) countOpen(entry *flowtable.Entry) {
 	if c := v.countersOfEntry(entry); c != nil && entry.Flags()&(flagCounted|flagServerFIN) == 0 {
 		entry.SetFlags(flagCounted)
@@ -345,11 +346,10 @@ func (v *view) countClosed(entry *flowtable.Entry) {
 	}
 }
 
-// trackTunnelledReply follows a flow by the server's packets. Data and a FIN prove that there is a
-// connection. An ACK does not, since it may answer one that was forged during the
-// handshake. A reset says that there is no connection, just as a serving host's answer to a
-// question would. It may belong to an earlier connection, so the client's packets can
-// revert it.
+// trackTunnelledReply follows a flow by the server's packets. Data and a FIN prove that there is a connection. An ACK
+// does not, since it may be the reply to one that was forged during the handshake. A reset says that there is no
+// connection, just as a serving host's response to a query would. It may belong to an earlier connection, so the
+// client's packets can revert it.
 func (t tracker) trackTunnelledReply(shard *flowtable.Shard, entry *flowtable.Entry, h *header.Packet) {
 	state := FlowState(entry.Class())
 	switch {
@@ -370,11 +370,11 @@ func (t tracker) trackTunnelledReply(shard *flowtable.Shard, entry *flowtable.En
 	shard.Move(entry, flowtable.Class(state), t.millis)
 }
 
-// applySocketState applies the serving host's answer to an entry.
+// applySocketState applies the serving host's response to an entry.
 func (e *Engine) applySocketState(v *view, shard *flowtable.Shard, entry *flowtable.Entry, socket tracking.SocketState, now uint32) {
 	state := FlowState(entry.Class())
 	switch {
-	case reviewInterval(state) == 0: // not asked about: the answer is late
+	case reviewInterval(state) == 0: // never queried: the response is late
 	case state == Closed && (socket == tracking.Gone || entry.Flags()&flagSocketGone != 0): // already known
 	case socket == tracking.Gone:
 		v.countClosed(entry)

@@ -88,9 +88,9 @@ func TestWhatEndsAFlow(t *testing.T) {
 		"a FIN at the edge of the window": {[][]byte{tcp(finAck, 1+endWindow, 0)}, dpr.Closing},
 		"a FIN behind the window":         {[][]byte{tcp(finAck, 1<<32-endWindow, 0)}, dpr.Established},
 		"a reset beyond the window":       {[][]byte{tcp(rst, 2+endWindow, 0)}, dpr.Established},
-		"a FIN after a leap":              {[][]byte{tcp(ack, 2+endWindow, 0), tcp(finAck, 2+endWindow, 0)}, dpr.Established},
+		"a FIN after a jump":              {[][]byte{tcp(ack, 2+endWindow, 0), tcp(finAck, 2+endWindow, 0)}, dpr.Established},
 		"one byte after a reset":          {[][]byte{reset, tcp(ack, 1, 1)}, dpr.Established},
-		"a leap after a reset":            {[][]byte{reset, tcp(ack, 2+endWindow, 0)}, dpr.Established},
+		"a jump after a reset":            {[][]byte{reset, tcp(ack, 2+endWindow, 0)}, dpr.Established},
 		"each reset may overtake an ACK":  {[][]byte{reset, idle, reset, idle}, dpr.Closed},
 		"old ACKs after a reset":          {[][]byte{reset, idle, tcp(ack, 0, 0)}, dpr.Closed},
 		"a FIN after a forged reset":      {[][]byte{reset, idle, tcp(finAck, 1, 0), tcp(ack, 2, 0)}, dpr.Closing},
@@ -163,8 +163,8 @@ func TestWhatRevivesAFlowThatWasAddedAsClosed(t *testing.T) {
 	}
 }
 
-// After a leap in the sequence numbers, a client's FIN counts once the backend acknowledges it. Nobody could be
-// asked about such a flow, so it would stay for hours.
+// After a jump in the sequence numbers, a client's FIN counts once the backend acknowledges it. Nobody could be queried
+// about such a flow, so it would stay for hours.
 func TestFINAfterASequenceJump(t *testing.T) {
 	source, server := netip.MustParseAddr("198.51.100.1"), netip.MustParseAddrPort("198.51.100.9:8080")
 	b := newFixture(t, dpr.Config{MaxFlows: 100, NAT: dpr.NAT{Sources: []netip.Addr{source}}})

@@ -18,7 +18,7 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// closedLinger is the time after which nothing is left of a closed connection, whose port may rest for a minute.
+// closedLinger is the time after which nothing is left of a closed connection, whose port stays reserved for a minute.
 const closedLinger = 75 * time.Second
 
 // A connection counts until it ends, in whichever way, and soon afterwards nothing is left of it.
@@ -119,10 +119,11 @@ func TestBlindPacketsEndNoTranslation(t *testing.T) {
 	forge := func(c *connection) {
 		for _, flags := range []dprtest.Flags{rst, rstAck, finAck, syn, syn | ack, ack, rst, syn} {
 			o := dprtest.Options{Flags: flags, Seq: 1 << 30, Ack: 1 << 31}
-			if c.route.chosen == "plain" { // its packets cross a network, too
+			if c.route.chosen == "backend" { // its packets cross a network, too
 				c.reply(dprtest.Options{Flags: flags, Seq: 1 << 29, Ack: 1 << 31})
 			}
-			if o.Seq += uint32(flags) << 20; flags != syn|ack {
+			o.Seq += uint32(flags) << 20
+			if flags != syn|ack {
 				c.request(o)
 			}
 		}
@@ -264,11 +265,11 @@ func putSegment(p *dpr.Packet, from, to netip.AddrPort, flags dprtest.Flags, seq
 	b[33] = byte(flags)
 }
 
-// A backend may keep a connection in TIME_WAIT, so its port rests. Meanwhile this host serves.
+// A backend may keep a connection in TIME_WAIT, so its port stays reserved. Meanwhile this host serves.
 func TestPortsToBackendsWaitOutTimeWait(t *testing.T) {
 	x := newNATFixture(t, dpr.Config{NAT: dpr.NAT{First: 5000, Last: 5000}, Timeouts: dpr.Timeouts{UDPNew: time.Second}}, false)
 	try := func(b []byte) dpr.Verdict {
-		x.choose("plain")
+		x.choose("backend")
 		return x.fromNetwork(b).Verdict
 	}
 	first := x.dial(toBackend, client).accept()
@@ -276,7 +277,7 @@ func TestPortsToBackendsWaitOutTimeWait(t *testing.T) {
 	require.Equal(t, dpr.Local, try(tcpFrom(clientPort(1), syn, 0, 0)), "the port is in use")
 	first.close()
 	x.wait(65 * time.Second)
-	require.Equal(t, dpr.Local, try(tcpFrom(clientPort(2), syn, 0, 0)), "it rests")
+	require.Equal(t, dpr.Local, try(tcpFrom(clientPort(2), syn, 0, 0)), "it is in TIME_WAIT")
 	require.Equal(t, dpr.Pass, x.fromNetwork(dprtest.TCP(first.inner.Frontend, first.inner.Client, dprtest.Options{Flags: ack})).Verdict)
 	x.wait(7 * time.Second)
 	x.dial(toBackend, clientPort(3)).accept().exchange()
@@ -298,7 +299,7 @@ func TestTranslationWithAFullTable(t *testing.T) {
 		require.Equal(t, dpr.Drop, c.inject(dprtest.TCP(c.outer.Client, c.outer.Frontend, dprtest.Options{Flags: syn})).Verdict)
 	}
 	require.Equal(t, [2]int{10, 10}, x.Entries())
-	for _, chosen := range []string{"self", "plain"} {
+	for _, chosen := range []string{"self", "backend"} {
 		x.choose(chosen)
 		require.Equal(t, dpr.Local, x.fromNetwork(tcp(syn, 0, 0)).Verdict)
 		require.Equal(t, dpr.Drop, x.fromNetwork(tcpFrom(clientPort(1), syn, 0, 0)).Verdict, "its ends are another connection's")
@@ -486,7 +487,7 @@ func TestTranslationAllocatesNothing(t *testing.T) {
 // gets the ends of another client's flow, and nothing is left in the end.
 func TestTranslationFromSeveralGoroutines(t *testing.T) {
 	x := newNATFixture(t, dpr.Config{MaxFlows: 40}, true)
-	x.choose("plain")
+	x.choose("backend")
 	var wrong, translated atomic.Int64
 	var working sync.WaitGroup
 	for worker := range 4 {

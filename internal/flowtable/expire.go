@@ -19,7 +19,8 @@ func (t *Table) Expire(now uint32, max int) (removed int) {
 		seen, gone := s.expire(now, quota)
 		removed += gone
 		max -= seen
-		if done++; seen == quota {
+		done++
+		if seen == quota {
 			done = 0 // there may be more
 		}
 	}

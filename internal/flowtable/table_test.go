@@ -352,7 +352,8 @@ func TestAllStops(t *testing.T) {
 	}
 	n := 0
 	for range tab.All() {
-		if n++; n == 3 {
+		n++
+		if n == 3 {
 			break
 		}
 	}

@@ -7,8 +7,8 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// Constraints are what the engine must know about the hosts of a service beyond their snapshot, which keeps new flows away
-// from whole hosts.
+// Constraints are what the engine must know about the hosts of a service beyond their snapshot, which keeps new flows
+// away from whole hosts.
 type Constraints struct {
 	// Failing names the hosts that cannot serve the UDP flows that they have; "" is this host. Nothing tells the
 	// clients, so the policy is asked again about these flows, within about a second.
@@ -16,7 +16,7 @@ type Constraints struct {
 	// UnservedFrontends has, by host, the addresses whose new flows that host cannot serve. If the policy chooses it, the
 	// engine chooses among the others.
 	UnservedFrontends map[string][]netip.Addr
-	// Ejected lists the peers that a small share of the connections is to try, although all others are kept away.
+	// Ejected lists the ejected peers. A small share of the connections tries them, and all others avoid them.
 	Ejected []Ejection
 	// LocalExcluded says that this host must serve no new flow. One that no other host can serve is refused.
 	LocalExcluded bool
@@ -24,18 +24,18 @@ type Constraints struct {
 	Persistence time.Duration
 	// TemplatesUnsynced says that peers may have templates that this host has yet to fetch.
 	TemplatesUnsynced bool
-	// Hosts are those of the snapshot. Only Barred and Persistence need them.
+	// Hosts are those of the snapshot. Only LocalExcluded and Persistence need them.
 	Hosts []Candidate
 }
 
-// An Ejection names a peer that gets only a small share of the connections that are dialled at an address.
+// An Ejection names a peer that gets only a small share of the connections to a frontend.
 type Ejection struct {
 	Host     string
 	Frontend netip.Addr
 }
 
-// StayWithoutQuota is a policy that never redirects, and its picker. Unlike policies.Stay it is no lb.QuotaPicker, so the engine
-// sees all SYNs.
+// StayWithoutQuota is a policy that never redirects, and its picker. Unlike policies.Stay it is no lb.QuotaPicker, so
+// the engine sees all SYNs.
 type StayWithoutQuota struct{}
 
 // Build implements lb.Policy.

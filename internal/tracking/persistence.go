@@ -10,12 +10,13 @@ type Candidate struct {
 	// ID is its name among the engine's peers, or empty for this host. Hash is the same on all hosts.
 	ID   string
 	Hash uint32
-	// Usable says that its clients go there. Awaited says that they wait for it while they cannot.
+	// Usable says that its clients' new flows go there. Awaited says that it will soon be usable again, so they wait
+	// for it.
 	Usable, Awaited bool
 }
 
-// A Template binds a client to a host, for all flows of a service that it dials at one address. IPVS has the
-// same word for it.
+// A Template binds a client to a host, for all its flows to a service at one frontend address. IPVS has the same word
+// for it.
 type Template struct {
 	Service          string
 	Client, Frontend netip.Addr
@@ -23,6 +24,6 @@ type Template struct {
 	Host uint32
 	// Idle is the time since the client was last known to have a flow.
 	Idle time.Duration
-	// Provisional says that it was made while the Verdicts were Unsure, so that any other takes its place.
+	// Provisional says that it was made while Constraints.TemplatesUnsynced was set, so that any other takes its place.
 	Provisional bool
 }

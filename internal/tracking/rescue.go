@@ -5,7 +5,7 @@ import "net/netip"
 // A Rescue is a handshake that a client has completed, although a peer did not serve it in the usual way. Only a
 // client that receives its replies can cause one.
 type Rescue struct {
-	// Host is the peer, and Frontend is the address of the service that was dialled.
+	// Host is the peer, and Frontend is the address that the client dialled.
 	Host, Service string
 	Frontend      netip.Addr
 	Kind          RescueKind
@@ -22,6 +22,7 @@ const (
 	RescuedByRelay RescueKind = iota
 	// RescuedByRedispatch means that the peer was silent, and another host has served the client.
 	RescuedByRedispatch
-	// TrialPassed means that the peer was doubted and asked by relay at once, and has served the client.
+	// TrialPassed means that the peer was ejected or a second choice, got the SYN relayed at once, and has served the
+	// client.
 	TrialPassed
 )

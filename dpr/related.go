@@ -5,8 +5,8 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-// A relatedHandler handles packets that open no flow, but must follow one: the answers of servers,
-// ICMP errors, and fragments.
+// A relatedHandler handles packets that open no flow, but are related to one: the replies of servers, ICMP errors, and
+// fragments.
 type relatedHandler struct {
 	*callState
 	decider *decider
@@ -35,17 +35,16 @@ func (f *relatedHandler) classify(p *Packet, j *job) {
 	}
 }
 
-// isRedirectOrQuench reports whether an ICMP message quotes a packet, but concerns only the host that gets it: a redirect, or
-// a source quench, which all ignore (RFC 6633).
+// isRedirectOrQuench reports whether an ICMP message quotes a packet, but concerns only the host that gets it: a
+// redirect, or a source quench, which all ignore (RFC 6633).
 func isRedirectOrQuench(h *header.Packet) bool {
 	return h.Version == 4 && h.IsICMPError() && (h.ICMPType == header.ICMPRedirect || h.ICMPType == header.ICMPSourceQuench)
 }
 
-// Some networks let no host send from another host's address. There, answers go back the
-// way that their flow came, through the engines of both hosts. The serving host's engine
-// reads them from its device. Their source address is one at which a peer is dialled, so
-// they go to that peer, and no entry is needed. The entry host's engine gets them from an
-// uplink, and transmits only those of flows that it handed to that peer.
+// Some networks let no host send from another host's address. There, replies return through the tunnel, and pass the
+// engines of both hosts. The serving host's engine reads them from its device. Their source address is a peer's
+// frontend, so they go to that peer, and no table entry is needed. The entry host's engine gets them from an uplink,
+// and transmits only those of flows that it has redirected to that peer.
 
 // handleReply decides about a packet that is not addressed to a service, but may come from one.
 func (f *relatedHandler) handleReply(p *Packet, j *job) {
@@ -58,7 +57,7 @@ func (f *relatedHandler) handleReply(p *Packet, j *job) {
 		f.sendToClient(p, h, flowKey(s, addr, reversed(h)))
 	case f.view.foreign[addr] || h.TCPFlags&(header.SYN|header.RST) == 0:
 		f.sendToEntryHost(p, j, addr)
-	case f.engine.cfg.Offload != nil: // it has checked the sender, and waits for the engine
+	case f.engine.cfg.Offload != nil: // the kernel has checked the sender, and waits for the engine
 		if !f.interceptReply(p, h, new(flowKey(s, addr, reversed(h)))) {
 			p.Verdict = Pass
 		}
@@ -69,7 +68,7 @@ func (f *relatedHandler) handleReply(p *Packet, j *job) {
 	}
 }
 
-// interceptReply shows the decider a reply that is about to leave for its client, and reports whether it must not.
+// interceptReply shows the decider a reply that is about to leave for its client, and reports whether it was dropped.
 func (f *relatedHandler) interceptReply(p *Packet, h *header.Packet, key *flowtable.Key) bool {
 	mark := markOf(p, h)
 	if f.decider.inspectReply(key, h, mark) {
@@ -82,9 +81,8 @@ func (f *relatedHandler) interceptReply(p *Packet, h *header.Packet, key *flowta
 	return false
 }
 
-// sendToEntryHost hands a packet that this host's kernel sends from a peer's address to that peer,
-// which entered the flow. If something is wrong with the packet, the kernel is told, as by
-// a router on the path.
+// sendToEntryHost forwards a packet that this host's kernel sends from a peer's frontend to that peer, the flow's entry
+// host. If something is wrong with the packet, the kernel is told, as by a router on the path.
 func (f *relatedHandler) sendToEntryHost(p *Packet, j *job, addr uint16) {
 	entryHost := f.entryHostAt(addr)
 	if entryHost == nil {
@@ -100,8 +98,8 @@ func (f *relatedHandler) sendToEntryHost(p *Packet, j *job, addr uint16) {
 	f.sender.fragmentToFit(p, entryHost.tunnelMTU)
 }
 
-// entryHostAt returns the peer that is dialled at an address, if this host's servers may send from there. Only an
-// Offload gives their packets an address that this host does not have.
+// entryHostAt returns the peer that owns a frontend, if this host's servers may send from there. Only an Offload gives
+// their packets an address that this host does not have.
 func (f *relatedHandler) entryHostAt(addr uint16) *peer {
 	if f.view.foreign[addr] && f.engine.cfg.Offload == nil {
 		return nil
@@ -109,7 +107,7 @@ func (f *relatedHandler) entryHostAt(addr uint16) *peer {
 	return f.view.peer(f.view.owner[addr])
 }
 
-// sendToClient transmits an answer if the peer that sent it serves the flow for this host.
+// sendToClient transmits a reply if the peer that sent it serves the flow for this host.
 func (f *relatedHandler) sendToClient(p *Packet, h *header.Packet, key flowtable.Key) {
 	shard, entry := f.engine.table.Find(&key)
 	serves := entry != nil && PeerID(entry.Peer()) == p.Peer
@@ -125,8 +123,8 @@ func (f *relatedHandler) sendToClient(p *Packet, h *header.Packet, key flowtable
 	}
 }
 
-// isOffloadedTo reports whether the Offload carries the flow of an answer to the peer. Such
-// answers reach the engine only if the tunnel's packets were fragmented.
+// isOffloadedTo reports whether the flow of a reply is offloaded to the peer. Such replies reach the engine only if the
+// tunnel's packets were fragmented.
 func (f *relatedHandler) isOffloadedTo(peer PeerID, h *header.Packet) bool {
 	flow := flowRecord{Proto: Proto(h.Proto), FlowKey: FlowKey{Client: h.Destination(), Frontend: h.Source()}}
 	o := f.engine.cfg.Offload
@@ -151,7 +149,8 @@ func (f *relatedHandler) handleErrorAboutReply(p *Packet, j *job) {
 	}
 	flow := reversed(&quote)
 	var known bool
-	if j.route, known = f.findRoute(service, addr, flow); known || f.engine.nat == nil {
+	j.route, known = f.findRoute(service, addr, flow)
+	if known || f.engine.nat == nil {
 		f.sendAlongRoute(p, j)
 		return
 	}
@@ -164,8 +163,8 @@ func (f *relatedHandler) handleErrorAboutReply(p *Packet, j *job) {
 	f.sender.deliverUnrecorded(p, j.hdr, &inner, own != header.AddrWords(&flow.Dst))
 }
 
-// handleErrorAboutRequest handles an ICMP error that quotes a client's packet to the server. It takes
-// the same path as an answer.
+// handleErrorAboutRequest handles an ICMP error that quotes a client's packet to the server. It takes the same path as
+// a reply.
 func (f *relatedHandler) handleErrorAboutRequest(p *Packet, j *job, quote *header.Packet) {
 	s, addr := f.view.lookup(Proto(quote.Proto), &quote.Dst, quote.DstPort)
 	switch {
@@ -182,7 +181,7 @@ func (f *relatedHandler) handleErrorAboutRequest(p *Packet, j *job, quote *heade
 	}
 }
 
-// findRoute returns the course of a client's packet. That of an unknown flow leads to this host.
+// findRoute returns the route of a client's packet. That of an unknown flow leads to this host.
 func (f *relatedHandler) findRoute(s *service, addr uint16, h *header.Packet) (r route, known bool) {
 	key := flowKey(s, addr, h)
 	shard, entry := f.engine.table.Find(&key)
@@ -210,7 +209,7 @@ func fragmentKey(h *header.Packet, addr uint16) flowtable.Key {
 	}
 }
 
-// replyFragments marks the keys of answers' fragments in the same way.
+// replyFragments marks the keys of replies' fragments in the same way.
 const replyFragments = 0xfe00
 
 // replyFragmentKey is the key of all fragments of a datagram that a server sends.
@@ -283,7 +282,7 @@ func (f *relatedHandler) handleLaterFragment(p *Packet, j *job, key flowtable.Ke
 	}
 }
 
-// findFirstFragment sets c to the course of a datagram's first fragment, if that has come.
+// findFirstFragment sets r to the route of a datagram's first fragment, if that has come.
 func (f *relatedHandler) findFirstFragment(key *flowtable.Key, r *route) bool {
 	shard, entry := f.engine.table.Find(key)
 	defer shard.Unlock()
@@ -298,15 +297,15 @@ func (f *relatedHandler) findFirstFragment(key *flowtable.Key, r *route) bool {
 	return true
 }
 
-// In the entries of datagrams, kernel stands for the peer if they are for no service, and
-// peerNetwork if they are answers that are transmitted. No peer has their slot.
+// In the entries of fragmented datagrams, the peer is peerKernel if they are for no service, and peerNetwork if they
+// are replies that are transmitted. No real peer has their slot.
 const (
 	peerKernel  PeerID = 1 << slotBits
 	peerNetwork PeerID = 2 << slotBits
 )
 
-// sendAlongRoute sends a packet without ports on the job's course. Without a flow, or if a peer sent the packet, it
-// goes to this host.
+// sendAlongRoute sends a packet without ports on the job's route. Without a flow, or if a peer sent the packet, it goes
+// to this host.
 func (f *relatedHandler) sendAlongRoute(p *Packet, j *job) {
 	r := &j.route
 	switch {
@@ -345,7 +344,7 @@ func (f *relatedHandler) recordFirstFragment(p *Packet, j *job) {
 	case r.nat != untranslated:
 	case p.Verdict == Pass:
 		r.peer = peerKernel
-	case p.Verdict == Transmit: // an answer
+	case p.Verdict == Transmit: // a reply
 		addr, ok = f.view.frontendIndex(&h.Src)
 		key, r.peer = replyFragmentKey(h, addr), peerNetwork
 	case p.Verdict == Forward || f.engine.cfg.Offload != nil:

@@ -11,8 +11,8 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// roundsQueried lets n rounds pass, with the client's packets before each. It returns the
-// rounds that brought a question, and answers each with life.
+// roundsQueried lets n rounds pass, with the client's packets before each. It returns the rounds that brought a query,
+// and responds to each with the socket state.
 func (b *fixture) roundsQueried(n int, round time.Duration, socket tracking.SocketState, pkts ...[]byte) (rounds []int) {
 	for i := range n {
 		b.send(pkts...)

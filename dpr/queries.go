@@ -9,17 +9,17 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// maxQueries limits the questions waiting to be taken. The rest are asked later.
+// maxQueries limits the queries that wait to be taken. The rest are made in a later round.
 const maxQueries = 4096
 
-// A reviewSchedule has the timeout of each state, and the length of the rounds after which the table's idle flows
-// are looked at.
+// A reviewSchedule has the timeout of each state, and the length of the rounds after which the table's idle flows are
+// reviewed.
 type reviewSchedule struct{ timeout, interval [numStates]time.Duration }
 
 // maxRounds is less than an entry can count.
 const maxRounds = 1 << 15
 
-// newReviewSchedule divides the timeouts into rounds. Without confirmation each is one round.
+// newReviewSchedule divides the timeouts into rounds. Without queries each is one round.
 func newReviewSchedule(t *Timeouts, canQuery bool) *reviewSchedule {
 	w := &reviewSchedule{interval: t.byClass(), timeout: t.byClass()}
 	for state, limit := range w.timeout {
@@ -38,7 +38,7 @@ func newReviewSchedule(t *Timeouts, canQuery bool) *reviewSchedule {
 // isConfirmed reports whether a flow of the table gets into the state only if its connection is taken to exist.
 func isConfirmed(s FlowState) bool { return s == Established || s == Closing }
 
-// queryQueue are waiting to be sent to peers.
+// A queryQueue holds the flow queries that wait to be sent.
 type queryQueue struct {
 	urgent chan struct{}
 
@@ -47,7 +47,7 @@ type queryQueue struct {
 	local  []flowtable.Key // for this host's sockets
 }
 
-// free returns how many more questions fit.
+// free returns how many more queries fit.
 func (q *queryQueue) free() int {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -112,7 +112,7 @@ func (v *view) canFind(key *flowtable.Key) bool {
 	return service != nil && found == *key
 }
 
-// queryLocalSockets looks up the flows of this host that are due in its sockets. After an error they are asked about
+// queryLocalSockets looks up the sockets of the local flows that are due for a query. After an error they come due
 // again.
 func (e *Engine) queryLocalSockets(now time.Time) {
 	e.queries.mu.Lock()
@@ -141,7 +141,7 @@ func (e *Engine) lookUpSockets(keys []flowtable.Key) ([]tracking.SocketState, er
 	return e.cfg.Steering.SocketStates(inner)
 }
 
-// SocketStates sets lives[i] to the state of the connection flows[i], which a peer has redirected here.
+// SocketStates sets states[i] to the state of the connection flows[i], which a peer has redirected here.
 func (e control) SocketStates(flows []FlowKey, states []tracking.SocketState) error {
 	var uncertain []flowtable.Key
 	var at []int
@@ -179,7 +179,7 @@ func socketStateOf(entry *flowtable.Entry) (socket tracking.SocketState, isCerta
 	return tracking.Open, false
 }
 
-// enqueueQuery adds a question for a peer, unless the list is full.
+// enqueueQuery adds a query for a peer, unless the list is full.
 func (e *Engine) enqueueQuery(p *peer, now time.Duration, q flowQuery) {
 	e.queries.mu.Lock()
 	defer e.queries.mu.Unlock()
@@ -192,9 +192,8 @@ func (e *Engine) enqueueQuery(p *peer, now time.Duration, q flowQuery) {
 	e.queries.remote = append(e.queries.remote, q)
 }
 
-// TakeQueries appends the questions that are new since the last call to list, and returns it:
-// at most 4096 after each Tick, and none unless Options.QueryPeers is set. If a question or its
-// answer gets lost, the question comes again.
+// TakeQueries appends the queries that are new since the last call to list, and returns it: at most 4096 after each
+// Tick, and none unless Options.QueryPeers is set. If a query or its response gets lost, the query comes again.
 func (e control) TakeQueries(list []flowQuery) []flowQuery {
 	e.queries.mu.Lock()
 	defer e.queries.mu.Unlock()
@@ -203,11 +202,11 @@ func (e control) TakeQueries(list []flowQuery) []flowQuery {
 	return list
 }
 
-// UrgentQueries is signalled when a client waits for the response to one of the Questions.
+// UrgentQueries is signalled when a client waits for the response to one of the queries.
 func (e control) UrgentQueries() <-chan struct{} { return e.queries.urgent }
 
-// RedirectedFlows iterates over a question for each connection that a peer serves, as far as this host knows. It
-// leaves out new ones, whose SYN may still be on its way.
+// RedirectedFlows iterates over a query for each connection that a peer serves, as far as this host knows. It leaves
+// out new ones, whose SYN may still be on its way.
 func (e control) RedirectedFlows() iter.Seq[flowQuery] {
 	isOpen := func(s FlowState) bool { return s == Unconfirmed || s == Established || s == Closing }
 	return func(yield func(flowQuery) bool) {
@@ -230,11 +229,10 @@ func (e control) RedirectedFlows() iter.Seq[flowQuery] {
 	}
 }
 
-// SetSocketState tells the engine how the peer answered a question. An answer changes nothing if
-// the flow is unknown or belongs to another peer by now. Gone takes the flow out of the
-// counts and lets it expire soon, but its packets still go to the peer. A packet that opens
-// or continues a connection brings the flow back, since it may have been on its way when
-// the peer answered.
+// SetSocketState gives the engine a peer's response to a query. It changes nothing if the flow is unknown or belongs to
+// another peer by now. Gone takes the flow out of the counts and lets it expire soon, but its packets still go to the
+// peer. A packet that opens or continues a connection brings the flow back, since it may have been on its way when the
+// peer responded.
 func (e control) SetSocketState(q *flowQuery, socket tracking.SocketState, now time.Time) {
 	v := e.view.Load()
 	p := v.peer(q.Peer)

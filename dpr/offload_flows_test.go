@@ -16,7 +16,7 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// install lets the kernel carry a connection to h2.
+// install offloads a connection to h2.
 func (c *offloadFixture) install(port int, state dpr.FlowState) {
 	f := enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(port), Frontend: vip}, Peer: c.PeerID("h2")}
 	require.True(c.t, c.AddFlow(&f, c.now))
@@ -139,7 +139,7 @@ func TestReplacedPolicyGrantsNoQuota(t *testing.T) {
 	require.Zero(t, c.kernel.Counters("", "web").QuotaLimit.Load())
 }
 
-// No timeout ends a carried flow while its peer answers questions.
+// No timeout ends an offloaded flow while its peer responds to queries.
 func TestOffloadedFlowOfARemovedServiceEndsWithItsSocket(t *testing.T) {
 	c := newOffloadFixture(t)
 	c.install(1, dpr.Established)

@@ -58,8 +58,7 @@ func hopLimit(b []byte) byte {
 	return b[7]
 }
 
-// The serving host hands its server's answers to the host that was dialled, and nothing
-// else that its kernel sends.
+// The serving host tunnels its server's replies to the entry host, and nothing else that its kernel sends.
 func TestServingHostTunnelsReplies(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
 		b := newServingHost(t)
@@ -67,7 +66,7 @@ func TestServingHostTunnelsReplies(t *testing.T) {
 		p := b.fromNetwork(reply)
 		b.requireForward(p, "entry")
 		require.Equal(t, byte(64), hopLimit(p.Bytes()), "it begins here")
-		b.requireForward(b.fromNetwork(dprtest.UDP(x.udp, x.client, dprtest.Options{Payload: []byte("answer")})), "entry")
+		b.requireForward(b.fromNetwork(dprtest.UDP(x.udp, x.client, dprtest.Options{Payload: []byte("reply")})), "entry")
 		require.Zero(t, b.countFlows())
 
 		for name, other := range map[string][]byte{
@@ -78,7 +77,7 @@ func TestServingHostTunnelsReplies(t *testing.T) {
 			require.Equal(t, dpr.Pass, b.fromNetwork(other).Verdict, name)
 		}
 		require.NoError(t, b.SetPeers(nil))
-		require.Equal(t, dpr.Pass, b.fromNetwork(reply).Verdict, "the host that was dialled is gone")
+		require.Equal(t, dpr.Pass, b.fromNetwork(reply).Verdict, "the entry host is gone")
 	})
 }
 
@@ -114,8 +113,7 @@ func TestServingHostLearnsWhatFits(t *testing.T) {
 	}
 }
 
-// The entry host transmits answers only for flows that it handed to the peer that sends
-// them.
+// The entry host transmits replies only for flows that it redirected to the peer that sends them.
 func TestEntryHostTransmitsReplies(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
 		b := newFixtureWith(t, dpr.Config{}, enginectl.Options{QueryPeers: true})
@@ -123,7 +121,7 @@ func TestEntryHostTransmitsReplies(t *testing.T) {
 		b.requireForward(b.fromNetwork(datagram(x.client, 10, dprtest.Options{})), "h2")
 		for _, reply := range [][]byte{
 			dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: syn | ack, Seq: 9, Ack: 1001, TTL: 63}),
-			dprtest.UDP(x.udp, x.client, dprtest.Options{Payload: []byte("answer"), TTL: 63}),
+			dprtest.UDP(x.udp, x.client, dprtest.Options{Payload: []byte("reply"), TTL: 63}),
 		} {
 			p := b.fromPeer("h2", reply)
 			require.Equal(t, dpr.Transmit, p.Verdict)
@@ -174,7 +172,7 @@ func TestEntryHostFollowsTheServer(t *testing.T) {
 		require.Equal(t, 1, in(dpr.Embryonic))
 		b.fromNetwork(tcpFrom(x.client, ack, 1001, 0))
 		reply(ack, 1001, 0)
-		require.Equal(t, 1, in(dpr.Unconfirmed), "an ACK may answer a forger's")
+		require.Equal(t, 1, in(dpr.Unconfirmed), "an ACK may be the reply to a forger's")
 		reply(ack, 1001, 10)
 		require.Equal(t, 1, in(dpr.Established))
 		reply(rstAck, 1001+1<<20, 0)
@@ -201,7 +199,7 @@ func TestEntryHostFollowsTheServer(t *testing.T) {
 	})
 }
 
-// Fragments of an answer pass both hosts. They may reach the dialled one in any order.
+// Fragments of a reply pass both hosts. They may reach the entry host in any order.
 func TestFragmentsOfReplies(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
 		frags := dprtest.Fragment(dprtest.UDP(x.udp, x.client, dprtest.Options{Payload: make([]byte, 3000), ID: 7}), 1300)
@@ -230,8 +228,7 @@ func TestFragmentsOfReplies(t *testing.T) {
 	})
 }
 
-// A client may itself be a host of the cluster, and dial from an address at which it is
-// dialled.
+// A client may itself be a host of the cluster, and dial from one of its frontends.
 func TestFragmentsBetweenHosts(t *testing.T) {
 	for name, x := range map[string]struct{ peer, frontends netip.Addr }{"IPv4": {own, vip.Addr()}, "IPv6": {own6, vip6.Addr()}} {
 		t.Run(name, func(t *testing.T) {
@@ -248,7 +245,7 @@ func TestFragmentsBetweenHosts(t *testing.T) {
 			for _, f := range dprtest.Fragment(reply, 1300) {
 				require.Equal(t, dpr.Transmit, b.fromPeer("h2", f).Verdict)
 			}
-			// The same for a request to h3's own address that h3 hands to this host.
+			// The same for a request to h3's own address that h3 redirects to this host.
 			redirected := dprtest.UDP(netip.AddrPortFrom(x.frontends, 999), netip.AddrPortFrom(x.peer, 53), dprtest.Options{Payload: make([]byte, 3000), ID: 8})
 			for _, f := range dprtest.Fragment(redirected, 1300) {
 				require.Equal(t, dpr.Local, b.fromPeer("h3", f).Verdict)
@@ -257,8 +254,8 @@ func TestFragmentsBetweenHosts(t *testing.T) {
 	}
 }
 
-// An ICMP error from the serving host about a client's packet takes the path of an answer.
-// An error about an answer goes to the serving host.
+// An ICMP error from the serving host about a client's packet takes the path of a reply. An error about a reply goes to
+// the serving host.
 func TestICMPErrorsOfTunnelledFlows(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
 		request := datagram(x.client, 10, dprtest.Options{})
@@ -266,7 +263,7 @@ func TestICMPErrorsOfTunnelledFlows(t *testing.T) {
 		serving := newServingHost(t)
 		serving.requireForward(serving.fromNetwork(refused), "entry")
 		stranger := dprtest.PortUnreachable(x.client.Addr(), request, dprtest.LongQuote)
-		require.Equal(t, dpr.Pass, serving.fromNetwork(stranger).Verdict, "not from who was asked")
+		require.Equal(t, dpr.Pass, serving.fromNetwork(stranger).Verdict, "not from the frontend")
 
 		b := newFixture(t, dpr.Config{})
 		require.Equal(t, dpr.Drop, b.fromPeer("h2", refused).Verdict, "of no flow")
@@ -322,7 +319,7 @@ func TestSegmentSizes(t *testing.T) {
 				require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "entry", MTU: tunnelMTU}}))
 				in := build(x.client, x.tcp, syn, 64, tt.options)
 				p = b.fromPeer("entry", in)
-				require.Equal(t, in, p.Bytes(), "the answers do not pass the tunnel")
+				require.Equal(t, in, p.Bytes(), "the replies do not pass the tunnel")
 			}
 		}
 	})

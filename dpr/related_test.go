@@ -41,7 +41,7 @@ func TestFirstFragmentPassesOnAnotherQueueMeanwhile(t *testing.T) {
 	queue.Go(func() { b.send(second) })
 	stacks := make([]byte, 1<<20)
 	require.Eventually(t, func() bool {
-		return bytes.Contains(stacks[:runtime.Stack(stacks, true)], []byte(".hold("))
+		return bytes.Contains(stacks[:runtime.Stack(stacks, true)], []byte(".holdFragment("))
 	}, time.Minute, time.Millisecond)
 	b.send(first)
 	unblock()
@@ -163,7 +163,7 @@ func TestOneBitTellsDatagramsApart(t *testing.T) {
 		at       int
 	}{
 		"protocol":                         {"", client, dns, 9},
-		"protocol of an answer":            {"h2", dns, client, 9},
+		"protocol of a reply":              {"h2", dns, client, 9},
 		"upper half of the identification": {"", client6, dns6, 45},
 	} {
 		b := newFixture(t, small)

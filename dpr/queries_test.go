@@ -12,11 +12,11 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// A queryFixture is a bench whose peers answer questions as the test tells them.
+// A queryFixture is a fixture whose peers respond to queries as the test tells them.
 type queryFixture struct {
 	*fixture
 	sockets      map[netip.AddrPort]tracking.SocketState // by client; if absent, the connection is gone
-	unresponsive bool                                    // answers get lost
+	unresponsive bool                                    // responses get lost
 	queried      int
 }
 
@@ -28,7 +28,7 @@ func withQueries(b *fixture) *queryFixture {
 	return &queryFixture{fixture: b, sockets: make(map[netip.AddrPort]tracking.SocketState)}
 }
 
-// run lets time pass in ticks, and answers questions.
+// run lets time pass in ticks, and responds to queries.
 func (c *queryFixture) run(d time.Duration) {
 	const step = 500 * time.Millisecond
 	for end := c.now.Add(d); c.now.Before(end); {
@@ -48,7 +48,7 @@ func (c *queryFixture) run(d time.Duration) {
 
 func clientPort(port int) netip.AddrPort { return netip.AddrPortFrom(client.Addr(), uint16(port)) }
 
-// warmUpPeer lets h2 answer a question, so that the engine knows that it answers.
+// warmUpPeer lets h2 respond to a query, so that the engine knows that it is responsive.
 func (c *queryFixture) warmUpPeer() {
 	from := clientPort(9)
 	c.sockets[from] = tracking.Open
@@ -85,7 +85,7 @@ func TestConfirmedFlowLivesAsLongAsItsSocket(t *testing.T) {
 		c.queried = 0
 		c.run(24 * time.Hour) // no packet for a day, but the server still has the connection
 		require.Equal(t, "established", c.state(from))
-		require.Less(t, c.queried, 24*20, "it costs few questions")
+		require.Less(t, c.queried, 24*20, "it costs few queries")
 		c.requireForward(c.fromNetwork(tcpFrom(from, ack, 1001, 10)), "h2")
 
 		delete(c.sockets, from) // the server aborts, and its reset does not pass this host
@@ -178,19 +178,18 @@ func TestUnconfirmedFlowLivesOneMinute(t *testing.T) {
 	require.Zero(t, c.openFlows("h2", "web"))
 }
 
-// A client's packets bring back a flow that its peer denied: the question may have come too
-// early.
+// A client's packets bring back a flow that its peer reported gone: the query may have come too early.
 func TestFlowReportedGoneComesBack(t *testing.T) {
 	tests := map[string]struct {
 		before [][]byte
 		packet []byte
 		want   string
 	}{
-		"by the same SYN":            {[][]byte{tcp(syn, 1000, 0)}, tcp(syn, 1000, 0), "embryonic"},
-		"by the handshake's end":     {[][]byte{tcp(syn, 1000, 0)}, tcp(ack, 1001, 0), "unconfirmed"},
-		"by data":                    {[][]byte{tcp(syn, 1000, 0), tcp(ack, 1001, 0)}, tcp(ack, 1001, 5), "unconfirmed"},
-		"not by a reset":             {[][]byte{tcp(syn, 1000, 0), tcp(ack, 1001, 0)}, tcp(rst, 1001, 0), "closed"},
-		"not by a number out of way": {[][]byte{tcp(syn, 1000, 0), tcp(ack, 1001, 0)}, tcp(ack, 0x40000000, 5), "closed"},
+		"by the same SYN":              {[][]byte{tcp(syn, 1000, 0)}, tcp(syn, 1000, 0), "embryonic"},
+		"by the handshake's end":       {[][]byte{tcp(syn, 1000, 0)}, tcp(ack, 1001, 0), "unconfirmed"},
+		"by data":                      {[][]byte{tcp(syn, 1000, 0), tcp(ack, 1001, 0)}, tcp(ack, 1001, 5), "unconfirmed"},
+		"not by a reset":               {[][]byte{tcp(syn, 1000, 0), tcp(ack, 1001, 0)}, tcp(rst, 1001, 0), "closed"},
+		"not by a number out of range": {[][]byte{tcp(syn, 1000, 0), tcp(ack, 1001, 0)}, tcp(ack, 0x40000000, 5), "closed"},
 	}
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {
@@ -215,8 +214,8 @@ func TestFlowReportedGoneComesBack(t *testing.T) {
 	}
 }
 
-// If a peer never answers, as one of an older release, or falls silent, its clients are
-// believed, as if there were no confirmation.
+// If a peer never responds, as one of an older release, or falls silent, its clients' ACKs count, as if there were no
+// confirmation.
 func TestUnresponsivePeer(t *testing.T) {
 	c := newQueryFixture(t, dpr.Config{})
 	c.unresponsive = true
@@ -224,13 +223,13 @@ func TestUnresponsivePeer(t *testing.T) {
 	c.fromNetwork(tcp(ack, 1001, 0))
 	require.Equal(t, "unconfirmed", c.state(client))
 	c.run(time.Minute)
-	require.Equal(t, "established", c.state(client), "nobody denies it")
+	require.Equal(t, "established", c.state(client), "nobody reports it gone")
 	c.fromNetwork(tcpFrom(clientPort(78), syn, 1, 0))
 	c.fromNetwork(tcpFrom(clientPort(78), ack, 2, 0))
 	require.Equal(t, "established", c.state(clientPort(78)), "the peer is known to be silent")
 	c.run(2 * time.Hour)
 	require.Equal(t, "established", c.state(client))
-	require.NotZero(t, c.queried, "it is asked all the same")
+	require.NotZero(t, c.queried, "it is queried all the same")
 	c.run(6 * time.Minute)
 	require.Equal(t, "none", c.state(client))
 
@@ -248,7 +247,7 @@ func TestUnresponsivePeer(t *testing.T) {
 	require.Equal(t, "established", c.state(other))
 }
 
-// Half of the answers get lost.
+// Half of the responses get lost.
 func TestConfirmationSurvivesLoss(t *testing.T) {
 	c := newQueryFixture(t, dpr.Config{})
 	c.warmUpPeer()
@@ -304,7 +303,7 @@ func TestConfirmedFlowsAreNeverEvicted(t *testing.T) {
 	require.Equal(t, real, c.openFlows("h2", "web"))
 }
 
-// A mute peer is not asked, and its flows live by the timeouts from their first ACK on.
+// A peer with NoQueries is not queried, and its flows live by the timeouts from their first ACK on.
 func TestPeerWithNoQueries(t *testing.T) {
 	c := newQueryFixture(t, dpr.Config{})
 	c.fromNetwork(tcpFrom(clientPort(1), syn, 1, 0))
@@ -349,7 +348,7 @@ func TestResponsesThatMatchNoFlow(t *testing.T) {
 	c.SetSocketState(&q, tracking.Gone, c.now)
 	require.Zero(t, c.Live("h2", "web").Load(), "counted once")
 	c.SetSocketState(&q, tracking.Open, c.now)
-	require.Equal(t, "closed", c.state(client), "a late answer")
+	require.Equal(t, "closed", c.state(client), "a late response")
 }
 
 func TestQueriesAreBounded(t *testing.T) {
@@ -362,8 +361,7 @@ func TestQueriesAreBounded(t *testing.T) {
 	require.Empty(t, c.TakeQueries(nil))
 }
 
-// A host that has lost its memory, or answers for another host, learns from its peers which
-// flows they serve.
+// A host that has lost its memory, or takes over another's address, learns from its peers which flows they serve.
 func TestAddedFlows(t *testing.T) {
 	c := newQueryFixture(t, dpr.Config{})
 	c.choose("self") // a new flow would be served here
@@ -388,8 +386,8 @@ func TestAddedFlows(t *testing.T) {
 	require.False(t, c.AddFlow(&stranger, c.now), "there is no such peer")
 }
 
-// A client's SYN came here, but another host, which stood in for this one, may have handed
-// its connection to a different peer.
+// A client's SYN came here, but another host, which stood in for this one, may have redirected its connection to a
+// different peer.
 func TestAddedFlowWasChosenElsewhere(t *testing.T) {
 	c := newQueryFixture(t, dpr.Config{})
 	c.choose("h3")

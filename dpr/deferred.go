@@ -17,9 +17,8 @@ const (
 	holdTime = time.Second
 )
 
-// deferredQueue are packets that leave the engine later than the call of Process that they came in
-// with: fragments that wait for the first one of their datagram, and the later pieces of
-// packets that had to be fragmented.
+// A deferredQueue holds packets that leave the engine later than the call of Process that they came in with: fragments
+// that wait for the first one of their datagram, and the later fragments of packets that had to be fragmented.
 type deferredQueue struct {
 	ready atomic.Int32 // packets that can go
 	held  atomic.Int32 // packets that wait for their first fragment
@@ -28,12 +27,12 @@ type deferredQueue struct {
 	n     int              // list[:n] are in use
 }
 
-// An deferredPacket is one packet that waits.
+// A deferredPacket is one packet that waits.
 type deferredPacket struct {
 	data  []byte
 	key   flowtable.Key
 	route route // that of the first fragment, once it has come
-	// A piece of a packet that was fragmented is finished: it has its verdict, peer and way.
+	// A fragment that the engine has made is finished: it has its verdict, peer and mode.
 	finished bool
 	verdict  Verdict
 	peer     PeerID
@@ -94,8 +93,7 @@ func (x *deferredQueue) release(key flowtable.Key, r *route, now time.Duration) 
 	}
 }
 
-// take copies a packet that can go into p. Unless it is finished, c says where it goes. take fails if there
-// is none.
+// take copies a packet that can go into p. Unless it is finished, r says where it goes. take fails if there is none.
 func (x *deferredQueue) take(p *Packet, r *route) (finished, ok bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()

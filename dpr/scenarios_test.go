@@ -212,8 +212,8 @@ func TestSimultaneousOpen(t *testing.T) {
 	require.Equal(t, 1, b.Stats().Flows[dpr.Established])
 }
 
-// A host may open connections from the address at which it is dialled. Answers to them
-// belong to no flow, and their port to no service, so the kernel gets them back.
+// A host may open connections from its frontend address. Replies to them belong to no flow, and their port to no
+// service, so the kernel gets them back.
 func TestOutgoingConnectionFromAFrontend(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	mail := netip.AddrPortFrom(client.Addr(), 25)
