@@ -37,8 +37,10 @@ func (d *decider) handlePacket(p *Packet, j *job, shard *flowtable.Shard, entry 
 		return
 	}
 	gone := entry != nil && d.isPeerGone(PeerID(entry.Peer()))
-	if entry != nil && !gone && !d.isNewConnection(entry, j.hdr) && !d.mustReschedule(j, entry) {
-		if entry.Peer() != 0 && (isSYN(j.hdr) || entry.Flags()&flagRelayed != 0) && d.reviseHandshake(p, j, d.findBinding(j, entry)) {
+	continuesFlow := entry != nil && !gone && !d.isNewConnection(entry, j.hdr) && !d.mustReschedule(j, entry)
+	if continuesFlow {
+		mayBeInHandshake := entry.Peer() != 0 && (isSYN(j.hdr) || entry.Flags()&flagRelayed != 0)
+		if mayBeInHandshake && d.reviseHandshake(p, j, d.findBinding(j, entry)) {
 			return
 		}
 		d.tracker.trackRequest(shard, entry, j.hdr)

@@ -3,9 +3,11 @@ package dpr_test
 import (
 	"bytes"
 	"net/netip"
+	"runtime"
 	"strconv"
 	"sync/atomic"
 	"testing"
+	"testing/cryptotest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -76,6 +78,10 @@ func newFixture(t *testing.T, cfg dpr.Config) *fixture {
 
 func newFixtureWith(t *testing.T, cfg dpr.Config, opts enginectl.Options) *fixture {
 	t.Helper()
+	// The flow table's secret decides which flows share a shard, and which handshakes displace each other. The
+	// number of processors decides how many shards there are, and in a small table some would have nothing to evict.
+	cryptotest.SetGlobalRandom(t, 1)
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(2))
 	cfg.Services = append(cfg.Services,
 		dpr.Service{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{vip.Addr(), vip6.Addr()}},
 		dpr.Service{Name: "dns", Proto: dpr.UDP, Port: 53, Addrs: []netip.Addr{vip.Addr(), vip6.Addr()}},

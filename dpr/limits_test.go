@@ -2,7 +2,6 @@ package dpr_test
 
 import (
 	"net/netip"
-	"runtime"
 	"strconv"
 	"sync/atomic"
 	"testing"
@@ -176,7 +175,7 @@ func TestWhichFlowsMakeRoom(t *testing.T) {
 		}
 		require.True(t, enter(0))
 		evicted := false
-		for port := range 100 * runtime.GOMAXPROCS(0) { // enough to hit the first flow's shard
+		for port := range 200 { // enough to hit the first flow's shard
 			evicted = evicted || enter(1+port)
 		}
 		require.Equal(t, state != dpr.Established && state != dpr.UDPFlow, evicted, state)

@@ -20,7 +20,7 @@ import (
 func (c *offloadFixture) install(port int, state dpr.FlowState) {
 	f := enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(port), Frontend: vip}, Peer: c.PeerID("h2")}
 	require.True(c.t, c.AddFlow(&f, c.now))
-	c.kernel.flows[ends(&f)].State, c.sockets[f.Client] = state, tracking.Open
+	c.kernel.flows[f.FlowKey].State, c.sockets[f.Client] = state, tracking.Open
 }
 
 func TestOffloadedFlowsAreListed(t *testing.T) {

@@ -39,10 +39,8 @@ func newFakeOffload() *fakeOffload {
 	}
 }
 
-func ends(f *enginectl.Flow) dpr.FlowKey { return f.FlowKey }
-
 func (k *fakeOffload) Install(f *enginectl.Flow) (known, ok bool) {
-	if have := k.flows[ends(f)]; have != nil {
+	if have := k.flows[f.FlowKey]; have != nil {
 		f.Peer = have.Peer
 		return true, true
 	}
@@ -53,7 +51,7 @@ func (k *fakeOffload) Install(f *enginectl.Flow) (known, ok bool) {
 	if f.Proto == dpr.UDP {
 		f.State = dpr.UDPNew
 	}
-	k.flows[ends(f)] = &offloadedFlow{*f, k.now, k.now}
+	k.flows[f.FlowKey] = &offloadedFlow{*f, k.now, k.now}
 	c := k.Counters(k.names[f.Peer], f.Service)
 	c.Live.Add(1)
 	c.Open.Add(1)
@@ -61,14 +59,14 @@ func (k *fakeOffload) Install(f *enginectl.Flow) (known, ok bool) {
 }
 
 func (k *fakeOffload) Find(f *enginectl.Flow) bool {
-	have := k.flows[ends(f)]
+	have := k.flows[f.FlowKey]
 	if have != nil {
 		f.Peer, f.State, f.ISN, f.Relayed = have.Peer, have.State, have.ISN, have.Relayed
 	}
 	return have != nil
 }
 
-func (k *fakeOffload) SetRelayed(f *enginectl.Flow)   { k.flows[ends(f)].Relayed = true }
+func (k *fakeOffload) SetRelayed(f *enginectl.Flow)   { k.flows[f.FlowKey].Relayed = true }
 func (k *fakeOffload) IsAssured(*enginectl.Flow) bool { return false }
 
 func (k *fakeOffload) Flows() iter.Seq[enginectl.Flow] {
@@ -86,8 +84,8 @@ func (k *fakeOffload) Flows() iter.Seq[enginectl.Flow] {
 }
 
 func (k *fakeOffload) Delete(f *enginectl.Flow) {
-	if have := k.flows[ends(f)]; have != nil && have.Proto == f.Proto {
-		delete(k.flows, ends(f))
+	if have := k.flows[f.FlowKey]; have != nil && have.Proto == f.Proto {
+		delete(k.flows, f.FlowKey)
 		k.Counters(k.names[have.Peer], have.Service).Open.Add(-1)
 	}
 }

@@ -73,8 +73,8 @@ func (v *persistentClient) next() *persistentClient {
 
 func eachPersistentClient(t *testing.T, cfg dpr.Config, test func(t *testing.T, v *persistentClient)) {
 	for name, ends := range map[string]dpr.FlowKey{
-		"TCP": {client, vip}, "TCP6": {client6, vip6},
-		"UDP": {client, netip.AddrPortFrom(vip.Addr(), 53)}, "UDP6": {client6, netip.AddrPortFrom(vip6.Addr(), 53)},
+		"TCP": {Client: client, Frontend: vip}, "TCP6": {Client: client6, Frontend: vip6},
+		"UDP": {Client: client, Frontend: dns}, "UDP6": {Client: client6, Frontend: dns6},
 	} {
 		t.Run(name, func(t *testing.T) {
 			v := &persistentClient{newFixture(t, cfg), ends.Client, ends.Frontend}
@@ -118,7 +118,7 @@ func TestTemplateHoldsForAllPortsAtOneAddress(t *testing.T) {
 	b.choose("h3")
 	require.Equal(t, "h2", (&persistentClient{b, client, netip.AddrPortFrom(vip.Addr(), 443)}).dial())
 	require.Equal(t, "h3", (&persistentClient{b, client, netip.AddrPortFrom(second, 443)}).dial())
-	require.Equal(t, "h3", (&persistentClient{b, client, netip.AddrPortFrom(vip.Addr(), 53)}).dial(), "another service")
+	require.Equal(t, "h3", (&persistentClient{b, client, dns}).dial(), "another service")
 	require.EqualValues(t, 80, b.Hash(dpr.TCP, dpr.FlowKey{Client: client6, Frontend: vip6}).Object, "the service has several ports")
 }
 

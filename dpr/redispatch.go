@@ -399,7 +399,8 @@ func (d *decider) inspectReply(key *flowtable.Key, h *header.Packet, mark resetM
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	s, isRefusal := t.find(key, hash), mark == noListener
-	switch isReply := s != nil && s.stage != stageParked && h.TCPFlags&header.ACK != 0 && isWithin(h.Ack, s.isn, endWindow); {
+	isReply := s != nil && s.stage != stageParked && h.TCPFlags&header.ACK != 0 && isWithin(h.Ack, s.isn, endWindow)
+	switch {
 	case !isReply && isRefusal:
 		// Without a saved SYN, a host is chosen when the client repeats it, which takes a second. That is better than a
 		// refusal that the entry host would not have given.

@@ -74,7 +74,10 @@ func receive(t *testing.T, p *pipe) dpr.Packet {
 	}
 }
 
-func TestRouterMovesPacketsByVerdict(t *testing.T) {
+// The clock is a fake one, since a fragment waits for its first one for only a second.
+func TestRouterMovesPacketsByVerdict(t *testing.T) { synctest.Test(t, testRouterMovesPacketsByVerdict) }
+
+func testRouterMovesPacketsByVerdict(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	device, uplink, replies := newPipe(), newPipe(), newPipe()
 	var beats atomic.Int32
@@ -293,17 +296,6 @@ var (
 	_ io.ReadWriteCloser = (*water.Interface)(nil)
 	_ io.ReadWriteCloser = (*os.File)(nil)
 )
-
-func TestRouterBeatsFourTimesASecond(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		beats := 0
-		r := &dpr.Router{Engine: newFixture(t, small).Engine, Devices: []dpr.Device{newPipe()}, Heartbeat: func(time.Time) { beats++ }}
-		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
-		defer cancel()
-		require.NoError(t, r.Run(ctx))
-		require.InDelta(t, 40, beats, 1)
-	})
-}
 
 // slowSockets is a Steering whose sockets take long to look up, as in a flood of SYNs.
 type slowSockets struct {

@@ -64,7 +64,8 @@ func (t tracker) sampleSegment(entry *flowtable.Entry, h *header.Packet, fromSer
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	known := w.open && w.key == *key
-	if begins && known && w.serverFirst == h.Seq+1 || !begins && !known { // a repeated SYN-ACK, or not sampled
+	isRepeatedSYNACK, endsUnsampled := begins && known && w.serverFirst == h.Seq+1, !begins && !known
+	if isRepeatedSYNACK || endsUnsampled {
 		return
 	}
 	if known {

@@ -4,7 +4,6 @@ import (
 	"encoding/binary"
 	"math/rand/v2"
 	"net/netip"
-	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -326,7 +325,6 @@ func TestFullTableKeepsHalfClosedConnections(t *testing.T) {
 
 // Floods of SYNs and of datagrams take neither the entries of connections, nor the room for new ones.
 func TestFloodsLeaveRoomForTranslation(t *testing.T) {
-	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(2)) // with more shards, some of so small a table have nothing to evict
 	eachRoute(t, func(t *testing.T, c *connection) {
 		c.accept().exchange()
 		c.choose(c.route.chosen)

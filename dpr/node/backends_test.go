@@ -48,5 +48,5 @@ func TestNATBackendErrors(t *testing.T) {
 	cfg.NAT.First = 62001
 	require.NoError(t, cfg.Validate())
 	cfg.NAT.Last = 62000
-	require.ErrorContains(t, cfg.Validate(), "NAT.First 62001 lies behind Last 62000")
+	require.ErrorContains(t, cfg.Validate(), "NAT.First 62001 is greater than Last 62000")
 }

@@ -5,18 +5,18 @@ import (
 	"unsafe"
 )
 
-// A Key identifies a flow. The table does not interpret its fields: it compares and hashes
-// the 32 bytes.
+// A Key identifies a flow, in a packed form for the packet path. The table does not interpret its fields: it compares
+// and hashes the 32 bytes.
 type Key struct {
 	// Client is the client's address, as two numbers; an IPv4 address in its
 	// IPv6-mapped form.
 	Client [2]uint64
-	// Frontend is the lower half of the address that the client dialled.
+	// Frontend is the lower half of the frontend address.
 	Frontend uint64
 	// ClientPort and Port are the source and destination port.
 	ClientPort, Port uint16
-	// Service and Addr are the caller's indexes for what else distinguishes flows: the
-	// service, and which of its addresses or prefixes was dialled.
+	// Service and Addr are the caller's indexes for what else distinguishes flows: the service, and which of its
+	// frontend addresses or prefixes the flow has.
 	Service, Addr uint16
 }
 
@@ -45,10 +45,9 @@ const unused Class = classMask
 // An Entry is what the table stores about one flow. It fills one cache line and holds no
 // pointers.
 //
-// A *Entry that a Shard returned may be used until the shard is unlocked. One that
-// Table.Entry returned needs no lock, but may become another flow's at any moment. Only
-// Status, Binding, Holds and Advance may be called on it. The fields that these read are
-// always stored atomically, even under the lock; the others are not.
+// A *Entry that a Shard returned may be used until the shard is unlocked. One that Table.Entry returned needs no lock,
+// but may become another flow's at any moment. Only Status, Binding, Matches and Advance may be called on it. The
+// fields that these read are always stored atomically, even under the lock; the others are not.
 type Entry struct {
 	// Key is the flow's key.
 	Key Key
@@ -90,7 +89,7 @@ func (e *Entry) fill(k *Key, now uint32, s *Start) {
 	e.Key.store(k)
 	e.ISN = s.ISN
 	e.setBinding(bind(s.Peer, s.Seq))
-	e.setStatus(Status(s.Class)<<classBits | Status(s.Flags)<<flagsBits | Status(now)<<touchedBits) // last, see Holds
+	e.setStatus(Status(s.Class)<<classBits | Status(s.Flags)<<flagsBits | Status(now)<<touchedBits) // last, see Matches
 }
 
 // A Binding is what a flow is bound to, and the client's sequence number.
@@ -151,7 +150,7 @@ func (e *Entry) Class() Class { return e.Status().Class() }
 // Flags returns the status's flags.
 func (e *Entry) Flags() uint16 { return e.Status().Flags() }
 
-// Renewals returns the status's Waits.
+// Renewals returns the status's Renewals.
 func (e *Entry) Renewals() uint16 { return e.Status().Renewals() }
 
 // Touched returns the status's time.
@@ -163,7 +162,7 @@ func (e *Entry) SetFlags(flags uint16) { e.set(flagsBits, flagsMask, Status(e.Fl
 // ClearFlags clears flags.
 func (e *Entry) ClearFlags(flags uint16) { e.set(flagsBits, flagsMask, Status(e.Flags()&^flags)) }
 
-// SetRenewals sets what Waits returns.
+// SetRenewals sets what Renewals returns.
 func (e *Entry) SetRenewals(n uint16) { e.set(renewalsBits, 0xffff, Status(n)) }
 
 // Binding returns the entry's binding.

@@ -88,31 +88,6 @@ func (t *Table) Count(class Class) int {
 	return n
 }
 
-// Stats counts events of a table since it was made.
-type Stats struct {
-	Inserted uint64 // entries that were added
-	Expired  uint64 // entries removed because they were idle for too long
-	Evicted  uint64 // entries removed because the table was full
-	Deleted  uint64 // entries deleted by the caller
-	Full     uint64 // entries not added because the table was full and none could be evicted
-}
-
-// Stats returns the counters. It locks one shard after another.
-func (t *Table) Stats() Stats {
-	var st Stats
-	for i := range t.shards {
-		s := &t.shards[i]
-		s.mu.Lock()
-		st.Inserted += s.inserted
-		st.Expired += s.removed[Expired]
-		st.Evicted += s.removed[Evicted]
-		st.Deleted += s.removed[Deleted]
-		st.Full += s.full
-		s.mu.Unlock()
-	}
-	return st
-}
-
 // All iterates over copies of all entries, in no particular order. It holds no lock while
 // the loop's body runs. The table may be used at the same time, even by the body: an entry
 // that is there from beginning to end is seen once, and one that comes or goes meanwhile

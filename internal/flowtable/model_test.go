@@ -31,7 +31,6 @@ type oracle struct {
 	cfg     Config
 	records map[Key]*record
 	turn    int
-	stats   Stats
 	events  []event
 }
 
@@ -60,14 +59,6 @@ func (o *oracle) oldest(class Class) []*record {
 func (o *oracle) remove(r *record, cause Cause) {
 	delete(o.records, r.key)
 	o.events = append(o.events, event{r.key, cause})
-	switch cause {
-	case Expired:
-		o.stats.Expired++
-	case Evicted:
-		o.stats.Evicted++
-	case Deleted:
-		o.stats.Deleted++
-	}
 }
 
 func (o *oracle) move(r *record, class Class, now uint64) {
@@ -80,13 +71,11 @@ func (o *oracle) move(r *record, class Class, now uint64) {
 
 func (o *oracle) insert(k Key, class Class, now uint64) *record {
 	if len(o.records) == o.cfg.MaxFlows && !o.evict() {
-		o.stats.Full++
 		return nil
 	}
 	r := &record{key: k}
 	o.touch(r, class, now)
 	o.records[k] = r
-	o.stats.Inserted++
 	return r
 }
 
@@ -230,7 +219,6 @@ func (m *machine) oldestTouch() uint64 {
 func (m *machine) check(t *rapid.T) {
 	o := &m.oracle
 	require.Equal(t, o.events, m.events, "removals, in order")
-	require.Equal(t, o.stats, m.table.Stats())
 	require.Equal(t, len(o.records), m.table.Len())
 	require.LessOrEqual(t, m.table.Len(), o.cfg.MaxFlows)
 	for class := range Class(Classes) {
@@ -251,11 +239,11 @@ func TestModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := newMachine(t)
 		t.Repeat(map[string]func(*rapid.T){
-			"packet": m.packet,
-			"pocket": m.packet, // twice as likely as the others
-			"expire": m.expire,
-			"wait":   m.wait,
-			"":       m.check,
+			"packet":   m.packet,
+			"packet 2": m.packet, // twice as likely as the others
+			"expire":   m.expire,
+			"wait":     m.wait,
+			"":         m.check,
 		})
 	})
 }

@@ -68,11 +68,10 @@ func (s *Shard) Lookup(k *Key, h uint64) *Entry {
 // Insert adds an entry for a key that is not in the table and whose hash is h. Fields that
 // are not in Start are zero.
 //
-// If the table is full, an entry of this shard is evicted, as Config.Evict says. If there
-// is none to evict, Insert counts that and returns nil.
+// If the table is full, an entry of this shard is evicted, as Config.Evict says. If there is none to evict, Insert
+// returns nil.
 func (s *Shard) Insert(k *Key, h uint64, now uint32, start *Start) *Entry {
 	if !s.reserve() && !s.evict() {
-		s.full++
 		return nil
 	}
 	i := s.allocate()
@@ -83,7 +82,6 @@ func (s *Shard) Insert(k *Key, h uint64, now uint32, start *Start) *Entry {
 	e.fill(k, now, start)
 	s.addLink(i, e, h)
 	s.link(i, e, start.Class, now)
-	s.inserted++
 	return e
 }
 
@@ -138,8 +136,7 @@ func (s *Shard) allocate() uint32 {
 	return i
 }
 
-// Move marks an entry as touched now, and puts it into a class, which may be the same as
-// before. Its Waits become 0.
+// Move marks an entry as touched now, and puts it into a class, which may be the same as before. Its Renewals become 0.
 //
 // If the entry was touched in the same class less than 1/256 of its timeout ago, at most
 // one second, Move does nothing, and the entry may expire that much earlier. Moving it
@@ -169,7 +166,6 @@ func (s *Shard) remove(e *Entry, cause Cause) {
 	s.removeLink(i, e)
 	e.touch(unused, 0)
 	e.next, s.free = s.free, i
-	s.removed[cause]++
 }
 
 // link appends entry i to the ring of a class.

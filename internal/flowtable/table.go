@@ -17,9 +17,9 @@
 // collector's heap, and becomes resident when it is first used. On other systems it is a
 // pair of slices without pointers, which the collector does not scan.
 //
-// A caller with a batch of packets hides the latency of memory by working in passes: hash
-// all keys, Touch all hashes, and only then look up. If only a sequence number may change,
-// use Entry and Holds, without a lock; otherwise use Guessed.
+// A caller with a batch of packets hides the latency of memory by working in passes: hash all keys, Prefetch all
+// hashes, and only then look up. If only a sequence number may change, use Entry and Matches, without a lock; otherwise
+// use FindGuessed.
 package flowtable
 
 import (
@@ -78,17 +78,7 @@ const (
 	Evicted              // the table was full, and a new entry needed the room
 	Deleted              // the caller deleted it
 	Flushed              // the table was closed
-
-	causes
 )
-
-// String returns the cause's name in lower case.
-func (c Cause) String() string {
-	if c > Flushed {
-		return fmt.Sprintf("cause %d", uint8(c))
-	}
-	return [...]string{"expired", "evicted", "deleted", "flushed"}[c]
-}
 
 // A Table is a table of flows. Several goroutines may call all its methods at once, except
 // Close, which must come after all others.
@@ -247,7 +237,7 @@ func (t *Table) Prefetch(hashes []uint64, guesses []uint32) {
 	prefetch(unsafe.Pointer(&t.entries[0]), guesses)
 }
 
-// Entry returns the entry of a guess from Touch, without a lock.
+// Entry returns the entry of a guess from Prefetch, without a lock.
 func (t *Table) Entry(guess uint32) *Entry { return &t.entries[guess] }
 
 // Twin returns the second key of an entry that was inserted with one, such as the flow's ends after
@@ -256,7 +246,7 @@ func (t *Table) Twin(e *Entry) *Key {
 	return &t.slab.twins[(uintptr(unsafe.Pointer(e))-uintptr(unsafe.Pointer(&t.entries[0])))/entrySize]
 }
 
-// PrefetchTwins loads the twins of guesses from Touch into the cache. It overwrites lines, which is as long.
+// PrefetchTwins loads the twins of guesses from Prefetch into the cache. It overwrites lines, which is as long.
 func (t *Table) PrefetchTwins(guesses, lines []uint32) {
 	for i, guess := range guesses {
 		lines[i] = guess / (entrySize / keySize)
@@ -314,7 +304,7 @@ func (t *Table) Lock(h uint64) *Shard {
 // Find locks the key's shard, as Lock does, and looks the key up.
 func (t *Table) Find(k *Key) (*Shard, *Entry) { return t.FindGuessed(k, t.Hash(k), 0) }
 
-// FindGuessed is Find for a key whose hash is h and for which Touch returned the guess.
+// FindGuessed is Find for a key whose hash is h and for which Prefetch returned the guess.
 func (t *Table) FindGuessed(k *Key, h uint64, guess uint32) (*Shard, *Entry) {
 	s := t.Lock(h)
 	if e := &t.entries[guess]; k.equal(e.Key.words()) && e.Class() != unused {
@@ -347,7 +337,4 @@ type state struct {
 	used    uint32 // entries[used:end] were never used, so their memory is not resident
 	free    uint32 // the first free entry among those used before
 	count   [Classes]int
-	// counters
-	inserted, full uint64
-	removed        [causes]uint64
 }

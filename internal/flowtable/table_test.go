@@ -110,7 +110,7 @@ func TestEntryKeepsTheCallersFields(t *testing.T) {
 		require.Equal(t, [...]uint32{0xfffffffe, 1, 2, 12, 0xffff, uint32(established)}, fields(e))
 		e.Advance(e.Binding(), 18)
 		s.Move(e, closed, 8)
-		require.Equal(t, [...]uint32{0xfffffffe, 1, 20, 12, 0, uint32(closed)}, fields(e), "what it waited ends")
+		require.Equal(t, [...]uint32{0xfffffffe, 1, 20, 12, 0, uint32(closed)}, fields(e), "its renewals start over")
 		s.Delete(e)
 	})
 	require.True(t, insert(tab, key(2), closed, 8), "the slot is free again")
@@ -243,7 +243,6 @@ func TestEvictionOrder(t *testing.T) {
 	}
 	require.Equal(t, []uint16{4, 3, 1, 2}, evicted)
 	require.False(t, insert(tab, key(20), established, 20_000), "established entries never give way")
-	require.Equal(t, Stats{Inserted: 10, Evicted: 4, Full: 1}, tab.Stats())
 	require.Equal(t, 6, tab.Len())
 }
 
@@ -363,7 +362,7 @@ func TestAllStops(t *testing.T) {
 func TestClose(t *testing.T) {
 	flushed := 0
 	tab, err := New(Config{MaxFlows: 100, OnRemove: func(_ *Entry, c Cause) {
-		require.Equal(t, "flushed", c.String())
+		require.Equal(t, Flushed, c)
 		flushed++
 	}})
 	require.NoError(t, err)
@@ -420,13 +419,17 @@ func TestNoAllocation(t *testing.T) {
 // and then checks the counts. The race detector watches.
 func TestConcurrentUse(t *testing.T) {
 	const goroutines, rounds, keys, size = 8, 5000, 300, 200
-	var mu sync.Mutex
-	removed := 0
+	var inserted, removed, foundFull atomic.Int64
 	tab := newTable(t, Config{
 		MaxFlows: size, Shards: 4,
 		Timeouts: [Classes]time.Duration{50 * time.Millisecond, 100 * time.Millisecond},
 		Evict:    []Class{0},
-		OnRemove: func(*Entry, Cause) { mu.Lock(); removed++; mu.Unlock() },
+		OnRemove: func(_ *Entry, c Cause) {
+			removed.Add(1)
+			if c == Evicted {
+				foundFull.Add(1)
+			}
+		},
 	})
 	var overfull atomic.Int32
 	var wg sync.WaitGroup
@@ -441,7 +444,11 @@ func TestConcurrentUse(t *testing.T) {
 				s, e := tab.FindGuessed(&k, h, guess[0])
 				switch {
 				case e == nil:
-					s.Insert(&k, h, now, &Start{Class: Class(i & 1)})
+					if s.Insert(&k, h, now, &Start{Class: Class(i & 1)}) != nil {
+						inserted.Add(1)
+					} else {
+						foundFull.Add(1)
+					}
 				case i%5 == 0:
 					s.Delete(e)
 				default:
@@ -457,7 +464,6 @@ func TestConcurrentUse(t *testing.T) {
 					for range tab.All() {
 						n++
 					}
-					_ = tab.Stats()
 					_ = tab.Count(0)
 					if n > keys || tab.Len() > size {
 						overfull.Add(1)
@@ -468,11 +474,9 @@ func TestConcurrentUse(t *testing.T) {
 	}
 	wg.Wait()
 	require.Zero(t, overfull.Load(), "times that there were more entries than keys or room")
-	st := tab.Stats()
 	require.Equal(t, tab.Len(), tab.Count(0)+tab.Count(1))
-	require.Equal(t, uint64(removed), st.Expired+st.Evicted+st.Deleted)
-	require.Equal(t, uint64(tab.Len()), st.Inserted-uint64(removed))
-	require.Positive(t, st.Full+st.Evicted, "the table was full at times")
+	require.EqualValues(t, tab.Len(), inserted.Load()-removed.Load())
+	require.Positive(t, foundFull.Load(), "the table was full at times")
 }
 
 // What is read from an entry without the lock belongs to the key, whatever others do to the
@@ -526,7 +530,6 @@ func TestReadWithoutTheLock(t *testing.T) {
 	}
 }
 
-// All keys are in the table, and nothing changes.
 func TestPrefetch(t *testing.T) {
 	var lines [5][64]byte
 	for i := range lines {

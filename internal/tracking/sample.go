@@ -25,7 +25,7 @@ type Sample struct {
 }
 
 const (
-	// SampleInterval is SAMPLE_EVERY of samples.h.
+	// SampleInterval is SAMPLE_INTERVAL_NS of samples.h.
 	SampleInterval = 20 * time.Millisecond
 	// MaxSamples is how many connections are watched at once, and how many samples wait to be taken.
 	MaxSamples = 4096

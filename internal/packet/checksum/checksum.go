@@ -91,9 +91,8 @@ func Pseudo(src, dst []byte, proto uint8, length uint32) uint32 {
 	return Sum(src, Sum(dst, length>>16+length&0xffff+uint32(proto)))
 }
 
-// Update16 returns the checksum field of a packet in which one aligned 16-bit word, old,
-// has been replaced by new (RFC 1624, equation 3). It is right for every checksum field
-// except UDP's; use [UpdateUDP] for that.
+// Update16 returns the checksum field of a packet in which one aligned 16-bit word, old, has been replaced by new (RFC
+// 1624, equation 3). In UDP a field of 0 must stay 0, and the result needs [NonZero].
 func Update16(sum, old, new uint16) uint16 {
 	return ^Fold(uint32(^sum) + uint32(^old) + uint32(new))
 }
@@ -102,23 +101,6 @@ func Update16(sum, old, new uint16) uint16 {
 // offset in the packet and have an even length, but may differ in length.
 func Update(sum uint16, old, new []byte) uint16 {
 	return Update16(sum, Fold(Sum(old, 0)), Fold(Sum(new, 0)))
-}
-
-// UpdatePartial is [Update] for a checksum field that holds only the folded sum of the
-// pseudo-header, not complemented, because the device has yet to add the rest
-// (virtio_net_hdr's NEEDS_CSUM). Only changes of the pseudo-header matter.
-func UpdatePartial(sum uint16, old, new []byte) uint16 {
-	return ^Update(^sum, old, new)
-}
-
-// UpdateUDP is [Update] for the checksum field of UDP, where zero means that the sender
-// computed none. Zero stays zero, and a computed zero is stored as 0xFFFF, which is the
-// same sum (RFC 768).
-func UpdateUDP(sum uint16, old, new []byte) uint16 {
-	if sum == 0 {
-		return 0
-	}
-	return NonZero(Update(sum, old, new))
 }
 
 // NonZero returns the value to store in a UDP checksum field for a computed checksum:

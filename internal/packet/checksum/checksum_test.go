@@ -133,32 +133,6 @@ func residue(sum uint16) int { return int(sum) % 0xffff }
 
 func residueOf(n int) int { return ((n % 0xffff) + 0xffff) % 0xffff }
 
-func TestUpdatePartial(t *testing.T) {
-	client, vip, host := []byte{192, 0, 2, 10}, []byte{198, 51, 100, 1}, []byte{203, 0, 113, 2}
-	before := checksum.Fold(checksum.Pseudo(client, vip, 6, 1400))
-	after := checksum.Fold(checksum.Pseudo(client, host, 6, 1400))
-	require.Equal(t, after, checksum.UpdatePartial(before, vip, host))
-}
-
-func TestUpdateUDP(t *testing.T) {
-	for _, tt := range []struct {
-		name          string
-		sum, old, new uint16
-		want          uint16
-	}{
-		{"none stays none", 0, 0x1234, 0x4321, 0},
-		{"a computed zero becomes 0xFFFF", 0xdd2f, 0x5555, 0x3285, 0xffff},
-		{"0xFFFF is a valid sum", 0xffff, 0x1111, 0x1111, 0xffff},
-		{"0xFFFF and a change", 0xffff, 0x0001, 0x0002, 0xfffe},
-		{"an ordinary one", 0x1000, 0x0002, 0x0001, 0x1001},
-	} {
-		t.Run(tt.name, func(t *testing.T) {
-			old, new := binary.BigEndian.AppendUint16(nil, tt.old), binary.BigEndian.AppendUint16(nil, tt.new)
-			require.Equal(t, tt.want, checksum.UpdateUDP(tt.sum, old, new))
-		})
-	}
-}
-
 // All 2^32 pairs of an old checksum and a new word, for three old words. The reference
 // knows the sum of the rest of the packet, R, that makes the old checksum right, and adds
 // the new word to it from scratch. R is a ones' complement number other than 0, as the sum

@@ -53,11 +53,11 @@ func crafted() map[string]sample {
 		"loose route":    {dprtest.TCP(from4, to4, options{Flags: dprtest.SYN, IPOptions: unhex("83 07 04 c0000201 00")}), header.SourceRoute},
 		"strict route":   {dprtest.TCP(from4, to4, options{Flags: dprtest.SYN, IPOptions: unhex("89 07 04 c0000201 00")}), header.SourceRoute},
 
-		"length 0 of a super-frame": {with(tcp4(), 2, 0, 0), header.BadTotalLen},
-		"ipv4 header of 16 bytes":   {with(tcp4(), 0, 0x44), header.BadHeaderLen},
-		"ipv6 header of 39 bytes":   {tcp6()[:39], header.Short},
-		"tcp header cut":            {tcp4()[:32], header.Short},
-		"udp header cut":            {udp4()[:26], header.Short},
+		"length 0 of a GSO packet": {with(tcp4(), 2, 0, 0), header.BadTotalLen},
+		"ipv4 header of 16 bytes":  {with(tcp4(), 0, 0x44), header.BadHeaderLen},
+		"ipv6 header of 39 bytes":  {tcp6()[:39], header.Short},
+		"tcp header cut":           {tcp4()[:32], header.Short},
+		"udp header cut":           {udp4()[:26], header.Short},
 
 		"8 bytes quoted":        {dprtest.TooBig(hop4, dprtest.TCP(to4, from4, options{DF: true}), 1492, dprtest.ShortQuote), header.OK},
 		"udp quoted":            {dprtest.PortUnreachable(to4.Addr(), udp4(), dprtest.LongQuote), header.OK},

@@ -55,7 +55,6 @@ func FuzzParse(f *testing.F) {
 
 		require.Equal(t, header.OK, q.Parse(slices.Clip(b[:p.Len])), "padding must not matter")
 		require.Equal(t, p, q)
-		require.Equal(t, header.OK, q.ParseFrame(b), "what is whole is also a super-frame")
 		require.Equal(t, header.OK, q.ParseQuote(b), "what is whole may be quoted")
 		require.Equal(t, p, q)
 

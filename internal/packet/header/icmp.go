@@ -2,16 +2,13 @@ package header
 
 // Types and codes of ICMP (RFC 792) that the router handles.
 const (
-	ICMPEchoReply     = 0
-	ICMPUnreachable   = 3
-	ICMPSourceQuench  = 4
-	ICMPRedirect      = 5
-	ICMPEcho          = 8
-	ICMPTimeExceeded  = 11
-	ICMPParamProblem  = 12
-	ICMPCodePort      = 3 // of ICMPUnreachable
-	ICMPCodeFragNeed  = 4 // of ICMPUnreachable (RFC 1191)
-	ICMPCodeTTLExpire = 0 // of ICMPTimeExceeded
+	ICMPUnreachable  = 3
+	ICMPSourceQuench = 4
+	ICMPRedirect     = 5
+	ICMPTimeExceeded = 11
+	ICMPParamProblem = 12
+	ICMPCodePort     = 3 // of ICMPUnreachable
+	ICMPCodeFragNeed = 4 // of ICMPUnreachable (RFC 1191)
 )
 
 // Types and codes of ICMPv6 (RFC 4443).
@@ -19,32 +16,15 @@ const (
 	ICMPv6Unreachable  = 1
 	ICMPv6TooBig       = 2
 	ICMPv6TimeExceeded = 3
-	ICMPv6ParamProblem = 4
 	ICMPv6Echo         = 128
-	ICMPv6EchoReply    = 129
 	ICMPv6CodePort     = 4 // of ICMPv6Unreachable
-	ICMPv6CodeHopLimit = 0 // of ICMPv6TimeExceeded
 )
 
 // ICMP is an ICMP or ICMPv6 message, at least its first eight bytes.
 type ICMP []byte
 
-// Type returns the message's type.
-func (h ICMP) Type() uint8 { return h[0] }
-
-// Code returns the message's code.
-func (h ICMP) Code() uint8 { return h[1] }
-
 // Checksum returns the checksum field.
 func (h ICMP) Checksum() uint16 { return be.Uint16(h[2:]) }
-
-// Rest returns bytes four to seven, whose meaning depends on the type. In an
-// ICMPv6 "packet too big" they are the MTU in bytes.
-func (h ICMP) Rest() uint32 { return be.Uint32(h[4:]) }
-
-// NextHopMTU returns the MTU, in bytes, that an ICMP "fragmentation needed" gives;
-// 0 if the sender predates RFC 1191.
-func (h ICMP) NextHopMTU() uint16 { return be.Uint16(h[6:]) }
 
 // Body returns what follows the first eight bytes: in an error, the quoted packet.
 func (h ICMP) Body() []byte { return h[ICMPLen:] }

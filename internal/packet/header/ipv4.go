@@ -33,9 +33,6 @@ func (h IPv4) More() bool { return h[6]&(ipv4MF>>8) != 0 }
 // FragOffset returns the offset of the fragment's payload in the original packet, in bytes.
 func (h IPv4) FragOffset() int { return int(be.Uint16(h[6:])&ipv4OffsetMask) * 8 }
 
-// TTL returns the hop limit.
-func (h IPv4) TTL() uint8 { return h[8] }
-
 // Protocol returns the number of the protocol of the payload.
 func (h IPv4) Protocol() uint8 { return h[9] }
 
@@ -72,9 +69,6 @@ func (h IPv4) SetFragment(df, more bool, offset int) {
 	}
 	be.PutUint16(h[6:], word)
 }
-
-// SetTTL stores the hop limit; the checksum is left to the caller.
-func (h IPv4) SetTTL(ttl uint8) { h[8] = ttl }
 
 // SetChecksum stores the checksum field.
 func (h IPv4) SetChecksum(sum uint16) { be.PutUint16(h[10:], sum) }

@@ -6,9 +6,6 @@ type IPv6 []byte
 // TOS returns the traffic class: DSCP and ECN.
 func (h IPv6) TOS() uint8 { return h[0]<<4 | h[1]>>4 }
 
-// FlowLabel returns the flow label, 20 bits.
-func (h IPv6) FlowLabel() uint32 { return be.Uint32(h) & 0xfffff }
-
 // PayloadLen returns the number of bytes after the fixed header, according to that header.
 func (h IPv6) PayloadLen() int { return int(be.Uint16(h[4:])) }
 
@@ -24,9 +21,6 @@ func (h IPv6) Src() []byte { return h[8:24:24] }
 // Dst returns the bytes of the destination address.
 func (h IPv6) Dst() []byte { return h[24:40:40] }
 
-// Payload returns what follows the fixed header up to the payload length.
-func (h IPv6) Payload() []byte { return h[IPv6Len : IPv6Len+h.PayloadLen()] }
-
 // SetTOS stores the traffic class.
 func (h IPv6) SetTOS(tos uint8) {
 	h[0] = 6<<4 | tos>>4
@@ -35,12 +29,6 @@ func (h IPv6) SetTOS(tos uint8) {
 
 // SetPayloadLen stores the number of bytes after the fixed header.
 func (h IPv6) SetPayloadLen(n int) { be.PutUint16(h[4:], uint16(n)) }
-
-// SetNextHeader stores the number of the header that follows.
-func (h IPv6) SetNextHeader(proto uint8) { h[6] = proto }
-
-// SetHopLimit stores the hop limit.
-func (h IPv6) SetHopLimit(limit uint8) { h[7] = limit }
 
 // IPv6Fields is what [PutIPv6] writes.
 type IPv6Fields struct {

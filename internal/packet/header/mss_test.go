@@ -122,8 +122,7 @@ func TestClampMSSLeavesTheRest(t *testing.T) {
 	}
 }
 
-// A path that claims an impossibly small MTU is not believed: tiny segments would be an
-// attack.
+// A path that claims an impossibly small MTU is ignored, since tiny segments would be an attack.
 func TestClampMSSHasAMinimum(t *testing.T) {
 	for family, want := range map[string]uint16{"IPv4": 28, "IPv6": 1220} {
 		for _, mtu := range []int{-1, 0, 60, 68} {

@@ -134,7 +134,6 @@ func TestIPv6WritersAgainstGopacket(t *testing.T) {
 	require.Equal(t, []any{uint8(0xba), uint32(0x12345), uint16(16), layers.IPProtocolUDP, uint8(9)},
 		[]any{ip.TrafficClass, ip.FlowLabel, ip.Length, ip.NextHeader, ip.HopLimit})
 	requireReserialized(t, b, ip, decoded.TransportLayer().(*layers.UDP))
-	require.Equal(t, uint32(0x12345), header.IPv6(b).FlowLabel())
 }
 
 // requireReserialized lets gopacket encode the packet again, computing lengths and

@@ -14,8 +14,6 @@ type lenience uint8
 const (
 	// strict: the packet must be complete.
 	strict lenience = iota
-	// frameLen: an IP length of 0 stands for the length of the frame.
-	frameLen
 	// quoted: the packet may be truncated after the ports.
 	quoted
 )
@@ -25,11 +23,6 @@ const (
 // the packet, because of padding, but not shorter. Parse verifies no checksum, and never
 // panics, whatever the bytes.
 func (p *Packet) Parse(b []byte) Reason { return p.parse(b, strict) }
-
-// ParseFrame is [Packet.Parse] for super-frames from a device that may leave the IP length
-// field 0, because the frame is too long for the field. The length is then that of b.
-// Before sending such a packet on, store its length.
-func (p *Packet) ParseFrame(b []byte) Reason { return p.parse(b, frameLen) }
 
 // ParseQuote is [Packet.Parse] for the packet that an ICMP error quotes, which is usually
 // truncated. The IP header and the two ports must be there. Seq is 0 if fewer than eight
@@ -61,9 +54,6 @@ func (p *Packet) parseIPv4(b []byte, l lenience) Reason {
 		return BadHeaderLen
 	}
 	length := h.TotalLen()
-	if length == 0 && l == frameLen {
-		length = len(b)
-	}
 	if length < headerLen {
 		return BadTotalLen
 	}
@@ -127,9 +117,6 @@ func (p *Packet) parseIPv6(b []byte, l lenience) Reason {
 	}
 	h := IPv6(b)
 	length := IPv6Len + h.PayloadLen()
-	if length == IPv6Len && l == frameLen {
-		length = len(b)
-	}
 	if length > len(b) {
 		if l != quoted {
 			return Short

@@ -8,7 +8,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -228,24 +227,6 @@ func TestParsePrefixes(t *testing.T) {
 			require.Equal(t, header.OK, p.Parse(pkt[:len(pkt):len(pkt)]))
 		})
 	}
-}
-
-func TestParseFrameTakesLengthFromFrame(t *testing.T) {
-	pkt := with(dprtest.TCP(from4, to4, dprtest.Options{Flags: dprtest.ACK, Payload: make([]byte, 3000)}), 2, 0, 0)
-	var p header.Packet
-	require.Equal(t, header.BadTotalLen, p.Parse(pkt))
-	require.Equal(t, header.OK, p.ParseFrame(pkt))
-	require.Equal(t, len(pkt), p.Len)
-	require.Equal(t, len(pkt)-int(p.L4)-header.TCP(pkt[p.L4:]).HeaderLen(), p.PayloadLen)
-
-	require.Equal(t, header.Short, p.Parse(with(tcp6(), 4, 0, 0)))
-	require.Equal(t, header.OK, p.ParseFrame(with(tcp6(), 4, 0, 0)))
-	require.Equal(t, len(tcp6()), p.Len)
-
-	require.Equal(t, header.OK, p.ParseFrame(append(tcp4(), 0)), "a length that is there counts")
-	require.Equal(t, len(tcp4()), p.Len)
-	require.Equal(t, header.OK, p.ParseFrame(append(tcp6(), 0)))
-	require.Equal(t, len(tcp6()), p.Len)
 }
 
 func TestShortestValidParts(t *testing.T) {

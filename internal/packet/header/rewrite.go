@@ -6,14 +6,14 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/checksum"
 )
 
-// PackedTuple are the addresses and ports that translation gives a packet. An address is two numbers, the upper
-// half first; IPv4 is mapped into IPv6.
+// A PackedTuple has the addresses and ports that translation gives a packet, in a packed form for the packet path. An
+// address is two numbers, the upper half first; IPv4 is mapped into IPv6.
 type PackedTuple struct {
 	Src, Dst         [2]uint64
 	SrcPort, DstPort uint16
 }
 
-// AddrWords returns an address in the form that Ends has.
+// AddrWords returns an address in the form that PackedTuple has.
 func AddrWords(a *Addr) [2]uint64 { return [2]uint64{be.Uint64(a[:]), be.Uint64(a[8:])} }
 
 // Rewrite replaces the addresses and ports of b, which p describes, and corrects the checksums that cover

@@ -41,12 +41,6 @@ func (h TCP) Window() uint16 { return be.Uint16(h[14:]) }
 // Checksum returns the checksum field.
 func (h TCP) Checksum() uint16 { return be.Uint16(h[16:]) }
 
-// Urgent returns the urgent pointer.
-func (h TCP) Urgent() uint16 { return be.Uint16(h[18:]) }
-
-// Options returns the bytes of the options.
-func (h TCP) Options() []byte { return h[TCPLen:h.HeaderLen()] }
-
 // SetSrcPort stores the source port; the checksum is left to the caller.
 func (h TCP) SetSrcPort(port uint16) { be.PutUint16(h, port) }
 

@@ -12,22 +12,21 @@ import (
 
 func TestIPv4View(t *testing.T) {
 	h := header.IPv4(ip4(header.IPv4Fields{Protocol: 17, TOS: 0x12, ID: 0xabcd, FragOffset: 1480, More: true}, make([]byte, 8)))
-	require.Equal(t, []any{20, uint8(0x12), 28, uint16(0xabcd), false, true, 1480, uint8(64), uint8(17), true},
-		[]any{h.HeaderLen(), h.TOS(), h.TotalLen(), h.ID(), h.DF(), h.More(), h.FragOffset(), h.TTL(), h.Protocol(), h.ChecksumOK()})
+	require.Equal(t, []any{20, uint8(0x12), 28, uint16(0xabcd), false, true, 1480, uint8(17), true},
+		[]any{h.HeaderLen(), h.TOS(), h.TotalLen(), h.ID(), h.DF(), h.More(), h.FragOffset(), h.Protocol(), h.ChecksumOK()})
 	require.Equal(t, client4, header.V4(h.Src()))
 	require.Equal(t, vip4, header.V4(h.Dst()))
 	require.Len(t, h.Payload(), 8)
 
 	h.SetTOS(1)
 	h.SetID(2)
-	h.SetTTL(3)
 	h.SetTotalLen(27)
 	h.SetFragment(true, false, 0)
 	require.False(t, h.ChecksumOK())
 	h.ComputeChecksum()
 	require.True(t, h.ChecksumOK())
-	require.Equal(t, []any{uint8(1), uint16(2), uint8(3), 27, true, false, 0},
-		[]any{h.TOS(), h.ID(), h.TTL(), h.TotalLen(), h.DF(), h.More(), h.FragOffset()})
+	require.Equal(t, []any{uint8(1), uint16(2), 27, true, false, 0},
+		[]any{h.TOS(), h.ID(), h.TotalLen(), h.DF(), h.More(), h.FragOffset()})
 	h.SetFragment(false, false, 65528)
 	require.False(t, h.DF() || h.More(), "the offset shares their byte")
 }
@@ -36,7 +35,7 @@ func TestDecrementTTL(t *testing.T) {
 	for id := range 1 << 16 {
 		h := header.IPv4(ip4(header.IPv4Fields{Protocol: 6, ID: uint16(id)}, nil))
 		h.DecrementTTL()
-		require.Equal(t, uint8(63), h.TTL())
+		require.Equal(t, uint8(63), header.Hops(h))
 		got := h.Checksum()
 		h.ComputeChecksum()
 		require.Equal(t, h.Checksum(), got, "ID %#04x", id)
@@ -61,17 +60,14 @@ func TestIPv6View(t *testing.T) {
 	h := header.IPv6(udp6())
 	h[1] = 0x1f
 	h.SetTOS(0xac)
-	h.SetHopLimit(7)
-	require.Equal(t, []any{uint8(0xac), uint32(0xf0000), 13, uint8(17), uint8(7)},
-		[]any{h.TOS(), h.FlowLabel(), h.PayloadLen(), h.NextHeader(), h.HopLimit()})
+	require.Equal(t, []any{uint8(0xac), 13, uint8(17), uint8(64)}, []any{h.TOS(), h.PayloadLen(), h.NextHeader(), h.HopLimit()})
+	require.EqualValues(t, 0xf, h[1]&0xf, "the flow label shares that byte")
 	require.Equal(t, client6[:], h.Src())
 	require.Equal(t, vip6[:], h.Dst())
-	require.Len(t, h.Payload(), 13)
 	require.Equal(t, uint8(6), header.Version(h))
 
-	h.SetNextHeader(59)
 	h.SetPayloadLen(4)
-	require.Equal(t, []any{uint8(59), 4}, []any{h.NextHeader(), len(h.Payload())})
+	require.Equal(t, 4, h.PayloadLen())
 }
 
 func TestPutIPv6Fragment(t *testing.T) {
@@ -89,9 +85,8 @@ func TestTransportViews(t *testing.T) {
 	tcp.SetDstPort(2)
 	tcp.SetSeq(3)
 	tcp.SetFlags(header.FIN | header.ACK)
-	require.Equal(t, []any{uint16(1), uint16(2), uint32(3), uint32(0), uint8(0x11), uint16(65535), uint16(0), 40},
-		[]any{tcp.SrcPort(), tcp.DstPort(), tcp.Seq(), tcp.Ack(), tcp.Flags(), tcp.Window(), tcp.Urgent(), tcp.HeaderLen()})
-	require.Equal(t, synOptions, tcp.Options())
+	require.Equal(t, []any{uint16(1), uint16(2), uint32(3), uint32(0), uint8(0x11), uint16(65535), 40},
+		[]any{tcp.SrcPort(), tcp.DstPort(), tcp.Seq(), tcp.Ack(), tcp.Flags(), tcp.Window(), tcp.HeaderLen()})
 
 	udp := header.UDP(datagram(client4, vip4, 5000, 53, "x"))
 	udp.SetSrcPort(1)
@@ -102,8 +97,7 @@ func TestTransportViews(t *testing.T) {
 	icmp := make(header.ICMP, 12)
 	header.PutICMP(icmp, &header.ICMPFields{Type: 3, Code: 4, Rest: 1480})
 	header.PutChecksum(icmp, header.ProtoICMP, nil, nil)
-	require.Equal(t, []any{uint8(3), uint8(4), uint32(1480), uint16(1480), 4},
-		[]any{icmp.Type(), icmp.Code(), icmp.Rest(), icmp.NextHopMTU(), len(icmp.Body())})
+	require.Len(t, icmp.Body(), 4)
 	require.True(t, header.ChecksumOK(icmp, header.ProtoICMP, nil, nil))
 	require.Equal(t, ^uint16(0x0304+1480), icmp.Checksum())
 }

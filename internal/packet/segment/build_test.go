@@ -176,7 +176,7 @@ func (s spec) segments(size int) [][]byte {
 	return out
 }
 
-// gsoPacket returns the packet as a super-frame.
+// gsoPacket returns the packet as a GSO packet.
 func (s spec) gsoPacket(size int) dpr.Packet {
 	g := dpr.GSO{
 		Type: dpr.GSOTCP4, NeedsCsum: true, CsumStart: uint16(s.ipLen()), CsumOffset: 16,

@@ -9,9 +9,9 @@ import (
 )
 
 // Join appends a TCP segment to p if it continues p, and reports whether it did. p becomes a
-// super-frame that a [Splitter] cuts into the same segments again, so it must be an ordinary packet or
+// GSO packet that a [Splitter] cuts into the same segments again, so it must be an ordinary packet or
 // the result of Join. Segments with a wrong checksum are left alone, since nobody verifies that of a
-// super-frame; so are those with IP options or extension headers.
+// GSO packet; so are those with IP options or extension headers.
 func Join(p *dpr.Packet, next []byte) bool {
 	b := p.Bytes()
 	l4, hdr, ok := plainTCP(next)
@@ -75,7 +75,7 @@ func sameIP(b, next []byte, index int) bool {
 }
 
 // continuesTCP reports whether the header next differs from first only by starting so many bytes later,
-// and perhaps by PSH, which ends a super-frame.
+// and perhaps by PSH, which ends a GSO packet.
 func continuesTCP(first, next header.TCP, later int) bool {
 	return first.Flags()&^header.ECE == header.ACK && next.Flags()&^header.PSH == first.Flags() &&
 		next.Seq() == first.Seq()+uint32(later) && next.Window() == first.Window() &&

@@ -38,7 +38,7 @@ func TestJoinStopsAtTheLongestPacket(t *testing.T) {
 	require.Equal(t, s.hdrLen()+65000, p.Len)
 }
 
-// Segments that differ in anything that a super-frame has only once stay apart, as do damaged ones.
+// Segments that differ in anything that a GSO packet has only once stay apart, as do damaged ones.
 func TestJoinRefuses(t *testing.T) {
 	for name, change := range map[string]func(*spec){
 		"nothing": func(*spec) {}, "TOS": func(s *spec) { s.tos++ }, "TTL": func(s *spec) { s.ttl++ },

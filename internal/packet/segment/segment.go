@@ -1,7 +1,7 @@
-// Package segment splits super-frames into the packets that they stand for, and completes
+// Package segment splits GSO packets into the packets that they stand for, and completes
 // checksums that were left to the hardware.
 //
-// A super-frame is one TCP or UDP packet of up to 64 KiB with a [dpr.GSO] that gives the
+// A GSO packet is one TCP or UDP packet of up to 64 KiB with a [dpr.GSO] that gives the
 // length of its segments. A [Splitter] makes exactly the packets that a network card would
 // send. Nothing here allocates or blocks. Do not use a value from two goroutines at once.
 package segment
@@ -43,7 +43,7 @@ func TrimPadding(b []byte) (packet []byte, ok bool) {
 // CompleteChecksum computes the transport checksum of an ordinary packet whose GSO says that it is
 // partial, and clears that flag. A packet without the flag is left alone. Complete returns
 // false, and changes nothing, if the checksum would be outside the packet or p is a
-// super-frame.
+// GSO packet.
 func CompleteChecksum(p *dpr.Packet) bool {
 	if p.GSO.Type != dpr.GSONone {
 		return false

@@ -13,7 +13,7 @@ import (
 func split(t testing.TB, p *dpr.Packet, batch int) [][]byte {
 	t.Helper()
 	var s segment.Splitter
-	require.True(t, s.Start(p), "no valid super-frame: %+v", p.GSO)
+	require.True(t, s.Start(p), "no valid GSO packet: %+v", p.GSO)
 	dst := dpr.NewPackets(batch, s.MaxLen())
 	var out [][]byte
 	for s.Left() > 0 {
@@ -174,7 +174,7 @@ func TestCompleteChecksum(t *testing.T) {
 		})
 	}
 	p := tcp4(10).gsoPacket(5)
-	require.False(t, segment.CompleteChecksum(&p), "a super-frame is not one packet")
+	require.False(t, segment.CompleteChecksum(&p), "a GSO packet is not one packet")
 	p.GSO.Type, p.GSO.CsumStart = dpr.GSONone, uint16(p.Len-17)
 	require.False(t, segment.CompleteChecksum(&p), "the field ends one byte beyond the packet")
 }
@@ -219,7 +219,7 @@ func TestNothingAllocates(t *testing.T) {
 	require.Zero(t, s.Left())
 }
 
-// FuzzSplit feeds a super-frame of any bytes with any offload state.
+// FuzzSplit feeds a GSO packet of any bytes with any offload state.
 func FuzzSplit(f *testing.F) {
 	for _, s := range []spec{tcp4(500), tcp6(500), udp4(500), udp6(500)} {
 		p := s.gsoPacket(100)

@@ -6,13 +6,13 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
-// A Splitter splits one super-frame into its segments, all at once or a few at a time. The
+// A Splitter splits one GSO packet into its segments, all at once or a few at a time. The
 // zero Splitter has none.
 //
-// Every segment gets the headers of the super-frame with its own lengths, sequence number
-// and complete checksum. IPv4 identifications count up from the super-frame's. FIN and PSH
+// Every segment gets the headers of the GSO packet with its own lengths, sequence number
+// and complete checksum. IPv4 identifications count up from the GSO packet's. FIN and PSH
 // stay on the last segment and CWR on the first, as network cards do. IPv4 and transport
-// checksums are derived from those of the super-frame, so that a wrong checksum stays
+// checksums are derived from those of the GSO packet, so that a wrong checksum stays
 // wrong.
 type Splitter struct {
 	pkt     dpr.Packet
@@ -25,7 +25,7 @@ type Splitter struct {
 }
 
 // Start makes s split p, and forgets the rest of the previous packet. It returns false if p
-// is not a valid super-frame, and then s has no segments. An ordinary packet has one
+// is not a valid GSO packet, and then s has no segments. An ordinary packet has one
 // segment: itself, with its checksum completed in place. The bytes of p must not change
 // until the last segment has been taken.
 func (s *Splitter) Start(p *dpr.Packet) bool {
@@ -106,7 +106,7 @@ func (s *Splitter) HeaderLen() int { return s.hdr }
 
 // Segment takes the next segment without copying its payload. There must be one. It writes
 // the headers to buf, which must have room for HeaderLen bytes, and returns that part of
-// buf and the payload, which is a part of the super-frame.
+// buf and the payload, which is a part of the GSO packet.
 func (s *Splitter) Segment(buf []byte) (hdr, payload []byte) {
 	b := s.pkt.Bytes()
 	end := min(s.at+s.size, len(b))

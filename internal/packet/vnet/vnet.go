@@ -71,8 +71,8 @@ func Parse(h, b []byte, link int) (g dpr.GSO, ok bool) {
 	return g, g.NeedsCsum && g.Size > 0 && hdr <= len(b)
 }
 
-// MakePartial gives a partial checksum to a TCP super-frame that lacks one, and says so in h. Network cards
-// make such frames (LRO), after they have verified the segments' checksums. link is as for [Parse].
+// MakePartial gives a partial checksum to a TCP GSO packet that lacks one, and says so in h. Network cards make such
+// packets (LRO), after they have verified the segments' checksums. link is as for [Parse].
 func MakePartial(h, b []byte, link int) {
 	if kind := h[1] &^ gsoECN; h[0]&needsCsum != 0 || kind != gsoTCP4 && kind != gsoTCP6 {
 		return
