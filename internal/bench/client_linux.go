@@ -14,7 +14,8 @@ import (
 	"time"
 
 	"golang.org/x/net/ipv4"
-	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab/launch"
 )
 
 // A clientRole does one kind of transfer for some time, and reports the result.
@@ -23,8 +24,6 @@ type clientRole struct {
 	To      string // the target's address
 	Conns   int
 	Seconds float64
-	// Pace is the maximum rate of each connection, in bytes a second; 0 means no limit.
-	Pace uint64 `json:",omitempty"`
 }
 
 // A clientResult is the result of a client.
@@ -35,7 +34,7 @@ type clientResult struct {
 	RTT     []time.Duration `json:",omitempty"` // p50 and p99 of echo
 }
 
-func (r *clientRole) play(ctx context.Context) error {
+func (r *clientRole) Run(ctx context.Context) error {
 	switch r.Action {
 	case "udp":
 		return r.sendDatagrams()
@@ -46,24 +45,23 @@ func (r *clientRole) play(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	say(message{Ready: true})
 	sum := &clientResult{}
 	start := time.Now()
-	end := start.Add(time.Duration(r.Seconds * float64(time.Second)))
+	end := start.Add(toDuration(r.Seconds))
 	if r.Action == "echo" {
 		sum.RTT, err = echo(conns[0], end)
 	} else {
-		err = r.transfer(conns, end, sum)
+		r.transfer(conns, end, sum)
 	}
 	sum.Seconds = time.Since(start).Seconds()
-	say(message{Client: sum})
+	launch.Report(sum)
 	return err
 }
 
 // dialAll opens the connections and sends their commands.
 func (r *clientRole) dialAll() ([]*net.TCPConn, error) {
 	var conns []*net.TCPConn
-	d := net.Dialer{Timeout: startTimeout, Control: r.pace}
+	d := net.Dialer{Timeout: launch.StartTimeout}
 	for range r.Conns {
 		c, err := d.Dial("tcp", net.JoinHostPort(r.To, strconv.Itoa(bulkPort)))
 		if err != nil {
@@ -81,21 +79,8 @@ func (r *clientRole) command() byte {
 	return map[string]byte{"upload": cmdUpload, "download": cmdDownload, "echo": cmdEcho, "idle": cmdIdle}[r.Action]
 }
 
-func (r *clientRole) pace(_, _ string, c syscall.RawConn) (err error) {
-	if r.Pace == 0 {
-		return nil
-	}
-	return errors.Join(c.Control(func(fd uintptr) {
-		err = errors.Join(
-			unix.SetsockoptUint64(int(fd), unix.SOL_SOCKET, unix.SO_MAX_PACING_RATE, r.Pace),
-			// Data in the queue at the end must still be sent at this pace.
-			unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_SNDBUF, 64<<10),
-		)
-	}), err)
-}
-
 // transfer uploads or downloads on all connections until end.
-func (r *clientRole) transfer(conns []*net.TCPConn, end time.Time, sum *clientResult) error {
+func (r *clientRole) transfer(conns []*net.TCPConn, end time.Time, sum *clientResult) {
 	var bytes, broken atomic.Int64
 	var wg sync.WaitGroup
 	move := upload
@@ -114,7 +99,6 @@ func (r *clientRole) transfer(conns []*net.TCPConn, end time.Time, sum *clientRe
 	}
 	wg.Wait()
 	sum.Bytes, sum.Broken = bytes.Load(), int(broken.Load())
-	return nil
 }
 
 // upload returns how many bytes the server has received.
@@ -134,7 +118,7 @@ func upload(c *net.TCPConn, end time.Time) (int64, error) {
 		return 0, err
 	}
 	var n [8]byte
-	c.SetReadDeadline(time.Now().Add(startTimeout))
+	c.SetReadDeadline(time.Now().Add(launch.StartTimeout))
 	_, err := io.ReadFull(c, n[:])
 	return int64(binary.BigEndian.Uint64(n[:])), err
 }
@@ -165,7 +149,7 @@ func echo(c *net.TCPConn, end time.Time) ([]time.Duration, error) {
 	defer c.Close()
 	var b [1]byte
 	var took []time.Duration
-	if _, err := io.ReadFull(c, b[:]); err != nil { // the answer to the command
+	if _, err := io.ReadFull(c, b[:]); err != nil { // the response to the command
 		return nil, err
 	}
 	for start := time.Now(); start.Before(end); {
@@ -183,7 +167,7 @@ func echo(c *net.TCPConn, end time.Time) ([]time.Duration, error) {
 	return []time.Duration{took[len(took)/2], took[len(took)*99/100]}, nil
 }
 
-// holdIdle opens connections, prints Ready, and keeps them open until it is stopped.
+// holdIdle opens connections, becomes ready, and keeps them open until it is stopped.
 func (r *clientRole) holdIdle(ctx context.Context) error {
 	conns, err := r.dialAll()
 	if err != nil {
@@ -194,7 +178,7 @@ func (r *clientRole) holdIdle(ctx context.Context) error {
 			return err
 		}
 	}
-	say(message{Ready: true})
+	launch.Ready()
 	<-ctx.Done()
 	for _, c := range conns {
 		c.Close()
@@ -219,6 +203,6 @@ func (r *clientRole) sendDatagrams() error {
 		// Errors mean that no socket has the port, or a full queue.
 		pc.WriteBatch(batch, 0)
 	}
-	say(message{Client: &clientResult{Seconds: time.Since(start).Seconds()}})
+	launch.Report(clientResult{Seconds: time.Since(start).Seconds()})
 	return nil
 }

@@ -90,25 +90,3 @@ func measureScaling(a, b runner, flows, rounds int) samples {
 	}
 	return all
 }
-
-// loads does two random loads from memory, the second at an address from the first: the minimum cost of a
-// hash table.
-type loads struct {
-	first, second []uint32
-	sum           uint32
-}
-
-func newLoads(flows int) *loads {
-	l := &loads{first: hugeSlice[uint32](flows), second: hugeSlice[uint32](16 * flows)}
-	for i, n := range rand.New(rand.NewPCG(3, 4)).Perm(flows) {
-		l.first[i] = uint32(16 * n) // each entry has its own cache line
-		l.second[16*n] = uint32(i)  // write to it, since all untouched pages share the same memory
-	}
-	return l
-}
-
-func (l *loads) run(flows *[32]uint32) {
-	for _, f := range flows {
-		l.sum += l.second[l.first[f]]
-	}
-}

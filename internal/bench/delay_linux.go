@@ -10,7 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// delayPackets makes all packets that this host sends to some IPv4 addresses late, until the process ends. They
+// delayPackets delays all packets that this host sends to some IPv4 addresses, until the process ends. They
 // take a detour through a TUN interface, since not all kernels have netem.
 func delayPackets(to []netip.AddrPort, by time.Duration) error {
 	tun, err := water.New(water.Config{DeviceType: water.TUN})
@@ -37,7 +37,7 @@ func delayPackets(to []netip.AddrPort, by time.Duration) error {
 	if err := unix.BindToDevice(out, "eth0"); err != nil {
 		return err
 	}
-	line := make(chan delayedPacket, 1<<16)
+	queue := make(chan delayedPacket, 1<<16)
 	go func() {
 		for buf := make([]byte, 1500); ; {
 			n, err := tun.Read(buf)
@@ -45,14 +45,14 @@ func delayPackets(to []netip.AddrPort, by time.Duration) error {
 				return
 			}
 			if buf[0]>>4 == 4 {
-				line <- delayedPacket{time.Now().Add(by), append([]byte(nil), buf[:n]...)}
+				queue <- delayedPacket{time.Now().Add(by), append([]byte(nil), buf[:n]...)}
 			}
 		}
 	}()
 	go func() {
-		for p := range line {
+		for p := range queue {
 			time.Sleep(time.Until(p.due))
-			_ = unix.Sendto(out, p.data, 0, &unix.SockaddrInet4{Addr: [4]byte(p.data[16:20])}) // TCP repeats what is lost
+			_ = unix.Sendto(out, p.data, 0, &unix.SockaddrInet4{Addr: [4]byte(p.data[16:20])}) // TCP retransmits what is lost
 		}
 	}()
 	return nil

@@ -20,8 +20,8 @@ type engine struct {
 }
 
 var (
-	benchClient = netip.MustParseAddrPort("10.0.0.1:40000")
-	benchVIP    = netip.MustParseAddrPort("198.51.100.1:80")
+	benchClient   = netip.MustParseAddrPort("10.0.0.1:40000")
+	benchFrontend = netip.MustParseAddrPort("198.51.100.1:80")
 )
 
 // peerNames are the hosts of the cluster for new flows. This host is h0.
@@ -36,14 +36,14 @@ func (firstPeerPolicy) Pick(lb.Flow, time.Duration) lb.Choice {
 }
 
 func packetTemplate(flags dprtest.Flags, payload int) []byte {
-	return dprtest.TCP(benchClient, benchVIP, dprtest.Options{Flags: flags, Seq: 1, Payload: make([]byte, payload)})
+	return dprtest.TCP(benchClient, benchFrontend, dprtest.Options{Flags: flags, Seq: 1, Payload: make([]byte, payload)})
 }
 
 // newEngine returns an engine with room for this many flows.
-func newEngine(room int, policy lb.Policy) (*engine, error) {
+func newEngine(maxFlows int, policy lb.Policy) (*engine, error) {
 	e, err := dpr.New(dpr.Config{
-		MaxFlows: room,
-		Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{benchVIP.Addr()}}},
+		MaxFlows: maxFlows,
+		Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{benchFrontend.Addr()}}},
 	})
 	if err != nil {
 		return nil, err
@@ -90,7 +90,8 @@ func (e *engine) run(flows *[32]uint32) {
 		p := &e.pkts[e.filled]
 		p.Off, p.Peer, p.Len = dpr.Headroom, 0, copy(p.Buf[dpr.Headroom:], e.template)
 		setClientAddr(p.Bytes(), f)
-		if e.filled++; e.filled == len(e.pkts) {
+		e.filled++
+		if e.filled == len(e.pkts) {
 			e.Process(e.pkts, e.now)
 			e.filled = 0
 		}

@@ -14,16 +14,16 @@ type faultResult struct {
 	Reset      int     `json:"reset"`      // connections that were reset because their serving host had died
 	LastReset  float64 `json:"lastReset"`  // the longest time from a host's death to such a reset
 	Gap        float64 `json:"gap"`        // the longest time without data on a connection, except those of dead hosts and removed addresses
-	Failed     int     `json:"failed"`     // new connections that were not answered in time
+	Failed     int     `json:"failed"`     // new connections that were not served in time
 	LastFailed float64 `json:"lastFailed"` // when the last of them started, after the start of the event
-	Slowest    float64 `json:"slowest"`    // the longest time until an answer for the others
+	Slowest    float64 `json:"slowest"`    // the longest time until a response for the others
 	Met        bool    `json:"met"`        // whether the target was met
 }
 
 // meetsTarget reports whether the fault meets its target: no connection breaks or hangs, and if a host or an
 // address is gone for good, the recovery takes no longer than docs/FAULTS.md says.
-func (f *faultResult) meetsTarget(forGood bool) bool {
-	return f.Broken+f.Hung == 0 && (!forGood || f.LastReset <= 40 && f.Gap <= 5 && f.LastFailed <= 4)
+func (f *faultResult) meetsTarget(permanent bool) bool {
+	return f.Broken+f.Hung == 0 && (!permanent || f.LastReset <= 40 && f.Gap <= 5 && f.LastFailed <= 4)
 }
 
 func writeFaults(b *bytes.Buffer, faults []faultResult) {
@@ -32,16 +32,19 @@ func writeFaults(b *bytes.Buffer, faults []faultResult) {
 		"new ones failed", "last failure, s", "slowest new one, s", "target",
 	}}
 	for _, f := range faults {
-		met := "not met"
-		if f.Met {
-			met = "met"
-		}
 		lines = append(lines, []string{
 			f.Event, strconv.Itoa(f.Broken), strconv.Itoa(f.Hung), strconv.Itoa(f.Expected), strconv.Itoa(f.Reset), formatNumber(f.LastReset), formatNumber(f.Gap),
-			strconv.Itoa(f.Failed), formatNumber(f.LastFailed), formatNumber(f.Slowest), met,
+			strconv.Itoa(f.Failed), formatNumber(f.LastFailed), formatNumber(f.Slowest), formatMet(f.Met),
 		})
 	}
 	writeTable(b, lines)
+}
+
+func formatMet(isMet bool) string {
+	if isMet {
+		return "met"
+	}
+	return "not met"
 }
 
 // countMissedTargets returns how many events missed their target.

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
-	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -17,13 +16,13 @@ import (
 )
 
 const (
-	// newPerSecond is the number of new connections per second. Each must be answered within newLimit.
+	// newPerSecond is the number of new connections per second. Each must get its response within newLimit.
 	newPerSecond = 40
 	newLimit     = 3 * time.Second
-	// settleLimit is how long a connection may take to continue after an event, and finishLimit how long
+	// progressLimit is how long a connection may take to continue after an event, and finishLimit how long
 	// it may take to close.
-	settleLimit = 45 * time.Second
-	finishLimit = time.Minute
+	progressLimit = 45 * time.Second
+	finishLimit   = time.Minute
 )
 
 // selectEvents returns the events in the list. If it is empty, it returns all, or the short ones.
@@ -58,26 +57,41 @@ func runFaults(ctx context.Context, o *options) (*report, error) {
 	}
 	r := newReport("faults")
 	r.Notes = append(r.Notes, fmt.Sprintf("%d long connections and %d new ones a second in each event, and for %v s after it.", connections, newPerSecond, after.Seconds()))
-	r.addFaults(chosen, o.short, func(e *event) (*faultResult, error) { return e.measure(ctx, o, connections, after) })
+	parallel := max(o.parallel, 1)
+	if o.short && o.parallel == 0 {
+		parallel = len(chosen)
+	}
+	if parallel > 1 {
+		r.Notes = append(r.Notes, fmt.Sprintf("Up to %d events at a time, on the same cores.", parallel))
+	}
+	r.addFaults(chosen, parallel, func(e *event) (*faultResult, error) { return e.measure(ctx, o, connections, after) })
 	return r, ctx.Err()
 }
 
-// addFaults measures the events, one after another or all at the same time.
-func (r *report) addFaults(chosen []event, together bool, measure func(*event) (*faultResult, error)) {
-	faults, errs := make([]*faultResult, len(chosen)), make([]error, len(chosen))
+// addFaults measures up to parallel events at a time, the longest first. It adds the results in the order of
+// the list.
+func (r *report) addFaults(list []event, parallel int, measure func(*event) (*faultResult, error)) {
+	order := make([]int, len(list))
+	for i := range order {
+		order[i] = i
+	}
+	slices.SortStableFunc(order, func(a, b int) int { return list[b].seconds - list[a].seconds })
+	results, errs := make([]*faultResult, len(list)), make([]error, len(list))
+	slots := make(chan struct{}, parallel)
 	var running sync.WaitGroup
-	for i := range chosen {
-		running.Go(func() { faults[i], errs[i] = measure(&chosen[i]) })
-		if !together {
-			running.Wait()
-		}
+	for _, i := range order {
+		slots <- struct{}{}
+		running.Go(func() {
+			results[i], errs[i] = measure(&list[i])
+			<-slots
+		})
 	}
 	running.Wait()
 	for i, err := range errs {
 		if err != nil {
-			r.Failures = append(r.Failures, fmt.Sprintf("%s: %v", chosen[i].name, err))
+			r.Failures = append(r.Failures, fmt.Sprintf("%s: %v", list[i].name, err))
 		} else {
-			r.Faults = append(r.Faults, *faults[i])
+			r.Faults = append(r.Faults, *results[i])
 		}
 	}
 }
@@ -89,29 +103,30 @@ func (e *event) measure(ctx context.Context, o *options, connections int, after 
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, c.close()) }()
-	if err := errors.Join(c.openSessions(connections), c.pause(time.Second)); err != nil {
+	if err := errors.Join(c.openSessions(connections), c.Sleep(time.Second)); err != nil {
 		return nil, err
 	}
 	f = &faultResult{Event: e.name + ": " + e.description}
-	begun, end := context.WithCancel(ctx)
-	defer end()
-	var asking sync.WaitGroup
-	asking.Go(func() { c.probeNewConnections(begun, f) })
+	probeCtx, stopProbing := context.WithCancel(ctx)
+	defer stopProbing()
+	var probing sync.WaitGroup
+	probing.Go(func() { c.probeNewConnections(probeCtx, f) })
 	start := time.Now()
-	if err = e.do(c); err == nil {
+	err = e.do(c)
+	if err == nil {
 		over := time.Now()
 		// TCP's next retry may take as long as the interruption did.
-		err = errors.Join(c.pause(after), c.awaitProgress(over, over.Add(over.Sub(start)+settleLimit)), c.forwards())
+		err = errors.Join(c.Sleep(after), c.awaitProgress(over, over.Add(over.Sub(start)+progressLimit)), c.Check())
 	}
-	end()
-	asking.Wait()
+	stopProbing()
+	probing.Wait()
 	if err != nil {
 		return nil, err
 	}
 	c.finishSessions(finishLimit)
 	errs := f.countSessions(c.sessions, e.removesAddress)
 	f.Met = f.meetsTarget(e.permanent)
-	fmt.Fprintf(os.Stderr, "%s: %+v, errors %v\n", e.name, *f, errs)
+	logProgress("%s, after %.0f s: %+v, errors %v", e.name, time.Since(start).Seconds(), *f, errs)
 	if f.Broken+f.Hung > 0 {
 		return f, nil // their servers may still count them
 	}
@@ -125,7 +140,7 @@ func (c *faultCluster) openSessions(n int) error {
 		if isHTTP(kind) {
 			port = httpPort
 		}
-		conn, err := c.client.DialContext(c.ctx, "tcp", netip.AddrPortFrom(c.frontendFor(i), port).String())
+		conn, err := c.client.DialContext(c.Context(), "tcp", netip.AddrPortFrom(c.frontendFor(i), port).String())
 		if err != nil {
 			return err
 		}
@@ -134,7 +149,7 @@ func (c *faultCluster) openSessions(n int) error {
 			return errors.Join(err, conn.Close())
 		}
 		c.sessions = append(c.sessions, s)
-		c.running.Go(func() { s.run(c.stop) })
+		c.running.Go(func() { s.run(c.sessionCtx) })
 	}
 	return nil
 }
@@ -145,14 +160,15 @@ func (c *faultCluster) awaitProgress(over, deadline time.Time) error {
 	for {
 		stuck := 0
 		for _, s := range c.sessions {
-			if s.stuck = !s.hasRecovered(over); s.stuck {
+			s.stuck = !s.hasRecovered(over)
+			if s.stuck {
 				stuck++
 			}
 		}
 		if stuck == 0 || time.Now().After(deadline) {
 			return nil
 		}
-		if err := c.pause(pacePeriod); err != nil {
+		if err := c.Sleep(pacePeriod); err != nil {
 			return err
 		}
 	}
@@ -170,8 +186,8 @@ func (s *session) hasRecovered(over time.Time) bool {
 // finishSessions closes the sessions and waits for them, at most for limit. It does not wait for stuck ones.
 func (c *faultCluster) finishSessions(limit time.Duration) {
 	c.setDeadlines(time.Now().Add(limit))
-	defer context.AfterFunc(c.ctx, func() { c.setDeadlines(time.Now()) })()
-	c.end()
+	defer context.AfterFunc(c.Context(), func() { c.setDeadlines(time.Now()) })()
+	c.stopSessions()
 	c.running.Wait()
 }
 
@@ -190,8 +206,8 @@ func (c *faultCluster) probeNewConnections(ctx context.Context, f *faultResult) 
 	tick := time.NewTicker(time.Second / newPerSecond)
 	defer tick.Stop()
 	var mu sync.Mutex
-	var asking sync.WaitGroup
-	defer asking.Wait()
+	var probing sync.WaitGroup
+	defer probing.Wait()
 	begun := time.Now()
 	for i := 0; ; i++ {
 		select {
@@ -199,9 +215,9 @@ func (c *faultCluster) probeNewConnections(ctx context.Context, f *faultResult) 
 			return
 		case <-tick.C:
 		}
-		asking.Go(func() {
+		probing.Go(func() {
 			start := time.Now()
-			_, err := c.ask(c.client, c.frontendFor(i), cmdName, 1)
+			_, err := c.callServer(c.client, c.frontendFor(i), cmdName, 1)
 			took := time.Since(start)
 			mu.Lock()
 			defer mu.Unlock()
@@ -220,16 +236,16 @@ func (c *faultCluster) probeNewConnections(ctx context.Context, f *faultResult) 
 func (f *faultResult) countSessions(sessions []*session, removed bool) map[string]int {
 	errs := map[string]int{}
 	for _, s := range sessions {
-		dead := !s.lostAt.IsZero()
-		if !dead {
+		isLost := !s.lostAt.IsZero()
+		if !isLost {
 			f.Gap = max(f.Gap, s.gap.Seconds())
 		}
 		switch {
-		case dead && removed && !errors.Is(s.err, errWrongBytes):
+		case isLost && removed && !errors.Is(s.err, errWrongBytes):
 			f.Expected++
 		case s.stuck || s.err != nil && isTimeout(s.err):
 			f.Hung++
-		case dead && (errors.Is(s.err, syscall.ECONNRESET) || errors.Is(s.err, syscall.EPIPE)):
+		case isLost && (errors.Is(s.err, syscall.ECONNRESET) || errors.Is(s.err, syscall.EPIPE)):
 			f.Reset++
 			f.LastReset = max(f.LastReset, s.last.Sub(s.lostAt).Seconds())
 		case s.err != nil:

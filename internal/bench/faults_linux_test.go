@@ -7,6 +7,7 @@ import (
 	"slices"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -18,7 +19,7 @@ import (
 
 // Without an event nothing may break, and afterwards nothing is left.
 func TestFaultsWithoutEvent(t *testing.T) {
-	skip.Long(t, "it keeps 500 connections open")
+	skip.Long(t, "it runs a cluster for seconds")
 	lab.Require(t)
 	t.Setenv("TMPDIR", t.TempDir())
 	r, err := runFaults(t.Context(), &options{events: "none", connections: 24, short: true})
@@ -27,7 +28,7 @@ func TestFaultsWithoutEvent(t *testing.T) {
 	require.Len(t, r.Faults, 1)
 	require.Zero(t, r.countMissedTargets())
 	require.Positive(t, r.Faults[0].Gap)
-	require.Positive(t, r.Faults[0].Slowest, "new connections were answered")
+	require.Positive(t, r.Faults[0].Slowest, "new connections were served")
 	left, err := os.ReadDir(os.TempDir())
 	require.NoError(t, err)
 	require.Empty(t, left)
@@ -47,6 +48,20 @@ func TestSelectEvents(t *testing.T) {
 	require.Equal(t, []string{"kill", "away"}, names("away, kill", true))
 	_, err := selectEvents("kill,quake", false)
 	require.ErrorContains(t, err, `no event "quake"`)
+}
+
+func TestLongestEventsStartFirst(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		list := []event{{name: "a", seconds: 1}, {name: "b", seconds: 2}, {name: "c", seconds: 1}, {name: "d", seconds: 4}}
+		var r report
+		start := time.Now()
+		r.addFaults(list, 2, func(e *event) (*faultResult, error) {
+			time.Sleep(time.Duration(e.seconds) * time.Second)
+			return &faultResult{Event: e.name}, nil
+		})
+		require.Equal(t, 4*time.Second, time.Since(start))
+		require.Equal(t, []faultResult{{Event: "a"}, {Event: "b"}, {Event: "c"}, {Event: "d"}}, r.Faults)
+	})
 }
 
 func TestProgress(t *testing.T) {

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -9,47 +10,68 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+
+	"github.com/carom-dpr/carom/internal/lab/launch"
 )
 
-// The names of forwarders in rows and targets.
+// A forwarder is what takes the client's connections to the server.
+type forwarder struct {
+	name string
+	// check, unless it is nil, returns an error if this machine lacks something for it.
+	check func() error
+	// setUp starts it. It may change the testbed's target and serving host.
+	setUp func(*testbed) error
+	noUDP bool
+	// pairsOnly keeps it out of the main table: it only takes part in comparisons.
+	pairsOnly bool
+	// routed puts a gateway in front of the server.
+	routed bool
+	// program is another build of this program that runs its routers.
+	program string
+	// userspace is set if its routers have the datapath in user space. It then is in a separate table.
+	userspace *userspaceRouter
+}
+
+// The names of forwarders.
 const (
 	direct     = "none"
+	oneHop     = "one more hop"
 	nftables   = "nftables DNAT"
 	haproxy    = "HAProxy"
-	carom      = "carom"
+	caromL2    = "carom, L2"
 	caromLocal = "carom, local"
-	caromFlood = "carom, flood"
-	oneHop     = "one more hop"
 
-	// The server is behind a router, or on a network that does not let hosts send from others' addresses.
-	routed      = "none, routed"
-	caromRouted = "carom, routed"
-	caromBack   = "carom, answers through the entry host"
+	// Here the server is behind a gateway.
+	directRouted = "none, routed"
+	caromTunnel  = "carom, tunnel"
+	// Here the network drops packets whose source address is not their sender's.
+	caromSymmetric = "carom, symmetric tunnel"
 )
 
 // forwarders are the forwarders that the lab compares, in the order of the table.
 var forwarders = append([]forwarder{
-	{name: direct, set: func(w *testbed) error { w.target = w.server.Addr4(); return nil }},
-	{name: oneHop, set: setOneHop},
-	{name: nftables, missing: lacks("nft"), set: setDNAT},
-	{name: haproxy, missing: lacks("haproxy"), set: setHAProxy, noUDP: true},
-	{name: "nginx stream", missing: lacksNginx, set: setNginx},
-	{name: "Go io.Copy", set: setProxy, noUDP: true},
-	{name: carom, set: setAway},
-	{name: caromLocal, set: setLocal},
-	{name: caromFlood, set: setFlood, aside: true},
-	{name: routed, set: func(w *testbed) error { w.target = w.server.Addr4(); return nil }, routed: true, aside: true},
-	{name: caromRouted, set: setAway, routed: true, aside: true},
-	{name: caromBack, set: setBack, aside: true},
-}, userForwarders()...)
+	{name: direct, setUp: setUpDirect},
+	{name: oneHop, setUp: setUpOneHop},
+	{name: nftables, check: needs("nft"), setUp: setUpDNAT},
+	{name: haproxy, check: needs("haproxy"), setUp: setUpHAProxy, noUDP: true},
+	{name: "nginx stream", check: checkNginx, setUp: setUpNginx},
+	{name: "Go io.Copy", setUp: setUpProxy, noUDP: true},
+	{name: caromL2, setUp: setUpRedirect},
+	{name: caromLocal, setUp: setUpLocal},
+	{name: directRouted, setUp: setUpDirect, routed: true, pairsOnly: true},
+	{name: caromTunnel, setUp: setUpRedirect, routed: true, pairsOnly: true},
+	{name: caromSymmetric, setUp: setUpSymmetric, pairsOnly: true},
+}, userspaceForwarders()...)
 
-func lacks(program string) func() string {
-	return func() string {
-		if _, err := exec.LookPath(program); err != nil {
-			return program + " is not installed"
-		}
-		return ""
+func checkInstalled(program string) error {
+	if _, err := exec.LookPath(program); err != nil {
+		return errors.New(program + " is not installed")
 	}
+	return nil
+}
+
+func needs(program string) func() error {
+	return func() error { return checkInstalled(program) }
 }
 
 // nginxModules are the folders where distributions install nginx's dynamic modules.
@@ -65,29 +87,29 @@ func streamModule() (path string, err error) {
 	}
 	out, err := exec.Command("nginx", "-V").CombinedOutput()
 	if err != nil || !bytes.Contains(out, []byte("--with-stream ")) {
-		return "", fmt.Errorf("nginx has no stream module (libnginx-mod-stream)")
+		return "", errors.New("nginx has no stream module (libnginx-mod-stream)")
 	}
 	return "", nil
 }
 
-func lacksNginx() string {
-	if missing := lacks("nginx")(); missing != "" {
-		return missing
-	}
-	if _, err := streamModule(); err != nil {
-		return err.Error()
-	}
-	return ""
+func checkNginx() error {
+	_, err := streamModule()
+	return cmp.Or(checkInstalled("nginx"), err)
 }
 
-// setOneHop makes the entry host an ordinary router for the client's packets, and the server answers
+func setUpDirect(w *testbed) error {
+	w.target = w.server.Addr4()
+	return nil
+}
+
+// setUpOneHop makes the entry host an ordinary router for the client's packets, and the server replies
 // directly. These are the paths of a redirected connection, without any balancer.
-func setOneHop(w *testbed) error {
+func setUpOneHop(w *testbed) error {
 	w.target = w.server.Addr4()
 	return errors.Join(w.entry.SetSysctl("net.ipv4.ip_forward", "1"), w.client.AddRoute(netip.PrefixFrom(w.target, 32), w.entry.Addr4()))
 }
 
-// returnThroughEntry routes the server's answers through the entry host.
+// returnThroughEntry routes the server's replies through the entry host.
 func (w *testbed) returnThroughEntry() error {
 	if err := w.entry.SetSysctl("net.ipv4.ip_forward", "1"); err != nil {
 		return err
@@ -95,7 +117,7 @@ func (w *testbed) returnThroughEntry() error {
 	return w.server.AddRoute(netip.PrefixFrom(w.client.Addr4(), 32), w.entry.Addr4())
 }
 
-func setDNAT(w *testbed) error {
+func setUpDNAT(w *testbed) error {
 	if err := w.returnThroughEntry(); err != nil {
 		return err
 	}
@@ -108,19 +130,12 @@ func setDNAT(w *testbed) error {
 }`, w.entry.Addr4(), httpPort, bulkPort, udpPort, w.server.Addr4())
 	cmd := exec.Command("nft", "-f", "-")
 	cmd.Stdin = strings.NewReader(rules)
-	var out bytes.Buffer
-	cmd.Stdout, cmd.Stderr = &out, &out
-	if err := w.entry.Start(cmd); err != nil {
-		return err
-	}
-	if err := cmd.Wait(); err != nil {
-		return fmt.Errorf("nft: %w: %s", err, bytes.TrimSpace(out.Bytes()))
-	}
-	return nil
+	_, err := w.entry.Run(cmd)
+	return err
 }
 
-func setHAProxy(w *testbed) error {
-	return w.startProgram("haproxy", "haproxy.cfg", fmt.Sprintf(`global
+func setUpHAProxy(w *testbed) error {
+	child, err := w.StartHAProxy(w.entry, fmt.Sprintf(`global
 	maxconn 8000
 defaults
 	mode tcp
@@ -130,10 +145,12 @@ defaults
 listen bench
 	bind :%d-%d
 	server s %v
-`, httpPort, bulkPort, w.server.Addr4()), "-db", "-f")
+`, httpPort, bulkPort, w.server.Addr4()))
+	w.processes = append(w.processes, child)
+	return err
 }
 
-func setNginx(w *testbed) error {
+func setUpNginx(w *testbed) error {
 	module, err := streamModule()
 	if err != nil {
 		return err
@@ -142,75 +159,51 @@ func setNginx(w *testbed) error {
 	if module != "" {
 		load = "load_module " + module + ";"
 	}
-	conf := load + fmt.Sprintf(`
-daemon off;
-pid %[1]s/nginx.pid;
-error_log %[1]s/error.log;
+	child, err := w.StartNginx(w.entry, load+fmt.Sprintf(`
 worker_processes auto;
 worker_rlimit_nofile 16384;
 events { worker_connections 12000; }
 stream {
 	proxy_half_close on;
 	proxy_timeout 1h;
-	server { listen %[2]d backlog=4096; proxy_pass %[5]v:%[2]d; }
-	server { listen %[3]d backlog=4096; proxy_pass %[5]v:%[3]d; }
-	server { listen %[4]d udp; proxy_pass %[5]v:%[4]d; }
+	server { listen %[1]d backlog=4096; proxy_pass %[4]v:%[1]d; }
+	server { listen %[2]d backlog=4096; proxy_pass %[4]v:%[2]d; }
+	server { listen %[3]d udp; proxy_pass %[4]v:%[3]d; }
 }
-`, w.dir, httpPort, bulkPort, udpPort, w.server.Addr4())
-	return w.startProgram("nginx", "nginx.conf", conf, "-p", w.dir, "-e", filepath.Join(w.dir, "error.log"), "-c")
-}
-
-// startProgram starts a forwarder on the entry host. It writes its configuration to a file, and appends the
-// name to the arguments.
-func (w *testbed) startProgram(program, file, conf string, args ...string) error {
-	path := filepath.Join(w.dir, file)
-	if err := os.WriteFile(path, []byte(conf), 0o644); err != nil {
-		return err
-	}
-	c, err := startChild(w.entry.Host, program, exec.Command(program, append(args, path)...))
-	if err != nil {
-		return err
-	}
-	w.forwarder = append(w.forwarder, c)
-	return nil
+`, httpPort, bulkPort, udpPort, w.server.Addr4()))
+	w.processes = append(w.processes, child)
+	return err
 }
 
-func setProxy(w *testbed) error {
-	c, err := startRole(w.entry.Host, "proxy", role{Proxy: &proxyRole{To: w.server.Addr4().String()}})
-	if err != nil {
-		return err
-	}
-	w.forwarder = append(w.forwarder, c)
-	return c.awaitReady(w.ctx)
+func setUpProxy(w *testbed) error {
+	child, err := w.Start(w.entry, &proxyRole{To: w.server.Addr4().String()})
+	w.processes = append(w.processes, child)
+	return err
 }
 
-// setLocal creates a cluster whose entry host serves all of its connections itself.
-func setLocal(w *testbed) error {
-	w.answers = atEntry
-	if err := w.serve(w.entry, serverRole{Name: atEntry}); err != nil {
-		return err
-	}
-	return addCarom(w, false, 0)
-}
-
-// floodTable is the size of the flow table during floods.
-const floodTable = 1 << 16
-
-// setFlood creates a cluster with a small flow table, and a host that receives the answers to forged
-// addresses. The entry host itself serves SYNs above its limit.
-func setFlood(w *testbed) error {
-	if err := w.serve(w.entry, serverRole{Name: atEntry}); err != nil {
-		return err
-	}
-	flooder, err := w.addHost("flooder", port(0, 4))
-	if err != nil {
-		return err
-	}
-	for _, h := range []*host{w.entry, w.server} {
-		if err := h.AddRoute(forged, flooder.Addr4()); err != nil {
-			return err
+// setUpRedirect starts two routers. The entry host redirects all connections to the server's host.
+func setUpRedirect(w *testbed) error {
+	w.processes = w.Routers
+	return w.StartRouters(func(i int) launch.Role {
+		return &routerRole{
+			ID: w.Hosts[i].Name(), Addr: w.Hosts[i].Addr4(), Peers: reportAddrs(w.Hosts), Userspace: w.userspace,
+			RedirectAll: i == 0, AwaitPeers: i == 0 && w.userspace != nil,
 		}
+	})
+}
+
+// setUpSymmetric is setUpRedirect on a network that lets the server send only from its own addresses.
+func setUpSymmetric(w *testbed) error { return errors.Join(w.DropSpoofed(w.server), setUpRedirect(w)) }
+
+// setUpLocal starts a router on the entry host, which serves all connections itself.
+func setUpLocal(w *testbed) error {
+	w.serving, w.processes = w.entry, w.Routers[:1]
+	if _, err := w.Start(w.entry, &serverRole{Name: w.servingName()}); err != nil {
+		return err
 	}
-	w.flooder = flooder
-	return addCarom(w, true, floodTable)
+	r := &routerRole{ID: w.entry.Name(), Addr: w.entry.Addr4(), Peers: reportAddrs(w.Hosts[:1]), Userspace: w.userspace}
+	if err := w.StartRouter(0, r); err != nil {
+		return err
+	}
+	return w.AwaitReady(w.processes...)
 }

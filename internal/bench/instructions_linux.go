@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/launch"
 )
 
 // A guest of .ci/kernels has one processor, and its clock counts instructions. So the time that a client needs for
@@ -37,31 +38,34 @@ func runInstructions(ctx context.Context, o *options) (*report, error) {
 	if err := lab.Available(); err != nil {
 		return nil, err
 	}
-	contestants := []forwarder{forwarders[0], {name: oneHop, set: setOneHop}, {name: ipvs, set: setIPVS}, {name: carom, set: setAway}, {name: caromLocal, set: setLocal}}
+	contestants := []forwarder{
+		{name: direct, setUp: setUpDirect}, {name: oneHop, setUp: setUpOneHop}, {name: ipvs, setUp: setUpIPVS},
+		{name: caromL2, setUp: setUpRedirect}, {name: caromLocal, setUp: setUpLocal},
+	}
 	var columns []string
 	for _, f := range contestants {
 		columns = append(columns, f.name)
 	}
 	r, t := newReport("instructions"), newTable("thousands of instructions", []string{rowTrip, rowConnection}, columns)
-	for i := range contestants { // one at a time, since idle routers would count for the others
-		w, err := newTestbed(ctx, &contestants[i])
+	for _, f := range contestants { // one at a time, since idle routers would count for the others
+		w, err := newTestbed(ctx, f)
 		if err != nil {
 			return nil, err
 		}
-		if err := errors.Join(w.countInstructions(t, o.rounds), w.close()); err != nil {
+		if err := errors.Join(w.countInstructions(t, o.rounds), w.Close()); err != nil {
 			return nil, fmt.Errorf("%s: %w", w.name, err)
 		}
 	}
 	r.Command, r.Tables = command, []*table{t}
 	for _, row := range t.Rows {
-		r.Targets = append(r.Targets, reported(row+": carom ÷ IPVS", t.ratio(row, carom, ipvs)))
+		r.addEstimate(fmt.Sprintf("%s: %s ÷ %s", row, caromL2, ipvs), t.ratios(row, caromL2, ipvs))
 	}
 	return r, nil
 }
 
-// countInstructions fills the world's column.
+// countInstructions fills the testbed's column.
 func (w *testbed) countInstructions(t *table, rounds int) error {
-	if err := w.pause(syncTime); err != nil {
+	if err := w.Sleep(syncTime); err != nil {
 		return err
 	}
 	return w.client.Do(func() error {
@@ -72,17 +76,17 @@ func (w *testbed) countInstructions(t *table, rounds int) error {
 			if _, err := c.Write(b); err != nil {
 				return err
 			}
-			if _, err := io.ReadFull(c, b); err != nil || b[0] == w.answers {
+			if _, err := io.ReadFull(c, b); err != nil || b[0] == w.servingName() {
 				return err
 			}
-			return fmt.Errorf("the answer is %q", b)
+			return fmt.Errorf("the response is %q", b)
 		}
 		open := func(command byte) (net.Conn, error) {
 			c, err := net.Dial("tcp", to)
 			if err != nil {
 				return nil, err
 			}
-			c.SetDeadline(time.Now().Add(startTimeout))
+			c.SetDeadline(time.Now().Add(launch.StartTimeout))
 			return c, exchange(c, command)
 		}
 		echo, err := open(cmdEcho)
@@ -91,7 +95,7 @@ func (w *testbed) countInstructions(t *table, rounds int) error {
 		}
 		defer echo.Close()
 		for row, do := range map[string]func() error{
-			rowTrip: func() error { return exchange(echo, w.answers) },
+			rowTrip: func() error { return exchange(echo, w.servingName()) },
 			rowConnection: func() error {
 				c, err := open(cmdName)
 				if c != nil {
@@ -109,7 +113,7 @@ func (w *testbed) countInstructions(t *table, rounds int) error {
 					}
 					took[i] = time.Since(began)
 				}
-				slices.Sort(took) // in most, the scheduler of some Go program has a part that varies
+				slices.Sort(took) // most include a varying amount of work by Go's scheduler
 				t.add(row, w.name, float64(took[repetitions/10].Nanoseconds())/1000)
 			}
 		}
@@ -117,9 +121,9 @@ func (w *testbed) countInstructions(t *table, rounds int) error {
 	})
 }
 
-// setIPVS makes the entry host a director with least connections. The server has the virtual address, too, but does
-// not say so.
-func setIPVS(w *testbed) error {
+// setUpIPVS makes the entry host a director with least connections. The server has the virtual address, too, but does
+// not announce it by ARP.
+func setUpIPVS(w *testbed) error {
 	virtual := port(0, 100).Addrs[0].Addr()
 	w.target = virtual
 	service := netip.AddrPortFrom(virtual, bulkPort)
@@ -127,7 +131,7 @@ func setIPVS(w *testbed) error {
 		return err
 	}
 	for _, step := range []struct {
-		at      *host
+		at      *lab.Host
 		command string
 	}{
 		{w.server, fmt.Sprintf("ip address add %v/32 dev lo", virtual)},
@@ -137,11 +141,7 @@ func setIPVS(w *testbed) error {
 		{w.entry, fmt.Sprintf("ipvsadm --add-server --tcp-service %v --real-server %v --gatewaying", service, w.server.Addr4())},
 	} {
 		words := strings.Fields(step.command)
-		c, err := startChild(step.at.Host, words[0], exec.Command(words[0], words[1:]...))
-		if err == nil {
-			_, err = c.result(w.ctx)
-		}
-		if err != nil {
+		if _, err := step.at.Run(exec.Command(words[0], words[1:]...)); err != nil {
 			return err
 		}
 	}

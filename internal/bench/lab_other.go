@@ -7,12 +7,9 @@ import (
 	"errors"
 )
 
-// roleVariable is never set here.
-const roleVariable = "CAROM_BENCH_ROLE"
-
 var errLinux = errors.New("this needs network namespaces, so it runs only on Linux")
 
-func play(context.Context, string) int { return 1 }
+func runIfChild() {}
 
 func runLab(context.Context, *options) (*report, error) { return nil, errLinux }
 

@@ -2,7 +2,7 @@
 // and prints ratios, since these depend less on the machine.
 //
 //	go run ./internal/bench -rewrite  translation, compared with gopacket and gVisor
-//	go run ./internal/bench -micro    forwarding by the engine, compared with the least that it takes
+//	go run ./internal/bench -micro    the engine's time per packet and memory per flow
 //	go run ./internal/bench -lab      whole networks, compared with the kernel and proxies
 //	go run ./internal/bench -idle 16  routers without traffic, in clusters of the given sizes
 //	go run ./internal/bench -soak     millions of connections, to find leaks
@@ -14,8 +14,8 @@
 // writes all samples, and -doc replaces a section of docs/PERFORMANCE.md or docs/FAULTS.md. -web
 // writes docs/EVALUATION.md and its plots, in eleven minutes, or with -short in three.
 //
-// Exit status: 0 for success, 1 if a measurement failed or a fault missed its target, 2 for invalid
-// arguments. Other targets that are not met are normal results.
+// Exit status: 0 for success, 1 if a measurement failed, the soak found a leak or a fault missed its
+// target, 2 for invalid arguments.
 package main
 
 import (
@@ -41,7 +41,7 @@ type options struct {
 	idle                     []int
 	only, baseline           string
 	forwarders               []string
-	connections              int
+	connections, parallel    int
 	events                   string
 	ipv6, short              bool
 	gossip, containers       bool
@@ -62,7 +62,7 @@ func parseOptions() *options {
 	flag.StringVar(&o.out, "out", "docs", "folder for the evaluation of the web clusters")
 	flag.StringVar(&o.from, "from", "", "write the evaluation of the web clusters again, from this file of an earlier -json")
 	flag.IntVar(&o.rounds, "rounds", 5, "number of measurements; results are medians")
-	flag.IntVar(&o.pairs, "pairs", 20, "number of alternating pairs for ratios of the lab that are close to 1")
+	flag.IntVar(&o.pairs, "pairs", 20, "number of alternating pairs for each comparison of the lab")
 	flag.Float64Var(&o.seconds, "seconds", 3, "how long each measurement of the lab, or of an idle cluster, takes")
 	flag.IntVar(&o.threads, "threads", 1, "threads of wrk in the lab; with one for each processor, no processor is ever idle")
 	flag.Func("idle", "measure idle clusters with these numbers of hosts, comma-separated", func(list string) error {
@@ -75,14 +75,15 @@ func parseOptions() *options {
 		}
 		return nil
 	})
-	flag.StringVar(&o.only, "only", "", "measure only these, comma-separated: upload, download, upload1g, download1g, udp, http, conn, latency, memory, maps, flood")
+	flag.StringVar(&o.only, "only", "", "measure only these, comma-separated: upload, download, upload1g, download1g, udp, http, conn, latency, memory, maps")
 	flag.Func("forwarder", "measure only this forwarder in the lab, by its column's name; may be repeated", func(name string) error {
 		o.forwarders = append(o.forwarders, name)
 		return nil
 	})
-	flag.StringVar(&o.baseline, "baseline", "", "another build of this command; the lab and -idle compare its routers with those of this one")
+	flag.StringVar(&o.baseline, "baseline", "", "another build of this command; the lab compares its routers with those of this one")
 	flag.IntVar(&o.connections, "connections", 0, "number of connections of the soak or of each fault; 0 means 10,000,000 or 500")
 	flag.StringVar(&o.events, "events", "", "only these faults, comma-separated, by their names in docs/FAULTS.md")
+	flag.IntVar(&o.parallel, "parallel", 0, "how many faults run at the same time, each in its own cluster; 0 means one, or all with -short")
 	flag.BoolVar(&o.ipv6, "6", false, "use IPv6 for the faults")
 	flag.BoolVar(&o.gossip, "gossip", false, "for the faults, use gossip instead of broadcast reports")
 	flag.BoolVar(&o.containers, "containers", false, "for the faults, run servers in containers with published ports")
@@ -113,11 +114,9 @@ func listIncludes(list, name string) bool {
 }
 
 func main() {
+	runIfChild()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	if spec := os.Getenv(roleVariable); spec != "" {
-		os.Exit(play(ctx, spec))
-	}
 	o := parseOptions()
 	if err := run(ctx, o); err != nil {
 		fmt.Fprintln(os.Stderr, "bench:", err)

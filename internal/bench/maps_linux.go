@@ -3,7 +3,6 @@ package main
 import (
 	"errors"
 	"fmt"
-	"math"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -18,33 +17,29 @@ const (
 	rowMapsServing = "redirected connection, serving host, bytes"
 )
 
-// measureMaps measures the routers' BPF maps, and returns the target for them. It must run before any other
-// traffic, whose entries would expire meanwhile.
-func (l *labRun) measureMaps() []target {
-	if !listIncludes(l.o.only, "maps") || l.testbed(carom) == nil && l.testbed(caromLocal) == nil {
-		return nil
+// measureMaps measures the routers' BPF maps. It must run before any other traffic, whose entries would
+// expire meanwhile.
+func (l *labRun) measureMaps() {
+	if !listIncludes(l.o.only, "maps") || l.testbed(caromL2) == nil && l.testbed(caromLocal) == nil {
+		return
 	}
-	t := newTable("memory of BPF maps", []string{rowMapsIdle, rowMapsLocal, rowMapsEntry, rowMapsServing}, []string{carom})
+	columns := []string{"carom"}
 	if l.o.baseline != "" {
-		t = newTable(t.Title, t.Rows, []string{carom, baselineOf(carom)})
+		columns = append(columns, "baseline")
 	}
+	t := newTable("memory of BPF maps", []string{rowMapsIdle, rowMapsLocal, rowMapsEntry, rowMapsServing}, columns)
 	l.report.Tables = append(l.report.Tables, t)
-	l.addMaps(t, carom, l.testbed(carom), l.testbed(caromLocal))
-	l.addMaps(t, baselineOf(carom), l.testbed(baselineOf(carom)), l.testbed(baselineOf(caromLocal)))
-	more := t.median(rowMapsIdle, carom) - t.median(rowMapsIdle, baselineOf(carom))
-	if math.IsNaN(more) {
-		return nil
-	}
-	return []target{atMost("an idle router's maps, MB more than the baseline's", more, 32)}
+	l.addMaps(t, "carom", l.testbed(caromL2), l.testbed(caromLocal))
+	l.addMaps(t, "baseline", l.testbed(baselineOf(caromL2)), l.testbed(baselineOf(caromLocal)))
 }
 
-// addMaps fills the column of one build. Either world may be nil.
+// addMaps fills the column of one build. Either testbed may be nil.
 func (l *labRun) addMaps(t *table, column string, redirected, local *testbed) {
 	for w, rows := range map[*testbed][]string{redirected: {rowMapsEntry, rowMapsServing}, local: {rowMapsLocal}} {
 		if w == nil {
 			continue
 		}
-		idle, each, err := w.perConnection(w.mapBytes)
+		idle, each, err := w.measurePerConnection(w.mapBytes)
 		if err != nil {
 			l.recordFailure("maps", w, err)
 			continue
@@ -63,8 +58,8 @@ var mapInfo = regexp.MustCompile(`(?s)memlock:\s+(\d+).*map_id:\s+(\d+)`)
 
 // mapBytes returns for each router the memory of the BPF maps that it has open.
 func (w *testbed) mapBytes() (totals []float64, err error) {
-	for _, router := range w.forwarder {
-		files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fdinfo/*", router.cmd.Process.Pid))
+	for _, router := range w.processes {
+		files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fdinfo/*", router.PID()))
 		total, seen := 0.0, map[string]bool{}
 		for _, file := range files {
 			info, _ := os.ReadFile(file) // empty if it was closed meanwhile
@@ -77,7 +72,7 @@ func (w *testbed) mapBytes() (totals []float64, err error) {
 			total += size
 		}
 		if total == 0 {
-			return nil, errors.New(router.what + " has no BPF maps")
+			return nil, errors.New("a router has no BPF maps")
 		}
 		totals = append(totals, total)
 	}

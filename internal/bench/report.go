@@ -16,18 +16,16 @@ import (
 // A report is the result of a run. It is written as Markdown, to the terminal or a section of a
 // document, and as JSON.
 type report struct {
-	Name    string        `json:"name"`
-	Command string        `json:"command"`
-	Time    string        `json:"time"`
-	Machine machine       `json:"machine"`
-	Notes   []string      `json:"notes,omitempty"`
-	Tables  []*table      `json:"tables"`
-	Targets []target      `json:"targets,omitempty"`
-	Faults  []faultResult `json:"faults,omitempty"`
+	Name        string        `json:"name"`
+	Command     string        `json:"command"`
+	Time        string        `json:"time"`
+	Machine     machine       `json:"machine"`
+	Notes       []string      `json:"notes,omitempty"`
+	Tables      []*table      `json:"tables"`
+	Comparisons []estimate    `json:"comparisons,omitempty"`
+	Faults      []faultResult `json:"faults,omitempty"`
 	// Failures are the measurements that failed.
 	Failures []string `json:"failures,omitempty"`
-
-	brief bool // the targets say enough, so a document gets neither notes nor tables
 }
 
 func newReport(name string) *report {
@@ -68,6 +66,11 @@ func newTable(title string, rows, columns []string) *table {
 	return t
 }
 
+// addRow adds a row, with the samples of each column.
+func (t *table) addRow(name string, columns ...samples) {
+	t.Rows, t.Samples = append(t.Rows, name), append(t.Samples, columns)
+}
+
 // add adds a sample. It panics if there is no such row or column.
 func (t *table) add(row, column string, value float64) {
 	r, c := slices.Index(t.Rows, row), slices.Index(t.Columns, column)
@@ -97,17 +100,19 @@ func (t *table) without(unwanted func(column string) bool) *table {
 // median returns the median of the samples there, or NaN if there are none.
 func (t *table) median(row, column string) float64 { return t.samples(row, column).median() }
 
-// ratio returns the median of the ratios of two columns in each round. If the machine is slower for a
-// while, that affects both. It returns NaN if a round is missing.
-func (t *table) ratio(row, column, over string) float64 { return t.ratios(row, column, over).median() }
+// ratios returns the ratio of two columns in each round. If the machine is slower for a while, that affects
+// both.
+func (t *table) ratios(row, column, base string) samples {
+	return t.samples(row, column).dividedBy(t.samples(row, base))
+}
 
-func (t *table) ratios(row, column, over string) (ratios samples) {
-	is, base := t.samples(row, column), t.samples(row, over)
-	if len(is) != len(base) {
+// dividedBy returns the ratios of corresponding samples, or none if one is missing.
+func (s samples) dividedBy(base samples) (ratios samples) {
+	if len(s) != len(base) {
 		return nil
 	}
-	for i := range is {
-		ratios = append(ratios, is[i]/base[i])
+	for i := range s {
+		ratios = append(ratios, s[i]/base[i])
 	}
 	return ratios
 }
@@ -133,40 +138,17 @@ func (s samples) median() float64 {
 	return (sorted[(len(s)-1)/2] + sorted[len(s)/2]) / 2
 }
 
-// A target is a goal of the project, with the measured value.
-type target struct {
-	What  string  `json:"what"`
-	Want  string  `json:"want"`
-	Value float64 `json:"-"`
-	Known bool    `json:"known"`
-	Got   string  `json:"got"`
-	Met   string  `json:"met"`
+// An estimate is the median of many pairs' ratios or differences.
+type estimate struct {
+	What    string  `json:"what"`
+	Samples samples `json:"samples"`
 }
 
-// atLeast, atMost and reported return a target with its result. NaN means not measured.
-func atLeast(what string, value, limit float64) target {
-	return judge(what, "≥ "+formatNumber(limit), value, value >= limit)
-}
-
-func atMost(what string, value, limit float64) target {
-	return judge(what, "≤ "+formatNumber(limit), value, value <= limit)
-}
-
-func reported(what string, value float64) target {
-	t := judge(what, "report", value, true)
-	t.Met = ""
-	return t
-}
-
-func judge(what, want string, value float64, met bool) target {
-	t := target{What: what, Want: want, Value: value, Known: !math.IsNaN(value), Got: formatNumber(value), Met: "not met"}
-	switch {
-	case !t.Known:
-		t.Met = "not measured"
-	case met:
-		t.Met = "met"
+// addEstimate adds an estimate, unless it has no samples.
+func (r *report) addEstimate(what string, s samples) {
+	if len(s) > 0 {
+		r.Comparisons = append(r.Comparisons, estimate{what, s})
 	}
-	return t
 }
 
 // formatNumber formats a number with three significant digits.
@@ -199,8 +181,8 @@ func (r *report) write(w io.Writer) error {
 	for _, t := range r.Tables {
 		t.write(&b)
 	}
-	if len(r.Targets) > 0 {
-		writeTargets(&b, r.Targets)
+	if len(r.Comparisons) > 0 {
+		writeEstimates(&b, r.Comparisons)
 	}
 	if len(r.Faults) > 0 {
 		writeFaults(&b, r.Faults)
@@ -224,10 +206,14 @@ func (t *table) write(b *bytes.Buffer) {
 	writeTable(b, lines)
 }
 
-func writeTargets(b *bytes.Buffer, targets []target) {
-	lines := [][]string{{"target", "wanted", "measured", ""}}
-	for _, t := range targets {
-		lines = append(lines, []string{t.What, t.Want, t.Got, t.Met})
+func writeEstimates(b *bytes.Buffer, estimates []estimate) {
+	lines := [][]string{{"comparison", "median", "95 % confidence interval"}}
+	for _, e := range estimates {
+		interval := "–"
+		if low, high := e.Samples.confidenceInterval(); !math.IsNaN(low) {
+			interval = formatNumber(low) + " to " + formatNumber(high)
+		}
+		lines = append(lines, []string{e.What, formatNumber(e.Samples.median()), interval})
 	}
 	writeTable(b, lines)
 }
@@ -300,12 +286,8 @@ func (r *report) insertInto(doc []byte) ([]byte, error) {
 	if !ok {
 		return nil, fmt.Errorf("there is no line %q", strings.TrimSpace(end))
 	}
-	section := *r
-	if r.brief {
-		section.Notes, section.Tables = nil, nil
-	}
 	var b bytes.Buffer
-	if err := section.write(&b); err != nil {
+	if err := r.write(&b); err != nil {
 		return nil, err
 	}
 	return slices.Concat(head, []byte(begin+"\n"), b.Bytes(), []byte("\n"+end), tail), nil

@@ -19,23 +19,6 @@ func TestMedian(t *testing.T) {
 	require.True(t, math.IsNaN(samples(nil).median()))
 }
 
-func TestTargets(t *testing.T) {
-	for _, c := range []struct {
-		target   target
-		got, met string
-	}{
-		{atLeast("x", 2, 1.5), "2.00", "met"},
-		{atLeast("x", 1.4, 1.5), "1.40", "not met"},
-		{atMost("x", 0, 0), "0", "met"},
-		{atMost("x", 0.01, 0), "0.01", "not met"},
-		{atMost("x", math.NaN(), 1), "–", "not measured"},
-		{reported("x", 123.4), "123", ""},
-	} {
-		require.Equal(t, c.got, c.target.Got)
-		require.Equal(t, c.met, c.target.Met)
-	}
-}
-
 // A machine that slows down from round to round does not show in a ratio.
 func TestRatiosPairRounds(t *testing.T) {
 	tab := newTable("t", []string{"upload", "download", "echo"}, []string{"µ", "b"})
@@ -44,10 +27,10 @@ func TestRatiosPairRounds(t *testing.T) {
 		tab.add("upload", "b", v/[]float64{1, 2, 8}[i])
 	}
 	tab.add("echo", "b", 1)
-	require.Equal(t, 2.0, tab.ratio("upload", "µ", "b"))
-	require.True(t, math.IsNaN(tab.ratio("download", "µ", "b")), "no samples")
-	require.True(t, math.IsNaN(tab.ratio("upload", "µ", "no such")))
-	require.True(t, math.IsNaN(tab.ratio("echo", "µ", "b")), "a round is missing")
+	require.Equal(t, 2.0, tab.ratios("upload", "µ", "b").median())
+	require.True(t, math.IsNaN(tab.ratios("download", "µ", "b").median()), "no samples")
+	require.True(t, math.IsNaN(tab.ratios("upload", "µ", "no such").median()))
+	require.True(t, math.IsNaN(tab.ratios("echo", "µ", "b").median()), "a round is missing")
 }
 
 func TestReportGoesIntoItsSection(t *testing.T) {
@@ -55,23 +38,19 @@ func TestReportGoesIntoItsSection(t *testing.T) {
 	tab.add("upload", "µ", 1)
 	tab.add("upload", "µ", 3)
 	tab.add("upload", "b", 8)
-	r := &report{Name: "lab", Command: "c", Time: "now", Tables: []*table{tab}, Targets: []target{atLeast("x", 2, 1)}}
+	r := &report{Name: "lab", Command: "c", Time: "now", Tables: []*table{tab}}
+	r.addEstimate("x", samples{1, 2, 3, 4, 5, 6})
+	r.addEstimate("no pairs", nil)
 	doc, err := r.insertInto([]byte("a\n<!-- lab: begin -->\nold\n<!-- lab: end -->\nz\n"))
 	require.NoError(t, err)
 	text := string(doc)
 	require.NotContains(t, text, "old")
 	require.Contains(t, text, "| t        |    µ |    b |\n| -------- | ---: | ---: |\n| upload   | 2.00 | 8.00 |\n| download |    – |    – |\n")
-	require.Contains(t, text, "| x      | ≥ 1.00 |     2.00 | met |\n")
+	require.Regexp(t, `\| x +\| +3.50 \| +1.00 to 6.00 \|\n\n`, text)
 
 	again, err := r.insertInto(doc)
 	require.NoError(t, err)
 	require.True(t, bytes.Equal(doc, again), "writing it twice changes nothing")
-
-	r.brief = true
-	doc, err = r.insertInto(doc)
-	require.NoError(t, err)
-	require.NotContains(t, string(doc), "upload")
-	require.Contains(t, string(doc), "| met |")
 
 	_, err = r.insertInto([]byte("<!-- lab: begin -->\n"))
 	require.ErrorContains(t, err, "lab: end")
@@ -99,8 +78,8 @@ func TestFaultsInReport(t *testing.T) {
 
 func TestFaultTargets(t *testing.T) {
 	for _, c := range []struct {
-		f            faultResult
-		met, adopted bool // adopted: what it is if others have to stand in
+		f                   faultResult
+		met, metIfPermanent bool
 	}{
 		{faultResult{Reset: 9, LastReset: 40, Gap: 5, Failed: 9, LastFailed: 4}, true, true},
 		{faultResult{LastReset: 41}, true, false},
@@ -110,7 +89,7 @@ func TestFaultTargets(t *testing.T) {
 		{faultResult{Hung: 1}, false, false},
 	} {
 		require.Equal(t, c.met, c.f.meetsTarget(false), "%+v", c.f)
-		require.Equal(t, c.adopted, c.f.meetsTarget(true), "%+v", c.f)
+		require.Equal(t, c.metIfPermanent, c.f.meetsTarget(true), "%+v", c.f)
 	}
 }
 

@@ -1,141 +1,120 @@
 package main
 
 import (
+	"cmp"
 	"context"
-	"fmt"
 	"log/slog"
 	"net/netip"
 	"os"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/songgao/water"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab/launch"
+	"github.com/carom-dpr/carom/internal/lab/view"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/gossip"
 )
 
-// A routerRole is carom's router on a host.
+// A routerRole is carom's router on a host. The names in JSON must not change, since -baseline passes it to
+// older builds.
 type routerRole struct {
-	ID       string
-	Addr     netip.Addr
-	Dialled  []netip.Addr     `json:",omitempty"` // by default Addr
-	Peers    []netip.AddrPort // where reports go
-	Away     bool             // hand all connections to a peer, instead of none
-	MaxFlows int              `json:",omitempty"`
-	Spread   bool             `json:",omitempty"` // hand connections to all hosts in turn
-	Pin      string           `json:",omitempty"` // the host's folder in a BPF file system
-	Ahead    time.Duration    `json:",omitempty"` // how much the host's clock is ahead
-	Gossip   bool             `json:",omitempty"` // reports travel by gossip
-	Guard    bool             `json:",omitempty"` // only run the guard for a booting host
-	Policy   string           `json:",omitempty"` // as in policies.Parse, instead of Away and Spread
-	Weight   *int             `json:",omitempty"`
-	Period   time.Duration    `json:",omitempty"`
-	User     *userRouter      `json:",omitempty"` // instead of the BPF datapath
-}
+	ID        string
+	Addr      netip.Addr
+	Frontends []netip.Addr     // by default Addr
+	Peers     []netip.AddrPort // where load reports go
+	Weight    *int
+	Period    time.Duration
+	Userspace *userspaceRouter `json:"User"` // instead of the BPF datapath
 
-const reportPort = 6082
+	// Without either of these, the host serves all connections itself.
+	Policy      string // as in policies.Parse
+	RedirectAll bool   `json:"Away"` // to the first peer
+
+	AwaitPeers  bool          // it is not ready before it can redirect to all peers
+	Pin         string        // the host's folder in a BPF file system
+	ClockOffset time.Duration // how far the host's clock is ahead
+	Gossip      bool          // reports travel by gossip
+	GuardOnly   bool          // only install the guard for a booting host
+}
 
 // clusterKey is the cluster's key. With it, measurements include the cost of authentication.
 var clusterKey = loadinfo.Key{ID: 1, Secret: []byte("a key of the bench's own, 32 byte")}
 
-func (r *routerRole) play(ctx context.Context) error {
-	var policy lb.Policy = policies.Stay{}
-	if r.Away {
-		policy = away{}
-	}
-	if r.Spread {
-		policy = &policies.RoundRobin{}
-	}
-	if r.Policy != "" {
-		var err error
-		if policy, err = policies.Parse(r.Policy); err != nil {
-			return err
-		}
+func (r *routerRole) config() (node.Config, error) {
+	policy, err := policies.Parse(cmp.Or(r.Policy, "stay"))
+	if r.RedirectAll {
+		policy = firstEligiblePeer{}
 	}
 	cfg := node.Config{
 		Weight: r.Weight, Period: r.Period, Datapath: node.BPF,
 		ID:   r.ID,
 		Addr: r.Addr,
 		Services: []node.Service{
-			{Name: "tcp", Port: httpPort, PortEnd: bulkPort, Addrs: r.Dialled, Policy: policy},
-			{Name: "udp", Proto: dpr.UDP, Port: udpPort, Addrs: r.Dialled, Policy: policy},
+			{Name: "tcp", Port: httpPort, PortEnd: bulkPort, Addrs: r.Frontends, Policy: policy},
+			{Name: "udp", Proto: dpr.UDP, Port: udpPort, Addrs: r.Frontends, Policy: policy},
 		},
-		Peers:    r.Peers,
-		Keys:     []loadinfo.Key{clusterKey},
-		MaxFlows: r.MaxFlows,
-		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
+		Peers:  r.Peers,
+		Keys:   []loadinfo.Key{clusterKey},
+		Logger: slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
 	}
 	cfg.Pin, cfg.NoPin = r.Pin, r.Pin == ""
-	if r.Ahead != 0 {
-		cfg.Peers, cfg.Transport = nil, r.reportAhead
+	if r.ClockOffset != 0 {
+		cfg.Peers, cfg.Transport = nil, r.newSkewedTransport
 	}
 	if r.Gossip {
 		cfg.Peers, cfg.Transport = nil, gossip.Via(r.seeds()...)
 	}
-	if r.Guard {
+	return cfg, err
+}
+
+func (r *routerRole) Run(ctx context.Context) error {
+	cfg, err := r.config()
+	if err != nil {
+		return err
+	}
+	if r.GuardOnly {
 		return node.SuppressResets(cfg, time.Minute)
 	}
-	if r.User != nil {
+	if r.Userspace != nil {
 		cfg.Datapath = node.Userspace
 	}
-	if r.User != nil && r.User.Water {
-		tun, err := water.New(water.Config{DeviceType: water.TUN})
-		if err != nil {
+	if r.Userspace != nil && r.Userspace.Water {
+		if cfg.TUN, err = water.New(water.Config{DeviceType: water.TUN}); err != nil {
 			return err
 		}
-		cfg.TUN = tun
 	}
 	n, err := node.Open(cfg)
 	if err != nil {
 		return err
 	}
-	printViews(ctx, n)
-	if r.Policy == "" && (r.User == nil || !r.Away) {
-		say(message{Ready: true})
-		return n.Run(ctx)
-	}
-	var waiting sync.WaitGroup
-	defer waiting.Wait()
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	waiting.Go(func() { r.awaitPeers(ctx, n) })
+	reportViewsOnSignal(ctx, n)
+	interval := time.Duration(max(len(r.Peers), 5)) * 10 * time.Millisecond
+	go launch.ReadyWhen(ctx, interval, func() bool { return !r.AwaitPeers || r.reachesAllPeers(n) })
 	return n.Run(ctx)
 }
 
-// awaitPeers prints that the router is ready once it can hand connections to all others, in user space by the
-// way that is to be measured.
-func (r *routerRole) awaitPeers(ctx context.Context, n *node.Node) {
-	for ctx.Err() == nil {
-		up, reached := 0, 0
-		var s node.Status
-		if len(n.Table().Members(time.Now())) == len(r.Peers) { // a status costs much more
-			s = n.Status()
-		}
-		for _, m := range s.Members {
-			if m.State == loadinfo.Up {
-				up++
-			}
-			if slices.ContainsFunc(s.Paths[m.ID], func(p node.PathStatus) bool {
-				return p.OK && p.Service == "tcp" && (r.User == nil || p.Mode == r.User.Way)
-			}) {
-				reached++
-			}
-		}
-		if up == len(r.Peers) && reached == len(r.Peers)-1 {
-			say(message{Ready: true})
-			return
-		}
-		select {
-		case <-time.After(time.Duration(max(len(r.Peers), 5)) * 10 * time.Millisecond):
-		case <-ctx.Done():
+// reachesAllPeers reports whether the router can redirect to all others. In user space it must use the
+// forwarding mode that is to be measured.
+func (r *routerRole) reachesAllPeers(n *node.Node) bool {
+	if view.CountUp(n) < len(r.Peers) { // a status costs much more
+		return false
+	}
+	isWanted := func(p node.PathStatus) bool {
+		return p.OK && p.Service == "tcp" && (r.Userspace == nil || p.Mode == r.Userspace.Mode)
+	}
+	reached := 0
+	for _, paths := range n.Status().Paths {
+		if slices.ContainsFunc(paths, isWanted) {
+			reached++
 		}
 	}
+	return reached == len(r.Peers)-1
 }
 
 // seeds returns the hosts through which gossip finds the others: all.
@@ -146,20 +125,21 @@ func (r *routerRole) seeds() (list []string) {
 	return list
 }
 
-// reportAhead sends reports like a host whose clock is ahead. This affects only the boot time in reports.
-func (r *routerRole) reportAhead(host loadinfo.TransportConfig) (loadinfo.Transport, error) {
+// newSkewedTransport sends reports like a host whose clock is ahead. This affects only the incarnation in reports.
+func (r *routerRole) newSkewedTransport(host loadinfo.TransportConfig) (loadinfo.Transport, error) {
 	conn, err := loadinfo.Listen(host.Addr)
 	if err != nil {
 		return nil, err
 	}
 	others := slices.DeleteFunc(slices.Clone(r.Peers), func(p netip.AddrPort) bool { return p.Addr() == r.Addr })
-	return loadinfo.NewBroadcaster(loadinfo.BroadcasterConfig{Table: host.Table, Conn: &skewedConn{conn, r.Ahead, host.Keys}, To: others, Keys: host.Keys})
+	return loadinfo.NewBroadcaster(loadinfo.BroadcasterConfig{Table: host.Table, Conn: &skewedConn{conn, r.ClockOffset, host.Keys}, To: others, Keys: host.Keys})
 }
 
+// A skewedConn adds an offset to the incarnation in each report that it sends.
 type skewedConn struct {
 	loadinfo.PacketConn
-	ahead time.Duration
-	keys  *loadinfo.Keyring
+	offset time.Duration
+	keys   *loadinfo.Keyring
 }
 
 func (c *skewedConn) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
@@ -167,56 +147,28 @@ func (c *skewedConn) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error
 	if err != nil {
 		return 0, err
 	}
-	r.Incarnation += uint64(c.ahead)
+	r.Incarnation += uint64(c.offset)
 	if b, err = r.Append(nil, c.keys); err != nil {
 		return 0, err
 	}
 	return c.PacketConn.WriteToUDPAddrPort(b, to)
 }
 
-// away sends all connections to the first eligible peer.
-type away struct{}
+// firstEligiblePeer redirects all connections to the first eligible peer.
+type firstEligiblePeer struct{}
 
-func (away) Build(s *lb.Snapshot) lb.Picker {
+func (firstEligiblePeer) Build(s *lb.Snapshot) lb.Picker {
 	for i := range s.Hosts {
 		if !s.Hosts[i].IsLocal() && s.Hosts[i].Eligible() {
-			return to(i)
+			return fixedHost(i)
 		}
 	}
 	return policies.Stay{}.Build(s)
 }
 
-// to is the index of the host that gets all connections.
-type to int
+// fixedHost is the index of the host that gets all connections.
+type fixedHost int
 
-func (t to) Pick(lb.Flow, time.Duration) lb.Choice {
-	return lb.Choice{Action: lb.Redirect, Host: int(t)}
-}
-
-// addCarom adds carom as a world's forwarder, with a router on the entry host and one on the server's. The
-// latter serves all connections. Without away the entry host serves, and has the only router.
-func addCarom(w *testbed, away bool, maxFlows int) error {
-	hosts := []*host{w.entry, w.server}
-	if !away {
-		hosts = hosts[:1]
-	}
-	var reports []netip.AddrPort
-	for _, h := range hosts {
-		reports = append(reports, netip.AddrPortFrom(h.Addr4(), reportPort))
-	}
-	for i, h := range hosts {
-		c, err := startRole(h.Host, "carom", role{Cgroup: h.cgroup, program: w.baseline, Router: &routerRole{
-			ID: fmt.Sprintf("h%d", i+1), Addr: h.Addr4(), Peers: reports, Away: away && i == 0, MaxFlows: maxFlows, User: w.user,
-		}})
-		if err != nil {
-			return err
-		}
-		w.forwarder = append(w.forwarder, c)
-	}
-	for _, c := range w.forwarder {
-		if err := c.awaitReady(w.ctx); err != nil {
-			return err
-		}
-	}
-	return nil
+func (h fixedHost) Pick(lb.Flow, time.Duration) lb.Choice {
+	return lb.Choice{Action: lb.Redirect, Host: int(h)}
 }

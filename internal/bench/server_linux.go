@@ -14,6 +14,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/carom-dpr/carom/internal/lab/launch"
 )
 
 // The ports of every lab.
@@ -30,17 +32,20 @@ type serverRole struct {
 	Web  uint16 `json:",omitempty"` // the port of a real web server, which replaces the HTTP server
 }
 
+// serverName returns the name of the i-th host's server.
+func serverName(i int) byte { return '1' + byte(i) }
+
 // The commands of the bulk server, one byte at the start of a connection.
 const (
-	cmdName     = 'w' // answers with the server's name
-	cmdUpload   = 'u' // reads until the client closes, answers the number of bytes
+	cmdName     = 'w' // responds with the server's name
+	cmdUpload   = 'u' // reads until the client closes, responds with the number of bytes
 	cmdDownload = 'd' // writes until the client closes
-	cmdEcho     = 'e' // answers with the server's name, then each byte
-	cmdIdle     = 'i' // answers the byte, then waits for the client's end
-	cmdCount    = 'n' // answers the number of datagrams received
+	cmdEcho     = 'e' // responds with the server's name, then echoes each byte
+	cmdIdle     = 'i' // echoes the command, then waits for the client's end
+	cmdCount    = 'n' // responds with the number of datagrams received
 
-	// These also answer with the server's name first.
-	cmdSteadyUpload   = 'U' // reads the output of sendSteadily, answers the byte if it is correct
+	// These also respond with the server's name first.
+	cmdSteadyUpload   = 'U' // reads the output of sendSteadily, echoes the command if it is correct
 	cmdSteadyDownload = 'D' // writes with sendSteadily until the client closes
 )
 
@@ -49,7 +54,7 @@ type server struct {
 	datagrams atomic.Uint64
 }
 
-func (r *serverRole) play(ctx context.Context) error {
+func (r *serverRole) Run(ctx context.Context) error {
 	s := &server{serverRole: *r}
 	var closers []io.Closer
 	var wg sync.WaitGroup
@@ -76,7 +81,7 @@ func (r *serverRole) play(ctx context.Context) error {
 		return err
 	}
 	wg.Go(func() { s.countDatagrams(sink) })
-	say(message{Ready: true})
+	launch.Ready()
 	<-ctx.Done()
 	for _, c := range append(closers, sink) {
 		c.Close()
@@ -109,7 +114,7 @@ var (
 	httpCloseResponse = []byte(fmt.Sprintf("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s", len(httpBody), httpBody))
 )
 
-// serveHTTP answers every request with 1 KiB.
+// serveHTTP responds to every request with 1 KiB.
 func serveHTTP(c net.Conn) {
 	r := bufio.NewReader(c)
 	for {
@@ -194,7 +199,7 @@ func (s *server) countDatagrams(c net.PacketConn) {
 // A proxyRole is the simplest proxy in Go: accept, dial, io.Copy twice.
 type proxyRole struct{ To string } // the server's address
 
-func (r *proxyRole) play(ctx context.Context) error {
+func (r *proxyRole) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	for _, port := range []int{httpPort, bulkPort} {
 		ln, err := net.Listen("tcp", fmt.Sprintf(":%d", port))
@@ -205,7 +210,7 @@ func (r *proxyRole) play(ctx context.Context) error {
 		to := fmt.Sprintf("%s:%d", r.To, port)
 		wg.Go(func() { acceptAll(ln, func(c net.Conn) { relay(c.(*net.TCPConn), to) }) })
 	}
-	say(message{Ready: true})
+	launch.Ready()
 	wg.Wait()
 	return nil
 }

@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab/launch"
 )
 
 const (
@@ -30,17 +32,17 @@ type session struct {
 	server byte          // the name of its server
 	lostAt time.Time     // when its server or its address went away, if at all
 	stuck  bool          // it had not continued when it was told to end
-	ended  chan struct{} // closed when it has
+	ended  chan struct{} // closed when it has ended
 	err    error         // valid after its end
 }
 
-// sessionKinds are the kinds of sessions, which are used in turn.
+// sessionKinds are the commands of sessions, which are used in turn.
 var sessionKinds = []byte{cmdEcho, cmdSteadyUpload, cmdSteadyDownload, webRequests, webUpgrade}
 
 // newSession sends the command to the server and returns the session.
 func newSession(conn *net.TCPConn, cmd byte) (s *session, err error) {
 	s = &session{conn: conn, cmd: cmd, ended: make(chan struct{})}
-	conn.SetDeadline(time.Now().Add(startTimeout))
+	conn.SetDeadline(time.Now().Add(launch.StartTimeout))
 	if isHTTP(cmd) {
 		s.server, err = s.request("/")
 	} else {
@@ -102,12 +104,12 @@ func (s *session) transfer(stop context.Context) error {
 	return s.upload(stop)
 }
 
-// repeat calls ask at a steady pace until stop is done.
-func (s *session) repeat(stop context.Context, ask func() error) error {
+// repeat calls exchange at a steady pace until stop is done.
+func (s *session) repeat(stop context.Context, exchange func() error) error {
 	tick := time.NewTicker(pacePeriod)
 	defer tick.Stop()
 	for {
-		if err := ask(); err != nil {
+		if err := exchange(); err != nil {
 			return err
 		}
 		s.recordProgress(time.Now())
@@ -151,7 +153,7 @@ func (s *session) upload(stop context.Context) error {
 	if err := s.conn.CloseWrite(); err != nil {
 		return err
 	}
-	_, err = io.ReadFull(s.conn, make([]byte, 1)) // the server answers if the checksum is correct
+	_, err = io.ReadFull(s.conn, make([]byte, 1)) // the server responds if the checksum is correct
 	return err
 }
 

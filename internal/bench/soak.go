@@ -17,23 +17,22 @@ import (
 )
 
 const (
-	// soakStep is the simulated time between two new connections: so long that at most
-	// 4,000 are in the table at once, where an idle one stays for soakSocketSteps steps.
+	// soakStep is the simulated time between two new connections. It is long enough to keep the table below
+	// soakMaxEntries, although an idle connection stays for soakSocketSteps.
 	soakStep = 200 * time.Millisecond
-	// soakMaxFlows is what the table has room for: more than are ever open.
+	// soakMaxFlows is the table's capacity: more than are ever open.
 	soakMaxFlows = 4096
 	// soakMaxEntries is how many connections may be open at once.
 	soakMaxEntries = 4000
-	// peerLeavePeriod is after how many connections a peer leaves the cluster; half as
-	// many later it comes back.
+	// peerLeavePeriod is the number of connections between two departures of a peer. It returns halfway.
 	peerLeavePeriod = 5000
-	// soakSocketSteps is after how many steps the peers' sockets are gone, whatever the clients
-	// say, and soakLoss is how many answers there are for each that gets lost.
+	// soakSocketSteps is how many steps a socket on a peer lasts, whatever its client sends.
 	soakSocketSteps = 3000
-	soakLoss        = 8
+	// soakLoss says that one of this many responses to flow queries is lost.
+	soakLoss = 8
 	// soakTick is how many connections open between two ticks.
 	soakTick = 5
-	// clockWraps is when the flow table's clock of milliseconds does.
+	// clockWraps is when the flow table's clock of milliseconds wraps around.
 	clockWraps = 1 << 32 * time.Millisecond
 	// longerThanTimeouts is longer than any flow is remembered.
 	longerThanTimeouts = 3 * time.Hour
@@ -50,19 +49,19 @@ type soak struct {
 	peakEntries    int // the most entries seen at once
 	peer           dpr.PeerID
 	peerDepartures int // how often a peer has left
-	queryCount     int // how many questions peers were asked
-	goneResponses  int // how often they said that a connection is gone
+	queryCount     int // flow queries to peers
+	goneResponses  int // responses that a socket is gone
 	queries        []enginectl.Query
 }
 
 func newSoak() (*soak, error) {
 	e, err := enginectl.New(dpr.Config{
 		MaxFlows: soakMaxFlows,
-		// Nobody is asked about flows that are served here, so only this ends the idle ones.
+		// Flows that are served here are never queried, so only this ends the idle ones.
 		Timeouts: dpr.Timeouts{Established: soakSocketSteps * soakStep},
 		Services: []dpr.Service{
-			{Name: "tcp", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{benchVIP.Addr()}},
-			{Name: "udp", Proto: dpr.UDP, Port: 80, Addrs: []netip.Addr{benchVIP.Addr()}},
+			{Name: "tcp", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{benchFrontend.Addr()}},
+			{Name: "udp", Proto: dpr.UDP, Port: 80, Addrs: []netip.Addr{benchFrontend.Addr()}},
 		},
 	}, enginectl.Options{QueryPeers: true})
 	if err != nil {
@@ -73,7 +72,7 @@ func newSoak() (*soak, error) {
 }
 
 // setPeers makes these the cluster's other hosts, as the engine knows it. The policy
-// goes on to choose a peer that has left.
+// still chooses a peer that has left.
 func (s *soak) setPeers(names ...string) error {
 	var peers []dpr.Peer
 	for _, name := range names {
@@ -108,9 +107,9 @@ func (soakPolicy) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 	}
 }
 
-// run opens so many connections, at every moment the next, and returns when the last
+// run opens a connection at each step, and returns when the last
 // one has sent its last packet and all are forgotten. The table's clock wraps half way.
-// It calls mark when a tenth of them is through.
+// It calls mark after a tenth of the connections.
 func (s *soak) run(ctx context.Context, connections int, mark func()) error {
 	last := soakDelays[len(soakDelays)-1]
 	s.now = s.now.Add(clockWraps - time.Duration(connections)*soakStep/2)
@@ -133,28 +132,29 @@ func (s *soak) run(ctx context.Context, connections int, mark func()) error {
 			s.tick(step)
 		}
 	}
-	for range 600 { // a tick forgets a bounded number, and takes a flow one round on
+	for range 600 { // a tick expires a limited number of flows, and advances each by one state
 		s.now = s.now.Add(longerThanTimeouts)
 		s.tick(connections + last + soakSocketSteps)
 	}
 	return nil
 }
 
-// tick lets the engine forget, and brings it the peers' answers to what it asks.
+// tick lets the engine expire flows, and responds to its flow queries.
 func (s *soak) tick(step int) {
 	s.engine.Tick(s.now)
 	s.queries = enginectl.Of(s.engine).TakeQueries(s.queries[:0])
 	for i := range s.queries {
 		q := &s.queries[i]
-		if s.queryCount++; s.queryCount%soakLoss == 0 {
+		s.queryCount++
+		if s.queryCount%soakLoss == 0 {
 			continue
 		}
-		life := tracking.Open
+		state := tracking.Open
 		if step-connectionOf(q.Client) > soakSocketSteps {
-			life = tracking.Gone
+			state = tracking.Gone
 			s.goneResponses++
 		}
-		enginectl.Of(s.engine).SetSocketState(q, life, s.now)
+		enginectl.Of(s.engine).SetSocketState(q, state, s.now)
 	}
 }
 
@@ -220,7 +220,7 @@ func settledMemory() float64 {
 	return ownMemory()
 }
 
-// warmHeap has the Go runtime make what it needs for a heap larger than the soak's, which
+// warmHeap makes the Go runtime allocate its metadata for a heap larger than the soak's, which
 // it never gives back.
 func warmHeap() {
 	var garbage [][]byte
@@ -233,8 +233,7 @@ func warmHeap() {
 }
 
 // soakGarbage is how much garbage there may be between two collections, in percent of
-// what is held. With the usual 100, or 4 MiB, what is held lies so scattered in the end
-// that a twentieth more memory cannot be given back, although it is the same.
+// the live heap. With the usual 100, fragmentation alone makes the process grow by a twentieth.
 const soakGarbage = 10
 
 func runSoak(ctx context.Context, o *options) (*report, error) {
@@ -253,48 +252,39 @@ func runSoak(ctx context.Context, o *options) (*report, error) {
 	}
 	late := settledMemory()
 	r := newReport("soak")
-	r.brief = true
 	r.Notes = append(r.Notes, fmt.Sprintf("%d connections of %d kinds in %.0f s, %.0f days of simulated time; a peer left %d times.",
 		connections, len(s.kinds), time.Since(start).Seconds(), float64(connections)*soakStep.Hours()/24, s.peerDepartures))
-	stats := s.engine.Stats()
-	r.Tables = []*table{s.table(&stats, early, late)}
-	r.Targets = []target{
-		atMost("table entries at once", float64(s.peakEntries), soakMaxEntries),
-		atMost("flows for which the table had no room", float64(stats.TableFull), 0),
-		atMost("table entries and timers at the end", float64(s.countEntries()), 0),
-		atMost("counts of open flows at the end", float64(s.countOpen()), 0),
-		// A byte per connection would double it.
-		atMost("memory at the end ÷ at a tenth of the connections", late/early, 1.02),
+	r.Tables = []*table{s.table(early, late)}
+	r.Failures = s.findLeaks()
+	if late > maxSoakGrowth*early {
+		r.Failures = append(r.Failures, fmt.Sprintf("the process has grown from %.0f to %.0f bytes", early, late))
 	}
 	return r, nil
 }
 
-// table shows that all kinds of endings were met.
-func (s *soak) table(stats *dpr.Stats, early, late float64) *table {
-	values := []struct {
-		row string
-		n   uint64
-	}{
-		{"memory at a tenth of the connections, KiB", uint64(early / 1024)},
-		{"memory at the end, KiB", uint64(late / 1024)},
-		{"packets for peers", stats.Verdicts[dpr.Forward]},
-		{"packets for this host", stats.Verdicts[dpr.Local]},
-		{"packets of flows whose peer had left", stats.PeerGone},
-		{"packets of unknown flows", stats.Unknown},
-		{"questions to peers", uint64(s.queryCount)},
-		{"connections that peers called gone", uint64(s.goneResponses)},
-		{"connections refused", stats.Services["tcp"].Refused + stats.Services["udp"].Refused},
-		{"connections redirected", stats.Services["tcp"].RedirectedOut + stats.Services["udp"].RedirectedOut},
-		{"connections served here", stats.Services["tcp"].Served + stats.Services["udp"].Served},
-		{"fragments without a first one", stats.Drops[dpr.FragmentLost]},
+// maxSoakGrowth limits the memory at the end, divided by that after a tenth of the connections. A leak of one
+// byte per connection would double it.
+const maxSoakGrowth = 1.02
+
+// findLeaks describes what the engine should have forgotten.
+func (s *soak) findLeaks() (leaks []string) {
+	check := func(what string, n, limit int) {
+		if n > limit {
+			leaks = append(leaks, fmt.Sprintf("%s: %d, more than %d", what, n, limit))
+		}
 	}
-	var rows []string
-	for _, v := range values {
-		rows = append(rows, v.row)
-	}
-	t := newTable("soak", rows, []string{theValue})
-	for _, v := range values {
-		t.add(v.row, theValue, float64(v.n))
-	}
+	check("table entries at once", s.peakEntries, soakMaxEntries)
+	check("flows for which the table had no room", int(s.engine.Stats().TableFull), 0)
+	check("table entries at the end", s.countEntries(), 0)
+	check("counts of open flows at the end", s.countOpen(), 0)
+	return leaks
+}
+
+func (s *soak) table(early, late float64) *table {
+	t := &table{Title: "soak", Columns: []string{"value"}}
+	t.addRow("most table entries at once", samples{float64(s.peakEntries)})
+	t.addRow("table entries at the end", samples{float64(s.countEntries())})
+	t.addRow("memory after a tenth of the connections, KiB", samples{early / 1024})
+	t.addRow("memory at the end, KiB", samples{late / 1024})
 	return t
 }

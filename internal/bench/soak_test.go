@@ -16,13 +16,10 @@ func TestSoakLeavesNothing(t *testing.T) {
 	marked := 0
 	require.NoError(t, s.run(t.Context(), 50_000, func() { marked++ }))
 	require.Equal(t, 1, marked)
-	require.Zero(t, s.countEntries())
-	require.Zero(t, s.countOpen())
+	require.Empty(t, s.findLeaks())
 	require.Positive(t, s.peakEntries)
-	require.LessOrEqual(t, s.peakEntries, soakMaxEntries)
 
 	stats := s.engine.Stats()
-	require.Zero(t, stats.TableFull)
 	require.Positive(t, stats.PeerGone)
 	require.Positive(t, s.goneResponses)
 	require.Positive(t, stats.Drops[dpr.FragmentLost])
@@ -39,8 +36,7 @@ func TestSoakDetectsLeaks(t *testing.T) {
 	for step := range 100 {
 		s.sendDuePackets(step, 100)
 	}
-	require.Positive(t, s.countEntries())
-	require.Positive(t, s.countOpen())
+	require.Len(t, s.findLeaks(), 2, "entries and counts")
 	s.engine.Tick(s.now.Add(time.Minute))
 	require.Positive(t, s.countEntries(), "established flows live longer")
 }

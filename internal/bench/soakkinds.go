@@ -24,16 +24,16 @@ type soakKind struct {
 func soakKinds() []soakKind {
 	const syn, ack, fin, rst = dprtest.SYN, dprtest.ACK, dprtest.FIN, dprtest.RST
 	tcp := func(flags dprtest.Flags, seq uint32, payload int) []byte {
-		return dprtest.TCP(benchClient, benchVIP, dprtest.Options{Flags: flags, Seq: seq, Payload: make([]byte, payload)})
+		return dprtest.TCP(benchClient, benchFrontend, dprtest.Options{Flags: flags, Seq: seq, Payload: make([]byte, payload)})
 	}
-	udp := dprtest.UDP(benchClient, benchVIP, dprtest.Options{Payload: make([]byte, 8)})
-	fragments := dprtest.Fragment(dprtest.UDP(benchClient, benchVIP, dprtest.Options{Payload: make([]byte, 2000)}), 1500)
+	udp := dprtest.UDP(benchClient, benchFrontend, dprtest.Options{Payload: make([]byte, 8)})
+	fragments := dprtest.Fragment(dprtest.UDP(benchClient, benchFrontend, dprtest.Options{Payload: make([]byte, 2000)}), 1500)
 	open, established := tcp(syn, 100, 0), tcp(ack, 101, 0)
 	return []soakKind{
 		{name: "FIN, FIN", packets: [][]byte{open, established, tcp(ack, 101, 10), tcp(ack|fin, 111, 0), tcp(ack, 112, 0)}},
 		{name: "FIN, half closed", packets: [][]byte{open, established, tcp(ack|fin, 101, 0)}},
 		{name: "RST", packets: [][]byte{open, established, tcp(rst, 101, 0)}},
-		{name: "RST, taken back by data", packets: [][]byte{open, established, tcp(rst, 101, 0), tcp(ack, 101, 10)}},
+		{name: "RST, followed by data", packets: [][]byte{open, established, tcp(rst, 101, 0), tcp(ack, 101, 10)}},
 		{name: "RST after the SYN", packets: [][]byte{open, tcp(rst, 101, 0)}},
 		{name: "RST to a SYN of no connection", packets: [][]byte{tcp(rst|ack, 101, 0)}},
 		{name: "SYN alone", packets: [][]byte{open}},

@@ -10,48 +10,42 @@ import (
 	"strings"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab/launch"
 )
 
 // ticksPerSecond is USER_HZ, the unit of CPU times in /proc. It is 100 on every Linux port of Go.
 const ticksPerSecond = 100
 
-// A cpuTime is processor time in seconds.
-type cpuTime struct{ busy, idle float64 }
-
 // machineCPU returns the busy time of all processors since boot: in processes, in the kernel and in interrupts.
 // So it includes work that counts for no process.
-func machineCPU() (cpuTime, error) {
+func machineCPU() (seconds float64, err error) {
 	b, err := os.ReadFile("/proc/stat")
 	if err != nil {
-		return cpuTime{}, err
+		return 0, err
 	}
 	line, _, _ := bytes.Cut(b, []byte("\n"))
 	fields := strings.Fields(string(line))
 	if len(fields) < 9 || fields[0] != "cpu" {
-		return cpuTime{}, errors.New("/proc/stat: no line of all processors")
+		return 0, errors.New("/proc/stat: no line of all processors")
 	}
-	var t cpuTime
 	for i, f := range fields[1:9] { // guest times are part of user time
 		n, err := strconv.ParseUint(f, 10, 64)
 		if err != nil {
-			return cpuTime{}, fmt.Errorf("/proc/stat: %w", err)
+			return 0, fmt.Errorf("/proc/stat: %w", err)
 		}
-		if i == 3 || i == 4 { // idle, and waiting for disks
-			t.idle += float64(n) / ticksPerSecond
-		} else {
-			t.busy += float64(n) / ticksPerSecond
+		if isIdle := i == 3 || i == 4; !isIdle { // the second is waiting for disks
+			seconds += float64(n) / ticksPerSecond
 		}
 	}
-	return t, nil
+	return seconds, nil
 }
 
-func (t cpuTime) since(o cpuTime) cpuTime { return cpuTime{t.busy - o.busy, t.idle - o.idle} }
-
-// withWorkers returns the processes and their children, since nginx uses worker processes.
-func withWorkers(children []*child) (pids []int) {
+// withWorkers returns the IDs of the processes and of their children, such as the workers of nginx.
+func withWorkers(children []*launch.Child) (pids []int) {
 	for _, c := range children {
-		pids = append(pids, c.cmd.Process.Pid)
-		lists, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", c.cmd.Process.Pid))
+		pids = append(pids, c.PID())
+		lists, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", c.PID()))
 		for _, list := range lists {
 			b, _ := os.ReadFile(list) // empty if the process is gone
 			for _, f := range strings.Fields(string(b)) {

@@ -11,10 +11,11 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/lab/launch"
 	"github.com/carom-dpr/carom/internal/sim"
 )
 
-// A webClientRole is the clients of a web cluster: they send what the simulator's would, each
+// A webClientRole is the clients of a web cluster. They send the simulator's requests, each
 // request when it is due, however long others take.
 type webClientRole struct {
 	Scenario sim.Scenario
@@ -28,15 +29,15 @@ type webResult struct {
 	FirstErr       string
 }
 
-// realTime turns a time of the simulator, in which a lifetime is a second, into one of the cluster.
+// realTime turns a time of the simulator, in which a mean request takes a second, into one of the cluster.
 func realTime(t time.Duration) time.Duration { return time.Duration(float64(t) * timeUnit) }
 
-func (r *webClientRole) play(ctx context.Context) error {
+func (r *webClientRole) Run(ctx context.Context) error {
 	arrivals, err := r.Scenario.Arrivals()
 	if err != nil {
 		return err
 	}
-	distance := realTime(time.Duration(r.Scenario.Distance * float64(time.Second)))
+	distance := realTime(toDuration(r.Scenario.Distance))
 	if distance > 0 {
 		if err := delayPackets(r.Targets, distance); err != nil {
 			return fmt.Errorf("delaying the clients' packets: %w", err)
@@ -45,7 +46,7 @@ func (r *webClientRole) play(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	// No deadline: a dial would fail by it before the context does.
-	defer time.AfterFunc(realTime(time.Duration(r.Scenario.Length*float64(time.Second))), cancel).Stop()
+	defer time.AfterFunc(realTime(toDuration(r.Scenario.Length)), cancel).Stop()
 	sum, began := sim.NewSummary(r.Scenario), time.Now()
 	out := &webResult{}
 	var mu sync.Mutex
@@ -72,11 +73,11 @@ func (r *webClientRole) play(ctx context.Context) error {
 	}
 	running.Wait()
 	out.Result = sum.Result()
-	say(message{Web: out})
+	launch.Report(out)
 	return nil
 }
 
-// request asks for a page that takes the server so long. entry is the number of the host that is dialled.
+// request requests a page that takes the server the time work. entry is the number of the entry host.
 func request(ctx context.Context, to netip.AddrPort, entry int, work time.Duration) error {
 	conn, err := new(net.Dialer).DialContext(ctx, "tcp", to.String())
 	if err != nil {
@@ -94,8 +95,8 @@ func request(ctx context.Context, to netip.AddrPort, entry int, work time.Durati
 	return err
 }
 
-// A slotServer is a host's web server: it waits as long as each request says, with so many at
-// a time; the others stand in line.
+// A slotServer is a host's web server: it waits as long as each request says, for a limited
+// number at a time; the others queue.
 type slotServer struct {
 	number               int
 	fails                bool // it closes each connection at once
@@ -107,7 +108,7 @@ type slotServer struct {
 	ctx   context.Context // of the run
 }
 
-// reset ends what is left of the last run.
+// reset prepares the server for a run, which ends with ctx.
 func (s *slotServer) reset(ctx context.Context, slots int, speed float64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -132,7 +133,8 @@ func (s *slotServer) serve(c net.Conn) {
 	buf, n := make([]byte, 256), 0
 	for !bytes.HasSuffix(buf[:n], []byte("\r\n\r\n")) {
 		m, err := c.Read(buf[n:])
-		if n += m; err != nil || n == len(buf) {
+		n += m
+		if err != nil || n == len(buf) {
 			return
 		}
 	}
@@ -140,7 +142,8 @@ func (s *slotServer) serve(c net.Conn) {
 	if _, err := fmt.Sscanf(string(buf[:n]), "GET /%d/%d ", &work, &entry); err != nil || s.fails {
 		return
 	}
-	if s.requests.Add(1); entry != s.number {
+	s.requests.Add(1)
+	if entry != s.number {
 		s.redirected.Add(1)
 	}
 	select {

@@ -11,10 +11,10 @@ import (
 	"github.com/carom-dpr/carom/internal/sim"
 )
 
-// A real cluster gets the requests of the simulator's by each way, serves all of them, and
+// A real cluster gets the simulator's requests through each balancer, serves all of them, and
 // leaves nothing.
 func TestWebCluster(t *testing.T) {
-	skip.Long(t, "it plays a scenario in real time with each balancer")
+	skip.Long(t, "it runs a scenario in real time with each balancer")
 	lab.Require(t)
 	skip.Without(t, "haproxy")
 	t.Setenv("TMPDIR", t.TempDir())

@@ -37,15 +37,15 @@ func plotAgainstLoad(cells []*webCell) ([]*plot.Plot, error) {
 	return []*plot.Plot{response, served}, errors.Join(addCurves(response, cells, p99Of), addCurves(served, cells, servedOf))
 }
 
-// addCurves adds a line for each way: whole and with dots what was measured, dashed what was
-// simulated.
+// addCurves adds two curves for each balancer: a solid one with dots for what was measured, and a dashed one
+// for what was simulated.
 func addCurves(p *plot.Plot, cells []*webCell, of func(sim.Result) float64) error {
-	for i, way := range []string{byDNS, byHAProxy, byCarom, byOneQueue} {
+	for i, balancer := range []string{byDNS, byHAProxy, byCarom, byOneQueue} {
 		var got, simulated plotter.XYs
 		for _, c := range cells {
-			simulated = append(simulated, plotter.XY{X: c.Scenario.Load, Y: extract(c.Simulated[way], of).median()})
-			if c.Got[way] != nil {
-				got = append(got, plotter.XY{X: c.Scenario.Load, Y: extract(c.Got[way], of).median()})
+			simulated = append(simulated, plotter.XY{X: c.Scenario.Load, Y: extract(c.Simulated[balancer], of).median()})
+			if c.Got[balancer] != nil {
+				got = append(got, plotter.XY{X: c.Scenario.Load, Y: extract(c.Got[balancer], of).median()})
 			}
 		}
 		colour := chart.Colours[[]int{1, 4, 0, 6}[i]]
@@ -56,7 +56,7 @@ func addCurves(p *plot.Plot, cells []*webCell, of func(sim.Result) float64) erro
 		dashed.Color, dashed.Width, dashed.Dashes = colour, vg.Points(1), []vg.Length{vg.Points(3), vg.Points(2)}
 		p.Add(dashed)
 		if got == nil {
-			p.Legend.Add(way, dashed)
+			p.Legend.Add(balancer, dashed)
 			continue
 		}
 		line, dots, err := plotter.NewLinePoints(got)
@@ -65,7 +65,7 @@ func addCurves(p *plot.Plot, cells []*webCell, of func(sim.Result) float64) erro
 		}
 		line.Color, line.Width, dots.Color, dots.Shape, dots.Radius = colour, vg.Points(1.4), colour, draw.CircleGlyph{}, vg.Points(2.2)
 		p.Add(line, dots)
-		p.Legend.Add(way, line, dots)
+		p.Legend.Add(balancer, line, dots)
 	}
 	return nil
 }

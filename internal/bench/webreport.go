@@ -16,7 +16,7 @@ const evaluationHead = `# Evaluation
 
 Web clusters on real kernels, with carom and with its alternatives. ` + "`%s`" + ` writes this document; it needs root, HAProxy and an idle machine. %s, %v
 
-Each host serves eight requests at a time. A request has its own connection, and its server sleeps for 100 ms on average. Requests start on schedule, even if earlier ones are slow. HAProxy runs on one more host, with ` + "`balance leastconn`" + `, and always knows the load. carom has its default settings. One queue for all is calculated, and close to the best possible.
+Each host serves eight requests at a time. A request has its own connection, and its server sleeps for 100 ms on average. Requests start on schedule, even if earlier ones are slow. HAProxy runs on one more host, with ` + "`balance leastconn`" + `, and alnames knows the load. carom has its default settings. One queue for all is calculated, and close to the best possible.
 
 `
 
@@ -94,9 +94,9 @@ func (e *evaluation) write(out string) error {
 		writeTargets(&b, targets)
 	}
 	b.WriteString(evaluationResults)
-	ways := []string{byDNS, byHAProxy, byCarom, byOneQueue}
-	e.writeResults(&b, "median, ms", ways, medianOf)
-	e.writeResults(&b, "99th percentile, ms", ways, p99Of)
+	names := []string{byDNS, byHAProxy, byCarom, byOneQueue}
+	e.writeResults(&b, "median, ms", names, medianOf)
+	e.writeResults(&b, "99th percentile, ms", names, p99Of)
 	e.writeCosts(&b)
 	for i := range studies {
 		if err := studies[i].describe(&b, out); err != nil {
@@ -120,21 +120,23 @@ func (s *webStudy) targets() (targets []target) {
 			}
 		}
 		ratio := func(of func(sim.Result) float64) func() float64 {
-			return func() float64 { return medianRatio(extract(c.results(byCarom), of), extract(c.results(byHAProxy), of)) }
+			return func() float64 {
+				return extract(c.results(byCarom), of).dividedBy(extract(c.results(byHAProxy), of)).median()
+			}
 		}
 		add("median ÷ HAProxy's", s.Targets.Median, ratio(medianOf))
 		add("99th percentile ÷ HAProxy's", s.Targets.P99, ratio(p99Of))
 		add("CPU ÷ HAProxy's", s.Targets.CPU, func() float64 {
-			return medianRatio(extract(c.Costs[byCarom], cpuOf), extract(c.Costs[byHAProxy], cpuOf))
+			return extract(c.Costs[byCarom], cpuOf).dividedBy(extract(c.Costs[byHAProxy], cpuOf)).median()
 		})
 		add("share failed", s.Targets.Failed, func() float64 { return c.cost(byCarom).Failed })
 	}
 	return targets
 }
 
-// cost returns the medians of a way's costs.
-func (c *webCell) cost(way string) cost {
-	median := func(of func(cost) float64) float64 { return extract(c.Costs[way], of).median() }
+// cost returns the medians of a balancer's costs.
+func (c *webCell) cost(balancer string) cost {
+	median := func(of func(cost) float64) float64 { return extract(c.Costs[balancer], of).median() }
 	return cost{
 		CPU: median(cpuOf), Packets: median(func(c cost) float64 { return c.Packets }),
 		Redirected: median(func(c cost) float64 { return c.Redirected }), Failed: median(func(c cost) float64 { return c.Failed }),
@@ -172,13 +174,6 @@ func (e *evaluation) listedCells() iter.Seq2[*webStudy, *webCell] {
 	}
 }
 
-// medianRatio returns the median of the rounds' ratios.
-func medianRatio(is, base samples) float64 {
-	t := newTable("", []string{""}, []string{"is", "base"})
-	t.Samples[0][0], t.Samples[0][1] = is, base
-	return t.ratio("", "is", "base")
-}
-
 // describe writes the study's paragraph, and if the load is swept a plot into the folder.
 func (s *webStudy) describe(b *bytes.Buffer, out string) error {
 	fmt.Fprintf(b, "**%s.** %s", s.Title, s.Note)
@@ -196,12 +191,12 @@ func (s *webStudy) describe(b *bytes.Buffer, out string) error {
 }
 
 // writeResults writes a table of one figure for all studies.
-func (e *evaluation) writeResults(b *bytes.Buffer, title string, ways []string, of func(sim.Result) float64) {
-	lines := [][]string{append([]string{title}, ways...)}
+func (e *evaluation) writeResults(b *bytes.Buffer, title string, names []string, of func(sim.Result) float64) {
+	lines := [][]string{append([]string{title}, names...)}
 	for s, c := range e.listedCells() {
 		line := []string{s.label(c)}
-		for _, way := range ways {
-			line = append(line, formatNumber(extract(c.results(way), of).median()))
+		for _, balancer := range names {
+			line = append(line, formatNumber(extract(c.results(balancer), of).median()))
 		}
 		lines = append(lines, line)
 	}
@@ -221,4 +216,27 @@ func (s *webStudy) label(c *webCell) string {
 		}
 	}
 	return label
+}
+
+// A target is a limit from a scenario file, with the measured value.
+type target struct {
+	what, limit string
+	value       float64
+	isMet       bool
+}
+
+func atLeast(what string, value, limit float64) target {
+	return target{what, "≥ " + formatNumber(limit), value, value >= limit}
+}
+
+func atMost(what string, value, limit float64) target {
+	return target{what, "≤ " + formatNumber(limit), value, value <= limit}
+}
+
+func writeTargets(b *bytes.Buffer, targets []target) {
+	lines := [][]string{{"target", "wanted", "measured", ""}}
+	for _, t := range targets {
+		lines = append(lines, []string{t.what, t.limit, formatNumber(t.value), formatMet(t.isMet)})
+	}
+	writeTable(b, lines)
 }

@@ -23,8 +23,8 @@ func runWeb(ctx context.Context, o *options) error {
 	if err := lab.Available(); err != nil {
 		return err
 	}
-	if missing := lacks("haproxy")(); missing != "" {
-		return errors.New(missing)
+	if err := checkInstalled("haproxy"); err != nil {
+		return err
 	}
 	fmt.Fprintf(os.Stderr, "measuring takes about %v\n", estimateDuration(studies).Round(time.Minute/2))
 	for i := range studies {
@@ -42,11 +42,11 @@ func runWeb(ctx context.Context, o *options) error {
 	return e.write(o.out)
 }
 
-// estimateDuration is about how long the studies take to measure.
+// estimateDuration returns about how long the studies take to measure.
 func estimateDuration(studies []webStudy) (sum time.Duration) {
 	for _, s := range studies {
 		for _, c := range s.Cells {
-			length := realTime(time.Duration(c.Scenario.Length * float64(time.Second)))
+			length := realTime(toDuration(c.Scenario.Length))
 			if !isSimulatedOnly(c.Scenario) {
 				sum += time.Duration(len(c.Seeds)*(len(balancers)-1)+1) * (length + betweenRuns)
 			}
@@ -58,7 +58,7 @@ func estimateDuration(studies []webStudy) (sum time.Duration) {
 // betweenRuns is how long a cluster has to become idle, and clients to start.
 const betweenRuns = 500 * time.Millisecond
 
-// simulate plays the scenarios of each way.
+// simulate simulates the scenarios with each balancer.
 func (s *webStudy) simulate(ctx context.Context) error {
 	for _, c := range s.Cells {
 		for _, seed := range c.Seeds {
@@ -79,7 +79,7 @@ func (c *webCell) simulate(ctx context.Context, seed uint64) error {
 		if err != nil {
 			return err
 		}
-		r.Series, r.Tail = nil, nil // nobody asks for them here
+		r.Series, r.Tail = nil, nil // they are not needed here
 		c.Simulated[w.name] = append(c.Simulated[w.name], r)
 	}
 	sc := c.Scenario
@@ -89,7 +89,7 @@ func (c *webCell) simulate(ctx context.Context, seed uint64) error {
 	return err
 }
 
-// measure plays the scenarios on clusters, those that one cluster can play one after the other.
+// measure runs the scenarios on real clusters. Consecutive ones with the same router settings share a cluster.
 func (s *webStudy) measure(ctx context.Context) error {
 	for from := 0; from < len(s.Cells); {
 		to := from + 1
@@ -132,18 +132,18 @@ func measureCells(ctx context.Context, name string, cells []*webCell) (err error
 	return nil
 }
 
-func (c *webCell) measureOnce(on *webCluster, seed uint64, way string) error {
+func (c *webCell) measureOnce(on *webCluster, seed uint64, balancer string) error {
 	sc := c.Scenario
 	sc.Seed = seed
-	r, spent, err := on.runScenario(sc, way)
+	r, spent, err := on.runScenario(sc, balancer)
 	if err != nil {
 		return err
 	}
-	same := c.Simulated[way][len(c.Got[way])]
+	same := c.Simulated[balancer][len(c.Got[balancer])]
 	fmt.Fprintf(os.Stderr, "%d hosts, load %g, %s, %s, %s: median %.0f ms (simulated %.0f), 99th percentile %.0f (%.0f), served %.2f (%.2f), %.0f µs a request\n",
-		sc.Hosts, sc.Load, sc.Entry, sc.Service, way, medianOf(r), medianOf(same), p99Of(r), p99Of(same),
+		sc.Hosts, sc.Load, sc.Entry, sc.Service, balancer, medianOf(r), medianOf(same), p99Of(r), p99Of(same),
 		servedOf(r), servedOf(same), spent.CPU)
-	c.Got[way] = append(c.Got[way], r)
-	c.Costs[way] = append(c.Costs[way], spent)
-	return on.pause(betweenRuns)
+	c.Got[balancer] = append(c.Got[balancer], r)
+	c.Costs[balancer] = append(c.Costs[balancer], spent)
+	return on.Sleep(betweenRuns)
 }

@@ -16,7 +16,7 @@ type balancer struct {
 	adapt func(*sim.Scenario)
 }
 
-// The methods. The last one, which is close to the best possible, is calculated.
+// The balancers. The last one, which is close to the best possible, is calculated.
 const (
 	byDNS      = "round-robin DNS alone"
 	byHAProxy  = "HAProxy"
@@ -101,17 +101,17 @@ func checkRunnable(sc sim.Scenario) error {
 	case waiting > maxWaiting:
 		return fmt.Errorf("load: at %g there are %.0f requests waiting at the end, more than %d: make it or the length less", sc.Load, waiting, maxWaiting)
 	case sc.Sharing || sc.Routers > 0 || sc.Limit > 0 || sc.Crowd.Times > 1:
-		return fmt.Errorf("sharing, routers, limit, crowd: real clusters play none of them")
+		return fmt.Errorf("sharing, routers, limit, crowd: real clusters support none of them")
 	}
 	for _, e := range sc.Events {
 		if e.What != "speed" {
-			return fmt.Errorf("events: what: real clusters play only speed, no %q; see -faults", e.What)
+			return fmt.Errorf("events: what: real clusters support only speed, not %q; see -faults", e.What)
 		}
 	}
 	return nil
 }
 
-// isSimulatedOnly reports whether a scenario has more hosts than one machine can be.
+// isSimulatedOnly reports whether a scenario has more hosts than one machine can run.
 func isSimulatedOnly(sc sim.Scenario) bool { return sc.Hosts > 32 }
 
 // A webStudy is a scenario file with its results.
@@ -133,7 +133,7 @@ func (s *webStudy) add(sc sim.Scenario) {
 }
 
 // A webCell is a scenario that runs once for each seed, with the measured and simulated results by
-// method.
+// balancer.
 type webCell struct {
 	Scenario       sim.Scenario
 	Seeds          []uint64
@@ -145,16 +145,16 @@ type webCell struct {
 type cost struct {
 	CPU        float64 // processor time, µs
 	Packets    float64 // that any host or client sent
-	Redirected float64 // the share that another host served than the one that was dialled
+	Redirected float64 // the share that was not served by its entry host
 	Failed     float64 // a share
 }
 
-// results returns what was measured with a way, or else what was simulated.
-func (c *webCell) results(way string) []sim.Result {
-	if len(c.Got[way]) == 0 {
-		return c.Simulated[way]
+// results returns what was measured with a balancer, or else what was simulated.
+func (c *webCell) results(balancer string) []sim.Result {
+	if len(c.Got[balancer]) == 0 {
+		return c.Simulated[balancer]
 	}
-	return c.Got[way]
+	return c.Got[balancer]
 }
 
 // extract returns one value of each result.

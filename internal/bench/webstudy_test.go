@@ -20,7 +20,7 @@ func TestInvalidScenarios(t *testing.T) {
 		`{"scenario": {"load": 2, "slots": 80}, "conns": 20000}`:          "load: at 2 there are 10000 requests waiting at the end",
 		`{"scenario": {"host": 3}}`:                                       `unknown field "host"`,
 		`{"scenario": {"sharing": true}}`:                                 "sharing, routers",
-		`{"scenario": {"events": [{"what": "die", "at": 1, "host": 1}]}}`: "events: what: real clusters play only speed",
+		`{"scenario": {"events": [{"what": "die", "at": 1, "host": 1}]}}`: "events: what: real clusters support only speed",
 	} {
 		file := filepath.Join(t.TempDir(), "bad.json")
 		require.NoError(t, os.WriteFile(file, []byte(text), 0o600))
@@ -33,7 +33,7 @@ func TestInvalidScenarios(t *testing.T) {
 }
 
 // TestEvaluation writes the document of the scenarios in the tree, as if a real cluster had
-// done what the simulator does.
+// given the simulator's results.
 func TestEvaluation(t *testing.T) {
 	for _, short := range []bool{false, true} {
 		testEvaluation(t, short)
@@ -58,9 +58,9 @@ func testEvaluation(t *testing.T, short bool) {
 		}
 	}
 	out := t.TempDir()
-	kept := filepath.Join(out, "kept.json")
-	require.NoError(t, newEvaluation(studies, short).save(kept))
-	require.NoError(t, rewriteEvaluation(&options{from: kept, out: out}))
+	saved := filepath.Join(out, "saved.json")
+	require.NoError(t, newEvaluation(studies, short).save(saved))
+	require.NoError(t, rewriteEvaluation(&options{from: saved, out: out}))
 	text, err := os.ReadFile(filepath.Join(out, "EVALUATION.md"))
 	require.NoError(t, err)
 	require.Contains(t, string(text), "99th percentile ÷ HAProxy's")

@@ -13,7 +13,7 @@ import (
 )
 
 // An engine has a clock that runs only while it works, at about the real speed. Otherwise all flows would be due
-// for renewal after each of its rivals' turns.
+// for renewal after each of the other contestants' turns.
 type engine struct {
 	*dpr.Engine
 	now time.Time

@@ -18,7 +18,7 @@ import (
 
 // A Case is a kind of work.
 type Case struct {
-	// Backend says that a server without a router serves the flows: both addresses and both ports change, and
+	// Backend says that a NAT backend serves the flows: both addresses and both ports change, and
 	// the hop limit is lowered. Otherwise a peer has redirected them: its frontend becomes the counterpart.
 	Backend bool
 	// IPv6 is the family.
@@ -139,7 +139,7 @@ func (c *Contestant) SetSize(size int) { c.feeder.setKind(dprtest.ACK, size) }
 // Run translates the next Batch packets.
 func (c *Contestant) Run() { c.translate(c.feeder.next()) }
 
-// Verify is Run, and compares each result with a packet that package dprtest builds from nothing.
+// Verify is Run, and compares each result with a packet that package dprtest builds from scratch.
 func (c *Contestant) Verify() error {
 	f := c.feeder
 	at := f.position

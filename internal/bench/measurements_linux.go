@@ -1,18 +1,17 @@
 package main
 
 import (
-	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"os"
 	"os/exec"
 	"regexp"
 	"strconv"
+	"syscall"
 	"time"
 )
 
-// A measurement is one measurement in a world. It returns values by row.
+// A measurement runs in a testbed, and returns a value for each of its rows.
 type measurement struct {
 	name string
 	rows []string
@@ -21,7 +20,7 @@ type measurement struct {
 	wrk  bool // needs the program wrk
 }
 
-// The rows of the table, by the names that targets go by.
+// The rows of the table.
 const (
 	rowUpload       = "TCP upload, Gbit/s"
 	rowDownload     = "TCP download, Gbit/s"
@@ -59,32 +58,20 @@ var measurements = []measurement{
 	{name: "memory", rows: []string{rowMemory, rowKernelMemory}, run: measureMemory},
 }
 
-// client runs a client in the world and returns its result.
-func (w *testbed) runClient(r clientRole) (*clientResult, error) {
-	if r.To == "" {
-		r.To = w.target.String()
-	}
-	c, err := startRole(w.client.Host, r.Action, role{Client: &r})
-	if err != nil {
-		return nil, err
-	}
-	m, err := c.result(w.ctx)
-	if err != nil {
-		return nil, err
-	}
-	if m.Client == nil {
-		return nil, fmt.Errorf("%s: no result", c.what)
-	}
-	return m.Client, nil
+// runClient runs a client against the testbed's target.
+func (w *testbed) runClient(r clientRole) (result clientResult, err error) {
+	r.To = w.target.String()
+	_, err = w.Run(w.client, &r, &result)
+	return result, err
 }
 
-func (w *testbed) transfer(direction string, seconds float64) (gbits float64, sum *clientResult, err error) {
+func (w *testbed) transfer(direction string, seconds float64) (gbits float64, sum clientResult, err error) {
 	sum, err = w.runClient(clientRole{Action: direction, Conns: streams, Seconds: seconds})
 	if err == nil && sum.Broken > 0 {
 		err = fmt.Errorf("%d connections broke", sum.Broken)
 	}
 	if err != nil {
-		return 0, nil, err
+		return 0, sum, err
 	}
 	return float64(sum.Bytes) * 8 / 1e9 / sum.Seconds, sum, nil
 }
@@ -100,7 +87,7 @@ func measureTransfer(direction string) func(*testbed, float64) ([]float64, error
 // including client and server.
 func measureGigabit(direction string) func(*testbed, float64) ([]float64, error) {
 	return func(w *testbed, seconds float64) (values []float64, err error) {
-		undo, err := w.limit(gigabit)
+		undo, err := w.limitRate(gigabit)
 		if err != nil {
 			return nil, err
 		}
@@ -114,15 +101,14 @@ func measureGigabit(direction string) func(*testbed, float64) ([]float64, error)
 			return nil, err
 		}
 		after, err := machineCPU()
-		return []float64{gbits, after.since(before).busy / (float64(sum.Bytes) / 1e9)}, err
+		return []float64{gbits, (after - before) / (float64(sum.Bytes) / 1e9)}, err
 	}
 }
 
 // measureUDP sends as many datagrams as one core can, and counts how many arrive.
 func measureUDP(w *testbed, seconds float64) ([]float64, error) {
 	count := func() (uint64, error) {
-		h := w.answering()
-		b, err := w.ask(h, h.Addr4(), cmdCount, 8)
+		b, err := w.callServer(w.serving, w.serving.Addr4(), cmdCount, 8)
 		if err != nil {
 			return 0, err
 		}
@@ -155,25 +141,24 @@ var (
 	wrkErrors   = regexp.MustCompile(`Socket errors: connect ([0-9]+), read ([0-9]+), write ([0-9]+), timeout ([0-9]+)`)
 )
 
-// wrk runs the program wrk in the client.
-func (w *testbed) wrk(seconds float64, headers ...string) (*wrkResult, error) {
+// runWrk runs the program wrk on the client.
+func (w *testbed) runWrk(seconds float64, headers ...string) (*wrkResult, error) {
 	whole := strconv.Itoa(int(seconds) + 1)
-	args := []string{"-t" + strconv.Itoa(max(1, w.threads)), "-c" + strconv.Itoa(wrkConnections), "-d" + whole + "s"}
+	args := []string{"-t" + strconv.Itoa(max(1, w.wrkThreads)), "-c" + strconv.Itoa(wrkConnections), "-d" + whole + "s"}
 	for _, h := range headers {
 		args = append(args, "-H", h)
 	}
-	cmd := exec.CommandContext(w.ctx, "wrk", append(args, fmt.Sprintf("http://%v:%d/", w.target, httpPort))...)
-	var out bytes.Buffer
-	cmd.Stdout, cmd.Stderr = &out, &out
-	if err := w.client.Start(cmd); err != nil {
+	cmd := exec.CommandContext(w.Context(), "wrk", append(args, fmt.Sprintf("http://%v:%d/", w.target, httpPort))...)
+	wrk, err := w.client.Spawn(cmd)
+	if err != nil {
 		return nil, err
 	}
 	// wrk takes whole seconds only, but it also prints its results if it is interrupted.
-	defer time.AfterFunc(time.Duration(seconds*float64(time.Second)), func() { cmd.Process.Signal(os.Interrupt) }).Stop()
-	if err := cmd.Wait(); err != nil {
-		return nil, fmt.Errorf("wrk: %w: %s", err, out.Bytes())
+	defer time.AfterFunc(toDuration(seconds), func() { wrk.Signal(syscall.SIGINT) }).Stop()
+	if err := wrk.Wait(); err != nil {
+		return nil, err
 	}
-	return parseWrk(out.String())
+	return parseWrk(wrk.Output())
 }
 
 // parseWrk parses the output of wrk, which mentions errors only if there are any.
@@ -182,11 +167,11 @@ func parseWrk(out string) (*wrkResult, error) {
 	for expr, value := range map[*regexp.Regexp]*float64{wrkRate: &s.rate, wrkRequests: &s.requests} {
 		m := expr.FindStringSubmatch(out)
 		if m == nil {
-			return nil, fmt.Errorf("wrk: no rate in its answer: %s", out)
+			return nil, fmt.Errorf("wrk: no rate in its output: %s", out)
 		}
 		var err error
 		if *value, err = strconv.ParseFloat(m[1], 64); err != nil || *value == 0 {
-			return nil, fmt.Errorf("wrk: no request was answered: %s", out)
+			return nil, fmt.Errorf("wrk: no request succeeded: %s", out)
 		}
 	}
 	if m := wrkErrors.FindStringSubmatch(out); m != nil {
@@ -202,7 +187,7 @@ func parseWrk(out string) (*wrkResult, error) {
 }
 
 func measureKeepAlive(w *testbed, seconds float64) ([]float64, error) {
-	s, err := w.wrk(seconds)
+	s, err := w.runWrk(seconds)
 	if err != nil {
 		return nil, err
 	}
@@ -214,12 +199,12 @@ func measureConnections(w *testbed, seconds float64) ([]float64, error) {
 	if err != nil {
 		return nil, err
 	}
-	s, err := w.wrk(seconds, "Connection: close")
+	s, err := w.runWrk(seconds, "Connection: close")
 	if err != nil {
 		return nil, err
 	}
 	after, err := machineCPU()
-	return []float64{s.rate, s.perThousand(), after.since(before).busy / (s.requests / 1000)}, err
+	return []float64{s.rate, s.perThousand(), (after - before) / (s.requests / 1000)}, err
 }
 
 func measureLatency(w *testbed, seconds float64) ([]float64, error) {
@@ -238,23 +223,21 @@ const idleConnections = 2000
 // measureMemory measures the memory for idle connections in the forwarder's processes, and in the kernel,
 // including that for client and server.
 func measureMemory(w *testbed, _ float64) ([]float64, error) {
-	_, each, err := w.perConnection(w.memory)
+	_, each, err := w.measurePerConnection(w.readMemory)
 	return each, err
 }
 
-// perConnection returns some values before it opens idle connections, and what each connection adds to them.
-func (w *testbed) perConnection(measure func() ([]float64, error)) (before, each []float64, err error) {
+// measurePerConnection returns some values before it opens idle connections, and what each
+// connection adds to them.
+func (w *testbed) measurePerConnection(measure func() ([]float64, error)) (before, each []float64, err error) {
 	if before, err = measure(); err != nil {
 		return nil, nil, err
 	}
-	c, err := startRole(w.client.Host, "idle", role{Client: &clientRole{Action: "idle", To: w.target.String(), Conns: idleConnections}})
+	client, err := w.Start(w.client, &clientRole{Action: "idle", To: w.target.String(), Conns: idleConnections})
 	if err != nil {
 		return nil, nil, err
 	}
-	defer func() { err = errors.Join(err, c.stop()) }()
-	if err := c.awaitReady(w.ctx); err != nil {
-		return nil, nil, err
-	}
+	defer func() { err = errors.Join(err, w.Stop(client, syscall.SIGTERM)) }()
 	after, err := measure()
 	for i := range after {
 		each = append(each, (after[i]-before[i])/idleConnections)
@@ -262,8 +245,8 @@ func (w *testbed) perConnection(measure func() ([]float64, error)) (before, each
 	return before, each, err
 }
 
-func (w *testbed) memory() ([]float64, error) {
-	process, err := residentMemory(withWorkers(w.forwarder))
+func (w *testbed) readMemory() ([]float64, error) {
+	process, err := residentMemory(withWorkers(w.processes))
 	if err != nil {
 		return nil, err
 	}

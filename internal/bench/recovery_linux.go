@@ -1,0 +1,118 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"net/netip"
+	"os"
+	"os/signal"
+	"slices"
+	"syscall"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab/launch"
+	"github.com/carom-dpr/carom/internal/lab/view"
+)
+
+// recoveryLimit is how long each part of a cluster's recovery may take, once its connections have continued.
+const recoveryLimit = 90 * time.Second
+
+// reportViewsOnSignal reports the router's view regularly, from the first SIGUSR1 on. Before that it would
+// disturb the measurement.
+func reportViewsOnSignal(ctx context.Context, n *node.Node) {
+	signalled := make(chan os.Signal, 1)
+	signal.Notify(signalled, syscall.SIGUSR1)
+	go func() {
+		<-signalled
+		launch.ReportEvery(ctx, pacePeriod, func() view.View { return view.Of(n, "tcp") })
+	}()
+}
+
+// checkRecovery returns an error unless the cluster is as good as new after an event. The sessions must have ended.
+func (c *faultCluster) checkRecovery(e *event) error {
+	var live []int
+	for i, h := range c.Hosts {
+		if h != nil && (i > 0 || !e.removesAddress) {
+			live = append(live, i)
+			if err := c.Routers[i].Signal(syscall.SIGUSR1); err != nil {
+				return err
+			}
+		}
+	}
+	if err := c.awaitViews(live, "considers all live hosts up", func(_ int, v view.View) bool {
+		return !slices.ContainsFunc(live, func(i int) bool { return !slices.Contains(v.Up, c.Hosts[i].Name()) })
+	}); err != nil {
+		return err
+	}
+	if err := c.checkRedirects(live); err != nil {
+		return err
+	}
+	for _, i := range live {
+		if err := c.client.AwaitReset(netip.AddrPortFrom(c.frontends[i], bulkPort), recoveryLimit); err != nil {
+			return err
+		}
+	}
+	if e.removesAddress {
+		return nil // servers are not told about the connections of a removed address
+	}
+	return c.awaitViews(live, "counts no connection", func(_ int, v view.View) bool { return v.Conns == 0 })
+}
+
+// checkRedirects requires that each of the hosts redirects to all others, and gets responses to its queries.
+// No connection may fail.
+func (c *faultCluster) checkRedirects(live []int) error {
+	responses := make(map[int]uint64)
+	for _, i := range live {
+		var before view.View
+		c.Routers[i].LastReport(&before)
+		responses[i] = before.QueryResponses
+		open, err := c.reachAll(i, len(live))
+		for _, conn := range open {
+			defer conn.Close()
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return c.awaitViews(live, "gets responses to its queries", func(i int, v view.View) bool { return v.QueryResponses > responses[i] || len(live) == 1 })
+}
+
+// reachAll dials the i-th host until this many hosts have served, and returns a connection to each.
+func (c *faultCluster) reachAll(i, hosts int) (open map[byte]net.Conn, err error) {
+	open = make(map[byte]net.Conn)
+	ctx, cancel := context.WithTimeout(c.Context(), recoveryLimit)
+	defer cancel()
+	for len(open) < hosts && err == nil {
+		var conn net.Conn
+		if conn, err = c.client.DialContext(ctx, "tcp", netip.AddrPortFrom(c.frontends[i], bulkPort).String()); err != nil {
+			break
+		}
+		var s *session
+		if s, err = newSession(conn.(*net.TCPConn), cmdEcho); err == nil && open[s.server] == nil {
+			open[s.server] = conn
+			continue
+		}
+		err = errors.Join(err, conn.Close(), c.Sleep(20*time.Millisecond))
+	}
+	if err != nil {
+		err = fmt.Errorf("afterwards, connections to %s reach only %q: %w", c.Hosts[i].Name(), slices.Sorted(maps.Keys(open)), err)
+	}
+	return open, err
+}
+
+// awaitViews waits until the views of the hosts' routers are all as wanted.
+func (c *faultCluster) awaitViews(hosts []int, what string, isWanted func(int, view.View) bool) error {
+	return c.Await(recoveryLimit, func() (errs error) {
+		for _, i := range hosts {
+			var v view.View
+			if !c.Routers[i].LastReport(&v) || !isWanted(i, v) {
+				errs = errors.Join(errs, fmt.Errorf("%s never %s: %+v", c.Hosts[i].Name(), what, v))
+			}
+		}
+		return errs
+	})
+}

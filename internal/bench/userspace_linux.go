@@ -1,0 +1,91 @@
+package main
+
+import (
+	"slices"
+	"syscall"
+
+	"github.com/carom-dpr/carom/dpr"
+)
+
+// A userspaceRouter describes routers that have the datapath in user space.
+type userspaceRouter struct {
+	Water bool               // the TUN is that of songgao/water, not of dpr/tun
+	Mode  dpr.ForwardingMode `json:"Way"` // how the entry host reaches the server; NoPath if it serves by itself
+}
+
+// name returns the name of the forwarder.
+func (u userspaceRouter) name() string {
+	mode := [...]string{dpr.NoPath: "local", dpr.L2: "L2", dpr.Tunnel: "tunnel", dpr.TunnelSymmetric: "symmetric tunnel"}[u.Mode]
+	if u.Water {
+		return "water, " + mode
+	}
+	return "dpr/tun, " + mode
+}
+
+// userspaceForwarders returns a forwarder for each TUN and each forwarding mode. Its network allows no better
+// mode.
+func userspaceForwarders() (list []forwarder) {
+	setUps := []func(*testbed) error{dpr.NoPath: setUpLocal, dpr.L2: setUpRedirect, dpr.Tunnel: setUpRedirect, dpr.TunnelSymmetric: setUpSymmetric}
+	for _, water := range []bool{false, true} {
+		for mode, setUp := range setUps {
+			u := userspaceRouter{water, dpr.ForwardingMode(mode)}
+			list = append(list, forwarder{name: u.name(), setUp: setUp, userspace: &u, routed: u.Mode == dpr.Tunnel})
+		}
+	}
+	return list
+}
+
+// userspaceColumns are the rows of the main table that are measured in user space, with their short names.
+var userspaceColumns = []struct{ row, name string }{
+	{rowUpload, "upload"}, {rowDownload, "download"}, {rowHTTP, "keep-alive requests"}, {rowHTTPConn, "new connections"}, {rowP50, "round trip"},
+}
+
+// canMeasure reports whether the testbed takes part in a measurement.
+func (w *testbed) canMeasure(m *measurement) bool {
+	if w.userspace != nil {
+		return slices.ContainsFunc(userspaceColumns, func(c struct{ row, name string }) bool { return c.row == m.rows[0] })
+	}
+	return !m.udp || !w.noUDP
+}
+
+// stopUserspaceRouters ends the routers in user space. So many idle ones would disturb the comparisons of the others.
+func (l *labRun) stopUserspaceRouters() {
+	for _, w := range l.testbeds {
+		if w.userspace == nil {
+			continue
+		}
+		for _, router := range w.processes {
+			if err := w.Stop(router, syscall.SIGTERM); err != nil {
+				l.recordFailure("stopping", w, err)
+			}
+		}
+	}
+}
+
+// userspaceTable returns the rounds' ratios to a direct connection for HAProxy and the routers in user space, or nil
+// if there are none.
+func (l *labRun) userspaceTable() *table {
+	if l.testbed(direct) == nil || !slices.ContainsFunc(l.testbeds, func(w *testbed) bool { return w.userspace != nil }) {
+		return nil
+	}
+	t := &table{Title: "in user space, ÷ " + direct}
+	for _, c := range userspaceColumns {
+		t.Columns = append(t.Columns, c.name)
+	}
+	t.Columns = append(t.Columns, "most errors per 1,000")
+	for _, w := range l.testbeds {
+		if w.userspace == nil && w.name != haproxy {
+			continue
+		}
+		var line []samples
+		for _, c := range userspaceColumns {
+			line = append(line, l.all.ratios(c.row, w.name, direct))
+		}
+		var worst samples
+		if errs := slices.Concat(l.all.samples(rowHTTPErrors, w.name), l.all.samples(rowConnErrors, w.name)); len(errs) > 0 {
+			worst = samples{slices.Max(errs)}
+		}
+		t.addRow(w.name, append(line, worst)...)
+	}
+	return t
+}
