@@ -262,9 +262,9 @@ func runSoak(ctx context.Context, o *options) (*report, error) {
 	return r, nil
 }
 
-// maxSoakGrowth limits the memory at the end, divided by that after a tenth of the connections. A leak of one
-// byte per connection would double it.
-const maxSoakGrowth = 1.02
+// maxSoakGrowth limits the memory at the end, divided by that after a tenth of the connections. The Go runtime
+// adds 1 to 3 %. In a full run, a leak of one byte per connection would add two thirds.
+const maxSoakGrowth = 1.1
 
 // findLeaks describes what the engine should have forgotten.
 func (s *soak) findLeaks() (leaks []string) {

@@ -16,19 +16,19 @@ const evaluationHead = `# Evaluation
 
 Web clusters on real kernels, with carom and with its alternatives. ` + "`%s`" + ` writes this document; it needs root, HAProxy and an idle machine. %s, %v
 
-Each host serves eight requests at a time. A request has its own connection, and its server sleeps for 100 ms on average. Requests start on schedule, even if earlier ones are slow. HAProxy runs on one more host, with ` + "`balance leastconn`" + `, and alnames knows the load. carom has its default settings. One queue for all is calculated, and close to the best possible.
+Each host serves eight requests at a time. A request has its own connection, and its server sleeps for 100 ms on average. Requests start on schedule, even if earlier ones are slow. HAProxy runs on one more host, with ` + "`balance leastconn`" + `, and alnames knows the load. carom has its default settings. *One queue for all* is calculated; no balancer can do much better.
 
 `
 
 const evaluationResults = `## Results
 
-Figures are medians of five alternating runs where there is a target. CPU time includes clients, servers and idle routers. Packets are all that any host or client sends, load notices too. The scenarios are described below the tables.
+Where there is a target, figures are medians of five runs in which the balancers alternate. CPU time includes clients, servers and idle routers. Packets are those of all hosts and clients, including load notices. The scenarios are described below the tables.
 
 `
 
 const evaluationTail = `## The simulator
 
-` + "`go run ./examples/simulate FILE`" + ` runs the same requests, from ` + "`examples/simulate/scenarios/web-*.json`" + `; its curves are dashed. Its times are slightly shorter, since it has no late timers. It runs the routers' own code for load notices and for the choice.
+` + "`go run ./examples/simulate FILE`" + ` runs the same requests, from ` + "`examples/simulate/scenarios/web-*.json`" + `; its curves are dashed. Its times are slightly shorter, since its timers are never late. It runs the routers' own code for load notices and for choosing hosts.
 
 ## Sources
 
@@ -145,7 +145,7 @@ func (c *webCell) cost(balancer string) cost {
 
 // writeCosts writes the table of what a request costs.
 func (e *evaluation) writeCosts(b *bytes.Buffer) {
-	lines := [][]string{{"for a request", "µs, DNS", "µs, HAProxy", "µs, carom", "packets, DNS", "packets, HAProxy", "packets, carom", "redirected"}}
+	lines := [][]string{{"per request", "µs, DNS", "µs, HAProxy", "µs, carom", "packets, DNS", "packets, HAProxy", "packets, carom", "redirected"}}
 	for s, c := range e.listedCells() {
 		if isSimulatedOnly(c.Scenario) {
 			continue
