@@ -97,9 +97,10 @@ func (k *kernel) All() (map[steer.Tuple]uint32, error) {
 	return maps.Clone(k.tuples), nil
 }
 
-// Occupied implements userspace.Sockets.
+// HasListener implements userspace.Sockets.
 func (k *kernel) HasListener(dpr.FlowKey) bool { return false } // it has no firewall
 
+// HasConnection implements userspace.Sockets.
 func (k *kernel) HasConnection(c dpr.FlowKey, _ bool) bool {
 	return k.stack.Connected(c.Frontend, c.Client)
 }
