@@ -30,7 +30,7 @@ type idlePicker struct {
 
 func (p *idlePicker) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 	for k := range p.peers {
-		// Start at a place that depends on the flow, so that choosers do not all fill the
+		// Start at a place that depends on the flow, so that entry hosts do not all fill the
 		// first idle peer.
 		i := p.peers[(f.Conn+uint64(k))%uint64(len(p.peers))]
 		if p.hosts[i].Estimate() == 0 {

@@ -1,22 +1,21 @@
 // Package lb defines policies: a policy chooses the host that serves a new connection.
 //
-// A [Policy] looks at a [Snapshot], the state of all hosts at one instant, and
-// builds a [Picker] from it. The picker is then asked once per connection. Work
-// that depends on the hosts alone (sorting, tables, sums of weights) belongs in
-// Build, which runs off the packet path and may allocate. Pick is called for
-// every new connection, by several goroutines at once, and neither blocks nor
-// allocates.
+// A [Policy] gets a [Snapshot], the state of all hosts at one instant, and builds a [Picker] from it. The
+// picker is then called once per connection. Work that depends on the hosts alone (sorting, tables, sums of
+// weights) belongs in Build, which runs off the packet path and may allocate. Pick is called for every new
+// connection, by several goroutines at once, and neither blocks nor allocates.
 //
-// Every host of a cluster chooses for itself, from reports that are always a little old.
-// [Host.Estimate] makes up for that: a chooser knows exactly how many connections it has
-// handed to a peer, so it adds the change since that peer's report. A few peers also push their
-// counts when these move; see [Host.FreshConns].
+// There is no central balancer. The entry host, at which a connection arrives, chooses for itself; in its own
+// snapshots it is the local host. It has only load reports, which are always a little old. [Host.Estimate]
+// makes up for that: the entry host knows exactly how many connections it has redirected to a peer, so it
+// adds the change since that peer's report. A few peers also push their counts when these change; see
+// [Host.FreshConns].
 //
-// Package lb/policies has ready-made policies. To write your own, begin with the example of
-// Policy.
+// Package lb/policies has ready-made policies. To write your own, begin with the example of Policy. Package
+// loadinfo makes snapshots from load reports.
 //
-// The package imports neither a network nor a clock: the same code runs in a
-// router, in a test and in a simulator.
+// The package imports neither a network nor a clock: the same code runs in a router, in a test and in a
+// simulator.
 package lb
 
 import (
@@ -27,7 +26,7 @@ import (
 	"time"
 )
 
-// A Host is what a chooser knows about one member of the cluster, for one service.
+// A Host is what an entry host knows about one member of the cluster, for one service.
 type Host struct {
 	// ID identifies the host. It is unique within a snapshot and stays the same across
 	// restarts.
@@ -40,26 +39,25 @@ type Host struct {
 	Conns uint32
 	// Load is the used share of the host's resources, at the time of its report.
 	Load Resources
-	// Age is the age of the report when the snapshot was made. 0 means that Estimate is always
-	// current, as for the chooser's own host and for a server whose connections only it counts.
+	// Age is the age of the report when the snapshot was made. 0 means that Estimate is always current, as
+	// for the local host, and for a NAT backend whose connections only the entry host counts.
 	Age time.Duration
-	// Live counts the connections that this chooser has handed to the host, less those that
-	// have ended. Only the change since LiveAtReport means something. It keeps counting after
-	// the snapshot was made, and later snapshots share it. For the chooser's own host it
-	// counts the connections that the host serves, and Conns and LiveAtReport are 0, so this
-	// count is always exact. With the zero Gauge, counts are not corrected.
+	// Live counts the connections that the entry host has redirected to this host, less those that have
+	// ended. Only the change since LiveAtReport means something. It keeps counting after the snapshot was
+	// made, and later snapshots share it. For the local host it counts all connections that it serves, and
+	// Conns and LiveAtReport are 0, so its count is always exact. With the zero Gauge, counts are not
+	// corrected.
 	Live Gauge
 	// LiveAtReport is the value of Live when the report arrived.
 	LiveAtReport int32
-	// Notice has the count that the host pushes whenever it moves, if the chooser watches this host.
-	// Otherwise it is nil. Read it with [Host.FreshConns].
+	// Notice has the count that the host pushes whenever it changes, if the entry host watches it. Otherwise
+	// it is nil. Read it with [Host.FreshConns].
 	Notice *Notice
-	// Uptime is how long the host had been accepting connections when the snapshot was made:
-	// since it joined, restarted or recovered. 0 means unknown, and counts as a long time.
-	// SlowStart needs it.
+	// Uptime is how long the host had been accepting connections when the snapshot was made: since it joined,
+	// restarted or recovered. 0 means unknown, and counts as a long time. The policy SlowStart needs it.
 	Uptime time.Duration
-	// Objects lists the objects that the host says it holds, in ascending order; see
-	// [Flow.Object]. Nil means that it holds all of them. Holders needs it.
+	// Objects lists the objects that the host holds, in ascending order; see [Flow.Object]. Nil means all of
+	// them. The policy Holders needs it.
 	Objects []uint64
 	// Flags is the host's state.
 	Flags Flags
@@ -101,23 +99,20 @@ type Flags uint8
 
 // The flags. Any but Local keeps new connections away from the host.
 const (
-	// Local marks the chooser's own host. A snapshot has at most one such host, and none on a
-	// router that serves nothing itself.
+	// Local marks the entry host itself. A snapshot has at most one such host, and none on a router that
+	// serves nothing itself.
 	Local Flags = 1 << iota
 	// Draining marks a host that only finishes the connections that it has.
 	Draining
-	// Stale marks a host whose last report is too old to trust.
+	// Stale marks a host whose last report is too old to use.
 	Stale
-	// Unhealthy marks a host whose server for this service does not answer.
+	// Unhealthy marks a host whose server for this service fails its health check, or does not serve yet.
 	Unhealthy
 )
 
-// Estimate returns the number of connections that the host probably serves now: the number
-// that it reported, plus the connections that this chooser has handed to it since, less
-// those of them that have ended. It is never negative.
-//
-// Counting only what was handed over would be wrong once the report is older than a typical
-// connection. If the host has pushed a count, the result is that of Fresh.
+// Estimate returns the number of connections that the host probably serves now: the number that it reported,
+// plus [Host.LiveDelta]. It is never negative. If the host has pushed a count, the result is that of
+// [Host.FreshConns].
 func (h *Host) Estimate() int64 {
 	if conns, ok := h.FreshConns(); ok {
 		return conns
@@ -125,8 +120,8 @@ func (h *Host) Estimate() int64 {
 	return max(int64(h.Conns)+h.LiveDelta(), 0)
 }
 
-// LiveDelta returns by how much the live count has grown since the host's report. It is
-// negative if more connections have ended than were handed over.
+// LiveDelta returns how many connections the entry host has redirected to the host since its report, less the
+// redirected connections that have ended since. It may be negative.
 func (h *Host) LiveDelta() int64 {
 	if h.Live.n == nil {
 		return 0
@@ -134,7 +129,7 @@ func (h *Host) LiveDelta() int64 {
 	return int64(h.Live.n.Load() - h.LiveAtReport) // wraps like the counter does
 }
 
-// IsLocal reports whether the host is the chooser's own.
+// IsLocal reports whether the host is the entry host itself.
 func (h *Host) IsLocal() bool { return h.Flags&Local != 0 }
 
 // Eligible reports whether the host may get a new connection.
@@ -142,14 +137,12 @@ func (h *Host) Eligible() bool {
 	return h.Weight > 0 && h.Flags&(Draining|Stale|Unhealthy) == 0
 }
 
-// A Snapshot describes the hosts of one service at one instant. It is immutable, except for
-// the counters that its hosts point to. Hosts are sorted by ID, so choosers that know the
-// same members use the same indexes.
+// A Snapshot describes the hosts of one service at one instant. It is immutable, except for the counters that
+// its hosts point to. Hosts are sorted by ID, so entry hosts that know the same members use the same indexes.
 type Snapshot struct {
-	// Hosts are all members that the chooser knows, eligible or not.
+	// Hosts are all members that the entry host knows, eligible or not.
 	Hosts []Host
-	// MembersHash is a hash of all IDs. It is equal on hosts that know the same members, and
-	// changes when these do.
+	// MembersHash is a hash of all IDs; see [HashMembers]. It is equal on hosts that know the same members.
 	MembersHash uint64
 	// Taken is when the snapshot was made, on the clock of Pick's now. Policies that use
 	// the age of reports need it to know their current age. 0 means unknown.
@@ -158,13 +151,13 @@ type Snapshot struct {
 	// Excluded says in words, by ID, why hosts are not eligible. It is for explaining a choice to
 	// people, and may be nil.
 	Excluded map[string]string
-	// Watch keeps the hosts' Notices up to date, and is nil if they have none. A picker that reads them
-	// calls it before each choice. Peers push their counts only while it is called, so other policies, and
-	// hosts that nobody dials, cause no traffic. It follows the rules of Pick.
+	// Watch keeps the hosts' Notices up to date, and is nil if they have none. A picker that reads them calls
+	// it before each choice. Peers push their counts only while it is being called, so other policies and
+	// idle entry hosts cause no traffic. It follows the rules of Pick.
 	Watch func()
 }
 
-// Self returns the index of the chooser's own host, the one with the flag Local, or -1 if there
+// Self returns the index of the local host, the one with the flag Local, or -1 if there
 // is none. It searches the hosts, so call it in Build and not in Pick.
 func (s *Snapshot) Self() int {
 	for i := range s.Hosts {
@@ -197,9 +190,9 @@ type Flow struct {
 	Conn uint64
 	// Client hashes the client's address alone.
 	Client uint64
-	// Object identifies what was dialled if a service has several objects, such as films.
-	// It is the port. If the service has only one port and is dialled over IPv6, it is the
-	// lower 64 bits of the address, which are the same on all hosts. It is not a hash.
+	// Object identifies the requested object if a service has several, such as films. It is the frontend's
+	// port. If the service has only one port and the frontend is IPv6, it is the lower 64 bits of its
+	// address, which are the same on all hosts. It is not a hash.
 	Object uint64
 }
 
@@ -207,28 +200,28 @@ type Flow struct {
 type Action uint8
 
 const (
-	// Serve leaves the connection to the chooser's own host.
+	// Serve leaves the connection to the local host.
 	Serve Action = iota
-	// Redirect hands the connection to the chosen host.
+	// Redirect sends the connection to the chosen host.
 	Redirect
 	// Refuse refuses the connection.
 	Refuse
 )
 
-// A Choice is a picker's answer. The zero Choice serves the connection here.
+// A Choice is the result of Pick. The zero Choice serves the connection locally.
 type Choice struct {
 	// Action is what to do with the connection.
 	Action Action
-	// Host is the index of the chosen host in the snapshot, for Send. It is never the
-	// chooser's own host: use Serve for that.
+	// Host is the index of the chosen host in the snapshot, for Redirect. It is never the local host: use
+	// Serve for that.
 	Host int
-	// Fetch says that the host does not have the flow's object, and must fetch it before it can
-	// serve. The host's server is not told; it sees which address and port were dialled.
+	// Fetch says that the host does not have the flow's object, and must fetch it before it can serve. The
+	// host's server is not told; it sees only the frontend that the client dialled.
 	Fetch bool
 }
 
-// A Policy is a way to choose. Some policies keep state between snapshots. They are used by
-// pointer, and each service needs its own.
+// A Policy builds pickers. Some policies keep state between snapshots. These are used by pointer, and each
+// service needs its own.
 type Policy interface {
 	// Build makes a picker for a snapshot. It is called for each new snapshot, off the
 	// packet path, and may allocate. Services that share a policy may call it at the same
@@ -236,9 +229,9 @@ type Policy interface {
 	Build(s *Snapshot) Picker
 }
 
-// Validate returns an error if the policy is missing: nil, or a nil pointer. A policy that
-// wraps others may have a method Validate, which checks these. Validate does not check numbers:
-// policies replace unusable ones with usable ones.
+// Validate returns an error if the policy is nil, or a nil pointer. A policy that wraps others may have a
+// method Validate, which checks these. Validate does not check numbers: policies replace unusable ones with
+// defaults or limits.
 func Validate(p Policy) error {
 	switch v := reflect.ValueOf(p); {
 	case p == nil:
@@ -260,13 +253,11 @@ type Picker interface {
 	Pick(f Flow, now time.Duration) Choice
 }
 
-// A QuotaPicker is a Picker that may know in advance that connections stay. A kernel that
-// carries flows then keeps them by itself, which saves each of them the detour through the
-// router.
+// A QuotaPicker is a Picker that can tell in advance how many connections the local host will serve: its
+// local quota. The BPF datapath passes that many to the local stack without a detour through the engine.
 type QuotaPicker interface {
 	Picker
-	// LocalQuota returns how many of the next connections Pick would leave to the chooser's own
-	// host, whatever their flows are, if the other hosts keep the connections that they
-	// have. The rules for calling Pick apply.
+	// LocalQuota returns how many of the next connections Pick would serve locally, whatever their flows are,
+	// if the other hosts keep the connections that they have. The rules for calling Pick apply.
 	LocalQuota() int
 }

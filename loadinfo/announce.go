@@ -10,9 +10,8 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 )
 
-// A Transport carries this host's reports to its peers, and theirs to the board that it was
-// made with. Broadcaster and gossip.Gossip are Transports, so a program can choose between
-// them by a setting and treat them alike.
+// A Transport sends this host's reports to its peers, and puts theirs into the [Table] that it was made with.
+// [Broadcaster] and gossip.Gossip are Transports.
 type Transport interface {
 	// Run works until the context is done, and then returns nil. It can be called once.
 	// When it returns, it has closed its sockets and ended its goroutines.
@@ -23,7 +22,7 @@ type Transport interface {
 	Stats() Stats
 }
 
-// A TransportConfig is what a host tells the function that opens its Transport.
+// A TransportConfig is the argument of a function that opens a [Transport], such as the result of gossip.Via.
 type TransportConfig struct {
 	// Table makes this host's reports, and gets those of others. Its SetSelf has been called.
 	Table *Table
@@ -37,23 +36,21 @@ type TransportConfig struct {
 	Logger *slog.Logger
 }
 
-// DefaultMinInterval limits the reports of a host to 20 per second.
+// DefaultMinInterval is the shortest time between two reports of a host, which limits them to 20 per second.
 const DefaultMinInterval = 50 * time.Millisecond
 
-// Announce calls send with this host's report whenever one is due. That is once per period,
-// give or take a tenth, together with the process's other periodic work if possible. It is
-// also when much has changed since the last report, but not sooner than least after it. A
-// change after a calm time is noticed within half a period, and one of state or health at
-// once. Before each report Announce calls pace for both times, since they may depend on the
-// number of hosts. It also calls Tick.
+// Announce is the sending loop of a [Transport]. It calls send with this host's report once per period, give
+// or take a tenth. After a large change it calls send early, but no sooner than minInterval after the last
+// report. It notices a change of state or health at once, and others within half a period. It calls pace
+// before each report, since both times may depend on the number of hosts. It also calls [Table.Tick].
 //
-// When the context is done, it calls send once more to say that the host drains, so
-// that peers need not wait for its silence, and returns. The Run of each Transport uses it.
+// Announce blocks until the context is done. Then it sends a final report which says that the host drains, so
+// that peers need not wait for a timeout.
 func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval time.Duration), send func(r *Report)) {
 	wake := time.NewTimer(0)
 	defer wake.Stop()
 	var lastSent, previous Report
-	var earliest time.Time // of the next look
+	var earliest time.Time // of the next poll
 	due, pollInterval := time.Now(), time.Duration(0)
 	for {
 		select {
@@ -75,7 +72,7 @@ func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval t
 				}
 				due = now.Add(cadence.Next(now, period))
 			}
-			// Look less often while little changes, or a host with a light load would do little else.
+			// Poll less often while little changes, or a lightly loaded host would do little else.
 			pollInterval = min(2*pollInterval, period/2)
 			if !slices.EqualFunc(next.Services, previous.Services, isSmallChange) {
 				pollInterval = 0
@@ -87,8 +84,8 @@ func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval t
 	}
 }
 
-// isSmallChange reports whether a service has changed so little between two looks that the next is unlikely to find a
-// large change.
+// isSmallChange reports whether a service has changed so little between two polls that the next one is
+// unlikely to find a large change.
 func isSmallChange(next, prev ServiceReport) bool {
 	return next.equalExceptLoad(&prev) && !cadence.IsHalfLargeChange(next.Conns, prev.Conns)
 }
@@ -101,8 +98,8 @@ func (t *Table) sendFinalReport(send func(r *Report)) {
 	}
 }
 
-// isLargeChange says whether peers should hear of the change from was to is before the next
-// regular report.
+// isLargeChange reports whether peers should learn of the change from prev to next before the next regular
+// report.
 func isLargeChange(prev *Report, next Report) bool {
 	if next.ID != prev.ID || next.Incarnation != prev.Incarnation || next.State != prev.State || next.Weight != prev.Weight || next.Node != prev.Node ||
 		!slices.Equal(next.Frontends, prev.Frontends) || len(next.Services) != len(prev.Services) {

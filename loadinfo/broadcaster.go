@@ -37,9 +37,10 @@ type BroadcasterConfig struct {
 	Table *Table
 	// Conn is the socket, ready for use. Required. Run closes it.
 	Conn PacketConn
-	// To lists where to send reports: the broadcast address of a network, individual peers,
-	// or both. It does no harm if a peer gets a report twice. Required. Reports with another cluster
-	// name, key or version are a fault if their sender is listed here, and otherwise [Stats.Foreign].
+	// To lists where to send reports: the broadcast address of a network, individual peers, or both.
+	// Required. It does no harm if a peer gets a report twice. A received report with another cluster name,
+	// key or version is logged as a fault if its sender is listed here, and otherwise counts as
+	// [Stats.Foreign].
 	To []netip.AddrPort
 	// Period is the time between two reports, give or take a tenth. 0 means DefaultPeriod;
 	// less than DefaultMinInterval is an error.
@@ -57,13 +58,13 @@ type BroadcasterConfig struct {
 // some systems ICMP errors make single reads fail.
 const maxReadErrors = 100
 
-// DefaultMaxRate limits what a host sends, in bytes per second, including headers of IPv4
-// and UDP: half a megabit per second, which no server network notices. If there are many
-// peers to send to one by one, reports become rarer to stay within the limit. They say so,
-// and peers do not mistake that for silence.
+// DefaultMaxRate limits what a host sends, in bytes per second, including the headers of IPv4 and UDP: half a
+// megabit per second. With a long list of peers, the period grows to stay within the limit. Reports state
+// their period, so peers extend their timeouts to match.
 const DefaultMaxRate = 64 << 10
 
-// A Broadcaster sends this host's reports and receives those of others.
+// A Broadcaster is a [Transport] that sends reports by UDP to a broadcast address or a list of peers. Several
+// goroutines may call its methods at once.
 type Broadcaster struct {
 	cfg       BroadcasterConfig
 	keys      atomic.Pointer[Keyring]
@@ -90,7 +91,7 @@ func NewBroadcaster(cfg BroadcasterConfig) (*Broadcaster, error) {
 	}
 	switch {
 	case cfg.Table == nil:
-		return nil, errors.New("loadinfo: BroadcasterConfig.Board is nil: make one with NewBoard")
+		return nil, errors.New("loadinfo: BroadcasterConfig.Table is nil: make one with NewTable")
 	case cfg.Conn == nil:
 		return nil, errors.New("loadinfo: BroadcasterConfig.Conn is nil: open one with Listen")
 	case cfg.Period < DefaultMinInterval:
@@ -125,10 +126,10 @@ func (b *Broadcaster) SetTargets(to []netip.AddrPort) error {
 // It may be called at any time.
 func (b *Broadcaster) SetKeys(k *Keyring) { b.keys.Store(k) }
 
-// Run sends and receives until the context is done, and then returns nil. If the socket
-// breaks, it returns an error. Its last report says that this host drains, so that peers
-// need not wait for its silence. Run closes the socket and ends all its goroutines. It can
-// be called once: another call returns an error and does nothing.
+// Run sends and receives until the context is done, and then returns nil. If the socket breaks, it returns an
+// error. Its final report says that this host drains, so that peers need not wait for a timeout. Run closes
+// the socket and ends all its goroutines. It can be called once: another call returns an error and does
+// nothing.
 func (b *Broadcaster) Run(ctx context.Context) error {
 	if b.started.Swap(true) {
 		return errors.New("loadinfo: Run was called already: make another Broadcaster")
@@ -245,7 +246,7 @@ func (b *Broadcaster) handleDatagram(msg []byte, from netip.AddrPort, now time.T
 	}
 }
 
-// isTarget reports whether reports are sent to this very address.
+// isTarget reports whether reports are sent to exactly this address.
 func (b *Broadcaster) isTarget(a netip.Addr) bool {
 	return slices.ContainsFunc(*b.targets.Load(), func(to netip.AddrPort) bool { return to.Addr() == a.Unmap() })
 }

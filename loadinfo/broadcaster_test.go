@@ -49,7 +49,7 @@ func TestBroadcast(t *testing.T) {
 		advance(4 * time.Second)
 		require.Equal(t, "h0:up h1:down h2:up", hosts[0].states())
 
-		hosts[1] = startHost(t, n, 1, nil) // a new life, whose numbers start over
+		hosts[1] = startHost(t, n, 1, nil) // a new incarnation, whose numbers start over
 		synctest.Wait()
 		require.Equal(t, "h0:up h1:joining h2:up", hosts[0].states(), "heard with its first report")
 		advance(3 * time.Second)
@@ -484,7 +484,7 @@ func TestBroadcasterConfigErrors(t *testing.T) {
 	_, err := NewBroadcaster(good())
 	require.NoError(t, err)
 	for want, change := range map[string]func(c *BroadcasterConfig){
-		"BroadcasterConfig.Board":                          func(c *BroadcasterConfig) { c.Table = nil },
+		"BroadcasterConfig.Table":                          func(c *BroadcasterConfig) { c.Table = nil },
 		"BroadcasterConfig.Conn":                           func(c *BroadcasterConfig) { c.Conn = nil },
 		"BroadcasterConfig.To is empty":                    func(c *BroadcasterConfig) { c.To = nil },
 		`BroadcasterConfig.To: "203.0.113.1:0" is not`:     func(c *BroadcasterConfig) { c.To[0] = netip.AddrPortFrom(node(1).Addr(), 0) },

@@ -2,17 +2,17 @@ package loadinfo
 
 import "time"
 
-// A known id is reported from another address, with another Boot. Either its host has moved, or this is a
+// A known id is reported from another address, with another Incarnation. Either its host has moved, or this is a
 // twin: a second host with the same id. A mistake is for good, since the first host would be the twin from
 // then on. So a few lost reports must not decide, nor a router's restart.
 
-// duplicateTimeoutFactor is how many times longer a host must be silent before a known twin gets its id: half a minute
-// by default. By then its peers have given up its connections.
+// duplicateTimeoutFactor is how many times longer a host must be silent before a known duplicate gets its ID:
+// half a minute by default. By then its peers have given up its connections.
 const duplicateTimeoutFactor = 6
 
-// idConflicts is what a board knows about other claims to a host's id.
+// idConflicts is what a table knows about other claims to a host's ID.
 type idConflicts struct {
-	established     bool      // the host has been through a blackout at its address, in any of its lives
+	established     bool      // the host has been through a hold-down at its address, in any incarnation
 	claimedAt       time.Time // of the first claim that the host has not outlived yet; zero if there is none
 	duplicateSeenAt time.Time // when the host last outlived a claim, which a host that has moved cannot do
 }
@@ -31,11 +31,11 @@ func (r *idConflicts) recordReport(now time.Time, margin time.Duration) {
 	}
 }
 
-// yieldsID reports whether the sender of next, at another address, replaces the host. That another host has
-// called it dead is not enough: gossip says so of a router that restarts.
+// yieldsID reports whether the sender of next, at another address, replaces the host. MarkDown is not enough
+// for that, since gossip also calls it for a router that restarts.
 func (r *record) yieldsID(next *Report, now time.Time) bool {
 	if !r.conflicts.established && next.Incarnation < r.report.Incarnation {
-		return true // a board that has just started may hear the twin first
+		return true // a table that has just started may get the duplicate's report first
 	}
 	timeout := r.timeouts.down
 	if hasDuplicate := age(r.conflicts.duplicateSeenAt, r.lastReport) < r.timeouts.down; hasDuplicate {

@@ -7,7 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// duplicateTest is a board that has heard the host "a" at node 1, with Boot 5, for ten seconds.
+// duplicateTest is a table that has heard the host "a" at node 1, with Incarnation 5, for ten seconds.
 type duplicateTest struct {
 	t     *testing.T
 	table *Table
@@ -64,7 +64,7 @@ func TestHostMovesAfterItsTwinIsGone(t *testing.T) {
 	w.requireAt(3, "as soon as any host")
 }
 
-func TestNewBoardPrefersTheFirstTwin(t *testing.T) {
+func TestNewTablePrefersTheFirstTwin(t *testing.T) {
 	first, duplicate := reportOf("a", 5, 0, 1, 0), reportOf("a", 6, 0, 2, 0)
 	for _, order := range [][]Report{{first, duplicate}, {duplicate, first}} {
 		w := &duplicateTest{t: t, table: NewTable(TableConfig{})}

@@ -12,7 +12,7 @@ import (
 )
 
 // Two hosts, and what a Broadcaster does between them: one host's report is encoded, sent,
-// decoded, and put on the other's board.
+// decoded, and put in the other's table.
 func Example() {
 	var conns [2]atomic.Int32
 	a := loadinfo.NewTable(loadinfo.TableConfig{})

@@ -29,7 +29,7 @@ func TestFrontendsKeepTheirOrder(t *testing.T) {
 
 	r.Services[1].Frontends = parseAddrs("192.0.2.9")
 	_, err = r.Append(nil, nil)
-	require.ErrorContains(t, err, "192.0.2.9 is not in Dialled")
+	require.ErrorContains(t, err, "192.0.2.9 is not in Report.Frontends")
 }
 
 // A report with as many frontends as are accepted fits, however much else it has.

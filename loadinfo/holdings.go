@@ -7,14 +7,14 @@ import (
 	"slices"
 )
 
-// Holdings is what a host holds, for [policies.Holders]. Reports contain only its Version.
-// If that is new to another host, it asks for the rest, as dpr/node does. Do not modify a
-// Holdings.
+// Holdings lists the objects that a host holds, for the policy Holders of package lb/policies. Reports
+// contain only its Version. When that changes, peers fetch the rest by an RPC of the program's own; package
+// dpr/node has one. Do not modify a Holdings.
 type Holdings struct {
 	// Version changes whenever Objects change; 0 means that the host holds everything.
 	Version uint32 `json:"version"`
-	// Objects lists what the host holds of each service, in ascending order; see [lb.Flow].
-	// If a service is missing here, the host holds everything of it.
+	// Objects lists the IDs of the objects for each service, in ascending order; see [lb.Flow.Object]. If a
+	// service is absent, the host holds all its objects.
 	Objects map[ServiceID][]uint64 `json:"objects"`
 }
 
@@ -37,7 +37,7 @@ func (t *Table) SetObjects(service string, objects []uint64) {
 	})
 }
 
-// hashObjects returns the Version of what a host holds.
+// hashObjects returns the value of Holdings.Version.
 func hashObjects(objects map[ServiceID][]uint64) uint32 {
 	if len(objects) == 0 {
 		return 0
@@ -50,15 +50,15 @@ func hashObjects(objects map[ServiceID][]uint64) uint32 {
 	return max(h.Sum32(), 1)
 }
 
-// Holdings returns what this host holds, to answer those who ask.
+// Holdings returns what this host holds, as the response to a peer that fetches it.
 func (t *Table) Holdings() Holdings {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.self.holdings
 }
 
-// NeedsHoldings reports whether the host's last report names a version of its holdings that the
-// board does not have yet.
+// NeedsHoldings reports whether a peer's last report names a version of its holdings that the table does not
+// have yet. Fetch them from the peer then, and pass them to [Table.SetHoldings].
 func (t *Table) NeedsHoldings(host string) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -66,8 +66,8 @@ func (t *Table) NeedsHoldings(host string) bool {
 	return rec != nil && rec.report.HoldingsVersion != 0 && rec.report.HoldingsVersion != rec.holdings.Version
 }
 
-// SetHoldings stores what another host holds, by its own answer. The board keeps it until
-// it forgets the host.
+// SetHoldings stores the holdings that were fetched from a peer. The table sorts the lists in place, and
+// keeps them until it forgets the peer.
 func (t *Table) SetHoldings(host string, h Holdings) {
 	for _, list := range h.Objects {
 		slices.Sort(list) // the host may not have sorted it

@@ -9,10 +9,10 @@ import (
 	"time"
 )
 
-// An IgnoredHost is a host that this one hears, and ignores. That is no fault, since clusters may share a
-// network. But it may be the reason why a host is alone.
+// An IgnoredHost is a host whose reports arrive, but are ignored. That is no fault, since clusters may share
+// a network. But it may explain why a host has no peers.
 type IgnoredHost struct {
-	// Addr is its address. Nothing confirms it.
+	// Addr is its address, which is not verified.
 	Addr netip.Addr
 	// Reason matches ErrUnlisted or, for a foreign host, ErrCluster, ErrKey, ErrTag or ErrVersion.
 	Reason error
@@ -21,14 +21,15 @@ type IgnoredHost struct {
 }
 
 const (
-	// maxIgnored limits the memory and the log, since strangers decide how many addresses there are.
+	// maxIgnored limits the memory and the log, since anybody can send from any number of addresses.
 	maxIgnored = 64
-	// ignoredTTL is how long an outsider is remembered after it was last heard.
+	// ignoredTTL is how long an ignored host is remembered after its last report.
 	ignoredTTL = time.Minute
 )
 
-// RecordIgnored is for a Transport that ignores the host at an address; see [IgnoredHost] for the reasons. A host
-// is logged once, however long it is heard. While 64 are remembered, further ones are neither that nor logged.
+// RecordIgnored is called by a [Transport] that ignores a report from an address; see [IgnoredHost] for the
+// reasons. It logs each host once, however long that goes on sending. While 64 hosts are remembered, further
+// ones are neither recorded nor logged.
 func (t *Table) RecordIgnored(addr netip.Addr, reason error, now time.Time, log *slog.Logger) {
 	isNew := t.storeIgnored(IgnoredHost{addr.Unmap(), reason, now})
 	switch {

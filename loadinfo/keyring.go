@@ -14,8 +14,7 @@ import (
 	"sync"
 )
 
-// A Key is a secret that all hosts of a cluster share, and a number that tells in reports
-// which key was used.
+// A Key is a secret that all hosts of a cluster share, and the number by which reports refer to it.
 type Key struct {
 	// id is any number but 0.
 	ID uint8
@@ -37,7 +36,7 @@ func KeyFrom(secret string) []Key {
 	if len(secret) < minSecretLen {
 		return []Key{{ID: 1, Secret: []byte(secret)}}
 	}
-	// Whoever sees one report can test guesses, so each must cost something.
+	// Anybody who sees one report can test guesses offline, so each guess must be expensive.
 	const rounds = 200_000
 	stretched, err := pbkdf2.Key(sha256.New, secret, []byte("carom cluster key"), rounds, sha256.Size)
 	if err != nil {
@@ -56,12 +55,12 @@ const (
 	crcLen = 4
 )
 
-// A Keyring tags reports with one key and accepts several. It is immutable, and several
-// goroutines may use it. A nil Keyring is for a cluster without keys.
+// A Keyring tags reports with one key and accepts several. It is immutable, and several goroutines may use
+// it. A nil Keyring is for a cluster without keys.
 //
-// To change a cluster's key, give all hosts the new key as a second one, then make it the
-// first, then drop the old one. For each step give each host a new keyring, by
-// Broadcaster.SetKeys or a restart, and finish it on all hosts before the next step.
+// To rotate a cluster's key, give all hosts the new key as a second one, then make it the first, then drop
+// the old one. For each step give each host a new keyring, by [Transport.SetKeys] or a restart. Finish a step
+// on all hosts before you begin the next.
 type Keyring struct {
 	primaryID uint8
 	order     []uint8 // key IDs in the given order

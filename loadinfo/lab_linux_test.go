@@ -58,7 +58,7 @@ func TestOnEthernet(t *testing.T) {
 	}
 }
 
-// waitFor waits until the board knows n hosts.
+// waitFor waits until the table knows n hosts.
 func waitFor(ctx context.Context, b *loadinfo.Table, n int) {
 	changes, cancel := b.Subscribe()
 	defer cancel()

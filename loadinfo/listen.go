@@ -11,7 +11,7 @@ import (
 const receiveBuffer = 1 << 20
 
 // Listen opens a socket for reports by broadcast or from peers. Give the unspecified
-// address to hear both: on Linux, a socket bound to one address hears no broadcasts.
+// address to receive both: on Linux, a socket bound to one address receives no broadcasts.
 func Listen(local netip.AddrPort) (*net.UDPConn, error) {
 	conn, err := net.ListenUDP("udp", net.UDPAddrFromAddrPort(local))
 	if err != nil {

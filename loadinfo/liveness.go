@@ -5,21 +5,20 @@ import (
 	"time"
 )
 
-// livenessCounts counts the hosts that serve one service and accept connections, this host included,
-// by whether they are heard. It keeps a bad network from emptying the cluster: a silent
-// host is to blame for its silence only while most hosts are heard.
+// livenessCounts counts the hosts that offer one service and accept connections, this host included, by how
+// recently they reported. It keeps a bad network from emptying the cluster: a silent host is excluded only
+// while most hosts report.
 type livenessCounts struct {
 	up       int // up recently
-	stale    int // stale, but not dead
-	heldDown int // in blackout
+	stale    int // but not yet down
+	heldDown int // in hold-down
 }
 
-// inPanic says that so many hosts are silent that the network must be the cause. Silent hosts
-// then stay eligible: otherwise the few that are heard would get all their connections and
-// be overloaded, and most of the silent ones do serve.
+// inPanic reports whether so many hosts are stale that the network must be the cause (Envoy's panic mode).
+// Stale hosts then stay eligible: most of them do serve, and the few others would be overloaded.
 func (c livenessCounts) inPanic() bool { return c.stale > c.up }
 
-// isEmpty says that there is no host left, heard or silent.
+// isEmpty reports whether no host is up or stale.
 func (c livenessCounts) isEmpty() bool { return c.up+c.stale == 0 }
 
 // countLiveness counts the hosts of one service.
@@ -70,28 +69,28 @@ func (c *livenessCounts) add(rec *record, s *ServiceReport, now time.Time) {
 	}
 }
 
-// timeouts are the times by which a host's silence is judged, and whether the host is in
-// blackout. They depend on its last report, so they are computed once per report.
+// timeouts are the times without a report after which a host is stale or down, and whether it is in its
+// hold-down. They depend on its last report, so they are computed once per report.
 type timeouts struct {
 	stale, down time.Duration
 	inHoldDown  bool
 }
 
-// isDown reports whether the host has been silent for so long, or another host said that it
-// is dead, that others may take its name and address.
+// isDown reports whether the host has timed out or was marked as down. Others may then take its ID and
+// address.
 func (r *record) isDown(now time.Time) bool {
 	return !r.markedDownAt.IsZero() || age(r.lastReport, now) >= r.timeouts.down
 }
 
 func (r *record) isStale(now time.Time) bool { return age(r.lastReport, now) >= r.timeouts.stale }
 
-// holdDownReports is how often a host must be heard in its blackout. One or two reports may
-// come from a relay, such as an exchange of all that hosts know.
+// holdDownReports is how many reports must arrive during a hold-down. One or two may be old ones, from
+// gossip's exchange of full state.
 const holdDownReports = 3
 
-// liveness judges a host by its silence alone: Up, Joining while it is in blackout, Stale or
-// Down. In blackout there is no second chance: a host that falls silent is Down, and a host
-// that came back from silence stays Down until the blackout is over.
+// liveness judges a host only by when its reports arrived: Up, Joining during its hold-down, Stale or Down. A
+// host that falls silent during its hold-down is Down at once. One that comes back from Down stays so until
+// its hold-down is over.
 func (r *record) liveness(now time.Time) State {
 	silent := age(r.lastReport, now)
 	stale := silent >= r.timeouts.stale
@@ -106,10 +105,9 @@ func (r *record) liveness(now time.Time) State {
 	return Up
 }
 
-// serviceState returns a host's state for one service: what the host says, unless its silence
-// says otherwise. If no other host is left, hosts in blackout are up. If there are none of
-// those either, hosts that are down are only stale: they may be dead, but there are no
-// others.
+// serviceState returns a host's state for one service: the reported one, unless its liveness overrides it. If
+// no other host is left, hosts in hold-down are up. If there are none of those either, hosts that are down
+// are only stale: they may be dead, but they are the last resort.
 func (t *Table) serviceState(c livenessCounts, rec *record, now time.Time) State {
 	liveness, reported := rec.liveness(now), rec.report.State
 	switch {

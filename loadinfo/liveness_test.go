@@ -27,7 +27,7 @@ func eligible(b *Table, now time.Time) (list string) {
 
 var serving = Self{ID: "self", Incarnation: 1, Services: []LocalService{{Name: "www"}}}
 
-func TestBlackout(t *testing.T) {
+func TestHoldDown(t *testing.T) {
 	b := newTableFor(t, TableConfig{}, serving)
 	receive := func(incarnation, seq uint64, after time.Duration) {
 		require.NoError(t, b.Receive(reportOf("a", incarnation, seq, 1, 0), at(after)))
@@ -56,7 +56,7 @@ func TestBlackout(t *testing.T) {
 	require.Equal(t, "a:joining self:up", states(b, at(3*back)), "a slow one has none")
 }
 
-// A single recorded datagram brings no host back, neither on a board without history, nor
+// A single recorded datagram brings no host back, neither in a table without history, nor
 // relayed over a network that works only one way.
 func TestReplayWithoutHistory(t *testing.T) {
 	b := newTableFor(t, TableConfig{}, serving)
@@ -145,7 +145,7 @@ func TestDoubtSparesNoneThatDoesNotWant(t *testing.T) {
 func TestRouterTakesWhoIsThereAtOnce(t *testing.T) {
 	b := newTableFor(t, TableConfig{}, Self{ID: "router"})
 	require.NoError(t, b.Receive(reportOf("a", 1, 1, 1, 0), at(0)))
-	require.Equal(t, "a ", eligible(b, at(0)), "a blackout would leave nobody")
+	require.Equal(t, "a ", eligible(b, at(0)), "a hold-down would leave nobody")
 }
 
 func TestSilentAndNewHosts(t *testing.T) {
@@ -184,7 +184,7 @@ func TestFail(t *testing.T) {
 	now := at(1600 * time.Millisecond)
 	b.MarkDown("a", 4, now)
 	b.MarkDown("nobody", 4, now)
-	require.Equal(t, "a:up self:up", states(b, now), "it was a former life")
+	require.Equal(t, "a:up self:up", states(b, now), "it was an earlier incarnation")
 	changes, cancel := b.Subscribe()
 	defer cancel()
 	b.MarkDown("a", 5, now)
@@ -265,5 +265,5 @@ func TestSorted(t *testing.T) {
 		}
 		seen[len(names)] = true
 	}
-	require.Greater(t, len(seen), 10, "boards of many sizes")
+	require.Greater(t, len(seen), 10, "tables of many sizes")
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// localHost describes this host on its own board.
+// localHost describes this host in its own table.
 type localHost struct {
 	isSet       bool
 	cluster     ClusterID
@@ -48,7 +48,7 @@ func (l *localHost) service(id ServiceID) *localService {
 	return nil
 }
 
-// updateUptimes updates since when each service accepts connections.
+// updateUptimes starts or stops the uptime of each service, depending on whether it accepts connections.
 func (l *localHost) updateUptimes(now time.Time) {
 	for i := range l.services {
 		s := &l.services[i]

@@ -15,40 +15,46 @@ type NoticesConfig struct {
 	ID string
 	// Incarnation must rise with each restart, as in Self. Required.
 	Incarnation uint64
-	// Period scales all times; 0 means DefaultPeriod. A watch is renewed every two periods, and lapses after five.
-	// In a period, a watcher gets at most 250 notices about a service, apart from a burst of 64.
+	// Period scales all times; 0 means DefaultPeriod. A watch is renewed every two periods, and expires after
+	// five. In a period, a watcher gets at most 250 notices about a service, apart from a burst of 64.
 	Period time.Duration
 	// Keys tag the messages; nil in a cluster without keys.
 	Keys *Keyring
 	// Send sends messages, without blocking. It must neither keep them nor call the Notices. Required.
 	Send func([]Message)
-	// Poll passes the notices that have arrived to Receive, without blocking, and reports whether none was lost
-	// for lack of room. It is called before choices. Nil means that Receive gets them as they arrive.
+	// Poll passes the notices that have arrived to Receive, without blocking. It returns false if some were
+	// lost because a buffer was full. It is called before a policy chooses. Leave it nil if Receive gets
+	// notices as they arrive.
 	Poll func() (complete bool)
-	// ArmNotify is called with true before Notify reads this host's counts. It brings them up to date, and arranges
-	// for one more call of Notify when one of them next changes. With false it withdraws that. It must not
-	// call the Notices itself. Nil means that Notify is called after each change.
+	// ArmNotify is called with true before Notify reads this host's counts. It brings them up to date, and
+	// arranges for one call of Notify when one of them next changes. With false it cancels that. It must not
+	// call the Notices itself. Leave it nil if Notify is called after every change.
 	ArmNotify func(on bool)
 	// Now is the clock; nil means time.Now.
 	Now func() time.Time
 }
 
-// A Message is a watch or a notice on its way out. Each is one datagram of at most 60 bytes.
+// A Message is an outgoing watch or notice. Each is one datagram of at most 60 bytes.
 type Message struct {
 	// To is the id of the peer.
 	To string
 	// Data is the datagram's payload.
 	Data []byte
-	// Deferrable says that the peer needs the message only for its next choice. So it need not wake for it.
+	// Deferrable says that the peer needs the message only for its next choice, so the message need not wake
+	// it.
 	Deferrable bool
 }
 
-// Notices keep the counts of a few peers fresh between reports. A host that is being dialled sends a watch to about
-// eight peers, and to more if it redirects more. Each answers with a notice of its count, and sends another whenever
-// that has moved by [lb.NoticeStep]. A lost message is replaced by the next one. Without clients nothing is sent.
+// Notices keep the counts of a few peers fresh between reports. An entry host sends a watch, which is a
+// subscription with a lease, to about eight peers, and to more if it redirects more. Each peer responds with
+// a notice of its count, and sends another whenever that has changed by [lb.NoticeStep]. A lost message is
+// replaced by the next one. While no connections arrive, nothing is sent.
 //
-// Notices start no goroutine and do no I/O of their own. Several goroutines may call the methods at once, and none
-// blocks for longer than Send and Poll take.
+// Call SetServices first. Then call Attach for each new snapshot, Receive for each datagram, and Notify when
+// a count has changed.
+//
+// Notices start no goroutine and do no I/O of their own. Several goroutines may call the methods at once, and
+// none blocks for longer than Send and Poll take.
 type Notices struct {
 	cfg      NoticesConfig
 	self     HostHash
@@ -76,7 +82,7 @@ type NoticeStats struct {
 	Invalid uint64
 	// Replayed counts messages that were not newer than an earlier one.
 	Replayed uint64
-	// Unwanted counts notices for a watch that is over, and watches of services that this host does not have.
+	// Unwanted counts notices for an expired watch, and watches of services that this host does not have.
 	Unwanted uint64
 }
 
@@ -84,7 +90,7 @@ type NoticeStats struct {
 func NewNotices(cfg NoticesConfig) (*Notices, error) {
 	switch {
 	case cfg.ID == "" || cfg.Incarnation == 0:
-		return nil, errors.New("loadinfo: NoticesConfig.ID or Boot is missing: give those of this host's reports")
+		return nil, errors.New("loadinfo: NoticesConfig.ID or Incarnation is missing: give those of this host's reports")
 	case cfg.Send == nil:
 		return nil, errors.New("loadinfo: NoticesConfig.Send is nil: give a function that sends datagrams to peers")
 	}
@@ -105,11 +111,11 @@ func NewNotices(cfg NoticesConfig) (*Notices, error) {
 
 func (n *Notices) now() time.Duration { return n.cfg.Now().Sub(n.epoch) }
 
-// renewInterval is the time between two watches, and lease how long one lasts. One of them may be lost.
+// renewInterval is the time between two watches, and lease how long each is valid. So one may be lost.
 func (n *Notices) renewInterval() time.Duration { return 2 * n.cfg.Period }
 func (n *Notices) lease() time.Duration         { return 5 * n.cfg.Period }
 
-// notifyInterval is the least time between two looks at this host's counts, on average.
+// notifyInterval is the shortest average time between two reads of this host's counts.
 func (n *Notices) notifyInterval() time.Duration { return n.cfg.Period / 250 }
 
 // SetKeys replaces the keyring; see Keyring.
@@ -139,9 +145,9 @@ func (n *Notices) Stats() NoticeStats {
 	return n.stats
 }
 
-// Receive takes a message from the peer with an id, and does not keep it. The caller must know the sender as a member
-// of the cluster. Bad messages are dropped and counted. If the result is true, a watch was accepted: call Notify,
-// which answers it.
+// Receive handles a message from the peer whose ID is from, and does not keep data. The caller must know the
+// sender as a member of the cluster. Bad messages are dropped and counted. If the result is true, a watch was
+// accepted: call Notify, which responds to it.
 func (n *Notices) Receive(from string, data []byte) (notify bool) {
 	m, err := parseNotice(data, n.keys.Load())
 	n.mu.Lock()

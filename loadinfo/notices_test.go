@@ -130,7 +130,7 @@ func TestNoticesFollowTheCountWhileClientsDial(t *testing.T) {
 	require.Equal(t, 7, freshConns(s))
 
 	n.now = n.now.Add(5 * DefaultPeriod)
-	require.Empty(t, n.setConns(1), "the watch has lapsed")
+	require.Empty(t, n.setConns(1), "the watch has expired")
 	require.False(t, n.hosts["h1"].armed)
 	s.Watch()
 	require.Equal(t, -1, freshConns(s))

@@ -12,14 +12,14 @@ import (
 //	2   key id, 0 for none
 //	3   kind: 0 for a watch, 1 for a notice
 //	4   hashes of the sender's id, the receiver's id and the service's name, 4 bytes each
-//	16  the watcher's boot, 8 bytes
-//	24  stamp: when the watch was sent, in nanoseconds on the watcher's clock, 8 bytes
+//	16  the watcher's incarnation, 8 bytes
+//	24  when the watch was sent, in nanoseconds on the watcher's clock, 8 bytes
 //	32  seq, 8 bytes; 0 in a watch
 //	40  connections, 4 bytes; 0 in a watch
 //	44  tag, as in a report
 //
-// A notice repeats the boot and the stamp of the latest watch. So the watcher knows by its own clock until when
-// the notice holds, however long it has waited in a socket or with an attacker.
+// A notice echoes the incarnation and the time of the latest watch. So the watcher knows by its own clock when the
+// notice expires, however long a socket or an attacker has delayed it.
 const (
 	noticeMagic = 0xcb
 	noticeLen   = 44 // without the tag

@@ -14,20 +14,21 @@ type publication struct {
 	watchers []watcher
 }
 
-// A watcher is a peer that watches this host, or did so lately.
+// A watcher is a peer that watches this host, or did so recently.
 type watcher struct {
 	id                     string
 	incarnation, watchTime uint64 // of its latest watch
 	expires                time.Duration
-	lastSent               int64 // the count in its latest notice; untold if its watch is not answered yet
+	lastSent               int64 // the count in its latest notice; noneSent after a new watch
 }
 
 const noneSent = -1
 
-// receiveWatch records a watch, and returns where to count it.
+// receiveWatch records a watch, and returns the counter for the outcome.
 func (n *Notices) receiveWatch(from string, m *notice) *uint64 {
 	p, now := n.published[m.service], n.now()
-	// Lapsed watchers are kept for a while, to recognize replays. A later one only causes notices that nobody wants.
+	// Expired watchers are kept for a while, to recognize replays. A later replay only causes unwanted
+	// notices.
 	p.watchers = slices.DeleteFunc(p.watchers, func(w watcher) bool { return now > w.expires+20*n.lease() })
 	next := watcher{id: from, incarnation: m.incarnation, watchTime: m.watchTime, expires: now + n.lease(), lastSent: noneSent}
 	i := slices.IndexFunc(p.watchers, func(w watcher) bool { return w.id == from })
@@ -36,26 +37,29 @@ func (n *Notices) receiveWatch(from string, m *notice) *uint64 {
 		return &n.stats.Watches
 	}
 	w := &p.watchers[i]
-	// A lower boot is believed after the lease, since a clock may go back during a restart.
-	if m.incarnation == w.incarnation && m.watchTime <= w.watchTime || m.incarnation < w.incarnation && now < w.expires {
+	// A lower incarnation is accepted after the lease, since a clock may go back during a restart.
+	earlierIncarnation := m.incarnation < w.incarnation && now < w.expires
+	earlierWatch := m.incarnation == w.incarnation && m.watchTime <= w.watchTime
+	if earlierIncarnation || earlierWatch {
 		return &n.stats.Replayed
 	}
 	*w = next
 	return &n.stats.Watches
 }
 
-// noticeBurst is how many calls of Notify may follow each other without a gap.
+// noticeBurst is how many calls of Notify may follow each other without a pause.
 const noticeBurst = 64
 
-// Notify sends a notice to each watcher whose count has moved enough, or whose watch is new. Call it when Receive
-// says so, and as NoticesConfig.ArmNotify asks.
+// Notify sends a notice to each watcher whose watch is new, or whose last notice is out of date. Call it when
+// Receive returns true, and when a count has changed; see NoticesConfig.ArmNotify.
 //
-// If wait is not 0, the limit on the rate is reached and nothing was sent. Call it again after that time.
+// If wait is not 0, the rate limit is reached and nothing was sent. Call Notify again after that time.
 func (n *Notices) Notify() (wait time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	now, watched := n.now(), false
-	if wait = n.burstFullAt - now - (noticeBurst-1)*n.notifyInterval(); wait > 0 {
+	wait = n.burstFullAt - now - (noticeBurst-1)*n.notifyInterval()
+	if wait > 0 {
 		return wait
 	}
 	n.burstFullAt = max(n.burstFullAt, now) + n.notifyInterval()

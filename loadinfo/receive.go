@@ -14,8 +14,7 @@ import (
 var (
 	// ErrOwn: this is one of the host's own reports.
 	ErrOwn = errors.New("loadinfo: own report")
-	// ErrReplayed: the report is not newer than the board's, or TableConfig.Verify has yet
-	// to confirm it.
+	// ErrReplayed: the report is not newer than the one in the table, or waits for TableConfig.Verify.
 	ErrReplayed = errors.New("loadinfo: report replayed or out of order")
 	// ErrConflict: another live host has the same id or node address.
 	ErrConflict = errors.New("loadinfo: two hosts claim one ID or node address: give each an ID of its own (by default it is the host's name, which clones share)")
@@ -24,19 +23,18 @@ var (
 	// ErrUnlisted: TableConfig.Admits refuses the sender.
 	ErrUnlisted = errors.New("loadinfo: without a key, only listed peers are accepted: " +
 		"if it belongs to this cluster, give all hosts the same key, or list its address among the peers, or set accept_unlisted")
-	// ErrFull: the board has no room for another host.
+	// ErrFull: the table has no room for another host.
 	ErrFull = errors.New("loadinfo: too many hosts")
 )
 
-// Receive puts a report on the board. now is the current time or, for a report that was
-// relayed, the time when its sender made it. The board keeps the report's slices. An error
-// matches ErrCluster, ErrUnlisted, ErrOwn, ErrReplayed, ErrConflict or ErrFull, or says what
-// is wrong with the report. The board's hosts are then unchanged.
+// Receive puts a report into the table. now is the current time or, for a relayed report, the time when its
+// sender made it. The table keeps the report's slices. An error matches ErrCluster, ErrUnlisted, ErrOwn,
+// ErrReplayed, ErrConflict or ErrFull, or names an invalid field. The table's hosts are then unchanged.
 func (t *Table) Receive(r Report, now time.Time) error { return t.receive(r, now, false) }
 
-// ReceiveVerified is Receive for a report that TableConfig.Verify got, after the host itself
-// has confirmed that it is at Node, in the life that Boot identifies. Reports from others
-// about the host, and which Boot is higher, then no longer matter. Nor does Cluster.
+// ReceiveVerified is Receive for a report that TableConfig.Verify got, once the host itself has confirmed its
+// Node and Incarnation. The report is then accepted even if its Incarnation is lower than the known one, or
+// its Cluster differs.
 func (t *Table) ReceiveVerified(r Report, now time.Time) error { return t.receive(r, now, true) }
 
 func (t *Table) receive(r Report, now time.Time, verified bool) error {
@@ -49,18 +47,22 @@ func (t *Table) receive(r Report, now time.Time, verified bool) error {
 		return err
 	}
 	rec := t.hosts[r.ID]
-	if rec == nil {
+	switch {
+	case rec == nil:
 		rec = &record{joinedAt: now, onTimeSince: now, live: map[ServiceID]liveCounter{}}
 		t.hosts[r.ID] = rec
 		at, _ := t.find(r.ID)
 		t.sorted = slices.Insert(t.sorted, at, rec)
-	} else if rec.isDown(now) {
-		rec.joinedAt, rec.reportCount, rec.rejoined = now, 0, r.Incarnation == rec.report.Incarnation
-	} else if rec.timeouts.inHoldDown && rec.isStale(now) {
+	case rec.isDown(now):
 		rec.joinedAt, rec.reportCount = now, 0
+		rec.rejoined = r.Incarnation == rec.report.Incarnation
+	case rec.timeouts.inHoldDown && rec.isStale(now):
+		rec.joinedAt, rec.reportCount = now, 0 // a gap restarts the hold-down
 	}
-	was, isLate := rec.state, age(rec.lastReport, now) > cadence.LateAfter(max(r.Period, t.cfg.Period))
-	isMajor := isLate || isLargeChange(&rec.report, r) || r.HoldingsVersion != rec.report.HoldingsVersion || !slices.Equal(r.Takeovers, rec.report.Takeovers)
+	was := rec.state
+	isLate := age(rec.lastReport, now) > cadence.LateAfter(max(r.Period, t.cfg.Period))
+	isMajor := isLate || isLargeChange(&rec.report, r) ||
+		r.HoldingsVersion != rec.report.HoldingsVersion || !slices.Equal(r.Takeovers, rec.report.Takeovers)
 	if isLate {
 		rec.onTimeSince = now
 	}
@@ -78,7 +80,7 @@ func (t *Table) receive(r Report, now time.Time, verified bool) error {
 	rec.conflicts.established = rec.conflicts.established || !rec.timeouts.inHoldDown
 	rec.state = t.serviceState(livenessCounts{up: 1}, rec, now)
 	for _, s := range r.Services {
-		if name, asked := t.services[s.ID]; asked {
+		if name, isTracked := t.services[s.ID]; isTracked {
 			rec.recordLive(s.ID, t.liveGauge(r.ID, name, rec.live[s.ID].gauge))
 		}
 	}
@@ -86,9 +88,9 @@ func (t *Table) receive(r Report, now time.Time, verified bool) error {
 	return nil
 }
 
-// admit decides whether a report counts, and makes room for it.
+// admit decides whether a report is accepted, and makes room for it.
 func (t *Table) admit(r *Report, now time.Time, verified bool) error {
-	// These come first: the IDs of outsiders are in conflict with nobody's.
+	// These checks come first, so that the ID of a host outside the cluster conflicts with nobody's.
 	if t.self.isSet && !verified && r.Cluster != t.self.cluster {
 		return ErrCluster
 	}
@@ -99,14 +101,14 @@ func (t *Table) admit(r *Report, now time.Time, verified bool) error {
 		return t.self.checkOwnID(r, now)
 	}
 	if t.self.isSet && r.Node.IsValid() && r.Node == t.self.node {
-		return conflictError(r, t.self.id, t.self.node) // whatever that host would answer
+		return conflictError(r, t.self.id, t.self.node) // no verification could change that
 	}
 	old, refusal := t.hosts[r.ID], error(nil)
 	if old != nil {
 		refusal = t.checkSuccessor(old, r, now, verified)
 	}
 	switch {
-	case errors.Is(refusal, ErrConflict): // whatever the host would answer
+	case errors.Is(refusal, ErrConflict): // no verification could change that
 		old.conflicts.recordClaim(now)
 		return refusal
 	case t.cfg.Verify != nil && !verified && old.needsVerification(r):
@@ -126,13 +128,13 @@ func (t *Table) admit(r *Report, now time.Time, verified bool) error {
 	return nil
 }
 
-// checkOwnID decides about a report that has this host's own name. made is when it was made.
+// checkOwnID returns why a report with this host's own ID is refused. made is when it was made.
 func (l *localHost) checkOwnID(r *Report, made time.Time) error {
 	switch {
 	case r.Incarnation == l.incarnation:
 		return ErrOwn
 	case r.Incarnation < l.incarnation && (r.Node == l.node || made.UnixNano() < int64(l.incarnation)):
-		return ErrReplayed // from a former life
+		return ErrReplayed // from an earlier incarnation
 	}
 	return conflictError(r, l.id, l.node)
 }
@@ -142,8 +144,8 @@ func conflictError(r *Report, id string, node netip.AddrPort) error {
 	return fmt.Errorf("%q at %v and %q at %v: %w", id, node, r.ID, r.Node, ErrConflict)
 }
 
-// needsVerification reports whether next, if it is true, says more than that its host goes on. r is
-// nil if the board has no record of the host.
+// needsVerification reports whether next claims that its host is new, has restarted or has moved. r is nil if
+// the table has no record of the host.
 func (r *record) needsVerification(next *Report) bool {
 	if r == nil || next.Incarnation != r.report.Incarnation {
 		return true
@@ -156,7 +158,7 @@ func (t *Table) checkSuccessor(old *record, r *Report, now time.Time, verified b
 	was := &old.report
 	switch {
 	case r.Incarnation != was.Incarnation && now.Before(old.lastReport):
-		return ErrReplayed // relayed from a former life, whose clock was ahead of the present one's
+		return ErrReplayed // relayed from an earlier incarnation, whose clock was ahead of the present one's
 	case r.Incarnation != was.Incarnation && r.Node != was.Node:
 		if !old.yieldsID(r, now) {
 			return conflictError(r, was.ID, was.Node)
@@ -176,8 +178,7 @@ func (t *Table) checkSuccessor(old *record, r *Report, now time.Time, verified b
 	return ErrReplayed
 }
 
-// claimNodeAddr checks whether r may have its node address, and deletes the record of a former name
-// there.
+// claimNodeAddr checks whether r may have its node address, and removes the host that had it before.
 func (t *Table) claimNodeAddr(r *Report, now time.Time, verified bool) error {
 	if !r.Node.IsValid() {
 		return nil
@@ -229,9 +230,8 @@ func (t *Table) timeoutsFor(rec *record) timeouts {
 	}
 }
 
-// timeoutFactor is a factor for the board's times. It is above 1 for a host whose period is
-// longer than the board's. It is limited, so that no host can keep itself from being
-// forgotten.
+// timeoutFactor scales the table's timeouts. It is above 1 for a host whose period is longer than the
+// table's. It is limited, so that no host can keep itself from being forgotten.
 func (t *Table) timeoutFactor(rec *record) float64 {
 	maxFactor := float64(t.cfg.forgetAfter) / float64(t.cfg.downAfter)
 	return min(max(float64(rec.report.Period)/float64(t.cfg.Period), 1), maxFactor)

@@ -15,17 +15,16 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// A Report is what a host says about itself at one moment. It contains no time; the
-// receiver knows when it came.
+// A Report is what a host says about itself at one moment. It has no timestamp; the receiver knows when it
+// arrived.
 type Report struct {
 	// Cluster is the hash of the name of the host's cluster.
 	Cluster ClusterID
 	// id identifies the host; see ValidID.
 	ID string
-	// Incarnation orders the lives of one host: it is higher after each restart. It is never
-	// compared with that of another host.
+	// Incarnation is higher after each restart of the host.
 	Incarnation uint64
-	// Seq orders the reports of one life.
+	// Seq orders the reports of one incarnation.
 	Seq uint64
 	// Weight is the capacity of the host relative to others. It is only informative;
 	// policies use the weight of each service.
@@ -34,17 +33,14 @@ type Report struct {
 	State State
 	// Node is the address of the host's tunnel. The zero AddrPort means that it has none.
 	Node netip.AddrPort
-	// Frontends lists the addresses at which clients dial the host: at most
-	// MaxFrontends.
+	// Frontends lists the addresses that clients dial at this host: at most MaxFrontends.
 	Frontends []netip.Addr
-	// Takeovers lists the silent hosts for which this one answers at their addresses: at
-	// most maxTakeovers.
+	// Takeovers lists the unreachable hosts whose addresses this one has taken over: at most 8.
 	Takeovers []HostHash
-	// HoldingsVersion changes whenever the host holds something else; see Holdings. 0 means that it
-	// holds everything.
+	// HoldingsVersion is the Version of the host's [Holdings]. 0 means that it holds every object.
 	HoldingsVersion uint32
-	// Period is the time until the sender's next regular report, give or take a tenth.
-	// Receivers judge its silence by it. 0 means the receiver's own period.
+	// Period is the time until the sender's next regular report, give or take a tenth. Receivers scale their
+	// timeouts by it. 0 means the receiver's own period.
 	Period time.Duration
 	// Resources are the used shares of the host's resources.
 	Resources lb.Resources
@@ -63,34 +59,36 @@ type ServiceReport struct {
 	Conns uint32
 	// Weight is the host's relative capacity for this service; 0 means no new connections.
 	Weight uint16
-	// Healthy reports whether the server answers.
+	// Healthy says that the server passes its health check.
 	Healthy bool
-	// Slow says that the server's check times out. If it is still Healthy, only the last one or two did. If it
-	// is not, it may merely be busy.
+	// Slow says that the health check times out. If the server is still Healthy, only the last one or two
+	// checks did. If it is not, it may merely be busy.
 	Slow bool
-	// Full says that the host cannot record more flows, for example for lack of room, so peers must redirect none to it.
+	// Full says that the host cannot track more flows, for example because its flow table is full. Peers must
+	// redirect none to it.
 	Full bool
 	// Frontends lists those of Report.Frontends at which the host offers the service, in the order of its
-	// configuration; see [Counterpart]. The unspecified address of a family holds the place of one that the
-	// host lacks.
+	// configuration. Two hosts' addresses of the same family at the same position are counterparts. If the
+	// host does not have an address at present, the unspecified address of that family stands in its place.
 	Frontends []netip.Addr
 	// Uptime is how long the host has been accepting connections of the service without a
 	// break. 0 means unknown.
 	Uptime time.Duration
-	// ConnStats says how the server treats its connections.
+	// ConnStats summarizes the server's recent connections.
 	ConnStats ConnStats
 }
 
-// ConnStats is what a host sees of its own server's TCP connections. Nodes compare it to find servers that accept
-// connections but fail them.
+// ConnStats summarize a server's recent TCP connections, as its own host sees them. They are the input of
+// outlier ejection, which finds servers that accept connections but fail them.
 type ConnStats struct {
-	// Duration is a duration that three quarters of the recent connections reach. It is 0 if that is unknown.
+	// Duration is the lower quartile of the connections' durations, or 0 if that is unknown.
 	Duration time.Duration
-	// ResponseBytes is the median length of their answers. It is 0 if a quarter get none, or if Lasts is.
+	// ResponseBytes is the median length of the server's responses. It is 0 if a quarter of the connections
+	// get none, or if Duration is 0.
 	ResponseBytes uint32
-	// Ejection is 0, or why the host wants no connections for a while: 1 if it is comparing its server
-	// with the others, 2 if the server does not answer, 3 if it ends connections much too soon. Snapshots ignore
-	// it, since a chooser must not heed it for most hosts at once.
+	// Ejection is 0, or why the host has ejected its server for a while: 1 to compare it with the others, 2
+	// because it does not respond, 3 because it closes connections much too soon. Snapshots ignore it, since
+	// an entry host must not eject most hosts at once.
 	Ejection uint8
 }
 
@@ -124,9 +122,9 @@ const (
 	MaxNamedResources = 8
 	// MaxResourceNameLen is the longest name of a resource, in bytes.
 	MaxResourceNameLen = 16
-	// MaxFrontends is the number of addresses at which one host is dialled.
+	// MaxFrontends is the number of frontend addresses of one host.
 	MaxFrontends = 16
-	// maxTakeovers is the number of hosts for which one host answers.
+	// maxTakeovers is the number of hosts that one host can report as taken over.
 	maxTakeovers = 8
 	// MaxReportLen is the longest encoded report, in bytes. With its headers it easily fits
 	// IPv6's smallest MTU, 1280 bytes.
@@ -163,8 +161,8 @@ func HashCluster(name string) ClusterID {
 	return ClusterID(binary.BigEndian.Uint64(sum[:]))
 }
 
-// State is the condition of a host. A host reports only the first three about itself; a
-// board concludes the others from silence.
+// State is the condition of a host. A host reports only the first three about itself; a table concludes the
+// others from the age of its last report.
 type State uint8
 
 const (
@@ -174,9 +172,9 @@ const (
 	Joining
 	// Draining: the host finishes the connections that it has.
 	Draining
-	// Stale: the last reports are missing. The host gets no new connections.
+	// Stale: the last three reports have not arrived. The host gets no new connections.
 	Stale
-	// Down: the host has been silent so long that it counts as dead.
+	// Down: the last ten have not arrived, or another failure detector has found the host dead.
 	Down
 )
 
@@ -188,7 +186,7 @@ func (s State) String() string {
 	return [...]string{"up", "joining", "draining", "stale", "down"}[s]
 }
 
-// UnknownResources is the value of Resources if nothing is known about them.
+// UnknownResources is the value of Resources if nothing is known about them. Do not change it.
 var UnknownResources = lb.Resources{CPU: -1, Memory: -1, Disk: -1, Network: -1}
 
 // validate returns an error that names the field that is invalid.
@@ -201,17 +199,17 @@ func (r *Report) validate() error {
 	case r.Node.Addr().Zone() != "":
 		return fmt.Errorf("loadinfo: Node %v: a zone means nothing to other hosts", r.Node)
 	case len(r.Frontends) > MaxFrontends:
-		return fmt.Errorf("loadinfo: Dialled: %d addresses, at most %d fit", len(r.Frontends), MaxFrontends)
+		return fmt.Errorf("loadinfo: Frontends: %d addresses, at most %d fit", len(r.Frontends), MaxFrontends)
 	case len(r.Services) > MaxServices:
 		return fmt.Errorf("loadinfo: Services: %d services, at most %d fit", len(r.Services), MaxServices)
 	case len(r.Takeovers) > maxTakeovers:
 		return fmt.Errorf("loadinfo: Takeovers: %d hosts, at most %d fit", len(r.Takeovers), maxTakeovers)
 	case len(r.NamedResources) > MaxNamedResources:
-		return fmt.Errorf("loadinfo: Named: %d resources, at most %d fit", len(r.NamedResources), MaxNamedResources)
+		return fmt.Errorf("loadinfo: NamedResources: %d resources, at most %d fit", len(r.NamedResources), MaxNamedResources)
 	}
 	for _, a := range r.Frontends {
 		if !a.IsValid() || a.Zone() != "" {
-			return fmt.Errorf("loadinfo: Dialled: %q is not an address that other hosts understand", a)
+			return fmt.Errorf("loadinfo: Frontends: %q is not an address that other hosts understand", a)
 		}
 	}
 	for i := range r.Services {
@@ -240,7 +238,7 @@ func (r *Report) validateFrontends() error {
 		}
 		for _, a := range list {
 			if !a.IsUnspecified() && !slices.Contains(r.Frontends, a) {
-				return fmt.Errorf("loadinfo: Frontends: %v is not in Dialled", a)
+				return fmt.Errorf("loadinfo: Frontends: %v is not in Report.Frontends", a)
 			}
 		}
 		length += 1 + len(list)
@@ -256,10 +254,10 @@ func (r *Report) validateFrontends() error {
 func validateNamedResources(list []NamedResource) error {
 	for i, x := range list {
 		if len(x.Name) == 0 || len(x.Name) > MaxResourceNameLen || !utf8.ValidString(x.Name) {
-			return fmt.Errorf("loadinfo: Named: %q: want 1 to %d bytes of UTF-8", x.Name, MaxResourceNameLen)
+			return fmt.Errorf("loadinfo: NamedResources: %q: want 1 to %d bytes of UTF-8", x.Name, MaxResourceNameLen)
 		}
 		if slices.ContainsFunc(list[:i], func(y NamedResource) bool { return y.Name == x.Name }) {
-			return fmt.Errorf("loadinfo: Named: %q appears twice", x.Name)
+			return fmt.Errorf("loadinfo: NamedResources: %q appears twice", x.Name)
 		}
 	}
 	return nil

@@ -24,7 +24,7 @@ func TestChangesThatAreReportedEarly(t *testing.T) {
 		"state":            func(r *Report) { r.State = Draining },
 		"weight":           func(r *Report) { r.Weight++ },
 		"node":             func(r *Report) { r.Node = node(2) },
-		"dialled":          func(r *Report) { r.Frontends = []netip.Addr{node(2).Addr()} },
+		"frontends":        func(r *Report) { r.Frontends = []netip.Addr{node(2).Addr()} },
 		"no service":       func(r *Report) { r.Services = nil },
 		"another service":  func(r *Report) { r.Services[0].ID++ },
 		"service's weight": func(r *Report) { r.Services[0].Weight++ },
@@ -111,7 +111,7 @@ func TestWhoReplacesADeadHost(t *testing.T) {
 	}
 }
 
-// receiveAt gives the board reports from the host a, at times in milliseconds.
+// receiveAt gives the table reports from the host a, at times in milliseconds.
 func receiveAt(t *testing.T, b *Table, uptime time.Duration, times ...int) (last time.Time) {
 	t.Helper()
 	for _, ms := range times {
@@ -122,7 +122,7 @@ func receiveAt(t *testing.T, b *Table, uptime time.Duration, times ...int) (last
 	return last
 }
 
-func TestBlackoutNeedsTimeWithoutGaps(t *testing.T) {
+func TestHoldDownNeedsTimeWithoutGaps(t *testing.T) {
 	for _, tt := range []struct {
 		times []int
 		want  string

@@ -16,17 +16,17 @@ const defaultWeight = 100
 
 // Self describes this host. The slices are copied.
 type Self struct {
-	// Cluster is the name of the host's cluster, which may be empty. The board refuses reports of hosts
+	// Cluster is the name of the host's cluster, which may be empty. The table refuses reports of hosts
 	// with another one. It is no secret. Do not change it once a Transport has been made.
 	Cluster string
 	// id identifies the host among its peers and across restarts. Required.
 	ID string
-	// Incarnation orders the lives of the host; it must rise with each restart. 0 means
-	// the wall clock in nanoseconds at the first SetSelf with this id.
+	// Incarnation must rise with each restart. 0 means the wall clock in nanoseconds at the first SetSelf
+	// with this ID.
 	Incarnation uint64
 	// Node is the address at which peers reach this host's tunnel.
 	Node netip.AddrPort
-	// Frontends lists the addresses at which clients dial this host.
+	// Frontends lists the addresses that clients dial at this host.
 	Frontends []netip.Addr
 	// Weight is the host's capacity relative to its peers, up to 65535. Nil means 100.
 	// With 0 the host gets no new connections for any service.
@@ -37,7 +37,7 @@ type Self struct {
 	Services []LocalService
 }
 
-// An LocalService is a service that this host serves.
+// A LocalService is a service that this host serves.
 type LocalService struct {
 	// Name is the service's name, the same on all hosts.
 	Name string
@@ -48,9 +48,9 @@ type LocalService struct {
 	// Weight is the host's capacity for this service, up to 65535. Nil means the host's
 	// Weight, and 0 no new connections.
 	Weight *int
-	// Unhealthy means that the server does not answer yet.
+	// Unhealthy means that the server has not passed its health check; see [Table.SetHealth].
 	Unhealthy bool
-	// Slow means that its check times out; see ServiceReport.
+	// Slow means that its health check times out; see [ServiceReport].
 	Slow bool
 	// Full means that peers must redirect no more flows to this host.
 	Full bool
@@ -59,7 +59,7 @@ type LocalService struct {
 }
 
 // SetSelf sets who this host is and what it serves, and replaces the settings of an earlier
-// call. An error names the field, and leaves the board unchanged.
+// call. An error names the field, and leaves the table unchanged.
 func (t *Table) SetSelf(s Self) error {
 	next, err := s.build()
 	if err != nil {
@@ -69,7 +69,7 @@ func (t *Table) SetSelf(s Self) error {
 	defer t.mu.Unlock()
 	next.seq = t.self.seq
 	if s.Incarnation == 0 && t.self.id == s.ID {
-		next.incarnation = t.self.incarnation // a new description does not begin a new life
+		next.incarnation = t.self.incarnation // a new description does not begin a new incarnation
 	}
 	if t.self.isSet {
 		next.resources, next.named, next.namedAt = t.self.resources, t.self.named, t.self.namedAt
@@ -82,7 +82,7 @@ func (t *Table) SetSelf(s Self) error {
 		}
 	}
 	t.self = next
-	if t.hosts[s.ID] != nil { // a former life of this host
+	if t.hosts[s.ID] != nil { // an earlier incarnation of this host
 		t.removeHost(s.ID)
 	}
 	t.notifyMajor()
@@ -149,8 +149,8 @@ func (t *Table) SetState(s State) {
 	t.wakeAnnouncer()
 }
 
-// SetTakeovers sets the silent hosts for which this one answers at their addresses. Only
-// the first maxTakeovers are reported.
+// SetTakeovers sets the IDs of the hosts whose addresses this one has taken over. Only the first 8 are
+// reported.
 func (t *Table) SetTakeovers(hosts []string) {
 	var list []HostHash
 	for _, id := range hosts[:min(len(hosts), maxTakeovers)] {
@@ -169,7 +169,7 @@ func (t *Table) SetHealth(service string, healthy, slow bool) {
 	t.wakeAnnouncer()
 }
 
-// SetConnStats sets what this host sees of a service's server. It stays until the service is removed.
+// SetConnStats sets the statistics of a service's server. They stay until the service is removed.
 func (t *Table) SetConnStats(service string, c ConnStats) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -183,7 +183,8 @@ func (t *Table) SetConnStats(service string, c ConnStats) {
 	s.connStats = c
 }
 
-// wakeAnnouncer makes Announce look for a change now. Peers' clients are refused until they know of it.
+// wakeAnnouncer makes Announce check for a change now. Until peers know of it, they redirect connections that
+// this host refuses.
 func (t *Table) wakeAnnouncer() {
 	select {
 	case t.announceNow <- struct{}{}:
@@ -218,8 +219,8 @@ func (t *Table) updateSelf(isMajor bool, f func(*localHost)) {
 	}
 }
 
-// Report returns this host's report at now, to be sent. Each has the next sequence number.
-// ok is false before SetSelf.
+// Report returns this host's report at now, with the next sequence number. Do not modify its slices. ok is
+// false before SetSelf.
 func (t *Table) Report(now time.Time) (r Report, ok bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

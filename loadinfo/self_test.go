@@ -47,7 +47,7 @@ func TestOwnReport(t *testing.T) {
 
 	require.NoError(t, b.SetSelf(Self{ID: "h1", Incarnation: 5}))
 	r, _ = b.Report(at(0))
-	require.Equal(t, uint64(3), r.Seq, "a new description is no new life")
+	require.Equal(t, uint64(3), r.Seq, "a new description is no new incarnation")
 }
 
 func TestBootFromClock(t *testing.T) {
@@ -56,7 +56,7 @@ func TestBootFromClock(t *testing.T) {
 	require.NoError(t, b.SetSelf(Self{ID: "h1"}))
 	second, _ := b.Report(at(0))
 	require.NotZero(t, first.Incarnation)
-	require.Equal(t, first.Incarnation, second.Incarnation, "a new description is no new life")
+	require.Equal(t, first.Incarnation, second.Incarnation, "a new description is no new incarnation")
 	before := uint64(time.Now().UnixNano())
 	require.NoError(t, b.SetSelf(Self{ID: "h2"}))
 	third, _ := b.Report(at(0))
@@ -93,7 +93,7 @@ func TestSetSelfErrors(t *testing.T) {
 		"a service without a name":                    {ID: "a", Services: []LocalService{{}}},
 		`services "www" and "www" have the same`:      {ID: "a", Services: []LocalService{{Name: "www"}, {Name: "www"}}},
 		`services "costarring" and "liquid" have the`: {ID: "a", Services: []LocalService{{Name: "costarring"}, {Name: "liquid"}}},
-		"Dialled: 17 addresses":                       {ID: "a", Frontends: make([]netip.Addr, 17)},
+		"Frontends: 17 addresses":                     {ID: "a", Frontends: make([]netip.Addr, 17)},
 	} {
 		b := NewTable(TableConfig{HoldDown: NoHoldDown})
 		require.ErrorContains(t, b.SetSelf(self), want)

@@ -8,12 +8,11 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// Snapshot returns the state of one service at now, as policies see it: the hosts that
-// serve it and are not down, sorted by id, including this host if it serves it. If nobody
-// serves the service, the snapshot has no hosts.
+// Snapshot returns the state of one service at now, as policies see it: the hosts that offer it and are not
+// down, sorted by ID, this host included. If nobody offers the service, the snapshot has no hosts. Each call
+// makes a new snapshot, which belongs to the caller.
 //
-// After the first Snapshot of a service, the board records the counters of Live with each
-// report.
+// From the first Snapshot of a service on, the table records the value of TableConfig.Live with each report.
 func (t *Table) Snapshot(service string, now time.Time) *lb.Snapshot {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -40,9 +39,8 @@ func (t *Table) Snapshot(service string, now time.Time) *lb.Snapshot {
 	return s
 }
 
-// trackService records a service's name, and the counters of hosts that have already reported it.
-// Nothing can have been handed to them yet, so the counters are the same as when the
-// reports came.
+// trackService records a service's name, and the live counters of the hosts that have already reported it.
+// Nothing can have been redirected to them yet, so the counters are the same as when the reports arrived.
 func (t *Table) trackService(id ServiceID, service string) {
 	if _, known := t.services[id]; known {
 		return
@@ -74,8 +72,8 @@ func (t *Table) peerHost(rec *record, reported *ServiceReport, f lb.Flags, now t
 	}
 }
 
-// uptime returns how long the host has been accepting connections, by its own report.
-// If this board lost sight of the host, it is no longer than since the host came back.
+// uptime returns how long the host has been accepting connections, by its own report. If the host was down in
+// this table, it is no longer than the time since it came back.
 func (r *record) uptime(reported *ServiceReport, now time.Time) time.Duration {
 	since := reported.Uptime
 	if since > 0 {
@@ -87,47 +85,43 @@ func (r *record) uptime(reported *ServiceReport, now time.Time) time.Duration {
 	return since
 }
 
-// A Member is what the board knows about one host. It is for programs that connect hosts,
-// and for people.
+// A Member is what the table knows about one host. Its slices belong to the table: do not change them.
 type Member struct {
 	// id is the host's id.
 	ID string
 	// Node is the address at which peers reach the host's tunnel.
 	Node netip.AddrPort
-	// Frontends lists the addresses at which clients dial the host. It belongs to the board:
-	// do not change it.
+	// Frontends lists the addresses that clients dial at the host.
 	Frontends []netip.Addr
-	// Takeovers lists the silent hosts for which this one answers at their addresses. It
-	// belongs to the board: do not change it.
+	// Takeovers lists the hosts whose addresses this one has taken over.
 	Takeovers []HostHash
-	// State is what the host says about itself or, if it is silent, what the board
-	// concludes from that.
+	// State is the state that the host reports or, if its reports have stopped, what the table concludes from
+	// that.
 	State State
 	// Reported is the state that the host last reported. A host that has shut down last
 	// reported that it drains.
 	Reported State
 	// Local is true for this host.
 	Local bool
-	// Incarnation orders the lives of a host: the latest has the highest number.
+	// Incarnation is higher after each restart of the host.
 	Incarnation uint64
 	// Weight is the host's relative capacity; 0 drains it.
 	Weight uint16
 	// Age is the age of the last report, 0 for this host.
 	Age time.Duration
-	// OnTimeFor is how long its reports have come without one being half a period late.
+	// OnTimeFor is how long the host's reports have been on time, that is, less than half a period late.
 	OnTimeFor time.Duration
 	// Period is the time between its reports; 0 means this host's own.
 	Period time.Duration
 	// Resources are the used shares of the host's resources.
 	Resources lb.Resources
-	// NamedResources lists the resources that an application has named. It belongs to the board: do
-	// not change it.
+	// NamedResources lists further resources.
 	NamedResources []NamedResource
-	// Services lists what the host serves. It belongs to the board: do not change it.
+	// Services lists what the host serves.
 	Services []ServiceReport
 }
 
-// Members returns all hosts that the board has not forgotten, sorted by id, including this
+// Members returns all hosts that the table has not forgotten, sorted by id, including this
 // host and those that are down.
 func (t *Table) Members(now time.Time) []Member {
 	t.mu.Lock()
@@ -148,7 +142,7 @@ func (t *Table) Members(now time.Time) []Member {
 	return list
 }
 
-// Member returns the entry of Members for another host, or the zero Member if the board
+// Member returns the entry of Members for another host, or the zero Member if the table
 // does not know it.
 func (t *Table) Member(id string, now time.Time) Member {
 	t.mu.Lock()
@@ -180,13 +174,12 @@ func (r *record) objects(id ServiceID) []uint64 {
 	case r.report.HoldingsVersion == 0:
 		return nil
 	case r.holdings.Version == 0:
-		return []uint64{} // nothing, until it has been asked
+		return []uint64{} // nothing, until its holdings are fetched
 	}
 	return r.holdings.Objects[id]
 }
 
-// flags converts what a host says about itself, word, and its state into flags for new
-// connections.
+// flags converts a host's reported state, and its state in the table, into the flags of a snapshot.
 func (c livenessCounts) flags(reported, state State) (f lb.Flags) {
 	if reported == Draining {
 		f = lb.Draining

@@ -12,27 +12,27 @@ type Stats struct {
 	ReadErrors uint64
 	// Received counts received reports.
 	Received uint64
-	// Accepted counts reports that the board accepted.
+	// Accepted counts reports that the table accepted.
 	Accepted uint64
 	// Own counts this host's own reports, returned by a broadcast or a relay.
 	Own uint64
 	// Truncated, BadVersion, BadTag, UnknownKey and Malformed count reports that could not
 	// be read, by reason.
 	Truncated, BadVersion, BadTag, UnknownKey, Malformed uint64
-	// OtherCluster, Replayed, Conflicts and Full count reports that the board refused, by reason.
+	// OtherCluster, Replayed, Conflicts and Full count reports that the table refused, by reason.
 	OtherCluster, Replayed, Conflicts, Full uint64
-	// Foreign counts what came with another cluster name, key or version from hosts that this one does not
-	// list. So BadVersion, BadTag, UnknownKey and OtherCluster count only faults of listed peers.
+	// Foreign counts messages with another cluster name, key or version from hosts that are not listed as
+	// peers. So BadVersion, BadTag, UnknownKey and OtherCluster count only faults of listed peers.
 	Foreign uint64
 	// Unlisted counts reports of hosts that TableConfig.Admits refuses.
 	Unlisted uint64
 }
 
-// Count counts a received report by the error that ParseReport or Table.Receive returned
-// for it. Nil means that the board accepted it.
+// Count is for implementations of [Transport]. It counts a received report by the error that [ParseReport] or
+// [Table.Receive] returned for it. Nil means that the table accepted it.
 //
-// It reports whether an operator can fix the cause: a key, a version or a name. Other causes
-// are normal on networks.
+// It reports whether an operator can fix the cause: a key, a version, a name or a limit. Other causes are
+// normal on networks.
 func (s *Stats) Count(err error) (actionable bool) {
 	count := s.counterFor(err)
 	s.Received++

@@ -18,45 +18,43 @@ const DefaultPeriod = 500 * time.Millisecond
 type TableConfig struct {
 	// Period is the time between two reports of a host; 0 means DefaultPeriod.
 	Period time.Duration
-	// HoldDown is how long a host that is new to the board, or back from silence, must be
-	// heard before it gets new connections. It must be heard at least three times, never 3
-	// periods apart. 0 means 2 periods, NoHoldDown none. Without a blackout, a single
-	// datagram that was recorded or relayed late could bring a dead host back.
+	// HoldDown is how long a host that is new, or was down, must send reports before it gets new connections.
+	// At least three must arrive, less than 3 periods apart. 0 means 2 periods, NoHoldDown none. Without a
+	// hold-down, a single replayed or delayed datagram could bring a dead host back.
 	HoldDown time.Duration
 	// MaxHosts limits the number of hosts, and so the memory; 0 means 4096. When it is
 	// reached, a new host replaces the one that has been down the longest, or is refused.
 	// Package gossip accepts no more data from a peer at once than a cluster of this size
 	// needs.
 	MaxHosts int
-	// Admits reports whether the host with this node address may be on the board; nil admits all. It is
-	// asked for each report, so a host that is no longer admitted falls silent. It must not call the board.
+	// Admits reports whether the host with this node address may be in the table; nil admits all. It is
+	// called for each report, so a host that is no longer admitted times out. It must not call the table.
 	Admits func(node netip.Addr) bool
-	// Verify is called with each report that begins something: from a host that the board
-	// does not know, that has restarted, or that has moved. Anybody may have recorded such
-	// a report. So the board refuses it until somebody has asked the host itself and passes
-	// the report to ReceiveVerified. If Prove is nil, all reports are believed. The board is
-	// locked during the call: Prove must neither call it nor block. It returns whether it
-	// has room for another report.
+	// Verify is called with each report of a host that is new, has restarted or has moved. Such a report may
+	// be a replay, so the table refuses it. The program checks it with the host itself, and then passes it to
+	// [Table.ReceiveVerified]. Verify returns false if it has no room to queue the report. The table is
+	// locked during the call: Verify must neither call it nor block. Nil accepts reports without
+	// verification.
 	Verify func(r Report, now time.Time) (room bool)
-	// Live returns the counter of flows that this process has handed to a host for a
+	// Live returns the counter of flows that this process has redirected to a host for a
 	// service, for lb.Host.Live, as dpr.Engine.Live does. Live may be nil, and its result zero.
-	// The board calls it once and keeps the counter until it forgets the host. The board is
+	// The table calls it once and keeps the counter until it forgets the host. The table is
 	// locked during the call, so Live must not call it.
 	Live func(host, service string) lb.Gauge
-	// UpdateCounts, if not nil, brings this host's own counts up to date, if they have to be polled.
-	// Tick calls it, and so it runs before each report.
+	// UpdateCounts, if not nil, brings this host's own counts up to date, for counts that have to be polled.
+	// Tick calls it, so it runs before each report.
 	UpdateCounts func(now time.Time)
 
 	// These times are longer for a host that reports a longer period of its own.
 
-	// staleAfter is the silence after which a host gets no new connections. Two lost
-	// datagrams do not matter.
+	// staleAfter is the time without a report after which a host gets no new connections. Two lost datagrams
+	// do not matter.
 	staleAfter time.Duration
-	// downAfter is the silence after which a host counts as dead and leaves the snapshots.
-	// A host that comes back with a lower Boot must wait for the same time.
+	// downAfter is the time after which it leaves the snapshots. A host that comes back with a lower
+	// Incarnation must wait that long.
 	downAfter time.Duration
-	// forgetAfter is the silence after which the board deletes everything about a host; 0
-	// means an hour. Until then it refuses the host's old reports.
+	// forgetAfter is the time after which the table deletes its record; 0 means an hour. Until then it
+	// refuses the host's old reports.
 	forgetAfter time.Duration
 }
 
@@ -83,9 +81,9 @@ func durationOr(d, def time.Duration) time.Duration {
 	return def
 }
 
-// A Table keeps the latest report of each host. Several goroutines may call its methods at
-// once; none blocks. Pass times from time.Now to methods that take one, for the monotonic
-// clock. A time before an earlier one does no harm.
+// A Table is the load table: it keeps the latest report of each host, and this host's own description.
+// Several goroutines may call its methods at once; only Announce blocks. Pass times from time.Now to methods
+// that take one, for the monotonic clock. A time before an earlier one does no harm.
 type Table struct {
 	cfg         TableConfig
 	announceNow chan struct{} // tells Announce that this host has begun or stopped to accept connections
@@ -101,29 +99,29 @@ type Table struct {
 	ignored map[netip.Addr]IgnoredHost
 }
 
-// record is one host on the board.
+// record is one host in the table.
 type record struct {
 	report       Report
 	lastReport   time.Time
-	joinedAt     time.Time // when it was first heard, or came back
+	joinedAt     time.Time // its first report, or the first after it was down
 	onTimeSince  time.Time // since when no report has been late
-	reportCount  int       // number of reports since then, up to holdDownReports
-	rejoined     bool      // it came back from silence
-	markedDownAt time.Time // when another host said that it is dead; zero if none did
+	reportCount  int       // number of reports since joinedAt, up to holdDownReports
+	rejoined     bool      // it was down, and came back without a restart
+	markedDownAt time.Time // the time of MarkDown, or zero
 	state        State     // at the last Tick, to notice changes
 	timeouts     timeouts
 	live         map[ServiceID]liveCounter
-	holdings     Holdings // what the host said when it was asked
+	holdings     Holdings // as last fetched from the host
 	conflicts    idConflicts
 }
 
-// liveCounter is what this process itself knows about a host and a service.
+// A liveCounter counts the connections that this process has redirected to a host for a service.
 type liveCounter struct {
 	gauge    lb.Gauge
-	atReport int32 // its value when the last report came
+	atReport int32 // its value when the last report arrived
 }
 
-// NewTable returns an empty board. Negative fields of the configuration, except HoldDown,
+// NewTable returns an empty table. Negative fields of the configuration, except HoldDown,
 // count as zero.
 func NewTable(cfg TableConfig) *Table {
 	return &Table{
@@ -137,7 +135,7 @@ func NewTable(cfg TableConfig) *Table {
 	}
 }
 
-// MaxHosts returns how many hosts the board has room for; see TableConfig.
+// MaxHosts returns how many hosts the table has room for; see TableConfig.
 func (t *Table) MaxHosts() int { return t.cfg.MaxHosts }
 
 // HostAt returns the id of the host with the node address, "" if there is none.
@@ -157,7 +155,7 @@ func (t *Table) removeHost(name string) {
 	}
 }
 
-// find returns the index of a host in order, or where to insert it.
+// find returns the index of a host in sorted, or where to insert it.
 func (t *Table) find(id string) (at int, found bool) {
 	return slices.BinarySearchFunc(t.sorted, id, func(rec *record, id string) int {
 		return strings.Compare(rec.report.ID, id)
@@ -179,9 +177,8 @@ func (r *record) recordLive(id ServiceID, live lb.Gauge) {
 	}
 }
 
-// MarkDown marks a host as Down at once, before its silence does, because another failure
-// detector found it dead. boot says which of its lives ended. Reports of a later life, or
-// made after now, are still accepted.
+// MarkDown marks one incarnation of a host as Down at once, because another failure detector found it dead.
+// Reports of a later incarnation, or made after now, are still accepted.
 func (t *Table) MarkDown(id string, incarnation uint64, now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -191,9 +188,9 @@ func (t *Table) MarkDown(id string, incarnation uint64, now time.Time) {
 	}
 }
 
-// Tick records which hosts have fallen silent, forgets those that have been silent for too
-// long, and notifies subscribers. A Transport calls it; without one, call it once per
-// period. Snapshot and Members do not depend on it.
+// Tick records which hosts have timed out, forgets those that have been silent for an hour, and notifies
+// subscribers. A Transport calls it; without one, call it once per period. Snapshot and Members do not depend
+// on it.
 func (t *Table) Tick(now time.Time) {
 	if t.cfg.UpdateCounts != nil {
 		t.cfg.UpdateCounts(now)
@@ -230,8 +227,8 @@ func (t *Table) tick(now time.Time) {
 // subscription; it does not close the channel.
 func (t *Table) Subscribe() (changes <-chan struct{}, cancel func()) { return t.subscribe(false) }
 
-// SubscribeMajor is like Subscribe, but leaves out the changes that come all the time: new figures for
-// resources, and reports that are on time and differ from their host's last one only a little, in its load.
+// SubscribeMajor is like Subscribe, but leaves out the frequent small changes: new values of resources, and
+// reports that are on time and differ from the previous one only by a small change of load.
 func (t *Table) SubscribeMajor() (changes <-chan struct{}, cancel func()) { return t.subscribe(true) }
 
 // A subscriber is the channel of a subscription.

@@ -16,7 +16,7 @@ import (
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
-// start is when the tests of the board begin. They set the time themselves.
+// start is when the tests of the table begin. They set the time themselves.
 var start = time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 
 func at(d time.Duration) time.Time { return start.Add(d) }
@@ -141,7 +141,7 @@ func TestSilence(t *testing.T) {
 
 	b.Tick(at(time.Hour - 1))
 	require.Equal(t, "a:down self:up", states(b, at(time.Hour-1)))
-	require.NoError(t, b.Receive(reportOf("a", 1, 2, 1, 3), at(time.Hour-1)), "one report and it is back, without a blackout")
+	require.NoError(t, b.Receive(reportOf("a", 1, 2, 1, 3), at(time.Hour-1)), "one report and it is back, without a hold-down")
 	require.Equal(t, "a:up self:up", states(b, at(time.Hour-1)))
 	b.Tick(at(2*time.Hour - 1))
 	require.Equal(t, "self:up", states(b, at(2*time.Hour-1)), "forgotten")
@@ -194,7 +194,7 @@ func TestOrder(t *testing.T) {
 		{"somebody new with its name, after a few lost reports", 6, 1, 2, dead - 1, ErrConflict},
 		{"somebody new with its name, while it is heard", 6, 1, 2, live, ErrConflict},
 		{"moved without a restart", 5, 11, 2, live, nil},
-		{"from the former life", 4, 11, 1, live, ErrReplayed},
+		{"from the earlier incarnation", 4, 11, 1, live, ErrReplayed},
 		{"its clock went back, too early", 4, 1, 1, dead - 1, ErrReplayed},
 		{"its clock went back", 4, 1, 1, dead, nil},
 		{"a second live host of the name", 4, 1, 2, live, ErrConflict},
@@ -222,11 +222,11 @@ func TestOrder(t *testing.T) {
 }
 
 // A host crashes, its clock goes back, and it is accepted under its lower boot. Then other
-// hosts relay reports from its former life, even some that this board had not seen.
+// hosts relay reports from its earlier incarnation, even some that this table had not seen.
 func TestFormerLifeByADetour(t *testing.T) {
 	b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "a", Services: []LocalService{{Name: "www"}}})
 	require.NoError(t, b.Receive(reportOf("b", 5, 1, 1, 0), at(0)))
-	require.NoError(t, b.Receive(reportOf("b", 1, 1, 1, 0), at(6*time.Second)), "its former life is down")
+	require.NoError(t, b.Receive(reportOf("b", 1, 1, 1, 0), at(6*time.Second)), "its earlier incarnation is down")
 	require.ErrorIs(t, b.Receive(reportOf("b", 5, 2, 1, 0), at(time.Second)), ErrReplayed)
 	require.ErrorIs(t, b.Receive(reportOf("b", 4, 9, 1, 0), at(time.Second)), ErrReplayed)
 	require.Equal(t, "a:up b:up", states(b, at(6*time.Second)))
@@ -294,7 +294,7 @@ func TestLive(t *testing.T) {
 	require.True(t, lb.GaugeOf(live) == s.Hosts[0].Live)
 
 	live.Store(4)
-	require.Equal(t, int64(14), s.Hosts[0].Estimate(), "four handed over since the report")
+	require.Equal(t, int64(14), s.Hosts[0].Estimate(), "four redirected since the report")
 	require.NoError(t, b.Receive(reportOf("a", 1, 2, 1, 13), at(1)))
 	s = b.Snapshot("www", at(1))
 	require.Equal(t, int32(4), s.Hosts[0].LiveAtReport)
@@ -394,7 +394,7 @@ func TestSubscribe(t *testing.T) {
 	require.Empty(t, b.subscribers)
 }
 
-func TestBoardIsConcurrent(t *testing.T) {
+func TestTableIsConcurrent(t *testing.T) {
 	live := new(atomic.Int32)
 	b := newTableFor(t, TableConfig{HoldDown: NoHoldDown, Live: func(string, string) lb.Gauge { return lb.GaugeOf(live) }},
 		Self{ID: "s", Services: []LocalService{{Name: "www"}}})
@@ -452,7 +452,7 @@ func TestReceiveValidates(t *testing.T) {
 }
 
 // If hosts are asked, reports that begin something count only after their answer. Then they
-// count whatever the board has, even after a life whose clock was ahead.
+// count whatever the table has, even after a life whose clock was ahead.
 func TestProof(t *testing.T) {
 	var asked []Report
 	b := NewTable(TableConfig{HoldDown: NoHoldDown, Verify: func(r Report, _ time.Time) bool { asked = append(asked, r); return true }})

@@ -16,11 +16,11 @@ import (
 type watchList struct {
 	*Notices
 	service ServiceID
-	peers   map[string]*watchedPeer // including those that are no longer wanted, until their watch lapses
+	peers   map[string]*watchedPeer // including those that are no longer wanted, until their watch expires
 	wanted  []*watchedPeer
 	size    float64       // how many peers are wanted
 	sizedAt time.Duration // when size was set
-	due     atomic.Int64  // when a watch must be renewed, or a count lapses
+	due     atomic.Int64  // when a watch must be renewed, or a count expires
 }
 
 type watchedPeer struct {
@@ -34,11 +34,11 @@ type watchedPeer struct {
 // minWatched is how many peers a host watches at least. The best of eight is nearly as good as the best of all.
 const minWatched = 8
 
-// Attach chooses which peers to watch for a service, and gives the snapshot its Watch and those hosts their Notice.
-// Call it once the hosts' flags are final, before a policy gets the snapshot. It sends nothing.
+// Attach chooses which peers to watch for a service. It sets the snapshot's Watch, and the Notice of those
+// peers. Call it once the hosts' flags are final, before a policy gets the snapshot. It sends nothing.
 //
-// redirected is the number of open connections that this host has redirected. One that redirects the load of three
-// hosts watches three times as many, since a fixed subset would be overloaded.
+// redirected is the number of open connections that this host has redirected. A host that redirects the load
+// of three hosts watches three times as many peers, since a fixed subset would be overloaded.
 func (n *Notices) Attach(service string, snap *lb.Snapshot, redirected int) {
 	var peers []rankedHost
 	var conns float64
@@ -58,8 +58,9 @@ func (n *Notices) Attach(service string, snap *lb.Snapshot, redirected int) {
 		return
 	}
 	// The list grows at once, and shrinks by half with each renewal: a new watch takes a while to be of use.
-	l.size, l.sizedAt = max(minWatched*hostsWorth, l.size*math.Exp2(-float64(now-l.sizedAt)/float64(n.renewInterval())), minWatched), now
-	l.size = min(l.size, float64(max(len(peers), minWatched)))
+	decayed := l.size * math.Exp2(-float64(now-l.sizedAt)/float64(n.renewInterval()))
+	wanted := max(minWatched*hostsWorth, decayed, minWatched)
+	l.size, l.sizedAt = min(wanted, float64(max(len(peers), minWatched))), now
 	l.setWanted(peers[:min(int(l.size), len(peers))], now)
 	snap.Watch = l.watch
 }
@@ -100,8 +101,8 @@ const pollsPerInterval = 20
 // watch is lb.Snapshot.Watch.
 func (l *watchList) watch() {
 	now := l.now()
-	if last := l.lastPoll.Load(); l.cfg.Poll != nil && now-time.Duration(last) >= l.notifyInterval()/pollsPerInterval && l.lastPoll.CompareAndSwap(last, int64(now)) {
-		if !l.cfg.Poll() {
+	if l.claimPoll(now) {
+		if complete := l.cfg.Poll(); !complete {
 			l.restartWatches()
 		}
 	}
@@ -110,7 +111,14 @@ func (l *watchList) watch() {
 	}
 }
 
-// restartWatches forgets all counts, since the newest notices were lost. The next choices ask again.
+// claimPoll reports whether the caller should call Poll now. Of several at the same moment, only one does.
+func (n *Notices) claimPoll(now time.Duration) bool {
+	last := n.lastPoll.Load()
+	isDue := n.cfg.Poll != nil && now-time.Duration(last) >= n.notifyInterval()/pollsPerInterval
+	return isDue && n.lastPoll.CompareAndSwap(last, int64(now))
+}
+
+// restartWatches forgets all counts, since the newest notices were lost. The next choices send new watches.
 func (n *Notices) restartWatches() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -123,7 +131,7 @@ func (n *Notices) restartWatches() {
 	}
 }
 
-// renewWatches sends the watches that are due, and forgets the counts whose watch has lapsed.
+// renewWatches sends the watches that are due, and forgets the counts whose watch has expired.
 func (l *watchList) renewWatches(now time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -145,8 +153,8 @@ func (l *watchList) renewWatches(now time.Duration) {
 	l.flush()
 }
 
-// receiveNotice stores a peer's count, and returns where to count the notice. They are ordered by their watch first,
-// since seq begins again when the peer restarts.
+// receiveNotice stores a peer's count, and returns the counter for the outcome. Notices are ordered by their
+// watch first, since seq starts over when the peer restarts.
 func (l *watchList) receiveNotice(from string, m *notice) *uint64 {
 	p := l.peers[from]
 	switch {

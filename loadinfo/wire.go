@@ -20,7 +20,7 @@ import (
 //	2   key id, 0 for none
 //	3   state
 //	4   length of the whole datagram, 2 bytes
-//	6   boot, 8 bytes
+//	6   incarnation, 8 bytes
 //	14  weight, 2 bytes
 //	16  seq, a varint of up to 10 bytes
 //	    fields: type, length, value
@@ -37,7 +37,7 @@ const (
 
 // The types of fields. A list longer than 255 bytes, the limit of a field, takes several.
 const (
-	fieldID               = 1  // the name
+	fieldID               = 1  // the ID
 	fieldNode             = 2  // address of 4 or 16 bytes, port
 	fieldResources        = 3  // four shares of 2 bytes: CPU, memory, disk, network
 	fieldFrontends4       = 4  // addresses of 4 bytes
@@ -68,7 +68,7 @@ const (
 	ejectionShift, ejectionMask = iota, 3 // Conduct.Ejection takes the next two bits
 )
 
-// connStatsLen is the length of a server's conduct, in bytes: two quantities, microseconds and bytes.
+// connStatsLen is the length of a service's ConnStats, in bytes: two quantities, microseconds and bytes.
 const connStatsLen = 2 + 2
 
 // serviceLen is the length of one service, in bytes: id, connections, weight and a byte of
@@ -96,7 +96,8 @@ var (
 	ErrMalformed = errors.New("loadinfo: report malformed")
 )
 
-// Append appends the encoded report to b, tagged with the keyring's first key.
+// Append appends the encoded report to b, tagged with the keyring's first key. If a field is invalid, it
+// returns b unchanged, and an error that names the field.
 func (r *Report) Append(b []byte, keys *Keyring) ([]byte, error) {
 	if err := r.validate(); err != nil {
 		return b, err
@@ -144,7 +145,7 @@ func (r *Report) appendFields(b []byte) []byte {
 	return r.appendServiceFrontends(r.appendFrontends(appendList(b, fieldTakeovers, hosts, 4)))
 }
 
-// appendConnStats appends the figures of the servers' conduct, if any are known.
+// appendConnStats appends the services' ConnStats, if any are known.
 func (r *Report) appendConnStats(b []byte) []byte {
 	if !slices.ContainsFunc(r.Services, func(s ServiceReport) bool { return s.ConnStats.Duration > 0 || s.ConnStats.ResponseBytes > 0 }) {
 		return b
@@ -157,7 +158,7 @@ func (r *Report) appendConnStats(b []byte) []byte {
 	return appendList(b, fieldConnStats, list, connStatsLen)
 }
 
-// parseConnStats reads the figures of the servers' conduct. They are present for all services or for none.
+// parseConnStats reads the services' ConnStats. They are present for all services or for none.
 func (r *Report) parseConnStats(v []byte) bool {
 	if len(v) != connStatsLen*len(r.Services) {
 		return len(v) == 0
@@ -197,7 +198,8 @@ func (r *Report) appendServiceFrontends(b []byte) []byte {
 func (r *Report) appendFrontends(b []byte) []byte {
 	var v4, v6 []byte
 	for _, a := range r.Frontends {
-		if a = a.Unmap(); a.Is4() {
+		a = a.Unmap()
+		if a.Is4() {
 			v4 = append(v4, a.AsSlice()...)
 		} else {
 			v6 = append(v6, a.AsSlice()...)
@@ -207,7 +209,7 @@ func (r *Report) appendFrontends(b []byte) []byte {
 	return appendList(b, fieldFrontends6, v6, 16)
 }
 
-// appendServices appends the services, and their Since if any is known.
+// appendServices appends the services, and their Uptime if any is known.
 func (r *Report) appendServices(b []byte) []byte {
 	var services, uptimes []byte
 	anyUptime := false
@@ -338,10 +340,10 @@ func (r *Report) parseFields(b []byte) error {
 		b = b[2+len(value):]
 	}
 	if !r.parseUptimes(uptimes) {
-		return fmt.Errorf("%w: times of %d bytes on %d services", ErrMalformed, len(uptimes), len(r.Services))
+		return fmt.Errorf("%w: uptimes of %d bytes on %d services", ErrMalformed, len(uptimes), len(r.Services))
 	}
 	if !r.parseConnStats(connStats) {
-		return fmt.Errorf("%w: conduct of %d bytes on %d services", ErrMalformed, len(connStats), len(r.Services))
+		return fmt.Errorf("%w: connection statistics of %d bytes on %d services", ErrMalformed, len(connStats), len(r.Services))
 	}
 	if !r.parseServiceFrontends(frontends) {
 		return fmt.Errorf("%w: addresses of %d services in %d bytes", ErrMalformed, len(r.Services), len(frontends))
@@ -466,7 +468,7 @@ func (r *Report) parseServices(v []byte) bool {
 	return len(v) == 0
 }
 
-// parseUptimes reads the services' Since. It is present for all services or for none.
+// parseUptimes reads the services' Uptime. It is present for all services or for none.
 func (r *Report) parseUptimes(v []byte) bool {
 	if len(v) == 0 {
 		return true
@@ -525,7 +527,8 @@ const mantissaBits = 11
 func encodeQuantity(x uint64) uint16 {
 	exp := max(bits.Len64(x)-mantissaBits, 0)
 	if exp > 0 {
-		if x += 1 << (exp - 1); bits.Len64(x)-mantissaBits != exp { // rounding reached a power of two
+		x += 1 << (exp - 1)
+		if bits.Len64(x)-mantissaBits != exp { // rounding reached a power of two
 			exp++
 		}
 	}

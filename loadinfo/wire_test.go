@@ -104,7 +104,7 @@ func TestRoundTrip(t *testing.T) {
 
 func TestSmallReportIsSmall(t *testing.T) {
 	require.LessOrEqual(t, len(encode(t, smallReport(), nil))-crcLen, 64)
-	require.LessOrEqual(t, len(encode(t, reports()["busy"], nil))-crcLen, 64, "as a board makes it")
+	require.LessOrEqual(t, len(encode(t, reports()["busy"], nil))-crcLen, 64, "as a table makes it")
 }
 
 // The format is a contract between releases: these bytes must not change.
@@ -297,11 +297,11 @@ func TestFields(t *testing.T) {
 		{"node of 1 byte", with(fieldNode, 1, 10), false},
 		{"node twice", with(fieldNode, 6, 10, 0, 0, 1, 0, 80, fieldNode, 6, 10, 0, 0, 1, 0, 80), false},
 		{"node as IPv4 in IPv6", with(fieldNode, 18, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 10, 0, 0, 1, 0, 80), false},
-		{"dialled", list(fieldFrontends4, MaxFrontends, 4), true},
-		{"dialled too many", list(fieldFrontends4, MaxFrontends+1, 4), false},
-		{"dialled as IPv4 in IPv6", with(fieldFrontends6, 16, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 10, 0, 0, 1), false},
-		{"dialled cut", with(fieldFrontends4, 5, 1, 2, 3, 4, 5), false},
-		{"dialled 6 cut", with(fieldFrontends6, 4, 1, 2, 3, 4), false},
+		{"frontends", list(fieldFrontends4, MaxFrontends, 4), true},
+		{"frontends too many", list(fieldFrontends4, MaxFrontends+1, 4), false},
+		{"frontends as IPv4 in IPv6", with(fieldFrontends6, 16, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 10, 0, 0, 1), false},
+		{"frontends cut", with(fieldFrontends4, 5, 1, 2, 3, 4, 5), false},
+		{"frontends 6 cut", with(fieldFrontends6, 4, 1, 2, 3, 4), false},
 		{"services", list(fieldServices, MaxServices, serviceLen), true},
 		{"services too many", list(fieldServices, MaxServices+1, serviceLen), false},
 		{"service cut", with(fieldServices, 3, 1, 2, 3), false},
@@ -365,11 +365,11 @@ func TestValidate(t *testing.T) {
 		"1 to 64 bytes":          func(r *Report) { r.ID = strings.Repeat("x", MaxIDLen+1) },
 		"State":                  func(r *Report) { r.State = Down },
 		"Node":                   func(r *Report) { r.Node = netip.MustParseAddrPort("[fe80::1%eth0]:1") },
-		"Dialled":                func(r *Report) { r.Frontends = []netip.Addr{netip.MustParseAddr("fe80::1%eth0")} },
+		"Frontends":              func(r *Report) { r.Frontends = []netip.Addr{netip.MustParseAddr("fe80::1%eth0")} },
 		"addresses, at most 16":  func(r *Report) { r.Frontends = make([]netip.Addr, MaxFrontends+1) },
 		"services, at most 32":   func(r *Report) { r.Services = make([]ServiceReport, MaxServices+1) },
 		"9 resources, at most 8": func(r *Report) { r.NamedResources = make([]NamedResource, MaxNamedResources+1) },
-		"Named: \"\"":            func(r *Report) { r.NamedResources = make([]NamedResource, 1) },
+		"NamedResources: \"\"":   func(r *Report) { r.NamedResources = make([]NamedResource, 1) },
 		"hosts, at most 8":       func(r *Report) { r.Takeovers = make([]HostHash, maxTakeovers+1) },
 		"invalid IP":             func(r *Report) { r.Frontends = make([]netip.Addr, 1) },
 		"UTF-8":                  func(r *Report) { r.NamedResources = []NamedResource{{Name: "\xff"}} },

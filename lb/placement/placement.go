@@ -1,14 +1,14 @@
-// Package placement decides which host should hold what, if no host can hold everything:
-// films, models, shards. [Plan] takes the expected demand, and the room and the capacity of
-// hosts. It returns what should be copied where, and what may be dropped when its room is
-// needed. [policies.Holders] sends connections to hosts that hold what is dialled.
+// Package placement decides which host should hold which objects, if no host can hold everything: films,
+// models, shards. It is experimental: its API may change in any release.
 //
-// Make copies early, before they are needed: plan from time to time with the demand of the
-// daily peak, even when hosts are idle. Drop them late: what may be dropped is still
-// served, so delete it only if its room is needed.
+// [Plan] takes the expected demand, and the storage and capacity of the hosts. It returns what should be
+// copied where, and what may be dropped when its space is needed. The policy Holders of package lb/policies
+// then sends each connection to a host that holds its object.
 //
-// Like all of lb the package uses neither network nor clock. Copying is up to the
-// application.
+// Make copies early: plan from time to time with the demand of the daily peak, even when hosts are idle. Drop
+// them late: a spare copy still serves, so delete it only when its space is needed.
+//
+// Like all of lb, the package uses neither network nor clock. Copying is up to the application.
 package placement
 
 import (
@@ -18,9 +18,9 @@ import (
 	"slices"
 )
 
-// An Object is something that clients ask for. Objects count as equally large.
+// An Object is something that clients request. All objects count as equally large.
 type Object struct {
-	// ID identifies the object, as in [lb.Flow].
+	// ID identifies the object, as Flow.Object of package lb does.
 	ID uint64
 	// Demand is the expected number of simultaneous connections for it.
 	Demand float64
@@ -41,8 +41,7 @@ type Host struct {
 type Options struct {
 	// MaxCopies is the maximum number of copies to make; 0 means one for each host.
 	MaxCopies int
-	// MinValue is how many of the expected simultaneous connections a copy must save from being
-	// refused; 0 means a fifth.
+	// MinValue is the least [Copy.Value] for which a copy is made; 0 means 0.2.
 	MinValue float64
 	// HasOrigin says that all objects are also available elsewhere, so that hosts may drop
 	// even the last copy.
@@ -55,7 +54,7 @@ type Copy struct {
 	Object uint64
 	// Host is the host's index.
 	Host int
-	// Value is the number of connections that would be refused without the copy.
+	// Value is the expected number of simultaneous connections that would be refused without the copy.
 	Value float64
 }
 
@@ -64,14 +63,14 @@ type Steps struct {
 	// Copies lists the copies to make, the most urgent first. A host without room first drops
 	// the least valuable of Spare.
 	Copies []Copy
-	// Spare lists what hosts may drop when they need room, the least valuable first. Even if
-	// all of it were dropped at once, there would still be a copy of each object that is held
-	// now, unless there is an Origin.
+	// Spare lists what hosts may drop when they need room, the least valuable first. Even if all of it were
+	// dropped at once, there would still be a copy of each object that is held now, unless Options.HasOrigin
+	// is set.
 	Spare []Copy
 }
 
-// Plan decides what to copy where, and what may be dropped. Each copy takes time
-// proportional to objects times hosts. An error names the invalid field.
+// Plan decides what to copy where, and what may be dropped. It does not change its arguments. Its running
+// time is proportional to copies times objects times hosts. An error names the invalid field.
 func Plan(objects []Object, hosts []Host, o Options) (Steps, error) {
 	p, err := newPlan(objects, hosts, o)
 	if err != nil {
@@ -99,7 +98,7 @@ func Plan(objects []Object, hosts []Host, o Options) (Steps, error) {
 
 func newPlan(objects []Object, hosts []Host, o Options) (*plan, error) {
 	if o.MaxCopies < 0 || !(o.MinValue >= 0) {
-		return nil, fmt.Errorf("placement: Options: Copies %d, Gain %g: neither can be negative", o.MaxCopies, o.MinValue)
+		return nil, fmt.Errorf("placement: Options: MaxCopies %d, MinValue %g: neither can be negative", o.MaxCopies, o.MinValue)
 	}
 	if o.MinValue == 0 {
 		o.MinValue = 0.2
@@ -118,18 +117,18 @@ func newPlan(objects []Object, hosts []Host, o Options) (*plan, error) {
 	for i, h := range hosts {
 		switch {
 		case h.MaxObjects < len(h.Objects):
-			return nil, fmt.Errorf("placement: hosts[%d].Room is %d, and the host holds %d objects", i, h.MaxObjects, len(h.Objects))
+			return nil, fmt.Errorf("placement: hosts[%d].MaxObjects is %d, and the host holds %d objects", i, h.MaxObjects, len(h.Objects))
 		case !(h.MaxConns > 0 && h.MaxConns <= math.MaxFloat32):
-			return nil, fmt.Errorf("placement: hosts[%d].Conns is %g: give a number above 0", i, h.MaxConns)
+			return nil, fmt.Errorf("placement: hosts[%d].MaxConns is %g: give a number above 0", i, h.MaxConns)
 		}
 		p.hosts = append(p.hosts, server{conns: h.MaxConns, free: h.MaxObjects})
 		for _, id := range h.Objects {
 			v, known := p.index[id]
 			if !known {
-				return nil, fmt.Errorf("placement: hosts[%d].Holds: %d is not among the objects", i, id)
+				return nil, fmt.Errorf("placement: hosts[%d].Objects: %d is not among the objects", i, id)
 			}
 			if p.shareOf(v, i) != nil {
-				return nil, fmt.Errorf("placement: hosts[%d].Holds: %d appears twice", i, id)
+				return nil, fmt.Errorf("placement: hosts[%d].Objects: %d appears twice", i, id)
 			}
 			p.add(v, i)
 		}
@@ -140,7 +139,7 @@ func newPlan(objects []Object, hosts []Host, o Options) (*plan, error) {
 	return p, nil
 }
 
-// dropped is the worth of copies that make room for something better.
+// dropped is the value of a copy that the plan replaces with a better one.
 const dropped = -1
 
 // spareCopies lists what may be dropped. The most valuable copy of each object stays.
@@ -153,14 +152,13 @@ func (p *plan) spareCopies(hosts []Host) (list []Copy) {
 			if p.shareOf(v, i) != nil {
 				c.Value = p.value(v, i)
 			}
-			if best, have := kept[v]; p.HasOrigin {
+			switch best, have := kept[v]; {
+			case p.HasOrigin, have && best.Value >= c.Value:
 				list = append(list, c)
-			} else if !have {
-				kept[v] = c
-			} else if best.Value < c.Value {
+			case have:
 				kept[v], list = c, append(list, best)
-			} else {
-				list = append(list, c)
+			default:
+				kept[v] = c
 			}
 		}
 	}

@@ -103,17 +103,17 @@ func TestBadInput(t *testing.T) {
 		host    Host
 		o       Options
 	}{
-		{"Copies", one, host, Options{MaxCopies: -1}},
-		{"Gain", one, host, Options{MinValue: math.NaN()}},
+		{"MaxCopies", one, host, Options{MaxCopies: -1}},
+		{"MinValue", one, host, Options{MinValue: math.NaN()}},
 		{"objects[0].Demand", []Object{{Demand: math.Inf(1)}}, host, Options{}},
 		{"objects[0].Demand", []Object{{Demand: -1}}, host, Options{}},
 		{"objects[1].ID", []Object{{ID: 4}, {ID: 4}}, host, Options{}},
-		{"hosts[0].Room", one, Host{MaxConns: 1, Objects: []uint64{1}}, Options{}},
-		{"hosts[0].Conns", one, Host{MaxObjects: 1, MaxConns: math.NaN()}, Options{}},
-		{"hosts[0].Conns", one, Host{MaxObjects: 1, MaxConns: math.Inf(1)}, Options{}},
-		{"hosts[0].Conns", one, Host{MaxObjects: 1}, Options{}},
-		{"hosts[0].Holds: 2 is not", one, Host{MaxObjects: 1, MaxConns: 1, Objects: []uint64{2}}, Options{}},
-		{"hosts[0].Holds: 1 appears twice", one, Host{MaxObjects: 2, MaxConns: 1, Objects: []uint64{1, 1}}, Options{}},
+		{"hosts[0].MaxObjects", one, Host{MaxConns: 1, Objects: []uint64{1}}, Options{}},
+		{"hosts[0].MaxConns", one, Host{MaxObjects: 1, MaxConns: math.NaN()}, Options{}},
+		{"hosts[0].MaxConns", one, Host{MaxObjects: 1, MaxConns: math.Inf(1)}, Options{}},
+		{"hosts[0].MaxConns", one, Host{MaxObjects: 1}, Options{}},
+		{"hosts[0].Objects: 2 is not", one, Host{MaxObjects: 1, MaxConns: 1, Objects: []uint64{2}}, Options{}},
+		{"hosts[0].Objects: 1 appears twice", one, Host{MaxObjects: 2, MaxConns: 1, Objects: []uint64{1, 1}}, Options{}},
 	}
 	for _, tt := range tests {
 		_, err := Plan(tt.objects, []Host{tt.host}, tt.o)

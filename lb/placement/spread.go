@@ -124,7 +124,8 @@ func (p *plan) bestCopy() (most Copy, victim int) {
 		h := &p.hosts[i]
 		cost, drop := 0.0, -1
 		if h.free == 0 {
-			if cost, drop = p.leastValuable(i); drop < 0 {
+			cost, drop = p.leastValuable(i)
+			if drop < 0 {
 				continue
 			}
 		}
@@ -145,7 +146,7 @@ func (p *plan) bestCopy() (most Copy, victim int) {
 	return most, victim
 }
 
-// isLastCopy reports whether there is only one copy of an object.
+// isLastCopy reports whether at most one copy of an object exists already; planned ones do not count.
 func (p *plan) isLastCopy(object int) bool {
 	there := 0
 	for _, s := range p.holders[object] {

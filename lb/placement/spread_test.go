@@ -8,8 +8,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// The worths are computed by hand: connections that move, times the difference in price.
-func TestWorthOfCopies(t *testing.T) {
+// The values are computed by hand: connections that move, times the difference in risk.
+func TestValueOfCopies(t *testing.T) {
 	objects := []Object{{ID: 1, Demand: 10}, {ID: 2, Demand: 2}, {ID: 3}}
 	holding := func(ids ...uint64) Host { return Host{MaxObjects: max(len(ids), 1), MaxConns: 10, Objects: ids} }
 	half := 5 * (1 - refusalRisk(.25))

@@ -2,9 +2,9 @@ package policies
 
 import "math/bits"
 
-// aliasTable draws hosts with given probabilities in constant time: each of n equally
-// likely slots belongs to a host up to a limit and to another one beyond it
-// (Walker, ACM TOMS 3(3), 1977; built as by Vose, IEEE TSE 17(9), 1991).
+// An aliasTable draws hosts with given probabilities in constant time: each of n equally likely slots belongs
+// to one host up to a limit, and to another beyond it (Walker, ACM TOMS 3(3), 1977; built as by Vose, IEEE
+// TSE 17(9), 1991).
 type aliasTable []aliasSlot
 
 type aliasSlot struct {
@@ -12,8 +12,8 @@ type aliasSlot struct {
 	below, beyond int32
 }
 
-// newAliasTable gives host who[k] the share weights[k] of their sum, which must be positive. It
-// overwrites weights.
+// newAliasTable gives hosts[k] the share weights[k] of their sum, which must be positive. It overwrites
+// weights.
 func newAliasTable(hosts []int32, weights []float64) aliasTable {
 	sum := 0.0
 	for _, w := range weights {
@@ -34,7 +34,8 @@ func newAliasTable(hosts []int32, weights []float64) aliasTable {
 		s, l := small[len(small)-1], large[len(large)-1]
 		small = small[:len(small)-1]
 		t[s].limit, t[s].beyond = uint64(weights[s]*(1<<63))<<1, hosts[l]
-		if weights[l] -= 1 - weights[s]; weights[l] < 1 {
+		weights[l] -= 1 - weights[s]
+		if weights[l] < 1 {
 			large = large[:len(large)-1]
 			small = append(small, l)
 		}
@@ -45,9 +46,9 @@ func newAliasTable(hosts []int32, weights []float64) aliasTable {
 // draw returns the host for a random number.
 func (t aliasTable) draw(x uint64) int {
 	slot, rest := bits.Mul64(x, uint64(len(t)))
-	if s := &t[slot]; rest >= s.limit {
+	s := &t[slot]
+	if rest >= s.limit {
 		return int(s.beyond)
-	} else {
-		return int(s.below)
 	}
+	return int(s.below)
 }

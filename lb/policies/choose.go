@@ -12,7 +12,7 @@ import (
 // candidates are the hosts of a snapshot that may get a new connection.
 type candidates struct {
 	hosts []lb.Host
-	local int     // the chooser's own host, or -1 if it may not get a connection
+	local int     // the local host, or -1 if it may not get a connection
 	peers []int32 // the others, in the snapshot's order
 }
 
@@ -51,9 +51,9 @@ func choiceFor(i, self int) lb.Choice {
 	return lb.Choice{Action: lb.Redirect, Host: i}
 }
 
-// localOr chooses between this host and best. It chooses best only if this host has more
-// than margin connections above it, relative to weight, or may get none. Without a peer the
-// connection stays.
+// localOr chooses between the local host and best. It chooses best only if the local host has more than
+// margin connections above it, relative to weight, or is not eligible. Without a peer the connection is
+// served locally.
 func (c *candidates) localOr(best *lightest, margin int64) lb.Choice {
 	if best.host < 0 {
 		return lb.Choice{}
@@ -64,8 +64,8 @@ func (c *candidates) localOr(best *lightest, margin int64) lb.Choice {
 	return lb.Choice{Action: lb.Redirect, Host: best.host}
 }
 
-// localQuota returns how many of the next connections settle would leave to this host if best
-// stays the lightest peer.
+// localQuota returns how many of the next connections localOr would serve locally if best stays the lightest
+// peer.
 func (c *candidates) localQuota(best *lightest, margin int64) int {
 	if best.host < 0 {
 		return math.MaxInt32
@@ -121,7 +121,8 @@ func (l *lightest) offerCount(i int, conns int64, h *lb.Host, d *draws) {
 	case order < 0:
 		*l = lightest{host: i, load: load, weight: weight, ties: 1}
 	case order == 0:
-		if l.ties++; d.below(l.ties) == 0 {
+		l.ties++
+		if d.below(l.ties) == 0 {
 			l.host, l.load, l.weight = i, load, weight
 		}
 	}

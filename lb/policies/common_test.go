@@ -242,7 +242,7 @@ func TestTiesAreSpread(t *testing.T) {
 			require.Less(t, chiSquare(got, third), limit(2), "shares %v", got)
 		})
 	}
-	t.Run("a tie stays at home", func(t *testing.T) {
+	t.Run("a tie stays local", func(t *testing.T) {
 		for policy, p := range comparing() {
 			require.Equal(t, []int{0, 500, 0}, shares(t, p, snapshotOf(1, 4, 4, 4), 500, 5), policy)
 		}
@@ -317,7 +317,7 @@ func TestWeightZeroGetsNothing(t *testing.T) {
 	}
 }
 
-// Ten choosers see the same table, a second old, in which one host is idle. No host may get
+// Ten entry hosts see the same table, a second old, in which one host is idle. No host may get
 // more than a given share of the connections between two reports, here 1,000 for each host.
 // With n choices that share is n tenths, including connections that stay.
 func TestNoStampede(t *testing.T) {
@@ -376,7 +376,7 @@ func TestOwnRedirectsCountAtOnce(t *testing.T) {
 		counter(s.Hosts[to].Live).Add(1)
 		got[to]++
 	}
-	require.Equal(t, []int{5, 8, 7}, got, "20 more than 6, 3 and 4 are 11 each; a tie stays at home")
+	require.Equal(t, []int{5, 8, 7}, got, "20 more than 6, 3 and 4 are 11 each; a tie stays local")
 }
 
 func TestPickDoesNotAllocate(t *testing.T) {

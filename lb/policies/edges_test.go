@@ -67,7 +67,7 @@ func TestAliasTableHasExactShares(t *testing.T) {
 	require.Equal(t, []int{1, 3, 5, 7}, got)
 }
 
-// Hosts of different versions must agree on the table.
+// Hosts of different versions must agree in the table.
 func TestMaglevTableDoesNotChange(t *testing.T) {
 	s := snapshotOf(-1, 0, 0, 0)
 	s.Hosts[0].Weight = 5
@@ -94,7 +94,7 @@ func TestFullHostLooksAtAllOthers(t *testing.T) {
 
 func TestSlowStartChecksBothPolicies(t *testing.T) {
 	require.NoError(t, lb.Validate(&SlowStart{Policy: Stay{}}))
-	require.ErrorContains(t, lb.Validate(&SlowStart{Policy: Stay{}, WarmPolicy: (*Maglev)(nil)}), "SlowStart.Settled")
+	require.ErrorContains(t, lb.Validate(&SlowStart{Policy: Stay{}, WarmPolicy: (*Maglev)(nil)}), "SlowStart.WarmPolicy")
 }
 
 func TestNewHostKeepsItsOwnKeys(t *testing.T) {

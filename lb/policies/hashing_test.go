@@ -100,7 +100,7 @@ func TestAllHostsAgree(t *testing.T) {
 	}
 }
 
-// Both candidates of a key are away. The key then has another host, all choosers agree on
+// Both candidates of a key are away. The key then has another host, all entry hosts agree on
 // which, and it returns when the candidates do.
 func TestBothCandidatesDown(t *testing.T) {
 	all := hashing()

@@ -9,23 +9,20 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// Holders sends a connection to a host that holds what was dialled. If several do, it
-// chooses the one with the most room, as [ResourceLoad] measures it. If nobody holds it, or
-// no holder has room, Then chooses a host that must fetch it, and the choice says so; see
-// [lb.Choice.Fetch].
+// Holders sends a connection to a host that holds the requested object; see [lb.Flow.Object]. If several do,
+// it chooses the one with the most room, as [ResourceLoad] measures it. If no holder has room, Fallback
+// chooses a host that must fetch the object, and the choice says so; see [lb.Choice.Fetch].
 //
-// Source: Venkatasubramanian and Ramanathan, "Load Management in Distributed Video
-// Servers", ICDCS 1997.
+// Source: Venkatasubramanian and Ramanathan, "Load Management in Distributed Video Servers", ICDCS 1997.
 //
-// Use it if no host can hold everything and copies take time: large files, models, shards.
-// Package placement says who should hold what. Each pick looks at all hosts and searches
-// their lists, so use it for connections that last. If all hosts hold everything,
-// ResourceLoad does the same.
+// Use it if no host can hold everything and copies take time: large files, models, shards. Package placement
+// says who should hold what. Each pick looks at all hosts and searches their lists, so use it for long
+// connections. If all hosts hold everything, ResourceLoad does the same.
 type Holders struct {
 	// Load says how much room hosts have: its Demand, DemandAt and Headroom.
 	Load ResourceLoad
 	// Fallback chooses who fetches an object that no host with room holds. Use a policy that
-	// hashes [ByObject], so that all choosers agree and an object is not fetched twice at
+	// hashes [ByObject], so that all entry hosts agree and an object is not fetched twice at
 	// the same time. It should itself avoid hosts without room. Required; see
 	// [lb.Validate].
 	Fallback lb.Policy
@@ -36,8 +33,8 @@ func (p Holders) Build(s *lb.Snapshot) lb.Picker {
 	return &holders{p.Load.Build(s).(*resourceLoad), p.Fallback.Build(s), s.Self()}
 }
 
-// Validate returns an error if Then is missing.
-func (p Holders) Validate() error { return validateInner("Holders.Then", p.Fallback) }
+// Validate returns an error if Fallback is nil.
+func (p Holders) Validate() error { return validateInner("Holders.Fallback", p.Fallback) }
 
 func validateInner(field string, p lb.Policy) error {
 	if err := lb.Validate(p); err != nil {
@@ -72,7 +69,7 @@ func (p *holders) score(i int, object uint64) float64 {
 	return p.resourceLoad.score(i, object)
 }
 
-// hasObject reports whether the host holds an object, as far as the chooser knows.
+// hasObject reports whether the host holds an object, as far as the entry host knows.
 func hasObject(h *lb.Host, object uint64) bool {
 	if h.Objects == nil {
 		return true

@@ -50,7 +50,7 @@ func TestHolders(t *testing.T) {
 	}
 }
 
-// Connections handed over since the report fill a holder, too.
+// Connections redirected since the report fill a holder, too.
 func TestHoldersCount(t *testing.T) {
 	s := holdersSnapshot(0, [3]float32{0, .5, 0}, []uint64{}, []uint64{7}, []uint64{})
 	policy := Holders{Load: ResourceLoad{Demand: lb.Resources{Network: 0.125}}, Fallback: Stay{}}
@@ -63,7 +63,7 @@ func TestHoldersCount(t *testing.T) {
 }
 
 func TestHoldersNeedAPolicy(t *testing.T) {
-	require.ErrorContains(t, lb.Validate(Holders{}), "Holders.Then")
+	require.ErrorContains(t, lb.Validate(Holders{}), "Holders.Fallback")
 	require.NoError(t, lb.Validate(Holders{Fallback: Stay{}}))
 }
 

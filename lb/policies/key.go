@@ -17,8 +17,8 @@ const (
 	// which helps caches and sessions, but so do those of all clients behind one address
 	// translator.
 	ByClient
-	// ByObject hashes what was dialled; see [lb.Flow.Object]. Connections for an object
-	// stay together, so that few hosts need a copy of it.
+	// ByObject hashes the requested object; see [lb.Flow.Object]. Connections for an object stay together, so
+	// that few hosts need a copy of it.
 	ByObject
 )
 
@@ -50,7 +50,7 @@ func (p *hashPicker) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 
 func (p *hashPicker) key(f lb.Flow) uint64 { return p.by.hash(f) }
 
-// numbers returns a stream of random numbers for a host, the same on every chooser. The
+// numbers returns a stream of random numbers for a host, the same on every entry host. The
 // seed is the FNV-1a hash of its ID.
 func numbers(id string) draws {
 	return draws(lb.HashMembers([]lb.Host{{ID: id}}))

@@ -8,19 +8,20 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// LeastConnections is the default policy. It gives a connection to the host with the fewest for its weight, among
-// those whose counts are fresh: this host, the peers that push their counts (see [lb.Host.FreshConns]), and hosts whose
-// Age is 0. Idle hosts come first, whatever their weight, and in a tie the connection stays. That balances as well
-// as a central balancer does.
+// LeastConnections is the default policy. It chooses the host with the fewest connections for its weight,
+// among those whose counts are fresh: this host, the peers that push their counts (see [lb.Host.FreshConns]),
+// and hosts whose Age is 0. Idle hosts come first, whatever their weight, and this host wins a tie. That
+// balances as well as a central balancer does.
 //
-// While no peer's count is fresh it is [PowerOfD] with its defaults. Old counts would make all choosers send their
-// connections to the same host (Mitzenmacher, "How Useful Is Old Information?", IEEE TPDS 11(1), 2000).
+// While no peer's count is fresh, it is [PowerOfD] with its defaults. Old counts would make all entry hosts
+// redirect to the same host (Mitzenmacher, "How Useful Is Old Information?", IEEE TPDS 11(1), 2000).
 //
-// Sources: Aversa and Bestavros, "Load Balancing a Cluster of Web Servers using Distributed Packet Rewriting", 1999.
-// Idle hosts come first as in IPVS's scheduler "never queue" (ip_vs_nq.c).
+// Sources: Aversa and Bestavros, "Load Balancing a Cluster of Web Servers using Distributed Packet
+// Rewriting", 1999. Idle hosts come first as in IPVS's scheduler "never queue" (ip_vs_nq.c).
 type LeastConnections struct {
-	// Gain is the same as in [PowerOfD], but 0 means 1, which is the rule of the paper: any gain is enough. More is
-	// required where a pushed count may be wrong by that much: on large hosts, and in a burst of connections.
+	// Gain is the same as in [PowerOfD], but 0 means 1, which is the rule of the paper: any gain is enough.
+	// The policy raises it where a pushed count may be wrong by more: on large hosts, and in a burst of
+	// connections.
 	Gain int
 	// MaxAge is the age up to which a report counts as fresh, too, when the snapshot is made. Set it only where no
 	// counts are pushed, hosts are few, and connections last for several report periods.
@@ -48,8 +49,8 @@ type leastConnections struct {
 	lastPick atomic.Int64 // the time of the last choice
 }
 
-// burstGap is the longest time between two connections of a burst. Peers are probably dialled as well then, and
-// their latest notices are still on their way.
+// burstGap is the longest time between two connections of a burst. Peers probably get connections as well
+// then, and their latest notices are still in flight.
 const burstGap = 2 * time.Millisecond
 
 func (p *leastConnections) Pick(f lb.Flow, now time.Duration) lb.Choice {
@@ -107,9 +108,9 @@ func (p *leastConnections) lightestFresh(d *draws) (_ lightest, anyPushed bool) 
 	return busy, anyPushed
 }
 
-// offerUnwatched lets a random peer with an old count replace best, if it is lighter even if its reported count has
-// doubled since. So a sudden crowd reaches all hosts, and not only the watched ones. A watched peer whose
-// notices are lost must not stay empty either, so its report is taken as it is.
+// offerUnwatched lets a random peer with an old count replace best, if it would be lighter even with twice
+// its reported count. So a flash crowd reaches all hosts, and not only the watched ones. A watched peer whose
+// notices are lost must not stay idle either, so its count is not doubled.
 func (p *leastConnections) offerUnwatched(best *lightest, d *draws) {
 	i := p.fallback.peers[d.below(uint64(len(p.fallback.peers)))]
 	h := &p.fallback.hosts[i]
@@ -125,8 +126,8 @@ func (p *leastConnections) offerUnwatched(best *lightest, d *draws) {
 	}
 }
 
-// LocalQuota implements [lb.QuotaPicker]. With pushed counts it promises only half of the room: peers that watch this host
-// see that room, too, and will use it.
+// LocalQuota implements [lb.QuotaPicker]. With pushed counts it promises only half of the room: peers that
+// watch this host see that room, too, and will use it.
 func (p *leastConnections) LocalQuota() int {
 	best, pushed := p.lightestFresh(new(draws))
 	if best.host < 0 {

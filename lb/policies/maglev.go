@@ -69,8 +69,8 @@ func newMaglev(m members, size int) maglev {
 	return table
 }
 
-// A permutation is the order in which a host wants the entries. Since size is prime, steps of any
-// length visit all of them.
+// A permutation is the order in which a host claims the entries. Since the size is prime, any skip visits all
+// of them.
 type permutation struct {
 	offset, skip uint64
 	weight       uint16
@@ -88,33 +88,38 @@ func populate(perms []permutation, size uint64) maglev {
 	}
 	for filled := uint64(0); ; {
 		for k := range perms {
-			w := &perms[k]
-			if w.credit += int64(w.weight); w.credit < maxWeight {
+			p := &perms[k]
+			p.credit += int64(p.weight)
+			if p.credit < maxWeight {
 				continue
 			}
-			w.credit -= maxWeight
-			table[w.nextFree(table)] = int32(k)
-			if filled++; filled == size {
+			p.credit -= maxWeight
+			table[p.nextFree(table)] = int32(k)
+			filled++
+			if filled == size {
 				return table
 			}
 		}
 	}
 }
 
-// nextFree continues the walk to the next free entry.
-func (w *permutation) nextFree(table maglev) uint64 {
-	for table[w.offset] >= 0 {
-		if w.offset += w.skip; w.offset >= uint64(len(table)) {
-			w.offset -= uint64(len(table))
+// nextFree advances to the next free entry.
+func (p *permutation) nextFree(table maglev) uint64 {
+	for table[p.offset] >= 0 {
+		p.offset += p.skip
+		if p.offset >= uint64(len(table)) {
+			p.offset -= uint64(len(table))
 		}
 	}
-	return w.offset
+	return p.offset
 }
 
-// nextPrime returns the smallest prime that is not below n, at least 3 so that a walk can
-// have steps.
+// nextPrime returns the smallest prime that is not below n. It is at least 3, so that a permutation has a
+// skip to choose.
 func nextPrime(n int) int {
-	for n = max(n, 3); !isPrime(n); n++ {
+	n = max(n, 3)
+	for !isPrime(n) {
+		n++
 	}
 	return n
 }

@@ -169,7 +169,7 @@ func TestAgainstOracle(t *testing.T) {
 		{"power of 2", PowerOfD{Gain: 1}, func(s *lb.Snapshot) odds { return oddsOfDraws(s, 2, 0) }},
 		{"power of 3", PowerOfD{D: 3, Gain: 2}, func(s *lb.Snapshot) odds { return oddsOfDraws(s, 3, 1) }},
 		{"power of all", PowerOfD{D: 1 << 30, Gain: 1}, func(s *lb.Snapshot) odds { return oddsAmong(s, eligiblePeers(s), 0) }},
-		{"home or two others", PowerOfD{D: 3}, func(s *lb.Snapshot) odds { return oddsOfDraws(s, 3, 1) }},
+		{"local or two others", PowerOfD{D: 3}, func(s *lb.Snapshot) odds { return oddsOfDraws(s, 3, 1) }},
 		{"random", Random{}, weighted},
 		{"least-connections", LeastConnections{}, func(s *lb.Snapshot) odds { return idleFirst(s, 0) }},
 		{"least 2", LeastConnections{Gain: 3}, func(s *lb.Snapshot) odds { return idleFirst(s, 2) }},

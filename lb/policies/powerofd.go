@@ -10,7 +10,7 @@ import (
 // PowerOfD is the power of d choices. It compares D hosts: this
 // host, whose count is exact, and random others. The connection goes to another host only
 // if that saves at least Gain connections. If this host may not get connections, the
-// lightest of D random peers gets it; if no peer may, the connection stays.
+// lightest of D random peers gets it; if no peer may, this host serves it.
 //
 // Sources: Azar, Broder, Karlin and Upfal, "Balanced Allocations", SIAM J. Comput. 29(1),
 // 1999, and Mitzenmacher, "How Useful Is Old Information?", IEEE TPDS 11(1), 2000. Two
@@ -22,15 +22,14 @@ import (
 // better, and follows this rule by itself while it has no fresh counts.
 //
 // With a D of 2 it can overload slow hosts, even if their weights are right. A D of 3 helps there, and
-// redirects more. With old reports and a large D, many choosers agree on the same host.
+// redirects more. With old reports and a large D, many entry hosts agree on the same host.
 type PowerOfD struct {
 	// D is the number of hosts compared, including this host; 0 means 2. More than MaxD
 	// counts as MaxD, and more than there are hosts counts as all.
 	D int
-	// Gain is the minimum difference in connections for handing one over. Weights count, and a
-	// fraction of a connection counts as a whole one. 1 means any gain. 0 means 2, which saves
-	// three redirects in ten and costs 5 % of mean response time (ten hosts, load 0.9, reports
-	// five lifetimes apart).
+	// Gain is the minimum difference in connections for a redirect. Weights count, and a fraction of a
+	// connection counts as a whole one. 1 means any gain. 0 means 2, which saves three redirects in ten and
+	// costs 5 % of mean response time (ten hosts, load 0.9, reports five mean service times apart).
 	Gain int
 }
 
@@ -76,8 +75,8 @@ func (p *powerOfD) LocalQuota() int {
 	return p.localQuota(&best, p.margin)
 }
 
-// marginFor is how many more connections this host may have and still keep the new one,
-// limited to what settle can multiply by a weight.
+// marginFor returns how many more connections this host may have and still serve the new one. It is limited
+// so that localOr can multiply it by a weight.
 func marginFor(gain, def int) int64 {
 	if gain <= 0 {
 		gain = def

@@ -13,7 +13,7 @@ import (
 // served here, as WhenFull says.
 //
 // The free share is 1 minus the reported share and Headroom, and minus Demand for each
-// connection that this chooser has handed over since the report. If a host does not report
+// connection that this entry host has redirected since the report. If a host does not report
 // a resource, the average of the others counts.
 //
 // Source: Venkatasubramanian and Ramanathan, "Load Management in Distributed Video
@@ -41,8 +41,7 @@ type ResourceLoad struct {
 	WhenFull lb.Action
 }
 
-// AllHosts, as a ResourceLoad's D, compares all hosts, as in the paper. Every negative D
-// means the same.
+// AllHosts, as a ResourceLoad's D, compares all hosts, as in the paper. Every negative D means the same.
 const AllHosts = -1
 
 // defaultDemand is so small that the most used resource decides.

@@ -10,7 +10,7 @@ import (
 
 // RoundRobin gives each host its turn, including this host. A host with twice the weight
 // has twice as many turns, spread evenly: with weights 5, 1, 1 the order is a, a, b, a, c, a, a.
-// Choosers begin at different places, so that they do not all send to the same host. Use it
+// Entry hosts begin at different places, so that they do not all send to the same host. Use it
 // by pointer: it remembers whose turn it is. Services that share one share the turns.
 //
 // Source: Sysoev, "Upstream: smooth weighted round-robin balancing", nginx change

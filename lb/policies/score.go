@@ -6,9 +6,9 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// rebaseLocalCount returns the snapshot with this host's live count starting now, as the counts of
-// the others start at their reports. Except for its connections, what this host says about
-// itself is as old as the snapshot.
+// rebaseLocalCount returns a snapshot in which the local host's LiveDelta starts at 0 now, as those of the
+// others start at their reports. Its resources are as old as the snapshot, so only later connections add to
+// them.
 func rebaseLocalCount(s *lb.Snapshot) *lb.Snapshot {
 	own := *s
 	if self := s.Self(); self >= 0 && !s.Hosts[self].Live.IsZero() {
@@ -36,7 +36,8 @@ func (c *candidates) lowestScore(f lb.Flow, draw int, limit float64, s scorer) i
 		case score < least:
 			best, least, ties = i, score, 1
 		case score == least && ties > 0:
-			if ties++; d.below(ties) == 0 {
+			ties++
+			if d.below(ties) == 0 {
 				best = i
 			}
 		}

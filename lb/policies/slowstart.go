@@ -9,42 +9,42 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// SlowStart wraps another policy, and lets new hosts warm up. The policy chooses, but a new
-// host gets only a part of what the policy would give it, and the other hosts get the rest.
-// Use it by pointer: it remembers which hosts are new.
+// SlowStart wraps another policy, and lets new hosts warm up. The policy chooses, but a cold host gets only a
+// part of what the policy would give it, and the warm hosts get the rest. Use it by pointer: it remembers
+// which hosts are cold.
 //
-// A host is new until Window has passed. After that it still counts as new until it has as
-// many connections for its weight as the average host. Otherwise a policy that prefers the
-// fewest connections would flood it at the end of the window.
+// A host is cold until its Uptime reaches Window. After that it stays cold until it has as many connections
+// for its weight as the average host. Otherwise a policy that prefers the fewest connections would flood it
+// at the end of the window.
 //
-// A new host gets at most Share times its weighted share, times a factor that grows from
-// Floor to 1 over Window. Clients that dial the host itself are served there in any case.
-// With policies that hash, the factor is the fraction of the host's keys that have moved to
-// it: each key moves once, and all choosers agree. The factor is relative to the average of
-// all hosts, so a cluster that starts as a whole has no slow start.
+// A cold host gets at most MaxShare times its weighted share, times a factor that grows from MinFactor to 1
+// over Window. Only redirects are limited: the host may still serve the clients that dial it. With policies
+// that hash, the factor is the fraction of the host's keys that have moved to it: each key moves once, and
+// all entry hosts agree. The factor is relative to the average of all hosts, so a cluster that starts as a
+// whole has no slow start.
 //
-// Source: Envoy's slow start mode, for the factor. Used only as a weight, it does not hold
-// back a policy that compares counts (envoyproxy/envoy 11050, 26290). So there is also a
-// limit, by the generic cell rate algorithm of ITU-T I.371.
+// Source: Envoy's slow start mode, for the factor. Used only as a weight, it does not hold back a policy that
+// compares counts (envoyproxy/envoy 11050, 26290). So there is also a rate limit, by the generic cell rate
+// algorithm of ITU-T I.371.
 //
-// Use it if servers start cold: caches, JIT compilers, connection pools. Elsewhere it only
-// keeps a useful host idle.
+// Use it if servers start cold: caches, JIT compilers, connection pools. Elsewhere it only keeps a useful
+// host idle.
 type SlowStart struct {
 	// Policy chooses. Required; see [lb.Validate].
 	Policy lb.Policy
-	// WarmPolicy chooses among the hosts that are not new. It should be the same kind of
-	// policy as Policy; if that is used by pointer, it should be another instance. Nil
+	// WarmPolicy chooses among the warm hosts, for the connections that a cold host must not get. It should
+	// be the same kind of policy as Policy; if that is used by pointer, it should be another instance. Nil
 	// means Policy.
 	WarmPolicy lb.Policy
-	// Window is how long a host is new. 0 means 60 s.
+	// Window is how long a new host is cold. 0 means 60 s.
 	Window time.Duration
 	// Aggression shapes the ramp: above 1 it is steep at first, below 1 at the end. 0 means
 	// 1, a straight line.
 	Aggression float64
 	// MinFactor is where the ramp starts, from 0 to 1. 0 means 0.1.
 	MinFactor float64
-	// MaxShare limits what a new host gets, as a multiple of its weighted share. 0 means 2, which
-	// is the most that two random choices would give it.
+	// MaxShare limits what a cold host gets, as a multiple of its weighted share. 0 means 2, which is the
+	// most that two random choices would give it.
 	MaxShare float64
 
 	mu     sync.Mutex
@@ -56,8 +56,8 @@ const (
 	defaultWindow    = time.Minute
 	defaultMinFactor = 0.1
 	defaultMaxShare  = 2
-	// warmFactor is the factor at which a host counts as settled. It allows for differences
-	// between hosts that start together.
+	// warmFactor is the factor at which a host counts as warm. It allows for differences between hosts that
+	// start together.
 	warmFactor = 0.9
 )
 
@@ -86,10 +86,10 @@ func (p *SlowStart) Build(s *lb.Snapshot) lb.Picker {
 	return q
 }
 
-// Validate returns an error if Policy, or a pointer in Settled, is missing.
+// Validate returns an error if Policy is nil, or if either policy is a nil pointer.
 func (p *SlowStart) Validate() error {
 	if p.WarmPolicy != nil {
-		if err := validateInner("SlowStart.Settled", p.WarmPolicy); err != nil {
+		if err := validateInner("SlowStart.WarmPolicy", p.WarmPolicy); err != nil {
 			return err
 		}
 	}
@@ -131,7 +131,7 @@ func (p *SlowStart) factors(s *lb.Snapshot) []float64 {
 	return factors
 }
 
-// A coldHost is what a picker knows about a new host; the zero value is a settled host.
+// A coldHost is what a picker knows about a cold host; the zero value is a warm host.
 type coldHost struct {
 	pacer    *pacer
 	interval int64  // time between two of its connections, in fractions of a pick
@@ -139,7 +139,7 @@ type coldHost struct {
 	share    uint64 // the part of its keys that have moved to it, of 2^64
 }
 
-// coldHostsByKey lists the new hosts for policies that hash, nil if there are none.
+// coldHostsByKey lists the cold hosts for policies that hash, nil if there are none.
 func coldHostsByKey(s *lb.Snapshot, factors []float64) (cold []coldHost) {
 	for _, i := range eligibleHosts(s) {
 		if factors[i] >= warmFactor || s.Hosts[i].IsLocal() {
@@ -154,7 +154,7 @@ func coldHostsByKey(s *lb.Snapshot, factors []float64) (cold []coldHost) {
 	return cold
 }
 
-// coldHostsByRate lists the new hosts for other policies, nil if there are none.
+// coldHostsByRate lists the cold hosts for other policies, nil if there are none.
 func (p *SlowStart) coldHostsByRate(s *lb.Snapshot, factors []float64) (cold []coldHost) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -171,7 +171,8 @@ func (p *SlowStart) coldHostsByRate(s *lb.Snapshot, factors []float64) (cold []c
 		h := &s.Hosts[i]
 		hostPacer, known := p.pacers[h.ID]
 		behind := float64(h.Estimate())*weight < conns*float64(h.Weight)
-		if s.Hosts[i].IsLocal() || factors[i] >= warmFactor && !(known && behind) {
+		isCold := factors[i] < warmFactor || known && behind
+		if h.IsLocal() || !isCold {
 			continue
 		}
 		if !known {
@@ -187,7 +188,7 @@ func (p *SlowStart) coldHostsByRate(s *lb.Snapshot, factors []float64) (cold []c
 	return cold
 }
 
-// warmHosts returns the snapshot with the new hosts marked as not eligible.
+// warmHosts returns the snapshot with the cold hosts marked as not eligible.
 func (p *slowStart) warmHosts(s *lb.Snapshot) *lb.Snapshot {
 	t := *s
 	t.Hosts = append([]lb.Host(nil), s.Hosts...)
@@ -199,16 +200,15 @@ func (p *slowStart) warmHosts(s *lb.Snapshot) *lb.Snapshot {
 	return &t
 }
 
-// A pacer spaces the connections of a new host.
+// A pacer spaces the connections of a cold host. Its clock counts picks, not time.
 type pacer struct {
 	next atomic.Int64 // when the next one would be due, in fractions of a pick
 }
 
 const (
-	pickUnits = 1 << 16 // fractions: a host may get only one connection in several thousand
-	// pacerBurst is how many connections a host may be ahead of its pace. Random choices bunch
-	// connections, and a lower limit would turn connections away from hosts that are within
-	// bounds.
+	pickUnits = 1 << 16 // the clock's units in one pick: a host may get only one connection in several thousand
+	// pacerBurst is how many connections a host may be ahead of its pace. Random choices bunch connections,
+	// and a lower limit would turn connections away from hosts that are within bounds.
 	pacerBurst = 4
 )
 

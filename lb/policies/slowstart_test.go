@@ -177,7 +177,7 @@ func TestSlowStartIsRelative(t *testing.T) {
 }
 
 // With policies that hash, a new host's keys move to it as its factor grows. Each moves
-// once, from the host that it would have without the new one, and all choosers agree.
+// once, from the host that it would have without the new one, and all entry hosts agree.
 func TestSlowStartOfKeys(t *testing.T) {
 	for name := range hashing() {
 		t.Run(name, func(t *testing.T) {
@@ -190,7 +190,7 @@ func TestSlowStartOfKeys(t *testing.T) {
 			for _, since := range []time.Duration{1, 20 * time.Second, 40 * time.Second, time.Minute} {
 				s.Hosts[3].Uptime = since
 				now, moved := owners(p, s, keys), 0
-				require.Equal(t, now, owners(&SlowStart{Policy: hashing()[name]}, s, keys), "choosers agree")
+				require.Equal(t, now, owners(&SlowStart{Policy: hashing()[name]}, s, keys), "entry hosts agree")
 				for k := range now {
 					switch {
 					case now[k] == s.Hosts[3].ID:

@@ -7,13 +7,12 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// Stay never redirects. Each connection is served by the host that the client dialled,
-// whatever its state.
+// Stay never redirects. The entry host serves each connection, whatever its state.
 //
-// It is what round-robin DNS alone does. It is enough if clients spread evenly and every
-// host is far from full. Otherwise it is the worst choice: at load 0.9 the mean response is
-// 10 service times, and the cache of a popular resolver can fill one host.
-// An engine still gives a connection to a peer if no server listens here.
+// It is what round-robin DNS alone does. It is enough if clients spread evenly and every host is far from
+// full. Otherwise it is the worst choice: at load 0.9 the mean response is 10 service times, and the cache of
+// a popular resolver can fill one host. An engine still redispatches a connection to a peer if no server
+// listens here.
 type Stay struct{}
 
 // Build implements [lb.Policy].

@@ -7,7 +7,7 @@ import (
 )
 
 // torus finds the nearest of many sites on a square of 2^32 by 2^32 whose opposite sides
-// meet. Coordinates are integers, so all choosers agree whatever their processor, and
+// meet. Coordinates are integers, so all entry hosts agree whatever their processor, and
 // differences wrap around by themselves. A grid has several cells per site, and a list for
 // each cell of the few sites that can be nearest to a point in it.
 type torus struct {

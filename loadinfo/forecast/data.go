@@ -29,7 +29,8 @@ func (s *Series) data(end int) *data {
 		d.cells = append(d.cells, c)
 		d.means = append(d.means, c.xy[0]/c.x[0]) // 0/0 is NaN
 	}
-	if d.unit = sum / n / 3; !(d.unit > 0) {
+	d.unit = sum / n / 3
+	if !(d.unit > 0) { // NaN too
 		d.unit = 1
 	}
 	sum = 0

@@ -1,11 +1,13 @@
-// Package forecast predicts the load of a service, with error bands, from observations of
-// it: requests per minute, connections, viewers, in any unit. Observations may be
-// irregular, late, or missing for days. Memory and the time for a fit do not depend on
+// Package forecast predicts the load of a service, with error bands. It is experimental: its API may change in
+// any release.
+//
+// A load is any non-negative quantity with daily and weekly rhythms: requests per minute, connections, viewers.
+// Observations may be irregular, late, or absent for days. Memory and the time for a fit do not depend on
 // their number.
 //
 //	s, err := forecast.NewSeries(start, time.Hour, 8*7*24) // the last eight weeks
 //	err = s.Add(at, value)                                 // for each observation
-//	m, err := forecast.Learn(ctx, s)                 // now and then, say weekly
+//	m, err := forecast.Learn(ctx, s)                       // now and then, say weekly
 //	f, err := m.Fit(s)                                     // as often as you like
 //	p := f.At(tomorrow)                                    // p.Mean, p.Band80, p.Band95
 //

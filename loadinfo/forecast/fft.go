@@ -72,7 +72,7 @@ func (t *toeplitz) load(x []float64) {
 	clear(t.buf[len(x):])
 }
 
-// forward transforms buf and leaves it in bit-reversed order, which back expects.
+// forward transforms buf and leaves it in bit-reversed order, which inverse expects.
 func (t *toeplitz) forward() {
 	n := len(t.buf)
 	for size := n; size > 1; size /= 2 {

@@ -8,7 +8,7 @@ import (
 	"github.com/carom-dpr/carom/internal/holtwinters"
 )
 
-// A Forecast predicts a load.
+// A Forecast predicts a load; [Model.Fit] makes one.
 type Forecast struct {
 	axis
 	scale
@@ -26,12 +26,13 @@ type Forecast struct {
 type Prediction struct {
 	// Mean is the expected load.
 	Mean float64
-	// The load is within these bands with a probability of 80 and 95 %.
+	// Band80 and Band95 are the lower and upper bounds that contain the load with a probability of 80 and 95
+	// %.
 	Band80, Band95 [2]float64
 }
 
-// Fit returns the forecast that follows from a series. It takes a few hundredths of a
-// second for a thousand cells.
+// Fit returns the forecast that follows from a series, and does not keep the series. It takes a few
+// hundredths of a second for a thousand cells. It fails if the series has no observations.
 func (m *Model) Fit(s *Series) (*Forecast, error) {
 	if s.end == 0 {
 		return nil, errors.New("series: it has no observations")
@@ -137,8 +138,8 @@ func (f *Forecast) Reaches(level, probability float64, until time.Time) (at time
 	return time.Time{}, false
 }
 
-// PValue returns the probability, from 0 to 1, that the load at a time is at least as far
-// from the prediction as value is.
+// PValue returns the probability, from 0 to 1, that the load at a time is at least as far from the prediction
+// as value is. A small result marks an anomaly.
 func (f *Forecast) PValue(t time.Time, value float64) float64 {
 	above := f.probAbove(int(math.Floor(f.position(t))), value)
 	return 2 * min(above, 1-above)

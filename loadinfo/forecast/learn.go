@@ -43,7 +43,7 @@ func (k kernel) spectra(points int, a axis) (parts [][]float64) {
 	return parts
 }
 
-// A Model is what was learned about a load.
+// A Model has the parameters that [Learn] found for a load. It stays useful while the series grows.
 type Model struct {
 	kernel    kernel
 	variances []float64  // of the kernel's parts, and of the noise
@@ -53,8 +53,9 @@ type Model struct {
 
 var errShort = errors.New("series: learning needs at least four days of observations")
 
-// Learn learns the components of a series, which takes seconds for a few thousand cells. It
-// returns an error if the series is shorter than four days, or if ctx ends.
+// Learn learns how large the daily and weekly rhythms and the fluctuations of a series are. That takes
+// seconds for a few thousand cells. It returns an error if the series is shorter than four days, or if ctx
+// ends.
 func Learn(ctx context.Context, s *Series) (*Model, error) {
 	days := (s.end - s.firstObserved()) / s.perDay()
 	if days < 4 {

@@ -6,7 +6,7 @@ import (
 )
 
 // cubicWeights has the weights of cubic convolution (Keys, 1981): at the place x in a cell, point a
-// of the four around it has the weight keys[a][0] + keys[a][1]x + ...
+// of the four around it has the weight cubicWeights[a][0] + cubicWeights[a][1]x + ...
 var cubicWeights = [4][4]float64{{0, -0.5, 1, -0.5}, {1, 0, -2.5, 1.5}, {0, 0.5, 2, -1.5}, {0, 0, -0.5, 0.5}}
 
 // A regression is a Gaussian process that is interpolated from a grid: observations y = W f
@@ -67,7 +67,7 @@ func (r *regression) factorize() {
 	}
 }
 
-// mulLower stores Lx in x, upper L'x.
+// mulLower stores Lx in x, mulUpper L'x.
 func (r *regression) mulLower(x []float64) {
 	for i := len(x) - 1; i >= 0; i-- {
 		x[i] *= r.low[0][i]

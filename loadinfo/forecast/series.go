@@ -13,9 +13,9 @@ const (
 	maxCells = 1 << 20
 )
 
-// A Series stores observations of a load. Its memory does not depend on their number: it
-// takes 96 bytes for each cell of time. Observations older than its cells are forgotten.
-// Use it in one goroutine at a time.
+// A Series stores observations of a load, in cells of equal duration. It takes 96 bytes for each cell,
+// whatever the number of observations. Observations older than its cells are forgotten. Use it in one
+// goroutine at a time.
 type Series struct {
 	axis
 	cells []cell // a ring: cell number i is at index i modulo the length
@@ -69,8 +69,8 @@ func NewSeries(start time.Time, step time.Duration, cells int) (*Series, error) 
 	return &Series{axis: axis{start, step}, cells: make([]cell, cells)}, nil
 }
 
-// Add adds an observation. Order and gaps do not matter. It refuses observations that are
-// too old for the series, and values that are not a load.
+// Add adds an observation. Order and gaps do not matter. It refuses a negative value or NaN, a time before
+// the oldest cell, and a time so far ahead that all cells would be lost.
 func (s *Series) Add(at time.Time, value float64) error {
 	if !(value >= 0 && value <= math.MaxFloat32) {
 		return fmt.Errorf("value %v at %v: a load is a number from 0 to %g", value, at, math.MaxFloat32)

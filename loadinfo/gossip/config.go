@@ -38,8 +38,9 @@ type Config struct {
 	// first host needs no seeds, but without them it cannot find the others again if it is
 	// cut off from its start.
 	Seeds []string
-	// Keys encrypt all traffic. Required. The board's Self.Cluster is mixed into them, so to a host with
-	// another cluster name they are other keys. That is a fault of a seed; other such hosts are only foreign.
+	// Keys encrypt all traffic. Required. They are derived with the table's Self.Cluster, so a host with
+	// another cluster name appears to have another key. If that host is a seed, this is logged as a fault;
+	// otherwise it counts as [loadinfo.Stats.Foreign].
 	Keys *loadinfo.Keyring
 	// Period is the shortest regular interval between reports of this host, give or take a
 	// tenth; 0 means loadinfo.DefaultPeriod.
@@ -48,8 +49,8 @@ type Config struct {
 	// loadinfo.DefaultMinInterval.
 	MinInterval time.Duration
 	// MaxRate limits what this host sends, in bytes per second including headers; 0 means
-	// loadinfo.DefaultMaxRate. Reports become rarer to stay within it. The membership
-	// protocol, which sends some 200 bytes per second, does not.
+	// loadinfo.DefaultMaxRate. Reports become rarer to stay within it. The membership protocol, which sends
+	// some 200 bytes per second, is never delayed.
 	MaxRate int
 	// MaxDatagram is the largest payload, in bytes, at least 1300; 0 means 1400, which fits
 	// an Ethernet frame with room for a tunnel.
@@ -59,9 +60,9 @@ type Config struct {
 	Interval time.Duration
 	// Fanout is the number of hosts that get messages in each round; 0 means 3.
 	Fanout int
-	// ProbeInterval is the time between two probes, each of one peer; 0 means 1 s. It
-	// determines how soon a dead host is found: see package memberlist. ProbeTimeout is the
-	// time for an answer; 0 means half the interval.
+	// ProbeInterval is the time between two probes, each of one peer; 0 means 1 s. It determines how soon a
+	// dead host is found: see package memberlist. ProbeTimeout is the time to wait for a probe's ack; 0 means
+	// half the interval.
 	ProbeInterval, ProbeTimeout time.Duration
 	// SeedInterval is the time between two attempts to reach seeds and lost hosts; 0 means
 	// 15 s.
@@ -116,7 +117,7 @@ func setDefault[T ~int | ~int64](field *T, def T) {
 func (c *Config) validate() error {
 	switch {
 	case c.Table == nil:
-		return errors.New("gossip: Config.Board is nil: make one with loadinfo.NewBoard")
+		return errors.New("gossip: Config.Table is nil: make one with loadinfo.NewTable")
 	case c.Conn == nil || c.Listener == nil:
 		return errors.New("gossip: Config.Conn or Listener is nil: open both with Listen")
 	case c.MaxDatagram < minDatagram || c.MaxDatagram > 65000:
@@ -140,7 +141,7 @@ func validateSeeds(seeds []string) error {
 	return nil
 }
 
-// ValidateSeed returns why a text cannot be one of Config.Seeds. It does not look up names.
+// ValidateSeed returns an error if seed is not valid in Config.Seeds. It does not look up names.
 func ValidateSeed(seed string) error {
 	host, port, err := net.SplitHostPort(seed)
 	n, notNumeric := strconv.Atoi(port)
@@ -177,7 +178,7 @@ func (c *Config) setAdvertise() error {
 	return nil
 }
 
-// dialFrom dials from a listener's address. A host that has lost this address must fall silent, or peers
+// dialFrom dials from a listener's address. A host that has lost this address must stop sending, or peers
 // would never learn that they cannot reach it.
 func dialFrom(ln net.Listener) func(context.Context, netip.AddrPort) (net.Conn, error) {
 	return func(ctx context.Context, to netip.AddrPort) (net.Conn, error) {

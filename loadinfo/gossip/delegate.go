@@ -12,8 +12,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// delegate has the methods that memberlist calls. It is called for events while memberlist
-// is locked.
+// delegate has the methods that memberlist calls. memberlist holds its lock while it calls those for events.
 type delegate struct{ g *Gossip }
 
 // NodeMeta returns nothing, since reports contain everything.
@@ -22,9 +21,9 @@ func (d *delegate) NodeMeta(int) []byte { return nil }
 // NotifyMsg receives a report.
 func (d *delegate) NotifyMsg(msg []byte) { d.g.handleReport(msg, time.Now()) }
 
-// GetBroadcasts returns the reports for a datagram. limit is what news of members has left
-// of its share of the datagram; the reports' own share is added. memberlist calls this
-// unless the news has filled its share to the last three bytes.
+// GetBroadcasts returns the reports for a datagram. limit is what membership messages have left of their half
+// of the datagram; the reports' own half is added. memberlist calls this unless membership traffic have
+// filled their half to the last three bytes.
 func (d *delegate) GetBroadcasts(overhead, limit int) [][]byte {
 	now := time.Now()
 	if !d.g.budget.hasTokens(now) {
@@ -33,7 +32,7 @@ func (d *delegate) GetBroadcasts(overhead, limit int) [][]byte {
 	return d.g.queue.take(now, overhead, limit+d.g.reservedLen(), d.g.retransmitLimit())
 }
 
-// LocalState returns all reports, for an exchange by a stream.
+// LocalState returns all reports, for a push/pull exchange over a stream.
 func (d *delegate) LocalState(bool) []byte { return d.g.queue.appendAll(time.Now(), nil) }
 
 // MergeRemoteState receives the reports of a peer.
@@ -65,9 +64,9 @@ func nextMessage(b []byte) (msg, rest []byte, ok bool) {
 // protocol is the version of memberlist's protocol that this package uses.
 const protocol = 5
 
-// NotifyAlive refuses members that are not hosts of this package, and members that do not
-// support its protocol version. memberlist believes what each member says about versions,
-// and lets nobody join a cluster whose members have no version in common.
+// NotifyAlive refuses members that are not hosts of this package, and members that do not support its
+// protocol version. memberlist does not validate the versions that a member states, and lets nobody join a
+// cluster whose members have no version in common.
 func (d *delegate) NotifyAlive(n *memberlist.Node) error {
 	if _, _, ok := parseMemberName(n.Name); !ok {
 		return fmt.Errorf("gossip: %q is not a host's name", n.Name)
@@ -78,13 +77,13 @@ func (d *delegate) NotifyAlive(n *memberlist.Node) error {
 	return nil
 }
 
-// NotifyJoin records that a host need not be looked for.
+// NotifyJoin removes the member's address from the lost ones.
 func (d *delegate) NotifyJoin(n *memberlist.Node) { d.g.lost.removeAddr(nodeAddr(n)) }
 
 // NotifyUpdate is called for changes of NodeMeta, which is not used.
 func (d *delegate) NotifyUpdate(*memberlist.Node) {}
 
-// NotifyLeave marks a host as down on the board.
+// NotifyLeave marks a host as down in the table.
 func (d *delegate) NotifyLeave(n *memberlist.Node) {
 	id, incarnation, ok := parseMemberName(n.Name)
 	if !ok || n.Name == d.g.name {
@@ -101,9 +100,9 @@ func nodeAddr(n *memberlist.Node) netip.AddrPort {
 	return netip.AddrPortFrom(addr.Unmap(), n.Port)
 }
 
-// logWriter receives memberlist's log. Most messages are about normal network problems, and
-// logged for debugging only. Messages about a host with another key go to refused, and
-// refused members are logged as warnings.
+// logWriter receives memberlist's log. Most messages are about normal network problems, and are logged for
+// debugging only. Messages about a host with another key go to recordRefusal, and refused members are logged
+// as warnings.
 type logWriter struct{ g *Gossip }
 
 func (w *logWriter) Write(line []byte) (int, error) {
@@ -130,7 +129,8 @@ func isDecryptError(text string) bool {
 
 var errOtherKey = fmt.Errorf("%w, or with another cluster name", loadinfo.ErrKey)
 
-// recordRefusal counts data from an address that was not accepted. It logs a host of another or of a larger cluster.
+// recordRefusal counts data from an address that was not accepted. It logs a sender that has another key, or
+// belongs to a cluster that is too large.
 func (g *Gossip) recordRefusal(err error, from netip.Addr) {
 	from = from.Unmap()
 	if err == loadinfo.ErrKey && !g.isSeed(from) {
@@ -141,7 +141,7 @@ func (g *Gossip) recordRefusal(err error, from netip.Addr) {
 	g.updateStats(func(s *loadinfo.Stats) { s.Count(err) })
 	switch err {
 	case errTooLong:
-		g.warnOnce("length from "+from.String(), "gossip: a stream was refused: it is longer than a cluster of BoardConfig.MaxHosts hosts can need",
+		g.warnOnce("length from "+from.String(), "gossip: a stream was refused: it is longer than a cluster of TableConfig.MaxHosts hosts can need",
 			"from", from, "hosts", g.cfg.Table.MaxHosts())
 	case loadinfo.ErrKey:
 		g.warnOnce("key of "+from.String(), "gossip: undecryptable; the host is not heard: does it have the cluster's name and key?", "event", "report-refused", "from", from)

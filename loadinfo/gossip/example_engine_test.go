@@ -17,7 +17,7 @@ import (
 var www = netip.MustParseAddrPort("192.0.2.1:80")
 
 // join makes the engine a host of a cluster until ctx ends, and returns the address at which
-// it gossips. The engine counts connections, the board and gossip exchange the counts, and the
+// it gossips. The engine counts connections, the table and gossip exchange the counts, and the
 // policy chooses by them.
 func join(ctx context.Context, running *sync.WaitGroup, engine *dpr.Engine, id string, seeds ...string) string {
 	table := loadinfo.NewTable(loadinfo.TableConfig{Live: engine.Live, HoldDown: loadinfo.NoHoldDown})
@@ -84,10 +84,10 @@ func Example_engine() {
 	for dial() != dpr.Forward { // until the hosts have heard of each other
 		time.Sleep(10 * time.Millisecond)
 	}
-	fmt.Println("handed to the idle host:", busy.Live("idle", "www").Load())
+	fmt.Println("redirected to the idle host:", busy.Live("idle", "www").Load())
 	// Output:
 	// alone: local local local - it serves 3
-	// handed to the idle host: 1
+	// redirected to the idle host: 1
 }
 
 func check(err error) {

@@ -353,7 +353,7 @@ func measureDetection(t *testing.T, hosts []*testHost, first *suspicion) {
 	}
 	first.mu.Unlock()
 	t.Logf("three hosts are killed: first suspected after %.2f s, of it 1 s of probing (1.58 periods expected for both, in rounds at once); "+
-		"all stale on all boards %.1f s, down on all boards %.1f s, dead for all of SWIM %.1f s (suspicion %.0f to %.0f s)",
+		"all stale in all tables %.1f s, down in all tables %.1f s, dead for all of SWIM %.1f s (suspicion %.0f to %.0f s)",
 		mean(suspected), stale, down, dead, 4*max(1, math.Log10(float64(n))), 24*max(1, math.Log10(float64(n))))
 	stopAll(hosts...)
 }

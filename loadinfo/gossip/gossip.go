@@ -22,7 +22,8 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A Gossip sends this host's reports, receives those of others, and relays them.
+// A Gossip is a [loadinfo.Transport] that sends this host's reports, receives those of others, and relays
+// them. Several goroutines may call its methods at once.
 type Gossip struct {
 	cfg        Config
 	name       string // this host's name as a member
@@ -52,7 +53,7 @@ func New(cfg Config) (*Gossip, error) {
 	}
 	self, ok := cfg.Table.Report(time.Now())
 	if !ok {
-		return nil, errors.New("gossip: Config.Board does not say who this host is: call its SetSelf first")
+		return nil, errors.New("gossip: Config.Table does not say who this host is: call its SetSelf first")
 	}
 	g := &Gossip{
 		cfg:        cfg,
@@ -78,7 +79,7 @@ func (g *Gossip) SetSeeds(seeds []string) error {
 	return nil
 }
 
-// memberName distinguishes the lives of a host.
+// memberName differs for each incarnation of a host.
 func memberName(id string, incarnation uint64) string {
 	return id + "@" + strconv.FormatUint(incarnation, 16)
 }
@@ -127,7 +128,7 @@ func (g *Gossip) updateStats(f func(s *loadinfo.Stats)) {
 
 var errSocket = errors.New("gossip: a socket is broken")
 
-// leaveTimeout is how long a host that stops waits for that news to go out.
+// leaveTimeout is how long a host that stops waits for its leave message to go out.
 const leaveTimeout = 2 * time.Second
 
 // Run takes part in the cluster until the context is done, and then returns nil. If a
@@ -156,7 +157,7 @@ func (g *Gossip) Run(ctx context.Context) error {
 	err = context.Cause(working)
 	if !errors.Is(err, errSocket) {
 		err = nil
-		t.stopDialing()                                   // do not wait for seeds that do not answer
+		t.stopDialing()                                   // do not wait for seeds that do not respond
 		<-time.After(min(2*g.cfg.Interval, leaveTimeout)) // let the last report go out first
 		_ = list.Leave(leaveTimeout)                      // hosts that miss it will notice by themselves
 	}
@@ -188,8 +189,7 @@ func (g *Gossip) memberlistConfig(t *transport) *memberlist.Config {
 	c.ProbeInterval = g.cfg.ProbeInterval
 	c.ProbeTimeout = g.cfg.ProbeTimeout
 	c.TCPTimeout = streamTimeout
-	// memberlist fills datagrams up to this size with news of members; delegate adds
-	// reports.
+	// memberlist fills datagrams up to this size with membership messages; the delegate adds reports.
 	c.UDPBufferSize = g.cfg.MaxDatagram - crcLen - g.reservedLen()
 	c.Logger = log.New(&logWriter{g}, "", 0)
 	d := &delegate{g}
@@ -217,8 +217,8 @@ const (
 	messageOverhead = 3 + 2 // compound and type; age
 )
 
-// retransmitLimit is how often this host sends a version of a report: as often as memberlist sends
-// news of a member, 4 ceil(log10(n+1)) times.
+// retransmitLimit is how often this host sends each report: as often as memberlist sends a membership
+// message, 4 ceil(log10(n+1)) times.
 func (g *Gossip) retransmitLimit() int {
 	hosts, _ := g.queue.size()
 	return 4 * int(math.Ceil(math.Log10(float64(hosts)+1)))
@@ -239,9 +239,9 @@ const maxReportAge = time.Hour
 
 var errBadAge = fmt.Errorf("%w: age", loadinfo.ErrMalformed)
 
-// handleReport handles a report as sent between hosts: its age in milliseconds as a varint, then
-// the report. New reports are relayed. Most are not new: since all tell all, a report
-// arrives several times, and copies need not be parsed again.
+// handleReport handles a report as sent between hosts: its age in milliseconds as a varint, then the report.
+// New reports are relayed. Most are duplicates, since every host relays them, and those need not be parsed
+// again.
 func (g *Gossip) handleReport(msg []byte, now time.Time) {
 	report, made, err := parseAge(msg, now)
 	var r loadinfo.Report

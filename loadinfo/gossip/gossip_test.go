@@ -76,7 +76,7 @@ func TestSameNameNewAddress(t *testing.T) {
 				hasOldAddress := func(h *testHost) bool { return h.table.Members(time.Now())[1].Node.Addr() != addrOf(9).Addr() }
 				took := within(t, 10*time.Second, func() bool { return agree(rest, allUp(1, 5)) && !slices.ContainsFunc(rest, hasOldAddress) })
 				t.Log("up at its new address after", took)
-				advance(2 * time.Minute) // meanwhile SWIM finds its former life dead
+				advance(2 * time.Minute) // meanwhile SWIM finds its earlier incarnation dead
 				require.True(t, agree(rest, allUp(1, 5)))
 				if name == "crashes" {
 					rest = append(rest, hosts[1])
@@ -87,7 +87,7 @@ func TestSameNameNewAddress(t *testing.T) {
 	}
 }
 
-// Of two live hosts with the same name the first one stays, on all boards, and both are
+// Of two live hosts with the same name the first one stays, in all tables, and both are
 // told.
 func TestLiveConflict(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -221,7 +221,7 @@ func TestLeaveIsNoLoss(t *testing.T) {
 	})
 }
 
-// A one-way loss: SWIM falls back to TCP, and the board relies on reports. States must not
+// A one-way loss: SWIM falls back to TCP, and the table relies on reports. States must not
 // flap.
 func TestOneWayLossOfDatagrams(t *testing.T) {
 	for name, lost := range map[string]func(from, to byte) bool{

@@ -48,7 +48,7 @@ func (l *lostHosts) removeAddr(a netip.AddrPort) {
 	delete(l.addrs, a)
 }
 
-// removeMember removes a member whose farewell arrived after it was declared dead.
+// removeMember removes a member whose final report arrived after it was declared dead.
 func (l *lostHosts) removeMember(name string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -75,7 +75,7 @@ const (
 	// as this host is alone.
 	firstJoinWait = time.Second
 	// maxSeeds and maxLostTargets limit the addresses that are tried at once. One that does
-	// not answer takes streamTimeout.
+	// not respond takes streamTimeout.
 	maxSeeds       = 16
 	maxLostTargets = 4
 )
@@ -100,7 +100,7 @@ func (g *Gossip) joinLoop(ctx context.Context, list *memberlist.Memberlist) {
 	}
 }
 
-// joinTargets tries all targets at once and returns when each has answered or failed.
+// joinTargets tries all targets at once and returns when each has responded or failed.
 func (g *Gossip) joinTargets(ctx context.Context, list *memberlist.Memberlist) {
 	var trying sync.WaitGroup
 	seeds, lost := g.targets(ctx, list)
@@ -114,7 +114,7 @@ func (g *Gossip) joinTargets(ctx context.Context, list *memberlist.Memberlist) {
 					g.recordRefusal(loadinfo.ErrKey, a.Addr())
 					return
 				}
-				g.warnOnce("join "+a.String(), "gossip: a seed does not answer, and will be tried again", "addr", a, "err", err)
+				g.warnOnce("join "+a.String(), "gossip: a seed does not respond, and will be tried again", "addr", a, "err", err)
 			}
 		})
 	}

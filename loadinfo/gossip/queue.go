@@ -9,8 +9,8 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// relayQueue holds the latest report of each host, including this one, for relaying. The top of
-// its heap is the report that was sent the fewest times, and of those the youngest.
+// A relayQueue holds the latest report of each host, including this one, for relaying. The top of its heap is
+// the report that was sent the fewest times, and of those the youngest.
 type relayQueue struct {
 	mu        sync.Mutex
 	hosts     map[string]*entry
@@ -19,7 +19,7 @@ type relayQueue struct {
 	bytes     int // of all reports
 }
 
-// entry is one report, as it came.
+// entry is one report, as it was received.
 type entry struct {
 	id          string
 	incarnation uint64
@@ -32,20 +32,20 @@ type entry struct {
 	index       int // index in the heap
 }
 
-// extraDrainTransmits is how many more copies are sent of a report that says that its host drains. It
-// also goes before others. It may be the host's last report, so no later one makes up for a
-// lost one. With 4 copies to random hosts one host in 55 gets none, with 12 one in 160,000.
+// extraDrainTransmits is how many more times a report is sent if it says that its host drains. It also goes
+// before others. It may be the host's last report, so no later one makes up for a lost one. With 4 copies to
+// random hosts one host in 55 gets none, with 12 one in 160,000.
 const extraDrainTransmits = 8
 
 // ttlPeriods is how long a report is relayed, in its sender's periods: twice as long as
-// boards take to consider the sender dead.
+// tables take to consider the sender dead.
 const ttlPeriods = 20
 
 func newRelayQueue() *relayQueue {
 	return &relayQueue{hosts: map[string]*entry{}, byContent: map[string]*entry{}}
 }
 
-// put stores a report that is newer than the table's. own says that it is this host's.
+// put stores a report that is newer than the queued one of its host. own says that it is this host's.
 func (q *relayQueue) put(r *loadinfo.Report, msg []byte, made time.Time, own bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -79,7 +79,7 @@ func (q *relayQueue) has(report []byte) bool {
 	return q.byContent[string(report)] != nil
 }
 
-// isDraining reports whether the host's last report in that life said that it drains.
+// isDraining reports whether the last report of that incarnation said that the host drains.
 func (q *relayQueue) isDraining(id string, incarnation uint64) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -100,7 +100,7 @@ func (q *relayQueue) forget(e *entry) {
 	q.unindex(e)
 }
 
-// unindex removes an entry's message from heard and from the total size.
+// unindex removes an entry's message from byContent and from the total size.
 func (q *relayQueue) unindex(e *entry) {
 	if q.byContent[e.msg] == e {
 		delete(q.byContent, e.msg)
@@ -137,7 +137,7 @@ func (q *relayQueue) take(now time.Time, overhead, room, limit int) (msgs [][]by
 			msgs = append(msgs, e.encode(now, nil))
 		case need <= room:
 			misses++ // a smaller one may fit
-		} // otherwise it waits until there is less news of members, without blocking others
+		} // otherwise it waits until there is less membership traffic, without blocking others
 	}
 	for _, e := range popped {
 		heap.Push(&q.heap, e)

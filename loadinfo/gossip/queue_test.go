@@ -23,7 +23,7 @@ func filledQueue(hosts, length int) *relayQueue {
 	return q
 }
 
-// However much news of members there is, reports have their half of a datagram, and take
+// However much membership messages there is, reports have their half of a datagram, and take
 // turns: a thousand reports of 40 bytes take as many datagrams as it takes to fit them.
 func TestReportsHaveTheirShare(t *testing.T) {
 	const hosts, length, reserved, overhead = 1000, 40, defaultMaxDatagram / 2, 3
@@ -103,7 +103,7 @@ func TestNothingIsKept(t *testing.T) {
 	for i := range skip.Size(20_000, 100_000) {
 		r := loadinfo.Report{ID: fmt.Sprint("u", i), Incarnation: uint64(i)}
 		queue.put(&r, make([]byte, 60), now, false)
-		if i%1000 == 0 { // exchanges of everything happen all the time
+		if i%1000 == 0 { // exchanges of full state happen all the time
 			now = now.Add(time.Second)
 			queue.appendAll(now, nil)
 		}
@@ -138,7 +138,7 @@ func BenchmarkTake(b *testing.B) {
 }
 
 // A report is recognized by its content until another report of its host arrives, or it is
-// too old to be relayed. This host's own reports are left to the board.
+// too old to be relayed. This host's own reports are left to the table.
 func TestTableHas(t *testing.T) {
 	queue, first, second, own := newRelayQueue(), []byte("first"), []byte("second"), []byte("own")
 	queue.put(&loadinfo.Report{ID: "1"}, first, start, false)

@@ -23,7 +23,7 @@ func withIncarnation(incarnation uint64, id string, addr int) func(c *Config) {
 }
 
 // A host crashes, and when it is back its clock has gone back. Others still relay reports
-// of its former life, which must not end the new one.
+// of its earlier incarnation, which must not end the new one.
 func TestRestartWithAnEarlierClock(t *testing.T) {
 	for name, addr := range map[string]int{"same address": 2, "new address": 9} {
 		t.Run(name, func(t *testing.T) {
@@ -54,7 +54,7 @@ func TestRestartWithAnEarlierClock(t *testing.T) {
 }
 
 // A host restarts several times before anybody notices. In the end it is up, and nobody
-// looks for its former lives.
+// looks for its earlier incarnations.
 func TestRestartsInARow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()

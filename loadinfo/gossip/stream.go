@@ -13,8 +13,8 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// maxStreams is how many streams from peers are served at once. Each takes milliseconds, so
-// if there are more, most of them are idle; see connlimit.
+// maxStreams is how many streams from peers are served at once. Each takes milliseconds, so if there are
+// more, most of them are idle, and the listener closes some.
 const maxStreams = 32
 
 // A stream is a connection whose message is read completely before memberlist sees any of
@@ -58,11 +58,10 @@ func (s *stream) load() {
 	}
 }
 
-// errNoResponse tells the operator where to look, since a host does not tell others why it
-// hangs up.
-var errNoResponse = errors.New("gossip: no answer; if that host refuses this one, its log says why")
+// errNoResponse tells the operator where to look, since a host does not say why it closes a stream.
+var errNoResponse = errors.New("gossip: no response; if that host refuses this one, its log says why")
 
-// Limits for an exchange of everything, in bytes.
+// Limits for an exchange of full state, in bytes.
 const (
 	perMember = 256                                   // its name, address and versions, with their field names
 	perReport = 2 + maxAgeLen + loadinfo.MaxReportLen // including its length

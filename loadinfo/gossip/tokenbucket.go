@@ -5,10 +5,10 @@ import (
 	"time"
 )
 
-// tokenBucket is a token bucket of bytes. Traffic that cannot wait may overdraw it, other
-// traffic asks first. It is never overdrawn by more than a second's worth. Otherwise, when
-// two hundred hosts join a seed at once and it sends each of them megabytes, it could send
-// no reports for minutes, and all would take it for dead.
+// A tokenBucket limits the bytes that a host sends. Traffic that cannot wait may overdraw it; other traffic
+// checks it first. The debt is limited to a second's worth. Otherwise, when two hundred hosts join a seed at
+// once and it sends each of them megabytes, it could send no reports for minutes, and all would consider it
+// dead.
 type tokenBucket struct {
 	perSecond float64
 

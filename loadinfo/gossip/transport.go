@@ -22,8 +22,8 @@ const udpOverhead = 28
 // some systems ICMP errors make single reads fail.
 const maxReadErrors = 100
 
-// transport is what memberlist uses to send and receive: the configured sockets, a budget
-// of bytes, and a filter for what strangers could do harm with.
+// transport is what memberlist uses to send and receive: the configured sockets, a rate limit, and a filter
+// for input that could harm memberlist.
 type transport struct {
 	cfg           *Config
 	budget        *tokenBucket
@@ -187,7 +187,8 @@ func (t *transport) handleError(err error, times int) bool {
 // 0 can be decrypted, and makes memberlist 0.7.0 panic.
 const encryptionVersion = 1
 
-// checkDatagram returns why memberlist must not see a datagram. It decodes nothing that it could not decrypt.
+// checkDatagram returns an error if memberlist must not see a datagram. memberlist itself decodes nothing
+// that it could not decrypt.
 func checkDatagram(b []byte) error {
 	switch {
 	case len(b) == 0:

@@ -254,7 +254,7 @@ func TestHostWithCompany(t *testing.T) {
 		require.Zero(t, g.Stats().ReadErrors)
 		require.EqualValues(t, 2, missing.Load())
 		require.Equal(t, 1, strings.Count(log.String(), "Initiating push/pull"))
-		require.Equal(t, 1, strings.Count(log.String(), "a seed does not answer"))
+		require.Equal(t, 1, strings.Count(log.String(), "a seed does not respond"))
 	})
 }
 

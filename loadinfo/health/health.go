@@ -1,10 +1,9 @@
-// Package health checks whether a host's own servers answer.
+// Package health checks whether a host's own servers respond.
 //
-// Each host checks its own services and reports the result. Peers send no new connections
-// to a service that its host reports as unhealthy. A [Checker] checks each service
-// periodically. It changes its verdict only after several equal results in a row, so one
-// lost packet does not make a service unhealthy, and one lucky answer does not make it
-// healthy:
+// Each host checks its own services and reports the result. Peers send no new connections to a service that
+// its host reports as unhealthy. A [Checker] checks each service periodically. Like HAProxy's rise and fall,
+// it changes its verdict only after several equal results in a row, so one lost packet does not make a
+// service unhealthy:
 //
 //	c := health.Checker{Services: []health.Target{
 //		{Name: "www", Check: health.HTTP("http://127.0.0.1:80/healthz", health.HTTPOptions{})},
@@ -31,7 +30,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 )
 
-// A Check checks whether a server answers. It returns nil if the server answers before the
+// A Check probes a server once. It returns nil if the server responds correctly, and must return when the
 // context is done. It is called again only after it has returned.
 type Check func(ctx context.Context) error
 
@@ -95,8 +94,11 @@ func HTTP(url string, o HTTPOptions) Check {
 		if _, err := io.Copy(io.Discard, io.LimitReader(resp.Body, maxBody)); err != nil {
 			return err
 		}
-		ok := slices.Contains(o.Statuses, resp.StatusCode)
-		if !ok && (len(o.Statuses) > 0 || resp.StatusCode < 200 || resp.StatusCode > 399) {
+		ok := resp.StatusCode >= 200 && resp.StatusCode <= 399
+		if len(o.Statuses) > 0 {
+			ok = slices.Contains(o.Statuses, resp.StatusCode)
+		}
+		if !ok {
 			return fmt.Errorf("status %s", resp.Status)
 		}
 		return nil
@@ -109,7 +111,7 @@ type Target struct {
 	Name string
 	// Check checks its server. Required.
 	Check Check
-	// Schedule says when it is checked and judged.
+	// Schedule says how often it is checked, and when the verdict changes.
 	Schedule
 }
 
@@ -118,7 +120,7 @@ type Target struct {
 type Schedule struct {
 	// Interval is the time from the end of a check to the next, give or take a tenth; 0 means 1 s.
 	Interval time.Duration
-	// Timeout is the time for an answer; 0 means half the interval.
+	// Timeout limits each check; 0 means half the interval.
 	Timeout time.Duration
 	// Fall is how many checks in a row must fail before the service is unhealthy, Rise how
 	// many must succeed before it is healthy again; 0 means 3 and 2. The very first check
@@ -142,7 +144,7 @@ type Checker struct {
 	// SetHealth of a loadinfo.Table fits. Required.
 	Report func(service string, healthy, slow bool)
 	// Logger gets each change with its reason; nil means slog.Default. A verdict that an earlier Run has
-	// logged is no change.
+	// logged is not logged again.
 	Logger *slog.Logger
 
 	logged map[string]*verdict // the last one of each service
@@ -229,9 +231,9 @@ func (c *Checker) checkLoop(ctx context.Context, s Target, logged *verdict) {
 		if !logged.known || logged.healthy != v.healthy {
 			*logged = v
 			if v.healthy {
-				logger.Info("the server answers", "service", s.Name)
+				logger.Info("the server responds", "service", s.Name)
 			} else {
-				logger.Warn("the server does not answer", "service", s.Name, "err", err)
+				logger.Warn("the server does not respond", "service", s.Name, "err", err)
 			}
 		}
 		timer.Reset(cadence.Next(time.Now(), s.Interval))
@@ -247,7 +249,7 @@ func (s *Target) checkOnce(ctx context.Context) error {
 	switch {
 	case ctx.Err() == nil && time.Now().Before(deadline): // a socket's deadline may pass before the context's
 		return err
-	case err == nil: // an answer that comes too late does not count
+	case err == nil: // a response that comes too late does not count
 		return context.DeadlineExceeded
 	case isTimeout(err):
 		return err
@@ -297,7 +299,11 @@ func (v *verdict) add(ok bool) (changed bool) {
 		return false
 	}
 	v.contrary++
-	if needed := map[bool]int{true: v.rise, false: v.fall}[ok]; v.contrary < needed {
+	needed := v.fall
+	if ok {
+		needed = v.rise
+	}
+	if v.contrary < needed {
 		return false
 	}
 	v.healthy, v.contrary = ok, 0

@@ -248,7 +248,7 @@ func TestChangesAreLoggedWithTheirReason(t *testing.T) {
 	})
 }
 
-func TestHTTPNeedsAWholeAnswer(t *testing.T) {
+func TestHTTPNeedsAWholeResponse(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Content-Length", r.URL.RawQuery)
 		w.WriteHeader(399)
@@ -310,6 +310,6 @@ func TestNextRunLogsOnlyChanges(t *testing.T) {
 			cancel()
 		}
 		require.Equal(t, 5, reports)
-		require.Regexp(t, `^.*server answers.*\n.*does not answer.*\n.*server answers.*\n$`, log.String())
+		require.Regexp(t, `^.*server responds.*\n.*does not respond.*\n.*server responds.*\n$`, log.String())
 	})
 }

@@ -12,7 +12,7 @@
 //	r := resource.NewRegistry()
 //	err := r.Add(resource.Resource{Name: resource.CPU, Unit: "CPUs", Meter: resource.CPUs(), Model: &resource.EWMA{}})
 //	err = r.Add(resource.Resource{Name: "accept queue", Meter: resource.AcceptQueue(80)})
-//	err = r.Run(ctx, board, time.Second)
+//	err = r.Run(ctx, table, time.Second)
 //
 // On Linux, the meters for CPU, memory, disk, network and accept queues read /proc and
 // /sys. They also consider the limits of control groups (version 2), and use whichever

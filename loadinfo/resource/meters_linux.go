@@ -290,9 +290,10 @@ type network struct {
 func (m *network) Measure(now time.Time) (Use, error) {
 	name := m.ifname
 	if name == "" {
-		if name = defaultInterface(m.root); name == "" {
-			return Use{}, errors.New("resource: there is no default route: name the interface")
-		}
+		name = defaultInterface(m.root)
+	}
+	if name == "" {
+		return Use{}, errors.New("resource: there is no default route: name the interface")
 	}
 	if name != m.last {
 		m.rx, m.tx, m.last = rate{}, rate{}, name
@@ -386,8 +387,8 @@ func (m acceptQueue) countListeners(file string) (waiting float64, sockets int, 
 	return waiting, sockets, lines.Err()
 }
 
-// cgroupDirs yields the control groups (version 2) of this process, from its own up to the one
-// below the root.
+// cgroupDirs yields the directories of this process's control groups (version 2), from its own up to the
+// root.
 func cgroupDirs(root fs.FS) func(yield func(dir string) bool) {
 	return func(yield func(string) bool) {
 		b, _ := fs.ReadFile(root, "proc/self/cgroup")
@@ -397,7 +398,8 @@ func cgroupDirs(root fs.FS) func(yield func(dir string) bool) {
 				continue
 			}
 			// In a cgroup namespace, the root has limits too.
-			for own = path.Join("/", own); yield("sys/fs/cgroup"+strings.TrimSuffix(own, "/")) && own != "/"; {
+			own = path.Join("/", own)
+			for yield("sys/fs/cgroup"+strings.TrimSuffix(own, "/")) && own != "/" {
 				own = path.Dir(own)
 			}
 			return
@@ -434,7 +436,7 @@ func parseNumbers(line string) (list []float64) {
 	return slices.Clip(list)
 }
 
-// parseNumber returns a number, or -1, which no meter accepts as a capacity.
+// parseNumber returns the number in s, or -1, which no meter accepts as a capacity.
 func parseNumber(s string) float64 {
 	x, err := strconv.ParseFloat(s, 64)
 	if err != nil {

@@ -84,7 +84,7 @@ func (r Reading) Share() float64 {
 	return max(r.Forecast, 0) / r.Capacity
 }
 
-// A Service is what one connection of a service needs, and whether its server answers.
+// A Service says what one of its connections needs, for [Registry.LoadFactor].
 type Service struct {
 	// Name is the service's name, the same on all hosts.
 	Name string
@@ -116,7 +116,8 @@ func NewRegistry() *Registry {
 	return &Registry{resources: map[string]*entry{}, services: map[string]Service{}}
 }
 
-// Add adds a resource, or replaces one with the same name.
+// Add adds a resource, or replaces one with the same name. It fails if a field is invalid, or if a report has
+// no room for another named resource.
 func (r *Registry) Add(x Resource) error {
 	switch {
 	case len(x.Name) == 0 || len(x.Name) > loadinfo.MaxResourceNameLen || !utf8.ValidString(x.Name):
@@ -157,7 +158,7 @@ func (r *Registry) Remove(name string) {
 	delete(r.resources, name)
 }
 
-// Sample measures all resources now.
+// Sample measures all resources, and blocks while their meters do.
 func (r *Registry) Sample(now time.Time) {
 	r.sampling.Lock()
 	defer r.sampling.Unlock()
@@ -167,7 +168,8 @@ func (r *Registry) Sample(now time.Time) {
 			err = fmt.Errorf("resource: %q: meter says that %v of %v is used", e.Name, use.Used, use.Capacity)
 		}
 		r.mu.Lock()
-		if e.use, e.err = use, err; err == nil {
+		e.use, e.err = use, err
+		if err == nil {
 			e.at = now
 			e.Model.Observe(use.Used, now)
 		}
@@ -272,7 +274,7 @@ func (r *Registry) LoadFactor(service string, now time.Time) (factor float64, ok
 	return factor, ok
 }
 
-// Publish puts all resources, and the health of the services, on the board.
+// Publish puts the readings of all resources into this host's reports.
 func (r *Registry) Publish(table *loadinfo.Table, now time.Time) error {
 	standard := loadinfo.UnknownResources
 	var named []loadinfo.NamedResource
@@ -295,8 +297,9 @@ func (r *Registry) Publish(table *loadinfo.Table, now time.Time) error {
 	return table.SetNamedResources(named, now)
 }
 
-// Run samples and publishes once per period, give or take a tenth, until the context is
-// done. period 0 means loadinfo.DefaultPeriod. When a meter begins to fail, that is logged.
+// Run samples and publishes once per period, give or take a tenth, until the context is done, and then
+// returns nil. A period of 0 means loadinfo.DefaultPeriod. When a meter begins to fail, Run logs that to
+// slog.Default.
 func (r *Registry) Run(ctx context.Context, table *loadinfo.Table, period time.Duration) error {
 	if period <= 0 {
 		period = loadinfo.DefaultPeriod

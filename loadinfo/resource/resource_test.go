@@ -234,7 +234,7 @@ func TestServicesAreSorted(t *testing.T) {
 	require.Equal(t, "abcd", names)
 }
 
-func TestRunEndsIfTheBoardRefuses(t *testing.T) {
+func TestRunEndsIfTheTableRefuses(t *testing.T) {
 	r := registry(t, map[string]*gauge{"queue": {Use: Use{1, 2}}})
 	r.resources["queue"].Name = ""
 	require.Error(t, r.Run(t.Context(), loadinfo.NewTable(loadinfo.TableConfig{}), 0))

@@ -13,7 +13,7 @@ import (
 
 // Clients that look up the cluster's name find the hosts that are up.
 func Example() {
-	// No host reports twice in this example, so the board expects reports only once an
+	// No host reports twice in this example, so the table expects reports only once an
 	// hour.
 	table := loadinfo.NewTable(loadinfo.TableConfig{Period: time.Hour, HoldDown: loadinfo.NoHoldDown})
 	err := table.SetSelf(loadinfo.Self{ID: "web-1", Frontends: []netip.Addr{netip.MustParseAddr("192.0.2.1")}})

@@ -7,14 +7,14 @@ import (
 	"time"
 )
 
-// limiter limits the answers to each client network. Its memory is fixed: networks share
-// cells by a secret hash. A cell holds the time at which its next answer would be due if
-// they were evenly spaced (the generic cell rate algorithm, ITU-T I.371).
+// limiter limits the responses to each client network. Its memory is fixed: networks share cells by a secret
+// hash. A cell holds the time at which its next response would be due if they were evenly spaced (the generic
+// cell rate algorithm, ITU-T I.371).
 type limiter struct {
 	seed     maphash.Seed
 	origin   time.Time
-	interval time.Duration // time for one answer
-	burst    time.Duration // how early an answer may be
+	interval time.Duration // time for one response
+	burst    time.Duration // how early a response may be
 	cells    [4096]atomic.Int64
 	parity   atomic.Uint32
 }
@@ -24,7 +24,7 @@ func newLimiter(perSecond int) *limiter {
 	return &limiter{seed: maphash.MakeSeed(), origin: time.Now(), interval: each, burst: 2 * time.Second}
 }
 
-// allow counts an answer to a client and reports whether it is within the rate.
+// allow counts a response to a client and reports whether it is within the rate.
 func (l *limiter) allow(client netip.Addr, now time.Time) bool {
 	bits := 24
 	if client.Is6() {
@@ -44,5 +44,6 @@ func (l *limiter) allow(client netip.Addr, now time.Time) bool {
 	}
 }
 
-// shouldSlip is true for every second call: then a limited client gets a short answer after all.
+// shouldSlip is true for every second call: a limited client then gets a truncated response, as with BIND's
+// slip.
 func (l *limiter) shouldSlip() bool { return l.parity.Add(1)%2 == 0 }

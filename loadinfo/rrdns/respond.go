@@ -9,7 +9,7 @@ import (
 	"github.com/miekg/dns"
 )
 
-// ServeDNS answers a query.
+// ServeDNS responds to a query.
 func (s *Server) ServeDNS(w dns.ResponseWriter, q *dns.Msg) {
 	client, udp := clientOf(w.RemoteAddr())
 	if udp && !s.limiter.allow(client, time.Now()) {
@@ -29,7 +29,7 @@ func (s *Server) ServeDNS(w dns.ResponseWriter, q *dns.Msg) {
 		size = dns.MaxMsgSize
 	}
 	m.Truncate(size)
-	_ = w.WriteMsg(m) // a client that does not get it asks again
+	_ = w.WriteMsg(m) // a client that does not get it retries
 }
 
 func clientOf(a net.Addr) (client netip.Addr, udp bool) {
@@ -39,7 +39,7 @@ func clientOf(a net.Addr) (client netip.Addr, udp bool) {
 	return netip.Addr{}, false
 }
 
-// truncated sends a rate-limited client to TCP, which proves its address.
+// truncated returns a response that sends a rate-limited client to TCP, where its address cannot be spoofed.
 func truncated(q *dns.Msg) *dns.Msg {
 	m := new(dns.Msg)
 	m.SetReply(q)
@@ -47,7 +47,7 @@ func truncated(q *dns.Msg) *dns.Msg {
 	return m
 }
 
-// addEDNS answers the client's OPT record.
+// addEDNS adds an OPT record in response to the client's.
 func addEDNS(m *dns.Msg, opt *dns.OPT) {
 	own := &dns.OPT{Hdr: dns.RR_Header{Name: ".", Rrtype: dns.TypeOPT}}
 	own.SetUDPSize(ednsSize)
@@ -64,7 +64,7 @@ func acceptQueries(h dns.Header) dns.MsgAcceptAction {
 	return dns.MsgAccept
 }
 
-// respond makes the reply, without EDNS.
+// respond makes the response, without EDNS.
 func (s *Server) respond(q *dns.Msg) *dns.Msg {
 	m := new(dns.Msg)
 	m.SetReply(q)

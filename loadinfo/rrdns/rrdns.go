@@ -38,9 +38,9 @@ type Config struct {
 	Max int
 	// Weighted chooses hosts in proportion to their weights, instead of all equally.
 	Weighted bool
-	// Rate is the number of answers per second over UDP for one client network, /24 or /56,
-	// with bursts of twice that; 0 means 200. Above it, every second query is told to use
-	// TCP, and the others get no answer.
+	// Rate is the number of responses per second over UDP for one client network, /24 or /56, with bursts of
+	// twice that; 0 means 200. Above it, every second query gets a truncated response, which tells the client
+	// to use TCP, and the others get none.
 	Rate int
 }
 
@@ -126,7 +126,7 @@ func New(cfg Config) (*Server, error) {
 func (c *Config) validate() error {
 	switch {
 	case c.Table == nil:
-		return errors.New("rrdns: Config.Board is nil: make one with loadinfo.NewBoard")
+		return errors.New("rrdns: Config.Table is nil: make one with loadinfo.NewTable")
 	case c.TTL < time.Second || c.TTL > 24*time.Hour:
 		return invalid("TTL", "%v: want 1 s to a day", c.TTL)
 	case c.Max < 0:
@@ -165,7 +165,7 @@ func Listen(local netip.AddrPort) (net.PacketConn, net.Listener, error) {
 const (
 	// idleTimeout is how long a TCP connection may wait for a query.
 	idleTimeout = 5 * time.Second
-	// maxConns limits the number of TCP connections; see connlimit for what happens beyond.
+	// maxConns limits the number of TCP connections. Beyond it, the listener closes old ones.
 	maxConns = 256
 	// shutdownTimeout limits the wait for queries in progress at the end.
 	shutdownTimeout = time.Second
@@ -178,7 +178,7 @@ func (s *Server) Run(ctx context.Context, conn net.PacketConn, listener net.List
 		{PacketConn: conn, UDPSize: ednsSize},
 		{
 			Listener: connlimit.Listener(listener, maxConns), IdleTimeout: func() time.Duration { return idleTimeout }, ReadTimeout: idleTimeout,
-			MaxTCPQueries: -1, // closing while the client has sent more would reset the connection, and lose answers
+			MaxTCPQueries: -1, // closing while the client has sent more would reset the connection, and lose responses
 		},
 	}
 	working, cancel := context.WithCancelCause(ctx)

@@ -23,14 +23,14 @@ func v6(i int) netip.Addr {
 	return netip.AddrFrom16([16]byte{0: 0x20, 1: 1, 2: 0xd, 3: 0xb8, 13: 1, 15: byte(i)})
 }
 
-// newTable returns a board with n hosts. h0 is this host, the others its peers. Each has an
+// newTable returns a table with n hosts. h0 is this host, the others its peers. Each has an
 // address of both families.
 func newTable(t testing.TB, n int, change func(i int, r *loadinfo.Report)) *loadinfo.Table {
 	t.Helper()
 	return newTableWithPeriod(t, loadinfo.DefaultPeriod, n, change)
 }
 
-// newTableWithPeriod is board with another reporting period, such as an hour for tests in real time.
+// newTableWithPeriod is table with another reporting period, such as an hour for tests in real time.
 func newTableWithPeriod(t testing.TB, period time.Duration, n int, change func(i int, r *loadinfo.Report)) *loadinfo.Table {
 	t.Helper()
 	b := loadinfo.NewTable(loadinfo.TableConfig{Period: period, HoldDown: loadinfo.NoHoldDown})
@@ -39,7 +39,7 @@ func newTableWithPeriod(t testing.TB, period time.Duration, n int, change func(i
 	return b
 }
 
-// receiveReports adds a report of each peer to the board.
+// receiveReports adds a report of each peer to the table.
 func receiveReports(t testing.TB, b *loadinfo.Table, n int, seq uint64, change func(i int, r *loadinfo.Report)) {
 	t.Helper()
 	for i := 1; i < n; i++ {
@@ -339,7 +339,7 @@ func (c *cache) lookup(t *testing.T, s *Server) []string {
 }
 
 // Whenever a resolver asked last, a host that is dead or drains disappears from its answers
-// within one TTL after the board knows.
+// within one TTL after the table knows.
 func TestGoneWithinTTLAndDetection(t *testing.T) {
 	const ttl, step, caches = 2 * time.Second, 10 * time.Millisecond, 20
 	for name, tt := range map[string]struct {
@@ -474,7 +474,7 @@ func TestConfigErrors(t *testing.T) {
 	_, err := New(good())
 	require.NoError(t, err)
 	for want, change := range map[string]func(c *Config){
-		"Config.Board":                     func(c *Config) { c.Table = nil },
+		"Config.Table":                     func(c *Config) { c.Table = nil },
 		`Config.Name "" is not`:            func(c *Config) { c.Name = "" },
 		`Config.Name "." is not`:           func(c *Config) { c.Name = "." },
 		`Config.Name "a..b" is not`:        func(c *Config) { c.Name = "a..b" },

@@ -1,6 +1,7 @@
 package rrdns
 
 import (
+	"cmp"
 	"math"
 	"math/rand/v2"
 	"net/netip"
@@ -32,7 +33,7 @@ type address struct {
 // maxViewAge is how old a view may be. It limits what a flood of queries costs.
 const maxViewAge = 100 * time.Millisecond
 
-// currentView returns a recent view of the board. If it is too old, one query makes a new one,
+// currentView returns a recent view of the table. If it is too old, one query makes a new one,
 // and others use the old one meanwhile.
 func (s *Server) currentView(now time.Time) *view {
 	v := s.view.Load()
@@ -86,8 +87,8 @@ func rank(s loadinfo.State) int {
 	return 3
 }
 
-// add adds a host. If several hosts are dialled at one address, it has the weight of all,
-// since a set of records must not contain one twice (RFC 2181, section 5).
+// add adds a host. If several hosts share a frontend, it has the weight of all, since a set of records must
+// not contain one twice (RFC 2181, section 5).
 func (v *view) add(m loadinfo.Member, zone string) {
 	for _, a := range uniqueAddrs(m.Frontends) {
 		list := &v.v6
@@ -108,7 +109,8 @@ func (v *view) add(m loadinfo.Member, zone string) {
 // those that stand for a whole prefix, since addresses in it have names of their own.
 func uniqueAddrs(addrs []netip.Addr) (list []netip.Addr) {
 	for _, a := range addrs {
-		if a = a.Unmap(); !subnet.Is(a) && !slices.Contains(list, a) {
+		a = a.Unmap()
+		if !subnet.Is(a) && !slices.Contains(list, a) {
 			list = append(list, a)
 		}
 	}
@@ -125,7 +127,7 @@ func record(name string, a netip.Addr, ttl uint32) dns.RR {
 	return &dns.AAAA{Hdr: h, AAAA: a.AsSlice()}
 }
 
-// localRecords answers for this host's own name.
+// localRecords returns this host's own addresses, as the answer for the name server's name.
 func (v *view) localRecords(q dns.Question) (list []dns.RR) {
 	for _, a := range v.local {
 		if rr := record(q.Name, a, v.ttl); rr.Header().Rrtype == q.Qtype {
@@ -174,12 +176,7 @@ func weightedSample(from []address, n int) []address {
 	for i, x := range from {
 		list[i] = drawn{x, -math.Log(1-rand.Float64()) / x.weight}
 	}
-	slices.SortFunc(list, func(a, b drawn) int {
-		if a.key < b.key {
-			return -1
-		}
-		return 1
-	})
+	slices.SortFunc(list, func(a, b drawn) int { return cmp.Compare(a.key, b.key) })
 	out := make([]address, n)
 	for i := range out {
 		out[i] = list[i].address
