@@ -29,7 +29,7 @@ func TestBroadcast(t *testing.T) {
 		}
 		hosts[2].conns.Store(42)
 		advance(600 * time.Millisecond)
-		require.Equal(t, "h0:joining h1:joining h2:up", hosts[2].states(), "not heard for long enough")
+		require.Equal(t, "h0:joining h1:joining h2:up", hosts[2].states(), "still in hold-down")
 		advance(3 * time.Second)
 		for _, h := range hosts {
 			require.Equal(t, "h0:up h1:up h2:up", h.states())
@@ -43,7 +43,7 @@ func TestBroadcast(t *testing.T) {
 
 		hosts[1].stop()
 		synctest.Wait()
-		require.Equal(t, "h0:up h1:draining h2:up", hosts[0].states(), "it says goodbye")
+		require.Equal(t, "h0:up h1:draining h2:up", hosts[0].states(), "by its final report")
 		advance(3 * time.Second)
 		require.Equal(t, "h0:up h1:stale h2:up", hosts[0].states())
 		advance(4 * time.Second)
@@ -51,7 +51,7 @@ func TestBroadcast(t *testing.T) {
 
 		hosts[1] = startHost(t, n, 1, nil) // a new incarnation, whose numbers start over
 		synctest.Wait()
-		require.Equal(t, "h0:up h1:joining h2:up", hosts[0].states(), "heard with its first report")
+		require.Equal(t, "h0:up h1:joining h2:up", hosts[0].states(), "known from its first report")
 		advance(3 * time.Second)
 		require.Equal(t, "h0:up h1:up h2:up", hosts[0].states())
 		for _, h := range hosts {
@@ -95,7 +95,7 @@ func TestPeriodIsKeptWithinATenth(t *testing.T) {
 
 // Each wakeup of a process costs energy, so an idle host sends its reports when it wakes
 // anyway.
-func TestIdleHostWakesAtBeatsOnly(t *testing.T) {
+func TestIdleHostWakesOnlyAtTicks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		table := newTableFor(t, TableConfig{}, Self{ID: "h1", Node: node(1), Services: []LocalService{{Name: "www"}}})
 		ctx, cancel := context.WithCancel(t.Context())
@@ -113,7 +113,7 @@ func TestIdleHostWakesAtBeatsOnly(t *testing.T) {
 		wg.Wait()
 		quiet := sent[0].Add(5 * time.Second)
 		early := func(at time.Time) bool { return at.Before(quiet) }
-		woke, sent = slices.DeleteFunc(woke, early), slices.DeleteFunc(sent[:len(sent)-1], early) // the last is the farewell
+		woke, sent = slices.DeleteFunc(woke, early), slices.DeleteFunc(sent[:len(sent)-1], early) // the last is the final report
 		for _, at := range woke {
 			require.Zero(t, at.Sub(woke[0])%cadence.Period)
 		}
@@ -268,7 +268,7 @@ func TestOneWayLossDoesNotFlap(t *testing.T) {
 		a, unheard := startHost(t, n, 1, nil), startHost(t, n, 3, nil)
 		for range 600 {
 			advance(100 * time.Millisecond)
-			require.Equal(t, "h1:up", a.states(), "who was never heard is not there")
+			require.Equal(t, "h1:up", a.states(), "a host without reports is absent")
 		}
 		require.Equal(t, "h1:up h3:up", unheard.states())
 		a.stop()
@@ -276,7 +276,7 @@ func TestOneWayLossDoesNotFlap(t *testing.T) {
 	})
 }
 
-func TestPeersOneByOne(t *testing.T) {
+func TestUnicastToPeers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
 		to := func(list ...int) func(*BroadcasterConfig) {
@@ -293,7 +293,7 @@ func TestPeersOneByOne(t *testing.T) {
 		require.Equal(t, "h1:up h2:up", b.states())
 		st := a.broadcaster.Stats()
 		require.Positive(t, st.SendErrors, "peer 9 is not there")
-		require.Positive(t, st.Sent, "peer 2 is told all the same")
+		require.Positive(t, st.Sent, "peer 2 gets reports all the same")
 		require.Zero(t, st.Own)
 		a.stop()
 		b.stop()
@@ -359,7 +359,7 @@ func TestRotation(t *testing.T) {
 	})
 }
 
-// Sends recorded datagrams of all kinds. Each is counted by reason, and none is believed.
+// Sends recorded datagrams of all kinds. Each is counted by reason, and none is accepted.
 func TestForeignDatagrams(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
@@ -449,7 +449,7 @@ func TestBrokenSocketEndsRun(t *testing.T) {
 }
 
 // A caller may stop a broadcaster and close its socket at the same moment.
-func TestSocketThatGoesAtTheStop(t *testing.T) {
+func TestSocketErrorDuringShutdown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newNetwork().listen(1)
 		broadcaster, err := NewBroadcaster(BroadcasterConfig{Table: NewTable(TableConfig{}), Conn: s, To: []netip.AddrPort{broadcastAddr}})
@@ -469,7 +469,7 @@ func TestSocketThatGoesAtTheStop(t *testing.T) {
 	})
 }
 
-// A lateContext is done a moment before those that wait for it are told.
+// A lateContext is done a moment before its Done channel is closed.
 type lateContext struct {
 	context.Context
 	done chan struct{}
@@ -577,7 +577,7 @@ func TestRunWaitsForItsReader(t *testing.T) {
 	})
 }
 
-func TestOnlyValidReportsAreSentAndPaidFor(t *testing.T) {
+func TestOnlyValidReportsAreSentAndPaced(t *testing.T) {
 	var log bytes.Buffer
 	b, err := NewBroadcaster(BroadcasterConfig{
 		Table: NewTable(TableConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{broadcastAddr},

@@ -2,9 +2,9 @@ package loadinfo
 
 import "time"
 
-// A known id is reported from another address, with another Incarnation. Either its host has moved, or this is a
-// twin: a second host with the same id. A mistake is for good, since the first host would be the twin from
-// then on. So a few lost reports must not decide, nor a router's restart.
+// When a known ID is reported from another address, with another Incarnation, either its host has moved or a
+// second host has the same ID. A wrong decision is permanent, since the first host would then count as the
+// duplicate. So neither a few lost reports nor a router's restart must decide it.
 
 // duplicateTimeoutFactor is how many times longer a host must be silent before a known duplicate gets its ID:
 // half a minute by default. By then its peers have given up its connections.

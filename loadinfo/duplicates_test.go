@@ -7,7 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// duplicateTest is a table that has heard the host "a" at node 1, with Incarnation 5, for ten seconds.
+// duplicateTest is a table that has had reports of the host "a" at node 1, with Incarnation 5, for ten seconds.
 type duplicateTest struct {
 	t     *testing.T
 	table *Table
@@ -38,14 +38,14 @@ func (w *duplicateTest) requireAt(want int, why string) {
 	require.Equal(w.t, node(want), w.table.Member("a", at(w.now)).Node, why)
 }
 
-func TestTwinWaitsUntilTheFirstIsGone(t *testing.T) {
+func TestDuplicateWaitsUntilTheFirstIsGone(t *testing.T) {
 	for _, incarnation := range []uint64{4, 6} { // its clock may be behind
 		w, first, duplicate := newDuplicateTest(t), reportOf("a", 5, 0, 1, 0), reportOf("a", incarnation, 0, 2, 0)
 		w.receiveFor(4*time.Second, duplicate)
 		w.requireAt(1, "it came while reports of the first were lost")
 		w.receiveFor(time.Minute, duplicate, first)
 		w.receiveFor(25*time.Second, duplicate)
-		w.requireAt(1, "it is known to be a twin")
+		w.requireAt(1, "it is a known duplicate")
 		w.table.MarkDown("a", 5, at(w.now))
 		w.receiveFor(time.Second, duplicate)
 		first.Incarnation = 7
@@ -56,7 +56,7 @@ func TestTwinWaitsUntilTheFirstIsGone(t *testing.T) {
 	}
 }
 
-func TestHostMovesAfterItsTwinIsGone(t *testing.T) {
+func TestHostMovesAfterItsDuplicateIsGone(t *testing.T) {
 	w, first := newDuplicateTest(t), reportOf("a", 5, 0, 1, 0)
 	w.receiveFor(time.Minute, first, reportOf("a", 6, 0, 2, 0))
 	w.receiveFor(time.Minute, first)
@@ -64,11 +64,11 @@ func TestHostMovesAfterItsTwinIsGone(t *testing.T) {
 	w.requireAt(3, "as soon as any host")
 }
 
-func TestNewTablePrefersTheFirstTwin(t *testing.T) {
+func TestNewTablePrefersTheOlderDuplicate(t *testing.T) {
 	first, duplicate := reportOf("a", 5, 0, 1, 0), reportOf("a", 6, 0, 2, 0)
 	for _, order := range [][]Report{{first, duplicate}, {duplicate, first}} {
 		w := &duplicateTest{t: t, table: NewTable(TableConfig{})}
 		w.receiveFor(time.Minute, order...)
-		w.requireAt(1, "whichever it hears first")
+		w.requireAt(1, "whichever reports first")
 	}
 }

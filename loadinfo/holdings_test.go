@@ -8,8 +8,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Others learn that a host's holdings have changed from their version, and ask for them.
-func TestHolds(t *testing.T) {
+// Others learn that a host's holdings have changed from their version, and fetch them.
+func TestHoldings(t *testing.T) {
 	now, tables := time.Now(), map[string]*Table{}
 	for _, id := range []string{"a", "b"} {
 		tables[id] = NewTable(TableConfig{HoldDown: NoHoldDown})
@@ -55,7 +55,7 @@ func TestHolds(t *testing.T) {
 	require.NoError(t, a.SetSelf(Self{ID: "a", Services: []LocalService{{Name: "films"}}}), "it goes on holding that")
 	report()
 	require.True(t, b.NeedsHoldings("a"))
-	require.Equal(t, []uint64{1, 2, 3}, objects(b, "films"), "until it is asked again")
+	require.Equal(t, []uint64{1, 2, 3}, objects(b, "films"), "until they are fetched again")
 	fetch()
 	require.Equal(t, []uint64{}, objects(b, "films"))
 

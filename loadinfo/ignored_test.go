@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// The second host has the id of the first, as a copy of a cluster would.
+// The second host has the ID of the first, as a copy of a cluster would.
 func TestClustersDoNotMix(t *testing.T) {
 	otherSecret, err := NewKeyring(KeyFrom(strings.Repeat("ab", 16))...)
 	require.NoError(t, err)
@@ -73,7 +73,7 @@ func TestUnlistedHostsAreRefusedFirst(t *testing.T) {
 	}
 }
 
-func TestOutsidersAreBounded(t *testing.T) {
+func TestIgnoredHostsAreBounded(t *testing.T) {
 	var log bytes.Buffer
 	b, logger := NewTable(TableConfig{}), slog.New(slog.NewTextHandler(&log, nil))
 	for second := range time.Duration(100) {

@@ -16,14 +16,14 @@ import (
 
 // A Key is a secret that all hosts of a cluster share, and the number by which reports refer to it.
 type Key struct {
-	// id is any number but 0.
+	// ID is any number but 0.
 	ID uint8
 	// Secret is 16 random bytes or more.
 	Secret []byte
 }
 
 // KeyFrom returns the keys of a cluster that has one secret, such as from a file or the environment. The
-// key's id is 1. White space around the secret is ignored.
+// key's ID is 1. White space around the secret is ignored.
 //
 // A secret of 32 or more hexadecimal digits, as "openssl rand -hex 32" makes, is decoded. Any other is a
 // passphrase: it is stretched with PBKDF2, which takes some tens of milliseconds. If it has fewer than 16
@@ -115,7 +115,7 @@ func (k *Keyring) Derive(purpose string) (secrets [][]byte) {
 	return secrets
 }
 
-// sendID returns the id of the key to tag with, 0 for none.
+// sendID returns the ID of the key to tag with, 0 for none.
 func (k *Keyring) sendID() uint8 {
 	if k == nil {
 		return 0

@@ -14,7 +14,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// Three real hosts on one Ethernet hear each other, with each way to send reports.
+// Three real hosts on one Ethernet get each other's broadcasts.
 func TestOnEthernet(t *testing.T) {
 	lab.Require(t)
 	for _, tt := range []struct {
@@ -51,7 +51,7 @@ func TestOnEthernet(t *testing.T) {
 				formed.Go(func() { waitFor(ctx, table, 3) })
 			}
 			formed.Wait()
-			require.NoError(t, ctx.Err(), "not all hosts were heard")
+			require.NoError(t, ctx.Err(), "not all reports arrived")
 			cancel()
 			running.Wait()
 		})

@@ -38,7 +38,7 @@ func TestHoldDown(t *testing.T) {
 	receive(1, 2, 500*time.Millisecond)
 	require.Equal(t, "a:joining self:up", states(b, at(1100*time.Millisecond)), "time alone does not help")
 	receive(1, 3, 1200*time.Millisecond)
-	require.Equal(t, "a:up self:up", states(b, at(1200*time.Millisecond)), "heard for two periods")
+	require.Equal(t, "a:up self:up", states(b, at(1200*time.Millisecond)), "after the hold-down")
 	require.Equal(t, "a self ", eligible(b, at(1200*time.Millisecond)))
 
 	const back = 30 * time.Second
@@ -67,10 +67,10 @@ func TestReplayWithoutHistory(t *testing.T) {
 		require.ErrorIs(t, b.Receive(recorded, now), ErrReplayed)
 		require.Equal(t, "self ", eligible(b, now))
 	}
-	require.NoError(t, b.Receive(reportOf("a", 2, 1, 1, 0), at(time.Minute)), "the true host is heard")
+	require.NoError(t, b.Receive(reportOf("a", 2, 1, 1, 0), at(time.Minute)), "the true host is accepted")
 }
 
-func TestDetoursDoNotFlap(t *testing.T) {
+func TestRareRelayedReportsDoNotFlap(t *testing.T) {
 	b := newTableFor(t, TableConfig{}, serving)
 	for i := range 40 { // two reports in 15 s come through
 		begin := time.Duration(i) * 15 * time.Second
@@ -86,7 +86,7 @@ func TestDetoursDoNotFlap(t *testing.T) {
 }
 
 // If most hosts fall silent at once, the network is to blame and no host is removed.
-func TestPoolIsNotEmptied(t *testing.T) {
+func TestPanicModeKeepsStaleHosts(t *testing.T) {
 	const stale, down = 2 * time.Second, 6 * time.Second
 	for _, tt := range []struct {
 		name          string
@@ -100,9 +100,9 @@ func TestPoolIsNotEmptied(t *testing.T) {
 		{"most are stale", true, 4, 3, stale, "h0 h1 h2 h3 self "},
 		{"most are down: they are dead", true, 4, 3, down, "h3 self "},
 		{"all others are down", true, 4, 4, down, "self "},
-		{"a router hears nobody for a while", false, 3, 3, stale, "h0 h1 h2 "},
-		{"a router hears nobody any more", false, 3, 3, down, "h0 h1 h2 "},
-		{"a router hears one", false, 3, 2, down, "h2 "},
+		{"a router gets no reports for a while", false, 3, 3, stale, "h0 h1 h2 "},
+		{"a router gets no reports any more", false, 3, 3, down, "h0 h1 h2 "},
+		{"a router gets those of one", false, 3, 2, down, "h2 "},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			self := serving
@@ -124,7 +124,7 @@ func TestPoolIsNotEmptied(t *testing.T) {
 	}
 }
 
-func TestDoubtSparesNoneThatDoesNotWant(t *testing.T) {
+func TestPanicModeRespectsReportedState(t *testing.T) {
 	b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "router"})
 	for i, change := range []func(r *Report){
 		func(*Report) {},
@@ -142,7 +142,7 @@ func TestDoubtSparesNoneThatDoesNotWant(t *testing.T) {
 	}
 }
 
-func TestRouterTakesWhoIsThereAtOnce(t *testing.T) {
+func TestNoHoldDownWithoutOtherHosts(t *testing.T) {
 	b := newTableFor(t, TableConfig{}, Self{ID: "router"})
 	require.NoError(t, b.Receive(reportOf("a", 1, 1, 1, 0), at(0)))
 	require.Equal(t, "a ", eligible(b, at(0)), "a hold-down would leave nobody")
@@ -173,10 +173,10 @@ func TestPeriodOfTheSender(t *testing.T) {
 	r.Seq, r.Period = 2, 1<<60
 	require.NoError(t, b.Receive(r, at(time.Minute)))
 	b.Tick(at(2 * time.Hour))
-	require.Equal(t, "self:up", states(b, at(2*time.Hour)), "no word keeps it for ever")
+	require.Equal(t, "self:up", states(b, at(2*time.Hour)), "no period keeps it for ever")
 }
 
-func TestFail(t *testing.T) {
+func TestMarkDown(t *testing.T) {
 	b := newTableFor(t, TableConfig{}, serving)
 	for i := range uint64(4) {
 		require.NoError(t, b.Receive(reportOf("a", 5, i+1, 1, 0), at(time.Duration(i)*DefaultPeriod)))
@@ -198,7 +198,7 @@ func TestFail(t *testing.T) {
 	require.Equal(t, "a:up self:up", states(b, now.Add(2*time.Second)), "it was not dead")
 }
 
-func TestSince(t *testing.T) {
+func TestUptime(t *testing.T) {
 	b := newTableFor(t, TableConfig{}, serving)
 	own := func(now time.Duration) time.Duration {
 		s := b.Snapshot("www", at(now))
@@ -210,7 +210,7 @@ func TestSince(t *testing.T) {
 	require.Zero(t, own(time.Minute))
 	b.SetHealth("www", true, false)
 	b.Tick(at(2 * time.Minute))
-	require.Equal(t, time.Minute, own(3*time.Minute), "since it recovered")
+	require.Equal(t, time.Minute, own(3*time.Minute), "uptime it recovered")
 	require.NoError(t, b.SetSelf(serving))
 	require.Equal(t, 2*time.Minute, own(4*time.Minute), "a new description is no new start")
 
@@ -227,7 +227,7 @@ func TestSince(t *testing.T) {
 	r.Services[0].Uptime = time.Hour
 	r.Seq++
 	require.NoError(t, b.Receive(r, at(time.Second)))
-	require.Equal(t, time.Hour+time.Second, peer(2*time.Second), "by its own word")
+	require.Equal(t, time.Hour+time.Second, peer(2*time.Second), "by its own report")
 	receive(time.Minute)
 	receive(time.Minute + 500*time.Millisecond)
 	receive(time.Minute + time.Second)
@@ -235,7 +235,7 @@ func TestSince(t *testing.T) {
 }
 
 // TestSorted adds, forgets and replaces hosts in any order, and changes this host's name.
-// Members and snapshots must stay sorted by id.
+// Members and snapshots must stay sorted by ID.
 func TestSorted(t *testing.T) {
 	b := NewTable(TableConfig{HoldDown: NoHoldDown, forgetAfter: 20 * time.Second, MaxHosts: 40})
 	rng := rand.New(rand.NewPCG(1, 2))

@@ -11,7 +11,7 @@ import (
 
 // NoticesConfig configures Notices. Zero fields take the defaults stated.
 type NoticesConfig struct {
-	// id is this host's, as in Self. Required.
+	// ID is this host's, as in Self. Required.
 	ID string
 	// Incarnation must rise with each restart, as in Self. Required.
 	Incarnation uint64
@@ -36,7 +36,7 @@ type NoticesConfig struct {
 
 // A Message is an outgoing watch or notice. Each is one datagram of at most 60 bytes.
 type Message struct {
-	// To is the id of the peer.
+	// To is the ID of the peer.
 	To string
 	// Data is the datagram's payload.
 	Data []byte

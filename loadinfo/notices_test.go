@@ -116,7 +116,7 @@ func TestNoticesFollowTheCountWhileClientsDial(t *testing.T) {
 	require.Empty(t, n.setConns(3), "nobody watches")
 	require.Equal(t, -1, freshConns(s))
 
-	require.Equal(t, 2, n.dial(s), "a watch and its answer")
+	require.Equal(t, 2, n.dial(s), "a watch and its notice")
 	require.Equal(t, 3, freshConns(s))
 	require.Zero(t, n.dial(s))
 	for _, step := range []struct{ conns, seen int }{{4, 4}, {0, 0}, {400, 400}, {409, 400}, {410, 410}} {
@@ -152,7 +152,7 @@ func TestNoticesHaveABoundedRate(t *testing.T) {
 	n.now = n.now.Add(n.hosts["h1"].Notify())
 	require.Zero(t, n.hosts["h1"].Notify())
 	n.deliver(n.take()...)
-	require.Equal(t, 60, freshConns(s), "the last change is told late, and not lost")
+	require.Equal(t, 60, freshConns(s), "the last change is sent late, and not lost")
 }
 
 func TestWatchedPeersGrowWithDemand(t *testing.T) {
@@ -242,13 +242,13 @@ func TestNoticesGoOnAfterARestart(t *testing.T) {
 			n.now = n.now.Add(5 * DefaultPeriod)
 			s := n.snapshot(0)
 			n.dial(s)
-			require.Equal(t, 4, freshConns(s), "%s with boot %d", id, incarnation)
+			require.Equal(t, 4, freshConns(s), "%s with incarnation %d", id, incarnation)
 		}
 	}
 }
 
 // A full socket keeps the old notices, and drops the new ones.
-func TestOverflowAsksAgain(t *testing.T) {
+func TestOverflowRestartsWatches(t *testing.T) {
 	n := newNoticeNet(t, 2)
 	s := n.snapshot(0)
 	n.dial(s)

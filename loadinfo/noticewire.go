@@ -9,9 +9,9 @@ import (
 //
 //	0   magic 0xcb
 //	1   version 1
-//	2   key id, 0 for none
+//	2   key ID, 0 for none
 //	3   kind: 0 for a watch, 1 for a notice
-//	4   hashes of the sender's id, the receiver's id and the service's name, 4 bytes each
+//	4   hashes of the sender's ID, the receiver's ID and the service's name, 4 bytes each
 //	16  the watcher's incarnation, 8 bytes
 //	24  when the watch was sent, in nanoseconds on the watcher's clock, 8 bytes
 //	32  seq, 8 bytes; 0 in a watch

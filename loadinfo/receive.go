@@ -16,7 +16,7 @@ var (
 	ErrOwn = errors.New("loadinfo: own report")
 	// ErrReplayed: the report is not newer than the one in the table, or waits for TableConfig.Verify.
 	ErrReplayed = errors.New("loadinfo: report replayed or out of order")
-	// ErrConflict: another live host has the same id or node address.
+	// ErrConflict: another live host has the same ID or node address.
 	ErrConflict = errors.New("loadinfo: two hosts claim one ID or node address: give each an ID of its own (by default it is the host's name, which clones share)")
 	// ErrCluster: the sender's Self.Cluster differs from this host's.
 	ErrCluster = errors.New("loadinfo: report with another cluster name")

@@ -20,7 +20,7 @@ import (
 type Report struct {
 	// Cluster is the hash of the name of the host's cluster.
 	Cluster ClusterID
-	// id identifies the host; see ValidID.
+	// ID identifies the host; see ValidID.
 	ID string
 	// Incarnation is higher after each restart of the host.
 	Incarnation uint64
@@ -53,7 +53,7 @@ type Report struct {
 
 // A ServiceReport is what a host says about one of its services.
 type ServiceReport struct {
-	// id is the hash of the service's name.
+	// ID is the hash of the service's name.
 	ID ServiceID
 	// Conns is the number of established connections that the host serves.
 	Conns uint32
@@ -86,9 +86,9 @@ type ConnStats struct {
 	// ResponseBytes is the median length of the server's responses. It is 0 if a quarter of the connections
 	// get none, or if Duration is 0.
 	ResponseBytes uint32
-	// Ejection is 0, or why the host has ejected its server for a while: 1 to compare it with the others, 2
-	// because it does not respond, 3 because it closes connections much too soon. Snapshots ignore it, since
-	// an entry host must not eject most hosts at once.
+	// Ejection is 0, or why the host has ejected its server for a while: 1 the first time, when the clients
+	// may be at fault; later 2 if it does not respond, and 3 if it closes connections much too soon.
+	// Snapshots ignore it, since an entry host must not eject most hosts at once.
 	Ejection uint8
 }
 
@@ -114,7 +114,7 @@ type NamedResource struct {
 
 // The limits of a report. Together they keep it below MaxReportLen.
 const (
-	// MaxIDLen is the longest id, in bytes. A DNS label, of up to 63 bytes, fits.
+	// MaxIDLen is the longest ID, in bytes. A DNS label, of up to 63 bytes, fits.
 	MaxIDLen = 64
 	// MaxServices is the number of services of one host.
 	MaxServices = 32
@@ -135,17 +135,17 @@ const (
 // an error to set two names on one host that have the same hash.
 type ServiceID uint32
 
-// HashService returns the id of the named service.
+// HashService returns the ID of the named service.
 func HashService(name string) ServiceID {
 	h := fnv.New32a()
 	h.Write([]byte(name))
 	return ServiceID(h.Sum32())
 }
 
-// A HostHash is the compact form of a host's id: its 32-bit FNV-1a hash.
+// A HostHash is the compact form of a host's ID: its 32-bit FNV-1a hash.
 type HostHash uint32
 
-// HashHost returns the compact form of a host's id.
+// HashHost returns the compact form of a host's ID.
 func HashHost(id string) HostHash { return HostHash(HashService(id)) }
 
 // A ClusterID is the compact form of a cluster's name: the first 8 bytes of its SHA-256 hash, or 0 for a
@@ -273,7 +273,7 @@ func (r *Report) service(id ServiceID) *ServiceReport {
 	return nil
 }
 
-// ValidID reports whether a host can have the id: 1 to MaxIDLen bytes of UTF-8, without control characters or
+// ValidID reports whether a host can have the ID: 1 to MaxIDLen bytes of UTF-8, without control characters or
 // those that change the direction of text. IDs reach terminals and logs, where these could forge lines.
 func ValidID(id string) bool {
 	isControl := func(r rune) bool { return unicode.In(r, unicode.Cc, unicode.Bidi_Control, unicode.Zl, unicode.Zp) }

@@ -20,7 +20,7 @@ func TestChangesThatAreReportedEarly(t *testing.T) {
 	require.False(t, isLargeChange(&prev, reportOf("a", 1, 2, 1, 7)))
 	for name, change := range map[string]func(*Report){
 		"ID":               func(r *Report) { r.ID = "b" },
-		"boot":             func(r *Report) { r.Incarnation++ },
+		"incarnation":      func(r *Report) { r.Incarnation++ },
 		"state":            func(r *Report) { r.State = Draining },
 		"weight":           func(r *Report) { r.Weight++ },
 		"node":             func(r *Report) { r.Node = node(2) },
@@ -36,7 +36,7 @@ func TestChangesThatAreReportedEarly(t *testing.T) {
 	}
 }
 
-func TestOnlyFastChangesAreWatchedClosely(t *testing.T) {
+func TestOnlyFastChangesArePolledOften(t *testing.T) {
 	for step, isClose := range map[int32]bool{1: false, 4: true} {
 		synctest.Test(t, func(t *testing.T) {
 			var conns atomic.Int32
@@ -92,13 +92,13 @@ func TestWhoReplacesADeadHost(t *testing.T) {
 		change func(self *Self, dead, other *Report)
 		want   string
 	}{
-		"a new host":          {func(*Self, *Report, *Report) {}, "dead:down other:up"},
-		"not a draining one":  {func(_ *Self, _, o *Report) { o.State = Draining }, "dead:stale other:draining"},
-		"not a sick one":      {func(_ *Self, _, o *Report) { o.Services[0].Healthy = false }, "dead:stale other:up"},
-		"not one of weight 0": {func(_ *Self, _, o *Report) { o.Services[0].Weight = 0 }, "dead:stale other:up"},
-		"not a mere router":   {func(_ *Self, _, o *Report) { o.Services = nil }, "dead:stale other:joining"},
-		"it said goodbye":     {func(_ *Self, d, o *Report) { d.State, o.Services = Draining, nil }, "dead:down other:joining"},
-		"this host":           {func(s *Self, _, o *Report) { s.Services[0].Weight, o.State = new(1), Draining }, "dead:down other:draining"},
+		"a new host":           {func(*Self, *Report, *Report) {}, "dead:down other:up"},
+		"not a draining one":   {func(_ *Self, _, o *Report) { o.State = Draining }, "dead:stale other:draining"},
+		"not an unhealthy one": {func(_ *Self, _, o *Report) { o.Services[0].Healthy = false }, "dead:stale other:up"},
+		"not one of weight 0":  {func(_ *Self, _, o *Report) { o.Services[0].Weight = 0 }, "dead:stale other:up"},
+		"not a mere router":    {func(_ *Self, _, o *Report) { o.Services = nil }, "dead:stale other:joining"},
+		"it has shut down":     {func(_ *Self, d, o *Report) { d.State, o.Services = Draining, nil }, "dead:down other:joining"},
+		"this host":            {func(s *Self, _, o *Report) { s.Services[0].Weight, o.State = new(1), Draining }, "dead:down other:draining"},
 	} {
 		self := Self{ID: "self", Services: []LocalService{{Name: "www", Weight: new(0)}, {Name: "mail"}}}
 		dead, other, now := reportOf("dead", 1, 1, 1, 0), reportOf("other", 1, 1, 2, 0), at(time.Minute)
@@ -139,13 +139,13 @@ func TestSilentHostThatIsStillJoiningIsOnlyStale(t *testing.T) {
 	require.Equal(t, "a:stale", states(b, at(2*time.Second)))
 }
 
-func TestLateReportEndsSteadiness(t *testing.T) {
+func TestLateReportResetsOnTimeFor(t *testing.T) {
 	b := NewTable(TableConfig{})
 	require.Equal(t, 750*time.Millisecond, b.Member("a", receiveAt(t, b, 0, 0, 750)).OnTimeFor)
 	require.Zero(t, b.Member("a", receiveAt(t, b, 0, 1501)).OnTimeFor)
 }
 
-func TestHostThatWasCalledDeadStartsOver(t *testing.T) {
+func TestMarkDownResetsUptime(t *testing.T) {
 	for uptime, want := range map[time.Duration]time.Duration{0: time.Second, time.Hour: time.Second, time.Millisecond: time.Millisecond} {
 		b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, servesWWW)
 		b.MarkDown("a", 1, receiveAt(t, b, uptime, 0))
@@ -155,13 +155,13 @@ func TestHostThatWasCalledDeadStartsOver(t *testing.T) {
 	}
 }
 
-func TestOnlyPlausibleNewsNeedsProof(t *testing.T) {
+func TestOnlyPlausibleReportsAreVerified(t *testing.T) {
 	b := newTableFor(t, TableConfig{Verify: func(Report, time.Time) (room bool) { return false }}, servesWWW)
 	require.NoError(t, b.ReceiveVerified(reportOf("a", 1, 5, 1, 0), at(0)))
 	require.ErrorIs(t, b.Receive(reportOf("a", 1, 6, 2, 0), at(0)), ErrFull, "a move")
 	require.ErrorIs(t, b.Receive(reportOf("a", 1, 5, 2, 0), at(0)), ErrReplayed, "an old address")
-	require.ErrorIs(t, b.Receive(reportOf("a", 2, 1, 2, 0), at(0)), ErrConflict, "a twin")
-	require.ErrorIs(t, b.Receive(reportOf("me", 6, 1, 9, 0), at(0)), ErrConflict, "a twin of this host")
+	require.ErrorIs(t, b.Receive(reportOf("a", 2, 1, 2, 0), at(0)), ErrConflict, "a duplicate")
+	require.ErrorIs(t, b.Receive(reportOf("me", 6, 1, 9, 0), at(0)), ErrConflict, "a duplicate of this host")
 }
 
 func TestOtherHoldingsHaveAnotherVersion(t *testing.T) {

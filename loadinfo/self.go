@@ -19,7 +19,7 @@ type Self struct {
 	// Cluster is the name of the host's cluster, which may be empty. The table refuses reports of hosts
 	// with another one. It is no secret. Do not change it once a Transport has been made.
 	Cluster string
-	// id identifies the host among its peers and across restarts. Required.
+	// ID identifies the host among its peers and across restarts. Required.
 	ID string
 	// Incarnation must rise with each restart. 0 means the wall clock in nanoseconds at the first SetSelf
 	// with this ID.

@@ -50,7 +50,7 @@ func TestOwnReport(t *testing.T) {
 	require.Equal(t, uint64(3), r.Seq, "a new description is no new incarnation")
 }
 
-func TestBootFromClock(t *testing.T) {
+func TestIncarnationFromClock(t *testing.T) {
 	b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "h1"})
 	first, _ := b.Report(at(0))
 	require.NoError(t, b.SetSelf(Self{ID: "h1"}))

@@ -87,7 +87,7 @@ func (r *record) uptime(reported *ServiceReport, now time.Time) time.Duration {
 
 // A Member is what the table knows about one host. Its slices belong to the table: do not change them.
 type Member struct {
-	// id is the host's id.
+	// ID is the host's ID.
 	ID string
 	// Node is the address at which peers reach the host's tunnel.
 	Node netip.AddrPort
@@ -121,7 +121,7 @@ type Member struct {
 	Services []ServiceReport
 }
 
-// Members returns all hosts that the table has not forgotten, sorted by id, including this
+// Members returns all hosts that the table has not forgotten, sorted by ID, including this
 // host and those that are down.
 func (t *Table) Members(now time.Time) []Member {
 	t.mu.Lock()

@@ -90,8 +90,8 @@ type Table struct {
 
 	mu          sync.Mutex
 	hosts       map[string]*record
-	sorted      []*record                 // the same, sorted by id
-	nodes       map[netip.AddrPort]string // the id of the host at each node address
+	sorted      []*record                 // the same, sorted by ID
+	nodes       map[netip.AddrPort]string // the ID of the host at each node address
 	services    map[ServiceID]string      // the services that Snapshot was called for
 	self        localHost
 	subscribers []subscriber
@@ -138,7 +138,7 @@ func NewTable(cfg TableConfig) *Table {
 // MaxHosts returns how many hosts the table has room for; see TableConfig.
 func (t *Table) MaxHosts() int { return t.cfg.MaxHosts }
 
-// HostAt returns the id of the host with the node address, "" if there is none.
+// HostAt returns the ID of the host with the node address, "" if there is none.
 func (t *Table) HostAt(node netip.AddrPort) string {
 	t.mu.Lock()
 	defer t.mu.Unlock()

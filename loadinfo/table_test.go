@@ -120,7 +120,7 @@ func TestHostsAgreeOnIndexes(t *testing.T) {
 	}
 }
 
-func TestSilence(t *testing.T) {
+func TestTimeouts(t *testing.T) {
 	b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "self", Services: []LocalService{{Name: "www"}}})
 	require.NoError(t, b.Receive(reportOf("a", 1, 1, 1, 3), at(0)))
 	for _, tt := range []struct {
@@ -173,7 +173,7 @@ func TestStatesInSnapshot(t *testing.T) {
 	}
 }
 
-// The reports that may follow report 10 of life 5, which came at time 0.
+// The reports that may follow report 10 of incarnation 5, which came at time 0.
 func TestOrder(t *testing.T) {
 	const live, dead = time.Second, 5 * time.Second
 	for _, tt := range []struct {
@@ -192,7 +192,7 @@ func TestOrder(t *testing.T) {
 		{"restart", 6, 1, 1, live, nil},
 		{"restart at another address", 6, 1, 2, dead, nil},
 		{"somebody new with its name, after a few lost reports", 6, 1, 2, dead - 1, ErrConflict},
-		{"somebody new with its name, while it is heard", 6, 1, 2, live, ErrConflict},
+		{"somebody new with its name, while it is up", 6, 1, 2, live, ErrConflict},
 		{"moved without a restart", 5, 11, 2, live, nil},
 		{"from the earlier incarnation", 4, 11, 1, live, ErrReplayed},
 		{"its clock went back, too early", 4, 1, 1, dead - 1, ErrReplayed},
@@ -210,7 +210,7 @@ func TestOrder(t *testing.T) {
 				require.ErrorIs(t, err, tt.want)
 				require.Equal(t, node(1), m[0].Node)
 				require.Equal(t, uint32(7), m[0].Services[0].Conns)
-				require.Equal(t, tt.after, m[0].Age, "a refused report is no sign of life")
+				require.Equal(t, tt.after, m[0].Age, "a refused report does not reset the age")
 				return
 			}
 			require.NoError(t, err)
@@ -221,9 +221,9 @@ func TestOrder(t *testing.T) {
 	}
 }
 
-// A host crashes, its clock goes back, and it is accepted under its lower boot. Then other
+// A host crashes, its clock goes back, and it is accepted under its lower incarnation. Then other
 // hosts relay reports from its earlier incarnation, even some that this table had not seen.
-func TestFormerLifeByADetour(t *testing.T) {
+func TestRelayedEarlierIncarnation(t *testing.T) {
 	b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "a", Services: []LocalService{{Name: "www"}}})
 	require.NoError(t, b.Receive(reportOf("b", 5, 1, 1, 0), at(0)))
 	require.NoError(t, b.Receive(reportOf("b", 1, 1, 1, 0), at(6*time.Second)), "its earlier incarnation is down")
@@ -243,7 +243,7 @@ func TestSameAddressNewName(t *testing.T) {
 	require.ErrorIs(t, b.Receive(reportOf("h2", 5, 2, 2, 100), at(time.Second)), ErrConflict)
 	require.ErrorIs(t, b.Receive(reportOf("h0", 6, 1, 2, 100), at(time.Second)), ErrConflict, "neither is later")
 	require.Regexp(t, `^"h\d" at \S+ and "h0" at `, b.Receive(reportOf("h0", 6, 1, 2, 100), at(time.Second)).Error())
-	require.Equal(t, "h9", ids(b.Snapshot("www", at(time.Second))), "deterministic: the later boot wins")
+	require.Equal(t, "h9", ids(b.Snapshot("www", at(time.Second))), "deterministic: the higher incarnation wins")
 	require.NoError(t, b.Receive(reportOf("h2", 5, 3, 2, 100), at(6*time.Second)), "once h9 is down")
 	require.Equal(t, "h2:up", states(b, at(6*time.Second)))
 }
@@ -256,7 +256,7 @@ func TestAddressIsFreeAfterMove(t *testing.T) {
 	require.Equal(t, "a:up b:up", states(b, at(2)))
 }
 
-func TestOwnName(t *testing.T) {
+func TestOwnID(t *testing.T) {
 	b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: "h1", Incarnation: 5, Node: node(1)})
 	require.ErrorIs(t, b.Receive(reportOf("h1", 5, 1, 1, 0), at(0)), ErrOwn)
 	require.ErrorIs(t, b.Receive(reportOf("h1", 4, 1, 1, 0), at(0)), ErrReplayed)
@@ -267,9 +267,9 @@ func TestOwnName(t *testing.T) {
 	require.Equal(t, "h1:up", states(b, at(0)))
 }
 
-func TestSelfReplacesItsFormerLife(t *testing.T) {
+func TestSelfReplacesItsEarlierIncarnation(t *testing.T) {
 	b := NewTable(TableConfig{HoldDown: NoHoldDown})
-	require.NoError(t, b.Receive(reportOf("h1", 1, 1, 1, 50), at(0)), "heard from a relay before SetSelf")
+	require.NoError(t, b.Receive(reportOf("h1", 1, 1, 1, 50), at(0)), "relayed before SetSelf")
 	require.NoError(t, b.SetSelf(Self{ID: "h1", Incarnation: 2, Services: []LocalService{{Name: "www"}}}))
 	require.Equal(t, "h1", ids(b.Snapshot("www", at(0))))
 }
@@ -315,7 +315,7 @@ func TestFull(t *testing.T) {
 		require.NoError(t, b.Receive(reportOf(fmt.Sprint(i), 1, 1, i, 0), at(time.Duration(i))))
 	}
 	require.ErrorIs(t, b.Receive(reportOf("x", 1, 1, 9, 0), at(3)), ErrFull)
-	require.NoError(t, b.Receive(reportOf("0", 1, 2, 0, 0), at(3)), "who is known is heard")
+	require.NoError(t, b.Receive(reportOf("0", 1, 2, 0, 0), at(3)), "known hosts are accepted")
 	require.NoError(t, b.Receive(reportOf("y", 1, 1, 9, 0), at(5*time.Second+2)), "1 and 2 are down, 1 the longest")
 	require.Equal(t, "0:stale 2:down y:up", states(b, at(5*time.Second+2)))
 }
@@ -451,9 +451,9 @@ func TestReceiveValidates(t *testing.T) {
 	require.Empty(t, b.Members(now))
 }
 
-// If hosts are asked, reports that begin something count only after their answer. Then they
-// count whatever the table has, even after a life whose clock was ahead.
-func TestProof(t *testing.T) {
+// With Verify, reports of a new, restarted or moved host count only once verified. Then they
+// count whatever the table has, even after an incarnation whose clock was ahead.
+func TestReportsAreVerified(t *testing.T) {
 	var asked []Report
 	b := NewTable(TableConfig{HoldDown: NoHoldDown, Verify: func(r Report, _ time.Time) bool { asked = append(asked, r); return true }})
 	refused := func(r Report) {
@@ -472,7 +472,7 @@ func TestProof(t *testing.T) {
 	refused(reportOf("h9", 9, 1, 1, 0))
 	was := len(asked)
 	require.ErrorIs(t, b.Receive(reportOf("h2", 5, 2, 1, 0), at(0)), ErrReplayed)
-	require.Len(t, asked, was, "nothing new is asked about")
+	require.Len(t, asked, was, "a replay is not verified")
 	require.Equal(t, uint64(5), b.Members(at(0))[0].Incarnation)
 	require.NoError(t, b.ReceiveVerified(reportOf("h2", 4, 1, 1, 0), at(0)), "its clock is right again")
 	require.NoError(t, b.ReceiveVerified(reportOf("h9", 3, 1, 1, 0), at(0)), "it has another name now")

@@ -17,7 +17,7 @@ import (
 //
 //	0   magic 0xca
 //	1   version 1
-//	2   key id, 0 for none
+//	2   key ID, 0 for none
 //	3   state
 //	4   length of the whole datagram, 2 bytes
 //	6   incarnation, 8 bytes
@@ -65,13 +65,13 @@ const (
 	flagFull
 	flagSlow
 
-	ejectionShift, ejectionMask = iota, 3 // Conduct.Ejection takes the next two bits
+	ejectionShift, ejectionMask = iota, 3 // ConnStats.Ejection takes the next two bits
 )
 
 // connStatsLen is the length of a service's ConnStats, in bytes: two quantities, microseconds and bytes.
 const connStatsLen = 2 + 2
 
-// serviceLen is the length of one service, in bytes: id, connections, weight and a byte of
+// serviceLen is the length of one service, in bytes: ID, connections, weight and a byte of
 // flags.
 const serviceLen = 4 + 4 + 2 + 1
 

@@ -222,7 +222,7 @@ func TestDerivedSecrets(t *testing.T) {
 	require.Empty(t, (*Keyring)(nil).Derive("test"))
 }
 
-func TestSinceOfOneServiceIsSent(t *testing.T) {
+func TestUptimeOfOneServiceIsSent(t *testing.T) {
 	r := Report{ID: "a", Services: []ServiceReport{{Uptime: time.Second}, {ID: 1}}}
 	got, err := ParseReport(encode(t, r, nil), nil)
 	require.NoError(t, err)
@@ -258,7 +258,7 @@ func retag(head, fields []byte) []byte {
 	return (*Keyring)(nil).appendTag(b, 0, b)
 }
 
-// header is what precedes the fields: state Up, boot 1, weight 1, seq 1.
+// header is what precedes the fields: state Up, incarnation 1, weight 1, seq 1.
 var header = []byte{magic, version, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 1, 1}
 
 func TestFields(t *testing.T) {
@@ -305,11 +305,11 @@ func TestFields(t *testing.T) {
 		{"services", list(fieldServices, MaxServices, serviceLen), true},
 		{"services too many", list(fieldServices, MaxServices+1, serviceLen), false},
 		{"service cut", with(fieldServices, 3, 1, 2, 3), false},
-		{"since", append(list(fieldServices, 2, serviceLen), appendField(nil, fieldUptime, make([]byte, 2*uptimeLen))...), true},
-		{"since before the services", append(appendField(nil, fieldUptime, make([]byte, uptimeLen)), list(fieldServices, 1, serviceLen)...), true},
-		{"since on fewer services", append(list(fieldServices, 2, serviceLen), appendField(nil, fieldUptime, make([]byte, uptimeLen))...), false},
-		{"since on none", with(fieldUptime, 2, 0, 0), false},
-		{"since cut", append(list(fieldServices, 1, serviceLen), fieldUptime, 1, 0), false},
+		{"uptime", append(list(fieldServices, 2, serviceLen), appendField(nil, fieldUptime, make([]byte, 2*uptimeLen))...), true},
+		{"uptime before the services", append(appendField(nil, fieldUptime, make([]byte, uptimeLen)), list(fieldServices, 1, serviceLen)...), true},
+		{"uptime on fewer services", append(list(fieldServices, 2, serviceLen), appendField(nil, fieldUptime, make([]byte, uptimeLen))...), false},
+		{"uptime on none", with(fieldUptime, 2, 0, 0), false},
+		{"uptime cut", append(list(fieldServices, 1, serviceLen), fieldUptime, 1, 0), false},
 		{"period", with(fieldPeriod, 2, 255, 255), true},
 		{"period cut", with(fieldPeriod, 1, 255), false},
 		{"takeovers", with(fieldTakeovers, 4, 1, 2, 3, 4), true},

@@ -10,7 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestCopiesWhatIsWatched(t *testing.T) {
+func TestCopiesPopularObjects(t *testing.T) {
 	objects := []Object{{ID: 7, Demand: 12}, {ID: 8, Demand: 1}, {ID: 9, Demand: 0}}
 	hosts := []Host{{MaxObjects: 2, MaxConns: 10, Objects: []uint64{7, 8}}, {MaxObjects: 2, MaxConns: 10, Objects: []uint64{9}}}
 	s, err := Plan(objects, hosts, Options{})
@@ -31,7 +31,7 @@ func TestCopiesWhatIsWatched(t *testing.T) {
 	require.Less(t, s.Spare[0].Value, 0.1)
 }
 
-func TestHostsAtRestNeedNothing(t *testing.T) {
+func TestIdleHostsNeedNoCopies(t *testing.T) {
 	s, err := Plan(nil, nil, Options{})
 	require.NoError(t, err)
 	require.Empty(t, s)
@@ -42,7 +42,7 @@ func TestHostsAtRestNeedNothing(t *testing.T) {
 
 // Whatever the input, copies fit once the spare ones are dropped, and at least one copy of
 // each object is left.
-func TestPlanKeepsAll(t *testing.T) {
+func TestPlanKeepsACopyOfEachObject(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
 	copies := 0
 	for range 300 {

@@ -127,7 +127,6 @@ func comparing() map[string]lb.Policy {
 		"two others":        PowerOfD{D: 3},
 		"least-connections": LeastConnections{},
 		"least 2":           LeastConnections{Gain: 3},
-		"d=2":               PowerOfD{Gain: 1},
 		"d=8":               PowerOfD{D: 8, Gain: 1},
 	}
 }
@@ -200,7 +199,7 @@ func TestNobodyEligible(t *testing.T) {
 			t.Run(name+"/"+policy, func(t *testing.T) {
 				picker, rnd := p.Build(s), seeded(1)
 				for range 100 {
-					require.Zero(t, picker.Pick(flow(rnd), 0), "the same answer every time")
+					require.Zero(t, picker.Pick(flow(rnd), 0), "the same choice every time")
 				}
 			})
 		}

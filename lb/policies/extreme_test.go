@@ -46,7 +46,7 @@ func eachField(v reflect.Value, name string, f func(name string, field reflect.V
 
 // Whatever values a policy's fields have, it chooses an eligible host. Parse checks ranges,
 // but a program may set any value.
-func TestOddParameters(t *testing.T) {
+func TestExtremeParameters(t *testing.T) {
 	skip.Long(t, "one goroutine tries thousands of policies")
 	for _, name := range append(Names(), "slow start") {
 		given, err := Parse(name)

@@ -9,8 +9,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/carom-dpr/carom/lb"
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/lb"
 )
 
 // withNotices returns a snapshot of hosts with weight 1, of which the first is this one. The others have old reports of

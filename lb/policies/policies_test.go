@@ -166,7 +166,6 @@ func TestAgainstOracle(t *testing.T) {
 		{"power-of-d any", PowerOfD{Gain: 1}, func(s *lb.Snapshot) odds { return oddsOfDraws(s, 2, 0) }},
 		{"power-of-d 3", PowerOfD{Gain: 4}, func(s *lb.Snapshot) odds { return oddsOfDraws(s, 2, 3) }},
 		{"power of 1", PowerOfD{D: 1, Gain: 1}, func(s *lb.Snapshot) odds { return oddsOfDraws(s, 1, 0) }},
-		{"power of 2", PowerOfD{Gain: 1}, func(s *lb.Snapshot) odds { return oddsOfDraws(s, 2, 0) }},
 		{"power of 3", PowerOfD{D: 3, Gain: 2}, func(s *lb.Snapshot) odds { return oddsOfDraws(s, 3, 1) }},
 		{"power of all", PowerOfD{D: 1 << 30, Gain: 1}, func(s *lb.Snapshot) odds { return oddsAmong(s, eligiblePeers(s), 0) }},
 		{"local or two others", PowerOfD{D: 3}, func(s *lb.Snapshot) odds { return oddsOfDraws(s, 3, 1) }},

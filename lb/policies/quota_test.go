@@ -10,8 +10,8 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// Keep predicts what Pick does: that many connections stay, and the next one may go.
-func TestKeep(t *testing.T) {
+// LocalQuota predicts what Pick does: that many connections stay, and the next one may go.
+func TestLocalQuota(t *testing.T) {
 	for name, policy := range map[string]lb.Policy{
 		"default": PowerOfD{}, "three hosts": PowerOfD{D: 3, Gain: 4},
 		"least connections": LeastConnections{}, "least connections, gain": LeastConnections{Gain: 5},
@@ -50,7 +50,7 @@ func TestKeep(t *testing.T) {
 }
 
 // A host that may get no connections keeps none, unless there are no others.
-func TestKeepOfADrainingHost(t *testing.T) {
+func TestLocalQuotaOfADrainingHost(t *testing.T) {
 	s := snapshotOf(0, 1, 90)
 	s.Hosts[0].Flags |= lb.Draining
 	require.Zero(t, PowerOfD{}.Build(s).(lb.QuotaPicker).LocalQuota())

@@ -108,7 +108,7 @@ func (p ResourceLoad) slow(s *lb.Snapshot) odds {
 	})
 }
 
-func TestRatingAgainstOracle(t *testing.T) {
+func TestResourceLoadAgainstOracle(t *testing.T) {
 	demand := lb.Resources{CPU: 0.25, Memory: 0.125}
 	for name, tt := range map[string]struct {
 		policy lb.Policy

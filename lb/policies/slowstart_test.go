@@ -116,7 +116,7 @@ func TestNewHostIsNotFlooded(t *testing.T) {
 			for i := range c.hosts {
 				require.InDelta(t, float64(4000+30100)/6, c.hosts[i].Estimate(), 300, "in the end all are level")
 			}
-			require.Empty(t, p.pacers, "and settled")
+			require.Empty(t, p.pacers, "and warm")
 		})
 	}
 	t.Run("without it, it is", func(t *testing.T) {
@@ -165,7 +165,7 @@ func TestSlowStartBoundHoldsConcurrently(t *testing.T) {
 // host is warm. And this host serves clients that dial it.
 func TestSlowStartIsRelative(t *testing.T) {
 	inner := PowerOfD{Gain: 1}.Build(snapshotOf(0, 0, 0))
-	for name, s := range map[string]*lb.Snapshot{"all young": snapshotOf(-1, 1, 2, 3), "alone": snapshotOf(-1, 5), "own": snapshotOf(0, 0, 0)} {
+	for name, s := range map[string]*lb.Snapshot{"all cold": snapshotOf(-1, 1, 2, 3), "alone": snapshotOf(-1, 5), "own": snapshotOf(0, 0, 0)} {
 		for i := range s.Hosts {
 			s.Hosts[i].Uptime = 10*time.Second + time.Duration(i)*100*time.Millisecond
 		}
@@ -245,10 +245,10 @@ func TestSlowStartForgets(t *testing.T) {
 	require.Empty(t, p.pacers, "caught up")
 	s.Hosts[2].Conns = 0
 	p.Build(s)
-	require.Empty(t, p.pacers, "once settled, always")
+	require.Empty(t, p.pacers, "once warm, always")
 }
 
-func TestSlowStartNeedsASettledHost(t *testing.T) {
+func TestSlowStartNeedsAWarmHost(t *testing.T) {
 	p, s := &SlowStart{Policy: new(RoundRobin)}, snapshotOf(-1, 0, 9)
 	s.Hosts[0].Uptime = 1
 	p.Build(s)

@@ -103,9 +103,7 @@ func TestForecast(t *testing.T) {
 	}
 }
 
-// The unit of a load does not matter. What a forecast says about capacity and surprises
-// agrees with its bands. A series that begins long before its first observation gives the
-// same forecast as one that begins with it.
+// A series that begins long before its first observation gives the same forecast as one that begins with it.
 func TestEmptyBeginning(t *testing.T) {
 	t.Parallel()
 	bands := func(start time.Time) Prediction {
@@ -128,7 +126,8 @@ func TestEmptyBeginning(t *testing.T) {
 	require.Equal(t, p, bands(monday.Add(-40*day)))
 }
 
-func TestQuestions(t *testing.T) {
+// The unit of a load does not matter, and PValue and Reaches agree with the bands.
+func TestPValueAndReaches(t *testing.T) {
 	t.Parallel()
 	load := func(unit float64) func(float64) float64 {
 		rng := rand.New(rand.NewPCG(1, 2))

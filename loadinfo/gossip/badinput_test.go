@@ -23,13 +23,13 @@ func (s *testHost) inject(list ...[]byte) {
 	}
 }
 
-// Tries each truncation and each flipped bit of datagrams. Some of them would be news.
+// Tries each truncation and each flipped bit of datagrams. Some of them have new reports.
 func TestDamage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
 		hosts := startFiveHosts(t, n, hostConfig{})
 		n.setCut(func(_ bool, _, to netip.AddrPort) bool { return to == addrOf(1) })
-		advance(time.Second) // everything sent from now on is news to host 1
+		advance(time.Second) // everything sent from now on is new to host 1
 		var sent [][]byte
 		n.mu.Lock()
 		n.onSend = func(_, to netip.AddrPort, b []byte) {
@@ -54,7 +54,7 @@ func TestDamage(t *testing.T) {
 		require.Equal(t, view, one.states())
 		require.Equal(t, accepted, one.g.Stats().Accepted)
 		one.inject(sent...)
-		require.Greater(t, one.g.Stats().Accepted, accepted, "as they were sent, they are news")
+		require.Greater(t, one.g.Stats().Accepted, accepted, "as they were sent, they are accepted")
 		stopAll(hosts...)
 	})
 }
@@ -190,7 +190,7 @@ func FuzzReceive(f *testing.F) {
 		d.NotifyMsg(b)
 		d.MergeRemoteState(b, true)
 		hosts, _ := g.queue.size()
-		require.Equal(t, len(table.Members(time.Now()))-1, hosts, "what is believed is sent on, and nothing else")
+		require.Equal(t, len(table.Members(time.Now()))-1, hosts, "what is accepted is relayed, and nothing else")
 		nothing := d.LocalState(false) == nil // a report that is too old to be sent on is forgotten
 		hosts, _ = g.queue.size()
 		require.Equal(t, nothing, hosts == 0)

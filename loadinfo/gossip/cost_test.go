@@ -84,9 +84,9 @@ func measureCost(t *testing.T, n int) (rates, int) {
 }
 
 // expectedCost calculates the rates from the length of a report. In each round a host sends
-// to Fanout others, and each second it sends a probe and an answer. All of these carry
+// to Fanout others, and each second it sends a ping and an ack. All of these carry
 // reports: each version as often as copies says, if there is room. Every 30 s, and more
-// rarely with more than 32 hosts, it sends everything to one host, and one asks it for the
+// rarely with more than 32 hosts, it sends everything to one host, and one requests the
 // same.
 func expectedCost(n, length int) rates {
 	g := &Gossip{cfg: Config{

@@ -81,7 +81,7 @@ func Example_engine() {
 	fmt.Println("alone:", dial(), dial(), dial(), "- it serves", busy.Live("", "www").Load())
 
 	join(ctx, &running, idle, "idle", seed)
-	for dial() != dpr.Forward { // until the hosts have heard of each other
+	for dial() != dpr.Forward { // until the hosts know each other
 		time.Sleep(10 * time.Millisecond)
 	}
 	fmt.Println("redirected to the idle host:", busy.Live("idle", "www").Load())

@@ -46,8 +46,8 @@ var expected = map[int]struct{ ticks, age float64 }{
 }
 
 // The published model of dissemination has rounds that all hosts begin at once: a host that
-// hears of a change waits a whole round before it passes it on. Here each host has its own
-// rounds, and waits half of one on average. If datagrams have room for all news, changes
+// learns of a change waits a whole round before it passes it on. Here each host has its own
+// rounds, and waits half of one on average. If datagrams have room for all reports, changes
 // spread as the model with separate rounds says. If they do not, as with a hundred hosts
 // and datagrams of the usual size, changes wait for their turn, and it takes longer than in
 // either model.
@@ -129,10 +129,10 @@ func measure(t *testing.T, n int) {
 	waitUntilAllUp(t, hosts)
 	period, _ := hosts[0].g.pace()
 	want, known := expected[n]
-	t.Logf("%d hosts, told 3 at a time every %v; a report every %v", n, hosts[0].g.cfg.Interval, period)
+	t.Logf("%d hosts, gossip to 3 every %v; a report every %v", n, hosts[0].g.cfg.Interval, period)
 
 	cost := tap.during(20*time.Second, n)
-	t.Logf("sent per host and second: %.1f datagrams, %.0f bytes with headers, of them %.2f probes and answers (2 expected); bound %d bytes",
+	t.Logf("sent per host and second: %.1f datagrams, %.0f bytes with headers, of them %.2f pings and acks (2 expected); bound %d bytes",
 		cost.datagrams, cost.bytes, cost.probes, hosts[0].g.cfg.MaxRate)
 	require.Less(t, cost.bytes, float64(hosts[0].g.cfg.MaxRate))
 
@@ -292,7 +292,7 @@ func (c *change) poll(hosts []*testHost) {
 	})
 }
 
-// id is the name of the station's host.
+// id is the host's ID.
 func (s *testHost) id() string {
 	members := s.table.Members(time.Now())
 	return members[slices.IndexFunc(members, func(m loadinfo.Member) bool { return m.Local })].ID

@@ -37,7 +37,7 @@ func TestCluster(t *testing.T) {
 				advance(time.Minute) // only hosts that know it as a member notice its leave
 				hosts[1].stop()
 				synctest.Wait()
-				require.Equal(t, "h1:up h2:down h3:up h4:up h5:up", hosts[4].states(), "it took leave")
+				require.Equal(t, "h1:up h2:down h3:up h4:up h5:up", hosts[4].states(), "it has left")
 				stopAll(append(hosts[2:], hosts[0])...)
 			})
 		})
@@ -87,8 +87,8 @@ func TestSameNameNewAddress(t *testing.T) {
 	}
 }
 
-// Of two live hosts with the same name the first one stays, in all tables, and both are
-// told.
+// Of two live hosts with the same name the first one stays, in all tables, and both log
+// the conflict.
 func TestLiveConflict(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
@@ -111,8 +111,8 @@ func TestLiveConflict(t *testing.T) {
 	})
 }
 
-// The first of two hosts with one ID stays, even if it is not heard for a while, or its router restarts.
-func TestFirstTwinOutlastsItsSilence(t *testing.T) {
+// The first of two hosts with one ID stays, even if its packets are lost for a while, or its router restarts.
+func TestFirstHostKeepsItsIDDuringAnOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
 		hosts := startFiveHosts(t, n, hostConfig{})
@@ -126,7 +126,7 @@ func TestFirstTwinOutlastsItsSilence(t *testing.T) {
 		}
 		requireFirst("at first")
 		n.setCut(func(_ bool, from, _ netip.AddrPort) bool { return from == addrOf(2) })
-		requireFirst("while it is not heard")
+		requireFirst("while its packets are lost")
 		n.setCut(nil)
 		within(t, 15*time.Second, func() bool { return agree(hosts, allUp(1, 5)) })
 		requireFirst("afterwards")
@@ -275,7 +275,7 @@ func TestRotation(t *testing.T) {
 		n.mu.Unlock()
 		hosts[2].stop() // it is off during the change
 		rest := []*testHost{hosts[0], hosts[1], hosts[3], hosts[4]}
-		// Now and then a host misses the news of the leave, and needs the silence to notice it.
+		// Now and then a host misses the leave message, and needs a timeout to notice it.
 		within(t, time.Minute, func() bool { return agree(rest, "h1:up h2:up h3:down h4:up h5:up") })
 		for _, step := range [][]uint8{{1, 2}, {2, 1}, {2}} {
 			for _, h := range rest {

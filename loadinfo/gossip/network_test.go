@@ -121,7 +121,7 @@ func (s *sock) Accept() (net.Conn, error) {
 
 func (s *sock) Addr() net.Addr { return net.TCPAddrFromAddrPort(s.addr) }
 
-// dial opens a stream. A host that does not exist, or is cut off, does not answer.
+// dial opens a stream. A host that does not exist, or is cut off, does not respond.
 func (s *sock) dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 	s.net.mu.Lock()
 	peer := s.net.socks[to]
@@ -225,6 +225,9 @@ func startHost(t *testing.T, n *network, i int, h hostConfig) *testHost {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- s.g.Run(ctx) }()
+	if i == 1 {
+		synctest.Wait() // memberlist accepts joins before it is a member itself
+	}
 	s.stop = func() {
 		cancel()
 		require.NoError(t, <-done)

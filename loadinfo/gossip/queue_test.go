@@ -23,7 +23,7 @@ func filledQueue(hosts, length int) *relayQueue {
 	return q
 }
 
-// However much membership messages there is, reports have their half of a datagram, and take
+// However many membership messages there are, reports have their half of a datagram, and take
 // turns: a thousand reports of 40 bytes take as many datagrams as it takes to fit them.
 func TestReportsHaveTheirShare(t *testing.T) {
 	const hosts, length, reserved, overhead = 1000, 40, defaultMaxDatagram / 2, 3
@@ -50,7 +50,7 @@ func TestReportsHaveTheirShare(t *testing.T) {
 	}
 }
 
-func TestTableOrder(t *testing.T) {
+func TestQueueOrder(t *testing.T) {
 	queue := filledQueue(3, 10)
 	room := 10 + maxAgeLen
 	queue.put(&loadinfo.Report{ID: "large"}, make([]byte, 500), start.Add(time.Hour), false)
@@ -71,7 +71,7 @@ func TestTableOrder(t *testing.T) {
 	require.Equal(t, "1", taken())
 	queue.put(&loadinfo.Report{ID: "1"}, make([]byte, 10), start.Add(-1), false)
 	require.Equal(t, "0", taken())
-	require.Equal(t, "1", taken(), "a new version is news")
+	require.Equal(t, "1", taken(), "a new version starts over")
 	require.Equal(t, "2", taken())
 	require.Equal(t, "0", taken())
 	require.Equal(t, "1", taken())
@@ -80,22 +80,22 @@ func TestTableOrder(t *testing.T) {
 
 // A report that says that its host drains goes first, and more often: it may be the host's
 // last.
-func TestTableLastWord(t *testing.T) {
+func TestDrainReportGoesFirst(t *testing.T) {
 	queue, sent := filledQueue(3, 10), []string(nil)
-	queue.put(&loadinfo.Report{ID: "1", State: loadinfo.Draining}, []byte("last word "), start, false)
+	queue.put(&loadinfo.Report{ID: "1", State: loadinfo.Draining}, []byte("final one "), start, false)
 	for range 3*2 + extraDrainTransmits {
 		msgs := queue.take(start, 0, 10+maxAgeLen, 2)
 		require.Len(t, msgs, 1)
 		sent = append(sent, string(msgs[0][len(msgs[0])-10:]))
 	}
 	for i := range extraDrainTransmits {
-		require.Equal(t, "last word ", sent[i])
+		require.Equal(t, "final one ", sent[i])
 	}
-	require.Equal(t, 2, strings.Count(strings.Join(sent[extraDrainTransmits:], ""), "last word "))
+	require.Equal(t, 2, strings.Count(strings.Join(sent[extraDrainTransmits:], ""), "final one "))
 	require.Empty(t, queue.take(start, 0, 10+maxAgeLen, 2))
 }
 
-func TestNothingIsKept(t *testing.T) {
+func TestMemoryIsBounded(t *testing.T) {
 	queue, now := newRelayQueue(), start
 	var before, after runtime.MemStats
 	runtime.GC()
@@ -139,7 +139,7 @@ func BenchmarkTake(b *testing.B) {
 
 // A report is recognized by its content until another report of its host arrives, or it is
 // too old to be relayed. This host's own reports are left to the table.
-func TestTableHas(t *testing.T) {
+func TestQueueRecognizesDuplicates(t *testing.T) {
 	queue, first, second, own := newRelayQueue(), []byte("first"), []byte("second"), []byte("own")
 	queue.put(&loadinfo.Report{ID: "1"}, first, start, false)
 	queue.put(&loadinfo.Report{ID: "2"}, own, start, true)
@@ -157,7 +157,7 @@ func TestTableHas(t *testing.T) {
 	require.Empty(t, queue.byContent)
 }
 
-// Reports that do not fit next to a storm of news wait until it is over, and hold up no
+// Reports that do not fit next to a storm of membership messages wait until it is over, and hold up no
 // others.
 func TestLargeReportsDelayThemselves(t *testing.T) {
 	queue := filledQueue(100, 60)

@@ -13,7 +13,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// withIncarnation makes a host report a boot time that differs from its clock's.
+// withIncarnation makes a host report the given incarnation.
 func withIncarnation(incarnation uint64, id string, addr int) func(c *Config) {
 	return func(c *Config) {
 		_ = c.Table.SetSelf(loadinfo.Self{

@@ -8,7 +8,7 @@ import (
 )
 
 // However much had to be sent at once, a second later reports can be sent again.
-func TestBudgetForgivesDebts(t *testing.T) {
+func TestTokenBucketLimitsItsDebt(t *testing.T) {
 	b := &tokenBucket{perSecond: 1000}
 	require.True(t, b.hasTokens(start))
 	b.spend(1000, start)

@@ -75,7 +75,7 @@ func TestWhoMayBeAMember(t *testing.T) {
 	}
 }
 
-func TestWhoIsLookedFor(t *testing.T) {
+func TestWhichHostsCountAsLost(t *testing.T) {
 	g, _ := newIdleGossip(t, Config{})
 	d := delegate{g}
 	drains := func(id string) {
@@ -232,12 +232,12 @@ func TestStateIsExchanged(t *testing.T) {
 	require.Equal(t, want, to.Stats(), "an empty state is complete")
 }
 
-// A host that has company tries missing seeds rarely, and members not at all. A closed socket ends it at once.
-func TestHostWithCompany(t *testing.T) {
+// A host that has joined tries unreachable seeds rarely, and members not at all. A closed socket ends it at once.
+func TestSeedRetriesAfterJoining(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
 		other, s := startHost(t, n, 2, hostConfig{change: func(c *Config) { c.Seeds = nil }}), n.listen(addrOf(1))
-		synctest.Wait() // memberlist answers before it is its own member, and then it is no company
+		synctest.Wait() // memberlist accepts joins before it is a member itself
 		var missing atomic.Int32
 		g, log := newIdleGossip(t, Config{Seeds: []string{addrOf(2).String(), addrOf(9).String()}, Dial: func(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 			if to == addrOf(9) {
@@ -256,14 +256,6 @@ func TestHostWithCompany(t *testing.T) {
 		require.Equal(t, 1, strings.Count(log.String(), "Initiating push/pull"))
 		require.Equal(t, 1, strings.Count(log.String(), "a seed does not respond"))
 	})
-}
-
-func TestAnyAddressMayComeFirst(t *testing.T) {
-	first := map[netip.AddrPort]bool{}
-	for range 100 {
-		first[shuffled([]netip.AddrPort{addrOf(1), addrOf(2)})[0]] = true
-	}
-	require.Len(t, first, 2)
 }
 
 func TestInvalidOwnReportIsLogged(t *testing.T) {
@@ -290,7 +282,7 @@ func (slowConn) ReadFromUDPAddrPort([]byte) (int, netip.AddrPort, error) {
 	return 0, netip.AddrPort{}, io.EOF
 }
 
-func TestRunWaitsForItsGoroutinesWithoutComplaint(t *testing.T) {
+func TestRunWaitsForItsGoroutines(t *testing.T) {
 	for _, change := range []func(*Config){
 		func(c *Config) { c.Conn = slowConn{c.Conn} },
 		func(c *Config) {
@@ -311,7 +303,7 @@ func TestRunWaitsForItsGoroutinesWithoutComplaint(t *testing.T) {
 	}
 }
 
-func TestLastReportGetsTwoRoundsAndASilentSeedNothing(t *testing.T) {
+func TestStopTakesTwoRoundsDespiteAnUnreachableSeed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h, began := startHost(t, newNetwork(), 2, hostConfig{}), time.Now()
 		synctest.Wait()

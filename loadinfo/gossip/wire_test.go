@@ -53,13 +53,13 @@ func TestAncientReportsAreSentWithAValidAge(t *testing.T) {
 	require.NoError(t, err)
 }
 
-func TestAdmit(t *testing.T) {
+func TestCheckDatagram(t *testing.T) {
 	require.NoError(t, checkDatagram([]byte{encryptionVersion, 7}))
 	require.Equal(t, loadinfo.ErrTruncated, checkDatagram(nil))
 	require.Equal(t, loadinfo.ErrKey, checkDatagram([]byte{0, 7}), "with padding")
 }
 
-func TestStreamCarriesOneMessageAndPaysForIt(t *testing.T) {
+func TestStreamHasOneMessageAndSpendsTokens(t *testing.T) {
 	here, there := net.Pipe()
 	defer there.Close()
 	tr := &transport{budget: &tokenBucket{perSecond: 100}}

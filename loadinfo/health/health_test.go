@@ -23,7 +23,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-func TestTimeoutsAreToldFromFailures(t *testing.T) {
+func TestTimeoutsDifferFromFailures(t *testing.T) {
 	results := map[rune]error{'t': fmt.Errorf("reading: %w", context.DeadlineExceeded), 'n': errors.New("no")}
 	for checks, slow := range map[string]string{"ptttpp": ".ssss.", "ptp": ".s.", "pntttpp": ".......", "ptttnt": ".sss..", "tpp": "ss.", "pnpt": "...s"} {
 		v, got := verdict{fall: 3, rise: 2}, ""
@@ -134,7 +134,7 @@ func TestNothingToCheck(t *testing.T) {
 	})
 }
 
-func TestBrokenOffCheckIsNoVerdict(t *testing.T) {
+func TestInterruptedCheckIsNoVerdict(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := Checker{Logger: quiet(), Report: func(string, bool, bool) { t.Error("a verdict") }, Services: []Target{{
 			Name: "www", Check: func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() },

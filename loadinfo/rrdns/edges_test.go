@@ -43,8 +43,8 @@ func TestNetworksShareALimit(t *testing.T) {
 	require.Equal(t, []bool{true, true, true, false}, []bool{allow("192.0.2.1"), allow("192.0.2.2"), allow("192.0.2.3"), allow("192.0.2.255")})
 }
 
-func TestLightestHostIsNamed(t *testing.T) {
-	b := newTableWithPeriod(t, time.Hour, 2, func(_ int, r *loadinfo.Report) { r.Weight = 1 })
+func TestLightestHostIsListed(t *testing.T) {
+	b := newTable(t, 2, func(_ int, r *loadinfo.Report) { r.Weight = 1 })
 	require.Contains(t, addrs(exchange(t, server(t, Config{Table: b}), newQuery(zone, dns.TypeA), byTCP)), v4(1).String())
 }
 
@@ -62,11 +62,11 @@ func TestQueriesShareAView(t *testing.T) {
 }
 
 // A host that cannot be named does not hide those in a worse state.
-func TestUselessHostsDoNotCount(t *testing.T) {
+func TestUnlistableHostsDoNotCount(t *testing.T) {
 	for _, change := range []func(int, *loadinfo.Report){
 		func(_ int, r *loadinfo.Report) { r.Weight = 0 }, func(_ int, r *loadinfo.Report) { r.Frontends = nil },
 	} {
-		b := newTableWithPeriod(t, time.Hour, 2, change)
+		b := newTable(t, 2, change)
 		b.SetState(loadinfo.Joining)
 		require.Equal(t, []string{v4(0).String()}, addrs(exchange(t, server(t, Config{Table: b}), newQuery(zone, dns.TypeA), byTCP)))
 	}

@@ -24,14 +24,19 @@ func newLimiter(perSecond int) *limiter {
 	return &limiter{seed: maphash.MakeSeed(), origin: time.Now(), interval: each, burst: 2 * time.Second}
 }
 
-// allow counts a response to a client and reports whether it is within the rate.
-func (l *limiter) allow(client netip.Addr, now time.Time) bool {
+// cell returns the cell of a client's network.
+func (l *limiter) cell(client netip.Addr) *atomic.Int64 {
 	bits := 24
 	if client.Is6() {
 		bits = 56
 	}
 	network, _ := client.Prefix(bits) // fails only for more bits than the address has
-	cell := &l.cells[maphash.Comparable(l.seed, network)%uint64(len(l.cells))]
+	return &l.cells[maphash.Comparable(l.seed, network)%uint64(len(l.cells))]
+}
+
+// allow counts a response to a client and reports whether it is within the rate.
+func (l *limiter) allow(client netip.Addr, now time.Time) bool {
+	cell := l.cell(client)
 	at := int64(now.Sub(l.origin))
 	for {
 		due := cell.Load()

@@ -151,5 +151,5 @@ func (s *Server) answerHosts(m *dns.Msg, v *view, from []address) {
 		m.Rcode = dns.RcodeServerFailure
 		return
 	}
-	m.Answer = pick(from, s.cfg.Max, s.cfg.Weighted)
+	m.Answer = pick(s.rand, from, s.cfg.Max, s.cfg.Weighted)
 }

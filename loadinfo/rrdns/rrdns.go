@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"net"
 	"net/netip"
 	"sync"
@@ -63,10 +64,16 @@ type Server struct {
 	ns      []dns.RR
 	soa     *dns.SOA
 	limiter *limiter
+	rand    *rand.Rand // tests replace it with a seeded one
 	view    atomic.Pointer[view]
 	refresh sync.Mutex
 	stats   counts
 }
+
+// globalSource is the source of package rand's functions, which is safe for concurrent use.
+type globalSource struct{}
+
+func (globalSource) Uint64() uint64 { return rand.Uint64() }
 
 // Stats counts queries, each in exactly one field.
 type Stats struct {
@@ -103,7 +110,7 @@ func New(cfg Config) (*Server, error) {
 	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
-	s := &Server{cfg: cfg, zone: dns.CanonicalName(cfg.Name), limiter: newLimiter(cfg.Rate)}
+	s := &Server{cfg: cfg, zone: dns.CanonicalName(cfg.Name), limiter: newLimiter(cfg.Rate), rand: rand.New(globalSource{})}
 	names := cfg.NameServers
 	if len(names) == 0 {
 		names = []string{s.ownServer()}
@@ -165,7 +172,7 @@ func Listen(local netip.AddrPort) (net.PacketConn, net.Listener, error) {
 const (
 	// idleTimeout is how long a TCP connection may wait for a query.
 	idleTimeout = 5 * time.Second
-	// maxConns limits the number of TCP connections. Beyond it, the listener closes old ones.
+	// maxConns limits the number of TCP connections. Beyond it, the client with the most loses its oldest.
 	maxConns = 256
 	// shutdownTimeout limits the wait for queries in progress at the end.
 	shutdownTimeout = time.Second

@@ -2,6 +2,7 @@ package rrdns
 
 import (
 	"fmt"
+	"math/rand/v2"
 	"net"
 	"net/netip"
 	"slices"
@@ -23,14 +24,14 @@ func v6(i int) netip.Addr {
 	return netip.AddrFrom16([16]byte{0: 0x20, 1: 1, 2: 0xd, 3: 0xb8, 13: 1, 15: byte(i)})
 }
 
-// newTable returns a table with n hosts. h0 is this host, the others its peers. Each has an
-// address of both families.
+// newTable returns a table with n hosts, which do not time out during a test. h0 is this host, the others its
+// peers. Each has an address of both families.
 func newTable(t testing.TB, n int, change func(i int, r *loadinfo.Report)) *loadinfo.Table {
 	t.Helper()
-	return newTableWithPeriod(t, loadinfo.DefaultPeriod, n, change)
+	return newTableWithPeriod(t, time.Hour, n, change)
 }
 
-// newTableWithPeriod is table with another reporting period, such as an hour for tests in real time.
+// newTableWithPeriod is newTable for tests of timeouts, which run in synctest.
 func newTableWithPeriod(t testing.TB, period time.Duration, n int, change func(i int, r *loadinfo.Report)) *loadinfo.Table {
 	t.Helper()
 	b := loadinfo.NewTable(loadinfo.TableConfig{Period: period, HoldDown: loadinfo.NoHoldDown})
@@ -155,7 +156,7 @@ func TestAnswers(t *testing.T) {
 	require.Equal(t, Stats{Answered: 9, Empty: 3, Refused: 5}, s.Stats())
 }
 
-func TestOddQueries(t *testing.T) {
+func TestInvalidQueries(t *testing.T) {
 	s := server(t, Config{Table: newTable(t, 3, nil)})
 	update := new(dns.Msg)
 	update.SetUpdate(zone)
@@ -182,7 +183,7 @@ func TestOddQueries(t *testing.T) {
 	require.Equal(t, Stats{Refused: 1, Invalid: 5}, s.Stats())
 }
 
-// No record appears twice, however many hosts are dialled at an address.
+// No record appears twice, however many hosts share a frontend.
 func TestNoRecordTwice(t *testing.T) {
 	b := newTable(t, 4, func(i int, r *loadinfo.Report) {
 		r.Frontends = []netip.Addr{v4(1), v4(1), v6(1), netip.MustParseAddr("2001:db8:1::")}
@@ -191,6 +192,7 @@ func TestNoRecordTwice(t *testing.T) {
 		ID: "h0", Incarnation: 1, Frontends: []netip.Addr{v4(0), v4(0), netip.AddrFrom16(v4(0).As16()), v6(0), v6(0)},
 	}))
 	s := server(t, Config{Table: b, Weighted: true})
+	s.rand = rand.New(rand.NewPCG(1, 2))
 	var first [2]int
 	for range 2000 {
 		m := exchange(t, s, newQuery(zone, dns.TypeA), byTCP)
@@ -246,7 +248,7 @@ func TestSizes(t *testing.T) {
 	}
 }
 
-func TestWhoIsNamed(t *testing.T) {
+func TestWhichHostsAreListed(t *testing.T) {
 	for _, tt := range []struct {
 		name   string
 		self   loadinfo.State
@@ -268,13 +270,13 @@ func TestWhoIsNamed(t *testing.T) {
 			}
 		}, 0, "0 1"},
 		{"peers are down", loadinfo.Up, nil, time.Minute, "0"},
-		{"this host drains and no peer is heard", loadinfo.Draining, nil, 2 * time.Second, "1 2 3"},
+		{"this host drains and all peers are stale", loadinfo.Draining, nil, 2 * time.Second, "1 2 3"},
 		{"nobody is up yet", loadinfo.Joining, func(_ int, r *loadinfo.Report) { r.State = loadinfo.Joining }, 0, "0 1 2 3"},
 		{"everybody drains", loadinfo.Draining, func(_ int, r *loadinfo.Report) { r.State = loadinfo.Draining }, 0, ""},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				b := newTable(t, 4, tt.change)
+				b := newTableWithPeriod(t, loadinfo.DefaultPeriod, 4, tt.change)
 				b.SetState(tt.self)
 				s := server(t, Config{Table: b})
 				<-time.After(tt.after)
@@ -299,7 +301,7 @@ func TestWhoIsNamed(t *testing.T) {
 // resolvers one TTL later.
 func TestGoneWithinDetection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b := newTable(t, 3, nil)
+		b := newTableWithPeriod(t, loadinfo.DefaultPeriod, 3, nil)
 		s := server(t, Config{Table: b})
 		names := func() string { return strings.Join(addrs(exchange(t, s, newQuery(zone, dns.TypeA), byTCP)), " ") }
 		require.Equal(t, "198.51.100.0 198.51.100.1 198.51.100.2", names())
@@ -351,7 +353,7 @@ func TestGoneWithinTTLAndDetection(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				b := newTable(t, 3, nil)
+				b := newTableWithPeriod(t, loadinfo.DefaultPeriod, 3, nil)
 				s := server(t, Config{Table: b, TTL: ttl})
 				resolvers := make([]cache, caches)
 				for i := range resolvers { // they ask one after another, spread over a TTL
@@ -425,13 +427,14 @@ func TestSpread(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			tt.cfg.Table, tt.cfg.Rate = newTable(t, hosts, weight), 1_000_000
 			s := server(t, tt.cfg)
+			s.rand = rand.New(rand.NewPCG(1, 2))
 			firsts := map[string]int{}
 			for range queries {
 				m := exchange(t, s, newQuery(zone, dns.TypeA), byUDP)
 				firsts[m.Answer[0].(*dns.A).A.String()]++
 			}
 			require.Len(t, firsts, hosts)
-			// With 9 degrees of freedom, it is above 33.7 once in 10,000 runs.
+			// With 9 degrees of freedom, it is above 33.7 for one seed in 10,000.
 			require.Less(t, chiSquare(firsts, tt.share), 33.7, firsts)
 		})
 	}
@@ -455,6 +458,9 @@ func TestLimit(t *testing.T) {
 			return answered, short, silent
 		}
 		flood := &net.UDPAddr{IP: net.IPv4(203, 0, 113, 7)}
+		for s.limiter.cell(flood.AddrPort().Addr().Unmap()) == s.limiter.cell(byUDP.AddrPort().Addr().Unmap()) {
+			s.limiter = newLimiter(s.cfg.Rate) // one hash seed in 4096 gives the two networks the same cell
+		}
 		answered, short, silent := count(1000, flood)
 		require.InDelta(t, 20, answered, 1, "two seconds' worth")
 		require.InDelta(t, short, silent, 1)
@@ -509,7 +515,7 @@ func FuzzServe(f *testing.F) {
 		require.NoError(f, err)
 		f.Add(b)
 	}
-	s := server(f, Config{Table: newTableWithPeriod(f, time.Hour, 50, nil), Rate: 1_000_000})
+	s := server(f, Config{Table: newTable(f, 50, nil), Rate: 1_000_000})
 	f.Fuzz(func(t *testing.T, b []byte) {
 		q := new(dns.Msg)
 		if q.Unpack(b) != nil {
@@ -526,7 +532,7 @@ func FuzzServe(f *testing.F) {
 func BenchmarkServeDNS(b *testing.B) {
 	for _, cfg := range []Config{{}, {Weighted: true}} {
 		b.Run(fmt.Sprintf("hosts=100/weighted=%v", cfg.Weighted), func(b *testing.B) {
-			cfg.Table, cfg.Rate = newTableWithPeriod(b, time.Hour, 100, nil), 1_000_000_000
+			cfg.Table, cfg.Rate = newTable(b, 100, nil), 1_000_000_000
 			s := server(b, cfg)
 			q := newQuery(zone, dns.TypeA)
 			b.ReportAllocs()

@@ -40,7 +40,7 @@ func serve(t testing.TB, s *Server) (addr string, stop func()) {
 
 func TestGoResolver(t *testing.T) {
 	defer goleak.VerifyNone(t)
-	addr, stop := start(t, Config{Table: newTableWithPeriod(t, time.Hour, 100, nil), Max: 100})
+	addr, stop := start(t, Config{Table: newTable(t, 100, nil), Max: 100})
 	defer stop()
 	r := &net.Resolver{PreferGo: true, Dial: func(ctx context.Context, network, _ string) (net.Conn, error) {
 		return (&net.Dialer{}).DialContext(ctx, network, addr)
@@ -59,7 +59,7 @@ func TestGoResolver(t *testing.T) {
 
 func TestDig(t *testing.T) {
 	dig := skip.Without(t, "dig")
-	addr, stop := start(t, Config{Table: newTableWithPeriod(t, time.Hour, 3, nil)})
+	addr, stop := start(t, Config{Table: newTable(t, 3, nil)})
 	defer stop()
 	host, port, _ := strings.Cut(addr, ":")
 	for args, want := range map[string]string{
@@ -80,10 +80,10 @@ func TestDig(t *testing.T) {
 	}
 }
 
-// Datagrams that are not queries are counted, too, and answered if possible. But answers
-// are not answered, or two servers would go on for ever.
+// Datagrams that are not queries are counted, too, and get a response if possible. But responses
+// get none, or two servers would go on for ever.
 func TestForeignDatagrams(t *testing.T) {
-	s := server(t, Config{Table: newTableWithPeriod(t, time.Hour, 3, nil)})
+	s := server(t, Config{Table: newTable(t, 3, nil)})
 	addr, stop := serve(t, s)
 	defer stop()
 	c, err := net.Dial("udp", addr)
@@ -96,7 +96,7 @@ func TestForeignDatagrams(t *testing.T) {
 	update[2] = dns.OpcodeUpdate << 3
 	for _, tt := range []struct {
 		msg   []byte
-		rcode int // -1: no answer
+		rcode int // -1: no response
 	}{
 		{nil, -1}, {query[:11], -1}, {response, -1}, {query[:12], dns.RcodeFormatError},
 		{query[:len(query)-1], dns.RcodeFormatError}, {update, dns.RcodeNotImplemented},
@@ -123,10 +123,10 @@ func TestForeignDatagrams(t *testing.T) {
 	require.Equal(t, Stats{Answered: 8, Invalid: 5}, s.Stats())
 }
 
-// A client may send many queries over one connection without waiting for answers (RFC 7766,
-// section 6.2.1.1), and gets all answers.
+// A client may send many queries over one connection without waiting for responses (RFC 7766,
+// section 6.2.1.1), and gets them all.
 func TestPipelining(t *testing.T) {
-	addr, stop := start(t, Config{Table: newTableWithPeriod(t, time.Hour, 3, nil)})
+	addr, stop := start(t, Config{Table: newTable(t, 3, nil)})
 	defer stop()
 	c, err := dns.Dial("tcp", addr)
 	require.NoError(t, err)
@@ -189,7 +189,7 @@ func (d idlePacketConn) WriteTo(b []byte, _ net.Addr) (int, error) { return len(
 // Idle connections do not keep clients waiting.
 func TestSilentConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, in := server(t, Config{Table: newTableWithPeriod(t, time.Hour, 3, nil)}), make(chanListener)
+		s, in := server(t, Config{Table: newTable(t, 3, nil)}), make(chanListener)
 		here, _ := net.Pipe()
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error, 1)
@@ -221,7 +221,7 @@ func TestSilentConnections(t *testing.T) {
 // BenchmarkLoopback counts queries over UDP on the loopback interface, client and
 // server together.
 func BenchmarkLoopback(b *testing.B) {
-	addr, stop := start(b, Config{Table: newTableWithPeriod(b, time.Hour, 100, nil), Rate: 1_000_000_000})
+	addr, stop := start(b, Config{Table: newTable(b, 100, nil), Rate: 1_000_000_000})
 	defer stop()
 	q, err := newQuery(zone, dns.TypeA).Pack()
 	require.NoError(b, err)

@@ -139,11 +139,11 @@ func (v *view) localRecords(q dns.Question) (list []dns.RR) {
 
 // pick returns up to n records in random order. Each host is equally likely to be first, or
 // in proportion to its weight, and so on for the second among the rest.
-func pick(from []address, n int, weighted bool) []dns.RR {
+func pick(r *rand.Rand, from []address, n int, weighted bool) []dns.RR {
 	n = min(n, len(from))
 	out := make([]dns.RR, n)
 	if weighted {
-		for i, x := range weightedSample(from, n) {
+		for i, x := range weightedSample(r, from, n) {
 			out[i] = x.rr
 		}
 		return out
@@ -158,7 +158,7 @@ func pick(from []address, n int, weighted bool) []dns.RR {
 		return i
 	}
 	for i := range out {
-		j := i + rand.IntN(len(from)-i)
+		j := i + r.IntN(len(from)-i)
 		out[i] = from[at(j)].rr
 		moved[j] = at(i)
 	}
@@ -167,14 +167,14 @@ func pick(from []address, n int, weighted bool) []dns.RR {
 
 // weightedSample draws by weight without replacement: it draws an exponential variable with rate
 // w for each, and takes the n smallest in order (Efraimidis and Spirakis, 2006).
-func weightedSample(from []address, n int) []address {
+func weightedSample(r *rand.Rand, from []address, n int) []address {
 	type drawn struct {
 		address
 		key float64
 	}
 	list := make([]drawn, len(from))
 	for i, x := range from {
-		list[i] = drawn{x, -math.Log(1-rand.Float64()) / x.weight}
+		list[i] = drawn{x, -math.Log(1-r.Float64()) / x.weight}
 	}
 	slices.SortFunc(list, func(a, b drawn) int { return cmp.Compare(a.key, b.key) })
 	out := make([]address, n)
