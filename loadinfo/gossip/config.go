@@ -191,7 +191,20 @@ func dialFrom(ln net.Listener) func(context.Context, netip.AddrPort) (net.Conn, 
 }
 
 // Listen opens the two sockets of a Gossip on one address. Port 0 picks a free port.
-func Listen(local netip.AddrPort) (*net.UDPConn, *net.TCPListener, error) {
+func Listen(local netip.AddrPort) (conn *net.UDPConn, listener *net.TCPListener, err error) {
+	for range maxPortPicks {
+		conn, listener, err = listenBoth(local)
+		if err == nil || local.Port() != 0 {
+			break
+		}
+	}
+	return conn, listener, err
+}
+
+// maxPortPicks limits the search for a port. The kernel picks one that is free for TCP, but not always for UDP.
+const maxPortPicks = 10
+
+func listenBoth(local netip.AddrPort) (*net.UDPConn, *net.TCPListener, error) {
 	listener, err := net.ListenTCP("tcp", net.TCPAddrFromAddrPort(local))
 	if err != nil {
 		return nil, nil, fmt.Errorf("gossip: listen for streams on %v: %w", local, err)

@@ -156,7 +156,20 @@ func (s *Server) header(kind uint16) dns.RR_Header {
 }
 
 // Listen opens the two sockets of a server. Port 0 picks a free port.
-func Listen(local netip.AddrPort) (net.PacketConn, net.Listener, error) {
+func Listen(local netip.AddrPort) (conn net.PacketConn, listener net.Listener, err error) {
+	for range maxPortPicks {
+		conn, listener, err = listenBoth(local)
+		if err == nil || local.Port() != 0 {
+			break
+		}
+	}
+	return conn, listener, err
+}
+
+// maxPortPicks limits the search for a port. The kernel picks one that is free for TCP, but not always for UDP.
+const maxPortPicks = 10
+
+func listenBoth(local netip.AddrPort) (net.PacketConn, net.Listener, error) {
 	listener, err := net.ListenTCP("tcp", net.TCPAddrFromAddrPort(local))
 	if err != nil {
 		return nil, nil, fmt.Errorf("rrdns: listen on %v: %w", local, err)
