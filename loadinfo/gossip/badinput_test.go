@@ -120,16 +120,16 @@ func TestAgesAddUp(t *testing.T) {
 		n := newNetwork()
 		hosts := startFiveHosts(t, n, hostConfig{})
 		n.setCut(func(_ bool, from, to netip.AddrPort) bool { return from == addrOf(1) && to == addrOf(5) })
-		compared := 0
+		made := map[string]time.Time{} // by report
 		for range 100 {
 			advance(100 * time.Millisecond)
 			origin, far := hosts[0].g.queue.entry("h1"), hosts[4].g.queue.entry("h1")
-			if origin.msg == far.msg {
-				compared++
-				require.InDelta(t, 0, origin.made.Sub(far.made), float64(5*time.Millisecond))
+			made[origin.msg] = origin.made
+			if want, known := made[far.msg]; known { // not if it was made before this loop
+				require.WithinDuration(t, want, far.made, 5*time.Millisecond)
 			}
 		}
-		require.Greater(t, compared, 50)
+		require.Contains(t, made, hosts[4].g.queue.entry("h1").msg)
 		stopAll(hosts...)
 	})
 }

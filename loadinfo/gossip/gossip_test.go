@@ -35,9 +35,8 @@ func TestCluster(t *testing.T) {
 					require.Empty(t, h.log.String())
 				}
 				advance(time.Minute) // only hosts that know it as a member notice its leave
-				hosts[1].stop()
-				synctest.Wait()
-				require.Equal(t, "h1:up h2:down h3:up h4:up h5:up", hosts[4].states(), "it has left")
+				hosts[1].stop() // it sends its leave message four times, so a host may get it only from a relay
+				within(t, time.Second, func() bool { return hosts[4].states() == "h1:up h2:down h3:up h4:up h5:up" })
 				stopAll(append(hosts[2:], hosts[0])...)
 			})
 		})
