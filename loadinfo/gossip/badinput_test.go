@@ -12,6 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -106,7 +107,7 @@ func TestPoisonedVersions(t *testing.T) {
 		late := startHost(t, n, 6, hostConfig{})
 		hosts = append(hosts, late)
 		within(t, 5*time.Second, func() bool { return agree(hosts, allUp(1, 6)) })
-		advance(2 * time.Minute)
+		advance(skip.Size(40*time.Second, 2*time.Minute))
 		for i := range 10 {
 			require.False(t, hosts[0].g.lost.has(addrOf(60+i)), "poison%d never was a member", i)
 		}

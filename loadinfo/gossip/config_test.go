@@ -12,6 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -121,7 +122,7 @@ func TestClustersDoNotMix(t *testing.T) {
 				a, b := startHost(t, n, 1, hostConfig{cluster: "blue"}), startHost(t, n, 2, hostConfig{cluster: "blue"})
 				c := startHost(t, n, 3, other)
 				defer stopAll(a, b, c)
-				advance(3 * time.Minute)
+				advance(skip.Size(70*time.Second, 3*time.Minute)) // longer than a log line is suppressed
 				require.Equal(t, allUp(1, 2), a.states())
 				require.NotContains(t, c.states(), " ", "nobody but itself")
 				require.Positive(t, a.g.Stats().Foreign)

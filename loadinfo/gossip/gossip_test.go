@@ -35,7 +35,7 @@ func TestCluster(t *testing.T) {
 					require.Empty(t, h.log.String())
 				}
 				advance(time.Minute) // only hosts that know it as a member notice its leave
-				hosts[1].stop() // it sends its leave message four times, so a host may get it only from a relay
+				hosts[1].stop()      // it sends its leave message four times, so a host may get it only from a relay
 				within(t, time.Second, func() bool { return hosts[4].states() == "h1:up h2:down h3:up h4:up h5:up" })
 				stopAll(append(hosts[2:], hosts[0])...)
 			})
@@ -75,7 +75,7 @@ func TestSameNameNewAddress(t *testing.T) {
 				hasOldAddress := func(h *testHost) bool { return h.table.Members(time.Now())[1].Node.Addr() != addrOf(9).Addr() }
 				took := within(t, 10*time.Second, func() bool { return agree(rest, allUp(1, 5)) && !slices.ContainsFunc(rest, hasOldAddress) })
 				t.Log("up at its new address after", took)
-				advance(2 * time.Minute) // meanwhile SWIM finds its earlier incarnation dead
+				advance(skip.Size(40*time.Second, 2*time.Minute)) // meanwhile SWIM finds its earlier incarnation dead
 				require.True(t, agree(rest, allUp(1, 5)))
 				if name == "crashes" {
 					rest = append(rest, hosts[1])
@@ -208,7 +208,7 @@ func TestLeaveIsNoLoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
 		hosts := startFiveHosts(t, n, hostConfig{})
-		advance(time.Minute) // five waits for reports; after this, all know each other as members too
+		advance(time.Minute) // startFiveHosts waits for reports; after this, all know each other as members too
 		hosts[1].stop()
 		hosts[2].kill()
 		advance(time.Minute)

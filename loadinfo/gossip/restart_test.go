@@ -72,7 +72,7 @@ func TestRestartsInARow(t *testing.T) {
 		}
 		took := within(t, 30*time.Second, func() bool { return agree(hosts, allUp(1, 5)) })
 		t.Log("up after", took)
-		for range 1200 {
+		for range skip.Size(400, 1200) {
 			advance(100 * time.Millisecond)
 			require.True(t, agree(hosts, allUp(1, 5)))
 		}
