@@ -209,7 +209,7 @@ func fragmentKey(h *header.Packet, addr uint16) flowtable.Key {
 	}
 }
 
-// replyFragments marks the keys of replies' fragments in the same way.
+// replyFragments marks the keys of the fragments of replies in the same way.
 const replyFragments = 0xfe00
 
 // replyFragmentKey is the key of all fragments of a datagram that a server sends.
