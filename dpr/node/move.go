@@ -11,7 +11,7 @@ import (
 // moveRetryInterval is the time after which a failed call of Config.MoveAddr is repeated.
 const moveRetryInterval = 5 * time.Second
 
-// A addrMover calls Config.MoveAddr for the addresses that should be routed to this host.
+// An addrMover calls Config.MoveAddr for the addresses that should be routed to this host.
 type addrMover struct {
 	cfg     *Config
 	cancel  map[netip.Addr]context.CancelFunc
