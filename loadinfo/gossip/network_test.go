@@ -10,6 +10,7 @@ import (
 	"log/slog"
 	"net"
 	"net/netip"
+	"runtime"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -19,9 +20,14 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
+
+// Goroutines in synctest wait for each other all the time, so a second processor mostly spins. Long runs keep
+// all processors, to cover parallel execution.
+func init() { runtime.GOMAXPROCS(skip.Size(1, runtime.GOMAXPROCS(0))) }
 
 // network is an internet in memory. It carries datagrams and streams between addresses, and
 // a test can cut it.
