@@ -3,8 +3,8 @@
 // The programs are in src, and src/datapath.c describes the path of a packet. The Go code loads and
 // attaches them, keeps their maps equal to the node's state, and pins them for the next router.
 //
-// On the entry host, only a flow's first packet enters user space, through a TUN interface. Without the
-// router's heartbeat the datapath fails open: the kernel serves new flows itself.
+// On the entry host, usually only a flow's first packet enters user space, through a TUN interface. Without
+// the router's heartbeat the datapath fails open: the kernel serves new flows itself.
 //
 // On the serving host, a packet for a peer's frontend gets this host's counterpart of that address. It reaches
 // the stack on the interface by which the counterpart's clients arrive, so firewalls and servers see an ordinary

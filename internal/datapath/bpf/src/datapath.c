@@ -198,8 +198,12 @@ static __always_inline int flow_track_client(struct packet *p, struct flow *f, _
 				count_handshake(f);
 		}
 	}
+	/* A NAT backend's flow is closed on both sides after the second FIN, or a reset that fits exactly. */
 	if ((p->tcp.fin || p->tcp.rst) && (!f->nat_port || bpf_ntohl(p->tcp.seq) - f->client_seq - 1 < SEQ_WINDOW))
-		close_flow(f, f->state == FLOW_SERVER_CLOSED || (f->nat_port && p->tcp.rst && bpf_ntohl(p->tcp.seq) == f->client_seq + 1) ? FLOW_CLOSED : FLOW_CLIENT_CLOSED, now);
+		close_flow(f,
+			   f->state == FLOW_SERVER_CLOSED || (f->nat_port && p->tcp.rst && bpf_ntohl(p->tcp.seq) == f->client_seq + 1) ?
+				   FLOW_CLOSED : FLOW_CLIENT_CLOSED,
+			   now);
 	if (f->nat_port && p->tcp.ack && f->state != FLOW_OPENING)
 		f->server_seq = bpf_ntohl(p->tcp.ack_seq) - 1;
 	return 1;
@@ -341,7 +345,8 @@ static __always_inline int take_syn_token(void)
 }
 
 /* forward_known_flow forwards a packet to where its flow goes, or to where its datagram's first fragment
- * went. It returns 0 if that is unknown, and otherwise sets the verdict. */
+ * went. It returns 0 if that is unknown, and otherwise sets the verdict. A special verdict for "unknown"
+ * would cost more to verify, since the verifier cannot rule out that a helper returns it. */
 static __always_inline int forward_known_flow(struct __sk_buff *skb, struct packet *p, int *verdict)
 {
 	struct frag_key frag_key = frag_key_of(p);
@@ -822,7 +827,7 @@ static __always_inline int classify(struct __sk_buff *skb, struct packet *p)
 	struct tunnel_source *from;
 	struct router *r;
 	struct service *s;
-	int verdict, in_order;
+	int verdict, may_forward;
 
 	if (skb->mark == MARK_REINJECTED)
 		return handle_reinjected(skb, p);
@@ -842,15 +847,15 @@ static __always_inline int classify(struct __sk_buff *skb, struct packet *p)
 	if (fix_tunnel_icmp_error(skb, p))
 		return TC_ACT_UNSPEC;
 	r = get_router();
-	/* The engine puts fragments in order, since only the first one has ports. */
-	in_order = !p->fragment || !heartbeat_fresh(r);
-	if (in_order && forward_backend_reply(skb, p, &verdict))
+	/* While the engine runs it gets all fragments, and puts them in order: only the first one has ports. */
+	may_forward = !p->fragment || !heartbeat_fresh(r);
+	if (may_forward && forward_backend_reply(skb, p, &verdict))
 		return verdict;
 	to = endpoint_of(p);
 	s = lookup_addr_or_prefix(&services, &to.addr);
 	find_entry_peer(skb, p, s);
 	if (s) {
-		if (!in_order || !forward_known_flow(skb, p, &verdict))
+		if (!may_forward || !forward_known_flow(skb, p, &verdict))
 			verdict = handle_unknown_flow(skb, p, s, r);
 		return verdict == TC_ACT_UNSPEC ? VERDICT_SERVE : verdict;
 	}

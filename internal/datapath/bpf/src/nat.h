@@ -341,6 +341,7 @@ static __always_inline struct nat_entry *nat_create(struct __sk_buff *skb, struc
 	entry.since = entry.last_seen = bpf_ktime_get_ns() >> TICK_SHIFT;
 	if (!*port_in_use(sum, inner->frontend_port))
 		*port_in_use(sum, inner->frontend_port) = 1;
+	/* A flow to this host's own frontend that needs another port may take the last entries. */
 	if (p->peer_frontend ? sum->entries >= max_redirected :
 			       sum->entries >= max_direct && !bpf_map_lookup_elem(&nat_entries, inner))
 		return 0;
