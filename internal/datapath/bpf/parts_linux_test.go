@@ -122,7 +122,7 @@ func natPorts(t *testing.T, k *runner, s testAddrs) {
 	m, now := k.flows, uint32(0)
 	defer func(was *backendPorts) { m.ports = was }(m.ports)
 	m.ports = &backendPorts{entries: m.ports.entries, first: 9, last: 9, ticks: func() uint32 { return now }}
-	carries := func(proto dpr.Proto, after uint32) bool {
+	installs := func(proto dpr.Proto, after uint32) bool {
 		now += after
 		f := enginectl.Flow{Service: "web", Proto: proto, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: natBackend}
 		_, ok := m.Install(&f)
@@ -133,7 +133,7 @@ func natPorts(t *testing.T, k *runner, s testAddrs) {
 		return ok
 	}
 	require.Equal(t, []bool{true, true, true, false, true},
-		[]bool{carries(dpr.UDP, 0), carries(dpr.UDP, 0), carries(dpr.TCP, 0), carries(dpr.TCP, quarantineTicks-1), carries(dpr.TCP, 1)})
+		[]bool{installs(dpr.UDP, 0), installs(dpr.UDP, 0), installs(dpr.TCP, 0), installs(dpr.TCP, quarantineTicks-1), installs(dpr.TCP, 1)})
 }
 
 func TestSlotsAreReusedLast(t *testing.T) {
