@@ -126,11 +126,14 @@ func (e *event) measure(ctx context.Context, o *options, connections int, after 
 	c.finishSessions(finishLimit)
 	errs := f.countSessions(c.sessions, e.removesAddress)
 	f.Met = f.meetsTarget(e.permanent)
-	logProgress("%s, after %.0f s: %+v, errors %v", e.name, time.Since(start).Seconds(), *f, errs)
+	logProgress("%s: %+v, errors %v", e.name, *f, errs)
 	if f.Broken+f.Hung > 0 {
 		return f, nil // their servers may still count them
 	}
-	return f, c.checkRecovery(e)
+	ended := time.Now()
+	err = c.checkRecovery(e)
+	logProgress("%s: checked the recovery in %.0f s, error %v", e.name, time.Since(ended).Seconds(), err)
+	return f, err
 }
 
 // openSessions starts n sessions, equally many of each kind.
