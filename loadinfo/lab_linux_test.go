@@ -25,9 +25,7 @@ func TestOnEthernet(t *testing.T) {
 		{"limited broadcast", "255.255.255.255:6082"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			l, err := lab.New(lab.Config{})
-			require.NoError(t, err)
-			defer l.Close()
+			l := lab.NewForTest(t)
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
 			var running, formed sync.WaitGroup

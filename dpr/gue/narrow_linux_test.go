@@ -13,10 +13,7 @@ import (
 
 // If a packet is too long for the path, the outer packet is fragmented.
 func TestNarrowPath(t *testing.T) {
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	l := lab.NewForTest(t)
 	open := func(name, addr string) (*lab.Host, *Uplink) {
 		h, err := l.AddHost(name, netip.MustParsePrefix(addr))
 		require.NoError(t, err)

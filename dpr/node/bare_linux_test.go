@@ -10,14 +10,6 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 )
 
-func emptyLab(t *testing.T) *lab.Lab {
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
-	return l
-}
-
 func portWith(addrs ...string) (p lab.Port) {
 	for _, a := range addrs {
 		p.Addrs = append(p.Addrs, netip.MustParsePrefix(a))

@@ -14,6 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -114,7 +115,7 @@ func TestServicesThatShareAPort(t *testing.T) {
 		configs := make(map[*host]node.Config)
 		for _, h := range w.hosts {
 			cfg := h.withSecond(t, "")
-			cfg.Services, cfg.Pin, cfg.NoPin = nil, pinFolder(t), h == a
+			cfg.Services, cfg.Pin, cfg.NoPin = nil, lab.PinDir(t), h == a
 			for name, at := range frontends(h) { // in any order
 				h.serveAt(t, at)
 				h.serveDatagramsAt(t, at)

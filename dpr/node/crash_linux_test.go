@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -103,7 +104,7 @@ func TestStartAfterKill(t *testing.T) {
 	before := dump(t, a.Host)
 	b.open(t, b.role("").config())
 	pinned := a.role("b")
-	pinned.Pin = pinFolder(t)
+	pinned.Pin = lab.PinDir(t)
 	for range 2 {
 		kill(t, a.start(t, pinned))
 		require.NotEqual(t, before, dump(t, a.Host), "it had no time to undo anything")
@@ -146,7 +147,7 @@ func TestKilledServingRouter(t *testing.T) {
 	b.serve(t, port)
 	b.open(t, b.role("a").config())
 	pinned := a.role("")
-	pinned.Pin = pinFolder(t)
+	pinned.Pin = lab.PinDir(t)
 	process := a.start(t, pinned)
 	redirected := servedBy(t, w.client, b.at(port), "a")
 	kill(t, process)

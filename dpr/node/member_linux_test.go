@@ -29,6 +29,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -226,7 +227,7 @@ func replaceUnderLoad(t *testing.T, datapath node.Datapath, shared, pinned bool)
 	}
 	e := embedder{Role: a.role("b"), Name: "old", Datapath: datapath}
 	if pinned {
-		e.Role.Pin = pinFolder(t)
+		e.Role.Pin = lab.PinDir(t)
 	}
 	old := a.embed(t, e, socket)
 

@@ -25,7 +25,7 @@ import (
 )
 
 func TestPortsFailToOpen(t *testing.T) {
-	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
+	h := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24")
 	for _, step := range []func(*opener) error{(*opener).openTunnel, (*opener).openChannel, (*opener).openReports} {
 		for in := range lab.Injections(t) {
 			if strings.Contains(in.Site, "gue.setOptions") || strings.Contains(in.Site, "SetReadBuffer") || strings.Contains(in.Site, "gue.openSideSocket") {
@@ -62,18 +62,10 @@ func TestControlChannelSendsShortSegments(t *testing.T) {
 	require.ErrorIs(t, limitSegmentSize("", "", raw), net.ErrClosed)
 }
 
-// bpfFolder returns a folder for Config.Pin.
-func bpfFolder(t *testing.T) string {
-	dir := t.TempDir()
-	require.NoError(t, unix.Mount("bpf", dir, "bpf", 0, ""))
-	t.Cleanup(func() { require.NoError(t, unix.Unmount(dir, unix.MNT_DETACH)) })
-	return dir + "/carom"
-}
-
 func TestOnlyAHostWithAPinIsPinned(t *testing.T) {
 	skip.Long(t, "it loads the datapath twice")
-	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
-	for _, pin := range []string{"", bpfFolder(t)} {
+	h := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24")
+	for _, pin := range []string{"", lab.PinDir(t)} {
 		l := openerAt("192.0.2.1")
 		l.cfg.Pin, l.cfg.NoPin = pin, pin == ""
 		require.NoError(t, errors.Join(h.Do(l.openNetwork), h.Do(l.openBPF)))
@@ -85,8 +77,8 @@ func TestOnlyAHostWithAPinIsPinned(t *testing.T) {
 
 func TestSuppressResetsBeforeTheNetworkIsUp(t *testing.T) {
 	skip.Long(t, "it loads the datapath")
-	h, cfg := addBareHost(t, emptyLab(t), "a"), openerAt("192.0.2.1").cfg
-	cfg.Pin, cfg.NoPin = bpfFolder(t), false
+	h, cfg := addBareHost(t, lab.NewForTest(t), "a"), openerAt("192.0.2.1").cfg
+	cfg.Pin, cfg.NoPin = lab.PinDir(t), false
 	limit, sites := time.Duration(0), ""
 	suppress := func() error { limit += time.Hour; return SuppressResets(cfg, limit) }
 	for in := range lab.Injections(t) {
@@ -101,7 +93,7 @@ func TestSuppressResetsBeforeTheNetworkIsUp(t *testing.T) {
 
 func TestListEthernetInterfaces(t *testing.T) {
 	t.Parallel()
-	h := addBareHost(t, emptyLab(t), "a")
+	h := addBareHost(t, lab.NewForTest(t), "a")
 	require.NoError(t, h.Netlink().LinkSetHardwareAddr(h.nic(t, "lo"), net.HardwareAddr{2, 0, 0, 0, 0, 1}))
 	require.NoError(t, h.Do(func() error {
 		device, err := tun.Open(tun.Config{})
@@ -162,7 +154,7 @@ func TestRetiringHostNotifiesReachablePeers(t *testing.T) {
 }
 
 func TestAutoFallsBackOnlyWithoutBPF(t *testing.T) {
-	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
+	h := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24")
 	require.NoError(t, h.Do(func() error {
 		vpn, err := tun.Open(tun.Config{Name: "vpn0"})
 		t.Cleanup(func() { vpn.Close() })

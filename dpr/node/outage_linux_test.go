@@ -21,6 +21,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -67,7 +68,7 @@ func (r role) addFaultServices(cfg *node.Config) {
 
 func newFaultWorld(t *testing.T, v6 bool) *faultWorld {
 	t.Helper()
-	w := &faultWorld{world: newWorld(t, v6, "a", "b", "c", "n"), processes: map[*host]*os.Process{}, pin: pinFolder(t)}
+	w := &faultWorld{world: newWorld(t, v6, "a", "b", "c", "n"), processes: map[*host]*os.Process{}, pin: lab.PinDir(t)}
 	w.a, w.b, w.c, w.n = w.hosts["a"], w.hosts["b"], w.hosts["c"], w.hosts["n"]
 	w.userspace, w.reports = "ab", w.reports[:3]
 	delete(w.hosts, "n")

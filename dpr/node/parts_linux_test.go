@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -28,7 +29,7 @@ func TestConfigIsCheckedBeforeTheKernel(t *testing.T) {
 }
 
 func TestPartsOfALinuxHost(t *testing.T) {
-	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
+	h := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24")
 	cfg := smallConfig()
 	cfg.Pin, cfg.NoPin, cfg.MaxFlows, cfg.Logger = t.TempDir(), false, 1024, slog.New(slog.DiscardHandler)
 	cfg.Datapath = BPF

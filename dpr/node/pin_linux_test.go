@@ -13,17 +13,9 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
-
-// pinFolder returns a temporary folder in a BPF file system.
-func pinFolder(t *testing.T) string {
-	t.Helper()
-	dir := t.TempDir()
-	require.NoError(t, unix.Mount("bpf", dir, "bpf", 0, ""))
-	t.Cleanup(func() { require.NoError(t, unix.Unmount(dir, unix.MNT_DETACH)) })
-	return filepath.Join(dir, "carom")
-}
 
 // A pinnedPair is a world in which a redirects to b. Both pin in the same folder.
 type pinnedPair struct {
@@ -39,7 +31,7 @@ func newPinnedPair(t *testing.T) *pinnedPair {
 	t.Helper()
 	w := newWorld(t, false, "a", "b")
 	p := &pinnedPair{
-		world: w, a: w.hosts["a"], b: w.hosts["b"], folder: pinFolder(t),
+		world: w, a: w.hosts["a"], b: w.hosts["b"], folder: lab.PinDir(t),
 		configs: map[string]node.Config{}, logs: map[string]*logBuffer{}, before: map[string][]string{},
 	}
 	for name, h := range w.hosts {
@@ -188,7 +180,7 @@ func TestListenIsNotDrainingAfterARestart(t *testing.T) {
 	b.serve(t, port)
 	b.open(t, b.role("a").config())
 	cfg := a.role("b").config()
-	cfg.Pin, cfg.NoPin = pinFolder(t), false
+	cfg.Pin, cfg.NoPin = lab.PinDir(t), false
 	listen := func() (ln *node.Listener) {
 		require.NoError(t, a.Do(func() (err error) {
 			ln, err = node.Listen(cfg)

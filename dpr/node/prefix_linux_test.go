@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -20,7 +21,7 @@ func TestPrefix(t *testing.T) {
 	prefixes := map[string]netip.Prefix{
 		"a": netip.MustParsePrefix("2001:db8:a::/64"), "b": netip.MustParsePrefix("2001:db8:b::/64"), "c": netip.MustParsePrefix("2001:db8:c::/64"),
 	}
-	pins := map[string]string{"a": pinFolder(t)}
+	pins := map[string]string{"a": lab.PinDir(t)}
 	open := func(name, to string) {
 		h := w.hosts[name]
 		cfg := h.role(to).config()

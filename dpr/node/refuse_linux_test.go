@@ -13,6 +13,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -33,7 +34,7 @@ func TestOpenRefuses(t *testing.T) {
 	require.NoError(t, err)
 	defer taken.Close()
 	before, pinned := dump(t, a.Host), a.role("")
-	pinned.Pin = pinFolder(t)
+	pinned.Pin = lab.PinDir(t)
 	for _, c := range []struct {
 		name   string
 		change func(*node.Config)

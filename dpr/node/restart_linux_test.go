@@ -12,6 +12,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -35,7 +36,7 @@ func (w *world) openPinned(t *testing.T, sendTo map[string]string, edit func(*no
 	configs := make(map[*host]node.Config)
 	for name, h := range w.hosts {
 		r := h.role(sendTo[name])
-		r.Pin = pinFolder(t)
+		r.Pin = lab.PinDir(t)
 		cfg := r.config()
 		edit(&cfg)
 		h.serve(t, port)

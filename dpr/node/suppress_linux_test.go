@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -36,7 +37,7 @@ func TestSuppressResets(t *testing.T) {
 		require.NoError(t, err)
 		a.Host = again
 		cfg := a.role("b").config()
-		cfg.Pin, cfg.NoPin = pinFolder(t), false
+		cfg.Pin, cfg.NoPin = lab.PinDir(t), false
 		require.NoError(t, a.suppressResets(cfg))
 		if listens {
 			a.serve(t, port)
@@ -58,7 +59,7 @@ func TestSuppressResetsRefuses(t *testing.T) {
 	require.ErrorContains(t, a.suppressResets(cfg), "cannot be suppressed without pin")
 	cfg.Pin, cfg.NoPin = t.TempDir(), false
 	require.ErrorContains(t, a.suppressResets(cfg), "is in no BPF file system")
-	cfg.Pin = pinFolder(t)
+	cfg.Pin = lab.PinDir(t)
 	a.open(t, cfg)
 	require.ErrorContains(t, a.suppressResets(cfg), "another router is running")
 }

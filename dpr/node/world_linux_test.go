@@ -79,10 +79,7 @@ const inUserspace = "userspace="
 // newEmptyWorld creates a world without hosts.
 func newEmptyWorld(t *testing.T) *world {
 	t.Helper()
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	l := lab.NewForTest(t)
 	w := &world{lab: l, hosts: make(map[string]*host)}
 	_, rest, _ := strings.Cut(t.Name(), inUserspace)
 	w.userspace = rest[:len(rest)-len(strings.TrimLeft(rest, "abc"))]

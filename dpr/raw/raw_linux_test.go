@@ -48,9 +48,7 @@ type world struct {
 func newWorld(t *testing.T, cfg Config) *world {
 	t.Helper()
 	skip.Missing(t, lab.Available()) // nothing here needs BPF
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	l := lab.NewForTest(t)
 	add := func(name, n string) *lab.Host {
 		h, err := l.AddHost(name, prefix("10.1.0."+n+"/24"), prefix("fd01::"+n+"/64"))
 		require.NoError(t, err)

@@ -39,10 +39,7 @@ func TestFiftyLines(t *testing.T) {
 
 // Three hosts know only the first one's address. Clients dial only that one, and all three serve them.
 func TestThreeHostsShareConnections(t *testing.T) {
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	l := lab.NewForTest(t)
 	add := func(name, addr string) *lab.Host {
 		h, err := l.AddHost(name, netip.MustParsePrefix(addr))
 		require.NoError(t, err)
@@ -66,11 +63,8 @@ func start(t *testing.T, h *lab.Host, seed string) {
 	cmd := exec.Command("/proc/self/exe", h.Addr4().String(), seed)
 	cmd.Env = append(os.Environ(), childVariable+"=1", "CAROM_KEY=the key of a test's cluster")
 	cmd.Stderr = os.Stderr
-	require.NoError(t, h.Start(cmd))
-	t.Cleanup(func() {
-		require.NoError(t, cmd.Process.Kill())
-		require.ErrorContains(t, cmd.Wait(), "killed", "it ended by itself")
-	})
+	p := h.SpawnForTest(t, cmd)
+	t.Cleanup(func() { require.False(t, p.HasEnded(), "it ended by itself") })
 }
 
 func listens(t *testing.T, client, h *lab.Host) bool {

@@ -26,7 +26,7 @@ func TestMain(m *testing.M) {
 		if err := syscall.Sethostname([]byte(name)); err != nil { // in its own UTS namespace
 			panic(err)
 		}
-		if err := syscall.Mount("bpf", "/sys/fs/bpf", "bpf", 0, ""); err != nil { // and its own mounts
+		if err := lab.MountBPF("/sys/fs/bpf"); err != nil { // and its own mounts
 			panic(err)
 		}
 		main()
@@ -44,10 +44,7 @@ const (
 // Two web servers share the requests that clients send to one of them. When one is stopped, no
 // request fails, and the other serves all of them.
 func TestTwoServersShareRequests(t *testing.T) {
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	l := lab.NewForTest(t)
 	add := func(name, addr string) *lab.Host {
 		h, err := l.AddHost(name, netip.MustParsePrefix(addr))
 		require.NoError(t, err)
@@ -63,16 +60,14 @@ func TestTwoServersShareRequests(t *testing.T) {
 	require.Eventually(t, func() bool { return get(t, client, a, true) == "b" }, waitLimit, poll, "a redirects")
 	require.Eventually(t, func() bool { return get(t, client, b, true) == "b" }, waitLimit, poll, "b serves")
 
-	require.NoError(t, second.Process.Signal(syscall.SIGTERM))
-	ended := make(chan error, 1)
-	go func() { ended <- second.Wait() }()
+	require.NoError(t, second.Signal(syscall.SIGTERM))
 	for deadline := time.After(waitLimit); ; {
 		get(t, client, a, false)
 		select {
-		case err := <-ended:
-			require.NoError(t, err, "exit status")
+		case <-second.Ended():
+			require.NoError(t, second.Wait())
 			require.Equal(t, "a", get(t, client, a, false))
-			require.NoError(t, first.Process.Signal(syscall.SIGTERM))
+			require.NoError(t, first.Signal(syscall.SIGTERM))
 			require.NoError(t, first.Wait())
 			return
 		case <-deadline:
@@ -83,14 +78,13 @@ func TestTwoServersShareRequests(t *testing.T) {
 }
 
 // start runs the program on a host until the test ends.
-func start(t *testing.T, h, peer *lab.Host) *exec.Cmd {
+func start(t *testing.T, h, peer *lab.Host) *lab.Process {
 	t.Helper()
 	cmd := exec.Command("/proc/self/exe", "-addr", h.Addr4().String(), "-peer", peer.Addr4().String())
 	cmd.Env = append(os.Environ(), childVariable+"="+h.Name())
 	cmd.Stderr = os.Stderr
 	cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWUTS, Unshareflags: syscall.CLONE_NEWNS}
-	require.NoError(t, h.Start(cmd))
-	return cmd
+	return h.SpawnForTest(t, cmd)
 }
 
 func listens(t *testing.T, client, h *lab.Host) bool {

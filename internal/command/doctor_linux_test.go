@@ -124,7 +124,7 @@ func TestDoctorOfUnlistedHosts(t *testing.T) {
 
 	reload := func(peers string) {
 		require.NoError(t, os.WriteFile(b.config, []byte(b.settings("")+keys+"peers: "+peers), 0o600))
-		require.NoError(t, b.router.Process.Signal(syscall.SIGHUP))
+		require.NoError(t, b.router.Signal(syscall.SIGHUP))
 	}
 	reload("10.2.0.1")
 	a.awaitPeers(1)
@@ -188,8 +188,7 @@ func TestNoRouterThere(t *testing.T) {
 		h.run(h.settings("") + keys)
 	}
 	a.awaitPeers(1)
-	require.NoError(t, b.router.Process.Kill())
-	_ = b.router.Wait()
+	b.router.Kill()
 	a.awaitMetric(`carom_peers{state="down"}`, 1)
 	const cure = "host b: no router is running there: start it"
 	said, err := a.call("drain b --socket " + a.socket())

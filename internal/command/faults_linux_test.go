@@ -103,8 +103,7 @@ func (c *cluster) reload(h *siteHost, keys ...string) {
 
 // kill kills a router, so that it cannot clean up.
 func (c *cluster) kill(h *siteHost) {
-	require.NoError(c.t, h.router.Process.Kill())
-	_ = h.router.Wait()
+	h.router.Kill()
 	delete(c.ids, h.Name())
 }
 
@@ -311,11 +310,11 @@ func (c *cluster) killAndRestart() {
 func (c *cluster) freezeAndResume() {
 	e := c.hosts[4]
 	all := c.expected()
-	require.NoError(c.t, e.router.Process.Signal(unix.SIGSTOP))
+	require.NoError(c.t, e.router.Signal(unix.SIGSTOP))
 	without := maps.Clone(all)
 	delete(without, "e")
 	c.awaitView("stopped", without, c.hosts[:4]...)
-	require.NoError(c.t, e.router.Process.Signal(unix.SIGCONT))
+	require.NoError(c.t, e.router.Signal(unix.SIGCONT))
 	c.awaitAgreement("goes on")
 }
 

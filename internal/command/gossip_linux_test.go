@@ -83,7 +83,7 @@ func (h *siteHost) reloadBySignal(result string) {
 	count := fmt.Sprintf(`carom_config_reloads_total{result=%q}`, result)
 	was, err := h.metrics()
 	require.NoError(h.t, err)
-	require.NoError(h.t, h.router.Process.Signal(unix.SIGHUP))
+	require.NoError(h.t, h.router.Signal(unix.SIGHUP))
 	require.Eventually(h.t, func() bool {
 		m, err := h.metrics()
 		return err == nil && m[count] == was[count]+1

@@ -42,7 +42,7 @@ type siteHost struct {
 	*lab.Host
 	t      *testing.T
 	config string // the router's file
-	router *exec.Cmd
+	router *lab.Process
 	log    io.Writer    // receives its log; nil: only warnings are shown
 	local  *http.Client // connects from the host itself
 }
@@ -71,9 +71,7 @@ func newSiteOf(t *testing.T, names ...string) *site {
 	t.Helper()
 	lab.Require(t)
 	nginx := skip.Without(t, "nginx")
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	l := lab.NewForTest(t)
 	s := &site{lab: l}
 	add := func(name string, last byte) *lab.Host {
 		v6 := [16]byte{0: 0xfd, 1: 0x02, 15: last}
@@ -124,8 +122,7 @@ func startAt(h *siteHost, path string, at netip.Addr) {
 	conf := filepath.Join(dir, "conf")
 	require.NoError(h.t, os.WriteFile(conf, fmt.Appendf(nil, nginxConf, dir, h.Name()), 0o600))
 	cmd := exec.Command(path, "-c", conf, "-e", filepath.Join(dir, "error"), "-p", dir)
-	require.NoError(h.t, h.Start(cmd))
-	h.t.Cleanup(func() { _ = cmd.Process.Kill(); _ = cmd.Wait() })
+	h.SpawnForTest(h.t, cmd)
 	require.Eventually(h.t, func() bool {
 		_, err := get(h.local, netip.AddrPortFrom(at, 80), "/")
 		return err == nil
@@ -152,19 +149,13 @@ var statusAt = netip.MustParseAddrPort(defaultHTTP)
 func (h *siteHost) run(settings string) {
 	h.t.Helper()
 	require.NoError(h.t, os.WriteFile(h.config, []byte(settings), 0o600))
-	h.router = exec.Command("/proc/self/exe")
-	level := "info"
-	if h.router.Stderr = h.log; h.log == nil {
-		h.router.Stderr, level = os.Stderr, "warn"
+	cmd, level := exec.Command("/proc/self/exe"), "info"
+	cmd.Stderr = h.log
+	if h.log == nil {
+		cmd.Stderr, level = os.Stderr, "warn"
 	}
-	h.router.Env = append(os.Environ(), childVariable+"=run --level "+level+" --config "+h.config)
-	require.NoError(h.t, h.Start(h.router))
-	h.t.Cleanup(func() {
-		if h.router.ProcessState == nil {
-			_ = h.router.Process.Kill()
-			_ = h.router.Wait()
-		}
-	})
+	cmd.Env = append(os.Environ(), childVariable+"=run --level "+level+" --config "+h.config)
+	h.router = h.SpawnForTest(h.t, cmd)
 }
 
 // awaitPeers waits until the host and n peers are up.
@@ -201,7 +192,7 @@ func (h *siteHost) metrics() (map[string]float64, error) {
 // stop stops the router as systemd does.
 func (h *siteHost) stop() {
 	h.t.Helper()
-	require.NoError(h.t, h.router.Process.Signal(unix.SIGTERM))
+	require.NoError(h.t, h.router.Signal(unix.SIGTERM))
 	require.NoError(h.t, h.router.Wait())
 }
 
@@ -307,7 +298,7 @@ func TestStartAndIdle(t *testing.T) {
 // only 100 times a second, which is wrong for threads that mostly sleep.
 func (h *siteHost) cpu() (sum time.Duration) {
 	h.t.Helper()
-	threads, err := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/schedstat", h.router.Process.Pid))
+	threads, err := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/schedstat", h.router.Cmd.Process.Pid))
 	require.NoError(h.t, err)
 	require.NotEmpty(h.t, threads)
 	for _, name := range threads {
@@ -396,7 +387,7 @@ func (s *site) reload(t *testing.T, i int) {
 		require.NoError(t, err)
 		list := h.variations()
 		require.NoError(t, os.WriteFile(h.config, []byte(list[i%len(list)]), 0o600))
-		require.NoError(t, h.router.Process.Signal(unix.SIGHUP))
+		require.NoError(t, h.router.Signal(unix.SIGHUP))
 	}
 	for j, h := range s.hosts {
 		require.Eventually(t, func() bool {

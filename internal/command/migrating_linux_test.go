@@ -16,10 +16,7 @@ import (
 
 // The files that the guide shows are valid on a host that has nothing but an address and a default route.
 func TestFilesOfTheMigrationGuide(t *testing.T) {
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	l := lab.NewForTest(t)
 	h, err := l.AddHost("a", netip.PrefixFrom(ownAddr, 24))
 	require.NoError(t, err)
 	require.NoError(t, h.Netlink().RouteAdd(&netlink.Route{Gw: net.ParseIP("192.0.2.254")}))

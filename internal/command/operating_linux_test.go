@@ -19,6 +19,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -40,7 +41,7 @@ type fourHosts struct {
 }
 
 func newFourHosts(t *testing.T) *fourHosts {
-	s := &fourHosts{site: newSiteOf(t, "h1", "h2", "h3", "h4"), t: t, pins: bpfFolder(t), conns: make(map[string][]net.Conn)}
+	s := &fourHosts{site: newSiteOf(t, "h1", "h2", "h3", "h4"), t: t, pins: lab.PinDir(t), conns: make(map[string][]net.Conn)}
 	s.hosts[0].log = &s.log
 	for _, h := range s.hosts {
 		h.run(s.config(h))

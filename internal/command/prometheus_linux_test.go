@@ -43,8 +43,7 @@ scrape_configs: [{job_name: carom, static_configs: [{targets: [%s]}]}]
 `, alerts, strings.Join(targets, ", ")), 0o600))
 	cmd := exec.Command(prometheus, "--config.file="+config, "--storage.tsdb.path="+dir, "--web.listen-address="+monitorAt.String(), "--log.level=error")
 	cmd.Stderr = os.Stderr
-	require.NoError(t, s.client.Start(cmd))
-	t.Cleanup(func() { _ = cmd.Process.Kill(); _ = cmd.Wait() })
+	s.client.SpawnForTest(t, cmd)
 	return &monitor{t, s.client}
 }
 

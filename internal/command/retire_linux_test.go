@@ -34,7 +34,7 @@ func newDeparture(t *testing.T, edit func(string) string, names ...string) *depa
 	e := &departure{site: newSiteOf(t, names...), t: t, settings: map[*siteHost]string{}, logs: map[*siteHost]*syncBuffer{}}
 	e.others, e.leaver = e.hosts[:len(names)-1], e.hosts[len(names)-1]
 	e.addrs = []netip.Addr{e.leaver.Addr4(), e.leaver.Addr6()}
-	pins := bpfFolder(t)
+	pins := lab.PinDir(t)
 	for _, h := range e.hosts {
 		e.logs[h] = new(syncBuffer)
 		h.log = e.logs[h]
@@ -184,8 +184,7 @@ func TestRetirementReachesStoppedRouters(t *testing.T) {
 	e := newDeparture(t, adding(keys), "a", "b", "c", "d")
 	away := e.others[:2]
 	for _, h := range away {
-		require.NoError(t, h.router.Process.Kill()) // so that its state stays pinned
-		_ = h.router.Wait()
+		h.router.Kill() // so that its state stays pinned
 	}
 	e.remove()
 	require.NoError(t, e.lab.SetLink(e.leaver.Host, false))
@@ -240,7 +239,7 @@ func TestTakeoverYieldsToANewMachine(t *testing.T) {
 			e := newDeparture(t, adding(keys), "a", "b", "c")
 			require.NoError(t, e.lab.PowerOff(e.leaver.Host))
 			standby := e.awaitTakeover()
-			kill := func() { require.NoError(t, standby.router.Process.Kill()); _ = standby.router.Wait() }
+			kill := func() { standby.router.Kill() }
 			away := strings.HasSuffix(name, "away")
 			if away {
 				kill()

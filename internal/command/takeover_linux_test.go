@@ -1,7 +1,6 @@
 package command
 
 import (
-	"bytes"
 	"net"
 	"net/netip"
 	"os"
@@ -19,26 +18,11 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// bpfFolder returns a folder in a BPF file system.
-func bpfFolder(t *testing.T) string {
-	t.Helper()
-	dir := t.TempDir()
-	require.NoError(t, unix.Mount("bpf", dir, "bpf", 0, ""))
-	t.Cleanup(func() { require.NoError(t, unix.Unmount(dir, unix.MNT_DETACH)) })
-	return dir + "/carom"
-}
-
 // call runs the program in the host until it ends, and returns what it prints.
 func (h *siteHost) call(args string) (string, error) {
-	var out bytes.Buffer
 	cmd := exec.Command("/proc/self/exe")
 	cmd.Env = append(os.Environ(), childVariable+"="+args)
-	cmd.Stdout, cmd.Stderr = &out, &out
-	if err := h.Start(cmd); err != nil {
-		return "", err
-	}
-	err := cmd.Wait()
-	return out.String(), err
+	return h.Run(cmd)
 }
 
 // mustCall returns what the program prints, without errors.
@@ -68,7 +52,7 @@ func TestGuard(t *testing.T) {
 	t.Parallel()
 	s := newSite(t)
 	a := s.hosts[0]
-	settings := strings.Replace(a.settings(""), `pin: ""`, "pin: "+bpfFolder(t), 1)
+	settings := strings.Replace(a.settings(""), `pin: ""`, "pin: "+lab.PinDir(t), 1)
 	before, err := s.client.DialContext(t.Context(), "tcp", netip.AddrPortFrom(a.Addr4(), 80).String())
 	require.NoError(t, err)
 	defer before.Close()

@@ -24,9 +24,6 @@ const LAN = "lan"
 // defaultMTU is that of Ethernet, in bytes.
 const defaultMTU = 1500
 
-// Config is empty.
-type Config struct{}
-
 // A Lab is a set of hosts and the segments that connect them. Several goroutines may call
 // its methods at once.
 type Lab struct {
@@ -64,7 +61,7 @@ var labCount atomic.Uint32
 
 // New creates an empty lab, and removes what the labs of dead processes have left behind. After an error
 // nothing of the new one is left. The lab must be closed.
-func New(Config) (*Lab, error) {
+func New() (*Lab, error) {
 	removeLeftovers()
 	l := &Lab{name: fmt.Sprintf("%s%d.%d", namePrefix, os.Getpid(), labCount.Add(1)), bridges: map[string]bool{}}
 	var err error

@@ -191,7 +191,7 @@ func currentNamespace(t *testing.T) string {
 
 func TestCloseLeavesNothing(t *testing.T) {
 	Require(t)
-	l, err := New(Config{})
+	l, err := New()
 	require.NoError(t, err)
 	_, err = l.AddHost("a", netip.MustParsePrefix("10.1.0.1/24"))
 	require.NoError(t, err)

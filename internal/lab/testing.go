@@ -3,6 +3,7 @@
 package lab
 
 import (
+	"os/exec"
 	"path/filepath"
 
 	"golang.org/x/sys/unix"
@@ -22,10 +23,19 @@ type TB interface {
 func NewForTest(t TB) *Lab {
 	t.Helper()
 	Require(t)
-	l, err := New(Config{})
+	l, err := New()
 	failOn(t, err)
 	t.Cleanup(func() { failOn(t, l.Close()) })
 	return l
+}
+
+// SpawnForTest is [Host.Spawn] for a process that is killed when the test ends.
+func (h *Host) SpawnForTest(t TB, cmd *exec.Cmd) *Process {
+	t.Helper()
+	p, err := h.Spawn(cmd)
+	failOn(t, err)
+	t.Cleanup(p.Kill)
+	return p
 }
 
 // PinDir returns a path for a router's pinned state, in a BPF file system that is removed when the test

@@ -132,7 +132,7 @@ func TestRemoveSparesARunningRouter(t *testing.T) {
 func TestStateOfOtherNamespaces(t *testing.T) {
 	skip.BeforeLinux(t, 6, 6, "TCX")
 	r, pin := newRig(t), lab.PinDir(t)
-	l, err := lab.New(lab.Config{})
+	l, err := lab.New()
 	require.NoError(t, err)
 	defer l.Close()
 	twin, err := l.AddHost("twin", netip.PrefixFrom(r.host.Addr4(), 24), netip.PrefixFrom(r.host.Addr6(), 64))

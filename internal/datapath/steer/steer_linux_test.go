@@ -602,12 +602,11 @@ func TestSavedRulesetLoads(t *testing.T) {
 	t.Parallel()
 	path := skip.Without(t, "nft")
 	nft := func(h *lab.Host, input string, args ...string) string {
-		var out strings.Builder
 		cmd := exec.Command(path, args...)
-		cmd.Stdin, cmd.Stdout, cmd.Stderr = strings.NewReader(input), &out, &out
-		require.NoError(t, h.Start(cmd))
-		require.NoError(t, cmd.Wait(), "%s", &out)
-		return out.String()
+		cmd.Stdin = strings.NewReader(input)
+		out, err := h.Run(cmd)
+		require.NoError(t, err)
+		return out
 	}
 	r := newTestbed(t, Config{SYNRate: 1000})
 	state := defaultState()

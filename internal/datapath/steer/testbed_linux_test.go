@@ -88,7 +88,7 @@ type testbed struct {
 
 func newHosts(t testing.TB) *testbed {
 	skip.Missing(t, lab.Available())
-	l, err := lab.New(lab.Config{})
+	l, err := lab.New()
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, l.Close()) })
 	r := &testbed{lab: l, taps: map[*lab.Host]map[[2]int]int{}, lost: make(chan struct{}, 100)}

@@ -142,11 +142,11 @@ func testCheckAgreesWithRun(t *testing.T, datapath string) {
 			require.Equal(t, row.refusal == "", status == 0, "whether check says so:\n%s", checked)
 			if row.refusal == "" {
 				require.Contains(t, checked, row.warning)
-				require.Contains(t, r.logged(), row.warning)
+				require.Contains(t, r.Output(), row.warning)
 				return
 			}
-			require.Equal(t, status, r.ProcessState.ExitCode())
-			require.Equal(t, withoutWarnings(checked), withoutWarnings(r.logged()))
+			require.Equal(t, status, r.Cmd.ProcessState.ExitCode())
+			require.Equal(t, withoutWarnings(checked), withoutWarnings(r.Output()))
 			require.Regexp(t, `^carom: .*`+row.refusal+`.*\n$`, withoutWarnings(checked))
 			require.Equal(t, before, h.describeSetup(), "after run")
 		})
@@ -189,7 +189,7 @@ func testCheckBeforeARestart(t *testing.T, datapath string) {
 		r := h.spawnRouter()
 		require.Equal(t, row.starts, r.awaitStart(t), row)
 		r.stop(unix.SIGTERM)
-		require.True(t, row.starts || withoutWarnings(checked) == withoutWarnings(r.logged()), "check: %srun: %s", checked, r.logged())
+		require.True(t, row.starts || withoutWarnings(checked) == withoutWarnings(r.Output()), "check: %srun: %s", checked, r.Output())
 	}
 }
 

@@ -32,7 +32,7 @@ var datapathSituations = []situation{
 				return
 			}
 			s.host(1).requireOneWarning("the BPF datapath cannot be used", "lacks CAP_BPF, CAP_PERFMON")
-			require.NotContains(s.t, s.host(3).router.logged(), "the BPF datapath cannot be used")
+			require.NotContains(s.t, s.host(3).router.Output(), "the BPF datapath cannot be used")
 			for id, datapath := range map[string]string{"h1": userspace, "h2": userspace, "h3": bpf} {
 				s.host(1).awaitLine("status", id+" ", " "+datapath+" ")
 			}
@@ -81,8 +81,8 @@ var datapathSituations = []situation{
 // requireOneWarning requires that one line of the router's log has a text, and that it is a warning with the other words.
 func (h *host) requireOneWarning(text string, words ...string) {
 	h.t.Helper()
-	await(h.t, h.Name()+" logs "+text, func() (string, bool) { return "", strings.Contains(h.router.logged(), text) })
-	log := h.router.logged()
+	await(h.t, h.Name()+" logs "+text, func() (string, bool) { return "", strings.Contains(h.router.Output(), text) })
+	log := h.router.Output()
 	require.Equal(h.t, 1, strings.Count(log, text), log)
 	for line := range strings.Lines(log) {
 		for _, word := range append(words, "level=WARN") {
@@ -208,7 +208,7 @@ func saveAndLoadRulesets(s *site) {
 	for _, h := range s.hosts {
 		h.shell("nft -f " + h.dir + "/nftables.conf")
 		if !s.control {
-			await(s.t, "the router has recreated its tables", func() (string, bool) { return "", strings.Contains(h.router.logged(), "was recreated") })
+			await(s.t, "the router has recreated its tables", func() (string, bool) { return "", strings.Contains(h.router.Output(), "was recreated") })
 		}
 		require.Contains(s.t, h.shell("nft list table ip filter"), "tcp dport 6379 drop")
 	}

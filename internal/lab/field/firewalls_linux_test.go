@@ -76,7 +76,7 @@ var firewallSituations = []situation{
 				// Probes have h1's own address, so they pass the rule, and only handshakes show that the link is unfit.
 				await(s.t, "h1 takes the tunnel", func() (string, bool) {
 					s.countRedirects(h1, 2, (*connection).Close)
-					return "", strings.Contains(h1.router.logged(), "mode-changed")
+					return "", strings.Contains(h1.router.Output(), "mode-changed")
 				})
 			}
 			s.awaitRedirect(h1)

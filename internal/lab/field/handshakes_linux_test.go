@@ -124,7 +124,7 @@ func (s *site) dialUntilLogged(event string) {
 		if s.control {
 			return "", true
 		}
-		log := s.host(1).router.logged()
+		log := s.host(1).router.Output()
 		return log, strings.Contains(log, "event="+event)
 	})
 }

@@ -230,9 +230,9 @@ func (s *site) floodStarvedHost(h *host) (end func()) {
 	})
 	running.Go(func() {
 		for h.router != nil && ctx.Err() == nil {
-			_ = h.router.Process.Signal(unix.SIGSTOP) // if it has ended, that shows later
+			_ = h.router.Signal(unix.SIGSTOP) // if it has ended, that shows later
 			time.Sleep(98 * time.Millisecond)
-			_ = h.router.Process.Signal(unix.SIGCONT)
+			_ = h.router.Signal(unix.SIGCONT)
 			time.Sleep(2 * time.Millisecond)
 		}
 	})

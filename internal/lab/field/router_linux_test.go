@@ -18,6 +18,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab"
 )
 
 // buildDir receives the command.
@@ -85,41 +87,15 @@ func (h *host) carom(name string, arguments ...string) (output string, status in
 }
 
 // A router is a process of "carom run".
-type router struct {
-	*exec.Cmd
-	ended chan struct{}
-
-	mu  sync.Mutex
-	log []byte
-}
-
-func (r *router) Write(b []byte) (int, error) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.log = append(r.log, b...)
-	return len(b), nil
-}
-
-func (r *router) logged() string {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return string(r.log)
-}
+type router struct{ *lab.Process }
 
 // spawnRouter starts a router's process, and does not wait for it.
 func (h *host) spawnRouter() *router {
 	h.t.Helper()
-	r := &router{Cmd: h.command("run"), ended: make(chan struct{})}
-	r.Stdout, r.Stderr = r, r
-	require.NoError(h.t, h.Start(r.Cmd))
-	go func() {
-		defer close(r.ended)
-		_ = r.Wait() // ProcessState tells
-	}()
+	r := &router{h.SpawnForTest(h.t, h.command("run"))}
 	h.t.Cleanup(func() {
-		r.stop(unix.SIGKILL)
 		if h.t.Failed() {
-			h.t.Logf("the log of %s:\n%s", h.Name(), r.logged())
+			h.t.Logf("the log of %s:\n%s", h.Name(), r.Output())
 		}
 	})
 	return r
@@ -129,20 +105,18 @@ func (h *host) spawnRouter() *router {
 func (r *router) awaitStart(t *testing.T) (runs bool) {
 	t.Helper()
 	await(t, "the router runs or ends", func() (string, bool) {
-		select {
-		case <-r.ended:
+		if r.HasEnded() {
 			return "", true
-		default:
-			runs = strings.Contains(r.logged(), "the router is running")
-			return r.logged(), runs
 		}
+		runs = strings.Contains(r.Output(), "the router is running")
+		return r.Output(), runs
 	})
 	return runs
 }
 
 func (r *router) stop(by unix.Signal) {
-	_ = r.Process.Signal(by) // it may have ended already
-	<-r.ended
+	_ = r.Signal(by) // it may have ended already
+	<-r.Ended()
 }
 
 // redirectsNone is what status and doctor say about a host that cannot use its path to a peer. Some situations wait
@@ -196,7 +170,7 @@ func (h *host) stopRouter(by unix.Signal) {
 		return
 	}
 	h.router.stop(by)
-	require.True(h.t, by == unix.SIGKILL || h.router.ProcessState.Success(), "the router of %s: %v", h.Name(), h.router.ProcessState)
+	require.True(h.t, by == unix.SIGKILL || h.router.Cmd.ProcessState.Success(), "the router of %s: %v", h.Name(), h.router.Cmd.ProcessState)
 	h.router = nil
 }
 
@@ -204,7 +178,7 @@ func (h *host) stopRouter(by unix.Signal) {
 func (s *site) awaitLog(text string) {
 	s.t.Helper()
 	await(s.t, "a router logs "+text, func() (string, bool) {
-		return "", slices.ContainsFunc(s.hosts, func(h *host) bool { return h.router != nil && strings.Contains(h.router.logged(), text) })
+		return "", slices.ContainsFunc(s.hosts, func(h *host) bool { return h.router != nil && strings.Contains(h.router.Output(), text) })
 	})
 }
 

@@ -64,9 +64,7 @@ func newSite(t *testing.T, hosts int, datapath string) *site {
 	lab.Require(t)
 	skip.Without(t, "ip")
 	skip.Without(t, "nft")
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	l := lab.NewForTest(t)
 	add := func(create func(string, ...lab.Port) (*lab.Host, error), name, via4, via6 string, ports ...lab.Port) machine {
 		h, err := create(name, ports...)
 		require.NoError(t, err)
@@ -106,7 +104,7 @@ func newHost(m machine, number int) *host {
 	pins := filepath.Join(dir, "bpf")
 	require.NoError(t, os.Chmod(dir, 0o777))
 	require.NoError(t, os.Mkdir(pins, 0o755))
-	require.NoError(t, unix.Mount("bpf", pins, "bpf", 0, ""))
+	require.NoError(t, lab.MountBPF(pins))
 	t.Cleanup(func() { require.NoError(t, unix.Unmount(pins, unix.MNT_DETACH)) })
 	return &host{machine: m, number: number, dir: dir, frontend: m.Addr4(), backend: m, listen: ":80", config: map[string]string{
 		"id":        m.Name(),
@@ -199,23 +197,16 @@ func (m machine) shell(script string) string {
 // shellInBackground runs a script until the test ends.
 func (m machine) shellInBackground(script string) {
 	m.t.Helper()
-	cmd := exec.Command("sh", "-ec", script)
-	require.NoError(m.t, m.Start(cmd))
-	m.t.Cleanup(func() {
-		_ = cmd.Process.Kill()
-		_ = cmd.Wait()
-		require.False(m.t, cmd.ProcessState.Exited(), "%s: the script has ended early: %s", m.Name(), script)
-	})
+	p := m.SpawnForTest(m.t, exec.Command("sh", "-ec", "exec >/dev/null 2>&1; "+script)) // its children outlive it, and must not hold a pipe
+	m.t.Cleanup(func() { require.False(m.t, p.HasEnded(), "%s: the script has ended early: %s", m.Name(), script) })
 }
 
 // execute runs a command, and returns its output and its exit status.
 func (m machine) execute(cmd *exec.Cmd) (output string, status int) {
 	m.t.Helper()
-	var out strings.Builder
-	cmd.Stdout, cmd.Stderr = &out, &out
-	require.NoError(m.t, m.Start(cmd))
-	_ = cmd.Wait() // the status tells
-	return out.String(), cmd.ProcessState.ExitCode()
+	p := m.SpawnForTest(m.t, cmd)
+	<-p.Ended()
+	return p.Output(), cmd.ProcessState.ExitCode()
 }
 
 // await waits until a function reports success. What it said last goes into the failure.

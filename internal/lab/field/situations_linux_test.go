@@ -249,7 +249,7 @@ func (h *host) pinForeignMaps(names ...string) {
 // ever had, in MB.
 func (h *host) measureIdleRouter() (megabytes int) {
 	const seconds = 5
-	proc := fmt.Sprintf("/proc/%d/", h.router.Process.Pid)
+	proc := fmt.Sprintf("/proc/%d/", h.router.Cmd.Process.Pid)
 	ticks := func() int { // hundredths of a second
 		n, err := strconv.Atoi(strings.TrimSpace(h.shell("awk '{print $14 + $15}' " + proc + "stat")))
 		require.NoError(h.t, err)

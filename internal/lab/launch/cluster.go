@@ -55,7 +55,7 @@ type Cluster struct {
 // New creates a cluster's hosts, on which nothing runs yet. Methods that wait return when ctx is done. The
 // cluster must be closed.
 func New(ctx context.Context, cfg Config) (*Cluster, error) {
-	l, err := lab.New(lab.Config{})
+	l, err := lab.New()
 	if err != nil {
 		return nil, err
 	}

@@ -15,10 +15,7 @@ import (
 // A connection to a container's published port is open until its client closes it. A
 // connection to the host itself is also tracked, but does not lead elsewhere.
 func TestOpenDNAT(t *testing.T) {
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	l := lab.NewForTest(t)
 	add := func(name string, last byte) *lab.Host {
 		h, err := l.AddHost(name, netip.PrefixFrom(netip.AddrFrom4([4]byte{10, 1, 0, last}), 24),
 			netip.PrefixFrom(netip.AddrFrom16([16]byte{0: 0xfd, 15: last}), 64))

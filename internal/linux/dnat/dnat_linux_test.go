@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"net/netip"
 	"os/exec"
-	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -20,9 +19,7 @@ func TestTargets(t *testing.T) {
 	for _, program := range []string{"nft", "iptables-nft", "ip6tables-nft"} {
 		skip.Without(t, program)
 	}
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	l := lab.NewForTest(t)
 	h, err := l.AddHostWithPorts("h")
 	require.NoError(t, err)
 	nft := func(rule string) string {
@@ -50,11 +47,8 @@ func TestTargets(t *testing.T) {
 		v6 + "-p tcp --dport 80 -j REDIRECT --to-ports 8080":               "[] [[2001:db8::1]:8080]",
 		v6 + "-p tcp --dport 80 -j DNAT --to [fd00::2]:81":                 "[] [[fd00::2]:81]",
 	} {
-		var said strings.Builder
-		cmd := exec.Command("sh", "-fec", "nft flush ruleset; "+script)
-		cmd.Stderr = &said
-		require.NoError(t, h.Start(cmd))
-		require.NoError(t, cmd.Wait(), "%s: %s", script, &said)
+		_, err := h.Run(exec.Command("sh", "-fec", "nft flush ruleset; "+script))
+		require.NoError(t, err, script)
 		var rules *Rules
 		require.NoError(t, h.Do(func() (err error) { rules, err = Read(); return err }), script)
 		got := fmt.Sprint(rules.Targets(unix.IPPROTO_TCP, netip.MustParseAddrPort("192.0.2.1:80")),

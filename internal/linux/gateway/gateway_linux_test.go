@@ -31,18 +31,15 @@ func TestDefaults(t *testing.T) {
 		{"without a gateway", "route add default dev eth0; -6 route add unreachable default", ""},
 	} {
 		t.Run(row.name, func(t *testing.T) {
-			l, err := lab.New(lab.Config{})
-			require.NoError(t, err)
-			defer l.Close()
+			l := lab.NewForTest(t)
 			h, err := l.AddHostWithPorts("h",
 				lab.Port{Addrs: []netip.Prefix{netip.MustParsePrefix("10.0.0.1/24"), netip.MustParsePrefix("fd00::1/64")}},
 				lab.Port{Addrs: []netip.Prefix{netip.MustParsePrefix("10.1.0.1/24")}})
 			require.NoError(t, err)
 			require.NoError(t, h.SetSysctl("net.ipv4.nexthop_compat_mode", "0"))
 			for command := range strings.FieldsFuncSeq(row.commands, func(r rune) bool { return r == ';' }) {
-				cmd := exec.Command(ip, strings.Fields(command)...)
-				require.NoError(t, h.Start(cmd))
-				require.NoError(t, cmd.Wait(), command)
+				_, err := h.Run(exec.Command(ip, strings.Fields(command)...))
+				require.NoError(t, err, command)
 			}
 			eth0, err := h.Netlink().LinkByName("eth0")
 			require.NoError(t, err)

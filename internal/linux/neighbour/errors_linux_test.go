@@ -64,10 +64,7 @@ func TestBrokenSocketOfARPEndsRun(t *testing.T) {
 }
 
 func TestSourcesAndFailures(t *testing.T) {
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	defer l.Close()
+	l := lab.NewForTest(t)
 	h, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.1/24"), netip.MustParsePrefix("10.2.0.1/24"), netip.MustParsePrefix("169.254.9.1/24"))
 	require.NoError(t, err)
 	open := func() (*Proxy, error) { return Open(Config{Interface: "eth0"}) }

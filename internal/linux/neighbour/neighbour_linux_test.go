@@ -40,10 +40,7 @@ type world struct {
 
 // newLoneHost returns a host without neighbours. Unlike newWorld, it does not make the test parallel.
 func newLoneHost(t *testing.T) (world, *lab.Host) {
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	l := lab.NewForTest(t)
 	w := world{T: t, lab: l}
 	return w, w.host("client", "1")
 }

@@ -7,12 +7,14 @@ import (
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab"
 )
 
 // While changes are watched, results come from the cache, and are as right as the kernel's.
 func TestWhichNotificationsAreRelevant(t *testing.T) {
 	t.Parallel()
-	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
+	h := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24")
 	n, peer := h.open(t, "192.0.2.1"), ips("192.0.2.2")[0]
 	n.setWatching(true)
 	// concerns makes a change, and reports whether its first notification in a group concerns the router.

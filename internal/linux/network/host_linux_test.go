@@ -25,7 +25,7 @@ import (
 
 // twoInterfaces returns a host with 192.0.2.1 on eth0 and 198.18.0.1 on eth1.
 func twoInterfaces(t *testing.T) *bareHost {
-	h, err := emptyLab(t).AddHostWithPorts("a", portWith("192.0.2.1/24"), portWith("198.18.0.1/24"))
+	h, err := lab.NewForTest(t).AddHostWithPorts("a", portWith("192.0.2.1/24"), portWith("198.18.0.1/24"))
 	require.NoError(t, err)
 	return &bareHost{h}
 }
@@ -87,7 +87,7 @@ func TestNewAddressesMustBeCaptured(t *testing.T) {
 
 func TestEgressInterfacesAreWatched(t *testing.T) {
 	t.Parallel()
-	network := emptyLab(t)
+	network := lab.NewForTest(t)
 	h := addBareHost(t, network, "a", "192.0.2.1/24")
 	n, ended := h.open(t, "192.0.2.1"), make(chan error)
 	go func() { ended <- n.Watch(t.Context(), func() error { return nil }) }()
@@ -140,7 +140,7 @@ func TestPathsArePingedOnlyOnRequest(t *testing.T) {
 }
 
 func TestInNamespace(t *testing.T) {
-	n := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24").open(t, "192.0.2.1")
+	n := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24").open(t, "192.0.2.1")
 	locked := func() bool { return bytes.Contains(debug.Stack(), []byte("locked to thread")) }
 	require.NoError(t, n.InNamespace(func() error {
 		require.True(t, locked())

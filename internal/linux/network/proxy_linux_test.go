@@ -25,7 +25,7 @@ func requireSoon(t *testing.T, what string, condition func() bool) {
 
 func TestOnLinkPrefix(t *testing.T) {
 	t.Parallel()
-	h := addBareHost(t, emptyLab(t), "a", "198.18.0.1/24", "198.18.1.1/16", "192.0.2.1/24", "203.0.113.1/32")
+	h := addBareHost(t, lab.NewForTest(t), "a", "198.18.0.1/24", "198.18.1.1/16", "192.0.2.1/24", "203.0.113.1/32")
 	l := h.runProxies(t, "198.18.0.1", "198.18.1.1", "203.0.113.1", "127.0.0.1", "2001:db8::")
 	require.False(t, l.OnLinkPrefix(ips("192.0.2.2")[0]).IsValid())
 	require.False(t, l.OnLinkPrefix(ips("203.0.113.1")[0]).IsValid())
@@ -38,7 +38,7 @@ func TestOnLinkPrefix(t *testing.T) {
 // A host that could not list its addresses used to start without that network, and never took over there.
 func TestOpenProxiesPassesOnFailures(t *testing.T) {
 	skip.Long(t, "closing a packet socket takes tens of milliseconds")
-	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24", "192.0.2.7/24")
+	h := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24", "192.0.2.7/24")
 	for in := range lab.Injections(t) {
 		if strings.Contains(in.Site, "neighbour.open neighbour.") {
 			continue // one failure of neighbour.Open is enough
@@ -51,7 +51,7 @@ func TestOpenProxiesPassesOnFailures(t *testing.T) {
 }
 
 func TestMissingAddrs(t *testing.T) {
-	h := addBareHost(t, emptyLab(t), "a", "192.0.2.1/24")
+	h := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24")
 	l := h.open(t, "192.0.2.1")
 	require.NoError(t, h.AddLocalRoute(netip.MustParsePrefix("fd00::1/128")))
 	require.Equal(t, ips("192.0.2.2", "203.0.113.1"), l.MissingAddrs(ips("192.0.2.1", "192.0.2.2", "203.0.113.1", "fd00::1", "2001:db8::")))
@@ -68,7 +68,7 @@ func TestMissingAddrs(t *testing.T) {
 
 func TestHostIsIsolatedUnlessItsGatewayReplies(t *testing.T) {
 	t.Parallel()
-	network := emptyLab(t)
+	network := lab.NewForTest(t)
 	h := addBareHost(t, network, "a", "192.0.2.1/24", "198.18.0.1/24", "2001:db8::1/64")
 	addBareHost(t, network, "gateway", "192.0.2.9/24", "198.18.0.9/24", "2001:db8::9/64", "fe80::9/64")
 	v4, v6 := h.runProxies(t, "192.0.2.1"), h.runProxies(t, "2001:db8::1")
@@ -104,7 +104,7 @@ func (h *bareHost) change(t *testing.T, how func(*netlink.Handle, netlink.Link, 
 
 func TestYieldedAddressStaysYielded(t *testing.T) {
 	t.Parallel()
-	network := emptyLab(t)
+	network := lab.NewForTest(t)
 	h, owner := addBareHost(t, network, "a", "192.0.2.1/24"), addBareHost(t, network, "b", "192.0.2.2/24")
 	client, l := addBareHost(t, network, "client", "192.0.2.9/24"), h.runProxies(t, "192.0.2.1")
 	require.NoError(t, client.SetSysctl("net.ipv4.conf.eth0.arp_accept", "1"))
@@ -130,7 +130,7 @@ func TestYieldedAddressStaysYielded(t *testing.T) {
 
 func TestProxyResumesWhenItsInterfaceIsBack(t *testing.T) {
 	t.Parallel()
-	network := emptyLab(t)
+	network := lab.NewForTest(t)
 	h, a := addBareHost(t, network, "a", "192.0.2.1/24"), ips("192.0.2.2")[0]
 	l, other := h.runProxies(t, "192.0.2.1"), addBareHost(t, network, "c", "192.0.2.3/24").runProxies(t, "192.0.2.3")
 	require.NoError(t, l.SetProxied(ips("192.0.2.2")))
@@ -146,7 +146,7 @@ func TestProxyResumesWhenItsInterfaceIsBack(t *testing.T) {
 
 func TestNetworksFollowTheAddresses(t *testing.T) {
 	t.Parallel()
-	network := emptyLab(t)
+	network := lab.NewForTest(t)
 	h := addBareHost(t, network, "a")
 	l, other := h.runProxies(t, "192.0.2.1"), addBareHost(t, network, "c", "192.0.2.3/24", "2001:db8::3/64").runProxies(t, "192.0.2.3", "2001:db8::3")
 	taken := ips("192.0.2.2", "2001:db8::2")

@@ -20,10 +20,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // A link silently drops long packets, and later carries them again. The meter notices both.
 func TestSilentLink(t *testing.T) {
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	l := lab.NewForTest(t)
 	here, err := l.AddHost("here", netip.MustParsePrefix("10.0.0.1/24"), netip.MustParsePrefix("fd00::1/64"))
 	require.NoError(t, err)
 	there, err := l.AddHost("there", netip.MustParsePrefix("10.0.0.2/24"), netip.MustParsePrefix("fd00::2/64"))
@@ -96,10 +93,7 @@ func TestOpenPassesOnFailures(t *testing.T) {
 }
 
 func openMeter(t *testing.T) (m *Meter) {
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, l.Close()) })
+	l := lab.NewForTest(t)
 	h, err := l.AddHost("here")
 	require.NoError(t, err)
 	require.NoError(t, h.Do(func() (err error) { m, err = Open(); return err }))

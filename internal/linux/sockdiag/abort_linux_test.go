@@ -20,10 +20,7 @@ import (
 // Only the connections to one address are reset. The listener is not a connection, and
 // continues.
 func TestAbort(t *testing.T) {
-	lab.Require(t)
-	l, err := lab.New(lab.Config{})
-	require.NoError(t, err)
-	defer func() { require.NoError(t, l.Close()) }()
+	l := lab.NewForTest(t)
 	v4, v6 := netip.MustParsePrefix("10.1.0.1/24"), netip.MustParsePrefix("fd01::1/64")
 	second := netip.MustParsePrefix("10.1.0.3/24")
 	host, err := l.AddHost("host", v4, second, v6)
