@@ -53,7 +53,7 @@ func (e *Engine) Flows(now time.Time) iter.Seq[FlowInfo] {
 		}
 		for entry := range e.table.All() {
 			f, ok := e.view.Load().describeEntry(&entry, e.millis(now))
-			if ok && e.hasInnerEnds(PeerID(entry.Peer()), entry.Flags()) {
+			if ok && e.hasInnerTuple(PeerID(entry.Peer()), entry.Flags()) {
 				f.Inner = e.findInner(&entry.Key)
 			}
 			f.Idle += time.Duration(entry.Renewals()) * w.interval[entry.Class()]
@@ -100,10 +100,10 @@ func (v *view) describeEntry(e *flowtable.Entry, now uint32) (FlowInfo, bool) {
 func (e *Engine) findInner(key *flowtable.Key) FlowKey {
 	shard, entry := e.table.Find(key)
 	defer shard.Unlock()
-	if entry == nil || !e.hasInnerEnds(PeerID(entry.Peer()), entry.Flags()) {
+	if entry == nil || !e.hasInnerTuple(PeerID(entry.Peer()), entry.Flags()) {
 		return FlowKey{}
 	}
-	return e.view.Load().innerEnds(e.table.Twin(entry))
+	return e.view.Load().innerTuple(e.table.Twin(entry))
 }
 
 // AddFlow adds a flow that has begun without this engine: an earlier one had it, this host has taken over its entry
@@ -137,7 +137,7 @@ func (e control) AddFlow(f *flowRecord, now time.Time) (ok bool) {
 	if f.Inner.Client.IsValid() && f.Inner != inner {
 		inner, flow.start.Flags = f.Inner, flagSeqJumped|flagTranslated
 	}
-	if e.hasInnerEnds(f.Peer, flow.start.Flags) && !c.reserveEnds(&flow, f.Proto, inner) {
+	if e.hasInnerTuple(f.Peer, flow.start.Flags) && !c.reserveTuple(&flow, f.Proto, inner) {
 		return false
 	}
 	entry = c.insertFlow(&flow)

@@ -103,8 +103,8 @@ func (v *view) prefixOf(upper uint64) uint16 { return uint16(slices.Index(v.pref
 
 const noPrefix = math.MaxUint16
 
-// innerEnds converts a key of the NAT table.
-func (v *view) innerEnds(k *flowtable.Key) FlowKey {
+// innerTuple converts a key of the NAT table.
+func (v *view) innerTuple(k *flowtable.Key) FlowKey {
 	return FlowKey{
 		Client:   netip.AddrPortFrom(addrOf(k.Client), k.ClientPort),
 		Frontend: netip.AddrPortFrom(addrOf([2]uint64{v.prefixes[k.Addr], k.Frontend}), k.Port),
@@ -145,8 +145,8 @@ func (c *callState) reserveInner(f *newFlow) (holder flowtable.Key, reserved boo
 	return holder, shard.Insert(&f.inner, hash, c.millis, &start) != nil
 }
 
-// reserveEnds enters a flow into the NAT table with exactly these inner ends.
-func (c *callState) reserveEnds(f *newFlow, proto Proto, inner FlowKey) (reserved bool) {
+// reserveTuple enters a flow into the NAT table with exactly these inner ends.
+func (c *callState) reserveTuple(f *newFlow, proto Proto, inner FlowKey) (reserved bool) {
 	var ok bool
 	f.inner, ok = c.view.innerKey(uint8(proto), wordsOf(inner.Client.Addr()), wordsOf(inner.Frontend.Addr()), inner.Client.Port(), inner.Frontend.Port())
 	if ok {
@@ -199,7 +199,7 @@ func isEvictableForPort(entry *flowtable.Entry, lastTry bool) bool {
 // engine, came while that was away, or has just ended.
 func (c *callState) hasUnknownSocket(inner *flowtable.Key, timeWait bool) bool {
 	s := c.engine.cfg.Steering
-	return s != nil && Proto(inner.Service) == TCP && s.HasConnection(c.view.innerEnds(inner), timeWait)
+	return s != nil && Proto(inner.Service) == TCP && s.HasConnection(c.view.innerTuple(inner), timeWait)
 }
 
 // sourcePortTries is how many ports a flow to a NAT backend tries: with 9 of 10 in use, one flow in a thousand finds
@@ -226,7 +226,7 @@ func (c *callState) reserveSourcePort(f *newFlow, proto uint8, server netip.Addr
 // insertFlow fails, and gives them back, if there is no room.
 func (c *callState) insertFlow(f *newFlow) *flowtable.Entry {
 	e, start := c.engine, f.start // a pointer from f to itself would move it to the heap
-	if e.hasInnerEnds(PeerID(start.Peer), start.Flags) {
+	if e.hasInnerTuple(PeerID(start.Peer), start.Flags) {
 		start.Twin = &f.inner
 	}
 	var claim flowRecord
@@ -247,7 +247,7 @@ func (c *callState) insertFlow(f *newFlow) *flowtable.Entry {
 	return entry
 }
 
-func (e *Engine) hasInnerEnds(peer PeerID, flags uint16) bool {
+func (e *Engine) hasInnerTuple(peer PeerID, flags uint16) bool {
 	return e.nat != nil && (peer == 0 || flags&flagTranslated != 0)
 }
 
@@ -270,7 +270,7 @@ func (v *view) claimOf(key, inner *flowtable.Key, s *flowtable.Start) flowRecord
 		f.Proto = UDP
 	}
 	if s.Flags&flagTranslated != 0 {
-		f.Inner = v.innerEnds(inner)
+		f.Inner = v.innerTuple(inner)
 	}
 	return f
 }
@@ -290,7 +290,7 @@ func (e *Engine) onRemove(entry *flowtable.Entry, cause flowtable.Cause) {
 	if e.isClaimed(entry) {
 		e.cfg.Steering.Release(e.claimOf(entry))
 	}
-	if e.hasInnerEnds(peer, entry.Flags()) {
+	if e.hasInnerTuple(peer, entry.Flags()) {
 		e.releaseInner(e.table.Twin(entry), peer != 0 && !isUDP(state))
 	}
 }

@@ -416,10 +416,10 @@ func TestResetThatTheServerIgnores(t *testing.T) {
 	require.Equal(t, 1, c.openFlows("h2", "web"))
 	c.requireForward(c.fromNetwork(tcpFrom(client, ack, 1001, 10)), "h2")
 
-	carried := newOffloadFixture(t)
-	carried.fromNetwork(tcpFrom(client, syn, 1000, 0))
-	carried.kernel.flows[dpr.FlowKey{Client: client, Frontend: vip}].State = dpr.Closing // as after any reset
-	carried.sockets[client] = tracking.Open
-	carried.run(time.Hour)
-	require.Len(t, carried.kernel.flows, 1)
+	offloaded := newOffloadFixture(t)
+	offloaded.fromNetwork(tcpFrom(client, syn, 1000, 0))
+	offloaded.kernel.flows[dpr.FlowKey{Client: client, Frontend: vip}].State = dpr.Closing // as after any reset
+	offloaded.sockets[client] = tracking.Open
+	offloaded.run(time.Hour)
+	require.Len(t, offloaded.kernel.flows, 1)
 }

@@ -389,7 +389,7 @@ func TestCounterpartsOfServicesWithOnePort(t *testing.T) {
 	}
 }
 
-func TestOpenFlowKeepsItsInnerEnds(t *testing.T) {
+func TestOpenFlowKeepsItsInnerTuple(t *testing.T) {
 	other := netip.MustParseAddr("2001:db8:e::1")
 	web := func(addrs ...netip.Addr) []dpr.Service { return []dpr.Service{service("web", 80, addrs...)} }
 	for name, tt := range map[string]struct {
