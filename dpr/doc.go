@@ -50,7 +50,7 @@
 //	decide.go   decider         handles packets for a service; choose.go asks the policy about new flows
 //	place.go                    or follows the client's earlier ones, by the templates of persist.go
 //	redispatch.go               gives a SYN to another host, from the copy in handshake.go
-//	serve.go                    handles the flows that this host serves; nat.go gives them their inner ends
+//	serve.go                    handles the flows that this host serves; nat.go gives them their inner tuples
 //	related.go  relatedHandler  handles the other packets: servers' replies, ICMP errors, fragments
 //	track.go    tracker         updates the flow's state
 //	send.go     sender          gives the verdict; translate.go rewrites the packet

@@ -20,9 +20,9 @@ type FlowInfo struct {
 	Service string
 	// Proto is the service's protocol.
 	Proto Proto
-	// FlowKey has the ends that the client sees.
+	// FlowKey is the tuple that the client sees.
 	FlowKey
-	// Inner has the ends that the server sees, if this host knows them; otherwise it is zero.
+	// Inner is the tuple that the server sees, if this host knows it; otherwise it is zero.
 	Inner FlowKey
 	// State is how far the flow has come.
 	State FlowState
@@ -96,7 +96,7 @@ func (v *view) describeEntry(e *flowtable.Entry, now uint32) (FlowInfo, bool) {
 	return f, true
 }
 
-// findInner returns the inner ends of a flow that has some, or zero ends if it is gone.
+// findInner returns the inner tuple of a flow that has one, or the zero key if it is gone.
 func (e *Engine) findInner(key *flowtable.Key) FlowKey {
 	shard, entry := e.table.Find(key)
 	defer shard.Unlock()
@@ -110,7 +110,7 @@ func (e *Engine) findInner(key *flowtable.Key) FlowKey {
 // host's address, or the kernel has served it. Set FlowKey, Proto, State and Peer of f, and Inner if the flow is
 // translated. A known flow stays as it is, unless a peer has it and has not confirmed it: if that peer lost the
 // client's SYN, the client may have come in by another host since. AddFlow fails if there is no such service or peer,
-// if another flow has the inner ends, or if there is no room.
+// if another flow has the inner tuple, or if there is no room.
 func (e control) AddFlow(f *flowRecord, now time.Time) (ok bool) {
 	c := callState{engine: e.Engine, view: e.view.Load(), millis: e.millis(now)}
 	key, service := c.view.keyOf(f.Proto, f.FlowKey)

@@ -63,10 +63,10 @@ func (n NAT) Source(server netip.Addr) (netip.Addr, bool) {
 	return netip.Addr{}, false
 }
 
-// A flow has outer ends, as its client sees them, and inner ends, as its server does. The flow table is keyed by the
-// outer ends. The NAT table is keyed by the inner ones, and has each flow that this host or a NAT backend serves, even
+// A flow has an outer tuple, as its client sees it, and an inner tuple, as its server does. The flow table is keyed by the
+// outer tuple. The NAT table is keyed by the inner one, and has each flow that this host or a NAT backend serves, even
 // if both are the same, since no two flows may share them. Each entry's twin is the key in the other table, so a packet
-// is translated by giving it the ends of its entry's twin, as conntrack does. A shard of the NAT table may be locked
+// is translated by giving it the tuple of its entry's twin, as conntrack does. A shard of the NAT table may be locked
 // while one of the flow table is, but not the other way round.
 //
 // In an inner key, Service is the protocol, and Addr is an index of view.prefixes.
@@ -82,7 +82,7 @@ const (
 const timeWaitTime = time.Minute
 
 func newNATTable(maxFlows int) (*flowtable.Table, error) {
-	const inserting = 1024 // a new flow reserves its inner ends before it can evict another
+	const inserting = 1024 // a new flow reserves its inner tuple before it can evict another
 	cfg := flowtable.Config{
 		MaxFlows: int(min(int64(maxFlows)+inserting, flowtable.MaxFlows)),
 		Evict:    []flowtable.Class{inTimeWait},
@@ -116,7 +116,7 @@ func (v *view) outerEnds(k *flowtable.Key) FlowKey {
 	return FlowKey{Client: netip.AddrPortFrom(addrOf(k.Client), k.ClientPort), Frontend: v.frontendOf(k)}
 }
 
-// isReserved reports whether a flow has the inner ends.
+// isReserved reports whether a flow has the inner tuple.
 func (e *Engine) isReserved(inner *flowtable.Key) bool {
 	shard, entry := e.nat.Find(inner)
 	defer shard.Unlock()
@@ -132,7 +132,7 @@ type newFlow struct {
 	inner flowtable.Key
 }
 
-// reserveInner enters a flow's inner ends into the NAT table. If another flow has them, it returns that one's key.
+// reserveInner enters a flow's inner tuple into the NAT table. If another flow has it, it returns that one's key.
 func (c *callState) reserveInner(f *newFlow) (holder flowtable.Key, reserved bool) {
 	nat := c.engine.nat
 	hash := nat.Hash(&f.inner)
@@ -145,7 +145,7 @@ func (c *callState) reserveInner(f *newFlow) (holder flowtable.Key, reserved boo
 	return holder, shard.Insert(&f.inner, hash, c.millis, &start) != nil
 }
 
-// reserveTuple enters a flow into the NAT table with exactly these inner ends.
+// reserveTuple enters a flow into the NAT table with exactly this inner tuple.
 func (c *callState) reserveTuple(f *newFlow, proto Proto, inner FlowKey) (reserved bool) {
 	var ok bool
 	f.inner, ok = c.view.innerKey(uint8(proto), wordsOf(inner.Client.Addr()), wordsOf(inner.Frontend.Addr()), inner.Client.Port(), inner.Frontend.Port())
@@ -158,8 +158,8 @@ func (c *callState) reserveTuple(f *newFlow, proto Proto, inner FlowKey) (reserv
 // clientPortTries is how many other client ports a flow tries.
 const clientPortTries = 8
 
-// reserveClientPort enters the inner ends of a flow that this host serves. If they are taken, the flow gets another
-// client port, which cannot be guessed (RFC 6056, section 3.3.1). known says that a socket with these ends
+// reserveClientPort enters the inner tuple of a flow that this host serves. If it is taken, the flow gets another
+// client port, which cannot be guessed (RFC 6056, section 3.3.1). known says that a socket with this tuple
 // can only be the flow's own.
 func (c *callState) reserveClientPort(f *newFlow, known bool) bool {
 	if known || !c.hasUnknownSocket(&f.inner, true) {
@@ -195,7 +195,7 @@ func isEvictableForPort(entry *flowtable.Entry, lastTry bool) bool {
 	return state == Closed || lastTry && (state == Embryonic || isUDP(state))
 }
 
-// hasUnknownSocket reports whether a connection that the engine does not know has the inner ends. It is older than the
+// hasUnknownSocket reports whether a connection that the engine does not know has the inner tuple. It is older than the
 // engine, came while that was away, or has just ended.
 func (c *callState) hasUnknownSocket(inner *flowtable.Key, timeWait bool) bool {
 	s := c.engine.cfg.Steering
@@ -206,7 +206,7 @@ func (c *callState) hasUnknownSocket(inner *flowtable.Key, timeWait bool) bool {
 // none.
 const sourcePortTries = 64
 
-// reserveSourcePort enters the inner ends of a flow to a NAT backend, from one of this host's ports.
+// reserveSourcePort enters the inner tuple of a flow to a NAT backend, from one of this host's ports.
 func (c *callState) reserveSourcePort(f *newFlow, proto uint8, server netip.AddrPort) bool {
 	nat := &c.engine.cfg.NAT
 	source, _ := nat.Source(server.Addr())
@@ -222,7 +222,7 @@ func (c *callState) reserveSourcePort(f *newFlow, proto uint8, server netip.Addr
 	return false
 }
 
-// insertFlow adds a flow to the flow table, and claims its packets. If it has inner ends, it has reserved them.
+// insertFlow adds a flow to the flow table, and claims its packets. If it has an inner tuple, it has reserved that.
 // insertFlow fails, and gives them back, if there is no room.
 func (c *callState) insertFlow(f *newFlow) *flowtable.Entry {
 	e, start := c.engine, f.start // a pointer from f to itself would move it to the heap
@@ -295,7 +295,7 @@ func (e *Engine) onRemove(entry *flowtable.Entry, cause flowtable.Cause) {
 	}
 }
 
-// releaseInner removes inner ends from the NAT table, at once or after TIME_WAIT.
+// releaseInner removes an inner tuple from the NAT table, at once or after TIME_WAIT.
 func (e *Engine) releaseInner(inner *flowtable.Key, timeWait bool) {
 	shard, entry := e.nat.Find(inner)
 	defer shard.Unlock()

@@ -101,7 +101,7 @@ func (d *decider) serveLocally(p *Packet, j *job, shard *flowtable.Shard, former
 }
 
 // deliverUnrecorded gives a packet of a flow without an entry to this host's stack, and reports whether it could.
-// It cannot if the flow needs translation: to another address, or because another flow has its inner ends.
+// It cannot if the flow needs translation: to another address, or because another flow has its inner tuple.
 func (s sender) deliverUnrecorded(p *Packet, h *header.Packet, inner *flowtable.Key, movesAddr bool) bool {
 	if movesAddr || s.engine.isReserved(inner) {
 		s.drop(p, NoNATEntry)

@@ -170,7 +170,7 @@ func TestRestoredFlows(t *testing.T) {
 				require.True(t, x.AddFlow(&f, x.now))
 				require.True(t, x.AddFlow(&f, x.now), "again")
 				f.Client = clientPort(1)
-				require.False(t, x.AddFlow(&f, x.now), "its inner ends are taken")
+				require.False(t, x.AddFlow(&f, x.now), "its inner tuple is taken")
 			}
 			require.Equal(t, last.kernel.claims, x.kernel.claims)
 			require.Equal(t, 1, x.load())

@@ -55,7 +55,7 @@ const (
 	// the flow's sequence number now, so a FIN or RST no longer counts, and the serving
 	// host says when the flow ends.
 	flagSeqJumped
-	// flagTranslated marks a flow whose inner ends differ from its outer ones.
+	// flagTranslated marks a flow whose inner tuple differs from its outer one.
 	flagTranslated
 	// flagServerFIN marks a flow whose server has sent its FIN. The entry's ISN is then the number that
 	// acknowledges it.

@@ -189,7 +189,7 @@ func TestClientUsesItsPortAgain(t *testing.T) {
 	}
 }
 
-// Three connections come from one port. Whichever ends, the others keep their inner ends.
+// Three connections come from one port. Whichever ends, the others keep their inner tuples.
 func TestEndOfAConnectionLeavesOthersAlone(t *testing.T) {
 	for first := range 3 {
 		x := newNATFixture(t, dpr.Config{}, false)

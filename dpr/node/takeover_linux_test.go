@@ -17,8 +17,8 @@ import (
 // redirected counts the connections that a host has redirected.
 func (h *host) redirected() uint64 { return h.node.Status().Engine.Services[service].RedirectedOut }
 
-// A host is unplugged for a while. Others serve at its address, and connections that it had handed
-// over go on. Those that it serves itself go on when it is back.
+// A host is unplugged for a while. Others serve at its address, and connections that it had redirected
+// go on. Those that it serves itself go on when it is back.
 // It runs alone, since the host must be back before it counts as dead.
 func TestTakeover(t *testing.T) {
 	eachFamily(t, func(t *testing.T, v6 bool) {

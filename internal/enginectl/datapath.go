@@ -10,7 +10,7 @@ import (
 
 // A Flow describes a flow to an Offload or a Steering.
 type Flow = struct {
-	// FlowKey has the outer ends, which the client sees.
+	// FlowKey has the outer tuple, which the client sees.
 	dpr.FlowKey
 	// Inner has the ends that the server sees. Only the serving host knows them.
 	Inner dpr.FlowKey

@@ -38,7 +38,7 @@ const (
 	maxHeld = 1 << 16
 )
 
-// A flowID names a flow by its outer ends.
+// A flowID names a flow by its outer tuple.
 type flowID struct {
 	proto dpr.Proto
 	dpr.FlowKey
