@@ -1,6 +1,7 @@
 package command
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -171,7 +172,7 @@ func listenSocket(path string) (net.Listener, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: make the folder, as systemd's RuntimeDirectory=carom does, or choose another path", err)
 	}
-	if ln.Listener, err = net.Listen("unix", path); err != nil {
+	if ln.Listener, err = bindSocket(path); err != nil {
 		ln.removeFolders()
 		return nil, fmt.Errorf("%w: choose a path of at most 107 bytes where the router's user may write", err)
 	}
@@ -180,6 +181,15 @@ func listenSocket(path string) (net.Listener, error) {
 		return nil, err
 	}
 	return ln, nil
+}
+
+// bindSocket listens on a path that others cannot open, whatever the umask. Otherwise they could connect before the
+// mode is set. Linux gives the file the mode of its socket, less the umask; other systems refuse to set that mode.
+func bindSocket(path string) (net.Listener, error) {
+	config := net.ListenConfig{Control: func(_, _ string, socket syscall.RawConn) error {
+		return socket.Control(func(fd uintptr) { _ = syscall.Fchmod(int(fd), socketMode) })
+	}}
+	return config.Listen(context.Background(), "unix", path)
 }
 
 // A socketListener removes the folders that were made for it when it closes.
