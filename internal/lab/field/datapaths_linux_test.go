@@ -8,6 +8,7 @@ import (
 	"runtime"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netns"
@@ -18,6 +19,28 @@ import (
 
 // These situations are about hosts without BPF, and about the choice of a datapath.
 var datapathSituations = []situation{
+	{
+		// Clients of both families share a tunnel over IPv4. Before Linux 6.3, BPF cannot decapsulate IPv6 from it, so
+		// those clients are served by their entry host.
+		name: "mixed-tunnel", hosts: 2, noNAT: true, manual: true,
+		arrange: func(s *site) {
+			s.configureAll("services", `[{name: web, port: 80, policy: rr, addrs: [198.51.100.@, "2001:db8:1::@"]}]`)
+			s.configureAll("path", "tunnel")
+		},
+		play: func(s *site) {
+			if !s.control {
+				s.launchRouters()
+			}
+			s.awaitRedirect(s.host(1))
+			dialByIPv6(s)
+			if s.datapath == bpf && !skip.HasLinux(6, 3) {
+				time.Sleep(evaluationTime) // for the probes of IPv6
+				require.Zero(s.t, s.countRedirects(s.host(1), 8, s.hold))
+			} else {
+				s.awaitRedirect(s.host(1))
+			}
+		},
+	},
 	{
 		// All hosts leave the choice to carom, and only h3 may use BPF.
 		name: "without-bpf", only: userspace,

@@ -160,6 +160,23 @@ const firewall = `nft 'table inet filter { chain input { type filter hook input 
 	iifname "eth0" udp dport { 6080, 6082 } accept
 }; }'`
 
+// On ipvlan a host cannot take over, and its log, "carom check" and "carom doctor" say so. On macvlan they do not.
+func TestGuestIPVLAN(t *testing.T) {
+	for _, kind := range []string{"ipvlan", "macvlan"} {
+		h := newSite(t, 1, userspace).host(1) // it starts faster
+		h.shell("ip link add net0 link eth0 type " + kind)
+		h.moveAddress("net0")
+		checked, _ := h.carom("check")
+		r := h.spawnRouter()
+		require.True(t, r.awaitStart(t))
+		examined, _ := h.carom("doctor")
+		for _, said := range []string{checked, r.logged(), examined} {
+			require.Equal(t, kind == "ipvlan", strings.Contains(said, "cannot take over"), "%s: %s", kind, said)
+		}
+		r.stop(unix.SIGTERM)
+	}
+}
+
 // The hosts' addresses are on other interfaces than the veth devices of all other tests.
 func TestGuestInterfaces(t *testing.T) {
 	for _, row := range []situation{
@@ -217,25 +234,6 @@ func TestGuestInterfaces(t *testing.T) {
 		row.only = bpf // there is no time for both
 		row.run(t)
 	}
-}
-
-func useBridges(s *site) {
-	for _, h := range s.hosts {
-		h.shell("ip link add br0 type bridge; ip link set eth0 master br0")
-		h.moveAddress("br0")
-	}
-}
-
-// moveAddress moves the address of eth0 to another interface, with a host's default route.
-func (m machine) moveAddress(to string) {
-	m.shell(fmt.Sprintf("ip -4 addr flush dev eth0; ip link set %[1]s up; ip addr add %[2]v/24 brd + dev %[1]s", to, m.Addr4()))
-	if m.Name() != "gateway" {
-		m.shell("ip route add default via 198.51.100.254")
-	}
-	await(m.t, to+" is up", func() (string, bool) {
-		state := m.shell("ip -br link show " + to)
-		return state, strings.Contains(state, "LOWER_UP")
-	})
 }
 
 // takeCard moves one of the guest's network cards into the machine until the test ends, and returns its name.

@@ -56,6 +56,30 @@ var serverSituations = []situation{
 		},
 	},
 	{
+		// br_netfilter applies the DNAT rule of a published port before BPF sees the packet, unless it is turned off.
+		// This is a known fault in docs/PLATFORMS.md.
+		name: "published-port-on-bridge", hosts: 2,
+		arrange: func(s *site) {
+			_, err := os.Stat("/proc/sys/net/bridge") // the module br_netfilter makes it
+			skip.Missing(s.t, err)
+			useBridges(s)
+			s.useContainers()
+			s.configureAll("services", webRoundRobin)
+			s.shellOnAll("echo 0 >/proc/sys/net/bridge/bridge-nf-call-iptables")
+		},
+		play: func(s *site) {
+			h1 := s.host(1)
+			s.awaitRedirect(h1)
+			s.shellOnAll("echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables")
+			if s.control || s.datapath == userspace {
+				holdConnections(s)
+				return
+			}
+			require.Zero(s.t, s.countRedirects(h1, 30, s.hold))
+			await(s.t, "h1 counts no connection", func() (string, bool) { return "", h1.countConnections("web") == 0 })
+		},
+	},
+	{
 		// h1 has two addresses for a service, and h2 has one. So h1's second address has no counterpart.
 		name: "addrs-do-not-correspond", hosts: 2, manual: true,
 		arrange: func(s *site) {

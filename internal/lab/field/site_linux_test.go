@@ -220,3 +220,23 @@ func await(t *testing.T, what string, try func() (output string, ok bool)) {
 		require.True(t, time.Now().Before(deadline), "waiting until %s:\n%s", what, output)
 	}
 }
+
+// useBridges moves the address of each host to a bridge, of which eth0 is a port.
+func useBridges(s *site) {
+	for _, h := range s.hosts {
+		h.shell("ip link add br0 type bridge; ip link set eth0 master br0")
+		h.moveAddress("br0")
+	}
+}
+
+// moveAddress moves the address of eth0 to another interface, with a host's default route.
+func (m machine) moveAddress(to string) {
+	m.shell(fmt.Sprintf("ip -4 addr flush dev eth0; ip link set %[1]s up; ip addr add %[2]v/24 brd + dev %[1]s", to, m.Addr4()))
+	if m.Name() != "gateway" {
+		m.shell("ip route add default via 198.51.100.254")
+	}
+	await(m.t, to+" is up", func() (string, bool) {
+		state := m.shell("ip -br link show " + to)
+		return state, strings.Contains(state, "LOWER_UP")
+	})
+}
