@@ -232,13 +232,23 @@ func TestErrorsAreRateLimited(t *testing.T) {
 	b.now = b.now.Add(time.Second)
 	require.InDelta(t, 10, count(), 1)
 	require.InDelta(t, 2000-75, b.Stats().Drops[dpr.TooBig], 2)
+
+	b = newFixture(t, dpr.Config{})
+	b.fromNetwork(tcp(syn, 1000, 0))
+	count()
+	b.now = b.now.Add(50 * time.Millisecond)
+	require.InDelta(t, 50, count(), 1, "the default is 1,000 a second")
 }
 
 func TestNoErrorToInvalidSources(t *testing.T) { // RFC 1122, section 3.2.2
-	for _, from := range []string{"255.255.255.255:1", "224.0.0.1:1", "0.0.0.0:1", "127.0.0.1:1", "[ff02::1]:1", "[::]:1"} {
+	verdict := func(from netip.AddrPort) dpr.Verdict {
 		b := newFixture(t, dpr.Config{})
 		b.choose("")
-		require.Equal(t, dpr.Drop, b.fromNetwork(tcpFrom(netip.MustParseAddrPort(from), syn, 1, 0)).Verdict, from)
+		return b.fromNetwork(tcpFrom(from, syn, 1, 0)).Verdict
+	}
+	require.Equal(t, dpr.Reply, verdict(client))
+	for _, from := range []string{"255.255.255.255:1", "224.0.0.1:1", "0.0.0.0:1", "127.0.0.1:1", "[ff02::1]:1", "[::]:1"} {
+		require.Equal(t, dpr.Drop, verdict(netip.MustParseAddrPort(from)), from)
 	}
 }
 

@@ -264,6 +264,25 @@ func putSegment(p *dpr.Packet, from, to netip.AddrPort, flags dprtest.Flags, seq
 	b[33] = byte(flags)
 }
 
+// Forged datagrams have taken all ports of a client. Each of its redirected flows still gets a port, and evicts one flow.
+func TestUDPFlowGetsAPortWhenAllAreTaken(t *testing.T) {
+	const ports = 1<<16 - 1024
+	x := newNATFixture(t, dpr.Config{MaxFlows: 1 << 18}, false)
+	send := func(r route, port int) dpr.Packet {
+		c := x.plan(r, clientPort(port))
+		return c.inject(dprtest.UDP(c.outer.Client, netip.AddrPortFrom(c.outer.Frontend.Addr(), 53), dprtest.Options{}))
+	}
+	for i := range ports {
+		send(direct, 1024+i)
+	}
+	require.Equal(t, ports, x.countFlows())
+	for i := range 20 {
+		require.Equal(t, dpr.Local, send(viaL2, 1024+i).Verdict)
+	}
+	require.EqualValues(t, 20, x.Stats().PortsChanged)
+	require.Equal(t, ports, x.countFlows())
+}
+
 // A backend may keep a connection in TIME_WAIT, so its port stays reserved. Meanwhile this host serves.
 func TestPortsToBackendsWaitOutTimeWait(t *testing.T) {
 	x := newNATFixture(t, dpr.Config{NAT: dpr.NAT{First: 5000, Last: 5000}, Timeouts: dpr.Timeouts{UDPNew: time.Second}}, false)

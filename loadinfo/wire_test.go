@@ -1,6 +1,8 @@
 package loadinfo
 
 import (
+	"crypto/hmac"
+	"crypto/sha256"
 	"encoding/binary"
 	"encoding/hex"
 	"fmt"
@@ -127,6 +129,10 @@ func TestGolden(t *testing.T) {
 	back, err := ParseReport(encode(t, r, nil), nil)
 	require.NoError(t, err)
 	require.Equal(t, r, back)
+
+	tagged, mac := encode(t, r, keyring(t, 1)), hmac.New(sha256.New, []byte("the secret of key 001"))
+	mac.Write(tagged[:len(fields)/2])
+	require.Equal(t, mac.Sum(nil)[:16], tagged[len(fields)/2:], "with a key, the first half of an HMAC replaces the CRC")
 }
 
 func TestAppendKeepsWhatIsThere(t *testing.T) {

@@ -181,7 +181,9 @@ func TestHostHeader(t *testing.T) {
 		require.Equal(t, http.StatusOK, ask(host, "/api/events"), host)
 	}
 	for _, host := range []string{"other.example:6090", "localhost.other.example", "127.0.0.1.other.example:6090", "a.other.example"} {
-		for path, want := range map[string]int{"/": http.StatusMisdirectedRequest, "/api/events": http.StatusMisdirectedRequest, "/metrics": http.StatusOK} {
+		for path, want := range map[string]int{
+			"/": http.StatusMisdirectedRequest, "/api/events": http.StatusMisdirectedRequest, "/metrics": http.StatusOK, "/healthz": http.StatusOK,
+		} {
 			require.Equal(t, want, ask(host, path), host+path)
 		}
 	}

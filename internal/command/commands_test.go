@@ -105,5 +105,13 @@ func TestSecret(t *testing.T) {
 		require.NoError(t, json.Unmarshal([]byte(body), &v))
 		require.Equal(t, want, v.Changeable, given)
 		require.NotContains(t, body, "null")
+
+		for _, request := range []string{
+			"GET /api/flows", "GET /api/explain", "GET /api/doctor", "POST /api/hosts/a/drain", "POST /api/hosts/a/undrain", "POST /api/hosts/a/forget",
+		} {
+			method, path, _ := strings.Cut(request, " ")
+			code, _ = r.requestWith(method, path, given)
+			require.Equal(t, want, code != http.StatusForbidden, "%s: %d", request, code)
+		}
 	}
 }

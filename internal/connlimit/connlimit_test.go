@@ -26,7 +26,7 @@ func (c *fakeConn) RemoteAddr() net.Addr {
 	return net.TCPAddrFromAddrPort(netip.AddrPortFrom(netip.MustParseAddr(c.from), 1))
 }
 
-func TestListener(t *testing.T) {
+func TestBusiestAddressLosesItsOldest(t *testing.T) {
 	for name, tt := range map[string]struct {
 		from []string
 		ends []int // which of them are closed, if there are 4 places

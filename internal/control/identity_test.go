@@ -81,15 +81,17 @@ func TestFalseCaller(t *testing.T) {
 	stolen := other.cert
 	stolen.Certificate = member.cert.Certificate
 	for _, tt := range []struct {
-		name  string
-		certs []tls.Certificate
-		ok    bool
+		name    string
+		certs   []tls.Certificate
+		version uint16
+		ok      bool
 	}{
-		{"the member", []tls.Certificate{member.cert}, true},
-		{"none", nil, false},
-		{"an ID with control characters", []tls.Certificate{odd.cert}, false},
-		{"made without the cluster's key", []tls.Certificate{stranger.cert}, false},
-		{"a member's, without its private key", []tls.Certificate{stolen}, false},
+		{"the member", []tls.Certificate{member.cert}, tls.VersionTLS13, true},
+		{"none", nil, tls.VersionTLS13, false},
+		{"the member, with TLS 1.2", []tls.Certificate{member.cert}, tls.VersionTLS12, false},
+		{"an ID with control characters", []tls.Certificate{odd.cert}, tls.VersionTLS13, false},
+		{"made without the cluster's key", []tls.Certificate{stranger.cert}, tls.VersionTLS13, false},
+		{"a member's, without its private key", []tls.Certificate{stolen}, tls.VersionTLS13, false},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -97,7 +99,7 @@ func TestFalseCaller(t *testing.T) {
 				run(t, n.config("b", 2, ring(t, 1)))
 				raw, err := n.dial(1)(t.Context(), addr(2))
 				require.NoError(t, err)
-				conn := tls.Client(raw, &tls.Config{Certificates: tt.certs, InsecureSkipVerify: true})
+				conn := tls.Client(raw, &tls.Config{Certificates: tt.certs, MaxVersion: tt.version, InsecureSkipVerify: true})
 				defer conn.Close()
 				_, err = fmt.Fprint(conn, "GET / HTTP/1.1\r\nHost: b\r\n\r\n")
 				if err == nil {

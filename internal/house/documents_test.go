@@ -95,10 +95,11 @@ func TestDocuments(t *testing.T) {
 	}
 }
 
-// A document that cites a test or a source file must not outlive it.
+// A document that cites a test, a row of internal/lab/field or a source file must not outlive it.
 func TestCitationsExist(t *testing.T) {
 	var tree strings.Builder
 	var documents []string
+	rows, rowName := map[string]bool{}, regexp.MustCompile(`\bname: +"([\w-]+)"`)
 	require.NoError(t, fs.WalkDir(os.DirFS(root), ".", func(name string, d fs.DirEntry, err error) error {
 		if err == nil && d.IsDir() && name != "." && name[0] == '.' {
 			return fs.SkipDir
@@ -106,20 +107,27 @@ func TestCitationsExist(t *testing.T) {
 		tree.WriteString("/" + name + "\n")
 		switch {
 		case strings.HasSuffix(name, "_test.go"):
-			tree.WriteString(read(t, name))
+			text := read(t, name)
+			tree.WriteString(text)
+			if strings.HasPrefix(name, "internal/lab/field/") {
+				for _, m := range rowName.FindAllStringSubmatch(text, -1) {
+					rows[m[1]] = true
+				}
+			}
 		case strings.HasSuffix(name, ".md"):
 			documents = append(documents, name)
 		}
 		return err
 	}))
-	citation := regexp.MustCompile("`(?:((?:Test|Fuzz)\\w+)|([\\w/]+\\.(?:go|c)))`")
+	citation := regexp.MustCompile("`(?:((?:Test|Fuzz)\\w+)(?:/([\\w-]+))?|([\\w/]+\\.(?:go|c)))`")
 	for _, name := range documents {
 		for _, m := range citation.FindAllStringSubmatch(read(t, name), -1) {
-			want := "func " + m[1] + "("
-			if m[2] != "" {
-				want = "/" + m[2] + "\n"
+			test, row, file := m[1], m[2], m[3]
+			exists := strings.Contains(tree.String(), "/"+file+"\n")
+			if test != "" {
+				exists = strings.Contains(tree.String(), "func "+test+"(") && (row == "" || rows[row])
 			}
-			require.True(t, strings.Contains(tree.String(), want), "%s cites %s, which does not exist", name, m[0])
+			require.True(t, exists, "%s cites %s, which does not exist", name, m[0])
 		}
 	}
 }

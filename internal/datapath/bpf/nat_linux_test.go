@@ -15,11 +15,29 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // smallTable is the MaxFlows of TestNATTable.
 const smallTable = 256
+
+// Forged datagrams have taken all ports of a client. Each of its redirected flows still gets a port, and evicts one flow.
+func TestUDPFlowGetsAPortWhenAllAreTaken(t *testing.T) {
+	skip.Long(t, "it makes a flow for each port")
+	t.Parallel()
+	const ports = 1<<16 - 1024
+	k := newRunner(t, 0, func(cfg *Config) { cfg.MaxFlows = 1 << 18 })
+	s := k.addrsOf(0)
+	k.advanceClock(3600) // so that each flow seems to have lasted, and is assured
+	k.runMany(t, ports, func(i int) []byte { return dprtest.UDP(withPort(s.client, uint16(1024+i)), s.game, data) })
+	require.EqualValues(t, ports, k.progs.nat.summary.AssuredUdp)
+	for i := range uint16(20) {
+		_, local := k.deliver(t, dprtest.UDP(withPort(s.client, 1024+i), withPort(s.peer[dpr.L2], s.game.Port()), data))
+		require.Equal(t, s.game, local)
+	}
+	require.EqualValues(t, ports, k.progs.nat.size())
+}
 
 // NAT entries from their creation to their end. The parts share a runner, since loading the programs takes longer than all of them.
 func TestNATTable(t *testing.T) {
@@ -185,15 +203,23 @@ func countsOfConnections(t *testing.T, k *runner, s testAddrs) {
 // flood sends SYNs or datagrams of forged clients to each frontend, twice as many as a queue of entries holds.
 func (k *runner) flood(t *testing.T, s testAddrs, build func(from, to netip.AddrPort, o dprtest.Options) []byte, frontends ...netip.AddrPort) {
 	t.Helper()
+	for _, to := range frontends {
+		k.runMany(t, 2*int(natLimitsFor(smallTable).queued), func(int) []byte {
+			k.forged++
+			return build(netip.AddrPortFrom(s.client.Addr().Next(), k.forged), to, syn)
+		})
+	}
+}
+
+// runMany passes n packets to the ingress program as if the engine had given them back. It is much faster than run.
+func (k *runner) runMany(t *testing.T, n int, packet func(i int) []byte) {
+	t.Helper()
 	require.NoError(t, k.host.Do(func() error {
-		for _, to := range frontends {
-			for range 2 * natLimitsFor(smallTable).queued {
-				k.forged++
-				b := build(netip.AddrPortFrom(s.client.Addr().Next(), k.forged), to, syn)
-				frame := slices.Concat(k.head[:12], be.AppendUint16(nil, frameType(b)), b)
-				if _, err := k.progs.objects.Ingress.Run(&ebpf.RunOptions{Data: frame, Context: &[64]uint32{2: reinjectedMark, 10: k.nic}}); err != nil {
-					return err
-				}
+		for i := range n {
+			b := packet(i)
+			frame := slices.Concat(k.head[:12], be.AppendUint16(nil, frameType(b)), b)
+			if _, err := k.progs.objects.Ingress.Run(&ebpf.RunOptions{Data: frame, Context: &[64]uint32{2: reinjectedMark, 10: k.nic}}); err != nil {
+				return err
 			}
 		}
 		return nil
