@@ -170,7 +170,7 @@ func TestGuestIPVLAN(t *testing.T) {
 		r := h.spawnRouter()
 		require.True(t, r.awaitStart(t))
 		examined, _ := h.carom("doctor")
-		for _, said := range []string{checked, r.logged(), examined} {
+		for _, said := range []string{checked, r.Output(), examined} {
 			require.Equal(t, kind == "ipvlan", strings.Contains(said, "cannot take over"), "%s: %s", kind, said)
 		}
 		r.stop(unix.SIGTERM)
