@@ -17,9 +17,9 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// ErrInjected is what a system call returns when an [Injection] makes it fail. No real call
+// errInjected is what a system call returns when an [Injection] makes it fail. No real call
 // returns it, and no library has a special case for it.
-const ErrInjected = unix.EHWPOISON
+const errInjected = unix.EHWPOISON
 
 // An Injection makes the system calls fail that one place in this module causes.
 type Injection struct {
@@ -66,12 +66,12 @@ func Injections(t skip.TB) iter.Seq[Injection] {
 	}
 }
 
-// Err returns ErrInjected, or nil if nothing fails.
+// Err returns the error of the failing system calls, or nil if nothing fails.
 func (in Injection) Err() error {
 	if in.Site == "" {
 		return nil
 	}
-	return ErrInjected
+	return errInjected
 }
 
 // Do runs f on a new thread, and returns its error. Use [Host.Do] inside of f, not around it.
@@ -199,7 +199,7 @@ func superviseSyscalls(listener int, fails func() bool) {
 			errno, flags int32
 		}{id: call[0], flags: unix.SECCOMP_USER_NOTIF_FLAG_CONTINUE}
 		if fails() {
-			verdict.errno, verdict.flags = -int32(ErrInjected), 0
+			verdict.errno, verdict.flags = -int32(errInjected), 0
 		}
 		for errno := unix.EINTR; errno == unix.EINTR; {
 			_, _, errno = unix.Syscall(unix.SYS_IOCTL, uintptr(listener), unix.SECCOMP_IOCTL_NOTIF_SEND, uintptr(unsafe.Pointer(&verdict)))

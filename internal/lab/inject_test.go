@@ -27,7 +27,7 @@ func TestEachSiteFailsOnce(t *testing.T) {
 			return err
 		}))
 	}
-	require.Equal(t, []string{"true true false \n", "false true true lab.descriptors os.ReadDir\n", "true false true lab.descriptors os.ReadDir\n"}, got)
+	require.Equal(t, []string{"true true false \n", "false true true lab.openDescriptors os.ReadDir\n", "true false true lab.openDescriptors os.ReadDir\n"}, got)
 }
 
 func TestInjectionsReportMisuse(t *testing.T) {
@@ -44,6 +44,6 @@ func TestInjectionsReportMisuse(t *testing.T) {
 	}
 	require.Equal(t, []string{
 		"lab: there was no system call that could fail",
-		"lab: 1 descriptors are left after a failure in lab.descriptors os.ReadDir",
+		"lab: 1 descriptors are left after a failure in lab.openDescriptors os.ReadDir",
 	}, c.messages)
 }
