@@ -3,9 +3,7 @@
 package lab
 
 import (
-	"errors"
 	"net/netip"
-	"os"
 	"testing"
 	"time"
 
@@ -50,17 +48,13 @@ func clientAddresses(t *testing.T, client *Host, network string, server netip.Ad
 	c, err := client.DialContext(t.Context(), network, server.String())
 	require.NoError(t, err)
 	defer c.Close()
-	b, n := make([]byte, 100), 0
-	for range 60 { // a busy kernel may drop a datagram
-		require.NoError(t, c.SetDeadline(time.Now().Add(time.Second)))
-		if network == "udp" {
-			_, err = c.Write([]byte{0})
-			require.NoError(t, err)
-		}
-		if n, err = c.Read(b); !errors.Is(err, os.ErrDeadlineExceeded) {
-			break
-		}
+	require.NoError(t, c.SetDeadline(time.Now().Add(time.Minute)))
+	if network == "udp" {
+		_, err = c.Write([]byte{0})
+		require.NoError(t, err)
 	}
+	b := make([]byte, 100)
+	n, err := c.Read(b)
 	require.NoError(t, err)
 	return c.LocalAddr().String(), string(b[:n])
 }

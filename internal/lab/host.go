@@ -201,6 +201,9 @@ func (h *Host) enableForwarding() error {
 func (h *Host) addBridge(name string) (netlink.Link, error) {
 	attrs := netlink.NewLinkAttrs()
 	attrs.Name = name
+	// A bridge without its own MAC address takes the lowest of its ports. That changes as containers come
+	// and go, and the others would keep sending to the old one.
+	attrs.HardwareAddr = net.HardwareAddr{0x02, 0x42, 0, 0, 0, 1}
 	// With snooping, neighbour solicitations would be held back until the groups are
 	// learnt.
 	snooping := false
