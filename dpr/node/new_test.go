@@ -45,7 +45,7 @@ func TestValidateRefusesPolicies(t *testing.T) {
 	for want, policy := range map[string]lb.Policy{
 		"nil *policies.RoundRobin": (*policies.RoundRobin)(nil),
 		"SlowStart.Policy":         &policies.SlowStart{},
-		"SlowStart.Settled":        &policies.SlowStart{Policy: policies.Stay{}, WarmPolicy: (*policies.Maglev)(nil)},
+		"SlowStart.WarmPolicy":     &policies.SlowStart{Policy: policies.Stay{}, WarmPolicy: (*policies.Maglev)(nil)},
 		"nil *policies.Maglev":     &policies.SlowStart{Policy: &policies.SlowStart{Policy: (*policies.Maglev)(nil)}},
 	} {
 		cfg, _ := singleNodeParts()
