@@ -87,7 +87,8 @@ func (dp *Datapath) removeUnneededState() error {
 	}
 	open, err := d.count(dp.network.Sockets)
 	if err != nil || open+d.halfClosed > 0 {
-		dp.cfg.Log.Info("bpf: the datapath stays in the kernel, since connections need it: the next router takes it over, "+
+		dp.cfg.Log.Info("bpf: the datapath stays in the kernel, since connections may still be open, here or on a peer "+
+			"(one that does not respond cannot confirm that they have ended): the next router takes it over, "+
 			`or "carom remove" ends them and removes it`, "connections", open+d.halfClosed, "folder", pins.dir)
 		return err
 	}

@@ -418,7 +418,8 @@ func (d *Datapath) Close() error {
 	needed := d.countDependentFlows()
 	keep := d.cfg.KeepRules && needed > 0
 	if keep {
-		d.cfg.Log.Info("the datapath's rules stay in the kernel, since connections need them: these pause until the next router "+
+		d.cfg.Log.Info("the datapath's rules stay in the kernel, since connections may still be open, here or on a peer "+
+			"(one that does not respond cannot confirm that they have ended): open ones pause until the next router "+
 			`takes them over, or "carom remove" removes the rules`, "connections", needed)
 	} else if needed > 0 {
 		// Their clients would hang otherwise. This is best effort, since not all kernels allow it.
