@@ -90,6 +90,8 @@ var limitSituations = []situation{
 		},
 		play: func(s *site) {
 			holdConnections(s)
+			// A connection from the port of a redirected one would need an entry, for another port.
+			s.client.shell("echo 20000 29999 >/proc/sys/net/ipv4/ip_local_port_range")
 			require.Zero(s.t, s.countRedirects(s.host(2), 300, s.hold))
 			if !s.control {
 				s.awaitLog("table is full")
