@@ -157,6 +157,6 @@ func TestPeersWithoutReportsAreLogged(t *testing.T) {
 		cancel()
 		require.NoError(t, <-done)
 		require.NotContains(t, early, "peers-unheard")
-		require.Equal(t, 1, strings.Count(late, `event=peers-unheard peers=[198.18.0.2] open="UDP port 6082"`), late)
+		require.Equal(t, 1, strings.Count(late, `event=peers-unheard peers=[198.18.0.2] open="UDP port 6082, and UDP and TCP port 6080"`), late)
 	})
 }

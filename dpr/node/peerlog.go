@@ -128,7 +128,7 @@ func (n *Node) logUnheardPeers() {
 	if silent := listUnheard(current.reportTargets(), n.table.Members(time.Now()), network.Prefixes()); len(silent) > 0 {
 		n.cfg.Logger.Warn("no reports from some peers: they are not running, their peers lack this host, a firewall blocks their reports, "+
 			"the network carries no broadcasts, or this host rejects them (which is logged separately)",
-			"event", "peers-unheard", "peers", silent, "open", fmt.Sprintf("UDP port %d", current.ReportPort))
+			"event", "peers-unheard", "peers", silent, "open", fmt.Sprintf("UDP port %d, and UDP and TCP port %d", current.ReportPort, current.TunnelPort))
 	}
 }
 

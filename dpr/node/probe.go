@@ -29,6 +29,9 @@ type PathStatus struct {
 	Mode dpr.ForwardingMode
 	// Why describes the problem in words; it is empty if OK.
 	Why string
+	// NoTunnel says that the peer replies in L2 mode, but not through the tunnel: a firewall probably closes
+	// the UDP port Config.TunnelPort. The peer gets connections, but none is relayed, and load notices are lost.
+	NoTunnel bool
 }
 
 const (
@@ -159,6 +162,7 @@ func (p *prober) publish() {
 	for key, x := range p.paths {
 		for _, status := range x.services {
 			status.OK, status.Mode, status.Why = x.why == "", x.mode(), x.why
+			status.NoTunnel = status.Mode == dpr.L2 && !x.relays
 			results[key.peer] = append(results[key.peer], pathResult{status, x.mtu, x.hasResult, x.relays})
 		}
 	}

@@ -224,6 +224,7 @@ func TestRelayIsProbedBesideABetterMode(t *testing.T) {
 		mode, _ := p.modeTo("b")
 		require.Equal(t, dpr.L2, mode)
 		require.Equal(t, works, p.canRelay("b"))
+		require.Equal(t, !works, p.listPaths()["b"][0].NoTunnel)
 	}
 }
 
@@ -329,7 +330,7 @@ func TestProbesOfBothFamilies(t *testing.T) {
 		at := addrPorts("192.0.2.7:80", "[2001:db8::1]:80", "203.0.113.1:1")
 		l.prober.publish()
 		require.Equal(t, map[string][]PathStatus{"b": {
-			{"game", addrPorts("192.0.2.7:99")[0], true, dpr.L2, ""}, {"web", at[0], true, dpr.L2, ""}, {"web", at[1], true, dpr.L2, ""},
+			{"game", addrPorts("192.0.2.7:99")[0], true, dpr.L2, "", false}, {"web", at[0], true, dpr.L2, "", false}, {"web", at[1], true, dpr.L2, "", false},
 		}}, n.Status().Paths)
 		client := emptySegment(at[2], netip.AddrPortFrom(at[0].Addr(), probeport.First), header.SYN, 0)
 		require.False(t, l.consumeProbe(&client))

@@ -63,7 +63,8 @@ func (c *apiClient) open(ctx context.Context, method, path string, body any) (io
 func (c *apiClient) explainDialError(err error) error {
 	switch {
 	case errors.Is(err, os.ErrNotExist), errors.Is(err, syscall.ECONNREFUSED):
-		return fmt.Errorf("%w: no router listens on the socket %s: start it, or name its socket with --socket", errUnreachable, c.socket)
+		return fmt.Errorf("%w: no router listens on the socket %s: start it, or name its socket with --socket; "+
+			"a router that is embedded in another program has no socket: that program can get its status (Node.Status)", errUnreachable, c.socket)
 	case errors.Is(err, os.ErrPermission):
 		return fmt.Errorf("%w: only root and the router's group may open %s: use sudo, or join that group", errUnreachable, c.socket)
 	}

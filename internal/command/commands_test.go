@@ -49,6 +49,7 @@ func TestExitStatus(t *testing.T) {
 		{"run --log xml", exitUsage, "give one of text, json"},
 		{"run --level loud", exitUsage, "give one of debug, info, warn, error"},
 		{"page --socket " + dir + "/none", exitUnreachable, "no router listens on the socket " + dir + "/none"},
+		{"status --socket " + dir + "/none", exitUnreachable, "embedded in another program has no socket: that program can get its status (Node.Status)"},
 		{"guard --config " + unpinned, exitFailed, "without pin"},
 		{"guard --config " + wrong, exitUsage, "wrong:1: addr: \"1.2.3\""},
 		{"run --config " + good, exitFailed, "good:2: addr 192.0.2.11 is not on any interface"},

@@ -185,16 +185,21 @@ func usesBroadcast(s *node.Status) bool {
 	return ok
 }
 
+// firewallHint names all ports at once, since a firewall that closes one probably closes the others.
+func (r *router) firewallHint() string {
+	return "open " + r.initial.describePorts() + ", in the firewalls between the hosts"
+}
+
 // hintForNoPeers says why a host may receive no reports. The others probably have a configuration like its own.
 func (r *router) hintForNoPeers(s *node.Status) string {
-	open := fmt.Sprintf("open UDP port %d between them", r.initial.reportPort())
+	open := r.firewallHint()
 	if usesBroadcast(s) {
-		return broadcastHint + "; or " + open
+		return open + "; or " + broadcastHint
 	}
 	if len(s.Targets) == 0 {
-		return fmt.Sprintf("see that peers names a running one, and open UDP and TCP port %d between them", r.initial.reportPort())
+		return open + "; and see that peers names a running one"
 	}
-	return fmt.Sprintf("see that their peers include %v, and %s", r.initial.Addr, open)
+	return fmt.Sprintf("%s; and see that their peers include %v", open, r.initial.Addr)
 }
 
 // examinePeer checks the paths to and from another host. silent means that its reports do not arrive.
@@ -217,7 +222,7 @@ func (r *router) examinePeer(ctx context.Context, f *findings, id string, silent
 
 // hintForNoReports says why the reports of a host do not arrive.
 func (r *router) hintForNoReports(id string, theirs *addressing) string {
-	open := fmt.Sprintf("open UDP port %d from %s to %s", r.initial.reportPort(), id, r.id)
+	open := r.firewallHint()
 	if len(theirs.Targets) == 0 || slices.Contains(theirs.Targets, r.initial.Addr) {
 		return open
 	}
@@ -279,7 +284,7 @@ func (r *router) examineClock(ctx context.Context, f *findings, id string) bool 
 		return false
 	}
 	if err != nil {
-		hint := fmt.Sprintf("open TCP port %d and UDP port %d between them, and give both the same key: %v", r.initial.tunnelPort(), r.initial.reportPort(), err)
+		hint := fmt.Sprintf("%s, and give both the same key: %v", r.firewallHint(), err)
 		if r.refusing.Load() {
 			hint = "fix keys and IDs first"
 		}
@@ -321,16 +326,28 @@ func (r *router) examinePaths(f *findings, id string, theirs *addressing, s *nod
 	if broken != "" && r.refusing.Load() {
 		return // the peer may not know this host
 	}
-	f.add("paths", id, "bad", broken)
 	if broken != "" {
+		f.add("paths", id, "bad", broken)
 		return
 	}
+	f.add("paths", id, "note", r.describeClosedTunnel(id, s))
 	f.add("source filters", id, "note", symmetric)
 	narrow := ""
 	if mtu := s.MTU[id]; mtu > 0 && mtu <= fallbackMTU {
 		narrow = fmt.Sprintf("full-size packets are lost between %s and %s, so packets are limited to %d bytes: let ICMP pass, or give all interfaces the MTU of the path", r.id, id, mtu)
 	}
 	f.add("full-size packets", id, "note", narrow)
+}
+
+// describeClosedTunnel says that a peer is reached in L2 mode alone, or returns "". The probes of a new peer may
+// still be under way.
+func (r *router) describeClosedTunnel(id string, s *node.Status) string {
+	isProbed := slices.ContainsFunc(s.Members, func(m loadinfo.Member) bool { return m.ID == id && m.OnTimeFor > maxProbeDelay })
+	if !isProbed || !slices.ContainsFunc(s.Paths[id], func(p node.PathStatus) bool { return p.NoTunnel }) {
+		return ""
+	}
+	return fmt.Sprintf("%s reaches %s by link, but not by tunnel, so load notices are lost and there is no mode to fall back on: open UDP port %d between them",
+		r.id, id, r.initial.tunnelPort())
 }
 
 // serveDoctor responds with the findings of all hosts.

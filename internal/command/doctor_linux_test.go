@@ -58,6 +58,50 @@ func TestDoctor(t *testing.T) {
 	}, limit, 200*time.Millisecond)
 }
 
+// Behind a firewall, the first advice names all ports. A closed tunnel port alone is a note, since L2 works.
+func TestDoctorBehindFirewall(t *testing.T) {
+	skip.Long(t, "routers take seconds to notice each change")
+	t.Parallel()
+	s := newSite(t)
+	a := s.hosts[0]
+	tunnel := lab.Loss{UDPPort: 6080}
+	require.NoError(t, s.lab.SetLosses(tunnel, lab.Loss{UDPPort: 6082}, lab.Loss{TCPPort: 6080}))
+	for _, h := range s.hosts {
+		h.run(h.settings("") + keys)
+	}
+	a.awaitFinding("other hosts", "note", "if there are others, open UDP port 6082, and UDP and TCP port 6080, in the firewalls")
+
+	require.NoError(t, s.lab.SetLosses(tunnel))
+	a.awaitFinding("paths", "note", "open UDP port 6080")
+	require.EventuallyWithT(t, func(t *assert.CollectT) {
+		_, err := a.call("doctor --socket " + a.socket())
+		require.NoError(t, err)
+	}, limit, 200*time.Millisecond)
+
+	require.NoError(t, s.lab.SetLosses())
+	require.EventuallyWithT(t, func(t *assert.CollectT) {
+		list := a.doctor()
+		require.Contains(t, list, finding{Host: "a", Peer: "b", What: "paths", Level: "ok"})
+		require.Contains(t, list, finding{Host: "b", Peer: "a", What: "paths", Level: "ok"})
+	}, limit, 200*time.Millisecond)
+}
+
+// Without a file, remove cannot tell the peers. But a program that embeds the router has none, which is no fault.
+func TestRemoveWithoutConfiguration(t *testing.T) {
+	for _, tt := range []struct {
+		cause     os.PathError
+		complains bool
+	}{
+		{os.PathError{Path: defaultConfig, Err: syscall.ENOENT}, false},
+		{os.PathError{Path: defaultConfig, Err: syscall.EACCES}, true},
+		{os.PathError{Path: "mistyped.yaml", Err: syscall.ENOENT}, true},
+	} {
+		err := explainNoPeerNotified(fmt.Errorf("%w: %w", errSettings, &tt.cause))
+		require.ErrorContains(t, err, `run "carom forget"`)
+		require.Equal(t, tt.complains, errors.Is(err, errSettings), err)
+	}
+}
+
 // Two clusters share a network. They do not mix, and neither reports a fault, not even a host that is alone.
 func TestDoctorOfTwoClusters(t *testing.T) {
 	skip.Long(t, "routers take seconds to notice each change")

@@ -64,7 +64,7 @@ func (r *router) notify(what ...string) {
 	}
 }
 
-const noChannel = "it reports, but does not respond on the control channel: open its TCP port (tunnel_port, by default 6080)"
+const noChannel = "it reports, but does not respond on the control channel: open its TCP port (tunnel_port, by default 6080), and the same UDP port"
 
 // A healthView is the state of a router that does its work.
 type healthView struct {

@@ -3,6 +3,7 @@ package command
 import (
 	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 	"net"
 	"time"
@@ -54,7 +55,7 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 		if wrong == nil {
 			err = s.retire()
 		} else if err = errors.Join(bpf.Remove(pin), userspace.Remove()); err == nil {
-			err = fmt.Errorf(`%w: if it was in a cluster, run "carom forget" on another host: %w`, node.ErrNoPeerNotified, wrong)
+			err = explainNoPeerNotified(wrong)
 		}
 		if errors.Is(err, node.ErrNoPeerNotified) {
 			fmt.Fprintln(cmd.ErrOrStderr(), "warning: "+stripPackageNames(err.Error()))
@@ -71,6 +72,16 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 		return nil
 	}
 	return cmd
+}
+
+// explainNoPeerNotified returns the warning of a remove that could not read the configuration. A host whose router
+// is embedded in a program has no default file, so its absence is not mentioned.
+func explainNoPeerNotified(readErr error) error {
+	err := fmt.Errorf(`%w: if it was in a cluster, run "carom forget" on another host`, node.ErrNoPeerNotified)
+	if e, ok := errors.AsType[*fs.PathError](readErr); ok && e.Path == defaultConfig && errors.Is(e, fs.ErrNotExist) {
+		return err
+	}
+	return fmt.Errorf("%w: %w", err, readErr)
 }
 
 // retire calls node.Remove, which needs a transport that opens its own sockets.

@@ -19,6 +19,15 @@ const defaultTunnelPort = 6080
 func (s *settings) reportPort() uint16 { return cmp.Or(s.ReportPort, loadinfo.DefaultPort) }
 func (s *settings) tunnelPort() uint16 { return cmp.Or(s.TunnelPort, defaultTunnelPort) }
 
+// describePorts names all ports that must be open between the hosts.
+func (s *settings) describePorts() string {
+	reports := "UDP"
+	if s.gossip != nil {
+		reports = "UDP and TCP"
+	}
+	return fmt.Sprintf("%s port %d, and UDP and TCP port %d", reports, s.reportPort(), s.tunnelPort())
+}
+
 // checkPorts adds errors for ports that are valid for a node alone, but conflict with other hosts or
 // with the other listeners of this program.
 func (s *settings) checkPorts() {
