@@ -44,7 +44,8 @@
 //
 // # The source
 //
-// A packet passes these stages, and none calls an earlier one:
+// This section is for readers of the source: it names files and unexported types. A packet passes these stages,
+// and none calls an earlier one:
 //
 //	process.go  batch           parses packets and looks up their flows; predict.go is its fast path
 //	decide.go   decider         handles packets for a service; choose.go asks the policy about new flows

@@ -28,12 +28,12 @@ const (
 	numStates
 )
 
-// String returns the state's name in lower case, as metrics have it. That of LocalPending is "staying".
+// String returns the state's name in lower case, as metrics have it.
 func (s FlowState) String() string {
 	if s >= numStates {
 		return fmt.Sprintf("state %d", uint8(s))
 	}
-	return [numStates]string{"embryonic", "established", "closing", "closed", "udp-new", "udp", "fragment", "staying", "unconfirmed"}[s]
+	return [numStates]string{"embryonic", "established", "closing", "closed", "udp-new", "udp", "fragment", "local-pending", "unconfirmed"}[s]
 }
 
 // The flags of a table entry.

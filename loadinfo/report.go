@@ -174,7 +174,9 @@ const (
 	Draining
 	// Stale: the last three reports have not arrived. The host gets no new connections.
 	Stale
-	// Down: the last ten have not arrived, or another failure detector has found the host dead.
+	// Down: the last ten have not arrived, or another failure detector has found the host dead. The host
+	// may still run without its router. Package dpr/node tells these cases apart: it calls a silent host unreachable
+	// if it does not respond to pings either, and dead once that has lasted so long that its connections are reset.
 	Down
 )
 

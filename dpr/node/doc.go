@@ -16,7 +16,11 @@
 //
 // A frontend is an address at which clients dial a service. The host that has it is a connection's entry host.
 // It chooses the serving host, and if that is a peer, it redirects the connection there. A router is a running
-// Node. When a host is unreachable, a peer takes over its frontends.
+// Node.
+//
+// A host whose reports have stopped is [loadinfo.Down], although perhaps only its router is gone. If it does not
+// respond to pings either, it is unreachable, and a peer, its standby, takes over its frontends. After 54 report
+// periods without a sign of life it is dead, and its connections are reset.
 //
 // # Starting and stopping
 //

@@ -32,8 +32,8 @@ var ErrNoPeerNotified = errors.New("node: no other host has been told that this 
 // The connections that need what is removed end: Remove resets them here, and the peers do the same.
 //
 // Remove finds the peers by their reports, for which it calls Config.Transport. It also tries those in
-// Config.Peers and those that are pinned. A peer that is notified passes the news on. That takes a few seconds,
-// and up to 40 if peers do not respond.
+// Config.Peers and those that the last node has recorded in Config.Pin. A peer that is notified passes the news on.
+// That takes a few seconds, and up to 40 if peers do not respond.
 //
 // Remove needs the privileges of [Open], and fails while a node is running.
 func Remove(cfg Config) error {

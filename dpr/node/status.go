@@ -97,8 +97,8 @@ type DatapathStats struct {
 	CapturedSYN, CapturedOther uint64
 	// FailOpen packets stayed with the kernel because the router's heartbeat had stopped.
 	FailOpen uint64
-	// LimitedSYN packets are TCP connection requests above Config.SYNRate, or came while the router was behind.
-	// They stayed with the kernel.
+	// LimitedSYN packets are TCP connection requests above Config.SYNRate, or came within two seconds after the
+	// router could not keep up with its packets (see dpr.Router.OnBacklog). They stayed with the kernel.
 	LimitedSYN uint64
 	// Tagged packets came in a VLAN's frame, or with several tags, and stayed with the
 	// kernel. It passes those of a VLAN on to the VLAN's interface.
