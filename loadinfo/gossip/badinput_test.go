@@ -135,10 +135,10 @@ func TestAgesAddUp(t *testing.T) {
 	})
 }
 
-func (t *relayQueue) entry(id string) entry {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return *t.hosts[id]
+func (q *relayQueue) entry(id string) entry {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return *q.hosts[id]
 }
 
 func (l *lostHosts) has(a netip.AddrPort) bool {

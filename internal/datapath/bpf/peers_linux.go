@@ -307,13 +307,13 @@ func encodeCookie(cookie uint64) uint64 {
 }
 
 // setPeerMaps makes the datapath's maps equal to want.
-func (path *programs) setPeerMaps(want *peerMaps) error {
+func (progs *programs) setPeerMaps(want *peerMaps) error {
 	return errors.Join(
-		reconcile(path.objects.Counterparts, path.counterparts, want.counterparts),
-		reconcile(path.objects.PeerFrontends, path.peerFrontends, want.peerFrontends),
-		path.putServices(maps.Clone(path.services)),
-		reconcile(path.objects.TunnelSources, path.tunnelSources, want.tunnelSources),
-		reconcile(path.objects.Peers, path.peers, want.peers),
+		reconcile(progs.objects.Counterparts, progs.counterparts, want.counterparts),
+		reconcile(progs.objects.PeerFrontends, progs.peerFrontends, want.peerFrontends),
+		progs.putServices(maps.Clone(progs.services)),
+		reconcile(progs.objects.TunnelSources, progs.tunnelSources, want.tunnelSources),
+		reconcile(progs.objects.Peers, progs.peers, want.peers),
 	)
 }
 
