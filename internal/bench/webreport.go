@@ -16,7 +16,7 @@ const evaluationHead = `# Evaluation
 
 Web clusters on real kernels, with carom and with its alternatives. ` + "`%s`" + ` writes this document; it needs root, HAProxy and an idle machine. %s, %v
 
-Each host serves eight requests at a time. A request has its own connection, and its server sleeps for 100 ms on average. Requests start on schedule, even if earlier ones are slow. HAProxy runs on one more host, with ` + "`balance leastconn`" + `, and alnames knows the load. carom has its default settings. *One queue for all* is calculated; no balancer can do much better.
+Each host serves eight requests at a time. A request has its own connection, and its server sleeps for 100 ms on average. Requests start on schedule, even if earlier ones are slow. HAProxy runs on one more host, with ` + "`balance leastconn`" + `, and always knows the load. carom has its default settings. *One queue for all* is calculated; no balancer can do much better.
 
 `
 
