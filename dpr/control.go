@@ -52,7 +52,7 @@ type (
 		Install(f *flowRecord) (known, ok bool)
 		Find(f *flowRecord) bool
 		SetRelayed(f *flowRecord)
-		IsAssured(f *flowRecord) bool
+		ServerISN(f *flowRecord) (isn uint32, hasReplied bool)
 		Flows() iter.Seq[flowRecord]
 		Delete(f *flowRecord)
 		Counters(host, service string) *tracking.Counters

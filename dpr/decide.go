@@ -39,8 +39,8 @@ func (d *decider) handlePacket(p *Packet, j *job, shard *flowtable.Shard, entry 
 	gone := entry != nil && d.isPeerGone(PeerID(entry.Peer()))
 	continuesFlow := entry != nil && !gone && !d.isNewConnection(entry, j.hdr) && !d.mustReschedule(j, entry)
 	if continuesFlow {
-		mayBeInHandshake := entry.Peer() != 0 && (isSYN(j.hdr) || entry.Flags()&flagRelayed != 0)
-		if mayBeInHandshake && d.reviseHandshake(p, j, d.findBinding(j, entry)) {
+		mayBeInHandshake := entry.Peer() != 0 && isSYN(j.hdr) || entry.Flags()&flagRelayed != 0
+		if mayBeInHandshake && d.reviseHandshake(p, j, shard, d.findBinding(j, entry)) {
 			return
 		}
 		d.tracker.trackRequest(shard, entry, j.hdr)
@@ -54,7 +54,7 @@ func (d *decider) handlePacket(p *Packet, j *job, shard *flowtable.Shard, entry 
 		d.count[peerGone]++
 	}
 	switch {
-	case d.forwardOffloaded(p, j):
+	case d.forwardOffloaded(p, j, shard):
 	case j.hdr.Proto != header.ProtoTCP:
 		d.openFlow(p, j, shard)
 	case isSYN(j.hdr):
@@ -96,7 +96,7 @@ func (d *decider) mustReschedule(j *job, entry *flowtable.Entry) bool {
 }
 
 // forwardOffloaded reports whether a packet's flow is offloaded, and if so gives the packet its verdict.
-func (d *decider) forwardOffloaded(p *Packet, j *job) bool {
+func (d *decider) forwardOffloaded(p *Packet, j *job, shard *flowtable.Shard) bool {
 	if d.engine.cfg.Offload == nil {
 		return false
 	}
@@ -104,7 +104,7 @@ func (d *decider) forwardOffloaded(p *Packet, j *job) bool {
 	if d.isPeerGone(b.Peer) || b.State == Closed && (b.Peer == 0 || isSYN(j.hdr)) {
 		return false
 	}
-	if !d.reviseHandshake(p, j, b) {
+	if !d.reviseHandshake(p, j, shard, b) {
 		d.sendByBinding(p, j, b)
 	}
 	return true
@@ -237,11 +237,15 @@ func (c *balancer) recoverPanic() {
 // installFlow gives a new flow to the Offload, and returns who serves it. If the packet is repeated, the Offload
 // has the flow already, and the earlier choice stands.
 func (d *decider) installFlow(j *job, peer PeerID, isRelayed bool) (serves PeerID, repeated, isOffloaded bool) {
-	if peer == 0 && j.hdr.Proto == header.ProtoTCP { // the kernel has its socket
+	isTCP := j.hdr.Proto == header.ProtoTCP
+	if peer == 0 && isTCP && !isRelayed { // the kernel has its socket
 		return 0, false, false
 	}
 	f := flowRecordOf(j)
 	f.Peer, f.Relayed = peer, isRelayed
+	if isTCP && !isSYN(j.hdr) {
+		f.State = Established
+	}
 	if repeated, ok := d.engine.cfg.Offload.Install(&f); ok {
 		return f.Peer, repeated, true
 	}

@@ -24,12 +24,13 @@ type handshake struct {
 
 	retransmits     uint8
 	completed       uint32        // the count of the current host's path when it got the SYN
-	serverISN       uint32        // from the relayed SYN-ACK
+	serverISN       uint32        // from the current host's SYN-ACK
 	silentHost      PeerID        // the host that it has left for its silence, if any
 	silentCompleted uint32        // completed, for that host
 	since           time.Duration // when it entered its stage
 	due             time.Duration // when it needs attention; 0 for never
 	wasDue          time.Duration // the last due time that has come
+	firstAck        time.Duration // when an ACK first came before that SYN-ACK; 0 for never
 	isWaiting       bool          // it is among the waiting ones
 
 	gso    GSO
@@ -48,7 +49,7 @@ const (
 	stageReplied            // the client's ACK of that reply
 	stageRefused            // its turn to go to the next host
 	stageParked             // the peer's confirmation that the last connection on these ports is over
-	stageLocal              // this host's stack to complete it, after a peer was silent
+	stageLocal              // the reply of this host's stack, after a peer was silent
 )
 
 const (
@@ -65,6 +66,15 @@ const (
 )
 
 func (s *handshake) host() PeerID { return s.tried[s.tries-1] }
+
+// awaitsReply reports whether a client's ACK has to wait, since the SYN-ACK that it must be compared with may be behind
+// it in the queue. The wait is limited, because that SYN-ACK may also have missed the engine.
+func (s *handshake) awaitsReply(now time.Duration) bool {
+	if s.firstAck == 0 {
+		s.firstAck = now
+	}
+	return now-s.firstAck < maxWaitWhenStalled
+}
 
 // handshakeTable is a direct-mapped table. Its lock may be taken while a shard is locked, but not the other way round.
 type handshakeTable struct {

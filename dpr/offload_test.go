@@ -66,8 +66,8 @@ func (k *fakeOffload) Find(f *enginectl.Flow) bool {
 	return have != nil
 }
 
-func (k *fakeOffload) SetRelayed(f *enginectl.Flow)   { k.flows[f.FlowKey].Relayed = true }
-func (k *fakeOffload) IsAssured(*enginectl.Flow) bool { return false }
+func (k *fakeOffload) SetRelayed(f *enginectl.Flow)             { k.flows[f.FlowKey].Relayed = true }
+func (k *fakeOffload) ServerISN(*enginectl.Flow) (uint32, bool) { return 0, false }
 
 func (k *fakeOffload) Flows() iter.Seq[enginectl.Flow] {
 	return func(yield func(enginectl.Flow) bool) {

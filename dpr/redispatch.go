@@ -15,7 +15,9 @@ import (
 //
 // A client that repeats its SYN may have got no reply. It must never get SYN-ACKs from two hosts, which breaks
 // connections through NAT. So the same peer is tried first: the SYN goes there by tunnel, and the flow's replies are
-// relayed by the entry host. Only if the peer stays silent does the SYN go elsewhere.
+// relayed by the entry host. Only if the peer stays silent does the SYN go elsewhere. Its reply to the first SYN may
+// still be on its way to the client. So the client's ACK has the last word: if that is not for the next host's SYN-ACK,
+// the flow goes back.
 //
 // A SYN on the ports of a connection that has ended follows that connection, since its end may have been forged. If
 // its peer must get no new connections, the SYN waits until the peer has confirmed the end.
@@ -23,12 +25,10 @@ import (
 const (
 	// relayRetryAfter and silentAfter are how long a peer has to reply to the first and the second relayed SYN.
 	relayRetryAfter, silentAfter = 50 * time.Millisecond, 100 * time.Millisecond
-	// maxWaitWhenStalled is how long the same peer is tried while this process is too slow to keep its timers.
+	// maxWaitWhenStalled is how long a reply is waited for while this process may be too slow to read it.
 	maxWaitWhenStalled = time.Second
 	// parkTime is how long a peer has to confirm an end. It is less than a client waits to repeat its SYN.
 	parkTime = 750 * time.Millisecond
-	// localCheckInterval is how often a handshake is checked that was redispatched to this host.
-	localCheckInterval = 250 * time.Millisecond
 )
 
 // A resetMark tells the entry host why a SYN got a reset. It is the reset's window, which means nothing otherwise (RFC
@@ -111,7 +111,7 @@ func (d *decider) unbindFlow(shard *flowtable.Shard, b *binding) {
 	if b.entry != nil {
 		d.view.countClosed(b.entry)
 		shard.Delete(b.entry)
-	} else if b.Peer != 0 {
+	} else if b.Peer != 0 || b.Relayed {
 		d.engine.cfg.Offload.Delete(&b.flowRecord)
 	}
 }
@@ -148,11 +148,10 @@ func (v *view) completedHandshakes(key *flowtable.Key, peer PeerID) uint32 {
 	return 0
 }
 
-// reviseHandshake looks at a client's TCP packet of a flow that a peer serves, and reports whether it has consumed the
-// packet.
-func (d *decider) reviseHandshake(p *Packet, j *job, b *binding) (consumed bool) {
+// reviseHandshake looks at a client's TCP packet of a known flow, and reports whether it has consumed the packet.
+func (d *decider) reviseHandshake(p *Packet, j *job, shard *flowtable.Shard, b *binding) (consumed bool) {
 	to, h := d.view.peer(b.Peer), j.hdr
-	if to == nil || h.Fragment || !isSYN(h) && (b.State != Embryonic || !b.Relayed) {
+	if h.Fragment || isSYN(h) && to == nil || !isSYN(h) && (b.State != Embryonic || !b.Relayed) {
 		return false
 	}
 	t := &d.engine.handshakes
@@ -161,7 +160,7 @@ func (d *decider) reviseHandshake(p *Packet, j *job, b *binding) (consumed bool)
 	s := t.find(j.key, *j.hash)
 	switch {
 	case !isSYN(h):
-		d.handleAck(s, j)
+		return d.handleAck(p, j, shard, b, s)
 	case b.State == Embryonic:
 		d.handleRepeatedSYN(p, j, b, s)
 	case b.State == Closing && !to.noQueries && to.count[j.key.Service].Quiesced.Load() != 0:
@@ -193,17 +192,70 @@ func (d *decider) handleRepeatedSYN(p *Packet, j *job, b *binding, s *handshake)
 	t.setStage(s, stageRelayed, d.now, relayRetryAfter)
 }
 
-// handleAck ends a rescue when the client goes on with the host that has its flow.
-func (d *decider) handleAck(s *handshake, j *job) {
+// handleAck ends a rescue when the client goes on, and reports whether it has consumed the packet.
+func (d *decider) handleAck(p *Packet, j *job, shard *flowtable.Shard, b *binding, s *handshake) (consumed bool) {
 	h := j.hdr
-	if s == nil || h.TCPFlags&(header.SYN|header.RST|header.ACK) != header.ACK || !isWithin(h.Seq, s.isn, endWindow) {
-		return
+	if h.TCPFlags&(header.SYN|header.RST|header.ACK) != header.ACK || s != nil && !isWithin(h.Seq, s.isn, endWindow) {
+		return false
 	}
-	if s.stage == stageReplied && h.Ack == s.serverISN+1 { // which nobody can guess
+	if o := d.engine.cfg.Offload; o != nil && s != nil && s.stage == stageLocal {
+		if isn, hasReplied := o.ServerISN(&b.flowRecord); hasReplied {
+			s.stage, s.serverISN = stageReplied, isn
+		}
+	}
+	switch {
+	case s == nil:
+	case s.stage == stageReplied && h.Ack == s.serverISN+1: // which nobody can guess
 		d.reportRescue(s, j, s.host(), s.completed, tracking.RescuedByRelay)
 		d.reportRescue(s, j, s.silentHost, s.silentCompleted, tracking.RescuedByRedispatch)
+	case d.view.peer(s.silentHost) == nil:
+	case s.stage == stageReplied && !isWithin(h.Ack, s.serverISN, endWindow):
+		s.stage = stageFree
+		d.returnToSilentHost(p, j, shard, s, b)
+		return true
+	case s.stage != stageReplied && s.awaitsReply(d.now):
+		d.sender.drop(p, Redispatched) // the client acknowledges again when it gets that reply
+		return true
 	}
-	s.stage = stageFree
+	if s != nil {
+		s.stage = stageFree
+	}
+	if b.Peer == 0 {
+		d.unwatchLocalFlow(shard, b)
+	}
+	return false
+}
+
+// returnToSilentHost binds a flow to the host that it has left, and sends its client's ACK there.
+func (d *decider) returnToSilentHost(p *Packet, j *job, shard *flowtable.Shard, s *handshake, b *binding) {
+	d.unbindFlow(shard, b)
+	d.bindFlow(p, j, shard, s.silentHost, false)
+	if entry := shard.Lookup(j.key, *j.hash); entry != nil {
+		d.tracker.trackRequest(shard, entry, j.hdr)
+	}
+}
+
+// watchLocalFlow makes the rest of a handshake with this host's stack pass the engine, as that of a relayed flow does.
+// A Steering shows it both directions only of translated flows, so the flow is translated to the tuple that it has.
+func (d *decider) watchLocalFlow(entry *flowtable.Entry) {
+	d.setTwinFlag(entry, flagRelayed, true)
+	if s := d.engine.cfg.Steering; s != nil && !d.engine.isClaimed(entry) {
+		d.setTwinFlag(entry, flagTranslated, true)
+		d.setTwinFlag(entry, flagTranslated, s.Claim(d.engine.claimOf(entry)))
+	}
+}
+
+// unwatchLocalFlow leaves a flow to the kernel once its handshake is over, so that it does not depend on the router.
+func (d *decider) unwatchLocalFlow(shard *flowtable.Shard, b *binding) {
+	if b.entry == nil {
+		d.unbindFlow(shard, b)
+		return
+	}
+	d.setTwinFlag(b.entry, flagRelayed, false)
+	if claim := d.engine.claimOf(b.entry); d.engine.isClaimed(b.entry) && claim.Inner == claim.FlowKey {
+		d.engine.cfg.Steering.Release(claim)
+		d.setTwinFlag(b.entry, flagTranslated, false)
+	}
 }
 
 // reportRescue tells the node that a peer has not served a client without help. completed is its path's count from
@@ -252,7 +304,7 @@ func (d *decider) dispatchSYN(p *Packet, j *job, shard *flowtable.Shard, s *hand
 	if peer != 0 && !j.hdr.Fragment {
 		stripSYNData(p, j.hdr, p.Bytes()[j.hdr.Len-j.hdr.PayloadLen:])
 	}
-	relays := isSuspect && s != nil && peer != 0 && !d.view.peer(peer).noRelay
+	relays := isSuspect && s != nil && (peer == 0 && s.silentHost != 0 || peer != 0 && !d.view.peer(peer).noRelay)
 	peer = d.bindFlow(p, j, shard, peer, relays)
 	d.moveTemplate(j, peer)
 	if s == nil {
@@ -265,7 +317,10 @@ func (d *decider) dispatchSYN(p *Packet, j *job, shard *flowtable.Shard, s *hand
 	case relays && peer != 0:
 		t.setStage(s, stageRelayed, d.now, relayRetryAfter)
 	case s.silentHost != 0 && peer == 0:
-		t.setStage(s, stageLocal, d.now, localCheckInterval)
+		t.setStage(s, stageLocal, d.now, never)
+		if entry := shard.Lookup(j.key, *j.hash); entry != nil && d.engine.nat != nil {
+			d.watchLocalFlow(entry)
+		}
 	default:
 		t.setStage(s, stageSent, d.now, never)
 	}
@@ -304,8 +359,6 @@ func (d *decider) resumeHandshake(p *Packet, j *job, shard *flowtable.Shard, ent
 	defer t.mu.Unlock()
 	switch {
 	case s == nil || s.due != 0 || s.stage == stageSent || s.stage == stageReplied: // a packet has come meanwhile
-	case s.stage == stageLocal:
-		d.checkLocalHandshake(s, j, b)
 	case s.stage == stageRefused && (b.Peer == s.host() || b.State == Closed):
 		d.count[redispatched]++
 		d.unbindFlow(shard, b)
@@ -362,24 +415,6 @@ func (d *decider) leaveSilentHost(p *Packet, j *job, shard *flowtable.Shard, s *
 	d.dispatchSYN(p, j, shard, s, next, true)
 }
 
-// checkLocalHandshake reports a rescue once this host's stack has completed the handshake that a peer did not reply to.
-func (d *decider) checkLocalHandshake(s *handshake, j *job, b *binding) {
-	var isComplete bool
-	if o := d.engine.cfg.Offload; o != nil {
-		isComplete = o.IsAssured(&b.flowRecord)
-	} else if b.entry != nil && b.Peer == 0 {
-		isComplete = b.State == Established || b.entry.Flags()&flagServerFIN != 0
-	}
-	if isComplete {
-		d.reportRescue(s, j, s.silentHost, s.silentCompleted, tracking.RescuedByRedispatch)
-	}
-	if isComplete || d.now-s.since > rescueTime {
-		s.stage = stageFree
-		return
-	}
-	d.engine.handshakes.setStage(s, stageLocal, d.now, localCheckInterval)
-}
-
 // inspectReply looks at a server's packet on its way through the entry host, and reports whether it is to go no
 // further.
 func (d *decider) inspectReply(key *flowtable.Key, h *header.Packet, mark resetMark) (consumed bool) {
@@ -428,7 +463,9 @@ func (d *decider) inspectReply(key *flowtable.Key, h *header.Packet, mark resetM
 		s.stage = stageFree
 	case h.TCPFlags&header.RST != 0:
 		s.stage = stageFree
-	case s.stage == stageRelayed || s.stage == stageRelayedAgain || s.stage == stageReplied:
+	case s.stage == stageReplied && h.Seq != s.serverISN: // as with SYN cookies; the client may have taken either
+		s.serverISN, s.silentHost = h.Seq, 0
+	case s.stage == stageRelayed || s.stage == stageRelayedAgain || s.stage == stageLocal:
 		s.serverISN = h.Seq
 		t.setStage(s, stageReplied, d.now, never)
 	}

@@ -44,6 +44,21 @@ func (h handshake) reset(window uint16) []byte {
 	return dprtest.TCP(h.to, h.from, dprtest.Options{Flags: rstAck, Ack: 1001, Window: window})
 }
 
+// accept returns a server's SYN-ACK.
+func (h handshake) accept(isn uint32) []byte {
+	return dprtest.TCP(h.to, h.from, dprtest.Options{Flags: syn | ack, Seq: isn, Ack: 1001})
+}
+
+// leaveH2 repeats the SYN, and returns it as it goes to the host after the silent h2.
+func (h handshake) leaveH2() dpr.Packet {
+	h.requireForward(h.send(syn, 1000, 0), "h2")
+	h.send(syn, 1000, 0)
+	sent := h.after(160 * time.Millisecond)
+	require.Len(h.t, sent, 2)
+	h.requireForward(sent[0], "h2")
+	return sent[1]
+}
+
 // after returns what the engine sends by itself within a time.
 func (h handshake) after(d time.Duration) (sent []dpr.Packet) {
 	for end := h.now.Add(d); ; h.now = h.now.Add(10 * time.Millisecond) {
@@ -141,8 +156,7 @@ func TestRepeatedSYNIsRelayedToTheSamePeerFirst(t *testing.T) {
 		repeat := h.send(syn, 1000, 0)
 		h.requireForward(repeat, "h2")
 		require.Equal(t, dpr.Relayed, repeat.Mode)
-		reply := dprtest.TCP(h.to, h.from, dprtest.Options{Flags: syn | ack, Seq: 77, Ack: 1001})
-		require.Equal(t, dpr.Transmit, h.fromPeer("h2", reply).Verdict)
+		require.Equal(t, dpr.Transmit, h.fromPeer("h2", h.accept(77)).Verdict)
 		require.Empty(t, h.after(time.Second), "no other host may reply now")
 		require.Empty(t, h.rescueKinds(), "the client may be forged")
 		require.Equal(t, dpr.Relayed, h.send(ack, 1001, 78).Mode)
@@ -155,7 +169,7 @@ func TestGuessedACKIsNoEvidence(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		h.send(syn, 1000, 0)
 		h.send(syn, 1000, 0)
-		h.fromPeer("h2", dprtest.TCP(h.to, h.from, dprtest.Options{Flags: syn | ack, Seq: 77, Ack: 1001}))
+		h.fromPeer("h2", h.accept(77))
 		h.send(ack, 1001, 5)
 		require.Empty(t, h.rescueKinds())
 	})
@@ -163,19 +177,75 @@ func TestGuessedACKIsNoEvidence(t *testing.T) {
 
 func TestSYNLeavesASilentPeer(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
-		h.send(syn, 1000, 0)
-		h.send(syn, 1000, 0)
-		sent := h.after(time.Second)
-		require.Len(t, sent, 2)
-		h.requireForward(sent[0], "h2")
-		require.Equal(t, dpr.Local, sent[1].Verdict)
-		late := dprtest.TCP(h.to, h.from, dprtest.Options{Flags: syn | ack, Seq: 77, Ack: 1001})
-		require.Equal(t, dpr.Drop, h.fromPeer("h2", late).Verdict, "the client gets one SYN-ACK")
-		require.Empty(t, h.rescueKinds())
-		require.Equal(t, dpr.Local, h.send(ack, 1001, 5).Verdict)
+		require.Equal(t, dpr.Local, h.leaveH2().Verdict)
+		require.Equal(t, dpr.Drop, h.fromPeer("h2", h.accept(77)).Verdict, "the client gets one SYN-ACK")
+		require.Equal(t, dpr.Pass, h.fromNetwork(h.accept(1<<30)).Verdict)
 		require.Empty(t, h.after(time.Second))
+		require.Empty(t, h.rescueKinds())
+		require.Equal(t, dpr.Local, h.send(ack, 1001, 1<<30+1).Verdict)
 		require.Equal(t, []tracking.RescueKind{tracking.RescuedByRedispatch}, h.rescueKinds())
+		require.Equal(t, dpr.Local, h.send(ack, 1001, 78).Verdict, "the choice is final")
 	})
+}
+
+// The silent host's reply to the first SYN goes straight to the client, and may get there first after all.
+func TestClientsACKTakesTheFlowBackToTheSilentPeer(t *testing.T) {
+	for next, accept := range map[string]func(h handshake){
+		"h1": func(h handshake) { h.fromNetwork(h.accept(1 << 30)) },
+		"h3": func(h handshake) { h.fromPeer("h3", h.accept(1<<30)) },
+	} {
+		t.Run(next, func(t *testing.T) {
+			eachFamily(t, func(t *testing.T, h handshake) {
+				if next == "h3" {
+					h.setFlags(map[string]lb.Flags{"h1": lb.Unhealthy})
+				}
+				h.leaveH2()
+				require.Equal(t, dpr.Drop, h.send(ack, 1001, 78).Verdict, "the next host would reset it")
+				accept(h)
+				h.send(ack, 1<<31, 78) // a blind one
+				require.Zero(t, h.openFlows("h2", "web"))
+				for range 2 {
+					p := h.send(ack, 1001, 78)
+					h.requireForward(p, "h2")
+					require.Equal(t, dpr.Tunnel, p.Mode)
+				}
+				h.requireForward(h.send(syn, 1000, 0), "h2")
+				require.Empty(t, h.after(time.Second))
+				require.Empty(t, h.rescueKinds())
+				require.Equal(t, []int{1, 0, 0}, []int{h.openFlows("h2", "web"), h.openFlows("h3", "web"), int(h.Live("", "web").Load())})
+			})
+		})
+	}
+}
+
+func TestFlowStaysUnlessItsACKIsKnownToBeForAnother(t *testing.T) {
+	for name, meanwhile := range map[string]func(h handshake){
+		"the SYN-ACK misses the engine": func(h handshake) { h.send(ack, 1001, 78); h.after(time.Second) },
+		"the server sends two cookies":  func(h handshake) { h.fromNetwork(h.accept(77)); h.fromNetwork(h.accept(1 << 30)) },
+		"the server has sent data":      func(h handshake) { h.fromNetwork(h.accept(7)) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			eachFamily(t, func(t *testing.T, h handshake) {
+				h.leaveH2()
+				meanwhile(h)
+				require.Equal(t, dpr.Local, h.send(ack, 1001, 78).Verdict)
+			})
+		})
+	}
+}
+
+func TestRescuedLocalFlowIsClaimedOnlyForItsHandshake(t *testing.T) {
+	x := newSteeredFixture(t)
+	x.choose("h2")
+	h, ends := handshake{x.fixture, client, vip}, dpr.FlowKey{Client: client, Frontend: vip}
+	require.Equal(t, dpr.Local, h.leaveH2().Verdict)
+	require.Equal(t, map[enginectl.Flow]bool{{Proto: dpr.TCP, FlowKey: ends, Inner: ends}: true}, x.kernel.claims)
+	p := x.fromNetwork(h.accept(77))
+	require.Equal(t, []any{dpr.Transmit, h.accept(77)}, []any{p.Verdict, p.Bytes()})
+	require.Equal(t, dpr.Local, h.send(ack, 1001, 78).Verdict)
+	require.Empty(t, x.kernel.claims)
+	require.Equal(t, []tracking.RescueKind{tracking.RescuedByRedispatch}, h.rescueKinds())
+	x.requireEmpty(time.Minute + closedLinger)
 }
 
 func TestStalledRouterRelaysAgain(t *testing.T) {
@@ -192,10 +262,7 @@ func TestStalledRouterRelaysAgain(t *testing.T) {
 func TestSYNLeavesASilentPeerForAThirdHost(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		h.setFlags(map[string]lb.Flags{"h1": lb.Unhealthy})
-		h.send(syn, 1000, 0)
-		h.send(syn, 1000, 0)
-		sent := h.after(160 * time.Millisecond)
-		h.requireForward(sent[len(sent)-1], "h3")
+		h.requireForward(h.leaveH2(), "h3")
 	})
 }
 

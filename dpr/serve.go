@@ -23,7 +23,7 @@ func (d *decider) serveRedirected(p *Packet, j *job, shard *flowtable.Shard, ent
 		from.activity.recordMode(p.Mode)
 	}
 	if entry != nil && entry.Peer() == 0 && !d.isNewConnection(entry, j.hdr) {
-		d.updateRelayed(entry, p.Mode == Relayed)
+		d.setTwinFlag(entry, flagRelayed, p.Mode == Relayed) // the replies follow the latest packet
 		d.tracker.trackRequest(shard, entry, j.hdr)
 		d.sender.sendByEntry(p, j, entry)
 	} else if d.serveLocally(p, j, shard, entry) && mayOpenFlow(j.hdr) {
@@ -34,17 +34,17 @@ func (d *decider) serveRedirected(p *Packet, j *job, shard *flowtable.Shard, ent
 	}
 }
 
-// updateRelayed makes a flow's replies follow its latest packet: to the entry host if that was Relayed.
-func (d *decider) updateRelayed(entry *flowtable.Entry, isRelayed bool) {
-	if isRelayed == (entry.Flags()&flagRelayed != 0) {
+// setTwinFlag sets or clears a flag of a flow that this host serves, in both tables.
+func (d *decider) setTwinFlag(entry *flowtable.Entry, flag uint16, isSet bool) {
+	if isSet == (entry.Flags()&flag != 0) {
 		return
 	}
 	shard, twin := d.engine.nat.Find(d.engine.table.Twin(entry))
 	defer shard.Unlock()
 	for _, e := range [...]*flowtable.Entry{entry, twin} {
-		e.ClearFlags(flagRelayed)
-		if isRelayed {
-			e.SetFlags(flagRelayed)
+		e.ClearFlags(flag)
+		if isSet {
+			e.SetFlags(flag)
 		}
 	}
 }

@@ -60,7 +60,7 @@ const (
 	// flagServerFIN marks a flow whose server has sent its FIN. The entry's ISN is then the number that
 	// acknowledges it.
 	flagServerFIN
-	// flagRelayed marks a flow whose forwarding mode is Relayed.
+	// flagRelayed marks a flow whose forwarding mode is Relayed, or a local one whose handshake is watched.
 	flagRelayed
 	// flagReused marks a flow that a SYN has opened again, while its last connection may not be over.
 	flagReused

@@ -20,6 +20,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -199,7 +200,7 @@ func (s *fixture) report(ctx context.Context, to *Node) {
 		s.mu.Unlock()
 		if reporting {
 			_ = to.table.ReceiveVerified(loadinfo.Report{
-				ID: "b", Incarnation: 1, Seq: seq, Weight: 1, Node: netip.AddrPortFrom(peerAddr, defaultTunnelPort), Frontends: []netip.Addr{peerAddr},
+				ID: "b", Incarnation: 1, Seq: seq, Weight: 1, Node: netip.AddrPortFrom(peerAddr, gue.Port), Frontends: []netip.Addr{peerAddr},
 				Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: []netip.Addr{peerAddr}}},
 			}, time.Now())
 		}

@@ -7,17 +7,15 @@ import (
 	"slices"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// defaultTunnelPort is the node's default, which IANA has assigned to GUE.
-const defaultTunnelPort = 6080
-
 func (s *settings) reportPort() uint16 { return cmp.Or(s.ReportPort, loadinfo.DefaultPort) }
-func (s *settings) tunnelPort() uint16 { return cmp.Or(s.TunnelPort, defaultTunnelPort) }
+func (s *settings) tunnelPort() uint16 { return cmp.Or(s.TunnelPort, gue.Port) }
 
 // describePorts names all ports that must be open between the hosts.
 func (s *settings) describePorts() string {

@@ -30,7 +30,7 @@ type Flow = struct {
 	// Generation distinguishes the flow from later ones on the same ports.
 	Generation uint32
 	// Relayed says that the flow's packets take the tunnel, and its replies come back through it. Until its
-	// handshake is complete, the engine sees both.
+	// handshake is complete, the engine sees both. If this host serves the flow, the engine sees the client's ACK.
 	Relayed bool
 	// SeenReply says that a SYN-ACK has passed this host.
 	SeenReply bool
@@ -51,14 +51,14 @@ type Offload = interface {
 	// says whether the flow existed before, ok whether it is offloaded. If it is not, for lack of room or of a path to
 	// the peer, it is served here.
 	Install(f *Flow) (known, ok bool)
-	// Find reports whether the flow with f's key is offloaded: to a peer or, with UDP, to this host. It sets f's Peer,
+	// Find reports whether the flow with f's key is offloaded, to a peer or to this host. It sets f's Peer,
 	// State, ISN, Generation, Relayed and SeenReply.
 	Find(f *Flow) bool
 	// SetRelayed sets Relayed for a flow whose handshake is not complete.
 	SetRelayed(f *Flow)
-	// IsAssured reports whether this host serves a connection with f's key, or just did, whose client has
-	// acknowledged the SYN-ACK.
-	IsAssured(f *Flow) bool
+	// ServerISN returns the sequence number of the SYN-ACK with which this host's server has replied to the flow, while
+	// the handshake is not complete.
+	ServerISN(f *Flow) (isn uint32, hasReplied bool)
 	// Flows iterates over the flows, in no order. One that comes or goes meanwhile may be
 	// seen or not, and one that stays is seen once. It leaves out the flows of an earlier
 	// engine until their hosts are known to this one.

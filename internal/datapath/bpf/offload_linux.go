@@ -173,7 +173,7 @@ func (o *offload) Find(f *enginectl.Flow) bool {
 	}
 	f.Peer, f.State, f.ISN = o.hosts[current.Peer].id, engineStates[min(current.State, flowClosed)], current.ClientSeq
 	f.Generation, f.Relayed, f.SeenReply = current.Since, current.Relayed != 0, current.SeenReply != 0
-	return f.Peer != 0 || f.Proto == dpr.UDP && current.Peer == 0
+	return f.Peer != 0 || current.Peer == 0
 }
 
 // SetRelayed implements enginectl.Offload. An ACK that passes between the lookup and the update is missed, and the next
@@ -189,15 +189,15 @@ func (o *offload) SetRelayed(f *enginectl.Flow) {
 	}
 }
 
-// IsAssured implements enginectl.Offload.
-func (o *offload) IsAssured(f *enginectl.Flow) bool {
+// ServerISN implements enginectl.Offload.
+func (o *offload) ServerISN(f *enginectl.Flow) (isn uint32, hasReplied bool) {
 	o.mu.RLock()
 	defer o.mu.RUnlock()
 	if o.slots == nil {
-		return false
+		return 0, false
 	}
 	_, e, found := o.nat.find(new(keyOf(f)))
-	return found && e.has(natAssured)
+	return e.ServerSeq - 1, found && e.has(natReplied) && !e.has(natAssured)
 }
 
 // Delete implements enginectl.Offload.

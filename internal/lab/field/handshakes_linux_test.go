@@ -11,6 +11,9 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/lab"
 )
 
 // webOnBoth has both families, and a check that notices nothing.
@@ -37,6 +40,8 @@ var handshakeSituations = []situation{
 	{name: "peer-drops-clients", hosts: 2, arrange: closeToClients("drop"), play: ejectAndReinstate},
 	{name: "peer-rejects-clients", hosts: 2, arrange: closeToClients("reject with icmpx admin-prohibited"), play: ejectAndReinstate},
 	{name: "peer-resets-clients", hosts: 2, arrange: closeToClients("reject with tcp reset"), play: ejectAndReinstate},
+	{name: "late-syn-ack", hosts: 2, arrange: redirectAll, play: acceptLate},
+	{name: "late-syn-ack-third-host", arrange: redirectAll, play: acceptLate},
 	{
 		name: "server-restart",
 		arrange: func(s *site) {
@@ -91,10 +96,58 @@ func filterAtGateway(family, addr string) func(*site) {
 }
 
 func (s *site) dropAtGateway(family, addr string) {
-	link, err := s.host(1).Netlink().LinkByName("eth0") // ip would complain about namespaces that other tests are making
-	require.NoError(s.t, err)
 	s.gateway.shell(fmt.Sprintf("nft 'table inet spoof { chain forward { type filter hook forward priority filter; %s saddr %s ether saddr != %s drop; }; }'",
-		family, addr, link.Attrs().HardwareAddr))
+		family, addr, s.host(1).linkAddr()))
+}
+
+func (h *host) linkAddr() net.HardwareAddr {
+	link, err := h.Netlink().LinkByName("eth0") // ip would complain about namespaces that other tests are making
+	require.NoError(h.t, err)
+	return link.Attrs().HardwareAddr
+}
+
+func redirectAll(s *site) {
+	s.configureAll("services", webRoundRobin)
+	s.host(1).config["weight"] = "0"
+}
+
+// acceptLate lets h2's SYN-ACKs reach their clients only after h1 has given the SYNs to another host. The clients
+// must go on with h2.
+func acceptLate(s *site) {
+	h1, h2 := s.host(1), s.host(2)
+	if s.control {
+		s.dialAtOnce(h1, 4)
+		return
+	}
+	await(s.t, "all peers get connections", func() (string, bool) {
+		servers := map[string]bool{}
+		s.dialMany(h1, 4, func(c *connection) error { servers[c.server] = true; return c.Close() })
+		return fmt.Sprint(servers), len(servers) == len(s.hosts)-1 && !servers[h1.Name()]
+	})
+	dropSYNACKs := func(match string) {
+		s.gateway.shell("nft 'table inet late; flush table inet late; table inet late { chain forward { type filter hook forward priority filter; " +
+			match + " tcp flags & (syn|ack) == syn|ack drop; }; }'")
+	}
+	dropSYNACKs("")
+	require.NoError(s.t, s.lab.SetLosses(lab.Loss{To: []*lab.Host{h2.Host}, UDPPort: gue.Port}))
+	results := make(chan error, 6)
+	for range cap(results) {
+		go func() {
+			c, err := s.dial(h1)
+			if err == nil {
+				err = errors.Join(c.exchange(), c.Close())
+			}
+			results <- err
+		}()
+	}
+	await(s.t, "h1 leaves h2", func() (string, bool) { return "", h1.readMetric("carom_connections_redispatched_total") > 0 })
+	dropSYNACKs(fmt.Sprint("ether saddr != ", h2.linkAddr()))
+	require.NoError(s.t, <-results)
+	s.gateway.shell("nft delete table inet late")
+	require.NoError(s.t, s.lab.SetLosses())
+	for range cap(results) - 1 {
+		require.NoError(s.t, <-results)
+	}
 }
 
 // dialAtOnce makes connections at the same time, and exchanges data on each. None may fail. It returns how many were
