@@ -13,11 +13,18 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// strayPort is below the ports that a kernel chooses. On those of an earlier connection a server may be in TIME_WAIT,
+// which acknowledges the byte instead, and begins anew with each retransmission.
+const strayPort = 1023
+
 // AwaitReset sends a byte on a TCP connection that only this host knows, and returns nil when it is reset. The
 // kernel retransmits the byte, so an error means that it was dropped until the timeout.
 func (h *Host) AwaitReset(to netip.AddrPort, timeout time.Duration) error {
 	// In repair mode a socket connects without a handshake.
-	dialer := net.Dialer{Control: func(_, _ string, c syscall.RawConn) error { return setRepair(c, unix.TCP_REPAIR_ON) }}
+	dialer := net.Dialer{
+		LocalAddr: &net.TCPAddr{Port: strayPort},
+		Control:   func(_, _ string, c syscall.RawConn) error { return setRepair(c, unix.TCP_REPAIR_ON) },
+	}
 	var c net.Conn
 	err := h.Do(func() (err error) {
 		c, err = dialer.Dial("tcp", to.String())
