@@ -18,21 +18,6 @@ type datapathAddr struct {
 	Word [4]uint32
 }
 
-type datapathArrival struct {
-	_        structs.HostLayout
-	Frontend datapathAddr
-	Ifindex  uint32
-	Port     uint16
-	Pad      uint16
-}
-
-type datapathArrivalKey struct {
-	_        structs.HostLayout
-	Client   datapathAddr
-	Port     uint16
-	Protocol uint16
-}
-
 type datapathBackendPortKey struct {
 	_           structs.HostLayout
 	Backend     datapathAddr

@@ -5,6 +5,8 @@ import (
 	"net/netip"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 )
@@ -31,7 +33,7 @@ func (dp *Datapath) setEndpoints(services []dpr.Service, holds map[netip.Addr]ti
 }
 
 // heldTCP is HELD_TCP of maps.h.
-const heldTCP = 0x100 | uint16(protocolTCP)
+const heldTCP = unix.IPPROTO_RAW
 
 // TakeHeldFlows returns and forgets the TCP flows whose packets were held at the addresses, as far as there was
 // room to record them.
@@ -41,19 +43,17 @@ func (dp *Datapath) TakeHeldFlows(addrs []netip.Addr) (flows []dpr.FlowKey) {
 	if dp.closed {
 		return nil
 	}
-	var key datapathArrivalKey
-	var value datapathArrival
+	var key datapathFlowKey
+	var held []datapathFlowKey
 	arrivals := dp.progs.objects.Arrivals
-	for each := arrivals.Iterate(); each.Next(&key, &value); {
-		if key.Protocol != heldTCP {
-			continue
-		}
-		if subnet.Covered(addrs, value.Frontend.addr()) {
-			flows = append(flows, dpr.FlowKey{Client: key.Client.withPort(key.Port), Frontend: value.Frontend.withPort(value.Port)})
+	for each := arrivals.Iterate(); each.Next(&key, new(uint32)); {
+		if key.Protocol == heldTCP && subnet.Covered(addrs, key.Frontend.addr()) {
+			held = append(held, key)
 		}
 	}
-	for _, f := range flows {
-		_ = arrivals.Delete(&datapathArrivalKey{Client: encodeAddr(f.Client.Addr()), Port: htons(f.Client.Port()), Protocol: heldTCP})
+	for _, key := range held {
+		flows = append(flows, key.decode())
+		_ = arrivals.Delete(&key)
 	}
 	return flows
 }

@@ -280,6 +280,23 @@ func TestReinjectedPacketsAreHeld(t *testing.T) {
 	}
 }
 
+// A client may use one port for connections to several frontends. Each of them must get its reset after the hold.
+func TestHeldFlowsAreListed(t *testing.T) {
+	w := newTopology(t)
+	a := startEngine(t, w.a, w.config(w.a, false), nil)
+	own, client := addrs(w.a)[0], netip.AddrPortFrom(addrs(w.client)[0], 1)
+	require.NoError(t, a.dp.setServices([]dpr.Service{{Name: "web", Proto: dpr.TCP, Port: port, PortEnd: port + 1, Addrs: addrs(w.a)}}))
+	require.NoError(t, a.dp.holdFor(addrs(w.a), time.Hour))
+	want := []dpr.FlowKey{{Client: client, Frontend: netip.AddrPortFrom(own, port)}, {Client: client, Frontend: netip.AddrPortFrom(own, port+1)}}
+	for _, f := range want {
+		a.write(t, dprtest.TCP(f.Client, f.Frontend, data))
+	}
+	require.Eventually(t, func() bool { return a.held(t) == 2 }, limit, time.Millisecond)
+	require.Empty(t, a.dp.TakeHeldFlows(addrs(w.b)))
+	require.ElementsMatch(t, want, a.dp.TakeHeldFlows(addrs(w.a)))
+	require.Empty(t, a.dp.TakeHeldFlows(addrs(w.a)))
+}
+
 func (e *fakeEngine) held(t *testing.T) uint64 {
 	t.Helper()
 	s, err := e.dp.Stats()

@@ -43,7 +43,7 @@ func TestFullMapOfFlows(t *testing.T) {
 		require.True(t, r.installs(r.flow(i, l2Peer)))
 	}
 	require.True(t, r.installs(r.flow(flowBatch, 0)))
-	require.False(t, r.flows.Find(r.flow(flowBatch, 0)), "no peer serves it")
+	require.True(t, r.flows.Find(r.flow(flowBatch, 0)))
 	require.False(t, r.installs(r.flow(9999, l2Peer)))
 	require.False(t, r.installs(r.flow(9999, natBackend)))
 	require.Len(t, r.flows.ports.quarantined, 1, "the port is given back")

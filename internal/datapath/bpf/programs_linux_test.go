@@ -12,7 +12,6 @@ import (
 	"github.com/cilium/ebpf"
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
 )
 
@@ -29,15 +28,6 @@ func TestHoldsOfServices(t *testing.T) {
 	require.NoError(t, r.holdFor(nil, 0))
 	require.Zero(t, web(peerFrontend[0]).HoldUntil+web(own).HoldUntil)
 	require.Greater(t, r.router.shared.HoldUntil, r.router.ticks())
-
-	client := r.flow(0, 0).Client
-	for i, protocol := range []uint16{heldTCP, protocolTCP} {
-		require.NoError(t, r.progs.objects.Arrivals.Put(&datapathArrivalKey{Client: encodeAddr(client.Addr()), Port: uint16(i), Protocol: protocol},
-			&datapathArrival{Frontend: encodeAddr(peerFrontend[0]), Port: htons(port)}))
-	}
-	require.Empty(t, r.TakeHeldFlows(addrs(r.host)))
-	require.Equal(t, []dpr.FlowKey{{Client: client, Frontend: netip.AddrPortFrom(peerFrontend[0], port)}}, r.TakeHeldFlows(peerFrontend))
-	require.Empty(t, r.TakeHeldFlows(peerFrontend))
 }
 
 func TestSharedMemoryIsReleased(t *testing.T) {

@@ -66,10 +66,6 @@ func put(t *testing.T, m *ebpf.Map, key, value any) {
 	})
 }
 
-func arrivalOf(client netip.AddrPort, protocol uint16) datapathArrivalKey {
-	return datapathArrivalKey{Client: encodeAddr(client.Addr()), Port: htons(client.Port()), Protocol: protocol}
-}
-
 func withPort(at netip.AddrPort, port uint16) netip.AddrPort {
 	return netip.AddrPortFrom(at.Addr(), port)
 }

@@ -104,7 +104,7 @@ func packetsFromEngine(t *testing.T, k *runner, s testAddrs) {
 	reset := dprtest.Options{Flags: rstFlag} // which gets no reply
 	in, out := dprtest.TCP(s.client, s.own, reset), dprtest.TCP(s.own, s.client, reset)
 	came := func(index int) {
-		require.NoError(t, k.progs.objects.Arrivals.Put(arrivalOf(s.client, protocolTCP), &datapathArrival{Ifindex: uint32(index)}))
+		require.NoError(t, k.progs.objects.Arrivals.Put(new(tcpKey(dpr.FlowKey{Client: s.client, Frontend: s.own})), uint32(index)))
 	}
 	came(0)
 	goes("stack by eth0", in, in)

@@ -257,24 +257,22 @@ static __always_inline struct frag_key frag_key_of(struct packet *p)
 	return k;
 }
 
-/* record_arrival records by which interface a packet came, and for which frontend. */
-static __always_inline void record_arrival(struct __sk_buff *skb, struct packet *p, __u16 protocol)
+/* record_arrival records by which interface a packet came. */
+static __always_inline void record_arrival(struct __sk_buff *skb, struct packet *p)
 {
-	struct arrival_key key = {.client = p->flow.client, .port = p->flow.client_port, .protocol = protocol};
-	struct arrival value = {.frontend = p->flow.frontend, .ifindex = skb->ifindex, .port = p->flow.frontend_port};
+	__u32 ifindex = skb->ifindex;
 
-	bpf_map_update_elem(&arrivals, &key, &value, 0);
+	bpf_map_update_elem(&arrivals, &p->flow, &ifindex, 0);
 }
 
 /* send_to_client sends a packet through the interface that its flow's first packet came from. */
 static __always_inline int send_to_client(struct __sk_buff *skb, struct flow_key *k)
 {
-	struct arrival_key client = {.client = k->client, .port = k->client_port, .protocol = k->protocol};
-	struct arrival *a = bpf_map_lookup_elem(&arrivals, &client);
+	__u32 *ifindex = bpf_map_lookup_elem(&arrivals, k);
 
 	count_stat(STAT_TO_CLIENT);
 	skb->mark = MARK_DONE;
-	return bpf_redirect_neigh(a && a->ifindex != tun_ifindex ? a->ifindex : nic_ifindex, 0, 0, 0);
+	return bpf_redirect_neigh(ifindex && *ifindex != tun_ifindex ? *ifindex : nic_ifindex, 0, 0, 0);
 }
 
 #include "backends.h"
@@ -364,7 +362,7 @@ static __always_inline int forward_known_flow(struct __sk_buff *skb, struct pack
 		if (!f)
 			return 0;
 		if (skb->ifindex != tun_ifindex && may_redispatch(p, f) && take_syn_token()) {
-			record_arrival(skb, p, IPPROTO_TCP);
+			record_arrival(skb, p);
 			capture_handshake(skb);
 		}
 		if (!flow_track_client(p, f, now_ticks()))
@@ -442,7 +440,8 @@ static __always_inline int must_hold(struct __sk_buff *skb, struct packet *p, st
  * to be gone, its client may have nothing left to retransmit, and must be reset. */
 static __always_inline int hold_packet(struct __sk_buff *skb, struct packet *p)
 {
-	record_arrival(skb, p, HELD_TCP);
+	p->flow.protocol = HELD_TCP;
+	record_arrival(skb, p);
 	return drop(STAT_HELD);
 }
 
@@ -633,7 +632,7 @@ static __always_inline int capture_new_flow(struct __sk_buff *skb, struct packet
 		return pass(STAT_LIMITED_SYN);
 	if (syn && take_local_quota(skb, p, s))
 		return pass(STAT_LOCAL);
-	record_arrival(skb, p, p->flow.protocol);
+	record_arrival(skb, p);
 	/* Otherwise the TUN would write the tag into the packet. */
 	if (skb->vlan_present && bpf_skb_vlan_pop(skb))
 		return TC_ACT_UNSPEC;
@@ -938,10 +937,9 @@ static __always_inline int send_probe(struct __sk_buff *skb, struct packet *p)
 SEC("tc")
 int from_engine(struct __sk_buff *skb)
 {
-	struct arrival_key from = {};
 	struct packet p;
 	struct flow_key k;
-	struct arrival *a;
+	__u32 *arrival;
 	__be16 type = skb->protocol;
 	int verdict;
 
@@ -955,15 +953,12 @@ int from_engine(struct __sk_buff *skb)
 		k = reverse_key(&p.flow);
 		return send_to_client(skb, &k);
 	}
-	from.client = p.flow.client;
-	from.port = p.flow.client_port;
-	from.protocol = p.flow.protocol;
-	a = bpf_map_lookup_elem(&arrivals, &from);
+	arrival = bpf_map_lookup_elem(&arrivals, &p.flow);
 	if (!undo_late_redirect(skb, &p) && forward_known_flow(skb, &p, &verdict) && verdict != TC_ACT_UNSPEC)
 		return verdict;
 	if (forward_backend_reply(skb, &p, &verdict))
 		return verdict;
-	return reinject(skb, a && a->ifindex && a->ifindex != skb->ifindex ? a->ifindex : nic_ifindex);
+	return reinject(skb, arrival && *arrival && *arrival != skb->ifindex ? *arrival : nic_ifindex);
 }
 
 /* Why a reply must pass its entry host. */

@@ -303,30 +303,17 @@ struct {
 	__type(value, struct flow_key);
 } reply_frags SEC(".maps");
 
-/* Where a client's first packet came in. Packets that the engine reinjects enter by that interface again,
- * and replies that this host forwards leave by it. */
-struct arrival_key {
-	struct addr client;
-	__be16 port;
-	__u16 protocol;
-};
-
-struct arrival {
-	struct addr frontend;
-	__u32 ifindex;
-	__be16 port; /* the frontend's */
-	__u16 pad;
-};
-
-/* The protocol in the key of a packet that was held. So a new connection from the same port does not
+/* The protocol in the key of a packet that was held. So a new connection on the same ports does not
  * replace the entry. */
-#define HELD_TCP (0x100 | IPPROTO_TCP)
+#define HELD_TCP IPPROTO_RAW
 
+/* The interface by which a flow's first packet came in. Packets that the engine reinjects enter by it
+ * again, and replies that this host forwards leave by it. */
 struct {
 	__uint(type, BPF_MAP_TYPE_LRU_HASH);
 	__uint(max_entries, 1 << 15);
-	__type(key, struct arrival_key);
-	__type(value, struct arrival);
+	__type(key, struct flow_key);
+	__type(value, __u32);
 } arrivals SEC(".maps");
 
 /* What the router's process tells the programs. */
