@@ -118,8 +118,6 @@ func (b *batch) cacheFrontend(upper, lower uint64, port uint16) bool {
 func (b *batch) forwardPredictedRequest(p *Packet, j *job, key *flowtable.Key, entry *flowtable.Entry) bool {
 	status, table := entry.Status(), b.engine.table
 	switch state := FlowState(status.Class()); {
-	case status.Flags()&flagRelayed != 0:
-		return false
 	case state == Established:
 		if status.Renewals() != 0 || !table.IsFresh(status, b.millis) {
 			return false
@@ -142,7 +140,7 @@ func (b *batch) forwardPredictedRequest(p *Packet, j *job, key *flowtable.Key, e
 	verdict, pkt := Local, p.Bytes()
 	if peer := PeerID(bound.Peer()); peer != 0 {
 		to := b.view.peer(peer)
-		if to == nil || b.view.isRedirected(p, key.Addr) || p.maxSegmentLen(int(j.payload)) > to.mtu || isLastHop(pkt) {
+		if to == nil || status.Flags()&flagRelayed != 0 || b.view.isRedirected(p, key.Addr) || p.maxSegmentLen(int(j.payload)) > to.mtu || isLastHop(pkt) {
 			return false
 		}
 		header.DecrementHops(pkt)
@@ -171,7 +169,7 @@ func (b *batch) forwardPredictedRequest(p *Packet, j *job, key *flowtable.Key, e
 // takes the full path, which keeps its flow alive.
 func (b *batch) forwardPredictedReply(p *Packet, j *job, key *flowtable.Key, entry *flowtable.Entry) bool {
 	status, nat := entry.Status(), b.engine.nat
-	if status.Class() != inUse || status.Flags() != flagTranslated || !nat.IsFresh(status, b.millis) {
+	if status.Class() != inUse || status.Flags()&^flagRelayed != flagTranslated || !nat.IsFresh(status, b.millis) {
 		return false
 	}
 	var outer flowtable.Key
@@ -186,7 +184,7 @@ func (b *batch) forwardPredictedReply(p *Packet, j *job, key *flowtable.Key, ent
 			return false
 		}
 		header.DecrementHops(pkt)
-	} else if via := b.view.peer(b.view.entryHost[outer.Addr]); via != nil && via.wantsReplies() {
+	} else if via := b.view.peer(b.view.entryHost[outer.Addr]); via != nil && (status.Flags()&flagRelayed != 0 || via.wantsReplies()) {
 		if p.maxSegmentLen(int(j.payload)) > via.tunnelMTU {
 			return false
 		}

@@ -23,7 +23,7 @@ func (d *decider) serveRedirected(p *Packet, j *job, shard *flowtable.Shard, ent
 		from.activity.recordMode(p.Mode)
 	}
 	if entry != nil && entry.Peer() == 0 && !d.isNewConnection(entry, j.hdr) {
-		d.setTwinFlag(entry, flagRelayed, p.Mode == Relayed) // the replies follow the latest packet
+		d.updateReturnPath(entry, p, j.hdr)
 		d.tracker.trackRequest(shard, entry, j.hdr)
 		d.sender.sendByEntry(p, j, entry)
 	} else if d.serveLocally(p, j, shard, entry) && mayOpenFlow(j.hdr) {
@@ -31,6 +31,16 @@ func (d *decider) serveRedirected(p *Packet, j *job, shard *flowtable.Shard, ent
 	}
 	if p.Verdict == Local && j.route.nat == untranslated {
 		d.sender.clampMSSFor(p, j.hdr, j.key.Addr) // the reply may not pass here
+	}
+}
+
+// updateReturnPath makes a flow's replies go back through the tunnel if its entry host asks for that. They stay there
+// when it no longer asks: only a handshake can show that direct replies get through.
+func (d *decider) updateReturnPath(entry *flowtable.Entry, p *Packet, h *header.Packet) {
+	state := FlowState(entry.Class())
+	inHandshake := state == Embryonic || isSYN(h) && (state == Closing || state == Closed)
+	if isAsked := p.Mode >= TunnelSymmetric; isAsked || inHandshake {
+		d.setTwinFlag(entry, flagRelayed, isAsked)
 	}
 }
 
@@ -72,7 +82,7 @@ func (d *decider) serveLocally(p *Packet, j *job, shard *flowtable.Shard, former
 	if movesAddr || f.inner.ClientPort != h.SrcPort {
 		f.start.Flags |= flagTranslated
 	}
-	if p.Mode == Relayed {
+	if p.Mode >= TunnelSymmetric {
 		f.start.Flags |= flagRelayed
 	}
 	wanted := f.inner

@@ -60,7 +60,8 @@ const (
 	// flagServerFIN marks a flow whose server has sent its FIN. The entry's ISN is then the number that
 	// acknowledges it.
 	flagServerFIN
-	// flagRelayed marks a flow whose forwarding mode is Relayed, or a local one whose handshake is watched.
+	// flagRelayed marks a flow whose replies pass the entry host's engine, whatever the mode of its peer is. For a flow
+	// that was dialled here and stays here, that ends with the handshake.
 	flagRelayed
 	// flagReused marks a flow that a SYN has opened again, while its last connection may not be over.
 	flagReused

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/lab"
@@ -35,6 +36,27 @@ var handshakeSituations = []situation{
 				s.host(1).awaitLine("status", "Paths between hosts: 4 by tunnel and back.")
 			}
 			s.dialMany(s.host(1), 12, s.hold)
+		},
+	},
+	{
+		// Routers try direct replies again from time to time. Open connections must not be the ones to find the filter.
+		name: "direct-replies-again", hosts: 2,
+		arrange: func(s *site) {
+			filterAtGateway("ip", "198.51.100.1")(s)
+			s.configureAll("path", "tunnel-and-back")
+		},
+		play: func(s *site) {
+			h1 := s.host(1)
+			s.dialMany(h1, 12, s.hold)
+			if s.control {
+				return
+			}
+			delete(h1.config, "path")
+			h1.stopRouter(unix.SIGTERM)
+			s.launchRouters()
+			h1.awaitLine("status", "by link")
+			h1.frontend = h1.Addr6() // which passes the gateway
+			s.dialMany(h1, 12, s.hold)
 		},
 	},
 	{name: "peer-drops-clients", hosts: 2, arrange: closeToClients("drop"), play: ejectAndReinstate},

@@ -27,7 +27,7 @@ enum nat_flag {
 	NAT_RESET = 1 << 8,
 	NAT_REMOVED = 1 << 9,
 	NAT_SYN_ACKED = 1 << 10,
-	NAT_RELAYED = 1 << 11, /* its latest packet had REPLY_RELAYED */
+	NAT_RELAYED = 1 << 11, /* its replies go back through the tunnel; see nat_track_client */
 };
 
 #define NAT_ENDING (NAT_CLIENT_FIN | NAT_SERVER_FIN | NAT_MAYBE_RESET | NAT_RESET | NAT_REMOVED)
@@ -434,6 +434,7 @@ static __always_inline enum nat_action nat_track_client(struct __sk_buff *skb, s
 	const __u32 ahead = bpf_ntohl(p->tcp.seq) - e->server_ack;
 	const __u32 unacked = e->server_seq - bpf_ntohl(p->tcp.ack_seq);
 	const int replied = flags & NAT_REPLIED;
+	int in_handshake;
 	__u32 set = 0;
 
 	nat_refresh(e);
@@ -461,9 +462,11 @@ static __always_inline enum nat_action nat_track_client(struct __sk_buff *skb, s
 			set |= NAT_CLIENT_FIN;
 		}
 	}
-	if (p->reply_mode == REPLY_RELAYED)
+	/* Once replies take the tunnel, only a handshake can show that they would get through without it. */
+	if (p->reply_mode != REPLY_DIRECT)
 		set |= NAT_RELAYED;
-	return nat_change_flags(sum, e, hide_from_verifier(skb, set), NAT_RELAYED);
+	in_handshake = !(flags & NAT_UDP) && (!(flags & NAT_ASSURED) || (is_syn(p) && flags & NAT_ENDING));
+	return nat_change_flags(sum, e, hide_from_verifier(skb, set), hide_from_verifier(skb, in_handshake ? NAT_RELAYED : 0));
 }
 
 /* nat_track_server updates an entry from a reply. */
