@@ -3,10 +3,7 @@ package dpr_test
 import (
 	"cmp"
 	"encoding/binary"
-	"io"
 	"net/netip"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -14,12 +11,12 @@ import (
 
 	"github.com/google/gopacket"
 	"github.com/google/gopacket/layers"
-	"github.com/google/gopacket/pcapgo"
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/lab/captures"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -52,76 +49,16 @@ const verdictLetters = "dplfrth"
 // TestCaptures runs each file of the folder CAROM_CAPTURES, which is not part of
 // this tree, through an engine that sends all new flows to h2.
 func TestCaptures(t *testing.T) {
-	dir := os.Getenv("CAROM_CAPTURES")
-	if dir == "" {
-		t.Skip("CAROM_CAPTURES is not set")
-	}
-	paths, err := filepath.Glob(filepath.Join(dir, "*.pcap*"))
-	require.NoError(t, err)
-	require.NotEmpty(t, paths)
 	runs := captureRuns()
-	for _, path := range paths {
-		file := strings.TrimSuffix(filepath.Base(path), filepath.Ext(path))
-		require.NotEmpty(t, runs[file], "%s: read it and write down what must come of it", file)
-		pkts := readCapture(t, path)
-		for _, run := range runs[file] {
-			t.Run(strings.TrimSuffix(file+"/"+run.name, "/"), func(t *testing.T) { run.test(t, pkts) })
+	for _, file := range captures.Require(t) {
+		require.NotEmpty(t, runs[file.Name], "%s: read it and write down what must come of it", file.Name)
+		for _, run := range runs[file.Name] {
+			t.Run(strings.TrimSuffix(file.Name+"/"+run.name, "/"), func(t *testing.T) { run.test(t, file) })
 		}
 	}
 }
 
-// A captured packet is an IP packet with the link's padding, and the time when it came.
-type captured struct {
-	data []byte
-	at   time.Time
-}
-
-func readCapture(t *testing.T, path string) (pkts []captured) {
-	t.Helper()
-	f, err := os.Open(path)
-	require.NoError(t, err)
-	defer f.Close()
-	r, err := pcapgo.NewReader(f)
-	require.NoError(t, err)
-	for {
-		frame, info, err := r.ReadPacketData()
-		if err == io.EOF {
-			return pkts
-		}
-		require.NoError(t, err)
-		if data := stripLink(frame, r.LinkType()); data != nil {
-			pkts = append(pkts, captured{data, info.Timestamp})
-		}
-	}
-}
-
-// stripLink returns the IP packet in a frame, nil if there is none.
-func stripLink(frame []byte, link layers.LinkType) []byte {
-	if link == 101 || link == layers.LinkTypeIPv4 { // raw IP
-		return frame
-	}
-	for _, layer := range gopacket.NewPacket(frame, link, gopacket.NoCopy).Layers() {
-		switch l := layer.(type) {
-		case *layers.Ethernet:
-			if isIP(l.EthernetType) {
-				return l.Payload
-			}
-		case *layers.Dot1Q:
-			if isIP(l.Type) {
-				return l.Payload
-			}
-		case *layers.PPP, *layers.Loopback:
-			return l.LayerPayload()
-		}
-	}
-	return nil
-}
-
-func isIP(t layers.EthernetType) bool {
-	return t == layers.EthernetTypeIPv4 || t == layers.EthernetTypeIPv6
-}
-
-func (r *captureRun) test(t *testing.T, pkts []captured) {
+func (r *captureRun) test(t *testing.T, file captures.File) {
 	b := r.newFixture(t)
 	start := b.now
 	if r.first != nil {
@@ -129,18 +66,18 @@ func (r *captureRun) test(t *testing.T, pkts []captured) {
 	}
 	var verdicts, extra strings.Builder
 	var held [][]byte
-	for _, in := range pkts {
-		in.data = slices.Clone(in.data[r.strip:])
+	for i, in := range file.Packets {
+		in = slices.Clone(in[r.strip:])
 		if r.ttl != 0 {
-			in.data[8] = r.ttl
+			in[8] = r.ttl
 		}
-		b.now = start.Add(max(0, in.at.Sub(pkts[0].at)))
+		b.now = start.Add(max(0, file.Times[i].Sub(file.Times[0])))
 		b.Tick(b.now)
-		p := r.process(b, in.data)
+		p := r.process(b, in)
 		verdicts.WriteByte(verdictLetters[p.Verdict])
-		r.requireRight(b, in.data, &p)
+		r.requireRight(b, in, &p)
 		if p.Verdict == dpr.Hold {
-			held = append(held, in.data)
+			held = append(held, in)
 		}
 		for _, p := range b.takeDeferred() {
 			extra.WriteByte(verdictLetters[p.Verdict])

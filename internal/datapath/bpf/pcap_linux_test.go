@@ -2,40 +2,29 @@ package bpf
 
 import (
 	"fmt"
-	"io"
 	"net/netip"
-	"os"
-	"path/filepath"
 	"slices"
 	"testing"
 
-	"github.com/google/gopacket"
-	"github.com/google/gopacket/layers"
-	"github.com/google/gopacket/pcapgo"
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab/captures"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // TestDifferentialCaptures is TestDifferential for each file of the folder CAROM_CAPTURES, which is not part of
 // this tree. The servers in them are moved to the host's services.
 func TestDifferentialCaptures(t *testing.T) {
-	dir := os.Getenv("CAROM_CAPTURES")
-	if dir == "" {
-		t.Skip("CAROM_CAPTURES is not set")
-	}
+	files := captures.Require(t)
 	t.Parallel()
 	requireMixedTunnels(t)
-	paths, err := filepath.Glob(filepath.Join(dir, "*.pcap*"))
-	require.NoError(t, err)
 	s, seen := newDiffHost(t, 0), coverage{}
-	for _, path := range paths {
-		packets := readCapture(t, path)
+	for _, file := range files {
 		for i := range s.captureRoles(0) {
 			roles := [2]role{s.captureRoles(0)[i], s.captureRoles(1)[i]}
-			name := fmt.Sprint(filepath.Base(path), ", ", roles[0].name)
-			s.play(t, script{name: name, chosen: roles[0].chosen, packets: s.rewriteForRoles(packets, roles), restartOnDifference: true}, seen)
+			name := fmt.Sprint(file.Name, ", ", roles[0].name)
+			s.play(t, script{name: name, chosen: roles[0].chosen, packets: s.rewriteForRoles(file.Packets, roles), restartOnDifference: true}, seen)
 		}
 	}
 	for _, family := range []string{"IPv4", "IPv6"} {
@@ -90,37 +79,4 @@ func (s *diffHost) rewriteForRoles(packets [][]byte, roles [2]role) (all [][]byt
 		}
 	}
 	return all
-}
-
-// readCapture returns the IP packets of a file.
-func readCapture(t *testing.T, path string) (packets [][]byte) {
-	t.Helper()
-	f, err := os.Open(path)
-	require.NoError(t, err)
-	defer f.Close()
-	r, err := pcapgo.NewReader(f)
-	require.NoError(t, err)
-	for {
-		frame, _, err := r.ReadPacketData()
-		if err == io.EOF {
-			return packets
-		}
-		require.NoError(t, err)
-		if link := r.LinkType(); link != 101 && link != layers.LinkTypeIPv4 { // these are raw IP
-			frame = stripLink(gopacket.NewPacket(frame, link, gopacket.NoCopy))
-		}
-		packets = append(packets, frame)
-	}
-}
-
-// stripLink returns the IP packet in a frame, nil if there is none.
-func stripLink(frame gopacket.Packet) []byte {
-	for _, layer := range frame.Layers() {
-		next, ok := layer.(gopacket.DecodingLayer)
-		isIP := ok && layers.LayerClassIPNetwork.Contains(next.NextLayerType())
-		if isIP || layer.LayerType() == layers.LayerTypePPP {
-			return layer.LayerPayload()
-		}
-	}
-	return nil
 }

@@ -6,6 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/captures"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -13,8 +14,8 @@ func addSeeds(f *testing.F) {
 	for _, s := range crafted() {
 		f.Add(s.pkt)
 	}
-	for _, path := range captures(f) {
-		for _, pkt := range capture(f, path) {
+	for _, file := range captures.Load(f) {
+		for _, pkt := range file.Packets {
 			f.Add(pkt)
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"github.com/google/gopacket/layers"
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/captures"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -74,8 +75,8 @@ func TestParseAgainstGopacket(t *testing.T) {
 		pkts[name] = [][]byte{s.pkt}
 	}
 	least := 20 // of the crafted packets
-	for _, path := range captures(t) {
-		pkts[path] = capture(t, path)
+	for _, file := range captures.Load(t) {
+		pkts[file.Name] = file.Packets
 		least = 800
 	}
 	compared := 0

@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/captures"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -304,14 +305,14 @@ func TestQuotesOfErrors(t *testing.T) {
 	} {
 		requireQuote(t, name, crafted()[name].pkt, want)
 	}
-	for _, path := range captures(t) {
+	for _, file := range captures.Load(t) {
 		want := map[string]string{
 			"icmp4_frag_needed_8byte_quote": "192.0.2.4:1470",
 			"icmp4_unreach_udp":             "192.168.1.1:53",
 			"icmp6_too_big":                 "[fe80::beef]:30000",
-		}[captureName(path)]
+		}[file.Name]
 		if want != "" {
-			requireQuote(t, path, capture(t, path)[0], want)
+			requireQuote(t, file.Name, file.Packets[0], want)
 		}
 	}
 }
@@ -356,10 +357,6 @@ func TestIsICMPError(t *testing.T) {
 
 // The parser's results for each capture: how many packets it refuses for which reason.
 func TestCaptures(t *testing.T) {
-	paths := captures(t)
-	if paths == nil {
-		t.Skip("CAROM_CAPTURES is not set")
-	}
 	refused := map[string]map[header.Reason]int{
 		"ext6_many_fragment_headers": {header.ExtLimit: 1},
 		"frag4_mixed_1":              {header.BadFragment: 1},
@@ -373,10 +370,10 @@ func TestCaptures(t *testing.T) {
 		"tcp_truncated_header":       {header.Short: 12},
 		"tso_ipv4_total_length_zero": {header.BadTotalLen: 1},
 	}
-	for _, path := range paths {
+	for _, file := range captures.Require(t) {
 		var p header.Packet
-		name, got := captureName(path), map[header.Reason]int{}
-		for _, pkt := range capture(t, path) {
+		name, got := file.Name, map[header.Reason]int{}
+		for _, pkt := range file.Packets {
 			if r := p.Parse(pkt); r != header.OK {
 				got[r]++
 			}

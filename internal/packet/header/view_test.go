@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/captures"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -156,26 +157,22 @@ func TestComputedZero(t *testing.T) {
 
 // Real checksums, computed by other people's stacks.
 func TestChecksumsOfCaptures(t *testing.T) {
-	paths := captures(t)
-	if paths == nil {
-		t.Skip("CAROM_CAPTURES is not set")
-	}
 	want := map[string]bool{
 		"cksum_ip4_tcp_bad": false, "tcp_urgent_1byte": true, "icmp4_frag_needed_8byte_quote": true,
 		"icmp6_incomplete_header_chain": true, "cksum_ip6_route0_tcp_good": true,
 	}
-	for _, path := range paths {
-		right, known := want[captureName(path)]
+	for _, file := range captures.Require(t) {
+		right, known := want[file.Name]
 		if !known {
 			continue
 		}
 		var p header.Packet
-		pkt := capture(t, path)[0]
-		require.Equal(t, header.OK, p.Parse(pkt), path)
+		pkt := file.Packets[0]
+		require.Equal(t, header.OK, p.Parse(pkt), file.Name)
 		if p.RouteDst {
 			p.Dst = header.Addr(pkt[p.L4-16 : p.L4]) // the final destination
 		}
-		require.Equal(t, right, header.ChecksumOK(pkt[p.L4:p.Len], p.Proto, &p.Src, &p.Dst), path)
+		require.Equal(t, right, header.ChecksumOK(pkt[p.L4:p.Len], p.Proto, &p.Src, &p.Dst), file.Name)
 	}
 }
 
