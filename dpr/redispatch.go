@@ -208,7 +208,7 @@ func (d *decider) handleAck(p *Packet, j *job, shard *flowtable.Shard, b *bindin
 	case s.stage == stageReplied && h.Ack == s.serverISN+1: // which nobody can guess
 		d.reportRescue(s, j, s.host(), s.completed, tracking.RescuedByRelay)
 		d.reportRescue(s, j, s.silentHost, s.silentCompleted, tracking.RescuedByRedispatch)
-	case d.view.peer(s.silentHost) == nil:
+	case s.retransmits == 0 || d.view.peer(s.silentHost) == nil: // no other SYN-ACK can have reached the client
 	case s.stage == stageReplied && !isWithin(h.Ack, s.serverISN, endWindow):
 		s.stage = stageFree
 		d.returnToSilentHost(p, j, shard, s, b)
@@ -226,12 +226,13 @@ func (d *decider) handleAck(p *Packet, j *job, shard *flowtable.Shard, b *bindin
 	return false
 }
 
-// returnToSilentHost binds a flow to the host that it has left, and sends its client's ACK there.
+// returnToSilentHost binds a flow to the host that it has left, and sends its client's ACK there. The handshake does
+// not count as completed, or any client could clear a silent host by acknowledging nonsense.
 func (d *decider) returnToSilentHost(p *Packet, j *job, shard *flowtable.Shard, s *handshake, b *binding) {
 	d.unbindFlow(shard, b)
 	d.bindFlow(p, j, shard, s.silentHost, false)
 	if entry := shard.Lookup(j.key, *j.hash); entry != nil {
-		d.tracker.trackRequest(shard, entry, j.hdr)
+		shard.Move(entry, flowtable.Class(d.tracker.openState(entry)), d.millis)
 	}
 }
 

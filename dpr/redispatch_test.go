@@ -212,6 +212,7 @@ func TestClientsACKTakesTheFlowBackToTheSilentPeer(t *testing.T) {
 				h.requireForward(h.send(syn, 1000, 0), "h2")
 				require.Empty(t, h.after(time.Second))
 				require.Empty(t, h.rescueKinds())
+				require.Zero(t, h.CompletedHandshakes("h2", "web", h.to.Addr()))
 				require.Equal(t, []int{1, 0, 0}, []int{h.openFlows("h2", "web"), h.openFlows("h3", "web"), int(h.Live("", "web").Load())})
 			})
 		})
@@ -335,6 +336,8 @@ func TestEjectedPeerIsTriedWithASmallShare(t *testing.T) {
 				require.Equal(t, dpr.Relayed, p.Mode)
 				sent := h.after(150 * time.Millisecond)
 				require.Equal(t, dpr.Local, sent[len(sent)-1].Verdict, "its client need not repeat the SYN")
+				h.fromNetwork(h.accept(1 << 30))
+				require.Equal(t, dpr.Local, h.send(ack, 1001, 78).Verdict, "the peer's SYN-ACK would have passed here")
 			}
 		}
 		require.InDelta(t, 100, trials, 50)
