@@ -125,6 +125,13 @@ func (s *fakeSteering) Claim(f enginectl.Flow) bool {
 	return !s.full
 }
 
+func (s *fakeSteering) Update(f enginectl.Flow) {
+	was := f
+	was.Relayed = !f.Relayed
+	s.Release(was)
+	s.Claim(f)
+}
+
 func (s *fakeSteering) Release(f enginectl.Flow) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -59,6 +59,7 @@ type (
 	}
 	steering = interface {
 		Claim(f flowRecord) bool
+		Update(f flowRecord)
 		Release(f flowRecord)
 		HasConnection(inner FlowKey, timeWait bool) bool
 		HasListener(inner FlowKey) bool

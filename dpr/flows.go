@@ -107,7 +107,7 @@ func (e *Engine) findInner(key *flowtable.Key) FlowKey {
 }
 
 // AddFlow adds a flow that has begun without this engine: an earlier one had it, this host has taken over its entry
-// host's address, or the kernel has served it. Set FlowKey, Proto, State and Peer of f, and Inner if the flow is
+// host's address, or the kernel has served it. Set FlowKey, Proto, State and Peer of f, and Inner and Relayed if the flow is
 // translated. A known flow stays as it is, unless a peer has it and has not confirmed it: if that peer lost the
 // client's SYN, the client may have come in by another host since. AddFlow fails if there is no such service or peer,
 // if another flow has the inner tuple, or if there is no room.
@@ -137,6 +137,9 @@ func (e control) AddFlow(f *flowRecord, now time.Time) (ok bool) {
 	if f.Inner.Client.IsValid() && f.Inner != inner {
 		inner, flow.start.Flags = f.Inner, flagSeqJumped|flagTranslated
 	}
+	if f.Relayed {
+		flow.start.Flags |= flagRelayed
+	}
 	if e.hasInnerTuple(f.Peer, flow.start.Flags) && !c.reserveTuple(&flow, f.Proto, inner) {
 		return false
 	}
@@ -145,6 +148,11 @@ func (e control) AddFlow(f *flowRecord, now time.Time) (ok bool) {
 		c.view.countOpen(entry)
 	}
 	return entry != nil
+}
+
+// isInherited reports whether AddFlow has added a flow, and its sequence number is still unknown.
+func isInherited(entry *flowtable.Entry) bool {
+	return entry.Flags()&flagSeqJumped != 0 && entry.Seq() == 0
 }
 
 // isSettled reports whether the host that serves a flow is known to have it, or is this one and will know soon.

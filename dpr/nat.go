@@ -270,7 +270,7 @@ func (v *view) claimOf(key, inner *flowtable.Key, s *flowtable.Start) flowRecord
 		f.Proto = UDP
 	}
 	if s.Flags&flagTranslated != 0 {
-		f.Inner = v.innerTuple(inner)
+		f.Inner, f.Relayed = v.innerTuple(inner), s.Flags&flagRelayed != 0 && v.foreign[key.Addr] && s.Peer == 0
 	}
 	return f
 }

@@ -249,6 +249,18 @@ func TestRescuedLocalFlowIsClaimedOnlyForItsHandshake(t *testing.T) {
 	x.requireEmpty(time.Minute + closedLinger)
 }
 
+func TestInheritedHandshakeIsRescued(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		ends := dpr.FlowKey{Client: h.from, Frontend: h.to}
+		require.True(t, h.AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: ends, Peer: h.PeerID("h2"), State: dpr.Unconfirmed}, h.now))
+		h.advance(2 * time.Second)
+		h.SetSocketState(&h.TakeQueries(nil)[0], tracking.Opening, h.now)
+		h.send(syn, 1000, 0)
+		require.Equal(t, dpr.Relayed, h.send(syn, 1000, 0).Mode)
+		require.Equal(t, dpr.Local, h.after(time.Second)[1].Verdict)
+	})
+}
+
 func TestStalledRouterRelaysAgain(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		h.send(syn, 1000, 0)

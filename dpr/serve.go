@@ -39,8 +39,13 @@ func (d *decider) serveRedirected(p *Packet, j *job, shard *flowtable.Shard, ent
 func (d *decider) updateReturnPath(entry *flowtable.Entry, p *Packet, h *header.Packet) {
 	state := FlowState(entry.Class())
 	inHandshake := state == Embryonic || isSYN(h) && (state == Closing || state == Closed)
-	if isAsked := p.Mode >= TunnelSymmetric; isAsked || inHandshake {
-		d.setTwinFlag(entry, flagRelayed, isAsked)
+	isAsked := p.Mode >= TunnelSymmetric
+	if isAsked == (entry.Flags()&flagRelayed != 0) || !isAsked && !inHandshake {
+		return
+	}
+	d.setTwinFlag(entry, flagRelayed, isAsked)
+	if d.engine.isClaimed(entry) {
+		d.engine.cfg.Steering.Update(d.engine.claimOf(entry))
 	}
 }
 

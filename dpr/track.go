@@ -383,6 +383,8 @@ func (e *Engine) applySocketState(v *view, shard *flowtable.Shard, entry *flowta
 		shard.Move(entry, flowtable.Class(Closed), now)
 	case socket == tracking.Opening && state == Embryonic && entry.Peer() == 0:
 		v.countClosed(entry) // it may be forged, and counts again when it opens
+	case socket == tracking.Opening && state == Unconfirmed && isInherited(entry):
+		shard.Move(entry, flowtable.Class(Embryonic), now) // its SYN may yet need a rescue
 	case socket != tracking.Open:
 	case state == Embryonic || state == Unconfirmed || state == Closed:
 		v.countOpen(entry)

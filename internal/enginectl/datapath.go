@@ -78,9 +78,11 @@ type Offload = interface {
 // flow table, and must not call the engine.
 type Steering = interface {
 	// Claim makes the packets of a flow go to the engine. f has FlowKey, Proto and Peer. If it is
-	// translated it has Inner, too, and then the server's packets are claimed as well. Claim reports whether
+	// translated it has Inner and Relayed, too, and then the server's packets are claimed as well. Claim reports whether
 	// it has worked; if not, nothing is claimed.
 	Claim(f Flow) bool
+	// Update records for the next engine that Relayed has changed for a claimed flow.
+	Update(f Flow)
 	// Release undoes Claim.
 	Release(f Flow)
 	// HasConnection reports whether this host has a TCP connection with the key. timeWait says whether one

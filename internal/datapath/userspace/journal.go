@@ -25,6 +25,7 @@ const (
 	outerTuple      = 2 << 30 // the client's, of a translated flow; the rest is a serial number
 	innerTuple      = 3 << 30 // the server's, of the flow with the same number
 	kindBits        = 3 << 30
+	relayedBit      = 1 << 29 // of a serial number: the flow's replies go back through the tunnel
 )
 
 const (
@@ -115,7 +116,18 @@ func (j *journal) Claim(f enginectl.Flow) bool {
 	if !f.Inner.Client.IsValid() {
 		return j.add(idOf(&f), journalEntry{value: redirectedTuple | (*j.peerHashes.Load())[f.Peer]})
 	}
-	return j.add(idOf(&f), journalEntry{value: outerTuple | j.serial.Add(1)&^kindBits, inner: f.Inner})
+	return j.add(idOf(&f), j.newTranslatedEntry(&f))
+}
+
+// Update implements enginectl.Steering. If the kernel has no room, the flow goes on, but only with this router.
+func (j *journal) Update(f enginectl.Flow) { j.setValues(idOf(&f), j.newTranslatedEntry(&f)) }
+
+func (j *journal) newTranslatedEntry(f *enginectl.Flow) journalEntry {
+	e := journalEntry{value: outerTuple | j.serial.Add(1)&^(kindBits|relayedBit), inner: f.Inner}
+	if f.Relayed {
+		e.value |= relayedBit
+	}
+	return e
 }
 
 // isInherited reports whether the kernel has a flow already, since it is being restored.
@@ -131,12 +143,17 @@ func (j *journal) isInherited(f *enginectl.Flow) bool {
 
 // add adds both tuples of a flow, or none.
 func (j *journal) add(id flowID, f journalEntry) bool {
-	added := !f.inner.Client.IsValid() || j.kernel.Add(flowID{id.proto, f.inner}.reply(), innerTuple|f.value&^kindBits)
-	added = added && j.kernel.Add(id.request(), f.value)
+	added := j.setValues(id, f)
 	if !added {
 		j.remove(id, f.inner)
 	}
 	return added
+}
+
+// setValues gives a flow's tuples their values, and adds those that the kernel lacks.
+func (j *journal) setValues(id flowID, f journalEntry) bool {
+	added := !f.inner.Client.IsValid() || j.kernel.Add(flowID{id.proto, f.inner}.reply(), innerTuple|f.value&^kindBits)
+	return added && j.kernel.Add(id.request(), f.value)
 }
 
 // Release implements enginectl.Steering.
@@ -327,6 +344,7 @@ func (f journalEntry) isServedHere(id flowID) bool { return f.inner.Client.Addr(
 
 func (f journalEntry) flow(id flowID) enginectl.Flow {
 	c := enginectl.Flow{Proto: id.proto, FlowKey: id.FlowKey, Inner: f.inner, State: dpr.Established}
+	c.Relayed = f.value&(kindBits|relayedBit) == outerTuple|relayedBit
 	if id.proto == dpr.UDP {
 		c.State = dpr.UDPFlow
 	}

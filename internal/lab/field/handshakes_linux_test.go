@@ -57,6 +57,23 @@ var handshakeSituations = []situation{
 			h1.awaitLine("status", "by link")
 			h1.frontend = h1.Addr6() // which passes the gateway
 			s.dialMany(h1, 12, s.hold)
+			s.exchangeOnAll()
+			s.host(2).stopRouter(unix.SIGKILL)
+			s.launchRouters()
+		},
+	},
+	{
+		// Too few clients have needed the tunnel for a verdict, so only their own flows know of it.
+		name: "rescued-then-restarted", hosts: 2,
+		arrange: func(s *site) {
+			filterAtGateway("ip", "198.51.100.1")(s)
+			s.host(1).config["weight"] = "0"
+		},
+		play: func(s *site) {
+			s.awaitRedirect(s.host(1))
+			s.countRedirects(s.host(1), 2, s.hold)
+			s.stopRouters(unix.SIGKILL)
+			s.startRouters()
 		},
 	},
 	{name: "peer-drops-clients", hosts: 2, arrange: closeToClients("drop"), play: ejectAndReinstate},
