@@ -111,8 +111,8 @@ func (v *view) innerTuple(k *flowtable.Key) FlowKey {
 	}
 }
 
-// outerEnds converts a key of the flow table.
-func (v *view) outerEnds(k *flowtable.Key) FlowKey {
+// outerTuple converts a key of the flow table.
+func (v *view) outerTuple(k *flowtable.Key) FlowKey {
 	return FlowKey{Client: netip.AddrPortFrom(addrOf(k.Client), k.ClientPort), Frontend: v.frontendOf(k)}
 }
 
@@ -264,7 +264,7 @@ func (e *Engine) claimOf(entry *flowtable.Entry) flowRecord {
 }
 
 func (v *view) claimOf(key, inner *flowtable.Key, s *flowtable.Start) flowRecord {
-	outer := v.outerEnds(key)
+	outer := v.outerTuple(key)
 	f := flowRecord{Proto: TCP, FlowKey: outer, Peer: PeerID(s.Peer)}
 	if isUDP(FlowState(s.Class)) {
 		f.Proto = UDP

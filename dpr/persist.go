@@ -240,8 +240,8 @@ func (d *decider) moveTemplate(j *job, peer PeerID) {
 
 // findPersistentFlow returns the key and the constraints of a flow, if it was dialled here and its service is
 // persistent.
-func (v *view) findPersistentFlow(proto Proto, ends FlowKey) (key flowtable.Key, r constraints, found bool) {
-	key, s := v.keyOf(proto, ends)
+func (v *view) findPersistentFlow(proto Proto, tuple FlowKey) (key flowtable.Key, r constraints, found bool) {
+	key, s := v.keyOf(proto, tuple)
 	if s == nil || v.foreign[key.Addr] {
 		return key, r, false
 	}
@@ -250,8 +250,8 @@ func (v *view) findPersistentFlow(proto Proto, ends FlowKey) (key flowtable.Key,
 }
 
 // FindTemplate returns the host that the client of a flow is bound to, if the flow was dialled here.
-func (e control) FindTemplate(proto Proto, ends FlowKey) (host tracking.Candidate, found bool) {
-	key, r, found := e.view.Load().findPersistentFlow(proto, ends)
+func (e control) FindTemplate(proto Proto, tuple FlowKey) (host tracking.Candidate, found bool) {
+	key, r, found := e.view.Load().findPersistentFlow(proto, tuple)
 	if !found {
 		return host, false
 	}
@@ -267,8 +267,8 @@ func (e control) FindTemplate(proto Proto, ends FlowKey) (host tracking.Candidat
 
 // RenewTemplate says that a flow is open; host serves it, or this one if that is empty. A client without a template is
 // bound to that host: the flow is older than this engine, or the kernel has served it without the engine.
-func (e control) RenewTemplate(proto Proto, ends FlowKey, host string, now time.Time) {
-	key, r, found := e.view.Load().findPersistentFlow(proto, ends)
+func (e control) RenewTemplate(proto Proto, tuple FlowKey, host string, now time.Time) {
+	key, r, found := e.view.Load().findPersistentFlow(proto, tuple)
 	if !found {
 		return
 	}

@@ -152,9 +152,9 @@ func (b *batch) forwardPredictedRequest(p *Packet, j *job, key *flowtable.Key, e
 		b.count[fromUplink]++
 	}
 	if isTranslated {
-		var ends header.PackedTuple
-		b.view.setInward(&ends, &inner)
-		header.RewriteTCP(pkt, int(j.l4), &ends, p.GSO.NeedsCsum)
+		var tuple header.PackedTuple
+		b.view.setInward(&tuple, &inner)
+		header.RewriteTCP(pkt, int(j.l4), &tuple, p.GSO.NeedsCsum)
 	}
 	p.Verdict = verdict
 	b.count[verdict]++
@@ -190,9 +190,9 @@ func (b *batch) forwardPredictedReply(p *Packet, j *job, key *flowtable.Key, ent
 		}
 		p.Peer, p.Mode, verdict = via.id, max(via.mode, Tunnel), Forward
 	}
-	var ends header.PackedTuple
-	b.view.setOutward(&ends, &outer)
-	header.RewriteTCP(pkt, int(j.l4), &ends, p.GSO.NeedsCsum)
+	var tuple header.PackedTuple
+	b.view.setOutward(&tuple, &outer)
+	header.RewriteTCP(pkt, int(j.l4), &tuple, p.GSO.NeedsCsum)
 	p.Verdict = verdict
 	b.count[verdict]++
 	return true

@@ -74,8 +74,8 @@ func (e *Engine) reviewEntry(entry *flowtable.Entry) (flowtable.Class, bool) {
 		entry.SetRenewals(0)
 		return flowtable.Class(Established), true
 	case action == queryFlow && p != nil:
-		ends := v.outerEnds(&entry.Key)
-		e.enqueueQuery(p, now, flowQuery{FlowKey: ends})
+		tuple := v.outerTuple(&entry.Key)
+		e.enqueueQuery(p, now, flowQuery{FlowKey: tuple})
 	case action == queryFlow:
 		e.queries.mu.Lock()
 		e.queries.local = append(e.queries.local, entry.Key)
@@ -107,8 +107,8 @@ func (e *Engine) countRound(entry *flowtable.Entry) flowFacts {
 // canFind reports whether a response about a connection would lead to its entry. It does not once the service or
 // the address is gone.
 func (v *view) canFind(key *flowtable.Key) bool {
-	ends := v.outerEnds(key)
-	found, service := v.keyOf(TCP, ends)
+	tuple := v.outerTuple(key)
+	found, service := v.keyOf(TCP, tuple)
 	return service != nil && found == *key
 }
 
@@ -221,8 +221,8 @@ func (e control) RedirectedFlows() iter.Seq[flowQuery] {
 			if entry.Peer() == 0 || !isOpen(FlowState(entry.Class())) {
 				continue
 			}
-			ends := e.view.Load().outerEnds(&entry.Key)
-			if !yield(flowQuery{Peer: PeerID(entry.Peer()), FlowKey: ends}) {
+			tuple := e.view.Load().outerTuple(&entry.Key)
+			if !yield(flowQuery{Peer: PeerID(entry.Peer()), FlowKey: tuple}) {
 				return
 			}
 		}

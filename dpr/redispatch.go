@@ -423,8 +423,8 @@ func (d *decider) inspectReply(key *flowtable.Key, h *header.Packet, mark resetM
 		return false
 	}
 	j, hash := job{key: key, hdr: &d.asClient}, d.engine.table.Hash(key)
-	ends := d.view.outerEnds(key)
-	*j.hdr = header.Packet{Proto: header.ProtoTCP, Src: ends.Client.Addr().As16(), Dst: ends.Frontend.Addr().As16(), SrcPort: key.ClientPort, DstPort: key.Port}
+	tuple := d.view.outerTuple(key)
+	*j.hdr = header.Packet{Proto: header.ProtoTCP, Src: tuple.Client.Addr().As16(), Dst: tuple.Frontend.Addr().As16(), SrcPort: key.ClientPort, DstPort: key.Port}
 	j.service, _ = d.view.lookup(TCP, &j.hdr.Dst, key.Port)
 	if j.service == nil {
 		return false

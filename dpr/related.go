@@ -292,7 +292,7 @@ func (f *relatedHandler) findFirstFragment(key *flowtable.Key, r *route) bool {
 	shard.Move(entry, flowtable.Class(Fragment), f.millis)
 	r.nat, r.peer = natKind(entry.ISN), PeerID(entry.Peer())
 	if r.nat != untranslated {
-		r.ends = *f.engine.table.Twin(entry)
+		r.tuple = *f.engine.table.Twin(entry)
 	}
 	return true
 }
@@ -357,7 +357,7 @@ func (f *relatedHandler) recordFirstFragment(p *Packet, j *job) {
 	}
 	start := flowtable.Start{Class: flowtable.Class(Fragment), Peer: uint32(r.peer), ISN: uint32(r.nat)}
 	if r.nat != untranslated {
-		start.Twin = &r.ends
+		start.Twin = &r.tuple
 	}
 	hash := f.engine.table.Hash(&key)
 	shard := f.engine.table.Lock(hash)

@@ -26,7 +26,7 @@
 // hop, so clocks need not agree. About every half minute, pairs of hosts exchange their full state over TCP.
 //
 // The rate at which a host sends is limited. So the time between two reports of a host grows with the cluster,
-// and reports state it: 0.5 s for up to some 70 hosts, 7 s for a thousand. For larger clusters raise MaxRate,
+// and reports state it: 0.5 s for up to some 70 hosts, 6 s for a thousand. For larger clusters raise MaxRate,
 // or do not let every host report.
 //
 // # Membership
