@@ -31,7 +31,7 @@ const (
 	Unsolicited
 	// NoNATEntry: a packet needed translation, and its flow has no entry, or it cannot be translated.
 	NoNATEntry
-	// Redispatched: a server's host has refused a SYN, which goes to another host instead.
+	// Redispatched: the packet's SYN goes to another host. It is the first host's reset, or a client's ACK that came early.
 	Redispatched
 
 	numReasons
