@@ -43,7 +43,7 @@ func (n *Node) addPersistenceConstraints(r *tracking.Constraints, s *Service, ho
 	}
 	v := n.view.Load()
 	n.outages[s.Name] = cmp.Or(n.outages[s.Name], new(eligibility.Outages))
-	r.Persistence, r.TemplatesUnsynced = s.Persistence, v.isSyncing()
+	r.Persistence, r.TemplatesUnsynced = s.Persistence, v.isSyncing() || n.cfg.TemplateFile != "" && !n.restored.Load()
 	for i, verdict := range n.outages[s.Name].Evaluate(hosts, verdicts, now) {
 		c := tracking.Candidate{Hash: uint32(loadinfo.HashHost(hosts[i].ID)), Usable: verdict.Usable, Awaited: verdict.ReturnsSoon}
 		switch {
@@ -90,7 +90,6 @@ type templateWorker struct {
 	listed, listAt time.Time // when connections were last listed, and when they may be again
 	setup          *setup    // that of the last listing
 	wasChanging    bool
-	restored       bool                 // Config.TemplateFile was read
 	incarnations   map[string]uint64    // those of the replica peers
 	sent           map[string]time.Time // by peer: it has all templates that were last used before this time
 }

@@ -17,6 +17,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/dprtest/netstack"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
@@ -188,8 +189,39 @@ func TestIdleClientsSurviveInAFile(t *testing.T) {
 	})
 }
 
+// The file is read a moment after its node has joined. What is chosen for a client before that must not last.
+func TestEarlyClientsReturnToTheirSavedHosts(t *testing.T) {
+	dir := t.TempDir()
+	withClients(t, persistFor(time.Hour), func(c *clientGroup) {
+		configure := c.configure
+		c.configure = func(m *machine, cfg *node.Config) {
+			configure(m, cfg)
+			cfg.TemplateFile, cfg.Period = filepath.Join(dir, m.name()), 250*time.Millisecond // it joins between two looks at the file
+		}
+		c.restartAll(0)
+		first := c.visit()
+		c.expectSpread(first, "at first")
+		for early := time.Duration(0); early < 500*time.Millisecond; early += 100 * time.Millisecond {
+			time.Sleep(30 * time.Second) // until no flow is left to restore
+			c.replaceRouters(0)
+			for c.machines[0].node.State() == loadinfo.Joining {
+				time.Sleep(time.Millisecond)
+			}
+			time.Sleep(early)
+			c.visit()
+			time.Sleep(4 * time.Second)
+			c.expect(first, c.visit(), "after the file was read")
+		}
+	})
+}
+
 // restartAll stops all routers, starts them after a pause, and waits until they have joined.
 func (c *clientGroup) restartAll(pause time.Duration) {
+	c.replaceRouters(pause)
+	time.Sleep(4 * time.Second)
+}
+
+func (c *clientGroup) replaceRouters(pause time.Duration) {
 	for _, m := range c.machines {
 		m.stopRouter()
 	}
@@ -197,7 +229,6 @@ func (c *clientGroup) restartAll(pause time.Duration) {
 	for _, m := range c.machines {
 		m.startRouter()
 	}
-	time.Sleep(4 * time.Second)
 }
 
 func TestPersistenceSurvivesTakeover(t *testing.T) {

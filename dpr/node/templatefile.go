@@ -22,10 +22,10 @@ type savedTemplates struct {
 // restore reads the file once the node has joined. Before that, the clients of hosts that it has yet to hear from
 // would move.
 func (w *templateWorker) restore() {
-	if w.restored || w.cfg.TemplateFile == "" || w.State() == loadinfo.Joining {
+	if w.restored.Load() || w.cfg.TemplateFile == "" || w.State() == loadinfo.Joining {
 		return
 	}
-	w.restored = true
+	defer w.restored.Store(true)
 	var saved savedTemplates
 	text, err := os.ReadFile(w.cfg.TemplateFile)
 	if err == nil {
@@ -33,6 +33,9 @@ func (w *templateWorker) restore() {
 	}
 	switch {
 	case err == nil:
+		for i := range saved.Groups {
+			saved.Groups[i].Guessed = false // or this router's first guesses, which are newer, would stay
+		}
 		w.mergeTemplates(saved.Groups, max(time.Since(saved.Written), 0), func(netip.Addr) bool { return true })
 	case !errors.Is(err, fs.ErrNotExist):
 		w.cfg.Logger.Warn("cannot read to which hosts the last router has bound clients, so idle ones may move", "file", w.cfg.TemplateFile, "err", err)
@@ -41,7 +44,7 @@ func (w *templateWorker) restore() {
 
 // save replaces the file, unless it has yet to be read. Without templates there is none.
 func (w *templateWorker) save() {
-	if !w.restored {
+	if !w.restored.Load() {
 		return
 	}
 	now, file := time.Now(), w.cfg.TemplateFile

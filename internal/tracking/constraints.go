@@ -22,7 +22,7 @@ type Constraints struct {
 	LocalExcluded bool
 	// Persistence is how long a client stays bound to its host after its last flow; 0 for not at all.
 	Persistence time.Duration
-	// TemplatesUnsynced says that peers may have templates that this host has yet to fetch.
+	// TemplatesUnsynced says that peers or a file may have templates that this host has yet to fetch.
 	TemplatesUnsynced bool
 	// Hosts are those of the snapshot. Only LocalExcluded and Persistence need them.
 	Hosts []Candidate
