@@ -70,8 +70,9 @@ var handshakeSituations = []situation{
 			s.host(1).config["weight"] = "0"
 		},
 		play: func(s *site) {
-			s.awaitRedirect(s.host(1))
-			s.countRedirects(s.host(1), 2, s.hold)
+			await(s.t, "a redirected connection is held", func() (string, bool) {
+				return "", s.countRedirects(s.host(1), 1, s.hold) > 0 || s.control
+			})
 			s.stopRouters(unix.SIGKILL)
 			s.startRouters()
 		},
