@@ -77,7 +77,7 @@ func TestGSOIsOnlyForPeersThatOfferGRO(t *testing.T) {
 
 func TestHostThatOnlyReceivesOffersGRO(t *testing.T) {
 	for _, understands := range []bool{true, false} {
-		a, b := pair(t, "127.0.0.1", Config{GRO: true, Keys: []Key{keyOne}})
+		a, b := pair(t, "127.0.0.1", Config{GRO: true})
 		a.gro = understands
 		for range 3 {
 			write(t, a, packet(inner4, peerB))
@@ -99,7 +99,7 @@ func TestHostThatOnlyReceivesOffersGRO(t *testing.T) {
 }
 
 func TestGSOPacketsAreJoinedAgain(t *testing.T) {
-	a, b := pair(t, "127.0.0.1", Config{GRO: true, Keys: []Key{keyOne}})
+	a, b := pair(t, "127.0.0.1", Config{GRO: true})
 	greet(t, a, b)
 	for _, payload := range []int{2500, 65000} { // the second needs two messages
 		want := gsoPacket(payload, 1000)
@@ -165,7 +165,7 @@ func TestCongestionIsPassedOn(t *testing.T) {
 	for _, ends := range [][2]netip.AddrPort{{client4, server4}, {client6, server6}} {
 		for _, tos := range []uint8{0x20, 0x22} {
 			inner := dprtest.UDP(ends[0], ends[1], dprtest.Options{TOS: tos})
-			require.Equal(t, 1, a.socket.send([]message{{b: ring(t).datagram(inner, a.addr, b.addr), addr: at, tos: 3}}))
+			require.Equal(t, 1, a.socket.send([]message{{b: ring(t, keyOne).datagram(inner, a.addr, b.addr), addr: at, tos: 3}}))
 		}
 		require.Equal(t, dprtest.UDP(ends[0], ends[1], dprtest.Options{TOS: 0x23}), read(t, b))
 	}

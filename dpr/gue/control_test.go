@@ -28,7 +28,7 @@ func readBehind(t *testing.T, a, b *Uplink) {
 
 func TestControlMessages(t *testing.T) {
 	for _, addr := range []string{"127.0.0.1", "::1"} {
-		for _, cfg := range []Config{{}, {DeferControl: true}, {DeferControl: true, GRO: true, Keys: []Key{{ID: 1, Secret: [16]byte{1}}}}} {
+		for _, cfg := range []Config{{}, {DeferControl: true}, {DeferControl: true, GRO: true}} {
 			a, b := pair(t, addr, cfg)
 			got := collect(t, b)
 			a.WriteControl([]Control{{Peer: peerB, Data: []byte("later"), Deferrable: true}, {Peer: peerB, Data: []byte("now")}})
@@ -43,11 +43,11 @@ func TestControlMessages(t *testing.T) {
 }
 
 func TestBadControlMessagesAreCounted(t *testing.T) {
-	a, b := pair(t, "127.0.0.1", Config{DeferControl: true, Keys: []Key{{ID: 1, Secret: [16]byte{1}}}})
+	a, b := pair(t, "127.0.0.1", Config{DeferControl: true})
 	got := collect(t, b)
-	require.NoError(t, a.SetKeys(Key{ID: 1, Secret: [16]byte{2}}))
+	require.NoError(t, a.SetKeys(keyTwo))
 	a.WriteControl([]Control{{Peer: peerB}, {Peer: peerB, Deferrable: true}, {Peer: 77}, {Peer: peerB, Data: make([]byte, MaxControl+1)}})
-	require.NoError(t, a.SetKeys(Key{ID: 1, Secret: [16]byte{1}}))
+	require.NoError(t, a.SetKeys(keyOne))
 	readBehind(t, a, b)
 	b.PollControl()
 	require.Empty(t, *got)

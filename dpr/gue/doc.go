@@ -15,9 +15,9 @@
 //	+-------+-+-------------+---------------+-------------------------------+
 //	| 0     |C| Hlen = 3    | Proto: 4 or 41| Flags = 0                     |
 //	+---------------+---------------+-------+-------------------------------+
-//	| Hop count     | Key ID        | Mode          | Zero              | G |
+//	| Hop count     | Zero          | Mode          | Zero              | G |
 //	+---------------+---------------+---------------+-----------------------+
-//	| Cookie, 64 bits: 0 if the key ID is 0                                 |
+//	| Cookie, 64 bits                                                       |
 //	|                                                                       |
 //	+-----------------------------------------------------------------------+
 //
@@ -40,9 +40,8 @@
 //
 // # Who may send
 //
-// Datagrams are accepted only from addresses of known peers. Addresses can be forged, so
-// use this without keys only on private networks. With keys every packet carries a cookie,
-// which is the same for all packets from one host to another: see [Key.Cookie]. Like that
+// Datagrams are accepted only from addresses of known peers, and only with a cookie that one of the keys
+// gives. It is the same for all packets from one host to another: see [Key.Cookie]. Like that
 // of L2TPv3 (RFC 3931, section 8.2), it keeps attackers from injecting packets if they
 // cannot see the traffic between the hosts, but not if they have seen a packet.
 package gue

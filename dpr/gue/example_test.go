@@ -1,6 +1,7 @@
 package gue_test
 
 import (
+	"crypto/rand"
 	"fmt"
 	"log"
 	"net"
@@ -18,7 +19,9 @@ func Example() {
 		log.Fatal(err)
 	}
 	addr := netip.MustParseAddrPort(conn.LocalAddr().String())
-	uplink, err := gue.Open(gue.Config{Addr: addr, Conn: conn})
+	var key gue.Key // all hosts need the same
+	rand.Read(key[:])
+	uplink, err := gue.Open(gue.Config{Addr: addr, Conn: conn, Keys: []gue.Key{key}})
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -2,7 +2,6 @@ package gue
 
 import (
 	"errors"
-	"fmt"
 	"net"
 	"net/netip"
 	"os"
@@ -20,7 +19,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const peerA, peerB = dpr.PeerID(1), dpr.PeerID(1<<16 + 2)
 
-// pair returns two uplinks on an address of this host that are each other's peers.
+// pair returns two uplinks on an address of this host that are each other's peers. They have keyOne.
 func pair(t testing.TB, addr string, cfg Config) (a, b *Uplink) {
 	t.Helper()
 	open := func() (*Uplink, netip.AddrPort) {
@@ -29,7 +28,7 @@ func pair(t testing.TB, addr string, cfg Config) (a, b *Uplink) {
 		if err != nil {
 			t.Skipf("no socket on %s: %v", addr, err)
 		}
-		cfg.Addr, cfg.Conn = at, conn
+		cfg.Addr, cfg.Conn, cfg.Keys = at, conn, []Key{keyOne}
 		u, err := Open(cfg)
 		require.NoError(t, err)
 		t.Cleanup(func() { u.Close() })
@@ -62,18 +61,16 @@ func read(t *testing.T, u *Uplink) []byte {
 
 func TestUplink(t *testing.T) {
 	for _, addr := range []string{"127.0.0.1", "::1"} {
-		for _, keys := range [][]Key{nil, {keyOne}} {
-			t.Run(fmt.Sprintf("%s, %d keys", addr, len(keys)), func(t *testing.T) {
-				a, b := pair(t, addr, Config{Keys: keys})
-				n, err := a.Write([]dpr.Packet{packet(inner4, peerB), packet(inner6, peerB)})
-				require.NoError(t, err)
-				require.Equal(t, 2, n)
-				require.Equal(t, inner4, read(t, b))
-				require.Equal(t, inner6, read(t, b))
-				require.Equal(t, Stats{Sent: 2}, a.Stats())
-				require.Equal(t, Stats{Received: 2}, b.Stats())
-			})
-		}
+		t.Run(addr, func(t *testing.T) {
+			a, b := pair(t, addr, Config{})
+			n, err := a.Write([]dpr.Packet{packet(inner4, peerB), packet(inner6, peerB)})
+			require.NoError(t, err)
+			require.Equal(t, 2, n)
+			require.Equal(t, inner4, read(t, b))
+			require.Equal(t, inner6, read(t, b))
+			require.Equal(t, Stats{Sent: 2}, a.Stats())
+			require.Equal(t, Stats{Received: 2}, b.Stats())
+		})
 	}
 }
 
@@ -142,10 +139,10 @@ func (e *echo) Close() error { e.closes++; return nil }
 
 func TestUseOfTheConn(t *testing.T) {
 	conn := &echo{queue: [][]byte{{3}}}
-	u, err := Open(Config{Addr: server4, Conn: conn})
+	u, err := Open(Config{Keys: []Key{keyOne}, Addr: server4, Conn: conn})
 	require.NoError(t, err)
-	u.Write([]dpr.Packet{packet(inner4, peerA)}) // before there are peers
-	require.NoError(t, u.SetPeers([]dpr.Peer{{ID: peerA, Node: netip.AddrPortFrom(hostA4, 0)}}))
+	u.Write([]dpr.Packet{packet(inner4, peerA)})                                                         // before there are peers
+	require.NoError(t, u.SetPeers([]dpr.Peer{{ID: peerA, Node: netip.AddrPortFrom(server4.Addr(), 0)}})) // itself, so the echo has the right cookie
 	u.Write([]dpr.Packet{packet(inner4, peerA)})
 	require.EqualValues(t, Port, conn.to.Port())
 	require.Equal(t, inner4, conn.queue[1][headerLen:])
@@ -163,7 +160,7 @@ func TestOwnSocket(t *testing.T) {
 	a, _ := pair(t, "127.0.0.1", Config{})
 	free := a.conn.(*net.UDPConn).LocalAddr().(*net.UDPAddr).AddrPort()
 	require.NoError(t, a.Close())
-	u, err := Open(Config{Addr: free})
+	u, err := Open(Config{Keys: []Key{keyOne}, Addr: free})
 	require.NoError(t, err)
 	defer u.Close()
 	require.NoError(t, u.SetPeers([]dpr.Peer{{ID: peerA, Node: free}}))
@@ -173,7 +170,7 @@ func TestOwnSocket(t *testing.T) {
 
 // Keys are changed one host at a time, and nothing is lost.
 func TestKeyRotation(t *testing.T) {
-	a, b := pair(t, "127.0.0.1", Config{Keys: []Key{keyOne}})
+	a, b := pair(t, "127.0.0.1", Config{})
 	for _, keys := range [][]Key{{keyOne, keyTwo}, {keyTwo, keyOne}, {keyTwo}} {
 		for _, u := range []*Uplink{a, b} {
 			require.NoError(t, u.SetKeys(keys...))
@@ -210,7 +207,7 @@ func TestOpenRefusesAddresses(t *testing.T) {
 		{netip.MustParseAddrPort("[fe80::1%lo]:6080"), "give one unicast address"},
 		{taken, "another process"},
 	} {
-		_, err := Open(Config{Addr: tc.addr})
+		_, err := Open(Config{Keys: []Key{keyOne}, Addr: tc.addr})
 		require.ErrorContains(t, err, tc.says)
 	}
 }

@@ -41,23 +41,21 @@ var be = binary.BigEndian
 func Overhead(outerIs6 bool) int { return header.TunnelOverhead(outerIs6) }
 
 // putHeader writes the header for a packet of an IP version to the start of b.
-func (r *keyring) putHeader(b []byte, version uint8, src, dst netip.Addr) {
+func (r keyring) putHeader(b []byte, version uint8, src, dst netip.Addr) {
 	clear(b[:headerLen])
-	b[0], b[1], b[5] = privateLen/4, header.ProtoIPIP, r.send
+	b[0], b[1] = privateLen/4, header.ProtoIPIP
 	if version == 6 {
 		b[1] = header.ProtoIPv6
 	}
-	if r.send != 0 {
-		be.PutUint64(b[8:], r.keys[r.send].Cookie(src, dst))
-	}
+	be.PutUint64(b[8:], r[0].Cookie(src, dst))
 }
 
 // decap returns the packet inside a datagram, as a slice of it, or nil for a keepalive.
-func (r *keyring) decap(b []byte, src, dst netip.Addr) (inner []byte, why Reason) {
+func (r keyring) decap(b []byte, src, dst netip.Addr) (inner []byte, why Reason) {
 	switch {
 	case len(b) < baseLen || len(b) < baseLen+int(b[0]&hlenMask)*4:
 		return nil, Short
-	case b[0] != privateLen/4 || b[1] != header.ProtoIPIP && b[1] != header.ProtoIPv6 && !isKeepalive(b) || b[2]|b[3]|b[optionsOffset]&^optionGRO != 0:
+	case b[0] != privateLen/4 || b[1] != header.ProtoIPIP && b[1] != header.ProtoIPv6 && !isKeepalive(b) || b[2]|b[3]|b[5]|b[optionsOffset]&^optionGRO != 0:
 		return nil, BadHeader
 	}
 	if why := r.checkCookie(b, src, dst); why != OK {
@@ -76,16 +74,18 @@ func (r *keyring) decap(b []byte, src, dst netip.Addr) (inner []byte, why Reason
 	return inner, OK
 }
 
-func (r *keyring) checkCookie(b []byte, src, dst netip.Addr) Reason {
-	why := r.checkKeyID(b[5])
-	if why == OK && r.send != 0 && be.Uint64(b[8:]) != r.keys[b[5]].Cookie(src, dst) {
-		return BadCookie
+// checkCookie tries each key, as the BPF datapath does. Except during a key change, the first one fits.
+func (r keyring) checkCookie(b []byte, src, dst netip.Addr) Reason {
+	for _, key := range r {
+		if be.Uint64(b[8:]) == key.Cookie(src, dst) {
+			return OK
+		}
 	}
-	return why
+	return BadCookie
 }
 
 // putControlHeader writes the header for a control message to the start of b.
-func (r *keyring) putControlHeader(b []byte, isDeferrable bool, src, dst netip.Addr) {
+func (r keyring) putControlHeader(b []byte, isDeferrable bool, src, dst netip.Addr) {
 	r.putHeader(b, 0, src, dst)
 	b[0], b[1] = controlFirstByte, controlType
 	if isDeferrable {
@@ -94,11 +94,11 @@ func (r *keyring) putControlHeader(b []byte, isDeferrable bool, src, dst netip.A
 }
 
 // decapControl returns the control message inside a datagram, as a slice of it.
-func (r *keyring) decapControl(b []byte, src, dst netip.Addr) (data []byte, why Reason) {
+func (r keyring) decapControl(b []byte, src, dst netip.Addr) (data []byte, why Reason) {
 	switch {
 	case len(b) < headerLen:
 		return nil, Short
-	case !isControl(b) || b[2]|b[3]|b[4]|b[optionsOffset] != 0 || b[modeOffset] > deferrable:
+	case !isControl(b) || b[2]|b[3]|b[4]|b[5]|b[optionsOffset] != 0 || b[modeOffset] > deferrable:
 		return nil, BadHeader
 	}
 	return b[headerLen:], r.checkCookie(b, src, dst)
@@ -126,11 +126,7 @@ const (
 	BadHeader
 	// TooManyHops: the hop count is above 2.
 	TooManyHops
-	// NoCookie: there are keys, and the datagram has no cookie.
-	NoCookie
-	// UnknownKey: the cookie was made with a key that this host does not have.
-	UnknownKey
-	// BadCookie: the cookie does not match.
+	// BadCookie: none of this host's keys gives the datagram's cookie.
 	BadCookie
 	// BadInner: the tunnel's content is not a complete IP packet.
 	BadInner
@@ -158,7 +154,7 @@ func (r Reason) String() string {
 		return fmt.Sprintf("reason %d", uint8(r))
 	}
 	return [...]string{
-		"ok", "unknown-peer", "short", "bad-header", "too-many-hops", "no-cookie", "unknown-key",
+		"ok", "unknown-peer", "short", "bad-header", "too-many-hops",
 		"bad-cookie", "bad-inner-packet", "congested", "no-peer", "malformed", "refused",
 	}[r]
 }

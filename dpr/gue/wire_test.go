@@ -21,8 +21,8 @@ var (
 	hostA4, hostB4 = netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.2")
 	hostA6, hostB6 = netip.MustParseAddr("fd00::1"), netip.MustParseAddr("fd00::2")
 
-	keyOne = Key{ID: 1, Secret: [16]byte{0: 1, 15: 2}}
-	keyTwo = Key{ID: 2, Secret: [16]byte{0: 3, 15: 4}}
+	keyOne = Key{0: 1, 15: 2}
+	keyTwo = Key{0: 3, 15: 4}
 
 	inner4 = dprtest.TCP(client4, server4, dprtest.Options{Flags: dprtest.ACK, Payload: []byte("hello")})
 	inner6 = dprtest.UDP(client6, server6, dprtest.Options{Payload: []byte("hello")})
@@ -51,10 +51,9 @@ func TestWire(t *testing.T) {
 		keys     []Key
 		want     string
 	}{
-		"no key":         {inner4, hostA4, hostB4, nil, "03040000 00000000 0000000000000000"},
-		"no key, IPv6":   {inner6, hostA4, hostB4, nil, "03290000 00000000 0000000000000000"},
-		"key":            {inner4, hostA4, hostB4, []Key{keyOne}, "03040000 00010000 a2909e783069dcc4"},
-		"two keys, IPv6": {inner4, hostA6, hostB6, []Key{keyTwo, keyOne}, "03040000 00020000 aff5da9fb299b930"},
+		"IPv6 inside":    {inner6, hostA4, hostB4, []Key{keyOne}, "03290000 00000000 a2909e783069dcc4"},
+		"key":            {inner4, hostA4, hostB4, []Key{keyOne}, "03040000 00000000 a2909e783069dcc4"},
+		"two keys, IPv6": {inner4, hostA6, hostB6, []Key{keyTwo, keyOne}, "03040000 00000000 aff5da9fb299b930"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := ring(t, tc.keys...)
@@ -74,44 +73,42 @@ func TestOverhead(t *testing.T) {
 
 func TestDecapRefuses(t *testing.T) {
 	const (
-		gue4    = "\x03\x04\x00\x00" // GUE's own fields before an IPv4 packet
-		private = "\x00\x00\x00\x00" + "\x00\x00\x00\x00\x00\x00\x00\x00"
+		gue4    = "\x03\x04\x00\x00"                                      // GUE's own fields before an IPv4 packet
+		private = "\x00\x00\x00\x00" + "\xa2\x90\x9e\x78\x30\x69\xdc\xc4" // with the cookie of keyOne
 	)
 	good := string(inner4)
 	for name, tc := range map[string]struct {
 		datagram string
-		keys     []Key
 		want     Reason
 	}{
-		"good":                      {gue4 + private + good, nil, OK},
-		"symmetric":                 {gue4 + "\x00\x00\x01\x00" + private[4:] + good, nil, OK},
-		"a cookie without need":     {gue4 + "\x00\x09\x00\x00" + "12345678" + good, nil, OK},
-		"padding":                   {gue4 + private + good + "\x00\x00", nil, OK},
-		"empty":                     {"", nil, Short},
-		"half a header":             {"\x03\x04\x00", nil, Short},
-		"header beyond the end":     {gue4 + private[:11], nil, Short},
-		"variant 1":                 {good, nil, BadHeader},
-		"variant 2":                 {"\x83\x04\x00\x00" + private + good, nil, BadHeader},
-		"flags":                     {"\x03\x04\x00\x01" + private + good, nil, BadHeader},
-		"high flags":                {"\x03\x04\x80\x00" + private + good, nil, BadHeader},
-		"no private field":          {"\x00\x04\x00\x00" + good, nil, BadHeader},
-		"longer private field":      {"\x04\x04\x00\x00" + private + private[:4] + good, nil, BadHeader},
-		"GRO":                       {gue4 + "\x00\x00\x00\x01" + private[4:] + good, nil, OK},
-		"reserved bits":             {gue4 + "\x00\x00\x00\x02" + private[4:] + good, nil, BadHeader},
-		"no IP inside":              {"\x03\x06\x00\x00" + private + good, nil, BadHeader},
-		"last hop":                  {gue4 + "\x02\x00\x00\x00" + private[4:] + good, nil, OK},
-		"plain GUE header alone":    {"\x00\x04\x00\x00", nil, BadHeader},
-		"hops":                      {gue4 + "\x03\x00\x00\x00" + private[4:] + good, nil, TooManyHops},
-		"IPv6 said, IPv4 inside":    {"\x03\x29\x00\x00" + private + good, nil, BadInner},
-		"inner cut":                 {gue4 + private + good[:len(good)-1], nil, BadInner},
-		"inner shorter than header": {gue4 + private + good[:19], nil, BadInner},
-		"nothing inside":            {gue4 + private, nil, BadInner},
-		"no cookie":                 {gue4 + private + good, []Key{keyOne}, NoCookie},
-		"unknown key":               {gue4 + "\x00\x09\x00\x00" + private[4:] + good, []Key{keyOne}, UnknownKey},
-		"wrong cookie":              {gue4 + "\x00\x01\x00\x00" + private[4:] + good, []Key{keyOne}, BadCookie},
+		"good":                      {gue4 + private + good, OK},
+		"symmetric":                 {gue4 + "\x00\x00\x01\x00" + private[4:] + good, OK},
+		"padding":                   {gue4 + private + good + "\x00\x00", OK},
+		"empty":                     {"", Short},
+		"half a header":             {"\x03\x04\x00", Short},
+		"header beyond the end":     {gue4 + private[:11], Short},
+		"variant 1":                 {good, BadHeader},
+		"variant 2":                 {"\x83\x04\x00\x00" + private + good, BadHeader},
+		"flags":                     {"\x03\x04\x00\x01" + private + good, BadHeader},
+		"high flags":                {"\x03\x04\x80\x00" + private + good, BadHeader},
+		"no private field":          {"\x00\x04\x00\x00" + good, BadHeader},
+		"longer private field":      {"\x04\x04\x00\x00" + private + private[:4] + good, BadHeader},
+		"GRO":                       {gue4 + "\x00\x00\x00\x01" + private[4:] + good, OK},
+		"reserved bits":             {gue4 + "\x00\x00\x00\x02" + private[4:] + good, BadHeader},
+		"no IP inside":              {"\x03\x06\x00\x00" + private + good, BadHeader},
+		"last hop":                  {gue4 + "\x02\x00\x00\x00" + private[4:] + good, OK},
+		"plain GUE header alone":    {"\x00\x04\x00\x00", BadHeader},
+		"hops":                      {gue4 + "\x03\x00\x00\x00" + private[4:] + good, TooManyHops},
+		"IPv6 said, IPv4 inside":    {"\x03\x29\x00\x00" + private + good, BadInner},
+		"inner cut":                 {gue4 + private + good[:len(good)-1], BadInner},
+		"inner shorter than header": {gue4 + private + good[:19], BadInner},
+		"nothing inside":            {gue4 + private, BadInner},
+		"reserved byte":             {gue4 + "\x00\x01\x00\x00" + private[4:] + good, BadHeader},
+		"no cookie":                 {gue4 + string(make([]byte, privateLen)) + good, BadCookie},
+		"wrong cookie":              {gue4 + private[:11] + "\xc5" + good, BadCookie},
 	} {
 		t.Run(name, func(t *testing.T) {
-			inner, why := ring(t, tc.keys...).decap([]byte(tc.datagram), hostA4, hostB4)
+			inner, why := ring(t, keyTwo, keyOne).decap([]byte(tc.datagram), hostA4, hostB4)
 			require.Equal(t, tc.want, why)
 			if why == OK {
 				require.Equal(t, inner4, inner)
@@ -128,16 +125,12 @@ func TestCookieIsBoundToItsAddresses(t *testing.T) {
 		_, why := r.decap(b, ends[0], ends[1])
 		require.Equal(t, BadCookie, why)
 	}
-	b[5] = keyTwo.ID
-	_, why := r.decap(b, hostA4, hostB4)
-	require.Equal(t, BadCookie, why)
 }
 
 func TestKeys(t *testing.T) {
 	for says, keys := range map[string][]Key{
-		"Keys[0].ID":     {{Secret: keyOne.Secret}},
-		"Keys[1].ID 1":   {keyOne, {ID: 1, Secret: keyTwo.Secret}},
-		"Keys[1].Secret": {keyOne, {ID: 3}},
+		"Keys is empty: give":  nil,
+		"Keys[1] is all zeros": {keyOne, {}},
 	} {
 		_, err := Open(Config{Addr: server4, Keys: keys})
 		require.ErrorContains(t, err, says)
@@ -154,15 +147,12 @@ func TestReasonsHaveNames(t *testing.T) {
 }
 
 func FuzzDatagram(f *testing.F) {
-	plain, keyed := ring(f), ring(f, keyOne)
-	for _, r := range []*keyring{plain, keyed} {
-		f.Add(r.datagram(inner4, hostA4, hostB4))
-		f.Add(r.datagram(inner6, hostA4, hostB4))
-	}
+	r := ring(f, keyOne)
+	f.Add(r.datagram(inner4, hostA4, hostB4))
+	f.Add(r.datagram(inner6, hostA4, hostB4))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		keyed.decap(b, hostA4, hostB4)
-		if inner, why := plain.decap(b, hostA4, hostB4); why == OK {
-			again, why := plain.decap(plain.datagram(inner, hostA4, hostB4), hostA4, hostB4)
+		if inner, why := r.decap(b, hostA4, hostB4); why == OK {
+			again, why := r.decap(r.datagram(inner, hostA4, hostB4), hostA4, hostB4)
 			require.Equal(t, OK, why)
 			require.Equal(t, inner, again)
 		}

@@ -44,7 +44,7 @@ func withTwoNodes(t *testing.T, change func(first, second *node.Config), test fu
 			at := netip.AddrPortFrom(cfg.Addr, gue.Port)
 			tunnel, err := stack.ListenPacket(at)
 			require.NoError(t, err)
-			uplink, err := gue.Open(gue.Config{Addr: at, Conn: tunnel})
+			uplink, err := gue.Open(gue.Config{Addr: at, Conn: tunnel, Keys: cfg.TunnelKeys()})
 			require.NoError(t, err)
 			reports, err := stack.ListenPacket(netip.AddrPortFrom(cfg.Addr, loadinfo.DefaultPort))
 			require.NoError(t, err)

@@ -72,7 +72,7 @@ func (s *setup) serviceOf(f *enginectl.Flow) (name string) {
 }
 
 // HashFlow returns the hashes of a connection, as policies see them. Protocol 0 means TCP. The result is the
-// same on all hosts that were started with the same first key.
+// same on all hosts of a cluster.
 func (n *Node) HashFlow(proto dpr.Proto, key dpr.FlowKey) lb.Flow {
 	return enginectl.Of(n.engine).Hash(cmp.Or(proto, dpr.TCP), key)
 }

@@ -71,12 +71,20 @@ func (h *memoryHost) dial(ctx context.Context, to netip.AddrPort) (net.Conn, err
 // newMemoryHost creates a host whose server sends the host's one-letter name.
 func newMemoryHost(network *dprtest.Network, name string, number byte) *memoryHost {
 	addr := netip.AddrFrom4([4]byte{198, 18, 0, number})
+	cfg := node.Config{
+		ID:       name,
+		Addr:     addr,
+		Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{addr}}},
+		Peers:    []netip.AddrPort{netip.MustParseAddrPort("198.18.0.1:6082"), netip.MustParseAddrPort("198.18.0.2:6082")},
+		Keys:     loadinfo.KeyFrom("00112233445566778899aabbccddeeff"), // make your own: openssl rand -hex 32
+		Period:   100 * time.Millisecond,
+	}
 	stack := newStack(network, name, addr, netstack.Ports(dpr.TCP, 80, 80))
 	tunnel, err := stack.ListenPacket(netip.AddrPortFrom(addr, gue.Port))
 	if err != nil {
 		panic(err)
 	}
-	uplink, err := gue.Open(gue.Config{Addr: netip.AddrPortFrom(addr, gue.Port), Conn: tunnel})
+	uplink, err := gue.Open(gue.Config{Addr: netip.AddrPortFrom(addr, gue.Port), Conn: tunnel, Keys: cfg.TunnelKeys()})
 	if err != nil {
 		panic(err)
 	}
@@ -89,13 +97,7 @@ func newMemoryHost(network *dprtest.Network, name string, number byte) *memoryHo
 		panic(err)
 	}
 	h := &memoryHost{stack: stack}
-	h.node, err = node.New(node.Config{
-		ID:       name,
-		Addr:     addr,
-		Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{addr}}},
-		Peers:    []netip.AddrPort{netip.MustParseAddrPort("198.18.0.1:6082"), netip.MustParseAddrPort("198.18.0.2:6082")},
-		Period:   100 * time.Millisecond,
-	}, node.Host{
+	h.node, err = node.New(cfg, node.Host{
 		Device: stack.TUN(), Replies: stack.Sender(), Tunnel: uplink, Reports: conn, Listener: ln, Dial: h.dial,
 	})
 	if err != nil {

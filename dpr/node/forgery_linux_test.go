@@ -84,7 +84,7 @@ func TestForgedTunnelPackets(t *testing.T) {
 	w := newCluster(t, false, map[string]string{"a": "", "b": ""})
 	a, b := w.hosts["a"], w.hosts["b"]
 	a.serve(t, sshPort)
-	right := gue.Key{ID: 1, Secret: node.TunnelSecret(secret)}
+	right := node.Config{Keys: []loadinfo.Key{{ID: 1, Secret: secret}}}.TunnelKeys()[0]
 	peer := b.at(gue.Port)
 
 	syn := func(to uint16) []byte {
@@ -93,23 +93,22 @@ func TestForgedTunnelPackets(t *testing.T) {
 	}
 	for _, c := range []struct {
 		name   string
-		keys   []gue.Key
+		key    gue.Key
 		from   netip.AddrPort
 		packet []byte
 		count  func(node.Status) uint64
 	}{
-		{"no cookie", nil, peer, syn(port), dropped("bad-cookie")},
-		{"wrong key", []gue.Key{{ID: 1, Secret: [16]byte{1}}}, peer, syn(port), dropped("bad-cookie")},
-		{"right key, no peer", []gue.Key{right}, netip.AddrPortFrom(w.evil.Addr4(), gue.Port), syn(port), dropped("unknown-peer")},
-		{"right key, no service's port", []gue.Key{right}, peer, syn(sshPort), notService},
-		{"right key, no service's protocol", []gue.Key{right}, peer,
+		{"wrong key", gue.Key{1}, peer, syn(port), dropped("bad-cookie")},
+		{"right key, no peer", right, netip.AddrPortFrom(w.evil.Addr4(), gue.Port), syn(port), dropped("unknown-peer")},
+		{"right key, no service's port", right, peer, syn(sshPort), notService},
+		{"right key, no service's protocol", right, peer,
 			dprtest.UDP(w.reports[1], b.at(port), dprtest.Options{}), notService},
-		{"right key, echo request", []gue.Key{right}, peer, dprtest.ICMP(w.client.Addr4(), b.addr, 8, 0, 0, dprtest.Options{}), notService},
+		{"right key, echo request", right, peer, dprtest.ICMP(w.client.Addr4(), b.addr, 8, 0, 0, dprtest.Options{}), notService},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			eventually(t, "the kernel has not got it", func() bool { // apart from control channel traffic
 				before, received := a.node.Status(), snmp(t, a.Host, "Tcp:", "InSegs")
-				w.forge(t, encapsulate(t, c.from, a.at(gue.Port), c.packet, c.keys...))
+				w.forge(t, encapsulate(t, c.from, a.at(gue.Port), c.packet, c.key))
 				eventually(t, "it is counted", func() bool { return c.count(a.node.Status()) > c.count(before) })
 				return received == snmp(t, a.Host, "Tcp:", "InSegs")
 			})
@@ -129,11 +128,11 @@ func dropped(why string) func(node.Status) uint64 {
 
 func notService(s node.Status) uint64 { return s.DatapathStats.NotService }
 
-// encapsulate returns the packet as a peer with those keys sends it.
-func encapsulate(t *testing.T, from, to netip.AddrPort, packet []byte, keys ...gue.Key) []byte {
+// encapsulate returns the packet as a peer with that key sends it.
+func encapsulate(t *testing.T, from, to netip.AddrPort, packet []byte, key gue.Key) []byte {
 	t.Helper()
 	var sent datagram
-	u, err := gue.Open(gue.Config{Addr: from, Keys: keys, Conn: &sent})
+	u, err := gue.Open(gue.Config{Addr: from, Keys: []gue.Key{key}, Conn: &sent})
 	require.NoError(t, err)
 	require.NoError(t, u.SetPeers([]dpr.Peer{{ID: 1, Node: to}}))
 	p := dpr.Packet{Buf: append(make([]byte, dpr.Headroom), packet...), Off: dpr.Headroom, Len: len(packet), Peer: 1}

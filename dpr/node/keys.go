@@ -13,31 +13,26 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// hashSeed derives the flow hash seed, which all hosts must share, from the cluster's key. Knowing the seed
-// lets an attacker predict choices, but not forge anything. During key rotation hosts may have different
-// seeds; the only effect is that consistent policies disagree.
-func (c *Config) hashSeed() (seed [16]byte) {
-	if len(c.Keys) > 0 {
-		sum := sha256.Sum256(append([]byte("carom flow hash seed\x00"), c.Keys[0].Secret...))
-		copy(seed[:], sum[:])
-	}
-	return seed
-}
+// hashSeed returns the seed of the flow hashes, which all hosts must share for as long as the cluster lives. So it
+// comes from the cluster's name: with a seed from the key, a key change would move the clients of consistent policies.
+func (c *Config) hashSeed() [16]byte { return derive("carom flow hash seed", []byte(c.Cluster)) }
 
-// tunnelKeys returns the keys in the form that tunnels need.
-func tunnelKeys(keys []loadinfo.Key) []gue.Key {
-	list := make([]gue.Key, len(keys))
-	for i, k := range keys {
-		list[i] = gue.Key{ID: k.ID, Secret: tunnelSecret(k.Secret)}
+// TunnelKeys returns the keys for the tunnel of a [Host], which are derived from Keys.
+func (c Config) TunnelKeys() []gue.Key {
+	if len(c.Keys) == 0 {
+		return []gue.Key{derive("carom tunnel key", nil)}
+	}
+	list := make([]gue.Key, len(c.Keys))
+	for i, k := range c.Keys {
+		list[i] = derive("carom tunnel key", k.Secret)
 	}
 	return list
 }
 
-// tunnelSecret derives the tunnel's key from the cluster's.
-func tunnelSecret(secret []byte) (key [16]byte) {
-	sum := sha256.Sum256(append([]byte("carom tunnel key\x00"), secret...))
-	copy(key[:], sum[:])
-	return key
+// derive returns 16 bytes for one purpose, which do not reveal the input.
+func derive(purpose string, input []byte) [16]byte {
+	sum := sha256.Sum256(append([]byte(purpose+"\x00"), input...))
+	return [16]byte(sum[:16])
 }
 
 // keyring returns the keys in the form that reports need; nil without keys.

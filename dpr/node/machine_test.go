@@ -144,7 +144,7 @@ func (m *machine) startRouter() {
 	at := netip.AddrPortFrom(m.addr, gue.Port)
 	tunnel, err := m.stack.ListenPacket(at)
 	must(err)
-	uplink, err := gue.Open(gue.Config{Addr: at, Conn: tunnel})
+	uplink, err := gue.Open(gue.Config{Addr: at, Conn: tunnel, Keys: m.config().TunnelKeys()})
 	must(err)
 	reports, err := m.stack.ListenPacket(netip.AddrPortFrom(m.addr, loadinfo.DefaultPort))
 	must(err)

@@ -70,11 +70,6 @@ func newTestNode(t *testing.T, network *dprtest.Network, name string, number, ho
 	stack := newBubbleStack(network, name, c.addrs[0], c.captures)
 	tunnel, err := stack.ListenPacket(netip.AddrPortFrom(c.addrs[0], gue.Port))
 	require.NoError(t, err)
-	uplink, err := gue.Open(gue.Config{
-		Addr: netip.AddrPortFrom(c.addrs[0], gue.Port),
-		Conn: tunnel,
-	})
-	require.NoError(t, err)
 	conn, err := stack.ListenPacket(netip.AddrPortFrom(c.addrs[0], 6082))
 	require.NoError(t, err)
 	c.cfg = node.Config{
@@ -92,6 +87,8 @@ func newTestNode(t *testing.T, network *dprtest.Network, name string, number, ho
 		c.cfg.Peers = append(c.cfg.Peers, netip.AddrPortFrom(netip.AddrFrom4([4]byte{198, 18, 0, n + 1}), 6082))
 	}
 	c.memoryHost = &memoryHost{stack: stack}
+	uplink, err := gue.Open(gue.Config{Addr: netip.AddrPortFrom(c.addrs[0], gue.Port), Conn: tunnel, Keys: c.cfg.TunnelKeys()})
+	require.NoError(t, err)
 	ln, err := stack.Listen(gue.Port)
 	require.NoError(t, err)
 	n, err := node.New(c.cfg, node.Host{

@@ -33,22 +33,14 @@ type offer struct {
 }
 
 // probeTag returns the acknowledgment number of a probe in the mode TunnelSymmetric. It names the sender among
-// hosts that share an address, and clients of that address cannot guess it if there is a key.
+// hosts that share an address, and clients of that address cannot guess it.
 func probeTag(key gue.Key, from, to netip.Addr) uint32 {
 	return uint32(key.Cookie(from, to)) ^ crc32.ChecksumIEEE(from.AsSlice())
 }
 
-// probeKeys returns the keys for tags, the one to send with first.
-func (c *Config) probeKeys() []gue.Key {
-	if len(c.Keys) == 0 {
-		return []gue.Key{{}}
-	}
-	return tunnelKeys(c.Keys)
-}
-
 // setOffers replaces the offers. peers are those that have a router.
 func (r *reflector) setOffers(s *setup, own *ownAddrs, peers []dpr.Peer, shared func(peer string) []netip.Addr) {
-	offers, keys := make(map[netip.Addr][]offer), s.probeKeys()
+	offers, keys := make(map[netip.Addr][]offer), s.TunnelKeys()
 	for i := range peers {
 		p := &peers[i]
 		o := offer{peer: p.ID, node: p.Node.Addr()}

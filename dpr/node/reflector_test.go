@@ -8,7 +8,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
-	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/probeport"
@@ -16,33 +15,32 @@ import (
 
 func TestOnlyProbesOfPeersAreReflected(t *testing.T) {
 	const a, b, stranger = "192.0.2.1", "192.0.2.2", "203.0.113.1"
-	tag := probeTag(gue.Key{}, ips(b)[0], ips(a)[0])
 	for name, tt := range map[string]struct {
 		from, to            string
 		mode                dpr.ForwardingMode
-		tag                 uint32
+		tagged              bool
 		shared, lost        bool
 		consumed, reflected bool
 	}{
 		"L2":                          {from: b, to: b + ":80", mode: dpr.L2, consumed: true, reflected: true},
-		"symmetric":                   {from: b, to: b + ":80", mode: dpr.TunnelSymmetric, tag: tag, consumed: true, reflected: true},
+		"symmetric":                   {from: b, to: b + ":80", mode: dpr.TunnelSymmetric, tagged: true, consumed: true, reflected: true},
 		"symmetric, with another tag": {from: b, to: b + ":80", mode: dpr.TunnelSymmetric, consumed: true},
 		"a stranger is a client":      {from: stranger, to: b + ":80", mode: dpr.L2},
 		"not the peer's address":      {from: stranger, to: stranger + ":80", mode: dpr.L2, consumed: true},
 		"no service's port":           {from: b, to: b + ":81", mode: dpr.L2, consumed: true},
-		"this host's address":         {from: b, to: a + ":80", mode: dpr.TunnelSymmetric, tag: tag, consumed: true},
-		"shared":                      {from: a, to: a + ":80", mode: dpr.TunnelSymmetric, tag: tag, shared: true, consumed: true, reflected: true},
+		"this host's address":         {from: b, to: a + ":80", mode: dpr.TunnelSymmetric, tagged: true, consumed: true},
+		"shared":                      {from: a, to: a + ":80", mode: dpr.TunnelSymmetric, tagged: true, shared: true, consumed: true, reflected: true},
 		"shared, from anywhere":       {from: b, to: a + ":80", mode: dpr.L2, shared: true, consumed: true},
-		"shared, but not here":        {from: b, to: a + ":80", mode: dpr.TunnelSymmetric, tag: tag, shared: true, lost: true, consumed: true},
+		"shared, but not here":        {from: b, to: a + ":80", mode: dpr.TunnelSymmetric, tagged: true, shared: true, lost: true, consumed: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 				r, s := n.probeLoop.reflector, *n.current.Load()
-				s.Keys = nil
 				own := &ownAddrs{lost: map[bool][]netip.Addr{true: ips(a)}[tt.lost]}
 				r.setOffers(&s, own, n.wiring.enginePeers, func(string) []netip.Addr { return map[bool][]netip.Addr{true: ips(a)}[tt.shared] })
 				from, to := netip.AddrPortFrom(ips(tt.from)[0], probeport.First+uint16(tt.mode)), addrPorts(tt.to)[0]
-				syn := newSegment(from, to, header.TCPFields{Seq: 7, Ack: tt.tag, Flags: header.SYN, Window: probeport.Window})
+				tag := map[bool]uint32{true: probeTag(s.TunnelKeys()[0], ips(b)[0], ips(a)[0])}[tt.tagged]
+				syn := newSegment(from, to, header.TCPFields{Seq: 7, Ack: tag, Flags: header.SYN, Window: probeport.Window})
 				require.False(t, n.probeLoop.consumeProbe(new(emptySegment(from, to, header.SYN, 7))), "a peer may be a client")
 				require.Equal(t, tt.consumed, n.probeLoop.consumeProbe(&syn))
 				require.Equal(t, tt.reflected, len(r.replies) == 1)

@@ -72,6 +72,12 @@ func TestLimitsOfAHost(t *testing.T) {
 	requireRange(t, `Interface "`, func(c *Config, s string) { c.Interface = s }, []string{letters(15)}, letters(16), "a/b", "a b")
 	requireRange(t, "Interfaces[1]", func(c *Config, s string) { c.Interfaces = []string{"eth0", s} }, []string{"eth1"}, "", "a/b", "eth0")
 	requireRange(t, "Keys", func(c *Config, n int) { c.Keys = []loadinfo.Key{{ID: 1, Secret: make([]byte, n)}} }, []int{32}, 1)
+	requireRange(t, "Keys", func(c *Config, n int) {
+		c.Keys = nil
+		for id := range uint8(n) {
+			c.Keys = append(c.Keys, loadinfo.Key{ID: id + 1, Secret: make([]byte, 32)})
+		}
+	}, []int{1, 4}, 5)
 }
 
 func TestLimitsOfServices(t *testing.T) {
@@ -182,11 +188,11 @@ func TestKeyChanges(t *testing.T) {
 	} {
 		require.Equal(t, tt.ok, (&Config{Keys: tt.to}).validateKeyChange(&Config{Keys: tt.from}) == nil, name)
 	}
-	tunnel := tunnelKeys(keys{a, b})
-	derived := map[[16]byte]bool{
-		tunnel[0].Secret: true, tunnel[1].Secret: true, (&Config{Keys: keys{a}}).hashSeed(): true, (&Config{Keys: keys{b}}).hashSeed(): true,
-	}
-	require.Len(t, derived, 4, "each key and each purpose has its own secret")
+	before, after := Config{Keys: keys{a}}, Config{Keys: keys{b}}
+	require.NotEqual(t, before.TunnelKeys(), after.TunnelKeys())
+	require.Equal(t, before.hashSeed(), after.hashSeed(), "hosts that start before and after a key change make the same choices")
+	after.Cluster = "other"
+	require.NotEqual(t, before.hashSeed(), after.hashSeed())
 }
 
 func TestStateIsPinnedByDefault(t *testing.T) {

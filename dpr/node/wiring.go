@@ -74,7 +74,7 @@ func (n *Node) applyState(s *setup, services []dpr.Service, out *cluster.Output)
 	if !maps.Equal(w.routes, n.view.Load().routes) { // not before the datapath has them
 		defer n.publish(func(v *view) { v.routes = w.routes })
 	}
-	next := datapath.State{Services: services, Peers: w.enginePeers, Keys: tunnelKeys(s.Keys), Timeouts: s.Timeouts, Checkpoint: w.checkpoint}
+	next := datapath.State{Services: services, Peers: w.enginePeers, Keys: s.TunnelKeys(), Timeouts: s.Timeouts, Checkpoint: w.checkpoint}
 	next.Servable, next.Shared = n.view.Load().servable, w.shared
 	var released []netip.Addr
 	next.Holds, released = n.listHolds(s, out)

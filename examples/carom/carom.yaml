@@ -13,7 +13,8 @@
 #id: the host's name
 
 # The name of the cluster, the same on all its hosts. Hosts with another name or another key
-# never join. That is a fault only if "peers" lists them, so clusters can share a network. (restart)
+# never join. That is a fault only if "peers" lists them, so clusters can share a network. The name
+# also seeds the hashes by which policies choose. (restart)
 #cluster: production             # example; default: no name
 
 # This host's own address, IPv4 or IPv6. Peers reach the host there, and so do clients,
@@ -132,10 +133,11 @@ services:
 # hosts out. The list may include this host. Required with gossip, and with broadcast over IPv6.
 #peers: [192.0.2.12, www.example.org]   # example; default: all hosts on the network of addr
 
-# The cluster's keys, the same on all hosts. The first one authenticates what this host sends
+# The cluster's keys, at most 4, the same on all hosts. The first one authenticates what this host sends
 # to others; it accepts any of them. Without keys, this host accepts only the hosts whose addr
 # is in "peers"; a broadcast address lists nobody. To change the key: add the new one after the
-# old one; put it first; remove the old one. Finish each step on all hosts before the next. To
+# old one; put it first; remove the old one. Finish each step on all hosts before the next,
+# also on those whose router is stopped: the kernel goes on with the keys that it had. To
 # begin or stop using keys, restart the routers of all hosts.
 #keys:
 #  - id: 1                       # 1 to 255, unique

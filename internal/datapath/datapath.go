@@ -14,6 +14,9 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
+// MaxKeys is how many keys a host can have at once. The BPF datapath compares each tunnel packet with a cookie for each.
+const MaxKeys = 4
+
 // A State is the desired state of a datapath. What its fields refer to is immutable, so a datapath may keep them, and
 // compare them with the next.
 //
@@ -33,7 +36,7 @@ type State struct {
 	// Shared are the addresses of Services that peers have, too, each with the MTU of their tunnels, in bytes. What a
 	// peer sends there through the tunnel is served here, and the servers' MSS is clamped to fit.
 	Shared map[netip.Addr]int
-	// Keys are the tunnel's keys. The first is one of the previous State's.
+	// Keys are the tunnel's keys, from one to MaxKeys. The first is used to send, and all are accepted.
 	Keys []gue.Key
 	// Timeouts say how long the flows that this host serves may be idle.
 	Timeouts dpr.Timeouts

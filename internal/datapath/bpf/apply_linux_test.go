@@ -74,6 +74,9 @@ func (dp *testDatapath) change(edit func(*datapath.State)) error {
 	dp.mu.Lock()
 	s := dp.state
 	dp.mu.Unlock()
+	if s.Keys == nil {
+		s.Keys = []gue.Key{testKey}
+	}
 	edit(&s)
 	return dp.Apply(s)
 }

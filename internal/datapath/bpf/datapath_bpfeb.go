@@ -241,7 +241,6 @@ const (
 	datapathProgToEngine      = "to_engine"
 	datapathVarFirstNatPort   = "first_nat_port"
 	datapathVarFirstProbePort = "first_probe_port"
-	datapathVarKeyId          = "key_id"
 	datapathVarLastNatPort    = "last_nat_port"
 	datapathVarMaxAssuredUdp  = "max_assured_udp"
 	datapathVarMaxDirect      = "max_direct"
@@ -345,7 +344,6 @@ type datapathMapSpecs struct {
 type datapathVariableSpecs struct {
 	FirstNatPort   *ebpf.VariableSpec `ebpf:"first_nat_port"`
 	FirstProbePort *ebpf.VariableSpec `ebpf:"first_probe_port"`
-	KeyId          *ebpf.VariableSpec `ebpf:"key_id"`
 	LastNatPort    *ebpf.VariableSpec `ebpf:"last_nat_port"`
 	MaxAssuredUdp  *ebpf.VariableSpec `ebpf:"max_assured_udp"`
 	MaxDirect      *ebpf.VariableSpec `ebpf:"max_direct"`
@@ -448,7 +446,6 @@ func (m *datapathMaps) Close() error {
 type datapathVariables struct {
 	FirstNatPort   *ebpf.Variable `ebpf:"first_nat_port"`
 	FirstProbePort *ebpf.Variable `ebpf:"first_probe_port"`
-	KeyId          *ebpf.Variable `ebpf:"key_id"`
 	LastNatPort    *ebpf.Variable `ebpf:"last_nat_port"`
 	MaxAssuredUdp  *ebpf.Variable `ebpf:"max_assured_udp"`
 	MaxDirect      *ebpf.Variable `ebpf:"max_direct"`

@@ -3,6 +3,7 @@ package bpf
 import (
 	"errors"
 	"io"
+	"net/netip"
 	"os"
 	"strings"
 	"testing"
@@ -62,7 +63,7 @@ func TestFailuresOfLoading(t *testing.T) {
 		"map the filter":    func(s *ebpf.CollectionSpec) { s.Maps[datapathMapFlowFilter].Flags = 0 },
 		"map the heartbeat": func(s *ebpf.CollectionSpec) { s.Maps[datapathMapRouterState].Flags = 0 },
 		"map the summary":   func(s *ebpf.CollectionSpec) { s.Maps[datapathMapNatSummaries].Flags = 0 },
-		"marshaling":        func(s *ebpf.CollectionSpec) { s.Variables[datapathVarKeyId] = s.Variables[datapathVarNodeAddr] },
+		"marshaling":        func(s *ebpf.CollectionSpec) { s.Variables[datapathVarTunnelPort] = s.Variables[datapathVarNodeAddr] },
 	} {
 		r.config.editSpec = func(s *ebpf.CollectionSpec) { stubPrograms(s); edit(s) }
 		_, err := open(r.host, r.config)
@@ -191,14 +192,13 @@ func TestFailuresOfPinnedLinks(t *testing.T) {
 	require.ErrorIs(t, r.host.Do(func() error { return attach(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: 9999}}) }), unix.ENODEV)
 }
 
-// otherClustersDir returns the part of a folder that a router of another cluster has on the rig's host.
-func (r *rig) otherClustersDir() string {
-	var p pins
+// strangersDir returns the part of a folder that a router with another address has on the rig's host.
+func (r *rig) strangersDir() (dir string) {
 	require.NoError(r.t, r.host.Do(func() (err error) {
-		p.netns, err = identifyNamespace()
+		dir, err = findPinDir(&Config{Pin: r.config.Pin, Node: netip.AddrPortFrom(r.host.Addr6(), 6080)})
 		return err
 	}))
-	return p.dirFor(&r.config, keysOf("stranger")[0])
+	return dir
 }
 
 func TestFailuresOfRemoval(t *testing.T) {
@@ -207,7 +207,7 @@ func TestFailuresOfRemoval(t *testing.T) {
 	for _, folder := range []string{"", r.config.Pin} {
 		for in := range lab.Injections(t) {
 			_, err := addFilter(r.nl, &netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: "lo", Index: 1}}, r.progs.objects.Ingress, ebpf.AttachTCXIngress, filterPrefix)
-			require.NoError(t, errors.Join(err, os.MkdirAll(r.otherClustersDir(), 0o700)))
+			require.NoError(t, errors.Join(err, os.MkdirAll(r.strangersDir(), 0o700)))
 			r.requireReported(in, func() error { return Remove(folder) }, "conntrack.Open", "readPinned") // they only count connections
 		}
 	}
@@ -217,7 +217,7 @@ func TestFailuresOfTheFolder(t *testing.T) {
 	r := newFailingRig(t)
 	r.config.Pin = lab.PinDir(t)
 	for in := range lab.Injections(t) {
-		require.NoError(t, errors.Join(os.RemoveAll(r.config.Pin), os.MkdirAll(r.otherClustersDir(), 0o700)))
+		require.NoError(t, errors.Join(os.RemoveAll(r.config.Pin), os.MkdirAll(r.strangersDir(), 0o700)))
 		r.requireReported(in, func() error {
 			p, err := openPins(r.host.Netlink(), &r.config)
 			return errors.Join(err, p.close())

@@ -20,7 +20,7 @@ func TestHeadersOutsideOfTheLinearPart(t *testing.T) {
 	w := newTopology(t)
 	own, peer := netip.AddrPortFrom(w.a.Addr4(), gue.Port), netip.AddrPortFrom(w.b.Addr4(), gue.Port)
 	cfg := w.config(w.a, false)
-	cfg.Node, cfg.Keys = own, []gue.Key{testKey}
+	cfg.Node = own
 	require.NoError(t, startEngine(t, w.a, cfg, nil).dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.Tunnel)}))
 	server, err := w.a.ListenPacket("udp4", ":1000")
 	require.NoError(t, err)

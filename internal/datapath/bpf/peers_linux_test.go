@@ -82,7 +82,6 @@ func TestPeerMaps(t *testing.T) {
 	keys, own, node := keysOf("new", "old"), r.host.Addr4(), p.Node.Addr()
 	for last := range keys {
 		require.NoError(t, r.setKeys(keys[:last+1]))
-		require.Equal(t, keys[0].ID, r.settings().keyID)
 		require.Equal(t, encodeCookie(keys[0].Cookie(own, node)), r.progs.peers[1].Cookie)
 		require.Equal(t, encodeCookie(keys[last].Cookie(node, own)), r.progs.tunnelSources[encodeAddr(node)].Cookies[1])
 	}

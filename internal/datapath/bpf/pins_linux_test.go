@@ -95,40 +95,49 @@ func TestRemoveWithoutPins(t *testing.T) {
 
 func keysOf(names ...string) (keys []gue.Key) {
 	for _, name := range names {
-		k := gue.Key{ID: name[0]}
-		copy(k.Secret[:], name)
+		var k gue.Key
+		copy(k[:], name)
 		keys = append(keys, k)
 	}
 	return keys
 }
 
-// A cluster changes its key while its routers run, or while one is down.
-func TestPinsFollowTheKeys(t *testing.T) {
+// A cluster may change its key in any number of steps while a router is down. But a router with another address takes
+// over nothing.
+func TestWhoInheritsPins(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
 	w := newTopology(t)
-	pin := lab.PinDir(t)
-	a, _ := startPinnedEngine(t, w, w.a, pin, "one")
-	require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
+	pin, peer := lab.PinDir(t), peerAt(w.b, dpr.Tunnel)
+	a, _ := startPinnedEngine(t, w, w.a, pin)
+	require.NoError(t, a.dp.setPeers([]dpr.Peer{peer}))
 	redirectToPeer(a, packet(t, w.client.Addr4(), w.a.Addr4(), layers.IPProtocolTCP, &layers.TCP{SrcPort: 1, DstPort: port, SYN: true}))
-	require.NoError(t, a.dp.setKeys(keysOf("two", "one")))
-	require.NoError(t, a.dp.setKeys(keysOf("two")))
-	for _, next := range [][]string{{"two"}, {"three", "two"}, {"three"}} {
-		require.NoError(t, a.dp.Close())
-		require.NoError(t, a.tun.Close())
-		a, _ = startPinnedEngine(t, w, w.a, pin, next...)
-		require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
-		require.Len(t, slices.Collect(a.dp.flows.Flows()), 1, next)
-	}
+	require.NoError(t, errors.Join(a.dp.Close(), a.tun.Close()))
+
+	a, _ = startPinnedEngine(t, w, w.a, pin)
+	require.NoError(t, a.dp.change(func(s *datapath.State) { s.Peers, s.Keys = []dpr.Peer{peer}, keysOf("two") }))
+	require.Len(t, slices.Collect(a.dp.flows.Flows()), 1)
+	require.Equal(t, encodeCookie(keysOf("two")[0].Cookie(w.a.Addr4(), w.b.Addr4())), a.dp.progs.peers[1].Cookie)
+	require.NoError(t, errors.Join(a.dp.Close(), a.tun.Close()))
+
+	a, log := startPinnedEngine(t, w, w.a, pin, func(c *Config) { c.Node = netip.AddrPortFrom(w.a.Addr6(), 6080) })
+	require.Contains(t, log.String(), "removing what a router")
+	require.Empty(t, slices.Collect(a.dp.flows.Flows()))
+	entries, err := os.ReadDir(pin)
+	require.NoError(t, err)
+	require.Len(t, entries, 1)
 }
 
 // startPinnedEngine opens a router that keeps its datapath in a folder. It also returns the router's
 // log.
-func startPinnedEngine(t *testing.T, w *topology, h *lab.Host, pin string, keys ...string) (*fakeEngine, *bytes.Buffer) {
+func startPinnedEngine(t *testing.T, w *topology, h *lab.Host, pin string, edits ...func(*Config)) (*fakeEngine, *bytes.Buffer) {
 	t.Helper()
 	var log bytes.Buffer
 	cfg := w.config(h, false)
 	cfg.Pin, cfg.Log = pin, slog.New(slog.NewTextHandler(&log, nil))
-	cfg.Keys, cfg.KeepPinned = keysOf(keys...), true
+	cfg.KeepPinned = true
+	for _, edit := range edits {
+		edit(&cfg)
+	}
 	e := startEngine(t, h, cfg, redirectToPeer)
 	e.dp.Heartbeat()
 	return e, &log
@@ -211,27 +220,6 @@ func dialFrom(t *testing.T, h *lab.Host, from int, to netip.Addr) *net.TCPConn {
 	return c.(*net.TCPConn)
 }
 
-// Nobody else takes over what an owner has left.
-func TestAnotherOwner(t *testing.T) {
-	skip.Long(t, "it starts several routers after each other")
-	w := newTopology(t)
-	pin := lab.PinDir(t)
-	first, _ := startPinnedEngine(t, w, w.a, pin, "one")
-	require.NoError(t, first.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
-	redirectToPeer(first, packet(t, w.client.Addr4(), w.a.Addr4(), layers.IPProtocolTCP, &layers.TCP{SrcPort: 1, DstPort: port, SYN: true}))
-	require.Len(t, slices.Collect(first.dp.flows.Flows()), 1)
-	require.NoError(t, first.dp.Close())
-	require.NoError(t, first.tun.Close())
-
-	second, log := startPinnedEngine(t, w, w.a, pin, "two")
-	require.Contains(t, log.String(), "removing what a router")
-	require.NoError(t, second.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.L2)}))
-	require.Empty(t, slices.Collect(second.dp.flows.Flows()))
-	entries, err := os.ReadDir(pin)
-	require.NoError(t, err)
-	require.Len(t, entries, 1)
-}
-
 // If nothing can be pinned, a router works as without Pin, and logs it.
 func TestPinCannotBeUsed(t *testing.T) {
 	skip.Long(t, "it starts several routers after each other")
@@ -256,32 +244,8 @@ func TestAnotherOwnerOfFilters(t *testing.T) {
 	r := newRig(t)
 	r.config.Pin, r.config.KeepPinned, r.config.noTCX = lab.PinDir(t), true, true
 	before := listNetwork(t, r.start().host)
-	r.config.Keys = keysOf("two")
+	r.config.Node = netip.AddrPortFrom(r.host.Addr6(), 6080)
 	requireSame(t, before, listNetwork(t, r.start().host))
-	require.Contains(t, r.log.String(), "removing what a router")
-}
-
-func TestFolderIsNamedAfterTheFirstKey(t *testing.T) {
-	r := newRig(t)
-	cfg := &r.config
-	cfg.Pin = filepath.Join(lab.PinDir(t), "below")
-	reopen := func(keys ...string) *pins {
-		cfg.Keys = keysOf(keys...)
-		p, err := openPins(r.host.Netlink(), cfg)
-		require.NoError(t, errors.Join(err, p.close()))
-		require.Equal(t, p.dirFor(cfg, cfg.Keys[0]), p.dir)
-		return p
-	}
-	require.NoError(t, os.Mkdir(filepath.Join(reopen("a").dir, "mark"), 0o700))
-	require.NoError(t, os.Symlink("elsewhere", filepath.Join(cfg.Pin, "file")))
-	reopen("b", "a", "c")
-	p := reopen("b")
-	require.Empty(t, r.log.String())
-	require.NoError(t, os.Mkdir(p.dirFor(cfg, keysOf("c")[0]), 0o700))
-	require.ErrorIs(t, p.renameForKey(cfg, keysOf("c")), os.ErrExist)
-	require.DirExists(t, filepath.Join(p.dir, "mark"))
-	reopen("d")
-	require.NoDirExists(t, p.dir)
 	require.Contains(t, r.log.String(), "removing what a router")
 }
 
@@ -304,7 +268,7 @@ func TestWhatStaysUntilTheFirstApply(t *testing.T) {
 	require.Equal(t, r.host.Addr4(), r.flows.ports.quarantined[0].key.Backend.addr(), "the port without a flow")
 	require.EqualValues(t, 1, r.flows.Counters("1", "web").Open.Load())
 	require.Empty(t, slices.Collect(r.flows.Flows()), "the engine does not know their hosts yet")
-	require.NoError(t, r.Apply(datapath.State{Services: servicesAt(r.host, peerAddrs(l2Peer)), Peers: []dpr.Peer{testPeer(l2Peer)}}))
+	require.NoError(t, r.Apply(datapath.State{Services: servicesAt(r.host, peerAddrs(l2Peer)), Peers: []dpr.Peer{testPeer(l2Peer)}, Keys: keysOf("one")}))
 	require.Zero(t, d.peerFrontends[encodeAddr(peerAddrs(l2Peer)[0])], "this host has taken it over")
 	require.Len(t, slices.Collect(r.flows.Flows()), 1)
 	require.NoError(t, r.Close())

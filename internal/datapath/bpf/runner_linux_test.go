@@ -55,7 +55,7 @@ func peerAddrs(id dpr.PeerID) []netip.Addr {
 	return []netip.Addr{netip.AddrFrom4([4]byte{10, 1, 0, last}), netip.AddrFrom16([16]byte{0: 0xfd, 1: 1, 15: last})}
 }
 
-var testKey = gue.Key{ID: 7, Secret: [16]byte{1, 2, 3}}
+var testKey = gue.Key{1, 2, 3}
 
 // newRunner opens a datapath with tunnels over IPv4 if family is 0, over IPv6 if it is 1.
 func newRunner(t testing.TB, family int, changes ...func(*Config)) *runner {
@@ -66,7 +66,7 @@ func newRunner(t testing.TB, family int, changes ...func(*Config)) *runner {
 	k := &runner{host: host, tun: openTUN(t, host, "carom0")}
 	cfg := Config{
 		TUN: "carom0", Services: services(k.host), Node: netip.AddrPortFrom(addrs(k.host)[family], 6080),
-		Keys: []gue.Key{testKey}, SYNRate: -1, MaxFlows: fewFlows, NAT: dpr.NAT{Sources: addrs(k.host)},
+		SYNRate: -1, MaxFlows: fewFlows, NAT: dpr.NAT{Sources: addrs(k.host)},
 	}
 	for _, change := range changes {
 		change(&cfg)
@@ -207,7 +207,7 @@ func (k *runner) tunnelEnds(id dpr.PeerID) (own, peer netip.AddrPort) {
 
 // gueHead returns GUE's header before an inner packet (draft-ietf-intarea-gue, variant 0).
 func gueHead(from, to netip.AddrPort, inner []byte, back bool) []byte {
-	b := []byte{3, 4, 0, 0, 0, testKey.ID, 0, 0}
+	b := []byte{3, 4, 0, 0, 0, 0, 0, 0}
 	if inner[0]>>4 == 6 {
 		b[1] = 41
 	}

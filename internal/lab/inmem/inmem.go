@@ -74,7 +74,7 @@ func (c *Cluster) StartRouter(h *Host, cfg node.Config) (*node.Node, error) {
 		return nil, err
 	}
 	parts := node.Host{Device: h.TUN(), Replies: h.Sender(), Dial: h.DialTCP}
-	if parts.Tunnel, err = gue.Open(gue.Config{Addr: tunnelAddr, Conn: tunnelConn}); err != nil {
+	if parts.Tunnel, err = gue.Open(gue.Config{Addr: tunnelAddr, Conn: tunnelConn, Keys: cfg.TunnelKeys()}); err != nil {
 		return nil, err
 	}
 	if parts.Listener, err = h.Listen(gue.Port); err != nil {

@@ -4,7 +4,8 @@
  * tunnel.h: encapsulation between hosts that cannot use L2 forwarding: Generic UDP Encapsulation
  * (draft-ietf-intarea-gue, variant 0) with a private field of 12 bytes. Its cookie shows that the
  * sender is a member of the cluster, like that of RFC 3931, section 4.1.2.2. It is the same for all
- * packets from one host to another.
+ * packets from one host to another. The header names no key: the receiver compares the cookie with
+ * that of each of its keys, so a key change touches only maps.
  */
 
 /* Which replies the serving host must send back through the tunnel. */
@@ -18,7 +19,7 @@ struct gue {
 	__u8 hlen;  /* length of the private field, in words of 4 bytes */
 	__u8 proto; /* protocol of the inner packet */
 	__be16 flags;
-	__u8 hops, key;
+	__u8 hops, zero;
 	__u8 reply_mode;
 	__u8 pad;
 	__u32 cookie[2]; /* 64 bits, aligned to 32 */
@@ -50,10 +51,9 @@ struct outer6 {
 #define BPF_F_ADJ_ROOM_DECAP_L3_IPV6 (1ULL << 8)
 #endif
 
-/* This host's end of all tunnels. The loader sets it, and the number of the cookies' key. */
+/* This host's end of all tunnels. The loader sets it. */
 const volatile struct addr node_addr = {};
 const volatile __u16 tunnel_port = 0;
-const volatile __u8 key_id = 0;
 
 /* load_tos returns the DSCP and ECN byte, which is copied to the outer header (RFC 2983, RFC
  * 6040). */
@@ -102,7 +102,6 @@ static __always_inline long gue_encap(struct __sk_buff *skb, struct packet *p, s
 	struct gue gue = {
 		.hlen = GUE_HLEN,
 		.proto = p->ipv4 ? IPPROTO_IPIP : IPPROTO_IPV6,
-		.key = key_id,
 		.reply_mode = relayed ? REPLY_RELAYED : to->mode == MODE_TUNNEL_SYMMETRIC ? REPLY_SYMMETRIC : REPLY_DIRECT,
 	};
 	/* The source port is a hash of the flow, so that flows spread over ECMP paths and receive queues. */
