@@ -157,9 +157,6 @@ func (t *benchTable) flow(k *benchKind) func(i int) uint32 {
 // says what each does. A rival's line also has its time divided by the engine's.
 func BenchmarkRewrite(b *testing.B) {
 	for _, c := range rewrite.Cases(rewrite.Few, rewrite.Many) {
-		if c.Backend && c.Flows == rewrite.Many && skip.Short() {
-			continue // opening them takes seconds
-		}
 		b.Run(c.String(), func(b *testing.B) {
 			contest, err := rewrite.New(c)
 			require.NoError(b, err)

@@ -21,17 +21,16 @@ import (
 
 // This file has a host that translates, and connections that pass it in both directions.
 
-// The addresses of the peers h2 and h3, and of the server on a host without a router; by family.
+// The addresses of the peers h2 and h3, by family.
 var (
 	ownAddrs = []netip.Addr{vip.Addr(), vip6.Addr()}
 	h2Addrs  = []netip.Addr{netip.MustParseAddr("198.51.100.2"), netip.MustParseAddr("2001:db8:2::2")}
 	h3Addrs  = []netip.Addr{netip.MustParseAddr("198.51.100.3"), netip.MustParseAddr("2001:db8:3::3")}
-	backends = []netip.AddrPort{netip.MustParseAddrPort("203.0.113.9:8080"), netip.MustParseAddrPort("[2001:db8:9::9]:8080")}
 )
 
 const peerMTU = 1400
 
-// natPeers returns h2, whose clients get replies directly, h3, which wants them back, and the NAT backend.
+// natPeers returns h2, whose clients get replies directly, and h3, which wants them back.
 func natPeers() []dpr.Peer {
 	offers := func(frontends []netip.Addr) (all []dpr.Counterpart) {
 		for i, a := range frontends {
@@ -42,7 +41,6 @@ func natPeers() []dpr.Peer {
 	return []dpr.Peer{
 		{Name: "h2", Mode: dpr.L2, MTU: peerMTU, Addrs: h2Addrs, Counterparts: offers(h2Addrs)},
 		{Name: "h3", Mode: dpr.TunnelSymmetric, MTU: peerMTU, Addrs: h3Addrs, Counterparts: offers(h3Addrs)},
-		{Name: "backend", MTU: peerMTU, Servers: map[string][]netip.AddrPort{"web": backends, "dns": backends}},
 	}
 }
 
@@ -60,13 +58,12 @@ func newNATFixture(t *testing.T, cfg dpr.Config, steered bool) *natFixture {
 	if steered {
 		opts = enginectl.Options{Steering: x.kernel, QueryPeers: true}
 	}
-	cfg.NAT.Sources = ownAddrs
 	if cfg.MaxFlows == 0 {
 		cfg.MaxFlows = 1000
 	}
 	x.fixture = newFixtureWith(t, cfg, opts)
 	require.NoError(t, x.SetPeers(natPeers()))
-	hosts := []lb.Host{{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: "h2", Weight: 1}, {ID: "backend", Weight: 1}}
+	hosts := []lb.Host{{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: "h2", Weight: 1}}
 	for _, s := range []string{"web", "dns"} {
 		require.NoError(t, x.SetSnapshot(s, x.policy, &lb.Snapshot{Hosts: hosts}, x.now))
 	}
@@ -89,7 +86,7 @@ func (x *natFixture) wait(d time.Duration) {
 // load returns the number of flows that count for this host or its peers.
 func (x *natFixture) load() (n int) {
 	for _, s := range []string{"web", "dns"} {
-		n += int(x.Live("", s).Load()) + x.openFlows("h2", s) + x.openFlows("backend", s)
+		n += int(x.Live("", s).Load()) + x.openFlows("h2", s)
 	}
 	return n
 }
@@ -177,13 +174,12 @@ type route struct {
 var (
 	viaL2              = route{"from a peer", h2Addrs, "", "self", dpr.Local, dpr.Transmit}
 	viaSymmetricTunnel = route{"from a peer and back", h3Addrs, "h3", "self", dpr.Local, dpr.Forward}
-	toBackend          = route{"to a backend", ownAddrs, "", "backend", dpr.Transmit, dpr.Transmit}
 	direct             = route{"dialled here", ownAddrs, "", "self", dpr.Local, dpr.Pass}
 )
 
 // eachRoute runs a test on a new connection for each kind of translation, with and without a Steering.
 func eachRoute(t *testing.T, test func(t *testing.T, c *connection)) {
-	for _, r := range []route{viaL2, viaSymmetricTunnel, toBackend} {
+	for _, r := range []route{viaL2, viaSymmetricTunnel} {
 		for i, from := range []netip.AddrPort{client, client6} {
 			for _, steered := range []bool{false, true} {
 				t.Run(fmt.Sprintf("%s, IPv%d, steered %v", r.name, 4+2*i, steered), func(t *testing.T) {
@@ -249,20 +245,12 @@ func (b *fixture) process(p dpr.Packet) dpr.Packet {
 	return pkts[0]
 }
 
-// hopped returns the options of a packet after it has passed the engine.
-func (c *connection) hopped(o dprtest.Options) dprtest.Options {
-	if c.route.chosen == "backend" {
-		o.TTL = 63
-	}
-	return o
-}
-
 // request sends a segment of the client with any numbers.
 func (c *connection) request(o dprtest.Options) {
 	c.t.Helper()
 	p := c.inject(dprtest.TCP(c.outer.Client, c.outer.Frontend, o))
 	require.Equal(c.t, c.route.request, p.Verdict, "the client's %v", o.Flags)
-	require.Empty(c.t, dprtest.Diff(dprtest.TCP(c.inner.Client, c.inner.Frontend, c.hopped(o)), p.Bytes()))
+	require.Empty(c.t, dprtest.Diff(dprtest.TCP(c.inner.Client, c.inner.Frontend, o), p.Bytes()))
 }
 
 // reply sends a segment of the server with any numbers.
@@ -270,7 +258,7 @@ func (c *connection) reply(o dprtest.Options) {
 	c.t.Helper()
 	p := c.fromNetwork(dprtest.TCP(c.inner.Frontend, c.inner.Client, o))
 	require.Equal(c.t, c.route.reply, p.Verdict, "the server's %v", o.Flags)
-	require.Empty(c.t, dprtest.Diff(dprtest.TCP(c.outer.Frontend, c.outer.Client, c.hopped(o)), p.Bytes()))
+	require.Empty(c.t, dprtest.Diff(dprtest.TCP(c.outer.Frontend, c.outer.Client, o), p.Bytes()))
 }
 
 // client and server send the next segment, which acknowledges all of the other end.

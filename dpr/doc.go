@@ -38,9 +38,8 @@
 //
 // A redirected flow gets this host's address in place of the entry host's frontend (see [Counterpart]), and another
 // client port if its own is taken, so that the server sees a connection like any other. The server's replies must pass
-// the engine, too, which puts the frontend back. Flows to NAT backends, which run no router, get both addresses
-// replaced (see [NAT]). The engine corrects checksums, lowers the MSS to what a tunnel carries, and translates
-// fragments and ICMP errors with their flows (RFC 3022, RFC 5508).
+// the engine, too, which puts the frontend back. The engine corrects checksums, lowers the MSS to what a tunnel
+// carries, and translates fragments and ICMP errors with their flows (RFC 3022, RFC 5508).
 //
 // # The source
 //

@@ -53,7 +53,7 @@ func (e *Engine) Flows(now time.Time) iter.Seq[FlowInfo] {
 		}
 		for entry := range e.table.All() {
 			f, ok := e.view.Load().describeEntry(&entry, e.millis(now))
-			if ok && e.hasInnerTuple(PeerID(entry.Peer()), entry.Flags()) {
+			if ok && e.hasInnerTuple(PeerID(entry.Peer())) {
 				f.Inner = e.findInner(&entry.Key)
 			}
 			f.Idle += time.Duration(entry.Renewals()) * w.interval[entry.Class()]
@@ -100,7 +100,7 @@ func (v *view) describeEntry(e *flowtable.Entry, now uint32) (FlowInfo, bool) {
 func (e *Engine) findInner(key *flowtable.Key) FlowKey {
 	shard, entry := e.table.Find(key)
 	defer shard.Unlock()
-	if entry == nil || !e.hasInnerTuple(PeerID(entry.Peer()), entry.Flags()) {
+	if entry == nil || !e.hasInnerTuple(PeerID(entry.Peer())) {
 		return FlowKey{}
 	}
 	return e.view.Load().innerTuple(e.table.Twin(entry))
@@ -140,7 +140,7 @@ func (e control) AddFlow(f *flowRecord, now time.Time) (ok bool) {
 	if f.Relayed {
 		flow.start.Flags |= flagRelayed
 	}
-	if e.hasInnerTuple(f.Peer, flow.start.Flags) && !c.reserveTuple(&flow, f.Proto, inner) {
+	if e.hasInnerTuple(f.Peer) && !c.reserveTuple(&flow, f.Proto, inner) {
 		return false
 	}
 	entry = c.insertFlow(&flow)

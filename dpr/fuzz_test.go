@@ -89,14 +89,14 @@ func FuzzTranslation(f *testing.F) {
 			from = client6
 		}
 		var open []*connection
-		for _, r := range []route{toBackend, viaL2, viaSymmetricTunnel} {
+		for _, r := range []route{viaL2, viaSymmetricTunnel} {
 			open = append(open, x.dial(r, from).accept())
 		}
 		p := packet(data)
 		if uplink {
 			p.Peer, p.Mode = x.PeerID("h3"), dpr.TunnelSymmetric
 		}
-		x.choose("backend")
+		x.choose("h2")
 		for _, out := range append([]dpr.Packet{x.process(p)}, x.takeDeferred()...) {
 			if out.Verdict != dpr.Drop && out.Verdict != dpr.Hold && dprtest.Check(data) == nil {
 				require.NoError(t, dprtest.Check(out.Bytes()))

@@ -205,22 +205,12 @@ func TestOffloadTimeouts(t *testing.T) {
 			require.Equal(t, unresponsive, len(c.kernel.flows) == 0)
 		})
 	}
-	t.Run("a peer with NoQueries", func(t *testing.T) {
-		c := newOffloadFixture(t)
-		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2", NoQueries: true}}))
-		c.fromNetwork(tcpFrom(clientPort(1), syn, 1, 0))
-		c.run(59 * time.Second)
-		require.Len(t, c.kernel.flows, 1)
-		c.run(2 * time.Second)
-		require.Empty(t, c.kernel.flows)
-		require.Zero(t, c.queried)
-	})
 	t.Run("a client that tries again and again", func(t *testing.T) {
 		c := newOffloadFixture(t)
-		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2", NoQueries: true}}))
+		c.unresponsive = true
 		c.fromNetwork(tcpFrom(clientPort(1), syn, 1, 0))
 		flow := c.kernel.flows[dpr.FlowKey{Client: clientPort(1), Frontend: vip}]
-		for range 61 {
+		for range 70 { // the timeout counts from the first query
 			flow.seen = c.kernel.now
 			c.run(time.Second)
 		}

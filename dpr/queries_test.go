@@ -303,23 +303,6 @@ func TestConfirmedFlowsAreNeverEvicted(t *testing.T) {
 	require.Equal(t, real, c.openFlows("h2", "web"))
 }
 
-// A peer with NoQueries is not queried, and its flows live by the timeouts from their first ACK on.
-func TestPeerWithNoQueries(t *testing.T) {
-	c := newQueryFixture(t, dpr.Config{})
-	c.fromNetwork(tcpFrom(clientPort(1), syn, 1, 0))
-	c.fromNetwork(tcpFrom(clientPort(1), ack, 2, 0))
-	require.Equal(t, "unconfirmed", c.state(clientPort(1)))
-	require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2", NoQueries: true}}))
-	c.fromNetwork(tcpFrom(clientPort(2), syn, 1, 0))
-	c.fromNetwork(tcpFrom(clientPort(2), ack, 2, 0))
-	require.Equal(t, "established", c.state(clientPort(2)))
-	c.run(2 * time.Hour)
-	require.Equal(t, "established", c.state(clientPort(2)))
-	c.run(10 * time.Minute)
-	require.Zero(t, c.countFlows())
-	require.Zero(t, c.queried)
-}
-
 func TestResponsesThatMatchNoFlow(t *testing.T) {
 	c := newQueryFixture(t, dpr.Config{})
 	c.warmUpPeer()

@@ -18,7 +18,6 @@ func TestSamples(t *testing.T) {
 	}{
 		{direct, tracking.Sample{Service: "web"}},
 		{viaL2, tracking.Sample{Service: "web", Redirected: true}},
-		{toBackend, tracking.Sample{Host: "backend", Service: "web", Redirected: true}},
 	} {
 		x := newSteeredFixture(t)
 		require.Empty(t, x.TakeSamples())

@@ -27,12 +27,12 @@ func TestOnlyFlowsThatNeedTheEngineAreClaimed(t *testing.T) {
 	x := newSteeredFixture(t)
 	x.bypass(1)
 	require.Empty(t, x.kernel.claims)
-	served, backend := x.dial(viaL2, clientPort(2)), x.dial(toBackend, clientPort(3))
+	served := x.dial(viaL2, clientPort(2))
+	x.choose("h2")
 	x.requireForward(x.fromNetwork(tcp(syn, 0, 0)), "h2")
 	want := map[enginectl.Flow]bool{
-		{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(2), Frontend: served.outer.Frontend}, Inner: served.inner}:           true,
-		{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(3), Frontend: vip}, Inner: backend.inner, Peer: x.PeerID("backend")}: true,
-		{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: x.PeerID("h2")}:                                   true,
+		{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(2), Frontend: served.outer.Frontend}, Inner: served.inner}: true,
+		{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: x.PeerID("h2")}:                         true,
 	}
 	require.Equal(t, want, x.kernel.claims)
 	clear(x.kernel.claims)
@@ -53,13 +53,11 @@ func TestClaimsOutlastTheEngine(t *testing.T) {
 func TestFlowsThatCannotBeClaimed(t *testing.T) {
 	x := newSteeredFixture(t)
 	x.kernel.full = true
-	for i, chosen := range []string{"h2", "backend"} {
-		x.choose(chosen)
-		require.Equal(t, dpr.Local, x.fromNetwork(tcpFrom(clientPort(1+i), syn, 0, 0)).Verdict)
-	}
+	x.choose("h2")
+	require.Equal(t, dpr.Local, x.fromNetwork(tcpFrom(clientPort(1), syn, 0, 0)).Verdict)
 	c := x.plan(viaL2, client)
 	require.Equal(t, dpr.Drop, c.inject(dprtest.TCP(client, c.outer.Frontend, dprtest.Options{Flags: syn})).Verdict)
-	require.Equal(t, 2, x.load())
+	require.Equal(t, 1, x.load())
 	x.requireEmpty(closedLinger)
 }
 
@@ -156,12 +154,10 @@ func TestHoldsOfASteering(t *testing.T) {
 
 // The next engine goes on with the flows that the last one has claimed.
 func TestRestoredFlows(t *testing.T) {
-	for _, r := range []route{viaL2, viaSymmetricTunnel, toBackend} {
+	for _, r := range []route{viaL2, viaSymmetricTunnel} {
 		t.Run(r.name, func(t *testing.T) {
 			last, x := newSteeredFixture(t), newSteeredFixture(t)
-			if r.chosen == "self" {
-				last.bypass(int(client.Port())) // so that the port is changed
-			}
+			last.bypass(int(client.Port())) // so that the port is changed
 			c := last.dial(r, client).accept()
 			c.natFixture = x
 			c.setSocket(tracking.Open)

@@ -1,7 +1,6 @@
 package dpr_test
 
 import (
-	"net/netip"
 	"slices"
 	"testing"
 	"time"
@@ -163,17 +162,13 @@ func TestWhatRevivesAFlowThatWasAddedAsClosed(t *testing.T) {
 	}
 }
 
-// After a jump in the sequence numbers, a client's FIN counts once the backend acknowledges it. Nobody could be queried
-// about such a flow, so it would stay for hours.
+// After a jump in the sequence numbers, a client's FIN counts once this host's server acknowledges it.
 func TestFINAfterASequenceJump(t *testing.T) {
-	source, server := netip.MustParseAddr("198.51.100.1"), netip.MustParseAddrPort("198.51.100.9:8080")
-	b := newFixture(t, dpr.Config{MaxFlows: 100, NAT: dpr.NAT{Sources: []netip.Addr{source}}})
-	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", Servers: map[string][]netip.AddrPort{"web": {server}}}}))
-	b.choose("h2")
-	b.connect()
-	const end = 4 * endWindow
-	b.send(tcp(ack, end, 100), tcp(ack|dprtest.FIN, end+100, 0))
-	require.Equal(t, dpr.Established, b.onlyFlow().State, "both may be forged")
-	b.send(dprtest.TCP(server, b.onlyFlow().Inner.Client, dprtest.Options{Flags: ack | dprtest.FIN, Ack: end + 101}))
-	require.Equal(t, dpr.Closing, b.onlyFlow().State)
+	c := newNATFixture(t, dpr.Config{}, false).dial(viaL2, client).accept()
+	c.seq += 4 * endWindow
+	c.client(ack, 100)
+	c.client(finAck, 0)
+	require.Equal(t, dpr.Established, c.onlyFlow().State, "both may be forged")
+	c.server(finAck, 0)
+	require.Equal(t, dpr.Closing, c.onlyFlow().State)
 }

@@ -118,9 +118,6 @@ func TestBlindPacketsEndNoTranslation(t *testing.T) {
 	forge := func(c *connection) {
 		for _, flags := range []dprtest.Flags{rst, rstAck, finAck, syn, syn | ack, ack, rst, syn} {
 			o := dprtest.Options{Flags: flags, Seq: 1 << 30, Ack: 1 << 31}
-			if c.route.chosen == "backend" { // its packets cross a network, too
-				c.reply(dprtest.Options{Flags: flags, Seq: 1 << 29, Ack: 1 << 31})
-			}
 			o.Seq += uint32(flags) << 20
 			if flags != syn|ack {
 				c.request(o)
@@ -283,28 +280,6 @@ func TestUDPFlowGetsAPortWhenAllAreTaken(t *testing.T) {
 	require.Equal(t, ports, x.countFlows())
 }
 
-// A backend may keep a connection in TIME_WAIT, so its port stays reserved. Meanwhile this host serves.
-func TestPortsToBackendsWaitOutTimeWait(t *testing.T) {
-	x := newNATFixture(t, dpr.Config{NAT: dpr.NAT{First: 5000, Last: 5000}, Timeouts: dpr.Timeouts{UDPNew: time.Second}}, false)
-	try := func(b []byte) dpr.Verdict {
-		x.choose("backend")
-		return x.fromNetwork(b).Verdict
-	}
-	first := x.dial(toBackend, client).accept()
-	require.Equal(t, dpr.FlowKey{Client: netip.AddrPortFrom(vip.Addr(), 5000), Frontend: backends[0]}, first.inner)
-	require.Equal(t, dpr.Local, try(tcpFrom(clientPort(1), syn, 0, 0)), "the port is in use")
-	first.close()
-	x.wait(65 * time.Second)
-	require.Equal(t, dpr.Local, try(tcpFrom(clientPort(2), syn, 0, 0)), "it is in TIME_WAIT")
-	require.Equal(t, dpr.Pass, x.fromNetwork(dprtest.TCP(first.inner.Frontend, first.inner.Client, dprtest.Options{Flags: ack})).Verdict)
-	x.wait(7 * time.Second)
-	x.dial(toBackend, clientPort(3)).accept().exchange()
-
-	require.Equal(t, dpr.Transmit, try(datagram(clientPort(1), 1, dprtest.Options{})))
-	x.wait(2 * time.Second)
-	require.Equal(t, dpr.Transmit, try(datagram(clientPort(2), 1, dprtest.Options{})), "UDP has no TIME_WAIT")
-}
-
 // If open connections fill the table, only flows that need no translation are served.
 func TestTranslationWithAFullTable(t *testing.T) {
 	x := newNATFixture(t, dpr.Config{MaxFlows: 10}, false)
@@ -317,7 +292,7 @@ func TestTranslationWithAFullTable(t *testing.T) {
 		require.Equal(t, dpr.Drop, c.inject(dprtest.TCP(c.outer.Client, c.outer.Frontend, dprtest.Options{Flags: syn})).Verdict)
 	}
 	require.Equal(t, [2]int{10, 10}, x.Entries())
-	for _, chosen := range []string{"self", "backend"} {
+	for _, chosen := range []string{"self", "h2"} {
 		x.choose(chosen)
 		require.Equal(t, dpr.Local, x.fromNetwork(tcp(syn, 0, 0)).Verdict)
 		require.Equal(t, dpr.Drop, x.fromNetwork(tcpFrom(clientPort(1), syn, 0, 0)).Verdict, "its ends are another connection's")
@@ -377,7 +352,7 @@ func TestTranslatedDatagrams(t *testing.T) {
 			c.wait(20 * time.Second)
 			p := c.fromNetwork(dprtest.UDP(inner.Frontend, inner.Client, dprtest.Options{}))
 			require.Equal(t, c.route.reply, p.Verdict)
-			require.Empty(t, dprtest.Diff(dprtest.UDP(dns, c.outer.Client, c.hopped(dprtest.Options{})), p.Bytes()))
+			require.Empty(t, dprtest.Diff(dprtest.UDP(dns, c.outer.Client, dprtest.Options{}), p.Bytes()))
 			require.Equal(t, 1, c.load())
 		}
 		c.requireEmpty(6 * time.Minute)
@@ -504,7 +479,7 @@ func TestTranslationAllocatesNothing(t *testing.T) {
 // gets the ends of another client's flow, and nothing is left in the end.
 func TestTranslationFromSeveralGoroutines(t *testing.T) {
 	x := newNATFixture(t, dpr.Config{MaxFlows: 40}, true)
-	x.choose("backend")
+	x.choose("h2")
 	var wrong, translated atomic.Int64
 	var working sync.WaitGroup
 	for worker := range 4 {
@@ -520,11 +495,10 @@ func TestTranslationFromSeveralGoroutines(t *testing.T) {
 				}
 				putSegment(p, from, frontend, draw(), uint32(random.IntN(3)), 2)
 				x.Process(pkts, now)
-				if inner := endsIn(*p); p.Verdict == dpr.Local || p.Verdict == dpr.Transmit {
-					isLocal := p.Verdict == dpr.Local
+				if inner := endsIn(*p); p.Verdict == dpr.Local {
 					putSegment(p, inner.Frontend, inner.Client, draw(), 1, 2)
 					x.Process(pkts, now)
-					if isLocal && (inner.Client.Addr() != from.Addr() || inner.Frontend != vip || endsIn(*p).Frontend.Addr() != from.Addr()) {
+					if inner.Client.Addr() != from.Addr() || inner.Frontend != vip || endsIn(*p).Frontend.Addr() != from.Addr() {
 						wrong.Add(1)
 					}
 					if p.Verdict == dpr.Transmit {
@@ -534,7 +508,7 @@ func TestTranslationFromSeveralGoroutines(t *testing.T) {
 				if worker == 0 && i%50 == 0 {
 					x.Tick(now)
 				} else if worker == 1 && i%500 == 0 {
-					wrong.Add(countError(x.SetPeers(natPeers()[:2])) + countError(x.SetPeers(natPeers())))
+					wrong.Add(countError(x.SetPeers(natPeers()[:1])) + countError(x.SetPeers(natPeers())))
 					x.ClaimAll()
 				}
 			}

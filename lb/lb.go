@@ -40,7 +40,7 @@ type Host struct {
 	// Load is the used share of the host's resources, at the time of its report.
 	Load Resources
 	// Age is the age of the report when the snapshot was made. 0 means that Estimate is always current, as
-	// for the local host, and for a NAT backend whose connections only the entry host counts.
+	// for the local host.
 	Age time.Duration
 	// Live counts the connections that the entry host has redirected to this host, less those that have
 	// ended. Only the change since LiveAtReport means something. It keeps counting after the snapshot was

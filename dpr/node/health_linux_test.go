@@ -1,6 +1,8 @@
 package node_test
 
 import (
+	"context"
+	"errors"
 	"net/netip"
 	"sync/atomic"
 	"testing"
@@ -87,4 +89,14 @@ func (h *host) acceptAndClose(t *testing.T) {
 			c.Close()
 		}
 	}()
+}
+
+// downIf returns a check that fails while the flag is set.
+func downIf(down *atomic.Bool) health.Check {
+	return func(context.Context) error {
+		if down.Load() {
+			return errors.New("it is down")
+		}
+		return nil
+	}
 }

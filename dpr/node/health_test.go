@@ -11,7 +11,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/health"
@@ -50,49 +49,14 @@ func TestOwnServerIsFoundOnAnyPort(t *testing.T) {
 	})
 }
 
-func TestNATBackendsInSnapshots(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
-		cfg, m := n.current.Load(), n.monitor
-		cfg.NATBackends = []NATBackend{webBackend("0", "192.0.2.9:80"), webBackend("1", "192.0.2.9:81"), webBackend("2", "192.0.2.9:82"), {ID: "b"}}
-		cfg.NATBackends[1].Weight, cfg.NATBackends[2].Weight = new(7), new(0)
-		cfg.removedBackends = []NATBackend{webBackend("removed", "192.0.2.9:83")}
-		cfg.Services[0].Check = func(at netip.AddrPort) health.Check {
-			return func(ctx context.Context) error {
-				if at.Port() == 82 {
-					<-ctx.Done() // no result yet
-				}
-				return map[uint16]error{81: errors.New("refused")}[at.Port()]
-			}
-		}
-		runUntilEnd(t, m.run)
-		snap := n.table.Snapshot("web", time.Now())
-		m.addBackends(snap, "web", time.Now().Add(time.Minute))
-		require.Equal(t, []string{"1 unhealthy", "2 no-weight", "a joining"}, listExcluded(n))
-		require.Len(t, snap.Hosts, 4, "a server hides a peer with its ID")
-		require.Equal(t, 3, snap.Self())
-		require.Equal(t, lb.HashMembers(snap.Hosts), snap.MembersHash)
-		require.Equal(t, time.Minute, snap.Hosts[0].Uptime)
-		require.Zero(t, snap.Hosts[0].Conns)
-		status := n.Status().NATBackends
-		for i, weight := range []uint16{100, 7, 0} {
-			require.Equal(t, weight, snap.Hosts[i].Weight)
-			require.Equal(t, weight, status[i].Weight)
-			require.Equal(t, NATBackendService{Proto: dpr.TCP, Endpoints: cfg.NATBackends[i].Services["web"], Healthy: i == 0}, status[i].Services["web"])
-		}
-		require.Zero(t, status[4].Weight, "it was removed")
-	})
-}
-
-// The schedule of a service holds for this host's server and for NAT backends.
 func TestCheckSchedule(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
-		var calls [2]atomic.Int32
+		var calls atomic.Int32
 		cfg := n.current.Load()
-		cfg.NATBackends = []NATBackend{webBackend("s", "192.0.2.9:81")}
 		cfg.Services[0].CheckSchedule = health.Schedule{Interval: 10 * time.Second, Timeout: 20 * time.Second, Fall: 2}
-		cfg.Services[0].Check = func(at netip.AddrPort) health.Check {
+		cfg.Services[0].Check = func(netip.AddrPort) health.Check {
 			return func(ctx context.Context) error {
-				if calls[at.Port()-80].Add(1) == 1 {
+				if calls.Add(1) == 1 {
 					return nil
 				}
 				<-ctx.Done()
@@ -100,14 +64,11 @@ func TestCheckSchedule(t *testing.T) {
 			}
 		}
 		runUntilEnd(t, n.monitor.run)
-		healthy := func() []bool {
-			return []bool{n.monitor.isHealthy("web"), n.monitor.backendStatus()[0].Services["web"].Healthy}
-		}
 		time.Sleep(57 * time.Second)
-		require.Equal(t, []bool{true, true}, healthy(), "one check has timed out")
+		require.True(t, n.monitor.isHealthy("web"), "one check has timed out")
 		time.Sleep(6 * time.Second)
-		require.Equal(t, []bool{false, false}, healthy(), "two have")
-		require.EqualValues(t, 3, calls[0].Load())
+		require.False(t, n.monitor.isHealthy("web"), "two have")
+		require.EqualValues(t, 3, calls.Load())
 	})
 }
 

@@ -12,15 +12,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-
-	"github.com/carom-dpr/carom/dpr"
 )
-
-func TestIdleBackendIsRemovedAtOnce(t *testing.T) {
-	n, was := new(stub).node(t), &setup{Config: Config{NATBackends: []NATBackend{{ID: "s"}}}}
-	require.NoError(t, n.engine.SetPeers([]dpr.Peer{{Name: "s"}}))
-	require.Empty(t, n.usage.removedBackends(was, nil))
-}
 
 func TestFailedMovesAreSpaced(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {

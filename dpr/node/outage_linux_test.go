@@ -28,20 +28,18 @@ import (
 
 // The ports of a faultWorld's further services, by who serves them.
 const (
-	stayPort       = 81 // the entry host
-	backendPort    = 82
-	peerUDPPort    = 5000
-	backendUDPPort = 5001
+	stayPort    = 81 // the entry host
+	peerUDPPort = 5000
 )
 
-// A faultWorld has two routers in user space, each in a process of its own. a redirects connections to b, and to n,
-// which runs no router. c only reads their reports.
+// A faultWorld has two routers in user space, each in a process of its own. a redirects connections to b.
+// c only reads their reports.
 type faultWorld struct {
 	*world
-	a, b, c, n *host
-	processes  map[*host]*os.Process
-	pin        string
-	flows      []*flow
+	a, b, c   *host
+	processes map[*host]*os.Process
+	pin       string
+	flows     []*flow
 }
 
 // A flow is a client's connection, or its UDP socket, in a faultWorld.
@@ -56,33 +54,22 @@ type flow struct {
 func (r role) addFaultServices(cfg *node.Config) {
 	cfg.Services = append(cfg.Services,
 		node.Service{Name: "stay", Port: stayPort, Policy: policies.Stay{}},
-		node.Service{Name: "backend", Port: backendPort, Policy: sendTo("n"), Check: alwaysHealthy},
-		node.Service{Name: "peer-udp", Proto: dpr.UDP, Port: peerUDPPort, Policy: r.policy(), Check: alwaysHealthy},
-		node.Service{Name: "backend-udp", Proto: dpr.UDP, Port: backendUDPPort, Policy: sendTo("n"), Check: alwaysHealthy})
+		node.Service{Name: "peer-udp", Proto: dpr.UDP, Port: peerUDPPort, Policy: r.policy(), Check: alwaysHealthy})
 	cfg.Timeouts.Closed = time.Second
-	cfg.NATBackends = []node.NATBackend{{ID: "n", Services: map[string][]netip.AddrPort{
-		"backend":     {netip.AddrPortFrom(r.Backend, backendPortOf(backendPort))},
-		"backend-udp": {netip.AddrPortFrom(r.Backend, backendPortOf(backendUDPPort))},
-	}}}
 }
 
 func newFaultWorld(t *testing.T, v6 bool) *faultWorld {
 	t.Helper()
-	w := &faultWorld{world: newWorld(t, v6, "a", "b", "c", "n"), processes: map[*host]*os.Process{}, pin: lab.PinDir(t)}
-	w.a, w.b, w.c, w.n = w.hosts["a"], w.hosts["b"], w.hosts["c"], w.hosts["n"]
-	w.userspace, w.reports = "ab", w.reports[:3]
-	delete(w.hosts, "n")
+	w := &faultWorld{world: newWorld(t, v6, "a", "b", "c"), processes: map[*host]*os.Process{}, pin: lab.PinDir(t)}
+	w.a, w.b, w.c = w.hosts["a"], w.hosts["b"], w.hosts["c"]
+	w.userspace = "ab"
 	for _, h := range w.hosts {
 		h.serve(t, port)
 		h.serve(t, stayPort)
-		h.serve(t, backendPort)
 		h.serveNames(t, peerUDPPort)
-		h.serveNames(t, backendUDPPort)
 	}
-	w.n.serve(t, backendPortOf(backendPort))
-	w.n.serveNames(t, backendPortOf(backendUDPPort))
 	observer := w.c.role("")
-	observer.Backend = w.n.addr
+	observer.Faults = true
 	w.c.open(t, observer.config())
 	w.startRouters(t, w.a, w.b)
 	return w
@@ -94,7 +81,7 @@ func (w *faultWorld) startRouters(t *testing.T, hosts ...*host) {
 	var waits []func()
 	for _, h := range hosts {
 		r := h.role("b")
-		r.Pin, r.Backend = w.pin, w.n.addr
+		r.Pin, r.Faults = w.pin, true
 		var await func()
 		w.processes[h], await = h.launch(t, r)
 		waits = append(waits, await)
@@ -221,7 +208,6 @@ func (w *faultWorld) addFlows(t *testing.T) {
 	t.Helper()
 	a, b := w.a, w.b
 	w.addAllKinds(t, a.at(port), "b", "b web", a, b)
-	w.addAllKinds(t, a.at(backendPort), "n", "", a)
 	w.addAllKinds(t, a.at(stayPort), "a", "a stay")
 	w.addAllKinds(t, b.at(port), "b", "b web")
 	kept, changed := w.dialTwice(t, a, b)
@@ -231,7 +217,6 @@ func (w *faultWorld) addFlows(t *testing.T) {
 	w.addIdle("local, with a twin", kept, "b web")
 	w.addIdle("redirected, with a changed port", changed, "b web", a, b)
 	w.addDatagrams(t, a.at(peerUDPPort), "b", a, b)
-	w.addDatagrams(t, a.at(backendUDPPort), "n", a)
 	w.addDatagrams(t, b.at(peerUDPPort), "b")
 }
 
@@ -296,7 +281,7 @@ func (w *faultWorld) listSteered(h *host) (tuples []string) {
 			addr, _ := netip.AddrFromSlice(e.Key[i*size:][:size])
 			return netip.AddrPortFrom(addr, binary.BigEndian.Uint16(e.Key[2*size+4+4*i:]))
 		}
-		if src, dst := end(0), end(1); e.Key[2*size] == unix.IPPROTO_TCP && (src.Addr() == client || dst.Addr() == client || src.Addr() == w.n.addr) {
+		if src, dst := end(0), end(1); e.Key[2*size] == unix.IPPROTO_TCP && (src.Addr() == client || dst.Addr() == client) {
 			tuples = append(tuples, fmt.Sprint(src, " to ", dst))
 		}
 	}

@@ -111,8 +111,6 @@ func TestOwnCheckFollowsTheConfiguration(t *testing.T) {
 		cfg.Services = []Service{{Name: "web", Port: 80, Check: func(netip.AddrPort) health.Check { return func(context.Context) error { return nil } }}}
 		require.NoError(t, n.Reconfigure(cfg))
 		require.True(t, healthy())
-		check, _ := n.monitor.backendHealth(new(webBackend("s", "192.0.2.9:80")), "web")
-		require.Zero(t, check, "a server without a check")
 	})
 }
 
@@ -211,16 +209,11 @@ func TestWhatMayReplaceABusyService(t *testing.T) {
 			require.Len(t, next.formerServices, min(i, 1))
 			require.Contains(t, next.frontendAddrs(), own[0])
 		}
-		old.NATBackends = []NATBackend{{ID: "b"}, {ID: "idle"}}
-		require.Empty(t, n.usage.removedBackends(old, old.NATBackends))
-		require.Equal(t, old.NATBackends[1:], old.listBackends(n.wiring.peers))
-		next, _ := n.usage.nextSetup(old, n.cfg)
-		require.Equal(t, old.NATBackends[:1], next.removedBackends)
-		next.removedBackends = old.NATBackends
+		next, _ := n.usage.nextSetup(old, Config{})
 		n.current.Store(next)
 		n.dropUnused()
 		kept := n.current.Load()
-		require.Equal(t, old.NATBackends[:1], kept.removedBackends)
+		require.Equal(t, old.Services, kept.formerServices)
 		n.dropUnused()
 		require.Same(t, kept, n.current.Load())
 	})

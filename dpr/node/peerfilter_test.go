@@ -75,11 +75,10 @@ func TestWhomAPeerSpeaksFor(t *testing.T) {
 	}
 }
 
-// A host is not a peer if it reports an impossible address, or has the ID of a configured server.
+// A host is not a peer if it reports an impossible address.
 func TestInvalidPeersAreFiltered(t *testing.T) {
 	cfg := Config{
 		Addr: netip.MustParseAddr("192.0.2.1"), TunnelPort: 6080, Logger: slog.New(slog.DiscardHandler),
-		NATBackends: []NATBackend{{ID: "backend"}},
 	}
 	reported := make(map[string]loadinfo.Member)
 	for _, at := range []string{
@@ -88,7 +87,6 @@ func TestInvalidPeersAreFiltered(t *testing.T) {
 	} {
 		reported[at] = loadinfo.Member{ID: at, Node: netip.MustParseAddrPort(at)}
 	}
-	reported["backend"] = loadinfo.Member{ID: "backend", Node: netip.MustParseAddrPort("192.0.2.3:6080")}
 	peers, err := (&setup{Config: cfg}).filterPeers(datapathtest.Idle{}, reported)
 	require.NoError(t, err)
 	require.Equal(t, []string{"192.0.2.2:6080"}, slices.Collect(maps.Keys(peers)))

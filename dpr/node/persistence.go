@@ -74,7 +74,7 @@ func (s *setup) shortestPersistence() (d time.Duration) {
 	return d
 }
 
-// BoundTo returns the ID of the host or NAT backend to which [Service.Persistence] binds a client, for one of
+// BoundTo returns the ID of the host to which [Service.Persistence] binds a client, for one of
 // this host's frontends. Protocol 0 means TCP.
 func (n *Node) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPort) (host string, isBound bool) {
 	c, isBound := enginectl.Of(n.engine).FindTemplate(cmp.Or(proto, dpr.TCP), dpr.FlowKey{Client: netip.AddrPortFrom(client, 0), Frontend: frontend})

@@ -23,7 +23,6 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/linux/network"
-	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -76,7 +75,6 @@ func newTestNode(t *testing.T, network *dprtest.Network, name string, number, ho
 		ID:       name,
 		Addr:     c.addrs[0],
 		Services: []node.Service{{Name: "web", Port: 80, PortEnd: 81, Addrs: c.addrs[:1]}},
-		NAT:      dpr.NAT{Sources: c.addrs[:1]},
 		Keys:     []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}},
 		Period:   testNodePeriod,
 		MaxFlows: 4096,
@@ -125,10 +123,6 @@ func (c *testNode) services() []dpr.Service {
 }
 
 func (c *testNode) captures(pkt []byte, leaving bool) bool {
-	var h header.Packet
-	if !leaving && h.Parse(pkt) == header.OK && h.SrcPort == 8080 { // from a NAT backend
-		return true
-	}
 	return slices.ContainsFunc(c.services(), func(s dpr.Service) bool {
 		return netstack.Ports(s.Proto, s.Port, max(s.Port, s.PortEnd))(pkt, leaving)
 	})
@@ -344,7 +338,6 @@ func TestReconfigureRefuses(t *testing.T) {
 			"Interface cannot change from  to x":             func(c *node.Config) { c.Interface = "x" },
 			"Interfaces cannot change from [] to":            func(c *node.Config) { c.Interfaces = []string{"x"} },
 			"Period cannot change from 200ms to":             func(c *node.Config) { c.Period = time.Second },
-			"NAT cannot change from 61000-65535":             func(c *node.Config) { c.NAT.First = 50000 },
 			"Pin cannot change from /sys/fs/bpf/carom to /x": func(c *node.Config) { c.Pin = "/x" },
 			"MaxFlows cannot change from 4096 to 9":          func(c *node.Config) { c.MaxFlows = 9 },
 			"Cluster cannot change":                          func(c *node.Config) { c.Cluster = "blue" },
@@ -449,22 +442,5 @@ func TestAliasPrefixesChange(t *testing.T) {
 		p.b.cfg.AliasPrefixes = nil
 		p.reconfigure(p.b)
 		p.redirected(80)
-	})
-}
-
-// A host that is only devices and sockets reaches a NAT backend, too.
-func TestNATBackendInMemory(t *testing.T) {
-	t.Parallel()
-	withPair(t, func(t *testing.T, p *pair) {
-		at := netip.MustParseAddrPort("198.18.0.50:8080")
-		backend := &testNode{memoryHost: &memoryHost{stack: newBubbleStack(p.network, "s", at.Addr(), nil)}, cfg: node.Config{ID: "s"}}
-		var running sync.WaitGroup
-		running.Go(func() { backend.stack.Run(t.Context()) })
-		t.Cleanup(running.Wait)
-		backend.echo(t, at.Port())
-		p.a.cfg.Services = []node.Service{{Name: "web", Port: 80, Addrs: p.a.addrs[:1], Policy: sendTo("s")}}
-		p.a.cfg.NATBackends = []node.NATBackend{{ID: "s", Services: map[string][]netip.AddrPort{"web": {at}}}}
-		p.reconfigure(p.a)
-		p.await("s serves", func() bool { return p.connect(p.a.addrs[0], 80).served == "s" })
 	})
 }

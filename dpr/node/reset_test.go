@@ -49,7 +49,7 @@ func TestFlowsOfDeadPeers(t *testing.T) {
 	engine, err := dpr.New(dpr.Config{MaxFlows: 2 * maxSolicited, Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{peerAddr}}}})
 	require.NoError(t, err)
 	defer engine.Close()
-	peers := []dpr.Peer{{Name: "gone"}, {Name: "dead"}, {Name: "well"}, {Name: "NAT backend"}}
+	peers := []dpr.Peer{{Name: "gone"}, {Name: "dead"}, {Name: "well"}}
 	require.NoError(t, engine.SetPeers(peers))
 	var flows []dpr.FlowKey
 	for i, p := range peers {

@@ -91,7 +91,7 @@ func (s *spyPolicy) Build(snap *lb.Snapshot) lb.Picker { s.last = snap; return n
 func TestWhatPoliciesSee(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		policy, cfg := new(spyPolicy), n.current.Load()
-		cfg.Services[0].Policy, cfg.NATBackends = policy, []NATBackend{webBackend("s", "192.0.2.9:80")}
+		cfg.Services[0].Policy = policy
 		n.updatePickers(time.Now())
 		require.Nil(t, policy.last, "a host that is joining serves its own clients")
 		n.setState(loadinfo.Up)
@@ -110,7 +110,7 @@ func TestWhatPoliciesSee(t *testing.T) {
 			require.NoError(t, n.table.Receive(loadinfo.Report{ID: "b", Incarnation: 1, Seq: 2 + seq, Weight: 1, Node: b.Node, Frontends: b.Frontends, Services: b.Services}, now))
 		}
 		require.True(t, usable())
-		require.Len(t, policy.last.Hosts, 3)
+		require.Len(t, policy.last.Hosts, 2)
 		require.Equal(t, 10*n.cfg.Period, policy.last.Taken)
 		n.prober.enabled = true
 		require.False(t, usable())

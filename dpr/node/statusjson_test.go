@@ -22,7 +22,6 @@ func TestStatusIsReadable(t *testing.T) {
 		State:         loadinfo.Draining,
 		Drain:         node.StopServing,
 		Members:       []loadinfo.Member{{ID: "b", Node: netip.MustParseAddrPort("10.0.0.2:6080"), Age: 394335564}},
-		NATBackends:   []node.NATBackendStatus{{}},
 		Engine:        dpr.Stats{Flows: map[dpr.FlowState]int{dpr.Established: 3}},
 		Takeovers:     []node.Takeover{{}},
 		DatapathStats: node.DatapathStats{Missing: []string{"eth1"}},

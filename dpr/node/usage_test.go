@@ -28,7 +28,7 @@ func TestCountRedirected(t *testing.T) {
 				ID: "b", State: loadinfo.Down, Reported: tt.reported,
 				Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("db"), Conns: 7}, {ID: web, Conns: tt.conns}},
 			}}
-			open := map[string]map[string]int{"b": {"web": 3, "db": 7}, "NAT backend": {"web": 1}}
+			open := map[string]map[string]int{"b": {"web": 3, "db": 7}, "without a report": {"web": 1}}
 			require.Equal(t, tt.want+1, countRedirected(members, open, "web"))
 		})
 	}

@@ -29,8 +29,6 @@ func TestUserspace(t *testing.T) {
 		{"ab", "interface made again over IPv6", TestInterfaceMadeAgain},
 		{"abc", "prefix", TestPrefix},
 		{"ab", "refused address", TestPeerRefusesASecondAddress},
-		{"a", "NAT backend", TestNATBackend},
-		{"a", "reconfigure", TestReconfigureNATBackends},
 		{"ab", "blocked log", func(t *testing.T) { testStuckRouter(t, "log") }},
 		{"ab", "nothing is left", TestNothingIsLeft},
 	} {
@@ -135,22 +133,6 @@ func (h *host) countReceived(t *testing.T) int64 {
 	link, err := h.Netlink().LinkByName("eth0")
 	require.NoError(t, err)
 	return int64(link.Attrs().Statistics.RxBytes)
-}
-
-// A NAT backend refuses datagrams, and their client learns of it.
-func TestUserspaceNATBackendRefuses(t *testing.T) {
-	t.Parallel()
-	eachFamily(t, func(t *testing.T, v6 bool) {
-		w := newWorld(t, v6, "a", "b")
-		w.userspace = "a"
-		a := w.hosts["a"]
-		a.serveDatagrams(t, closedPort) // so that only b refuses
-		cfg := a.role("").config()
-		cfg.Services = []node.Service{{Name: "closed", Proto: dpr.UDP, Port: closedPort, Policy: sendTo("b"), Check: alwaysHealthy}}
-		cfg.NATBackends = []node.NATBackend{{ID: "b", Services: map[string][]netip.AddrPort{"closed": {w.hosts["b"].at(backendPortOf(closedPort))}}}}
-		a.open(t, cfg)
-		requireRefused(t, w.client, a.at(closedPort))
-	})
 }
 
 // Both hosts work with the TUNs of package water. When an owner closes its TUN, Run says so, and the host serves

@@ -32,16 +32,11 @@ func smallConfig() Config {
 	return Config{ID: "a", Addr: ips("192.0.2.1")[0], Services: []Service{{Name: "web", Port: 80}}, Peers: addrPorts("192.0.2.2:0"), NoPin: true, AcceptUnlisted: true}
 }
 
-func webBackend(id string, at ...string) NATBackend {
-	return NATBackend{ID: id, Services: map[string][]netip.AddrPort{"web": addrPorts(at...)}}
-}
-
 // requireRange checks that a field accepts the good values, and that the errors for the bad ones name it.
 func requireRange[T any](t *testing.T, field string, set func(*Config, T), good []T, bad ...T) {
 	t.Helper()
 	for i, value := range slices.Concat(good, bad) {
 		cfg := smallConfig()
-		cfg.NATBackends = []NATBackend{webBackend("s", "192.0.2.9:80")}
 		set(&cfg, value)
 		if _, err := cfg.withDefaults(); i < len(good) {
 			require.NoError(t, err, "%s %v", field, value)
@@ -56,15 +51,14 @@ func letters(n int) string { return strings.Repeat("x", n) }
 
 func TestLimitsOfAHost(t *testing.T) {
 	requireRange(t, "ID", func(c *Config, s string) { c.ID = s }, []string{letters(64)}, letters(65), "\xff", "a\n", "\x1b[2J", "\u009b", "a\u202e")
-	addr := func(c *Config, a netip.Addr) { c.Addr, c.NATBackends = a, nil }
+	addr := func(c *Config, a netip.Addr) { c.Addr = a }
 	requireRange(t, "Addr is missing", addr, nil, netip.Addr{})
 	requireRange(t, "node: Addr", addr, ips("169.254.0.1", "2001:db8::1"),
 		ips("127.0.0.1", "::ffff:0.0.0.0", "224.0.0.1", "fe80::1", "2001:db8::1%eth0")...)
 	requireRange(t, "Weight", func(c *Config, n int) { c.Weight = new(n) }, []int{0, 65535}, -1, 65536)
 	requireRange(t, "Period", func(c *Config, d time.Duration) { c.Period = d }, []time.Duration{minPeriod, maxPeriod}, minPeriod-1, maxPeriod+1)
-	requireRange(t, "tunnel_port", func(c *Config, p uint16) { c.TunnelPort = p }, []uint16{79, 81, 60999}, 80, 61000, 65535)
+	requireRange(t, "tunnel_port", func(c *Config, p uint16) { c.TunnelPort = p }, []uint16{79, 81, 65535}, 80)
 	requireRange(t, "TunnelPort", func(c *Config, p uint16) { c.TunnelPort = p }, nil, defaultReportPort)
-	requireRange(t, "report_port", func(c *Config, p uint16) { c.ReportPort = p }, []uint16{80, 60999}, 61000)
 	requireRange(t, "Peers[0]", func(c *Config, to netip.AddrPort) { c.Peers[0] = to }, addrPorts("255.255.255.255:1"),
 		append(addrPorts("0.0.0.0:1", "224.0.0.1:1", "[2001:db8::2]:1"), netip.AddrPort{})...)
 	requireRange(t, "Peers[0]", func(c *Config, a netip.Addr) { addr(c, a); c.Peers = addrPorts("[2001:db8::2]:1") }, ips("2001:db8::1"))
@@ -82,7 +76,7 @@ func TestLimitsOfAHost(t *testing.T) {
 
 func TestLimitsOfServices(t *testing.T) {
 	requireRange(t, "node: Services", func(c *Config, n uint16) {
-		c.Services, c.NATBackends = nil, nil
+		c.Services = nil
 		for i := range n {
 			c.Services = append(c.Services, Service{Name: fmt.Sprint(i), Port: i + 1})
 		}
@@ -92,7 +86,7 @@ func TestLimitsOfServices(t *testing.T) {
 			c.Services[0].Addrs = append(c.Services[0].Addrs, netip.AddrFrom4([4]byte{10, 0, 0, i}))
 		}
 	}, []byte{loadinfo.MaxFrontends}, loadinfo.MaxFrontends+1)
-	requireRange(t, "Name", func(c *Config, s string) { c.Services[0].Name, c.NATBackends = s, nil }, []string{letters(63)}, "", letters(64), "\xff", "a\n")
+	requireRange(t, "Name", func(c *Config, s string) { c.Services[0].Name = s }, []string{letters(63)}, "", letters(64), "\xff", "a\n")
 	requireRange(t, "Proto", func(c *Config, p dpr.Proto) { c.Services[0].Proto = p }, []dpr.Proto{dpr.TCP, dpr.UDP}, 1)
 	requireRange(t, "PortEnd", func(c *Config, p uint16) { c.Services[0].PortEnd = p }, []uint16{80, 81}, 79)
 	requireRange(t, "Weight", func(c *Config, n int) { c.Services[0].Weight = new(n) }, []int{0, 65535}, -1, 65536)
@@ -106,7 +100,6 @@ func TestLimitsOfServices(t *testing.T) {
 		{Name: "UDP at another address", Proto: dpr.UDP, Port: 53, Addrs: other},
 		{Name: "TCP at another address", Port: 79, PortEnd: 80, Addrs: other},
 		{Name: "a lower UDP port", Proto: dpr.UDP, Port: 52},
-		{Name: "a NAT port at another address", Port: 61000, Addrs: other},
 	}, []Service{
 		{Name: "web", Port: 81},
 		{Name: "no port"},
@@ -134,25 +127,12 @@ func TestFieldErrorOfTheEngine(t *testing.T) {
 	require.Equal(t, "MaxFlows", wrong.Field())
 }
 
-func TestLimitsOfNATBackends(t *testing.T) {
-	requireRange(t, "NATBackends[0].ID", func(c *Config, s string) { c.NATBackends[0].ID = s }, []string{letters(64)}, letters(65), "a\r")
-	requireRange(t, "Weight", func(c *Config, n int) { c.NATBackends[0].Weight = new(n) }, []int{0, 65535}, -1, 65536)
-	requireRange(t, "NAT", func(c *Config, n int) { c.NATBackends, c.TunnelPort = c.NATBackends[:n], 61000 }, []int{0}, 1)
-	requireRange(t, "NAT", func(c *Config, p uint16) { c.NAT.Last, c.TunnelPort = 62000, p }, []uint16{62001}, 62000)
-	requireRange(t, "NATBackends[1]", func(c *Config, at string) {
-		c.Services[0].Addrs = ips("192.0.2.7", "2001:db8::1")
-		c.NATBackends = append(c.NATBackends, webBackend("t", at))
-	}, []string{"192.0.2.9:81", "192.0.2.8:80", "[2001:db8::9]:80"}, "[::ffff:192.0.2.9]:80", "224.0.0.1:80", "192.0.2.7:80")
-}
-
 func TestConfigIsCopied(t *testing.T) {
 	given := smallConfig()
-	given.Interface, given.NATBackends = "eth0", []NATBackend{webBackend("s", "192.0.2.9:80")}
+	given.Interface = "eth0"
 	cfg, err := given.withDefaults()
 	require.NoError(t, err)
-	clear(given.NATBackends[0].Services["web"])
 	clear(given.Peers)
-	require.Equal(t, []NATBackend{webBackend("s", "192.0.2.9:80")}, cfg.NATBackends)
 	require.EqualValues(t, defaultReportPort, cfg.Peers[0].Port())
 	require.Equal(t, []string{"eth0"}, cfg.Interfaces)
 	require.NotNil(t, cfg.Logger)
@@ -162,7 +142,7 @@ func TestConfigIsCopied(t *testing.T) {
 	again, err := cfg.withDefaults()
 	require.NoError(t, err)
 	places := func(c Config) []any {
-		return []any{c.Weight, &c.Keys[0].Secret[0], &c.Interfaces[0], &c.AliasPrefixes[0], &c.NAT.Sources[0], c.Services[0].Weight, &c.Services[0].Addrs[0]}
+		return []any{c.Weight, &c.Keys[0].Secret[0], &c.Interfaces[0], &c.AliasPrefixes[0], c.Services[0].Weight, &c.Services[0].Addrs[0]}
 	}
 	for i, place := range places(cfg) {
 		require.NotSame(t, place, places(again)[i], i)

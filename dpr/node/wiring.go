@@ -28,7 +28,7 @@ type wiring struct {
 	reported map[string]loadinfo.Member // the peers as they describe themselves
 
 	peers        map[string]loadinfo.Member // reported, filtered by filterPeers
-	routes       map[string]route           // to the peers and the NAT backends
+	routes       map[string]route           // to the peers
 	mtus         map[netip.Addr]int         // of the routes to the peers, by node address
 	routesValid  bool                       // routes is up to date
 	enginePeers  []dpr.Peer                 // as the engine has them

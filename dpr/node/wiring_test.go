@@ -43,7 +43,7 @@ type stub struct {
 
 func (s *stub) FailOpen() { s.failOpens++ }
 
-func (s *stub) PathMTU(netip.Addr, bool) (int, error)                    { return s.mtu, nil }
+func (s *stub) PathMTU(netip.Addr) (int, error)                          { return s.mtu, nil }
 func (s *stub) Apply(d datapath.State) error                             { s.peers = d.Peers; return s.err }
 func (s *stub) TakeHeldFlows([]netip.Addr) []dpr.FlowKey                 { return s.held }
 func (s *stub) Abort(a []netip.Addr) (int, error)                        { s.aborted = a; return len(a), s.err }
@@ -122,15 +122,13 @@ func TestDrainBeforeRun(t *testing.T) {
 
 func TestMTUsFollowThePath(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		n.current.Load().NATBackends = []NATBackend{webBackend("s", "192.0.2.9:80")}
 		for path, want := range map[int]int{9000: 9000, minPathMTU: minPathMTU, minPathMTU - 1: ethernetMTU} {
 			s.mtu = path
 			n.Refresh()
-			require.Equal(t, map[string]int{"b": want - gue.Overhead(false), "s": want}, n.Status().MTU)
-			require.Len(t, s.peers, 2)
-			require.NotZero(t, s.peers[1].ID)
+			require.Equal(t, map[string]int{"b": want - gue.Overhead(false)}, n.Status().MTU)
+			require.Len(t, s.peers, 1)
+			require.NotZero(t, s.peers[0].ID)
 			require.Equal(t, dpr.Tunnel, s.peers[0].Mode)
-			require.True(t, s.peers[1].NoQueries, "a NAT backend responds to no queries")
 		}
 		s.err = errors.New("map is full")
 		require.NoError(t, n.refresh(), "without a change the kernel is left alone")
@@ -187,13 +185,6 @@ func TestRemovedServiceStaysForItsConnections(t *testing.T) {
 		n.dropUnused()
 		require.Len(t, n.wiring.applied.Services, 1)
 	})
-}
-
-func TestRemovedBackendIsForgottenOnceIdle(t *testing.T) {
-	n := new(stub).node(t)
-	n.current.Load().removedBackends = []NATBackend{webBackend("s", "192.0.2.9:80")}
-	n.dropUnused()
-	require.Empty(t, n.Status().NATBackends)
 }
 
 func TestDrainedWaitsUntilPeersKnow(t *testing.T) {

@@ -157,8 +157,8 @@ type role struct {
 	Level    slog.Level // the log level
 	Pin      string     // without it nothing is pinned
 	Datapath node.Datapath
-	// Backend is a NAT backend. If it is set, the node has the services of a faultWorld.
-	Backend netip.Addr
+	// Faults gives the node the services of a faultWorld.
+	Faults bool
 }
 
 func (h *host) role(sendTo string) role {
@@ -187,7 +187,7 @@ func (r role) config() node.Config {
 		MaxFlows: 4096, // allocating a million takes longer than most tests
 		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: r.Level})),
 	}
-	if r.Backend.IsValid() {
+	if r.Faults {
 		r.addFaultServices(&cfg)
 	}
 	return cfg

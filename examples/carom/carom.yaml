@@ -59,13 +59,13 @@ services:
     # dials at the same address follow, on all of the service's ports, while any is open and for
     # this long after. From 1s to 168h; docs/PERSISTENCE.md has the details.
     #persistence: 5m                 # example; default: each connection is placed by itself
-    # Hosts or "servers", by their id, that get connections only while no other can. Then the
+    # Hosts, by their id, that get connections only while no other can. Then the
     # first of them that can gets all.
-    #backup: [spare, old-web]        # example; default: none
+    #backup: [spare, sorry]          # example; default: none
     # What happens to a client if no healthy server can take it. With no, the host that it has dialled serves
     # it, since a check may be wrong. Say yes if that does harm, as at a database's replica.
     #refuse_if_none_healthy: no
-    # The health check, of this host's own server at the first of addrs, and of "servers" below.
+    # The health check, of this host's own server at the first of addrs.
     # One of these lines, or a section as in the next service:
     #   tcp                the server accepts a connection
     #   http /healthz      it responds to a GET with a status from 200 to 399
@@ -73,7 +73,7 @@ services:
     #   /etc/carom/check   this program succeeds; its argument is the server's address and port
     #   /usr/bin/pg_isready -h {addr} -p {port}   the same with arguments of your choice
     # A program has no capabilities, even as root.
-    # Default: whether a socket has the port, or NAT leads from it to one; for "servers", tcp.
+    # Default: whether a socket has the port, or NAT leads from it to one.
     # While most hosts' checks time out, all may merely be busy, and they still get connections.
     #check: http /healthz            # example
     # This host's capacity for the service. 0 means no new connections.
@@ -102,24 +102,6 @@ services:
     #  timeout: 500ms            # default: half the interval
     #  fall: 3                   # after so many failures in a row the host gets no new connections,
     #  rise: 2                   # until so many checks in a row succeed; both 1 for the default check
-
-# NAT backends: more servers, on hosts without a router. Their connections are translated (NAT), so the
-# server sees this host as its client. Each host checks the servers itself, and counts only
-# the connections that it has forwarded to them. If you remove a server, its open connections
-# continue.
-#servers:
-#  - id: old-web                 # must differ from the hosts' names
-#    services:
-#      - name: web               # one of the services above
-#        at: ["192.0.2.31:8080", "[2001:db8::31]:8080"]   # IPv4, IPv6 or both;
-#                                # all of the service's ports go to this port
-#    weight: 100                 # 0 means no new connections
-
-# The source ports of connections to "servers". Nothing else on this host may use them: the
-# kernel's net.ipv4.ip_local_port_range must end below, or ip_local_reserved_ports must
-# include them. Each endpoint of a server can use all of them, and each port at most once a
-# minute. (restart)
-#nat_ports: 61000-65535
 
 # How load reports travel. broadcast: from each host to all others, for a cluster on one
 # network. gossip: from host to host, for a cluster on several networks, or with hundreds of

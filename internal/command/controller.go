@@ -23,7 +23,7 @@ type Controller interface {
 }
 
 // controlledFields are the fields of the file that a Controller supplies, or that could conflict with those.
-var controlledFields = []string{"id", "addr", "services", "servers", "weight", "peers", "transport", "dns"}
+var controlledFields = []string{"id", "addr", "services", "weight", "peers", "transport", "dns"}
 
 // serveControlled is serve for a router that a controller configures.
 func serveControlled(ctx context.Context, config string, open opener, controller Controller, log *slog.Logger) error {

@@ -42,10 +42,10 @@ bad   start                  2
 }
 
 func TestDoctorOfUnknownBackup(t *testing.T) {
-	r := start(t, string(editedSettings(t, "port: 80", "port: 80\n    backup: [a, sorry, h9]"))+"servers: [{id: sorry, services: [{name: web, at: 192.0.2.31:80}]}]")
+	r := start(t, string(editedSettings(t, "port: 80", "port: 80\n    backup: [a, h9]")))
 	require.EventuallyWithT(t, func(c *assert.CollectT) {
 		_, out, _ := r.call("doctor")
-		require.Contains(c, out, `service web has the backup "h9", but no such host or server is known: start it, or give one of a, sorry`)
+		require.Contains(c, out, `service web has the backup "h9", but no such host is known: start it, or give one of a`)
 		require.Equal(c, 1, strings.Count(out, "has the backup"), out)
 	}, time.Minute, 50*time.Millisecond)
 }

@@ -435,7 +435,7 @@ func TestMetricsAreExplained(t *testing.T) {
 	metric := regexp.MustCompile("carom_[a-z_]+")
 	var exist []string
 	// Only hosts that probe, translate, or have run for days have these.
-	for _, d := range []*prometheus.Desc{descPath, descServerUp, descExcluded, descExpected, descFull} {
+	for _, d := range []*prometheus.Desc{descPath, descExcluded, descExpected, descFull} {
 		exist = append(exist, metric.FindString(d.String()))
 	}
 	withNode(t, func(s *testNode) {

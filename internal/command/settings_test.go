@@ -50,7 +50,7 @@ func TestExampleFile(t *testing.T) {
 
 // knownFields returns all existing fields.
 func knownFields(t *testing.T) (fields []string) {
-	_, err := parseSettings("f", []byte("x: 1\nservices: [{x: 1, check: {x: 1}}]\nservers: [{x: 1, services: [{x: 1}]}]\nkeys: [{x: 1}]\ntimeouts: {x: 1}\ndns: {x: 1}\n"))
+	_, err := parseSettings("f", []byte("x: 1\nservices: [{x: 1, check: {x: 1}}]\nkeys: [{x: 1}]\ntimeouts: {x: 1}\ndns: {x: 1}\n"))
 	require.Error(t, err)
 	for _, m := range regexp.MustCompile(`no such field: give one of (.*)`).FindAllStringSubmatch(err.Error(), -1) {
 		fields = append(fields, strings.Split(m[1], ", ")...)
@@ -81,8 +81,6 @@ weight: 5
 timeouts: {udp_new: 1m30s}
 interfaces: eth7
 max_flows: 10
-servers: {id: c, services: {name: a, at: 192.0.2.31:81}, weight: 0}
-nat_ports: 40000-50000
 takeover: no
 pin: /sys/fs/bpf/x
 `))
@@ -95,15 +93,23 @@ pin: /sys/fs/bpf/x
 			{Name: "b", Port: 8000, PortEnd: 8010, Addrs: []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")},
 				MorePorts: []node.PortRange{{First: 443, Last: 443}}},
 		},
-		Peers:    []netip.AddrPort{netip.MustParseAddrPort("[2001:db8::ff]:6082")},
-		Keys:     []loadinfo.Key{{ID: 3, Secret: []byte{0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15}}},
-		Timeouts: dpr.Timeouts{UDPNew: 90 * time.Second},
-		NATBackends: []node.NATBackend{{
-			ID: "c", Weight: new(0),
-			Services: map[string][]netip.AddrPort{"a": {netip.MustParseAddrPort("192.0.2.31:81")}},
-		}},
-		NAT: dpr.NAT{First: 40000, Last: 50000}, NoTakeover: true, Cluster: "blue", AcceptUnlisted: true,
+		Peers:      []netip.AddrPort{netip.MustParseAddrPort("[2001:db8::ff]:6082")},
+		Keys:       []loadinfo.Key{{ID: 3, Secret: []byte{0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15}}},
+		Timeouts:   dpr.Timeouts{UDPNew: 90 * time.Second},
+		NoTakeover: true, Cluster: "blue", AcceptUnlisted: true,
 	}, s.Config)
+}
+
+// A file for servers that run no router gets one error, whatever else is wrong with it.
+func TestServersWithoutRouter(t *testing.T) {
+	for place, text := range map[string]string{
+		"f:2: servers":   "services: {name: web, port: 80, backup: sorry}\nservers:\n  - {id: sorry, services: [{name: web, at: 192.0.2.31:80}]}\nnat_ports: 61000-65535",
+		"f:1: servers":   "servers:\nperiod: never",
+		"f:2: nat_ports": "services: {name: web, port: 80}\nnat_ports: 61000-65535",
+	} {
+		_, err := parseSettings("f", []byte(text))
+		require.Regexp(t, "^"+place+": [^\n]*a proxy such as HAProxy[^\n]*MIGRATING.md$", err)
+	}
 }
 
 // By default, redirected connections survive the router.
@@ -171,7 +177,6 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"an unknown field of a service", "    port: 80", "    port: 80\n    prot: tcp", "f:6: services[0].prot", "no such field", "give one of name, protocol, port"},
 	{"an unknown field of a key", "{id: 1, ", "{id: 1, name: x, ", "f:8: keys[0].name", "no such field", "give one of id, secret, file"},
 	{"an unknown field of a check", "port: 80", "port: 80\n    check: {inter: 3s}", "f:6: services[0].check.inter", "no such field", "give one of http, status, host, tls, ca, program, port, interval, timeout, rise, fall"},
-	{"an unknown field of a server's service", "syn_rate: 20000", "servers: [{id: c, services: [{name: web, port: 3}]}]", "f:12: servers[0].services[0].port", "no such field", "give one of name, at"},
 	{"an unknown timeout", "closing: 4m", "open: 4m", "f:14: timeouts.open", "no such field", "give one of embryonic"},
 	{"a field twice", "weight: 100", "weight: 100\nweight: 5", "f:10: weight", "appears twice", "remove one"},
 	{"a field of another kind", "period: 500ms", "period: [1]", "f:10: period", "this is a list", "give one value"},
@@ -231,18 +236,6 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"a time backwards", "period: 500ms", "period: -1s", "f:10: period", `"-1s"`, "give a time above 0"},
 	{"a period too short", "period: 500ms", "period: 1ms", "f:10: ", "period 1ms", "to 1m0s"},
 	{"equal ports", "tunnel_port: 6080", "tunnel_port: 6082", "f:11: ", "tunnel_port and report_port are both 6082", "give different ports"},
-	{"a server without an endpoint", "syn_rate: 20000", "servers: [{id: c, services: [{name: web}]}]", "f:12: servers[0]", "no endpoint", "give an address and a port"},
-	{"a server of nothing", "syn_rate: 20000", "servers: [{id: c}]", "f:12: servers[0]", "services is empty", "give the endpoints"},
-	{"a server without a name", "syn_rate: 20000", "servers: [{services: [{name: web, at: 192.0.2.31:80}]}]", "f:12: servers[0]", "id", "give 1 to"},
-	{"a server of another service", "syn_rate: 20000", "servers: [{id: c, services: [{name: www, at: 192.0.2.31:80}]}]", "f:12: servers[0]", "is not among the services", "give the name of one"},
-	{"a server's port", "syn_rate: 20000", "servers: [{id: c, services: [{name: web, at: 192.0.2.31}]}]", "f:12: servers[0].services[0].at", `"192.0.2.31"`, "give the address and port of a server"},
-	{"a server's service twice", "syn_rate: 20000", "servers: [{id: c, services: [{name: web, at: 192.0.2.31:80}, {name: web, at: 192.0.2.31:81}]}]", "f:12: servers[0].services[1]", "appears twice", "remove one"},
-	{"a server of the other family", "syn_rate: 20000", "servers: [{id: c, services: [{name: web, at: \"[2001:db8::31]:80\"}]}]", "f:12: servers[0]", "no address of its family", "give one"},
-	{"a server here", "syn_rate: 20000", "servers: [{id: c, services: [{name: web, at: 192.0.2.11:8080}]}]", "f:12: servers[0]", "this host's own", "needs no entry"},
-	{"an unknown field of a server", "syn_rate: 20000", "servers: [{id: c, port: 3}]", "f:12: servers[0].port", "no such field", "give one of id, services, weight"},
-	{"a range for servers", "syn_rate: 20000", "nat_ports: 9-8", "f:12: nat_ports", `"9-8"`, "range such as"},
-	{"a range for servers that is taken", "syn_rate: 20000", "nat_ports: 70-90\nservers: [{id: c, services: [{name: web, at: 192.0.2.31:80}]}]", "f:12: nat_ports", `service "web"`, "give another range"},
-	{"a range for servers on the tunnel's port", "syn_rate: 20000", "nat_ports: 6000-7000\nservers: [{id: c, services: [{name: web, at: 192.0.2.31:80}]}]", "f:12: nat_ports", "tunnel_port", "give another range"},
 	{"gossip without a key", "keys:\n  - {id: 1, secret: 00112233445566778899aabbccddeeff}", "transport: gossip", "f:7: transport", "gossip needs keys", "give all hosts the same key"},
 	{"a transport", "period: 500ms", "transport: pigeon", "f:10: transport", `"pigeon"`, "give broadcast or gossip"},
 	{"a group to find hosts", "192.0.2.255:6082", "224.0.0.9:6082\ntransport: gossip", "f:6: peers", "not a host's address", "give the addresses of some hosts"},

@@ -30,7 +30,7 @@ type State struct {
 	// Servable names the TCP services whose new connections this host can serve; see Datapath.FailOpen.
 	Servable []string
 	// Peers are the hosts that flows go to, and from whose addresses this host sends replies. They include dead hosts
-	// whose addresses were taken over, with ID 0, and NAT backends, with Servers. Flows to a peer that is left out
+	// whose addresses were taken over, with ID 0. Flows to a peer that is left out
 	// end. One whose Mode is NoPath keeps its forwarding mode and MTU, also those of an earlier process.
 	Peers []dpr.Peer
 	// Shared are the addresses of Services that peers have, too, each with the MTU of their tunnels, in bytes. What a

@@ -14,7 +14,7 @@ import (
 	"time"
 )
 
-// A Host is what is known about one candidate for a service: this host, a peer, or a NAT backend.
+// A Host is what is known about one candidate for a service: this host or a peer.
 type Host struct {
 	ID    string
 	Local bool

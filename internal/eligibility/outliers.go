@@ -8,9 +8,8 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// A server that fails at once has the fewest connections, and would attract all new ones. Whoever sees its
-// replies watches it: its own host or, for a NAT backend, each entry host. A host reports its verdict on its own
-// server, so all peers act on it at once.
+// A server that fails at once has the fewest connections, and would attract all new ones. So each host watches
+// its own servers. It reports its verdict, and all peers act on it at once.
 //
 // Nothing here knows a protocol, so a server is only ever compared with the others. Clients can make any server
 // look bad. So an ejection is also an experiment: the server's clients go to the others, and if those then look

@@ -97,10 +97,6 @@ var rules = []rule{
 		why: "it judges the evidence that it is given, without lock, randomness or I/O",
 	},
 	{
-		pkgs: patterns{"./internal/linux/pathmtu"}, only: patterns{"std", "golang.org/x/..."},
-		why: "it measures paths, whatever goes there",
-	},
-	{
 		pkgs: patterns{"./internal/control"}, only: patterns{"std", "./internal/connlimit", "./loadinfo", "golang.org/x/sys/unix"}, never: patterns{"./dpr/..."},
 		why: "the channel carries questions between hosts that share a key; what they mean is its users' matter",
 	},

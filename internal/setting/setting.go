@@ -3,7 +3,7 @@
 //
 // Only the field at fault has its Go name. Where the text of an error or a log line advises another
 // setting, it spells it as the command's file does, such as max_flows: programmers can guess MaxFlows,
-// but operators cannot guess that NATBackends is servers.
+// but operators cannot guess that ForwardingMode is path.
 package setting
 
 import "fmt"

@@ -2,16 +2,15 @@ package tracking
 
 import "time"
 
-// A Sample is the beginning or the end of a TCP connection whose replies pass this host: one that it serves, or
-// that it has given to a NAT backend. For each service and server, at most one new connection is sampled per
-// SampleInterval. The end of one that lasts for minutes may be missed.
+// A Sample is the beginning or the end of a TCP connection that this host serves. For each service, at most one new
+// connection is sampled per SampleInterval. The end of one that lasts for minutes may be missed.
 //
 // For a UDP service of this host it is a datagram: any reply, for which Ended is true, or else a request of a flow that
 // has had no reply. At most one of each kind is sampled per SampleInterval. They have no duration and no length,
 // and replies are never Redirected.
 type Sample struct {
-	// Host is the name of the NAT backend, or empty for this host.
-	Host, Service string
+	// Service is the service's name.
+	Service string
 	// Ended is false for the server's SYN-ACK, and true for the first FIN or reset of either side.
 	Ended bool
 	// ByServer says that the server has ended the connection.

@@ -24,7 +24,7 @@ func (e *engine) translate(pkts []dpr.Packet) {
 	e.Process(pkts, e.now)
 }
 
-// openEngine returns an engine with the network's flows, and notes there which servers and ports they got.
+// openEngine returns an engine with the network's flows.
 func openEngine(n *network) (*engine, error) {
 	cfg := dpr.Config{MaxFlows: n.Flows + n.Flows/4}
 	own, peers := n.addr(thisHost), []dpr.Peer{{
@@ -32,15 +32,6 @@ func openEngine(n *network) (*engine, error) {
 		Counterparts: []dpr.Counterpart{{Service: "web", Frontend: n.addr(frontend), Local: n.addr(thisHost)}},
 	}}
 	hosts := []lb.Host{{ID: "here", Flags: lb.Local | lb.Draining}}
-	if n.Backend {
-		cfg.NAT = dpr.NAT{Sources: []netip.Addr{n.addr(thisHost)}, First: 1024, Last: 65535}
-		own, peers = n.addr(frontend), nil
-		for i := range uint32(servers) {
-			at := n.at(firstServer+i, backendPort)
-			peers = append(peers, dpr.Peer{Name: at.String(), MTU: Long, Servers: map[string][]netip.AddrPort{"web": {at}}})
-			hosts = append(hosts, lb.Host{ID: at.String(), Weight: 1})
-		}
-	}
 	cfg.Services = []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: servicePort, Addrs: []netip.Addr{own}}}
 	inner, err := dpr.New(cfg)
 	if err != nil {
@@ -50,13 +41,9 @@ func openEngine(n *network) (*engine, error) {
 	if err := errors.Join(e.SetPeers(peers), e.SetSnapshot("web", &policies.RoundRobin{}, &lb.Snapshot{Hosts: hosts}, e.now)); err != nil {
 		return nil, errors.Join(err, e.Close())
 	}
-	n.sendHandshakes(Batch, func(pkts []dpr.Packet, first int, flags dprtest.Flags) {
+	n.sendHandshakes(Batch, func(pkts []dpr.Packet, flags dprtest.Flags) {
 		if flags != dprtest.SYN|dprtest.ACK { // it changes nothing, and takes time
 			e.Process(pkts, e.now)
-		}
-		for i := 0; i < len(pkts) && n.Backend && flags == dprtest.SYN; i++ {
-			f, b := &n.flows[first+i], pkts[i].Bytes()
-			f.server, f.port = be.Uint32(b[n.l4-4:]), be.Uint16(b[n.l4:])
 		}
 	})
 	if got := e.Stats().Flows[dpr.Established]; got != n.Flows {

@@ -84,12 +84,12 @@ func (g *gopacketNAT[A]) serialize(pkts []dpr.Packet) {
 			gopacket.NetworkLayer
 			gopacket.SerializableLayer
 		}
-		if hops := arrivingTTL - g.leavingTTL(); g.IPv6 {
-			ip, g.ip6.HopLimit = &g.ip6, g.ip6.HopLimit-hops
+		if g.IPv6 {
+			ip = &g.ip6
 			putAddr(g.ip6.SrcIP, to.Src)
 			putAddr(g.ip6.DstIP, to.Dst)
 		} else {
-			ip, g.ip4.TTL = &g.ip4, g.ip4.TTL-hops
+			ip = &g.ip4
 			be.PutUint32(g.ip4.SrcIP, uint32(to.Src[1]))
 			be.PutUint32(g.ip4.DstIP, uint32(to.Dst[1]))
 		}
@@ -115,13 +115,5 @@ func (g *gopacketNAT[A]) patch(pkts []dpr.Packet) {
 			continue
 		}
 		header.RewriteTCP(b, len(b)-len(g.tcp.Contents)-len(g.tcp.Payload), &to, false)
-		g.decrementHops(b)
-	}
-}
-
-// decrementHops lowers a packet's hop limit if the case calls for that.
-func (n *network) decrementHops(pkt []byte) {
-	if n.Backend {
-		header.DecrementHops(pkt)
 	}
 }

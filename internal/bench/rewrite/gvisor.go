@@ -35,20 +35,11 @@ func openGvisor(n *network) (*gvisorNAT, error) {
 		family, filter = header.IPv6ProtocolNumber, stack.EmptyFilter6()
 	}
 	dnat := &stack.DNATTarget{NetworkProtocol: family, ChangeAddress: true, ChangePort: true}
-	snat := &stack.SNATTarget{NetworkProtocol: family, ChangeAddress: true, ChangePort: true}
 	nat := g.tables.GetTable(stack.NATID, n.IPv6)
-	setChain := func(hook stack.Hook, target stack.Target) {
-		nat.Rules, nat.BuiltinChains[hook] = append(nat.Rules, stack.Rule{Filter: filter, Target: target}), len(nat.Rules)
-	}
-	setChain(stack.Prerouting, dnat)
-	if n.Backend {
-		setChain(stack.Postrouting, snat)
-	}
+	nat.Rules, nat.BuiltinChains[stack.Prerouting] = append(nat.Rules, stack.Rule{Filter: filter, Target: dnat}), len(nat.Rules)
 	g.tables.ReplaceTable(stack.NATID, nat, n.IPv6)
-	n.sendHandshakes(1, func(pkts []dpr.Packet, first int, flags dprtest.Flags) {
-		to := n.leaving(&n.flows[first], request) // only a flow's first packet meets the rules
-		dnat.Addr, dnat.Port = tcpip.AddrFromSlice(to.dst.Addr().AsSlice()), to.dst.Port()
-		snat.Addr, snat.Port = tcpip.AddrFromSlice(to.src.Addr().AsSlice()), to.src.Port()
+	dnat.Addr, dnat.Port = tcpip.AddrFromSlice(n.addr(thisHost).AsSlice()), servicePort
+	n.sendHandshakes(1, func(pkts []dpr.Packet, flags dprtest.Flags) {
 		g.translateOne(pkts[0].Bytes(), flags == dprtest.SYN|dprtest.ACK)
 	})
 	return g, nil
@@ -88,8 +79,6 @@ func (g *gvisorNAT) translateOne(b []byte, fromServer bool) {
 	switch t := g.tables; {
 	case !ok || !parse.TCP(pkt):
 		return
-	case g.Backend:
-		ok = t.CheckPrerouting(pkt, nil, "in") && t.CheckPostrouting(pkt, g.route, nil, "out")
 	case fromServer:
 		ok = t.CheckOutput(pkt, g.route, "out") && t.CheckPostrouting(pkt, g.route, nil, "out")
 	default:
@@ -97,6 +86,5 @@ func (g *gvisorNAT) translateOne(b []byte, fromServer bool) {
 	}
 	if ok {
 		copy(b[copy(b, pkt.NetworkHeader().Slice()):], pkt.TransportHeader().Slice())
-		g.decrementHops(b)
 	}
 }

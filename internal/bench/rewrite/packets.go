@@ -16,18 +16,13 @@ var be = binary.BigEndian
 const (
 	firstClient = 10 << 24
 	frontend    = 198<<24 | 18<<16 | 1
-	thisHost    = frontend + 1 // the counterpart, or where flows to backends come from
-	firstServer = frontend + 2
-	servers     = 64 // backends; each has fewer than 65,536 flows
+	thisHost    = frontend + 1 // the counterpart
 
-	clientPort, servicePort, backendPort = 40_000, 80, 8080
+	clientPort, servicePort = 40_000, 80
 )
 
-// A flow has the last four bytes of its client's and its server's address, and the port that the server sees.
-type flow struct {
-	client, server uint32
-	port           uint16
-}
+// A flow has the last four bytes of its client's address.
+type flow struct{ client uint32 }
 
 type direction int
 
@@ -51,7 +46,7 @@ func newNetwork(c Case) *network {
 		n.l4 = header.IPv6Len
 	}
 	for i := range n.flows {
-		n.flows[i] = flow{firstClient + uint32(i), thisHost, clientPort}
+		n.flows[i] = flow{firstClient + uint32(i)}
 	}
 	return n
 }
@@ -71,28 +66,16 @@ func (n *network) at(host uint32, port uint16) netip.AddrPort {
 
 // arriving returns the ends of a packet before translation.
 func (n *network) arriving(f *flow, dir direction) ends {
-	switch {
-	case dir == request:
+	if dir == request {
 		return ends{n.at(f.client, clientPort), n.at(frontend, servicePort)}
-	case n.Backend:
-		return ends{n.at(f.server, backendPort), n.at(thisHost, f.port)}
 	}
-	return ends{n.at(f.server, servicePort), n.at(f.client, f.port)}
+	return ends{n.at(thisHost, servicePort), n.at(f.client, clientPort)}
 }
 
 // leaving returns the ends of a packet after translation.
 func (n *network) leaving(f *flow, dir direction) ends {
 	other := n.arriving(f, reply-dir)
 	return ends{other.dst, other.src}
-}
-
-const arrivingTTL = 64
-
-func (n *network) leavingTTL() uint8 {
-	if n.Backend {
-		return arrivingTTL - 1
-	}
-	return arrivingTTL
 }
 
 func makePayload(n int) []byte {
@@ -103,8 +86,8 @@ func makePayload(n int) []byte {
 	return b
 }
 
-// A template is the headers of one direction. What differs between packets is zero: the last four bytes of one
-// address, the destination port of a reply, and the sequence numbers.
+// A template is the headers of one direction. What differs between packets is zero: the last four bytes of the
+// client's address, and the sequence numbers.
 type template struct {
 	headers       [header.IPv6Len + header.TCPLen]byte
 	hostAt        int
@@ -138,17 +121,13 @@ func newFeeder(n *network) *feeder {
 func (f *feeder) setKind(flags dprtest.Flags, size int) {
 	n := f.network
 	f.size, f.payload = size, size-n.l4-header.TCPLen
-	blank := flow{server: thisHost}
-	if n.Backend {
-		blank.server = 0
-	}
 	for dir := range f.templates {
-		t, e := &f.templates[dir], n.arriving(&blank, direction(dir))
-		pkt := dprtest.TCP(e.src, e.dst, dprtest.Options{Flags: flags, TTL: arrivingTTL, Payload: makePayload(f.payload)})
+		t, e := &f.templates[dir], n.arriving(new(flow), direction(dir))
+		pkt := dprtest.TCP(e.src, e.dst, dprtest.Options{Flags: flags, Payload: makePayload(f.payload)})
 		copy(t.headers[:], pkt)
 		t.ipSum, t.tcpSum = uint64(^be.Uint16(pkt[10:])), uint64(^be.Uint16(pkt[n.l4+16:]))
 		t.hostAt = n.l4 - 4
-		if direction(dir) == request || n.Backend {
+		if direction(dir) == request {
 			t.hostAt -= e.src.Addr().BitLen() / 8
 		}
 		for i := range f.buffers {
@@ -191,13 +170,6 @@ func (f *feeder) write(i int, fl *flow, dir direction, seq, ack uint32) {
 	*b = t.headers
 	tcp := (*[header.TCPLen]byte)(b[n.l4:])
 	host, sum := fl.client, t.tcpSum+uint64(seq)+uint64(ack)
-	if dir == reply {
-		if n.Backend {
-			host = fl.server
-		}
-		be.PutUint16(tcp[2:], fl.port)
-		sum += uint64(fl.port)
-	}
 	be.PutUint32(b[t.hostAt:], host)
 	if !n.IPv6 {
 		be.PutUint16(b[10:], finishSum(t.ipSum+uint64(host)))
@@ -208,9 +180,8 @@ func (f *feeder) write(i int, fl *flow, dir direction, seq, ack uint32) {
 
 func finishSum(sum uint64) uint16 { return ^checksum.Fold(uint32(sum>>16 + sum&0xffff)) }
 
-// sendHandshakes passes the handshakes of all flows to a function, in batches of some length. first is the index of
-// a batch's first flow.
-func (n *network) sendHandshakes(batch int, handle func(pkts []dpr.Packet, first int, flags dprtest.Flags)) {
+// sendHandshakes passes the handshakes of all flows to a function, in batches of some length.
+func (n *network) sendHandshakes(batch int, handle func(pkts []dpr.Packet, flags dprtest.Flags)) {
 	steps := []struct {
 		flags    dprtest.Flags
 		dir      direction
@@ -230,7 +201,7 @@ func (n *network) sendHandshakes(batch int, handle func(pkts []dpr.Packet, first
 			for i := range flows {
 				s.write(i, &flows[i], s.dir, s.seq, s.ack)
 			}
-			handle(s.pkts[:len(flows)], first, s.flags)
+			handle(s.pkts[:len(flows)], s.flags)
 		}
 	}
 }

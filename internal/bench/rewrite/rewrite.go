@@ -16,11 +16,8 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 )
 
-// A Case is a kind of work.
+// A Case is a kind of work. A peer has redirected all flows, so its frontend is replaced with the counterpart.
 type Case struct {
-	// Backend says that a NAT backend serves the flows: both addresses and both ports change, and
-	// the hop limit is lowered. Otherwise a peer has redirected them: its frontend becomes the counterpart.
-	Backend bool
 	// IPv6 is the family.
 	IPv6 bool
 	// Flows is the number of connections.
@@ -42,24 +39,21 @@ const (
 // Cases returns all kinds of work, each with these numbers of flows.
 func Cases(flows ...int) (list []Case) {
 	for _, n := range flows {
-		list = append(list, Case{false, false, n}, Case{false, true, n}, Case{true, false, n}, Case{true, true, n})
+		list = append(list, Case{false, n}, Case{true, n})
 	}
 	return list
 }
 
-// String returns a name like "backend/IPv6/1k".
+// String returns a name like "redirected/IPv6/1k".
 func (c Case) String() string {
-	kind, family, flows := "redirected", "IPv4", fmt.Sprintf("%dk", c.Flows/1000)
-	if c.Backend {
-		kind = "backend"
-	}
+	family, flows := "IPv4", fmt.Sprintf("%dk", c.Flows/1000)
 	if c.IPv6 {
 		family = "IPv6"
 	}
 	if c.Flows >= Many {
 		flows = fmt.Sprintf("%dM", c.Flows/Many)
 	}
-	return kind + "/" + family + "/" + flows
+	return "redirected/" + family + "/" + flows
 }
 
 // The names of the contestants.
@@ -104,7 +98,7 @@ type Contestant struct {
 // New opens the flows in all contestants. Call Close afterwards.
 func New(c Case) (*Contest, error) {
 	n := newNetwork(c)
-	e, err := openEngine(n) // it chooses servers and ports, and the others follow
+	e, err := openEngine(n)
 	if err != nil {
 		return nil, fmt.Errorf("%v: %w", c, err)
 	}
@@ -149,7 +143,7 @@ func (c *Contestant) Verify() error {
 		fl, dir := f.flowAt(at.index, direction(i%2)), direction(i%2)
 		e := f.network.leaving(fl, dir)
 		want := dprtest.TCP(e.src, e.dst, dprtest.Options{
-			Flags: dprtest.ACK, Seq: at.seq, Ack: at.seq, TTL: f.network.leavingTTL(), Payload: makePayload(f.payload),
+			Flags: dprtest.ACK, Seq: at.seq, Ack: at.seq, Payload: makePayload(f.payload),
 		})
 		if got := pkts[i].Bytes(); !bytes.Equal(got, want) {
 			return fmt.Errorf("%v: %s made %x instead of %x", f.network.Case, c.Name, got, want)

@@ -145,7 +145,7 @@ func (c *cluster) state(r *http.Request) object {
 	for i, id := range hosts {
 		conns := connections(i, now)
 		h := object{
-			"id": id, "state": "up", "addr": fmt.Sprintf("198.18.1.%d", i+1), "version": "v0.3.0", "since": now.Add(-50 * time.Hour), "servers": object{},
+			"id": id, "state": "up", "addr": fmt.Sprintf("198.18.1.%d", i+1), "version": "v0.3.0", "since": now.Add(-50 * time.Hour),
 			"services": object{
 				"web": object{"connections": conns, "healthy": true, "dialled": 48210 + 931*i, "served": 47100 + 1200*i, "handed_over": 9100 - 700*i, "taken": 8000 + 300*i, "refused": 0, "forecast": forecast(i, now)},
 			},

@@ -17,7 +17,7 @@ func TestConfigErrors(t *testing.T) {
 		change func(*Config)
 	}{
 		{"", func(*Config) {}},
-		{"", func(c *Config) { c.MaxFlows, c.NAT.First, c.Services[0].PortEnd = maxMaxFlows, 65535, 80 }},
+		{"", func(c *Config) { c.MaxFlows, c.Services[0].PortEnd = maxMaxFlows, 80 }},
 		{"", func(c *Config) { c.Pin, c.Node = "/sys/fs/bpf/carom", netip.AddrPortFrom(one[0], 1) }},
 		{"", func(c *Config) { c.SYNRate = maxSYNRate }},
 		{"MaxFlows 67108865: give 1 to 67108864", func(c *Config) { c.MaxFlows = maxMaxFlows + 1 }},
@@ -27,10 +27,6 @@ func TestConfigErrors(t *testing.T) {
 		{"SYNRate 1000000001: give at most 1000000000,", func(c *Config) { c.SYNRate = 1_000_000_001 }},
 		{"MaxFlows -1", func(c *Config) { c.MaxFlows = -1 }},
 		{"Node is missing", func(c *Config) { c.Pin = "/sys/fs/bpf/carom" }},
-		{"NAT.First 61000 is greater than Last 1000", func(c *Config) { c.NAT.Last = 1000 }},
-		{"NAT.First 2000 is greater than Last 1000", func(c *Config) { c.NAT = dpr.NAT{First: 2000, Last: 1000} }},
-		{"NAT.Sources: 192.0.2.1: give one address of each family", func(c *Config) { c.NAT.Sources = append(one, one...) }},
-		{"NAT.Sources: 0.0.0.0: must be a unicast address", func(c *Config) { c.NAT.Sources = []netip.Addr{netip.IPv4Unspecified()} }},
 		{"Services[0]: protocol 1 is neither", func(c *Config) { c.Services[0].Proto = 1 }},
 		{"Services[0]: ports 0 to 0", func(c *Config) { c.Services[0].Port = 0 }},
 		{"Services[0]: ports 80 to 79", func(c *Config) { c.Services[0].PortEnd = 79 }},

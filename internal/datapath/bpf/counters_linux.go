@@ -84,16 +84,13 @@ func (m *counterArray) index(host, service string) uint32 {
 }
 
 // service returns the name of the service that a counter counts.
-func (m *counterArray) service(index uint32) string { return m.name(index).service }
-
-// name returns what a counter counts.
-func (m *counterArray) name(index uint32) hostService {
+func (m *counterArray) service(index uint32) string {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if int(index) >= len(m.names) {
-		return hostService{}
+		return ""
 	}
-	return m.names[index]
+	return m.names[index].service
 }
 
 func (m *counterArray) at(index uint32) *tracking.Counters { return &m.cells[index%maxCounters] }
@@ -105,7 +102,7 @@ func (m *counterArray) removeFlow(f *datapathFlow) { m.count(f, -1) }
 func (m *counterArray) count(f *datapathFlow, change int32) {
 	c := m.at(f.Counter)
 	c.Open.Add(change)
-	if f.State <= flowOpen {
+	if f.State != flowClosing {
 		c.Live.Add(change)
 	}
 }

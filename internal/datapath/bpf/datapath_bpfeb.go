@@ -18,14 +18,6 @@ type datapathAddr struct {
 	Word [4]uint32
 }
 
-type datapathBackendPortKey struct {
-	_           structs.HostLayout
-	Backend     datapathAddr
-	BackendPort uint16
-	NatPort     uint16
-	Protocol    uint32
-}
-
 type datapathBucket struct {
 	_    structs.HostLayout
 	Lock struct {
@@ -84,8 +76,6 @@ type datapathFlow struct {
 	Peer      uint32
 	Counter   uint32
 	State     uint32
-	NatPort   uint32
-	ServerSeq uint32
 	Relayed   uint8
 	SeenReply uint8
 	Path      uint16
@@ -152,18 +142,17 @@ type datapathNatSummary struct {
 }
 
 type datapathPeer struct {
-	_           structs.HostLayout
-	Mode        uint32
-	Ifindex     uint32
-	Mtu         uint32
-	NextHop4    uint32
-	NextHop6    datapathAddr
-	Addr        datapathAddr
-	NatSource   datapathAddr
-	Cookie      uint64
-	BackendPort uint32
-	NoRelay     uint32
-	Name        [64]uint8
+	_        structs.HostLayout
+	Mode     uint32
+	Ifindex  uint32
+	Mtu      uint32
+	NextHop4 uint32
+	NextHop6 datapathAddr
+	Addr     datapathAddr
+	Cookie   uint64
+	NoRelay  uint32
+	Pad      uint32
+	Name     [64]uint8
 }
 
 type datapathRouter struct {
@@ -208,7 +197,6 @@ type datapathTunnelSource struct {
 // Used for safe lookups in a Collection or CollectionSpec.
 const (
 	datapathMapArrivals       = "arrivals"
-	datapathMapBackendPorts   = "backend_ports"
 	datapathMapClientFrags    = "client_frags"
 	datapathMapCounterparts   = "counterparts"
 	datapathMapCounters       = "counters"
@@ -239,9 +227,7 @@ const (
 	datapathProgIngress       = "ingress"
 	datapathProgNatExpire     = "nat_expire"
 	datapathProgToEngine      = "to_engine"
-	datapathVarFirstNatPort   = "first_nat_port"
 	datapathVarFirstProbePort = "first_probe_port"
-	datapathVarLastNatPort    = "last_nat_port"
 	datapathVarMaxAssuredUdp  = "max_assured_udp"
 	datapathVarMaxDirect      = "max_direct"
 	datapathVarMaxQueued      = "max_queued"
@@ -310,7 +296,6 @@ type datapathProgramSpecs struct {
 // It can be passed ebpf.CollectionSpec.Assign.
 type datapathMapSpecs struct {
 	Arrivals       *ebpf.MapSpec `ebpf:"arrivals"`
-	BackendPorts   *ebpf.MapSpec `ebpf:"backend_ports"`
 	ClientFrags    *ebpf.MapSpec `ebpf:"client_frags"`
 	Counterparts   *ebpf.MapSpec `ebpf:"counterparts"`
 	Counters       *ebpf.MapSpec `ebpf:"counters"`
@@ -342,9 +327,7 @@ type datapathMapSpecs struct {
 //
 // It can be passed ebpf.CollectionSpec.Assign.
 type datapathVariableSpecs struct {
-	FirstNatPort   *ebpf.VariableSpec `ebpf:"first_nat_port"`
 	FirstProbePort *ebpf.VariableSpec `ebpf:"first_probe_port"`
-	LastNatPort    *ebpf.VariableSpec `ebpf:"last_nat_port"`
 	MaxAssuredUdp  *ebpf.VariableSpec `ebpf:"max_assured_udp"`
 	MaxDirect      *ebpf.VariableSpec `ebpf:"max_direct"`
 	MaxQueued      *ebpf.VariableSpec `ebpf:"max_queued"`
@@ -380,7 +363,6 @@ func (o *datapathObjects) Close() error {
 // It can be passed to loadDatapathObjects or ebpf.CollectionSpec.LoadAndAssign.
 type datapathMaps struct {
 	Arrivals       *ebpf.Map `ebpf:"arrivals"`
-	BackendPorts   *ebpf.Map `ebpf:"backend_ports"`
 	ClientFrags    *ebpf.Map `ebpf:"client_frags"`
 	Counterparts   *ebpf.Map `ebpf:"counterparts"`
 	Counters       *ebpf.Map `ebpf:"counters"`
@@ -411,7 +393,6 @@ type datapathMaps struct {
 func (m *datapathMaps) Close() error {
 	return _DatapathClose(
 		m.Arrivals,
-		m.BackendPorts,
 		m.ClientFrags,
 		m.Counterparts,
 		m.Counters,
@@ -444,9 +425,7 @@ func (m *datapathMaps) Close() error {
 //
 // It can be passed to loadDatapathObjects or ebpf.CollectionSpec.LoadAndAssign.
 type datapathVariables struct {
-	FirstNatPort   *ebpf.Variable `ebpf:"first_nat_port"`
 	FirstProbePort *ebpf.Variable `ebpf:"first_probe_port"`
-	LastNatPort    *ebpf.Variable `ebpf:"last_nat_port"`
 	MaxAssuredUdp  *ebpf.Variable `ebpf:"max_assured_udp"`
 	MaxDirect      *ebpf.Variable `ebpf:"max_direct"`
 	MaxQueued      *ebpf.Variable `ebpf:"max_queued"`

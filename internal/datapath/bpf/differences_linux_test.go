@@ -145,7 +145,7 @@ var differences = []difference{
 				var h header.Packet
 				const window = 1 << 16
 				return h.Parse(b) == header.OK && h.TCPFlags&header.SYN != 0 && h.Source() == x.hdr.Source() && h.Destination() == x.hdr.Destination() &&
-					(x.hdr.Seq-h.Seq-1 >= window || x.script.chosen == natBackend)
+					x.hdr.Seq-h.Seq-1 >= window
 			})
 			return isOpening && x.script.chosen != 0 && len(x.engine) > 0 && x.engine[0].to != toStack && len(x.bpf) == 1 && x.bpf[0].to == toStack
 		},

@@ -29,11 +29,10 @@ var (
 	ownNetwork  = netip.MustParseAddr("2001:db8:a::") // a /64
 	peerNetwork = netip.MustParseAddr("2001:db8:b::") // that of l2Peer
 	takenOver   = []netip.Addr{netip.MustParseAddr("10.1.0.30"), netip.MustParseAddr("fd01::30")}
-	backends    = []netip.AddrPort{netip.MustParseAddrPort("10.1.0.20:8080"), netip.MustParseAddrPort("[fd01::20]:8080")}
 )
 
-// peerNames are by the constants l2Peer, tunnelPeer, symmetricPeer and natBackend; the first is this host's.
-var peerNames = []string{"self", "L2", "tunnel", "symmetric", "backend"}
+// peerNames are by the constants l2Peer, tunnelPeer and symmetricPeer; the first is this host's.
+var peerNames = []string{"self", "L2", "tunnel", "symmetric"}
 
 // A destination is where a packet goes. That of a tunnel is the peer's end.
 type destination string
@@ -92,7 +91,6 @@ func newDiffHost(t testing.TB, outer int) *diffHost {
 		s.peers = append(s.peers, dpr.Peer{Name: peerNames[id], Node: node, Addrs: at, Counterparts: counterparts(at, own), Mode: dpr.ForwardingMode(id), MTU: k.mtu(dpr.ForwardingMode(id))})
 	}
 	s.peers = append(s.peers,
-		dpr.Peer{Name: peerNames[natBackend], MTU: 1500, Servers: map[string][]netip.AddrPort{"web": backends, "game": backends}},
 		dpr.Peer{Name: "dead", Dead: true, Node: netip.AddrPortFrom(takenOver[outer], gue.Port), Addrs: takenOver, Counterparts: counterparts(takenOver, own)})
 	require.NoError(t, s.newEngineHost(t, nil, 0).Close()) // all engines give the peers the same IDs
 	require.NoError(t, errors.Join(k.setPeers(nil), k.setServices(s.services), k.setPeers(s.peers)))
@@ -157,7 +155,7 @@ func (a fixedPolicy) Pick(lb.Flow, time.Duration) lb.Choice {
 // newEngineHost returns a host at which one peer gets all new flows, or the host itself for 0.
 func (s *diffHost) newEngineHost(t testing.TB, offload enginectl.Offload, chosen dpr.PeerID) *engineHost {
 	t.Helper()
-	cfg := dpr.Config{Services: s.services, MaxFlows: 1024, NAT: dpr.NAT{Sources: addrs(s.host)}, ErrorsPerSecond: 1e9}
+	cfg := dpr.Config{Services: s.services, MaxFlows: 1024, ErrorsPerSecond: 1e9}
 	e, err := enginectl.New(cfg, enginectl.Options{Offload: offload})
 	require.NoError(t, err)
 	h := &engineHost{Engine: e, diff: s, now: time.Now(), buffer: dpr.NewPackets(1, longestRun)}
@@ -275,8 +273,6 @@ func (s *diffHost) newBPFHost(t *testing.T, chosen dpr.PeerID) bpfHost {
 		require.NoError(t, s.progs.flows.remove(key))
 	}
 	s.clearNAT(t)
-	clearMap[datapathBackendPortKey](t, objects.BackendPorts)
-	s.flows.ports.quarantined = nil
 	clearMap[datapathFragKey](t, objects.ReplyFrags)
 	for slot, h := range s.hosts {
 		require.NoError(t, objects.SymmetricPeers.Put(slot, map[bool]uint32{true: 1}[h.name == peerNames[symmetricPeer]]))
@@ -339,7 +335,6 @@ func (h bpfHost) recordOutput(verdict string, out []byte, leaves bool) {
 	src, dst := addrsIn(out)
 	outer := gue.Overhead(src.Is6()) - gueLen
 	isEncapsulated := src == s.cfg.Node.Addr() && len(out) > outer && be.Uint16(out[outer-6:]) == s.cfg.Node.Port()
-	isBackend := dst == backends[0].Addr() || dst == backends[1].Addr()
 	switch redirected := strings.HasPrefix(verdict, "redirect"); {
 	case strings.HasPrefix(verdict, "drop"):
 		return
@@ -347,7 +342,7 @@ func (h bpfHost) recordOutput(verdict string, out []byte, leaves bool) {
 		to = toStack
 	case redirected && isEncapsulated:
 		to, out = destination(netip.AddrPortFrom(dst, s.cfg.Node.Port()).String()), out[outer:]
-	case strings.Contains(verdict, "offloaded") && !isBackend:
+	case strings.Contains(verdict, "offloaded"):
 		to = toLink
 	}
 	h.sent = append(h.sent, output{to, out})

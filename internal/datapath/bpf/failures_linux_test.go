@@ -136,8 +136,8 @@ func TestFailuresOfRepair(t *testing.T) {
 func TestFailuresOfRestore(t *testing.T) {
 	r := newFailingRig(t)
 	r.config.Pin, r.config.KeepPinned = lab.PinDir(t), true
-	r.start(testPeer(l2Peer), testPeer(natBackend))
-	require.True(t, r.installs(r.flow(1, natBackend)))
+	r.start(testPeer(l2Peer), testPeer(tunnelPeer))
+	require.True(t, r.installs(r.flow(1, tunnelPeer)))
 	require.NoError(t, errors.Join(r.holdFor(addrs(r.host), time.Hour), r.progs.objects.SymmetricPeers.Put(uint32(1), uint32(1))))
 	pins := r.progs.pins
 	r.config.Pin = "" // so that the old maps stay
@@ -148,8 +148,8 @@ func TestFailuresOfRestore(t *testing.T) {
 	for in := range lab.Injections(t) {
 		d.peerMaps = newPeerMaps()
 		require.NoError(t, r.holdFor(addrs(r.host), 0))
-		_ = d.flows.remove(new(keyOf(r.flow(1, natBackend))))                           // the last round may not have added it
-		r.requireReported(in, r.restorePinned, "restoreBackendPorts.func1 ebpf.Lookup") // the port is then quarantined
+		_ = d.flows.remove(new(keyOf(r.flow(1, tunnelPeer)))) // the last round may not have added it
+		r.requireReported(in, r.restorePinned)
 	}
 }
 

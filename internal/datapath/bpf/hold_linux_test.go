@@ -72,21 +72,6 @@ func TestHoldWhileRouterStarts(t *testing.T) {
 	k.check(t, k.progs.objects.Ingress, []packetCase{{"segment", dprtest.TCP(s.client, s.own, data), "drop, held", nil}})
 }
 
-// Until a NAT backend has replied, no blind ACK may complete the handshake.
-func TestExpectedAckCannotBeGuessed(t *testing.T) {
-	t.Parallel()
-	k, seen := newRunner(t, 0, useStubs), map[uint32]bool{}
-	s := k.addrsOf(0)
-	for port := range uint16(3) {
-		f := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: netip.AddrPortFrom(s.client.Addr(), 1+port), Frontend: s.own}, Peer: l2Peer}
-		k.flows.Install(&f)
-		var flow datapathFlow
-		require.NoError(t, k.progs.objects.Flows.Lookup(new(keyOf(&f)), &flow))
-		seen[flow.ServerSeq] = true
-	}
-	require.Greater(t, len(seen), 1)
-}
-
 // A flow is installed and counted in the state that it is reported in.
 func TestInstalledStates(t *testing.T) {
 	t.Parallel()

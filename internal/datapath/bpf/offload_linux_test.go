@@ -11,7 +11,7 @@ import (
 	"github.com/carom-dpr/carom/internal/enginectl"
 )
 
-// A flow replaces one on the same ports if that is over, or if it corrects a decision that nobody has confirmed.
+// A flow replaces one on the same ports only if it corrects a decision that nobody has confirmed.
 func TestWhichFlowGetsThePorts(t *testing.T) {
 	r := newRig(t).start(testPeer(l2Peer), testPeer(tunnelPeer))
 	for i, tt := range []struct {
@@ -24,7 +24,7 @@ func TestWhichFlowGetsThePorts(t *testing.T) {
 		{flowOpening, dpr.Established, l2Peer, false},
 		{flowOpening, dpr.Embryonic, tunnelPeer, false},
 		{flowOpen, dpr.Established, tunnelPeer, false},
-		{flowClosed, dpr.Embryonic, tunnelPeer, true},
+		{flowClosing, dpr.Embryonic, tunnelPeer, false},
 	} {
 		f := r.flow(uint16(i), tt.peer)
 		f.State = tt.state
@@ -37,7 +37,7 @@ func TestWhichFlowGetsThePorts(t *testing.T) {
 func TestFullMapOfFlows(t *testing.T) {
 	r := newRig(t)
 	r.config.MaxFlows = flowBatch + 1
-	r.start(testPeer(l2Peer), testPeer(natBackend))
+	r.start(testPeer(l2Peer), testPeer(tunnelPeer))
 	require.Equal(t, uint32(flowBatch+1), r.progs.objects.Flows.MaxEntries())
 	for i := range uint16(flowBatch) {
 		require.True(t, r.installs(r.flow(i, l2Peer)))
@@ -45,8 +45,6 @@ func TestFullMapOfFlows(t *testing.T) {
 	require.True(t, r.installs(r.flow(flowBatch, 0)))
 	require.True(t, r.flows.Find(r.flow(flowBatch, 0)))
 	require.False(t, r.installs(r.flow(9999, l2Peer)))
-	require.False(t, r.installs(r.flow(9999, natBackend)))
-	require.Len(t, r.flows.ports.quarantined, 1, "the port is given back")
 
 	all := slices.Collect(r.flows.Flows())
 	require.Len(t, all, flowBatch+1)
@@ -57,10 +55,8 @@ func TestFullMapOfFlows(t *testing.T) {
 		r.flows.deleteFlow(new(keyOf(&f)), &current) // as if another goroutine had been faster
 	}
 	require.Zero(t, r.flows.Counters("1", "web").Open.Load())
-	require.Len(t, r.flows.ports.quarantined, 1)
 	require.Zero(t, r.progs.flows.size())
-	require.True(t, r.installs(r.flow(2, natBackend)))
-	require.Len(t, r.flows.ports.quarantined, 1, "a port that is in use is not quarantined")
+	require.True(t, r.installs(r.flow(2, tunnelPeer)))
 	sharing := r.flow(2+uint16(len(r.progs.flows.filter)), l2Peer)
 	require.False(t, r.progs.flows.find(new(keyOf(sharing)), new(datapathFlow)))
 	require.False(t, r.flows.Find(sharing))
@@ -76,27 +72,10 @@ func TestFullMapOfFlows(t *testing.T) {
 
 // The map is nil here, so any use of it panics.
 func TestEmptyFilterSavesSystemCalls(t *testing.T) {
-	m := newOffload(&flowTable{filter: make([]atomic.Uint32, 4)}, nil, nil, nil, nil)
+	m := newOffload(&flowTable{filter: make([]atomic.Uint32, 4)}, nil, nil, nil)
 	m.setHosts(map[uint32]slotHost{}, map[target]uint32{})
 	require.False(t, m.Find(new(enginectl.Flow)))
 	require.Empty(t, slices.Collect(m.Flows()))
-}
-
-func TestAllNATPortsAreUsed(t *testing.T) {
-	r := newRig(t)
-	r.config.NAT.First, r.config.NAT.Last = 7, 8
-	s, server := r.start().flows.ports, r.config.Node
-	var ports []uint16
-	for range 2 {
-		port, err := s.allocate(server, &datapathFlowKey{Protocol: protocolUDP})
-		require.NoError(t, err)
-		ports = append(ports, htons(uint16(port)))
-	}
-	require.ElementsMatch(t, []uint16{7, 8}, ports)
-	_, err := s.allocate(server, &datapathFlowKey{Protocol: protocolUDP})
-	require.ErrorIs(t, err, errNoPort)
-	s.release(server, protocolUDP, uint32(htons(7)))
-	require.Empty(t, s.quarantined, "a UDP port is free at once")
 }
 
 func TestFlowsKeepTheirStateAndHost(t *testing.T) {

@@ -31,7 +31,7 @@ func TestPackets(t *testing.T) {
 			{"of no flow", packetsOfNoFlow}, {"to peers", packetsToPeers}, {"malformed packets", malformedPackets},
 			{"errors to peers", errorsToPeers}, {"fragments without engine", fragmentsWithoutEngine}, {"segment sizes", segmentSizes},
 			{"from peers", packetsFromPeers}, {"tunnelled", tunnelledPackets}, {"replies from peers", repliesFromPeers},
-			{"replies to peers", repliesToPeers}, {"translated packets", translatedPackets}, {"refused by backend", refusedByBackend},
+			{"replies to peers", repliesToPeers},
 			{"checksums", checksumCarries}, {"changed ports", changedPorts}, {"sums of network cards", completeChecksums},
 		} {
 			k.clearNAT(t)

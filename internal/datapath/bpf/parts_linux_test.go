@@ -23,7 +23,6 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/linux/network"
 )
 
 // lengthRecorder records the length of the last packet.
@@ -46,16 +45,14 @@ func pathsToPeers(t *testing.T, k *runner, s testAddrs) {
 	require.Equal(t, []int{int(dpr.L2), 1500}, best(near, dpr.NoPath, used), "it keeps its path")
 	for _, unreachable := range []netip.AddrPort{far, s.own} {
 		require.Equal(t, []int{0, 0}, best(unreachable, dpr.L2, 99))
-		_, err := k.network.PathMTU(unreachable.Addr(), false)
+		_, err := k.network.PathMTU(unreachable.Addr())
 		require.ErrorContains(t, err, "no route")
-		_, err = k.pathToBackend("x", unreachable)
-		require.ErrorIs(t, err, network.ErrNoRoute)
 	}
 	route := &netlink.Route{Dst: hostNet(far.Addr()), Gw: near.Addr().Prev().AsSlice(), MTU: 1400}
 	require.NoError(t, nl.RouteAdd(route))
 	defer nl.RouteDel(route)
 	require.Equal(t, []int{int(dpr.Tunnel), 1400 - overhead}, best(far, dpr.L2, 99))
-	mtu, err := k.network.PathMTU(far.Addr(), false)
+	mtu, err := k.network.PathMTU(far.Addr())
 	require.NoError(t, err)
 	require.Equal(t, 1400, mtu)
 	d, first := datapathPeer{Ifindex: k.nic}, peerAddrs(l2Peer)
@@ -76,10 +73,8 @@ func pathsToPeers(t *testing.T, k *runner, s testAddrs) {
 	long := datapath.PadProbe(&p, dpr.L2, far.Addr(), 1500, 600)
 	require.Equal(t, b, long.Bytes()[:len(b)])
 	require.EqualValues(t, least, long.Len)
-	for peer, want := range map[dpr.PeerID]string{99: "no such peer", natBackend: "no path"} {
-		p.Peer = peer
-		require.ErrorContains(t, k.sendProbe(&p, dpr.L2, 0, &length), want)
-	}
+	p.Peer = 99
+	require.ErrorContains(t, k.sendProbe(&p, dpr.L2, 0, &length), "no such peer")
 	require.ErrorContains(t, k.sendProbe(new(dpr.Packet), dpr.L2, 0, &length), "not an IP packet")
 }
 
@@ -117,25 +112,6 @@ func offloadRules(t *testing.T, k *runner, s testAddrs) {
 	require.Empty(t, m.counters.service(uint32(len(m.counters.names))))
 }
 
-// The port of a NAT backend's TCP flow is quarantined before it is used again.
-func natPorts(t *testing.T, k *runner, s testAddrs) {
-	m, now := k.flows, uint32(0)
-	defer func(was *backendPorts) { m.ports = was }(m.ports)
-	m.ports = &backendPorts{entries: m.ports.entries, first: 9, last: 9, ticks: func() uint32 { return now }}
-	installs := func(proto dpr.Proto, after uint32) bool {
-		now += after
-		f := enginectl.Flow{Service: "web", Proto: proto, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: natBackend}
-		_, ok := m.Install(&f)
-		if key := keyOf(&f); ok {
-			require.EqualValues(t, 9, k.natPort(t, proto, s.client, s.own))
-			m.deleteFlow(&key, new(lookUp[datapathFlow](t, m.flows.entries, &key)))
-		}
-		return ok
-	}
-	require.Equal(t, []bool{true, true, true, false, true},
-		[]bool{installs(dpr.UDP, 0), installs(dpr.UDP, 0), installs(dpr.TCP, 0), installs(dpr.TCP, quarantineTicks-1), installs(dpr.TCP, 1)})
-}
-
 func TestSlotsAreReusedLast(t *testing.T) {
 	n := newDatapath(nil, Config{})
 	n.lastSlot, n.hosts[1], n.hosts[2], n.state.Peers = probeSlot-2, slotHost{name: "b"}, slotHost{name: "b"}, []dpr.Peer{{Name: "b"}}
@@ -145,7 +121,8 @@ func TestSlotsAreReusedLast(t *testing.T) {
 		require.Equal(t, want, slot)
 	}
 	n.state.Peers = []dpr.Peer{{}, {Name: "b"}, {Name: "3"}, {Name: "4"}, {Name: fmt.Sprint(probeSlot - 1)}}
-	require.ErrorContains(t, n.addBackends(nil, &dpr.Peer{Name: "s", Servers: map[string][]netip.AddrPort{"web": {{}}}}, nil), "more than 4094")
+	_, err := n.assignSlot(slotHost{name: "s"})
+	require.ErrorContains(t, err, "more than 4094")
 }
 
 // A new router starts with all that the last one knew. When its maps fail, it says so.
@@ -153,44 +130,41 @@ func TestPinnedStateIsRestored(t *testing.T) {
 	w := newTopology(t)
 	var log bytes.Buffer
 	cfg := withStubs(w.config(w.a, false))
-	cfg.Pin, cfg.NAT.Sources, cfg.Log = lab.PinDir(t), addrs(w.a), slog.New(slog.NewTextHandler(&log, nil))
+	cfg.Pin, cfg.Log = lab.PinDir(t), slog.New(slog.NewTextHandler(&log, nil))
 	cfg.KeepPinned = true
 	openTUN(t, w.a, cfg.TUN)
 	old, err := open(w.a, cfg)
 	require.NoError(t, err)
 	defer old.Close()
-	server := netip.AddrPortFrom(w.client.Addr4(), 8080)
-	peers := []dpr.Peer{peerAt(w.b, dpr.L2), {ID: 2, Name: "s", Servers: map[string][]netip.AddrPort{"web": {server}}}}
+	client := netip.AddrPortFrom(w.client.Addr4(), 8080)
+	peers := []dpr.Peer{peerAt(w.b, dpr.L2), testPeer(tunnelPeer)}
 	require.NoError(t, errors.Join(old.setPeers(peers), old.holdFor(addrs(w.a), time.Hour), old.progs.objects.SymmetricPeers.Put(uint32(1), uint32(1)),
 		old.progs.objects.Peers.Put(uint32(probeSlot), &datapathPeer{Mode: 1})))
-	f := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: server, Frontend: netip.AddrPortFrom(w.a.Addr4(), port)}, Peer: 2}
+	f := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: netip.AddrPortFrom(w.a.Addr4(), port)}, Peer: 2}
 	old.flows.Install(&f)
-	old.flows.ports.allocate(server, new(keyOf(&f))) // of an earlier connection on the same ports
 	require.ErrorContains(t, w.a.Do(func() error { return Remove(cfg.Pin) }), "a router that runs")
 	require.NoError(t, old.Close())
 	require.Empty(t, log.String())
-	count := old.flows.Counters("s", "web")
+	count := old.flows.Counters("2", "web")
 	require.Equal(t, []int32{1, 1}, []int32{count.Live.Load(), count.Open.Load()}, "counters can still be read")
-	b := dprtest.TCP(server, server, syn)
+	b := dprtest.TCP(client, client, syn)
 	for _, err := range []error{old.holdFor(nil, 0), old.sendProbe(&dpr.Packet{Buf: b, Len: len(b)}, 0, 0, nil), old.Run(t.Context())} {
 		require.ErrorIs(t, err, os.ErrClosed)
 	}
-	require.Equal(t, []dpr.Peer{{Name: "b", Node: netip.AddrPortFrom(w.b.Addr4(), 0)}}, leftoversOn(t, w.a, cfg.Pin).Peers)
+	require.ElementsMatch(t, []dpr.Peer{{Name: "b", Node: netip.AddrPortFrom(w.b.Addr4(), 0)}, {Name: "2", Node: netip.AddrPortFrom(peers[1].Node.Addr(), 0)}}, leftoversOn(t, w.a, cfg.Pin).Peers)
 
 	n, err := open(w.a, cfg)
 	require.NoError(t, err)
 	defer n.Close()
 	d := n.progs
 	require.Equal(t, old.progs.peerMaps, d.peerMaps)
-	require.Equal(t, map[uint32]slotHost{1: {name: "b"}, 2: {name: "s", backend: server}}, n.hosts)
+	require.Equal(t, map[uint32]slotHost{1: {name: "b"}, 2: {name: "2"}}, n.hosts)
 	require.Equal(t, uint32(1), lookUp[uint32](t, d.objects.SymmetricPeers, uint32(1)))
 	require.NotZero(t, d.services[endpoint{addr: w.a.Addr4(), protocol: protocolTCP, port: port}.key()].HoldUntil)
-	require.Len(t, n.flows.ports.quarantined, 1)
-	require.Equal(t, keyOf(&f), lookUp[datapathFlowKey](t, d.objects.BackendPorts, &n.flows.ports.quarantined[0].key))
 	require.Contains(t, log.String(), "connections=1")
 	require.Error(t, n.restoreFlows(d.pins.dir), "they are there already")
 	require.NoError(t, errors.Join(n.setPeers(peers), n.setPeers(peers[1:])))
-	require.Empty(t, d.tunnelSources, "the peer is left out")
+	require.NotContains(t, d.tunnelSources, encodeAddr(w.b.Addr4()), "the peer is left out")
 	require.NoError(t, n.setPeers(peers))
 
 	zero := map[datapathAddr]datapathTunnelSource{{}: {}}

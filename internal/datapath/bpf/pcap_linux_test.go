@@ -38,7 +38,6 @@ func (s *diffHost) captureRoles(family int) []role {
 	own := addrs(s.host)[family]
 	return []role{
 		{name: "entry host", frontend: own, chosen: symmetricPeer},
-		{name: "for a backend", frontend: own, chosen: natBackend},
 		{name: "serving by L2", frontend: peerAddrs(l2Peer)[family], server: own},
 		{name: "serving by symmetric tunnel", frontend: peerAddrs(symmetricPeer)[family], server: own, via: symmetricPeer, symmetric: true},
 	}

@@ -77,7 +77,7 @@ func TestPeerLeftOut(t *testing.T) {
 }
 
 func TestPeerMaps(t *testing.T) {
-	p, server := testPeer(l2Peer), testPeer(natBackend)
+	p := testPeer(l2Peer)
 	r := newRig(t).start(p)
 	keys, own, node := keysOf("new", "old"), r.host.Addr4(), p.Node.Addr()
 	for last := range keys {
@@ -102,24 +102,10 @@ func TestPeerMaps(t *testing.T) {
 	require.NoError(t, errors.Join(r.setPeers([]dpr.Peer{p}), r.sendProbe(&dpr.Packet{Buf: b, Len: len(b), Peer: l2Peer}, dpr.L2, 9000, &length)))
 	require.EqualValues(t, 1500, length, "a probe may find a better path")
 
-	p.ID, server.Servers["web"][0] = 0, netip.MustParseAddrPort("[::ffff:10.1.0.20]:8080")
-	require.NoError(t, r.setPeers([]dpr.Peer{p, server}))
+	p.ID = 0
+	require.NoError(t, r.setPeers([]dpr.Peer{p}))
 	require.Zero(t, r.progs.peers[1])
 	require.Equal(t, l2Peer, r.hosts[1].id, "the engine knows its flows by that")
-	require.True(t, r.installs(r.flow(1, natBackend)))
-	mode := r.progs.peers[2]
-	r.cfg.NAT.Sources = nil
-	require.NoError(t, r.setPeers([]dpr.Peer{server}))
-	require.False(t, r.installs(r.flow(2, natBackend)), "there is no path for new flows")
-	require.Equal(t, mode, r.progs.peers[2], "old ones keep theirs")
-
-	for slot := range uint32(probeSlot) {
-		r.hosts[slot] = slotHost{name: "another", backend: p.Node}
-	}
-	for _, another := range []dpr.Peer{testPeer(symmetricPeer), testPeer(natBackend)} {
-		another.Name = "another"
-		require.ErrorContains(t, r.setPeers([]dpr.Peer{another}), "more than 4094")
-	}
 }
 
 func TestPeerWithoutPathBehindAGateway(t *testing.T) {

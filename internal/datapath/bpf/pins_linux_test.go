@@ -253,19 +253,15 @@ func TestAnotherOwnerOfFilters(t *testing.T) {
 func TestWhatStaysUntilTheFirstApply(t *testing.T) {
 	r := newSerialRig(t)
 	r.config.Pin, r.config.KeepPinned, r.config.noTCX = lab.PinDir(t), true, true
-	r.start(testPeer(l2Peer), testPeer(tunnelPeer), testPeer(natBackend))
+	r.start(testPeer(l2Peer), testPeer(tunnelPeer))
 	peerFrontend, eth0 := peerAddrs(tunnelPeer), r.nics[0].link
 	require.NoError(t, r.setServices(servicesAt(r.host, peerFrontend)))
-	require.True(t, r.installs(r.flow(1, l2Peer)) && r.installs(r.flow(2, natBackend)))
-	_, err := r.flows.ports.allocate(r.config.Node, new(keyOf(r.flow(3, natBackend))))
-	require.NoError(t, err)
+	require.True(t, r.installs(r.flow(1, l2Peer)) && r.installs(r.flow(2, tunnelPeer)))
 
 	r.config.Services = r.config.Services[:1]
 	d := r.start().progs
 	require.Contains(t, d.services, endpoint{addr: peerFrontend[0], protocol: protocolUDP, port: 1000}.key())
 	require.NotContains(t, d.services, endpoint{addr: r.host.Addr4(), protocol: protocolUDP, port: 1000}.key())
-	require.Len(t, r.flows.ports.quarantined, 1)
-	require.Equal(t, r.host.Addr4(), r.flows.ports.quarantined[0].key.Backend.addr(), "the port without a flow")
 	require.EqualValues(t, 1, r.flows.Counters("1", "web").Open.Load())
 	require.Empty(t, slices.Collect(r.flows.Flows()), "the engine does not know their hosts yet")
 	require.NoError(t, r.Apply(datapath.State{Services: servicesAt(r.host, peerAddrs(l2Peer)), Peers: []dpr.Peer{testPeer(l2Peer)}, Keys: keysOf("one")}))

@@ -15,7 +15,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 )
 
-// newBusyRig returns a rig whose router has flows to two peers and a NAT backend, and has taken over the
+// newBusyRig returns a rig whose router has flows to two peers, and has taken over the
 // addresses of a dead host, where packets are held. It also returns that router's state.
 func newBusyRig(t *testing.T) (*rig, datapath.State) {
 	r := newRig(t)
@@ -23,11 +23,11 @@ func newBusyRig(t *testing.T) (*rig, datapath.State) {
 	narrow, dead := testPeer(l2Peer), testPeer(symmetricPeer)
 	narrow.MTU, dead.ID, dead.Dead, dead.Counterparts = 1400, 0, true, counterparts(dead.Addrs, addrs(r.host))
 	state := datapath.State{
-		Services: servicesAt(r.host, dead.Addrs), Peers: []dpr.Peer{narrow, testPeer(tunnelPeer), testPeer(natBackend), dead}, Keys: []gue.Key{testKey},
+		Services: servicesAt(r.host, dead.Addrs), Peers: []dpr.Peer{narrow, testPeer(tunnelPeer), dead}, Keys: []gue.Key{testKey},
 		Holds: map[netip.Addr]time.Time{dead.Addrs[0]: time.Now().Add(time.Hour), r.host.Addr4(): time.Now().Add(time.Hour)},
 	}
 	require.NoError(t, r.start().Apply(state))
-	require.True(t, r.installs(r.flow(1, l2Peer)) && r.installs(r.flow(2, tunnelPeer)) && r.installs(r.flow(3, natBackend)))
+	require.True(t, r.installs(r.flow(1, l2Peer)) && r.installs(r.flow(2, tunnelPeer)))
 	return r, state
 }
 
@@ -92,7 +92,7 @@ func TestWhatTheFirstApplyNamesIsUnchanged(t *testing.T) {
 	for f := range r.flows.Flows() {
 		peers = append(peers, f.Peer)
 	}
-	require.ElementsMatch(t, []dpr.PeerID{l2Peer + 100, tunnelPeer + 100, natBackend + 100}, peers)
+	require.ElementsMatch(t, []dpr.PeerID{l2Peer + 100, tunnelPeer + 100}, peers)
 
 	state.Keys = keysOf("two", "one")
 	require.NoError(t, r.Apply(state))
@@ -100,10 +100,10 @@ func TestWhatTheFirstApplyNamesIsUnchanged(t *testing.T) {
 }
 
 func TestWhatTheFirstApplyLeavesOutIsRemoved(t *testing.T) {
-	stranger, moved, died := testPeer(symmetricPeer), testPeer(natBackend), testPeer(l2Peer)
-	stranger.Mode, moved.Servers["web"][0], died.ID, died.Dead = dpr.NoPath, netip.MustParseAddrPort("10.1.0.99:80"), 0, true
+	stranger, died := testPeer(symmetricPeer), testPeer(l2Peer)
+	stranger.Mode, died.ID, died.Dead = dpr.NoPath, 0, true
 	for name, peers := range map[string][]dpr.Peer{
-		"no peers": nil, "a host that gets an old slot": {stranger}, "a server that has moved": {moved}, "a host that has died": {died},
+		"no peers": nil, "a host that gets an old slot": {stranger}, "a host that has died": {died},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r, _ := newBusyRig(t)
@@ -111,7 +111,6 @@ func TestWhatTheFirstApplyLeavesOutIsRemoved(t *testing.T) {
 			require.NoError(t, r.start().Apply(state))
 			after := r.takeSnapshot()
 			require.Zero(t, r.flows.Counters("1", "web").Open.Load())
-			require.Len(t, r.flows.ports.quarantined, 1)
 
 			r.config.Pin = lab.PinDir(t)
 			require.NoError(t, r.start().Apply(state))

@@ -74,7 +74,7 @@ func newSerialRig(t *testing.T) *rig {
 	r := &rig{t: t, lab: l, host: h}
 	r.config = withStubs(Config{
 		TUN: openTUN(t, h, "carom0").Name, Services: services(h), Node: netip.AddrPortFrom(h.Addr4(), 6080),
-		NAT: dpr.NAT{Sources: addrs(h)}, Log: slog.New(slog.NewTextHandler(&r.log, nil)),
+		Log: slog.New(slog.NewTextHandler(&r.log, nil)),
 	})
 	return r
 }
@@ -135,11 +135,8 @@ func (r *rig) installs(f *enginectl.Flow) bool {
 	return ok
 }
 
-// testPeer returns the peer l2Peer, tunnelPeer, symmetricPeer or natBackend.
+// testPeer returns the peer l2Peer, tunnelPeer or symmetricPeer.
 func testPeer(id dpr.PeerID) dpr.Peer {
 	a := peerAddrs(id)
-	if id == natBackend {
-		return dpr.Peer{ID: id, Name: "backend", Servers: map[string][]netip.AddrPort{"web": {netip.AddrPortFrom(a[0], 8080)}}}
-	}
 	return dpr.Peer{ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(a[0], 6080), Addrs: a, Mode: dpr.ForwardingMode(id), MTU: 1500}
 }

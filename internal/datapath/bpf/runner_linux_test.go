@@ -44,9 +44,6 @@ const (
 	symmetricPeer = dpr.PeerID(dpr.TunnelSymmetric)
 )
 
-// natBackend runs no router.
-const natBackend = symmetricPeer + 1
-
 // lastByteOf is the last byte of a peer's addresses.
 func lastByteOf(id dpr.PeerID) byte { return byte(10 + id) }
 
@@ -66,7 +63,7 @@ func newRunner(t testing.TB, family int, changes ...func(*Config)) *runner {
 	k := &runner{host: host, tun: openTUN(t, host, "carom0")}
 	cfg := Config{
 		TUN: "carom0", Services: services(k.host), Node: netip.AddrPortFrom(addrs(k.host)[family], 6080),
-		SYNRate: -1, MaxFlows: fewFlows, NAT: dpr.NAT{Sources: addrs(k.host)},
+		SYNRate: -1, MaxFlows: fewFlows,
 	}
 	for _, change := range changes {
 		change(&cfg)
@@ -83,8 +80,6 @@ func newRunner(t testing.TB, family int, changes ...func(*Config)) *runner {
 			ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(p[family], 6080), Addrs: p, Counterparts: counterparts(p, addrs(k.host)), Mode: dpr.ForwardingMode(id), MTU: 1500,
 		})
 	}
-	servers := []netip.AddrPort{netip.MustParseAddrPort("10.1.0.20:8080"), netip.MustParseAddrPort("[fd01::20]:8080")}
-	peers = append(peers, dpr.Peer{ID: natBackend, Name: "backend", Servers: map[string][]netip.AddrPort{"web": servers, "game": servers}})
 	require.NoError(t, k.setPeers(peers))
 	link, err := k.host.Netlink().LinkByName("eth0")
 	require.NoError(t, err)

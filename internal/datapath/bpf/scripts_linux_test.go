@@ -63,18 +63,14 @@ func (s *diffHost) request(r role, b []byte) []byte {
 
 // reply returns a packet from the frontend to the client as the host gets it from the server. outer is its tuple.
 func (s *diffHost) reply(r role, outer tuple, b []byte) []byte {
-	inner := outer
-	switch family := map[bool]int{true: 1}[r.frontend.Is6()]; {
-	case r.server.IsValid():
-		inner.from = netip.AddrPortFrom(r.server, outer.from.Port())
-		if r.portChanged {
-			inner.to = withPort(outer.to, alias(outer.to, outer.from))
-		}
-	case r.chosen == natBackend:
-		inner.from, inner.to = backends[family], netip.AddrPortFrom(addrs(s.host)[family], alias(outer.to, outer.from))
-	default:
+	if !r.server.IsValid() {
 		own, peer := s.tunnelEnds(r.chosen)
 		return encapsulated(peer, own, b, false)
+	}
+	inner := outer
+	inner.from = netip.AddrPortFrom(r.server, outer.from.Port())
+	if r.portChanged {
+		inner.to = withPort(outer.to, alias(outer.to, outer.from))
 	}
 	return withTuple(b, inner)
 }

@@ -235,13 +235,7 @@ func completeChecksums(t *testing.T, k *runner, s testAddrs) {
 			require.Regexp(t, "^pass, from peer", verdict)
 		}
 	}
-	for _, id := range []dpr.PeerID{l2Peer, natBackend} {
-		forget, jumbo := k.install(t, s, id), dprtest.Options{Flags: synFlag, MSS: 9000}
-		k.expect(t, "redirect, offloaded", dprtest.TCP(s.client, s.own, jumbo), dprtest.UDP(s.client, s.game, data), errorAbout(s, dprtest.TCP(s.own, s.client, data)))
-		if id == natBackend {
-			own := withPort(s.own, k.natPort(t, dpr.TCP, s.client, s.own))
-			k.expect(t, "redirect, to client", dprtest.TCP(s.backend(), own, jumbo), errorAbout(s, dprtest.TCP(own, s.backend(), data)))
-		}
-		forget()
-	}
+	defer k.install(t, s, l2Peer)()
+	jumbo := dprtest.Options{Flags: synFlag, MSS: 9000}
+	k.expect(t, "redirect, offloaded", dprtest.TCP(s.client, s.own, jumbo), dprtest.UDP(s.client, s.game, data), errorAbout(s, dprtest.TCP(s.own, s.client, data)))
 }

@@ -26,9 +26,9 @@ func TestProgramState(t *testing.T) {
 			test func(*testing.T, *runner, testAddrs)
 		}{
 			{"flow states", flowStates}, {"counts of redirects", countsOfRedirects}, {"heartbeat", heartbeat},
-			{"holding", holding}, {"NAT", natEdges}, {"late SYN", lateSYN}, {"GSO packets", gsoPackets},
+			{"holding", holding}, {"late SYN", lateSYN}, {"GSO packets", gsoPackets},
 			{"probes", probesFromNodes}, {"reinjected", reinjectedPackets}, {"from the engine", packetsFromEngine}, {"tags", priorityTags},
-			{"paths", pathsToPeers}, {"offload", offloadRules}, {"NAT ports", natPorts},
+			{"paths", pathsToPeers}, {"offload", offloadRules},
 		} {
 			k.clearNAT(t)
 			t.Run(part.name, func(t *testing.T) { part.test(t, k, s) })
@@ -70,11 +70,6 @@ func withPort(at netip.AddrPort, port uint16) netip.AddrPort {
 	return netip.AddrPortFrom(at.Addr(), port)
 }
 
-// backend returns the endpoint of natBackend.
-func (s testAddrs) backend() netip.AddrPort {
-	return netip.MustParseAddrPort(map[bool]string{true: "10.1.0.20:8080", false: "[fd01::20]:8080"}[s.own.Addr().Is4()])
-}
-
 // segmentFragments returns a TCP segment in two fragments.
 func segmentFragments(from, to netip.AddrPort, o dprtest.Options) [][]byte {
 	o.ID, o.Payload = 9, make([]byte, 1400)
@@ -88,51 +83,23 @@ const (
 )
 
 // Before each of these segments, the client's last sequence number is 100 and the server's 200.
-var transitions = map[string]map[string]struct {
-	was                  uint32
-	flags                dprtest.Flags
-	seq, ack             uint32
-	is, clients, servers uint32
+var transitions = map[string]struct {
+	was         uint32
+	flags       dprtest.Flags
+	seq, ack    uint32
+	is, clients uint32
 }{
-	"to a peer": {
-		"another SYN":       {flowOpening, synFlag, 7, 0, flowOpening, 7, 200},
-		"handshake":         {flowOpening, ackFlag, 101, 9, flowOpen, 100, 200},
-		"end of the window": {flowOpening, ackFlag, 100 + firstWindow, 9, flowOpen, 100, 200},
-		"after the window":  {flowOpening, rstFlag, 101 + firstWindow, 9, flowOpening, 100, 200},
-		"before the window": {flowOpening, ackFlag, 100, 9, flowOpening, 100, 200},
-		"SYN while open":    {flowOpen, synFlag, 7, 0, flowOpen, 100, 200},
-		"FIN":               {flowOpen, finFlag, 7, 0, flowClientClosed, 100, 200},
-		"RST":               {flowOpen, rstFlag, 101, 0, flowClientClosed, 100, 200},
-		"second FIN":        {flowClientClosed, finFlag, 7, 0, flowClientClosed, 100, 200},
-		"last ACK":          {flowClientClosed, ackFlag, 7, 0, flowClientClosed, 100, 200},
-		"ports used again":  {flowClosed, synFlag, 7, 0, flowOpen, 100, 200},
-	},
-	"to a backend": {
-		"handshake":        {flowOpening, ackFlag, 101, 201, flowOpen, 100, 200},
-		"forged handshake": {flowOpening, ackFlag, 101, 201 + firstWindow, flowOpening, 100, 200},
-		"ACK of nothing":   {flowOpening, ackFlag, 101, 200, flowOpening, 100, 200},
-		"early data":       {flowOpening, ackFlag, 101, 301, flowOpen, 100, 300},
-		"ACK":              {flowOpen, ackFlag, 101, 301, flowOpen, 100, 300},
-		"FIN":              {flowOpen, finFlag, 101, 0, flowClientClosed, 100, 200},
-		"blind FIN":        {flowOpen, finFlag, 101 + firstWindow, 0, flowOpen, 100, 200},
-		"exact RST":        {flowOpen, rstFlag, 101, 0, flowClosed, 100, 200},
-		"nearby RST":       {flowOpen, rstFlag, 100 + firstWindow, 0, flowClientClosed, 100, 200},
-		"second FIN":       {flowServerClosed, finFlag, 101, 0, flowClosed, 100, 200},
-		"last ACK":         {flowClosed, ackFlag, 101, 202, flowClosed, 100, 201},
-		"ports used again": {flowClientClosed, synFlag, 7, 0, flowOpen, 100, 200},
-	},
-	"from a backend": {
-		"accepted":          {flowOpening, synFlag | ackFlag, 7, 101, flowOpening, 100, 7},
-		"refused":           {flowOpening, rstFlag | ackFlag, 0, 101, flowClosed, 100, 200},
-		"another refused":   {flowOpening, rstFlag | ackFlag, 0, 102, flowOpening, 101, 200},
-		"RST without ACK":   {flowOpening, rstFlag, 0, 101, flowOpening, 100, 200},
-		"refused when open": {flowOpen, rstFlag | ackFlag, 0, 101, flowOpen, 100, 200},
-		"ACK":               {flowOpen, ackFlag, 201, 151, flowOpen, 150, 200},
-		"FIN":               {flowOpen, finFlag, 200 + firstWindow, 0, flowServerClosed, 100, 200},
-		"blind FIN":         {flowOpen, finFlag, 201 + firstWindow, 0, flowOpen, 100, 200},
-		"RST":               {flowOpen, rstFlag, 201, 0, flowClosed, 100, 200},
-		"second FIN":        {flowClientClosed, finFlag, 201, 0, flowClosed, 100, 200},
-	},
+	"another SYN":       {flowOpening, synFlag, 7, 0, flowOpening, 7},
+	"handshake":         {flowOpening, ackFlag, 101, 9, flowOpen, 100},
+	"end of the window": {flowOpening, ackFlag, 100 + firstWindow, 9, flowOpen, 100},
+	"after the window":  {flowOpening, rstFlag, 101 + firstWindow, 9, flowOpening, 100},
+	"before the window": {flowOpening, ackFlag, 100, 9, flowOpening, 100},
+	"SYN while open":    {flowOpen, synFlag, 7, 0, flowOpen, 100},
+	"FIN":               {flowOpen, finFlag, 7, 0, flowClosing, 100},
+	"RST":               {flowOpen, rstFlag, 101, 0, flowClosing, 100},
+	"second FIN":        {flowClosing, finFlag, 7, 0, flowClosing, 100},
+	"last ACK":          {flowClosing, ackFlag, 7, 0, flowClosing, 100},
+	"ports used again":  {flowClosing, synFlag, 7, 0, flowOpen, 100},
 }
 
 func flowStates(t *testing.T, k *runner, s testAddrs) {
@@ -140,33 +107,23 @@ func flowStates(t *testing.T, k *runner, s testAddrs) {
 	defer k.Heartbeat()
 	k.setAge(time.Second) // or the engine would get some of the segments
 	now, live := uint32(k.router.shared.Heartbeat>>30), map[uint32]int32{flowOpening: 1, flowOpen: 1}
-	for mode, list := range transitions {
-		forget := k.install(t, s, map[bool]dpr.PeerID{true: l2Peer, false: natBackend}[mode == "to a peer"])
-		from, to := s.client, s.own
-		if mode == "from a backend" {
-			from, to = s.backend(), withPort(s.own, k.natPort(t, dpr.TCP, s.client, s.own))
-		}
-		for name, tt := range list {
-			t.Run(mode+", "+name, func(t *testing.T) {
-				f := lookUp[datapathFlow](t, flows, &key)
-				f.State, f.ClientSeq, f.ServerSeq, f.LastSeen, f.Since = tt.was, 100, 200, 0, 0
-				require.NoError(t, flows.Put(&key, &f))
-				count := &k.progs.counters.at(f.Counter).Live
-				count.Store(live[tt.was])
-				k.run(t, k.progs.objects.Ingress, dprtest.TCP(from, to, dprtest.Options{Flags: tt.flags, Seq: tt.seq, Ack: tt.ack}))
-				f.State, f.ClientSeq, f.ServerSeq, f.LastSeen = tt.is, tt.clients, tt.servers, now
-				if tt.is != tt.was && max(tt.is, tt.was) > flowOpen {
-					f.Since = now
-				}
-				if mode == "from a backend" && tt.flags&synFlag != 0 {
-					f.SeenReply = 1
-				}
-				require.Equal(t, f, lookUp[datapathFlow](t, flows, &key))
-				require.Equal(t, live[tt.is], count.Load())
-				require.EqualValues(t, max(0, live[tt.is]-live[tt.was]), k.flows.Counters("", "web").PortReuses.Swap(0))
-			})
-		}
-		forget()
+	defer k.install(t, s, l2Peer)()
+	for name, tt := range transitions {
+		t.Run(name, func(t *testing.T) {
+			f := lookUp[datapathFlow](t, flows, &key)
+			f.State, f.ClientSeq, f.LastSeen, f.Since = tt.was, 100, 0, 0
+			require.NoError(t, flows.Put(&key, &f))
+			count := &k.progs.counters.at(f.Counter).Live
+			count.Store(live[tt.was])
+			k.run(t, k.progs.objects.Ingress, dprtest.TCP(s.client, s.own, dprtest.Options{Flags: tt.flags, Seq: tt.seq, Ack: tt.ack}))
+			f.State, f.ClientSeq, f.LastSeen = tt.is, tt.clients, now
+			if tt.is != tt.was && max(tt.is, tt.was) > flowOpen {
+				f.Since = now
+			}
+			require.Equal(t, f, lookUp[datapathFlow](t, flows, &key))
+			require.Equal(t, live[tt.is], count.Load())
+			require.EqualValues(t, max(0, live[tt.is]-live[tt.was]), k.flows.Counters("", "web").PortReuses.Swap(0))
+		})
 	}
 }
 
@@ -266,66 +223,26 @@ func holding(t *testing.T, k *runner, s testAddrs) {
 	k.router.shared.HoldUntil = 0
 }
 
-func natEdges(t *testing.T, k *runner, s testAddrs) {
-	ports, first, last := k.flows.ports, k.flows.ports.first, k.flows.ports.last
-	defer func() { ports.first, ports.last = first, last }()
-	defer k.Heartbeat()
-	k.setAge(time.Second) // otherwise fragments go to the engine
-	for _, number := range []uint16{first, last} {
-		clearMap[datapathBackendPortKey](t, ports.entries)
-		ports.first, ports.last = number, number
-		forget, own := k.install(t, s, natBackend), withPort(s.own, number)
-		jumbo, fits := syn, withLowerTTL(syn)
-		jumbo.MSS, fits.MSS = 9000, k.segmentSize(s, dpr.L2)
-		late := dprtest.Options{Flags: ackFlag, Seq: 1, MSS: 9000} // the option means nothing here
-		k.check(t, k.progs.objects.Ingress, []packetCase{
-			{"SYN", dprtest.TCP(s.client, s.own, jumbo), "redirect, offloaded", dprtest.TCP(own, s.backend(), fits)},
-			{"SYN back", dprtest.TCP(s.backend(), own, jumbo), "redirect, to client", dprtest.TCP(s.own, s.client, fits)},
-			{"segment", dprtest.TCP(s.client, s.own, late), "redirect, offloaded", dprtest.TCP(own, s.backend(), withLowerTTL(late))},
-			{"segment back", dprtest.TCP(s.backend(), own, late), "redirect, to client", dprtest.TCP(s.own, s.client, withLowerTTL(late))},
-		})
-		want := fragments(testAddrs{client: s.game, game: s.client})
-		for i, b := range fragments(testAddrs{client: s.backend(), game: own}) {
-			verdict, out := k.run(t, k.progs.objects.Ingress, b)
-			require.Equal(t, "redirect, to client", verdict)
-			if s.own.Addr().Is6() {
-				copy(want[i][44:48], b[44:]) // the fragment's ID
-			}
-			require.Empty(t, dprtest.Diff(afterHop(want[i]), out))
-		}
-		if s.own.Addr().Is4() { // there, datagrams of different protocols may have the same ID
-			other := dprtest.TCP(s.backend(), own, dprtest.Options{ID: 7, Payload: make([]byte, 1400)})
-			k.expect(t, "pass, fail open", dprtest.Fragment(other, 1280)[1])
-		}
-		forget()
-	}
-}
-
 // The engine has decided about a SYN whose connection the kernel has accepted meanwhile.
 func lateSYN(t *testing.T, k *runner, s testAddrs) {
 	serveEcho(t, k.host, s.own.String())
 	s.client = addrPort(dial(t, k.host, s.own).LocalAddr())
-	sessions, count, e := k.progs.objects.BackendPorts, k.flows.Counters("backend", "web"), fakeEngine{tun: k.tun}
-	clearMap[datapathBackendPortKey](t, sessions)
+	count, e := k.flows.Counters("1", "web"), fakeEngine{tun: k.tun}
 	live, open := count.Live.Load(), count.Open.Load()
 	k.expect(t, "pass, local", dprtest.TCP(s.client, s.own, syn))
-	f := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: natBackend, State: dpr.Established}
+	f := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: l2Peer, State: dpr.Established}
 	k.flows.Install(&f)
 	e.write(t, dprtest.TCP(s.client, s.own, data))
 	e.write(t, segmentFragments(s.client, s.own, syn)[0])
 	require.True(t, k.flows.Find(&f), "only a whole SYN counts")
 
-	before := k.counts(t)
-	e.write(t, dprtest.TCP(s.backend(), withPort(s.own, k.natPort(t, dpr.TCP, s.client, s.own)), data))
+	captured := slices.Index(statNames[:], "captured other")
+	before := k.counts(t)[captured]
 	e.write(t, dprtest.TCP(s.client, s.own, dprtest.Options{TTL: 1}))
-	for outcome, more := range map[string]uint64{"to client": 1, "captured other": 0} { // nothing returns to the engine
-		i := slices.Index(statNames[:], outcome)
-		require.Equal(t, before[i]+more, k.counts(t)[i], outcome)
-	}
+	require.Equal(t, before, k.counts(t)[captured], "nothing returns to the engine")
 	e.write(t, dprtest.TCP(s.client, s.own, syn))
 	require.False(t, k.flows.Find(&f))
 	require.Equal(t, []int32{live, open}, []int32{count.Live.Load(), count.Open.Load()})
-	require.ErrorIs(t, sessions.NextKey(nil, new(datapathBackendPortKey)), ebpf.ErrKeyNotExist, "its port is free")
 }
 
 // A GSO packet fits a forwarding mode if its segments do.

@@ -119,9 +119,6 @@ func packetsFromEngine(t *testing.T, k *runner, s testAddrs) {
 	came(tun.Attrs().Index)
 	goes("stack by eth0", in, in)
 	goes("gate by eth0", out, out)
-
-	defer k.install(t, s, natBackend)()
-	goes("gate by eth0", dprtest.TCP(s.backend(), withPort(s.own, k.natPort(t, dpr.TCP, s.client, s.own)), reset), afterHop(out))
 }
 
 // A priority tag is removed from all packets that go to a peer or to the engine.

@@ -29,7 +29,6 @@ type addrRole uint8
 
 const (
 	roleOwn addrRole = 1 << iota
-	roleNATSource
 	roleForeign
 )
 
@@ -89,7 +88,7 @@ func undoDup(b []byte, p *addrTable) bool {
 	}
 	// A reply to a peer that is a client has a foreign destination, too.
 	to := p.lookUp(dst).role
-	arrived := to&(roleOwn|roleNATSource) != 0 || to&roleForeign != 0 && p.lookUp(src).role&(roleOwn|roleNATSource) == 0
+	arrived := to&roleOwn != 0 || to&roleForeign != 0 && p.lookUp(src).role&roleOwn == 0
 	if !arrived {
 		return true
 	}
@@ -118,7 +117,7 @@ func (p *addrTable) ingressOf(b []byte) (on nic, isCopy bool) {
 	src, _ := netip.AddrFromSlice(b[f.src:][:f.size])
 	dst, _ := netip.AddrFromSlice(b[f.dst:][:f.size])
 	switch to := p.lookUp(dst); {
-	case to.role&(roleOwn|roleNATSource) != 0:
+	case to.role&roleOwn != 0:
 		return to.ingress, false
 	case p.lookUp(src).role&roleOwn != 0:
 		return nic{}, true

@@ -77,11 +77,9 @@ func TestRules(t *testing.T) {
 				{"foreign address, other port", in, r.tcp(client, at(a.foreign, 83), ack), stack, stack, stack},
 				{"foreign fragments", in, r.udp(client, at(a.foreign, 53), 2000), engine, nobody, stack},
 				{"foreign error", in, icmp(r.udp(at(a.foreign, 53), client, 0)), engine, nobody, stack},
-				{"response to a probe", in, r.tcp(web, at(a.nat, probeport.First), syn|ack), engine, stack, stack},
-				{"SYN-ACK from a client", in, r.tcp(client, at(a.nat, probeport.First), syn|ack), stack, stack, stack},
-				{"backend's fragments", in, r.udp(at(a.backend, 53), at(a.nat, 9), 2000), engine, stack, stack},
-				{"client's fragments for a NAT source", in, r.udp(client, at(a.nat, 9), 2000), stack, stack, stack},
-				{"backend's error", in, icmp(r.udp(at(a.nat, 9), at(a.backend, 53), 0)), engine, stack, stack},
+				{"response to a probe", in, r.tcp(web, at(a.node, probeport.First), syn|ack), engine, stack, stack},
+				{"SYN-ACK from a client", in, r.tcp(client, at(a.node, probeport.First), syn|ack), stack, stack, stack},
+				{"client's fragments for no service", in, r.udp(client, at(a.node, 9), 2000), stack, stack, stack},
 
 				{"reply of a known flow", out, r.tcp(web, translated, ack), engine, engine, stack},
 				{"reply", out, r.tcp(web, client, ack), stack, stack, stack},
@@ -105,7 +103,8 @@ func TestRules(t *testing.T) {
 				f, got := r.send(t, c.from, c.packet)
 				require.Equal(t, []receiver{c.fresh, c.alive, c.ended}[i], f, "%s, with %v", c.name, sets)
 				if got != nil {
-					require.EqualValues(t, 64, parse(got).HopLimit, c.name)
+					isForProber := parse(got).Dst == a.node.As16() // which does not care about hops
+					require.True(t, isForProber || parse(got).HopLimit == 64, c.name)
 					require.True(t, parse(got).Fragment || dprtest.Check(got) == nil, c.name)
 					require.False(t, a.own.Is4() && parse(got).DF && parse(got).Proto == unix.IPPROTO_UDP, c.name)
 				}
@@ -331,7 +330,6 @@ func TestWrite(t *testing.T) {
 		}{
 			"service":                  {r.tcp(client, web, syn), true, true},
 			"service of eth1":          {r.tcp(client, at(a.side, 80), syn), true, false},
-			"NAT source":               {r.udp(client, at(a.nat, 9), 0), true, true},
 			"error that is given back": {dprtest.PortUnreachable(a.client, foreign, len(foreign)), true, true},
 			"foreign":                  {r.tcp(client, at(a.foreign, 80), syn), false, false},
 			"unknown":                  {r.tcp(client, at(a.unknown, 80), syn), false, false},

@@ -29,15 +29,15 @@ const timeout, tick = 20 * time.Second, 2 * time.Millisecond
 
 // addrs are those of one family.
 type addrs struct {
-	client, backend  netip.Addr // both on the client's host
-	own, nat         netip.Addr // on the server's eth0
+	client           netip.Addr // on the client's host
+	own, node        netip.Addr // on the server's eth0
 	side             netip.Addr // on its eth1
 	foreign, unknown netip.Addr // the server's kernel accepts them, too, so that it shows what it gets
 }
 
 func addrsIn(near, far string) addrs {
 	a := netip.MustParseAddr
-	return addrs{a(near + "1"), a(near + "2"), a(near + "10"), a(near + "11"), a(far + "10"), a(far + "20"), a(far + "30")}
+	return addrs{a(near + "1"), a(near + "10"), a(near + "11"), a(far + "10"), a(far + "20"), a(far + "30")}
 }
 
 var (
@@ -68,7 +68,6 @@ func defaultState() State {
 		Services:     services(v4.own, v6.own, v4.side, v6.side, wide),
 		PeerServices: services(v4.foreign, v6.foreign, netip.MustParseAddr("10.2.0.21"), netip.MustParseAddr("fd04::"), netip.MustParseAddr("fd05::")),
 		PeerIngress:  map[netip.Addr]string{v4.foreign: "eth0", v6.foreign: "eth0"},
-		NATSources:   []netip.Addr{v4.nat, v6.nat}, Backends: []netip.Addr{v4.backend, v6.backend},
 	}
 }
 
@@ -92,9 +91,9 @@ func newHosts(t testing.TB) *testbed {
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, l.Close()) })
 	r := &testbed{lab: l, taps: map[*lab.Host]map[[2]int]int{}, lost: make(chan struct{}, 100)}
-	r.client, err = l.AddHost("client", prefixes(v4.client, v6.client, v4.backend, v6.backend)...)
+	r.client, err = l.AddHost("client", prefixes(v4.client, v6.client)...)
 	require.NoError(t, err)
-	r.server, err = l.AddHostWithPorts("server", lab.Port{Addrs: prefixes(v4.own, v6.own, v4.nat, v6.nat)}, sidePort)
+	r.server, err = l.AddHostWithPorts("server", lab.Port{Addrs: prefixes(v4.own, v6.own, v4.node, v6.node)}, sidePort)
 	require.NoError(t, err)
 	lo, err := r.server.Netlink().LinkByName("lo")
 	require.NoError(t, err)

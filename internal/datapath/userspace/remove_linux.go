@@ -47,7 +47,7 @@ func withLeftoverFlows(f func(served []dpr.FlowKey, others int, sockets *network
 	var served []dpr.FlowKey
 	flows := pairTuples(tuples)
 	for id, flow := range flows {
-		if id.proto == dpr.TCP && flow.isServedHere(id) {
+		if id.proto == dpr.TCP && flow.isServedHere() {
 			served = append(served, flow.inner)
 		}
 	}

@@ -39,15 +39,6 @@ var healthSituations = []situation{
 	{name: "server-says-503", hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(send503, "too-quick")},
 	{name: "server-hangs", hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(hang, "no-answers")},
 	{
-		// h2 runs no router, and is reached by NAT.
-		name: "backend-fails-fast", hosts: 2, manual: true,
-		arrange: func(s *site) {
-			failAtSecondHost(s)
-			s.host(1).config["servers"] = "[{id: h2, services: [{name: web, at: ['198.51.100.2:80']}]}]"
-		},
-		play: ejectServer(closeAtOnce, "no-answers"),
-	},
-	{
 		// No socket has port 80: NAT leads to another port at h1 and h2, and to a container at h3.
 		name: "redirect-port",
 		arrange: func(s *site) {
@@ -174,8 +165,8 @@ const (
 	shortTimeout = 2 * time.Second
 )
 
-// ejectServer returns a play in which h2's server fails in a way, until it is ejected for a reason. If h2 has a
-// router, its own clients are then served, too.
+// ejectServer returns a play in which h2's server fails in a way, until it is ejected for a reason.
+// Its own clients are then served, too.
 func ejectServer(fail func(net.Conn), reason string) func(*site) {
 	return func(s *site) {
 		h1, h2 := s.host(1), s.host(2)
@@ -190,18 +181,12 @@ func ejectServer(fail func(net.Conn), reason string) func(*site) {
 				_, _ = io.WriteString(c, greeting(h.Name(), c.RemoteAddr().String()))
 			})
 		}
-		isBackend := h1.config["servers"] != ""
-		switch {
-		case s.control:
+		if s.control {
 			failing.Store(true)
 			require.Equal(s.t, []string{"h1", ""}, []string{s.dialForName(h1, clientTimeout), s.dialForName(h2, shortTimeout)})
 			return
-		case isBackend:
-			h1.router = h1.spawnRouter()
-			require.True(s.t, h1.router.awaitStart(s.t))
-		default:
-			s.startRouters()
 		}
+		s.startRouters()
 		s.awaitRedirect(h1)
 		failing.Store(true)
 		defer s.keepDialling(h1)()
@@ -210,9 +195,8 @@ func ejectServer(fail func(net.Conn), reason string) func(*site) {
 			if !isEjected() {
 				return h1.scrape(), false
 			}
-			to := map[bool]*host{false: h2, true: h1}[isBackend]
 			return "clients fail", inParallel(6, func(int) error {
-				return map[bool]error{false: io.EOF}[s.dialForName(to, shortTimeout) == "h1"]
+				return map[bool]error{false: io.EOF}[s.dialForName(h2, shortTimeout) == "h1"]
 			}) == nil
 		})
 		h1.awaitLine("doctor", "h2 gets no new connections", "look at that server")

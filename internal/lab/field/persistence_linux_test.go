@@ -30,13 +30,12 @@ var persistenceSituations = []situation{
 		play: dialTwice,
 	},
 	{
-		// h1 is the entry host, and a backup. The last resort is h3, a NAT backend.
+		// h1 is the entry host, and a backup. The last resort is h3.
 		name: "backups", manual: true,
 		arrange: func(s *site) {
 			checkByScript(s)
 			for _, h := range s.hosts {
 				h.config["services"] = strings.Replace(h.config["services"], "}", ", backup: [h1, h3], refuse_if_none_healthy: yes}", 1)
-				h.config["servers"] = "[{id: h3, services: [{name: web, at: ['198.51.100.3:80']}]}]"
 			}
 		},
 		play: fallBack,
@@ -139,21 +138,19 @@ func dialTwice(s *site) {
 
 // fallBack lets one host after the other fail its check.
 func fallBack(s *site) {
-	h1, h2 := s.host(1), s.host(2)
+	h1, h2, h3 := s.host(1), s.host(2), s.host(3)
 	if s.control {
 		s.awaitServers(h1, "h1")
 		return
 	}
-	cluster := *s
-	cluster.hosts = s.hosts[:2]
-	cluster.startRouters()
+	s.startRouters()
 	s.awaitServers(h1, "h2")
 	h1.awaitLine("status", "h3 gets no new connections", "backup")
 	h2.setCheck("false")
 	s.awaitServers(h1, "h1")
-	h1.setCheck(`[ "$1" = 198.51.100.3:80 ]`)
-	s.awaitServers(h1, "h3")
 	h1.setCheck("false")
+	s.awaitServers(h1, "h3")
+	h3.setCheck("false")
 	await(s.t, "clients are refused", func() (string, bool) {
 		c, err := s.dial(h1)
 		if err == nil {

@@ -7,7 +7,6 @@ import (
 	"net/netip"
 	"runtime"
 	"runtime/debug"
-	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -119,24 +118,6 @@ func TestFailuresOfOpen(t *testing.T) {
 			require.ErrorIs(t, err, in.Err(), in.Site)
 		}
 	}
-}
-
-func TestPathsArePingedOnlyOnRequest(t *testing.T) {
-	t.Parallel()
-	h := twoInterfaces(t)
-	n, to := h.open(t, "192.0.2.1"), ips("192.0.2.9")[0]
-	for _, ping := range []bool{false, true} {
-		mtu, err := n.PathMTU(to, ping)
-		require.NoError(t, err)
-		require.Equal(t, 1500, mtu)
-		require.Equal(t, ping, n.meter != nil, "only pings need CAP_NET_RAW")
-		asked, err := h.Netlink().NeighList(0, netlink.FAMILY_V4)
-		require.NoError(t, err)
-		require.Equal(t, ping, slices.ContainsFunc(asked, func(n netlink.Neigh) bool { return n.IP.Equal(to.AsSlice()) }))
-	}
-	require.NoError(t, n.Close())
-	require.False(t, n.ns.IsOpen())
-	require.Error(t, n.meter.Close(), "it is closed already")
 }
 
 func TestInNamespace(t *testing.T) {

@@ -52,7 +52,6 @@ export function listProblems(cluster) {
     }
     for (const [peer, paths] of Object.entries(h.paths))
       for (const path of paths) if (!path.ok && cluster.hosts.some(p => p.id === peer && isReporting(p))) list.push(`${h.id} cannot redirect ${path.service} to ${peer}: ${path.why}.`)
-    for (const [name, s] of Object.entries(h.servers)) if (!s.healthy) list.push(`${h.id} finds the NAT backend ${name} unhealthy.`)
   }
   return list
 }

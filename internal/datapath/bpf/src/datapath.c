@@ -152,17 +152,6 @@ static __always_inline int take_local_quota(struct __sk_buff *skb, struct packet
 	return 1;
 }
 
-/* close_flow records that one side has closed a flow, or both. */
-static __always_inline void close_flow(struct flow *f, __u32 state, __u32 now)
-{
-	if (f->state <= FLOW_OPEN)
-		add_live_flows(f->counter, -1);
-	if (f->state < state) {
-		f->state = state;
-		f->since = now;
-	}
-}
-
 /* flow_track_client tells whether a packet belongs to a flow of the map, and updates the flow's state.
  *
  * A SYN on the ports of a known flow always does, and the serving host's TCP decides about
@@ -173,9 +162,7 @@ static __always_inline void close_flow(struct flow *f, __u32 state, __u32 now)
  * ports, the client must reset that one, with its sequence number (RFC 9293, section 3.5.1). */
 static __always_inline int flow_track_client(struct packet *p, struct flow *f, __u32 now)
 {
-	if (f->nat_port && f->state == FLOW_CLOSED && is_syn(p))
-		return 0; /* both ends are known to be done, so another server may be chosen */
-	if (f->state > FLOW_OPEN && is_syn(p)) { /* another connection, if it is not forged */
+	if (f->state == FLOW_CLOSING && is_syn(p)) { /* another connection, if it is not forged */
 		f->state = FLOW_OPEN;
 		f->since = now;
 		f->relayed = 0;
@@ -191,39 +178,16 @@ static __always_inline int flow_track_client(struct packet *p, struct flow *f, _
 		}
 		if (bpf_ntohl(p->tcp.seq) - f->client_seq - 1 >= SEQ_WINDOW)
 			return p->tcp.rst;
-		/* Both directions of a NAT backend's flow pass here, so a forged handshake opens nothing. */
-		if (!f->nat_port || bpf_ntohl(p->tcp.ack_seq) - f->server_seq - 1 < SEQ_WINDOW) {
-			f->state = FLOW_OPEN;
-			if (!p->tcp.rst)
-				count_handshake(f);
-		}
+		f->state = FLOW_OPEN;
+		if (!p->tcp.rst)
+			count_handshake(f);
 	}
-	/* A NAT backend's flow is closed on both sides after the second FIN, or a reset that fits exactly. */
-	if ((p->tcp.fin || p->tcp.rst) && (!f->nat_port || bpf_ntohl(p->tcp.seq) - f->client_seq - 1 < SEQ_WINDOW))
-		close_flow(f,
-			   f->state == FLOW_SERVER_CLOSED || (f->nat_port && p->tcp.rst && bpf_ntohl(p->tcp.seq) == f->client_seq + 1) ?
-				   FLOW_CLOSED : FLOW_CLIENT_CLOSED,
-			   now);
-	if (f->nat_port && p->tcp.ack && f->state != FLOW_OPENING)
-		f->server_seq = bpf_ntohl(p->tcp.ack_seq) - 1;
+	if ((p->tcp.fin || p->tcp.rst) && f->state != FLOW_CLOSING) {
+		add_live_flows(f->counter, -1);
+		f->state = FLOW_CLOSING;
+		f->since = now;
+	}
 	return 1;
-}
-
-/* flow_track_backend updates the state of a flow from its NAT backend's packets. A backend responds to no
- * flow queries, so a FIN or reset counts only at the sequence number that the client expects, or shortly
- * after (RFC 5961, section 3.2). */
-static __always_inline void flow_track_backend(struct packet *p, struct flow *f)
-{
-	int refused = f->state == FLOW_OPENING && p->tcp.rst && p->tcp.ack && bpf_ntohl(p->tcp.ack_seq) == f->client_seq + 1;
-
-	if (f->last_seen != now_ticks())
-		f->last_seen = now_ticks();
-	if (p->tcp.syn)
-		f->server_seq = bpf_ntohl(p->tcp.seq);
-	if (p->tcp.ack)
-		f->client_seq = bpf_ntohl(p->tcp.ack_seq) - 1;
-	if (refused || ((p->tcp.fin || p->tcp.rst) && bpf_ntohl(p->tcp.seq) - f->server_seq - 1 < SEQ_WINDOW))
-		close_flow(f, f->state == FLOW_CLIENT_CLOSED || p->tcp.rst ? FLOW_CLOSED : FLOW_SERVER_CLOSED, now_ticks());
 }
 
 /* decrement_ttl lowers the TTL or hop limit, the last guard against loops. It returns 0 on success. */
@@ -275,8 +239,6 @@ static __always_inline int send_to_client(struct __sk_buff *skb, struct flow_key
 	return bpf_redirect_neigh(ifindex && *ifindex != tun_ifindex ? *ifindex : nic_ifindex, 0, 0, 0);
 }
 
-#include "backends.h"
-
 /* capture_exception passes a packet to the engine that the programs cannot forward: it exceeds the path's
  * MTU, or its TTL is used up. */
 static __always_inline int capture_exception(struct __sk_buff *skb)
@@ -289,8 +251,7 @@ static __always_inline int capture_exception(struct __sk_buff *skb)
 }
 
 /* forward_to_peer sends a packet to the peer in a slot. */
-static __always_inline int forward_to_peer(struct __sk_buff *skb, struct packet *p, __u32 slot, __be16 port,
-					   int relayed)
+static __always_inline int forward_to_peer(struct __sk_buff *skb, struct packet *p, __u32 slot, int relayed)
 {
 	struct peer *to = bpf_map_lookup_elem(&peers, &slot);
 	struct bpf_redir_neigh next_hop = {};
@@ -304,8 +265,6 @@ static __always_inline int forward_to_peer(struct __sk_buff *skb, struct packet 
 	count_stat(STAT_OFFLOADED);
 	if (p->tcp.syn)
 		clamp_mss(skb, p, tunnel_mtu(to)); /* the replies may have to take the tunnel later */
-	if (to->mode == MODE_NAT)
-		return forward_to_backend(skb, p, to, port);
 	if (to->mode != MODE_L2 || relayed)
 		return gue_encap(skb, p, to, relayed) ? TC_ACT_SHOT : bpf_redirect_neigh(to->ifindex, 0, 0, 0);
 	if (p->ipv4) {
@@ -350,7 +309,6 @@ static __always_inline int forward_known_flow(struct __sk_buff *skb, struct pack
 	struct frag_key frag_key = frag_key_of(p);
 	struct flow *f;
 	__u32 slot, *first, relayed = 0;
-	__be16 port = 0;
 
 	if (p->fragment == FRAG_LATER) {
 		first = bpf_map_lookup_elem(&client_frags, &frag_key);
@@ -369,11 +327,10 @@ static __always_inline int forward_known_flow(struct __sk_buff *skb, struct pack
 			return 0;
 		relayed = f->relayed;
 		slot = f->peer;
-		port = f->nat_port;
 		if (p->fragment)
 			bpf_map_update_elem(&client_frags, &frag_key, &slot, 0);
 	}
-	*verdict = slot ? forward_to_peer(skb, p, slot, port, relayed) : pass(STAT_LOCAL);
+	*verdict = slot ? forward_to_peer(skb, p, slot, relayed) : pass(STAT_LOCAL);
 	return 1;
 }
 
@@ -848,8 +805,6 @@ static __always_inline int classify(struct __sk_buff *skb, struct packet *p)
 	r = get_router();
 	/* While the engine runs it gets all fragments, and puts them in order: only the first one has ports. */
 	may_forward = !p->fragment || !heartbeat_fresh(r);
-	if (may_forward && forward_backend_reply(skb, p, &verdict))
-		return verdict;
 	to = endpoint_of(p);
 	s = lookup_addr_or_prefix(&services, &to.addr);
 	find_entry_peer(skb, p, s);
@@ -910,10 +865,9 @@ static __always_inline int undo_late_redirect(struct __sk_buff *skb, struct pack
 	f = bpf_map_lookup_elem(&flows, &p->flow);
 	if (!f)
 		return 1;
-	if (f->state <= FLOW_OPEN)
+	if (f->state != FLOW_CLOSING)
 		add_live_flows(f->counter, -1);
 	add_open_flows(f->counter, -1);
-	free_backend_port(p, f);
 	delete_flow(&p->flow);
 	return 1;
 }
@@ -927,7 +881,7 @@ static __always_inline int send_probe(struct __sk_buff *skb, struct packet *p)
 
 	if (!to)
 		return TC_ACT_SHOT;
-	return to->mode == MODE_NONE ? bpf_redirect_neigh(to->ifindex, 0, 0, 0) : forward_to_peer(skb, p, slot, 0, 0);
+	return to->mode == MODE_NONE ? bpf_redirect_neigh(to->ifindex, 0, 0, 0) : forward_to_peer(skb, p, slot, 0);
 }
 
 /* from_engine handles the packets that the engine writes to the TUN: its own replies, such as ICMP errors
@@ -955,8 +909,6 @@ int from_engine(struct __sk_buff *skb)
 	}
 	arrival = bpf_map_lookup_elem(&arrivals, &p.flow);
 	if (!undo_late_redirect(skb, &p) && forward_known_flow(skb, &p, &verdict) && verdict != TC_ACT_UNSPEC)
-		return verdict;
-	if (forward_backend_reply(skb, &p, &verdict))
 		return verdict;
 	return reinject(skb, arrival && *arrival && *arrival != skb->ifindex ? *arrival : nic_ifindex);
 }

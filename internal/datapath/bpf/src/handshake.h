@@ -65,7 +65,7 @@ static __always_inline int may_redispatch(struct packet *p, struct flow *f)
 		return 0;
 	if (f->state == FLOW_OPENING)
 		return is_syn(p) || f->relayed;
-	c = is_syn(p) && !f->nat_port ? bpf_map_lookup_elem(&counters, &key) : 0;
+	c = is_syn(p) ? bpf_map_lookup_elem(&counters, &key) : 0;
 	return c && c->quiesced;
 }
 

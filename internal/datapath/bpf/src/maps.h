@@ -63,14 +63,11 @@ struct {
 /* Times in maps are ticks of the monotonic clock. A tick is 2^30 ns, about a second. */
 #define TICK_SHIFT 30
 
-/* The state of a flow at its entry host, which sees only the client's packets. The exception is a
- * flow to a NAT backend, and only that gets the states marked "NAT". The order matters. */
+/* The state of a flow at its entry host, which sees only the client's packets. */
 enum flow_state {
 	FLOW_OPENING,
 	FLOW_OPEN,
-	FLOW_SERVER_CLOSED, /* NAT */
-	FLOW_CLIENT_CLOSED, /* the client has sent a FIN or a reset */
-	FLOW_CLOSED,        /* NAT */
+	FLOW_CLOSING, /* the client has sent a FIN or a reset */
 };
 
 /* How far a sequence number may be from the expected one: the largest window without scaling,
@@ -79,14 +76,12 @@ enum flow_state {
 
 /* An offloaded flow and the host that serves it. */
 struct flow {
-	__u32 client_seq; /* sequence number of the client's SYN, or the last one that a NAT backend acknowledged */
+	__u32 client_seq; /* sequence number of the client's SYN */
 	__u32 last_seen;  /* tick of its last packet */
 	__u32 since;      /* tick at which it began, or closed */
 	__u32 peer;       /* slot in peers; 0 is this host */
 	__u32 counter;    /* index in counters */
 	__u32 state;      /* enum flow_state */
-	__u32 nat_port;   /* source port towards a NAT backend, in network byte order; 0 for other flows */
-	__u32 server_seq; /* like client_seq, for a NAT backend */
 	__u8 relayed;     /* its packets take the tunnel, and its replies come back through it */
 	__u8 seen_reply;  /* a SYN-ACK has passed, though the engine may not have read it yet */
 	__u16 path;       /* index in completed of struct counter */
@@ -145,28 +140,26 @@ static __always_inline void delete_flow(struct flow_key *k)
 		__sync_fetch_and_add(n, -1);
 }
 
-/* How packets reach a peer, and how its replies reach the client. The first four are those of
+/* How packets reach a peer, and how its replies reach the client. The values are those of
  * dpr.ForwardingMode. */
 enum forwarding_mode {
 	MODE_NONE,
 	MODE_L2,               /* to its MAC address, with direct server return */
 	MODE_TUNNEL,           /* in GUE, with direct server return */
 	MODE_TUNNEL_SYMMETRIC, /* in GUE both ways, since its network drops spoofed sources */
-	MODE_NAT,              /* it is a NAT backend: see backends.h */
 };
 
-/* A peer or a NAT backend, and the path to it. */
+/* A peer, and the path to it. */
 struct peer {
 	__u32 mode;             /* enum forwarding_mode */
 	__u32 ifindex;          /* the interface that leads there */
 	__u32 mtu;              /* of that mode, in bytes, before encapsulation */
 	__be32 next_hop4;       /* MODE_L2: its addresses on the link */
 	struct addr next_hop6;
-	struct addr addr;       /* the other end of the tunnel, or the NAT backend */
-	struct addr nat_source; /* MODE_NAT: this host's address towards the backend */
+	struct addr addr;       /* the other end of the tunnel */
 	__u64 cookie;           /* the tunnel's cookie that the peer expects */
-	__u32 backend_port;     /* MODE_NAT: in network byte order */
 	__u32 no_relay;         /* the tunnel is known not to work */
+	__u32 pad;
 	__u8 name[64];          /* only for the router's process */
 };
 

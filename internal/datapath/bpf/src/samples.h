@@ -1,7 +1,7 @@
 /* SPDX-License-Identifier: BSD-2-Clause OR GPL-2.0-only */
 
 /*
- * samples.h: samples how connections end whose replies pass this host; see tracking.Sample. Outlier
+ * samples.h: samples how the connections end that this host serves; see tracking.Sample. Outlier
  * ejection judges servers by these. The engine does the same in dpr/samples.go.
  */
 
@@ -9,17 +9,17 @@
 #define MAX_SAMPLES 4096
 
 enum sample_flag {
-	SAMPLE_BACKEND = 1 << 0, /* server is an index in counters; otherwise one in the summary's loads */
-	SAMPLE_REDIRECTED = 1 << 1,
-	SAMPLE_ENDED = 1 << 2,
-	SAMPLE_BY_SERVER = 1 << 3,
-	SAMPLE_DATAGRAM = 1 << 4, /* time is when it was taken, also for a reply */
+	SAMPLE_REDIRECTED = 1 << 0,
+	SAMPLE_ENDED = 1 << 1,
+	SAMPLE_BY_SERVER = 1 << 2,
+	SAMPLE_DATAGRAM = 1 << 3, /* time is when it was taken, also for a reply */
 };
 
 struct sample {
 	__u64 time;  /* when it began; in the sample of an end, how long it has lasted; in ns */
 	__u32 bytes; /* in sampled_conns: the sequence number of the server's first byte */
-	__u16 server, flags;
+	__u16 server; /* index in loads of struct nat_summary */
+	__u16 flags;
 };
 
 /* The sampled connections that have not ended yet. */
@@ -39,7 +39,7 @@ struct {
 /* Rate limits: the earliest time of each server's next sample. The last MAX_LOADS are for UDP replies. */
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
-	__uint(max_entries, 2 * MAX_COUNTERS + MAX_LOADS);
+	__uint(max_entries, 2 * MAX_LOADS);
 	__type(key, __u32);
 	__type(value, __u64);
 } next_sample_at SEC(".maps");
@@ -60,7 +60,7 @@ static __always_inline void sample_conn_start(struct packet *p, struct flow_key 
 {
 	struct sample s = {.time = bpf_ktime_get_ns(), .bytes = bpf_ntohl(p->tcp.seq) + 1, .server = server, .flags = flags};
 
-	if (push_sample(&s, 2 * server + (flags & SAMPLE_BACKEND)))
+	if (push_sample(&s, server))
 		bpf_map_update_elem(&sampled_conns, key, &s, 0);
 }
 
@@ -69,7 +69,7 @@ static __always_inline void sample_datagram(__u32 server, __u32 flags)
 {
 	struct sample s = {.time = bpf_ktime_get_ns(), .server = server, .flags = flags | SAMPLE_DATAGRAM};
 
-	push_sample(&s, flags & SAMPLE_ENDED ? 2 * MAX_COUNTERS + server : 2 * server);
+	push_sample(&s, flags & SAMPLE_ENDED ? MAX_LOADS + server : server);
 }
 
 /* sample_conn_end records the FIN or reset of a sampled connection. next is the server's next sequence
