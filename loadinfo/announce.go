@@ -16,7 +16,7 @@ type Transport interface {
 	// Run works until the context is done, and then returns nil. It can be called once.
 	// When it returns, it has closed its sockets and ended its goroutines.
 	Run(ctx context.Context) error
-	// SetKeys replaces the keyring. It can be called at any time; see Keyring.
+	// SetKeys replaces the keyring. It can be called at any time; see Keyring. Nil changes nothing.
 	SetKeys(k *Keyring)
 	// Stats returns the counts so far.
 	Stats() Stats
@@ -26,7 +26,7 @@ type Transport interface {
 type TransportConfig struct {
 	// Table makes this host's reports, and gets those of others. Its SetSelf has been called.
 	Table *Table
-	// Keys protect the reports; nil in a cluster without keys.
+	// Keys protect the reports.
 	Keys *Keyring
 	// Addr is this host's address, with the port that all hosts use for reports.
 	Addr netip.AddrPort

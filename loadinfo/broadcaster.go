@@ -45,7 +45,7 @@ type BroadcasterConfig struct {
 	// Period is the time between two reports, give or take a tenth. 0 means DefaultPeriod;
 	// less than DefaultMinInterval is an error.
 	Period time.Duration
-	// Keys tags this host's reports and verifies those of others. Nil means no tags.
+	// Keys tags this host's reports and verifies those of others. Required.
 	Keys *Keyring
 	// Logger gets a message, at most once a minute, about reports that were refused for a
 	// reason that an operator can fix. Nil means slog.Default.
@@ -94,6 +94,8 @@ func NewBroadcaster(cfg BroadcasterConfig) (*Broadcaster, error) {
 		return nil, errors.New("loadinfo: BroadcasterConfig.Table is nil: make one with NewTable")
 	case cfg.Conn == nil:
 		return nil, errors.New("loadinfo: BroadcasterConfig.Conn is nil: open one with Listen")
+	case cfg.Keys == nil:
+		return nil, fmt.Errorf("loadinfo: BroadcasterConfig.Keys is nil: %w", errNoKeyring)
 	case cfg.Period < DefaultMinInterval:
 		return nil, fmt.Errorf("loadinfo: BroadcasterConfig.Period %v: give at least %v", cfg.Period, DefaultMinInterval)
 	}
@@ -123,8 +125,8 @@ func (b *Broadcaster) SetTargets(to []netip.AddrPort) error {
 }
 
 // SetKeys replaces the keyring, beginning with the next report, to change a cluster's key.
-// It may be called at any time.
-func (b *Broadcaster) SetKeys(k *Keyring) { b.keys.Store(k) }
+// It may be called at any time. Nil changes nothing.
+func (b *Broadcaster) SetKeys(k *Keyring) { b.keys.Store(cmp.Or(k, b.keys.Load())) }
 
 // Run sends and receives until the context is done, and then returns nil. If the socket breaks, it returns an
 // error. Its final report says that this host drains, so that peers need not wait for a timeout. Run closes
@@ -221,9 +223,6 @@ func (b *Broadcaster) handleDatagram(msg []byte, from netip.AddrPort, now time.T
 	if err == nil {
 		err = b.cfg.Table.Receive(r, now)
 	}
-	if errors.Is(err, ErrUnlisted) {
-		b.cfg.Table.RecordIgnored(cmp.Or(r.Node.Addr(), from.Addr()), err, now, b.cfg.Logger)
-	}
 	if errors.Is(err, ErrCluster) || errors.Is(err, ErrKey) || errors.Is(err, ErrTag) || errors.Is(err, ErrVersion) {
 		// A host with several addresses need not send from the one by which it is listed.
 		if node := claimedNode(msg); !b.isTarget(from.Addr()) && !b.isTarget(node) {
@@ -238,7 +237,7 @@ func (b *Broadcaster) handleDatagram(msg []byte, from netip.AddrPort, now time.T
 		switch {
 		case errors.Is(err, ErrCluster):
 			err = fmt.Errorf("%w: give all hosts the same cluster name, or do not list that host", err)
-		case errors.Is(err, ErrTag) && b.keys.Load() != nil:
+		case errors.Is(err, ErrTag):
 			err = fmt.Errorf("%w: its key and ours of the same ID differ: give all hosts the same key", err)
 		}
 		from = netip.AddrPortFrom(from.Addr().Unmap(), from.Port())

@@ -303,27 +303,21 @@ func TestUnicastToPeers(t *testing.T) {
 // The log says what to do about a wrong tag, and which host it came from.
 func TestWrongTagInTheLog(t *testing.T) {
 	from := netip.MustParseAddrPort("[::ffff:203.0.113.3]:6082")
-	for name, tt := range map[string]struct {
-		ours *Keyring
-		want bool // whether keys are blamed
-	}{"with keys": {keyring(t, 1), true}, "without": {nil, false}} {
-		t.Run(name, func(t *testing.T) {
-			var log bytes.Buffer
-			b := &Broadcaster{cfg: BroadcasterConfig{Logger: slog.New(slog.NewTextHandler(&log, nil))}}
-			require.NoError(t, b.SetTargets([]netip.AddrPort{from}))
-			b.SetKeys(tt.ours)
-			msg := encode(t, smallReport(), tt.ours)
-			msg[len(msg)-1] ^= 1 // in the tag
-			b.handleDatagram(msg, from, time.Now())
-			require.Contains(t, log.String(), "from=203.0.113.3:6082 ")
-			require.Contains(t, log.String(), "wrong tag")
-			require.Equal(t, tt.want, strings.Contains(log.String(), "differ: give all hosts the same"), &log)
-			log.Reset()
-			b.handleDatagram(encode(t, smallReport(), keyring(t, 99)), from, time.Now())
-			require.Contains(t, log.String(), "unknown key")
-			require.NotContains(t, log.String(), "differ")
-		})
-	}
+	var log bytes.Buffer
+	b := &Broadcaster{cfg: BroadcasterConfig{Logger: slog.New(slog.NewTextHandler(&log, nil))}}
+	require.NoError(t, b.SetTargets([]netip.AddrPort{from}))
+	b.SetKeys(oneKey)
+	b.SetKeys(nil) // changes nothing
+	msg := encode(t, smallReport(), oneKey)
+	msg[len(msg)-1] ^= 1 // in the tag
+	b.handleDatagram(msg, from, time.Now())
+	require.Contains(t, log.String(), "from=203.0.113.3:6082 ")
+	require.Contains(t, log.String(), "wrong tag")
+	require.Contains(t, log.String(), "differ: give all hosts the same")
+	log.Reset()
+	b.handleDatagram(encode(t, smallReport(), keyring(t, 99)), from, time.Now())
+	require.Contains(t, log.String(), "unknown key")
+	require.NotContains(t, log.String(), "differ")
 }
 
 func TestRotation(t *testing.T) {
@@ -386,7 +380,7 @@ func TestForeignDatagrams(t *testing.T) {
 		require.NoError(t, a.broadcaster.SetTargets([]netip.AddrPort{broadcastAddr, from.addr})) // or it would only be foreign
 		for _, msg := range [][]byte{
 			recorded, flipped, recorded[:len(recorded)-1], nil, make([]byte, 1400), []byte("GET / HTTP/1.1\r\n\r\n"),
-			encode(t, smallReport(), nil), encode(t, duplicate, keyring(t, 7)), keyring(t, 7).appendTag(malformed, 7, malformed),
+			encode(t, smallReport(), oneKey), encode(t, duplicate, keyring(t, 7)), keyring(t, 7).appendTag(malformed, 7, malformed),
 			bytes.Repeat(recorded, 20),
 		} {
 			_, err := from.WriteToUDPAddrPort(msg, netip.AddrPortFrom(node(1).Addr(), DefaultPort))
@@ -438,7 +432,7 @@ func TestBrokenSocketEndsRun(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				s := newNetwork().listen(1)
-				broadcaster, err := NewBroadcaster(BroadcasterConfig{Table: NewTable(TableConfig{}), Conn: s, To: []netip.AddrPort{broadcastAddr}})
+				broadcaster, err := NewBroadcaster(BroadcasterConfig{Keys: oneKey, Table: NewTable(TableConfig{}), Conn: s, To: []netip.AddrPort{broadcastAddr}})
 				require.NoError(t, err)
 				breakIt(s)
 				require.ErrorIs(t, broadcaster.Run(t.Context()), errSocket)
@@ -452,7 +446,7 @@ func TestBrokenSocketEndsRun(t *testing.T) {
 func TestSocketErrorDuringShutdown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newNetwork().listen(1)
-		broadcaster, err := NewBroadcaster(BroadcasterConfig{Table: NewTable(TableConfig{}), Conn: s, To: []netip.AddrPort{broadcastAddr}})
+		broadcaster, err := NewBroadcaster(BroadcasterConfig{Keys: oneKey, Table: NewTable(TableConfig{}), Conn: s, To: []netip.AddrPort{broadcastAddr}})
 		require.NoError(t, err)
 		ctx, stop := context.WithCancel(t.Context())
 		late := &lateContext{ctx, make(chan struct{})}
@@ -479,13 +473,14 @@ func (c *lateContext) Done() <-chan struct{} { return c.done }
 
 func TestBroadcasterConfigErrors(t *testing.T) {
 	good := func() BroadcasterConfig {
-		return BroadcasterConfig{Table: NewTable(TableConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{broadcastAddr}}
+		return BroadcasterConfig{Keys: oneKey, Table: NewTable(TableConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{broadcastAddr}}
 	}
 	_, err := NewBroadcaster(good())
 	require.NoError(t, err)
 	for want, change := range map[string]func(c *BroadcasterConfig){
 		"BroadcasterConfig.Table":                          func(c *BroadcasterConfig) { c.Table = nil },
 		"BroadcasterConfig.Conn":                           func(c *BroadcasterConfig) { c.Conn = nil },
+		"Keys is nil: every cluster needs a key":           func(c *BroadcasterConfig) { c.Keys = nil },
 		"BroadcasterConfig.To is empty":                    func(c *BroadcasterConfig) { c.To = nil },
 		`BroadcasterConfig.To: "203.0.113.1:0" is not`:     func(c *BroadcasterConfig) { c.To[0] = netip.AddrPortFrom(node(1).Addr(), 0) },
 		`BroadcasterConfig.To: "0.0.0.0:1" is not`:         func(c *BroadcasterConfig) { c.To[0] = netip.MustParseAddrPort("0.0.0.0:1") },
@@ -501,7 +496,7 @@ func TestBroadcasterConfigErrors(t *testing.T) {
 // A Broadcaster's socket lasts for one Run.
 func TestBroadcasterRunsOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b, err := NewBroadcaster(BroadcasterConfig{Table: NewTable(TableConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{broadcastAddr}})
+		b, err := NewBroadcaster(BroadcasterConfig{Keys: oneKey, Table: NewTable(TableConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{broadcastAddr}})
 		require.NoError(t, err)
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error, 1)
@@ -580,7 +575,7 @@ func TestRunWaitsForItsReader(t *testing.T) {
 func TestOnlyValidReportsAreSentAndPaced(t *testing.T) {
 	var log bytes.Buffer
 	b, err := NewBroadcaster(BroadcasterConfig{
-		Table: NewTable(TableConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{broadcastAddr},
+		Keys: oneKey, Table: NewTable(TableConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{broadcastAddr},
 		Logger: slog.New(slog.NewTextHandler(&log, nil)), maxRate: 1,
 	})
 	require.NoError(t, err)

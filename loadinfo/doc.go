@@ -49,8 +49,6 @@
 //
 // # Authentication
 //
-// With a [Keyring], each report has an HMAC-SHA256 tag, made with one of the cluster's keys and truncated to
-// 16 bytes as RFC 2104 section 5 allows. Without one, it has a CRC-32C, which detects damage but stops no
-// attacker: use that only on a private network. A replayed datagram is refused as long as the table remembers
-// its sender.
+// Every cluster has a key. Each report has an HMAC-SHA256 tag, made with a key of the [Keyring] and truncated to
+// 16 bytes as RFC 2104 section 5 allows. A replayed datagram is refused as long as the table remembers its sender.
 package loadinfo

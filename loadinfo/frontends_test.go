@@ -23,12 +23,12 @@ func TestFrontendsKeepTheirOrder(t *testing.T) {
 		{ID: 2},
 		{ID: 3, Frontends: parseAddrs("192.0.2.1"), Healthy: true},
 	}
-	got, err := ParseReport(encode(t, r, nil), nil)
+	got, err := ParseReport(encode(t, r, oneKey), oneKey)
 	require.NoError(t, err)
 	require.Equal(t, r.Services, got.Services)
 
 	r.Services[1].Frontends = parseAddrs("192.0.2.9")
-	_, err = r.Append(nil, nil)
+	_, err = r.Append(nil, oneKey)
 	require.ErrorContains(t, err, "192.0.2.9 is not in Report.Frontends")
 }
 

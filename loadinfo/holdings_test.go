@@ -19,7 +19,7 @@ func TestHoldings(t *testing.T) {
 	report := func() {
 		r, ok := a.Report(now)
 		require.True(t, ok)
-		r, err := ParseReport(encode(t, r, nil), nil)
+		r, err := ParseReport(encode(t, r, oneKey), oneKey)
 		require.NoError(t, err)
 		require.NoError(t, b.Receive(r, now))
 	}

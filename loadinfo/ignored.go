@@ -1,7 +1,6 @@
 package loadinfo
 
 import (
-	"errors"
 	"log/slog"
 	"maps"
 	"net/netip"
@@ -14,7 +13,7 @@ import (
 type IgnoredHost struct {
 	// Addr is its address, which is not verified.
 	Addr netip.Addr
-	// Reason matches ErrUnlisted or, for a foreign host, ErrCluster, ErrKey, ErrTag or ErrVersion.
+	// Reason matches ErrCluster, ErrKey, ErrTag or ErrVersion.
 	Reason error
 
 	lastSeen time.Time
@@ -31,12 +30,7 @@ const (
 // reasons. It logs each host once, however long that goes on sending. While 64 hosts are remembered, further
 // ones are neither recorded nor logged.
 func (t *Table) RecordIgnored(addr netip.Addr, reason error, now time.Time, log *slog.Logger) {
-	isNew := t.storeIgnored(IgnoredHost{addr.Unmap(), reason, now})
-	switch {
-	case !isNew:
-	case errors.Is(reason, ErrUnlisted):
-		log.Warn("a host is ignored", "event", "host-unlisted", "from", addr.Unmap(), "err", reason)
-	default:
+	if t.storeIgnored(IgnoredHost{addr.Unmap(), reason, now}) {
 		log.Info("a host of another cluster is ignored", "event", "host-foreign", "from", addr.Unmap(), "err", reason)
 	}
 }

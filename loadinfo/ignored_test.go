@@ -21,13 +21,10 @@ func TestClustersDoNotMix(t *testing.T) {
 		theirName    string
 		want         error
 	}{
-		"another name":         {keyring(t, 1), keyring(t, 1), "green", ErrCluster},
-		"no name":              {keyring(t, 1), keyring(t, 1), "", ErrCluster},
-		"another name, no key": {nil, nil, "green", ErrCluster},
-		"another key":          {keyring(t, 1), keyring(t, 2), "blue", ErrKey},
-		"another secret":       {keyring(t, 1), otherSecret, "blue", ErrTag},
-		"they have no key":     {keyring(t, 1), nil, "blue", ErrKey},
-		"we have no key":       {nil, keyring(t, 1), "blue", ErrKey},
+		"another name":   {keyring(t, 1), keyring(t, 1), "green", ErrCluster},
+		"no name":        {keyring(t, 1), keyring(t, 1), "", ErrCluster},
+		"another key":    {keyring(t, 1), keyring(t, 2), "blue", ErrKey},
+		"another secret": {keyring(t, 1), otherSecret, "blue", ErrTag},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -60,16 +57,6 @@ func TestClustersDoNotMix(t *testing.T) {
 				require.Equal(t, "h1:up", b.states())
 			})
 		})
-	}
-}
-
-func TestUnlistedHostsAreRefusedFirst(t *testing.T) {
-	b := newTableFor(t, TableConfig{Admits: func(a netip.Addr) bool { return a == node(2).Addr() }}, Self{ID: "h1", Incarnation: 5, Node: node(1)})
-	require.ErrorIs(t, b.Receive(reportOf("h1", 5, 1, 1, 0), at(0)), ErrOwn)
-	require.NoError(t, b.Receive(reportOf("h2", 5, 1, 2, 0), at(0)))
-	for _, id := range []string{"h1", "h2", "h3"} {
-		require.ErrorIs(t, b.Receive(reportOf(id, 6, 1, 3, 0), at(0)), ErrUnlisted)
-		require.ErrorIs(t, b.ReceiveVerified(reportOf(id, 6, 1, 3, 0), at(0)), ErrUnlisted)
 	}
 }
 

@@ -6,9 +6,9 @@ import (
 	"crypto/pbkdf2"
 	"crypto/sha256"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"hash"
-	"hash/crc32"
 	"slices"
 	"strings"
 	"sync"
@@ -27,9 +27,12 @@ type Key struct {
 //
 // A secret of 32 or more hexadecimal digits, as "openssl rand -hex 32" makes, is decoded. Any other is a
 // passphrase: it is stretched with PBKDF2, which takes some tens of milliseconds. If it has fewer than 16
-// bytes, [NewKeyring] refuses the key.
+// bytes, [NewKeyring] refuses the key. An empty secret, as from an unset variable, gives no key.
 func KeyFrom(secret string) []Key {
 	secret = strings.TrimSpace(secret)
+	if secret == "" {
+		return nil
+	}
 	if decoded, err := hex.DecodeString(secret); err == nil && len(decoded) >= minSecretLen {
 		return []Key{{ID: 1, Secret: decoded}}
 	}
@@ -48,24 +51,22 @@ func KeyFrom(secret string) []Key {
 // minSecretLen is the shortest secret, in bytes: as long as the tag.
 const minSecretLen = 16
 
-// tagLen and crcLen are the lengths, in bytes, of a report's trailer with and without a
-// key.
-const (
-	tagLen = 16
-	crcLen = 4
-)
+// tagLen is the length of a message's tag, in bytes.
+const tagLen = 16
+
+// errNoKeyring is for a nil *Keyring.
+var errNoKeyring = errors.New(`every cluster needs a key: give all hosts the same one, as "openssl rand -hex 32" makes; see KeyFrom and NewKeyring`)
 
 // A Keyring tags reports with one key and accepts several. It is immutable, and several goroutines may use
-// it. A nil Keyring is for a cluster without keys.
+// it. Make it with [NewKeyring].
 //
 // To rotate a cluster's key, give all hosts the new key as a second one, then make it the first, then drop
 // the old one. For each step give each host a new keyring, by [Transport.SetKeys] or a restart. Finish a step
 // on all hosts before you begin the next.
 type Keyring struct {
-	primaryID uint8
-	order     []uint8 // key IDs in the given order
-	secrets   map[uint8][]byte
-	macs      map[uint8]*sync.Pool // of *mac; making one costs several times as much as a tag
+	order   []uint8 // key IDs in the given order
+	secrets map[uint8][]byte
+	macs    map[uint8]*sync.Pool // of *mac; making one costs several times as much as a tag
 }
 
 // A mac makes tags with one key.
@@ -77,9 +78,9 @@ type mac struct {
 // NewKeyring returns a keyring that tags with the first key and accepts all.
 func NewKeyring(keys ...Key) (*Keyring, error) {
 	if len(keys) == 0 {
-		return nil, fmt.Errorf("loadinfo: a keyring needs a key; use a nil *Keyring for none")
+		return nil, fmt.Errorf("loadinfo: %w", errNoKeyring)
 	}
-	k := &Keyring{primaryID: keys[0].ID, secrets: make(map[uint8][]byte, len(keys)), macs: make(map[uint8]*sync.Pool, len(keys))}
+	k := &Keyring{secrets: make(map[uint8][]byte, len(keys)), macs: make(map[uint8]*sync.Pool, len(keys))}
 	for _, key := range keys {
 		switch _, twice := k.secrets[key.ID]; {
 		case key.ID == 0:
@@ -115,28 +116,11 @@ func (k *Keyring) Derive(purpose string) (secrets [][]byte) {
 	return secrets
 }
 
-// sendID returns the ID of the key to tag with, 0 for none.
-func (k *Keyring) sendID() uint8 {
-	if k == nil {
-		return 0
-	}
-	return k.primaryID
-}
-
-// trailerLen returns the length of a report's trailer, in bytes.
-func (k *Keyring) trailerLen() int {
-	if k == nil {
-		return crcLen
-	}
-	return tagLen
-}
+// sendID returns the ID of the key to tag with.
+func (k *Keyring) sendID() uint8 { return k.order[0] }
 
 // appendTag appends the tag of message to b.
 func (k *Keyring) appendTag(b []byte, id uint8, message []byte) []byte {
-	if k == nil {
-		sum := crc32.Checksum(message, castagnoli)
-		return append(b, byte(sum>>24), byte(sum>>16), byte(sum>>8), byte(sum))
-	}
 	m := k.macs[id].Get().(*mac)
 	defer k.macs[id].Put(m)
 	m.Reset()
@@ -146,10 +130,7 @@ func (k *Keyring) appendTag(b []byte, id uint8, message []byte) []byte {
 
 // verify checks the tag of a message that names key id.
 func (k *Keyring) verify(id uint8, message, tag []byte) error {
-	if k == nil && id != 0 {
-		return fmt.Errorf("%w: the sender uses key %d, we have none", ErrKey, id)
-	}
-	if k != nil && k.secrets[id] == nil {
+	if k.secrets[id] == nil {
 		return fmt.Errorf("%w: the sender uses key %d", ErrKey, id)
 	}
 	if !hmac.Equal(k.appendTag(make([]byte, 0, tagLen), id, message), tag) {
@@ -157,5 +138,3 @@ func (k *Keyring) verify(id uint8, message, tag []byte) error {
 	}
 	return nil
 }
-
-var castagnoli = crc32.MakeTable(crc32.Castagnoli)

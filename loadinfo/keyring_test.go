@@ -14,8 +14,15 @@ func TestKeyFrom(t *testing.T) {
 	require.NotEqual(t, KeyFrom(phrase), KeyFrom(phrase+"s"))
 	_, err := NewKeyring(KeyFrom(phrase)...)
 	require.NoError(t, err)
-	for _, short := range []string{"", "hunter2"} {
-		_, err := NewKeyring(KeyFrom(short)...)
-		require.ErrorContains(t, err, "fewer than 16", "an unset variable must not mean a cluster without a key")
+	for secret, want := range map[string]string{"\n": "every cluster needs a key", "hunter2": "fewer than 16"} {
+		_, err := NewKeyring(KeyFrom(secret)...)
+		require.ErrorContains(t, err, want)
 	}
+}
+
+func TestNothingIsSentWithoutAKeyring(t *testing.T) {
+	_, err := new(smallReport()).Append(nil, nil)
+	require.ErrorContains(t, err, "every cluster needs a key")
+	_, err = NewNotices(NoticesConfig{ID: "a", Incarnation: 1, Send: func([]Message) {}})
+	require.ErrorContains(t, err, "Keys is nil: every cluster needs a key")
 }

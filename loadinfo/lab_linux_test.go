@@ -41,8 +41,10 @@ func TestOnEthernet(t *testing.T) {
 					conn, err = loadinfo.Listen(netip.AddrPortFrom(netip.IPv4Unspecified(), to.Port()))
 					return err
 				}))
+				keys, err := loadinfo.NewKeyring(loadinfo.Key{ID: 1, Secret: make([]byte, 16)})
+				require.NoError(t, err)
 				broadcaster, err := loadinfo.NewBroadcaster(loadinfo.BroadcasterConfig{
-					Table: table, Conn: conn, To: []netip.AddrPort{to}, Period: 100 * time.Millisecond,
+					Table: table, Keys: keys, Conn: conn, To: []netip.AddrPort{to}, Period: 100 * time.Millisecond,
 				})
 				require.NoError(t, err)
 				running.Go(func() { _ = broadcaster.Run(ctx) })

@@ -118,7 +118,7 @@ func startHost(t *testing.T, n *network, i int, change func(*BroadcasterConfig))
 	table := newTableFor(t, TableConfig{}, Self{
 		ID: fmt.Sprint("h", i), Node: node(i), Services: []LocalService{{Name: "www", Conns: lb.GaugeOf(conns)}},
 	})
-	cfg := BroadcasterConfig{Table: table, Conn: n.listen(i), To: []netip.AddrPort{broadcastAddr}, Logger: slog.New(slog.DiscardHandler)}
+	cfg := BroadcasterConfig{Keys: oneKey, Table: table, Conn: n.listen(i), To: []netip.AddrPort{broadcastAddr}, Logger: slog.New(slog.DiscardHandler)}
 	if change != nil {
 		change(&cfg)
 	}

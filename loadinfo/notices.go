@@ -1,7 +1,9 @@
 package loadinfo
 
 import (
+	"cmp"
 	"errors"
+	"fmt"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -18,7 +20,7 @@ type NoticesConfig struct {
 	// Period scales all times; 0 means DefaultPeriod. A watch is renewed every two periods, and expires after
 	// five. In a period, a watcher gets at most 250 notices about a service, apart from a burst of 64.
 	Period time.Duration
-	// Keys tag the messages; nil in a cluster without keys.
+	// Keys tag the messages. Required.
 	Keys *Keyring
 	// Send sends messages, without blocking. It must neither keep them nor call the Notices. Required.
 	Send func([]Message)
@@ -91,6 +93,8 @@ func NewNotices(cfg NoticesConfig) (*Notices, error) {
 	switch {
 	case cfg.ID == "" || cfg.Incarnation == 0:
 		return nil, errors.New("loadinfo: NoticesConfig.ID or Incarnation is missing: give those of this host's reports")
+	case cfg.Keys == nil:
+		return nil, fmt.Errorf("loadinfo: NoticesConfig.Keys is nil: %w", errNoKeyring)
 	case cfg.Send == nil:
 		return nil, errors.New("loadinfo: NoticesConfig.Send is nil: give a function that sends datagrams to peers")
 	}
@@ -118,8 +122,8 @@ func (n *Notices) lease() time.Duration         { return 5 * n.cfg.Period }
 // notifyInterval is the shortest average time between two reads of this host's counts.
 func (n *Notices) notifyInterval() time.Duration { return n.cfg.Period / 250 }
 
-// SetKeys replaces the keyring; see Keyring.
-func (n *Notices) SetKeys(k *Keyring) { n.keys.Store(k) }
+// SetKeys replaces the keyring; see Keyring. Nil changes nothing.
+func (n *Notices) SetKeys(k *Keyring) { n.keys.Store(cmp.Or(k, n.keys.Load())) }
 
 // SetServices names this host's services, with the counts of their connections as in LocalService. The Notices forget
 // all other services.

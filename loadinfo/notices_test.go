@@ -263,10 +263,10 @@ func TestOverflowRestartsWatches(t *testing.T) {
 
 func FuzzNotice(f *testing.F) {
 	m := notice{kind: kindNotice, from: 1, to: 2, service: 3, incarnation: 4, watchTime: 5, seq: 6, conns: 7}
-	f.Add(m.appendTo(nil, nil))
+	f.Add(m.appendTo(nil, oneKey))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if m, err := parseNotice(b, nil); err == nil {
-			require.Equal(t, b, m.appendTo(nil, nil))
+		if m, err := parseNotice(b, oneKey); err == nil {
+			require.Equal(t, b, m.appendTo(nil, oneKey))
 		}
 	})
 }

@@ -9,7 +9,7 @@ import (
 //
 //	0   magic 0xcb
 //	1   version 1
-//	2   key ID, 0 for none
+//	2   key ID
 //	3   kind: 0 for a watch, 1 for a notice
 //	4   hashes of the sender's ID, the receiver's ID and the service's name, 4 bytes each
 //	16  the watcher's incarnation, 8 bytes

@@ -20,15 +20,12 @@ var (
 	ErrConflict = errors.New("loadinfo: two hosts claim one ID or node address: give each an ID of its own (by default it is the host's name, which clones share)")
 	// ErrCluster: the sender's Self.Cluster differs from this host's.
 	ErrCluster = errors.New("loadinfo: report with another cluster name")
-	// ErrUnlisted: TableConfig.Admits refuses the sender.
-	ErrUnlisted = errors.New("loadinfo: without a key, only listed peers are accepted: " +
-		"if it belongs to this cluster, give all hosts the same key, or list its address among the peers, or set accept_unlisted")
 	// ErrFull: the table has no room for another host.
 	ErrFull = errors.New("loadinfo: too many hosts")
 )
 
 // Receive puts a report into the table. now is the current time or, for a relayed report, the time when its
-// sender made it. The table keeps the report's slices. An error matches ErrCluster, ErrUnlisted, ErrOwn,
+// sender made it. The table keeps the report's slices. An error matches ErrCluster, ErrOwn,
 // ErrReplayed, ErrConflict or ErrFull, or names an invalid field. The table's hosts are then unchanged.
 func (t *Table) Receive(r Report, now time.Time) error { return t.receive(r, now, false) }
 
@@ -90,12 +87,9 @@ func (t *Table) receive(r Report, now time.Time, verified bool) error {
 
 // admit decides whether a report is accepted, and makes room for it.
 func (t *Table) admit(r *Report, now time.Time, verified bool) error {
-	// These checks come first, so that the ID of a host outside the cluster conflicts with nobody's.
+	// This check comes first, so that the ID of a host outside the cluster conflicts with nobody's.
 	if t.self.isSet && !verified && r.Cluster != t.self.cluster {
 		return ErrCluster
-	}
-	if t.cfg.Admits != nil && r.Node != t.self.node && !t.cfg.Admits(r.Node.Addr()) {
-		return ErrUnlisted
 	}
 	if t.self.isSet && r.ID == t.self.id {
 		return t.self.checkOwnID(r, now)

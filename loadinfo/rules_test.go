@@ -181,7 +181,7 @@ func TestHoldingsOfPeersAreSorted(t *testing.T) {
 func TestBroadcasterWithTheLeastSettings(t *testing.T) {
 	n := newNetwork()
 	to := []netip.AddrPort{netip.AddrPortFrom(netip.AddrFrom16(broadcastAddr.Addr().As16()), broadcastAddr.Port())}
-	b, err := NewBroadcaster(BroadcasterConfig{Table: NewTable(TableConfig{}), Conn: n.listen(1), To: to, Period: DefaultMinInterval})
+	b, err := NewBroadcaster(BroadcasterConfig{Keys: oneKey, Table: NewTable(TableConfig{}), Conn: n.listen(1), To: to, Period: DefaultMinInterval})
 	require.NoError(t, err)
 	require.NotNil(t, b.cfg.Logger)
 	to[0] = netip.AddrPortFrom(netip.Addr{}, 1)
@@ -248,7 +248,7 @@ func TestCountsAreNeverNegative(t *testing.T) {
 func TestUptimeReachesPeers(t *testing.T) {
 	b := newTableFor(t, TableConfig{}, serving)
 	own, _ := b.Report(at(time.Second))
-	received, err := ParseReport(encode(t, own, nil), nil)
+	received, err := ParseReport(encode(t, own, oneKey), oneKey)
 	require.NoError(t, err)
 	peer := NewTable(TableConfig{})
 	require.NoError(t, peer.Receive(received, at(0)))

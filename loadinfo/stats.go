@@ -24,8 +24,6 @@ type Stats struct {
 	// Foreign counts messages with another cluster name, key or version from hosts that are not listed as
 	// peers. So BadVersion, BadTag, UnknownKey and OtherCluster count only faults of listed peers.
 	Foreign uint64
-	// Unlisted counts reports of hosts that TableConfig.Admits refuses.
-	Unlisted uint64
 }
 
 // Count is for implementations of [Transport]. It counts a received report by the error that [ParseReport] or
@@ -57,7 +55,6 @@ func (s *Stats) counterFor(err error) *uint64 {
 	}{
 		{ErrOwn, &s.Own},
 		{ErrCluster, &s.OtherCluster},
-		{ErrUnlisted, &s.Unlisted},
 		{ErrReplayed, &s.Replayed},
 		{ErrConflict, &s.Conflicts},
 		{ErrFull, &s.Full},

@@ -27,9 +27,6 @@ type TableConfig struct {
 	// Package gossip accepts no more data from a peer at once than a cluster of this size
 	// needs.
 	MaxHosts int
-	// Admits reports whether the host with this node address may be in the table; nil admits all. It is
-	// called for each report, so a host that is no longer admitted times out. It must not call the table.
-	Admits func(node netip.Addr) bool
 	// Verify is called with each report of a host that is new, has restarted or has moved. Such a report may
 	// be a replay, so the table refuses it. The program checks it with the host itself, and then passes it to
 	// [Table.ReceiveVerified]. Verify returns false if it has no room to queue the report. The table is

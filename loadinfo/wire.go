@@ -17,14 +17,16 @@ import (
 //
 //	0   magic 0xca
 //	1   version 1
-//	2   key ID, 0 for none
+//	2   key ID
 //	3   state
 //	4   length of the whole datagram, 2 bytes
 //	6   incarnation, 8 bytes
 //	14  weight, 2 bytes
 //	16  seq, a varint of up to 10 bytes
 //	    fields: type, length, value
-//	    tag: HMAC-SHA256 of all before it, cut to 16 bytes; CRC-32C without a key
+//	    tag: HMAC-SHA256 of all before it, cut to 16 bytes
+//
+// Inside a transport that authenticates by itself, a report has no tag, and its key ID is 0.
 //
 // A reader skips fields of types that it does not know, so a later release may add some
 // without a new version. The version defines how to find the fields and the tag; a reader
@@ -99,17 +101,33 @@ var (
 // Append appends the encoded report to b, tagged with the keyring's first key. If a field is invalid, it
 // returns b unchanged, and an error that names the field.
 func (r *Report) Append(b []byte, keys *Keyring) ([]byte, error) {
+	if keys == nil {
+		return b, fmt.Errorf("loadinfo: %w", errNoKeyring)
+	}
+	start := len(b)
+	b, err := r.appendBody(b, keys.sendID(), tagLen)
+	if err != nil {
+		return b, err
+	}
+	return keys.appendTag(b, keys.sendID(), b[start:]), nil
+}
+
+// AppendUntagged is Append without the tag, for a [Transport] that authenticates all its messages by itself.
+func (r *Report) AppendUntagged(b []byte) ([]byte, error) { return r.appendBody(b, 0, 0) }
+
+// appendBody appends all of a report that precedes a tag of so many bytes.
+func (r *Report) appendBody(b []byte, keyID uint8, tagBytes int) ([]byte, error) {
 	if err := r.validate(); err != nil {
 		return b, err
 	}
 	start := len(b)
-	b = append(b, magic, version, keys.sendID(), byte(r.State), 0, 0)
+	b = append(b, magic, version, keyID, byte(r.State), 0, 0)
 	b = binary.BigEndian.AppendUint64(b, r.Incarnation)
 	b = binary.BigEndian.AppendUint16(b, r.Weight)
 	b = binary.AppendUvarint(b, r.Seq)
 	b = r.appendConnStats(r.appendFields(b))
-	binary.BigEndian.PutUint16(b[start+4:], uint16(len(b)-start+keys.trailerLen()))
-	return keys.appendTag(b, keys.sendID(), b[start:]), nil
+	binary.BigEndian.PutUint16(b[start+4:], uint16(len(b)-start+tagBytes))
+	return b, nil
 }
 
 func (r *Report) appendFields(b []byte) []byte {
@@ -266,41 +284,54 @@ func appendList(b []byte, kind byte, list []byte, size int) []byte {
 	return b
 }
 
-// ParseReport decodes a datagram. It accepts only reports tagged with a key of the keyring,
-// or only untagged ones if the keyring is nil. The report shares no memory with b.
+// ParseReport decodes a datagram. It accepts only reports tagged with a key of the keyring. The report shares no
+// memory with b.
 func ParseReport(b []byte, keys *Keyring) (Report, error) {
-	var r Report
-	switch {
-	case len(b) < 2:
-		return r, ErrTruncated
-	case b[0] != magic || b[1] != version:
-		return r, ErrVersion
-	case len(b) < fixedLen+keys.trailerLen() || len(b) > MaxReportLen,
-		int(binary.BigEndian.Uint16(b[4:])) != len(b):
-		return r, ErrTruncated
+	if keys == nil {
+		return Report{}, fmt.Errorf("%w: %w", ErrKey, errNoKeyring)
 	}
-	body := b[:len(b)-keys.trailerLen()]
+	if err := checkFrame(b, tagLen); err != nil {
+		return Report{}, err
+	}
+	body := b[:len(b)-tagLen]
 	if err := keys.verify(b[2], body, b[len(body):]); err != nil {
-		return r, err
+		return Report{}, err
 	}
 	return parseBody(body)
+}
+
+// ParseUntagged decodes what [Report.AppendUntagged] has encoded. The caller must have authenticated it.
+func ParseUntagged(b []byte) (Report, error) {
+	if err := checkFrame(b, 0); err != nil {
+		return Report{}, err
+	}
+	return parseBody(b)
+}
+
+// checkFrame checks the version and the length of a report that ends in a tag of so many bytes.
+func checkFrame(b []byte, tagBytes int) error {
+	switch {
+	case len(b) < 2:
+		return ErrTruncated
+	case b[0] != magic || b[1] != version:
+		return ErrVersion
+	case len(b) < fixedLen+tagBytes || len(b) > MaxReportLen || int(binary.BigEndian.Uint16(b[4:])) != len(b):
+		return ErrTruncated
+	}
+	return nil
 }
 
 // claimedNode returns the node address that a datagram states, whatever its key and tag, or the zero Addr.
 // It is good only for naming the sender.
 func claimedNode(b []byte) netip.Addr {
-	if len(b) < fixedLen+tagLen || b[0] != magic || b[1] != version {
+	if checkFrame(b, tagLen) != nil {
 		return netip.Addr{}
 	}
-	trailer := tagLen
-	if b[2] == 0 {
-		trailer = crcLen
-	}
-	r, _ := parseBody(b[:len(b)-trailer]) // what it has read before an error will do
+	r, _ := parseBody(b[:len(b)-tagLen]) // what it has read before an error will do
 	return r.Node.Addr()
 }
 
-// parseBody decodes a report without its trailer. The fixed part must be there.
+// parseBody decodes a report without its tag. The fixed part must be there.
 func parseBody(body []byte) (r Report, err error) {
 	r.State, r.Resources = State(body[3]), UnknownResources
 	r.Incarnation = binary.BigEndian.Uint64(body[6:])

@@ -18,6 +18,9 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
+// oneKey is for tests in which it does not matter which key there is. It is the same as keyring(t, 1).
+var oneKey, _ = NewKeyring(Key{ID: 1, Secret: []byte("the secret of key 001")})
+
 func keyring(t testing.TB, ids ...uint8) *Keyring {
 	t.Helper()
 	var keys []Key
@@ -90,23 +93,22 @@ func reports() map[string]Report {
 
 func TestRoundTrip(t *testing.T) {
 	for name, r := range reports() {
-		for _, keys := range []*Keyring{nil, keyring(t, 3)} {
-			t.Run(fmt.Sprintf("%s/key %d", name, keys.sendID()), func(t *testing.T) {
-				b := encode(t, r, keys)
-				require.LessOrEqual(t, len(b), MaxReportLen)
-				got, err := ParseReport(b, keys)
-				require.NoError(t, err)
-				require.InDelta(t, r.Resources.Memory, got.Resources.Memory, 1e-4)
-				got.Resources.Memory = r.Resources.Memory // half of 65534 is not half of 1
-				require.Equal(t, r, got)
-			})
-		}
+		t.Run(name, func(t *testing.T) {
+			keys := keyring(t, 3)
+			b := encode(t, r, keys)
+			require.LessOrEqual(t, len(b), MaxReportLen)
+			got, err := ParseReport(b, keys)
+			require.NoError(t, err)
+			require.InDelta(t, r.Resources.Memory, got.Resources.Memory, 1e-4)
+			got.Resources.Memory = r.Resources.Memory // half of 65534 is not half of 1
+			require.Equal(t, r, got)
+		})
 	}
 }
 
 func TestSmallReportIsSmall(t *testing.T) {
-	require.LessOrEqual(t, len(encode(t, smallReport(), nil))-crcLen, 64)
-	require.LessOrEqual(t, len(encode(t, reports()["busy"], nil))-crcLen, 64, "as a table makes it")
+	require.LessOrEqual(t, len(encode(t, smallReport(), oneKey))-tagLen, 64)
+	require.LessOrEqual(t, len(encode(t, reports()["busy"], oneKey))-tagLen, 64, "as a table makes it")
 }
 
 // The format is a contract between releases: these bytes must not change.
@@ -118,52 +120,58 @@ func TestGolden(t *testing.T) {
 		Resources: lb.Resources{CPU: 1, Memory: -1, Disk: 0, Network: -1},
 		Services:  []ServiceReport{{ID: 0xaabbccdd, Conns: 258, Weight: 50, Healthy: true}},
 	}
-	fields := "ca0100020054" + "0102030405060708" + "0064" + "ac02" +
+	fields := "0102030405060708" + "0064" + "ac02" +
 		"0105" + hex.EncodeToString([]byte("web-1")) +
 		"0308fffeffff0000ffff" +
 		"060baabbccdd00000102003201" +
 		"02060a00000117c0" +
 		"0404c6336401" +
 		"0510" + "20010db8000000000000000000000002"
-	require.Equal(t, fields+"61e69b3a", hex.EncodeToString(encode(t, r, nil)))
-	back, err := ParseReport(encode(t, r, nil), nil)
+	tagged, mac := encode(t, r, oneKey), hmac.New(sha256.New, []byte("the secret of key 001"))
+	mac.Write(tagged[:len(tagged)-16])
+	require.Equal(t, "ca0101020060"+fields+hex.EncodeToString(mac.Sum(nil)[:16]), hex.EncodeToString(tagged))
+	back, err := ParseReport(tagged, oneKey)
 	require.NoError(t, err)
 	require.Equal(t, r, back)
 
-	tagged, mac := encode(t, r, keyring(t, 1)), hmac.New(sha256.New, []byte("the secret of key 001"))
-	mac.Write(tagged[:len(fields)/2])
-	require.Equal(t, mac.Sum(nil)[:16], tagged[len(fields)/2:], "with a key, the first half of an HMAC replaces the CRC")
+	untagged, err := r.AppendUntagged(nil)
+	require.NoError(t, err)
+	require.Equal(t, "ca0100020050"+fields, hex.EncodeToString(untagged))
+	back, err = ParseUntagged(untagged)
+	require.NoError(t, err)
+	require.Equal(t, r, back)
+	_, err = ParseReport(untagged, oneKey)
+	require.ErrorIs(t, err, ErrKey)
 }
 
 func TestAppendKeepsWhatIsThere(t *testing.T) {
 	r := smallReport()
-	b, err := r.Append([]byte("before"), nil)
+	b, err := r.Append([]byte("before"), oneKey)
 	require.NoError(t, err)
 	require.Equal(t, "before", string(b[:6]))
-	_, err = ParseReport(b[6:], nil)
+	_, err = ParseReport(b[6:], oneKey)
 	require.NoError(t, err)
 }
 
 // Damage to a single bit or to the end of a report is always detected.
 func TestDamageIsRefused(t *testing.T) {
 	for name, r := range reports() {
-		for _, keys := range []*Keyring{nil, keyring(t, 1, 2)} {
-			t.Run(fmt.Sprintf("%s/key %d", name, keys.sendID()), func(t *testing.T) {
-				b := encode(t, r, keys)
-				for n := range b {
-					_, err := ParseReport(b[:n], keys)
-					require.ErrorIs(t, err, ErrTruncated, "the first %d of %d bytes", n, len(b))
-				}
-				_, err := ParseReport(append(slices.Clone(b), 0), keys)
-				require.ErrorIs(t, err, ErrTruncated, "one byte more")
-				for bit := range 8 * len(b) {
-					b[bit/8] ^= 1 << (bit % 8)
-					_, err := ParseReport(b, keys)
-					require.Error(t, err, "bit %d", bit)
-					b[bit/8] ^= 1 << (bit % 8)
-				}
-			})
-		}
+		t.Run(name, func(t *testing.T) {
+			keys := keyring(t, 1, 2)
+			b := encode(t, r, keys)
+			for n := range b {
+				_, err := ParseReport(b[:n], keys)
+				require.ErrorIs(t, err, ErrTruncated, "the first %d of %d bytes", n, len(b))
+			}
+			_, err := ParseReport(append(slices.Clone(b), 0), keys)
+			require.ErrorIs(t, err, ErrTruncated, "one byte more")
+			for bit := range 8 * len(b) {
+				b[bit/8] ^= 1 << (bit % 8)
+				_, err := ParseReport(b, keys)
+				require.Error(t, err, "bit %d", bit)
+				b[bit/8] ^= 1 << (bit % 8)
+			}
+		})
 	}
 }
 
@@ -180,9 +188,7 @@ func TestKeys(t *testing.T) {
 		{"rotation: the reader has both, the sender the new", keyring(t, 2), keyring(t, 1, 2), nil},
 		{"rotation missed", keyring(t, 2, 1), keyring(t, 1), ErrKey},
 		{"another secret under the same ID", stranger, keyring(t, 1), ErrTag},
-		{"a tag where none is expected", keyring(t, 1), nil, ErrKey},
-		{"no tag where one is expected", nil, keyring(t, 1), ErrKey},
-		{"no keys", nil, nil, nil},
+		{"the reader has no keyring", keyring(t, 1), nil, ErrKey},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			_, err := ParseReport(encode(t, smallReport(), tt.sends), tt.reads)
@@ -230,14 +236,14 @@ func TestDerivedSecrets(t *testing.T) {
 
 func TestUptimeOfOneServiceIsSent(t *testing.T) {
 	r := Report{ID: "a", Services: []ServiceReport{{Uptime: time.Second}, {ID: 1}}}
-	got, err := ParseReport(encode(t, r, nil), nil)
+	got, err := ParseReport(encode(t, r, oneKey), oneKey)
 	require.NoError(t, err)
 	require.Equal(t, r, got)
 }
 
 func TestLimitsOfLength(t *testing.T) {
 	ofLength := func(n int) []byte { // five unknown fields fill it
-		return retag(header, appendList([]byte{fieldID, 1, 'a'}, 200, make([]byte, n-len(header)-3-5*2-crcLen), 1))
+		return retag(header, appendList([]byte{fieldID, 1, 'a'}, 200, make([]byte, n-len(header)-3-5*2-tagLen), 1))
 	}
 	for name, tt := range map[string]struct {
 		b    []byte
@@ -247,25 +253,25 @@ func TestLimitsOfLength(t *testing.T) {
 		"too long":          {ofLength(MaxReportLen + 1), ErrTruncated},
 		"two foreign bytes": {[]byte("hi"), ErrVersion},
 	} {
-		_, err := ParseReport(tt.b, nil)
+		_, err := ParseReport(tt.b, oneKey)
 		require.ErrorIs(t, err, tt.want, name)
 	}
-	_, err := ParseReport(retag(header[:fixedLen], nil), nil)
+	_, err := ParseReport(retag(header[:fixedLen], nil), oneKey)
 	require.ErrorContains(t, err, "malformed: seq")
 }
 
-// retag makes a report from a header and fields, with the right length and CRC, so that a
+// retag makes a report from a header and fields, with the right length and tag, so that a
 // test gets past these checks.
 func retag(head, fields []byte) []byte {
 	b := append(slices.Clone(head), fields...)
 	if len(b) >= 6 {
-		binary.BigEndian.PutUint16(b[4:], uint16(len(b)+crcLen))
+		binary.BigEndian.PutUint16(b[4:], uint16(len(b)+tagLen))
 	}
-	return (*Keyring)(nil).appendTag(b, 0, b)
+	return oneKey.appendTag(b, 1, b)
 }
 
 // header is what precedes the fields: state Up, incarnation 1, weight 1, seq 1.
-var header = []byte{magic, version, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 1, 1}
+var header = []byte{magic, version, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 1, 1}
 
 func TestFields(t *testing.T) {
 	id := []byte{fieldID, 1, 'a'}
@@ -329,7 +335,7 @@ func TestFields(t *testing.T) {
 		{"service twice", append(list(fieldServices, 1, serviceLen), list(fieldServices, 1, serviceLen)[3:]...), false},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			_, err := ParseReport(retag(header, tt.fields), nil)
+			_, err := ParseReport(retag(header, tt.fields), oneKey)
 			if tt.ok {
 				require.NoError(t, err)
 			} else {
@@ -355,11 +361,11 @@ func TestHeader(t *testing.T) {
 		"another protocol":    {set(0, 0), ErrVersion},
 		"state stale":         {set(3, byte(Stale)), ErrMalformed},
 		"state of the future": {set(3, 99), ErrMalformed},
-		"key":                 {set(2, 1), ErrKey},
+		"key":                 {set(2, 2), ErrKey},
 		"seq without an end":  {append(slices.Clone(header[:fixedLen]), slices.Repeat([]byte{0xff}, 11)...), ErrMalformed},
 	} {
 		t.Run(name, func(t *testing.T) {
-			_, err := ParseReport(retag(tt.head, id), nil)
+			_, err := ParseReport(retag(tt.head, id), oneKey)
 			require.ErrorIs(t, err, tt.want)
 		})
 	}
@@ -384,7 +390,7 @@ func TestValidate(t *testing.T) {
 	} {
 		r := smallReport()
 		change(&r)
-		b, err := r.Append([]byte{1}, nil)
+		b, err := r.Append([]byte{1}, oneKey)
 		require.ErrorContains(t, err, want)
 		require.Equal(t, []byte{1}, b)
 	}
@@ -424,23 +430,23 @@ func TestQuantities(t *testing.T) {
 }
 
 // FuzzParseReport parses the bytes as they are, and also as fields with the right length
-// and tag, since a fuzzer does not guess checksums.
+// and tag, since a fuzzer does not guess tags.
 func FuzzParseReport(f *testing.F) {
 	for _, r := range reports() {
-		b, err := r.Append(nil, nil)
+		b, err := r.Append(nil, oneKey)
 		require.NoError(f, err)
-		f.Add(b[:len(b)-crcLen])
+		f.Add(b[:len(b)-tagLen])
 	}
 	f.Add(retag(header, []byte{fieldID, 1, 'a', 200, 1, 1}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		claimedNode(b) // must not panic
-		_, _ = ParseReport(b, nil)
+		_, _ = ParseUntagged(b)
 		_, _ = ParseReport(b, keyring(t, 1))
-		r, err := ParseReport(retag(b, nil), nil)
+		r, err := ParseReport(retag(b, nil), oneKey)
 		if err != nil {
 			return
 		}
-		again, err := ParseReport(encode(t, r, nil), nil)
+		again, err := ParseReport(encode(t, r, oneKey), oneKey)
 		require.NoError(t, err, "what was read can be said again")
 		slices.SortStableFunc(r.Frontends, byFamily)
 		require.Equal(t, r, again)
@@ -451,14 +457,10 @@ func FuzzParseReport(f *testing.F) {
 func byFamily(a, b netip.Addr) int { return a.BitLen() - b.BitLen() }
 
 func BenchmarkParseReport(b *testing.B) {
-	for _, keys := range []*Keyring{nil, keyring(b, 1)} {
-		msg := encode(b, smallReport(), keys)
-		b.Run(fmt.Sprintf("key %d", keys.sendID()), func(b *testing.B) {
-			for b.Loop() {
-				if _, err := ParseReport(msg, keys); err != nil {
-					b.Fatal(err)
-				}
-			}
-		})
+	msg := encode(b, smallReport(), oneKey)
+	for b.Loop() {
+		if _, err := ParseReport(msg, oneKey); err != nil {
+			b.Fatal(err)
+		}
 	}
 }

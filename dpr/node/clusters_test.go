@@ -16,14 +16,14 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// withTwoNodes runs two nodes that list each other and have no key, unless change says otherwise. The test
-// gets the first, and its configuration.
-func withTwoNodes(t *testing.T, change func(first, second *node.Config), test func(t *testing.T, n *node.Node, cfg node.Config)) {
+// withTwoNodes runs two nodes that list each other, after change has edited their configurations. The test
+// gets the first.
+func withTwoNodes(t *testing.T, change func(first, second *node.Config), test func(t *testing.T, n *node.Node)) {
 	synctest.Test(t, func(t *testing.T) {
 		bed, cfgs := newTestbed(2), make([]node.Config, 2)
 		for i, m := range bed.machines {
 			cfgs[i] = m.config()
-			cfgs[i].Keys, cfgs[i].Logger = nil, slog.New(slog.DiscardHandler)
+			cfgs[i].Logger = slog.New(slog.DiscardHandler)
 		}
 		change(&cfgs[0], &cfgs[1])
 		bed.network.SetFilter(nil) // it is for machines that were booted
@@ -57,7 +57,7 @@ func withTwoNodes(t *testing.T, change func(first, second *node.Config), test fu
 			routers.Go(func() { must(n.Run(running)) })
 			nodes = append(nodes, n)
 		}
-		test(t, nodes[0], cfgs[0])
+		test(t, nodes[0])
 	})
 }
 
@@ -68,37 +68,26 @@ func usesPeer(n *node.Node) bool {
 }
 
 func TestHostsNeedTheSameClusterName(t *testing.T) {
-	for _, keys := range [][]loadinfo.Key{nil, {{ID: 1, Secret: make([]byte, 32)}}} {
-		for _, name := range []string{"blue", "green", ""} {
-			withTwoNodes(t, func(a, b *node.Config) {
-				a.Cluster, b.Cluster, a.Keys, b.Keys = "blue", name, keys, keys
-			}, func(t *testing.T, n *node.Node, _ node.Config) {
-				require.Equal(t, name == "blue", usesPeer(n), name)
-				require.Equal(t, name != "blue", n.Status().Reports.OtherCluster > 0, name)
-			})
-		}
+	for _, name := range []string{"blue", "green", ""} {
+		withTwoNodes(t, func(a, b *node.Config) { a.Cluster, b.Cluster = "blue", name }, func(t *testing.T, n *node.Node) {
+			require.Equal(t, name == "blue", usesPeer(n), name)
+			require.Equal(t, name != "blue", n.Status().Reports.OtherCluster > 0, name)
+		})
 	}
 }
 
-func TestWithoutAKeyOnlyListedPeersJoin(t *testing.T) {
-	var both []netip.AddrPort
-	broadcast := []netip.AddrPort{netip.MustParseAddrPort("198.18.255.255:0")}
-	withTwoNodes(t, func(a, _ *node.Config) { both, a.Peers = a.Peers, broadcast }, func(t *testing.T, n *node.Node, cfg node.Config) {
-		require.False(t, usesPeer(n), "a broadcast address lists nobody")
-		require.Len(t, n.Status().Members, 1)
-		require.ErrorIs(t, n.Table().IgnoredHosts(time.Now())[0].Reason, loadinfo.ErrUnlisted)
-
-		cfg.Peers = both
-		require.NoError(t, n.Reconfigure(cfg))
-		require.True(t, usesPeer(n), "it is listed")
-		require.Empty(t, n.Table().IgnoredHosts(time.Now()))
-
-		cfg.Peers = broadcast
-		require.NoError(t, n.Reconfigure(cfg))
-		require.False(t, usesPeer(n), "it is no longer listed")
-
-		cfg.AcceptUnlisted = true
-		require.NoError(t, n.Reconfigure(cfg))
-		require.True(t, usesPeer(n), "anybody may join")
+// Being listed admits nobody, and no function starts a node without a key.
+func TestEveryClusterNeedsAKey(t *testing.T) {
+	withTwoNodes(t, func(_, b *node.Config) { b.Keys[0].Secret[0]++ }, func(t *testing.T, n *node.Node) {
+		require.False(t, usesPeer(n))
+		require.Positive(t, n.Status().Reports.BadTag)
 	})
+	cfg, host := singleNodeParts()
+	cfg.Keys = loadinfo.KeyFrom("") // as from an unset variable
+	_, errNew := node.New(cfg, host)
+	_, errListen := node.Listen(cfg)
+	_, errJoin := node.Join(cfg)
+	for _, err := range []error{cfg.Validate(), errNew, errListen, errJoin} {
+		require.ErrorContains(t, err, "Keys is empty, and every cluster needs a key: give all hosts the same secret")
+	}
 }

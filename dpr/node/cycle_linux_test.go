@@ -34,7 +34,6 @@ func TestStartAndStopLeaveNothing(t *testing.T) {
 	h := w.hosts["a"]
 	h.serve(t, port)
 	cfg := h.role("").config()
-	cfg.Keys = nil
 	require.NoError(t, startAndStop(h.Host, cfg, plenty)) // triggers one-time initialisation
 	before, descriptors := listNetworkState(t, h.Host), len(openDescriptors(t))
 

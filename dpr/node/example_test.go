@@ -14,7 +14,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A cluster host with two services and a key. The servers may run in this process or in others. It needs
+// A cluster host with two services. The servers may run in this process or in others. It needs
 // Linux and the capabilities listed at Open.
 func ExampleOpen() {
 	ctx := context.Background()
@@ -25,7 +25,7 @@ func ExampleOpen() {
 			{Name: "game", Port: 7000, PortEnd: 7099, Policy: policies.PowerOfD{D: 3, Gain: 1}},
 		},
 		Peers: []netip.AddrPort{netip.MustParseAddrPort("10.0.0.255:6082")}, // a broadcast address
-		Keys:  []loadinfo.Key{{ID: 1, Secret: []byte("thirty-two bytes of randomness..")}},
+		Keys:  loadinfo.KeyFrom(os.Getenv("CLUSTER_KEY")),
 		// This host replies only from peer addresses in these networks.
 		AliasPrefixes: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/24")},
 	})
@@ -44,6 +44,7 @@ func ExampleListen() {
 		Addr:     netip.MustParseAddr("10.0.0.1"),
 		Services: []node.Service{{Name: "web", Port: 80}},
 		Peers:    []netip.AddrPort{netip.MustParseAddrPort("10.0.0.2:6082")},
+		Keys:     loadinfo.KeyFrom(os.Getenv("CLUSTER_KEY")),
 	})
 	if err != nil {
 		log.Fatal(err)

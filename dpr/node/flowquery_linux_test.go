@@ -76,7 +76,7 @@ func TestConnectionOfBoundServerIsConfirmed(t *testing.T) {
 	b.serveAt(t, b.at(port))
 	for h, to := range map[*host]string{a: "b", b: ""} {
 		cfg := h.role(to).config()
-		cfg.TunnelPort, cfg.Keys = 7080, nil
+		cfg.TunnelPort = 7080
 		h.open(t, cfg)
 	}
 	w.await(t)

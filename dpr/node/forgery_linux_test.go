@@ -37,22 +37,17 @@ func TestForgedReports(t *testing.T) {
 	for _, c := range []struct {
 		name   string
 		report loadinfo.Report
-		key    *loadinfo.Key
+		key    loadinfo.Key
 		count  func(loadinfo.Stats) uint64
 	}{
-		{"new host, wrong key", mallory, &loadinfo.Key{ID: 1, Secret: make([]byte, 32)}, func(s loadinfo.Stats) uint64 { return s.Foreign }},
-		{"new host, unknown key", mallory, &loadinfo.Key{ID: 2, Secret: secret}, func(s loadinfo.Stats) uint64 { return s.Foreign }},
-		{"new host, no key", mallory, nil, func(s loadinfo.Stats) uint64 { return s.Foreign }},
-		{"member, wrong key", drained, &loadinfo.Key{ID: 1, Secret: make([]byte, 32)}, func(s loadinfo.Stats) uint64 { return s.BadTag }},
-		{"member, recorded in a former incarnation", old, &loadinfo.Key{ID: 1, Secret: secret}, func(s loadinfo.Stats) uint64 { return s.Replayed }},
+		{"new host, wrong key", mallory, loadinfo.Key{ID: 1, Secret: make([]byte, 32)}, func(s loadinfo.Stats) uint64 { return s.Foreign }},
+		{"new host, unknown key", mallory, loadinfo.Key{ID: 2, Secret: secret}, func(s loadinfo.Stats) uint64 { return s.Foreign }},
+		{"member, wrong key", drained, loadinfo.Key{ID: 1, Secret: make([]byte, 32)}, func(s loadinfo.Stats) uint64 { return s.BadTag }},
+		{"member, recorded in a former incarnation", old, loadinfo.Key{ID: 1, Secret: secret}, func(s loadinfo.Stats) uint64 { return s.Replayed }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			var ring *loadinfo.Keyring
-			if c.key != nil {
-				var err error
-				ring, err = loadinfo.NewKeyring(*c.key)
-				require.NoError(t, err)
-			}
+			ring, err := loadinfo.NewKeyring(c.key)
+			require.NoError(t, err)
 			msg, err := c.report.Append(nil, ring)
 			require.NoError(t, err)
 			before := a.node.Status().Reports

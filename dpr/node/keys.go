@@ -4,11 +4,11 @@ import (
 	"bytes"
 	"crypto/sha256"
 	"errors"
-	"fmt"
 	"net/netip"
 	"slices"
 
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -19,9 +19,6 @@ func (c *Config) hashSeed() [16]byte { return derive("carom flow hash seed", []b
 
 // TunnelKeys returns the keys for the tunnel of a [Host], which are derived from Keys.
 func (c Config) TunnelKeys() []gue.Key {
-	if len(c.Keys) == 0 {
-		return []gue.Key{derive("carom tunnel key", nil)}
-	}
 	list := make([]gue.Key, len(c.Keys))
 	for i, k := range c.Keys {
 		list[i] = derive("carom tunnel key", k.Secret)
@@ -35,32 +32,11 @@ func derive(purpose string, input []byte) [16]byte {
 	return [16]byte(sum[:16])
 }
 
-// keyring returns the keys in the form that reports need; nil without keys.
-func (c *Config) keyring() (*loadinfo.Keyring, error) {
-	if len(c.Keys) == 0 {
-		return nil, nil
-	}
-	ring, err := loadinfo.NewKeyring(c.Keys...)
-	if err != nil {
-		return nil, fmt.Errorf("node: %w", setting.Within("Keys", err))
-	}
-	return ring, nil
-}
-
-// newTransport creates the transport that sends and receives reports.
-func (n *Node) newTransport() (loadinfo.Transport, error) {
-	ring, err := n.cfg.keyring()
-	if err != nil {
-		return nil, err
-	}
-	return n.cfg.openTransport(n.table, ring, reportSocket{n.host.Reports, n})
-}
-
 // openTransport opens the configured transport, or else one on the socket.
-func (c *Config) openTransport(table *loadinfo.Table, ring *loadinfo.Keyring, conn loadinfo.PacketConn) (loadinfo.Transport, error) {
+func (c *Config) openTransport(table *loadinfo.Table, conn loadinfo.PacketConn) (loadinfo.Transport, error) {
 	if c.Transport != nil {
 		t, err := c.Transport(loadinfo.TransportConfig{
-			Table: table, Keys: ring, Addr: netip.AddrPortFrom(c.Addr, c.ReportPort), Period: c.Period, Logger: c.Logger,
+			Table: table, Keys: c.keyring, Addr: netip.AddrPortFrom(c.Addr, c.ReportPort), Period: c.Period, Logger: c.Logger,
 		})
 		if err == nil && t == nil {
 			err = errors.New("node: Transport returned nil and no error: return a transport")
@@ -72,20 +48,30 @@ func (c *Config) openTransport(table *loadinfo.Table, ring *loadinfo.Keyring, co
 		Conn:   conn,
 		To:     c.reportTargets(),
 		Period: c.Period,
-		Keys:   ring,
+		Keys:   c.keyring,
 		Logger: c.Logger,
 	})
+}
+
+// validateKeys checks Keys, and makes the keyring from them.
+func (c *Config) validateKeys() (err error) {
+	switch {
+	case len(c.Keys) == 0:
+		return setting.Errorf("Keys", "is empty, and every cluster needs a key: "+
+			`give all hosts the same secret, as "openssl rand -hex 32" makes, and pass it to loadinfo.KeyFrom`)
+	case len(c.Keys) > datapath.MaxKeys:
+		return setting.Errorf("Keys", "has %d keys, and a host can have %d: remove those that no host has first", len(c.Keys), datapath.MaxKeys)
+	}
+	if c.keyring, err = loadinfo.NewKeyring(c.Keys...); err != nil {
+		return setting.Within("Keys", err)
+	}
+	return nil
 }
 
 // validateKeyChange returns an error unless a running cluster can switch from the old keys to these one host at
 // a time. For that, this host and those that still have the old keys must accept each other's messages.
 func (c *Config) validateKeyChange(old *Config) error {
-	switch {
-	case len(c.Keys) == 0 && len(old.Keys) == 0:
-		return nil
-	case len(c.Keys) == 0 || len(old.Keys) == 0:
-		return setting.Errorf("Keys", "cannot be turned on or off while the node runs: restart all nodes of the cluster")
-	case !containsKey(old.Keys, c.Keys[0]) || !containsKey(c.Keys, old.Keys[0]):
+	if !containsKey(old.Keys, c.Keys[0]) || !containsKey(c.Keys, old.Keys[0]) {
 		return setting.Errorf("Keys", "cannot switch from key %d to key %d in one step, which would cut off the hosts that have not switched yet: "+
 			"add the new key after the old one on all hosts, then put it first on all, then remove the old one",
 			old.Keys[0].ID, c.Keys[0].ID)

@@ -18,6 +18,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // A logBuffer is what a logger has written.
@@ -67,6 +68,7 @@ func TestListenWithoutARouter(t *testing.T) {
 		Addr:     netip.MustParseAddr("198.18.0.1"), // not an address of this machine
 		Services: []node.Service{{Name: "web", Port: port, PortEnd: port}},
 		Peers:    []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:0")},
+		Keys:     []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}},
 		NoPin:    true,
 		Logger:   slog.New(slog.NewTextHandler(&log, nil)),
 	})

@@ -42,7 +42,7 @@ func (n *Node) newMachine() *cluster.Machine {
 		ID: n.cfg.ID, Node: netip.AddrPortFrom(n.cfg.Addr, n.cfg.TunnelPort), MaxPeers: maxPeers,
 		Period: n.cfg.Period, DeadAfter: deadPeriods * n.cfg.Period, GracePeriod: n.cfg.gracePeriod(),
 		TakeoverLimit: n.cfg.TakeoverLimit, NoTakeover: n.cfg.NoTakeover || !n.host.canHold(),
-		SameLink: n.sharesLink, Admits: func(node netip.AddrPort) bool { return n.current.Load().admits(node.Addr()) },
+		SameLink: n.sharesLink,
 	})
 }
 

@@ -175,7 +175,7 @@ func (s *fixture) dial(ctx context.Context, _ netip.AddrPort) (net.Conn, error) 
 // start starts a's router, which inherits what the last one has applied.
 func (s *fixture) start(t *testing.T, edit func(*Config)) {
 	cfg := smallConfig()
-	cfg.Keys, cfg.Logger = []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}}, slog.New(slog.NewTextHandler(fixtureLog{s}, nil))
+	cfg.Logger = slog.New(slog.NewTextHandler(fixtureLog{s}, nil))
 	if edit != nil {
 		edit(&cfg)
 	}
@@ -269,12 +269,10 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 		edit  func(*Config)
 		taken bool
 	}{
-		"with a key":                {nil, true},
-		"NoTakeover":                {func(c *Config) { c.NoTakeover = true }, false},
-		"no key":                    {func(c *Config) { c.Keys = nil }, false},
-		"no key, but AliasPrefixes": {func(c *Config) { c.Keys, c.AliasPrefixes = nil, []netip.Prefix{onLink} }, true},
-		"outside of AliasPrefixes":  {func(c *Config) { c.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("198.51.100.0/24")} }, false},
-		"this host has it, too":     {func(c *Config) { c.Services[0].Addrs = []netip.Addr{c.Addr, peerAddr} }, false},
+		"by default":               {nil, true},
+		"NoTakeover":               {func(c *Config) { c.NoTakeover = true }, false},
+		"outside of AliasPrefixes": {func(c *Config) { c.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("198.51.100.0/24")} }, false},
+		"this host has it, too":    {func(c *Config) { c.Services[0].Addrs = []netip.Addr{c.Addr, peerAddr} }, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withFixture(t, tt.edit, func(t *testing.T, s *fixture) {

@@ -29,12 +29,8 @@ type notifier struct {
 
 func (n *Node) newNotifier() (_ *notifier, err error) {
 	t := &notifier{engine: enginectl.Of(n.engine), tunnel: n.host.Tunnel, onCountChange: n.host.Datapath.OnCountChange}
-	keys, err := n.cfg.keyring()
-	if err != nil {
-		return nil, err
-	}
 	t.Notices, err = loadinfo.NewNotices(loadinfo.NoticesConfig{
-		ID: n.cfg.ID, Incarnation: n.incarnation, Keys: keys, Send: t.send, Poll: t.tunnel.PollControl, ArmNotify: t.armNotify,
+		ID: n.cfg.ID, Incarnation: n.incarnation, Keys: n.cfg.keyring, Send: t.send, Poll: t.tunnel.PollControl, ArmNotify: t.armNotify,
 	})
 	if err != nil {
 		return nil, err

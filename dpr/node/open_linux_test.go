@@ -128,23 +128,24 @@ func TestRetiringHostNotifiesReachablePeers(t *testing.T) {
 	at, called := netip.MustParseAddrPort(ln.Addr().String()), make(chan string, 1)
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
+	cfg, err := smallConfig().withDefaults()
+	require.NoError(t, err)
 	b, err := control.New(control.Config{
-		ID: "b", Listener: closeReporter{ln, cancel}, Known: netip.Addr.IsLoopback,
+		ID: "b", Keys: cfg.keyring, Listener: closeReporter{ln, cancel}, Known: netip.Addr.IsLoopback,
 		Handler: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { called <- control.CallerID(r) + r.URL.Path }),
 	})
 	require.NoError(t, err)
 	ended := make(chan error, 1)
 	go func() { ended <- b.Run(ctx) }()
 
-	cfg := Config{Addr: at.Addr(), TunnelPort: at.Port(), Keys: make([]loadinfo.Key, 1)}
+	cfg.Addr, cfg.TunnelPort = at.Addr(), at.Port()
+	cfg.Transport = func(loadinfo.TransportConfig) (loadinfo.Transport, error) { return nil, errNoReports }
 	away := []dpr.Peer{{Name: "away", Node: addrPorts("127.0.60.3:0")[0]}}
-	require.ErrorContains(t, cfg.notifyPeers(away), "Keys")
-	cfg.Keys = nil
 	require.ErrorIs(t, cfg.notifyPeers(away), syscall.EADDRINUSE, "a node is still running")
-	cfg.Addr = at.Addr().Prev()
+	cfg.ID, cfg.Addr = "", at.Addr().Prev()
 	require.ErrorContains(t, cfg.notifyPeers(away), "ID is empty")
 	cfg.ID, cfg.Peers = "a", addrPorts("127.0.60.1:9", "255.255.255.255:9")
-	require.NoError(t, cfg.notifyPeers(nil), "without a key it can have no peers but those that it lists")
+	require.ErrorIs(t, cfg.notifyPeers(nil), errNoReports, "there may be peers that it does not list")
 	require.ErrorContains(t, cfg.notifyPeers(away), "away")
 	cfg.Peers = append(cfg.Peers, at)
 	require.NoError(t, cfg.notifyPeers(away), "one is enough, and its ID need not be known")

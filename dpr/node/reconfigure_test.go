@@ -342,7 +342,7 @@ func TestReconfigureRefuses(t *testing.T) {
 			"MaxFlows cannot change from 4096 to 9":          func(c *node.Config) { c.MaxFlows = 9 },
 			"Cluster cannot change":                          func(c *node.Config) { c.Cluster = "blue" },
 			"Peers is empty":                                 func(c *node.Config) { c.Peers = nil },
-			"cannot be turned on or off":                     func(c *node.Config) { c.Keys = nil },
+			"every cluster needs a key":                      func(c *node.Config) { c.Keys = nil },
 			"from key 1 to key 2 in one step":                func(c *node.Config) { c.Keys = []loadinfo.Key{key2} },
 			"add the new key after the old one":              func(c *node.Config) { c.Keys = []loadinfo.Key{key2, c.Keys[0]} },
 			"fewer than 16":                                  func(c *node.Config) { c.Keys = append(c.Keys, loadinfo.Key{ID: 2}) },

@@ -55,13 +55,8 @@ func Remove(cfg Config) error {
 }
 
 // notifyPeers tells the peers that this host has left for good. They cannot find that out, since its kernel
-// keeps responding to pings, and later it looks like any host that has failed. It succeeds if one was notified,
-// or if there can be none.
+// keeps responding to pings, and later it looks like any host that has failed. It succeeds if one was notified.
 func (c *Config) notifyPeers(pinned []dpr.Peer) error {
-	ring, err := c.keyring()
-	if err != nil {
-		return err
-	}
 	ln, err := net.Listen("tcp", netip.AddrPortFrom(c.Addr, c.TunnelPort).String()) // so that no node starts meanwhile
 	if err != nil {
 		return fmt.Errorf("node: %w", setting.Errorf("TunnelPort", "%d: %w", c.TunnelPort, err))
@@ -70,14 +65,14 @@ func (c *Config) notifyPeers(pinned []dpr.Peer) error {
 	home := currentNamespace()
 	defer home.close()
 	channel, err := control.New(control.Config{
-		ID: c.ID, Keys: ring, Listener: ln, Dial: home.dialer(c.dialer()), Log: c.Logger,
+		ID: c.ID, Keys: c.keyring, Listener: ln, Dial: home.dialer(c.dialer()), Log: c.Logger,
 		Known: func(netip.Addr) bool { return false }, Handler: http.NotFoundHandler(),
 	})
 	if err != nil {
 		return err
 	}
 	defer channel.CloseIdleConnections()
-	peers, discoveryErr := c.findPeers(ring, pinned)
+	peers, discoveryErr := c.findPeers(pinned)
 	errs, calls := make([]error, len(peers)), sync.WaitGroup{}
 	for i, to := range peers {
 		calls.Go(func() { errs[i] = channel.Call(context.Background(), to, pathRetire, nil, nil) })
@@ -90,9 +85,8 @@ func (c *Config) notifyPeers(pinned []dpr.Peer) error {
 }
 
 // findPeers returns the peers that are listed, pinned or discovered. The error says why there may be others.
-func (c *Config) findPeers(ring *loadinfo.Keyring, pinned []dpr.Peer) (peers []control.Target, err error) {
+func (c *Config) findPeers(pinned []dpr.Peer) (peers []control.Target, err error) {
 	ids, networks := map[netip.Addr]string{}, network.Prefixes()
-	unlisted := c.Transport != nil || len(c.Keys) > 0 || c.AcceptUnlisted // whether peers need not be listed
 	for _, to := range c.listedPeers() {
 		if a := to.Addr().Unmap(); !a.IsMulticast() && !network.IsBroadcast(a, networks) {
 			ids[a] = ""
@@ -101,12 +95,9 @@ func (c *Config) findPeers(ring *loadinfo.Keyring, pinned []dpr.Peer) (peers []c
 	for _, p := range pinned {
 		ids[p.Node.Addr()] = p.Name
 	}
-	if unlisted {
-		var discovered []loadinfo.Member
-		discovered, err = c.discoverPeers(ring)
-		for _, m := range discovered {
-			ids[m.Node.Addr()] = m.ID
-		}
+	discovered, err := c.discoverPeers()
+	for _, m := range discovered {
+		ids[m.Node.Addr()] = m.ID
 	}
 	delete(ids, c.Addr)
 	for _, a := range slices.SortedFunc(maps.Keys(ids), netip.Addr.Compare) {
@@ -129,14 +120,14 @@ const (
 var errNoReports = errors.New("no reports have arrived")
 
 // discoverPeers listens to the reports for a few periods, and returns the other hosts that send them.
-func (c *Config) discoverPeers(ring *loadinfo.Keyring) ([]loadinfo.Member, error) {
-	table := loadinfo.NewTable(loadinfo.TableConfig{Period: c.Period, MaxHosts: maxPeers, Admits: c.admits})
+func (c *Config) discoverPeers() ([]loadinfo.Member, error) {
+	table := loadinfo.NewTable(loadinfo.TableConfig{Period: c.Period, MaxHosts: maxPeers})
 	// A transport may have to send in order to receive. Nodes ignore a host that has no address, whereas a
 	// report with this host's ID and address would look like its return.
 	if err := table.SetSelf(loadinfo.Self{Cluster: c.Cluster, ID: "(a host that retires)", State: loadinfo.Draining}); err != nil {
 		return nil, err
 	}
-	transport, err := c.openReceiveOnly(table, ring)
+	transport, err := c.openReceiveOnly(table)
 	if err != nil {
 		return nil, err
 	}
@@ -175,15 +166,15 @@ func (c *Config) discoverPeers(ring *loadinfo.Keyring) ([]loadinfo.Member, error
 }
 
 // openReceiveOnly opens the transport of reports for a host that only listens.
-func (c *Config) openReceiveOnly(table *loadinfo.Table, ring *loadinfo.Keyring) (loadinfo.Transport, error) {
+func (c *Config) openReceiveOnly(table *loadinfo.Table) (loadinfo.Transport, error) {
 	if c.Transport != nil {
-		return c.openTransport(table, ring, nil)
+		return c.openTransport(table, nil)
 	}
 	conn, err := loadinfo.Listen(netip.AddrPortFrom(reportListenAddr(c.Addr), c.ReportPort))
 	if err != nil {
 		return nil, fmt.Errorf("node: %w", setting.Errorf("ReportPort", "%d: %w", c.ReportPort, err))
 	}
-	transport, err := c.openTransport(table, ring, readOnlySocket{conn})
+	transport, err := c.openTransport(table, readOnlySocket{conn})
 	if err != nil {
 		return nil, errors.Join(err, conn.Close())
 	}

@@ -122,7 +122,7 @@ func TestPeerDiesAroundARestart(t *testing.T) {
 	withControl(t, func(t *testing.T, fault bool) {
 		w := newWorld(t, false, "a", "b", "c")
 		a, b := w.hosts["a"], w.hosts["b"]
-		configs := w.openPinned(t, map[string]string{"a": "b"}, func(c *node.Config) { c.Keys = nil }) // so nobody takes over
+		configs := w.openPinned(t, map[string]string{"a": "b"}, func(c *node.Config) { c.NoTakeover = true })
 		c := servedBy(t, w.client, a.at(port), "b")
 		b.unplug(t)
 		if fault {

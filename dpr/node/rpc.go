@@ -65,12 +65,8 @@ func (n *Node) newChannel() (*control.Channel, error) {
 	if n.cfg.Handler != nil {
 		mux.Handle("POST "+pathHandler+"/", http.StripPrefix(pathHandler, n.cfg.Handler))
 	}
-	ring, err := n.cfg.keyring()
-	if err != nil {
-		return nil, err
-	}
 	return control.New(control.Config{
-		ID: n.cfg.ID, Keys: ring, Listener: n.host.Listener, Dial: n.host.Dial,
+		ID: n.cfg.ID, Keys: n.cfg.keyring, Listener: n.host.Listener, Dial: n.host.Dial,
 		Known: n.isKnownPeer, Handler: mux, Log: n.cfg.Logger,
 	})
 }
@@ -122,8 +118,7 @@ func (n *Node) Call(ctx context.Context, host, path string, request, response an
 	return n.callPeer(ctx, &m, pathHandler+path, request, response)
 }
 
-// CallerID returns the ID of the host that sent a request to Config.Handler. The cluster's key authenticates
-// it. Without Config.Keys, anybody who can send from a peer's address can claim that ID.
+// CallerID returns the ID of the host that sent a request to Config.Handler. The cluster's key authenticates it.
 func CallerID(r *http.Request) string { return control.CallerID(r) }
 
 // A syncRequest requests the flows that a peer serves for some frontends. It may name none, and only exchange records.

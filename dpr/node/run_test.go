@@ -122,8 +122,6 @@ func TestWhatReconfigureKeepsAndChecks(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
 		cfg, reports := smallConfig(), new(noReports)
 		cfg.MaxFlows, cfg.Services[0].Addrs, n.transport = n.cfg.MaxFlows, ips("2001:db8::1"), reports
-		cfg.Keys = []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}}
-		n.current.Load().Keys = cfg.Keys
 		require.NoError(t, n.Reconfigure(cfg), "the sources for NAT stay")
 		require.Same(t, n.cfg.Logger, n.current.Load().Logger)
 		require.Empty(t, n.current.Load().formerServices, "the old address had no connections")
@@ -157,7 +155,7 @@ func TestTakeoverNeedsProxyOrMove(t *testing.T) {
 		"move":    {errors.ErrUnsupported, func(context.Context, netip.Addr) error { return nil }, true},
 	} {
 		cfg := smallConfig()
-		cfg.Keys, cfg.MoveAddr = []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}}, tt.move
+		cfg.MoveAddr = tt.move
 		n := new(stub).nodeWith(t, cfg)
 		n.host.system = systemOf(proxyStub{err: tt.err})
 		require.Equal(t, tt.want, len(n.permittedAddrs(owner)) == 1, name)

@@ -17,6 +17,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // nullDevice is a tunnel, or any other part, that never receives anything.
@@ -63,6 +64,7 @@ func singleNodeParts() (node.Config, node.Host) {
 			Addr:     netip.MustParseAddr("198.18.0.1"),
 			Services: []node.Service{{Name: "web", Port: 80}},
 			Peers:    []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:6082")},
+			Keys:     []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}},
 			Period:   shortPeriod,
 		}, node.Host{
 			Device: n, Replies: n, Tunnel: n, Reports: n, Listener: n, Dial: n.dial,

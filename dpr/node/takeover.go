@@ -165,11 +165,10 @@ func (n *Node) probeAddrs(ctx context.Context, owner loadinfo.Member) (free []ne
 	return free, len(free) < len(permitted) && !lostNode
 }
 
-// permittedAddrs returns the addresses of an unreachable host that this one may take over. Without a key, the
-// configuration must name them.
+// permittedAddrs returns the addresses of an unreachable host that this one may take over.
 func (n *Node) permittedAddrs(owner loadinfo.Member) []netip.Addr {
 	s := *n.current.Load()
-	if len(s.Keys) == 0 && len(s.AliasPrefixes) == 0 || s.whyInvalidPeer(&owner) != "" {
+	if s.whyInvalidPeer(&owner) != "" {
 		return nil
 	}
 	s.Logger = slog.New(slog.DiscardHandler) // the problems were logged when the host joined

@@ -43,13 +43,6 @@ func (c *Config) reportTargets() []netip.AddrPort {
 	return others
 }
 
-// admits reports whether the host with this node address may be a peer. A broadcast address in Peers admits
-// nobody, since no report can be verified by calling that address.
-func (c *Config) admits(node netip.Addr) bool {
-	isListed := func(to netip.AddrPort) bool { return to.Addr().Unmap() == node.Unmap() }
-	return len(c.Keys) > 0 || c.AcceptUnlisted || slices.ContainsFunc(c.listedPeers(), isListed)
-}
-
 // resolvePeerNames looks up PeerNames, for at most limit.
 func (c *Config) resolvePeerNames(ctx context.Context, limit time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, limit)

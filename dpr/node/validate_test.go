@@ -29,7 +29,8 @@ func addrPorts(list ...string) (addrs []netip.AddrPort) {
 }
 
 func smallConfig() Config {
-	return Config{ID: "a", Addr: ips("192.0.2.1")[0], Services: []Service{{Name: "web", Port: 80}}, Peers: addrPorts("192.0.2.2:0"), NoPin: true, AcceptUnlisted: true}
+	return Config{ID: "a", Addr: ips("192.0.2.1")[0], Services: []Service{{Name: "web", Port: 80}}, Peers: addrPorts("192.0.2.2:0"), NoPin: true,
+		Keys: []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}}}
 }
 
 // requireRange checks that a field accepts the good values, and that the errors for the bad ones name it.
@@ -71,7 +72,7 @@ func TestLimitsOfAHost(t *testing.T) {
 		for id := range uint8(n) {
 			c.Keys = append(c.Keys, loadinfo.Key{ID: id + 1, Secret: make([]byte, 32)})
 		}
-	}, []int{1, 4}, 5)
+	}, []int{1, 4}, 0, 5)
 }
 
 func TestLimitsOfServices(t *testing.T) {
@@ -159,8 +160,6 @@ func TestKeyChanges(t *testing.T) {
 		"add":               {keys{a}, keys{a, b}, true},
 		"swap":              {keys{a, b}, keys{b, a}, true},
 		"remove":            {keys{b, a}, keys{b}, true},
-		"turn on":           {nil, keys{a}, false},
-		"turn off":          {keys{a}, nil, false},
 		"add and swap":      {keys{a}, keys{b, a}, false},
 		"swap and remove":   {keys{a, b}, keys{b}, false},
 		"change the ID":     {keys{a}, keys{{ID: 2, Secret: a.Secret}}, false},

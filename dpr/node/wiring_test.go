@@ -247,7 +247,6 @@ func TestErrorsOfPartsArePassedOn(t *testing.T) {
 		for want, spoil := range map[string]func(*setup){
 			"appears twice": func(s *setup) { s.Services = slices.Repeat(s.Services, 2) },
 			"Timeouts":      func(s *setup) { s.Timeouts.Closing = -1 },
-			"Keys":          func(s *setup) { s.Keys = make([]loadinfo.Key, 1) },
 			"to send to":    func(s *setup) { s.Peers = addrPorts("192.0.2.2:0") },
 		} {
 			next := &setup{Config: n.cfg}

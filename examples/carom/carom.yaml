@@ -105,7 +105,7 @@ services:
 
 # How load reports travel. broadcast: from each host to all others, for a cluster on one
 # network. gossip: from host to host, for a cluster on several networks, or with hundreds of
-# hosts; it needs keys. Must be the same on all hosts. (restart)
+# hosts. Must be the same on all hosts. (restart)
 #transport: broadcast
 
 # With broadcast, where this host sends its load reports: a broadcast address, or each peer's
@@ -115,21 +115,16 @@ services:
 # hosts out. The list may include this host. Required with gossip, and with broadcast over IPv6.
 #peers: [192.0.2.12, www.example.org]   # example; default: all hosts on the network of addr
 
-# The cluster's keys, at most 4, the same on all hosts. The first one authenticates what this host sends
-# to others; it accepts any of them. Without keys, this host accepts only the hosts whose addr
-# is in "peers"; a broadcast address lists nobody. To change the key: add the new one after the
-# old one; put it first; remove the old one. Finish each step on all hosts before the next,
-# also on those whose router is stopped: the kernel goes on with the keys that it had. To
-# begin or stop using keys, restart the routers of all hosts.
-#keys:
-#  - id: 1                       # 1 to 255, unique
-#    secret: 00112233445566778899aabbccddeeff   # from "openssl rand -hex 32"
+# The cluster's keys, the same on all hosts. Required: every host that has one can join the
+# cluster, and no other. Make one with "openssl rand -hex 32". The first key authenticates what
+# this host sends to others; it accepts any of them, and there may be four. To change the key: add
+# the new one after the old one; put it first; remove the old one. Finish each step on all hosts
+# before the next, also on those whose router is stopped: the kernel goes on with the keys that it had.
+keys:
+  - id: 1                        # 1 to 255, unique
+    file: /etc/carom/key         # a file with only the key's digits, which other users cannot read
 #  - id: 2
-#    file: /etc/carom/key2       # a file with only such digits, which other users cannot read
-
-# Whether a host without keys also accepts hosts that "peers" does not list. Then anybody who
-# can send packets to it can join, and gets its clients.
-#accept_unlisted: no
+#    secret: 00112233445566778899aabbccddeeff   # example; the digits themselves, in place of a file
 
 # This host's capacity relative to its peers, up to 65535. 0 means no new connections.
 #weight: 100
@@ -139,8 +134,7 @@ services:
 #alias_prefixes: [192.0.2.0/24, "2001:db8::/64"]   # example
 
 # Whether this host may take over the addresses of an unreachable host, until that one is back.
-# Without keys it does so only for addresses in alias_prefixes. Must be the same on all
-# hosts. (restart)
+# Must be the same on all hosts. (restart)
 #takeover: yes
 
 # For how long after a host was last seen its addresses stay taken over. Then it is retired,

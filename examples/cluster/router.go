@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"log/slog"
 	"net"
@@ -14,11 +15,15 @@ import (
 	"github.com/carom-dpr/carom/loadinfo/rrdns"
 )
 
+// clusterKey is new for each run. Hosts in other processes get it with their roles.
+var clusterKey = []byte(rand.Text())
+
 // A routerRole has the settings of a host's router, in either kind of cluster.
 type routerRole struct {
 	ID       string
 	Addr     netip.Addr
 	Peers    []netip.AddrPort // where load reports go
+	Key      []byte
 	Policy   string
 	Datapath node.Datapath
 	Gossip   bool // instead of broadcast
@@ -28,7 +33,7 @@ type routerRole struct {
 // router returns the settings of the i-th host's router.
 func (o *options) router(i int) *routerRole {
 	return &routerRole{
-		ID: hostName(i), Addr: address(o.IPv6, hosts, i), Peers: o.hostAddrs(loadinfo.DefaultPort, 0), Policy: o.Policy,
+		ID: hostName(i), Addr: address(o.IPv6, hosts, i), Peers: o.hostAddrs(loadinfo.DefaultPort, 0), Key: clusterKey, Policy: o.Policy,
 		Datapath: node.Datapath(o.Datapath), Gossip: o.Gossip == "memberlist", DNS: o.DNS,
 	}
 }
@@ -41,7 +46,7 @@ func (r *routerRole) config() (node.Config, error) {
 		Addr:     r.Addr,
 		Services: []node.Service{{Name: serviceName, Port: servicePort, Addrs: []netip.Addr{r.Addr}, Policy: policy}},
 		Peers:    r.Peers,
-		Keys:     []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}}, // gossip needs one, though nobody else is on this network
+		Keys:     []loadinfo.Key{{ID: 1, Secret: r.Key}},
 		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
 	}, err
 }

@@ -30,7 +30,7 @@ func addMemoryHost(c *inmem.Cluster, i int, films []film) error {
 		return err
 	}
 	s := newSite(i, films)
-	if s.node, err = c.StartRouter(h, s.config(hostAddr(i))); err != nil {
+	if s.node, err = c.StartRouter(h, s.config(hostAddr(i), clusterKey)); err != nil {
 		return err
 	}
 	c.Go(func(ctx context.Context) error {

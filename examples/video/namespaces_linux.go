@@ -23,7 +23,7 @@ func inNamespaces(ctx context.Context, _ []film, dir string) (dial dialer, stop 
 	}
 	viewers, err := c.AddHost("viewers", port(viewersAddr))
 	if err == nil {
-		err = c.StartRouters(func(i int) launch.Role { return &hostRole{Index: i, Films: dir} })
+		err = c.StartRouters(func(i int) launch.Role { return &hostRole{Index: i, Films: dir, Key: clusterKey} })
 	}
 	if err != nil {
 		return nil, nil, errors.Join(err, c.Close())
@@ -41,6 +41,7 @@ func runIfChild() { launch.Main(new(hostRole)) }
 type hostRole struct {
 	Index int
 	Films string // the folder
+	Key   []byte
 }
 
 func (r *hostRole) Run(ctx context.Context) error {
@@ -49,7 +50,7 @@ func (r *hostRole) Run(ctx context.Context) error {
 		return err
 	}
 	s := newSite(r.Index, films)
-	cfg := s.config(hostAddr(r.Index))
+	cfg := s.config(hostAddr(r.Index), r.Key)
 	cfg.NoPin = true // the namespaces end with the example
 	cfg.Datapath = node.BPF
 	if s.node, err = node.Open(cfg); err != nil {

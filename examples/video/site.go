@@ -3,6 +3,7 @@ package main
 import (
 	"bytes"
 	"context"
+	"crypto/rand"
 	"encoding/json"
 	"fmt"
 	"log/slog"
@@ -20,6 +21,7 @@ import (
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/placement"
 	"github.com/carom-dpr/carom/lb/policies"
+	"github.com/carom-dpr/carom/loadinfo"
 )
 
 const (
@@ -88,10 +90,14 @@ func newSite(i int, films []film) *site {
 
 func hostName(i int) string { return fmt.Sprintf("h%d", i+1) }
 
+// clusterKey is new for each run. Hosts in other processes get it with their roles.
+var clusterKey = []byte(rand.Text())
+
 // config returns the configuration of the site's node.
-func (s *site) config(addr netip.Addr) node.Config {
+func (s *site) config(addr netip.Addr, key []byte) node.Config {
 	return node.Config{
 		ID: s.id, Addr: addr, Peers: reportAddrs(), Period: period, Handler: http.HandlerFunc(s.serveRPC),
+		Keys:     []loadinfo.Key{{ID: 1, Secret: key}},
 		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
 		Services: []node.Service{{Name: service, Port: firstPort, PortEnd: uint16(firstPort + s.filmCount - 1), Policy: policy()}},
 	}

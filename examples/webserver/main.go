@@ -1,14 +1,11 @@
 // Command webserver is a web server that balances its load with its peers on other hosts.
 // Clients may dial any of them. The one that is dialled redirects the connection to a peer that
-// has clearly fewer. Run this on each host, as root:
+// has clearly fewer. Run this on each host, as root, with the same key (openssl rand -hex 32):
 //
-//	webserver -addr 10.0.0.1 -peer 10.0.0.2 -peer 10.0.0.3
+//	CAROM_KEY=... webserver -addr 10.0.0.1 -peer 10.0.0.2 -peer 10.0.0.3
 //
 // When you stop it, it drains: new connections go to the peers, and it waits until its own
 // have ended, but at most half a minute.
-//
-// Each host accepts only the peers that it lists, but trusts their addresses. If others could
-// forge those, set the same key on all peers, with loadinfo.KeyFrom in node.Config.Keys.
 package main
 
 import (
@@ -24,10 +21,14 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/loadinfo"
 )
 
 func main() {
-	cfg := node.Config{Services: []node.Service{{Name: "web", Port: 80}}}
+	cfg := node.Config{
+		Services: []node.Service{{Name: "web", Port: 80}},
+		Keys:     loadinfo.KeyFrom(os.Getenv("CAROM_KEY")),
+	}
 	flag.TextVar(&cfg.Addr, "addr", netip.Addr{}, "this host's address, for clients and peers")
 	flag.Func("peer", "a peer's address, once for each", func(s string) error {
 		peer, err := netip.ParseAddr(s)

@@ -81,7 +81,7 @@ func TestTwoServersShareRequests(t *testing.T) {
 func start(t *testing.T, h, peer *lab.Host) *lab.Process {
 	t.Helper()
 	cmd := exec.Command("/proc/self/exe", "-addr", h.Addr4().String(), "-peer", peer.Addr4().String())
-	cmd.Env = append(os.Environ(), childVariable+"="+h.Name())
+	cmd.Env = append(os.Environ(), childVariable+"="+h.Name(), "CAROM_KEY=00112233445566778899aabbccddeeff")
 	cmd.Stderr = os.Stderr
 	cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWUTS, Unshareflags: syscall.CLONE_NEWNS}
 	return h.SpawnForTest(t, cmd)

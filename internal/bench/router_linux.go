@@ -43,7 +43,7 @@ type routerRole struct {
 	GuardOnly   bool          // only install the guard for a booting host
 }
 
-// clusterKey is the cluster's key. With it, measurements include the cost of authentication.
+// clusterKey is the cluster's key. It protects nothing, since the hosts are on networks of the bench's own.
 var clusterKey = loadinfo.Key{ID: 1, Secret: []byte("a key of the bench's own, 32 byte")}
 
 func (r *routerRole) config() (node.Config, error) {

@@ -34,9 +34,6 @@ type Config struct {
 	NoTakeover bool
 	// MaxPeers limits the hosts that are remembered although they do not report.
 	MaxPeers int
-	// Admits reports whether a host with a node address may be a peer. Records of others are ignored, and
-	// their addresses are left alone, but connections that they serve go on. It must not block. Nil admits all.
-	Admits func(node netip.AddrPort) bool
 	// SameLink reports whether standby could take over owner's addresses. It must not block.
 	SameLink func(owner, standby *loadinfo.Member) bool
 }
@@ -114,9 +111,6 @@ type Machine struct {
 // New returns a machine without peers. Its first input should have an [Inherit] event, if an earlier router
 // has left any records.
 func New(cfg Config) *Machine {
-	if cfg.Admits == nil {
-		cfg.Admits = func(netip.AddrPort) bool { return true }
-	}
 	return &Machine{cfg: cfg}
 }
 

@@ -233,10 +233,6 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 		"none if it is there":   {probe(func(e *cluster.Event) { e.OK = true }), nil},
 		"none that it has not":  {probe(func(e *cluster.Event) { e.FreeAddrs = []netip.Addr{addrOf(7)} }), nil},
 		"none if a peer has it": {func(b *harness) { b.members[1].Takeovers = hashesOf(only(1)) }, nil},
-		"none if not admitted": {func(b *harness) {
-			b.cfg.Admits = func(at netip.AddrPort) bool { return at.Addr() != node }
-			b.Machine = cluster.New(b.cfg)
-		}, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			b := newHarness(time.Second)

@@ -119,7 +119,7 @@ func (m *Machine) mergeRecords(e *Event) {
 	made = m.earliestArrival(made)
 	for i := range e.Records {
 		r := &e.Records[i]
-		if !r.isValid() || r.ID == m.cfg.ID || r.Node == m.cfg.Node || !inherited && !m.cfg.Admits(r.Node) {
+		if !r.isValid() || r.ID == m.cfg.ID || r.Node == m.cfg.Node {
 			continue
 		}
 		p, heard := m.findPeer(r.ID), made.Add(-r.SinceReport)

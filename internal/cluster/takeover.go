@@ -103,7 +103,7 @@ func (m *Machine) mayTakeOver(owner *peer) bool {
 	d := &owner.detector
 	backWithoutRouter := !d.respondingSince.IsZero() && d.lastResponse.Sub(d.respondingSince) > m.cfg.GracePeriod
 	expired := m.since(owner.lastSeen) > m.cfg.TakeoverLimit
-	return !m.cfg.NoTakeover && owner.state != Alive && owner.state != Left && !backWithoutRouter && !expired && m.cfg.Admits(owner.Node)
+	return !m.cfg.NoTakeover && owner.state != Alive && owner.state != Left && !backWithoutRouter && !expired
 }
 
 // mayContinueTakeover reports whether a takeover goes on. A standby that has the addresses keeps them; if two have, rank

@@ -17,7 +17,7 @@ func TestOneFileForAllHosts(t *testing.T) {
 	skip.Long(t, "routers take seconds to find each other")
 	t.Parallel()
 	s := newSite(t)
-	const shared = "addr: 10.2.0.0/24\nservices: {name: web, port: 80, addrs: eth0}\npeers: [10.2.0.1, 10.2.0.2]\npin: ''\n"
+	const shared = "addr: 10.2.0.0/24\nservices: {name: web, port: 80, addrs: eth0}\npeers: [10.2.0.1, 10.2.0.2]\npin: ''\n" + keys
 	for _, h := range s.hosts {
 		h.run(shared + "id: " + h.Name() + "\nsocket: " + h.socket() + "\nstate: " + filepath.Dir(h.config)) // they share a name and a disk
 	}

@@ -32,7 +32,7 @@ func TestExitStatus(t *testing.T) {
 		says string
 	}{
 		{"check --config " + good, exitFailed, "good:2: addr 192.0.2.11 is not on any interface"},
-		{"check --config " + keyless, exitFailed, "warning: " + keyless + ": keys: "},
+		{"check --config " + keyless, exitUsage, keyless + ":1: keys: there are none"},
 		{"check " + good, exitUsage, "name the configuration file with --config"},
 		{"help verson", exitUsage, `unknown command "verson": did you mean version`},
 		{"help check", exitOK, "Check a configuration, and whether"},

@@ -24,6 +24,7 @@ type scriptedController struct {
 
 func (c *scriptedController) Start(_ context.Context, base node.Config) (node.Config, error) {
 	c.cfg = base
+	c.cfg.Keys = testKeys
 	c.cfg.ID, c.cfg.Addr = "steered", netip.MustParseAddr("192.0.2.11")
 	c.cfg.Peers = []netip.AddrPort{netip.MustParseAddrPort("192.0.2.12:0")}
 	return c.cfg, nil

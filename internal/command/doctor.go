@@ -254,16 +254,9 @@ func countRefused(s *loadinfo.Stats) uint64 {
 
 // examineOutsiders notes the hosts that this one ignores. They are no fault, but may have been meant to join.
 func examineOutsiders(f *findings, outsiders []loadinfo.IgnoredHost) {
-	var unlisted, foreign []netip.Addr
+	var foreign []netip.Addr
 	for _, o := range outsiders {
-		if errors.Is(o.Reason, loadinfo.ErrUnlisted) {
-			unlisted = append(unlisted, o.Addr)
-		} else {
-			foreign = append(foreign, o.Addr)
-		}
-	}
-	if len(unlisted) > 0 {
-		f.add("unlisted hosts", "", "note", fmt.Sprintf("this host ignores %v: %s", unlisted, stripPackageNames(loadinfo.ErrUnlisted.Error())))
+		foreign = append(foreign, o.Addr)
 	}
 	if len(foreign) > 0 {
 		f.add("foreign hosts", "", "note", fmt.Sprintf("this host ignores %v, with another cluster name, key or release: if they belong to this cluster, give all hosts the same", foreign))

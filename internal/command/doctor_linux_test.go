@@ -111,7 +111,6 @@ func TestDoctorOfTwoClusters(t *testing.T) {
 	for name, tt := range map[string]struct{ ours, theirs, note, cure, theirFault string }{
 		"another name":         {keys + "cluster: blue\n", keys + "cluster: green\n", "foreign hosts", "give all hosts the same", ""},
 		"another key":          {keys, otherKeys, "foreign hosts", "give all hosts the same", ""},
-		"no key":               {"peers: [10.2.0.1, 10.2.0.2]\n", "", "unlisted hosts", "list its address among the peers, or set accept_unlisted", ""},
 		"gossip, another name": {keys + gossip + first, keys + gossip + first + "cluster: green\n", "foreign hosts", "give all hosts the same", "10.2.0.1"},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -178,7 +178,7 @@ func TestOldPeer(t *testing.T) {
 		view := r.viewCluster(s.t.Context(), true)
 		require.Equal(t, 3, view.Hosts[1].Services["web"].Connections)
 		require.Contains(t, view.Hosts[1].Error, "its version of carom does not support this: upgrade it")
-		require.Equal(t, errNoKey.Error(), view.WhyNot)
+		require.Empty(t, view.WhyNot)
 	})
 }
 
@@ -186,7 +186,7 @@ func TestOldPeer(t *testing.T) {
 func TestCallErrorsSayWhatToDo(t *testing.T) {
 	for _, tt := range []struct{ said, want error }{
 		{nil, nil}, {syscall.ECONNREFUSED, errNoRouter}, {context.DeadlineExceeded, errNoResponse}, {io.EOF, errClosed},
-		{errors.ErrUnsupported, errUnsupported}, {errNoKey, errNoKey},
+		{errors.ErrUnsupported, errUnsupported}, {errNoRouter, errNoRouter},
 	} {
 		said := tt.said
 		if said != nil {

@@ -21,7 +21,7 @@ type drainRequest struct {
 	By string `json:"by"`
 }
 
-var drainRPC = rpc[drainRequest, hostView]{path: "/drain", mutates: true, respond: (*router).drain}
+var drainRPC = rpc[drainRequest, hostView]{path: "/drain", respond: (*router).drain}
 
 // drain makes this host stop doing what the request says, and resume everything else.
 func (r *router) drain(ctx context.Context, o drainRequest) (hostView, error) {

@@ -1,9 +1,7 @@
 package command
 
 import (
-	"bytes"
 	"errors"
-	"log/slog"
 	"net/netip"
 	"os"
 	"strings"
@@ -18,7 +16,7 @@ func TestSettingsAtTheirEdges(t *testing.T) {
 	const secret = "secret: 00112233445566778899aabbccddeeff"
 	check := func(text string) string { return "services: {name: a, port: 1, check: '" + text + "'}" }
 	dns := func(at, transport string) string {
-		return "dns: {name: a.example, listen: '" + at + "'}, keys: {id: 1, " + secret + "}, transport: " + transport
+		return "dns: {name: a.example, listen: '" + at + "'}, transport: " + transport
 	}
 	for fields, want := range map[string]string{
 		check("http / 100 599"):                      "",
@@ -50,6 +48,9 @@ func TestSettingsAtTheirEdges(t *testing.T) {
 		if !strings.HasPrefix(fields, "services") {
 			fields += ", services: {name: a, port: 1}"
 		}
+		if !strings.HasPrefix(fields, "keys") {
+			fields += ", keys: {id: 1, " + secret + "}"
+		}
 		if _, err := parseSettings("f", []byte("{addr: 192.0.2.1, "+fields+"}")); want == "" {
 			require.NoError(t, err, fields)
 		} else {
@@ -61,7 +62,7 @@ func TestSettingsAtTheirEdges(t *testing.T) {
 func TestSettingsOfTheCommand(t *testing.T) {
 	program, err := os.Executable()
 	require.NoError(t, err)
-	s, err := parseSettings("f", []byte("addr: 192.0.2.1\nhttp: ''\nservices:\n- {name: a, port: 1, capacity: 7, check: tcp, policy: least-connections}\n- {name: b, port: 2}\nmove: "+program))
+	s, err := parseSettings("f", []byte("addr: 192.0.2.1\nhttp: ''\nservices:\n- {name: a, port: 1, capacity: 7, check: tcp, policy: least-connections}\n- {name: b, port: 2}\nmove: "+program+"\nkeys: {id: 1, file: "+secretFile(t)+"}"))
 	require.NoError(t, err)
 	require.Equal(t, []any{netip.AddrPort{}, defaultSocket, 7, program}, []any{s.http, s.socket, s.capacity["a"], s.move})
 	require.Zero(t, s.capacity["b"])
@@ -71,9 +72,6 @@ func TestSettingsOfTheCommand(t *testing.T) {
 	require.EqualError(t, s.locate(errors.New("80 is taken")), "f: 80 is taken")
 	require.NotNil(t, s.Services[0].Check)
 	require.EqualError(t, s.locate(setting.Errorf("Services[1].Proto", "cannot change")), "f:5: services[1].protocol cannot change")
-	var log bytes.Buffer
-	s.warn(slog.New(slog.NewTextHandler(&log, nil)))
-	require.Contains(t, log.String(), "keys: there are none, so this host ignores all hosts that peers does not list")
 }
 
 func TestDefaultPeerIsTheBroadcastAddress(t *testing.T) {

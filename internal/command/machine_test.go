@@ -264,7 +264,7 @@ func (m *machine) runPeer(ctx context.Context) error {
 	})
 	mux.HandleFunc("POST /served", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, []int{}) })
 	peer, err := control.New(control.Config{
-		ID: "b", Listener: m.peerCalls, Handler: mux, Known: func(netip.Addr) bool { return true },
+		ID: "b", Keys: testKeyring, Listener: m.peerCalls, Handler: mux, Known: func(netip.Addr) bool { return true },
 		Dial: func(ctx context.Context, _ netip.AddrPort) (net.Conn, error) {
 			return m.calls.dial(ctx, peerTunnel.Addr())
 		},
@@ -281,6 +281,12 @@ func (m *machine) change(f func(*machine)) {
 	defer m.mu.Unlock()
 	f(m)
 }
+
+// testKeys are those of the node and its peer.
+var (
+	testKeys       = loadinfo.KeyFrom("00112233445566778899aabbccddeeff")
+	testKeyring, _ = loadinfo.NewKeyring(testKeys...)
+)
 
 // peerReport returns a report of a peer.
 func peerReport(id string, seq uint64) *loadinfo.Report {

@@ -2,10 +2,11 @@ package command
 
 import (
 	"context"
+	"crypto/hmac"
+	"crypto/sha256"
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"hash/crc32"
 	"log/slog"
 	"maps"
 	"net/http"
@@ -118,7 +119,7 @@ func (s *testNode) redirect(from netip.AddrPort) netip.AddrPort {
 
 func (s *testNode) sendPeerReport() {
 	if !s.peerDown.Load() {
-		s.receiveReport(encode(s.t, peerReport("b", s.seq.Add(1)), nil))
+		s.receiveReport(encode(s.t, peerReport("b", s.seq.Add(1)), testKeyring))
 	}
 }
 
@@ -138,7 +139,7 @@ func withNode(t *testing.T, test func(s *testNode), takeover ...netip.Prefix) {
 		addrs := []netip.Addr{ownAddr, ownAddr6}
 		s.cfg = node.Config{
 			ID: "a", Addr: ownAddr, Period: testPeriod, MaxFlows: testFlows,
-			Peers: []netip.AddrPort{peerReports}, AliasPrefixes: takeover,
+			Peers: []netip.AddrPort{peerReports}, AliasPrefixes: takeover, NoTakeover: len(takeover) == 0, Keys: testKeys,
 			Services: []node.Service{
 				{Name: "web", Port: 80, Addrs: addrs, Policy: recordingPolicy{switchable{s.do}, "web", new(choiceLog), s.metrics.decisions}},
 				{Name: "game", Proto: dpr.UDP, Port: 27015, Addrs: addrs, Policy: policies.Stay{}},
@@ -193,9 +194,11 @@ func (s *testNode) synWith(options ...byte) []byte {
 // malformed is a report that is sent as it is and cannot be understood.
 func malformed() []byte {
 	msg := append(make([]byte, 17), 200, 9)
-	msg[0], msg[1] = 0xca, 1
-	binary.BigEndian.PutUint16(msg[4:], uint16(len(msg)+4))
-	return binary.BigEndian.AppendUint32(msg, crc32.Checksum(msg, crc32.MakeTable(crc32.Castagnoli)))
+	msg[0], msg[1], msg[2] = 0xca, 1, testKeys[0].ID
+	binary.BigEndian.PutUint16(msg[4:], uint16(len(msg)+16))
+	mac := hmac.New(sha256.New, testKeys[0].Secret)
+	mac.Write(msg)
+	return mac.Sum(msg)[:len(msg)+16]
 }
 
 type cause struct {
@@ -319,20 +322,20 @@ var causes = []cause{
 	{"carom_reports_send_errors_total", func(s *testNode) { s.reports.refuse.Store(true); s.advance(2) }},
 	{"carom_reports_read_errors_total", func(s *testNode) { s.receiveReport(nil) }},
 	{"carom_reports_received_total accepted", func(s *testNode) { s.sendPeerReport() }},
-	{"carom_reports_received_total replayed", func(s *testNode) { s.receiveReport(encode(s.t, peerReport("b", 1), nil)) }},
+	{"carom_reports_received_total replayed", func(s *testNode) { s.receiveReport(encode(s.t, peerReport("b", 1), testKeyring)) }},
 	{"carom_reports_received_total conflict", func(s *testNode) {
 		r := peerReport("c", 1)
 		r.Node = netip.AddrPortFrom(ownAddr, 6080)
-		s.receiveReport(encode(s.t, r, nil))
+		s.receiveReport(encode(s.t, r, testKeyring))
 	}},
 	{"carom_reports_received_total own", func(s *testNode) {
 		own := peerReport("a", 1)
 		own.Incarnation = s.ownIncarnation()
-		s.receiveReport(encode(s.t, own, nil))
+		s.receiveReport(encode(s.t, own, testKeyring))
 	}},
-	{"carom_reports_received_total truncated", func(s *testNode) { s.receiveReport(encode(s.t, peerReport("b", 9), nil)[:30]) }},
-	{"carom_reports_received_total bad-version", func(s *testNode) { s.receiveReport(changed(encode(s.t, peerReport("b", 9), nil), 1, 99)) }},
-	{"carom_reports_received_total bad-tag", func(s *testNode) { s.receiveReport(changed(encode(s.t, peerReport("b", 9), nil), 14, 9)) }},
+	{"carom_reports_received_total truncated", func(s *testNode) { s.receiveReport(encode(s.t, peerReport("b", 9), testKeyring)[:30]) }},
+	{"carom_reports_received_total bad-version", func(s *testNode) { s.receiveReport(changed(encode(s.t, peerReport("b", 9), testKeyring), 1, 99)) }},
+	{"carom_reports_received_total bad-tag", func(s *testNode) { s.receiveReport(changed(encode(s.t, peerReport("b", 9), testKeyring), 14, 9)) }},
 	{"carom_reports_received_total unknown-key", func(s *testNode) {
 		ring, err := loadinfo.NewKeyring(loadinfo.Key{ID: 9, Secret: make([]byte, 16)})
 		require.NoError(s.t, err)
@@ -341,18 +344,13 @@ var causes = []cause{
 	{"carom_reports_received_total other-cluster", func(s *testNode) {
 		r := peerReport("b", 9)
 		r.Cluster = loadinfo.HashCluster("green")
-		s.receiveReport(encode(s.t, r, nil))
-	}},
-	{"carom_reports_received_total unlisted", func(s *testNode) {
-		r := peerReport("c", 1)
-		r.Node = netip.MustParseAddrPort("192.0.2.99:6080")
-		s.receiveReport(encode(s.t, r, nil))
+		s.receiveReport(encode(s.t, r, testKeyring))
 	}},
 	{"carom_reports_received_total foreign", func(s *testNode) {
 		cfg := s.cfg
 		cfg.Peers = []netip.AddrPort{netip.MustParseAddrPort("192.0.2.255:6082")}
 		require.NoError(s.t, s.node.Reconfigure(cfg))
-		s.receiveReport(changed(encode(s.t, peerReport("b", 9), nil), 1, 99))
+		s.receiveReport(changed(encode(s.t, peerReport("b", 9), testKeyring), 1, 99))
 		require.NoError(s.t, s.node.Reconfigure(s.cfg))
 	}},
 	{"carom_reports_received_total malformed", func(s *testNode) { s.receiveReport(malformed()) }},
@@ -378,7 +376,7 @@ var causes = []cause{
 	{"carom_reports_received_total table-full", func(s *testNode) {
 		for i := range 5000 {
 			r := peerReport(fmt.Sprint("x", i), 1) // hosts that cannot be verified so soon
-			s.receiveReport(encode(s.t, r, nil))
+			s.receiveReport(encode(s.t, r, testKeyring))
 		}
 	}},
 }

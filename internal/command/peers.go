@@ -47,23 +47,6 @@ func (s *settings) readPeers(top *section) {
 	}
 }
 
-// readAdmission reads who may join a cluster without keys, and warns of what may not be meant. A list
-// of all peers is the way to do without keys, so it gets no warning.
-func (s *settings) readAdmission(top *section) {
-	const makeKey = `give all hosts the same key, from "openssl rand -hex 32"`
-	top.boolean("accept_unlisted", &s.AcceptUnlisted)
-	switch {
-	case len(s.Keys) > 0, s.controlled:
-	case s.Transport != nil:
-		top.doc.fail(top.fields["transport"], "transport", "gossip needs keys: %s", makeKey)
-	case s.AcceptUnlisted:
-		top.doc.warn("keys", "there are none, and accept_unlisted lets anybody join who can reach this host's ports: "+makeKey)
-	case slices.ContainsFunc(s.Peers, func(to netip.AddrPort) bool { return network.IsBroadcast(to.Addr(), network.Prefixes()) }):
-		top.doc.warn("keys", "there are none, so this host ignores all hosts that peers does not list, and a broadcast address lists nobody: "+
-			makeKey+", or list each host's addr in peers, or set accept_unlisted: yes")
-	}
-}
-
 // addPeer adds a destination of reports, which is at path in the file. The port is optional, since it is the same
 // on all hosts.
 func (s *settings) addPeer(text, path string) error {

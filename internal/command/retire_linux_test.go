@@ -163,9 +163,9 @@ func TestRemovedHostIsNotTakenOver(t *testing.T) {
 		"broadcast":     adding("cluster: blue\n" + keys),
 		"gossip":        adding("cluster: blue\npeers: 10.2.0.1\ntransport: gossip\n" + keys),
 		"the only seed": adding("peers: 10.2.0.4\ntransport: gossip\n" + keys),
-		"listed peers in user space without a key": func(settings string) string {
+		"listed peers in user space": func(settings string) string {
 			return strings.Replace(settings, "datapath: bpf", "datapath: userspace", 1) +
-				"peers: [10.2.0.1, 10.2.0.2, 10.2.0.3, 10.2.0.4]\nalias_prefixes: [10.2.0.0/24, \"fd02::/64\"]\n"
+				"peers: [10.2.0.1, 10.2.0.2, 10.2.0.3, 10.2.0.4]\n" + keys
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

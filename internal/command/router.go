@@ -168,9 +168,6 @@ func (r *router) startServers(running *sync.WaitGroup) (servers []*http.Server) 
 	return servers
 }
 
-// hasKeys reports whether the cluster has a key. This cannot change while the router runs.
-func (r *router) hasKeys() bool { return len(r.initial.Keys) > 0 }
-
 // peerHandler serves the RPCs of the routers of other hosts.
 func (r *router) peerHandler() http.Handler {
 	mux := http.NewServeMux()

@@ -128,7 +128,7 @@ func TestBadReloadChangesNothing(t *testing.T) {
 		{"syn_rate: 20000", "takeover: no", ":12: takeover: cannot change while the router runs"},
 		{"syn_rate: 20000", "move: /bin/sh", ":12: move: cannot change while the router runs"},
 		{"{id: 1, ", "{id: 2, ", ":7: keys cannot switch from key 1 to key 2 in one step"},
-		{"keys:\n  - {id: 1, secret: 00112233445566778899aabbccddeeff}\n", "", "cannot be turned on or off"},
+		{"keys:\n  - {id: 1, secret: 00112233445566778899aabbccddeeff}\n", "", "every cluster needs one"},
 	} {
 		r.write(string(editedSettings(t, tt.old, tt.new)))
 		require.ErrorContains(t, r.reload(), tt.says)

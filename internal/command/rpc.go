@@ -18,16 +18,13 @@ import (
 // An rpc is a procedure that each host runs about itself. This host calls its own directly, and those of other
 // hosts over the cluster's control channel.
 type rpc[Q, A any] struct {
-	path string
-	// mutates is set if the host changes something. Then others may only call it if the cluster has a key.
-	mutates bool
+	path    string
 	respond func(*router, context.Context, Q) (A, error)
 	// timeout is how long callAll waits for responses; 0 means rpcTimeout.
 	timeout time.Duration
 }
 
 var (
-	errNoKey       = errors.New("without a cluster key, a host can only be changed from the host itself: set keys on all hosts, or do it there")
 	errUnsupported = errors.New("its version of carom does not support this: upgrade it")
 	errNoRouter    = errors.New("no router is running there: start it")
 	errNoResponse  = errors.New("it does not respond: is its TCP port (tunnel_port, by default 6080) open to this host? See \"carom doctor\"")
@@ -38,10 +35,6 @@ var (
 // register lets peers call the procedure.
 func (q rpc[Q, A]) register(mux *http.ServeMux, r *router) {
 	mux.HandleFunc("POST "+q.path, func(w http.ResponseWriter, req *http.Request) {
-		if q.mutates && !r.hasKeys() {
-			http.Error(w, errNoKey.Error(), http.StatusForbidden)
-			return
-		}
 		var request Q
 		if err := json.NewDecoder(req.Body).Decode(&request); err != nil {
 			http.Error(w, "request not understood: "+err.Error(), http.StatusBadRequest)
@@ -60,9 +53,6 @@ func (q rpc[Q, A]) register(mux *http.ServeMux, r *router) {
 func (q rpc[Q, A]) call(ctx context.Context, r *router, host string, request Q) (a A, err error) {
 	if host == r.id {
 		return q.respond(r, ctx, request)
-	}
-	if q.mutates && !r.hasKeys() {
-		return a, errNoKey
 	}
 	err = r.node.Call(ctx, host, q.path, request, &a)
 	return a, explainCallError(host, err)

@@ -1,6 +1,7 @@
 package command
 
 import (
+	"fmt"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -27,6 +28,7 @@ func parseSettings(file string, text []byte) (*settings, error) {
 func TestExampleFile(t *testing.T) {
 	text, err := os.ReadFile("../../examples/carom/carom.yaml")
 	require.NoError(t, err)
+	text = []byte(strings.Replace(string(text), "/etc/carom/key", secretFile(t), 1))
 	s, err := parseSettings("carom.yaml", text)
 	require.NoError(t, err)
 	require.Equal(t, netip.MustParseAddr("192.0.2.11"), s.Addr)
@@ -37,7 +39,7 @@ func TestExampleFile(t *testing.T) {
 
 	full := regexp.MustCompile(`(?m)^( *)#((?:  +(?:- )?)?[a-z_]+:(?: |$)|- ")`).ReplaceAllString(string(text), "$1$2")
 	full = strings.NewReplacer("id: the host's name", "id: a", "interface: the one that has addr", "interface: eth0",
-		"weight: the weight below", "weight: 7", "/etc/carom/key2", secretFile(t), "/etc/carom/move", "/bin/sh").Replace(full)
+		"weight: the weight below", "weight: 7", "/etc/carom/move", "/bin/sh").Replace(full)
 	s, err = parseSettings("carom.yaml", []byte(full))
 	require.NoError(t, err)
 	require.Equal(t, "a", s.ID)
@@ -70,7 +72,6 @@ func TestSettings(t *testing.T) {
 	s, err := parseSettings("f", []byte(`
 id: x
 cluster: blue
-accept_unlisted: yes
 addr: 2001:db8::1
 services:
   - {name: a, port: 1, weight: 0, addrs: 192.0.2.1, policy: "least-connections:gain=4"}
@@ -96,7 +97,7 @@ pin: /sys/fs/bpf/x
 		Peers:      []netip.AddrPort{netip.MustParseAddrPort("[2001:db8::ff]:6082")},
 		Keys:       []loadinfo.Key{{ID: 3, Secret: []byte{0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15}}},
 		Timeouts:   dpr.Timeouts{UDPNew: 90 * time.Second},
-		NoTakeover: true, Cluster: "blue", AcceptUnlisted: true,
+		NoTakeover: true, Cluster: "blue",
 	}, s.Config)
 }
 
@@ -236,7 +237,6 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"a time backwards", "period: 500ms", "period: -1s", "f:10: period", `"-1s"`, "give a time above 0"},
 	{"a period too short", "period: 500ms", "period: 1ms", "f:10: ", "period 1ms", "to 1m0s"},
 	{"equal ports", "tunnel_port: 6080", "tunnel_port: 6082", "f:11: ", "tunnel_port and report_port are both 6082", "give different ports"},
-	{"gossip without a key", "keys:\n  - {id: 1, secret: 00112233445566778899aabbccddeeff}", "transport: gossip", "f:7: transport", "gossip needs keys", "give all hosts the same key"},
 	{"a transport", "period: 500ms", "transport: pigeon", "f:10: transport", `"pigeon"`, "give broadcast or gossip"},
 	{"a group to find hosts", "192.0.2.255:6082", "224.0.0.9:6082\ntransport: gossip", "f:6: peers", "not a host's address", "give the addresses of some hosts"},
 	{"a port of no host", "192.0.2.255:6082", "www.example.org:66082\ntransport: gossip", "f:6: peers", `"www.example.org:66082"`, "give one from 1 to 65535"},
@@ -344,16 +344,30 @@ func TestSettingsWarn(t *testing.T) {
 	}
 }
 
-// A host without keys is warned unless its peers are listed one by one, which is how to do without.
-func TestWarningOfMissingKeys(t *testing.T) {
-	keyless := strings.Replace(goodSettings, "keys:\n  - {id: 1, secret: 00112233445566778899aabbccddeeff}\n", "", 1)
-	for peers, warnings := range map[string]int{
-		"255.255.255.255": 1, "[192.0.2.12, 255.255.255.255]": 1, "[192.0.2.11, 192.0.2.12]": 0, "www.example.org": 0, "192.0.2.12\naccept_unlisted: yes": 1,
-	} {
-		s, err := parseSettings("f", []byte(strings.Replace(keyless, "192.0.2.255:6082", peers, 1)))
-		require.NoError(t, err)
-		require.Len(t, s.doc.warns, warnings, peers)
+// Each of these files gets one error, with a line, that says what to do.
+func TestKeysAreRequired(t *testing.T) {
+	const head, key = "addr: 192.0.2.11\nservices: [{name: web, port: 80}]\n", "{id: %d, secret: 00112233445566778899aabbccddeeff}, "
+	keys := func(n int) (list string) {
+		for id := range n {
+			list += fmt.Sprintf(key, id+1)
+		}
+		return "keys: [" + list + "]\n"
 	}
+	const add = `.*openssl rand -hex 32.*add the line "keys: `
+	for tail, want := range map[string]string{
+		"":                                    "f:1: keys: there are none" + add,
+		"transport: gossip\npeers: a.example": "f:1: keys: there are none" + add,
+		"keys:":                               "f:3: keys: there are none" + add,
+		keys(0):                               "f:3: keys: there are none" + add,
+		"accept_unlisted: yes":                "f:3: accept_unlisted: .*remove this line" + add,
+		keys(1) + "accept_unlisted: no":       "f:4: accept_unlisted: .*remove this line$",
+		keys(5):                               "f:3: keys has 5 keys, and a host can have 4: remove",
+	} {
+		_, err := parseSettings("f", []byte(head+tail))
+		require.Regexp(t, "^"+want+".*$", err, tail)
+	}
+	_, err := parseSettings("f", []byte(head+keys(4)))
+	require.NoError(t, err)
 }
 
 // Some equal names and ports are valid.

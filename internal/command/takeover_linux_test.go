@@ -52,7 +52,7 @@ func TestGuard(t *testing.T) {
 	t.Parallel()
 	s := newSite(t)
 	a := s.hosts[0]
-	settings := strings.Replace(a.settings(""), `pin: ""`, "pin: "+lab.PinDir(t), 1)
+	settings := strings.Replace(a.settings(""), `pin: ""`, "pin: "+lab.PinDir(t), 1) + keys
 	before, err := s.client.DialContext(t.Context(), "tcp", netip.AddrPortFrom(a.Addr4(), 80).String())
 	require.NoError(t, err)
 	defer before.Close()

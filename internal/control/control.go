@@ -3,9 +3,7 @@
 //
 // Each host authenticates with its own private key, which is derived from the cluster's key and the host's ID.
 // Both sides check it, and the caller also checks for the ID that it expects. If all hosts had one identity, a
-// stranger could relay a connection to another member and pretend to be the host that was called. Without a
-// cluster's key anybody can compute the private keys of all hosts, and authentication is worthless: then only
-// Config.Known decides who may call.
+// stranger could relay a connection to another member and pretend to be the host that was called.
 package control
 
 import (
@@ -28,12 +26,12 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// Config configures a Channel. ID, Listener, Known and Handler have no default.
+// Config configures a Channel. ID, Keys, Listener, Known and Handler have no default.
 type Config struct {
 	// ID is this host's ID.
 	ID string
 	// Keys are the cluster's keys: the host authenticates with the first, and accepts
-	// peers that use any. See the package documentation for the meaning of nil.
+	// peers that use any.
 	Keys *loadinfo.Keyring
 	// Listener accepts peers' connections. The channel owns it once New has returned
 	// without an error.

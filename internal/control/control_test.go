@@ -44,7 +44,7 @@ func TestTCP(t *testing.T) {
 		l, err := net.Listen("tcp", at)
 		require.NoError(t, err)
 		c, stop := run(t, Config{
-			ID: id, Listener: l, Known: netip.Addr.IsLoopback, Handler: http.HandlerFunc(echo), Log: slog.New(slog.DiscardHandler),
+			ID: id, Keys: ring(t, 1), Listener: l, Known: netip.Addr.IsLoopback, Handler: http.HandlerFunc(echo), Log: slog.New(slog.DiscardHandler),
 		})
 		return c, Target{ID: id, Addr: netip.MustParseAddrPort(l.Addr().String())}, stop
 	}
@@ -66,8 +66,8 @@ func TestTCP(t *testing.T) {
 func TestHandlerErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		a, _ := run(t, n.config("a", 1, nil))
-		cfg := n.config("b", 2, nil)
+		a, _ := run(t, n.config("a", 1, ring(t, 1)))
+		cfg := n.config("b", 2, ring(t, 1))
 		var log bytes.Buffer
 		cfg.Log = slog.New(slog.NewTextHandler(&log, nil))
 		cfg.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -119,7 +119,7 @@ func TestHandlerErrors(t *testing.T) {
 func TestTimeLimitsFitTogether(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		cfg := n.config("a", 1, nil)
+		cfg := n.config("a", 1, ring(t, 1))
 		cfg.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			end, _ := r.Context().Deadline()
 			_ = json.NewEncoder(w).Encode(time.Until(end))
@@ -139,10 +139,11 @@ func TestConfig(t *testing.T) {
 		"Config.ID is empty":      func(c *Config) { c.ID = "" },
 		`Config.ID "\xff"`:        func(c *Config) { c.ID = "\xff" },
 		"Config.Listener is nil:": func(c *Config) { c.Listener = nil },
+		"Config.Keys is nil":      func(c *Config) { c.Keys = nil },
 		"Config.Known is nil":     func(c *Config) { c.Known = nil },
 		"Config.Handler is nil":   func(c *Config) { c.Handler = nil },
 	} {
-		cfg := newNetwork().config("a", 1, nil)
+		cfg := newNetwork().config("a", 1, ring(t, 1))
 		spoil(&cfg)
 		_, err := New(cfg)
 		require.ErrorContains(t, err, field)
@@ -179,9 +180,9 @@ func TestPeerThatDoesNotRespond(t *testing.T) {
 func TestRestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		a, _ := run(t, n.config("a", 1, nil))
+		a, _ := run(t, n.config("a", 1, ring(t, 1)))
 		for range 3 {
-			_, stop := run(t, n.config("b", 2, nil))
+			_, stop := run(t, n.config("b", 2, ring(t, 1)))
 			require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
 			stop()
 		}
@@ -191,17 +192,17 @@ func TestRestart(t *testing.T) {
 func TestCallAfterRun(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		run(t, n.config("b", 2, nil))
-		a, stop := run(t, n.config("a", 1, nil))
+		run(t, n.config("b", 2, ring(t, 1)))
+		a, stop := run(t, n.config("a", 1, ring(t, 1)))
 		stop()
 		require.ErrorIs(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil), net.ErrClosed)
-		require.NoError(t, a.SetKeys(nil))
+		require.NoError(t, a.SetKeys(ring(t, 1)))
 		require.ErrorIs(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil), net.ErrClosed)
 	})
 }
 
 func TestListenerFails(t *testing.T) {
-	cfg := newNetwork().config("a", 1, nil)
+	cfg := newNetwork().config("a", 1, ring(t, 1))
 	c, err := New(cfg)
 	require.NoError(t, err)
 	require.NoError(t, cfg.Listener.Close())
@@ -239,8 +240,8 @@ func TestSilentConnections(t *testing.T) {
 func TestManyCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		a, _ := run(t, n.config("a", 1, nil))
-		cfg := n.config("b", 2, nil)
+		a, _ := run(t, n.config("a", 1, ring(t, 1)))
+		cfg := n.config("b", 2, ring(t, 1))
 		var now, most atomic.Int32
 		cfg.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			most.Store(max(most.Load(), now.Add(1)))
@@ -263,8 +264,8 @@ func TestManyCalls(t *testing.T) {
 func TestLongHeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		a, _ := run(t, n.config("a", 1, nil))
-		run(t, n.config("b", 2, nil))
+		a, _ := run(t, n.config("a", 1, ring(t, 1)))
+		run(t, n.config("b", 2, ring(t, 1)))
 		err := a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/"+strings.Repeat("x", 3*maxHeader), nil, nil)
 		require.ErrorContains(t, err, "431 Request Header Fields Too Large")
 	})

@@ -9,6 +9,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
+	"errors"
 	"fmt"
 	"math/big"
 	"net"
@@ -28,7 +29,7 @@ type keys struct {
 func newKeys(id string, ring *loadinfo.Keyring) (*keys, error) {
 	k := &keys{secrets: ring.Derive("control channel")}
 	if len(k.secrets) == 0 {
-		k.secrets = [][]byte{make([]byte, sha256.Size)} // without a key: what anybody can compute
+		return nil, errors.New("control: Config.Keys is nil: give it the cluster's keyring")
 	}
 	key := derivePrivateKey(k.secrets[0], id)
 	template := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: id}}

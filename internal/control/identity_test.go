@@ -172,10 +172,10 @@ func TestRotationMeanwhile(t *testing.T) {
 func TestCallClosesItsOutdatedConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		a, _ := run(t, n.config("a", 1, nil))
-		next, err := newKeys("a", nil)
+		a, _ := run(t, n.config("a", 1, ring(t, 1)))
+		next, err := newKeys("a", ring(t, 1))
 		require.NoError(t, err)
-		cfg := n.config("b", 2, nil)
+		cfg := n.config("b", 2, ring(t, 1))
 		cfg.Handler = http.HandlerFunc(func(http.ResponseWriter, *http.Request) { a.keys.Store(next) })
 		b, _ := run(t, cfg)
 		require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
@@ -189,16 +189,9 @@ func TestFailedHandshakeClosesTheConnection(t *testing.T) {
 	defer there.Close()
 	go io.Copy(io.Discard, there)
 	go io.WriteString(there, "this is not TLS")
-	cfg := newNetwork().config("a", 1, nil)
+	cfg := newNetwork().config("a", 1, ring(t, 1))
 	cfg.Dial = func(context.Context, netip.AddrPort) (net.Conn, error) { return here, nil }
 	a, _ := run(t, cfg)
 	require.Error(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
 	require.ErrorIs(t, here.SetDeadline(time.Time{}), io.ErrClosedPipe)
-}
-
-// Hosts of different versions must agree on it.
-func TestSecretWithoutAKey(t *testing.T) {
-	k, err := newKeys("a", nil)
-	require.NoError(t, err)
-	require.Equal(t, [][]byte{make([]byte, 32)}, k.secrets)
 }

@@ -14,7 +14,7 @@ import (
 )
 
 func TestEvictionOrder(t *testing.T) {
-	b, err := New(newNetwork().config("b", 2, nil))
+	b, err := New(newNetwork().config("b", 2, ring(t, 1)))
 	require.NoError(t, err)
 	call := func(from int) *inboundConn {
 		_, there := net.Pipe()
@@ -34,7 +34,7 @@ func TestEvictionOrder(t *testing.T) {
 func TestUnknownAddressesAreDisconnected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		cfg := n.config("b", 2, nil)
+		cfg := n.config("b", 2, ring(t, 1))
 		cfg.Log = nil
 		run(t, cfg)
 		c, err := n.dial(200)(t.Context(), addr(2))
@@ -46,7 +46,7 @@ func TestUnknownAddressesAreDisconnected(t *testing.T) {
 
 func TestEveryCallIsCharged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b, err := New(newNetwork().config("b", 2, nil))
+		b, err := New(newNetwork().config("b", 2, ring(t, 1)))
 		require.NoError(t, err)
 		b.measureCPU = func(f func()) time.Duration { f(); return 0 }
 		r := httptest.NewRequest("POST", "/", strings.NewReader("1"))
@@ -63,8 +63,8 @@ func TestEveryCallIsCharged(t *testing.T) {
 func TestCloseIdleConnectionsAndBadCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n, b := newNetwork(), Target{ID: "b", Addr: addr(2)}
-		a, stop := run(t, n.config("a", 1, nil))
-		run(t, n.config("b", 2, nil))
+		a, stop := run(t, n.config("a", 1, ring(t, 1)))
+		run(t, n.config("b", 2, ring(t, 1)))
 		for i := range 2 {
 			require.NoError(t, a.Call(t.Context(), b, "/", nil, nil))
 			require.Equal(t, i+1, n.countDials())
@@ -80,8 +80,8 @@ func TestCloseIdleConnectionsAndBadCalls(t *testing.T) {
 func TestRunWaitsForHandlers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n, ended := newNetwork(), false
-		a, _ := run(t, n.config("a", 1, nil))
-		cfg := n.config("b", 2, nil)
+		a, _ := run(t, n.config("a", 1, ring(t, 1)))
+		cfg := n.config("b", 2, ring(t, 1))
 		cfg.Handler = http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 			cfg.Listener.Close()
 			<-r.Context().Done()

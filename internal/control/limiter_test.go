@@ -19,9 +19,9 @@ import (
 func TestBusyCaller(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		busy, _ := run(t, n.config("a", 1, nil))
-		other, _ := run(t, n.config("c", 3, nil))
-		cfg := n.config("b", 2, nil)
+		busy, _ := run(t, n.config("a", 1, ring(t, 1)))
+		other, _ := run(t, n.config("c", 3, ring(t, 1)))
+		cfg := n.config("b", 2, ring(t, 1))
 		var handled atomic.Int32
 		cfg.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			if CallerID(r) == "a" {
@@ -55,7 +55,7 @@ func TestBusyCaller(t *testing.T) {
 // Handshakes count as work, even without calls.
 func TestBusyHandshakes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b, err := New(newNetwork().config("b", 2, nil))
+		b, err := New(newNetwork().config("b", 2, ring(t, 1)))
 		require.NoError(t, err)
 		calls := func(from, count int) (admitted int) {
 			for range count {

@@ -153,9 +153,6 @@ func ring(t *testing.T, ids ...uint8) *loadinfo.Keyring {
 		secret[0] = id
 		keys = append(keys, loadinfo.Key{ID: id, Secret: secret})
 	}
-	if keys == nil {
-		return nil
-	}
 	r, err := loadinfo.NewKeyring(keys...)
 	require.NoError(t, err)
 	return r

@@ -10,7 +10,7 @@ import (
 )
 
 // goName matches a setting's name in Go within a sentence. An error may only begin with one; see package setting.
-var goName = regexp.MustCompile(`[a-z,] (AcceptUnlisted|Addrs?|AliasPrefixes|Cluster|Datapath|Interfaces?|Keys|MaxFlows|` +
+var goName = regexp.MustCompile(`[a-z,] (Addrs?|AliasPrefixes|Cluster|Datapath|Interfaces?|Keys|MaxFlows|` +
 	`NoPin|NoTakeover|[Nn]ode\.[A-Z]\w+|Pin|Peers|ReportPort|SYNRate|Services|TakeoverLimit|TunnelPort)\b`)
 
 // What a router tells its operator names settings as the configuration file does.

@@ -14,6 +14,9 @@ type noticeInFlight struct {
 	length   int
 }
 
+// keys tag the notices. Their secret never leaves the simulation, and is valid.
+var keys, _ = loadinfo.NewKeyring(loadinfo.Key{ID: 1, Secret: make([]byte, 16)})
+
 // newNotices makes the notices for one incarnation of a host, or returns nil if the scenario has none.
 func (s *simulation) newNotices(n int32) *loadinfo.Notices {
 	if s.sc.NoticeLoss == 1 {
@@ -21,7 +24,7 @@ func (s *simulation) newNotices(n int32) *loadinfo.Notices {
 	}
 	h := &s.hosts[n]
 	notices, err := loadinfo.NewNotices(loadinfo.NoticesConfig{
-		ID: h.id, Incarnation: uint64(h.incarnation) + 1, Period: s.period(),
+		ID: h.id, Incarnation: uint64(h.incarnation) + 1, Period: s.period(), Keys: keys,
 		Send:      func(list []loadinfo.Message) { s.sendNotices(n, list) },
 		ArmNotify: func(on bool) { h.watched = on },
 		Now:       func() time.Time { return clock(s.now) },

@@ -8,8 +8,8 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// headers is the length of an IPv4 and a UDP header, in bytes.
-const headers = 20 + 8
+// headers is the length of an IPv4 and a UDP header and of a report's tag, in bytes.
+const headers = 20 + 8 + 16
 
 // A slab holds connections or messages, so that events can refer to them by index, and a run with millions makes
 // no garbage.
@@ -69,7 +69,7 @@ func (s *simulation) sendReport(n int32) {
 	h.table.SetResources(s.resources(h))
 	r, _ := h.table.Report(clock(s.now))
 	var err error
-	if s.wire, err = r.Append(s.wire[:0], nil); err != nil {
+	if s.wire, err = r.AppendUntagged(s.wire[:0]); err != nil {
 		panic(err) // cannot happen, since we made it
 	}
 	receivers, broadcast := s.view.receivers(n)

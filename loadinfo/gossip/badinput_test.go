@@ -176,7 +176,7 @@ func FuzzDatagram(f *testing.F) {
 // FuzzReceive takes its input as a message and as a state.
 func FuzzReceive(f *testing.F) {
 	r := loadinfo.Report{ID: "a", Incarnation: 1, Resources: loadinfo.UnknownResources}
-	report, err := r.Append(nil, nil)
+	report, err := r.AppendUntagged(nil)
 	require.NoError(f, err)
 	msg := append([]byte{9}, report...)
 	f.Add(msg)

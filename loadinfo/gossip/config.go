@@ -127,7 +127,7 @@ func (c *Config) validate() error {
 	case c.ProbeTimeout > c.ProbeInterval:
 		return fmt.Errorf("gossip: Config.ProbeTimeout %v is above ProbeInterval %v", c.ProbeTimeout, c.ProbeInterval)
 	case c.Keys == nil:
-		return errors.New("gossip: Config.Keys is missing, and gossip needs a key: give all hosts the same one, as \"openssl rand -hex 32\" makes")
+		return errors.New("gossip: Config.Keys is missing, and every cluster needs a key: give all hosts the same one, as \"openssl rand -hex 32\" makes")
 	}
 	return validateSeeds(c.Seeds)
 }

@@ -39,7 +39,7 @@
 //
 // # Security
 //
-// Gossip needs a key. All datagrams and streams are encrypted with AES-256-GCM, under keys derived from the
+// All datagrams and streams are encrypted with AES-256-GCM, under keys derived from the
 // keyring and the cluster's name. A host with a key is trusted with all that it relays. A sender without one
 // cannot make a host use much more memory than the bytes that it sends: nothing is decoded before it is
 // decrypted, memory is allocated only as bytes arrive, a stream may be no longer than a cluster of

@@ -97,7 +97,6 @@ func parseMemberName(name string) (id string, incarnation uint64, ok bool) {
 func (g *Gossip) SetKeys(k *loadinfo.Keyring) {
 	keys := k.Derive(g.keyPurpose)
 	if len(keys) == 0 {
-		g.cfg.Logger.Warn("gossip: it needs a key, so the keys stay as they are")
 		return
 	}
 	for _, key := range keys {
@@ -226,7 +225,7 @@ func (g *Gossip) retransmitLimit() int {
 
 // queueOwnReport stores this host's report for the next round.
 func (g *Gossip) queueOwnReport(r *loadinfo.Report) {
-	msg, err := r.Append(nil, nil)
+	msg, err := r.AppendUntagged(nil)
 	if err != nil { // cannot happen, since SetSelf validated it
 		g.cfg.Logger.Error("gossip: own report cannot be sent", "err", err)
 		return
@@ -250,7 +249,7 @@ func (g *Gossip) handleReport(msg []byte, now time.Time) {
 	case g.queue.has(report):
 		err = loadinfo.ErrReplayed
 	default:
-		r, err = loadinfo.ParseReport(report, nil)
+		r, err = loadinfo.ParseUntagged(report)
 	}
 	if err == nil {
 		err = g.cfg.Table.Receive(r, made)

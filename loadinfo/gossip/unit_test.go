@@ -45,10 +45,9 @@ func TestSettingsReachMemberlist(t *testing.T) {
 		require.EqualValues(t, DefaultPort, c.AdvertisePort)
 		require.NotNil(t, g.cfg.Dial)
 	}
-	g, log := newIdleGossip(t, Config{Advertise: netip.MustParseAddrPort("[::ffff:10.0.0.1]:6083")})
+	g, _ := newIdleGossip(t, Config{Advertise: netip.MustParseAddrPort("[::ffff:10.0.0.1]:6083")})
 	require.Equal(t, addrOf(1), g.cfg.Advertise)
 	g.SetKeys(nil)
-	require.Contains(t, log.String(), "the keys stay")
 	require.Equal(t, keyring(t, 1).Derive(testPurpose), g.keyring.GetKeys())
 	g.SetKeys(keyring(t, 1, 2))
 	g.SetKeys(keyring(t, 2))
@@ -79,7 +78,7 @@ func TestWhichHostsCountAsLost(t *testing.T) {
 	g, _ := newIdleGossip(t, Config{})
 	d := delegate{g}
 	drains := func(id string) {
-		msg, err := (&loadinfo.Report{ID: id, Incarnation: 1, Seq: 1, State: loadinfo.Draining}).Append([]byte{0}, nil)
+		msg, err := (&loadinfo.Report{ID: id, Incarnation: 1, Seq: 1, State: loadinfo.Draining}).AppendUntagged([]byte{0})
 		require.NoError(t, err)
 		d.NotifyMsg(msg)
 	}

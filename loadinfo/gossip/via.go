@@ -12,7 +12,7 @@ import (
 //
 //	Transport: gossip.Via("10.0.0.2", "www.example.org"),
 //
-// The node needs Keys. The seeds are as in [Config], but need no port: the default is this host's own, over
+// The seeds are as in [Config], but need no port: the default is this host's own, over
 // UDP and TCP. For other settings, or other sockets, write such a function around [New].
 func Via(seeds ...string) func(loadinfo.TransportConfig) (loadinfo.Transport, error) {
 	return func(host loadinfo.TransportConfig) (loadinfo.Transport, error) {

@@ -20,7 +20,7 @@ func TestVia(t *testing.T) {
 	require.NoError(t, listener.Close())
 
 	_, err = Via()(host)
-	require.ErrorContains(t, err, "gossip needs a key")
+	require.ErrorContains(t, err, "every cluster needs a key")
 	host.Keys = keyring(t, 1)
 	_, err = Via("two words")(host)
 	require.ErrorContains(t, err, "Seeds")

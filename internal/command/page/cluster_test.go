@@ -163,7 +163,7 @@ func (c *cluster) state(r *http.Request) object {
 		addresses = append(addresses, address)
 		list = append(list, h)
 	}
-	response := object{"time": now, "host": "h1", "changeable": allowed(r), "others_changeable": allowed(r), "hosts": list, "addresses": addresses}
+	response := object{"time": now, "host": "h1", "changeable": allowed(r), "hosts": list, "addresses": addresses}
 	if !allowed(r) {
 		response["why_not"] = figuresOnly
 	}

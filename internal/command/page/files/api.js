@@ -42,6 +42,3 @@ export const isReporting = host => ['up', 'draining', 'joining'].includes(host.s
 export const total = hosts => hosts.filter(isReporting).reduce((n, h) => n + connections(h), 0)
 
 export const isDraining = host => host.drain.includes('take')
-
-// whyNot returns why a host cannot be changed from here, or an empty string if it can.
-export const whyNot = (cluster, id) => cluster.others_changeable || cluster.changeable && id === cluster.host ? '' : cluster.why_not

@@ -1,5 +1,5 @@
 // The dashboard polls the cluster every two seconds, and shows its state.
-import {connections, drain, isDraining, isReporting, request, total, whyNot} from './api.js'
+import {connections, drain, isDraining, isReporting, request, total} from './api.js'
 import {createPlot} from './plots.js'
 import {ago, clock, describeExclusions, describeFlow, isKnown, listProblems, make, mergeEvents, micros, number, plural, renderForecast, sentence} from './words.js'
 
@@ -62,7 +62,7 @@ function renderHosts() {
     setText(r.stop, !isReporting(h) ? '–' : h.may_stop ? 'Yes' : h.would_break ? `No: it would break ${number(h.would_break)}` : 'No: ' + h.why)
     const on = !isDraining(h)
     setText(r.change, on ? 'Drain…' : 'Take connections again…')
-    r.change.hidden = whyNot(cluster, h.id) !== ''
+    r.change.hidden = !cluster.changeable
     if (!r.more.hidden || !r.details.hasChildNodes()) r.details.replaceChildren(...renderDetails(h))
   }
 }
@@ -160,7 +160,7 @@ function renderEvents(list) {
 // renderAccess says what is not allowed here, and how to get access.
 function renderAccess() {
   $('#find').hidden = !cluster.changeable
-  setText($('#access'), cluster.changeable && !cluster.others_changeable ? `Only ${cluster.host} can be changed from here. ${sentence(cluster.why_not)}` : sentence(cluster.why_not ?? ''))
+  setText($('#access'), sentence(cluster.why_not ?? ''))
 }
 
 async function confirmDrain(id) {

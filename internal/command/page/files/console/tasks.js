@@ -1,6 +1,6 @@
 // The tasks, as screens that lead to each other. Each is a function that calls the API again, so
 // going back shows the current state.
-import {connections, drain, isDraining, request, total, whyNot} from '../api.js'
+import {connections, drain, isDraining, request, total} from '../api.js'
 import {clock, describeFlow, listProblems, make, mergeEvents, number, plural, renderForecast, sentence} from '../words.js'
 import {home, open} from './console.js'
 import {screen as adjust} from './adjust.js'
@@ -42,8 +42,7 @@ async function host(id) {
 
 // confirmDrain asks for a confirmation before a change.
 function confirmDrain(cluster, h, on) {
-  const not = whyNot(cluster, h.id)
-  if (not) throw Error(not)
+  if (!cluster.changeable) throw Error(cluster.why_not)
   return {
     careful: true, title: on ? `Drain ${h.id}?` : `Undrain ${h.id}?`, text: on ? `Open connections continue: ${number(connections(h))} now.` : '',
     items: [{name: `Yes, ${on ? 'drain' : 'undrain'} ${h.id}`, press: () => open(async () => {
