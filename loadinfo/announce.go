@@ -93,7 +93,7 @@ func isSmallChange(next, prev ServiceReport) bool {
 // sendFinalReport tells peers to send no new connections here.
 func (t *Table) sendFinalReport(send func(r *Report)) {
 	if r, ok := t.Report(time.Now()); ok {
-		r.State = Draining
+		r.State, r.Final = Draining, true
 		send(&r)
 	}
 }
@@ -101,7 +101,8 @@ func (t *Table) sendFinalReport(send func(r *Report)) {
 // isLargeChange reports whether peers should learn of the change from prev to next before the next regular
 // report.
 func isLargeChange(prev *Report, next Report) bool {
-	if next.ID != prev.ID || next.Incarnation != prev.Incarnation || next.State != prev.State || next.Weight != prev.Weight || next.Node != prev.Node ||
+	if next.ID != prev.ID || next.Incarnation != prev.Incarnation || next.State != prev.State || next.Final != prev.Final ||
+		next.Weight != prev.Weight || next.Node != prev.Node ||
 		!slices.Equal(next.Frontends, prev.Frontends) || len(next.Services) != len(prev.Services) {
 		return true
 	}

@@ -31,6 +31,8 @@ type Report struct {
 	Weight uint16
 	// State is Up, Joining or Draining.
 	State State
+	// Final says that the sender ends with this report. Its State is then Draining.
+	Final bool
 	// Node is the address of the host's tunnel. The zero AddrPort means that it has none.
 	Node netip.AddrPort
 	// Frontends lists the addresses that clients dial at this host: at most MaxFrontends.

@@ -98,9 +98,10 @@ type Member struct {
 	// State is the state that the host reports or, if its reports have stopped, what the table concludes from
 	// that.
 	State State
-	// Reported is the state that the host last reported. A host that has shut down last
-	// reported that it drains.
+	// Reported is the state that the host last reported.
 	Reported State
+	// Final says that the host has shut down on purpose; see [Report].
+	Final bool
 	// Local is true for this host.
 	Local bool
 	// Incarnation is higher after each restart of the host.
@@ -162,7 +163,7 @@ func (t *Table) Member(id string, now time.Time) Member {
 func (r *record) member(s State, now time.Time) Member {
 	reported := &r.report
 	return Member{
-		ID: reported.ID, Node: reported.Node, Frontends: reported.Frontends, State: s, Reported: reported.State,
+		ID: reported.ID, Node: reported.Node, Frontends: reported.Frontends, State: s, Reported: reported.State, Final: reported.Final,
 		Incarnation: reported.Incarnation, Weight: reported.Weight, Age: age(r.lastReport, now), OnTimeFor: age(r.onTimeSince, now), Period: reported.Period,
 		Resources: reported.Resources, NamedResources: reported.NamedResources, Services: reported.Services, Takeovers: reported.Takeovers,
 	}

@@ -18,7 +18,7 @@ import (
 //	0   magic 0xca
 //	1   version 1
 //	2   key ID
-//	3   state
+//	3   state, plus 0x80 in a final report
 //	4   length of the whole datagram, 2 bytes
 //	6   incarnation, 8 bytes
 //	14  weight, 2 bytes
@@ -35,6 +35,7 @@ const (
 	magic    = 0xca
 	version  = 1
 	fixedLen = 16 // bytes before seq
+	finalBit = 0x80
 )
 
 // The types of fields. A list longer than 255 bytes, the limit of a field, takes several.
@@ -122,6 +123,9 @@ func (r *Report) appendBody(b []byte, keyID uint8, tagBytes int) ([]byte, error)
 	}
 	start := len(b)
 	b = append(b, magic, version, keyID, byte(r.State), 0, 0)
+	if r.Final {
+		b[start+3] |= finalBit
+	}
 	b = binary.BigEndian.AppendUint64(b, r.Incarnation)
 	b = binary.BigEndian.AppendUint16(b, r.Weight)
 	b = binary.AppendUvarint(b, r.Seq)
@@ -333,7 +337,7 @@ func claimedNode(b []byte) netip.Addr {
 
 // parseBody decodes a report without its tag. The fixed part must be there.
 func parseBody(body []byte) (r Report, err error) {
-	r.State, r.Resources = State(body[3]), UnknownResources
+	r.State, r.Final, r.Resources = State(body[3]&^finalBit), body[3]&finalBit != 0, UnknownResources
 	r.Incarnation = binary.BigEndian.Uint64(body[6:])
 	r.Weight = binary.BigEndian.Uint16(body[14:])
 	seq, n := binary.Uvarint(body[fixedLen:])

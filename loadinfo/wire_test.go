@@ -52,7 +52,7 @@ func smallReport() Report {
 func largeReport() Report {
 	r := Report{
 		ID: strings.Repeat("x", MaxIDLen), Incarnation: math.MaxUint64, Seq: math.MaxUint64, Weight: math.MaxUint16,
-		Cluster: math.MaxUint64, State: Draining, HoldingsVersion: math.MaxUint32, Node: netip.MustParseAddrPort("[2001:db8::1]:65535"), Period: time.Second,
+		Cluster: math.MaxUint64, State: Draining, Final: true, HoldingsVersion: math.MaxUint32, Node: netip.MustParseAddrPort("[2001:db8::1]:65535"), Period: time.Second,
 	}
 	for i := range MaxFrontends {
 		r.Frontends = append(r.Frontends, netip.AddrFrom16([16]byte{0x20, 1, 15: byte(i)}))

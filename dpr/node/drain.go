@@ -6,7 +6,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/enginectl"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // A Drain is a set of flags that say what a host stops doing for new connections. 0 means normal operation.
@@ -28,18 +27,15 @@ func (d Drain) String() string {
 
 // Drain sets what this host should stop doing. Existing connections continue. It returns at once, and may be
 // called before Run; see [Node.WaitDrained]. The next node does not inherit the setting.
-func (n *Node) Drain(what Drain) {
+func (n *Node) Drain(what Drain) { n.changeDrain(func(Drain) Drain { return what }) }
+
+// drainMore adds to what this host has stopped doing.
+func (n *Node) drainMore(what Drain) { n.changeDrain(func(was Drain) Drain { return was | what }) }
+
+func (n *Node) changeDrain(change func(Drain) Drain) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.publish(func(v *view) { v.drain = what })
-	state := n.State()
-	switch {
-	case what&StopServing != 0:
-		state = loadinfo.Draining
-	case state == loadinfo.Draining:
-		state = loadinfo.Up
-	}
-	n.setState(state) // this wakes the loop, even if the state stays
+	n.publishState(func(v *view) { v.drain = change(v.drain) })
 }
 
 // ConnCounts counts the connections that depend on this host. Unless Config.NoPin is set, they survive a

@@ -12,7 +12,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/lb"
-	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
@@ -24,9 +23,25 @@ func runUntilEnd(t *testing.T, run func(context.Context) error) {
 	synctest.Wait()
 }
 
+// A listener that opens is no evidence that its server passes its check.
+func TestStrictServerIsCheckedAfterItsListenerOpens(t *testing.T) {
+	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		for _, strict := range []bool{false, true} {
+			n.current.Load().Services[0].RefuseIfNoneHealthy = strict
+			n.setClosed("web", true)
+			require.False(t, n.Status().Services["web"].Healthy)
+			n.setClosed("web", false)
+			require.Equal(t, !strict, n.Status().Services["web"].Healthy)
+			require.Equal(t, !strict, n.table.Members(time.Now())[0].Services[0].Healthy)
+			n.monitor.setOwnHealth("web", true, false)
+			require.True(t, n.table.Members(time.Now())[0].Services[0].Healthy)
+		}
+	})
+}
+
 func TestOwnServerIsFoundOnAnyPort(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
-		n.setState(loadinfo.Up)
+		n.publishState(func(v *view) { v.joining = false })
 		services := []Service{{Name: "web", Port: 80, PortEnd: 82, Addrs: ips("192.0.2.1")}}
 		target := n.monitor.ownTargets(services)[0]
 		require.True(t, target.Fall == 1 && target.Rise == 1, "the kernel is trusted at once")
@@ -65,9 +80,9 @@ func TestCheckSchedule(t *testing.T) {
 		}
 		runUntilEnd(t, n.monitor.run)
 		time.Sleep(57 * time.Second)
-		require.True(t, n.monitor.isHealthy("web"), "one check has timed out")
+		require.True(t, n.Status().Services["web"].Healthy, "one check has timed out")
 		time.Sleep(6 * time.Second)
-		require.False(t, n.monitor.isHealthy("web"), "two have")
+		require.False(t, n.Status().Services["web"].Healthy, "two have")
 		require.EqualValues(t, 3, calls.Load())
 	})
 }

@@ -128,8 +128,8 @@ func (l *loop) runRound() (earliest, latest time.Time) {
 		l.checkHost(now)
 	}
 	joinAt := l.started.Add(joinPeriods * l.cfg.Period)
-	if !now.Before(joinAt) && l.State() == loadinfo.Joining {
-		l.setState(loadinfo.Up)
+	if !now.Before(joinAt) && l.view.Load().joining {
+		l.publishState(func(v *view) { v.joining = false })
 	}
 	if l.evaluateHandshakes(now) {
 		l.outdated = true
@@ -280,7 +280,7 @@ func (n *Node) receiveEvents() (events []cluster.Event) {
 func (n *Node) step(events []cluster.Event, queries flowsByPeer) *cluster.Output {
 	now, v := time.Now(), n.view.Load()
 	in := cluster.Input{
-		Now: now, Members: n.table.Members(now), Events: events, Joining: v.state == loadinfo.Joining,
+		Now: now, Members: n.table.Members(now), Events: events, Joining: v.joining,
 		Frontends: n.current.Load().frontendAddrs(), LostAddrs: v.own.lost, Yielded: slices.Concat(n.host.Network.YieldedAddrs(), n.wiring.refused),
 	}
 	for i := range in.Members {
@@ -313,13 +313,14 @@ func (l *loop) applyOutput(out *cluster.Output) {
 			continue
 		}
 		if was.Incarnation != p.Incarnation {
+			l.handshakes.ForgetFailures(p.ID)
 			l.calls.Go(func() { l.resetLostFlows(l.ctx, *p.Member) })
 		}
 		if was.State < cluster.Unreachable && p.State == cluster.Unreachable {
 			l.channel.CloseIdleConnections()
 		}
 	}
-	if l.State() != loadinfo.Joining { // until then it may not have heard from all hosts
+	if !l.view.Load().joining { // until then it may not have heard from all hosts
 		l.cfg.logChanges(l.logged, out)
 		l.logged = out
 	}

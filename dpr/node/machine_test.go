@@ -40,7 +40,10 @@ type machine struct {
 	endpoint  atomic.Pointer[dprtest.Endpoint]
 	stack     *netstack.Host
 	kernel    *kernel
-	off       func() // ends the kernel
+	off       func()       // ends the kernel
+	listener  net.Listener // that of the server
+	drain     node.Drain   // what its routers start with, as the command's do after a drain
+	killed    atomic.Bool  // its router is ending, and sends no more reports
 
 	mu      sync.Mutex
 	router  *routerDatapath // nil while none runs
@@ -63,6 +66,7 @@ func (m *machine) boot() {
 	ctx, cancel := context.WithCancel(context.Background())
 	ln, err := m.stack.Listen(80)
 	must(err)
+	m.listener = ln
 	var running sync.WaitGroup
 	running.Go(func() { must(m.stack.Run(ctx)) })
 	running.Go(func() { m.serve(ln) })
@@ -158,6 +162,7 @@ func (m *machine) startRouter() {
 		network.Stack
 	}{device, m}))
 	must(err)
+	n.Drain(m.drain)
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan struct{})
 	go func() { defer close(ended); m.logRouterError(m, n.Run(ctx)) }()
@@ -215,6 +220,13 @@ func (m *machine) stopRouter() {
 	if stop != nil {
 		stop()
 	}
+}
+
+// killRouter ends the router without its last report.
+func (m *machine) killRouter() {
+	m.killed.Store(true)
+	defer m.killed.Store(false)
+	m.stopRouter()
 }
 
 // freeze makes the router hang until thaw.
@@ -287,7 +299,9 @@ func (s slowReports) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) 
 }
 
 func (s slowReports) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
-	s.m.awaitThaw()
+	if s.m.awaitThaw(); s.m.killed.Load() {
+		return len(b), nil
+	}
 	return s.PacketConn.WriteToUDPAddrPort(b, to)
 }
 

@@ -8,8 +8,6 @@ import (
 	"net"
 	"sync"
 	"time"
-
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // ErrRouterRunning means that another process has this host's router.
@@ -226,7 +224,7 @@ func (m *Member) WaitReady(ctx context.Context) error {
 		switch {
 		case m.leaving.Err() != nil:
 			return errLeft
-		case n != nil && n.State() != loadinfo.Joining:
+		case n != nil && !n.view.Load().joining:
 			return nil
 		case n == nil && why != errLeft && !isTemporary(why):
 			return why
@@ -286,7 +284,7 @@ func (m *Member) drainRouter(ctx context.Context, n *Node) {
 	if ctx.Err() != nil {
 		return
 	}
-	n.Drain(StopServing)
+	n.drainMore(StopServing)
 	// A listener that closes resets the connections in its queue, so at that time none may be in flight to this host.
 	if m.hasListeners() && !sleep(ctx, joinPeriods*m.cfg.Period) {
 		return
@@ -299,7 +297,7 @@ func (m *Member) drainRouter(ctx context.Context, n *Node) {
 		}
 	}
 	// As long as clients that dial this host are redirected, some connection will need the router.
-	n.Drain(StopServing | StopRedirecting)
+	n.drainMore(StopRedirecting)
 	for began := time.Now(); sleep(ctx, drainPollInterval) && n.hasActiveRedirects(); {
 		if time.Since(began) >= lingerTime && n.connectionsSurvive(m.hasSuccessor(n)) {
 			return

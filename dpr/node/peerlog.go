@@ -21,7 +21,7 @@ type loggedState uint8
 const (
 	stateUnknown loggedState = iota
 	stateUp
-	stateStopped // its last report said that it was draining
+	stateStopped // its last report said that its router ends
 	stateSilent
 	stateDead
 	stateRetired
@@ -55,7 +55,7 @@ func (c *Config) loggedStateOf(p *cluster.Peer) loggedState {
 		return stateDead
 	case p.Reporting && p.Member.State < loadinfo.Stale && p.Age <= silentPeriods*max(p.Period, c.Period):
 		return stateUp
-	case p.Reported == loadinfo.Draining:
+	case p.Final:
 		return stateStopped
 	}
 	return stateSilent

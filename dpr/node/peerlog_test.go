@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/node"
 )
 
 // Each host logs a change in another host's state once.
@@ -30,7 +31,8 @@ func TestStateChangesAreLoggedOnce(t *testing.T) {
 			{"a router hangs", d.freeze, 5 * time.Second, []string{"host-silent [d]"}},
 			{"it goes on", d.thaw, time.Minute, []string{"host-back [d]"}},
 			{"a router stops", d.stopRouter, time.Minute, []string{"host-left [d]"}},
-			{"it starts", d.startRouter, 5 * time.Second, []string{"host-joined [d]"}},
+			{"it starts, drained", func() { d.drain = node.StopServing; d.startRouter() }, 5 * time.Second, []string{"host-joined [d]"}},
+			{"it is killed", d.killRouter, 5 * time.Second, []string{"host-silent [d]"}},
 		}
 		got := make([][]string, len(steps))
 		c.run(func() { // no require in here: skipping the shutdown would hang the test

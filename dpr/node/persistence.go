@@ -35,14 +35,12 @@ const (
 	maxTemplates = 1 << 17
 )
 
-// addPersistenceConstraints adds what persistence and refusals need to the engine's constraints. The caller holds mu.
+// addPersistenceConstraints adds what persistence, backups and refusals need to the engine's constraints. The caller holds mu.
 func (n *Node) addPersistenceConstraints(r *tracking.Constraints, s *Service, hosts []eligibility.Host, verdicts []eligibility.Verdict, now time.Time) {
-	if s.Persistence == 0 && !s.RefuseIfNoneHealthy {
-		delete(n.outages, s.Name)
+	if s.Persistence == 0 && !s.RefuseIfNoneHealthy && len(s.Backup) == 0 {
 		return
 	}
 	v := n.view.Load()
-	n.outages[s.Name] = cmp.Or(n.outages[s.Name], new(eligibility.Outages))
 	r.Persistence, r.TemplatesUnsynced = s.Persistence, v.isSyncing() || n.cfg.TemplateFile != "" && !n.restored.Load()
 	for i, verdict := range n.outages[s.Name].Evaluate(hosts, verdicts, now) {
 		c := tracking.Candidate{Hash: uint32(loadinfo.HashHost(hosts[i].ID)), Usable: verdict.Usable, Awaited: verdict.ReturnsSoon}
@@ -62,7 +60,7 @@ func (n *Node) addPersistenceConstraints(r *tracking.Constraints, s *Service, ho
 }
 
 // isSyncing reports whether peers may know of flows at this host's addresses that it does not.
-func (v *view) isSyncing() bool { return v.state == loadinfo.Joining || len(v.cluster.Hold) > 0 }
+func (v *view) isSyncing() bool { return v.joining || len(v.cluster.Hold) > 0 }
 
 // shortestPersistence returns 0 if no service is persistent.
 func (s *setup) shortestPersistence() (d time.Duration) {

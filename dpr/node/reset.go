@@ -42,12 +42,12 @@ func (n *Node) abortOrphanedFlows(s *setup, next, reported map[string]loadinfo.M
 	}
 }
 
-// listFlowsOfDeadPeers returns the open connections whose serving host is dead or gone in next. Call it while
+// listFlowsOfDeadPeers returns the open connections whose serving host is now dead, or not in next. Call it while
 // the engine still knows these hosts: after that it may forget their flows at any moment.
-func (n *Node) listFlowsOfDeadPeers(next map[string]loadinfo.Member) (flows []dpr.FlowKey) {
+func (n *Node) listFlowsOfDeadPeers(next map[string]loadinfo.Member, dead map[string]bool) (flows []dpr.FlowKey) {
 	gone := make(map[string]bool)
-	for id, was := range n.wiring.peers {
-		if m, stays := next[id]; was.State != loadinfo.Down && (!stays || m.State == loadinfo.Down) {
+	for id := range n.wiring.peers {
+		if _, stays := next[id]; !n.wiring.dead[id] && (!stays || dead[id]) {
 			gone[id] = true
 		}
 	}

@@ -63,14 +63,15 @@ func TestFlowsOfDeadPeers(t *testing.T) {
 	client := netip.MustParseAddr("198.18.0.0")
 	enter(client, dpr.Closed)
 	n := &Node{engine: engine, wiring: wiring{peers: map[string]loadinfo.Member{"gone": {}, "dead": {}, "well": {}}}}
-	require.ElementsMatch(t, flows[:2], n.listFlowsOfDeadPeers(map[string]loadinfo.Member{"dead": {State: loadinfo.Down}, "well": {State: loadinfo.Up}}))
+	dead := map[string]bool{"dead": true}
+	require.ElementsMatch(t, flows[:2], n.listFlowsOfDeadPeers(map[string]loadinfo.Member{"dead": {}, "well": {}}, dead))
 	for range maxSolicited {
 		client = client.Next()
 		enter(client, dpr.Established)
 	}
-	require.Equal(t, maxSolicited, len(n.listFlowsOfDeadPeers(nil)))
-	n.engine, n.wiring.peers["dead"] = nil, loadinfo.Member{State: loadinfo.Down}
-	require.Empty(t, n.listFlowsOfDeadPeers(n.wiring.peers), "without a new death the flows are not read")
+	require.Equal(t, maxSolicited, len(n.listFlowsOfDeadPeers(nil, nil)))
+	n.engine, n.wiring.dead = nil, dead
+	require.Empty(t, n.listFlowsOfDeadPeers(n.wiring.peers, dead), "without a new death the flows are not read")
 }
 
 func TestRepeatsAreBoundedAndOnTime(t *testing.T) {

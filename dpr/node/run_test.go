@@ -94,7 +94,7 @@ func TestWhatPoliciesSee(t *testing.T) {
 		cfg.Services[0].Policy = policy
 		n.updatePickers(time.Now())
 		require.Nil(t, policy.last, "a host that is joining serves its own clients")
-		n.setState(loadinfo.Up)
+		n.publishState(func(v *view) { v.joining = false })
 		for _, drain := range []Drain{StopRedirecting, StopServing, 0} {
 			n.Drain(drain)
 			n.updatePickers(time.Now())

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/enginectl"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // savedTemplates are the content of Config.TemplateFile.
@@ -22,7 +21,7 @@ type savedTemplates struct {
 // restore reads the file once the node has joined. Before that, the clients of hosts that it has yet to hear from
 // would move.
 func (w *templateWorker) restore() {
-	if w.restored.Load() || w.cfg.TemplateFile == "" || w.State() == loadinfo.Joining {
+	if w.restored.Load() || w.cfg.TemplateFile == "" || w.view.Load().joining {
 		return
 	}
 	defer w.restored.Store(true)

@@ -13,8 +13,7 @@ import (
 
 func TestKernelServesNoPersistentServiceForASlowRouter(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
-		n.Drain(StopServing)
-		n.Drain(0) // it has joined
+		n.publishState(func(v *view) { v.joining = false })
 		n.Refresh()
 		require.Equal(t, []string{"web"}, n.view.Load().servable)
 		n.current.Load().Services[0].Persistence = time.Minute

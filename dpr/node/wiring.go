@@ -26,6 +26,7 @@ type wiring struct {
 	setup    *setup
 	own      *ownAddrs
 	reported map[string]loadinfo.Member // the peers as they describe themselves
+	dead     map[string]bool            // those of them that are dead, but whose addresses are taken over
 
 	peers        map[string]loadinfo.Member // reported, filtered by filterPeers
 	routes       map[string]route           // to the peers
@@ -160,14 +161,16 @@ func (n *Node) listHolds(s *setup, out *cluster.Output) (holds map[netip.Addr]ti
 // the connections that have lost their serving host by that.
 func (n *Node) wirePeers(s *setup, out *cluster.Output) (lost []dpr.FlowKey, err error) {
 	w, v := &n.wiring, n.view.Load()
-	if reported := listPeers(out); s != w.setup || v.own != w.own || !maps.EqualFunc(w.reported, reported, sameWiring) {
+	reported, dead := listPeers(out)
+	if s != w.setup || v.own != w.own || !maps.Equal(w.dead, dead) || !maps.EqualFunc(w.reported, reported, sameWiring) {
 		peers, err := s.filterPeers(n.host.Network, reported)
 		if err != nil {
 			return nil, err
 		}
-		lost = n.listFlowsOfDeadPeers(peers)
+		lost = n.listFlowsOfDeadPeers(peers, dead)
 		n.abortOrphanedFlows(s, peers, reported)
-		w.setup, w.own, w.reported, w.peers, w.routesValid, w.peersApplied = s, v.own, reported, peers, false, false
+		w.setup, w.own, w.reported, w.dead = s, v.own, reported, dead
+		w.peers, w.routesValid, w.peersApplied = peers, false, false
 	}
 	routes := w.routes
 	if !w.routesValid {
@@ -194,23 +197,18 @@ func (n *Node) wirePeers(s *setup, out *cluster.Output) (lost []dpr.FlowKey, err
 }
 
 // listPeers returns the hosts that the parts must know. A host that is dead counts only while its addresses are taken
-// over, because the connections to those frontends go on. Its State is then Down, that of all others is Up.
-func listPeers(out *cluster.Output) map[string]loadinfo.Member {
-	peers := make(map[string]loadinfo.Member, len(out.Peers))
+// over, because the connections to those frontends go on.
+func listPeers(out *cluster.Output) (peers map[string]loadinfo.Member, dead map[string]bool) {
+	peers, dead = make(map[string]loadinfo.Member, len(out.Peers)), make(map[string]bool)
 	for i := range out.Peers {
-		p := &out.Peers[i]
-		m := *p.Member
-		switch {
+		switch p := &out.Peers[i]; {
 		case p.State < cluster.Dead:
-			m.State = loadinfo.Up
+			peers[p.ID] = *p.Member
 		case p.HasStandby:
-			m.State = loadinfo.Down
-		default:
-			continue
+			peers[p.ID], dead[p.ID] = *p.Member, true
 		}
-		peers[m.ID] = m
 	}
-	return peers
+	return peers, dead
 }
 
 // sameWiring reports whether the parts need no update when a peer changes from a to b. A restart needs
@@ -219,5 +217,5 @@ func sameWiring(a, b loadinfo.Member) bool {
 	sameService := func(x, y loadinfo.ServiceReport) bool {
 		return x.ID == y.ID && x.Full == y.Full && slices.Equal(x.Frontends, y.Frontends)
 	}
-	return a.Node == b.Node && a.State == b.State && slices.Equal(a.Frontends, b.Frontends) && slices.EqualFunc(a.Services, b.Services, sameService)
+	return a.Node == b.Node && slices.Equal(a.Frontends, b.Frontends) && slices.EqualFunc(a.Services, b.Services, sameService)
 }

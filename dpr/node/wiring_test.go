@@ -116,8 +116,9 @@ func TestDrainBeforeRun(t *testing.T) {
 	n.Drain(StopServing)
 	require.Equal(t, loadinfo.Draining, n.State())
 	require.Equal(t, StopServing, n.Status().Drain)
+	require.True(t, n.Status().Joining)
 	n.Drain(0)
-	require.Equal(t, loadinfo.Up, n.table.Members(time.Now())[0].Reported)
+	require.Equal(t, loadinfo.Joining, n.table.Members(time.Now())[0].Reported)
 }
 
 func TestMTUsFollowThePath(t *testing.T) {

@@ -85,7 +85,7 @@ func (r *router) doctor(ctx context.Context, name string) []finding {
 	members := r.node.Status().Members
 	var ids []string
 	for i := range members {
-		if m := &members[i]; m.State != loadinfo.Down || m.Reported != loadinfo.Draining { // otherwise it was stopped on purpose
+		if m := &members[i]; m.State != loadinfo.Down || !m.Final { // otherwise it was stopped on purpose
 			ids = append(ids, m.ID)
 		}
 	}

@@ -108,7 +108,7 @@ func (r *router) checkHealth(s *node.Status) (h healthView, _ error) {
 	if why := r.describeRefusal(); others == 0 && why != "" {
 		return h, fmt.Errorf("this host cannot join the others: %s", why)
 	}
-	h = healthView{state: s.State, isAlone: others == 0 && s.State != loadinfo.Joining, blocked: describeBlockedPeers(s)}
+	h = healthView{state: s.State, isAlone: others == 0 && !s.Joining, blocked: describeBlockedPeers(s)}
 	for _, name := range sortedKeys(s.Services) {
 		isIdle := slices.ContainsFunc(s.Exclusions, func(x node.Exclusion) bool { // like an IPVS director, it needs no server
 			return x.Host == s.ID && x.Service == name && x.Reason == string(eligibility.NoWeight)

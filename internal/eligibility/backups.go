@@ -1,20 +1,12 @@
 package eligibility
 
-import "slices"
+import "time"
 
 // excludeBackups excludes all backup hosts while a primary one is eligible, and otherwise all but the first that is.
 // That is what HAProxy's backup and keepalived's sorry_server do.
 //
 // It comes before ejections, which compare servers that should be alike. A backup may only serve an error page.
 func excludeBackups(hosts []Host, verdicts []Verdict) {
-	if slices.ContainsFunc(hosts, func(h Host) bool { return h.Local && h.Joining }) { // it may not have heard of the others yet
-		for i := range hosts {
-			if hosts[i].Backup > 0 {
-				verdicts[i].exclude(newCause(Unprobed))
-			}
-		}
-		return
-	}
 	var first *Host
 	for i := range hosts {
 		if h := &hosts[i]; verdicts[i].Eligible() && (first == nil || h.Backup < first.Backup) {
@@ -23,10 +15,40 @@ func excludeBackups(hosts []Host, verdicts []Verdict) {
 	}
 	for i := range hosts {
 		if v := &verdicts[i]; first != nil && hosts[i].Backup > first.Backup {
-			if v.Reason == NoHandshake { // or some clients would try it
-				v.Cause = Cause{}
-			}
-			v.exclude(newCause(Backup, first.ID))
+			v.standBy(newCause(Backup, first.ID))
 		}
+	}
+}
+
+// standBy excludes a backup host.
+func (v *Verdict) standBy(c Cause) {
+	if v.Reason == NoHandshake { // or some clients would try it
+		v.Cause = Cause{}
+	}
+	v.exclude(c)
+}
+
+// AwaitPrimaries excludes the backup hosts while this host joins, and while no primary host is eligible but one is
+// about to be: a router that restarts says nothing about its server. Meanwhile this host is the last resort only if it is
+// a primary one whose server works. Otherwise clients wait. Call AwaitPrimaries before [Outages.Evaluate].
+func (p *Outages) AwaitPrimaries(hosts []Host, verdicts []Verdict, now time.Time) {
+	var hasBackup, isJoining, isServed, isAwaited bool
+	for i := range hosts {
+		h, v := &hosts[i], &verdicts[i]
+		hasBackup, isJoining = hasBackup || h.Backup > 0, isJoining || h.Local && h.Joining
+		if h.Backup == 0 {
+			o, isOut := p.track(h, v, now)
+			isServed, isAwaited = isServed || v.Eligible(), isAwaited || isOut && o.isAwaited(h)
+		}
+	}
+	if !hasBackup || !isJoining && (isServed || !isAwaited) {
+		return
+	}
+	for i := range hosts {
+		h, v := &hosts[i], &verdicts[i]
+		if h.Backup > 0 {
+			v.standBy(newCause(Unprobed))
+		}
+		v.NoFallback = v.NoFallback || h.Local && (h.Backup > 0 || h.Check == CheckFails)
 	}
 }

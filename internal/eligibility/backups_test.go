@@ -2,6 +2,7 @@ package eligibility
 
 import (
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 )
@@ -27,11 +28,13 @@ func TestBackups(t *testing.T) {
 
 	hosts := withBackups("pfpp")
 	hosts[0].Joining = true
-	require.Equal(t, "xxxx", marks(Evaluate(hosts, false), isExcluded), "a router that starts may hear of a backup first")
+	verdicts := Evaluate(hosts, false)
+	new(Outages).AwaitPrimaries(hosts, verdicts, time.Now())
+	require.Equal(t, "xxxx", marks(verdicts, isExcluded), "a router that starts may hear of a backup first")
 
 	hosts = withBackups("fppp")
 	hosts[1].Ejection, hosts[3].Paths = EjectedFirstTime, []Path{{Frontend: first, Ejected: true}}
-	verdicts := Evaluate(hosts, false)
+	verdicts = Evaluate(hosts, false)
 	require.True(t, verdicts[1].Eligible(), "a backup is nothing to compare the last primary host with")
 	require.Equal(t, Cause{Backup, "it is a backup, and b can serve"}, verdicts[3].Cause, "not even for a trial")
 }

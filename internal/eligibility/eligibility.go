@@ -11,7 +11,6 @@ import (
 	"cmp"
 	"net/netip"
 	"slices"
-	"time"
 )
 
 // A Host is what is known about one candidate for a service: this host or a peer.
@@ -22,9 +21,8 @@ type Host struct {
 	Weight uint16
 	// Joining, Draining and Stale are its state, according to the load table.
 	Joining, Draining, Stale bool
-	// Unreachable says that it responds to no ping either, and Age is that of its last report.
-	Unreachable bool
-	Age         time.Duration
+	// Stopped says that its router has ended on purpose, and Unreachable that it responds to no ping.
+	Stopped, Unreachable bool
 	// Backup is its place among the service's backup hosts, counting from 1. It is 0 for a primary host.
 	Backup int
 	// Check is the result of its server's health check.

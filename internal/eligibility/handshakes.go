@@ -124,6 +124,11 @@ func (h *Handshakes) Sweep(completed func(PathKey) (n uint32, isPeer bool), now 
 	return reinstated
 }
 
+// ForgetFailures clears a host whose router has restarted. It may have been silent only because it had none.
+func (h *Handshakes) ForgetFailures(host string) {
+	maps.DeleteFunc(h.paths, func(key PathKey, _ *pathRecord) bool { return key.Host == host })
+}
+
 // IsEjected reports whether a host has failed to reply to clients on a path, and has served none since.
 func (h *Handshakes) IsEjected(key PathKey) bool { return h.paths[key] != nil && h.paths[key].ejected }
 

@@ -16,14 +16,9 @@ type PersistenceVerdict struct {
 	ReturnsSoon bool
 }
 
-const (
-	// maxRestartTime is how long clients wait for a host. That is enough for its router, or this one, to restart,
-	// join and probe. Linux and Windows repeat a SYN after 7 s at the latest.
-	maxRestartTime = 6 * time.Second
-	// drainConfirmTime tells a drain from a stop, since a router's last report also says that it drains: a host
-	// really drains if it still says so this much later.
-	drainConfirmTime = 200 * time.Millisecond
-)
+// maxRestartTime is how long clients wait for a host. That is enough for its router, or this one, to restart,
+// join and probe. Linux and Windows repeat a SYN after 7 s at the latest.
+const maxRestartTime = 6 * time.Second
 
 // Outages remembers since when the hosts of one service have not been fully eligible. The zero value is ready.
 type Outages struct{ byHost map[string]outage }
@@ -40,31 +35,42 @@ func (p *Outages) Evaluate(hosts []Host, verdicts []Verdict, now time.Time) []Pe
 		h, v := &hosts[i], &verdicts[i]
 		servesAlready := h.Local && v.Reason == Joining && h.Check <= CheckSlow && h.Backup == 0
 		result[i].Usable = v.Eligible() || v.Reason == Suspect || servesAlready
-		reason := v.Reason
-		if v.Eligible() && slices.ContainsFunc(v.Unserved, func(u Unserved) bool { return u.Reason == Unprobed }) {
-			reason = Unprobed
+		if o, isOut := p.track(h, v, now); isOut {
+			next[h.ID], result[i].ReturnsSoon = o, o.isAwaited(h)
 		}
-		if reason == None || reason == Suspect {
-			continue
-		}
-		o, continues := p.byHost[h.ID]
-		if !continues {
-			o.since = now
-		}
-		o.expired = o.expired || h.Unreachable || now.Sub(o.since) >= maxRestartTime || !h.mayBeRestarting(reason, now.Sub(o.since))
-		next[h.ID], result[i].ReturnsSoon = o, !o.expired
 	}
 	p.byHost = next
 	return result
 }
+
+// track returns a host's outage as of now, if it has one.
+func (p *Outages) track(h *Host, v *Verdict, now time.Time) (o outage, isOut bool) {
+	reason := v.Reason
+	if v.Eligible() && slices.ContainsFunc(v.Unserved, func(u Unserved) bool { return u.Reason == Unprobed }) {
+		reason = Unprobed
+	}
+	if reason == None || reason == Suspect {
+		return o, false
+	}
+	o, continues := p.byHost[h.ID]
+	if !continues {
+		o.since = now
+	}
+	o.expired = o.expired || h.Unreachable || now.Sub(o.since) >= maxRestartTime || !h.mayBeRestarting(reason, now.Sub(o.since))
+	return o, true
+}
+
+// isAwaited reports whether clients should wait for the host. While this host joins they always should, since it
+// may not have heard of the host that will serve them.
+func (o outage) isAwaited(h *Host) bool { return !o.expired || h.Local && h.Joining }
 
 // mayBeRestarting reports whether a router's restart can explain a reason, in an outage that has lasted for a time.
 func (h *Host) mayBeRestarting(r Reason, lasted time.Duration) bool {
 	switch r {
 	case Stale, Joining, Unchecked, Unprobed:
 		return true
-	case Draining:
-		return !h.Local && lasted-h.Age < drainConfirmTime
+	case Draining: // a router's last report says so, too
+		return h.Stopped
 	case PathBroken: // the probes that were lost meanwhile
 		return lasted > 0
 	}

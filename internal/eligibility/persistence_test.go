@@ -14,6 +14,7 @@ func TestPersistenceVerdicts(t *testing.T) {
 		stale    = Host{Stale: true}
 		joining  = Host{Joining: true}
 		draining = Host{Draining: true}
+		stopped  = Host{Draining: true, Stopped: true}
 		unprobed = Host{Paths: []Path{{Frontend: first, Probe: ProbePending}}}
 		broken   = Host{Paths: []Path{{Frontend: first, Probe: ProbeFailed}}}
 	)
@@ -22,11 +23,12 @@ func TestPersistenceVerdicts(t *testing.T) {
 		story []Host
 		want  string
 	}{
-		"a router restarts":      {[]Host{draining, {Draining: true, Age: time.Second}, joining, broken, unprobed, well}, "wait wait wait wait wait go"},
+		"a router restarts":      {[]Host{stopped, stopped, joining, broken, unprobed, well}, "wait wait wait wait wait go"},
 		"it stays away":          {[]Host{stale, stale, stale, stale, stale, stale, stale, joining, well, stale}, "wait wait wait wait wait wait move move go wait"},
 		"the host dies":          {[]Host{stale, {Stale: true, Unreachable: true}}, "wait move"},
-		"it drains, and stops":   {[]Host{draining, draining, {Draining: true, Age: time.Second}}, "wait move move"},
+		"it drains, and stops":   {[]Host{draining, stopped}, "move move"},
 		"this host drains":       {[]Host{{Local: true, Draining: true}}, "move"},
+		"it drains, and starts":  {[]Host{{Local: true, Draining: true, Joining: true}, {Local: true, Draining: true}}, "wait move"},
 		"its server fails":       {[]Host{{Check: CheckFails}, joining}, "move move"},
 		"its path breaks":        {[]Host{broken, broken}, "move move"},
 		"it is suspect":          {[]Host{{Ejection: EjectedFirstTime}, {Ejection: EjectedNoReplies}}, "go move"},

@@ -90,7 +90,7 @@ func (d *delegate) NotifyLeave(n *memberlist.Node) {
 		return
 	}
 	d.g.cfg.Table.MarkDown(id, incarnation, time.Now())
-	if !d.g.queue.isDraining(id, incarnation) { // memberlist does not tell whether it left or died
+	if !d.g.queue.hasLeft(id, incarnation) { // memberlist does not tell whether it left or died
 		d.g.lost.add(nodeAddr(n), n.Name)
 	}
 }

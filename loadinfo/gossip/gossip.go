@@ -256,7 +256,7 @@ func (g *Gossip) handleReport(msg []byte, now time.Time) {
 	}
 	if err == nil {
 		g.queue.put(&r, report, made, false)
-		if r.State == loadinfo.Draining {
+		if r.Final {
 			g.lost.removeMember(memberName(r.ID, r.Incarnation))
 		}
 	}

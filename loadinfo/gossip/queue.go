@@ -26,7 +26,7 @@ type entry struct {
 	msg         string    // encoded, without a key's tag
 	made        time.Time // when its sender made it, on this host's clock
 	ttl         time.Duration
-	draining    bool // it says that the host drains
+	final       bool // it says that the host leaves
 	own         bool
 	transmits   int // number of copies; see extraDrainTransmits
 	index       int // index in the heap
@@ -59,10 +59,10 @@ func (q *relayQueue) put(r *loadinfo.Report, msg []byte, made time.Time, own boo
 	}
 	*e = entry{
 		id: r.ID, incarnation: r.Incarnation, msg: string(msg), made: made,
-		ttl:      ttlPeriods * max(r.Period, loadinfo.DefaultPeriod),
-		draining: r.State == loadinfo.Draining, own: own, index: e.index,
+		ttl:   ttlPeriods * max(r.Period, loadinfo.DefaultPeriod),
+		final: r.Final, own: own, index: e.index,
 	}
-	if e.draining {
+	if r.State == loadinfo.Draining {
 		e.transmits = -extraDrainTransmits
 	}
 	if !own {
@@ -79,12 +79,12 @@ func (q *relayQueue) has(report []byte) bool {
 	return q.byContent[string(report)] != nil
 }
 
-// isDraining reports whether the last report of that incarnation said that the host drains.
-func (q *relayQueue) isDraining(id string, incarnation uint64) bool {
+// hasLeft reports whether the last report of that incarnation was its final one.
+func (q *relayQueue) hasLeft(id string, incarnation uint64) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	e := q.hosts[id]
-	return e != nil && e.incarnation == incarnation && e.draining
+	return e != nil && e.incarnation == incarnation && e.final
 }
 
 func (q *relayQueue) remove(id string) {

@@ -78,7 +78,7 @@ func TestWhichHostsCountAsLost(t *testing.T) {
 	g, _ := newIdleGossip(t, Config{})
 	d := delegate{g}
 	drains := func(id string) {
-		msg, err := (&loadinfo.Report{ID: id, Incarnation: 1, Seq: 1, State: loadinfo.Draining}).AppendUntagged([]byte{0})
+		msg, err := (&loadinfo.Report{ID: id, Incarnation: 1, Seq: 1, State: loadinfo.Draining, Final: true}).AppendUntagged([]byte{0})
 		require.NoError(t, err)
 		d.NotifyMsg(msg)
 	}
