@@ -22,10 +22,12 @@ func (s sender) sendToHost(p *Packet, j *job, peer PeerID) {
 			mtu = to.tunnelMTU
 		}
 	}
+	// Every link must carry 1280 bytes of IPv6. On a narrower path only the uplink can do that, in fragments.
+	needsUplink := j.hdr.Version == 6 && p.maxSegmentLen(j.hdr.PayloadLen) > mtu
 	switch {
 	case to == nil:
 		s.deliverLocal(p, j.hdr)
-	case s.engine.cfg.Offload == nil || j.hdr.HopLimit <= 1:
+	case s.engine.cfg.Offload == nil || j.hdr.HopLimit <= 1 || needsUplink:
 		s.forwardToPeer(p, j, to, mtu)
 	case s.enforceMTU(p, j.hdr, mtu):
 		p.Verdict, p.Peer = Local, to.id // for later fragments

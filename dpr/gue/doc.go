@@ -32,7 +32,7 @@
 //
 // The system writes the outer header. If the path's MTU is too small, the system fragments
 // outer packets once it has learned that. Packets lost until then are repeated by their
-// original senders.
+// original senders. See also [Config.IgnoreICMP].
 //
 // With a *net.UDPConn on Linux, DSCP and ECN are copied to the outer header, and a mark of
 // congestion back to the inner one (RFC 2983, RFC 6040), as by the BPF datapath.

@@ -18,6 +18,7 @@ type peers struct {
 type peer struct {
 	id   dpr.PeerID
 	addr netip.AddrPort
+	mtu  int // of the tunnel
 	// groUntil is until when the peer takes UDP GSO, as a time.Duration since Uplink.opened.
 	groUntil atomic.Int64
 	// keepaliveAt is when this host must send the peer something, by the same clock, for the peer to go on with UDP
@@ -44,12 +45,15 @@ func (p *peer) noteSent(now time.Duration) { p.keepaliveAt.Store(int64(now + gro
 
 // SetPeers replaces all peers at once. On an error they stay as they were.
 //
-// It uses each peer's ID and Node, which must be in the family of Config.Addr. Port 0 means
+// It uses each peer's ID, MTU, Mode and Node. The Node must be in the family of Config.Addr, and its port 0 means
 // [Port]. No two peers may share an address, since it identifies the sender of a packet.
 func (u *Uplink) SetPeers(list []dpr.Peer) error {
 	next := &peers{make(map[dpr.PeerID]*peer, len(list)), make(map[netip.Addr]*peer, len(list))}
 	for _, p := range list {
-		to := &peer{id: p.ID, addr: withPort(p.Node)}
+		to := &peer{id: p.ID, addr: withPort(p.Node), mtu: p.MTU}
+		if p.Mode == dpr.L2 {
+			to.mtu -= Overhead(u.addr.Is6())
+		}
 		addr := to.addr.Addr()
 		switch {
 		case p.ID == 0:

@@ -28,6 +28,9 @@ type socket interface {
 	receive() ([]message, error)
 	// send sends messages from the front, and returns how many. If it is none, the first one failed.
 	send([]message) int
+	// allowFragments says whether the system may fragment the next messages. If not, it sends all that fit the
+	// interface, whatever it knows about the path.
+	allowFragments(bool)
 }
 
 // A plainSocket makes a socket of any Conn.
@@ -40,6 +43,8 @@ type plainSocket struct {
 func newPlainSocket(conn Conn) *plainSocket {
 	return &plainSocket{conn: conn, buf: make([]byte, dpr.MaxPacket)}
 }
+
+func (s *plainSocket) allowFragments(bool) {}
 
 func (s *plainSocket) receive() ([]message, error) {
 	n, from, err := s.conn.ReadFromUDPAddrPort(s.buf)

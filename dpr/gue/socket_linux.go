@@ -58,6 +58,17 @@ func setOptions(fd int, gro bool) {
 	}
 }
 
+func (s *batchSocket) allowFragments(allow bool) {
+	discovery := unix.IP_PMTUDISC_PROBE // IPv6 has the same constants
+	if allow {
+		discovery = unix.IP_PMTUDISC_DONT
+	}
+	_ = s.raw.Control(func(fd uintptr) { // errors are for the other family's options
+		_ = unix.SetsockoptInt(int(fd), unix.SOL_IP, unix.IP_MTU_DISCOVER, discovery)
+		_ = unix.SetsockoptInt(int(fd), unix.SOL_IPV6, unix.IPV6_MTU_DISCOVER, discovery)
+	})
+}
+
 func (s *batchSocket) receive() ([]message, error) {
 	n, err := s.inBatch.Receive(s.raw)
 	for i := range n {

@@ -81,6 +81,12 @@ func (u *Uplink) queuePacket(p *dpr.Packet, index int, to *peer, now time.Durati
 	if u.gro {
 		head[optionsOffset] = optionGRO
 	}
+	// What exceeds the MTU is an IPv6 packet of up to 1280 bytes, or a GSO packet whose datagrams allow fragments.
+	if fragments := len(padding) == 0 && o.split.MaxLen() > to.mtu; u.ignoresICMP && fragments != u.fragments {
+		u.flush()
+		u.socket.allowFragments(fragments)
+		u.fragments = fragments
+	}
 	to.noteSent(now)
 	size, perMessage := headerLen+o.split.MaxLen()+len(padding), 1
 	if to.takesGSO(now) {

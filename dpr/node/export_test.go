@@ -36,7 +36,7 @@ func (n *Node) refresh() error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.step(nil, nil)
-	n.wiring.routesValid, n.wiring.mtus = false, nil
+	n.wiring.routesValid = false
 	defer n.updatePickers(time.Now())
 	return n.wire(n.current.Load())
 }

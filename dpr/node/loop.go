@@ -62,10 +62,9 @@ type loop struct {
 	outdated  bool
 	rebuildAt time.Time
 	// queries wait until the previous call to their peer has ended. queued says since when.
-	queries    flowsByPeer
-	queued     map[dpr.PeerID]time.Time
-	lastUsed   map[string]time.Time // when each peer in use last had a flow of this host
-	checkCount int                  // counts the checks, for expireMTUs
+	queries  flowsByPeer
+	queued   map[dpr.PeerID]time.Time
+	lastUsed map[string]time.Time // when each peer in use last had a flow of this host
 }
 
 // runLoop runs rounds until ctx is done.
@@ -116,13 +115,16 @@ func (n *Node) runLoop(ctx context.Context) error {
 	return nil
 }
 
+// maxCheckInterval is the longest time between two calls of checkHost.
+const maxCheckInterval = 500 * time.Millisecond
+
 // runRound runs one round, and returns when the next one may begin and when it must.
 func (l *loop) runRound() (earliest, latest time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	now := time.Now()
 	l.findPeersInUse(now)
-	checkInterval := min(l.cfg.Period, mtuCheckInterval)
+	checkInterval := min(l.cfg.Period, maxCheckInterval)
 	if now.Sub(l.hostChecked) >= checkInterval*9/10 {
 		l.hostChecked = now
 		l.checkHost(now)
@@ -186,7 +188,6 @@ func (l *loop) checkHost(now time.Time) {
 	l.collectSamples(now)
 	l.table.Tick(now)
 	l.refreshOwnReport()
-	l.expireMTUs()
 	l.paceReports()
 	l.wiring.routesValid, l.outdated = false, true
 }

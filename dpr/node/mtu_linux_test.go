@@ -8,7 +8,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
 
@@ -31,9 +30,9 @@ func TestMTUBlackHole(t *testing.T) {
 			eachFamily(t, func(t *testing.T, v6 bool) {
 				t.Parallel()
 				w := path.make(t, v6)
-				want := header.IPv6MinMTU
-				if path.mode != dpr.L2 {
-					want -= overhead(v6)
+				want := narrow - overhead(v6)
+				if path.mode == dpr.L2 {
+					want = narrow + 4 // an interface has room for a VLAN tag
 				}
 				if path.mode == dpr.TunnelSymmetric {
 					w.dropSpoofed(t)

@@ -32,6 +32,8 @@ type PathStatus struct {
 	// NoTunnel says that the peer replies in L2 mode, but not through the tunnel: a firewall probably closes
 	// the UDP port Config.TunnelPort. The peer gets connections, but none is relayed, and load notices are lost.
 	NoTunnel bool
+	// Narrow says that full-size packets are lost on the path. Status.MTU has what the probes have found instead.
+	Narrow bool
 }
 
 const (
@@ -47,6 +49,11 @@ const (
 	probeFall = 3
 	// probeSpacing bounds what a large cluster's probes cost: 100 a second.
 	probeSpacing = 10 * time.Millisecond
+	// baseMTU is the length of the probes that every working path carries (RFC 791; RFC 8899, section 5.1.2).
+	baseMTU = 576
+	// searchSteps is the number of probes in one round of the search for an MTU. They are longer than what is known to
+	// fit by 1, 2, 4 and so on bytes.
+	searchSteps = 13
 )
 
 // Why a path is not OK.
@@ -82,23 +89,26 @@ type probeTarget struct {
 // and TunnelSymmetric, which relayed flows need.
 type probedPath struct {
 	probeTarget
-	onlyMode   dpr.ForwardingMode // the only mode that may be used; NoPath allows all
-	candidates []candidate        // best first
-	best       *candidate         // the best one that works
-	mtu        int                // of the last best candidate, since flows go on while the peer's router is away
-	relays     bool               // TunnelSymmetric works, with that MTU
-	rounds     int                // rounds of probes sent; matters only while it is new
-	lastProbed time.Time          // when the last probes were sent
-	probeCount uint32             // numbers the probes, so that each has a new source port
-	why        string             // what is wrong; empty if nothing is
-	hasResult  bool               // the first result is in, good or bad
-	logged     bool               // the problem was logged
+	onlyMode   dpr.ForwardingMode     // the only mode that may be used; NoPath allows all
+	candidates []candidate            // best first
+	best       *candidate             // the best one that works
+	size       int                    // of the last best candidate, since flows go on while the peer's router is away
+	mtu        int                    // for flows; it differs from size only during a search
+	trials     [searchSteps]candidate // the probes of the search
+	searches   int                    // the rounds that are left of the search for the MTU
+	relays     bool                   // TunnelSymmetric works, with that size
+	rounds     int                    // rounds of probes sent; matters only while it is new
+	lastProbed time.Time              // when the last probes were sent
+	probeCount uint32                 // numbers the probes, so that each has a new source port
+	why        string                 // what is wrong; empty if nothing is
+	hasResult  bool                   // the first result is in, good or bad
+	logged     bool                   // the problem was logged
 }
 
 // A candidate is one forwarding mode and MTU that a path may use, with the state of its probes.
 type candidate struct {
 	mode    dpr.ForwardingMode
-	mtu     int    // the probes' length, unless the route's MTU is known to be smaller
+	mtu     int    // the probes' length, unless the route's MTU is smaller; 0 until a search has found one
 	seq     uint32 // the SYN's sequence number, which identifies the reply
 	pending int    // probes since the last reply
 	ok      bool
@@ -123,11 +133,13 @@ type prober struct {
 	nextRound time.Time // when all paths are probed next
 }
 
-// candidateModes lists the modes to try, best first. A path's MTU may be smaller than reported, so if no mode
-// carries full-size packets, the prober falls back to the minimum MTU.
+// candidateModes lists what to try, best first: each mode with full-size packets, with the longest ones that a search
+// has got through, and with those that always fit. This is path MTU discovery by the packetization layer (RFC 8899). It
+// believes no ICMP errors, so a stranger cannot make a path look narrow.
 var candidateModes = [...]candidate{
 	{mode: dpr.L2, mtu: dpr.MaxPacket}, {mode: dpr.Tunnel, mtu: dpr.MaxPacket}, {mode: dpr.TunnelSymmetric, mtu: dpr.MaxPacket},
-	{mode: dpr.L2, mtu: header.IPv6MinMTU}, {mode: dpr.Tunnel, mtu: header.IPv6MinMTU}, {mode: dpr.TunnelSymmetric, mtu: header.IPv6MinMTU},
+	{mode: dpr.L2}, {mode: dpr.Tunnel}, {mode: dpr.TunnelSymmetric},
+	{mode: dpr.L2, mtu: baseMTU}, {mode: dpr.Tunnel, mtu: baseMTU}, {mode: dpr.TunnelSymmetric, mtu: baseMTU},
 }
 
 // newProber returns a prober. offloads says whether the kernel forwards flows to the peers; if not, they all
@@ -163,6 +175,7 @@ func (p *prober) publish() {
 		for _, status := range x.services {
 			status.OK, status.Mode, status.Why = x.why == "", x.mode(), x.why
 			status.NoTunnel = status.Mode == dpr.L2 && !x.relays
+			status.Narrow = x.mtu < dpr.MaxPacket
 			results[key.peer] = append(results[key.peer], pathResult{status, x.mtu, x.hasResult, x.relays})
 		}
 	}
@@ -205,7 +218,7 @@ func (p *prober) setTargets(list []probeTarget) {
 }
 
 func (p *prober) addPath(to probeTarget) {
-	x := &probedPath{probeTarget: to, onlyMode: p.fixedMode, mtu: dpr.MaxPacket, why: whyProbing, probeCount: rand.Uint32()}
+	x := &probedPath{probeTarget: to, onlyMode: p.fixedMode, size: dpr.MaxPacket, mtu: dpr.MaxPacket, why: whyProbing, probeCount: rand.Uint32()}
 	if x.shared {
 		x.onlyMode = dpr.TunnelSymmetric // no other reply would reach this host
 	}
@@ -213,20 +226,26 @@ func (p *prober) addPath(to probeTarget) {
 		if !x.mayUse(&c) && c.mode != dpr.TunnelSymmetric {
 			continue
 		}
-		c.seq = rand.Uint32()
-		for p.bySeq[c.seq] != nil {
-			c.seq = rand.Uint32()
-		}
-		x.candidates, p.bySeq[c.seq] = append(x.candidates, c), x
+		c.seq = p.newSeq(x)
+		x.candidates = append(x.candidates, c)
 	}
 	p.paths[x.key], p.outdated = x, true
+}
+
+// newSeq returns a sequence number that identifies a probe of the path, and that strangers cannot guess.
+func (p *prober) newSeq(x *probedPath) (seq uint32) {
+	for seq == 0 || p.bySeq[seq] != nil {
+		seq = rand.Uint32()
+	}
+	p.bySeq[seq] = x
+	return seq
 }
 
 func (p *prober) removePath(x *probedPath) {
 	delete(p.paths, x.key)
 	p.outdated = true
-	for i := range x.candidates {
-		delete(p.bySeq, x.candidates[i].seq)
+	for _, c := range slices.Concat(x.candidates, x.trials[:]) {
+		delete(p.bySeq, c.seq)
 	}
 }
 
@@ -242,17 +261,25 @@ func (p *prober) nextProbes(now time.Time, log func(*probedPath)) (probes []prob
 	isFullRound, newProbes := !now.Before(p.nextRound), 0
 	turn := p.findLongestIdle()
 	for _, x := range p.paths {
-		if !x.isNew() && (!isFullRound || x.isIdle() && x != turn) {
-			continue
+		isDue, before := x.isNew() || isFullRound && (!x.isIdle() || x == turn), len(probes)
+		if isDue {
+			if !x.hasResult && x.rounds == fastProbes {
+				x.hasResult, p.outdated = true, true
+			}
+			p.evaluatePath(x, log)
+			x.rounds, x.lastProbed = x.rounds+1, now
+			probes = x.appendProbes(probes)
 		}
-		if !x.hasResult && x.rounds == fastProbes {
-			x.hasResult, p.outdated = true, true
+		switch {
+		case x.searches > 0:
+			x.searches--
+			p.updateMTU(x)
+			probes = p.appendTrials(probes, x, searchSteps)
+		case isDue && x.best != nil:
+			probes = p.appendTrials(probes, x, 1) // the path may have become wider
 		}
-		p.evaluatePath(x, log)
-		x.rounds, x.lastProbed = x.rounds+1, now
-		probes = x.appendProbes(probes)
-		if x.isNew() {
-			newProbes += len(x.candidates)
+		if x.isNew() || x.searches > 0 {
+			newProbes += len(probes) - before
 		}
 	}
 	if isFullRound {
@@ -296,16 +323,54 @@ func (x *probedPath) appendProbes(probes []probe) []probe {
 	isWorse := false
 	for i := range x.candidates {
 		c := &x.candidates[i]
-		if isWorse && !x.testsRelay(c) {
+		if c.mtu == 0 || isWorse && !x.testsRelay(c) {
 			c.ok = false
 			continue
 		}
 		isWorse = isWorse || c == x.best && c.pending == 0
 		c.pending++
-		x.probeCount++
 		probes = append(probes, x.newProbe(c))
 	}
 	return probes
+}
+
+// appendTrials appends n probes that are longer than those of the best candidate, unless these are full-size.
+func (p *prober) appendTrials(probes []probe, x *probedPath, n int) []probe {
+	for i := 0; i < n && x.size+1<<i < dpr.MaxPacket; i++ {
+		t := &x.trials[i]
+		if size := x.size + 1<<i; t.mtu != size { // a late reply must not count for another length
+			delete(p.bySeq, t.seq)
+			t.mtu, t.seq = size, p.newSeq(x)
+		}
+		t.mode = x.best.mode
+		probes = append(probes, x.newProbe(t))
+	}
+	return probes
+}
+
+// raiseSize makes the length of a trial that has got a reply that of the searched candidates.
+func (x *probedPath) raiseSize(size int) {
+	if x.best == nil || size <= x.size {
+		return
+	}
+	modes := len(x.candidates) / 3
+	searched, base := x.candidates[modes:2*modes], x.candidates[2*modes:]
+	for i := range searched {
+		if x.size == baseMTU {
+			searched[i].ok, searched[i].pending = base[i].ok, base[i].pending
+		}
+		searched[i].mtu = size
+	}
+}
+
+// updateMTU sets the MTU of a path's flows. A search begins far below the likely result, and clients remember a small
+// MTU for minutes. So until the search has ended, flows assume what nearly all paths carry.
+func (p *prober) updateMTU(x *probedPath) {
+	mtu := x.size
+	if x.searches > 0 {
+		mtu = max(mtu, min(x.mtu, header.IPv6MinMTU))
+	}
+	x.mtu, p.outdated = mtu, p.outdated || mtu != x.mtu
 }
 
 // evaluatePath updates a path's state after a round of probes, or a reply.
@@ -321,7 +386,13 @@ func (p *prober) evaluatePath(x *probedPath, log func(*probedPath)) {
 	why := ""
 	switch {
 	case best != nil:
-		x.mtu = best.mtu
+		if best.mtu == dpr.MaxPacket {
+			x.searches = 0
+		} else if best.mtu != x.size || x.best == nil {
+			x.searches = probeFall + 1
+		}
+		x.size = best.mtu
+		p.updateMTU(x)
 	case x.silent:
 		why = whyProbing
 	case p.fixedMode != dpr.NoPath && !x.shared:
@@ -335,6 +406,9 @@ func (p *prober) evaluatePath(x *probedPath, log func(*probedPath)) {
 	relays := slices.ContainsFunc(x.candidates, func(c candidate) bool { return c.ok && x.testsRelay(&c) })
 	p.outdated = p.outdated || best != x.best || relays != x.relays
 	x.best, x.relays = best, relays
+	if best == nil {
+		x.searches = 0
+	}
 	if why != x.why && (x.hasResult || why == "") {
 		x.why, x.hasResult = why, true
 		p.outdated = true
@@ -347,7 +421,7 @@ func (x *probedPath) mayUse(c *candidate) bool {
 }
 
 func (x *probedPath) testsRelay(c *candidate) bool {
-	return c.mode == dpr.TunnelSymmetric && c.mtu == x.mtu
+	return c.mode == dpr.TunnelSymmetric && c.mtu == x.size
 }
 
 // mode returns the forwarding mode of the path's flows.
@@ -410,6 +484,7 @@ func modeOfPort(port uint16) dpr.ForwardingMode {
 
 // newProbe returns the next probe. A port is reused only after minutes, when filters on the path have forgotten it.
 func (x *probedPath) newProbe(c *candidate) probe {
+	x.probeCount++
 	port := probeport.First + uint16(x.probeCount<<2|uint32(c.mode))%probeport.Count
 	fields := header.TCPFields{Seq: c.seq, Flags: header.SYN, Window: probeport.Window}
 	if c.mode == dpr.TunnelSymmetric {
@@ -426,7 +501,11 @@ func (p *prober) handleReply(h *header.Packet, log func(*probedPath)) {
 	if x == nil || h.Source().Addr() != x.key.frontend || h.Destination().Addr() != x.from {
 		return
 	}
-	c := &x.candidates[slices.IndexFunc(x.candidates, func(c candidate) bool { return c.seq == h.Ack-1 })]
-	c.pending, c.ok = 0, true
+	matches := func(c candidate) bool { return c.seq == h.Ack-1 }
+	if i := slices.IndexFunc(x.candidates, matches); i >= 0 {
+		x.candidates[i].pending, x.candidates[i].ok = 0, true
+	} else {
+		x.raiseSize(x.trials[slices.IndexFunc(x.trials[:], matches)].mtu)
+	}
 	p.evaluatePath(x, log)
 }

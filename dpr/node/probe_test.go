@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"net/netip"
 	"strings"
@@ -18,6 +19,9 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/probeport"
 	"github.com/carom-dpr/carom/loadinfo"
 )
+
+// fixedSizes is the number of candidates that need no search.
+const fixedSizes = 6
 
 // newTestProber returns a prober that knows a path to each of the peers.
 func newTestProber(peers ...string) *prober {
@@ -68,7 +72,7 @@ func TestProbesOfManyPeersAreBounded(t *testing.T) {
 		sent += len(probes)
 		at += wait
 	}
-	require.LessOrEqual(t, sent, int(time.Minute/probeSpacing)+len(peers)*len(candidateModes), "one round more")
+	require.LessOrEqual(t, sent, int(time.Minute/probeSpacing)+len(peers)*fixedSizes, "one round more")
 	require.NotZero(t, sent)
 }
 
@@ -231,41 +235,78 @@ func TestRelayIsProbedBesideABetterMode(t *testing.T) {
 // Flows go on while a peer's router is away, and their packets must not grow.
 func TestMTUStaysLowWithoutReplies(t *testing.T) {
 	p := newTestProber("b")
-	p.replyRounds(t, func(x *probe) bool { return x.mtu == header.IPv6MinMTU })
-	p.replyRounds(t, func(*probe) bool { return false })
+	p.simulate(t, time.Minute, func(x *probe) bool { return x.mtu <= 1400 })
+	p.simulate(t, time.Minute, func(*probe) bool { return false })
 	mode, mtu := p.modeTo("b")
 	require.Equal(t, dpr.NoPath, mode)
-	require.Equal(t, header.IPv6MinMTU, mtu)
+	require.Equal(t, 1400, mtu)
 }
 
-func TestBestWorkingModeIsUsed(t *testing.T) {
-	p, now := newTestProber("b"), time.Unix(0, 0)
-	for _, best := range []int{0, 1, 5, 4, 3, 2, 0} {
-		var probes []probe
-		for range probeFall + 1 {
-			now = now.Add(2 * probeInterval)
-			probes, _ = p.nextProbes(now, func(*probedPath) {})
-			p.publish()
-			require.NotEqual(t, whyNoReply, p.listPaths()["b"][0].Why, "the next mode is ready when one fails")
-			for i := best; i < len(probes); i++ {
+// simulate lets time pass, replies to the probes that work, and returns those of the last round.
+func (p *prober) simulate(t *testing.T, d time.Duration, works func(*probe) bool) (probes []probe) {
+	now := cmp.Or(p.nextRound, time.Unix(0, 0))
+	for end := now.Add(d); now.Before(end); {
+		var wait time.Duration
+		probes, wait = p.nextProbes(now, func(*probedPath) {})
+		now = now.Add(wait)
+		for i := range probes {
+			if works(&probes[i]) {
 				p.replyTo(t, &probes[i])
 			}
 		}
 		p.publish()
-		mode, mtu := p.modeTo("b")
-		require.Equal(t, []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelSymmetric}[best%3], mode)
-		require.Equal(t, []int{dpr.MaxPacket, 1280}[best/3], mtu)
-		require.Len(t, probes, min(best+2, best/3*3+3), "of the worse modes, only TunnelSymmetric is probed")
-		require.Equal(t, mtu, probes[best].mtu)
-		require.Len(t, p.changed, 1)
-		<-p.changed
 	}
-	_, wait := p.nextProbes(now, func(*probedPath) {})
-	require.Greater(t, wait, fastProbeInterval, "no path is new")
+	return probes
+}
+
+// The path's mode and MTU change, and the prober follows. Meanwhile the path never counts as broken, and its MTU never
+// falls below both 1280 and the truth.
+func TestBestModeAndMTUAreFound(t *testing.T) {
+	const full = dpr.MaxPacket
+	p, was := newTestProber("b"), full
+	for _, tt := range []struct {
+		mode        dpr.ForwardingMode
+		mtu, probes int
+	}{
+		{dpr.L2, full, 2}, {dpr.Tunnel, full, 3}, {dpr.TunnelSymmetric, 1400, 7}, {dpr.Tunnel, 1401, 7}, {dpr.L2, 8951, 6}, {dpr.L2, 1280, 6},
+		{dpr.Tunnel, 1100, 7}, {dpr.L2, baseMTU, 9}, {dpr.L2, 1499, 6}, {dpr.TunnelSymmetric, full, 3}, {dpr.L2, full, 2},
+	} {
+		probes := p.simulate(t, 8*time.Second, func(x *probe) bool {
+			if paths := p.listPaths()["b"]; paths != nil {
+				require.True(t, paths[0].OK, tt)
+			}
+			_, mtu := p.modeTo("b")
+			require.GreaterOrEqual(t, mtu, min(was, tt.mtu, header.IPv6MinMTU), tt)
+			return x.mode >= tt.mode && x.mtu <= tt.mtu
+		})
+		mode, mtu := p.modeTo("b")
+		require.Equal(t, []any{tt.mode, tt.mtu, tt.probes}, []any{mode, mtu, len(probes)})
+		require.True(t, p.canRelay("b"), tt)
+		require.Equal(t, tt.mtu < full, p.listPaths()["b"][0].Narrow)
+		was = tt.mtu
+	}
 	p.setTargets(nil)
 	p.publish()
 	require.Empty(t, p.listPaths())
 	require.Empty(t, p.bySeq)
+}
+
+// A reply that comes after the next round of a search says nothing about that round's longer probes.
+func TestLateRepliesRaiseNoMTU(t *testing.T) {
+	p := newTestProber("b")
+	var late []probe
+	p.simulate(t, time.Minute, func(x *probe) bool {
+		if len(late) > searchSteps/2 {
+			p.replyTo(t, &late[0])
+			late = late[1:]
+		}
+		if x.mtu <= 1400 {
+			late = append(late, *x)
+		}
+		return x.mtu <= 1400
+	})
+	_, mtu := p.modeTo("b")
+	require.Equal(t, 1400, mtu)
 }
 
 func TestFixedModeHasNoFallback(t *testing.T) {
@@ -330,7 +371,7 @@ func TestProbesOfBothFamilies(t *testing.T) {
 		at := addrPorts("192.0.2.7:80", "[2001:db8::1]:80", "203.0.113.1:1")
 		l.prober.publish()
 		require.Equal(t, map[string][]PathStatus{"b": {
-			{"game", addrPorts("192.0.2.7:99")[0], true, dpr.L2, "", false}, {"web", at[0], true, dpr.L2, "", false}, {"web", at[1], true, dpr.L2, "", false},
+			{"game", addrPorts("192.0.2.7:99")[0], true, dpr.L2, "", false, false}, {"web", at[0], true, dpr.L2, "", false, false}, {"web", at[1], true, dpr.L2, "", false, false},
 		}}, n.Status().Paths)
 		client := emptySegment(at[2], netip.AddrPortFrom(at[0].Addr(), probeport.First), header.SYN, 0)
 		require.False(t, l.consumeProbe(&client))
@@ -349,7 +390,7 @@ func TestNewPathIsProbedOften(t *testing.T) {
 		defer cancel()
 		<-n.prober.peersChanged
 		require.NoError(t, n.probeLoop.run(ctx))
-		require.Len(t, s.sent, 3*len(candidateModes))
+		require.Len(t, s.sent, 3*fixedSizes)
 	})
 }
 

@@ -30,7 +30,6 @@ type wiring struct {
 
 	peers        map[string]loadinfo.Member // reported, filtered by filterPeers
 	routes       map[string]route           // to the peers
-	mtus         map[netip.Addr]int         // of the routes to the peers, by node address
 	routesValid  bool                       // routes is up to date
 	enginePeers  []dpr.Peer                 // as the engine has them
 	peersApplied bool                       // enginePeers is up to date

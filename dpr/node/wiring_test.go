@@ -43,7 +43,7 @@ type stub struct {
 
 func (s *stub) FailOpen() { s.failOpens++ }
 
-func (s *stub) PathMTU(netip.Addr) (int, error)                          { return s.mtu, nil }
+func (s *stub) RouteMTU(netip.Addr) int                                  { return s.mtu }
 func (s *stub) Apply(d datapath.State) error                             { s.peers = d.Peers; return s.err }
 func (s *stub) TakeHeldFlows([]netip.Addr) []dpr.FlowKey                 { return s.held }
 func (s *stub) Abort(a []netip.Addr) (int, error)                        { s.aborted = a; return len(a), s.err }

@@ -93,13 +93,19 @@ func setOptions(fd, family int, mark uint32) error {
 			return fmt.Errorf("Config.Mark: %w: run as root or with CAP_NET_ADMIN", err)
 		}
 	}
+	// Like the packet socket, the IP sockets send all that fits the interface. By default they would believe ICMP errors
+	// about the path, which anybody can forge.
 	switch family {
 	case unix.AF_PACKET:
 		return os.NewSyscallError("PACKET_VNET_HDR", unix.SetsockoptInt(fd, unix.SOL_PACKET, unix.PACKET_VNET_HDR, 1))
-	case unix.AF_INET6: // the source may be an address that only a local route makes this host's
-		return os.NewSyscallError("IPV6_FREEBIND", unix.SetsockoptInt(fd, unix.SOL_IPV6, unix.IPV6_FREEBIND, 1))
+	case unix.AF_INET:
+		return os.NewSyscallError("IP_MTU_DISCOVER", unix.SetsockoptInt(fd, unix.SOL_IP, unix.IP_MTU_DISCOVER, unix.IP_PMTUDISC_PROBE))
 	}
-	return nil
+	return errors.Join(
+		os.NewSyscallError("IPV6_MTU_DISCOVER", unix.SetsockoptInt(fd, unix.SOL_IPV6, unix.IPV6_MTU_DISCOVER, unix.IPV6_PMTUDISC_PROBE)),
+		// The source may be an address that only a local route makes this host's.
+		os.NewSyscallError("IPV6_FREEBIND", unix.SetsockoptInt(fd, unix.SOL_IPV6, unix.IPV6_FREEBIND, 1)),
+	)
 }
 
 // SetPeers replaces all peers at once. It uses their ID, Node and Addrs. A peer's MAC address is that of the first of

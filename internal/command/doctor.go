@@ -69,8 +69,6 @@ const (
 	// maxClockSkew is the smallest difference of clocks that is reported. Larger ones confuse people, and
 	// hosts that restart.
 	maxClockSkew = time.Second
-	// fallbackMTU is assumed for a path if full-size packets are lost on it without an ICMP error.
-	fallbackMTU = 1280
 )
 
 // doctorRPC makes a host examine itself and its paths to these others.
@@ -326,8 +324,8 @@ func (r *router) examinePaths(f *findings, id string, theirs *addressing, s *nod
 	f.add("paths", id, "note", r.describeClosedTunnel(id, s))
 	f.add("source filters", id, "note", symmetric)
 	narrow := ""
-	if mtu := s.MTU[id]; mtu > 0 && mtu <= fallbackMTU {
-		narrow = fmt.Sprintf("full-size packets are lost between %s and %s, so packets are limited to %d bytes: let ICMP pass, or give all interfaces the MTU of the path", r.id, id, mtu)
+	if slices.ContainsFunc(s.Paths[id], func(p node.PathStatus) bool { return p.Narrow }) {
+		narrow = fmt.Sprintf("full-size packets are lost between %s and %s, so packets are limited to %d bytes: widen the path, or give all interfaces its MTU", r.id, id, s.MTU[id])
 	}
 	f.add("full-size packets", id, "note", narrow)
 }

@@ -47,7 +47,7 @@ func TestDoctor(t *testing.T) {
 		for f, cure := range map[finding]string{
 			{Host: "a", Peer: "b", What: "reports", Level: "bad"}:            "open UDP port 6082",
 			{Host: "c", Peer: "b", What: "source filters", Level: "note"}:    "allow them in the source filter",
-			{Host: "a", Peer: "c", What: "full-size packets", Level: "note"}: "let ICMP pass",
+			{Host: "a", Peer: "c", What: "full-size packets", Level: "note"}: "give all interfaces its MTU",
 			{Host: "a", Peer: "", What: "keys and IDs", Level: "bad"}:        "10.2.0.4",
 			{Host: "a", Peer: "c", What: "control channel", Level: "ok"}:     "",
 			{Host: "c", Peer: "a", What: "reports", Level: "ok"}:             "",

@@ -72,7 +72,7 @@ type Datapath interface {
 	// FailOpen makes the kernel serve the new connections of State.Servable for FailOpenDuration. It does not block.
 	FailOpen()
 	// SendProbe sends a TCP packet to its Peer in the given forwarding mode, whichever the peer's flows use. It pads
-	// the packet to the path's MTU, but to at most mtu bytes on the wire; with an mtu of 0 it does not pad. It fails
+	// the packet to the route's MTU, but to at most mtu bytes on the wire; with an mtu of 0 it does not pad. It fails
 	// at once if the mode cannot be used. With NoPath the packet is routed like a reply to a client; that is for
 	// responses to probes.
 	SendProbe(p *dpr.Packet, mode dpr.ForwardingMode, mtu int) error

@@ -17,9 +17,6 @@ func PadProbe(p *dpr.Packet, mode dpr.ForwardingMode, node netip.Addr, mtu, path
 		mtu -= header.TunnelOverhead(node.Unmap().Is6())
 	}
 	length := max(p.Len, min(mtu, pathMTU))
-	if header.Version(p.Bytes()) == 6 {
-		length = max(length, header.IPv6MinMTU) // IPv6 clients send packets of this length in any case
-	}
 	padded := *p
 	padded.Buf, padded.Off, padded.Len = make([]byte, dpr.Headroom+length), dpr.Headroom, length
 	copy(padded.Bytes(), p.Bytes())

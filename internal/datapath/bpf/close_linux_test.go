@@ -155,8 +155,7 @@ func TestCloseRestoresEverything(t *testing.T) {
 			_, err = n.Stats()
 			require.ErrorIs(t, err, os.ErrClosed)
 			require.ErrorIs(t, n.network.InNamespace(func() error { return nil }), unix.EBADF)
-			_, err = n.network.PathMTU(w.b.Addr4())
-			require.ErrorIs(t, err, os.ErrClosed)
+			require.Zero(t, n.network.RouteMTU(w.b.Addr4()))
 			_, err = n.network.FilterPeerAddrs(addrs(w.a), nil)
 			require.ErrorIs(t, err, os.ErrClosed)
 		})
@@ -351,7 +350,7 @@ func TestCloseDuringRequests(t *testing.T) {
 	r := newRig(t).start()
 	var wg sync.WaitGroup
 	defer wg.Wait()
-	wg.Go(func() { _, _ = r.network.PathMTU(peerAddrs(l2Peer)[0]) })
+	wg.Go(func() { r.network.RouteMTU(peerAddrs(l2Peer)[0]) })
 	wg.Go(func() { _ = r.network.InNamespace(func() error { return nil }) })
 	wg.Go(func() { r.TakeHeldFlows(nil) })
 	require.NoError(t, r.Close())

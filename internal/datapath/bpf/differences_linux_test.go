@@ -91,14 +91,6 @@ var differences = []difference{
 		},
 	},
 	{
-		"errors about the tunnel's datagrams",
-		"The programs send from many ports, and give such errors that of the socket, so that the kernel learns the path's MTU. Package gue sends from the socket.",
-		func(x *trial) bool {
-			e, _ := tupleOf(x.packet)
-			return x.hdr.IsICMPError() && e.from.Port() == x.cfg.Node.Port() && x.bothTo(toStack) && x.unchanged(x.engine)
-		},
-	},
-	{
 		"this host's own addresses in the tunnel",
 		"An embedder's hosts may share an address, so the engine serves what peers send there. The programs do that only at addresses that are known to be shared.",
 		func(x *trial) bool {

@@ -45,34 +45,31 @@ func pathsToPeers(t *testing.T, k *runner, s testAddrs) {
 	require.Equal(t, []int{int(dpr.L2), 1500}, best(near, dpr.NoPath, used), "it keeps its path")
 	for _, unreachable := range []netip.AddrPort{far, s.own} {
 		require.Equal(t, []int{0, 0}, best(unreachable, dpr.L2, 99))
-		_, err := k.network.PathMTU(unreachable.Addr())
-		require.ErrorContains(t, err, "no route")
+		require.Zero(t, k.network.RouteMTU(unreachable.Addr()))
 	}
 	route := &netlink.Route{Dst: hostNet(far.Addr()), Gw: near.Addr().Prev().AsSlice(), MTU: 1400}
 	require.NoError(t, nl.RouteAdd(route))
 	defer nl.RouteDel(route)
 	require.Equal(t, []int{int(dpr.Tunnel), 1400 - overhead}, best(far, dpr.L2, 99))
-	mtu, err := k.network.PathMTU(far.Addr())
-	require.NoError(t, err)
-	require.Equal(t, 1400, mtu)
+	require.Equal(t, 1400, k.network.RouteMTU(far.Addr()))
 	d, first := datapathPeer{Ifindex: k.nic}, peerAddrs(l2Peer)
 	k.setNextHops(&d, &dpr.Peer{Node: far, Addrs: []netip.Addr{first[0], first[0].Next(), first[1], first[1].Next()}})
 	require.Equal(t, datapathPeer{Ifindex: k.nic, NextHop4: encodeAddr(first[0]).Word[3], NextHop6: encodeAddr(first[1])}, d)
 
 	var length lengthRecorder
 	b := dprtest.TCP(s.own, s.own, syn)
-	p, least := dpr.Packet{Buf: b, Len: len(b), Peer: l2Peer}, map[bool]int{true: 1280, false: 600}[far.Addr().Is6()]
+	p := dpr.Packet{Buf: b, Len: len(b), Peer: l2Peer}
 	for _, tt := range []struct {
 		by        dpr.ForwardingMode
 		mtu, want int
-	}{{dpr.L2, 0, len(b)}, {dpr.L2, 9000, 1500}, {dpr.L2, 600, least}, {dpr.Tunnel, 1400, k.mtu(dpr.Tunnel) - 100}} {
+	}{{dpr.L2, 0, len(b)}, {dpr.L2, 9000, 1500}, {dpr.L2, 600, 600}, {dpr.Tunnel, 1400, k.mtu(dpr.Tunnel) - 100}} {
 		require.NoError(t, k.sendProbe(&p, tt.by, tt.mtu, &length))
 		require.EqualValues(t, tt.want, length)
 		require.EqualValues(t, tt.by, lookUp[datapathPeer](t, k.progs.objects.Peers, uint32(probeSlot)).Mode)
 	}
 	long := datapath.PadProbe(&p, dpr.L2, far.Addr(), 1500, 600)
 	require.Equal(t, b, long.Bytes()[:len(b)])
-	require.EqualValues(t, least, long.Len)
+	require.EqualValues(t, 600, long.Len)
 	p.Peer = 99
 	require.ErrorContains(t, k.sendProbe(&p, dpr.L2, 0, &length), "no such peer")
 	require.ErrorContains(t, k.sendProbe(new(dpr.Packet), dpr.L2, 0, &length), "not an IP packet")

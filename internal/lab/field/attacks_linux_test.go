@@ -45,8 +45,11 @@ var attackSituations = []situation{
 
 // A hostStatus is what a router's status says about the hosts that it chooses among.
 type hostStatus struct {
-	ID         string
-	Paths      map[string][]struct{ Way string }
+	ID    string
+	Paths map[string][]struct {
+		Way string
+		MTU int `json:"mtu_bytes"`
+	}
 	Exclusions []struct {
 		Host   string
 		Reason eligibility.Reason

@@ -31,7 +31,7 @@ type cachedRoute struct {
 }
 
 const (
-	// routeLifetime bounds the age of a route, since the kernel sends no notification of what ICMP changes.
+	// routeLifetime bounds the age of a route, since the kernel sends no notification of what an ICMP redirect changes.
 	routeLifetime = 10 * time.Second
 	// maxRoutes is more than the peers' addresses that a router has room for.
 	maxRoutes = 1 << 14

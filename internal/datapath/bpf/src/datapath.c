@@ -639,18 +639,6 @@ static __always_inline int is_vlan_proto(__be16 protocol)
 	return protocol == bpf_htons(ETH_P_8021Q) || protocol == bpf_htons(ETH_P_8021AD);
 }
 
-/* fix_tunnel_icmp_error tells whether a packet is an ICMP error about one of this host's tunnel packets,
- * such as that the path's MTU is smaller (RFC 1191, RFC 8201). The kernel heeds errors only for the ports
- * of a socket, so the quoted source port, which was a hash, becomes tunnel_port. */
-static __always_inline int fix_tunnel_icmp_error(struct __sk_buff *skb, struct packet *p)
-{
-	if (!p->quote_off || p->flow.protocol != IPPROTO_UDP || p->flow.client_port != bpf_htons(tunnel_port) ||
-	    !is_node_addr(&p->flow.frontend))
-		return 0;
-	rewrite_ports(skb, p, p->flow.client_port, p->flow.client_port);
-	return 1;
-}
-
 /* lookup_source_service returns the service of this host that the packet comes from, if any. For an ICMP
  * error, it is the one that the quoted packet was for. Probes are TCP even at the port of a UDP service. */
 static __always_inline struct service *lookup_source_service(struct packet *p)
@@ -800,8 +788,6 @@ static __always_inline int classify(struct __sk_buff *skb, struct packet *p)
 		from = gue_decap(skb, p, &verdict);
 		return from ? handle_tunnelled(skb, p, from->peer) : verdict;
 	}
-	if (fix_tunnel_icmp_error(skb, p))
-		return TC_ACT_UNSPEC;
 	r = get_router();
 	/* While the engine runs it gets all fragments, and puts them in order: only the first one has ports. */
 	may_forward = !p->fragment || !heartbeat_fresh(r);
