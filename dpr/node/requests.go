@@ -87,7 +87,7 @@ func (n *Node) ping(ctx context.Context, node netip.AddrPort) (responded, refuse
 		conn.Close()
 	}
 	refused = errors.Is(err, syscall.ECONNREFUSED)
-	return err == nil || refused, refused
+	return err == nil || refused || errors.Is(err, syscall.ECONNRESET), refused // a router resets some during a flood
 }
 
 var errOtherIncarnation = errors.New("the report is from a different run of that host's router")

@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"net/netip"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -103,12 +104,24 @@ type callFunc func(ctx context.Context, m *loadinfo.Member, path string, request
 
 // callPeer makes an RPC to a peer.
 func (n *Node) callPeer(ctx context.Context, m *loadinfo.Member, path string, request, response any) error {
-	return n.channel.Call(ctx, control.Target{ID: m.ID, Addr: m.Node}, path, request, response)
+	return n.channel.Call(ctx, control.Target{ID: m.ID, Addr: m.Node, Lane: laneOf(path)}, path, request, response)
+}
+
+// laneOf returns the lane of an RPC.
+func laneOf(path string) control.Lane {
+	switch {
+	case strings.HasPrefix(path, pathHandler):
+		return control.ProgramLane
+	case path == pathFlowStates || path == pathStoreTemplates:
+		return control.ClientLane
+	}
+	return control.ClusterLane
 }
 
 // Call posts a request to a path of another host's Config.Handler, and waits up to 10 seconds for the response.
 // host is that host's ID. Request and response are sent as JSON; response is a pointer, or nil if only success
 // matters. If the handler calls http.Error, the returned error contains its text. A request may arrive twice.
+// All calls to a host share two connections, and a tenth of a processor there; they never delay the node's own calls.
 // The response is only as trustworthy as the host that sent it.
 func (n *Node) Call(ctx context.Context, host, path string, request, response any) error {
 	m := n.table.Member(host, time.Now())

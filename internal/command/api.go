@@ -1,6 +1,7 @@
 package command
 
 import (
+	"context"
 	"crypto/rand"
 	"crypto/subtle"
 	"encoding/json"
@@ -25,14 +26,14 @@ import (
 // figures are shown.
 
 func (r *router) socketHandler() http.Handler {
-	mux := r.apiHandler(func(*http.Request) bool { return true })
+	mux := r.apiHandler()
 	mux.HandleFunc("GET /api/page", r.servePage)
 	mux.HandleFunc("GET /api/listeners", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, r.initial.listenAddrs()) })
 	return mux
 }
 
 func (r *router) httpHandler() http.Handler {
-	mux := r.apiHandler(func(req *http.Request) bool { return req.Header.Get("Authorization") != "" }) // checkSecret has verified it
+	mux := r.apiHandler()
 	mux.Handle("GET /", page.Handler())
 	return http.NewCrossOriginProtection().Handler(r.checkHostHeader(r.checkSecret(mux)))
 }
@@ -56,7 +57,7 @@ func (r *router) checkHostHeader(h http.Handler) http.Handler {
 	})
 }
 
-// checkSecret refuses requests with a wrong secret.
+// checkSecret refuses requests with a wrong secret, and marks those without one as anonymous.
 func (r *router) checkSecret(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		given := req.Header.Get("Authorization")
@@ -64,20 +65,23 @@ func (r *router) checkSecret(h http.Handler) http.Handler {
 			writeError(w, http.StatusUnauthorized, errors.New("the secret does not match the running router's: run \"carom page\" again"))
 			return
 		}
+		if given == "" {
+			req = req.WithContext(context.WithValue(req.Context(), anonymousKey{}, true))
+		}
 		h.ServeHTTP(w, req)
 	})
 }
 
-func (r *router) apiHandler(isAuthorized func(*http.Request) bool) *http.ServeMux {
+func (r *router) apiHandler() *http.ServeMux {
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(r.metrics.registry, promhttp.HandlerOpts{}))
 	mux.HandleFunc("GET /healthz", r.serveHealth)
 	mux.HandleFunc("GET /api/cluster", func(w http.ResponseWriter, req *http.Request) {
-		writeJSON(w, r.viewCluster(req.Context(), isAuthorized(req)))
+		writeJSON(w, r.viewCluster(req.Context(), !isAnonymous(req.Context())))
 	})
 	guarded := func(h http.HandlerFunc) http.HandlerFunc {
 		return func(w http.ResponseWriter, req *http.Request) {
-			if !isAuthorized(req) {
+			if isAnonymous(req.Context()) {
 				writeError(w, http.StatusForbidden, errors.New(secretRequired))
 				return
 			}
@@ -86,7 +90,7 @@ func (r *router) apiHandler(isAuthorized func(*http.Request) bool) *http.ServeMu
 	}
 	mux.HandleFunc("GET /api/self", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, map[string]string{"id": r.id}) })
 	mux.HandleFunc("GET /api/hosts/{id}", r.serveHost)
-	mux.HandleFunc("GET /api/events", func(w http.ResponseWriter, req *http.Request) { r.serveEvents(w, req, isAuthorized(req)) })
+	mux.HandleFunc("GET /api/events", r.serveEvents)
 	mux.HandleFunc("GET /api/history", func(w http.ResponseWriter, req *http.Request) { writeJSON(w, r.viewHistory(req.Context(), time.Now())) })
 	mux.HandleFunc("GET /api/flows", guarded(r.serveFlows))
 	mux.HandleFunc("GET /api/explain", guarded(r.serveExplain))
@@ -248,7 +252,8 @@ func (r *router) serveHealth(w http.ResponseWriter, _ *http.Request) {
 
 // serveEvents writes the events of all hosts, one per line, newest last. Only authorized clients see what programs
 // have printed, and warnings about the configuration.
-func (r *router) serveEvents(w http.ResponseWriter, req *http.Request, authorized bool) {
+func (r *router) serveEvents(w http.ResponseWriter, req *http.Request) {
+	authorized := !isAnonymous(req.Context())
 	var since time.Time
 	if text := req.URL.Query().Get("since"); text != "" {
 		var err error

@@ -137,8 +137,9 @@ func (r *router) events(ctx context.Context, since time.Time) (all []event, err 
 	for host, result := range eventsRPC.callAll(ctx, r, since) {
 		err = errors.Join(err, result.err)
 		for _, e := range result.response {
-			e.Host = host
-			all = append(all, e)
+			if e.Host = host; e.Time.After(since) { // a shared call returns all
+				all = append(all, e)
+			}
 		}
 	}
 	slices.SortFunc(all, func(a, b event) int { return cmp.Or(a.Time.Compare(b.Time), cmp.Compare(a.Host, b.Host)) })

@@ -105,6 +105,7 @@ type machine struct {
 	calls          pipeListener  // from the peer
 	peerCalls      pipeListener  // to it
 	peerDown       atomic.Bool   // the peer does not respond
+	programCalls   atomic.Int32  // counts the command's calls to the peer
 	socketState    atomic.Uint32 // a tracking.SocketState, of all connections
 
 	mu      sync.Mutex
@@ -261,6 +262,10 @@ func (m *machine) runPeer(ctx context.Context) error {
 	})
 	mux.HandleFunc("POST /incarnation", func(w http.ResponseWriter, _ *http.Request) {
 		writeJSON(w, map[string]uint64{"incarnation": peerReport("b", 1).Incarnation})
+	})
+	mux.HandleFunc("POST /program/", func(w http.ResponseWriter, r *http.Request) {
+		m.programCalls.Add(1)
+		http.NotFound(w, r)
 	})
 	mux.HandleFunc("POST /served", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, []int{}) })
 	peer, err := control.New(control.Config{

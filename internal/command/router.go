@@ -34,6 +34,8 @@ type router struct {
 	ended      atomic.Pointer[error] // why the node has ended; nil while it runs
 	// refusing is set if reports were refused recently.
 	refusing atomic.Bool
+	// sharedCalls holds a *sharedCall for each host and path; see callShared.
+	sharedCalls sync.Map
 
 	reloading sync.Mutex
 	policies  map[string]parsedPolicy

@@ -12,6 +12,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/keygate"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -29,7 +30,7 @@ var (
 	errNoRouter    = errors.New("no router is running there: start it")
 	errNoResponse  = errors.New("it does not respond: is its TCP port (tunnel_port, by default 6080) open to this host? See \"carom doctor\"")
 	// errClosed is for hosts that close the connection at once.
-	errClosed = errors.New("it closed the connection: it is busy, or has another key; try again, and see \"carom doctor\"")
+	errClosed = errors.New("it closed the connection: it is busy, or has not heard of this host; try again, and see \"carom doctor\"")
 )
 
 // register lets peers call the procedure.
@@ -54,8 +55,48 @@ func (q rpc[Q, A]) call(ctx context.Context, r *router, host string, request Q) 
 	if host == r.id {
 		return q.respond(r, ctx, request)
 	}
+	if isAnonymous(ctx) {
+		return q.callShared(ctx, r, host)
+	}
 	err = r.node.Call(ctx, host, q.path, request, &a)
 	return a, explainCallError(host, err)
+}
+
+// anonymousKey marks the context of a request that has come without the secret.
+type anonymousKey struct{}
+
+func isAnonymous(ctx context.Context) bool { return ctx.Value(anonymousKey{}) != nil }
+
+// sharedFor is how long the result of a call serves anonymous requests.
+const sharedFor = time.Second
+
+// A sharedCall is a call that is under way, or has ended less than sharedFor ago.
+type sharedCall[A any] struct {
+	done chan struct{}
+	rpcResult[A]
+}
+
+// callShared is call for anonymous requests. They can choose nothing about it, neither its request nor its end, and
+// all share its result, which they must not change. So however many there are, a peer gets one call a second.
+func (q rpc[Q, A]) callShared(ctx context.Context, r *router, host string) (a A, err error) {
+	key := [2]string{host, q.path}
+	found, isKnown := r.sharedCalls.LoadOrStore(key, &sharedCall[A]{done: make(chan struct{})})
+	c := found.(*sharedCall[A])
+	if !isKnown {
+		go func() {
+			ctx, cancel := context.WithTimeout(context.Background(), rpcTimeout)
+			defer cancel()
+			c.response, c.err = q.call(ctx, r, host, *new(Q))
+			close(c.done)
+			time.AfterFunc(sharedFor, func() { r.sharedCalls.Delete(key) })
+		}()
+	}
+	select {
+	case <-c.done:
+		return c.response, c.err
+	case <-ctx.Done():
+		return a, explainCallError(host, ctx.Err())
+	}
 }
 
 // explainCallError returns an error that says what to do if a host has not responded.
@@ -65,6 +106,8 @@ func explainCallError(host string, err error) error {
 		return fmt.Errorf("host %s: %w", host, errNoRouter)
 	case errors.Is(err, context.DeadlineExceeded):
 		return fmt.Errorf("host %s: %w", host, errNoResponse)
+	case errors.Is(err, keygate.ErrRefused):
+		return fmt.Errorf("host %s: %w", host, keygate.ErrRefused)
 	case errors.Is(err, io.EOF):
 		return fmt.Errorf("host %s: %w", host, errClosed)
 	case errors.Is(err, errors.ErrUnsupported):

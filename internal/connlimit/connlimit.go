@@ -9,27 +9,67 @@ import (
 	"sync"
 )
 
-// Listener returns a listener that has at most max open connections. If one more comes, the
-// client with the most connections loses its oldest. So a client that holds many
-// connections takes no places from clients with fewer, and new clients always get one.
-// Connections are as safe for concurrent use as those of l.
-func Listener(l net.Listener, max int) net.Listener {
-	return &listener{Listener: l, max: max, perClient: make(map[netip.Prefix]int)}
-}
-
-type listener struct {
-	net.Listener
+// A Pool holds a limited number of connections. If one more comes, the client with the most connections loses its
+// oldest. So a client that holds many connections takes no places from clients with fewer, and new clients always get
+// one. Several goroutines may use a Pool at once.
+type Pool struct {
 	max int
 
 	mu        sync.Mutex
-	open      []*conn              // the oldest first
-	perClient map[netip.Prefix]int // how many a client has
+	open      []*slot               // the oldest first
+	perClient map[netip.Prefix]*int // how many a client has
 }
 
-type conn struct {
-	net.Conn
-	l      *listener
+type slot struct {
+	conn   net.Conn
 	client netip.Prefix
+	count  *int // the client's; during a flood there is no time to look it up for each slot
+}
+
+// NewPool returns a pool with room for max connections.
+func NewPool(max int) *Pool { return &Pool{max: max, perClient: make(map[netip.Prefix]*int)} }
+
+// Add adds a connection, and closes another one if there is no room. leave frees its place, if it still has one.
+func (p *Pool) Add(conn net.Conn) (leave func()) {
+	s := &slot{conn: conn, client: clientAt(conn.RemoteAddr())}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.perClient[s.client] == nil {
+		p.perClient[s.client] = new(int)
+	}
+	s.count = p.perClient[s.client]
+	*s.count++
+	p.open = append(p.open, s)
+	if len(p.open) > p.max {
+		victim := slices.MaxFunc(p.open, func(a, b *slot) int { return *a.count - *b.count })
+		p.remove(victim)
+		_ = victim.conn.Close() // its handler notices
+	}
+	return func() {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		p.remove(s)
+	}
+}
+
+func (p *Pool) remove(s *slot) {
+	i := slices.Index(p.open, s)
+	if i < 0 {
+		return
+	}
+	p.open = slices.Delete(p.open, i, i+1)
+	if *s.count--; *s.count == 0 {
+		delete(p.perClient, s.client)
+	}
+}
+
+// Listener returns a listener whose open connections are in a [Pool] with room for max. They are as safe for
+// concurrent use as those of l.
+func Listener(l net.Listener, max int) net.Listener { return &listener{l, NewPool(max)} }
+
+type listener struct {
+	net.Listener
+	*Pool
 }
 
 func (l *listener) Accept() (net.Conn, error) {
@@ -37,40 +77,16 @@ func (l *listener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &conn{accepted, l, clientAt(accepted.RemoteAddr())}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.open = append(l.open, c)
-	l.perClient[c.client]++
-	if len(l.open) > l.max {
-		victim := l.pickVictim()
-		l.remove(victim)
-		_ = victim.Conn.Close() // its handler notices
-	}
-	return c, nil
+	return &conn{accepted, l.Add(accepted)}, nil
 }
 
-// pickVictim returns the oldest connection of the clients that have the most.
-func (l *listener) pickVictim() *conn {
-	return slices.MaxFunc(l.open, func(a, b *conn) int { return l.perClient[a.client] - l.perClient[b.client] })
-}
-
-func (l *listener) remove(c *conn) {
-	i := slices.Index(l.open, c)
-	if i < 0 {
-		return
-	}
-	l.open = slices.Delete(l.open, i, i+1)
-	l.perClient[c.client]--
-	if l.perClient[c.client] == 0 {
-		delete(l.perClient, c.client)
-	}
+type conn struct {
+	net.Conn
+	leave func()
 }
 
 func (c *conn) Close() error {
-	c.l.mu.Lock()
-	c.l.remove(c)
-	c.l.mu.Unlock()
+	c.leave()
 	return c.Conn.Close()
 }
 

@@ -14,7 +14,10 @@ import (
 	"net/http"
 	"net/http/httptrace"
 	"net/netip"
+	"strconv"
 	"strings"
+
+	"github.com/carom-dpr/carom/internal/keygate"
 )
 
 // A Target is a host to call: its address, and the ID that it must have.
@@ -23,7 +26,23 @@ type Target struct {
 	Addr netip.AddrPort
 	// AnyID accepts whichever host of the cluster is at Addr, for news that is meant for all of them.
 	AnyID bool
+	Lane  Lane
 }
+
+// A Lane is a class of calls. Each lane has its own connections to a peer, and its own allowance of processor time
+// there. So calls that strangers can provoke do not delay those on which the cluster depends.
+type Lane uint8
+
+// The lanes.
+const (
+	ClusterLane Lane = iota // for calls that follow from changes in the cluster
+	ClientLane              // for calls whose number or size depends on what clients send
+	ProgramLane             // for the calls of the program around the router
+	numLanes
+)
+
+// laneHeader has a request's lane, as a number.
+const laneHeader = "Lane"
 
 // expectID returns the ID that the other side of a connection must have.
 func (t Target) expectID(cs tls.ConnectionState) string {
@@ -109,6 +128,7 @@ func (c *Channel) send(ctx context.Context, k *keys, to Target, path string, bod
 		if err != nil {
 			return nil, err
 		}
+		r.Header.Set(laneHeader, strconv.Itoa(int(to.Lane)))
 		reused = false
 		res, err := k.client.RoundTrip(r)
 		if err == nil || !reused || ctx.Err() != nil {
@@ -118,7 +138,7 @@ func (c *Channel) send(ctx context.Context, k *keys, to Target, path string, bod
 }
 
 func (c *Channel) connect(ctx context.Context, k *keys, to Target) (net.Conn, error) {
-	raw, err := c.cfg.Dial(ctx, to.Addr)
+	raw, err := keygate.Dial(ctx, k.gateSecrets[0], func() (net.Conn, error) { return c.cfg.Dial(ctx, to.Addr) })
 	if err != nil {
 		return nil, err
 	}

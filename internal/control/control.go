@@ -1,6 +1,9 @@
 // Package control is the RPC channel between the hosts of a cluster, for what does not fit into a datagram. Each
 // host has one TCP port, which uses TLS 1.3, and JSON over HTTP/1.1.
 //
+// A caller first proves that it has the cluster's key; see package keygate. Until then it costs next to nothing, and
+// counts against nobody. Connections and processor time are then limited by its ID and [Lane], never by its address.
+//
 // Each host authenticates with its own private key, which is derived from the cluster's key and the host's ID.
 // Both sides check it, and the caller also checks for the ID that it expects. If all hosts had one identity, a
 // stranger could relay a connection to another member and pretend to be the host that was called.
@@ -18,11 +21,13 @@ import (
 	"net/http"
 	"net/netip"
 	"runtime/debug"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/connlimit"
+	"github.com/carom-dpr/carom/internal/keygate"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -39,11 +44,11 @@ type Config struct {
 	// Dial connects to a peer. The default uses a net.Dialer.
 	Dial func(ctx context.Context, to netip.AddrPort) (net.Conn, error)
 	// Known reports whether a peer may connect from the address. It is called for each
-	// connection, before a byte is read, and must not block.
+	// connection that has proved the key, and must not block.
 	Known func(netip.Addr) bool
 	// Handler handles calls. After 10 seconds their context is done. [CallerID] returns who calls. Bodies have at
-	// most 8 MiB. The same call may come twice. If an address keeps this host busy for more than a tenth of the
-	// time, or for more than a second at once, its next calls are delayed, but not those of others.
+	// most 8 MiB. The same call may come twice. If a caller's lane keeps this host busy for more than a tenth of the
+	// time, or for more than a second at once, its next calls are delayed, but no others.
 	Handler http.Handler
 	// Log gets messages about handlers that panic and, at debug level, about failed
 	// connections. Default slog.Default().
@@ -62,11 +67,11 @@ const (
 	// connections.
 	maxHeader = 4 << 10
 	maxBody   = 8 << 20
-	// maxConns limits the connections from one host to another, in each direction. With
+	// maxConns limits the connections from one host to another, in each lane. With
 	// two, short calls can pass a long one.
 	maxConns = 2
 	// maxInbound limits the connections from all hosts to this one.
-	maxInbound = 1024
+	maxInbound = 4096
 )
 
 // A Channel makes and handles the calls of one host. Several goroutines may call its methods at once.
@@ -77,8 +82,8 @@ type Channel struct {
 	limiter    cpuLimiter
 	measureCPU func(func()) time.Duration // runs a function and returns how much processor time it took
 
-	mu      sync.Mutex // also held to change keys
-	inbound map[netip.Addr][]*inboundConn
+	mu      sync.Mutex     // also held to change keys
+	inbound []*inboundConn // the oldest first
 }
 
 // New returns a Channel that can make calls. It handles those of peers while Run runs.
@@ -105,7 +110,7 @@ func New(cfg Config) (*Channel, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Channel{cfg: cfg, inbound: make(map[netip.Addr][]*inboundConn), limiter: cpuLimiter{paidOffAt: make(map[netip.Addr]time.Time)}, measureCPU: measureCPU}
+	c := &Channel{cfg: cfg, limiter: cpuLimiter{paidOffAt: make(map[account]time.Time)}, measureCPU: measureCPU}
 	c.keys.Store(k)
 	return c, nil
 }
@@ -117,7 +122,8 @@ func (c *Channel) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	server := c.newServer(ctx)
 	context.AfterFunc(ctx, func() { _ = server.Close() })
-	err := server.ServeTLS(admittingListener{connlimit.Listener(c.cfg.Listener, maxInbound), c}, "", "")
+	gate := keygate.Listener(c.cfg.Listener, func() [][]byte { return c.keys.Load().gateSecrets }, nil)
+	err := server.ServeTLS(admittingListener{connlimit.Listener(gate, maxInbound), c}, "", "")
 	cancel() // needed if the listener failed
 	c.replaceKeys(new(keys))
 	c.serving.Wait()
@@ -164,9 +170,10 @@ func (c *Channel) handleCall(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	r.Body = io.NopCloser(bytes.NewReader(request))
-	from := addrOf(r.RemoteAddr)
+	lane, _ := strconv.ParseUint(r.Header.Get(laneHeader), 10, 8)
+	from := account{CallerID(r), min(Lane(lane), numLanes-1)}
 	if c.limiter.wait(ctx, from) != nil {
-		http.Error(w, "this address makes too many calls", http.StatusTooManyRequests)
+		http.Error(w, "this host makes too many calls", http.StatusTooManyRequests)
 		return
 	}
 	c.limiter.charge(from, callCost)
@@ -202,11 +209,9 @@ func (c *Channel) replaceKeys(k *keys) {
 	}
 	c.keys.Store(k)
 	old.client.CloseIdleConnections()
-	for _, list := range c.inbound {
-		for _, g := range list {
-			if g.state != http.StateActive {
-				_ = g.Close()
-			}
+	for _, in := range c.inbound {
+		if in.state != http.StateActive {
+			_ = in.Close()
 		}
 	}
 }

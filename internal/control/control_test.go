@@ -209,28 +209,26 @@ func TestListenerFails(t *testing.T) {
 	require.ErrorContains(t, c.Run(t.Context()), "control: serving at 203.0.113.1:6081: ")
 }
 
-// Idle connections keep no member out, wherever they come from, and no host has more than
-// two.
+// Silent connections keep no member out, and displace none of its connections, wherever they come from.
 func TestSilentConnections(t *testing.T) {
 	for name, from := range map[string]int{"a stranger": 200, "another member": 3, "the member's own host": 1} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork()
 				a, _ := run(t, n.config("a", 1, ring(t, 1)))
-				b, _ := run(t, n.config("b", 2, ring(t, 1)))
-				for range 300 {
+				run(t, n.config("b", 2, ring(t, 1)))
+				require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
+				const silent = maxInbound + 1
+				for range silent {
 					c, err := n.dial(from)(t.Context(), addr(2))
 					require.NoError(t, err)
 					defer c.Close()
 				}
-				require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
-				for from, n := range b.countInbound() {
-					require.LessOrEqual(t, n, maxConns, from)
-				}
-				<-time.After(handshakeTimeout)
 				synctest.Wait()
-				require.Equal(t, 1, b.countInbound()[addr(1).Addr()])
-				require.Zero(t, b.countInbound()[addr(3).Addr()], "only who has called is still there")
+				for _, lane := range []Lane{ClusterLane, ProgramLane} {
+					require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2), Lane: lane}, "/", nil, nil))
+				}
+				require.Equal(t, silent+2, n.countDials(), "one for each lane")
 			})
 		})
 	}
@@ -271,13 +269,14 @@ func TestLongHeader(t *testing.T) {
 	})
 }
 
-// countInbound returns the number of connections from each address.
-func (c *Channel) countInbound() map[netip.Addr]int {
+// countInbound returns the number of connections from a host.
+func (c *Channel) countInbound(caller string) (n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	counts := map[netip.Addr]int{}
-	for from, list := range c.inbound {
-		counts[from] = len(list)
+	for _, in := range c.inbound {
+		if in.caller == caller {
+			n++
+		}
 	}
-	return counts
+	return n
 }

@@ -21,13 +21,14 @@ import (
 // keys are what a host uses to authenticate itself and to verify others, until the cluster's
 // keys change. They also include the connections that it has made with them.
 type keys struct {
-	secrets [][]byte // one from each of the cluster's keys, in their order
-	cert    tls.Certificate
-	client  *http.Transport
+	secrets     [][]byte // one from each of the cluster's keys, in their order
+	gateSecrets [][]byte // the same, for package keygate
+	cert        tls.Certificate
+	client      *http.Transport
 }
 
 func newKeys(id string, ring *loadinfo.Keyring) (*keys, error) {
-	k := &keys{secrets: ring.Derive("control channel")}
+	k := &keys{secrets: ring.Derive("control channel"), gateSecrets: ring.Derive("control channel, gate")}
 	if len(k.secrets) == 0 {
 		return nil, errors.New("control: Config.Keys is nil: give it the cluster's keyring")
 	}

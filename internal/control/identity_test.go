@@ -15,6 +15,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/keygate"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -64,7 +65,14 @@ func TestAnyIDStillNeedsTheKey(t *testing.T) {
 		run(t, n.config("stranger", 3, ring(t, 2)))
 		require.NoError(t, a.Call(t.Context(), Target{Addr: addr(2), AnyID: true}, "/", nil, nil))
 		require.ErrorContains(t, a.Call(t.Context(), Target{Addr: addr(2)}, "/", nil, nil), "cannot be verified")
-		require.ErrorContains(t, a.Call(t.Context(), Target{Addr: addr(3), AnyID: true}, "/", nil, nil), "cannot be verified")
+		require.ErrorIs(t, a.Call(t.Context(), Target{Addr: addr(3), AnyID: true}, "/", nil, nil), keygate.ErrRefused)
+
+		// A stranger can admit any caller, but must then fail the handshake.
+		open, _ := run(t, n.config("open", 4, ring(t, 2)))
+		k := *open.keys.Load()
+		k.gateSecrets = a.keys.Load().gateSecrets
+		open.keys.Store(&k)
+		require.ErrorContains(t, a.Call(t.Context(), Target{Addr: addr(4), AnyID: true}, "/", nil, nil), "cannot be verified")
 	})
 }
 
@@ -97,7 +105,7 @@ func TestFalseCaller(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork()
 				run(t, n.config("b", 2, ring(t, 1)))
-				raw, err := n.dial(1)(t.Context(), addr(2))
+				raw, err := keygate.Dial(t.Context(), member.gateSecrets[0], func() (net.Conn, error) { return n.dial(1)(t.Context(), addr(2)) })
 				require.NoError(t, err)
 				conn := tls.Client(raw, &tls.Config{Certificates: tt.certs, MaxVersion: tt.version, InsecureSkipVerify: true})
 				defer conn.Close()
@@ -132,8 +140,8 @@ func TestRotation(t *testing.T) {
 		for _, step := range steps[1:] {
 			require.NoError(t, a.SetKeys(step))
 			synctest.Wait()
-			require.Zero(t, a.countInbound()[addr(2).Addr()], "not one more call is handled under the former keys")
-			require.Zero(t, b.countInbound()[addr(1).Addr()])
+			require.Zero(t, a.countInbound("b"), "not one more call is handled under the former keys")
+			require.Zero(t, b.countInbound("a"))
 			callBoth()
 			require.NoError(t, b.SetKeys(step))
 			callBoth()
@@ -180,7 +188,7 @@ func TestCallClosesItsOutdatedConnection(t *testing.T) {
 		b, _ := run(t, cfg)
 		require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
 		synctest.Wait()
-		require.Zero(t, b.countInbound()[addr(1).Addr()])
+		require.Zero(t, b.countInbound("a"))
 	})
 }
 
@@ -188,7 +196,7 @@ func TestFailedHandshakeClosesTheConnection(t *testing.T) {
 	here, there := net.Pipe()
 	defer there.Close()
 	go io.Copy(io.Discard, there)
-	go io.WriteString(there, "this is not TLS")
+	go io.WriteString(there, "the challenge...\x01this is not TLS")
 	cfg := newNetwork().config("a", 1, ring(t, 1))
 	cfg.Dial = func(context.Context, netip.AddrPort) (net.Conn, error) { return here, nil }
 	a, _ := run(t, cfg)

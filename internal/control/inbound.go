@@ -8,15 +8,15 @@ import (
 	"slices"
 )
 
-// An inboundConn is a connection from a known address.
+// An inboundConn is a connection from a known address, whose caller has the cluster's key.
 type inboundConn struct {
 	net.Conn
-	from  netip.Addr
-	keys  *keys          // this host's keys when it came
-	state http.ConnState // new until it is authenticated and has sent a request
+	caller string         // its verified ID, from its first request on
+	keys   *keys          // this host's keys when it came
+	state  http.ConnState // new until it is authenticated and has sent a request
 }
 
-// An admittingListener accepts the connections that the channel admits, and closes the rest.
+// An admittingListener accepts the connections from known addresses, and closes the rest.
 type admittingListener struct {
 	net.Listener
 	c *Channel
@@ -28,48 +28,26 @@ func (l admittingListener) Accept() (net.Conn, error) {
 		if err != nil {
 			return nil, err
 		}
-		if in := l.c.admit(conn); in != nil {
-			return in, nil
+		if from, _ := netip.ParseAddrPort(conn.RemoteAddr().String()); l.c.cfg.Known(from.Addr().Unmap()) {
+			return &inboundConn{Conn: conn, keys: l.c.keys.Load()}, nil
 		}
 		_ = conn.Close()
 	}
 }
 
-// admit returns nil for a connection that must be closed.
-func (c *Channel) admit(conn net.Conn) *inboundConn {
-	in := &inboundConn{Conn: conn, from: addrOf(conn.RemoteAddr().String()), keys: c.keys.Load()}
-	if !c.cfg.Known(in.from) || c.limiter.delay(in.from) > 0 {
-		return nil
+// makeRoom closes one of a caller's connections if it has as many as it may: the oldest idle one, or else the oldest.
+// A host never has more, so some are left over from calls that it has given up, or from before its death.
+func (c *Channel) makeRoom(caller string) {
+	own := slices.DeleteFunc(slices.Clone(c.inbound), func(in *inboundConn) bool { return in.caller != caller })
+	if len(own) >= int(numLanes)*maxConns {
+		victim := own[max(slices.IndexFunc(own, func(in *inboundConn) bool { return in.state == http.StateIdle }), 0)]
+		_ = victim.Close()
+		c.forget(victim)
 	}
-	c.limiter.charge(in.from, handshakeCost)
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if len(c.inbound[in.from]) >= maxConns && !c.evictConn(in.from) {
-		return nil
-	}
-	c.inbound[in.from] = append(c.inbound[in.from], in)
-	return in
 }
 
-// addrOf returns the address of a connection's remote end.
-func addrOf(remote string) netip.Addr {
-	from, _ := netip.ParseAddrPort(remote)
-	return from.Addr().Unmap()
-}
-
-// evictConn closes the oldest connection from an address that has sent no request yet, or
-// else one that is idle now. So neither idle connections, nor connections left over from a
-// dead host, keep out a host that wants to call.
-func (c *Channel) evictConn(from netip.Addr) bool {
-	for _, state := range []http.ConnState{http.StateNew, http.StateIdle} {
-		list := c.inbound[from]
-		if i := slices.IndexFunc(list, func(in *inboundConn) bool { return in.state == state }); i >= 0 {
-			_ = list[i].Close()
-			c.inbound[from] = slices.Delete(list, i, i+1)
-			return true
-		}
-	}
-	return false
+func (c *Channel) forget(in *inboundConn) {
+	c.inbound = slices.DeleteFunc(c.inbound, func(other *inboundConn) bool { return other == in })
 }
 
 // trackConnState is called by the server when a connection's state changes.
@@ -81,12 +59,19 @@ func (c *Channel) trackConnState(conn net.Conn, state http.ConnState) {
 	switch state {
 	case http.StateNew:
 		c.serving.Add(1)
+		c.inbound = append(c.inbound, in)
+	case http.StateActive:
+		if in.caller == "" {
+			caller := claimedID(conn.(*tls.Conn).ConnectionState())
+			c.makeRoom(caller)
+			in.caller = caller
+		}
 	case http.StateIdle:
 		if in.keys != c.keys.Load() {
 			_ = in.Close()
 		}
 	case http.StateClosed, http.StateHijacked:
-		c.inbound[in.from] = slices.DeleteFunc(c.inbound[in.from], func(other *inboundConn) bool { return other == in })
+		c.forget(in)
 		c.serving.Done()
 	}
 }

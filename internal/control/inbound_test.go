@@ -1,7 +1,6 @@
 package control
 
 import (
-	"io"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -16,19 +15,21 @@ import (
 func TestEvictionOrder(t *testing.T) {
 	b, err := New(newNetwork().config("b", 2, ring(t, 1)))
 	require.NoError(t, err)
-	call := func(from int) *inboundConn {
+	call := func(caller string, state http.ConnState) *inboundConn {
 		_, there := net.Pipe()
-		return b.admit(conn{there, net.TCPAddrFromAddrPort(addr(from))})
+		b.makeRoom(caller)
+		b.inbound = append(b.inbound, &inboundConn{Conn: there, caller: caller, state: state})
+		return b.inbound[len(b.inbound)-1]
 	}
 	open := func(g *inboundConn) bool { return g.SetDeadline(time.Time{}) == nil }
-	require.Nil(t, call(200), "a stranger")
-	idle, silent := call(1), call(1)
-	idle.state = http.StateIdle
-	call(1).state = http.StateActive
-	require.Equal(t, []bool{true, false}, []bool{open(idle), open(silent)})
-	call(1).state = http.StateActive
-	require.False(t, open(idle))
-	require.Nil(t, call(1), "both connections are in use")
+	other, oldest, idle := call("c", http.StateIdle), call("a", http.StateActive), call("a", http.StateIdle)
+	for range int(numLanes)*maxConns - 1 {
+		require.True(t, open(idle))
+		call("a", http.StateActive)
+	}
+	require.Equal(t, []bool{true, true, false}, []bool{open(other), open(oldest), open(idle)})
+	call("a", http.StateActive)
+	require.Equal(t, []bool{true, false}, []bool{open(other), open(oldest)})
 }
 
 func TestUnknownAddressesAreDisconnected(t *testing.T) {
@@ -37,10 +38,8 @@ func TestUnknownAddressesAreDisconnected(t *testing.T) {
 		cfg := n.config("b", 2, ring(t, 1))
 		cfg.Log = nil
 		run(t, cfg)
-		c, err := n.dial(200)(t.Context(), addr(2))
-		require.NoError(t, err)
-		synctest.Wait()
-		require.ErrorIs(t, c.SetDeadline(time.Time{}), io.ErrClosedPipe)
+		unknown, _ := run(t, n.config("a", 200, ring(t, 1)))
+		require.Error(t, unknown.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
 	})
 }
 
@@ -50,9 +49,11 @@ func TestEveryCallIsCharged(t *testing.T) {
 		require.NoError(t, err)
 		b.measureCPU = func(f func()) time.Duration { f(); return 0 }
 		r := httptest.NewRequest("POST", "/", strings.NewReader("1"))
+		r.Header.Set(laneHeader, "200") // inventing lanes gains nothing
+		from := account{lane: numLanes - 1}
 		b.handleCall(httptest.NewRecorder(), r)
-		require.Equal(t, costFactor*callCost, time.Until(b.limiter.paidOffAt[addrOf(r.RemoteAddr)]))
-		b.limiter.paidOffAt[addrOf(r.RemoteAddr)] = time.Now().Add(time.Hour)
+		require.Equal(t, costFactor*callCost, time.Until(b.limiter.paidOffAt[from]))
+		b.limiter.paidOffAt[from] = time.Now().Add(time.Hour)
 		w := httptest.NewRecorder()
 		b.handleCall(w, r)
 		require.Equal(t, http.StatusTooManyRequests, w.Code)

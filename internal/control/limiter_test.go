@@ -2,9 +2,10 @@ package control
 
 import (
 	"context"
-	"net"
+	"io"
 	"net/http"
-	"net/netip"
+	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -15,7 +16,7 @@ import (
 )
 
 // A host calls without pause, and each call takes a tenth of a second of work. After an
-// initial second it gets a tenth of the time, and others do not wait.
+// initial second it gets a tenth of the time, and neither other hosts nor its other lanes wait.
 func TestBusyCaller(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
@@ -38,7 +39,7 @@ func TestBusyCaller(t *testing.T) {
 		for range 4 {
 			callCtx.Go(func() {
 				for ctx.Err() == nil {
-					_ = busy.Call(ctx, Target{ID: "b", Addr: addr(2)}, "/", nil, nil)
+					_ = busy.Call(ctx, Target{ID: "b", Addr: addr(2), Lane: ClientLane}, "/", nil, nil)
 					<-time.After(time.Millisecond)
 				}
 			})
@@ -46,51 +47,48 @@ func TestBusyCaller(t *testing.T) {
 		<-time.After(long / 2)
 		began := time.Now()
 		require.NoError(t, other.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
+		require.NoError(t, busy.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
 		require.Equal(t, began, time.Now())
 		callCtx.Wait()
 		require.InDelta(t, (maxBurst+long/costFactor)/(100*time.Millisecond), handled.Load(), 5)
 	})
 }
 
-// Handshakes count as work, even without calls.
-func TestBusyHandshakes(t *testing.T) {
+// A user of a's host begins a thousand TLS handshakes. They cost a nothing, and b signs nothing.
+func TestHandshakesWithoutTheKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b, err := New(newNetwork().config("b", 2, ring(t, 1)))
-		require.NoError(t, err)
-		calls := func(from, count int) (admitted int) {
-			for range count {
-				_, there := net.Pipe()
-				if b.admit(conn{there, net.TCPAddrFromAddrPort(addr(from))}) != nil {
-					admitted++
-				}
-			}
-			return admitted
+		n := newNetwork()
+		a, _ := run(t, n.config("a", 1, ring(t, 1)))
+		run(t, n.config("b", 2, ring(t, 1)))
+		for range 1100 {
+			raw, err := n.dial(1)(t.Context(), addr(2))
+			require.NoError(t, err)
+			go func() { _, _ = io.WriteString(raw, "\x16\x03\x01\x02\x00"+strings.Repeat("x", 512)) }()
+			got, _ := io.ReadAll(raw)
+			require.Less(t, len(got), 20)
 		}
-		require.Equal(t, 1001, calls(3, 5000))
-		require.Equal(t, 10, calls(1, 10), "another host")
-		<-time.After(time.Second)
-		require.Equal(t, 100, calls(3, 5000))
+		began := time.Now()
+		require.NoError(t, a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil))
+		require.Equal(t, began, time.Now())
 	})
 }
 
-// Addresses that owe nothing are forgotten.
-func TestLimiterForgetsIdleAddresses(t *testing.T) {
+// Accounts that owe nothing are forgotten.
+func TestLimiterForgetsIdleAccounts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := cpuLimiter{paidOffAt: make(map[netip.Addr]time.Time)}
-		a := netip.MustParseAddr("2001:db8::1")
-		w.charge(addr(1).Addr(), maxBurst)
-		for range sweepThreshold - 1 {
-			w.charge(a, time.Millisecond)
-			a = a.Next()
+		w := cpuLimiter{paidOffAt: make(map[account]time.Time)}
+		w.charge(account{caller: "first"}, maxBurst)
+		for i := range sweepThreshold - 1 {
+			w.charge(account{caller: strconv.Itoa(i)}, time.Millisecond)
 		}
 		<-time.After(time.Second)
-		w.charge(a, time.Millisecond)
+		w.charge(account{caller: "last"}, time.Millisecond)
 		require.Len(t, w.paidOffAt, 2, "the first and the last")
 	})
 }
 
 func TestOneLongCallCausesNoDelay(t *testing.T) {
-	w := cpuLimiter{paidOffAt: map[netip.Addr]time.Time{}}
-	w.charge(addr(1).Addr(), time.Hour)
-	require.Zero(t, w.delay(addr(1).Addr()))
+	w := cpuLimiter{paidOffAt: map[account]time.Time{}}
+	w.charge(account{}, time.Hour)
+	require.Zero(t, w.delay(account{}))
 }

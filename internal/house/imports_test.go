@@ -97,7 +97,7 @@ var rules = []rule{
 		why: "it judges the evidence that it is given, without lock, randomness or I/O",
 	},
 	{
-		pkgs: patterns{"./internal/control"}, only: patterns{"std", "./internal/connlimit", "./loadinfo", "golang.org/x/sys/unix"}, never: patterns{"./dpr/..."},
+		pkgs: patterns{"./internal/control"}, only: patterns{"std", "./internal/connlimit", "./internal/keygate", "./loadinfo", "golang.org/x/sys/unix"}, never: patterns{"./dpr/..."},
 		why: "the channel carries questions between hosts that share a key; what they mean is its users' matter",
 	},
 	{

@@ -3,12 +3,14 @@ package gossip
 import (
 	"encoding/binary"
 	"fmt"
+	"net"
 	"net/netip"
 	"strings"
 	"time"
 
 	"github.com/hashicorp/memberlist"
 
+	"github.com/carom-dpr/carom/internal/keygate"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -111,7 +113,7 @@ func (w *logWriter) Write(line []byte) (int, error) {
 	sender, _, _ = strings.Cut(sender, " ")
 	from, err := netip.ParseAddrPort(sender)
 	switch {
-	case err == nil && isDecryptError(text):
+	case err == nil && isKeyError(text):
 		w.g.recordRefusal(loadinfo.ErrKey, from.Addr())
 	case strings.Contains(text, "gnoring an alive message"), strings.Contains(text, "ignoring alive message"):
 		w.g.updateStats(func(s *loadinfo.Stats) { s.Count(loadinfo.ErrVersion) })
@@ -122,12 +124,19 @@ func (w *logWriter) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
-// isDecryptError reports whether a message of memberlist says that no key fits. Its errors have no types.
-func isDecryptError(text string) bool {
-	return strings.Contains(text, "keys could decrypt") || strings.Contains(text, "Decrypt packet failed")
+// isKeyError reports whether a message of memberlist says that no key fits. Its errors have no types.
+func isKeyError(text string) bool {
+	return strings.Contains(text, "keys could decrypt") || strings.Contains(text, "Decrypt packet failed") ||
+		strings.Contains(text, keygate.ErrRefused.Error())
 }
 
 var errOtherKey = fmt.Errorf("%w, or with another cluster name", loadinfo.ErrKey)
+
+// recordWrongKey records a stream whose caller has another key.
+func (g *Gossip) recordWrongKey(caller net.Addr) {
+	from, _ := netip.ParseAddrPort(caller.String())
+	g.recordRefusal(loadinfo.ErrKey, from.Addr())
+}
 
 // recordRefusal counts data from an address that was not accepted. It logs a sender that has another key, or
 // belongs to a cluster that is too large.

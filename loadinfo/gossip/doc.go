@@ -40,8 +40,8 @@
 // # Security
 //
 // All datagrams and streams are encrypted with AES-256-GCM, under keys derived from the
-// keyring and the cluster's name. A host with a key is trusted with all that it relays. A sender without one
-// cannot make a host use much more memory than the bytes that it sends: nothing is decoded before it is
-// decrypted, memory is allocated only as bytes arrive, a stream may be no longer than a cluster of
-// [loadinfo.TableConfig.MaxHosts] needs, and at most 32 streams are served at once.
+// keyring and the cluster's name. A host with a key is trusted with all that it relays. A stream begins with a
+// cheap proof that its caller has the key. Until then it gets no response from memberlist, and none of the 32 places
+// for streams. Nothing is decoded before it is decrypted, memory is allocated only as bytes arrive, and a stream may be
+// no longer than a cluster of [loadinfo.TableConfig.MaxHosts] needs.
 package gossip

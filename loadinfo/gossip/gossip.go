@@ -28,7 +28,8 @@ type Gossip struct {
 	cfg        Config
 	name       string // this host's name as a member
 	keyring    *memberlist.Keyring
-	keyPurpose string // what keys are derived for
+	keyPurpose string                   // what keys are derived for
+	secrets    atomic.Pointer[[][]byte] // for the gate before the streams
 	queue      *relayQueue
 	budget     *tokenBucket
 	lost       lostHosts
@@ -99,6 +100,7 @@ func (g *Gossip) SetKeys(k *loadinfo.Keyring) {
 	if len(keys) == 0 {
 		return
 	}
+	g.secrets.Store(new(k.Derive(g.keyPurpose + ", gate")))
 	for _, key := range keys {
 		_ = g.keyring.AddKey(key) // fails only for lengths other than Derive's
 	}
@@ -109,6 +111,8 @@ func (g *Gossip) SetKeys(k *loadinfo.Keyring) {
 		}
 	}
 }
+
+func (g *Gossip) loadSecrets() [][]byte { return *g.secrets.Load() }
 
 // Stats returns the counts so far. Several copies of each report arrive by different paths;
 // all but the first count as Replayed. Sent counts datagrams, both with reports and of the

@@ -110,7 +110,7 @@ func (g *Gossip) joinTargets(ctx context.Context, list *memberlist.Memberlist) {
 				if first := errors.Unwrap(err); first != nil {
 					err = first // memberlist wraps it in a list that takes several lines
 				}
-				if isDecryptError(err.Error()) {
+				if isKeyError(err.Error()) {
 					g.recordRefusal(loadinfo.ErrKey, a.Addr())
 					return
 				}

@@ -13,8 +13,8 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// maxStreams is how many streams from peers are served at once. Each takes milliseconds, so if there are
-// more, most of them are idle, and the listener closes some.
+// maxStreams is how many streams from peers are served at once, once they have proved that they have the key. Each
+// takes milliseconds, so if there are more, most of them are idle, and the listener closes some.
 const maxStreams = 32
 
 // A stream is a connection whose message is read completely before memberlist sees any of

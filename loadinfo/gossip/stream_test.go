@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/binary"
 	"io"
+	"net"
 	"runtime"
 	"testing"
 	"testing/iotest"
@@ -13,6 +14,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/keygate"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -50,7 +52,7 @@ func TestReadMessage(t *testing.T) {
 	}
 }
 
-// Strangers state lengths of 20 MB and more, or a million members in plain text, and send as little as possible.
+// Callers that have passed the gate state lengths of 20 MB and more, or a million members in plain text, and send as little as possible.
 func TestStatedLengthsOfStreams(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
@@ -59,7 +61,8 @@ func TestStatedLengthsOfStreams(t *testing.T) {
 		var memory, after runtime.MemStats
 		runtime.ReadMemStats(&memory)
 		for i, b := range [][]byte{streamHeader(20 << 20), streamHeader(3_400_000_000), []byte("\x06\x81\xa5Nodes\xce\x00\x10\x00\x00")} {
-			conn, err := n.listen(addrOf(90+i)).dial(t.Context(), addrOf(1))
+			from := n.listen(addrOf(90 + i))
+			conn, err := keygate.Dial(t.Context(), one.g.loadSecrets()[0], func() (net.Conn, error) { return from.dial(t.Context(), addrOf(1)) })
 			require.NoError(t, err)
 			_, _ = conn.Write(b)             // the host need not read all of it
 			_, _ = io.Copy(io.Discard, conn) // until it hangs up
@@ -100,5 +103,24 @@ func TestSilentStreams(t *testing.T) {
 		within(t, 5*time.Second, func() bool { return agree(hosts, allUp(1, 6)) })
 		hangUp()
 		stopAll(hosts...)
+	})
+}
+
+// memberlist responds to a stream that it cannot read. Strangers must not get that far, or they would use up the bytes
+// that the host needs for its reports.
+func TestStrangersSpendNoBudget(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := newNetwork()
+		host, stranger := startHost(t, n, 1, hostConfig{}), n.listen(addrOf(90))
+		synctest.Wait()
+		for range 5000 {
+			conn, err := stranger.dial(t.Context(), addrOf(1))
+			require.NoError(t, err)
+			go func() { _, _ = conn.Write(append(streamHeader(40), make([]byte, 39)...)) }()
+			_, _ = io.Copy(io.Discard, conn)
+		}
+		require.True(t, host.g.budget.hasTokens(time.Now()))
+		require.NotZero(t, host.g.Stats().Foreign)
+		stopAll(host)
 	})
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/hashicorp/memberlist"
 
 	"github.com/carom-dpr/carom/internal/connlimit"
+	"github.com/carom-dpr/carom/internal/keygate"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -32,7 +33,8 @@ type transport struct {
 	onBroken      func(err error) // called when a socket is broken
 	packets       chan *memberlist.Packet
 	streams       chan net.Conn
-	listener      net.Listener    // streams that peers open
+	listener      net.Listener // streams that peers open
+	secrets       func() [][]byte
 	maxHosts      int             // the most that the cluster may have
 	ctx           context.Context // done after Shutdown
 	cancel        context.CancelFunc
@@ -49,7 +51,8 @@ func newTransport(g *Gossip, broken func(error)) *transport {
 		cfg: &g.cfg, budget: g.budget, updateStats: g.updateStats, recordRefusal: g.recordRefusal, onBroken: broken,
 		packets:  make(chan *memberlist.Packet, receiveQueue),
 		streams:  make(chan net.Conn),
-		listener: connlimit.Listener(g.cfg.Listener, maxStreams),
+		listener: connlimit.Listener(keygate.Listener(g.cfg.Listener, g.loadSecrets, g.recordWrongKey), maxStreams),
+		secrets:  g.loadSecrets,
 		maxHosts: g.cfg.Table.MaxHosts(),
 	}
 	t.ctx, t.cancel = context.WithCancel(context.Background())
@@ -101,7 +104,7 @@ func (t *transport) DialAddressTimeout(a memberlist.Address, timeout time.Durati
 	}
 	ctx, cancel := context.WithTimeout(t.dialing, timeout)
 	defer cancel()
-	conn, err := t.cfg.Dial(ctx, to)
+	conn, err := keygate.Dial(ctx, t.secrets()[0], func() (net.Conn, error) { return t.cfg.Dial(ctx, to) })
 	if err != nil {
 		return nil, err
 	}
