@@ -2,15 +2,17 @@ package dpr
 
 import (
 	"fmt"
+	"maps"
 	"sync/atomic"
 	"time"
+	"weak"
 
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
-// Live returns a count of the service's flows on a host, for lb.Host.Live. It is always up to date, and stays valid for
-// the engine's life. Live may be called before the host is a peer, or the service exists.
+// Live returns a count of the service's flows on a host, for lb.Host.Live. It is always up to date. Live may be
+// called before the host is a peer, or the service exists. After either was removed and has come back, call it again.
 //
 // For a peer, it is the number of flows that the engine has redirected to it, less those that it has seen end. Only
 // differences mean something: flows that time out, or whose peer leaves, are never subtracted. Stats has counts that
@@ -50,37 +52,46 @@ func (e control) OpenFlows(host, service string) int {
 	return int(p.count[index].total())
 }
 
-// growCounters gives each peer of v counters for each service name. Counters belong to one
-// PeerID: batches that still know an earlier peer of the same name do not count in them.
-func (e *Engine) growCounters(v *view) {
+// attachCounters gives each peer of v counters for each service index. Counters belong to one PeerID: batches that
+// still know an earlier peer of the same name do not count in them. Those of a service that is gone stay for its flows,
+// until its index or the Offload's counters go to another service.
+func (e *Engine) attachCounters(v *view) {
 	for slot := range v.peers {
 		p := &v.peers[slot]
-		if p.id == 0 || len(p.count) == len(e.serviceIndex) {
+		if p.id == 0 {
 			continue
 		}
-		count := make([]*flowCounters, len(e.serviceIndex))
+		count := make([]*flowCounters, len(v.services))
 		copy(count, p.count)
-		for name, index := range e.serviceIndex {
-			if count[index] == nil {
-				count[index] = &flowCounters{Counters: e.sharedCounters(p.name, name)}
+		for i, s := range v.services {
+			if s != nil {
+				if shared := e.sharedCounters(p.name, s.Name); count[i] == nil || count[i].Counters != shared {
+					count[i] = &flowCounters{Counters: shared}
+				}
+			} else if count[i] == nil {
+				count[i] = &flowCounters{Counters: new(tracking.Counters)}
 			}
 		}
 		p.count = count
 	}
+	maps.DeleteFunc(e.ownCounters, func(_ hostService, c weak.Pointer[tracking.Counters]) bool { return c.Value() == nil })
 }
 
 type hostService struct{ host, service string }
 
-// sharedCounters returns the counters of one service on one host. An empty host is this one.
+// sharedCounters returns the counters of one service on one host. An empty host is this one. The engine's own last
+// as long as a view or a gauge refers to them.
 func (e *Engine) sharedCounters(host, service string) *tracking.Counters {
 	if e.cfg.Offload != nil {
 		return e.cfg.Offload.Counters(host, service)
 	}
 	key := hostService{host, service}
-	if e.ownCounters[key] == nil {
-		e.ownCounters[key] = new(tracking.Counters)
+	c := e.ownCounters[key].Value()
+	if c == nil {
+		c = new(tracking.Counters)
+		e.ownCounters[key] = weak.Make(c)
 	}
-	return e.ownCounters[key]
+	return c
 }
 
 // SetSocketCounts tells the engine where this host's own connections of a TCP service are counted, so that ServingGauge

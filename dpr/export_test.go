@@ -1,7 +1,6 @@
 package dpr
 
 import (
-	"strconv"
 	"time"
 )
 
@@ -30,13 +29,6 @@ func (e *Engine) Predicts(p Packet, now time.Time) bool {
 	return b.hdrs[0].Version == 0
 }
 
-// UseNames pretends that the engine has had n services in its life.
-func (e *Engine) UseNames(n int) {
-	for i := len(e.serviceIndex); i < n; i++ {
-		e.serviceIndex[strconv.Itoa(i)] = uint16(i)
-	}
-}
-
 // DeferredCounts returns the counts of held packets, which let most calls skip a lock.
 func (e *Engine) DeferredCounts() [2]int32 {
 	return [2]int32{e.deferred.held.Load(), e.deferred.ready.Load()}
@@ -50,3 +42,8 @@ func (e *Engine) BlockHolding() (unblock func()) {
 
 // Entries returns the lengths of the flow table and of the NAT table.
 func (e *Engine) Entries() [2]int { return [2]int{e.table.Len(), e.nat.Len()} }
+
+// Remembered returns how many services and pairs of host and service the engine has state for.
+func (e *Engine) Remembered() (services, pairs int) {
+	return max(len(e.serviceIndex), len(e.states), len(e.stateByName)), len(e.ownCounters)
+}

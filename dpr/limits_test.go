@@ -96,13 +96,6 @@ func TestServiceComesBackWithoutSocketsAndConstraints(t *testing.T) {
 	require.Zero(t, b.ServingGauge("web").Load())
 }
 
-// Higher indexes would be taken for those of fragments.
-func TestTooManyNames(t *testing.T) {
-	b := newFixture(t, small)
-	b.UseNames(0xfd00)
-	require.ErrorContains(t, b.SetServices([]dpr.Service{service("new", 80, own)}), "64768 names in its life")
-}
-
 const maxAddrs = 1<<16 - 1
 
 // manyAddrs returns the first n addresses of 10.network.0.0/16.

@@ -1,7 +1,9 @@
 package dpr_test
 
 import (
+	"fmt"
 	"net/netip"
+	"runtime"
 	"slices"
 	"testing"
 	"time"
@@ -115,4 +117,37 @@ func TestAddressesThatChangeForEver(t *testing.T) {
 		frontends = append(frontends, f.Frontend)
 	}
 	require.ElementsMatch(t, []netip.AddrPort{vip, last}, frontends)
+}
+
+// Peers and services may keep coming with new names. Old ones are forgotten, unless flows or gauges use them.
+func TestNamesThatChangeForEver(t *testing.T) {
+	b := newFixture(t, small)
+	b.requireForward(b.fromNetwork(tcp(syn, 1, 0)), "h2")
+	early := b.Live("late", "web")
+	for i := range 1000 {
+		name := fmt.Sprint(i)
+		require.NoError(t, b.SetServices([]dpr.Service{service(name, 80, vip.Addr())}))
+		require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: name}}))
+		require.Zero(t, b.OpenFlows("h2", name), "it has inherited no flow")
+	}
+	runtime.GC()
+	require.NoError(t, b.SetServices([]dpr.Service{service("web", 80, vip.Addr())}))
+	services, pairs := b.Remembered()
+	require.Less(t, services, 100)
+	require.Less(t, pairs, 300)
+	require.Equal(t, 1, b.OpenFlows("h2", "web"))
+	b.requireForward(b.fromNetwork(tcp(ack, 2, 0)), "h2")
+	require.True(t, early == b.Live("late", "web"))
+}
+
+// An Offload may give the counters of a service that is gone to another. So a service that comes back needs new ones.
+func TestServiceComesBackToOtherCounters(t *testing.T) {
+	c := newOffloadFixture(t)
+	require.NoError(t, c.SetServices(nil))
+	clear(c.kernel.counters)
+	require.NoError(t, c.SetServices([]dpr.Service{service("web", 80, vip.Addr())}))
+	c.kernel.Counters("h2", "web").Open.Store(3)
+	c.kernel.Counters("", "web").RedirectedIn.Store(4)
+	require.Equal(t, 3, c.OpenFlows("h2", "web"))
+	require.EqualValues(t, 4, c.Stats().Services["web"].RedirectedIn)
 }

@@ -77,9 +77,7 @@ func (t *Table) receive(r Report, now time.Time, verified bool) error {
 	rec.conflicts.established = rec.conflicts.established || !rec.timeouts.inHoldDown
 	rec.state = t.serviceState(livenessCounts{up: 1}, rec, now)
 	for _, s := range r.Services {
-		if name, isTracked := t.services[s.ID]; isTracked {
-			rec.recordLive(s.ID, t.liveGauge(r.ID, name, rec.live[s.ID].gauge))
-		}
+		t.recordLive(rec, s.ID)
 	}
 	t.notify(isMajor || rec.state != was)
 	return nil

@@ -18,6 +18,7 @@ func (t *Table) Snapshot(service string, now time.Time) *lb.Snapshot {
 	defer t.mu.Unlock()
 	id := HashService(service)
 	t.trackService(id, service)
+	t.services[id] = trackedService{service, now}
 	t.self.updateUptimes(now)
 	s := &lb.Snapshot{Hosts: make([]lb.Host, 0, len(t.sorted)+1)}
 	local, pending := t.self.host(id, now)
@@ -45,10 +46,10 @@ func (t *Table) trackService(id ServiceID, service string) {
 	if _, known := t.services[id]; known {
 		return
 	}
-	t.services[id] = service
-	for name, rec := range t.hosts {
+	t.services[id] = trackedService{name: service}
+	for _, rec := range t.hosts {
 		if rec.report.service(id) != nil {
-			rec.recordLive(id, t.liveGauge(name, service, lb.Gauge{}))
+			t.recordLive(rec, id)
 		}
 	}
 }

@@ -35,7 +35,7 @@ type TableConfig struct {
 	Verify func(r Report, now time.Time) (room bool)
 	// Live returns the counter of flows that this process has redirected to a host for a
 	// service, for lb.Host.Live, as dpr.Engine.Live does. Live may be nil, and its result zero.
-	// The table calls it once and keeps the counter until it forgets the host. The table is
+	// The table calls it with each report, since a counter may go to another host once its own is gone. The table is
 	// locked during the call, so Live must not call it.
 	Live func(host, service string) lb.Gauge
 	// UpdateCounts, if not nil, brings this host's own counts up to date, for counts that have to be polled.
@@ -87,14 +87,23 @@ type Table struct {
 
 	mu          sync.Mutex
 	hosts       map[string]*record
-	sorted      []*record                 // the same, sorted by ID
-	nodes       map[netip.AddrPort]string // the ID of the host at each node address
-	services    map[ServiceID]string      // the services that Snapshot was called for
+	sorted      []*record                    // the same, sorted by ID
+	nodes       map[netip.AddrPort]string    // the ID of the host at each node address
+	services    map[ServiceID]trackedService // this host's, and those that Snapshot was lately called for
 	self        localHost
 	subscribers []subscriber
 
 	ignored map[netip.Addr]IgnoredHost
 }
+
+// A trackedService is one for which the table records the live counters.
+type trackedService struct {
+	name         string
+	lastSnapshot time.Time
+}
+
+// unusedServiceTime is how long after its last snapshot a service is forgotten, unless this host has it.
+const unusedServiceTime = time.Minute
 
 // record is one host in the table.
 type record struct {
@@ -126,7 +135,7 @@ func NewTable(cfg TableConfig) *Table {
 		announceNow: make(chan struct{}, 1),
 		hosts:       map[string]*record{},
 		nodes:       map[netip.AddrPort]string{},
-		services:    map[ServiceID]string{},
+		services:    map[ServiceID]trackedService{},
 
 		ignored: map[netip.Addr]IgnoredHost{},
 	}
@@ -159,18 +168,27 @@ func (t *Table) find(id string) (at int, found bool) {
 	})
 }
 
-// liveGauge returns the counter for a host and a service: have, or a new one if that is zero.
-func (t *Table) liveGauge(host, service string, have lb.Gauge) lb.Gauge {
-	if have.IsZero() && t.cfg.Live != nil {
-		return t.cfg.Live(host, service)
+// recordLive records a host's counter for a service, with its value at the time of a report.
+func (t *Table) recordLive(rec *record, id ServiceID) {
+	s, isTracked := t.services[id]
+	if !isTracked || t.cfg.Live == nil {
+		return
 	}
-	return have
+	if live := t.cfg.Live(rec.report.ID, s.name); !live.IsZero() {
+		rec.live[id] = liveCounter{live, live.Load()}
+	}
 }
 
-// recordLive records the counter's value at the time of a report.
-func (r *record) recordLive(id ServiceID, live lb.Gauge) {
-	if !live.IsZero() {
-		r.live[id] = liveCounter{live, live.Load()}
+// forgetServices forgets the services that are no longer used.
+func (t *Table) forgetServices(now time.Time) {
+	for id, s := range t.services {
+		if t.self.service(id) != nil || age(s.lastSnapshot, now) < unusedServiceTime {
+			continue
+		}
+		delete(t.services, id)
+		for _, rec := range t.sorted {
+			delete(rec.live, id)
+		}
 	}
 }
 
@@ -198,6 +216,7 @@ func (t *Table) Tick(now time.Time) {
 }
 
 func (t *Table) tick(now time.Time) {
+	t.forgetServices(now)
 	t.self.updateUptimes(now)
 	changed := false
 	pools := t.byService(now)

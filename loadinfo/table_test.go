@@ -301,12 +301,33 @@ func TestLive(t *testing.T) {
 	require.Equal(t, int64(13), s.Hosts[0].Estimate(), "the report has them")
 	live.Store(1)
 	require.Equal(t, int64(10), s.Hosts[0].Estimate(), "three ended")
-	require.Equal(t, 1, asked, "a host's counter is asked for once")
+	counters["a/www"] = new(atomic.Int32) // as when the host has been no peer for a while
+	require.NoError(t, b.Receive(reportOf("a", 1, 3, 1, 13), at(1)))
+	require.True(t, lb.GaugeOf(counters["a/www"]) == b.Snapshot("www", at(1)).Hosts[0].Live)
 
 	require.NoError(t, b.Receive(reportOf("n", 1, 1, 2, 5), at(1)))
 	n := b.Snapshot("www", at(1)).Hosts[1]
 	require.True(t, n.Live.IsZero())
 	require.Equal(t, int64(5), n.Estimate())
+}
+
+func TestServicesThatAreGoneAreForgotten(t *testing.T) {
+	b := newTableFor(t, TableConfig{Live: func(string, string) lb.Gauge { return lb.GaugeOf(new(atomic.Int32)) }},
+		Self{ID: "s", Services: []LocalService{{Name: "own"}}})
+	b.Snapshot("www", at(0))
+	for i := range 100 {
+		now := at(time.Duration(i) * unusedServiceTime / 2)
+		require.NoError(t, b.Receive(reportOf("a", 1, uint64(1+i), 1, 0), now))
+		b.Snapshot("in use", now)
+		b.Snapshot(fmt.Sprint(i), now)
+		b.Tick(now)
+	}
+	var names []string
+	for _, s := range b.services {
+		names = append(names, s.name)
+	}
+	require.ElementsMatch(t, []string{"own", "in use", "98", "99"}, names)
+	require.Empty(t, b.hosts["a"].live)
 }
 
 func TestFull(t *testing.T) {

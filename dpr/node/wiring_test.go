@@ -171,12 +171,12 @@ func TestRemovedServiceStaysForItsConnections(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		cfg := smallConfig()
 		cfg.MaxFlows, cfg.Services = n.cfg.MaxFlows, []Service{{Name: "mail", Port: 25}}
-		n.sockets["web"].Live.Store(1)
+		enginectl.Of(n.engine).ServedCounts("web").Live.Store(1)
 		require.NoError(t, n.Reconfigure(cfg))
 		require.Len(t, n.monitor.changed, 1)
 		n.dropUnused()
 		require.Len(t, n.wiring.applied.Services, 2)
-		n.sockets["web"].Live.Store(0)
+		enginectl.Of(n.engine).ServedCounts("web").Live.Store(0)
 		<-time.After(time.Second)
 		s.err = errors.New("map is full")
 		n.dropUnused()
@@ -200,16 +200,17 @@ func TestDrainedWaitsUntilPeersKnow(t *testing.T) {
 	})
 }
 
-func TestCountersSurviveReconfigure(t *testing.T) {
+// Services come and go, as in Kubernetes. One that comes back is as new.
+func TestRemovedServicesAreForgotten(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
-		cfg, web := n.cfg, n.sockets["web"]
-		cfg.Services = []Service{{Name: "dns", Proto: dpr.UDP, Port: 53}, {Name: "web", Port: 80}, {Name: "mail", Port: 25}}
-		counted := countingKernel{sockets: tracking.SocketCounts{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}}
-		n.host.system = systemOf(counted)
-		require.NoError(t, n.Reconfigure(cfg))
-		require.Same(t, counted.sockets.Live, n.sockets["dns"].Live)
-		require.Same(t, web.Live, n.sockets["web"].Live)
-		require.Same(t, counted.sockets.Live, n.sockets["mail"].Live)
+		cfg := n.cfg
+		for _, name := range []string{"a", "b", "c"} {
+			cfg.Services = []Service{{Name: name, Port: 80}}
+			require.NoError(t, n.Reconfigure(cfg))
+			n.monitor.setOwnHealth(name, false, false)
+			n.monitor.setOwnHealth("web", false, false) // a check that was under way
+		}
+		require.Equal(t, map[string]checkResult{"c": {}}, n.monitor.results.Load().checked)
 	})
 }
 

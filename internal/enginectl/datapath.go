@@ -66,7 +66,8 @@ type Offload = interface {
 	// Delete removes a flow, unless a new one has begun on its ports.
 	Delete(f *Flow)
 	// Counters returns the counters of a service's flows that the host serves. An empty
-	// host is this one. The pointer stays valid as long as the Offload.
+	// host is this one. The pointer stays valid as long as the Offload, but once the peer or the service is gone,
+	// others may get the counters.
 	Counters(host, service string) *tracking.Counters
 }
 

@@ -24,6 +24,18 @@ type Counters struct {
 	Completed [NumPaths]atomic.Uint32
 }
 
+// Reset sets all counts to 0.
+func (c *Counters) Reset() {
+	c.Live.Store(0)
+	c.Open.Store(0)
+	for _, n := range []*atomic.Uint32{&c.RedirectedIn, &c.PortReuses, &c.QuotaUsed, &c.QuotaLimit, &c.Quiesced} {
+		n.Store(0)
+	}
+	for i := range c.Completed {
+		c.Completed[i].Store(0)
+	}
+}
+
 // NumPaths is how many of this host's frontends have separate counts of handshakes. Further ones share them.
 const NumPaths = 8
 

@@ -3,6 +3,7 @@ package resource
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -238,9 +239,8 @@ func (m *disk) Measure(now time.Time) (Use, error) {
 	if err != nil {
 		return Use{}, fmt.Errorf("resource: %w", err)
 	}
-	if m.busy == nil {
-		m.busy = map[string]*rate{}
-	}
+	before := m.busy
+	m.busy = map[string]*rate{} // without the disks that are gone
 	most, found := -1.0, fmt.Errorf("resource: /proc/diskstats: no disk %s", m.device)
 	for line := range strings.Lines(string(stats)) {
 		// major minor name, reads: 4 numbers, writes: 4, in flight, milliseconds busy
@@ -248,9 +248,7 @@ func (m *disk) Measure(now time.Time) (Use, error) {
 		if len(f) < 13 || !m.isMeasured(f[2]) {
 			continue
 		}
-		if m.busy[f[2]] == nil {
-			m.busy[f[2]] = &rate{}
-		}
+		m.busy[f[2]] = cmp.Or(before[f[2]], new(rate))
 		share, err := m.busy[f[2]].update(parseNumber(f[12])/1000, now)
 		if err != nil {
 			found = err

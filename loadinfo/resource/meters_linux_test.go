@@ -318,3 +318,13 @@ func TestInnermostOfEqualLimitsCounts(t *testing.T) {
 	_, err := (&cpus{root: root}).cgroupUse(at(0))
 	require.ErrorContains(t, err, "a/cpu.stat")
 }
+
+// Volumes come and go with their containers.
+func TestDisksThatAreGoneAreForgotten(t *testing.T) {
+	m := new(disk)
+	for _, name := range []string{"dm-1", "dm-2", "sdb", "sdc"} {
+		m.root = files(map[string]string{"proc/diskstats": "8 0 " + name + " 1 2 3 4 5 6 7 8 0 1\n", "sys/block/" + name + "/size": "1"})
+		_, _ = m.Measure(time.Now())
+	}
+	require.Len(t, m.busy, 1)
+}

@@ -19,13 +19,21 @@ type counterArray struct {
 
 	mu      sync.RWMutex
 	indexes map[hostService]uint32
-	names   []hostService // by index
+	owners  []counterOwner // by index
+	next    uint32         // where the search for a free counter goes on
+	isFull  bool           // the last search has failed, and nothing was freed since
+}
+
+// A counterOwner is the pair that has, or last had, a counter.
+type counterOwner struct {
+	hostService
+	inUse bool // it was asked for since retain has last left it out
 }
 
 // A hostService names a service on a host. Without a host, it is this one.
 type hostService struct{ host, service string }
 
-// maxCounters is MAX_COUNTERS of maps.h. Pairs beyond it share counter 0.
+// maxCounters is MAX_COUNTERS of maps.h. If more pairs are in use at once, the rest share counter 0.
 const maxCounters = 16384
 
 func mapCounters(m *ebpf.Map) (*counterArray, error) {
@@ -35,7 +43,7 @@ func mapCounters(m *ebpf.Map) (*counterArray, error) {
 	}
 	return &counterArray{
 		cells:   unsafe.Slice((*tracking.Counters)(unsafe.Pointer(unsafe.SliceData(b))), maxCounters),
-		indexes: map[hostService]uint32{}, names: make([]hostService, 1),
+		indexes: map[hostService]uint32{}, owners: make([]counterOwner, 1),
 	}, nil
 }
 
@@ -43,7 +51,7 @@ func mapCounters(m *ebpf.Map) (*counterArray, error) {
 // memory of the process replaces it.
 func (m *counterArray) release() error {
 	type cell struct{ live, open int32 }
-	last := make([]cell, len(m.names))
+	last := make([]cell, len(m.owners))
 	for i := range last {
 		last[i] = cell{m.cells[i].Live.Load(), m.cells[i].Open.Load()}
 	}
@@ -63,34 +71,66 @@ func makePrivate(at unsafe.Pointer, size uintptr) error {
 	return os.NewSyscallError("mmap", err)
 }
 
-// index returns the index of a pair's counter, which never changes.
+// index returns the index of a pair's counter, which stays the same until retain leaves the pair out.
 func (m *counterArray) index(host, service string) uint32 {
 	key := hostService{host, service}
 	m.mu.RLock()
-	n, known := m.indexes[key]
+	n := m.indexes[key]
+	inUse := m.owners[n].inUse
 	m.mu.RUnlock()
-	if known {
+	if inUse {
 		return n
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	n, known = m.indexes[key]
-	if known || len(m.names) == maxCounters {
-		return n
+	if n = m.indexes[key]; n == 0 {
+		n = m.allocate()
 	}
-	n = uint32(len(m.names))
-	m.indexes[key], m.names = n, append(m.names, key)
+	if n != 0 {
+		m.indexes[key], m.owners[n] = n, counterOwner{key, true}
+	}
 	return n
+}
+
+// allocate returns the index of a counter that is zero and that nobody uses, or 0. Counters are reused in turn, so a
+// packet or a snapshot that still refers to a freed one is long gone by then. The caller holds mu.
+func (m *counterArray) allocate() uint32 {
+	if len(m.owners) < maxCounters {
+		m.owners = append(m.owners, counterOwner{})
+		return uint32(len(m.owners) - 1)
+	}
+	for i := 1; i < maxCounters && !m.isFull; i++ {
+		m.next = m.next%(maxCounters-1) + 1
+		if was := m.owners[m.next]; !was.inUse && m.cells[m.next].Open.Load() == 0 {
+			delete(m.indexes, was.hostService)
+			m.cells[m.next].Reset()
+			return m.next
+		}
+	}
+	m.isFull = true
+	return 0
+}
+
+// retain frees the counters of all but these peers, this host, and these services. A freed counter is not reused while
+// flows count in it.
+func (m *counterArray) retain(peers, services map[string]bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for i := range m.owners {
+		o := &m.owners[i]
+		o.inUse = o.inUse && (o.host == "" || peers[o.host]) && services[o.service]
+	}
+	m.isFull = false
 }
 
 // service returns the name of the service that a counter counts.
 func (m *counterArray) service(index uint32) string {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	if int(index) >= len(m.names) {
+	if int(index) >= len(m.owners) {
 		return ""
 	}
-	return m.names[index].service
+	return m.owners[index].service
 }
 
 func (m *counterArray) at(index uint32) *tracking.Counters { return &m.cells[index%maxCounters] }

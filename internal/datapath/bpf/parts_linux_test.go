@@ -106,7 +106,7 @@ func offloadRules(t *testing.T, k *runner, s testAddrs) {
 	key.Protocol = protocolUDP
 	c := key.decodeFlow(&datapathFlow{Since: 3, LastSeen: 4}, 0, 10)
 	require.Equal(t, []any{dpr.UDPNew, 7 * tick, 6 * tick}, []any{c.State, c.Age, c.Idle})
-	require.Empty(t, m.counters.service(uint32(len(m.counters.names))))
+	require.Empty(t, m.counters.service(uint32(len(m.counters.owners))))
 }
 
 func TestSlotsAreReusedLast(t *testing.T) {
