@@ -226,6 +226,29 @@ func TestPaddingIsSent(t *testing.T) {
 	require.GreaterOrEqual(t, w.eth0(w.b).Statistics.RxBytes-before, uint64(1500))
 }
 
+// A packet for an unresolved neighbour takes a raw IP socket, which must not believe what ICMP says about the path.
+func TestForgedErrorsLowerNoMTU(t *testing.T) {
+	w := newWorld(t, Config{})
+	for i, dst := range addrs(w.c) {
+		conn, err := w.c.ListenPacket("udp", netip.AddrPortFrom(dst, 2000).String())
+		require.NoError(t, err)
+		defer conn.Close()
+		require.NoError(t, conn.SetDeadline(time.Now().Add(limit)))
+		echoReply := dprtest.ICMP(addrs(w.a)[i], dst, []uint8{0, 129}[i], 0, 0, dprtest.Options{})
+		require.NoError(t, w.b.Send(dprtest.TooBig(addrs(w.b)[i], echoReply, 1280, dprtest.ShortQuote)))
+		require.Eventually(t, func() bool {
+			routes, _ := w.a.Netlink().RouteGet(dst.AsSlice())
+			return len(routes) > 0 && routes[0].MTU == 1280
+		}, limit, time.Millisecond, "the kernel believes it")
+
+		b := dprtest.UDP(netip.AddrPortFrom(foreign[i], 1000), netip.AddrPortFrom(dst, 2000), dprtest.Options{DF: true, Payload: make([]byte, 1400)})
+		require.Zero(t, w.out.out.sendOne(b, &path{to: dst}))
+		n, _, err := conn.ReadFrom(make([]byte, 1500))
+		require.NoError(t, err)
+		require.Equal(t, 1400, n)
+	}
+}
+
 // The first packet for a neighbour is not lost, and this host is a destination like any other.
 func TestPacketsReachSockets(t *testing.T) {
 	w := newWorld(t, Config{})
