@@ -168,14 +168,6 @@ func (o *localLoad) pendingHandshakes(gap int32, now time.Duration) int32 {
 	return max(gap-o.minGap.Load(), gap-o.lastMinGap.Load(), 0)
 }
 
-// ServedCounts returns the counts of the service's flows in the table that this host serves.
-func (e control) ServedCounts(service string) tracking.SocketCounts {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	here := &e.stateOf(service).local
-	return tracking.SocketCounts{Live: &here.open, Opened: &here.opened}
-}
-
 // OnCountChange makes the engine call f once, when a flow in its table that this host serves next begins or ends. f runs
 // on the packet path, and must neither block nor call the engine. Nil withdraws it.
 func (e control) OnCountChange(f *func()) { e.onCountChange.Store(f) }

@@ -171,12 +171,14 @@ func TestRemovedServiceStaysForItsConnections(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *Node, s *stub) {
 		cfg := smallConfig()
 		cfg.MaxFlows, cfg.Services = n.cfg.MaxFlows, []Service{{Name: "mail", Port: 25}}
-		enginectl.Of(n.engine).ServedCounts("web").Live.Store(1)
+		var live atomic.Int32
+		live.Store(1)
+		require.NoError(t, enginectl.Of(n.engine).SetSocketCounts("web", tracking.SocketCounts{Live: &live}))
 		require.NoError(t, n.Reconfigure(cfg))
 		require.Len(t, n.monitor.changed, 1)
 		n.dropUnused()
 		require.Len(t, n.wiring.applied.Services, 2)
-		enginectl.Of(n.engine).ServedCounts("web").Live.Store(0)
+		live.Store(0)
 		<-time.After(time.Second)
 		s.err = errors.New("map is full")
 		n.dropUnused()

@@ -74,8 +74,6 @@ type Control interface {
 	// SocketStates responds to a peer's queries from the flow table.
 	SocketStates(flows []dpr.FlowKey, states []tracking.SocketState) error
 
-	// ServedCounts returns the counts of a service's flows in the table that this host serves.
-	ServedCounts(service string) tracking.SocketCounts
 	// SetSocketCounts says where this host's own connections of a TCP service are counted.
 	SetSocketCounts(service string, counts tracking.SocketCounts) error
 	// ServingGauge returns the number of connections that this host serves, by its sockets if these
