@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/bench/rewrite"
 	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -92,6 +93,9 @@ func newFeeder(e *dpr.Engine, proto *benchProto, template []byte, batch int) *fe
 
 func (f *feeder) run(n int, flow func(i int) uint32) {
 	headers := f.template[:min(len(f.template), 64)]
+	var h header.Packet
+	h.Parse(f.template)
+	tuple := header.PackedTuple{Src: header.AddrWords(&h.Src), Dst: header.AddrWords(&h.Dst), DstPort: h.DstPort}
 	for i := 0; i < n; i += len(f.pkts) {
 		pkts := f.pkts[:min(len(f.pkts), n-i)]
 		for k := range pkts {
@@ -99,6 +103,11 @@ func (f *feeder) run(n int, flow func(i int) uint32) {
 			p.Off, p.Peer, p.Len = dpr.Headroom, 0, len(f.template)
 			copy(p.Buf[p.Off:], headers)
 			n := flow(i + k)
+			if h.TCPFlags == header.SYN { // the engine verifies its checksums
+				tuple.Src[1], tuple.SrcPort = tuple.Src[1]>>32<<32|uint64(10<<24|n&0xffffff), uint16(40_000+n>>24)
+				header.RewriteTCP(p.Bytes(), int(h.L4), &tuple, false)
+				continue
+			}
 			binary.BigEndian.PutUint32(p.Buf[p.Off+f.proto.client:], 10<<24|n&0xffffff)
 			binary.BigEndian.PutUint16(p.Buf[p.Off+f.proto.port:], uint16(40_000+n>>24))
 		}

@@ -147,6 +147,7 @@ var connectionCaptures = map[string][]captureRun{
 	// equally wrong.
 	"tcp_accecn_handshake": {{
 		service:  captureService(dpr.TCP, 80, "203.0.113.2"),
+		gso:      dpr.GSO{NeedsCsum: true, CsumStart: 20, CsumOffset: 16},
 		verdicts: "fpffpp",
 		states:   states{dpr.Established: 1}, out: 1, open: 1,
 	}},
@@ -302,14 +303,14 @@ var fragmentCaptures = map[string][]captureRun{
 			service:  captureService(dpr.UDP, 51851, "2001:db8::1"),
 			mtu:      1500,
 			verdicts: "ppphpfff",
-			drops:    map[dpr.Reason]uint64{dpr.FragmentLost: 1},
+			deferred: "p",
 			states:   states{dpr.UDPNew: 1, dpr.Fragment: 1}, out: 1, open: 1,
 		},
 		{
 			name:     "replies are for the service, and too long for the tunnel",
 			service:  captureService(dpr.UDP, 51851, "2001:db8::1"),
 			verdicts: "ppphprhh",
-			drops:    map[dpr.Reason]uint64{dpr.FragmentLost: 1},
+			deferred: "p",
 			states:   states{dpr.UDPNew: 1}, out: 1, open: 1,
 		},
 	},
@@ -393,8 +394,8 @@ var errorCaptures = map[string][]captureRun{
 var oddCaptures = map[string][]captureRun{
 	"cksum_ip4_tcp_bad": {{
 		service:  captureService(dpr.TCP, 80, "127.0.0.1"),
-		verdicts: "f",
-		states:   states{dpr.Embryonic: 1}, out: 1, open: 1,
+		verdicts: "d",
+		drops:    map[dpr.Reason]uint64{dpr.BadChecksum: 1},
 	}},
 	// Two segments are left, so this address is only a waypoint.
 	"cksum_ip6_route0_tcp_good": {

@@ -81,7 +81,7 @@ func (r *captureRun) test(t *testing.T, file captures.File) {
 		}
 		for _, p := range b.takeDeferred() {
 			extra.WriteByte(verdictLetters[p.Verdict])
-			i := slices.IndexFunc(held, func(in []byte) bool { return isSameWithLowerTTL(in, p.Bytes()) })
+			i := slices.IndexFunc(held, func(in []byte) bool { return slices.Equal(in, p.Bytes()) || isSameWithLowerTTL(in, p.Bytes()) })
 			require.GreaterOrEqual(t, i, 0, "no packet that was held: %s", dprtest.Describe(p.Bytes()))
 			held = slices.Delete(held, i, i+1)
 		}

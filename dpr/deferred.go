@@ -8,108 +8,157 @@ import (
 	"github.com/carom-dpr/carom/internal/flowtable"
 )
 
-// These limit the fragments that wait for their first one. A sender of nothing but later
-// fragments can make the engine keep 64 packets for a second.
+// A deferredPacket leaves the engine later than the call of Process that it came in with.
+type deferredPacket struct {
+	data []byte
+	peer PeerID
+	mode ForwardingMode
+	// verdict is Hold for a fragment that has yet to be sent along route, the route of its first fragment.
+	verdict Verdict
+	route   route
+}
+
+// maxReady has room for the fragments of a whole batch of the longest packets.
+const maxReady = 4096
+
+// A readyQueue has the deferred packets that can go, in order: the later fragments of packets that had to be
+// fragmented, and fragments that have waited for their first one.
+type readyQueue struct {
+	length atomic.Int32
+	mu     sync.Mutex
+	list   []deferredPacket // the buffers are reused
+	head   int              // the index of the oldest packet
+}
+
+// push adds a packet, whose bytes fill appends to an empty slice. It fails if the queue is full.
+func (q *readyQueue) push(d deferredPacket, fill func([]byte) []byte) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	i := q.head + int(q.length.Load())
+	if i == maxReady {
+		return false
+	}
+	if i == len(q.list) {
+		q.list = append(q.list, deferredPacket{})
+	}
+	d.data = fill(q.list[i].data[:0])
+	q.list[i] = d
+	q.length.Add(1)
+	return true
+}
+
+// pop copies the oldest packet into p, and its route into r. It fails if there is none.
+func (q *readyQueue) pop(p *Packet, r *route) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.length.Load() == 0 {
+		return false
+	}
+	d := &q.list[q.head]
+	*p, *r = Packet{Buf: p.Buf, Off: Headroom, Peer: d.peer, Mode: d.mode, Verdict: d.verdict}, d.route
+	if Headroom+len(d.data) <= len(p.Buf) {
+		p.Len = copy(p.Buf[Headroom:], d.data)
+	}
+	if q.head++; q.length.Add(-1) == 0 {
+		q.head = 0
+	}
+	return true
+}
+
+// Only the first fragment of a datagram has ports, so those that overtake it must wait. Nothing tells them from a
+// stranger's fragments, whose first one never comes. So they wait in rings, which a secret hash of the client's address
+// chooses, as in stochastic fair queueing (McKenney, 1990), and a new fragment displaces the oldest one of its ring. A
+// displaced fragment is not lost: it goes to this host's kernel, for which its datagram may be.
 const (
-	maxDeferred = 64
+	heldRings = 64
+	// heldRingLen is more than the fragments of the longest datagram on an Ethernet.
+	heldRingLen = 64
 	// holdTime is far longer than any reordering, and shorter than the time after which a
 	// sender repeats a lost datagram (RFC 6298, section 2.1: 1 s).
 	holdTime = time.Second
 )
 
-// A deferredQueue holds packets that leave the engine later than the call of Process that they came in with: fragments
-// that wait for the first one of their datagram, and the later fragments of packets that had to be fragmented.
-type deferredQueue struct {
-	ready atomic.Int32 // packets that can go
-	held  atomic.Int32 // packets that wait for their first fragment
-	mu    sync.Mutex
-	list  []deferredPacket // buffers are reused
-	n     int              // list[:n] are in use
-}
-
-// A deferredPacket is one packet that waits.
-type deferredPacket struct {
-	data  []byte
-	key   flowtable.Key
-	route route // that of the first fragment, once it has come
-	// A fragment that the engine has made is finished: it has its verdict, peer and mode.
-	finished bool
-	verdict  Verdict
-	peer     PeerID
-	mode     ForwardingMode
-	ready    bool
-	expires  time.Duration
-}
-
-// add returns room for one more packet, or nil if too many wait already.
-func (x *deferredQueue) add(data []byte) *deferredPacket {
-	if x.n == maxDeferred {
-		return nil
+// heldFragments are the fragments that wait for their first one. Their lock is taken before that of a readyQueue.
+type heldFragments struct {
+	length atomic.Int32
+	mu     sync.Mutex
+	rings  [heldRings]struct {
+		slots []heldFragment // nil until the ring is used
+		next  int            // the oldest slot, which is filled next
 	}
-	if x.n == len(x.list) {
-		x.list = append(x.list, deferredPacket{})
-	}
-	slot := &x.list[x.n]
-	*slot = deferredPacket{data: append(slot.data[:0], data...)}
-	x.n++
-	return slot
 }
 
-func (x *deferredQueue) remove(i int) {
-	x.n--
-	x.list[i], x.list[x.n] = x.list[x.n], x.list[i]
+type heldFragment struct {
+	data    []byte // empty in a free slot
+	peer    PeerID
+	mode    ForwardingMode
+	key     flowtable.Key
+	expires time.Duration
 }
 
-// expire drops the fragments that waited in vain and returns their number.
-func (x *deferredQueue) expire(now time.Duration) (lost int) {
-	if x.held.Load() == 0 {
-		return 0
-	}
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	for i := x.n - 1; i >= 0; i-- {
-		if s := &x.list[i]; !s.ready && s.expires <= now {
-			x.remove(i)
-			x.held.Add(-1)
-			lost++
-		}
-	}
-	return lost
+func (c *callState) heldRingOf(key *flowtable.Key) uint64 {
+	return c.engine.table.Hash(&flowtable.Key{Client: key.Client}) >> 32 % heldRings
 }
 
-// release lets the packets go that waited for the key.
-func (x *deferredQueue) release(key flowtable.Key, r *route, now time.Duration) {
-	if x.held.Load() == 0 {
+// holdFragment keeps a copy of a fragment until its first one comes.
+func (c *callState) holdFragment(p *Packet, key *flowtable.Key) {
+	held := &c.engine.held
+	held.mu.Lock()
+	defer held.mu.Unlock()
+	ring := &held.rings[c.heldRingOf(key)]
+	if ring.slots == nil {
+		ring.slots = make([]heldFragment, heldRingLen)
+	}
+	f := &ring.slots[ring.next]
+	ring.next = (ring.next + 1) % heldRingLen
+	if len(f.data) > 0 {
+		c.freeFragment(f, nil)
+	}
+	*f = heldFragment{append(f.data, p.Bytes()...), p.Peer, p.Mode, *key, c.now + holdTime}
+	held.length.Add(1)
+	p.Verdict = Hold
+}
+
+// releaseFragments lets the held fragments of a datagram follow the first one.
+func (c *callState) releaseFragments(key *flowtable.Key, r *route) {
+	held := &c.engine.held
+	if held.length.Load() == 0 {
 		return
 	}
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	for i := range x.list[:x.n] {
-		if s := &x.list[i]; !s.ready && s.key == key && s.expires > now {
-			s.ready, s.route = true, *r
-			x.held.Add(-1)
-			x.ready.Add(1)
+	held.mu.Lock()
+	defer held.mu.Unlock()
+	ring := &held.rings[c.heldRingOf(key)]
+	for i := range ring.slots {
+		if f := &ring.slots[(ring.next+i)%heldRingLen]; len(f.data) > 0 && f.key == *key && f.expires > c.now {
+			c.freeFragment(f, r)
 		}
 	}
 }
 
-// take copies a packet that can go into p. Unless it is finished, r says where it goes. take fails if there is none.
-func (x *deferredQueue) take(p *Packet, r *route) (finished, ok bool) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	for i := x.n - 1; i >= 0; i-- {
-		s := &x.list[i]
-		if !s.ready {
-			continue
+// expireFragments frees the fragments that have waited in vain.
+func (c *callState) expireFragments() {
+	held := &c.engine.held
+	held.mu.Lock()
+	defer held.mu.Unlock()
+	for _, ring := range &held.rings {
+		for i := range ring.slots {
+			if f := &ring.slots[i]; len(f.data) > 0 && f.expires <= c.now {
+				c.freeFragment(f, nil)
+			}
 		}
-		*p = Packet{Buf: p.Buf, Off: Headroom, Peer: s.peer, Mode: s.mode, Verdict: s.verdict}
-		*r, finished = s.route, s.finished
-		if Headroom+len(s.data) <= len(p.Buf) {
-			p.Len = copy(p.Buf[Headroom:], s.data)
-		}
-		x.remove(i)
-		x.ready.Add(-1)
-		return finished, true
 	}
-	return false, false
+}
+
+// freeFragment makes a held fragment ready to go along a route. Without a route it goes back to the kernel, or is
+// dropped if a peer has sent it.
+func (c *callState) freeFragment(f *heldFragment, r *route) {
+	d := deferredPacket{peer: f.peer, mode: f.mode, verdict: Pass}
+	if r != nil {
+		d.verdict, d.route = Hold, *r
+	}
+	if r == nil && f.peer != 0 || !c.ready.push(d, func(b []byte) []byte { return append(b, f.data...) }) {
+		c.count[firstReason+int(FragmentLost)]++
+	}
+	f.data = f.data[:0]
+	c.engine.held.length.Add(-1)
 }

@@ -88,7 +88,11 @@ func newFixtureWith(t *testing.T, cfg dpr.Config, opts enginectl.Options) *fixtu
 	)
 	e, err := enginectl.New(cfg, opts)
 	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, e.Close()) })
+	t.Cleanup(func() {
+		if !t.Failed() { // a panic may have left a table locked
+			require.NoError(t, e.Close())
+		}
+	})
 	b := &fixture{t: t, Engine: e, Control: enginectl.Of(e), now: time.Now(), policy: sendTo("h2")}
 	require.NoError(t, e.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3"}}))
 	for _, s := range []string{"web", "dns"} {

@@ -13,7 +13,7 @@ type (
 // BeginProcess begins a call of Process. The returned function finishes it with the services and
 // peers as they are now, even if they change in between.
 func (e *Engine) BeginProcess(now time.Time) func([]Packet) {
-	b := e.startBatch(now)
+	b := e.startBatch(now, &e.ready)
 	return func(pkts []Packet) {
 		b.run(pkts)
 		e.finishBatch(b)
@@ -22,7 +22,7 @@ func (e *Engine) BeginProcess(now time.Time) func([]Packet) {
 
 // Predicts processes a packet, and reports whether that needed neither the parser nor a lock.
 func (e *Engine) Predicts(p Packet, now time.Time) bool {
-	b := e.startBatch(now)
+	b := e.startBatch(now, &e.ready)
 	defer e.finishBatch(b)
 	b.hdrs[0].Version = 0
 	b.run([]Packet{p})
@@ -31,13 +31,13 @@ func (e *Engine) Predicts(p Packet, now time.Time) bool {
 
 // DeferredCounts returns the counts of held packets, which let most calls skip a lock.
 func (e *Engine) DeferredCounts() [2]int32 {
-	return [2]int32{e.deferred.held.Load(), e.deferred.ready.Load()}
+	return [2]int32{e.held.length.Load(), e.ready.length.Load()}
 }
 
 // BlockHolding makes calls of Process wait before they hold a fragment.
 func (e *Engine) BlockHolding() (unblock func()) {
-	e.deferred.mu.Lock()
-	return e.deferred.mu.Unlock
+	e.held.mu.Lock()
+	return e.held.mu.Unlock
 }
 
 // Entries returns the lengths of the flow table and of the NAT table.

@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -83,6 +84,17 @@ func putClientSegment(p *dpr.Packet, from netip.AddrPort, flags dprtest.Flags, s
 	copy(p.Bytes()[12:], from.Addr().AsSlice())
 	binary.BigEndian.PutUint16(p.Bytes()[20:], from.Port())
 	binary.BigEndian.PutUint32(p.Bytes()[24:], seq)
+	repairChecksums(p.Bytes())
+}
+
+// repairChecksums corrects a packet whose bytes a test has changed.
+func repairChecksums(b []byte) {
+	var h header.Packet
+	h.Parse(b)
+	if h.Version == 4 {
+		header.IPv4(b).ComputeChecksum()
+	}
+	header.PutChecksum(b[h.L4:], h.Proto, &h.Src, &h.Dst)
 }
 
 // If data was lost on the way here, the flow still follows the data after it. Then the
@@ -109,4 +121,105 @@ func TestFlowEndsByQueryAfterASequenceJump(t *testing.T) {
 	require.Zero(t, c.openFlows("h2", "web"))
 	c.run(11 * time.Second)
 	require.Zero(t, c.countFlows())
+}
+
+// No server replies to these, so a peer that got one would seem to be silent.
+func TestSYNsThatStacksIgnoreDecideNothing(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		wrongHeader := tcp(syn, 1000, 0)
+		wrongHeader[10]++
+		for _, data := range [][]byte{dprtest.TCP(h.from, h.to, dprtest.Options{Flags: syn, Checksum: dprtest.ChecksumWrong}), wrongHeader} {
+			require.Equal(t, dpr.Drop, h.fromNetwork(data).Verdict)
+		}
+		require.EqualValues(t, 2, h.Stats().Drops[dpr.BadChecksum])
+		for _, flags := range []dprtest.Flags{syn | rst, syn | dprtest.FIN} {
+			require.Equal(t, dpr.Local, h.send(flags, 1000, 0).Verdict)
+		}
+		require.Zero(t, h.countFlows())
+
+		partial := packet(dprtest.TCP(h.from, h.to, dprtest.Options{Flags: syn, Checksum: dprtest.ChecksumPartial}))
+		partial.GSO = dpr.GSO{NeedsCsum: true, CsumStart: uint16(partial.Len - 20), CsumOffset: 16}
+		require.Equal(t, dpr.Forward, h.process(partial).Verdict, "the kernel trusts its sender")
+	})
+}
+
+// A client can find other SYNs that all servers ignore, and send a good one once the peer has been left.
+func TestReplyToAnotherSYNIsNoEvidence(t *testing.T) {
+	for sendsAnother, want := range map[bool][]tracking.RescueKind{false: {tracking.RescuedByRedispatch}, true: nil} {
+		eachFamily(t, func(t *testing.T, h handshake) {
+			require.Equal(t, dpr.Local, h.leaveH2().Verdict)
+			if sendsAnother {
+				require.Equal(t, dpr.Local, h.send(syn, 1000, 0).Verdict)
+			}
+			h.fromNetwork(h.accept(7000))
+			require.Equal(t, dpr.Local, h.send(ack, 1001, 7001).Verdict)
+			require.Equal(t, want, h.rescueKinds())
+		})
+	}
+}
+
+func TestMappedAddressesAreNotIPv4(t *testing.T) {
+	b := newFixture(t, small)
+	b.connect()
+	reset := tcpFrom(client6, rst, 1, 0)
+	*(*[16]byte)(reset[8:]), *(*[16]byte)(reset[24:]) = client.Addr().As16(), vip.Addr().As16()
+	require.Equal(t, dpr.Drop, b.fromNetwork(reset).Verdict)
+	require.Equal(t, dpr.Established, b.onlyFlow().State)
+}
+
+// With 65,536 segments an attacker hits any window. Even the exact numbers must neither move a connection, nor let a
+// flood evict it, while its host has a socket.
+func TestOnlyTheServingHostEndsAConnection(t *testing.T) {
+	flood := func(b *fixture) {
+		for port := range 1000 {
+			b.send(tcpFrom(clientPort(1+port), syn, 0, 0))
+		}
+	}
+	for name, forge := range map[string]func(b *fixture){
+		"RST":      func(b *fixture) { b.send(tcp(rst, 1, 0)) },
+		"RST, SYN": func(b *fixture) { b.send(tcp(rst, 1, 0), tcp(syn, 1<<30, 0), tcp(syn, 1<<30, 0)) },
+		"FIN, SYN": func(b *fixture) { b.send(tcp(finAck, 1, 0), tcp(syn, 1<<30, 0), tcp(rst, 1<<30+1, 0), tcp(syn, 5, 0)) },
+		"a firewall's reset": func(b *fixture) {
+			b.replyFromH2(dprtest.Options{Flags: rst})
+			b.replyFromH2(dprtest.Options{Flags: rstAck, Ack: 1})
+		},
+	} {
+		t.Run("entry host/"+name, func(t *testing.T) {
+			c := newQueryFixture(t, small)
+			c.sockets[client] = tracking.Open
+			c.connect()
+			c.run(2 * time.Second)
+			c.choose("h3")
+			forge(c.fixture)
+			flood(c.fixture)
+			c.run(time.Hour)
+			c.requireForward(c.fromNetwork(tcp(ack, 1, 10)), "h2")
+		})
+	}
+	const forged = 1 << 30
+	for name, forge := range map[string]func(c *connection){
+		"a SYN proxy": func(c *connection) {
+			c.request(dprtest.Options{Flags: syn, Seq: forged})
+			c.reply(dprtest.Options{Flags: syn | ack, Seq: 5, Ack: forged + 1})
+			c.request(dprtest.Options{Flags: rst, Seq: forged + 1})
+		},
+		"a firewall's reset": func(c *connection) {
+			c.request(dprtest.Options{Flags: syn, Seq: forged})
+			c.request(dprtest.Options{Flags: ack, Seq: forged + 1})
+			c.reply(dprtest.Options{Flags: rstAck, Seq: 5, Ack: forged + 1})
+			c.request(dprtest.Options{Flags: syn, Seq: 2 * forged})
+		},
+	} {
+		t.Run("serving host/"+name, func(t *testing.T) {
+			c := newNATFixture(t, small, true).dial(viaL2, client).accept()
+			c.exchange()
+			forge(c)
+			flood(c.fixture)
+			state := []tracking.SocketState{tracking.Unknown}
+			require.NoError(t, c.SocketStates([]dpr.FlowKey{c.outer}, state))
+			require.Equal(t, tracking.Open, state[0])
+			c.wait(time.Hour)
+			c.exchange()
+		})
+	}
 }

@@ -31,8 +31,8 @@ func FuzzFragments(f *testing.F) {
 		for _, step := range steps {
 			r.step(step)
 		}
-		r.advance(2 * time.Second)
-		require.Equal(t, r.refused+r.held-r.released, int(r.Stats().Drops[dpr.FragmentLost]))
+		r.step(0xff)
+		require.Equal(t, r.held-r.released, int(r.Stats().Drops[dpr.FragmentLost]))
 	})
 }
 
@@ -63,8 +63,9 @@ type fragmentRun struct {
 	waiting   []waiter
 	room      []dpr.Packet
 	uplink    bool
-	// The numbers of fragments that had to wait, that were released, and that found no room.
-	held, released, refused int
+	releases  bool // a first fragment has just come; other fragments that come out have expired or were displaced
+	// The numbers of fragments that had to wait, and that have come out again.
+	held, released int
 }
 
 // A destination is where the first fragment of a datagram went, and when the last one was seen.
@@ -88,7 +89,12 @@ func (r *fragmentRun) step(step byte) {
 	switch {
 	case step&0x80 != 0:
 		r.advance(time.Duration(step&0x7f) * 20 * time.Millisecond)
-		r.waiting = slices.DeleteFunc(r.waiting, func(w waiter) bool { return r.now.Sub(w.since) >= time.Second })
+		r.takeReleased()
+		r.waiting = slices.DeleteFunc(r.waiting, func(w waiter) bool {
+			isOver := r.now.Sub(w.since) >= time.Second
+			require.True(r.t, w.uplink || !isOver, "the kernel has not got it")
+			return isOver
+		})
 	case step&0x40 != 0:
 		r.uplink = !r.uplink
 		r.choose([]string{"h2", "h3", "self", "h2"}[step&3])
@@ -109,8 +115,6 @@ func (r *fragmentRun) fragment(datagram, index int) {
 		r.waiting = append(r.waiting, waiter{datagram, in, r.uplink, r.now})
 	case p.Verdict == dpr.Drop && r.Stats().Drops[dpr.NotService] > refusals:
 		require.True(r.t, r.uplink)
-	case p.Verdict == dpr.Drop:
-		r.refused++
 	case index == 0:
 		r.went[datagram] = destination{p.Verdict, p.Peer, r.now}
 		require.True(r.t, sameButTTL(in, p.Bytes()))
@@ -118,14 +122,20 @@ func (r *fragmentRun) fragment(datagram, index int) {
 		require.True(r.t, known)
 		r.requireDestination(&waiter{datagram, in, r.uplink, r.now}, &p)
 	}
+	r.releases = index == 0
+	r.takeReleased()
+	r.releases = false
+	if index == 0 && p.Verdict != dpr.Drop {
+		for _, w := range r.waiting {
+			require.True(r.t, datagram != w.datagram || w.uplink && r.Stats().Drops[dpr.FragmentLost] > 0, "it waits for what is here")
+		}
+	}
+}
+
+func (r *fragmentRun) takeReleased() {
 	for n := r.TakeDeferred(r.room, r.now); n > 0; n = r.TakeDeferred(r.room, r.now) {
 		for i := range r.room[:n] {
 			r.free(&r.room[i])
-		}
-	}
-	if index == 0 && p.Verdict != dpr.Drop {
-		for _, w := range r.waiting {
-			require.NotEqual(r.t, datagram, w.datagram, "it waits for what is here")
 		}
 	}
 }
@@ -141,7 +151,11 @@ func (r *fragmentRun) send(in []byte) dpr.Packet {
 func (r *fragmentRun) free(p *dpr.Packet) {
 	for i := range r.waiting {
 		if w := r.waiting[i]; sameButTTL(w.data, p.Bytes()) && w.uplink == (p.Peer == r.PeerID("h3") && p.Verdict != dpr.Forward) {
-			r.requireDestination(&w, p)
+			if r.releases {
+				r.requireDestination(&w, p)
+			} else {
+				require.Equal(r.t, dpr.Pass, p.Verdict)
+			}
 			r.waiting = slices.Delete(r.waiting, i, i+1)
 			r.released++
 			return

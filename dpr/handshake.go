@@ -18,8 +18,7 @@ type handshake struct {
 	key   flowtable.Key
 	isn   uint32
 	stage stage
-	tried [maxTries]PeerID // the last one has the flow now
-	tries uint8
+	tried attempts
 	next  PeerID // where a refused SYN goes
 
 	retransmits     uint8
@@ -32,6 +31,10 @@ type handshake struct {
 	wasDue          time.Duration // the last due time that has come
 	firstAck        time.Duration // when an ACK first came before that SYN-ACK; 0 for never
 	isWaiting       bool          // it is among the waiting ones
+	// isInconclusive says that the next host has got a SYN from the client, besides the saved one. Its reply then
+	// proves nothing against the silent host, since no server may reply to the saved SYN.
+	isInconclusive bool
+	movesClient    bool // see placement
 
 	gso    GSO
 	length uint8
@@ -65,7 +68,23 @@ const (
 	maxRescues = 1024
 )
 
-func (s *handshake) host() PeerID { return s.tried[s.tries-1] }
+// attempts are the hosts that have got a SYN, in order. There is room for maxTries peers and for this host, whose
+// server may become healthy after all of them were tried.
+type attempts struct {
+	hosts [maxTries + 1]PeerID
+	n     uint8
+}
+
+// add records an attempt. Beyond the limit it replaces the last one, so no caller has to count.
+func (a *attempts) add(host PeerID) {
+	a.n = min(a.n+1, uint8(len(a.hosts)))
+	a.hosts[a.n-1] = host
+}
+
+func (a *attempts) all() excludedHosts { return a.hosts[:a.n] }
+
+// host returns the host that has the flow now.
+func (s *handshake) host() PeerID { return s.tried.hosts[s.tried.n-1] }
 
 // awaitsReply reports whether a client's ACK has to wait, since the SYN-ACK that it must be compared with may be behind
 // it in the queue. The wait is limited, because that SYN-ACK may also have missed the engine.
@@ -79,7 +98,7 @@ func (s *handshake) awaitsReply(now time.Duration) bool {
 // handshakeTable is a direct-mapped table. Its lock may be taken while a shard is locked, but not the other way round.
 type handshakeTable struct {
 	due atomic.Int64 // the earliest due time; 0 if none is waiting
-	// wake tells the Router that due is earlier than it was.
+	// wake tells the Router that TakeDeferred is due earlier than it was.
 	wake    chan struct{}
 	rescues chan tracking.Rescue
 

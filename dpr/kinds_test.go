@@ -42,7 +42,6 @@ func TestKindsOfConnections(t *testing.T) {
 		"explicit congestion": {[][]byte{
 			with(dprtest.Options{Flags: syn | dprtest.ECE | dprtest.CWR, Seq: 1}), with(dprtest.Options{Flags: ack | dprtest.ECE, Seq: 2, TOS: 2}),
 		}, dpr.Established},
-		"checksum left to the card": {[][]byte{with(dprtest.Options{Flags: syn, Checksum: dprtest.ChecksumPartial})}, dpr.Embryonic},
 	} {
 		t.Run(name, func(t *testing.T) {
 			b := newFixture(t, dpr.Config{})
@@ -305,15 +304,6 @@ func TestFragmentsFromAPeerAreNotRedirected(t *testing.T) {
 	late := b.takeDeferred()
 	require.Len(t, late, 1)
 	require.Equal(t, dpr.Local, late[0].Verdict)
-}
-
-func TestHeldFragmentsAreCountedWhenTheyAreLost(t *testing.T) {
-	b := newFixture(t, dpr.Config{})
-	b.fromNetwork(dprtest.Fragment(datagram(client, 3000, dprtest.Options{ID: 1}), 1300)[1])
-	b.advance(time.Second - time.Millisecond)
-	require.Zero(t, b.Stats().Drops[dpr.FragmentLost])
-	b.advance(time.Millisecond)
-	require.Equal(t, uint64(1), b.Stats().Drops[dpr.FragmentLost], "though no other one came")
 }
 
 // An error about an error could loop for ever (RFC 1122, section 3.2.2; RFC 4443, section

@@ -54,7 +54,7 @@ func within(a, b uint32, window int32) bool { d := int32(a - b); return -window 
 // packet handles a client's packet, and returns where it goes: a host, "local", or "reset".
 func (m *model) packet(from netip.AddrPort, flags dprtest.Flags, seq uint32, payload int, choice string, now time.Time) string {
 	f := m.flows[from]
-	opens := flags&(syn|ack) == syn
+	opens := flags&(syn|ack|rst|dprtest.FIN) == syn
 	if f != nil && f.host != "local" && !slices.Contains(m.hosts, f.host) {
 		delete(m.flows, from)
 		f = nil
@@ -75,17 +75,10 @@ func (m *model) packet(from netip.AddrPort, flags dprtest.Flags, seq uint32, pay
 		if !slices.Contains(m.hosts, choice) {
 			choice = "local"
 		}
-		if choice == "local" && flags&rst != 0 { // the stack ignores it
-			delete(m.flows, from)
-			return choice
-		}
 		if choice != "local" {
 			payload = 0 // it is cut off
 		}
 		f = &modelFlow{state: "embryonic", host: choice, isn: seq, next: seq + 1 + uint32(payload), seen: now}
-		if flags&dprtest.FIN != 0 {
-			f.next++
-		}
 		f.begin()
 		m.flows[from] = f
 		return f.host
@@ -102,13 +95,13 @@ func (m *model) packet(from netip.AddrPort, flags dprtest.Flags, seq uint32, pay
 func (f *modelFlow) follow(flags dprtest.Flags, seq uint32, payload int) {
 	open := f.state == "established" || f.state == "unconfirmed"
 	switch {
-	case flags&(syn|ack) == syn:
+	case flags&(syn|ack|rst|dprtest.FIN) == syn:
 		if f.state == "closed" && f.socketGone {
 			f.state, f.socketGone, f.seqJumped = "embryonic", false, false
 			f.begin()
 		}
 		if f.state == "closing" && seq != f.isn { // the host stays, in case the SYN is forged
-			f.state, f.seqJumped = "embryonic", false
+			f.state, f.seqJumped, f.next, open = "established", false, seq+1, true
 			f.begin()
 		}
 		if f.state == "embryonic" {
@@ -119,7 +112,11 @@ func (f *modelFlow) follow(flags dprtest.Flags, seq uint32, payload int) {
 		}
 	case flags&rst != 0:
 		if within(seq, f.next, 64<<10) && !f.seqJumped {
-			f.state, f.late, f.socketGone = "closed", false, false
+			next := "closed"
+			if f.host != "local" && (open || f.state == "closing") { // only its host knows
+				next = "closing"
+			}
+			f.state, f.late, f.socketGone = next, false, false
 			f.end()
 		}
 	case flags&ack == 0:

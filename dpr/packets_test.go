@@ -72,25 +72,41 @@ func TestFragmentsInAnyOrder(t *testing.T) {
 	}
 }
 
+// A fragment whose first one does not come goes to the kernel after a second, unless a peer has sent it.
 func TestLaterFragmentsAlone(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	frags := dprtest.Fragment(datagram(client, 3000, dprtest.Options{ID: 1}), 1300)
 	require.Equal(t, dpr.Hold, b.fromNetwork(frags[1]).Verdict)
-	require.Equal(t, dpr.Hold, b.fromNetwork(frags[2]).Verdict)
+	require.Equal(t, dpr.Hold, b.fromPeer("h3", frags[2]).Verdict)
+	b.advance(time.Second - time.Millisecond)
 	require.Empty(t, b.takeDeferred())
-	b.advance(2 * time.Second)
-	b.requireForward(b.fromNetwork(frags[0]), "h2")
-	require.Empty(t, b.takeDeferred(), "they waited too long")
-	// Only a few may wait.
-	held := 0
-	for id := range 1000 {
-		f := dprtest.Fragment(datagram(client, 3000, dprtest.Options{ID: uint16(id + 2)}), 1300)
-		if b.fromNetwork(f[1]).Verdict == dpr.Hold {
-			held++
+	b.advance(time.Millisecond)
+	late := b.takeDeferred()
+	require.Len(t, late, 1)
+	require.Equal(t, dpr.Pass, late[0].Verdict)
+	require.Equal(t, frags[1], late[0].Bytes())
+	require.EqualValues(t, 1, b.Stats().Drops[dpr.FragmentLost])
+	require.Zero(t, b.DeferredCounts())
+}
+
+func TestStrangersFragmentsDisplaceNoOthers(t *testing.T) {
+	for _, ends := range [][2]netip.AddrPort{{client, dns}, {client6, dns6}} {
+		b, stranger := newFixture(t, small), netip.AddrPortFrom(ends[0].Addr().Next(), 9)
+		first, second := twoFragments(ends[0], ends[1], 1)
+		b.send(second)
+		passed := 0
+		for id := range uint16(10_000) {
+			_, stray := twoFragments(stranger, ends[1], id)
+			require.Equal(t, dpr.Hold, b.fromNetwork(stray).Verdict)
+			for _, p := range b.takeDeferred() {
+				require.Equal(t, dpr.Pass, p.Verdict)
+				passed++
+			}
 		}
+		require.Equal(t, 10_000-64, passed, "displaced fragments are the kernel's")
+		b.requireForward(b.fromNetwork(first), "h2")
+		require.Equal(t, dpr.Forward, b.takeDeferred()[0].Verdict)
 	}
-	require.Equal(t, 64, held)
-	require.Equal(t, uint64(1000-64+2), b.Stats().Drops[dpr.FragmentLost])
 }
 
 func TestTwoClientsWithOneID(t *testing.T) {
@@ -354,14 +370,16 @@ func TestExtensionHeaders(t *testing.T) {
 	require.Equal(t, dpr.Pass, p.Verdict, "a stop on its way is the kernel's to judge")
 }
 
+// Only the checksums of SYNs are verified. The serving host's stack must be able to do that for the other packets.
 func TestWrongChecksumsStayWrong(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
-	in := dprtest.TCP(client, vip, dprtest.Options{Flags: syn, Checksum: dprtest.ChecksumWrong})
+	b.connect()
+	in := dprtest.TCP(client, vip, dprtest.Options{Flags: ack, Seq: 1, Checksum: dprtest.ChecksumWrong})
 	p := b.fromNetwork(in)
 	require.Equal(t, dpr.Forward, p.Verdict)
 	require.Equal(t, in[20:], p.Bytes()[20:])
 	require.Error(t, dprtest.Check(p.Bytes()))
-	bad := tcp(syn, 1, 0)
+	bad := tcp(ack, 1, 0)
 	bad[10] ^= 0x55 // the IPv4 header's checksum
 	p = b.fromNetwork(bad)
 	require.Error(t, dprtest.Check(p.Bytes()), "lowering the TTL must not repair it")

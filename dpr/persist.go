@@ -14,25 +14,25 @@ import (
 // Persistence works as in IPVS. A client's first flow is placed by load, and leaves a template that its other flows
 // follow. The engine does not see when flows end, so the node renews the templates of open ones, and expires the rest.
 //
+// Anybody can forge a SYN in a client's name. So a SYN only proposes another host, and the client is moved there when
+// it has acknowledged that host's SYN-ACK.
+//
 // Nothing is evicted, since a SYN or a datagram does not tell whether its client is real. While the table is full, new
 // clients are placed by a stateless rule, much as SYN cookies stand in for a full queue.
 
 // A templateTable has the persistence templates of all services: for this host's frontends, and copies of those that
 // peers have sent.
 //
-// An entry's key has no ports. Its Peer is the hash of its host, and its Seq the time of its last use. Its ISN is that
-// of the SYN which has placed it, and the template follows that SYN if it is redispatched. A shard's lock may be taken
+// An entry's key has no ports. Its Peer is the hash of its host, and its Seq the time of its last use. Its ISN is the hash
+// of the proposed host, to which the client's flows go while its own cannot serve them. A shard's lock may be taken
 // while any other is held.
 type templateTable struct {
 	table  atomic.Pointer[flowtable.Table] // nil until a service is persistent
 	fullAt atomic.Int64                    // when a client last found no room, since the engine's epoch; 0 for never
 }
 
-// The flags of a template.
-const (
-	provisional = 1 << iota // see tracking.Template
-	hasISN                  // a SYN has placed it
-)
+// provisional is the only flag of a template; see tracking.Template.
+const provisional = 1
 
 // flowsPerTemplate is Config.MaxFlows divided by the size of the table.
 const flowsPerTemplate = 4
@@ -86,17 +86,12 @@ func (s *templateSlot) bind(host, used uint32, isProvisional bool) bool {
 		}
 	}
 	s.entry.Bind(host, used)
-	s.entry.ClearFlags(provisional | hasISN)
+	s.entry.ISN = host
+	s.entry.ClearFlags(provisional)
 	if isProvisional {
 		s.entry.SetFlags(provisional)
 	}
 	return true
-}
-
-// recordSYN records the SYN that has placed the client.
-func (s *templateSlot) recordSYN(isn uint32) {
-	s.entry.ISN = isn
-	s.entry.SetFlags(hasISN)
 }
 
 // wasFull reports whether a client that had no room may still count on persistence.
@@ -116,9 +111,6 @@ func (d *decider) placePersistent(j *job, r constraints) placement {
 	if !isNew {
 		slot.entry.SetSeq(d.millis)
 		if at, holds := d.followTemplate(j, r.findHash(slot.entry.Peer())); holds {
-			if at.outcome == onTrial {
-				slot.recordSYN(j.hdr.Seq)
-			}
 			return at
 		}
 	}
@@ -126,7 +118,9 @@ func (d *decider) placePersistent(j *job, r constraints) placement {
 		t.markFull(d.now)
 	}
 	at, found := placement{}, false
-	if isNew && t.wasFull(r.Persistence, d.now) {
+	if !isNew {
+		at.peer, found = d.findUsable(j, r.findHash(slot.entry.ISN))
+	} else if t.wasFull(r.Persistence, d.now) {
 		at.peer, found = d.placeStateless(j, r)
 	}
 	if !found {
@@ -134,12 +128,16 @@ func (d *decider) placePersistent(j *job, r constraints) placement {
 	}
 	switch host := d.findCandidate(r, at.peer); {
 	case slot.entry == nil:
-	case host != nil && at.outcome < rejected:
+	case host == nil || at.outcome >= rejected:
+		if isNew {
+			slot.Delete(slot.entry)
+		}
+	case isNew || !isSYN(j.hdr): // UDP has no handshake
 		slot.bind(host.Hash, d.millis, isNew && r.TemplatesUnsynced)
-		slot.recordSYN(j.hdr.Seq)
-	case isNew:
-		slot.Delete(slot.entry)
+	default:
+		slot.entry.ISN = host.Hash
 	}
+	at.movesClient = true
 	return at
 }
 
@@ -154,13 +152,16 @@ func (d *decider) followTemplate(j *job, host *tracking.Candidate) (at placement
 	case canGo:
 		return placement{peer: peer}, true
 	case d.canTry(j, host.ID): // it has served this client, and may have been ejected for others
-		return placement{peer, onTrial}, true
+		return placement{peer: peer, outcome: onTrial, movesClient: true}, true
 	}
 	return placement{outcome: delayed}, host.Awaited
 }
 
-// findUsable returns the peer of a host, and whether a flow can go there now.
+// findUsable returns the peer of a host, which may be nil, and whether a flow can go there now.
 func (d *decider) findUsable(j *job, host *tracking.Candidate) (peer PeerID, canGo bool) {
+	if host == nil {
+		return 0, false
+	}
 	peer = d.view.ids[host.ID]
 	return peer, host.Usable && (host.ID == "" || d.canServe(j, peer))
 }
@@ -204,8 +205,9 @@ func (d *decider) placeStateless(j *job, r constraints) (peer PeerID, found bool
 	return peer, found
 }
 
-// findBoundHost returns the host that a flow's client is bound to, if the flow can go there.
-func (d *decider) findBoundHost(j *job) (peer PeerID, canGo bool) {
+// findClientsHost returns the host that a flow's client is bound to, or else the one that is proposed for it, if the
+// flow can go there and has not been there.
+func (d *decider) findClientsHost(j *job, tried excludedHosts) (peer PeerID, found bool) {
 	r := j.service.activeConstraints()
 	if !r.isPersistent() {
 		return 0, false
@@ -215,26 +217,44 @@ func (d *decider) findBoundHost(j *job) (peer PeerID, canGo bool) {
 	if slot.entry == nil {
 		return 0, false
 	}
-	if host := r.findHash(slot.entry.Peer()); host != nil {
-		return d.findUsable(j, host)
+	for _, hash := range [...]uint32{slot.entry.Peer(), slot.entry.ISN} {
+		if peer, canGo := d.findUsable(j, r.findHash(hash)); canGo && !slices.Contains(tried, peer) {
+			return peer, true
+		}
 	}
 	return 0, false
 }
 
-// moveTemplate binds a client to the host that has got a SYN, if that SYN has placed the client. Later ones move
-// nobody: they may be forged, or for a port at which no host listens.
-func (d *decider) moveTemplate(j *job, peer PeerID) {
+// lockTemplate returns the template of a flow's client, and the hash of a host. If either is missing, the slot has no
+// entry. Otherwise the caller must unlock it.
+func (d *decider) lockTemplate(j *job, peer PeerID) (slot templateSlot, hash uint32) {
 	r := j.service.activeConstraints()
-	if !r.isPersistent() {
-		return
+	host := d.findCandidate(r, peer)
+	if host == nil || !r.isPersistent() {
+		return slot, 0
 	}
-	slot := d.engine.templates.lock(j.key)
+	if slot = d.engine.templates.lock(j.key); slot.entry == nil {
+		slot.Unlock()
+	}
+	return slot, host.Hash
+}
+
+// proposeHost proposes a host for a flow's client, and reports whether the client is bound to another.
+func (d *decider) proposeHost(j *job, peer PeerID) (isAnother bool) {
+	slot, hash := d.lockTemplate(j, peer)
+	if slot.entry == nil {
+		return false
+	}
 	defer slot.Unlock()
-	if slot.entry == nil || slot.entry.Flags()&hasISN == 0 || slot.entry.ISN != j.hdr.Seq {
-		return
-	}
-	if host := d.findCandidate(r, peer); host != nil {
-		slot.entry.Bind(host.Hash, d.millis)
+	slot.entry.ISN = hash
+	return slot.entry.Peer() != hash
+}
+
+// moveClient binds a flow's client to a host.
+func (d *decider) moveClient(j *job, peer PeerID) {
+	if slot, hash := d.lockTemplate(j, peer); slot.entry != nil {
+		slot.entry.Bind(hash, d.millis)
+		slot.Unlock()
 	}
 }
 

@@ -66,6 +66,17 @@ func (v *persistentClient) refuseAt(peer string) string {
 	return v.hostOf(v.takeDeferred()[0])
 }
 
+// complete lets a host reply to the last SYN, and acknowledges that reply, or guesses its number.
+func (v *persistentClient) complete(host string, guesses bool) {
+	if v.proto() == dpr.UDP {
+		return
+	}
+	const isn = 7000
+	seq := uint32(v.from.Port()) + 1
+	v.fromPeer(host, dprtest.TCP(v.to, v.from, dprtest.Options{Flags: syn | ack, Seq: isn, Ack: seq})) // "self" is no peer
+	v.fromNetwork(dprtest.TCP(v.from, v.to, dprtest.Options{Flags: ack, Seq: seq, Ack: map[bool]uint32{false: isn + 1, true: isn + 2}[guesses]}))
+}
+
 // next returns a client with another address.
 func (v *persistentClient) next() *persistentClient {
 	return &persistentClient{v.fixture, netip.AddrPortFrom(v.from.Addr().Next(), 1000), v.to}
@@ -132,6 +143,9 @@ func TestClientWaitsOrMoves(t *testing.T) {
 		require.Equal(t, "h2", v.dial())
 		v.setCandidates(map[string]string{"h2": "unhealthy"})
 		require.Equal(t, "h3", v.dial())
+		v.choose("self")
+		require.Equal(t, "h3", v.dial(), "flows that begin together agree")
+		v.complete("h3", false)
 		v.setCandidates(nil)
 		v.choose("h2")
 		require.Equal(t, "h3", v.dial(), "it does not go back")
@@ -182,9 +196,47 @@ func TestOnlyTheFirstSYNMovesATemplate(t *testing.T) {
 	require.Equal(t, "h3", first.refuseAt("h2"))
 	v.choose("self")
 	require.Equal(t, "h3", v.refuseAt("h2"), "it follows the first")
+	first.complete("h3", false)
 	require.Equal(t, "h3", v.dial())
 	require.Equal(t, "self", v.refuseAt("h3"))
+	v.complete("self", false)
 	require.Equal(t, "h3", v.dial())
+}
+
+// A forger sees no SYN-ACK, so it cannot acknowledge one.
+func TestOnlyACompletedHandshakeMovesAClient(t *testing.T) {
+	eject := func(r *tracking.Constraints) {
+		r.Ejected = []tracking.Ejection{{Host: "h2", Frontend: vip.Addr()}, {Host: "h2", Frontend: vip6.Addr()}}
+	}
+	for name, leaveH2 := range map[string]func(v *persistentClient) string{
+		"the first SYN is refused": func(v *persistentClient) string { return v.refuseAt("h2") },
+		"the host drains": func(v *persistentClient) string {
+			v.setCandidates(map[string]string{"h2": "draining"})
+			return v.dial()
+		},
+		"the host is ejected and silent": func(v *persistentClient) string {
+			v.setCandidates(map[string]string{"h2": "ejected"}, eject)
+			v.dial()
+			sent := handshake{fixture: v.fixture}.after(160 * time.Millisecond)
+			return v.hostOf(sent[len(sent)-1])
+		},
+	} {
+		for _, next := range []string{"h3", "self"} {
+			for _, ends := range [][2]netip.AddrPort{{client, vip}, {client6, vip6}} {
+				for _, isForged := range []bool{false, true} {
+					v := &persistentClient{newFixture(t, small), ends[0], ends[1]}
+					v.setCandidates(nil)
+					require.Equal(t, "h2", v.dial())
+					v.choose(next)
+					other := leaveH2(v)
+					require.Contains(t, []string{"h3", "self"}, other, name)
+					v.complete(other, isForged)
+					v.setCandidates(nil)
+					require.Equal(t, map[bool]string{false: other, true: "h2"}[isForged], v.dial(), name)
+				}
+			}
+		}
+	}
 }
 
 func TestTrialsKeepClientsTogether(t *testing.T) {
@@ -202,6 +254,7 @@ func TestTrialsKeepClientsTogether(t *testing.T) {
 		}
 	}
 	handshake{fixture: v.fixture}.after(time.Second) // h2 stays silent
+	v.complete("self", false)
 	require.Equal(t, "self", v.dial())
 }
 
@@ -252,6 +305,7 @@ func TestPersistenceAllocatesNothing(t *testing.T) {
 		n++
 		for i := range pkts {
 			data[15], data[21] = n, byte(i)
+			repairChecksums(data)
 			pkts[i].Off, pkts[i].Peer, pkts[i].Len = dpr.Headroom, 0, copy(pkts[i].Buf[dpr.Headroom:], data)
 		}
 		b.Process(pkts, b.now)

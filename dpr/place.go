@@ -10,6 +10,8 @@ import (
 type placement struct {
 	peer    PeerID // 0 is this host
 	outcome outcome
+	// movesClient says that a persistent client is to be bound to the host with which it completes this handshake.
+	movesClient bool
 }
 
 type outcome uint8
@@ -62,7 +64,7 @@ func (d *decider) placeFlow(j *job) placement {
 // placeByLoad decides about a flow whatever became of its client's others.
 func (d *decider) placeByLoad(j *job, r constraints) placement {
 	if peer := d.chooseTrial(j); peer != 0 {
-		return placement{peer, onTrial}
+		return placement{peer: peer, outcome: onTrial}
 	}
 	peer, isRefused := d.chooseHost(j)
 	switch {

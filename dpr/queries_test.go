@@ -55,8 +55,7 @@ func (c *queryFixture) warmUpPeer() {
 	c.fromNetwork(tcpFrom(from, syn, 1, 0))
 	c.run(2 * time.Second)
 	delete(c.sockets, from)
-	c.fromNetwork(tcpFrom(from, rst, 2, 0))
-	c.run(11 * time.Second)
+	c.run(30 * time.Second)
 	require.Zero(c.t, c.countFlows())
 	require.Zero(c.t, c.openFlows("h2", "web"))
 	c.queried = 0
@@ -393,11 +392,10 @@ func TestResetThatTheServerIgnores(t *testing.T) {
 	c.fromNetwork(tcpFrom(client, ack, 1001, 0))
 	c.run(2 * time.Second)
 	c.fromNetwork(tcpFrom(client, rst, 1101, 0))
-	require.Equal(t, "closed", c.state(client))
 	c.run(time.Hour)
-	require.Equal(t, "established", c.state(client))
-	require.Equal(t, 1, c.openFlows("h2", "web"))
+	require.Equal(t, "closing", c.state(client))
 	c.requireForward(c.fromNetwork(tcpFrom(client, ack, 1001, 10)), "h2")
+	require.Equal(t, 1, c.openFlows("h2", "web"))
 
 	offloaded := newOffloadFixture(t)
 	offloaded.fromNetwork(tcpFrom(client, syn, 1000, 0))

@@ -178,7 +178,7 @@ func TestEntryHostFollowsTheServer(t *testing.T) {
 		reply(rstAck, 1001+1<<20, 0)
 		require.Equal(t, 1, in(dpr.Established), "a reset that is not for it")
 		reply(rstAck, 1001, 0)
-		require.Equal(t, 1, in(dpr.Closed))
+		require.Equal(t, 1, in(dpr.Closing), "a firewall may have sent it")
 		require.Zero(t, b.openFlows("h2", "web"))
 		b.fromNetwork(tcpFrom(x.client, ack, 1001, 5))
 		require.Equal(t, 1, in(dpr.Unconfirmed), "the client goes on")

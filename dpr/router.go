@@ -65,7 +65,7 @@ func (r *Router) Run(ctx context.Context) error {
 			})
 		}
 	}
-	wg.Go(func() { cancel(r.resumeHandshakes(working, r.outputsFor(0))) })
+	wg.Go(func() { cancel(r.sendWhenDue(working, r.outputsFor(0))) })
 	// In a flood of SYNs a tick may take seconds to look up sockets. Packets pass meanwhile, so the heartbeats go on.
 	wg.Go(func() { repeat(working, r.Engine.Tick) })
 	repeat(working, func(now time.Time) { r.reportProgress(now, loops) })
@@ -215,6 +215,9 @@ func outputOf(p *Packet) output {
 func (r *Router) readLoop(d Device, out outputs, batches *loopProgress) error {
 	pkts := NewPackets(maxBatch, MaxPacket)
 	sorted := make([]Packet, 0, maxBatch)
+	// With a shared queue, another loop could send a later fragment before this one has sent the first. A peer with BPF
+	// would drop it.
+	var ready readyQueue
 	for {
 		for i := range pkts {
 			pkts[i].Peer, pkts[i].Mode = 0, NoPath // only an uplink sets them
@@ -226,25 +229,27 @@ func (r *Router) readLoop(d Device, out outputs, batches *loopProgress) error {
 		batches.steps.Add(1)
 		now := time.Now()
 		batches.recordBatch(n, now)
-		r.Engine.Process(pkts[:n], now)
+		r.Engine.process(pkts[:n], now, &ready)
 		for n > 0 {
 			if err := out.write(pkts[:n], sorted); err != nil {
 				return fmt.Errorf("dpr: writing packets: %w", err)
 			}
-			n = r.Engine.TakeDeferred(pkts, now)
+			n = r.Engine.takeDeferred(pkts, now, &ready)
 		}
 		batches.steps.Add(1)
 	}
 }
 
-// resumeHandshakes sends the SYNs whose time comes while no packet does, until ctx is done or a device fails.
-func (r *Router) resumeHandshakes(ctx context.Context, out outputs) error {
+// sendWhenDue sends the SYNs and fragments whose time comes while no packet does, until ctx is done or a device fails.
+func (r *Router) sendWhenDue(ctx context.Context, out outputs) error {
 	const batch = 4
 	pkts, sorted, t := NewPackets(batch, MaxPacket), make([]Packet, 0, batch), &r.Engine.handshakes
 	timer := time.NewTimer(0)
 	for {
 		timer.Stop()
-		if due := t.due.Load(); due != 0 {
+		if r.Engine.ready.length.Load() > 0 {
+			timer.Reset(0)
+		} else if due := t.due.Load(); due != 0 {
 			timer.Reset(time.Duration(due) - r.Engine.clock(time.Now()))
 		}
 		select {

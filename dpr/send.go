@@ -135,19 +135,12 @@ func (s sender) fragmentToFit(p *Packet, mtu int) {
 		p.GSO = GSO{}
 	}
 	length, room := len(ip.Payload()), header.FragmentRoom(ip, mtu)
-	x := &s.engine.deferred
-	x.mu.Lock()
-	defer x.mu.Unlock()
 	for at := room; at < length; at += room {
-		slot := x.add(nil)
-		if slot == nil {
+		later := deferredPacket{verdict: p.Verdict, peer: p.Peer, mode: p.Mode}
+		if !s.ready.push(later, func(b []byte) []byte { return header.AppendFragment(b, ip, at, room) }) {
 			s.count[firstReason+int(FragmentLost)]++
 			break
 		}
-		slot.data = header.AppendFragment(slot.data, ip, at, room)
-		slot.ready, slot.finished = true, true
-		slot.verdict, slot.peer, slot.mode = p.Verdict, p.Peer, p.Mode
-		x.ready.Add(1)
 	}
 	p.Len = ip.HeaderLen() + room
 	ip.SetTotalLen(p.Len)

@@ -18,10 +18,12 @@ func newNarrow(t *testing.T) *fixture {
 }
 
 func TestNumberOfFragments(t *testing.T) {
-	for _, tt := range []struct{ pieces, extra, lost int }{{2, 1, 0}, {65, 64, 0}, {66, 64, 1}} {
+	for _, tt := range []struct{ pieces, extra, lost int }{{2, 4, 0}, {1025, 4096, 0}, {1026, 4096, 1}} {
 		b := newNarrow(t)
-		first := b.fromNetwork(datagram(client, tt.pieces*48-8, dprtest.Options{}))
-		require.False(t, header.IPv4(first.Bytes()).DF())
+		for range 4 {
+			first := b.fromNetwork(datagram(client, tt.pieces*48-8, dprtest.Options{}))
+			require.False(t, header.IPv4(first.Bytes()).DF())
+		}
 		require.Len(t, b.takeDeferred(), tt.extra)
 		require.Zero(t, b.DeferredCounts())
 		require.EqualValues(t, tt.lost, b.Stats().Drops[dpr.FragmentLost])

@@ -14,7 +14,7 @@ type Reason uint8
 // all.
 const (
 	// NotService: a peer sent a packet that is for no service of this host.
-	NotService Reason = 13 + iota
+	NotService Reason = 14 + iota
 	// HopLimit: the TTL or hop limit is used up.
 	HopLimit
 	// TooBig: the packet does not fit the tunnel, and no ICMP error could be sent because
@@ -22,8 +22,8 @@ const (
 	TooBig
 	// Refused: the policy refused the flow, and no reset could be sent.
 	Refused
-	// FragmentLost: a fragment waited for the first one of its datagram, which alone has
-	// ports, but that did not come, or too many fragments waited.
+	// FragmentLost: a fragment from a peer has waited in vain for the first one of its datagram, which alone has
+	// ports, or there was no room for a fragment until Engine.TakeDeferred was called.
 	FragmentLost
 	// NoChecksum: a UDP datagram over IPv6 has no checksum (RFC 8200, section 8.1).
 	NoChecksum
@@ -33,6 +33,8 @@ const (
 	NoNATEntry
 	// Redispatched: the packet's SYN goes to another host. It is the first host's reset, or a client's ACK that came early.
 	Redispatched
+	// BadChecksum: a client's SYN has a wrong checksum. The serving host's stack checks those of all other packets.
+	BadChecksum
 
 	numReasons
 )
@@ -62,6 +64,8 @@ func (r Reason) String() string {
 		return "no-nat-entry"
 	case Redispatched:
 		return "redispatched"
+	case BadChecksum:
+		return "bad-checksum"
 	}
 	return header.Reason(r).String()
 }

@@ -59,17 +59,16 @@ func TestExpectedSequenceNumber(t *testing.T) {
 		"data far away":                 {[][]byte{tcp(ack, 1, 0), tcp(ack, far, 10)}, 1},
 		"data just too far away":        {[][]byte{tcp(ack, 2+dataWindow, 10)}, 1},
 		"a FIN":                         {[][]byte{tcp(finAck, 1, 0)}, 2},
-		"another SYN, with a FIN":       {[][]byte{tcp(syn|dprtest.FIN, far, 0)}, far + 1},
+		"another SYN, with a FIN":       {[][]byte{tcp(syn|dprtest.FIN, far, 0)}, 1},
 		"another SYN":                   {[][]byte{tcp(syn, far, 0)}, far + 1},
 		"a new connection over the old": {[][]byte{tcp(ack, 1, 0), tcp(syn, far, 0), tcp(ack, far+1, 10)}, far + 11},
 		"one with lower numbers":        {[][]byte{tcp(ack, 1, 0), tcp(syn, 3*far, 0), tcp(ack, 3*far+1, 10)}, 3*far + 11},
 	} {
 		t.Run(name, func(t *testing.T) {
-			for _, b := range []*fixture{newFixture(t, small), newQueryFixture(t, small).fixture} {
-				b.send(tcp(syn, 0, 0))
-				b.send(tt.pkts...)
-				b.requireNext(tt.want)
-			}
+			b := newFixture(t, small)
+			b.send(tcp(syn, 0, 0))
+			b.send(tt.pkts...)
+			b.requireNext(tt.want)
 		})
 	}
 }

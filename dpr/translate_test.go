@@ -259,6 +259,7 @@ func putSegment(p *dpr.Packet, from, to netip.AddrPort, flags dprtest.Flags, seq
 	binary.BigEndian.PutUint32(b[20:], uint32(from.Port())<<16|uint32(to.Port()))
 	binary.BigEndian.PutUint64(b[24:], uint64(seq)<<32|uint64(ackNumber))
 	b[33] = byte(flags)
+	repairChecksums(b)
 }
 
 // Forged datagrams have taken all ports of a client. Each of its redirected flows still gets a port, and evicts one flow.

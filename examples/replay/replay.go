@@ -13,6 +13,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/packet/checksum"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -121,10 +122,18 @@ func (r *replay) printReleased(at time.Time) error {
 	}
 }
 
-// gsoOf returns what a device would report for a packet that contains several segments.
+// gsoOf returns what a device would report for a packet that contains several segments, or for a SYN that was
+// captured before a network card completed its checksum.
 func (r *replay) gsoOf(data []byte) dpr.GSO {
 	var h header.Packet
-	if r.gso == 0 || h.Parse(data) != header.OK || h.Proto != header.ProtoTCP || h.PayloadLen <= r.gso {
+	if h.Parse(data) != header.OK || h.Proto != header.ProtoTCP {
+		return dpr.GSO{}
+	}
+	partial := checksum.Fold(checksum.Pseudo(h.Src[:], h.Dst[:], h.Proto, uint32(h.Len)-uint32(h.L4)))
+	if h.TCPFlags&header.SYN != 0 && header.TCP(data[h.L4:]).Checksum() == partial {
+		return dpr.GSO{NeedsCsum: true, CsumStart: h.L4, CsumOffset: 16}
+	}
+	if r.gso == 0 || h.PayloadLen <= r.gso {
 		return dpr.GSO{}
 	}
 	g := dpr.GSO{Type: dpr.GSOTCP4, HdrLen: uint16(h.Len - h.PayloadLen), Size: uint16(r.gso)}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -82,8 +83,18 @@ func (e *engine) fill(flows int) {
 	}
 }
 
-// setClientAddr writes the flow's number into the client's address.
-func setClientAddr(pkt []byte, flow uint32) { binary.BigEndian.PutUint32(pkt[12:], 10<<24|flow) }
+// setClientAddr writes the flow's number into the client's address. It corrects the checksums of a SYN, which the
+// engine verifies.
+func setClientAddr(pkt []byte, flow uint32) {
+	if header.TCP(pkt[header.IPv4Len:]).Flags() != header.SYN {
+		binary.BigEndian.PutUint32(pkt[12:], 10<<24|flow)
+		return
+	}
+	header.RewriteTCP(pkt, header.IPv4Len, &header.PackedTuple{
+		Src: [2]uint64{0, 0xffff<<32 | 10<<24 | uint64(flow)}, Dst: header.AddrWords(new(benchFrontend.Addr().As16())),
+		SrcPort: benchClient.Port(), DstPort: benchFrontend.Port(),
+	}, false)
+}
 
 func (e *engine) run(flows *[32]uint32) {
 	for _, f := range flows {

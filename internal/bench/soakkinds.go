@@ -6,6 +6,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // soakDelays are the times of a connection's packets, in steps of soakStep after the first packet. Some are so
@@ -66,5 +67,10 @@ func (k *soakKind) write(p *dpr.Packet, stage, connection int) {
 		binary.BigEndian.PutUint16(b[4:], uint16(connection))
 	} else {
 		binary.BigEndian.PutUint16(b[20:], uint16(1024+connection>>24))
+	}
+	var h header.Packet
+	if h.Parse(b) == header.OK && h.TCPFlags == header.SYN { // the engine verifies its checksums
+		header.IPv4(b).ComputeChecksum()
+		header.PutChecksum(b[h.L4:], h.Proto, &h.Src, &h.Dst)
 	}
 }

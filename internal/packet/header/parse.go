@@ -1,5 +1,7 @@
 package header
 
+import "net/netip"
+
 // Limits for the chain of IPv6 extension headers. Legitimate packets have one or two, a few
 // dozen bytes in all. RFC 8883 lets a node have its own limits, and RFC 8504, section 5.3,
 // suggests a limit of eight options.
@@ -124,6 +126,9 @@ func (p *Packet) parseIPv6(b []byte, l lenience) Reason {
 		length = len(b)
 	}
 	p.Src, p.Dst = Addr(b[8:24]), Addr(b[24:40])
+	if netip.AddrFrom16(p.Src).Is4In6() || netip.AddrFrom16(p.Dst).Is4In6() {
+		return MappedAddr
+	}
 	p.Len = length
 	p.TOS, p.HopLimit = h.TOS(), h.HopLimit()
 	p.Proto = h.NextHeader()

@@ -40,6 +40,9 @@ const (
 	BadTCPOffset
 	// BadUDPLen: the UDP length is below eight bytes or beyond the end of the packet.
 	BadUDPLen
+	// MappedAddr: an IPv6 header has an IPv4-mapped address, by which the packet could pass for one of an IPv4 flow
+	// (RFC 4942, section 2.2).
+	MappedAddr
 
 	// NumReasons is the number of reasons, for arrays of counters.
 	NumReasons
@@ -59,6 +62,7 @@ var reasonNames = [NumReasons]string{
 	FirstFragmentShort: "short-first-fragment",
 	BadTCPOffset:       "bad-tcp-data-offset",
 	BadUDPLen:          "bad-udp-length",
+	MappedAddr:         "mapped-address",
 }
 
 // String returns the reason in lower-case words joined by hyphens, for use as a metric
