@@ -227,7 +227,7 @@ func TestDatagramsAndTheirFragments(t *testing.T) {
 			{"last port of the range", 1009, 10, 1},
 			{"port after the range", 1010, 10, 0},
 			{"fragments of a service's datagram", 1000, 4000, 3},
-			{"fragments of another's datagram", 1010, 4000, 3},
+			{"fragments of another's datagram", 1010, 4000, 1},
 		} {
 			server, err := w.a.ListenPacket("udp", netip.AddrPortFrom(a, c.port).String())
 			require.NoError(t, err, c.name)
@@ -239,7 +239,7 @@ func TestDatagramsAndTheirFragments(t *testing.T) {
 			n, _, err := server.ReadFrom(make([]byte, 9000))
 			require.NoError(t, err, c.name)
 			require.Equal(t, c.size, n, c.name)
-			require.Len(t, e.take(), c.packets, c.name)
+			require.Len(t, e.await(t, c.packets), c.packets, c.name)
 			require.NoError(t, server.Close())
 			require.NoError(t, conn.Close())
 		}
@@ -391,7 +391,7 @@ func TestNegativeSYNRateIsNoLimit(t *testing.T) {
 func TestProbeReplies(t *testing.T) {
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		reply := func(from netip.Addr, sport, dport layers.TCPPort) []byte {
-			return packet(t, from, a, layers.IPProtocolTCP, &layers.TCP{SrcPort: sport, DstPort: dport, Seq: 1, Ack: 1, SYN: true, ACK: true})
+			return packet(t, from, a, layers.IPProtocolTCP, &layers.TCP{SrcPort: sport, DstPort: dport, Ack: 1, RST: true, ACK: true, Window: probeport.Window})
 		}
 		send(t, w.client,
 			reply(client, port, probeport.First), // not from an address of a service

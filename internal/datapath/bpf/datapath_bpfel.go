@@ -68,6 +68,16 @@ type datapathFilter struct {
 	Flows [16384]uint32
 }
 
+type datapathFirstFragment struct {
+	_        structs.HostLayout
+	Time     uint64
+	Id       uint32
+	SrcPort  uint16
+	DstPort  uint16
+	Protocol uint32
+	Pad      uint32
+}
+
 type datapathFlow struct {
 	_         structs.HostLayout
 	ClientSeq uint32
@@ -78,7 +88,8 @@ type datapathFlow struct {
 	State     uint32
 	Relayed   uint8
 	SeenReply uint8
-	Path      uint16
+	ManySyns  uint8
+	Path      uint8
 }
 
 type datapathFlowKey struct {
@@ -95,8 +106,8 @@ type datapathFragKey struct {
 	_        structs.HostLayout
 	Src      datapathAddr
 	Dst      datapathAddr
-	Id       uint32
-	Protocol uint32
+	Id       uint16
+	Protocol uint16
 }
 
 type datapathNatEntry struct {
@@ -115,6 +126,8 @@ type datapathNatEntry struct {
 	Since      uint32
 	LastSeen   uint32
 	Ticket     uint32
+	OfferedSeq uint32
+	Ifindex    uint32
 }
 
 type datapathNatInner struct {
@@ -197,10 +210,10 @@ type datapathTunnelSource struct {
 // Used for safe lookups in a Collection or CollectionSpec.
 const (
 	datapathMapArrivals       = "arrivals"
-	datapathMapClientFrags    = "client_frags"
 	datapathMapCounterparts   = "counterparts"
 	datapathMapCounters       = "counters"
 	datapathMapEngineProg     = "engine_prog"
+	datapathMapFirstFragments = "first_fragments"
 	datapathMapFlowFilter     = "flow_filter"
 	datapathMapFlows          = "flows"
 	datapathMapLoadEvents     = "load_events"
@@ -208,12 +221,10 @@ const (
 	datapathMapNatEntries     = "nat_entries"
 	datapathMapNatEvictRisky  = "nat_evict_risky"
 	datapathMapNatEvictSafe   = "nat_evict_safe"
-	datapathMapNatFrags       = "nat_frags"
 	datapathMapNatSummaries   = "nat_summaries"
 	datapathMapNextSampleAt   = "next_sample_at"
 	datapathMapPeerFrontends  = "peer_frontends"
 	datapathMapPeers          = "peers"
-	datapathMapReplyFrags     = "reply_frags"
 	datapathMapRouterState    = "router_state"
 	datapathMapSampledConns   = "sampled_conns"
 	datapathMapSamples        = "samples"
@@ -232,7 +243,6 @@ const (
 	datapathVarMaxDirect      = "max_direct"
 	datapathVarMaxQueued      = "max_queued"
 	datapathVarMaxRedirected  = "max_redirected"
-	datapathVarNicIfindex     = "nic_ifindex"
 	datapathVarNodeAddr       = "node_addr"
 	datapathVarProbePortCount = "probe_port_count"
 	datapathVarProbeWindow    = "probe_window"
@@ -296,10 +306,10 @@ type datapathProgramSpecs struct {
 // It can be passed ebpf.CollectionSpec.Assign.
 type datapathMapSpecs struct {
 	Arrivals       *ebpf.MapSpec `ebpf:"arrivals"`
-	ClientFrags    *ebpf.MapSpec `ebpf:"client_frags"`
 	Counterparts   *ebpf.MapSpec `ebpf:"counterparts"`
 	Counters       *ebpf.MapSpec `ebpf:"counters"`
 	EngineProg     *ebpf.MapSpec `ebpf:"engine_prog"`
+	FirstFragments *ebpf.MapSpec `ebpf:"first_fragments"`
 	FlowFilter     *ebpf.MapSpec `ebpf:"flow_filter"`
 	Flows          *ebpf.MapSpec `ebpf:"flows"`
 	LoadEvents     *ebpf.MapSpec `ebpf:"load_events"`
@@ -307,12 +317,10 @@ type datapathMapSpecs struct {
 	NatEntries     *ebpf.MapSpec `ebpf:"nat_entries"`
 	NatEvictRisky  *ebpf.MapSpec `ebpf:"nat_evict_risky"`
 	NatEvictSafe   *ebpf.MapSpec `ebpf:"nat_evict_safe"`
-	NatFrags       *ebpf.MapSpec `ebpf:"nat_frags"`
 	NatSummaries   *ebpf.MapSpec `ebpf:"nat_summaries"`
 	NextSampleAt   *ebpf.MapSpec `ebpf:"next_sample_at"`
 	PeerFrontends  *ebpf.MapSpec `ebpf:"peer_frontends"`
 	Peers          *ebpf.MapSpec `ebpf:"peers"`
-	ReplyFrags     *ebpf.MapSpec `ebpf:"reply_frags"`
 	RouterState    *ebpf.MapSpec `ebpf:"router_state"`
 	SampledConns   *ebpf.MapSpec `ebpf:"sampled_conns"`
 	Samples        *ebpf.MapSpec `ebpf:"samples"`
@@ -332,7 +340,6 @@ type datapathVariableSpecs struct {
 	MaxDirect      *ebpf.VariableSpec `ebpf:"max_direct"`
 	MaxQueued      *ebpf.VariableSpec `ebpf:"max_queued"`
 	MaxRedirected  *ebpf.VariableSpec `ebpf:"max_redirected"`
-	NicIfindex     *ebpf.VariableSpec `ebpf:"nic_ifindex"`
 	NodeAddr       *ebpf.VariableSpec `ebpf:"node_addr"`
 	ProbePortCount *ebpf.VariableSpec `ebpf:"probe_port_count"`
 	ProbeWindow    *ebpf.VariableSpec `ebpf:"probe_window"`
@@ -363,10 +370,10 @@ func (o *datapathObjects) Close() error {
 // It can be passed to loadDatapathObjects or ebpf.CollectionSpec.LoadAndAssign.
 type datapathMaps struct {
 	Arrivals       *ebpf.Map `ebpf:"arrivals"`
-	ClientFrags    *ebpf.Map `ebpf:"client_frags"`
 	Counterparts   *ebpf.Map `ebpf:"counterparts"`
 	Counters       *ebpf.Map `ebpf:"counters"`
 	EngineProg     *ebpf.Map `ebpf:"engine_prog"`
+	FirstFragments *ebpf.Map `ebpf:"first_fragments"`
 	FlowFilter     *ebpf.Map `ebpf:"flow_filter"`
 	Flows          *ebpf.Map `ebpf:"flows"`
 	LoadEvents     *ebpf.Map `ebpf:"load_events"`
@@ -374,12 +381,10 @@ type datapathMaps struct {
 	NatEntries     *ebpf.Map `ebpf:"nat_entries"`
 	NatEvictRisky  *ebpf.Map `ebpf:"nat_evict_risky"`
 	NatEvictSafe   *ebpf.Map `ebpf:"nat_evict_safe"`
-	NatFrags       *ebpf.Map `ebpf:"nat_frags"`
 	NatSummaries   *ebpf.Map `ebpf:"nat_summaries"`
 	NextSampleAt   *ebpf.Map `ebpf:"next_sample_at"`
 	PeerFrontends  *ebpf.Map `ebpf:"peer_frontends"`
 	Peers          *ebpf.Map `ebpf:"peers"`
-	ReplyFrags     *ebpf.Map `ebpf:"reply_frags"`
 	RouterState    *ebpf.Map `ebpf:"router_state"`
 	SampledConns   *ebpf.Map `ebpf:"sampled_conns"`
 	Samples        *ebpf.Map `ebpf:"samples"`
@@ -393,10 +398,10 @@ type datapathMaps struct {
 func (m *datapathMaps) Close() error {
 	return _DatapathClose(
 		m.Arrivals,
-		m.ClientFrags,
 		m.Counterparts,
 		m.Counters,
 		m.EngineProg,
+		m.FirstFragments,
 		m.FlowFilter,
 		m.Flows,
 		m.LoadEvents,
@@ -404,12 +409,10 @@ func (m *datapathMaps) Close() error {
 		m.NatEntries,
 		m.NatEvictRisky,
 		m.NatEvictSafe,
-		m.NatFrags,
 		m.NatSummaries,
 		m.NextSampleAt,
 		m.PeerFrontends,
 		m.Peers,
-		m.ReplyFrags,
 		m.RouterState,
 		m.SampledConns,
 		m.Samples,
@@ -430,7 +433,6 @@ type datapathVariables struct {
 	MaxDirect      *ebpf.Variable `ebpf:"max_direct"`
 	MaxQueued      *ebpf.Variable `ebpf:"max_queued"`
 	MaxRedirected  *ebpf.Variable `ebpf:"max_redirected"`
-	NicIfindex     *ebpf.Variable `ebpf:"nic_ifindex"`
 	NodeAddr       *ebpf.Variable `ebpf:"node_addr"`
 	ProbePortCount *ebpf.Variable `ebpf:"probe_port_count"`
 	ProbeWindow    *ebpf.Variable `ebpf:"probe_window"`

@@ -83,14 +83,6 @@ var differences = []difference{
 		},
 	},
 	{
-		"errors for another host than the quoted sender",
-		"The engine leaves them alone (RFC 5508, section 4.2). The programs save the comparison, and the stack that gets such an error ignores it.",
-		func(x *trial) bool {
-			e, ok := tupleOf(x.packet)
-			return x.hdr.IsICMPError() && ok && e.to.Addr() != x.hdr.Destination().Addr() && x.ignored(x.engine)
-		},
-	},
-	{
 		"this host's own addresses in the tunnel",
 		"An embedder's hosts may share an address, so the engine serves what peers send there. The programs do that only at addresses that are known to be shared.",
 		func(x *trial) bool {

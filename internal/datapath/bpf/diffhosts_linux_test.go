@@ -273,7 +273,7 @@ func (s *diffHost) newBPFHost(t *testing.T, chosen dpr.PeerID) bpfHost {
 		require.NoError(t, s.progs.flows.remove(key))
 	}
 	s.clearNAT(t)
-	clearMap[datapathFragKey](t, objects.ReplyFrags)
+	clearMap[datapathFragKey](t, objects.FirstFragments)
 	for slot, h := range s.hosts {
 		require.NoError(t, objects.SymmetricPeers.Put(slot, map[bool]uint32{true: 1}[h.name == peerNames[symmetricPeer]]))
 	}

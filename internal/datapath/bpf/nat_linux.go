@@ -222,9 +222,9 @@ func (e *datapathNatEntry) state() (s dpr.FlowState, open bool) {
 		return dpr.UDPFlow, true
 	case e.has(natUDP):
 		return dpr.UDPNew, true
-	case !e.has(natAssured), e.has(natMaybeReset), e.isClosed():
+	case !e.has(natAssured), e.isClosed():
 		return s, false
-	case e.has(natClientFIN):
+	case e.has(natClientFIN | natMaybeReset):
 		return dpr.Closing, true
 	}
 	return dpr.Established, true

@@ -110,7 +110,9 @@ func offeredServices(t *testing.T, k *runner, s testAddrs) {
 	k.expect(t, "pass, not service", parts...) // a gateway forwards them
 
 	k.setCounterparts(t, append(k.state.Peers[0].Counterparts, dpr.Counterpart{Service: "game", Frontend: web.Addr(), Local: second})...)
-	for _, b := range [][]byte{parts[1], parts[0], parts[2]} { // one overtakes the first
+	clearMap[datapathFragKey](t, k.progs.objects.FirstFragments)
+	k.expect(t, "pass, not service", parts[1]) // it has overtaken the first, and may be for any port
+	for _, b := range parts {
 		_, local := k.deliver(t, b)
 		require.Equal(t, second, local.Addr(), dprtest.Describe(b))
 	}
@@ -187,7 +189,11 @@ func countsOfConnections(t *testing.T, k *runner, s testAddrs) {
 		{"ports reused after FINs", "cS sSA cA sFA cFA sA cS sSA cA", "001000001", 2, true},
 		{"ports reused after a reset", "cS sSA cA cR cS sSA cA", "0010001", 2, true},
 		{"ports reused, and half open", "cS sSA cA cR cS sSA", "001000", 1, false},
-		{"ports reused after a silent end", "cS sSA cA cS sSA cA", "001101", 2, true},
+		{"ports reused after a silent end", "cS sSA cA cS sSA cA", "001111", 1, true},
+		{"ports reused, and half open, after a silent end", "cS sSA cA cS sSA", "00111", 1, true},
+		{"a SYN proxy's reply, and a reset that fits it", "cS sSA cA cS sSA cR", "001110", 1, true},
+		{"ports reused after a silent end, and closed", "cS sSA cA cS sSA cA cFA sFA cA", "001111000", 1, false},
+		{"ports reused before the last ACK", "cS sSA cA cFA sFA cS sSA cA", "00100001", 2, true},
 	} {
 		for _, frontend := range []netip.AddrPort{s.own, s.peer[dpr.L2]} {
 			k.clearNAT(t)

@@ -299,10 +299,10 @@ func fragmentsWithoutEngine(t *testing.T, k *runner, s testAddrs) {
 	k.setAge(time.Second)
 	all := fragments(s)
 	k.check(t, k.progs.objects.Ingress, []packetCase{
-		{"before the first", all[1], "pass, fail open", nil},
+		{"before the first", all[1], "pass, not service, fail open", nil},
 		{"first", all[0], "redirect, offloaded", afterHop(all[0])},
 		{"second", all[1], "redirect, offloaded", afterHop(all[1])},
-		{"of another datagram", dprtest.Fragment(dprtest.UDP(s.client, s.game, dprtest.Options{ID: 8, Payload: make([]byte, 2000)}), 1280)[1], "pass, fail open", nil},
+		{"of another datagram", dprtest.Fragment(dprtest.UDP(s.client, s.game, dprtest.Options{ID: 8, Payload: make([]byte, 2000)}), 1280)[1], "pass, not service, fail open", nil},
 		{"last", all[2], "redirect, offloaded", afterHop(all[2])},
 	})
 }

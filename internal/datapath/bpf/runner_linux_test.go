@@ -92,6 +92,7 @@ func newRunner(t testing.TB, family int, changes ...func(*Config)) *runner {
 var statNames = [...]string{
 	"not service", "local", "offloaded", "from peer", "captured SYN", "captured other", "fail open", "limited SYN", "tagged",
 	"peer gone", "no entry", "unknown peer", "bad cookie", "unsolicited", "to client", "held", "table full", "port changed",
+	"no interface", "forged reply",
 }
 
 // Verdicts of programs (linux/pkt_cls.h).
@@ -137,8 +138,7 @@ func (k *runner) clearNAT(t *testing.T) {
 		require.NoError(t, k.progs.nat.remove(inner, e))
 	}
 	require.Zero(t, k.progs.nat.size())
-	clearMap[datapathFragKey](t, k.progs.objects.NatFrags)
-	clearMap[datapathFragKey](t, k.progs.objects.ClientFrags)
+	clearMap[datapathFragKey](t, k.progs.objects.FirstFragments)
 }
 
 func frameType(packet []byte) uint16 {

@@ -239,7 +239,7 @@ func (s *diffHost) probes(family int) (all []script) {
 		d.addReplies(dprtest.TCP(d.web, d.client, dprtest.Options{Flags: synFlag | ackFlag, Ack: 1, MSS: 9000}))
 		d.addRequests(dprtest.TCP(d.client, d.web, dprtest.Options{Flags: dprtest.RST, Seq: 1}))
 		c.packets = d.packets
-		reply := dprtest.TCP(s.addrsOf(family).own, withPort(s.addrsOf(family).own, probeport.First), accept)
+		reply := dprtest.TCP(s.addrsOf(family).own, withPort(s.addrsOf(family).own, probeport.First), probeReply)
 		c.packets = append(c.packets, reply, encapsulated(peer, own, reply, false))
 		all = append(all, c)
 	}

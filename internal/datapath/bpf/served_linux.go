@@ -141,7 +141,7 @@ func (dp *Datapath) importConnections() error {
 		}
 		e := datapathNatEntry{
 			Flags: natAssured, Frontend: inner.Frontend, ClientPort: inner.ClientPort,
-			LoadIndex: uint16(s.LoadIndex), Since: now, LastSeen: now,
+			LoadIndex: uint16(s.LoadIndex), Ifindex: s.Ifindex, Since: now, LastSeen: now,
 		}
 		if closing {
 			e.Flags |= natServerFIN

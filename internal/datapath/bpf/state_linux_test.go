@@ -112,11 +112,13 @@ func flowStates(t *testing.T, k *runner, s testAddrs) {
 		t.Run(name, func(t *testing.T) {
 			f := lookUp[datapathFlow](t, flows, &key)
 			f.State, f.ClientSeq, f.LastSeen, f.Since = tt.was, 100, 0, 0
+			f.ManySyns = 0
 			require.NoError(t, flows.Put(&key, &f))
 			count := &k.progs.counters.at(f.Counter).Live
 			count.Store(live[tt.was])
 			k.run(t, k.progs.objects.Ingress, dprtest.TCP(s.client, s.own, dprtest.Options{Flags: tt.flags, Seq: tt.seq, Ack: tt.ack}))
 			f.State, f.ClientSeq, f.LastSeen = tt.is, tt.clients, now
+			f.ManySyns = map[bool]uint8{true: 1}[tt.clients != 100]
 			if tt.is != tt.was && max(tt.is, tt.was) > flowOpen {
 				f.Since = now
 			}
@@ -127,7 +129,10 @@ func flowStates(t *testing.T, k *runner, s testAddrs) {
 	}
 }
 
-var probeSYN = dprtest.Options{Flags: dprtest.SYN, Window: probeport.Window}
+var (
+	probeSYN   = dprtest.Options{Flags: dprtest.SYN, Window: probeport.Window}
+	probeReply = dprtest.Options{Flags: dprtest.RST | dprtest.ACK, Window: probeport.Window}
+)
 
 // Connections from peers are counted by their SYNs, UDP flows once, and probes not at all.
 func countsOfRedirects(t *testing.T, k *runner, s testAddrs) {
@@ -159,7 +164,7 @@ func probesFromNodes(t *testing.T, k *runner, s testAddrs) {
 
 	second := netip.AddrPortFrom(k.cfg.Node.Addr().Next(), port)
 	put(t, k.progs.objects.Services, endpoint{addr: second.Addr(), port: port, protocol: protocolTCP}.key(), datapathService{})
-	k.expect(t, "redirect, not service", dprtest.TCP(second, withPort(k.cfg.Node, probeport.First), accept))
+	k.expect(t, "redirect", dprtest.TCP(second, withPort(k.cfg.Node, probeport.First), probeReply))
 }
 
 // A reinjected packet is not captured again, and loses its mark.

@@ -99,16 +99,14 @@ func packetsFromEngine(t *testing.T, k *runner, s testAddrs) {
 	route := &netlink.Route{Dst: hostNet(s.client.Addr()), Gw: gateway.AsSlice()}
 	require.NoError(t, nl.RouteAdd(route))
 	defer nl.RouteDel(route)
-	tun, err := nl.LinkByName(k.tun.Name)
-	require.NoError(t, err)
 	reset := dprtest.Options{Flags: rstFlag} // which gets no reply
 	in, out := dprtest.TCP(s.client, s.own, reset), dprtest.TCP(s.own, s.client, reset)
 	came := func(index int) {
 		require.NoError(t, k.progs.objects.Arrivals.Put(new(tcpKey(dpr.FlowKey{Client: s.client, Frontend: s.own})), uint32(index)))
 	}
-	came(0)
-	goes("stack by eth0", in, in)
 	came(eth1)
+	goes("stack by eth0", in, in) // which has the address
+	defer k.setIngress(t, func(netip.Addr) (int, bool) { return eth0, false })()
 	goes("stack by eth1", in, in)
 	// Over IPv4 this is the second best route. Over IPv6 it is the best, and has to be: there the
 	// kernel takes the next hop of the best route, whatever its interface.
@@ -116,9 +114,22 @@ func packetsFromEngine(t *testing.T, k *runner, s testAddrs) {
 	require.NoError(t, nl.RouteAdd(direct))
 	goes("far by eth1", out, out)
 	require.NoError(t, nl.RouteDel(direct))
-	came(tun.Attrs().Index)
-	goes("stack by eth0", in, in)
+	clearMap[datapathFlowKey](t, k.progs.objects.Arrivals)
+	before, err := k.Stats()
+	require.NoError(t, err)
+	e.write(t, in)
 	goes("gate by eth0", out, out)
+	after, err := k.Stats()
+	require.NoError(t, err)
+	require.Equal(t, before.Dropped["no-interface"]+1, after.Dropped["no-interface"], "no interface is guessed")
+}
+
+// setIngress changes by which interface the clients of all addresses arrive, until undo is called.
+func (k *runner) setIngress(t *testing.T, by func(netip.Addr) (int, bool)) (undo func()) {
+	was := k.progs.ingressOf
+	k.progs.ingressOf = by
+	require.NoError(t, k.progs.putServices(maps.Clone(k.progs.services)))
+	return func() { k.setIngress(t, was) }
 }
 
 // A priority tag is removed from all packets that go to a peer or to the engine.
@@ -137,12 +148,7 @@ func sendTagged(t *testing.T, k *runner, s testAddrs, ingress *ebpf.Program, tag
 		return err
 	}))
 	defer detach()
-	arrive := func(by func(netip.Addr) (int, bool)) {
-		k.progs.ingressOf = by
-		require.NoError(t, k.progs.putServices(maps.Clone(k.progs.services)))
-	}
-	defer arrive(k.progs.ingressOf)
-	arrive(func(netip.Addr) (int, bool) { return p.eth1.Attrs().Index, true })
+	defer k.setIngress(t, func(netip.Addr) (int, bool) { return p.eth1.Attrs().Index, true })()
 	sender := openLink(t, k.host, 0) // a socket does not see its own packets
 	goes := func(want string, in, out []byte) {
 		t.Helper()
@@ -152,7 +158,7 @@ func sendTagged(t *testing.T, k *runner, s testAddrs, ingress *ebpf.Program, tag
 		}
 		require.Equal(t, want, p.awaitDestination(t, out, false), dprtest.Describe(in))
 	}
-	for _, b := range [][]byte{dprtest.TCP(s.client, s.own, syn), dprtest.TCP(s.own, withPort(s.own, probeport.First), accept)} {
+	for _, b := range [][]byte{dprtest.TCP(s.client, s.own, syn), dprtest.TCP(s.own, withPort(s.own, probeport.First), probeReply)} {
 		goes("engine", b, b)
 	}
 	defer k.install(t, s, l2Peer)()

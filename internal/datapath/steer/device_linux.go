@@ -102,11 +102,11 @@ func undoDup(b []byte, p *addrTable) bool {
 	return true
 }
 
-// ingressOf returns the interface on which to deliver a packet from the engine, or reports that it is the copy of a
-// reply whose original was already sent.
-func (p *addrTable) ingressOf(b []byte) (on nic, isCopy bool) {
+// ingressOf returns the interface on which to deliver a packet from the engine, or reports that it is a copy whose
+// original has gone on: that of a reply, or of a first fragment for no service.
+func (p *addrTable) ingressOf(pkt *dpr.Packet) (on nic, isCopy bool) {
 	var h header.Packet
-	f := families[0]
+	b, f := pkt.Bytes(), families[0]
 	if header.Version(b) == 6 {
 		f = families[1]
 	}
@@ -118,7 +118,7 @@ func (p *addrTable) ingressOf(b []byte) (on nic, isCopy bool) {
 	dst, _ := netip.AddrFromSlice(b[f.dst:][:f.size])
 	switch to := p.lookUp(dst); {
 	case to.role&roleOwn != 0:
-		return to.ingress, false
+		return to.ingress, pkt.Verdict == dpr.Pass && h.Fragment && h.FragOffset == 0
 	case p.lookUp(src).role&roleOwn != 0:
 		return nic{}, true
 	case to.role&roleForeign != 0 && (h.Fragment || h.IsICMPError()):
@@ -176,7 +176,7 @@ func (d *Device) Write(pkts []dpr.Packet) (sent int, err error) {
 	b, p := batches.Get().(*batch), d.addrs.Load()
 	defer batches.Put(b)
 	for i := range pkts {
-		if on, isCopy := p.ingressOf(pkts[i].Bytes()); isCopy {
+		if on, isCopy := p.ingressOf(&pkts[i]); isCopy {
 			sent++
 		} else if on.index != 0 {
 			b.add(&pkts[i], on)

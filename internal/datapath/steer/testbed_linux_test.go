@@ -23,6 +23,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/linux/mmsg"
 	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
 
 const timeout, tick = 20 * time.Second, 2 * time.Millisecond
@@ -261,6 +262,12 @@ func (r *testbed) options(flags dprtest.Flags, padding int) dprtest.Options {
 
 func (r *testbed) tcp(src, dst netip.AddrPort, flags dprtest.Flags) []byte {
 	return dprtest.TCP(src, dst, r.options(flags, 0))
+}
+
+func (r *testbed) probeReply(src, dst netip.AddrPort) []byte {
+	o := r.options(dprtest.RST|dprtest.ACK, 0)
+	o.Window = probeport.Window
+	return dprtest.TCP(src, dst, o)
 }
 
 func (r *testbed) udp(src, dst netip.AddrPort, padding int) []byte {

@@ -33,9 +33,8 @@
 
 char __license[] SEC("license") = "Dual BSD/GPL";
 
-/* The TUN interface that leads to the engine, and the network interface to use when that of a
- * packet is unknown. Set by the loader, like all constants that follow. */
-const volatile __u32 tun_ifindex = 0, nic_ifindex = 0;
+/* The TUN interface that leads to the engine. Set by the loader, like all constants that follow. */
+const volatile __u32 tun_ifindex = 0;
 
 /* The range of ports that probes come from, and the window of probes and their replies; see package probeport. */
 const volatile __u16 first_probe_port = 0, probe_port_count = 0, probe_window = 0;
@@ -107,9 +106,10 @@ static __always_inline __u32 now_ticks(void)
 	return r ? r->heartbeat >> TICK_SHIFT : 0;
 }
 
+/* is_syn tells whether a packet is the first of a connection. Servers ignore a SYN that has FIN or RST, too. */
 static __always_inline int is_syn(struct packet *p)
 {
-	return p->tcp.syn && !p->tcp.ack;
+	return p->tcp.syn && !p->tcp.ack && !p->tcp.fin && !p->tcp.rst;
 }
 
 #include "sockets.h"
@@ -158,6 +158,7 @@ static __always_inline int take_local_quota(struct __sk_buff *skb, struct packet
  * it (RFC 5961, section 4). So nobody can move a connection by forging packets blindly.
  * While a flow's handshake is not complete, only packets that continue its SYN belong to it:
  * the SYN may be forged, on the ports of a connection that no socket of this namespace has.
+ * If there were several SYNs, the true one is unknown, and any packet belongs to the flow.
  * Any reset belongs to it, too. If the serving host still has an earlier connection on these
  * ports, the client must reset that one, with its sequence number (RFC 9293, section 3.5.1). */
 static __always_inline int flow_track_client(struct packet *p, struct flow *f, __u32 now)
@@ -171,12 +172,13 @@ static __always_inline int flow_track_client(struct packet *p, struct flow *f, _
 	}
 	if (f->last_seen != now)
 		f->last_seen = now;
-	if (f->state == FLOW_OPENING && p->flow.protocol == IPPROTO_TCP && !p->quote_off && p->fragment != FRAG_LATER) {
+	if (f->state == FLOW_OPENING && p->flow.protocol == IPPROTO_TCP && has_own_header(p)) {
 		if (is_syn(p)) {
+			f->many_syns |= f->client_seq != bpf_ntohl(p->tcp.seq);
 			f->client_seq = bpf_ntohl(p->tcp.seq);
 			return 1;
 		}
-		if (bpf_ntohl(p->tcp.seq) - f->client_seq - 1 >= SEQ_WINDOW)
+		if (bpf_ntohl(p->tcp.seq) - f->client_seq - 1 >= SEQ_WINDOW && (p->tcp.rst || !f->many_syns))
 			return p->tcp.rst;
 		f->state = FLOW_OPEN;
 		if (!p->tcp.rst)
@@ -211,32 +213,77 @@ static __always_inline long decrement_ttl(struct __sk_buff *skb, struct packet *
 	return bpf_skb_store_bytes(skb, ETH_HLEN + ttl, &v4, sizeof(v4), 0);
 }
 
-/* frag_key_of identifies the datagram that a packet is a fragment of. */
-static __always_inline struct frag_key frag_key_of(struct packet *p)
+/* lookup_service returns this host's service at an address and the packet's port. */
+static __always_inline struct service *lookup_service(struct packet *p, struct addr *addr)
 {
-	struct frag_key k = {.src = p->flow.client, .dst = p->flow.frontend, .id = p->frag_id};
+	struct endpoint key = {.addr = *addr, .port = p->flow.frontend_port, .protocol = p->flow.protocol};
 
-	if (p->ipv4)
-		k.protocol = p->flow.protocol;
+	return lookup_addr_or_prefix(&services, &key.addr);
+}
+
+/* lookup_any_service returns one of this host's services at a fragment's address, whatever its port is. */
+static __always_inline struct service *lookup_any_service(struct packet *p)
+{
+	struct endpoint key = {.addr = p->flow.frontend, .protocol = p->flow.protocol, .fragment = 1};
+
+	return lookup_addr_or_prefix(&services, &key.addr);
+}
+
+/* lookup_source_service returns the service of this host that the packet comes from, if any. For an ICMP
+ * error, it is the one that the quoted packet was for. Probes are TCP even at the port of a UDP service. */
+static __always_inline struct service *lookup_source_service(struct packet *p)
+{
+	struct endpoint from = {.addr = p->flow.client, .port = p->flow.client_port, .protocol = IPPROTO_TCP};
+	struct service *s = lookup_addr_or_prefix(&services, &from.addr);
+
+	from.protocol = IPPROTO_UDP;
+	return s ? s : lookup_addr_or_prefix(&services, &from.addr);
+}
+
+/* reverse_key returns the key of the flow that a reply belongs to. */
+static __always_inline struct flow_key reverse_key(struct flow_key *reply)
+{
+	struct flow_key k = {
+		.client = reply->frontend, .frontend = reply->client,
+		.client_port = reply->frontend_port, .frontend_port = reply->client_port, .protocol = reply->protocol,
+	};
+
+	return k;
+}
+
+/* arrival_key returns a packet's key in arrivals. A later fragment may learn its ports while the engine has it. */
+static __always_inline struct flow_key arrival_key(struct packet *p)
+{
+	struct flow_key k = p->flow;
+
+	if (p->fragment == FRAG_LATER)
+		k.client_port = k.frontend_port = k.protocol = 0;
 	return k;
 }
 
 /* record_arrival records by which interface a packet came. */
 static __always_inline void record_arrival(struct __sk_buff *skb, struct packet *p)
 {
+	struct flow_key k = arrival_key(p);
 	__u32 ifindex = skb->ifindex;
 
-	bpf_map_update_elem(&arrivals, &p->flow, &ifindex, 0);
+	bpf_map_update_elem(&arrivals, &k, &ifindex, 0);
 }
 
-/* send_to_client sends a packet through the interface that its flow's first packet came from. */
-static __always_inline int send_to_client(struct __sk_buff *skb, struct flow_key *k)
+/* send_to_client sends a reply through the interface that its flow's first packet came from or, if that is
+ * forgotten, through the one by which the clients of its service arrive. */
+static __always_inline int send_to_client(struct __sk_buff *skb, struct packet *p)
 {
-	__u32 *ifindex = bpf_map_lookup_elem(&arrivals, k);
+	struct flow_key k = reverse_key(&p->flow);
+	__u32 *arrival = bpf_map_lookup_elem(&arrivals, &k);
+	struct service *s = arrival ? 0 : lookup_source_service(p);
+	__u32 ifindex = arrival ? *arrival : s ? s->ifindex : 0;
 
+	if (!ifindex)
+		return drop(STAT_NO_INTERFACE);
 	count_stat(STAT_TO_CLIENT);
 	skb->mark = MARK_DONE;
-	return bpf_redirect_neigh(ifindex && *ifindex != tun_ifindex ? *ifindex : nic_ifindex, 0, 0, 0);
+	return bpf_redirect_neigh(ifindex, 0, 0, 0);
 }
 
 /* capture_exception passes a packet to the engine that the programs cannot forward: it exceeds the path's
@@ -301,36 +348,22 @@ static __always_inline int take_syn_token(void)
 	return taken;
 }
 
-/* forward_known_flow forwards a packet to where its flow goes, or to where its datagram's first fragment
- * went. It returns 0 if that is unknown, and otherwise sets the verdict. A special verdict for "unknown"
- * would cost more to verify, since the verifier cannot rule out that a helper returns it. */
+/* forward_known_flow forwards a packet to where its flow goes. It returns 0 if that is unknown, and otherwise
+ * sets the verdict. A special verdict for "unknown" would cost more to verify, since the verifier cannot rule
+ * out that a helper returns it. */
 static __always_inline int forward_known_flow(struct __sk_buff *skb, struct packet *p, int *verdict)
 {
-	struct frag_key frag_key = frag_key_of(p);
-	struct flow *f;
-	__u32 slot, *first, relayed = 0;
+	struct flow *f = lookup_flow(&p->flow);
 
-	if (p->fragment == FRAG_LATER) {
-		first = bpf_map_lookup_elem(&client_frags, &frag_key);
-		if (!first)
-			return 0;
-		slot = *first;
-	} else {
-		f = lookup_flow(&p->flow);
-		if (!f)
-			return 0;
-		if (skb->ifindex != tun_ifindex && may_redispatch(p, f) && take_syn_token()) {
-			record_arrival(skb, p);
-			capture_handshake(skb);
-		}
-		if (!flow_track_client(p, f, now_ticks()))
-			return 0;
-		relayed = f->relayed;
-		slot = f->peer;
-		if (p->fragment)
-			bpf_map_update_elem(&client_frags, &frag_key, &slot, 0);
+	if (!f)
+		return 0;
+	if (skb->ifindex != tun_ifindex && may_redispatch(p, f) && take_syn_token()) {
+		record_arrival(skb, p);
+		capture_handshake(skb);
 	}
-	*verdict = slot ? forward_to_peer(skb, p, slot, relayed) : pass(STAT_LOCAL);
+	if (!flow_track_client(p, f, now_ticks()))
+		return 0;
+	*verdict = f->peer ? forward_to_peer(skb, p, f->peer, f->relayed) : pass(STAT_LOCAL);
 	return 1;
 }
 
@@ -384,7 +417,7 @@ static __always_inline int hold_active(__u32 *until)
  * connection in TIME_WAIT on the same ports (RFC 9293, section 3.5.1). */
 static __always_inline int may_hold(struct packet *p)
 {
-	return p->flow.protocol == IPPROTO_TCP && !p->quote_off && p->fragment != FRAG_LATER && !is_syn(p) && !p->tcp.rst;
+	return p->flow.protocol == IPPROTO_TCP && has_own_header(p) && !is_syn(p) && !p->tcp.rst;
 }
 
 /* must_hold tells whether a packet for a service must be held, since this host does not know its flow. */
@@ -403,13 +436,11 @@ static __always_inline int hold_packet(struct __sk_buff *skb, struct packet *p)
 }
 
 /* lookup_counterpart sets own to this host's counterpart of a peer's frontend. It fails unless the peer
- * offers a service there on the packet's port. Later fragments have no port, and may name an extension
- * header for a protocol. */
+ * offers a service there on the packet's port. */
 static __always_inline int lookup_counterpart(struct packet *p, struct addr *own)
 {
 	struct counterpart_key key = {.frontend = p->flow.frontend};
 	const __u16 port = bpf_ntohs(p->flow.frontend_port);
-	const int any_protocol = !p->ipv4 && p->flow.protocol == IPPROTO_DSTOPTS;
 	struct counterpart *c;
 
 #pragma nounroll
@@ -418,8 +449,7 @@ static __always_inline int lookup_counterpart(struct packet *p, struct addr *own
 		c = lookup_addr_or_prefix(&counterparts, &key.frontend);
 		if (!c)
 			return 0;
-		if ((c->protocol == p->flow.protocol || any_protocol) &&
-		    (p->fragment == FRAG_LATER || (c->first_port <= port && port <= c->last_port))) {
+		if (c->protocol == p->flow.protocol && c->first_port <= port && port <= c->last_port) {
 			*own = c->own;
 			complete_prefix(own, &p->flow.frontend);
 			return 1;
@@ -428,22 +458,22 @@ static __always_inline int lookup_counterpart(struct packet *p, struct addr *own
 	return 0;
 }
 
-/* lookup_service returns this host's service at an address and the packet's port. */
-static __always_inline struct service *lookup_service(struct packet *p, struct addr *addr)
+/* pass_not_service returns the verdict for a packet that leads to no service here.
+ *
+ * If it came through the tunnel, it is dropped. Any other may be on its way to a peer, whose gateway this host
+ * is. But one that claims to be a reply of this host's own server must not be forwarded, or egress would
+ * believe it. */
+static __always_inline int pass_not_service(struct packet *p)
 {
-	struct endpoint key = {
-		.addr = *addr, .port = p->flow.frontend_port,
-		.protocol = p->flow.protocol, .fragment = p->fragment == FRAG_LATER,
-	};
+	struct nat_summary *sum = get_nat_summary();
+	struct flow_key k = reverse_key(&p->flow);
 
-	return lookup_addr_or_prefix(&services, &key.addr);
-}
-
-/* refuse_peer_frontend returns the verdict for a packet to a peer's address that leads to no service here.
- * If this host is a gateway, the packet may be on its way to that peer. */
-static __always_inline int refuse_peer_frontend(struct packet *p)
-{
-	return p->tunnelled ? drop(STAT_NOT_SERVICE) : pass(STAT_NOT_SERVICE);
+	if (p->tunnelled)
+		return drop(STAT_NOT_SERVICE);
+	/* The flow may be a peer's by now, whose direct replies pass this host as their gateway. */
+	if (sum && *port_in_use(sum, k.frontend_port) && bpf_map_lookup_elem(&nat_entries, &k) && !lookup_flow(&k))
+		return drop(STAT_FORGED_REPLY);
+	return pass(STAT_NOT_SERVICE);
 }
 
 /* deliver_to_stack passes a translated packet to the stack, on an interface. A bridge may have shown the
@@ -466,48 +496,26 @@ static __always_inline int came_by_peer_path(struct __sk_buff *skb, struct packe
 	return p->tunnelled || !r || !r->node_ifindex || r->node_ifindex == skb->ifindex;
 }
 
-/* lookup_frag_addr finds the inner address of a later fragment: that of the first one. If it has overtaken
- * that one, the likeliest address has to do. */
-static __always_inline int lookup_frag_addr(struct packet *p, struct addr *inner)
-{
-	struct frag_key frag_key = frag_key_of(p);
-	struct addr *first = bpf_map_lookup_elem(&nat_frags, &frag_key);
-
-	if (!first)
-		return lookup_counterpart(p, inner);
-	*inner = *first;
-	return 1;
-}
-
-/* record_frag_addr records the address for the later fragments of a datagram. */
-static __always_inline void record_frag_addr(struct packet *p, struct addr *addr)
-{
-	struct frag_key frag_key = frag_key_of(p);
-
-	bpf_map_update_elem(&nat_frags, &frag_key, addr, 0);
-}
-
 /* nat_translate_ingress gives a packet its inner tuple, and delivers it on the interface by which that
- * address's clients arrive. One that no peer can have sent stays on its interface, or an attacker could
- * reach a trusted one. */
-static __always_inline int nat_translate_ingress(struct __sk_buff *skb, struct packet *p, struct flow_key *inner)
+ * address's clients arrive. That is ifindex, if the service is gone. A packet that no peer can have sent stays
+ * on its interface, or an attacker could reach a trusted one. */
+static __always_inline int nat_translate_ingress(struct __sk_buff *skb, struct packet *p, struct flow_key *inner,
+						 __u32 ifindex)
 {
-	__u32 ifindex = skb->ifindex;
 	struct service *s;
 
 	if (inner->client_port != p->flow.client_port)
 		rewrite_ports(skb, p, inner->client_port, inner->frontend_port);
 	if (addr_equal(&inner->frontend, &p->flow.frontend) && !p->tunnelled)
-		return inner->client_port == p->flow.client_port ? TC_ACT_UNSPEC : deliver_to_stack(skb, ifindex);
+		return inner->client_port == p->flow.client_port ? TC_ACT_UNSPEC : deliver_to_stack(skb, skb->ifindex);
 	count_stat(STAT_FROM_PEER);
-	if (p->fragment == FRAG_FIRST)
-		record_frag_addr(p, &inner->frontend);
 	rewrite_addr(skb, p, DESTINATION, &inner->frontend);
-	if (came_by_peer_path(skb, p)) {
-		s = lookup_service(p, &inner->frontend);
-		ifindex = s && s->ifindex ? s->ifindex : nic_ifindex;
-	}
-	return deliver_to_stack(skb, ifindex);
+	if (!came_by_peer_path(skb, p))
+		return deliver_to_stack(skb, skb->ifindex);
+	s = lookup_service(p, &inner->frontend);
+	if (s)
+		ifindex = s->ifindex;
+	return ifindex ? deliver_to_stack(skb, ifindex) : drop(STAT_NO_INTERFACE);
 }
 
 /* serve_locally records a packet in its flow's NAT entry, which it adds if there is none, and passes the
@@ -516,30 +524,22 @@ static __always_inline int serve_locally(struct __sk_buff *skb, struct packet *p
 {
 	struct nat_summary *sum = get_nat_summary();
 	struct flow_key inner = p->flow;
-	enum nat_action action = NAT_KEEP, tracked;
+	enum nat_action action = NAT_KEEP, tracked = NAT_KEEP;
 	struct nat_entry *e;
 	struct service *s;
 	struct router *r;
 	struct addr own;
+	__u32 ifindex = 0;
 
-	if (p->fragment == FRAG_LATER) {
-		if (!p->peer_frontend && !p->tunnelled)
-			return TC_ACT_UNSPEC;
-		if (p->peer_frontend && !lookup_frag_addr(p, &inner.frontend))
-			return refuse_peer_frontend(p);
-		goto translate;
-	}
 	if (!sum)
 		return TC_ACT_SHOT;
 	e = nat_lookup(p, &inner);
 	if (!e || is_syn(p)) {
 		own = p->flow.frontend;
-		if (p->peer_frontend && !lookup_counterpart(p, &own))
-			return refuse_peer_frontend(p);
-		s = lookup_service(p, &own);
-		if (!s) /* such as a first fragment for another port */
-			return p->peer_frontend ? refuse_peer_frontend(p) : TC_ACT_UNSPEC;
-		if (p->redirected && !p->quote_off && (is_syn(p) || p->flow.protocol == IPPROTO_UDP))
+		s = !p->peer_frontend || lookup_counterpart(p, &own) ? lookup_service(p, &own) : 0;
+		if (!s)
+			return pass_not_service(p);
+		if (p->redirected && has_own_header(p) && (is_syn(p) || p->flow.protocol == IPPROTO_UDP))
 			record_redirect(p, s->counter);
 		if (e && is_closed(e->flags) && !addr_equal(&own, &inner.frontend)) { /* the counterpart has changed */
 			nat_delete(sum, &inner, e, 0);
@@ -552,27 +552,32 @@ static __always_inline int serve_locally(struct __sk_buff *skb, struct packet *p
 			if (p->redirected && may_hold(p) && r && hold_active(&r->hold_until))
 				return hold_packet(skb, p);
 			inner.frontend = own;
-			if (!p->quote_off && !p->tcp.rst) {
-				e = nat_create(skb, p, sum, &inner, s->load_index);
+			if (has_own_header(p) && !p->tcp.rst) {
+				e = nat_create(skb, p, sum, &inner, s);
 				if (!e)
 					count_stat(STAT_TABLE_FULL);
 			}
-			/* Without an entry, only a flow that needs no translation can be served. */
-			if (!e)
-				return p->peer_frontend || bpf_map_lookup_elem(&nat_entries, &p->flow) ? drop(STAT_NO_ENTRY) : TC_ACT_UNSPEC;
+			if (!e) { /* without an entry, only a flow that needs no translation can be served */
+				if (p->peer_frontend || bpf_map_lookup_elem(&nat_entries, &p->flow))
+					return drop(STAT_NO_ENTRY);
+				inner = p->flow;
+				goto translate;
+			}
 			action = p->peer_frontend || inner.client_port != p->flow.client_port ? NAT_QUEUE_RISKY : NAT_QUEUE_SAFE;
 		}
 		notify_load_change(sum); /* handshakes count as load */
 	}
 	action = hide_from_verifier(skb, action);
-	if (!p->quote_off)
+	ifindex = e->ifindex;
+	if (has_own_header(p)) {
 		sample_client_segment(p, &inner);
-	tracked = p->quote_off ? NAT_KEEP : nat_track_client(skb, p, sum, e);
+		tracked = nat_track_client(skb, p, sum, e);
+	}
 	action = hide_from_verifier(skb, action ?: tracked);
 	if (action != NAT_KEEP)
 		nat_apply_action(sum, &inner, e, action);
 translate:
-	return nat_translate_ingress(skb, p, &inner);
+	return nat_translate_ingress(skb, p, &inner, ifindex);
 }
 
 /* capture_new_flow passes a packet to the engine, which decides about its flow. Without an engine it fails
@@ -617,6 +622,13 @@ static __always_inline int bypasses_engine(struct __sk_buff *skb, struct packet 
 	return is_served_here(skb, p);
 }
 
+/* came_by_other_interface tells whether a packet came by another interface than the one that has its address.
+ * It must stay there: the engine or a peer would deliver it on that one, which a firewall may trust more. */
+static __always_inline int came_by_other_interface(struct __sk_buff *skb, struct service *s)
+{
+	return s->ifindex_has_addr && s->ifindex != skb->ifindex;
+}
+
 /* handle_unknown_flow returns the verdict for a packet to a service whose flow is not in the map. */
 static __always_inline int handle_unknown_flow(struct __sk_buff *skb, struct packet *p, struct service *s,
 					       struct router *r)
@@ -625,12 +637,17 @@ static __always_inline int handle_unknown_flow(struct __sk_buff *skb, struct pac
 		return hold_packet(skb, p);
 	if (is_syn_before_startup(skb, p, s, r))
 		return drop(STAT_HELD);
-	/* A peer would deliver it on the address's own interface, which its firewall may trust more. */
-	if (s->ifindex_has_addr && s->ifindex != skb->ifindex)
-		return pass(STAT_LOCAL);
-	if (bypasses_engine(skb, p))
+	if (came_by_other_interface(skb, s) || bypasses_engine(skb, p))
 		return pass(STAT_LOCAL);
 	return capture_new_flow(skb, p, s, r);
+}
+
+/* show_first_fragment gives the engine a copy of a first fragment that is for no service. The engine may hold
+ * later fragments of that datagram, and then gives them back. */
+static __always_inline void show_first_fragment(struct __sk_buff *skb, struct packet *p, struct router *r)
+{
+	if (lookup_any_service(p) && heartbeat_fresh(r) && !(skb->vlan_present && bpf_skb_vlan_pop(skb)))
+		bpf_clone_redirect(skb, tun_ifindex, 0);
 }
 
 /* is_vlan_proto tells whether an ethertype is that of a VLAN tag. */
@@ -639,61 +656,31 @@ static __always_inline int is_vlan_proto(__be16 protocol)
 	return protocol == bpf_htons(ETH_P_8021Q) || protocol == bpf_htons(ETH_P_8021AD);
 }
 
-/* lookup_source_service returns the service of this host that the packet comes from, if any. For an ICMP
- * error, it is the one that the quoted packet was for. Probes are TCP even at the port of a UDP service. */
-static __always_inline struct service *lookup_source_service(struct packet *p)
-{
-	struct endpoint from = {.addr = p->flow.client, .port = p->flow.client_port, .protocol = IPPROTO_TCP};
-	struct service *s = lookup_addr_or_prefix(&services, &from.addr);
-
-	from.protocol = IPPROTO_UDP;
-	return s ? s : lookup_addr_or_prefix(&services, &from.addr);
-}
-
 /* is_probe_reply tells whether a packet is the reply to one of this host's own probes. */
 static __always_inline int is_probe_reply(struct packet *p)
 {
-	return is_probe_port(p, p->flow.frontend_port) && !p->quote_off &&
+	return p->tcp.window == bpf_htons(probe_window) && is_probe_port(p, p->flow.frontend_port) && !p->fragment &&
 	       (is_node_addr(&p->flow.frontend) || addr_equal(&p->flow.frontend, &p->flow.client)) &&
 	       lookup_source_service(p);
-}
-
-/* reverse_key returns the key of the flow that a reply belongs to. */
-static __always_inline struct flow_key reverse_key(struct flow_key *reply)
-{
-	struct flow_key k = {
-		.client = reply->frontend, .frontend = reply->client,
-		.client_port = reply->frontend_port, .frontend_port = reply->client_port, .protocol = reply->protocol,
-	};
-
-	return k;
 }
 
 /* relay_reply sends a reply that came back through the tunnel to its client, if the sender serves the flow
  * for this host. No other packets from peers leave here. */
 static __always_inline int relay_reply(struct __sk_buff *skb, struct packet *p, __u32 sender)
 {
-	struct flow_key k = reverse_key(&p->flow), *first;
-	struct frag_key frag_key = frag_key_of(p);
+	struct flow_key k = reverse_key(&p->flow);
 	struct flow *f;
 
 	if (is_probe_reply(p))
 		bpf_tail_call(skb, &engine_prog, 0);
-	if (p->fragment == FRAG_LATER) {
-		first = bpf_map_lookup_elem(&reply_frags, &frag_key);
-		if (first)
-			k = *first;
-	}
 	f = bpf_map_lookup_elem(&flows, &k);
 	if (!f || f->peer != sender || decrement_ttl(skb, p))
 		return drop(STAT_UNSOLICITED);
-	if (p->fragment == FRAG_FIRST)
-		bpf_map_update_elem(&reply_frags, &frag_key, &k, 0);
 	if (p->tcp.syn)
 		f->seen_reply = 1;
 	if (is_marked_reset(p) || ((p->tcp.syn || p->tcp.rst) && awaits_handshake(f)))
 		capture_handshake(skb);
-	return send_to_client(skb, &k);
+	return send_to_client(skb, p);
 }
 
 /* find_entry_peer tells whether a packet is for a peer's frontend, and sets peer_frontend and entry_peer.
@@ -734,30 +721,17 @@ static __always_inline int handle_tunnelled(struct __sk_buff *skb, struct packet
 	return s && s->shared_mtu ? VERDICT_SERVE : relay_reply(skb, p, sender);
 }
 
-/* endpoint_of returns the endpoint that a packet is for. */
-static __always_inline struct endpoint endpoint_of(struct packet *p)
-{
-	struct endpoint to = {
-		.addr = p->flow.frontend, .port = p->fragment ? 0 : p->flow.frontend_port,
-		.protocol = p->flow.protocol, .fragment = !!p->fragment,
-	};
-
-	return to;
-}
-
 /* handle_reinjected returns the verdict for a packet that from_engine has reinjected. */
 static __always_inline int handle_reinjected(struct __sk_buff *skb, struct packet *p)
 {
-	struct endpoint to;
 	struct service *s;
 
 	skb->mark = 0;
 	bpf_skb_change_type(skb, PACKET_HOST);
 	if (!parse_packet(skb, p))
 		return TC_ACT_UNSPEC;
-	to = endpoint_of(p);
-	s = lookup_addr_or_prefix(&services, &to.addr);
-	if (!s) /* a takeover has just ended */
+	s = lookup_service(p, &p->flow.frontend);
+	if (!s) /* a takeover has just ended, or it is a fragment for no service */
 		return find_entry_peer(skb, p, 0) ? VERDICT_SERVE : TC_ACT_UNSPEC;
 	find_entry_peer(skb, p, s);
 	return must_hold(skb, p, s) ? hold_packet(skb, p) : VERDICT_SERVE;
@@ -767,7 +741,6 @@ static __always_inline int handle_reinjected(struct __sk_buff *skb, struct packe
  * addresses of unreachable peers that this host has taken over. */
 static __always_inline int classify(struct __sk_buff *skb, struct packet *p)
 {
-	struct endpoint to;
 	struct tunnel_source *from;
 	struct router *r;
 	struct service *s;
@@ -789,10 +762,11 @@ static __always_inline int classify(struct __sk_buff *skb, struct packet *p)
 		return from ? handle_tunnelled(skb, p, from->peer) : verdict;
 	}
 	r = get_router();
-	/* While the engine runs it gets all fragments, and puts them in order: only the first one has ports. */
+	/* While the engine runs it gets all fragments that may be for a service, and puts them in order. */
 	may_forward = !p->fragment || !heartbeat_fresh(r);
-	to = endpoint_of(p);
-	s = lookup_addr_or_prefix(&services, &to.addr);
+	s = p->fragment == FRAG_LATER && !p->flow.frontend_port ? lookup_any_service(p) : lookup_service(p, &p->flow.frontend);
+	if (!s && p->fragment == FRAG_FIRST)
+		show_first_fragment(skb, p, r);
 	find_entry_peer(skb, p, s);
 	if (s) {
 		if (!may_forward || !forward_known_flow(skb, p, &verdict))
@@ -803,10 +777,9 @@ static __always_inline int classify(struct __sk_buff *skb, struct packet *p)
 		p->redirected = 1;
 		return is_probe_syn(p) ? capture_probe(skb) : VERDICT_SERVE;
 	}
-	count_stat(STAT_NOT_SERVICE);
 	if (is_probe_reply(p) && !(skb->vlan_present && bpf_skb_vlan_pop(skb)))
 		bpf_tail_call(skb, &engine_prog, 0);
-	return TC_ACT_UNSPEC;
+	return pass_not_service(p);
 }
 
 /* ingress handles the packets that a network interface receives. */
@@ -832,11 +805,20 @@ int to_engine(struct __sk_buff *skb)
 	return bpf_redirect(tun_ifindex, 0);
 }
 
-/* reinject passes a packet to the stack as if it came from an interface. */
-static __always_inline int reinject(struct __sk_buff *skb, __u32 ifindex)
+/* reinject passes a packet to the stack on the interface that it came from, so that firewalls and reverse path
+ * filters see what they expect. If that interface is forgotten, the packet is dropped. */
+static __always_inline int reinject(struct __sk_buff *skb, struct packet *p)
 {
+	struct service *s = p->fragment == FRAG_LATER ? lookup_any_service(p) : lookup_service(p, &p->flow.frontend);
+	struct flow_key k = arrival_key(p);
+	__u32 *ifindex = s && s->ifindex_has_addr ? &s->ifindex : bpf_map_lookup_elem(&arrivals, &k);
+
+	if (!s && p->fragment == FRAG_FIRST)
+		return TC_ACT_SHOT; /* the copy of show_first_fragment */
+	if (!ifindex)
+		return drop(STAT_NO_INTERFACE);
 	skb->mark = MARK_REINJECTED;
-	return bpf_redirect(ifindex, BPF_F_INGRESS);
+	return bpf_redirect(*ifindex, BPF_F_INGRESS);
 }
 
 /* undo_late_redirect tells whether the kernel has served a connection while it failed open, and this is an
@@ -849,7 +831,7 @@ static __always_inline int undo_late_redirect(struct __sk_buff *skb, struct pack
 	if (p->flow.protocol != IPPROTO_TCP || p->fragment || p->quote_off || !is_syn(p) || !is_served_here(skb, p))
 		return 0;
 	f = bpf_map_lookup_elem(&flows, &p->flow);
-	if (!f)
+	if (!f || !f->peer)
 		return 1;
 	if (f->state != FLOW_CLOSING)
 		add_live_flows(f->counter, -1);
@@ -871,15 +853,11 @@ static __always_inline int send_probe(struct __sk_buff *skb, struct packet *p)
 }
 
 /* from_engine handles the packets that the engine writes to the TUN: its own replies, such as ICMP errors
- * and resets; packets of flows that it has just installed; and packets that stay here. Those are
- * reinjected on the interface that they came from, so that firewalls and reverse path filters see what
- * they expect. */
+ * and resets; packets of flows that it has just installed; and packets that stay here. */
 SEC("tc")
 int from_engine(struct __sk_buff *skb)
 {
 	struct packet p;
-	struct flow_key k;
-	__u32 *arrival;
 	__be16 type = skb->protocol;
 	int verdict;
 
@@ -889,14 +867,11 @@ int from_engine(struct __sk_buff *skb)
 		return TC_ACT_SHOT;
 	if (is_probe_syn(&p) || (p.tcp.rst && is_probe(&p, &p.flow.frontend, p.flow.frontend_port)))
 		return send_probe(skb, &p);
-	if (lookup_source_service(&p)) {
-		k = reverse_key(&p.flow);
-		return send_to_client(skb, &k);
-	}
-	arrival = bpf_map_lookup_elem(&arrivals, &p.flow);
+	if (lookup_source_service(&p))
+		return send_to_client(skb, &p);
 	if (!undo_late_redirect(skb, &p) && forward_known_flow(skb, &p, &verdict) && verdict != TC_ACT_UNSPEC)
 		return verdict;
-	return reinject(skb, arrival && *arrival && *arrival != skb->ifindex ? *arrival : nic_ifindex);
+	return reinject(skb, &p);
 }
 
 /* Why a reply must pass its entry host. */
@@ -955,14 +930,14 @@ static __always_inline enum relay_reason nat_track_reply(struct __sk_buff *skb, 
 		return RELAY_NONE;
 	frontend = e->frontend;
 	client_port = e->client_port;
-	if (!p->quote_off)
+	if (has_own_header(p))
 		sample_server_segment(p, skb->len - ETH_HLEN, e->server_seq, key, e->load_index,
 				      addr_equal(&frontend, &key->frontend) ? 0 : SAMPLE_REDIRECTED);
 	relay = e->flags & NAT_RELAYED ? RELAY_REQUESTED : RELAY_NONE;
 	if (is_syn_reset(p) && is_evictable(e->flags))
 		relay = has_listener(skb, p, key) ? RELAY_REJECTED : RELAY_REFUSED;
 	relay = hide_from_verifier(skb, relay);
-	action = hide_from_verifier(skb, p->quote_off ? NAT_KEEP : nat_track_server(skb, p, sum, e));
+	action = hide_from_verifier(skb, has_own_header(p) ? nat_track_server(skb, p, sum, e) : NAT_KEEP);
 	if (action != NAT_KEEP)
 		nat_apply_action(sum, key, e, action);
 	key->frontend = frontend;
@@ -974,11 +949,9 @@ static __always_inline enum relay_reason nat_track_reply(struct __sk_buff *skb, 
 SEC("tc")
 int egress(struct __sk_buff *skb)
 {
-	struct frag_key frag_key;
-	enum relay_reason relay = RELAY_NONE;
+	enum relay_reason relay;
 	struct flow_key outer;
 	struct service *s;
-	struct addr *first;
 	struct packet p;
 
 	if (skb->mark == MARK_DONE) {
@@ -993,16 +966,7 @@ int egress(struct __sk_buff *skb)
 	if (s && s->shared_mtu)
 		clamp_mss(skb, &p, s->shared_mtu);
 	outer = reverse_key(&p.flow);
-	if (p.fragment == FRAG_LATER) {
-		frag_key = frag_key_of(&p);
-		first = bpf_map_lookup_elem(&nat_frags, &frag_key);
-		if (first)
-			outer.frontend = *first;
-	} else {
-		relay = nat_track_reply(skb, &p, &outer);
-	}
-	if (p.fragment == FRAG_FIRST) /* even if it is not translated: an earlier datagram had the same number */
-		record_frag_addr(&p, &outer.frontend);
+	relay = nat_track_reply(skb, &p, &outer);
 	if (outer.client_port != p.flow.frontend_port)
 		rewrite_ports(skb, &p, outer.frontend_port, outer.client_port);
 	if (!addr_equal(&outer.frontend, &p.flow.client))

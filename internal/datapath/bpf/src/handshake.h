@@ -61,7 +61,7 @@ static __always_inline int may_redispatch(struct packet *p, struct flow *f)
 	__u32 key = f->counter;
 	struct counter *c;
 
-	if (f->state == FLOW_OPEN || p->flow.protocol != IPPROTO_TCP || p->quote_off || p->fragment || (!f->peer && is_syn(p)))
+	if (f->state == FLOW_OPEN || p->flow.protocol != IPPROTO_TCP || p->quote_off || p->fragment)
 		return 0;
 	if (f->state == FLOW_OPENING)
 		return is_syn(p) || f->relayed;

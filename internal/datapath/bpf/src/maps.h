@@ -22,6 +22,8 @@ enum stat {
 	STAT_HELD,
 	STAT_TABLE_FULL,
 	STAT_PORT_CHANGED,
+	STAT_NO_INTERFACE,
+	STAT_FORGED_REPLY,
 	STAT_MAX,
 };
 
@@ -84,7 +86,8 @@ struct flow {
 	__u32 state;      /* enum flow_state */
 	__u8 relayed;     /* its packets take the tunnel, and its replies come back through it */
 	__u8 seen_reply;  /* a SYN-ACK has passed, though the engine may not have read it yet */
-	__u16 path;       /* index in completed of struct counter */
+	__u8 many_syns;   /* its SYNs had different sequence numbers, so client_seq may be a forger's */
+	__u8 path;       /* index in completed of struct counter */
 };
 
 struct {
@@ -274,34 +277,12 @@ struct {
 	__type(value, struct tunnel_source);
 } tunnel_sources SEC(".maps");
 
-/* Identifies the fragments of one datagram (RFC 791; RFC 8200, section 4.5). */
-struct frag_key {
-	struct addr src, dst;
-	__u32 id, protocol;
-};
-
-/* The slot that the first fragment of a client's datagram went to. */
-struct {
-	__uint(type, BPF_MAP_TYPE_LRU_HASH);
-	__uint(max_entries, 4096);
-	__type(key, struct frag_key);
-	__type(value, __u32);
-} client_frags SEC(".maps");
-
-/* The flow that the first fragment of a server's datagram belonged to. */
-struct {
-	__uint(type, BPF_MAP_TYPE_LRU_HASH);
-	__uint(max_entries, 4096);
-	__type(key, struct frag_key);
-	__type(value, struct flow_key);
-} reply_frags SEC(".maps");
-
 /* The protocol in the key of a packet that was held. So a new connection on the same ports does not
  * replace the entry. */
 #define HELD_TCP IPPROTO_RAW
 
-/* The interface by which a flow's first packet came in. Packets that the engine reinjects enter by it
- * again, and replies that this host forwards leave by it. */
+/* The interface by which a flow's first packet came in. Replies that this host forwards leave by
+ * it. If the frontend is on no interface, packets that the engine reinjects enter by it again. */
 struct {
 	__uint(type, BPF_MAP_TYPE_LRU_HASH);
 	__uint(max_entries, 1 << 15);

@@ -23,11 +23,12 @@ enum nat_flag {
 	NAT_SERVER_FIN = 1 << 4,
 	NAT_CLIENT_FIN_ACKED = 1 << 5,
 	NAT_SERVER_FIN_ACKED = 1 << 6,
-	NAT_MAYBE_RESET = 1 << 7, /* the stack may have accepted the client's reset */
+	NAT_MAYBE_RESET = 1 << 7, /* a reset has passed that its receiver may ignore, so the socket decides */
 	NAT_RESET = 1 << 8,
 	NAT_REMOVED = 1 << 9,
 	NAT_SYN_ACKED = 1 << 10,
 	NAT_RELAYED = 1 << 11, /* its replies go back through the tunnel; see nat_track_client */
+	NAT_OFFERED = 1 << 12, /* a SYN-ACK for another connection has left while this one may be open */
 };
 
 #define NAT_ENDING (NAT_CLIENT_FIN | NAT_SERVER_FIN | NAT_MAYBE_RESET | NAT_RESET | NAT_REMOVED)
@@ -44,6 +45,8 @@ struct nat_entry {
 	__u32 client_fin;          /* the number that acknowledges the client's FIN */
 	__u32 since, last_seen;    /* ticks of its first and its last packet */
 	__u32 ticket;              /* identifies its latest item in an eviction queue */
+	__u32 offered_seq;         /* with NAT_OFFERED, the number that acknowledges that SYN-ACK */
+	__u32 ifindex;             /* that of its service when it began */
 };
 
 /* The entries, by inner tuple. */
@@ -123,14 +126,6 @@ struct {
 	__uint(max_entries, 1);
 	__uint(value_size, sizeof(struct nat_queue_item));
 } nat_evict_risky SEC(".maps");
-
-/* The address that the first fragment of a datagram was given, in either direction. */
-struct {
-	__uint(type, BPF_MAP_TYPE_LRU_HASH);
-	__uint(max_entries, 4096);
-	__type(key, struct frag_key);
-	__type(value, struct addr);
-} nat_frags SEC(".maps");
 
 /* Limits, set by the loader. The queues hold a few more than max_queued, for CPUs that push at the same
  * time. Direct flows work without an entry, so they get none beyond max_direct. Entries beyond
@@ -325,13 +320,14 @@ static __always_inline void nat_early_drop(struct nat_summary *sum, struct flow_
 /* nat_create adds an entry for a new flow. If the inner tuple is taken, it changes the client port to one
  * that cannot be guessed (RFC 6056, section 3.3.1). It returns 0 if there is no room. */
 static __always_inline struct nat_entry *nat_create(struct __sk_buff *skb, struct packet *p, struct nat_summary *sum,
-						    struct flow_key *inner, __u32 load_index)
+						    struct flow_key *inner, struct service *s)
 {
 	struct nat_entry entry = {
 		.flags = inner->protocol == IPPROTO_UDP ? NAT_UDP : 0,
 		.frontend = p->flow.frontend,
 		.client_port = p->flow.client_port,
-		.load_index = load_index,
+		.load_index = s->load_index,
+		.ifindex = s->ifindex,
 	};
 	struct nat_inner mapping = {};
 	struct nat_entry *e;
@@ -374,7 +370,7 @@ static __always_inline struct nat_entry *nat_create(struct __sk_buff *skb, struc
 	if (inner->client_port != p->flow.client_port)
 		count_stat(STAT_PORT_CHANGED);
 	__sync_fetch_and_add(&sum->entries, 1);
-	nat_update_counts(sum, load_index, NAT_REMOVED, entry.flags);
+	nat_update_counts(sum, entry.load_index, NAT_REMOVED, entry.flags);
 	return bpf_map_lookup_elem(&nat_entries, inner);
 }
 
@@ -434,8 +430,7 @@ static __always_inline enum nat_action nat_track_client(struct __sk_buff *skb, s
 	const __u32 ahead = bpf_ntohl(p->tcp.seq) - e->server_ack;
 	const __u32 unacked = e->server_seq - bpf_ntohl(p->tcp.ack_seq);
 	const int replied = flags & NAT_REPLIED;
-	int in_handshake;
-	__u32 set = 0;
+	__u32 set = 0, clear = 0;
 
 	nat_refresh(e);
 	if (flags & NAT_UDP) {
@@ -452,6 +447,11 @@ static __always_inline enum nat_action nat_track_client(struct __sk_buff *skb, s
 			set = NAT_RESET;
 		else if (!replied || ahead < SEQ_WINDOW)
 			set = NAT_MAYBE_RESET;
+	} else if (p->tcp.ack && !p->tcp.syn && flags & NAT_OFFERED && bpf_ntohl(p->tcp.ack_seq) == e->offered_seq) {
+		e->server_seq = e->offered_seq; /* the client has begun another connection on these ports */
+		e->server_ack = bpf_ntohl(p->tcp.seq);
+		set = NAT_REPLIED | NAT_SYN_ACKED | NAT_ASSURED;
+		clear = ~(NAT_REMOVED | NAT_RELAYED);
 	} else if (p->tcp.ack && !p->tcp.syn) {
 		if (replied && unacked < SEQ_WINDOW)
 			set = NAT_ASSURED;
@@ -465,11 +465,13 @@ static __always_inline enum nat_action nat_track_client(struct __sk_buff *skb, s
 	/* Once replies take the tunnel, only a handshake can show that they would get through without it. */
 	if (p->reply_mode != REPLY_DIRECT)
 		set |= NAT_RELAYED;
-	in_handshake = !(flags & NAT_UDP) && (!(flags & NAT_ASSURED) || (is_syn(p) && flags & NAT_ENDING));
-	return nat_change_flags(sum, e, hide_from_verifier(skb, set), hide_from_verifier(skb, in_handshake ? NAT_RELAYED : 0));
+	if (!(flags & NAT_UDP) && (!(flags & NAT_ASSURED) || (is_syn(p) && is_closed(flags))))
+		clear |= NAT_RELAYED;
+	return nat_change_flags(sum, e, hide_from_verifier(skb, set), hide_from_verifier(skb, clear));
 }
 
-/* nat_track_server updates an entry from a reply. */
+/* nat_track_server updates an entry from a reply. A forged packet can make this host send a reset or a SYN-ACK
+ * with numbers of the forger's choice, by its firewall or its SYN proxy. Neither ends an open connection. */
 static __always_inline enum nat_action nat_track_server(struct __sk_buff *skb, struct packet *p,
 							struct nat_summary *sum, struct nat_entry *e)
 {
@@ -485,22 +487,25 @@ static __always_inline enum nat_action nat_track_server(struct __sk_buff *skb, s
 		sample_datagram(e->load_index, SAMPLE_ENDED);
 		clear = 0;
 	} else if (p->tcp.rst) {
-		/* A firewall also resets forged packets, with their numbers. The client ignores that. */
 		if (replied && e->server_seq - bpf_ntohl(p->tcp.seq) >= SEQ_WINDOW)
 			return NAT_KEEP;
 		if (!(flags & NAT_ASSURED))
 			return NAT_DELETE;
-		set = NAT_RESET;
+		set = replied && bpf_ntohl(p->tcp.seq) == e->server_seq ? NAT_RESET : NAT_MAYBE_RESET;
+		clear = 0;
+	} else if (p->tcp.syn && replied && end == e->server_seq) {
+		return NAT_KEEP; /* repeated */
+	} else if (p->tcp.syn && !is_evictable(flags)) {
+		e->offered_seq = end;
+		set = NAT_OFFERED;
 		clear = 0;
 	} else if (p->tcp.syn) {
-		if (replied && end == e->server_seq)
-			return NAT_KEEP; /* repeated */
 		set |= NAT_SYN_ACKED;
 		clear = ~(NAT_REMOVED | NAT_RELAYED); /* a new connection, whatever was before */
 		e->server_seq = end;
 		e->server_ack = ack;
 	} else {
-		if (!replied || (__s32)(end - e->server_seq) > 0)
+		if ((flags & (NAT_REPLIED | NAT_ASSURED)) != (NAT_REPLIED | NAT_ASSURED) || (__s32)(end - e->server_seq) > 0)
 			e->server_seq = end;
 		e->server_ack = ack;
 		if (p->tcp.fin)
@@ -509,7 +514,7 @@ static __always_inline enum nat_action nat_track_server(struct __sk_buff *skb, s
 			set |= NAT_CLIENT_FIN_ACKED;
 	}
 	action = nat_change_flags(sum, e, hide_from_verifier(skb, set), hide_from_verifier(skb, clear));
-	return p->tcp.syn && flags & NAT_ASSURED ? NAT_QUEUE_RISKY : action;
+	return p->tcp.syn && is_closed(flags) ? NAT_QUEUE_RISKY : action;
 }
 
 /* is_served_here tells whether a TCP packet belongs to a connection that this host serves. A SYN does not
@@ -519,7 +524,7 @@ static __always_inline int is_served_here(struct __sk_buff *skb, struct packet *
 	struct flow_key inner;
 	struct nat_entry *e = nat_lookup(p, &inner);
 
-	if (e && e->flags & (NAT_REPLIED | NAT_ASSURED) && !(is_syn(p) && (is_closed(e->flags) || e->flags & NAT_MAYBE_RESET)))
+	if (e && e->flags & (NAT_REPLIED | NAT_ASSURED) && !(is_syn(p) && is_closed(e->flags)))
 		return 1;
 	if (!e && (p->peer_frontend || bpf_map_lookup_elem(&nat_entries, &inner)))
 		return 0; /* a socket with this tuple would be another flow's */

@@ -5,6 +5,7 @@
 #define IPV4_FRAGMENT 0x3fff /* more fragments, or an offset */
 #define IPV4_OFFSET 0x1fff
 #define IPV6_OFFSET 0xfff8
+#define IPV6_MORE 1
 #define MAX_EXTENSIONS 4 /* IPv6 extension headers that are skipped */
 
 /* ICMP and ICMPv6 alike: 8 bytes, then the quoted packet (RFC 792, RFC 4443). */
@@ -32,11 +33,11 @@ struct flow_key {
 	__u8 protocol, pad[3];
 };
 
-/* Whether a packet is a fragment, and which. Only the first one has ports. */
+/* Whether a packet is a fragment, and which. Only the first one has ports; see track_fragment. */
 enum fragment { FRAG_NONE, FRAG_FIRST, FRAG_LATER };
 
 /* A parsed packet. Offsets count from its IP header. An ICMP error belongs to the flow of the packet
- * that it quotes, which went the other way. */
+ * that it quotes, which went the other way, if it is addressed to that packet's sender. */
 struct packet {
 	struct flow_key flow;
 	struct tcphdr tcp;  /* zero unless the packet itself is TCP */
@@ -85,6 +86,23 @@ static __always_inline void set_mapped_ipv4(struct addr *to, __be32 addr)
 	to->word[1] = 0;
 	to->word[2] = bpf_htonl(0xffff);
 	to->word[3] = addr;
+}
+
+static __always_inline int is_ipv4(const volatile struct addr *a)
+{
+	return a->word[2] == bpf_htonl(0xffff) && !a->word[0] && !a->word[1];
+}
+
+static __always_inline int addr_equal(const volatile struct addr *a, const volatile struct addr *b)
+{
+	return a->word[3] == b->word[3] && a->word[0] == b->word[0] && a->word[1] == b->word[1] && a->word[2] == b->word[2];
+}
+
+/* has_own_header tells whether a packet has its flow's transport header. ICMP errors and later fragments
+ * only follow their flow, and neither begin nor change it. */
+static __always_inline int has_own_header(struct packet *p)
+{
+	return !p->quote_off && p->fragment != FRAG_LATER;
 }
 
 /* parse_transport reads the ports, and returns whether there are any. fixed_off is their offset in packets
@@ -136,9 +154,9 @@ static __always_inline int parse_icmp(struct __sk_buff *skb, struct packet *p, _
 	if (icmp.type != ICMP_UNREACHABLE && icmp.type != ICMP_TIME_EXCEEDED && icmp.type != ICMP_PARAMETER)
 		return 0;
 	p->quote_off = off + sizeof(icmp);
-	if (load_bytes(skb, p->quote_off, &ip, sizeof(ip)) || ip.version != 4 || ip.ihl < 5)
+	if (load_bytes(skb, p->quote_off, &ip, sizeof(ip)) || ip.version != 4 || ip.ihl < 5 ||
+	    ip.saddr != p->flow.frontend.word[3])
 		return 0;
-	set_mapped_ipv4(&p->flow.frontend, ip.saddr);
 	set_mapped_ipv4(&p->flow.client, ip.daddr);
 	if (ip.frag_off & bpf_htons(IPV4_OFFSET))
 		return 0;
@@ -161,9 +179,9 @@ static __always_inline int parse_icmpv6(struct __sk_buff *skb, struct packet *p,
 	if (load_bytes(skb, off, &icmp, sizeof(icmp)) || icmp.type >= ICMPV6_FIRST_INFO)
 		return 0;
 	p->quote_off = off + sizeof(icmp);
-	if (load_bytes(skb, p->quote_off, &ip, sizeof(ip)) || ip.version != 6)
+	if (load_bytes(skb, p->quote_off, &ip, sizeof(ip)) || ip.version != 6 ||
+	    !addr_equal((struct addr *)&ip.saddr, &p->flow.frontend))
 		return 0;
-	__builtin_memcpy(&p->flow.frontend, &ip.saddr, sizeof(p->flow.frontend));
 	__builtin_memcpy(&p->flow.client, &ip.daddr, sizeof(p->flow.client));
 	off = p->quote_off + sizeof(ip);
 	if (ip.nexthdr != IPPROTO_FRAGMENT)
@@ -192,7 +210,7 @@ static __always_inline int parse_ipv4(struct __sk_buff *skb, struct packet *p)
 		return 1;
 	}
 	p->l4_off = ip.ihl * 4;
-	if (ip.protocol == IPPROTO_ICMP)
+	if (ip.protocol == IPPROTO_ICMP && !p->fragment)
 		return parse_icmp(skb, p, p->l4_off);
 	return parse_transport(skb, p, ip.protocol, p->l4_off, sizeof(ip));
 }
@@ -209,6 +227,8 @@ static __always_inline int parse_ipv6(struct __sk_buff *skb, struct packet *p)
 		return 0;
 	__builtin_memcpy(&p->flow.frontend, &ip.daddr, sizeof(p->flow.frontend));
 	__builtin_memcpy(&p->flow.client, &ip.saddr, sizeof(p->flow.client));
+	if (is_ipv4(&p->flow.frontend) || is_ipv4(&p->flow.client))
+		return 0; /* it would pass for a packet of an IPv4 flow */
 	next = ip.nexthdr;
 	for (int i = 0; i < MAX_EXTENSIONS; i++) {
 		if (next != IPPROTO_HOPOPTS && next != IPPROTO_DSTOPTS)
@@ -221,11 +241,12 @@ static __always_inline int parse_ipv6(struct __sk_buff *skb, struct packet *p)
 	if (next == IPPROTO_FRAGMENT) {
 		if (load_bytes(skb, off, &frag, sizeof(frag)))
 			return 0;
-		p->fragment = frag.offset & bpf_htons(IPV6_OFFSET) ? FRAG_LATER : FRAG_FIRST;
+		if (frag.offset & bpf_htons(IPV6_OFFSET | IPV6_MORE)) /* or else it is a whole packet (RFC 6946) */
+			p->fragment = frag.offset & bpf_htons(IPV6_OFFSET) ? FRAG_LATER : FRAG_FIRST;
 		p->frag_id = frag.id;
 		next = frag.next;
 		off += sizeof(frag);
-		if (p->fragment == FRAG_FIRST && next == IPPROTO_DSTOPTS) {
+		if (p->fragment != FRAG_LATER && next == IPPROTO_DSTOPTS) {
 			if (load_bytes(skb, off, &ext, sizeof(ext)))
 				return 0;
 			next = ext.nexthdr;
@@ -237,9 +258,63 @@ static __always_inline int parse_ipv6(struct __sk_buff *skb, struct packet *p)
 		return 1;
 	}
 	p->l4_off = off;
-	if (next == IPPROTO_ICMPV6)
+	if (next == IPPROTO_ICMPV6 && !p->fragment)
 		return parse_icmpv6(skb, p, off);
 	return parse_transport(skb, p, next, off, sizeof(ip));
+}
+
+/* Identifies a datagram that comes in fragments (RFC 791; RFC 8200, section 4.5), by only a part of its
+ * identification. So one sender can take no more than DATAGRAMS_PER_SENDER entries for an address. */
+struct frag_key {
+	struct addr src, dst;
+	__u16 id, protocol;
+};
+
+#define DATAGRAMS_PER_SENDER 2048
+
+/* What the first fragment of a datagram has said. */
+struct first_fragment {
+	__u64 time; /* in nanoseconds */
+	__u32 id;
+	__be16 src_port, dst_port;
+	__u32 protocol, pad;
+};
+
+/* How long the later fragments of a datagram may take. Then its identification may be another's. */
+#define FRAGMENT_TIMEOUT_NS 15000000000ULL
+
+struct {
+	__uint(type, BPF_MAP_TYPE_LRU_HASH);
+	__uint(max_entries, 1 << 14);
+	__type(key, struct frag_key);
+	__type(value, struct first_fragment);
+} first_fragments SEC(".maps");
+
+/* track_fragment records the ports of a first fragment, and gives them to the later ones, which then take the
+ * same way through all maps. A later fragment that overtakes the first one keeps the ports 0, which no flow
+ * and no service has. */
+static __always_inline void track_fragment(struct packet *p)
+{
+	struct frag_key key = {
+		.src = p->flow.client, .dst = p->flow.frontend,
+		.id = (p->ipv4 ? bpf_ntohs(p->frag_id) : bpf_ntohl(p->frag_id)) % DATAGRAMS_PER_SENDER,
+		.protocol = p->ipv4 ? p->flow.protocol : 0,
+	};
+	struct first_fragment *first, own = {
+		.time = bpf_ktime_get_ns(), .id = p->frag_id,
+		.src_port = p->flow.client_port, .dst_port = p->flow.frontend_port, .protocol = p->flow.protocol,
+	};
+
+	if (p->fragment == FRAG_FIRST) {
+		bpf_map_update_elem(&first_fragments, &key, &own, 0);
+		return;
+	}
+	first = bpf_map_lookup_elem(&first_fragments, &key);
+	if (!first || first->id != own.id || (__s64)(own.time - first->time) > (__s64)FRAGMENT_TIMEOUT_NS)
+		return;
+	p->flow.client_port = first->src_port;
+	p->flow.frontend_port = first->dst_port;
+	p->flow.protocol = first->protocol;
 }
 
 /* hide_from_verifier returns n, but makes the verifier lose what it knows about the value. The verifier
@@ -264,6 +339,8 @@ static __always_inline int parse_packet(struct __sk_buff *skb, struct packet *p)
 		ok = parse_ipv4(skb, p);
 	else if (skb->protocol == bpf_htons(ETH_P_IPV6))
 		ok = parse_ipv6(skb, p);
+	if (ok && p->fragment)
+		track_fragment(p);
 	p->quote_off = hide_from_verifier(skb, p->quote_off);
 	p->quote_l4_off = hide_from_verifier(skb, p->quote_l4_off);
 	p->flow.frontend.word[0] = hide_from_verifier(skb, p->flow.frontend.word[0]);

@@ -83,11 +83,6 @@ static __always_inline __u16 ipv4_csum(struct iphdr *ip)
 	return ~((sum & 0xffff) + (sum >> 16));
 }
 
-static __always_inline int is_ipv4(const volatile struct addr *a)
-{
-	return a->word[2] == bpf_htonl(0xffff) && !a->word[0];
-}
-
 /* tunnel_mtu returns the MTU of the tunnel to a peer, whatever its forwarding mode is. */
 static __always_inline __u32 tunnel_mtu(struct peer *to)
 {
@@ -151,11 +146,6 @@ static __always_inline long gue_encap(struct __sk_buff *skb, struct packet *p, s
 	type = bpf_htons(ETH_P_IPV6);
 	return bpf_skb_store_bytes(skb, offsetof(struct ethhdr, h_proto), &type, sizeof(type), 0) ?:
 	       bpf_skb_store_bytes(skb, ETH_HLEN, &o6, sizeof(o6), 0);
-}
-
-static __always_inline int addr_equal(const volatile struct addr *a, const volatile struct addr *b)
-{
-	return a->word[3] == b->word[3] && a->word[0] == b->word[0] && a->word[1] == b->word[1] && a->word[2] == b->word[2];
 }
 
 static __always_inline int is_node_addr(struct addr *a)
