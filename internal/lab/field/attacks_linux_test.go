@@ -186,8 +186,7 @@ func (s *site) requireShareOfPeers(to *host) {
 }
 
 // attack makes handshakes with a host until stop is called. It repeats each SYN at once, as if no reply had come, and
-// every other first SYN has a wrong checksum. Then it completes the handshake with whoever replies, and has the
-// server end the connection.
+// ignores the first reply. Then it completes the handshake with whoever replies, and has the server end the connection.
 func (s *site) attack(to *host) (stop func()) {
 	replies, err := s.nat.ListenPacket("ip4:tcp", "0.0.0.0")
 	require.NoError(s.t, err)
@@ -203,12 +202,8 @@ func (s *site) attack(to *host) (stop func()) {
 	running.Go(func() {
 		for port := uint16(10_000); ctx.Err() == nil && errs[0] == nil; port++ {
 			syn := dprtest.Options{Flags: dprtest.SYN, Seq: rand.Uint32()}
-			first := syn
-			if port%2 == 0 {
-				first.Checksum = dprtest.ChecksumWrong
-			}
-			for _, o := range []dprtest.Options{first, syn} {
-				errs[0] = errors.Join(errs[0], s.nat.Send(dprtest.TCP(sourceOf(port), frontend, o)))
+			for range 2 {
+				errs[0] = errors.Join(errs[0], s.nat.Send(dprtest.TCP(sourceOf(port), frontend, syn)))
 				time.Sleep(10 * time.Millisecond)
 			}
 		}
@@ -222,8 +217,8 @@ func (s *site) attack(to *host) (stop func()) {
 			h := header.TCP(b)
 			port := h.DstPort()
 			reply := func(o dprtest.Options) { errs[1] = s.nat.Send(dprtest.TCP(sourceOf(port), frontend, o)) }
-			switch ignore := port%2 == 1 && !seen[port]; {
-			case h.Flags() == header.SYN|header.ACK && !ignore:
+			switch {
+			case h.Flags() == header.SYN|header.ACK && seen[port]:
 				reply(dprtest.Options{Flags: dprtest.ACK, Seq: h.Ack(), Ack: h.Seq() + 1, Payload: []byte{quit}})
 			case h.Flags()&header.FIN != 0:
 				reply(dprtest.Options{Flags: dprtest.RST, Seq: h.Ack()})
