@@ -60,7 +60,7 @@ func (c *Config) validateKeys() (err error) {
 		return setting.Errorf("Keys", "is empty, and every cluster needs a key: "+
 			`give all hosts the same secret, as "openssl rand -hex 32" makes, and pass it to loadinfo.KeyFrom`)
 	case len(c.Keys) > datapath.MaxKeys:
-		return setting.Errorf("Keys", "has %d keys, and a host can have %d: remove those that no host has first", len(c.Keys), datapath.MaxKeys)
+		return setting.Errorf("Keys", "has %d keys, and a host can have %d: remove the keys that no host lists as its first", len(c.Keys), datapath.MaxKeys)
 	}
 	if c.keyring, err = loadinfo.NewKeyring(c.Keys...); err != nil {
 		return setting.Within("Keys", err)

@@ -112,7 +112,7 @@ func laneOf(path string) control.Lane {
 	switch {
 	case strings.HasPrefix(path, pathHandler):
 		return control.ProgramLane
-	case path == pathFlowStates || path == pathStoreTemplates:
+	case path == pathFlowStates || path == pathStoreTemplates || path == pathListTemplates:
 		return control.ClientLane
 	}
 	return control.ClusterLane

@@ -30,7 +30,8 @@ func (v *Verdict) standBy(c Cause) {
 
 // AwaitPrimaries excludes the backup hosts while this host joins, and while no primary host is eligible but one is
 // about to be: a router that restarts says nothing about its server. Meanwhile this host is the last resort only if it is
-// a primary one whose server works. Otherwise clients wait. Call AwaitPrimaries before [Outages.Evaluate].
+// a primary one whose server works. Otherwise clients wait. A backup that serves already goes on until a primary host
+// is eligible. Call AwaitPrimaries before [Outages.Evaluate].
 func (p *Outages) AwaitPrimaries(hosts []Host, verdicts []Verdict, now time.Time) {
 	var hasBackup, isJoining, isServed, isAwaited bool
 	for i := range hosts {
@@ -41,7 +42,9 @@ func (p *Outages) AwaitPrimaries(hosts []Host, verdicts []Verdict, now time.Time
 			isServed, isAwaited = isServed || v.Eligible(), isAwaited || isOut && o.isAwaited(h)
 		}
 	}
-	if !hasBackup || !isJoining && (isServed || !isAwaited) {
+	waits := hasBackup && (isJoining || !isServed && isAwaited && !p.backupServes)
+	p.backupServes = hasBackup && !waits && !isServed
+	if !waits {
 		return
 	}
 	for i := range hosts {

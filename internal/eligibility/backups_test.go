@@ -47,3 +47,16 @@ func TestStrictHostsAreNoFallbackWhileUnhealthy(t *testing.T) {
 		require.Equal(t, noFallback, marks(Evaluate(hosts, true), func(v *Verdict) bool { return v.NoFallback && v.Failing }), checks)
 	}
 }
+
+func TestServingBackupGoesOnWhileAPrimaryJoins(t *testing.T) {
+	for _, hasServed := range []bool{false, true} {
+		var outages Outages
+		hosts := []Host{{ID: "backup", Backup: 1}, {ID: "primary"}}
+		if hasServed {
+			outages.AwaitPrimaries(hosts[:1], make([]Verdict, 1), time.Now())
+		}
+		verdicts := []Verdict{{}, {Cause: newCause(Joining)}}
+		outages.AwaitPrimaries(hosts, verdicts, time.Now())
+		require.Equal(t, hasServed, verdicts[0].Eligible())
+	}
+}

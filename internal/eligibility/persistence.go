@@ -21,7 +21,10 @@ type PersistenceVerdict struct {
 const maxRestartTime = 6 * time.Second
 
 // Outages remembers since when the hosts of one service have not been fully eligible. The zero value is ready.
-type Outages struct{ byHost map[string]outage }
+type Outages struct {
+	byHost       map[string]outage
+	backupServes bool // at the last call of AwaitPrimaries, no primary host was eligible or awaited
+}
 
 type outage struct {
 	since   time.Time
