@@ -147,7 +147,6 @@ var connectionCaptures = map[string][]captureRun{
 	// equally wrong.
 	"tcp_accecn_handshake": {{
 		service:  captureService(dpr.TCP, 80, "203.0.113.2"),
-		gso:      dpr.GSO{NeedsCsum: true, CsumStart: 20, CsumOffset: 16},
 		verdicts: "fpffpp",
 		states:   states{dpr.Established: 1}, out: 1, open: 1,
 	}},

@@ -71,6 +71,11 @@ func (r *captureRun) test(t *testing.T, file captures.File) {
 		if r.ttl != 0 {
 			in[8] = r.ttl
 		}
+		// Some SYNs were captured before a network card completed their checksums, or were edited.
+		var h header.Packet
+		if h.Parse(in) == header.OK && h.TCPFlags&(header.SYN|header.ACK) == header.SYN && !h.Fragment && !h.RouteDst && r.drops[dpr.BadChecksum] == 0 {
+			repairChecksums(in[:h.Len])
+		}
 		b.now = start.Add(max(0, file.Times[i].Sub(file.Times[0])))
 		b.Tick(b.now)
 		p := r.process(b, in)

@@ -223,3 +223,17 @@ func TestOnlyTheServingHostEndsAConnection(t *testing.T) {
 		})
 	}
 }
+
+// Forged segments must not make a flow that is never queried, and so counts as load for as long as they come.
+func TestForgedHandshakesStayUnconfirmed(t *testing.T) {
+	entry := newQueryFixture(t, small)
+	entry.send(tcp(syn, 0, 0), tcp(finAck, 1, 0), tcp(syn, 1<<30, 0))
+	require.Equal(t, dpr.Unconfirmed, entry.onlyFlow().State)
+
+	for _, flags := range []dprtest.Flags{ack, finAck} {
+		c := newNATFixture(t, small, true).dial(viaL2, client)
+		c.client(flags, 0)
+		c.reply(dprtest.Options{Flags: syn | ack, Seq: 5, Ack: 1001}) // the server repeats it
+		require.Equal(t, dpr.Unconfirmed, c.onlyFlow().State)
+	}
+}

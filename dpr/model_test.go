@@ -101,7 +101,7 @@ func (f *modelFlow) follow(flags dprtest.Flags, seq uint32, payload int) {
 			f.begin()
 		}
 		if f.state == "closing" && seq != f.isn { // the host stays, in case the SYN is forged
-			f.state, f.seqJumped, f.next, open = "established", false, seq+1, true
+			f.state, f.seqJumped, f.next, open = "unconfirmed", false, seq+1, true
 			f.begin()
 		}
 		if f.state == "embryonic" {

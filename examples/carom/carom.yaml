@@ -223,8 +223,8 @@ keys:
 #  embryonic: 1m                 # only a SYN so far
 #  unconfirmed: 1m               # opened by the client, not yet confirmed by the serving host
 #  established: 2h5m
-#  closing: 4m                   # after the client's FIN
-#  closed: 10s                   # after the client's RST
+#  closing: 4m                   # after the client's FIN or RST
+#  closed: 10s                   # after an end that is certain
 #  udp_new: 30s                  # after one datagram
 #  udp: 5m
 #  fragment: 15s

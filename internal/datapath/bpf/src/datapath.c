@@ -166,7 +166,6 @@ static __always_inline int flow_track_client(struct packet *p, struct flow *f, _
 	if (f->state == FLOW_CLOSING && is_syn(p)) { /* another connection, if it is not forged */
 		f->state = FLOW_OPEN;
 		f->since = now;
-		f->relayed = 0;
 		add_live_flows(f->counter, 1);
 		count_port_reuse(p);
 	}
