@@ -234,7 +234,7 @@ var causes = []cause{
 		s.fromKernel(dprtest.Fragment(dprtest.UDP(s.from(client), game, dprtest.Options{ID: 1, Payload: make([]byte, 2000)}), 1500)[1])
 	}},
 	{"carom_packets_dropped_total fragment-lost", func(s *testNode) {
-		s.fromKernel(dprtest.Fragment(dprtest.UDP(s.from(client), game, dprtest.Options{ID: 2, Payload: make([]byte, 2000)}), 1500)[1])
+		s.fromPeer(dprtest.Fragment(dprtest.UDP(s.from(client), game, dprtest.Options{ID: 2, Payload: make([]byte, 2000)}), 1500)[1])
 		s.advance(4)
 	}},
 	{"carom_packets_dropped_total not-service", func(s *testNode) {
@@ -255,6 +255,13 @@ var causes = []cause{
 	{"carom_packets_dropped_total unsolicited", func(s *testNode) { s.fromPeer(s.reply(s.from(client))) }},
 	{"carom_packets_dropped_total no-checksum", func(s *testNode) {
 		s.fromKernel(dprtest.UDP(s.from(client6), game6, dprtest.Options{Checksum: dprtest.ChecksumZero}))
+	}},
+	{"carom_packets_dropped_total bad-checksum", func(s *testNode) {
+		s.fromKernel(dprtest.TCP(s.from(client), web, dprtest.Options{Flags: dprtest.SYN, Checksum: dprtest.ChecksumWrong}))
+	}},
+	{"carom_packets_dropped_total mapped-address", func(s *testNode) {
+		mapped := client.As16()
+		s.fromKernel(changed(s.web6With(), 8, mapped[:]...))
 	}},
 	{"carom_packets_dropped_total short", func(s *testNode) { s.fromKernel(s.syn(s.from(client))[:30]) }},
 	{"carom_packets_dropped_total bad-version", func(s *testNode) { s.fromKernel(changed(s.syn(s.from(client)), 0, 0x55)) }},
