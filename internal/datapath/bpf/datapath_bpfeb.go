@@ -71,11 +71,9 @@ type datapathFilter struct {
 type datapathFirstFragment struct {
 	_        structs.HostLayout
 	Time     uint64
-	Id       uint32
 	SrcPort  uint16
 	DstPort  uint16
 	Protocol uint32
-	Pad      uint32
 }
 
 type datapathFlow struct {
@@ -106,8 +104,8 @@ type datapathFragKey struct {
 	_        structs.HostLayout
 	Src      datapathAddr
 	Dst      datapathAddr
-	Id       uint16
-	Protocol uint16
+	Id       uint32
+	Protocol uint32
 }
 
 type datapathNatEntry struct {

@@ -262,7 +262,7 @@ func switchDatapath(s *site) {
 		s.dialMany(h, 30, s.hold)
 	}
 	s.exchangeOnAll()
-	s.closeHeld((*connection).isRedirected)
+	s.closeHeld(func(c *connection) bool { return c.isRedirected() || c.hasOtherPort() }) // these need a router
 	s.stopRouters(unix.SIGTERM)
 	out, status := h1.carom("remove", "--force")
 	require.Zero(s.t, status, out)

@@ -263,21 +263,17 @@ static __always_inline int parse_ipv6(struct __sk_buff *skb, struct packet *p)
 	return parse_transport(skb, p, next, off, sizeof(ip));
 }
 
-/* Identifies a datagram that comes in fragments (RFC 791; RFC 8200, section 4.5), by only a part of its
- * identification. So one sender can take no more than DATAGRAMS_PER_SENDER entries for an address. */
+/* Identifies a datagram that comes in fragments (RFC 791; RFC 8200, section 4.5). */
 struct frag_key {
 	struct addr src, dst;
-	__u16 id, protocol;
+	__u32 id, protocol;
 };
-
-#define DATAGRAMS_PER_SENDER 2048
 
 /* What the first fragment of a datagram has said. */
 struct first_fragment {
 	__u64 time; /* in nanoseconds */
-	__u32 id;
 	__be16 src_port, dst_port;
-	__u32 protocol, pad;
+	__u32 protocol;
 };
 
 /* How long the later fragments of a datagram may take. Then its identification may be another's. */
@@ -285,7 +281,7 @@ struct first_fragment {
 
 struct {
 	__uint(type, BPF_MAP_TYPE_LRU_HASH);
-	__uint(max_entries, 1 << 14);
+	__uint(max_entries, 1 << 15);
 	__type(key, struct frag_key);
 	__type(value, struct first_fragment);
 } first_fragments SEC(".maps");
@@ -296,12 +292,11 @@ struct {
 static __always_inline void track_fragment(struct packet *p)
 {
 	struct frag_key key = {
-		.src = p->flow.client, .dst = p->flow.frontend,
-		.id = (p->ipv4 ? bpf_ntohs(p->frag_id) : bpf_ntohl(p->frag_id)) % DATAGRAMS_PER_SENDER,
+		.src = p->flow.client, .dst = p->flow.frontend, .id = p->frag_id,
 		.protocol = p->ipv4 ? p->flow.protocol : 0,
 	};
 	struct first_fragment *first, own = {
-		.time = bpf_ktime_get_ns(), .id = p->frag_id,
+		.time = bpf_ktime_get_ns(),
 		.src_port = p->flow.client_port, .dst_port = p->flow.frontend_port, .protocol = p->flow.protocol,
 	};
 
@@ -310,7 +305,7 @@ static __always_inline void track_fragment(struct packet *p)
 		return;
 	}
 	first = bpf_map_lookup_elem(&first_fragments, &key);
-	if (!first || first->id != own.id || (__s64)(own.time - first->time) > (__s64)FRAGMENT_TIMEOUT_NS)
+	if (!first || (__s64)(own.time - first->time) > (__s64)FRAGMENT_TIMEOUT_NS)
 		return;
 	p->flow.client_port = first->src_port;
 	p->flow.frontend_port = first->dst_port;
