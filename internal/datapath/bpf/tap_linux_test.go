@@ -117,7 +117,8 @@ func packetsFromEngine(t *testing.T, k *runner, s testAddrs) {
 	clearMap[datapathFlowKey](t, k.progs.objects.Arrivals)
 	before, err := k.Stats()
 	require.NoError(t, err)
-	e.write(t, in)
+	goes("stack by eth0", in, in) // as after the tunnel's socket
+	e.write(t, dprtest.Fragment(dprtest.UDP(s.client, s.game, dprtest.Options{ID: 99, Payload: make([]byte, 1999)}), 1280)[1])
 	goes("gate by eth0", out, out)
 	after, err := k.Stats()
 	require.NoError(t, err)

@@ -805,19 +805,30 @@ int to_engine(struct __sk_buff *skb)
 }
 
 /* reinject passes a packet to the stack on the interface that it came from, so that firewalls and reverse path
- * filters see what they expect. If that interface is forgotten, the packet is dropped. */
+ * filters see what they expect. A packet for a service may have come through the tunnel's socket instead, and
+ * then takes the service's interface. A fragment that may be for any port is dropped if its interface is
+ * forgotten. */
 static __always_inline int reinject(struct __sk_buff *skb, struct packet *p)
 {
-	struct service *s = p->fragment == FRAG_LATER ? lookup_any_service(p) : lookup_service(p, &p->flow.frontend);
 	struct flow_key k = arrival_key(p);
-	__u32 *ifindex = s && s->ifindex_has_addr ? &s->ifindex : bpf_map_lookup_elem(&arrivals, &k);
+	struct addr own = p->flow.frontend;
+	struct service *s = lookup_service(p, &own);
+	__u32 *arrival = bpf_map_lookup_elem(&arrivals, &k), ifindex = arrival ? *arrival : 0;
 
+	if (!s && lookup_counterpart(p, &own))
+		s = lookup_service(p, &own);
 	if (!s && p->fragment == FRAG_FIRST)
 		return TC_ACT_SHOT; /* the copy of show_first_fragment */
+	if (s && !ifindex)
+		ifindex = s->ifindex;
+	if (!s && p->fragment == FRAG_LATER)
+		s = lookup_any_service(p);
+	if (s && s->ifindex_has_addr)
+		ifindex = s->ifindex;
 	if (!ifindex)
 		return drop(STAT_NO_INTERFACE);
 	skb->mark = MARK_REINJECTED;
-	return bpf_redirect(*ifindex, BPF_F_INGRESS);
+	return bpf_redirect(ifindex, BPF_F_INGRESS);
 }
 
 /* undo_late_redirect tells whether the kernel has served a connection while it failed open, and this is an
