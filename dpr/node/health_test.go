@@ -87,18 +87,6 @@ func TestCheckSchedule(t *testing.T) {
 	})
 }
 
-// listExcluded returns the hosts that get no connections now, each with its reason and, if only one is affected, the frontend.
-func listExcluded(n *Node) (list []string) {
-	n.updatePickers(time.Now())
-	for _, x := range n.Status().Exclusions {
-		list = append(list, x.Host+" "+x.Reason)
-		if x.Frontend.IsValid() {
-			list[len(list)-1] += " " + x.Frontend.String()
-		}
-	}
-	return list
-}
-
 func TestMonitorEndsIfItCannotCheck(t *testing.T) {
 	n := new(stub).node(t)
 	n.current.Load().Services[0].Name = ""
