@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/packet/checksum"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/probeport"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
@@ -18,11 +19,23 @@ type difference struct {
 	applies      func(*trial) bool
 }
 
+// isSpoiltSYN reports whether a packet is a SYN with a wrong checksum.
+func isSpoiltSYN(b []byte) bool {
+	var h header.Packet
+	if h.Parse(b) != header.OK || h.TCPFlags&(header.SYN|header.ACK) != header.SYN {
+		return false
+	}
+	return h.Version == 4 && checksum.Fold(checksum.Sum(b[:h.L4], 0)) != 0xffff || !h.Fragment && !header.ChecksumOK(b[h.L4:h.Len], h.Proto, &h.Src, &h.Dst)
+}
+
 var differences = []difference{
 	{
 		"malformed packets",
 		"The engine checks all headers, and drops what is wrong. The programs read only what names a flow, and leave the rest to the stack that gets the packet.",
 		func(x *trial) bool {
+			if len(x.engine) == 0 && isSpoiltSYN(x.packet) || !x.script.partial && slices.ContainsFunc(x.before, isSpoiltSYN) { // the programs have tracked it
+				return true
+			}
 			datagram, _ := x.datagramIn(x.in)
 			isCutShort := datagram != nil && len(datagram) <= gueLen
 			if _, hasTuple := tupleOf(x.packet); x.invalid == header.OK && !isCutShort {
@@ -40,7 +53,7 @@ var differences = []difference{
 	},
 	{
 		"fragments that overtake the first",
-		"The engine keeps them until the first one has come. The programs cannot keep a packet, so on a serving host they guess its address.",
+		"The engine keeps them until the first one has come. The programs cannot keep a packet, so a serving host does not translate it.",
 		func(x *trial) bool {
 			if x.hdr.FragOffset > 0 {
 				return len(x.engine) == 0 && len(x.bpf) == 1
