@@ -85,6 +85,11 @@ func (c *changingCluster) apply() {
 		if d.host() != "self" && !slices.Contains(c.peers, d.host()) {
 			delete(c.clients, from)
 		}
+		for i, host := range d.tried {
+			if host != "self" && !slices.Contains(c.peers, host) {
+				d.tried[i] = "gone" // if it comes back, it is a new peer, which may get the SYN again
+			}
+		}
 	}
 }
 
