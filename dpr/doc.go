@@ -9,7 +9,7 @@
 // tested and simulated like a function. A [Router] is the loop around it: it reads batches
 // from devices, lets the engine decide, and writes the packets where the verdicts say. A
 // [Device] is where packets come from and go to: a TUN (package dpr/tun), raw sockets
-// (dpr/raw), an uplink to the peers (dpr/gue), an in-memory link (dpr/dprtest), or anything that
+// (dpr/raw), an uplink to the peers (dpr/gue), or anything that
 // carries one packet per call ([FromReadWriter]).
 //
 // Package dpr/node wires all of this for the usual case.

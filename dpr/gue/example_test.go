@@ -8,8 +8,8 @@ import (
 	"net/netip"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/dprtest"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/dprtest"
 )
 
 // An uplink sends a client's packet through the tunnel. To need only one host, it is its own peer.

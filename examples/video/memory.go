@@ -7,7 +7,7 @@ import (
 	"net/netip"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/dprtest/netstack"
+	"github.com/carom-dpr/carom/internal/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/lab/inmem"
 )
 

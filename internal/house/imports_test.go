@@ -102,7 +102,7 @@ var rules = []rule{
 	},
 	{
 		pkgs:  patterns{"./lb/...", "./loadinfo", "./dpr", "./dpr/node", "./dpr/tun", "./dpr/raw", "./dpr/gue", "./internal/datapath/bpf", "./internal/control", "./internal/linux/neighbour"},
-		never: append(heavy, "./internal/bench/...", "./internal/lab/...", "./internal/lab/relayout", "./internal/sim/...", "./dpr/dprtest/..."),
+		never: append(heavy, "./internal/bench/...", "./internal/lab/...", "./internal/lab/relayout", "./internal/sim/...", "./internal/dprtest/..."),
 		why:   "importers of the library must not inherit what only tests and some programs need",
 	},
 }

@@ -13,7 +13,7 @@ import (
 	"math/rand/v2"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/dprtest"
+	"github.com/carom-dpr/carom/internal/dprtest"
 )
 
 // A Case is a kind of work. A peer has redirected all flows, so its frontend is replaced with the counterpart.

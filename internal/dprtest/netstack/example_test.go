@@ -7,8 +7,8 @@ import (
 	"log"
 	"net/netip"
 
-	"github.com/carom-dpr/carom/dpr/dprtest"
-	"github.com/carom-dpr/carom/dpr/dprtest/netstack"
+	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/dprtest/netstack"
 )
 
 // Two hosts in memory talk TCP.
