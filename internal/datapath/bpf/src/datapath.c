@@ -115,6 +115,7 @@ static __always_inline int is_syn(struct packet *p)
 #include "sockets.h"
 #include "tunnel.h"
 #include "rewrite.h"
+#include "samples.h"
 #include "nat.h"
 #include "handshake.h"
 

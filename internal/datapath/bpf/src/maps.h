@@ -204,6 +204,9 @@ struct {
 	__type(value, __u32);
 } peer_frontends SEC(".maps");
 
+/* How many servers of this host can have a count of their connections, and samples. */
+#define MAX_LOADS 1024
+
 /* For each address of a peer, a list of the services that the peer offers there, each with the address
  * that this host has in its place. */
 #define MAX_SERVICES 32

@@ -81,8 +81,6 @@ struct load {
 	__u8 pad[48];
 };
 
-#define MAX_LOADS 1024
-
 struct nat_summary {
 	struct load loads[MAX_LOADS];
 	__u8 ports[65536]; /* not 0 if a local port has ever had an entry; others need no lookup */
@@ -400,26 +398,6 @@ static __always_inline void nat_refresh(struct nat_entry *e)
 	if ((__s32)(now - e->last_seen) > 0)
 		e->last_seen = now;
 }
-
-/* segment_end returns the sequence number after a segment. length is that of the IP packet. */
-static __always_inline __u32 segment_end(struct packet *p, __u32 length)
-{
-	return bpf_ntohl(p->tcp.seq) + length - p->l4_off - p->tcp.doff * 4 + p->tcp.syn + p->tcp.fin;
-}
-
-/* received_length returns the length of an IP packet without the padding of its frame. */
-static __always_inline __u32 received_length(struct __sk_buff *skb, struct packet *p)
-{
-	const __u32 off = p->ipv4 ? offsetof(struct iphdr, tot_len) : offsetof(struct ipv6hdr, payload_len);
-	__be16 field = 0;
-
-	load_bytes(skb, off, &field, sizeof(field));
-	if (!field) /* a GSO packet of more than 64 KiB */
-		return skb->len - ETH_HLEN;
-	return bpf_ntohs(field) + (p->ipv4 ? 0 : sizeof(struct ipv6hdr));
-}
-
-#include "samples.h"
 
 /* nat_track_client updates an entry from a packet of its client. Blind packets neither assure a connection
  * nor make it evictable (RFC 5961). */

@@ -342,3 +342,21 @@ static __always_inline int parse_packet(struct __sk_buff *skb, struct packet *p)
 	p->flow.frontend.word[2] = hide_from_verifier(skb, p->flow.frontend.word[2]);
 	return ok;
 }
+
+/* segment_end returns the sequence number after a segment. length is that of the IP packet. */
+static __always_inline __u32 segment_end(struct packet *p, __u32 length)
+{
+	return bpf_ntohl(p->tcp.seq) + length - p->l4_off - p->tcp.doff * 4 + p->tcp.syn + p->tcp.fin;
+}
+
+/* received_length returns the length of an IP packet without the padding of its frame. */
+static __always_inline __u32 received_length(struct __sk_buff *skb, struct packet *p)
+{
+	const __u32 off = p->ipv4 ? offsetof(struct iphdr, tot_len) : offsetof(struct ipv6hdr, payload_len);
+	__be16 field = 0;
+
+	load_bytes(skb, off, &field, sizeof(field));
+	if (!field) /* a GSO packet of more than 64 KiB */
+		return skb->len - ETH_HLEN;
+	return bpf_ntohs(field) + (p->ipv4 ? 0 : sizeof(struct ipv6hdr));
+}
