@@ -148,7 +148,7 @@ func (f *video) frame(n int) *image.Gray {
 // play shows a video to the console. Each picture comes as soon as the last one has been processed, so the result does
 // not depend on the machine's speed. It shows only a third of the pictures, like a camera in a dark room.
 const play = `async frames => {
-	const [{createFrameHandler}, console] = await Promise.all([import('/console/camera.js'), import('/console/console.js')])
+	const [{createFrameHandler}, console] = await Promise.all([import('/console/camera.js'), import('/console/screens.js')])
 	const look = createFrameHandler(), canvas = new OffscreenCanvas(320, 240).getContext('2d', {willReadFrequently: true})
 	const step = 3, count = 15
 	const strip = async n => createImageBitmap(await (await fetch('/video/?first=' + n + '&count=' + count + '&step=' + step)).blob())

@@ -1,6 +1,6 @@
 // The screens for settings, with the same tiles as everything else.
 import {plural} from '../words.js'
-import {again, home, open} from './console.js'
+import {again, home, open} from './screens.js'
 import {listen} from './inputs.js'
 import {practise} from './practice.js'
 import {resetSettings, saveSettings, settings} from './settings.js'

@@ -1,47 +1,21 @@
-// The console: one screen leads to the next, and back.
-import * as board from './board.js'
+// The console's entry point. Its first screen offers the tasks and the settings.
+import {request, total} from '../api.js'
+import {plural} from '../words.js'
+import {screen as adjust, welcome} from './adjust.js'
 import {listen} from './inputs.js'
-import {welcome} from './adjust.js'
+import {open, setHome} from './screens.js'
 import {settings} from './settings.js'
-import {start} from './tasks.js'
-import {sentence} from '../words.js'
+import {tasks} from './tasks.js'
 
-let path = [] // functions that create the screens on the way here
-export let loading = false // the next screen waits for the API
-
-// open shows the screen that a function creates, which may take a while. Errors are also shown as
-// screens. Meanwhile all input is ignored.
-export async function open(screen) {
-  if (loading) return
-  loading = true
-  path.push(screen)
-  try {
-    const made = await screen()
-    if (made) put(made)
-  } catch (e) {
-    put({wide: true, title: 'That did not work', text: sentence(e.message), last: {name: 'Try again', press: again}})
+async function start() {
+  const {hosts} = await request('cluster')
+  const up = hosts.filter(h => h.state === 'up').length
+  return {
+    title: `${up} of ${plural(hosts.length, 'host')} up`, text: plural(total(hosts), 'connection'),
+    items: settings.order.map(name => tasks[name]), last: {name: 'My way', note: 'Input, speed, tiles', press: () => open(adjust)},
   }
-  loading = false
 }
 
-function put(screen) {
-  board.show({...screen, more: rest => open(() => rest)}, path.length > 1 ? {name: screen.careful ? 'No' : 'Back', press: back} : screen.last)
-}
-
-export function back() {
-  if (loading || path.length < 2) return
-  path.pop()
-  again()
-}
-
-// again creates the current screen again.
-export const again = () => open(path.pop())
-
-// home returns the first screen, with a message about what was done.
-export async function home(done) {
-  path = [start]
-  return {...await start(), ...done && {title: done}}
-}
-
+setHome(start)
 listen()
 open(settings.input ? start : welcome)

@@ -1,7 +1,7 @@
 // Touch, mouse and keyboard always work. One other input can be active at the same time.
 import * as board from './board.js'
 import {follow} from './camera.js'
-import {back} from './console.js'
+import {back} from './screens.js'
 import {settings} from './settings.js'
 
 const arrows = {ArrowLeft: [-1, 0], ArrowRight: [1, 0], ArrowUp: [0, -1], ArrowDown: [0, 1]}

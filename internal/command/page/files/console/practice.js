@@ -1,7 +1,7 @@
 // A guided test: the user presses five tiles, one after another. From this the console learns the
 // right speed, and how far the user's head moves.
 import * as board from './board.js'
-import {home, open} from './console.js'
+import {home, open} from './screens.js'
 import {measure} from './camera.js'
 import {saveSettings, settings} from './settings.js'
 

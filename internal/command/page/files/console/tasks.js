@@ -1,25 +1,14 @@
 // The tasks, as screens that lead to each other. Each is a function that calls the API again, so
 // going back shows the current state.
-import {connections, drain, isDraining, request, total} from '../api.js'
+import {connections, drain, isDraining, request} from '../api.js'
 import {clock, describeFlow, listProblems, make, mergeEvents, number, plural, renderForecast, sentence} from '../words.js'
-import {home, open} from './console.js'
-import {screen as adjust} from './adjust.js'
-import {settings} from './settings.js'
+import {home, open} from './screens.js'
 
 export const tasks = {
   hosts: {name: 'Hosts', note: 'How they are, drain', press: () => open(hosts)},
   connections: {name: 'Connections', note: 'Who serves whom, and why', press: () => open(servers)},
   events: {name: 'Events', note: 'What happened', press: () => open(events(0))},
   forecast: {name: 'Forecast', note: 'What is expected', press: () => open(services)},
-}
-
-export async function start() {
-  const {hosts} = await request('cluster')
-  const up = hosts.filter(h => h.state === 'up').length
-  return {
-    title: `${up} of ${plural(hosts.length, 'host')} up`, text: plural(total(hosts), 'connection'),
-    items: settings.order.map(name => tasks[name]), last: {name: 'My way', note: 'Input, speed, tiles', press: () => open(adjust)},
-  }
 }
 
 const state = h => h.state === 'up' ? plural(connections(h), 'connection') : h.state
