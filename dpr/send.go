@@ -270,7 +270,8 @@ func (s sender) mayReply(h *header.Packet) bool {
 var broadcast = netip.AddrFrom4([4]byte{255, 255, 255, 255})
 
 // A limiter allows events at a steady rate with bursts. It uses the virtual scheduling of
-// the generic cell rate algorithm (ITU-T I.371), which needs one word of state and no lock.
+// the generic cell rate algorithm (ITU-T I.371), which needs one word of state and no lock. The limiter of
+// x/time/rate would not do: batches bring their own times, in any order, and it grants the difference again each time.
 type limiter struct {
 	interval time.Duration // between events
 	next     atomic.Int64  // when the burst is fully available again

@@ -26,6 +26,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"github.com/carom-dpr/carom/internal/connlimit"
 	"github.com/carom-dpr/carom/internal/keygate"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -110,7 +112,7 @@ func New(cfg Config) (*Channel, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Channel{cfg: cfg, limiter: cpuLimiter{paidOffAt: make(map[account]time.Time)}, measureCPU: measureCPU}
+	c := &Channel{cfg: cfg, limiter: cpuLimiter{accounts: make(map[account]*rate.Limiter)}, measureCPU: measureCPU}
 	c.keys.Store(k)
 	return c, nil
 }

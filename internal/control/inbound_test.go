@@ -52,8 +52,8 @@ func TestEveryCallIsCharged(t *testing.T) {
 		r.Header.Set(laneHeader, "200") // inventing lanes gains nothing
 		from := account{lane: numLanes - 1}
 		b.handleCall(httptest.NewRecorder(), r)
-		require.Equal(t, costFactor*callCost, time.Until(b.limiter.paidOffAt[from]))
-		b.limiter.paidOffAt[from] = time.Now().Add(time.Hour)
+		require.Equal(t, costFactor*callCost, b.limiter.charge(from, maxBurst))
+		b.limiter.charge(from, maxBurst)
 		w := httptest.NewRecorder()
 		b.handleCall(w, r)
 		require.Equal(t, http.StatusTooManyRequests, w.Code)

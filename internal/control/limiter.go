@@ -5,6 +5,8 @@ import (
 	"maps"
 	"sync"
 	"time"
+
+	"golang.org/x/time/rate"
 )
 
 const (
@@ -24,46 +26,33 @@ type account struct {
 	lane   Lane
 }
 
-// cpuLimiter limits how much processor time each account can use. For each account it stores when
-// its debt will be paid off.
+// cpuLimiter limits how much processor time each account can use. A token is a nanosecond.
 type cpuLimiter struct {
-	mu        sync.Mutex
-	paidOffAt map[account]time.Time
+	mu       sync.Mutex
+	accounts map[account]*rate.Limiter
 }
 
-// charge records the time that an account has used. A single call never delays the next
-// one, since it may have taken long for other reasons.
-func (l *cpuLimiter) charge(from account, d time.Duration) {
+// charge records the time that an account has used, and returns how long the account must wait before it may
+// call again. A single call never delays the next one, since it may have taken long for other reasons.
+func (l *cpuLimiter) charge(from account, d time.Duration) time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	now := time.Now()
-	if len(l.paidOffAt) >= sweepThreshold {
-		maps.DeleteFunc(l.paidOffAt, func(_ account, t time.Time) bool { return t.Before(now) })
+	if len(l.accounts) >= sweepThreshold {
+		maps.DeleteFunc(l.accounts, func(_ account, a *rate.Limiter) bool { return a.Tokens() >= float64(maxBurst) })
 	}
-	if l.paidOffAt[from].Before(now) {
-		l.paidOffAt[from] = now
+	if l.accounts[from] == nil {
+		l.accounts[from] = rate.NewLimiter(rate.Every(costFactor), int(maxBurst))
 	}
-	l.paidOffAt[from] = l.paidOffAt[from].Add(costFactor * min(d, maxBurst))
-}
-
-// delay returns how long an account has to wait before it may call again.
-func (l *cpuLimiter) delay(from account) time.Duration {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return max(time.Until(l.paidOffAt[from].Add(-costFactor*maxBurst)), 0)
+	return l.accounts[from].ReserveN(time.Now(), int(min(d, maxBurst))).Delay()
 }
 
 // wait waits until the account may call, or ctx is done.
 func (l *cpuLimiter) wait(ctx context.Context, from account) error {
-	for {
-		d := l.delay(from)
-		if d == 0 {
-			return ctx.Err()
-		}
+	for d := l.charge(from, 0); d > 0 && ctx.Err() == nil; d = l.charge(from, 0) {
 		select {
 		case <-ctx.Done():
-			return ctx.Err()
 		case <-time.After(d):
 		}
 	}
+	return ctx.Err()
 }

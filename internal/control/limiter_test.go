@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/time/rate"
 )
 
 // A host calls without pause, and each call takes a tenth of a second of work. After an
@@ -76,19 +77,19 @@ func TestHandshakesWithoutTheKey(t *testing.T) {
 // Accounts that owe nothing are forgotten.
 func TestLimiterForgetsIdleAccounts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := cpuLimiter{paidOffAt: make(map[account]time.Time)}
+		w := cpuLimiter{accounts: make(map[account]*rate.Limiter)}
 		w.charge(account{caller: "first"}, maxBurst)
 		for i := range sweepThreshold - 1 {
 			w.charge(account{caller: strconv.Itoa(i)}, time.Millisecond)
 		}
 		<-time.After(time.Second)
 		w.charge(account{caller: "last"}, time.Millisecond)
-		require.Len(t, w.paidOffAt, 2, "the first and the last")
+		require.Len(t, w.accounts, 2, "the first and the last")
 	})
 }
 
 func TestOneLongCallCausesNoDelay(t *testing.T) {
-	w := cpuLimiter{paidOffAt: map[account]time.Time{}}
+	w := cpuLimiter{accounts: make(map[account]*rate.Limiter)}
 	w.charge(account{}, time.Hour)
-	require.Zero(t, w.delay(account{}))
+	require.Zero(t, w.charge(account{}, 0))
 }

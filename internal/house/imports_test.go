@@ -63,8 +63,8 @@ var rules = []rule{
 		why:   "the engine decides and rewrites; policies, devices, sockets and reports reach it through its interfaces",
 	},
 	{
-		pkgs: patterns{"./loadinfo/forecast", "./internal/holtwinters"}, only: patterns{"std", "!syscall", "./internal/holtwinters"}, never: patterns{"net/..."},
-		why: "forecasts are arithmetic, which routers get without a library for it",
+		pkgs: patterns{"./loadinfo/forecast", "./internal/holtwinters"}, only: patterns{"std", "!syscall", "./internal/holtwinters", "gonum.org/v1/gonum/dsp/fourier"}, never: patterns{"net/..."},
+		why: "forecasts are arithmetic, and routers link no more of gonum than its Fourier transform",
 	},
 	{
 		pkgs: patterns{"./dpr/tun", "./dpr/raw", "./dpr/gue"}, never: patterns{"./loadinfo/...", "./internal/datapath/bpf", "./dpr/node"},
@@ -97,7 +97,7 @@ var rules = []rule{
 		why: "it judges the evidence that it is given, without lock, randomness or I/O",
 	},
 	{
-		pkgs: patterns{"./internal/control"}, only: patterns{"std", "./internal/connlimit", "./internal/keygate", "./loadinfo", "golang.org/x/sys/unix"}, never: patterns{"./dpr/..."},
+		pkgs: patterns{"./internal/control"}, only: patterns{"std", "./internal/connlimit", "./internal/keygate", "./loadinfo", "golang.org/x/sys/unix", "golang.org/x/time/rate"}, never: patterns{"./dpr/..."},
 		why: "the channel carries questions between hosts that share a key; what they mean is its users' matter",
 	},
 	{

@@ -62,7 +62,7 @@ func New(cfg Config) (*Gossip, error) {
 		keyring:    &memberlist.Keyring{},
 		keyPurpose: fmt.Sprintf("carom gossip, AES-256-GCM, cluster %016x", uint64(self.Cluster)),
 		queue:      newRelayQueue(),
-		budget:     &tokenBucket{perSecond: float64(cfg.MaxRate)},
+		budget:     newTokenBucket(cfg.MaxRate),
 	}
 	g.resolved.Store(new([]netip.AddrPort))
 	g.SetKeys(cfg.Keys)

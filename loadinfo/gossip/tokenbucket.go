@@ -1,40 +1,30 @@
 package gossip
 
 import (
-	"sync"
 	"time"
+
+	"golang.org/x/time/rate"
 )
 
 // A tokenBucket limits the bytes that a host sends. Traffic that cannot wait may overdraw it; other traffic
 // checks it first. The debt is limited to a second's worth. Otherwise, when two hundred hosts join a seed at
 // once and it sends each of them megabytes, it could send no reports for minutes, and all would consider it
-// dead.
-type tokenBucket struct {
-	perSecond float64
+// dead. So the limiter holds two seconds' worth, of which the lower half is the overdraft.
+type tokenBucket struct{ limiter *rate.Limiter }
 
-	mu         sync.Mutex
-	tokens     float64 // up to one second's worth
-	refilledAt time.Time
+func newTokenBucket(perSecond int) *tokenBucket {
+	return &tokenBucket{rate.NewLimiter(rate.Limit(perSecond), 2*perSecond)}
 }
 
-// spend takes n bytes.
+// spend takes n bytes, or as many as the overdraft allows.
 func (b *tokenBucket) spend(n int, now time.Time) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.refill(now)
-	b.tokens = max(b.tokens-float64(n), -b.perSecond)
+	b.limiter.ReserveN(now, max(min(n, int(b.limiter.TokensAt(now))), 0))
+}
+
+// balance returns how many bytes may be sent without a debt.
+func (b *tokenBucket) balance(now time.Time) float64 {
+	return b.limiter.TokensAt(now) - float64(b.limiter.Limit())
 }
 
 // hasTokens reports whether there is anything left.
-func (b *tokenBucket) hasTokens(now time.Time) bool {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.refill(now)
-	return b.tokens > 0
-}
-
-func (b *tokenBucket) refill(now time.Time) {
-	passed := max(now.Sub(b.refilledAt), 0) // centuries at first, so a new budget is full
-	b.tokens = min(b.tokens+passed.Seconds()*b.perSecond, b.perSecond)
-	b.refilledAt = now
-}
+func (b *tokenBucket) hasTokens(now time.Time) bool { return b.balance(now) > 0 }

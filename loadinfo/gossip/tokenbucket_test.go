@@ -9,7 +9,7 @@ import (
 
 // However much had to be sent at once, a second later reports can be sent again.
 func TestTokenBucketLimitsItsDebt(t *testing.T) {
-	b := &tokenBucket{perSecond: 1000}
+	b := newTokenBucket(1000)
 	require.True(t, b.hasTokens(start))
 	b.spend(1000, start)
 	require.False(t, b.hasTokens(start), "nothing is left")

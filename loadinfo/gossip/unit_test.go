@@ -159,7 +159,7 @@ func TestSendingIsCounted(t *testing.T) {
 		require.Equal(t, loadinfo.Stats{SendErrors: 2, Sent: 1, SentBytes: size}, g.Stats())
 		g.queueOwnReport(&loadinfo.Report{ID: "h1", Incarnation: 1})
 		require.Empty(t, (&delegate{g}).GetBroadcasts(0, 0), "the budget is spent")
-		require.Zero(t, g.budget.tokens)
+		require.Zero(t, g.budget.balance(time.Now()))
 		_, err := tr.DialTimeout("nowhere", time.Second)
 		require.Error(t, err)
 	})

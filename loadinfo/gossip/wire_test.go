@@ -62,7 +62,7 @@ func TestCheckDatagram(t *testing.T) {
 func TestStreamHasOneMessageAndSpendsTokens(t *testing.T) {
 	here, there := net.Pipe()
 	defer there.Close()
-	tr := &transport{budget: &tokenBucket{perSecond: 100}}
+	tr, began := &transport{budget: newTokenBucket(100)}, time.Now()
 	ping, sent := []byte{encryptMsg, 0, 0, 0, 2, encryptionVersion, 7}, make(chan error, 1)
 	go func() {
 		defer here.Close()
@@ -73,5 +73,5 @@ func TestStreamHasOneMessageAndSpendsTokens(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, ping, got)
 	require.NoError(t, <-sent)
-	require.EqualValues(t, 100-len(ping), tr.budget.tokens)
+	require.EqualValues(t, 100-len(ping), tr.budget.balance(began))
 }

@@ -30,8 +30,8 @@ func TestConfiguredNames(t *testing.T) {
 }
 
 func TestNetworksShareALimit(t *testing.T) {
-	l, shared := newLimiter(1), 0
-	allow := func(s string) bool { return l.allow(netip.MustParseAddr(s), l.origin) }
+	l, shared, now := newLimiter(1), 0, time.Now()
+	allow := func(s string) bool { return l.allow(netip.MustParseAddr(s), now) }
 	require.Equal(t, []bool{true, true, true, false}, []bool{allow("2001:db8::1"), allow("2001:db8::2"), allow("2001:db8::3"), allow("2001:db8:0:ff::1")})
 	for i := range 8 {
 		if !allow(fmt.Sprintf("2001:db8:0:%d00::1", i+1)) {

@@ -5,49 +5,37 @@ import (
 	"net/netip"
 	"sync/atomic"
 	"time"
+
+	"golang.org/x/time/rate"
 )
 
-// limiter limits the responses to each client network. Its memory is fixed: networks share cells by a secret
-// hash. A cell holds the time at which its next response would be due if they were evenly spaced (the generic
-// cell rate algorithm, ITU-T I.371).
+// limiter limits the responses to each client network. Its memory is fixed: networks share cells by a secret hash.
 type limiter struct {
-	seed     maphash.Seed
-	origin   time.Time
-	interval time.Duration // time for one response
-	burst    time.Duration // how early a response may be
-	cells    [4096]atomic.Int64
-	parity   atomic.Uint32
+	seed   maphash.Seed
+	cells  [4096]*rate.Limiter
+	parity atomic.Uint32
 }
 
 func newLimiter(perSecond int) *limiter {
-	each := time.Second / time.Duration(perSecond)
-	return &limiter{seed: maphash.MakeSeed(), origin: time.Now(), interval: each, burst: 2 * time.Second}
+	l := &limiter{seed: maphash.MakeSeed()}
+	for i := range l.cells {
+		l.cells[i] = rate.NewLimiter(rate.Limit(perSecond), 2*perSecond+1)
+	}
+	return l
 }
 
 // cell returns the cell of a client's network.
-func (l *limiter) cell(client netip.Addr) *atomic.Int64 {
+func (l *limiter) cell(client netip.Addr) *rate.Limiter {
 	bits := 24
 	if client.Is6() {
 		bits = 56
 	}
 	network, _ := client.Prefix(bits) // fails only for more bits than the address has
-	return &l.cells[maphash.Comparable(l.seed, network)%uint64(len(l.cells))]
+	return l.cells[maphash.Comparable(l.seed, network)%uint64(len(l.cells))]
 }
 
 // allow counts a response to a client and reports whether it is within the rate.
-func (l *limiter) allow(client netip.Addr, now time.Time) bool {
-	cell := l.cell(client)
-	at := int64(now.Sub(l.origin))
-	for {
-		due := cell.Load()
-		if due-at > int64(l.burst) {
-			return false
-		}
-		if cell.CompareAndSwap(due, max(due, at)+int64(l.interval)) {
-			return true
-		}
-	}
-}
+func (l *limiter) allow(client netip.Addr, now time.Time) bool { return l.cell(client).AllowN(now, 1) }
 
 // shouldSlip is true for every second call: a limited client then gets a truncated response, as with BIND's
 // slip.
