@@ -15,13 +15,13 @@ type checkpoint struct {
 	Records []cluster.Record `json:"records"`
 }
 
-func (n *Node) encodeCheckpoint(out *cluster.Output) []byte {
+func (n *router) encodeCheckpoint(out *cluster.Output) []byte {
 	text, _ := json.Marshal(checkpoint{n.cfg.Cluster, out.Now, out.Records(out.Now)}) // it has only plain data
 	return text
 }
 
 // readCheckpoint returns the machine's first event. A host that has moved to another cluster inherits nothing.
-func (n *Node) readCheckpoint() cluster.Event {
+func (n *router) readCheckpoint() cluster.Event {
 	var saved checkpoint
 	if text := n.host.Datapath.InheritedCheckpoint(); len(text) > 0 {
 		if err := json.Unmarshal(text, &saved); err != nil {

@@ -18,7 +18,7 @@ import (
 
 // withTwoNodes runs two nodes that list each other, after change has edited their configurations. The test
 // gets the first.
-func withTwoNodes(t *testing.T, change func(first, second *node.Config), test func(t *testing.T, n *node.Node)) {
+func withTwoNodes(t *testing.T, change func(first, second *node.Config), test func(t *testing.T, n *node.Router)) {
 	synctest.Test(t, func(t *testing.T) {
 		bed, cfgs := newTestbed(2), make([]node.Config, 2)
 		for i, m := range bed.machines {
@@ -36,7 +36,7 @@ func withTwoNodes(t *testing.T, change func(first, second *node.Config), test fu
 		running, stop := context.WithCancel(t.Context())
 		defer stop()
 		stacks.Go(func() { must(bed.client.Run(wired)) })
-		var nodes []*node.Node
+		var nodes []*node.Router
 		for _, cfg := range cfgs {
 			wire, stack := bed.join(cfg.ID, nil, cfg.Addr)
 			must(wire.Add(cfg.Addr))
@@ -50,7 +50,7 @@ func withTwoNodes(t *testing.T, change func(first, second *node.Config), test fu
 			require.NoError(t, err)
 			ln, err := stack.Listen(gue.Port)
 			require.NoError(t, err)
-			n, err := node.New(cfg, node.Host{
+			n, err := node.NewRouter(cfg, node.Parts{
 				Device: stack.TUN(), Replies: stack.Sender(), Tunnel: uplink, Reports: reports, Listener: ln, Dial: (&memoryHost{stack: stack}).dial,
 			})
 			require.NoError(t, err)
@@ -62,14 +62,14 @@ func withTwoNodes(t *testing.T, change func(first, second *node.Config), test fu
 }
 
 // usesPeer lets ten seconds of the bubble's time pass, and reports whether the second host then gets connections.
-func usesPeer(n *node.Node) bool {
+func usesPeer(n *node.Router) bool {
 	<-time.After(10 * time.Second)
 	return len(n.Table().Snapshot("web", time.Now()).Hosts) == 2 && n.Table().Member("b", time.Now()).Age < time.Second
 }
 
 func TestHostsNeedTheSameClusterName(t *testing.T) {
 	for _, name := range []string{"blue", "green", ""} {
-		withTwoNodes(t, func(a, b *node.Config) { a.Cluster, b.Cluster = "blue", name }, func(t *testing.T, n *node.Node) {
+		withTwoNodes(t, func(a, b *node.Config) { a.Cluster, b.Cluster = "blue", name }, func(t *testing.T, n *node.Router) {
 			require.Equal(t, name == "blue", usesPeer(n), name)
 			require.Equal(t, name != "blue", n.Status().Reports.OtherCluster > 0, name)
 		})
@@ -78,16 +78,15 @@ func TestHostsNeedTheSameClusterName(t *testing.T) {
 
 // Being listed admits nobody, and no function starts a node without a key.
 func TestEveryClusterNeedsAKey(t *testing.T) {
-	withTwoNodes(t, func(_, b *node.Config) { b.Keys[0].Secret[0]++ }, func(t *testing.T, n *node.Node) {
+	withTwoNodes(t, func(_, b *node.Config) { b.Keys[0].Secret[0]++ }, func(t *testing.T, n *node.Router) {
 		require.False(t, usesPeer(n))
 		require.Positive(t, n.Status().Reports.BadTag)
 	})
 	cfg, host := singleNodeParts()
 	cfg.Keys = loadinfo.KeyFrom("") // as from an unset variable
-	_, errNew := node.New(cfg, host)
-	_, errListen := node.Listen(cfg)
-	_, errJoin := node.Join(cfg)
-	for _, err := range []error{cfg.Validate(), errNew, errListen, errJoin} {
+	_, errNew := node.NewRouter(cfg, host)
+	_, errStart := node.Start(cfg)
+	for _, err := range []error{cfg.Validate(), errNew, errStart} {
 		require.ErrorContains(t, err, "Keys is empty, and every cluster needs a key: give all hosts the same secret")
 	}
 }

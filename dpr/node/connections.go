@@ -13,10 +13,8 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// Connections iterates over the current connections and UDP flows of this host's services, in no particular order. It
-// yields those that this host serves, whichever their entry host is (their Peer is empty), and those that it has
-// redirected. An error means that the kernel cannot list its connections. On a busy host it takes a tenth of a second.
-func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
+// Connections implements [Node.Connections].
+func (n *router) Connections() (iter.Seq[dpr.FlowInfo], error) {
 	s := n.current.Load()
 	var peers []netip.Addr
 	for _, p := range n.view.Load().cluster.Peers {
@@ -71,8 +69,7 @@ func (s *setup) serviceOf(f *enginectl.Flow) (name string) {
 	return name
 }
 
-// HashFlow returns the hashes of a connection, as policies see them. Protocol 0 means TCP. The result is the
-// same on all hosts of a cluster.
-func (n *Node) HashFlow(proto dpr.Proto, key dpr.FlowKey) lb.Flow {
+// HashFlow implements [Node.HashFlow].
+func (n *router) HashFlow(proto dpr.Proto, key dpr.FlowKey) lb.Flow {
 	return enginectl.Of(n.engine).Hash(cmp.Or(proto, dpr.TCP), key)
 }

@@ -25,7 +25,7 @@ func findServiceReport(m *loadinfo.Member, service string) *loadinfo.ServiceRepo
 }
 
 // listCounterparts pairs a peer's addresses with this host's.
-func (n *Node) listCounterparts(s *setup, m *loadinfo.Member) (list []dpr.Counterpart) {
+func (n *router) listCounterparts(s *setup, m *loadinfo.Member) (list []dpr.Counterpart) {
 	for i := range s.Services {
 		service := &s.Services[i]
 		report := findServiceReport(m, service.Name)
@@ -72,7 +72,7 @@ func (o *ownAddrs) listPaths(m *loadinfo.Member, service *Service) (paths []Path
 
 // addRuledOutPaths adds to a status the paths that the peers' reports rule out. A host that wants no
 // connections needs none.
-func (n *Node) addRuledOutPaths(s *Status) {
+func (n *router) addRuledOutPaths(s *Status) {
 	services := n.current.Load().Services
 	for i := range s.Members {
 		m := &s.Members[i]
@@ -91,7 +91,7 @@ func (n *Node) addRuledOutPaths(s *Status) {
 
 // refreshOwnReport updates this host's report if it has lost or regained an address, or the ability to serve
 // redirected flows. The caller holds mu.
-func (n *Node) refreshOwnReport() {
+func (n *router) refreshOwnReport() {
 	stats, err := n.host.Datapath.Stats()
 	s, wasFull, wasBlocked := n.current.Load(), n.tableFull, n.blocked
 	addrsChanged := n.checkAddrs(s)

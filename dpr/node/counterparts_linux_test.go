@@ -188,7 +188,7 @@ func TestPeerLosesItsSecondAddress(t *testing.T) {
 
 		restore := b.removeAddr(t, b.second().Addr())
 		a.awaitWhy(t, "b", a.second(), "no address that corresponds")
-		a.node.Refresh()
+		a.node.Router().Refresh()
 		require.NotContains(t, w.countByServer(t, a.second()), "b")
 		unharmed = append(unharmed, servedBy(t, w.client, a.at(port), "b"), mustDial(t, w.client, a.second()))
 
@@ -239,7 +239,7 @@ func TestFullTableStopsRedirects(t *testing.T) {
 		direct = append(direct, mustDial(t, w.client, b.at(port)))
 	}
 	a.awaitWhy(t, "b", a.at(port), "NAT table is full")
-	a.node.Refresh()
+	a.node.Router().Refresh()
 	require.NotContains(t, w.countByServer(t, a.at(port)), "b")
 	require.Equal(t, 1, strings.Count(log.String(), "event=table-full"), log.String())
 

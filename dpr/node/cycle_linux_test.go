@@ -88,7 +88,7 @@ const plenty = 1000
 // startAndStop opens and closes a node with a limited number of free descriptors.
 func startAndStop(h *lab.Host, cfg node.Config, spare int) error {
 	return h.Do(func() error {
-		n, err := withFewDescriptors(spare, func() (*node.Node, error) { return node.Open(cfg) })
+		n, err := withFewDescriptors(spare, func() (*node.Router, error) { return node.OpenRouter(cfg) })
 		if err != nil {
 			return err
 		}
@@ -97,7 +97,7 @@ func startAndStop(h *lab.Host, cfg node.Config, spare int) error {
 }
 
 // withFewDescriptors calls f with a limited number of free descriptors.
-func withFewDescriptors(spare int, f func() (*node.Node, error)) (*node.Node, error) {
+func withFewDescriptors(spare int, f func() (*node.Router, error)) (*node.Router, error) {
 	var was unix.Rlimit
 	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &was); err != nil {
 		return nil, err

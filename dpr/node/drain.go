@@ -25,14 +25,24 @@ func (d Drain) String() string {
 	return [...]string{"nothing", "serving", "redirecting", "serving and redirecting"}[d&(StopServing|StopRedirecting)]
 }
 
-// Drain sets what this host should stop doing. Existing connections continue. It returns at once, and may be
-// called before Run; see [Node.WaitDrained]. The next node does not inherit the setting.
-func (n *Node) Drain(what Drain) { n.changeDrain(func(Drain) Drain { return what }) }
+// Drain sets what this host should stop doing. Existing connections continue. It returns at once; see
+// [Node.WaitDrained]. While the host serves alone it has no effect, but the next router begins with it.
+func (n *Node) Drain(what Drain) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.drain = what
+	if n.router != nil {
+		n.router.Drain(what)
+	}
+}
+
+// Drain implements [Node.Drain].
+func (n *router) Drain(what Drain) { n.changeDrain(func(Drain) Drain { return what }) }
 
 // drainMore adds to what this host has stopped doing.
-func (n *Node) drainMore(what Drain) { n.changeDrain(func(was Drain) Drain { return was | what }) }
+func (n *router) drainMore(what Drain) { n.changeDrain(func(was Drain) Drain { return was | what }) }
 
-func (n *Node) changeDrain(change func(Drain) Drain) {
+func (n *router) changeDrain(change func(Drain) Drain) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.publishState(func(v *view) { v.drain = change(v.drain) })
@@ -49,7 +59,7 @@ type ConnCounts struct {
 }
 
 // countConns returns how many connections depend on this host.
-func (n *Node) countConns() (counts ConnCounts) {
+func (n *router) countConns() (counts ConnCounts) {
 	enginectl.Of(n.engine).RefreshCounts(time.Now())
 	for _, s := range n.current.Load().Services {
 		counts.Served += n.usage.served(s.Name)
@@ -68,6 +78,15 @@ const drainPollInterval = 100 * time.Millisecond
 //
 // If clients still dial this host, that can take for ever: remove its address from the DNS first.
 func (n *Node) WaitDrained(ctx context.Context) error {
+	r, why := n.running()
+	if r == nil {
+		return why
+	}
+	return r.WaitDrained(ctx)
+}
+
+// WaitDrained implements [Node.WaitDrained].
+func (n *router) WaitDrained(ctx context.Context) error {
 	tick := time.NewTicker(drainPollInterval)
 	defer tick.Stop()
 	peersKnowAt := time.Now().Add(joinPeriods * n.cfg.Period)
@@ -83,7 +102,7 @@ func (n *Node) WaitDrained(ctx context.Context) error {
 
 // setClosed keeps a service's new connections away from this host, or lets them come again. For this host's
 // own clients it takes effect before it returns.
-func (n *Node) setClosed(service string, closed bool) {
+func (n *router) setClosed(service string, closed bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if !n.ended && n.monitor.setClosed(service, closed) {
@@ -96,7 +115,7 @@ func (n *Node) setClosed(service string, closed bool) {
 const flowIdleLimit = 2 * time.Second
 
 // hasActiveRedirects reports whether the router forwards or translates any flow that is still in use.
-func (n *Node) hasActiveRedirects() bool {
+func (n *router) hasActiveRedirects() bool {
 	flows, err := n.Connections()
 	if err != nil {
 		return n.countConns() != ConnCounts{}
@@ -113,7 +132,7 @@ func (n *Node) hasActiveRedirects() bool {
 
 // connectionsSurvive reports whether redirected connections would outlast this node, given whether the next
 // one starts at once.
-func (n *Node) connectionsSurvive(hasSuccessor bool) bool {
+func (n *router) connectionsSurvive(hasSuccessor bool) bool {
 	if n.host.datapathKind == Userspace {
 		return hasSuccessor && !n.cfg.NoPin
 	}

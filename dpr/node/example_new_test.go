@@ -61,7 +61,7 @@ func ExampleNew() {
 // A memoryHost is a stack and its node.
 type memoryHost struct {
 	stack *netstack.Host
-	node  *node.Node
+	node  *node.Router
 }
 
 func (h *memoryHost) dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
@@ -97,7 +97,7 @@ func newMemoryHost(network *dprtest.Network, name string, number byte) *memoryHo
 		panic(err)
 	}
 	h := &memoryHost{stack: stack}
-	h.node, err = node.New(cfg, node.Host{
+	h.node, err = node.NewRouter(cfg, node.Parts{
 		Device: stack.TUN(), Replies: stack.Sender(), Tunnel: uplink, Reports: conn, Listener: ln, Dial: h.dial,
 	})
 	if err != nil {

@@ -7,32 +7,46 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 )
 
+// A Router is one run of a host's router, for tests that decide themselves when it runs.
+type Router = router
+
+var NewRouter, OpenRouter = newRouter, openRouter
+
+// Router returns the node's router, or nil while the host serves alone.
+func (n *Node) Router() *Router {
+	r, _ := n.running()
+	return r
+}
+
+// Node returns a node that only passes calls on to the router.
+func (n *Router) Node() *Node { return &Node{router: n, table: n.table} }
+
 func systemOf(s datapathtest.System) system { return system{s, s} }
 
 // WithSystem returns the host with a double for its system.
-func (h Host) WithSystem(s datapathtest.System) Host {
+func (h Parts) WithSystem(s datapathtest.System) Parts {
 	h.system = systemOf(s)
 	return h
 }
 
 // Pinned returns the host as one whose connections survive its router.
-func (h Host) Pinned() Host {
+func (h Parts) Pinned() Parts {
 	h.pinned = true
 	return h
 }
 
 // Engine returns the node's engine.
-func (n *Node) Engine() *dpr.Engine { return n.engine }
+func (n *router) Engine() *dpr.Engine { return n.engine }
 
 // Refresh returns when the engine acts on all that Status has shown.
-func (n *Node) Refresh() {
+func (n *router) Refresh() {
 	if err := n.refresh(); err != nil {
 		panic(err)
 	}
 }
 
 // refresh does the part of a round that needs no loop.
-func (n *Node) refresh() error {
+func (n *router) refresh() error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.step(nil, nil)

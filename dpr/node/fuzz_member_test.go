@@ -278,10 +278,10 @@ func runScript(t *testing.T, script []byte) {
 	quiet := nullDevice{make(chan struct{})}
 	logger := slog.New(slog.NewTextHandler(&log, nil))
 	key := loadinfo.Key{ID: 1, Secret: make([]byte, 32)}
-	n, err := node.New(node.Config{
+	n, err := node.NewRouter(node.Config{
 		ID: "host", Addr: fuzzedAddr, Period: period, Keys: []loadinfo.Key{key}, MaxFlows: 1024, Logger: logger, NoTakeover: m.pick(2) == 0,
 		Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{fuzzedAddr}}}, Peers: []netip.AddrPort{netip.AddrPortFrom(memberAddr, 6082)},
-	}, node.Host{
+	}, node.Parts{
 		Device: quiet, Replies: quiet, Tunnel: quiet, Reports: h, Listener: hostListener,
 		Dial: func(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 			if m.unreachable.Load() || to != peerListener.addr {

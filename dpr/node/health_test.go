@@ -25,7 +25,7 @@ func runUntilEnd(t *testing.T, run func(context.Context) error) {
 
 // A listener that opens is no evidence that its server passes its check.
 func TestStrictServerIsCheckedAfterItsListenerOpens(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+	withPeer(t, func(t *testing.T, n *router, _ *stub) {
 		for _, strict := range []bool{false, true} {
 			n.current.Load().Services[0].RefuseIfNoneHealthy = strict
 			n.setClosed("web", true)
@@ -40,7 +40,7 @@ func TestStrictServerIsCheckedAfterItsListenerOpens(t *testing.T) {
 }
 
 func TestOwnServerIsFoundOnAnyPort(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+	withPeer(t, func(t *testing.T, n *router, s *stub) {
 		n.publishState(func(v *view) { v.joining = false })
 		services := []Service{{Name: "web", Port: 80, PortEnd: 82, Addrs: ips("192.0.2.1")}}
 		target := n.monitor.ownTargets(services)[0]
@@ -65,7 +65,7 @@ func TestOwnServerIsFoundOnAnyPort(t *testing.T) {
 }
 
 func TestCheckSchedule(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+	withPeer(t, func(t *testing.T, n *router, _ *stub) {
 		var calls atomic.Int32
 		cfg := n.current.Load()
 		cfg.Services[0].CheckSchedule = health.Schedule{Interval: 10 * time.Second, Timeout: 20 * time.Second, Fall: 2}

@@ -15,7 +15,7 @@ import (
 )
 
 func TestFailedMovesAreSpaced(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+	withPeer(t, func(t *testing.T, n *router, s *stub) {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		began, calls := time.Now(), 0

@@ -34,7 +34,7 @@ func (l *lag) wasBehindWithin(d time.Duration, now time.Time) bool {
 
 // checkLag reports whether the engine must serve new connections locally, and logs when that changes. The
 // caller holds mu.
-func (n *Node) checkLag(now time.Time) (serveLocally bool) {
+func (n *router) checkLag(now time.Time) (serveLocally bool) {
 	serveLocally = n.lag.wasBehindWithin(serveLocallyFor, now)
 	switch {
 	case serveLocally && !n.lag.logged:

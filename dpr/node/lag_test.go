@@ -8,7 +8,7 @@ import (
 )
 
 func TestSlowRouterFailsOpenForAWhile(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+	withPeer(t, func(t *testing.T, n *router, s *stub) {
 		now := time.Now()
 		n.sendHeartbeat(now)
 		require.Zero(t, s.failOpens)

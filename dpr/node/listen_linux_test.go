@@ -28,7 +28,7 @@ func TestSecondRouterIsRefused(t *testing.T) {
 		cfg := h.role("").config()
 		cfg.ID, cfg.TunnelPort, cfg.ReportPort, cfg.Services[0].Port = "second", 7080, 7082, port+1
 		first := fmt.Sprintf("another router is running on this host (%q, process %d, ", h.Name(), os.Getpid())
-		require.ErrorContains(t, h.Do(func() error { _, err := node.Open(cfg); return err }), first)
+		require.ErrorContains(t, h.Do(func() error { _, err := node.OpenRouter(cfg); return err }), first)
 		require.ErrorContains(t, h.Do(func() error { return node.Check(cfg, nil) }), first)
 		require.ErrorContains(t, h.Do(func() error { return bpf.Remove("") }), first)
 		require.NoError(t, h.Do(func() error { return node.Check(h.role("").config(), []netip.AddrPort{h.at(6080), h.at(6082)}) }), "its successor")
@@ -57,11 +57,11 @@ func TestListenNamesMissingCapabilities(t *testing.T) {
 			cfg := a.role("").config()
 			cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
 			require.NoError(t, a.withCapabilities(c.caps|1<<unix.CAP_NET_BIND_SERVICE, func() error {
-				ln, err := node.Listen(cfg)
+				n, err := node.Start(cfg)
 				if err != nil {
 					return err
 				}
-				return ln.Member().Close()
+				return n.Close()
 			}))
 			require.Equal(t, 1, strings.Count(log.String(), "\n"), log.String())
 			require.Contains(t, log.String(), "this process lacks "+c.missing+": ")

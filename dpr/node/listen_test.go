@@ -64,7 +64,7 @@ func requireServes(t *testing.T, ln net.Listener, client net.Conn) {
 func TestListenWithoutARouter(t *testing.T) {
 	var log logBuffer
 	port := freePort(t)
-	ln, err := node.Listen(node.Config{
+	m, err := node.Start(node.Config{
 		Addr:     netip.MustParseAddr("198.18.0.1"), // not an address of this machine
 		Services: []node.Service{{Name: "web", Port: port, PortEnd: port}},
 		Peers:    []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:0")},
@@ -73,10 +73,11 @@ func TestListenWithoutARouter(t *testing.T) {
 		Logger:   slog.New(slog.NewTextHandler(&log, nil)),
 	})
 	require.NoError(t, err)
+	ln, err := m.Listen("web")
+	require.NoError(t, err)
 	client, err := net.Dial("tcp", netip.AddrPortFrom(netip.MustParseAddr("127.0.0.1"), port).String())
 	require.NoError(t, err)
-	m := ln.Member()
-	require.Nil(t, m.Node())
+	require.NotEmpty(t, m.Status().Alone)
 	require.Error(t, m.WaitReady(t.Context()))
 	c, err := ln.Accept()
 	require.NoError(t, err)
@@ -113,14 +114,14 @@ func TestListenRefuses(t *testing.T) {
 		cfg, _ := singleNodeParts()
 		service.Name = "web"
 		cfg.Services = []node.Service{service}
-		_, err := node.Listen(cfg)
+		n, err := node.Start(cfg)
+		if err == nil {
+			defer n.Close()
+			_, err = n.Listen("web")
+		}
 		require.ErrorContains(t, err, want)
 		require.ErrorContains(t, err, `"web"`)
 	}
-	cfg, _ := singleNodeParts()
-	cfg.Services = nil
-	_, err = node.Listen(cfg)
-	require.ErrorContains(t, err, "Services is empty")
 }
 
 func TestAdoptRefuses(t *testing.T) {
@@ -129,7 +130,7 @@ func TestAdoptRefuses(t *testing.T) {
 	defer ln.Close()
 	cfg, _ := singleNodeParts()
 	cfg.Services, cfg.Logger = []node.Service{{Name: "web", Port: 1}}, slog.New(slog.DiscardHandler)
-	m, err := node.Join(cfg)
+	m, err := node.Start(cfg)
 	require.NoError(t, err)
 	_, err = m.Adopt("web", ln)
 	require.ErrorContains(t, err, "does not have the socket's port")
@@ -147,7 +148,7 @@ func TestPeersWithoutReportsAreLogged(t *testing.T) {
 		var log logBuffer
 		cfg, host := singleNodeParts()
 		cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
-		n, err := node.New(cfg, host)
+		n, err := node.NewRouter(cfg, host)
 		require.NoError(t, err)
 		done := make(chan error)
 		ctx, cancel := context.WithCancel(t.Context())

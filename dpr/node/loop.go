@@ -37,7 +37,7 @@ const (
 func (c *Config) gracePeriod() time.Duration { return max(gracePeriods*c.Period, 5*syncTimeout) }
 
 // newMachine returns the machine that decides about this node's peers.
-func (n *Node) newMachine() *cluster.Machine {
+func (n *router) newMachine() *cluster.Machine {
 	return cluster.New(cluster.Config{
 		ID: n.cfg.ID, Node: netip.AddrPortFrom(n.cfg.Addr, n.cfg.TunnelPort), MaxPeers: maxPeers,
 		Period: n.cfg.Period, DeadAfter: deadPeriods * n.cfg.Period, GracePeriod: n.cfg.gracePeriod(),
@@ -48,7 +48,7 @@ func (n *Node) newMachine() *cluster.Machine {
 
 // A loop holds the state that only the goroutine of runLoop uses.
 type loop struct {
-	*Node
+	*router
 	ctx   context.Context
 	calls sync.WaitGroup
 	mover *addrMover
@@ -68,8 +68,8 @@ type loop struct {
 }
 
 // runLoop runs rounds until ctx is done.
-func (n *Node) runLoop(ctx context.Context) error {
-	l := &loop{Node: n, ctx: ctx, mover: newAddrMover(&n.cfg), started: time.Now(), applied: new(cluster.Output), logged: new(cluster.Output)}
+func (n *router) runLoop(ctx context.Context) error {
+	l := &loop{router: n, ctx: ctx, mover: newAddrMover(&n.cfg), started: time.Now(), applied: new(cluster.Output), logged: new(cluster.Output)}
 	l.queries, l.queued = make(flowsByPeer), make(map[dpr.PeerID]time.Time)
 	changes, cancel := n.table.SubscribeMajor()
 	defer cancel()
@@ -209,7 +209,7 @@ func (l *loop) paceReports() {
 
 // nextRunAfter returns when work that began at a time may be done again. The pause is nine times as long as the
 // work, so that it takes at most a tenth of the time, but no longer than maxPause.
-func (n *Node) nextRunAfter(began time.Time, maxPause time.Duration) time.Time {
+func (n *router) nextRunAfter(began time.Time, maxPause time.Duration) time.Time {
 	took := time.Since(began)
 	return began.Add(max(minRoundGap, took+min(9*took, maxPause)))
 }
@@ -238,7 +238,7 @@ func (l *loop) rebuildPickers() {
 }
 
 // postEvent queues an event for the loop, and fails only if ctx is done first.
-func (n *Node) postEvent(ctx context.Context, e cluster.Event) error {
+func (n *router) postEvent(ctx context.Context, e cluster.Event) error {
 	select {
 	case n.events <- e:
 		signal(n.wake)
@@ -249,7 +249,7 @@ func (n *Node) postEvent(ctx context.Context, e cluster.Event) error {
 }
 
 // postUnverified queues a report that needs verifying for the loop, if there is room. It never blocks.
-func (n *Node) postUnverified(r loadinfo.Report, at time.Time) (room bool) {
+func (n *router) postUnverified(r loadinfo.Report, at time.Time) (room bool) {
 	if len(n.view.Load().cluster.Verifying) >= cluster.MaxVerifications {
 		return false
 	}
@@ -264,7 +264,7 @@ func (n *Node) postUnverified(r loadinfo.Report, at time.Time) (room bool) {
 
 // receiveEvents returns the events that are waiting. It puts verified hosts into the load table, so that the
 // machine learns of both in one step.
-func (n *Node) receiveEvents() (events []cluster.Event) {
+func (n *router) receiveEvents() (events []cluster.Event) {
 	for _, queue := range []chan cluster.Event{n.events, n.unverified} {
 		for range len(queue) {
 			e := <-queue
@@ -278,7 +278,7 @@ func (n *Node) receiveEvents() (events []cluster.Event) {
 }
 
 // step steps the machine, and publishes its output. The caller holds mu.
-func (n *Node) step(events []cluster.Event, queries flowsByPeer) *cluster.Output {
+func (n *router) step(events []cluster.Event, queries flowsByPeer) *cluster.Output {
 	now, v := time.Now(), n.view.Load()
 	in := cluster.Input{
 		Now: now, Members: n.table.Members(now), Events: events, Joining: v.joining,

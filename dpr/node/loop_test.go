@@ -37,7 +37,7 @@ var (
 // A fixture is the kernel, the network and the log of host a, and its only peer b, which the test plays.
 type fixture struct {
 	datapathtest.Idle
-	n    *Node
+	n    *router
 	stop func()
 
 	mu sync.Mutex
@@ -179,7 +179,7 @@ func (s *fixture) start(t *testing.T, edit func(*Config)) {
 	if edit != nil {
 		edit(&cfg)
 	}
-	n, err := newNode(cfg, Host{
+	n, err := assembleRouter(cfg, Parts{
 		system: systemOf(s), Device: struct{ dpr.Device }{}, Replies: fixtureReplies{s}, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
 		Listener: new(net.TCPListener), Dial: s.dial, pinned: true,
 	})
@@ -192,7 +192,7 @@ func (s *fixture) start(t *testing.T, edit func(*Config)) {
 }
 
 // report sends b's reports while its router runs.
-func (s *fixture) report(ctx context.Context, to *Node) {
+func (s *fixture) report(ctx context.Context, to *router) {
 	for ; ctx.Err() == nil; sleep(ctx, to.cfg.Period) {
 		s.mu.Lock()
 		s.seq++
@@ -401,7 +401,7 @@ func TestHostThatKeepsAnAddress(t *testing.T) {
 }
 
 func TestReportsNeedVerifying(t *testing.T) {
-	withPeer(t, func(t *testing.T, a *Node, s *stub) {
+	withPeer(t, func(t *testing.T, a *router, s *stub) {
 		b, _ := newRespondingPeer(t, a)
 		host := a.wiring.peers["b"]
 		_, err := a.verify(t.Context(), &host, b.incarnation)

@@ -47,7 +47,7 @@ type machine struct {
 
 	mu      sync.Mutex
 	router  *routerDatapath // nil while none runs
-	node    *node.Node
+	node    *node.Router
 	stop    func()
 	thawed  chan struct{} // closed unless the router hangs
 	proxied []netip.Addr  // of unreachable hosts
@@ -154,7 +154,7 @@ func (m *machine) startRouter() {
 	must(err)
 	device := newRouterDatapath(m.kernel)
 	must(device.Load())
-	n, err := node.New(m.config(), node.Host{
+	n, err := node.NewRouter(m.config(), node.Parts{
 		Device: device.Filter(device), Replies: m.stack.Sender(), Tunnel: slowUplink{uplink, m},
 		Reports: slowReports{reports, m}, Listener: slowListener{m.listen(), m}, Dial: m.dial,
 	}.Pinned().WithSystem(struct {

@@ -24,10 +24,10 @@ func TestManyPeers(t *testing.T) {
 	skip.Long(t, "only thousands of peers show the cost")
 	const hosts, addrs, limit = 3000, 10, 30 * time.Second
 	caller := netip.MustParseAddrPort("192.0.2.2:6080")
-	n, err := New(Config{
+	n, err := newRouter(Config{
 		ID: "a", Addr: netip.MustParseAddr("198.18.0.1"), Services: []Service{{Name: "web", Port: 80}},
 		Peers: []netip.AddrPort{caller}, Keys: smallConfig().Keys, Logger: slog.New(slog.DiscardHandler),
-	}, Host{
+	}, Parts{
 		system: systemOf(datapathtest.Idle{}), Device: struct{ dpr.Device }{}, Replies: struct{ dpr.Device }{}, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
 		Listener: new(net.TCPListener), Dial: func(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed },
 	})

@@ -45,9 +45,9 @@ func eachMemberDatapath(t *testing.T, test func(*testing.T, node.Datapath)) {
 }
 
 // join makes the host a member until the test ends.
-func (h *host) join(t *testing.T, cfg node.Config) *node.Member {
+func (h *host) join(t *testing.T, cfg node.Config) *node.Node {
 	t.Helper()
-	m := callOn(t, h, func() (*node.Member, error) { return node.Join(cfg) })
+	m := callOn(t, h, func() (*node.Node, error) { return node.Start(cfg) })
 	t.Cleanup(func() { require.NoError(t, m.Close()) })
 	return m
 }
@@ -87,9 +87,8 @@ func TestConnectionsOutliveTheirListener(t *testing.T) {
 		a.open(t, a.role("b").config())
 		cfg := b.role("a").config()
 		cfg.Datapath = datapath
-		ln := callOn(t, b, func() (*node.Listener, error) { return node.Listen(cfg) })
-		m := ln.Member()
-		t.Cleanup(func() { require.NoError(t, m.Close()) })
+		m := b.join(t, cfg)
+		ln := callOn(t, b, func() (net.Listener, error) { return m.Listen(service) })
 		b.serveOn(t, ln)
 		require.NoError(t, m.WaitReady(withTimeout(t, limit)))
 		served, entered := servedBy(t, w.client, a.at(port), "b"), servedBy(t, w.client, b.at(port), "a")
@@ -98,6 +97,7 @@ func TestConnectionsOutliveTheirListener(t *testing.T) {
 		require.Equal(t, "a", mustDialOnce(t, w, b.at(port)), "its own clients are redirected")
 		awaitServer(t, w.client, a.at(port))
 		require.Equal(t, "a", mustDialOnce(t, w, a.at(port)), "the peer is told")
+		require.ErrorIs(t, m.Shutdown(withTimeout(t, period)), context.DeadlineExceeded)
 		require.ErrorIs(t, m.WaitReady(t.Context()), net.ErrClosed)
 		for _, c := range []*conn{served, entered} {
 			for range 5 {
@@ -137,8 +137,8 @@ func TestListenersCloseSeparately(t *testing.T) {
 		a.serve(t, tlsPort)
 		a.open(t, config(a, "b"))
 		m := b.join(t, config(b, ""))
-		listen := func(service string) *node.Listener {
-			ln := callOn(t, b, func() (*node.Listener, error) { return m.Listen(service) })
+		listen := func(service string) net.Listener {
+			ln := callOn(t, b, func() (net.Listener, error) { return m.Listen(service) })
 			b.serveOn(t, ln)
 			return ln
 		}
@@ -148,7 +148,7 @@ func TestListenersCloseSeparately(t *testing.T) {
 		require.NoError(t, m.WaitReady(withTimeout(t, limit)))
 		old := servedBy(t, w.client, a.at(tlsPort), "b")
 		require.Equal(t, "b", mustDialOnce(t, w, b.at(tlsPort)))
-		healthy := func(service string) bool { return m.Node().Status().Services[service].Healthy }
+		healthy := func(service string) bool { return m.Status().Services[service].Healthy }
 		require.True(t, healthy("quic"))
 
 		require.NoError(t, errors.Join(tls.Close(), quic.Close()))
@@ -178,12 +178,12 @@ func TestMemberOutlivesRouters(t *testing.T) {
 			cfg.TUN = callOn(t, a, func() (*water.Interface, error) { return water.New(water.Config{DeviceType: water.TUN}) })
 		}
 		m := a.join(t, cfg)
-		a.serveOn(t, callOn(t, a, func() (*node.Listener, error) { return m.Listen(service) }))
+		a.serveOn(t, callOn(t, a, func() (net.Listener, error) { return m.Listen(service) }))
 		require.Equal(t, "a", mustDialOnce(t, w, a.at(port)))
 		err := m.WaitReady(withTimeout(t, period))
 		require.ErrorIs(t, err, node.ErrRouterRunning)
 		require.ErrorIs(t, err, context.DeadlineExceeded)
-		require.Nil(t, m.Node())
+		require.Nil(t, m.Router())
 		require.Equal(t, 1, strings.Count(log.String(), "starts its own when the other one ends"), log.String())
 
 		require.NoError(t, first.Close())
@@ -195,7 +195,7 @@ func TestMemberOutlivesRouters(t *testing.T) {
 			require.NoError(t, a.Netlink().LinkDel(callOn(t, a, func() (netlink.Link, error) { return netlink.LinkByName(bpf.TUNName) })))
 		}
 		eventually(t, "the router ends", func() bool { return strings.Contains(log.String(), "this host serves all its own clients") })
-		require.Nil(t, m.Node(), "a failed node would still report that it is up")
+		require.Nil(t, m.Router(), "a failed node would still report that it is up")
 		require.ErrorContains(t, m.WaitReady(t.Context()), "restart the program")
 		require.Equal(t, 1, strings.Count(log.String(), "restart the program"), log.String())
 		require.Equal(t, "a", mustDialOnce(t, w, a.at(port)))
@@ -388,7 +388,7 @@ func (e embedder) run() error {
 	}
 	cfg := e.Role.config()
 	cfg.Datapath = e.Datapath
-	m, err := node.Join(cfg)
+	m, err := node.Start(cfg)
 	if err != nil {
 		return err
 	}

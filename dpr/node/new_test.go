@@ -15,27 +15,27 @@ import (
 // New rejects arguments that would make the running node panic.
 func TestNewRefuses(t *testing.T) {
 	tests := map[string]struct {
-		spoil func(*node.Config, *node.Host)
+		spoil func(*node.Config, *node.Parts)
 		want  string
 	}{
-		"no device":   {func(_ *node.Config, h *node.Host) { h.Device = nil }, "Host.Device is nil"},
-		"no replies":  {func(_ *node.Config, h *node.Host) { h.Replies = nil }, "Host.Replies is nil"},
-		"no tunnel":   {func(_ *node.Config, h *node.Host) { h.Tunnel = nil }, "Host.Tunnel is nil"},
-		"no reports":  {func(_ *node.Config, h *node.Host) { h.Reports = nil }, "Host.Reports is nil"},
-		"no listener": {func(_ *node.Config, h *node.Host) { h.Listener = nil }, "Host.Listener is nil"},
-		"no dial":     {func(_ *node.Config, h *node.Host) { h.Dial = nil }, "Host.Dial is nil"},
-		"no transport": {func(c *node.Config, _ *node.Host) {
+		"no device":   {func(_ *node.Config, h *node.Parts) { h.Device = nil }, "Parts.Device is nil"},
+		"no replies":  {func(_ *node.Config, h *node.Parts) { h.Replies = nil }, "Parts.Replies is nil"},
+		"no tunnel":   {func(_ *node.Config, h *node.Parts) { h.Tunnel = nil }, "Parts.Tunnel is nil"},
+		"no reports":  {func(_ *node.Config, h *node.Parts) { h.Reports = nil }, "Parts.Reports is nil"},
+		"no listener": {func(_ *node.Config, h *node.Parts) { h.Listener = nil }, "Parts.Listener is nil"},
+		"no dial":     {func(_ *node.Config, h *node.Parts) { h.Dial = nil }, "Parts.Dial is nil"},
+		"no transport": {func(c *node.Config, _ *node.Parts) {
 			c.Peers = nil
 			c.Transport = func(loadinfo.TransportConfig) (loadinfo.Transport, error) { return nil, nil }
 		}, "Transport returned nil"},
-		"too many flows": {func(c *node.Config, _ *node.Host) { c.MaxFlows = math.MaxInt }, "MaxFlows is"},
-		"policy":         {func(c *node.Config, _ *node.Host) { c.Services[0].Policy = &policies.SlowStart{} }, "Policy cannot be used: SlowStart.Policy"},
+		"too many flows": {func(c *node.Config, _ *node.Parts) { c.MaxFlows = math.MaxInt }, "MaxFlows is"},
+		"policy":         {func(c *node.Config, _ *node.Parts) { c.Services[0].Policy = &policies.SlowStart{} }, "Policy cannot be used: SlowStart.Policy"},
 	}
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
 			cfg, host := singleNodeParts()
 			test.spoil(&cfg, &host)
-			_, err := node.New(cfg, host)
+			_, err := node.NewRouter(cfg, host)
 			require.ErrorContains(t, err, test.want)
 		})
 	}

@@ -27,7 +27,7 @@ type notifier struct {
 	out   []gue.Control // the Notices send under their lock
 }
 
-func (n *Node) newNotifier() (_ *notifier, err error) {
+func (n *router) newNotifier() (_ *notifier, err error) {
 	t := &notifier{engine: enginectl.Of(n.engine), tunnel: n.host.Tunnel, onCountChange: n.host.Datapath.OnCountChange}
 	t.Notices, err = loadinfo.NewNotices(loadinfo.NoticesConfig{
 		ID: n.cfg.ID, Incarnation: n.incarnation, Keys: n.cfg.keyring, Send: t.send, Poll: t.tunnel.PollControl, ArmNotify: t.armNotify,

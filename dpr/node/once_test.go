@@ -25,7 +25,7 @@ func (u *callCounter) Apply(datapath.State) error { u.changed++; return nil }
 func TestRunsOnce(t *testing.T) {
 	cfg, host := singleNodeParts()
 	kernel := new(callCounter)
-	n, err := node.New(cfg, host.WithSystem(kernel))
+	n, err := node.NewRouter(cfg, host.WithSystem(kernel))
 	require.NoError(t, err)
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()

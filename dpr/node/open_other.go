@@ -7,10 +7,9 @@ import (
 	"net/netip"
 )
 
-var errNotLinux = errors.New("node: Open works on Linux only; use New with a Host of your own")
+var errNotLinux = errors.New("node: a router needs Linux")
 
-// Open returns an error on this system; New makes a node from the caller's parts.
-func Open(Config) (*Node, error) { return nil, errNotLinux }
+func openRouter(Config) (*router, error) { return nil, errNotLinux }
 
-// Check returns the error of Open.
+// Check returns an error, since a router needs Linux.
 func Check(Config, []netip.AddrPort) error { return errNotLinux }

@@ -27,7 +27,7 @@ func (o *ownAddrs) isLost(a netip.Addr) bool { return slices.Contains(o.lost, a)
 
 // checkAddrs finds out which addresses of a setup this host has, logs losses, and reports whether anything
 // has changed. The caller holds mu.
-func (n *Node) checkAddrs(s *setup) (changed bool) {
+func (n *router) checkAddrs(s *setup) (changed bool) {
 	configured := sortUnique(append(s.frontendAddrs(), s.Addr))
 	was, now := n.view.Load().own, &ownAddrs{lost: n.host.Network.MissingAddrs(configured)}
 	for _, a := range configured {
@@ -84,7 +84,7 @@ func (o *ownAddrs) lostIn(c *Config) []netip.Addr {
 // source, and peers would never take over from a host that they cannot reach.
 type reportSocket struct {
 	loadinfo.PacketConn
-	n *Node
+	n *router
 }
 
 func (s reportSocket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {

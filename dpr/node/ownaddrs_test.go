@@ -28,7 +28,7 @@ func (*multihomed) OnLinkPrefix(a netip.Addr) (p netip.Prefix) {
 }
 
 // configure makes k the kernel of a node, whose service gets the addresses.
-func (k *multihomed) configure(t *testing.T, n *Node, addrs ...string) *multihomed {
+func (k *multihomed) configure(t *testing.T, n *router, addrs ...string) *multihomed {
 	cfg := n.cfg
 	n.host.system, cfg.Services = systemOf(k), []Service{{Name: "web", Port: 80, Addrs: ips(addrs...)}}
 	require.NoError(t, n.Reconfigure(cfg))

@@ -21,7 +21,7 @@ func TestConfigIsCheckedBeforeTheKernel(t *testing.T) {
 	require.ErrorContains(t, Remove(Config{}), "Addr is missing")
 	cfg.Peers = nil
 	for want, cfg := range map[string]Config{"Addr is missing": {}, "Peers is empty": cfg} {
-		_, err := Open(cfg)
+		_, err := openRouter(cfg)
 		require.ErrorContains(t, err, want)
 		require.ErrorContains(t, SuppressResets(cfg, 0), want)
 	}

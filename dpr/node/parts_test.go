@@ -47,7 +47,7 @@ func (f *failingSystem) Stats() (datapath.Stats, error) { return datapath.Stats{
 func (f *failingSystem) Apply(datapath.State) error { return f.call("apply") }
 
 func TestKernelErrorsAreReported(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+	withPeer(t, func(t *testing.T, n *router, s *stub) {
 		k, cfg, old := new(failingSystem), n.cfg, n.current.Load()
 		n.host.system, cfg.Services = systemOf(k), []Service{{Name: "mail", Port: 25}}
 		for _, step := range []string{"check", "foreign", "apply"} {
@@ -102,7 +102,7 @@ func TestDefaultsOfAHost(t *testing.T) {
 }
 
 func TestOwnCheckFollowsTheConfiguration(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+	withPeer(t, func(t *testing.T, n *router, _ *stub) {
 		healthy := func() bool { synctest.Wait(); return n.Status().Services["web"].Healthy }
 		require.True(t, healthy(), "until it is checked")
 		runUntilEnd(t, n.monitor.run)
@@ -143,7 +143,7 @@ func TestOneWorkingPathIsEnough(t *testing.T) {
 }
 
 func TestWhatIsProbed(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+	withPeer(t, func(t *testing.T, n *router, s *stub) {
 		l := n.probeLoop
 		for _, after := range []time.Duration{0, 2 * time.Second, time.Minute} {
 			<-time.After(after)
@@ -180,7 +180,7 @@ func (s *scriptedDevice) Read(pkts []dpr.Packet) (int, error) {
 }
 
 func TestEngineDoesNotReadRepliesToProbes(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+	withPeer(t, func(t *testing.T, n *router, s *stub) {
 		at := addrPorts("203.0.113.1:1", "192.0.2.1:80")
 		reply, ordinary := replyTo(t, emptySegment(netip.AddrPortFrom(n.cfg.Addr, probeport.First), at[1], header.SYN, 0)), emptySegment(at[0], at[1], header.ACK, 0)
 		h, pkts := probeFilter{&scriptedDevice{s, [][]dpr.Packet{{reply}, {reply, ordinary}}}, n.probeLoop}, make([]dpr.Packet, 2)
@@ -192,7 +192,7 @@ func TestEngineDoesNotReadRepliesToProbes(t *testing.T) {
 }
 
 func TestWhatMayReplaceABusyService(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+	withPeer(t, func(t *testing.T, n *router, _ *stub) {
 		old, own := n.current.Load(), ips("192.0.2.1")
 		renamed := Service{Name: "www", Proto: dpr.TCP, Port: 80, Addrs: own}
 		require.NoError(t, n.usage.validateReplacement(&old.Services[0], &renamed))

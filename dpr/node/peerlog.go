@@ -123,7 +123,7 @@ func (c *Config) logSync(was, p *cluster.Peer) {
 const firstReportTimeout = 10 * time.Second
 
 // logUnheardPeers logs the peers that have not reported since startup.
-func (n *Node) logUnheardPeers() {
+func (n *router) logUnheardPeers() {
 	current := n.current.Load()
 	if silent := listUnheard(current.reportTargets(), n.table.Members(time.Now()), network.Prefixes()); len(silent) > 0 {
 		n.cfg.Logger.Warn("no reports from some peers: they are not running, their peers lack this host, a firewall blocks their reports, "+

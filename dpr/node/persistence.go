@@ -36,7 +36,7 @@ const (
 )
 
 // addPersistenceConstraints adds what persistence, backups and refusals need to the engine's constraints. The caller holds mu.
-func (n *Node) addPersistenceConstraints(r *tracking.Constraints, s *Service, hosts []eligibility.Host, verdicts []eligibility.Verdict, now time.Time) {
+func (n *router) addPersistenceConstraints(r *tracking.Constraints, s *Service, hosts []eligibility.Host, verdicts []eligibility.Verdict, now time.Time) {
 	if s.Persistence == 0 && !s.RefuseIfNoneHealthy && len(s.Backup) == 0 {
 		return
 	}
@@ -72,9 +72,8 @@ func (s *setup) shortestPersistence() (d time.Duration) {
 	return d
 }
 
-// BoundTo returns the ID of the host to which [Service.Persistence] binds a client, for one of
-// this host's frontends. Protocol 0 means TCP.
-func (n *Node) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPort) (host string, isBound bool) {
+// BoundTo implements [Node.BoundTo].
+func (n *router) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPort) (host string, isBound bool) {
 	c, isBound := enginectl.Of(n.engine).FindTemplate(cmp.Or(proto, dpr.TCP), dpr.FlowKey{Client: netip.AddrPortFrom(client, 0), Frontend: frontend})
 	if !isBound {
 		return "", false
@@ -84,7 +83,7 @@ func (n *Node) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPo
 
 // A templateWorker holds the state that only the goroutine of maintainTemplates uses.
 type templateWorker struct {
-	*Node
+	*router
 	listed, listAt time.Time // when connections were last listed, and when they may be again
 	setup          *setup    // that of the last listing
 	wasChanging    bool
@@ -93,8 +92,8 @@ type templateWorker struct {
 }
 
 // maintainTemplates renews, expires and copies templates until ctx is done. It sleeps while no service is persistent.
-func (n *Node) maintainTemplates(ctx context.Context) error {
-	w := &templateWorker{Node: n}
+func (n *router) maintainTemplates(ctx context.Context) error {
+	w := &templateWorker{router: n}
 	for {
 		select {
 		case <-n.persistent:
@@ -221,7 +220,7 @@ func precedesInRing(a, b, self string) bool {
 }
 
 // sendTemplates gives a peer copies of templates, whose Idle was measured at the given time.
-func (n *Node) sendTemplates(ctx context.Context, peer *loadinfo.Member, list []tracking.Template, at time.Time) error {
+func (n *router) sendTemplates(ctx context.Context, peer *loadinfo.Member, list []tracking.Template, at time.Time) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	for chunk := range slices.Chunk(list, maxQueryFlows) {
@@ -265,7 +264,7 @@ func groupTemplates(list []tracking.Template, ago time.Duration) (groups []templ
 }
 
 // mergeTemplates gives the engine those templates whose frontends are wanted. ago is the time since they were grouped.
-func (n *Node) mergeTemplates(groups []templateGroup, ago time.Duration, isWanted func(frontend netip.Addr) bool) {
+func (n *router) mergeTemplates(groups []templateGroup, ago time.Duration, isWanted func(frontend netip.Addr) bool) {
 	now := time.Now()
 	for _, g := range groups {
 		if len(g.Clients) != len(g.Idle) || !isWanted(g.Frontend) {
@@ -282,7 +281,7 @@ func (n *Node) mergeTemplates(groups []templateGroup, ago time.Duration, isWante
 
 // storeCopies stores the templates that a peer has sent. Those for this host's frontends are ignored, unless
 // the peer shares the frontend.
-func (n *Node) storeCopies(from string, groups []templateGroup) error {
+func (n *router) storeCopies(from string, groups []templateGroup) error {
 	peer, own := n.view.Load().cluster.Peer(from), n.current.Load().frontendAddrs()
 	if peer == nil || enginectl.Of(n.engine).PeerID(from) == 0 {
 		return errors.New("this host does not know the sender's addresses yet")
@@ -293,7 +292,7 @@ func (n *Node) storeCopies(from string, groups []templateGroup) error {
 
 // listTemplates returns the templates for some frontends. If there are too many, those are left out that were idle
 // for longest.
-func (n *Node) listTemplates(frontends []netip.Addr) ([]templateGroup, error) {
+func (n *router) listTemplates(frontends []netip.Addr) ([]templateGroup, error) {
 	if len(frontends) > maxQueryFlows {
 		return nil, errors.New("too many addresses")
 	}
@@ -312,7 +311,7 @@ func (n *Node) listTemplates(frontends []netip.Addr) ([]templateGroup, error) {
 
 // fetchTemplates gets a peer's templates for some frontends. If that fails, no packets wait for it: a second
 // sync follows each first one, and open connections bind their clients anyway.
-func (n *Node) fetchTemplates(ctx context.Context, peer *loadinfo.Member, frontends []netip.Addr) {
+func (n *router) fetchTemplates(ctx context.Context, peer *loadinfo.Member, frontends []netip.Addr) {
 	if len(frontends) == 0 || n.current.Load().shortestPersistence() == 0 {
 		return
 	}

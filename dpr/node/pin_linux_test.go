@@ -3,6 +3,7 @@ package node_test
 import (
 	"io"
 	"log/slog"
+	"net"
 	"path/filepath"
 	"strings"
 	"sync"
@@ -181,22 +182,18 @@ func TestListenIsNotDrainingAfterARestart(t *testing.T) {
 	b.open(t, b.role("a").config())
 	cfg := a.role("b").config()
 	cfg.Pin, cfg.NoPin = lab.PinDir(t), false
-	listen := func() (ln *node.Listener) {
-		require.NoError(t, a.Do(func() (err error) {
-			ln, err = node.Listen(cfg)
-			return err
-		}))
-		t.Cleanup(func() { require.NoError(t, ln.Member().Close()) })
-		a.serveOn(t, ln)
-		return ln
+	listen := func() *node.Node {
+		n := a.join(t, cfg)
+		a.serveOn(t, callOn(t, a, func() (net.Listener, error) { return n.Listen(service) }))
+		return n
 	}
-	ln := listen()
+	n := listen()
 	redirected := servedBy(t, w.client, a.at(port), "b")
-	require.NoError(t, ln.Member().Shutdown(withTimeout(t, limit)), "it does not wait for a connection that survives it")
+	require.NoError(t, n.Shutdown(withTimeout(t, limit)), "it does not wait for a connection that survives it")
 	require.DirExists(t, cfg.Pin)
 
-	ln = listen()
+	n = listen()
 	require.NoError(t, servedBy(t, w.client, b.at(port), "a").echo())
-	require.Zero(t, ln.Member().Node().Status().Drain)
+	require.Zero(t, n.Status().Drain)
 	require.NoError(t, redirected.echo())
 }

@@ -38,22 +38,20 @@ func TestPortIsTaken(t *testing.T) {
 			defer taken.Close()
 			cfg := a.role("").config()
 			cfg.Datapath = node.Userspace // it opens faster, and the ports are the same
-			err := a.Do(func() error { _, err := node.Open(cfg); return err })
+			err := a.Do(func() error { _, err := node.OpenRouter(cfg); return err })
 			require.ErrorIs(t, err, unix.EADDRINUSE)
 			require.ErrorContains(t, err, tt.named)
 
 			var log logBuffer
 			cfg.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
-			ln := callOn(t, a, func() (*node.Listener, error) { return node.Listen(cfg) })
-			m := ln.Member()
-			t.Cleanup(func() { require.NoError(t, m.Close()) })
-			a.serveOn(t, ln)
+			m := a.join(t, cfg)
+			a.serveOn(t, callOn(t, a, func() (net.Listener, error) { return m.Listen(service) }))
 			alone := mustDial(t, w.client, a.at(port))
 			eventually(t, "the log names the port", func() bool { return strings.Contains(log.String(), tt.named) })
 			err = m.WaitReady(withTimeout(t, period))
 			require.ErrorIs(t, err, context.DeadlineExceeded)
 			require.ErrorContains(t, err, tt.named)
-			require.Nil(t, m.Node())
+			require.Nil(t, m.Router())
 
 			require.NoError(t, taken.Close())
 			require.NoError(t, m.WaitReady(withTimeout(t, limit)))

@@ -339,7 +339,7 @@ func TestReplyCountsWhileABetterModeIsFailing(t *testing.T) {
 }
 
 func TestProbesOfBothFamilies(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+	withPeer(t, func(t *testing.T, n *router, s *stub) {
 		cfg, l := n.current.Load(), n.probeLoop
 		cfg.Services[0].Addrs = ips("2001:db8::1", "192.0.2.7")
 		b := n.wiring.peers["b"]
@@ -384,7 +384,7 @@ func TestProbesOfBothFamilies(t *testing.T) {
 }
 
 func TestNewPathIsProbedOften(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+	withPeer(t, func(t *testing.T, n *router, s *stub) {
 		n.prober.enabled = true
 		ctx, cancel := context.WithTimeout(t.Context(), 5*fastProbeInterval/2)
 		defer cancel()
@@ -396,7 +396,7 @@ func TestNewPathIsProbedOften(t *testing.T) {
 
 // A peer may refuse a new address, even though it serves for another.
 func TestNewAddressAwaitsItsProbe(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+	withPeer(t, func(t *testing.T, n *router, _ *stub) {
 		b, web := n.wiring.peers["b"], &n.current.Load().Services[0]
 		b.Services = []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Frontends: ips("192.0.2.2", "192.0.2.12")}}
 		n.wiring.peers["b"], n.prober.enabled = b, true

@@ -89,7 +89,7 @@ func newTestNode(t *testing.T, network *dprtest.Network, name string, number, ho
 	require.NoError(t, err)
 	ln, err := stack.Listen(gue.Port)
 	require.NoError(t, err)
-	n, err := node.New(c.cfg, node.Host{
+	n, err := node.NewRouter(c.cfg, node.Parts{
 		Device: stack.TUN(), Replies: stack.Sender(), Tunnel: uplink, Reports: conn, Listener: ln, Dial: c.dial,
 	}.WithSystem(c))
 	require.NoError(t, err)
@@ -152,7 +152,7 @@ func (c *testNode) echo(t *testing.T, ports ...uint16) {
 }
 
 // member returns what a node knows of a host.
-func member(n *node.Node, id string) loadinfo.Member {
+func member(n interface{ Status() node.Status }, id string) loadinfo.Member {
 	for _, m := range n.Status().Members {
 		if m.ID == id {
 			return m

@@ -34,7 +34,7 @@ func TestOnlyProbesOfPeersAreReflected(t *testing.T) {
 		"shared, but not here":        {from: b, to: a + ":80", mode: dpr.TunnelSymmetric, tagged: true, shared: true, lost: true, consumed: true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+			withPeer(t, func(t *testing.T, n *router, _ *stub) {
 				r, s := n.probeLoop.reflector, *n.current.Load()
 				own := &ownAddrs{lost: map[bool][]netip.Addr{true: ips(a)}[tt.lost]}
 				r.setOffers(&s, own, n.wiring.enginePeers, func(string) []netip.Addr { return map[bool][]netip.Addr{true: ips(a)}[tt.shared] })

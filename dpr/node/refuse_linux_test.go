@@ -81,9 +81,9 @@ func TestOpenRefuses(t *testing.T) {
 			cfg := pinned.config()
 			cfg.Logger = slog.New(slog.DiscardHandler)
 			c.change(&cfg)
-			var n *node.Node
+			var n *node.Router
 			err := a.Do(func() (err error) {
-				n, err = node.Open(cfg)
+				n, err = node.OpenRouter(cfg)
 				return err
 			})
 			if n != nil { // Run cleans it up

@@ -48,7 +48,7 @@ func (l *loop) startRequests(queries flowsByPeer) {
 }
 
 // performRequest makes a request, and returns its result. flows are those of QueryFlows, and held those of Sync.
-func (n *Node) performRequest(ctx context.Context, r cluster.Request, host *loadinfo.Member, flows []enginectl.Query, held flowKeys) cluster.Event {
+func (n *router) performRequest(ctx context.Context, r cluster.Request, host *loadinfo.Member, flows []enginectl.Query, held flowKeys) cluster.Event {
 	e := cluster.Event{Request: r}
 	switch r.Kind {
 	case cluster.Ping:
@@ -79,7 +79,7 @@ func (n *Node) performRequest(ctx context.Context, r cluster.Request, host *load
 
 // ping connects to a host's control channel. It needs a new connection: on an existing one, it takes minutes
 // to tell a hung router from a dead host.
-func (n *Node) ping(ctx context.Context, node netip.AddrPort) (responded, refused bool) {
+func (n *router) ping(ctx context.Context, node netip.AddrPort) (responded, refused bool) {
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.Period/2)
 	defer cancel()
 	conn, err := n.host.Dial(ctx, node)
@@ -94,7 +94,7 @@ var errOtherIncarnation = errors.New("the report is from a different run of that
 
 // verify checks with a host that its router has the incarnation. If it has not, or does not respond, the call
 // lasts until its timeout, which limits how often a false report is checked.
-func (n *Node) verify(ctx context.Context, host *loadinfo.Member, incarnation uint64) (pinned bool, why error) {
+func (n *router) verify(ctx context.Context, host *loadinfo.Member, incarnation uint64) (pinned bool, why error) {
 	ctx, cancel := context.WithTimeout(ctx, joinPeriods*n.cfg.Period)
 	defer cancel()
 	for ctx.Err() == nil {
@@ -114,7 +114,7 @@ func (n *Node) verify(ctx context.Context, host *loadinfo.Member, incarnation ui
 }
 
 // logUnverified warns of a report that was not confirmed, at most once a minute.
-func (n *Node) logUnverified(host *loadinfo.Member, why error) {
+func (n *router) logUnverified(host *loadinfo.Member, why error) {
 	now, last := time.Now(), n.warnedUnverified.Load()
 	isRecent := last != nil && now.Sub(*last) < time.Minute
 	if isRecent || !n.warnedUnverified.CompareAndSwap(last, &now) {
@@ -129,7 +129,7 @@ func (n *Node) logUnverified(host *loadinfo.Member, why error) {
 }
 
 // fetchHoldings fetches the list of objects that a host's report refers to.
-func (n *Node) fetchHoldings(ctx context.Context, host *loadinfo.Member) (ok bool) {
+func (n *router) fetchHoldings(ctx context.Context, host *loadinfo.Member) (ok bool) {
 	ctx, cancel := context.WithTimeout(ctx, syncTimeout)
 	defer cancel()
 	var holdings loadinfo.Holdings
@@ -141,7 +141,7 @@ func (n *Node) fetchHoldings(ctx context.Context, host *loadinfo.Member) (ok boo
 }
 
 // syncWith exchanges records with a peer, and gives the engine the flows that it serves for the frontends.
-func (n *Node) syncWith(ctx context.Context, host *loadinfo.Member, frontends []netip.Addr, held flowKeys) (records []cluster.Record, ok bool) {
+func (n *router) syncWith(ctx context.Context, host *loadinfo.Member, frontends []netip.Addr, held flowKeys) (records []cluster.Record, ok bool) {
 	ctx, cancel := context.WithTimeout(ctx, syncTimeout)
 	defer cancel()
 	var response syncResponse
@@ -156,7 +156,7 @@ func limitRecords(list []cluster.Record) []cluster.Record { return list[:min(len
 
 // installFlows gives the engine the flows that a peer serves, but only those of the requested frontends. It
 // fails if the engine does not know the peer.
-func (n *Node) installFlows(host string, flows []flowGroup, frontends []netip.Addr) bool {
+func (n *router) installFlows(host string, flows []flowGroup, frontends []netip.Addr) bool {
 	n.mu.Lock() // so that the kernel knows each peer that the engine knows
 	defer n.mu.Unlock()
 	peer, now := enginectl.Of(n.engine).PeerID(host), time.Now()

@@ -61,7 +61,7 @@ func (s *servingDatapath) SocketStates(_ []dpr.FlowKey, states []tracking.Socket
 }
 
 // newRespondingPeer returns a node "b" whose control channel responds to a.
-func newRespondingPeer(t *testing.T, a *Node) (*Node, *servingDatapath) {
+func newRespondingPeer(t *testing.T, a *router) (*router, *servingDatapath) {
 	s, cfg, l := new(servingDatapath), smallConfig(), pipeListener{calls: make(chan net.Conn, 8), closed: make(chan struct{})}
 	cfg.ID, cfg.Addr = "b", peerAddr
 	b := s.nodeWith(t, cfg)
@@ -69,7 +69,7 @@ func newRespondingPeer(t *testing.T, a *Node) (*Node, *servingDatapath) {
 	own, _ := a.table.Report(time.Now())
 	require.NoError(t, b.table.ReceiveVerified(own, time.Now()))
 	b.Refresh()
-	for _, n := range []*Node{a, b} {
+	for _, n := range []*router{a, b} {
 		var err error
 		n.channel, err = n.newChannel()
 		require.NoError(t, err)
@@ -79,7 +79,7 @@ func newRespondingPeer(t *testing.T, a *Node) (*Node, *servingDatapath) {
 }
 
 func TestWhichConnectionsAreListed(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+	withPeer(t, func(t *testing.T, n *router, _ *stub) {
 		cfg, at := n.cfg, addrPorts("203.0.113.1:9", "192.0.2.1:80", "192.0.2.1:53")
 		cfg.Services = []Service{{Name: "web", Port: 80}, {Name: "dns", Proto: dpr.UDP, Port: 53}}
 		require.NoError(t, n.Reconfigure(cfg))
@@ -110,10 +110,10 @@ func TestWhichConnectionsAreListed(t *testing.T) {
 // host then has only a half-open connection, which used to be reset when the hold ended.
 func TestHandshakeThatStraddlesAMove(t *testing.T) {
 	for state, found := range map[tracking.SocketState]int{tracking.Opening: 1, tracking.Gone: 0} {
-		withPeer(t, func(t *testing.T, a *Node, s *stub) {
+		withPeer(t, func(t *testing.T, a *router, s *stub) {
 			_, kernel := newRespondingPeer(t, a)
 			kernel.state, s.held = state, flowKeys{{Client: addrPorts("203.0.113.1:9")[0], Frontend: addrPorts("192.0.2.1:80")[0]}}
-			l := &loop{Node: a, ctx: t.Context()}
+			l := &loop{router: a, ctx: t.Context()}
 			l.startRequests(nil)
 			l.calls.Wait()
 			flows := slices.Collect(a.engine.Flows(time.Now()))

@@ -16,7 +16,7 @@ import (
 // has taken over its addresses. The same goes for an address that its host no longer lists in reported. Their
 // clients' packets go nowhere, so they would hang until TCP gives up. Call it before removing the peers: a
 // reset may have to go back through one.
-func (n *Node) abortOrphanedFlows(s *setup, next, reported map[string]loadinfo.Member) {
+func (n *router) abortOrphanedFlows(s *setup, next, reported map[string]loadinfo.Member) {
 	var peers []string
 	var addrs []netip.Addr
 	for id, m := range n.wiring.peers {
@@ -44,7 +44,7 @@ func (n *Node) abortOrphanedFlows(s *setup, next, reported map[string]loadinfo.M
 
 // listFlowsOfDeadPeers returns the open connections whose serving host is now dead, or not in next. Call it while
 // the engine still knows these hosts: after that it may forget their flows at any moment.
-func (n *Node) listFlowsOfDeadPeers(next map[string]loadinfo.Member, dead map[string]bool) (flows []dpr.FlowKey) {
+func (n *router) listFlowsOfDeadPeers(next map[string]loadinfo.Member, dead map[string]bool) (flows []dpr.FlowKey) {
 	gone := make(map[string]bool)
 	for id := range n.wiring.peers {
 		if _, stays := next[id]; !n.wiring.dead[id] && (!stays || dead[id]) {
@@ -67,7 +67,7 @@ func (n *Node) listFlowsOfDeadPeers(next map[string]loadinfo.Member, dead map[st
 
 // resetLostFlows solicits ACKs from the clients of the connections that a peer has lost since its last router,
 // as in a reboot. It waits until the peer has stopped holding packets, which would delay the resets.
-func (n *Node) resetLostFlows(ctx context.Context, m loadinfo.Member) {
+func (n *router) resetLostFlows(ctx context.Context, m loadinfo.Member) {
 	flows := n.querier.listRedirected()[enginectl.Of(n.engine).PeerID(m.ID)] // before routine queries remove some
 	if !sleep(ctx, 4*joinPeriods*n.cfg.Period) {
 		return

@@ -62,7 +62,7 @@ func TestFlowsOfDeadPeers(t *testing.T) {
 	}
 	client := netip.MustParseAddr("198.18.0.0")
 	enter(client, dpr.Closed)
-	n := &Node{engine: engine, wiring: wiring{peers: map[string]loadinfo.Member{"gone": {}, "dead": {}, "well": {}}}}
+	n := &router{engine: engine, wiring: wiring{peers: map[string]loadinfo.Member{"gone": {}, "dead": {}, "well": {}}}}
 	dead := map[string]bool{"dead": true}
 	require.ElementsMatch(t, flows[:2], n.listFlowsOfDeadPeers(map[string]loadinfo.Member{"dead": {}, "well": {}}, dead))
 	for range maxSolicited {

@@ -39,7 +39,7 @@ type incarnationResponse struct {
 }
 
 // newChannel returns the control channel.
-func (n *Node) newChannel() (*control.Channel, error) {
+func (n *router) newChannel() (*control.Channel, error) {
 	mux := http.NewServeMux()
 	mux.HandleFunc("POST "+pathIncarnation, handleJSON(func(struct{}) (incarnationResponse, error) {
 		return incarnationResponse{n.incarnation, n.host.pinned}, nil
@@ -74,7 +74,7 @@ func (n *Node) newChannel() (*control.Channel, error) {
 
 // isKnownPeer reports whether requests from the address are allowed. Hosts that are still being verified may
 // call, too: otherwise two new hosts could wait for each other.
-func (n *Node) isKnownPeer(from netip.Addr) bool {
+func (n *router) isKnownPeer(from netip.Addr) bool {
 	node := netip.AddrPortFrom(from, n.cfg.TunnelPort)
 	out := n.view.Load().cluster
 	return n.table.HostAt(node) != "" || slices.Contains(out.Verifying, node) ||
@@ -103,7 +103,7 @@ func handleJSON[Q, A any](f func(Q) (A, error)) http.HandlerFunc {
 type callFunc func(ctx context.Context, m *loadinfo.Member, path string, request, response any) error
 
 // callPeer makes an RPC to a peer.
-func (n *Node) callPeer(ctx context.Context, m *loadinfo.Member, path string, request, response any) error {
+func (n *router) callPeer(ctx context.Context, m *loadinfo.Member, path string, request, response any) error {
 	return n.channel.Call(ctx, control.Target{ID: m.ID, Addr: m.Node, Lane: laneOf(path)}, path, request, response)
 }
 
@@ -118,12 +118,8 @@ func laneOf(path string) control.Lane {
 	return control.ClusterLane
 }
 
-// Call posts a request to a path of another host's Config.Handler, and waits up to 10 seconds for the response.
-// host is that host's ID. Request and response are sent as JSON; response is a pointer, or nil if only success
-// matters. If the handler calls http.Error, the returned error contains its text. A request may arrive twice.
-// All calls to a host share two connections, and a tenth of a processor there; they never delay the node's own calls.
-// The response is only as trustworthy as the host that sent it.
-func (n *Node) Call(ctx context.Context, host, path string, request, response any) error {
+// Call implements [Node.Call].
+func (n *router) Call(ctx context.Context, host, path string, request, response any) error {
 	m := n.table.Member(host, time.Now())
 	if !m.Node.IsValid() {
 		return fmt.Errorf("node: no other host is called %q", host)
@@ -148,7 +144,7 @@ type syncResponse struct {
 	Records []cluster.Record `json:"records"`
 }
 
-func (n *Node) serveSync(ctx context.Context, request syncRequest) (response syncResponse, err error) {
+func (n *router) serveSync(ctx context.Context, request syncRequest) (response syncResponse, err error) {
 	if len(request.Records) > 0 {
 		err = n.postEvent(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.PeerRecords, Sent: time.Now()}, Records: limitRecords(request.Records)})
 	}
@@ -165,7 +161,7 @@ func (n *Node) serveSync(ctx context.Context, request syncRequest) (response syn
 }
 
 // findOpening returns those of the flows whose handshake is under way here. For their clients they are established.
-func (n *Node) findOpening(held flowKeys) (list []flowGroup, err error) {
+func (n *router) findOpening(held flowKeys) (list []flowGroup, err error) {
 	states, err := n.querier.lookUpStates(held)
 	for i, state := range states {
 		if state == tracking.Opening {
@@ -189,7 +185,7 @@ type flowGroupKey struct {
 }
 
 // listServedFlows returns the flows that this host serves for the given frontends of peers.
-func (n *Node) listServedFlows(ctx context.Context, frontends []netip.Addr) (list []flowGroup, err error) {
+func (n *router) listServedFlows(ctx context.Context, frontends []netip.Addr) (list []flowGroup, err error) {
 	flows, err := n.lister.ServedFlows(ctx, n.host.Datapath, frontends, nil)
 	groups := make(map[flowGroupKey][]netip.AddrPort)
 	for _, f := range flows {

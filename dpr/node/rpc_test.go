@@ -22,7 +22,7 @@ func TestSyncInstallsOnlyRequestedFrontends(t *testing.T) {
 	require.NoError(t, err)
 	defer engine.Close()
 	require.NoError(t, engine.SetPeers([]dpr.Peer{{Name: "b"}}))
-	n := &Node{engine: engine}
+	n := &router{engine: engine}
 	client := netip.MustParseAddrPort("203.0.113.1:1")
 	flow := func(a netip.Addr, port uint16, s dpr.FlowState) flowGroup {
 		return flowGroup{flowGroupKey{dpr.TCP, netip.AddrPortFrom(a, port), s}, []netip.AddrPort{client}}
@@ -74,7 +74,7 @@ func (c crowdedDatapath) ServedFlows(_, _ []netip.Addr) ([]enginectl.Flow, error
 // A response may have 8 MiB. A longer one fails, and then none of its connections survive a takeover.
 func TestManyFlowsFitIntoASyncResponse(t *testing.T) {
 	for client, thousands := range map[string]int{"203.100.113.100:50000": 300, "[2001:1db8:1111:2222:3333:4444:5555:6666]:50000": 150} {
-		list, err := (&Node{host: Host{system: systemOf(crowdedDatapath{client: netip.MustParseAddrPort(client)})}}).listServedFlows(t.Context(), []netip.Addr{netip.MustParseAddrPort(client).Addr()})
+		list, err := (&router{host: Parts{system: systemOf(crowdedDatapath{client: netip.MustParseAddrPort(client)})}}).listServedFlows(t.Context(), []netip.Addr{netip.MustParseAddrPort(client).Addr()})
 		require.NoError(t, err)
 		require.Len(t, list[0].Clients, 1000)
 		text, err := json.Marshal(list)

@@ -58,7 +58,7 @@ func (k *heartbeatCounter) Close() error { return io.ErrClosedPipe }
 
 func TestHowRunEnds(t *testing.T) {
 	for _, end := range []string{"failure", "context", "Close"} {
-		withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+		withPeer(t, func(t *testing.T, n *router, _ *stub) {
 			q, k, h, ended := &slowDevice{closed: make(chan struct{})}, new(heartbeatCounter), &n.host, false
 			h.system, h.Device, h.Tunnel, h.Reports, h.Listener = systemOf(k), q, q, nil, pipeListener{closed: make(chan struct{})}
 			n.channel, _ = n.newChannel()
@@ -89,7 +89,7 @@ type spyPolicy struct{ last *lb.Snapshot }
 func (s *spyPolicy) Build(snap *lb.Snapshot) lb.Picker { s.last = snap; return nil }
 
 func TestWhatPoliciesSee(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+	withPeer(t, func(t *testing.T, n *router, s *stub) {
 		policy, cfg := new(spyPolicy), n.current.Load()
 		cfg.Services[0].Policy = policy
 		n.updatePickers(time.Now())
@@ -119,7 +119,7 @@ func TestWhatPoliciesSee(t *testing.T) {
 }
 
 func TestWhatReconfigureKeepsAndChecks(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+	withPeer(t, func(t *testing.T, n *router, _ *stub) {
 		cfg, reports := smallConfig(), new(noReports)
 		cfg.MaxFlows, cfg.Services[0].Addrs, n.transport = n.cfg.MaxFlows, ips("2001:db8::1"), reports
 		require.NoError(t, n.Reconfigure(cfg), "the sources for NAT stay")
@@ -164,7 +164,7 @@ func TestTakeoverNeedsProxyOrMove(t *testing.T) {
 }
 
 func TestOrphanedFlowsAreAborted(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+	withPeer(t, func(t *testing.T, n *router, s *stub) {
 		n.wiring.peers = map[string]loadinfo.Member{"b": {Frontends: ips("192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4")}, "c": {}}
 		next := map[string]loadinfo.Member{"b": {Frontends: ips("192.0.2.2")}, "c": {Frontends: ips("192.0.2.3")}}
 		n.abortOrphanedFlows(n.current.Load(), next, next)

@@ -57,7 +57,7 @@ func (n nullDevice) Close() error {
 const shortPeriod = 50 * time.Millisecond
 
 // singleNodeParts returns the parts of a node without peers.
-func singleNodeParts() (node.Config, node.Host) {
+func singleNodeParts() (node.Config, node.Parts) {
 	n := nullDevice{make(chan struct{})}
 	return node.Config{
 			ID:       "a",
@@ -66,7 +66,7 @@ func singleNodeParts() (node.Config, node.Host) {
 			Peers:    []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:6082")},
 			Keys:     []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}},
 			Period:   shortPeriod,
-		}, node.Host{
+		}, node.Parts{
 			Device: n, Replies: n, Tunnel: n, Reports: n, Listener: n, Dial: n.dial,
 		}
 }
@@ -80,11 +80,11 @@ type countingDatapath struct {
 func (c countingDatapath) Sockets(string) tracking.SocketCounts { return c.sockets }
 
 // newCountingNode is a node whose host counts sockets as given.
-func newCountingNode(t *testing.T, sockets tracking.SocketCounts) *node.Node {
+func newCountingNode(t *testing.T, sockets tracking.SocketCounts) *node.Router {
 	t.Helper()
 	cfg, host := singleNodeParts()
 	host = host.WithSystem(countingDatapath{sockets: sockets})
-	n, err := node.New(cfg, host)
+	n, err := node.NewRouter(cfg, host)
 	require.NoError(t, err)
 	t.Cleanup(func() {
 		ended, cancel := context.WithCancel(context.Background())
@@ -114,7 +114,7 @@ func TestDrainedWaitsForConnections(t *testing.T) {
 func TestEngineCountsWithoutAKernel(t *testing.T) {
 	cfg, host := singleNodeParts()
 	cfg.Services = append(cfg.Services, node.Service{Name: "dns", Proto: dpr.UDP, Port: 53})
-	n, err := node.New(cfg, host)
+	n, err := node.NewRouter(cfg, host)
 	require.NoError(t, err)
 	defer n.Close()
 	client, web := netip.MustParseAddrPort("203.0.113.1:9"), netip.AddrPortFrom(cfg.Addr, 80)

@@ -16,7 +16,7 @@ import (
 //
 // Call it with the node's configuration before the network is up. It returns at once and leaves its programs in
 // the kernel, so it needs [BPF], and Config.NoPin must not be set. It needs the same privileges and returns the
-// same errors as [Open], and fails while a node is running.
+// same errors as [Check], and fails while a node is running.
 func SuppressResets(cfg Config, limit time.Duration) error {
 	cfg, err := cfg.withValidDefaults()
 	if err != nil {

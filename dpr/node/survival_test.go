@@ -318,8 +318,8 @@ func (c *testbed) checkAsNew() (faults []string) {
 	c.log.note("as new?")
 	awaitViews := func(what string, wanted func(*machine, view.View) bool) {
 		for _, m := range c.machines {
-			if len(faults) == 0 && m.bootCount.Load() > 0 && !await(resetLimit, func() bool { return wanted(m, view.Of(m.node, "web")) }) {
-				faults = append(faults, fmt.Sprintf("in the end %s never %s: %+v", m.name(), what, view.Of(m.node, "web")))
+			if len(faults) == 0 && m.bootCount.Load() > 0 && !await(resetLimit, func() bool { return wanted(m, view.Of(m.node.Node(), "web")) }) {
+				faults = append(faults, fmt.Sprintf("in the end %s never %s: %+v", m.name(), what, view.Of(m.node.Node(), "web")))
 			}
 		}
 	}
@@ -337,7 +337,7 @@ func (c *testbed) checkAsNew() (faults []string) {
 	awaitViews("takes all hosts for up", func(_ *machine, v view.View) bool { return len(v.Up) == len(c.machines) })
 	before := make(map[*machine]view.View)
 	for _, m := range c.machines {
-		before[m] = view.Of(m.node, "web")
+		before[m] = view.Of(m.node.Node(), "web")
 	}
 	awaitViews("redirects", func(m *machine, v view.View) bool {
 		c.open(m, 'e')

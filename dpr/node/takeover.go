@@ -31,13 +31,8 @@ type Takeover struct {
 	Why string
 }
 
-// Forget retires a host that will not return, as [Remove] on that host would have. Its addresses are no
-// longer taken over, the connections that need it are reset, and it stops counting when hosts judge whether
-// the network has failed. The other hosts learn of it within a second, or when they are back. If the host
-// reports again, it joins like a new one.
-//
-// Forget fails if the host is unknown or still reports. It does not wait for the effects.
-func (n *Node) Forget(host string) error {
+// Forget implements [Node.Forget].
+func (n *router) Forget(host string) error {
 	switch p := n.view.Load().cluster.Peer(host); {
 	case host == n.cfg.ID:
 		return fmt.Errorf("node: %q is this host: stop its router, and remove it", host)
@@ -54,7 +49,7 @@ func (n *Node) Forget(host string) error {
 	return nil
 }
 
-func (n *Node) postRetirement(ctx context.Context, host string) error {
+func (n *router) postRetirement(ctx context.Context, host string) error {
 	return n.postEvent(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.Retire, Peer: host}})
 }
 
@@ -138,7 +133,7 @@ func takenFrontends(out *cluster.Output, service string) (lists [][]netip.Addr) 
 }
 
 // sharesLink reports whether a standby shares one of this host's networks with the owner of some addresses.
-func (n *Node) sharesLink(owner, standby *loadinfo.Member) bool {
+func (n *router) sharesLink(owner, standby *loadinfo.Member) bool {
 	return slices.ContainsFunc(owner.Frontends, func(a netip.Addr) bool {
 		network := n.host.Network.OnLinkPrefix(a)
 		return n.cfg.MoveAddr != nil || network.Contains(standby.Node.Addr()) || slices.ContainsFunc(standby.Frontends, network.Contains)
@@ -147,7 +142,7 @@ func (n *Node) sharesLink(owner, standby *loadinfo.Member) bool {
 
 // probeAddrs returns those of an unreachable host's addresses that this host may take over, and that no
 // neighbour uses. It probes all at once, since each free one takes a timeout.
-func (n *Node) probeAddrs(ctx context.Context, owner loadinfo.Member) (free []netip.Addr, ownerIsUp bool) {
+func (n *router) probeAddrs(ctx context.Context, owner loadinfo.Member) (free []netip.Addr, ownerIsUp bool) {
 	link, permitted := n.host.Network, n.permittedAddrs(owner)
 	free = make([]netip.Addr, len(permitted))
 	var probing sync.WaitGroup
@@ -166,7 +161,7 @@ func (n *Node) probeAddrs(ctx context.Context, owner loadinfo.Member) (free []ne
 }
 
 // permittedAddrs returns the addresses of an unreachable host that this one may take over.
-func (n *Node) permittedAddrs(owner loadinfo.Member) []netip.Addr {
+func (n *router) permittedAddrs(owner loadinfo.Member) []netip.Addr {
 	s := *n.current.Load()
 	if s.whyInvalidPeer(&owner) != "" {
 		return nil
@@ -199,7 +194,7 @@ func explainNoTakeover(c *Config, link network.Stack) string {
 }
 
 // describeCluster fills in what a status says about other hosts.
-func (n *Node) describeCluster(s *Status, out *cluster.Output) {
+func (n *router) describeCluster(s *Status, out *cluster.Output) {
 	now := time.Now()
 	s.Members = slices.DeleteFunc(n.table.Members(now), func(m loadinfo.Member) bool {
 		p := out.Peer(m.ID)
@@ -229,7 +224,7 @@ func (n *Node) describeCluster(s *Status, out *cluster.Output) {
 }
 
 // listTakeovers returns the takeovers of this host, and those that peers report.
-func (n *Node) listTakeovers(out *cluster.Output, now time.Time) (list []Takeover) {
+func (n *router) listTakeovers(out *cluster.Output, now time.Time) (list []Takeover) {
 	for i := range out.Peers {
 		owner := &out.Peers[i]
 		why := fmt.Sprintf("silent for %v", now.Sub(owner.LastReport).Round(time.Second))

@@ -55,7 +55,7 @@ func (c *Config) resolvePeerNames(ctx context.Context, limit time.Duration) {
 }
 
 // watchPeerNames sends reports to wherever PeerNames lead, until ctx is done.
-func (n *Node) watchPeerNames(ctx context.Context) (err error) {
+func (n *router) watchPeerNames(ctx context.Context) (err error) {
 	for ; ctx.Err() == nil && err == nil; sleep(ctx, resolveInterval) {
 		n.current.Load().resolvePeerNames(ctx, resolveInterval)
 		n.mu.Lock()
@@ -68,7 +68,7 @@ func (n *Node) watchPeerNames(ctx context.Context) (err error) {
 }
 
 // setTargets tells the transport where reports go, unless it finds the peers by itself. The caller holds mu.
-func (n *Node) setTargets(s *setup) error {
+func (n *router) setTargets(s *setup) error {
 	if b, ok := n.transport.(*loadinfo.Broadcaster); ok && s.Transport == nil {
 		return b.SetTargets(s.reportTargets())
 	}

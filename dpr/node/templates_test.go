@@ -12,7 +12,7 @@ import (
 )
 
 func TestKernelServesNoPersistentServiceForASlowRouter(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+	withPeer(t, func(t *testing.T, n *router, _ *stub) {
 		n.publishState(func(v *view) { v.joining = false })
 		n.Refresh()
 		require.Equal(t, []string{"web"}, n.view.Load().servable)
@@ -23,7 +23,7 @@ func TestKernelServesNoPersistentServiceForASlowRouter(t *testing.T) {
 }
 
 func TestPeerBindsOnlyItsOwnClients(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+	withPeer(t, func(t *testing.T, n *router, _ *stub) {
 		n.current.Load().Services[0].Persistence = time.Minute
 		n.Refresh()
 		group := func(frontend string, idle ...uint32) templateGroup {

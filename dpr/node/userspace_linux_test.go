@@ -156,18 +156,14 @@ func TestWatersTUN(t *testing.T) {
 		}
 		b.open(t, configure(b))
 		before, cfg := dump(t, a.Host), configure(a)
-		require.NoError(t, a.Do(func() (err error) {
-			a.node, err = node.Open(cfg)
-			return err
-		}))
-		ended := make(chan error, 1)
-		go func() { ended <- a.node.Run(t.Context()) }()
+		cfg.RequireRouter = true
+		a.node = a.join(t, cfg)
 
 		c := servedBy(t, w.client, a.at(port), "b")
 		c.upload(t, 2*mebibyte)
 		c.download(t, 2*mebibyte)
 		require.NoError(t, cfg.TUN.Close())
-		require.ErrorContains(t, <-ended, "the TUN "+cfg.TUN.Name()+" was closed")
+		require.ErrorContains(t, a.node.Wait(t.Context()), "the TUN "+cfg.TUN.Name()+" was closed")
 		require.Equal(t, "a", mustDial(t, w.client, a.at(port)).served)
 		requireReset(t, c)
 		requireSame(t, before, dump(t, a.Host))

@@ -45,7 +45,7 @@ type wiring struct {
 
 // wire makes all parts match a setup and the machine's output. It costs little if nothing has changed. After an
 // error the services stay as they were, and the next call tries again. The caller holds mu.
-func (n *Node) wire(s *setup) error {
+func (n *router) wire(s *setup) error {
 	w, out := &n.wiring, n.view.Load().cluster
 	services := withTakeovers(s.endpoints(), out)
 	w.refused = nil
@@ -67,7 +67,7 @@ func (n *Node) wire(s *setup) error {
 }
 
 // applyState does the rest of wire, once the engine has the services.
-func (n *Node) applyState(s *setup, services []dpr.Service, out *cluster.Output) error {
+func (n *router) applyState(s *setup, services []dpr.Service, out *cluster.Output) error {
 	w := &n.wiring
 	lost, err := n.wirePeers(s, out)
 	defer n.solicitor.solicit(lost)
@@ -100,7 +100,7 @@ func (n *Node) applyState(s *setup, services []dpr.Service, out *cluster.Output)
 }
 
 // collectHeld fetches the connections whose packets were held at some addresses, and returns all that are known.
-func (n *Node) collectHeld(addrs []netip.Addr) flowKeys {
+func (n *router) collectHeld(addrs []netip.Addr) flowKeys {
 	w := &n.wiring
 	if len(addrs) == 0 {
 		return w.held
@@ -135,7 +135,7 @@ func withTakeovers(services []dpr.Service, out *cluster.Output) []dpr.Service {
 
 // listHolds returns until when each address is held, and those whose hold ends now. Holds are renewed once in a
 // period, and end by themselves if this process does.
-func (n *Node) listHolds(s *setup, out *cluster.Output) (holds map[netip.Addr]time.Time, released []netip.Addr) {
+func (n *router) listHolds(s *setup, out *cluster.Output) (holds map[netip.Addr]time.Time, released []netip.Addr) {
 	holds = make(map[netip.Addr]time.Time)
 	add := func(addrs []netip.Addr, d time.Duration) {
 		for _, a := range addrs {
@@ -158,7 +158,7 @@ func (n *Node) listHolds(s *setup, out *cluster.Output) (holds map[netip.Addr]ti
 
 // wirePeers gives the engine and the tunnel the peers and the routes to them, if these have changed. It returns
 // the connections that have lost their serving host by that.
-func (n *Node) wirePeers(s *setup, out *cluster.Output) (lost []dpr.FlowKey, err error) {
+func (n *router) wirePeers(s *setup, out *cluster.Output) (lost []dpr.FlowKey, err error) {
 	w, v := &n.wiring, n.view.Load()
 	reported, dead := listPeers(out)
 	if s != w.setup || v.own != w.own || !maps.Equal(w.dead, dead) || !maps.EqualFunc(w.reported, reported, sameWiring) {

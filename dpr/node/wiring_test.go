@@ -68,11 +68,11 @@ func (stubTunnel) SetPeers([]dpr.Peer) error { return nil }
 func (stubTunnel) SetKeys(...gue.Key) error  { return nil }
 func (stubTunnel) Stats() gue.Stats          { return gue.Stats{Sent: 1} }
 
-func (s *stub) node(t *testing.T) *Node { return s.nodeWith(t, smallConfig()) }
+func (s *stub) node(t *testing.T) *router { return s.nodeWith(t, smallConfig()) }
 
-func (s *stub) nodeWith(t *testing.T, cfg Config) *Node {
+func (s *stub) nodeWith(t *testing.T, cfg Config) *router {
 	cfg.Logger, cfg.MaxFlows = slog.New(slog.NewTextHandler(&s.log, nil)), 4*maxQueryFlows
-	n, err := newNode(cfg, Host{
+	n, err := assembleRouter(cfg, Parts{
 		system: systemOf(s), Device: struct{ dpr.Device }{}, Replies: s, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
 		Listener: new(net.TCPListener), Dial: func(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed },
 	})
@@ -82,7 +82,7 @@ func (s *stub) nodeWith(t *testing.T, cfg Config) *Node {
 }
 
 // withPeer runs a test, on a fake clock, with a node "a" that has one peer, "b".
-func withPeer(t *testing.T, test func(*testing.T, *Node, *stub)) {
+func withPeer(t *testing.T, test func(*testing.T, *router, *stub)) {
 	synctest.Test(t, func(t *testing.T) {
 		s := new(stub)
 		n := s.node(t)
@@ -97,7 +97,7 @@ func withPeer(t *testing.T, test func(*testing.T, *Node, *stub)) {
 }
 
 // addRedirectedFlow makes an established connection that "b" serves.
-func addRedirectedFlow(n *Node, client string) enginectl.Query {
+func addRedirectedFlow(n *router, client string) enginectl.Query {
 	q := enginectl.Query{Peer: enginectl.Of(n.engine).PeerID("b"), FlowKey: dpr.FlowKey{Client: addrPorts(client)[0], Frontend: addrPorts("192.0.2.1:80")[0]}}
 	enginectl.Of(n.engine).AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: q.FlowKey, State: dpr.Established, Peer: q.Peer}, time.Now())
 	return q
@@ -122,7 +122,7 @@ func TestDrainBeforeRun(t *testing.T) {
 }
 
 func TestMTUsFollowThePath(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+	withPeer(t, func(t *testing.T, n *router, s *stub) {
 		for path, want := range map[int]int{9000: 9000, minPathMTU: minPathMTU, minPathMTU - 1: ethernetMTU} {
 			s.mtu = path
 			n.Refresh()
@@ -145,7 +145,7 @@ func TestMTUsFollowThePath(t *testing.T) {
 }
 
 func TestFlowQueriesAreCounted(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+	withPeer(t, func(t *testing.T, n *router, s *stub) {
 		c := n.querier
 		flows := []enginectl.Query{addRedirectedFlow(n, "203.0.113.1:1"), addRedirectedFlow(n, "203.0.113.1:2"), addRedirectedFlow(n, "203.0.113.1:3")}
 		for _, states := range [][]tracking.SocketState{{tracking.Gone}, {tracking.Unknown, tracking.Open, tracking.Gone}} { // the first is too short
@@ -168,7 +168,7 @@ func TestFlowQueriesAreCounted(t *testing.T) {
 }
 
 func TestRemovedServiceStaysForItsConnections(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+	withPeer(t, func(t *testing.T, n *router, s *stub) {
 		cfg := smallConfig()
 		cfg.MaxFlows, cfg.Services = n.cfg.MaxFlows, []Service{{Name: "mail", Port: 25}}
 		var live atomic.Int32
@@ -191,7 +191,7 @@ func TestRemovedServiceStaysForItsConnections(t *testing.T) {
 }
 
 func TestDrainedWaitsUntilPeersKnow(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+	withPeer(t, func(t *testing.T, n *router, _ *stub) {
 		began := time.Now()
 		require.NoError(t, n.WaitDrained(t.Context()))
 		require.Equal(t, joinPeriods*n.cfg.Period, time.Since(began))
@@ -204,7 +204,7 @@ func TestDrainedWaitsUntilPeersKnow(t *testing.T) {
 
 // Services come and go, as in Kubernetes. One that comes back is as new.
 func TestRemovedServicesAreForgotten(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+	withPeer(t, func(t *testing.T, n *router, _ *stub) {
 		cfg := n.cfg
 		for _, name := range []string{"a", "b", "c"} {
 			cfg.Services = []Service{{Name: name, Port: 80}}
@@ -224,7 +224,7 @@ type countingKernel struct {
 func (k countingKernel) Sockets(string) tracking.SocketCounts { return k.sockets }
 
 func TestUDPFlowsLeaveAServerThatFails(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+	withPeer(t, func(t *testing.T, n *router, _ *stub) {
 		cfg, b, at := n.cfg, n.wiring.peers["b"], addrPorts("203.0.113.1:1", "192.0.2.1:53")
 		cfg.Services = []Service{{Name: "dns", Proto: dpr.UDP, Port: 53}}
 		require.NoError(t, n.Reconfigure(cfg))
@@ -247,7 +247,7 @@ func (keylessTunnel) SetKeys(...gue.Key) error { return errors.ErrUnsupported }
 
 // The parts have checks of their own, which Validate may fail to anticipate.
 func TestErrorsOfPartsArePassedOn(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, s *stub) {
+	withPeer(t, func(t *testing.T, n *router, s *stub) {
 		for want, spoil := range map[string]func(*setup){
 			"appears twice": func(s *setup) { s.Services = slices.Repeat(s.Services, 2) },
 			"Timeouts":      func(s *setup) { s.Timeouts.Closing = -1 },
@@ -273,7 +273,7 @@ func TestErrorsOfPartsArePassedOn(t *testing.T) {
 
 // A busy host has more connections that have just ended than fit in one query.
 func TestAllEndedFlowsAreReconciled(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+	withPeer(t, func(t *testing.T, n *router, _ *stub) {
 		engine, web := enginectl.Of(n.engine), n.current.Load().Services[0]
 		for port := range uint16(2*maxQueryFlows + 1) {
 			require.True(t, engine.AddFlow(&enginectl.Flow{
@@ -293,7 +293,7 @@ func TestAllEndedFlowsAreReconciled(t *testing.T) {
 
 // A peer may respond before the engine knows it. Its connections must not be taken for this host's.
 func TestSyncOfAnUnknownPeerFails(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *Node, _ *stub) {
+	withPeer(t, func(t *testing.T, n *router, _ *stub) {
 		at := addrPorts("203.0.113.1:9", "192.0.2.1:80")
 		flows := []flowGroup{{flowGroupKey{dpr.TCP, at[1], dpr.Established}, at[:1]}}
 		require.False(t, n.installFlows("c", flows, ips("192.0.2.1")))

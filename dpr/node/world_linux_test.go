@@ -203,8 +203,9 @@ func (r role) policy() lb.Policy {
 // open runs a node in this process.
 func (h *host) open(t *testing.T, cfg node.Config) {
 	t.Helper()
+	cfg.RequireRouter = true
 	require.NoError(t, h.Do(func() (err error) {
-		h.node, err = node.Open(cfg)
+		h.node, err = node.Start(cfg)
 		return err
 	}))
 	n := h.node
@@ -213,17 +214,7 @@ func (h *host) open(t *testing.T, cfg node.Config) {
 		to, _ = cfg.Services[0].Policy.(sendTo)
 	}
 	h.sendsTo, h.view = string(to), func(require.TestingT) view.View { return view.Of(n, service) }
-	ctx, cancel := context.WithCancel(context.Background())
-	done := make(chan error, 1)
-	go func() { done <- n.Run(ctx) }()
-	stopped := false
-	h.stop = func() {
-		if !stopped {
-			stopped = true
-			cancel()
-			require.NoError(t, <-done)
-		}
-	}
+	h.stop = func() { require.NoError(t, errors.Join(n.Close(), n.Wait(context.Background()))) }
 	t.Cleanup(h.stop)
 }
 
@@ -415,12 +406,14 @@ func runChild(spec string) int {
 func (r role) run() error {
 	ctx, stop := signal.NotifyContext(context.Background(), unix.SIGTERM)
 	defer stop()
-	n, err := node.Open(r.config())
+	cfg := r.config()
+	cfg.RequireRouter = true
+	n, err := node.Start(cfg)
 	if err != nil {
 		return err
 	}
 	done := make(chan error, 1)
-	go func() { done <- n.Run(ctx) }()
+	go func() { done <- errors.Join(n.Wait(ctx), n.Close()) }()
 	tick := time.NewTicker(poll)
 	defer tick.Stop()
 	for !allUp(n, len(r.Report)) {

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"net"
 	"net/netip"
 	"time"
@@ -27,14 +28,15 @@ func (r *routerRole) Run(ctx context.Context) error {
 	if r.Gossip {
 		cfg.Peers, cfg.Transport = nil, gossip.Via(r.seeds()...)
 	}
-	n, err := node.Open(cfg)
+	cfg.RequireRouter = true
+	n, err := node.Start(cfg)
 	if err != nil {
 		return err
 	}
 	go launch.ReportEvery(ctx, reportEvery, func() routerCounts { return countsOf(n) })
 	go launch.ReadyWhen(ctx, reportEvery, func() bool { return view.CountUp(n) == len(r.Peers) })
 	if !r.DNS {
-		return n.Run(ctx)
+		return errors.Join(n.Wait(ctx), n.Close())
 	}
 	conn, ln, err := rrdns.Listen(netip.AddrPortFrom(r.Addr, dnsPort))
 	if err != nil {
@@ -42,7 +44,7 @@ func (r *routerRole) Run(ctx context.Context) error {
 	}
 	ended := make(chan error, 1)
 	go func() { ended <- serveDNS(ctx, n, conn, ln) }()
-	if err := n.Run(ctx); err != nil {
+	if err := errors.Join(n.Wait(ctx), n.Close()); err != nil {
 		return err
 	}
 	return <-ended

@@ -33,7 +33,7 @@ func main() {
 	if err != nil {
 		log.Fatal("cannot make a TUN: ", err)
 	}
-	ln, err := node.Listen(node.Config{
+	n, err := node.Start(node.Config{
 		ID:        addr.String(),
 		Addr:      addr,
 		TUN:       tun,
@@ -41,6 +41,10 @@ func main() {
 		Keys:      loadinfo.KeyFrom(os.Getenv("CAROM_KEY")),
 		Services:  []node.Service{{Name: "web", Port: 80, Policy: policies.LeastConnections{}}},
 	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	ln, err := n.Listen("web")
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -53,7 +53,8 @@ func (r *hostRole) Run(ctx context.Context) error {
 	cfg := s.config(hostAddr(r.Index), r.Key)
 	cfg.NoPin = true // the namespaces end with the example
 	cfg.Datapath = node.BPF
-	if s.node, err = node.Open(cfg); err != nil {
+	cfg.RequireRouter = true
+	if s.node, err = node.Start(cfg); err != nil {
 		return err
 	}
 	launch.Ready()
@@ -61,5 +62,5 @@ func (r *hostRole) Run(ctx context.Context) error {
 	go func() {
 		served <- s.run(ctx, func(port uint16) (net.Listener, error) { return net.Listen("tcp", fmt.Sprintf(":%d", port)) })
 	}()
-	return errors.Join(s.node.Run(ctx), <-served)
+	return errors.Join(s.node.Wait(ctx), s.node.Close(), <-served)
 }

@@ -37,11 +37,15 @@ func main() {
 	})
 	flag.Parse()
 
-	ln, err := node.Listen(cfg) // instead of net.Listen("tcp", ":80")
+	n, err := node.Start(cfg)
 	if err != nil {
 		log.Fatal(err)
 	}
-	defer ln.Member().Close()
+	ln, err := n.Listen("web") // instead of net.Listen("tcp", ":80")
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer n.Close()
 	server := &http.Server{Handler: http.HandlerFunc(hello)}
 	go server.Serve(ln)
 
@@ -51,7 +55,7 @@ func main() {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	server.SetKeepAlivesEnabled(false)
-	ln.Member().Shutdown(ctx) // new connections go to the peers; open ones may finish
+	n.Shutdown(ctx) // new connections go to the peers; open ones may finish
 }
 
 func hello(w http.ResponseWriter, r *http.Request) {

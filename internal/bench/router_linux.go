@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"context"
+	"errors"
 	"log/slog"
 	"net/netip"
 	"os"
@@ -89,14 +90,15 @@ func (r *routerRole) Run(ctx context.Context) error {
 			return err
 		}
 	}
-	n, err := node.Open(cfg)
+	cfg.RequireRouter = true
+	n, err := node.Start(cfg)
 	if err != nil {
 		return err
 	}
 	reportViewsOnSignal(ctx, n)
 	interval := time.Duration(max(len(r.Peers), 5)) * 10 * time.Millisecond
 	go launch.ReadyWhen(ctx, interval, func() bool { return !r.AwaitPeers || r.reachesAllPeers(n) })
-	return n.Run(ctx)
+	return errors.Join(n.Wait(ctx), n.Close())
 }
 
 // reachesAllPeers reports whether the router can redirect to all others. In user space it must use the

@@ -106,9 +106,9 @@ func runCommand(controller Controller) *cobra.Command {
 		signal.Notify(reload, syscall.SIGHUP)
 		defer signal.Stop(reload)
 		if controller != nil {
-			return serveControlled(cmd.Context(), *config, node.Open, controller, logger)
+			return serveControlled(cmd.Context(), *config, node.Start, controller, logger)
 		}
-		return serve(cmd.Context(), *config, node.Open, reload, logger)
+		return serve(cmd.Context(), *config, node.Start, reload, logger)
 	}
 	return cmd
 }

@@ -124,17 +124,17 @@ func newMachine() *machine {
 }
 
 // open is an opener.
-func (m *machine) open(cfg node.Config) (*node.Node, error) {
-	if cfg.BeforeAttach != nil {
-		if err := cfg.BeforeAttach(); err != nil {
-			return nil, err
-		}
-	}
-	host := node.Host{
+func (m *machine) open(cfg node.Config) (*node.Node, error) { return node.StartOn(m, cfg) }
+
+func (m *machine) Listen(uint16) (net.Listener, error)         { return nil, errors.ErrUnsupported }
+func (m *machine) ListenPacket(uint16) (net.PacketConn, error) { return nil, errors.ErrUnsupported }
+
+func (m *machine) OpenParts(node.Config) (node.Parts, error) {
+	host := node.Parts{
 		Device: m.kernel, Replies: newPipe(), Tunnel: tunnel{m.uplink, m}, Reports: m.reports, Listener: m.calls, Dial: m.dialPeer,
 	}
 	host.Datapath, host.Network = m, m
-	return node.New(cfg, host)
+	return host, nil
 }
 
 // A machine is a fake host: it accepts all settings, and the test controls its results.

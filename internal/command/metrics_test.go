@@ -151,7 +151,7 @@ func withNode(t *testing.T, test func(s *testNode), takeover ...netip.Prefix) {
 		s.metrics.registerNode(n, nil)
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error, 2)
-		go func() { done <- n.Run(ctx) }()
+		go func() { done <- errors.Join(n.Wait(ctx), n.Close()) }()
 		go func() { done <- s.runPeer(ctx) }()
 		s.advance(6) // both take part
 		test(s)

@@ -59,7 +59,7 @@ func serve(ctx context.Context, config string, open opener, reload <-chan os.Sig
 	return r.run(ctx, reload)
 }
 
-// An opener creates a node, as node.Open does.
+// An opener creates a node, as node.Start does.
 type opener func(node.Config) (*node.Node, error)
 
 // newRouter returns a router with an open node. After an error nothing stays open.
@@ -82,6 +82,7 @@ func (s *settings) openRouter(open opener, log *slog.Logger) (_ *router, err err
 	if s.socket != "" {
 		s.TemplateFile = s.socket + ".templates" // like a drain, they outlive the router but no reboot
 	}
+	s.RequireRouter = true
 	s.BeforeAttach = func() error { return s.openListeners(nil) }
 	if r.node, err = open(s.Config); err != nil {
 		s.listeners.close()
@@ -136,7 +137,7 @@ func (r *router) run(ctx context.Context, reload <-chan os.Signal, tasks ...func
 			}
 		})
 	}
-	err := r.node.Run(ctx)
+	err := errors.Join(r.node.Wait(ctx), r.node.Close())
 	if cause := context.Cause(ctx); ctx.Err() != nil && !errors.Is(cause, context.Canceled) {
 		err = errors.Join(cause, err)
 	}

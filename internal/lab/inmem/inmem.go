@@ -17,7 +17,6 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/dprtest/netstack"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // PerfectLink has the MTU of Ethernet, and loses nothing.
@@ -66,31 +65,43 @@ func (h *Host) DialTCP(ctx context.Context, to netip.AddrPort) (net.Conn, error)
 	return h.Dial(ctx, netip.AddrPort{}, to)
 }
 
-// StartRouter runs a router on a host, with the default ports, until the cluster is closed.
+// StartRouter runs a router on a host until the cluster is closed.
 func (c *Cluster) StartRouter(h *Host, cfg node.Config) (*node.Node, error) {
-	tunnelAddr := netip.AddrPortFrom(h.addr, gue.Port)
+	cfg.RequireRouter = true
+	n, err := node.StartOn(machine{h}, cfg)
+	if err != nil {
+		return nil, err
+	}
+	c.Go(func(ctx context.Context) error { return errors.Join(n.Wait(ctx), n.Close()) })
+	return n, nil
+}
+
+// A machine is a host as a node sees it.
+type machine struct{ *Host }
+
+func (m machine) Listen(port uint16) (net.Listener, error) { return m.Host.Listen(port) }
+
+func (m machine) ListenPacket(port uint16) (net.PacketConn, error) {
+	return m.Host.ListenPacket(netip.AddrPortFrom(m.addr, port))
+}
+
+func (m machine) OpenParts(cfg node.Config) (parts node.Parts, err error) {
+	h, tunnelAddr := m.Host, netip.AddrPortFrom(m.addr, cfg.TunnelPort)
 	tunnelConn, err := h.ListenPacket(tunnelAddr)
 	if err != nil {
-		return nil, err
+		return parts, err
 	}
-	parts := node.Host{Device: h.TUN(), Replies: h.Sender(), Dial: h.DialTCP}
+	parts = node.Parts{Device: h.TUN(), Replies: h.Sender(), Dial: h.DialTCP}
 	if parts.Tunnel, err = gue.Open(gue.Config{Addr: tunnelAddr, Conn: tunnelConn, Keys: cfg.TunnelKeys()}); err != nil {
-		return nil, err
+		return parts, err
 	}
-	if parts.Listener, err = h.Listen(gue.Port); err != nil {
-		return nil, err
+	if parts.Listener, err = h.Listen(cfg.TunnelPort); err != nil {
+		return parts, err
 	}
 	if cfg.Transport == nil {
-		if parts.Reports, err = h.ListenPacket(netip.AddrPortFrom(h.addr, loadinfo.DefaultPort)); err != nil {
-			return nil, err
-		}
+		parts.Reports, err = h.ListenPacket(netip.AddrPortFrom(h.addr, cfg.ReportPort))
 	}
-	n, err := node.New(cfg, parts)
-	if err != nil {
-		return nil, err
-	}
-	c.Go(n.Run)
-	return n, nil
+	return parts, err
 }
 
 // Go runs a function, such as a server, until Close cancels its context. Close returns its error.

@@ -24,11 +24,11 @@ import (
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// A Node is the router of one host of a cluster. Its methods may be called from several goroutines.
-type Node struct {
+// A router is one run of a host's router. A [Node] starts and stops it. Its methods may be called from several goroutines.
+type router struct {
 	cfg         Config // the initial configuration, for fields that Reconfigure cannot change
 	incarnation uint64 // the start time, which orders this host's restarts
-	host        Host
+	host        Parts
 	engine      *dpr.Engine
 	table       *loadinfo.Table
 	transport   loadinfo.Transport
@@ -88,23 +88,23 @@ type view struct {
 }
 
 // publish replaces the view with an edited copy. The caller holds mu.
-func (n *Node) publish(edit func(*view)) {
+func (n *router) publish(edit func(*view)) {
 	next := *n.view.Load()
 	edit(&next)
 	n.view.Store(&next)
 }
 
-// New returns a node that uses the caller's devices and sockets. It starts nothing: call [Node.Run] next. The
-// node takes ownership of the host's parts: Run closes them, and so does New if it fails.
-func New(cfg Config, host Host) (*Node, error) {
-	n, err := newNode(cfg, host)
+// newRouter returns a router that uses these devices and sockets. It starts nothing: call Run next, which
+// closes the parts. So does newRouter if it fails.
+func newRouter(cfg Config, host Parts) (*router, error) {
+	n, err := assembleRouter(cfg, host)
 	if err != nil {
 		return nil, errors.Join(err, host.close())
 	}
 	return n, nil
 }
 
-func newNode(cfg Config, host Host) (*Node, error) {
+func assembleRouter(cfg Config, host Parts) (*router, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
 		return nil, err
@@ -116,7 +116,7 @@ func newNode(cfg Config, host Host) (*Node, error) {
 	if host.Datapath == nil {
 		host.system = system{new(datapath.EngineOnly), network.NopStack{}}
 	}
-	n := &Node{
+	n := &router{
 		cfg: cfg, host: host, solicitor: ackSolicitor{replies: host.Replies},
 		incarnation: uint64(time.Now().UnixNano()),
 		prober:      newProber(host.datapathKind == BPF || host.datapathKind == Userspace && !cfg.NoPathCheck, !cfg.NoPathCheck, cfg.ForwardingMode),
@@ -146,7 +146,7 @@ func newNode(cfg Config, host Host) (*Node, error) {
 
 // initParts creates the parts around the engine. The first state that the datapath gets names all that is
 // inherited, since whatever it leaves out ends.
-func (n *Node) initParts(first *setup) (err error) {
+func (n *router) initParts(first *setup) (err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.table = loadinfo.NewTable(loadinfo.TableConfig{
@@ -183,7 +183,7 @@ func (n *Node) initParts(first *setup) (err error) {
 
 // attachCounters gives the engine the datapath's connection counters of each service. Where there are none, the
 // engine counts.
-func (n *Node) attachCounters(s *setup) error {
+func (n *router) attachCounters(s *setup) error {
 	for _, service := range s.Services {
 		sockets := n.host.Datapath.Sockets(service.Name)
 		if sockets.Live == nil {
@@ -197,7 +197,7 @@ func (n *Node) attachCounters(s *setup) error {
 }
 
 // publishSelf updates this host's entry in the load table. The caller holds mu.
-func (n *Node) publishSelf(s *setup) error {
+func (n *router) publishSelf(s *setup) error {
 	self, v := s.ownReport(), n.view.Load()
 	self.Incarnation, self.State, self.Frontends = n.incarnation, v.state(), v.own.reportable(self.Frontends)
 	for i := range self.Services {
@@ -213,7 +213,7 @@ func (n *Node) publishSelf(s *setup) error {
 // Run runs the node until a part fails or ctx is done; the latter is not an error. It returns when all
 // goroutines have ended and all changes to the host are undone, except as Config.Pin says. A node runs only once: a second call
 // returns an error and does nothing.
-func (n *Node) Run(ctx context.Context) error {
+func (n *router) Run(ctx context.Context) error {
 	if n.started.Swap(true) {
 		return errAlreadyRun
 	}
@@ -253,7 +253,7 @@ var errAlreadyRun = errors.New("node: Run or Close was called already: make anot
 
 // Close releases the resources of a node that never ran. If Run was called, Close does nothing, because
 // Run releases them.
-func (n *Node) Close() error {
+func (n *router) Close() error {
 	ended, cancel := context.WithCancel(context.Background())
 	cancel()
 	if err := n.Run(ended); !errors.Is(err, errAlreadyRun) {
@@ -263,14 +263,14 @@ func (n *Node) Close() error {
 }
 
 // markEnded keeps Reconfigure from using the parts that Run is about to close.
-func (n *Node) markEnded() {
+func (n *router) markEnded() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.ended = true
 }
 
 // sampleResources measures the host's resources until ctx is done.
-func (n *Node) sampleResources(ctx context.Context) error {
+func (n *router) sampleResources(ctx context.Context) error {
 	if n.cfg.Resources == nil {
 		return nil
 	}
@@ -282,7 +282,7 @@ func (n *Node) sampleResources(ctx context.Context) error {
 const minSampleInterval = 2 * time.Second
 
 // runRouter moves packets until a device is closed, which is an error unless the node has ended.
-func (n *Node) runRouter() error {
+func (n *router) runRouter() error {
 	router := &dpr.Router{
 		Engine:    n.engine,
 		Devices:   []dpr.Device{probeFilter{n.host.Device, n.probeLoop}},
@@ -302,7 +302,7 @@ func (n *Node) runRouter() error {
 // sendHeartbeat lets the kernel send packets to the engine. If the pickers are no longer refreshed, it replaces
 // them, since they would go on choosing peers that have failed meanwhile. It must not stop the heartbeat
 // instead: in user space, existing flows need the engine, too.
-func (n *Node) sendHeartbeat(now time.Time) {
+func (n *router) sendHeartbeat(now time.Time) {
 	const slack = time.Second // for a slow refresh; the longest pause before one is two periods
 	if last := n.refreshed.Load(); last != nil && now.Sub(*last) >= 2*n.cfg.Period+slack {
 		for _, s := range n.current.Load().Services {
