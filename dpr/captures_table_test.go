@@ -6,6 +6,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -18,8 +19,8 @@ func captureService(proto dpr.Proto, port uint16, addrs ...string) dpr.Service {
 	return s
 }
 
-func refused(reason header.Reason, n uint64) map[dpr.Reason]uint64 {
-	return map[dpr.Reason]uint64{dpr.Reason(reason): n}
+func refused(reason header.Reason, n uint64) map[string]uint64 {
+	return map[string]uint64{reason.String(): n}
 }
 
 func firstPacket(proto dpr.Proto, src, dst string, seq uint32) []byte {
@@ -30,7 +31,7 @@ func firstPacket(proto dpr.Proto, src, dst string, seq uint32) []byte {
 	return dprtest.TCP(from, to, dprtest.Options{Flags: syn, Seq: seq})
 }
 
-type states = map[dpr.FlowState]int
+type states = map[flowstate.State]int
 
 // captureRuns lists the expected results for each capture, by file name.
 func captureRuns() map[string][]captureRun {
@@ -55,7 +56,7 @@ var connectionCaptures = map[string][]captureRun{
 			"pfpfpppfppppppppffffpfpppppppffppfpppfpfpfppfppfpfppfppfpfpp" +
 			"fppfpfppfpfpfppfpfpfpfpfpfppffpfpfpfpppfpfpfpfpfpfpfpfpfpfpf" +
 			"ppppppffffffpf",
-		states: states{dpr.Closing: 1}, out: 1,
+		states: states{flowstate.Closing: 1}, out: 1,
 	}},
 	// Two dozen SYNs with different sequence numbers are all attempts at one connection, until one gets a reply. The
 	// client's 1,500 bytes are too long for the tunnel.
@@ -63,37 +64,37 @@ var connectionCaptures = map[string][]captureRun{
 		{
 			service:  captureService(dpr.TCP, 80, "203.0.113.2"),
 			verdicts: strings.Repeat("f", 24) + "pfrpfpfp",
-			states:   states{dpr.Closing: 1}, out: 1,
+			states:   states{flowstate.Closing: 1}, out: 1,
 		},
 		{
 			name:     "tunnel of 1500 bytes",
 			service:  captureService(dpr.TCP, 80, "203.0.113.2"),
 			mtu:      1500,
 			verdicts: strings.Repeat("f", 24) + "pffpfpfp",
-			states:   states{dpr.Closing: 1}, out: 1,
+			states:   states{flowstate.Closing: 1}, out: 1,
 		},
 	},
 	"tcp_handshake_reordered": {{
 		service:  captureService(dpr.TCP, 80, "203.0.113.1"),
 		verdicts: "pfffpppppfffpf",
-		states:   states{dpr.Closing: 1}, out: 1,
+		states:   states{flowstate.Closing: 1}, out: 1,
 	}},
 	// The client replies to the server's bare SYN with SYN and ACK, and finally resets.
 	"tcp_split_handshake_4way": {{
 		service:  captureService(dpr.TCP, 80, "203.0.113.2"),
 		verdicts: "fpfpfpf",
-		states:   states{dpr.Closed: 1}, out: 1,
+		states:   states{flowstate.Closed: 1}, out: 1,
 	}},
 	"tcp_syn_flood_rfc5737": {{
 		service:  captureService(dpr.TCP, 443, "198.51.100.5"),
 		verdicts: strings.Repeat("f", 200),
-		states:   states{dpr.Embryonic: 200}, out: 200, open: 200,
+		states:   states{flowstate.Embryonic: 200}, out: 200, open: 200,
 	}},
 	// One connection that asks for a cookie, and one whose SYN carries data and the cookie.
 	"tcp_fast_open": {{
 		service:  captureService(dpr.TCP, 80, "10.99.99.45"),
 		verdicts: "fpfpppffppfpfpfp",
-		states:   states{dpr.Closing: 2}, out: 2,
+		states:   states{flowstate.Closing: 2}, out: 2,
 	}},
 	// Packets with data were truncated in the capture, and each TTL is 0. The RST comes a
 	// minute later.
@@ -102,7 +103,7 @@ var connectionCaptures = map[string][]captureRun{
 			service:  captureService(dpr.TCP, 80, "192.168.0.27"),
 			verdicts: "rprdp" + "dddddddddd" + "rr" + "ddddd" + "rr" + "dd" + "rrrrr" + "drdrd" + "rrr",
 			drops:    refused(header.Short, 21),
-			states:   states{dpr.Closed: 1}, out: 1,
+			states:   states{flowstate.Closed: 1}, out: 1,
 		},
 		{
 			name:     "TTL of 64",
@@ -110,25 +111,25 @@ var connectionCaptures = map[string][]captureRun{
 			ttl:      64,
 			verdicts: "fpfdp" + "dddddddddd" + "ff" + "ddddd" + "ff" + "dd" + "fffff" + "dfdfd" + "fff",
 			drops:    refused(header.Short, 21),
-			states:   states{dpr.Closed: 1}, out: 1,
+			states:   states{flowstate.Closed: 1}, out: 1,
 		},
 	},
 	"tcp_rst_with_data": {{
 		service:  captureService(dpr.TCP, 8080, "203.0.113.2"),
 		verdicts: "fpfppppf",
-		states:   states{dpr.Closed: 1}, out: 1,
+		states:   states{flowstate.Closed: 1}, out: 1,
 	}},
 	// A FIN without ACK proves nothing; the one with ACK ends the flow.
 	"tcp_fin_before_synack": {{
 		service:  captureService(dpr.TCP, 443, "203.0.113.1"),
 		verdicts: "ffpfp",
-		states:   states{dpr.Closing: 1}, out: 1,
+		states:   states{flowstate.Closing: 1}, out: 1,
 	}},
 	// The server checks the window, the engine does not.
 	"tcp_out_of_window_v4": {{
 		service:  captureService(dpr.TCP, 80, "198.51.100.5"),
 		verdicts: "fpf",
-		states:   states{dpr.Established: 1}, out: 1, open: 1,
+		states:   states{flowstate.Established: 1}, out: 1, open: 1,
 	}},
 	// Client and server have the same address. The subscriber, port 60831, connected before
 	// the capture began: its flow is unknown, so it is served here. The three publishers
@@ -136,19 +137,19 @@ var connectionCaptures = map[string][]captureRun{
 	"tcp_keepalive_redis_pubsub": {{
 		service:  captureService(dpr.TCP, 6379, "127.0.0.1"),
 		verdicts: "lppllpplfpfpfpppflfppflpfpfpfpppflfppffpfpfppflpfppflppllppl",
-		unknown:  12, states: states{dpr.Closing: 3}, out: 3,
+		unknown:  12, states: states{flowstate.Closing: 3}, out: 3,
 	}},
 	"tcp_urgent_1byte": {{
 		service:  captureService(dpr.TCP, 9090, "10.10.10.55"),
 		verdicts: "fpfffppfppfpfpfp",
-		states:   states{dpr.Closing: 1}, out: 1,
+		states:   states{flowstate.Closing: 1}, out: 1,
 	}},
 	// The client left its checksums to its network card, so they are wrong, and must stay
 	// equally wrong.
 	"tcp_accecn_handshake": {{
 		service:  captureService(dpr.TCP, 80, "203.0.113.2"),
 		verdicts: "fpffpp",
-		states:   states{dpr.Established: 1}, out: 1, open: 1,
+		states:   states{flowstate.Established: 1}, out: 1, open: 1,
 	}},
 	// Ten flows: one began before the capture, and one is between another client and
 	// server.
@@ -157,7 +158,7 @@ var connectionCaptures = map[string][]captureRun{
 			service: captureService(dpr.TCP, 80, "203.0.113.2", "203.0.113.3", "203.0.113.4"),
 			verdicts: "lplfpffppffffffffpffpffpffpfpfffpffpffpppffpffppffpppfpfpffp" +
 				"ffppfpppfppffpfffp",
-			unknown: 2, states: states{dpr.Established: 8}, out: 8, open: 8,
+			unknown: 2, states: states{flowstate.Established: 8}, out: 8, open: 8,
 		},
 		{
 			name:    "from a peer",
@@ -165,14 +166,14 @@ var connectionCaptures = map[string][]captureRun{
 			peer:    true,
 			verdicts: "ldlldllddlllllllldlldlldlldldllldlldlldddlldllddlldddldldlld" +
 				"llddldddlddlldllld",
-			drops: map[dpr.Reason]uint64{dpr.NotService: 1, dpr.Unsolicited: 31}, // the servers' replies
-			in:    8, states: states{dpr.Established: 8},
+			drops: map[string]uint64{"not-service": 1, "unsolicited": 31}, // the servers' replies
+			in:    8, states: states{flowstate.Established: 8},
 		},
 	},
 	"quic_handshake": {{
 		service:  captureService(dpr.UDP, 443, "203.0.113.2"),
 		verdicts: "pppp" + "fppffffpp",
-		states:   states{dpr.UDPFlow: 1}, out: 1, open: 1,
+		states:   states{flowstate.UDPFlow: 1}, out: 1, open: 1,
 	}},
 }
 
@@ -186,14 +187,14 @@ var sizeCaptures = map[string][]captureRun{
 			service:  captureService(dpr.TCP, 1883, "::1"),
 			mtu:      65535,
 			verdicts: "fpffppffpf" + "ff" + "pp" + "ff" + "pp" + "fpfpffppffpff" + "pfff" + "pf",
-			states:   states{dpr.Closing: 1}, out: 1,
+			states:   states{flowstate.Closing: 1}, out: 1,
 		},
 		{
 			name:     "tunnel of 1452 bytes",
 			service:  captureService(dpr.TCP, 1883, "::1"),
 			verdicts: "fpffppffpf" + "dd" + "pp" + "dd" + "pp" + "fpfpffppffpff" + "pfff" + "pf",
-			drops:    map[dpr.Reason]uint64{dpr.TooBig: 4},
-			states:   states{dpr.Closing: 1}, out: 1,
+			drops:    map[string]uint64{"too-big": 4},
+			states:   states{flowstate.Closing: 1}, out: 1,
 		},
 	},
 	// One packet of 7,292 bytes whose checksum covers only the pseudo-header. It stands for
@@ -209,7 +210,7 @@ var sizeCaptures = map[string][]captureRun{
 			service:  gsoService,
 			first:    gsoFirst,
 			verdicts: "r",
-			states:   states{dpr.Established: 1}, out: 1, open: 1,
+			states:   states{flowstate.Established: 1}, out: 1, open: 1,
 		},
 		{
 			name:     "segments of 1500 bytes, tunnel of 1500",
@@ -218,7 +219,7 @@ var sizeCaptures = map[string][]captureRun{
 			gso:      gsoOf(1448),
 			mtu:      1500,
 			verdicts: "f",
-			states:   states{dpr.Established: 1}, out: 1, open: 1,
+			states:   states{flowstate.Established: 1}, out: 1, open: 1,
 		},
 		{
 			name:     "segments of 1500 bytes, tunnel of 1499",
@@ -227,7 +228,7 @@ var sizeCaptures = map[string][]captureRun{
 			gso:      gsoOf(1448),
 			mtu:      1499,
 			verdicts: "r",
-			states:   states{dpr.Established: 1}, out: 1, open: 1,
+			states:   states{flowstate.Established: 1}, out: 1, open: 1,
 		},
 		{
 			name:     "segments of 1452 bytes",
@@ -235,7 +236,7 @@ var sizeCaptures = map[string][]captureRun{
 			first:    gsoFirst,
 			gso:      gsoOf(1400),
 			verdicts: "f",
-			states:   states{dpr.Established: 1}, out: 1, open: 1,
+			states:   states{flowstate.Established: 1}, out: 1, open: 1,
 		},
 	},
 	"tso_ipv4_total_length_zero": {{
@@ -282,20 +283,20 @@ var fragmentCaptures = map[string][]captureRun{
 		service:  captureService(dpr.UDP, 137, "203.0.113.2"),
 		verdicts: "dhf", deferred: "f",
 		drops:  refused(header.BadFragment, 1),
-		states: states{dpr.UDPNew: 1, dpr.Fragment: 1}, out: 1, open: 1,
+		states: states{flowstate.UDPNew: 1, flowstate.Fragment: 1}, out: 1, open: 1,
 	}},
 	// Eight bytes of a TCP header at a time (RFC 1858).
 	"frag4_tcp_syn_tiny": {{
 		service:  captureService(dpr.TCP, 8080, "2.2.2.2"),
 		verdicts: "ddd",
-		drops:    map[dpr.Reason]uint64{dpr.Reason(header.FirstFragmentShort): 1, dpr.Reason(header.BadFragment): 2},
+		drops:    map[string]uint64{header.FirstFragmentShort.String(): 1, header.BadFragment.String(): 2},
 	}},
 	// Three queries from two ports. The second reply lost its first fragment, the third is complete.
 	"frag6_dns": {
 		{
 			service:  captureService(dpr.UDP, 53, "2001:db8::2"),
 			verdicts: "fpfpfppp",
-			states:   states{dpr.UDPNew: 1, dpr.UDPFlow: 1}, out: 2, open: 2,
+			states:   states{flowstate.UDPNew: 1, flowstate.UDPFlow: 1}, out: 2, open: 2,
 		},
 		{
 			name:     "replies are for the service, tunnel of 1500 bytes",
@@ -303,14 +304,14 @@ var fragmentCaptures = map[string][]captureRun{
 			mtu:      1500,
 			verdicts: "ppphpfff",
 			deferred: "p",
-			states:   states{dpr.UDPNew: 1, dpr.Fragment: 1}, out: 1, open: 1,
+			states:   states{flowstate.UDPNew: 1, flowstate.Fragment: 1}, out: 1, open: 1,
 		},
 		{
 			name:     "replies are for the service, and too long for the tunnel",
 			service:  captureService(dpr.UDP, 51851, "2001:db8::1"),
 			verdicts: "ppphprhh",
 			deferred: "p",
-			states:   states{dpr.UDPNew: 1}, out: 1, open: 1,
+			states:   states{flowstate.UDPNew: 1}, out: 1, open: 1,
 		},
 	},
 }
@@ -328,7 +329,7 @@ var errorCaptures = map[string][]captureRun{
 			service:  captureService(dpr.TCP, 1470, "192.0.2.4"),
 			first:    firstPacket(dpr.TCP, "203.0.113.153:25", "192.0.2.4:1470", 1),
 			verdicts: "ffff",
-			states:   states{dpr.Embryonic: 1}, out: 1, open: 1,
+			states:   states{flowstate.Embryonic: 1}, out: 1, open: 1,
 		},
 		{
 			name:     "from a peer",
@@ -353,7 +354,7 @@ var errorCaptures = map[string][]captureRun{
 			service:  captureService(dpr.UDP, 53, "192.168.1.1"),
 			first:    firstPacket(dpr.UDP, "192.168.1.102:59207", "192.168.1.1:53", 0),
 			verdicts: "f",
-			states:   states{dpr.UDPNew: 1}, out: 1, open: 1,
+			states:   states{flowstate.UDPNew: 1}, out: 1, open: 1,
 		},
 	},
 	"icmp4_unreach_no_context": {
@@ -366,7 +367,7 @@ var errorCaptures = map[string][]captureRun{
 			service:  captureService(dpr.TCP, 80, "10.0.0.2"),
 			peer:     true,
 			verdicts: "d",
-			drops:    map[dpr.Reason]uint64{dpr.NotService: 1},
+			drops:    map[string]uint64{"not-service": 1},
 		},
 	},
 	"icmp6_too_big": {
@@ -380,7 +381,7 @@ var errorCaptures = map[string][]captureRun{
 			service:  captureService(dpr.UDP, 30000, "fe80::beef"),
 			first:    firstPacket(dpr.UDP, "[fe80::dead]:13000", "[fe80::beef]:30000", 0),
 			verdicts: "f",
-			states:   states{dpr.UDPNew: 1}, out: 1, open: 1,
+			states:   states{flowstate.UDPNew: 1}, out: 1, open: 1,
 		},
 	},
 	// The error quotes a first fragment of IPv6 in IPv6, which has no ports.
@@ -394,7 +395,7 @@ var oddCaptures = map[string][]captureRun{
 	"cksum_ip4_tcp_bad": {{
 		service:  captureService(dpr.TCP, 80, "127.0.0.1"),
 		verdicts: "d",
-		drops:    map[dpr.Reason]uint64{dpr.BadChecksum: 1},
+		drops:    map[string]uint64{"bad-checksum": 1},
 	}},
 	// Two segments are left, so this address is only a waypoint.
 	"cksum_ip6_route0_tcp_good": {
@@ -407,7 +408,7 @@ var oddCaptures = map[string][]captureRun{
 			service:  captureService(dpr.TCP, 80, "2001:4f8:4:7:2e0:81ff:fe52:9a6b"),
 			peer:     true,
 			verdicts: "d",
-			drops:    map[dpr.Reason]uint64{dpr.NotService: 1},
+			drops:    map[string]uint64{"not-service": 1},
 		},
 	},
 	// Neighbor discovery, then four connections: with destination options, atomic
@@ -416,7 +417,7 @@ var oddCaptures = map[string][]captureRun{
 	"ext6_http_atomic_frag_rh_dstopt": {{
 		service:  captureService(dpr.TCP, 80, "2001:db8:1::1"),
 		verdicts: "pp" + "pffppfpffp" + "fpffpppffp" + "fpffpppffp" + "fpffpp",
-		states:   states{dpr.Closing: 3, dpr.Established: 1}, out: 4, open: 1,
+		states:   states{flowstate.Closing: 3, flowstate.Established: 1}, out: 4, open: 1,
 	}},
 	// One echo request behind 175 fragment headers. The error about it quotes it, and is
 	// left to the kernel.
@@ -431,7 +432,7 @@ var oddCaptures = map[string][]captureRun{
 		service:  captureService(dpr.TCP, 80, "13.14.15.16"),
 		verdicts: "fdffffdf",
 		drops:    refused(header.SourceRoute, 2),
-		states:   states{dpr.Embryonic: 1}, out: 1, open: 1,
+		states:   states{flowstate.Embryonic: 1}, out: 1, open: 1,
 	}},
 	// Other tunnels are not inspected.
 	"tun_ipip_icmp": {
@@ -444,7 +445,7 @@ var oddCaptures = map[string][]captureRun{
 			service:  captureService(dpr.TCP, 80, "10.1.0.237", "192.168.0.237"),
 			peer:     true,
 			verdicts: "dddddd",
-			drops:    map[dpr.Reason]uint64{dpr.NotService: 6},
+			drops:    map[string]uint64{"not-service": 6},
 		},
 	},
 	"tun_gre_sample": {
@@ -457,20 +458,20 @@ var oddCaptures = map[string][]captureRun{
 			service:  captureService(dpr.TCP, 22, "172.28.2.3"),
 			strip:    24,
 			verdicts: "pppppppppp" + "fpfpffpfpf" + "pfppffppff" + "pfpppppppp",
-			states:   states{dpr.Closing: 1}, out: 1,
+			states:   states{flowstate.Closing: 1}, out: 1,
 		},
 	},
 	// Datagrams without a checksum must not get one.
 	"tun_vxlan": {{
 		service:  captureService(dpr.UDP, 4789, "192.168.56.12"),
 		verdicts: "fpfpfpfpfp",
-		states:   states{dpr.UDPNew: 1, dpr.UDPFlow: 1}, out: 2, open: 2,
+		states:   states{flowstate.UDPNew: 1, flowstate.UDPFlow: 1}, out: 2, open: 2,
 	}},
 	// Two broadcast datagrams, two multicast ones, and an ARP request, which is not an IP
 	// packet.
 	"vlan_qinq": {{
 		service:  captureService(dpr.UDP, 47808, "172.19.51.63"),
 		verdicts: "ffpp",
-		states:   states{dpr.UDPFlow: 1}, out: 1, open: 1,
+		states:   states{flowstate.UDPFlow: 1}, out: 1, open: 1,
 	}},
 }

@@ -15,7 +15,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/captures"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/lb"
@@ -36,8 +36,8 @@ type captureRun struct {
 	// verdicts has one letter for each IP packet; see verdictLetters.
 	verdicts string
 	deferred string // the verdicts of packets that were held
-	drops    map[dpr.Reason]uint64
-	states   map[dpr.FlowState]int
+	drops    map[string]uint64
+	states   map[flowstate.State]int
 	unknown  uint64
 	out, in  uint64 // flows redirected
 	open     int    // flows that h2 has at the end
@@ -73,7 +73,7 @@ func (r *captureRun) test(t *testing.T, file captures.File) {
 		}
 		// Some SYNs were captured before a network card completed their checksums, or were edited.
 		var h header.Packet
-		if h.Parse(in) == header.OK && h.TCPFlags&(header.SYN|header.ACK) == header.SYN && !h.Fragment && !h.RouteDst && r.drops[dpr.BadChecksum] == 0 {
+		if h.Parse(in) == header.OK && h.TCPFlags&(header.SYN|header.ACK) == header.SYN && !h.Fragment && !h.RouteDst && r.drops["bad-checksum"] == 0 {
 			repairChecksums(in[:h.Len])
 		}
 		b.now = start.Add(max(0, file.Times[i].Sub(file.Times[0])))
@@ -100,7 +100,7 @@ func (r *captureRun) newFixture(t *testing.T) *fixture {
 	e, err := dpr.New(dpr.Config{Services: []dpr.Service{r.service}})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, e.Close()) })
-	b := &fixture{t: t, Engine: e, Control: enginectl.Of(e), now: time.Now(), policy: sendTo("h2")}
+	b := &fixture{t: t, Control: e.Control(), now: time.Now(), policy: sendTo("h2")}
 	require.NoError(t, e.SetPeers([]dpr.Peer{{Name: "h2", MTU: r.mtu}}))
 	require.NoError(t, e.SetSnapshot("s", b.policy, &lb.Snapshot{Hosts: []lb.Host{
 		{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: "h2", Weight: 1},
@@ -120,7 +120,7 @@ func (r *captureRun) process(b *fixture, data []byte) dpr.Packet {
 
 func (r *captureRun) requireStats(t *testing.T, b *fixture) {
 	s := b.Stats()
-	drops, states := map[dpr.Reason]uint64{}, map[dpr.FlowState]int{}
+	drops, states := map[string]uint64{}, map[flowstate.State]int{}
 	for reason, n := range s.Drops {
 		if n > 0 {
 			drops[reason] = n
@@ -132,10 +132,10 @@ func (r *captureRun) requireStats(t *testing.T, b *fixture) {
 		}
 	}
 	if r.drops == nil {
-		r.drops = map[dpr.Reason]uint64{}
+		r.drops = map[string]uint64{}
 	}
 	if r.states == nil {
-		r.states = map[dpr.FlowState]int{}
+		r.states = map[flowstate.State]int{}
 	}
 	require.Equal(t, r.drops, drops)
 	require.Equal(t, r.states, states)
@@ -149,7 +149,7 @@ func (r *captureRun) requireStats(t *testing.T, b *fixture) {
 		if r.first != nil && letter == 'f' {
 			n++
 		}
-		require.Equal(t, uint64(n), s.Verdicts[dpr.Verdict(v)], dpr.Verdict(v).String())
+		require.Equal(t, uint64(n), s.Verdicts[dpr.Verdict(v).String()], dpr.Verdict(v).String())
 	}
 }
 

@@ -13,7 +13,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
@@ -40,7 +39,7 @@ func natPeers() []dpr.Peer {
 	}
 	return []dpr.Peer{
 		{Name: "h2", Mode: dpr.L2, MTU: peerMTU, Addrs: h2Addrs, Counterparts: offers(h2Addrs)},
-		{Name: "h3", Mode: dpr.TunnelSymmetric, MTU: peerMTU, Addrs: h3Addrs, Counterparts: offers(h3Addrs)},
+		{Name: "h3", Mode: dpr.TunnelAndBack, MTU: peerMTU, Addrs: h3Addrs, Counterparts: offers(h3Addrs)},
 	}
 }
 
@@ -53,10 +52,10 @@ type natFixture struct {
 // newNATFixture returns a natFixture whose engine has its kernel as a Steering if steered is set.
 func newNATFixture(t *testing.T, cfg dpr.Config, steered bool) *natFixture {
 	t.Helper()
-	x := &natFixture{kernel: &fakeSteering{claims: map[enginectl.Flow]bool{}, sockets: map[dpr.FlowKey]tracking.SocketState{}}}
-	var opts enginectl.Options
+	x := &natFixture{kernel: &fakeSteering{claims: map[dpr.FlowRecord]bool{}, sockets: map[dpr.FlowKey]tracking.SocketState{}}}
+	var opts dpr.Options
 	if steered {
-		opts = enginectl.Options{Steering: x.kernel, QueryPeers: true}
+		opts = dpr.Options{Steering: x.kernel, QueryPeers: true}
 	}
 	if cfg.MaxFlows == 0 {
 		cfg.MaxFlows = 1000
@@ -105,7 +104,7 @@ func (x *natFixture) requireEmpty(after time.Duration) {
 type fakeSteering struct {
 	firewall bool // a server listens, so resets come from a firewall
 	mu       sync.Mutex
-	claims   map[enginectl.Flow]bool              // nil: they are not noted
+	claims   map[dpr.FlowRecord]bool              // nil: they are not noted
 	sockets  map[dpr.FlowKey]tracking.SocketState // Gone is TIME_WAIT
 	faults   []string
 	full     bool // no claim works
@@ -113,7 +112,7 @@ type fakeSteering struct {
 	broken   bool // the sockets cannot be read
 }
 
-func (s *fakeSteering) Claim(f enginectl.Flow) bool {
+func (s *fakeSteering) Claim(f dpr.FlowRecord) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.full && s.claims != nil {
@@ -122,14 +121,14 @@ func (s *fakeSteering) Claim(f enginectl.Flow) bool {
 	return !s.full
 }
 
-func (s *fakeSteering) Update(f enginectl.Flow) {
+func (s *fakeSteering) Update(f dpr.FlowRecord) {
 	was := f
 	was.Relayed = !f.Relayed
 	s.Release(was)
 	s.Claim(f)
 }
 
-func (s *fakeSteering) Release(f enginectl.Flow) {
+func (s *fakeSteering) Release(f dpr.FlowRecord) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.claims[f] && !s.full && s.claims != nil {
@@ -161,7 +160,7 @@ func (s *fakeSteering) SocketStates(inner []dpr.FlowKey) (sockets []tracking.Soc
 
 func (s *fakeSteering) ShouldHold(dpr.FlowKey, bool) bool { return s.holds }
 
-func (s *fakeSteering) claimed() map[enginectl.Flow]bool { return maps.Clone(s.claims) }
+func (s *fakeSteering) claimed() map[dpr.FlowRecord]bool { return maps.Clone(s.claims) }
 
 // A route is a way in which a flow is translated, and the verdicts of its packets.
 type route struct {
@@ -172,14 +171,14 @@ type route struct {
 }
 
 var (
-	viaL2              = route{"from a peer", h2Addrs, "", "self", dpr.Local, dpr.Transmit}
-	viaSymmetricTunnel = route{"from a peer and back", h3Addrs, "h3", "self", dpr.Local, dpr.Forward}
-	direct             = route{"dialled here", ownAddrs, "", "self", dpr.Local, dpr.Pass}
+	viaL2            = route{"from a peer", h2Addrs, "", "self", dpr.Local, dpr.Transmit}
+	viaTunnelAndBack = route{"from a peer and back", h3Addrs, "h3", "self", dpr.Local, dpr.Forward}
+	direct           = route{"dialled here", ownAddrs, "", "self", dpr.Local, dpr.Pass}
 )
 
 // eachRoute runs a test on a new connection for each kind of translation, with and without a Steering.
 func eachRoute(t *testing.T, test func(t *testing.T, c *connection)) {
-	for _, r := range []route{viaL2, viaSymmetricTunnel} {
+	for _, r := range []route{viaL2, viaTunnelAndBack} {
 		for i, from := range []netip.AddrPort{client, client6} {
 			for _, steered := range []bool{false, true} {
 				t.Run(fmt.Sprintf("%s, IPv%d, steered %v", r.name, 4+2*i, steered), func(t *testing.T) {
@@ -232,7 +231,7 @@ func endsIn(p dpr.Packet) dpr.FlowKey {
 func (c *connection) arriving(b []byte) dpr.Packet {
 	p := packet(b)
 	if c.route.via != "" {
-		p.Peer, p.Mode = c.PeerID(c.route.via), dpr.TunnelSymmetric
+		p.Peer, p.Mode = c.PeerID(c.route.via), dpr.TunnelAndBack
 	}
 	return p
 }

@@ -4,66 +4,186 @@ import (
 	"iter"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// A control is an engine with the methods that only the node and the datapaths need. They reach it through
-// internal/enginectl.
-type control struct{ *Engine }
+// This file is the door through which package node and its datapaths reach the engine. Its names are exported only
+// because Go has no other way to share them. They may change in any release, and so may the methods of Control.
 
-func init() {
-	tracking.Hooks.NewEngine = func(cfg Config, opts options) (*Engine, error) { return newEngine(settings{cfg, opts}) }
-	tracking.Hooks.ControlOf = func(e *Engine) any { return control{e} }
+// A Control has the methods of an engine that only package node and its datapaths need. It may change in any release.
+// All methods may be called from several goroutines at once.
+type Control struct{ *Engine }
+
+// Control returns the methods that only package node and its datapaths need. They may change in any release.
+func (e *Engine) Control() Control { return Control{e} }
+
+// Options are the settings of an engine that only package node and its datapaths need. They may change in any release.
+type Options struct {
+	// QueryPeers makes the engine query peers about redirected flows that have been idle: see
+	// Control.TakeQueries and Control.SetSocketState. Leave it off if nobody sends the queries.
+	QueryPeers bool
+	// Offload forwards flows outside of the engine. Optional.
+	Offload Offload
+	// Steering brings packets to an engine without an Offload. Without it, all packets come.
+	Steering Steering
 }
 
-// settings are all that an engine was made with.
-type settings struct {
-	Config
-	options
+// NewWithOptions is New for package node and its datapaths. It may change in any release.
+func NewWithOptions(cfg Config, opts Options) (*Engine, error) { return newEngine(settings{cfg, opts}) }
+
+// DefaultMaxFlows is the default of Config.MaxFlows.
+const DefaultMaxFlows = 1 << 20
+
+// Validate returns the error that New would return for the configuration, without reserving
+// memory.
+func (c Config) Validate() error {
+	if err := c.validate(); err != nil {
+		return err
+	}
+	return validateServices(c.Services)
 }
 
-// These are identical to Options, Query, Flow, Offload and Steering of internal/enginectl, which documents them. That
-// package imports this one.
-type (
-	options = struct {
-		QueryPeers bool
-		Offload    offload
-		Steering   steering
+// WithDefaults returns the timeouts with their zero fields filled in.
+func (t Timeouts) WithDefaults() Timeouts {
+	for _, d := range []struct {
+		field *time.Duration
+		value time.Duration
+	}{
+		{&t.Embryonic, time.Minute},
+		{&t.Unconfirmed, time.Minute},
+		{&t.Established, 2*time.Hour + 5*time.Minute},
+		{&t.Closing, 4 * time.Minute},
+		{&t.Closed, 10 * time.Second},
+		{&t.UDPNew, 30 * time.Second},
+		{&t.UDP, 5 * time.Minute},
+		{&t.Fragment, 15 * time.Second},
+	} {
+		if *d.field == 0 {
+			*d.field = d.value
+		}
 	}
-	flowQuery = struct {
-		FlowKey
-		Peer       PeerID
-		Generation uint32
-	}
-	flowRecord = struct {
-		FlowKey
-		Inner              FlowKey
-		Service            string
-		Proto              Proto
-		Peer               PeerID
-		ISN                uint32
-		State              FlowState
-		Age, Idle          time.Duration
-		Generation         uint32
-		Relayed, SeenReply bool
-		Path               uint8
-	}
-	offload = interface {
-		Install(f *flowRecord) (known, ok bool)
-		Find(f *flowRecord) bool
-		SetRelayed(f *flowRecord)
-		ServerISN(f *flowRecord) (isn uint32, hasReplied bool)
-		Flows() iter.Seq[flowRecord]
-		Delete(f *flowRecord)
-		Counters(host, service string) *tracking.Counters
-	}
-	steering = interface {
-		Claim(f flowRecord) bool
-		Update(f flowRecord)
-		Release(f flowRecord)
-		HasConnection(inner FlowKey, timeWait bool) bool
-		HasListener(inner FlowKey) bool
-		SocketStates(inner []FlowKey) ([]tracking.SocketState, error)
-		ShouldHold(outer FlowKey, redirected bool) bool
-	}
-)
+	return t
+}
+
+// A FlowInfo is all that the engine knows about a Flow.
+type FlowInfo struct {
+	// Service is the service's name.
+	Service string
+	// Proto is the service's protocol.
+	Proto Proto
+	// FlowKey is the tuple that the client sees.
+	FlowKey
+	// Inner is the tuple that the server sees, if this host knows it; otherwise it is zero.
+	Inner FlowKey
+	// State is how far the flow has come.
+	State flowstate.State
+	// Peer is the host that serves it; empty for this host.
+	Peer string
+	// PeerGone means that the host that served the flow is no longer a peer, so the flow's next packet gets a reset.
+	PeerGone bool
+	// Idle is the time since the last packet.
+	Idle time.Duration
+	// Started is when its first packet came here, to within about a second. Only a node with the BPF datapath knows
+	// that, of the flows that it serves; otherwise it is zero.
+	Started time.Time
+}
+
+// A FlowQuery asks the peer that serves a TCP flow for the state of its socket.
+type FlowQuery struct {
+	FlowKey
+	// Peer serves the flow.
+	Peer PeerID
+	// Generation is FlowRecord.Generation, if the flow is offloaded.
+	Generation uint32
+}
+
+// A FlowRecord describes a flow to an Offload or a Steering.
+type FlowRecord struct {
+	// FlowKey has the outer tuple, which the client sees.
+	FlowKey
+	// Inner has the ends that the server sees. Only the serving host knows them.
+	Inner FlowKey
+	// Service is the service's name.
+	Service string
+	// Proto is the service's protocol.
+	Proto Proto
+	// Peer serves the flow; 0 is this host.
+	Peer PeerID
+	// ISN is the sequence number of the client's SYN.
+	ISN uint32
+	// State is Embryonic, Established or Closing for TCP, UDPNew or UDPFlow for UDP.
+	State flowstate.State
+	// Age is the time since the flow entered its state, Idle the time since its last
+	// packet, both to the second.
+	Age, Idle time.Duration
+	// Generation distinguishes the flow from later ones on the same ports.
+	Generation uint32
+	// Relayed says that the flow's packets take the tunnel, and its replies come back through it. Until its
+	// handshake is complete, the engine sees both. If this host serves the flow, the engine sees the client's ACK.
+	Relayed bool
+	// SeenReply says that a SYN-ACK has passed this host.
+	SeenReply bool
+	// Path is the flow's index in tracking.Counters.Completed.
+	Path uint8
+}
+
+// An Offload forwards flows outside of the engine, as a program in the kernel does. The engine decides about a flow
+// once, and installs it. After that it sees only those of the flow's packets that are fragments or need a reply from
+// the engine. The engine has no entries for offloaded flows. Only the Offload has, so it may outlive the engine, and the
+// next engine goes on with its flows.
+//
+// All methods may be called from several goroutines at once. Most are called under a
+// lock of the flow table and must not call the engine.
+type Offload interface {
+	// Install starts to forward a flow to f.Peer, including its first packet, which goes back to the device that it came
+	// from. If a flow with the same key exists, the new one goes to the same host: Install then changes f.Peer. known
+	// says whether the flow existed before, ok whether it is offloaded. If it is not, for lack of room or of a path to
+	// the peer, it is served here.
+	Install(f *FlowRecord) (known, ok bool)
+	// Find reports whether the flow with f's key is offloaded, to a peer or to this host. It sets f's Peer,
+	// State, ISN, Generation, Relayed and SeenReply.
+	Find(f *FlowRecord) bool
+	// SetRelayed sets Relayed for a flow whose handshake is not complete.
+	SetRelayed(f *FlowRecord)
+	// ServerISN returns the sequence number of the SYN-ACK with which this host's server has replied to the flow, while
+	// the handshake is not complete.
+	ServerISN(f *FlowRecord) (isn uint32, hasReplied bool)
+	// Flows iterates over the flows, in no order. One that comes or goes meanwhile may be
+	// seen or not, and one that stays is seen once. It leaves out the flows of an earlier
+	// engine until their hosts are known to this one.
+	Flows() iter.Seq[FlowRecord]
+	// Delete removes a flow, unless a new one has begun on its ports.
+	Delete(f *FlowRecord)
+	// Counters returns the counters of a service's flows that the host serves. An empty
+	// host is this one. The pointer stays valid as long as the Offload, but once the peer or the service is gone,
+	// others may get the counters.
+	Counters(host, service string) *tracking.Counters
+}
+
+// A Steering is a kernel that serves local flows without the engine, and so shows it only some packets: those that
+// may open a flow, all of the flows that the engine has claimed, and copies of the FINs and resets of the others. The
+// engine gives such copies the verdict Pass, and they must not be sent again. A reset in reply to a SYN is no copy.
+//
+// All methods may be called from several goroutines at once. All but SocketStates are called under a lock of the
+// flow table, and must not call the engine.
+type Steering interface {
+	// Claim makes the packets of a flow go to the engine. f has FlowKey, Proto and Peer. If it is
+	// translated it has Inner and Relayed, too, and then the server's packets are claimed as well. Claim reports whether
+	// it has worked; if not, nothing is claimed.
+	Claim(f FlowRecord) bool
+	// Update records for the next engine that Relayed has changed for a claimed flow.
+	Update(f FlowRecord)
+	// Release undoes Claim.
+	Release(f FlowRecord)
+	// HasConnection reports whether this host has a TCP connection with the key. timeWait says whether one
+	// in TIME_WAIT counts.
+	HasConnection(inner FlowKey, timeWait bool) bool
+	// HasListener reports whether a socket of this host would get a SYN with the key, or whether that is unknown.
+	HasListener(inner FlowKey) bool
+	// SocketStates returns the states of this host's TCP connections.
+	SocketStates(inner []FlowKey) ([]tracking.SocketState, error)
+	// ShouldHold reports whether the packets of an unknown TCP flow are to be dropped for now, since it may yet
+	// become known. redirected says that a peer has sent the packet here.
+	ShouldHold(outer FlowKey, redirected bool) bool
+}

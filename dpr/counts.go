@@ -15,8 +15,8 @@ import (
 // called before the host is a peer, or the service exists. After either was removed and has come back, call it again.
 //
 // For a peer, it is the number of flows that the engine has redirected to it, less those that it has seen end. Only
-// differences mean something: flows that time out, or whose peer leaves, are never subtracted. Stats has counts that
-// return to 0. The method fits loadinfo.TableConfig.Live.
+// differences mean something: flows that time out, or whose peer leaves, are never subtracted.
+// The method fits loadinfo.TableConfig.Live.
 //
 // The empty host is this one. Its count is the number of open flows in the table that are served here, whichever host
 // is their entry host, as loadinfo.LocalService.Conns wants it. A node counts its sockets instead, and has the result
@@ -40,7 +40,7 @@ func (e *Engine) stateOf(service string) *serviceState {
 
 // OpenFlows returns the number of the service's flows that were redirected to the host, are still open and are in the
 // table; 0 if the host is not a peer.
-func (e control) OpenFlows(host, service string) int {
+func (e Control) OpenFlows(host, service string) int {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	v := e.view.Load()
@@ -96,7 +96,7 @@ func (e *Engine) sharedCounters(host, service string) *tracking.Counters {
 
 // SetSocketCounts tells the engine where this host's own connections of a TCP service are counted, so that ServingGauge
 // is right.
-func (e control) SetSocketCounts(service string, s tracking.SocketCounts) error {
+func (e Control) SetSocketCounts(service string, s tracking.SocketCounts) error {
 	for _, have := range e.view.Load().services {
 		if have != nil && have.Name == service {
 			have.load.sockets.Store(&s)
@@ -114,7 +114,7 @@ func (e control) SetSocketCounts(service string, s tracking.SocketCounts) error 
 // that were chosen for this host but are not yet established are added: in a burst of SYNs
 // each must see those before it, or the whole burst stays here. For a UDP service, and for
 // TCP without SetSocketCounts, it is the number of the engine's entries.
-func (e control) ServingGauge(service string) lb.Gauge {
+func (e Control) ServingGauge(service string) lb.Gauge {
 	for _, s := range e.view.Load().services {
 		if s != nil && s.Name == service {
 			return lb.GaugeOf(&s.load.serving)
@@ -170,10 +170,10 @@ func (o *localLoad) pendingHandshakes(gap int32, now time.Duration) int32 {
 
 // OnCountChange makes the engine call f once, when a flow in its table that this host serves next begins or ends. f runs
 // on the packet path, and must neither block nor call the engine. Nil withdraws it.
-func (e control) OnCountChange(f *func()) { e.onCountChange.Store(f) }
+func (e Control) OnCountChange(f *func()) { e.onCountChange.Store(f) }
 
 // UnevictableFlows returns the number of flows in the table that cannot be evicted.
-func (e control) UnevictableFlows() int {
+func (e Control) UnevictableFlows() int {
 	sum := e.table.Len()
 	for _, class := range e.cfg.evictionOrder() {
 		sum -= e.table.Count(class)

@@ -157,7 +157,7 @@ func (c *callState) freeFragment(f *heldFragment, r *route) {
 		d.verdict, d.route = Hold, *r
 	}
 	if r == nil && f.peer != 0 || !c.ready.push(d, func(b []byte) []byte { return append(b, f.data...) }) {
-		c.count[firstReason+int(FragmentLost)]++
+		c.count[firstReason+int(dropFragmentLost)]++
 	}
 	f.data = f.data[:0]
 	c.engine.held.length.Add(-1)

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"net/netip"
 	"runtime"
-	"strconv"
 	"sync/atomic"
 	"testing"
 	"testing/cryptotest"
@@ -14,7 +13,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -65,18 +65,17 @@ func (t fixedPicker) Pick(lb.Flow, time.Duration) lb.Choice {
 // A fixture is an engine with the peers h2 and h3. The test controls its clock.
 type fixture struct {
 	t *testing.T
-	*dpr.Engine
-	enginectl.Control
+	dpr.Control
 	now    time.Time
 	policy fixedPolicy
 }
 
 func newFixture(t *testing.T, cfg dpr.Config) *fixture {
 	t.Helper()
-	return newFixtureWith(t, cfg, enginectl.Options{})
+	return newFixtureWith(t, cfg, dpr.Options{})
 }
 
-func newFixtureWith(t *testing.T, cfg dpr.Config, opts enginectl.Options) *fixture {
+func newFixtureWith(t *testing.T, cfg dpr.Config, opts dpr.Options) *fixture {
 	t.Helper()
 	// The flow table's secret decides which flows share a shard, and which handshakes displace each other. The
 	// number of processors decides how many shards there are, and in a small table some would have nothing to evict.
@@ -86,14 +85,14 @@ func newFixtureWith(t *testing.T, cfg dpr.Config, opts enginectl.Options) *fixtu
 		dpr.Service{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{vip.Addr(), vip6.Addr()}},
 		dpr.Service{Name: "dns", Proto: dpr.UDP, Port: 53, Addrs: []netip.Addr{vip.Addr(), vip6.Addr()}},
 	)
-	e, err := enginectl.New(cfg, opts)
+	e, err := dpr.NewWithOptions(cfg, opts)
 	require.NoError(t, err)
 	t.Cleanup(func() {
 		if !t.Failed() { // a panic may have left a table locked
 			require.NoError(t, e.Close())
 		}
 	})
-	b := &fixture{t: t, Engine: e, Control: enginectl.Of(e), now: time.Now(), policy: sendTo("h2")}
+	b := &fixture{t: t, Control: e.Control(), now: time.Now(), policy: sendTo("h2")}
 	require.NoError(t, e.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3"}}))
 	for _, s := range []string{"web", "dns"} {
 		require.NoError(t, e.SetSnapshot(s, b.policy, &lb.Snapshot{
@@ -145,7 +144,7 @@ func (b *fixture) openFlows(peer, service string) int { return b.Stats().Open[pe
 
 func (b *fixture) countFlows() int {
 	n := 0
-	for range b.Flows(b.now) {
+	for range b.DescribeFlows(b.now) {
 		n++
 	}
 	return n
@@ -186,7 +185,7 @@ func TestRedirectedConnection(t *testing.T) {
 			b.choose("h3") // the flow keeps its first host
 			b.requireForward(b.fromNetwork(tcpFrom(from, ack, 1001, 0)), "h2")
 			b.requireForward(b.fromNetwork(tcpFrom(from, ack|dprtest.PSH, 1001, 500)), "h2")
-			require.Equal(t, 1, b.Stats().Flows[dpr.Established])
+			require.Equal(t, 1, b.Stats().Flows[flowstate.Established])
 			b.requireForward(b.fromNetwork(tcpFrom(from, finAck, 1501, 0)), "h2")
 			require.Equal(t, 0, b.openFlows("h2", "web"))
 			require.Equal(t, int32(0), b.Live("h2", "web").Load())
@@ -214,7 +213,7 @@ func TestTTLIsLoweredOnTheWayOut(t *testing.T) {
 }
 
 func TestServedHere(t *testing.T) {
-	b := newFixtureWith(t, dpr.Config{}, enginectl.Options{Offload: newFakeOffload()})
+	b := newFixtureWith(t, dpr.Config{}, dpr.Options{Offload: newFakeOffload()})
 	b.choose("self")
 	in := tcp(syn, 1, 0)
 	p := b.fromNetwork(in)
@@ -263,7 +262,7 @@ func TestPacketsForNoServicePass(t *testing.T) {
 			require.Equal(t, data, p.Bytes())
 			p = b.fromPeer("h2", data)
 			require.Equal(t, dpr.Drop, p.Verdict, "the tunnel is no way around the firewall")
-			require.Equal(t, uint64(1), b.Stats().Drops[dpr.NotService])
+			require.Equal(t, uint64(1), b.Stats().Drops["not-service"])
 		})
 	}
 }
@@ -397,7 +396,7 @@ func TestRefused(t *testing.T) {
 	b.choose("")
 	p := b.fromNetwork(dprtest.UDP(client, netip.AddrPortFrom(vip.Addr(), 53), dprtest.Options{}))
 	require.Equal(t, dpr.Drop, p.Verdict)
-	require.Equal(t, uint64(1), b.Stats().Drops[dpr.Refused])
+	require.Equal(t, uint64(1), b.Stats().Drops["refused"])
 }
 
 func TestUDPFlow(t *testing.T) {
@@ -406,12 +405,12 @@ func TestUDPFlow(t *testing.T) {
 		b.choose(host)
 		data := dprtest.UDP(client, netip.AddrPortFrom(vip.Addr(), 53), dprtest.Options{Payload: []byte("query")})
 		first := b.fromNetwork(data)
-		require.Equal(t, 1, b.Stats().Flows[dpr.UDPNew])
+		require.Equal(t, 1, b.Stats().Flows[flowstate.UDPNew])
 		b.choose("h3")
 		second := b.fromNetwork(data)
 		require.Equal(t, first.Verdict, second.Verdict)
 		require.Equal(t, first.Peer, second.Peer)
-		require.Equal(t, 1, b.Stats().Flows[dpr.UDPFlow])
+		require.Equal(t, 1, b.Stats().Flows[flowstate.UDPFlow])
 		b.advance(5*time.Minute + time.Second)
 		require.Zero(t, b.countFlows())
 	}
@@ -494,7 +493,7 @@ func TestFullTable(t *testing.T) {
 		}
 	}
 	require.EqualValues(t, 200, b.Stats().TableFull)
-	require.Equal(t, dpr.ServiceStats{Served: 200, RedirectedOut: 100}, b.Stats().Services["web"])
+	require.Equal(t, tracking.ServiceStats{Served: 200, RedirectedOut: 100}, b.Stats().Services["web"])
 	require.Equal(t, 100, b.countFlows())
 }
 
@@ -532,7 +531,7 @@ func TestEveryPrefixIsShort(t *testing.T) {
 			require.Equal(t, dpr.Drop, b.fromNetwork(whole[:n]).Verdict, "prefix of %d bytes", n)
 		}
 		require.Zero(t, b.countFlows())
-		require.Equal(t, uint64(len(whole)), b.Stats().Verdicts[dpr.Drop])
+		require.Equal(t, uint64(len(whole)), b.Stats().Verdicts[dpr.Drop.String()])
 	}
 }
 
@@ -596,11 +595,10 @@ func TestProcessAllocatesNothing(t *testing.T) {
 }
 
 func TestReasonsHaveNames(t *testing.T) {
-	seen := map[string]bool{}
-	for _, r := range dpr.Reasons() {
-		require.NotContains(t, r.String(), strconv.Itoa(int(r)))
-		require.False(t, seen[r.String()], r.String())
-		seen[r.String()] = true
+	drops := newFixture(t, dpr.Config{}).Stats().Drops
+	require.Len(t, drops, int(header.NumReasons)-1+10, "two reasons have one name")
+	for name := range drops {
+		require.Regexp(t, `^[a-z]+(-[a-z]+)*$`, name)
 	}
 }
 

@@ -4,6 +4,8 @@ import (
 	"math"
 	"math/bits"
 	"time"
+
+	"github.com/carom-dpr/carom/internal/flowstate"
 )
 
 // The entry host sees only what clients send, and a client's ACK proves nothing, since it may be forged. Nor does
@@ -47,7 +49,7 @@ const (
 
 // flowFacts are what is known of a flow when it is reviewed.
 type flowFacts struct {
-	state FlowState
+	state flowstate.State
 	// age is the time in that state, or 0 if the serving host is known to have confirmed it. idle is the time since the
 	// last packet, and round the time since the last review.
 	age, idle, round time.Duration
@@ -88,7 +90,7 @@ func (f *flowFacts) nextAction() flowAction {
 	switch {
 	case f.abandoned:
 		return expireFlow
-	case f.state == Unconfirmed && (busy && s.isUnresponsive() || timedOut && wasUnresponsive):
+	case f.state == flowstate.Unconfirmed && (busy && s.isUnresponsive() || timedOut && wasUnresponsive):
 		return establishFlow
 	case timedOut && !peerWouldReport:
 		return expireFlow
@@ -133,11 +135,11 @@ func (f *flowFacts) hasPassedMark(t, first, longest time.Duration) bool {
 }
 
 // firstQuery returns the age at which a flow is first queried about, unless it is known to be confirmed.
-func firstQuery(s FlowState) time.Duration {
+func firstQuery(s flowstate.State) time.Duration {
 	switch s {
-	case Established: // the client has sent more than a SYN, so this is most likely true
+	case flowstate.Established: // the client has sent more than a SYN, so this is most likely true
 		return 2 * shortInterval
-	case Closed:
+	case flowstate.Closed:
 		return closedInterval
 	}
 	return shortInterval

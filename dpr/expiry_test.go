@@ -9,7 +9,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -24,7 +24,7 @@ func eachStore(t *testing.T, test func(t *testing.T, newStore func(timeout time.
 	for _, name := range []string{"table", "kernel"} {
 		t.Run(name, func(t *testing.T) {
 			test(t, func(timeout time.Duration) *store {
-				s, opts := new(store), enginectl.Options{QueryPeers: true}
+				s, opts := new(store), dpr.Options{QueryPeers: true}
 				if name == "kernel" {
 					s.kernel = newFakeOffload()
 					opts.Offload = s.kernel
@@ -61,7 +61,7 @@ func (s *store) touch(from netip.AddrPort) {
 		return
 	}
 	f := s.kernel.flows[dpr.FlowKey{Client: from, Frontend: vip}]
-	f.State, f.seen = dpr.Established, s.kernel.now
+	f.State, f.seen = flowstate.Established, s.kernel.now
 }
 
 // A peer that has responded to nothing for a while, as during a restart, is queried again. Otherwise its
@@ -104,7 +104,7 @@ func TestUnconfirmedFlowSurvivesALateRecovery(t *testing.T) {
 	c.unresponsive = true
 	c.connect()
 	c.run(59 * time.Second)
-	c.SetSocketState(&enginectl.Query{Peer: c.PeerID("h2"), FlowKey: dpr.FlowKey{Client: clientPort(9), Frontend: vip}}, tracking.Gone, c.now)
+	c.SetSocketState(&dpr.FlowQuery{Peer: c.PeerID("h2"), FlowKey: dpr.FlowKey{Client: clientPort(9), Frontend: vip}}, tracking.Gone, c.now)
 	c.run(time.Second)
 	require.Equal(t, "established", c.state(client))
 }
@@ -223,7 +223,7 @@ func TestExpiryModel(t *testing.T) {
 			})
 			l.unresponsive = false
 			l.run(timeout + longestBackOff)
-			for f := range l.Flows(l.now) {
+			for f := range l.DescribeFlows(l.now) {
 				require.Equal(t, tracking.Open, l.sockets[f.Client], "%v is over", f.Client)
 			}
 			require.Equal(t, l.countFlows(), l.openFlows("h2", "web"))

@@ -4,12 +4,6 @@ import (
 	"time"
 )
 
-// These let a test compare the engine's private types with those of package enginectl.
-type (
-	Control = control
-	Options = options
-)
-
 // BeginProcess begins a call of Process. The returned function finishes it with the services and
 // peers as they are now, even if they change in between.
 func (e *Engine) BeginProcess(now time.Time) func([]Packet) {

@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/flowtable"
 )
 
@@ -14,33 +15,32 @@ type FlowKey struct {
 	Client, Frontend netip.AddrPort
 }
 
-// A FlowInfo describes one flow for people to look at.
-type FlowInfo struct {
-	// Service is the service's name.
-	Service string
-	// Proto is the service's protocol.
-	Proto Proto
+// A Flow describes one flow for people to look at.
+type Flow struct {
 	// FlowKey is the tuple that the client sees.
 	FlowKey
-	// Inner is the tuple that the server sees, if this host knows it; otherwise it is zero.
-	Inner FlowKey
-	// State is how far the flow has come.
-	State FlowState
-	// Peer is the host that serves it; empty for this host.
+	// Service is the service's name.
+	Service string
+	// Peer is the name of the peer that serves the flow. It is empty for this host, and for a peer that is gone.
 	Peer string
-	// PeerGone means that the host that served the flow is no longer a peer, so the flow's next packet gets a reset.
-	PeerGone bool
-	// Idle is the time since the last packet.
-	Idle time.Duration
-	// Started is when its first packet came here, to within about a second. Only a node with the BPF datapath knows
-	// that, of the flows that it serves; otherwise it is zero.
-	Started time.Time
+	// State says how far the flow has come, in a word such as "embryonic", "established", "closing" or "udp".
+	State string
 }
 
-// Flows iterates over the flow table and, in a node, the flows that are offloaded to the kernel, in no order. Packets
-// are processed meanwhile: a flow that comes or goes may be seen or not, and one that stays is seen once. The loop's
-// body may take its time, since no lock is held.
-func (e *Engine) Flows(now time.Time) iter.Seq[FlowInfo] {
+// Flows iterates over the flows, in no order. Packets are processed meanwhile: a flow that comes or goes may be seen
+// or not, and one that stays is seen once. The loop's body may take its time, since no lock is held.
+func (e *Engine) Flows() iter.Seq[Flow] {
+	return func(yield func(Flow) bool) {
+		for f := range e.Control().DescribeFlows(e.epoch) {
+			if !yield(Flow{FlowKey: f.FlowKey, Service: f.Service, Peer: f.Peer, State: f.State.String()}) {
+				return
+			}
+		}
+	}
+}
+
+// DescribeFlows is Engine.Flows with all details. It includes the flows that are offloaded to the kernel.
+func (e Control) DescribeFlows(now time.Time) iter.Seq[FlowInfo] {
 	return func(yield func(FlowInfo) bool) {
 		// The view is loaded after each flow, whose address or peer may be new.
 		w := e.schedule.Load()
@@ -65,7 +65,7 @@ func (e *Engine) Flows(now time.Time) iter.Seq[FlowInfo] {
 }
 
 // describeOffloaded describes a flow that the Offload has.
-func (v *view) describeOffloaded(f *flowRecord) FlowInfo {
+func (v *view) describeOffloaded(f *FlowRecord) FlowInfo {
 	flow := FlowInfo{Service: f.Service, Proto: f.Proto, FlowKey: f.FlowKey, State: f.State, Idle: f.Idle}
 	if p := v.peer(f.Peer); p != nil {
 		flow.Peer = p.name
@@ -85,7 +85,7 @@ func (v *view) describeEntry(e *flowtable.Entry, now uint32) (FlowInfo, bool) {
 		Service: v.services[index].Name,
 		Proto:   v.services[index].Proto,
 		FlowKey: FlowKey{Client: netip.AddrPortFrom(addrOf(e.Key.Client), e.Key.ClientPort), Frontend: v.frontendOf(&e.Key)},
-		State:   FlowState(e.Class()),
+		State:   flowstate.State(e.Class()),
 		Idle:    time.Duration(int32(now-e.Touched())) * time.Millisecond,
 	}
 	if p := v.peer(PeerID(e.Peer())); p != nil {
@@ -111,7 +111,7 @@ func (e *Engine) findInner(key *flowtable.Key) FlowKey {
 // translated. A known flow stays as it is, unless a peer has it and has not confirmed it: if that peer lost the
 // client's SYN, the client may have come in by another host since. AddFlow fails if there is no such service or peer,
 // if another flow has the inner tuple, or if there is no room.
-func (e control) AddFlow(f *flowRecord, now time.Time) (ok bool) {
+func (e Control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 	c := callState{engine: e.Engine, view: e.view.Load(), millis: e.millis(now)}
 	key, service := c.view.keyOf(f.Proto, f.FlowKey)
 	if service == nil || c.view.peer(f.Peer) == nil && (f.Peer != 0 || e.nat == nil) {
@@ -144,7 +144,7 @@ func (e control) AddFlow(f *flowRecord, now time.Time) (ok bool) {
 		return false
 	}
 	entry = c.insertFlow(&flow)
-	if entry != nil && (f.State != Closing || f.Peer != 0) {
+	if entry != nil && (f.State != flowstate.Closing || f.Peer != 0) {
 		c.view.countOpen(entry)
 	}
 	return entry != nil
@@ -157,6 +157,6 @@ func isInherited(entry *flowtable.Entry) bool {
 
 // isSettled reports whether the host that serves a flow is known to have it, or is this one and will know soon.
 func isSettled(entry *flowtable.Entry) bool {
-	s := FlowState(entry.Class())
-	return s == Established || s == Closing || s == UDPFlow || s == Unconfirmed && entry.Peer() == 0
+	s := flowstate.State(entry.Class())
+	return s == flowstate.Established || s == flowstate.Closing || s == flowstate.UDPFlow || s == flowstate.Unconfirmed && entry.Peer() == 0
 }

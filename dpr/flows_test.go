@@ -10,7 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -27,22 +27,22 @@ func TestFlowsNameTheirPeer(t *testing.T) {
 
 func TestAddFlowReplacesOnlyUnconfirmedFlowsOfOtherPeers(t *testing.T) {
 	for _, tt := range []struct {
-		was      dpr.FlowState
+		was      flowstate.State
 		by, want string
-		state    dpr.FlowState
+		state    flowstate.State
 	}{
-		{dpr.Embryonic, "h3", "h3", dpr.Established},
-		{dpr.Embryonic, "h2", "h2", dpr.Embryonic},
-		{dpr.Closing, "h3", "h2", dpr.Closing},
-		{dpr.UDPFlow, "h3", "h2", dpr.UDPFlow},
+		{flowstate.Embryonic, "h3", "h3", flowstate.Established},
+		{flowstate.Embryonic, "h2", "h2", flowstate.Embryonic},
+		{flowstate.Closing, "h3", "h2", flowstate.Closing},
+		{flowstate.UDPFlow, "h3", "h2", flowstate.UDPFlow},
 	} {
 		b := newFixture(t, small)
-		f := enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: b.PeerID("h2"), State: tt.was}
-		if tt.was == dpr.UDPFlow {
+		f := dpr.FlowRecord{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: b.PeerID("h2"), State: tt.was}
+		if tt.was == flowstate.UDPFlow {
 			f.Proto, f.Frontend = dpr.UDP, dns
 		}
 		require.True(t, b.AddFlow(&f, b.now))
-		f.Peer, f.State = b.PeerID(tt.by), dpr.Established
+		f.Peer, f.State = b.PeerID(tt.by), flowstate.Established
 		require.True(t, b.AddFlow(&f, b.now))
 		require.Equal(t, tt.want, b.onlyFlow().Peer, tt)
 		require.Equal(t, tt.state, b.onlyFlow().State, tt)
@@ -106,11 +106,11 @@ func TestNoFlowGoesToTheNodeThatItComesFrom(t *testing.T) {
 
 func TestFlowsYoungerThanTheListing(t *testing.T) {
 	c := newOffloadFixture(t)
-	c.install(1, dpr.Established)
+	c.install(1, flowstate.Established)
 	c.choose("self")
 	added := netip.AddrPortFrom(own, 80)
 	var frontends []netip.AddrPort
-	for f := range c.Flows(c.now) { // offloaded flows come first
+	for f := range c.DescribeFlows(c.now) { // offloaded flows come first
 		frontends = append(frontends, f.Frontend)
 		require.NoError(t, c.setWebFrontends(vip.Addr(), own))
 		c.send(dprtest.TCP(client, added, dprtest.Options{Flags: syn}))

@@ -11,7 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -42,7 +42,7 @@ func TestBlindPacketsEndFewFlows(t *testing.T) {
 		for _, confirm := range []bool{false, true} {
 			t.Run(name, func(t *testing.T) {
 				trials := skip.Size(1<<12, 1<<17) // few find an attack that works; of many, about 4 succeed
-				b := newFixtureWith(t, dpr.Config{MaxFlows: trials + trials/4}, enginectl.Options{QueryPeers: confirm})
+				b := newFixtureWith(t, dpr.Config{MaxFlows: trials + trials/4}, dpr.Options{QueryPeers: confirm})
 				dice := rand.New(rand.NewPCG(1, 2))
 				pkts := dpr.NewPackets(2+len(attack), 128)
 				for i := range trials {
@@ -56,8 +56,8 @@ func TestBlindPacketsEndFewFlows(t *testing.T) {
 					b.Process(pkts, b.now)
 				}
 				flows := b.Stats().Flows
-				require.Equal(t, trials, flows[dpr.Established]+flows[dpr.Unconfirmed]+flows[dpr.Closing]+flows[dpr.Closed])
-				ended := flows[dpr.Closing] + flows[dpr.Closed]
+				require.Equal(t, trials, flows[flowstate.Established]+flows[flowstate.Unconfirmed]+flows[flowstate.Closing]+flows[flowstate.Closed])
+				ended := flows[flowstate.Closing] + flows[flowstate.Closed]
 				t.Logf("%d of %d", ended, trials)
 				require.LessOrEqual(t, ended, 16)
 			})
@@ -131,7 +131,7 @@ func TestSYNsThatStacksIgnoreDecideNothing(t *testing.T) {
 		for _, data := range [][]byte{dprtest.TCP(h.from, h.to, dprtest.Options{Flags: syn, Checksum: dprtest.ChecksumWrong}), wrongHeader} {
 			require.Equal(t, dpr.Drop, h.fromNetwork(data).Verdict)
 		}
-		require.EqualValues(t, 2, h.Stats().Drops[dpr.BadChecksum])
+		require.EqualValues(t, 2, h.Stats().Drops["bad-checksum"])
 		for _, flags := range []dprtest.Flags{syn | rst, syn | dprtest.FIN} {
 			require.Equal(t, dpr.Local, h.send(flags, 1000, 0).Verdict)
 		}
@@ -164,7 +164,7 @@ func TestMappedAddressesAreNotIPv4(t *testing.T) {
 	reset := tcpFrom(client6, rst, 1, 0)
 	*(*[16]byte)(reset[8:]), *(*[16]byte)(reset[24:]) = client.Addr().As16(), vip.Addr().As16()
 	require.Equal(t, dpr.Drop, b.fromNetwork(reset).Verdict)
-	require.Equal(t, dpr.Established, b.onlyFlow().State)
+	require.Equal(t, flowstate.Established, b.onlyFlow().State)
 }
 
 // With 65,536 segments an attacker hits any window. Even the exact numbers must neither move a connection, nor let a
@@ -228,12 +228,12 @@ func TestOnlyTheServingHostEndsAConnection(t *testing.T) {
 func TestForgedHandshakesStayUnconfirmed(t *testing.T) {
 	entry := newQueryFixture(t, small)
 	entry.send(tcp(syn, 0, 0), tcp(finAck, 1, 0), tcp(syn, 1<<30, 0))
-	require.Equal(t, dpr.Unconfirmed, entry.onlyFlow().State)
+	require.Equal(t, flowstate.Unconfirmed, entry.onlyFlow().State)
 
 	for _, flags := range []dprtest.Flags{ack, finAck} {
 		c := newNATFixture(t, small, true).dial(viaL2, client)
 		c.client(flags, 0)
 		c.reply(dprtest.Options{Flags: syn | ack, Seq: 5, Ack: 1001}) // the server repeats it
-		require.Equal(t, dpr.Unconfirmed, c.onlyFlow().State)
+		require.Equal(t, flowstate.Unconfirmed, c.onlyFlow().State)
 	}
 }

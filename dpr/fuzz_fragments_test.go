@@ -32,7 +32,7 @@ func FuzzFragments(f *testing.F) {
 			r.step(step)
 		}
 		r.step(0xff)
-		require.Equal(t, r.held-r.released, int(r.Stats().Drops[dpr.FragmentLost]))
+		require.Equal(t, r.held-r.released, int(r.Stats().Drops["fragment-lost"]))
 	})
 }
 
@@ -104,7 +104,7 @@ func (r *fragmentRun) step(step byte) {
 }
 
 func (r *fragmentRun) fragment(datagram, index int) {
-	in, refusals := r.datagrams[datagram][index], r.Stats().Drops[dpr.NotService]
+	in, refusals := r.datagrams[datagram][index], r.Stats().Drops["not-service"]
 	p := r.send(in)
 	w, known := r.went[datagram]
 	switch {
@@ -113,7 +113,7 @@ func (r *fragmentRun) fragment(datagram, index int) {
 		require.False(r.t, known && r.now.Sub(w.last) < 14*time.Second, "the destination is known")
 		r.held++
 		r.waiting = append(r.waiting, waiter{datagram, in, r.uplink, r.now})
-	case p.Verdict == dpr.Drop && r.Stats().Drops[dpr.NotService] > refusals:
+	case p.Verdict == dpr.Drop && r.Stats().Drops["not-service"] > refusals:
 		require.True(r.t, r.uplink)
 	case index == 0:
 		r.went[datagram] = destination{p.Verdict, p.Peer, r.now}
@@ -127,7 +127,7 @@ func (r *fragmentRun) fragment(datagram, index int) {
 	r.releases = false
 	if index == 0 && p.Verdict != dpr.Drop {
 		for _, w := range r.waiting {
-			require.True(r.t, datagram != w.datagram || w.uplink && r.Stats().Drops[dpr.FragmentLost] > 0, "it waits for what is here")
+			require.True(r.t, datagram != w.datagram || w.uplink && r.Stats().Drops["fragment-lost"] > 0, "it waits for what is here")
 		}
 	}
 }

@@ -89,12 +89,12 @@ func FuzzTranslation(f *testing.F) {
 			from = client6
 		}
 		var open []*connection
-		for _, r := range []route{viaL2, viaSymmetricTunnel} {
+		for _, r := range []route{viaL2, viaTunnelAndBack} {
 			open = append(open, x.dial(r, from).accept())
 		}
 		p := packet(data)
 		if uplink {
-			p.Peer, p.Mode = x.PeerID("h3"), dpr.TunnelSymmetric
+			p.Peer, p.Mode = x.PeerID("h3"), dpr.TunnelAndBack
 		}
 		x.choose("h2")
 		for _, out := range append([]dpr.Packet{x.process(p)}, x.takeDeferred()...) {

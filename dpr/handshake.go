@@ -200,7 +200,7 @@ func (t *handshakeTable) takeDue(pkts []Packet, now time.Duration) (n int) {
 }
 
 // TakeRescues appends the handshakes that have needed help and were completed since the last call, at most 1024.
-func (e control) TakeRescues(list []tracking.Rescue) []tracking.Rescue {
+func (e Control) TakeRescues(list []tracking.Rescue) []tracking.Rescue {
 	for range maxRescues {
 		select {
 		case r := <-e.handshakes.rescues:
@@ -213,7 +213,7 @@ func (e control) TakeRescues(list []tracking.Rescue) []tracking.Rescue {
 }
 
 // CompletedHandshakes returns how many handshakes at a frontend a peer has completed without help. The count may wrap.
-func (e control) CompletedHandshakes(host, service string, frontend netip.Addr) uint32 {
+func (e Control) CompletedHandshakes(host, service string, frontend netip.Addr) uint32 {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	return e.sharedCounters(host, service).Completed[tracking.PathIndex(e.addrIndex[frontend.As16()])].Load()

@@ -13,7 +13,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
@@ -53,7 +53,7 @@ const clientISN, serverISN = 1000, 7000
 
 func newCluster(t *testing.T, rt *rapid.T) *changingCluster {
 	c := &changingCluster{rt: rt, peers: allHosts[1:], flags: map[string]lb.Flags{}, noRelay: map[string]bool{}, hasService: true, clients: map[netip.AddrPort]*dialer{}}
-	opts, room := enginectl.Options{QueryPeers: true}, rapid.SampledFrom([]int{4, 64}).Draw(rt, "MaxFlows")
+	opts, room := dpr.Options{QueryPeers: true}, rapid.SampledFrom([]int{4, 64}).Draw(rt, "MaxFlows")
 	switch rapid.SampledFrom([]string{"alone", "steering", "offload"}).Draw(rt, "datapath") {
 	case "steering":
 		opts.Steering = &fakeSteering{}
@@ -206,7 +206,7 @@ func (c *changingCluster) connect(*rapid.T) {
 
 // accept completes a handshake, if the flow still goes to the host that has its SYN.
 func (c *changingCluster) accept(d *dialer) {
-	if !slices.ContainsFunc(slices.Collect(c.Flows(c.now)), func(f dpr.FlowInfo) bool { return f.Client == d.from && f.State == dpr.Embryonic && f.Peer != "" }) {
+	if !slices.ContainsFunc(slices.Collect(c.DescribeFlows(c.now)), func(f dpr.FlowInfo) bool { return f.Client == d.from && f.State == flowstate.Embryonic && f.Peer != "" }) {
 		return // it was evicted, refused, or is the kernel's
 	}
 	c.reply(d, syn|ack, serverISN, 1)
@@ -218,9 +218,9 @@ func (c *changingCluster) accept(d *dialer) {
 	d.isOpen = true
 	ends := dpr.FlowKey{Client: d.from, Frontend: d.to}
 	if c.offload != nil {
-		c.offload.flows[ends].State = dpr.Established
+		c.offload.flows[ends].State = flowstate.Established
 	}
-	c.SetSocketState(&enginectl.Query{Peer: c.PeerID(d.host()), FlowKey: ends}, tracking.Open, c.now)
+	c.SetSocketState(&dpr.FlowQuery{Peer: c.PeerID(d.host()), FlowKey: ends}, tracking.Open, c.now)
 }
 
 // useOpen sends any segment on each open connection. All must reach its host.

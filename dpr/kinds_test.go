@@ -12,6 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -26,22 +27,22 @@ func TestKindsOfConnections(t *testing.T) {
 	sack := []byte{1, 1, 5, 10, 0, 0, 0, 1, 0, 0, 0, 9}
 	for name, tt := range map[string]struct {
 		pkts  [][]byte
-		state dpr.FlowState
+		state flowstate.State
 	}{
-		"SYNs with many numbers, then a connection": {append(isns, segment(syn, 1000, 0), segment(ack, 1001, 0), segment(finAck, 1001, 0)), dpr.Closing},
-		"SYNs with many numbers":                    {isns, dpr.Embryonic},
-		"split handshake":                           {[][]byte{segment(syn, 1000, 0), segment(syn|ack, 1000, 0), segment(ack, 1001, 4)}, dpr.Established},
-		"RST with data":                             {[][]byte{segment(syn, 1, 0), segment(ack, 2, 0), segment(rstAck, 2, 13)}, dpr.Closed},
-		"FIN without ACK":                           {[][]byte{segment(syn, 1000, 0), segment(dprtest.FIN, 1000, 0)}, dpr.Embryonic},
-		"forged FIN ahead of the data":              {[][]byte{segment(syn, 1000, 0), segment(ack, 1001, 0), segment(finAck, 1001+1<<20, 0)}, dpr.Established},
-		"FIN before the handshake's end":            {[][]byte{segment(syn, 1000, 0), segment(dprtest.FIN, 1000, 0), segment(finAck, 1000, 0)}, dpr.Closing},
-		"data beyond any window it announced":       {[][]byte{segment(syn, 1000, 0), segment(ack, 101001, 11)}, dpr.Established},
-		"keepalive":                                 {[][]byte{segment(syn, 1000, 0), segment(ack, 1001, 20), segment(ack, 1020, 0), segment(ack, 1020, 0)}, dpr.Established},
-		"selective acknowledgements":                {[][]byte{segment(syn, 1000, 0), with(dprtest.Options{Flags: ack, Seq: 1001, TCPOptions: sack})}, dpr.Established},
-		"urgent byte":                               {[][]byte{segment(syn, 1000, 0), segment(ack|dprtest.URG, 1001, 1)}, dpr.Established},
+		"SYNs with many numbers, then a connection": {append(isns, segment(syn, 1000, 0), segment(ack, 1001, 0), segment(finAck, 1001, 0)), flowstate.Closing},
+		"SYNs with many numbers":                    {isns, flowstate.Embryonic},
+		"split handshake":                           {[][]byte{segment(syn, 1000, 0), segment(syn|ack, 1000, 0), segment(ack, 1001, 4)}, flowstate.Established},
+		"RST with data":                             {[][]byte{segment(syn, 1, 0), segment(ack, 2, 0), segment(rstAck, 2, 13)}, flowstate.Closed},
+		"FIN without ACK":                           {[][]byte{segment(syn, 1000, 0), segment(dprtest.FIN, 1000, 0)}, flowstate.Embryonic},
+		"forged FIN ahead of the data":              {[][]byte{segment(syn, 1000, 0), segment(ack, 1001, 0), segment(finAck, 1001+1<<20, 0)}, flowstate.Established},
+		"FIN before the handshake's end":            {[][]byte{segment(syn, 1000, 0), segment(dprtest.FIN, 1000, 0), segment(finAck, 1000, 0)}, flowstate.Closing},
+		"data beyond any window it announced":       {[][]byte{segment(syn, 1000, 0), segment(ack, 101001, 11)}, flowstate.Established},
+		"keepalive":                                 {[][]byte{segment(syn, 1000, 0), segment(ack, 1001, 20), segment(ack, 1020, 0), segment(ack, 1020, 0)}, flowstate.Established},
+		"selective acknowledgements":                {[][]byte{segment(syn, 1000, 0), with(dprtest.Options{Flags: ack, Seq: 1001, TCPOptions: sack})}, flowstate.Established},
+		"urgent byte":                               {[][]byte{segment(syn, 1000, 0), segment(ack|dprtest.URG, 1001, 1)}, flowstate.Established},
 		"explicit congestion": {[][]byte{
 			with(dprtest.Options{Flags: syn | dprtest.ECE | dprtest.CWR, Seq: 1}), with(dprtest.Options{Flags: ack | dprtest.ECE, Seq: 2, TOS: 2}),
-		}, dpr.Established},
+		}, flowstate.Established},
 	} {
 		t.Run(name, func(t *testing.T) {
 			b := newFixture(t, dpr.Config{})
@@ -54,7 +55,7 @@ func TestKindsOfConnections(t *testing.T) {
 			require.Equal(t, 1, b.countFlows())
 			require.Equal(t, uint64(1), b.Stats().Services["web"].RedirectedOut)
 			want := 1
-			if tt.state == dpr.Closing || tt.state == dpr.Closed {
+			if tt.state == flowstate.Closing || tt.state == flowstate.Closed {
 				want = 0
 			}
 			require.Equal(t, want, b.openFlows("h2", "web"))
@@ -100,7 +101,7 @@ func TestMalformedPacketsAreDroppedByReason(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			b := newFixture(t, dpr.Config{})
 			require.Equal(t, dpr.Drop, b.fromNetwork(tt.pkt).Verdict)
-			require.Equal(t, uint64(1), b.Stats().Drops[dpr.Reason(tt.want)], tt.want)
+			require.Equal(t, uint64(1), b.Stats().Drops[tt.want.String()], tt.want)
 			require.Zero(t, b.countFlows())
 		})
 	}
@@ -120,7 +121,7 @@ func TestEveryPrefixOfAnyPacketIsShort(t *testing.T) {
 			require.Equal(t, dpr.Drop, b.fromNetwork(whole[:n]).Verdict, "%s: prefix of %d bytes", name, n)
 		}
 		require.Zero(t, b.countFlows(), name)
-		require.Equal(t, uint64(len(whole)), b.Stats().Drops[dpr.Reason(header.Short)], name)
+		require.Equal(t, uint64(len(whole)), b.Stats().Drops[header.Short.String()], name)
 	}
 }
 
@@ -177,7 +178,7 @@ func TestNoChecksumOverIPv6IsDropped(t *testing.T) {
 	require.Equal(t, dpr.Drop, b.fromNetwork(whole).Verdict)
 	require.Equal(t, dpr.Drop, b.fromNetwork(first).Verdict)
 	require.Equal(t, dpr.Drop, b.fromPeer("h2", whole).Verdict)
-	require.Equal(t, uint64(3), b.Stats().Drops[dpr.NoChecksum])
+	require.Equal(t, uint64(3), b.Stats().Drops["no-checksum"])
 	require.Zero(t, b.countFlows())
 	other := dprtest.UDP(client6, netip.AddrPortFrom(vip6.Addr(), 4789), dprtest.Options{Checksum: dprtest.ChecksumZero})
 	require.Equal(t, dpr.Pass, b.fromNetwork(other).Verdict, "some tunnels may (RFC 6935)")
@@ -287,8 +288,8 @@ func TestFragmentsOfNoServiceFromAPeer(t *testing.T) {
 	}
 	require.Empty(t, b.takeDeferred())
 	b.advance(time.Second)
-	require.Equal(t, uint64(1), b.Stats().Drops[dpr.NotService])
-	require.Equal(t, uint64(1), b.Stats().Drops[dpr.FragmentLost])
+	require.Equal(t, uint64(1), b.Stats().Drops["not-service"])
+	require.Equal(t, uint64(1), b.Stats().Drops["fragment-lost"])
 }
 
 // Fragments from a tunnel are served here, wherever the first one went.
@@ -319,12 +320,12 @@ func TestNoErrorAboutAnError(t *testing.T) {
 	long6 := dprtest.ICMP(router6, vip6.Addr(), 2, 0, 1400, dprtest.Options{Payload: answer6[:1280]})
 	require.Equal(t, dpr.Drop, b.fromNetwork(long).Verdict)
 	require.Equal(t, dpr.Drop, b.fromNetwork(long6).Verdict)
-	require.Equal(t, uint64(2), b.Stats().Drops[dpr.TooBig])
+	require.Equal(t, uint64(2), b.Stats().Drops["too-big"])
 
 	dying := dprtest.TooBig(router, reply, 1400, dprtest.ShortQuote)
 	dying[8] = 1
 	require.Equal(t, dpr.Drop, b.fromNetwork(dying).Verdict)
-	require.Equal(t, uint64(1), b.Stats().Drops[dpr.HopLimit])
+	require.Equal(t, uint64(1), b.Stats().Drops["hop-limit"])
 	require.Zero(t, b.Stats().Errors)
 }
 
@@ -361,5 +362,5 @@ func TestNoRoomForAnError(t *testing.T) {
 		b.Process(pkts, b.now)
 		require.Equal(t, dpr.Drop, pkts[0].Verdict)
 	}
-	require.EqualValues(t, 2, b.Stats().Drops[dpr.HopLimit])
+	require.EqualValues(t, 2, b.Stats().Drops["hop-limit"])
 }

@@ -11,7 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
@@ -62,7 +62,7 @@ func TestLimitsOfPeers(t *testing.T) {
 	}
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "a", MTU: 68}}))
 	require.EqualValues(t, 1, uint16(b.PeerID("a")), "slots are reused, or they would run out")
-	require.False(t, b.AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: 3}, b.now), "a slot after the last")
+	require.False(t, b.AddFlow(&dpr.FlowRecord{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: 3}, b.now), "a slot after the last")
 	require.NoError(t, b.SetServices(nil)) // saves their counters
 	require.NoError(t, b.SetPeers(crowd[1:]))
 }
@@ -134,7 +134,7 @@ func TestAddressesInUseAreNotForgotten(t *testing.T) {
 	require.NoError(t, b.setWebFrontends(append(manyAddrs(2, maxAddrs-3), vip6.Addr())...))
 	b.send(tcpFrom(client6, syn, 0, 0))
 	var frontends []netip.AddrPort
-	for f := range b.Flows(b.now) {
+	for f := range b.DescribeFlows(b.now) {
 		frontends = append(frontends, f.Frontend)
 	}
 	require.ElementsMatch(t, []netip.AddrPort{vip, vip6}, frontends)
@@ -161,17 +161,17 @@ func TestForgottenAddressGetsANewIndex(t *testing.T) {
 }
 
 func TestWhichFlowsMakeRoom(t *testing.T) {
-	for state := range dpr.Unconfirmed + 1 {
+	for state := range flowstate.Unconfirmed + 1 {
 		b := newFixture(t, dpr.Config{MaxFlows: 1})
 		enter := func(port int) bool {
-			return b.AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(port), Frontend: vip}, Peer: b.PeerID("h2"), State: state}, b.now)
+			return b.AddFlow(&dpr.FlowRecord{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(port), Frontend: vip}, Peer: b.PeerID("h2"), State: state}, b.now)
 		}
 		require.True(t, enter(0))
 		evicted := false
 		for port := range 200 { // enough to hit the first flow's shard
 			evicted = evicted || enter(1+port)
 		}
-		require.Equal(t, state != dpr.Established && state != dpr.UDPFlow, evicted, state)
+		require.Equal(t, state != flowstate.Established && state != flowstate.UDPFlow, evicted, state)
 	}
 }
 
@@ -185,6 +185,6 @@ func TestManyCallsAndLongBatchesAreCounted(t *testing.T) {
 	for _, finish := range calls {
 		finish(dpr.NewPackets(1, 0))
 	}
-	require.EqualValues(t, 220, b.Stats().Verdicts[dpr.Drop])
-	require.NotContains(t, b.Stats().Verdicts, dpr.Hold+1)
+	require.EqualValues(t, 220, b.Stats().Verdicts[dpr.Drop.String()])
+	require.NotContains(t, b.Stats().Verdicts, (dpr.Hold + 1).String())
 }

@@ -13,7 +13,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -163,7 +163,7 @@ func (f *modelFlow) advance(flags dprtest.Flags, seq uint32, payload int) {
 }
 
 // applyResponse applies a serving host's response.
-func (m *model) applyResponse(q enginectl.Query, socket tracking.SocketState, peer string, now time.Time) {
+func (m *model) applyResponse(q dpr.FlowQuery, socket tracking.SocketState, peer string, now time.Time) {
 	f := m.flows[q.Client]
 	if f == nil || f.host != peer || f.state == "closed" && (socket == tracking.Gone || f.socketGone) {
 		return
@@ -191,7 +191,7 @@ func (m *model) count(host string) (n int) {
 // machine runs an engine and the model side by side.
 type machine struct {
 	*model
-	queries []enginectl.Query
+	queries []dpr.FlowQuery
 }
 
 func modelClient(n int) netip.AddrPort { return netip.AddrPortFrom(client.Addr(), uint16(1000+n)) }
@@ -238,7 +238,7 @@ func (m *machine) wait(t *rapid.T) {
 	b.advance(time.Duration(rapid.SampledFrom([]int{1, 3, 11, 50, 70}).Draw(t, "seconds")) * time.Second)
 	m.sync(t)
 	m.queries = b.TakeQueries(m.queries)
-	slices.SortFunc(m.queries, func(a, b enginectl.Query) int { // the same order in each run
+	slices.SortFunc(m.queries, func(a, b dpr.FlowQuery) int { // the same order in each run
 		return cmp.Or(cmp.Compare(a.Peer, b.Peer), a.Client.Compare(b.Client))
 	})
 }
@@ -248,7 +248,7 @@ func (m *machine) wait(t *rapid.T) {
 func (m *machine) sync(t *rapid.T) {
 	b := m.bench
 	there := map[netip.AddrPort]dpr.FlowInfo{}
-	for f := range b.Flows(b.now) {
+	for f := range b.DescribeFlows(b.now) {
 		there[f.Client] = f
 	}
 	for from, f := range m.flows {
@@ -259,7 +259,7 @@ func (m *machine) sync(t *rapid.T) {
 			delete(m.flows, from)
 			continue
 		}
-		if f.state == "unconfirmed" && have.State == dpr.Established {
+		if f.state == "unconfirmed" && have.State == flowstate.Established {
 			f.state = "established" // its peer was silent for too long to be queried
 			f.seen = b.now
 		}
@@ -313,7 +313,7 @@ func (m *machine) join(t require.TestingT) {
 func (m *machine) check(t *rapid.T) {
 	m.sync(t)
 	b := m.bench
-	for f := range b.Flows(b.now) {
+	for f := range b.DescribeFlows(b.now) {
 		require.Equal(t, m.flows[f.Client].state, f.State.String(), "%v", f.Client)
 	}
 	for _, host := range m.hosts {
@@ -326,7 +326,7 @@ func (m *machine) check(t *rapid.T) {
 // says. No count may be negative, and all must be 0 at the end.
 func TestModel(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		b := newFixtureWith(t, dpr.Config{MaxFlows: 1000, ErrorsPerSecond: 1_000_000_000}, enginectl.Options{QueryPeers: true})
+		b := newFixtureWith(t, dpr.Config{MaxFlows: 1000, ErrorsPerSecond: 1_000_000_000}, dpr.Options{QueryPeers: true})
 		m := &machine{model: &model{bench: b, flows: map[netip.AddrPort]*modelFlow{}, hosts: []string{"h2", "h3"}}}
 		rt.Repeat(map[string]func(*rapid.T){
 			"send": m.send, "send 2": m.send, "send 3": m.send, "wait": m.wait, "reply": m.reply, "members": m.members, "": m.check,

@@ -6,6 +6,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/carom-dpr/carom/internal/flowstate"
 )
 
 const (
@@ -28,10 +30,10 @@ type sweep struct {
 	lastEndedRound   time.Duration // when the last round began that queried ended flows
 	endedRound       time.Duration // the time since then for this round, or 0 if it makes no such queries
 	sawNew           bool          // the round has seen a flow that has just begun or ended
-	next             func() (flowRecord, bool)
+	next             func() (FlowRecord, bool)
 	stop             func() // nil between rounds
-	seen             [numStates]int32
-	last             [numStates]atomic.Int32 // what the last complete round saw, for Stats
+	seen             [flowstate.Count]int32
+	last             [flowstate.Count]atomic.Int32 // what the last complete round saw, for Stats
 }
 
 // sweepOffloaded queries peers about offloaded flows, and deletes those that are over.
@@ -59,7 +61,7 @@ func (e *Engine) sweepOffloaded(now time.Duration) {
 		s.seen[f.State]++
 		round := s.began - s.lastBegan
 		s.sawNew = s.sawNew || f.Age < sweepInterval
-		if f.State == Closing || f.State == Closed {
+		if f.State == flowstate.Closing || f.State == flowstate.Closed {
 			round = s.endedRound
 		}
 		e.reviewOffloaded(e.view.Load(), w, &f, round) // an earlier view may not have the flow's peer
@@ -68,7 +70,7 @@ func (e *Engine) sweepOffloaded(now time.Duration) {
 
 // begin begins a round.
 func (s *sweep) begin(now time.Duration) {
-	ended := s.last[Closing].Load() + s.last[Closed].Load()
+	ended := s.last[flowstate.Closing].Load() + s.last[flowstate.Closed].Load()
 	postpones := s.sawNew && fewEnded <= ended && ended <= manyEnded && now-s.lastEndedRound < endedQueryInterval
 	s.lastBegan, s.began, s.sawNew, s.endedRound = s.began, now, false, 0
 	if !postpones {
@@ -80,11 +82,11 @@ func (s *sweep) end() {
 	if s.stop != nil {
 		s.stop()
 	}
-	s.next, s.stop, s.seen = nil, nil, [numStates]int32{}
+	s.next, s.stop, s.seen = nil, nil, [flowstate.Count]int32{}
 }
 
 // reviewOffloaded decides about one offloaded flow. round is the time since the last round.
-func (e *Engine) reviewOffloaded(v *view, w *reviewSchedule, f *flowRecord, round time.Duration) {
+func (e *Engine) reviewOffloaded(v *view, w *reviewSchedule, f *FlowRecord, round time.Duration) {
 	p, now := v.peer(f.Peer), time.Duration(e.lastTick.Load())
 	var (
 		peerRemoved  = f.Peer != 0 && p == nil
@@ -95,7 +97,7 @@ func (e *Engine) reviewOffloaded(v *view, w *reviewSchedule, f *flowRecord, roun
 		state: f.State, age: f.Age, idle: f.Idle, round: round, timeout: w.timeout[f.State],
 		presumedOpen: true, abandoned: peerRemoved || serverFailed,
 	}
-	if f.State == Embryonic {
+	if f.State == flowstate.Embryonic {
 		// Its client may repeat the SYN for ever, and so is never idle. And ages are only to the second, but the
 		// repetition of a lost SYN must have had time to arrive.
 		facts.idle, facts.age = f.Age, max(f.Age-time.Second, 0)
@@ -107,11 +109,11 @@ func (e *Engine) reviewOffloaded(v *view, w *reviewSchedule, f *flowRecord, roun
 	case expireFlow:
 		e.cfg.Offload.Delete(f)
 	case queryFlow:
-		e.enqueueQuery(p, now, flowQuery{FlowKey: f.FlowKey, Generation: f.Generation})
+		e.enqueueQuery(p, now, FlowQuery{FlowKey: f.FlowKey, Generation: f.Generation})
 	}
 }
 
 // isServerFailing reports whether the server of an offloaded flow is known to be down.
-func (v *view) isServerFailing(f *flowRecord) bool {
+func (v *view) isServerFailing(f *FlowRecord) bool {
 	return slices.ContainsFunc(v.services, func(s *service) bool { return s != nil && s.Name == f.Service && s.isFailing(v, f.Peer) })
 }

@@ -11,24 +11,24 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
 // install offloads a connection to h2.
-func (c *offloadFixture) install(port int, state dpr.FlowState) {
-	f := enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(port), Frontend: vip}, Peer: c.PeerID("h2")}
+func (c *offloadFixture) install(port int, state flowstate.State) {
+	f := dpr.FlowRecord{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(port), Frontend: vip}, Peer: c.PeerID("h2")}
 	require.True(c.t, c.AddFlow(&f, c.now))
 	c.kernel.flows[f.FlowKey].State, c.sockets[f.Client] = state, tracking.Open
 }
 
 func TestOffloadedFlowsAreListed(t *testing.T) {
 	c := newOffloadFixture(t)
-	c.install(1, dpr.Established)
-	c.install(2, dpr.Established)
+	c.install(1, flowstate.Established)
+	c.install(2, flowstate.Established)
 	require.Equal(t, 2, c.countFlows())
-	for f := range c.Flows(c.now) {
+	for f := range c.DescribeFlows(c.now) {
 		if f.Service == "web" {
 			return
 		}
@@ -39,10 +39,10 @@ func TestOffloadedFlowsAreListed(t *testing.T) {
 func TestOffloadedFlowsAreCountedOnceASecond(t *testing.T) {
 	c := newOffloadFixture(t)
 	c.advance(time.Second)
-	c.install(1, dpr.Established)
+	c.install(1, flowstate.Established)
 	for want := range 2 {
 		c.advance(time.Second / 2)
-		require.Equal(t, want, c.Stats().Flows[dpr.Established])
+		require.Equal(t, want, c.Stats().Flows[flowstate.Established])
 	}
 }
 
@@ -86,8 +86,8 @@ func TestPolicyIsAskedOnceAboutAnOffloadedUDPFlow(t *testing.T) {
 
 func TestOnlyOffloadedUDPFlowsLeaveAFailingServer(t *testing.T) {
 	c := newOffloadFixture(t)
-	c.install(1, dpr.Established)
-	c.install(2, dpr.Embryonic)
+	c.install(1, flowstate.Established)
+	c.install(2, flowstate.Embryonic)
 	c.send(datagram(client, 1, dprtest.Options{}))
 	require.NoError(t, c.SetConstraints("dns", tracking.Constraints{Failing: []string{"h2"}}))
 	c.run(time.Second)
@@ -99,7 +99,7 @@ func TestOnlyOffloadedUDPFlowsLeaveAFailingServer(t *testing.T) {
 
 func TestOffloadedFlowsTimeOutWithoutQueries(t *testing.T) {
 	k := newFakeOffload()
-	b := newFixtureWith(t, dpr.Config{MaxFlows: 1}, enginectl.Options{Offload: k})
+	b := newFixtureWith(t, dpr.Config{MaxFlows: 1}, dpr.Options{Offload: k})
 	b.send(tcp(syn, 0, 0))
 	k.now = k.now.Add(time.Minute)
 	b.advance(time.Minute)
@@ -110,7 +110,7 @@ func TestSweepPausesWhileTheQueryQueueIsFull(t *testing.T) {
 	c := newOffloadFixture(t)
 	c.kernel.room = 4100
 	for port := range c.kernel.room {
-		c.install(1+port, dpr.Closing)
+		c.install(1+port, flowstate.Closing)
 	}
 	c.run(time.Second)
 	require.Equal(t, 4096, c.queried)
@@ -142,8 +142,8 @@ func TestReplacedPolicyGrantsNoQuota(t *testing.T) {
 // No timeout ends an offloaded flow while its peer responds to queries.
 func TestOffloadedFlowOfARemovedServiceEndsWithItsSocket(t *testing.T) {
 	c := newOffloadFixture(t)
-	c.install(1, dpr.Established)
-	c.install(2, dpr.Established)
+	c.install(1, flowstate.Established)
+	c.install(2, flowstate.Established)
 	require.NoError(t, c.SetServices(nil))
 	c.sockets[clientPort(1)] = tracking.Gone
 	c.run(3 * time.Second)
@@ -162,7 +162,7 @@ func TestNoPeerRepliesForALocalPendingFlow(t *testing.T) {
 	c := newOffloadFixture(t)
 	c.choose("self")
 	c.send(tcp(syn, 0, 0))
-	c.install(int(client.Port()), dpr.Established)
+	c.install(int(client.Port()), flowstate.Established)
 	require.Equal(t, dpr.Drop, c.fromPeer("h2", dprtest.TCP(vip, client, dprtest.Options{Flags: ack})).Verdict)
 }
 
@@ -171,7 +171,7 @@ func TestSweepKeepsFlowsOfPeersThatCameMeanwhile(t *testing.T) {
 	require.NoError(t, c.SetPeers(nil))
 	c.kernel.listing = sync.OnceFunc(func() {
 		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2"}}))
-		c.install(1, dpr.Established)
+		c.install(1, flowstate.Established)
 	})
 	c.advance(time.Second)
 	require.Len(t, c.kernel.flows, 1)
@@ -179,7 +179,7 @@ func TestSweepKeepsFlowsOfPeersThatCameMeanwhile(t *testing.T) {
 
 func TestOldOffloadedFlowIsQueriedWhenIdle(t *testing.T) {
 	c := newOffloadFixture(t)
-	c.install(1, dpr.Established)
+	c.install(1, flowstate.Established)
 	for _, f := range c.kernel.flows {
 		f.since = f.since.Add(-time.Hour)
 	}
@@ -212,7 +212,7 @@ func TestQueriesAboutEndedFlowsAreBatched(t *testing.T) {
 		for second := range 30 {
 			for range perSecond {
 				port++
-				c.install(port, dpr.Closing)
+				c.install(port, flowstate.Closing)
 				c.sockets[clientPort(port)] = tracking.Gone
 			}
 			for _, f := range c.kernel.flows { // the newest have ended just before the next round

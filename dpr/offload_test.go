@@ -12,7 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -29,7 +29,7 @@ type fakeOffload struct {
 }
 
 type offloadedFlow struct {
-	enginectl.Flow
+	dpr.FlowRecord
 	since, seen time.Time
 }
 
@@ -39,7 +39,7 @@ func newFakeOffload() *fakeOffload {
 	}
 }
 
-func (k *fakeOffload) Install(f *enginectl.Flow) (known, ok bool) {
+func (k *fakeOffload) Install(f *dpr.FlowRecord) (known, ok bool) {
 	if have := k.flows[f.FlowKey]; have != nil {
 		f.Peer = have.Peer
 		return true, true
@@ -47,9 +47,9 @@ func (k *fakeOffload) Install(f *enginectl.Flow) (known, ok bool) {
 	if len(k.flows) == k.room {
 		return false, false
 	}
-	f.State = dpr.Embryonic
+	f.State = flowstate.Embryonic
 	if f.Proto == dpr.UDP {
-		f.State = dpr.UDPNew
+		f.State = flowstate.UDPNew
 	}
 	k.flows[f.FlowKey] = &offloadedFlow{*f, k.now, k.now}
 	c := k.Counters(k.names[f.Peer], f.Service)
@@ -58,7 +58,7 @@ func (k *fakeOffload) Install(f *enginectl.Flow) (known, ok bool) {
 	return false, true
 }
 
-func (k *fakeOffload) Find(f *enginectl.Flow) bool {
+func (k *fakeOffload) Find(f *dpr.FlowRecord) bool {
 	have := k.flows[f.FlowKey]
 	if have != nil {
 		f.Peer, f.State, f.ISN, f.Relayed = have.Peer, have.State, have.ISN, have.Relayed
@@ -66,24 +66,24 @@ func (k *fakeOffload) Find(f *enginectl.Flow) bool {
 	return have != nil
 }
 
-func (k *fakeOffload) SetRelayed(f *enginectl.Flow)             { k.flows[f.FlowKey].Relayed = true }
-func (k *fakeOffload) ServerISN(*enginectl.Flow) (uint32, bool) { return 0, false }
+func (k *fakeOffload) SetRelayed(f *dpr.FlowRecord)             { k.flows[f.FlowKey].Relayed = true }
+func (k *fakeOffload) ServerISN(*dpr.FlowRecord) (uint32, bool) { return 0, false }
 
-func (k *fakeOffload) Flows() iter.Seq[enginectl.Flow] {
-	return func(yield func(enginectl.Flow) bool) {
+func (k *fakeOffload) Flows() iter.Seq[dpr.FlowRecord] {
+	return func(yield func(dpr.FlowRecord) bool) {
 		if k.listing != nil {
 			k.listing()
 		}
 		for _, f := range maps.Clone(k.flows) {
 			f.Age, f.Idle = k.now.Sub(f.since), k.now.Sub(f.seen)
-			if !yield(f.Flow) {
+			if !yield(f.FlowRecord) {
 				return
 			}
 		}
 	}
 }
 
-func (k *fakeOffload) Delete(f *enginectl.Flow) {
+func (k *fakeOffload) Delete(f *dpr.FlowRecord) {
 	if have := k.flows[f.FlowKey]; have != nil && have.Proto == f.Proto {
 		delete(k.flows, f.FlowKey)
 		k.Counters(k.names[have.Peer], have.Service).Open.Add(-1)
@@ -106,7 +106,7 @@ type offloadFixture struct {
 
 func newOffloadFixture(t *testing.T) *offloadFixture {
 	k := newFakeOffload()
-	c := &offloadFixture{withQueries(newFixtureWith(t, dpr.Config{}, enginectl.Options{QueryPeers: true, Offload: k})), k}
+	c := &offloadFixture{withQueries(newFixtureWith(t, dpr.Config{}, dpr.Options{QueryPeers: true, Offload: k})), k}
 	k.now = c.now
 	for _, peer := range []string{"h2", "h3"} {
 		k.names[c.PeerID(peer)] = peer
@@ -127,11 +127,11 @@ func TestOffload(t *testing.T) {
 	c := newOffloadFixture(t)
 	require.Equal(t, dpr.Local, c.fromNetwork(tcpFrom(clientPort(1), syn, 1, 0)).Verdict)
 	require.Len(t, c.kernel.flows, 1)
-	require.Zero(t, c.Stats().Flows[dpr.Embryonic])
+	require.Zero(t, c.Stats().Flows[flowstate.Embryonic])
 	require.Equal(t, 1, c.openFlows("h2", "web"))
 	require.EqualValues(t, 1, c.Stats().Services["web"].RedirectedOut)
-	for f := range c.Flows(c.now) {
-		require.Equal(t, dpr.FlowInfo{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(1), Frontend: vip}, State: dpr.Embryonic, Peer: "h2"}, f)
+	for f := range c.DescribeFlows(c.now) {
+		require.Equal(t, dpr.FlowInfo{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(1), Frontend: vip}, State: flowstate.Embryonic, Peer: "h2"}, f)
 	}
 
 	t.Run("a reply in fragments of the tunnel", func(t *testing.T) {
@@ -143,7 +143,7 @@ func TestOffload(t *testing.T) {
 		c.choose("h1")
 		require.Equal(t, dpr.Local, c.fromNetwork(tcpFrom(clientPort(2), syn, 1, 0)).Verdict)
 		require.Len(t, c.kernel.flows, 1)
-		require.Equal(t, 1, c.Stats().Flows[dpr.LocalPending], "for a SYN that comes twice")
+		require.Equal(t, 1, c.Stats().Flows[flowstate.LocalPending], "for a SYN that comes twice")
 	})
 	t.Run("what comes up of a known flow", func(t *testing.T) {
 		c.choose("h3")
@@ -156,7 +156,7 @@ func TestOffload(t *testing.T) {
 		require.Len(t, c.kernel.flows, 1)
 		require.EqualValues(t, 1, c.Stats().TableFull)
 		require.EqualValues(t, 2, c.Stats().Services["web"].Served)
-		require.Equal(t, 2, c.Stats().Flows[dpr.LocalPending])
+		require.Equal(t, 2, c.Stats().Flows[flowstate.LocalPending])
 	})
 	t.Run("to its own client", func(t *testing.T) {
 		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3", Addrs: []netip.Addr{clientPort(5).Addr()}}}))
@@ -171,7 +171,7 @@ func TestOffloadQueries(t *testing.T) {
 	c := newOffloadFixture(t)
 	c.fromNetwork(tcpFrom(clientPort(1), syn, 1, 0))
 	flow := c.kernel.flows[dpr.FlowKey{Client: clientPort(1), Frontend: vip}]
-	flow.State = dpr.Established
+	flow.State = flowstate.Established
 	c.sockets[clientPort(1)] = tracking.Open
 
 	c.run(time.Minute)
@@ -179,7 +179,7 @@ func TestOffloadQueries(t *testing.T) {
 	require.InDelta(t, 7, c.queried, 1, "at 2, 4, 8, 16, 32 s, and after 15 and 30 s of silence")
 
 	c.queried = 0
-	flow.State, flow.since = dpr.Closing, c.kernel.now
+	flow.State, flow.since = flowstate.Closing, c.kernel.now
 	c.run(10 * time.Second)
 	require.GreaterOrEqual(t, c.queried, 3, "half closed: at 1, 2, 4, 8 s")
 	require.Len(t, c.kernel.flows, 1)
@@ -197,7 +197,7 @@ func TestOffloadTimeouts(t *testing.T) {
 			c := newOffloadFixture(t)
 			c.unresponsive = unresponsive
 			c.fromNetwork(tcpFrom(clientPort(1), syn, 1, 0))
-			c.kernel.flows[dpr.FlowKey{Client: clientPort(1), Frontend: vip}].State = dpr.Established
+			c.kernel.flows[dpr.FlowKey{Client: clientPort(1), Frontend: vip}].State = flowstate.Established
 			c.sockets[clientPort(1)] = tracking.Open
 			c.run(2*time.Hour + time.Minute)
 			require.Len(t, c.kernel.flows, 1)
@@ -233,7 +233,7 @@ func TestOffloadPeerGone(t *testing.T) {
 	c := newOffloadFixture(t)
 	c.fromNetwork(tcpFrom(clientPort(1), syn, 1, 0))
 	require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h3"}}))
-	for f := range c.Flows(c.now) {
+	for f := range c.DescribeFlows(c.now) {
 		require.True(t, f.PeerGone)
 	}
 	for _, data := range [][]byte{tcpFrom(clientPort(1), ack, 2, 0), tcpFrom(clientPort(1), syn, 1, 0)} {
@@ -298,5 +298,5 @@ func TestRepeatedSYNLeavesAnUnhealthyHost(t *testing.T) {
 	h.setFlags(map[string]lb.Flags{"h1": lb.Unhealthy})
 	h.send(syn, 1000, 0)
 	require.Equal(t, 1, c.openFlows("h2", "web"))
-	require.Zero(t, c.Stats().Flows[dpr.LocalPending])
+	require.Zero(t, c.Stats().Flows[flowstate.LocalPending])
 }

@@ -85,7 +85,7 @@ func TestLaterFragmentsAlone(t *testing.T) {
 	require.Len(t, late, 1)
 	require.Equal(t, dpr.Pass, late[0].Verdict)
 	require.Equal(t, frags[1], late[0].Bytes())
-	require.EqualValues(t, 1, b.Stats().Drops[dpr.FragmentLost])
+	require.EqualValues(t, 1, b.Stats().Drops["fragment-lost"])
 	require.Zero(t, b.DeferredCounts())
 }
 
@@ -247,7 +247,7 @@ func TestErrorsAreRateLimited(t *testing.T) {
 	require.InDelta(t, 65, count(), 1, "a burst")
 	b.now = b.now.Add(time.Second)
 	require.InDelta(t, 10, count(), 1)
-	require.InDelta(t, 2000-75, b.Stats().Drops[dpr.TooBig], 2)
+	require.InDelta(t, 2000-75, b.Stats().Drops["too-big"], 2)
 
 	b = newFixture(t, dpr.Config{})
 	b.fromNetwork(tcp(syn, 1000, 0))

@@ -270,7 +270,7 @@ func (v *view) findPersistentFlow(proto Proto, tuple FlowKey) (key flowtable.Key
 }
 
 // FindTemplate returns the host that the client of a flow is bound to, if the flow was dialled here.
-func (e control) FindTemplate(proto Proto, tuple FlowKey) (host tracking.Candidate, found bool) {
+func (e Control) FindTemplate(proto Proto, tuple FlowKey) (host tracking.Candidate, found bool) {
 	key, r, found := e.view.Load().findPersistentFlow(proto, tuple)
 	if !found {
 		return host, false
@@ -287,7 +287,7 @@ func (e control) FindTemplate(proto Proto, tuple FlowKey) (host tracking.Candida
 
 // RenewTemplate says that a flow is open; host serves it, or this one if that is empty. A client without a template is
 // bound to that host: the flow is older than this engine, or the kernel has served it without the engine.
-func (e control) RenewTemplate(proto Proto, tuple FlowKey, host string, now time.Time) {
+func (e Control) RenewTemplate(proto Proto, tuple FlowKey, host string, now time.Time) {
 	key, r, found := e.view.Load().findPersistentFlow(proto, tuple)
 	if !found {
 		return
@@ -304,7 +304,7 @@ func (e control) RenewTemplate(proto Proto, tuple FlowKey, host string, now time
 // MergeTemplate adds a template that another host has sent, if its service is persistent here, its frontend is known,
 // it is not long overdue and there is room. Of two for one client, a provisional one gives way, and otherwise the one
 // that was used earlier.
-func (e control) MergeTemplate(t *tracking.Template, now time.Time) {
+func (e Control) MergeTemplate(t *tracking.Template, now time.Time) {
 	v := e.view.Load()
 	i := slices.IndexFunc(v.services, func(s *service) bool { return s != nil && s.Name == t.Service })
 	if i < 0 || t.Idle < 0 || t.Idle > 2*v.services[i].loadConstraints().Persistence {
@@ -337,7 +337,7 @@ func (e control) MergeTemplate(t *tracking.Template, now time.Time) {
 }
 
 // Templates iterates over the templates of all services, in no order. No lock is held meanwhile.
-func (e control) Templates(now time.Time) iter.Seq[tracking.Template] {
+func (e Control) Templates(now time.Time) iter.Seq[tracking.Template] {
 	return func(yield func(tracking.Template) bool) {
 		for entry := range e.templates.all() {
 			v := e.view.Load() // the entry's address may be new
@@ -354,7 +354,7 @@ func (e control) Templates(now time.Time) iter.Seq[tracking.Template] {
 
 // ExpireTemplates removes the templates that had been idle for their service's persistence at a time. All flows that
 // were open then must have been passed to RenewTemplate.
-func (e control) ExpireTemplates(at time.Time) {
+func (e Control) ExpireTemplates(at time.Time) {
 	isOver := func(entry *flowtable.Entry) bool {
 		r := constraints{e.view.Load().states[entry.Key.Service].loadConstraints()}
 		return !r.isPersistent() || idleTime(entry, e.millis(at)) >= r.Persistence

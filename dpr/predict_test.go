@@ -14,7 +14,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -28,7 +27,7 @@ func TestPredictionChangesNothing(t *testing.T) {
 			MaxFlows:        100,
 			ErrorsPerSecond: 1_000_000_000,
 		}
-		opts := enginectl.Options{QueryPeers: rapid.Bool().Draw(rt, "confirm")}
+		opts := dpr.Options{QueryPeers: rapid.Bool().Draw(rt, "confirm")}
 		plain, other := newFixtureWith(t, cfg, opts), newFixtureWith(t, cfg, opts)
 		plain.now = other.now // both began at different times
 		peers := func(names []string) {
@@ -87,7 +86,7 @@ func TestPredictionChangesNothing(t *testing.T) {
 
 // respond returns the queries, after a response to each that changes no flow. Which flow a silent peer is queried
 // about depends on the table's secret hash.
-func (b *fixture) respond() []enginectl.Query {
+func (b *fixture) respond() []dpr.FlowQuery {
 	list := b.TakeQueries(nil)
 	for i := range list {
 		b.SetSocketState(&list[i], tracking.Opening, b.now)
@@ -188,7 +187,7 @@ func countError(err error) int64 {
 }
 
 // clients returns the clients of the flows that are queried about.
-func clients(asked []enginectl.Query) (all []netip.AddrPort) {
+func clients(asked []dpr.FlowQuery) (all []netip.AddrPort) {
 	for _, q := range asked {
 		all = append(all, q.Client)
 	}
@@ -208,7 +207,7 @@ func (b *fixture) peerName(id dpr.PeerID) string {
 // flowsByClient returns the flows by client.
 func (b *fixture) flowsByClient() map[netip.AddrPort]dpr.FlowInfo {
 	all := map[netip.AddrPort]dpr.FlowInfo{}
-	for f := range b.Flows(b.now) {
+	for f := range b.DescribeFlows(b.now) {
 		all[f.Client] = f
 	}
 	return all
@@ -251,7 +250,7 @@ func TestLocalAndUnconfirmedFlowsArePredicted(t *testing.T) {
 		c.connect()
 		c.send(tcp(ack, 1, 0), tcpFrom(client6, syn, 0, 0)) // the second leaves its key in the batch
 		require.True(t, c.Predicts(packet(tcp(ack, 1, 0)), c.now), host)
-		require.EqualValues(t, 5, c.Stats().Verdicts[verdict], host)
+		require.EqualValues(t, 5, c.Stats().Verdicts[verdict.String()], host)
 	}
 }
 

@@ -59,7 +59,7 @@ func TestPrefix(t *testing.T) {
 		b.requireForward(b.fromNetwork(dprtest.ICMP(router6, at.Addr(), 2, 0, 1280, dprtest.Options{Payload: quoted[:64]})), where(n))
 	}
 	var known []netip.AddrPort
-	for f := range b.Flows(b.now) {
+	for f := range b.DescribeFlows(b.now) {
 		known = append(known, f.Frontend)
 	}
 	require.ElementsMatch(t, frontends, known)

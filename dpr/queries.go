@@ -5,6 +5,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
@@ -14,7 +15,9 @@ const maxQueries = 4096
 
 // A reviewSchedule has the timeout of each state, and the length of the rounds after which the table's idle flows are
 // reviewed.
-type reviewSchedule struct{ timeout, interval [numStates]time.Duration }
+type reviewSchedule struct {
+	timeout, interval [flowstate.Count]time.Duration
+}
 
 // maxRounds is less than an entry can count.
 const maxRounds = 1 << 15
@@ -23,11 +26,11 @@ const maxRounds = 1 << 15
 func newReviewSchedule(t *Timeouts, canQuery bool) *reviewSchedule {
 	w := &reviewSchedule{interval: t.byClass(), timeout: t.byClass()}
 	for state, limit := range w.timeout {
-		interval := reviewInterval(FlowState(state))
+		interval := reviewInterval(flowstate.State(state))
 		if !canQuery || interval == 0 {
 			continue
 		}
-		if isConfirmed(FlowState(state)) {
+		if isConfirmed(flowstate.State(state)) {
 			interval = min(interval, limit/retriesPerTimeout)
 		}
 		w.interval[state] = min(limit, max(interval, limit/maxRounds, time.Millisecond))
@@ -36,14 +39,14 @@ func newReviewSchedule(t *Timeouts, canQuery bool) *reviewSchedule {
 }
 
 // isConfirmed reports whether a flow of the table gets into the state only if its connection is taken to exist.
-func isConfirmed(s FlowState) bool { return s == Established || s == Closing }
+func isConfirmed(s flowstate.State) bool { return s == flowstate.Established || s == flowstate.Closing }
 
 // A queryQueue holds the flow queries that wait to be sent.
 type queryQueue struct {
 	urgent chan struct{}
 
 	mu     sync.Mutex
-	remote []flowQuery
+	remote []FlowQuery
 	local  []flowtable.Key // for this host's sockets
 }
 
@@ -72,10 +75,10 @@ func (e *Engine) reviewEntry(entry *flowtable.Entry) (flowtable.Class, bool) {
 		return entry.Class(), false
 	case action == establishFlow:
 		entry.SetRenewals(0)
-		return flowtable.Class(Established), true
+		return flowtable.Class(flowstate.Established), true
 	case action == queryFlow && p != nil:
 		tuple := v.outerTuple(&entry.Key)
-		e.enqueueQuery(p, now, flowQuery{FlowKey: tuple})
+		e.enqueueQuery(p, now, FlowQuery{FlowKey: tuple})
 	case action == queryFlow:
 		e.queries.mu.Lock()
 		e.queries.local = append(e.queries.local, entry.Key)
@@ -86,8 +89,8 @@ func (e *Engine) reviewEntry(entry *flowtable.Entry) (flowtable.Class, bool) {
 
 // countRound adds a round to those that an entry has waited, and returns the times that follow from them.
 func (e *Engine) countRound(entry *flowtable.Entry) flowFacts {
-	w, state := e.schedule.Load(), FlowState(entry.Class())
-	busy := state == Unconfirmed && entry.Flags()&flagActive != 0
+	w, state := e.schedule.Load(), flowstate.State(entry.Class())
+	busy := state == flowstate.Unconfirmed && entry.Flags()&flagActive != 0
 	entry.ClearFlags(flagActive)
 	if cycle := uint16(longestPauseUnconfirmed / shortInterval); busy && entry.Renewals() > 2*cycle {
 		entry.SetRenewals(cycle + entry.Renewals()%cycle) // far from its timeout, and in step with its queries
@@ -142,7 +145,7 @@ func (e *Engine) lookUpSockets(keys []flowtable.Key) ([]tracking.SocketState, er
 }
 
 // SocketStates sets states[i] to the state of the connection flows[i], which a peer has redirected here.
-func (e control) SocketStates(flows []FlowKey, states []tracking.SocketState) error {
+func (e Control) SocketStates(flows []FlowKey, states []tracking.SocketState) error {
 	var uncertain []flowtable.Key
 	var at []int
 	v := e.view.Load()
@@ -168,19 +171,19 @@ func socketStateOf(entry *flowtable.Entry) (socket tracking.SocketState, isCerta
 	if entry == nil || entry.Peer() != 0 {
 		return tracking.Gone, true
 	}
-	switch FlowState(entry.Class()) {
-	case Embryonic:
+	switch flowstate.State(entry.Class()) {
+	case flowstate.Embryonic:
 		return tracking.Opening, true
-	case Closed:
+	case flowstate.Closed:
 		return tracking.Gone, entry.Flags()&flagSocketGone != 0
-	case Established:
+	case flowstate.Established:
 		return tracking.Open, entry.Flags()&flagCounted != 0
 	}
 	return tracking.Open, false
 }
 
 // enqueueQuery adds a query for a peer, unless the list is full.
-func (e *Engine) enqueueQuery(p *peer, now time.Duration, q flowQuery) {
+func (e *Engine) enqueueQuery(p *peer, now time.Duration, q FlowQuery) {
 	e.queries.mu.Lock()
 	defer e.queries.mu.Unlock()
 	if len(e.queries.remote) == maxQueries {
@@ -194,7 +197,7 @@ func (e *Engine) enqueueQuery(p *peer, now time.Duration, q flowQuery) {
 
 // TakeQueries appends the queries that are new since the last call to list, and returns it: at most 4096 after each
 // Tick, and none unless Options.QueryPeers is set. If a query or its response gets lost, the query comes again.
-func (e control) TakeQueries(list []flowQuery) []flowQuery {
+func (e Control) TakeQueries(list []FlowQuery) []FlowQuery {
 	e.queries.mu.Lock()
 	defer e.queries.mu.Unlock()
 	list = append(list, e.queries.remote...)
@@ -203,26 +206,28 @@ func (e control) TakeQueries(list []flowQuery) []flowQuery {
 }
 
 // UrgentQueries is signalled when a client waits for the response to one of the queries.
-func (e control) UrgentQueries() <-chan struct{} { return e.queries.urgent }
+func (e Control) UrgentQueries() <-chan struct{} { return e.queries.urgent }
 
 // RedirectedFlows iterates over a query for each connection that a peer serves, as far as this host knows. It leaves
 // out new ones, whose SYN may still be on its way.
-func (e control) RedirectedFlows() iter.Seq[flowQuery] {
-	isOpen := func(s FlowState) bool { return s == Unconfirmed || s == Established || s == Closing }
-	return func(yield func(flowQuery) bool) {
+func (e Control) RedirectedFlows() iter.Seq[FlowQuery] {
+	isOpen := func(s flowstate.State) bool {
+		return s == flowstate.Unconfirmed || s == flowstate.Established || s == flowstate.Closing
+	}
+	return func(yield func(FlowQuery) bool) {
 		if e.cfg.Offload != nil {
 			for f := range e.cfg.Offload.Flows() {
-				if f.Peer != 0 && isOpen(f.State) && !yield(flowQuery{Peer: f.Peer, FlowKey: f.FlowKey, Generation: f.Generation}) {
+				if f.Peer != 0 && isOpen(f.State) && !yield(FlowQuery{Peer: f.Peer, FlowKey: f.FlowKey, Generation: f.Generation}) {
 					return
 				}
 			}
 		}
 		for entry := range e.table.All() {
-			if entry.Peer() == 0 || !isOpen(FlowState(entry.Class())) {
+			if entry.Peer() == 0 || !isOpen(flowstate.State(entry.Class())) {
 				continue
 			}
 			tuple := e.view.Load().outerTuple(&entry.Key)
-			if !yield(flowQuery{Peer: PeerID(entry.Peer()), FlowKey: tuple}) {
+			if !yield(FlowQuery{Peer: PeerID(entry.Peer()), FlowKey: tuple}) {
 				return
 			}
 		}
@@ -233,7 +238,7 @@ func (e control) RedirectedFlows() iter.Seq[flowQuery] {
 // another peer by now. Gone takes the flow out of the counts and lets it expire soon, but its packets still go to the
 // peer. A packet that opens or continues a connection brings the flow back, since it may have been on its way when the
 // peer responded.
-func (e control) SetSocketState(q *flowQuery, socket tracking.SocketState, now time.Time) {
+func (e Control) SetSocketState(q *FlowQuery, socket tracking.SocketState, now time.Time) {
 	v := e.view.Load()
 	p := v.peer(q.Peer)
 	if p == nil || socket == tracking.Unknown {
@@ -249,6 +254,6 @@ func (e control) SetSocketState(q *flowQuery, socket tracking.SocketState, now t
 		}
 	}
 	if socket == tracking.Gone && e.cfg.Offload != nil { // even if the service was removed: no timeout ends the flow
-		e.cfg.Offload.Delete(&flowRecord{Proto: TCP, FlowKey: q.FlowKey, Peer: q.Peer, Generation: q.Generation})
+		e.cfg.Offload.Delete(&FlowRecord{Proto: TCP, FlowKey: q.FlowKey, Peer: q.Peer, Generation: q.Generation})
 	}
 }

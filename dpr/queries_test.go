@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -21,7 +21,7 @@ type queryFixture struct {
 }
 
 func newQueryFixture(t *testing.T, cfg dpr.Config) *queryFixture {
-	return withQueries(newFixtureWith(t, cfg, enginectl.Options{QueryPeers: true}))
+	return withQueries(newFixtureWith(t, cfg, dpr.Options{QueryPeers: true}))
 }
 
 func withQueries(b *fixture) *queryFixture {
@@ -62,7 +62,7 @@ func (c *queryFixture) warmUpPeer() {
 }
 
 func (c *queryFixture) state(from netip.AddrPort) string {
-	for f := range c.Flows(c.now) {
+	for f := range c.DescribeFlows(c.now) {
 		if f.Client == from {
 			return f.State.String()
 		}
@@ -266,7 +266,7 @@ func TestConfirmationSurvivesLoss(t *testing.T) {
 	require.Equal(t, flows/2, c.openFlows("h2", "web"))
 	c.unresponsive = false
 	c.run(30 * time.Second)
-	require.Equal(t, flows/2, c.Stats().Flows[dpr.Established])
+	require.Equal(t, flows/2, c.Stats().Flows[flowstate.Established])
 	require.Equal(t, flows/2, c.countFlows())
 }
 
@@ -283,7 +283,7 @@ func TestConfirmedFlowsAreNeverEvicted(t *testing.T) {
 		c.fromNetwork(tcpFrom(from, ack, 2, 0))
 	}
 	c.run(2 * time.Second)
-	require.Equal(t, real, c.Stats().Flows[dpr.Established])
+	require.Equal(t, real, c.Stats().Flows[flowstate.Established])
 	for n := range 20_000 {
 		forged := netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, byte(n >> 8), byte(n)}), 999)
 		c.fromNetwork(tcpFrom(forged, syn, 1, 0))
@@ -292,7 +292,7 @@ func TestConfirmedFlowsAreNeverEvicted(t *testing.T) {
 			c.run(500 * time.Millisecond)
 		}
 	}
-	require.Equal(t, real, c.Stats().Flows[dpr.Established])
+	require.Equal(t, real, c.Stats().Flows[flowstate.Established])
 	for n := range real {
 		c.choose("h3")
 		c.requireForward(c.fromNetwork(tcpFrom(clientPort(1000+n), ack, 2, 1)), "h2")
@@ -309,15 +309,15 @@ func TestResponsesThatMatchNoFlow(t *testing.T) {
 	c.fromNetwork(tcp(syn, 1000, 0))
 	c.fromNetwork(tcp(ack, 1001, 0))
 	c.run(2 * time.Second)
-	q := enginectl.Query{Peer: c.PeerID("h2"), FlowKey: dpr.FlowKey{Client: client, Frontend: vip}}
-	for name, change := range map[string]func(*enginectl.Query){
-		"another peer's":      func(q *enginectl.Query) { q.Peer = c.PeerID("h3") },
-		"no peer's":           func(q *enginectl.Query) { q.Peer = 77 },
-		"no flow's":           func(q *enginectl.Query) { q.Client = client6 },
-		"no service's":        func(q *enginectl.Query) { q.Frontend = netip.AddrPortFrom(vip.Addr(), 81) },
-		"of no address":       func(q *enginectl.Query) { q.Frontend = netip.AddrPort{} },
-		"a datagram's":        func(q *enginectl.Query) { q.Frontend = dns },
-		"about nobody at all": func(q *enginectl.Query) { *q = enginectl.Query{} },
+	q := dpr.FlowQuery{Peer: c.PeerID("h2"), FlowKey: dpr.FlowKey{Client: client, Frontend: vip}}
+	for name, change := range map[string]func(*dpr.FlowQuery){
+		"another peer's":      func(q *dpr.FlowQuery) { q.Peer = c.PeerID("h3") },
+		"no peer's":           func(q *dpr.FlowQuery) { q.Peer = 77 },
+		"no flow's":           func(q *dpr.FlowQuery) { q.Client = client6 },
+		"no service's":        func(q *dpr.FlowQuery) { q.Frontend = netip.AddrPortFrom(vip.Addr(), 81) },
+		"of no address":       func(q *dpr.FlowQuery) { q.Frontend = netip.AddrPort{} },
+		"a datagram's":        func(q *dpr.FlowQuery) { q.Frontend = dns },
+		"about nobody at all": func(q *dpr.FlowQuery) { *q = dpr.FlowQuery{} },
 	} {
 		lie := q
 		change(&lie)
@@ -348,7 +348,7 @@ func TestAddedFlows(t *testing.T) {
 	c := newQueryFixture(t, dpr.Config{})
 	c.choose("self") // a new flow would be served here
 	c.sockets[client] = tracking.Open
-	f := enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: c.PeerID("h2"), State: dpr.Established}
+	f := dpr.FlowRecord{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: c.PeerID("h2"), State: flowstate.Established}
 	require.True(t, c.AddFlow(&f, c.now))
 	require.True(t, c.AddFlow(&f, c.now), "it is there already")
 	require.Equal(t, 1, c.openFlows("h2", "web"))
@@ -374,7 +374,7 @@ func TestAddedFlowWasChosenElsewhere(t *testing.T) {
 	c := newQueryFixture(t, dpr.Config{})
 	c.choose("h3")
 	c.requireForward(c.fromNetwork(tcpFrom(client, syn, 1, 0)), "h3")
-	f := enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: c.PeerID("h2"), State: dpr.Established}
+	f := dpr.FlowRecord{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: c.PeerID("h2"), State: flowstate.Established}
 	require.True(t, c.AddFlow(&f, c.now))
 	c.requireForward(c.fromNetwork(tcpFrom(client, ack, 7_000_000, 10)), "h2")
 	f.Peer = c.PeerID("h3")
@@ -399,7 +399,7 @@ func TestResetThatTheServerIgnores(t *testing.T) {
 
 	offloaded := newOffloadFixture(t)
 	offloaded.fromNetwork(tcpFrom(client, syn, 1000, 0))
-	offloaded.kernel.flows[dpr.FlowKey{Client: client, Frontend: vip}].State = dpr.Closing // as after any reset
+	offloaded.kernel.flows[dpr.FlowKey{Client: client, Frontend: vip}].State = flowstate.Closing // as after any reset
 	offloaded.sockets[client] = tracking.Open
 	offloaded.run(time.Hour)
 	require.Len(t, offloaded.kernel.flows, 1)

@@ -9,7 +9,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
@@ -27,7 +27,7 @@ type handshake struct {
 func eachFamily(t *testing.T, test func(t *testing.T, h handshake)) {
 	for name, ends := range map[string]dpr.FlowKey{"IPv4": {Client: client, Frontend: vip}, "IPv6": {Client: client6, Frontend: vip6}} {
 		t.Run(name, func(t *testing.T) {
-			test(t, handshake{newFixtureWith(t, dpr.Config{}, enginectl.Options{QueryPeers: true}), ends.Client, ends.Frontend})
+			test(t, handshake{newFixtureWith(t, dpr.Config{}, dpr.Options{QueryPeers: true}), ends.Client, ends.Frontend})
 		})
 	}
 }
@@ -240,7 +240,7 @@ func TestRescuedLocalFlowIsClaimedOnlyForItsHandshake(t *testing.T) {
 	x.choose("h2")
 	h, ends := handshake{x.fixture, client, vip}, dpr.FlowKey{Client: client, Frontend: vip}
 	require.Equal(t, dpr.Local, h.leaveH2().Verdict)
-	require.Equal(t, map[enginectl.Flow]bool{{Proto: dpr.TCP, FlowKey: ends, Inner: ends}: true}, x.kernel.claims)
+	require.Equal(t, map[dpr.FlowRecord]bool{{Proto: dpr.TCP, FlowKey: ends, Inner: ends}: true}, x.kernel.claims)
 	p := x.fromNetwork(h.accept(77))
 	require.Equal(t, []any{dpr.Transmit, h.accept(77)}, []any{p.Verdict, p.Bytes()})
 	require.Equal(t, dpr.Local, h.send(ack, 1001, 78).Verdict)
@@ -252,7 +252,7 @@ func TestRescuedLocalFlowIsClaimedOnlyForItsHandshake(t *testing.T) {
 func TestInheritedHandshakeIsRescued(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		ends := dpr.FlowKey{Client: h.from, Frontend: h.to}
-		require.True(t, h.AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: ends, Peer: h.PeerID("h2"), State: dpr.Unconfirmed}, h.now))
+		require.True(t, h.AddFlow(&dpr.FlowRecord{Proto: dpr.TCP, FlowKey: ends, Peer: h.PeerID("h2"), State: flowstate.Unconfirmed}, h.now))
 		h.advance(2 * time.Second)
 		h.SetSocketState(&h.TakeQueries(nil)[0], tracking.Opening, h.now)
 		h.send(syn, 1000, 0)

@@ -78,7 +78,7 @@ func TestTakeDeferredRespectsBufferSizes(t *testing.T) {
 		require.Equal(t, 1, b.TakeDeferred(pkts, b.now))
 		require.Equal(t, want, pkts[0].Verdict)
 	}
-	require.EqualValues(t, 1, b.Stats().Drops[dpr.FragmentLost])
+	require.EqualValues(t, 1, b.Stats().Drops["fragment-lost"])
 }
 
 func TestEachFragmentKeepsItsDatagramKnown(t *testing.T) {

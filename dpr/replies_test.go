@@ -10,7 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 )
 
 // In these tests this host serves flows for another one. Clients dial the other one at vip
@@ -35,7 +35,7 @@ func newServingHost(t *testing.T) *fixture {
 		{Name: "other", Addrs: []netip.Addr{netip.MustParseAddr("198.51.100.3")}},
 		{Name: "entry", Addrs: []netip.Addr{vip.Addr(), vip6.Addr()}, MTU: tunnelMTU},
 	}))
-	return &fixture{t: t, Engine: e, Control: enginectl.Of(e), now: time.Now()}
+	return &fixture{t: t, Control: e.Control(), now: time.Now()}
 }
 
 const tunnelMTU = 1500 - 48 - 4
@@ -116,7 +116,7 @@ func TestServingHostLearnsWhatFits(t *testing.T) {
 // The entry host transmits replies only for flows that it redirected to the peer that sends them.
 func TestEntryHostTransmitsReplies(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
-		b := newFixtureWith(t, dpr.Config{}, enginectl.Options{QueryPeers: true})
+		b := newFixtureWith(t, dpr.Config{}, dpr.Options{QueryPeers: true})
 		b.requireForward(b.fromNetwork(tcpFrom(x.client, syn, 1000, 0)), "h2")
 		b.requireForward(b.fromNetwork(datagram(x.client, 10, dprtest.Options{})), "h2")
 		for _, reply := range [][]byte{
@@ -132,10 +132,10 @@ func TestEntryHostTransmitsReplies(t *testing.T) {
 		}
 		elsewhere := netip.AddrPortFrom(x.client.Addr(), 5)
 		require.Equal(t, dpr.Drop, b.fromPeer("h2", dprtest.TCP(x.tcp, elsewhere, dprtest.Options{Flags: ack})).Verdict)
-		require.EqualValues(t, 3, b.Stats().Drops[dpr.Unsolicited])
-		require.EqualValues(t, 2, b.Stats().Verdicts[dpr.Transmit])
+		require.EqualValues(t, 3, b.Stats().Drops["unsolicited"])
+		require.EqualValues(t, 2, b.Stats().Verdicts[dpr.Transmit.String()])
 		require.Equal(t, dpr.Drop, b.fromPeer("h2", dprtest.TCP(netip.AddrPortFrom(x.tcp.Addr(), 81), x.client, dprtest.Options{Flags: ack})).Verdict)
-		require.EqualValues(t, 1, b.Stats().Drops[dpr.NotService])
+		require.EqualValues(t, 1, b.Stats().Drops["not-service"])
 		b.choose("self")
 		b.fromNetwork(tcpFrom(elsewhere, syn, 1, 0))
 		require.Equal(t, dpr.Drop, b.fromPeer("h2", dprtest.TCP(x.tcp, elsewhere, dprtest.Options{Flags: ack})).Verdict, "served here")
@@ -151,7 +151,7 @@ func TestRepliesEndAtTheEntryHost(t *testing.T) {
 		last := dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: ack, TTL: 1})
 		p := b.fromPeer("h2", last)
 		require.Equal(t, dpr.Drop, p.Verdict)
-		require.EqualValues(t, 1, b.Stats().Drops[dpr.HopLimit])
+		require.EqualValues(t, 1, b.Stats().Drops["hop-limit"])
 		both := newServingHost(t)
 		for range 70 {
 			require.Equal(t, dpr.Drop, both.fromPeer("other", dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: ack})).Verdict)
@@ -162,40 +162,40 @@ func TestRepliesEndAtTheEntryHost(t *testing.T) {
 // The flow follows the server's packets: data opens the connection, a reset ends it.
 func TestEntryHostFollowsTheServer(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
-		b := newFixtureWith(t, dpr.Config{}, enginectl.Options{QueryPeers: true})
+		b := newFixtureWith(t, dpr.Config{}, dpr.Options{QueryPeers: true})
 		reply := func(flags dprtest.Flags, toSeq uint32, n int) dpr.Packet {
 			return b.fromPeer("h2", dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: flags, Seq: 10, Ack: toSeq, Payload: make([]byte, n)}))
 		}
-		in := func(s dpr.FlowState) int { return b.Stats().Flows[s] }
+		in := func(s flowstate.State) int { return b.Stats().Flows[s] }
 		b.fromNetwork(tcpFrom(x.client, syn, 1000, 0))
 		reply(syn|ack, 1001, 0)
-		require.Equal(t, 1, in(dpr.Embryonic))
+		require.Equal(t, 1, in(flowstate.Embryonic))
 		b.fromNetwork(tcpFrom(x.client, ack, 1001, 0))
 		reply(ack, 1001, 0)
-		require.Equal(t, 1, in(dpr.Unconfirmed), "an ACK may be the reply to a forger's")
+		require.Equal(t, 1, in(flowstate.Unconfirmed), "an ACK may be the reply to a forger's")
 		reply(ack, 1001, 10)
-		require.Equal(t, 1, in(dpr.Established))
+		require.Equal(t, 1, in(flowstate.Established))
 		reply(rstAck, 1001+1<<20, 0)
-		require.Equal(t, 1, in(dpr.Established), "a reset that is not for it")
+		require.Equal(t, 1, in(flowstate.Established), "a reset that is not for it")
 		reply(rstAck, 1001, 0)
-		require.Equal(t, 1, in(dpr.Closing), "a firewall may have sent it")
+		require.Equal(t, 1, in(flowstate.Closing), "a firewall may have sent it")
 		require.Zero(t, b.openFlows("h2", "web"))
 		b.fromNetwork(tcpFrom(x.client, ack, 1001, 5))
-		require.Equal(t, 1, in(dpr.Unconfirmed), "the client goes on")
+		require.Equal(t, 1, in(flowstate.Unconfirmed), "the client goes on")
 		require.Equal(t, 1, b.openFlows("h2", "web"))
 		reply(finAck, 1001, 0)
-		require.Equal(t, 1, in(dpr.Established))
+		require.Equal(t, 1, in(flowstate.Established))
 		b.fromNetwork(tcpFrom(x.client, finAck, 1006, 0))
 		for range 3 { // a half-closed transfer
 			b.advance(3 * time.Minute)
 			require.Equal(t, dpr.Transmit, reply(ack, 1007, 100).Verdict)
 		}
-		require.Equal(t, 1, in(dpr.Closing))
+		require.Equal(t, 1, in(flowstate.Closing))
 
 		b.fromNetwork(datagram(x.client, 10, dprtest.Options{}))
-		require.Equal(t, 1, in(dpr.UDPNew))
+		require.Equal(t, 1, in(flowstate.UDPNew))
 		b.fromPeer("h2", dprtest.UDP(x.udp, x.client, dprtest.Options{}))
-		require.Equal(t, 1, in(dpr.UDPFlow))
+		require.Equal(t, 1, in(flowstate.UDPFlow))
 	})
 }
 
@@ -272,7 +272,7 @@ func TestICMPErrorsOfTunnelledFlows(t *testing.T) {
 		require.Equal(t, dpr.Transmit, p.Verdict)
 		require.NoError(t, dprtest.Check(p.Bytes()))
 		require.Equal(t, dpr.Drop, b.fromPeer("h3", refused).Verdict)
-		require.EqualValues(t, 2, b.Stats().Drops[dpr.Unsolicited])
+		require.EqualValues(t, 2, b.Stats().Drops["unsolicited"])
 
 		reply := dprtest.UDP(x.udp, x.client, dprtest.Options{})
 		from := router

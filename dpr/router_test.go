@@ -18,7 +18,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -217,7 +216,7 @@ func TestRouterEndsWithAFailingWriter(t *testing.T) {
 		defer cancel()
 		r := &dpr.Router{Engine: b.Engine, Devices: []dpr.Device{device}, Uplinks: []dpr.Device{uplink}, Replies: failingWriter{}}
 		require.ErrorIs(t, r.Run(ctx), io.ErrShortWrite)
-		require.EqualValues(t, 1, b.Stats().Verdicts[dpr.Transmit], "only the reply needed the writer")
+		require.EqualValues(t, 1, b.Stats().Verdicts[dpr.Transmit.String()], "only the reply needed the writer")
 	})
 }
 
@@ -244,7 +243,7 @@ func TestRouterWithOnlyADevice(t *testing.T) {
 		}()
 		time.AfterFunc(11*time.Second, func() { device.Close() })
 		require.NoError(t, (&dpr.Router{Engine: b.Engine, Devices: []dpr.Device{device}}).Run(t.Context()), "closing is no failure")
-		require.EqualValues(t, 2, b.Stats().Verdicts[dpr.Forward], "a buffer's last peer is not the next packet's sender")
+		require.EqualValues(t, 2, b.Stats().Verdicts[dpr.Forward.String()], "a buffer's last peer is not the next packet's sender")
 		require.Zero(t, b.countFlows(), "the router lets flows expire")
 	})
 }
@@ -299,7 +298,7 @@ var (
 
 // slowSockets is a Steering whose sockets take long to look up, as in a flood of SYNs.
 type slowSockets struct {
-	enginectl.Steering
+	dpr.Steering
 	asked atomic.Bool
 }
 
@@ -315,7 +314,7 @@ func (s *slowSockets) SocketStates(inner []dpr.FlowKey) ([]tracking.SocketState,
 func TestHeartbeatGoesOnDuringASlowTick(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		beats, sockets := 0, new(slowSockets)
-		b := newFixtureWith(t, small, enginectl.Options{Steering: sockets, QueryPeers: true})
+		b := newFixtureWith(t, small, dpr.Options{Steering: sockets, QueryPeers: true})
 		b.choose("self")
 		b.send(tcp(syn, 0, 0))
 		r := &dpr.Router{Engine: b.Engine, Devices: []dpr.Device{newPipe()}, Heartbeat: func(time.Time) { beats++ }}

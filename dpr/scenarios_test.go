@@ -10,6 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
@@ -33,7 +34,7 @@ func TestHalfOpenFlood(t *testing.T) {
 			b.requireForward(b.fromNetwork(tcpFrom(clientPort(2000+n), ack, 2, 0)), "h2")
 		}
 	}
-	require.Equal(t, real+opened, b.Stats().Flows[dpr.Established])
+	require.Equal(t, real+opened, b.Stats().Flows[flowstate.Established])
 	require.LessOrEqual(t, b.countFlows(), table)
 	b.advance(61 * time.Second)
 	require.Equal(t, real+opened, b.countFlows())
@@ -87,7 +88,7 @@ func TestOutOfWindow(t *testing.T) {
 		require.Equal(t, 1, b.openFlows("h2", "web"))
 	}
 	b.requireForward(b.fromNetwork(tcp(ack, 1001, 10)), "h2")
-	require.Equal(t, 1, b.Stats().Flows[dpr.Established])
+	require.Equal(t, 1, b.Stats().Flows[flowstate.Established])
 }
 
 // Either the server closes its half, and this host sees only the client's ACK of that. Or
@@ -132,7 +133,7 @@ func TestHalfClosedFlowsLeave(t *testing.T) {
 		b.requireForward(b.fromNetwork(tcpFrom(clientPort(2000+n), ack, 2, 0)), "h2")
 	}
 	require.Zero(t, b.Stats().TableFull)
-	require.Equal(t, 500, b.Stats().Flows[dpr.Established])
+	require.Equal(t, 500, b.Stats().Flows[flowstate.Established])
 }
 
 func TestDatagramsOfADeadHostMove(t *testing.T) {
@@ -172,7 +173,7 @@ func TestEverySYNOpens(t *testing.T) {
 			b.requireForward(b.fromNetwork(in), "h2")
 			next := uint32(1001 + len(o.Payload))
 			b.requireForward(b.fromNetwork(tcp(ack, next, 10)), "h2")
-			require.Equal(t, 1, b.Stats().Flows[dpr.Established])
+			require.Equal(t, 1, b.Stats().Flows[flowstate.Established])
 			require.Equal(t, 1, b.openFlows("h2", "web"))
 		})
 	}
@@ -209,7 +210,7 @@ func TestSimultaneousOpen(t *testing.T) {
 	b.requireForward(b.fromNetwork(tcp(syn|ack, 1000, 0)), "h2")
 	b.requireForward(b.fromNetwork(tcp(ack, 1001, 10)), "h2")
 	require.Equal(t, 1, b.openFlows("h2", "web"))
-	require.Equal(t, 1, b.Stats().Flows[dpr.Established])
+	require.Equal(t, 1, b.Stats().Flows[flowstate.Established])
 }
 
 // A host may open connections from its frontend address. Replies to them belong to no flow, and their port to no

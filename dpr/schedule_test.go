@@ -7,7 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -55,9 +55,9 @@ func TestPeerThatCannotTellCountsAsSilent(t *testing.T) {
 	c := newQueryFixture(t, small)
 	c.connect()
 	c.roundsQueried(30, time.Second, tracking.Unknown)
-	require.Equal(t, dpr.Unconfirmed, c.onlyFlow().State, "an idle flow may still be evicted")
+	require.Equal(t, flowstate.Unconfirmed, c.onlyFlow().State, "an idle flow may still be evicted")
 	c.roundsQueried(30, time.Second, tracking.Unknown)
-	require.Equal(t, dpr.Established, c.onlyFlow().State)
+	require.Equal(t, flowstate.Established, c.onlyFlow().State)
 }
 
 func TestNewTimeoutsApplyWithQueries(t *testing.T) {
@@ -75,9 +75,9 @@ func TestDataCountsAsConfirmationOnlyAtTheEndOfARound(t *testing.T) {
 	c.connect()
 	c.roundsQueried(30, time.Second, tracking.Unknown)
 	c.send(tcp(ack, 1, 10))
-	require.Equal(t, dpr.Unconfirmed, c.onlyFlow().State)
+	require.Equal(t, flowstate.Unconfirmed, c.onlyFlow().State)
 	c.advance(time.Second)
-	require.Equal(t, dpr.Established, c.onlyFlow().State)
+	require.Equal(t, flowstate.Established, c.onlyFlow().State)
 	require.Zero(t, c.onlyFlow().Idle)
 }
 
@@ -89,10 +89,10 @@ func TestHalfClosedFlowIsQueriedOncePerTimeout(t *testing.T) {
 
 func TestResponsesEndNoFlowFromWhenTheServiceWasUDP(t *testing.T) {
 	b := newFixture(t, small)
-	require.True(t, b.AddFlow(&enginectl.Flow{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: client, Frontend: dns}, Peer: b.PeerID("h2"), State: dpr.UDPFlow}, b.now))
+	require.True(t, b.AddFlow(&dpr.FlowRecord{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: client, Frontend: dns}, Peer: b.PeerID("h2"), State: flowstate.UDPFlow}, b.now))
 	require.NoError(t, b.SetServices([]dpr.Service{service("dns", dns.Port(), dns.Addr())}))
-	b.SetSocketState(&enginectl.Query{Peer: b.PeerID("h2"), FlowKey: dpr.FlowKey{Client: client, Frontend: dns}}, tracking.Gone, b.now)
-	require.Equal(t, dpr.UDPFlow, b.onlyFlow().State)
+	b.SetSocketState(&dpr.FlowQuery{Peer: b.PeerID("h2"), FlowKey: dpr.FlowKey{Client: client, Frontend: dns}}, tracking.Gone, b.now)
+	require.Equal(t, flowstate.UDPFlow, b.onlyFlow().State)
 }
 
 func TestResetFlowIsQueriedBeforeItExpires(t *testing.T) {

@@ -59,7 +59,7 @@ func (s sender) forwardToPeer(p *Packet, j *job, to *peer, mtu int) {
 // limit is used up, the packet is dropped without an ICMP error, since it came from a peer.
 func (s sender) transmit(p *Packet, h *header.Packet) {
 	if h.HopLimit <= 1 {
-		s.drop(p, HopLimit)
+		s.drop(p, dropHopLimit)
 		return
 	}
 	s.decrementTTL(p, h)
@@ -70,13 +70,13 @@ func (s sender) transmit(p *Packet, h *header.Packet) {
 // is dropped.
 func (s sender) passOrDrop(p *Packet) {
 	if p.Peer != 0 {
-		s.drop(p, NotService)
+		s.drop(p, dropNotService)
 		return
 	}
 	p.Verdict = Pass
 }
 
-func (s sender) drop(p *Packet, r Reason) {
+func (s sender) drop(p *Packet, r dropReason) {
 	p.Verdict = Drop
 	s.count[firstReason+int(r)]++
 }
@@ -138,7 +138,7 @@ func (s sender) fragmentToFit(p *Packet, mtu int) {
 	for at := room; at < length; at += room {
 		later := deferredPacket{verdict: p.Verdict, peer: p.Peer, mode: p.Mode}
 		if !s.ready.push(later, func(b []byte) []byte { return header.AppendFragment(b, ip, at, room) }) {
-			s.count[firstReason+int(FragmentLost)]++
+			s.count[firstReason+int(dropFragmentLost)]++
 			break
 		}
 	}
@@ -154,7 +154,7 @@ func (s sender) replyTooBig(p *Packet, h *header.Packet, mtu int) {
 	if h.Version == 6 {
 		f = header.ICMPFields{Type: header.ICMPv6TooBig, Rest: uint32(mtu)}
 	}
-	s.replyICMPError(p, h, TooBig, f)
+	s.replyICMPError(p, h, dropTooBig, f)
 }
 
 // replyTimeExceeded tells the sender that the packet's TTL or hop limit is used up.
@@ -163,7 +163,7 @@ func (s sender) replyTimeExceeded(p *Packet, h *header.Packet) {
 	if h.Version == 6 {
 		f.Type = header.ICMPv6TimeExceeded
 	}
-	s.replyICMPError(p, h, HopLimit, f)
+	s.replyICMPError(p, h, dropHopLimit, f)
 }
 
 // The most that an ICMP error quotes of a packet, in bytes. It keeps the error within 576
@@ -176,7 +176,7 @@ const (
 // replyICMPError turns the packet into an ICMP error about itself, in place: the quoted part stays where it is and the
 // new headers go into the headroom. If too many errors were sent already, or the packet must get no reply, it is
 // dropped for the given reason.
-func (s sender) replyICMPError(p *Packet, h *header.Packet, reason Reason, f header.ICMPFields) {
+func (s sender) replyICMPError(p *Packet, h *header.Packet, reason dropReason, f header.ICMPFields) {
 	if h.FragOffset > 0 || h.IsICMPError() || !s.mayReply(h) {
 		s.drop(p, reason)
 		return
@@ -201,7 +201,7 @@ func (s sender) replyICMPError(p *Packet, h *header.Packet, reason Reason, f hea
 // refuse replies to a SYN with a reset, and drops all other packets.
 func (s sender) refuse(p *Packet, h *header.Packet) {
 	if !isSYN(h) || !s.mayReply(h) {
-		s.drop(p, Refused)
+		s.drop(p, dropRefused)
 		return
 	}
 	s.replyReset(p, h)

@@ -26,7 +26,7 @@ func TestNumberOfFragments(t *testing.T) {
 		}
 		require.Len(t, b.takeDeferred(), tt.extra)
 		require.Zero(t, b.DeferredCounts())
-		require.EqualValues(t, tt.lost, b.Stats().Drops[dpr.FragmentLost])
+		require.EqualValues(t, tt.lost, b.Stats().Drops["fragment-lost"])
 	}
 }
 

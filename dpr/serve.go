@@ -3,6 +3,7 @@ package dpr
 import (
 	"net/netip"
 
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
@@ -37,9 +38,9 @@ func (d *decider) serveRedirected(p *Packet, j *job, shard *flowtable.Shard, ent
 // updateReturnPath makes a flow's replies go back through the tunnel if its entry host asks for that. They stay there
 // when it no longer asks: only a handshake can show that direct replies get through.
 func (d *decider) updateReturnPath(entry *flowtable.Entry, p *Packet, h *header.Packet) {
-	state := FlowState(entry.Class())
-	inHandshake := state == Embryonic || isSYN(h) && (state == Closing || state == Closed)
-	isAsked := p.Mode >= TunnelSymmetric
+	state := flowstate.State(entry.Class())
+	inHandshake := state == flowstate.Embryonic || isSYN(h) && (state == flowstate.Closing || state == flowstate.Closed)
+	isAsked := p.Mode >= TunnelAndBack
 	if isAsked == (entry.Flags()&flagRelayed != 0) || !isAsked && !inHandshake {
 		return
 	}
@@ -87,7 +88,7 @@ func (d *decider) serveLocally(p *Packet, j *job, shard *flowtable.Shard, former
 	if movesAddr || f.inner.ClientPort != h.SrcPort {
 		f.start.Flags |= flagTranslated
 	}
-	if p.Mode >= TunnelSymmetric {
+	if p.Mode >= TunnelAndBack {
 		f.start.Flags |= flagRelayed
 	}
 	wanted := f.inner
@@ -119,7 +120,7 @@ func (d *decider) serveLocally(p *Packet, j *job, shard *flowtable.Shard, former
 // It cannot if the flow needs translation: to another address, or because another flow has its inner tuple.
 func (s sender) deliverUnrecorded(p *Packet, h *header.Packet, inner *flowtable.Key, movesAddr bool) bool {
 	if movesAddr || s.engine.isReserved(inner) {
-		s.drop(p, NoNATEntry)
+		s.drop(p, dropNoNATEntry)
 		return false
 	}
 	s.deliverLocal(p, h)

@@ -98,7 +98,7 @@ func TestAddressesThatChangeForEver(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	b.choose("self")
 	require.Equal(t, dpr.Local, b.fromNetwork(tcp(syn, 1, 0)).Verdict)
-	was := slices.Collect(b.Flows(b.now))
+	was := slices.Collect(b.DescribeFlows(b.now))
 	web := dpr.Service{Name: "web", Proto: dpr.TCP, Port: 80}
 	next := netip.MustParseAddr("10.0.0.0")
 	for range 50 {
@@ -109,11 +109,11 @@ func TestAddressesThatChangeForEver(t *testing.T) {
 		}
 		require.NoError(t, b.SetServices([]dpr.Service{web}))
 	}
-	require.Equal(t, was, slices.Collect(b.Flows(b.now)))
+	require.Equal(t, was, slices.Collect(b.DescribeFlows(b.now)))
 	last := netip.AddrPortFrom(next, 80)
 	require.Equal(t, dpr.Local, b.fromNetwork(dprtest.TCP(client, last, dprtest.Options{Flags: syn})).Verdict)
 	var frontends []netip.AddrPort
-	for f := range b.Flows(b.now) {
+	for f := range b.DescribeFlows(b.now) {
 		frontends = append(frontends, f.Frontend)
 	}
 	require.ElementsMatch(t, []netip.AddrPort{vip, last}, frontends)

@@ -96,7 +96,7 @@ func (c *balancer) takeError(service string) error {
 
 // SetConstraints tells the engine what a snapshot cannot say about the hosts of a service. Each call replaces the one
 // before. The engine keeps the map and the lists: do not change them.
-func (e control) SetConstraints(service string, c tracking.Constraints) error {
+func (e Control) SetConstraints(service string, c tracking.Constraints) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	s := e.view.Load().serviceNamed(service, e.serviceIndex)
@@ -162,7 +162,7 @@ func (v *view) refreshBalancers() {
 
 // Hash returns what policies see of a flow. It is the same on all hosts that have the same
 // Config.Seed.
-func (e control) Hash(proto Proto, key FlowKey) lb.Flow {
+func (e Control) Hash(proto Proto, key FlowKey) lb.Flow {
 	src, dst, port := key.Client.Addr().As16(), key.Frontend.Addr().As16(), key.Frontend.Port()
 	f := e.hashFlow(proto, &src, &dst, key.Client.Port(), port)
 	s, _ := e.view.Load().lookup(proto, &dst, port)

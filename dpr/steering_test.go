@@ -8,7 +8,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -30,7 +30,7 @@ func TestOnlyFlowsThatNeedTheEngineAreClaimed(t *testing.T) {
 	served := x.dial(viaL2, clientPort(2))
 	x.choose("h2")
 	x.requireForward(x.fromNetwork(tcp(syn, 0, 0)), "h2")
-	want := map[enginectl.Flow]bool{
+	want := map[dpr.FlowRecord]bool{
 		{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(2), Frontend: served.outer.Frontend}, Inner: served.inner}: true,
 		{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: x.PeerID("h2")}:                         true,
 	}
@@ -154,7 +154,7 @@ func TestHoldsOfASteering(t *testing.T) {
 
 // The next engine goes on with the flows that the last one has claimed.
 func TestRestoredFlows(t *testing.T) {
-	for _, r := range []route{viaL2, viaSymmetricTunnel} {
+	for _, r := range []route{viaL2, viaTunnelAndBack} {
 		t.Run(r.name, func(t *testing.T) {
 			last, x := newSteeredFixture(t), newSteeredFixture(t)
 			last.bypass(int(client.Port())) // so that the port is changed
@@ -162,7 +162,7 @@ func TestRestoredFlows(t *testing.T) {
 			c.natFixture = x
 			c.setSocket(tracking.Open)
 			for f := range last.kernel.claimed() {
-				f.State = dpr.Established
+				f.State = flowstate.Established
 				require.True(t, x.AddFlow(&f, x.now))
 				require.True(t, x.AddFlow(&f, x.now), "again")
 				f.Client = clientPort(1)

@@ -9,7 +9,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -35,7 +35,7 @@ func (b *fixture) replyFromH2(o dprtest.Options) { b.fromPeer("h2", dprtest.TCP(
 // onlyFlow returns the only flow.
 func (b *fixture) onlyFlow() dpr.FlowInfo {
 	b.t.Helper()
-	flows := slices.Collect(b.Flows(b.now))
+	flows := slices.Collect(b.DescribeFlows(b.now))
 	require.Len(b.t, flows, 1)
 	return flows[0]
 }
@@ -44,9 +44,9 @@ func (b *fixture) onlyFlow() dpr.FlowInfo {
 func (b *fixture) requireNext(seq uint32) {
 	b.t.Helper()
 	b.replyFromH2(dprtest.Options{Flags: rstAck, Ack: seq - endWindow - 1})
-	require.NotEqual(b.t, dpr.Closed, b.onlyFlow().State, "it expects less")
+	require.NotEqual(b.t, flowstate.Closed, b.onlyFlow().State, "it expects less")
 	b.replyFromH2(dprtest.Options{Flags: rstAck, Ack: seq - endWindow})
-	require.Equal(b.t, dpr.Closed, b.onlyFlow().State, "it expects more, or far less")
+	require.Equal(b.t, flowstate.Closed, b.onlyFlow().State, "it expects more, or far less")
 }
 
 func TestExpectedSequenceNumber(t *testing.T) {
@@ -81,24 +81,24 @@ func TestWhatEndsAFlow(t *testing.T) {
 	reset, idle := tcp(rst, 1, 0), tcp(ack, 1, 0)
 	for name, tt := range map[string]struct {
 		pkts [][]byte
-		want dpr.FlowState
+		want flowstate.State
 	}{
-		"a FIN at the edge of the window": {[][]byte{tcp(finAck, 1+endWindow, 0)}, dpr.Closing},
-		"a FIN behind the window":         {[][]byte{tcp(finAck, 1<<32-endWindow, 0)}, dpr.Established},
-		"a reset beyond the window":       {[][]byte{tcp(rst, 2+endWindow, 0)}, dpr.Established},
-		"a FIN after a jump":              {[][]byte{tcp(ack, 2+endWindow, 0), tcp(finAck, 2+endWindow, 0)}, dpr.Established},
-		"one byte after a reset":          {[][]byte{reset, tcp(ack, 1, 1)}, dpr.Established},
-		"a jump after a reset":            {[][]byte{reset, tcp(ack, 2+endWindow, 0)}, dpr.Established},
-		"each reset may overtake an ACK":  {[][]byte{reset, idle, reset, idle}, dpr.Closed},
-		"old ACKs after a reset":          {[][]byte{reset, idle, tcp(ack, 0, 0)}, dpr.Closed},
-		"a FIN after a forged reset":      {[][]byte{reset, idle, tcp(finAck, 1, 0), tcp(ack, 2, 0)}, dpr.Closing},
-		"the first data again":            {append(upload, tcp(finAck, 1+dataWindow, 0), tcp(ack, 1, 10)), dpr.Closing},
+		"a FIN at the edge of the window": {[][]byte{tcp(finAck, 1+endWindow, 0)}, flowstate.Closing},
+		"a FIN behind the window":         {[][]byte{tcp(finAck, 1<<32-endWindow, 0)}, flowstate.Established},
+		"a reset beyond the window":       {[][]byte{tcp(rst, 2+endWindow, 0)}, flowstate.Established},
+		"a FIN after a jump":              {[][]byte{tcp(ack, 2+endWindow, 0), tcp(finAck, 2+endWindow, 0)}, flowstate.Established},
+		"one byte after a reset":          {[][]byte{reset, tcp(ack, 1, 1)}, flowstate.Established},
+		"a jump after a reset":            {[][]byte{reset, tcp(ack, 2+endWindow, 0)}, flowstate.Established},
+		"each reset may overtake an ACK":  {[][]byte{reset, idle, reset, idle}, flowstate.Closed},
+		"old ACKs after a reset":          {[][]byte{reset, idle, tcp(ack, 0, 0)}, flowstate.Closed},
+		"a FIN after a forged reset":      {[][]byte{reset, idle, tcp(finAck, 1, 0), tcp(ack, 2, 0)}, flowstate.Closing},
+		"the first data again":            {append(upload, tcp(finAck, 1+dataWindow, 0), tcp(ack, 1, 10)), flowstate.Closing},
 	} {
 		b := newFixture(t, small)
 		b.connect()
 		b.send(tt.pkts...)
 		require.Equal(t, tt.want, b.onlyFlow().State, name)
-		require.Equal(t, tt.want == dpr.Established, b.openFlows("h2", "web") == 1, name)
+		require.Equal(t, tt.want == flowstate.Established, b.openFlows("h2", "web") == 1, name)
 	}
 }
 
@@ -116,9 +116,9 @@ func TestServersSYNConfirmsNothing(t *testing.T) {
 	c := newQueryFixture(t, small)
 	c.connect()
 	c.replyFromH2(dprtest.Options{Flags: syn | ack, Payload: []byte("fast open")})
-	require.Equal(t, dpr.Unconfirmed, c.onlyFlow().State)
+	require.Equal(t, flowstate.Unconfirmed, c.onlyFlow().State)
 	c.replyFromH2(dprtest.Options{Flags: ack, Payload: []byte{1}})
-	require.Equal(t, dpr.Established, c.onlyFlow().State, "one byte after it does")
+	require.Equal(t, flowstate.Established, c.onlyFlow().State, "one byte after it does")
 }
 
 func TestServersResetNeedsNoACK(t *testing.T) {
@@ -126,7 +126,7 @@ func TestServersResetNeedsNoACK(t *testing.T) {
 		b := newFixture(t, small)
 		b.send(tcp(syn, 1<<30, 0))
 		b.replyFromH2(dprtest.Options{Flags: flags})
-		require.Equal(t, dpr.Closed, b.onlyFlow().State)
+		require.Equal(t, flowstate.Closed, b.onlyFlow().State)
 	}
 }
 
@@ -135,28 +135,28 @@ func TestFlowsServedHereAreTracked(t *testing.T) {
 	for range 2 {
 		b.fromPeer("h2", datagram(client, 1, dprtest.Options{}))
 	}
-	require.Equal(t, dpr.UDPFlow, b.onlyFlow().State)
+	require.Equal(t, flowstate.UDPFlow, b.onlyFlow().State)
 	require.False(t, b.onlyFlow().PeerGone)
 
 	b = newFixture(t, dpr.Config{MaxFlows: 1})
 	b.choose("self")
 	b.connect()
-	require.Equal(t, dpr.Established, b.onlyFlow().State)
+	require.Equal(t, flowstate.Established, b.onlyFlow().State)
 }
 
 func TestWhatRevivesAFlowThatWasAddedAsClosed(t *testing.T) {
 	for name, revive := range map[string]func(*fixture){
 		"data": func(b *fixture) { b.send(tcp(ack, 0, 1)) },
 		"its peer": func(b *fixture) {
-			b.SetSocketState(&enginectl.Query{Peer: b.PeerID("h2"), FlowKey: dpr.FlowKey{Client: client, Frontend: vip}}, tracking.Open, b.now)
+			b.SetSocketState(&dpr.FlowQuery{Peer: b.PeerID("h2"), FlowKey: dpr.FlowKey{Client: client, Frontend: vip}}, tracking.Open, b.now)
 		},
 	} {
 		b := newFixture(t, small)
-		require.True(t, b.AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: b.PeerID("h2"), State: dpr.Closed}, b.now))
+		require.True(t, b.AddFlow(&dpr.FlowRecord{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: b.PeerID("h2"), State: flowstate.Closed}, b.now))
 		b.send(tcp(syn, 0, 0), tcp(ack, 0, 0))
-		require.Equal(t, dpr.Closed, b.onlyFlow().State, "late packets do not")
+		require.Equal(t, flowstate.Closed, b.onlyFlow().State, "late packets do not")
 		revive(b)
-		require.Equal(t, dpr.Established, b.onlyFlow().State, name)
+		require.Equal(t, flowstate.Established, b.onlyFlow().State, name)
 		require.Equal(t, 1, b.openFlows("h2", "web"), name)
 	}
 }
@@ -167,7 +167,7 @@ func TestFINAfterASequenceJump(t *testing.T) {
 	c.seq += 4 * endWindow
 	c.client(ack, 100)
 	c.client(finAck, 0)
-	require.Equal(t, dpr.Established, c.onlyFlow().State, "both may be forged")
+	require.Equal(t, flowstate.Established, c.onlyFlow().State, "both may be forged")
 	c.server(finAck, 0)
-	require.Equal(t, dpr.Closing, c.onlyFlow().State)
+	require.Equal(t, flowstate.Closing, c.onlyFlow().State)
 }

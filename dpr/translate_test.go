@@ -192,7 +192,7 @@ func TestEndOfAConnectionLeavesOthersAlone(t *testing.T) {
 		x := newNATFixture(t, dpr.Config{}, false)
 		var all []*connection
 		for i := range 3 {
-			r := []route{direct, viaL2, viaSymmetricTunnel}[(first+i)%3]
+			r := []route{direct, viaL2, viaTunnelAndBack}[(first+i)%3]
 			if r.name == direct.name && i > 0 {
 				r.reply = dpr.Transmit
 			}
@@ -216,13 +216,13 @@ func TestOneClientDoesNotRunOutOfPorts(t *testing.T) {
 	x := newNATFixture(t, dpr.Config{MaxFlows: 1 << 17}, false)
 	lasting := x.dial(viaL2, client).accept()
 	x.choose("self")
-	routes := []*connection{x.plan(direct, client), x.plan(viaL2, client), x.plan(viaSymmetricTunnel, client)}
+	routes := []*connection{x.plan(direct, client), x.plan(viaL2, client), x.plan(viaTunnelAndBack, client)}
 	pkts := dpr.NewPackets(1, 100)
 	send := func(c *connection, from, to netip.AddrPort, flags dprtest.Flags, seq, ackNumber uint32) *dpr.Packet {
 		p := &pkts[0]
 		putSegment(p, from, to, flags, seq, ackNumber)
 		if c != nil && c.route.via != "" {
-			p.Peer, p.Mode = x.PeerID(c.route.via), dpr.TunnelSymmetric
+			p.Peer, p.Mode = x.PeerID(c.route.via), dpr.TunnelAndBack
 		}
 		x.Process(pkts, x.now)
 		return p

@@ -103,13 +103,13 @@ func TestGSOPacketsAreJoinedAgain(t *testing.T) {
 	greet(t, a, b)
 	for _, payload := range []int{2500, 65000} { // the second needs two messages
 		want := gsoPacket(payload, 1000)
-		want.Mode = dpr.TunnelSymmetric
+		want.Mode = dpr.TunnelAndBack
 		write(t, a, want, packet(inner6, peerB))
 		var got []byte
 		for pkts := dpr.NewPackets(1, dpr.MaxPacket); len(got) < payload; {
 			_, err := b.Read(pkts)
 			require.NoError(t, err)
-			require.Equal(t, dpr.TunnelSymmetric, pkts[0].Mode)
+			require.Equal(t, dpr.TunnelAndBack, pkts[0].Mode)
 			if len(got) == 0 {
 				require.Equal(t, want.GSO, pkts[0].GSO)
 			}

@@ -21,7 +21,7 @@
 //	|                                                                       |
 //	+-----------------------------------------------------------------------+
 //
-// Mode is the forwarding mode: 0 for [dpr.Tunnel], 1 for [dpr.TunnelSymmetric] and 2 for [dpr.Relayed]. G, the
+// Mode is the forwarding mode: 0 for [dpr.Tunnel], 1 for [dpr.TunnelAndBack] and 2 for [dpr.Relayed]. G, the
 // lowest bit, is 1 if the sender reads the tunnel from a socket alone. Only such a host is sent
 // several datagrams as one (UDP GSO), for three seconds after its last datagram: over a virtual
 // link they arrive as one, and the BPF datapath cannot segment them. Between two such hosts, one

@@ -10,7 +10,7 @@ import (
 )
 
 // Read waits for packets from peers, and returns as many as have arrived together. Their Peer is the sender, and their
-// Mode is the one it gave: Tunnel, TunnelSymmetric or Relayed. They may be GSO packets or have partial checksums if
+// Mode is the one it gave: Tunnel, TunnelAndBack or Relayed. They may be GSO packets or have partial checksums if
 // Config.GRO is set, or if the BPF datapath sent them over a virtual link. Buffers made for [dpr.MaxPacket] bytes hold
 // every packet; longer ones are dropped. After Close the error matches os.ErrClosed.
 func (u *Uplink) Read(pkts []dpr.Packet) (n int, err error) {
@@ -84,7 +84,7 @@ func modeOf(datagram []byte) dpr.ForwardingMode {
 	case modeRelayed:
 		return dpr.Relayed
 	}
-	return dpr.TunnelSymmetric
+	return dpr.TunnelAndBack
 }
 
 // decapDatagram returns the packet inside a datagram, which inherits a mark of congestion from the

@@ -23,11 +23,11 @@ const (
 
 	hlenMask = 0x1f // header length beyond the base, in words of 4 bytes
 
-	modeOffset    = 6
-	modeSymmetric = 1
-	modeRelayed   = 2
-	optionsOffset = 7
-	optionGRO     = 0x01
+	modeOffset        = 6
+	modeTunnelAndBack = 1
+	modeRelayed       = 2
+	optionsOffset     = 7
+	optionGRO         = 0x01
 
 	controlFirstByte = 0x20 | privateLen/4 // the flag C, and the header's length
 	controlType      = 255                 // for experiments

@@ -32,7 +32,7 @@ type outbox struct {
 }
 
 // Write sends each packet to its Peer, with any padding that follows the IP packet, and GSO packets as their segments.
-// If a packet's Mode is TunnelSymmetric or Relayed, the peer is to send the replies through the tunnel. Write may wait
+// If a packet's Mode is TunnelAndBack or Relayed, the peer is to send the replies through the tunnel. Write may wait
 // for room in the socket's buffer. The only error matches os.ErrClosed.
 func (u *Uplink) Write(pkts []dpr.Packet) (sent int, err error) {
 	u.mu.Lock()
@@ -73,8 +73,8 @@ func (u *Uplink) queuePacket(p *dpr.Packet, index int, to *peer, now time.Durati
 	var head [headerLen]byte
 	u.ring.Load().putHeader(head[:], header.Version(b), u.addr, to.addr.Addr())
 	switch p.Mode {
-	case dpr.TunnelSymmetric:
-		head[modeOffset] = modeSymmetric
+	case dpr.TunnelAndBack:
+		head[modeOffset] = modeTunnelAndBack
 	case dpr.Relayed:
 		head[modeOffset] = modeRelayed
 	}

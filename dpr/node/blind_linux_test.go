@@ -10,9 +10,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -42,7 +42,7 @@ func TestBlindAttacks(t *testing.T) {
 	for i := range conns {
 		conns[i] = servedBy(t, w.client, a.at(port), "b")
 	}
-	eventually(t, "all are confirmed", func() bool { return a.countFlows(dpr.Established) == real })
+	eventually(t, "all are confirmed", func() bool { return a.countFlows(flowstate.Established) == real })
 	requireAlive := func() {
 		for _, c := range conns {
 			require.NoError(t, c.echo())

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -40,7 +39,7 @@ func (n *router) Connections() (iter.Seq[dpr.FlowInfo], error) {
 				return
 			}
 		}
-		for f := range n.engine.Flows(time.Now()) {
+		for f := range n.engine.Control().DescribeFlows(time.Now()) {
 			if f.Peer == "" && !f.PeerGone { // the datapath has listed it
 				continue
 			}
@@ -53,7 +52,7 @@ func (n *router) Connections() (iter.Seq[dpr.FlowInfo], error) {
 
 // serviceOf returns the name of the service of a flow that this host serves, or "" if there is none. Among
 // services that share its port, the address at which it is served decides.
-func (s *setup) serviceOf(f *enginectl.Flow) (name string) {
+func (s *setup) serviceOf(f *dpr.FlowRecord) (name string) {
 	own := cmp.Or(f.Inner.Frontend, f.Frontend).Addr()
 	for _, list := range [][]Service{s.Services, s.formerServices} {
 		for i := range list {
@@ -71,5 +70,5 @@ func (s *setup) serviceOf(f *enginectl.Flow) (name string) {
 
 // HashFlow implements [Node.HashFlow].
 func (n *router) HashFlow(proto dpr.Proto, key dpr.FlowKey) lb.Flow {
-	return enginectl.Of(n.engine).Hash(cmp.Or(proto, dpr.TCP), key)
+	return n.engine.Control().Hash(cmp.Or(proto, dpr.TCP), key)
 }

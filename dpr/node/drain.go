@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 )
 
 // A Drain is a set of flags that say what a host stops doing for new connections. 0 means normal operation.
@@ -60,7 +60,7 @@ type ConnCounts struct {
 
 // countConns returns how many connections depend on this host.
 func (n *router) countConns() (counts ConnCounts) {
-	enginectl.Of(n.engine).RefreshCounts(time.Now())
+	n.engine.Control().RefreshCounts(time.Now())
 	for _, s := range n.current.Load().Services {
 		counts.Served += n.usage.served(s.Name)
 		counts.Redirected += n.usage.redirected(s.Name)
@@ -122,7 +122,7 @@ func (n *router) hasActiveRedirects() bool {
 	}
 	for f := range flows {
 		translated := f.Inner != dpr.FlowKey{} && f.Inner != f.FlowKey
-		inUse := f.State == dpr.Established || f.State == dpr.Unconfirmed || f.State != dpr.Closed && f.Idle < flowIdleLimit
+		inUse := f.State == flowstate.Established || f.State == flowstate.Unconfirmed || f.State != flowstate.Closed && f.Idle < flowIdleLimit
 		if (f.Peer != "" || translated) && inUse {
 			return true
 		}

@@ -24,7 +24,7 @@ func TestNetworkForbidsForeignSources(t *testing.T) {
 		t.Parallel()
 		w := newWorld(t, v6, "a", "b")
 		w.dropSpoofed(t)
-		w.startRedirecting(t, dpr.TunnelSymmetric)
+		w.startRedirecting(t, dpr.TunnelAndBack)
 		a := w.hosts["a"]
 		c := servedBy(t, w.client, a.at(port), "b")
 		before := a.node.Status()

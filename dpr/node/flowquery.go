@@ -14,7 +14,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -47,7 +46,7 @@ func (c *flowQuerier) stats() FlowQueryStats {
 const callTimeout = 5 * time.Second
 
 // flowsByPeer lists flows by the peer that serves them.
-type flowsByPeer map[dpr.PeerID][]enginectl.Query
+type flowsByPeer map[dpr.PeerID][]dpr.FlowQuery
 
 // flowKeys lists connections in an RPC. In JSON each is a pair of the client and the frontend, which is shorter
 // than an object.
@@ -74,7 +73,7 @@ func (q *flowKeys) UnmarshalJSON(text []byte) error {
 }
 
 // queryPeer queries one peer, gives the engine the states, and returns the connections that are gone.
-func (c *flowQuerier) queryPeer(ctx context.Context, m *loadinfo.Member, flows []enginectl.Query) (gone flowKeys, responded bool) {
+func (c *flowQuerier) queryPeer(ctx context.Context, m *loadinfo.Member, flows []dpr.FlowQuery) (gone flowKeys, responded bool) {
 	q, states := make(flowKeys, len(flows)), []tracking.SocketState(nil)
 	for i, f := range flows {
 		q[i] = f.FlowKey
@@ -86,7 +85,7 @@ func (c *flowQuerier) queryPeer(ctx context.Context, m *loadinfo.Member, flows [
 		return nil, false // the engine repeats the queries
 	}
 	for i := range flows {
-		enginectl.Of(c.engine).SetSocketState(&flows[i], states[i], time.Now())
+		c.engine.Control().SetSocketState(&flows[i], states[i], time.Now())
 		if states[i] != tracking.Unknown {
 			c.resolved.Add(1)
 		}
@@ -128,7 +127,7 @@ func (c *flowQuerier) reconcile(ctx context.Context, peers ...loadinfo.Member) {
 	flows := c.listRedirected()
 	var calls sync.WaitGroup
 	for i := range peers {
-		if id := enginectl.Of(c.engine).PeerID(peers[i].ID); len(flows[id]) > 0 {
+		if id := c.engine.Control().PeerID(peers[i].ID); len(flows[id]) > 0 {
 			calls.Go(func() { c.findGone(ctx, &peers[i], flows[id]) })
 		}
 	}
@@ -138,7 +137,7 @@ func (c *flowQuerier) reconcile(ctx context.Context, peers ...loadinfo.Member) {
 // listRedirected returns the connections that each peer serves for this host, up to maxReconciled.
 func (c *flowQuerier) listRedirected() flowsByPeer {
 	flows := make(flowsByPeer)
-	for q := range enginectl.Of(c.engine).RedirectedFlows() {
+	for q := range c.engine.Control().RedirectedFlows() {
 		if len(flows[q.Peer]) < maxReconciled {
 			flows[q.Peer] = append(flows[q.Peer], q)
 		}
@@ -147,7 +146,7 @@ func (c *flowQuerier) listRedirected() flowsByPeer {
 }
 
 // findGone is queryPeer for any number of connections.
-func (c *flowQuerier) findGone(ctx context.Context, m *loadinfo.Member, flows []enginectl.Query) (gone flowKeys) {
+func (c *flowQuerier) findGone(ctx context.Context, m *loadinfo.Member, flows []dpr.FlowQuery) (gone flowKeys) {
 	for chunk := range slices.Chunk(flows, maxQueryFlows) {
 		more, _ := c.queryPeer(ctx, m, chunk)
 		gone = append(gone, more...)

@@ -7,8 +7,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -40,7 +40,7 @@ func newRedirectingWorld(t *testing.T, v6 bool, change func(*node.Config)) (w *w
 	return w, a, served
 }
 
-func (h *host) countFlows(state dpr.FlowState) int { return h.node.Status().Engine.Flows[state] }
+func (h *host) countFlows(state flowstate.State) int { return h.node.Status().Engine.Flows[state] }
 
 // The entry host learns that a connection exists soon after its handshake. It learns that it is gone
 // soon after the server's reset, even though that bypasses the entry host.
@@ -57,7 +57,7 @@ func TestConnectionsAreConfirmed(t *testing.T) {
 		}
 		require.GreaterOrEqual(t, a.node.Status().Engine.Open["b"][service], conns)
 		eventually(t, "all are confirmed", func() bool {
-			return a.countFlows(dpr.Established) == conns && a.countFlows(dpr.Unconfirmed) == 0
+			return a.countFlows(flowstate.Established) == conns && a.countFlows(flowstate.Unconfirmed) == 0
 		})
 		require.Equal(t, conns, a.node.Status().Engine.Open["b"][service])
 		served.abort(t)
@@ -81,7 +81,9 @@ func TestConnectionOfBoundServerIsConfirmed(t *testing.T) {
 	}
 	w.await(t)
 	c := servedBy(t, w.client, a.at(port), "b")
-	eventually(t, "it is confirmed", func() bool { return a.countFlows(dpr.Established) == 1 && a.countFlows(dpr.Unconfirmed) == 0 })
+	eventually(t, "it is confirmed", func() bool {
+		return a.countFlows(flowstate.Established) == 1 && a.countFlows(flowstate.Unconfirmed) == 0
+	})
 	eventually(t, "b has said so", func() bool { return a.node.Status().FlowQueries.Resolved > 0 })
 	require.Zero(t, a.node.Status().FlowQueries.Gone)
 	require.NoError(t, c.echo())

@@ -132,8 +132,8 @@ func TestFragmentedDatagram(t *testing.T) {
 		}
 		a, b := w.hosts["a"].node.Status(), w.hosts["b"].node.Status()
 		t.Logf("entry host %v, serving host %v", a.Engine.Verdicts, b.Engine.Verdicts)
-		require.Zero(t, a.Engine.Drops[dpr.FragmentLost]+b.Engine.Drops[dpr.FragmentLost])
-		require.NotZero(t, a.Engine.Verdicts[dpr.Hold])
+		require.Zero(t, a.Engine.Drops["fragment-lost"]+b.Engine.Drops["fragment-lost"])
+		require.NotZero(t, a.Engine.Verdicts[dpr.Hold.String()])
 		require.Equal(t, before+1, a.Engine.Services["echo"].RedirectedOut, "one flow")
 	})
 }

@@ -26,6 +26,7 @@ import (
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -134,7 +135,7 @@ func (m *scriptedPeer) randomJSON() any {
 	case 3:
 		return map[string]any{"frontends": []netip.Addr{m.addr()}, "flows": []map[string]any{
 			{"proto": m.pick(256), "clients": []netip.AddrPort{m.addrPort()}, "frontend": m.addrPort(), "state": m.pick(256)},
-			{"proto": dpr.TCP, "clients": []string{"192.0.2.99:1024"}, "frontend": "192.0.2.1:80", "state": dpr.Established},
+			{"proto": dpr.TCP, "clients": []string{"192.0.2.99:1024"}, "frontend": "192.0.2.1:80", "state": flowstate.Established},
 		}}
 	case 4:
 		return map[string]any{"web": []uint64{1, 2, uint64(m.pick(256)) << 56}}

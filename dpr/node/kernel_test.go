@@ -14,7 +14,6 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/steer"
 	"github.com/carom-dpr/carom/internal/datapath/userspace"
 	"github.com/carom-dpr/carom/internal/dprtest/netstack"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
@@ -162,7 +161,7 @@ func (l *routerDatapath) Run(ctx context.Context) error {
 }
 
 // ServedFlows implements datapath.Datapath.
-func (l *routerDatapath) ServedFlows(peers, own []netip.Addr) ([]enginectl.Flow, error) {
+func (l *routerDatapath) ServedFlows(peers, own []netip.Addr) ([]dpr.FlowRecord, error) {
 	if l.kernel.host.busy.Load() {
 		return nil, syscall.EBUSY
 	}

@@ -11,7 +11,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -98,7 +97,7 @@ func (n *router) runLoop(ctx context.Context) error {
 		case <-routine:
 			l.outdated, isRoundDue = true, false
 		case <-n.wake:
-		case <-enginectl.Of(n.engine).UrgentQueries():
+		case <-n.engine.Control().UrgentQueries():
 		case <-changes:
 			l.outdated = true
 		case <-n.prober.changed:
@@ -171,7 +170,7 @@ func (l *loop) collectQueries(now time.Time) flowsByPeer {
 			delete(l.queued, peer)
 		}
 	}
-	for _, q := range enginectl.Of(l.engine).TakeQueries(nil) {
+	for _, q := range l.engine.Control().TakeQueries(nil) {
 		if len(l.queries[q.Peer]) == 0 {
 			l.queued[q.Peer] = now
 		}
@@ -286,7 +285,7 @@ func (n *router) step(events []cluster.Event, queries flowsByPeer) *cluster.Outp
 	}
 	for i := range in.Members {
 		m := &in.Members[i]
-		if len(queries) > 0 && len(queries[enginectl.Of(n.engine).PeerID(m.ID)]) > 0 {
+		if len(queries) > 0 && len(queries[n.engine.Control().PeerID(m.ID)]) > 0 {
 			in.Wanted = append(in.Wanted, cluster.Request{Kind: cluster.QueryFlows, Peer: m.ID})
 		}
 		if !m.Local && m.State < loadinfo.Stale && n.table.NeedsHoldings(m.ID) {

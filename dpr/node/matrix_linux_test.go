@@ -54,9 +54,9 @@ func TestEveryForwardingMode(t *testing.T) {
 		mode         dpr.ForwardingMode
 	}{
 		{"same link, direct", near, false, dpr.L2},
-		{"same link, through the entry host", near, true, dpr.TunnelSymmetric},
+		{"same link, through the entry host", near, true, dpr.TunnelAndBack},
 		{"routed, direct", far, false, dpr.Tunnel},
-		{"routed, through the entry host", far, true, dpr.TunnelSymmetric},
+		{"routed, through the entry host", far, true, dpr.TunnelAndBack},
 	} {
 		for family, v6 := range families {
 			t.Run(tt.name+", "+family, func(t *testing.T) {

@@ -24,7 +24,7 @@ func TestMTUBlackHole(t *testing.T) {
 	for _, path := range []struct {
 		mode dpr.ForwardingMode
 		make func(t *testing.T, v6 bool) *world
-	}{{dpr.L2, onLink}, {dpr.Tunnel, routedWorld("b", remote)}, {dpr.TunnelSymmetric, routedWorld("b", remote)}} {
+	}{{dpr.L2, onLink}, {dpr.Tunnel, routedWorld("b", remote)}, {dpr.TunnelAndBack, routedWorld("b", remote)}} {
 		t.Run(path.mode.String(), func(t *testing.T) {
 			t.Parallel()
 			eachFamily(t, func(t *testing.T, v6 bool) {
@@ -34,7 +34,7 @@ func TestMTUBlackHole(t *testing.T) {
 				if path.mode == dpr.L2 {
 					want = narrow + 4 // an interface has room for a VLAN tag
 				}
-				if path.mode == dpr.TunnelSymmetric {
+				if path.mode == dpr.TunnelAndBack {
 					w.dropSpoofed(t)
 				}
 				for _, r := range w.routers {
@@ -47,7 +47,7 @@ func TestMTUBlackHole(t *testing.T) {
 				eventually(t, "the node knows", func() bool { return a.node.Status().MTU["b"] == want })
 				c := servedBy(t, w.client, a.at(port), "b")
 				c.upload(t, mebibyte)
-				if path.mode == dpr.TunnelSymmetric { // otherwise the replies take another path
+				if path.mode == dpr.TunnelAndBack { // otherwise the replies take another path
 					c.download(t, mebibyte)
 				}
 			})
@@ -74,7 +74,7 @@ func TestAntiSpoofingOnOneHost(t *testing.T) {
 		}
 		w.await(t)
 		a, b := w.hosts["a"], w.hosts["b"]
-		a.awaitMode(t, "b", dpr.TunnelSymmetric)
+		a.awaitMode(t, "b", dpr.TunnelAndBack)
 		b.awaitMode(t, "a", dpr.L2)
 		b.awaitMTU(t, "a", ethernet)
 		c := servedBy(t, w.client, a.at(port), "b")

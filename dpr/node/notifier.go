@@ -8,7 +8,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/eligibility"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -18,7 +17,7 @@ import (
 // picker when it needs the counts of peers.
 type notifier struct {
 	*loadinfo.Notices
-	engine        enginectl.Control
+	engine        dpr.Control
 	tunnel        Tunnel
 	onCountChange func(func())
 
@@ -28,7 +27,7 @@ type notifier struct {
 }
 
 func (n *router) newNotifier() (_ *notifier, err error) {
-	t := &notifier{engine: enginectl.Of(n.engine), tunnel: n.host.Tunnel, onCountChange: n.host.Datapath.OnCountChange}
+	t := &notifier{engine: n.engine.Control(), tunnel: n.host.Tunnel, onCountChange: n.host.Datapath.OnCountChange}
 	t.Notices, err = loadinfo.NewNotices(loadinfo.NoticesConfig{
 		ID: n.cfg.ID, Incarnation: n.incarnation, Keys: n.cfg.keyring, Send: t.send, Poll: t.tunnel.PollControl, ArmNotify: t.armNotify,
 	})

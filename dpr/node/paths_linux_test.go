@@ -267,7 +267,7 @@ func TestPaths(t *testing.T) {
 			mtu: exactly(ethernet), upload: exactly(ethernet), download: exactly(ethernet),
 		},
 		"1500 everywhere, symmetric": {
-			make: oneLink, antiSpoofing: true, mode: dpr.TunnelSymmetric,
+			make: oneLink, antiSpoofing: true, mode: dpr.TunnelAndBack,
 			mtu: minusTunnel(ethernet), upload: exactly(ethernet), download: exactly(ethernet),
 		},
 		"serving host on 1280": {
@@ -296,7 +296,7 @@ func TestPaths(t *testing.T) {
 			routed: true,
 		},
 		"remote client, symmetric": {
-			make: routedWorld("client", remote), antiSpoofing: true, mode: dpr.TunnelSymmetric,
+			make: routedWorld("client", remote), antiSpoofing: true, mode: dpr.TunnelAndBack,
 			mtu: minusTunnel(ethernet), upload: exactly(narrow), download: exactly(narrow),
 			routed: true,
 		},
@@ -305,7 +305,7 @@ func TestPaths(t *testing.T) {
 			mtu: minusTunnel(narrow), upload: exactly(ethernet), download: exactly(narrow),
 		},
 		"remote serving host, symmetric": {
-			make: routedWorld("b", remote), antiSpoofing: true, mode: dpr.TunnelSymmetric,
+			make: routedWorld("b", remote), antiSpoofing: true, mode: dpr.TunnelAndBack,
 			mtu: minusTunnel(narrow), upload: exactly(ethernet), download: exactly(ethernet),
 		},
 	}
@@ -359,7 +359,7 @@ func routedWorld(name string, network byte) func(*testing.T, bool) *world {
 }
 
 // modeByAntiSpoofing are the best modes on one link, by whether it forbids foreign sources.
-var modeByAntiSpoofing = map[bool]dpr.ForwardingMode{false: dpr.L2, true: dpr.TunnelSymmetric}
+var modeByAntiSpoofing = map[bool]dpr.ForwardingMode{false: dpr.L2, true: dpr.TunnelAndBack}
 
 // eachReplyPath runs a test in each family for replies that leave directly, and for those that
 // return through the entry host.

@@ -14,7 +14,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/eligibility"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -74,7 +74,7 @@ func (s *setup) shortestPersistence() (d time.Duration) {
 
 // BoundTo implements [Node.BoundTo].
 func (n *router) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPort) (host string, isBound bool) {
-	c, isBound := enginectl.Of(n.engine).FindTemplate(cmp.Or(proto, dpr.TCP), dpr.FlowKey{Client: netip.AddrPortFrom(client, 0), Frontend: frontend})
+	c, isBound := n.engine.Control().FindTemplate(cmp.Or(proto, dpr.TCP), dpr.FlowKey{Client: netip.AddrPortFrom(client, 0), Frontend: frontend})
 	if !isBound {
 		return "", false
 	}
@@ -111,7 +111,7 @@ func (n *router) maintainTemplates(ctx context.Context) error {
 			sleep(ctx, cadence.Wait(time.Now(), max(loadinfo.DefaultPeriod, templatePauseFactor*took)))
 		}
 		if ctx.Err() == nil {
-			enginectl.Of(n.engine).ExpireTemplates(time.Now())
+			n.engine.Control().ExpireTemplates(time.Now())
 		}
 	}
 }
@@ -119,7 +119,7 @@ func (n *router) maintainTemplates(ctx context.Context) error {
 // renew lists the connections if that is due, renews their templates, expires the others, and saves the rest. While flows are being
 // restored or services change, and once more afterwards, it is always due, so that their clients are soon bound.
 func (w *templateWorker) renew(s *setup) {
-	began, engine := time.Now(), enginectl.Of(w.engine)
+	began, engine := time.Now(), w.engine.Control()
 	interval := min(s.shortestPersistence()/renewalsPerPersistence, maxRenewalInterval)
 	isChanging := w.view.Load().isSyncing() || s != w.setup
 	isDue := began.Sub(w.listed) >= interval || isChanging || w.wasChanging
@@ -131,7 +131,7 @@ func (w *templateWorker) renew(s *setup) {
 		return // no template expires until they can be listed
 	}
 	for f := range flows {
-		if !f.PeerGone && f.State != dpr.Embryonic && f.State != dpr.Closed {
+		if !f.PeerGone && f.State != flowstate.Embryonic && f.State != flowstate.Closed {
 			engine.RenewTemplate(f.Proto, f.FlowKey, f.Peer, began)
 		}
 	}
@@ -158,7 +158,7 @@ func (w *templateWorker) sendCopies(ctx context.Context) (took time.Duration) {
 		w.incarnations, w.sent = replicas.incarnations, make(map[string]time.Time)
 	}
 	due := make(map[*cluster.Peer][]tracking.Template)
-	for t := range enginectl.Of(w.engine).Templates(began) {
+	for t := range w.engine.Control().Templates(began) {
 		used := began.Add(cadence.Period - t.Idle) // the time is taken a little before it is stored
 		if p := replicas.peerFor(&t); p != nil && used.After(w.sent[p.ID]) && subnet.Covered(frontends, t.Frontend) {
 			due[p] = append(due[p], t)
@@ -271,7 +271,7 @@ func (n *router) mergeTemplates(groups []templateGroup, ago time.Duration, isWan
 			continue
 		}
 		for i, client := range g.Clients {
-			enginectl.Of(n.engine).MergeTemplate(&tracking.Template{
+			n.engine.Control().MergeTemplate(&tracking.Template{
 				Service: g.Service, Client: client, Frontend: g.Frontend, Host: g.Host, Provisional: g.Guessed,
 				Idle: time.Duration(g.Idle[i])*time.Millisecond + ago,
 			}, now)
@@ -283,7 +283,7 @@ func (n *router) mergeTemplates(groups []templateGroup, ago time.Duration, isWan
 // the peer shares the frontend.
 func (n *router) storeCopies(from string, groups []templateGroup) error {
 	peer, own := n.view.Load().cluster.Peer(from), n.current.Load().frontendAddrs()
-	if peer == nil || enginectl.Of(n.engine).PeerID(from) == 0 {
+	if peer == nil || n.engine.Control().PeerID(from) == 0 {
 		return errors.New("this host does not know the sender's addresses yet")
 	}
 	n.mergeTemplates(groups, 0, func(a netip.Addr) bool { return !subnet.Covered(own, a) || subnet.Covered(peer.Frontends, a) })
@@ -297,7 +297,7 @@ func (n *router) listTemplates(frontends []netip.Addr) ([]templateGroup, error) 
 		return nil, errors.New("too many addresses")
 	}
 	var list []tracking.Template
-	for t := range enginectl.Of(n.engine).Templates(time.Now()) {
+	for t := range n.engine.Control().Templates(time.Now()) {
 		if subnet.Covered(frontends, t.Frontend) {
 			list = append(list, t)
 		}

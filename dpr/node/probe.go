@@ -86,7 +86,7 @@ type probeTarget struct {
 }
 
 // A probedPath is the state of probing one peer for one frontend. Probes test the mode in use, all better ones,
-// and TunnelSymmetric, which relayed flows need.
+// and TunnelAndBack, which relayed flows need.
 type probedPath struct {
 	probeTarget
 	onlyMode   dpr.ForwardingMode     // the only mode that may be used; NoPath allows all
@@ -96,7 +96,7 @@ type probedPath struct {
 	mtu        int                    // for flows; it differs from size only during a search
 	trials     [searchSteps]candidate // the probes of the search
 	searches   int                    // the rounds that are left of the search for the MTU
-	relays     bool                   // TunnelSymmetric works, with that size
+	relays     bool                   // TunnelAndBack works, with that size
 	rounds     int                    // rounds of probes sent; matters only while it is new
 	lastProbed time.Time              // when the last probes were sent
 	probeCount uint32                 // numbers the probes, so that each has a new source port
@@ -137,9 +137,9 @@ type prober struct {
 // has got through, and with those that always fit. This is path MTU discovery by the packetization layer (RFC 8899). It
 // believes no ICMP errors, so a stranger cannot make a path look narrow.
 var candidateModes = [...]candidate{
-	{mode: dpr.L2, mtu: dpr.MaxPacket}, {mode: dpr.Tunnel, mtu: dpr.MaxPacket}, {mode: dpr.TunnelSymmetric, mtu: dpr.MaxPacket},
-	{mode: dpr.L2}, {mode: dpr.Tunnel}, {mode: dpr.TunnelSymmetric},
-	{mode: dpr.L2, mtu: baseMTU}, {mode: dpr.Tunnel, mtu: baseMTU}, {mode: dpr.TunnelSymmetric, mtu: baseMTU},
+	{mode: dpr.L2, mtu: dpr.MaxPacket}, {mode: dpr.Tunnel, mtu: dpr.MaxPacket}, {mode: dpr.TunnelAndBack, mtu: dpr.MaxPacket},
+	{mode: dpr.L2}, {mode: dpr.Tunnel}, {mode: dpr.TunnelAndBack},
+	{mode: dpr.L2, mtu: baseMTU}, {mode: dpr.Tunnel, mtu: baseMTU}, {mode: dpr.TunnelAndBack, mtu: baseMTU},
 }
 
 // newProber returns a prober. offloads says whether the kernel forwards flows to the peers; if not, they all
@@ -220,10 +220,10 @@ func (p *prober) setTargets(list []probeTarget) {
 func (p *prober) addPath(to probeTarget) {
 	x := &probedPath{probeTarget: to, onlyMode: p.fixedMode, size: dpr.MaxPacket, mtu: dpr.MaxPacket, why: whyProbing, probeCount: rand.Uint32()}
 	if x.shared {
-		x.onlyMode = dpr.TunnelSymmetric // no other reply would reach this host
+		x.onlyMode = dpr.TunnelAndBack // no other reply would reach this host
 	}
 	for _, c := range candidateModes {
-		if !x.mayUse(&c) && c.mode != dpr.TunnelSymmetric {
+		if !x.mayUse(&c) && c.mode != dpr.TunnelAndBack {
 			continue
 		}
 		c.seq = p.newSeq(x)
@@ -316,7 +316,7 @@ func (p *prober) findLongestIdle() (oldest *probedPath) {
 	return oldest
 }
 
-// appendProbes appends a probe for the mode in use, for each better one, and for TunnelSymmetric. If the last
+// appendProbes appends a probe for the mode in use, for each better one, and for TunnelAndBack. If the last
 // probe in the mode in use got no reply, it probes the other modes, too. Those that it leaves out count as
 // broken until they are probed again.
 func (x *probedPath) appendProbes(probes []probe) []probe {
@@ -421,7 +421,7 @@ func (x *probedPath) mayUse(c *candidate) bool {
 }
 
 func (x *probedPath) testsRelay(c *candidate) bool {
-	return c.mode == dpr.TunnelSymmetric && c.mtu == x.size
+	return c.mode == dpr.TunnelAndBack && c.mtu == x.size
 }
 
 // mode returns the forwarding mode of the path's flows.
@@ -456,7 +456,7 @@ func (p *prober) modeTo(peer string) (mode dpr.ForwardingMode, mtu int) {
 	return mode, mtu
 }
 
-// canRelay reports whether TunnelSymmetric works on all working paths to a peer. Without probes it is assumed to.
+// canRelay reports whether TunnelAndBack works on all working paths to a peer. Without probes it is assumed to.
 func (p *prober) canRelay(peer string) bool {
 	results := (*p.results.Load())[peer]
 	works := func(r pathResult) bool { return r.OK }
@@ -479,7 +479,7 @@ func (p *prober) listPaths() map[string][]PathStatus {
 
 // modeOfPort returns the mode that a probe's source port encodes.
 func modeOfPort(port uint16) dpr.ForwardingMode {
-	return dpr.ForwardingMode(port) & dpr.TunnelSymmetric
+	return dpr.ForwardingMode(port) & dpr.TunnelAndBack
 }
 
 // newProbe returns the next probe. A port is reused only after minutes, when filters on the path have forgotten it.
@@ -487,7 +487,7 @@ func (x *probedPath) newProbe(c *candidate) probe {
 	x.probeCount++
 	port := probeport.First + uint16(x.probeCount<<2|uint32(c.mode))%probeport.Count
 	fields := header.TCPFields{Seq: c.seq, Flags: header.SYN, Window: probeport.Window}
-	if c.mode == dpr.TunnelSymmetric {
+	if c.mode == dpr.TunnelAndBack {
 		fields.Ack = x.tag
 	}
 	p := newSegment(netip.AddrPortFrom(x.from, port), x.services[0].Frontend, fields)

@@ -14,7 +14,6 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/eligibility"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/probeport"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -268,8 +267,8 @@ func TestBestModeAndMTUAreFound(t *testing.T) {
 		mode        dpr.ForwardingMode
 		mtu, probes int
 	}{
-		{dpr.L2, full, 2}, {dpr.Tunnel, full, 3}, {dpr.TunnelSymmetric, 1400, 7}, {dpr.Tunnel, 1401, 7}, {dpr.L2, 8951, 6}, {dpr.L2, 1280, 6},
-		{dpr.Tunnel, 1100, 7}, {dpr.L2, baseMTU, 9}, {dpr.L2, 1499, 6}, {dpr.TunnelSymmetric, full, 3}, {dpr.L2, full, 2},
+		{dpr.L2, full, 2}, {dpr.Tunnel, full, 3}, {dpr.TunnelAndBack, 1400, 7}, {dpr.Tunnel, 1401, 7}, {dpr.L2, 8951, 6}, {dpr.L2, 1280, 6},
+		{dpr.Tunnel, 1100, 7}, {dpr.L2, baseMTU, 9}, {dpr.L2, 1499, 6}, {dpr.TunnelAndBack, full, 3}, {dpr.L2, full, 2},
 	} {
 		probes := p.simulate(t, 8*time.Second, func(x *probe) bool {
 			if paths := p.listPaths()["b"]; paths != nil {
@@ -322,8 +321,8 @@ func TestFixedModeHasNoFallback(t *testing.T) {
 	}
 	p.publish()
 	require.Contains(t, p.listPaths()["b"][0].Why, "no reply comes by tunnel, and the configuration")
-	mode, _ := newProber(true, false, dpr.TunnelSymmetric).modeTo("b")
-	require.Equal(t, dpr.TunnelSymmetric, mode)
+	mode, _ := newProber(true, false, dpr.TunnelAndBack).modeTo("b")
+	require.Equal(t, dpr.TunnelAndBack, mode)
 }
 
 func TestReplyCountsWhileABetterModeIsFailing(t *testing.T) {
@@ -360,7 +359,7 @@ func TestProbesOfBothFamilies(t *testing.T) {
 		for _, p := range probes {
 			syn, reply := parsed(t, p.Packet), replyTo(t, p.Packet)
 			require.Contains(t, []netip.Addr{n.cfg.Addr, syn.Destination().Addr()}, syn.Source().Addr())
-			require.Equal(t, enginectl.Of(n.engine).PeerID("b"), p.Peer)
+			require.Equal(t, n.engine.Control().PeerID("b"), p.Peer)
 			require.Equal(t, dpr.Forward, p.Verdict)
 			require.EqualValues(t, header.SYN, syn.TCPFlags)
 			require.NoError(t, dprtest.Check(p.Bytes()))

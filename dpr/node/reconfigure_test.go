@@ -21,7 +21,6 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/dprtest/netstack"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -101,7 +100,7 @@ func newTestNode(t *testing.T, network *dprtest.Network, name string, number, ho
 func (c *testNode) Abort(lost []netip.Addr) (int, error) {
 	flows, err := c.ServedFlows(lost, nil)
 	return c.stack.Abort(func(own, remote netip.AddrPort) bool {
-		return slices.ContainsFunc(flows, func(f enginectl.Flow) bool { return f.Inner == dpr.FlowKey{Client: remote, Frontend: own} })
+		return slices.ContainsFunc(flows, func(f dpr.FlowRecord) bool { return f.Inner == dpr.FlowKey{Client: remote, Frontend: own} })
 	}), err
 }
 
@@ -428,7 +427,7 @@ func TestAliasPrefixesChange(t *testing.T) {
 	withPair(t, func(t *testing.T, p *pair) {
 		p.b.cfg.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")}
 		p.reconfigure(p.b)
-		dropped := func() uint64 { return p.b.node.Status().Engine.Drops[dpr.NotService] }
+		dropped := func() uint64 { return p.b.node.Status().Engine.Drops["not-service"] }
 		before := dropped()
 		p.await("b does not accept a's address", func() bool {
 			ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)

@@ -32,7 +32,7 @@ type offer struct {
 	shared  bool     // this host has the frontend, too
 }
 
-// probeTag returns the acknowledgment number of a probe in the mode TunnelSymmetric. It names the sender among
+// probeTag returns the acknowledgment number of a probe in the mode TunnelAndBack. It names the sender among
 // hosts that share an address, and clients of that address cannot guess it.
 func probeTag(key gue.Key, from, to netip.Addr) uint32 {
 	return uint32(key.Cookie(from, to)) ^ crc32.ChecksumIEEE(from.AsSlice())
@@ -72,21 +72,21 @@ func (r *reflector) queueReply(h *header.Packet) {
 	if offers == nil {
 		return
 	}
-	list, isSymmetric := (*offers)[h.Destination().Addr()], modeOfPort(h.SrcPort) == dpr.TunnelSymmetric
+	list, isTunnelAndBack := (*offers)[h.Destination().Addr()], modeOfPort(h.SrcPort) == dpr.TunnelAndBack
 	i := slices.IndexFunc(list, func(o offer) bool {
 		isFromPeer := h.Src == h.Dst || h.Source().Addr() == o.node
-		if isSymmetric {
+		if isTunnelAndBack {
 			// The replies to real flows could not tell which of several peers to go through.
 			isFromPeer = isFromPeer && slices.Contains(o.tags, h.Ack) && (o.shared || list[0].peer == list[len(list)-1].peer)
 		}
-		return isFromPeer && (isSymmetric || !o.shared) && o.service.hasPort(h.DstPort)
+		return isFromPeer && (isTunnelAndBack || !o.shared) && o.service.hasPort(h.DstPort)
 	})
 	if i < 0 {
 		return
 	}
 	reply := probe{Packet: newSegment(h.Destination(), h.Source(), header.TCPFields{Ack: h.Seq + 1, Flags: header.RST | header.ACK, Window: probeport.Window})}
 	reply.Peer = list[i].peer
-	if isSymmetric {
+	if isTunnelAndBack {
 		reply.mode = dpr.Tunnel
 	}
 	select {

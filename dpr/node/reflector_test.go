@@ -8,7 +8,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
@@ -23,15 +22,15 @@ func TestOnlyProbesOfPeersAreReflected(t *testing.T) {
 		consumed, reflected bool
 	}{
 		"L2":                          {from: b, to: b + ":80", mode: dpr.L2, consumed: true, reflected: true},
-		"symmetric":                   {from: b, to: b + ":80", mode: dpr.TunnelSymmetric, tagged: true, consumed: true, reflected: true},
-		"symmetric, with another tag": {from: b, to: b + ":80", mode: dpr.TunnelSymmetric, consumed: true},
+		"symmetric":                   {from: b, to: b + ":80", mode: dpr.TunnelAndBack, tagged: true, consumed: true, reflected: true},
+		"symmetric, with another tag": {from: b, to: b + ":80", mode: dpr.TunnelAndBack, consumed: true},
 		"a stranger is a client":      {from: stranger, to: b + ":80", mode: dpr.L2},
 		"not the peer's address":      {from: stranger, to: stranger + ":80", mode: dpr.L2, consumed: true},
 		"no service's port":           {from: b, to: b + ":81", mode: dpr.L2, consumed: true},
-		"this host's address":         {from: b, to: a + ":80", mode: dpr.TunnelSymmetric, tagged: true, consumed: true},
-		"shared":                      {from: a, to: a + ":80", mode: dpr.TunnelSymmetric, tagged: true, shared: true, consumed: true, reflected: true},
+		"this host's address":         {from: b, to: a + ":80", mode: dpr.TunnelAndBack, tagged: true, consumed: true},
+		"shared":                      {from: a, to: a + ":80", mode: dpr.TunnelAndBack, tagged: true, shared: true, consumed: true, reflected: true},
 		"shared, from anywhere":       {from: b, to: a + ":80", mode: dpr.L2, shared: true, consumed: true},
-		"shared, but not here":        {from: b, to: a + ":80", mode: dpr.TunnelSymmetric, tagged: true, shared: true, lost: true, consumed: true},
+		"shared, but not here":        {from: b, to: a + ":80", mode: dpr.TunnelAndBack, tagged: true, shared: true, lost: true, consumed: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withPeer(t, func(t *testing.T, n *router, _ *stub) {
@@ -52,8 +51,8 @@ func TestOnlyProbesOfPeersAreReflected(t *testing.T) {
 				require.NoError(t, dprtest.Check(reply.Bytes()))
 				require.Equal(t, []netip.AddrPort{to, from}, []netip.AddrPort{h.Source(), h.Destination()})
 				require.EqualValues(t, 8, h.Ack)
-				require.Equal(t, enginectl.Of(n.engine).PeerID("b"), reply.Peer)
-				require.Equal(t, tt.mode == dpr.TunnelSymmetric, reply.mode == dpr.Tunnel)
+				require.Equal(t, n.engine.Control().PeerID("b"), reply.Peer)
+				require.Equal(t, tt.mode == dpr.TunnelAndBack, reply.mode == dpr.Tunnel)
 			})
 		})
 	}

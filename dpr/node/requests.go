@@ -11,7 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -37,9 +37,9 @@ func (l *loop) startRequests(queries flowsByPeer) {
 		if p := out.Peer(r.Peer); p != nil && p.Node == r.Node {
 			host = *p.Member
 		}
-		var flows []enginectl.Query
+		var flows []dpr.FlowQuery
 		if r.Kind == cluster.QueryFlows {
-			peer := enginectl.Of(l.engine).PeerID(r.Peer)
+			peer := l.engine.Control().PeerID(r.Peer)
 			flows, queries[peer] = queries[peer], nil
 		}
 		l.calls.Go(func() { _ = l.postEvent(l.ctx, l.performRequest(l.ctx, r, &host, flows, held)) }) // it fails when the loop has ended
@@ -48,7 +48,7 @@ func (l *loop) startRequests(queries flowsByPeer) {
 }
 
 // performRequest makes a request, and returns its result. flows are those of QueryFlows, and held those of Sync.
-func (n *router) performRequest(ctx context.Context, r cluster.Request, host *loadinfo.Member, flows []enginectl.Query, held flowKeys) cluster.Event {
+func (n *router) performRequest(ctx context.Context, r cluster.Request, host *loadinfo.Member, flows []dpr.FlowQuery, held flowKeys) cluster.Event {
 	e := cluster.Event{Request: r}
 	switch r.Kind {
 	case cluster.Ping:
@@ -159,17 +159,17 @@ func limitRecords(list []cluster.Record) []cluster.Record { return list[:min(len
 func (n *router) installFlows(host string, flows []flowGroup, frontends []netip.Addr) bool {
 	n.mu.Lock() // so that the kernel knows each peer that the engine knows
 	defer n.mu.Unlock()
-	peer, now := enginectl.Of(n.engine).PeerID(host), time.Now()
+	peer, now := n.engine.Control().PeerID(host), time.Now()
 	if peer == 0 { // which would mean that this host serves them
 		return false
 	}
 	for _, f := range flows {
-		open := f.State == dpr.Established || f.State == dpr.Closing || f.State == dpr.UDPFlow
+		open := f.State == flowstate.Established || f.State == flowstate.Closing || f.State == flowstate.UDPFlow
 		if !open || !subnet.Covered(frontends, f.Frontend.Addr()) {
 			continue
 		}
 		for _, client := range f.Clients {
-			enginectl.Of(n.engine).AddFlow(&enginectl.Flow{Proto: f.Proto, FlowKey: dpr.FlowKey{Client: client, Frontend: f.Frontend}, State: f.State, Peer: peer}, now)
+			n.engine.Control().AddFlow(&dpr.FlowRecord{Proto: f.Proto, FlowKey: dpr.FlowKey{Client: client, Frontend: f.Frontend}, State: f.State, Peer: peer}, now)
 		}
 	}
 	return true

@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -47,11 +47,11 @@ func (l pipeListener) dial(context.Context, netip.AddrPort) (net.Conn, error) {
 // A servingDatapath lists connections, and says the same about the first of any that is queried.
 type servingDatapath struct {
 	stub
-	flows []enginectl.Flow
+	flows []dpr.FlowRecord
 	state tracking.SocketState
 }
 
-func (s *servingDatapath) ServedFlows(_, _ []netip.Addr) ([]enginectl.Flow, error) {
+func (s *servingDatapath) ServedFlows(_, _ []netip.Addr) ([]dpr.FlowRecord, error) {
 	return s.flows, s.err
 }
 
@@ -83,9 +83,9 @@ func TestWhichConnectionsAreListed(t *testing.T) {
 		cfg, at := n.cfg, addrPorts("203.0.113.1:9", "192.0.2.1:80", "192.0.2.1:53")
 		cfg.Services = []Service{{Name: "web", Port: 80}, {Name: "dns", Proto: dpr.UDP, Port: 53}}
 		require.NoError(t, n.Reconfigure(cfg))
-		kernel := &servingDatapath{flows: []enginectl.Flow{{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Frontend: at[1]}}, {Proto: dpr.TCP, FlowKey: dpr.FlowKey{Frontend: at[2]}}}}
+		kernel := &servingDatapath{flows: []dpr.FlowRecord{{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Frontend: at[1]}}, {Proto: dpr.TCP, FlowKey: dpr.FlowKey{Frontend: at[2]}}}}
 		n.host.system = systemOf(kernel)
-		n.installFlows("b", []flowGroup{{flowGroupKey{dpr.TCP, at[1], dpr.Closing}, at[:1]}, {flowGroupKey{dpr.UDP, at[2], dpr.UDPFlow}, at[:1]}}, ips("192.0.2.1"))
+		n.installFlows("b", []flowGroup{{flowGroupKey{dpr.TCP, at[1], flowstate.Closing}, at[:1]}, {flowGroupKey{dpr.UDP, at[2], flowstate.UDPFlow}, at[:1]}}, ips("192.0.2.1"))
 		all, err := n.Connections()
 		require.NoError(t, err)
 		list := func(most int) (got []string) {
@@ -116,7 +116,7 @@ func TestHandshakeThatStraddlesAMove(t *testing.T) {
 			l := &loop{router: a, ctx: t.Context()}
 			l.startRequests(nil)
 			l.calls.Wait()
-			flows := slices.Collect(a.engine.Flows(time.Now()))
+			flows := slices.Collect(a.engine.Control().DescribeFlows(time.Now()))
 			require.Len(t, flows, found)
 			require.True(t, allMatch(flows, func(f dpr.FlowInfo) bool { return f.Peer == "b" }))
 		})

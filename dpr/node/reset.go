@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -54,7 +54,7 @@ func (n *router) listFlowsOfDeadPeers(next map[string]loadinfo.Member, dead map[
 	if len(gone) == 0 {
 		return nil // reading all flows takes long
 	}
-	for f := range n.engine.Flows(time.Now()) {
+	for f := range n.engine.Control().DescribeFlows(time.Now()) {
 		if gone[f.Peer] && isOpen(f.State) {
 			flows = append(flows, f.FlowKey)
 		}
@@ -68,7 +68,7 @@ func (n *router) listFlowsOfDeadPeers(next map[string]loadinfo.Member, dead map[
 // resetLostFlows solicits ACKs from the clients of the connections that a peer has lost since its last router,
 // as in a reboot. It waits until the peer has stopped holding packets, which would delay the resets.
 func (n *router) resetLostFlows(ctx context.Context, m loadinfo.Member) {
-	flows := n.querier.listRedirected()[enginectl.Of(n.engine).PeerID(m.ID)] // before routine queries remove some
+	flows := n.querier.listRedirected()[n.engine.Control().PeerID(m.ID)] // before routine queries remove some
 	if !sleep(ctx, 4*joinPeriods*n.cfg.Period) {
 		return
 	}
@@ -129,8 +129,8 @@ const (
 )
 
 // isOpen reports whether a client may be waiting for data.
-func isOpen(s dpr.FlowState) bool {
-	return s == dpr.Established || s == dpr.Unconfirmed || s == dpr.Closing
+func isOpen(s flowstate.State) bool {
+	return s == flowstate.Established || s == flowstate.Unconfirmed || s == flowstate.Closing
 }
 
 // anyHasFrontend reports whether the address is a frontend of one of the peers.

@@ -10,7 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -55,19 +55,19 @@ func TestFlowsOfDeadPeers(t *testing.T) {
 	for i, p := range peers {
 		client := netip.AddrPortFrom(netip.MustParseAddr("203.0.113.1"), uint16(1024+i))
 		flows = append(flows, dpr.FlowKey{Client: client, Frontend: web})
-		require.True(t, enginectl.Of(engine).AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: web}, State: dpr.Established, Peer: enginectl.Of(engine).PeerID(p.Name)}, time.Now()))
+		require.True(t, engine.Control().AddFlow(&dpr.FlowRecord{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: web}, State: flowstate.Established, Peer: engine.Control().PeerID(p.Name)}, time.Now()))
 	}
-	enter := func(client netip.Addr, state dpr.FlowState) {
-		enginectl.Of(engine).AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: netip.AddrPortFrom(client, 1), Frontend: web}, State: state, Peer: enginectl.Of(engine).PeerID("gone")}, time.Now())
+	enter := func(client netip.Addr, state flowstate.State) {
+		engine.Control().AddFlow(&dpr.FlowRecord{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: netip.AddrPortFrom(client, 1), Frontend: web}, State: state, Peer: engine.Control().PeerID("gone")}, time.Now())
 	}
 	client := netip.MustParseAddr("198.18.0.0")
-	enter(client, dpr.Closed)
+	enter(client, flowstate.Closed)
 	n := &router{engine: engine, wiring: wiring{peers: map[string]loadinfo.Member{"gone": {}, "dead": {}, "well": {}}}}
 	dead := map[string]bool{"dead": true}
 	require.ElementsMatch(t, flows[:2], n.listFlowsOfDeadPeers(map[string]loadinfo.Member{"dead": {}, "well": {}}, dead))
 	for range maxSolicited {
 		client = client.Next()
-		enter(client, dpr.Established)
+		enter(client, flowstate.Established)
 	}
 	require.Equal(t, maxSolicited, len(n.listFlowsOfDeadPeers(nil, nil)))
 	n.engine, n.wiring.dead = nil, dead

@@ -9,9 +9,9 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -73,7 +73,7 @@ func TestPeerIsQueriedAfterALongRestart(t *testing.T) {
 		for range 20 {
 			require.NoError(t, servedBy(t, w.client, a.at(port), "b").Close())
 		}
-		eventually(t, "only one flow is left", func() bool { return a.node.Status().Conns.Redirected == 1 && a.countFlows(dpr.Closing) == 0 })
+		eventually(t, "only one flow is left", func() bool { return a.node.Status().Conns.Redirected == 1 && a.countFlows(flowstate.Closing) == 0 })
 		eventually(t, "it has been idle for longer than the timeout", func() bool {
 			return time.Duration(idle.info(t).Last_data_sent)*time.Millisecond > timeout+3*time.Second
 		})

@@ -14,7 +14,6 @@ import (
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/eligibility"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/once"
 	"github.com/carom-dpr/carom/internal/packet/header"
@@ -150,7 +149,7 @@ func (n *router) initParts(first *setup) (err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.table = loadinfo.NewTable(loadinfo.TableConfig{
-		Period: n.cfg.Period, Live: n.engine.Live, UpdateCounts: enginectl.Of(n.engine).RefreshCounts, MaxHosts: maxPeers, Verify: n.postUnverified,
+		Period: n.cfg.Period, Live: n.engine.Live, UpdateCounts: n.engine.Control().RefreshCounts, MaxHosts: maxPeers, Verify: n.postUnverified,
 	})
 	log := n.cfg.Logger
 	n.monitor, n.usage = newMonitor(n), usage{n.engine, n.table}
@@ -189,7 +188,7 @@ func (n *router) attachCounters(s *setup) error {
 		if sockets.Live == nil {
 			continue
 		}
-		if err := enginectl.Of(n.engine).SetSocketCounts(service.Name, sockets); err != nil {
+		if err := n.engine.Control().SetSocketCounts(service.Name, sockets); err != nil {
 			return err
 		}
 	}
@@ -202,7 +201,7 @@ func (n *router) publishSelf(s *setup) error {
 	self.Incarnation, self.State, self.Frontends = n.incarnation, v.state(), v.own.reportable(self.Frontends)
 	for i := range self.Services {
 		service := &self.Services[i]
-		service.Conns, service.Full = enginectl.Of(n.engine).ServingGauge(service.Name), n.tableFull || n.blocked
+		service.Conns, service.Full = n.engine.Control().ServingGauge(service.Name), n.tableFull || n.blocked
 		service.Frontends = v.own.frontends(service.Frontends)
 		service.Unhealthy, service.Slow = !n.monitor.isHealthy(&s.Services[i]), n.monitor.isSlow(service.Name)
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/control"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -165,7 +166,7 @@ func (n *router) findOpening(held flowKeys) (list []flowGroup, err error) {
 	states, err := n.querier.lookUpStates(held)
 	for i, state := range states {
 		if state == tracking.Opening {
-			list = append(list, flowGroup{flowGroupKey{dpr.TCP, held[i].Frontend, dpr.Established}, []netip.AddrPort{held[i].Client}})
+			list = append(list, flowGroup{flowGroupKey{dpr.TCP, held[i].Frontend, flowstate.Established}, []netip.AddrPort{held[i].Client}})
 		}
 	}
 	return list, err
@@ -179,9 +180,9 @@ type flowGroup struct {
 }
 
 type flowGroupKey struct {
-	Proto    dpr.Proto      `json:"proto"`
-	Frontend netip.AddrPort `json:"frontend"`
-	State    dpr.FlowState  `json:"state"`
+	Proto    dpr.Proto       `json:"proto"`
+	Frontend netip.AddrPort  `json:"frontend"`
+	State    flowstate.State `json:"state"`
 }
 
 // listServedFlows returns the flows that this host serves for the given frontends of peers.

@@ -11,7 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -24,16 +24,16 @@ func TestSyncInstallsOnlyRequestedFrontends(t *testing.T) {
 	require.NoError(t, engine.SetPeers([]dpr.Peer{{Name: "b"}}))
 	n := &router{engine: engine}
 	client := netip.MustParseAddrPort("203.0.113.1:1")
-	flow := func(a netip.Addr, port uint16, s dpr.FlowState) flowGroup {
+	flow := func(a netip.Addr, port uint16, s flowstate.State) flowGroup {
 		return flowGroup{flowGroupKey{dpr.TCP, netip.AddrPortFrom(a, port), s}, []netip.AddrPort{client}}
 	}
 	n.installFlows("b", []flowGroup{
-		flow(other, 80, dpr.Established), flow(own, 81, dpr.Established), flow(own, 80, dpr.Embryonic), flow(own, 80, 99),
-		{flowGroupKey{Proto: dpr.TCP, State: dpr.Established}, []netip.AddrPort{{}}},
+		flow(other, 80, flowstate.Established), flow(own, 81, flowstate.Established), flow(own, 80, flowstate.Embryonic), flow(own, 80, 99),
+		{flowGroupKey{Proto: dpr.TCP, State: flowstate.Established}, []netip.AddrPort{{}}},
 	}, []netip.Addr{own})
-	require.Empty(t, slices.Collect(engine.Flows(time.Now())))
-	n.installFlows("b", []flowGroup{flow(own, 80, dpr.Established)}, []netip.Addr{own})
-	flows := slices.Collect(engine.Flows(time.Now()))
+	require.Empty(t, slices.Collect(engine.Control().DescribeFlows(time.Now())))
+	n.installFlows("b", []flowGroup{flow(own, 80, flowstate.Established)}, []netip.Addr{own})
+	flows := slices.Collect(engine.Control().DescribeFlows(time.Now()))
 	require.Len(t, flows, 1)
 	require.Equal(t, []any{client, netip.AddrPortFrom(own, 80), "b"}, []any{flows[0].Client, flows[0].Frontend, flows[0].Peer})
 }
@@ -67,8 +67,8 @@ type crowdedDatapath struct {
 	client netip.AddrPort
 }
 
-func (c crowdedDatapath) ServedFlows(_, _ []netip.Addr) ([]enginectl.Flow, error) {
-	return slices.Repeat([]enginectl.Flow{{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: c.client, Frontend: c.client}, State: dpr.Established}}, 1000), nil
+func (c crowdedDatapath) ServedFlows(_, _ []netip.Addr) ([]dpr.FlowRecord, error) {
+	return slices.Repeat([]dpr.FlowRecord{{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: c.client, Frontend: c.client}, State: flowstate.Established}}, 1000), nil
 }
 
 // A response may have 8 MiB. A longer one fails, and then none of its connections survive a takeover.

@@ -76,7 +76,7 @@ func TestHowRunEnds(t *testing.T) {
 			}
 			require.True(t, ended, "it waits for all parts")
 			require.Zero(t, q.readers.Load())
-			require.Empty(t, slices.Collect(n.engine.Flows(time.Now())), "the flow table is released")
+			require.Empty(t, slices.Collect(n.engine.Control().DescribeFlows(time.Now())), "the flow table is released")
 			require.ErrorIs(t, err, io.ErrClosedPipe)
 			require.Equal(t, end == "failure", errors.Is(err, io.EOF), "errors during a shutdown do not count")
 		})

@@ -9,8 +9,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -22,7 +23,7 @@ func TestStatusIsReadable(t *testing.T) {
 		State:         loadinfo.Draining,
 		Drain:         node.StopServing,
 		Members:       []loadinfo.Member{{ID: "b", Node: netip.MustParseAddrPort("10.0.0.2:6080"), Age: 394335564}},
-		Engine:        dpr.Stats{Flows: map[dpr.FlowState]int{dpr.Established: 3}},
+		Engine:        tracking.Stats{Flows: map[flowstate.State]int{flowstate.Established: 3}},
 		Takeovers:     []node.Takeover{{}},
 		DatapathStats: node.DatapathStats{Missing: []string{"eth1"}},
 		MTU:           map[string]int{"b": 1456},
@@ -44,7 +45,7 @@ func TestStatusIsReadable(t *testing.T) {
 	require.Equal(t, map[string]int{"established": 3}, decoded.Engine.Flows)
 	require.Equal(t, map[string]int{"b": 1456}, decoded.MTU)
 
-	number, err := json.Marshal(dpr.Established)
+	number, err := json.Marshal(flowstate.Established)
 	require.NoError(t, err)
 	require.Regexp(t, `^\d+$`, string(number), "hosts tell each other states as numbers")
 }

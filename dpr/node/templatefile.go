@@ -8,8 +8,6 @@ import (
 	"os"
 	"slices"
 	"time"
-
-	"github.com/carom-dpr/carom/internal/enginectl"
 )
 
 // savedTemplates are the content of Config.TemplateFile.
@@ -48,7 +46,7 @@ func (w *templateWorker) save() {
 	}
 	now, file := time.Now(), w.cfg.TemplateFile
 	var err error
-	if list := slices.Collect(enginectl.Of(w.engine).Templates(now)); len(list) == 0 {
+	if list := slices.Collect(w.engine.Control().Templates(now)); len(list) == 0 {
 		if err = os.Remove(file); errors.Is(err, fs.ErrNotExist) {
 			err = nil
 		}

@@ -7,8 +7,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-
-	"github.com/carom-dpr/carom/internal/enginectl"
 )
 
 func TestKernelServesNoPersistentServiceForASlowRouter(t *testing.T) {
@@ -32,7 +30,7 @@ func TestPeerBindsOnlyItsOwnClients(t *testing.T) {
 		bad := []templateGroup{{}, group("192.0.2.1", 0), group("192.0.2.77", 0), group("192.0.2.2"), group("192.0.2.2", 1<<31)}
 		require.NoError(t, n.storeCopies("b", bad))
 		require.Error(t, n.storeCopies("stranger", []templateGroup{group("192.0.2.2", 5)}))
-		require.Empty(t, slices.Collect(enginectl.Of(n.engine).Templates(time.Now())))
+		require.Empty(t, slices.Collect(n.engine.Control().Templates(time.Now())))
 
 		require.NoError(t, n.storeCopies("b", []templateGroup{group("192.0.2.2", 5)}))
 		copies, err := n.listTemplates(ips("192.0.2.2"))

@@ -8,7 +8,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/lab"
@@ -25,7 +24,7 @@ func longTransfer() int64 {
 
 // traffic is what a host has counted between two moments.
 type traffic struct {
-	engine  map[dpr.Verdict]uint64
+	engine  map[string]uint64
 	total   uint64
 	errors  uint64
 	capture node.DatapathStats
@@ -35,7 +34,7 @@ type traffic struct {
 func (h *host) since(before node.Status) traffic {
 	now := h.node.Status()
 	d := traffic{
-		engine: make(map[dpr.Verdict]uint64),
+		engine: make(map[string]uint64),
 		errors: now.Engine.Errors - before.Engine.Errors,
 		capture: node.DatapathStats{
 			Local:         now.DatapathStats.Local - before.DatapathStats.Local,

@@ -57,7 +57,7 @@ func TestMixedCluster(t *testing.T) {
 	}
 	var rows []row
 	for _, hosts := range []string{"a", "b", "ab"} {
-		for _, mode := range []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelSymmetric} {
+		for _, mode := range []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelAndBack} {
 			rows = append(rows, row{hosts, mode, len(rows)%2 == 1})
 		}
 	}
@@ -65,7 +65,7 @@ func TestMixedCluster(t *testing.T) {
 		t.Run(inUserspace+tt.userspace+" "+tt.mode.String(), func(t *testing.T) {
 			t.Parallel()
 			w := newRoutedWorld(t, tt.v6, map[string]byte{"b": map[dpr.ForwardingMode]byte{dpr.Tunnel: far}[tt.mode]})
-			if tt.mode == dpr.TunnelSymmetric {
+			if tt.mode == dpr.TunnelAndBack {
 				w.dropSpoofed(t)
 			}
 			a, b := w.hosts["a"], w.hosts["b"]
@@ -93,7 +93,7 @@ func TestMixedCluster(t *testing.T) {
 					for deadline := time.Now().Add(limit); ; { // on a busy machine another mode may be chosen for a while
 						before := a.countReceived(t)
 						c.download(t, size)
-						if passed := a.countReceived(t)-before >= size; passed == (tt.mode == dpr.TunnelSymmetric) {
+						if passed := a.countReceived(t)-before >= size; passed == (tt.mode == dpr.TunnelAndBack) {
 							break
 						}
 						require.True(t, time.Now().Before(deadline), "the replies take another path")

@@ -20,7 +20,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -97,9 +97,9 @@ func withPeer(t *testing.T, test func(*testing.T, *router, *stub)) {
 }
 
 // addRedirectedFlow makes an established connection that "b" serves.
-func addRedirectedFlow(n *router, client string) enginectl.Query {
-	q := enginectl.Query{Peer: enginectl.Of(n.engine).PeerID("b"), FlowKey: dpr.FlowKey{Client: addrPorts(client)[0], Frontend: addrPorts("192.0.2.1:80")[0]}}
-	enginectl.Of(n.engine).AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: q.FlowKey, State: dpr.Established, Peer: q.Peer}, time.Now())
+func addRedirectedFlow(n *router, client string) dpr.FlowQuery {
+	q := dpr.FlowQuery{Peer: n.engine.Control().PeerID("b"), FlowKey: dpr.FlowKey{Client: addrPorts(client)[0], Frontend: addrPorts("192.0.2.1:80")[0]}}
+	n.engine.Control().AddFlow(&dpr.FlowRecord{Proto: dpr.TCP, FlowKey: q.FlowKey, State: flowstate.Established, Peer: q.Peer}, time.Now())
 	return q
 }
 
@@ -147,7 +147,7 @@ func TestMTUsFollowThePath(t *testing.T) {
 func TestFlowQueriesAreCounted(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *router, s *stub) {
 		c := n.querier
-		flows := []enginectl.Query{addRedirectedFlow(n, "203.0.113.1:1"), addRedirectedFlow(n, "203.0.113.1:2"), addRedirectedFlow(n, "203.0.113.1:3")}
+		flows := []dpr.FlowQuery{addRedirectedFlow(n, "203.0.113.1:1"), addRedirectedFlow(n, "203.0.113.1:2"), addRedirectedFlow(n, "203.0.113.1:3")}
 		for _, states := range [][]tracking.SocketState{{tracking.Gone}, {tracking.Unknown, tracking.Open, tracking.Gone}} { // the first is too short
 			c.call = func(_ context.Context, _ *loadinfo.Member, _ string, q, response any) error {
 				require.Equal(t, flows[2].Client, q.(flowKeys)[2].Client)
@@ -173,7 +173,7 @@ func TestRemovedServiceStaysForItsConnections(t *testing.T) {
 		cfg.MaxFlows, cfg.Services = n.cfg.MaxFlows, []Service{{Name: "mail", Port: 25}}
 		var live atomic.Int32
 		live.Store(1)
-		require.NoError(t, enginectl.Of(n.engine).SetSocketCounts("web", tracking.SocketCounts{Live: &live}))
+		require.NoError(t, n.engine.Control().SetSocketCounts("web", tracking.SocketCounts{Live: &live}))
 		require.NoError(t, n.Reconfigure(cfg))
 		require.Len(t, n.monitor.changed, 1)
 		n.dropUnused()
@@ -228,7 +228,7 @@ func TestUDPFlowsLeaveAServerThatFails(t *testing.T) {
 		cfg, b, at := n.cfg, n.wiring.peers["b"], addrPorts("203.0.113.1:1", "192.0.2.1:53")
 		cfg.Services = []Service{{Name: "dns", Proto: dpr.UDP, Port: 53}}
 		require.NoError(t, n.Reconfigure(cfg))
-		enginectl.Of(n.engine).AddFlow(&enginectl.Flow{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: at[0], Frontend: at[1]}, State: dpr.UDPFlow, Peer: enginectl.Of(n.engine).PeerID("b")}, time.Now())
+		n.engine.Control().AddFlow(&dpr.FlowRecord{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: at[0], Frontend: at[1]}, State: flowstate.UDPFlow, Peer: n.engine.Control().PeerID("b")}, time.Now())
 		for i, healthy := range []bool{true, false} {
 			services := []loadinfo.ServiceReport{{ID: loadinfo.HashService("dns"), Healthy: healthy, Weight: 1, Frontends: b.Frontends}}
 			require.NoError(t, n.table.Receive(loadinfo.Report{ID: "b", Incarnation: 1, Seq: uint64(2 + i), Node: b.Node, Frontends: b.Frontends, Services: services}, time.Now()))
@@ -274,10 +274,10 @@ func TestErrorsOfPartsArePassedOn(t *testing.T) {
 // A busy host has more connections that have just ended than fit in one query.
 func TestAllEndedFlowsAreReconciled(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *router, _ *stub) {
-		engine, web := enginectl.Of(n.engine), n.current.Load().Services[0]
+		engine, web := n.engine.Control(), n.current.Load().Services[0]
 		for port := range uint16(2*maxQueryFlows + 1) {
-			require.True(t, engine.AddFlow(&enginectl.Flow{
-				Proto: dpr.TCP, State: dpr.Closing, Peer: engine.PeerID("b"),
+			require.True(t, engine.AddFlow(&dpr.FlowRecord{
+				Proto: dpr.TCP, State: flowstate.Closing, Peer: engine.PeerID("b"),
 				FlowKey: dpr.FlowKey{Client: netip.AddrPortFrom(netip.MustParseAddr("192.0.2.1"), port+1), Frontend: netip.AddrPortFrom(web.Addrs[0], web.Port)},
 			}, time.Now()))
 		}
@@ -287,7 +287,7 @@ func TestAllEndedFlowsAreReconciled(t *testing.T) {
 			return nil
 		}
 		n.querier.reconcile(t.Context(), n.wiring.peers["b"])
-		require.Equal(t, 2*maxQueryFlows+1, n.engine.Stats().Flows[dpr.Closed])
+		require.Equal(t, 2*maxQueryFlows+1, n.engine.Control().Stats().Flows[flowstate.Closed])
 	})
 }
 
@@ -295,11 +295,11 @@ func TestAllEndedFlowsAreReconciled(t *testing.T) {
 func TestSyncOfAnUnknownPeerFails(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *router, _ *stub) {
 		at := addrPorts("203.0.113.1:9", "192.0.2.1:80")
-		flows := []flowGroup{{flowGroupKey{dpr.TCP, at[1], dpr.Established}, at[:1]}}
+		flows := []flowGroup{{flowGroupKey{dpr.TCP, at[1], flowstate.Established}, at[:1]}}
 		require.False(t, n.installFlows("c", flows, ips("192.0.2.1")))
-		require.Empty(t, slices.Collect(n.engine.Flows(time.Now())))
+		require.Empty(t, slices.Collect(n.engine.Control().DescribeFlows(time.Now())))
 		require.True(t, n.installFlows("b", flows, ips("192.0.2.1")))
-		require.Len(t, slices.Collect(n.engine.Flows(time.Now())), 1)
+		require.Len(t, slices.Collect(n.engine.Control().DescribeFlows(time.Now())), 1)
 	})
 }
 

@@ -23,11 +23,11 @@ type replay struct {
 	*options
 	engine  *dpr.Engine
 	out     io.Writer
-	pcapOut *ngWriter // nil without -w
-	before  dpr.Stats // before the packet
-	origin  time.Time // of the capture
-	start   time.Time // of the engine's clock
-	now     time.Time // by the engine's clock
+	pcapOut *ngWriter         // nil without -w
+	before  map[string]uint64 // the counters before the packet
+	origin  time.Time         // of the capture
+	start   time.Time         // of the engine's clock
+	now     time.Time         // by the engine's clock
 	frames  int
 }
 
@@ -41,7 +41,7 @@ func newReplay(o *options, out io.Writer) (*replay, error) {
 	if err := r.configure(); err != nil {
 		return nil, errors.Join(err, engine.Close())
 	}
-	r.before = engine.Stats()
+	r.before = engine.Counters()
 	return r, nil
 }
 
@@ -183,38 +183,28 @@ func (r *replay) peerName(id dpr.PeerID) string {
 // takeNotes returns which of the engine's counters have changed since the last call. With one packet at a
 // time, they explain its verdict.
 func (r *replay) takeNotes() string {
-	after := r.engine.Stats()
+	after := r.engine.Counters()
 	var notes []string
-	for _, reason := range dpr.Reasons() {
-		if after.Drops[reason] > r.before.Drops[reason] {
-			notes = append(notes, reason.String())
+	var expired int64
+	for _, name := range slices.Sorted(maps.Keys(after)) {
+		change := int64(after[name] - r.before[name])
+		switch kind, detail, _ := strings.Cut(name, "/"); {
+		case kind == "flows":
+			expired -= change
+		case change > 0 && kind == "dropped":
+			notes = append(notes, detail)
+		case change > 0 && counterNotes[name] != "":
+			notes = append(notes, counterNotes[name])
 		}
 	}
-	for _, c := range []struct {
-		name          string
-		before, after uint64
-	}{
-		{"unknown flow", r.before.Unknown, after.Unknown},
-		{"its peer is gone", r.before.PeerGone, after.PeerGone},
-		{"flow table full", r.before.TableFull, after.TableFull},
-	} {
-		if c.after > c.before {
-			notes = append(notes, c.name)
-		}
-	}
-	if n := sum(r.before.Flows) - sum(after.Flows); n > 0 {
-		notes = append(notes, fmt.Sprintf("%d expired", n))
+	if expired > 0 {
+		notes = append(notes, fmt.Sprintf("%d expired", expired))
 	}
 	r.before = after
 	return strings.Join(notes, ", ")
 }
 
-func sum[K comparable](counts map[K]int) (n int) {
-	for _, c := range counts {
-		n += c
-	}
-	return n
-}
+var counterNotes = map[string]string{"unknown-flow": "unknown flow", "peer-gone": "its peer is gone", "table-full": "flow table full"}
 
 // flowState returns the state of the flow that the packet belongs to, or that it quotes. It searches the
 // whole table, which is fast enough here.
@@ -227,9 +217,9 @@ func (r *replay) flowState(data []byte) (state string, known bool) {
 	if h.IsICMPError() && quote.ParseQuote(header.ICMP(data[h.L4:h.Len]).Body()) == header.OK {
 		h, client, frontend = quote, quote.Destination(), quote.Source()
 	}
-	for f := range r.engine.Flows(r.now) {
+	for f := range r.engine.Flows() {
 		if f.Client == client && f.Frontend == frontend && r.proto(f.Service) == dpr.Proto(h.Proto) {
-			return f.State.String(), true
+			return f.State, true
 		}
 	}
 	return "", false
@@ -246,21 +236,13 @@ func (r *replay) proto(service string) dpr.Proto {
 
 // finish prints the totals.
 func (r *replay) finish() error {
-	s := r.engine.Stats()
+	counters := r.engine.Counters()
 	fmt.Fprintf(r.out, "\n%d frames\n", r.frames)
-	for v := dpr.Drop; v <= dpr.Hold; v++ {
-		if n := s.Verdicts[v]; n > 0 {
-			fmt.Fprintf(r.out, "%8d %v\n", n, v)
-		}
-	}
-	for _, reason := range dpr.Reasons() {
-		if n := s.Drops[reason]; n > 0 {
-			fmt.Fprintf(r.out, "%8d dropped: %v\n", n, reason)
-		}
-	}
-	for _, state := range slices.Sorted(maps.Keys(s.Flows)) {
-		if n := s.Flows[state]; n > 0 {
-			fmt.Fprintf(r.out, "%8d in the table: %v\n", n, state)
+	for _, group := range []struct{ prefix, label string }{{"verdict/", ""}, {"dropped/", "dropped: "}, {"flows/", "in the table: "}} {
+		for _, name := range slices.Sorted(maps.Keys(counters)) {
+			if detail, isInGroup := strings.CutPrefix(name, group.prefix); isInGroup && counters[name] > 0 {
+				fmt.Fprintf(r.out, "%8d %s%s\n", counters[name], group.label, detail)
+			}
 		}
 	}
 	if r.pcapOut == nil {

@@ -7,6 +7,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/flowstate"
 )
 
 func TestEngineKnowsAllFlows(t *testing.T) {
@@ -17,14 +18,14 @@ func TestEngineKnowsAllFlows(t *testing.T) {
 	e.fill(flows)
 	order := randomFlows(flows)
 	for _, batch := range []int{1, 32, 64} {
-		before := e.Stats()
+		before := e.Control().Stats()
 		r := e.withBatches(batch, dprtest.ACK)
 		for i := range 64 {
 			r.run(&order[i])
 		}
-		after := e.Stats()
-		require.Equal(t, uint64(64*32), after.Verdicts[dpr.Forward]-before.Verdicts[dpr.Forward])
-		require.Equal(t, flows, after.Flows[dpr.Established])
+		after := e.Control().Stats()
+		require.Equal(t, uint64(64*32), after.Verdicts[dpr.Forward.String()]-before.Verdicts[dpr.Forward.String()])
+		require.Equal(t, flows, after.Flows[flowstate.Established])
 		require.Zero(t, after.Unknown)
 	}
 }

@@ -45,7 +45,7 @@ const (
 	directRouted = "none, routed"
 	caromTunnel  = "carom, tunnel"
 	// Here the network drops packets whose source address is not their sender's.
-	caromSymmetric = "carom, symmetric tunnel"
+	caromTunnelAndBack = "carom, symmetric tunnel"
 )
 
 // forwarders are the forwarders that the lab compares, in the order of the table.
@@ -60,7 +60,7 @@ var forwarders = append([]forwarder{
 	{name: caromLocal, setUp: setUpLocal},
 	{name: directRouted, setUp: setUpDirect, routed: true, pairsOnly: true},
 	{name: caromTunnel, setUp: setUpRedirect, routed: true, pairsOnly: true},
-	{name: caromSymmetric, setUp: setUpSymmetric, pairsOnly: true},
+	{name: caromTunnelAndBack, setUp: setUpTunnelAndBack, pairsOnly: true},
 }, userspaceForwarders()...)
 
 func checkInstalled(program string) error {
@@ -192,8 +192,10 @@ func setUpRedirect(w *testbed) error {
 	})
 }
 
-// setUpSymmetric is setUpRedirect on a network that lets the server send only from its own addresses.
-func setUpSymmetric(w *testbed) error { return errors.Join(w.DropSpoofed(w.server), setUpRedirect(w)) }
+// setUpTunnelAndBack is setUpRedirect on a network that lets the server send only from its own addresses.
+func setUpTunnelAndBack(w *testbed) error {
+	return errors.Join(w.DropSpoofed(w.server), setUpRedirect(w))
+}
 
 // setUpLocal starts a router on the entry host, which serves all connections itself.
 func setUpLocal(w *testbed) error {

@@ -165,8 +165,8 @@ var comparisons = []comparison{
 	{rowUpload, caromL2, oneHop},
 	{rowDownload, caromL2, oneHop},
 	{rowHTTP, caromL2, oneHop},
-	{rowUpload, caromSymmetric, oneHop},
-	{rowDownload, caromSymmetric, oneHop},
+	{rowUpload, caromTunnelAndBack, oneHop},
+	{rowDownload, caromTunnelAndBack, oneHop},
 	{rowUpload, caromTunnel, directRouted},
 	{rowDownload, caromTunnel, directRouted},
 	{rowUpload, caromLocal, direct},
@@ -177,7 +177,7 @@ var comparisons = []comparison{
 
 // With -baseline these forwarders get a second testbed, whose routers are those of the other build.
 var (
-	bpfBaselines       = []string{caromL2, caromLocal, caromTunnel, caromSymmetric}
+	bpfBaselines       = []string{caromL2, caromLocal, caromTunnel, caromTunnelAndBack}
 	userspaceBaselines = []string{userspaceRouter{Mode: dpr.L2}.name(), userspaceRouter{}.name()}
 )
 

@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -51,11 +50,11 @@ type soak struct {
 	peerDepartures int // how often a peer has left
 	queryCount     int // flow queries to peers
 	goneResponses  int // responses that a socket is gone
-	queries        []enginectl.Query
+	queries        []dpr.FlowQuery
 }
 
 func newSoak() (*soak, error) {
-	e, err := enginectl.New(dpr.Config{
+	e, err := dpr.NewWithOptions(dpr.Config{
 		MaxFlows: soakMaxFlows,
 		// Flows that are served here are never queried, so only this ends the idle ones.
 		Timeouts: dpr.Timeouts{Established: soakSocketSteps * soakStep},
@@ -63,7 +62,7 @@ func newSoak() (*soak, error) {
 			{Name: "tcp", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{benchFrontend.Addr()}},
 			{Name: "udp", Proto: dpr.UDP, Port: 80, Addrs: []netip.Addr{benchFrontend.Addr()}},
 		},
-	}, enginectl.Options{QueryPeers: true})
+	}, dpr.Options{QueryPeers: true})
 	if err != nil {
 		return nil, err
 	}
@@ -81,7 +80,7 @@ func (s *soak) setPeers(names ...string) error {
 	if err := s.engine.SetPeers(peers); err != nil {
 		return err
 	}
-	s.peer = enginectl.Of(s.engine).PeerID("h1")
+	s.peer = s.engine.Control().PeerID("h1")
 	snap := &lb.Snapshot{}
 	for _, name := range []string{"h0", "h1", "h2", "never a peer"} {
 		snap.Hosts = append(snap.Hosts, lb.Host{ID: name, Weight: 1})
@@ -142,7 +141,7 @@ func (s *soak) run(ctx context.Context, connections int, mark func()) error {
 // tick lets the engine expire flows, and responds to its flow queries.
 func (s *soak) tick(step int) {
 	s.engine.Tick(s.now)
-	s.queries = enginectl.Of(s.engine).TakeQueries(s.queries[:0])
+	s.queries = s.engine.Control().TakeQueries(s.queries[:0])
 	for i := range s.queries {
 		q := &s.queries[i]
 		s.queryCount++
@@ -154,7 +153,7 @@ func (s *soak) tick(step int) {
 			state = tracking.Gone
 			s.goneResponses++
 		}
-		enginectl.Of(s.engine).SetSocketState(q, state, s.now)
+		s.engine.Control().SetSocketState(q, state, s.now)
 	}
 }
 
@@ -191,7 +190,7 @@ func (s *soak) sendDuePackets(step, connections int) {
 
 // countEntries counts all that the table holds.
 func (s *soak) countEntries() (n int) {
-	for _, count := range s.engine.Stats().Flows {
+	for _, count := range s.engine.Control().Stats().Flows {
 		n += count
 	}
 	return n
@@ -200,13 +199,13 @@ func (s *soak) countEntries() (n int) {
 // countOpen adds up all counts of open flows.
 func (s *soak) countOpen() (n int) {
 	abs := func(v int) int { return max(v, -v) }
-	for _, services := range s.engine.Stats().Open {
+	for _, services := range s.engine.Control().Stats().Open {
 		for _, count := range services {
 			n += abs(count)
 		}
 	}
 	for _, service := range []string{"tcp", "udp"} {
-		n += abs(int(enginectl.Of(s.engine).ServingGauge(service).Load()))
+		n += abs(int(s.engine.Control().ServingGauge(service).Load()))
 	}
 	return n
 }
@@ -274,7 +273,7 @@ func (s *soak) findLeaks() (leaks []string) {
 		}
 	}
 	check("table entries at once", s.peakEntries, soakMaxEntries)
-	check("flows for which the table had no room", int(s.engine.Stats().TableFull), 0)
+	check("flows for which the table had no room", int(s.engine.Control().Stats().TableFull), 0)
 	check("table entries at the end", s.countEntries(), 0)
 	check("counts of open flows at the end", s.countOpen(), 0)
 	return leaks

@@ -19,10 +19,10 @@ func TestSoakLeavesNothing(t *testing.T) {
 	require.Empty(t, s.findLeaks())
 	require.Positive(t, s.peakEntries)
 
-	stats := s.engine.Stats()
+	stats := s.engine.Control().Stats()
 	require.Positive(t, stats.PeerGone)
 	require.Positive(t, s.goneResponses)
-	require.Positive(t, stats.Verdicts[dpr.Hold], "fragments without a first one")
+	require.Positive(t, stats.Verdicts[dpr.Hold.String()], "fragments without a first one")
 	require.Positive(t, stats.Services["tcp"].Refused)
 	require.Positive(t, stats.Services["udp"].RedirectedOut)
 	require.Positive(t, stats.Services["udp"].RedirectedIn)

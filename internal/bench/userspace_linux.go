@@ -15,7 +15,7 @@ type userspaceRouter struct {
 
 // name returns the name of the forwarder.
 func (u userspaceRouter) name() string {
-	mode := [...]string{dpr.NoPath: "local", dpr.L2: "L2", dpr.Tunnel: "tunnel", dpr.TunnelSymmetric: "symmetric tunnel"}[u.Mode]
+	mode := [...]string{dpr.NoPath: "local", dpr.L2: "L2", dpr.Tunnel: "tunnel", dpr.TunnelAndBack: "symmetric tunnel"}[u.Mode]
 	if u.Water {
 		return "water, " + mode
 	}
@@ -25,7 +25,7 @@ func (u userspaceRouter) name() string {
 // userspaceForwarders returns a forwarder for each TUN and each forwarding mode. Its network allows no better
 // mode.
 func userspaceForwarders() (list []forwarder) {
-	setUps := []func(*testbed) error{dpr.NoPath: setUpLocal, dpr.L2: setUpRedirect, dpr.Tunnel: setUpRedirect, dpr.TunnelSymmetric: setUpSymmetric}
+	setUps := []func(*testbed) error{dpr.NoPath: setUpLocal, dpr.L2: setUpRedirect, dpr.Tunnel: setUpRedirect, dpr.TunnelAndBack: setUpTunnelAndBack}
 	for _, water := range []bool{false, true} {
 		for mode, setUp := range setUps {
 			u := userspaceRouter{water, dpr.ForwardingMode(mode)}

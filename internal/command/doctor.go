@@ -309,7 +309,7 @@ func (r *router) examinePaths(f *findings, id string, theirs *addressing, s *nod
 		if !p.OK && !floats {
 			broken = fmt.Sprintf("%s redirects no connections of %s to %s: %s", r.id, p.Service, id, p.Why)
 		}
-		if p.Mode == dpr.TunnelSymmetric && r.initial.ForwardingMode != dpr.TunnelSymmetric {
+		if p.Mode == dpr.TunnelAndBack && r.initial.ForwardingMode != dpr.TunnelAndBack {
 			symmetric = fmt.Sprintf("the network drops replies that %s sends from addresses of %s, so they go back through that host: "+
 				"allow them in the source filter (the provider's source check, a switch's IP source guard)", id, r.id)
 		}

@@ -10,7 +10,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -91,7 +90,7 @@ type Datapath interface {
 	// ServedFlows returns the flows that this host serves at the given frontend addresses, of peers and of its own. It
 	// fills in their Proto, Client, Frontend and State, and what else it knows. It walks all flows, so call it through
 	// a FlowLister.
-	ServedFlows(peers, own []netip.Addr) ([]enginectl.Flow, error)
+	ServedFlows(peers, own []netip.Addr) ([]dpr.FlowRecord, error)
 	// Abort resets this host's TCP connections whose frontend has one of the addresses, and returns their number. Ten
 	// thousand may take a second. It is called when a peer is dead, before Apply removes its addresses.
 	Abort([]netip.Addr) (int, error)

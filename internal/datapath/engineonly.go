@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
@@ -28,14 +28,14 @@ func Frontends(services []dpr.Service) (list []netip.Addr) {
 // the state. It holds no packets, resets no connections and sends no probes.
 type EngineOnly struct {
 	// Steering is for a datapath that embeds EngineOnly, and shows the engine only some packets.
-	Steering enginectl.Steering
+	Steering dpr.Steering
 	// Engine is set by NewEngine.
 	Engine *dpr.Engine
 }
 
 // NewEngine implements Datapath.
 func (t *EngineOnly) NewEngine(cfg dpr.Config) (_ *dpr.Engine, err error) {
-	t.Engine, err = enginectl.New(cfg, enginectl.Options{Steering: t.Steering, QueryPeers: true})
+	t.Engine, err = dpr.NewWithOptions(cfg, dpr.Options{Steering: t.Steering, QueryPeers: true})
 	return t.Engine, err
 }
 
@@ -60,7 +60,7 @@ func (t *EngineOnly) OnCountChange(f func()) {
 	if f != nil {
 		start = new(func() { go f() })
 	}
-	enginectl.Of(t.Engine).OnCountChange(start)
+	t.Engine.Control().OnCountChange(start)
 }
 
 // SendProbe implements Datapath.
@@ -81,33 +81,33 @@ func (*EngineOnly) Close() error { return nil }
 func (*EngineOnly) Sockets(string) (none tracking.SocketCounts) { return none }
 
 // Samples implements Datapath.
-func (t *EngineOnly) Samples() []tracking.Sample { return enginectl.Of(t.Engine).TakeSamples() }
+func (t *EngineOnly) Samples() []tracking.Sample { return t.Engine.Control().TakeSamples() }
 
 // SocketStates implements Datapath.
 func (t *EngineOnly) SocketStates(flows []dpr.FlowKey, states []tracking.SocketState) error {
-	return enginectl.Of(t.Engine).SocketStates(flows, states)
+	return t.Engine.Control().SocketStates(flows, states)
 }
 
 // ServedFlows implements Datapath.
-func (t *EngineOnly) ServedFlows(peers, own []netip.Addr) (list []enginectl.Flow, _ error) {
-	for f := range t.Engine.Flows(time.Now()) {
-		open := f.State != dpr.Embryonic && f.State != dpr.Closed
+func (t *EngineOnly) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord, _ error) {
+	for f := range t.Engine.Control().DescribeFlows(time.Now()) {
+		open := f.State != flowstate.Embryonic && f.State != flowstate.Closed
 		if !open || f.Peer != "" || f.PeerGone || !subnet.Covered(peers, f.Frontend.Addr()) && !subnet.Covered(own, f.Frontend.Addr()) {
 			continue
 		}
-		if f.State == dpr.Unconfirmed {
-			f.State = dpr.Established
+		if f.State == flowstate.Unconfirmed {
+			f.State = flowstate.Established
 		}
-		list = append(list, enginectl.Flow{Proto: f.Proto, FlowKey: f.FlowKey, Inner: f.Inner, State: f.State, Idle: f.Idle})
+		list = append(list, dpr.FlowRecord{Proto: f.Proto, FlowKey: f.FlowKey, Inner: f.Inner, State: f.State, Idle: f.Idle})
 	}
 	return list, nil
 }
 
 // Stats implements Datapath. It leaves out what only a kernel can count.
 func (t *EngineOnly) Stats() (Stats, error) {
-	e := t.Engine.Stats()
+	e := t.Engine.Control().Stats()
 	return Stats{
-		Offloaded: e.Verdicts[dpr.Forward],
+		Offloaded: e.Verdicts[dpr.Forward.String()],
 		PeerGone:  e.PeerGone, Held: e.Held, TableFull: e.TableFull, PortsChanged: e.PortsChanged, Dropped: map[string]uint64{},
 	}, nil
 }

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 )
 
@@ -28,7 +28,7 @@ type request struct {
 
 // A listing has the flows of several requests.
 type listing struct {
-	flows []enginectl.Flow
+	flows []dpr.FlowRecord
 	err   error
 }
 
@@ -37,12 +37,12 @@ type listing struct {
 //
 // A caller stops waiting when ctx is done. But a listing runs on the goroutine of one of its callers, who finishes it
 // in any case. So none outlives the calls, and the engine may be closed after them.
-func (l *FlowLister) ServedFlows(ctx context.Context, d Datapath, peers, own []netip.Addr) ([]enginectl.Flow, error) {
+func (l *FlowLister) ServedFlows(ctx context.Context, d Datapath, peers, own []netip.Addr) ([]dpr.FlowRecord, error) {
 	shared, err := l.awaitListing(ctx, d, &request{peers: peers, own: own})
 	if err != nil {
 		return nil, err
 	}
-	var flows []enginectl.Flow
+	var flows []dpr.FlowRecord
 	for i := range shared.flows {
 		if a := shared.flows[i].Frontend.Addr(); subnet.Covered(peers, a) || subnet.Covered(own, a) {
 			flows = append(flows, shared.flows[i])

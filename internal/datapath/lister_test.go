@@ -13,7 +13,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/enginectl"
 )
 
 // A slowDatapath has one flow at each address, whose Mark is the number of the listing. A listing takes until the
@@ -25,7 +24,7 @@ type slowDatapath struct {
 	results  chan error
 }
 
-func (s *slowDatapath) ServedFlows(peers, own []netip.Addr) (list []enginectl.Flow, _ error) {
+func (s *slowDatapath) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord, _ error) {
 	number := s.listings.Add(1)
 	for _, a := range slices.Concat(peers, own) {
 		list = append(list, flowAt(a, number))
@@ -33,14 +32,14 @@ func (s *slowDatapath) ServedFlows(peers, own []netip.Addr) (list []enginectl.Fl
 	return list, <-s.results
 }
 
-func flowAt(a netip.Addr, listing uint32) enginectl.Flow {
-	return enginectl.Flow{FlowKey: dpr.FlowKey{Frontend: netip.AddrPortFrom(a, 80)}, Generation: listing}
+func flowAt(a netip.Addr, listing uint32) dpr.FlowRecord {
+	return dpr.FlowRecord{FlowKey: dpr.FlowKey{Frontend: netip.AddrPortFrom(a, 80)}, Generation: listing}
 }
 
 func host(n int) netip.Addr { return netip.AddrFrom4([4]byte{192, 0, 2, byte(n)}) }
 
 type result struct {
-	flows []enginectl.Flow
+	flows []dpr.FlowRecord
 	err   error
 }
 
@@ -65,10 +64,10 @@ func TestManyCallersCauseTwoListings(t *testing.T) {
 		}
 		require.EqualValues(t, 1, s.listings.Load(), "one at a time")
 		s.results <- nil
-		require.Equal(t, result{flows: []enginectl.Flow{flowAt(host(0), 1)}}, <-first)
+		require.Equal(t, result{flows: []dpr.FlowRecord{flowAt(host(0), 1)}}, <-first)
 		s.results <- nil
 		for i, done := range later {
-			want := []enginectl.Flow{flowAt(host(i%50), 2), flowAt(host(100+i), 2)}
+			want := []dpr.FlowRecord{flowAt(host(i%50), 2), flowAt(host(100+i), 2)}
 			require.Equal(t, result{flows: want}, <-done, "its own flows, from a listing that began after its call")
 		}
 		require.EqualValues(t, 2, s.listings.Load())

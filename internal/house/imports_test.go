@@ -58,7 +58,7 @@ var rules = []rule{
 	},
 	{
 		pkgs:  patterns{"./dpr"},
-		only:  patterns{"std", "!syscall", "./lb", "./internal/cadence", "./internal/packet/checksum", "./internal/flowtable", "./internal/packet/header", "./internal/setting", "./internal/splitmix", "github.com/dchest/siphash", "./internal/packet/subnet", "./internal/tracking"},
+		only:  patterns{"std", "!syscall", "./lb", "./internal/cadence", "./internal/packet/checksum", "./internal/flowstate", "./internal/flowtable", "./internal/packet/header", "./internal/setting", "./internal/splitmix", "github.com/dchest/siphash", "./internal/packet/subnet", "./internal/tracking"},
 		never: patterns{"net/...", "!net/netip", "./loadinfo/...", "./dpr/..."},
 		why:   "the engine decides and rewrites; policies, devices, sockets and reports reach it through its interfaces",
 	},

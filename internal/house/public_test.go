@@ -13,12 +13,12 @@ import (
 )
 
 // Importers cannot name what is internal, go doc does not show it, and it may change in any release. So no exported
-// declaration mentions an internal package.
+// declaration mentions an internal package, except those of a door: a file control.go, and the methods of its Control.
 func TestPublicAPINamesNothingInternal(t *testing.T) {
 	public := patterns{"./dpr/...", "./lb/...", "./loadinfo/..."}
 	var lines []string
-	eachFile(t, 0, func(pkg string, f *ast.File) {
-		if !public.match(pkg) || slices.Contains(strings.Split(pkg, "/"), "internal") {
+	eachNamedFile(t, 0, func(pkg, name string, f *ast.File) {
+		if !public.match(pkg) || name == "control.go" || slices.Contains(strings.Split(pkg, "/"), "internal") {
 			return
 		}
 		for _, mention := range internalMentions(f) {
@@ -50,7 +50,7 @@ func internalMentions(f *ast.File) (lines []string) {
 	for _, decl := range f.Decls {
 		switch d := decl.(type) {
 		case *ast.FuncDecl:
-			if of, ok := receiver(d); ok && d.Name.IsExported() {
+			if of, ok := receiver(d); ok && d.Name.IsExported() && of != "Control." {
 				check(of+d.Name.Name, d.Type)
 			}
 		case *ast.GenDecl:

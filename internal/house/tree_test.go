@@ -74,6 +74,12 @@ func modulePath(t *testing.T) string {
 // with each file and its package.
 func eachFile(t *testing.T, mode parser.Mode, fn func(pkg string, f *ast.File)) {
 	t.Helper()
+	eachNamedFile(t, mode, func(pkg, _ string, f *ast.File) { fn(pkg, f) })
+}
+
+// eachNamedFile is eachFile with the name that each file has in its folder.
+func eachNamedFile(t *testing.T, mode parser.Mode, fn func(pkg, name string, f *ast.File)) {
+	t.Helper()
 	require.NoError(t, filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
 		switch name := d.Name(); {
 		case err != nil:
@@ -88,7 +94,7 @@ func eachFile(t *testing.T, mode parser.Mode, fn func(pkg string, f *ast.File)) 
 			return err
 		}
 		dir, err := filepath.Rel(root, filepath.Dir(path))
-		fn("./"+filepath.ToSlash(dir), f)
+		fn("./"+filepath.ToSlash(dir), d.Name(), f)
 		return err
 	}))
 }

@@ -1,14 +1,10 @@
 // Package tracking has the values that a dpr.Engine exchanges with the node and the datapaths, and that embedders do
-// not see: counters, socket states, constraints, persistence templates, rescues and samples.
+// not see: statistics, counters, socket states, constraints, persistence templates, rescues and samples.
 //
-// Package dpr imports this one. What needs dpr's own types is in internal/enginectl.
+// Package dpr imports this one. What needs dpr's own types is in dpr/control.go.
 package tracking
 
 import "fmt"
-
-// Hooks lead from internal/enginectl to functions that package dpr does not export. That sets them when it is
-// initialised.
-var Hooks struct{ NewEngine, ControlOf any }
 
 // A SocketState is what the serving host's sockets say about a TCP flow.
 type SocketState uint8

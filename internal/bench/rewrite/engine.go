@@ -8,6 +8,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -46,7 +47,7 @@ func openEngine(n *network) (*engine, error) {
 			e.Process(pkts, e.now)
 		}
 	})
-	if got := e.Stats().Flows[dpr.Established]; got != n.Flows {
+	if got := e.Control().Stats().Flows[flowstate.Established]; got != n.Flows {
 		return nil, errors.Join(fmt.Errorf("the engine has only %d flows", got), e.Close())
 	}
 	return e, nil

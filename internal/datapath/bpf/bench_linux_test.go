@@ -11,7 +11,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
@@ -88,11 +87,11 @@ func BenchmarkFlows(b *testing.B) {
 	require.NoError(b, err)
 	before, _ := empty.Memlock()
 
-	each := func(do func(f *enginectl.Flow) bool) time.Duration {
+	each := func(do func(f *dpr.FlowRecord) bool) time.Duration {
 		start := time.Now()
 		for i := range uint32(count) {
 			client := netip.AddrFrom4([4]byte{11, byte(i >> 16), byte(i >> 8), byte(i)})
-			require.True(b, do(&enginectl.Flow{
+			require.True(b, do(&dpr.FlowRecord{
 				Proto: dpr.TCP, Peer: 2,
 				FlowKey: dpr.FlowKey{Client: netip.AddrPortFrom(client, 1024), Frontend: netip.MustParseAddrPort("10.1.0.2:80")},
 			}))
@@ -100,7 +99,7 @@ func BenchmarkFlows(b *testing.B) {
 		return time.Since(start) / time.Duration(count)
 	}
 	for b.Loop() {
-		installed := each(func(f *enginectl.Flow) bool {
+		installed := each(func(f *dpr.FlowRecord) bool {
 			_, ok := m.Install(f)
 			return ok
 		})
@@ -108,7 +107,7 @@ func BenchmarkFlows(b *testing.B) {
 		require.NoError(b, err)
 		after, _ := full.Memlock()
 		found := each(m.Find)
-		each(func(f *enginectl.Flow) bool { f.Generation = 1; m.Delete(f); return true })
+		each(func(f *dpr.FlowRecord) bool { f.Generation = 1; m.Delete(f); return true })
 		b.ReportMetric(float64(installed), "ns/installed")
 		b.ReportMetric(float64(found), "ns/found")
 		b.ReportMetric(float64(after-before)/float64(count), "B/flow")

@@ -248,7 +248,7 @@ var skippedChains = regexp.MustCompile(`^[\x00\x3c]{0,4}(\x2c\x3c?)?$`)
 // replyModeChanged reports whether a peer has asked for another reply mode than before, and not only in a SYN.
 func (x *trial) replyModeChanged() bool {
 	for _, p := range x.peers[:symmetricPeer] {
-		symmetric, modes := p.Mode == dpr.TunnelSymmetric, map[bool]bool{}
+		symmetric, modes := p.Mode == dpr.TunnelAndBack, map[bool]bool{}
 		for _, b := range x.before {
 			var h header.Packet
 			if h.Parse(x.inner(b)) != header.OK || !slices.ContainsFunc(p.Addrs, func(a netip.Addr) bool { return subnet.Covers(a, h.Destination().Addr()) }) {

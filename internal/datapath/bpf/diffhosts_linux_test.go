@@ -15,7 +15,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/packet/checksum"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
@@ -153,10 +152,10 @@ func (a fixedPolicy) Pick(lb.Flow, time.Duration) lb.Choice {
 }
 
 // newEngineHost returns a host at which one peer gets all new flows, or the host itself for 0.
-func (s *diffHost) newEngineHost(t testing.TB, offload enginectl.Offload, chosen dpr.PeerID) *engineHost {
+func (s *diffHost) newEngineHost(t testing.TB, offload dpr.Offload, chosen dpr.PeerID) *engineHost {
 	t.Helper()
 	cfg := dpr.Config{Services: s.services, MaxFlows: 1024, ErrorsPerSecond: 1e9}
-	e, err := enginectl.New(cfg, enginectl.Options{Offload: offload})
+	e, err := dpr.NewWithOptions(cfg, dpr.Options{Offload: offload})
 	require.NoError(t, err)
 	h := &engineHost{Engine: e, diff: s, now: time.Now(), buffer: dpr.NewPackets(1, longestRun)}
 	h.uplink, err = gue.Open(gue.Config{Addr: s.cfg.Node, Conn: fakeSocket{h}, Keys: []gue.Key{testKey}})

@@ -12,7 +12,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/lab"
 )
 
@@ -63,7 +62,7 @@ func TestPacketsFromEngine(t *testing.T) {
 			_, from, err := server.ReadFrom(make([]byte, 10))
 			require.NoError(t, err)
 			require.Equal(t, client.String(), from.String())
-			a.dp.flows.Install(&enginectl.Flow{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: client, Frontend: game}})
+			a.dp.flows.Install(&dpr.FlowRecord{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: client, Frontend: game}})
 		}
 	}
 }

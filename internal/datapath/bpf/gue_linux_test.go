@@ -22,7 +22,7 @@ func TestTunnelToASocket(t *testing.T) {
 		t.Run([]string{"IPv4", "IPv6"}[i], func(t *testing.T) {
 			w := newTopology(t)
 			at := func(addrs []netip.Addr, port uint16) netip.AddrPort { return netip.AddrPortFrom(addrs[i], port) }
-			cfg, peer := w.config(w.a, false), peerAt(w.b, dpr.TunnelSymmetric)
+			cfg, peer := w.config(w.a, false), peerAt(w.b, dpr.TunnelAndBack)
 			cfg.Node, peer.Node = at(addrs(w.a), gue.Port), at(addrs(w.b), gue.Port)
 			a := startEngine(t, w.a, cfg, redirectToPeer)
 			require.NoError(t, a.dp.setPeers([]dpr.Peer{peer}))
@@ -52,7 +52,7 @@ func TestTunnelToASocket(t *testing.T) {
 			read := func() dpr.Packet {
 				_, err := b.Read(pkts)
 				require.NoError(t, err)
-				require.Equal(t, dpr.TunnelSymmetric, pkts[0].Mode)
+				require.Equal(t, dpr.TunnelAndBack, pkts[0].Mode)
 				return pkts[0]
 			}
 			write(client, dprtest.TCP(from, at(addrs(w.a), port), dprtest.Options{Flags: dprtest.SYN}), dpr.GSO{})

@@ -14,7 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
@@ -27,7 +27,7 @@ func TestHold(t *testing.T) {
 		socket := dprtest.TCP(addrPort(dial(t, k.host, s.own).LocalAddr()), s.own, data)
 		segment := dprtest.TCP(s.client, s.own, data)
 		other := netip.AddrPortFrom(s.client.Addr(), 1)
-		_, ok := k.flows.Install(&enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: other, Frontend: s.own}, Peer: l2Peer, State: dpr.Established})
+		_, ok := k.flows.Install(&dpr.FlowRecord{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: other, Frontend: s.own}, Peer: l2Peer, State: flowstate.Established})
 		require.True(t, ok)
 		far := data
 		far.Seq = 1 << 31
@@ -79,16 +79,16 @@ func TestInstalledStates(t *testing.T) {
 	s := k.addrsOf(0)
 	for _, c := range []struct {
 		proto      dpr.Proto
-		state      dpr.FlowState
+		state      flowstate.State
 		live, open int32
 	}{
-		{dpr.TCP, dpr.Embryonic, 1, 1},
-		{dpr.TCP, dpr.Established, 1, 1},
-		{dpr.TCP, dpr.Closing, 0, 1},
-		{dpr.UDP, dpr.UDPNew, 1, 1},
-		{dpr.UDP, dpr.UDPFlow, 1, 1},
+		{dpr.TCP, flowstate.Embryonic, 1, 1},
+		{dpr.TCP, flowstate.Established, 1, 1},
+		{dpr.TCP, flowstate.Closing, 0, 1},
+		{dpr.UDP, flowstate.UDPNew, 1, 1},
+		{dpr.UDP, flowstate.UDPFlow, 1, 1},
 	} {
-		f := enginectl.Flow{Service: "web", Proto: c.proto, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: l2Peer, State: c.state}
+		f := dpr.FlowRecord{Service: "web", Proto: c.proto, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: l2Peer, State: c.state}
 		known, ok := k.flows.Install(&f)
 		require.Equal(t, []bool{false, true}, []bool{known, ok})
 		list := slices.Collect(k.flows.Flows())
@@ -117,7 +117,7 @@ func TestTakenOverAddress(t *testing.T) {
 		k.requireTunnel(t, s)
 		peerFrontend := peerAddrs(symmetricPeer)
 		own, peer := k.tunnelEnds(symmetricPeer)
-		web := s.peer[dpr.TunnelSymmetric]
+		web := s.peer[dpr.TunnelAndBack]
 		game := netip.AddrPortFrom(web.Addr(), 1000)
 		k.run(t, k.progs.objects.Ingress, encapsulated(peer, own, dprtest.TCP(s.client, web, syn), true)) // the peer wants replies back
 		k.clearNAT(t)
@@ -126,8 +126,8 @@ func TestTakenOverAddress(t *testing.T) {
 		defer func() { require.NoError(t, k.setServices(services(k.host))) }()
 
 		installed, here := netip.AddrPortFrom(s.client.Addr(), 1), netip.AddrPortFrom(s.client.Addr(), 2)
-		for _, f := range []enginectl.Flow{
-			{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: installed, Frontend: web}, Peer: l2Peer, State: dpr.Established},
+		for _, f := range []dpr.FlowRecord{
+			{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: installed, Frontend: web}, Peer: l2Peer, State: flowstate.Established},
 			{Service: "game", Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: here, Frontend: game}},
 		} {
 			_, ok := k.flows.Install(&f)
@@ -208,7 +208,7 @@ func TestTakeoverOfADeadHost(t *testing.T) {
 		_, err := there.Write([]byte("x"))
 		require.NoError(t, err)
 		require.Eventually(t, func() bool { return a.held(t) > before }, limit, time.Millisecond)
-		known := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: addrPort(there.LocalAddr()), Frontend: to}, Peer: 1, State: dpr.Established}
+		known := dpr.FlowRecord{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: addrPort(there.LocalAddr()), Frontend: to}, Peer: 1, State: flowstate.Established}
 		_, ok := a.dp.flows.Install(&known)
 		require.True(t, ok)
 		_, err = there.Read(make([]byte, 1))
@@ -306,10 +306,10 @@ func TestSyncedFlowReplacesOpeningOne(t *testing.T) {
 	t.Parallel()
 	k := newRunner(t, 0, useStubs)
 	s := k.addrsOf(0)
-	f := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: l2Peer}
+	f := dpr.FlowRecord{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: l2Peer}
 	_, ok := k.flows.Install(&f)
 	require.True(t, ok)
-	f.Peer, f.State = tunnelPeer, dpr.Established
+	f.Peer, f.State = tunnelPeer, flowstate.Established
 	known, ok := k.flows.Install(&f)
 	require.Equal(t, []bool{false, true}, []bool{known, ok})
 	f.Peer = l2Peer

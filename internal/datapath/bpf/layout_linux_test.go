@@ -10,7 +10,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/relayout"
 	"github.com/carom-dpr/carom/internal/lab/skip"
@@ -42,7 +41,7 @@ func TestStateOfAnotherLayout(t *testing.T) {
 }
 
 // flowsWithoutTimes returns a host's flows without their ages.
-func flowsWithoutTimes(n *testDatapath) (all []enginectl.Flow) {
+func flowsWithoutTimes(n *testDatapath) (all []dpr.FlowRecord) {
 	for f := range n.flows.Flows() {
 		f.Age, f.Idle = 0, 0
 		all = append(all, f)

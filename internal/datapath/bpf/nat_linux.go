@@ -14,7 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -216,18 +216,18 @@ func (e *datapathNatEntry) udpTimeout(t *dpr.Timeouts) time.Duration {
 
 // state returns a flow's state as its entry host sees it, that is, from the client's packets only. It
 // fails for connections that have not begun, or that have ended.
-func (e *datapathNatEntry) state() (s dpr.FlowState, open bool) {
+func (e *datapathNatEntry) state() (s flowstate.State, open bool) {
 	switch {
 	case e.has(natUDP) && e.has(natAssured):
-		return dpr.UDPFlow, true
+		return flowstate.UDPFlow, true
 	case e.has(natUDP):
-		return dpr.UDPNew, true
+		return flowstate.UDPNew, true
 	case !e.has(natAssured), e.isClosed():
 		return s, false
 	case e.has(natClientFIN | natMaybeReset):
-		return dpr.Closing, true
+		return flowstate.Closing, true
 	}
-	return dpr.Established, true
+	return flowstate.Established, true
 }
 
 func (k *datapathFlowKey) decode() dpr.FlowKey {
@@ -235,5 +235,5 @@ func (k *datapathFlowKey) decode() dpr.FlowKey {
 }
 
 func tcpKey(k dpr.FlowKey) datapathFlowKey {
-	return keyOf(&enginectl.Flow{Proto: dpr.TCP, FlowKey: k})
+	return keyOf(&dpr.FlowRecord{Proto: dpr.TCP, FlowKey: k})
 }

@@ -14,7 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
@@ -404,7 +404,7 @@ func queries(t *testing.T, k *runner, s testAddrs) {
 	k.connection(t, withPort(s.client, 1), web).handshake().request(rstFlag)
 	states := make([]tracking.SocketState, 3)
 	require.NoError(t, k.SocketStates([]dpr.FlowKey{
-		{Client: s.client, Frontend: web}, {Client: withPort(s.client, 1), Frontend: web}, {Client: s.client, Frontend: s.peer[dpr.TunnelSymmetric]},
+		{Client: s.client, Frontend: web}, {Client: withPort(s.client, 1), Frontend: web}, {Client: s.client, Frontend: s.peer[dpr.TunnelAndBack]},
 	}, states))
 	require.Equal(t, []tracking.SocketState{tracking.Open, tracking.Gone, tracking.Gone}, states)
 
@@ -412,8 +412,8 @@ func queries(t *testing.T, k *runner, s testAddrs) {
 	require.NoError(t, err)
 	require.Len(t, list, 1)
 	list[0].Age, list[0].Idle = 0, 0
-	require.Equal(t, enginectl.Flow{
-		Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: web}, State: dpr.Established, Inner: dpr.FlowKey{Client: changed.remote, Frontend: s.own},
+	require.Equal(t, dpr.FlowRecord{
+		Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: web}, State: flowstate.Established, Inner: dpr.FlowKey{Client: changed.remote, Frontend: s.own},
 	}, list[0])
 }
 

@@ -48,7 +48,7 @@ func TestKernelHelpersFail(t *testing.T) {
 		k := newRunner(t, family)
 		s := k.addrsOf(family)
 		own, peer := k.tunnelEnds(symmetricPeer)
-		at, reply := s.peer[dpr.TunnelSymmetric], dprtest.TCP(s.own, s.client, data)
+		at, reply := s.peer[dpr.TunnelAndBack], dprtest.TCP(s.own, s.client, data)
 		inside := packetCase{"tunnelled", encapsulated(peer, own, dprtest.TCP(s.own, s.client, data), false), "drop", nil}
 		// A test run wants an Ethernet header, and finds the type of IPv4 in this source address.
 		raw := testAddrs{client: netip.MustParseAddrPort("8.0.0.1:1"), own: k.addrsOf(0).own}

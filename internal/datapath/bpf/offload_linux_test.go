@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 )
 
 // A flow replaces one on the same ports only if it corrects a decision that nobody has confirmed.
@@ -16,15 +16,15 @@ func TestWhichFlowGetsThePorts(t *testing.T) {
 	r := newRig(t).start(testPeer(l2Peer), testPeer(tunnelPeer))
 	for i, tt := range []struct {
 		was      uint32
-		state    dpr.FlowState
+		state    flowstate.State
 		peer     dpr.PeerID
 		replaces bool
 	}{
-		{flowOpening, dpr.Established, tunnelPeer, true},
-		{flowOpening, dpr.Established, l2Peer, false},
-		{flowOpening, dpr.Embryonic, tunnelPeer, false},
-		{flowOpen, dpr.Established, tunnelPeer, false},
-		{flowClosing, dpr.Embryonic, tunnelPeer, false},
+		{flowOpening, flowstate.Established, tunnelPeer, true},
+		{flowOpening, flowstate.Established, l2Peer, false},
+		{flowOpening, flowstate.Embryonic, tunnelPeer, false},
+		{flowOpen, flowstate.Established, tunnelPeer, false},
+		{flowClosing, flowstate.Embryonic, tunnelPeer, false},
 	} {
 		f := r.flow(uint16(i), tt.peer)
 		f.State = tt.state
@@ -74,21 +74,21 @@ func TestFullMapOfFlows(t *testing.T) {
 func TestEmptyFilterSavesSystemCalls(t *testing.T) {
 	m := newOffload(&flowTable{filter: make([]atomic.Uint32, 4)}, nil, nil, nil)
 	m.setHosts(map[uint32]slotHost{}, map[target]uint32{})
-	require.False(t, m.Find(new(enginectl.Flow)))
+	require.False(t, m.Find(new(dpr.FlowRecord)))
 	require.Empty(t, slices.Collect(m.Flows()))
 }
 
 func TestFlowsKeepTheirStateAndHost(t *testing.T) {
 	r := newRig(t).start(testPeer(l2Peer))
-	for state, proto := range map[dpr.FlowState]dpr.Proto{
-		dpr.Embryonic: dpr.TCP, dpr.Established: dpr.TCP, dpr.Closing: dpr.TCP, dpr.UDPNew: dpr.UDP, dpr.UDPFlow: dpr.UDP,
+	for state, proto := range map[flowstate.State]dpr.Proto{
+		flowstate.Embryonic: dpr.TCP, flowstate.Established: dpr.TCP, flowstate.Closing: dpr.TCP, flowstate.UDPNew: dpr.UDP, flowstate.UDPFlow: dpr.UDP,
 	} {
 		for _, peer := range []dpr.PeerID{0, l2Peer} {
 			f := r.flow(1, peer)
 			f.State, f.Proto = state, proto
 			require.True(t, r.installs(f))
 			current := lookUp[datapathFlow](t, r.progs.objects.Flows, new(keyOf(f)))
-			require.Equal(t, state == dpr.Embryonic || state == dpr.UDPNew, current.State == flowOpening, state)
+			require.Equal(t, state == flowstate.Embryonic || state == flowstate.UDPNew, current.State == flowOpening, state)
 			got, known := r.flows.decodeFlow(new(keyOf(f)), &current)
 			require.Equal(t, []any{true, state, peer}, []any{known, got.State, got.Peer})
 			r.flows.Delete(&got)

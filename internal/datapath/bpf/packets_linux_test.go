@@ -14,7 +14,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/packet/checksum"
 	"github.com/carom-dpr/carom/internal/packet/header"
@@ -50,15 +50,15 @@ type packetCase struct {
 
 // A testAddrs has the addresses for packets of one family.
 type testAddrs struct {
-	client, own, game netip.AddrPort                          // own and game are this host's frontends
-	peer              [dpr.TunnelSymmetric + 1]netip.AddrPort // peers' frontends, by forwarding mode
+	client, own, game netip.AddrPort                        // own and game are this host's frontends
+	peer              [dpr.TunnelAndBack + 1]netip.AddrPort // peers' frontends, by forwarding mode
 }
 
 func (k *runner) addrsOf(i int) (s testAddrs) {
 	s.client = netip.AddrPortFrom([]netip.Addr{netip.MustParseAddr("192.0.2.7"), netip.MustParseAddr("2001:db8::7")}[i], 40000)
 	s.own = netip.AddrPortFrom(addrs(k.host)[i], port)
 	s.game = netip.AddrPortFrom(addrs(k.host)[i], 1000)
-	for mode := dpr.L2; mode <= dpr.TunnelSymmetric; mode++ {
+	for mode := dpr.L2; mode <= dpr.TunnelAndBack; mode++ {
 		a := peerAddrs(dpr.PeerID(mode))[i]
 		s.peer[mode] = netip.AddrPortFrom(a, port)
 	}
@@ -68,8 +68,8 @@ func (k *runner) addrsOf(i int) (s testAddrs) {
 // install makes a peer serve the client's flows, until the returned function is called.
 func (k *runner) install(t testing.TB, s testAddrs, id dpr.PeerID) (forget func()) {
 	t.Helper()
-	flows := []enginectl.Flow{
-		{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: id, State: dpr.Established},
+	flows := []dpr.FlowRecord{
+		{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: id, State: flowstate.Established},
 		{Service: "game", Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.game}, Peer: id},
 	}
 	for i := range flows {
@@ -168,7 +168,7 @@ func withOptions(s testAddrs, o dprtest.Options) dprtest.Options {
 }
 
 func packetsToPeers(t *testing.T, k *runner, s testAddrs) {
-	for mode := dpr.L2; mode <= dpr.TunnelSymmetric; mode++ {
+	for mode := dpr.L2; mode <= dpr.TunnelAndBack; mode++ {
 		t.Run(mode.String(), func(t *testing.T) {
 			defer k.install(t, s, dpr.PeerID(mode))()
 			on := func(b []byte) []byte { // after one more hop
@@ -176,10 +176,10 @@ func packetsToPeers(t *testing.T, k *runner, s testAddrs) {
 					return b
 				}
 				from, to := k.tunnelEnds(dpr.PeerID(mode))
-				return encapsulated(from, to, b, mode == dpr.TunnelSymmetric)
+				return encapsulated(from, to, b, mode == dpr.TunnelAndBack)
 			}
 			clamped, last, marked := syn, data, data
-			clamped.MSS = k.segmentSize(s, dpr.TunnelSymmetric)
+			clamped.MSS = k.segmentSize(s, dpr.TunnelAndBack)
 			last.TTL = 1
 			marked.TOS = 0xb9 // expedited, and ECN-capable
 			long := data
@@ -311,7 +311,7 @@ func fragmentsWithoutEngine(t *testing.T, k *runner, s testAddrs) {
 func segmentSizes(t *testing.T, k *runner, s testAddrs) {
 	defer k.install(t, s, symmetricPeer)()
 	from, to := k.tunnelEnds(symmetricPeer)
-	fits := k.segmentSize(s, dpr.TunnelSymmetric)
+	fits := k.segmentSize(s, dpr.TunnelAndBack)
 	size := func(mss uint16) []byte { return []byte{2, 4, byte(mss >> 8), byte(mss)} }
 	stamps := []byte{8, 10, 1, 2, 3, 4, 0, 0, 0, 0}
 	pad := func(n int) []byte { return bytes.Repeat([]byte{1}, n) }

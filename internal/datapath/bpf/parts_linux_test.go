@@ -21,7 +21,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/lab"
 )
 
@@ -85,10 +85,10 @@ func offloadRules(t *testing.T, k *runner, s testAddrs) {
 	k.expect(t, "drop, unknown peer", encapsulated(dead, own, dprtest.TCP(s.client, s.own, syn), false))
 	require.Contains(t, slices.Collect(maps.Values(k.hosts)), slotHost{name: "2", id: tunnelPeer}, "the engine may have to forget its flows")
 
-	f := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: l2Peer}
+	f := dpr.FlowRecord{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: l2Peer}
 	_, ok := m.Install(&f)
 	require.False(t, ok, "no new flows for a peer that probes do not reach")
-	f.State = dpr.Established
+	f.State = flowstate.Established
 	_, ok = m.Install(&f)
 	require.True(t, ok)
 	key := keyOf(&f)
@@ -105,7 +105,7 @@ func offloadRules(t *testing.T, k *runner, s testAddrs) {
 	require.False(t, known)
 	key.Protocol = protocolUDP
 	c := key.decodeFlow(&datapathFlow{Since: 3, LastSeen: 4}, 0, 10)
-	require.Equal(t, []any{dpr.UDPNew, 7 * tick, 6 * tick}, []any{c.State, c.Age, c.Idle})
+	require.Equal(t, []any{flowstate.UDPNew, 7 * tick, 6 * tick}, []any{c.State, c.Age, c.Idle})
 	require.Empty(t, m.counters.service(uint32(len(m.counters.owners))))
 }
 
@@ -137,7 +137,7 @@ func TestPinnedStateIsRestored(t *testing.T) {
 	peers := []dpr.Peer{peerAt(w.b, dpr.L2), testPeer(tunnelPeer)}
 	require.NoError(t, errors.Join(old.setPeers(peers), old.holdFor(addrs(w.a), time.Hour), old.progs.objects.SymmetricPeers.Put(uint32(1), uint32(1)),
 		old.progs.objects.Peers.Put(uint32(probeSlot), &datapathPeer{Mode: 1})))
-	f := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: netip.AddrPortFrom(w.a.Addr4(), port)}, Peer: 2}
+	f := dpr.FlowRecord{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: netip.AddrPortFrom(w.a.Addr4(), port)}, Peer: 2}
 	old.flows.Install(&f)
 	require.ErrorContains(t, w.a.Do(func() error { return Remove(cfg.Pin) }), "a router that runs")
 	require.NoError(t, old.Close())

@@ -14,6 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/flowstate"
 )
 
 // This host serves a peer's frontend, unless it is its own, a default gateway's, or not global.
@@ -116,6 +117,6 @@ func TestPeerWithoutPathBehindAGateway(t *testing.T) {
 	require.False(t, ok)
 	f := r.flow(1, l2Peer)
 	require.False(t, r.installs(f), "it gets no new flows")
-	f.State = dpr.Established
+	f.State = flowstate.Established
 	require.True(t, r.installs(f), "those that it serves have nowhere else to go")
 }

@@ -150,7 +150,7 @@ func TestServersOutliveTheirRouter(t *testing.T) {
 	w := newTopology(t)
 	require.NoError(t, w.lab.DropSpoofed(w.b))
 	a := startEngine(t, w.a, w.config(w.a, false), redirectToPeer)
-	require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.TunnelSymmetric)}))
+	require.NoError(t, a.dp.setPeers([]dpr.Peer{peerAt(w.b, dpr.TunnelAndBack)}))
 	a.dp.Heartbeat()
 	serveEcho(t, w.b, ":80")
 	older := dialFrom(t, w.client, 5000, w.b.Addr4())
@@ -159,7 +159,7 @@ func TestServersOutliveTheirRouter(t *testing.T) {
 	cfg := w.config(w.b, false)
 	cfg.Pin, cfg.Log = lab.PinDir(t), slog.New(slog.DiscardHandler)
 	b := startEngine(t, w.b, cfg, nil)
-	require.NoError(t, b.dp.setPeers([]dpr.Peer{testPeer(tunnelPeer), peerAt(w.a, dpr.TunnelSymmetric)}))
+	require.NoError(t, b.dp.setPeers([]dpr.Peer{testPeer(tunnelPeer), peerAt(w.a, dpr.TunnelAndBack)}))
 	all := []*net.TCPConn{ // of each pair, the second gets another port
 		older, dialFrom(t, w.client, 5000, w.a.Addr4()),
 		dialFrom(t, w.client, 5001, w.a.Addr4()), dialFrom(t, w.client, 5001, w.b.Addr4()),
@@ -191,7 +191,7 @@ func TestServersOutliveTheirRouter(t *testing.T) {
 		require.Equal(t, next.shares, b.dp.progs.sharesNAT, next)
 		require.EqualValues(t, []int32{4, 0}, []int32{b.dp.Sockets("web").Live.Load(), b.dp.Sockets("game").Live.Load()}, next)
 		echoAll()
-		require.NoError(t, b.dp.setPeers([]dpr.Peer{peerAt(w.a, dpr.TunnelSymmetric)}))
+		require.NoError(t, b.dp.setPeers([]dpr.Peer{peerAt(w.a, dpr.TunnelAndBack)}))
 		echoAll()
 	}
 	for _, c := range all {

@@ -27,7 +27,7 @@ func ownPrefix(t *testing.T, w *topology, h *lab.Host, prefix string) netip.Addr
 // sees the same address of its own prefix.
 func TestPrefix(t *testing.T) {
 	t.Parallel()
-	for _, mode := range skip.Variants(t, dpr.L2, dpr.Tunnel, dpr.TunnelSymmetric) {
+	for _, mode := range skip.Variants(t, dpr.L2, dpr.Tunnel, dpr.TunnelAndBack) {
 		t.Run(mode.String(), func(t *testing.T) {
 			if mode != dpr.L2 {
 				requireMixedTunnels(t)
@@ -50,7 +50,7 @@ func TestPrefix(t *testing.T) {
 				require.NoError(t, engines[i].dp.setPeers([]dpr.Peer{peer}))
 				engines[i].dp.Heartbeat()
 			}
-			if mode == dpr.TunnelSymmetric {
+			if mode == dpr.TunnelAndBack {
 				require.NoError(t, w.lab.DropSpoofed(w.b))
 			}
 
@@ -63,7 +63,7 @@ func TestPrefix(t *testing.T) {
 					c.Close()
 				}
 			}()
-			if mode == dpr.TunnelSymmetric {
+			if mode == dpr.TunnelAndBack {
 				prefixes = prefixes[:1] // the network lets b send only from its own addresses
 			}
 			for _, prefix := range prefixes {

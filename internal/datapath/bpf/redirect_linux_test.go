@@ -13,7 +13,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/packet/header"
@@ -30,7 +29,7 @@ func newRedirectingPair(t *testing.T, mode dpr.ForwardingMode) (w *topology, a, 
 	for _, e := range []*fakeEngine{a, b} {
 		e.dp.Heartbeat()
 	}
-	if mode == dpr.TunnelSymmetric {
+	if mode == dpr.TunnelAndBack {
 		require.NoError(t, w.lab.DropSpoofed(w.b))
 	}
 	return w, a, b
@@ -40,13 +39,13 @@ func newRedirectingPair(t *testing.T, mode dpr.ForwardingMode) (w *topology, a, 
 func redirectToPeer(e *fakeEngine, packet []byte) {
 	var h header.Packet
 	if h.Parse(packet) == header.OK {
-		e.dp.flows.Install(&enginectl.Flow{
+		e.dp.flows.Install(&dpr.FlowRecord{
 			Service: "web", Proto: dpr.Proto(h.Proto), FlowKey: dpr.FlowKey{Client: h.Source(), Frontend: h.Destination()}, Peer: 1, ISN: h.Seq,
 		})
 	}
 }
 
-var allModes = []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelSymmetric}
+var allModes = []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelAndBack}
 
 // eachMode runs a test for forwarding modes between two hosts, over both address families.
 func eachMode(t *testing.T, modes []dpr.ForwardingMode, test func(t *testing.T, w *topology, a, b *fakeEngine, mode dpr.ForwardingMode, i int)) {

@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
@@ -50,7 +51,7 @@ func (r *rig) connect(frontend netip.Addr) net.Conn {
 // A clean end removes everything, unless a flow needs it. Then one line says so, and Remove does it.
 func TestCleanEnd(t *testing.T) {
 	peer, client := peerAddrs(l2Peer)[0], netip.MustParseAddrPort("192.0.2.7:1")
-	redirect := func(r *rig, state dpr.FlowState) {
+	redirect := func(r *rig, state flowstate.State) {
 		f := r.flow(1, l2Peer)
 		f.State = state
 		require.True(r.t, r.installs(f))
@@ -66,8 +67,8 @@ func TestCleanEnd(t *testing.T) {
 		"translated":             {func(r *rig) { r.connect(peer) }, true, 1, false},
 		"translated UDP":         {func(r *rig) { r.addNATEntry(client, peer, natUDP) }, true, 1, false},
 		"without a socket":       {func(r *rig) { r.addNATEntry(client, peer, natAssured) }, false, 0, false},
-		"redirected":             {func(r *rig) { redirect(r, dpr.Established) }, true, 1, true},
-		"redirected half closed": {func(r *rig) { redirect(r, dpr.Closing) }, true, 0, false},
+		"redirected":             {func(r *rig) { redirect(r, flowstate.Established) }, true, 1, true},
+		"redirected half closed": {func(r *rig) { redirect(r, flowstate.Closing) }, true, 0, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newRig(t)

@@ -15,7 +15,6 @@ import (
 	"github.com/vishvananda/netlink"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
@@ -123,14 +122,14 @@ func (r *rig) has(text string) bool {
 }
 
 // flow returns a new connection from a port of a client.
-func (r *rig) flow(from uint16, peer dpr.PeerID) *enginectl.Flow {
-	return &enginectl.Flow{
+func (r *rig) flow(from uint16, peer dpr.PeerID) *dpr.FlowRecord {
+	return &dpr.FlowRecord{
 		Service: "web", Proto: dpr.TCP, Peer: peer,
 		FlowKey: dpr.FlowKey{Client: netip.AddrPortFrom(netip.MustParseAddr("192.0.2.7"), from), Frontend: netip.AddrPortFrom(r.host.Addr4(), port)},
 	}
 }
 
-func (r *rig) installs(f *enginectl.Flow) bool {
+func (r *rig) installs(f *dpr.FlowRecord) bool {
 	_, ok := r.flows.Install(f)
 	return ok
 }

@@ -41,7 +41,7 @@ type runner struct {
 const (
 	l2Peer        = dpr.PeerID(dpr.L2)
 	tunnelPeer    = dpr.PeerID(dpr.Tunnel)
-	symmetricPeer = dpr.PeerID(dpr.TunnelSymmetric)
+	symmetricPeer = dpr.PeerID(dpr.TunnelAndBack)
 )
 
 // lastByteOf is the last byte of a peer's addresses.

@@ -139,7 +139,7 @@ func (d *dialogue) proceed() {
 		d.addReplies(dprtest.PortUnreachable(d.web.Addr(), dprtest.UDP(d.client, d.game, data), quote))
 	}
 	d.addReplies(dprtest.TooBig(router, dprtest.TCP(d.client, d.web, data), 1280, dprtest.ShortQuote))
-	for _, mtu := range []int{d.mtu(dpr.TunnelSymmetric), 1500} {
+	for _, mtu := range []int{d.mtu(dpr.TunnelAndBack), 1500} {
 		fits := mtu - len(dprtest.TCP(d.client, d.web, dprtest.Options{}))
 		d.exchange(dprtest.Options{DF: true, Payload: make([]byte, fits)})
 	}
@@ -179,7 +179,7 @@ func (s *diffHost) scripts(family int) (all []script) {
 func (d *dialogue) reachLimits() {
 	d.begin()
 	d.exchange(dprtest.Options{TTL: 1})
-	for _, mtu := range []int{d.mtu(dpr.TunnelSymmetric), 1500} {
+	for _, mtu := range []int{d.mtu(dpr.TunnelAndBack), 1500} {
 		fits := mtu - len(dprtest.TCP(d.client, d.web, dprtest.Options{}))
 		d.exchange(dprtest.Options{DF: true, Payload: make([]byte, fits+1)})
 		d.exchange(dprtest.Options{ID: uint16(mtu), Payload: make([]byte, fits+20)})
@@ -234,7 +234,7 @@ func (s *diffHost) probes(family int) (all []script) {
 		}
 		c := script{name: r.name + ", probes"}
 		own, peer := s.tunnelEnds(r.via)
-		d := s.newDialogue(r, netip.AddrPortFrom(s.addrsOf(family).client.Addr(), probeport.First+1000+uint16(dpr.TunnelSymmetric)))
+		d := s.newDialogue(r, netip.AddrPortFrom(s.addrsOf(family).client.Addr(), probeport.First+1000+uint16(dpr.TunnelAndBack)))
 		d.addRequests(dprtest.TCP(d.client, d.web, probeSYN), dprtest.TCP(d.client, d.game, probeSYN))
 		d.addReplies(dprtest.TCP(d.web, d.client, dprtest.Options{Flags: synFlag | ackFlag, Ack: 1, MSS: 9000}))
 		d.addRequests(dprtest.TCP(d.client, d.web, dprtest.Options{Flags: dprtest.RST, Seq: 1}))
@@ -264,7 +264,7 @@ func (s *diffHost) edgeCases(family int) (all []script) {
 	}
 	list = append(list, dprtest.TooBig(at.client.Addr(), dprtest.TCP(at.peer[dpr.L2], at.client, data), 1280, dprtest.ShortQuote))
 	list[len(list)-1] = withChecksums(replaceAddr(list[len(list)-1], 0, at.peer[dpr.L2].Addr(), at.own.Addr()))
-	flagged := dprtest.TCP(at.client, at.peer[dpr.TunnelSymmetric], data)
+	flagged := dprtest.TCP(at.client, at.peer[dpr.TunnelAndBack], data)
 	flagged = append(gueHead(peer, own, flagged, true), flagged...)
 	flagged[3] = 1
 	list = append(list, dprtest.UDP(peer, own, dprtest.Options{Payload: flagged}))

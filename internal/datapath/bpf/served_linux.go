@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -75,7 +74,7 @@ func (dp *Datapath) SocketStates(flows []dpr.FlowKey, states []tracking.SocketSt
 
 // ServedFlows returns the open flows that this host serves at the given frontends of peers, and at those of its
 // own. It fills in Proto, FlowKey, State, Idle and Inner, and Age as the time since the first packet.
-func (dp *Datapath) ServedFlows(peers, own []netip.Addr) (list []enginectl.Flow, err error) {
+func (dp *Datapath) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord, err error) {
 	dp.mu.Lock()
 	for _, a := range peers {
 		if _, shared := dp.state.Shared[a]; shared { // nothing tells which is such a flow's entry host
@@ -92,7 +91,7 @@ func (dp *Datapath) ServedFlows(peers, own []netip.Addr) (list []enginectl.Flow,
 			}
 			outer := e.outer(inner)
 			if state, open := e.state(); open && subnet.Covered(wanted, outer.Frontend.addr()) {
-				list = append(list, enginectl.Flow{
+				list = append(list, dpr.FlowRecord{
 					Proto: dpr.Proto(inner.Protocol), FlowKey: outer.decode(), State: state, Idle: e.idle(now),
 					Age:   time.Duration(max(int32(now-e.Since), 0)) * tick,
 					Inner: inner.decode(),

@@ -33,7 +33,7 @@ func replaceAddr(b []byte, at int, was, is netip.Addr) []byte {
 // Packets that peers redirect get this host's address, whichever way they come.
 func packetsFromPeers(t *testing.T, k *runner, s testAddrs) {
 	k.requireTunnel(t, s)
-	for mode := dpr.L2; mode <= dpr.TunnelSymmetric; mode++ {
+	for mode := dpr.L2; mode <= dpr.TunnelAndBack; mode++ {
 		own, peer := k.tunnelEnds(dpr.PeerID(mode))
 		for _, tunnelled := range []bool{false, true} {
 			arrive := func(b []byte) []byte {
@@ -156,11 +156,11 @@ func repliesFromPeers(t *testing.T, k *runner, s testAddrs) {
 // Replies leave from the frontend, and through the tunnel if that peer wants it.
 func repliesToPeers(t *testing.T, k *runner, s testAddrs) {
 	k.requireTunnel(t, s)
-	for mode := dpr.L2; mode <= dpr.TunnelSymmetric; mode++ {
+	for mode := dpr.L2; mode <= dpr.TunnelAndBack; mode++ {
 		at := s.peer[mode]
 		own, peer := k.tunnelEnds(dpr.PeerID(mode))
 		accepted := accept
-		accepted.MSS = min(accepted.MSS, k.segmentSize(s, dpr.TunnelSymmetric))
+		accepted.MSS = min(accepted.MSS, k.segmentSize(s, dpr.TunnelAndBack))
 		for _, tunnelled := range []bool{false, true}[:min(2, int(mode))] {
 			k.clearNAT(t)
 			for _, b := range [][]byte{dprtest.TCP(s.client, at, syn), dprtest.UDP(s.client, withPort(at, 1000), data)} {
@@ -175,7 +175,7 @@ func repliesToPeers(t *testing.T, k *runner, s testAddrs) {
 				if tunnelled && h.Fragment {
 					p.verdict = "redirect, captured other"
 				} else if tunnelled {
-					p.verdict, p.out = "redirect", encapsulated(own, peer, p.out, mode == dpr.TunnelSymmetric)
+					p.verdict, p.out = "redirect", encapsulated(own, peer, p.out, mode == dpr.TunnelAndBack)
 				}
 				list = append(list, p)
 			}

@@ -13,7 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
 
@@ -103,7 +103,7 @@ var transitions = map[string]struct {
 }
 
 func flowStates(t *testing.T, k *runner, s testAddrs) {
-	flows, key := k.progs.objects.Flows, keyOf(&enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}})
+	flows, key := k.progs.objects.Flows, keyOf(&dpr.FlowRecord{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}})
 	defer k.Heartbeat()
 	k.setAge(time.Second) // or the engine would get some of the segments
 	now, live := uint32(k.router.shared.Heartbeat>>30), map[uint32]int32{flowOpening: 1, flowOpen: 1}
@@ -235,7 +235,7 @@ func lateSYN(t *testing.T, k *runner, s testAddrs) {
 	count, e := k.flows.Counters("1", "web"), fakeEngine{tun: k.tun}
 	live, open := count.Live.Load(), count.Open.Load()
 	k.expect(t, "pass, local", dprtest.TCP(s.client, s.own, syn))
-	f := enginectl.Flow{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: l2Peer, State: dpr.Established}
+	f := dpr.FlowRecord{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: l2Peer, State: flowstate.Established}
 	k.flows.Install(&f)
 	e.write(t, dprtest.TCP(s.client, s.own, data))
 	e.write(t, segmentFragments(s.client, s.own, syn)[0])

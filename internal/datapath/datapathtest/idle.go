@@ -8,7 +8,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
@@ -39,7 +38,7 @@ func (idle) Stats() (s datapath.Stats, err error)                     { return s
 func (idle) Sockets(string) (s tracking.SocketCounts)                 { return s }
 func (idle) Samples() []tracking.Sample                               { return nil }
 func (idle) SocketStates([]dpr.FlowKey, []tracking.SocketState) error { return nil }
-func (idle) ServedFlows(_, _ []netip.Addr) ([]enginectl.Flow, error)  { return nil, nil }
+func (idle) ServedFlows(_, _ []netip.Addr) ([]dpr.FlowRecord, error)  { return nil, nil }
 func (idle) Abort([]netip.Addr) (int, error)                          { return 0, nil }
 func (idle) TakeHeldFlows([]netip.Addr) []dpr.FlowKey                 { return nil }
 func (idle) Close() error                                             { return nil }

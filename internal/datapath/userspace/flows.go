@@ -7,7 +7,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
-	"github.com/carom-dpr/carom/internal/enginectl"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
@@ -67,7 +67,7 @@ func (d *Flows) AdoptConnections(isOwn func(netip.Addr) bool) error {
 	})
 	for _, c := range d.journal.withoutPending(open) {
 		// It may have ended since, so the engine is to look it up soon. AddFlow ignores other ports.
-		enginectl.Of(d.Engine).AddFlow(&enginectl.Flow{Proto: dpr.TCP, FlowKey: c, State: dpr.Unconfirmed}, time.Now())
+		d.Engine.Control().AddFlow(&dpr.FlowRecord{Proto: dpr.TCP, FlowKey: c, State: flowstate.Unconfirmed}, time.Now())
 	}
 	return err
 }
@@ -88,7 +88,7 @@ func (d *Flows) SocketStates(flows []dpr.FlowKey, states []tracking.SocketState)
 }
 
 // ServedFlows implements datapath.Datapath.
-func (d *Flows) ServedFlows(peers, own []netip.Addr) ([]enginectl.Flow, error) {
+func (d *Flows) ServedFlows(peers, own []netip.Addr) ([]dpr.FlowRecord, error) {
 	pending := d.journal.pendingAt(peers)
 	list, err := d.EngineOnly.ServedFlows(peers, own)
 	return append(list, pending...), err
@@ -102,7 +102,7 @@ func (d *Flows) Abort(frontends []netip.Addr) (int, error) {
 // abortTranslated resets the translated connections of this host's servers that are wanted.
 func (d *Flows) abortTranslated(wanted func(*dpr.FlowInfo) bool) (int, error) {
 	inner := make(map[dpr.FlowKey]bool)
-	for f := range d.Engine.Flows(time.Now()) {
+	for f := range d.Engine.Control().DescribeFlows(time.Now()) {
 		if f.Proto == dpr.TCP && f.Peer == "" && isTranslated(&f) && wanted(&f) {
 			inner[f.Inner] = true
 		}

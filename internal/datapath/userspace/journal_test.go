@@ -11,7 +11,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/enginectl"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -36,7 +35,7 @@ func TestPortThatIsUsedAgainLeavesNoDeletedTuples(t *testing.T) {
 	kernel := &countingTuples{has: map[steer.Tuple]uint32{}}
 	j := newJournal(kernel, nil, nil)
 	client := netip.MustParseAddrPort("192.0.2.1:40000")
-	f := enginectl.Flow{
+	f := dpr.FlowRecord{
 		Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.2:80")},
 		Inner: dpr.FlowKey{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.3:80")},
 	}
@@ -81,7 +80,7 @@ func TestOnlyOpenConnectionsAreInherited(t *testing.T) {
 	first, frontend := newJournal(kernel, nil, nil), netip.MustParseAddrPort("192.0.2.2:80")
 	for _, port := range []uint16{open, ended} {
 		client := netip.AddrPortFrom(frontend.Addr(), port)
-		require.True(t, first.Claim(enginectl.Flow{
+		require.True(t, first.Claim(dpr.FlowRecord{
 			Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: frontend},
 			Inner: dpr.FlowKey{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.3:80")},
 		}))
@@ -96,7 +95,7 @@ func TestOnlyOpenConnectionsAreInherited(t *testing.T) {
 
 // A router stops in the middle of a handshake. The next one must not give the repeated SYN to another server.
 func TestRepeatedSYNWaitsForItsFlow(t *testing.T) {
-	f := enginectl.Flow{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: netip.MustParseAddrPort("192.0.2.1:40000"), Frontend: netip.MustParseAddrPort("192.0.2.2:80")}, Peer: 1}
+	f := dpr.FlowRecord{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: netip.MustParseAddrPort("192.0.2.1:40000"), Frontend: netip.MustParseAddrPort("192.0.2.2:80")}, Peer: 1}
 	b := dprtest.TCP(f.Client, f.Frontend, dprtest.Options{Flags: dprtest.SYN})
 	for age, passes := range map[time.Duration]bool{0: false, time.Minute: true} {
 		kernel := &countingTuples{has: map[steer.Tuple]uint32{}}
@@ -118,7 +117,7 @@ func (r refusingTuples) Add(t steer.Tuple, value uint32) bool {
 func TestFailedClaimLeavesNothing(t *testing.T) {
 	kernel := refusingTuples{&countingTuples{has: map[steer.Tuple]uint32{}}}
 	client := netip.MustParseAddrPort("192.0.2.1:40000")
-	require.False(t, newJournal(kernel, nil, nil).Claim(enginectl.Flow{
+	require.False(t, newJournal(kernel, nil, nil).Claim(dpr.FlowRecord{
 		Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.2:80")},
 		Inner: dpr.FlowKey{Client: client, Frontend: netip.MustParseAddrPort("192.0.2.3:80")},
 	}))

@@ -8,6 +8,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -25,7 +26,7 @@ type View struct {
 func Of(n *node.Node, service string) View {
 	s := n.Status()
 	v := View{Conns: s.Services[service].Conns, Redirected: s.Engine.Services[service].RedirectedOut, QueryResponses: s.FlowQueries.Resolved}
-	v.Unconfirmed = s.Engine.Flows[dpr.Unconfirmed]
+	v.Unconfirmed = s.Engine.Flows[flowstate.Unconfirmed]
 	for _, open := range s.Engine.Open {
 		v.Conns += open[service]
 	}

@@ -1,0 +1,31 @@
+// Package flowstate names the states of a flow, for the engine, the datapaths and the node.
+package flowstate
+
+import "fmt"
+
+// A State is how far a flow has come, as the entry host sees it. Servers reply to clients directly, so only the
+// client's packets pass, and the states follow the client alone.
+type State uint8
+
+// The states of a flow. Each has its own idle timeout; see dpr.Timeouts.
+const (
+	Embryonic    State = iota // a SYN, and nothing after it
+	Established               // an ACK, and no sign of an end
+	Closing                   // the client's FIN, or a RST that the serving host has yet to confirm
+	Closed                    // any other RST, or a confirmed end
+	UDPNew                    // one datagram
+	UDPFlow                   // more than one
+	Fragment                  // not a flow, but the fragments of one datagram
+	LocalPending              // a TCP flow that the kernel takes over once it has a socket
+	Unconfirmed               // an ACK, but the serving host has not confirmed the connection
+
+	Count // the number of states
+)
+
+// String returns the state's name in lower case, as metrics have it.
+func (s State) String() string {
+	if s >= Count {
+		return fmt.Sprintf("state %d", uint8(s))
+	}
+	return [Count]string{"embryonic", "established", "closing", "closed", "udp-new", "udp", "fragment", "local-pending", "unconfirmed"}[s]
+}
