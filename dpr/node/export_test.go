@@ -49,7 +49,7 @@ func (n *router) Refresh() {
 func (n *router) refresh() error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.step(nil, nil)
+	n.step(nil)
 	n.wiring.routesValid = false
 	defer n.updatePickers(time.Now())
 	return n.wire(n.current.Load())

@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -154,7 +155,7 @@ func (n *Node) awaitRouter(why error) (r *router) {
 	err := n.namespace.do(func() (err error) {
 		var marker successorMarker
 		defer marker.release()
-		for wait := pollInterval; sleep(n.leaving, wait); {
+		for wait := pollInterval; cadence.Sleep(n.leaving, wait); {
 			if isRouterRunning() {
 				marker.claim()
 				wait = pollInterval
@@ -237,7 +238,7 @@ func (n *Node) WaitReady(ctx context.Context) error {
 		case ctx.Err() != nil:
 			return errors.Join(ctx.Err(), why)
 		}
-		sleep(ctx, pollInterval)
+		cadence.Sleep(ctx, pollInterval)
 	}
 }
 

@@ -8,7 +8,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -60,16 +59,12 @@ type loop struct {
 	// outdated says that the pickers lack some changes. They are not rebuilt before rebuildAt.
 	outdated  bool
 	rebuildAt time.Time
-	// queries wait until the previous call to their peer has ended. queued says since when.
-	queries  flowsByPeer
-	queued   map[dpr.PeerID]time.Time
-	lastUsed map[string]time.Time // when each peer in use last had a flow of this host
+	lastUsed  map[string]time.Time // when each peer in use last had a flow of this host
 }
 
 // runLoop runs rounds until ctx is done.
 func (n *router) runLoop(ctx context.Context) error {
 	l := &loop{router: n, ctx: ctx, mover: newAddrMover(&n.cfg), started: time.Now(), applied: new(cluster.Output), logged: new(cluster.Output)}
-	l.queries, l.queued = make(flowsByPeer), make(map[dpr.PeerID]time.Time)
 	changes, cancel := n.table.SubscribeMajor()
 	defer cancel()
 	reports, cancel := n.table.Subscribe()
@@ -80,7 +75,7 @@ func (n *router) runLoop(ctx context.Context) error {
 	var earliest, latest time.Time
 	for isRoundDue := true; ctx.Err() == nil; {
 		if isRoundDue {
-			sleep(ctx, time.Until(earliest))
+			cadence.Sleep(ctx, time.Until(earliest))
 			earliest, latest = l.runRound()
 		}
 		timer.Reset(time.Until(earlier(latest, l.refreshPickers())))
@@ -135,14 +130,14 @@ func (l *loop) runRound() (earliest, latest time.Time) {
 	if l.evaluateHandshakes(now) {
 		l.outdated = true
 	}
-	queries := l.collectQueries(now)
-	out := l.step(l.receiveEvents(), queries)
+	l.flows.CollectQueries(now)
+	out := l.step(l.receiveEvents())
 	if err := l.wire(l.current.Load()); err != nil && l.loggedErrors.IsNew(err.Error(), now) {
 		l.cfg.Logger.Error("cannot apply a change in the cluster; it will be tried again", "err", err)
 	}
 	l.applyOutput(out)
-	l.startRequests(queries)
-	l.solicitor.repeat(now)
+	l.startRequests()
+	l.flows.SolicitAgain(now)
 	if l.wiring.peersChanged { // a picker must not name a peer that is gone
 		l.rebuildPickers()
 	}
@@ -159,26 +154,6 @@ func earlier(a, b time.Time) time.Time {
 		return b
 	}
 	return a
-}
-
-// collectQueries adds the engine's new queries to those that are not sent yet, since a client may be waiting for one.
-// Those that have waited for a second are dropped, and the engine repeats them.
-func (l *loop) collectQueries(now time.Time) flowsByPeer {
-	for peer, since := range l.queued {
-		if len(l.queries[peer]) == 0 || now.Sub(since) > time.Second {
-			delete(l.queries, peer)
-			delete(l.queued, peer)
-		}
-	}
-	for _, q := range l.engine.Control().TakeQueries(nil) {
-		if len(l.queries[q.Peer]) == 0 {
-			l.queued[q.Peer] = now
-		}
-		if len(l.queries[q.Peer]) < maxQueryFlows {
-			l.queries[q.Peer] = append(l.queries[q.Peer], q)
-		}
-	}
-	return l.queries
 }
 
 // checkHost polls what changes without a notification.
@@ -277,7 +252,7 @@ func (n *router) receiveEvents() (events []cluster.Event) {
 }
 
 // step steps the machine, and publishes its output. The caller holds mu.
-func (n *router) step(events []cluster.Event, queries flowsByPeer) *cluster.Output {
+func (n *router) step(events []cluster.Event) *cluster.Output {
 	now, v := time.Now(), n.view.Load()
 	in := cluster.Input{
 		Now: now, Members: n.table.Members(now), Events: events, Joining: v.joining,
@@ -285,7 +260,7 @@ func (n *router) step(events []cluster.Event, queries flowsByPeer) *cluster.Outp
 	}
 	for i := range in.Members {
 		m := &in.Members[i]
-		if len(queries) > 0 && len(queries[n.engine.Control().PeerID(m.ID)]) > 0 {
+		if n.flows.HasQueries(m.ID) {
 			in.Wanted = append(in.Wanted, cluster.Request{Kind: cluster.QueryFlows, Peer: m.ID})
 		}
 		if !m.Local && m.State < loadinfo.Stale && n.table.NeedsHoldings(m.ID) {
@@ -314,7 +289,7 @@ func (l *loop) applyOutput(out *cluster.Output) {
 		}
 		if was.Incarnation != p.Incarnation {
 			l.handshakes.ForgetFailures(p.ID)
-			l.calls.Go(func() { l.resetLostFlows(l.ctx, *p.Member) })
+			l.calls.Go(func() { l.flows.ResetLost(l.ctx, targetOf(p.Member), 4*joinPeriods*l.cfg.Period, l.cfg.gracePeriod()) })
 		}
 		if was.State < cluster.Unreachable && p.State == cluster.Unreachable {
 			l.channel.CloseIdleConnections()
@@ -324,16 +299,4 @@ func (l *loop) applyOutput(out *cluster.Output) {
 		l.cfg.logChanges(l.logged, out)
 		l.logged = out
 	}
-}
-
-// sleep waits for d, or until ctx is done. It reports whether ctx is still active.
-func sleep(ctx context.Context, d time.Duration) bool {
-	if d <= 0 {
-		return ctx.Err() == nil
-	}
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
-	return ctx.Err() == nil
 }

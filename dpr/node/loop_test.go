@@ -21,6 +21,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -193,7 +194,7 @@ func (s *fixture) start(t *testing.T, edit func(*Config)) {
 
 // report sends b's reports while its router runs.
 func (s *fixture) report(ctx context.Context, to *router) {
-	for ; ctx.Err() == nil; sleep(ctx, to.cfg.Period) {
+	for ; ctx.Err() == nil; cadence.Sleep(ctx, to.cfg.Period) {
 		s.mu.Lock()
 		s.seq++
 		seq, reporting := s.seq, s.reporting
@@ -402,7 +403,7 @@ func TestHostThatKeepsAnAddress(t *testing.T) {
 
 func TestReportsNeedVerifying(t *testing.T) {
 	withPeer(t, func(t *testing.T, a *router, s *stub) {
-		b, _ := newRespondingPeer(t, a)
+		b, _ := newRespondingPeer(t, a, s)
 		host := a.wiring.peers["b"]
 		_, err := a.verify(t.Context(), &host, b.incarnation)
 		require.NoError(t, err)

@@ -53,7 +53,7 @@ func TestManyPeers(t *testing.T) {
 			"status": func() { n.Status() },
 			"records": func() {
 				records := n.view.Load().cluster.Records(time.Now())
-				n.step([]cluster.Event{{Request: cluster.Request{Kind: cluster.PeerRecords}, Records: records}}, nil)
+				n.step([]cluster.Event{{Request: cluster.Request{Kind: cluster.PeerRecords}, Records: records}})
 			},
 			"members": func() {
 				for i := range hosts {

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/carom-dpr/carom/internal/cadence"
 )
 
 // moveRetryInterval is the time after which a failed call of Config.MoveAddr is repeated.
@@ -50,6 +52,6 @@ func (m *addrMover) move(ctx context.Context, a netip.Addr) {
 			return
 		}
 		m.cfg.Logger.Warn("an address cannot be moved to this host yet", "addr", a, "err", err)
-		sleep(ctx, moveRetryInterval)
+		cadence.Sleep(ctx, moveRetryInterval)
 	}
 }

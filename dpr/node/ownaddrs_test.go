@@ -12,7 +12,7 @@ import (
 
 // A multihomed kernel has a /24 around each IPv4 address, and no network around IPv6 addresses.
 type multihomed struct {
-	servingDatapath
+	stub
 	absent []netip.Addr
 }
 

@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
@@ -33,6 +34,10 @@ const (
 	templatePauseFactor = 20
 	// maxTemplates is how many templates fit into a request or a response, even with IPv6.
 	maxTemplates = 1 << 17
+	// maxChunk limits the templates or addresses in one request.
+	maxChunk = 4096
+	// callTimeout is how long a peer may take to store copies.
+	callTimeout = 5 * time.Second
 )
 
 // addPersistenceConstraints adds what persistence, backups and refusals need to the engine's constraints. The caller holds mu.
@@ -108,7 +113,7 @@ func (n *router) maintainTemplates(ctx context.Context) error {
 			w.restore()
 			w.renew(s)
 			took := w.sendCopies(ctx)
-			sleep(ctx, cadence.Wait(time.Now(), max(loadinfo.DefaultPeriod, templatePauseFactor*took)))
+			cadence.Sleep(ctx, cadence.Wait(time.Now(), max(loadinfo.DefaultPeriod, templatePauseFactor*took)))
 		}
 		if ctx.Err() == nil {
 			n.engine.Control().ExpireTemplates(time.Now())
@@ -223,8 +228,8 @@ func precedesInRing(a, b, self string) bool {
 func (n *router) sendTemplates(ctx context.Context, peer *loadinfo.Member, list []tracking.Template, at time.Time) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	for chunk := range slices.Chunk(list, maxQueryFlows) {
-		if err := n.callPeer(ctx, peer, pathStoreTemplates, groupTemplates(chunk, time.Since(at)), nil); err != nil {
+	for chunk := range slices.Chunk(list, maxChunk) {
+		if err := n.channel.Call(ctx, control.Target{ID: peer.ID, Addr: peer.Node, Lane: control.ClientLane}, pathStoreTemplates, groupTemplates(chunk, time.Since(at)), nil); err != nil {
 			return err
 		}
 	}
@@ -293,7 +298,7 @@ func (n *router) storeCopies(from string, groups []templateGroup) error {
 // listTemplates returns the templates for some frontends. If there are too many, those are left out that were idle
 // for longest.
 func (n *router) listTemplates(frontends []netip.Addr) ([]templateGroup, error) {
-	if len(frontends) > maxQueryFlows {
+	if len(frontends) > maxChunk {
 		return nil, errors.New("too many addresses")
 	}
 	var list []tracking.Template
@@ -318,7 +323,7 @@ func (n *router) fetchTemplates(ctx context.Context, peer *loadinfo.Member, fron
 	ctx, cancel := context.WithTimeout(ctx, syncTimeout)
 	defer cancel()
 	var groups []templateGroup
-	if n.callPeer(ctx, peer, pathListTemplates, frontends, &groups) == nil {
+	if n.channel.Call(ctx, control.Target{ID: peer.ID, Addr: peer.Node, Lane: control.ClientLane}, pathListTemplates, frontends, &groups) == nil {
 		n.mergeTemplates(groups, 0, func(a netip.Addr) bool { return subnet.Covered(frontends, a) })
 	}
 }

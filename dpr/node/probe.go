@@ -12,6 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
@@ -490,7 +491,7 @@ func (x *probedPath) newProbe(c *candidate) probe {
 	if c.mode == dpr.TunnelAndBack {
 		fields.Ack = x.tag
 	}
-	p := newSegment(netip.AddrPortFrom(x.from, port), x.services[0].Frontend, fields)
+	p := datapath.NewSegment(netip.AddrPortFrom(x.from, port), x.services[0].Frontend, fields)
 	p.Peer, p.Verdict = x.peer, dpr.Forward
 	return probe{p, c.mode, c.mtu}
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/packet/header"
@@ -180,7 +181,7 @@ func TestSilentHostIsProbedAsNew(t *testing.T) {
 // replyTo returns a peer's reply to a probe.
 func replyTo(t *testing.T, syn dpr.Packet) dpr.Packet {
 	h := parsed(t, syn)
-	return newSegment(h.Destination(), h.Source(), header.TCPFields{Ack: h.Seq + 1, Flags: header.RST | header.ACK, Window: probeport.Window})
+	return datapath.NewSegment(h.Destination(), h.Source(), header.TCPFields{Ack: h.Seq + 1, Flags: header.RST | header.ACK, Window: probeport.Window})
 }
 
 func TestWhichRepliesMatchAProbe(t *testing.T) {
@@ -411,4 +412,9 @@ func TestNewAddressAwaitsItsProbe(t *testing.T) {
 		n.gatherPaths(&peer, "web", web.Addrs, nil)
 		require.Equal(t, []eligibility.Path{{Frontend: web.Addrs[0]}, {Frontend: web.Addrs[1], Probe: eligibility.ProbePending}}, peer.Paths)
 	})
+}
+
+// emptySegment returns a TCP segment without data.
+func emptySegment(from, to netip.AddrPort, flags uint8, seq uint32) dpr.Packet {
+	return datapath.NewSegment(from, to, header.TCPFields{Seq: seq, Flags: flags, Window: 1024})
 }

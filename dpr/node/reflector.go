@@ -84,7 +84,7 @@ func (r *reflector) queueReply(h *header.Packet) {
 	if i < 0 {
 		return
 	}
-	reply := probe{Packet: newSegment(h.Destination(), h.Source(), header.TCPFields{Ack: h.Seq + 1, Flags: header.RST | header.ACK, Window: probeport.Window})}
+	reply := probe{Packet: datapath.NewSegment(h.Destination(), h.Source(), header.TCPFields{Ack: h.Seq + 1, Flags: header.RST | header.ACK, Window: probeport.Window})}
 	reply.Peer = list[i].peer
 	if isTunnelAndBack {
 		reply.mode = dpr.Tunnel

@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/probeport"
@@ -39,7 +40,7 @@ func TestOnlyProbesOfPeersAreReflected(t *testing.T) {
 				r.setOffers(&s, own, n.wiring.enginePeers, func(string) []netip.Addr { return map[bool][]netip.Addr{true: ips(a)}[tt.shared] })
 				from, to := netip.AddrPortFrom(ips(tt.from)[0], probeport.First+uint16(tt.mode)), addrPorts(tt.to)[0]
 				tag := map[bool]uint32{true: probeTag(s.TunnelKeys()[0], ips(b)[0], ips(a)[0])}[tt.tagged]
-				syn := newSegment(from, to, header.TCPFields{Seq: 7, Ack: tag, Flags: header.SYN, Window: probeport.Window})
+				syn := datapath.NewSegment(from, to, header.TCPFields{Seq: 7, Ack: tag, Flags: header.SYN, Window: probeport.Window})
 				require.False(t, n.probeLoop.consumeProbe(new(emptySegment(from, to, header.SYN, 7))), "a peer may be a client")
 				require.Equal(t, tt.consumed, n.probeLoop.consumeProbe(&syn))
 				require.Equal(t, tt.reflected, len(r.replies) == 1)

@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/flowsync"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -25,12 +25,11 @@ const (
 )
 
 // startRequests starts the I/O that the state machine has requested. Each result becomes an event.
-func (l *loop) startRequests(queries flowsByPeer) {
+func (l *loop) startRequests() {
 	out := l.view.Load().cluster
-	var held flowKeys
+	var held flowsync.Keys
 	if slices.ContainsFunc(l.pendingRequests, func(r cluster.Request) bool { return r.Kind == cluster.Sync && len(r.Addrs) > 0 }) {
-		held = l.collectHeld(out.Hold)
-		held = slices.Clone(held[max(len(held)-maxQueryFlows, 0):])
+		held = l.flows.Held(out.Hold)
 	}
 	for _, r := range l.pendingRequests {
 		host := loadinfo.Member{ID: r.Peer, Node: r.Node}
@@ -39,8 +38,7 @@ func (l *loop) startRequests(queries flowsByPeer) {
 		}
 		var flows []dpr.FlowQuery
 		if r.Kind == cluster.QueryFlows {
-			peer := l.engine.Control().PeerID(r.Peer)
-			flows, queries[peer] = queries[peer], nil
+			flows = l.flows.TakeQueries(r.Peer)
 		}
 		l.calls.Go(func() { _ = l.postEvent(l.ctx, l.performRequest(l.ctx, r, &host, flows, held)) }) // it fails when the loop has ended
 	}
@@ -48,7 +46,7 @@ func (l *loop) startRequests(queries flowsByPeer) {
 }
 
 // performRequest makes a request, and returns its result. flows are those of QueryFlows, and held those of Sync.
-func (n *router) performRequest(ctx context.Context, r cluster.Request, host *loadinfo.Member, flows []dpr.FlowQuery, held flowKeys) cluster.Event {
+func (n *router) performRequest(ctx context.Context, r cluster.Request, host *loadinfo.Member, flows []dpr.FlowQuery, held flowsync.Keys) cluster.Event {
 	e := cluster.Event{Request: r}
 	switch r.Kind {
 	case cluster.Ping:
@@ -64,7 +62,7 @@ func (n *router) performRequest(ctx context.Context, r cluster.Request, host *lo
 			n.fetchTemplates(ctx, host, r.Addrs)
 		}
 	case cluster.QueryFlows:
-		_, e.OK = n.querier.queryPeer(ctx, host, flows)
+		_, e.OK = n.flows.Query(ctx, targetOf(host), flows)
 	case cluster.FetchHoldings:
 		e.OK = n.fetchHoldings(ctx, host)
 	case cluster.Verify:
@@ -99,7 +97,7 @@ func (n *router) verify(ctx context.Context, host *loadinfo.Member, incarnation 
 	defer cancel()
 	for ctx.Err() == nil {
 		var response incarnationResponse
-		switch err := n.callPeer(ctx, host, pathIncarnation, nil, &response); {
+		switch err := n.channel.Call(ctx, targetOf(host), pathIncarnation, nil, &response); {
 		case err == nil && response.Incarnation == incarnation:
 			return response.Pinned, nil
 		case err == nil:
@@ -107,7 +105,7 @@ func (n *router) verify(ctx context.Context, host *loadinfo.Member, incarnation 
 			<-ctx.Done()
 		default:
 			why = cmp.Or(why, err) // keep the first error: the last may be just the timeout
-			sleep(ctx, verifyRetryInterval)
+			cadence.Sleep(ctx, verifyRetryInterval)
 		}
 	}
 	return false, cmp.Or(why, ctx.Err())
@@ -133,7 +131,7 @@ func (n *router) fetchHoldings(ctx context.Context, host *loadinfo.Member) (ok b
 	ctx, cancel := context.WithTimeout(ctx, syncTimeout)
 	defer cancel()
 	var holdings loadinfo.Holdings
-	if n.callPeer(ctx, host, pathHoldings, struct{}{}, &holdings) != nil {
+	if n.channel.Call(ctx, targetOf(host), pathHoldings, struct{}{}, &holdings) != nil {
 		return false
 	}
 	n.table.SetHoldings(host.ID, holdings)
@@ -141,36 +139,20 @@ func (n *router) fetchHoldings(ctx context.Context, host *loadinfo.Member) (ok b
 }
 
 // syncWith exchanges records with a peer, and gives the engine the flows that it serves for the frontends.
-func (n *router) syncWith(ctx context.Context, host *loadinfo.Member, frontends []netip.Addr, held flowKeys) (records []cluster.Record, ok bool) {
+func (n *router) syncWith(ctx context.Context, host *loadinfo.Member, frontends []netip.Addr, held flowsync.Keys) (records []cluster.Record, ok bool) {
 	ctx, cancel := context.WithTimeout(ctx, syncTimeout)
 	defer cancel()
 	var response syncResponse
-	if n.callPeer(ctx, host, pathSync, syncRequest{frontends, held, n.view.Load().cluster.SyncRecords(time.Now())}, &response) != nil {
+	if n.channel.Call(ctx, targetOf(host), pathSync, syncRequest{frontends, held, n.view.Load().cluster.SyncRecords(time.Now())}, &response) != nil {
 		return nil, false
 	}
-	return limitRecords(response.Records), len(response.Flows) == 0 || n.installFlows(host.ID, response.Flows, frontends)
+	if len(response.Flows) == 0 {
+		return limitRecords(response.Records), true
+	}
+	n.mu.Lock() // so that the kernel knows each peer that the engine knows
+	defer n.mu.Unlock()
+	return limitRecords(response.Records), n.flows.Install(host.ID, response.Flows, frontends)
 }
 
 // limitRecords bounds the work that a peer can cause.
 func limitRecords(list []cluster.Record) []cluster.Record { return list[:min(len(list), maxPeers)] }
-
-// installFlows gives the engine the flows that a peer serves, but only those of the requested frontends. It
-// fails if the engine does not know the peer.
-func (n *router) installFlows(host string, flows []flowGroup, frontends []netip.Addr) bool {
-	n.mu.Lock() // so that the kernel knows each peer that the engine knows
-	defer n.mu.Unlock()
-	peer, now := n.engine.Control().PeerID(host), time.Now()
-	if peer == 0 { // which would mean that this host serves them
-		return false
-	}
-	for _, f := range flows {
-		open := f.State == flowstate.Established || f.State == flowstate.Closing || f.State == flowstate.UDPFlow
-		if !open || !subnet.Covered(frontends, f.Frontend.Addr()) {
-			continue
-		}
-		for _, client := range f.Clients {
-			n.engine.Control().AddFlow(&dpr.FlowRecord{Proto: f.Proto, FlowKey: dpr.FlowKey{Client: client, Frontend: f.Frontend}, State: f.State, Peer: peer}, now)
-		}
-	}
-	return true
-}

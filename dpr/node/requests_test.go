@@ -13,6 +13,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/flowsync"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -44,48 +45,29 @@ func (l pipeListener) dial(context.Context, netip.AddrPort) (net.Conn, error) {
 	return here, nil
 }
 
-// A servingDatapath lists connections, and says the same about the first of any that is queried.
-type servingDatapath struct {
-	stub
-	flows []dpr.FlowRecord
-	state tracking.SocketState
-}
-
-func (s *servingDatapath) ServedFlows(_, _ []netip.Addr) ([]dpr.FlowRecord, error) {
-	return s.flows, s.err
-}
-
-func (s *servingDatapath) SocketStates(_ []dpr.FlowKey, states []tracking.SocketState) error {
-	states[0] = s.state
-	return s.err
-}
-
-// newRespondingPeer returns a node "b" whose control channel responds to a.
-func newRespondingPeer(t *testing.T, a *router) (*router, *servingDatapath) {
-	s, cfg, l := new(servingDatapath), smallConfig(), pipeListener{calls: make(chan net.Conn, 8), closed: make(chan struct{})}
-	cfg.ID, cfg.Addr = "b", peerAddr
+// newRespondingPeer returns a node "b" whose control channel responds to a, which runs on the given stub.
+func newRespondingPeer(t *testing.T, a *router, under *stub) (*router, *stub) {
+	cfg, l := smallConfig(), pipeListener{calls: make(chan net.Conn, 8), closed: make(chan struct{})}
+	cfg.ID, cfg.Addr, under.dial = "b", peerAddr, l.dial
+	s := &stub{listener: l}
 	b := s.nodeWith(t, cfg)
-	b.host.system, b.querier.datapath, b.host.Listener, a.host.Dial = systemOf(s), s, l, l.dial
 	own, _ := a.table.Report(time.Now())
 	require.NoError(t, b.table.ReceiveVerified(own, time.Now()))
 	b.Refresh()
-	for _, n := range []*router{a, b} {
-		var err error
-		n.channel, err = n.newChannel()
-		require.NoError(t, err)
-	}
 	runUntilEnd(t, b.channel.Run)
 	return b, s
 }
 
 func TestWhichConnectionsAreListed(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *router, _ *stub) {
+	withPeer(t, func(t *testing.T, n *router, kernel *stub) {
 		cfg, at := n.cfg, addrPorts("203.0.113.1:9", "192.0.2.1:80", "192.0.2.1:53")
 		cfg.Services = []Service{{Name: "web", Port: 80}, {Name: "dns", Proto: dpr.UDP, Port: 53}}
 		require.NoError(t, n.Reconfigure(cfg))
-		kernel := &servingDatapath{flows: []dpr.FlowRecord{{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Frontend: at[1]}}, {Proto: dpr.TCP, FlowKey: dpr.FlowKey{Frontend: at[2]}}}}
-		n.host.system = systemOf(kernel)
-		n.installFlows("b", []flowGroup{{flowGroupKey{dpr.TCP, at[1], flowstate.Closing}, at[:1]}, {flowGroupKey{dpr.UDP, at[2], flowstate.UDPFlow}, at[:1]}}, ips("192.0.2.1"))
+		kernel.flows = []dpr.FlowRecord{{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Frontend: at[1]}}, {Proto: dpr.TCP, FlowKey: dpr.FlowKey{Frontend: at[2]}}}
+		n.flows.Install("b", []flowsync.Group{
+			{GroupKey: flowsync.GroupKey{Proto: dpr.TCP, Frontend: at[1], State: flowstate.Closing}, Clients: at[:1]},
+			{GroupKey: flowsync.GroupKey{Proto: dpr.UDP, Frontend: at[2], State: flowstate.UDPFlow}, Clients: at[:1]},
+		}, ips("192.0.2.1"))
 		all, err := n.Connections()
 		require.NoError(t, err)
 		list := func(most int) (got []string) {
@@ -111,10 +93,10 @@ func TestWhichConnectionsAreListed(t *testing.T) {
 func TestHandshakeThatStraddlesAMove(t *testing.T) {
 	for state, found := range map[tracking.SocketState]int{tracking.Opening: 1, tracking.Gone: 0} {
 		withPeer(t, func(t *testing.T, a *router, s *stub) {
-			_, kernel := newRespondingPeer(t, a)
-			kernel.state, s.held = state, flowKeys{{Client: addrPorts("203.0.113.1:9")[0], Frontend: addrPorts("192.0.2.1:80")[0]}}
+			_, kernel := newRespondingPeer(t, a, s)
+			kernel.state, s.held = state, []dpr.FlowKey{{Client: addrPorts("203.0.113.1:9")[0], Frontend: addrPorts("192.0.2.1:80")[0]}}
 			l := &loop{router: a, ctx: t.Context()}
-			l.startRequests(nil)
+			l.startRequests()
 			l.calls.Wait()
 			flows := slices.Collect(a.engine.Control().DescribeFlows(time.Now()))
 			require.Len(t, flows, found)

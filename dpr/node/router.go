@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -14,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/flowsync"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/once"
 	"github.com/carom-dpr/carom/internal/packet/header"
@@ -33,8 +35,7 @@ type router struct {
 	transport   loadinfo.Transport
 	notifier    *notifier
 	channel     *control.Channel
-	lister      datapath.FlowLister
-	querier     *flowQuerier
+	flows       *flowsync.Syncer
 	monitor     *healthMonitor
 	usage       usage
 	prober      *prober
@@ -47,7 +48,6 @@ type router struct {
 	events, unverified chan cluster.Event
 	wake               chan struct{}
 
-	aborted          atomic.Uint64             // see abortOrphanedFlows
 	started          atomic.Bool               // Run was called
 	refreshed        atomic.Pointer[time.Time] // when the pickers were last rebuilt
 	warnedUnverified atomic.Pointer[time.Time] // see logUnverified
@@ -63,7 +63,6 @@ type router struct {
 	machine         *cluster.Machine
 	pendingRequests []cluster.Request
 	wiring          wiring
-	solicitor       ackSolicitor
 	handshakes      eligibility.Handshakes
 	outages         map[string]*eligibility.Outages // by service
 	outliers        map[string]*eligibility.OutlierDetector
@@ -116,7 +115,7 @@ func assembleRouter(cfg Config, host Parts) (*router, error) {
 		host.system = system{new(datapath.EngineOnly), network.NopStack{}}
 	}
 	n := &router{
-		cfg: cfg, host: host, solicitor: ackSolicitor{replies: host.Replies},
+		cfg: cfg, host: host,
 		incarnation: uint64(time.Now().UnixNano()),
 		prober:      newProber(host.datapathKind == BPF || host.datapathKind == Userspace && !cfg.NoPathCheck, !cfg.NoPathCheck, cfg.ForwardingMode),
 		events:      make(chan cluster.Event, maxPeers),
@@ -153,7 +152,13 @@ func (n *router) initParts(first *setup) (err error) {
 	})
 	log := n.cfg.Logger
 	n.monitor, n.usage = newMonitor(n), usage{n.engine, n.table}
-	n.querier = &flowQuerier{datapath: n.host.Datapath, engine: n.engine, call: n.callPeer, log: log}
+	mux := http.NewServeMux()
+	if n.channel, err = control.New(control.Config{
+		ID: n.cfg.ID, Keys: n.cfg.keyring, Listener: n.host.Listener, Dial: n.host.Dial, Known: n.isKnownPeer, Handler: mux, Log: log,
+	}); err != nil {
+		return err
+	}
+	n.flows = flowsync.New(n.engine, n.host.Datapath, n.host.Replies, n.channel.Call, log)
 	n.probeLoop = &probeLoop{
 		prober: n.prober, datapath: n.host.Datapath, engine: n.engine, table: n.table, view: &n.view, current: &n.current, log: log,
 		replies:   make(chan header.Packet, maxProbeReplies),
@@ -166,7 +171,7 @@ func (n *router) initParts(first *setup) (err error) {
 		return err
 	}
 	n.checkAddrs(first)
-	n.step([]cluster.Event{n.readCheckpoint()}, nil)
+	n.step([]cluster.Event{n.readCheckpoint()})
 	n.wiring.applied.Services, n.wiring.failed = first.endpoints(), true // the engine has these, the datapath not yet
 	for _, step := range []func(*setup) error{n.wire, n.attachCounters, n.publishSelf} {
 		if err := step(first); err != nil {
@@ -176,8 +181,8 @@ func (n *router) initParts(first *setup) (err error) {
 	if n.transport, err = n.cfg.openTransport(n.table, reportSocket{n.host.Reports, n}); err != nil {
 		return err
 	}
-	n.channel, err = n.newChannel()
-	return err
+	n.handleCalls(mux)
+	return nil
 }
 
 // attachCounters gives the engine the datapath's connection counters of each service. Where there are none, the
@@ -234,7 +239,9 @@ func (n *router) Run(ctx context.Context) error {
 	}
 	<-working.Done()
 	others.Wait()
-	n.querier.reconcileAll(n.view.Load().cluster)
+	last, stopCalls := context.WithTimeout(context.Background(), shutdownCallTimeout)
+	defer stopCalls()
+	n.flows.ReconcileBothWays(last, listAlive(n.view.Load().cluster))
 	stopServing()
 	channel.Wait()
 	n.markEnded()

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"net/http"
 	"net/netip"
 	"os"
 	"slices"
@@ -16,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -61,7 +63,7 @@ func TestHowRunEnds(t *testing.T) {
 		withPeer(t, func(t *testing.T, n *router, _ *stub) {
 			q, k, h, ended := &slowDevice{closed: make(chan struct{})}, new(heartbeatCounter), &n.host, false
 			h.system, h.Device, h.Tunnel, h.Reports, h.Listener = systemOf(k), q, q, nil, pipeListener{closed: make(chan struct{})}
-			n.channel, _ = n.newChannel()
+			n.channel, _ = control.New(control.Config{ID: "a", Keys: n.cfg.keyring, Listener: h.Listener, Known: n.isKnownPeer, Handler: http.NewServeMux()})
 			n.transport, h.Listener = new(noReports), nil
 			h.workers = append(h.workers, func(context.Context) error { <-time.After(2 * time.Second); ended = true; return io.EOF })
 			ctx, cancel := context.WithTimeout(t.Context(), map[string]time.Duration{"failure": time.Minute, "context": time.Second}[end])
@@ -167,11 +169,8 @@ func TestOrphanedFlowsAreAborted(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *router, s *stub) {
 		n.wiring.peers = map[string]loadinfo.Member{"b": {Frontends: ips("192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4")}, "c": {}}
 		next := map[string]loadinfo.Member{"b": {Frontends: ips("192.0.2.2")}, "c": {Frontends: ips("192.0.2.3")}}
-		n.abortOrphanedFlows(n.current.Load(), next, next)
+		n.flows.Abort(n.wiring.listOrphanedAddrs(n.current.Load(), next, next))
 		require.Equal(t, ips("192.0.2.4"), s.aborted)
 		require.Contains(t, s.logged(), "peers=[b]")
-		n.host.system = systemOf(datapathtest.Idle{})
-		n.abortOrphanedFlows(n.current.Load(), next, next)
-		require.Empty(t, s.logged(), "there were no connections")
 	})
 }

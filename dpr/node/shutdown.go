@@ -3,6 +3,8 @@ package node
 import (
 	"context"
 	"time"
+
+	"github.com/carom-dpr/carom/internal/cadence"
 )
 
 // Shutdown leaves the cluster without breaking a connection. It sends new connections to the peers, closes
@@ -28,7 +30,7 @@ func (n *Node) Shutdown(ctx context.Context) error {
 	}
 	n.closeSockets(isListener)
 	for !n.accepted.isEmpty() && n.stopped.Err() == nil {
-		if !sleep(ctx, pollInterval) {
+		if !cadence.Sleep(ctx, pollInterval) {
 			return ctx.Err()
 		}
 	}
@@ -46,19 +48,19 @@ func (n *Node) drainRouter(ctx context.Context, r *router) {
 	}
 	r.drainMore(StopServing)
 	// A listener that closes resets the connections in its queue, so at that time none may be in flight to this host.
-	if n.hasListeners() && !sleep(ctx, joinPeriods*r.cfg.Period) {
+	if n.hasListeners() && !cadence.Sleep(ctx, joinPeriods*r.cfg.Period) {
 		return
 	}
 	n.closeSockets(isListener)
 	hasSuccessor := n.hasSuccessor(r)
 	for ; !hasSuccessor && !n.accepted.isEmpty(); hasSuccessor = n.hasSuccessor(r) {
-		if !sleep(ctx, drainPollInterval) {
+		if !cadence.Sleep(ctx, drainPollInterval) {
 			return
 		}
 	}
 	// As long as clients that dial this host are redirected, some connection will need the router.
 	r.drainMore(StopRedirecting)
-	for began := time.Now(); sleep(ctx, drainPollInterval) && r.hasActiveRedirects(); {
+	for began := time.Now(); cadence.Sleep(ctx, drainPollInterval) && r.hasActiveRedirects(); {
 		if time.Since(began) >= lingerTime && r.connectionsSurvive(n.hasSuccessor(r)) {
 			return
 		}

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -56,7 +57,7 @@ func (c *Config) resolvePeerNames(ctx context.Context, limit time.Duration) {
 
 // watchPeerNames sends reports to wherever PeerNames lead, until ctx is done.
 func (n *router) watchPeerNames(ctx context.Context) (err error) {
-	for ; ctx.Err() == nil && err == nil; sleep(ctx, resolveInterval) {
+	for ; ctx.Err() == nil && err == nil; cadence.Sleep(ctx, resolveInterval) {
 		n.current.Load().resolvePeerNames(ctx, resolveInterval)
 		n.mu.Lock()
 		s := n.current.Load()

@@ -12,7 +12,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/loadinfo"
 )
@@ -39,7 +38,6 @@ type wiring struct {
 
 	applied datapath.State
 	failed  bool         // the datapath may have parts of another state
-	held    flowKeys     // the connections whose packets the current holds have dropped
 	refused []netip.Addr // addresses of other hosts that could not be captured
 }
 
@@ -70,7 +68,7 @@ func (n *router) wire(s *setup) error {
 func (n *router) applyState(s *setup, services []dpr.Service, out *cluster.Output) error {
 	w := &n.wiring
 	lost, err := n.wirePeers(s, out)
-	defer n.solicitor.solicit(lost)
+	defer n.flows.Solicit(lost)
 	if !maps.Equal(w.routes, n.view.Load().routes) { // not before the datapath has them
 		defer n.publish(func(v *view) { v.routes = w.routes })
 	}
@@ -87,34 +85,8 @@ func (n *router) applyState(s *setup, services []dpr.Service, out *cluster.Outpu
 		return errors.Join(err, applyErr)
 	}
 	w.applied = next
-	n.collectHeld(released)
-	var ended flowKeys
-	w.held = slices.DeleteFunc(w.held, func(f dpr.FlowKey) bool {
-		if subnet.Covered(released, f.Frontend.Addr()) {
-			ended = append(ended, f)
-		}
-		return !subnet.Covered(out.Hold, f.Frontend.Addr())
-	})
-	n.solicitor.solicit(ended) // their next retransmission may be half a minute away
+	n.flows.EndHolds(released, out.Hold)
 	return err
-}
-
-// collectHeld fetches the connections whose packets were held at some addresses, and returns all that are known.
-func (n *router) collectHeld(addrs []netip.Addr) flowKeys {
-	w := &n.wiring
-	if len(addrs) == 0 {
-		return w.held
-	}
-	known := make(map[dpr.FlowKey]bool, len(w.held))
-	for _, f := range w.held {
-		known[f] = true
-	}
-	for _, f := range n.host.Datapath.TakeHeldFlows(addrs) {
-		if !known[f] && len(w.held) < maxSolicited {
-			w.held = append(w.held, f)
-		}
-	}
-	return w.held
 }
 
 // withTakeovers adds the addresses that this host has taken over to the services that their owners offer there.
@@ -166,8 +138,8 @@ func (n *router) wirePeers(s *setup, out *cluster.Output) (lost []dpr.FlowKey, e
 		if err != nil {
 			return nil, err
 		}
-		lost = n.listFlowsOfDeadPeers(peers, dead)
-		n.abortOrphanedFlows(s, peers, reported)
+		lost = n.flows.OpenFlowsOf(w.listNewlyGone(peers, dead))
+		n.flows.Abort(w.listOrphanedAddrs(s, peers, reported))
 		w.setup, w.own, w.reported, w.dead = s, v.own, reported, dead
 		w.peers, w.routesValid, w.peersApplied = peers, false, false
 	}
@@ -193,6 +165,34 @@ func (n *router) wirePeers(s *setup, out *cluster.Output) (lost []dpr.FlowKey, e
 	}
 	w.peersApplied = true
 	return lost, nil
+}
+
+// listNewlyGone returns the peers that have served connections until now, and are dead or not in next.
+func (w *wiring) listNewlyGone(next map[string]loadinfo.Member, dead map[string]bool) map[string]bool {
+	gone := make(map[string]bool)
+	for id := range w.peers {
+		if _, stays := next[id]; !w.dead[id] && (!stays || dead[id]) {
+			gone[id] = true
+		}
+	}
+	return gone
+}
+
+// listOrphanedAddrs returns the frontends that no host has any more, and their former owners. Such an owner is not
+// in next, and nobody has taken over its addresses; or it no longer lists the address in reported.
+func (w *wiring) listOrphanedAddrs(s *setup, next, reported map[string]loadinfo.Member) (owners []string, addrs []netip.Addr) {
+	for id, m := range w.peers {
+		_, stays := next[id]
+		gone := slices.DeleteFunc(slices.Clone(m.Frontends), func(a netip.Addr) bool { return stays && slices.Contains(reported[id].Frontends, a) })
+		if len(gone) > 0 {
+			owners, addrs = append(owners, id), append(addrs, gone...)
+		}
+	}
+	kept := s.frontendAddrs()
+	for _, m := range next {
+		kept = append(kept, m.Frontends...)
+	}
+	return owners, slices.DeleteFunc(addrs, func(a netip.Addr) bool { return slices.Contains(kept, a) })
 }
 
 // listPeers returns the hosts that the parts must know. A host that is dead counts only while its addresses are taken

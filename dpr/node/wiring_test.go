@@ -2,6 +2,7 @@ package node
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -36,19 +37,28 @@ type stub struct {
 	port      uint16 // where a server listens
 	peers     []dpr.Peer
 	aborted   []netip.Addr
-	held      flowKeys
+	held      []dpr.FlowKey
+	flows     []dpr.FlowRecord     // those that it serves
+	state     tracking.SocketState // of the first flow of any query
+	listener  net.Listener
+	dial      func(context.Context, netip.AddrPort) (net.Conn, error)
 	sent      []dpr.Packet
 	failOpens int
 }
 
 func (s *stub) FailOpen() { s.failOpens++ }
 
-func (s *stub) RouteMTU(netip.Addr) int                                  { return s.mtu }
-func (s *stub) Apply(d datapath.State) error                             { s.peers = d.Peers; return s.err }
-func (s *stub) TakeHeldFlows([]netip.Addr) []dpr.FlowKey                 { return s.held }
-func (s *stub) Abort(a []netip.Addr) (int, error)                        { s.aborted = a; return len(a), s.err }
-func (s *stub) SocketStates([]dpr.FlowKey, []tracking.SocketState) error { return s.err }
-func (s *stub) Write(p []dpr.Packet) (int, error)                        { s.sent = append(s.sent, p...); return len(p), nil }
+func (s *stub) RouteMTU(netip.Addr) int                                 { return s.mtu }
+func (s *stub) Apply(d datapath.State) error                            { s.peers = d.Peers; return s.err }
+func (s *stub) TakeHeldFlows([]netip.Addr) []dpr.FlowKey                { return s.held }
+func (s *stub) Abort(a []netip.Addr) (int, error)                       { s.aborted = a; return len(a), s.err }
+func (s *stub) ServedFlows(_, _ []netip.Addr) ([]dpr.FlowRecord, error) { return s.flows, s.err }
+func (s *stub) Write(p []dpr.Packet) (int, error)                       { s.sent = append(s.sent, p...); return len(p), nil }
+
+func (s *stub) SocketStates(_ []dpr.FlowKey, states []tracking.SocketState) error {
+	states[0] = s.state
+	return s.err
+}
 
 func (s *stub) SendProbe(p *dpr.Packet, _ dpr.ForwardingMode, _ int) error {
 	s.sent = append(s.sent, *p)
@@ -71,10 +81,16 @@ func (stubTunnel) Stats() gue.Stats          { return gue.Stats{Sent: 1} }
 func (s *stub) node(t *testing.T) *router { return s.nodeWith(t, smallConfig()) }
 
 func (s *stub) nodeWith(t *testing.T, cfg Config) *router {
-	cfg.Logger, cfg.MaxFlows = slog.New(slog.NewTextHandler(&s.log, nil)), 4*maxQueryFlows
+	cfg.Logger, cfg.MaxFlows = slog.New(slog.NewTextHandler(&s.log, nil)), 1<<14
 	n, err := assembleRouter(cfg, Parts{
 		system: systemOf(s), Device: struct{ dpr.Device }{}, Replies: s, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
-		Listener: new(net.TCPListener), Dial: func(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed },
+		Listener: cmp.Or[net.Listener](s.listener, new(net.TCPListener)),
+		Dial: func(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
+			if s.dial == nil {
+				return nil, net.ErrClosed
+			}
+			return s.dial(ctx, to)
+		},
 	})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, n.engine.Close()) })
@@ -141,29 +157,6 @@ func TestMTUsFollowThePath(t *testing.T) {
 		n.Refresh()
 		require.Equal(t, 1400, s.peers[0].MTU)
 		require.Equal(t, 1400, n.Status().MTU["b"], "the link needs no tunnel header")
-	})
-}
-
-func TestFlowQueriesAreCounted(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *router, s *stub) {
-		c := n.querier
-		flows := []dpr.FlowQuery{addRedirectedFlow(n, "203.0.113.1:1"), addRedirectedFlow(n, "203.0.113.1:2"), addRedirectedFlow(n, "203.0.113.1:3")}
-		for _, states := range [][]tracking.SocketState{{tracking.Gone}, {tracking.Unknown, tracking.Open, tracking.Gone}} { // the first is too short
-			c.call = func(_ context.Context, _ *loadinfo.Member, _ string, q, response any) error {
-				require.Equal(t, flows[2].Client, q.(flowKeys)[2].Client)
-				*response.(*[]tracking.SocketState) = states
-				return s.err
-			}
-			c.queryPeer(t.Context(), nil, flows)
-		}
-		s.err = errors.New("a malformed response")
-		c.queryPeer(t.Context(), nil, flows)
-		for _, s.err = range []error{nil, errors.New("no netlink")} {
-			_, err := c.lookUpStates(make(flowKeys, 4))
-			require.Equal(t, s.err, err)
-		}
-		require.Contains(t, s.logged(), "no netlink")
-		require.Equal(t, FlowQueryStats{Sent: 9, Resolved: 2, Gone: 1, Received: 4}, n.Status().FlowQueries)
 	})
 }
 
@@ -271,38 +264,14 @@ func TestErrorsOfPartsArePassedOn(t *testing.T) {
 	})
 }
 
-// A busy host has more connections that have just ended than fit in one query.
-func TestAllEndedFlowsAreReconciled(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *router, _ *stub) {
-		engine, web := n.engine.Control(), n.current.Load().Services[0]
-		for port := range uint16(2*maxQueryFlows + 1) {
-			require.True(t, engine.AddFlow(&dpr.FlowRecord{
-				Proto: dpr.TCP, State: flowstate.Closing, Peer: engine.PeerID("b"),
-				FlowKey: dpr.FlowKey{Client: netip.AddrPortFrom(netip.MustParseAddr("192.0.2.1"), port+1), Frontend: netip.AddrPortFrom(web.Addrs[0], web.Port)},
-			}, time.Now()))
-		}
-		n.querier.call = func(_ context.Context, _ *loadinfo.Member, _ string, q, response any) error {
-			require.LessOrEqual(t, len(q.(flowKeys)), maxQueryFlows)
-			*response.(*[]tracking.SocketState) = slices.Repeat([]tracking.SocketState{tracking.Gone}, len(q.(flowKeys)))
-			return nil
-		}
-		n.querier.reconcile(t.Context(), n.wiring.peers["b"])
-		require.Equal(t, 2*maxQueryFlows+1, n.engine.Control().Stats().Flows[flowstate.Closed])
-	})
-}
-
-// A peer may respond before the engine knows it. Its connections must not be taken for this host's.
-func TestSyncOfAnUnknownPeerFails(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *router, _ *stub) {
-		at := addrPorts("203.0.113.1:9", "192.0.2.1:80")
-		flows := []flowGroup{{flowGroupKey{dpr.TCP, at[1], flowstate.Established}, at[:1]}}
-		require.False(t, n.installFlows("c", flows, ips("192.0.2.1")))
-		require.Empty(t, slices.Collect(n.engine.Control().DescribeFlows(time.Now())))
-		require.True(t, n.installFlows("b", flows, ips("192.0.2.1")))
-		require.Len(t, slices.Collect(n.engine.Control().DescribeFlows(time.Now())), 1)
-	})
-}
-
 func (stubTunnel) HandleControl(func(dpr.PeerID, []byte)) {}
 func (stubTunnel) WriteControl([]gue.Control)             {}
 func (stubTunnel) PollControl() bool                      { return true }
+
+// A peer that is dead, or gone, counts once.
+func TestNewlyGonePeers(t *testing.T) {
+	w, dead := wiring{peers: map[string]loadinfo.Member{"gone": {}, "dead": {}, "well": {}}}, map[string]bool{"dead": true}
+	require.Equal(t, map[string]bool{"gone": true, "dead": true}, w.listNewlyGone(map[string]loadinfo.Member{"dead": {}, "well": {}}, dead))
+	w.dead = dead
+	require.Empty(t, w.listNewlyGone(w.peers, dead))
+}

@@ -6,6 +6,7 @@
 package cadence
 
 import (
+	"context"
 	"math/rand/v2"
 	"time"
 )
@@ -35,4 +36,16 @@ func Wait(now time.Time, d time.Duration) time.Duration {
 func Next(now time.Time, period time.Duration) time.Duration {
 	tenth := period / 10
 	return max(Wait(now, period+tenth), period-tenth)
+}
+
+// Sleep waits for d, or until ctx is done. It reports whether ctx is still active.
+func Sleep(ctx context.Context, d time.Duration) bool {
+	if d <= 0 {
+		return ctx.Err() == nil
+	}
+	select {
+	case <-ctx.Done():
+	case <-time.After(d):
+	}
+	return ctx.Err() == nil
 }

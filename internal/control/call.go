@@ -151,3 +151,25 @@ func (c *Channel) connect(ctx context.Context, k *keys, to Target) (net.Conn, er
 	}
 	return conn, nil
 }
+
+// A CallFunc is [Channel.Call], for packages that need nothing else of a channel.
+type CallFunc func(ctx context.Context, to Target, path string, request, response any) error
+
+// Handle makes f respond to the calls of a path. f gets the verified ID of the caller, and the text of its error
+// reaches the caller.
+func Handle[Q, A any](mux *http.ServeMux, path string, f func(ctx context.Context, caller string, request Q) (A, error)) {
+	mux.HandleFunc("POST "+path, func(w http.ResponseWriter, r *http.Request) {
+		var q Q
+		if err := json.NewDecoder(r.Body).Decode(&q); err != nil {
+			http.Error(w, "invalid request: "+err.Error(), http.StatusBadRequest)
+			return
+		}
+		a, err := f(r.Context(), CallerID(r), q)
+		if err != nil {
+			http.Error(w, err.Error(), http.StatusInternalServerError)
+			return
+		}
+		w.Header().Set("Content-Type", "application/json")
+		_ = json.NewEncoder(w).Encode(a) // if the response is lost, the peer repeats the call
+	})
+}

@@ -22,3 +22,24 @@ func PadProbe(p *dpr.Packet, mode dpr.ForwardingMode, node netip.Addr, mtu, path
 	copy(padded.Bytes(), p.Bytes())
 	return padded
 }
+
+// NewSegment returns a TCP segment without data, such as a probe. The ports of fields are ignored.
+func NewSegment(from, to netip.AddrPort, fields header.TCPFields) dpr.Packet {
+	fields.SrcPort, fields.DstPort = from.Port(), to.Port()
+	ip := header.IPv4Len
+	if to.Addr().Is6() {
+		ip = header.IPv6Len
+	}
+	p := dpr.Packet{Buf: make([]byte, dpr.Headroom+ip+header.TCPLen), Off: dpr.Headroom, Len: ip + header.TCPLen}
+	src, dst := header.Addr(from.Addr().As16()), header.Addr(to.Addr().As16())
+	b := p.Bytes()
+	header.PutTCP(b[ip:], &fields)
+	header.PutChecksum(b[ip:], header.ProtoTCP, &src, &dst)
+	const ttl = 64
+	if to.Addr().Is6() {
+		header.PutIPv6(b, &header.IPv6Fields{PayloadLen: header.TCPLen, NextHeader: header.ProtoTCP, HopLimit: ttl, Src: src, Dst: dst})
+	} else {
+		header.PutIPv4(b, &header.IPv4Fields{TotalLen: len(b), DF: true, TTL: ttl, Protocol: header.ProtoTCP, Src: src, Dst: dst})
+	}
+	return p
+}

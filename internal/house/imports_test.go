@@ -34,6 +34,9 @@ var heavy = patterns{
 	"testing/...",
 }
 
+// nodeParts lists the packages that do the work of dpr/node.
+var nodeParts = patterns{"./internal/flowsync"}
+
 var rules = []rule{
 	{
 		pkgs: patterns{"./..."}, never: patterns{"C"},
@@ -95,6 +98,10 @@ var rules = []rule{
 	{
 		pkgs: patterns{"./internal/eligibility"}, only: patterns{"cmp", "fmt", "maps", "math", "net/netip", "slices", "time", "./internal/tracking"},
 		why: "it judges the evidence that it is given, without lock, randomness or I/O",
+	},
+	{
+		pkgs: nodeParts, never: patterns{"./dpr/node/..."},
+		why: "a part of the node gets values and returns values; the node connects the parts",
 	},
 	{
 		pkgs: patterns{"./internal/control"}, only: patterns{"std", "./internal/connlimit", "./internal/keygate", "./loadinfo", "golang.org/x/sys/unix", "golang.org/x/time/rate"}, never: patterns{"./dpr/..."},

@@ -1,0 +1,92 @@
+// Package flowsync keeps the entry host and the serving host of a connection in agreement.
+//
+// An entry host sees only a client's packets, so it queries the serving host to learn whether a connection still
+// exists (query.go). A host that has just started, or taken over an address, asks its peers which connections they
+// serve for that address (sync.go). If one of the two hosts is gone, the other tells the client (reset.go).
+//
+// The node says when each of these is due, and carries the requests of peers here.
+package flowsync
+
+import (
+	"encoding/json"
+	"log/slog"
+	"net/netip"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/control"
+	"github.com/carom-dpr/carom/internal/datapath"
+)
+
+// The paths of this package's calls on the control channel.
+const (
+	// PathStates asks for the socket states of some flows; [Syncer.LookUpStates] responds.
+	PathStates = "/flow-states"
+	// PathReconcile asks a host to query the caller about its flows now, since the caller's router is about to
+	// stop; [Syncer.Reconcile] does that.
+	PathReconcile = "/reconcile"
+)
+
+// A Syncer does this work for one router. Several goroutines may call its methods at once.
+type Syncer struct {
+	engine   *dpr.Engine
+	datapath datapath.Datapath
+	replies  dpr.Writer
+	call     control.CallFunc
+	log      *slog.Logger
+	lister   datapath.FlowLister
+
+	sent, resolved, gone, received, aborted atomic.Uint64
+
+	// mu guards the rest. Its holder may call the engine, the datapath and replies, but calls no peer.
+	mu        sync.Mutex
+	queues    map[dpr.PeerID]*queue
+	held      Keys // the connections whose packets the current holds have dropped
+	repeats   Keys // the connections whose clients are solicited once more
+	solicited time.Time
+}
+
+// New returns a Syncer, which starts no goroutine. replies sends packets to clients.
+func New(engine *dpr.Engine, path datapath.Datapath, replies dpr.Writer, call control.CallFunc, log *slog.Logger) *Syncer {
+	return &Syncer{engine: engine, datapath: path, replies: replies, call: call, log: log, queues: make(map[dpr.PeerID]*queue)}
+}
+
+// Stats counts flow queries. A connection counts each time it is queried.
+type Stats struct {
+	// Sent counts the connections about which this host queried its peers. Resolved counts those whose state a
+	// peer reported, and Gone those that it reported as gone.
+	Sent, Resolved, Gone uint64
+	// Received counts the connections about which peers queried this host.
+	Received uint64
+}
+
+// Stats returns the counts since New.
+func (s *Syncer) Stats() Stats {
+	return Stats{Sent: s.sent.Load(), Resolved: s.resolved.Load(), Gone: s.gone.Load(), Received: s.received.Load()}
+}
+
+// Keys lists connections in an RPC. In JSON each is a pair of the client and the frontend, which is shorter
+// than an object.
+type Keys []dpr.FlowKey
+
+// MarshalJSON implements json.Marshaler.
+func (q Keys) MarshalJSON() ([]byte, error) {
+	pairs := make([][2]netip.AddrPort, len(q))
+	for i, key := range q {
+		pairs[i] = [2]netip.AddrPort{key.Client, key.Frontend}
+	}
+	return json.Marshal(pairs)
+}
+
+// UnmarshalJSON implements json.Unmarshaler.
+func (q *Keys) UnmarshalJSON(text []byte) error {
+	var pairs [][2]netip.AddrPort
+	err := json.Unmarshal(text, &pairs)
+	*q = make(Keys, len(pairs))
+	for i, pair := range pairs {
+		(*q)[i] = dpr.FlowKey{Client: pair[0], Frontend: pair[1]}
+	}
+	return err
+}
