@@ -21,6 +21,7 @@ package lb
 import (
 	"errors"
 	"fmt"
+	"net/netip"
 	"reflect"
 	"sync/atomic"
 	"time"
@@ -31,6 +32,12 @@ type Host struct {
 	// ID identifies the host. It is unique within a snapshot and stays the same across
 	// restarts.
 	ID string
+	// Addr is the host's node address, at which its peers reach it.
+	Addr netip.Addr
+	// Frontends are the addresses at which clients dial the service on this host. Two hosts' frontends of the same
+	// family at the same position are counterparts: a connection that is redirected from one is served at the other.
+	// An unspecified address holds the place of one that the host lacks at present.
+	Frontends []netip.Addr
 	// Weight is the host's capacity relative to the others. With 0 the host drains: it
 	// keeps its connections and gets no new ones.
 	Weight uint16

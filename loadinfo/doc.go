@@ -1,54 +1,38 @@
-// Package loadinfo tells each host of a cluster how loaded the others are.
+// Package loadinfo tells each host of a cluster how loaded the others are. It rewrites no packets: its output is an
+// [lb.Snapshot], which a policy of package lb chooses from, and which an engine of package dpr takes.
 //
-// Twice a second, every host sends a [Report], usually a datagram of about a hundred bytes. It says who the
-// host is, where its peers reach it, and how many connections it serves for each service. A [Broadcaster]
-// sends and receives reports over UDP, to the broadcast address of a network or to a list of peers. Package
-// gossip relays them between networks. The load table, a [Table], keeps the latest report of each host. For
-// each service it makes an [lb.Snapshot], from which a policy of package lb chooses.
-//
-//	var conns atomic.Int32 // +1 and -1 as connections come and go
-//	table := loadinfo.NewTable(loadinfo.TableConfig{})
-//	err := table.SetSelf(loadinfo.Self{
-//		ID:       "web-1",
-//		Node:     netip.MustParseAddrPort("10.0.0.1:6080"),
-//		Services: []loadinfo.LocalService{{Name: "www", Conns: lb.GaugeOf(&conns)}},
+//	cluster, err := loadinfo.Join(loadinfo.Config{
+//		Addr: addr, Keys: []string{secret}, Services: []loadinfo.Service{{Name: "web"}}, Live: engine.Live,
 //	})
+//	for snapshot := range cluster.Watch(ctx, "web") {
+//		// give it to the engine
+//	}
 //
-// Between reports, [Notices] push the counts of a few peers whenever they change.
+// Package dpr/node does all this by itself, so its users need no Join.
 //
-// Package resource measures what else a host may run out of, and package health checks a host's own servers.
-// Package dpr/node connects all of this to a router, but none of it needs a node.
+// # Reports and notices
 //
-// # Host states
+// Twice a second, every host sends a report, a datagram of about a hundred bytes. It says who the host is, where
+// peers and clients reach it, and how many connections it serves for each service. Reports go to the broadcast
+// address of the network or to a list of peers, or package gossip relays them.
 //
-// A host is absent from snapshots until its first report; it is never assumed to be idle. It is then [Joining]
-// for a hold-down of two periods, so that no single datagram, delayed or replayed, brings a dead host back.
-// After three periods without a report it is [Stale], and gets no new connections. After ten it is [Down]: it
-// leaves all snapshots, and its flows are probably lost. If it reports again, it goes through another
-// hold-down. After an hour without a report the table forgets it.
+// Half a second is long in a busy cluster. So while a policy asks for fresh counts, as policies.LeastConnections
+// does, about eight peers also send a notice whenever their count changes. An idle cluster sends no notices.
 //
-// A bad network never empties the cluster. If more than half of a service's hosts are Stale at once, they stay
-// eligible, as with Envoy's panic threshold. So do the last hosts of a service if all are Down. If all hosts
-// are in their hold-down, they are accepted at once.
+// # Which hosts get connections
 //
-// # Order and identity
+// A host is absent from snapshots until its first report; it is never assumed to be idle. It gets connections once it
+// has reported for two periods, so that no single datagram, delayed or replayed, brings a dead host back. After three
+// periods without a report it has the flag [lb.Stale], and after ten it leaves the snapshots.
 //
-// Reports are ordered by (Incarnation, Seq), so a delayed or replayed datagram changes nothing. A host that
-// restarts has a higher Incarnation. If its clock has gone back meanwhile, it is accepted once its earlier
-// incarnation is Down. The same goes for a host that comes back at another address. A host with a new ID at
-// the same address replaces the old ID at once.
+// A bad network never empties the cluster. If more than half of a service's hosts are stale at once, they stay
+// eligible, as with Envoy's panic threshold.
 //
-// If two live hosts have the same ID, the first one stays. The other's reports are refused with [ErrConflict]
-// until the first has been silent for sixty periods. A table that learns of both within two periods keeps the
-// lower Incarnation.
+// If two live hosts have the same ID, the first one stays, and the conflict is logged. Reports contain no
+// timestamps, so the clocks of hosts need not agree.
 //
-// Hosts with different names in [Self.Cluster] never enter each other's tables.
+// # Keys
 //
-// Reports contain no timestamps, so the clocks of hosts need not agree. A Table gets the time from its caller.
-// time.Now includes the monotonic clock, so a step of the wall clock changes nothing.
-//
-// # Authentication
-//
-// Every cluster has a key. Each report has an HMAC-SHA256 tag, made with a key of the [Keyring] and truncated to
-// 16 bytes as RFC 2104 section 5 allows. A replayed datagram is refused as long as the table remembers its sender.
+// Every cluster has a key, and every host that has the key may join. Reports and notices carry an HMAC-SHA256 tag.
+// A replayed datagram is refused as long as its sender is remembered, which is for an hour after its last report.
 package loadinfo

@@ -1,70 +1,49 @@
 package loadinfo_test
 
 import (
+	"context"
 	"fmt"
+	"log"
 	"net/netip"
 	"sync/atomic"
-	"time"
 
 	"github.com/carom-dpr/carom/lb"
-	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
-// Two hosts, and what a Broadcaster does between them: one host's report is encoded, sent,
-// decoded, and put in the other's table.
+// Two hosts join a cluster, and the second learns the load of the first.
 func Example() {
-	var conns [2]atomic.Int32
-	a := loadinfo.NewTable(loadinfo.TableConfig{})
-	err := a.SetSelf(loadinfo.Self{
-		ID:       "web-1",
-		Node:     netip.MustParseAddrPort("10.0.0.1:6080"),
-		Services: []loadinfo.LocalService{{Name: "www", Conns: lb.GaugeOf(&conns[0])}},
-	})
-	if err != nil {
-		panic(err)
+	var cluster *loadinfo.Cluster
+	for i, id := range []string{"busy", "idle"} {
+		var conns atomic.Int32 // +1 and -1 as connections come and go; an engine's Live counts by itself
+		if id == "busy" {
+			conns.Store(3)
+		}
+		var err error
+		cluster, err = loadinfo.Join(loadinfo.Config{
+			ID:       id,
+			Addr:     netip.MustParseAddr("127.0.0.1"),
+			Port:     uint16(26082 + 2*i), // only because the hosts share a machine
+			Keys:     []string{"00112233445566778899aabbccddeeff"},
+			Peers:    []string{"127.0.0.1:26082", "127.0.0.1:26084"},
+			Services: []loadinfo.Service{{Name: "web"}},
+			Live: func(host, service string) lb.Gauge {
+				if host != "" {
+					return lb.Gauge{} // this program redirects nothing
+				}
+				return lb.GaugeOf(&conns)
+			},
+		})
+		if err != nil {
+			log.Fatal(err)
+		}
+		defer cluster.Close()
 	}
-	conns[0].Add(3) // three connections came
-
-	b := loadinfo.NewTable(loadinfo.TableConfig{HoldDown: loadinfo.NoHoldDown})
-	err = b.SetSelf(loadinfo.Self{
-		ID:       "web-2",
-		Node:     netip.MustParseAddrPort("10.0.0.2:6080"),
-		Services: []loadinfo.LocalService{{Name: "www", Conns: lb.GaugeOf(&conns[1])}},
-	})
-	if err != nil {
-		panic(err)
+	for snapshot := range cluster.Watch(context.Background(), "web") {
+		if peer := &snapshot.Hosts[0]; !peer.IsLocal() && peer.Eligible() {
+			fmt.Println(peer.ID, "at", peer.Addr, "has", peer.Estimate(), "connections")
+			break
+		}
 	}
-	conns[1].Add(9)
-
-	keys, err := loadinfo.NewKeyring(loadinfo.Key{ID: 1, Secret: []byte("of all hosts of this cluster")})
-	if err != nil {
-		panic(err)
-	}
-	now := time.Now()
-	own, _ := a.Report(now)
-	msg, err := own.Append(nil, keys)
-	if err != nil {
-		panic(err)
-	}
-	received, err := loadinfo.ParseReport(msg, keys)
-	if err != nil {
-		panic(err)
-	}
-	if err := b.Receive(received, now); err != nil {
-		panic(err)
-	}
-
-	s := b.Snapshot("www", now)
-	for i := range s.Hosts {
-		fmt.Println(s.Hosts[i].ID, s.Hosts[i].Estimate())
-	}
-	c := policies.PowerOfD{}.Build(s).Pick(lb.Flow{Conn: 1}, 0)
-	fmt.Println("the next connection goes to", s.Hosts[c.Host].ID)
-	fmt.Println(b.Receive(received, now))
-	// Output:
-	// web-1 3
-	// web-2 9
-	// the next connection goes to web-1
-	// loadinfo: report replayed or out of order
+	// Output: busy at 127.0.0.1 has 3 connections
 }

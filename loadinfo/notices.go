@@ -1,187 +1,107 @@
 package loadinfo
 
 import (
-	"cmp"
+	"context"
 	"errors"
-	"fmt"
+	"math"
+	"net"
+	"net/netip"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
 )
 
-// NoticesConfig configures Notices. Zero fields take the defaults stated.
-type NoticesConfig struct {
-	// ID is this host's, as in Self. Required.
-	ID string
-	// Incarnation must rise with each restart, as in Self. Required.
-	Incarnation uint64
-	// Period scales all times; 0 means DefaultPeriod. A watch is renewed every two periods, and expires after
-	// five. In a period, a watcher gets at most 250 notices about a service, apart from a burst of 64.
-	Period time.Duration
-	// Keys tag the messages. Required.
-	Keys *Keyring
-	// Send sends messages, without blocking. It must neither keep them nor call the Notices. Required.
-	Send func([]Message)
-	// Poll passes the notices that have arrived to Receive, without blocking. It returns false if some were
-	// lost because a buffer was full. It is called before a policy chooses. Leave it nil if Receive gets
-	// notices as they arrive.
-	Poll func() (complete bool)
-	// ArmNotify is called with true before Notify reads this host's counts. It brings them up to date, and
-	// arranges for one call of Notify when one of them next changes. With false it cancels that. It must not
-	// call the Notices itself. Leave it nil if Notify is called after every change.
-	ArmNotify func(on bool)
-	// Now is the clock; nil means time.Now.
-	Now func() time.Time
+// A noticeSocket carries watches and notices over a UDP socket of its own. Reports name that socket as the host's node.
+type noticeSocket struct {
+	*reports.Notices
+	table *reports.Table
+	conn  *net.UDPConn
+	timer *time.Timer // calls notify
+	// nodes has each peer's socket by ID. Pickers send watches, and must not wait for the table's lock.
+	nodes atomic.Pointer[map[string]netip.AddrPort]
 }
 
-// A Message is an outgoing watch or notice. Each is one datagram of at most 60 bytes.
-type Message struct {
-	// To is the ID of the peer.
-	To string
-	// Data is the datagram's payload.
-	Data []byte
-	// Deferrable says that the peer needs the message only for its next choice, so the message need not wake
-	// it.
-	Deferrable bool
-}
+// pollInterval is how often this host reads its own counts while a peer watches them. A Gauge cannot say when it changes.
+const pollInterval = 5 * time.Millisecond
 
-// Notices keep the counts of a few peers fresh between reports. An entry host sends a watch, which is a
-// subscription with a lease, to about eight peers, and to more if it redirects more. Each peer responds with
-// a notice of its count, and sends another whenever that has changed by [lb.NoticeStep]. A lost message is
-// replaced by the next one. While no connections arrive, nothing is sent.
-//
-// Call SetServices first. Then call Attach for each new snapshot, Receive for each datagram, and Notify when
-// a count has changed.
-//
-// Notices start no goroutine and do no I/O of their own. Several goroutines may call the methods at once, and
-// none blocks for longer than Send and Poll take.
-type Notices struct {
-	cfg      NoticesConfig
-	self     HostHash
-	epoch    time.Time // the zero of all times below
-	keys     atomic.Pointer[Keyring]
-	lastPoll atomic.Int64 // when Poll was last called
-
-	mu          sync.Mutex
-	watching    map[ServiceID]*watchList
-	published   map[ServiceID]*publication
-	seq         uint64
-	burstFullAt time.Duration // when Notify has its whole burst again
-	out         []Message
-	buf         []byte // of out
-	stats       NoticeStats
-}
-
-// NoticeStats count the messages of Notices.
-type NoticeStats struct {
-	// SentWatches and SentNotices count what was passed to Send.
-	SentWatches, SentNotices uint64
-	// Watches and Notices count what was received and accepted.
-	Watches, Notices uint64
-	// Invalid counts messages that were damaged or forged, or were meant for another host.
-	Invalid uint64
-	// Replayed counts messages that were not newer than an earlier one.
-	Replayed uint64
-	// Unwanted counts notices for an expired watch, and watches of services that this host does not have.
-	Unwanted uint64
-}
-
-// NewNotices returns Notices that watch nobody yet. An error names the field.
-func NewNotices(cfg NoticesConfig) (*Notices, error) {
-	switch {
-	case cfg.ID == "" || cfg.Incarnation == 0:
-		return nil, errors.New("loadinfo: NoticesConfig.ID or Incarnation is missing: give those of this host's reports")
-	case cfg.Keys == nil:
-		return nil, fmt.Errorf("loadinfo: NoticesConfig.Keys is nil: %w", errNoKeyring)
-	case cfg.Send == nil:
-		return nil, errors.New("loadinfo: NoticesConfig.Send is nil: give a function that sends datagrams to peers")
+func openNotices(table *reports.Table, self *reports.Self, keys *reports.Keyring, period time.Duration) (_ *noticeSocket, err error) {
+	s := &noticeSocket{table: table}
+	s.nodes.Store(new(map[string]netip.AddrPort))
+	s.Notices, err = reports.NewNotices(reports.NoticesConfig{
+		ID: self.ID, Incarnation: self.Incarnation, Period: period, Keys: keys, Send: s.send, ArmNotify: s.poll,
+	})
+	if err != nil {
+		return nil, err
 	}
-	cfg.Period = durationOr(cfg.Period, DefaultPeriod)
-	if cfg.ArmNotify == nil {
-		cfg.ArmNotify = func(bool) {}
+	conns := make(map[string]lb.Gauge)
+	for _, service := range self.Services {
+		conns[service.Name] = service.Conns
 	}
-	if cfg.Now == nil {
-		cfg.Now = time.Now
-	}
-	n := &Notices{
-		cfg: cfg, self: HashHost(cfg.ID), epoch: cfg.Now().Add(-time.Hour), // so that 0 is long ago
-		watching: map[ServiceID]*watchList{}, published: map[ServiceID]*publication{},
-	}
-	n.keys.Store(cfg.Keys)
-	return n, nil
+	s.SetServices(conns)
+	s.timer = time.AfterFunc(math.MaxInt64, s.notify)
+	s.timer.Stop()
+	s.conn, err = reports.Listen(self.Node)
+	return s, err
 }
 
-func (n *Notices) now() time.Duration { return n.cfg.Now().Sub(n.epoch) }
-
-// renewInterval is the time between two watches, and lease how long each is valid. So one may be lost.
-func (n *Notices) renewInterval() time.Duration { return 2 * n.cfg.Period }
-func (n *Notices) lease() time.Duration         { return 5 * n.cfg.Period }
-
-// notifyInterval is the shortest average time between two reads of this host's counts.
-func (n *Notices) notifyInterval() time.Duration { return n.cfg.Period / 250 }
-
-// SetKeys replaces the keyring; see Keyring. Nil changes nothing.
-func (n *Notices) SetKeys(k *Keyring) { n.keys.Store(cmp.Or(k, n.keys.Load())) }
-
-// SetServices names this host's services, with the counts of their connections as in LocalService. The Notices forget
-// all other services.
-func (n *Notices) SetServices(conns map[string]lb.Gauge) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	watching, published := map[ServiceID]*watchList{}, map[ServiceID]*publication{}
-	for name, gauge := range conns {
-		id := HashService(name)
-		watching[id], published[id] = n.watching[id], n.published[id]
-		if published[id] == nil {
-			watching[id], published[id] = &watchList{Notices: n, service: id}, &publication{service: id}
+// run receives messages and follows the peers' addresses until ctx is done. Then it closes the socket.
+func (s *noticeSocket) run(ctx context.Context) {
+	changes, unsubscribe := s.table.SubscribeMajor()
+	defer unsubscribe()
+	var receiving sync.WaitGroup
+	receiving.Go(s.receive)
+	for ctx.Err() == nil {
+		nodes := make(map[string]netip.AddrPort)
+		for _, m := range s.table.Members(time.Now()) {
+			nodes[m.ID] = m.Node
 		}
-		published[id].conns = gauge
+		s.nodes.Store(&nodes)
+		select {
+		case <-ctx.Done():
+		case <-changes:
+		}
 	}
-	n.watching, n.published = watching, published
+	s.conn.Close()
+	receiving.Wait()
+	s.SetServices(nil) // without watchers, nothing sets the timer again
+	s.timer.Stop()
 }
 
-// Stats returns the counts so far.
-func (n *Notices) Stats() NoticeStats {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return n.stats
-}
-
-// Receive handles a message from the peer whose ID is from, and does not keep data. The caller must know the
-// sender as a member of the cluster. Bad messages are dropped and counted. If the result is true, a watch was
-// accepted: call Notify, which responds to it.
-func (n *Notices) Receive(from string, data []byte) (notify bool) {
-	m, err := parseNotice(data, n.keys.Load())
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	var count *uint64
-	switch {
-	case err != nil || m.from != HashHost(from) || m.to != n.self:
-		count = &n.stats.Invalid
-	case n.published[m.service] == nil:
-		count = &n.stats.Unwanted
-	case m.kind == kindWatch:
-		count = n.receiveWatch(from, &m)
-	default:
-		count = n.watching[m.service].receiveNotice(from, &m)
+func (s *noticeSocket) receive() {
+	buf := make([]byte, 128)
+	for {
+		n, from, err := s.conn.ReadFromUDPAddrPort(buf)
+		if errors.Is(err, net.ErrClosed) {
+			return
+		}
+		if err == nil && s.Receive(s.table.HostAt(from), buf[:n]) {
+			s.notify()
+		}
 	}
-	*count++
-	return count == &n.stats.Watches
 }
 
-// enqueue adds a message to those that flush sends. The caller holds mu.
-func (n *Notices) enqueue(to string, m notice) {
-	m.from, m.to = n.self, HashHost(to)
-	start := len(n.buf)
-	n.buf = m.appendTo(n.buf, n.keys.Load())
-	n.out = append(n.out, Message{To: to, Data: n.buf[start:], Deferrable: m.kind == kindNotice})
-}
-
-func (n *Notices) flush() {
-	if len(n.out) > 0 {
-		n.cfg.Send(n.out)
+// send drops what the socket has no room for, since a picker may be waiting. A later message replaces a lost one.
+func (s *noticeSocket) send(list []reports.Message) {
+	nodes := *s.nodes.Load()
+	for _, m := range list {
+		_ = s.conn.SetWriteDeadline(time.Now().Add(pollInterval))
+		_, _ = s.conn.WriteToUDPAddrPort(m.Data, nodes[m.To])
 	}
-	n.out, n.buf = n.out[:0], n.buf[:0]
+}
+
+func (s *noticeSocket) poll(on bool) {
+	if on {
+		s.timer.Reset(pollInterval)
+	} else {
+		s.timer.Stop()
+	}
+}
+
+func (s *noticeSocket) notify() {
+	if wait := s.Notify(); wait > 0 {
+		s.timer.Reset(wait)
+	}
 }

@@ -13,7 +13,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/loadinfo"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 // withTwoNodes runs two nodes that list each other, after change has edited their configurations. The test

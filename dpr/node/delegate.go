@@ -6,8 +6,8 @@ import (
 	"net/netip"
 
 	"github.com/carom-dpr/carom/dpr"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // running returns the router, or why there is none.

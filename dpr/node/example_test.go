@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/loadinfo"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 // A server with two services. It has inherited the socket of one, from systemd or from the process that it replaces.

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/loadinfo"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 // ErrRouterRunning means that another process has this host's router.

@@ -9,8 +9,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/datapath"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // hashSeed returns the seed of the flow hashes, which all hosts must share for as long as the cluster lives. So it

@@ -10,7 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/loadinfo"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 // One loop drives the node. In each round it reads the load table and the host's state, steps the state machine

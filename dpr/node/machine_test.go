@@ -23,8 +23,8 @@ import (
 	"github.com/carom-dpr/carom/internal/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/packet/header"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb/policies"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // A machine is a host in a cluster: its kernel and its server, which live until it dies, and a

@@ -8,8 +8,8 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/eligibility"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // A notifier carries load notices as control messages of the tunnel, so they need no port of their own. It has

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"syscall"
 
-	"github.com/carom-dpr/carom/loadinfo"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 // Somebody may remove an address from a running host. If it is the node address, the host falls silent, and a

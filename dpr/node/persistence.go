@@ -17,8 +17,8 @@ import (
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/tracking"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // The engine binds the clients of a persistent service to hosts, by templates. The node keeps these alive while their

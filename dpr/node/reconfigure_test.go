@@ -22,9 +22,9 @@ import (
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/linux/network"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // sendTo is a policy that sends every connection to the named host, as long as it is eligible.

@@ -17,8 +17,8 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
 	"github.com/carom-dpr/carom/internal/datapath/userspace"
 	"github.com/carom-dpr/carom/internal/linux/network"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // ErrNoPeerNotified is wrapped by the error of a [Remove] that has cleaned up this host, but has reached no peer.

@@ -13,7 +13,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/flowsync"
-	"github.com/carom-dpr/carom/loadinfo"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 const (

@@ -11,7 +11,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/flowsync"
-	"github.com/carom-dpr/carom/loadinfo"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 // The paths of the node's own RPCs on the control channel. The parts name theirs.

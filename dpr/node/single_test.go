@@ -16,8 +16,8 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/tracking"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // nullDevice is a tunnel, or any other part, that never receives anything.

@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/carom-dpr/carom/loadinfo"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 // MarshalJSON writes the status in readable form. The keys are the names of the fields; states, reasons and

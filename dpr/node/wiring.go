@@ -12,8 +12,8 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/datapath"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // The engine, the datapath and the tunnel get their whole state from one function, wire. It computes that from

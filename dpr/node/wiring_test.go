@@ -23,8 +23,8 @@ import (
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/header"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/tracking"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // A stub is the kernel, the reply device and the log of a node that does not run. The test calls the

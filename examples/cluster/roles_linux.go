@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/gossip"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 	"github.com/carom-dpr/carom/internal/lab/view"
-	"github.com/carom-dpr/carom/loadinfo/gossip"
 	"github.com/carom-dpr/carom/loadinfo/rrdns"
 )
 

@@ -10,8 +10,8 @@ import (
 	"os"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb/policies"
-	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/rrdns"
 )
 

@@ -19,7 +19,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/loadinfo"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 const (

@@ -16,9 +16,9 @@ import (
 	"github.com/songgao/water"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/gossip"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb/policies"
-	"github.com/carom-dpr/carom/loadinfo"
-	"github.com/carom-dpr/carom/loadinfo/gossip"
 )
 
 func main() {

@@ -18,10 +18,10 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/placement"
 	"github.com/carom-dpr/carom/lb/policies"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 const (

@@ -10,7 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // runIfChild does not return in the child processes of a cluster.
@@ -65,7 +65,7 @@ func port(network byte, number int) lab.Port {
 // reportAddrs returns the addresses at which the hosts' routers receive load reports.
 func reportAddrs(hosts []*lab.Host) (list []netip.AddrPort) {
 	for _, h := range hosts {
-		list = append(list, netip.AddrPortFrom(h.Addr4(), loadinfo.DefaultPort))
+		list = append(list, netip.AddrPortFrom(h.Addr4(), reports.DefaultPort))
 	}
 	return list
 }

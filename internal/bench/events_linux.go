@@ -12,7 +12,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/relayout"
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // An event is something that happens to a cluster under load.
@@ -48,10 +48,10 @@ var events = []event{
 	{name: "cable", description: "the first host's cable unplugged for 20 s", seconds: 30, do: func(c *faultCluster) error { return c.unplug(20, c.Hosts[0]) }},
 	partition("split13", 1, 8), partition("split22", 2, 8), partition("split60", 2, 60),
 	{name: "reports", description: "all load reports lost for 60 s", seconds: 60, do: func(c *faultCluster) error {
-		return c.dropPackets(60, lab.Loss{UDPPort: loadinfo.DefaultPort})
+		return c.dropPackets(60, lab.Loss{UDPPort: reports.DefaultPort})
 	}},
 	{name: "deaf", description: "the first host receives no load reports for 60 s", seconds: 60, do: func(c *faultCluster) error {
-		return c.dropPackets(60, lab.Loss{UDPPort: loadinfo.DefaultPort, To: c.poweredHosts()[:1]})
+		return c.dropPackets(60, lab.Loss{UDPPort: reports.DefaultPort, To: c.poweredHosts()[:1]})
 	}},
 	{name: "loss", description: "3 % of all packets lost for 30 s", seconds: 30, do: func(c *faultCluster) error {
 		return c.dropPackets(30, lab.Loss{OneIn: 33})

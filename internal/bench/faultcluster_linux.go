@@ -16,7 +16,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // A faultCluster has a server and a router on each host. The routers redirect by round robin. An entry of
@@ -152,7 +152,7 @@ func (c *faultCluster) router(i int) *routerRole {
 		r.Userspace = &userspaceRouter{}
 	}
 	for _, a := range c.nodeAddrs {
-		r.Peers = append(r.Peers, netip.AddrPortFrom(a, loadinfo.DefaultPort))
+		r.Peers = append(r.Peers, netip.AddrPortFrom(a, reports.DefaultPort))
 	}
 	return r
 }

@@ -14,7 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // Without an event nothing may break, and afterwards nothing is left.
@@ -105,7 +105,7 @@ func TestFaultCounts(t *testing.T) {
 }
 
 type sentReport struct {
-	loadinfo.PacketConn
+	reports.PacketConn
 	b []byte
 }
 
@@ -115,15 +115,15 @@ func (s *sentReport) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error)
 }
 
 func TestReportsOfAClockAhead(t *testing.T) {
-	keys, err := loadinfo.NewKeyring(clusterKey)
+	keys, err := reports.NewKeyring(clusterKey)
 	require.NoError(t, err)
-	report := loadinfo.Report{ID: "h1", Incarnation: 7, Seq: 1}
+	report := reports.Report{ID: "h1", Incarnation: 7, Seq: 1}
 	b, err := report.Append(nil, keys)
 	require.NoError(t, err)
 	var sent sentReport
 	_, err = (&skewedConn{&sent, time.Hour, keys}).WriteToUDPAddrPort(b, netip.AddrPort{})
 	require.NoError(t, err)
-	got, err := loadinfo.ParseReport(sent.b, keys)
+	got, err := reports.ParseReport(sent.b, keys)
 	require.NoError(t, err)
 	require.EqualValues(t, 7+time.Hour, got.Incarnation)
 }

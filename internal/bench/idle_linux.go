@@ -19,7 +19,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // The rows of the table of idle clusters, whose columns are numbers of hosts.
@@ -236,7 +236,7 @@ func (c *idleCluster) startRouter(i int) error {
 func (c *idleCluster) awaitOpen(i int) error {
 	return c.Await(launch.StartTimeout, func() error {
 		sockets, _ := os.ReadFile(fmt.Sprintf("/proc/%d/net/udp6", c.Routers[i].PID())) // empty if it has ended
-		if !bytes.Contains(sockets, fmt.Appendf(nil, ":%04X ", loadinfo.DefaultPort)) {
+		if !bytes.Contains(sockets, fmt.Appendf(nil, ":%04X ", reports.DefaultPort)) {
 			return fmt.Errorf("the router of %s has no port for reports", c.Hosts[i].Name())
 		}
 		return nil

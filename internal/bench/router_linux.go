@@ -14,12 +14,12 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/gossip"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 	"github.com/carom-dpr/carom/internal/lab/view"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
-	"github.com/carom-dpr/carom/loadinfo"
-	"github.com/carom-dpr/carom/loadinfo/gossip"
 )
 
 // A routerRole is carom's router on a host. The names in JSON must not change, since -baseline passes it to
@@ -45,7 +45,7 @@ type routerRole struct {
 }
 
 // clusterKey is the cluster's key. It protects nothing, since the hosts are on networks of the bench's own.
-var clusterKey = loadinfo.Key{ID: 1, Secret: []byte("a key of the bench's own, 32 byte")}
+var clusterKey = reports.Key{ID: 1, Secret: []byte("a key of the bench's own, 32 byte")}
 
 func (r *routerRole) config() (node.Config, error) {
 	policy, err := policies.Parse(cmp.Or(r.Policy, "stay"))
@@ -61,7 +61,7 @@ func (r *routerRole) config() (node.Config, error) {
 			{Name: "udp", Proto: dpr.UDP, Port: udpPort, Addrs: r.Frontends, Policy: policy},
 		},
 		Peers:  r.Peers,
-		Keys:   []loadinfo.Key{clusterKey},
+		Keys:   []reports.Key{clusterKey},
 		Logger: slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
 	}
 	cfg.Pin, cfg.NoPin = r.Pin, r.Pin == ""
@@ -128,24 +128,24 @@ func (r *routerRole) seeds() (list []string) {
 }
 
 // newSkewedTransport sends reports like a host whose clock is ahead. This affects only the incarnation in reports.
-func (r *routerRole) newSkewedTransport(host loadinfo.TransportConfig) (loadinfo.Transport, error) {
-	conn, err := loadinfo.Listen(host.Addr)
+func (r *routerRole) newSkewedTransport(host reports.TransportConfig) (reports.Transport, error) {
+	conn, err := reports.Listen(host.Addr)
 	if err != nil {
 		return nil, err
 	}
 	others := slices.DeleteFunc(slices.Clone(r.Peers), func(p netip.AddrPort) bool { return p.Addr() == r.Addr })
-	return loadinfo.NewBroadcaster(loadinfo.BroadcasterConfig{Table: host.Table, Conn: &skewedConn{conn, r.ClockOffset, host.Keys}, To: others, Keys: host.Keys})
+	return reports.NewBroadcaster(reports.BroadcasterConfig{Table: host.Table, Conn: &skewedConn{conn, r.ClockOffset, host.Keys}, To: others, Keys: host.Keys})
 }
 
 // A skewedConn adds an offset to the incarnation in each report that it sends.
 type skewedConn struct {
-	loadinfo.PacketConn
+	reports.PacketConn
 	offset time.Duration
-	keys   *loadinfo.Keyring
+	keys   *reports.Keyring
 }
 
 func (c *skewedConn) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
-	r, err := loadinfo.ParseReport(b, c.keys)
+	r, err := reports.ParseReport(b, c.keys)
 	if err != nil {
 		return 0, err
 	}

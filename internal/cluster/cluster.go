@@ -13,7 +13,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // Config is what does not change while a Machine runs.
@@ -35,7 +35,7 @@ type Config struct {
 	// MaxPeers limits the hosts that are remembered although they do not report.
 	MaxPeers int
 	// SameLink reports whether standby could take over owner's addresses. It must not block.
-	SameLink func(owner, standby *loadinfo.Member) bool
+	SameLink func(owner, standby *reports.Member) bool
 }
 
 // Input is what the driver observes before a step. Nobody may change what it refers to afterwards.
@@ -43,7 +43,7 @@ type Input struct {
 	// Now never goes back.
 	Now time.Time
 	// Members are the hosts whose reports have been verified, as of Now.
-	Members []loadinfo.Member
+	Members []reports.Member
 	// Events are what has happened since the last step, in order.
 	Events []Event
 	// Wanted are the requests that the driver wants to make; only Kind and Peer matter. Those whose turn has

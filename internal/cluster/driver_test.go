@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // This file does in the simulated world what dpr/node does around a Machine.
@@ -28,7 +28,7 @@ type router struct {
 	started int
 	frozen  bool
 
-	report           *loadinfo.Report
+	report           *reports.Report
 	takeoversChanged int // when its Takeovers last changed
 	nextReport       int
 	table            [maxHosts]tableEntry
@@ -39,7 +39,7 @@ type router struct {
 }
 
 type tableEntry struct {
-	report                 *loadinfo.Report
+	report                 *reports.Report
 	sent, received, steady int
 }
 
@@ -53,10 +53,10 @@ func (w *world) startRouter(h *host) {
 		machine: cluster.New(cluster.Config{
 			ID: h.id, Node: h.node, Period: w.duration(period), DeadAfter: w.duration(w.deadAfter), GracePeriod: w.duration(w.gracePeriod),
 			TakeoverLimit: w.duration(w.takeoverLimit), NoTakeover: h.noTakeover, MaxPeers: maxHosts,
-			SameLink: func(_, _ *loadinfo.Member) bool { return true },
+			SameLink: func(_, _ *reports.Member) bool { return true },
 		}),
 		out: new(cluster.Output), started: w.now, nextReport: w.now + 1,
-		report: &loadinfo.Report{ID: h.id, Incarnation: h.incarnation, Node: h.node, Frontends: h.frontends},
+		report: &reports.Report{ID: h.id, Incarnation: h.incarnation, Node: h.node, Frontends: h.frontends},
 	}
 	if saved := h.kernel.saved; saved != nil {
 		records := saved.Records(saved.Now)
@@ -116,7 +116,7 @@ func (w *world) sendReports(from *host) {
 	}
 }
 
-func (w *world) receiveReport(h *host, report *loadinfo.Report, sent int) {
+func (w *world) receiveReport(h *host, report *reports.Report, sent int) {
 	if h.router == nil {
 		return
 	}
@@ -134,7 +134,7 @@ func (w *world) receiveReport(h *host, report *loadinfo.Report, sent int) {
 
 // acceptReport puts a report in the load table. One that only repeats the last in time causes no step: that halves
 // the cost, and shows that Output.Next is enough.
-func (h *host) acceptReport(report *loadinfo.Report, sent, heard int) {
+func (h *host) acceptReport(report *reports.Report, sent, heard int) {
 	n := numberOf(report.ID)
 	e := &h.router.table[n]
 	if e.report == nil || heard-e.received > lateAfter {
@@ -150,7 +150,7 @@ func (w *world) step(h *host) {
 	r := h.router
 	in := cluster.Input{
 		Now: w.timeAt(w.now), Events: r.events, Frontends: h.frontends, Joining: w.now < r.started+joinTime,
-		Members: make([]loadinfo.Member, 0, len(w.hosts)-1),
+		Members: make([]reports.Member, 0, len(w.hosts)-1),
 	}
 	for i := range w.hosts {
 		if e := &r.table[i]; e.report != nil && w.duration(w.now-e.received) < time.Hour {

@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // A harness runs host a's Machine alone. The test plays all others.
@@ -20,7 +20,7 @@ type harness struct {
 	cfg      cluster.Config
 	in       cluster.Input
 	out      *cluster.Output
-	members  []loadinfo.Member
+	members  []reports.Member
 	silent   set
 	respond  func(*cluster.Event) // changes an honest response
 	requests []cluster.Request
@@ -28,8 +28,8 @@ type harness struct {
 	announced []time.Time
 }
 
-func memberOf(i int) loadinfo.Member {
-	return loadinfo.Member{ID: nameOf(i), Incarnation: 1, Node: netip.AddrPortFrom(addrOf(i), 7000), Frontends: []netip.Addr{addrOf(i)}}
+func memberOf(i int) reports.Member {
+	return reports.Member{ID: nameOf(i), Incarnation: 1, Node: netip.AddrPortFrom(addrOf(i), 7000), Frontends: []netip.Addr{addrOf(i)}}
 }
 
 // newHarness returns a machine that has yet to hear of b and c.
@@ -38,10 +38,10 @@ func newHarness(period time.Duration, options ...func(*cluster.Config)) *harness
 	b := &harness{
 		cfg: cluster.Config{
 			ID: self.ID, Node: self.Node, Period: period, DeadAfter: 54 * period, GracePeriod: 20 * period, TakeoverLimit: 200 * period,
-			MaxPeers: maxHosts, SameLink: func(_, _ *loadinfo.Member) bool { return true },
+			MaxPeers: maxHosts, SameLink: func(_, _ *reports.Member) bool { return true },
 		},
 		in:      cluster.Input{Now: epoch, Frontends: self.Frontends},
-		members: []loadinfo.Member{memberOf(1), memberOf(2)},
+		members: []reports.Member{memberOf(1), memberOf(2)},
 		respond: func(*cluster.Event) {},
 	}
 	for _, option := range options {
@@ -70,7 +70,7 @@ func (b *harness) step(d time.Duration, events ...cluster.Event) {
 		b.announced = append(b.announced, b.in.Now)
 	}
 	for _, q := range b.out.Requests {
-		there := slices.ContainsFunc(b.members, func(m loadinfo.Member) bool { return m.ID == q.Peer && !b.silent.has(numberOf(m.ID)) })
+		there := slices.ContainsFunc(b.members, func(m reports.Member) bool { return m.ID == q.Peer && !b.silent.has(numberOf(m.ID)) })
 		e := cluster.Event{Request: q, OK: there || q.Kind == cluster.PingGateway}
 		if q.Kind == cluster.ProbeAddrs && !there {
 			e.FreeAddrs = q.Addrs
@@ -297,13 +297,13 @@ func TestHostWithoutNodeAddressStopsHolding(t *testing.T) {
 }
 
 func reportFrom(id string, incarnation uint64) cluster.Event {
-	return cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: &loadinfo.Report{ID: id, Incarnation: incarnation, Node: memberOf(3).Node}}}
+	return cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: &reports.Report{ID: id, Incarnation: incarnation, Node: memberOf(3).Node}}}
 }
 
 func TestVerificationsAreUniqueAndBounded(t *testing.T) {
 	b := newHarness(time.Second)
 	b.members = nil
-	b.step(0, reportFrom("d", 1), reportFrom("d", 1), cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: &loadinfo.Report{ID: "e"}}})
+	b.step(0, reportFrom("d", 1), reportFrom("d", 1), cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: &reports.Report{ID: "e"}}})
 	require.Len(t, b.out.Requests, 1)
 	require.Equal(t, []netip.AddrPort{memberOf(3).Node}, b.out.Verifying)
 	require.Empty(t, b.out.Peers)

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // State is the failure detector's view of a peer. From Dead on, it serves no flows and has no vote.
@@ -38,7 +38,7 @@ func (s State) String() string {
 // A Peer is what the rest of a node may know about another host.
 type Peer struct {
 	// Member is how it last described itself. Its Age may be outdated.
-	*loadinfo.Member
+	*reports.Member
 	// State hides Member.State, which says only whether it may get new connections.
 	State State
 	// Reporting says that Member is among the input's Members.
@@ -60,7 +60,7 @@ type Peer struct {
 type peer struct {
 	inherited bool // the last router knew it, and had not declared it dead
 
-	*loadinfo.Member
+	*reports.Member
 	state        State
 	reporting    bool      // Member is among the input's Members
 	timely       bool      // and its report is not late
@@ -98,7 +98,7 @@ func (m *Machine) findPeer(id string) *peer {
 	return nil
 }
 
-func (m *Machine) addPeer(member *loadinfo.Member) *peer {
+func (m *Machine) addPeer(member *reports.Member) *peer {
 	p := &peer{Member: member, state: Suspect, pinned: true}
 	p.takeover.electionStart = m.now
 	i, _ := m.findIndex(member.ID)
@@ -109,7 +109,7 @@ func (m *Machine) addPeer(member *loadinfo.Member) *peer {
 func (m *Machine) anyPeer(is func(*peer) bool) bool { return slices.ContainsFunc(m.peers, is) }
 
 // observeMembers takes the latest reports.
-func (m *Machine) observeMembers(members []loadinfo.Member) {
+func (m *Machine) observeMembers(members []reports.Member) {
 	for _, p := range m.peers {
 		p.reporting, p.timely = false, false
 	}
@@ -140,7 +140,7 @@ func (m *Machine) observeMembers(members []loadinfo.Member) {
 	})
 }
 
-func (m *Machine) observeMember(p *peer, member *loadinfo.Member) {
+func (m *Machine) observeMember(p *peer, member *reports.Member) {
 	reported, lateAfter := m.now.Add(-member.Age), cadence.LateAfter(max(member.Period, m.cfg.Period))
 	p.timely = member.Age <= lateAfter
 	if p.timely {
@@ -198,8 +198,8 @@ func (m *Machine) periodOf(p *peer) time.Duration { return max(p.Period, m.cfg.P
 
 // sameDescription reports whether two reports are from the same router, and offer the same services at the
 // same addresses.
-func sameDescription(a, b *loadinfo.Member) bool {
-	sameOffer := func(x, y loadinfo.ServiceReport) bool { return x.ID == y.ID && slices.Equal(x.Frontends, y.Frontends) }
+func sameDescription(a, b *reports.Member) bool {
+	sameOffer := func(x, y reports.ServiceReport) bool { return x.ID == y.ID && slices.Equal(x.Frontends, y.Frontends) }
 	return a.Incarnation == b.Incarnation && a.Node == b.Node && slices.Equal(a.Frontends, b.Frontends) && slices.EqualFunc(a.Services, b.Services, sameOffer)
 }
 

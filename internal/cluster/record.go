@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // A Record is what a router knows about a host, for its peers or for the next router. Those may never hear
@@ -36,10 +36,10 @@ type Record struct {
 	TakenOver  []netip.Addr `json:"taken_over,omitempty"`
 }
 
-// An Offer lists the addresses at which a host offers a service; see loadinfo.ServiceReport.
+// An Offer lists the addresses at which a host offers a service; see reports.ServiceReport.
 type Offer struct {
-	Service   loadinfo.ServiceID `json:"service"`
-	Frontends []netip.Addr       `json:"frontends"`
+	Service   reports.ServiceID `json:"service"`
+	Frontends []netip.Addr      `json:"frontends"`
 }
 
 // Records returns the records of all peers as of a time, for an [Inherit] event.
@@ -89,21 +89,21 @@ func (r *Record) AddAge(by time.Duration) {
 func (r *Record) isValid() bool {
 	isInvalid := func(a netip.Addr) bool { return !a.IsValid() || a.Zone() != "" }
 	switch {
-	case !loadinfo.ValidID(r.ID), r.State > Left, min(r.SinceReport, r.SinceSeen, r.SinceDead, r.SinceRetired) < 0:
+	case !reports.ValidID(r.ID), r.State > Left, min(r.SinceReport, r.SinceSeen, r.SinceDead, r.SinceRetired) < 0:
 		return false
-	case isInvalid(r.Node.Addr()), len(r.Frontends) > loadinfo.MaxFrontends, slices.ContainsFunc(r.Frontends, isInvalid):
+	case isInvalid(r.Node.Addr()), len(r.Frontends) > reports.MaxFrontends, slices.ContainsFunc(r.Frontends, isInvalid):
 		return false
 	}
-	return len(r.Offers) <= loadinfo.MaxServices && !slices.ContainsFunc(r.Offers, func(o Offer) bool {
-		return len(o.Frontends) > loadinfo.MaxFrontends || slices.ContainsFunc(o.Frontends, isInvalid)
+	return len(r.Offers) <= reports.MaxServices && !slices.ContainsFunc(r.Offers, func(o Offer) bool {
+		return len(o.Frontends) > reports.MaxFrontends || slices.ContainsFunc(o.Frontends, isInvalid)
 	})
 }
 
 // member returns the host as one that gets no new connections.
-func (r *Record) member() *loadinfo.Member {
-	m := &loadinfo.Member{ID: r.ID, Incarnation: r.Incarnation, Node: r.Node, Frontends: r.Frontends, State: loadinfo.Down, Resources: loadinfo.UnknownResources}
+func (r *Record) member() *reports.Member {
+	m := &reports.Member{ID: r.ID, Incarnation: r.Incarnation, Node: r.Node, Frontends: r.Frontends, State: reports.Down, Resources: reports.UnknownResources}
 	for _, o := range r.Offers {
-		m.Services = append(m.Services, loadinfo.ServiceReport{ID: o.Service, Frontends: o.Frontends})
+		m.Services = append(m.Services, reports.ServiceReport{ID: o.Service, Frontends: o.Frontends})
 	}
 	return m
 }

@@ -4,7 +4,7 @@ import (
 	"net/netip"
 	"time"
 
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // A Kind is the type of a Request or an Event.
@@ -50,7 +50,7 @@ type Request struct {
 	// Addrs are those of Sync and ProbeAddrs.
 	Addrs []netip.Addr
 	// Report is that of Verify and UnverifiedReport.
-	Report *loadinfo.Report
+	Report *reports.Report
 	// Sent tells requests apart. For Verify and UnverifiedReport it is when the report came.
 	Sent time.Time
 }

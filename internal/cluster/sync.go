@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // A host does not know all flows at its addresses after it has started, after it was cut off, or when it takes
@@ -112,8 +112,8 @@ func (m *Machine) steadySince(p *peer) time.Time { return m.now.Add(-p.OnTimeFor
 // needsRecordsOf reports whether a peer's records may help: it may have seen hosts die that this one still counts,
 // or it has taken over a host that is unknown here, or has left.
 func (m *Machine) needsRecordsOf(than *peer) bool {
-	return !m.quorum.holds() || slices.ContainsFunc(than.Takeovers, func(owner loadinfo.HostHash) bool {
-		return owner != loadinfo.HashHost(m.cfg.ID) && !m.anyPeer(func(p *peer) bool { return p.state != Left && loadinfo.HashHost(p.ID) == owner })
+	return !m.quorum.holds() || slices.ContainsFunc(than.Takeovers, func(owner reports.HostHash) bool {
+		return owner != reports.HashHost(m.cfg.ID) && !m.anyPeer(func(p *peer) bool { return p.state != Left && reports.HashHost(p.ID) == owner })
 	})
 }
 

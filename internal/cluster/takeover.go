@@ -8,7 +8,7 @@ import (
 	"github.com/dchest/siphash"
 
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // When a host is unreachable, another one takes over its addresses. This standby forwards the flows that the
@@ -178,7 +178,7 @@ func (m *Machine) isStandbyFor(standby, owner *peer) bool {
 func (p *peer) claims(owner *peer) bool { return p != owner && p.claimsID(owner.ID) }
 
 func (p *peer) claimsID(owner string) bool {
-	return len(p.Takeovers) > 0 && slices.Contains(p.Takeovers, loadinfo.HashHost(owner))
+	return len(p.Takeovers) > 0 && slices.Contains(p.Takeovers, reports.HashHost(owner))
 }
 
 // outranks reports whether another standby comes before this host.
@@ -189,6 +189,6 @@ func (m *Machine) outranks(standby, owner *peer) bool {
 // rank orders the standbys of an owner. All hosts agree on the order, and it differs for each owner
 // (rendezvous hashing, Thaler and Ravishankar 1998).
 func rank(owner, standby string) uint64 {
-	var room [2*loadinfo.MaxIDLen + 1]byte
+	var room [2*reports.MaxIDLen + 1]byte
 	return siphash.Hash(0, 0, append(append(append(room[:0], owner...), 0), standby...))
 }

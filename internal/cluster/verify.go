@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // A report only shows that somebody once had the cluster's key. It may be a replay, and its host may since
@@ -23,7 +23,7 @@ type routerID struct {
 	incarnation uint64
 }
 
-func routerOf(r *loadinfo.Report) routerID { return routerID{r.ID, r.Node, r.Incarnation} }
+func routerOf(r *reports.Report) routerID { return routerID{r.ID, r.Node, r.Incarnation} }
 
 type verifier struct {
 	inFlight map[routerID]time.Time    // when each request was sent

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // This file is a world for Machines to live in: hosts on one link with a gateway, and the clients' flows. It
@@ -430,9 +430,9 @@ func (w *world) reuse(h *host, firewalled, announced bool) {
 	}
 }
 
-func hashesOf(hosts set) (list []loadinfo.HostHash) {
+func hashesOf(hosts set) (list []reports.HostHash) {
 	for i := range hosts.all() {
-		list = append(list, loadinfo.HashHost(nameOf(i)))
+		list = append(list, reports.HashHost(nameOf(i)))
 	}
 	return list
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/linux/network"
-	"github.com/carom-dpr/carom/loadinfo"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 // A finding is the result of a check on a host, or between two hosts.

@@ -9,7 +9,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
-	"github.com/carom-dpr/carom/loadinfo"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 // An addressing has a host's addresses, and those to which it reports. Its reports say too little to tell a mistake from NAT or VRRP.

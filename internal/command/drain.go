@@ -10,7 +10,7 @@ import (
 	"strings"
 
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/loadinfo"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 // A drainRequest says what a host should stop doing.

@@ -9,6 +9,8 @@ import (
 
 	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/resolve"
 )
 
 // Each line has at most one mistake, and gets exactly one message for it.
@@ -76,7 +78,7 @@ func TestSettingsOfTheCommand(t *testing.T) {
 
 func TestDefaultPeerIsTheBroadcastAddress(t *testing.T) {
 	for addr, want := range map[string]string{"127.0.0.1": "127.255.255.255", "0.0.0.1": "255.255.255.255"} {
-		require.Equal(t, want, broadcastOf(netip.MustParseAddr(addr)).String())
+		require.Equal(t, want, resolve.BroadcastOf(netip.MustParseAddr(addr)).String())
 	}
 }
 

@@ -13,7 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/eligibility"
-	"github.com/carom-dpr/carom/loadinfo"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 // monitor records the state of this host every two seconds, and reports it to systemd, until ctx is done. If

@@ -13,7 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
 	"github.com/carom-dpr/carom/internal/datapath/userspace"
-	"github.com/carom-dpr/carom/loadinfo/gossip"
+	"github.com/carom-dpr/carom/internal/gossip"
 )
 
 // kernelCommands returns the commands that change the kernel without a router.

@@ -6,15 +6,14 @@ import (
 	"net/netip"
 	"slices"
 	"strconv"
-	"strings"
 
 	"go.yaml.in/yaml/v3"
 
+	"github.com/carom-dpr/carom/internal/gossip"
 	"github.com/carom-dpr/carom/internal/linux/network"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/resolve"
 	"github.com/carom-dpr/carom/internal/setting"
-	"github.com/carom-dpr/carom/loadinfo"
-	"github.com/carom-dpr/carom/loadinfo/gossip"
 )
 
 // The values of transport.
@@ -43,25 +42,21 @@ func (s *settings) readPeers(top *section) {
 		top.doc.scalar(n, path, func(text string) error { return s.addPeer(text, path) })
 	})
 	if len(s.Peers)+len(s.PeerNames) == 0 && s.Addr.Is4() {
-		s.Peers = []netip.AddrPort{netip.AddrPortFrom(broadcastOf(s.Addr), s.reportPort())}
+		s.Peers = []netip.AddrPort{netip.AddrPortFrom(resolve.BroadcastOf(s.Addr), s.reportPort())}
 	}
 }
 
 // addPeer adds a destination of reports, which is at path in the file. The port is optional, since it is the same
 // on all hosts.
 func (s *settings) addPeer(text, path string) error {
-	a, err := netip.ParseAddrPort(text)
-	if addr, short := netip.ParseAddr(text); short == nil {
-		a, err = netip.AddrPortFrom(addr, s.reportPort()), nil
-	}
-	name := strings.TrimSuffix(text, ":"+strconv.Itoa(int(s.reportPort())))
+	a, name, err := resolve.ParsePeer(text, s.reportPort())
 	switch {
+	case err != nil:
+		return err
 	case slices.Contains(s.Peers, a) || slices.Contains(s.PeerNames, name):
 		return errors.New("it appears twice: remove one")
-	case resolve.IsName(name):
+	case name != "":
 		s.PeerNames = append(s.PeerNames, name)
-	case err != nil || a.Port() == 0 || a.Addr().IsUnspecified():
-		return errors.New("give an address, such as 192.0.2.12 or 192.0.2.255 for its whole network, or a name in DNS")
 	default:
 		s.doc.origins[setting.Item("peers", len(s.Peers))] = path
 		s.Peers = append(s.Peers, a)
@@ -84,21 +79,6 @@ func networkOf(addr netip.Addr) netip.Prefix {
 		}
 	}
 	return netip.Prefix{}
-}
-
-// broadcastOf returns the broadcast address of the IPv4 network of an address of this host. If no
-// interface has the address, which is reported elsewhere, it returns 255.255.255.255.
-func broadcastOf(addr netip.Addr) netip.Addr {
-	own := networkOf(addr)
-	last := own.Addr().AsSlice()
-	if last == nil {
-		return netip.AddrFrom4([4]byte{255, 255, 255, 255})
-	}
-	for i, mask := range net.CIDRMask(own.Bits(), 32) {
-		last[i] |= ^mask
-	}
-	broadcast, _ := netip.AddrFromSlice(last)
-	return broadcast
 }
 
 func portError(err error, at netip.AddrPort) error {

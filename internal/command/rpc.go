@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/keygate"
-	"github.com/carom-dpr/carom/loadinfo"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 // An rpc is a procedure that each host runs about itself. This host calls its own directly, and those of other

@@ -30,7 +30,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/connlimit"
 	"github.com/carom-dpr/carom/internal/keygate"
-	"github.com/carom-dpr/carom/loadinfo"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 // Config configures a Channel. ID, Keys, Listener, Known and Handler have no default.

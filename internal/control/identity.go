@@ -15,7 +15,7 @@ import (
 	"net"
 	"net/http"
 
-	"github.com/carom-dpr/carom/loadinfo"
+	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 // keys are what a host uses to authenticate itself and to verify others, until the cluster's

@@ -48,21 +48,21 @@ var rules = []rule{
 	},
 	{
 		pkgs: patterns{"./examples/kubernetes"},
-		only: patterns{"std", "k8s.io/...", "./dpr", "./dpr/node", "./loadinfo/...", "./internal/command", "./internal/linux/sockdiag"},
+		only: patterns{"std", "k8s.io/...", "./dpr", "./dpr/node", "./loadinfo/...", "./internal/reports", "./internal/command", "./internal/linux/sockdiag"},
 		why:  "it steers the router through the public API, as any other program would have to",
 	},
 	{
-		pkgs: patterns{"./lb/..."}, only: patterns{"std", "!syscall", "./lb/...", "./internal/splitmix"}, never: patterns{"net/..."},
+		pkgs: patterns{"./lb/..."}, only: patterns{"std", "!syscall", "./lb/...", "./internal/splitmix"}, never: patterns{"net/...", "!net/netip"},
 		why: "policies run unchanged in a router, a test and a simulator, so they see no network",
 	},
 	{
-		pkgs: patterns{"./loadinfo/..."}, never: patterns{"./dpr/..."},
+		pkgs: patterns{"./loadinfo/...", "./internal/reports", "./internal/gossip"}, never: patterns{"./dpr/..."},
 		why: "load reports serve programs that rewrite no packets; dpr/node joins the two",
 	},
 	{
 		pkgs:  patterns{"./dpr"},
 		only:  patterns{"std", "!syscall", "./lb", "./internal/cadence", "./internal/packet/checksum", "./internal/flowstate", "./internal/flowtable", "./internal/packet/header", "./internal/setting", "./internal/splitmix", "github.com/dchest/siphash", "./internal/packet/subnet", "./internal/tracking"},
-		never: patterns{"net/...", "!net/netip", "./loadinfo/...", "./dpr/..."},
+		never: patterns{"net/...", "!net/netip", "./loadinfo/...", "./internal/reports", "./dpr/..."},
 		why:   "the engine decides and rewrites; policies, devices, sockets and reports reach it through its interfaces",
 	},
 	{
@@ -70,7 +70,7 @@ var rules = []rule{
 		why: "forecasts are arithmetic, and routers link no more of gonum than its Fourier transform",
 	},
 	{
-		pkgs: patterns{"./dpr/tun", "./dpr/raw", "./dpr/gue"}, never: patterns{"./loadinfo/...", "./internal/datapath/bpf", "./dpr/node"},
+		pkgs: patterns{"./dpr/tun", "./dpr/raw", "./dpr/gue"}, never: patterns{"./loadinfo/...", "./internal/reports", "./internal/datapath/bpf", "./dpr/node"},
 		why: "a device carries packets and knows nothing of what is decided about them",
 	},
 	{
@@ -91,7 +91,7 @@ var rules = []rule{
 	},
 	{
 		pkgs:  patterns{"./internal/cluster"},
-		only:  patterns{"cmp", "maps", "net/netip", "slices", "time", "./internal/cadence", "github.com/dchest/siphash", "./loadinfo"},
+		only:  patterns{"cmp", "maps", "net/netip", "slices", "time", "./internal/cadence", "github.com/dchest/siphash", "./internal/reports"},
 		never: patterns{"./dpr/..."},
 		why:   "the state machine has no lock, context, randomness or I/O, so that a simulation shows what it does",
 	},
@@ -104,7 +104,7 @@ var rules = []rule{
 		why: "a part of the node gets values and returns values; the node connects the parts",
 	},
 	{
-		pkgs: patterns{"./internal/control"}, only: patterns{"std", "./internal/connlimit", "./internal/keygate", "./loadinfo", "golang.org/x/sys/unix", "golang.org/x/time/rate"}, never: patterns{"./dpr/..."},
+		pkgs: patterns{"./internal/control"}, only: patterns{"std", "./internal/connlimit", "./internal/keygate", "./internal/reports", "golang.org/x/sys/unix", "golang.org/x/time/rate"}, never: patterns{"./dpr/..."},
 		why: "the channel carries questions between hosts that share a key; what they mean is its users' matter",
 	},
 	{

@@ -1,8 +1,8 @@
 package sim
 
 import (
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // exactView is the view of balancers that see the current counts.
@@ -15,7 +15,7 @@ type exactView struct {
 func newExactView(s *simulation) *exactView {
 	v := &exactView{simulation: s}
 	for i := range s.hosts {
-		s.hosts[i].table = s.newTable(int32(i), loadinfo.TableConfig{})
+		s.hosts[i].table = s.newTable(int32(i), reports.TableConfig{})
 	}
 	v.setHostState(0, up)
 	return v
@@ -53,4 +53,4 @@ func (v *exactView) pick(c *balancer, f lb.Flow) (int32, bool) {
 
 func (v *exactView) addConns(*balancer, int32, int32) {}
 func (v *exactView) receivers(int32) ([]int32, bool)  { return nil, true }
-func (v *exactView) receive(int32, *loadinfo.Report)  {}
+func (v *exactView) receive(int32, *reports.Report)   {}

@@ -4,7 +4,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // A conn is a connection from its arrival to its end.
@@ -38,12 +38,12 @@ type host struct {
 	state       state
 	incarnation uint32 // counts its deaths, to recognize events from before the last
 	conns       atomic.Int32
-	table       *loadinfo.Table   // makes its reports; in some views it hears others too
-	notices     *loadinfo.Notices // nil if the scenario has none
-	lastCount   uint32            // the count in its last report
-	lastReport  time.Duration     // when that was
-	served      int32             // how many connections are being served
-	first       int32             // the queue of waiting connections
+	table       *reports.Table   // makes its reports; in some views it hears others too
+	notices     *reports.Notices // nil if the scenario has none
+	lastCount   uint32           // the count in its last report
+	lastReport  time.Duration    // when that was
+	served      int32            // how many connections are being served
+	first       int32            // the queue of waiting connections
 	last        int32
 
 	watched   bool // its notices listen for changes of conns

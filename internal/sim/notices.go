@@ -3,8 +3,8 @@ package sim
 import (
 	"time"
 
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // A noticeInFlight is a load notice or a watch on its way.
@@ -15,17 +15,17 @@ type noticeInFlight struct {
 }
 
 // keys tag the notices. Their secret never leaves the simulation, and is valid.
-var keys, _ = loadinfo.NewKeyring(loadinfo.Key{ID: 1, Secret: make([]byte, 16)})
+var keys, _ = reports.NewKeyring(reports.Key{ID: 1, Secret: make([]byte, 16)})
 
 // newNotices makes the notices for one incarnation of a host, or returns nil if the scenario has none.
-func (s *simulation) newNotices(n int32) *loadinfo.Notices {
+func (s *simulation) newNotices(n int32) *reports.Notices {
 	if s.sc.NoticeLoss == 1 {
 		return nil
 	}
 	h := &s.hosts[n]
-	notices, err := loadinfo.NewNotices(loadinfo.NoticesConfig{
+	notices, err := reports.NewNotices(reports.NoticesConfig{
 		ID: h.id, Incarnation: uint64(h.incarnation) + 1, Period: s.period(), Keys: keys,
-		Send:      func(list []loadinfo.Message) { s.sendNotices(n, list) },
+		Send:      func(list []reports.Message) { s.sendNotices(n, list) },
 		ArmNotify: func(on bool) { h.watched = on },
 		Now:       func() time.Time { return clock(s.now) },
 	})
@@ -36,7 +36,7 @@ func (s *simulation) newNotices(n int32) *loadinfo.Notices {
 	return notices
 }
 
-func (s *simulation) sendNotices(from int32, list []loadinfo.Message) {
+func (s *simulation) sendNotices(from int32, list []reports.Message) {
 	s.count(&s.tally.notices, uint64(len(list)))
 	for _, m := range list {
 		if s.sc.NoticeLoss > 0 && s.random.notices.Float64() < s.sc.NoticeLoss {

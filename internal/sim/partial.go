@@ -5,8 +5,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // partialView is the view of balancers that keep the latest reports of the few hosts that they
@@ -31,7 +31,7 @@ func newPartialView(s *simulation) *partialView {
 		v.resetSnapshot(&s.balancers[i])
 	}
 	for i := range s.hosts {
-		s.hosts[i].table = s.newTable(int32(i), loadinfo.TableConfig{})
+		s.hosts[i].table = s.newTable(int32(i), reports.TableConfig{})
 	}
 	return v
 }
@@ -71,7 +71,7 @@ func (v *partialView) indexOf(c *balancer, host int32) int {
 func (v *partialView) setHostState(n int32, to state) {
 	h := &v.hosts[n]
 	if to != draining {
-		h.table = v.newTable(n, loadinfo.TableConfig{})
+		h.table = v.newTable(n, reports.TableConfig{})
 	}
 	if v.sc.Routers > 0 {
 		return
@@ -85,7 +85,7 @@ func (v *partialView) setHostState(n int32, to state) {
 	c.state.dirty = true
 }
 
-func (v *partialView) receive(receiver int32, r *loadinfo.Report) {
+func (v *partialView) receive(receiver int32, r *reports.Report) {
 	c := &v.balancers[receiver]
 	if v.ignoresReport(c, r) {
 		return
@@ -95,7 +95,7 @@ func (v *partialView) receive(receiver int32, r *loadinfo.Report) {
 	h.Weight, h.Conns, h.LiveAtReport, h.Load = svc.Weight, svc.Conns, h.Live.Load(), r.Resources
 	h.Uptime = svc.Uptime
 	h.Flags = 0
-	if r.State == loadinfo.Draining {
+	if r.State == reports.Draining {
 		h.Flags = lb.Draining
 	}
 	c.state.lastReport[at], c.state.dirty = v.now, true

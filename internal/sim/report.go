@@ -4,8 +4,8 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // headers is the length of an IPv4 and a UDP header and of a report's tag, in bytes.
@@ -36,7 +36,7 @@ func (s *slab[T]) take(i int32) (x T) {
 
 // A message is a report on its way.
 type message struct {
-	report   *loadinfo.Report
+	report   *reports.Report
 	receiver int32
 }
 
@@ -98,7 +98,7 @@ func (s *simulation) onCountChange(n int32) {
 // resources returns a host's load. Its processor's is the share of busy slots, its memory's
 // the share of its connection limit in use.
 func (s *simulation) resources(h *host) lb.Resources {
-	r := loadinfo.UnknownResources
+	r := reports.UnknownResources
 	r.CPU = float32(min(h.takeUtilization(s.slots, s.now), 1))
 	if s.sc.Limit > 0 {
 		r.Memory = float32(h.conns.Load()) / float32(s.sc.Limit)
@@ -107,7 +107,7 @@ func (s *simulation) resources(h *host) lb.Resources {
 }
 
 // transmit delivers a report to one receiver, unless it is lost.
-func (s *simulation) transmit(r *loadinfo.Report, to int32) {
+func (s *simulation) transmit(r *reports.Report, to int32) {
 	if s.sc.Loss > 0 && s.random.network.Float64() < s.sc.Loss {
 		return
 	}
@@ -128,13 +128,13 @@ func (s *simulation) deliver(i int32) {
 }
 
 // newTable makes a table for one incarnation of a host. It knows no other hosts.
-func (s *simulation) newTable(n int32, cfg loadinfo.TableConfig) *loadinfo.Table {
+func (s *simulation) newTable(n int32, cfg reports.TableConfig) *reports.Table {
 	h := &s.hosts[n]
 	cfg.Period = s.period()
-	b := loadinfo.NewTable(cfg)
-	err := b.SetSelf(loadinfo.Self{
+	b := reports.NewTable(cfg)
+	err := b.SetSelf(reports.Self{
 		ID: h.id, Incarnation: uint64(h.incarnation) + 1, Weight: new(s.sc.WeightOf(int(n))),
-		Services: []loadinfo.LocalService{{Name: serviceName, Conns: lb.GaugeOf(&h.conns)}},
+		Services: []reports.LocalService{{Name: serviceName, Conns: lb.GaugeOf(&h.conns)}},
 	})
 	if err != nil {
 		panic(err) // cannot happen, since we made it

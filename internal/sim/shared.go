@@ -4,8 +4,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // sharedView is the view of hosts that share one table. A balancer has two things that are newer than the table:
@@ -14,7 +14,7 @@ import (
 // So the memory for a balancer is only what it knows itself.
 type sharedView struct {
 	*simulation
-	table      *loadinfo.Table
+	table      *reports.Table
 	snapshot   *lb.Snapshot
 	dirty      bool
 	taken      time.Duration
@@ -38,7 +38,7 @@ func newSharedView(s *simulation) *sharedView {
 		simulation: s, dirty: true, index: make([]int32, s.sc.Hosts),
 		lastReport: make([]time.Duration, s.sc.Hosts), deltas: make([]atomic.Int32, s.sc.Hosts),
 	}
-	v.table = loadinfo.NewTable(loadinfo.TableConfig{
+	v.table = reports.NewTable(reports.TableConfig{
 		Period: s.period(), MaxHosts: s.sc.Hosts,
 		Live: func(host, _ string) lb.Gauge { return lb.GaugeOf(&v.deltas[hostIndex(host)]) },
 	})
@@ -54,7 +54,7 @@ func newSharedView(s *simulation) *sharedView {
 
 func (v *sharedView) setHostState(n int32, to state) {
 	if to != draining {
-		v.hosts[n].table = v.newTable(n, loadinfo.TableConfig{})
+		v.hosts[n].table = v.newTable(n, reports.TableConfig{})
 	}
 	if v.sc.Routers == 0 && to == gone {
 		v.activate(nil)
@@ -64,7 +64,7 @@ func (v *sharedView) setHostState(n int32, to state) {
 
 func (v *sharedView) receivers(int32) ([]int32, bool) { return soleReceiver, true }
 
-func (v *sharedView) receive(_ int32, r *loadinfo.Report) {
+func (v *sharedView) receive(_ int32, r *reports.Report) {
 	v.activate(nil) // the table reads the counters with each report, so they must be 0
 	if v.table.Receive(*r, clock(v.now)) == nil {
 		v.dirty = true

@@ -7,10 +7,10 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/splitmix"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // serviceName is the only service of a simulated cluster.
@@ -319,7 +319,7 @@ func (s *simulation) applyEvent(e Event) {
 		switch {
 		case e.What == "drain" && h.state == up:
 			h.state = draining
-			h.table.SetState(loadinfo.Draining)
+			h.table.SetState(reports.Draining)
 			s.view.setHostState(int32(e.Host+i), h.state)
 		case e.What == "die" && h.state != gone:
 			s.killHost(h)

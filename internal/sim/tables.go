@@ -4,8 +4,8 @@ import (
 	"slices"
 	"sync/atomic"
 
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // tablesView is the view of hosts that each have their own table, as in a real cluster.
@@ -22,14 +22,14 @@ func newTablesView(s *simulation) *tablesView {
 	if s.sc.Routers > 0 {
 		for i := range s.balancers {
 			c := &s.balancers[i]
-			v.resetTable(c, loadinfo.NewTable(v.config(c)))
+			v.resetTable(c, reports.NewTable(v.config(c)))
 		}
 	}
 	return v
 }
 
-func (v *tablesView) config(c *balancer) loadinfo.TableConfig {
-	return loadinfo.TableConfig{
+func (v *tablesView) config(c *balancer) reports.TableConfig {
+	return reports.TableConfig{
 		Period: v.period(), MaxHosts: len(v.hosts),
 		Live: func(host, _ string) lb.Gauge { return lb.GaugeOf(v.counterOf(c, hostIndex(host))) },
 	}
@@ -45,7 +45,7 @@ func (v *tablesView) counterOf(c *balancer, host int32) *atomic.Int32 {
 }
 
 // resetTable gives a balancer an empty table.
-func (v *tablesView) resetTable(c *balancer, b *loadinfo.Table) {
+func (v *tablesView) resetTable(c *balancer, b *reports.Table) {
 	n := len(c.state.peers)
 	if c.state.peers == nil {
 		n = len(v.hosts)
@@ -58,7 +58,7 @@ func (v *tablesView) setHostState(n int32, to state) {
 	h := &v.hosts[n]
 	if v.sc.Routers > 0 {
 		if to != draining {
-			h.table = v.newTable(n, loadinfo.TableConfig{})
+			h.table = v.newTable(n, reports.TableConfig{})
 		}
 		return
 	}
@@ -90,7 +90,7 @@ func (v *tablesView) addConns(c *balancer, host int32, by int32) {
 	c.state.redirected += int(by)
 }
 
-func (v *tablesView) receive(receiver int32, r *loadinfo.Report) {
+func (v *tablesView) receive(receiver int32, r *reports.Report) {
 	c := &v.balancers[receiver]
 	if !v.ignoresReport(c, r) && c.state.table.Receive(*r, clock(v.now)) == nil {
 		c.state.dirty = true

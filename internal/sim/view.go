@@ -6,8 +6,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // A view is what balancers know about hosts.
@@ -21,7 +21,7 @@ type view interface {
 	// broadcast reaches them.
 	receivers(host int32) (list []int32, broadcast bool)
 	// receive delivers a report to one of the receivers, which may keep it.
-	receive(receiver int32, r *loadinfo.Report)
+	receive(receiver int32, r *reports.Report)
 	// setHostState records that a host has joined, drains or is gone.
 	setHostState(host int32, to state)
 }
@@ -33,7 +33,7 @@ type viewState struct {
 	dirty    bool        // something has changed since the snapshot
 
 	// For a view with tables:
-	table      *loadinfo.Table
+	table      *reports.Table
 	taken      time.Duration
 	counts     []atomic.Int32 // its connections, by peer
 	redirected int            // their sum
@@ -119,6 +119,6 @@ func (a *subscriptions) receivers(host int32) ([]int32, bool) {
 }
 
 // ignoresReport reports whether a balancer gets no report, because its own host is gone or made it.
-func (s *simulation) ignoresReport(c *balancer, r *loadinfo.Report) bool {
+func (s *simulation) ignoresReport(c *balancer, r *reports.Report) bool {
 	return c.ownHost != none && (s.hosts[c.ownHost].state == gone || s.hosts[c.ownHost].id == r.ID)
 }

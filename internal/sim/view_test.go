@@ -5,8 +5,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // spy is a policy that shows what balancers see, and compares it with what they
@@ -82,7 +82,7 @@ func (w *spiedView) addConns(c *balancer, host, by int32) {
 	w.view.addConns(c, host, by)
 }
 
-func (w *spiedView) receive(receiver int32, r *loadinfo.Report) {
+func (w *spiedView) receive(receiver int32, r *reports.Report) {
 	n := hostIndex(r.ID)
 	w.spy.posted[n] = int64(r.Services[0].Conns)
 	for i := range w.spy.s.balancers {

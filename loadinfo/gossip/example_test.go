@@ -3,61 +3,49 @@ package gossip_test
 import (
 	"context"
 	"fmt"
+	"log"
 	"net/netip"
-	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/gossip"
 )
 
-// Two hosts find each other, although only the second knows the first, and learn each
-// other's number of connections.
+// Two hosts find each other through one seed, and the second learns the load of the first.
 func Example() {
-	keys, err := loadinfo.NewKeyring(loadinfo.Key{ID: 1, Secret: []byte("of all hosts of this cluster")})
-	if err != nil {
-		panic(err)
-	}
-	var seeds []string
-	var tables []*loadinfo.Table
-	var conns [2]atomic.Int32
-	for i, id := range []string{"web-1", "web-2"} {
-		table := loadinfo.NewTable(loadinfo.TableConfig{})
-		err := table.SetSelf(loadinfo.Self{ID: id, Services: []loadinfo.LocalService{{Name: "www", Conns: lb.GaugeOf(&conns[i])}}})
-		if err != nil {
-			panic(err)
+	var cluster *loadinfo.Cluster
+	for i, id := range []string{"busy", "idle"} {
+		var conns atomic.Int32 // +1 and -1 as connections come and go; an engine's Live counts by itself
+		if id == "busy" {
+			conns.Store(3)
 		}
-		conn, listener, err := gossip.Listen(netip.MustParseAddrPort("127.0.0.1:0"))
-		if err != nil {
-			panic(err)
-		}
-		g, err := gossip.New(gossip.Config{Table: table, Conn: conn, Listener: listener, Seeds: seeds, Keys: keys})
-		if err != nil {
-			panic(err)
-		}
-		ctx, cancel := context.WithCancel(context.Background())
-		var running sync.WaitGroup
-		defer running.Wait() // the hosts leave in turn, so that the first has somebody to tell
-		defer cancel()
-		running.Go(func() {
-			if err := g.Run(ctx); err != nil {
-				panic(err)
-			}
+		var err error
+		cluster, err = loadinfo.Join(loadinfo.Config{
+			ID:        id,
+			Addr:      netip.MustParseAddr("127.0.0.1"),
+			Port:      uint16(26182 + 2*i), // only because the hosts share a machine
+			Keys:      []string{"00112233445566778899aabbccddeeff"},
+			Peers:     []string{"127.0.0.1:26182"},
+			Transport: gossip.New(gossip.Config{}),
+			Services:  []loadinfo.Service{{Name: "web"}},
+			Live: func(host, service string) lb.Gauge {
+				if host != "" {
+					return lb.Gauge{} // this program redirects nothing
+				}
+				return lb.GaugeOf(&conns)
+			},
 		})
-		seeds, tables = append(seeds, conn.LocalAddr().String()), append(tables, table)
+		if err != nil {
+			log.Fatal(err)
+		}
+		defer cluster.Close()
 	}
-	conns[0].Add(3)
-
-	changes, unsubscribe := tables[1].Subscribe()
-	defer unsubscribe()
-	for range changes {
-		s := tables[1].Snapshot("www", time.Now())
-		if len(s.Hosts) == 2 && s.Hosts[0].Estimate() == 3 {
-			fmt.Println(s.Hosts[0].ID, "has", s.Hosts[0].Estimate(), "connections")
+	for snapshot := range cluster.Watch(context.Background(), "web") {
+		if peer := &snapshot.Hosts[0]; !peer.IsLocal() && peer.Eligible() {
+			fmt.Println(peer.ID, "at", peer.Addr, "has", peer.Estimate(), "connections")
 			break
 		}
 	}
-	// Output: web-1 has 3 connections
+	// Output: busy at 127.0.0.1 has 3 connections
 }

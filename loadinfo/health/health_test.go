@@ -20,7 +20,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 func TestTimeoutsDifferFromFailures(t *testing.T) {
@@ -71,8 +71,8 @@ func quiet() *slog.Logger { return slog.New(slog.DiscardHandler) }
 
 func TestChecker(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		table := loadinfo.NewTable(loadinfo.TableConfig{})
-		require.NoError(t, table.SetSelf(loadinfo.Self{ID: "a", Services: []loadinfo.LocalService{{Name: "www", Unhealthy: true}}}))
+		table := reports.NewTable(reports.TableConfig{})
+		require.NoError(t, table.SetSelf(reports.Self{ID: "a", Services: []reports.LocalService{{Name: "www", Unhealthy: true}}}))
 		healthy := func() bool {
 			s := table.Snapshot("www", time.Now())
 			return s.Hosts[0].Eligible()

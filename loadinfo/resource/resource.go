@@ -13,7 +13,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // The names of the resources that have their own fields in reports, in lb.Resources.
@@ -47,7 +47,7 @@ func (f MeterFunc) Measure(now time.Time) (Use, error) { return f(now) }
 
 // A Resource is something that a host may run out of.
 type Resource struct {
-	// Name is CPU, Memory, Disk, Network, or another name of 1 to loadinfo.MaxResourceNameLen
+	// Name is CPU, Memory, Disk, Network, or another name of 1 to reports.MaxResourceNameLen
 	// bytes of UTF-8. It must mean the same on all hosts.
 	Name string
 	// Unit is the unit of use and capacity, for people.
@@ -120,8 +120,8 @@ func NewRegistry() *Registry {
 // no room for another named resource.
 func (r *Registry) Add(x Resource) error {
 	switch {
-	case len(x.Name) == 0 || len(x.Name) > loadinfo.MaxResourceNameLen || !utf8.ValidString(x.Name):
-		return fmt.Errorf("resource: Resource.Name %q: want 1 to %d bytes of UTF-8", x.Name, loadinfo.MaxResourceNameLen)
+	case len(x.Name) == 0 || len(x.Name) > reports.MaxResourceNameLen || !utf8.ValidString(x.Name):
+		return fmt.Errorf("resource: Resource.Name %q: want 1 to %d bytes of UTF-8", x.Name, reports.MaxResourceNameLen)
 	case x.Meter == nil:
 		return fmt.Errorf("resource: Resource.Meter of %q is nil", x.Name)
 	}
@@ -130,8 +130,8 @@ func (r *Registry) Add(x Resource) error {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if _, known := r.resources[x.Name]; !known && !isStandard(x.Name) && r.countNamed() >= loadinfo.MaxNamedResources {
-		return fmt.Errorf("resource: %q: a report has room for %d resources by name: remove another", x.Name, loadinfo.MaxNamedResources)
+	if _, known := r.resources[x.Name]; !known && !isStandard(x.Name) && r.countNamed() >= reports.MaxNamedResources {
+		return fmt.Errorf("resource: %q: a report has room for %d resources by name: remove another", x.Name, reports.MaxNamedResources)
 	}
 	r.resources[x.Name] = &entry{Resource: x, err: errUnsampled}
 	return nil
@@ -275,9 +275,9 @@ func (r *Registry) LoadFactor(service string, now time.Time) (factor float64, ok
 }
 
 // Publish puts the readings of all resources into this host's reports.
-func (r *Registry) Publish(table *loadinfo.Table, now time.Time) error {
-	standard := loadinfo.UnknownResources
-	var named []loadinfo.NamedResource
+func (r *Registry) Publish(table *reports.Table, now time.Time) error {
+	standard := reports.UnknownResources
+	var named []reports.NamedResource
 	for _, x := range r.Readings(now) {
 		share := float32(x.Share())
 		switch x.Name {
@@ -290,7 +290,7 @@ func (r *Registry) Publish(table *loadinfo.Table, now time.Time) error {
 		case Network:
 			standard.Network = share
 		default:
-			named = append(named, loadinfo.NamedResource{Name: x.Name, Used: share, Capacity: uint64(x.Capacity), Age: x.Age})
+			named = append(named, reports.NamedResource{Name: x.Name, Used: share, Capacity: uint64(x.Capacity), Age: x.Age})
 		}
 	}
 	table.SetResources(standard)
@@ -298,11 +298,11 @@ func (r *Registry) Publish(table *loadinfo.Table, now time.Time) error {
 }
 
 // Run samples and publishes once per period, give or take a tenth, until the context is done, and then
-// returns nil. A period of 0 means loadinfo.DefaultPeriod. When a meter begins to fail, Run logs that to
+// returns nil. A period of 0 means reports.DefaultPeriod. When a meter begins to fail, Run logs that to
 // slog.Default.
-func (r *Registry) Run(ctx context.Context, table *loadinfo.Table, period time.Duration) error {
+func (r *Registry) Run(ctx context.Context, table *reports.Table, period time.Duration) error {
 	if period <= 0 {
-		period = loadinfo.DefaultPeriod
+		period = reports.DefaultPeriod
 	}
 	failing := map[string]bool{}
 	timer := time.NewTimer(0)

@@ -15,8 +15,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
-	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // gauge is a meter that a test sets.
@@ -131,7 +131,7 @@ func TestErrors(t *testing.T) {
 	} {
 		require.ErrorContains(t, r.Add(x), want)
 	}
-	for i := range loadinfo.MaxNamedResources {
+	for i := range reports.MaxNamedResources {
 		require.NoError(t, r.Add(Resource{Name: strings.Repeat("x", i+1), Meter: g}))
 	}
 	require.ErrorContains(t, r.Add(Resource{Name: "one more", Meter: g}), "room for 8")
@@ -149,8 +149,8 @@ func TestErrors(t *testing.T) {
 
 func TestPublish(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		table := loadinfo.NewTable(loadinfo.TableConfig{})
-		require.NoError(t, table.SetSelf(loadinfo.Self{ID: "self", Services: []loadinfo.LocalService{{Name: "www"}}}))
+		table := reports.NewTable(reports.TableConfig{})
+		require.NoError(t, table.SetSelf(reports.Self{ID: "self", Services: []reports.LocalService{{Name: "www"}}}))
 		r := registry(t, map[string]*gauge{CPU: {Use: Use{1, 4}}, "queue": {Use: Use{8, 16}}})
 		meter := new(flag)
 		require.NoError(t, r.Add(Resource{Name: Memory, Meter: meter}))
@@ -160,7 +160,7 @@ func TestPublish(t *testing.T) {
 		synctest.Wait()
 		report, _ := table.Report(time.Now())
 		require.Equal(t, lb.Resources{CPU: 0.25, Memory: 0.75, Disk: -1, Network: -1}, report.Resources)
-		require.Equal(t, []loadinfo.NamedResource{{Name: "queue", Used: 0.5, Capacity: 16}}, report.NamedResources)
+		require.Equal(t, []reports.NamedResource{{Name: "queue", Used: 0.5, Capacity: 16}}, report.NamedResources)
 		later, _ := table.Report(time.Now().Add(time.Second))
 		require.Equal(t, time.Second, later.NamedResources[0].Age, "ages go on")
 		meter.failing.Store(true)
@@ -179,17 +179,17 @@ func TestUnknownShares(t *testing.T) {
 }
 
 func TestFullRegistry(t *testing.T) {
-	r, table := NewRegistry(), loadinfo.NewTable(loadinfo.TableConfig{})
+	r, table := NewRegistry(), reports.NewTable(reports.TableConfig{})
 	require.Error(t, r.Add(Resource{Name: "\xff", Meter: new(gauge)}))
-	for i := range loadinfo.MaxNamedResources {
-		require.NoError(t, r.Add(Resource{Name: fmt.Sprintf("%0*d", loadinfo.MaxResourceNameLen, i), Meter: new(gauge)}))
+	for i := range reports.MaxNamedResources {
+		require.NoError(t, r.Add(Resource{Name: fmt.Sprintf("%0*d", reports.MaxResourceNameLen, i), Meter: new(gauge)}))
 	}
 	for i, name := range []string{CPU, Memory, Disk, Network} {
 		require.NoError(t, r.Add(Resource{Name: name, Meter: &gauge{Use: Use{float64(i), 2}}}), "it has its own field")
 	}
 	r.Sample(at(0))
 	require.Zero(t, r.Readings(at(1))[0].Age, "it has no valid sample")
-	require.NoError(t, table.SetSelf(loadinfo.Self{ID: "self"}))
+	require.NoError(t, table.SetSelf(reports.Self{ID: "self"}))
 	require.NoError(t, r.Publish(table, at(0)))
 	report, _ := table.Report(at(0))
 	require.Equal(t, lb.Resources{CPU: 0, Memory: 0.5, Disk: 1, Network: 1.5}, report.Resources)
@@ -217,8 +217,8 @@ func TestEachOutageIsLoggedOnce(t *testing.T) {
 			}
 			return Use{1, 2}, err
 		})}))
-		require.NoError(t, r.Run(ctx, loadinfo.NewTable(loadinfo.TableConfig{}), 0))
-		require.Greater(t, time.Since(began), loadinfo.DefaultPeriod)
+		require.NoError(t, r.Run(ctx, reports.NewTable(reports.TableConfig{}), 0))
+		require.Greater(t, time.Since(began), reports.DefaultPeriod)
 	})
 	require.Regexp(t, `^.*err=one\n.*err=two\n$`, logged.String())
 }
@@ -237,5 +237,5 @@ func TestServicesAreSorted(t *testing.T) {
 func TestRunEndsIfTheTableRefuses(t *testing.T) {
 	r := registry(t, map[string]*gauge{"queue": {Use: Use{1, 2}}})
 	r.resources["queue"].Name = ""
-	require.Error(t, r.Run(t.Context(), loadinfo.NewTable(loadinfo.TableConfig{}), 0))
+	require.Error(t, r.Run(t.Context(), reports.NewTable(reports.TableConfig{}), 0))
 }

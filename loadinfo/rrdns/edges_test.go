@@ -9,7 +9,7 @@ import (
 	"github.com/miekg/dns"
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 func TestConfiguredNames(t *testing.T) {
@@ -44,7 +44,7 @@ func TestNetworksShareALimit(t *testing.T) {
 }
 
 func TestLightestHostIsListed(t *testing.T) {
-	b := newTable(t, 2, func(_ int, r *loadinfo.Report) { r.Weight = 1 })
+	b := newTable(t, 2, func(_ int, r *reports.Report) { r.Weight = 1 })
 	require.Contains(t, addrs(exchange(t, server(t, Config{Table: b}), newQuery(zone, dns.TypeA), byTCP)), v4(1).String())
 }
 
@@ -63,11 +63,11 @@ func TestQueriesShareAView(t *testing.T) {
 
 // A host that cannot be named does not hide those in a worse state.
 func TestUnlistableHostsDoNotCount(t *testing.T) {
-	for _, change := range []func(int, *loadinfo.Report){
-		func(_ int, r *loadinfo.Report) { r.Weight = 0 }, func(_ int, r *loadinfo.Report) { r.Frontends = nil },
+	for _, change := range []func(int, *reports.Report){
+		func(_ int, r *reports.Report) { r.Weight = 0 }, func(_ int, r *reports.Report) { r.Frontends = nil },
 	} {
 		b := newTable(t, 2, change)
-		b.SetState(loadinfo.Joining)
+		b.SetState(reports.Joining)
 		require.Equal(t, []string{v4(0).String()}, addrs(exchange(t, server(t, Config{Table: b}), newQuery(zone, dns.TypeA), byTCP)))
 	}
 }

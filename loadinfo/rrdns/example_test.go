@@ -7,7 +7,7 @@ import (
 	"net/netip"
 	"time"
 
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/loadinfo/rrdns"
 )
 
@@ -15,13 +15,13 @@ import (
 func Example() {
 	// No host reports twice in this example, so the table expects reports only once an
 	// hour.
-	table := loadinfo.NewTable(loadinfo.TableConfig{Period: time.Hour, HoldDown: loadinfo.NoHoldDown})
-	err := table.SetSelf(loadinfo.Self{ID: "web-1", Frontends: []netip.Addr{netip.MustParseAddr("192.0.2.1")}})
+	table := reports.NewTable(reports.TableConfig{Period: time.Hour, HoldDown: reports.NoHoldDown})
+	err := table.SetSelf(reports.Self{ID: "web-1", Frontends: []netip.Addr{netip.MustParseAddr("192.0.2.1")}})
 	if err != nil {
 		panic(err)
 	}
-	for i, state := range []loadinfo.State{loadinfo.Up, loadinfo.Draining} { // normally a Transport receives these
-		err := table.Receive(loadinfo.Report{
+	for i, state := range []reports.State{reports.Up, reports.Draining} { // normally a Transport receives these
+		err := table.Receive(reports.Report{
 			ID: fmt.Sprint("web-", i+2), Seq: 1, Weight: 100, State: state,
 			Frontends: []netip.Addr{netip.AddrFrom4([4]byte{192, 0, 2, byte(i + 2)})},
 		}, time.Now())

@@ -14,7 +14,7 @@ import (
 	"github.com/miekg/dns"
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 const zone = "www.example.org."
@@ -26,26 +26,26 @@ func v6(i int) netip.Addr {
 
 // newTable returns a table with n hosts, which do not time out during a test. h0 is this host, the others its
 // peers. Each has an address of both families.
-func newTable(t testing.TB, n int, change func(i int, r *loadinfo.Report)) *loadinfo.Table {
+func newTable(t testing.TB, n int, change func(i int, r *reports.Report)) *reports.Table {
 	t.Helper()
 	return newTableWithPeriod(t, time.Hour, n, change)
 }
 
 // newTableWithPeriod is newTable for tests of timeouts, which run in synctest.
-func newTableWithPeriod(t testing.TB, period time.Duration, n int, change func(i int, r *loadinfo.Report)) *loadinfo.Table {
+func newTableWithPeriod(t testing.TB, period time.Duration, n int, change func(i int, r *reports.Report)) *reports.Table {
 	t.Helper()
-	b := loadinfo.NewTable(loadinfo.TableConfig{Period: period, HoldDown: loadinfo.NoHoldDown})
-	require.NoError(t, b.SetSelf(loadinfo.Self{ID: "h0", Incarnation: 1, Frontends: []netip.Addr{v4(0), v6(0)}}))
+	b := reports.NewTable(reports.TableConfig{Period: period, HoldDown: reports.NoHoldDown})
+	require.NoError(t, b.SetSelf(reports.Self{ID: "h0", Incarnation: 1, Frontends: []netip.Addr{v4(0), v6(0)}}))
 	receiveReports(t, b, n, 1, change)
 	return b
 }
 
 // receiveReports adds a report of each peer to the table.
-func receiveReports(t testing.TB, b *loadinfo.Table, n int, seq uint64, change func(i int, r *loadinfo.Report)) {
+func receiveReports(t testing.TB, b *reports.Table, n int, seq uint64, change func(i int, r *reports.Report)) {
 	t.Helper()
 	for i := 1; i < n; i++ {
-		r := loadinfo.Report{
-			ID: fmt.Sprint("h", i), Incarnation: 1, Seq: seq, Weight: 100, Resources: loadinfo.UnknownResources,
+		r := reports.Report{
+			ID: fmt.Sprint("h", i), Incarnation: 1, Seq: seq, Weight: 100, Resources: reports.UnknownResources,
 			Frontends: []netip.Addr{v4(i), v6(i)},
 		}
 		if change != nil {
@@ -185,10 +185,10 @@ func TestInvalidQueries(t *testing.T) {
 
 // No record appears twice, however many hosts share a frontend.
 func TestNoRecordTwice(t *testing.T) {
-	b := newTable(t, 4, func(i int, r *loadinfo.Report) {
+	b := newTable(t, 4, func(i int, r *reports.Report) {
 		r.Frontends = []netip.Addr{v4(1), v4(1), v6(1), netip.MustParseAddr("2001:db8:1::")}
 	})
-	require.NoError(t, b.SetSelf(loadinfo.Self{
+	require.NoError(t, b.SetSelf(reports.Self{
 		ID: "h0", Incarnation: 1, Frontends: []netip.Addr{v4(0), v4(0), netip.AddrFrom16(v4(0).As16()), v6(0), v6(0)},
 	}))
 	s := server(t, Config{Table: b, Weighted: true})
@@ -251,32 +251,32 @@ func TestSizes(t *testing.T) {
 func TestWhichHostsAreListed(t *testing.T) {
 	for _, tt := range []struct {
 		name   string
-		self   loadinfo.State
-		change func(i int, r *loadinfo.Report)
+		self   reports.State
+		change func(i int, r *reports.Report)
 		after  time.Duration
 		want   string
 	}{
-		{"all are up", loadinfo.Up, nil, 0, "0 1 2 3"},
-		{"one drains", loadinfo.Up, func(i int, r *loadinfo.Report) {
+		{"all are up", reports.Up, nil, 0, "0 1 2 3"},
+		{"one drains", reports.Up, func(i int, r *reports.Report) {
 			if i == 2 {
-				r.State = loadinfo.Draining
+				r.State = reports.Draining
 			}
 		}, 0, "0 1 3"},
-		{"one joins, one has no weight", loadinfo.Up, func(i int, r *loadinfo.Report) {
+		{"one joins, one has no weight", reports.Up, func(i int, r *reports.Report) {
 			if i == 2 {
-				r.State = loadinfo.Joining
+				r.State = reports.Joining
 			} else if i == 3 {
 				r.Weight = 0
 			}
 		}, 0, "0 1"},
-		{"peers are down", loadinfo.Up, nil, time.Minute, "0"},
-		{"this host drains and all peers are stale", loadinfo.Draining, nil, 2 * time.Second, "1 2 3"},
-		{"nobody is up yet", loadinfo.Joining, func(_ int, r *loadinfo.Report) { r.State = loadinfo.Joining }, 0, "0 1 2 3"},
-		{"everybody drains", loadinfo.Draining, func(_ int, r *loadinfo.Report) { r.State = loadinfo.Draining }, 0, ""},
+		{"peers are down", reports.Up, nil, time.Minute, "0"},
+		{"this host drains and all peers are stale", reports.Draining, nil, 2 * time.Second, "1 2 3"},
+		{"nobody is up yet", reports.Joining, func(_ int, r *reports.Report) { r.State = reports.Joining }, 0, "0 1 2 3"},
+		{"everybody drains", reports.Draining, func(_ int, r *reports.Report) { r.State = reports.Draining }, 0, ""},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				b := newTableWithPeriod(t, loadinfo.DefaultPeriod, 4, tt.change)
+				b := newTableWithPeriod(t, reports.DefaultPeriod, 4, tt.change)
 				b.SetState(tt.self)
 				s := server(t, Config{Table: b})
 				<-time.After(tt.after)
@@ -301,7 +301,7 @@ func TestWhichHostsAreListed(t *testing.T) {
 // resolvers one TTL later.
 func TestGoneWithinDetection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		b := newTableWithPeriod(t, loadinfo.DefaultPeriod, 3, nil)
+		b := newTableWithPeriod(t, reports.DefaultPeriod, 3, nil)
 		s := server(t, Config{Table: b})
 		names := func() string { return strings.Join(addrs(exchange(t, s, newQuery(zone, dns.TypeA), byTCP)), " ") }
 		require.Equal(t, "198.51.100.0 198.51.100.1 198.51.100.2", names())
@@ -312,7 +312,7 @@ func TestGoneWithinDetection(t *testing.T) {
 			require.Less(t, seq, uint64(3+17), "three periods and a tenth of a second")
 		}
 		require.Equal(t, "198.51.100.0 198.51.100.1", names())
-		b.SetState(loadinfo.Draining)
+		b.SetState(reports.Draining)
 		<-time.After(maxViewAge)
 		require.Equal(t, "198.51.100.1", names())
 	})
@@ -345,15 +345,15 @@ func (c *cache) lookup(t *testing.T, s *Server) []string {
 func TestGoneWithinTTLAndDetection(t *testing.T) {
 	const ttl, step, caches = 2 * time.Second, 10 * time.Millisecond, 20
 	for name, tt := range map[string]struct {
-		state    loadinfo.State // of the last report
+		state    reports.State // of the last report
 		detected time.Duration
 	}{
-		"dead":   {loadinfo.Up, 3 * loadinfo.DefaultPeriod},
-		"drains": {loadinfo.Draining, 0},
+		"dead":   {reports.Up, 3 * reports.DefaultPeriod},
+		"drains": {reports.Draining, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				b := newTableWithPeriod(t, loadinfo.DefaultPeriod, 3, nil)
+				b := newTableWithPeriod(t, reports.DefaultPeriod, 3, nil)
 				s := server(t, Config{Table: b, TTL: ttl})
 				resolvers := make([]cache, caches)
 				for i := range resolvers { // they ask one after another, spread over a TTL
@@ -361,7 +361,7 @@ func TestGoneWithinTTLAndDetection(t *testing.T) {
 					<-time.After(ttl / caches)
 					receiveReports(t, b, 3, uint64(2+i), nil)
 				}
-				receiveReports(t, b, 3, 100, func(i int, r *loadinfo.Report) {
+				receiveReports(t, b, 3, 100, func(i int, r *reports.Report) {
 					if i == 2 {
 						r.State = tt.state
 					}
@@ -386,8 +386,8 @@ func TestGoneWithinTTLAndDetection(t *testing.T) {
 }
 
 func TestNoAddressOfTheFamily(t *testing.T) {
-	b := loadinfo.NewTable(loadinfo.TableConfig{})
-	require.NoError(t, b.SetSelf(loadinfo.Self{ID: "h0", Frontends: []netip.Addr{v4(1)}}))
+	b := reports.NewTable(reports.TableConfig{})
+	require.NoError(t, b.SetSelf(reports.Self{ID: "h0", Frontends: []netip.Addr{v4(1)}}))
 	m := exchange(t, server(t, Config{Table: b}), newQuery(zone, dns.TypeAAAA), byUDP)
 	require.Equal(t, dns.RcodeSuccess, m.Rcode)
 	require.Empty(t, m.Answer)
@@ -409,7 +409,7 @@ func chiSquare(counts map[string]int, share func(addr string) float64) (x float6
 
 func TestSpread(t *testing.T) {
 	const hosts, queries = 10, 1000
-	weight := func(i int, r *loadinfo.Report) { r.Weight = uint16(10 * i) } // h0 has 100
+	weight := func(i int, r *reports.Report) { r.Weight = uint16(10 * i) } // h0 has 100
 	for name, tt := range map[string]struct {
 		cfg   Config
 		share func(addr string) float64
@@ -476,7 +476,7 @@ func TestLimit(t *testing.T) {
 }
 
 func TestConfigErrors(t *testing.T) {
-	good := func() Config { return Config{Table: loadinfo.NewTable(loadinfo.TableConfig{}), Name: "a.example"} }
+	good := func() Config { return Config{Table: reports.NewTable(reports.TableConfig{}), Name: "a.example"} }
 	_, err := New(good())
 	require.NoError(t, err)
 	for want, change := range map[string]func(c *Config){

@@ -11,7 +11,7 @@ import (
 	"github.com/miekg/dns"
 
 	"github.com/carom-dpr/carom/internal/packet/subnet"
-	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // view has the records of all hosts that answers may include, at one moment. It is
@@ -54,7 +54,7 @@ func (s *Server) currentView(now time.Time) *view {
 func (s *Server) buildView(now time.Time) *view {
 	v := &view{made: now, index: map[netip.Addr]int{}, ttl: s.ttl()}
 	members := s.cfg.Table.Members(now)
-	best := loadinfo.Draining // the best state of any host; hosts in worse states are left out
+	best := reports.Draining // the best state of any host; hosts in worse states are left out
 	for _, m := range members {
 		if isListable(m) && rank(m.State) < rank(best) {
 			best = m.State
@@ -64,24 +64,24 @@ func (s *Server) buildView(now time.Time) *view {
 		}
 	}
 	for _, m := range members {
-		if isListable(m) && m.State == best && best != loadinfo.Draining {
+		if isListable(m) && m.State == best && best != reports.Draining {
 			v.add(m, s.zone)
 		}
 	}
 	return v
 }
 
-func isListable(m loadinfo.Member) bool { return m.Weight > 0 && len(m.Frontends) > 0 }
+func isListable(m reports.Member) bool { return m.Weight > 0 && len(m.Frontends) > 0 }
 
 // rank orders the states in which answers may include a host. Draining stands for all other
 // states.
-func rank(s loadinfo.State) int {
+func rank(s reports.State) int {
 	switch s {
-	case loadinfo.Up:
+	case reports.Up:
 		return 0
-	case loadinfo.Stale:
+	case reports.Stale:
 		return 1
-	case loadinfo.Joining:
+	case reports.Joining:
 		return 2
 	}
 	return 3
@@ -89,7 +89,7 @@ func rank(s loadinfo.State) int {
 
 // add adds a host. If several hosts share a frontend, it has the weight of all, since a set of records must
 // not contain one twice (RFC 2181, section 5).
-func (v *view) add(m loadinfo.Member, zone string) {
+func (v *view) add(m reports.Member, zone string) {
 	for _, a := range uniqueAddrs(m.Frontends) {
 		list := &v.v6
 		if a.Is4() {

@@ -1,0 +1,39 @@
+// Package gossip relays the reports of package reports from host to host, for clusters that span several
+// broadcast domains.
+//
+// A [Gossip] replaces a [loadinfo.Broadcaster]; both are transports of a [loadinfo.Table]. It uses
+// hashicorp/memberlist to find the cluster's members: the SWIM protocol (Das, Gupta, Motivala, DSN 2002) with
+// Lifeguard's extensions (Dadgar, Phillips, Currey, 2017). Reports are piggybacked on its datagrams.
+//
+// # Dissemination
+//
+// Every host relays the latest report of each host that its table accepted. Ten times a second it sends a
+// datagram with as many of them as fit to each of three random hosts. Reports that it has sent the fewest times
+// go first, and of those the youngest. Each report is sent 4 times in a cluster of up to 9 hosts, and 4 times
+// more for each factor of ten. A report which says that its host drains goes before all others, and is sent 8
+// times more, since it may be the host's last.
+//
+// Half of each datagram is reserved for reports, so that even a storm of joins and leaves does not delay them.
+// Only reports longer than that half have to wait. Each report is sent with its age. Ages add up from hop to
+// hop, so clocks need not agree. About every half minute, pairs of hosts exchange their full state over TCP.
+//
+// The rate at which a host sends is limited. So the time between two reports of a host grows with the cluster,
+// and reports state it: 0.5 s for up to some 70 hosts, 6 s for a thousand. For larger clusters raise MaxRate,
+// or do not let every host report.
+//
+// # Membership
+//
+// When SWIM finds a host dead, the table marks it as Down at once, if it has not timed out already. A member's
+// name consists of the host's ID and incarnation. So a restarted host is a new member, and does not conflict
+// with its earlier incarnations, at the same or another address. Seeds are retried for ever, and so are the
+// addresses of hosts that died without leaving. After a network partition, however long, the sides find each
+// other again. A host that stops announces it, and is Down in all tables within a second.
+//
+// # Security
+//
+// All datagrams and streams are encrypted with AES-256-GCM, under keys derived from the
+// keyring and the cluster's name. A host with a key is trusted with all that it relays. A stream begins with a
+// cheap proof that its caller has the key. Until then it gets no response from memberlist, and none of the 32 places
+// for streams. Nothing is decoded before it is decrypted, memory is allocated only as bytes arrive, and a stream may be
+// no longer than a cluster of [loadinfo.TableConfig.MaxHosts] needs.
+package gossip

@@ -1,0 +1,61 @@
+package reports
+
+import (
+	"log/slog"
+	"maps"
+	"net/netip"
+	"slices"
+	"time"
+)
+
+// An IgnoredHost is a host whose reports arrive, but are ignored. That is no fault, since clusters may share
+// a network. But it may explain why a host has no peers.
+type IgnoredHost struct {
+	// Addr is its address, which is not verified.
+	Addr netip.Addr
+	// Reason matches ErrCluster, ErrKey, ErrTag or ErrVersion.
+	Reason error
+
+	lastSeen time.Time
+}
+
+const (
+	// maxIgnored limits the memory and the log, since anybody can send from any number of addresses.
+	maxIgnored = 64
+	// ignoredTTL is how long an ignored host is remembered after its last report.
+	ignoredTTL = time.Minute
+)
+
+// RecordIgnored is called by a [Transport] that ignores a report from an address; see [IgnoredHost] for the
+// reasons. It logs each host once, however long that goes on sending. While 64 hosts are remembered, further
+// ones are neither recorded nor logged.
+func (t *Table) RecordIgnored(addr netip.Addr, reason error, now time.Time, log *slog.Logger) {
+	if t.storeIgnored(IgnoredHost{addr.Unmap(), reason, now}) {
+		log.Info("a host of another cluster is ignored", "event", "host-foreign", "from", addr.Unmap(), "err", reason)
+	}
+}
+
+func (t *Table) storeIgnored(h IgnoredHost) (isNew bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.expireIgnored(h.lastSeen)
+	_, known := t.ignored[h.Addr]
+	if !known && len(t.ignored) == maxIgnored {
+		return false
+	}
+	t.ignored[h.Addr] = h
+	return !known
+}
+
+func (t *Table) expireIgnored(now time.Time) {
+	maps.DeleteFunc(t.ignored, func(_ netip.Addr, h IgnoredHost) bool { return age(h.lastSeen, now) >= ignoredTTL })
+}
+
+// IgnoredHosts returns up to 64 of the hosts that were ignored in the last minute and have not been accepted
+// since, in the order of their addresses.
+func (t *Table) IgnoredHosts(now time.Time) []IgnoredHost {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.expireIgnored(now)
+	return slices.SortedFunc(maps.Values(t.ignored), func(x, y IgnoredHost) int { return x.Addr.Compare(y.Addr) })
+}

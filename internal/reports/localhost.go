@@ -1,0 +1,92 @@
+package reports
+
+import (
+	"net/netip"
+	"time"
+
+	"github.com/carom-dpr/carom/lb"
+)
+
+// localHost describes this host in its own table.
+type localHost struct {
+	isSet       bool
+	cluster     ClusterID
+	id          string
+	incarnation uint64
+	node        netip.AddrPort
+	frontends   []netip.Addr
+	weight      uint16
+	state       State
+	resources   lb.Resources
+	named       []NamedResource
+	namedAt     time.Time // when named was set
+	takeovers   []HostHash
+	holdings    Holdings
+	services    []localService
+	seq         uint64
+}
+
+type localService struct {
+	name      string
+	id        ServiceID
+	conns     lb.Gauge
+	weight    uint16
+	healthy   bool
+	slow      bool
+	full      bool
+	connStats ConnStats
+	frontends []netip.Addr
+	upSince   time.Time // when it began to accept connections; zero if it does not
+}
+
+func (l *localHost) service(id ServiceID) *localService {
+	for i := range l.services {
+		if l.services[i].id == id {
+			return &l.services[i]
+		}
+	}
+	return nil
+}
+
+// updateUptimes starts or stops the uptime of each service, depending on whether it accepts connections.
+func (l *localHost) updateUptimes(now time.Time) {
+	for i := range l.services {
+		s := &l.services[i]
+		if accepting := l.state == Up && s.healthy && s.weight > 0; !accepting {
+			s.upSince = time.Time{}
+		} else if s.upSince.IsZero() {
+			s.upSince = now
+		}
+	}
+}
+
+// uptime returns how long the service has been accepting connections at now; at least 1 ns,
+// or 0 if it does not.
+func (s *localService) uptime(now time.Time) time.Duration {
+	if s.upSince.IsZero() {
+		return 0
+	}
+	return max(age(s.upSince, now), 1)
+}
+
+func (l *localHost) report(now time.Time) Report {
+	r := Report{
+		Cluster: l.cluster, ID: l.id, Incarnation: l.incarnation, Seq: l.seq, Weight: l.weight, State: l.state,
+		Node: l.node, Frontends: l.frontends, Resources: l.resources, Takeovers: l.takeovers, HoldingsVersion: l.holdings.Version,
+	}
+	for _, s := range l.services {
+		r.Services = append(r.Services, s.report(now))
+	}
+	for _, x := range l.named {
+		x.Age += age(l.namedAt, now)
+		r.NamedResources = append(r.NamedResources, x)
+	}
+	return r
+}
+
+func (s *localService) report(now time.Time) ServiceReport {
+	return ServiceReport{
+		ID: s.id, Conns: uint32(max(s.conns.Load(), 0)), Weight: s.weight, Healthy: s.healthy, Slow: s.slow,
+		Full: s.full, Frontends: s.frontends, Uptime: s.uptime(now), ConnStats: s.connStats,
+	}
+}

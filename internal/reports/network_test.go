@@ -1,0 +1,142 @@
+package reports
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/netip"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/lb"
+)
+
+// network is a broadcast domain in memory: datagrams to the address all go to every socket,
+// including the sender's.
+type network struct {
+	mu     sync.Mutex
+	socks  map[netip.AddrPort]*sock
+	drop   func(from, to netip.AddrPort) bool
+	onSend func(from netip.AddrPort, msg []byte) // sees each datagram sent
+}
+
+var broadcastAddr = netip.MustParseAddrPort("203.0.113.255:6082")
+
+type datagram struct {
+	from netip.AddrPort
+	data []byte
+}
+
+type sock struct {
+	net    *network
+	addr   netip.AddrPort
+	queue  chan datagram
+	closed chan struct{}
+	fail   chan error // errors for Read
+}
+
+func newNetwork() *network { return &network{socks: map[netip.AddrPort]*sock{}} }
+
+func (n *network) listen(i int) *sock {
+	s := &sock{
+		net: n, addr: netip.AddrPortFrom(node(i).Addr(), DefaultPort),
+		queue: make(chan datagram, 1024), closed: make(chan struct{}), fail: make(chan error, 1024),
+	}
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.socks[s.addr] = s
+	return s
+}
+
+func (s *sock) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
+	select {
+	case <-s.closed:
+		return 0, netip.AddrPort{}, net.ErrClosed
+	case err := <-s.fail:
+		return 0, netip.AddrPort{}, err
+	case d := <-s.queue:
+		return copy(b, d.data), d.from, nil
+	}
+}
+
+func (s *sock) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
+	s.net.mu.Lock()
+	defer s.net.mu.Unlock()
+	if s.net.onSend != nil {
+		s.net.onSend(s.addr, b)
+	}
+	reached := false
+	for addr, peer := range s.net.socks {
+		if to != broadcastAddr && to != addr {
+			continue
+		}
+		reached = true
+		if s.net.drop == nil || !s.net.drop(s.addr, addr) {
+			peer.queue <- datagram{s.addr, bytes.Clone(b)}
+		}
+	}
+	if !reached {
+		return 0, errors.New("no route to host")
+	}
+	return len(b), nil
+}
+
+func (s *sock) Close() error {
+	s.net.mu.Lock()
+	defer s.net.mu.Unlock()
+	if s.net.socks[s.addr] == s {
+		delete(s.net.socks, s.addr)
+	}
+	select {
+	case <-s.closed:
+	default:
+		close(s.closed)
+	}
+	return nil
+}
+
+// testHost is a running host.
+type testHost struct {
+	table       *Table
+	broadcaster *Broadcaster
+	conns       *atomic.Int32
+	stop        func()
+}
+
+// startHost starts host i of the network, which is named h<i> and serves www.
+func startHost(t *testing.T, n *network, i int, change func(*BroadcasterConfig)) *testHost {
+	t.Helper()
+	conns := new(atomic.Int32)
+	table := newTableFor(t, TableConfig{}, Self{
+		ID: fmt.Sprint("h", i), Node: node(i), Services: []LocalService{{Name: "www", Conns: lb.GaugeOf(conns)}},
+	})
+	cfg := BroadcasterConfig{Keys: oneKey, Table: table, Conn: n.listen(i), To: []netip.AddrPort{broadcastAddr}, Logger: slog.New(slog.DiscardHandler)}
+	if change != nil {
+		change(&cfg)
+	}
+	broadcaster, err := NewBroadcaster(cfg)
+	require.NoError(t, err)
+	ctx, cancel := context.WithCancel(t.Context())
+	done := make(chan error, 1)
+	go func() { done <- broadcaster.Run(ctx) }()
+	return &testHost{table, broadcaster, conns, func() {
+		cancel()
+		require.NoError(t, <-done)
+	}}
+}
+
+func (s *testHost) states() string { return states(s.table, time.Now()) }
+
+// advance lets d of the bubble's time go by.
+func advance(d time.Duration) {
+	<-time.After(d)
+	synctest.Wait()
+}

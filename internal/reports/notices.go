@@ -1,0 +1,187 @@
+package reports
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/lb"
+)
+
+// NoticesConfig configures Notices. Zero fields take the defaults stated.
+type NoticesConfig struct {
+	// ID is this host's, as in Self. Required.
+	ID string
+	// Incarnation must rise with each restart, as in Self. Required.
+	Incarnation uint64
+	// Period scales all times; 0 means DefaultPeriod. A watch is renewed every two periods, and expires after
+	// five. In a period, a watcher gets at most 250 notices about a service, apart from a burst of 64.
+	Period time.Duration
+	// Keys tag the messages. Required.
+	Keys *Keyring
+	// Send sends messages, without blocking. It must neither keep them nor call the Notices. Required.
+	Send func([]Message)
+	// Poll passes the notices that have arrived to Receive, without blocking. It returns false if some were
+	// lost because a buffer was full. It is called before a policy chooses. Leave it nil if Receive gets
+	// notices as they arrive.
+	Poll func() (complete bool)
+	// ArmNotify is called with true before Notify reads this host's counts. It brings them up to date, and
+	// arranges for one call of Notify when one of them next changes. With false it cancels that. It must not
+	// call the Notices itself. Leave it nil if Notify is called after every change.
+	ArmNotify func(on bool)
+	// Now is the clock; nil means time.Now.
+	Now func() time.Time
+}
+
+// A Message is an outgoing watch or notice. Each is one datagram of at most 60 bytes.
+type Message struct {
+	// To is the ID of the peer.
+	To string
+	// Data is the datagram's payload.
+	Data []byte
+	// Deferrable says that the peer needs the message only for its next choice, so the message need not wake
+	// it.
+	Deferrable bool
+}
+
+// Notices keep the counts of a few peers fresh between reports. An entry host sends a watch, which is a
+// subscription with a lease, to about eight peers, and to more if it redirects more. Each peer responds with
+// a notice of its count, and sends another whenever that has changed by [lb.NoticeStep]. A lost message is
+// replaced by the next one. While no connections arrive, nothing is sent.
+//
+// Call SetServices first. Then call Attach for each new snapshot, Receive for each datagram, and Notify when
+// a count has changed.
+//
+// Notices start no goroutine and do no I/O of their own. Several goroutines may call the methods at once, and
+// none blocks for longer than Send and Poll take.
+type Notices struct {
+	cfg      NoticesConfig
+	self     HostHash
+	epoch    time.Time // the zero of all times below
+	keys     atomic.Pointer[Keyring]
+	lastPoll atomic.Int64 // when Poll was last called
+
+	mu          sync.Mutex
+	watching    map[ServiceID]*watchList
+	published   map[ServiceID]*publication
+	seq         uint64
+	burstFullAt time.Duration // when Notify has its whole burst again
+	out         []Message
+	buf         []byte // of out
+	stats       NoticeStats
+}
+
+// NoticeStats count the messages of Notices.
+type NoticeStats struct {
+	// SentWatches and SentNotices count what was passed to Send.
+	SentWatches, SentNotices uint64
+	// Watches and Notices count what was received and accepted.
+	Watches, Notices uint64
+	// Invalid counts messages that were damaged or forged, or were meant for another host.
+	Invalid uint64
+	// Replayed counts messages that were not newer than an earlier one.
+	Replayed uint64
+	// Unwanted counts notices for an expired watch, and watches of services that this host does not have.
+	Unwanted uint64
+}
+
+// NewNotices returns Notices that watch nobody yet. An error names the field.
+func NewNotices(cfg NoticesConfig) (*Notices, error) {
+	switch {
+	case cfg.ID == "" || cfg.Incarnation == 0:
+		return nil, errors.New("loadinfo: NoticesConfig.ID or Incarnation is missing: give those of this host's reports")
+	case cfg.Keys == nil:
+		return nil, fmt.Errorf("loadinfo: NoticesConfig.Keys is nil: %w", errNoKeyring)
+	case cfg.Send == nil:
+		return nil, errors.New("loadinfo: NoticesConfig.Send is nil: give a function that sends datagrams to peers")
+	}
+	cfg.Period = durationOr(cfg.Period, DefaultPeriod)
+	if cfg.ArmNotify == nil {
+		cfg.ArmNotify = func(bool) {}
+	}
+	if cfg.Now == nil {
+		cfg.Now = time.Now
+	}
+	n := &Notices{
+		cfg: cfg, self: HashHost(cfg.ID), epoch: cfg.Now().Add(-time.Hour), // so that 0 is long ago
+		watching: map[ServiceID]*watchList{}, published: map[ServiceID]*publication{},
+	}
+	n.keys.Store(cfg.Keys)
+	return n, nil
+}
+
+func (n *Notices) now() time.Duration { return n.cfg.Now().Sub(n.epoch) }
+
+// renewInterval is the time between two watches, and lease how long each is valid. So one may be lost.
+func (n *Notices) renewInterval() time.Duration { return 2 * n.cfg.Period }
+func (n *Notices) lease() time.Duration         { return 5 * n.cfg.Period }
+
+// notifyInterval is the shortest average time between two reads of this host's counts.
+func (n *Notices) notifyInterval() time.Duration { return n.cfg.Period / 250 }
+
+// SetKeys replaces the keyring; see Keyring. Nil changes nothing.
+func (n *Notices) SetKeys(k *Keyring) { n.keys.Store(cmp.Or(k, n.keys.Load())) }
+
+// SetServices names this host's services, with the counts of their connections as in LocalService. The Notices forget
+// all other services.
+func (n *Notices) SetServices(conns map[string]lb.Gauge) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	watching, published := map[ServiceID]*watchList{}, map[ServiceID]*publication{}
+	for name, gauge := range conns {
+		id := HashService(name)
+		watching[id], published[id] = n.watching[id], n.published[id]
+		if published[id] == nil {
+			watching[id], published[id] = &watchList{Notices: n, service: id}, &publication{service: id}
+		}
+		published[id].conns = gauge
+	}
+	n.watching, n.published = watching, published
+}
+
+// Stats returns the counts so far.
+func (n *Notices) Stats() NoticeStats {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.stats
+}
+
+// Receive handles a message from the peer whose ID is from, and does not keep data. The caller must know the
+// sender as a member of the cluster. Bad messages are dropped and counted. If the result is true, a watch was
+// accepted: call Notify, which responds to it.
+func (n *Notices) Receive(from string, data []byte) (notify bool) {
+	m, err := parseNotice(data, n.keys.Load())
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	var count *uint64
+	switch {
+	case err != nil || m.from != HashHost(from) || m.to != n.self:
+		count = &n.stats.Invalid
+	case n.published[m.service] == nil:
+		count = &n.stats.Unwanted
+	case m.kind == kindWatch:
+		count = n.receiveWatch(from, &m)
+	default:
+		count = n.watching[m.service].receiveNotice(from, &m)
+	}
+	*count++
+	return count == &n.stats.Watches
+}
+
+// enqueue adds a message to those that flush sends. The caller holds mu.
+func (n *Notices) enqueue(to string, m notice) {
+	m.from, m.to = n.self, HashHost(to)
+	start := len(n.buf)
+	n.buf = m.appendTo(n.buf, n.keys.Load())
+	n.out = append(n.out, Message{To: to, Data: n.buf[start:], Deferrable: m.kind == kindNotice})
+}
+
+func (n *Notices) flush() {
+	if len(n.out) > 0 {
+		n.cfg.Send(n.out)
+	}
+	n.out, n.buf = n.out[:0], n.buf[:0]
+}

@@ -1,0 +1,272 @@
+package reports
+
+import (
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/lb"
+)
+
+// A noticeNet is hosts whose messages wait until the test delivers them.
+type noticeNet struct {
+	t     testing.TB
+	now   time.Time
+	hosts map[string]*noticeHost
+	sent  []message
+}
+
+type noticeHost struct {
+	*Notices
+	conns      atomic.Int32
+	armed      bool
+	overflowed bool
+}
+
+type message struct {
+	from, to string
+	data     []byte
+}
+
+func newNoticeNet(t testing.TB, count int) *noticeNet {
+	n := &noticeNet{t: t, now: time.Now(), hosts: map[string]*noticeHost{}}
+	for i := range count {
+		n.start(fmt.Sprint("h", i), 1, "the cluster's secret")
+	}
+	return n
+}
+
+func (n *noticeNet) start(id string, incarnation uint64, secret string) {
+	keys, err := NewKeyring(Key{ID: 1, Secret: []byte(secret)})
+	require.NoError(n.t, err)
+	h := new(noticeHost)
+	h.Notices, err = NewNotices(NoticesConfig{
+		ID: id, Incarnation: incarnation, Keys: keys, Now: func() time.Time { return n.now },
+		ArmNotify: func(on bool) { h.armed = on }, Poll: func() bool { return !h.overflowed },
+		Send: func(list []Message) {
+			for _, m := range list {
+				n.sent = append(n.sent, message{id, m.To, slices.Clone(m.Data)})
+			}
+		},
+	})
+	require.NoError(n.t, err)
+	h.SetServices(map[string]lb.Gauge{"www": lb.GaugeOf(&h.conns)})
+	n.hosts[id] = h
+}
+
+// snapshot returns h0's, in which every peer has reported 9 connections.
+func (n *noticeNet) snapshot(redirected int) *lb.Snapshot {
+	s := &lb.Snapshot{Hosts: []lb.Host{{ID: "h0", Weight: 1, Flags: lb.Local}}}
+	for i := 1; i < len(n.hosts); i++ {
+		s.Hosts = append(s.Hosts, lb.Host{ID: fmt.Sprint("h", i), Weight: 1, Conns: 9, Age: 1})
+	}
+	n.hosts["h0"].Attach("www", s, redirected)
+	return s
+}
+
+// take returns the waiting messages, which are then no longer delivered.
+func (n *noticeNet) take() (list []message) {
+	list, n.sent = n.sent, nil
+	return list
+}
+
+// deliver delivers messages, and those that they cause. It returns their number.
+func (n *noticeNet) deliver(list ...message) (count int) {
+	for ; len(list) > 0; list = n.take() {
+		for _, d := range list {
+			if count++; n.hosts[d.to].Receive(d.from, d.data) {
+				n.hosts[d.to].Notify()
+			}
+		}
+	}
+	return count
+}
+
+// dial is a new connection at h0, a moment later. It returns the number of messages that follow.
+func (n *noticeNet) dial(s *lb.Snapshot) int {
+	n.now = n.now.Add(time.Millisecond)
+	s.Watch()
+	return n.deliver(n.take()...)
+}
+
+// setConns changes h1's count, and returns what it sends.
+func (n *noticeNet) setConns(conns int32) []message {
+	h := n.hosts["h1"]
+	if h.conns.Store(conns); h.armed {
+		h.Notify()
+	}
+	return n.take()
+}
+
+// freshConns returns h1's fresh count, or -1.
+func freshConns(s *lb.Snapshot) int {
+	if conns, ok := s.Hosts[1].FreshConns(); ok {
+		return int(conns)
+	}
+	return -1
+}
+
+func TestNoticesFollowTheCountWhileClientsDial(t *testing.T) {
+	n := newNoticeNet(t, 2)
+	s := n.snapshot(0)
+	require.Empty(t, n.setConns(3), "nobody watches")
+	require.Equal(t, -1, freshConns(s))
+
+	require.Equal(t, 2, n.dial(s), "a watch and its notice")
+	require.Equal(t, 3, freshConns(s))
+	require.Zero(t, n.dial(s))
+	for _, step := range []struct{ conns, seen int }{{4, 4}, {0, 0}, {400, 400}, {409, 400}, {410, 410}} {
+		n.deliver(n.setConns(int32(step.conns))...)
+		require.Equal(t, step.seen, freshConns(s))
+	}
+
+	n.setConns(7) // this notice is lost
+	n.now = n.now.Add(2 * DefaultPeriod)
+	require.Equal(t, 2, n.dial(s), "the watch is renewed")
+	require.Equal(t, 7, freshConns(s))
+
+	n.now = n.now.Add(5 * DefaultPeriod)
+	require.Empty(t, n.setConns(1), "the watch has expired")
+	require.False(t, n.hosts["h1"].armed)
+	s.Watch()
+	require.Equal(t, -1, freshConns(s))
+}
+
+func TestNoticesHaveABoundedRate(t *testing.T) {
+	n := newNoticeNet(t, 2)
+	s := n.snapshot(0)
+	n.dial(s)
+	sent := 0
+	for i := range 10_000 {
+		n.now = n.now.Add(100 * time.Microsecond)
+		sent += n.deliver(n.setConns(int32(i % 7))...)
+	}
+	require.InDelta(t, 500, sent, 70, "in a second")
+
+	n.setConns(50)
+	require.Empty(t, n.setConns(60))
+	n.now = n.now.Add(n.hosts["h1"].Notify())
+	require.Zero(t, n.hosts["h1"].Notify())
+	n.deliver(n.take()...)
+	require.Equal(t, 60, freshConns(s), "the last change is sent late, and not lost")
+}
+
+func TestWatchedPeersGrowWithDemand(t *testing.T) {
+	n := newNoticeNet(t, 41)
+	watched := func(redirected int) int {
+		s := n.snapshot(redirected)
+		n.dial(s)
+		return len(slices.DeleteFunc(s.Hosts, func(h lb.Host) bool { _, ok := h.FreshConns(); return !ok }))
+	}
+	require.Equal(t, 8, watched(5))
+	require.Equal(t, 24, watched(30), "three hosts' worth")
+	require.Equal(t, 40, watched(1000))
+	n.now = n.now.Add(time.Minute)
+	require.Equal(t, 8, watched(0))
+}
+
+func TestBadNoticesAreDroppedAndCounted(t *testing.T) {
+	for name, tt := range map[string]struct {
+		attack func(n *noticeNet, watch, older, latest message)
+		at     string
+		want   NoticeStats
+	}{
+		"replayed":  {func(n *noticeNet, _, _, latest message) { n.deliver(latest) }, "h0", NoticeStats{Replayed: 1}},
+		"reordered": {func(n *noticeNet, _, older, _ message) { n.deliver(older) }, "h0", NoticeStats{Replayed: 1}},
+		"changed": {func(n *noticeNet, _, _, latest message) {
+			latest.data[39]++
+			n.deliver(latest)
+		}, "h0", NoticeStats{Invalid: 1}},
+		"cut": {func(n *noticeNet, _, _, latest message) {
+			n.deliver(message{"h1", "h0", latest.data[:50]}, message{"h1", "h0", latest.data[:9]})
+		}, "h0", NoticeStats{Invalid: 2}},
+		"in another's name": {func(n *noticeNet, _, older, _ message) { n.deliver(message{"h2", "h0", older.data}) }, "h0", NoticeStats{Invalid: 1}},
+		"to another host":   {func(n *noticeNet, watch, _, _ message) { n.deliver(message{"h0", "h2", watch.data}) }, "h2", NoticeStats{Invalid: 1}},
+		"with another key": {func(n *noticeNet, watch, _, _ message) {
+			n.start("h1", 2, "the secret of a stranger")
+			n.deliver(watch)
+		}, "h1", NoticeStats{Invalid: 1}},
+		"a replayed watch": {func(n *noticeNet, watch, _, _ message) { n.deliver(watch) }, "h1", NoticeStats{Replayed: 1}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			n := newNoticeNet(t, 3)
+			s := n.snapshot(0)
+			s.Watch()
+			watches := n.take()
+			n.deliver(watches...)
+			older, latest := n.setConns(1)[0], n.setConns(2)[0]
+			n.deliver(latest)
+
+			tt.attack(n, watches[slices.IndexFunc(watches, func(d message) bool { return d.to == "h1" })], older, latest)
+			require.Equal(t, 2, freshConns(s))
+			got := n.hosts[tt.at].Stats()
+			require.Equal(t, tt.want, NoticeStats{Invalid: got.Invalid, Replayed: got.Replayed, Unwanted: got.Unwanted})
+		})
+	}
+}
+
+func TestNoticesThatHaveWaitedAreNotFresh(t *testing.T) {
+	for name, meanwhile := range map[string]func(n *noticeNet){
+		"longer than the watch": func(n *noticeNet) { n.now = n.now.Add(5 * DefaultPeriod) },
+		"across a restart":      func(n *noticeNet) { n.start("h0", 2, "the cluster's secret") },
+	} {
+		t.Run(name, func(t *testing.T) {
+			n := newNoticeNet(t, 2)
+			n.dial(n.snapshot(0))
+			held := n.setConns(1)
+			meanwhile(n)
+			s := n.snapshot(0)
+			n.now = n.now.Add(time.Millisecond)
+			s.Watch()
+			n.take()
+			n.deliver(held...)
+			require.Equal(t, -1, freshConns(s))
+			require.EqualValues(t, 1, n.hosts["h0"].Stats().Unwanted)
+		})
+	}
+}
+
+func TestNoticesGoOnAfterARestart(t *testing.T) {
+	for _, id := range []string{"h0", "h1"} {
+		for _, incarnation := range []uint64{1, 9} { // the clock may have gone back
+			n := newNoticeNet(t, 2)
+			n.start(id, 5, "the cluster's secret")
+			n.dial(n.snapshot(0))
+			n.deliver(n.setConns(1)...)
+			n.start(id, incarnation, "the cluster's secret")
+			n.hosts["h1"].conns.Store(4)
+			n.now = n.now.Add(5 * DefaultPeriod)
+			s := n.snapshot(0)
+			n.dial(s)
+			require.Equal(t, 4, freshConns(s), "%s with incarnation %d", id, incarnation)
+		}
+	}
+}
+
+// A full socket keeps the old notices, and drops the new ones.
+func TestOverflowRestartsWatches(t *testing.T) {
+	n := newNoticeNet(t, 2)
+	s := n.snapshot(0)
+	n.dial(s)
+	n.setConns(5)
+	n.hosts["h0"].overflowed = true
+	n.now = n.now.Add(time.Millisecond)
+	s.Watch()
+	require.Equal(t, -1, freshConns(s))
+	n.deliver(n.take()...)
+	require.Equal(t, 5, freshConns(s))
+}
+
+func FuzzNotice(f *testing.F) {
+	m := notice{kind: kindNotice, from: 1, to: 2, service: 3, incarnation: 4, watchTime: 5, seq: 6, conns: 7}
+	f.Add(m.appendTo(nil, oneKey))
+	f.Fuzz(func(t *testing.T, b []byte) {
+		if m, err := parseNotice(b, oneKey); err == nil {
+			require.Equal(t, b, m.appendTo(nil, oneKey))
+		}
+	})
+}

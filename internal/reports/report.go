@@ -1,0 +1,285 @@
+package reports
+
+import (
+	"crypto/sha256"
+	"encoding/binary"
+	"fmt"
+	"hash/fnv"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/carom-dpr/carom/lb"
+)
+
+// A Report is what a host says about itself at one moment. It has no timestamp; the receiver knows when it
+// arrived.
+type Report struct {
+	// Cluster is the hash of the name of the host's cluster.
+	Cluster ClusterID
+	// ID identifies the host; see ValidID.
+	ID string
+	// Incarnation is higher after each restart of the host.
+	Incarnation uint64
+	// Seq orders the reports of one incarnation.
+	Seq uint64
+	// Weight is the capacity of the host relative to others. It is only informative;
+	// policies use the weight of each service.
+	Weight uint16
+	// State is Up, Joining or Draining.
+	State State
+	// Final says that the sender ends with this report. Its State is then Draining.
+	Final bool
+	// Node is the address of the host's tunnel. The zero AddrPort means that it has none.
+	Node netip.AddrPort
+	// Frontends lists the addresses that clients dial at this host: at most MaxFrontends.
+	Frontends []netip.Addr
+	// Takeovers lists the unreachable hosts whose addresses this one has taken over: at most 8.
+	Takeovers []HostHash
+	// HoldingsVersion is the Version of the host's [Holdings]. 0 means that it holds every object.
+	HoldingsVersion uint32
+	// Period is the time until the sender's next regular report, give or take a tenth. Receivers scale their
+	// timeouts by it. 0 means the receiver's own period.
+	Period time.Duration
+	// Resources are the used shares of the host's resources.
+	Resources lb.Resources
+	// NamedResources lists more resources, each once: at most MaxNamedResources.
+	NamedResources []NamedResource
+	// Services lists the services that the host serves, each once: at most
+	// MaxServices.
+	Services []ServiceReport
+}
+
+// A ServiceReport is what a host says about one of its services.
+type ServiceReport struct {
+	// ID is the hash of the service's name.
+	ID ServiceID
+	// Conns is the number of established connections that the host serves.
+	Conns uint32
+	// Weight is the host's relative capacity for this service; 0 means no new connections.
+	Weight uint16
+	// Healthy says that the server passes its health check.
+	Healthy bool
+	// Slow says that the health check times out. If the server is still Healthy, only the last one or two
+	// checks did. If it is not, it may merely be busy.
+	Slow bool
+	// Full says that the host cannot track more flows, for example because its flow table is full. Peers must
+	// redirect none to it.
+	Full bool
+	// Frontends lists those of Report.Frontends at which the host offers the service, in the order of its
+	// configuration. Two hosts' addresses of the same family at the same position are counterparts. If the
+	// host does not have an address at present, the unspecified address of that family stands in its place.
+	Frontends []netip.Addr
+	// Uptime is how long the host has been accepting connections of the service without a
+	// break. 0 means unknown.
+	Uptime time.Duration
+	// ConnStats summarizes the server's recent connections.
+	ConnStats ConnStats
+}
+
+// ConnStats summarize a server's recent TCP connections, as its own host sees them. They are the input of
+// outlier ejection, which finds servers that accept connections but fail them.
+type ConnStats struct {
+	// Duration is the lower quartile of the connections' durations, or 0 if that is unknown.
+	Duration time.Duration
+	// ResponseBytes is the median length of the server's responses. It is 0 if a quarter of the connections
+	// get none, or if Duration is 0.
+	ResponseBytes uint32
+	// Ejection is 0, or why the host has ejected its server for a while: 1 the first time, when the clients
+	// may be at fault; later 2 if it does not respond, and 3 if it closes connections much too soon.
+	// Snapshots ignore it, since an entry host must not eject most hosts at once.
+	Ejection uint8
+}
+
+// equalExceptLoad reports whether two reports of a service differ at most in its load.
+func (s *ServiceReport) equalExceptLoad(o *ServiceReport) bool {
+	return s.ID == o.ID && s.Weight == o.Weight && s.Healthy == o.Healthy && s.Slow == o.Slow && s.ConnStats.Ejection == o.ConnStats.Ejection &&
+		s.Full == o.Full && slices.Equal(s.Frontends, o.Frontends)
+}
+
+// A NamedResource is what a host says about a resource beyond the four of lb.Resources,
+// such as an accept queue or a licence.
+type NamedResource struct {
+	// Name identifies the resource, in 1 to MaxResourceNameLen bytes of UTF-8. It must mean
+	// the same resource and unit on all hosts of a cluster.
+	Name string
+	// Used is the used share of the capacity, from 0 to 1; negative means unknown.
+	Used float32
+	// Capacity is the capacity in the resource's unit; 0 means unknown.
+	Capacity uint64
+	// Age is the age of the sample when the report was made.
+	Age time.Duration
+}
+
+// The limits of a report. Together they keep it below MaxReportLen.
+const (
+	// MaxIDLen is the longest ID, in bytes. A DNS label, of up to 63 bytes, fits.
+	MaxIDLen = 64
+	// MaxServices is the number of services of one host.
+	MaxServices = 32
+	// MaxNamedResources is the number of named resources.
+	MaxNamedResources = 8
+	// MaxResourceNameLen is the longest name of a resource, in bytes.
+	MaxResourceNameLen = 16
+	// MaxFrontends is the number of frontend addresses of one host.
+	MaxFrontends = 16
+	// maxTakeovers is the number of hosts that one host can report as taken over.
+	maxTakeovers = 8
+	// MaxReportLen is the longest encoded report, in bytes. With its headers it easily fits
+	// IPv6's smallest MTU, 1280 bytes.
+	MaxReportLen = 1200
+)
+
+// A ServiceID is the compact name of a service: the 32-bit FNV-1a hash of its name. It is
+// an error to set two names on one host that have the same hash.
+type ServiceID uint32
+
+// HashService returns the ID of the named service.
+func HashService(name string) ServiceID {
+	h := fnv.New32a()
+	h.Write([]byte(name))
+	return ServiceID(h.Sum32())
+}
+
+// A HostHash is the compact form of a host's ID: its 32-bit FNV-1a hash.
+type HostHash uint32
+
+// HashHost returns the compact form of a host's ID.
+func HashHost(id string) HostHash { return HostHash(HashService(id)) }
+
+// A ClusterID is the compact form of a cluster's name: the first 8 bytes of its SHA-256 hash, or 0 for a
+// cluster without a name.
+type ClusterID uint64
+
+// HashCluster returns the compact form of a cluster's name.
+func HashCluster(name string) ClusterID {
+	if name == "" {
+		return 0
+	}
+	sum := sha256.Sum256([]byte(name))
+	return ClusterID(binary.BigEndian.Uint64(sum[:]))
+}
+
+// State is the condition of a host. A host reports only the first three about itself; a table concludes the
+// others from the age of its last report.
+type State uint8
+
+const (
+	// Up: the host takes connections.
+	Up State = iota
+	// Joining: the host can be reached but does not accept connections yet.
+	Joining
+	// Draining: the host finishes the connections that it has.
+	Draining
+	// Stale: the last three reports have not arrived. The host gets no new connections.
+	Stale
+	// Down: the last ten have not arrived, or another failure detector has found the host dead. The host
+	// may still run without its router. Package dpr/node tells these cases apart: it calls a silent host unreachable
+	// if it does not respond to pings either, and dead once that has lasted so long that its connections are reset.
+	Down
+)
+
+// String returns the state's name in lower case.
+func (s State) String() string {
+	if s > Down {
+		return fmt.Sprintf("state %d", uint8(s))
+	}
+	return [...]string{"up", "joining", "draining", "stale", "down"}[s]
+}
+
+// UnknownResources is the value of Resources if nothing is known about them. Do not change it.
+var UnknownResources = lb.Resources{CPU: -1, Memory: -1, Disk: -1, Network: -1}
+
+// validate returns an error that names the field that is invalid.
+func (r *Report) validate() error {
+	switch {
+	case !ValidID(r.ID):
+		return fmt.Errorf("loadinfo: ID %q: want 1 to %d bytes of UTF-8 without control characters", r.ID, MaxIDLen)
+	case r.State > Draining:
+		return fmt.Errorf("loadinfo: State %v: a host reports up, joining or draining", r.State)
+	case r.Node.Addr().Zone() != "":
+		return fmt.Errorf("loadinfo: Node %v: a zone means nothing to other hosts", r.Node)
+	case len(r.Frontends) > MaxFrontends:
+		return fmt.Errorf("loadinfo: Frontends: %d addresses, at most %d fit", len(r.Frontends), MaxFrontends)
+	case len(r.Services) > MaxServices:
+		return fmt.Errorf("loadinfo: Services: %d services, at most %d fit", len(r.Services), MaxServices)
+	case len(r.Takeovers) > maxTakeovers:
+		return fmt.Errorf("loadinfo: Takeovers: %d hosts, at most %d fit", len(r.Takeovers), maxTakeovers)
+	case len(r.NamedResources) > MaxNamedResources:
+		return fmt.Errorf("loadinfo: NamedResources: %d resources, at most %d fit", len(r.NamedResources), MaxNamedResources)
+	}
+	for _, a := range r.Frontends {
+		if !a.IsValid() || a.Zone() != "" {
+			return fmt.Errorf("loadinfo: Frontends: %q is not an address that other hosts understand", a)
+		}
+	}
+	for i := range r.Services {
+		if id := r.Services[i].ID; r.service(id) != &r.Services[i] {
+			return fmt.Errorf("loadinfo: Services: %#x appears twice", uint32(id))
+		}
+	}
+	if err := r.validateFrontends(); err != nil {
+		return err
+	}
+	return validateNamedResources(r.NamedResources)
+}
+
+// validateFrontends checks the services' addresses. They must fit in the room that is left by fewer than
+// MaxServices and MaxFrontends.
+func (r *Report) validateFrontends() error {
+	room := (MaxServices-len(r.Services))*(serviceLen+uptimeLen+connStatsLen) + MaxFrontends*16
+	for _, a := range r.Frontends {
+		room -= a.Unmap().BitLen() / 8
+	}
+	length := 0
+	for i := range r.Services {
+		list := r.Services[i].Frontends
+		if len(list) > MaxFrontends {
+			return fmt.Errorf("loadinfo: Frontends: %d addresses, at most %d fit", len(list), MaxFrontends)
+		}
+		for _, a := range list {
+			if !a.IsUnspecified() && !slices.Contains(r.Frontends, a) {
+				return fmt.Errorf("loadinfo: Frontends: %v is not in Report.Frontends", a)
+			}
+		}
+		length += 1 + len(list)
+	}
+	const fieldHeads = 3 * 2
+	if length > len(r.Services) && length+fieldHeads > room {
+		return fmt.Errorf("loadinfo: Frontends: %d services with %d addresses in all do not fit in a report: use fewer of either",
+			len(r.Services), length-len(r.Services))
+	}
+	return nil
+}
+
+func validateNamedResources(list []NamedResource) error {
+	for i, x := range list {
+		if len(x.Name) == 0 || len(x.Name) > MaxResourceNameLen || !utf8.ValidString(x.Name) {
+			return fmt.Errorf("loadinfo: NamedResources: %q: want 1 to %d bytes of UTF-8", x.Name, MaxResourceNameLen)
+		}
+		if slices.ContainsFunc(list[:i], func(y NamedResource) bool { return y.Name == x.Name }) {
+			return fmt.Errorf("loadinfo: NamedResources: %q appears twice", x.Name)
+		}
+	}
+	return nil
+}
+
+// service returns the report's entry for one service, or nil.
+func (r *Report) service(id ServiceID) *ServiceReport {
+	for i := range r.Services {
+		if r.Services[i].ID == id {
+			return &r.Services[i]
+		}
+	}
+	return nil
+}
+
+// ValidID reports whether a host can have the ID: 1 to MaxIDLen bytes of UTF-8, without control characters or
+// those that change the direction of text. IDs reach terminals and logs, where these could forge lines.
+func ValidID(id string) bool {
+	isControl := func(r rune) bool { return unicode.In(r, unicode.Cc, unicode.Bidi_Control, unicode.Zl, unicode.Zp) }
+	return id != "" && len(id) <= MaxIDLen && utf8.ValidString(id) && !strings.ContainsFunc(id, isControl)
+}

@@ -1,0 +1,222 @@
+package reports
+
+import (
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/lb"
+)
+
+// Snapshot returns the state of one service at now, as policies see it: the hosts that offer it and are not
+// down, sorted by ID, this host included. If nobody offers the service, the snapshot has no hosts. Each call
+// makes a new snapshot, which belongs to the caller.
+//
+// From the first Snapshot of a service on, the table records the value of TableConfig.Live with each report.
+func (t *Table) Snapshot(service string, now time.Time) *lb.Snapshot {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	id := HashService(service)
+	t.trackService(id, service)
+	t.services[id] = trackedService{service, now}
+	t.self.updateUptimes(now)
+	s := &lb.Snapshot{Hosts: make([]lb.Host, 0, len(t.sorted)+1)}
+	local, pending := t.self.host(id, now)
+	counts := t.countLiveness(id, now)
+	for _, rec := range t.sorted {
+		if pending && local.ID < rec.report.ID {
+			s.Hosts, pending = append(s.Hosts, local), false
+		}
+		if reported := rec.report.service(id); reported != nil {
+			if state := t.serviceState(counts, rec, now); state != Down {
+				s.Hosts = append(s.Hosts, t.peerHost(rec, reported, counts.flags(rec.report.State, state), now))
+			}
+		}
+	}
+	if pending {
+		s.Hosts = append(s.Hosts, local)
+	}
+	s.MembersHash = lb.HashMembers(s.Hosts)
+	return s
+}
+
+// trackService records a service's name, and the live counters of the hosts that have already reported it.
+// Nothing can have been redirected to them yet, so the counters are the same as when the reports arrived.
+func (t *Table) trackService(id ServiceID, service string) {
+	if _, known := t.services[id]; known {
+		return
+	}
+	t.services[id] = trackedService{name: service}
+	for _, rec := range t.hosts {
+		if rec.report.service(id) != nil {
+			t.recordLive(rec, id)
+		}
+	}
+}
+
+func (t *Table) peerHost(rec *record, reported *ServiceReport, f lb.Flags, now time.Time) lb.Host {
+	c := rec.live[reported.ID]
+	if !reported.Healthy {
+		f |= lb.Unhealthy
+	}
+	return lb.Host{
+		ID:           rec.report.ID,
+		Addr:         rec.report.Node.Addr(),
+		Frontends:    reported.Frontends,
+		Weight:       reported.Weight,
+		Conns:        reported.Conns,
+		Load:         rec.report.Resources,
+		Age:          max(age(rec.lastReport, now), 1), // 0 would mean that it never gets old
+		Live:         c.gauge,
+		LiveAtReport: c.atReport,
+		Uptime:       rec.uptime(reported, now),
+		Objects:      rec.objects(reported.ID),
+		Flags:        f,
+	}
+}
+
+// uptime returns how long the host has been accepting connections, by its own report. If the host was down in
+// this table, it is no longer than the time since it came back.
+func (r *record) uptime(reported *ServiceReport, now time.Time) time.Duration {
+	since := reported.Uptime
+	if since > 0 {
+		since += age(r.lastReport, now)
+	}
+	if back := max(age(r.joinedAt, now), 1); r.rejoined && (since == 0 || back < since) {
+		return back
+	}
+	return since
+}
+
+// A Member is what the table knows about one host. Its slices belong to the table: do not change them.
+type Member struct {
+	// ID is the host's ID.
+	ID string
+	// Node is the address at which peers reach the host's tunnel.
+	Node netip.AddrPort
+	// Frontends lists the addresses that clients dial at the host.
+	Frontends []netip.Addr
+	// Takeovers lists the hosts whose addresses this one has taken over.
+	Takeovers []HostHash
+	// State is the state that the host reports or, if its reports have stopped, what the table concludes from
+	// that.
+	State State
+	// Reported is the state that the host last reported.
+	Reported State
+	// Final says that the host has shut down on purpose; see [Report].
+	Final bool
+	// Local is true for this host.
+	Local bool
+	// Incarnation is higher after each restart of the host.
+	Incarnation uint64
+	// Weight is the host's relative capacity; 0 drains it.
+	Weight uint16
+	// Age is the age of the last report, 0 for this host.
+	Age time.Duration
+	// OnTimeFor is how long the host's reports have been on time, that is, less than half a period late.
+	OnTimeFor time.Duration
+	// Period is the time between its reports; 0 means this host's own.
+	Period time.Duration
+	// Resources are the used shares of the host's resources.
+	Resources lb.Resources
+	// NamedResources lists further resources.
+	NamedResources []NamedResource
+	// Services lists what the host serves.
+	Services []ServiceReport
+}
+
+// Members returns all hosts that the table has not forgotten, sorted by ID, including this
+// host and those that are down.
+func (t *Table) Members(now time.Time) []Member {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.self.updateUptimes(now)
+	list := make([]Member, 0, len(t.sorted)+1)
+	byService := t.byService(now)
+	for _, rec := range t.sorted {
+		list = append(list, rec.member(t.overallState(rec, byService, now), now))
+	}
+	if t.self.isSet {
+		local := record{report: t.self.report(now), lastReport: now, onTimeSince: now}
+		m := local.member(local.report.State, now)
+		m.Local = true
+		at, _ := t.find(m.ID)
+		list = slices.Insert(list, at, m)
+	}
+	return list
+}
+
+// Member returns the entry of Members for another host, or the zero Member if the table
+// does not know it.
+func (t *Table) Member(id string, now time.Time) Member {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	rec := t.hosts[id]
+	if rec == nil {
+		return Member{}
+	}
+	byService := make(map[ServiceID]livenessCounts)
+	for i := range rec.report.Services {
+		service := rec.report.Services[i].ID
+		byService[service] = t.countLiveness(service, now)
+	}
+	return rec.member(t.overallState(rec, byService, now), now)
+}
+
+func (r *record) member(s State, now time.Time) Member {
+	reported := &r.report
+	return Member{
+		ID: reported.ID, Node: reported.Node, Frontends: reported.Frontends, State: s, Reported: reported.State, Final: reported.Final,
+		Incarnation: reported.Incarnation, Weight: reported.Weight, Age: age(r.lastReport, now), OnTimeFor: age(r.onTimeSince, now), Period: reported.Period,
+		Resources: reported.Resources, NamedResources: reported.NamedResources, Services: reported.Services, Takeovers: reported.Takeovers,
+	}
+}
+
+// objects returns what the host holds of a service, as far as known: nil for everything.
+func (r *record) objects(id ServiceID) []uint64 {
+	switch {
+	case r.report.HoldingsVersion == 0:
+		return nil
+	case r.holdings.Version == 0:
+		return []uint64{} // nothing, until its holdings are fetched
+	}
+	return r.holdings.Objects[id]
+}
+
+// flags converts a host's reported state, and its state in the table, into the flags of a snapshot.
+func (c livenessCounts) flags(reported, state State) (f lb.Flags) {
+	if reported == Draining {
+		f = lb.Draining
+	}
+	if reported == Joining || state == Joining {
+		f |= lb.Unhealthy // it does not serve yet
+	}
+	if state == Stale && !c.inPanic() && !c.isEmpty() {
+		f |= lb.Stale
+	}
+	return f
+}
+
+// host returns this host as its own policies see it. Its count is always exact.
+func (l *localHost) host(id ServiceID, now time.Time) (lb.Host, bool) {
+	s := l.service(id)
+	if s == nil {
+		return lb.Host{}, false
+	}
+	reported := s.report(now)
+	h := lb.Host{
+		ID:        l.id,
+		Addr:      l.node.Addr(),
+		Frontends: s.frontends,
+		Weight:    s.weight,
+		Load:      l.resources,
+		Live:      s.conns,
+		Uptime:    reported.Uptime,
+		Objects:   l.holdings.Objects[id],
+		Flags:     lb.Local | livenessCounts{}.flags(l.state, l.state),
+	}
+	if !s.healthy {
+		h.Flags |= lb.Unhealthy
+	}
+	return h, true
+}

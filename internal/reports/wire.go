@@ -1,0 +1,591 @@
+package reports
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"math"
+	"math/bits"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/lb"
+)
+
+// The encoding of a report; all numbers are big-endian:
+//
+//	0   magic 0xca
+//	1   version 1
+//	2   key ID
+//	3   state, plus 0x80 in a final report
+//	4   length of the whole datagram, 2 bytes
+//	6   incarnation, 8 bytes
+//	14  weight, 2 bytes
+//	16  seq, a varint of up to 10 bytes
+//	    fields: type, length, value
+//	    tag: HMAC-SHA256 of all before it, cut to 16 bytes
+//
+// Inside a transport that authenticates by itself, a report has no tag, and its key ID is 0.
+//
+// A reader skips fields of types that it does not know, so a later release may add some
+// without a new version. The version defines how to find the fields and the tag; a reader
+// accepts only its own.
+const (
+	magic    = 0xca
+	version  = 1
+	fixedLen = 16 // bytes before seq
+	finalBit = 0x80
+)
+
+// The types of fields. A list longer than 255 bytes, the limit of a field, takes several.
+const (
+	fieldID               = 1  // the ID
+	fieldNode             = 2  // address of 4 or 16 bytes, port
+	fieldResources        = 3  // four shares of 2 bytes: CPU, memory, disk, network
+	fieldFrontends4       = 4  // addresses of 4 bytes
+	fieldFrontends6       = 5  // addresses of 16 bytes
+	fieldServices         = 6  // entries of serviceLen bytes
+	fieldUptime           = 7  // entries of uptimeLen bytes, in the order of the services
+	fieldPeriod           = 8  // milliseconds, as a quantity of 2 bytes
+	fieldNamed            = 9  // entries: length of the name, name, namedLen bytes
+	fieldTakeovers        = 10 // hashes of 4 bytes
+	fieldHoldings         = 11 // 4 bytes
+	fieldServiceFrontends = 12 // for each service a count, and as many indexes into the addresses of fields 4 and 5
+	fieldCluster          = 13 // 8 bytes; absent in a cluster without a name
+	fieldConnStats        = 14 // entries of connStatsLen bytes, in the order of the services
+)
+
+// The indexes of addresses that a host lacks.
+const (
+	absent4 = 0xfe
+	absent6 = 0xff
+)
+
+// The flags of a service.
+const (
+	flagHealthy = 1 << iota
+	flagFull
+	flagSlow
+
+	ejectionShift, ejectionMask = iota, 3 // ConnStats.Ejection takes the next two bits
+)
+
+// connStatsLen is the length of a service's ConnStats, in bytes: two quantities, microseconds and bytes.
+const connStatsLen = 2 + 2
+
+// serviceLen is the length of one service, in bytes: ID, connections, weight and a byte of
+// flags.
+const serviceLen = 4 + 4 + 2 + 1
+
+// uptimeLen is the length of one quantity: the milliseconds since the host began to accept a service's connections.
+const uptimeLen = 2
+
+// namedLen is the length of a resource after its name, in bytes: the used share, then the
+// capacity and the age in milliseconds as quantities.
+const namedLen = 2 + 2 + 2
+
+// The reasons why a datagram is not a report. Errors of ParseReport match one of these.
+var (
+	// ErrTruncated: the datagram is shorter or longer than it says.
+	ErrTruncated = errors.New("loadinfo: report truncated")
+	// ErrVersion: the datagram is not of this protocol, or of another version.
+	ErrVersion = errors.New("loadinfo: not a report of this version")
+	// ErrKey: the report is tagged with a key that the reader does not have.
+	ErrKey = errors.New("loadinfo: report under an unknown key")
+	// ErrTag: the report was changed on its way, or is forged.
+	ErrTag = errors.New("loadinfo: report with a wrong tag")
+	// ErrMalformed: the report arrived as it was sent, but cannot be understood.
+	ErrMalformed = errors.New("loadinfo: report malformed")
+)
+
+// Append appends the encoded report to b, tagged with the keyring's first key. If a field is invalid, it
+// returns b unchanged, and an error that names the field.
+func (r *Report) Append(b []byte, keys *Keyring) ([]byte, error) {
+	if keys == nil {
+		return b, fmt.Errorf("loadinfo: %w", errNoKeyring)
+	}
+	start := len(b)
+	b, err := r.appendBody(b, keys.sendID(), tagLen)
+	if err != nil {
+		return b, err
+	}
+	return keys.appendTag(b, keys.sendID(), b[start:]), nil
+}
+
+// AppendUntagged is Append without the tag, for a [Transport] that authenticates all its messages by itself.
+func (r *Report) AppendUntagged(b []byte) ([]byte, error) { return r.appendBody(b, 0, 0) }
+
+// appendBody appends all of a report that precedes a tag of so many bytes.
+func (r *Report) appendBody(b []byte, keyID uint8, tagBytes int) ([]byte, error) {
+	if err := r.validate(); err != nil {
+		return b, err
+	}
+	start := len(b)
+	b = append(b, magic, version, keyID, byte(r.State), 0, 0)
+	if r.Final {
+		b[start+3] |= finalBit
+	}
+	b = binary.BigEndian.AppendUint64(b, r.Incarnation)
+	b = binary.BigEndian.AppendUint16(b, r.Weight)
+	b = binary.AppendUvarint(b, r.Seq)
+	b = r.appendConnStats(r.appendFields(b))
+	binary.BigEndian.PutUint16(b[start+4:], uint16(len(b)-start+tagBytes))
+	return b, nil
+}
+
+func (r *Report) appendFields(b []byte) []byte {
+	b = appendField(b, fieldID, []byte(r.ID))
+	if r.Cluster != 0 {
+		b = binary.BigEndian.AppendUint64(append(b, fieldCluster, 8), uint64(r.Cluster))
+	}
+	if r.Period > 0 {
+		b = append(b, fieldPeriod, 2)
+		b = binary.BigEndian.AppendUint16(b, encodeTime(r.Period, time.Millisecond))
+	}
+	if r.Resources != UnknownResources {
+		b = append(b, fieldResources, 8)
+		for _, x := range []float32{r.Resources.CPU, r.Resources.Memory, r.Resources.Disk, r.Resources.Network} {
+			b = binary.BigEndian.AppendUint16(b, encodeShare(x))
+		}
+	}
+	b = r.appendServices(b)
+	if len(r.NamedResources) > 0 {
+		b = appendField(b, fieldNamed, appendNamed(nil, r.NamedResources))
+	}
+	if r.Node.IsValid() {
+		node := append(r.Node.Addr().Unmap().AsSlice(), byte(r.Node.Port()>>8), byte(r.Node.Port()))
+		b = appendField(b, fieldNode, node)
+	}
+	if r.HoldingsVersion != 0 {
+		b = binary.BigEndian.AppendUint32(append(b, fieldHoldings, 4), r.HoldingsVersion)
+	}
+	var hosts []byte
+	for _, id := range r.Takeovers {
+		hosts = binary.BigEndian.AppendUint32(hosts, uint32(id))
+	}
+	return r.appendServiceFrontends(r.appendFrontends(appendList(b, fieldTakeovers, hosts, 4)))
+}
+
+// appendConnStats appends the services' ConnStats, if any are known.
+func (r *Report) appendConnStats(b []byte) []byte {
+	if !slices.ContainsFunc(r.Services, func(s ServiceReport) bool { return s.ConnStats.Duration > 0 || s.ConnStats.ResponseBytes > 0 }) {
+		return b
+	}
+	var list []byte
+	for _, s := range r.Services {
+		list = binary.BigEndian.AppendUint16(list, encodeTime(s.ConnStats.Duration, time.Microsecond))
+		list = binary.BigEndian.AppendUint16(list, encodeQuantity(uint64(s.ConnStats.ResponseBytes)))
+	}
+	return appendList(b, fieldConnStats, list, connStatsLen)
+}
+
+// parseConnStats reads the services' ConnStats. They are present for all services or for none.
+func (r *Report) parseConnStats(v []byte) bool {
+	if len(v) != connStatsLen*len(r.Services) {
+		return len(v) == 0
+	}
+	for i := range r.Services {
+		c, w := &r.Services[i].ConnStats, v[i*connStatsLen:]
+		c.Duration = decodeTime(binary.BigEndian.Uint16(w), time.Microsecond)
+		c.ResponseBytes = uint32(min(decodeQuantity(binary.BigEndian.Uint16(w[2:])), math.MaxInt32+1))
+	}
+	return true
+}
+
+// appendServiceFrontends appends the services' addresses, if any has some.
+func (r *Report) appendServiceFrontends(b []byte) []byte {
+	onWire := slices.Clone(r.Frontends)
+	slices.SortStableFunc(onWire, func(a, b netip.Addr) int { return a.Unmap().BitLen() - b.Unmap().BitLen() })
+	var list []byte
+	for _, s := range r.Services {
+		list = append(list, byte(len(s.Frontends)))
+		for _, a := range s.Frontends {
+			switch a {
+			case netip.IPv4Unspecified():
+				list = append(list, absent4)
+			case netip.IPv6Unspecified():
+				list = append(list, absent6)
+			default:
+				list = append(list, byte(slices.Index(onWire, a)))
+			}
+		}
+	}
+	if len(list) == len(r.Services) {
+		return b
+	}
+	return appendList(b, fieldServiceFrontends, list, 1)
+}
+
+func (r *Report) appendFrontends(b []byte) []byte {
+	var v4, v6 []byte
+	for _, a := range r.Frontends {
+		a = a.Unmap()
+		if a.Is4() {
+			v4 = append(v4, a.AsSlice()...)
+		} else {
+			v6 = append(v6, a.AsSlice()...)
+		}
+	}
+	b = appendList(b, fieldFrontends4, v4, 4)
+	return appendList(b, fieldFrontends6, v6, 16)
+}
+
+// appendServices appends the services, and their Uptime if any is known.
+func (r *Report) appendServices(b []byte) []byte {
+	var services, uptimes []byte
+	anyUptime := false
+	for _, s := range r.Services {
+		services = appendService(services, s)
+		uptimes = binary.BigEndian.AppendUint16(uptimes, encodeTime(s.Uptime, time.Millisecond))
+		anyUptime = anyUptime || s.Uptime > 0
+	}
+	b = appendList(b, fieldServices, services, serviceLen)
+	if anyUptime {
+		b = appendList(b, fieldUptime, uptimes, uptimeLen)
+	}
+	return b
+}
+
+func appendNamed(b []byte, list []NamedResource) []byte {
+	for _, x := range list {
+		b = append(append(b, byte(len(x.Name))), x.Name...)
+		b = binary.BigEndian.AppendUint16(b, encodeShare(x.Used))
+		b = binary.BigEndian.AppendUint16(b, encodeQuantity(x.Capacity))
+		b = binary.BigEndian.AppendUint16(b, encodeTime(x.Age, time.Millisecond))
+	}
+	return b
+}
+
+func appendService(b []byte, s ServiceReport) []byte {
+	b = binary.BigEndian.AppendUint32(b, uint32(s.ID))
+	b = binary.BigEndian.AppendUint32(b, s.Conns)
+	b = binary.BigEndian.AppendUint16(b, s.Weight)
+	flags := s.ConnStats.Ejection & ejectionMask << ejectionShift
+	if s.Healthy {
+		flags |= flagHealthy
+	}
+	if s.Full {
+		flags |= flagFull
+	}
+	if s.Slow {
+		flags |= flagSlow
+	}
+	return append(b, flags)
+}
+
+func appendField(b []byte, kind byte, value []byte) []byte {
+	return append(append(b, kind, byte(len(value))), value...)
+}
+
+// appendList appends a list of items of the given size, in as many fields as necessary.
+func appendList(b []byte, kind byte, list []byte, size int) []byte {
+	room := 255 / size * size
+	for len(list) > 0 {
+		n := min(room, len(list))
+		b, list = appendField(b, kind, list[:n]), list[n:]
+	}
+	return b
+}
+
+// ParseReport decodes a datagram. It accepts only reports tagged with a key of the keyring. The report shares no
+// memory with b.
+func ParseReport(b []byte, keys *Keyring) (Report, error) {
+	if keys == nil {
+		return Report{}, fmt.Errorf("%w: %w", ErrKey, errNoKeyring)
+	}
+	if err := checkFrame(b, tagLen); err != nil {
+		return Report{}, err
+	}
+	body := b[:len(b)-tagLen]
+	if err := keys.verify(b[2], body, b[len(body):]); err != nil {
+		return Report{}, err
+	}
+	return parseBody(body)
+}
+
+// ParseUntagged decodes what [Report.AppendUntagged] has encoded. The caller must have authenticated it.
+func ParseUntagged(b []byte) (Report, error) {
+	if err := checkFrame(b, 0); err != nil {
+		return Report{}, err
+	}
+	return parseBody(b)
+}
+
+// checkFrame checks the version and the length of a report that ends in a tag of so many bytes.
+func checkFrame(b []byte, tagBytes int) error {
+	switch {
+	case len(b) < 2:
+		return ErrTruncated
+	case b[0] != magic || b[1] != version:
+		return ErrVersion
+	case len(b) < fixedLen+tagBytes || len(b) > MaxReportLen || int(binary.BigEndian.Uint16(b[4:])) != len(b):
+		return ErrTruncated
+	}
+	return nil
+}
+
+// claimedNode returns the node address that a datagram states, whatever its key and tag, or the zero Addr.
+// It is good only for naming the sender.
+func claimedNode(b []byte) netip.Addr {
+	if checkFrame(b, tagLen) != nil {
+		return netip.Addr{}
+	}
+	r, _ := parseBody(b[:len(b)-tagLen]) // what it has read before an error will do
+	return r.Node.Addr()
+}
+
+// parseBody decodes a report without its tag. The fixed part must be there.
+func parseBody(body []byte) (r Report, err error) {
+	r.State, r.Final, r.Resources = State(body[3]&^finalBit), body[3]&finalBit != 0, UnknownResources
+	r.Incarnation = binary.BigEndian.Uint64(body[6:])
+	r.Weight = binary.BigEndian.Uint16(body[14:])
+	seq, n := binary.Uvarint(body[fixedLen:])
+	if n <= 0 {
+		return r, fmt.Errorf("%w: seq", ErrMalformed)
+	}
+	r.Seq = seq
+	if err := r.parseFields(body[fixedLen+n:]); err != nil {
+		return r, err
+	}
+	if err := r.validate(); err != nil {
+		return r, fmt.Errorf("%w: %w", ErrMalformed, err)
+	}
+	return r, nil
+}
+
+func (r *Report) parseFields(b []byte) error {
+	var uptimes, frontends, connStats []byte
+	for len(b) > 0 {
+		if len(b) < 2 || len(b) < 2+int(b[1]) {
+			return fmt.Errorf("%w: a field reaches beyond the end", ErrMalformed)
+		}
+		kind, value := b[0], b[2:2+int(b[1])]
+		if !r.parseField(kind, value) {
+			return fmt.Errorf("%w: field %d of %d bytes", ErrMalformed, kind, len(value))
+		}
+		switch kind {
+		case fieldUptime:
+			uptimes = append(uptimes, value...)
+		case fieldConnStats:
+			connStats = append(connStats, value...)
+		case fieldServiceFrontends:
+			frontends = append(frontends, value...)
+		}
+		b = b[2+len(value):]
+	}
+	if !r.parseUptimes(uptimes) {
+		return fmt.Errorf("%w: uptimes of %d bytes on %d services", ErrMalformed, len(uptimes), len(r.Services))
+	}
+	if !r.parseConnStats(connStats) {
+		return fmt.Errorf("%w: connection statistics of %d bytes on %d services", ErrMalformed, len(connStats), len(r.Services))
+	}
+	if !r.parseServiceFrontends(frontends) {
+		return fmt.Errorf("%w: addresses of %d services in %d bytes", ErrMalformed, len(r.Services), len(frontends))
+	}
+	return nil
+}
+
+// parseServiceFrontends reads the services' addresses. They are present for all services or for none.
+func (r *Report) parseServiceFrontends(v []byte) bool {
+	if len(v) == 0 {
+		return true
+	}
+	for i := range r.Services {
+		if len(v) == 0 || len(v) <= int(v[0]) {
+			return false
+		}
+		s, end := &r.Services[i], 1+int(v[0])
+		for _, index := range v[1:end] {
+			switch {
+			case index == absent4:
+				s.Frontends = append(s.Frontends, netip.IPv4Unspecified())
+			case index == absent6:
+				s.Frontends = append(s.Frontends, netip.IPv6Unspecified())
+			case int(index) < len(r.Frontends):
+				s.Frontends = append(s.Frontends, r.Frontends[index])
+			default:
+				return false
+			}
+		}
+		v = v[end:]
+	}
+	return len(v) == 0
+}
+
+// parseField reports whether the field is valid. A field that must be unique is refused the
+// second time.
+func (r *Report) parseField(kind byte, v []byte) bool {
+	switch kind {
+	case fieldID:
+		isFirst := r.ID == ""
+		r.ID = string(v)
+		return isFirst
+	case fieldNode:
+		if r.Node.IsValid() || (len(v) != 6 && len(v) != 18) {
+			return false
+		}
+		addr, ok := parseAddr(v[:len(v)-2])
+		r.Node = netip.AddrPortFrom(addr, binary.BigEndian.Uint16(v[len(v)-2:]))
+		return ok
+	case fieldResources:
+		if len(v) < 8 {
+			return false
+		}
+		share := func(i int) float32 { return decodeShare(binary.BigEndian.Uint16(v[2*i:])) }
+		r.Resources = lb.Resources{CPU: share(0), Memory: share(1), Disk: share(2), Network: share(3)}
+		return true
+	case fieldFrontends4:
+		return r.parseFrontends(v, 4)
+	case fieldFrontends6:
+		return r.parseFrontends(v, 16)
+	case fieldServices:
+		return r.parseServices(v)
+	case fieldPeriod:
+		if len(v) != 2 {
+			return false
+		}
+		r.Period = decodeTime(binary.BigEndian.Uint16(v), time.Millisecond)
+		return true
+	case fieldNamed:
+		return r.parseNamed(v)
+	case fieldCluster:
+		if len(v) != 8 {
+			return false
+		}
+		r.Cluster = ClusterID(binary.BigEndian.Uint64(v))
+		return true
+	case fieldHoldings:
+		if len(v) != 4 {
+			return false
+		}
+		r.HoldingsVersion = binary.BigEndian.Uint32(v)
+		return true
+	case fieldTakeovers:
+		for ; len(v) >= 4; v = v[4:] {
+			r.Takeovers = append(r.Takeovers, HostHash(binary.BigEndian.Uint32(v)))
+		}
+		return len(v) == 0
+	}
+	return true
+}
+
+func (r *Report) parseFrontends(v []byte, size int) bool {
+	for ; len(v) >= size; v = v[size:] {
+		addr, ok := parseAddr(v[:size])
+		if !ok {
+			return false
+		}
+		r.Frontends = append(r.Frontends, addr)
+	}
+	return len(v) == 0
+}
+
+// parseAddr accepts 4 or 16 bytes. It refuses IPv4 addresses mapped into IPv6, so that each
+// address has one form.
+func parseAddr(v []byte) (netip.Addr, bool) {
+	addr, ok := netip.AddrFromSlice(v)
+	return addr, ok && !addr.Is4In6()
+}
+
+func (r *Report) parseServices(v []byte) bool {
+	for ; len(v) >= serviceLen; v = v[serviceLen:] {
+		r.Services = append(r.Services, ServiceReport{
+			ID:        ServiceID(binary.BigEndian.Uint32(v)),
+			Conns:     binary.BigEndian.Uint32(v[4:]),
+			Weight:    binary.BigEndian.Uint16(v[8:]),
+			Healthy:   v[10]&flagHealthy != 0,
+			ConnStats: ConnStats{Ejection: v[10] >> ejectionShift & ejectionMask},
+			Slow:      v[10]&flagSlow != 0,
+			Full:      v[10]&flagFull != 0,
+		})
+	}
+	return len(v) == 0
+}
+
+// parseUptimes reads the services' Uptime. It is present for all services or for none.
+func (r *Report) parseUptimes(v []byte) bool {
+	if len(v) == 0 {
+		return true
+	}
+	if len(v) != uptimeLen*len(r.Services) {
+		return false
+	}
+	for i := range r.Services {
+		r.Services[i].Uptime = decodeTime(binary.BigEndian.Uint16(v[i*uptimeLen:]), time.Millisecond)
+	}
+	return true
+}
+
+func (r *Report) parseNamed(v []byte) bool {
+	for len(v) > 0 {
+		name := 1 + int(v[0])
+		if len(v) < name+namedLen {
+			return false
+		}
+		x := v[name:]
+		r.NamedResources = append(r.NamedResources, NamedResource{
+			Name:     string(v[1:name]),
+			Used:     decodeShare(binary.BigEndian.Uint16(x)),
+			Capacity: decodeQuantity(binary.BigEndian.Uint16(x[2:])),
+			Age:      decodeTime(binary.BigEndian.Uint16(x[4:]), time.Millisecond),
+		})
+		v = x[namedLen:]
+	}
+	return true
+}
+
+// A share of a resource is encoded in 16 bits: 0 is none, 65534 all, 65535 unknown.
+const (
+	fullShare    = 65534
+	unknownShare = 65535
+)
+
+func encodeShare(x float32) uint16 {
+	if !(x >= 0) { // NaN too
+		return unknownShare
+	}
+	return uint16(math.Round(float64(min(x, 1)) * fullShare))
+}
+
+func decodeShare(n uint16) float32 {
+	if n == unknownShare {
+		return -1
+	}
+	return float32(n) / fullShare
+}
+
+// A quantity is encoded in 16 bits: 5 for the exponent, 11 for the mantissa. It is exact up
+// to 2047, has an error of at most 1 in 2000 up to 4e12, and is limited to that.
+const mantissaBits = 11
+
+func encodeQuantity(x uint64) uint16 {
+	exp := max(bits.Len64(x)-mantissaBits, 0)
+	if exp > 0 {
+		x += 1 << (exp - 1)
+		if bits.Len64(x)-mantissaBits != exp { // rounding reached a power of two
+			exp++
+		}
+	}
+	if exp >= 32 {
+		return math.MaxUint16
+	}
+	return uint16(exp<<mantissaBits) | uint16(x>>exp)
+}
+
+func decodeQuantity(n uint16) uint64 {
+	return uint64(n&(1<<mantissaBits-1)) << (n >> mantissaBits)
+}
+
+// encodeTime encodes a duration in units. Only 0 is encoded as 0.
+func encodeTime(d, unit time.Duration) uint16 {
+	if d <= 0 {
+		return 0
+	}
+	return encodeQuantity(max(uint64((d+unit/2)/unit), 1))
+}
+
+// decodeTime reverses encodeTime. Even the largest number of milliseconds fits a Duration.
+func decodeTime(n uint16, unit time.Duration) time.Duration {
+	return time.Duration(decodeQuantity(n)) * unit
+}

@@ -1,0 +1,127 @@
+package loadinfo
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+	"net/netip"
+	"sync"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// A Cluster is this host's part in a cluster: it reports the host's load, and learns that of the peers. Several
+// goroutines may call its methods at once.
+type Cluster struct {
+	table   *reports.Table
+	notices *noticeSocket
+	period  time.Duration
+
+	leave   context.CancelFunc
+	left    <-chan struct{}
+	running sync.WaitGroup
+	failure error // why the transport has ended; to be read after running
+}
+
+// Join opens this host's sockets and begins to report. It does not wait for peers: they appear in the snapshots of
+// [Cluster.Watch], and get connections about a second later. An error names the field or the address at fault.
+func Join(cfg Config) (*Cluster, error) {
+	cfg, err := cfg.withDefaults()
+	if err != nil {
+		return nil, err
+	}
+	var list []reports.Key
+	for i, secret := range cfg.Keys {
+		for _, k := range reports.KeyFrom(secret) {
+			list = append(list, reports.Key{ID: uint8(i + 1), Secret: k.Secret})
+		}
+	}
+	keys, err := reports.NewKeyring(list...)
+	if err != nil {
+		return nil, fmt.Errorf("loadinfo: Keys: %w", err)
+	}
+	c := &Cluster{table: reports.NewTable(reports.TableConfig{Period: cfg.Period, Live: cfg.Live}), period: cfg.Period}
+	self := cfg.describeSelf()
+	if err := c.table.SetSelf(self); err != nil {
+		return nil, err
+	}
+	if c.notices, err = openNotices(c.table, &self, keys, cfg.Period); err != nil {
+		return nil, err
+	}
+	open := cfg.Transport
+	if open == nil {
+		open = openDirect
+	}
+	transport, err := open(reports.TransportConfig{
+		Table: c.table, Keys: keys, Addr: netip.AddrPortFrom(cfg.Addr, cfg.Port), Peers: cfg.Peers, Period: cfg.Period, Logger: cfg.Logger,
+	})
+	if err != nil {
+		return nil, errors.Join(err, c.notices.conn.Close())
+	}
+	ctx, leave := context.WithCancel(context.Background())
+	c.leave, c.left = leave, ctx.Done()
+	c.running.Go(func() { c.notices.run(ctx) })
+	c.running.Go(func() {
+		defer leave()
+		if c.failure = transport.Run(ctx); c.failure != nil {
+			cfg.Logger.Error("this host has left the cluster, since it can exchange no more reports", "err", c.failure)
+		}
+	})
+	return c, nil
+}
+
+// Watch yields the hosts that offer a service, this one included: at once, then whenever reports change them, and at
+// least once per period. Each snapshot belongs to the caller. The counts in it keep changing, by notices and by
+// Config.Live, so a picker that is built from it stays right until the next one.
+//
+// The sequence ends when ctx is done or the host has left the cluster; [Cluster.Close] says whether a failure was the
+// cause.
+func (c *Cluster) Watch(ctx context.Context, service string) iter.Seq[*lb.Snapshot] {
+	return func(yield func(*lb.Snapshot) bool) {
+		changes, unsubscribe := c.table.Subscribe()
+		defer unsubscribe()
+		wait := func(limit time.Duration, changes <-chan struct{}) bool {
+			select {
+			case <-ctx.Done():
+				return false
+			case <-c.left:
+				return false
+			case <-changes:
+			case <-time.After(limit):
+			}
+			return true
+		}
+		pause := min(c.period, reports.DefaultPeriod) / 10 // in a large cluster, reports arrive all the time
+		for ctx.Err() == nil && yield(c.snapshot(service)) && wait(pause, nil) && wait(c.period-pause, changes) {
+		}
+	}
+}
+
+func (c *Cluster) snapshot(service string) *lb.Snapshot {
+	snap := c.table.Snapshot(service, time.Now())
+	redirected := 0
+	for i := range snap.Hosts {
+		if h := &snap.Hosts[i]; !h.IsLocal() {
+			redirected += max(int(h.Live.Load()), 0)
+		}
+	}
+	c.notices.Attach(service, snap, redirected)
+	return snap
+}
+
+// SetHealthy says whether this host's server for a service works, as it does at first. While it does not, the host
+// gets no new connections of the service. Peers are told at once.
+func (c *Cluster) SetHealthy(service string, healthy bool) {
+	c.table.SetHealth(service, healthy, false)
+}
+
+// Close tells the peers to send no new connections here, and closes the sockets. With gossip that takes about a
+// second. It returns the failure, if any, that made the host leave earlier. Further calls return the same.
+func (c *Cluster) Close() error {
+	c.leave()
+	c.running.Wait()
+	return c.failure
+}

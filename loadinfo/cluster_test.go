@@ -1,0 +1,261 @@
+package loadinfo_test
+
+import (
+	"context"
+	"math/rand/v2"
+	"net"
+	"net/netip"
+	"runtime"
+	"slices"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab/logtest"
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
+	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/loadinfo/gossip"
+)
+
+const key = "00112233445566778899aabbccddeeff"
+
+// A host has joined a cluster on loopback, and watches the service "web".
+type host struct {
+	*loadinfo.Cluster
+	cfg    loadinfo.Config
+	conns  atomic.Int32
+	latest atomic.Pointer[lb.Snapshot]
+	ended  chan struct{} // closed when Watch ends
+}
+
+// loopbackAddrs returns addresses that no other test is likely to use.
+func loopbackAddrs(t *testing.T, n int) (list []string) {
+	if runtime.GOOS != "linux" {
+		t.Skip("only Linux has all of 127.0.0.0/8 without setup")
+	}
+	b, c := byte(1+rand.N(250)), byte(rand.N(250))
+	for i := range byte(n) {
+		list = append(list, netip.AddrFrom4([4]byte{127, b, c, i + 1}).String())
+	}
+	return list
+}
+
+func join(t *testing.T, addr string, cfg loadinfo.Config) *host {
+	t.Helper()
+	h := &host{cfg: cfg, ended: make(chan struct{})}
+	h.cfg.Addr, h.cfg.Logger = netip.MustParseAddr(addr), logtest.New(t).Logger
+	if cfg.Keys == nil {
+		h.cfg.Keys = []string{key}
+	}
+	if cfg.Services == nil {
+		h.cfg.Services = []loadinfo.Service{{Name: "web"}}
+	}
+	h.cfg.Live = func(peer, _ string) lb.Gauge {
+		if peer != "" {
+			return lb.Gauge{}
+		}
+		return lb.GaugeOf(&h.conns)
+	}
+	var err error
+	h.Cluster, err = loadinfo.Join(h.cfg)
+	require.NoError(t, err)
+	h.latest.Store(new(lb.Snapshot))
+	go func() {
+		defer close(h.ended)
+		for snap := range h.Watch(context.Background(), "web") {
+			h.latest.Store(snap)
+		}
+	}()
+	t.Cleanup(func() {
+		require.NoError(t, h.Close())
+		<-h.ended
+	})
+	return h
+}
+
+// awaitEligible waits until exactly these hosts may get connections.
+func (h *host) awaitEligible(t *testing.T, ids ...string) *lb.Snapshot {
+	t.Helper()
+	var snap *lb.Snapshot
+	require.Eventually(t, func() bool {
+		var eligible []string
+		snap = h.latest.Load()
+		for _, peer := range snap.Hosts {
+			if peer.Eligible() {
+				eligible = append(eligible, peer.ID)
+			}
+		}
+		return slices.Equal(eligible, ids)
+	}, 20*time.Second, 5*time.Millisecond, "%v should find %v eligible", h.cfg.Addr, ids)
+	return snap
+}
+
+func eachTransport(t *testing.T, test func(t *testing.T, addrs []string, cfg loadinfo.Config)) {
+	t.Parallel()
+	t.Run("direct", func(t *testing.T) {
+		t.Parallel()
+		addrs := loopbackAddrs(t, 3)
+		test(t, addrs, loadinfo.Config{Peers: addrs})
+	})
+	t.Run("gossip", func(t *testing.T) {
+		t.Parallel()
+		addrs := loopbackAddrs(t, 3)
+		test(t, addrs, loadinfo.Config{Peers: addrs[:1], Transport: gossip.New(gossip.Config{})})
+	})
+}
+
+func TestHostsLearnAboutEachOther(t *testing.T) {
+	eachTransport(t, func(t *testing.T, addrs []string, cfg loadinfo.Config) {
+		a, b := join(t, addrs[0], cfg), join(t, addrs[1], cfg)
+		frontends := []netip.Addr{netip.MustParseAddr("2001:db8::3"), netip.MustParseAddr("192.0.2.3")}
+		cfg.Weight, cfg.Services = new(50), []loadinfo.Service{{Name: "mail"}, {Name: "web", Addrs: frontends}}
+		c := join(t, addrs[2], cfg)
+		c.conns.Store(7)
+		for i, h := range []*host{a, b, c} {
+			snap := h.awaitEligible(t, addrs...)
+			require.Equal(t, i, snap.Self())
+			require.Equal(t, []netip.Addr{b.cfg.Addr}, snap.Hosts[1].Frontends)
+			require.Equal(t, frontends, snap.Hosts[2].Frontends)
+			require.Equal(t, c.cfg.Addr, snap.Hosts[2].Addr)
+			require.Equal(t, []uint16{100, 50}, []uint16{snap.Hosts[1].Weight, snap.Hosts[2].Weight})
+			require.EqualValues(t, 7, snap.Hosts[2].Estimate())
+		}
+
+		b.SetHealthy("web", false)
+		a.awaitEligible(t, addrs[0], addrs[2])
+		b.SetHealthy("web", true)
+		a.awaitEligible(t, addrs...)
+
+		require.NoError(t, c.Close())
+		<-c.ended
+		a.awaitEligible(t, addrs[:2]...)
+		join(t, addrs[2], cfg) // the ports are free again
+		a.awaitEligible(t, addrs...)
+	})
+}
+
+// A snapshot keeps the counts of the reports that it was made from. So only notices can change the choice of its picker.
+func TestNoticesChangeTheChoiceBetweenReports(t *testing.T) {
+	eachTransport(t, func(t *testing.T, addrs []string, cfg loadinfo.Config) {
+		var hosts []*host
+		for _, addr := range addrs {
+			hosts = append(hosts, join(t, addr, cfg))
+		}
+		hosts[0].conns.Store(100)
+		for _, h := range hosts {
+			h.awaitEligible(t, addrs...)
+		}
+		snap := hosts[0].latest.Load()
+		picker := policies.LeastConnections{}.Build(snap)
+		for round, idle := range []int{1, 2, 1} {
+			busy := 3 - idle
+			hosts[idle].conns.Store(0)
+			hosts[busy].conns.Store(int32(3 + round))
+			require.Eventually(t, func() bool {
+				choice := picker.Pick(lb.Flow{Conn: rand.Uint64()}, 0)
+				return choice == lb.Choice{Action: lb.Redirect, Host: idle} && snap.Hosts[busy].Estimate() == int64(3+round) && snap.Hosts[idle].Estimate() == 0
+			}, 10*time.Second, time.Millisecond)
+			require.Zero(t, snap.Hosts[busy].Conns, "the snapshot's report is still the old one")
+		}
+
+		// The first notice responds to a watch, which is renewed once a second. The others must not wait for that.
+		begin := time.Now()
+		for conns := range int32(10) {
+			hosts[1].conns.Store(conns + 1)
+			require.Eventually(t, func() bool {
+				snap.Watch()
+				return snap.Hosts[1].Estimate() == int64(conns+1)
+			}, 10*time.Second, time.Millisecond)
+		}
+		require.Less(t, time.Since(begin), 4*time.Second, "ten reports would take five seconds")
+	})
+}
+
+func TestOnlyHostsOfTheClusterJoin(t *testing.T) {
+	t.Parallel()
+	addrs := loopbackAddrs(t, 4)
+	const period = 50 * time.Millisecond
+	a := join(t, addrs[0], loadinfo.Config{Peers: addrs[3:], Period: period})
+	join(t, addrs[1], loadinfo.Config{Peers: addrs[:1], Period: period, Keys: []string{strings.Repeat("ab", 16)}})
+	join(t, addrs[2], loadinfo.Config{Peers: addrs[:1], Period: period, Cluster: "other"})
+	join(t, addrs[3], loadinfo.Config{Peers: addrs[:1], Period: period})
+	require.Len(t, a.awaitEligible(t, addrs[0], addrs[3]).Hosts, 2)
+}
+
+// freePort returns a port below the ephemeral ones, which no other test is likely to use, nor the next three.
+func freePort() uint16 { return uint16(10000 + 4*rand.N(2000)) }
+
+func TestPeerByName(t *testing.T) {
+	t.Parallel()
+	port, other := freePort(), loopbackAddrs(t, 1)
+	a := join(t, "127.0.0.1", loadinfo.Config{ID: "a", Port: port, Peers: other})
+	join(t, other[0], loadinfo.Config{ID: "b", Port: port, Peers: []string{"localhost"}})
+	a.awaitEligible(t, "a", "b")
+}
+
+func TestIPv6(t *testing.T) {
+	t.Parallel()
+	probe, err := net.ListenPacket("udp", "[::1]:0")
+	if err != nil {
+		t.Skipf("this machine has no IPv6: %v", err)
+	}
+	require.NoError(t, probe.Close())
+	port := freePort()
+	peers := []string{"[::1]:" + strconv.Itoa(int(port)), "[::1]:" + strconv.Itoa(int(port+2))}
+	a := join(t, "::1", loadinfo.Config{ID: "a", Port: port, Peers: peers})
+	b := join(t, "::1", loadinfo.Config{ID: "b", Port: port + 2, Peers: peers})
+	b.awaitEligible(t, "a", "b")
+	snap := a.awaitEligible(t, "a", "b")
+	b.conns.Store(2)
+	require.Eventually(t, func() bool {
+		snap.Watch()
+		return snap.Hosts[1].Estimate() == 2
+	}, 10*time.Second, time.Millisecond)
+}
+
+func TestWatchEndsWithItsContext(t *testing.T) {
+	addrs := loopbackAddrs(t, 1)
+	h := join(t, addrs[0], loadinfo.Config{Peers: addrs})
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	snapshots := 0
+	for range 2 {
+		for snap := range h.Watch(ctx, "nobody's") {
+			require.Empty(t, snap.Hosts)
+			snapshots++
+			cancel()
+		}
+	}
+	require.Equal(t, 1, snapshots)
+}
+
+func TestJoinRefusesMistakes(t *testing.T) {
+	addrs := loopbackAddrs(t, 2)
+	taken := join(t, addrs[1], loadinfo.Config{Peers: addrs[1:]})
+	valid := taken.cfg
+	valid.Addr = netip.MustParseAddr(addrs[0])
+	for want, spoil := range map[string]func(*loadinfo.Config){
+		"Addr":             func(c *loadinfo.Config) { *c = loadinfo.Config{} },
+		"Keys":             func(c *loadinfo.Config) { c.Keys = nil },
+		"16":               func(c *loadinfo.Config) { c.Keys = []string{"short"} },
+		"Live":             func(c *loadinfo.Config) { c.Live = nil },
+		"Period":           func(c *loadinfo.Config) { c.Period = -1 },
+		"Port":             func(c *loadinfo.Config) { c.Port = 65535 },
+		"Weight":           func(c *loadinfo.Config) { c.Weight = new(-1) },
+		"without a name":   func(c *loadinfo.Config) { c.Services = []loadinfo.Service{{}} },
+		`Peers: "a b"`:     func(c *loadinfo.Config) { c.Peers = []string{"a b"} },
+		"MaxDatagram":      func(c *loadinfo.Config) { c.Transport = gossip.New(gossip.Config{MaxDatagram: 1}) },
+		addrs[1] + ":6083": func(c *loadinfo.Config) { c.Addr = taken.cfg.Addr },
+	} {
+		cfg := valid
+		spoil(&cfg)
+		_, err := loadinfo.Join(cfg)
+		require.ErrorContains(t, err, want)
+	}
+	join(t, addrs[0], valid) // no failure has left a socket open
+}

@@ -1,0 +1,96 @@
+package loadinfo
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// Config describes this host to [Join]. Addr and Keys are required, and Live if there are Services.
+type Config struct {
+	// Addr is this host's node address: the one at which its peers reach it.
+	Addr netip.Addr
+	// Keys are the cluster's secrets, at most four. The first signs what this host sends, and any of them may have
+	// signed what it receives. Make one with "openssl rand -hex 32"; a passphrase needs at least 16 bytes.
+	Keys []string
+	// Services are what this host serves, at most 32. A host that only observes the cluster has none.
+	Services []Service
+	// Live returns a count of a service's connections; the method Live of dpr.Engine fits. For the empty host, the
+	// count is of the connections that this host serves. For a peer's ID, it is of those that this host has sent
+	// there and that have not ended, and may be the zero Gauge. Live must not call the Cluster.
+	Live func(host, service string) lb.Gauge
+	// Peers are addresses or DNS names, with an optional port. They may include this host, so that all hosts can have
+	// the same list. Without a Transport, reports go to exactly these, and the default is the broadcast address of
+	// Addr's IPv4 network. Names are looked up in the background, every 15 s.
+	Peers []string
+	// Transport carries the reports. Clusters that span several networks use that of package gossip.
+	Transport Transport
+
+	// ID identifies this host among its peers and across restarts. The default is Addr, as text.
+	ID string
+	// Cluster names the cluster. Hosts with another name never join, even with the same Keys. It is no secret.
+	Cluster string
+	// Weight is this host's capacity relative to its peers, up to 65535. Nil means 100, and 0 no new connections.
+	Weight *int
+	// Port is the port of reports; the default is 6082. Notices use the next port, over UDP.
+	Port uint16
+	// Period is the time between two reports, at least 50 ms, and the same on all hosts. The default is 500 ms.
+	Period time.Duration
+	// Logger gets messages for operators. The default is slog.Default().
+	Logger *slog.Logger
+}
+
+// A Service is one that this host serves.
+type Service struct {
+	// Name is the service's name, the same on all hosts.
+	Name string
+	// Addrs are the frontends: the addresses that clients dial at this host. The default is Config.Addr.
+	Addrs []netip.Addr
+}
+
+// withDefaults fills in the zero fields. An error names the field and says what to do.
+func (c Config) withDefaults() (Config, error) {
+	c.Addr, c.Peers = c.Addr.Unmap(), slices.Clone(c.Peers)
+	c.ID, c.Logger = cmp.Or(c.ID, c.Addr.String()), cmp.Or(c.Logger, slog.Default())
+	c.Port, c.Period = cmp.Or(c.Port, reports.DefaultPort), cmp.Or(c.Period, reports.DefaultPeriod)
+	switch {
+	case !c.Addr.IsValid() || c.Addr.IsUnspecified() || c.Addr.IsMulticast():
+		return c, fmt.Errorf("loadinfo: Addr is %v: give the address at which peers reach this host", c.Addr)
+	case c.Port == math.MaxUint16:
+		return c, fmt.Errorf("loadinfo: Port is %d, and notices need the next one: give a lower port", c.Port)
+	case c.Period < reports.DefaultMinInterval:
+		return c, fmt.Errorf("loadinfo: Period is %v: give at least %v", c.Period, reports.DefaultMinInterval)
+	case c.Live == nil && len(c.Services) > 0:
+		return c, errors.New("loadinfo: Live is nil: give a function that returns the counts of connections, such as the engine's Live")
+	}
+	return c, nil
+}
+
+// describeSelf returns the part of this host's report that comes from the configuration.
+func (c *Config) describeSelf() reports.Self {
+	self := reports.Self{
+		Cluster: c.Cluster, ID: c.ID, Incarnation: uint64(time.Now().UnixNano()), Node: netip.AddrPortFrom(c.Addr, c.Port+1), Weight: c.Weight,
+	}
+	for _, s := range c.Services {
+		var frontends []netip.Addr
+		for _, a := range s.Addrs {
+			frontends = append(frontends, a.Unmap())
+		}
+		if frontends == nil {
+			frontends = []netip.Addr{c.Addr}
+		}
+		self.Services = append(self.Services, reports.LocalService{Name: s.Name, Conns: c.Live("", s.Name), Frontends: frontends})
+		self.Frontends = append(self.Frontends, frontends...)
+	}
+	slices.SortFunc(self.Frontends, netip.Addr.Compare)
+	self.Frontends = slices.Compact(self.Frontends)
+	return self
+}

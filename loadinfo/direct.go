@@ -1,0 +1,102 @@
+package loadinfo
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/resolve"
+)
+
+// resolveInterval is the time between two lookups of the peers' names.
+const resolveInterval = 15 * time.Second
+
+// direct is the default transport: it sends each report to all peers, and follows their names.
+type direct struct {
+	*reports.Broadcaster
+	host     reports.TransportConfig
+	addrs    []netip.AddrPort
+	names    []string
+	resolver resolve.Cache
+}
+
+func openDirect(host reports.TransportConfig) (reports.Transport, error) {
+	d, own := &direct{host: host}, host.Addr.Addr()
+	for _, peer := range host.Peers {
+		to, name, err := resolve.ParsePeer(peer, host.Addr.Port())
+		switch {
+		case err != nil:
+			return nil, fmt.Errorf("loadinfo: Peers: %q: %w", peer, err)
+		case name != "":
+			d.names = append(d.names, name)
+		default:
+			d.addrs = append(d.addrs, to)
+		}
+	}
+	if len(host.Peers) == 0 {
+		if own.Is6() {
+			return nil, errors.New("loadinfo: Peers is empty, and IPv6 has no broadcast: list the hosts, or give a name that does")
+		}
+		d.addrs = []netip.AddrPort{netip.AddrPortFrom(resolve.BroadcastOf(own), host.Addr.Port())}
+	}
+	switch { // a socket that is bound to one address gets no broadcasts
+	case own.IsLoopback(): // so that one machine can have several hosts
+	case own.Is6():
+		own = netip.IPv6Unspecified()
+	default:
+		own = netip.IPv4Unspecified()
+	}
+	conn, err := reports.Listen(netip.AddrPortFrom(own, host.Addr.Port()))
+	if err != nil {
+		return nil, err
+	}
+	d.Broadcaster, err = reports.NewBroadcaster(reports.BroadcasterConfig{
+		Table: host.Table, Conn: conn, To: d.targets(), Period: host.Period, Keys: host.Keys, Logger: host.Logger,
+	})
+	if err != nil {
+		return nil, errors.Join(err, conn.Close())
+	}
+	return d, nil
+}
+
+// targets returns the destinations of reports. This host is among them only if there is no other.
+func (d *direct) targets() []netip.AddrPort {
+	list := slices.Clone(d.addrs)
+	for _, name := range d.names {
+		for _, a := range d.resolver.Addrs(name) {
+			list = append(list, netip.AddrPortFrom(a, d.host.Addr.Port()))
+		}
+	}
+	list = slices.DeleteFunc(list, func(to netip.AddrPort) bool { return to == d.host.Addr || to.Addr().IsUnspecified() })
+	if len(list) == 0 {
+		return []netip.AddrPort{d.host.Addr}
+	}
+	return list
+}
+
+func (d *direct) Run(ctx context.Context) error {
+	var resolving sync.WaitGroup
+	defer resolving.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	family := "ip6"
+	if d.host.Addr.Addr().Is4() {
+		family = "ip4"
+	}
+	resolving.Go(func() {
+		for len(d.names) > 0 && ctx.Err() == nil {
+			d.resolver.Refresh(ctx, family, d.names, d.host.Logger)
+			_ = d.SetTargets(d.targets()) // fails only for addresses that targets leaves out
+			select {
+			case <-ctx.Done():
+			case <-time.After(resolveInterval):
+			}
+		}
+	})
+	return d.Broadcaster.Run(ctx)
+}
