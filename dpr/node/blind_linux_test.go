@@ -47,7 +47,7 @@ func TestBlindAttacks(t *testing.T) {
 		for _, c := range conns {
 			require.NoError(t, c.echo())
 		}
-		require.GreaterOrEqual(t, a.node.Status().Engine.Open["b"][service], real)
+		require.GreaterOrEqual(t, a.node.Control().Status().Engine.Open["b"][service], real)
 	}
 	t.Run("packets of others' connections", func(t *testing.T) {
 		for _, flags := range []dprtest.Flags{
@@ -92,10 +92,10 @@ func TestBlindAttacks(t *testing.T) {
 			growth = liveMemory() - before
 			return growth < 4<<20
 		})
-		t.Logf("%d pairs, %d bytes more: %d flows, %v", *pairs, growth, a.node.Status().Engine.Flows, a.node.Status().FlowQueries)
+		t.Logf("%d pairs, %d bytes more: %d flows, %v", *pairs, growth, a.node.Control().Status().Engine.Flows, a.node.Control().Status().FlowQueries)
 	})
 	eventually(t, "what was pretended is known to be nothing", func() bool {
-		return a.node.Status().Engine.Open["b"][service] == real
+		return a.node.Control().Status().Engine.Open["b"][service] == real
 	})
 }
 

@@ -12,7 +12,22 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/status"
 )
+
+// A Control has the methods of a node that only this module needs.
+type Control struct{ node *Node }
+
+// Control returns the door to the node.
+func (n *Node) Control() Control { return Control{n} }
+
+// Status returns the router's full status, which is zero while the host serves alone.
+func (c Control) Status() status.Status {
+	if r, _ := c.node.running(); r != nil {
+		return r.Status()
+	}
+	return status.Status{}
+}
 
 // A Machine stands in for the operating system, as the hosts of package nodetest do.
 type Machine interface {

@@ -8,6 +8,7 @@ import (
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/status"
 )
 
 // A host serves a redirected flow at its own counterpart of the frontend: the address with the same service, family and
@@ -55,7 +56,7 @@ func lacksCounterpart(a netip.Addr, frontends []netip.Addr, m *loadinfo.Member, 
 
 // listPaths returns a path for each of a service's addresses that this host has. Why is set if the peer's
 // report rules it out; the others are to be probed. There are none if the peer lacks the service.
-func (o *ownAddrs) listPaths(m *loadinfo.Member, service *Service) (paths []PathStatus) {
+func (o *ownAddrs) listPaths(m *loadinfo.Member, service *Service) (paths []status.Path) {
 	report := findServiceReport(m, service.Name)
 	if report == nil {
 		return nil
@@ -64,7 +65,7 @@ func (o *ownAddrs) listPaths(m *loadinfo.Member, service *Service) (paths []Path
 	for _, a := range ours {
 		if !a.IsUnspecified() {
 			why := eligibility.CauseFromReport(a, lacksCounterpart(a, ours, m, report), report.Full).Why
-			paths = append(paths, PathStatus{Service: service.Name, Frontend: netip.AddrPortFrom(a, service.Port), Why: why})
+			paths = append(paths, status.Path{Service: service.Name, Frontend: netip.AddrPortFrom(a, service.Port), Why: why})
 		}
 	}
 	return paths
@@ -72,7 +73,7 @@ func (o *ownAddrs) listPaths(m *loadinfo.Member, service *Service) (paths []Path
 
 // addRuledOutPaths adds to a status the paths that the peers' reports rule out. A host that wants no
 // connections needs none.
-func (n *router) addRuledOutPaths(s *Status) {
+func (n *router) addRuledOutPaths(s *status.Status) {
 	services := n.current.Load().Services
 	for i := range s.Members {
 		m := &s.Members[i]

@@ -16,6 +16,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
@@ -40,7 +41,7 @@ func (h *host) withSecond(t *testing.T, sendTo string) node.Config {
 func (h *host) awaitWhy(t *testing.T, peer string, frontend netip.AddrPort, why string) {
 	t.Helper()
 	eventually(t, why, func() bool {
-		return slices.ContainsFunc(h.node.Status().Paths[peer], func(p node.PathStatus) bool {
+		return slices.ContainsFunc(h.node.Control().Status().Paths[peer], func(p status.Path) bool {
 			return p.Frontend == frontend && !p.OK && strings.Contains(p.Why, why)
 		})
 	})
@@ -145,7 +146,7 @@ func TestServicesThatShareAPort(t *testing.T) {
 					f := b.flowOf(t, c)
 					require.Equal(t, name+proto.String(), f.Service)
 					require.Equal(t, own, f.Inner.Frontend)
-					eventually(t, "it counts", func() bool { return b.node.Status().Services[f.Service].Conns == 1 })
+					eventually(t, "it counts", func() bool { return b.node.Control().Status().Services[f.Service].Conns == 1 })
 				}
 			}
 		}
@@ -267,7 +268,7 @@ func TestTakeoverAcceptsOnlyWhatWasOffered(t *testing.T) {
 	}
 	w.await(t)
 	a.unplug(t)
-	eventually(t, "somebody takes over", func() bool { return len(w.hosts["b"].node.Status().Takeovers) > 0 })
+	eventually(t, "somebody takes over", func() bool { return len(w.hosts["b"].node.Control().Status().Takeovers) > 0 })
 	for _, offered := range []netip.AddrPort{a.second(), a.at(private)} {
 		require.NotEqual(t, "a", mustDial(t, w.client, offered).served)
 	}

@@ -17,15 +17,6 @@ func (n *Node) running() (*router, error) {
 	return n.router, n.alone
 }
 
-// Status returns the node's current state.
-func (n *Node) Status() Status {
-	r, why := n.running()
-	if r == nil {
-		return Status{ID: n.cfg.Load().ID, Alone: why.Error()}
-	}
-	return r.Status()
-}
-
 // State returns the state that this host reports: joining, up or draining. A host that drains says so even while it joins.
 func (n *Node) State() loadinfo.State {
 	if r, _ := n.running(); r != nil {

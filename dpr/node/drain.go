@@ -6,6 +6,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/status"
 )
 
 // A Drain is a set of flags that say what a host stops doing for new connections. 0 means normal operation.
@@ -48,18 +49,8 @@ func (n *router) changeDrain(change func(Drain) Drain) {
 	n.publishState(func(v *view) { v.drain = change(v.drain) })
 }
 
-// ConnCounts counts the connections that depend on this host. Unless Config.NoPin is set, they survive a
-// restart of its router.
-type ConnCounts struct {
-	// Served counts the connections that this host serves. They end if it goes down.
-	Served int
-	// Redirected counts the connections that this host has redirected. They survive this host if another one
-	// may take over its addresses; see Config.NoTakeover.
-	Redirected int
-}
-
 // countConns returns how many connections depend on this host.
-func (n *router) countConns() (counts ConnCounts) {
+func (n *router) countConns() (counts status.Conns) {
 	n.engine.Control().RefreshCounts(time.Now())
 	for _, s := range n.current.Load().Services {
 		counts.Served += n.usage.served(s.Name)
@@ -90,7 +81,7 @@ func (n *router) WaitDrained(ctx context.Context) error {
 	tick := time.NewTicker(drainPollInterval)
 	defer tick.Stop()
 	peersKnowAt := time.Now().Add(joinPeriods * n.cfg.Period)
-	for time.Now().Before(peersKnowAt) || n.countConns() != (ConnCounts{}) {
+	for time.Now().Before(peersKnowAt) || n.countConns() != (status.Conns{}) {
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
@@ -118,7 +109,7 @@ const flowIdleLimit = 2 * time.Second
 func (n *router) hasActiveRedirects() bool {
 	flows, err := n.Connections()
 	if err != nil {
-		return n.countConns() != ConnCounts{}
+		return n.countConns() != status.Conns{}
 	}
 	for f := range flows {
 		translated := f.Inner != dpr.FlowKey{} && f.Inner != f.FlowKey

@@ -6,6 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/status"
 )
 
 // Each Drain flag stops only what it names. Host a redirects everything to b.
@@ -13,8 +14,8 @@ func TestDrainFlags(t *testing.T) {
 	t.Parallel()
 	withPair(t, func(t *testing.T, p *pair) {
 		open := p.redirected(80)
-		p.await("a counts what b serves", func() bool { return p.a.node.Status().Conns == node.ConnCounts{Redirected: 1} })
-		p.await("b counts it, too", func() bool { return p.b.node.Status().Conns == node.ConnCounts{Served: 1} })
+		p.await("a counts what b serves", func() bool { return p.a.node.Status().Conns == status.Conns{Redirected: 1} })
+		p.await("b counts it, too", func() bool { return p.b.node.Status().Conns == status.Conns{Served: 1} })
 		for _, tt := range []struct {
 			name   string
 			a, b   node.Drain
@@ -34,7 +35,7 @@ func TestDrainFlags(t *testing.T) {
 				defer c.Close()
 				return c.served == tt.served
 			})
-			require.Equal(t, tt.a, p.a.node.Status().Drain)
+			require.Equal(t, status.Drain{NoNewFlows: tt.a&node.StopServing != 0, NoRedirects: tt.a&node.StopRedirecting != 0}, p.a.node.Status().Drain)
 			open.requireEcho()
 		}
 	})

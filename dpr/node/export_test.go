@@ -21,6 +21,9 @@ func (n *Node) Router() *Router {
 // Node returns a node that only passes calls on to the router.
 func (n *Router) Node() *Node { return &Node{router: n, table: n.table} }
 
+// Control lets helpers treat a router like a node.
+func (n *Router) Control() Control { return n.Node().Control() }
+
 func systemOf(s datapathtest.System) system { return system{s, s} }
 
 // WithSystem returns the host with a double for its system.

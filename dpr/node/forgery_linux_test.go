@@ -15,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/status"
 )
 
 // Without the key, an attacker can neither become a member nor impersonate one.
@@ -50,14 +51,14 @@ func TestForgedReports(t *testing.T) {
 			require.NoError(t, err)
 			msg, err := c.report.Append(nil, ring)
 			require.NoError(t, err)
-			before := a.node.Status().Reports
+			before := a.node.Control().Status().Reports
 			sendUDP(t, w.evil, a.at(6082), msg)
-			eventually(t, "it is counted", func() bool { return c.count(a.node.Status().Reports) > c.count(before) })
+			eventually(t, "it is counted", func() bool { return c.count(a.node.Control().Status().Reports) > c.count(before) })
 			require.Zero(t, member(a.node, "mallory"))
 			require.NotEqual(t, loadinfo.Draining, member(a.node, "b").State)
 		})
 	}
-	t.Logf("reports: %+v", a.node.Status().Reports)
+	t.Logf("reports: %+v", a.node.Control().Status().Reports)
 }
 
 func sendUDP(t *testing.T, from *lab.Host, to netip.AddrPort, msg []byte) {
@@ -91,7 +92,7 @@ func TestForgedTunnelPackets(t *testing.T) {
 		key    gue.Key
 		from   netip.AddrPort
 		packet []byte
-		count  func(node.Status) uint64
+		count  func(status.Status) uint64
 	}{
 		{"wrong key", gue.Key{1}, peer, syn(port), dropped("bad-cookie")},
 		{"right key, no peer", right, netip.AddrPortFrom(w.evil.Addr4(), gue.Port), syn(port), dropped("unknown-peer")},
@@ -102,26 +103,26 @@ func TestForgedTunnelPackets(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			eventually(t, "the kernel has not got it", func() bool { // apart from control channel traffic
-				before, received := a.node.Status(), snmp(t, a.Host, "Tcp:", "InSegs")
+				before, received := a.node.Control().Status(), snmp(t, a.Host, "Tcp:", "InSegs")
 				w.forge(t, encapsulate(t, c.from, a.at(gue.Port), c.packet, c.key))
-				eventually(t, "it is counted", func() bool { return c.count(a.node.Status()) > c.count(before) })
+				eventually(t, "it is counted", func() bool { return c.count(a.node.Control().Status()) > c.count(before) })
 				return received == snmp(t, a.Host, "Tcp:", "InSegs")
 			})
 		})
 	}
 	t.Run("right key, service", func(t *testing.T) { // shows that the forgeries fail for the right reason
-		before, received := a.node.Status(), snmp(t, a.Host, "Tcp:", "InSegs")
+		before, received := a.node.Control().Status(), snmp(t, a.Host, "Tcp:", "InSegs")
 		w.forge(t, encapsulate(t, peer, a.at(gue.Port), syn(port), right))
 		eventually(t, "the kernel has got it", func() bool { return snmp(t, a.Host, "Tcp:", "InSegs") > received })
-		require.Equal(t, before.DatapathStats.FromPeers+1, a.node.Status().DatapathStats.FromPeers)
+		require.Equal(t, before.DatapathStats.FromPeers+1, a.node.Control().Status().DatapathStats.FromPeers)
 	})
 }
 
-func dropped(why string) func(node.Status) uint64 {
-	return func(s node.Status) uint64 { return s.DatapathStats.Dropped[why] }
+func dropped(why string) func(status.Status) uint64 {
+	return func(s status.Status) uint64 { return s.DatapathStats.Dropped[why] }
 }
 
-func notService(s node.Status) uint64 { return s.DatapathStats.NotService }
+func notService(s status.Status) uint64 { return s.DatapathStats.NotService }
 
 // encapsulate returns the packet as a peer with that key sends it.
 func encapsulate(t *testing.T, from, to netip.AddrPort, packet []byte, key gue.Key) []byte {

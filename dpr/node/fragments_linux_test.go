@@ -108,7 +108,7 @@ func TestFragmentedDatagram(t *testing.T) {
 	t.Parallel()
 	eachReplyPath(t, func(t *testing.T, v6, antiSpoofing bool) {
 		w := newEchoWorld(t, v6, antiSpoofing)
-		before := w.hosts["a"].node.Status().Engine.Services["echo"].RedirectedOut
+		before := w.hosts["a"].node.Control().Status().Engine.Services["echo"].RedirectedOut
 		c := w.dialEcho(t)
 		src := c.LocalAddr().(*net.UDPAddr).AddrPort()
 		id := uint16(0)
@@ -130,7 +130,7 @@ func TestFragmentedDatagram(t *testing.T) {
 				require.True(t, bytes.Equal(reversed(want), got), "MTU %d, order %v: %d bytes", mtu, order, len(got))
 			}
 		}
-		a, b := w.hosts["a"].node.Status(), w.hosts["b"].node.Status()
+		a, b := w.hosts["a"].node.Control().Status(), w.hosts["b"].node.Control().Status()
 		t.Logf("entry host %v, serving host %v", a.Engine.Verdicts, b.Engine.Verdicts)
 		require.Zero(t, a.Engine.Drops["fragment-lost"]+b.Engine.Drops["fragment-lost"])
 		require.NotZero(t, a.Engine.Verdicts[dpr.Hold.String()])
@@ -174,7 +174,7 @@ func TestLongDatagrams(t *testing.T) {
 					_, err := c.Write(want)
 					require.NoError(t, err)
 					eventually(t, "the client is told", func() bool { return countTooBig(t, w.client, tt.v6) > before })
-					require.Equal(t, entry.node.Status().Engine.Errors, countTooBig(t, w.client, tt.v6)-before)
+					require.Equal(t, entry.node.Control().Status().Engine.Errors, countTooBig(t, w.client, tt.v6)-before)
 					require.ErrorIs(t, pendingError(t, c.(*net.UDPConn)), unix.EMSGSIZE)
 					if !tt.v6 { // the application has to send less
 						_, err := c.Write(want)
@@ -182,13 +182,13 @@ func TestLongDatagrams(t *testing.T) {
 						want = want[:ethernet-overhead(false)-28]
 					}
 				}
-				errors := entry.node.Status().Engine.Errors
+				errors := entry.node.Control().Status().Engine.Errors
 				got := mustRoundTrip(t, c, func() {
 					_, err := c.Write(want)
 					require.NoError(t, err)
 				})
 				require.True(t, bytes.Equal(reversed(want), got), "%d bytes", len(got))
-				require.Equal(t, errors, entry.node.Status().Engine.Errors, "told once")
+				require.Equal(t, errors, entry.node.Control().Status().Engine.Errors, "told once")
 			})
 		}
 	}

@@ -36,7 +36,7 @@ func TestUnhealthyServer(t *testing.T) {
 	down.Store(true)
 	servedBy(t, w.client, at, "a")
 	require.NoError(t, open.echo())
-	require.False(t, w.hosts["b"].node.Status().Services[service].Healthy)
+	require.False(t, w.hosts["b"].node.Control().Status().Services[service].Healthy)
 	down.Store(false)
 	servedBy(t, w.client, at, "b")
 }

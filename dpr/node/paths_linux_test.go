@@ -19,9 +19,9 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/status"
 )
 
 // overhead is what the tunnels of a world add to a packet: its cluster has a key.
@@ -137,8 +137,8 @@ func (h *host) awaitMode(t *testing.T, peer string, mode dpr.ForwardingMode) {
 
 // reaches reports whether the host reaches a peer in that mode.
 func (h *host) reaches(peer string, mode dpr.ForwardingMode) bool {
-	paths := h.node.Status().Paths[peer]
-	return len(paths) > 0 && !slices.ContainsFunc(paths, func(p node.PathStatus) bool { return !p.OK || p.Mode != mode })
+	paths := h.node.Control().Status().Paths[peer]
+	return len(paths) > 0 && !slices.ContainsFunc(paths, func(p status.Path) bool { return !p.OK || p.Mode != mode })
 }
 
 // servedOver returns a connection to the host that the peer serves, opened while both used the given mode
@@ -147,7 +147,7 @@ func (h *host) servedOver(t *testing.T, peer string, mode dpr.ForwardingMode, mt
 	t.Helper()
 	other := h.w.hosts[peer]
 	known := func() bool {
-		return h.reaches(peer, mode) && h.node.Status().MTU[peer] == mtu && other.node.Status().MTU[h.Name()] == mtu
+		return h.reaches(peer, mode) && h.node.Control().Status().MTU[peer] == mtu && other.node.Control().Status().MTU[h.Name()] == mtu
 	}
 	for {
 		eventually(t, fmt.Sprintf("both know the mode %v, for %d bytes", mode, mtu), known)
@@ -161,7 +161,7 @@ func (h *host) servedOver(t *testing.T, peer string, mode dpr.ForwardingMode, mt
 // long one.
 func (h *host) awaitMTU(t *testing.T, peer string, mtu int) {
 	t.Helper()
-	eventually(t, fmt.Sprintf("the route takes %d bytes", mtu), func() bool { return h.node.Status().MTU[peer] == mtu })
+	eventually(t, fmt.Sprintf("the route takes %d bytes", mtu), func() bool { return h.node.Control().Status().MTU[peer] == mtu })
 }
 
 // end returns the server's end of the client's connection.
@@ -337,7 +337,7 @@ func TestPaths(t *testing.T) {
 				stalled := c.downloadWatched(t, size)
 				logTransfer(t, "download", size, time.Since(began), stalled, end.info(t))
 
-				status := a.node.Status()
+				status := a.node.Control().Status()
 				t.Logf("MTU %d, path MTUs: client %d, server %d; engine's errors %d, received by client %d",
 					status.MTU["b"], c.pathMTU(t, v6), end.pathMTU(t, v6), status.Engine.Errors, countTooBig(t, w.client, v6))
 				require.Equal(t, path.mtu(v6), status.MTU["b"])

@@ -194,6 +194,6 @@ func TestListenIsNotDrainingAfterARestart(t *testing.T) {
 
 	n = listen()
 	require.NoError(t, servedBy(t, w.client, b.at(port), "a").echo())
-	require.Zero(t, n.Status().Drain)
+	require.Zero(t, n.Control().Status().Drain)
 	require.NoError(t, redirected.echo())
 }

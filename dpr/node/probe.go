@@ -15,27 +15,8 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/probeport"
+	"github.com/carom-dpr/carom/internal/status"
 )
-
-// A PathStatus is the result of probing the path that a client's packets take: to a peer, and back from the
-// frontend. Services with the same address share their probes.
-type PathStatus struct {
-	// Service is the name of the service.
-	Service string
-	// Frontend is its endpoint, at one of this host's addresses.
-	Frontend netip.AddrPort
-	// OK says that the peer replies. Until it does, it gets no connections of this frontend.
-	OK bool
-	// Mode is the best forwarding mode that works.
-	Mode dpr.ForwardingMode
-	// Why describes the problem in words; it is empty if OK.
-	Why string
-	// NoTunnel says that the peer replies in L2 mode, but not through the tunnel: a firewall probably closes
-	// the UDP port Config.TunnelPort. The peer gets connections, but none is relayed, and load notices are lost.
-	NoTunnel bool
-	// Narrow says that full-size packets are lost on the path. Status.MTU has what the probes have found instead.
-	Narrow bool
-}
 
 const (
 	// probeInterval is the time between two probes of a path in use. It takes three times as long to notice
@@ -78,12 +59,12 @@ type pathKey struct {
 type probeTarget struct {
 	key      pathKey
 	peer     dpr.PeerID
-	services []PathStatus // those that use the path; probes go to the first one's port, which firewalls between the hosts admit
-	from     netip.Addr   // the probes' source, an address of this host
-	tag      uint32       // see probeTag
-	shared   bool         // the peer has the frontend, too
-	silent   bool         // the peer is silent, so lost probes are expected
-	unused   bool         // the peer has had no flows of this host lately
+	services []status.Path // those that use the path; probes go to the first one's port, which firewalls between the hosts admit
+	from     netip.Addr    // the probes' source, an address of this host
+	tag      uint32        // see probeTag
+	shared   bool          // the peer has the frontend, too
+	silent   bool          // the peer is silent, so lost probes are expected
+	unused   bool          // the peer has had no flows of this host lately
 }
 
 // A probedPath is the state of probing one peer for one frontend. Probes test the mode in use, all better ones,
@@ -160,7 +141,7 @@ func newProber(offloads, check bool, fixed dpr.ForwardingMode) *prober {
 
 // A pathResult is what other goroutines may know about a path.
 type pathResult struct {
-	PathStatus
+	status.Path
 	mtu       int  // of Mode, including tunnel headers
 	hasResult bool // false while the first probes are pending
 	relays    bool
@@ -465,13 +446,13 @@ func (p *prober) canRelay(peer string) bool {
 }
 
 // listPaths returns each peer's paths, sorted.
-func (p *prober) listPaths() map[string][]PathStatus {
-	list := make(map[string][]PathStatus)
+func (p *prober) listPaths() map[string][]status.Path {
+	list := make(map[string][]status.Path)
 	for peer, results := range *p.results.Load() {
 		for _, r := range results {
-			list[peer] = append(list[peer], r.PathStatus)
+			list[peer] = append(list[peer], r.Path)
 		}
-		slices.SortFunc(list[peer], func(a, b PathStatus) int {
+		slices.SortFunc(list[peer], func(a, b status.Path) int {
 			return cmp.Or(strings.Compare(a.Service, b.Service), a.Frontend.Compare(b.Frontend))
 		})
 	}

@@ -7,16 +7,16 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/status"
 )
 
 // awaitPath waits until the host's path to a peer has the given state and reason.
 func (h *host) awaitPath(t *testing.T, peer string, ok bool, why string) {
 	t.Helper()
-	var paths []node.PathStatus
+	var paths []status.Path
 	eventually(t, "the path is as it should be", func() bool {
-		paths = h.node.Status().Paths[peer]
+		paths = h.node.Control().Status().Paths[peer]
 		return len(paths) == 1 && paths[0].OK == ok && strings.Contains(paths[0].Why, why)
 	})
 	require.Equal(t, service, paths[0].Service)

@@ -18,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/probeport"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/status"
 )
 
 // fixedSizes is the number of candidates that need no search.
@@ -33,7 +34,7 @@ func newTestProber(peers ...string) *prober {
 func targetsFor(silent bool, peers ...string) (list []probeTarget) {
 	web := netip.MustParseAddrPort("192.0.2.1:80")
 	for _, peer := range peers {
-		list = append(list, probeTarget{key: pathKey{peer, web.Addr()}, services: []PathStatus{{Service: "web", Frontend: web}}, from: web.Addr(), silent: silent})
+		list = append(list, probeTarget{key: pathKey{peer, web.Addr()}, services: []status.Path{{Service: "web", Frontend: web}}, from: web.Addr(), silent: silent})
 	}
 	return list
 }
@@ -370,7 +371,7 @@ func TestProbesOfBothFamilies(t *testing.T) {
 		require.Equal(t, 2, strings.Count(s.logged(), "event=path-"))
 		at := addrPorts("192.0.2.7:80", "[2001:db8::1]:80", "203.0.113.1:1")
 		l.prober.publish()
-		require.Equal(t, map[string][]PathStatus{"b": {
+		require.Equal(t, map[string][]status.Path{"b": {
 			{"game", addrPorts("192.0.2.7:99")[0], true, dpr.L2, "", false, false}, {"web", at[0], true, dpr.L2, "", false, false}, {"web", at[1], true, dpr.L2, "", false, false},
 		}}, n.Status().Paths)
 		client := emptySegment(at[2], netip.AddrPortFrom(at[0].Addr(), probeport.First), header.SYN, 0)

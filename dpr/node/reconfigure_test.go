@@ -151,8 +151,8 @@ func (c *testNode) echo(t *testing.T, ports ...uint16) {
 }
 
 // member returns what a node knows of a host.
-func member(n interface{ Status() node.Status }, id string) loadinfo.Member {
-	for _, m := range n.Status().Members {
+func member(n interface{ Control() node.Control }, id string) loadinfo.Member {
+	for _, m := range n.Control().Status().Members {
 		if m.ID == id {
 			return m
 		}

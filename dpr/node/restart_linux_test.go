@@ -61,8 +61,8 @@ func TestPeerIsQueriedAfterALongRestart(t *testing.T) {
 		configs := w.openPinned(t, map[string]string{"a": "b"}, func(c *node.Config) { c.Timeouts.Established = timeout })
 		old := servedBy(t, w.client, a.at(port), "b")
 		b.stop()
-		if sent := a.node.Status().FlowQueries.Sent; fault {
-			eventually(t, "a queries b in vain", func() bool { return a.node.Status().FlowQueries.Sent > sent })
+		if sent := a.node.Control().Status().FlowQueries.Sent; fault {
+			eventually(t, "a queries b in vain", func() bool { return a.node.Control().Status().FlowQueries.Sent > sent })
 			<-time.After(outage) // this is the fault, and nothing is waited for
 		}
 		b.open(t, configs[b])
@@ -73,7 +73,9 @@ func TestPeerIsQueriedAfterALongRestart(t *testing.T) {
 		for range 20 {
 			require.NoError(t, servedBy(t, w.client, a.at(port), "b").Close())
 		}
-		eventually(t, "only one flow is left", func() bool { return a.node.Status().Conns.Redirected == 1 && a.countFlows(flowstate.Closing) == 0 })
+		eventually(t, "only one flow is left", func() bool {
+			return a.node.Control().Status().Conns.Redirected == 1 && a.countFlows(flowstate.Closing) == 0
+		})
 		eventually(t, "it has been idle for longer than the timeout", func() bool {
 			return time.Duration(idle.info(t).Last_data_sent)*time.Millisecond > timeout+3*time.Second
 		})
@@ -92,14 +94,14 @@ func TestTakeoverEndsAcrossARestart(t *testing.T) {
 		configs := w.openPinned(t, map[string]string{"a": "b", "b": "a"}, func(c *node.Config) { c.NoTakeover = c.ID != "b" })
 		lasting := a.redirect(t, "b") // without it, a router that stops would leave nothing
 		a.unplug(t)
-		eventually(t, "b takes over", func() bool { return len(third.node.Status().Takeovers) == 1 })
+		eventually(t, "b takes over", func() bool { return len(third.node.Control().Status().Takeovers) == 1 })
 		if fault {
 			standby.stop()
 		}
 		a.plug(t)
 		eventually(t, "a is back", func() bool { return member(third.node, "a").State == loadinfo.Up })
 		if !fault {
-			eventually(t, "the takeover ends", func() bool { return len(standby.node.Status().Takeovers) == 0 })
+			eventually(t, "the takeover ends", func() bool { return len(standby.node.Control().Status().Takeovers) == 0 })
 			standby.stop()
 		}
 		standby.open(t, configs[standby])
@@ -169,9 +171,9 @@ func TestRetiredHostsHaveNoVote(t *testing.T) {
 			eventually(t, name+" is no longer up", func() bool { return !slices.Contains(a.view(t).Up, name) })
 		}
 		c.unplug(t)
-		eventually(t, "c is dead", func() bool { return slices.Contains(a.node.Status().Dead, "c") })
+		eventually(t, "c is dead", func() bool { return slices.Contains(a.node.Control().Status().Dead, "c") })
 		require.NotEqual(t, "c", mustDialOnce(t, w, c.at(port)))
-		for _, takeover := range a.node.Status().Takeovers {
+		for _, takeover := range a.node.Control().Status().Takeovers {
 			require.NotContains(t, retired, takeover.Host)
 		}
 		c.plug(t)

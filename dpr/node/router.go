@@ -21,6 +21,7 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
+	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -81,7 +82,7 @@ type view struct {
 	joining bool             // the node may not have heard all its peers yet
 	drain   Drain
 
-	exclusions []Exclusion
+	exclusions []status.Exclusion
 	servable   []string // the TCP services whose new connections this host can serve
 }
 

@@ -17,6 +17,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -40,13 +41,13 @@ func TestServerThatDoesNotListen(t *testing.T) {
 
 			server.close()
 			eventually(t, "b says that its server does not listen", func() bool {
-				return slices.ContainsFunc(a.node.Status().Exclusions, func(x node.Exclusion) bool { return x.Host == "b" && x.Reason == "unhealthy" })
+				return slices.ContainsFunc(a.node.Control().Status().Exclusions, func(x status.Exclusion) bool { return x.Host == "b" && x.Reason == "unhealthy" })
 			})
-			before := a.node.Status().Engine.Services[service].RedirectedOut
+			before := a.node.Control().Status().Engine.Services[service].RedirectedOut
 			for range 20 {
 				require.Equal(t, "a", mustDial(t, w.client, a.at(port)).served)
 			}
-			require.Equal(t, before, a.node.Status().Engine.Services[service].RedirectedOut)
+			require.Equal(t, before, a.node.Control().Status().Engine.Services[service].RedirectedOut)
 			require.Equal(t, "a", mustDial(t, w.client, b.at(port)).served, "whatever the policy is, a refused SYN goes on")
 
 			b.serve(t, port)
@@ -82,14 +83,14 @@ func TestDrain(t *testing.T) {
 		}
 		return true
 	})
-	fromPeer := a.node.Status().Engine.Services[service].RedirectedIn
+	fromPeer := a.node.Control().Status().Engine.Services[service].RedirectedIn
 	for range 10 {
 		servedBy(t, w.client, a.at(port), "b")
 		require.Equal(t, "b", mustDial(t, w.client, b.at(port)).served)
 	}
-	require.Equal(t, fromPeer, a.node.Status().Engine.Services[service].RedirectedIn)
+	require.Equal(t, fromPeer, a.node.Control().Status().Engine.Services[service].RedirectedIn)
 	require.NoError(t, local.echo())
-	eventually(t, "one connection is left", func() bool { return a.node.Status().Services[service].Conns == 1 })
+	eventually(t, "one connection is left", func() bool { return a.node.Control().Status().Services[service].Conns == 1 })
 
 	a.node.Drain(0)
 	servedBy(t, w.client, a.at(port), "a")
@@ -167,7 +168,7 @@ func TestSeveralServices(t *testing.T) {
 				eventually(t, "served by b", func() bool { return queryUDP(t, w.client, at) == "b" })
 			}
 		}
-		out, in := a.node.Status().Engine.Services, b.node.Status().Engine.Services
+		out, in := a.node.Control().Status().Engine.Services, b.node.Control().Status().Engine.Services
 		require.Zero(t, out[service].RedirectedOut)
 		require.EqualValues(t, 6, out["datagrams"].RedirectedOut)
 		require.EqualValues(t, 6, in["datagrams"].RedirectedIn)

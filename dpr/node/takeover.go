@@ -15,21 +15,10 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/status"
 )
 
 // This file has the network side of takeovers. The decisions are made in package cluster.
-
-// A Takeover says which host has taken over the addresses of an unreachable one.
-type Takeover struct {
-	// Host is the ID of the unreachable host, and By that of the standby that has taken over.
-	Host, By string
-	// Addrs are the addresses. They are set only in the status of By.
-	Addrs []netip.Addr
-	// Since is when the router of By began the takeover. It is set only in the status of By.
-	Since time.Time
-	// Why gives the reason, for people.
-	Why string
-}
 
 // Forget implements [Node.Forget].
 func (n *router) Forget(host string) error {
@@ -194,7 +183,7 @@ func explainNoTakeover(c *Config, link network.Stack) string {
 }
 
 // describeCluster fills in what a status says about other hosts.
-func (n *router) describeCluster(s *Status, out *cluster.Output) {
+func (n *router) describeCluster(s *status.Status, out *cluster.Output) {
 	now := time.Now()
 	s.Members = slices.DeleteFunc(n.table.Members(now), func(m loadinfo.Member) bool {
 		p := out.Peer(m.ID)
@@ -224,7 +213,7 @@ func (n *router) describeCluster(s *Status, out *cluster.Output) {
 }
 
 // listTakeovers returns the takeovers of this host, and those that peers report.
-func (n *router) listTakeovers(out *cluster.Output, now time.Time) (list []Takeover) {
+func (n *router) listTakeovers(out *cluster.Output, now time.Time) (list []status.Takeover) {
 	for i := range out.Peers {
 		owner := &out.Peers[i]
 		why := fmt.Sprintf("silent for %v", now.Sub(owner.LastReport).Round(time.Second))
@@ -232,12 +221,12 @@ func (n *router) listTakeovers(out *cluster.Output, now time.Time) (list []Takeo
 			why = "dead: " + why
 		}
 		if t := &owner.Takeover; t.IsAnnounced() {
-			list = append(list, Takeover{Host: owner.ID, By: n.cfg.ID, Addrs: t.Addrs, Since: t.Since, Why: why})
+			list = append(list, status.Takeover{Host: owner.ID, By: n.cfg.ID, Addrs: t.Addrs, Since: t.Since, Why: why})
 		}
 		id := loadinfo.HashHost(owner.ID)
 		for j := range out.Peers {
 			if by := &out.Peers[j]; by.State == cluster.Alive && slices.Contains(by.Takeovers, id) {
-				list = append(list, Takeover{Host: owner.ID, By: by.ID, Why: why})
+				list = append(list, status.Takeover{Host: owner.ID, By: by.ID, Why: why})
 			}
 		}
 	}

@@ -8,10 +8,11 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/status"
 )
 
 const mebibyte = 1 << 20
@@ -27,16 +28,16 @@ type traffic struct {
 	engine  map[string]uint64
 	total   uint64
 	errors  uint64
-	capture node.DatapathStats
+	capture datapath.Stats
 }
 
 // since returns what the host has counted since the given status.
-func (h *host) since(before node.Status) traffic {
-	now := h.node.Status()
+func (h *host) since(before status.Status) traffic {
+	now := h.node.Control().Status()
 	d := traffic{
 		engine: make(map[string]uint64),
 		errors: now.Engine.Errors - before.Engine.Errors,
-		capture: node.DatapathStats{
+		capture: datapath.Stats{
 			Local:         now.DatapathStats.Local - before.DatapathStats.Local,
 			CapturedSYN:   now.DatapathStats.CapturedSYN - before.DatapathStats.CapturedSYN,
 			CapturedOther: now.DatapathStats.CapturedOther - before.DatapathStats.CapturedOther,
@@ -100,7 +101,7 @@ func TestRedirectedTransfer(t *testing.T) {
 
 		t.Run("download", func(t *testing.T) {
 			c := servedBy(t, w.client, a.at(port), "b")
-			entry, serving := a.node.Status(), b.node.Status()
+			entry, serving := a.node.Control().Status(), b.node.Control().Status()
 			began := time.Now()
 			c.download(t, size)
 			took := time.Since(began)
@@ -123,7 +124,7 @@ func TestRedirectedTransfer(t *testing.T) {
 		})
 		t.Run("upload", func(t *testing.T) {
 			c := servedBy(t, w.client, a.at(port), "b")
-			entry, serving := a.node.Status(), b.node.Status()
+			entry, serving := a.node.Control().Status(), b.node.Control().Status()
 			began := time.Now()
 			c.upload(t, size)
 			logTraffic(t, "upload", size, time.Since(began), a.since(entry), b.since(serving))
@@ -149,8 +150,8 @@ func TestLocalConnection(t *testing.T) {
 		w := newCluster(t, v6, map[string]string{"a": ""})
 		a := w.hosts["a"]
 		c := mustDial(t, w.client, a.at(port))
-		t.Logf("until it is served: engine %v", a.node.Status().Engine.Verdicts)
-		before := a.node.Status()
+		t.Logf("until it is served: engine %v", a.node.Control().Status().Engine.Verdicts)
+		before := a.node.Control().Status()
 		c.download(t, longTransfer())
 		c.upload(t, longTransfer())
 		d := a.since(before)
@@ -159,7 +160,7 @@ func TestLocalConnection(t *testing.T) {
 		require.Zero(t, d.capture.CapturedSYN+d.capture.CapturedOther)
 		require.NotZero(t, d.capture.Local)
 
-		before = a.node.Status()
+		before = a.node.Control().Status()
 		forgeSYNs(t, w, c, a)
 		eventually(t, "the forged SYNs have come", func() bool {
 			return a.since(before).capture.Local >= forgedSYNs
@@ -178,12 +179,12 @@ func TestRedirectedConnectionMeetsBlindSYN(t *testing.T) {
 	w := newCluster(t, false, map[string]string{"a": "b", "b": ""})
 	a := w.hosts["a"]
 	c := servedBy(t, w.client, a.at(port), "b")
-	before := a.node.Status()
+	before := a.node.Control().Status()
 	forgeSYNs(t, w, c, a)
 	eventually(t, "the forged SYNs have come", func() bool { return a.since(before).capture.Offloaded >= forgedSYNs })
 	c.download(t, longTransfer())
 	require.NoError(t, c.echo())
-	require.Equal(t, before.Engine.Services[service].RedirectedOut, a.node.Status().Engine.Services[service].RedirectedOut)
+	require.Equal(t, before.Engine.Services[service].RedirectedOut, a.node.Control().Status().Engine.Services[service].RedirectedOut)
 }
 
 const forgedSYNs = 64

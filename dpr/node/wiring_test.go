@@ -24,6 +24,7 @@ import (
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -131,7 +132,7 @@ func TestDrainBeforeRun(t *testing.T) {
 	require.Equal(t, loadinfo.Joining, n.State())
 	n.Drain(StopServing)
 	require.Equal(t, loadinfo.Draining, n.State())
-	require.Equal(t, StopServing, n.Status().Drain)
+	require.Equal(t, status.Drain{NoNewFlows: true}, n.Status().Drain)
 	require.True(t, n.Status().Joining)
 	n.Drain(0)
 	require.Equal(t, loadinfo.Joining, n.table.Members(time.Now())[0].Reported)

@@ -256,7 +256,7 @@ func (w *world) await(t *testing.T) {
 // allUp reports whether a node sees n hosts that are up and whose servers listen.
 func allUp(n *node.Node, hosts int) bool {
 	up := 0
-	for _, m := range n.Status().Members {
+	for _, m := range n.Control().Status().Members {
 		healthy := true
 		for _, s := range m.Services {
 			healthy = healthy && s.Healthy

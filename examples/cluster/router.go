@@ -68,8 +68,8 @@ type routerCounts struct {
 
 func countsOf(n *node.Node) routerCounts {
 	s := n.Status()
-	flows := s.Engine.Services[serviceName]
-	return routerCounts{int(flows.RedirectedOut), int(flows.RedirectedIn), s.Services[serviceName].Conns, string(s.Datapath)}
+	flows := s.Services[serviceName]
+	return routerCounts{int(flows.RedirectedOut), int(flows.RedirectedIn), flows.Conns, string(s.Datapath)}
 }
 
 // serveDNS runs a name server for the cluster's name until ctx is done, and closes the sockets.

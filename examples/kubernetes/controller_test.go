@@ -42,7 +42,7 @@ type world struct {
 	listening uint16
 	ipvs      bool
 	removed   bool
-	members   []loadinfo.Member
+	members   []node.HostStatus
 	forgotten []string
 	rejected  string // the name of a service that the router does not take
 	cfg       node.Config
@@ -101,7 +101,7 @@ func (w *world) remove(node.Config) error { w.removed = true; return nil }
 func (w *world) Status() node.Status {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return node.Status{Members: w.members}
+	return node.Status{Hosts: w.members}
 }
 
 func (w *world) Forget(host string) error {
@@ -375,7 +375,7 @@ func TestTooManyPorts(t *testing.T) {
 
 func TestNodesComeAndGo(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
-		member := func(id string, state loadinfo.State) (m loadinfo.Member) { m.ID, m.State = id, state; return m }
+		member := func(id string, state string) (m node.HostStatus) { m.ID, m.State = id, state; return m }
 		w.edit(func() {
 			w.nodes = append(w.nodes, newNode(4), newNode(5), newNode(6))
 			s := w.services[0].DeepCopy()
@@ -392,7 +392,7 @@ func TestNodesComeAndGo(t *testing.T) {
 			}
 			w.nodes[1].Status.Conditions, w.nodes[2].Status.Conditions = nil, nil
 			w.nodes[3].Labels, w.nodes[4].Labels[corev1.LabelNodeExcludeBalancers] = nil, ""
-			w.members = []loadinfo.Member{member("n2", loadinfo.Up), member("n3", loadinfo.Down), member("n4", loadinfo.Down), member("n6", loadinfo.Down)}
+			w.members = []node.HostStatus{member("n2", "up"), member("n3", "down"), member("n4", "down"), member("n6", "down")}
 		})
 		require.Len(t, w.cfg.Peers, 4)
 		require.Equal(t, []string{"192.0.2.1", "192.0.2.2", "192.0.2.6"}, w.listed(0), "n2 is not ready but heard, and n6 the reverse")

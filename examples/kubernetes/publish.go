@@ -19,7 +19,6 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
 	"github.com/carom-dpr/carom/dpr/node"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 const (
@@ -85,9 +84,9 @@ func (p *publisher) publish(ctx context.Context, now plan) error {
 // router reports: it may only lack the API.
 func (p *publisher) reviewPeers(peers map[string]*corev1.Node) (others map[netip.Addr]bool) {
 	isReporting := make(map[string]bool)
-	for _, m := range p.router.Status().Members {
-		isReporting[m.ID] = m.State < loadinfo.Stale
-		if m.State == loadinfo.Down && peers[m.ID] == nil {
+	for _, m := range p.router.Status().Hosts {
+		isReporting[m.ID] = m.State != "stale" && m.State != "down"
+		if m.State == "down" && peers[m.ID] == nil {
 			if err := p.router.Forget(m.ID); err != nil {
 				p.log.Warn("cannot retire a node that has left", "peer", m.ID, "err", err)
 			}

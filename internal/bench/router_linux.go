@@ -18,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/launch"
 	"github.com/carom-dpr/carom/internal/lab/view"
 	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -107,11 +108,11 @@ func (r *routerRole) reachesAllPeers(n *node.Node) bool {
 	if view.CountUp(n) < len(r.Peers) { // a status costs much more
 		return false
 	}
-	isWanted := func(p node.PathStatus) bool {
+	isWanted := func(p status.Path) bool {
 		return p.OK && p.Service == "tcp" && (r.Userspace == nil || p.Mode == r.Userspace.Mode)
 	}
 	reached := 0
-	for _, paths := range n.Status().Paths {
+	for _, paths := range n.Control().Status().Paths {
 		if slices.ContainsFunc(paths, isWanted) {
 			reached++
 		}

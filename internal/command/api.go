@@ -140,7 +140,7 @@ func (r *router) serveHostView(w http.ResponseWriter, req *http.Request, call fu
 // checkHostID returns an error if there is no such host. It lists the existing ones.
 func (r *router) checkHostID(id string) error {
 	var names []string
-	for _, m := range r.node.Status().Members {
+	for _, m := range r.node.Control().Status().Members {
 		names = append(names, m.ID)
 	}
 	return checkOneOf("host", id, names)
@@ -186,7 +186,7 @@ func (r *router) parseFlowQuery(get func(string) string) (f flowFilter, limit in
 	}
 	f.Service = get("service")
 	if f.Service != "" && err == nil {
-		err = checkOneOf("service", f.Service, sortedKeys(r.node.Status().Services))
+		err = checkOneOf("service", f.Service, sortedKeys(r.node.Control().Status().Services))
 	}
 	if text := get("limit"); text != "" && err == nil {
 		if limit, err = strconv.Atoi(text); err != nil || limit < 0 {
@@ -241,7 +241,7 @@ func writeError(w http.ResponseWriter, code int, err error) {
 
 // serveHealth responds with the router's state in words.
 func (r *router) serveHealth(w http.ResponseWriter, _ *http.Request) {
-	s := r.node.Status()
+	s := r.node.Control().Status()
 	health, err := r.checkHealth(&s)
 	if err != nil {
 		http.Error(w, err.Error(), http.StatusServiceUnavailable)

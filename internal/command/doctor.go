@@ -13,9 +13,9 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/status"
 )
 
 // A finding is the result of a check on a host, or between two hosts.
@@ -80,7 +80,7 @@ var clockRPC = rpc[struct{}, time.Time]{path: "/clock", respond: func(*router, c
 
 // doctor makes all hosts examine themselves and each other, and compares a name in DNS with them.
 func (r *router) doctor(ctx context.Context, name string) []finding {
-	members := r.node.Status().Members
+	members := r.node.Control().Status().Members
 	var ids []string
 	for i := range members {
 		if m := &members[i]; m.State != loadinfo.Down || !m.Final { // otherwise it was stopped on purpose
@@ -130,7 +130,7 @@ func (r *router) examineName(ctx context.Context, name string, members []loadinf
 func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error) {
 	f := &findings{host: r.id}
 	var examining sync.WaitGroup
-	s := r.node.Status()
+	s := r.node.Control().Status()
 	examineHost(f, &s)
 	examineExclusions(f, &s)
 	f.add("keys and IDs", "", "bad", r.describeRefusal())
@@ -160,7 +160,7 @@ func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error)
 }
 
 // examineHealth adds what /healthz says. Broken paths alone are left to examinePaths.
-func (r *router) examineHealth(f *findings, s *node.Status, hasOutsiders bool) {
+func (r *router) examineHealth(f *findings, s *status.Status, hasOutsiders bool) {
 	health, err := r.checkHealth(s)
 	fault := ""
 	switch {
@@ -178,7 +178,7 @@ func (r *router) examineHealth(f *findings, s *node.Status, hasOutsiders bool) {
 const broadcastHint = "list all hosts in peers, since broadcasts do not leave a network, and most clouds do not carry them"
 
 // usesBroadcast reports whether this host sends its reports to a broadcast address.
-func usesBroadcast(s *node.Status) bool {
+func usesBroadcast(s *status.Status) bool {
 	_, ok := (&addressing{Has: network.Prefixes(), Targets: s.Targets}).broadcast()
 	return ok
 }
@@ -189,7 +189,7 @@ func (r *router) firewallHint() string {
 }
 
 // hintForNoPeers says why a host may receive no reports. The others probably have a configuration like its own.
-func (r *router) hintForNoPeers(s *node.Status) string {
+func (r *router) hintForNoPeers(s *status.Status) string {
 	open := r.firewallHint()
 	if usesBroadcast(s) {
 		return open + "; or " + broadcastHint
@@ -201,7 +201,7 @@ func (r *router) hintForNoPeers(s *node.Status) string {
 }
 
 // examinePeer checks the paths to and from another host. silent means that its reports do not arrive.
-func (r *router) examinePeer(ctx context.Context, f *findings, id string, silent bool, s *node.Status) {
+func (r *router) examinePeer(ctx context.Context, f *findings, id string, silent bool, s *status.Status) {
 	var calling sync.WaitGroup
 	var theirs addressing // empty if it does not respond, which examineClock reports
 	calling.Go(func() { theirs, _ = addressingRPC.call(ctx, r, id, struct{}{}) })
@@ -301,7 +301,7 @@ func clockAhead(sent time.Time, took time.Duration, theirs time.Time) time.Durat
 }
 
 // examinePaths adds the results of the probes, which take the same paths as clients' packets.
-func (r *router) examinePaths(f *findings, id string, theirs *addressing, s *node.Status) {
+func (r *router) examinePaths(f *findings, id string, theirs *addressing, s *status.Status) {
 	symmetric, broken := "", ""
 	for _, p := range s.Paths[id] {
 		at := p.Frontend.Addr()
@@ -324,7 +324,7 @@ func (r *router) examinePaths(f *findings, id string, theirs *addressing, s *nod
 	f.add("paths", id, "note", r.describeClosedTunnel(id, s))
 	f.add("source filters", id, "note", symmetric)
 	narrow := ""
-	if slices.ContainsFunc(s.Paths[id], func(p node.PathStatus) bool { return p.Narrow }) {
+	if slices.ContainsFunc(s.Paths[id], func(p status.Path) bool { return p.Narrow }) {
 		narrow = fmt.Sprintf("full-size packets are lost between %s and %s, so packets are limited to %d bytes: widen the path, or give all interfaces its MTU", r.id, id, s.MTU[id])
 	}
 	f.add("full-size packets", id, "note", narrow)
@@ -332,9 +332,9 @@ func (r *router) examinePaths(f *findings, id string, theirs *addressing, s *nod
 
 // describeClosedTunnel says that a peer is reached in L2 mode alone, or returns "". The probes of a new peer may
 // still be under way.
-func (r *router) describeClosedTunnel(id string, s *node.Status) string {
+func (r *router) describeClosedTunnel(id string, s *status.Status) string {
 	isProbed := slices.ContainsFunc(s.Members, func(m loadinfo.Member) bool { return m.ID == id && m.OnTimeFor > maxProbeDelay })
-	if !isProbed || !slices.ContainsFunc(s.Paths[id], func(p node.PathStatus) bool { return p.NoTunnel }) {
+	if !isProbed || !slices.ContainsFunc(s.Paths[id], func(p status.Path) bool { return p.NoTunnel }) {
 		return ""
 	}
 	return fmt.Sprintf("%s reaches %s by link, but not by tunnel, so load notices are lost and there is no mode to fall back on: open UDP port %d between them",

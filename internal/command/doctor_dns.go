@@ -20,7 +20,7 @@ type addressing struct {
 }
 
 var addressingRPC = rpc[struct{}, addressing]{path: "/placement", respond: func(r *router, _ context.Context, _ struct{}) (addressing, error) {
-	s := r.node.Status()
+	s := r.node.Control().Status()
 	p := addressing{Has: network.Prefixes(), Targets: s.Targets}
 	for _, service := range s.Services {
 		p.Lists = append(p.Lists, service.Addrs...)

@@ -6,8 +6,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/status"
 )
 
 // An exclusionView says why a host gives another, or itself, no new connections of a service.
@@ -20,7 +20,7 @@ type exclusionView struct {
 	Fault    bool       `json:"fault"`
 }
 
-func viewExclusions(list []node.Exclusion) []exclusionView {
+func viewExclusions(list []status.Exclusion) []exclusionView {
 	views := []exclusionView{}
 	for _, x := range list {
 		views = append(views, exclusionView(x))
@@ -61,7 +61,7 @@ func exclusionRemarks(hosts []hostView) (lines []string) {
 }
 
 // examineExclusions adds a finding for each host that gets no connections because of a fault.
-func examineExclusions(f *findings, s *node.Status) {
+func examineExclusions(f *findings, s *status.Status) {
 	found := false
 	for _, x := range viewExclusions(s.Exclusions) {
 		if x.Fault && !x.isShownAsPath() {

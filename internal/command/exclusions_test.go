@@ -7,13 +7,13 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
 func TestExclusionsAreShown(t *testing.T) {
-	s := node.Status{ID: "a", Exclusions: []node.Exclusion{
+	s := status.Status{ID: "a", Exclusions: []status.Exclusion{
 		{Service: "web", Host: "b", Reason: "unhealthy", Why: "it is ill", Fault: true},
 		{Service: "web", Host: "c", Reason: "draining", Why: "it drains"},
 		{Service: "web", Host: "d", Frontend: netip.MustParseAddr("192.0.2.1"), Reason: "path-broken", Why: "lost", Fault: true},
@@ -27,7 +27,7 @@ func TestExclusionsAreShown(t *testing.T) {
 	require.Equal(t, []finding{{"a", "b", "eligibility", "bad", "b gets no new connections of web from a: it is ill"}}, f.list)
 
 	m := &metrics{registry: prometheus.NewRegistry()}
-	m.registry.MustRegister(collector(func() node.Status { return s }))
+	m.registry.MustRegister(collector(func() status.Status { return s }))
 	require.Contains(t, scrape(t, m), `carom_host_excluded{fault="true",frontend="",host="b",reason="unhealthy",service="web"} 1`)
 
 	made, seen := new(choiceLog), snapshotOf(0, 1)

@@ -15,7 +15,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/loadinfo/forecast"
 )
 
@@ -90,7 +90,7 @@ func (o *forecaster) setCapacities(capacity map[string]int) {
 }
 
 // run follows the services until ctx is done.
-func (o *forecaster) run(ctx context.Context, status func() node.Status) {
+func (o *forecaster) run(ctx context.Context, status func() status.Status) {
 	tick := time.NewTicker(forecastSample)
 	defer tick.Stop()
 	for updated := (time.Time{}); ; {
@@ -113,7 +113,7 @@ func (o *forecaster) run(ctx context.Context, status func() node.Status) {
 }
 
 // pruneServices forgets services that no longer exist. Their files stay.
-func (o *forecaster) pruneServices(services map[string]node.ServiceStatus) {
+func (o *forecaster) pruneServices(services map[string]status.Service) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	maps.DeleteFunc(o.services, func(name string, _ *serviceForecast) bool { _, there := services[name]; return !there })

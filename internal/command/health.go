@@ -10,10 +10,10 @@ import (
 
 	"github.com/coreos/go-systemd/v22/daemon"
 
-	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/eligibility"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/status"
 )
 
 // monitor records the state of this host every two seconds, and reports it to systemd, until ctx is done. If
@@ -23,7 +23,7 @@ func (r *router) monitor(ctx context.Context) {
 	defer r.notify(daemon.SdNotifyStopping)
 	var until time.Time
 	for before := uint64(0); ; {
-		s := r.node.Status()
+		s := r.node.Control().Status()
 		now := countRefused(&s.Reports)
 		if now > before && r.initial.gossip != nil {
 			until = time.Now().Add(maxSeedRetry)
@@ -45,7 +45,7 @@ func (r *router) monitor(ctx context.Context) {
 	}
 }
 
-func sampleOf(s *node.Status) (sum sample) {
+func sampleOf(s *status.Status) (sum sample) {
 	for name := range s.Services {
 		v := viewService(s, name)
 		sum = sample{sum.connections + v.Connections, sum.dialled + v.Dialled, sum.served + v.Served}
@@ -86,7 +86,7 @@ func (h healthView) String() string {
 }
 
 // checkHealth returns the router's state, or an error if the router does not do its work.
-func (r *router) checkHealth(s *node.Status) (h healthView, _ error) {
+func (r *router) checkHealth(s *status.Status) (h healthView, _ error) {
 	if err := r.ended.Load(); err != nil {
 		return h, errors.Join(errors.New("the router has ended"), *err)
 	}
@@ -110,7 +110,7 @@ func (r *router) checkHealth(s *node.Status) (h healthView, _ error) {
 	}
 	h = healthView{state: s.State, isAlone: others == 0 && !s.Joining, blocked: describeBlockedPeers(s)}
 	for _, name := range sortedKeys(s.Services) {
-		isIdle := slices.ContainsFunc(s.Exclusions, func(x node.Exclusion) bool { // like an IPVS director, it needs no server
+		isIdle := slices.ContainsFunc(s.Exclusions, func(x status.Exclusion) bool { // like an IPVS director, it needs no server
 			return x.Host == s.ID && x.Service == name && x.Reason == string(eligibility.NoWeight)
 		})
 		if !s.Services[name].Healthy && !isIdle {
@@ -121,7 +121,7 @@ func (r *router) checkHealth(s *node.Status) (h healthView, _ error) {
 }
 
 // describeBlockedPeers names the peers that report, but that this host cannot use. A firewall is the usual cause.
-func describeBlockedPeers(s *node.Status) (lines []string) {
+func describeBlockedPeers(s *status.Status) (lines []string) {
 	for _, id := range s.SyncFailed {
 		lines = append(lines, fmt.Sprintf("peer %s: %s", id, explainSyncFailure(id, s)))
 	}
@@ -129,7 +129,7 @@ func describeBlockedPeers(s *node.Status) (lines []string) {
 		if m.State != loadinfo.Up {
 			continue
 		}
-		if i := slices.IndexFunc(s.Paths[m.ID], func(p node.PathStatus) bool { return !p.OK }); i >= 0 && m.OnTimeFor > maxProbeDelay {
+		if i := slices.IndexFunc(s.Paths[m.ID], func(p status.Path) bool { return !p.OK }); i >= 0 && m.OnTimeFor > maxProbeDelay {
 			lines = append(lines, fmt.Sprintf("peer %s: %s", m.ID, s.Paths[m.ID][i].Why))
 		}
 	}
@@ -137,7 +137,7 @@ func describeBlockedPeers(s *node.Status) (lines []string) {
 }
 
 // explainSyncFailure says why a host that reports may not respond: it responds only to those whose reports it gets.
-func explainSyncFailure(id string, s *node.Status) string {
+func explainSyncFailure(id string, s *status.Status) string {
 	addr, isUnlisted := s.Unlisted[id]
 	if !isUnlisted {
 		return noChannel

@@ -15,8 +15,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/dpr/node"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/status"
 )
 
 // A log that nobody reads blocks nobody. When it is read again, it says how many lines were lost.
@@ -162,7 +162,7 @@ func TestNotify(t *testing.T) {
 }
 
 func TestHealth(t *testing.T) {
-	up := node.Status{State: loadinfo.Up, Members: []loadinfo.Member{{ID: "a", Local: true}, {ID: "b", State: loadinfo.Up}}}
+	up := status.Status{State: loadinfo.Up, Members: []loadinfo.Member{{ID: "a", Local: true}, {ID: "b", State: loadinfo.Up}}}
 	apart := up
 	apart.Members = []loadinfo.Member{{ID: "a", Local: true}, {ID: "b", State: loadinfo.Down}}
 	lost := up
@@ -173,13 +173,13 @@ func TestHealth(t *testing.T) {
 		{ID: "c", State: loadinfo.Up, OnTimeFor: time.Hour}, {ID: "d", State: loadinfo.Down, OnTimeFor: time.Hour},
 	}
 	blocked.SyncFailed = []string{"b"}
-	blocked.Paths = map[string][]node.PathStatus{"b": {{Why: "new"}}, "c": {{OK: true}, {Why: "the path is blocked"}}, "d": {{Why: "silent"}}}
+	blocked.Paths = map[string][]status.Path{"b": {{Why: "new"}}, "c": {{OK: true}, {Why: "the path is blocked"}}, "d": {{Why: "silent"}}}
 	ill := up
-	ill.Services = map[string]node.ServiceStatus{"web": {}, "game": {Healthy: true}}
+	ill.Services = map[string]status.Service{"web": {}, "game": {Healthy: true}}
 	director := ill
-	director.Exclusions = []node.Exclusion{{Service: "web", Reason: "no-weight"}}
+	director.Exclusions = []status.Exclusion{{Service: "web", Reason: "no-weight"}}
 	for _, tt := range []struct {
-		status   node.Status
+		status   status.Status
 		refusing bool
 		text     string
 		err      string

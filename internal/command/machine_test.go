@@ -109,7 +109,7 @@ type machine struct {
 	socketState    atomic.Uint32 // a tracking.SocketState, of all connections
 
 	mu      sync.Mutex
-	capture node.DatapathStats
+	capture datapath.Stats
 	tunnel  gue.Stats
 	peer    dpr.PeerID
 }
@@ -119,7 +119,7 @@ func newMachine() *machine {
 		kernel: newPipe(), uplink: newPipe(),
 		reports: &reportPipe{in: make(chan []byte), closed: make(chan struct{})},
 		calls:   newPipeListener(ownAddr), peerCalls: newPipeListener(peerTunnel.Addr()),
-		capture: node.DatapathStats{Dropped: map[string]uint64{"bad-cookie": 0}},
+		capture: datapath.Stats{Dropped: map[string]uint64{"bad-cookie": 0}},
 	}
 }
 

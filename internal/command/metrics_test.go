@@ -389,7 +389,7 @@ var causes = []cause{
 }
 
 func (s *testNode) ownIncarnation() uint64 {
-	members := s.node.Status().Members
+	members := s.node.Control().Status().Members
 	return members[slices.IndexFunc(members, func(m loadinfo.Member) bool { return m.Local })].Incarnation
 }
 

@@ -88,7 +88,7 @@ func (s *settings) openRouter(open opener, log *slog.Logger) (_ *router, err err
 		s.listeners.close()
 		return nil, s.locate(err)
 	}
-	r.id = r.node.Status().ID
+	r.id = r.node.Control().Status().ID
 	r.resumeDrain()
 	r.cacheAddrs(s)
 	if r.dns, err = s.newNameServer(r.node.Table()); err != nil {
@@ -128,7 +128,7 @@ func (r *router) run(ctx context.Context, reload <-chan os.Signal, tasks ...func
 	var others sync.WaitGroup
 	servers := r.startServers(&others)
 	others.Go(func() { r.monitor(ctx) })
-	others.Go(func() { r.forecaster.run(ctx, r.node.Status) })
+	others.Go(func() { r.forecaster.run(ctx, r.node.Control().Status) })
 	others.Go(func() { r.reloadOn(ctx, reload) })
 	for _, task := range append(tasks, r.dns.run) {
 		others.Go(func() {

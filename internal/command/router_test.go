@@ -102,11 +102,11 @@ func (r *testRouter) requestWith(method, path, authorization string) (code int, 
 // If a reloaded file has a mistake, the running router keeps its settings, and counts the failure.
 func TestBadReloadChangesNothing(t *testing.T) {
 	r := start(t, goodSettings)
-	before := r.node.Status().Services
+	before := r.node.Control().Status().Services
 	for i, tt := range badSettings {
 		r.write(string(editedSettings(t, tt.old, tt.new)))
 		require.Error(t, r.reload(), tt.name)
-		require.Equal(t, before, r.node.Status().Services, tt.name)
+		require.Equal(t, before, r.node.Control().Status().Services, tt.name)
 		require.EqualValues(t, i+1, counters(t, r.metrics.registry)["carom_config_reloads_total failure"])
 	}
 	// These are valid, but a running router cannot change to them.
@@ -132,7 +132,7 @@ func TestBadReloadChangesNothing(t *testing.T) {
 	} {
 		r.write(string(editedSettings(t, tt.old, tt.new)))
 		require.ErrorContains(t, r.reload(), tt.says)
-		require.Equal(t, before, r.node.Status().Services)
+		require.Equal(t, before, r.node.Control().Status().Services)
 	}
 	r.write(goodSettings)
 	require.NoError(t, r.reload())

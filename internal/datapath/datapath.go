@@ -102,22 +102,51 @@ type Datapath interface {
 	Close() error
 }
 
-// Stats are what a datapath counts. Users see them as node.DatapathStats, which explains each field.
+// Stats counts the packets that the datapath has seen since it was opened, by what happened to them. A GSO packet counts
+// as one packet. The datapath in user space sees only the packets that reach the engine, and leaves NotService, Local,
+// FromPeers, ToClients, CapturedSYN, CapturedOther, FailOpen, LimitedSYN and Tagged at 0.
 type Stats struct {
-	// These count packets, by what happened to them.
-	NotService, Local, Offloaded, FromPeers, ToClients, CapturedSYN, CapturedOther uint64
-	// These count packets that were not treated as usual, by the reason.
-	FailOpen, LimitedSYN, Tagged, PeerGone, Held, TableFull uint64
-	// PortsChanged counts the flows that got another client port.
+	// NotService packets were not for an endpoint of a service.
+	NotService uint64
+	// Local packets are for a service and stayed with the kernel, which knows their flow.
+	Local uint64
+	// Offloaded packets went to the peer that serves their flow. FromPeers packets were for a peer's address
+	// and went to a server on this host. ToClients packets came back from a peer through the tunnel.
+	Offloaded, FromPeers, ToClients uint64
+	// CapturedSYN packets are TCP connection requests that went to the engine,
+	// CapturedOther all others that did.
+	CapturedSYN, CapturedOther uint64
+	// FailOpen packets stayed with the kernel because the router's heartbeat had stopped.
+	FailOpen uint64
+	// LimitedSYN packets are TCP connection requests above Config.SYNRate, or came within two seconds after the
+	// router could not keep up with its packets (see dpr.Router.OnBacklog). They stayed with the kernel.
+	LimitedSYN uint64
+	// Tagged packets came in a VLAN's frame, or with several tags, and stayed with the
+	// kernel. It passes those of a VLAN on to the VLAN's interface.
+	Tagged uint64
+	// PeerGone packets belonged to flows whose peer is gone. The kernel refused them.
+	PeerGone uint64
+	// Held packets were dropped so that their senders retransmit them, while their serving host was unknown.
+	Held uint64
+	// TableFull packets found no room for their flow in the NAT table, or no free client port. Those that
+	// needed no translation were served all the same.
+	TableFull uint64
+	// PortsChanged counts the flows that got another client port, since theirs was taken.
 	PortsChanged uint64
-	// Dropped counts invalid packets, by the reason.
+	// Dropped counts invalid packets by reason. "no-nat-entry": the packet needed translation, and its flow has
+	// no entry. "unknown-peer" and "bad-cookie": it came through the tunnel from a sender that is not a member.
+	// "unsolicited": it was a reply that belongs to no flow of this host. "forged-reply": it came from the network, but
+	// claimed to be a reply of this host. "no-interface": the interface for it was unknown. In user space, "refused-by-kernel":
+	// it could not be delivered; and reasons that begin with "send-": it could not be sent.
 	Dropped map[string]uint64
-	// Full says that peers should redirect no more flows to this host.
+	// Full says that this host serves so many flows that peers redirect no more to it.
 	Full bool
-	// Missing names the interfaces that have disappeared.
+	// Missing names the interfaces that have disappeared since it was opened. Nothing is captured on
+	// them until they are back.
 	Missing []string
-	// Blocked says why no packets reach the router, and what to do, if that is so.
+	// Blocked says why no packets reach a router in user space, and what to do, if that is so. The host then
+	// serves its own clients, and peers redirect nothing to it.
 	Blocked string
-	// Unpinned is the reason why the state cannot be pinned, if there is one.
+	// Unpinned is the reason why Config.Pin cannot be used, if there is one.
 	Unpinned string
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/status"
 )
 
 // A View is such a summary, in a form that a child process can print.
@@ -24,7 +25,7 @@ type View struct {
 
 // Of returns a router's view for one service.
 func Of(n *node.Node, service string) View {
-	s := n.Status()
+	s := n.Control().Status()
 	v := View{Conns: s.Services[service].Conns, Redirected: s.Engine.Services[service].RedirectedOut, QueryResponses: s.FlowQueries.Resolved}
 	v.Unconfirmed = s.Engine.Flows[flowstate.Unconfirmed]
 	for _, open := range s.Engine.Open {
@@ -35,7 +36,7 @@ func Of(n *node.Node, service string) View {
 		impaired = append(impaired, t.Host)
 	}
 	for _, m := range s.Members {
-		if slices.ContainsFunc(s.Paths[m.ID], func(p node.PathStatus) bool { return p.Service == service && p.OK && p.Mode == dpr.L2 }) {
+		if slices.ContainsFunc(s.Paths[m.ID], func(p status.Path) bool { return p.Service == service && p.OK && p.Mode == dpr.L2 }) {
 			v.L2Peers = append(v.L2Peers, m.ID)
 		}
 		if m.State == loadinfo.Up && !slices.Contains(impaired, m.ID) {

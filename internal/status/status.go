@@ -1,0 +1,182 @@
+// Package status describes a router in full: for the commands that inspect it, for its metrics, and for tests.
+// Programs that embed a router get the summary node.Status.
+package status
+
+import (
+	"net/netip"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// A Status is a snapshot of a router's state. The caller owns it.
+type Status struct {
+	// ID identifies this host.
+	ID string
+	// State is the state that this host reports: joining, up or draining.
+	State reports.State
+	// Joining says that the router has just started, and may not have heard all its peers yet.
+	Joining bool
+	// Datapath is "bpf" or "userspace"; it is empty for a router in memory.
+	Datapath string
+	// Drain is what this host has stopped doing.
+	Drain Drain
+	// Conns counts the connections that depend on this host.
+	Conns Conns
+	// Members are all hosts that this one knows of, itself included, but not those that were retired.
+	Members []reports.Member
+	// Services holds this host's services, by name.
+	Services map[string]Service
+	// Exclusions says which hosts get no new connections from this one, and why, by service and host. Hosts
+	// that are down or lack the service are not listed.
+	Exclusions []Exclusion
+	// Engine counts packets and flows.
+	Engine tracking.Stats
+	// Reports counts load reports.
+	Reports reports.Stats
+	// Notices counts load notices, and the watches that ask for them.
+	Notices reports.NoticeStats
+	// FlowQueries counts the queries between entry hosts and serving hosts about their connections.
+	FlowQueries FlowQueries
+	// Lost lists the addresses of the configuration that this host no longer has. Those that a peer has
+	// now, as with VRRP, are in Floating instead.
+	Lost, Floating []netip.Addr
+	// Targets are the addresses to which reports go. It is empty with a Config.Transport.
+	Targets []netip.Addr
+	// SyncFailed lists the hosts that send reports but do not respond on the control channel. A firewall may be
+	// blocking their TCP port.
+	SyncFailed []string
+	// Unlisted has the node addresses of those in SyncFailed that are not among the Targets, by ID. A host does
+	// not respond to another from which it gets no reports.
+	Unlisted map[string]netip.Addr
+	// Unreachable lists the hosts that neither report nor respond to pings. Dead lists those that have been
+	// silent for so long that their connections are reset.
+	Unreachable, Dead []string
+	// Takeovers lists the unreachable hosts whose addresses have been taken over.
+	Takeovers []Takeover
+	// NoTakeover says why this host cannot take over although its configuration allows it, as on ipvlan. It
+	// is empty otherwise.
+	NoTakeover string
+	// Aborted counts the connections that this host has reset because their entry host died.
+	Aborted uint64
+	// DatapathStats counts incoming packets before they reach the engine. It is zero if the host does not
+	// count them, and after Run has returned.
+	DatapathStats datapath.Stats
+	// Tunnel counts the packets between the hosts that are not offloaded to the kernel.
+	Tunnel Tunnel
+	// MTU is the length of the longest packet that fits the tunnel to each peer, in
+	// bytes, by the peer's ID.
+	MTU map[string]int
+	// Paths holds the probe results and the paths that reports rule out, by the peer's ID; see Config.NoPathCheck.
+	Paths map[string][]Path
+}
+
+// A Drain says what a host has stopped doing for new connections.
+type Drain struct {
+	NoNewFlows  bool `json:"take"` // it serves none
+	NoRedirects bool `json:"hand"` // it redirects none
+}
+
+// A Service is the state of one service of this host.
+type Service struct {
+	// Addrs are the addresses that it is configured with.
+	Addrs []netip.Addr
+	// Backup is its node.Service.Backup.
+	Backup []string
+	// Conns is the number of established connections that this host serves.
+	Conns int
+	// Healthy says that the server passes its check; see Service.Check.
+	Healthy bool
+}
+
+// Conns counts the connections that depend on this host. Unless Config.NoPin is set, they survive a
+// restart of its router.
+type Conns struct {
+	// Served counts the connections that this host serves. They end if it goes down.
+	Served int
+	// Redirected counts the connections that this host has redirected. They survive this host if another one
+	// may take over its addresses; see Config.NoTakeover.
+	Redirected int
+}
+
+// An Exclusion says why this host gives another, or itself, no new connections of a service.
+type Exclusion struct {
+	// Service is the service's name, and Host the ID of this host or a peer.
+	Service, Host string
+	// Frontend is valid if only the connections to that frontend are affected.
+	Frontend netip.Addr
+	// Reason is a fixed word for programs, such as "draining" or "unhealthy"; docs/OPERATING.md lists them.
+	Reason string
+	// Why is the reason in words.
+	Why string
+	// Fault says that an operator should look into it. Other exclusions are intended, or end by themselves.
+	Fault bool
+}
+
+// A Path is the result of probing the path that a client's packets take: to a peer, and back from the
+// frontend. Services with the same address share their probes.
+type Path struct {
+	// Service is the name of the service.
+	Service string
+	// Frontend is its endpoint, at one of this host's addresses.
+	Frontend netip.AddrPort
+	// OK says that the peer replies. Until it does, it gets no connections of this frontend.
+	OK bool
+	// Mode is the best forwarding mode that works.
+	Mode dpr.ForwardingMode
+	// Why describes the problem in words; it is empty if OK.
+	Why string
+	// NoTunnel says that the peer replies in L2 mode, but not through the tunnel: a firewall probably closes
+	// the UDP port Config.TunnelPort. The peer gets connections, but none is relayed, and load notices are lost.
+	NoTunnel bool
+	// Narrow says that full-size packets are lost on the path. Status.MTU has what the probes have found instead.
+	Narrow bool
+}
+
+// A Takeover says which host has taken over the addresses of an unreachable one.
+type Takeover struct {
+	// Host is the ID of the unreachable host, and By that of the standby that has taken over.
+	Host, By string
+	// Addrs are the addresses. They are set only in the status of By.
+	Addrs []netip.Addr
+	// Since is when the router of By began the takeover. It is set only in the status of By.
+	Since time.Time
+	// Why gives the reason, for people.
+	Why string
+}
+
+// FlowQueries counts flow queries. An entry host sees only a client's packets, so it queries the serving
+// host to learn whether a connection still exists. A connection counts each time it is queried.
+type FlowQueries struct {
+	// Sent counts the connections about which this host queried its peers. Resolved counts those whose state a
+	// peer reported, and Gone those that it reported as gone.
+	Sent, Resolved, Gone uint64
+	// Received counts the connections about which peers queried this host.
+	Received uint64
+}
+
+// Tunnel counts the packets in the tunnels. A GSO packet counts as its segments.
+type Tunnel struct {
+	// Sent and Received count the packets that passed.
+	Sent, Received uint64
+	// Dropped counts the packets that were dropped, by reason.
+	Dropped map[string]uint64
+}
+
+// Reported returns a host's reports about the services that this host has, by name. The reports themselves contain only
+// hashes of the names.
+func (s *Status) Reported(m *reports.Member) map[string]reports.ServiceReport {
+	named := make(map[string]reports.ServiceReport)
+	for name := range s.Services {
+		id := reports.HashService(name)
+		for _, r := range m.Services {
+			if r.ID == id {
+				named[name] = r
+			}
+		}
+	}
+	return named
+}
