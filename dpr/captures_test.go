@@ -1,6 +1,7 @@
 package dpr_test
 
 import (
+	"bytes"
 	"cmp"
 	"encoding/binary"
 	"net/netip"
@@ -33,7 +34,7 @@ type captureRun struct {
 	strip   int  // length, in bytes, of tunnel headers to remove
 	ttl     byte // the TTL to set if the capture has none; 0 leaves it
 
-	// verdicts has one letter for each IP packet; see verdictLetters.
+	// verdicts has one letter for each IP packet; see verdictOf.
 	verdicts string
 	deferred string // the verdicts of packets that were held
 	drops    map[string]uint64
@@ -43,8 +44,17 @@ type captureRun struct {
 	open     int    // flows that h2 has at the end
 }
 
-// The letters of the verdicts: drop, pass, local, forward, reply, transmit, hold.
-const verdictLetters = "dplfrth"
+// verdictOf returns the verdict that a letter stands for: d is dropped, l served locally, f forwarded, r replied to and
+// h held. With p the packet passes, so a server's goes on to the network, and any other to the stack.
+func (r *captureRun) verdictOf(letter byte, packet []byte) dpr.Verdict {
+	var h header.Packet
+	h.Parse(packet)
+	isOwn := func(a netip.AddrPort) bool { return slices.Contains(r.service.Addrs, a.Addr()) }
+	if letter == 'r' || letter == 'p' && isOwn(h.Source()) && !isOwn(h.Destination()) {
+		return dpr.ToNetwork
+	}
+	return map[byte]dpr.Verdict{'d': dpr.Drop, 'p': dpr.ToStack, 'l': dpr.ToStack, 'f': dpr.ToPeer, 'h': dpr.ToEngine}[letter]
+}
 
 // TestCaptures runs each file of the folder CAROM_CAPTURES, which is not part of
 // this tree, through an engine that sends all new flows to h2.
@@ -64,7 +74,11 @@ func (r *captureRun) test(t *testing.T, file captures.File) {
 	if r.first != nil {
 		b.requireForward(b.fromNetwork(r.first), "h2")
 	}
-	var verdicts, extra strings.Builder
+	require.Len(t, r.verdicts, len(file.Packets))
+	deferred, counts := r.deferred, map[dpr.Verdict]uint64{}
+	if r.first != nil {
+		counts[dpr.ToPeer]++
+	}
 	var held [][]byte
 	for i, in := range file.Packets {
 		in = slices.Clone(in[r.strip:])
@@ -79,20 +93,26 @@ func (r *captureRun) test(t *testing.T, file captures.File) {
 		b.now = start.Add(max(0, file.Times[i].Sub(file.Times[0])))
 		b.Tick(b.now)
 		p := r.process(b, in)
-		verdicts.WriteByte(verdictLetters[p.Verdict])
+		require.Equal(t, r.verdictOf(r.verdicts[i], in), p.Verdict, "packet %d", i)
+		counts[p.Verdict]++
 		r.requireRight(b, in, &p)
-		if p.Verdict == dpr.Hold {
+		if p.Verdict == dpr.ToEngine {
 			held = append(held, in)
 		}
 		for _, p := range b.takeDeferred() {
-			extra.WriteByte(verdictLetters[p.Verdict])
+			require.NotEmpty(t, deferred)
+			require.Equal(t, r.verdictOf(deferred[0], p.Bytes()), p.Verdict, "after packet %d", i)
+			deferred = deferred[1:]
+			counts[p.Verdict]++
 			i := slices.IndexFunc(held, func(in []byte) bool { return slices.Equal(in, p.Bytes()) || isSameWithLowerTTL(in, p.Bytes()) })
 			require.GreaterOrEqual(t, i, 0, "no packet that was held: %s", dprtest.Describe(p.Bytes()))
 			held = slices.Delete(held, i, i+1)
 		}
 	}
-	require.Equal(t, r.verdicts, verdicts.String())
-	require.Equal(t, r.deferred, extra.String())
+	require.Empty(t, deferred)
+	for v := range dpr.ToEngine + 1 {
+		require.Equal(t, counts[v], b.Stats().Verdicts[v.String()], v.String())
+	}
 	r.requireStats(t, b)
 }
 
@@ -144,13 +164,6 @@ func (r *captureRun) requireStats(t *testing.T, b *fixture) {
 	require.Equal(t, r.in, s.Services["s"].RedirectedIn, "redirected in")
 	require.Equal(t, r.open, s.Open["h2"]["s"], "open")
 	require.Equal(t, uint64(strings.Count(r.verdicts, "r")), s.Errors, "errors")
-	for v, letter := range verdictLetters {
-		n := strings.Count(r.verdicts+r.deferred, string(letter))
-		if r.first != nil && letter == 'f' {
-			n++
-		}
-		require.Equal(t, uint64(n), s.Verdicts[dpr.Verdict(v).String()], dpr.Verdict(v).String())
-	}
 }
 
 // requireRight checks a packet that leaves the engine, decoding it with gopacket.
@@ -158,15 +171,17 @@ func (r *captureRun) requireRight(b *fixture, in []byte, p *dpr.Packet) {
 	t, out := b.t, p.Bytes()
 	t.Helper()
 	switch p.Verdict {
-	case dpr.Pass, dpr.Local:
+	case dpr.ToStack:
 		require.Equal(t, in[:length(in)], out, "the kernel gets it as it came, without padding")
-	case dpr.Forward:
+	case dpr.ToPeer:
 		require.Equal(t, b.PeerID("h2"), p.Peer)
 		require.Equal(t, r.gso, p.GSO)
 		in = r.asRedirected(in)
 		require.True(t, isSameWithLowerTTL(in, out), dprtest.Diff(in[:length(in)], out))
-	case dpr.Reply:
-		r.requireError(t, in, out)
+	case dpr.ToNetwork:
+		if !bytes.HasPrefix(in, out) { // or it is a server's reply, which goes on as it came
+			r.requireError(t, in, out)
+		}
 	}
 }
 

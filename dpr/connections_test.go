@@ -46,13 +46,14 @@ func natPeers() []dpr.Peer {
 // A natFixture is a fixture with the natPeers. It serves new flows itself at first.
 type natFixture struct {
 	*fixture
-	kernel *fakeSteering
+	kernel    *fakeSteering
+	isSteered bool
 }
 
 // newNATFixture returns a natFixture whose engine has its kernel as a Steering if steered is set.
 func newNATFixture(t *testing.T, cfg dpr.Config, steered bool) *natFixture {
 	t.Helper()
-	x := &natFixture{kernel: &fakeSteering{claims: map[dpr.FlowRecord]bool{}, sockets: map[dpr.FlowKey]tracking.SocketState{}}}
+	x := &natFixture{isSteered: steered, kernel: &fakeSteering{claims: map[dpr.FlowRecord]bool{}, sockets: map[dpr.FlowKey]tracking.SocketState{}}}
 	var opts dpr.Options
 	if steered {
 		opts = dpr.Options{Steering: x.kernel, QueryPeers: true}
@@ -171,9 +172,9 @@ type route struct {
 }
 
 var (
-	viaL2            = route{"from a peer", h2Addrs, "", "self", dpr.Local, dpr.Transmit}
-	viaTunnelAndBack = route{"from a peer and back", h3Addrs, "h3", "self", dpr.Local, dpr.Forward}
-	direct           = route{"dialled here", ownAddrs, "", "self", dpr.Local, dpr.Pass}
+	viaL2            = route{"from a peer", h2Addrs, "", "self", dpr.ToStack, dpr.ToNetwork}
+	viaTunnelAndBack = route{"from a peer and back", h3Addrs, "h3", "self", dpr.ToStack, dpr.ToPeer}
+	direct           = route{"dialled here", ownAddrs, "", "self", dpr.ToStack, dpr.ToNetwork}
 )
 
 // eachRoute runs a test on a new connection for each kind of translation, with and without a Steering.
@@ -256,7 +257,11 @@ func (c *connection) request(o dprtest.Options) {
 func (c *connection) reply(o dprtest.Options) {
 	c.t.Helper()
 	p := c.fromNetwork(dprtest.TCP(c.inner.Frontend, c.inner.Client, o))
-	require.Equal(c.t, c.route.reply, p.Verdict, "the server's %v", o.Flags)
+	want := c.route.reply
+	if c.isSteered && c.inner == c.outer {
+		want = dpr.ToEngine // it is the kernel's copy
+	}
+	require.Equal(c.t, want, p.Verdict, "the server's %v", o.Flags)
 	require.Empty(c.t, dprtest.Diff(dprtest.TCP(c.outer.Frontend, c.outer.Client, o), p.Bytes()))
 }
 

@@ -163,7 +163,7 @@ type Offload interface {
 
 // A Steering is a kernel that serves local flows without the engine, and so shows it only some packets: those that
 // may open a flow, all of the flows that the engine has claimed, and copies of the FINs and resets of the others. The
-// engine gives such copies the verdict Pass, and they must not be sent again. A reset in reply to a SYN is no copy.
+// engine gives such copies the verdict ToEngine. A reset in reply to a SYN is no copy.
 //
 // All methods may be called from several goroutines at once. All but SocketStates are called under a lock of the
 // flow table, and must not call the engine.

@@ -13,7 +13,7 @@ type deferredPacket struct {
 	data []byte
 	peer PeerID
 	mode ForwardingMode
-	// verdict is Hold for a fragment that has yet to be sent along route, the route of its first fragment.
+	// verdict is ToEngine for a fragment that has yet to be sent along route, the route of its first fragment.
 	verdict Verdict
 	route   route
 }
@@ -116,7 +116,7 @@ func (c *callState) holdFragment(p *Packet, key *flowtable.Key) {
 	}
 	*f = heldFragment{append(f.data, p.Bytes()...), p.Peer, p.Mode, *key, c.now + holdTime}
 	held.length.Add(1)
-	p.Verdict = Hold
+	p.Verdict = ToEngine
 }
 
 // releaseFragments lets the held fragments of a datagram follow the first one.
@@ -152,9 +152,9 @@ func (c *callState) expireFragments() {
 // freeFragment makes a held fragment ready to go along a route. Without a route it goes back to the kernel, or is
 // dropped if a peer has sent it.
 func (c *callState) freeFragment(f *heldFragment, r *route) {
-	d := deferredPacket{peer: f.peer, mode: f.mode, verdict: Pass}
+	d := deferredPacket{peer: f.peer, mode: f.mode, verdict: untouched}
 	if r != nil {
-		d.verdict, d.route = Hold, *r
+		d.verdict, d.route = ToEngine, *r
 	}
 	if r == nil && f.peer != 0 || !c.ready.push(d, func(b []byte) []byte { return append(b, f.data...) }) {
 		c.count[firstReason+int(dropFragmentLost)]++

@@ -135,7 +135,7 @@ func (b *fixture) fromPeer(peer string, data []byte) dpr.Packet {
 
 func (b *fixture) requireForward(p dpr.Packet, peer string) {
 	b.t.Helper()
-	require.Equal(b.t, dpr.Forward, p.Verdict)
+	require.Equal(b.t, dpr.ToPeer, p.Verdict)
 	require.Equal(b.t, b.PeerID(peer), p.Peer)
 	require.NoError(b.t, dprtest.Check(p.Bytes()))
 }
@@ -207,7 +207,7 @@ func TestTTLIsLoweredOnTheWayOut(t *testing.T) {
 	b.requireForward(p, "h2")
 	require.Equal(t, byte(8), p.Bytes()[7])
 	p = b.fromNetwork(dprtest.TCP(client, vip, dprtest.Options{Flags: syn, TTL: 1}))
-	require.Equal(t, dpr.Reply, p.Verdict)
+	require.Equal(t, dpr.ToNetwork, p.Verdict)
 	require.NoError(t, dprtest.Check(p.Bytes()))
 	require.Equal(t, byte(11), p.Bytes()[20], "time exceeded")
 }
@@ -217,10 +217,10 @@ func TestServedHere(t *testing.T) {
 	b.choose("self")
 	in := tcp(syn, 1, 0)
 	p := b.fromNetwork(in)
-	require.Equal(t, dpr.Local, p.Verdict)
+	require.Equal(t, dpr.ToStack, p.Verdict)
 	require.Equal(t, in, p.Bytes())
 	b.choose("h2")
-	require.Equal(t, dpr.Local, b.fromNetwork(in).Verdict, "the network may double a SYN before it has a socket")
+	require.Equal(t, dpr.ToStack, b.fromNetwork(in).Verdict, "the network may double a SYN before it has a socket")
 	require.Equal(t, uint64(1), b.Stats().Services["web"].Served)
 	b.fromNetwork(tcp(syn, 5000, 0))
 	require.Equal(t, uint64(1), b.Stats().Services["web"].RedirectedOut, "another connection")
@@ -230,17 +230,17 @@ func TestServedHere(t *testing.T) {
 	require.Equal(t, 1, b.countFlows(), "then the kernel's socket table knows local flows")
 	b = newFixture(t, dpr.Config{})
 	// The local stack resets packets that belong to no flow.
-	require.Equal(t, dpr.Local, b.fromNetwork(tcp(ack, 2, 10)).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(tcp(ack, 2, 10)).Verdict)
 	require.Equal(t, uint64(1), b.Stats().Unknown)
 }
 
 func TestLocalFlowsAreTrackedWithoutOffload(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	b.choose("self")
-	require.Equal(t, dpr.Local, b.fromNetwork(tcp(syn, 1, 0)).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(tcp(syn, 1, 0)).Verdict)
 	b.choose("h2")
-	require.Equal(t, dpr.Local, b.fromNetwork(tcp(syn, 1, 0)).Verdict, "a repeated SYN")
-	require.Equal(t, dpr.Local, b.fromNetwork(tcp(ack, 2, 0)).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(tcp(syn, 1, 0)).Verdict, "a repeated SYN")
+	require.Equal(t, dpr.ToStack, b.fromNetwork(tcp(ack, 2, 0)).Verdict)
 	b.advance(time.Hour)
 	require.Equal(t, 1, b.countFlows())
 	require.Equal(t, uint64(1), b.Stats().Services["web"].Served)
@@ -258,7 +258,7 @@ func TestPacketsForNoServicePass(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			b := newFixture(t, dpr.Config{})
 			p := b.fromNetwork(data)
-			require.Equal(t, dpr.Pass, p.Verdict)
+			require.Equal(t, dpr.ToStack, p.Verdict)
 			require.Equal(t, data, p.Bytes())
 			p = b.fromPeer("h2", data)
 			require.Equal(t, dpr.Drop, p.Verdict, "the tunnel is no way around the firewall")
@@ -271,7 +271,7 @@ func TestRedirectedInIsServedAndNeverRedirected(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	in := tcp(syn, 1, 0)
 	p := b.fromPeer("h2", in)
-	require.Equal(t, dpr.Local, p.Verdict)
+	require.Equal(t, dpr.ToStack, p.Verdict)
 	require.Equal(t, in, p.Bytes())
 	require.Equal(t, 1, b.countFlows(), "it is followed, to be counted")
 	require.Equal(t, uint64(1), b.Stats().Services["web"].RedirectedIn)
@@ -370,12 +370,12 @@ func TestPeerGone(t *testing.T) {
 	b.fromNetwork(tcp(syn, 1000, 0))
 	b.fromNetwork(tcp(ack, 1001, 0))
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h3"}}))
-	require.Equal(t, dpr.Reply, b.fromNetwork(tcp(ack, 1001, 10)).Verdict)
+	require.Equal(t, dpr.ToNetwork, b.fromNetwork(tcp(ack, 1001, 10)).Verdict)
 	require.Equal(t, uint64(1), b.Stats().PeerGone)
 	require.Zero(t, b.countFlows())
 	// The host comes back, but the flow does not: the slot has a new generation.
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3"}}))
-	require.Equal(t, dpr.Local, b.fromNetwork(tcp(ack, 1001, 10)).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(tcp(ack, 1001, 10)).Verdict)
 	b.requireForward(b.fromNetwork(tcp(syn, 5000, 0)), "h2")
 	require.Equal(t, 1, b.openFlows("h2", "web"))
 }
@@ -385,7 +385,7 @@ func TestRefused(t *testing.T) {
 		b := newFixture(t, dpr.Config{})
 		b.choose("")
 		p := b.fromNetwork(tcpFrom(from, syn, 1000, 0))
-		require.Equal(t, dpr.Reply, p.Verdict)
+		require.Equal(t, dpr.ToNetwork, p.Verdict)
 		require.NoError(t, dprtest.Check(p.Bytes()))
 		segment := p.Bytes()[p.Len-20:]
 		require.Equal(t, byte(rst|ack), segment[13])
@@ -425,7 +425,7 @@ func TestUDPFlowsServedHereAreCounted(t *testing.T) {
 	b.Tick(b.now)
 	require.Equal(t, int32(1), serving.Load())
 	for range 3 {
-		require.Equal(t, dpr.Local, b.fromPeer("h2", datagram(client6, 10, dprtest.Options{})).Verdict)
+		require.Equal(t, dpr.ToStack, b.fromPeer("h2", datagram(client6, 10, dprtest.Options{})).Verdict)
 	}
 	b.Tick(b.now)
 	require.Equal(t, int32(2), serving.Load())
@@ -484,9 +484,9 @@ func TestFullTable(t *testing.T) {
 	b = newFixture(t, dpr.Config{MaxFlows: 100})
 	for port := range 200 {
 		from := netip.AddrPortFrom(client.Addr(), uint16(10000+port))
-		want := dpr.Forward
+		want := dpr.ToPeer
 		if port >= 100 {
-			want = dpr.Local
+			want = dpr.ToStack
 		}
 		for _, data := range [][]byte{tcpFrom(from, syn, 1, 0), tcpFrom(from, syn, 1, 0), tcpFrom(from, ack, 2, 0)} {
 			require.Equal(t, want, b.fromNetwork(data).Verdict)
@@ -506,9 +506,9 @@ func TestServicesChangeWhilePacketsFlow(t *testing.T) {
 	b.choose("h3")
 	b.requireForward(b.fromNetwork(tcp(ack, 2, 0)), "h2")
 	p := b.fromNetwork(dprtest.TCP(client, netip.AddrPortFrom(vip.Addr(), 8005), dprtest.Options{Flags: syn}))
-	require.Equal(t, dpr.Local, p.Verdict, "no snapshot yet: served here")
+	require.Equal(t, dpr.ToStack, p.Verdict, "no snapshot yet: served here")
 	require.NoError(t, b.SetServices([]dpr.Service{more}))
-	require.Equal(t, dpr.Pass, b.fromNetwork(tcp(ack, 2, 0)).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(tcp(ack, 2, 0)).Verdict)
 	require.NoError(t, b.SetServices([]dpr.Service{more, web}))
 	b.requireForward(b.fromNetwork(tcp(ack, 2, 0)), "h2")
 }
@@ -615,9 +615,9 @@ func TestFailingServer(t *testing.T) {
 	b.requireForward(b.fromNetwork(datagram), "h3")
 	b.choose("self")
 	require.NoError(t, b.SetConstraints("dns", tracking.Constraints{Failing: []string{"h3"}}))
-	require.Equal(t, dpr.Local, b.fromNetwork(datagram).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(datagram).Verdict)
 	b.choose("h2")
-	require.Equal(t, dpr.Local, b.fromNetwork(datagram).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(datagram).Verdict)
 	require.NoError(t, b.SetConstraints("dns", tracking.Constraints{Failing: []string{""}}))
 	b.requireForward(b.fromNetwork(datagram), "h2")
 	require.Equal(t, 1, b.countFlows())
@@ -628,7 +628,7 @@ func TestFailingServer(t *testing.T) {
 func TestUnservedAddress(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	require.NoError(t, b.SetConstraints("web", tracking.Constraints{UnservedFrontends: map[string][]netip.Addr{"h2": {vip.Addr()}, "h3": {vip.Addr().Next()}}}))
-	require.Equal(t, dpr.Local, b.fromNetwork(tcp(syn, 1, 0)).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(tcp(syn, 1, 0)).Verdict)
 	b.choose("h3")
 	b.requireForward(b.fromNetwork(tcpFrom(clientPort(2), syn, 1, 0)), "h3")
 }

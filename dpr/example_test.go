@@ -68,14 +68,14 @@ func ExampleEngine() {
 	judge(1003, 80, dprtest.ACK)
 	judge(1005, 80, dprtest.SYN)
 	// Output:
-	// 1001 to 80 - local
-	// 1002 to 25 - pass
-	// 1003 to 80 - forward
-	// 1003 to 80 - forward
-	// 1001 to 80 - local
-	// 1004 to 25 - local
-	// 1003 to 80 - reply
-	// 1005 to 80 - local
+	// 1001 to 80 - stack
+	// 1002 to 25 - stack
+	// 1003 to 80 - peer
+	// 1003 to 80 - peer
+	// 1001 to 80 - stack
+	// 1004 to 25 - stack
+	// 1003 to 80 - network
+	// 1005 to 80 - stack
 }
 
 // A router can join any two things that carry packets. Here they are pipes. The example

@@ -66,7 +66,7 @@ func TestServingIsTheCountOfSockets(t *testing.T) {
 	var live atomic.Int32
 	live.Store(7)
 	require.NoError(t, b.SetSocketCounts("new", tracking.SocketCounts{Live: &live}))
-	require.Equal(t, dpr.Local, b.fromNetwork(tcp(syn, 0, 0)).Verdict, "there is no snapshot yet")
+	require.Equal(t, dpr.ToStack, b.fromNetwork(tcp(syn, 0, 0)).Verdict, "there is no snapshot yet")
 	b.RefreshCounts(b.now)
 	require.EqualValues(t, 7, b.ServingGauge("new").Load())
 }
@@ -101,7 +101,7 @@ func TestPolicyNeedsNoLocalQuota(t *testing.T) {
 func TestNoFlowGoesToTheNodeThatItComesFrom(t *testing.T) {
 	b := newFixture(t, small)
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", Node: clientPort(6080)}}))
-	require.Equal(t, dpr.Local, b.fromNetwork(tcp(syn, 0, 0)).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(tcp(syn, 0, 0)).Verdict)
 }
 
 func TestFlowsYoungerThanTheListing(t *testing.T) {

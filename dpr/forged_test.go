@@ -133,13 +133,13 @@ func TestSYNsThatStacksIgnoreDecideNothing(t *testing.T) {
 		}
 		require.EqualValues(t, 2, h.Stats().Drops["bad-checksum"])
 		for _, flags := range []dprtest.Flags{syn | rst, syn | dprtest.FIN} {
-			require.Equal(t, dpr.Local, h.send(flags, 1000, 0).Verdict)
+			require.Equal(t, dpr.ToStack, h.send(flags, 1000, 0).Verdict)
 		}
 		require.Zero(t, h.countFlows())
 
 		partial := packet(dprtest.TCP(h.from, h.to, dprtest.Options{Flags: syn, Checksum: dprtest.ChecksumPartial}))
 		partial.GSO = dpr.GSO{NeedsCsum: true, CsumStart: uint16(partial.Len - 20), CsumOffset: 16}
-		require.Equal(t, dpr.Forward, h.process(partial).Verdict, "the kernel trusts its sender")
+		require.Equal(t, dpr.ToPeer, h.process(partial).Verdict, "the kernel trusts its sender")
 	})
 }
 
@@ -147,12 +147,12 @@ func TestSYNsThatStacksIgnoreDecideNothing(t *testing.T) {
 func TestReplyToAnotherSYNIsNoEvidence(t *testing.T) {
 	for sendsAnother, want := range map[bool][]tracking.RescueKind{false: {tracking.RescuedByRedispatch}, true: nil} {
 		eachFamily(t, func(t *testing.T, h handshake) {
-			require.Equal(t, dpr.Local, h.leaveH2().Verdict)
+			require.Equal(t, dpr.ToStack, h.leaveH2().Verdict)
 			if sendsAnother {
-				require.Equal(t, dpr.Local, h.send(syn, 1000, 0).Verdict)
+				require.Equal(t, dpr.ToStack, h.send(syn, 1000, 0).Verdict)
 			}
 			h.fromNetwork(h.accept(7000))
-			require.Equal(t, dpr.Local, h.send(ack, 1001, 7001).Verdict)
+			require.Equal(t, dpr.ToStack, h.send(ack, 1001, 7001).Verdict)
 			require.Equal(t, want, h.rescueKinds())
 		})
 	}

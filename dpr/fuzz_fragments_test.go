@@ -108,7 +108,7 @@ func (r *fragmentRun) fragment(datagram, index int) {
 	p := r.send(in)
 	w, known := r.went[datagram]
 	switch {
-	case p.Verdict == dpr.Hold:
+	case p.Verdict == dpr.ToEngine:
 		require.NotZero(r.t, index)
 		require.False(r.t, known && r.now.Sub(w.last) < 14*time.Second, "the destination is known")
 		r.held++
@@ -150,11 +150,11 @@ func (r *fragmentRun) send(in []byte) dpr.Packet {
 // free expects p to be one of the waiting fragments.
 func (r *fragmentRun) free(p *dpr.Packet) {
 	for i := range r.waiting {
-		if w := r.waiting[i]; sameButTTL(w.data, p.Bytes()) && w.uplink == (p.Peer == r.PeerID("h3") && p.Verdict != dpr.Forward) {
+		if w := r.waiting[i]; sameButTTL(w.data, p.Bytes()) && w.uplink == (p.Peer == r.PeerID("h3") && p.Verdict != dpr.ToPeer) {
 			if r.releases {
 				r.requireDestination(&w, p)
 			} else {
-				require.Equal(r.t, dpr.Pass, p.Verdict)
+				require.Equal(r.t, dpr.ToStack, p.Verdict)
 			}
 			r.waiting = slices.Delete(r.waiting, i, i+1)
 			r.released++
@@ -172,13 +172,13 @@ func (r *fragmentRun) requireDestination(w *waiter, p *dpr.Packet) {
 	r.went[w.datagram] = first
 	want := first.verdict
 	switch {
-	case w.uplink && want == dpr.Pass:
+	case w.uplink && w.datagram%2 == 1: // for no service
 		want = dpr.Drop
 	case w.uplink:
-		want = dpr.Local
+		want = dpr.ToStack
 	}
 	require.Equal(r.t, want, p.Verdict)
-	if want == dpr.Forward {
+	if want == dpr.ToPeer {
 		require.Equal(r.t, first.peer, p.Peer)
 	}
 	require.True(r.t, sameButTTL(w.data, p.Bytes()))
@@ -221,12 +221,12 @@ func FuzzQuotes(f *testing.F) {
 			dprtest.ICMP(router6, vip6.Addr(), 2, 0, 1400, dprtest.Options{Payload: quote}),
 		} {
 			p := b.fromNetwork(data)
-			require.Contains(t, []dpr.Verdict{dpr.Pass, dpr.Local, dpr.Forward}, p.Verdict)
-			if p.Verdict == dpr.Forward {
+			require.Contains(t, []dpr.Verdict{dpr.ToStack, dpr.ToPeer}, p.Verdict)
+			if p.Verdict == dpr.ToPeer {
 				require.True(t, sameButTTL(data, p.Bytes()))
 				require.True(t, quotesFlow(quote, vip, client) || quotesFlow(quote, vip6, client6))
 			}
-			require.NotEqual(t, dpr.Forward, b.fromPeer("h2", data).Verdict)
+			require.NotEqual(t, dpr.ToPeer, b.fromPeer("h2", data).Verdict)
 		}
 		require.Equal(t, 2, b.countFlows())
 		require.Zero(t, b.Stats().Errors)

@@ -1,6 +1,7 @@
 package dpr_test
 
 import (
+	"bytes"
 	"net/netip"
 	"testing"
 	"time"
@@ -53,19 +54,27 @@ func FuzzProcess(f *testing.F) {
 		out := pkts[0]
 		require.GreaterOrEqual(t, out.Off, 0)
 		require.LessOrEqual(t, out.Off+out.Len, len(out.Buf))
-		if out.Verdict == dpr.Reply {
+		bounced := out.Verdict == dpr.ToNetwork && !bytes.Equal(destinationOf(data), destinationOf(out.Bytes()))
+		if bounced {
 			requireSound(t, out.Bytes())
 		}
-		if out.Verdict == dpr.Forward {
+		if out.Verdict == dpr.ToPeer {
 			require.False(t, uplink, "what a peer sent is never redirected")
 		}
-		if out.Verdict == dpr.Transmit && uplink {
+		if out.Verdict == dpr.ToNetwork && uplink && !bounced {
 			require.Equal(t, client.Addr().AsSlice(), out.Bytes()[16:20], "a reply goes to the client of the peer's flow")
 		}
 		more := dpr.NewPackets(8, 8192)
 		for b.TakeDeferred(more, b.now.Add(time.Millisecond)) > 0 {
 		}
 	})
+}
+
+func destinationOf(packet []byte) []byte {
+	if packet[0]>>4 == 6 {
+		return packet[24:40]
+	}
+	return packet[16:20]
 }
 
 // FuzzTranslation gives a host arbitrary bytes among connections of all kinds from one port. Valid packets must stay
@@ -98,7 +107,7 @@ func FuzzTranslation(f *testing.F) {
 		}
 		x.choose("h2")
 		for _, out := range append([]dpr.Packet{x.process(p)}, x.takeDeferred()...) {
-			if out.Verdict != dpr.Drop && out.Verdict != dpr.Hold && dprtest.Check(data) == nil {
+			if out.Verdict != dpr.Drop && out.Verdict != dpr.ToEngine && dprtest.Check(data) == nil {
 				require.NoError(t, dprtest.Check(out.Bytes()))
 			}
 		}

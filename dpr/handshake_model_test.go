@@ -130,7 +130,7 @@ func (c *changingCluster) mayChange() {
 // hostOf returns the host that gets a client's packet, or "" for none.
 func (c *changingCluster) hostOf(p dpr.Packet) string {
 	switch {
-	case p.Verdict != dpr.Local && p.Verdict != dpr.Forward:
+	case p.Verdict != dpr.ToStack && p.Verdict != dpr.ToPeer:
 		return ""
 	case p.Peer == 0:
 		return "self"

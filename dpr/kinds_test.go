@@ -48,7 +48,7 @@ func TestKindsOfConnections(t *testing.T) {
 			b := newFixture(t, dpr.Config{})
 			for _, in := range tt.pkts {
 				p := b.fromNetwork(in)
-				require.Equal(t, dpr.Forward, p.Verdict)
+				require.Equal(t, dpr.ToPeer, p.Verdict)
 				require.True(t, isSameWithLowerTTL(in, p.Bytes()), dprtest.Diff(in, p.Bytes()))
 			}
 			require.Equal(t, 1, b.Stats().Flows[tt.state])
@@ -150,14 +150,14 @@ func TestChainsThatEndInNothing(t *testing.T) {
 			dprtest.Options{Extensions: []dprtest.Extension{dprtest.HopByHop(), dprtest.DestOpts(8)}}),
 	} {
 		b := newFixture(t, dpr.Config{})
-		require.Equal(t, dpr.Pass, b.fromNetwork(data).Verdict, name)
+		require.Equal(t, dpr.ToStack, b.fromNetwork(data).Verdict, name)
 	}
 }
 
 func TestTunnelsOfOthersPass(t *testing.T) {
 	gre := append([]byte{0, 0, 8, 0}, tcp(syn, 1, 0)...)
 	b := newFixture(t, dpr.Config{})
-	require.Equal(t, dpr.Pass, b.fromNetwork(dprtest.IP(client.Addr(), vip.Addr(), 47, dprtest.Options{Payload: gre})).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(dprtest.IP(client.Addr(), vip.Addr(), 47, dprtest.Options{Payload: gre})).Verdict)
 	require.Equal(t, dpr.Drop, b.fromPeer("h2", dprtest.IP(client.Addr(), vip.Addr(), 47, dprtest.Options{Payload: gre})).Verdict)
 }
 
@@ -181,7 +181,7 @@ func TestNoChecksumOverIPv6IsDropped(t *testing.T) {
 	require.Equal(t, uint64(3), b.Stats().Drops["no-checksum"])
 	require.Zero(t, b.countFlows())
 	other := dprtest.UDP(client6, netip.AddrPortFrom(vip6.Addr(), 4789), dprtest.Options{Checksum: dprtest.ChecksumZero})
-	require.Equal(t, dpr.Pass, b.fromNetwork(other).Verdict, "some tunnels may (RFC 6935)")
+	require.Equal(t, dpr.ToStack, b.fromNetwork(other).Verdict, "some tunnels may (RFC 6935)")
 }
 
 // A partial checksum is completed if the packet must be fragmented, and stays partial
@@ -201,7 +201,7 @@ func TestPartialChecksums(t *testing.T) {
 	pkts[0] = packet(in)
 	pkts[0].GSO = partial.GSO
 	b.Process(pkts, b.now)
-	require.Equal(t, dpr.Forward, pkts[0].Verdict)
+	require.Equal(t, dpr.ToPeer, pkts[0].Verdict)
 	require.Equal(t, partial.GSO, pkts[0].GSO)
 	require.Equal(t, in[20:], pkts[0].Bytes()[20:])
 }
@@ -211,10 +211,10 @@ func TestTooBigNeverSaysTooLittle(t *testing.T) {
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 1000}, {Name: "h3"}}))
 	b.fromNetwork(tcpFrom(client6, syn, 1000, 0))
 	p := b.fromNetwork(tcpFrom(client6, ack, 1001, 1300))
-	require.Equal(t, dpr.Reply, p.Verdict)
+	require.Equal(t, dpr.ToNetwork, p.Verdict)
 	require.Equal(t, uint32(1280), binary.BigEndian.Uint32(p.Bytes()[44:]), "RFC 8200, section 5")
 	b.requireForward(b.fromNetwork(tcpFrom(client6, ack, 1001, 1220)), "h2") // 1,280 bytes: IPv6 knows no smaller MTU
-	require.Equal(t, dpr.Reply, b.fromNetwork(tcpFrom(client6, ack, 1001, 1221)).Verdict)
+	require.Equal(t, dpr.ToNetwork, b.fromNetwork(tcpFrom(client6, ack, 1001, 1221)).Verdict)
 	b.fromNetwork(tcp(syn, 1000, 0))
 	p = b.fromNetwork(tcp(ack, 1001, 1300))
 	require.Equal(t, uint16(1000), binary.BigEndian.Uint16(p.Bytes()[26:]))
@@ -228,7 +228,7 @@ func TestMTUOfPeerChanges(t *testing.T) {
 	for _, tt := range []struct {
 		mtu  int
 		want dpr.Verdict // for a packet of 1,400 bytes
-	}{{0, dpr.Forward}, {1399, dpr.Reply}, {1400, dpr.Forward}, {0, dpr.Forward}} {
+	}{{0, dpr.ToPeer}, {1399, dpr.ToNetwork}, {1400, dpr.ToPeer}, {0, dpr.ToPeer}} {
 		require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: tt.mtu}, {Name: "h3"}}))
 		require.Equal(t, id, b.PeerID("h2"))
 		require.Equal(t, tt.want, b.fromNetwork(tcp(ack, 1001, 1360)).Verdict, "MTU %d", tt.mtu)
@@ -244,7 +244,7 @@ func TestLongestPackets(t *testing.T) {
 			b.fromNetwork(tcpFrom(from, syn, 1, 0))
 			in := tcpFrom(from, ack, 2, n-len(tcpFrom(from, ack, 2, 0)))
 			p := b.fromNetwork(in)
-			require.Equal(t, dpr.Forward, p.Verdict)
+			require.Equal(t, dpr.ToPeer, p.Verdict)
 			require.Equal(t, n, p.Len)
 			require.True(t, bytes.Equal(in[20:], p.Bytes()[20:]) || from.Addr().Is6())
 			require.True(t, isSameWithLowerTTL(in, p.Bytes()))
@@ -264,13 +264,13 @@ func TestFragmentsOfNoServicePass(t *testing.T) {
 			require.Len(t, frags, 3)
 			passed := 0
 			for _, i := range order {
-				if p := b.fromNetwork(frags[i]); p.Verdict != dpr.Hold {
-					require.Equal(t, dpr.Pass, p.Verdict)
+				if p := b.fromNetwork(frags[i]); p.Verdict != dpr.ToEngine {
+					require.Equal(t, dpr.ToStack, p.Verdict)
 					require.Equal(t, frags[i], p.Bytes())
 					passed++
 				}
 				for _, p := range b.takeDeferred() {
-					require.Equal(t, dpr.Pass, p.Verdict)
+					require.Equal(t, dpr.ToStack, p.Verdict)
 					passed++
 				}
 			}
@@ -284,7 +284,7 @@ func TestFragmentsOfNoServiceFromAPeer(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	other := dprtest.UDP(client, netip.AddrPortFrom(vip.Addr(), 22), dprtest.Options{ID: 5, Payload: make([]byte, 2000)})
 	for _, f := range dprtest.Fragment(other, 1300) {
-		require.NotEqual(t, dpr.Pass, b.fromPeer("h2", f).Verdict)
+		require.NotEqual(t, dpr.ToStack, b.fromPeer("h2", f).Verdict)
 	}
 	require.Empty(t, b.takeDeferred())
 	b.advance(time.Second)
@@ -297,14 +297,14 @@ func TestFragmentsFromAPeerAreNotRedirected(t *testing.T) {
 	frags := dprtest.Fragment(datagram(client, 2000, dprtest.Options{ID: 7}), 1300)
 	b := newFixture(t, dpr.Config{})
 	b.requireForward(b.fromNetwork(frags[0]), "h2")
-	require.Equal(t, dpr.Local, b.fromPeer("h3", frags[1]).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromPeer("h3", frags[1]).Verdict)
 
 	b = newFixture(t, dpr.Config{})
-	require.Equal(t, dpr.Hold, b.fromPeer("h3", frags[1]).Verdict)
+	require.Equal(t, dpr.ToEngine, b.fromPeer("h3", frags[1]).Verdict)
 	b.requireForward(b.fromNetwork(frags[0]), "h2")
 	late := b.takeDeferred()
 	require.Len(t, late, 1)
-	require.Equal(t, dpr.Local, late[0].Verdict)
+	require.Equal(t, dpr.ToStack, late[0].Verdict)
 }
 
 // An error about an error could loop for ever (RFC 1122, section 3.2.2; RFC 4443, section
@@ -342,7 +342,7 @@ func TestFragmentsInOneBatch(t *testing.T) {
 			b.Process(pkts, b.now)
 			forwarded := 0
 			for _, p := range append(pkts, b.takeDeferred()...) {
-				if p.Verdict == dpr.Forward {
+				if p.Verdict == dpr.ToPeer {
 					require.Equal(t, b.PeerID("h2"), p.Peer)
 					forwarded++
 				}

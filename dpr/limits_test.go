@@ -186,5 +186,5 @@ func TestManyCallsAndLongBatchesAreCounted(t *testing.T) {
 		finish(dpr.NewPackets(1, 0))
 	}
 	require.EqualValues(t, 220, b.Stats().Verdicts[dpr.Drop.String()])
-	require.NotContains(t, b.Stats().Verdicts, (dpr.Hold + 1).String())
+	require.NotContains(t, b.Stats().Verdicts, (dpr.ToEngine + 1).String())
 }

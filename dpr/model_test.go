@@ -220,14 +220,14 @@ func (m *machine) send(t *rapid.T) {
 	want := m.packet(from, flags, seq, payload, choice, b.now)
 	switch got := pkts[0]; want {
 	case "local":
-		require.True(t, got.Verdict == dpr.Local || got.Verdict == dpr.Drop, "%v", got.Verdict)
+		require.True(t, got.Verdict == dpr.ToStack || got.Verdict == dpr.Drop, "%v", got.Verdict)
 	case "reset":
-		require.Equal(t, dpr.Reply, got.Verdict)
+		require.Equal(t, dpr.ToNetwork, got.Verdict)
 		if flags&ack != 0 {
 			require.Equal(t, uint32(1), binary.BigEndian.Uint32(got.Bytes()[24:]))
 		}
 	default:
-		require.Equal(t, dpr.Forward, got.Verdict, "to %s", want)
+		require.Equal(t, dpr.ToPeer, got.Verdict, "to %s", want)
 		require.Equal(t, b.PeerID(want), got.Peer, "one host for its whole life")
 	}
 }

@@ -66,8 +66,8 @@ func TestPacketsOfOffloadedFlowsThatNeedTheEngine(t *testing.T) {
 	first, second := twoFragments(client, dns, 1)
 	c.send(first)
 	require.Equal(t, c.PeerID("h2"), c.fromNetwork(second).Peer)
-	require.Equal(t, dpr.Reply, c.fromNetwork(datagram(client, 1, dprtest.Options{TTL: 1})).Verdict)
-	require.Equal(t, dpr.Local, c.fromNetwork(datagram(client, 1, dprtest.Options{TTL: 2})).Verdict)
+	require.Equal(t, dpr.ToNetwork, c.fromNetwork(datagram(client, 1, dprtest.Options{TTL: 1})).Verdict)
+	require.Equal(t, dpr.ToStack, c.fromNetwork(datagram(client, 1, dprtest.Options{TTL: 2})).Verdict)
 }
 
 // Fragments come to the engine, and so do datagrams that were sent before the first was decided about.
@@ -79,7 +79,7 @@ func TestPolicyIsAskedOnceAboutAnOffloadedUDPFlow(t *testing.T) {
 		c.choose("") // it would refuse
 		first, second := twoFragments(client, dns, 1)
 		for _, data := range [][]byte{first, second, datagram(client, 1, dprtest.Options{})} {
-			require.Contains(t, []dpr.Verdict{dpr.Local, dpr.Forward}, c.fromNetwork(data).Verdict, host)
+			require.Contains(t, []dpr.Verdict{dpr.ToStack, dpr.ToPeer}, c.fromNetwork(data).Verdict, host)
 		}
 	}
 }
@@ -154,7 +154,7 @@ func TestLocalQuotaThatPanics(t *testing.T) {
 	b := newFixture(t, small)
 	require.NoError(t, b.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32)}))
 	require.NoError(t, b.SetSnapshot("web", quotaPolicy(func() int { panic("not today") }), &lb.Snapshot{}, b.now))
-	require.Equal(t, dpr.Local, b.fromNetwork(tcp(syn, 0, 0)).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(tcp(syn, 0, 0)).Verdict)
 	require.ErrorContains(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{}, b.now), "not today")
 }
 

@@ -125,7 +125,7 @@ func (c *offloadFixture) run(d time.Duration) {
 // The engine decides once and gives the packet back. It keeps no entry for the flow.
 func TestOffload(t *testing.T) {
 	c := newOffloadFixture(t)
-	require.Equal(t, dpr.Local, c.fromNetwork(tcpFrom(clientPort(1), syn, 1, 0)).Verdict)
+	require.Equal(t, dpr.ToStack, c.fromNetwork(tcpFrom(clientPort(1), syn, 1, 0)).Verdict)
 	require.Len(t, c.kernel.flows, 1)
 	require.Zero(t, c.Stats().Flows[flowstate.Embryonic])
 	require.Equal(t, 1, c.openFlows("h2", "web"))
@@ -136,23 +136,23 @@ func TestOffload(t *testing.T) {
 
 	t.Run("a reply in fragments of the tunnel", func(t *testing.T) {
 		reply := dprtest.TCP(vip, clientPort(1), dprtest.Options{Flags: ack, Payload: make([]byte, 10)})
-		require.Equal(t, dpr.Transmit, c.fromPeer("h2", reply).Verdict)
+		require.Equal(t, dpr.ToNetwork, c.fromPeer("h2", reply).Verdict)
 		require.Equal(t, dpr.Drop, c.fromPeer("h3", reply).Verdict, "it serves another flow")
 	})
 	t.Run("served here", func(t *testing.T) {
 		c.choose("h1")
-		require.Equal(t, dpr.Local, c.fromNetwork(tcpFrom(clientPort(2), syn, 1, 0)).Verdict)
+		require.Equal(t, dpr.ToStack, c.fromNetwork(tcpFrom(clientPort(2), syn, 1, 0)).Verdict)
 		require.Len(t, c.kernel.flows, 1)
 		require.Equal(t, 1, c.Stats().Flows[flowstate.LocalPending], "for a SYN that comes twice")
 	})
 	t.Run("what comes up of a known flow", func(t *testing.T) {
 		c.choose("h3")
-		require.Equal(t, dpr.Local, c.fromNetwork(tcpFrom(clientPort(1), ack, 2, 10)).Verdict, "it belongs to the kernel")
-		require.Equal(t, dpr.Reply, c.fromNetwork(tcpFrom(clientPort(1), ack, 2, 1460)).Verdict, "it is too long for the path")
+		require.Equal(t, dpr.ToStack, c.fromNetwork(tcpFrom(clientPort(1), ack, 2, 10)).Verdict, "it belongs to the kernel")
+		require.Equal(t, dpr.ToNetwork, c.fromNetwork(tcpFrom(clientPort(1), ack, 2, 1460)).Verdict, "it is too long for the path")
 	})
 	t.Run("no room", func(t *testing.T) {
 		c.kernel.room = 1
-		require.Equal(t, dpr.Local, c.fromNetwork(tcpFrom(clientPort(3), syn, 1, 0)).Verdict)
+		require.Equal(t, dpr.ToStack, c.fromNetwork(tcpFrom(clientPort(3), syn, 1, 0)).Verdict)
 		require.Len(t, c.kernel.flows, 1)
 		require.EqualValues(t, 1, c.Stats().TableFull)
 		require.EqualValues(t, 2, c.Stats().Services["web"].Served)
@@ -160,7 +160,7 @@ func TestOffload(t *testing.T) {
 	})
 	t.Run("to its own client", func(t *testing.T) {
 		require.NoError(t, c.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3", Addrs: []netip.Addr{clientPort(5).Addr()}}}))
-		require.Equal(t, dpr.Local, c.fromNetwork(tcpFrom(clientPort(5), syn, 1, 0)).Verdict)
+		require.Equal(t, dpr.ToStack, c.fromNetwork(tcpFrom(clientPort(5), syn, 1, 0)).Verdict)
 		require.EqualValues(t, 1, c.Stats().TableFull, "nobody asked the kernel")
 	})
 }
@@ -237,7 +237,7 @@ func TestOffloadPeerGone(t *testing.T) {
 		require.True(t, f.PeerGone)
 	}
 	for _, data := range [][]byte{tcpFrom(clientPort(1), ack, 2, 0), tcpFrom(clientPort(1), syn, 1, 0)} {
-		require.Equal(t, dpr.Local, c.fromNetwork(data).Verdict)
+		require.Equal(t, dpr.ToStack, c.fromNetwork(data).Verdict)
 	}
 	c.run(2 * time.Second)
 	require.Empty(t, c.kernel.flows)
@@ -259,7 +259,7 @@ func TestOffloadLocalQuota(t *testing.T) {
 	connect := func() dpr.PeerID {
 		next++
 		before := len(c.kernel.flows)
-		require.Equal(t, dpr.Local, c.fromNetwork(tcpFrom(clientPort(next), syn, 1, 0)).Verdict)
+		require.Equal(t, dpr.ToStack, c.fromNetwork(tcpFrom(clientPort(next), syn, 1, 0)).Verdict)
 		return dpr.PeerID(len(c.kernel.flows) - before)
 	}
 

@@ -54,14 +54,14 @@ func TestFragmentsInAnyOrder(t *testing.T) {
 			sent := 0
 			for _, i := range order {
 				p := b.fromNetwork(frags[i])
-				if p.Verdict == dpr.Forward {
+				if p.Verdict == dpr.ToPeer {
 					require.Equal(t, b.PeerID("h2"), p.Peer)
 					sent++
 				} else {
-					require.Equal(t, dpr.Hold, p.Verdict)
+					require.Equal(t, dpr.ToEngine, p.Verdict)
 				}
 				for _, p := range b.takeDeferred() {
-					require.Equal(t, dpr.Forward, p.Verdict)
+					require.Equal(t, dpr.ToPeer, p.Verdict)
 					require.Equal(t, b.PeerID("h2"), p.Peer)
 					sent++
 				}
@@ -76,14 +76,14 @@ func TestFragmentsInAnyOrder(t *testing.T) {
 func TestLaterFragmentsAlone(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	frags := dprtest.Fragment(datagram(client, 3000, dprtest.Options{ID: 1}), 1300)
-	require.Equal(t, dpr.Hold, b.fromNetwork(frags[1]).Verdict)
-	require.Equal(t, dpr.Hold, b.fromPeer("h3", frags[2]).Verdict)
+	require.Equal(t, dpr.ToEngine, b.fromNetwork(frags[1]).Verdict)
+	require.Equal(t, dpr.ToEngine, b.fromPeer("h3", frags[2]).Verdict)
 	b.advance(time.Second - time.Millisecond)
 	require.Empty(t, b.takeDeferred())
 	b.advance(time.Millisecond)
 	late := b.takeDeferred()
 	require.Len(t, late, 1)
-	require.Equal(t, dpr.Pass, late[0].Verdict)
+	require.Equal(t, dpr.ToStack, late[0].Verdict)
 	require.Equal(t, frags[1], late[0].Bytes())
 	require.EqualValues(t, 1, b.Stats().Drops["fragment-lost"])
 	require.Zero(t, b.DeferredCounts())
@@ -97,15 +97,15 @@ func TestStrangersFragmentsDisplaceNoOthers(t *testing.T) {
 		passed := 0
 		for id := range uint16(10_000) {
 			_, stray := twoFragments(stranger, ends[1], id)
-			require.Equal(t, dpr.Hold, b.fromNetwork(stray).Verdict)
+			require.Equal(t, dpr.ToEngine, b.fromNetwork(stray).Verdict)
 			for _, p := range b.takeDeferred() {
-				require.Equal(t, dpr.Pass, p.Verdict)
+				require.Equal(t, dpr.ToStack, p.Verdict)
 				passed++
 			}
 		}
 		require.Equal(t, 10_000-64, passed, "displaced fragments are the kernel's")
 		b.requireForward(b.fromNetwork(first), "h2")
-		require.Equal(t, dpr.Forward, b.takeDeferred()[0].Verdict)
+		require.Equal(t, dpr.ToPeer, b.takeDeferred()[0].Verdict)
 	}
 }
 
@@ -124,19 +124,19 @@ func TestTwoClientsWithOneID(t *testing.T) {
 func TestFragmentsFromAPeer(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	frags := dprtest.Fragment(datagram(client, 2000, dprtest.Options{ID: 7}), 1300)
-	require.Equal(t, dpr.Hold, b.fromPeer("h2", frags[1]).Verdict)
-	require.Equal(t, dpr.Local, b.fromPeer("h2", frags[0]).Verdict)
+	require.Equal(t, dpr.ToEngine, b.fromPeer("h2", frags[1]).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromPeer("h2", frags[0]).Verdict)
 	late := b.takeDeferred()
 	require.Len(t, late, 1)
-	require.Equal(t, dpr.Local, late[0].Verdict)
+	require.Equal(t, dpr.ToStack, late[0].Verdict)
 }
 
 func TestFragmentsServedHere(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	b.choose("self")
 	frags := dprtest.Fragment(datagram(client, 2000, dprtest.Options{ID: 7}), 1300)
-	require.Equal(t, dpr.Local, b.fromNetwork(frags[0]).Verdict)
-	require.Equal(t, dpr.Local, b.fromNetwork(frags[1]).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(frags[0]).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(frags[1]).Verdict)
 }
 
 // reassemble puts IPv4 fragments together by their offsets.
@@ -167,7 +167,7 @@ func TestTooBigForTheTunnel(t *testing.T) {
 	b.fromNetwork(tcp(syn, 1000, 0))
 
 	p := b.fromNetwork(full(true))
-	require.Equal(t, dpr.Reply, p.Verdict)
+	require.Equal(t, dpr.ToNetwork, p.Verdict)
 	require.NoError(t, dprtest.Check(p.Bytes()))
 	icmp := p.Bytes()[20:]
 	require.Equal(t, []byte{3, 4}, icmp[:2])
@@ -190,7 +190,7 @@ func TestTooBigForTheTunnel(t *testing.T) {
 
 	b.fromNetwork(tcpFrom(client6, syn, 1000, 0))
 	p = b.fromNetwork(dprtest.TCP(client6, vip6, dprtest.Options{Flags: ack, Seq: 1001, Payload: make([]byte, 1440)}))
-	require.Equal(t, dpr.Reply, p.Verdict)
+	require.Equal(t, dpr.ToNetwork, p.Verdict)
 	require.NoError(t, dprtest.Check(p.Bytes()))
 	require.Equal(t, byte(2), p.Bytes()[40])
 	require.Equal(t, uint32(mtu), binary.BigEndian.Uint32(p.Bytes()[44:]))
@@ -229,8 +229,8 @@ func TestNoErrorAboutALaterFragment(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 1280}, {Name: "h3"}}))
 	frags := dprtest.Fragment(datagram(client6, 3000, dprtest.Options{}), 1500)
-	require.Equal(t, dpr.Reply, b.fromNetwork(frags[0]).Verdict)
-	require.Equal(t, dpr.Hold, b.fromNetwork(frags[1]).Verdict)
+	require.Equal(t, dpr.ToNetwork, b.fromNetwork(frags[0]).Verdict)
+	require.Equal(t, dpr.ToEngine, b.fromNetwork(frags[1]).Verdict)
 }
 
 func TestErrorsAreRateLimited(t *testing.T) {
@@ -238,7 +238,7 @@ func TestErrorsAreRateLimited(t *testing.T) {
 	b.fromNetwork(tcp(syn, 1000, 0))
 	count := func() (replies int) {
 		for range 1000 {
-			if b.fromNetwork(tcp(ack, 1001, 1460)).Verdict == dpr.Reply {
+			if b.fromNetwork(tcp(ack, 1001, 1460)).Verdict == dpr.ToNetwork {
 				replies++
 			}
 		}
@@ -262,7 +262,7 @@ func TestNoErrorToInvalidSources(t *testing.T) { // RFC 1122, section 3.2.2
 		b.choose("")
 		return b.fromNetwork(tcpFrom(from, syn, 1, 0)).Verdict
 	}
-	require.Equal(t, dpr.Reply, verdict(client))
+	require.Equal(t, dpr.ToNetwork, verdict(client))
 	for _, from := range []string{"255.255.255.255:1", "224.0.0.1:1", "0.0.0.0:1", "127.0.0.1:1", "[ff02::1]:1", "[::]:1"} {
 		require.Equal(t, dpr.Drop, verdict(netip.MustParseAddrPort(from)), from)
 	}
@@ -280,9 +280,9 @@ func TestGSOPacketsAreJudgedByTheirSegments(t *testing.T) {
 		return pkts[0]
 	}
 	p := gsoPacket(1400)
-	require.Equal(t, dpr.Forward, p.Verdict)
+	require.Equal(t, dpr.ToPeer, p.Verdict)
 	require.Equal(t, uint16(1400), p.GSO.Size)
-	require.Equal(t, dpr.Reply, gsoPacket(1460).Verdict)
+	require.Equal(t, dpr.ToNetwork, gsoPacket(1460).Verdict)
 }
 
 // A GSO packet is cut to fit the path if that is allowed: into shorter TCP segments, or into datagrams, which the
@@ -304,7 +304,7 @@ func TestGSOPacketsThatMayBeFragmented(t *testing.T) {
 		p.GSO = c.gso
 		pkts := []dpr.Packet{p}
 		b.Process(pkts, b.now)
-		require.Equal(t, dpr.Forward, pkts[0].Verdict)
+		require.Equal(t, dpr.ToPeer, pkts[0].Verdict)
 		require.Equal(t, c.size, pkts[0].GSO.Size)
 	}
 }
@@ -330,18 +330,18 @@ func TestICMPErrorsFollowTheFlowTheyQuote(t *testing.T) {
 		"port unreachable":   dprtest.PortUnreachable(client.Addr(), reply, 8),
 	} {
 		p := b.fromNetwork(data)
-		require.Equal(t, dpr.Forward, p.Verdict, name)
+		require.Equal(t, dpr.ToPeer, p.Verdict, name)
 		require.Equal(t, b.PeerID("h2"), p.Peer)
-		require.Equal(t, dpr.Local, b.fromPeer("h2", data).Verdict, name)
+		require.Equal(t, dpr.ToStack, b.fromPeer("h2", data).Verdict, name)
 	}
 	require.Equal(t, 2, b.countFlows())
 
 	stranger := netip.MustParseAddrPort("192.0.2.77:1")
 	unknown := dprtest.TooBig(router, dprtest.TCP(vip, stranger, dprtest.Options{Flags: ack, DF: true}), 1400, 8)
-	require.Equal(t, dpr.Local, b.fromNetwork(unknown).Verdict, "a flow of this host's own")
-	require.Equal(t, dpr.Pass, b.fromNetwork(dprtest.TooBig(router, reply, 1400, 2)).Verdict, "too little quoted")
+	require.Equal(t, dpr.ToStack, b.fromNetwork(unknown).Verdict, "a flow of this host's own")
+	require.Equal(t, dpr.ToStack, b.fromNetwork(dprtest.TooBig(router, reply, 1400, 2)).Verdict, "too little quoted")
 	other := dprtest.TCP(netip.MustParseAddrPort("198.51.100.1:22"), client, dprtest.Options{Flags: ack})
-	require.Equal(t, dpr.Pass, b.fromNetwork(dprtest.TooBig(router, other, 1400, 8)).Verdict, "no service")
+	require.Equal(t, dpr.ToStack, b.fromNetwork(dprtest.TooBig(router, other, 1400, 8)).Verdict, "no service")
 	require.Equal(t, dpr.Drop, b.fromPeer("h2", dprtest.TooBig(router, other, 1400, 8)).Verdict)
 }
 
@@ -362,12 +362,12 @@ func TestExtensionHeaders(t *testing.T) {
 	} {
 		b := newFixture(t, dpr.Config{})
 		p := b.fromNetwork(dprtest.TCP(client6, vip6, dprtest.Options{Flags: syn, Extensions: ext}))
-		require.Equal(t, dpr.Forward, p.Verdict, name)
+		require.Equal(t, dpr.ToPeer, p.Verdict, name)
 		require.Equal(t, 1, b.countFlows(), name)
 	}
 	b := newFixture(t, dpr.Config{})
 	p := b.fromNetwork(dprtest.TCP(client6, vip6, dprtest.Options{Flags: syn, Extensions: []dprtest.Extension{dprtest.Routing(1, router6)}}))
-	require.Equal(t, dpr.Pass, p.Verdict, "a stop on its way is the kernel's to judge")
+	require.Equal(t, dpr.ToStack, p.Verdict, "a stop on its way is the kernel's to judge")
 }
 
 // Only the checksums of SYNs are verified. The serving host's stack must be able to do that for the other packets.
@@ -376,7 +376,7 @@ func TestWrongChecksumsStayWrong(t *testing.T) {
 	b.connect()
 	in := dprtest.TCP(client, vip, dprtest.Options{Flags: ack, Seq: 1, Checksum: dprtest.ChecksumWrong})
 	p := b.fromNetwork(in)
-	require.Equal(t, dpr.Forward, p.Verdict)
+	require.Equal(t, dpr.ToPeer, p.Verdict)
 	require.Equal(t, in[20:], p.Bytes()[20:])
 	require.Error(t, dprtest.Check(p.Bytes()))
 	bad := tcp(ack, 1, 0)

@@ -54,10 +54,10 @@ func (v *persistentClient) dial() string {
 }
 
 func (b *fixture) hostOf(p dpr.Packet) string {
-	if p.Verdict == dpr.Forward {
+	if p.Verdict == dpr.ToPeer {
 		return map[dpr.PeerID]string{b.PeerID("h2"): "h2", b.PeerID("h3"): "h3"}[p.Peer]
 	}
-	return map[dpr.Verdict]string{dpr.Local: "self", dpr.Drop: dropped, dpr.Reply: wasReset}[p.Verdict]
+	return map[dpr.Verdict]string{dpr.ToStack: "self", dpr.Drop: dropped, dpr.ToNetwork: wasReset}[p.Verdict]
 }
 
 // refuseAt lets a peer refuse the last SYN, and returns who gets it next.

@@ -57,7 +57,7 @@ func TestPredictionChangesNothing(t *testing.T) {
 			other.Process(b, other.now)
 			for i := range a {
 				require.Equal(rt, b[i].Verdict, a[i].Verdict, "packet %d", i)
-				if a[i].Verdict == dpr.Forward {
+				if a[i].Verdict == dpr.ToPeer {
 					require.Equal(rt, other.peerName(b[i].Peer), plain.peerName(a[i].Peer))
 					require.Equal(rt, b[i].Bytes()[8], a[i].Bytes()[8], "TTL")
 					require.Equal(rt, b[i].Len, a[i].Len+options)
@@ -153,7 +153,7 @@ func TestPredictionFromSeveralGoroutines(t *testing.T) {
 				b.Process(pkts, now)
 				for k := range pkts {
 					p := &pkts[k]
-					if p.Verdict != dpr.Forward {
+					if p.Verdict != dpr.ToPeer {
 						continue
 					}
 					forwarded.Add(1)
@@ -244,7 +244,7 @@ func TestWhatIsPredicted(t *testing.T) {
 }
 
 func TestLocalAndUnconfirmedFlowsArePredicted(t *testing.T) {
-	for host, verdict := range map[string]dpr.Verdict{"self": dpr.Local, "h2": dpr.Forward} {
+	for host, verdict := range map[string]dpr.Verdict{"self": dpr.ToStack, "h2": dpr.ToPeer} {
 		c := newQueryFixture(t, dpr.Config{MaxFlows: 100})
 		c.choose(host)
 		c.connect()
@@ -266,7 +266,7 @@ func TestPredictionTellsSimilarAddressesApart(t *testing.T) {
 	for _, other := range []string{"20.0.0.3", "10.0.0.1", "40.0.0.4"} { // the next, half and twice
 		pkts := []dpr.Packet{packet(dial(web, ack)), packet(dial(other, ack))}
 		b.Process(pkts, b.now)
-		require.Equal(t, dpr.Pass, pkts[1].Verdict, other)
+		require.Equal(t, dpr.ToStack, pkts[1].Verdict, other)
 	}
 }
 

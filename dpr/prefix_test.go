@@ -64,17 +64,17 @@ func TestPrefix(t *testing.T) {
 	}
 	require.ElementsMatch(t, frontends, known)
 	next := netip.AddrPortFrom(netip.MustParseAddr("2001:db8:1:1::"), 8080)
-	require.Equal(t, dpr.Pass, b.fromNetwork(dprtest.TCP(client6, next, dprtest.Options{Flags: syn})).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(dprtest.TCP(client6, next, dprtest.Options{Flags: syn})).Verdict)
 }
 
 // Connections that a peer redirects from its prefix are served here. If the replies reach the engine, they go back to
 // the peer.
 func TestPrefixOfPeer(t *testing.T) {
 	b, at := newFilms(t, dpr.TCP), film(filmsOfH2, 7)
-	require.Equal(t, dpr.Local, b.fromPeer("h2", dprtest.TCP(client6, at, dprtest.Options{Flags: syn})).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromPeer("h2", dprtest.TCP(client6, at, dprtest.Options{Flags: syn})).Verdict)
 	b.requireForward(b.fromNetwork(dprtest.TCP(at, client6, dprtest.Options{Flags: syn | ack})), "h2")
 	// No host gets flows that come from its own addresses.
-	require.Equal(t, dpr.Local, b.fromNetwork(dprtest.TCP(film(filmsOfH2, 9), film(filmsHere, 2), dprtest.Options{Flags: syn})).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(dprtest.TCP(film(filmsOfH2, 9), film(filmsHere, 2), dprtest.Options{Flags: syn})).Verdict)
 }
 
 // Fragments follow the first one of their own datagram, even if another film's datagram has

@@ -27,8 +27,8 @@ func TestRemovedEndpoints(t *testing.T) {
 	} {
 		require.NoError(t, b.SetServices(services), name)
 		b.requireForward(b.fromNetwork(tcp(ack, 2, 10)), "h2")
-		require.Equal(t, dpr.Local, b.fromNetwork(tcpFrom(other, syn, 1, 0)).Verdict, name)
-		require.Equal(t, dpr.Local, b.fromPeer("h3", tcpFrom(other, ack, 2, 10)).Verdict, name)
+		require.Equal(t, dpr.ToStack, b.fromNetwork(tcpFrom(other, syn, 1, 0)).Verdict, name)
+		require.Equal(t, dpr.ToStack, b.fromPeer("h3", tcpFrom(other, ack, 2, 10)).Verdict, name)
 		require.Equal(t, 1, b.openFlows("h2", "web"), name)
 		p := b.fromNetwork(dprtest.TCP(other, moved, dprtest.Options{Flags: syn, Seq: uint32(len(name))}))
 		if len(services) == 3 {
@@ -36,7 +36,7 @@ func TestRemovedEndpoints(t *testing.T) {
 			b.fromNetwork(dprtest.TCP(other, moved, dprtest.Options{Flags: dprtest.RST, Seq: uint32(len(name)) + 1}))
 			b.advance(time.Minute)
 		} else {
-			require.Equal(t, dpr.Pass, p.Verdict, name)
+			require.Equal(t, dpr.ToStack, p.Verdict, name)
 		}
 	}
 }

@@ -91,7 +91,7 @@ func TestRefusedSYNGoesToEachHostOnce(t *testing.T) {
 		require.Equal(t, dpr.Drop, h.fromPeer("h2", h.reset(refusalWindow)).Verdict)
 		home := h.after(0)
 		require.Len(t, home, 1)
-		require.Equal(t, dpr.Local, home[0].Verdict)
+		require.Equal(t, dpr.ToStack, home[0].Verdict)
 		require.Equal(t, h.segment(syn, 1000, 0), home[0].Bytes())
 
 		require.Equal(t, dpr.Drop, h.fixture.fromNetwork(h.reset(1)).Verdict)
@@ -99,7 +99,7 @@ func TestRefusedSYNGoesToEachHostOnce(t *testing.T) {
 		require.Equal(t, dpr.Drop, h.fromPeer("h2", h.reset(refusalWindow)).Verdict, "it no longer has the flow")
 
 		last := h.fromPeer("h3", h.reset(refusalWindow))
-		require.Equal(t, dpr.Transmit, last.Verdict, "nobody listens")
+		require.Equal(t, dpr.ToNetwork, last.Verdict, "nobody listens")
 		require.Empty(t, h.after(time.Second))
 		require.EqualValues(t, 2, h.Stats().Redispatched)
 		require.Zero(t, h.openFlows("h2", "web")+h.openFlows("h3", "web"))
@@ -114,11 +114,11 @@ func TestResetOfAFirewallHoldsWhileThePeerAdmitsOthers(t *testing.T) {
 		}
 		isRefused := func() bool {
 			nextClient()
-			if h.fromPeer("h2", h.reset(firewallWindow)).Verdict == dpr.Transmit {
+			if h.fromPeer("h2", h.reset(firewallWindow)).Verdict == dpr.ToNetwork {
 				require.Empty(t, h.after(0))
 				return true
 			}
-			require.Equal(t, dpr.Local, h.after(0)[0].Verdict, "only the entry host may get it")
+			require.Equal(t, dpr.ToStack, h.after(0)[0].Verdict, "only the entry host may get it")
 			return false
 		}
 		require.False(t, isRefused(), "the peer has never admitted anybody")
@@ -134,7 +134,7 @@ func TestRefusedSYNAvoidsUnhealthyHosts(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		h.setFlags(map[string]lb.Flags{"h1": lb.Unhealthy, "h3": lb.Unhealthy})
 		h.requireForward(h.send(syn, 1000, 0), "h2")
-		require.Equal(t, dpr.Transmit, h.fromPeer("h2", h.reset(refusalWindow)).Verdict)
+		require.Equal(t, dpr.ToNetwork, h.fromPeer("h2", h.reset(refusalWindow)).Verdict)
 	})
 }
 
@@ -144,7 +144,7 @@ func TestServingHostMarksItsResets(t *testing.T) {
 		x.kernel.firewall = firewall
 		c := x.dial(viaL2, client)
 		p := x.fromNetwork(dprtest.TCP(c.inner.Frontend, c.inner.Client, dprtest.Options{Flags: rstAck, Ack: c.seq}))
-		require.Equal(t, dpr.Forward, p.Verdict)
+		require.Equal(t, dpr.ToPeer, p.Verdict)
 		require.Equal(t, map[bool]uint16{false: refusalWindow, true: firewallWindow}[firewall], header.TCP(p.Bytes()[20:]).Window())
 	}
 }
@@ -156,7 +156,7 @@ func TestRepeatedSYNIsRelayedToTheSamePeerFirst(t *testing.T) {
 		repeat := h.send(syn, 1000, 0)
 		h.requireForward(repeat, "h2")
 		require.Equal(t, dpr.Relayed, repeat.Mode)
-		require.Equal(t, dpr.Transmit, h.fromPeer("h2", h.accept(77)).Verdict)
+		require.Equal(t, dpr.ToNetwork, h.fromPeer("h2", h.accept(77)).Verdict)
 		require.Empty(t, h.after(time.Second), "no other host may reply now")
 		require.Empty(t, h.rescueKinds(), "the client may be forged")
 		require.Equal(t, dpr.Relayed, h.send(ack, 1001, 78).Mode)
@@ -177,14 +177,14 @@ func TestGuessedACKIsNoEvidence(t *testing.T) {
 
 func TestSYNLeavesASilentPeer(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
-		require.Equal(t, dpr.Local, h.leaveH2().Verdict)
+		require.Equal(t, dpr.ToStack, h.leaveH2().Verdict)
 		require.Equal(t, dpr.Drop, h.fromPeer("h2", h.accept(77)).Verdict, "the client gets one SYN-ACK")
-		require.Equal(t, dpr.Pass, h.fromNetwork(h.accept(1<<30)).Verdict)
+		require.Equal(t, dpr.ToNetwork, h.fromNetwork(h.accept(1<<30)).Verdict)
 		require.Empty(t, h.after(time.Second))
 		require.Empty(t, h.rescueKinds())
-		require.Equal(t, dpr.Local, h.send(ack, 1001, 1<<30+1).Verdict)
+		require.Equal(t, dpr.ToStack, h.send(ack, 1001, 1<<30+1).Verdict)
 		require.Equal(t, []tracking.RescueKind{tracking.RescuedByRedispatch}, h.rescueKinds())
-		require.Equal(t, dpr.Local, h.send(ack, 1001, 78).Verdict, "the choice is final")
+		require.Equal(t, dpr.ToStack, h.send(ack, 1001, 78).Verdict, "the choice is final")
 	})
 }
 
@@ -229,7 +229,7 @@ func TestFlowStaysUnlessItsACKIsKnownToBeForAnother(t *testing.T) {
 			eachFamily(t, func(t *testing.T, h handshake) {
 				h.leaveH2()
 				meanwhile(h)
-				require.Equal(t, dpr.Local, h.send(ack, 1001, 78).Verdict)
+				require.Equal(t, dpr.ToStack, h.send(ack, 1001, 78).Verdict)
 			})
 		})
 	}
@@ -239,11 +239,11 @@ func TestRescuedLocalFlowIsClaimedOnlyForItsHandshake(t *testing.T) {
 	x := newSteeredFixture(t)
 	x.choose("h2")
 	h, ends := handshake{x.fixture, client, vip}, dpr.FlowKey{Client: client, Frontend: vip}
-	require.Equal(t, dpr.Local, h.leaveH2().Verdict)
+	require.Equal(t, dpr.ToStack, h.leaveH2().Verdict)
 	require.Equal(t, map[dpr.FlowRecord]bool{{Proto: dpr.TCP, FlowKey: ends, Inner: ends}: true}, x.kernel.claims)
 	p := x.fromNetwork(h.accept(77))
-	require.Equal(t, []any{dpr.Transmit, h.accept(77)}, []any{p.Verdict, p.Bytes()})
-	require.Equal(t, dpr.Local, h.send(ack, 1001, 78).Verdict)
+	require.Equal(t, []any{dpr.ToNetwork, h.accept(77)}, []any{p.Verdict, p.Bytes()})
+	require.Equal(t, dpr.ToStack, h.send(ack, 1001, 78).Verdict)
 	require.Empty(t, x.kernel.claims)
 	require.Equal(t, []tracking.RescueKind{tracking.RescuedByRedispatch}, h.rescueKinds())
 	x.requireEmpty(time.Minute + closedLinger)
@@ -257,7 +257,7 @@ func TestInheritedHandshakeIsRescued(t *testing.T) {
 		h.SetSocketState(&h.TakeQueries(nil)[0], tracking.Opening, h.now)
 		h.send(syn, 1000, 0)
 		require.Equal(t, dpr.Relayed, h.send(syn, 1000, 0).Mode)
-		require.Equal(t, dpr.Local, h.after(time.Second)[1].Verdict)
+		require.Equal(t, dpr.ToStack, h.after(time.Second)[1].Verdict)
 	})
 }
 
@@ -268,7 +268,7 @@ func TestStalledRouterRelaysAgain(t *testing.T) {
 		require.Len(t, h.after(60*time.Millisecond), 1)
 		h.now = h.now.Add(500 * time.Millisecond)
 		h.requireForward(h.after(0)[0], "h2")
-		require.Equal(t, dpr.Local, h.after(time.Second)[0].Verdict)
+		require.Equal(t, dpr.ToStack, h.after(time.Second)[0].Verdict)
 	})
 }
 
@@ -314,7 +314,7 @@ func TestReusedPortRespectsADrain(t *testing.T) {
 			h.send(finAck, 1001, 1)
 			h.setFlags(map[string]lb.Flags{"h2": lb.Draining})
 			h.choose("h3")
-			require.Equal(t, dpr.Hold, h.send(syn, 5000, 0).Verdict)
+			require.Equal(t, dpr.ToEngine, h.send(syn, 5000, 0).Verdict)
 			require.Len(t, h.UrgentQueries(), 1)
 			h.SetSocketState(&h.TakeQueries(nil)[0], socket, h.now)
 			sent := h.after(map[bool]time.Duration{true: time.Second}[socket == tracking.Unknown])
@@ -332,7 +332,7 @@ func TestChoiceAmongTheOthers(t *testing.T) {
 
 		h.setFlags(map[string]lb.Flags{"h1": lb.Unhealthy, "h3": lb.Unhealthy})
 		h.from = netip.AddrPortFrom(h.from.Addr(), 9)
-		require.Equal(t, dpr.Reply, h.send(syn, 1000, 0).Verdict, "the client is the only healthy host")
+		require.Equal(t, dpr.ToNetwork, h.send(syn, 1000, 0).Verdict, "the client is the only healthy host")
 	})
 }
 
@@ -343,13 +343,13 @@ func TestEjectedPeerIsTriedWithASmallShare(t *testing.T) {
 		trials := 0
 		for port := range uint16(800) {
 			h.from = netip.AddrPortFrom(h.from.Addr(), 1000+port)
-			if p := h.send(syn, 1000, 0); p.Verdict == dpr.Forward {
+			if p := h.send(syn, 1000, 0); p.Verdict == dpr.ToPeer {
 				trials++
 				require.Equal(t, dpr.Relayed, p.Mode)
 				sent := h.after(150 * time.Millisecond)
-				require.Equal(t, dpr.Local, sent[len(sent)-1].Verdict, "its client need not repeat the SYN")
+				require.Equal(t, dpr.ToStack, sent[len(sent)-1].Verdict, "its client need not repeat the SYN")
 				h.fromNetwork(h.accept(1 << 30))
-				require.Equal(t, dpr.Local, h.send(ack, 1001, 78).Verdict, "the peer's SYN-ACK would have passed here")
+				require.Equal(t, dpr.ToStack, h.send(ack, 1001, 78).Verdict, "the peer's SYN-ACK would have passed here")
 			}
 		}
 		require.InDelta(t, 100, trials, 50)

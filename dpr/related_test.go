@@ -55,7 +55,7 @@ func TestHeldFragmentOfAReplyNeedsNoRoomInTheTable(t *testing.T) {
 	first, second := twoFragments(dns, client, 1)
 	b.fromPeer("h2", second)
 	b.fromPeer("h2", first)
-	require.Equal(t, dpr.Transmit, b.takeDeferred()[0].Verdict)
+	require.Equal(t, dpr.ToNetwork, b.takeDeferred()[0].Verdict)
 }
 
 func TestHeldFragmentsExpireWithoutTicks(t *testing.T) {
@@ -72,9 +72,9 @@ func TestTakeDeferredRespectsBufferSizes(t *testing.T) {
 	b := newFixture(t, small)
 	first, second := twoFragments(client, dns, 1)
 	b.send(second, second, first)
-	for length, want := range map[int]dpr.Verdict{len(second): dpr.Forward, len(second) - 1: dpr.Drop} {
+	for length, want := range map[int]dpr.Verdict{len(second): dpr.ToPeer, len(second) - 1: dpr.Drop} {
 		pkts := dpr.NewPackets(1, length)
-		pkts[0].Verdict = dpr.Local // of the buffer's last packet
+		pkts[0].Verdict = dpr.ToStack // of the buffer's last packet
 		require.Equal(t, 1, b.TakeDeferred(pkts, b.now))
 		require.Equal(t, want, pkts[0].Verdict)
 	}
@@ -105,7 +105,7 @@ func TestLaterFragmentFromAPeerDivertsNoOthers(t *testing.T) {
 	b := newFixture(t, small)
 	first, second := twoFragments(client, dns, 1)
 	b.send(first)
-	require.Equal(t, dpr.Local, b.fromPeer("h3", second).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromPeer("h3", second).Verdict)
 	b.requireForward(b.fromNetwork(second), "h2")
 }
 
@@ -115,8 +115,8 @@ func TestFragmentsOfRepliesReachOnlyTheirClient(t *testing.T) {
 	first, _ := twoFragments(dns6, client6, 1)
 	_, stray := twoFragments(dns6, netip.MustParseAddrPort("[2001:db8:d::10]:40000"), 1)
 	copy(stray[44:48], first[44:48]) // the identification
-	require.Equal(t, dpr.Transmit, b.fromPeer("h2", first).Verdict)
-	require.Equal(t, dpr.Hold, b.fromPeer("h2", stray).Verdict)
+	require.Equal(t, dpr.ToNetwork, b.fromPeer("h2", first).Verdict)
+	require.Equal(t, dpr.ToEngine, b.fromPeer("h2", stray).Verdict)
 }
 
 func TestFragmentsThatAreNoReplies(t *testing.T) {
@@ -126,7 +126,7 @@ func TestFragmentsThatAreNoReplies(t *testing.T) {
 
 	first, second = twoFragments(vip, ownDNS, 2)
 	b.fromPeer("other", first)
-	require.Equal(t, dpr.Local, b.fromPeer("other", second).Verdict, "a peer is the client")
+	require.Equal(t, dpr.ToStack, b.fromPeer("other", second).Verdict, "a peer is the client")
 
 	_, second = twoFragments(client, netip.AddrPortFrom(router, 53), 3)
 	require.Equal(t, dpr.Drop, b.fromPeer("other", second).Verdict, "between strangers")
@@ -135,10 +135,10 @@ func TestFragmentsThatAreNoReplies(t *testing.T) {
 func TestErrorsThatAreNoReplies(t *testing.T) {
 	b := newServingHost(t)
 	query := dprtest.UDP(netip.AddrPortFrom(own, 4000), dns, dprtest.Options{})
-	require.Equal(t, dpr.Pass, b.fromNetwork(dprtest.PortUnreachable(vip.Addr(), query, 8)).Verdict, "this host is the client")
+	require.Equal(t, dpr.ToStack, b.fromNetwork(dprtest.PortUnreachable(vip.Addr(), query, 8)).Verdict, "this host is the client")
 
 	stray := dprtest.ICMP(vip.Addr(), router, 3, 3, 0, dprtest.Options{Payload: datagram(client, 0, dprtest.Options{})})
-	require.Equal(t, dpr.Pass, b.fromNetwork(stray).Verdict, "it does not go to the client")
+	require.Equal(t, dpr.ToNetwork, b.fromNetwork(stray).Verdict, "it does not go to the client")
 
 	query = dprtest.UDP(client, netip.AddrPortFrom(vip.Addr(), 54), dprtest.Options{})
 	require.Equal(t, dpr.Drop, b.fromPeer("entry", dprtest.PortUnreachable(vip.Addr(), query, 8)).Verdict, "no service")
@@ -168,6 +168,6 @@ func TestOneBitTellsDatagramsApart(t *testing.T) {
 		first, second := twoFragments(tt.from, tt.to, 1)
 		require.Equal(t, b.fromPeer(tt.peer, first).Verdict, b.fromPeer(tt.peer, second).Verdict, name)
 		second[tt.at] ^= 1
-		require.Equal(t, dpr.Hold, b.fromPeer(tt.peer, second).Verdict, name)
+		require.Equal(t, dpr.ToEngine, b.fromPeer(tt.peer, second).Verdict, name)
 	}
 }

@@ -74,10 +74,10 @@ func TestServingHostTunnelsReplies(t *testing.T) {
 			"its own":      dprtest.TCP(netip.AddrPortFrom(own, 80), client, dprtest.Options{Flags: ack}),
 			"its own IPv6": dprtest.TCP(netip.AddrPortFrom(own6, 80), client6, dprtest.Options{Flags: ack}),
 		} {
-			require.Equal(t, dpr.Pass, b.fromNetwork(other).Verdict, name)
+			require.Equal(t, dpr.ToNetwork, b.fromNetwork(other).Verdict, name)
 		}
 		require.NoError(t, b.SetPeers(nil))
-		require.Equal(t, dpr.Pass, b.fromNetwork(reply).Verdict, "the entry host is gone")
+		require.Equal(t, dpr.ToNetwork, b.fromNetwork(reply).Verdict, "the entry host is gone")
 	})
 }
 
@@ -86,7 +86,7 @@ func TestServingHostLearnsWhatFits(t *testing.T) {
 	eachPair(t, func(t *testing.T, x pair) {
 		b := newServingHost(t)
 		p := b.fromNetwork(dprtest.TCP(x.tcp, x.client, dprtest.Options{Flags: ack, Payload: make([]byte, 1460), DF: true}))
-		require.Equal(t, dpr.Local, p.Verdict)
+		require.Equal(t, dpr.ToStack, p.Verdict)
 		require.NoError(t, dprtest.Check(p.Bytes()))
 		src, dst := addresses(p.Bytes())
 		require.Equal(t, []netip.Addr{x.client.Addr(), x.tcp.Addr()}, []netip.Addr{src, dst})
@@ -100,11 +100,11 @@ func TestServingHostLearnsWhatFits(t *testing.T) {
 		gsoPacket.GSO = dpr.GSO{Type: dpr.GSOTCP4, NeedsCsum: true, Size: 1300}
 		pkts := []dpr.Packet{gsoPacket}
 		b.Process(pkts, b.now)
-		require.Equal(t, dpr.Forward, pkts[0].Verdict, "its segments fit")
+		require.Equal(t, dpr.ToPeer, pkts[0].Verdict, "its segments fit")
 	})
 	b := newServingHost(t)
 	first := b.fromNetwork(dprtest.UDP(dns, client, dprtest.Options{Payload: make([]byte, 3000), ID: 1}))
-	require.Equal(t, dpr.Forward, first.Verdict)
+	require.Equal(t, dpr.ToPeer, first.Verdict)
 	rest := b.takeDeferred()
 	require.Len(t, rest, 2)
 	for _, p := range append(rest, first) {
@@ -124,16 +124,16 @@ func TestEntryHostTransmitsReplies(t *testing.T) {
 			dprtest.UDP(x.udp, x.client, dprtest.Options{Payload: []byte("reply"), TTL: 63}),
 		} {
 			p := b.fromPeer("h2", reply)
-			require.Equal(t, dpr.Transmit, p.Verdict)
+			require.Equal(t, dpr.ToNetwork, p.Verdict)
 			require.NoError(t, dprtest.Check(p.Bytes()))
 			require.Equal(t, byte(62), hopLimit(p.Bytes()))
 			require.Equal(t, dpr.Drop, b.fromPeer("h3", reply).Verdict, "of a peer that does not serve it")
-			require.Equal(t, dpr.Pass, b.fromNetwork(reply).Verdict, "from the network")
+			require.Equal(t, dpr.ToNetwork, b.fromNetwork(reply).Verdict, "from the network")
 		}
 		elsewhere := netip.AddrPortFrom(x.client.Addr(), 5)
 		require.Equal(t, dpr.Drop, b.fromPeer("h2", dprtest.TCP(x.tcp, elsewhere, dprtest.Options{Flags: ack})).Verdict)
 		require.EqualValues(t, 3, b.Stats().Drops["unsolicited"])
-		require.EqualValues(t, 2, b.Stats().Verdicts[dpr.Transmit.String()])
+		require.EqualValues(t, 4, b.Stats().Verdicts[dpr.ToNetwork.String()])
 		require.Equal(t, dpr.Drop, b.fromPeer("h2", dprtest.TCP(netip.AddrPortFrom(x.tcp.Addr(), 81), x.client, dprtest.Options{Flags: ack})).Verdict)
 		require.EqualValues(t, 1, b.Stats().Drops["not-service"])
 		b.choose("self")
@@ -188,7 +188,7 @@ func TestEntryHostFollowsTheServer(t *testing.T) {
 		b.fromNetwork(tcpFrom(x.client, finAck, 1006, 0))
 		for range 3 { // a half-closed transfer
 			b.advance(3 * time.Minute)
-			require.Equal(t, dpr.Transmit, reply(ack, 1007, 100).Verdict)
+			require.Equal(t, dpr.ToNetwork, reply(ack, 1007, 100).Verdict)
 		}
 		require.Equal(t, 1, in(flowstate.Closing))
 
@@ -213,8 +213,8 @@ func TestFragmentsOfReplies(t *testing.T) {
 			sent := 0
 			for _, i := range order {
 				for _, p := range append([]dpr.Packet{b.fromPeer("h2", frags[i])}, b.takeDeferred()...) {
-					if p.Verdict != dpr.Hold {
-						require.Equal(t, dpr.Transmit, p.Verdict)
+					if p.Verdict != dpr.ToEngine {
+						require.Equal(t, dpr.ToNetwork, p.Verdict)
 						require.NoError(t, dprtest.Check(p.Bytes()))
 						sent++
 					}
@@ -224,7 +224,7 @@ func TestFragmentsOfReplies(t *testing.T) {
 		}
 		b := newFixture(t, dpr.Config{})
 		require.Equal(t, dpr.Drop, b.fromPeer("h2", frags[0]).Verdict, "of no flow")
-		require.Equal(t, dpr.Hold, b.fromPeer("h2", frags[1]).Verdict)
+		require.Equal(t, dpr.ToEngine, b.fromPeer("h2", frags[1]).Verdict)
 	})
 }
 
@@ -243,12 +243,12 @@ func TestFragmentsBetweenHosts(t *testing.T) {
 			}
 			reply := dprtest.UDP(netip.AddrPortFrom(x.frontends, 53), netip.AddrPortFrom(x.peer, 999), dprtest.Options{Payload: make([]byte, 3000), ID: 7})
 			for _, f := range dprtest.Fragment(reply, 1300) {
-				require.Equal(t, dpr.Transmit, b.fromPeer("h2", f).Verdict)
+				require.Equal(t, dpr.ToNetwork, b.fromPeer("h2", f).Verdict)
 			}
 			// The same for a request to h3's own address that h3 redirects to this host.
 			redirected := dprtest.UDP(netip.AddrPortFrom(x.frontends, 999), netip.AddrPortFrom(x.peer, 53), dprtest.Options{Payload: make([]byte, 3000), ID: 8})
 			for _, f := range dprtest.Fragment(redirected, 1300) {
-				require.Equal(t, dpr.Local, b.fromPeer("h3", f).Verdict)
+				require.Equal(t, dpr.ToStack, b.fromPeer("h3", f).Verdict)
 			}
 		})
 	}
@@ -263,13 +263,13 @@ func TestICMPErrorsOfTunnelledFlows(t *testing.T) {
 		serving := newServingHost(t)
 		serving.requireForward(serving.fromNetwork(refused), "entry")
 		stranger := dprtest.PortUnreachable(x.client.Addr(), request, dprtest.LongQuote)
-		require.Equal(t, dpr.Pass, serving.fromNetwork(stranger).Verdict, "not from the frontend")
+		require.Equal(t, dpr.ToStack, serving.fromNetwork(stranger).Verdict, "not from the frontend")
 
 		b := newFixture(t, dpr.Config{})
 		require.Equal(t, dpr.Drop, b.fromPeer("h2", refused).Verdict, "of no flow")
 		b.fromNetwork(request)
 		p := b.fromPeer("h2", refused)
-		require.Equal(t, dpr.Transmit, p.Verdict)
+		require.Equal(t, dpr.ToNetwork, p.Verdict)
 		require.NoError(t, dprtest.Check(p.Bytes()))
 		require.Equal(t, dpr.Drop, b.fromPeer("h3", refused).Verdict)
 		require.EqualValues(t, 2, b.Stats().Drops["unsolicited"])
@@ -281,7 +281,7 @@ func TestICMPErrorsOfTunnelledFlows(t *testing.T) {
 		}
 		about := dprtest.TooBig(from, reply, 1300, dprtest.ShortQuote)
 		b.requireForward(b.fromNetwork(about), "h2")
-		require.Equal(t, dpr.Local, serving.fromPeer("entry", about).Verdict)
+		require.Equal(t, dpr.ToStack, serving.fromPeer("entry", about).Verdict)
 	})
 }
 
@@ -310,7 +310,7 @@ func TestSegmentSizes(t *testing.T) {
 				}
 				b := newServingHost(t)
 				p := b.fromPeer("entry", build(x.client, x.tcp, syn, 64, tt.options))
-				require.Equal(t, dpr.Local, p.Verdict)
+				require.Equal(t, dpr.ToStack, p.Verdict)
 				require.Empty(t, dprtest.Diff(build(x.client, x.tcp, syn, 64, tt.want), p.Bytes()), "SYN, %s", name)
 				p = b.fromNetwork(build(x.tcp, x.client, syn|ack, 64, tt.options))
 				b.requireForwardRaw(p, "entry")
@@ -328,6 +328,6 @@ func TestSegmentSizes(t *testing.T) {
 // requireForwardRaw is requireForward for packets that came in with a wrong checksum.
 func (b *fixture) requireForwardRaw(p dpr.Packet, peer string) {
 	b.t.Helper()
-	require.Equal(b.t, dpr.Forward, p.Verdict)
+	require.Equal(b.t, dpr.ToPeer, p.Verdict)
 	require.Equal(b.t, b.PeerID(peer), p.Peer)
 }

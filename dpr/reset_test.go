@@ -24,14 +24,14 @@ func TestDeadHostsConnectionsAreReset(t *testing.T) {
 		in   dprtest.Options
 		want reply
 	}{
-		"an ACK":                     {dprtest.Options{Flags: ack, Seq: 1001, Ack: theirs}, reply{dpr.Reply, theirs, 0, rst}},
-		"data":                       {dprtest.Options{Flags: ack | dprtest.PSH, Seq: 1001, Ack: theirs, Payload: payload}, reply{dpr.Reply, theirs, 0, rst}},
-		"a FIN":                      {dprtest.Options{Flags: finAck, Seq: 1001, Ack: theirs}, reply{dpr.Reply, theirs, 0, rst}},
-		"the second half of opening": {dprtest.Options{Flags: syn | ack, Seq: 1000, Ack: theirs}, reply{dpr.Reply, theirs, 0, rst}},
-		"without ACK":                {dprtest.Options{Flags: dprtest.PSH, Seq: 1001, Payload: payload}, reply{dpr.Reply, 0, 1011, rstAck}},
-		"a FIN without ACK":          {dprtest.Options{Flags: dprtest.FIN, Seq: 0xffffffff}, reply{dpr.Reply, 0, 0, rstAck}},
-		"a reset":                    {dprtest.Options{Flags: rst, Seq: 1001}, reply{verdict: dpr.Local}},
-		"a reset with ACK":           {dprtest.Options{Flags: rstAck, Seq: 1001, Ack: theirs}, reply{verdict: dpr.Local}},
+		"an ACK":                     {dprtest.Options{Flags: ack, Seq: 1001, Ack: theirs}, reply{dpr.ToNetwork, theirs, 0, rst}},
+		"data":                       {dprtest.Options{Flags: ack | dprtest.PSH, Seq: 1001, Ack: theirs, Payload: payload}, reply{dpr.ToNetwork, theirs, 0, rst}},
+		"a FIN":                      {dprtest.Options{Flags: finAck, Seq: 1001, Ack: theirs}, reply{dpr.ToNetwork, theirs, 0, rst}},
+		"the second half of opening": {dprtest.Options{Flags: syn | ack, Seq: 1000, Ack: theirs}, reply{dpr.ToNetwork, theirs, 0, rst}},
+		"without ACK":                {dprtest.Options{Flags: dprtest.PSH, Seq: 1001, Payload: payload}, reply{dpr.ToNetwork, 0, 1011, rstAck}},
+		"a FIN without ACK":          {dprtest.Options{Flags: dprtest.FIN, Seq: 0xffffffff}, reply{dpr.ToNetwork, 0, 0, rstAck}},
+		"a reset":                    {dprtest.Options{Flags: rst, Seq: 1001}, reply{verdict: dpr.ToStack}},
+		"a reset with ACK":           {dprtest.Options{Flags: rstAck, Seq: 1001, Ack: theirs}, reply{verdict: dpr.ToStack}},
 	}
 	for name, tt := range tests {
 		for _, ends := range []dpr.FlowKey{{Client: client, Frontend: vip}, {Client: client6, Frontend: vip6}} {
@@ -44,7 +44,7 @@ func TestDeadHostsConnectionsAreReset(t *testing.T) {
 				require.Equal(t, tt.want.verdict, p.Verdict)
 				require.Zero(t, b.countFlows(), "nothing is remembered")
 				require.Equal(t, uint64(1), b.Stats().PeerGone)
-				if p.Verdict != dpr.Reply {
+				if p.Verdict != dpr.ToNetwork {
 					require.Zero(t, b.Stats().Resets)
 					return
 				}
@@ -72,7 +72,7 @@ func TestDeadHostsGSOPacketIsReset(t *testing.T) {
 	pkts := []dpr.Packet{packet(tcp(ack, 1001, 40_000))}
 	pkts[0].GSO = dpr.GSO{Type: dpr.GSOTCP4, NeedsCsum: true, CsumStart: 20, CsumOffset: 16, HdrLen: 40, Size: 1400}
 	b.Process(pkts, b.now)
-	require.Equal(t, dpr.Reply, pkts[0].Verdict)
+	require.Equal(t, dpr.ToNetwork, pkts[0].Verdict)
 	require.Equal(t, 40, pkts[0].Len)
 	require.Equal(t, dpr.GSO{}, pkts[0].GSO)
 	require.NoError(t, dprtest.Check(pkts[0].Bytes()))
@@ -91,7 +91,7 @@ func TestDeadHostsResetsAreLimited(t *testing.T) {
 	for n := range flows {
 		verdicts[b.fromNetwork(tcpFrom(from(n), ack, 1001, 0)).Verdict]++
 	}
-	require.Equal(t, map[dpr.Verdict]int{dpr.Reply: 65, dpr.Local: flows - 65}, verdicts)
+	require.Equal(t, map[dpr.Verdict]int{dpr.ToNetwork: 65, dpr.ToStack: flows - 65}, verdicts)
 	require.Equal(t, uint64(65), b.Stats().Resets)
-	require.Equal(t, dpr.Local, b.fromNetwork(tcpFrom(from(0), ack, 1001, 0)).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(tcpFrom(from(0), ack, 1001, 0)).Verdict)
 }

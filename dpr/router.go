@@ -199,13 +199,13 @@ func (r *Router) outputsFor(i int) outputs {
 
 func outputOf(p *Packet) output {
 	switch {
-	case p.Verdict == Local, p.Verdict == Pass:
+	case p.Verdict == ToStack:
 		return toDevice
-	case p.Verdict == Forward && p.Mode == L2:
+	case p.Verdict == ToPeer && p.Mode == L2:
 		return toLink
-	case p.Verdict == Forward:
+	case p.Verdict == ToPeer:
 		return toUplink
-	case p.Verdict == Reply, p.Verdict == Transmit:
+	case p.Verdict == ToNetwork:
 		return toNetwork
 	}
 	return nowhere

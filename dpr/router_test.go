@@ -93,22 +93,22 @@ func testRouterMovesPacketsByVerdict(t *testing.T) {
 	require.Equal(t, b.PeerID("h2"), p.Peer)
 	b.choose("self")
 	device.in <- packet(tcpFrom(client6, syn, 1, 0))
-	require.Equal(t, dpr.Local, receive(t, device).Verdict)
+	require.Equal(t, dpr.ToStack, receive(t, device).Verdict)
 	device.in <- packet(dprtest.ICMP(client.Addr(), vip.Addr(), 8, 0, 1, dprtest.Options{}))
-	require.Equal(t, dpr.Pass, receive(t, device).Verdict)
+	require.Equal(t, dpr.ToStack, receive(t, device).Verdict)
 	in := packet(tcp(ack, 2, 10))
 	in.Peer = b.PeerID("h3")
 	uplink.in <- in
-	require.Equal(t, dpr.Local, receive(t, device).Verdict)
+	require.Equal(t, dpr.ToStack, receive(t, device).Verdict)
 	b.choose("")
 	device.in <- packet(tcpFrom(netip.AddrPortFrom(client.Addr(), 5), syn, 1, 0))
-	require.Equal(t, dpr.Reply, receive(t, replies).Verdict)
+	require.Equal(t, dpr.ToNetwork, receive(t, replies).Verdict)
 	b.choose("h2")
 	frags := dprtest.Fragment(datagram(client, 2000, dprtest.Options{ID: 7}), 1300)
 	device.in <- packet(frags[1])
 	device.in <- packet(frags[0])
-	require.Equal(t, dpr.Forward, receive(t, uplink).Verdict)
-	require.Equal(t, dpr.Forward, receive(t, uplink).Verdict, "the one that overtook")
+	require.Equal(t, dpr.ToPeer, receive(t, uplink).Verdict)
+	require.Equal(t, dpr.ToPeer, receive(t, uplink).Verdict, "the one that overtook")
 
 	cancel()
 	require.NoError(t, <-done)
@@ -216,7 +216,7 @@ func TestRouterEndsWithAFailingWriter(t *testing.T) {
 		defer cancel()
 		r := &dpr.Router{Engine: b.Engine, Devices: []dpr.Device{device}, Uplinks: []dpr.Device{uplink}, Replies: failingWriter{}}
 		require.ErrorIs(t, r.Run(ctx), io.ErrShortWrite)
-		require.EqualValues(t, 1, b.Stats().Verdicts[dpr.Transmit.String()], "only the reply needed the writer")
+		require.EqualValues(t, 1, b.Stats().Verdicts[dpr.ToNetwork.String()], "only the reply needed the writer")
 	})
 }
 
@@ -243,7 +243,7 @@ func TestRouterWithOnlyADevice(t *testing.T) {
 		}()
 		time.AfterFunc(11*time.Second, func() { device.Close() })
 		require.NoError(t, (&dpr.Router{Engine: b.Engine, Devices: []dpr.Device{device}}).Run(t.Context()), "closing is no failure")
-		require.EqualValues(t, 2, b.Stats().Verdicts[dpr.Forward.String()], "a buffer's last peer is not the next packet's sender")
+		require.EqualValues(t, 2, b.Stats().Verdicts[dpr.ToPeer.String()], "a buffer's last peer is not the next packet's sender")
 		require.Zero(t, b.countFlows(), "the router lets flows expire")
 	})
 }

@@ -69,7 +69,7 @@ func TestIdleAndKeepalive(t *testing.T) {
 			b.advance(7201 * time.Second)
 			b.requireForward(b.fromNetwork(tcp(ack, 1001, 100)), "h2")
 			b.advance(2*time.Hour + 6*time.Minute)
-			require.Equal(t, dpr.Local, b.fromNetwork(tcp(ack, 1101, 1)).Verdict, "the local stack resets it")
+			require.Equal(t, dpr.ToStack, b.fromNetwork(tcp(ack, 1101, 1)).Verdict, "the local stack resets it")
 			require.Zero(t, b.countFlows(), "and nobody remembers it")
 		})
 	}
@@ -219,8 +219,8 @@ func TestOutgoingConnectionFromAFrontend(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	mail := netip.AddrPortFrom(client.Addr(), 25)
 	own := netip.AddrPortFrom(vip.Addr(), 50000)
-	require.Equal(t, dpr.Pass, b.fromNetwork(dprtest.TCP(mail, own, dprtest.Options{Flags: syn | ack, Seq: 1, Ack: 2})).Verdict)
-	require.Equal(t, dpr.Local, b.fromNetwork(tcp(syn|ack, 1, 0)).Verdict, "from a service's port: not supported, so reset")
+	require.Equal(t, dpr.ToStack, b.fromNetwork(dprtest.TCP(mail, own, dprtest.Options{Flags: syn | ack, Seq: 1, Ack: 2})).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(tcp(syn|ack, 1, 0)).Verdict, "from a service's port: not supported, so reset")
 	require.Zero(t, b.countFlows())
 }
 
@@ -236,7 +236,7 @@ func TestPartition(t *testing.T) {
 	b.fromNetwork(tcpFrom(other, ack, 1001, 0))
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}}))
 	b.requireForward(b.fromNetwork(tcp(ack, 1001, 10)), "h2")
-	require.Equal(t, dpr.Reply, b.fromNetwork(tcpFrom(other, ack, 1001, 10)).Verdict, "a reset, not silence")
+	require.Equal(t, dpr.ToNetwork, b.fromNetwork(tcpFrom(other, ack, 1001, 10)).Verdict, "a reset, not silence")
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3"}}))
 	b.requireForward(b.fromNetwork(tcp(ack, 1011, 10)), "h2")
 	b.requireForward(b.fromNetwork(tcpFrom(other, syn, 9000, 0)), "h3")

@@ -30,16 +30,16 @@ func (s sender) sendToHost(p *Packet, j *job, peer PeerID) {
 	case s.engine.cfg.Offload == nil || j.hdr.HopLimit <= 1 || needsUplink:
 		s.forwardToPeer(p, j, to, mtu)
 	case s.enforceMTU(p, j.hdr, mtu):
-		p.Verdict, p.Peer = Local, to.id // for later fragments
+		p.Verdict, p.Peer = ToStack, to.id // for later fragments
 		s.fragmentToFit(p, mtu)
 	}
 }
 
 // deliverLocal gives a packet to this host's stack as it is, unless it is only the Steering's copy of a reset.
 func (s sender) deliverLocal(p *Packet, h *header.Packet) {
-	p.Verdict = Local
+	p.Verdict = ToStack
 	if s.engine.cfg.Steering != nil && h.TCPFlags&header.RST != 0 && p.Peer == 0 {
-		p.Verdict = Pass
+		p.Verdict = untouched
 	}
 }
 
@@ -47,7 +47,7 @@ func (s sender) deliverLocal(p *Packet, h *header.Packet) {
 func (s sender) forwardToPeer(p *Packet, j *job, to *peer, mtu int) {
 	if s.enforceMTU(p, j.hdr, mtu) && s.decrementTTL(p, j.hdr) {
 		j.hdr.ClampMSS(p.Bytes(), to.tunnelMTU, p.GSO.NeedsCsum) // the replies may have to take the tunnel later
-		p.Verdict, p.Peer, p.Mode = Forward, to.id, to.mode
+		p.Verdict, p.Peer, p.Mode = ToPeer, to.id, to.mode
 		if j.route.relayed {
 			p.Mode = Relayed
 		}
@@ -63,7 +63,7 @@ func (s sender) transmit(p *Packet, h *header.Packet) {
 		return
 	}
 	s.decrementTTL(p, h)
-	p.Verdict = Transmit
+	p.Verdict = ToNetwork
 }
 
 // passOrDrop gives a packet that is for no service back to the kernel. If a peer sent it, it
@@ -73,7 +73,7 @@ func (s sender) passOrDrop(p *Packet) {
 		s.drop(p, dropNotService)
 		return
 	}
-	p.Verdict = Pass
+	p.Verdict = untouched
 }
 
 func (s sender) drop(p *Packet, r dropReason) {
@@ -212,7 +212,7 @@ func (s sender) refuse(p *Packet, h *header.Packet) {
 // is reached, it goes to the local stack, which does not know the connection either.
 func (s sender) resetOrphan(p *Packet, h *header.Packet) {
 	if h.TCPFlags&header.RST != 0 || !s.mayReply(h) {
-		p.Verdict = Local
+		p.Verdict = ToStack
 		return
 	}
 	s.count[resetsSent]++
@@ -253,7 +253,7 @@ func (s sender) finishReply(p *Packet, h *header.Packet, proto uint8) {
 			PayloadLen: p.Len - header.IPv6Len, HopLimit: replyTTL, NextHeader: proto, Src: h.Dst, Dst: h.Src,
 		})
 	}
-	p.GSO, p.Verdict = GSO{}, Reply
+	p.GSO, p.Verdict = GSO{}, bounced
 	s.count[errorsSent]++
 }
 

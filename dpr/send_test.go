@@ -40,7 +40,7 @@ func TestHeadersThatFillThePathAreTooBig(t *testing.T) {
 	data := dprtest.TCP(client, vip, dprtest.Options{Flags: ack, Seq: 1, TCPOptions: make([]byte, 28), Payload: []byte{1, 2}})
 	b := newNarrow(t)
 	b.requireForward(b.fromNetwork(tcp(syn, 0, 0)), "h2")
-	require.Equal(t, dpr.Reply, b.fromNetwork(data).Verdict)
+	require.Equal(t, dpr.ToNetwork, b.fromNetwork(data).Verdict)
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", MTU: 69}}))
 	b.requireForward(b.fromNetwork(data), "h2")
 }
@@ -50,7 +50,7 @@ func TestTimeExceededNeedsRoomOnlyForItsHeaders(t *testing.T) {
 	data := datagram(client6, 1, dprtest.Options{TTL: 1})
 	pkts := []dpr.Packet{{Buf: append(make([]byte, 48), data...), Off: 48, Len: len(data)}}
 	b.Process(pkts, b.now)
-	require.Equal(t, dpr.Reply, pkts[0].Verdict)
+	require.Equal(t, dpr.ToNetwork, pkts[0].Verdict)
 	require.EqualValues(t, 3, pkts[0].Bytes()[40], "the type in ICMPv6")
 }
 
@@ -65,7 +65,7 @@ func TestLaterFragmentExpiresSilently(t *testing.T) {
 func TestOneHopLeftIsEnough(t *testing.T) {
 	b, o := newFixture(t, small), dprtest.Options{TTL: 2}
 	b.requireForward(b.fromNetwork(dprtest.UDP(client, dns, o)), "h2")
-	require.Equal(t, dpr.Transmit, b.fromPeer("h2", dprtest.UDP(dns, client, o)).Verdict)
+	require.Equal(t, dpr.ToNetwork, b.fromPeer("h2", dprtest.UDP(dns, client, o)).Verdict)
 }
 
 func TestIPHeadersOfReplies(t *testing.T) {

@@ -13,7 +13,7 @@ import (
 // loop.
 func (d *decider) serveRedirected(p *Packet, j *job, shard *flowtable.Shard, entry *flowtable.Entry) {
 	if d.engine.nat == nil { // the Offload records and translates it
-		p.Verdict = Local
+		p.Verdict = ToStack
 		d.sender.clampMSSFor(p, j.hdr, j.key.Addr)
 		if isSYN(j.hdr) {
 			j.service.count.redirectedIn.Add(1)
@@ -30,7 +30,7 @@ func (d *decider) serveRedirected(p *Packet, j *job, shard *flowtable.Shard, ent
 	} else if d.serveLocally(p, j, shard, entry) && mayOpenFlow(j.hdr) {
 		j.service.count.redirectedIn.Add(1)
 	}
-	if p.Verdict == Local && j.route.nat == untranslated {
+	if p.Verdict == ToStack && j.route.nat == untranslated {
 		d.sender.clampMSSFor(p, j.hdr, j.key.Addr) // the reply may not pass here
 	}
 }

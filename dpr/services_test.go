@@ -29,7 +29,7 @@ func TestFlowsOfAServiceThatComesBack(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			b := newFixture(t, dpr.Config{})
 			b.choose("self")
-			require.Equal(t, dpr.Local, b.fromNetwork(tcp(syn, 1, 0)).Verdict)
+			require.Equal(t, dpr.ToStack, b.fromNetwork(tcp(syn, 1, 0)).Verdict)
 			require.NoError(t, b.SetServices(nil))
 			b.advance(tt.away)
 			require.NoError(t, b.SetServices(web))
@@ -50,7 +50,7 @@ func TestAServiceThatComesBackHasNoSnapshot(t *testing.T) {
 	require.NoError(t, b.SetServices(nil))
 	require.NoError(t, b.SetServices([]dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{vip.Addr()}}}))
 	other := netip.AddrPortFrom(client.Addr(), client.Port()+1)
-	require.Equal(t, dpr.Local, b.fromNetwork(dprtest.TCP(other, vip, dprtest.Options{Flags: syn})).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(dprtest.TCP(other, vip, dprtest.Options{Flags: syn})).Verdict)
 }
 
 // Refused services leave nothing behind.
@@ -97,7 +97,7 @@ func TestLateBatchesAndPeersThatComeBack(t *testing.T) {
 func TestAddressesThatChangeForEver(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	b.choose("self")
-	require.Equal(t, dpr.Local, b.fromNetwork(tcp(syn, 1, 0)).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(tcp(syn, 1, 0)).Verdict)
 	was := slices.Collect(b.DescribeFlows(b.now))
 	web := dpr.Service{Name: "web", Proto: dpr.TCP, Port: 80}
 	next := netip.MustParseAddr("10.0.0.0")
@@ -111,7 +111,7 @@ func TestAddressesThatChangeForEver(t *testing.T) {
 	}
 	require.Equal(t, was, slices.Collect(b.DescribeFlows(b.now)))
 	last := netip.AddrPortFrom(next, 80)
-	require.Equal(t, dpr.Local, b.fromNetwork(dprtest.TCP(client, last, dprtest.Options{Flags: syn})).Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(dprtest.TCP(client, last, dprtest.Options{Flags: syn})).Verdict)
 	var frontends []netip.AddrPort
 	for f := range b.DescribeFlows(b.now) {
 		frontends = append(frontends, f.Frontend)

@@ -54,7 +54,7 @@ func TestPolicyWithAFault(t *testing.T) {
 			first := b.SetSnapshot("web", policy, snap, b.now)
 			for i := range uint16(3) {
 				got := b.fromNetwork(dprtest.TCP(netip.AddrPortFrom(client.Addr(), 1000+i), vip, dprtest.Options{Flags: dprtest.SYN}))
-				require.Equal(t, dpr.Local, got.Verdict)
+				require.Equal(t, dpr.ToStack, got.Verdict)
 			}
 			require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}})) // the fault must outlast this
 			require.ErrorContains(t, errors.Join(first, b.SetSnapshot("web", b.policy, snap, b.now)), fault)
@@ -96,7 +96,7 @@ func TestThisHostIsTheOneWithTheFlag(t *testing.T) {
 		return b.SetSnapshot("web", policies.LeastConnections{}, &lb.Snapshot{Hosts: hosts}, b.now)
 	}
 	require.NoError(t, set(lb.Local, 0))
-	require.Equal(t, dpr.Local, syn().Verdict)
+	require.Equal(t, dpr.ToStack, syn().Verdict)
 	require.NoError(t, set(0, 0))
 	b.requireForward(syn(), "h2") // without a flag, the first host is a peer like any other
 	require.ErrorContains(t, set(lb.Local, lb.Local), `hosts "h2" and "h3" both have the flag lb.Local`)

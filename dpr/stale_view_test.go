@@ -32,8 +32,8 @@ func TestChosenPeerYoungerThanTheBatch(t *testing.T) {
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2"}}))
 	pkts := []dpr.Packet{packet(tcp(syn, 0, 0))}
 	late(pkts)
-	require.Equal(t, dpr.Local, pkts[0].Verdict)
-	require.Equal(t, dpr.Local, b.fromNetwork(tcp(ack, 1, 0)).Verdict)
+	require.Equal(t, dpr.ToStack, pkts[0].Verdict)
+	require.Equal(t, dpr.ToStack, b.fromNetwork(tcp(ack, 1, 0)).Verdict)
 }
 
 func TestResetFromAPeerYoungerThanTheBatchLeavesNoCount(t *testing.T) {

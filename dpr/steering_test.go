@@ -54,7 +54,7 @@ func TestFlowsThatCannotBeClaimed(t *testing.T) {
 	x := newSteeredFixture(t)
 	x.kernel.full = true
 	x.choose("h2")
-	require.Equal(t, dpr.Local, x.fromNetwork(tcpFrom(clientPort(1), syn, 0, 0)).Verdict)
+	require.Equal(t, dpr.ToStack, x.fromNetwork(tcpFrom(clientPort(1), syn, 0, 0)).Verdict)
 	c := x.plan(viaL2, client)
 	require.Equal(t, dpr.Drop, c.inject(dprtest.TCP(client, c.outer.Frontend, dprtest.Options{Flags: syn})).Verdict)
 	require.Equal(t, 1, x.load())
@@ -78,11 +78,11 @@ func TestCopiesOfEndsPass(t *testing.T) {
 			x.wait(2 * time.Second)
 			require.Equal(t, 1, x.load())
 			p := x.fromNetwork(end(c))
-			require.Equal(t, []any{dpr.Pass, end(c)}, []any{p.Verdict, p.Bytes()})
+			require.Equal(t, []any{dpr.ToEngine, end(c)}, []any{p.Verdict, p.Bytes()})
 			require.Zero(t, x.load())
 			c.setSocket(tracking.Gone)
 			x.requireEmpty(20 * time.Second)
-			require.Equal(t, dpr.Pass, x.fromNetwork(end(c)).Verdict, "of an unknown flow")
+			require.Equal(t, dpr.ToEngine, x.fromNetwork(end(c)).Verdict, "of an unknown flow")
 		})
 	}
 }
@@ -123,7 +123,7 @@ func TestSocketsWithoutEntries(t *testing.T) {
 
 // The kernel has served a copy of a SYN while that waited for the engine.
 func TestLateSYNStaysWithItsSocket(t *testing.T) {
-	for socket, want := range map[tracking.SocketState]dpr.Verdict{tracking.Opening: dpr.Local, tracking.Open: dpr.Local, tracking.Gone: dpr.Forward} {
+	for socket, want := range map[tracking.SocketState]dpr.Verdict{tracking.Opening: dpr.ToStack, tracking.Open: dpr.ToStack, tracking.Gone: dpr.ToPeer} {
 		x := newSteeredFixture(t)
 		x.choose("h2")
 		x.kernel.sockets[dpr.FlowKey{Client: client, Frontend: vip}] = socket
@@ -138,7 +138,7 @@ func TestHoldsOfASteering(t *testing.T) {
 	stray := dprtest.TCP(client, unknown.outer.Frontend, dprtest.Options{Flags: ack, Seq: 7, Ack: 9})
 	x.kernel.holds = true
 	require.Equal(t, dpr.Drop, x.fromNetwork(stray).Verdict)
-	require.Equal(t, dpr.Pass, x.fromNetwork(dprtest.TCP(vip, client, dprtest.Options{Flags: rst})).Verdict, "the stack's refusal")
+	require.Equal(t, dpr.ToEngine, x.fromNetwork(dprtest.TCP(vip, client, dprtest.Options{Flags: rst})).Verdict, "the stack's refusal")
 	require.EqualValues(t, 2, x.Stats().Held)
 	known.exchange()
 	x.dial(viaL2, clientPort(2)).server(rstAck, 0)

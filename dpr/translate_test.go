@@ -194,7 +194,7 @@ func TestEndOfAConnectionLeavesOthersAlone(t *testing.T) {
 		for i := range 3 {
 			r := []route{direct, viaL2, viaTunnelAndBack}[(first+i)%3]
 			if r.name == direct.name && i > 0 {
-				r.reply = dpr.Transmit
+				r.reply = dpr.ToNetwork
 			}
 			all = append(all, x.dial(r, client).accept())
 		}
@@ -230,7 +230,7 @@ func TestOneClientDoesNotRunOutOfPorts(t *testing.T) {
 	for i := range 100_000 {
 		c, from, seq := routes[i%3], clientPort(1024+i/3), uint32(i)
 		p := send(c, from, c.outer.Frontend, syn, seq, 0)
-		if p.Verdict != dpr.Local {
+		if p.Verdict != dpr.ToStack {
 			require.Failf(t, "no port", "connection %d: %v", i, p.Verdict)
 		}
 		inner := endsIn(*p)
@@ -275,7 +275,7 @@ func TestUDPFlowGetsAPortWhenAllAreTaken(t *testing.T) {
 	}
 	require.Equal(t, ports, x.countFlows())
 	for i := range 20 {
-		require.Equal(t, dpr.Local, send(viaL2, 1024+i).Verdict)
+		require.Equal(t, dpr.ToStack, send(viaL2, 1024+i).Verdict)
 	}
 	require.EqualValues(t, 20, x.Stats().PortsChanged)
 	require.Equal(t, ports, x.countFlows())
@@ -295,7 +295,7 @@ func TestTranslationWithAFullTable(t *testing.T) {
 	require.Equal(t, [2]int{10, 10}, x.Entries())
 	for _, chosen := range []string{"self", "h2"} {
 		x.choose(chosen)
-		require.Equal(t, dpr.Local, x.fromNetwork(tcp(syn, 0, 0)).Verdict)
+		require.Equal(t, dpr.ToStack, x.fromNetwork(tcp(syn, 0, 0)).Verdict)
 		require.Equal(t, dpr.Drop, x.fromNetwork(tcpFrom(clientPort(1), syn, 0, 0)).Verdict, "its ends are another connection's")
 	}
 	for _, c := range open {
@@ -374,7 +374,7 @@ func TestCounterpartsOfServicesWithOnePort(t *testing.T) {
 	require.Equal(t, dpr.FlowKey{Client: client, Frontend: vip}, a.inner)
 	require.Equal(t, dpr.FlowKey{Client: client, Frontend: netip.AddrPortFrom(shop, 80)}, b.inner)
 	require.EqualValues(t, []int32{1, 1}, []int32{x.Live("", "web").Load(), x.Live("", "shop").Load()})
-	require.Equal(t, dpr.Pass, x.fromNetwork(dprtest.UDP(client, netip.AddrPortFrom(shopOfH2, 53), dprtest.Options{})).Verdict, "it is not offered there")
+	require.Equal(t, dpr.ToStack, x.fromNetwork(dprtest.UDP(client, netip.AddrPortFrom(shopOfH2, 53), dprtest.Options{})).Verdict, "it is not offered there")
 
 	peers[0].Counterparts = nil
 	for range 2 {
@@ -416,9 +416,9 @@ func TestOpenFlowKeepsItsInnerTuple(t *testing.T) {
 			c.exchange()
 			p := x.fromNetwork(dprtest.TCP(netip.AddrPortFrom(client6.Addr(), 1), c.outer.Frontend, dprtest.Options{Flags: syn}))
 			if tt.next.IsValid() {
-				require.Equal(t, []any{dpr.Local, tt.next}, []any{p.Verdict, endsIn(p).Frontend.Addr()})
+				require.Equal(t, []any{dpr.ToStack, tt.next}, []any{p.Verdict, endsIn(p).Frontend.Addr()})
 			} else {
-				require.Equal(t, dpr.Pass, p.Verdict)
+				require.Equal(t, dpr.ToStack, p.Verdict)
 			}
 			c.close()
 			x.requireEmpty(closedLinger)
@@ -432,9 +432,9 @@ func TestErrorsAboutUnknownFlowsAreNotDelivered(t *testing.T) {
 	about := func(frontend netip.Addr) dpr.Verdict {
 		return x.fromNetwork(dprtest.TooBig(router, dprtest.TCP(netip.AddrPortFrom(frontend, 80), client, dprtest.Options{}), 1280, dprtest.ShortQuote)).Verdict
 	}
-	require.Equal(t, []dpr.Verdict{dpr.Local, dpr.Drop}, []dpr.Verdict{about(vip.Addr()), about(h2Addrs[0])})
+	require.Equal(t, []dpr.Verdict{dpr.ToStack, dpr.Drop}, []dpr.Verdict{about(vip.Addr()), about(h2Addrs[0])})
 	x.dial(viaL2, client)
-	require.Equal(t, []dpr.Verdict{dpr.Drop, dpr.Local}, []dpr.Verdict{about(vip.Addr()), about(h2Addrs[0])})
+	require.Equal(t, []dpr.Verdict{dpr.Drop, dpr.ToStack}, []dpr.Verdict{about(vip.Addr()), about(h2Addrs[0])})
 }
 
 func TestTranslationAllocatesNothing(t *testing.T) {
@@ -496,13 +496,15 @@ func TestTranslationFromSeveralGoroutines(t *testing.T) {
 				}
 				putSegment(p, from, frontend, draw(), uint32(random.IntN(3)), 2)
 				x.Process(pkts, now)
-				if inner := endsIn(*p); p.Verdict == dpr.Local {
+				inner := endsIn(*p)
+				isForNobody := inner.Frontend.Addr() == h3Addrs[0] // while h3 is no peer
+				if p.Verdict == dpr.ToStack && !isForNobody {
 					putSegment(p, inner.Frontend, inner.Client, draw(), 1, 2)
 					x.Process(pkts, now)
 					if inner.Client.Addr() != from.Addr() || inner.Frontend != vip || endsIn(*p).Frontend.Addr() != from.Addr() {
 						wrong.Add(1)
 					}
-					if p.Verdict == dpr.Transmit {
+					if p.Verdict == dpr.ToNetwork {
 						translated.Add(1)
 					}
 				}

@@ -49,8 +49,7 @@ func StartOn(m Machine, cfg Config) (*Node, error) { return start(otherMachine{m
 type Parts struct {
 	// Device delivers the packets that arrive for the services' ports, and those that this host's servers
 	// send from these ports.
-	// It must send a packet with the verdict Local to this host's stack, and one with Pass where it would
-	// have gone.
+	// What is written to it goes to this host's stack.
 	Device dpr.Device
 	// Replies sends packets as if they came from the host's own stack, but not through Device; see dpr.Router.
 	Replies dpr.Writer

@@ -133,7 +133,7 @@ func TestFragmentedDatagram(t *testing.T) {
 		a, b := w.hosts["a"].node.Control().Status(), w.hosts["b"].node.Control().Status()
 		t.Logf("entry host %v, serving host %v", a.Engine.Verdicts, b.Engine.Verdicts)
 		require.Zero(t, a.Engine.Drops["fragment-lost"]+b.Engine.Drops["fragment-lost"])
-		require.NotZero(t, a.Engine.Verdicts[dpr.Hold.String()])
+		require.NotZero(t, a.Engine.Verdicts[dpr.ToEngine.String()])
 		require.Equal(t, before+1, a.Engine.Services["echo"].RedirectedOut, "one flow")
 	})
 }

@@ -473,7 +473,7 @@ func (x *probedPath) newProbe(c *candidate) probe {
 		fields.Ack = x.tag
 	}
 	p := datapath.NewSegment(netip.AddrPortFrom(x.from, port), x.services[0].Frontend, fields)
-	p.Peer, p.Verdict = x.peer, dpr.Forward
+	p.Peer, p.Verdict = x.peer, dpr.ToPeer
 	return probe{p, c.mode, c.mtu}
 }
 

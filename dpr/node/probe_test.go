@@ -362,7 +362,7 @@ func TestProbesOfBothFamilies(t *testing.T) {
 			syn, reply := parsed(t, p.Packet), replyTo(t, p.Packet)
 			require.Contains(t, []netip.Addr{n.cfg.Addr, syn.Destination().Addr()}, syn.Source().Addr())
 			require.Equal(t, n.engine.Control().PeerID("b"), p.Peer)
-			require.Equal(t, dpr.Forward, p.Verdict)
+			require.Equal(t, dpr.ToPeer, p.Verdict)
 			require.EqualValues(t, header.SYN, syn.TCPFlags)
 			require.NoError(t, dprtest.Check(p.Bytes()))
 			require.True(t, l.consumeProbe(&reply))

@@ -230,7 +230,7 @@ func TestUDPFlowsLeaveAServerThatFails(t *testing.T) {
 			data := dprtest.UDP(at[0], at[1], dprtest.Options{})
 			pkts := []dpr.Packet{{Buf: append(make([]byte, dpr.Headroom), data...), Off: dpr.Headroom, Len: len(data)}}
 			n.engine.Process(pkts, time.Now())
-			require.Equal(t, healthy, pkts[0].Verdict == dpr.Forward)
+			require.Equal(t, healthy, pkts[0].Verdict == dpr.ToPeer)
 		}
 	})
 }

@@ -31,7 +31,7 @@ func Example() {
 			log.Fatal(err)
 		}
 		for i := range pkts[:n] {
-			pkts[i].Verdict, pkts[i].Peer = dpr.Forward, server.ID
+			pkts[i].Verdict, pkts[i].Peer = dpr.ToPeer, server.ID
 		}
 		if _, err := out.Write(pkts[:n]); err != nil {
 			log.Fatal(err)

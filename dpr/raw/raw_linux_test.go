@@ -141,7 +141,7 @@ func (w *world) requireRead(d dpr.Device, want dpr.Packet) {
 
 func udp(src, dst netip.Addr, payload int) dpr.Packet {
 	b := dprtest.UDP(netip.AddrPortFrom(src, 1000), netip.AddrPortFrom(dst, 2000), dprtest.Options{ID: 7, Payload: bytes.Repeat([]byte{'x'}, payload)})
-	return dpr.Packet{Buf: b, Len: len(b), Verdict: dpr.Transmit}
+	return dpr.Packet{Buf: b, Len: len(b), Verdict: dpr.ToNetwork}
 }
 
 // gsoPacket stands for five TCP segments.
@@ -154,11 +154,11 @@ func gsoPacket(src, dst netip.Addr) dpr.Packet {
 	if src.Is6() {
 		gso.Type = dpr.GSOTCP6
 	}
-	return dpr.Packet{Buf: b, Len: len(b), GSO: gso, Verdict: dpr.Transmit}
+	return dpr.Packet{Buf: b, Len: len(b), GSO: gso, Verdict: dpr.ToNetwork}
 }
 
 func toPeer(p dpr.Packet) dpr.Packet {
-	p.Verdict, p.Peer = dpr.Forward, peerB
+	p.Verdict, p.Peer = dpr.ToPeer, peerB
 	return p
 }
 
@@ -386,7 +386,7 @@ func TestDropsByReason(t *testing.T) {
 	silent := addr("10.1.0.99")
 	require.NoError(t, w.out.SetPeers([]dpr.Peer{{ID: peerB, Addrs: addrs(w.b)}, {ID: 3, Addrs: []netip.Addr{silent}}, {ID: 4, Addrs: remote}}))
 	to := func(id dpr.PeerID, p dpr.Packet) dpr.Packet {
-		p.Verdict, p.Peer = dpr.Forward, id
+		p.Verdict, p.Peer = dpr.ToPeer, id
 		return p
 	}
 	short := func() dpr.Packet { return udp(foreign[0], remote[0], 1) }

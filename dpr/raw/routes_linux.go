@@ -98,7 +98,7 @@ func (c *routeCache) pathOf(p *dpr.Packet) (path, Reason) {
 	switch {
 	case !ok:
 		return path{}, Malformed
-	case p.Verdict == dpr.Forward:
+	case p.Verdict == dpr.ToPeer:
 		return c.pathToPeer(p.Peer, is6)
 	}
 	src, dst := addrsOf(b)

@@ -141,7 +141,7 @@ func (s *sender) sendSegments(p *dpr.Packet, path *path) Reason {
 	switch {
 	case padded && p.Len > path.link.mtu:
 		return TooLong
-	case !path.framed && p.Verdict == dpr.Forward && (padded || otherFamily):
+	case !path.framed && p.Verdict == dpr.ToPeer && (padded || otherFamily):
 		return Unresolved
 	}
 	whole := *p

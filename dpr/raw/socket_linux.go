@@ -154,7 +154,7 @@ func (s *Socket) LinkMTU(peer dpr.PeerID) int {
 	return path.link.mtu
 }
 
-// Write sends each packet whose Verdict is Forward to its Peer's MAC address, with any padding that
+// Write sends each packet whose Verdict is ToPeer to its Peer's MAC address, with any padding that
 // follows the IP packet, and all others towards their destinations. It needs no headroom, and does not
 // wait for room in a queue. Packets longer than the interface's MTU are fragmented if IPv4 allows it. The only
 // error matches os.ErrClosed.

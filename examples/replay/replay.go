@@ -146,7 +146,7 @@ func (r *replay) gsoOf(data []byte) dpr.GSO {
 // printPacket prints the line for a packet, and writes the packet if it leaves the engine.
 func (r *replay) printPacket(number string, at time.Time, in []byte, p *dpr.Packet) error {
 	verdict := p.Verdict.String()
-	if p.Verdict == dpr.Forward {
+	if p.Verdict == dpr.ToPeer {
 		verdict += " " + r.peerName(p.Peer)
 	}
 	state, known := r.flowState(in)
@@ -165,7 +165,7 @@ func (r *replay) printPacket(number string, at time.Time, in []byte, p *dpr.Pack
 
 // write writes a packet that leaves the engine to the file.
 func (r *replay) write(at time.Time, p *dpr.Packet, comment string) error {
-	if r.pcapOut == nil || p.Verdict == dpr.Drop || p.Verdict == dpr.Hold {
+	if r.pcapOut == nil || p.Verdict == dpr.Drop || p.Verdict == dpr.ToEngine {
 		return nil
 	}
 	return r.pcapOut.writePacket(at, p.Bytes(), comment)
@@ -265,14 +265,22 @@ var (
 	fields6 = []field{{"length", 4, 2}, {"hop limit", 7, 1}, {"source", 8, 16}, {"destination", 24, 16}}
 )
 
+// destination returns a valid packet's destination address.
+func destination(packet []byte) []byte {
+	if packet[0]>>4 == 6 {
+		return packet[24:40]
+	}
+	return packet[16:20]
+}
+
 // describeChanges returns which fields of a packet were rewritten.
 func describeChanges(in []byte, p *dpr.Packet) string {
 	out := p.Bytes()
 	switch {
-	case p.Verdict == dpr.Reply:
-		return "with: " + describeReply(out)
-	case p.Verdict == dpr.Drop || p.Verdict == dpr.Hold:
+	case p.Verdict == dpr.Drop || p.Verdict == dpr.ToEngine:
 		return ""
+	case p.Verdict == dpr.ToNetwork && !bytes.Equal(destination(in), destination(out)):
+		return "with: " + describeReply(out)
 	}
 	var list []string
 	fields, body := fields4, 20

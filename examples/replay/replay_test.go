@@ -95,37 +95,37 @@ func TestConnection(t *testing.T) {
 		frame{time.Hour, ethernet(0, tcp(dprtest.ACK, 2462, 0))},
 	)
 	lines := runReplay(t, "-policy", "send-to h2", name)
-	requireWords(t, lines[0], "1 ", "0.000000", "forward h2", "embryonic", "192.0.2.10 > 198.51.100.1", "80 S ", "| ttl 64 to 63, checksum")
-	requireWords(t, lines[1], "3 ", "1.000000", "forward h2", "established", "| ttl", "last 6 bytes cut off")
-	requireWords(t, lines[2], "4 ", "reply", "established", "| with: 198.51.100.1 > 192.0.2.10", "FragmentationNeeded", "MTU 1452")
-	requireWords(t, lines[3], "5 ", "forward h2", "established", "ICMP", "| ttl")
-	requireWords(t, lines[4], "6 ", "2.000000", "pass", " - ", "80 > 40000")
+	requireWords(t, lines[0], "1 ", "0.000000", "peer h2", "embryonic", "192.0.2.10 > 198.51.100.1", "80 S ", "| ttl 64 to 63, checksum")
+	requireWords(t, lines[1], "3 ", "1.000000", "peer h2", "established", "| ttl", "last 6 bytes cut off")
+	requireWords(t, lines[2], "4 ", "network", "established", "| with: 198.51.100.1 > 192.0.2.10", "FragmentationNeeded", "MTU 1452")
+	requireWords(t, lines[3], "5 ", "peer h2", "established", "ICMP", "| ttl")
+	requireWords(t, lines[4], "6 ", "2.000000", "network", " - ", "80 > 40000")
 	require.NotContains(t, lines[4], "|")
 	requireWords(t, lines[5], "7 ", "drop", " - ", "| short")
-	requireWords(t, lines[6], "8 ", "forward h2", "closing")
+	requireWords(t, lines[6], "8 ", "peer h2", "closing")
 	require.Equal(t, "------ 1 expired", lines[7])
-	requireWords(t, lines[8], "9 ", "3600.000000", "local", " - ", "| unknown flow")
-	require.Equal(t, []string{"", "9 frames", "       1 drop", "       1 pass", "       1 local", "       4 forward", "       1 reply", "       1 dropped: short"}, lines[9:])
+	requireWords(t, lines[8], "9 ", "3600.000000", "stack", " - ", "| unknown flow")
+	require.Equal(t, []string{"", "9 frames", "       1 drop", "       2 network", "       4 peer", "       1 stack", "       1 dropped: short"}, lines[9:])
 }
 
 func TestClockStandsStill(t *testing.T) {
 	name := pcap(t, layers.LinkTypeRaw, frame{0, tcp(dprtest.SYN, 1, 0)}, frame{time.Hour, tcp(dprtest.ACK, 2, 0)})
-	requireWords(t, runReplay(t, "-policy", "send-to h2", "-still", name)[1], "3600.000000", "forward h2", "established")
-	requireWords(t, runReplay(t, "-policy", "send-to h2", name)[2], "3600.000000", "local", "unknown flow")
+	requireWords(t, runReplay(t, "-policy", "send-to h2", "-still", name)[1], "3600.000000", "peer h2", "established")
+	requireWords(t, runReplay(t, "-policy", "send-to h2", name)[2], "3600.000000", "stack", "unknown flow")
 }
 
 func TestFragments(t *testing.T) {
 	frags := dprtest.Fragment(dprtest.UDP(client, netip.AddrPortFrom(vip.Addr(), 53), dprtest.Options{ID: 7, Payload: make([]byte, 3000)}), 1300)
 	name := pcap(t, layers.LinkTypeRaw, frame{0, frags[1]}, frame{0, frags[0]}, frame{0, frags[2]})
 	lines := runReplay(t, "-policy", "send-to h2", name)
-	requireWords(t, lines[0], "1 ", "hold", "fragment at 1280")
-	requireWords(t, lines[1], "2 ", "forward h2", "udp-new", "| ttl")
-	requireWords(t, lines[2], "+", "forward h2", "fragment at 1280")
-	requireWords(t, lines[3], "3 ", "forward h2", "fragment at 2560")
+	requireWords(t, lines[0], "1 ", "engine", "fragment at 1280")
+	requireWords(t, lines[1], "2 ", "peer h2", "udp-new", "| ttl")
+	requireWords(t, lines[2], "+", "peer h2", "fragment at 1280")
+	requireWords(t, lines[3], "3 ", "peer h2", "fragment at 2560")
 	// Towards a peer with a small MTU the first one is cut in two.
 	lines = runReplay(t, "-policy", "send-to h3", pcap(t, layers.LinkTypeRaw, frame{0, frags[0]}))
-	requireWords(t, lines[0], "forward h3", "| length", "ttl", "last")
-	requireWords(t, lines[1], "+", "forward h3")
+	requireWords(t, lines[0], "peer h3", "| length", "ttl", "last")
+	requireWords(t, lines[1], "+", "peer h3")
 }
 
 func TestPoliciesAndUplink(t *testing.T) {
@@ -134,18 +134,18 @@ func TestPoliciesAndUplink(t *testing.T) {
 		args []string
 		want string
 	}{
-		{[]string{"-policy", "stay"}, "local"},
-		{[]string{"-policy", "refuse"}, "reply"},
-		{[]string{"-policy", "send-to h3"}, "forward h3"},
-		{[]string{"-policy", "least-connections", "-self", "h1,conns=9", "-peer", "h4,conns=5"}, "forward h"},
-		{[]string{"-policy", "send-to h2", "-uplink", "h3"}, "local"},
+		{[]string{"-policy", "stay"}, "stack"},
+		{[]string{"-policy", "refuse"}, "network"},
+		{[]string{"-policy", "send-to h3"}, "peer h3"},
+		{[]string{"-policy", "least-connections", "-self", "h1,conns=9", "-peer", "h4,conns=5"}, "peer h"},
+		{[]string{"-policy", "send-to h2", "-uplink", "h3"}, "stack"},
 	} {
 		requireWords(t, runReplay(t, append(tt.args, syn)...)[0], "1 ", tt.want)
 	}
 	big := pcap(t, layers.LinkTypeRaw, frame{0, tcp(dprtest.SYN, 1, 0)}, frame{0, tcp(dprtest.ACK, 2, 20000)})
-	requireWords(t, runReplay(t, "-policy", "send-to h2", big)[1], "reply", "MTU 1452")
-	requireWords(t, runReplay(t, "-policy", "send-to h2", "-gso", "1400", big)[1], "forward h2")
-	requireWords(t, runReplay(t, "-policy", "send-to h2", "-gso", "1460", big)[1], "reply", "MTU 1452")
+	requireWords(t, runReplay(t, "-policy", "send-to h2", big)[1], "network", "MTU 1452")
+	requireWords(t, runReplay(t, "-policy", "send-to h2", "-gso", "1400", big)[1], "peer h2")
+	requireWords(t, runReplay(t, "-policy", "send-to h2", "-gso", "1460", big)[1], "network", "MTU 1452")
 }
 
 func TestWhatLeavesIsWritten(t *testing.T) {
@@ -163,12 +163,12 @@ func TestWhatLeavesIsWritten(t *testing.T) {
 	require.Equal(t, layers.LinkTypeRaw, r.LinkType())
 	comments := packetComments(t, written)
 	require.Len(t, comments, 3)
-	for i, verdict := range []string{"forward h2", "forward h2", "reply"} {
+	for i, verdict := range []string{"peer h2", "peer h2", "network"} {
 		data, info, err := r.ReadPacketData()
 		require.NoError(t, err)
 		require.NoError(t, dprtest.Check(data))
 		require.Equal(t, began.Add(time.Duration(i)*time.Millisecond), info.Timestamp.UTC())
-		if verdict != "reply" {
+		if verdict != "network" {
 			require.Equal(t, pkts[i][20:], data[20:])
 			require.Equal(t, byte(63), data[8])
 		}

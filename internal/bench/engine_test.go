@@ -24,7 +24,7 @@ func TestEngineKnowsAllFlows(t *testing.T) {
 			r.run(&order[i])
 		}
 		after := e.Control().Stats()
-		require.Equal(t, uint64(64*32), after.Verdicts[dpr.Forward.String()]-before.Verdicts[dpr.Forward.String()])
+		require.Equal(t, uint64(64*32), after.Verdicts[dpr.ToPeer.String()]-before.Verdicts[dpr.ToPeer.String()])
 		require.Equal(t, flows, after.Flows[flowstate.Established])
 		require.Zero(t, after.Unknown)
 	}

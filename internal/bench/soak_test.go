@@ -22,7 +22,7 @@ func TestSoakLeavesNothing(t *testing.T) {
 	stats := s.engine.Control().Stats()
 	require.Positive(t, stats.PeerGone)
 	require.Positive(t, s.goneResponses)
-	require.Positive(t, stats.Verdicts[dpr.Hold.String()], "fragments without a first one")
+	require.Positive(t, stats.Verdicts[dpr.ToEngine.String()], "fragments without a first one")
 	require.Positive(t, stats.Services["tcp"].Refused)
 	require.Positive(t, stats.Services["udp"].RedirectedOut)
 	require.Positive(t, stats.Services["udp"].RedirectedIn)

@@ -107,7 +107,7 @@ func (t *EngineOnly) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord
 func (t *EngineOnly) Stats() (Stats, error) {
 	e := t.Engine.Control().Stats()
 	return Stats{
-		Offloaded: e.Verdicts[dpr.Forward.String()],
+		Offloaded: e.Verdicts[dpr.ToPeer.String()],
 		PeerGone:  e.PeerGone, Held: e.Held, TableFull: e.TableFull, PortsChanged: e.PortsChanged, Dropped: map[string]uint64{},
 	}, nil
 }

@@ -81,7 +81,7 @@ func TestReadSetsEveryField(t *testing.T) {
 	pkt := numbered(1)
 	write(t, client, pkt)
 	batch := dpr.NewPackets(1, 100)
-	batch[0].Off, batch[0].Len, batch[0].Peer, batch[0].Verdict, batch[0].GSO.Size = 1, 2, 3, dpr.Forward, 4
+	batch[0].Off, batch[0].Len, batch[0].Peer, batch[0].Verdict, batch[0].GSO.Size = 1, 2, 3, dpr.ToPeer, 4
 	n, err := server.Read(batch)
 	require.NoError(t, err)
 	require.Equal(t, 1, n)

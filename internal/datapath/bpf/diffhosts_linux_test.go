@@ -220,14 +220,14 @@ func (h *engineHost) process(t *testing.T, b []byte, partial, leaves bool, keep 
 	h.Process(h.buffer, h.now)
 	for n := 1; n > 0; n = h.TakeDeferred(h.buffer, h.now) {
 		switch v := p.Verdict; {
-		case v == dpr.Forward && p.Mode == dpr.L2:
+		case v == dpr.ToPeer && p.Mode == dpr.L2:
 			h.sent = append(h.sent, output{toLink, completeChecksum(p)})
-		case v == dpr.Forward:
+		case v == dpr.ToPeer:
 			_, err := h.uplink.Write(h.buffer)
 			require.NoError(t, err)
-		case v == dpr.Transmit, v == dpr.Reply, v == dpr.Pass && leaves:
+		case v == dpr.ToNetwork, v == dpr.ToStack && leaves:
 			h.sent = append(h.sent, output{toNetwork, completeChecksum(p)})
-		case v == dpr.Local, v == dpr.Pass:
+		case v == dpr.ToStack:
 			keep(p)
 		}
 	}

@@ -102,29 +102,25 @@ func undoDup(b []byte, p *addrTable) bool {
 	return true
 }
 
-// ingressOf returns the interface on which to deliver a packet from the engine, or reports that it is a copy whose
-// original has gone on: that of a reply, or of a first fragment for no service.
-func (p *addrTable) ingressOf(pkt *dpr.Packet) (on nic, isCopy bool) {
+// ingressOf returns the interface on which to deliver a packet from the engine, if there is one.
+func (p *addrTable) ingressOf(b []byte) nic {
 	var h header.Packet
-	b, f := pkt.Bytes(), families[0]
+	f := families[0]
 	if header.Version(b) == 6 {
 		f = families[1]
 	}
 	if p == nil || len(b) < int(f.headerLen) {
-		return nic{}, false
+		return nic{}
 	}
-	_ = h.Parse(b) // the kernel validates packets that the engine gives back
-	src, _ := netip.AddrFromSlice(b[f.src:][:f.size])
 	dst, _ := netip.AddrFromSlice(b[f.dst:][:f.size])
-	switch to := p.lookUp(dst); {
-	case to.role&roleOwn != 0:
-		return to.ingress, pkt.Verdict == dpr.Pass && h.Fragment && h.FragOffset == 0
-	case p.lookUp(src).role&roleOwn != 0:
-		return nic{}, true
-	case to.role&roleForeign != 0 && (h.Fragment || h.IsICMPError()):
-		return to.ingress, false
+	to := p.lookUp(dst)
+	if to.role&roleOwn == 0 {
+		_ = h.Parse(b) // the kernel validates packets that the engine gives back
+		if !h.Fragment && !h.IsICMPError() {
+			return nic{}
+		}
 	}
-	return nic{}, false
+	return to.ingress
 }
 
 const (
@@ -164,8 +160,8 @@ func (b *batch) flush(fd int) (sent int) {
 }
 
 // Write makes packets arrive at this host's stack, on the interface of their destination's clients. They
-// must be for an address of State.Services or State.NATSources, or be fragments or ICMP errors for one of
-// State.PeerServices. Copies of this host's replies count as sent. Others are dropped and counted, as are those
+// must be for an address of State.Services, or be fragments or ICMP errors for one of
+// State.PeerServices. Others are dropped and counted, as are those
 // that are longer than the interface's MTU without being GSO packets. It does not block.
 func (d *Device) Write(pkts []dpr.Packet) (sent int, err error) {
 	d.socketsMu.RLock()
@@ -176,9 +172,7 @@ func (d *Device) Write(pkts []dpr.Packet) (sent int, err error) {
 	b, p := batches.Get().(*batch), d.addrs.Load()
 	defer batches.Put(b)
 	for i := range pkts {
-		if on, isCopy := p.ingressOf(&pkts[i]); isCopy {
-			sent++
-		} else if on.index != 0 {
+		if on := p.ingressOf(pkts[i].Bytes()); on.index != 0 {
 			b.add(&pkts[i], on)
 		}
 		if b.Full() || i == len(pkts)-1 {

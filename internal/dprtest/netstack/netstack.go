@@ -164,8 +164,7 @@ func New(c Config) (*Host, error) {
 }
 
 // TUN returns the device that a router of this host reads and writes. Read returns captured
-// packets. Write sends those from the host's own addresses as the stack would, and delivers all
-// others into the stack. After Close nothing is captured, as when a router's process ends.
+// packets. Write delivers packets into the stack. After Close nothing is captured, as when a router's process ends.
 func (h *Host) TUN() dpr.Device { return h.tun }
 
 // Sender returns a writer that sends packets like the stack's own: past the router, to the

@@ -83,13 +83,8 @@ func (t *tun) Write(pkts []dpr.Packet) (n int, err error) {
 			return i, errTUNClosed
 		default:
 		}
-		h, p := t.host, &pkts[i]
-		if !h.own[source(p.Bytes())] {
-			completeChecksum(p)
-			h.wire.inject(p.Bytes())
-		} else if _, err := h.Sender().Write(pkts[i : i+1]); err != nil {
-			return i, err
-		}
+		completeChecksum(&pkts[i])
+		t.host.wire.inject(pkts[i].Bytes())
 	}
 	return len(pkts), nil
 }
