@@ -19,7 +19,7 @@ func (n *router) Connections() (iter.Seq[dpr.FlowInfo], error) {
 	for _, p := range n.view.Load().cluster.Peers {
 		peers = append(peers, p.Frontends...)
 	}
-	served, err := n.flows.ServedFlows(context.Background(), sortUnique(peers), s.frontendAddrs())
+	served, err := n.flows.ServedFlows(context.Background(), peers, s.frontendAddrs())
 	if err != nil {
 		return nil, err
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
@@ -90,6 +91,6 @@ func TestCheckSchedule(t *testing.T) {
 func TestMonitorEndsIfItCannotCheck(t *testing.T) {
 	n := new(stub).node(t)
 	n.current.Load().Services[0].Name = ""
-	signal(n.monitor.changed)
+	cadence.Signal(n.monitor.changed)
 	require.ErrorContains(t, n.monitor.run(t.Context()), "without a Name")
 }

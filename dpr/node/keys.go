@@ -6,6 +6,7 @@ import (
 	"errors"
 	"net/netip"
 	"slices"
+	"syscall"
 
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/datapath"
@@ -83,4 +84,18 @@ func containsKey(keys []loadinfo.Key, key loadinfo.Key) bool {
 	return slices.ContainsFunc(keys, func(k loadinfo.Key) bool {
 		return k.ID == key.ID && bytes.Equal(k.Secret, key.Secret)
 	})
+}
+
+// A reportSocket sends nothing while this host lacks its node address. The kernel would choose another
+// source, and peers would never take over from a host that they cannot reach.
+type reportSocket struct {
+	loadinfo.PacketConn
+	n *router
+}
+
+func (s reportSocket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
+	if s.n.view.Load().own.IsLost(s.n.cfg.Addr) {
+		return 0, syscall.EADDRNOTAVAIL
+	}
+	return s.PacketConn.WriteToUDPAddrPort(b, to)
 }

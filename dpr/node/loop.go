@@ -27,6 +27,8 @@ const (
 	deadPeriods = 54
 	// gracePeriods is how many report periods packets are held for a peer that reports but does not sync.
 	gracePeriods = 20
+	// maxPeers limits the hosts that this one knows. The kernel's maps have room for 4096.
+	maxPeers = 3072
 	// minRoundGap is the minimum time between two rounds. In a large cluster something changes all the time.
 	minRoundGap = 10 * time.Millisecond
 )
@@ -95,7 +97,7 @@ func (n *router) runLoop(ctx context.Context) error {
 		case <-n.engine.Control().UrgentQueries():
 		case <-changes:
 			l.outdated = true
-		case <-n.prober.changed:
+		case <-n.prober.Changed():
 			l.outdated, l.hostChecked = true, time.Time{}
 		case <-firstReportsDue:
 			n.logUnheardPeers()
@@ -215,7 +217,7 @@ func (l *loop) rebuildPickers() {
 func (n *router) postEvent(ctx context.Context, e cluster.Event) error {
 	select {
 	case n.events <- e:
-		signal(n.wake)
+		cadence.Signal(n.wake)
 		return nil
 	case <-ctx.Done():
 		return ctx.Err()
@@ -229,7 +231,7 @@ func (n *router) postUnverified(r loadinfo.Report, at time.Time) (room bool) {
 	}
 	select {
 	case n.unverified <- cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: &r, Sent: at}}:
-		signal(n.wake)
+		cadence.Signal(n.wake)
 		return true
 	default:
 		return false
@@ -256,7 +258,7 @@ func (n *router) step(events []cluster.Event) *cluster.Output {
 	now, v := time.Now(), n.view.Load()
 	in := cluster.Input{
 		Now: now, Members: n.table.Members(now), Events: events, Joining: v.joining,
-		Frontends: n.current.Load().frontendAddrs(), LostAddrs: v.own.lost, Yielded: slices.Concat(n.host.Network.YieldedAddrs(), n.wiring.refused),
+		Frontends: n.current.Load().frontendAddrs(), LostAddrs: v.own.Lost, Yielded: slices.Concat(n.host.Network.YieldedAddrs(), n.wiring.refused),
 	}
 	for i := range in.Members {
 		m := &in.Members[i]

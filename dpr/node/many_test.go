@@ -15,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/probe"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
@@ -32,7 +33,7 @@ func TestManyPeers(t *testing.T) {
 		Listener: new(net.TCPListener), Dial: func(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed },
 	})
 	require.NoError(t, err)
-	n.prober.enabled = true
+	n.prober = probe.New(probe.Config{Offloads: true})
 	ctx, cancel := context.WithTimeout(t.Context(), limit)
 	defer cancel()
 	next := netip.MustParseAddr("10.0.0.0")
@@ -49,7 +50,6 @@ func TestManyPeers(t *testing.T) {
 		}
 		for name, work := range map[string]func(){
 			"round":  n.Refresh,
-			"probes": func() { n.prober.setTargets(n.probeLoop.listTargets()) },
 			"status": func() { n.Status() },
 			"records": func() {
 				records := n.view.Load().cluster.Records(time.Now())

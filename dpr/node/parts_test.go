@@ -16,8 +16,6 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
-	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/packet/probeport"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
@@ -111,83 +109,6 @@ func TestOwnCheckFollowsTheConfiguration(t *testing.T) {
 		cfg.Services = []Service{{Name: "web", Port: 80, Check: func(netip.AddrPort) health.Check { return func(context.Context) error { return nil } }}}
 		require.NoError(t, n.Reconfigure(cfg))
 		require.True(t, healthy())
-	})
-}
-
-func TestOneWorkingPathIsEnough(t *testing.T) {
-	p, list := newTestProber(), targetsFor(false, "b", "b")
-	list[1].key.frontend = ips("2001:db8::1")[0]
-	p.setTargets(list)
-	x := p.paths[list[0].key]
-	for _, change := range []func(){func() { x.candidates[1].ok = true }, func() { x.candidates[0].ok = true }, func() { x.candidates[2].ok = true }} {
-		change()
-		p.evaluatePath(x, func(*probedPath) {})
-		p.publish()
-		require.Len(t, p.changed, 1, "the node hears of a new mode, and of a new state")
-		<-p.changed
-	}
-	require.True(t, p.canRelay("b"), "a broken path has no say")
-	for _, works := range []bool{true, false} { // a broken path starts again when its host is back
-		x.best = map[bool]*candidate{true: &x.candidates[0]}[works]
-		for _, silent := range []bool{false, true, true} {
-			p.setTargets(targetsFor(silent, "b"))
-			require.True(t, x.hasResult)
-		}
-		p.setTargets(targetsFor(false, "b"))
-		require.Equal(t, works, x.hasResult)
-	}
-	off := newProber(true, false, dpr.NoPath)
-	mode, _ := off.modeTo("b")
-	require.Equal(t, dpr.L2, mode)
-	require.NoError(t, (&probeLoop{prober: off}).run(t.Context()))
-}
-
-func TestWhatIsProbed(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *router, s *stub) {
-		l := n.probeLoop
-		for _, after := range []time.Duration{0, 2 * time.Second, time.Minute} {
-			<-time.After(after)
-			require.Len(t, l.listTargets(), 1)
-			require.Equal(t, after > 0, l.listTargets()[0].silent)
-		}
-		// Only while others are heard does the load table count "b" as down.
-		require.NoError(t, n.table.ReceiveVerified(loadinfo.Report{ID: "c", Incarnation: 1, Frontends: n.wiring.peers["b"].Frontends, Services: n.wiring.peers["b"].Services}, time.Now()))
-		require.Equal(t, loadinfo.Down, n.table.Member("b", time.Now()).State)
-		require.True(t, l.listTargets()[0].silent)
-		require.NoError(t, n.engine.SetPeers(nil))
-		require.Empty(t, l.listTargets())
-		require.False(t, isServing(&loadinfo.Member{Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web")}}}, "web"))
-		var x probedPath
-		for _, x.why = range []string{"", whyProbing, whyNoReply, whyProbing, whyNoReply, "", ""} {
-			l.logPath(&x)
-		}
-		require.Regexp(t, `^(.*path-broken.*\n){2}.*path-works.*\n$`, s.logged())
-	})
-}
-
-// A scriptedDevice is a device that delivers batches of packets, and then fails.
-type scriptedDevice struct {
-	*stub
-	batches [][]dpr.Packet
-}
-
-func (s *scriptedDevice) Read(pkts []dpr.Packet) (int, error) {
-	if len(s.batches) == 0 {
-		return 0, io.EOF
-	}
-	defer func() { s.batches = s.batches[1:] }()
-	return copy(pkts, s.batches[0]), nil
-}
-
-func TestEngineDoesNotReadRepliesToProbes(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *router, s *stub) {
-		at := addrPorts("203.0.113.1:1", "192.0.2.1:80")
-		reply, ordinary := replyTo(t, emptySegment(netip.AddrPortFrom(n.cfg.Addr, probeport.First), at[1], header.SYN, 0)), emptySegment(at[0], at[1], header.ACK, 0)
-		h, pkts := probeFilter{&scriptedDevice{s, [][]dpr.Packet{{reply}, {reply, ordinary}}}, n.probeLoop}, make([]dpr.Packet, 2)
-		count, _ := h.Read(pkts)
-		require.Equal(t, []dpr.Packet{ordinary}, pkts[:count])
-		_, err := h.Read(pkts)
-		require.ErrorIs(t, err, io.EOF)
 	})
 }
 

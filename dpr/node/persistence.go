@@ -16,6 +16,7 @@ import (
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -60,7 +61,7 @@ func (n *router) addPersistenceConstraints(r *tracking.Constraints, s *Service, 
 		r.Hosts = append(r.Hosts, c)
 	}
 	if s.Persistence > 0 {
-		signal(n.persistent)
+		cadence.Signal(n.persistent)
 	}
 }
 
@@ -326,4 +327,10 @@ func (n *router) fetchTemplates(ctx context.Context, peer *loadinfo.Member, fron
 	if n.channel.Call(ctx, control.Target{ID: peer.ID, Addr: peer.Node, Lane: control.ClientLane}, pathListTemplates, frontends, &groups) == nil {
 		n.mergeTemplates(groups, 0, func(a netip.Addr) bool { return subnet.Covered(frontends, a) })
 	}
+}
+
+// isServing reports whether the member says that its server is healthy, or may merely be busy.
+func isServing(m *loadinfo.Member, service string) bool {
+	report := frontends.FindService(m, service)
+	return report != nil && (report.Healthy || report.Slow)
 }

@@ -16,9 +16,10 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/flowsync"
+	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/once"
-	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/probe"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/internal/status"
@@ -39,8 +40,7 @@ type router struct {
 	flows       *flowsync.Syncer
 	monitor     *healthMonitor
 	usage       usage
-	prober      *prober
-	probeLoop   *probeLoop
+	prober      *probe.Prober
 	persistent  chan struct{} // signalled while a service is persistent
 	restored    atomic.Bool   // Config.TemplateFile was read
 
@@ -76,7 +76,7 @@ type router struct {
 // A view is what a node knows at one moment. It is immutable, so it can be read without waiting for a round.
 type view struct {
 	cluster *cluster.Output
-	own     *ownAddrs
+	own     *frontends.Own
 	routes  map[string]route // by peer
 	inUse   map[string]bool  // see findPeersInUse
 	joining bool             // the node may not have heard all its peers yet
@@ -86,11 +86,12 @@ type view struct {
 	servable   []string // the TCP services whose new connections this host can serve
 }
 
-// publish replaces the view with an edited copy. The caller holds mu.
+// publish replaces the view with an edited copy, and tells the parts that work by themselves. The caller holds mu.
 func (n *router) publish(edit func(*view)) {
 	next := *n.view.Load()
 	edit(&next)
 	n.view.Store(&next)
+	n.prober.Observe(next.cluster.Peers, next.inUse)
 }
 
 // newRouter returns a router that uses these devices and sockets. It starts nothing: call Run next, which
@@ -118,17 +119,20 @@ func assembleRouter(cfg Config, host Parts) (*router, error) {
 	n := &router{
 		cfg: cfg, host: host,
 		incarnation: uint64(time.Now().UnixNano()),
-		prober:      newProber(host.datapathKind == BPF || host.datapathKind == Userspace && !cfg.NoPathCheck, !cfg.NoPathCheck, cfg.ForwardingMode),
-		events:      make(chan cluster.Event, maxPeers),
-		unverified:  make(chan cluster.Event, cluster.MaxVerifications),
-		wake:        make(chan struct{}, 1),
-		outages:     make(map[string]*eligibility.Outages),
+		prober: probe.New(probe.Config{
+			Offloads: host.datapathKind == BPF || host.datapathKind == Userspace && !cfg.NoPathCheck,
+			NoProbes: cfg.NoPathCheck, Mode: cfg.ForwardingMode, Send: host.Datapath.SendProbe, Log: cfg.Logger,
+		}),
+		events:     make(chan cluster.Event, maxPeers),
+		unverified: make(chan cluster.Event, cluster.MaxVerifications),
+		wake:       make(chan struct{}, 1),
+		outages:    make(map[string]*eligibility.Outages),
 
 		persistent: make(chan struct{}, 1),
 	}
 	n.machine = n.newMachine()
 	n.current.Store(first)
-	n.view.Store(&view{cluster: new(cluster.Output), own: new(ownAddrs), joining: true})
+	n.view.Store(&view{cluster: new(cluster.Output), own: new(frontends.Own), joining: true})
 	if n.engine, err = host.Datapath.NewEngine(dpr.Config{
 		Services: first.endpoints(),
 		Seed:     cfg.hashSeed(),
@@ -160,11 +164,6 @@ func (n *router) initParts(first *setup) (err error) {
 		return err
 	}
 	n.flows = flowsync.New(n.engine, n.host.Datapath, n.host.Replies, n.channel.Call, log)
-	n.probeLoop = &probeLoop{
-		prober: n.prober, datapath: n.host.Datapath, engine: n.engine, table: n.table, view: &n.view, current: &n.current, log: log,
-		replies:   make(chan header.Packet, maxProbeReplies),
-		reflector: &reflector{datapath: n.host.Datapath, replies: make(chan probe, maxProbeReplies)},
-	}
 	if err := n.host.Tunnel.SetKeys(n.cfg.TunnelKeys()...); err != nil {
 		return fmt.Errorf("node: %w", setting.Within("Keys", err))
 	}
@@ -204,15 +203,44 @@ func (n *router) attachCounters(s *setup) error {
 // publishSelf updates this host's entry in the load table. The caller holds mu.
 func (n *router) publishSelf(s *setup) error {
 	self, v := s.ownReport(), n.view.Load()
-	self.Incarnation, self.State, self.Frontends = n.incarnation, v.state(), v.own.reportable(self.Frontends)
+	self.Incarnation, self.State, self.Frontends = n.incarnation, v.state(), v.own.Reportable()
 	for i := range self.Services {
 		service := &self.Services[i]
 		service.Conns, service.Full = n.engine.Control().ServingGauge(service.Name), n.tableFull || n.blocked
-		service.Frontends = v.own.frontends(service.Frontends)
+		service.Frontends = v.own.AsReported(service.Frontends)
 		service.Unhealthy, service.Slow = !n.monitor.isHealthy(&s.Services[i]), n.monitor.isSlow(service.Name)
 	}
 	n.notifier.setServices(s.Services)
 	return n.table.SetSelf(self)
+}
+
+// checkAddrs finds out which addresses of a setup this host has, and reports whether anything has changed. The caller
+// holds mu.
+func (n *router) checkAddrs(s *setup) (changed bool) {
+	was := n.view.Load().own
+	now := was.Next(s.addresses(), n.host.Network, n.cfg.Logger)
+	if now != was {
+		n.publish(func(v *view) { v.own = now })
+	}
+	return now != was
+}
+
+// refreshOwnReport updates this host's report if it has lost or regained an address, or the ability to serve
+// redirected flows. The caller holds mu.
+func (n *router) refreshOwnReport() {
+	stats, err := n.host.Datapath.Stats()
+	s, wasFull, wasBlocked := n.current.Load(), n.tableFull, n.blocked
+	addrsChanged := n.checkAddrs(s)
+	n.tableFull, n.blocked = stats.Full || err != nil && wasFull, stats.Blocked != "" // the datapath logs the latter
+	switch {
+	case n.tableFull && !wasFull:
+		n.cfg.Logger.Warn("the NAT table is full, so peers redirect nothing to this host; its own clients are served: raise max_flows", "event", "table-full")
+	case !n.tableFull && wasFull:
+		n.cfg.Logger.Info("the NAT table has room again", "event", "table-room")
+	case !addrsChanged && n.blocked == wasBlocked:
+		return
+	}
+	_ = n.publishSelf(s) // the setup was valid with all of its addresses
 }
 
 // Run runs the node until a part fails or ctx is done; the latter is not an error. It returns when all
@@ -234,7 +262,7 @@ func (n *router) Run(ctx context.Context) error {
 	serving, stopServing := context.WithCancel(context.WithoutCancel(ctx))
 	channel.Go(func() { fail(n.channel.Run(serving)) })
 	for _, run := range append([]func(context.Context) error{
-		n.transport.Run, n.watchPeerNames, n.sampleResources, n.runLoop, n.maintainTemplates, n.monitor.run, n.probeLoop.run, n.probeLoop.reflector.run, n.host.Datapath.Run,
+		n.transport.Run, n.watchPeerNames, n.sampleResources, n.runLoop, n.maintainTemplates, n.monitor.run, n.prober.Run, n.host.Datapath.Run,
 	}, n.host.workers...) {
 		others.Go(func() { fail(run(working)) })
 	}
@@ -292,8 +320,8 @@ const minSampleInterval = 2 * time.Second
 func (n *router) runRouter() error {
 	router := &dpr.Router{
 		Engine:    n.engine,
-		Devices:   []dpr.Device{probeFilter{n.host.Device, n.probeLoop}},
-		Uplinks:   []dpr.Device{probeFilter{n.host.Tunnel, n.probeLoop}},
+		Devices:   []dpr.Device{n.prober.Filter(n.host.Device)},
+		Uplinks:   []dpr.Device{n.prober.Filter(n.host.Tunnel)},
 		Link:      n.host.link,
 		Replies:   n.host.Replies,
 		Heartbeat: n.sendHeartbeat,

@@ -19,6 +19,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
+	"github.com/carom-dpr/carom/internal/probe"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -114,7 +115,7 @@ func TestWhatPoliciesSee(t *testing.T) {
 		require.True(t, usable())
 		require.Len(t, policy.last.Hosts, 2)
 		require.Equal(t, 10*n.cfg.Period, policy.last.Taken)
-		n.prober.enabled = true
+		n.prober = probe.New(probe.Config{Offloads: true})
 		require.False(t, usable())
 		require.Equal(t, 1, strings.Count(s.logged(), "level=ERROR"))
 	})

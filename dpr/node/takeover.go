@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
@@ -66,7 +67,7 @@ func (l *loop) announceTakeovers(before, out *cluster.Output) {
 	}
 	l.announced = taken
 	// It must not attract the packets for addresses that it has lost.
-	present := slices.DeleteFunc(l.current.Load().frontendAddrs(), l.view.Load().own.isLost)
+	present := slices.DeleteFunc(l.current.Load().frontendAddrs(), l.view.Load().own.IsLost)
 	if out.Announce {
 		if err := l.host.Network.Announce(slices.Concat(present, taken)); err != nil {
 			l.cfg.Logger.Warn("cannot announce addresses to the neighbours", "addrs", present, "err", err)
@@ -114,7 +115,7 @@ func takenFrontends(out *cluster.Output, service string) (lists [][]netip.Addr) 
 		if p.Takeover.Phase == cluster.Idle {
 			continue
 		}
-		if report := findServiceReport(p.Member, service); report != nil {
+		if report := frontends.FindService(p.Member, service); report != nil {
 			lists = append(lists, report.Frontends)
 		}
 	}
@@ -151,13 +152,9 @@ func (n *router) probeAddrs(ctx context.Context, owner loadinfo.Member) (free []
 
 // permittedAddrs returns the addresses of an unreachable host that this one may take over.
 func (n *router) permittedAddrs(owner loadinfo.Member) []netip.Addr {
-	s := *n.current.Load()
-	if s.whyInvalidPeer(&owner) != "" {
-		return nil
-	}
-	s.Logger = slog.New(slog.DiscardHandler) // the problems were logged when the host joined
-	owners := map[string]loadinfo.Member{owner.ID: owner}
-	if err := s.limitAliases(n.host.Network, owners); err != nil {
+	silent := slog.New(slog.DiscardHandler) // the problems were logged when the host joined
+	owners, err := n.view.Load().own.FilterPeers(n.host.Network, map[string]loadinfo.Member{owner.ID: owner}, silent)
+	if err != nil {
 		n.cfg.Logger.Error("cannot find out which addresses of an unreachable host may be taken over", "host", owner.ID, "err", err)
 		return nil
 	}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/frontends"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
@@ -23,7 +24,7 @@ func (c *Config) listedPeers() []netip.AddrPort {
 	for _, name := range c.PeerNames {
 		for _, a := range c.resolver.Addrs(name) {
 			// A host's own name often leads to a loopback address.
-			if to := netip.AddrPortFrom(a, c.ReportPort); isUnicast(a) && !a.IsLoopback() && !slices.Contains(list, to) {
+			if to := netip.AddrPortFrom(a, c.ReportPort); frontends.IsUnicast(a) && !a.IsLoopback() && !slices.Contains(list, to) {
 				list = append(list, to)
 			}
 		}

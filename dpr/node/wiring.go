@@ -12,6 +12,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/frontends"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
 )
@@ -23,11 +24,11 @@ import (
 type wiring struct {
 	// What the peers were last computed from.
 	setup    *setup
-	own      *ownAddrs
+	own      *frontends.Own
 	reported map[string]loadinfo.Member // the peers as they describe themselves
 	dead     map[string]bool            // those of them that are dead, but whose addresses are taken over
 
-	peers        map[string]loadinfo.Member // reported, filtered by filterPeers
+	peers        map[string]loadinfo.Member // reported, filtered by FilterPeers
 	routes       map[string]route           // to the peers
 	routesValid  bool                       // routes is up to date
 	enginePeers  []dpr.Peer                 // as the engine has them
@@ -96,7 +97,7 @@ func withTakeovers(services []dpr.Service, out *cluster.Output) []dpr.Service {
 		for _, a := range p.Takeover.Addrs {
 			for j := range services {
 				s := &services[j]
-				if report := findServiceReport(p.Member, s.Name); report != nil && !s.Removed && slices.Contains(report.Frontends, a) && !slices.Contains(s.Addrs, a) {
+				if report := frontends.FindService(p.Member, s.Name); report != nil && !s.Removed && slices.Contains(report.Frontends, a) && !slices.Contains(s.Addrs, a) {
 					s.Addrs = append(s.Addrs, a)
 				}
 			}
@@ -134,7 +135,7 @@ func (n *router) wirePeers(s *setup, out *cluster.Output) (lost []dpr.FlowKey, e
 	w, v := &n.wiring, n.view.Load()
 	reported, dead := listPeers(out)
 	if s != w.setup || v.own != w.own || !maps.Equal(w.dead, dead) || !maps.EqualFunc(w.reported, reported, sameWiring) {
-		peers, err := s.filterPeers(n.host.Network, reported)
+		peers, err := v.own.FilterPeers(n.host.Network, reported, s.Logger)
 		if err != nil {
 			return nil, err
 		}
@@ -151,15 +152,14 @@ func (n *router) wirePeers(s *setup, out *cluster.Output) (lost []dpr.FlowKey, e
 		return lost, nil
 	}
 	w.routes = routes
-	list, routers := n.describePeers(s, w.peers, routes)
+	list, routers := n.describePeers(w.peers, routes)
 	w.peersApplied = false
 	if err := n.engine.SetPeers(list); err != nil {
 		return lost, err
 	}
-	w.enginePeers, w.shared, w.peersChanged = list, v.own.sharedMTUs(s, w.peers, routes), true
-	n.probeLoop.reflector.setOffers(s, v.own, list[:routers], func(id string) []netip.Addr { return v.own.listShared(s, new(w.peers[id])) })
+	w.enginePeers, w.shared, w.peersChanged = list, sharedMTUs(v.own, w.peers, routes), true
+	n.prober.SetPeers(v.own, s.TunnelKeys(), list[:routers], w.peers)
 	n.notifier.setPeers(list[:routers])
-	signal(n.prober.peersChanged)
 	if err := n.host.Tunnel.SetPeers(list[:routers]); err != nil {
 		return lost, fmt.Errorf("tunnels to peers: %w", err)
 	}

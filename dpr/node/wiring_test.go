@@ -22,7 +22,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/probe"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -59,11 +59,6 @@ func (s *stub) Write(p []dpr.Packet) (int, error)                       { s.sent
 func (s *stub) SocketStates(_ []dpr.FlowKey, states []tracking.SocketState) error {
 	states[0] = s.state
 	return s.err
-}
-
-func (s *stub) SendProbe(p *dpr.Packet, _ dpr.ForwardingMode, _ int) error {
-	s.sent = append(s.sent, *p)
-	return nil
 }
 
 func (s *stub) HasListener(_ dpr.Proto, _ netip.Addr, port uint16) (bool, error) {
@@ -120,12 +115,6 @@ func addRedirectedFlow(n *router, client string) dpr.FlowQuery {
 	return q
 }
 
-func parsed(t *testing.T, p dpr.Packet) (h header.Packet) {
-	t.Helper()
-	require.Equal(t, header.OK, h.Parse(p.Bytes()))
-	return h
-}
-
 func TestDrainBeforeRun(t *testing.T) {
 	n := new(stub).node(t)
 	n.Drain(StopRedirecting)
@@ -150,7 +139,7 @@ func TestMTUsFollowThePath(t *testing.T) {
 		}
 		s.err = errors.New("map is full")
 		require.NoError(t, n.refresh(), "without a change the kernel is left alone")
-		s.mtu, n.prober.defaultMode = 1400, dpr.L2
+		s.mtu, n.prober = 1400, probe.New(probe.Config{Offloads: true, NoProbes: true})
 		for range 2 {
 			require.ErrorContains(t, n.refresh(), "map is full", "it is tried again")
 		}

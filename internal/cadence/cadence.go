@@ -49,3 +49,11 @@ func Sleep(ctx context.Context, d time.Duration) bool {
 	}
 	return ctx.Err() == nil
 }
+
+// Signal wakes the channel's receiver without blocking.
+func Signal(to chan<- struct{}) {
+	select {
+	case to <- struct{}{}:
+	default: // a signal is already pending
+	}
+}

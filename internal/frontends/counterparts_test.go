@@ -1,4 +1,4 @@
-package node
+package frontends
 
 import (
 	"net/netip"

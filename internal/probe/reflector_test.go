@@ -1,4 +1,4 @@
-package node
+package probe
 
 import (
 	"net/netip"
@@ -34,27 +34,25 @@ func TestOnlyProbesOfPeersAreReflected(t *testing.T) {
 		"shared, but not here":        {from: b, to: a + ":80", mode: dpr.TunnelAndBack, tagged: true, shared: true, lost: true, consumed: true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			withPeer(t, func(t *testing.T, n *router, _ *stub) {
-				r, s := n.probeLoop.reflector, *n.current.Load()
-				own := &ownAddrs{lost: map[bool][]netip.Addr{true: ips(a)}[tt.lost]}
-				r.setOffers(&s, own, n.wiring.enginePeers, func(string) []netip.Addr { return map[bool][]netip.Addr{true: ips(a)}[tt.shared] })
-				from, to := netip.AddrPortFrom(ips(tt.from)[0], probeport.First+uint16(tt.mode)), addrPorts(tt.to)[0]
-				tag := map[bool]uint32{true: probeTag(s.TunnelKeys()[0], ips(b)[0], ips(a)[0])}[tt.tagged]
-				syn := datapath.NewSegment(from, to, header.TCPFields{Seq: 7, Ack: tag, Flags: header.SYN, Window: probeport.Window})
-				require.False(t, n.probeLoop.consumeProbe(new(emptySegment(from, to, header.SYN, 7))), "a peer may be a client")
-				require.Equal(t, tt.consumed, n.probeLoop.consumeProbe(&syn))
-				require.Equal(t, tt.reflected, len(r.replies) == 1)
-				if !tt.reflected {
-					return
-				}
-				reply := <-r.replies
-				h := parsed(t, reply.Packet)
-				require.NoError(t, dprtest.Check(reply.Bytes()))
-				require.Equal(t, []netip.AddrPort{to, from}, []netip.AddrPort{h.Source(), h.Destination()})
-				require.EqualValues(t, 8, h.Ack)
-				require.Equal(t, n.engine.Control().PeerID("b"), reply.Peer)
-				require.Equal(t, tt.mode == dpr.TunnelAndBack, reply.mode == dpr.Tunnel)
-			})
+			r := newFixture(dpr.Service{Name: "web", Port: 80, Addrs: ips(a)})
+			r.own.Lost = map[bool][]netip.Addr{true: ips(a)}[tt.lost]
+			r.report(offerOf("web", b), offerOf("other", map[bool]string{true: a, false: b}[tt.shared]))
+			from, to := netip.AddrPortFrom(ips(tt.from)[0], probeport.First+uint16(tt.mode)), addrPorts(tt.to)[0]
+			tag := map[bool]uint32{true: probeTag(keys[0], ips(b)[0], ips(a)[0])}[tt.tagged]
+			syn := datapath.NewSegment(from, to, header.TCPFields{Seq: 7, Ack: tag, Flags: header.SYN, Window: probeport.Window})
+			require.False(t, r.consume(new(emptySegment(from, to, header.SYN, 7))), "a peer may be a client")
+			require.Equal(t, tt.consumed, r.consume(&syn))
+			require.Equal(t, tt.reflected, len(r.reflections) == 1)
+			if !tt.reflected {
+				return
+			}
+			reply := <-r.reflections
+			h := parsed(t, reply.Packet)
+			require.NoError(t, dprtest.Check(reply.Bytes()))
+			require.Equal(t, []netip.AddrPort{to, from}, []netip.AddrPort{h.Source(), h.Destination()})
+			require.EqualValues(t, 8, h.Ack)
+			require.Equal(t, idOfB, reply.Peer)
+			require.Equal(t, tt.mode == dpr.TunnelAndBack, reply.mode == dpr.Tunnel)
 		})
 	}
 }

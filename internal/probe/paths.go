@@ -1,12 +1,10 @@
-package node
+package probe
 
 import (
-	"cmp"
 	"fmt"
 	"math/rand/v2"
 	"net/netip"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -43,7 +41,7 @@ const (
 	whyProbing = "the host is new or was silent, and is being probed"
 	whyNoReply = "no reply comes from the frontend: the path is blocked in at least one direction, or the peer does not accept that address," +
 		" which must be in its alias_prefixes if it is on another network"
-	// A peer may report an address of its configuration without having it; see ownAddrs.frontends.
+	// A peer may report an address of its configuration without having it; see frontends.Own.AsReported.
 	whySharedNoReply = "no reply comes from the frontend, which both hosts list: one of them does not have it now," +
 		" which is no fault if it moves between hosts, as with VRRP; or else the path is blocked"
 	whyFixedMode = "no reply comes %v, and the configuration allows no other forwarding mode: unblock that one, or remove path"
@@ -96,23 +94,23 @@ type candidate struct {
 	ok      bool
 }
 
-// A prober tests the paths to the peers. It sends a SYN as if a client had dialled this host, and expects the peer's
-// reflector to reply from the frontend. Whether the peer's firewall and server let clients in shows in real handshakes.
-//
-// One goroutine owns it. Others call only the methods that read results.
-type prober struct {
-	enabled      bool
-	fixedMode    dpr.ForwardingMode // the only mode to try; NoPath allows all
-	defaultMode  dpr.ForwardingMode // the mode that is assumed to work if probing is off
-	changed      chan struct{}      // signalled when a path has changed
-	peersChanged chan struct{}      // signalled when peers have come or gone
-	// results is what publish has last found, by peer. It is replaced, never changed.
-	results atomic.Pointer[map[string][]pathResult]
+// A pathTable has the state of all paths, and decides which probes are due. It does no I/O. One goroutine owns it, and
+// others read only results.
+type pathTable struct {
+	fixedMode dpr.ForwardingMode      // the only mode to try; NoPath allows all
+	results   atomic.Pointer[Results] // what publish has last found
+	changed   chan struct{}           // signalled with new results
 
 	paths     map[pathKey]*probedPath
 	outdated  bool // results lacks some changes
 	bySeq     map[uint32]*probedPath
 	nextRound time.Time // when all paths are probed next
+}
+
+func newPathTable(fixed dpr.ForwardingMode) *pathTable {
+	p := &pathTable{fixedMode: fixed, changed: make(chan struct{}, 1), paths: make(map[pathKey]*probedPath), bySeq: make(map[uint32]*probedPath)}
+	p.results.Store(new(Results))
+	return p
 }
 
 // candidateModes lists what to try, best first: each mode with full-size packets, with the longest ones that a search
@@ -124,31 +122,8 @@ var candidateModes = [...]candidate{
 	{mode: dpr.L2, mtu: baseMTU}, {mode: dpr.Tunnel, mtu: baseMTU}, {mode: dpr.TunnelAndBack, mtu: baseMTU},
 }
 
-// newProber returns a prober. offloads says whether the kernel forwards flows to the peers; if not, they all
-// use the tunnel.
-func newProber(offloads, check bool, fixed dpr.ForwardingMode) *prober {
-	defaultMode := dpr.Tunnel
-	if offloads {
-		defaultMode = dpr.L2
-	}
-	p := &prober{
-		enabled: offloads && check, fixedMode: fixed, defaultMode: cmp.Or(fixed, defaultMode), changed: make(chan struct{}, 1), peersChanged: make(chan struct{}, 1),
-		paths: make(map[pathKey]*probedPath), bySeq: make(map[uint32]*probedPath),
-	}
-	p.results.Store(new(map[string][]pathResult))
-	return p
-}
-
-// A pathResult is what other goroutines may know about a path.
-type pathResult struct {
-	status.Path
-	mtu       int  // of Mode, including tunnel headers
-	hasResult bool // false while the first probes are pending
-	relays    bool
-}
-
 // publish shows the changes to other goroutines.
-func (p *prober) publish() {
+func (p *pathTable) publish() {
 	if !p.outdated {
 		return
 	}
@@ -162,8 +137,8 @@ func (p *prober) publish() {
 		}
 	}
 	p.outdated = false
-	p.results.Store(&results)
-	signal(p.changed)
+	p.results.Store(&Results{byPeer: results})
+	cadence.Signal(p.changed)
 }
 
 // A probe is a segment, the mode in which to send it, and the length to pad it to; 0 means no padding.
@@ -174,7 +149,7 @@ type probe struct {
 }
 
 // setTargets adds the new paths in the list, and forgets those that are not in it.
-func (p *prober) setTargets(list []probeTarget) {
+func (p *pathTable) setTargets(list []probeTarget) {
 	keep := make(map[pathKey]bool, len(list))
 	for _, to := range list {
 		keep[to.key] = true
@@ -199,7 +174,7 @@ func (p *prober) setTargets(list []probeTarget) {
 	}
 }
 
-func (p *prober) addPath(to probeTarget) {
+func (p *pathTable) addPath(to probeTarget) {
 	x := &probedPath{probeTarget: to, onlyMode: p.fixedMode, size: dpr.MaxPacket, mtu: dpr.MaxPacket, why: whyProbing, probeCount: rand.Uint32()}
 	if x.shared {
 		x.onlyMode = dpr.TunnelAndBack // no other reply would reach this host
@@ -215,7 +190,7 @@ func (p *prober) addPath(to probeTarget) {
 }
 
 // newSeq returns a sequence number that identifies a probe of the path, and that strangers cannot guess.
-func (p *prober) newSeq(x *probedPath) (seq uint32) {
+func (p *pathTable) newSeq(x *probedPath) (seq uint32) {
 	for seq == 0 || p.bySeq[seq] != nil {
 		seq = rand.Uint32()
 	}
@@ -223,7 +198,7 @@ func (p *prober) newSeq(x *probedPath) (seq uint32) {
 	return seq
 }
 
-func (p *prober) removePath(x *probedPath) {
+func (p *pathTable) removePath(x *probedPath) {
 	delete(p.paths, x.key)
 	p.outdated = true
 	for _, c := range slices.Concat(x.candidates, x.trials[:]) {
@@ -232,14 +207,14 @@ func (p *prober) removePath(x *probedPath) {
 }
 
 // nextProbes evaluates the probes sent so far. It returns those that are due now, and how long to wait for the
-// nextProbes round. It calls log for paths whose state changes.
+// next round. It calls log for paths whose state changes.
 //
 // New paths do not speed up the probing of the others, whose probes would then count as lost before their
 // replies could arrive.
 //
 // Of the idle paths, each round probes only one. Without that, a path that breaks while no client comes would
 // go unnoticed until it has delayed the first clients.
-func (p *prober) nextProbes(now time.Time, log func(*probedPath)) (probes []probe, wait time.Duration) {
+func (p *pathTable) nextProbes(now time.Time, log func(*probedPath)) (probes []probe, wait time.Duration) {
 	isFullRound, newProbes := !now.Before(p.nextRound), 0
 	turn := p.findLongestIdle()
 	for _, x := range p.paths {
@@ -289,7 +264,7 @@ func (x *probedPath) isIdle() bool {
 }
 
 // findLongestIdle returns the idle path whose last probes are the oldest, or nil.
-func (p *prober) findLongestIdle() (oldest *probedPath) {
+func (p *pathTable) findLongestIdle() (oldest *probedPath) {
 	for _, x := range p.paths {
 		if x.isIdle() && (oldest == nil || x.lastProbed.Before(oldest.lastProbed)) {
 			oldest = x
@@ -317,7 +292,7 @@ func (x *probedPath) appendProbes(probes []probe) []probe {
 }
 
 // appendTrials appends n probes that are longer than those of the best candidate, unless these are full-size.
-func (p *prober) appendTrials(probes []probe, x *probedPath, n int) []probe {
+func (p *pathTable) appendTrials(probes []probe, x *probedPath, n int) []probe {
 	for i := 0; i < n && x.size+1<<i < dpr.MaxPacket; i++ {
 		t := &x.trials[i]
 		if size := x.size + 1<<i; t.mtu != size { // a late reply must not count for another length
@@ -347,7 +322,7 @@ func (x *probedPath) raiseSize(size int) {
 
 // updateMTU sets the MTU of a path's flows. A search begins far below the likely result, and clients remember a small
 // MTU for minutes. So until the search has ended, flows assume what nearly all paths carry.
-func (p *prober) updateMTU(x *probedPath) {
+func (p *pathTable) updateMTU(x *probedPath) {
 	mtu := x.size
 	if x.searches > 0 {
 		mtu = max(mtu, min(x.mtu, header.IPv6MinMTU))
@@ -356,7 +331,7 @@ func (p *prober) updateMTU(x *probedPath) {
 }
 
 // evaluatePath updates a path's state after a round of probes, or a reply.
-func (p *prober) evaluatePath(x *probedPath, log func(*probedPath)) {
+func (p *pathTable) evaluatePath(x *probedPath, log func(*probedPath)) {
 	var best *candidate
 	for i := range x.candidates {
 		c := &x.candidates[i]
@@ -417,48 +392,6 @@ func (x *probedPath) mode() dpr.ForwardingMode {
 	return x.best.mode
 }
 
-// signal wakes the channel's receiver without blocking.
-func signal(to chan struct{}) {
-	select {
-	case to <- struct{}{}:
-	default: // a signal is already pending
-	}
-}
-
-// modeTo returns the best mode that suits all working paths to a peer, and its MTU according to the probes. The
-// MTU includes tunnel headers.
-func (p *prober) modeTo(peer string) (mode dpr.ForwardingMode, mtu int) {
-	mtu = dpr.MaxPacket
-	if !p.enabled {
-		return p.defaultMode, mtu
-	}
-	for _, r := range (*p.results.Load())[peer] {
-		mode, mtu = max(mode, r.Mode), min(mtu, r.mtu)
-	}
-	return mode, mtu
-}
-
-// canRelay reports whether TunnelAndBack works on all working paths to a peer. Without probes it is assumed to.
-func (p *prober) canRelay(peer string) bool {
-	results := (*p.results.Load())[peer]
-	works := func(r pathResult) bool { return r.OK }
-	return !slices.ContainsFunc(results, func(r pathResult) bool { return !r.relays && (r.OK || !slices.ContainsFunc(results, works)) })
-}
-
-// listPaths returns each peer's paths, sorted.
-func (p *prober) listPaths() map[string][]status.Path {
-	list := make(map[string][]status.Path)
-	for peer, results := range *p.results.Load() {
-		for _, r := range results {
-			list[peer] = append(list[peer], r.Path)
-		}
-		slices.SortFunc(list[peer], func(a, b status.Path) int {
-			return cmp.Or(strings.Compare(a.Service, b.Service), a.Frontend.Compare(b.Frontend))
-		})
-	}
-	return list
-}
-
 // modeOfPort returns the mode that a probe's source port encodes.
 func modeOfPort(port uint16) dpr.ForwardingMode {
 	return dpr.ForwardingMode(port) & dpr.TunnelAndBack
@@ -478,7 +411,7 @@ func (x *probedPath) newProbe(c *candidate) probe {
 }
 
 // handleReply records the reply to a probe.
-func (p *prober) handleReply(h *header.Packet, log func(*probedPath)) {
+func (p *pathTable) handleReply(h *header.Packet, log func(*probedPath)) {
 	x := p.bySeq[h.Ack-1]
 	if x == nil || h.Source().Addr() != x.key.frontend || h.Destination().Addr() != x.from {
 		return
