@@ -33,15 +33,9 @@ func Join(cfg Config) (*Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	var list []reports.Key
-	for i, secret := range cfg.Keys {
-		for _, k := range reports.KeyFrom(secret) {
-			list = append(list, reports.Key{ID: uint8(i + 1), Secret: k.Secret})
-		}
-	}
-	keys, err := reports.NewKeyring(list...)
+	keys, err := reports.NewKeyring(cfg.Keys...)
 	if err != nil {
-		return nil, fmt.Errorf("loadinfo: Keys: %w", err)
+		return nil, fmt.Errorf("loadinfo: %w", err)
 	}
 	c := &Cluster{table: reports.NewTable(reports.TableConfig{Period: cfg.Period, Live: cfg.Live}), period: cfg.Period}
 	self := cfg.describeSelf()

@@ -1,7 +1,6 @@
 package gue_test
 
 import (
-	"crypto/rand"
 	"fmt"
 	"log"
 	"net"
@@ -19,9 +18,8 @@ func Example() {
 		log.Fatal(err)
 	}
 	addr := netip.MustParseAddrPort(conn.LocalAddr().String())
-	var key gue.Key // all hosts need the same
-	rand.Read(key[:])
-	uplink, err := gue.Open(gue.Config{Addr: addr, Conn: conn, Keys: []gue.Key{key}})
+	key := "00112233445566778899aabbccddeeff" // the same on all hosts; make your own with: openssl rand -hex 32
+	uplink, err := gue.Open(gue.Config{Addr: addr, Conn: conn, Keys: []string{key}})
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -20,7 +20,7 @@ func TestNarrowPath(t *testing.T) {
 		at := netip.AddrPortFrom(h.Addr4(), Port)
 		conn, err := h.ListenPacket("udp", at.String())
 		require.NoError(t, err)
-		u, err := Open(Config{Addr: at, Conn: conn.(Conn), GRO: true, Keys: []Key{keyOne}})
+		u, err := Open(Config{Addr: at, Conn: conn.(Conn), GRO: true, Keys: []string{keyOne}})
 		require.NoError(t, err)
 		t.Cleanup(func() { u.Close() })
 		return h, u

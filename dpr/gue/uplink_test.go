@@ -28,7 +28,7 @@ func pair(t testing.TB, addr string, cfg Config) (a, b *Uplink) {
 		if err != nil {
 			t.Skipf("no socket on %s: %v", addr, err)
 		}
-		cfg.Addr, cfg.Conn, cfg.Keys = at, conn, []Key{keyOne}
+		cfg.Addr, cfg.Conn, cfg.Keys = at, conn, []string{keyOne}
 		u, err := Open(cfg)
 		require.NoError(t, err)
 		t.Cleanup(func() { u.Close() })
@@ -139,7 +139,7 @@ func (e *echo) Close() error { e.closes++; return nil }
 
 func TestUseOfTheConn(t *testing.T) {
 	conn := &echo{queue: [][]byte{{3}}}
-	u, err := Open(Config{Keys: []Key{keyOne}, Addr: server4, Conn: conn})
+	u, err := Open(Config{Keys: []string{keyOne}, Addr: server4, Conn: conn})
 	require.NoError(t, err)
 	u.Write([]dpr.Packet{packet(inner4, peerA)})                                                         // before there are peers
 	require.NoError(t, u.SetPeers([]dpr.Peer{{ID: peerA, Node: netip.AddrPortFrom(server4.Addr(), 0)}})) // itself, so the echo has the right cookie
@@ -160,7 +160,7 @@ func TestOwnSocket(t *testing.T) {
 	a, _ := pair(t, "127.0.0.1", Config{})
 	free := a.conn.(*net.UDPConn).LocalAddr().(*net.UDPAddr).AddrPort()
 	require.NoError(t, a.Close())
-	u, err := Open(Config{Keys: []Key{keyOne}, Addr: free})
+	u, err := Open(Config{Keys: []string{keyOne}, Addr: free})
 	require.NoError(t, err)
 	defer u.Close()
 	require.NoError(t, u.SetPeers([]dpr.Peer{{ID: peerA, Node: free}}))
@@ -171,7 +171,7 @@ func TestOwnSocket(t *testing.T) {
 // Keys are changed one host at a time, and nothing is lost.
 func TestKeyRotation(t *testing.T) {
 	a, b := pair(t, "127.0.0.1", Config{})
-	for _, keys := range [][]Key{{keyOne, keyTwo}, {keyTwo, keyOne}, {keyTwo}} {
+	for _, keys := range [][]string{{keyOne, keyTwo}, {keyTwo, keyOne}, {keyTwo}} {
 		for _, u := range []*Uplink{a, b} {
 			require.NoError(t, u.SetKeys(keys...))
 			_, err := a.Write([]dpr.Packet{packet(inner4, peerB)})
@@ -207,7 +207,7 @@ func TestOpenRefusesAddresses(t *testing.T) {
 		{netip.MustParseAddrPort("[fe80::1%lo]:6080"), "give one unicast address"},
 		{taken, "another process"},
 	} {
-		_, err := Open(Config{Keys: []Key{keyOne}, Addr: tc.addr})
+		_, err := Open(Config{Keys: []string{keyOne}, Addr: tc.addr})
 		require.ErrorContains(t, err, tc.says)
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/netip"
 
+	"github.com/carom-dpr/carom/internal/clusterkey"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/segment"
 )
@@ -39,6 +40,9 @@ var be = binary.BigEndian
 // Overhead is what the tunnel adds to each packet, in bytes, for the outer IP, UDP and GUE
 // headers: 44 over IPv4 and 64 over IPv6.
 func Overhead(outerIs6 bool) int { return header.TunnelOverhead(outerIs6) }
+
+// A keyring is an immutable list of keys. It sends with the first, and accepts all.
+type keyring []clusterkey.Signer
 
 // putHeader writes the header for a packet of an IP version to the start of b.
 func (r keyring) putHeader(b []byte, version uint8, src, dst netip.Addr) {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/clusterkey"
 	"github.com/carom-dpr/carom/internal/dprtest"
 )
 
@@ -21,18 +22,18 @@ var (
 	hostA4, hostB4 = netip.MustParseAddr("10.0.0.1"), netip.MustParseAddr("10.0.0.2")
 	hostA6, hostB6 = netip.MustParseAddr("fd00::1"), netip.MustParseAddr("fd00::2")
 
-	keyOne = Key{0: 1, 15: 2}
-	keyTwo = Key{0: 3, 15: 4}
+	keyOne, keyTwo       = strings.Repeat("01", 16), strings.Repeat("02", 16)
+	signerOne, signerTwo = clusterkey.Signer{0: 1, 15: 2}, clusterkey.Signer{0: 3, 15: 4}
 
 	inner4 = dprtest.TCP(client4, server4, dprtest.Options{Flags: dprtest.ACK, Payload: []byte("hello")})
 	inner6 = dprtest.UDP(client6, server6, dprtest.Options{Payload: []byte("hello")})
 )
 
-func ring(t testing.TB, keys ...Key) *keyring {
+func ring(t testing.TB, keys ...string) *keyring {
 	t.Helper()
-	r, err := newKeyring(keys)
+	secrets, err := clusterkey.Parse(keys)
 	require.NoError(t, err)
-	return r
+	return new(keyring(clusterkey.Signers(secrets)))
 }
 
 // datagram returns the datagram that a host with this keyring sends for a packet.
@@ -48,15 +49,15 @@ func TestWire(t *testing.T) {
 	for name, tc := range map[string]struct {
 		inner    []byte
 		src, dst netip.Addr
-		keys     []Key
+		keys     keyring
 		want     string
 	}{
-		"IPv6 inside":    {inner6, hostA4, hostB4, []Key{keyOne}, "03290000 00000000 a2909e783069dcc4"},
-		"key":            {inner4, hostA4, hostB4, []Key{keyOne}, "03040000 00000000 a2909e783069dcc4"},
-		"two keys, IPv6": {inner4, hostA6, hostB6, []Key{keyTwo, keyOne}, "03040000 00000000 aff5da9fb299b930"},
+		"IPv6 inside":    {inner6, hostA4, hostB4, keyring{signerOne}, "03290000 00000000 a2909e783069dcc4"},
+		"key":            {inner4, hostA4, hostB4, keyring{signerOne}, "03040000 00000000 a2909e783069dcc4"},
+		"two keys, IPv6": {inner4, hostA6, hostB6, keyring{signerTwo, signerOne}, "03040000 00000000 aff5da9fb299b930"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			r := ring(t, tc.keys...)
+			r := &tc.keys
 			b := r.datagram(tc.inner, tc.src, tc.dst)
 			require.Equal(t, strings.ReplaceAll(tc.want, " ", ""), hex.EncodeToString(b[:headerLen]))
 			inner, why := r.decap(b, tc.src, tc.dst)
@@ -128,9 +129,9 @@ func TestCookieIsBoundToItsAddresses(t *testing.T) {
 }
 
 func TestKeys(t *testing.T) {
-	for says, keys := range map[string][]Key{
-		"Keys is empty: give":  nil,
-		"Keys[1] is all zeros": {keyOne, {}},
+	for says, keys := range map[string][]string{
+		"Keys is empty":       nil,
+		"Keys[1] has 5 bytes": {keyOne, "short"},
 	} {
 		_, err := Open(Config{Addr: server4, Keys: keys})
 		require.ErrorContains(t, err, says)

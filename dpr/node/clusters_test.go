@@ -4,6 +4,7 @@ import (
 	"context"
 	"log/slog"
 	"net/netip"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -44,7 +45,7 @@ func withTwoNodes(t *testing.T, change func(first, second *node.Config), test fu
 			at := netip.AddrPortFrom(cfg.Addr, gue.Port)
 			tunnel, err := stack.ListenPacket(at)
 			require.NoError(t, err)
-			uplink, err := gue.Open(gue.Config{Addr: at, Conn: tunnel, Keys: cfg.TunnelKeys()})
+			uplink, err := gue.Open(gue.Config{Addr: at, Conn: tunnel, Keys: cfg.Keys})
 			require.NoError(t, err)
 			reports, err := stack.ListenPacket(netip.AddrPortFrom(cfg.Addr, loadinfo.DefaultPort))
 			require.NoError(t, err)
@@ -78,15 +79,15 @@ func TestHostsNeedTheSameClusterName(t *testing.T) {
 
 // Being listed admits nobody, and no function starts a node without a key.
 func TestEveryClusterNeedsAKey(t *testing.T) {
-	withTwoNodes(t, func(_, b *node.Config) { b.Keys[0].Secret[0]++ }, func(t *testing.T, n *node.Router) {
+	withTwoNodes(t, func(_, b *node.Config) { b.Keys[0] = strings.Repeat("ab", 16) }, func(t *testing.T, n *node.Router) {
 		require.False(t, usesPeer(n))
-		require.Positive(t, n.Status().Reports.BadTag)
+		require.Positive(t, n.Status().Reports.UnknownKey)
 	})
 	cfg, host := singleNodeParts()
-	cfg.Keys = loadinfo.KeyFrom("") // as from an unset variable
+	cfg.Keys = []string{""} // as from an unset variable
 	_, errNew := node.NewRouter(cfg, host)
 	_, errStart := node.Start(cfg)
 	for _, err := range []error{cfg.Validate(), errNew, errStart} {
-		require.ErrorContains(t, err, "Keys is empty, and every cluster needs a key: give all hosts the same secret")
+		require.ErrorContains(t, err, "Keys[0] is empty, and every cluster needs a key: give all hosts the same secret")
 	}
 }

@@ -80,8 +80,8 @@ type Tunnel interface {
 	dpr.Device
 	// SetPeers replaces the peers.
 	SetPeers([]dpr.Peer) error
-	// SetKeys replaces the keys, which at first are those of [Config.TunnelKeys].
-	SetKeys(...gue.Key) error
+	// SetKeys replaces the keys, which at first are Config.Keys.
+	SetKeys(...string) error
 	// HandleControl sets the function that gets control messages, which carry load notices.
 	HandleControl(func(from dpr.PeerID, data []byte))
 	// WriteControl sends control messages, without blocking.

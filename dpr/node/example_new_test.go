@@ -76,7 +76,7 @@ func newMemoryHost(network *dprtest.Network, name string, number byte) *memoryHo
 		Addr:     addr,
 		Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{addr}}},
 		Peers:    []netip.AddrPort{netip.MustParseAddrPort("198.18.0.1:6082"), netip.MustParseAddrPort("198.18.0.2:6082")},
-		Keys:     loadinfo.KeyFrom("00112233445566778899aabbccddeeff"), // make your own: openssl rand -hex 32
+		Keys:     []string{"00112233445566778899aabbccddeeff"}, // make your own: openssl rand -hex 32
 		Period:   100 * time.Millisecond,
 	}
 	stack := newStack(network, name, addr, netstack.Ports(dpr.TCP, 80, 80))
@@ -84,7 +84,7 @@ func newMemoryHost(network *dprtest.Network, name string, number byte) *memoryHo
 	if err != nil {
 		panic(err)
 	}
-	uplink, err := gue.Open(gue.Config{Addr: netip.AddrPortFrom(addr, gue.Port), Conn: tunnel, Keys: cfg.TunnelKeys()})
+	uplink, err := gue.Open(gue.Config{Addr: netip.AddrPortFrom(addr, gue.Port), Conn: tunnel, Keys: cfg.Keys})
 	if err != nil {
 		panic(err)
 	}

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr/node"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 // A server with two services. It has inherited the socket of one, from systemd or from the process that it replaces.
@@ -19,7 +18,7 @@ func ExampleNode_Adopt() {
 		Addr:     netip.MustParseAddr("10.0.0.1"),
 		Services: []node.Service{{Name: "http", Port: 80}, {Name: "https", Port: 443}},
 		Peers:    []netip.AddrPort{netip.MustParseAddrPort("10.0.0.2:6082")},
-		Keys:     loadinfo.KeyFrom(os.Getenv("CLUSTER_KEY")),
+		Keys:     []string{os.Getenv("CLUSTER_KEY")},
 	})
 	if err != nil {
 		log.Fatal(err)

@@ -10,7 +10,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
@@ -38,13 +37,12 @@ func TestForgedReports(t *testing.T) {
 	for _, c := range []struct {
 		name   string
 		report loadinfo.Report
-		key    loadinfo.Key
+		key    string
 		count  func(loadinfo.Stats) uint64
 	}{
-		{"new host, wrong key", mallory, loadinfo.Key{ID: 1, Secret: make([]byte, 32)}, func(s loadinfo.Stats) uint64 { return s.Foreign }},
-		{"new host, unknown key", mallory, loadinfo.Key{ID: 2, Secret: secret}, func(s loadinfo.Stats) uint64 { return s.Foreign }},
-		{"member, wrong key", drained, loadinfo.Key{ID: 1, Secret: make([]byte, 32)}, func(s loadinfo.Stats) uint64 { return s.BadTag }},
-		{"member, recorded in a former incarnation", old, loadinfo.Key{ID: 1, Secret: secret}, func(s loadinfo.Stats) uint64 { return s.Replayed }},
+		{"new host, wrong key", mallory, wrongKey, func(s loadinfo.Stats) uint64 { return s.Foreign }},
+		{"member, wrong key", drained, wrongKey, func(s loadinfo.Stats) uint64 { return s.UnknownKey + s.BadTag }},
+		{"member, recorded in a former incarnation", old, secret, func(s loadinfo.Stats) uint64 { return s.Replayed }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			ring, err := loadinfo.NewKeyring(c.key)
@@ -70,6 +68,8 @@ func sendUDP(t *testing.T, from *lab.Host, to netip.AddrPort, msg []byte) {
 	require.NoError(t, err)
 }
 
+const wrongKey = "ffeeddccbbaa99887766554433221100"
+
 // sshPort stands for a private service that a firewall would hide from the network.
 const sshPort = 22
 
@@ -80,7 +80,7 @@ func TestForgedTunnelPackets(t *testing.T) {
 	w := newCluster(t, false, map[string]string{"a": "", "b": ""})
 	a, b := w.hosts["a"], w.hosts["b"]
 	a.serve(t, sshPort)
-	right := node.Config{Keys: []loadinfo.Key{{ID: 1, Secret: secret}}}.TunnelKeys()[0]
+	right := secret
 	peer := b.at(gue.Port)
 
 	syn := func(to uint16) []byte {
@@ -89,12 +89,12 @@ func TestForgedTunnelPackets(t *testing.T) {
 	}
 	for _, c := range []struct {
 		name   string
-		key    gue.Key
+		key    string
 		from   netip.AddrPort
 		packet []byte
 		count  func(status.Status) uint64
 	}{
-		{"wrong key", gue.Key{1}, peer, syn(port), dropped("bad-cookie")},
+		{"wrong key", wrongKey, peer, syn(port), dropped("bad-cookie")},
 		{"right key, no peer", right, netip.AddrPortFrom(w.evil.Addr4(), gue.Port), syn(port), dropped("unknown-peer")},
 		{"right key, no service's port", right, peer, syn(sshPort), notService},
 		{"right key, no service's protocol", right, peer,
@@ -125,10 +125,10 @@ func dropped(why string) func(status.Status) uint64 {
 func notService(s status.Status) uint64 { return s.DatapathStats.NotService }
 
 // encapsulate returns the packet as a peer with that key sends it.
-func encapsulate(t *testing.T, from, to netip.AddrPort, packet []byte, key gue.Key) []byte {
+func encapsulate(t *testing.T, from, to netip.AddrPort, packet []byte, key string) []byte {
 	t.Helper()
 	var sent datagram
-	u, err := gue.Open(gue.Config{Addr: from, Keys: []gue.Key{key}, Conn: &sent})
+	u, err := gue.Open(gue.Config{Addr: from, Keys: []string{key}, Conn: &sent})
 	require.NoError(t, err)
 	require.NoError(t, u.SetPeers([]dpr.Peer{{ID: 1, Node: to}}))
 	p := dpr.Packet{Buf: append(make([]byte, dpr.Headroom), packet...), Off: dpr.Headroom, Len: len(packet), Peer: 1}

@@ -278,9 +278,9 @@ func runScript(t *testing.T, script []byte) {
 	var log strings.Builder
 	quiet := nullDevice{make(chan struct{})}
 	logger := slog.New(slog.NewTextHandler(&log, nil))
-	key := loadinfo.Key{ID: 1, Secret: make([]byte, 32)}
+	key := "00112233445566778899aabbccddeeff"
 	n, err := node.NewRouter(node.Config{
-		ID: "host", Addr: fuzzedAddr, Period: period, Keys: []loadinfo.Key{key}, MaxFlows: 1024, Logger: logger, NoTakeover: m.pick(2) == 0,
+		ID: "host", Addr: fuzzedAddr, Period: period, Keys: []string{key}, MaxFlows: 1024, Logger: logger, NoTakeover: m.pick(2) == 0,
 		Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{fuzzedAddr}}}, Peers: []netip.AddrPort{netip.AddrPortFrom(memberAddr, 6082)},
 	}, node.Parts{
 		Device: quiet, Replies: quiet, Tunnel: quiet, Reports: h, Listener: hostListener,

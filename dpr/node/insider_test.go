@@ -39,7 +39,7 @@ func newInsider(t *testing.T, network *dprtest.Network, addr netip.Addr) *inside
 	var err error
 	x.conn, err = x.stack.ListenPacket(netip.AddrPortFrom(addr, 6082))
 	require.NoError(t, err)
-	x.keys, err = loadinfo.NewKeyring(loadinfo.Key{ID: 1, Secret: make([]byte, 32)})
+	x.keys, err = loadinfo.NewKeyring("00112233445566778899aabbccddeeff")
 	require.NoError(t, err)
 	x.run(x.stack.Run)
 	return x

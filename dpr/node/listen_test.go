@@ -18,7 +18,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 // A logBuffer is what a logger has written.
@@ -68,7 +67,7 @@ func TestListenWithoutARouter(t *testing.T) {
 		Addr:     netip.MustParseAddr("198.18.0.1"), // not an address of this machine
 		Services: []node.Service{{Name: "web", Port: port, PortEnd: port}},
 		Peers:    []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:0")},
-		Keys:     []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}},
+		Keys:     []string{"00112233445566778899aabbccddeeff"},
 		NoPin:    true,
 		Logger:   slog.New(slog.NewTextHandler(&log, nil)),
 	})

@@ -148,7 +148,7 @@ func (m *machine) startRouter() {
 	at := netip.AddrPortFrom(m.addr, gue.Port)
 	tunnel, err := m.stack.ListenPacket(at)
 	must(err)
-	uplink, err := gue.Open(gue.Config{Addr: at, Conn: tunnel, Keys: m.config().TunnelKeys()})
+	uplink, err := gue.Open(gue.Config{Addr: at, Conn: tunnel, Keys: m.config().Keys})
 	must(err)
 	reports, err := m.stack.ListenPacket(netip.AddrPortFrom(m.addr, loadinfo.DefaultPort))
 	must(err)
@@ -186,7 +186,7 @@ func (m *machine) config() node.Config {
 	c := node.Config{
 		ID: m.name(), Addr: m.addr,
 		Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{m.frontend}, Policy: policies.Random{}}},
-		Keys:     []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}},
+		Keys:     []string{"00112233445566778899aabbccddeeff"},
 		Pin:      "the stack",
 		MaxFlows: 4096,
 		Handler:  http.HandlerFunc(m.greet),

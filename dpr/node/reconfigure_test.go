@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"reflect"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -74,7 +75,7 @@ func newTestNode(t *testing.T, network *dprtest.Network, name string, number, ho
 		ID:       name,
 		Addr:     c.addrs[0],
 		Services: []node.Service{{Name: "web", Port: 80, PortEnd: 81, Addrs: c.addrs[:1]}},
-		Keys:     []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}},
+		Keys:     []string{"00112233445566778899aabbccddeeff"},
 		Period:   testNodePeriod,
 		MaxFlows: 4096,
 		// Peers do not reach it at its second address.
@@ -84,7 +85,7 @@ func newTestNode(t *testing.T, network *dprtest.Network, name string, number, ho
 		c.cfg.Peers = append(c.cfg.Peers, netip.AddrPortFrom(netip.AddrFrom4([4]byte{198, 18, 0, n + 1}), 6082))
 	}
 	c.memoryHost = &memoryHost{stack: stack}
-	uplink, err := gue.Open(gue.Config{Addr: netip.AddrPortFrom(c.addrs[0], gue.Port), Conn: tunnel, Keys: c.cfg.TunnelKeys()})
+	uplink, err := gue.Open(gue.Config{Addr: netip.AddrPortFrom(c.addrs[0], gue.Port), Conn: tunnel, Keys: c.cfg.Keys})
 	require.NoError(t, err)
 	ln, err := stack.Listen(gue.Port)
 	require.NoError(t, err)
@@ -288,7 +289,7 @@ func TestReconfigureKeepsConnections(t *testing.T) {
 		"reports": {func(c *testNode) {
 			c.cfg.Peers = []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:6082"), netip.MustParseAddrPort("198.18.0.1:6082")}
 		}, false},
-		"a key comes":   {func(c *testNode) { c.cfg.Keys = append(c.cfg.Keys, loadinfo.Key{ID: 2, Secret: make([]byte, 16)}) }, false},
+		"a key comes":   {func(c *testNode) { c.cfg.Keys = append(c.cfg.Keys, strings.Repeat("02", 16)) }, false},
 		"alias allowed": {func(c *testNode) { c.cfg.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("198.18.0.0/16")} }, false},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -328,7 +329,7 @@ func TestReconfigureRefuses(t *testing.T) {
 	withPair(t, func(t *testing.T, p *pair) {
 		open := p.redirected(80)
 		was := p.a.services()
-		key2 := loadinfo.Key{ID: 2, Secret: make([]byte, 16)}
+		key2 := strings.Repeat("02", 16)
 		for want, change := range map[string]func(c *node.Config){
 			"ID cannot change from a to z":                   func(c *node.Config) { c.ID = "z" },
 			"Addr cannot change from 198.18.0.1":             func(c *node.Config) { c.Addr = netip.MustParseAddr("198.18.1.9") },
@@ -342,9 +343,9 @@ func TestReconfigureRefuses(t *testing.T) {
 			"Cluster cannot change":                          func(c *node.Config) { c.Cluster = "blue" },
 			"Peers is empty":                                 func(c *node.Config) { c.Peers = nil },
 			"every cluster needs a key":                      func(c *node.Config) { c.Keys = nil },
-			"from key 1 to key 2 in one step":                func(c *node.Config) { c.Keys = []loadinfo.Key{key2} },
-			"add the new key after the old one":              func(c *node.Config) { c.Keys = []loadinfo.Key{key2, c.Keys[0]} },
-			"fewer than 16":                                  func(c *node.Config) { c.Keys = append(c.Keys, loadinfo.Key{ID: 2}) },
+			"another first key in one step":                  func(c *node.Config) { c.Keys = []string{key2} },
+			"add the new key after the old one":              func(c *node.Config) { c.Keys = []string{key2, c.Keys[0]} },
+			"fewer than 16":                                  func(c *node.Config) { c.Keys = append(c.Keys, "short") },
 			"Timeouts.Closing is -1ns":                       func(c *node.Config) { c.Timeouts.Closing = -1 },
 			"give it another name, or restart":               func(c *node.Config) { c.Services[0].Proto = dpr.UDP },
 			`"www" would take tcp port 80 from "web", which still has`: func(c *node.Config) {
@@ -398,17 +399,12 @@ func TestReconfigureTellsTheCluster(t *testing.T) {
 		})
 		require.Equal(t, incarnation, seen().Incarnation, "it is the same incarnation")
 		p.b.node.Drain(0)
+		first := p.a.cfg.Keys[0]
 		for _, ids := range [][]uint8{{1, 2}, {2, 1}, {2}} {
 			for _, c := range []*testNode{p.a, p.b} {
 				c.cfg.Keys = nil
 				for _, id := range ids {
-					c.cfg.Keys = append(c.cfg.Keys, loadinfo.Key{ID: id, Secret: make([]byte, 30+id)})
-				}
-				if ids[0] == 1 {
-					c.cfg.Keys[0].Secret = make([]byte, 32)
-				}
-				if len(ids) == 2 && ids[1] == 1 {
-					c.cfg.Keys[1].Secret = make([]byte, 32)
+					c.cfg.Keys = append(c.cfg.Keys, map[uint8]string{1: first, 2: strings.Repeat("02", 16)}[id])
 				}
 				p.reconfigure(c)
 			}

@@ -164,7 +164,7 @@ func (n *router) initParts(first *setup) (err error) {
 		return err
 	}
 	n.flows = flowsync.New(n.engine, n.host.Datapath, n.host.Replies, n.channel.Call, log)
-	if err := n.host.Tunnel.SetKeys(n.cfg.TunnelKeys()...); err != nil {
+	if err := n.host.Tunnel.SetKeys(n.cfg.Keys...); err != nil {
 		return fmt.Errorf("node: %w", setting.Within("Keys", err))
 	}
 	if n.notifier, err = n.newNotifier(); err != nil {

@@ -16,7 +16,6 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -38,7 +37,7 @@ func (n nullDevice) SetPeers([]dpr.Peer) error              { return nil }
 func (n nullDevice) HandleControl(func(dpr.PeerID, []byte)) {}
 func (n nullDevice) WriteControl([]gue.Control)             {}
 func (n nullDevice) PollControl() bool                      { return true }
-func (n nullDevice) SetKeys(...gue.Key) error               { return nil }
+func (n nullDevice) SetKeys(...string) error                { return nil }
 func (n nullDevice) Stats() (none gue.Stats)                { return none }
 func (n nullDevice) dial(context.Context, netip.AddrPort) (net.Conn, error) {
 	return nil, net.ErrClosed
@@ -64,7 +63,7 @@ func singleNodeParts() (node.Config, node.Parts) {
 			Addr:     netip.MustParseAddr("198.18.0.1"),
 			Services: []node.Service{{Name: "web", Port: 80}},
 			Peers:    []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:6082")},
-			Keys:     []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}},
+			Keys:     []string{"00112233445566778899aabbccddeeff"},
 			Period:   shortPeriod,
 		}, node.Parts{
 			Device: n, Replies: n, Tunnel: n, Reports: n, Listener: n, Dial: n.dial,

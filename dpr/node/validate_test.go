@@ -30,7 +30,7 @@ func addrPorts(list ...string) (addrs []netip.AddrPort) {
 
 func smallConfig() Config {
 	return Config{ID: "a", Addr: ips("192.0.2.1")[0], Services: []Service{{Name: "web", Port: 80}}, Peers: addrPorts("192.0.2.2:0"), NoPin: true,
-		Keys: []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}}}
+		Keys: []string{"00112233445566778899aabbccddeeff"}}
 }
 
 // requireRange checks that a field accepts the good values, and that the errors for the bad ones name it.
@@ -66,12 +66,9 @@ func TestLimitsOfAHost(t *testing.T) {
 	requireRange(t, "AliasPrefixes[0]", func(c *Config, bits int) { c.AliasPrefixes = []netip.Prefix{netip.PrefixFrom(c.Addr, bits)} }, []int{32}, 33)
 	requireRange(t, `Interface "`, func(c *Config, s string) { c.Interface = s }, []string{letters(15)}, letters(16), "a/b", "a b")
 	requireRange(t, "Interfaces[1]", func(c *Config, s string) { c.Interfaces = []string{"eth0", s} }, []string{"eth1"}, "", "a/b", "eth0")
-	requireRange(t, "Keys", func(c *Config, n int) { c.Keys = []loadinfo.Key{{ID: 1, Secret: make([]byte, n)}} }, []int{32}, 1)
+	requireRange(t, "Keys", func(c *Config, n int) { c.Keys = []string{strings.Repeat("x", n)} }, []int{16}, 0, 15)
 	requireRange(t, "Keys", func(c *Config, n int) {
-		c.Keys = nil
-		for id := range uint8(n) {
-			c.Keys = append(c.Keys, loadinfo.Key{ID: id + 1, Secret: make([]byte, 32)})
-		}
+		c.Keys = slices.Repeat(c.Keys[:1], n)
 	}, []int{1, 4}, 0, 5)
 }
 
@@ -138,12 +135,12 @@ func TestConfigIsCopied(t *testing.T) {
 	require.Equal(t, []string{"eth0"}, cfg.Interfaces)
 	require.NotNil(t, cfg.Logger)
 
-	cfg.Keys, cfg.AliasPrefixes = []loadinfo.Key{{ID: 1, Secret: make([]byte, 32)}}, []netip.Prefix{onLink}
+	cfg.Keys, cfg.AliasPrefixes = []string{"00112233445566778899aabbccddeeff"}, []netip.Prefix{onLink}
 	cfg.Weight, cfg.Services[0].Weight = new(1), new(1)
 	again, err := cfg.withDefaults()
 	require.NoError(t, err)
 	places := func(c Config) []any {
-		return []any{c.Weight, &c.Keys[0].Secret[0], &c.Interfaces[0], &c.AliasPrefixes[0], c.Services[0].Weight, &c.Services[0].Addrs[0]}
+		return []any{c.Weight, &c.Keys[0], &c.Interfaces[0], &c.AliasPrefixes[0], c.Services[0].Weight, &c.Services[0].Addrs[0]}
 	}
 	for i, place := range places(cfg) {
 		require.NotSame(t, place, places(again)[i], i)
@@ -151,24 +148,29 @@ func TestConfigIsCopied(t *testing.T) {
 }
 
 func TestKeyChanges(t *testing.T) {
-	type keys = []loadinfo.Key
-	a, b := loadinfo.Key{ID: 1, Secret: []byte("a")}, loadinfo.Key{ID: 2, Secret: []byte("b")}
+	type keys = []string
+	a, b := strings.Repeat("0a", 16), strings.Repeat("0b", 16)
+	with := func(list keys) *Config {
+		c := &Config{Keys: list}
+		require.NoError(t, c.validateKeys())
+		return c
+	}
 	for name, tt := range map[string]struct {
 		from, to keys
 		ok       bool
 	}{
-		"add":               {keys{a}, keys{a, b}, true},
-		"swap":              {keys{a, b}, keys{b, a}, true},
-		"remove":            {keys{b, a}, keys{b}, true},
-		"add and swap":      {keys{a}, keys{b, a}, false},
-		"swap and remove":   {keys{a, b}, keys{b}, false},
-		"change the ID":     {keys{a}, keys{{ID: 2, Secret: a.Secret}}, false},
-		"change the secret": {keys{a}, keys{{ID: 1, Secret: b.Secret}}, false},
+		"add":                  {keys{a}, keys{a, b}, true},
+		"swap":                 {keys{a, b}, keys{b, a}, true},
+		"remove":               {keys{b, a}, keys{b}, true},
+		"add and swap":         {keys{a}, keys{b, a}, false},
+		"swap and remove":      {keys{a, b}, keys{b}, false},
+		"spell it differently": {keys{a}, keys{strings.ToUpper(a) + "\n"}, true},
+		"change the secret":    {keys{a}, keys{b}, false},
 	} {
-		require.Equal(t, tt.ok, (&Config{Keys: tt.to}).validateKeyChange(&Config{Keys: tt.from}) == nil, name)
+		require.Equal(t, tt.ok, with(tt.to).validateKeyChange(with(tt.from)) == nil, name)
 	}
-	before, after := Config{Keys: keys{a}}, Config{Keys: keys{b}}
-	require.NotEqual(t, before.TunnelKeys(), after.TunnelKeys())
+	before, after := with(keys{a}), with(keys{b})
+	require.NotEqual(t, before.keyring.Signers(), after.keyring.Signers())
 	require.Equal(t, before.hashSeed(), after.hashSeed(), "hosts that start before and after a key change make the same choices")
 	after.Cluster = "other"
 	require.NotEqual(t, before.hashSeed(), after.hashSeed())

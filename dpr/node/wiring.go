@@ -73,7 +73,7 @@ func (n *router) applyState(s *setup, services []dpr.Service, out *cluster.Outpu
 	if !maps.Equal(w.routes, n.view.Load().routes) { // not before the datapath has them
 		defer n.publish(func(v *view) { v.routes = w.routes })
 	}
-	next := datapath.State{Services: services, Peers: w.enginePeers, Keys: s.TunnelKeys(), Timeouts: s.Timeouts, Checkpoint: w.checkpoint}
+	next := datapath.State{Services: services, Peers: w.enginePeers, Keys: s.keyring.Signers(), Timeouts: s.Timeouts, Checkpoint: w.checkpoint}
 	next.Servable, next.Shared = n.view.Load().servable, w.shared
 	var released []netip.Addr
 	next.Holds, released = n.listHolds(s, out)
@@ -158,7 +158,7 @@ func (n *router) wirePeers(s *setup, out *cluster.Output) (lost []dpr.FlowKey, e
 		return lost, err
 	}
 	w.enginePeers, w.shared, w.peersChanged = list, sharedMTUs(v.own, w.peers, routes), true
-	n.prober.SetPeers(v.own, s.TunnelKeys(), list[:routers], w.peers)
+	n.prober.SetPeers(v.own, s.keyring.Signers(), list[:routers], w.peers)
 	n.notifier.setPeers(list[:routers])
 	if err := n.host.Tunnel.SetPeers(list[:routers]); err != nil {
 		return lost, fmt.Errorf("tunnels to peers: %w", err)

@@ -71,7 +71,7 @@ func (s *stub) logged() string { return string(s.log.Next(s.log.Len())) }
 type stubTunnel struct{ Tunnel }
 
 func (stubTunnel) SetPeers([]dpr.Peer) error { return nil }
-func (stubTunnel) SetKeys(...gue.Key) error  { return nil }
+func (stubTunnel) SetKeys(...string) error   { return nil }
 func (stubTunnel) Stats() gue.Stats          { return gue.Stats{Sent: 1} }
 
 func (s *stub) node(t *testing.T) *router { return s.nodeWith(t, smallConfig()) }
@@ -226,7 +226,7 @@ func TestUDPFlowsLeaveAServerThatFails(t *testing.T) {
 
 type keylessTunnel struct{ stubTunnel }
 
-func (keylessTunnel) SetKeys(...gue.Key) error { return errors.ErrUnsupported }
+func (keylessTunnel) SetKeys(...string) error { return errors.ErrUnsupported }
 
 // The parts have checks of their own, which Validate may fail to anticipate.
 func TestErrorsOfPartsArePassedOn(t *testing.T) {

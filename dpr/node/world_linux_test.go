@@ -60,7 +60,7 @@ const (
 	period = 200 * time.Millisecond
 )
 
-var secret = []byte("0123456789abcdef0123456789abcdef")
+const secret = "0123456789abcdef0123456789abcdef"
 
 // world is a cluster and its clients on one segment. The evil host is not a member, and has no key.
 type world struct {
@@ -180,7 +180,7 @@ func (r role) config() node.Config {
 		Addr:     r.Addr,
 		Services: []node.Service{{Name: service, Port: port, Policy: r.policy()}},
 		Peers:    r.Report,
-		Keys:     []loadinfo.Key{{ID: 1, Secret: secret}},
+		Keys:     []string{secret},
 		Period:   period,
 		Pin:      r.Pin,
 		NoPin:    r.Pin == "",

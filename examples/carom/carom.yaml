@@ -121,7 +121,7 @@ services:
 # the new one after the old one; put it first; remove the old one. Finish each step on all hosts
 # before the next, also on those whose router is stopped: the kernel goes on with the keys that it had.
 keys:
-  - id: 1                        # 1 to 255, unique
+  - id: 1                        # optional: a label for people, from 1 to 255
     file: /etc/carom/key         # a file with only the key's digits, which other users cannot read
 #  - id: 2
 #    secret: 00112233445566778899aabbccddeeff   # example; the digits themselves, in place of a file

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"fmt"
 	"log/slog"
 	"net"
 	"net/netip"
@@ -16,14 +17,14 @@ import (
 )
 
 // clusterKey is new for each run. Hosts in other processes get it with their roles.
-var clusterKey = []byte(rand.Text())
+var clusterKey = fmt.Sprintf("%x", rand.Text())
 
 // A routerRole has the settings of a host's router, in either kind of cluster.
 type routerRole struct {
 	ID       string
 	Addr     netip.Addr
 	Peers    []netip.AddrPort // where load reports go
-	Key      []byte
+	Key      string
 	Policy   string
 	Datapath node.Datapath
 	Gossip   bool // instead of broadcast
@@ -46,7 +47,7 @@ func (r *routerRole) config() (node.Config, error) {
 		Addr:     r.Addr,
 		Services: []node.Service{{Name: serviceName, Port: servicePort, Addrs: []netip.Addr{r.Addr}, Policy: policy}},
 		Peers:    r.Peers,
-		Keys:     []loadinfo.Key{{ID: 1, Secret: r.Key}},
+		Keys:     []string{r.Key},
 		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
 	}, err
 }

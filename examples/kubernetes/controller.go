@@ -18,7 +18,6 @@ import (
 	corev1 "k8s.io/api/core/v1"
 
 	"github.com/carom-dpr/carom/dpr/node"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
@@ -80,7 +79,7 @@ func (c *controller) Start(ctx context.Context, base node.Config) (_ node.Config
 		if err != nil {
 			return base, err
 		}
-		c.base.Keys = loadinfo.KeyFrom(string(secret))
+		c.base.Keys = []string{string(secret)}
 	}
 	err = c.apply(c.makePlan(now), func(node.Config) error { return nil })
 	return c.configure(c.applied), err

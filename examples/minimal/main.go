@@ -17,7 +17,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/gossip"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
@@ -38,7 +37,7 @@ func main() {
 		Addr:      addr,
 		TUN:       tun,
 		Transport: gossip.Via(os.Args[2:]...),
-		Keys:      loadinfo.KeyFrom(os.Getenv("CAROM_KEY")),
+		Keys:      []string{os.Getenv("CAROM_KEY")},
 		Services:  []node.Service{{Name: "web", Port: 80, Policy: policies.LeastConnections{}}},
 	})
 	if err != nil {

@@ -41,7 +41,7 @@ func runIfChild() { launch.Main(new(hostRole)) }
 type hostRole struct {
 	Index int
 	Films string // the folder
-	Key   []byte
+	Key   string
 }
 
 func (r *hostRole) Run(ctx context.Context) error {

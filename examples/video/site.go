@@ -18,7 +18,6 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr/node"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/placement"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -91,13 +90,13 @@ func newSite(i int, films []film) *site {
 func hostName(i int) string { return fmt.Sprintf("h%d", i+1) }
 
 // clusterKey is new for each run. Hosts in other processes get it with their roles.
-var clusterKey = []byte(rand.Text())
+var clusterKey = fmt.Sprintf("%x", rand.Text())
 
 // config returns the configuration of the site's node.
-func (s *site) config(addr netip.Addr, key []byte) node.Config {
+func (s *site) config(addr netip.Addr, key string) node.Config {
 	return node.Config{
 		ID: s.id, Addr: addr, Peers: reportAddrs(), Period: period, Handler: http.HandlerFunc(s.serveRPC),
-		Keys:     []loadinfo.Key{{ID: 1, Secret: key}},
+		Keys:     []string{key},
 		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
 		Services: []node.Service{{Name: service, Port: firstPort, PortEnd: uint16(firstPort + s.filmCount - 1), Policy: policy()}},
 	}

@@ -21,13 +21,12 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr/node"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 func main() {
 	cfg := node.Config{
 		Services: []node.Service{{Name: "web", Port: 80}},
-		Keys:     loadinfo.KeyFrom(os.Getenv("CAROM_KEY")),
+		Keys:     []string{os.Getenv("CAROM_KEY")},
 	}
 	flag.TextVar(&cfg.Addr, "addr", netip.Addr{}, "this host's address, for clients and peers")
 	flag.Func("peer", "a peer's address, once for each", func(s string) error {

@@ -46,7 +46,7 @@ type routerRole struct {
 }
 
 // clusterKey is the cluster's key. It protects nothing, since the hosts are on networks of the bench's own.
-var clusterKey = reports.Key{ID: 1, Secret: []byte("a key of the bench's own, 32 byte")}
+const clusterKey = "0123456789abcdef0123456789abcdef"
 
 func (r *routerRole) config() (node.Config, error) {
 	policy, err := policies.Parse(cmp.Or(r.Policy, "stay"))
@@ -62,7 +62,7 @@ func (r *routerRole) config() (node.Config, error) {
 			{Name: "udp", Proto: dpr.UDP, Port: udpPort, Addrs: r.Frontends, Policy: policy},
 		},
 		Peers:  r.Peers,
-		Keys:   []reports.Key{clusterKey},
+		Keys:   []string{clusterKey},
 		Logger: slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
 	}
 	cfg.Pin, cfg.NoPin = r.Pin, r.Pin == ""

@@ -164,7 +164,7 @@ type tunnel struct {
 	m *machine
 }
 
-func (t tunnel) SetKeys(...gue.Key) error               { return nil }
+func (t tunnel) SetKeys(...string) error                { return nil }
 func (t tunnel) HandleControl(func(dpr.PeerID, []byte)) {}
 func (t tunnel) WriteControl([]gue.Control)             {}
 func (t tunnel) PollControl() bool                      { return true }
@@ -289,7 +289,7 @@ func (m *machine) change(f func(*machine)) {
 
 // testKeys are those of the node and its peer.
 var (
-	testKeys       = loadinfo.KeyFrom("00112233445566778899aabbccddeeff")
+	testKeys       = []string{"00112233445566778899aabbccddeeff"}
 	testKeyring, _ = loadinfo.NewKeyring(testKeys...)
 )
 

@@ -5,6 +5,7 @@ import (
 	"crypto/hmac"
 	"crypto/sha256"
 	"encoding/binary"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -194,9 +195,10 @@ func (s *testNode) synWith(options ...byte) []byte {
 // malformed is a report that is sent as it is and cannot be understood.
 func malformed() []byte {
 	msg := append(make([]byte, 17), 200, 9)
-	msg[0], msg[1], msg[2] = 0xca, 1, testKeys[0].ID
+	msg[0], msg[1], msg[2] = 0xca, 1, testKeyring.Derive("carom key ID")[0][0]
 	binary.BigEndian.PutUint16(msg[4:], uint16(len(msg)+16))
-	mac := hmac.New(sha256.New, testKeys[0].Secret)
+	secret, _ := hex.DecodeString(testKeys[0])
+	mac := hmac.New(sha256.New, secret)
 	mac.Write(msg)
 	return mac.Sum(msg)[:len(msg)+16]
 }
@@ -344,7 +346,7 @@ var causes = []cause{
 	{"carom_reports_received_total bad-version", func(s *testNode) { s.receiveReport(changed(encode(s.t, peerReport("b", 9), testKeyring), 1, 99)) }},
 	{"carom_reports_received_total bad-tag", func(s *testNode) { s.receiveReport(changed(encode(s.t, peerReport("b", 9), testKeyring), 14, 9)) }},
 	{"carom_reports_received_total unknown-key", func(s *testNode) {
-		ring, err := loadinfo.NewKeyring(loadinfo.Key{ID: 9, Secret: make([]byte, 16)})
+		ring, err := loadinfo.NewKeyring(strings.Repeat("99", 16))
 		require.NoError(s.t, err)
 		s.receiveReport(encode(s.t, peerReport("b", 9), ring))
 	}},

@@ -14,7 +14,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo/rrdns"
 )
@@ -95,7 +94,7 @@ pin: /sys/fs/bpf/x
 				MorePorts: []node.PortRange{{First: 443, Last: 443}}},
 		},
 		Peers:      []netip.AddrPort{netip.MustParseAddrPort("[2001:db8::ff]:6082")},
-		Keys:       []loadinfo.Key{{ID: 3, Secret: []byte{0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15}}},
+		Keys:       []string{"000102030405060708090a0b0c0d0e0f"},
 		Timeouts:   dpr.Timeouts{UDPNew: 90 * time.Second},
 		NoTakeover: true, Cluster: "blue",
 	}, s.Config)
@@ -129,7 +128,7 @@ addr: 192.0.2.1
 services: {name: a, port: 1}
 peers: [192.0.2.2, "www.example.org:6082"]
 transport: gossip
-keys: {id: 3, secret: 000102030405060708090a0b0c0d0e0f}
+keys: {secret: 000102030405060708090a0b0c0d0e0f}
 dns: {name: www.example.org, listen: "192.0.2.1:5353", ttl: 10s, max: 3, rate: 7, weighted: true, name_servers: ns.example.org, hostmaster: me.example.org}
 `))
 	require.NoError(t, err)
@@ -223,14 +222,12 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"peers that are nobody", "192.0.2.255:6082", "0.0.0.0:6082", "f:6: peers", `"0.0.0.0:6082"`, "give an address"},
 	{"an address for people", "syn_rate: 20000", "http: 6090", "f:12: http", `"6090"`, "give an address of this host and a port"},
 	{"a socket of nowhere", "syn_rate: 20000", "socket: carom.sock", "f:12: socket", `"carom.sock"`, "give an absolute path"},
-	{"a key without a number", "{id: 1, ", "{", "f:8: keys[0].id", "is missing", "number the cluster's keys from 1"},
 	{"a key without a secret", ", secret: 00112233445566778899aabbccddeeff", "", "f:8: keys[0]", "secret or file is missing", "openssl rand"},
 	{"a short secret", "00112233445566778899aabbccddeeff", "0011", "f:8: keys[0].secret", "", "at least 32 hexadecimal digits"},
 	{"a secret in words", "00112233445566778899aabbccddeeff", "correct horse battery staple!!!!", "f:8: keys[0].secret", "", "at least 32 hexadecimal digits"},
 	{"a secret's file", "secret: 00112233445566778899aabbccddeeff", "file: /nowhere", "f:8: keys[0].file", "no such file", "name a readable file"},
 	{"a secret and a file", "{id: 1, ", "{id: 1, file: /nowhere, ", "f:8: keys[0].file", "there is also a secret", "give only one of them"},
 	{"key 0", "id: 1,", "id: 0,", "f:8: keys[0].id", `"0"`, "give a number from 1 to 255"},
-	{"a key twice", "keys:\n", "keys:\n  - {id: 1, secret: ffeeddccbbaa99887766554433221100}\n", "f:9: keys[1].id", "another key has the number 1", "give each its own"},
 	{"a weight", "weight: 100", "weight: heavy", "f:9: weight", `"heavy"`, "give a number from 0 to 65535"},
 	{"a weight too high", "weight: 100", "weight: 65536", "f:9: weight", `"65536"`, "give a number from 0 to 65535"},
 	{"a time without a unit", "period: 500ms", "period: 500", "f:10: period", `"500"`, "give a time with its unit"},

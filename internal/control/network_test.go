@@ -2,6 +2,7 @@ package control
 
 import (
 	"context"
+	"encoding/hex"
 	"encoding/json"
 	"io"
 	"log/slog"
@@ -147,11 +148,11 @@ func run(t *testing.T, cfg Config) (c *Channel, stop func()) {
 
 func ring(t *testing.T, ids ...uint8) *loadinfo.Keyring {
 	t.Helper()
-	var keys []loadinfo.Key
+	var keys []string
 	for _, id := range ids {
 		secret := make([]byte, 32)
 		secret[0] = id
-		keys = append(keys, loadinfo.Key{ID: id, Secret: secret})
+		keys = append(keys, hex.EncodeToString(secret))
 	}
 	r, err := loadinfo.NewKeyring(keys...)
 	require.NoError(t, err)

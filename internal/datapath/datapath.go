@@ -9,12 +9,9 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/clusterkey"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
-
-// MaxKeys is how many keys a host can have at once. The BPF datapath compares each tunnel packet with a cookie for each.
-const MaxKeys = 4
 
 // A State is the desired state of a datapath. What its fields refer to is immutable, so a datapath may keep them, and
 // compare them with the next.
@@ -35,8 +32,8 @@ type State struct {
 	// Shared are the addresses of Services that peers have, too, each with the MTU of their tunnels, in bytes. What a
 	// peer sends there through the tunnel is served here, and the servers' MSS is clamped to fit.
 	Shared map[netip.Addr]int
-	// Keys are the tunnel's keys, from one to MaxKeys. The first is used to send, and all are accepted.
-	Keys []gue.Key
+	// Keys make the tunnel's cookies; there are up to clusterkey.Max. The first is used to send, and all are accepted.
+	Keys []clusterkey.Signer
 	// Timeouts say how long the flows that this host serves may be idle.
 	Timeouts dpr.Timeouts
 	// Holds say until when packets of unknown connections to addresses of the Services are dropped. The

@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/aes"
 	"crypto/cipher"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -291,9 +292,9 @@ func within(t *testing.T, d time.Duration, ok func() bool) time.Duration {
 
 func keyring(t testing.TB, ids ...uint8) *reports.Keyring {
 	t.Helper()
-	var keys []reports.Key
+	var keys []string
 	for _, id := range ids {
-		keys = append(keys, reports.Key{ID: id, Secret: []byte(fmt.Sprintf("the secret of key %03d", id))})
+		keys = append(keys, hex.EncodeToString(fmt.Appendf(nil, "the secret of key %03d", id)))
 	}
 	k, err := reports.NewKeyring(keys...)
 	require.NoError(t, err)
@@ -314,7 +315,7 @@ const testPurpose = "carom gossip, AES-256-GCM, cluster 0000000000000000"
 
 // testCipher has key 1 of such a cluster.
 var testCipher = sync.OnceValue(func() cipher.AEAD {
-	keys, _ := reports.NewKeyring(reports.Key{ID: 1, Secret: []byte("the secret of key 001")})
+	keys, _ := reports.NewKeyring(hex.EncodeToString([]byte("the secret of key 001")))
 	block, _ := aes.NewCipher(keys.Derive(testPurpose)[0])
 	aead, _ := cipher.NewGCMWithRandomNonce(block)
 	return aead

@@ -16,9 +16,9 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/clusterkey"
 	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/probeport"
@@ -58,7 +58,7 @@ type Prober struct {
 // wired is what SetPeers was last told.
 type wired struct {
 	own    *frontends.Own
-	key    gue.Key
+	key    clusterkey.Signer
 	ids    map[string]dpr.PeerID
 	offers map[netip.Addr][]offer // by frontend
 }
@@ -88,7 +88,7 @@ func New(cfg Config) *Prober {
 
 // SetPeers says which peers the datapath can reach, and so which paths there are. peers are those that have a router,
 // and members has what each has reported. keys are the tunnel's; the first is used to send.
-func (p *Prober) SetPeers(own *frontends.Own, keys []gue.Key, peers []dpr.Peer, members map[string]reports.Member) {
+func (p *Prober) SetPeers(own *frontends.Own, keys []clusterkey.Signer, peers []dpr.Peer, members map[string]reports.Member) {
 	w := &wired{own: own, key: keys[0], ids: make(map[string]dpr.PeerID, len(peers)), offers: make(map[netip.Addr][]offer)}
 	for i := range peers {
 		w.ids[peers[i].Name] = peers[i].ID

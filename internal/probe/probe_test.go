@@ -14,8 +14,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/clusterkey"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/frontends"
@@ -29,7 +29,7 @@ const idOfB = dpr.PeerID(7)
 
 var (
 	node = netip.MustParseAddrPort("192.0.2.1:6080")
-	keys = []gue.Key{{1}}
+	keys = []clusterkey.Signer{{1}}
 	web  = dpr.Service{Name: "web", Port: 80, Addrs: ips("192.0.2.1")}
 )
 

@@ -7,7 +7,7 @@ import (
 	"slices"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/clusterkey"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/probeport"
@@ -27,12 +27,12 @@ type offer struct {
 
 // probeTag returns the acknowledgment number of a probe in the mode TunnelAndBack. It names the sender among
 // hosts that share an address, and clients of that address cannot guess it.
-func probeTag(key gue.Key, from, to netip.Addr) uint32 {
+func probeTag(key clusterkey.Signer, from, to netip.Addr) uint32 {
 	return uint32(key.Cookie(from, to)) ^ crc32.ChecksumIEEE(from.AsSlice())
 }
 
 // addOffers adds what this host serves for a peer, with which it shares some frontends.
-func (w *wired) addOffers(keys []gue.Key, peer *dpr.Peer, shared []netip.Addr) {
+func (w *wired) addOffers(keys []clusterkey.Signer, peer *dpr.Peer, shared []netip.Addr) {
 	o := offer{peer: peer.ID, node: peer.Node.Addr()}
 	for _, key := range keys {
 		o.tags = append(o.tags, probeTag(key, o.node, w.own.Node.Addr()))

@@ -373,14 +373,14 @@ func TestForeignDatagrams(t *testing.T) {
 		flipped[20] ^= 4
 		duplicate := reportOf("h1", 1<<63, 1, 4, 0)
 		malformed := bytes.Clone(header)
-		malformed[2] = 7
+		malformed[2] = keyring(t, 7).sendID()
 		malformed = append(malformed, 200, 9)
 		malformed[5] = byte(len(malformed) + tagLen)
 		from := n.listen(9)
 		require.NoError(t, a.broadcaster.SetTargets([]netip.AddrPort{broadcastAddr, from.addr})) // or it would only be foreign
 		for _, msg := range [][]byte{
 			recorded, flipped, recorded[:len(recorded)-1], nil, make([]byte, 1400), []byte("GET / HTTP/1.1\r\n\r\n"),
-			encode(t, smallReport(), oneKey), encode(t, duplicate, keyring(t, 7)), keyring(t, 7).appendTag(malformed, 7, malformed),
+			encode(t, smallReport(), oneKey), encode(t, duplicate, keyring(t, 7)), keyring(t, 7).appendTag(malformed, 0, malformed),
 			bytes.Repeat(recorded, 20),
 		} {
 			_, err := from.WriteToUDPAddrPort(msg, netip.AddrPortFrom(node(1).Addr(), DefaultPort))

@@ -37,7 +37,7 @@ func Example() {
 	}
 	conns[1].Add(9)
 
-	keys, err := reports.NewKeyring(reports.Key{ID: 1, Secret: []byte("of all hosts of this cluster")})
+	keys, err := reports.NewKeyring("00112233445566778899aabbccddeeff")
 	if err != nil {
 		panic(err)
 	}

@@ -14,7 +14,7 @@ import (
 
 // The second host has the ID of the first, as a copy of a cluster would.
 func TestClustersDoNotMix(t *testing.T) {
-	otherSecret, err := NewKeyring(KeyFrom(strings.Repeat("ab", 16))...)
+	otherSecret, err := NewKeyring(twin)
 	require.NoError(t, err)
 	for name, tt := range map[string]struct {
 		ours, theirs *Keyring

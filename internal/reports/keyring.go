@@ -3,59 +3,20 @@ package reports
 import (
 	"crypto/hkdf"
 	"crypto/hmac"
-	"crypto/pbkdf2"
 	"crypto/sha256"
-	"encoding/hex"
 	"errors"
-	"fmt"
 	"hash"
 	"slices"
-	"strings"
 	"sync"
+
+	"github.com/carom-dpr/carom/internal/clusterkey"
 )
-
-// A Key is a secret that all hosts of a cluster share, and the number by which reports refer to it.
-type Key struct {
-	// ID is any number but 0.
-	ID uint8
-	// Secret is 16 random bytes or more.
-	Secret []byte
-}
-
-// KeyFrom returns the keys of a cluster that has one secret, such as from a file or the environment. The
-// key's ID is 1. White space around the secret is ignored.
-//
-// A secret of 32 or more hexadecimal digits, as "openssl rand -hex 32" makes, is decoded. Any other is a
-// passphrase: it is stretched with PBKDF2, which takes some tens of milliseconds. If it has fewer than 16
-// bytes, [NewKeyring] refuses the key. An empty secret, as from an unset variable, gives no key.
-func KeyFrom(secret string) []Key {
-	secret = strings.TrimSpace(secret)
-	if secret == "" {
-		return nil
-	}
-	if decoded, err := hex.DecodeString(secret); err == nil && len(decoded) >= minSecretLen {
-		return []Key{{ID: 1, Secret: decoded}}
-	}
-	if len(secret) < minSecretLen {
-		return []Key{{ID: 1, Secret: []byte(secret)}}
-	}
-	// Anybody who sees one report can test guesses offline, so each guess must be expensive.
-	const rounds = 200_000
-	stretched, err := pbkdf2.Key(sha256.New, secret, []byte("carom cluster key"), rounds, sha256.Size)
-	if err != nil {
-		panic(err) // fails only for other lengths of salt and key
-	}
-	return []Key{{ID: 1, Secret: stretched}}
-}
-
-// minSecretLen is the shortest secret, in bytes: as long as the tag.
-const minSecretLen = 16
 
 // tagLen is the length of a message's tag, in bytes.
 const tagLen = 16
 
 // errNoKeyring is for a nil *Keyring.
-var errNoKeyring = errors.New(`every cluster needs a key: give all hosts the same one, as "openssl rand -hex 32" makes; see KeyFrom and NewKeyring`)
+var errNoKeyring = errors.New("every cluster needs a key: call NewKeyring")
 
 // A Keyring tags reports with one key and accepts several. It is immutable, and several goroutines may use
 // it. Make it with [NewKeyring].
@@ -64,9 +25,11 @@ var errNoKeyring = errors.New(`every cluster needs a key: give all hosts the sam
 // the old one. For each step give each host a new keyring, by [Transport.SetKeys] or a restart. Finish a step
 // on all hosts before you begin the next.
 type Keyring struct {
-	order   []uint8 // key IDs in the given order
-	secrets map[uint8][]byte
-	macs    map[uint8]*sync.Pool // of *mac; making one costs several times as much as a tag
+	secrets [][]byte
+	// ids are one-byte hashes of the keys. A message names its key by one, which saves trying the others, and tells
+	// a host with another key from a damaged message. Two keys may have the same.
+	ids  []uint8
+	macs []*sync.Pool // of *mac; making one costs several times as much as a tag
 }
 
 // A mac makes tags with one key.
@@ -75,26 +38,16 @@ type mac struct {
 	sum [sha256.Size]byte
 }
 
-// NewKeyring returns a keyring that tags with the first key and accepts all.
-func NewKeyring(keys ...Key) (*Keyring, error) {
-	if len(keys) == 0 {
-		return nil, fmt.Errorf("loadinfo: %w", errNoKeyring)
+// NewKeyring returns a keyring that tags with the first key and accepts all. The keys are as for [clusterkey.Parse].
+func NewKeyring(keys ...string) (*Keyring, error) {
+	secrets, err := clusterkey.Parse(keys)
+	if err != nil {
+		return nil, err
 	}
-	k := &Keyring{secrets: make(map[uint8][]byte, len(keys)), macs: make(map[uint8]*sync.Pool, len(keys))}
-	for _, key := range keys {
-		switch _, twice := k.secrets[key.ID]; {
-		case key.ID == 0:
-			return nil, fmt.Errorf("loadinfo: key ID 0 is reserved: use 1 to 255")
-		case twice:
-			return nil, fmt.Errorf("loadinfo: two keys have the ID %d", key.ID)
-		case len(key.Secret) < minSecretLen:
-			return nil, fmt.Errorf("loadinfo: the secret of key %d has %d bytes, fewer than %d",
-				key.ID, len(key.Secret), minSecretLen)
-		}
-		secret := slices.Clone(key.Secret)
-		k.secrets[key.ID] = secret
-		k.macs[key.ID] = &sync.Pool{New: func() any { return &mac{Hash: hmac.New(sha256.New, secret)} }}
-		k.order = append(k.order, key.ID)
+	k := &Keyring{secrets: secrets}
+	for i, hashed := range k.Derive("carom key ID") {
+		k.ids = append(k.ids, hashed[0])
+		k.macs = append(k.macs, &sync.Pool{New: func() any { return &mac{Hash: hmac.New(sha256.New, secrets[i])} }})
 	}
 	return k, nil
 }
@@ -102,39 +55,51 @@ func NewKeyring(keys ...Key) (*Keyring, error) {
 // Derive returns a secret of 32 bytes for another purpose from each key, in the keys'
 // order, by HKDF-SHA256 (RFC 5869). Such a secret does not reveal the key. Give each
 // purpose its own name. A nil Keyring returns none.
-func (k *Keyring) Derive(purpose string) (secrets [][]byte) {
+func (k *Keyring) Derive(purpose string) (derived [][]byte) {
 	if k == nil {
 		return nil
 	}
-	for _, id := range k.order {
-		secret, err := hkdf.Key(sha256.New, k.secrets[id], nil, purpose, sha256.Size)
+	for _, secret := range k.secrets {
+		d, err := hkdf.Key(sha256.New, secret, nil, purpose, sha256.Size)
 		if err != nil {
 			panic(err) // fails only for more than 255 hashes' worth of bytes
 		}
-		secrets = append(secrets, secret)
+		derived = append(derived, d)
 	}
-	return secrets
+	return derived
+}
+
+// Signers returns what makes the tunnel's cookies, in the keys' order.
+func (k *Keyring) Signers() []clusterkey.Signer { return clusterkey.Signers(k.secrets) }
+
+// Accepts reports whether a host with this keyring accepts what a host with the sender's keyring sends.
+func (k *Keyring) Accepts(sender *Keyring) bool {
+	return slices.ContainsFunc(k.secrets, func(secret []byte) bool { return hmac.Equal(secret, sender.secrets[0]) })
 }
 
 // sendID returns the ID of the key to tag with.
-func (k *Keyring) sendID() uint8 { return k.order[0] }
+func (k *Keyring) sendID() uint8 { return k.ids[0] }
 
-// appendTag appends the tag of message to b.
-func (k *Keyring) appendTag(b []byte, id uint8, message []byte) []byte {
-	m := k.macs[id].Get().(*mac)
-	defer k.macs[id].Put(m)
+// appendTag appends the tag of message to b. key is an index; messages are sent with key 0.
+func (k *Keyring) appendTag(b []byte, key int, message []byte) []byte {
+	m := k.macs[key].Get().(*mac)
+	defer k.macs[key].Put(m)
 	m.Reset()
 	m.Write(message)
 	return append(b, m.Sum(m.sum[:0])[:tagLen]...)
 }
 
-// verify checks the tag of a message that names key id.
+// verify checks the tag of a message that names its key by id.
 func (k *Keyring) verify(id uint8, message, tag []byte) error {
-	if k.secrets[id] == nil {
-		return fmt.Errorf("%w: the sender uses key %d", ErrKey, id)
+	err := ErrKey
+	for i := range k.ids {
+		if k.ids[i] != id {
+			continue
+		}
+		if hmac.Equal(k.appendTag(make([]byte, 0, tagLen), i, message), tag) {
+			return nil
+		}
+		err = ErrTag
 	}
-	if !hmac.Equal(k.appendTag(make([]byte, 0, tagLen), id, message), tag) {
-		return ErrTag
-	}
-	return nil
+	return err
 }

@@ -41,7 +41,7 @@ func TestOnEthernet(t *testing.T) {
 					conn, err = reports.Listen(netip.AddrPortFrom(netip.IPv4Unspecified(), to.Port()))
 					return err
 				}))
-				keys, err := reports.NewKeyring(reports.Key{ID: 1, Secret: make([]byte, 16)})
+				keys, err := reports.NewKeyring("00112233445566778899aabbccddeeff")
 				require.NoError(t, err)
 				broadcaster, err := reports.NewBroadcaster(reports.BroadcasterConfig{
 					Table: table, Keys: keys, Conn: conn, To: []netip.AddrPort{to}, Period: 100 * time.Millisecond,

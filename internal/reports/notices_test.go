@@ -1,6 +1,7 @@
 package reports
 
 import (
+	"encoding/hex"
 	"fmt"
 	"slices"
 	"sync/atomic"
@@ -41,7 +42,7 @@ func newNoticeNet(t testing.TB, count int) *noticeNet {
 }
 
 func (n *noticeNet) start(id string, incarnation uint64, secret string) {
-	keys, err := NewKeyring(Key{ID: 1, Secret: []byte(secret)})
+	keys, err := NewKeyring(hex.EncodeToString([]byte(secret)))
 	require.NoError(n.t, err)
 	h := new(noticeHost)
 	h.Notices, err = NewNotices(NoticesConfig{

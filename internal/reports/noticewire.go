@@ -48,7 +48,7 @@ func (m *notice) appendTo(b []byte, keys *Keyring) []byte {
 		b = binary.BigEndian.AppendUint64(b, word)
 	}
 	b = binary.BigEndian.AppendUint32(b, m.conns)
-	return keys.appendTag(b, keys.sendID(), b[start:])
+	return keys.appendTag(b, 0, b[start:])
 }
 
 // parseNotice decodes a message. Its errors are those of ParseReport.

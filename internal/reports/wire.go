@@ -17,7 +17,7 @@ import (
 //
 //	0   magic 0xca
 //	1   version 1
-//	2   key ID
+//	2   key ID: a hash of the key
 //	3   state, plus 0x80 in a final report
 //	4   length of the whole datagram, 2 bytes
 //	6   incarnation, 8 bytes
@@ -110,7 +110,7 @@ func (r *Report) Append(b []byte, keys *Keyring) ([]byte, error) {
 	if err != nil {
 		return b, err
 	}
-	return keys.appendTag(b, keys.sendID(), b[start:]), nil
+	return keys.appendTag(b, 0, b[start:]), nil
 }
 
 // AppendUntagged is Append without the tag, for a [Transport] that authenticates all its messages by itself.

@@ -19,13 +19,18 @@ import (
 )
 
 // oneKey is for tests in which it does not matter which key there is. It is the same as keyring(t, 1).
-var oneKey, _ = NewKeyring(Key{ID: 1, Secret: []byte("the secret of key 001")})
+var oneKey, _ = NewKeyring(key(1))
+
+func key(n uint8) string { return hex.EncodeToString(fmt.Appendf(nil, "the secret of key %03d", n)) }
+
+// twin is another key whose ID is that of key(1).
+var twin = hex.EncodeToString([]byte("another secret 164"))
 
 func keyring(t testing.TB, ids ...uint8) *Keyring {
 	t.Helper()
-	var keys []Key
+	var keys []string
 	for _, id := range ids {
-		keys = append(keys, Key{ID: id, Secret: []byte(fmt.Sprintf("the secret of key %03d", id))})
+		keys = append(keys, key(id))
 	}
 	k, err := NewKeyring(keys...)
 	require.NoError(t, err)
@@ -129,7 +134,7 @@ func TestGolden(t *testing.T) {
 		"0510" + "20010db8000000000000000000000002"
 	tagged, mac := encode(t, r, oneKey), hmac.New(sha256.New, []byte("the secret of key 001"))
 	mac.Write(tagged[:len(tagged)-16])
-	require.Equal(t, "ca0101020060"+fields+hex.EncodeToString(mac.Sum(nil)[:16]), hex.EncodeToString(tagged))
+	require.Equal(t, "ca01f4020060"+fields+hex.EncodeToString(mac.Sum(nil)[:16]), hex.EncodeToString(tagged))
 	back, err := ParseReport(tagged, oneKey)
 	require.NoError(t, err)
 	require.Equal(t, r, back)
@@ -176,7 +181,9 @@ func TestDamageIsRefused(t *testing.T) {
 }
 
 func TestKeys(t *testing.T) {
-	stranger, err := NewKeyring(Key{ID: 1, Secret: []byte("another secret of 16+ bytes")})
+	stranger, err := NewKeyring(twin)
+	require.NoError(t, err)
+	twins, err := NewKeyring(twin, key(1))
 	require.NoError(t, err)
 	for _, tt := range []struct {
 		name         string
@@ -188,6 +195,7 @@ func TestKeys(t *testing.T) {
 		{"rotation: the reader has both, the sender the new", keyring(t, 2), keyring(t, 1, 2), nil},
 		{"rotation missed", keyring(t, 2, 1), keyring(t, 1), ErrKey},
 		{"another secret under the same ID", stranger, keyring(t, 1), ErrTag},
+		{"the reader has two keys with one ID", keyring(t, 1), twins, nil},
 		{"the reader has no keyring", keyring(t, 1), nil, ErrKey},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -199,31 +207,6 @@ func TestKeys(t *testing.T) {
 			}
 		})
 	}
-}
-
-func TestKeyringErrors(t *testing.T) {
-	secret := []byte("sixteen bytes ok")
-	for want, keys := range map[string][]Key{
-		"needs a key":                          nil,
-		"key ID 0 is reserved":                 {{ID: 0, Secret: secret}},
-		"two keys have the ID 4":               {{ID: 4, Secret: secret}, {ID: 4, Secret: secret}},
-		"key 5 has 15 bytes, fewer than 16":    {{ID: 5, Secret: secret[1:]}},
-		"the secret of key 6 has 0 bytes, few": {{ID: 5, Secret: secret}, {ID: 6}},
-	} {
-		k, err := NewKeyring(keys...)
-		require.ErrorContains(t, err, want)
-		require.Nil(t, k)
-	}
-}
-
-func TestKeyringKeepsItsOwnSecret(t *testing.T) {
-	secret := []byte("sixteen bytes ok")
-	k, err := NewKeyring(Key{ID: 1, Secret: secret})
-	require.NoError(t, err)
-	b := encode(t, smallReport(), k)
-	clear(secret)
-	_, err = ParseReport(b, k)
-	require.NoError(t, err)
 }
 
 // Hosts of different versions must derive the same secrets. These were computed with another

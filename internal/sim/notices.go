@@ -15,7 +15,7 @@ type noticeInFlight struct {
 }
 
 // keys tag the notices. Their secret never leaves the simulation, and is valid.
-var keys, _ = reports.NewKeyring(reports.Key{ID: 1, Secret: make([]byte, 16)})
+var keys, _ = reports.NewKeyring("00112233445566778899aabbccddeeff")
 
 // newNotices makes the notices for one incarnation of a host, or returns nil if the scenario has none.
 func (s *simulation) newNotices(n int32) *reports.Notices {

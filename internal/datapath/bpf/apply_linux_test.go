@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/clusterkey"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/linux/network"
@@ -75,7 +75,7 @@ func (dp *testDatapath) change(edit func(*datapath.State)) error {
 	s := dp.state
 	dp.mu.Unlock()
 	if s.Keys == nil {
-		s.Keys = []gue.Key{testKey}
+		s.Keys = []clusterkey.Signer{testKey}
 	}
 	edit(&s)
 	return dp.Apply(s)
@@ -89,7 +89,7 @@ func (dp *testDatapath) setPeers(list []dpr.Peer) error {
 	return dp.change(func(s *datapath.State) { s.Peers = slices.Clone(list) })
 }
 
-func (dp *testDatapath) setKeys(list []gue.Key) error {
+func (dp *testDatapath) setKeys(list []clusterkey.Signer) error {
 	return dp.change(func(s *datapath.State) { s.Keys = list })
 }
 

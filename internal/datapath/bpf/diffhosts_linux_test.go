@@ -158,7 +158,7 @@ func (s *diffHost) newEngineHost(t testing.TB, offload dpr.Offload, chosen dpr.P
 	e, err := dpr.NewWithOptions(cfg, dpr.Options{Offload: offload})
 	require.NoError(t, err)
 	h := &engineHost{Engine: e, diff: s, now: time.Now(), buffer: dpr.NewPackets(1, longestRun)}
-	h.uplink, err = gue.Open(gue.Config{Addr: s.cfg.Node, Conn: fakeSocket{h}, Keys: []gue.Key{testKey}})
+	h.uplink, err = gue.Open(gue.Config{Addr: s.cfg.Node, Conn: fakeSocket{h}, Keys: testKeys})
 	require.NoError(t, err)
 	require.NoError(t, errors.Join(e.SetPeers(s.peers), h.uplink.SetPeers(s.peers[:symmetricPeer])))
 	snapshot := &lb.Snapshot{}

@@ -29,7 +29,7 @@ func TestTunnelToASocket(t *testing.T) {
 			a.dp.Heartbeat()
 			var b *gue.Uplink
 			require.NoError(t, w.b.Do(func() (err error) {
-				b, err = gue.Open(gue.Config{Addr: peer.Node, GRO: true, Keys: []gue.Key{testKey}})
+				b, err = gue.Open(gue.Config{Addr: peer.Node, GRO: true, Keys: testKeys})
 				return err
 			}))
 			defer b.Close()

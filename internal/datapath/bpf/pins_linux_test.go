@@ -21,7 +21,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/clusterkey"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/relayout"
@@ -93,9 +93,9 @@ func TestRemoveWithoutPins(t *testing.T) {
 	})
 }
 
-func keysOf(names ...string) (keys []gue.Key) {
+func keysOf(names ...string) (keys []clusterkey.Signer) {
 	for _, name := range names {
-		var k gue.Key
+		var k clusterkey.Signer
 		copy(k[:], name)
 		keys = append(keys, k)
 	}

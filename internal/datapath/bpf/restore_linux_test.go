@@ -10,7 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/clusterkey"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab"
 )
@@ -23,7 +23,7 @@ func newBusyRig(t *testing.T) (*rig, datapath.State) {
 	narrow, dead := testPeer(l2Peer), testPeer(symmetricPeer)
 	narrow.MTU, dead.ID, dead.Dead, dead.Counterparts = 1400, 0, true, counterparts(dead.Addrs, addrs(r.host))
 	state := datapath.State{
-		Services: servicesAt(r.host, dead.Addrs), Peers: []dpr.Peer{narrow, testPeer(tunnelPeer), dead}, Keys: []gue.Key{testKey},
+		Services: servicesAt(r.host, dead.Addrs), Peers: []dpr.Peer{narrow, testPeer(tunnelPeer), dead}, Keys: []clusterkey.Signer{testKey},
 		Holds: map[netip.Addr]time.Time{dead.Addrs[0]: time.Now().Add(time.Hour), r.host.Addr4(): time.Now().Add(time.Hour)},
 	}
 	require.NoError(t, r.start().Apply(state))
@@ -107,7 +107,7 @@ func TestWhatTheFirstApplyLeavesOutIsRemoved(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			r, _ := newBusyRig(t)
-			state := datapath.State{Services: r.config.Services, Keys: []gue.Key{testKey}, Peers: peers}
+			state := datapath.State{Services: r.config.Services, Keys: []clusterkey.Signer{testKey}, Peers: peers}
 			require.NoError(t, r.start().Apply(state))
 			after := r.takeSnapshot()
 			require.Zero(t, r.flows.Counters("1", "web").Open.Load())

@@ -14,8 +14,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/tun"
+	"github.com/carom-dpr/carom/internal/clusterkey"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
@@ -52,7 +52,11 @@ func peerAddrs(id dpr.PeerID) []netip.Addr {
 	return []netip.Addr{netip.AddrFrom4([4]byte{10, 1, 0, last}), netip.AddrFrom16([16]byte{0: 0xfd, 1: 1, 15: last})}
 }
 
-var testKey = gue.Key{1, 2, 3}
+// testKeys are the cluster's keys, and testKey makes their cookies.
+var (
+	testKeys = []string{"00000000000000000000000000000000"}
+	testKey  = clusterkey.Signers([][]byte{make([]byte, 16)})[0]
+)
 
 // newRunner opens a datapath with tunnels over IPv4 if family is 0, over IPv6 if it is 1.
 func newRunner(t testing.TB, family int, changes ...func(*Config)) *runner {

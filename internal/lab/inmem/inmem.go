@@ -92,7 +92,7 @@ func (m machine) OpenParts(cfg node.Config) (parts node.Parts, err error) {
 		return parts, err
 	}
 	parts = node.Parts{Device: h.TUN(), Replies: h.Sender(), Dial: h.DialTCP}
-	if parts.Tunnel, err = gue.Open(gue.Config{Addr: tunnelAddr, Conn: tunnelConn, Keys: cfg.TunnelKeys()}); err != nil {
+	if parts.Tunnel, err = gue.Open(gue.Config{Addr: tunnelAddr, Conn: tunnelConn, Keys: cfg.Keys}); err != nil {
 		return parts, err
 	}
 	if parts.Listener, err = h.Listen(cfg.TunnelPort); err != nil {
