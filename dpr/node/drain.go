@@ -96,7 +96,8 @@ func (n *router) WaitDrained(ctx context.Context) error {
 func (n *router) setClosed(service string, closed bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if !n.ended && n.monitor.setClosed(service, closed) {
+	if !n.ended && n.monitor.SetClosed(service, closed) {
+		n.publishHealth()
 		n.updatePickers(time.Now())
 	}
 }

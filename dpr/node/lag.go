@@ -1,6 +1,7 @@
 package node
 
 import (
+	"log/slog"
 	"sync/atomic"
 	"time"
 )
@@ -21,7 +22,7 @@ const (
 // A lag remembers when the router was last behind.
 type lag struct {
 	last   atomic.Pointer[time.Time]
-	logged bool // guarded by Node.mu
+	logged atomic.Bool
 }
 
 func (l *lag) record(now time.Time) { l.last.Store(&now) }
@@ -32,17 +33,15 @@ func (l *lag) wasBehindWithin(d time.Duration, now time.Time) bool {
 	return last != nil && now.Sub(*last) < d
 }
 
-// checkLag reports whether the engine must serve new connections locally, and logs when that changes. The
-// caller holds mu.
-func (n *router) checkLag(now time.Time) (serveLocally bool) {
-	serveLocally = n.lag.wasBehindWithin(serveLocallyFor, now)
-	switch {
-	case serveLocally && !n.lag.logged:
-		n.cfg.Logger.Warn("the router cannot keep up, so this host serves its own clients where it can: "+
+// check reports whether the engine must serve new connections locally, and logs when that changes.
+func (l *lag) check(now time.Time, log *slog.Logger) (serveLocally bool) {
+	serveLocally = l.wasBehindWithin(serveLocallyFor, now)
+	switch logged := l.logged.Swap(serveLocally); {
+	case serveLocally && !logged:
+		log.Warn("the router cannot keep up, so this host serves its own clients where it can: "+
 			"unless this is a flood, give the router more processor time", "event", "router-behind")
-	case !serveLocally && n.lag.logged:
-		n.cfg.Logger.Info("the router keeps up again", "event", "router-keeps-up")
+	case !serveLocally && logged:
+		log.Info("the router keeps up again", "event", "router-keeps-up")
 	}
-	n.lag.logged = serveLocally
 	return serveLocally
 }

@@ -16,9 +16,9 @@ func TestSlowRouterFailsOpenForAWhile(t *testing.T) {
 		n.sendHeartbeat(now.Add(failOpenFor - 1))
 		n.sendHeartbeat(now.Add(failOpenFor))
 		require.Equal(t, 1, s.failOpens)
-		require.True(t, n.checkLag(now.Add(failOpenFor+time.Second)), "the repeats of the last SYNs stay, too")
+		require.True(t, n.lag.check(now.Add(failOpenFor+time.Second), n.cfg.Logger), "the repeats of the last SYNs stay, too")
 		require.Contains(t, s.logged(), "router-behind")
-		require.False(t, n.checkLag(now.Add(serveLocallyFor)))
+		require.False(t, n.lag.check(now.Add(serveLocallyFor), n.cfg.Logger))
 		require.Contains(t, s.logged(), "router-keeps-up")
 	})
 }

@@ -99,6 +99,10 @@ func (n *router) runLoop(ctx context.Context) error {
 			l.outdated = true
 		case <-n.prober.Changed():
 			l.outdated, l.hostChecked = true, time.Time{}
+		case <-n.monitor.Changed():
+			n.mu.Lock()
+			n.publishHealth()
+			n.mu.Unlock()
 		case <-firstReportsDue:
 			n.logUnheardPeers()
 		}
@@ -129,8 +133,8 @@ func (l *loop) runRound() (earliest, latest time.Time) {
 	if !now.Before(joinAt) && l.view.Load().joining {
 		l.publishState(func(v *view) { v.joining = false })
 	}
-	if l.evaluateHandshakes(now) {
-		l.outdated = true
+	if l.judge.EvaluateHandshakes(now) {
+		l.wiring.routesValid, l.outdated = false, true
 	}
 	l.flows.CollectQueries(now)
 	out := l.step(l.receiveEvents())
@@ -161,7 +165,7 @@ func earlier(a, b time.Time) time.Time {
 // checkHost polls what changes without a notification.
 func (l *loop) checkHost(now time.Time) {
 	l.dropUnused()
-	l.collectSamples(now)
+	l.judge.AddSamples(l.view.Load().own, l.host.Datapath.Samples(), now)
 	l.table.Tick(now)
 	l.refreshOwnReport()
 	l.paceReports()
@@ -290,7 +294,7 @@ func (l *loop) applyOutput(out *cluster.Output) {
 			continue
 		}
 		if was.Incarnation != p.Incarnation {
-			l.handshakes.ForgetFailures(p.ID)
+			l.judge.ForgetFailures(p.ID)
 			l.calls.Go(func() { l.flows.ResetLost(l.ctx, targetOf(p.Member), 4*joinPeriods*l.cfg.Period, l.cfg.gracePeriod()) })
 		}
 		if was.State < cluster.Unreachable && p.State == cluster.Unreachable {

@@ -103,7 +103,7 @@ func TestOwnCheckFollowsTheConfiguration(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *router, _ *stub) {
 		healthy := func() bool { synctest.Wait(); return n.Status().Services["web"].Healthy }
 		require.True(t, healthy(), "until it is checked")
-		runUntilEnd(t, n.monitor.run)
+		runUntilEnd(t, n.monitor.Run)
 		require.False(t, healthy())
 		cfg := n.cfg
 		cfg.Services = []Service{{Name: "web", Port: 80, Check: func(netip.AddrPort) health.Check { return func(context.Context) error { return nil } }}}

@@ -14,7 +14,6 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/control"
-	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
@@ -40,30 +39,6 @@ const (
 	// callTimeout is how long a peer may take to store copies.
 	callTimeout = 5 * time.Second
 )
-
-// addPersistenceConstraints adds what persistence, backups and refusals need to the engine's constraints. The caller holds mu.
-func (n *router) addPersistenceConstraints(r *tracking.Constraints, s *Service, hosts []eligibility.Host, verdicts []eligibility.Verdict, now time.Time) {
-	if s.Persistence == 0 && !s.RefuseIfNoneHealthy && len(s.Backup) == 0 {
-		return
-	}
-	v := n.view.Load()
-	r.Persistence, r.TemplatesUnsynced = s.Persistence, v.isSyncing() || n.cfg.TemplateFile != "" && !n.restored.Load()
-	for i, verdict := range n.outages[s.Name].Evaluate(hosts, verdicts, now) {
-		c := tracking.Candidate{Hash: uint32(loadinfo.HashHost(hosts[i].ID)), Usable: verdict.Usable, Awaited: verdict.ReturnsSoon}
-		switch {
-		case hosts[i].Local:
-			r.LocalExcluded = verdicts[i].NoFallback
-		case v.drain&StopRedirecting != 0:
-			continue
-		default:
-			c.ID = hosts[i].ID
-		}
-		r.Hosts = append(r.Hosts, c)
-	}
-	if s.Persistence > 0 {
-		cadence.Signal(n.persistent)
-	}
-}
 
 // isSyncing reports whether peers may know of flows at this host's addresses that it does not.
 func (v *view) isSyncing() bool { return v.joining || len(v.cluster.Hold) > 0 }

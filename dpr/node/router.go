@@ -11,10 +11,10 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/checks"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/flowsync"
 	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/linux/network"
@@ -38,7 +38,8 @@ type router struct {
 	notifier    *notifier
 	channel     *control.Channel
 	flows       *flowsync.Syncer
-	monitor     *healthMonitor
+	monitor     *checks.Monitor
+	judge       *checks.Judge
 	usage       usage
 	prober      *probe.Prober
 	persistent  chan struct{} // signalled while a service is persistent
@@ -64,10 +65,6 @@ type router struct {
 	machine         *cluster.Machine
 	pendingRequests []cluster.Request
 	wiring          wiring
-	handshakes      eligibility.Handshakes
-	outages         map[string]*eligibility.Outages // by service
-	outliers        map[string]*eligibility.OutlierDetector
-	hasNewSamples   bool // the outlier detectors have not evaluated them yet
 	tableFull       bool // the NAT table is full
 	blocked         bool // no packets reach the router
 	ended           bool // Run is shutting down
@@ -126,7 +123,6 @@ func assembleRouter(cfg Config, host Parts) (*router, error) {
 		events:     make(chan cluster.Event, maxPeers),
 		unverified: make(chan cluster.Event, cluster.MaxVerifications),
 		wake:       make(chan struct{}, 1),
-		outages:    make(map[string]*eligibility.Outages),
 
 		persistent: make(chan struct{}, 1),
 	}
@@ -156,7 +152,8 @@ func (n *router) initParts(first *setup) (err error) {
 		Period: n.cfg.Period, Live: n.engine.Live, UpdateCounts: n.engine.Control().RefreshCounts, MaxHosts: maxPeers, Verify: n.postUnverified,
 	})
 	log := n.cfg.Logger
-	n.monitor, n.usage = newMonitor(n), usage{n.engine, n.table}
+	n.usage = usage{n.engine, n.table}
+	n.monitor, n.judge = checks.NewMonitor(n.host.Network, log), checks.NewJudge(n.engine, n.cfg.ForwardingMode, log)
 	mux := http.NewServeMux()
 	if n.channel, err = control.New(control.Config{
 		ID: n.cfg.ID, Keys: n.cfg.keyring, Listener: n.host.Listener, Dial: n.host.Dial, Known: n.isKnownPeer, Handler: mux, Log: log,
@@ -170,6 +167,7 @@ func (n *router) initParts(first *setup) (err error) {
 	if n.notifier, err = n.newNotifier(); err != nil {
 		return err
 	}
+	n.monitor.SetServices(first.forChecks())
 	n.checkAddrs(first)
 	n.step([]cluster.Event{n.readCheckpoint()})
 	n.wiring.applied.Services, n.wiring.failed = first.endpoints(), true // the engine has these, the datapath not yet
@@ -208,10 +206,19 @@ func (n *router) publishSelf(s *setup) error {
 		service := &self.Services[i]
 		service.Conns, service.Full = n.engine.Control().ServingGauge(service.Name), n.tableFull || n.blocked
 		service.Frontends = v.own.AsReported(service.Frontends)
-		service.Unhealthy, service.Slow = !n.monitor.isHealthy(&s.Services[i]), n.monitor.isSlow(service.Name)
+		health := n.monitor.Health(service.Name)
+		service.Unhealthy, service.Slow = !health.Healthy, health.Slow
 	}
 	n.notifier.setServices(s.Services)
 	return n.table.SetSelf(self)
+}
+
+// publishHealth tells the peers at once how this host's servers are. The caller holds mu.
+func (n *router) publishHealth() {
+	for _, s := range n.current.Load().Services {
+		health := n.monitor.Health(s.Name)
+		n.table.SetHealth(s.Name, health.Healthy, health.Slow)
+	}
 }
 
 // checkAddrs finds out which addresses of a setup this host has, and reports whether anything has changed. The caller
@@ -262,7 +269,7 @@ func (n *router) Run(ctx context.Context) error {
 	serving, stopServing := context.WithCancel(context.WithoutCancel(ctx))
 	channel.Go(func() { fail(n.channel.Run(serving)) })
 	for _, run := range append([]func(context.Context) error{
-		n.transport.Run, n.watchPeerNames, n.sampleResources, n.runLoop, n.maintainTemplates, n.monitor.run, n.prober.Run, n.host.Datapath.Run,
+		n.transport.Run, n.watchPeerNames, n.sampleResources, n.runLoop, n.maintainTemplates, n.monitor.Run, n.prober.Run, n.host.Datapath.Run,
 	}, n.host.workers...) {
 		others.Go(func() { fail(run(working)) })
 	}

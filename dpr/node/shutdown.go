@@ -79,7 +79,7 @@ func (n *Node) hasSuccessor(r *router) (found bool) {
 	}
 	services := r.current.Load().Services
 	for i := range services {
-		if r.monitor.checkListening(&services[i]) == nil {
+		if r.monitor.IsListening(services[i].forChecks()) {
 			return true
 		}
 	}

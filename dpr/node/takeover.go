@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
@@ -106,20 +105,6 @@ func listOwners(out *cluster.Output) (ids []string) {
 		}
 	}
 	return ids
-}
-
-// takenFrontends returns a service's frontends on each host that this one has taken over.
-func takenFrontends(out *cluster.Output, service string) (lists [][]netip.Addr) {
-	for i := range out.Peers {
-		p := &out.Peers[i]
-		if p.Takeover.Phase == cluster.Idle {
-			continue
-		}
-		if report := frontends.FindService(p.Member, service); report != nil {
-			lists = append(lists, report.Frontends)
-		}
-	}
-	return lists
 }
 
 // sharesLink reports whether a standby shares one of this host's networks with the owner of some addresses.

@@ -146,7 +146,7 @@ func (n *router) wirePeers(s *setup, out *cluster.Output) (lost []dpr.FlowKey, e
 	}
 	routes := w.routes
 	if !w.routesValid {
-		routes, w.routesValid = n.measureRoutes(s, w.peers), true
+		routes, w.routesValid = n.measureRoutes(w.peers), true
 	}
 	if w.peersApplied && maps.Equal(routes, w.routes) {
 		return lost, nil

@@ -158,7 +158,6 @@ func TestRemovedServiceStaysForItsConnections(t *testing.T) {
 		live.Store(1)
 		require.NoError(t, n.engine.Control().SetSocketCounts("web", tracking.SocketCounts{Live: &live}))
 		require.NoError(t, n.Reconfigure(cfg))
-		require.Len(t, n.monitor.changed, 1)
 		n.dropUnused()
 		require.Len(t, n.wiring.applied.Services, 2)
 		live.Store(0)
@@ -182,20 +181,6 @@ func TestDrainedWaitsUntilPeersKnow(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 		defer cancel()
 		require.ErrorIs(t, n.WaitDrained(ctx), context.DeadlineExceeded)
-	})
-}
-
-// Services come and go, as in Kubernetes. One that comes back is as new.
-func TestRemovedServicesAreForgotten(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *router, _ *stub) {
-		cfg := n.cfg
-		for _, name := range []string{"a", "b", "c"} {
-			cfg.Services = []Service{{Name: name, Port: 80}}
-			require.NoError(t, n.Reconfigure(cfg))
-			n.monitor.setOwnHealth(name, false, false)
-			n.monitor.setOwnHealth("web", false, false) // a check that was under way
-		}
-		require.Equal(t, map[string]checkResult{"c": {}}, n.monitor.results.Load().checked)
 	})
 }
 

@@ -1,0 +1,30 @@
+// Package checks gathers the evidence from which package eligibility decides which hosts may get new connections.
+//
+// A [Monitor] checks this host's own servers; its results go into this host's reports. A [Judge] puts together what
+// the reports, the probes, real handshakes and samples of connections say about each host (evidence.go), asks
+// package eligibility, and turns the verdicts into what the engine and an operator need (verdicts.go).
+package checks
+
+import (
+	"net/netip"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/loadinfo/health"
+)
+
+// A Service is what the checks need of a node.Service, which explains the fields.
+type Service struct {
+	Name  string
+	Proto dpr.Proto
+	Addrs []netip.Addr
+	// Ports has the first and the last port of each range.
+	Ports [][2]uint16
+
+	Check    func(netip.AddrPort) health.Check
+	Schedule health.Schedule
+	// Strict says that no client may reach an unhealthy server, even if no other can serve.
+	Strict      bool
+	Backup      []string
+	Persistence time.Duration
+}

@@ -1,0 +1,143 @@
+package checks
+
+import (
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/frontends"
+	"github.com/carom-dpr/carom/internal/probe"
+	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// Facts are what the other parts of a node know at one moment.
+type Facts struct {
+	Own     *frontends.Own
+	Cluster *cluster.Output
+	Probes  *probe.Results
+	// Members has the latest report of each host, and Wired the report of each peer that the datapath goes by.
+	Members, Wired map[string]reports.Member
+	// Joining says that this host may not have heard all its peers yet, and NoRedirects that it is told to redirect nothing.
+	Joining, NoRedirects bool
+}
+
+// gatherEvidence returns what the reports and the probes say about each host of a service's snapshot.
+func (f *Facts) gatherEvidence(s *Service, snap *lb.Snapshot) []eligibility.Host {
+	ours, taken := f.Own.AsReported(s.Addrs), takenFrontends(f.Cluster, s.Name)
+	hosts := make([]eligibility.Host, len(snap.Hosts))
+	for i := range snap.Hosts {
+		from, h := &snap.Hosts[i], &hosts[i]
+		*h = eligibility.Host{
+			ID: from.ID, Local: from.IsLocal(), Weight: from.Weight, Conns: uint32(from.Estimate()),
+			Draining: from.Flags&lb.Draining != 0, Stale: from.Flags&lb.Stale != 0,
+			Backup: slices.Index(s.Backup, from.ID) + 1, Strict: s.Strict,
+		}
+		if p := f.Cluster.Peer(h.ID); p != nil {
+			h.Unreachable = p.State >= cluster.Unreachable
+		}
+		m := f.Members[h.ID]
+		report := frontends.FindService(&m, s.Name)
+		if report == nil { // it has just left the load table
+			h.Stale = true
+			continue
+		}
+		h.Check, h.Ejection = reportedCheck(report), eligibility.Ejection(report.ConnStats.Ejection)
+		h.Stats = eligibility.Stats{Duration: report.ConnStats.Duration, Bytes: report.ConnStats.ResponseBytes}
+		h.Joining = from.Flags&lb.Unhealthy != 0 && (report.Healthy || m.State == reports.Joining) // a snapshot has one flag for both
+		h.Stopped = m.Final
+		if h.Local {
+			h.Joining = f.Joining
+		} else {
+			f.gatherPaths(h, s.Name, ours, taken)
+		}
+	}
+	return hosts
+}
+
+// reportedCheck returns the state of a host's check, according to its report.
+func reportedCheck(r *reports.ServiceReport) eligibility.Check {
+	switch {
+	case r.Healthy && r.Slow:
+		return eligibility.CheckSlow
+	case r.Healthy:
+		return eligibility.CheckPasses
+	case r.Slow:
+		return eligibility.CheckTimesOut
+	}
+	return eligibility.CheckFails
+}
+
+// gatherPaths adds a peer's paths: for this host's own frontends, and for the lists of those that it has taken
+// over. It goes by the report that the datapath has, which may be older than the load table's.
+func (f *Facts) gatherPaths(h *eligibility.Host, service string, ours []netip.Addr, taken [][]netip.Addr) {
+	m := f.Wired[h.ID]
+	report := frontends.FindService(&m, service)
+	if report == nil {
+		h.Joining = true
+		return
+	}
+	h.TableFull, h.NoAddrs = report.Full, !slices.ContainsFunc(report.Frontends, func(a netip.Addr) bool { return !a.IsUnspecified() })
+	best := eligibility.Path{Probe: eligibility.ProbePending}
+	for _, a := range ours {
+		p := eligibility.Path{Frontend: a, NoCounterpart: frontends.LacksCounterpart(a, ours, &m, report)}
+		p.Probe, p.Problem = f.Probes.Evidence(h.ID, service, a)
+		if best.Probe != eligibility.ProbePassed {
+			best = p
+		}
+		h.Paths = append(h.Paths, p)
+	}
+	for _, list := range taken {
+		for _, a := range list { // these are not probed, but take the same path to the peer
+			p := best
+			p.Frontend, p.NoCounterpart = a, frontends.LacksCounterpart(a, list, &m, report) || frontends.PeerHas(&m, a)
+			h.Paths = append(h.Paths, p)
+		}
+	}
+}
+
+// takenFrontends returns a service's frontends on each host that this one has taken over.
+func takenFrontends(out *cluster.Output, service string) (lists [][]netip.Addr) {
+	for i := range out.Peers {
+		p := &out.Peers[i]
+		if p.Takeover.Phase == cluster.Idle {
+			continue
+		}
+		if report := frontends.FindService(p.Member, service); report != nil {
+			lists = append(lists, report.Frontends)
+		}
+	}
+	return lists
+}
+
+// addHandshakes adds the verdicts of real handshakes to the evidence about a service's hosts.
+func (j *Judge) addHandshakes(service string, hosts []eligibility.Host) {
+	for _, h := range hosts {
+		for i := range h.Paths {
+			h.Paths[i].Ejected = j.handshakes.IsEjected(eligibility.PathKey{Host: h.ID, Service: service, Frontend: h.Paths[i].Frontend})
+		}
+	}
+}
+
+// addOutliers adds what the samples say to the evidence about this host. If there are new samples, the detector
+// evaluates them first, and addOutliers returns what this host's reports must say from now on.
+func (j *Judge) addOutliers(service string, hosts []eligibility.Host, now time.Time) *reports.ConnStats {
+	h, i := j.historyOf(service), slices.IndexFunc(hosts, func(h eligibility.Host) bool { return h.Local })
+	if i < 0 {
+		return nil
+	}
+	self := &hosts[i]
+	self.Stats, self.Ejection = h.outliers.Stats(), h.outliers.Ejection()
+	if !h.hasNewSamples {
+		return nil
+	}
+	was := self.Ejection
+	h.outliers.Update(self.ID, hosts, now)
+	self.Ejection, h.hasNewSamples = h.outliers.Ejection(), false
+	if reason := self.Ejection.Reason(); self.Ejection != was && reason.IsFault() {
+		j.log.Warn("a server gets no connections for a while: "+reason.Description(), "host", self.ID, "service", service, "event", "server-ejected")
+	}
+	return &reports.ConnStats{Duration: self.Stats.Duration, ResponseBytes: self.Stats.Bytes, Ejection: uint8(self.Ejection)}
+}

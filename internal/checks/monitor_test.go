@@ -1,0 +1,128 @@
+package checks
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"log/slog"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/loadinfo/health"
+)
+
+var web = Service{Name: "web", Addrs: []netip.Addr{netip.MustParseAddr("192.0.2.1")}, Ports: [][2]uint16{{80, 82}}}
+
+// A kernel has a server on one port.
+type kernel struct {
+	network.NopStack
+	port uint16
+	err  error
+}
+
+func (k *kernel) HasListener(_ dpr.Proto, _ netip.Addr, port uint16) (bool, error) {
+	return port == k.port, k.err
+}
+
+func newTestMonitor(services ...Service) (*Monitor, *kernel, *bytes.Buffer) {
+	k, logged := new(kernel), new(bytes.Buffer)
+	m := NewMonitor(k, slog.New(slog.NewTextHandler(logged, nil)))
+	m.SetServices(services)
+	return m, k, logged
+}
+
+func TestOwnServerIsFoundOnAnyPort(t *testing.T) {
+	m, k, logged := newTestMonitor(web)
+	target := m.listTargets()[0]
+	require.True(t, target.Fall == 1 && target.Rise == 1, "the kernel is trusted at once")
+	for port, want := range map[uint16]bool{79: false, 80: true, 82: true, 83: false} {
+		k.port = port
+		require.Equal(t, want, target.Check(t.Context()) == nil, port)
+	}
+	for err, warns := range map[error]bool{errors.ErrUnsupported: false, errors.New("no netlink"): true} {
+		logged.Reset()
+		k.err = err
+		require.ErrorIs(t, target.Check(t.Context()), err)
+		m.record("web", false, false)
+		require.False(t, m.Health("web").Healthy)
+		require.Empty(t, m.listTargets())
+		require.True(t, m.Health("web").Healthy, "it cannot be checked")
+		require.Equal(t, warns, logged.Len() > 0)
+	}
+}
+
+func TestCheckSchedule(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var calls atomic.Int32
+		s := web
+		s.Schedule = health.Schedule{Interval: 10 * time.Second, Timeout: 20 * time.Second, Fall: 2}
+		s.Check = func(netip.AddrPort) health.Check {
+			return func(ctx context.Context) error {
+				if calls.Add(1) == 1 {
+					return nil
+				}
+				<-ctx.Done()
+				return errors.New("refused")
+			}
+		}
+		m, _, _ := newTestMonitor(s)
+		ended := make(chan error)
+		go func() { ended <- m.Run(t.Context()) }()
+		t.Cleanup(func() { require.NoError(t, <-ended) })
+		time.Sleep(57 * time.Second)
+		require.True(t, m.Health("web").Healthy, "one check has timed out")
+		time.Sleep(6 * time.Second)
+		require.False(t, m.Health("web").Healthy, "two have")
+		require.EqualValues(t, 3, calls.Load())
+	})
+}
+
+func TestMonitorEndsIfItCannotCheck(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m, _, _ := newTestMonitor(Service{Addrs: web.Addrs, Ports: web.Ports})
+		time.AfterFunc(time.Second, func() { m.SetServices(nil) })
+		require.ErrorContains(t, m.Run(t.Context()), "without a Name")
+	})
+}
+
+// Services come and go, as in Kubernetes. One that comes back is as new.
+func TestRemovedServicesAreForgotten(t *testing.T) {
+	m, _, _ := newTestMonitor(web)
+	require.True(t, m.SetClosed("web", true))
+	for _, name := range []string{"a", "b", "c"} {
+		m.SetServices([]Service{{Name: name}})
+		m.record(name, false, false)
+		m.record("web", false, false) // a check that was under way
+		require.False(t, m.SetClosed("web", true))
+	}
+	require.Equal(t, []string{"c"}, slices.Collect(maps.Keys(m.servers)))
+	m.SetServices([]Service{web, {Name: "a"}, {Name: "c"}})
+	require.Equal(t, []bool{true, true, false}, []bool{m.Health("web").Healthy, m.Health("a").Healthy, m.Health("c").Healthy})
+}
+
+// Only news wakes the node, and a check that was under way when the socket closed is none.
+func TestOnlyNewResultsAreSignalled(t *testing.T) {
+	m, _, _ := newTestMonitor(web)
+	signals := func(healthy bool) bool {
+		m.record("web", healthy, false)
+		select {
+		case <-m.Changed():
+			return true
+		default:
+			return false
+		}
+	}
+	require.Equal(t, []bool{true, false, true}, []bool{signals(true), signals(true), signals(false)})
+	m.SetClosed("web", true)
+	require.False(t, signals(true))
+	require.False(t, m.Health("web").Healthy)
+}

@@ -1,0 +1,131 @@
+package checks
+
+import (
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// An Outcome says which hosts may get the new connections of a service.
+type Outcome struct {
+	// Verdicts has one for each host of the snapshot, and LocalEligible repeats that of this host.
+	Verdicts      []eligibility.Verdict
+	LocalEligible bool
+	// Constraints are for the engine, and Exclusions for an operator.
+	Constraints tracking.Constraints
+	Exclusions  []status.Exclusion
+	// ConnStats is for this host's reports. It is nil if there is nothing new.
+	ConnStats *reports.ConnStats
+}
+
+// Evaluate judges the hosts of a service, and marks in the snapshot those that policies must avoid.
+func (j *Judge) Evaluate(s Service, snap *lb.Snapshot, f *Facts, now time.Time) (o Outcome) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	hosts, outages := f.gatherEvidence(&s, snap), &j.historyOf(s.Name).outages
+	j.addHandshakes(s.Name, hosts)
+	o.ConnStats = j.addOutliers(s.Name, hosts, now)
+	o.Verdicts = eligibility.Evaluate(hosts, s.Proto == dpr.UDP)
+	if !f.NoRedirects {
+		outages.AwaitPrimaries(hosts, o.Verdicts, now)
+	}
+	if i := slices.IndexFunc(hosts, func(h eligibility.Host) bool { return h.Local }); i >= 0 {
+		o.LocalEligible = o.Verdicts[i].Eligible()
+	}
+	o.Exclusions, o.Constraints = listExclusions(s.Name, snap, o.Verdicts), f.applyVerdicts(snap, o.Verdicts)
+	if s.Persistence > 0 || s.Strict || len(s.Backup) > 0 {
+		o.Constraints.Persistence = s.Persistence
+		f.addCandidates(&o, hosts, outages, now)
+	}
+	return o
+}
+
+// addCandidates adds the constraints that persistence, backups and refusals need.
+func (f *Facts) addCandidates(o *Outcome, hosts []eligibility.Host, outages *eligibility.Outages, now time.Time) {
+	for i, verdict := range outages.Evaluate(hosts, o.Verdicts, now) {
+		c := tracking.Candidate{Hash: uint32(reports.HashHost(hosts[i].ID)), Usable: verdict.Usable, Awaited: verdict.ReturnsSoon}
+		switch {
+		case hosts[i].Local:
+			o.Constraints.LocalExcluded = o.Verdicts[i].NoFallback
+		case f.NoRedirects:
+			continue
+		default:
+			c.ID = hosts[i].ID
+		}
+		o.Constraints.Hosts = append(o.Constraints.Hosts, c)
+	}
+}
+
+// applyVerdicts marks the hosts of a snapshot, and returns the constraints that a snapshot cannot express.
+func (f *Facts) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict) tracking.Constraints {
+	var failing []string
+	unserved := make(map[string][]netip.Addr)
+	snap.Excluded = make(map[string]string)
+	for i := range verdicts {
+		h, v := &snap.Hosts[i], &verdicts[i]
+		h.Flags &^= lb.Unhealthy
+		h.Conns = max(h.Conns, v.MinConns)
+		if !v.Eligible() {
+			snap.Excluded[h.ID] = v.Why
+		}
+		if v.Excluded {
+			h.Flags |= lb.Unhealthy
+		}
+		for _, u := range v.Unserved {
+			unserved[h.ID] = append(unserved[h.ID], u.Frontend)
+		}
+		switch {
+		case v.Failing && h.IsLocal():
+			failing = append(failing, "")
+		case v.Failing:
+			failing = append(failing, h.ID)
+		}
+	}
+	trials := listEjectedPaths(snap, verdicts)
+	if f.NoRedirects { // not even what is refused here
+		trials = nil
+		for i := range snap.Hosts {
+			if !snap.Hosts[i].IsLocal() {
+				snap.Hosts[i].Flags |= lb.Draining
+			}
+		}
+	}
+	return tracking.Constraints{Failing: failing, UnservedFrontends: unserved, Ejected: trials}
+}
+
+// listExclusions returns the verdicts that explain to an operator why a host gets no connections.
+func listExclusions(service string, snap *lb.Snapshot, verdicts []eligibility.Verdict) (list []status.Exclusion) {
+	for i := range verdicts {
+		v := &verdicts[i]
+		parts := []eligibility.Unserved{{Cause: v.Cause}}
+		if v.Eligible() { // nobody dials an address that this host lacks
+			parts = slices.DeleteFunc(slices.Clone(v.Unserved), func(u eligibility.Unserved) bool { return u.Frontend.IsUnspecified() })
+		}
+		for _, u := range parts {
+			x := status.Exclusion{service, snap.Hosts[i].ID, u.Frontend, string(u.Reason), u.Why, u.Reason.IsFault()}
+			if !slices.Contains(list, x) { // two unreachable hosts may have had the same address
+				list = append(list, x)
+			}
+		}
+	}
+	return list
+}
+
+// listEjectedPaths returns the paths that would get connections if they were not ejected.
+func listEjectedPaths(snap *lb.Snapshot, verdicts []eligibility.Verdict) (list []tracking.Ejection) {
+	for i := range verdicts {
+		for _, u := range verdicts[i].Unserved {
+			if u.Reason == eligibility.NoHandshake && slices.Contains([]eligibility.Reason{eligibility.None, u.Reason}, verdicts[i].Reason) {
+				list = append(list, tracking.Ejection{Host: snap.Hosts[i].ID, Frontend: u.Frontend})
+			}
+		}
+	}
+	return list
+}
