@@ -59,7 +59,7 @@ func (n *router) performRequest(ctx context.Context, r cluster.Request, host *lo
 	case cluster.Sync:
 		e.Records, e.OK = n.syncWith(ctx, host, r.Addrs, held)
 		if e.OK {
-			n.fetchTemplates(ctx, host, r.Addrs)
+			n.templates.Fetch(ctx, targetOf(host), r.Addrs)
 		}
 	case cluster.QueryFlows:
 		_, e.OK = n.flows.Query(ctx, targetOf(host), flows)

@@ -19,6 +19,7 @@ import (
 	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/once"
+	"github.com/carom-dpr/carom/internal/persist"
 	"github.com/carom-dpr/carom/internal/probe"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
@@ -42,8 +43,7 @@ type router struct {
 	judge       *checks.Judge
 	usage       usage
 	prober      *probe.Prober
-	persistent  chan struct{} // signalled while a service is persistent
-	restored    atomic.Bool   // Config.TemplateFile was read
+	templates   *persist.Keeper
 
 	// events and unverified queue input for the loop, and wake is signalled with each item. Anybody may replay
 	// reports, so unverified ones have a queue of their own.
@@ -79,8 +79,9 @@ type view struct {
 	joining bool             // the node may not have heard all its peers yet
 	drain   Drain
 
-	exclusions []status.Exclusion
-	servable   []string // the TCP services whose new connections this host can serve
+	exclusions  []status.Exclusion
+	servable    []string                 // the TCP services whose new connections this host can serve
+	persistence map[string]time.Duration // of the persistent services, as the engine has it
 }
 
 // publish replaces the view with an edited copy, and tells the parts that work by themselves. The caller holds mu.
@@ -89,6 +90,7 @@ func (n *router) publish(edit func(*view)) {
 	edit(&next)
 	n.view.Store(&next)
 	n.prober.Observe(next.cluster.Peers, next.inUse)
+	n.templates.Observe(persist.State{Own: next.own, Cluster: next.cluster, Joining: next.joining, Persistence: next.persistence})
 }
 
 // newRouter returns a router that uses these devices and sockets. It starts nothing: call Run next, which
@@ -123,8 +125,6 @@ func assembleRouter(cfg Config, host Parts) (*router, error) {
 		events:     make(chan cluster.Event, maxPeers),
 		unverified: make(chan cluster.Event, cluster.MaxVerifications),
 		wake:       make(chan struct{}, 1),
-
-		persistent: make(chan struct{}, 1),
 	}
 	n.machine = n.newMachine()
 	n.current.Store(first)
@@ -161,6 +161,7 @@ func (n *router) initParts(first *setup) (err error) {
 		return err
 	}
 	n.flows = flowsync.New(n.engine, n.host.Datapath, n.host.Replies, n.channel.Call, log)
+	n.templates = persist.New(n.engine, n.flows.Connections, n.channel.Call, n.cfg.TemplateFile, log)
 	if err := n.host.Tunnel.SetKeys(n.cfg.Keys...); err != nil {
 		return fmt.Errorf("node: %w", setting.Within("Keys", err))
 	}
@@ -269,7 +270,7 @@ func (n *router) Run(ctx context.Context) error {
 	serving, stopServing := context.WithCancel(context.WithoutCancel(ctx))
 	channel.Go(func() { fail(n.channel.Run(serving)) })
 	for _, run := range append([]func(context.Context) error{
-		n.transport.Run, n.watchPeerNames, n.sampleResources, n.runLoop, n.maintainTemplates, n.monitor.Run, n.prober.Run, n.host.Datapath.Run,
+		n.transport.Run, n.watchPeerNames, n.sampleResources, n.runLoop, n.templates.Run, n.monitor.Run, n.prober.Run, n.host.Datapath.Run,
 	}, n.host.workers...) {
 		others.Go(func() { fail(run(working)) })
 	}

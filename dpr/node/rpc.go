@@ -16,12 +16,10 @@ import (
 
 // The paths of the node's own RPCs on the control channel. The parts name theirs.
 const (
-	pathIncarnation    = "/incarnation"     // which incarnation is your router, and is it pinned?
-	pathSync           = "/sync"            // which flows of these frontends do you serve, and which hosts are silent?
-	pathHoldings       = "/holdings"        // which objects do you hold?
-	pathRetire         = "/retire"          // the sender is gone for good
-	pathStoreTemplates = "/templates/store" // store copies of these persistence templates
-	pathListTemplates  = "/templates/list"  // which templates do you have for these frontends?
+	pathIncarnation = "/incarnation" // which incarnation is your router, and is it pinned?
+	pathSync        = "/sync"        // which flows of these frontends do you serve, and which hosts are silent?
+	pathHoldings    = "/holdings"    // which objects do you hold?
+	pathRetire      = "/retire"      // the sender is gone for good
 	// pathHandler is the prefix of the paths of Config.Handler.
 	pathHandler = "/program"
 )
@@ -52,12 +50,7 @@ func (n *router) handleCalls(mux *http.ServeMux) {
 		n.flows.Reconcile(ctx, targetOf(new(n.table.Member(caller, time.Now()))))
 		return none{}, nil
 	})
-	control.Handle(mux, pathListTemplates, func(_ context.Context, _ string, frontends []netip.Addr) ([]templateGroup, error) {
-		return n.listTemplates(frontends)
-	})
-	control.Handle(mux, pathStoreTemplates, func(_ context.Context, caller string, list []templateGroup) (none, error) {
-		return none{}, n.storeCopies(caller, list)
-	})
+	n.templates.HandleCalls(mux)
 	if n.cfg.Handler != nil {
 		mux.Handle("POST "+pathHandler+"/", http.StripPrefix(pathHandler, n.cfg.Handler))
 	}

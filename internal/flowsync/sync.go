@@ -26,12 +26,6 @@ type GroupKey struct {
 	State    flowstate.State `json:"state"`
 }
 
-// ServedFlows returns the flows that this host serves at frontends of peers and of its own. One listing serves all who
-// ask at the same time.
-func (s *Syncer) ServedFlows(ctx context.Context, peers, own []netip.Addr) ([]dpr.FlowRecord, error) {
-	return s.lister.ServedFlows(ctx, s.datapath, peers, own)
-}
-
 // Serve responds to a peer's sync with the flows that this host serves for the frontends. held lists the flows whose
 // packets the peer has dropped. If such a packet was the last of a handshake, the connection is still half-open here,
 // but established for its client, so the response includes it.
@@ -43,7 +37,7 @@ func (s *Syncer) Serve(ctx context.Context, frontends []netip.Addr, held Keys) (
 	if err != nil || len(frontends) == 0 {
 		return nil, err
 	}
-	flows, err := s.ServedFlows(ctx, frontends, nil)
+	flows, err := s.lister.ServedFlows(ctx, s.datapath, frontends, nil)
 	groups := make(map[GroupKey][]netip.AddrPort)
 	for _, f := range flows {
 		at := GroupKey{f.Proto, f.Frontend, f.State}

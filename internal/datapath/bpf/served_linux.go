@@ -93,7 +93,7 @@ func (dp *Datapath) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord,
 			if state, open := e.state(); open && subnet.Covered(wanted, outer.Frontend.addr()) {
 				list = append(list, dpr.FlowRecord{
 					Proto: dpr.Proto(inner.Protocol), FlowKey: outer.decode(), State: state, Idle: e.idle(now),
-					Age:   time.Duration(max(int32(now-e.Since), 0)) * tick,
+					Age:   max(time.Duration(int32(now-e.Since))*tick, time.Nanosecond), // 0 would mean unknown
 					Inner: inner.decode(),
 				})
 			}

@@ -1,0 +1,62 @@
+package persist
+
+import (
+	"encoding/json"
+	"errors"
+	"io/fs"
+	"net/netip"
+	"os"
+	"slices"
+	"time"
+)
+
+// savedTemplates are the content of the file.
+type savedTemplates struct {
+	Written time.Time       `json:"written"`
+	Groups  []templateGroup `json:"templates"`
+}
+
+// restore reads the file once this host has joined. Before that, the clients of hosts that it has yet to hear from
+// would move.
+func (k *Keeper) restore() {
+	if k.restored.Load() || k.file == "" || k.state.Load().Joining {
+		return
+	}
+	defer k.restored.Store(true)
+	var saved savedTemplates
+	text, err := os.ReadFile(k.file)
+	if err == nil {
+		err = json.Unmarshal(text, &saved)
+	}
+	switch {
+	case err == nil:
+		for i := range saved.Groups {
+			saved.Groups[i].Guessed = false // or this router's first guesses, which are newer, would stay
+		}
+		k.mergeTemplates(saved.Groups, max(time.Since(saved.Written), 0), func(netip.Addr) bool { return true })
+	case !errors.Is(err, fs.ErrNotExist):
+		k.log.Warn("cannot read to which hosts the last router has bound clients, so idle ones may move", "file", k.file, "err", err)
+	}
+}
+
+// save replaces the file, unless it has yet to be read. Without templates there is none.
+func (k *Keeper) save() {
+	if !k.restored.Load() {
+		return
+	}
+	now, file := time.Now(), k.file
+	var err error
+	if list := slices.Collect(k.engine.Templates(now)); len(list) == 0 {
+		if err = os.Remove(file); errors.Is(err, fs.ErrNotExist) {
+			err = nil
+		}
+	} else {
+		text, _ := json.Marshal(savedTemplates{now, groupTemplates(list, 0)}) // it has only plain data
+		if err = os.WriteFile(file+".new", text, 0o600); err == nil {
+			err = os.Rename(file+".new", file)
+		}
+	}
+	if err != nil && k.loggedErrors.IsNew(err.Error(), now) {
+		k.log.Warn("cannot save to which hosts clients are bound, so the next router depends on its peers for that", "err", err)
+	}
+}
