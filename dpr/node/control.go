@@ -33,8 +33,9 @@ func (c Control) Status() status.Status {
 type Machine interface {
 	// OpenParts opens what one run of the router needs. The configuration has its defaults.
 	OpenParts(Config) (Parts, error)
-	// Listen and ListenPacket open a service's socket, at all addresses of the machine.
+	// Listen opens a TCP port at all addresses of the machine. Its connections have the method IsClosed() bool.
 	Listen(port uint16) (net.Listener, error)
+	// ListenPacket opens a UDP port.
 	ListenPacket(port uint16) (net.PacketConn, error)
 }
 

@@ -72,7 +72,7 @@ func (n *Node) Call(ctx context.Context, host, path string, request, response an
 	if r == nil {
 		return why
 	}
-	return r.Call(ctx, host, path, request, response)
+	return r.Call(orBackground(ctx), host, path, request, response)
 }
 
 // Forget retires a host that will not return, as [Remove] on that host would have. Its addresses are no

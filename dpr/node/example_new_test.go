@@ -75,7 +75,7 @@ func newMemoryHost(network *dprtest.Network, name string, number byte) *memoryHo
 		ID:       name,
 		Addr:     addr,
 		Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{addr}}},
-		Peers:    []netip.AddrPort{netip.MustParseAddrPort("198.18.0.1:6082"), netip.MustParseAddrPort("198.18.0.2:6082")},
+		Peers:    []string{"198.18.0.1:6082", "198.18.0.2:6082"},
 		Keys:     []string{"00112233445566778899aabbccddeeff"}, // make your own: openssl rand -hex 32
 		Period:   100 * time.Millisecond,
 	}

@@ -17,7 +17,7 @@ func ExampleNode_Adopt() {
 	m, err := node.Start(node.Config{
 		Addr:     netip.MustParseAddr("10.0.0.1"),
 		Services: []node.Service{{Name: "http", Port: 80}, {Name: "https", Port: 443}},
-		Peers:    []netip.AddrPort{netip.MustParseAddrPort("10.0.0.2:6082")},
+		Peers:    []string{"10.0.0.2:6082"},
 		Keys:     []string{os.Getenv("CLUSTER_KEY")},
 	})
 	if err != nil {

@@ -98,7 +98,7 @@ func TestForgedTunnelPackets(t *testing.T) {
 		{"right key, no peer", right, netip.AddrPortFrom(w.evil.Addr4(), gue.Port), syn(port), dropped("unknown-peer")},
 		{"right key, no service's port", right, peer, syn(sshPort), notService},
 		{"right key, no service's protocol", right, peer,
-			dprtest.UDP(w.reports[1], b.at(port), dprtest.Options{}), notService},
+			dprtest.UDP(b.at(6082), b.at(port), dprtest.Options{}), notService},
 		{"right key, echo request", right, peer, dprtest.ICMP(w.client.Addr4(), b.addr, 8, 0, 0, dprtest.Options{}), notService},
 	} {
 		t.Run(c.name, func(t *testing.T) {

@@ -281,7 +281,7 @@ func runScript(t *testing.T, script []byte) {
 	key := "00112233445566778899aabbccddeeff"
 	n, err := node.NewRouter(node.Config{
 		ID: "host", Addr: fuzzedAddr, Period: period, Keys: []string{key}, MaxFlows: 1024, Logger: logger, NoTakeover: m.pick(2) == 0,
-		Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{fuzzedAddr}}}, Peers: []netip.AddrPort{netip.AddrPortFrom(memberAddr, 6082)},
+		Services: []node.Service{{Name: "web", Port: 80, Addrs: []netip.Addr{fuzzedAddr}}}, Peers: []string{netip.AddrPortFrom(memberAddr, 6082).String()},
 	}, node.Parts{
 		Device: quiet, Replies: quiet, Tunnel: quiet, Reports: h, Listener: hostListener,
 		Dial: func(ctx context.Context, to netip.AddrPort) (net.Conn, error) {

@@ -3,6 +3,7 @@ package node
 import (
 	"crypto/sha256"
 	"errors"
+	"fmt"
 	"net/netip"
 	"syscall"
 
@@ -24,7 +25,10 @@ func (c *Config) openTransport(table *loadinfo.Table, conn loadinfo.PacketConn) 
 			Table: table, Keys: c.keyring, Addr: netip.AddrPortFrom(c.Addr, c.ReportPort), Period: c.Period, Logger: c.Logger,
 		})
 		if err == nil && t == nil {
-			err = errors.New("node: Transport returned nil and no error: return a transport")
+			err = errors.New("it returned nil and no error: return a transport")
+		}
+		if _, namesField := errors.AsType[FieldError](err); err != nil && !namesField {
+			err = fmt.Errorf("node: %w", setting.Within("Transport", err))
 		}
 		return t, err
 	}

@@ -36,39 +36,70 @@ func (c *packetConn) Close() error {
 	return c.UDPConn.Close()
 }
 
-// Listen listens on the port of one of the TCP services, at all addresses of this host.
+// A machinePacketConn is a packetConn on a Machine.
+type machinePacketConn struct {
+	net.PacketConn
+	node *Node
+}
+
+func (c *machinePacketConn) Close() error {
+	c.node.removeSocket(c)
+	return c.PacketConn.Close()
+}
+
+// Listen listens on all ports of a TCP service, at all addresses of this host. It fails where [net.Listen] would, such
+// as on port 80 without privileges. The listener's Addr is that of Service.Port, and its connections are
+// [*net.TCPConn]s. Closing a service's last listener sends new connections to the peers.
 func (n *Node) Listen(service string) (net.Listener, error) {
-	addr, err := n.listenAddr(service, dpr.TCP)
+	s, err := n.findService(service, dpr.TCP)
 	if err != nil {
 		return nil, err
 	}
-	ln, err := net.Listen("tcp", addr)
-	if err != nil {
-		return nil, fmt.Errorf("node: service %q: %w", service, err)
+	var sockets []net.Listener
+	for _, r := range s.Ports() {
+		for port := int(r.First); port <= int(r.Last); port++ {
+			ln, err := n.machine.Listen(uint16(port))
+			if err != nil {
+				closeAll(sockets)
+				return nil, fmt.Errorf("node: service %q: %w", service, err)
+			}
+			sockets = append(sockets, ln)
+		}
 	}
-	l, err := n.Adopt(service, ln)
-	if err != nil {
-		ln.Close()
+	l := &listener{mergeListeners(sockets), n}
+	if err := n.addSocket(l, service); err != nil {
+		l.Close()
+		return nil, err
 	}
-	return l, err
+	return l, nil
 }
 
 // ListenPacket is Listen for a UDP service. The result has the methods of a [*net.UDPConn]. Closing a
 // service's last one moves its flows to the peers.
+//
+// A reply must leave from the port that its client has dialled, so a service with several ports needs a socket for
+// each: pass these to [Node.AdoptPacket].
 func (n *Node) ListenPacket(service string) (net.PacketConn, error) {
-	addr, err := n.listenAddr(service, dpr.UDP)
+	s, err := n.findService(service, dpr.UDP)
 	if err != nil {
 		return nil, err
 	}
-	conn, err := net.ListenPacket("udp", addr)
+	if s.PortEnd > s.Port || len(s.MorePorts) > 0 {
+		return nil, fmt.Errorf("node: service %q has several ports: open a socket for each, and pass it to AdoptPacket", service)
+	}
+	conn, err := n.machine.ListenPacket(s.Port)
 	if err != nil {
 		return nil, fmt.Errorf("node: service %q: %w", service, err)
 	}
-	c, err := n.AdoptPacket(service, conn)
-	if err != nil {
-		conn.Close()
+	var c net.PacketConn = &machinePacketConn{conn, n}
+	if udp, ok := conn.(*net.UDPConn); ok {
+		c = &packetConn{udp, n}
 	}
-	return c, err
+	if err := n.addSocket(c, service); err != nil {
+		c.Close()
+		return nil, err
+	}
+	return c, nil
 }
 
 // Adopt is Listen for a [*net.TCPListener] that the caller made or inherited, on a port of the service. Accept
@@ -77,12 +108,12 @@ func (n *Node) ListenPacket(service string) (net.PacketConn, error) {
 // A shared socket must stay non-blocking, or closing its listeners hangs. Note that os/exec makes the result
 // of TCPListener.File blocking, for all processes that have the socket.
 func (n *Node) Adopt(service string, ln net.Listener) (net.Listener, error) {
-	tcp, ok := ln.(*net.TCPListener)
-	if !ok {
-		return nil, fmt.Errorf("node: service %q: the listener is a %T: adopt the *net.TCPListener, and wrap the result", service, ln)
+	tcp, _ := ln.(*net.TCPListener)
+	if tcp == nil {
+		return nil, fmt.Errorf("node: service %q: the listener is nil or wrapped (%T): adopt the *net.TCPListener, and wrap the result", service, ln)
 	}
 	l := &listener{Listener: tcp, node: n}
-	if err := n.addSocket(l, service, dpr.TCP, tcp.Addr().(*net.TCPAddr).Port); err != nil {
+	if err := n.adoptSocket(l, service, dpr.TCP, tcp.Addr().(*net.TCPAddr).Port); err != nil {
 		return nil, err
 	}
 	return l, nil
@@ -90,12 +121,12 @@ func (n *Node) Adopt(service string, ln net.Listener) (net.Listener, error) {
 
 // AdoptPacket is Adopt for a [*net.UDPConn].
 func (n *Node) AdoptPacket(service string, conn net.PacketConn) (net.PacketConn, error) {
-	udp, ok := conn.(*net.UDPConn)
-	if !ok {
-		return nil, fmt.Errorf("node: service %q: the connection is a %T: adopt the *net.UDPConn, and wrap the result", service, conn)
+	udp, _ := conn.(*net.UDPConn)
+	if udp == nil || udp.LocalAddr() == nil {
+		return nil, fmt.Errorf("node: service %q: the connection is nil or wrapped (%T): adopt the *net.UDPConn, and wrap the result", service, conn)
 	}
 	c := &packetConn{UDPConn: udp, node: n}
-	if err := n.addSocket(c, service, dpr.UDP, udp.LocalAddr().(*net.UDPAddr).Port); err != nil {
+	if err := n.adoptSocket(c, service, dpr.UDP, udp.LocalAddr().(*net.UDPAddr).Port); err != nil {
 		return nil, err
 	}
 	return c, nil
@@ -110,32 +141,25 @@ func (n *Node) findService(name string, proto dpr.Proto) (*Service, error) {
 	}
 	s := &cfg.Services[i]
 	if s.Proto != proto {
-		return nil, fmt.Errorf("node: service %q is %v: use Node.Listen or Adopt for TCP, and ListenPacket or AdoptPacket for UDP", name, s.Proto)
+		return nil, fmt.Errorf("node: service %q is %v: use Listen or Adopt for TCP, and ListenPacket or AdoptPacket for UDP", name, s.Proto)
 	}
 	return s, nil
 }
 
-// listenAddr returns the address at which to listen for a service.
-func (n *Node) listenAddr(name string, proto dpr.Proto) (string, error) {
-	s, err := n.findService(name, proto)
-	if err != nil {
-		return "", err
-	}
-	if s.PortEnd > s.Port || len(s.MorePorts) > 0 {
-		return "", fmt.Errorf("node: service %q has several ports: open a socket for each, and pass it to Node.Adopt or AdoptPacket", name)
-	}
-	return fmt.Sprintf(":%d", s.Port), nil
-}
-
-// addSocket records an open socket of a service.
-func (n *Node) addSocket(socket io.Closer, name string, proto dpr.Proto, port int) error {
+// adoptSocket is addSocket for a socket that may not fit the service.
+func (n *Node) adoptSocket(socket io.Closer, name string, proto dpr.Proto, port int) error {
 	s, err := n.findService(name, proto)
 	if err != nil {
 		return err
 	}
-	if !s.hasPort(uint16(port)) {
+	if s.Port != 0 && !s.hasPort(uint16(port)) {
 		return fmt.Errorf("node: service %q does not have the socket's port %d: correct its Port", name, port)
 	}
+	return n.addSocket(socket, name)
+}
+
+// addSocket records an open socket of a service.
+func (n *Node) addSocket(socket io.Closer, name string) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.leaving.Err() != nil {

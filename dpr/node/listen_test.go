@@ -64,9 +64,9 @@ func TestListenWithoutARouter(t *testing.T) {
 	var log logBuffer
 	port := freePort(t)
 	m, err := node.Start(node.Config{
-		Addr:     netip.MustParseAddr("198.18.0.1"), // not an address of this machine
+		Addr:     netip.MustParseAddr("127.0.0.1"),
 		Services: []node.Service{{Name: "web", Port: port, PortEnd: port}},
-		Peers:    []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:0")},
+		Peers:    []string{"198.18.0.2"},
 		Keys:     []string{"00112233445566778899aabbccddeeff"},
 		NoPin:    true,
 		Logger:   slog.New(slog.NewTextHandler(&log, nil)),
@@ -106,12 +106,10 @@ func TestListenRefuses(t *testing.T) {
 	defer busy.Close()
 	for want, service := range map[string]node.Service{
 		"address already in use": {Port: busy.Addr().(*net.TCPAddr).AddrPort().Port()},
-		"several ports":          {Port: 7000, PortEnd: 7001},
 		"ListenPacket":           {Port: 7000, Proto: dpr.UDP},
-		"Port":                   {},
 	} {
 		cfg, _ := singleNodeParts()
-		service.Name = "web"
+		cfg.Addr, cfg.Logger, service.Name = netip.MustParseAddr("127.0.0.1"), slog.New(slog.DiscardHandler), "web"
 		cfg.Services = []node.Service{service}
 		n, err := node.Start(cfg)
 		if err == nil {
@@ -129,6 +127,7 @@ func TestAdoptRefuses(t *testing.T) {
 	defer ln.Close()
 	cfg, _ := singleNodeParts()
 	cfg.Services, cfg.Logger = []node.Service{{Name: "web", Port: 1}}, slog.New(slog.DiscardHandler)
+	cfg.Addr = netip.MustParseAddr("127.0.0.1")
 	m, err := node.Start(cfg)
 	require.NoError(t, err)
 	_, err = m.Adopt("web", ln)

@@ -13,16 +13,18 @@ type machine interface {
 }
 
 // thisMachine is the operating system.
-type thisMachine struct{}
+type thisMachine struct {
+	host string // the address at which it listens; empty for all
+}
 
 func (thisMachine) openRouter(cfg Config) (*router, error) { return openRouter(cfg) }
 
-func (thisMachine) Listen(port uint16) (net.Listener, error) {
-	return net.Listen("tcp", fmt.Sprintf(":%d", port))
+func (m thisMachine) Listen(port uint16) (net.Listener, error) {
+	return net.Listen("tcp", net.JoinHostPort(m.host, fmt.Sprint(port)))
 }
 
-func (thisMachine) ListenPacket(port uint16) (net.PacketConn, error) {
-	return net.ListenPacket("udp", fmt.Sprintf(":%d", port))
+func (m thisMachine) ListenPacket(port uint16) (net.PacketConn, error) {
+	return net.ListenPacket("udp", net.JoinHostPort(m.host, fmt.Sprint(port)))
 }
 
 // An otherMachine runs routers on the parts that a Machine opens.

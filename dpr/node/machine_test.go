@@ -193,7 +193,7 @@ func (m *machine) config() node.Config {
 		Logger:   slog.New(slog.NewTextHandler(&m.log, nil)).With("on", m.name()),
 	}
 	for _, o := range m.machines {
-		c.Peers = append(c.Peers, netip.AddrPortFrom(o.addr, loadinfo.DefaultPort))
+		c.Peers = append(c.Peers, netip.AddrPortFrom(o.addr, loadinfo.DefaultPort).String())
 	}
 	if m.configure != nil {
 		m.configure(m, &c)

@@ -27,7 +27,7 @@ func TestManyPeers(t *testing.T) {
 	caller := netip.MustParseAddrPort("192.0.2.2:6080")
 	n, err := newRouter(Config{
 		ID: "a", Addr: netip.MustParseAddr("198.18.0.1"), Services: []Service{{Name: "web", Port: 80}},
-		Peers: []netip.AddrPort{caller}, Keys: smallConfig().Keys, Logger: slog.New(slog.DiscardHandler),
+		Peers: []string{caller.String()}, Keys: smallConfig().Keys, Logger: slog.New(slog.DiscardHandler),
 	}, Parts{
 		system: systemOf(datapathtest.Idle{}), Device: struct{ dpr.Device }{}, Replies: struct{ dpr.Device }{}, Tunnel: stubTunnel{}, Reports: new(net.UDPConn),
 		Listener: new(net.TCPListener), Dial: func(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed },

@@ -163,7 +163,7 @@ func TestListenersCloseSeparately(t *testing.T) {
 	})
 }
 
-// A program gets the router when the one before it ends, and keeps serving when its own fails.
+// A program gets the router when the one before it ends, and keeps serving while its own fails and starts again.
 func TestMemberOutlivesRouters(t *testing.T) {
 	skip.Long(t, "it starts routers for a special case")
 	eachMemberDatapath(t, func(t *testing.T, datapath node.Datapath) {
@@ -186,8 +186,13 @@ func TestMemberOutlivesRouters(t *testing.T) {
 		require.Nil(t, m.Router())
 		require.Equal(t, 1, strings.Count(log.String(), "starts its own when the other one ends"), log.String())
 
+		cfg.Services = append(cfg.Services, node.Service{Name: "later", Port: port + 1})
+		require.NoError(t, m.Reconfigure(cfg))
+		m.Drain(node.StopRedirecting)
 		require.NoError(t, first.Close())
-		require.NoError(t, m.WaitReady(withTimeout(t, limit)))
+		eventually(t, "the router starts", func() bool { return m.Status().Alone == nil })
+		require.Contains(t, m.Router().Status().Services, "later")
+		require.True(t, m.Router().Status().Drain.NoRedirects)
 
 		if cfg.TUN != nil {
 			require.NoError(t, cfg.TUN.Close())
@@ -195,9 +200,10 @@ func TestMemberOutlivesRouters(t *testing.T) {
 			require.NoError(t, a.Netlink().LinkDel(callOn(t, a, func() (netlink.Link, error) { return netlink.LinkByName(bpf.TUNName) })))
 		}
 		eventually(t, "the router ends", func() bool { return strings.Contains(log.String(), "this host serves all its own clients") })
-		require.Nil(t, m.Router(), "a failed node would still report that it is up")
-		require.ErrorContains(t, m.WaitReady(t.Context()), "restart the program")
-		require.Equal(t, 1, strings.Count(log.String(), "restart the program"), log.String())
+		require.Equal(t, "a", mustDialOnce(t, w, a.at(port)))
+		eventually(t, "the router starts again", func() bool { return m.Status().Alone == nil })
+		require.Equal(t, 1, strings.Count(log.String(), "the router has failed"), log.String())
+		require.NoError(t, m.Reconfigure(cfg), "the TUN is gone, but has not changed")
 		require.Equal(t, "a", mustDialOnce(t, w, a.at(port)))
 		require.NoError(t, m.Shutdown(withTimeout(t, limit)))
 	})

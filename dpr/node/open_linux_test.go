@@ -144,10 +144,10 @@ func TestRetiringHostNotifiesReachablePeers(t *testing.T) {
 	require.ErrorIs(t, cfg.notifyPeers(away), syscall.EADDRINUSE, "a node is still running")
 	cfg.ID, cfg.Addr = "", at.Addr().Prev()
 	require.ErrorContains(t, cfg.notifyPeers(away), "ID is empty")
-	cfg.ID, cfg.Peers = "a", addrPorts("127.0.60.1:9", "255.255.255.255:9")
+	cfg.ID, cfg.Peers = "a", []string{"127.0.60.1:9", "255.255.255.255:9"}
 	require.ErrorIs(t, cfg.notifyPeers(nil), errNoReports, "there may be peers that it does not list")
 	require.ErrorContains(t, cfg.notifyPeers(away), "away")
-	cfg.Peers = append(cfg.Peers, at)
+	cfg.Peers = append(cfg.Peers, at.String())
 	require.NoError(t, cfg.notifyPeers(away), "one is enough, and its ID need not be known")
 	require.Equal(t, "a"+pathRetire, <-called)
 	require.NoError(t, <-ended)

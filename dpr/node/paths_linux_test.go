@@ -399,7 +399,7 @@ func TestPeerMoves(t *testing.T) {
 	t.Parallel()
 	w := newRoutedWorld(t, false, nil)
 	a, b, there := w.hosts["a"], w.hosts["b"], addrsOn(far, 2)
-	w.reports = append(w.reports, netip.AddrPortFrom(there[0].Addr(), 6082))
+	w.reports = append(w.reports, there[0].Addr().String())
 	w.startRedirecting(t, dpr.L2)
 	c := servedBy(t, w.client, a.at(port), "b")
 	b.stop()

@@ -54,7 +54,7 @@ func TestPortIsTaken(t *testing.T) {
 			require.Nil(t, m.Router())
 
 			require.NoError(t, taken.Close())
-			require.NoError(t, m.WaitReady(withTimeout(t, limit)))
+			eventually(t, "the router starts", func() bool { return m.Status().Alone == nil })
 			require.NoError(t, alone.echo())
 			require.Equal(t, "a", mustDialOnce(t, w, a.at(port)))
 			require.Equal(t, 1, strings.Count(log.String(), tt.named), log.String())

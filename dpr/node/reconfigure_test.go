@@ -82,7 +82,7 @@ func newTestNode(t *testing.T, network *dprtest.Network, name string, number, ho
 		AliasPrefixes: []netip.Prefix{netip.MustParsePrefix("198.18.0.0/16")},
 	}
 	for n := range hosts {
-		c.cfg.Peers = append(c.cfg.Peers, netip.AddrPortFrom(netip.AddrFrom4([4]byte{198, 18, 0, n + 1}), 6082))
+		c.cfg.Peers = append(c.cfg.Peers, netip.AddrPortFrom(netip.AddrFrom4([4]byte{198, 18, 0, n + 1}), 6082).String())
 	}
 	c.memoryHost = &memoryHost{stack: stack}
 	uplink, err := gue.Open(gue.Config{Addr: netip.AddrPortFrom(c.addrs[0], gue.Port), Conn: tunnel, Keys: c.cfg.Keys})
@@ -287,7 +287,7 @@ func TestReconfigureKeepsConnections(t *testing.T) {
 		"weight of a service": {func(c *testNode) { c.cfg.Services[0].Weight = new(7) }, false},
 		"timeouts":            {func(c *testNode) { c.cfg.Timeouts.Established = time.Hour }, false},
 		"reports": {func(c *testNode) {
-			c.cfg.Peers = []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:6082"), netip.MustParseAddrPort("198.18.0.1:6082")}
+			c.cfg.Peers = []string{"198.18.0.2:6082", "198.18.0.1:6082"}
 		}, false},
 		"a key comes":   {func(c *testNode) { c.cfg.Keys = append(c.cfg.Keys, strings.Repeat("02", 16)) }, false},
 		"alias allowed": {func(c *testNode) { c.cfg.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("198.18.0.0/16")} }, false},
@@ -341,7 +341,7 @@ func TestReconfigureRefuses(t *testing.T) {
 			"Pin cannot change from /sys/fs/bpf/carom to /x": func(c *node.Config) { c.Pin = "/x" },
 			"MaxFlows cannot change from 4096 to 9":          func(c *node.Config) { c.MaxFlows = 9 },
 			"Cluster cannot change":                          func(c *node.Config) { c.Cluster = "blue" },
-			"Peers is empty":                                 func(c *node.Config) { c.Peers = nil },
+			"Peers[0]":                                       func(c *node.Config) { c.Peers = []string{""} },
 			"every cluster needs a key":                      func(c *node.Config) { c.Keys = nil },
 			"another first key in one step":                  func(c *node.Config) { c.Keys = []string{key2} },
 			"add the new key after the old one":              func(c *node.Config) { c.Keys = []string{key2, c.Keys[0]} },

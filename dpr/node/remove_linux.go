@@ -35,8 +35,9 @@ var ErrNoPeerNotified = errors.New("node: no other host has been told that this 
 // Config.Peers and those that the last node has recorded in Config.Pin. A peer that is notified passes the news on.
 // That takes a few seconds, and up to 40 if peers do not respond.
 //
-// Remove needs the privileges of [Open], and fails while a node is running.
+// Remove needs the privileges of a router, and fails while a node is running.
 func Remove(cfg Config) error {
+	cfg.RequireRouter = true
 	cfg, err := cfg.withDefaults()
 	if err != nil {
 		return err

@@ -82,6 +82,8 @@ type view struct {
 	exclusions  []status.Exclusion
 	servable    []string                 // the TCP services whose new connections this host can serve
 	persistence map[string]time.Duration // of the persistent services, as the engine has it
+
+	hasUsablePeer bool // a peer may get new connections of some service
 }
 
 // publish replaces the view with an edited copy, and tells the parts that work by themselves. The caller holds mu.

@@ -91,7 +91,10 @@ func TestReportsAreForOthers(t *testing.T) {
 		"[10.0.0.1:6082]":                 {own},
 		"[10.0.0.255:6082 10.0.0.2:6082]": {netip.MustParseAddrPort("10.0.0.255:6082"), peer},
 	} {
-		c := Config{Addr: own.Addr(), ReportPort: own.Port(), Peers: report}
+		c := Config{Addr: own.Addr(), ReportPort: own.Port()}
+		for _, to := range report {
+			c.Peers = append(c.Peers, to.String())
+		}
 		require.Equal(t, want, fmt.Sprint(c.reportTargets()))
 	}
 }

@@ -62,7 +62,7 @@ func singleNodeParts() (node.Config, node.Parts) {
 			ID:       "a",
 			Addr:     netip.MustParseAddr("198.18.0.1"),
 			Services: []node.Service{{Name: "web", Port: 80}},
-			Peers:    []netip.AddrPort{netip.MustParseAddrPort("198.18.0.2:6082")},
+			Peers:    []string{"198.18.0.2:6082"},
 			Keys:     []string{"00112233445566778899aabbccddeeff"},
 			Period:   shortPeriod,
 		}, node.Parts{

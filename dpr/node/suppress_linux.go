@@ -18,6 +18,7 @@ import (
 // the kernel, so it needs [BPF], and Config.NoPin must not be set. It needs the same privileges and returns the
 // same errors as [Check], and fails while a node is running.
 func SuppressResets(cfg Config, limit time.Duration) error {
+	cfg.RequireRouter = true
 	cfg, err := cfg.withValidDefaults()
 	if err != nil {
 		return err

@@ -99,7 +99,7 @@ func TestAddressReplaced(t *testing.T) {
 	require.NoError(t, c.echo())
 
 	a.stop()
-	a.addr, w.reports = next, append(w.reports, netip.AddrPortFrom(next, 6082))
+	a.addr, w.reports = next, append(w.reports, next.String())
 	unprobed := func(h *host) node.Config {
 		cfg := h.role("").config()
 		cfg.NoPathCheck = true

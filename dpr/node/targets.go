@@ -9,19 +9,34 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/frontends"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/resolve"
 )
 
 const (
-	// resolveInterval is the time between two lookups of Config.PeerNames.
+	// resolveInterval is the time between two lookups of the names in Config.Peers.
 	resolveInterval = 15 * time.Second
 	// resolveTimeout limits a lookup that a start or a reload waits for.
 	resolveTimeout = 2 * time.Second
 )
 
-// listedPeers returns Peers, and the addresses of PeerNames that a peer can have.
-func (c *Config) listedPeers() []netip.AddrPort {
-	list := slices.Clip(c.Peers)
-	for _, name := range c.PeerNames {
+// peerNames returns the names in Peers.
+func (c *Config) peerNames() (names []string) {
+	for _, peer := range c.Peers {
+		if _, name, _ := resolve.ParsePeer(peer, c.ReportPort); name != "" {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
+// listedPeers returns the addresses in Peers, and those of its names that a peer can have.
+func (c *Config) listedPeers() (list []netip.AddrPort) {
+	for _, peer := range c.Peers {
+		addr, name, _ := resolve.ParsePeer(peer, c.ReportPort) // it was validated
+		if name == "" {
+			list = append(list, addr)
+			continue
+		}
 		for _, a := range c.resolver.Addrs(name) {
 			// A host's own name often leads to a loopback address.
 			if to := netip.AddrPortFrom(a, c.ReportPort); frontends.IsUnicast(a) && !a.IsLoopback() && !slices.Contains(list, to) {
@@ -36,7 +51,7 @@ func (c *Config) listedPeers() []netip.AddrPort {
 // is not woken by its own reports, unless there is no other.
 func (c *Config) reportTargets() []netip.AddrPort {
 	own := netip.AddrPortFrom(c.Addr.Unmap(), c.ReportPort)
-	others := slices.DeleteFunc(slices.Clone(c.listedPeers()), func(a netip.AddrPort) bool {
+	others := slices.DeleteFunc(c.listedPeers(), func(a netip.AddrPort) bool {
 		return netip.AddrPortFrom(a.Addr().Unmap(), a.Port()) == own
 	})
 	if len(others) == 0 {
@@ -45,7 +60,7 @@ func (c *Config) reportTargets() []netip.AddrPort {
 	return others
 }
 
-// resolvePeerNames looks up PeerNames, for at most limit.
+// resolvePeerNames looks up the names in Peers, for at most limit.
 func (c *Config) resolvePeerNames(ctx context.Context, limit time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
@@ -53,16 +68,16 @@ func (c *Config) resolvePeerNames(ctx context.Context, limit time.Duration) {
 	if c.Addr.Unmap().Is4() {
 		family = "ip4"
 	}
-	c.resolver.Refresh(ctx, family, c.PeerNames, c.Logger)
+	c.resolver.Refresh(ctx, family, c.peerNames(), c.Logger)
 }
 
-// watchPeerNames sends reports to wherever PeerNames lead, until ctx is done.
+// watchPeerNames sends reports to wherever the names in Peers lead, until ctx is done.
 func (n *router) watchPeerNames(ctx context.Context) (err error) {
 	for ; ctx.Err() == nil && err == nil; cadence.Sleep(ctx, resolveInterval) {
 		n.current.Load().resolvePeerNames(ctx, resolveInterval)
 		n.mu.Lock()
 		s := n.current.Load()
-		s.resolver.Retain(s.PeerNames)
+		s.resolver.Retain(s.peerNames())
 		err = n.setTargets(s)
 		n.mu.Unlock()
 	}

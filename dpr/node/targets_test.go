@@ -24,7 +24,7 @@ func TestPeerNames(t *testing.T) {
 			return nil, errors.New("no such host")
 		}
 		cfg := n.cfg
-		cfg.Peers, cfg.PeerNames = nil, []string{"www.example.org"}
+		cfg.Peers = []string{"www.example.org"}
 		require.NoError(t, n.Reconfigure(cfg), "a name need not resolve yet")
 		require.Equal(t, ips("192.0.2.1"), n.Status().Targets)
 		runUntilEnd(t, n.watchPeerNames)

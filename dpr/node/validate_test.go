@@ -29,7 +29,7 @@ func addrPorts(list ...string) (addrs []netip.AddrPort) {
 }
 
 func smallConfig() Config {
-	return Config{ID: "a", Addr: ips("192.0.2.1")[0], Services: []Service{{Name: "web", Port: 80}}, Peers: addrPorts("192.0.2.2:0"), NoPin: true,
+	return Config{ID: "a", Addr: ips("192.0.2.1")[0], Services: []Service{{Name: "web", Port: 80}}, Peers: []string{"192.0.2.2"}, NoPin: true, RequireRouter: true,
 		Keys: []string{"00112233445566778899aabbccddeeff"}}
 }
 
@@ -53,16 +53,15 @@ func letters(n int) string { return strings.Repeat("x", n) }
 func TestLimitsOfAHost(t *testing.T) {
 	requireRange(t, "ID", func(c *Config, s string) { c.ID = s }, []string{letters(64)}, letters(65), "\xff", "a\n", "\x1b[2J", "\u009b", "a\u202e")
 	addr := func(c *Config, a netip.Addr) { c.Addr = a }
-	requireRange(t, "Addr is missing", addr, nil, netip.Addr{})
 	requireRange(t, "node: Addr", addr, ips("169.254.0.1", "2001:db8::1"),
 		ips("127.0.0.1", "::ffff:0.0.0.0", "224.0.0.1", "fe80::1", "2001:db8::1%eth0")...)
 	requireRange(t, "Weight", func(c *Config, n int) { c.Weight = new(n) }, []int{0, 65535}, -1, 65536)
 	requireRange(t, "Period", func(c *Config, d time.Duration) { c.Period = d }, []time.Duration{minPeriod, maxPeriod}, minPeriod-1, maxPeriod+1)
 	requireRange(t, "tunnel_port", func(c *Config, p uint16) { c.TunnelPort = p }, []uint16{79, 81, 65535}, 80)
 	requireRange(t, "TunnelPort", func(c *Config, p uint16) { c.TunnelPort = p }, nil, defaultReportPort)
-	requireRange(t, "Peers[0]", func(c *Config, to netip.AddrPort) { c.Peers[0] = to }, addrPorts("255.255.255.255:1"),
-		append(addrPorts("0.0.0.0:1", "224.0.0.1:1", "[2001:db8::2]:1"), netip.AddrPort{})...)
-	requireRange(t, "Peers[0]", func(c *Config, a netip.Addr) { addr(c, a); c.Peers = addrPorts("[2001:db8::2]:1") }, ips("2001:db8::1"))
+	requireRange(t, "Peers[0]", func(c *Config, to string) { c.Peers[0] = to }, []string{"255.255.255.255:1", "a.example", "a.example:6082"},
+		"0.0.0.0:1", "224.0.0.1:1", "[2001:db8::2]:1", "2001:db8::2", "", "192.0.2.300", "192.0.2.2:0", "a.example:65536", "http://a.example")
+	requireRange(t, "Peers[0]", func(c *Config, a netip.Addr) { addr(c, a); c.Peers = []string{"[2001:db8::2]:1"} }, ips("2001:db8::1"))
 	requireRange(t, "AliasPrefixes[0]", func(c *Config, bits int) { c.AliasPrefixes = []netip.Prefix{netip.PrefixFrom(c.Addr, bits)} }, []int{32}, 33)
 	requireRange(t, `Interface "`, func(c *Config, s string) { c.Interface = s }, []string{letters(15)}, letters(16), "a/b", "a b")
 	requireRange(t, "Interfaces[1]", func(c *Config, s string) { c.Interfaces = []string{"eth0", s} }, []string{"eth1"}, "", "a/b", "eth0")
@@ -131,7 +130,7 @@ func TestConfigIsCopied(t *testing.T) {
 	cfg, err := given.withDefaults()
 	require.NoError(t, err)
 	clear(given.Peers)
-	require.EqualValues(t, defaultReportPort, cfg.Peers[0].Port())
+	require.Equal(t, addrPorts("192.0.2.2:6082"), cfg.listedPeers())
 	require.Equal(t, []string{"eth0"}, cfg.Interfaces)
 	require.NotNil(t, cfg.Logger)
 

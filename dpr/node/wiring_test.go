@@ -219,7 +219,7 @@ func TestErrorsOfPartsArePassedOn(t *testing.T) {
 		for want, spoil := range map[string]func(*setup){
 			"appears twice": func(s *setup) { s.Services = slices.Repeat(s.Services, 2) },
 			"Timeouts":      func(s *setup) { s.Timeouts.Closing = -1 },
-			"to send to":    func(s *setup) { s.Peers = addrPorts("192.0.2.2:0") },
+			"to send to":    func(s *setup) { s.Peers = []string{"192.0.2.2:0"} },
 		} {
 			next := &setup{Config: n.cfg}
 			spoil(next)

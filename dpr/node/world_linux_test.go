@@ -68,7 +68,7 @@ type world struct {
 	client, evil *lab.Host
 	routers      [2]*lab.Host // only in a routed world
 	hosts        map[string]*host
-	reports      []netip.AddrPort
+	reports      []string
 	userspace    string // the one-letter names of the hosts whose datapath is in user space; the others have BPF
 }
 
@@ -144,14 +144,14 @@ func (w *world) addHost(h *lab.Host, v6 bool) {
 		addr = h.Addr6()
 	}
 	w.hosts[h.Name()] = &host{Host: h, w: w, addr: addr}
-	w.reports = append(w.reports, netip.AddrPortFrom(addr, 6082))
+	w.reports = append(w.reports, addr.String())
 }
 
 // role is the configuration of a node, in a form that a child process can be given.
 type role struct {
 	ID     string
 	Addr   netip.Addr
-	Report []netip.AddrPort
+	Report []string
 	// SendTo is the host that gets all new connections; without it they stay.
 	SendTo   string
 	Level    slog.Level // the log level

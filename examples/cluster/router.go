@@ -46,15 +46,17 @@ func (r *routerRole) config() (node.Config, error) {
 		ID:       r.ID,
 		Addr:     r.Addr,
 		Services: []node.Service{{Name: serviceName, Port: servicePort, Addrs: []netip.Addr{r.Addr}, Policy: policy}},
-		Peers:    r.Peers,
+		Peers:    r.peers(),
 		Keys:     []string{r.Key},
 		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
 	}, err
 }
 
 // seeds returns the hosts through which gossip finds the others: the first two.
-func (r *routerRole) seeds() (list []string) {
-	for _, p := range r.Peers[:min(2, len(r.Peers))] {
+func (r *routerRole) seeds() []string { return r.peers()[:min(2, len(r.Peers))] }
+
+func (r *routerRole) peers() (list []string) {
+	for _, p := range r.Peers {
 		list = append(list, p.String())
 	}
 	return list

@@ -49,7 +49,7 @@ type controller struct {
 
 // A routing is the part of the configuration that follows the API.
 type routing struct {
-	peers    []netip.AddrPort
+	peers    []string
 	services []routedService
 }
 
@@ -225,17 +225,17 @@ func (c *controller) validate(services []routedService) error {
 	return c.configure(routing{c.listPeers(plan{}), services}).Validate()
 }
 
-// listPeers returns where reports go. This node is always listed, since the list must not be empty.
-func (c *controller) listPeers(p plan) []netip.AddrPort {
-	peers := map[netip.AddrPort]bool{netip.AddrPortFrom(c.base.Addr, 0): true}
+// listPeers returns where reports go. This node is always listed, since an empty list would mean broadcasts.
+func (c *controller) listPeers(p plan) []string {
+	peers := map[string]bool{c.base.Addr.String(): true}
 	for _, n := range p.peers {
 		for _, a := range addrsOf(n) {
 			if a.Is4() == c.base.Addr.Is4() && a.IsGlobalUnicast() {
-				peers[netip.AddrPortFrom(a, 0)] = true
+				peers[a.String()] = true
 			}
 		}
 	}
-	return slices.SortedFunc(maps.Keys(peers), netip.AddrPort.Compare)
+	return slices.Sorted(maps.Keys(peers))
 }
 
 func (c *controller) configure(r routing) node.Config {

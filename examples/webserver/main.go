@@ -30,9 +30,8 @@ func main() {
 	}
 	flag.TextVar(&cfg.Addr, "addr", netip.Addr{}, "this host's address, for clients and peers")
 	flag.Func("peer", "a peer's address, once for each", func(s string) error {
-		peer, err := netip.ParseAddr(s)
-		cfg.Peers = append(cfg.Peers, netip.AddrPortFrom(peer, 0))
-		return err
+		cfg.Peers = append(cfg.Peers, s)
+		return nil
 	})
 	flag.Parse()
 

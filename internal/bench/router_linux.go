@@ -61,9 +61,11 @@ func (r *routerRole) config() (node.Config, error) {
 			{Name: "tcp", Port: httpPort, PortEnd: bulkPort, Addrs: r.Frontends, Policy: policy},
 			{Name: "udp", Proto: dpr.UDP, Port: udpPort, Addrs: r.Frontends, Policy: policy},
 		},
-		Peers:  r.Peers,
 		Keys:   []string{clusterKey},
 		Logger: slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
+	}
+	for _, p := range r.Peers {
+		cfg.Peers = append(cfg.Peers, p.String())
 	}
 	cfg.Pin, cfg.NoPin = r.Pin, r.Pin == ""
 	if r.ClockOffset != 0 {

@@ -26,7 +26,7 @@ func (c *scriptedController) Start(_ context.Context, base node.Config) (node.Co
 	c.cfg = base
 	c.cfg.Keys = testKeys
 	c.cfg.ID, c.cfg.Addr = "steered", netip.MustParseAddr("192.0.2.11")
-	c.cfg.Peers = []netip.AddrPort{netip.MustParseAddrPort("192.0.2.12:0")}
+	c.cfg.Peers = []string{"192.0.2.12"}
 	return c.cfg, nil
 }
 

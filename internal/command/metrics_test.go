@@ -140,7 +140,7 @@ func withNode(t *testing.T, test func(s *testNode), takeover ...netip.Prefix) {
 		addrs := []netip.Addr{ownAddr, ownAddr6}
 		s.cfg = node.Config{
 			ID: "a", Addr: ownAddr, Period: testPeriod, MaxFlows: testFlows,
-			Peers: []netip.AddrPort{peerReports}, AliasPrefixes: takeover, NoTakeover: len(takeover) == 0, Keys: testKeys,
+			Peers: []string{peerReports.String()}, AliasPrefixes: takeover, NoTakeover: len(takeover) == 0, Keys: testKeys,
 			Services: []node.Service{
 				{Name: "web", Port: 80, Addrs: addrs, Policy: recordingPolicy{switchable{s.do}, "web", new(choiceLog), s.metrics.decisions}},
 				{Name: "game", Proto: dpr.UDP, Port: 27015, Addrs: addrs, Policy: policies.Stay{}},
@@ -357,7 +357,7 @@ var causes = []cause{
 	}},
 	{"carom_reports_received_total foreign", func(s *testNode) {
 		cfg := s.cfg
-		cfg.Peers = []netip.AddrPort{netip.MustParseAddrPort("192.0.2.255:6082")}
+		cfg.Peers = []string{"192.0.2.255:6082"}
 		require.NoError(s.t, s.node.Reconfigure(cfg))
 		s.receiveReport(changed(encode(s.t, peerReport("b", 9), testKeyring), 1, 99))
 		require.NoError(s.t, s.node.Reconfigure(s.cfg))

@@ -2,17 +2,14 @@ package command
 
 import (
 	"errors"
+	"fmt"
 	"net"
 	"net/netip"
-	"slices"
 	"strconv"
-
-	"go.yaml.in/yaml/v3"
 
 	"github.com/carom-dpr/carom/internal/gossip"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/resolve"
 	"github.com/carom-dpr/carom/internal/setting"
 )
 
@@ -38,30 +35,19 @@ func (s *settings) readPeers(top *section) {
 		s.Transport = s.newGossip
 		return
 	}
-	top.list("peers", func(n *yaml.Node, path string) {
-		top.doc.scalar(n, path, func(text string) error { return s.addPeer(text, path) })
-	})
-	if len(s.Peers)+len(s.PeerNames) == 0 && s.Addr.Is4() {
-		s.Peers = []netip.AddrPort{netip.AddrPortFrom(resolve.BroadcastOf(s.Addr), s.reportPort())}
-	}
+	readList(top, "peers", &s.Peers, s.parsePeer)
 }
 
-// addPeer adds a destination of reports, which is at path in the file. The port is optional, since it is the same
-// on all hosts.
-func (s *settings) addPeer(text, path string) error {
-	a, name, err := resolve.ParsePeer(text, s.reportPort())
+// parsePeer removes the port from a destination of reports, since that is the same on all hosts.
+func (s *settings) parsePeer(text string) (string, error) {
+	host, port, err := net.SplitHostPort(text)
 	switch {
 	case err != nil:
-		return err
-	case slices.Contains(s.Peers, a) || slices.Contains(s.PeerNames, name):
-		return errors.New("it appears twice: remove one")
-	case name != "":
-		s.PeerNames = append(s.PeerNames, name)
-	default:
-		s.doc.origins[setting.Item("peers", len(s.Peers))] = path
-		s.Peers = append(s.Peers, a)
+		return text, nil
+	case port != strconv.Itoa(int(s.reportPort())):
+		return text, fmt.Errorf("it has a different port than report_port: give %d, or set report_port: %s on all hosts", s.reportPort(), port)
 	}
-	return nil
+	return host, nil
 }
 
 func (s *settings) parseSeed(text string) (string, error) {

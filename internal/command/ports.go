@@ -11,7 +11,6 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/setting"
 )
 
 func (s *settings) reportPort() uint16 { return cmp.Or(s.ReportPort, loadinfo.DefaultPort) }
@@ -30,11 +29,6 @@ func (s *settings) describePorts() string {
 // with the other listeners of this program.
 func (s *settings) checkPorts() {
 	port := s.reportPort()
-	for i, to := range s.Peers {
-		if cmp.Or(to.Port(), port) != port {
-			s.failField(cmp.Or(s.doc.origins[setting.Item("peers", i)], "peers"), "%v has a different port than report_port: give %d, or set report_port: %d on all hosts", to, port, to.Port())
-		}
-	}
 	if name, ok := s.serviceAt(port, dpr.TCP); ok && s.Transport != nil {
 		s.failField("report_port", "%d is a port of service %q, but gossip needs it for TCP: choose another on all hosts, or change the service's", port, name)
 	}

@@ -93,10 +93,11 @@ pin: /sys/fs/bpf/x
 			{Name: "b", Port: 8000, PortEnd: 8010, Addrs: []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")},
 				MorePorts: []node.PortRange{{First: 443, Last: 443}}},
 		},
-		Peers:      []netip.AddrPort{netip.MustParseAddrPort("[2001:db8::ff]:6082")},
-		Keys:       []string{"000102030405060708090a0b0c0d0e0f"},
-		Timeouts:   dpr.Timeouts{UDPNew: 90 * time.Second},
-		NoTakeover: true, Cluster: "blue",
+		Peers:         []string{"2001:db8::ff"},
+		RequireRouter: true,
+		Keys:          []string{"000102030405060708090a0b0c0d0e0f"},
+		Timeouts:      dpr.Timeouts{UDPNew: 90 * time.Second},
+		NoTakeover:    true, Cluster: "blue",
 	}, s.Config)
 }
 
@@ -219,7 +220,7 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"a broken second document", "syn_rate: 20000", "---\n[", "f:1:", "a second YAML document", "give only one"},
 	{"a rate of nothing", "syn_rate: 20000", "syn_rate: 0", "f:12: syn_rate", "0", "give"},
 	{"no peers for IPv6", "addr: 192.0.2.11\nservices:\n  - name: web\n    port: 80\npeers: 192.0.2.255:6082\n", "addr: 2001:db8::1\nservices:\n  - name: web\n    port: 80\n", "f: ", "peers is empty", "give"},
-	{"peers that are nobody", "192.0.2.255:6082", "0.0.0.0:6082", "f:6: peers", `"0.0.0.0:6082"`, "give an address"},
+	{"peers that are nobody", "192.0.2.255:6082", "0.0.0.0:6082", "f:6: peers", `"0.0.0.0"`, "give an address"},
 	{"an address for people", "syn_rate: 20000", "http: 6090", "f:12: http", `"6090"`, "give an address of this host and a port"},
 	{"a socket of nowhere", "syn_rate: 20000", "socket: carom.sock", "f:12: socket", `"carom.sock"`, "give an absolute path"},
 	{"a key without a secret", ", secret: 00112233445566778899aabbccddeeff", "", "f:8: keys[0]", "secret or file is missing", "openssl rand"},
@@ -258,7 +259,7 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"an interface twice", "syn_rate: 20000", "interfaces: [eth0, eth1, eth0]", "f:12: interfaces[2]", `"eth0": it appears twice`, "remove one"},
 	{"no interface's name", "syn_rate: 20000", "interface: \"eth 0\"", "f:12: interface", `"eth 0"`, "give the name"},
 	{"an interface's name that is too long", "syn_rate: 20000", "interfaces: [abcdefghijklmnop]", "f:12: interfaces", "abcdefghijklmnop", "give the name"},
-	{"reports by IPv6 from IPv4", "192.0.2.255:6082", "\"[2001:db8::2]:6082\"", "f:6: peers", "[2001:db8::2]:6082", "give IPv4 addresses"},
+	{"reports by IPv6 from IPv4", "192.0.2.255:6082", "\"[2001:db8::2]:6082\"", "f:6: peers", "2001:db8::2", "give IPv4 addresses"},
 	{"a prefix", "syn_rate: 20000", "alias_prefixes: [192.0.2.0]", "f:12: alias_prefixes[0]", `"192.0.2.0"`, "give a prefix"},
 	{"an address of one link", "addr: 192.0.2.11", "addr: fe80::1", "f:2: addr fe80::1", "", "give the unicast address"},
 	{"a service's address of one link", "    port: 80", "    port: 80\n    addrs: fe80::1", "f:6: services[0].addrs ", "fe80::1", "beyond one link"},

@@ -8,4 +8,4 @@ import (
 )
 
 // FindAddrs fails, since it needs Linux.
-func FindAddrs(string) ([]netip.Addr, error) { return nil, errors.ErrUnsupported }
+func FindAddrs(string) ([]netip.Addr, error) { return nil, errors.New("a router needs Linux") }

@@ -1,0 +1,171 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/cadence"
+)
+
+const (
+	// pollInterval is how often a node checks a condition that it waits for.
+	pollInterval = 25 * time.Millisecond
+	// The pause between two attempts at a router doubles from minPause to maxPause, since each loads the datapath.
+	minPause, maxPause = 250 * time.Millisecond, 30 * time.Second
+)
+
+// supervise gives the host a router whenever it can have one, until the node leaves. r and err are the result of
+// the first attempt to open one.
+func (n *Node) supervise(r *router, err error) {
+	defer n.finish()
+	for pause := minPause; ; pause = min(2*pause, maxPause) {
+		if r != nil {
+			began := time.Now()
+			if err = n.run(r); err == nil {
+				return
+			}
+			if n.cfg.Load().RequireRouter {
+				n.failure = err
+				n.stop()
+				return
+			}
+			if time.Since(began) > maxPause {
+				pause = minPause
+			}
+			err = fmt.Errorf("the router has failed: %w", err)
+		}
+		n.serveAlone(err)
+		if r, err = n.reopenRouter(err, pause); err == errLeft {
+			return
+		}
+	}
+}
+
+// finish releases what the node has kept for its next router.
+func (n *Node) finish() {
+	n.changing.Lock()
+	defer n.changing.Unlock()
+	n.setRouter(nil, errLeft)
+	if !n.hadRouter.Load() {
+		n.cfg.Load().closeTUN()
+	}
+	n.namespace.close()
+	close(n.ended)
+}
+
+// openRouter opens a router and makes it the node's.
+func (n *Node) openRouter() (*router, error) {
+	n.changing.Lock()
+	defer n.changing.Unlock()
+	cfg := *n.cfg.Load()
+	if err := cfg.findObstacle(); err != nil {
+		return nil, err
+	}
+	if n.hadRouter.Load() {
+		cfg.TUN = nil // the first router has closed it
+	}
+	r, err := n.machine.openRouter(cfg)
+	if err == nil {
+		n.hadRouter.Store(true)
+		n.setRouter(r, nil)
+	}
+	return r, err
+}
+
+// willRetry reports whether the reason why there is no router can go away without a change of the configuration.
+func (n *Node) willRetry(why error) bool {
+	return errors.Is(why, ErrRouterRunning) || isPortInUse(why) || n.hadRouter.Load()
+}
+
+// reopenRouter waits until the reason why there is no router may be gone, and tries again. It returns errLeft
+// if the node leaves first.
+func (n *Node) reopenRouter(why error, pause time.Duration) (r *router, err error) {
+	err = n.namespace.do(func() (err error) {
+		switch {
+		case errors.Is(why, ErrRouterRunning):
+			var marker successorMarker
+			defer marker.release()
+			for cadence.Sleep(n.leaving, pollInterval) && isRouterRunning() {
+				marker.claim()
+			}
+		case n.willRetry(why):
+			cadence.Sleep(n.leaving, pause)
+		default:
+			select {
+			case <-n.reconfigured:
+			case <-n.leaving.Done():
+			}
+		}
+		if n.leaving.Err() != nil {
+			return errLeft
+		}
+		if r, err = n.openRouter(); err == nil {
+			r.cfg.Logger.Info("this program has now started its router")
+		}
+		return err
+	})
+	if r == nil && n.leaving.Err() != nil {
+		return nil, errLeft
+	}
+	return r, err
+}
+
+// run runs a router until the node is closed, or a shutdown no longer needs it. It returns an error only if the
+// router fails before that.
+func (n *Node) run(r *router) error {
+	running, end := context.WithCancel(n.stopped)
+	var draining sync.WaitGroup
+	draining.Go(func() {
+		defer end()
+		select {
+		case <-n.leaving.Done():
+			n.drainRouter(running, r)
+		case <-running.Done():
+		}
+	})
+	err := r.Run(running)
+	hasFailed := running.Err() == nil
+	end()
+	draining.Wait()
+	if hasFailed {
+		return err
+	}
+	n.closeErr = err
+	return nil
+}
+
+// serveAlone records why there is no router, and logs that unless the reason is the same as before.
+func (n *Node) serveAlone(why error) {
+	if _, was := n.running(); was != nil && was.Error() == why.Error() {
+		return
+	}
+	n.setRouter(nil, why)
+	text := "connections are not shared with the peers: this host serves all its own clients"
+	switch {
+	case errors.Is(why, ErrRouterRunning):
+		text = "this program serves without a router, and starts its own when the other one ends"
+	case isPortInUse(why):
+		text = "this program serves without a router, and starts one when its ports are free"
+	case n.hadRouter.Load():
+		text += ", until the router has started again"
+	}
+	n.cfg.Load().Logger.Warn(text, "why", why)
+}
+
+// setRouter makes r the node's router, or records why it has none.
+func (n *Node) setRouter(r *router, why error) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.router, n.alone = r, why
+	if r == nil {
+		return
+	}
+	n.table = r.table
+	r.Drain(n.drain)
+	for service := range n.listened {
+		n.updateServiceLocked(service)
+	}
+}
