@@ -2,9 +2,13 @@ package node
 
 import (
 	"net"
+	"net/netip"
 	"slices"
 	"sync"
 	"weak"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
 )
 
 // A connSet knows whether accepted connections are still open. The datapath cannot tell: it also counts those
@@ -12,7 +16,7 @@ import (
 type connSet struct {
 	mu        sync.Mutex
 	accepting int // calls of accept that may yet add a connection
-	conns     []func() (isClosed bool)
+	conns     []watchedConn
 	pruneAt   int
 }
 
@@ -37,31 +41,49 @@ func (s *connSet) accept(ln net.Listener) (net.Conn, error) {
 // prune forgets the closed connections. It runs again when their number has doubled, so that accept costs the
 // same however many are open.
 func (s *connSet) prune() {
-	s.conns = slices.DeleteFunc(s.conns, func(isClosed func() bool) bool { return isClosed() })
+	s.conns = slices.DeleteFunc(s.conns, func(c watchedConn) bool { return c.isClosed() })
 	s.pruneAt = 2*len(s.conns) + 64
 }
 
-// isEmpty reports whether all connections are closed, and no more are being accepted.
-func (s *connSet) isEmpty() bool {
+// endIdle ends the connections that are not spared, and reports whether all are closed and no more are being accepted.
+// A connection's server reads the end of the stream, and closes the connection as if the client had.
+func (s *connSet) endIdle(spare datapath.Spare) (isEmpty bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for len(s.conns) > 0 && s.conns[0]() {
-		s.conns = s.conns[1:]
+	s.prune()
+	for _, c := range s.conns {
+		if socket := c.socket.Value(); socket != nil && !spare(innerTuple(socket), idleTime(socket)) {
+			_ = socket.CloseRead() // it fails only if the connection has ended
+		}
 	}
 	return len(s.conns) == 0 && s.accepting == 0
 }
 
-// watchConn returns a function that reports whether c is closed. It holds a socket weakly, so that the collector
-// still closes forgotten ones.
-func watchConn(c net.Conn) (closed func() bool) {
+// A watchedConn is an accepted connection. It holds a socket weakly, so that the collector still closes forgotten ones.
+type watchedConn struct {
+	isClosed func() bool
+	socket   weak.Pointer[net.TCPConn] // nil for the connections of a Machine
+}
+
+func watchConn(c net.Conn) watchedConn {
 	switch c := c.(type) {
 	case *net.TCPConn:
 		p := weak.Make(c)
-		return func() bool { return isClosed(p.Value()) }
+		return watchedConn{func() bool { return isClosed(p.Value()) }, p}
 	case interface{ IsClosed() bool }: // from a Machine
-		return c.IsClosed
+		return watchedConn{isClosed: c.IsClosed}
 	}
-	return func() bool { return true }
+	return watchedConn{isClosed: func() bool { return true }}
+}
+
+// innerTuple returns the ends of an accepted connection.
+func innerTuple(c net.Conn) dpr.FlowKey {
+	end := func(a net.Addr) netip.AddrPort {
+		tcp, _ := a.(*net.TCPAddr) // nil has the zero AddrPort
+		at := tcp.AddrPort()
+		return netip.AddrPortFrom(at.Addr().Unmap().WithZone(""), at.Port())
+	}
+	return dpr.FlowKey{Client: end(c.RemoteAddr()), Frontend: end(c.LocalAddr())}
 }
 
 // isClosed reports whether c is closed or was collected. It makes no system call.

@@ -4,8 +4,6 @@ import (
 	"context"
 	"time"
 
-	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/status"
 )
 
@@ -100,33 +98,4 @@ func (n *router) setClosed(service string, closed bool) {
 		n.publishHealth()
 		n.updatePickers(time.Now())
 	}
-}
-
-// flowIdleLimit is how long a flow that is not established must be silent to count as ended. A UDP flow has no other
-// end, and an entry host may learn only much later that a connection has finished closing.
-const flowIdleLimit = 2 * time.Second
-
-// hasActiveRedirects reports whether the router forwards or translates any flow that is still in use.
-func (n *router) hasActiveRedirects() bool {
-	flows, err := n.Connections()
-	if err != nil {
-		return n.countConns() != status.Conns{}
-	}
-	for f := range flows {
-		translated := f.Inner != dpr.FlowKey{} && f.Inner != f.FlowKey
-		inUse := f.State == flowstate.Established || f.State == flowstate.Unconfirmed || f.State != flowstate.Closed && f.Idle < flowIdleLimit
-		if (f.Peer != "" || translated) && inUse {
-			return true
-		}
-	}
-	return false
-}
-
-// connectionsSurvive reports whether redirected connections would outlast this node, given whether the next
-// one starts at once.
-func (n *router) connectionsSurvive(hasSuccessor bool) bool {
-	if n.host.datapathKind == Userspace {
-		return hasSuccessor && !n.cfg.NoPin
-	}
-	return n.host.pinned
 }

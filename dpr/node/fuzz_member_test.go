@@ -61,7 +61,7 @@ var (
 	}, unclaimable...)
 	onlyNetwork = netip.MustParsePrefix("192.0.2.0/24")
 	rpcPaths    = []string{
-		"/incarnation", "/flow-states", "/sync", "/holdings", "/retire", "/reconcile", "/templates/store", "/templates/list",
+		"/incarnation", "/flow-states", "/sync", "/holdings", "/retire", "/reconcile", "/end", "/templates/store", "/templates/list",
 		"/program/x", "/unknown",
 	}
 )
@@ -162,6 +162,8 @@ type fuzzedHost struct {
 
 	mu     sync.Mutex
 	faults []string
+
+	isStopping atomic.Bool // it may end its own connections then
 }
 
 // checkClaimable records any of the addresses that a peer may not claim.
@@ -222,8 +224,8 @@ func (h *fuzzedHost) Apply(s datapath.State) error {
 	return nil
 }
 
-func (h *fuzzedHost) Abort(list []netip.Addr) (int, error) {
-	h.checkClaimable("end connections", list)
+func (h *fuzzedHost) Abort(list []netip.Addr, _ datapath.Spare) (int, error) {
+	h.checkClaimable("end connections", slices.DeleteFunc(slices.Clone(list), func(a netip.Addr) bool { return a == fuzzedAddr && h.isStopping.Load() }))
 	return 0, nil
 }
 
@@ -333,6 +335,7 @@ func runScript(t *testing.T, script []byte) {
 	}
 	_, err = json.Marshal(n.Status())
 	require.NoError(t, err)
+	h.isStopping.Store(true)
 	cancel()
 	running.Wait()
 	require.Empty(t, h.faults)

@@ -36,7 +36,9 @@ type Node struct {
 	failure  error         // why a required router has ended by itself; read it after ended
 	closeErr error         // from ending the router; read it after ended
 
-	accepted connSet
+	accepted    connSet
+	servers     serverSet
+	wasShutDown atomic.Bool
 
 	// changing is held while a router opens and while the configuration changes, so that no router misses a
 	// change. It is taken before mu. Anybody may read cfg.
@@ -124,8 +126,10 @@ func (n *Node) Wait(ctx context.Context) error {
 }
 
 // Close closes all listeners and packet connections, and ends the router at once. It returns when all changes
-// to the host are undone, except as Config.Pin says. Accepted connections stay open, but redirected ones
-// break unless they survive the router. Further calls do nothing, and return the same error.
+// to the host are undone, except as Config.Pin says. Redirected connections that do not survive the router are reset
+// at both ends, and all others stay open. A node that has never had a listener is taken to be restarted soon, so in user
+// space it leaves its redirected connections to the next router, and they pause until then.
+// Further calls do nothing, and return the same error.
 func (n *Node) Close() error {
 	n.stop()
 	n.closeSockets(func(io.Closer) bool { return true })

@@ -3,12 +3,15 @@ package node
 import (
 	"errors"
 	"fmt"
+	"net"
 	"runtime"
+	"time"
 
 	"github.com/vishvananda/netns"
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr/tun"
+	"github.com/carom-dpr/carom/internal/linux/sockdiag"
 )
 
 // A namespace is the network namespace of the thread that called into this package.
@@ -72,3 +75,15 @@ func (p *successorMarker) release() {
 }
 
 func isSuccessorWaiting() bool { return hasInterface(successorTUNName) }
+
+// idleTime returns the sockdiag.IdleTime of a connection, or 0 if that is unknown.
+func idleTime(c *net.TCPConn) (idle time.Duration) {
+	if raw, err := c.SyscallConn(); err == nil {
+		_ = raw.Control(func(fd uintptr) { // it fails if the connection is closed
+			if info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO); err == nil {
+				idle = sockdiag.IdleTime(info)
+			}
+		})
+	}
+	return idle
+}

@@ -2,6 +2,11 @@
 
 package node
 
+import (
+	"net"
+	"time"
+)
+
 // No router runs on these systems, so no member waits for one.
 
 type (
@@ -16,4 +21,5 @@ func (*successorMarker) claim()           {}
 func (*successorMarker) release()         {}
 func isRouterRunning() bool               { return false }
 func isSuccessorWaiting() bool            { return false }
+func idleTime(*net.TCPConn) time.Duration { return 0 }
 func isPortInUse(error) bool              { return false }

@@ -97,18 +97,22 @@ func TestConnectionsOutliveTheirListener(t *testing.T) {
 		require.Equal(t, "a", mustDialOnce(t, w, b.at(port)), "its own clients are redirected")
 		awaitServer(t, w.client, a.at(port))
 		require.Equal(t, "a", mustDialOnce(t, w, a.at(port)), "the peer is told")
-		require.ErrorIs(t, m.Shutdown(withTimeout(t, period)), context.DeadlineExceeded)
-		require.ErrorIs(t, m.WaitReady(t.Context()), net.ErrClosed)
-		for _, c := range []*conn{served, entered} {
+		require.NoError(t, errors.Join(served.echo(), entered.echo()))
+		stopped := make(chan error, 1)
+		go func() { stopped <- m.Shutdown(withTimeout(t, limit)) }()
+		for open := []*conn{served, entered}; len(open) > 0; open = open[1:] {
 			for range 5 {
 				time.Sleep(period)
-				require.NoError(t, c.echo())
+				for _, c := range open {
+					require.NoError(t, c.echo())
+				}
 			}
+			require.ErrorIs(t, m.WaitReady(t.Context()), net.ErrClosed)
 			require.True(t, b.hasRouter())
-			require.NoError(t, c.Close())
+			require.NoError(t, open[0].Close())
 		}
-		eventually(t, "the router ends by itself", func() bool { return !b.hasRouter() })
-		require.NoError(t, m.Shutdown(withTimeout(t, limit)))
+		require.NoError(t, <-stopped)
+		require.False(t, b.hasRouter())
 	})
 }
 

@@ -45,6 +45,10 @@ type router struct {
 	prober      *probe.Prober
 	templates   *persist.Keeper
 
+	// The node replaces these before Run.
+	servers    *serverSet
+	mayRestart func() bool // whether another router may follow this one
+
 	// events and unverified queue input for the loop, and wake is signalled with each item. Anybody may replay
 	// reports, so unverified ones have a queue of their own.
 	events, unverified chan cluster.Event
@@ -127,6 +131,8 @@ func assembleRouter(cfg Config, host Parts) (*router, error) {
 		events:     make(chan cluster.Event, maxPeers),
 		unverified: make(chan cluster.Event, cluster.MaxVerifications),
 		wake:       make(chan struct{}, 1),
+		servers:    new(serverSet),
+		mayRestart: func() bool { return true },
 	}
 	n.machine = n.newMachine()
 	n.current.Store(first)
@@ -278,9 +284,7 @@ func (n *router) Run(ctx context.Context) error {
 	}
 	<-working.Done()
 	others.Wait()
-	last, stopCalls := context.WithTimeout(context.Background(), shutdownCallTimeout)
-	defer stopCalls()
-	n.flows.ReconcileBothWays(last, listAlive(n.view.Load().cluster))
+	n.takeLeave()
 	stopServing()
 	channel.Wait()
 	n.markEnded()

@@ -45,6 +45,7 @@ func (n *router) handleCalls(mux *http.ServeMux) {
 	control.Handle(mux, pathRetire, func(ctx context.Context, caller string, _ none) (none, error) {
 		return none{}, n.postRetirement(ctx, caller)
 	})
+	control.Handle(mux, flowsync.PathEnd, n.serveEnd)
 	control.Handle(mux, flowsync.PathStates, n.flows.LookUpStates)
 	control.Handle(mux, flowsync.PathReconcile, func(ctx context.Context, caller string, _ none) (none, error) {
 		n.flows.Reconcile(ctx, targetOf(new(n.table.Member(caller, time.Now()))))

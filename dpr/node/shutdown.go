@@ -2,44 +2,64 @@ package node
 
 import (
 	"context"
+	"errors"
+	"sync"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/flowsync"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// Shutdown leaves the cluster without breaking a connection. It sends new connections to the peers, closes
-// the listeners once the peers know, and waits until the program has closed all connections that they
-// accepted. Then it waits for those that only pass through the router, unless they survive it (see
-// Config.Pin), ends the router, and closes the packet connections. When it returns nil, the program may exit.
+// Shutdown leaves the cluster gracefully, and closes the node. The servers must keep running until it returns.
 //
-// The server must keep running meanwhile, and close idle connections, as an http.Server does after
-// SetKeepAlivesEnabled(false). It may also shut down first, as with http.Server.Shutdown; connections that
-// peers have redirected just then are refused.
+// It sends new connections and this host's UDP flows to the peers, and closes the listeners once the peers know. Then
+// it waits until the connections that the listeners have accepted are closed, and until no connection needs the router.
+// Redirected connections need it unless they survive it; see Config.Pin. If they do need it, this host redirects no
+// more, so that new clients are refused and try another address, and it asks its peers to end the connections that
+// they serve for it. The packet connections are closed last.
+//
+// Servers under [Node.Serve] close their connections themselves, here and on the peers. Of other servers, a connection
+// is ended once it is idle: its server has sent the last data, and both ends have been silent for two seconds since.
+// So a client that waits for a response is spared, but not a stream that pauses for so long. Only Linux can tell this.
+//
+// If ctx is done first, Shutdown resets the connections that still need the router, at both ends, and returns ctx's
+// error. That usually takes a fraction of a second. Other accepted connections stay open.
 //
 // If the next program is waiting for the router, and listens on a shared socket or with SO_REUSEPORT, it
-// gets the router as soon as the listeners are closed, and adopts all connections. With Config.NoPin it
-// cannot, and must wait for the redirected ones.
-//
-// If ctx is done first, Shutdown returns ctx's error, and the shutdown goes on: call it again, or Close.
+// gets the router as soon as the listeners are closed, and adopts all connections, unless Config.NoPin is set.
 func (n *Node) Shutdown(ctx context.Context) error {
+	n.wasShutDown.Store(true)
 	n.leave()
 	select {
 	case <-n.ended:
 	case <-ctx.Done():
-		return ctx.Err()
+		return errors.Join(ctx.Err(), n.Close())
 	}
 	n.closeSockets(isListener)
-	for !n.accepted.isEmpty() && n.stopped.Err() == nil {
-		if !cadence.Sleep(ctx, pollInterval) {
-			return ctx.Err()
+	for !n.accepted.endIdle(n.servers.spareBusy) && n.stopped.Err() == nil {
+		if !cadence.Sleep(ctx, drainPollInterval) {
+			return errors.Join(ctx.Err(), n.Close())
 		}
 	}
 	return n.Close()
 }
 
-// lingerTime is how long a router that is about to end waits for connections that would survive it. Short
-// ones then need no adoption, and leave nothing pinned.
-const lingerTime = 300 * time.Millisecond
+const (
+	// flowIdleLimit is how long a flow must be silent to count as idle. A UDP flow has no other end.
+	flowIdleLimit = 2 * time.Second
+	// lingerTime is how long a router that is about to end waits for connections that would survive it. Short
+	// ones then need no adoption, and leave nothing pinned.
+	lingerTime = 300 * time.Millisecond
+	// resetTime is how long a router that ends lets resets pass through it.
+	resetTime = 50 * time.Millisecond
+)
 
 // drainRouter drains the host, and returns when the router may end, or ctx is done.
 func (n *Node) drainRouter(ctx context.Context, r *router) {
@@ -47,23 +67,52 @@ func (n *Node) drainRouter(ctx context.Context, r *router) {
 		return
 	}
 	r.drainMore(StopServing)
+	isUDPMoving := n.moveUDPFlows(r)
 	// A listener that closes resets the connections in its queue, so at that time none may be in flight to this host.
 	if n.hasListeners() && !cadence.Sleep(ctx, joinPeriods*r.cfg.Period) {
 		return
 	}
 	n.closeSockets(isListener)
-	hasSuccessor := n.hasSuccessor(r)
-	for ; !hasSuccessor && !n.accepted.isEmpty(); hasSuccessor = n.hasSuccessor(r) {
+	// The program's own connections stay with it if a successor takes the router.
+	isServing := func() bool { return !n.hasSuccessor(r) && !n.accepted.endIdle(n.servers.spareBusy) }
+	survive := func() bool { return r.connectionsSurvive(n.hasSuccessor(r)) }
+	for survive() && (isServing() || isUDPMoving()) { // new connections would survive, too, so redirecting goes on
 		if !cadence.Sleep(ctx, drainPollInterval) {
 			return
 		}
 	}
-	// As long as clients that dial this host are redirected, some connection will need the router.
 	r.drainMore(StopRedirecting)
-	for began := time.Now(); cadence.Sleep(ctx, drainPollInterval) && r.hasActiveRedirects(); {
-		if time.Since(began) >= lingerTime && r.connectionsSurvive(n.hasSuccessor(r)) {
+	var took time.Duration // a round lists all sockets of several hosts, so it is followed by a pause that is as long
+	for began := time.Now(); cadence.Sleep(ctx, drainPollInterval+took); {
+		roundBegan, survives := time.Now(), survive()
+		if !survives {
+			r.endFlows(ctx, flowsync.EndRequest{}, n.servers.spareBusy)
+		}
+		hasLingered := survives && time.Since(began) >= lingerTime
+		if !isServing() && (hasLingered || !r.hasActiveFlow(isRedirected)) {
 			return
 		}
+		took = time.Since(roundBegan)
+	}
+}
+
+// moveUDPFlows reports the UDP servers as gone while they still respond, so that each entry host moves their flows
+// without a pause. It returns a function that reports whether that is still going on.
+func (n *Node) moveUDPFlows(r *router) (isMoving func() bool) {
+	if r.connectionsSurvive(true) && n.hasSuccessor(r) {
+		return func() bool { return false }
+	}
+	for _, s := range r.current.Load().Services {
+		if s.Proto == dpr.UDP {
+			r.setClosed(s.Name, true)
+		}
+	}
+	began := time.Now()
+	return func() bool {
+		mayOwnMove := time.Since(began) < flowIdleLimit // this host's own clients stay if no peer can serve them
+		return r.hasActiveFlow(func(f *dpr.FlowInfo) bool {
+			return f.Proto == dpr.UDP && f.Peer == "" && (mayOwnMove || isRedirected(f))
+		})
 	}
 }
 
@@ -84,4 +133,131 @@ func (n *Node) hasSuccessor(r *router) (found bool) {
 		}
 	}
 	return false
+}
+
+// mayRestart reports whether another router may follow one that ends now. A node that has neither been shut down nor had
+// a listener runs beside its servers, as the command does, and is likely to be restarted.
+func (n *Node) mayRestart(r *router) bool {
+	n.mu.Lock()
+	hasListened := len(n.listened) > 0
+	n.mu.Unlock()
+	isLeaving := n.wasShutDown.Load() || hasListened && n.leaving.Err() != nil
+	return !isLeaving || n.hasSuccessor(r)
+}
+
+// connectionsSurvive reports whether redirected connections would outlast this router, given whether another follows.
+func (n *router) connectionsSurvive(hasSuccessor bool) bool {
+	if n.host.datapathKind == Userspace {
+		return hasSuccessor && !n.cfg.NoPin
+	}
+	return n.host.pinned
+}
+
+// isRedirected reports whether the router forwards or translates a flow.
+func isRedirected(f *dpr.FlowInfo) bool {
+	return f.Peer != "" || f.Inner != dpr.FlowKey{} && f.Inner != f.FlowKey
+}
+
+// hasActiveFlow reports whether a flow that matches is still in use.
+func (n *router) hasActiveFlow(match func(*dpr.FlowInfo) bool) bool {
+	flows, err := n.Connections()
+	if err != nil {
+		return n.countConns() != status.Conns{}
+	}
+	for f := range flows {
+		var socket [1]tracking.SocketState
+		switch {
+		case !match(&f) || f.State == flowstate.Closed:
+		case f.Proto == dpr.UDP || f.State == flowstate.Embryonic:
+			if f.Idle < flowIdleLimit {
+				return true
+			}
+		// A socket may be gone without a packet that says so, if its client has never closed it.
+		case f.Peer != "" || n.host.Datapath.SocketStates([]dpr.FlowKey{f.FlowKey}, socket[:]) != nil || socket[0] != tracking.Gone:
+			return true
+		}
+	}
+	return false
+}
+
+// endFlows asks the peers to end the connections that they serve for this host. Meanwhile it resets the translated
+// connections that this host serves, unless they are spared, and returns their number.
+func (n *router) endFlows(ctx context.Context, request flowsync.EndRequest, spare datapath.Spare) (ended int) {
+	ctx, cancel := context.WithTimeout(ctx, shutdownCallTimeout)
+	defer cancel()
+	var asking sync.WaitGroup
+	defer asking.Wait()
+	asking.Go(func() { n.flows.EndRedirected(ctx, listAlive(n.view.Load().cluster), request) })
+	n.mu.Lock()
+	_, frontends := n.wiring.listOrphanedAddrs(n.current.Load(), nil, nil)
+	n.mu.Unlock()
+	frontends = append(frontends, n.current.Load().frontendAddrs()...) // its own clients may have got another port
+	ended, err := n.host.Datapath.Abort(frontends, spare)
+	if err != nil && n.loggedErrors.IsNew(err.Error(), time.Now()) {
+		n.cfg.Logger.Warn("cannot reset the connections that this host serves for its peers: their clients may wait for half a minute", "err", err)
+	}
+	return ended
+}
+
+// takeLeave is the last work of a router that can still forward packets and respond to its peers.
+func (n *router) takeLeave() {
+	ctx, cancel := context.WithTimeout(context.Background(), shutdownCallTimeout)
+	defer cancel()
+	peers := listAlive(n.view.Load().cluster)
+	if n.connectionsSurvive(n.mayRestart()) {
+		n.flows.ReconcileBothWays(ctx, peers)
+		return
+	}
+	n.mu.Lock()
+	lost := n.flows.OpenFlowsOf(n.wiring.listNewlyGone(nil, nil))
+	n.mu.Unlock()
+	if n.endFlows(ctx, flowsync.EndRequest{All: true}, datapath.SpareNone)+len(lost) > 0 {
+		time.Sleep(resetTime)
+	}
+	n.flows.ReconcileBothWays(ctx, peers)
+
+	// A peer may have failed to reset its clients. Without peers, this host replies to their next packet with a reset.
+	n.mu.Lock()
+	n.wiring.peers, n.wiring.isFinal = nil, true
+	n.publish(func(v *view) { v.cluster = new(cluster.Output) })
+	_ = n.wire(n.current.Load()) // the datapath is closed next in any case
+	n.mu.Unlock()
+	if n.flows.Solicit(lost); len(lost) > 0 {
+		time.Sleep(resetTime)
+	}
+}
+
+// serveEnd ends the connections that this host serves for a peer whose router stops.
+func (n *router) serveEnd(_ context.Context, caller string, request flowsync.EndRequest) (_ struct{}, err error) {
+	n.mu.Lock()
+	peer := n.wiring.peers[caller] // without the addresses that it must not claim
+	n.mu.Unlock()
+	if len(peer.Frontends) == 0 {
+		return
+	}
+	n.servers.stop(caller)
+	_, err = n.host.Datapath.Abort(peer.Frontends, func(inner dpr.FlowKey, idle time.Duration) bool {
+		return !request.All && n.servers.spareBusy(inner, idle) || n.findEntryHost(inner) != caller
+	})
+	return
+}
+
+// findEntryHost returns the peer that has redirected a connection here, or "" for this host's own clients. A frontend
+// that several hosts claim has no known entry host, so that no peer can end the connections of another.
+func (n *router) findEntryHost(inner dpr.FlowKey) (id string) {
+	dialled := n.host.Datapath.OuterTuple(inner).Frontend.Addr()
+	if dialled == inner.Frontend.Addr() {
+		return ""
+	}
+	peers := n.view.Load().cluster.Peers
+	for i := range peers {
+		switch p := &peers[i]; {
+		case p.State >= cluster.Dead && !p.HasStandby || !subnet.Covered(p.Frontends, dialled):
+		case id != "":
+			return ""
+		default:
+			id = p.ID
+		}
+	}
+	return id
 }

@@ -164,6 +164,7 @@ func (n *Node) setRouter(r *router, why error) {
 		return
 	}
 	n.table = r.table
+	r.servers, r.mayRestart = &n.servers, func() bool { return n.mayRestart(r) }
 	r.Drain(n.drain)
 	for service := range n.listened {
 		n.updateServiceLocked(service)

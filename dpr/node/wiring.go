@@ -36,6 +36,7 @@ type wiring struct {
 	peersChanged bool                       // enginePeers has changed since the pickers were built
 	shared       map[netip.Addr]int         // see datapath.State
 	checkpoint   []byte                     // for the next router
+	isFinal      bool                       // see datapath.State
 
 	applied datapath.State
 	failed  bool         // the datapath may have parts of another state
@@ -74,7 +75,7 @@ func (n *router) applyState(s *setup, services []dpr.Service, out *cluster.Outpu
 		defer n.publish(func(v *view) { v.routes = w.routes })
 	}
 	next := datapath.State{Services: services, Peers: w.enginePeers, Keys: s.keyring.Signers(), Timeouts: s.Timeouts, Checkpoint: w.checkpoint}
-	next.Servable, next.Shared = n.view.Load().servable, w.shared
+	next.Servable, next.Shared, next.Final = n.view.Load().servable, w.shared, w.isFinal
 	var released []netip.Addr
 	next.Holds, released = n.listHolds(s, out)
 	if !w.failed && reflect.DeepEqual(next, w.applied) {

@@ -146,9 +146,9 @@ func (m *machine) SocketStates(_ []dpr.FlowKey, states []tracking.SocketState) e
 	return nil
 }
 
-func (m *machine) Abort(lost []netip.Addr) (int, error)   { return len(lost), nil }
-func (m *machine) OnLinkPrefix(a netip.Addr) netip.Prefix { p, _ := a.Prefix(24); return p }
-func (m *machine) IsIsolated(context.Context) bool        { return false }
+func (m *machine) Abort(lost []netip.Addr, _ datapath.Spare) (int, error) { return len(lost), nil }
+func (m *machine) OnLinkPrefix(a netip.Addr) netip.Prefix                 { p, _ := a.Prefix(24); return p }
+func (m *machine) IsIsolated(context.Context) bool                        { return false }
 
 func (m *machine) Stats() (datapath.Stats, error) {
 	m.mu.Lock()

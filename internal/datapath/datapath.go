@@ -44,7 +44,16 @@ type State struct {
 	// Checkpoint is what the node wants its successor to know; see Datapath.InheritedCheckpoint. It means nothing to
 	// the datapath. It may be up to about a megabyte long, and should change rarely.
 	Checkpoint []byte
+	// Final says that no router will adopt the flows, so that Close need not leave them for one.
+	Final bool
 }
+
+// A Spare reports whether Datapath.Abort must leave a connection alone. idle is the time since its server has sent the
+// last data, or 0 if the client may be waiting for more.
+type Spare func(inner dpr.FlowKey, idle time.Duration) bool
+
+// SpareNone is the Spare that spares no connection.
+func SpareNone(dpr.FlowKey, time.Duration) bool { return false }
 
 // FailOpenDuration is how long a call of Datapath.FailOpen lasts: three heartbeat periods.
 const FailOpenDuration = 750 * time.Millisecond
@@ -88,9 +97,13 @@ type Datapath interface {
 	// fills in their Proto, Client, Frontend and State, and what else it knows. It walks all flows, so call it through
 	// a FlowLister.
 	ServedFlows(peers, own []netip.Addr) ([]dpr.FlowRecord, error)
-	// Abort resets this host's TCP connections whose frontend has one of the addresses, and returns their number. Ten
-	// thousand may take a second. It is called when a peer is dead, before Apply removes its addresses.
-	Abort([]netip.Addr) (int, error)
+	// OuterTuple returns the tuple that the client sees of a TCP connection that this host serves. That of an unknown
+	// connection is its inner tuple.
+	OuterTuple(inner dpr.FlowKey) dpr.FlowKey
+	// Abort resets this host's translated TCP connections whose frontend has one of the addresses, except those that
+	// are spared, and returns their number. Ten thousand may take a second. The resets need the peers that own the
+	// addresses, so call it before Apply removes them.
+	Abort(frontends []netip.Addr, spare Spare) (int, error)
 	// TakeHeldFlows returns and forgets the connections whose packets a hold has dropped at the addresses.
 	TakeHeldFlows([]netip.Addr) []dpr.FlowKey
 

@@ -24,6 +24,14 @@ func Frontends(services []dpr.Service) (list []netip.Addr) {
 	return list
 }
 
+// SelectAborted returns the function that tells which sockets Datapath.Abort resets.
+func SelectAborted(frontends []netip.Addr, spare Spare, outerTuple func(dpr.FlowKey) dpr.FlowKey) func(dpr.FlowKey, time.Duration) bool {
+	return func(inner dpr.FlowKey, idle time.Duration) bool {
+		outer := outerTuple(inner)
+		return outer != inner && subnet.Covered(frontends, outer.Frontend.Addr()) && !spare(inner, idle)
+	}
+}
+
 // An EngineOnly is a Datapath without a kernel: the engine sees all packets of the services, so its flow table has all
 // the state. It holds no packets, resets no connections and sends no probes.
 type EngineOnly struct {
@@ -68,8 +76,13 @@ func (*EngineOnly) SendProbe(*dpr.Packet, dpr.ForwardingMode, int) error {
 	return errors.ErrUnsupported
 }
 
+// OuterTuple implements Datapath.
+func (t *EngineOnly) OuterTuple(inner dpr.FlowKey) dpr.FlowKey {
+	return t.Engine.Control().OuterTuple(inner)
+}
+
 // Abort implements Datapath.
-func (*EngineOnly) Abort([]netip.Addr) (int, error) { return 0, nil }
+func (*EngineOnly) Abort([]netip.Addr, Spare) (int, error) { return 0, nil }
 
 // TakeHeldFlows implements Datapath.
 func (*EngineOnly) TakeHeldFlows([]netip.Addr) []dpr.FlowKey { return nil }

@@ -27,6 +27,9 @@ const (
 	// PathReconcile asks a host to query the caller about its flows now, since the caller's router is about to
 	// stop; [Syncer.Reconcile] does that.
 	PathReconcile = "/reconcile"
+	// PathEnd asks a host to end the connections that it serves for the caller, whose router stops. The request is an
+	// [EndRequest].
+	PathEnd = "/end"
 )
 
 // A Syncer does this work for one router. Several goroutines may call its methods at once.

@@ -114,11 +114,31 @@ func (s *Syncer) ReconcileBothWays(ctx context.Context, peers []control.Target) 
 
 // Reconcile queries peers about the connections that they serve for this host, and forgets those that are gone.
 func (s *Syncer) Reconcile(ctx context.Context, peers ...control.Target) {
+	s.reconcileAfter(ctx, peers, func(control.Target) {})
+}
+
+// An EndRequest names no connections, so that a host can end only those that were dialled at its own frontends.
+type EndRequest struct {
+	// All asks to reset all connections. Otherwise only idle ones end, and servers may close the others.
+	All bool `json:"all"`
+}
+
+// EndRedirected asks peers to end the connections that they serve for this host, and forgets those that are gone.
+// A peer that fails to do so keeps its connections.
+func (s *Syncer) EndRedirected(ctx context.Context, peers []control.Target, request EndRequest) {
+	s.reconcileAfter(ctx, peers, func(peer control.Target) { _ = s.call(ctx, peer, PathEnd, request, nil) })
+}
+
+// reconcileAfter is Reconcile, but first calls a function for each peer that has connections.
+func (s *Syncer) reconcileAfter(ctx context.Context, peers []control.Target, first func(control.Target)) {
 	flows := s.listRedirected()
 	var calls sync.WaitGroup
 	for _, peer := range peers {
 		if id := s.engine.Control().PeerID(peer.ID); len(flows[id]) > 0 {
-			calls.Go(func() { s.findGone(ctx, peer, flows[id]) })
+			calls.Go(func() {
+				first(peer)
+				s.findGone(ctx, peer, flows[id])
+			})
 		}
 	}
 	calls.Wait()

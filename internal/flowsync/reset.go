@@ -28,7 +28,7 @@ func (s *Syncer) Abort(peers []string, addrs []netip.Addr) {
 	if len(addrs) == 0 {
 		return
 	}
-	ended, err := s.datapath.Abort(addrs)
+	ended, err := s.datapath.Abort(addrs, datapath.SpareNone)
 	s.aborted.Add(uint64(ended))
 	switch {
 	case err != nil:

@@ -162,6 +162,17 @@ func (t *natTable) find(outer *datapathFlowKey) (inner datapathFlowKey, e datapa
 	return inner, e, found
 }
 
+// outerTuple returns the tuple that a TCP connection has on the wire.
+func (t *natTable) outerTuple(inner dpr.FlowKey) dpr.FlowKey {
+	key := tcpKey(inner)
+	var e datapathNatEntry
+	if t.entries.Lookup(&key, &e) != nil {
+		return inner
+	}
+	outer := e.outer(&key)
+	return outer.decode()
+}
+
 // all iterates over the entries. One that comes or goes meanwhile may be seen or not.
 func (t *natTable) all() iter.Seq2[*datapathFlowKey, *datapathNatEntry] {
 	if t.size() == 0 {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -103,15 +104,20 @@ func (dp *Datapath) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord,
 	return list, err
 }
 
-// Abort resets this host's TCP connections to the given frontends of peers, and returns their number. It cannot
-// reach those of containers.
-func (dp *Datapath) Abort(frontends []netip.Addr) (aborted int, err error) {
+// OuterTuple implements datapath.Datapath.
+func (dp *Datapath) OuterTuple(inner dpr.FlowKey) (outer dpr.FlowKey) {
+	outer = inner // also after Close
+	_ = dp.withNATTable("OuterTuple", func(t *natTable) error {
+		outer = t.outerTuple(inner)
+		return nil
+	})
+	return outer
+}
+
+// Abort implements datapath.Datapath. It cannot reach the connections of containers.
+func (dp *Datapath) Abort(frontends []netip.Addr, spare datapath.Spare) (aborted int, err error) {
 	err = dp.withNATTable("Abort", func(t *natTable) error {
-		aborted, err = dp.network.Sockets.Abort(func(c dpr.FlowKey) bool {
-			inner := tcpKey(c)
-			var e datapathNatEntry
-			return t.entries.Lookup(&inner, &e) == nil && e.Frontend != inner.Frontend && subnet.Covered(frontends, e.Frontend.addr())
-		})
+		aborted, err = dp.network.Sockets.Abort(datapath.SelectAborted(frontends, spare, t.outerTuple))
 		return err
 	})
 	return aborted, err

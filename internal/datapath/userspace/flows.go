@@ -8,7 +8,6 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
 	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -25,7 +24,7 @@ type Sockets interface {
 	HasListener(c dpr.FlowKey) bool
 	SocketStates([]dpr.FlowKey) ([]tracking.SocketState, error)
 	List(each func(c dpr.FlowKey, closing bool)) error
-	Abort(wanted func(dpr.FlowKey) bool) (int, error)
+	Abort(wanted func(c dpr.FlowKey, idle time.Duration) bool) (int, error)
 }
 
 // Flows is the part of the datapath that keeps the engine's flows and the kernel's in step. It knows the kernel
@@ -95,22 +94,8 @@ func (d *Flows) ServedFlows(peers, own []netip.Addr) ([]dpr.FlowRecord, error) {
 }
 
 // Abort implements datapath.Datapath.
-func (d *Flows) Abort(frontends []netip.Addr) (int, error) {
-	return d.abortTranslated(func(f *dpr.FlowInfo) bool { return subnet.Covered(frontends, f.Frontend.Addr()) })
-}
-
-// abortTranslated resets the translated connections of this host's servers that are wanted.
-func (d *Flows) abortTranslated(wanted func(*dpr.FlowInfo) bool) (int, error) {
-	inner := make(map[dpr.FlowKey]bool)
-	for f := range d.Engine.Control().DescribeFlows(time.Now()) {
-		if f.Proto == dpr.TCP && f.Peer == "" && isTranslated(&f) && wanted(&f) {
-			inner[f.Inner] = true
-		}
-	}
-	if len(inner) == 0 {
-		return 0, nil
-	}
-	return d.journal.slowPath.Abort(func(c dpr.FlowKey) bool { return inner[c] })
+func (d *Flows) Abort(frontends []netip.Addr, spare datapath.Spare) (int, error) {
+	return d.journal.slowPath.Abort(datapath.SelectAborted(frontends, spare, d.OuterTuple))
 }
 
 func isTranslated(f *dpr.FlowInfo) bool {

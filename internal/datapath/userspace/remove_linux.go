@@ -5,6 +5,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/steer"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/tracking"
+	"time"
 )
 
 // CountLeftoverFlows returns the number of flows that a router has left in the calling thread's network namespace, and that
@@ -31,7 +32,7 @@ func Remove() error {
 		for _, c := range served {
 			translated[c] = true
 		}
-		_, err := sockets.Abort(func(c dpr.FlowKey) bool { return translated[c] })
+		_, err := sockets.Abort(func(c dpr.FlowKey, _ time.Duration) bool { return translated[c] })
 		return err
 	})
 	return steer.Remove()

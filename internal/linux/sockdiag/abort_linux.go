@@ -4,8 +4,10 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"math"
 	"net/netip"
 	"time"
+	"unsafe"
 
 	"github.com/carom-dpr/carom/dpr"
 	"golang.org/x/sys/unix"
@@ -13,6 +15,7 @@ import (
 
 const (
 	sockDestroy = 21 // SOCK_DESTROY
+	attrInfo    = 2  // INET_DIAG_INFO
 	// openStates has the states of connections that can be aborted with a reset.
 	openStates = 1<<Established | 1<<FinWait1 | 1<<FinWait2 | 1<<CloseWait | 1<<LastAck | 1<<Closing
 	// abortPause is the time between two batches. It limits aborts to 32,000 a second,
@@ -29,11 +32,11 @@ type identity struct {
 
 // Abort aborts the wanted connections, as a server would with a reset (the kernel's
 // tcp_abort): the other ends get a reset, and the server an error. It calls wanted for each
-// of this host's connections, and returns how many it has aborted. It needs CAP_NET_ADMIN
+// of this host's connections, with its [IdleTime], and returns how many it has aborted. It needs CAP_NET_ADMIN
 // and a kernel with CONFIG_INET_DIAG_DESTROY; otherwise the error is EPERM or EOPNOTSUPP.
 // It takes about 6 ms for each thousand sockets of the host, and 50 ms for each thousand
 // that it aborts.
-func (s *Socket) Abort(wanted func(dpr.FlowKey) bool) (n int, err error) {
+func (s *Socket) Abort(wanted func(c dpr.FlowKey, idle time.Duration) bool) (n int, err error) {
 	list, err := s.findConnections(wanted)
 	for ; err == nil && len(list) > 0; list = list[min(batchSize, len(list)):] {
 		if n > 0 {
@@ -50,13 +53,48 @@ func (s *Socket) Abort(wanted func(dpr.FlowKey) bool) (n int, err error) {
 }
 
 // findConnections returns the wanted open connections.
-func (s *Socket) findConnections(wanted func(dpr.FlowKey) bool) (list []identity, err error) {
-	err = s.dump(openConnections, func(msg []byte) {
-		if wanted(pairOf(msg)) {
+func (s *Socket) findConnections(wanted func(c dpr.FlowKey, idle time.Duration) bool) (list []identity, err error) {
+	withInfo := openConnections
+	withInfo.extensions = 1 << (attrInfo - 1)
+	err = s.dump(withInfo, func(msg []byte) {
+		if wanted(pairOf(msg), idleTimeOf(msg)) {
 			list = append(list, identity{msg[0], [sizeofID]byte(msg[offMsgID:])})
 		}
 	})
 	return list, err
+}
+
+// IdleTime returns for how long a server's connection has looked idle: the server has sent the last data, and the
+// client has acknowledged all of it. It returns 0 while the client may be waiting for a response, however long
+// both have been silent. The kernel's clock ticks every few milliseconds, and within one tick the server is taken
+// to have been the last, since most responses come that fast.
+func IdleTime(info *unix.TCPInfo) time.Duration {
+	clientWasLast := info.Bytes_received > 0 && (info.Last_data_recv < info.Last_data_sent || info.Bytes_acked == 0)
+	if clientWasLast || info.Unacked > 0 || info.Notsent_bytes > 0 {
+		return 0
+	}
+	return time.Duration(info.Last_data_sent) * time.Millisecond
+}
+
+// idleTimeOf returns the IdleTime of a socket in a dump. The kernel has no details of a socket that its server has
+// closed, and that only waits for the client's FIN. Such a socket has nothing more to send.
+func idleTimeOf(msg []byte) time.Duration {
+	for attrs := msg[sizeofMsg:]; len(attrs) >= unix.SizeofRtAttr; {
+		length := int(binary.NativeEndian.Uint16(attrs))
+		if length < unix.SizeofRtAttr || length > len(attrs) {
+			break
+		}
+		if binary.NativeEndian.Uint16(attrs[2:]) == attrInfo {
+			var info unix.TCPInfo // its length depends on the kernel's version
+			copy(unsafe.Slice((*byte)(unsafe.Pointer(&info)), unsafe.Sizeof(info)), attrs[unix.SizeofRtAttr:length])
+			return IdleTime(&info)
+		}
+		attrs = attrs[min((length+3)&^3, len(attrs)):]
+	}
+	if State(msg[1]) == FinWait2 {
+		return math.MaxInt64
+	}
+	return 0
 }
 
 // Connections calls each with this host's connections that are open, including those that
@@ -72,9 +110,10 @@ func (s *Socket) Connections(each func(dpr.FlowKey, State)) error {
 
 // A selection says which sockets a dump lists.
 type selection struct {
-	protocol uint8
-	states   uint32 // a bit for each
-	port     uint16 // the local one; 0 for all
+	protocol   uint8
+	states     uint32 // a bit for each
+	port       uint16 // the local one; 0 for all
+	extensions uint8  // a bit for each attribute that is wanted
 }
 
 var openConnections = selection{protocol: unix.IPPROTO_TCP, states: openStates}
@@ -97,7 +136,7 @@ func (s *Socket) dumpFamily(of selection, family byte, each func(msg []byte)) er
 	s.seq++
 	var r []byte
 	s.out, r = appendHead(s.out[:0], seq, sockDiagFamily, unix.NLM_F_DUMP, family)
-	r[1] = of.protocol
+	r[1], r[2] = of.protocol, of.extensions
 	binary.NativeEndian.PutUint32(r[4:], of.states)
 	binary.BigEndian.PutUint16(r[offReqID:], of.port)
 	if err := s.send(); err != nil {

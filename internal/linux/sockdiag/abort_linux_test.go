@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"net"
 	"net/netip"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -64,7 +65,7 @@ func TestAbort(t *testing.T) {
 			}))
 			require.Equal(t, map[netip.Addr]int{tt.aborted: len(clients), tt.other: 1}, listed)
 
-			n, err := s.Abort(func(p dpr.FlowKey) bool {
+			n, err := s.Abort(func(p dpr.FlowKey, _ time.Duration) bool {
 				require.Equal(t, uint16(ln.Addr().(*net.TCPAddr).Port), p.Frontend.Port())
 				require.Contains(t, []netip.Addr{clientAddr4, clientAddr6}, p.Client.Addr())
 				return p.Frontend.Addr() == tt.aborted
@@ -80,7 +81,7 @@ func TestAbort(t *testing.T) {
 			_, err = survivor.Write([]byte("x"))
 			require.NoError(t, err)
 			dial(client, tt.aborted)
-			n, err = s.Abort(func(dpr.FlowKey) bool { return false })
+			n, err = s.Abort(func(dpr.FlowKey, time.Duration) bool { return false })
 			require.NoError(t, err)
 			require.Zero(t, n)
 		})
@@ -166,7 +167,7 @@ func TestAbortWithUnusualResponses(t *testing.T) {
 		"not an acknowledgement":       {done, code(sockDestroy, 2, 0), 0, errShort},
 	} {
 		s := scripted(t, message(sockDiagFamily, 0, sizeofMsg), code(unix.NLMSG_DONE, 0, 0), tt.ipv6, tt.destroyed)
-		n, err := s.Abort(func(dpr.FlowKey) bool { return true })
+		n, err := s.Abort(func(dpr.FlowKey, time.Duration) bool { return true })
 		require.ErrorIs(t, err, tt.err, name)
 		require.Equal(t, tt.want, n, name)
 	}
@@ -180,10 +181,69 @@ func TestAbortPausesBetweenBatches(t *testing.T) {
 			script = append(script, code(unix.NLMSG_ERROR, 2+i, 0))
 		}
 		s, began := scripted(t, script...), time.Now()
-		n, err := s.Abort(func(dpr.FlowKey) bool { return true })
+		n, err := s.Abort(func(dpr.FlowKey, time.Duration) bool { return true })
 		require.NoError(t, err)
 		require.Equal(t, count, n)
 		require.Equal(t, 2*abortPause, time.Since(began))
 		require.Len(t, s.out, unix.SizeofNlMsghdr+sizeofReq, "earlier requests are not sent again")
 	})
+}
+
+// Silence is not idleness: a client may be waiting for its response.
+func TestIdleTime(t *testing.T) {
+	const pause = 30 * time.Millisecond // several ticks of the kernel's clock
+	host, err := lab.NewForTest(t).AddHost("a", netip.MustParsePrefix("192.0.2.1/24"))
+	require.NoError(t, err)
+	var s *Socket
+	require.NoError(t, host.Do(func() error { s, err = Open(); return err }))
+	defer s.Close()
+	ln, err := host.Listen("tcp", ":0")
+	require.NoError(t, err)
+	defer ln.Close()
+	for history, wantIdle := range map[string]bool{
+		"":                         true,
+		"request":                  false,
+		"request response":         true,
+		"request response request": false,
+		"request flood":            false,
+		"request response close":   true,
+	} {
+		client, err := host.DialContext(t.Context(), "tcp", netip.AddrPortFrom(host.Addr4(), uint16(ln.Addr().(*net.TCPAddr).Port)).String())
+		require.NoError(t, err)
+		defer client.Close()
+		server, err := ln.Accept()
+		require.NoError(t, err)
+		defer server.Close()
+		for step := range strings.FieldsSeq(history) {
+			switch step {
+			case "request":
+				_, err = client.Write([]byte("?"))
+				require.NoError(t, err)
+				_, err = server.Read(make([]byte, 1))
+			case "response":
+				_, err = server.Write([]byte("!"))
+			case "flood": // more than the client has room for
+				require.NoError(t, server.SetWriteDeadline(time.Now().Add(10*pause)))
+				_, _ = server.Write(make([]byte, 32<<20))
+			case "close":
+				err = server.Close()
+			}
+			require.NoError(t, err)
+			time.Sleep(pause)
+		}
+		time.Sleep(10 * pause) // for delayed ACKs
+		idle := time.Duration(-1)
+		_, err = s.Abort(func(c dpr.FlowKey, d time.Duration) bool {
+			if c.Client.String() == client.LocalAddr().String() {
+				idle = d
+			}
+			return false
+		})
+		require.NoError(t, err)
+		if wantIdle {
+			require.Greater(t, idle, pause, history)
+		} else {
+			require.Zero(t, idle, history)
+		}
+	}
 }

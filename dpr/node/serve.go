@@ -1,0 +1,139 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"net"
+	"os"
+	"sync"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+)
+
+// Serve lets servers close their connections gracefully when a host stops; see [Node.Shutdown]. It accepts the
+// connections of ln, and sorts them by the host that their clients have dialled. For each such host it calls serve on
+// a new goroutine, with a listener that yields that host's connections. When they must end, because that host or this
+// one stops, the listener fails with [net.ErrClosed]. serve should then close them gracefully, and return. So it
+// makes a server, calls its Serve, and then calls http.Server.Shutdown or grpc.Server.GracefulStop.
+//
+// These servers decide which of their connections are idle, so no node ends one before the deadline of a Shutdown.
+//
+// Serve closes ln, and returns when ln has failed and all calls of serve have returned. The error is nil if ln was
+// closed, as by Shutdown. If serve returns or closes its listener too early, Serve fails.
+func (n *Node) Serve(ln net.Listener, serve func(net.Listener)) error {
+	if ln == nil || serve == nil {
+		return errors.New("node: Serve needs a listener and a function, but one is nil")
+	}
+	var running sync.WaitGroup
+	defer running.Wait()
+	ctx, end := context.WithCancelCause(context.Background())
+	defer end(nil)
+	defer ln.Close()
+	fail := func() {
+		end(errors.New("node: a server of Serve has ended before its listener: let it run until Accept fails"))
+		ln.Close()
+	}
+	byEntry := make(map[string]*entryListener)
+	for {
+		c, err := ln.Accept()
+		var temporary interface{ Temporary() bool } // such as a lack of descriptors
+		switch {
+		case errors.Is(err, net.ErrClosed):
+			return context.Cause(ctx)
+		case errors.As(err, &temporary) && temporary.Temporary() && !os.IsTimeout(err):
+			time.Sleep(pollInterval)
+			continue
+		case err != nil:
+			return err
+		}
+		inner, entry := innerTuple(c), ""
+		if r, _ := n.running(); r != nil {
+			entry = r.findEntryHost(inner)
+		}
+		n.servers.addrs.LoadOrStore(inner.Frontend, true)
+		for byEntry[entry] == nil || !byEntry[entry].deliver(c) {
+			if ctx.Err() != nil {
+				c.Close()
+				return context.Cause(ctx)
+			}
+			open, stop := context.WithCancel(ctx)
+			l := &entryListener{conns: make(chan net.Conn), addr: ln.Addr(), ended: open.Done(), fail: fail}
+			byEntry[entry] = l
+			n.servers.add(entry, stop)
+			running.Go(func() { defer l.Close(); serve(l) })
+		}
+	}
+}
+
+// An entryListener yields the connections of one entry host.
+type entryListener struct {
+	conns chan net.Conn
+	addr  net.Addr
+	ended <-chan struct{}
+	fail  func()
+}
+
+// deliver hands a connection to Accept, and fails if the listener ends first.
+func (l *entryListener) deliver(c net.Conn) bool {
+	select {
+	case l.conns <- c:
+		return true
+	case <-l.ended:
+		return false
+	}
+}
+
+func (l *entryListener) Accept() (net.Conn, error) {
+	select {
+	case c := <-l.conns:
+		return c, nil
+	case <-l.ended:
+		return nil, net.ErrClosed
+	}
+}
+
+func (l *entryListener) Addr() net.Addr { return l.addr }
+
+func (l *entryListener) Close() error {
+	select {
+	case <-l.ended:
+	default:
+		l.fail()
+	}
+	return nil
+}
+
+// A serverSet knows the servers that Serve has started. Several goroutines may use it at once.
+type serverSet struct {
+	addrs sync.Map // has each netip.AddrPort at which they have accepted a connection
+
+	mu    sync.Mutex
+	stops map[string][]context.CancelFunc // by entry host
+}
+
+func (s *serverSet) add(entry string, stop context.CancelFunc) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.stops == nil {
+		s.stops = make(map[string][]context.CancelFunc)
+	}
+	s.stops[entry] = append(s.stops[entry], stop)
+}
+
+// stop ends the listeners of an entry host's servers.
+func (s *serverSet) stop(entry string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, stop := range s.stops[entry] {
+		stop()
+	}
+	delete(s.stops, entry)
+}
+
+// spareBusy is the datapath.Spare for the time before a deadline. It leaves the connections of Serve to their servers,
+// which know better than the kernel whether a request is being worked on.
+func (s *serverSet) spareBusy(inner dpr.FlowKey, idle time.Duration) bool {
+	_, isKnown := s.addrs.Load(inner.Frontend)
+	return isKnown || idle < flowIdleLimit
+}
