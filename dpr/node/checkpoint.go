@@ -2,6 +2,7 @@ package node
 
 import (
 	"encoding/json"
+	"log/slog"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cluster"
@@ -15,20 +16,20 @@ type checkpoint struct {
 	Records []cluster.Record `json:"records"`
 }
 
-func (n *router) encodeCheckpoint(out *cluster.Output) []byte {
-	text, _ := json.Marshal(checkpoint{n.cfg.Cluster, out.Now, out.Records(out.Now)}) // it has only plain data
+func encodeCheckpoint(name string, out *cluster.Output) []byte {
+	text, _ := json.Marshal(checkpoint{name, out.Now, out.Records(out.Now)}) // it has only plain data
 	return text
 }
 
-// readCheckpoint returns the machine's first event. A host that has moved to another cluster inherits nothing.
-func (n *router) readCheckpoint() cluster.Event {
+// decodeCheckpoint returns the machine's first event. A host that has moved to another cluster inherits nothing.
+func decodeCheckpoint(name string, text []byte, log *slog.Logger) cluster.Event {
 	var saved checkpoint
-	if text := n.host.Datapath.InheritedCheckpoint(); len(text) > 0 {
+	if len(text) > 0 {
 		if err := json.Unmarshal(text, &saved); err != nil {
-			n.cfg.Logger.Warn("cannot read which peers the last router knew, so their connections pause until they have reported", "err", err)
+			log.Warn("cannot read which peers the last router knew, so their connections pause until they have reported", "err", err)
 		}
 	}
-	if saved.Cluster != n.cfg.Cluster {
+	if saved.Cluster != name {
 		saved.Records = nil
 	}
 	for i := range saved.Records {

@@ -10,7 +10,9 @@ import (
 
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/peerlog"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/takeover"
 )
 
 // One loop drives the node. In each round it reads the load table and the host's state, steps the state machine
@@ -29,6 +31,8 @@ const (
 	gracePeriods = 20
 	// maxPeers limits the hosts that this one knows. The kernel's maps have room for 4096.
 	maxPeers = 3072
+	// firstReportTimeout is how soon after startup each peer in Config.Peers should have reported.
+	firstReportTimeout = 10 * time.Second
 	// minRoundGap is the minimum time between two rounds. In a large cluster something changes all the time.
 	minRoundGap = 10 * time.Millisecond
 )
@@ -42,7 +46,7 @@ func (n *router) newMachine() *cluster.Machine {
 		ID: n.cfg.ID, Node: netip.AddrPortFrom(n.cfg.Addr, n.cfg.TunnelPort), MaxPeers: maxPeers,
 		Period: n.cfg.Period, DeadAfter: deadPeriods * n.cfg.Period, GracePeriod: n.cfg.gracePeriod(),
 		TakeoverLimit: n.cfg.TakeoverLimit, NoTakeover: n.cfg.NoTakeover || !n.host.canHold(),
-		SameLink: n.sharesLink,
+		SameLink: n.standby.SharesLink,
 	})
 }
 
@@ -51,12 +55,11 @@ type loop struct {
 	*router
 	ctx   context.Context
 	calls sync.WaitGroup
-	mover *addrMover
+	log   peerlog.Log
 
 	started     time.Time
 	applied     *cluster.Output // the last output that was applied
 	logged      *cluster.Output // the last one whose changes were logged
-	announced   []netip.Addr    // the addresses that this host has taken over
 	hostChecked time.Time       // when this host's addresses, table and paths were last looked at
 	// outdated says that the pickers lack some changes. They are not rebuilt before rebuildAt.
 	outdated  bool
@@ -66,7 +69,7 @@ type loop struct {
 
 // runLoop runs rounds until ctx is done.
 func (n *router) runLoop(ctx context.Context) error {
-	l := &loop{router: n, ctx: ctx, mover: newAddrMover(&n.cfg), started: time.Now(), applied: new(cluster.Output), logged: new(cluster.Output)}
+	l := &loop{router: n, ctx: ctx, log: peerlog.Log{Logger: n.cfg.Logger, Period: n.cfg.Period}, started: time.Now(), applied: new(cluster.Output), logged: new(cluster.Output)}
 	changes, cancel := n.table.SubscribeMajor()
 	defer cancel()
 	reports, cancel := n.table.Subscribe()
@@ -93,23 +96,19 @@ func (n *router) runLoop(ctx context.Context) error {
 			isRoundDue = !time.Now().Before(latest)
 		case <-routine:
 			l.outdated, isRoundDue = true, false
-		case <-n.wake:
+		case <-n.inbox.wake:
 		case <-n.engine.Control().UrgentQueries():
 		case <-changes:
 			l.outdated = true
 		case <-n.prober.Changed():
 			l.outdated, l.hostChecked = true, time.Time{}
-		case <-n.monitor.Changed():
-			n.mu.Lock()
-			n.publishHealth()
-			n.mu.Unlock()
 		case <-firstReportsDue:
-			n.logUnheardPeers()
+			s := n.current.Load()
+			l.log.Unheard(s.reportTargets(), n.table.Members(time.Now()), fmt.Sprintf("UDP port %d, and UDP and TCP port %d", s.ReportPort, s.TunnelPort))
 		}
 	}
 	l.calls.Wait()
-	l.mover.running.Wait()
-	if err := n.host.Network.SetProxied(nil); err != nil {
+	if err := n.standby.Release(); err != nil {
 		return fmt.Errorf("node: addresses of unreachable hosts: %w", err)
 	}
 	return nil
@@ -137,7 +136,7 @@ func (l *loop) runRound() (earliest, latest time.Time) {
 		l.wiring.routesValid, l.outdated = false, true
 	}
 	l.flows.CollectQueries(now)
-	out := l.step(l.receiveEvents())
+	out := l.step(l.inbox.take())
 	if err := l.wire(l.current.Load()); err != nil && l.loggedErrors.IsNew(err.Error(), now) {
 		l.cfg.Logger.Error("cannot apply a change in the cluster; it will be tried again", "err", err)
 	}
@@ -151,7 +150,7 @@ func (l *loop) runRound() (earliest, latest time.Time) {
 	if joinAt.After(now) {
 		latest = earlier(latest, joinAt)
 	}
-	return l.nextRunAfter(now, l.cfg.Period/4), latest
+	return nextRunAfter(now, l.cfg.Period/4), latest
 }
 
 // earlier returns the earlier of two times, or a if b is zero.
@@ -189,7 +188,7 @@ func (l *loop) paceReports() {
 
 // nextRunAfter returns when work that began at a time may be done again. The pause is nine times as long as the
 // work, so that it takes at most a tenth of the time, but no longer than maxPause.
-func (n *router) nextRunAfter(began time.Time, maxPause time.Duration) time.Time {
+func nextRunAfter(began time.Time, maxPause time.Duration) time.Time {
 	took := time.Since(began)
 	return began.Add(max(minRoundGap, took+min(9*took, maxPause)))
 }
@@ -214,51 +213,16 @@ func (l *loop) rebuildPickers() {
 	now := time.Now()
 	l.updatePickers(now)
 	l.refreshed.Store(new(time.Now()))
-	l.outdated, l.wiring.peersChanged, l.rebuildAt = false, false, l.nextRunAfter(now, 2*l.cfg.Period)
-}
-
-// postEvent queues an event for the loop, and fails only if ctx is done first.
-func (n *router) postEvent(ctx context.Context, e cluster.Event) error {
-	select {
-	case n.events <- e:
-		cadence.Signal(n.wake)
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
-}
-
-// postUnverified queues a report that needs verifying for the loop, if there is room. It never blocks.
-func (n *router) postUnverified(r loadinfo.Report, at time.Time) (room bool) {
-	if len(n.view.Load().cluster.Verifying) >= cluster.MaxVerifications {
-		return false
-	}
-	select {
-	case n.unverified <- cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: &r, Sent: at}}:
-		cadence.Signal(n.wake)
-		return true
-	default:
-		return false
-	}
-}
-
-// receiveEvents returns the events that are waiting. It puts verified hosts into the load table, so that the
-// machine learns of both in one step.
-func (n *router) receiveEvents() (events []cluster.Event) {
-	for _, queue := range []chan cluster.Event{n.events, n.unverified} {
-		for range len(queue) {
-			e := <-queue
-			if e.Kind == cluster.Verify && e.OK {
-				_ = n.table.ReceiveVerified(*e.Report, e.Sent) // any error recurs with the next report
-			}
-			events = append(events, e)
-		}
-	}
-	return events
+	l.outdated, l.wiring.peersChanged, l.rebuildAt = false, false, nextRunAfter(now, 2*l.cfg.Period)
 }
 
 // step steps the machine, and publishes its output. The caller holds mu.
 func (n *router) step(events []cluster.Event) *cluster.Output {
+	for _, e := range events {
+		if e.Kind == cluster.Verify && e.OK { // so that the machine learns of the event and of the member in one step
+			_ = n.table.ReceiveVerified(*e.Report, e.Sent) // any error recurs with the next report
+		}
+	}
 	now, v := time.Now(), n.view.Load()
 	in := cluster.Input{
 		Now: now, Members: n.table.Members(now), Events: events, Joining: v.joining,
@@ -275,9 +239,10 @@ func (n *router) step(events []cluster.Event) *cluster.Output {
 	}
 	out := n.machine.Step(in)
 	n.publish(func(v *view) { v.cluster = out })
+	n.inbox.isBusy.Store(len(out.Verifying) >= cluster.MaxVerifications)
 	n.pendingRequests = append(n.pendingRequests, out.Requests...)
 	if out.Save && n.host.pinned {
-		n.wiring.checkpoint = n.encodeCheckpoint(out)
+		n.wiring.checkpoint = encodeCheckpoint(n.cfg.Cluster, out)
 	}
 	return out
 }
@@ -286,7 +251,10 @@ func (n *router) step(events []cluster.Event) *cluster.Output {
 func (l *loop) applyOutput(out *cluster.Output) {
 	before := l.applied
 	l.applied = out
-	l.announceTakeovers(before, out)
+	if owners := takeover.Owners(out); !slices.Equal(owners, takeover.Owners(before)) {
+		l.table.SetTakeovers(owners)
+	}
+	l.standby.Announce(l.ctx, l.view.Load().own, before, out)
 	for i := range out.Peers {
 		p := &out.Peers[i]
 		was := before.Peer(p.ID)
@@ -302,7 +270,7 @@ func (l *loop) applyOutput(out *cluster.Output) {
 		}
 	}
 	if !l.view.Load().joining { // until then it may not have heard from all hosts
-		l.cfg.logChanges(l.logged, out)
+		l.log.Changes(l.logged, out)
 		l.logged = out
 	}
 }

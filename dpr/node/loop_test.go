@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"net"
 	"net/netip"
@@ -22,6 +21,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
@@ -393,7 +393,7 @@ func TestHostThatKeepsAnAddress(t *testing.T) {
 		for node, there := range map[string]bool{"192.0.2.3": false, "192.0.2.2": true, "203.0.113.2": true} {
 			began := time.Now()
 			b := loadinfo.Member{ID: "b", Node: addrPorts(node + ":6080")[0], Frontends: ips(node, "192.0.2.2", "192.0.2.4")}
-			free, ownerIsUp := s.n.probeAddrs(t.Context(), b)
+			free, ownerIsUp := s.n.standby.ProbeAddrs(t.Context(), s.n.view.Load().own, b)
 			require.Equal(t, there, ownerIsUp, node)
 			require.NotContains(t, free, peerAddr)
 			require.Equal(t, 200*time.Millisecond, time.Since(began))
@@ -404,14 +404,15 @@ func TestHostThatKeepsAnAddress(t *testing.T) {
 func TestReportsNeedVerifying(t *testing.T) {
 	withPeer(t, func(t *testing.T, a *router, s *stub) {
 		b, _ := newRespondingPeer(t, a, s)
-		host := a.wiring.peers["b"]
-		_, err := a.verify(t.Context(), &host, b.incarnation)
-		require.NoError(t, err)
-		_, err = a.verify(t.Context(), &host, b.incarnation-1)
-		require.ErrorIs(t, err, errOtherIncarnation)
+		verify := func(id string, incarnation uint64) []bool {
+			host := loadinfo.Member{ID: id, Node: a.wiring.peers["b"].Node}
+			e := a.performRequest(t.Context(), cluster.Request{Kind: cluster.Verify, Report: &loadinfo.Report{Incarnation: incarnation}}, &host, nil, nil)
+			return []bool{e.OK, e.Refused}
+		}
+		require.Equal(t, []bool{true, false}, verify("b", b.incarnation))
 		for id, want := range map[string]string{"b": "has not confirmed", "c": `one node address.*\[b c\]`} {
 			for range 2 {
-				a.logUnverified(&loadinfo.Member{ID: id, Node: host.Node}, io.EOF)
+				require.Equal(t, []bool{false, id == "b"}, verify(id, b.incarnation-1))
 			}
 			require.Regexp(t, "^.*"+want+".*\n$", s.logged())
 			<-time.After(time.Minute)

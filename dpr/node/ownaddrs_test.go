@@ -63,7 +63,6 @@ func TestOnlyOwnedAddressesAreReported(t *testing.T) {
 		n.refreshOwnReport()
 		return n.table.Members(time.Now())[0].Frontends
 	}
-	require.NoError(t, n.publishSelf(n.current.Load()))
 	require.Equal(t, both[:1], reported())
 	link.absent = nil
 	require.Equal(t, both, reported())

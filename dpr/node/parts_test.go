@@ -17,6 +17,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/takeover"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
@@ -57,9 +58,9 @@ func TestKernelErrorsAreReported(t *testing.T) {
 		}
 		k.failing = "check"
 		require.NoError(t, n.Reconfigure(n.cfg), "services that stay are not checked again")
-		k.failing = "foreign"
-		n.current.Load().AliasPrefixes = []netip.Prefix{onLink}
-		require.Empty(t, n.permittedAddrs(n.wiring.peers["b"]))
+		k.failing, n.standby = "foreign", takeover.New(k, nil, n.cfg.Logger)
+		free, _ := n.standby.ProbeAddrs(t.Context(), n.view.Load().own, n.wiring.peers["b"])
+		require.Empty(t, free)
 		require.Contains(t, s.logged(), "foreign failed")
 		ended, cancel := context.WithCancel(t.Context())
 		cancel()

@@ -18,12 +18,15 @@ import (
 	"github.com/carom-dpr/carom/internal/flowsync"
 	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/notices"
 	"github.com/carom-dpr/carom/internal/once"
+	"github.com/carom-dpr/carom/internal/peercall"
 	"github.com/carom-dpr/carom/internal/persist"
 	"github.com/carom-dpr/carom/internal/probe"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/internal/takeover"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -36,7 +39,7 @@ type router struct {
 	engine      *dpr.Engine
 	table       *loadinfo.Table
 	transport   loadinfo.Transport
-	notifier    *notifier
+	notifier    *notices.Notifier
 	channel     *control.Channel
 	flows       *flowsync.Syncer
 	monitor     *checks.Monitor
@@ -44,21 +47,18 @@ type router struct {
 	usage       usage
 	prober      *probe.Prober
 	templates   *persist.Keeper
+	standby     *takeover.Standby
+	caller      *peercall.Caller
+	inbox       *inbox
 
 	// The node replaces these before Run.
 	servers    *serverSet
 	mayRestart func() bool // whether another router may follow this one
 
-	// events and unverified queue input for the loop, and wake is signalled with each item. Anybody may replay
-	// reports, so unverified ones have a queue of their own.
-	events, unverified chan cluster.Event
-	wake               chan struct{}
-
-	started          atomic.Bool               // Run was called
-	refreshed        atomic.Pointer[time.Time] // when the pickers were last rebuilt
-	warnedUnverified atomic.Pointer[time.Time] // see logUnverified
-	lag              lag
-	loggedErrors     once.Filter // errors that were already logged
+	started      atomic.Bool               // Run was called
+	refreshed    atomic.Pointer[time.Time] // when the pickers were last rebuilt
+	lag          lag
+	loggedErrors once.Filter // errors that were already logged
 
 	// Anybody may read current and view. Only the holder of mu replaces them.
 	current atomic.Pointer[setup]
@@ -128,9 +128,8 @@ func assembleRouter(cfg Config, host Parts) (*router, error) {
 			Offloads: host.datapathKind == BPF || host.datapathKind == Userspace && !cfg.NoPathCheck,
 			NoProbes: cfg.NoPathCheck, Mode: cfg.ForwardingMode, Send: host.Datapath.SendProbe, Log: cfg.Logger,
 		}),
-		events:     make(chan cluster.Event, maxPeers),
-		unverified: make(chan cluster.Event, cluster.MaxVerifications),
-		wake:       make(chan struct{}, 1),
+		standby:    takeover.New(host.Network, cfg.MoveAddr, cfg.Logger),
+		inbox:      newInbox(),
 		servers:    new(serverSet),
 		mayRestart: func() bool { return true },
 	}
@@ -157,7 +156,7 @@ func (n *router) initParts(first *setup) (err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.table = loadinfo.NewTable(loadinfo.TableConfig{
-		Period: n.cfg.Period, Live: n.engine.Live, UpdateCounts: n.engine.Control().RefreshCounts, MaxHosts: maxPeers, Verify: n.postUnverified,
+		Period: n.cfg.Period, Live: n.engine.Live, UpdateCounts: n.engine.Control().RefreshCounts, MaxHosts: maxPeers, Verify: n.inbox.postUnverified,
 	})
 	log := n.cfg.Logger
 	n.usage = usage{n.engine, n.table}
@@ -169,16 +168,18 @@ func (n *router) initParts(first *setup) (err error) {
 		return err
 	}
 	n.flows = flowsync.New(n.engine, n.host.Datapath, n.host.Replies, n.channel.Call, log)
+	n.caller = peercall.New(n.table, n.channel.Call, joinPeriods*n.cfg.Period, log)
 	n.templates = persist.New(n.engine, n.flows.Connections, n.channel.Call, n.cfg.TemplateFile, log)
 	if err := n.host.Tunnel.SetKeys(n.cfg.Keys...); err != nil {
 		return fmt.Errorf("node: %w", setting.Within("Keys", err))
 	}
-	if n.notifier, err = n.newNotifier(); err != nil {
+	own := loadinfo.NoticesConfig{ID: n.cfg.ID, Incarnation: n.incarnation, Keys: n.cfg.keyring}
+	if n.notifier, err = notices.New(own, n.engine, n.host.Tunnel, n.host.Datapath.OnCountChange); err != nil {
 		return err
 	}
 	n.monitor.SetServices(first.forChecks())
 	n.checkAddrs(first)
-	n.step([]cluster.Event{n.readCheckpoint()})
+	n.step([]cluster.Event{decodeCheckpoint(n.cfg.Cluster, n.host.Datapath.InheritedCheckpoint(), log)})
 	n.wiring.applied.Services, n.wiring.failed = first.endpoints(), true // the engine has these, the datapath not yet
 	for _, step := range []func(*setup) error{n.wire, n.attachCounters, n.publishSelf} {
 		if err := step(first); err != nil {
@@ -218,7 +219,7 @@ func (n *router) publishSelf(s *setup) error {
 		health := n.monitor.Health(service.Name)
 		service.Unhealthy, service.Slow = !health.Healthy, health.Slow
 	}
-	n.notifier.setServices(s.Services)
+	n.notifier.SetServices(v.own)
 	return n.table.SetSelf(self)
 }
 
@@ -227,6 +228,20 @@ func (n *router) publishHealth() {
 	for _, s := range n.current.Load().Services {
 		health := n.monitor.Health(s.Name)
 		n.table.SetHealth(s.Name, health.Healthy, health.Slow)
+	}
+}
+
+// watchHealth publishes the results of the checks until ctx is done. They must not wait for the loop's next round.
+func (n *router) watchHealth(ctx context.Context) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-n.monitor.Changed():
+			n.mu.Lock()
+			n.publishHealth()
+			n.mu.Unlock()
+		}
 	}
 }
 
@@ -278,7 +293,7 @@ func (n *router) Run(ctx context.Context) error {
 	serving, stopServing := context.WithCancel(context.WithoutCancel(ctx))
 	channel.Go(func() { fail(n.channel.Run(serving)) })
 	for _, run := range append([]func(context.Context) error{
-		n.transport.Run, n.watchPeerNames, n.sampleResources, n.runLoop, n.templates.Run, n.monitor.Run, n.prober.Run, n.host.Datapath.Run,
+		n.transport.Run, n.watchPeerNames, n.sampleResources, n.runLoop, n.templates.Run, n.monitor.Run, n.watchHealth, n.prober.Run, n.host.Datapath.Run,
 	}, n.host.workers...) {
 		others.Go(func() { fail(run(working)) })
 	}
@@ -290,7 +305,7 @@ func (n *router) Run(ctx context.Context) error {
 	n.markEnded()
 	err := n.host.close() // this stops the router
 	router.Wait()
-	n.notifier.stop()
+	n.notifier.Stop()
 	err = errors.Join(err, n.engine.Close())
 	if cause := context.Cause(working); cause != context.Cause(ctx) {
 		err = errors.Join(cause, err)

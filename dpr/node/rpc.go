@@ -11,25 +11,17 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/flowsync"
+	"github.com/carom-dpr/carom/internal/peercall"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
 // The paths of the node's own RPCs on the control channel. The parts name theirs.
 const (
-	pathIncarnation = "/incarnation" // which incarnation is your router, and is it pinned?
-	pathSync        = "/sync"        // which flows of these frontends do you serve, and which hosts are silent?
-	pathHoldings    = "/holdings"    // which objects do you hold?
-	pathRetire      = "/retire"      // the sender is gone for good
+	pathSync   = "/sync"   // which flows of these frontends do you serve, and which hosts are silent?
+	pathRetire = "/retire" // the sender is gone for good
 	// pathHandler is the prefix of the paths of Config.Handler.
 	pathHandler = "/program"
 )
-
-// An incarnationResponse describes one run of a router to its peers.
-type incarnationResponse struct {
-	Incarnation uint64 `json:"incarnation"`
-	// Pinned says that the connections that the host serves for others outlive the router.
-	Pinned bool `json:"pinned"`
-}
 
 // shutdownCallTimeout is how long a node that stops waits for its peers.
 const shutdownCallTimeout = 500 * time.Millisecond
@@ -37,13 +29,10 @@ const shutdownCallTimeout = 500 * time.Millisecond
 // handleCalls connects the paths of the control channel to those who respond.
 func (n *router) handleCalls(mux *http.ServeMux) {
 	type none = struct{}
-	control.Handle(mux, pathIncarnation, func(context.Context, string, none) (incarnationResponse, error) {
-		return incarnationResponse{n.incarnation, n.host.pinned}, nil
-	})
+	n.caller.HandleCalls(mux, peercall.Run{Incarnation: n.incarnation, Pinned: n.host.pinned})
 	control.Handle(mux, pathSync, n.serveSync)
-	control.Handle(mux, pathHoldings, func(context.Context, string, none) (loadinfo.Holdings, error) { return n.table.Holdings(), nil })
 	control.Handle(mux, pathRetire, func(ctx context.Context, caller string, _ none) (none, error) {
-		return none{}, n.postRetirement(ctx, caller)
+		return none{}, n.inbox.postRetirement(ctx, caller)
 	})
 	control.Handle(mux, flowsync.PathEnd, n.serveEnd)
 	control.Handle(mux, flowsync.PathStates, n.flows.LookUpStates)
@@ -106,11 +95,29 @@ type syncResponse struct {
 
 func (n *router) serveSync(ctx context.Context, _ string, request syncRequest) (response syncResponse, err error) {
 	if len(request.Records) > 0 {
-		err = n.postEvent(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.PeerRecords, Sent: time.Now()}, Records: limitRecords(request.Records)})
+		err = n.inbox.post(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.PeerRecords, Sent: time.Now()}, Records: limitRecords(request.Records)})
 	}
 	if err == nil {
 		response.Flows, err = n.flows.Serve(ctx, request.Frontends, request.Held)
 	}
 	response.Records = n.view.Load().cluster.SyncRecords(time.Now())
 	return response, err
+}
+
+// Forget implements [Node.Forget].
+func (n *router) Forget(host string) error {
+	switch p := n.view.Load().cluster.Peer(host); {
+	case host == n.cfg.ID:
+		return fmt.Errorf("node: %q is this host: stop its router, and remove it", host)
+	case p == nil:
+		return fmt.Errorf("node: no other host is called %q", host)
+	case p.State == cluster.Alive:
+		return fmt.Errorf("node: host %q still reports: stop its router first", host)
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), syncTimeout)
+	defer cancel()
+	if n.inbox.postRetirement(ctx, host) != nil {
+		return fmt.Errorf("node: host %q cannot be forgotten, since this node is not running", host)
+	}
+	return nil
 }

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"io"
 	"net/http"
-	"net/netip"
 	"os"
 	"slices"
 	"strings"
@@ -134,36 +133,6 @@ func TestWhatReconfigureKeepsAndChecks(t *testing.T) {
 		cfg.Peers = nil
 		require.ErrorContains(t, n.Reconfigure(cfg), "Peers is empty")
 	})
-}
-
-// A proxyStub is a host on the network of all addresses.
-type proxyStub struct {
-	datapathtest.Idle
-	err error // why it cannot proxy them
-}
-
-func (proxyStub) OnLinkPrefix(a netip.Addr) netip.Prefix { return netip.PrefixFrom(a, 24).Masked() }
-func (s proxyStub) CheckProxy(netip.Addr) error          { return s.err }
-
-// A host that cannot proxy addresses, as on ipvlan, takes over only those that MoveAddr brings to it.
-func TestTakeoverNeedsProxyOrMove(t *testing.T) {
-	owner := loadinfo.Member{ID: "b", Node: addrPorts("192.0.2.2:6080")[0], Frontends: ips("192.0.2.2")}
-	for name, tt := range map[string]struct {
-		err  error
-		move func(context.Context, netip.Addr) error
-		want bool
-	}{
-		"proxy":   {want: true},
-		"neither": {err: errors.ErrUnsupported},
-		"move":    {errors.ErrUnsupported, func(context.Context, netip.Addr) error { return nil }, true},
-	} {
-		cfg := smallConfig()
-		cfg.MoveAddr = tt.move
-		n := new(stub).nodeWith(t, cfg)
-		n.host.system = systemOf(proxyStub{err: tt.err})
-		require.Equal(t, tt.want, len(n.permittedAddrs(owner)) == 1, name)
-		require.Equal(t, tt.want, n.Status().NoTakeover == "", name)
-	}
 }
 
 func TestOrphanedFlowsAreAborted(t *testing.T) {

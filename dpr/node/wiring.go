@@ -160,7 +160,7 @@ func (n *router) wirePeers(s *setup, out *cluster.Output) (lost []dpr.FlowKey, e
 	}
 	w.enginePeers, w.shared, w.peersChanged = list, sharedMTUs(v.own, w.peers, routes), true
 	n.prober.SetPeers(v.own, s.keyring.Signers(), list[:routers], w.peers)
-	n.notifier.setPeers(list[:routers])
+	n.notifier.SetPeers(list[:routers])
 	if err := n.host.Tunnel.SetPeers(list[:routers]); err != nil {
 		return lost, fmt.Errorf("tunnels to peers: %w", err)
 	}

@@ -16,6 +16,7 @@ import (
 	"net/netip"
 	"strconv"
 	"strings"
+	"syscall"
 
 	"github.com/carom-dpr/carom/internal/keygate"
 )
@@ -172,4 +173,15 @@ func Handle[Q, A any](mux *http.ServeMux, path string, f func(ctx context.Contex
 		w.Header().Set("Content-Type", "application/json")
 		_ = json.NewEncoder(w).Encode(a) // if the response is lost, the peer repeats the call
 	})
+}
+
+// Ping connects to a host's channel, and reports whether its kernel has responded, and whether it has refused. Ping
+// needs a new connection: on an existing one, it takes minutes to tell a hung router from a dead host.
+func (c *Channel) Ping(ctx context.Context, to netip.AddrPort) (responded, refused bool) {
+	conn, err := c.cfg.Dial(ctx, to)
+	if err == nil {
+		conn.Close()
+	}
+	refused = errors.Is(err, syscall.ECONNREFUSED)
+	return err == nil || refused || errors.Is(err, syscall.ECONNRESET), refused // a router resets some during a flood
 }

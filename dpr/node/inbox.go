@@ -1,0 +1,62 @@
+package node
+
+import (
+	"context"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/reports"
+)
+
+// An inbox queues the input of the loop. Several goroutines may call its methods at once.
+type inbox struct {
+	// Anybody may replay reports, so unverified ones have a queue of their own.
+	events, unverified chan cluster.Event
+	wake               chan struct{} // signalled with each item
+	isBusy             atomic.Bool   // the machine verifies as many reports as it can
+}
+
+func newInbox() *inbox {
+	return &inbox{events: make(chan cluster.Event, maxPeers), unverified: make(chan cluster.Event, cluster.MaxVerifications), wake: make(chan struct{}, 1)}
+}
+
+// post queues an event, and fails only if ctx is done first.
+func (b *inbox) post(ctx context.Context, e cluster.Event) error {
+	select {
+	case b.events <- e:
+		cadence.Signal(b.wake)
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+func (b *inbox) postRetirement(ctx context.Context, host string) error {
+	return b.post(ctx, cluster.Event{Request: cluster.Request{Kind: cluster.Retire, Peer: host}})
+}
+
+// postUnverified queues a report that needs verifying, if there is room. It never blocks.
+func (b *inbox) postUnverified(r reports.Report, at time.Time) (room bool) {
+	if b.isBusy.Load() {
+		return false
+	}
+	select {
+	case b.unverified <- cluster.Event{Request: cluster.Request{Kind: cluster.UnverifiedReport, Report: &r, Sent: at}}:
+		cadence.Signal(b.wake)
+		return true
+	default:
+		return false
+	}
+}
+
+// take returns the events that are waiting. Only the loop calls it.
+func (b *inbox) take() (events []cluster.Event) {
+	for _, queue := range []chan cluster.Event{b.events, b.unverified} {
+		for range len(queue) {
+			events = append(events, <-queue)
+		}
+	}
+	return events
+}

@@ -1,0 +1,121 @@
+// Package notices carries load notices as control messages of the tunnel, so that they need no port of their own.
+// Package reports says what they mean.
+package notices
+
+import (
+	"math"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/frontends"
+	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// A Tunnel is what a Notifier needs of a gue.Uplink.
+type Tunnel interface {
+	HandleControl(func(from dpr.PeerID, data []byte))
+	WriteControl([]gue.Control)
+	PollControl() (complete bool)
+}
+
+// A Notifier has no goroutine: the datapath calls it when this host's load changes, the tunnel when a watch comes, and
+// a picker when it needs the counts of peers. Several goroutines may call its methods at once.
+type Notifier struct {
+	*reports.Notices
+	engine        dpr.Control
+	tunnel        Tunnel
+	onCountChange func(func())
+
+	names atomic.Pointer[map[dpr.PeerID]string]
+	retry *time.Timer   // for a call of Notify that came too early
+	out   []gue.Control // the Notices send under their lock
+}
+
+// New returns a Notifier without peers and services. It sets the functions of cfg itself. onCountChange is that of the
+// datapath.
+func New(cfg reports.NoticesConfig, engine *dpr.Engine, tunnel Tunnel, onCountChange func(func())) (_ *Notifier, err error) {
+	t := &Notifier{engine: engine.Control(), tunnel: tunnel, onCountChange: onCountChange}
+	cfg.Send, cfg.Poll, cfg.ArmNotify = t.send, tunnel.PollControl, t.armNotify
+	t.Notices, err = reports.NewNotices(cfg)
+	if err != nil {
+		return nil, err
+	}
+	t.retry = time.AfterFunc(math.MaxInt64, t.notify)
+	t.retry.Stop()
+	t.SetPeers(nil)
+	t.tunnel.HandleControl(t.receive)
+	return t, nil
+}
+
+// SetPeers replaces the peers that have a router.
+func (t *Notifier) SetPeers(peers []dpr.Peer) {
+	names := make(map[dpr.PeerID]string, len(peers))
+	for i := range peers {
+		names[peers[i].ID] = peers[i].Name
+	}
+	t.names.Store(&names)
+}
+
+// SetServices replaces the services whose counts peers may watch.
+func (t *Notifier) SetServices(own *frontends.Own) {
+	conns := make(map[string]lb.Gauge)
+	for s := range own.Offered {
+		conns[s.Name] = t.engine.ServingGauge(s.Name)
+	}
+	t.Notices.SetServices(conns)
+}
+
+// Attach connects a snapshot to the latest counts, except for hosts whose counts must not attract connections.
+func (t *Notifier) Attach(service string, snap *lb.Snapshot, verdicts []eligibility.Verdict) {
+	redirected := 0
+	for i := range snap.Hosts {
+		redirected += t.engine.OpenFlows(snap.Hosts[i].ID, service)
+	}
+	t.Notices.Attach(service, snap, redirected)
+	for i := range verdicts {
+		if verdicts[i].MinConns > 0 {
+			snap.Hosts[i].Notice = nil
+		}
+	}
+}
+
+func (t *Notifier) send(list []reports.Message) {
+	t.out = t.out[:0]
+	for _, m := range list {
+		if peer := t.engine.PeerID(m.To); peer != 0 {
+			t.out = append(t.out, gue.Control{Peer: peer, Data: m.Data, Deferrable: m.Deferrable})
+		}
+	}
+	t.tunnel.WriteControl(t.out)
+}
+
+func (t *Notifier) receive(from dpr.PeerID, data []byte) {
+	if t.Receive((*t.names.Load())[from], data) {
+		t.notify()
+	}
+}
+
+func (t *Notifier) armNotify(on bool) {
+	if !on {
+		t.onCountChange(nil)
+		return
+	}
+	t.onCountChange(t.notify)
+	t.engine.RefreshCounts(time.Now())
+}
+
+func (t *Notifier) notify() {
+	if wait := t.Notify(); wait > 0 {
+		t.retry.Reset(wait)
+	}
+}
+
+// Stop cancels all future callbacks.
+func (t *Notifier) Stop() {
+	t.onCountChange(nil)
+	t.retry.Stop()
+}

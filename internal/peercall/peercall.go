@@ -1,0 +1,117 @@
+// Package peercall has the calls that go with a peer's load reports. Anybody may replay a report, so a new host must
+// confirm its first. And the list of the objects that a host holds is too long for a report, so it is fetched.
+package peercall
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"net/http"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/control"
+	"github.com/carom-dpr/carom/internal/reports"
+)
+
+// The paths of this package's calls on the control channel.
+const (
+	pathRun      = "/incarnation" // which incarnation is your router, and is it pinned?
+	pathHoldings = "/holdings"    // which objects do you hold?
+)
+
+const (
+	// retryInterval is the pause before a host is asked again to confirm its report. It may not have heard of this one yet.
+	retryInterval = 100 * time.Millisecond
+	// fetchTimeout is how long a peer may take to list its objects.
+	fetchTimeout = 2 * time.Second
+)
+
+// A Run describes one run of a router to its peers.
+type Run struct {
+	Incarnation uint64 `json:"incarnation"`
+	// Pinned says that the connections that the host serves for others outlive the router.
+	Pinned bool `json:"pinned"`
+}
+
+// A Caller makes the calls of one router. Several goroutines may call its methods at once.
+type Caller struct {
+	table   *reports.Table
+	call    control.CallFunc
+	timeout time.Duration
+	log     *slog.Logger
+	warned  atomic.Pointer[time.Time]
+}
+
+// New returns a Caller. timeout is how long a host may take to confirm a report.
+func New(table *reports.Table, call control.CallFunc, timeout time.Duration, log *slog.Logger) *Caller {
+	return &Caller{table: table, call: call, timeout: timeout, log: log}
+}
+
+// HandleCalls makes the Caller respond to those of its peers.
+func (c *Caller) HandleCalls(mux *http.ServeMux, own Run) {
+	control.Handle(mux, pathRun, func(context.Context, string, struct{}) (Run, error) { return own, nil })
+	control.Handle(mux, pathHoldings, func(context.Context, string, struct{}) (reports.Holdings, error) { return c.table.Holdings(), nil })
+}
+
+// FetchHoldings gives the table the list of objects that a host's report refers to.
+func (c *Caller) FetchHoldings(ctx context.Context, host control.Target) (ok bool) {
+	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
+	defer cancel()
+	var holdings reports.Holdings
+	if c.call(ctx, host, pathHoldings, struct{}{}, &holdings) != nil {
+		return false
+	}
+	c.table.SetHoldings(host.ID, holdings)
+	return true
+}
+
+// Confirm asks a host whether a report is from its present router. If the host neither confirms nor denies that, it has
+// not responded.
+func (c *Caller) Confirm(ctx context.Context, host control.Target, incarnation uint64) (confirmed, denied, pinned bool) {
+	pinned, err := c.verify(ctx, host, incarnation)
+	if err != nil && ctx.Err() == nil {
+		c.logUnverified(host, err)
+	}
+	return err == nil, errors.Is(err, errOtherIncarnation), pinned
+}
+
+var errOtherIncarnation = errors.New("the report is from a different run of that host's router")
+
+// verify checks with a host that its router has the incarnation. If it has not, or does not respond, the call
+// lasts until its timeout, which limits how often a false report is checked.
+func (c *Caller) verify(ctx context.Context, host control.Target, incarnation uint64) (pinned bool, why error) {
+	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+	defer cancel()
+	for ctx.Err() == nil {
+		var response Run
+		switch err := c.call(ctx, host, pathRun, nil, &response); {
+		case err == nil && response.Incarnation == incarnation:
+			return response.Pinned, nil
+		case err == nil:
+			why = errOtherIncarnation
+			<-ctx.Done()
+		default:
+			why = cmp.Or(why, err) // keep the first error: the last may be just the timeout
+			cadence.Sleep(ctx, retryInterval)
+		}
+	}
+	return false, cmp.Or(why, ctx.Err())
+}
+
+// logUnverified warns of a report that was not confirmed, at most once a minute.
+func (c *Caller) logUnverified(host control.Target, why error) {
+	now, last := time.Now(), c.warned.Load()
+	isRecent := last != nil && now.Sub(*last) < time.Minute
+	if isRecent || !c.warned.CompareAndSwap(last, &now) {
+		return
+	}
+	if other := c.table.HostAt(host.Addr); other != "" && other != host.ID {
+		c.log.Warn("two hosts report from one node address: give each its own", "hosts", []string{other, host.ID}, "node", host.Addr)
+		return
+	}
+	c.log.Warn("a host has not confirmed its report, so it gets no connections: is that TCP port reachable, and do this host's reports reach it?",
+		"host", host.ID, "node", host.Addr, "err", why)
+}
