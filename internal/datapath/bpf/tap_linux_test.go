@@ -118,11 +118,14 @@ func packetsFromEngine(t *testing.T, k *runner, s testAddrs) {
 	before, err := k.Stats()
 	require.NoError(t, err)
 	goes("stack by eth0", in, in) // as after the tunnel's socket
-	e.write(t, dprtest.Fragment(dprtest.UDP(s.client, s.game, dprtest.Options{ID: 99, Payload: make([]byte, 1999)}), 1280)[1])
+	fragments := dprtest.Fragment(dprtest.UDP(s.client, s.game, dprtest.Options{ID: 99, Payload: make([]byte, 1999)}), 1280)
+	e.write(t, fragments[1])
+	e.write(t, fragments[0]) // this may be a decoy, which only lends the service's port to the later one
+	e.write(t, fragments[1])
 	goes("gate by eth0", out, out)
 	after, err := k.Stats()
 	require.NoError(t, err)
-	require.Equal(t, before.Dropped["no-interface"]+1, after.Dropped["no-interface"], "no interface is guessed")
+	require.Equal(t, before.Dropped["no-interface"]+2, after.Dropped["no-interface"], "no interface is guessed")
 }
 
 // setIngress changes by which interface the clients of all addresses arrive, until undo is called.

@@ -807,20 +807,21 @@ int to_engine(struct __sk_buff *skb)
 
 /* reinject passes a packet to the stack on the interface that it came from, so that firewalls and reverse path
  * filters see what they expect. A packet for a service may have come through the tunnel's socket instead, and
- * then takes the service's interface. A fragment that may be for any port is dropped if its interface is
- * forgotten. */
+ * then takes the service's interface. A client's later fragment may complete a datagram for any port, so it is
+ * dropped if its interface is forgotten. */
 static __always_inline int reinject(struct __sk_buff *skb, struct packet *p)
 {
 	struct flow_key k = arrival_key(p);
 	struct addr own = p->flow.frontend;
 	struct service *s = lookup_service(p, &own);
 	__u32 *arrival = bpf_map_lookup_elem(&arrivals, &k), ifindex = arrival ? *arrival : 0;
+	const int is_from_client = s && !s->shared_mtu; /* no peer redirects to an address that is this host's alone */
 
 	if (!s && lookup_counterpart(p, &own))
 		s = lookup_service(p, &own);
 	if (!s && p->fragment == FRAG_FIRST)
 		return TC_ACT_SHOT; /* the copy of show_first_fragment */
-	if (s && !ifindex)
+	if (s && !ifindex && !(is_from_client && p->fragment == FRAG_LATER))
 		ifindex = s->ifindex;
 	if (!s && p->fragment == FRAG_LATER)
 		s = lookup_any_service(p);
