@@ -121,8 +121,8 @@ func (r *captureRun) newFixture(t *testing.T) *fixture {
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, e.Close()) })
 	b := &fixture{t: t, Control: e.Control(), now: time.Now(), policy: sendTo("h2")}
-	require.NoError(t, e.SetPeers([]dpr.Peer{{Name: "h2", MTU: r.mtu}}))
-	require.NoError(t, e.SetSnapshot("s", b.policy, &lb.Snapshot{Hosts: []lb.Host{
+	require.NoError(t, e.Control().SetPeers([]dpr.Peer{{Name: "h2", MTU: r.mtu}}))
+	require.NoError(t, e.Control().SetSnapshot("s", b.policy, &lb.Snapshot{Hosts: []lb.Host{
 		{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: "h2", Weight: 1},
 	}}, time.Now()))
 	return b

@@ -8,20 +8,20 @@
 // rewrites packets. It does no I/O, starts no goroutine and reads no clock, so it can be
 // tested and simulated like a function. A [Router] is the loop around it: it reads batches
 // from devices, lets the engine decide, and writes the packets where the verdicts say. A
-// [Device] is where packets come from and go to: a TUN (package dpr/tun), raw sockets
-// (dpr/raw), an uplink to the peers (dpr/gue), or anything that
-// carries one packet per call ([FromReadWriter]).
+// [Device] is where packets come from and go to: a TUN (package dpr/tun) that the kernel fills by the rules of
+// dpr/capture, a tunnel to the peers (dpr/gue), or anything that carries one packet per call ([FromReadWriter]).
+// Raw sockets (dpr/raw) send to the network.
 //
-// Package dpr/node wires all of this for the usual case.
+// Package dpr/node wires all of this for the usual case, and examples/router does it by hand.
 //
 // # Embedding
 //
-// An engine has to be told three things, each of which replaces what it was told before:
-// [Engine.SetServices] says what clients dial, [Engine.SetPeers] which hosts there are, and
-// [Engine.SetSnapshot] how loaded they are and which policy chooses among them. It needs
+// An engine has to be told two things, each of which replaces what it was told before:
+// [Engine.SetServices] says what clients dial and which policy chooses their hosts, and [Engine.Update] which hosts
+// there are and how loaded. It needs
 // [Engine.Process], [Engine.TakeDeferred] and [Engine.Tick] to be called, which a Router does. In return
 // [Engine.Live] counts the connections of each host, this one included, in the form that package
-// loadinfo reports. An example of package loadinfo/gossip joins these parts to a cluster.
+// loadinfo reports.
 //
 // # Life of a packet
 //

@@ -93,9 +93,9 @@ func newFixtureWith(t *testing.T, cfg dpr.Config, opts dpr.Options) *fixture {
 		}
 	})
 	b := &fixture{t: t, Control: e.Control(), now: time.Now(), policy: sendTo("h2")}
-	require.NoError(t, e.SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3"}}))
+	require.NoError(t, e.Control().SetPeers([]dpr.Peer{{Name: "h2"}, {Name: "h3"}}))
 	for _, s := range []string{"web", "dns"} {
-		require.NoError(t, e.SetSnapshot(s, b.policy, &lb.Snapshot{
+		require.NoError(t, e.Control().SetSnapshot(s, b.policy, &lb.Snapshot{
 			Hosts: []lb.Host{
 				{ID: "h1", Weight: 1, Flags: lb.Local},
 				{ID: "h2", Weight: 1, Live: e.Live("h2", s)},

@@ -17,7 +17,7 @@ import (
 // peers come and go.
 func ExampleEngine() {
 	here := netip.MustParseAddr("192.0.2.1")
-	www := dpr.Service{Name: "www", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{here}}
+	www := dpr.Service{Name: "www", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{here}, Policy: policies.PowerOfD{}}
 	engine, err := dpr.New(dpr.Config{Services: []dpr.Service{www}})
 	if err != nil {
 		panic(err)
@@ -37,16 +37,12 @@ func ExampleEngine() {
 	judge(1002, 25, dprtest.SYN) // not a service, so the kernel handles it
 
 	// An idle peer joins.
-	err = engine.SetPeers([]dpr.Peer{{Name: "idle"}})
-	if err != nil {
-		panic(err)
-	}
 	live := engine.Live("idle", "www")
 	snapshot := &lb.Snapshot{Hosts: []lb.Host{
 		{ID: "idle", Weight: 100, Live: live, LiveAtReport: live.Load()},
 		{ID: "self", Weight: 100, Conns: 30, Flags: lb.Local},
 	}}
-	if err := engine.SetSnapshot("www", policies.PowerOfD{}, snapshot, time.Now()); err != nil {
+	if err := engine.Update("www", snapshot, time.Now()); err != nil {
 		panic(err)
 	}
 	judge(1003, 80, dprtest.SYN)
@@ -62,7 +58,7 @@ func ExampleEngine() {
 
 	// The peer leaves. The connections that it served are lost, and their clients get a
 	// reset.
-	if err := engine.SetPeers(nil); err != nil {
+	if err := engine.Update("www", &lb.Snapshot{}, time.Now()); err != nil {
 		panic(err)
 	}
 	judge(1003, 80, dprtest.ACK)
@@ -83,26 +79,24 @@ func ExampleEngine() {
 func ExampleRouter() {
 	here := netip.MustParseAddrPort("192.0.2.1:80")
 	engine, err := dpr.New(dpr.Config{
-		Services: []dpr.Service{{Name: "www", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{here.Addr()}}},
+		Services: []dpr.Service{{Name: "www", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{here.Addr()}, Policy: policies.PowerOfD{}}},
+		Mode:     dpr.Tunnel,
 	})
 	if err != nil {
 		panic(err)
 	}
 	defer engine.Close()
-	if err := engine.SetPeers([]dpr.Peer{{Name: "peer"}}); err != nil {
-		panic(err)
-	}
 	hosts := []lb.Host{{ID: "peer", Weight: 1}, {ID: "self", Flags: lb.Local | lb.Draining}}
-	if err := engine.SetSnapshot("www", policies.PowerOfD{}, &lb.Snapshot{Hosts: hosts}, time.Now()); err != nil {
+	if err := engine.Update("www", &lb.Snapshot{Hosts: hosts}, time.Now()); err != nil {
 		panic(err)
 	}
 
 	client, device := net.Pipe()
 	peer, uplink := net.Pipe()
 	router := &dpr.Router{
-		Engine:  engine,
-		Devices: []dpr.Device{dpr.FromReadWriter(device)},
-		Uplinks: []dpr.Device{dpr.FromReadWriter(uplink)},
+		Engine: engine,
+		Stack:  dpr.FromReadWriter(device),
+		Tunnel: dpr.FromReadWriter(uplink),
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error)

@@ -31,7 +31,7 @@ func newServingHost(t *testing.T) *fixture {
 	}})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, e.Close()) })
-	require.NoError(t, e.SetPeers([]dpr.Peer{
+	require.NoError(t, e.Control().SetPeers([]dpr.Peer{
 		{Name: "other", Addrs: []netip.Addr{netip.MustParseAddr("198.51.100.3")}},
 		{Name: "entry", Addrs: []netip.Addr{vip.Addr(), vip6.Addr()}, MTU: tunnelMTU},
 	}))

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -14,27 +13,27 @@ import (
 )
 
 // A Router reads packets from devices, lets an engine decide about them, and writes them
-// where the verdicts say. Set the fields, then call Run once.
+// where the verdicts say. Set the fields, then call Run once. An engine has one Router at a time.
+//
+// A device that needs to know the peers has the method SetPeers([]Peer) error. The Router calls it with the peers that
+// [Engine.Update] names, before any packet goes to a new one.
 type Router struct {
 	// Engine decides about the packets. Required.
 	Engine *Engine
-	// Devices are the queues of the device that leads to this host's kernel; Uplinks are
-	// the queues that lead to the peers. A goroutine reads each queue. Packets from one
-	// queue go to the queue with the same number on the other side, modulo the number of
-	// queues there. At least one Device is required. Without Uplinks, packets that should
-	// be forwarded are dropped. Run closes all of them.
-	Devices, Uplinks []Device
-	// Replies sends packets that leave this host as its own: the engine's ICMP errors and resets, and packets to be
-	// transmitted. It must be safe for concurrent use, and accept GSO packets and partial checksums. Nil drops them.
-	Replies Writer
-	// Link leads to the peers whose Mode is L2, as a raw socket of package dpr/raw does. Without it their packets go to
-	// the Uplinks. Run reads from it, too, and closes it.
-	Link Device
+	// Stack brings the packets that this host would receive for the services, and its servers' replies. It takes the
+	// packets with the verdict ToStack, so a plain TUN will do. Package dpr/capture makes the kernel fill one. Required.
+	Stack Device
+	// Network takes the packets with the verdict ToNetwork, including GSO packets and partial checksums, from several
+	// goroutines at once. They must not come back through Stack. If Network has the method SetPeers, as the Socket of
+	// package dpr/raw does, it also takes the packets for peers whose Mode is L2. Nil drops them.
+	Network Writer
+	// Tunnel carries all other packets to and from the peers, as the Uplink of package dpr/gue does. Nil drops them.
+	Tunnel Device
 	// Heartbeat, if not nil, is called four times a second as long as the router works: it pauses
 	// while a batch of packets is stuck, in a policy or in a device's Write. Use it to tell
 	// others that the router is alive.
 	Heartbeat func(now time.Time)
-	// OnBacklog, if not nil, is called before Heartbeat if packets have lately been waiting at one of the Devices for
+	// OnBacklog, if not nil, is called before Heartbeat if packets have lately been waiting at Stack for
 	// 200 ms on end, or for a second if they were fewer than a thousand. A burst that is over sooner does not count.
 	// Use it to let the kernel serve new connections.
 	OnBacklog func(now time.Time)
@@ -45,31 +44,42 @@ type Router struct {
 const tickPeriod = cadence.Period
 
 // Run moves packets until ctx is done, which is not an error, or until a device fails. Then
-// it closes all devices, and returns when its last goroutine has ended.
+// it closes Stack and Tunnel, and returns when its last goroutine has ended.
 func (r *Router) Run(ctx context.Context) error {
 	if err := r.validate(); err != nil {
 		return err
 	}
+	devices, out := []Device{r.Stack}, outputs{toStack: r.Stack, toNetwork: r.Network}
+	if r.Tunnel != nil {
+		devices, out[toTunnel], out[toLink] = append(devices, r.Tunnel), r.Tunnel, r.Tunnel
+	}
+	if _, reachesPeers := r.Network.(peerSetter); reachesPeers {
+		out[toLink] = r.Network
+	}
 	working, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+	if err := r.Engine.roster.subscribe(func(peers []Peer) error { return r.setPeers(&out, peers) }); err != nil {
+		cancel(err)
+	}
 	var wg sync.WaitGroup
 	var loops []*loopProgress
-	for _, devices := range r.allDevices() {
-		for i, d := range devices {
-			batches := new(loopProgress)
-			loops = append(loops, batches)
-			wg.Go(func() {
-				if err := r.readLoop(d, r.outputsFor(i), batches); ctx.Err() == nil { // after ctx is done, a device may fail because it was removed
-					cancel(err)
-				}
-			})
-		}
+	for _, d := range devices {
+		batches := new(loopProgress)
+		loops = append(loops, batches)
+		wg.Go(func() {
+			if err := r.readLoop(d, out, batches); ctx.Err() == nil { // after ctx is done, a device may fail because it was removed
+				cancel(err)
+			}
+		})
 	}
-	wg.Go(func() { cancel(r.sendWhenDue(working, r.outputsFor(0))) })
+	wg.Go(func() { cancel(r.sendWhenDue(working, out)) })
 	// In a flood of SYNs a tick may take seconds to look up sockets. Packets pass meanwhile, so the heartbeats go on.
 	wg.Go(func() { repeat(working, r.Engine.Tick) })
 	repeat(working, func(now time.Time) { r.reportProgress(now, loops) })
-	r.closeDevices()
+	_ = r.Engine.roster.subscribe(nil) // only devices fail
+	for _, d := range devices {
+		d.Close()
+	}
 	wg.Wait()
 	if err := context.Cause(working); err != context.Cause(ctx) && !errors.Is(err, os.ErrClosed) {
 		return err
@@ -81,10 +91,27 @@ func (r *Router) validate() error {
 	switch {
 	case r.Engine == nil:
 		return errors.New("dpr: Router.Engine is nil: give it an engine")
-	case len(r.Devices) == 0:
-		return errors.New("dpr: Router.Devices is empty: give it at least one device")
+	case r.Stack == nil:
+		return errors.New("dpr: Router.Stack is nil: give it the device that leads to this host's stack")
 	}
 	return nil
+}
+
+type peerSetter interface{ SetPeers([]Peer) error }
+
+// setPeers passes the peers on to the devices that need them.
+func (r *Router) setPeers(out *outputs, peers []Peer) (err error) {
+	for _, p := range peers {
+		if out[outputOf(&Packet{Verdict: ToPeer, Mode: p.Mode})] == nil {
+			return fmt.Errorf("dpr: no device of the Router reaches peer %q %v: give it a Network of package raw, or a Tunnel, to suit Config.Mode", p.Name, p.Mode)
+		}
+	}
+	for _, d := range []Writer{r.Stack, r.Network, r.Tunnel} {
+		if d, ok := d.(peerSetter); ok {
+			err = errors.Join(err, d.SetPeers(peers))
+		}
+	}
+	return err
 }
 
 // A loopProgress shows whether a loop gets through its batches.
@@ -142,13 +169,13 @@ func repeat(ctx context.Context, f func(now time.Time)) {
 	}
 }
 
-// reportProgress calls OnBacklog if a loop is backlogged, and Heartbeat unless one is stuck. The first loops are those
-// of the Devices.
+// reportProgress calls OnBacklog if a loop is backlogged, and Heartbeat unless one is stuck. The first loop is that
+// of Stack.
 func (r *Router) reportProgress(now time.Time, loops []*loopProgress) {
 	stuck, backlogged := false, false
 	for i, loop := range loops {
 		stuck = loop.checkStuck() || stuck
-		backlogged = loop.backlogged.Swap(false) && i < len(r.Devices) || backlogged
+		backlogged = loop.backlogged.Swap(false) && i == 0 || backlogged
 	}
 	if r.OnBacklog != nil && backlogged {
 		r.OnBacklog(now)
@@ -158,53 +185,28 @@ func (r *Router) reportProgress(now time.Time, loops []*loopProgress) {
 	}
 }
 
-// allDevices returns the devices of each kind.
-func (r *Router) allDevices() [][]Device {
-	if r.Link == nil {
-		return [][]Device{r.Devices, r.Uplinks}
-	}
-	return [][]Device{r.Devices, r.Uplinks, {r.Link}}
-}
-
-func (r *Router) closeDevices() {
-	for _, d := range slices.Concat(r.allDevices()...) {
-		d.Close()
-	}
-}
-
 // An output is a kind of destination.
 type output uint8
 
 const (
-	toDevice output = iota
-	toUplink
+	toStack output = iota
+	toTunnel
 	toLink
 	toNetwork
 	nowhere
 )
 
-// outputs are the destinations of the packets from one queue. Packets for a nil one are dropped.
+// outputs are the destinations. Packets for a nil one are dropped.
 type outputs [nowhere]Writer
-
-func (r *Router) outputsFor(i int) outputs {
-	p := outputs{toDevice: r.Devices[i%len(r.Devices)], toNetwork: r.Replies}
-	if len(r.Uplinks) > 0 {
-		p[toUplink], p[toLink] = r.Uplinks[i%len(r.Uplinks)], r.Uplinks[i%len(r.Uplinks)]
-	}
-	if r.Link != nil {
-		p[toLink] = r.Link
-	}
-	return p
-}
 
 func outputOf(p *Packet) output {
 	switch {
 	case p.Verdict == ToStack:
-		return toDevice
+		return toStack
 	case p.Verdict == ToPeer && p.Mode == L2:
 		return toLink
 	case p.Verdict == ToPeer:
-		return toUplink
+		return toTunnel
 	case p.Verdict == ToNetwork:
 		return toNetwork
 	}

@@ -81,7 +81,7 @@ func testRouterMovesPacketsByVerdict(t *testing.T) {
 	device, uplink, replies := newPipe(), newPipe(), newPipe()
 	var beats atomic.Int32
 	r := &dpr.Router{
-		Engine: b.Engine, Devices: []dpr.Device{device}, Uplinks: []dpr.Device{uplink}, Replies: replies,
+		Engine: b.Engine, Stack: device, Tunnel: uplink, Network: replies,
 		Heartbeat: func(time.Time) { beats.Add(1) },
 	}
 	ctx, cancel := context.WithCancel(t.Context())
@@ -120,7 +120,7 @@ func testRouterMovesPacketsByVerdict(t *testing.T) {
 func TestRouterEndsWithAFailingDevice(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	device, uplink := newPipe(), newPipe()
-	r := &dpr.Router{Engine: b.Engine, Devices: []dpr.Device{device}, Uplinks: []dpr.Device{uplink}}
+	r := &dpr.Router{Engine: b.Engine, Stack: device, Tunnel: uplink}
 	gone := errors.New("interface was deleted")
 	device.err <- gone
 	require.ErrorIs(t, r.Run(t.Context()), gone)
@@ -156,7 +156,7 @@ func TestRouterReportsOnlyALongBacklog(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			var behind atomic.Bool
 			r := &dpr.Router{
-				Engine: newFixture(t, dpr.Config{}).Engine, Devices: []dpr.Device{&backlog{newPipe(), tt.waiting, tt.pause}},
+				Engine: newFixture(t, dpr.Config{}).Engine, Stack: &backlog{newPipe(), tt.waiting, tt.pause},
 				OnBacklog: func(time.Time) { behind.Store(true) },
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
@@ -174,7 +174,7 @@ func TestHeartbeatPausesWhileABatchIsStuck(t *testing.T) {
 		uplink.out = make(chan dpr.Packet) // so Write blocks
 		var beats atomic.Int32
 		r := &dpr.Router{
-			Engine: newFixture(t, dpr.Config{}).Engine, Devices: []dpr.Device{device}, Uplinks: []dpr.Device{uplink},
+			Engine: newFixture(t, dpr.Config{}).Engine, Stack: device, Tunnel: uplink,
 			Heartbeat: func(time.Time) { beats.Add(1) },
 		}
 		go r.Run(t.Context())
@@ -214,7 +214,7 @@ func TestRouterEndsWithAFailingWriter(t *testing.T) {
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		r := &dpr.Router{Engine: b.Engine, Devices: []dpr.Device{device}, Uplinks: []dpr.Device{uplink}, Replies: failingWriter{}}
+		r := &dpr.Router{Engine: b.Engine, Stack: device, Tunnel: uplink, Network: failingWriter{}}
 		require.ErrorIs(t, r.Run(ctx), io.ErrShortWrite)
 		require.EqualValues(t, 1, b.Stats().Verdicts[dpr.ToNetwork.String()], "only the reply needed the writer")
 	})
@@ -228,7 +228,7 @@ func TestRouterWaitsForItsGoroutines(t *testing.T) {
 		device.in <- packet(tcp(syn, 0, 0))
 		ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 		defer cancel()
-		require.NoError(t, (&dpr.Router{Engine: b.Engine, Devices: []dpr.Device{device}, Replies: failingWriter{}}).Run(ctx))
+		require.NoError(t, (&dpr.Router{Engine: b.Engine, Stack: device, Network: failingWriter{}}).Run(ctx))
 		require.Equal(t, time.Second, time.Since(b.now))
 	})
 }
@@ -242,7 +242,7 @@ func TestRouterWithOnlyADevice(t *testing.T) {
 			there.Write(tcp(rst, 1, 0))
 		}()
 		time.AfterFunc(11*time.Second, func() { device.Close() })
-		require.NoError(t, (&dpr.Router{Engine: b.Engine, Devices: []dpr.Device{device}}).Run(t.Context()), "closing is no failure")
+		require.NoError(t, (&dpr.Router{Engine: b.Engine, Stack: device}).Run(t.Context()), "closing is no failure")
 		require.EqualValues(t, 2, b.Stats().Verdicts[dpr.ToPeer.String()], "a buffer's last peer is not the next packet's sender")
 		require.Zero(t, b.countFlows(), "the router lets flows expire")
 	})
@@ -251,7 +251,7 @@ func TestRouterWithOnlyADevice(t *testing.T) {
 func TestRouterNeedsItsParts(t *testing.T) {
 	require.ErrorContains(t, (&dpr.Router{}).Run(t.Context()), "Router.Engine is nil")
 	b := newFixture(t, dpr.Config{})
-	require.ErrorContains(t, (&dpr.Router{Engine: b.Engine}).Run(t.Context()), "Router.Devices is empty")
+	require.ErrorContains(t, (&dpr.Router{Engine: b.Engine}).Run(t.Context()), "Router.Stack is nil")
 }
 
 func TestFromReadWriter(t *testing.T) {
@@ -317,7 +317,7 @@ func TestHeartbeatGoesOnDuringASlowTick(t *testing.T) {
 		b := newFixtureWith(t, small, dpr.Options{Steering: sockets, QueryPeers: true})
 		b.choose("self")
 		b.send(tcp(syn, 0, 0))
-		r := &dpr.Router{Engine: b.Engine, Devices: []dpr.Device{newPipe()}, Heartbeat: func(time.Time) { beats++ }}
+		r := &dpr.Router{Engine: b.Engine, Stack: newPipe(), Heartbeat: func(time.Time) { beats++ }}
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
 		require.NoError(t, r.Run(ctx))

@@ -13,37 +13,16 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// SetSnapshot gives the policy a new snapshot, from which it chooses who serves new flows
-// of the service. now is when the snapshot was made: policy.Build is called with a copy whose
-// Taken says so. The engine keeps snap.Hosts, which must not be changed afterwards.
-//
-// This host is the one with the flag lb.Local. If there is none, it is no candidate, and serves
-// only the flows for which the policy finds nobody. Flows for a host that is not a peer (see
-// SetPeers) are served here, and so are all flows of a service without a snapshot.
-//
-// It is an error if the policy is missing (see lb.Validate), if the snapshot is nil or has
-// several local hosts, or if there is no such service; then nothing changes.
-//
-// A faulty policy does not stop the server: if it panics, or names a host that is not in
-// the snapshot, the flow is served here. This or the next call of SetSnapshot then returns
-// an error, but still applies the snapshot.
-func (e *Engine) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot, now time.Time) error {
-	if err := lb.Validate(policy); err != nil {
-		return fmt.Errorf("dpr: service %q: %w", name, err)
-	}
-	if snap == nil {
-		return fmt.Errorf("dpr: service %q: the snapshot is nil: give one, whose Hosts may be none", name)
-	}
-	self := snap.Self()
-	for i := self + 1; i < len(snap.Hosts); i++ {
-		if snap.Hosts[i].IsLocal() {
-			return fmt.Errorf("dpr: service %q: hosts %q and %q both have the flag lb.Local: give it to this host only",
-				name, snap.Hosts[self].ID, snap.Hosts[i].ID)
-		}
+// SetSnapshot is the part of Update that gives a policy a snapshot, which was made at now. Flows for a host that is not
+// a peer (see SetPeers) are served here, and so are all flows of a service without a snapshot. An error about a faulty
+// policy does not keep the snapshot from being applied; after other errors nothing has changed.
+func (e Control) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot, now time.Time) error {
+	if err := validateSnapshot(name, policy, snap); err != nil {
+		return err
 	}
 	dated := *snap
 	dated.Taken = e.clock(now)
-	next := &balancer{snap: &dated, picker: tracking.StayWithoutQuota{}, self: self}
+	next := &balancer{snap: &dated, picker: tracking.StayWithoutQuota{}, self: snap.Self()}
 	next.buildPicker(policy)
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -57,6 +36,23 @@ func (e *Engine) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot, n
 	v.markQuiesced(s.index, next)
 	s.local.setLocalQuota(0) // withdraws what the last picker allowed
 	return errors.Join(last.takeError(name), next.takeError(name))
+}
+
+func validateSnapshot(name string, policy lb.Policy, snap *lb.Snapshot) error {
+	if err := lb.Validate(policy); err != nil {
+		return fmt.Errorf("dpr: service %q: %w", name, err)
+	}
+	if snap == nil {
+		return fmt.Errorf("dpr: service %q: the snapshot is nil: give one, whose Hosts may be none", name)
+	}
+	self := snap.Self()
+	for i := self + 1; i < len(snap.Hosts); i++ {
+		if snap.Hosts[i].IsLocal() {
+			return fmt.Errorf("dpr: service %q: hosts %q and %q both have the flag lb.Local: give it to this host only",
+				name, snap.Hosts[self].ID, snap.Hosts[i].ID)
+		}
+	}
+	return nil
 }
 
 // markQuiesced marks the peers that must get no connections on reused ports either. A silent one cannot confirm

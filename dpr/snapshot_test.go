@@ -18,10 +18,10 @@ func TestSetSnapshotRefuses(t *testing.T) {
 	e, err := dpr.New(dpr.Config{MaxFlows: 64})
 	require.NoError(t, err)
 	defer e.Close()
-	require.ErrorContains(t, e.SetSnapshot("web", nil, new(lb.Snapshot), time.Now()), "policy is nil")
-	require.ErrorContains(t, e.SetSnapshot("web", (*policies.Maglev)(nil), new(lb.Snapshot), time.Now()), "nil *policies.Maglev")
-	require.ErrorContains(t, e.SetSnapshot("web", policies.Stay{}, nil, time.Now()), "snapshot is nil")
-	require.ErrorContains(t, e.SetSnapshot("web", policies.Stay{}, new(lb.Snapshot), time.Now()), "no service")
+	require.ErrorContains(t, e.Control().SetSnapshot("web", nil, new(lb.Snapshot), time.Now()), "policy is nil")
+	require.ErrorContains(t, e.Control().SetSnapshot("web", (*policies.Maglev)(nil), new(lb.Snapshot), time.Now()), "nil *policies.Maglev")
+	require.ErrorContains(t, e.Control().SetSnapshot("web", policies.Stay{}, nil, time.Now()), "snapshot is nil")
+	require.ErrorContains(t, e.Control().SetSnapshot("web", policies.Stay{}, new(lb.Snapshot), time.Now()), "no service")
 }
 
 // A faultyPolicy builds and picks as the test says.

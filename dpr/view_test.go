@@ -15,7 +15,7 @@ func TestViewsNeverChange(t *testing.T) {
 	e, err := New(Config{MaxFlows: 1024, Services: services[:1]})
 	require.NoError(t, err)
 	defer e.Close()
-	require.NoError(t, e.SetPeers([]Peer{{Name: "p"}}))
+	require.NoError(t, e.Control().SetPeers([]Peer{{Name: "p"}}))
 	old := e.view.Load()
 	peers := slices.Clone(old.peers)
 	require.NoError(t, e.SetServices(services))

@@ -69,9 +69,8 @@ type Parts struct {
 	// reportPause, if not nil, says for how many nanoseconds Reports sleeps after emptying its queue.
 	reportPause  *atomic.Int64
 	datapathKind Datapath
-	closers      []func() error // the other parts of the system, in opening order
-	lock         io.Closer      // keeps other routers from starting, if Device does not
-	link         dpr.Device
+	closers      []func() error                // the other parts of the system, in opening order
+	lock         io.Closer                     // keeps other routers from starting, if Device does not
 	workers      []func(context.Context) error // their background work
 }
 

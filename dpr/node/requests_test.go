@@ -80,7 +80,7 @@ func TestWhichConnectionsAreListed(t *testing.T) {
 		}
 		require.ElementsMatch(t, []string{"web ", "web b", "dns b"}, list(9))
 		require.Len(t, append(list(1), list(2)...), 3)
-		require.NoError(t, n.engine.SetPeers(nil))
+		require.NoError(t, n.engine.Control().SetPeers(nil))
 		require.Len(t, list(9), 3, "flows whose peer is gone are listed, too")
 		kernel.err = io.EOF
 		_, err = n.Connections()

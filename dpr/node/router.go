@@ -349,10 +349,9 @@ const minSampleInterval = 2 * time.Second
 func (n *router) runRouter() error {
 	router := &dpr.Router{
 		Engine:    n.engine,
-		Devices:   []dpr.Device{n.prober.Filter(n.host.Device)},
-		Uplinks:   []dpr.Device{n.prober.Filter(n.host.Tunnel)},
-		Link:      n.host.link,
-		Replies:   n.host.Replies,
+		Stack:     n.prober.Filter(n.host.Device),
+		Tunnel:    n.prober.Filter(n.host.Tunnel),
+		Network:   n.host.Replies,
 		Heartbeat: n.sendHeartbeat,
 		OnBacklog: n.lag.record,
 	}
@@ -370,7 +369,7 @@ func (n *router) sendHeartbeat(now time.Time) {
 	const slack = time.Second // for a slow refresh; the longest pause before one is two periods
 	if last := n.refreshed.Load(); last != nil && now.Sub(*last) >= 2*n.cfg.Period+slack {
 		for _, s := range n.current.Load().Services {
-			_ = n.engine.SetSnapshot(s.Name, policies.Stay{}, &lb.Snapshot{}, now) // the service may be on its way in or out
+			_ = n.engine.Control().SetSnapshot(s.Name, policies.Stay{}, &lb.Snapshot{}, now) // the service may be on its way in or out
 		}
 	}
 	if n.lag.wasBehindWithin(failOpenFor, now) {

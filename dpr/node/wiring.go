@@ -155,7 +155,7 @@ func (n *router) wirePeers(s *setup, out *cluster.Output) (lost []dpr.FlowKey, e
 	w.routes = routes
 	list, routers := n.describePeers(w.peers, routes)
 	w.peersApplied = false
-	if err := n.engine.SetPeers(list); err != nil {
+	if err := n.engine.Control().SetPeers(list); err != nil {
 		return lost, err
 	}
 	w.enginePeers, w.shared, w.peersChanged = list, sharedMTUs(v.own, w.peers, routes), true

@@ -20,7 +20,6 @@ import (
 type options struct {
 	config dpr.Config
 	self   lb.Host
-	peers  []dpr.Peer
 	hosts  []lb.Host // the peers as policies see them
 	policy lb.Policy
 	uplink string
@@ -32,7 +31,7 @@ type options struct {
 
 // parseOptions reads the command line. Errors name the flag and the remedy.
 func parseOptions(args []string, stderr io.Writer) (*options, error) {
-	o := &options{self: lb.Host{ID: "self", Weight: 1, Flags: lb.Local}}
+	o := &options{config: dpr.Config{Mode: dpr.Tunnel}, self: lb.Host{ID: "self", Weight: 1, Flags: lb.Local}}
 	f := flag.NewFlagSet("replay", flag.ContinueOnError)
 	f.SetOutput(stderr)
 	f.Usage = func() {
@@ -40,11 +39,12 @@ func parseOptions(args []string, stderr io.Writer) (*options, error) {
 		f.PrintDefaults()
 	}
 	f.Func("service", "`name=proto:port@address[,address]`, or port-port; once for each service", o.addService)
-	f.Func("peer", "`id[,mtu=bytes][,conns=n][,weight=n]` of a host that flows may be redirected to; once for each", o.addPeer)
+	f.Func("peer", "`id[,conns=n][,weight=n]` of a host that flows may be redirected to; once for each", o.addPeer)
 	f.Func("self", "`id[,conns=n][,weight=n]` of the host that the engine runs on (default self)", o.setSelf)
 	policy := f.String("policy", "least-connections", "\"send-to id\", \"refuse\", or a policy of package lb with its parameters, such as stay, least-connections or maglev:by=client")
 	f.StringVar(&o.uplink, "uplink", "", "treat the packets as coming through the tunnel from the peer with this `id`")
 	f.IntVar(&o.config.MaxFlows, "max-flows", 0, "size of the flow table (default 1,048,576)")
+	f.IntVar(&o.config.MTU, "mtu", 1500, "MTU of the network between the hosts, in `bytes`; the tunnel takes 44 of them")
 	f.IntVar(&o.gso, "gso", 0, "treat TCP packets with more payload than this, in `bytes`, as GSO packets with segments of this size")
 	f.BoolVar(&o.still, "still", false, "stop the clock, instead of following the capture's timestamps")
 	f.StringVar(&o.write, "w", "", "write packets that would leave the engine to this pcapng `file`")
@@ -74,12 +74,7 @@ func (o *options) check(policy string) (err error) {
 }
 
 func (o *options) hasPeer(id string) bool {
-	for i := range o.peers {
-		if o.peers[i].Name == id {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(o.hosts, func(h lb.Host) bool { return h.ID == id })
 }
 
 // addService parses name=proto:port@addresses.
@@ -129,34 +124,30 @@ func parsePort(s string) (uint16, error) {
 }
 
 func (o *options) addPeer(arg string) error {
-	h, mtu, err := parseHost(arg)
+	h, err := parseHost(arg)
 	if err != nil {
 		return err
 	}
 	o.hosts = append(o.hosts, h)
-	o.peers = append(o.peers, dpr.Peer{Name: h.ID, MTU: mtu})
 	return nil
 }
 
 func (o *options) setSelf(arg string) error {
-	h, mtu, err := parseHost(arg)
+	h, err := parseHost(arg)
 	if err != nil {
 		return err
-	}
-	if mtu != 0 {
-		return errors.New("only peers have an mtu, that of the tunnel")
 	}
 	h.Flags |= lb.Local
 	o.self = h
 	return nil
 }
 
-// parseHost parses id,mtu=1400,conns=3,weight=2.
-func parseHost(arg string) (h lb.Host, mtu int, err error) {
+// parseHost parses id,conns=3,weight=2.
+func parseHost(arg string) (h lb.Host, err error) {
 	id, rest, more := strings.Cut(arg, ",")
 	h = lb.Host{ID: id, Weight: 1}
 	if id == "" {
-		return h, 0, errors.New("the ID is empty")
+		return h, errors.New("the ID is empty")
 	}
 	for more {
 		var field string
@@ -164,20 +155,18 @@ func parseHost(arg string) (h lb.Host, mtu int, err error) {
 		key, value, _ := strings.Cut(field, "=")
 		n, err := strconv.ParseUint(value, 10, 16)
 		if err != nil {
-			return h, 0, fmt.Errorf("%q: must be like mtu=1400, a number up to 65535", field)
+			return h, fmt.Errorf("%q: must be like conns=3, a number up to 65535", field)
 		}
 		switch key {
-		case "mtu":
-			mtu = int(n)
 		case "conns":
 			h.Conns = uint32(n)
 		case "weight":
 			h.Weight = uint16(n)
 		default:
-			return h, 0, fmt.Errorf("%q: give mtu, conns or weight", key)
+			return h, fmt.Errorf("%q: give conns or weight", key)
 		}
 	}
-	return h, mtu, nil
+	return h, nil
 }
 
 // parsePolicy parses the policies of package lb, and two that always make the same choice.

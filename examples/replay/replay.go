@@ -22,6 +22,7 @@ import (
 type replay struct {
 	*options
 	engine  *dpr.Engine
+	peers   []dpr.Peer
 	out     io.Writer
 	pcapOut *ngWriter         // nil without -w
 	before  map[string]uint64 // the counters before the packet
@@ -32,6 +33,9 @@ type replay struct {
 }
 
 func newReplay(o *options, out io.Writer) (*replay, error) {
+	for i := range o.config.Services {
+		o.config.Services[i].Policy = o.policy
+	}
 	engine, err := dpr.New(o.config)
 	if err != nil {
 		return nil, err
@@ -45,11 +49,8 @@ func newReplay(o *options, out io.Writer) (*replay, error) {
 	return r, nil
 }
 
-// configure gives the engine its peers, and each service a snapshot.
+// configure gives the engine a snapshot for each service.
 func (r *replay) configure() error {
-	if err := r.engine.SetPeers(r.peers); err != nil {
-		return err
-	}
 	for _, s := range r.config.Services {
 		snap := &lb.Snapshot{Hosts: []lb.Host{r.self}}
 		for _, h := range r.hosts {
@@ -58,10 +59,11 @@ func (r *replay) configure() error {
 		}
 		slices.SortFunc(snap.Hosts, func(a, b lb.Host) int { return strings.Compare(a.ID, b.ID) })
 		snap.MembersHash = lb.HashMembers(snap.Hosts)
-		if err := r.engine.SetSnapshot(s.Name, r.policy, snap, r.now); err != nil {
+		if err := r.engine.Update(s.Name, snap, r.now); err != nil {
 			return err
 		}
 	}
+	r.peers = r.engine.Peers()
 	return nil
 }
 

@@ -64,7 +64,7 @@ func pcap(t *testing.T, link layers.LinkType, frames ...frame) string {
 func runReplay(t *testing.T, args ...string) []string {
 	t.Helper()
 	var out, problems strings.Builder
-	args = append([]string{"-service", "web=tcp:80@198.51.100.1", "-service", "dns=udp:53@198.51.100.1", "-peer", "h2", "-peer", "h3,mtu=1280"}, args...)
+	args = append([]string{"-service", "web=tcp:80@198.51.100.1", "-service", "dns=udp:53@198.51.100.1", "-peer", "h2", "-peer", "h3"}, args...)
 	require.Zero(t, run(args, &out, &problems), problems.String())
 	return strings.Split(strings.TrimSuffix(out.String(), "\n"), "\n")
 }
@@ -97,7 +97,7 @@ func TestConnection(t *testing.T) {
 	lines := runReplay(t, "-policy", "send-to h2", name)
 	requireWords(t, lines[0], "1 ", "0.000000", "peer h2", "embryonic", "192.0.2.10 > 198.51.100.1", "80 S ", "| ttl 64 to 63, checksum")
 	requireWords(t, lines[1], "3 ", "1.000000", "peer h2", "established", "| ttl", "last 6 bytes cut off")
-	requireWords(t, lines[2], "4 ", "network", "established", "| with: 198.51.100.1 > 192.0.2.10", "FragmentationNeeded", "MTU 1452")
+	requireWords(t, lines[2], "4 ", "network", "established", "| with: 198.51.100.1 > 192.0.2.10", "FragmentationNeeded", "MTU 1456")
 	requireWords(t, lines[3], "5 ", "peer h2", "established", "ICMP", "| ttl")
 	requireWords(t, lines[4], "6 ", "2.000000", "network", " - ", "80 > 40000")
 	require.NotContains(t, lines[4], "|")
@@ -123,7 +123,7 @@ func TestFragments(t *testing.T) {
 	requireWords(t, lines[2], "+", "peer h2", "fragment at 1280")
 	requireWords(t, lines[3], "3 ", "peer h2", "fragment at 2560")
 	// Towards a peer with a small MTU the first one is cut in two.
-	lines = runReplay(t, "-policy", "send-to h3", pcap(t, layers.LinkTypeRaw, frame{0, frags[0]}))
+	lines = runReplay(t, "-policy", "send-to h3", "-mtu", "1324", pcap(t, layers.LinkTypeRaw, frame{0, frags[0]}))
 	requireWords(t, lines[0], "peer h3", "| length", "ttl", "last")
 	requireWords(t, lines[1], "+", "peer h3")
 }
@@ -143,9 +143,9 @@ func TestPoliciesAndUplink(t *testing.T) {
 		requireWords(t, runReplay(t, append(tt.args, syn)...)[0], "1 ", tt.want)
 	}
 	big := pcap(t, layers.LinkTypeRaw, frame{0, tcp(dprtest.SYN, 1, 0)}, frame{0, tcp(dprtest.ACK, 2, 20000)})
-	requireWords(t, runReplay(t, "-policy", "send-to h2", big)[1], "network", "MTU 1452")
+	requireWords(t, runReplay(t, "-policy", "send-to h2", big)[1], "network", "MTU 1456")
 	requireWords(t, runReplay(t, "-policy", "send-to h2", "-gso", "1400", big)[1], "peer h2")
-	requireWords(t, runReplay(t, "-policy", "send-to h2", "-gso", "1460", big)[1], "network", "MTU 1452")
+	requireWords(t, runReplay(t, "-policy", "send-to h2", "-gso", "1460", big)[1], "network", "MTU 1456")
 }
 
 func TestWhatLeavesIsWritten(t *testing.T) {
@@ -213,10 +213,9 @@ func TestWrongArguments(t *testing.T) {
 		"also \"send-to id\" and refuse":  append([]string{"-policy", "nonsense:x=1"}, append(service, "x")...),
 		"\"self\" is both this host":      append([]string{"-peer", "self"}, append(service, "x")...),
 		"\"h1\" is both this host":        append([]string{"-peer", "h1", "-self", "h1"}, append(service, "x")...),
-		"give mtu, conns or":              {"-peer", "h2,speed=1"},
-		"must be like mtu=1400":           {"-peer", "h2,mtu=x"},
+		"give conns or":                   {"-peer", "h2,speed=1"},
+		"must be like conns=3":            {"-peer", "h2,conns=x"},
 		"the ID is empty":                 {"-peer", ""},
-		"only peers have an mtu":          {"-self", "h1,mtu=1400"},
 		"-gso -1: must be between":        append([]string{"-gso", "-1"}, append(service, "x")...),
 	} {
 		var out, problems strings.Builder
@@ -237,7 +236,7 @@ func TestWhatCannotBeRead(t *testing.T) {
 		"too short for a capture": {empty},
 		"unexpected EOF":          {cut},
 		"link type":               {pcap(t, layers.LinkTypeFDDI, frame{0, make([]byte, 60)})},
-		"must be between 68":      {"-peer", "h2,mtu=10", cut},
+		"MTU is 10":               {"-mtu", "10", cut},
 		"names must be unique":    {"-peer", "h2", "-peer", "h2", cut},
 	} {
 		var out, problems strings.Builder

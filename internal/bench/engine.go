@@ -55,10 +55,10 @@ func newEngine(maxFlows int, policy lb.Policy) (*engine, error) {
 		peers = append(peers, dpr.Peer{Name: name})
 		snap.Hosts = append(snap.Hosts, lb.Host{ID: name, Weight: 1})
 	}
-	if err := e.SetPeers(peers); err != nil {
+	if err := e.Control().SetPeers(peers); err != nil {
 		return nil, err
 	}
-	if err := e.SetSnapshot("web", policy, snap, time.Now()); err != nil {
+	if err := e.Control().SetSnapshot("web", policy, snap, time.Now()); err != nil {
 		return nil, err
 	}
 	return (&engine{Engine: e, now: time.Now()}).withBatches(32, dprtest.SYN), nil

@@ -77,7 +77,7 @@ func (s *soak) setPeers(names ...string) error {
 	for _, name := range names {
 		peers = append(peers, dpr.Peer{Name: name})
 	}
-	if err := s.engine.SetPeers(peers); err != nil {
+	if err := s.engine.Control().SetPeers(peers); err != nil {
 		return err
 	}
 	s.peer = s.engine.Control().PeerID("h1")
@@ -86,7 +86,7 @@ func (s *soak) setPeers(names ...string) error {
 		snap.Hosts = append(snap.Hosts, lb.Host{ID: name, Weight: 1})
 	}
 	snap.Hosts[0].Flags = lb.Local
-	return errors.Join(s.engine.SetSnapshot("tcp", soakPolicy{}, snap, s.now), s.engine.SetSnapshot("udp", soakPolicy{}, snap, s.now))
+	return errors.Join(s.engine.Control().SetSnapshot("tcp", soakPolicy{}, snap, s.now), s.engine.Control().SetSnapshot("udp", soakPolicy{}, snap, s.now))
 }
 
 // soakPolicy gives equal shares of the connections to this host, to two peers and to

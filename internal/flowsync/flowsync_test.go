@@ -43,7 +43,7 @@ func newFixture(t *testing.T) *fixture {
 	engine, err := dpr.New(dpr.Config{MaxFlows: 2 * maxSolicited, Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{web.Addr(), other.Addr()}}}})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, engine.Close()) })
-	require.NoError(t, engine.SetPeers([]dpr.Peer{{Name: "b"}, {Name: "c"}, {Name: "d"}}))
+	require.NoError(t, engine.Control().SetPeers([]dpr.Peer{{Name: "b"}, {Name: "c"}, {Name: "d"}}))
 	f := new(fixture)
 	f.Syncer = New(engine, fixtureDatapath{f: f}, f, func(_ context.Context, to control.Target, _ string, q, response any) error {
 		require.Equal(t, control.ClientLane, to.Lane, "clients decide how many queries there are")

@@ -26,7 +26,7 @@ func (o *Own) Counterparts(m *reports.Member) (list []dpr.Counterpart) {
 		ours := o.AsReported(service.Addrs)
 		for _, a := range report.Frontends {
 			mayClaim := slices.Contains(m.Frontends, a) // see FilterPeers
-			if own, ok := counterpartOf(a, report.Frontends, ours); ok && mayClaim {
+			if own, ok := subnet.Counterpart(a, report.Frontends, ours); ok && mayClaim {
 				list = append(list, dpr.Counterpart{Service: service.Name, Frontend: a, Local: own})
 			}
 		}
@@ -61,23 +61,6 @@ func LacksCounterpart(a netip.Addr, frontends []netip.Addr, m *reports.Member, p
 	if PeerHas(m, a) {
 		return !slices.Contains(peer.Frontends, a)
 	}
-	_, ok := counterpartOf(a, frontends, peer.Frontends)
+	_, ok := subnet.Counterpart(a, frontends, peer.Frontends)
 	return !ok
-}
-
-// counterpartOf returns the address in to that corresponds to an address in from: the one of the same family
-// at the same position. Both lists are the reported frontends of one service. It fails if there is no
-// such address, or if only one of the two stands for a /64.
-func counterpartOf(a netip.Addr, from, to []netip.Addr) (counterpart netip.Addr, ok bool) {
-	otherFamily := func(b netip.Addr) bool { return a.Is4() != b.Is4() }
-	position := slices.Index(slices.DeleteFunc(slices.Clone(from), otherFamily), a)
-	candidates := slices.DeleteFunc(slices.Clone(to), otherFamily)
-	if position < 0 || position >= len(candidates) {
-		return counterpart, false
-	}
-	b := candidates[position]
-	if a.IsUnspecified() || b.IsUnspecified() || subnet.Is(a) != subnet.Is(b) {
-		return counterpart, false
-	}
-	return b, true
 }

@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/packet/subnet"
 )
 
 func TestCounterpartOf(t *testing.T) {
@@ -26,7 +28,7 @@ func TestCounterpartOf(t *testing.T) {
 		{"a prefix and an address", "2001:db8:1::", "2001:db8::2 2001:db8::3", ""},
 		{"no frontend", "192.0.2.9", "192.0.2.2", ""},
 	} {
-		got, ok := counterpartOf(netip.MustParseAddr(row.of), from, parseAddrs(row.to))
+		got, ok := subnet.Counterpart(netip.MustParseAddr(row.of), from, parseAddrs(row.to))
 		require.Equal(t, row.want != "", ok, row.name)
 		if ok {
 			require.Equal(t, row.want, got.String(), row.name)

@@ -23,7 +23,7 @@ func TestPeerBindsOnlyItsOwnClients(t *testing.T) {
 		engine, err := dpr.New(dpr.Config{Services: services})
 		require.NoError(t, err)
 		defer engine.Close()
-		require.NoError(t, engine.SetPeers([]dpr.Peer{{Name: "b", Addrs: theirs, Counterparts: []dpr.Counterpart{{Service: "web", Frontend: theirs[0], Local: own[0]}}}}))
+		require.NoError(t, engine.Control().SetPeers([]dpr.Peer{{Name: "b", Addrs: theirs, Counterparts: []dpr.Counterpart{{Service: "web", Frontend: theirs[0], Local: own[0]}}}}))
 		require.NoError(t, engine.Control().SetConstraints("web", tracking.Constraints{Persistence: time.Minute}))
 		k := New(engine, nil, nil, "", nil)
 		k.Observe(State{

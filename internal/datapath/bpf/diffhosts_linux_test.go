@@ -160,14 +160,14 @@ func (s *diffHost) newEngineHost(t testing.TB, offload dpr.Offload, chosen dpr.P
 	h := &engineHost{Engine: e, diff: s, now: time.Now(), buffer: dpr.NewPackets(1, longestRun)}
 	h.uplink, err = gue.Open(gue.Config{Addr: s.cfg.Node, Conn: fakeSocket{h}, Keys: testKeys})
 	require.NoError(t, err)
-	require.NoError(t, errors.Join(e.SetPeers(s.peers), h.uplink.SetPeers(s.peers[:symmetricPeer])))
+	require.NoError(t, errors.Join(e.Control().SetPeers(s.peers), h.uplink.SetPeers(s.peers[:symmetricPeer])))
 	snapshot := &lb.Snapshot{}
 	for _, name := range peerNames {
 		snapshot.Hosts = append(snapshot.Hosts, lb.Host{ID: name, Weight: 1})
 	}
 	snapshot.Hosts[0].Flags = lb.Local
 	for _, service := range s.services {
-		require.NoError(t, e.SetSnapshot(service.Name, fixedPolicy(chosen), snapshot, h.now))
+		require.NoError(t, e.Control().SetSnapshot(service.Name, fixedPolicy(chosen), snapshot, h.now))
 	}
 	return h
 }

@@ -43,3 +43,20 @@ func WithInterfaceID(of, like netip.Addr) netip.Addr {
 	copy(a[8:], b[8:])
 	return netip.AddrFrom16(a)
 }
+
+// Counterpart returns the address in to that corresponds to an address in from: the one of the same family
+// at the same position. Both lists are the reported frontends of one service. It fails if there is no
+// such address, or if only one of the two stands for a /64.
+func Counterpart(a netip.Addr, from, to []netip.Addr) (counterpart netip.Addr, ok bool) {
+	otherFamily := func(b netip.Addr) bool { return a.Is4() != b.Is4() }
+	position := slices.Index(slices.DeleteFunc(slices.Clone(from), otherFamily), a)
+	candidates := slices.DeleteFunc(slices.Clone(to), otherFamily)
+	if position < 0 || position >= len(candidates) {
+		return counterpart, false
+	}
+	b := candidates[position]
+	if a.IsUnspecified() || b.IsUnspecified() || Is(a) != Is(b) {
+		return counterpart, false
+	}
+	return b, true
+}

@@ -1,0 +1,129 @@
+package dpr_test
+
+import (
+	"errors"
+	"net/netip"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/lb"
+)
+
+var (
+	peerAddr, peerAddr6 = netip.MustParseAddr("198.51.100.2"), netip.MustParseAddr("2001:db8:ffff::2")
+	selfHost            = lb.Host{ID: "h1", Flags: lb.Local, Frontends: []netip.Addr{vip.Addr(), vip6.Addr()}}
+)
+
+// newUpdated returns an engine with the services web and mail, whose policy sends all flows to h2.
+func newUpdated(t *testing.T, mode dpr.ForwardingMode) *fixture {
+	e, err := dpr.New(dpr.Config{Mode: mode, MaxFlows: 1000, Services: []dpr.Service{
+		{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: selfHost.Frontends, Policy: sendTo("h2")},
+		{Name: "mail", Proto: dpr.TCP, Port: 25, Addrs: selfHost.Frontends, Policy: sendTo("h2")},
+	}})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, e.Close()) })
+	return &fixture{t: t, Control: e.Control(), now: time.Now()}
+}
+
+// offer says that h2 has a service at some frontends; without any, it does not have the service.
+func (b *fixture) offer(service string, frontends ...netip.Addr) error {
+	hosts := []lb.Host{selfHost}
+	if len(frontends) > 0 {
+		hosts = append(hosts, lb.Host{ID: "h2", Weight: 1, Addr: peerAddr, Frontends: frontends})
+	}
+	return b.Update(service, &lb.Snapshot{Hosts: hosts}, b.now)
+}
+
+func TestUpdateRedirectsOnlyWhatThePeerServes(t *testing.T) {
+	for name, tt := range map[string]struct {
+		mode         dpr.ForwardingMode
+		frontends    []netip.Addr
+		want4, want6 dpr.Verdict
+	}{
+		"both families":      {dpr.L2, []netip.Addr{peerAddr6, peerAddr}, dpr.ToPeer, dpr.ToPeer},
+		"only IPv4":          {dpr.L2, []netip.Addr{peerAddr}, dpr.ToPeer, dpr.ToStack},
+		"IPv4 is missing":    {dpr.L2, []netip.Addr{netip.IPv4Unspecified(), peerAddr6}, dpr.ToStack, dpr.ToPeer},
+		"shared, by link":    {dpr.L2, []netip.Addr{vip.Addr(), peerAddr6}, dpr.ToStack, dpr.ToPeer},
+		"shared, by tunnel":  {dpr.Tunnel, []netip.Addr{vip.Addr(), peerAddr6}, dpr.ToPeer, dpr.ToPeer},
+		"no host but itself": {dpr.L2, nil, dpr.ToStack, dpr.ToStack},
+	} {
+		b := newUpdated(t, tt.mode)
+		require.NoError(t, b.offer("web", tt.frontends...), name)
+		require.Equal(t, tt.want4, b.fromNetwork(tcp(syn, 1, 0)).Verdict, name)
+		require.Equal(t, tt.want6, b.fromNetwork(tcpFrom(client6, syn, 1, 0)).Verdict, name)
+	}
+}
+
+// A peer's frontend leads only to the services that the peer offers there.
+func TestUpdateServesOnlyWhatThePeerOffers(t *testing.T) {
+	b := newUpdated(t, dpr.L2)
+	arrivesAt := func(port uint16) netip.Addr {
+		return endsIn(b.fromNetwork(dprtest.TCP(client, netip.AddrPortFrom(peerAddr, port), dprtest.Options{Flags: syn}))).Frontend.Addr()
+	}
+	require.NoError(t, b.offer("web", peerAddr))
+	require.Equal(t, []netip.Addr{vip.Addr(), peerAddr, peerAddr}, []netip.Addr{arrivesAt(80), arrivesAt(25), arrivesAt(22)})
+	require.NoError(t, b.offer("mail", peerAddr))
+	require.Equal(t, vip.Addr(), arrivesAt(25))
+
+	peers := b.Peers()
+	require.NoError(t, b.offer("mail"))
+	require.Equal(t, peers[0].ID, b.Peers()[0].ID, "it still has the other service")
+	require.NoError(t, b.offer("web"))
+	require.Empty(t, b.Peers())
+}
+
+func TestUpdateRefusesMistakes(t *testing.T) {
+	b := newUpdated(t, dpr.L2)
+	require.ErrorContains(t, b.offer("ftp"), `no service "ftp"`)
+	require.ErrorContains(t, b.Update("web", nil, b.now), "nil")
+	require.NoError(t, b.SetServices([]dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: selfHost.Frontends}}))
+	require.ErrorContains(t, b.offer("web", peerAddr), "olicy")
+	require.Empty(t, b.Peers())
+}
+
+// A link is a device that needs to know the peers.
+type link struct {
+	*pipe
+	told [][]dpr.Peer
+	err  error
+}
+
+func (l *link) SetPeers(peers []dpr.Peer) error {
+	l.told = append(l.told, peers)
+	return l.err
+}
+
+func TestRouterTellsDevicesThePeers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b, stack, network := newUpdated(t, dpr.L2), newPipe(), &link{pipe: newPipe()}
+		require.NoError(t, b.offer("mail", peerAddr))
+		go (&dpr.Router{Engine: b.Engine, Stack: stack, Network: network}).Run(t.Context())
+		synctest.Wait()
+		require.Equal(t, [][]dpr.Peer{b.Peers()}, network.told, "those from before it ran")
+
+		network.err = errors.New("no room")
+		require.ErrorIs(t, b.offer("web", peerAddr), network.err)
+		stack.in <- packet(tcp(syn, 1, 0))
+		require.Equal(t, dpr.ToStack, receive(t, stack).Verdict)
+
+		network.err = nil
+		require.NoError(t, errors.Join(b.offer("web", peerAddr), b.offer("web", peerAddr)))
+		require.Len(t, network.told, 3, "it tries again, and then nothing has changed")
+		stack.in <- packet(tcpFrom(netip.AddrPortFrom(client.Addr(), 5), syn, 1, 0))
+		require.Equal(t, b.Peers()[0].ID, receive(t, network.pipe).Peer)
+		stack.Close()
+		synctest.Wait()
+	})
+}
+
+func TestRouterNeedsAWayToThePeers(t *testing.T) {
+	b := newUpdated(t, dpr.Tunnel)
+	require.NoError(t, b.offer("web", peerAddr))
+	r := &dpr.Router{Engine: b.Engine, Stack: newPipe(), Network: &link{pipe: newPipe()}}
+	require.ErrorContains(t, r.Run(t.Context()), `reaches peer "h2" by tunnel`)
+}
