@@ -1,11 +1,16 @@
 package node
 
 import (
+	"cmp"
 	"context"
+	"fmt"
 	"iter"
 	"net/netip"
+	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/control"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -20,7 +25,7 @@ func (n *Node) running() (*router, error) {
 // State returns the state that this host reports: joining, up or draining. A host that drains says so even while it joins.
 func (n *Node) State() loadinfo.State {
 	if r, _ := n.running(); r != nil {
-		return r.State()
+		return r.view.Load().state()
 	}
 	return loadinfo.Down
 }
@@ -48,7 +53,7 @@ func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
 // same on all hosts of a cluster.
 func (n *Node) HashFlow(proto dpr.Proto, key dpr.FlowKey) lb.Flow {
 	if r, _ := n.running(); r != nil {
-		return r.HashFlow(proto, key)
+		return r.engine.Control().Hash(cmp.Or(proto, dpr.TCP), key)
 	}
 	return lb.Flow{}
 }
@@ -57,7 +62,10 @@ func (n *Node) HashFlow(proto dpr.Proto, key dpr.FlowKey) lb.Flow {
 // this host's frontends. Protocol 0 means TCP.
 func (n *Node) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPort) (host string, isBound bool) {
 	if r, _ := n.running(); r != nil {
-		return r.BoundTo(proto, client, frontend)
+		key := dpr.FlowKey{Client: netip.AddrPortFrom(client, 0), Frontend: frontend}
+		if c, found := r.engine.Control().FindTemplate(cmp.Or(proto, dpr.TCP), key); found {
+			return cmp.Or(c.ID, r.cfg.ID), true
+		}
 	}
 	return "", false
 }
@@ -72,7 +80,11 @@ func (n *Node) Call(ctx context.Context, host, path string, request, response an
 	if r == nil {
 		return why
 	}
-	return r.Call(orBackground(ctx), host, path, request, response)
+	m := r.table.Member(host, time.Now())
+	if !m.Node.IsValid() {
+		return fmt.Errorf("node: no other host is called %q", host)
+	}
+	return r.channel.Call(orBackground(ctx), control.Target{ID: m.ID, Addr: m.Node, Lane: control.ProgramLane}, pathHandler+path, request, response)
 }
 
 // Forget retires a host that will not return, as [Remove] on that host would have. Its addresses are no
@@ -86,5 +98,18 @@ func (n *Node) Forget(host string) error {
 	if r == nil {
 		return why
 	}
-	return r.Forget(host)
+	switch p := r.view.Load().cluster.Peer(host); {
+	case host == r.cfg.ID:
+		return fmt.Errorf("node: %q is this host: stop its router, and remove it", host)
+	case p == nil:
+		return fmt.Errorf("node: no other host is called %q", host)
+	case p.State == cluster.Alive:
+		return fmt.Errorf("node: host %q still reports: stop its router first", host)
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), syncTimeout)
+	defer cancel()
+	if r.inbox.postRetirement(ctx, host) != nil {
+		return fmt.Errorf("node: host %q cannot be forgotten, since this node is not running", host)
+	}
+	return nil
 }

@@ -47,16 +47,6 @@ func (n *router) changeDrain(change func(Drain) Drain) {
 	n.publishState(func(v *view) { v.drain = change(v.drain) })
 }
 
-// countConns returns how many connections depend on this host.
-func (n *router) countConns() (counts status.Conns) {
-	n.engine.Control().RefreshCounts(time.Now())
-	for _, s := range n.current.Load().Services {
-		counts.Served += n.usage.served(s.Name)
-		counts.Redirected += n.usage.redirected(s.Name)
-	}
-	return counts
-}
-
 // drainPollInterval is how often WaitDrained polls. The engine updates its counts at the same rate.
 const drainPollInterval = 100 * time.Millisecond
 
@@ -71,15 +61,10 @@ func (n *Node) WaitDrained(ctx context.Context) error {
 	if r == nil {
 		return why
 	}
-	return r.WaitDrained(ctx)
-}
-
-// WaitDrained implements [Node.WaitDrained].
-func (n *router) WaitDrained(ctx context.Context) error {
 	tick := time.NewTicker(drainPollInterval)
 	defer tick.Stop()
-	peersKnowAt := time.Now().Add(joinPeriods * n.cfg.Period)
-	for time.Now().Before(peersKnowAt) || n.countConns() != (status.Conns{}) {
+	peersKnowAt := time.Now().Add(joinPeriods * r.cfg.Period)
+	for time.Now().Before(peersKnowAt) || r.usage.count(r.current.Load().Services) != (status.Conns{}) {
 		select {
 		case <-tick.C:
 		case <-ctx.Done():

@@ -150,7 +150,7 @@ func (h *memoryHost) run(ctx context.Context) error {
 func (h *memoryHost) knows(other string) bool {
 	for _, m := range h.node.Status().Members {
 		if m.ID == other && m.State == loadinfo.Up {
-			return h.node.State() == loadinfo.Up
+			return h.node.Node().State() == loadinfo.Up
 		}
 	}
 	return false

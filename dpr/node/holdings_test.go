@@ -22,15 +22,15 @@ func TestHoldingsSpread(t *testing.T) {
 		c.run(func() {
 			seen := func() []uint64 {
 				<-time.After(5 * time.Second)
-				return a.node.Table().Snapshot("web", time.Now()).Hosts[1].Objects
+				return a.node.Node().Table().Snapshot("web", time.Now()).Hosts[1].Objects
 			}
 			got[0] = seen()
-			b.node.Table().SetObjects("web", many)
+			b.node.Node().Table().SetObjects("web", many)
 			got[1] = seen()
 			a.stopRouter()
 			a.startRouter()
 			got[2] = seen()
-			b.node.Table().SetObjects("web", many[:1])
+			b.node.Node().Table().SetObjects("web", many[:1])
 			got[3] = seen()
 		})
 		require.Equal(t, [4][]uint64{nil, many, many, many[:1]}, got)

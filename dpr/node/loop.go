@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 	"sync"
@@ -272,5 +273,30 @@ func (l *loop) applyOutput(out *cluster.Output) {
 	if !l.view.Load().joining { // until then it may not have heard from all hosts
 		l.log.Changes(l.logged, out)
 		l.logged = out
+	}
+}
+
+// inUseFor is how long a peer is in use after its last flow of this host.
+const inUseFor = 10 * time.Second
+
+// findPeersInUse publishes the peers that serve flows of this host, or lately did. Only the paths
+// to these are watched closely. The others take turns, so that they cost the same however many there are.
+func (l *loop) findPeersInUse(now time.Time) {
+	if l.lastUsed == nil {
+		l.lastUsed = make(map[string]time.Time)
+	}
+	engine, services := l.engine.Control(), l.current.Load().Services
+	for id := range l.wiring.routes {
+		if slices.ContainsFunc(services, func(s Service) bool { return engine.OpenFlows(id, s.Name) > 0 }) {
+			l.lastUsed[id] = now
+		}
+	}
+	maps.DeleteFunc(l.lastUsed, func(_ string, last time.Time) bool { return now.Sub(last) >= inUseFor })
+	inUse := make(map[string]bool, len(l.lastUsed))
+	for id := range l.lastUsed {
+		inUse[id] = true
+	}
+	if !maps.Equal(inUse, l.view.Load().inUse) {
+		l.publish(func(v *view) { v.inUse = inUse })
 	}
 }

@@ -290,14 +290,14 @@ func TestWhoseAddressesAreTaken(t *testing.T) {
 func TestWhatEndsATakeover(t *testing.T) {
 	for name, end := range map[string]func(*fixture){
 		"another machine": func(s *fixture) { s.with(func(s *fixtureState) { s.occupied = []netip.Addr{peerAddr} }) },
-		"Forget":          func(s *fixture) { require.NoError(t, s.n.Forget("b")) },
+		"Forget":          func(s *fixture) { require.NoError(t, s.n.Node().Forget("b")) },
 		"the limit":       func(*fixture) { <-time.After(time.Minute) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			limit := func(c *Config) { c.TakeoverLimit = map[string]time.Duration{"the limit": time.Minute}[name] }
 			withFixture(t, limit, func(t *testing.T, s *fixture) {
-				require.ErrorContains(t, s.n.Forget("b"), "still reports")
-				require.ErrorContains(t, s.n.Forget("x"), `no other host is called "x"`)
+				require.ErrorContains(t, s.n.Node().Forget("b"), "still reports")
+				require.ErrorContains(t, s.n.Node().Forget("x"), `no other host is called "x"`)
 				s.takeOver(t)
 				end(s)
 				ended := s.after(time.Second)

@@ -69,9 +69,9 @@ func TestCall(t *testing.T) {
 		c.run(func() {
 			<-time.After(5 * time.Second)
 			for _, name := range []string{"a", "b", "x"} {
-				errs[name] = c.machines[0].node.Call(t.Context(), name, "/greet", nil, &response)
+				errs[name] = c.machines[0].node.Node().Call(t.Context(), name, "/greet", nil, &response)
 			}
-			errs["else"] = c.machines[0].node.Call(t.Context(), "b", "/else", nil, nil)
+			errs["else"] = c.machines[0].node.Node().Call(t.Context(), "b", "/else", nil, nil)
 		})
 		require.NoError(t, errs["b"])
 		require.Equal(t, "b greets a", response)
@@ -105,8 +105,8 @@ func TestConnections(t *testing.T) {
 		for name, flows := range known {
 			for _, f := range flows {
 				require.Equal(t, "web", f.Service)
-				hash := c.machines[0].node.HashFlow(f.Proto, f.FlowKey).Conn
-				require.Equal(t, hash, c.machines[2].node.HashFlow(f.Proto, f.FlowKey).Conn)
+				hash := c.machines[0].node.Node().HashFlow(f.Proto, f.FlowKey).Conn
+				require.Equal(t, hash, c.machines[2].node.Node().HashFlow(f.Proto, f.FlowKey).Conn)
 				of, who := redirected, f.Peer
 				if who == "" {
 					of, who = served, name

@@ -390,7 +390,7 @@ func TestReconfigureTellsTheCluster(t *testing.T) {
 		p.b.node.Drain(node.StopServing)
 		p.b.cfg.Weight, p.b.cfg.Services[0].Weight = new(5), new(7)
 		p.reconfigure(p.b)
-		require.Equal(t, loadinfo.Draining, p.b.node.State())
+		require.Equal(t, loadinfo.Draining, p.b.node.Node().State())
 		seen := func() loadinfo.Member { return member(p.a.node, "b") }
 		incarnation := seen().Incarnation
 		p.await("a knows", func() bool {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/http"
 	"sync"
 	"sync/atomic"
@@ -33,23 +34,7 @@ import (
 
 // A router is one run of a host's router. A [Node] starts and stops it. Its methods may be called from several goroutines.
 type router struct {
-	cfg         Config // the initial configuration, for fields that Reconfigure cannot change
-	incarnation uint64 // the start time, which orders this host's restarts
-	host        Parts
-	engine      *dpr.Engine
-	table       *loadinfo.Table
-	transport   loadinfo.Transport
-	notifier    *notices.Notifier
-	channel     *control.Channel
-	flows       *flowsync.Syncer
-	monitor     *checks.Monitor
-	judge       *checks.Judge
-	usage       usage
-	prober      *probe.Prober
-	templates   *persist.Keeper
-	standby     *takeover.Standby
-	caller      *peercall.Caller
-	inbox       *inbox
+	*components
 
 	// The node replaces these before Run.
 	servers    *serverSet
@@ -72,6 +57,27 @@ type router struct {
 	tableFull       bool // the NAT table is full
 	blocked         bool // no packets reach the router
 	ended           bool // Run is shutting down
+}
+
+// components are what a router consists of. They are set once, and each guards its own state.
+type components struct {
+	cfg         Config // the initial configuration, for fields that Reconfigure cannot change
+	incarnation uint64 // the start time, which orders this host's restarts
+	host        Parts
+	engine      *dpr.Engine
+	table       *loadinfo.Table
+	transport   loadinfo.Transport
+	notifier    *notices.Notifier
+	channel     *control.Channel
+	flows       *flowsync.Syncer
+	monitor     *checks.Monitor
+	judge       *checks.Judge
+	usage       usage
+	prober      *probe.Prober
+	templates   *persist.Keeper
+	standby     *takeover.Standby
+	caller      *peercall.Caller
+	inbox       *inbox
 }
 
 // A view is what a node knows at one moment. It is immutable, so it can be read without waiting for a round.
@@ -121,18 +127,17 @@ func assembleRouter(cfg Config, host Parts) (*router, error) {
 	if host.Datapath == nil {
 		host.system = system{new(datapath.EngineOnly), network.NopStack{}}
 	}
-	n := &router{
+	c := &components{
 		cfg: cfg, host: host,
 		incarnation: uint64(time.Now().UnixNano()),
 		prober: probe.New(probe.Config{
 			Offloads: host.datapathKind == BPF || host.datapathKind == Userspace && !cfg.NoPathCheck,
 			NoProbes: cfg.NoPathCheck, Mode: cfg.ForwardingMode, Send: host.Datapath.SendProbe, Log: cfg.Logger,
 		}),
-		standby:    takeover.New(host.Network, cfg.MoveAddr, cfg.Logger),
-		inbox:      newInbox(),
-		servers:    new(serverSet),
-		mayRestart: func() bool { return true },
+		standby: takeover.New(host.Network, cfg.MoveAddr, cfg.Logger),
+		inbox:   newInbox(),
 	}
+	n := &router{components: c, wiring: wiring{components: c}, servers: new(serverSet), mayRestart: func() bool { return true }}
 	n.machine = n.newMachine()
 	n.current.Store(first)
 	n.view.Store(&view{cluster: new(cluster.Output), own: new(frontends.Own), joining: true})
@@ -272,6 +277,16 @@ func (n *router) refreshOwnReport() {
 		return
 	}
 	_ = n.publishSelf(s) // the setup was valid with all of its addresses
+}
+
+// wire makes all parts match a setup and the view; see wiring.apply. The caller holds mu.
+func (n *router) wire(s *setup) error {
+	v := n.view.Load()
+	err := n.wiring.apply(s, v)
+	if !maps.Equal(n.wiring.routes, v.routes) { // not before the datapath has them
+		n.publish(func(v *view) { v.routes = n.wiring.routes })
+	}
+	return err
 }
 
 // Run runs the node until a part fails or ctx is done; the latter is not an error. It returns when all

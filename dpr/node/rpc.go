@@ -2,7 +2,6 @@ package node
 
 import (
 	"context"
-	"fmt"
 	"net/http"
 	"net/netip"
 	"slices"
@@ -68,15 +67,6 @@ func (n *router) isKnownPeer(from netip.Addr) bool {
 		slices.ContainsFunc(out.Peers, func(p cluster.Peer) bool { return p.Node == node })
 }
 
-// Call implements [Node.Call].
-func (n *router) Call(ctx context.Context, host, path string, request, response any) error {
-	m := n.table.Member(host, time.Now())
-	if !m.Node.IsValid() {
-		return fmt.Errorf("node: no other host is called %q", host)
-	}
-	return n.channel.Call(ctx, control.Target{ID: m.ID, Addr: m.Node, Lane: control.ProgramLane}, pathHandler+path, request, response)
-}
-
 // CallerID returns the ID of the host that sent a request to Config.Handler. The cluster's key authenticates it.
 func CallerID(r *http.Request) string { return control.CallerID(r) }
 
@@ -102,22 +92,4 @@ func (n *router) serveSync(ctx context.Context, _ string, request syncRequest) (
 	}
 	response.Records = n.view.Load().cluster.SyncRecords(time.Now())
 	return response, err
-}
-
-// Forget implements [Node.Forget].
-func (n *router) Forget(host string) error {
-	switch p := n.view.Load().cluster.Peer(host); {
-	case host == n.cfg.ID:
-		return fmt.Errorf("node: %q is this host: stop its router, and remove it", host)
-	case p == nil:
-		return fmt.Errorf("node: no other host is called %q", host)
-	case p.State == cluster.Alive:
-		return fmt.Errorf("node: host %q still reports: stop its router first", host)
-	}
-	ctx, cancel := context.WithTimeout(context.Background(), syncTimeout)
-	defer cancel()
-	if n.inbox.postRetirement(ctx, host) != nil {
-		return fmt.Errorf("node: host %q cannot be forgotten, since this node is not running", host)
-	}
-	return nil
 }

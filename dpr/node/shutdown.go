@@ -162,7 +162,7 @@ func isRedirected(f *dpr.FlowInfo) bool {
 func (n *router) hasActiveFlow(match func(*dpr.FlowInfo) bool) bool {
 	flows, err := n.Connections()
 	if err != nil {
-		return n.countConns() != status.Conns{}
+		return n.usage.count(n.current.Load().Services) != status.Conns{}
 	}
 	for f := range flows {
 		var socket [1]tracking.SocketState

@@ -103,10 +103,10 @@ func TestDrainedWaitsForConnections(t *testing.T) {
 
 	ctx, cancel := context.WithTimeout(t.Context(), 5*shortPeriod)
 	defer cancel()
-	require.ErrorIs(t, n.WaitDrained(ctx), context.DeadlineExceeded)
+	require.ErrorIs(t, n.Node().WaitDrained(ctx), context.DeadlineExceeded)
 	live.Store(0)
 	n.Engine().Tick(time.Now())
-	require.NoError(t, n.WaitDrained(t.Context()))
+	require.NoError(t, n.Node().WaitDrained(t.Context()))
 }
 
 // A host that is only devices and sockets has the engine's word on what it serves.

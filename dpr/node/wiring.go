@@ -17,11 +17,14 @@ import (
 	"github.com/carom-dpr/carom/internal/setting"
 )
 
-// The engine, the datapath and the tunnel get their whole state from one function, wire. It computes that from
+// The engine, the datapath and the tunnel get their whole state from one function, wiring.apply. It computes that from
 // the configuration and the machine's latest output, so nothing stays behind that neither of them names.
 
-// wiring holds what wire has computed and applied. What it has passed on is replaced, never changed.
+// wiring holds what apply has computed and applied. What it has passed on is replaced, never changed. It sees nothing
+// else of the router, whose mu guards it.
 type wiring struct {
+	*components
+
 	// What the peers were last computed from.
 	setup    *setup
 	own      *frontends.Own
@@ -43,22 +46,21 @@ type wiring struct {
 	refused []netip.Addr // addresses of other hosts that could not be captured
 }
 
-// wire makes all parts match a setup and the machine's output. It costs little if nothing has changed. After an
-// error the services stay as they were, and the next call tries again. The caller holds mu.
-func (n *router) wire(s *setup) error {
-	w, out := &n.wiring, n.view.Load().cluster
-	services := withTakeovers(s.endpoints(), out)
+// apply makes all parts match a setup and a view. It costs little if nothing has changed. After an
+// error the services stay as they were, and the next call tries again.
+func (w *wiring) apply(s *setup, v *view) error {
+	services := withTakeovers(s.endpoints(), v.cluster)
 	w.refused = nil
 	if reflect.DeepEqual(services, w.applied.Services) {
-		return n.applyState(s, services, out)
+		return w.applyState(s, v, services)
 	}
-	err := n.engine.SetServices(services)
+	err := w.engine.SetServices(services)
 	if err == nil {
-		err = n.applyState(s, services, out)
+		err = w.applyState(s, v, services)
 		if !w.failed {
 			return err
 		}
-		err = errors.Join(err, n.engine.SetServices(w.applied.Services))
+		err = errors.Join(err, w.engine.SetServices(w.applied.Services))
 	}
 	// A takeover must not attract packets that are not captured, nor block other changes.
 	captured := datapath.Frontends(w.applied.Services)
@@ -66,28 +68,24 @@ func (n *router) wire(s *setup) error {
 	return fmt.Errorf("node: %w", setting.Within("Services", err))
 }
 
-// applyState does the rest of wire, once the engine has the services.
-func (n *router) applyState(s *setup, services []dpr.Service, out *cluster.Output) error {
-	w := &n.wiring
-	lost, err := n.wirePeers(s, out)
-	defer n.flows.Solicit(lost)
-	if !maps.Equal(w.routes, n.view.Load().routes) { // not before the datapath has them
-		defer n.publish(func(v *view) { v.routes = w.routes })
-	}
+// applyState does the rest of apply, once the engine has the services.
+func (w *wiring) applyState(s *setup, v *view, services []dpr.Service) error {
+	lost, err := w.wirePeers(s, v)
+	defer w.flows.Solicit(lost)
 	next := datapath.State{Services: services, Peers: w.enginePeers, Keys: s.keyring.Signers(), Timeouts: s.Timeouts, Checkpoint: w.checkpoint}
-	next.Servable, next.Shared, next.Final = n.view.Load().servable, w.shared, w.isFinal
+	next.Servable, next.Shared, next.Final = v.servable, w.shared, w.isFinal
 	var released []netip.Addr
-	next.Holds, released = n.listHolds(s, out)
+	next.Holds, released = w.listHolds(s, v.cluster)
 	if !w.failed && reflect.DeepEqual(next, w.applied) {
 		return err
 	}
-	applyErr := n.host.Datapath.Apply(next)
+	applyErr := w.host.Datapath.Apply(next)
 	w.failed = applyErr != nil
 	if w.failed {
 		return errors.Join(err, applyErr)
 	}
 	w.applied = next
-	n.flows.EndHolds(released, out.Hold)
+	w.flows.EndHolds(released, v.cluster.Hold)
 	return err
 }
 
@@ -109,59 +107,58 @@ func withTakeovers(services []dpr.Service, out *cluster.Output) []dpr.Service {
 
 // listHolds returns until when each address is held, and those whose hold ends now. Holds are renewed once in a
 // period, and end by themselves if this process does.
-func (n *router) listHolds(s *setup, out *cluster.Output) (holds map[netip.Addr]time.Time, released []netip.Addr) {
+func (w *wiring) listHolds(s *setup, out *cluster.Output) (holds map[netip.Addr]time.Time, released []netip.Addr) {
 	holds = make(map[netip.Addr]time.Time)
 	add := func(addrs []netip.Addr, d time.Duration) {
 		for _, a := range addrs {
-			until, held := n.wiring.applied.Holds[a], slices.Contains(out.Hold, a)
+			until, held := w.applied.Holds[a], slices.Contains(out.Hold, a)
 			switch {
 			case !held && !until.IsZero():
 				until, released = time.Time{}, append(released, a)
-			case held && until.Sub(out.Now) < d-n.cfg.Period:
+			case held && until.Sub(out.Now) < d-w.cfg.Period:
 				until = out.Now.Add(d)
 			}
 			holds[a] = until
 		}
 	}
-	add(s.frontendAddrs(), n.cfg.gracePeriod())
+	add(s.frontendAddrs(), w.cfg.gracePeriod())
 	for i := range out.Peers {
-		add(out.Peers[i].Takeover.Addrs, max(deadPeriods*n.cfg.Period, n.cfg.gracePeriod()))
+		add(out.Peers[i].Takeover.Addrs, max(deadPeriods*w.cfg.Period, w.cfg.gracePeriod()))
 	}
 	return holds, released
 }
 
 // wirePeers gives the engine and the tunnel the peers and the routes to them, if these have changed. It returns
 // the connections that have lost their serving host by that.
-func (n *router) wirePeers(s *setup, out *cluster.Output) (lost []dpr.FlowKey, err error) {
-	w, v := &n.wiring, n.view.Load()
-	reported, dead := listPeers(out)
+func (w *wiring) wirePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) {
+	reported, dead := listPeers(v.cluster)
 	if s != w.setup || v.own != w.own || !maps.Equal(w.dead, dead) || !maps.EqualFunc(w.reported, reported, sameWiring) {
-		peers, err := v.own.FilterPeers(n.host.Network, reported, s.Logger)
+		peers, err := v.own.FilterPeers(w.host.Network, reported, s.Logger)
 		if err != nil {
 			return nil, err
 		}
-		lost = n.flows.OpenFlowsOf(w.listNewlyGone(peers, dead))
-		n.flows.Abort(w.listOrphanedAddrs(s, peers, reported))
+		lost = w.flows.OpenFlowsOf(w.listNewlyGone(peers, dead))
+		w.flows.Abort(w.listOrphanedAddrs(s, peers, reported))
 		w.setup, w.own, w.reported, w.dead = s, v.own, reported, dead
 		w.peers, w.routesValid, w.peersApplied = peers, false, false
 	}
 	routes := w.routes
 	if !w.routesValid {
-		routes, w.routesValid = n.measureRoutes(w.peers), true
+		routes, w.routesValid = w.measureRoutes(), true
 	}
 	if w.peersApplied && maps.Equal(routes, w.routes) {
 		return lost, nil
 	}
 	w.routes = routes
-	list, routers := n.describePeers(w.peers, routes)
+	list, routers := w.describePeers()
 	w.peersApplied = false
-	if err := n.engine.Control().SetPeers(list); err != nil {
+	if err := w.engine.Control().SetPeers(list); err != nil {
 		return lost, err
 	}
-	w.enginePeers, w.shared, w.peersChanged = list, sharedMTUs(v.own, w.peers, routes), true
-	n.prober.SetPeers(v.own, s.keyring.Signers(), list[:routers], w.peers)
-	n.notifier.SetPeers(list[:routers])
-	if err := n.host.Tunnel.SetPeers(list[:routers]); err != nil {
+	w.enginePeers, w.shared, w.peersChanged = list, w.sharedMTUs(), true
+	w.prober.SetPeers(v.own, s.keyring.Signers(), list[:routers], w.peers)
+	w.notifier.SetPeers(list[:routers])
+	if err := w.host.Tunnel.SetPeers(list[:routers]); err != nil {
 		return lost, fmt.Errorf("tunnels to peers: %w", err)
 	}
 	w.peersApplied = true

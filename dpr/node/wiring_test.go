@@ -121,9 +121,9 @@ func addRedirectedFlow(n *router, client string) dpr.FlowQuery {
 func TestDrainBeforeRun(t *testing.T) {
 	n := new(stub).node(t)
 	n.Drain(StopRedirecting)
-	require.Equal(t, loadinfo.Joining, n.State())
+	require.Equal(t, loadinfo.Joining, n.Node().State())
 	n.Drain(StopServing)
-	require.Equal(t, loadinfo.Draining, n.State())
+	require.Equal(t, loadinfo.Draining, n.Node().State())
 	require.Equal(t, status.Drain{NoNewFlows: true}, n.Status().Drain)
 	require.True(t, n.Status().Joining)
 	n.Drain(0)
@@ -178,12 +178,12 @@ func TestRemovedServiceStaysForItsConnections(t *testing.T) {
 func TestDrainedWaitsUntilPeersKnow(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *router, _ *stub) {
 		began := time.Now()
-		require.NoError(t, n.WaitDrained(t.Context()))
+		require.NoError(t, n.Node().WaitDrained(t.Context()))
 		require.Equal(t, joinPeriods*n.cfg.Period, time.Since(began))
 		addRedirectedFlow(n, "203.0.113.1:1")
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 		defer cancel()
-		require.ErrorIs(t, n.WaitDrained(ctx), context.DeadlineExceeded)
+		require.ErrorIs(t, n.Node().WaitDrained(ctx), context.DeadlineExceeded)
 	})
 }
 

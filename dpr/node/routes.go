@@ -1,0 +1,86 @@
+package node
+
+import (
+	"maps"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/gue"
+)
+
+// A route describes how packets reach a peer.
+type route struct {
+	mtu     int // the length of the longest packet that the tunnel carries, in bytes
+	mode    dpr.ForwardingMode
+	noRelay bool // see dpr.Peer
+}
+
+// measureRoutes returns the routes to the peers, by ID.
+func (w *wiring) measureRoutes() map[string]route {
+	routes, probed := make(map[string]route, len(w.peers)), w.prober.Results()
+	for id, m := range w.peers {
+		mode, mtu := probed.ModeTo(id)
+		shares := len(w.own.Shared(&m)) > 0
+		noRelay := shares || !probed.CanRelay(id)
+		switch {
+		case mode == dpr.NoPath:
+		case probed.CanRelay(id) && w.judge.NeedsRelay(id, time.Now()):
+			mode = dpr.TunnelAndBack
+		case shares:
+			mode = max(mode, dpr.Tunnel)
+		}
+		at := m.Node.Addr()
+		mtu = min(mtu, w.routeMTU(at))
+		if mode != dpr.L2 {
+			mtu -= gue.Overhead(at.Is6())
+		}
+		routes[id] = route{mtu, mode, noRelay}
+	}
+	return routes
+}
+
+// routeMTU returns the MTU of the route to an address, in bytes. Only probes find out whether the path is narrower.
+func (w *wiring) routeMTU(to netip.Addr) int {
+	if mtu := w.host.Network.RouteMTU(to); mtu >= minPathMTU {
+		return mtu
+	}
+	return ethernetMTU // nothing gets there anyway
+}
+
+// ethernetMTU is the MTU assumed for unknown paths, in bytes.
+const ethernetMTU = 1500
+
+// minPathMTU leaves room for IPv4's minimum MTU of 68 bytes inside any tunnel.
+const minPathMTU = 68 + 64
+
+// describePeers returns the peers as the engine needs them. The first withRouters of them
+// have running routers.
+func (w *wiring) describePeers() (list []dpr.Peer, withRouters int) {
+	var routers, dead []dpr.Peer
+	for _, id := range slices.Sorted(maps.Keys(w.peers)) {
+		m := w.peers[id]
+		p := dpr.Peer{Name: id, Node: m.Node, Addrs: m.Frontends, Counterparts: w.own.Counterparts(&m), MTU: w.routes[id].mtu, Mode: w.routes[id].mode, NoRelay: w.routes[id].noRelay}
+		if w.dead[id] {
+			p.Dead = true
+			dead = append(dead, p)
+		} else {
+			routers = append(routers, p)
+		}
+	}
+	return slices.Concat(routers, dead), len(routers)
+}
+
+// sharedMTUs returns the addresses that peers have, too, each with the least MTU of the tunnels to these peers.
+func (w *wiring) sharedMTUs() map[netip.Addr]int {
+	mtus := make(map[netip.Addr]int)
+	for id, m := range w.peers {
+		for _, a := range w.own.Shared(&m) {
+			if least, known := mtus[a]; !known || w.routes[id].mtu < least {
+				mtus[a] = w.routes[id].mtu
+			}
+		}
+	}
+	return mtus
+}
