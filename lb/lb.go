@@ -27,7 +27,7 @@ import (
 	"time"
 )
 
-// A Host is what an entry host knows about one member of the cluster, for one service.
+// A Host is what an entry host knows about one host of the cluster, for one service.
 type Host struct {
 	// ID identifies the host. It is unique within a snapshot and stays the same across
 	// restarts.
@@ -85,9 +85,6 @@ func (g Gauge) Load() int32 {
 	return g.n.Load()
 }
 
-// IsZero reports whether g is the zero Gauge, which differs from a count of 0.
-func (g Gauge) IsZero() bool { return g.n == nil }
-
 // Resources holds the used shares of a host's resources, from 0 (idle) to 1
 // (exhausted). A negative value means unknown.
 type Resources struct {
@@ -127,6 +124,20 @@ func (h *Host) Estimate() int64 {
 	return max(int64(h.Conns)+h.LiveDelta(), 0)
 }
 
+// FreshConns returns the number of connections in the host's latest notice, plus those that the entry host
+// has redirected to it since. ok is false if there is no current notice. Call [Snapshot.Watch] first.
+//
+// Connections that have ended are not subtracted, since the host sees them end first, and sends a notice
+// itself.
+func (h *Host) FreshConns() (conns int64, ok bool) {
+	if h.Notice == nil {
+		return 0, false
+	}
+	word := h.Notice.word.Load()
+	since := h.Live.Load() - int32(word) // wraps like the counter does
+	return int64(word>>32) - 1 + int64(max(since, 0)), word != 0
+}
+
 // LiveDelta returns how many connections the entry host has redirected to the host since its report, less the
 // redirected connections that have ended since. It may be negative.
 func (h *Host) LiveDelta() int64 {
@@ -145,12 +156,10 @@ func (h *Host) Eligible() bool {
 }
 
 // A Snapshot describes the hosts of one service at one instant. It is immutable, except for the counters that
-// its hosts point to. Hosts are sorted by ID, so entry hosts that know the same members use the same indexes.
+// its hosts point to. Hosts are sorted by ID, so entry hosts that know the same hosts use the same indexes.
 type Snapshot struct {
-	// Hosts are all members that the entry host knows, eligible or not.
+	// Hosts are all those that the entry host knows, eligible or not.
 	Hosts []Host
-	// MembersHash is a hash of all IDs; see [HashMembers]. It is equal on hosts that know the same members.
-	MembersHash uint64
 	// Taken is when the snapshot was made, on the clock of Pick's now. Policies that use
 	// the age of reports need it to know their current age. 0 means unknown.
 	// An engine sets it in the snapshots that it passes to policies.
@@ -173,21 +182,6 @@ func (s *Snapshot) Self() int {
 		}
 	}
 	return -1
-}
-
-// HashMembers returns the value of Snapshot.MembersHash for hosts that are sorted by ID: FNV-1a
-// over the IDs, with a zero byte after each. Use it to make snapshots, so that all hosts
-// agree.
-func HashMembers(hosts []Host) uint64 {
-	const offset, prime = 14695981039346656037, 1099511628211
-	sum := uint64(offset)
-	for i := range hosts {
-		for _, c := range []byte(hosts[i].ID) {
-			sum = (sum ^ uint64(c)) * prime
-		}
-		sum *= prime // the zero byte after each ID
-	}
-	return sum
 }
 
 // A Flow identifies a new connection by two hashes. All hosts of a cluster compute the same

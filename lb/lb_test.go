@@ -45,24 +45,6 @@ func TestEligible(t *testing.T) {
 	}
 }
 
-func TestHashMembers(t *testing.T) {
-	of := func(ids ...string) uint64 {
-		var hosts []Host
-		for _, id := range ids {
-			hosts = append(hosts, Host{ID: id})
-		}
-		return HashMembers(hosts)
-	}
-	require.Equal(t, uint64(14695981039346656037), of(), "FNV-1a's offset basis")
-	require.Equal(t, uint64(0xab40d7820d408076), of("a", "b"), "hosts of different versions must agree")
-	for name, other := range map[string]uint64{
-		"fewer": of("a"), "more": of("a", "b", "c"), "joined": of("ab"), "order": of("b", "a"),
-		"border moved": of("", "ab"),
-	} {
-		require.NotEqual(t, of("a", "b"), other, name)
-	}
-}
-
 type plain struct{ Policy }
 
 type wrapper struct{ Policy }

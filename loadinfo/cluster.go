@@ -17,6 +17,7 @@ import (
 // goroutines may call its methods at once.
 type Cluster struct {
 	table   *reports.Table
+	public  Table
 	notices *noticeSocket
 	period  time.Duration
 
@@ -55,6 +56,7 @@ func Join(cfg Config) (*Cluster, error) {
 	if err != nil {
 		return nil, errors.Join(err, c.notices.conn.Close())
 	}
+	c.public.Use(c.table)
 	ctx, leave := context.WithCancel(context.Background())
 	c.leave, c.left = leave, ctx.Done()
 	c.running.Go(func() { c.notices.run(ctx) })
@@ -105,6 +107,9 @@ func (c *Cluster) snapshot(service string) *lb.Snapshot {
 	c.notices.Attach(service, snap, redirected)
 	return snap
 }
+
+// Table returns the host's load table.
+func (c *Cluster) Table() *Table { return &c.public }
 
 // SetHealthy says whether this host's server for a service works, as it does at first. While it does not, the host
 // gets no new connections of the service. Peers are told at once.

@@ -7,3 +7,28 @@ import "github.com/carom-dpr/carom/internal/reports"
 // A Transport carries reports between hosts; package gossip makes one. Nil means that each host sends its reports
 // directly to its peers, by UDP. Programs only pass a Transport on: its signature may change in any release.
 type Transport func(reports.TransportConfig) (reports.Transport, error)
+
+// Use makes the Table show the reports of a run that has begun, and repeats there what the program has set. It
+// returns t.
+func (t *Table) Use(r *reports.Table) *Table {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.current = r
+	for service, objects := range t.objects {
+		r.SetObjects(service, objects)
+	}
+	if t.resources != nil {
+		r.SetResources(*t.resources)
+	}
+	return t
+}
+
+// Reports returns the reports that the Table shows at present. Do not keep the result.
+func (t *Table) Reports() *reports.Table {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.current == nil {
+		return reports.NewTable(reports.TableConfig{})
+	}
+	return t.current
+}

@@ -75,7 +75,7 @@ func TestOverhead(t *testing.T) {
 func TestDecapRefuses(t *testing.T) {
 	const (
 		gue4    = "\x03\x04\x00\x00"                                      // GUE's own fields before an IPv4 packet
-		private = "\x00\x00\x00\x00" + "\xa2\x90\x9e\x78\x30\x69\xdc\xc4" // with the cookie of keyOne
+		private = "\x00\x00\x00\x00" + "\xa2\x90\x9e\x78\x30\x69\xdc\xc4" // with the cookie of signerOne
 	)
 	good := string(inner4)
 	for name, tc := range map[string]struct {
@@ -109,7 +109,7 @@ func TestDecapRefuses(t *testing.T) {
 		"wrong cookie":              {gue4 + private[:11] + "\xc5" + good, BadCookie},
 	} {
 		t.Run(name, func(t *testing.T) {
-			inner, why := ring(t, keyTwo, keyOne).decap([]byte(tc.datagram), hostA4, hostB4)
+			inner, why := keyring{signerTwo, signerOne}.decap([]byte(tc.datagram), hostA4, hostB4)
 			require.Equal(t, tc.want, why)
 			if why == OK {
 				require.Equal(t, inner4, inner)

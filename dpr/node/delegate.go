@@ -11,8 +11,9 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/control"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // running returns the router, or why there is none.
@@ -23,20 +24,16 @@ func (n *Node) running() (*router, error) {
 }
 
 // State returns the state that this host reports: joining, up or draining. A host that drains says so even while it joins.
-func (n *Node) State() loadinfo.State {
+func (n *Node) State() reports.State {
 	if r, _ := n.running(); r != nil {
 		return r.view.Load().state()
 	}
-	return loadinfo.Down
+	return reports.Down
 }
 
-// Table returns the node's load table, for code that needs the cluster's state, such as an rrdns.Server. Do not
-// change this host's own entry: the node maintains it.
-func (n *Node) Table() *loadinfo.Table {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return n.table
-}
+// Table returns the node's load table, which is the same for as long as the node lives. An rrdns.Server takes it, and a
+// program can report its objects or resources there.
+func (n *Node) Table() *loadinfo.Table { return &n.table }
 
 // Connections iterates over the current connections and UDP flows of this host's services, in no particular order. It
 // yields those that this host serves, whichever their entry host is (their Peer is empty), and those that it has

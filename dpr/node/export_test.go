@@ -19,7 +19,11 @@ func (n *Node) Router() *Router {
 }
 
 // Node returns a node that only passes calls on to the router.
-func (n *Router) Node() *Node { return &Node{router: n, table: n.table} }
+func (n *Router) Node() *Node {
+	node := &Node{router: n}
+	node.table.Use(n.table)
+	return node
+}
 
 // Control lets helpers treat a router like a node.
 func (n *Router) Control() Control { return n.Node().Control() }

@@ -9,7 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // ErrRouterRunning means that another process has this host's router.
@@ -25,6 +25,7 @@ var errLeft = fmt.Errorf("node: the node has left the cluster: %w", net.ErrClose
 // A service gets connections while it has a listener. Closing the last one sends new connections to the
 // peers, and leaves open ones alone. Only [Start] makes a Node. Its methods may be called from several goroutines.
 type Node struct {
+	table     loadinfo.Table // shows the reports of the latest router
 	machine   machine
 	namespace namespace
 
@@ -48,9 +49,8 @@ type Node struct {
 	hadRouter    atomic.Bool
 
 	mu       sync.Mutex
-	router   *router         // nil while the host serves alone
-	alone    error           // why it does
-	table    *loadinfo.Table // of the latest router
+	router   *router // nil while the host serves alone
+	alone    error   // why it does
 	drain    Drain
 	sockets  map[io.Closer]string // the open listeners and packet connections, with their services
 	listened map[string]bool      // the services that have had a socket; the others have servers of their own
@@ -82,7 +82,7 @@ func start(m machine, cfg Config) (*Node, error) {
 	}
 	n := &Node{
 		machine: m, ended: make(chan struct{}), reconfigured: make(chan struct{}, 1),
-		sockets: make(map[io.Closer]string), listened: make(map[string]bool), table: loadinfo.NewTable(loadinfo.TableConfig{}),
+		sockets: make(map[io.Closer]string), listened: make(map[string]bool),
 	}
 	n.cfg.Store(&cfg)
 	r, err := n.openRouter() // on the caller's thread, which decides the network namespace

@@ -22,7 +22,7 @@ func TestHoldingsSpread(t *testing.T) {
 		c.run(func() {
 			seen := func() []uint64 {
 				<-time.After(5 * time.Second)
-				return a.node.Node().Table().Snapshot("web", time.Now()).Hosts[1].Objects
+				return a.node.Node().Table().Snapshot("web").Hosts[1].Objects
 			}
 			got[0] = seen()
 			b.node.Node().Table().SetObjects("web", many)

@@ -22,7 +22,7 @@ func (c *Config) hashSeed() [16]byte {
 func (c *Config) openTransport(table *loadinfo.Table, conn loadinfo.PacketConn) (loadinfo.Transport, error) {
 	if c.Transport != nil {
 		t, err := c.Transport(loadinfo.TransportConfig{
-			Table: table, Keys: c.keyring, Addr: netip.AddrPortFrom(c.Addr, c.ReportPort), Period: c.Period, Logger: c.Logger,
+			Table: table, Keys: c.keyring, Addr: netip.AddrPortFrom(c.Addr, c.ReportPort), Peers: c.Peers, Period: c.Period, Logger: c.Logger,
 		})
 		if err == nil && t == nil {
 			err = errors.New("it returned nil and no error: return a transport")

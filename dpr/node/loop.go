@@ -104,8 +104,9 @@ func (n *router) runLoop(ctx context.Context) error {
 		case <-n.prober.Changed():
 			l.outdated, l.hostChecked = true, time.Time{}
 		case <-firstReportsDue:
-			s := n.current.Load()
-			l.log.Unheard(s.reportTargets(), n.table.Members(time.Now()), fmt.Sprintf("UDP port %d, and UDP and TCP port %d", s.ReportPort, s.TunnelPort))
+			if s := n.current.Load(); s.Transport == nil { // a Transport warns about its seeds by itself
+				l.log.Unheard(s.reportTargets(), n.table.Members(time.Now()), fmt.Sprintf("UDP port %d, and UDP and TCP port %d", s.ReportPort, s.TunnelPort))
+			}
 		}
 	}
 	l.calls.Wait()

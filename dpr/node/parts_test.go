@@ -82,7 +82,8 @@ func TestDefaultsOfAHost(t *testing.T) {
 	cfg.Transport = func(loadinfo.TransportConfig) (loadinfo.Transport, error) {
 		return new(loadinfo.Broadcaster), nil
 	}
-	require.ErrorContains(t, cfg.Validate(), "give only one")
+	cfg.Peers = []string{"255.255.255.255"}
+	require.ErrorContains(t, cfg.Validate(), "is not a host's address")
 	cfg.Peers = nil
 	require.NoError(t, cfg.Validate())
 	n := new(stub).nodeWith(t, cfg)

@@ -24,12 +24,13 @@ import (
 	"github.com/carom-dpr/carom/internal/peercall"
 	"github.com/carom-dpr/carom/internal/persist"
 	"github.com/carom-dpr/carom/internal/probe"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/internal/takeover"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
+	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // A router is one run of a host's router. A [Node] starts and stops it. Its methods may be called from several goroutines.
@@ -65,8 +66,8 @@ type components struct {
 	incarnation uint64 // the start time, which orders this host's restarts
 	host        Parts
 	engine      *dpr.Engine
-	table       *loadinfo.Table
-	transport   loadinfo.Transport
+	table       *reports.Table
+	transport   reports.Transport
 	notifier    *notices.Notifier
 	channel     *control.Channel
 	flows       *flowsync.Syncer
@@ -160,7 +161,7 @@ func assembleRouter(cfg Config, host Parts) (*router, error) {
 func (n *router) initParts(first *setup) (err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.table = loadinfo.NewTable(loadinfo.TableConfig{
+	n.table = reports.NewTable(reports.TableConfig{
 		Period: n.cfg.Period, Live: n.engine.Live, UpdateCounts: n.engine.Control().RefreshCounts, MaxHosts: maxPeers, Verify: n.inbox.postUnverified,
 	})
 	log := n.cfg.Logger
@@ -178,7 +179,7 @@ func (n *router) initParts(first *setup) (err error) {
 	if err := n.host.Tunnel.SetKeys(n.cfg.Keys...); err != nil {
 		return fmt.Errorf("node: %w", setting.Within("Keys", err))
 	}
-	own := loadinfo.NoticesConfig{ID: n.cfg.ID, Incarnation: n.incarnation, Keys: n.cfg.keyring}
+	own := reports.NoticesConfig{ID: n.cfg.ID, Incarnation: n.incarnation, Keys: n.cfg.keyring}
 	if n.notifier, err = notices.New(own, n.engine, n.host.Tunnel, n.host.Datapath.OnCountChange); err != nil {
 		return err
 	}
@@ -353,7 +354,7 @@ func (n *router) sampleResources(ctx context.Context) error {
 	if n.cfg.Resources == nil {
 		return nil
 	}
-	return n.cfg.Resources.Run(ctx, n.table, max(n.cfg.Period, minSampleInterval))
+	return n.cfg.Resources.Run(ctx, new(loadinfo.Table).Use(n.table), max(n.cfg.Period, minSampleInterval))
 }
 
 // minSampleInterval is the minimum time between two resource samples. Sampling costs more than everything else

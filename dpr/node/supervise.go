@@ -163,7 +163,7 @@ func (n *Node) setRouter(r *router, why error) {
 	if r == nil {
 		return
 	}
-	n.table = r.table
+	n.table.Use(r.table)
 	r.servers, r.mayRestart = &n.servers, func() bool { return n.mayRestart(r) }
 	r.Drain(n.drain)
 	for service := range n.listened {

@@ -19,10 +19,10 @@ const (
 	resolveTimeout = 2 * time.Second
 )
 
-// peerNames returns the names in Peers.
+// peerNames returns the names in Peers. A Transport looks them up by itself.
 func (c *Config) peerNames() (names []string) {
 	for _, peer := range c.Peers {
-		if _, name, _ := resolve.ParsePeer(peer, c.ReportPort); name != "" {
+		if _, name, _ := resolve.ParsePeer(peer, c.ReportPort); name != "" && c.Transport == nil {
 			names = append(names, name)
 		}
 	}
@@ -84,8 +84,11 @@ func (n *router) watchPeerNames(ctx context.Context) (err error) {
 	return err
 }
 
-// setTargets tells the transport where reports go, unless it finds the peers by itself. The caller holds mu.
+// setTargets tells the transport where reports go, or through which hosts it finds the others. The caller holds mu.
 func (n *router) setTargets(s *setup) error {
+	if g, ok := n.transport.(interface{ SetSeeds([]string) error }); ok { // this package must not link gossip
+		return g.SetSeeds(s.Peers)
+	}
 	if b, ok := n.transport.(*loadinfo.Broadcaster); ok && s.Transport == nil {
 		return b.SetTargets(s.reportTargets())
 	}

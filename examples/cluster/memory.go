@@ -17,7 +17,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/inmem"
 	"github.com/carom-dpr/carom/internal/lab/view"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // A memoryCluster has a gVisor TCP stack for each host and client, connected by a network in
@@ -69,8 +69,8 @@ func (c *memoryCluster) addHost(r *routerRole) error {
 		return err
 	}
 	if r.Gossip {
-		cfg.Peers = nil
-		cfg.Transport = func(t loadinfo.TransportConfig) (loadinfo.Transport, error) { return newGossip(h, r, t) }
+		cfg.Peers = r.seeds()
+		cfg.Transport = func(t reports.TransportConfig) (reports.Transport, error) { return newGossip(h, r, t) }
 	}
 	n, err := c.StartRouter(h, cfg)
 	if err != nil {
@@ -94,14 +94,14 @@ func (c *memoryCluster) addHost(r *routerRole) error {
 }
 
 // newGossip returns a gossip transport on the sockets of a host in memory.
-func newGossip(h *inmem.Host, r *routerRole, t loadinfo.TransportConfig) (loadinfo.Transport, error) {
-	addr := netip.AddrPortFrom(r.Addr, loadinfo.DefaultPort)
+func newGossip(h *inmem.Host, r *routerRole, t reports.TransportConfig) (reports.Transport, error) {
+	addr := netip.AddrPortFrom(r.Addr, reports.DefaultPort)
 	conn, ln, err := listenBoth(h, addr)
 	if err != nil {
 		return nil, err
 	}
 	g, err := gossip.New(gossip.Config{
-		Table: t.Table, Keys: t.Keys, Logger: t.Logger, Conn: conn, Listener: ln, Advertise: addr, Seeds: r.seeds(), Dial: h.DialTCP,
+		Table: t.Table, Keys: t.Keys, Logger: t.Logger, Conn: conn, Listener: ln, Advertise: addr, Seeds: t.Peers, Dial: h.DialTCP,
 	})
 	if err != nil {
 		return nil, errors.Join(err, conn.Close(), ln.Close())

@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/gossip"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 	"github.com/carom-dpr/carom/internal/lab/view"
+	"github.com/carom-dpr/carom/loadinfo/gossip"
 	"github.com/carom-dpr/carom/loadinfo/rrdns"
 )
 
@@ -26,7 +26,7 @@ func (r *routerRole) Run(ctx context.Context) error {
 	cfg.Datapath = r.Datapath
 	cfg.NoPin = true // the namespaces end with the example
 	if r.Gossip {
-		cfg.Peers, cfg.Transport = nil, gossip.Via(r.seeds()...)
+		cfg.Peers, cfg.Transport = r.seeds(), gossip.New(gossip.Config{})
 	}
 	cfg.RequireRouter = true
 	n, err := node.Start(cfg)

@@ -11,7 +11,7 @@ import (
 	"os"
 
 	"github.com/carom-dpr/carom/dpr/node"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo/rrdns"
 )
@@ -34,7 +34,7 @@ type routerRole struct {
 // router returns the settings of the i-th host's router.
 func (o *options) router(i int) *routerRole {
 	return &routerRole{
-		ID: hostName(i), Addr: address(o.IPv6, hosts, i), Peers: o.hostAddrs(loadinfo.DefaultPort, 0), Key: clusterKey, Policy: o.Policy,
+		ID: hostName(i), Addr: address(o.IPv6, hosts, i), Peers: o.hostAddrs(reports.DefaultPort, 0), Key: clusterKey, Policy: o.Policy,
 		Datapath: node.Datapath(o.Datapath), Gossip: o.Gossip == "memberlist", DNS: o.DNS,
 	}
 }

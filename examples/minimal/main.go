@@ -16,8 +16,8 @@ import (
 	"github.com/songgao/water"
 
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/gossip"
 	"github.com/carom-dpr/carom/lb/policies"
+	"github.com/carom-dpr/carom/loadinfo/gossip"
 )
 
 func main() {
@@ -36,7 +36,8 @@ func main() {
 		ID:        addr.String(),
 		Addr:      addr,
 		TUN:       tun,
-		Transport: gossip.Via(os.Args[2:]...),
+		Peers:     os.Args[2:],
+		Transport: gossip.New(gossip.Config{}),
 		Keys:      []string{os.Getenv("CAROM_KEY")},
 		Services:  []node.Service{{Name: "web", Port: 80, Policy: policies.LeastConnections{}}},
 	})

@@ -58,7 +58,6 @@ func (r *replay) configure() error {
 			snap.Hosts = append(snap.Hosts, h)
 		}
 		slices.SortFunc(snap.Hosts, func(a, b lb.Host) int { return strings.Compare(a.ID, b.ID) })
-		snap.MembersHash = lb.HashMembers(snap.Hosts)
 		if err := r.engine.Update(s.Name, snap, r.now); err != nil {
 			return err
 		}

@@ -14,13 +14,13 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/gossip"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 	"github.com/carom-dpr/carom/internal/lab/view"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
+	"github.com/carom-dpr/carom/loadinfo/gossip"
 )
 
 // A routerRole is carom's router on a host. The names in JSON must not change, since -baseline passes it to
@@ -72,7 +72,7 @@ func (r *routerRole) config() (node.Config, error) {
 		cfg.Peers, cfg.Transport = nil, r.newSkewedTransport
 	}
 	if r.Gossip {
-		cfg.Peers, cfg.Transport = nil, gossip.Via(r.seeds()...)
+		cfg.Transport = gossip.New(gossip.Config{})
 	}
 	return cfg, err
 }
@@ -120,14 +120,6 @@ func (r *routerRole) reachesAllPeers(n *node.Node) bool {
 		}
 	}
 	return reached == len(r.Peers)-1
-}
-
-// seeds returns the hosts through which gossip finds the others: all.
-func (r *routerRole) seeds() (list []string) {
-	for _, p := range r.Peers {
-		list = append(list, p.String())
-	}
-	return list
 }
 
 // newSkewedTransport sends reports like a host whose clock is ahead. This affects only the incarnation in reports.

@@ -12,7 +12,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/linux/network"
-	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
 // A Monitor knows which of this host's servers are healthy. Several goroutines may call its methods at once.
@@ -101,7 +100,7 @@ func (m *Monitor) record(service string, healthy, slow bool) {
 
 // Run checks the servers until ctx is done.
 func (m *Monitor) Run(ctx context.Context) error {
-	checker := health.Checker{Report: m.record, Logger: m.log}
+	checker := checker{Report: m.record, Logger: m.log}
 	for ctx.Err() == nil {
 		select {
 		case <-m.restart: // listTargets is about to see that change
@@ -125,7 +124,7 @@ func (m *Monitor) Run(ctx context.Context) error {
 
 // listTargets returns the checks of the servers, named after their services. A server that cannot be checked is assumed
 // to be healthy.
-func (m *Monitor) listTargets() (list []health.Target) {
+func (m *Monitor) listTargets() (list []target) {
 	m.mu.Lock()
 	servers := maps.Clone(m.servers)
 	m.mu.Unlock()
@@ -133,7 +132,7 @@ func (m *Monitor) listTargets() (list []health.Target) {
 		if s.closed {
 			continue
 		}
-		target := health.Target{Name: name, Schedule: s.Schedule}
+		target := target{Name: name, Schedule: s.Schedule}
 		if s.Check != nil {
 			target.Check = s.Check(netip.AddrPortFrom(s.Addrs[0], s.Ports[0][0]))
 		}

@@ -11,8 +11,8 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
+	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/rrdns"
 )
 
@@ -32,7 +32,7 @@ func (s *settings) readDNS(top *section) {
 	}
 	before := len(top.doc.errs)
 	f := top.doc.section("dns", n)
-	d := &dnsSettings{Config: rrdns.Config{Table: loadinfo.NewTable(loadinfo.TableConfig{})}}
+	d := &dnsSettings{Config: rrdns.Config{Table: new(loadinfo.Table)}}
 	f.scalar("name", func(text string) (err error) { d.Name, err = parseDomain(text); return err })
 	f.scalar("listen", func(text string) (err error) {
 		if d.listen, err = netip.ParseAddrPort(text); err != nil || d.listen.Port() == 0 {

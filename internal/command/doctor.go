@@ -134,7 +134,7 @@ func (r *router) examine(ctx context.Context, hosts []string) ([]finding, error)
 	examineHost(f, &s)
 	examineExclusions(f, &s)
 	f.add("keys and IDs", "", "bad", r.describeRefusal())
-	outsiders := r.node.Table().IgnoredHosts(time.Now())
+	outsiders := r.node.Table().Reports().IgnoredHosts(time.Now())
 	examineOutsiders(f, outsiders)
 	for _, id := range hosts {
 		if id == r.id {

@@ -240,7 +240,7 @@ func (r *router) flows(ctx context.Context, q flowRequest, yield func(*flowView)
 // frontendOwners returns the hosts by the addresses that clients dial.
 func (r *router) frontendOwners() map[netip.Addr]string {
 	owners := make(map[netip.Addr]string)
-	for _, m := range r.node.Table().Members(time.Now()) {
+	for _, m := range r.node.Table().Reports().Members(time.Now()) {
 		for _, a := range m.Frontends {
 			if m.State != loadinfo.Down || owners[a] == "" {
 				owners[a] = m.ID

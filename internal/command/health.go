@@ -25,7 +25,7 @@ func (r *router) monitor(ctx context.Context) {
 	for before := uint64(0); ; {
 		s := r.node.Control().Status()
 		now := countRefused(&s.Reports)
-		if now > before && r.initial.gossip != nil {
+		if now > before && r.initial.Transport != nil {
 			until = time.Now().Add(maxSeedRetry)
 		}
 		r.refusing.Store(now > before || time.Now().Before(until))

@@ -13,7 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
 	"github.com/carom-dpr/carom/internal/datapath/userspace"
-	"github.com/carom-dpr/carom/internal/gossip"
+	"github.com/carom-dpr/carom/loadinfo/gossip"
 )
 
 // kernelCommands returns the commands that change the kernel without a router.
@@ -88,7 +88,7 @@ func explainNoPeerNotified(readErr error) error {
 func (s *settings) retire() error {
 	cfg := s.Config
 	if cfg.Transport != nil {
-		cfg.Transport = gossip.Via(s.seeds...)
+		cfg.Transport = gossip.New(gossip.Config{})
 	}
 	cfg.Logger = slog.New(slog.DiscardHandler) // the error says all that matters
 	return node.Remove(cfg)

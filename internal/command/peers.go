@@ -31,9 +31,7 @@ func (s *settings) readPeers(top *section) {
 		return nil
 	})
 	if transport == transportGossip {
-		readList(top, "peers", &s.seeds, s.parseSeed)
 		s.Transport = s.newGossip
-		return
 	}
 	readList(top, "peers", &s.Peers, s.parsePeer)
 }
@@ -48,13 +46,6 @@ func (s *settings) parsePeer(text string) (string, error) {
 		return text, fmt.Errorf("it has a different port than report_port: give %d, or set report_port: %s on all hosts", s.reportPort(), port)
 	}
 	return host, nil
-}
-
-func (s *settings) parseSeed(text string) (string, error) {
-	if _, _, err := net.SplitHostPort(text); err != nil {
-		text = net.JoinHostPort(text, strconv.Itoa(int(s.reportPort())))
-	}
-	return text, gossip.ValidateSeed(text)
 }
 
 // networkOf returns the network of an address of this host, or the zero Prefix if no interface has it.
@@ -85,14 +76,14 @@ func (d *listeners) openGossip(at netip.AddrPort) error {
 	return nil
 }
 
-// newGossip implements node.Config.Transport. Unlike gossip.Via it uses sockets that are open already, so
+// newGossip implements node.Config.Transport. Unlike package loadinfo/gossip it uses sockets that are open already, so
 // that "carom check" tests them.
-func (s *settings) newGossip(host loadinfo.TransportConfig) (_ loadinfo.Transport, err error) {
-	s.gossip, err = gossip.New(gossip.Config{
-		Table: host.Table, Conn: s.listeners.gossipUDP, Listener: s.listeners.gossipTCP, Seeds: s.seeds, Keys: host.Keys, Period: host.Period, Logger: host.Logger,
+func (s *settings) newGossip(host loadinfo.TransportConfig) (loadinfo.Transport, error) {
+	g, err := gossip.New(gossip.Config{
+		Table: host.Table, Conn: s.listeners.gossipUDP, Listener: s.listeners.gossipTCP, Seeds: host.Peers, Keys: host.Keys, Period: host.Period, Logger: host.Logger,
 	})
 	if err != nil {
 		return nil, err
 	}
-	return s.gossip, nil
+	return g, nil
 }

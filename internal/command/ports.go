@@ -19,7 +19,7 @@ func (s *settings) tunnelPort() uint16 { return cmp.Or(s.TunnelPort, gue.Port) }
 // describePorts names all ports that must be open between the hosts.
 func (s *settings) describePorts() string {
 	reports := "UDP"
-	if s.gossip != nil {
+	if s.Transport != nil {
 		reports = "UDP and TCP"
 	}
 	return fmt.Sprintf("%s port %d, and UDP and TCP port %d", reports, s.reportPort(), s.tunnelPort())

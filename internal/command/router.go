@@ -226,8 +226,5 @@ func (r *router) apply(s *settings) error {
 	r.policies = policies
 	r.cacheAddrs(s)
 	r.forecaster.setCapacities(s.capacity)
-	if r.initial.gossip == nil {
-		return nil
-	}
-	return r.initial.gossip.SetSeeds(s.seeds)
+	return nil
 }

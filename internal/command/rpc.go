@@ -132,7 +132,7 @@ func (q rpc[Q, A]) callAll(ctx context.Context, r *router, request Q) map[string
 	var calling sync.WaitGroup
 	var mu sync.Mutex
 	results := make(map[string]rpcResult[A])
-	for _, m := range r.node.Table().Members(time.Now()) {
+	for _, m := range r.node.Table().Reports().Members(time.Now()) {
 		if m.State == loadinfo.Down || !m.Local && !m.Node.IsValid() {
 			continue
 		}

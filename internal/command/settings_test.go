@@ -133,9 +133,8 @@ keys: {secret: 000102030405060708090a0b0c0d0e0f}
 dns: {name: www.example.org, listen: "192.0.2.1:5353", ttl: 10s, max: 3, rate: 7, weighted: true, name_servers: ns.example.org, hostmaster: me.example.org}
 `))
 	require.NoError(t, err)
-	require.Empty(t, s.Peers)
 	require.NotNil(t, s.Transport)
-	require.Equal(t, []string{"192.0.2.2:6082", "www.example.org:6082"}, s.seeds)
+	require.Equal(t, []string{"192.0.2.2", "www.example.org"}, s.Peers)
 	s.dns.Table = nil
 	require.Equal(t, &dnsSettings{listen: netip.MustParseAddrPort("192.0.2.1:5353"), Config: rrdns.Config{
 		Name: "www.example.org", TTL: 10 * time.Second, Max: 3, Rate: 7, Weighted: true,
@@ -237,7 +236,7 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"equal ports", "tunnel_port: 6080", "tunnel_port: 6082", "f:11: ", "tunnel_port and report_port are both 6082", "give different ports"},
 	{"a transport", "period: 500ms", "transport: pigeon", "f:10: transport", `"pigeon"`, "give broadcast or gossip"},
 	{"a group to find hosts", "192.0.2.255:6082", "224.0.0.9:6082\ntransport: gossip", "f:6: peers", "not a host's address", "give the addresses of some hosts"},
-	{"a port of no host", "192.0.2.255:6082", "www.example.org:66082\ntransport: gossip", "f:6: peers", `"www.example.org:66082"`, "give one from 1 to 65535"},
+	{"a port of no host", "192.0.2.255:6082", "www.example.org:66082\ntransport: gossip", "f:6: peers", `"www.example.org:66082"`, "a different port than report_port"},
 	{"an unknown field of dns", "syn_rate: 20000", "dns: {name: www.example.org, zone: x}", "f:12: dns.zone", "no such field", "give one of name, listen"},
 	{"dns without a name", "syn_rate: 20000", "dns: {ttl: 5s}", "f:12: dns.name", "is missing", "give the cluster's name"},
 	{"dns without anything", "syn_rate: 20000", "dns: {}", "f:12: dns.name", "is missing", "give the cluster's name"},

@@ -16,9 +16,6 @@ import (
 	"github.com/carom-dpr/carom/internal/reports"
 )
 
-// DefaultPort is the UDP and TCP port of gossip, next to that of broadcast.
-const DefaultPort = reports.DefaultPort + 1
-
 // Config configures a Gossip. Zero fields take the defaults stated.
 type Config struct {
 	// Table makes this host's reports, and gets those of others. Call its SetSelf first.
@@ -33,8 +30,8 @@ type Config struct {
 	// Advertise is the address at which peers reach this host. The zero AddrPort means
 	// Listener's address, which must then not be the unspecified one.
 	Advertise netip.AddrPort
-	// Seeds are addresses of some hosts of the cluster, as host:port, where host is an IP
-	// address or a name. This host may be among them. They are tried for ever. A cluster's
+	// Seeds are addresses of some hosts of the cluster, as IP addresses or names. A port may
+	// follow; the default is this host's. This host may be among them. They are tried for ever. A cluster's
 	// first host needs no seeds, but without them it cannot find the others again if it is
 	// cut off from its start.
 	Seeds []string
@@ -129,20 +126,11 @@ func (c *Config) validate() error {
 	case c.Keys == nil:
 		return errors.New("gossip: Config.Keys is missing, and every cluster needs a key: give all hosts the same one, as \"openssl rand -hex 32\" makes")
 	}
-	return validateSeeds(c.Seeds)
-}
-
-func validateSeeds(seeds []string) error {
-	for _, s := range seeds {
-		if err := ValidateSeed(s); err != nil {
-			return fmt.Errorf("gossip: Config.Seeds: %q: %w", s, err)
-		}
-	}
 	return nil
 }
 
-// ValidateSeed returns an error if seed is not valid in Config.Seeds. It does not look up names.
-func ValidateSeed(seed string) error {
+// validateSeed returns an error if seed is not valid in Config.Seeds. It does not look up names.
+func validateSeed(seed string) error {
 	host, port, err := net.SplitHostPort(seed)
 	n, notNumeric := strconv.Atoi(port)
 	switch {

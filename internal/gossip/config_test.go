@@ -25,7 +25,7 @@ func TestConfigErrors(t *testing.T) {
 	}
 	_, err := New(good())
 	require.NoError(t, err)
-	for _, seed := range []string{"10.0.0.2:1", "10.0.0.2:65535", "[2001:db8::1]:6083", "www.example.org:6083", "www.example.org:domain"} {
+	for _, seed := range []string{"10.0.0.2", "10.0.0.2:1", "10.0.0.2:65535", "[2001:db8::1]:6083", "www.example.org:6083", "www.example.org:domain"} {
 		cfg := good()
 		cfg.Seeds = []string{seed}
 		_, err := New(cfg)
@@ -43,7 +43,6 @@ func TestConfigErrors(t *testing.T) {
 		"MinInterval 1s is above Period 500ms":   func(c *Config) { c.MinInterval = time.Second },
 		"ProbeTimeout 2s is above ProbeInterval": func(c *Config) { c.ProbeTimeout = 2 * time.Second },
 		"every cluster needs a key":              func(c *Config) { c.Keys = nil },
-		`Config.Seeds: "10.0.0.2"`:               seed("10.0.0.2"),
 		`Config.Seeds: ":6083"`:                  seed(":6083"),
 		`Config.Seeds: "10.0.0.2:0"`:             seed("10.0.0.2:0"),
 		"port 65536: give one from 1 to 65535":   seed("10.0.0.2:65536"),

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log"
 	"math"
+	"net"
 	"net/netip"
 	"slices"
 	"strconv"
@@ -36,6 +37,7 @@ type Gossip struct {
 	seeds      atomic.Pointer[[]string]
 	resolved   atomic.Pointer[[]netip.AddrPort] // the addresses of the seeds at the last attempt
 	names      resolve.Cache
+	firstTried map[netip.AddrPort]time.Time // since when each seed has been no member; only for joinLoop
 	started    atomic.Bool
 
 	mu     sync.Mutex
@@ -66,16 +68,24 @@ func New(cfg Config) (*Gossip, error) {
 	}
 	g.resolved.Store(new([]netip.AddrPort))
 	g.SetKeys(cfg.Keys)
-	return g, g.SetSeeds(cfg.Seeds)
+	if err := g.SetSeeds(cfg.Seeds); err != nil {
+		return nil, err
+	}
+	return g, nil
 }
 
 // SetSeeds changes the seeds, beginning with the next attempt; see Config.Seeds. It may be
 // called at any time. On an error nothing changes.
 func (g *Gossip) SetSeeds(seeds []string) error {
-	if err := validateSeeds(seeds); err != nil {
-		return err
-	}
 	seeds = slices.Clone(seeds)
+	for i, seed := range seeds {
+		if _, _, err := net.SplitHostPort(seed); err != nil {
+			seeds[i] = net.JoinHostPort(seed, strconv.Itoa(int(g.cfg.Advertise.Port())))
+		}
+		if err := validateSeed(seeds[i]); err != nil {
+			return fmt.Errorf("gossip: Config.Seeds: %q: %w", seed, err)
+		}
+	}
 	g.seeds.Store(&seeds)
 	return nil
 }

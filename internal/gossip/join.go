@@ -1,6 +1,7 @@
 package gossip
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -78,6 +79,8 @@ const (
 	// not respond takes streamTimeout.
 	maxSeeds       = 16
 	maxLostTargets = 4
+	// seedGrace is how long a seed must fail before that is logged. Hosts start in any order, and restart.
+	seedGrace = 10 * time.Second
 )
 
 // joinLoop keeps joining seeds and lost hosts that are not members, until the context is done.
@@ -104,6 +107,11 @@ func (g *Gossip) joinLoop(ctx context.Context, list *memberlist.Memberlist) {
 func (g *Gossip) joinTargets(ctx context.Context, list *memberlist.Memberlist) {
 	var trying sync.WaitGroup
 	seeds, lost := g.targets(ctx, list)
+	tried := make(map[netip.AddrPort]time.Time, len(seeds))
+	for _, a := range seeds {
+		tried[a] = cmp.Or(g.firstTried[a], time.Now())
+	}
+	g.firstTried = tried
 	for _, a := range seeds {
 		trying.Go(func() {
 			if _, err := list.Join([]string{a.String()}); err != nil && ctx.Err() == nil {
@@ -114,7 +122,9 @@ func (g *Gossip) joinTargets(ctx context.Context, list *memberlist.Memberlist) {
 					g.recordRefusal(reports.ErrKey, a.Addr())
 					return
 				}
-				g.warnOnce("join "+a.String(), "gossip: a seed does not respond, and will be tried again", "addr", a, "err", err)
+				if time.Since(tried[a]) >= seedGrace {
+					g.warnOnce("join "+a.String(), "gossip: a seed does not respond, and will be tried again", "event", "seed-unheard", "addr", a, "err", err)
+				}
 			}
 		})
 	}
@@ -163,7 +173,7 @@ func (g *Gossip) isSeed(a netip.Addr) bool {
 func (g *Gossip) resolveSeeds(ctx context.Context, seeds []string) (addrs []netip.AddrPort) {
 	var names []string
 	for _, seed := range seeds {
-		host, _, _ := net.SplitHostPort(seed) // cannot fail, since validateSeeds has checked it
+		host, _, _ := net.SplitHostPort(seed) // cannot fail, since SetSeeds has checked it
 		names = append(names, host)
 	}
 	g.names.Retain(names)

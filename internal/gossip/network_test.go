@@ -66,7 +66,7 @@ type datagram struct {
 }
 
 func addrOf(i int) netip.AddrPort {
-	return netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, byte(i >> 8), byte(i)}), DefaultPort)
+	return netip.AddrPortFrom(netip.AddrFrom4([4]byte{10, 0, byte(i >> 8), byte(i)}), reports.DefaultPort)
 }
 
 func (n *network) listen(addr netip.AddrPort) *sock {

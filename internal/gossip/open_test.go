@@ -9,28 +9,33 @@ import (
 	"github.com/carom-dpr/carom/internal/reports"
 )
 
-func TestVia(t *testing.T) {
+func TestOpen(t *testing.T) {
+	var host reports.TransportConfig
+	open := func(peers ...string) (reports.Transport, error) {
+		host.Peers = peers
+		return Open(host, Config{})
+	}
 	conn, listener, err := Listen(netip.MustParseAddrPort("127.0.0.1:0"))
 	require.NoError(t, err)
-	host := reports.TransportConfig{Table: reports.NewTable(reports.TableConfig{}), Addr: netip.MustParseAddrPort(listener.Addr().String())}
+	host = reports.TransportConfig{Table: reports.NewTable(reports.TableConfig{}), Addr: netip.MustParseAddrPort(listener.Addr().String())}
 	require.NoError(t, host.Table.SetSelf(reports.Self{ID: "a"}))
-	_, err = Via()(host)
+	_, err = open()
 	require.ErrorContains(t, err, "listen for streams on "+host.Addr.String())
 	require.NoError(t, conn.Close())
 	require.NoError(t, listener.Close())
 
-	_, err = Via()(host)
+	_, err = open()
 	require.ErrorContains(t, err, "every cluster needs a key")
 	host.Keys = keyring(t, 1)
-	_, err = Via("two words")(host)
+	_, err = open("two words")
 	require.ErrorContains(t, err, "Seeds")
 
-	transport, err := Via("192.0.2.1", "2001:db8::1", "example.org", "192.0.2.2:7")(host)
+	transport, err := open("192.0.2.1", "2001:db8::1", "example.org", "192.0.2.2:7")
 	require.NoError(t, err, "the failure left no socket open")
 	cfg := transport.(*Gossip).cfg
 	defer cfg.Conn.Close()
 	defer cfg.Listener.Close()
 	port := host.Addr.String()[len("127.0.0.1"):]
-	require.Equal(t, []string{"192.0.2.1" + port, "[2001:db8::1]" + port, "example.org" + port, "192.0.2.2:7"}, cfg.Seeds)
+	require.Equal(t, []string{"192.0.2.1" + port, "[2001:db8::1]" + port, "example.org" + port, "192.0.2.2:7"}, *transport.(*Gossip).seeds.Load())
 	require.Equal(t, host.Addr, cfg.Advertise)
 }

@@ -42,7 +42,7 @@ func TestSettingsReachMemberlist(t *testing.T) {
 		c := g.memberlistConfig(nil)
 		require.Equal(t, want, fmt.Sprint(c.GossipInterval, c.GossipNodes, c.ProbeInterval, c.ProbeTimeout, c.UDPBufferSize, g.cfg.SeedInterval))
 		require.Equal(t, reports.DefaultMinInterval, g.cfg.MinInterval)
-		require.EqualValues(t, DefaultPort, c.AdvertisePort)
+		require.EqualValues(t, reports.DefaultPort, c.AdvertisePort)
 		require.NotNil(t, g.cfg.Dial)
 	}
 	g, _ := newIdleGossip(t, Config{Advertise: netip.MustParseAddrPort("[::ffff:10.0.0.1]:6083")})
@@ -83,7 +83,7 @@ func TestWhichHostsCountAsLost(t *testing.T) {
 		d.NotifyMsg(msg)
 	}
 	drains("b")
-	n := &memberlist.Node{Addr: addrOf(2).Addr().AsSlice(), Port: DefaultPort}
+	n := &memberlist.Node{Addr: addrOf(2).Addr().AsSlice(), Port: reports.DefaultPort}
 	for name, want := range map[string]bool{"stranger": false, g.name: false, "b@1": false, "b@2": true, "c@1": true} {
 		n.Name = name
 		d.NotifyLeave(n)

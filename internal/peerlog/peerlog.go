@@ -134,16 +134,16 @@ func (l Log) Unheard(targets []netip.AddrPort, members []reports.Member, ports s
 	}
 }
 
-// listUnheard returns the targets that no report has come from. It includes a broadcast address only if no
-// peer has reported at all.
+// listUnheard returns the targets that no report has come from, never this host itself. It includes a broadcast address
+// only if no peer has reported at all.
 func listUnheard(targets []netip.AddrPort, members []reports.Member, networks []netip.Prefix) (silent []netip.Addr) {
-	members = slices.DeleteFunc(members, func(m reports.Member) bool { return m.Local })
+	hasPeers := slices.ContainsFunc(members, func(m reports.Member) bool { return !m.Local })
 	for _, to := range targets {
 		a := to.Addr().Unmap()
 		heard := slices.ContainsFunc(members, func(m reports.Member) bool {
-			return m.Node.Addr().Unmap() == a || slices.Contains(m.Frontends, a)
+			return m.Node.Addr().Unmap() == a || !m.Local && slices.Contains(m.Frontends, a)
 		})
-		if toAll := network.IsBroadcast(a, networks); !heard && !(toAll && len(members) > 0) {
+		if toAll := network.IsBroadcast(a, networks); !heard && !(toAll && hasPeers) {
 			silent = append(silent, a)
 		}
 	}

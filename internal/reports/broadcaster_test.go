@@ -313,7 +313,7 @@ func TestWrongTagInTheLog(t *testing.T) {
 	b.handleDatagram(msg, from, time.Now())
 	require.Contains(t, log.String(), "from=203.0.113.3:6082 ")
 	require.Contains(t, log.String(), "wrong tag")
-	require.Contains(t, log.String(), "differ: give all hosts the same")
+	require.Contains(t, log.String(), "wrong tag: give all hosts the same key")
 	log.Reset()
 	b.handleDatagram(encode(t, smallReport(), keyring(t, 99)), from, time.Now())
 	require.Contains(t, log.String(), "unknown key")
@@ -346,7 +346,7 @@ func TestRotation(t *testing.T) {
 		require.Equal(t, "h3:up", late.states())
 		require.Greater(t, a.broadcaster.Stats().Foreign, uint64(300))
 		require.Equal(t, 1, strings.Count(log.String(), "from=203.0.113.3 "), &log)
-		require.Equal(t, 1, strings.Count(log.String(), "unknown key: the sender uses key 1"))
+		require.Equal(t, 1, strings.Count(log.String(), "unknown key"))
 		for _, h := range []*testHost{a, b, late} {
 			h.stop()
 		}

@@ -36,7 +36,6 @@ func (t *Table) Snapshot(service string, now time.Time) *lb.Snapshot {
 	if pending {
 		s.Hosts = append(s.Hosts, local)
 	}
-	s.MembersHash = lb.HashMembers(s.Hosts)
 	return s
 }
 

@@ -174,7 +174,7 @@ func (t *Table) recordLive(rec *record, id ServiceID) {
 	if !isTracked || t.cfg.Live == nil {
 		return
 	}
-	if live := t.cfg.Live(rec.report.ID, s.name); !live.IsZero() {
+	if live := t.cfg.Live(rec.report.ID, s.name); live != (lb.Gauge{}) {
 		rec.live[id] = liveCounter{live, live.Load()}
 	}
 }

@@ -71,12 +71,11 @@ func TestSnapshot(t *testing.T) {
 
 	s := b.Snapshot("www", at(time.Second))
 	require.Equal(t, []lb.Host{
-		{ID: "a", Weight: 100, Conns: 11, Load: UnknownResources, Age: 1},
-		{ID: "b", Weight: 30, Load: UnknownResources, Live: lb.GaugeOf(mine), Uptime: 1, Flags: lb.Local},
-		{ID: "c", Weight: 100, Conns: 44, Load: c.Resources, Age: time.Second},
+		{ID: "a", Addr: node(1).Addr(), Weight: 100, Conns: 11, Load: UnknownResources, Age: 1},
+		{ID: "b", Addr: node(2).Addr(), Weight: 30, Load: UnknownResources, Live: lb.GaugeOf(mine), Uptime: 1, Flags: lb.Local},
+		{ID: "c", Addr: node(3).Addr(), Weight: 100, Conns: 44, Load: c.Resources, Age: time.Second},
 	}, s.Hosts)
 	require.Equal(t, 1, s.Self())
-	require.Equal(t, lb.HashMembers(s.Hosts), s.MembersHash)
 	require.Equal(t, int64(9), s.Hosts[1].Estimate())
 
 	mail := b.Snapshot("mail", at(0))
@@ -102,7 +101,6 @@ func TestSnapshotOfRouter(t *testing.T) {
 }
 
 func TestHostsAgreeOnIndexes(t *testing.T) {
-	var want *lb.Snapshot
 	for _, self := range []string{"a", "b", "c"} {
 		b := newTableFor(t, TableConfig{HoldDown: NoHoldDown}, Self{ID: self, Services: []LocalService{{Name: "www"}}})
 		for i, id := range []string{"c", "a", "b"} {
@@ -113,10 +111,6 @@ func TestHostsAgreeOnIndexes(t *testing.T) {
 		s := b.Snapshot("www", at(0))
 		require.Equal(t, "a b c", ids(s))
 		require.Equal(t, self, s.Hosts[s.Self()].ID)
-		if want == nil {
-			want = s
-		}
-		require.Equal(t, want.MembersHash, s.MembersHash)
 	}
 }
 
@@ -307,7 +301,7 @@ func TestLive(t *testing.T) {
 
 	require.NoError(t, b.Receive(reportOf("n", 1, 1, 2, 5), at(1)))
 	n := b.Snapshot("www", at(1)).Hosts[1]
-	require.True(t, n.Live.IsZero())
+	require.True(t, n.Live == (lb.Gauge{}))
 	require.Equal(t, int64(5), n.Estimate())
 }
 

@@ -250,7 +250,7 @@ func retag(head, fields []byte) []byte {
 	if len(b) >= 6 {
 		binary.BigEndian.PutUint16(b[4:], uint16(len(b)+tagLen))
 	}
-	return oneKey.appendTag(b, 1, b)
+	return oneKey.appendTag(b, 0, b)
 }
 
 // header is what precedes the fields: state Up, incarnation 1, weight 1, seq 1.

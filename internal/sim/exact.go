@@ -44,7 +44,7 @@ func (v *exactView) pick(c *balancer, f lb.Flow) (int32, bool) {
 	}
 	if c.state.built != v.version {
 		c.snapshot = &lb.Snapshot{
-			Hosts: v.hosts, MembersHash: lb.HashMembers(v.hosts), Taken: origin + v.now,
+			Hosts: v.hosts, Taken: origin + v.now,
 		}
 		c.picker, c.state.built = c.policy.Build(c.snapshot), v.version
 	}

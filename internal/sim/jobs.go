@@ -55,7 +55,6 @@ func newHostSet(n int, seed uint64, trial int) *hostSet {
 		id = strconv.AppendInt(id[:len(prefix)], int64(i)+1e8, 10) // all have the same length, so they are sorted
 		c.snapshot.Hosts[i] = lb.Host{ID: string(id), Weight: 1, Live: lb.GaugeOf(&c.counts[i])}
 	}
-	c.snapshot.MembersHash = lb.HashMembers(c.snapshot.Hosts)
 	return c
 }
 

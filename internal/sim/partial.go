@@ -55,7 +55,6 @@ func (v *partialView) resetSnapshot(c *balancer) {
 			own.Hosts[i] = lb.Host{ID: h.id, Weight: uint16(v.sc.WeightOf(int(n))), Live: lb.GaugeOf(&h.conns), Flags: lb.Local}
 		}
 	}
-	own.MembersHash = lb.HashMembers(own.Hosts)
 	c.snapshot, c.picker = own, nil
 }
 

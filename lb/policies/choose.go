@@ -31,12 +31,12 @@ func candidatesOf(s *lb.Snapshot) candidates {
 }
 
 // peersToDraw returns how many peers to draw if d hosts are to be compared. This host is one of
-// them, if it may serve. A d of 0 means 2, and MaxD is the limit.
+// them, if it may serve. A d of 0 means 2, and maxD is the limit.
 func (c *candidates) peersToDraw(d int) int {
 	if d <= 0 {
 		d = 2
 	}
-	d = min(d, MaxD)
+	d = min(d, maxD)
 	if c.local >= 0 {
 		d--
 	}
@@ -106,7 +106,7 @@ func (l *lightest) offer(i int, h *lb.Host, d *draws) { l.offerCount(i, h.Estima
 // hosts they are not in the cache, and this way the processor waits for all of them at
 // once.
 func (l *lightest) offerAll(list []int32, hosts []lb.Host, d *draws) {
-	var counts [MaxD]int64
+	var counts [maxD]int64
 	for k, i := range list {
 		counts[k] = hosts[i].Estimate()
 	}
@@ -166,8 +166,8 @@ func unitInterval(x uint64) float64 { return (float64(x>>11) + 0.5) / (1 << 53) 
 
 // subset draws k distinct numbers from 0 to n-1 and returns them in set; every
 // subset is as likely as any other (Floyd; Bentley, CACM 30(9), 1987). k is at
-// most n and at most MaxD.
-func (d *draws) subset(k, n int, set *[MaxD]int32) []int32 {
+// most n and at most maxD.
+func (d *draws) subset(k, n int, set *[maxD]int32) []int32 {
 	got := set[:0]
 	for top := n - k; top < n; top++ {
 		x := int32(d.below(uint64(top) + 1))

@@ -21,7 +21,7 @@ func TestBuildLeavesTheSnapshotAlone(t *testing.T) {
 
 func TestUnusableNumbersAreReplaced(t *testing.T) {
 	s := withCPULoad(snapshotOf(0, 9, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10))
-	require.Equal(t, (&Geometric{D: MaxD}).Build(s), (&Geometric{D: 99}).Build(s))
+	require.Equal(t, (&Geometric{D: maxD}).Build(s), (&Geometric{D: 99}).Build(s))
 	require.Len(t, (&Geometric{Points: maxPoints + 1}).Build(equalHosts(1)).(*geometric).owner, maxPoints)
 }
 

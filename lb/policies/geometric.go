@@ -24,7 +24,7 @@ import (
 type Geometric struct {
 	// Space is the space in which the hosts are placed. Default OnRing.
 	Space Space
-	// D is the number of points drawn; 0 means 2. More than MaxD counts as MaxD.
+	// D is the number of points drawn; 0 means 2. More than 8 counts as 8.
 	D int
 	// Ties says which of several lightest hosts serves. Default ToSmaller.
 	Ties Ties
@@ -32,7 +32,7 @@ type Geometric struct {
 	// matter when loads are compared.
 	Points int
 	// By says what is hashed. The default is ByConn.
-	By Key
+	By FlowPart
 
 	cached cache[regions]
 }
@@ -84,7 +84,7 @@ func (p *Geometric) Build(s *lb.Snapshot) lb.Picker {
 	}
 	return &geometric{
 		regions: p.cached.get(m, p.regions), hosts: s.Hosts,
-		d: min(d, MaxD), ties: p.Ties, by: p.By, self: s.Self(),
+		d: min(d, maxD), ties: p.Ties, by: p.By, self: s.Self(),
 	}
 }
 
@@ -112,15 +112,15 @@ type geometric struct {
 	hosts []lb.Host
 	d     int
 	ties  Ties
-	by    Key
+	by    FlowPart
 	self  int
 }
 
 func (p *geometric) Pick(f lb.Flow, _ time.Duration) lb.Choice {
-	var buf [MaxD]int32
+	var buf [maxD]int32
 	d, best, at := draws(f.Conn^1), lightest{host: -1}, int32(0) // ^1 for other numbers than the points' draws
 	sites := p.sites(f, &buf)
-	var counts [MaxD]int64 // see lightest.offerAll
+	var counts [maxD]int64 // see lightest.offerAll
 	for k, site := range sites {
 		counts[k] = p.hosts[p.owner[site]].Estimate()
 	}
@@ -152,7 +152,7 @@ func (p *geometric) winsTie(site, before int32, best *lightest, d *draws) bool {
 }
 
 // sites lists the sites that own the flow's points, but only the first site of each host.
-func (p *geometric) sites(f lb.Flow, buf *[MaxD]int32) []int32 {
+func (p *geometric) sites(f lb.Flow, buf *[maxD]int32) []int32 {
 	sites := buf[:0]
 	if len(p.owner) == 0 {
 		return sites

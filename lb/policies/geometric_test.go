@@ -151,7 +151,7 @@ func TestGeometricAgainstOracle(t *testing.T) {
 				rnd := seeded(52)
 				for range 100 {
 					s := randomSnapshot(rnd)
-					p := &Geometric{Space: space, Ties: ties, D: 1 + rnd.IntN(4), By: Key(rnd.IntN(2))}
+					p := &Geometric{Space: space, Ties: ties, D: 1 + rnd.IntN(4), By: FlowPart(rnd.IntN(2))}
 					picker := p.Build(s)
 					for range 10 {
 						f := flow(rnd)
@@ -175,7 +175,7 @@ func TestGeometricTiesAreBetweenHosts(t *testing.T) {
 	picker, got := p.Build(s), []int{0, 0}
 	for range 20_000 {
 		f := flow(rnd)
-		if len(picker.(*geometric).sites(f, new([MaxD]int32))) == 2 {
+		if len(picker.(*geometric).sites(f, new([maxD]int32))) == 2 {
 			got[picker.Pick(f, 0).Host]++
 		}
 	}

@@ -21,7 +21,7 @@ type Maglev struct {
 	// hundred entries per host keep the shares within 1 %. An entry has 4 bytes.
 	Size int
 	// By says what is hashed. The default is ByConn.
-	By Key
+	By FlowPart
 
 	cached cache[maglev]
 }

@@ -23,7 +23,7 @@ var policies = []struct {
 		return LeastConnections{Gain: gainParam(p, 1), MaxAge: p.duration("max-age", 0, 0, 24*time.Hour)}
 	}},
 	{"power-of-d", func(p *params) lb.Policy {
-		return PowerOfD{D: p.integer("d", 2, 1, MaxD), Gain: gainParam(p, defaultGain)}
+		return PowerOfD{D: p.integer("d", 2, 1, maxD), Gain: gainParam(p, defaultGain)}
 	}},
 	{"random", func(*params) lb.Policy { return Random{} }},
 	{"rr", func(*params) lb.Policy { return new(RoundRobin) }},
@@ -33,7 +33,7 @@ var policies = []struct {
 	}},
 	{"geometric", func(p *params) lb.Policy {
 		return &Geometric{
-			Space: Space(p.enum("space", "ring", "torus")), D: p.integer("d", 2, 1, MaxD),
+			Space: Space(p.enum("space", "ring", "torus")), D: p.integer("d", 2, 1, maxD),
 			Ties:   Ties(p.enum("ties", "smaller", "larger", "left", "any")),
 			Points: p.integer("points", 1, 1, maxPoints), By: keyParam(p),
 		}
@@ -50,7 +50,7 @@ func resourceLoadOf(p *params) lb.Policy {
 		},
 		DemandAt: uint16(p.integer("at", 0, 0, math.MaxUint16)),
 		Headroom: share("headroom"),
-		D:        p.integer("d", 2, AllHosts, MaxD),
+		D:        p.integer("d", 2, AllHosts, maxD),
 	}
 	if p.enum("full", "serve", "refuse") == 1 {
 		r.WhenFull = lb.Refuse
@@ -60,7 +60,7 @@ func resourceLoadOf(p *params) lb.Policy {
 
 func gainParam(p *params, def int) int { return p.integer("gain", def, 1, math.MaxInt32) }
 
-func keyParam(p *params) Key { return Key(p.enum("by", "conn", "client", "object")) }
+func keyParam(p *params) FlowPart { return FlowPart(p.enum("by", "conn", "client", "object")) }
 
 // Names returns the names that [Parse] knows.
 func Names() []string {

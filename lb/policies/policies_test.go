@@ -245,7 +245,7 @@ func TestSubsetIsUniform(t *testing.T) {
 		t.Run(fmt.Sprintf("%d of %d", tt.k, tt.n), func(t *testing.T) {
 			seen, rnd := map[int]int{}, seeded(23)
 			for range 1000 * tt.sets {
-				var room [MaxD]int32
+				var room [maxD]int32
 				d, set := draws(rnd.Uint64()), 0
 				for _, x := range d.subset(tt.k, tt.n, &room) {
 					require.Less(t, int(x), tt.n)

@@ -24,8 +24,8 @@ import (
 // With a D of 2 it can overload slow hosts, even if their weights are right. A D of 3 helps there, and
 // redirects more. With old reports and a large D, many entry hosts agree on the same host.
 type PowerOfD struct {
-	// D is the number of hosts compared, including this host; 0 means 2. More than MaxD
-	// counts as MaxD, and more than there are hosts counts as all.
+	// D is the number of hosts compared, including this host; 0 means 2. More than 8
+	// counts as 8, and more than there are hosts counts as all.
 	D int
 	// Gain is the minimum difference in connections for a redirect. Weights count, and a fraction of a
 	// connection counts as a whole one. 1 means any gain. 0 means 2, which saves three redirects in ten and
@@ -33,9 +33,9 @@ type PowerOfD struct {
 	Gain int
 }
 
-// MaxD is the greatest number of hosts that a policy draws for one connection, so that a
+// maxD is the greatest number of hosts that a policy draws for one connection, so that a
 // pick needs no memory beyond its stack. More than eight choices would hardly help.
-const MaxD = 8
+const maxD = 8
 
 const defaultGain = 2
 
@@ -55,7 +55,7 @@ type powerOfD struct {
 }
 
 func (p *powerOfD) Pick(f lb.Flow, _ time.Duration) lb.Choice {
-	var set [MaxD]int32
+	var set [maxD]int32
 	d, best := draws(f.Conn), lightest{host: -1}
 	drawn := d.subset(p.draw, len(p.peers), &set)
 	for n, k := range drawn {

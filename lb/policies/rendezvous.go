@@ -21,7 +21,7 @@ import (
 // has 40 % more.
 type Rendezvous struct {
 	// By says what is hashed. The default is ByConn.
-	By Key
+	By FlowPart
 }
 
 // Build implements [lb.Policy].

@@ -92,7 +92,7 @@ func (p ResourceLoad) slow(s *lb.Snapshot) odds {
 	}
 	return oddsByScore(s, p.D, full, func(i int) float64 {
 		h, sent := &s.Hosts[i], 0.0
-		if !s.Hosts[i].IsLocal() && !h.Live.IsZero() {
+		if !s.Hosts[i].IsLocal() && h.Live != (lb.Gauge{}) {
 			sent = float64(h.Live.Load() - h.LiveAtReport)
 		}
 		memory := float64(h.Load.Memory)

@@ -11,7 +11,7 @@ import (
 // them.
 func rebaseLocalCount(s *lb.Snapshot) *lb.Snapshot {
 	own := *s
-	if self := s.Self(); self >= 0 && !s.Hosts[self].Live.IsZero() {
+	if self := s.Self(); self >= 0 && s.Hosts[self].Live != (lb.Gauge{}) {
 		own.Hosts = slices.Clone(s.Hosts)
 		h := &own.Hosts[self]
 		h.LiveAtReport = h.Live.Load()
@@ -47,7 +47,7 @@ func (c *candidates) lowestScore(f lb.Flow, draw int, limit float64, s scorer) i
 			offer(int(i))
 		}
 	} else {
-		var set [MaxD]int32
+		var set [maxD]int32
 		for _, k := range d.subset(draw, len(c.peers), &set) {
 			offer(int(c.peers[k]))
 		}

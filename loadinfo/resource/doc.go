@@ -3,8 +3,8 @@
 //
 // A [Registry] holds a host's resources by name, each with a [Meter] that measures its use
 // and capacity, and a [Model] that smooths or forecasts the use. It publishes them in the
-// host's reports: the four of lb.Resources in their own fields, others by name. It also
-// holds the services, with what one connection of each needs. From these follows the load
+// host's reports: the four of lb.Resources in their own fields, others by name. From
+// these, and what one connection needs, follows the load
 // factor of Venkatasubramanian and Ramanathan (Load Management in Distributed Video
 // Servers, ICDCS 1997): for each resource, the demand divided by what is left, and of these
 // the largest.
@@ -12,7 +12,7 @@
 //	r := resource.NewRegistry()
 //	err := r.Add(resource.Resource{Name: resource.CPU, Unit: "CPUs", Meter: resource.CPUs(), Model: &resource.EWMA{}})
 //	err = r.Add(resource.Resource{Name: "accept queue", Meter: resource.AcceptQueue(80)})
-//	err = r.Run(ctx, table, time.Second)
+//	err = r.Run(ctx, cluster.Table(), time.Second)
 //
 // On Linux, the meters for CPU, memory, disk, network and accept queues read /proc and
 // /sys. They also consider the limits of control groups (version 2), and use whichever

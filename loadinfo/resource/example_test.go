@@ -1,7 +1,6 @@
 package resource_test
 
 import (
-	"errors"
 	"fmt"
 	"log"
 	"time"
@@ -13,14 +12,11 @@ import (
 func ExampleRegistry() {
 	encoders := resource.MeterFunc(func(time.Time) (resource.Use, error) { return resource.Use{Used: 8, Capacity: 16}, nil })
 	r := resource.NewRegistry()
-	if err := errors.Join(
-		r.Add(resource.Resource{Name: "encoders", Meter: encoders}),
-		r.SetService(resource.Service{Name: "video", Demand: map[string]float64{"encoders": 2}}),
-	); err != nil {
+	if err := r.Add(resource.Resource{Name: "encoders", Meter: encoders}); err != nil {
 		log.Fatal(err)
 	}
 	now := time.Now()
 	r.Sample(now)
-	fmt.Println(r.LoadFactor("video", now))
+	fmt.Println(r.LoadFactor(map[string]float64{"encoders": 2}, now))
 	// Output: 0.25 true
 }

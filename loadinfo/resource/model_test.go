@@ -14,7 +14,7 @@ var start = time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 func at(i int) time.Time { return start.Add(time.Duration(i) * time.Second) }
 
 func TestBeforeSamples(t *testing.T) {
-	for _, m := range []Model{&LastValue{}, &EWMA{}, &AR1{}} {
+	for _, m := range []Model{&lastValue{}, &EWMA{}, &AR1{}} {
 		mean, dev := m.Forecast(at(0))
 		require.True(t, math.IsNaN(mean) && math.IsNaN(dev), "%T", m)
 		m.Observe(7, at(0))
@@ -24,7 +24,7 @@ func TestBeforeSamples(t *testing.T) {
 }
 
 func TestConstant(t *testing.T) {
-	for _, m := range []Model{&LastValue{}, &EWMA{}, &AR1{}} {
+	for _, m := range []Model{&lastValue{}, &EWMA{}, &AR1{}} {
 		for i := range 100 {
 			m.Observe(3, at(i))
 		}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // The names of the resources that have their own fields in reports, in lb.Resources.
@@ -47,7 +48,7 @@ func (f MeterFunc) Measure(now time.Time) (Use, error) { return f(now) }
 
 // A Resource is something that a host may run out of.
 type Resource struct {
-	// Name is CPU, Memory, Disk, Network, or another name of 1 to reports.MaxResourceNameLen
+	// Name is CPU, Memory, Disk, Network, or another name of 1 to 16
 	// bytes of UTF-8. It must mean the same on all hosts.
 	Name string
 	// Unit is the unit of use and capacity, for people.
@@ -84,22 +85,12 @@ func (r Reading) Share() float64 {
 	return max(r.Forecast, 0) / r.Capacity
 }
 
-// A Service says what one of its connections needs, for [Registry.LoadFactor].
-type Service struct {
-	// Name is the service's name, the same on all hosts.
-	Name string
-	// Demand is what a connection needs of each resource, by the resource's name and in its
-	// unit. Resources that are not listed are not needed.
-	Demand map[string]float64
-}
-
-// A Registry holds resources and services. Several goroutines may call its methods at once.
+// A Registry holds a host's resources. Several goroutines may call its methods at once.
 type Registry struct {
 	sampling sync.Mutex // held while meters measure
 
 	mu        sync.Mutex
 	resources map[string]*entry
-	services  map[string]Service
 }
 
 type entry struct {
@@ -113,7 +104,7 @@ var errUnsampled = errors.New("resource: not sampled yet")
 
 // NewRegistry returns an empty registry.
 func NewRegistry() *Registry {
-	return &Registry{resources: map[string]*entry{}, services: map[string]Service{}}
+	return &Registry{resources: map[string]*entry{}}
 }
 
 // Add adds a resource, or replaces one with the same name. It fails if a field is invalid, or if a report has
@@ -126,7 +117,7 @@ func (r *Registry) Add(x Resource) error {
 		return fmt.Errorf("resource: Resource.Meter of %q is nil", x.Name)
 	}
 	if x.Model == nil {
-		x.Model = &LastValue{}
+		x.Model = &lastValue{}
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -209,55 +200,15 @@ func (e *entry) read(now time.Time) Reading {
 	return x
 }
 
-// SetService adds a service, or replaces one with the same name.
-func (r *Registry) SetService(s Service) error {
-	if s.Name == "" {
-		return errors.New("resource: Service.Name is empty")
-	}
-	demand := make(map[string]float64, len(s.Demand))
-	for name, d := range s.Demand {
-		if !(d >= 0) || math.IsInf(d, 0) {
-			return fmt.Errorf("resource: Service.Demand of %q on %q: %v is not an amount", s.Name, name, d)
-		}
-		demand[name] = d
-	}
-	s.Demand = demand
+// LoadFactor returns how close one more connection brings this host to its limits: the largest
+// demand/(capacity - used) of all resources at now, or +Inf if nothing is left of one that the connection needs. Below
+// 1 there is room. demands says what the connection needs of each resource, by name and in the resource's unit; only
+// positive amounts count. ok is false if the use of a resource that it needs is unknown.
+func (r *Registry) LoadFactor(demands map[string]float64, now time.Time) (factor float64, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.services[s.Name] = s
-	return nil
-}
-
-// RemoveService removes a service.
-func (r *Registry) RemoveService(name string) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	delete(r.services, name)
-}
-
-// Services returns the services, sorted by name. Their demands belong to the registry: do
-// not change them.
-func (r *Registry) Services() []Service {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	list := make([]Service, 0, len(r.services))
-	for _, s := range r.services {
-		list = append(list, s)
-	}
-	slices.SortFunc(list, func(a, table Service) int { return cmp.Compare(a.Name, table.Name) })
-	return list
-}
-
-// LoadFactor returns how close one more connection of the service brings this host to its
-// limits: the largest demand/(capacity - used) of all resources at now, or +Inf if nothing
-// is left of one that it needs. Below 1 there is room. ok is false if the service is
-// unknown, or the use of a resource that it needs.
-func (r *Registry) LoadFactor(service string, now time.Time) (factor float64, ok bool) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	s, ok := r.services[service]
-	for name, demand := range s.Demand {
-		if demand == 0 {
+	for name, demand := range demands {
+		if !(demand > 0) {
 			continue
 		}
 		e := r.resources[name]
@@ -271,11 +222,11 @@ func (r *Registry) LoadFactor(service string, now time.Time) (factor float64, ok
 		}
 		factor = max(factor, demand/left)
 	}
-	return factor, ok
+	return factor, true
 }
 
-// Publish puts the readings of all resources into this host's reports.
-func (r *Registry) Publish(table *reports.Table, now time.Time) error {
+// publish puts the readings of all resources into this host's reports.
+func (r *Registry) publish(table *reports.Table, now time.Time) error {
 	standard := reports.UnknownResources
 	var named []reports.NamedResource
 	for _, x := range r.Readings(now) {
@@ -297,10 +248,13 @@ func (r *Registry) Publish(table *reports.Table, now time.Time) error {
 	return table.SetNamedResources(named, now)
 }
 
-// Run samples and publishes once per period, give or take a tenth, until the context is done, and then
-// returns nil. A period of 0 means reports.DefaultPeriod. When a meter begins to fail, Run logs that to
-// slog.Default.
-func (r *Registry) Run(ctx context.Context, table *reports.Table, period time.Duration) error {
+// Run samples the resources and puts them into this host's reports once per period, give or take a tenth, until the
+// context is done. Then it returns nil. A period of 0 means half a second. When a meter begins to fail, Run logs that
+// to slog.Default. A node calls Run by itself for the registry in its configuration.
+func (r *Registry) Run(ctx context.Context, table *loadinfo.Table, period time.Duration) error {
+	if table == nil {
+		return errors.New("resource: the table is nil: give that of a cluster")
+	}
 	if period <= 0 {
 		period = reports.DefaultPeriod
 	}
@@ -322,7 +276,7 @@ func (r *Registry) Run(ctx context.Context, table *reports.Table, period time.Du
 			}
 			failing[x.Name] = failed
 		}
-		if err := r.Publish(table, now); err != nil {
+		if err := r.publish(table.Reports(), now); err != nil {
 			return err
 		}
 		timer.Reset(cadence.Next(time.Now(), period))

@@ -17,6 +17,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // gauge is a meter that a test sets.
@@ -85,12 +86,11 @@ func TestReadings(t *testing.T) {
 func TestLoadFactor(t *testing.T) {
 	cpu, net := &gauge{Use: Use{0.5, 1}}, &gauge{Use: Use{0.8, 1}}
 	r := registry(t, map[string]*gauge{CPU: cpu, Network: net})
-	set := func(demand map[string]float64) {
-		require.NoError(t, r.SetService(Service{Name: "www", Demand: demand}))
-	}
+	var demands map[string]float64
+	set := func(d map[string]float64) { demands = d }
 	factor := func() float64 {
 		r.Sample(at(0))
-		f, ok := r.LoadFactor("www", at(0))
+		f, ok := r.LoadFactor(demands, at(0))
 		require.True(t, ok)
 		return f
 	}
@@ -109,16 +109,11 @@ func TestLoadFactor(t *testing.T) {
 	}
 	*cpu = gauge{err: errors.New("gone")}
 	r.Sample(at(0))
-	_, ok := r.LoadFactor("www", at(0))
+	_, ok := r.LoadFactor(demands, at(0))
 	require.False(t, ok, "unknown")
 	set(map[string]float64{"nothing": 1})
-	_, ok = r.LoadFactor("www", at(0))
+	_, ok = r.LoadFactor(demands, at(0))
 	require.False(t, ok)
-	_, ok = r.LoadFactor("mail", at(0))
-	require.False(t, ok)
-	require.Len(t, r.Services(), 1)
-	r.RemoveService("www")
-	require.Empty(t, r.Services())
 }
 
 func TestErrors(t *testing.T) {
@@ -137,14 +132,6 @@ func TestErrors(t *testing.T) {
 	require.ErrorContains(t, r.Add(Resource{Name: "one more", Meter: g}), "room for 8")
 	require.NoError(t, r.Add(Resource{Name: "xxx", Meter: g}), "in its place")
 	require.NoError(t, r.Add(Resource{Name: Disk, Meter: g}), "which has its own")
-	for want, s := range map[string]Service{
-		"Name is empty":            {},
-		`of "a" on "cpu": -1`:      {Name: "a", Demand: map[string]float64{CPU: -1}},
-		`of "a" on "cpu": NaN`:     {Name: "a", Demand: map[string]float64{CPU: math.NaN()}},
-		`of "a" on "cpu": +Inf is`: {Name: "a", Demand: map[string]float64{CPU: math.Inf(1)}},
-	} {
-		require.ErrorContains(t, r.SetService(s), want)
-	}
 }
 
 func TestPublish(t *testing.T) {
@@ -156,7 +143,7 @@ func TestPublish(t *testing.T) {
 		require.NoError(t, r.Add(Resource{Name: Memory, Meter: meter}))
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error)
-		go func() { done <- r.Run(ctx, table, time.Second) }()
+		go func() { done <- r.Run(ctx, new(loadinfo.Table).Use(table), time.Second) }()
 		synctest.Wait()
 		report, _ := table.Report(time.Now())
 		require.Equal(t, lb.Resources{CPU: 0.25, Memory: 0.75, Disk: -1, Network: -1}, report.Resources)
@@ -190,14 +177,11 @@ func TestFullRegistry(t *testing.T) {
 	r.Sample(at(0))
 	require.Zero(t, r.Readings(at(1))[0].Age, "it has no valid sample")
 	require.NoError(t, table.SetSelf(reports.Self{ID: "self"}))
-	require.NoError(t, r.Publish(table, at(0)))
+	require.NoError(t, r.publish(table, at(0)))
 	report, _ := table.Report(at(0))
 	require.Equal(t, lb.Resources{CPU: 0, Memory: 0.5, Disk: 1, Network: 1.5}, report.Resources)
 
-	demand := map[string]float64{Network: 1}
-	require.NoError(t, r.SetService(Service{Name: "www", Demand: demand}))
-	clear(demand) // the registry has a copy
-	factor, _ := r.LoadFactor("www", at(0))
+	factor, _ := r.LoadFactor(map[string]float64{Network: 1}, at(0))
 	require.Equal(t, math.Inf(1), factor)
 }
 
@@ -217,25 +201,14 @@ func TestEachOutageIsLoggedOnce(t *testing.T) {
 			}
 			return Use{1, 2}, err
 		})}))
-		require.NoError(t, r.Run(ctx, reports.NewTable(reports.TableConfig{}), 0))
+		require.NoError(t, r.Run(ctx, new(loadinfo.Table), 0))
 		require.Greater(t, time.Since(began), reports.DefaultPeriod)
 	})
 	require.Regexp(t, `^.*err=one\n.*err=two\n$`, logged.String())
 }
 
-func TestServicesAreSorted(t *testing.T) {
-	r, names := NewRegistry(), ""
-	for _, name := range "dcba" {
-		require.NoError(t, r.SetService(Service{Name: string(name)}))
-	}
-	for _, s := range r.Services() {
-		names += s.Name
-	}
-	require.Equal(t, "abcd", names)
-}
-
 func TestRunEndsIfTheTableRefuses(t *testing.T) {
 	r := registry(t, map[string]*gauge{"queue": {Use: Use{1, 2}}})
 	r.resources["queue"].Name = ""
-	require.Error(t, r.Run(t.Context(), reports.NewTable(reports.TableConfig{}), 0))
+	require.Error(t, r.Run(t.Context(), new(loadinfo.Table), 0))
 }

@@ -11,7 +11,7 @@
 //
 // On each of them:
 //
-//	s, err := rrdns.New(rrdns.Config{Table: table, Name: "www.example.org"})
+//	s, err := rrdns.New(rrdns.Config{Table: n.Table(), Name: "www.example.org"})
 //	conn, listener, err := rrdns.Listen(netip.MustParseAddrPort("10.0.0.1:53"))
 //	err = s.Run(ctx, conn, listener)
 //

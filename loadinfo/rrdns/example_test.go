@@ -5,32 +5,28 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
-	"time"
 
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/rrdns"
 )
 
 // Clients that look up the cluster's name find the hosts that are up.
 func Example() {
-	// No host reports twice in this example, so the table expects reports only once an
-	// hour.
-	table := reports.NewTable(reports.TableConfig{Period: time.Hour, HoldDown: reports.NoHoldDown})
-	err := table.SetSelf(reports.Self{ID: "web-1", Frontends: []netip.Addr{netip.MustParseAddr("192.0.2.1")}})
+	cluster, err := loadinfo.Join(loadinfo.Config{
+		Addr:     netip.MustParseAddr("127.0.0.1"),
+		Port:     26282,
+		Peers:    []string{"127.0.0.1"}, // this host is alone; peers would be listed in the same way
+		Keys:     []string{"00112233445566778899aabbccddeeff"},
+		Services: []loadinfo.Service{{Name: "web", Addrs: []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("192.0.2.2")}}},
+		Live:     func(host, service string) lb.Gauge { return lb.Gauge{} },
+	})
 	if err != nil {
 		panic(err)
 	}
-	for i, state := range []reports.State{reports.Up, reports.Draining} { // normally a Transport receives these
-		err := table.Receive(reports.Report{
-			ID: fmt.Sprint("web-", i+2), Seq: 1, Weight: 100, State: state,
-			Frontends: []netip.Addr{netip.AddrFrom4([4]byte{192, 0, 2, byte(i + 2)})},
-		}, time.Now())
-		if err != nil {
-			panic(err)
-		}
-	}
+	defer cluster.Close()
 
-	s, err := rrdns.New(rrdns.Config{Table: table, Name: "www.example.org"})
+	s, err := rrdns.New(rrdns.Config{Table: cluster.Table(), Name: "www.example.org"})
 	if err != nil {
 		panic(err)
 	}

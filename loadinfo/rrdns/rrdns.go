@@ -14,14 +14,14 @@ import (
 	"github.com/miekg/dns"
 
 	"github.com/carom-dpr/carom/internal/connlimit"
-	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
+	"github.com/carom-dpr/carom/loadinfo"
 )
 
 // Config configures a Server. Zero fields take the defaults stated.
 type Config struct {
-	// Table knows which hosts are up. Required.
-	Table *reports.Table
+	// Table knows which hosts are up: that of a node, or of a loadinfo.Cluster. Required.
+	Table *loadinfo.Table
 	// Name is the name that clients look up, such as www.example.org. Required.
 	Name string
 	// NameServers are the names of the servers of Name. They must not be under Name, since
@@ -133,7 +133,7 @@ func New(cfg Config) (*Server, error) {
 func (c *Config) validate() error {
 	switch {
 	case c.Table == nil:
-		return errors.New("rrdns: Config.Table is nil: make one with reports.NewTable")
+		return errors.New("rrdns: Config.Table is nil: give that of a node or of a loadinfo.Cluster")
 	case c.TTL < time.Second || c.TTL > 24*time.Hour:
 		return invalid("TTL", "%v: want 1 s to a day", c.TTL)
 	case c.Max < 0:

@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/loadinfo"
 )
 
 const zone = "www.example.org."
@@ -26,22 +27,22 @@ func v6(i int) netip.Addr {
 
 // newTable returns a table with n hosts, which do not time out during a test. h0 is this host, the others its
 // peers. Each has an address of both families.
-func newTable(t testing.TB, n int, change func(i int, r *reports.Report)) *reports.Table {
+func newTable(t testing.TB, n int, change func(i int, r *reports.Report)) *loadinfo.Table {
 	t.Helper()
 	return newTableWithPeriod(t, time.Hour, n, change)
 }
 
 // newTableWithPeriod is newTable for tests of timeouts, which run in synctest.
-func newTableWithPeriod(t testing.TB, period time.Duration, n int, change func(i int, r *reports.Report)) *reports.Table {
+func newTableWithPeriod(t testing.TB, period time.Duration, n int, change func(i int, r *reports.Report)) *loadinfo.Table {
 	t.Helper()
-	b := reports.NewTable(reports.TableConfig{Period: period, HoldDown: reports.NoHoldDown})
-	require.NoError(t, b.SetSelf(reports.Self{ID: "h0", Incarnation: 1, Frontends: []netip.Addr{v4(0), v6(0)}}))
+	b := new(loadinfo.Table).Use(reports.NewTable(reports.TableConfig{Period: period, HoldDown: reports.NoHoldDown}))
+	require.NoError(t, b.Reports().SetSelf(reports.Self{ID: "h0", Incarnation: 1, Frontends: []netip.Addr{v4(0), v6(0)}}))
 	receiveReports(t, b, n, 1, change)
 	return b
 }
 
 // receiveReports adds a report of each peer to the table.
-func receiveReports(t testing.TB, b *reports.Table, n int, seq uint64, change func(i int, r *reports.Report)) {
+func receiveReports(t testing.TB, b *loadinfo.Table, n int, seq uint64, change func(i int, r *reports.Report)) {
 	t.Helper()
 	for i := 1; i < n; i++ {
 		r := reports.Report{
@@ -51,7 +52,7 @@ func receiveReports(t testing.TB, b *reports.Table, n int, seq uint64, change fu
 		if change != nil {
 			change(i, &r)
 		}
-		require.NoError(t, b.Receive(r, time.Now()))
+		require.NoError(t, b.Reports().Receive(r, time.Now()))
 	}
 }
 
@@ -188,7 +189,7 @@ func TestNoRecordTwice(t *testing.T) {
 	b := newTable(t, 4, func(i int, r *reports.Report) {
 		r.Frontends = []netip.Addr{v4(1), v4(1), v6(1), netip.MustParseAddr("2001:db8:1::")}
 	})
-	require.NoError(t, b.SetSelf(reports.Self{
+	require.NoError(t, b.Reports().SetSelf(reports.Self{
 		ID: "h0", Incarnation: 1, Frontends: []netip.Addr{v4(0), v4(0), netip.AddrFrom16(v4(0).As16()), v6(0), v6(0)},
 	}))
 	s := server(t, Config{Table: b, Weighted: true})
@@ -277,7 +278,7 @@ func TestWhichHostsAreListed(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				b := newTableWithPeriod(t, reports.DefaultPeriod, 4, tt.change)
-				b.SetState(tt.self)
+				b.Reports().SetState(tt.self)
 				s := server(t, Config{Table: b})
 				<-time.After(tt.after)
 				m := exchange(t, s, newQuery(zone, dns.TypeA), byUDP)
@@ -312,7 +313,7 @@ func TestGoneWithinDetection(t *testing.T) {
 			require.Less(t, seq, uint64(3+17), "three periods and a tenth of a second")
 		}
 		require.Equal(t, "198.51.100.0 198.51.100.1", names())
-		b.SetState(reports.Draining)
+		b.Reports().SetState(reports.Draining)
 		<-time.After(maxViewAge)
 		require.Equal(t, "198.51.100.1", names())
 	})
@@ -386,8 +387,8 @@ func TestGoneWithinTTLAndDetection(t *testing.T) {
 }
 
 func TestNoAddressOfTheFamily(t *testing.T) {
-	b := reports.NewTable(reports.TableConfig{})
-	require.NoError(t, b.SetSelf(reports.Self{ID: "h0", Frontends: []netip.Addr{v4(1)}}))
+	b := new(loadinfo.Table).Use(reports.NewTable(reports.TableConfig{}))
+	require.NoError(t, b.Reports().SetSelf(reports.Self{ID: "h0", Frontends: []netip.Addr{v4(1)}}))
 	m := exchange(t, server(t, Config{Table: b}), newQuery(zone, dns.TypeAAAA), byUDP)
 	require.Equal(t, dns.RcodeSuccess, m.Rcode)
 	require.Empty(t, m.Answer)
@@ -476,7 +477,7 @@ func TestLimit(t *testing.T) {
 }
 
 func TestConfigErrors(t *testing.T) {
-	good := func() Config { return Config{Table: reports.NewTable(reports.TableConfig{}), Name: "a.example"} }
+	good := func() Config { return Config{Table: new(loadinfo.Table), Name: "a.example"} }
 	_, err := New(good())
 	require.NoError(t, err)
 	for want, change := range map[string]func(c *Config){

@@ -53,7 +53,7 @@ func (s *Server) currentView(now time.Time) *view {
 
 func (s *Server) buildView(now time.Time) *view {
 	v := &view{made: now, index: map[netip.Addr]int{}, ttl: s.ttl()}
-	members := s.cfg.Table.Members(now)
+	members := s.cfg.Table.Reports().Members(now)
 	best := reports.Draining // the best state of any host; hosts in worse states are left out
 	for _, m := range members {
 		if isListable(m) && rank(m.State) < rank(best) {

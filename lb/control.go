@@ -5,6 +5,9 @@ import (
 	"sync/atomic"
 )
 
+// This file has what only package loadinfo and the policies of this module need. Its declarations may change in any
+// release.
+
 // A Notice holds the latest count that a host has pushed; package loadinfo fills it in. It keeps changing after
 // the snapshot was made, and any goroutine may use it. The zero Notice has no count.
 type Notice struct {
@@ -19,20 +22,6 @@ func (n *Notice) Store(conns uint32, live int32) {
 
 // Clear forgets the count, since it may be out of date.
 func (n *Notice) Clear() { n.word.Store(0) }
-
-// FreshConns returns the number of connections in the host's latest notice, plus those that the entry host
-// has redirected to it since. ok is false if there is no current notice. Call [Snapshot.Watch] first.
-//
-// Connections that have ended are not subtracted, since the host sees them end first, and sends a notice
-// itself.
-func (h *Host) FreshConns() (conns int64, ok bool) {
-	if h.Notice == nil {
-		return 0, false
-	}
-	word := h.Notice.word.Load()
-	since := h.Live.Load() - int32(word) // wraps like the counter does
-	return int64(word>>32) - 1 + int64(max(since, 0)), word != 0
-}
 
 // NoticeStep returns by how much a count must change before its host pushes it: half of its square root, and
 // at least 1. Counts fluctuate by about their square root, so large hosts need to send almost nothing. A

@@ -1,18 +1,19 @@
 package policies
 
 import (
+	"hash/fnv"
 	"time"
 
 	"github.com/carom-dpr/carom/lb"
 )
 
-// A Key says what a policy hashes.
-type Key uint8
+// A FlowPart is the part of a flow that a policy hashes.
+type FlowPart uint8
 
 const (
 	// ByConn hashes the whole connection: each connection of a client may go to
 	// another host.
-	ByConn Key = iota
+	ByConn FlowPart = iota
 	// ByClient hashes only the client's address. A client's connections stay together,
 	// which helps caches and sessions, but so do those of all clients behind one address
 	// translator.
@@ -22,7 +23,7 @@ const (
 	ByObject
 )
 
-func (k Key) hash(f lb.Flow) uint64 {
+func (k FlowPart) hash(f lb.Flow) uint64 {
 	switch k {
 	case ByClient:
 		return f.Client
@@ -35,7 +36,7 @@ func (k Key) hash(f lb.Flow) uint64 {
 // hashPicker is the picker of policies that hash: a table maps each key to its host.
 type hashPicker struct {
 	table keyTable
-	by    Key
+	by    FlowPart
 	self  int
 }
 
@@ -51,9 +52,11 @@ func (p *hashPicker) Pick(f lb.Flow, _ time.Duration) lb.Choice {
 func (p *hashPicker) key(f lb.Flow) uint64 { return p.by.hash(f) }
 
 // numbers returns a stream of random numbers for a host, the same on every entry host. The
-// seed is the FNV-1a hash of its ID.
+// seed is the FNV-1a hash of its ID and a zero byte.
 func numbers(id string) draws {
-	return draws(lb.HashMembers([]lb.Host{{ID: id}}))
+	h := fnv.New64a()
+	h.Write(append([]byte(id), 0))
+	return draws(h.Sum64())
 }
 
 // scramble is a hash of x.
