@@ -27,7 +27,8 @@ import (
 //
 // Servers under [Node.Serve] close their connections themselves, here and on the peers. Of other servers, a connection
 // is ended once it is idle: its server has sent the last data, and both ends have been silent for two seconds since.
-// So a client that waits for a response is spared, but not a stream that pauses for so long. Only Linux can tell this.
+// So a client that waits for a slow response is spared, unless the server has sent something after the request, such
+// as the start of a stream or an HTTP/2 control frame. Only Linux can tell that a connection is idle.
 //
 // If ctx is done first, Shutdown resets the connections that still need the router, at both ends, and returns ctx's
 // error. That usually takes a fraction of a second. Other accepted connections stay open.
@@ -35,6 +36,7 @@ import (
 // If the next program is waiting for the router, and listens on a shared socket or with SO_REUSEPORT, it
 // gets the router as soon as the listeners are closed, and adopts all connections, unless Config.NoPin is set.
 func (n *Node) Shutdown(ctx context.Context) error {
+	ctx = orBackground(ctx)
 	n.wasShutDown.Store(true)
 	n.leave()
 	select {
