@@ -133,8 +133,8 @@ type FlowRecord struct {
 // the engine. The engine has no entries for offloaded flows. Only the Offload has, so it may outlive the engine, and the
 // next engine goes on with its flows.
 //
-// All methods may be called from several goroutines at once. Most are called under a
-// lock of the flow table and must not call the engine.
+// All methods may be called from several goroutines at once, and must not call the engine. Counters is called under a
+// lock and must not wait. The others may wait, which delays only their caller and the packets of their flow.
 type Offload interface {
 	// Install starts to forward a flow to f.Peer, including its first packet, which goes back to the device that it came
 	// from. If a flow with the same key exists, the new one goes to the same host: Install then changes f.Peer. known
@@ -165,8 +165,8 @@ type Offload interface {
 // may open a flow, all of the flows that the engine has claimed, and copies of the FINs and resets of the others. The
 // engine gives such copies the verdict ToEngine. A reset in reply to a SYN is no copy.
 //
-// All methods may be called from several goroutines at once. All but SocketStates are called under a lock of the
-// flow table, and must not call the engine.
+// All methods may be called from several goroutines at once, and must not call the engine. Release is called under a
+// lock and must not wait. The others may wait, which delays only their caller and the packets of their flow.
 type Steering interface {
 	// Claim makes the packets of a flow go to the engine. f has FlowKey, Proto and Peer. If it is
 	// translated it has Inner and Relayed, too, and then the server's packets are claimed as well. Claim reports whether

@@ -25,15 +25,15 @@ func (e *Engine) Live(host, service string) lb.Gauge {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if host == "" {
-		return lb.GaugeOf(&e.stateOf(service).local.open)
+		return lb.GaugeOf(&e.serviceStateOf(service).local.open)
 	}
-	return lb.GaugeOf(&e.sharedCounters(host, service).Live)
+	return lb.GaugeOf(&e.store.Counters(host, service).Live)
 }
 
-// stateOf returns the state of the service with this name, which need not exist yet.
-func (e *Engine) stateOf(service string) *serviceState {
+// serviceStateOf returns the state of the service with this name, which need not exist yet.
+func (e *Engine) serviceStateOf(service string) *serviceState {
 	if e.stateByName[service] == nil {
-		e.stateByName[service] = &serviceState{local: flowCounters{Counters: e.sharedCounters("", service), onCountChange: &e.onCountChange}}
+		e.stateByName[service] = &serviceState{local: flowCounters{Counters: e.store.Counters("", service), onCountChange: &e.onCountChange}}
 	}
 	return e.stateByName[service]
 }
@@ -65,7 +65,7 @@ func (e *Engine) attachCounters(v *view) {
 		copy(count, p.count)
 		for i, s := range v.services {
 			if s != nil {
-				if shared := e.sharedCounters(p.name, s.Name); count[i] == nil || count[i].Counters != shared {
+				if shared := e.store.Counters(p.name, s.Name); count[i] == nil || count[i].Counters != shared {
 					count[i] = &flowCounters{Counters: shared}
 				}
 			} else if count[i] == nil {
@@ -78,21 +78,6 @@ func (e *Engine) attachCounters(v *view) {
 }
 
 type hostService struct{ host, service string }
-
-// sharedCounters returns the counters of one service on one host. An empty host is this one. The engine's own last
-// as long as a view or a gauge refers to them.
-func (e *Engine) sharedCounters(host, service string) *tracking.Counters {
-	if e.cfg.Offload != nil {
-		return e.cfg.Offload.Counters(host, service)
-	}
-	key := hostService{host, service}
-	c := e.ownCounters[key].Value()
-	if c == nil {
-		c = new(tracking.Counters)
-		e.ownCounters[key] = weak.Make(c)
-	}
-	return c
-}
 
 // SetSocketCounts tells the engine where this host's own connections of a TCP service are counted, so that ServingGauge
 // is right.
@@ -175,7 +160,7 @@ func (e Control) OnCountChange(f *func()) { e.onCountChange.Store(f) }
 // UnevictableFlows returns the number of flows in the table that cannot be evicted.
 func (e Control) UnevictableFlows() int {
 	sum := e.table.Len()
-	for _, class := range e.cfg.evictionOrder() {
+	for _, class := range e.evictionOrder() {
 		sum -= e.table.Count(class)
 	}
 	return max(sum, 0)

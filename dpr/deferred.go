@@ -78,7 +78,7 @@ const (
 	holdTime = time.Second
 )
 
-// heldFragments are the fragments that wait for their first one. Their lock is taken before that of a readyQueue.
+// heldFragments are the fragments that wait for their first one.
 type heldFragments struct {
 	length atomic.Int32
 	mu     sync.Mutex

@@ -49,7 +49,8 @@
 //	process.go  batch           parses packets and looks up their flows; predict.go is its fast path
 //	decide.go   decider         handles packets for a service; choose.go asks the policy about new flows
 //	place.go                    or follows the client's earlier ones, by the templates of persist.go
-//	redispatch.go               gives a SYN to another host, from the copy in handshake.go
+//	handshake.go                revises the choice until the handshake is complete, by the table at its head
+//	store.go    flowStore       binds the flow, in the engine's tables or in a kernel (offload.go)
 //	serve.go                    handles the flows that this host serves; nat.go gives them their inner tuples
 //	related.go  relatedHandler  handles the other packets: servers' replies, ICMP errors, fragments
 //	track.go    tracker         updates the flow's state
@@ -58,6 +59,25 @@
 // All of them read services and peers from a view (view.go). Packets that leave later wait in deferred.go. Between
 // packets, expiry.go decides when a flow expires or its serving host is queried: queries.go applies that rule to the
 // flow table, and offload.go to the flows that a kernel forwards.
+//
+// An engine chooses its flowStore when it is made. If a kernel shows it only some packets, steering.go tells that kernel
+// which. The views of entry.go say what the words of a table's entry mean.
+//
+// # Locks
+//
+// A goroutine takes locks in this order, and at most one of each line:
+//
+//  1. Engine.mu, which guards changes of the view and which packets never take; or sweep.mu, which nobody waits for.
+//  2. heldFragments.mu, or a shard of the flow table. Table.DeleteIf tries a second shard, but never waits for it.
+//  3. A shard of the NAT table or of the templates, or the lock of the handshakes, the queries, the sampler or a
+//     readyQueue.
+//
+// The engine waits for nothing under a lock that packets need. A call of a Steering or an Offload may ask the kernel, and
+// may sleep. So it is made by flowtable.Shard.Await, which unlocks the shard and makes only packets of the same flow
+// wait, and a handshake is taken out of its table rather than used under the table's lock. The only foreign code under
+// a lock must not wait: a policy's picker, Steering.Release, Offload.Counters and the function of OnCountChange.
+//
+// # The method
 //
 // The method, its one-way view of a connection (the entry host sees only the
 // client's half) and its use of connection counts are those of Bestavros,

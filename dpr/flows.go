@@ -5,7 +5,6 @@ import (
 	"net/netip"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/flowtable"
 )
 
@@ -44,16 +43,14 @@ func (e Control) DescribeFlows(now time.Time) iter.Seq[FlowInfo] {
 	return func(yield func(FlowInfo) bool) {
 		// The view is loaded after each flow, whose address or peer may be new.
 		w := e.schedule.Load()
-		if e.cfg.Offload != nil {
-			for f := range e.cfg.Offload.Flows() {
-				if !yield(e.view.Load().describeOffloaded(&f)) {
-					return
-				}
+		for f := range e.store.Flows() {
+			if !yield(e.view.Load().describeOffloaded(&f)) {
+				return
 			}
 		}
 		for entry := range e.table.All() {
 			f, ok := e.view.Load().describeEntry(&entry, e.millis(now))
-			if ok && e.hasInnerTuple(PeerID(entry.Peer())) {
+			if ok && e.hasInnerTuple(hostOf(&entry)) {
 				f.Inner = e.findInner(&entry.Key)
 			}
 			f.Idle += time.Duration(entry.Renewals()) * w.interval[entry.Class()]
@@ -85,10 +82,10 @@ func (v *view) describeEntry(e *flowtable.Entry, now uint32) (FlowInfo, bool) {
 		Service: v.services[index].Name,
 		Proto:   v.services[index].Proto,
 		FlowKey: FlowKey{Client: netip.AddrPortFrom(addrOf(e.Key.Client), e.Key.ClientPort), Frontend: v.frontendOf(&e.Key)},
-		State:   flowstate.State(e.Class()),
+		State:   stateOf(e),
 		Idle:    time.Duration(int32(now-e.Touched())) * time.Millisecond,
 	}
-	if p := v.peer(PeerID(e.Peer())); p != nil {
+	if p := v.peer(hostOf(e)); p != nil {
 		f.Peer = p.name
 	} else {
 		f.PeerGone = e.Peer() != 0
@@ -100,7 +97,7 @@ func (v *view) describeEntry(e *flowtable.Entry, now uint32) (FlowInfo, bool) {
 func (e *Engine) findInner(key *flowtable.Key) FlowKey {
 	shard, entry := e.table.Find(key)
 	defer shard.Unlock()
-	if entry == nil || !e.hasInnerTuple(PeerID(entry.Peer())) {
+	if entry == nil || !e.hasInnerTuple(hostOf(entry)) {
 		return FlowKey{}
 	}
 	return e.view.Load().innerTuple(e.table.Twin(entry))
@@ -112,51 +109,16 @@ func (e *Engine) findInner(key *flowtable.Key) FlowKey {
 // client's SYN, the client may have come in by another host since. AddFlow fails if there is no such service or peer,
 // if another flow has the inner tuple, or if there is no room.
 func (e Control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
-	c := callState{engine: e.Engine, view: e.view.Load(), millis: e.millis(now)}
-	key, service := c.view.keyOf(f.Proto, f.FlowKey)
-	if service == nil || c.view.peer(f.Peer) == nil && (f.Peer != 0 || e.nat == nil) {
+	v := e.view.Load()
+	key, service := v.keyOf(f.Proto, f.FlowKey)
+	if service == nil || v.peer(f.Peer) == nil && !e.hasInnerTuple(f.Peer) {
 		return false
 	}
 	f.Service = service.Name
-	if e.cfg.Offload != nil {
-		_, ok = e.cfg.Offload.Install(f)
-		return ok
-	}
-	shard, entry := e.table.Find(&key)
-	defer shard.Unlock()
-	if entry != nil && (PeerID(entry.Peer()) == f.Peer || f.Peer == 0 || isSettled(entry)) {
-		return true
-	}
-	if entry != nil {
-		shard.Delete(entry)
-	}
-	// The next sequence number is unknown, so only the server can say when the flow ends.
-	flow := newFlow{shard: shard, key: &key, hash: e.table.Hash(&key)}
-	flow.start = flowtable.Start{Class: flowtable.Class(f.State), Peer: uint32(f.Peer), Flags: flagSeqJumped}
-	inner := f.FlowKey
-	if f.Inner.Client.IsValid() && f.Inner != inner {
-		inner, flow.start.Flags = f.Inner, flagSeqJumped|flagTranslated
-	}
-	if f.Relayed {
-		flow.start.Flags |= flagRelayed
-	}
-	if e.hasInnerTuple(f.Peer) && !c.reserveTuple(&flow, f.Proto, inner) {
-		return false
-	}
-	entry = c.insertFlow(&flow)
-	if entry != nil && (f.State != flowstate.Closing || f.Peer != 0) {
-		c.view.countOpen(entry)
-	}
-	return entry != nil
+	return e.store.add(&callState{engine: e.Engine, view: v, millis: e.millis(now)}, f, &key)
 }
 
 // isInherited reports whether AddFlow has added a flow, and its sequence number is still unknown.
 func isInherited(entry *flowtable.Entry) bool {
 	return entry.Flags()&flagSeqJumped != 0 && entry.Seq() == 0
-}
-
-// isSettled reports whether the host that serves a flow is known to have it, or is this one and will know soon.
-func isSettled(entry *flowtable.Entry) bool {
-	s := flowstate.State(entry.Class())
-	return s == flowstate.Established || s == flowstate.Closing || s == flowstate.UDPFlow || s == flowstate.Unconfirmed && entry.Peer() == 0
 }

@@ -1,45 +1,50 @@
 package dpr
 
 import (
-	"net/netip"
-	"slices"
-	"sync"
-	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// A handshake is what the entry host remembers about a connection that may yet go to another host; see
-// redispatch.go. It is only a hint: without it a client is rescued later, and no packet goes astray.
-type handshake struct {
-	key   flowtable.Key
-	isn   uint32
-	stage stage
-	tried attempts
-	next  PeerID // where a refused SYN goes
-
-	retransmits     uint8
-	completed       uint32        // the count of the current host's path when it got the SYN
-	serverISN       uint32        // from the current host's SYN-ACK
-	silentHost      PeerID        // the host that it has left for its silence, if any
-	silentCompleted uint32        // completed, for that host
-	since           time.Duration // when it entered its stage
-	due             time.Duration // when it needs attention; 0 for never
-	wasDue          time.Duration // the last due time that has come
-	firstAck        time.Duration // when an ACK first came before that SYN-ACK; 0 for never
-	isWaiting       bool          // it is among the waiting ones
-	// isInconclusive says that the next host has got a SYN from the client, besides the saved one. Its reply then
-	// proves nothing against the silent host, since no server may reply to the saved SYN.
-	isInconclusive bool
-	movesClient    bool // see placement
-
-	gso    GSO
-	length uint8
-	syn    [maxSavedSYN]byte
-}
+// A choice is provisional until the client has completed its handshake. Three things revise it.
+//
+// A host where no server listens sends its reset to the entry host, which gives the SYN to another host at once,
+// like HAProxy's redispatch. A reset from a peer's firewall reaches the client, unless that peer admits nobody.
+//
+// A client that repeats its SYN may have got no reply. It must never get SYN-ACKs from two hosts, which breaks
+// connections through NAT. So the same peer is tried first: the SYN goes there by tunnel, and the flow's replies are
+// relayed by the entry host. Only if the peer stays silent does the SYN go elsewhere. Its reply to the first SYN may
+// still be on its way to the client. So the client's ACK has the last word: if that is not for the next host's SYN-ACK,
+// the flow goes back.
+//
+// A SYN on the ports of a connection that has ended follows that connection, since its end may have been forged. If
+// its peer must get no new connections, the SYN waits until the peer has confirmed the end.
+//
+// A handshake is the state machine that does this. The function onFirstSYN begins one, and each column of this table is
+// an event with a function: onRepeatedSYN, onSYNACK, onReset, onACK and onTimer.
+//
+//	stage         repeated SYN  SYN-ACK      reset        ACK       timer
+//	sent          relayed (1)   replied (2)  refused (3)  free      -
+//	relayed       -             replied      refused (3)  free (4)  after 50 ms: relayedAgain
+//	relayedAgain  -             replied      refused (3)  free (4)  after 100 ms: next host, or sent if there is none
+//	local         -             replied      refused (3)  free (4)  -
+//	replied       -             -            refused (3)  free (5)  -
+//	refused       -             -            -            free (4)  at once: next host
+//	parked        -             -            -            -         after 750 ms, or onPeerResponse: free
+//	free          sent          -            -            -         -
+//
+// The first host and each next one get the SYN from dispatchSYN, which leads to the stage sent. If the host is suspect,
+// it leads to relayed for a peer, and to local for this host. The event onReusedPorts leads to parked, and when that
+// stage ends the SYN goes on, as a first one if the last connection is over.
+//
+//  1. If other clients have got through to the peer meanwhile, only the second repetition counts.
+//  2. Only if an earlier host was silent, so that the client's ACK has to be compared with this reply.
+//  3. If the reset is marked and there is a next host. Otherwise the reset reaches the client, and the stage is free.
+//  4. If a silent host may have replied after all, the ACK is dropped until the SYN-ACK comes, for a second at most.
+//  5. An ACK of that SYN-ACK is reported as a rescue. Any other sends the flow back to the silent host, if there is one.
 
 // A stage says what a handshake waits for.
 type stage uint8
@@ -49,42 +54,203 @@ const (
 	stageSent               // nothing: all is well, as far as is known
 	stageRelayed            // the reply to a relayed SYN
 	stageRelayedAgain       // the same, since a packet between the hosts may have been lost
+	stageLocal              // the reply of this host's stack, after a peer was silent
 	stageReplied            // the client's ACK of that reply
 	stageRefused            // its turn to go to the next host
 	stageParked             // the peer's confirmation that the last connection on these ports is over
-	stageLocal              // the reply of this host's stack, after a peer was silent
 )
 
 const (
-	// maxTries is how many hosts get a SYN, like HAProxy's three retries.
-	maxTries = 4
-	// maxSavedSYN holds an IPv6 header and the longest TCP header.
-	maxSavedSYN = header.IPv6Len + 60
-	// maxHandshakes bounds the table. A new SYN replaces the one with the same hash, unless that is being rescued.
-	maxHandshakes = 1 << 13
-	// rescueTime is how long a rescue may take. It allows for the loss of a SYN-ACK.
-	rescueTime = 4 * time.Second
-	// maxRescues limits the rescues that wait to be taken.
-	maxRescues = 1024
+	// relayRetryAfter and silentAfter are how long a peer has to reply to the first and the second relayed SYN.
+	relayRetryAfter, silentAfter = 50 * time.Millisecond, 100 * time.Millisecond
+	// maxWaitWhenStalled is how long a reply is waited for while this process may be too slow to read it.
+	maxWaitWhenStalled = time.Second
+	// parkTime is how long a peer has to confirm an end. It is less than a client waits to repeat its SYN.
+	parkTime = 750 * time.Millisecond
 )
 
-// attempts are the hosts that have got a SYN, in order. There is room for maxTries peers and for this host, whose
-// server may become healthy after all of them were tried.
-type attempts struct {
-	hosts [maxTries + 1]PeerID
-	n     uint8
+// A progress is what the entry host remembers about a handshake. It is only a hint: without it a client is rescued
+// later, and no packet goes astray.
+type progress struct {
+	key   flowtable.Key
+	isn   uint32
+	stage stage // only enter changes it
+	tried attempts
+	next  PeerID // where a refused SYN goes
+
+	retransmits     uint8
+	completed       uint32        // the count of the current host's path when it got the SYN
+	serverISN       uint32        // from the current host's SYN-ACK
+	silentHost      PeerID        // the host that it has left for its silence, if any
+	silentCompleted uint32        // completed, for that host
+	since           time.Duration // when it entered its stage
+	due             time.Duration // when its timer expires; 0 for never
+	wasDue          time.Duration // the last due time that has come
+	firstAck        time.Duration // when an ACK first came before that SYN-ACK; 0 for never
+	// isInconclusive says that the next host has got a SYN from the client, besides the saved one. Its reply then
+	// proves nothing against the silent host, since no server may reply to the saved SYN.
+	isInconclusive bool
+	movesClient    bool // see placement
 }
 
-// add records an attempt. Beyond the limit it replaces the last one, so no caller has to count.
-func (a *attempts) add(host PeerID) {
-	a.n = min(a.n+1, uint8(len(a.hosts)))
-	a.hosts[a.n-1] = host
+// enter moves a handshake to a stage, and starts the timer of that stage.
+func (s *handshake) enter(next stage, now time.Duration) {
+	if s.stage != next {
+		s.stage, s.since = next, now
+	}
+	switch next {
+	case stageRelayed:
+		s.due = now + relayRetryAfter
+	case stageRelayedAgain:
+		s.due = now + silentAfter
+	case stageRefused:
+		s.due = max(now, 1)
+	case stageParked:
+		s.due = now + parkTime
+	default:
+		s.due = 0
+	}
 }
-
-func (a *attempts) all() excludedHosts { return a.hosts[:a.n] }
 
 // host returns the host that has the flow now.
 func (s *handshake) host() PeerID { return s.tried.hosts[s.tried.n-1] }
+
+// onFirstSYN decides about the first SYN of a connection.
+func (d *decider) onFirstSYN(p *Packet, j *job) {
+	at := d.placeFlow(j)
+	if d.rejectOrDelay(p, j, at) {
+		return
+	}
+	peer, isTrial := at.peer, at.outcome == onTrial
+	s := d.engine.handshakes.saveSYN(p, j, d.now)
+	defer d.engine.handshakes.release(s)
+	if s != nil {
+		s.movesClient = at.movesClient
+	} else if isTrial {
+		peer = 0 // nothing would rescue it
+	}
+	d.dispatchSYN(p, j, s, peer, isTrial)
+}
+
+// dispatchSYN binds a handshake, which may be nil, to a host and sends its SYN there. If that host is suspect, or may
+// become a persistent client's, the engine watches the handshake: a peer gets the SYN relayed at once.
+func (d *decider) dispatchSYN(p *Packet, j *job, s *handshake, peer PeerID, isSuspect bool) {
+	if peer != 0 && !j.hdr.Fragment {
+		stripSYNData(p, j.hdr, p.Bytes()[j.hdr.Len-j.hdr.PayloadLen:])
+	}
+	if s == nil {
+		d.bindFlow(p, j, peer, false)
+		return
+	}
+	moves := s.movesClient && d.proposeHost(j, peer)
+	relays := (isSuspect || moves) && (peer == 0 || !d.view.peer(peer).noRelay)
+	peer = d.bindFlow(p, j, peer, relays)
+	s.tried.add(peer)
+	s.completed = d.view.completedHandshakes(j.key, peer)
+	switch {
+	case relays && peer != 0:
+		s.enter(stageRelayed, d.now)
+	case peer == 0 && (relays || s.silentHost != 0):
+		s.enter(stageLocal, d.now)
+		if entry := j.shard.Lookup(j.key, *j.hash); entry != nil && d.engine.hasInnerTuple(0) {
+			d.watchLocalFlow(j, entry)
+		}
+	default:
+		s.enter(stageSent, d.now)
+	}
+}
+
+// reviseHandshake finds the event that a client's TCP packet of a known flow is, and reports whether that has consumed
+// the packet.
+func (d *decider) reviseHandshake(p *Packet, j *job, b *binding) (consumed bool) {
+	to, h := d.view.peer(b.Peer), j.hdr
+	if isWatched := b.State == flowstate.Embryonic && b.Relayed; !isWatched && (!isSYN(h) || to == nil) {
+		return false
+	}
+	s := d.engine.handshakes.find(j.key, *j.hash)
+	defer d.engine.handshakes.release(s)
+	if isSYN(h) && s != nil && s.silentHost != 0 && s.stage != stageReplied {
+		s.isInconclusive = true
+	}
+	switch {
+	case h.Fragment:
+	case !isSYN(h):
+		return d.onACK(p, j, b, s)
+	case to == nil:
+	case b.State == flowstate.Embryonic:
+		d.onRepeatedSYN(p, j, b, s)
+	case b.State == flowstate.Closing && to.count[j.key.Service].Quiesced.Load() != 0:
+		return d.onReusedPorts(p, j, b, s)
+	}
+	return false
+}
+
+// onRepeatedSYN relays a SYN that its client has repeated to the same peer, if it is time for that.
+func (d *decider) onRepeatedSYN(p *Packet, j *job, b *binding, s *handshake) {
+	t, completed := &d.engine.handshakes, d.view.completedHandshakes(j.key, b.Peer)
+	isAnother := j.hdr.Seq != b.ISN // a new attempt, or a forged one
+	if s == nil || s.stage == stageSent && (isAnother || s.host() != b.Peer) {
+		s = t.saveSYN(p, j, d.now)
+		if s == nil {
+			return
+		}
+		defer t.release(s)
+		s.tried.add(b.Peer)
+		s.completed = completed
+	}
+	if isAnother || s.stage != stageSent || j.hdr.Seq != s.isn {
+		return
+	}
+	s.retransmits = min(s.retransmits+1, 2)
+	// If others have got through meanwhile, the loss is most likely this client's own.
+	if shouldWait := completed != s.completed || d.view.peer(b.Peer).noRelay; shouldWait && s.retransmits < 2 {
+		return
+	}
+	d.setRelayed(j, b)
+	s.enter(stageRelayed, d.now)
+}
+
+// onACK ends a rescue when the client goes on, and reports whether it has consumed the packet.
+func (d *decider) onACK(p *Packet, j *job, b *binding, s *handshake) (consumed bool) {
+	h := j.hdr
+	if h.TCPFlags&(header.SYN|header.RST|header.ACK) != header.ACK || s != nil && !isWithin(h.Seq, s.isn, endWindow) {
+		return false
+	}
+	if s != nil && s.stage == stageLocal && b.entry == nil { // the SYN-ACK of an offloaded flow does not pass the engine
+		var isn uint32
+		var hasReplied bool
+		j.await(func() { isn, hasReplied = d.engine.cfg.Offload.ServerISN(&b.FlowRecord) })
+		if hasReplied {
+			s.onSYNACK(isn, d.now)
+		}
+	}
+	switch {
+	case s == nil:
+	case s.stage == stageReplied && h.Ack == s.serverISN+1: // which nobody can guess
+		d.reportRescue(s, j, s.host(), s.completed, tracking.RescuedByRelay)
+		if !s.isInconclusive {
+			d.reportRescue(s, j, s.silentHost, s.silentCompleted, tracking.RescuedByRedispatch)
+		}
+		if s.movesClient {
+			d.moveClient(j, s.host())
+		}
+	case s.retransmits == 0 || d.view.peer(s.silentHost) == nil: // no other SYN-ACK can have reached the client
+	case s.stage == stageReplied && !isWithin(h.Ack, s.serverISN, endWindow):
+		s.enter(stageFree, d.now)
+		d.returnToSilentHost(p, j, s, b)
+		return true
+	case s.stage != stageReplied && s.awaitsReply(d.now):
+		d.sender.drop(p, dropRedispatched) // the client acknowledges again when it gets that reply
+		return true
+	}
+	if s != nil {
+		s.enter(stageFree, d.now)
+	}
+	if b.Peer == 0 {
+		d.unwatchLocalFlow(j, b)
+	}
+	return false
+}
 
 // awaitsReply reports whether a client's ACK has to wait, since the SYN-ACK that it must be compared with may be behind
 // it in the queue. The wait is limited, because that SYN-ACK may also have missed the engine.
@@ -95,144 +261,158 @@ func (s *handshake) awaitsReply(now time.Duration) bool {
 	return now-s.firstAck < maxWaitWhenStalled
 }
 
-// handshakeTable is a direct-mapped table. Its lock may be taken while a shard is locked, but not the other way round.
-type handshakeTable struct {
-	due atomic.Int64 // the earliest due time; 0 if none is waiting
-	// wake tells the Router that TakeDeferred is due earlier than it was.
-	wake    chan struct{}
-	rescues chan tracking.Rescue
-
-	mu      sync.Mutex
-	slots   []handshake
-	waiting []*handshake // those that may have a due time
-}
-
-func (t *handshakeTable) init(maxFlows int) {
-	n := min(maxFlows, maxHandshakes)
-	t.wake, t.slots, t.waiting = make(chan struct{}, 1), make([]handshake, n), make([]*handshake, 0, n)
-	t.rescues = make(chan tracking.Rescue, maxRescues)
-}
-
-func (t *handshakeTable) slot(hash uint64) *handshake { return &t.slots[hash>>32%uint64(len(t.slots))] }
-
-// find returns a flow's handshake, or nil.
-func (t *handshakeTable) find(key *flowtable.Key, hash uint64) *handshake {
-	if s := t.slot(hash); s.stage != stageFree && s.key == *key {
-		return s
+// inspectReply finds the event that a server's packet is, on its way through the entry host, and reports whether the
+// packet is to go no further.
+func (d *decider) inspectReply(key *flowtable.Key, h *header.Packet, mark resetMark) (consumed bool) {
+	if h.TCPFlags&(header.SYN|header.RST) == 0 {
+		return false
 	}
-	return nil
-}
-
-// saveSYN saves a SYN. It returns nil if there is no room.
-func (t *handshakeTable) saveSYN(p *Packet, j *job, now time.Duration) *handshake {
-	s := t.slot(*j.hash)
-	isBusy := s.stage > stageSent && s.key != *j.key && now-s.since < rescueTime
-	if isBusy || j.hdr.Fragment || j.hdr.Len-j.hdr.PayloadLen > maxSavedSYN {
-		return nil
+	c, tuple := &d.asClient, d.view.outerTuple(key)
+	c.key, c.hash = *key, d.engine.table.Hash(key)
+	j := job{key: &c.key, hash: &c.hash, hdr: &c.hdr}
+	*j.hdr = header.Packet{Proto: header.ProtoTCP, Src: tuple.Client.Addr().As16(), Dst: tuple.Frontend.Addr().As16(), SrcPort: key.ClientPort, DstPort: key.Port}
+	j.service, _ = d.view.lookup(TCP, &j.hdr.Dst, key.Port)
+	if j.service == nil {
+		return false
 	}
-	*s = handshake{key: *j.key, isn: j.hdr.Seq, stage: stageSent, since: now, isWaiting: s.isWaiting}
-	saved, h := *p, *j.hdr
-	saved.Buf, saved.Off = s.syn[:], 0
-	copy(saved.Buf, p.Bytes())
-	stripSYNData(&saved, &h, p.Bytes()[h.Len-h.PayloadLen:h.Len])
-	s.gso, s.length = saved.GSO, uint8(saved.Len)
-	return s
-}
-
-// stripSYNData removes the data from a SYN (RFC 7413), which its client then sends again after the handshake. So a
-// server runs no request before the client has chosen among the hosts that may reply.
-func stripSYNData(p *Packet, h *header.Packet, data []byte) {
-	if len(data) == 0 {
-		return
-	}
-	p.Len = h.CutPayload(p.Buf[p.Off:], data, p.GSO.NeedsCsum)
-	p.GSO.Type, p.GSO.Size = GSONone, 0
-}
-
-// setStage moves a handshake to a stage, which needs attention after a time, unless that is negative.
-func (t *handshakeTable) setStage(s *handshake, next stage, now, after time.Duration) {
-	if s.stage != next {
-		s.stage, s.since = next, now
-	}
-	s.due = 0
-	if after < 0 {
-		return
-	}
-	s.due = max(now+after, 1)
-	if !s.isWaiting {
-		s.isWaiting, t.waiting = true, append(t.waiting, s)
-	}
-	if earliest := t.due.Load(); earliest == 0 || int64(s.due) < earliest {
-		t.due.Store(int64(s.due))
-		signal(t.wake)
-	}
-}
-
-// never tells setStage that a stage needs no attention.
-const never = -1
-
-// isDue reports whether some handshake may need attention.
-func (t *handshakeTable) isDue(now time.Duration) bool {
-	due := t.due.Load()
-	return due != 0 && due <= int64(now)
-}
-
-// takeDue copies the SYNs of the handshakes that need attention into packets, and returns their number.
-func (t *handshakeTable) takeDue(pkts []Packet, now time.Duration) (n int) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	var earliest time.Duration
-	t.waiting = slices.DeleteFunc(t.waiting, func(s *handshake) bool {
-		if s.stage != stageFree && s.due != 0 && s.due <= now && n < len(pkts) {
-			p := &pkts[n]
-			*p = Packet{Buf: p.Buf, Off: min(Headroom, len(p.Buf)), GSO: s.gso}
-			p.Len, s.wasDue, s.due = copy(p.Buf[p.Off:], s.syn[:s.length]), s.due, 0
-			n++
-		}
-		s.isWaiting = s.stage != stageFree && s.due != 0
-		if s.isWaiting && (earliest == 0 || s.due < earliest) {
-			earliest = s.due
-		}
-		return !s.isWaiting
-	})
-	t.due.Store(int64(earliest))
-	return n
-}
-
-// TakeRescues appends the handshakes that have needed help and were completed since the last call, at most 1024.
-func (e Control) TakeRescues(list []tracking.Rescue) []tracking.Rescue {
-	for range maxRescues {
-		select {
-		case r := <-e.handshakes.rescues:
-			list = append(list, r)
-		default:
-			return list
+	entry := d.lockFlow(&j, 0)
+	defer j.shard.Unlock()
+	s := d.engine.handshakes.find(key, *j.hash)
+	defer d.engine.handshakes.release(s)
+	isReply := s != nil && s.stage != stageParked && h.TCPFlags&header.ACK != 0 && isWithin(h.Ack, s.isn, endWindow)
+	switch {
+	case isReply && h.TCPFlags&header.RST != 0:
+		return d.onReset(&j, s, mark)
+	case isReply:
+		s.onSYNACK(h.Seq, d.now)
+	case mark == noListener:
+		// Without a saved SYN, a host is chosen when the client repeats it, which takes a second. That is better than a
+		// refusal that the entry host would not have given.
+		if b := d.findBinding(&j, entry); d.view.peer(b.Peer) != nil {
+			d.unbindFlow(&j, b)
+			return true
 		}
 	}
-	return list
+	return false
 }
 
-// CompletedHandshakes returns how many handshakes at a frontend a peer has completed without help. The count may wrap.
-func (e Control) CompletedHandshakes(host, service string, frontend netip.Addr) uint32 {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	return e.sharedCounters(host, service).Completed[tracking.PathIndex(e.addrIndex[frontend.As16()])].Load()
-}
-
-// releaseParked lets a SYN go on that has waited for the end of the last connection on its ports.
-func (e *Engine) releaseParked(key *flowtable.Key, now time.Duration) {
-	t := &e.handshakes
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if s := t.find(key, e.table.Hash(key)); s != nil && s.stage == stageParked {
-		t.setStage(s, stageParked, now, 0)
+// onSYNACK notes the sequence number that the client's ACK is to be compared with.
+func (s *handshake) onSYNACK(isn uint32, now time.Duration) {
+	switch {
+	case s.stage == stageReplied && isn != s.serverISN: // as with SYN cookies; the client may have taken either
+		s.serverISN, s.silentHost = isn, 0
+	case s.stage == stageRelayed, s.stage == stageRelayedAgain, s.stage == stageLocal,
+		s.stage == stageSent && s.silentHost != 0: // the last host was slow, and the client's ACK waits for this reply
+		s.serverISN = isn
+		s.enter(stageReplied, now)
 	}
 }
 
-// signal wakes a channel's receiver, and does not wait for it.
-func signal(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
+// onReset chooses the next host for a SYN that was refused, and reports whether there is one.
+func (d *decider) onReset(j *job, s *handshake, mark resetMark) (goesOn bool) {
+	switch {
+	case mark != unmarked && s.stage == stageRefused:
+		return true
+	case mark == noListener:
+		s.next, goesOn = d.chooseForRedispatch(j, s.tried.all(), false)
+	case mark == byFirewall && s.host() != 0 && !d.isBan(j.key, s.host()):
+		if next, found := d.chooseForRedispatch(j, s.tried.all(), true); found && next == 0 {
+			s.next, s.silentHost, s.silentCompleted, goesOn = 0, s.host(), s.completed, true
+		}
+	}
+	if goesOn {
+		s.enter(stageRefused, d.now)
+	} else {
+		s.enter(stageFree, d.now)
+	}
+	return goesOn
+}
+
+// onTimer goes on with a handshake that is due. p is its saved SYN, and keeps the verdict ToEngine if it is not to be
+// sent.
+func (d *decider) onTimer(p *Packet, j *job, entry *flowtable.Entry) {
+	b, s := d.findBinding(j, entry), d.engine.handshakes.find(j.key, *j.hash)
+	defer d.engine.handshakes.release(s)
+	p.Verdict = ToEngine
+	switch {
+	case s != nil && s.stage == stageParked:
+		s.enter(stageFree, d.now)
+		d.unparkSYN(p, j, b)
+	case s == nil || s.due != 0 || s.stage == stageSent || s.stage == stageReplied || s.stage == stageLocal: // a packet has come meanwhile
+	case s.stage == stageRefused && (b.Peer == s.host() || b.State == flowstate.Closed):
+		d.count[redispatched]++
+		d.unbindFlow(j, b)
+		d.dispatchSYN(p, j, s, d.peerOrLocal(s.next), s.silentHost != 0)
+	case b.Peer != s.host() || b.State != flowstate.Embryonic:
+		s.enter(stageFree, d.now)
+	case b.SeenReply: // the SYN-ACK waits in the engine's queue
+	case s.stage == stageRelayed, d.wasStalled(s):
+		s.enter(stageRelayedAgain, d.now)
+		d.sendByBinding(p, j, b)
 	default:
+		d.leaveSilentHost(p, j, s, b)
 	}
+}
+
+// wasStalled reports whether this process was held up while it waited for a reply, which may then be in its queue.
+func (d *decider) wasStalled(s *handshake) bool {
+	return d.now-s.wasDue > silentAfter/4 && d.now-s.since < maxWaitWhenStalled
+}
+
+// leaveSilentHost gives a SYN to another host. If there is none, the client's next repeated SYN tries the peer again.
+func (d *decider) leaveSilentHost(p *Packet, j *job, s *handshake, b *binding) {
+	next, found := d.chooseForRedispatch(j, s.tried.all(), true)
+	if !found {
+		s.enter(stageSent, d.now)
+		return
+	}
+	if s.silentHost == 0 {
+		s.silentHost, s.silentCompleted = s.host(), s.completed
+	}
+	d.count[redispatched]++
+	d.unbindFlow(j, b)
+	d.dispatchSYN(p, j, s, next, true)
+}
+
+// onReusedPorts holds a SYN, and queries the peer whether the last connection on its ports is over.
+func (d *decider) onReusedPorts(p *Packet, j *job, b *binding, s *handshake) (consumed bool) {
+	t, to := &d.engine.handshakes, d.view.peer(b.Peer)
+	if s == nil || s.stage != stageParked {
+		if !d.engine.canQuery(b.Peer) || !to.isResponsive(d.now) {
+			return false
+		}
+		s = t.saveSYN(p, j, d.now)
+		if s == nil {
+			return false
+		}
+		defer t.release(s)
+		s.tried.add(b.Peer)
+		s.enter(stageParked, d.now)
+		d.engine.enqueueQuery(to, d.now, FlowQuery{FlowKey: b.FlowKey, Generation: b.Generation})
+		signal(d.engine.queries.urgent)
+	}
+	p.Verdict = ToEngine
+	return true
+}
+
+// onPeerResponse lets a SYN go on that has waited for the end of the last connection on its ports. Its shard is locked.
+func (e *Engine) onPeerResponse(key *flowtable.Key, now time.Duration) {
+	s := e.handshakes.find(key, e.table.Hash(key))
+	defer e.handshakes.release(s)
+	if s != nil && s.stage == stageParked {
+		s.due = max(now, 1)
+	}
+}
+
+// unparkSYN sends a SYN on that has waited: as a new connection if the last one is over, or else after that one.
+func (d *decider) unparkSYN(p *Packet, j *job, b *binding) {
+	if b.State == flowstate.Closed {
+		d.unbindFlow(j, b)
+		d.onFirstSYN(p, j)
+		return
+	}
+	if b.entry != nil {
+		d.tracker.trackRequest(j.shard, b.entry, j.hdr)
+	}
+	d.sendByBinding(p, j, b)
 }

@@ -8,7 +8,67 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/packet/header"
 )
+
+// An offloadStore leaves flows to an Offload. The flow table has only fragments, and the new flows that this host
+// serves, so that a repeated packet gets the same decision.
+type offloadStore struct {
+	Offload
+	engine *Engine
+}
+
+func (offloadStore) forwardOffloaded(d *decider, p *Packet, j *job) bool {
+	b := d.findBinding(j, nil)
+	if d.isPeerGone(b.Peer) || b.State == flowstate.Closed && (b.Peer == 0 || isSYN(j.hdr)) {
+		return false
+	}
+	if !d.reviseHandshake(p, j, b) {
+		d.sendByBinding(p, j, b)
+	}
+	return true
+}
+
+func (s offloadStore) bind(d *decider, p *Packet, j *job, peer PeerID, isRelayed bool) (serves PeerID, isRepeated, isBound bool) {
+	isTCP := j.hdr.Proto == header.ProtoTCP
+	if peer == 0 && isTCP && !isRelayed { // the kernel has its socket
+		return 0, false, false
+	}
+	f := flowRecordOf(j)
+	f.Peer, f.Relayed = peer, isRelayed
+	if isTCP && !isSYN(j.hdr) {
+		f.State = flowstate.Established
+	}
+	j.await(func() { isRepeated, isBound = s.Install(&f) })
+	if !isBound {
+		d.count[tableFull]++
+		return 0, false, false
+	}
+	d.sender.sendToHost(p, j, f.Peer)
+	return f.Peer, isRepeated, true
+}
+
+func (offloadStore) serveHere(d *decider, p *Packet, j *job) {
+	d.sender.sendToHost(p, j, 0)
+	if !mayOpenFlow(j.hdr) {
+		return
+	}
+	start := initialEntry(j.hdr, 0)
+	if j.hdr.Proto == header.ProtoTCP {
+		start.Class = flowtable.Class(flowstate.LocalPending)
+	}
+	if entry := j.shard.Insert(j.key, *j.hash, d.millis, &start); entry != nil {
+		d.view.countOpen(entry)
+	} else {
+		d.count[tableFull]++
+	}
+}
+
+func (s offloadStore) add(_ *callState, f *FlowRecord, _ *flowtable.Key) bool {
+	_, ok := s.Install(f)
+	return ok
+}
 
 const (
 	// maxSweepFlows limits how many offloaded flows one Tick looks at. That many take some milliseconds, so a round
@@ -36,17 +96,20 @@ type sweep struct {
 	last             [flowstate.Count]atomic.Int32 // what the last complete round saw, for Stats
 }
 
-// sweepOffloaded queries peers about offloaded flows, and deletes those that are over.
-func (e *Engine) sweepOffloaded(now time.Duration) {
-	s := &e.offloadSweep
-	s.mu.Lock() // the router calls this, and so does anybody who reconfigures
+// tick queries peers about offloaded flows, and deletes those that are over.
+func (o offloadStore) tick(at time.Time) {
+	e := o.engine
+	s, now := &e.offloadSweep, e.clock(at)
+	if !s.mu.TryLock() { // the router calls Tick, and so does anybody who reconfigures
+		return
+	}
 	defer s.mu.Unlock()
-	if e.cfg.Offload == nil || s.stop == nil && now-s.began < sweepInterval {
+	if s.stop == nil && now-s.began < sweepInterval {
 		return
 	}
 	if s.stop == nil {
 		s.begin(now)
-		s.next, s.stop = iter.Pull(e.cfg.Offload.Flows())
+		s.next, s.stop = iter.Pull(o.Flows())
 	}
 	w := e.schedule.Load()
 	for range min(maxSweepFlows, e.queries.free()) { // a full queue must be taken first
@@ -103,11 +166,11 @@ func (e *Engine) reviewOffloaded(v *view, w *reviewSchedule, f *FlowRecord, roun
 		facts.idle, facts.age = f.Age, max(f.Age-time.Second, 0)
 	}
 	if p != nil && f.Proto == TCP {
-		facts.server = p.facts(e.cfg.QueryPeers, now)
+		facts.server = p.facts(e.canQuery(p.id), now)
 	}
 	switch facts.nextAction() {
 	case expireFlow:
-		e.cfg.Offload.Delete(f)
+		e.store.Delete(f)
 	case queryFlow:
 		e.enqueueQuery(p, now, FlowQuery{FlowKey: f.FlowKey, Generation: f.Generation})
 	}

@@ -23,16 +23,11 @@ import (
 // A templateTable has the persistence templates of all services: for this host's frontends, and copies of those that
 // peers have sent.
 //
-// An entry's key has no ports. Its Peer is the hash of its host, and its Seq the time of its last use. Its ISN is the hash
-// of the proposed host, to which the client's flows go while its own cannot serve them. A shard's lock may be taken
-// while any other is held.
+// Each entry is a template, whose key has no ports.
 type templateTable struct {
 	table  atomic.Pointer[flowtable.Table] // nil until a service is persistent
 	fullAt atomic.Int64                    // when a client last found no room, since the engine's epoch; 0 for never
 }
-
-// provisional is the only flag of a template; see tracking.Template.
-const provisional = 1
 
 // flowsPerTemplate is Config.MaxFlows divided by the size of the table.
 const flowsPerTemplate = 4
@@ -47,13 +42,6 @@ func (t *templateTable) create(maxFlows int) error {
 	return err
 }
 
-func (t *templateTable) close() error {
-	if table := t.table.Load(); table != nil {
-		return table.Close()
-	}
-	return nil
-}
-
 func (t *templateTable) all() iter.Seq[flowtable.Entry] {
 	if table := t.table.Load(); table != nil {
 		return table.All()
@@ -64,9 +52,9 @@ func (t *templateTable) all() iter.Seq[flowtable.Entry] {
 // A templateSlot is the place of one client's template, which is locked.
 type templateSlot struct {
 	*flowtable.Shard
-	entry *flowtable.Entry // nil if there is no template
-	key   flowtable.Key
-	hash  uint64
+	template // its entry is nil if there is none
+	key      flowtable.Key
+	hash     uint64
 }
 
 // lock returns the slot for the client of a flow. Its service must be persistent, or have been.
@@ -85,11 +73,11 @@ func (s *templateSlot) bind(host, used uint32, isProvisional bool) bool {
 			return false
 		}
 	}
-	s.entry.Bind(host, used)
-	s.entry.ISN = host
-	s.entry.ClearFlags(provisional)
+	s.move(host, used)
+	s.propose(host)
+	s.entry.ClearFlags(flagProvisional)
 	if isProvisional {
-		s.entry.SetFlags(provisional)
+		s.entry.SetFlags(flagProvisional)
 	}
 	return true
 }
@@ -109,8 +97,8 @@ func (d *decider) placePersistent(j *job, r constraints) placement {
 	defer slot.Unlock()
 	isNew := slot.entry == nil
 	if !isNew {
-		slot.entry.SetSeq(d.millis)
-		if at, holds := d.followTemplate(j, r.findHash(slot.entry.Peer())); holds {
+		slot.touch(d.millis)
+		if at, holds := d.followTemplate(j, r.findHash(slot.host())); holds {
 			return at
 		}
 	}
@@ -119,7 +107,7 @@ func (d *decider) placePersistent(j *job, r constraints) placement {
 	}
 	at, found := placement{}, false
 	if !isNew {
-		at.peer, found = d.findUsable(j, r.findHash(slot.entry.ISN))
+		at.peer, found = d.findUsable(j, r.findHash(slot.proposedHost()))
 	} else if t.wasFull(r.Persistence, d.now) {
 		at.peer, found = d.placeStateless(j, r)
 	}
@@ -135,7 +123,7 @@ func (d *decider) placePersistent(j *job, r constraints) placement {
 	case isNew || !isSYN(j.hdr): // UDP has no handshake
 		slot.bind(host.Hash, d.millis, isNew && r.TemplatesUnsynced)
 	default:
-		slot.entry.ISN = host.Hash
+		slot.propose(host.Hash)
 	}
 	at.movesClient = true
 	return at
@@ -217,7 +205,7 @@ func (d *decider) findClientsHost(j *job, tried excludedHosts) (peer PeerID, fou
 	if slot.entry == nil {
 		return 0, false
 	}
-	for _, hash := range [...]uint32{slot.entry.Peer(), slot.entry.ISN} {
+	for _, hash := range [...]uint32{slot.host(), slot.proposedHost()} {
 		if peer, canGo := d.findUsable(j, r.findHash(hash)); canGo && !slices.Contains(tried, peer) {
 			return peer, true
 		}
@@ -246,14 +234,14 @@ func (d *decider) proposeHost(j *job, peer PeerID) (isAnother bool) {
 		return false
 	}
 	defer slot.Unlock()
-	slot.entry.ISN = hash
-	return slot.entry.Peer() != hash
+	slot.propose(hash)
+	return slot.host() != hash
 }
 
 // moveClient binds a flow's client to a host.
 func (d *decider) moveClient(j *job, peer PeerID) {
 	if slot, hash := d.lockTemplate(j, peer); slot.entry != nil {
-		slot.entry.Bind(hash, d.millis)
+		slot.move(hash, d.millis)
 		slot.Unlock()
 	}
 }
@@ -278,7 +266,7 @@ func (e Control) FindTemplate(proto Proto, tuple FlowKey) (host tracking.Candida
 	slot := e.templates.lock(&key)
 	defer slot.Unlock()
 	if slot.entry != nil {
-		if h := r.findHash(slot.entry.Peer()); h != nil {
+		if h := r.findHash(slot.host()); h != nil {
 			return *h, true
 		}
 	}
@@ -295,7 +283,7 @@ func (e Control) RenewTemplate(proto Proto, tuple FlowKey, host string, now time
 	slot := e.templates.lock(&key)
 	defer slot.Unlock()
 	if slot.entry != nil {
-		slot.entry.SetSeq(e.millis(now))
+		slot.touch(e.millis(now))
 	} else if h := r.findID(host); h != nil && !slot.bind(h.Hash, e.millis(now), r.TemplatesUnsynced) {
 		e.templates.markFull(e.clock(now))
 	}
@@ -324,12 +312,12 @@ func (e Control) MergeTemplate(t *tracking.Template, now time.Time) {
 		slot.bind(t.Host, used, t.Provisional)
 		return
 	}
-	isProvisional, isNewer := slot.entry.Flags()&provisional != 0, int32(used-slot.entry.Seq()) > 0
+	isProvisional, isNewer := slot.isProvisional(), int32(used-slot.lastUse()) > 0
 	if !isNewer {
-		used = slot.entry.Seq()
+		used = slot.lastUse()
 	}
 	switch {
-	case slot.entry.Peer() == t.Host:
+	case slot.host() == t.Host:
 		slot.bind(t.Host, used, isProvisional && t.Provisional)
 	case isProvisional && !t.Provisional, isProvisional == t.Provisional && isNewer:
 		slot.bind(t.Host, used, t.Provisional)
@@ -341,10 +329,10 @@ func (e Control) Templates(now time.Time) iter.Seq[tracking.Template] {
 	return func(yield func(tracking.Template) bool) {
 		for entry := range e.templates.all() {
 			v := e.view.Load() // the entry's address may be new
-			s := v.services[entry.Key.Service]
+			s, t := v.services[entry.Key.Service], template{&entry}
 			if s != nil && !yield(tracking.Template{
 				Service: s.Name, Client: addrOf(entry.Key.Client), Frontend: v.frontendOf(&entry.Key).Addr(),
-				Host: entry.Peer(), Idle: idleTime(&entry, e.millis(now)), Provisional: entry.Flags()&provisional != 0,
+				Host: t.host(), Idle: t.idleTime(e.millis(now)), Provisional: t.isProvisional(),
 			}) {
 				return
 			}
@@ -357,7 +345,7 @@ func (e Control) Templates(now time.Time) iter.Seq[tracking.Template] {
 func (e Control) ExpireTemplates(at time.Time) {
 	isOver := func(entry *flowtable.Entry) bool {
 		r := constraints{e.view.Load().states[entry.Key.Service].loadConstraints()}
-		return !r.isPersistent() || idleTime(entry, e.millis(at)) >= r.Persistence
+		return !r.isPersistent() || template{entry}.idleTime(e.millis(at)) >= r.Persistence
 	}
 	for entry := range e.templates.all() {
 		if isOver(&entry) {
@@ -368,8 +356,4 @@ func (e Control) ExpireTemplates(at time.Time) {
 			slot.Unlock()
 		}
 	}
-}
-
-func idleTime(template *flowtable.Entry, now uint32) time.Duration {
-	return time.Duration(max(int32(now-template.Seq()), 0)) * time.Millisecond
 }

@@ -38,6 +38,11 @@ func newReviewSchedule(t *Timeouts, canQuery bool) *reviewSchedule {
 	return w
 }
 
+// canQuery reports whether the sockets of a host can be asked about its connections; 0 is this host.
+func (e *Engine) canQuery(host PeerID) bool {
+	return host != 0 && e.cfg.QueryPeers || host == 0 && e.cfg.Steering != nil
+}
+
 // isConfirmed reports whether a flow of the table gets into the state only if its connection is taken to exist.
 func isConfirmed(s flowstate.State) bool { return s == flowstate.Established || s == flowstate.Closing }
 
@@ -61,12 +66,12 @@ func (q *queryQueue) free() int {
 // one. It returns the entry's next class, and whether it stays.
 func (e *Engine) reviewEntry(entry *flowtable.Entry) (flowtable.Class, bool) {
 	v, now := e.view.Load(), time.Duration(e.lastTick.Load())
-	facts, p := e.countRound(entry), v.peer(PeerID(entry.Peer()))
+	facts, p := e.countRound(entry), v.peer(hostOf(entry))
 	switch {
 	case p != nil: // the flows of a peer that is gone stay, so that their packets get a reset
-		facts.server = p.facts(e.cfg.QueryPeers, now)
+		facts.server = p.facts(e.canQuery(p.id), now)
 	case entry.Peer() == 0:
-		facts.server = serverFacts{canQuery: e.cfg.Steering != nil, sinceRecovery: forever}
+		facts.server = serverFacts{canQuery: e.canQuery(0), sinceRecovery: forever}
 	}
 	isOpen := reviewInterval(facts.state) != 0 && entry.Flags()&flagSocketGone == 0
 	facts.server.canQuery = facts.server.canQuery && isOpen && (p == nil || v.canFind(&entry.Key))
@@ -89,7 +94,7 @@ func (e *Engine) reviewEntry(entry *flowtable.Entry) (flowtable.Class, bool) {
 
 // countRound adds a round to those that an entry has waited, and returns the times that follow from them.
 func (e *Engine) countRound(entry *flowtable.Entry) flowFacts {
-	w, state := e.schedule.Load(), flowstate.State(entry.Class())
+	w, state := e.schedule.Load(), stateOf(entry)
 	busy := state == flowstate.Unconfirmed && entry.Flags()&flagActive != 0
 	entry.ClearFlags(flagActive)
 	if cycle := uint16(longestPauseUnconfirmed / shortInterval); busy && entry.Renewals() > 2*cycle {
@@ -155,7 +160,7 @@ func (e Control) SocketStates(flows []FlowKey, states []tracking.SocketState) er
 		socket, isCertain := socketStateOf(entry)
 		shard.Unlock()
 		states[i] = socket
-		if !isCertain && e.cfg.Steering != nil {
+		if !isCertain && e.canQuery(0) {
 			uncertain, at = append(uncertain, key), append(at, i)
 		}
 	}
@@ -171,7 +176,7 @@ func socketStateOf(entry *flowtable.Entry) (socket tracking.SocketState, isCerta
 	if entry == nil || entry.Peer() != 0 {
 		return tracking.Gone, true
 	}
-	switch flowstate.State(entry.Class()) {
+	switch stateOf(entry) {
 	case flowstate.Embryonic:
 		return tracking.Opening, true
 	case flowstate.Closed:
@@ -215,19 +220,17 @@ func (e Control) RedirectedFlows() iter.Seq[FlowQuery] {
 		return s == flowstate.Unconfirmed || s == flowstate.Established || s == flowstate.Closing
 	}
 	return func(yield func(FlowQuery) bool) {
-		if e.cfg.Offload != nil {
-			for f := range e.cfg.Offload.Flows() {
-				if f.Peer != 0 && isOpen(f.State) && !yield(FlowQuery{Peer: f.Peer, FlowKey: f.FlowKey, Generation: f.Generation}) {
-					return
-				}
+		for f := range e.store.Flows() {
+			if f.Peer != 0 && isOpen(f.State) && !yield(FlowQuery{Peer: f.Peer, FlowKey: f.FlowKey, Generation: f.Generation}) {
+				return
 			}
 		}
 		for entry := range e.table.All() {
-			if entry.Peer() == 0 || !isOpen(flowstate.State(entry.Class())) {
+			if entry.Peer() == 0 || !isOpen(stateOf(&entry)) {
 				continue
 			}
 			tuple := e.view.Load().outerTuple(&entry.Key)
-			if !yield(FlowQuery{Peer: PeerID(entry.Peer()), FlowKey: tuple}) {
+			if !yield(FlowQuery{Peer: hostOf(&entry), FlowKey: tuple}) {
 				return
 			}
 		}
@@ -245,15 +248,15 @@ func (e Control) SetSocketState(q *FlowQuery, socket tracking.SocketState, now t
 		return
 	}
 	p.recordResponse(time.Duration(e.lastTick.Load()))
+	if socket == tracking.Gone { // even if the service was removed: no timeout ends an offloaded flow
+		e.store.Delete(&FlowRecord{Proto: TCP, FlowKey: q.FlowKey, Peer: q.Peer, Generation: q.Generation})
+	}
 	if key, service := v.keyOf(TCP, q.FlowKey); service != nil {
 		shard, entry := e.table.Find(&key)
 		defer shard.Unlock()
-		e.releaseParked(&key, e.clock(now))
-		if entry != nil && PeerID(entry.Peer()) == q.Peer {
+		e.onPeerResponse(&key, e.clock(now))
+		if entry != nil && hostOf(entry) == q.Peer {
 			e.applySocketState(v, shard, entry, socket, e.millis(now))
 		}
-	}
-	if socket == tracking.Gone && e.cfg.Offload != nil { // even if the service was removed: no timeout ends the flow
-		e.cfg.Offload.Delete(&FlowRecord{Proto: TCP, FlowKey: q.FlowKey, Peer: q.Peer, Generation: q.Generation})
 	}
 }

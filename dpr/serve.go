@@ -11,7 +11,7 @@ import (
 
 // serveRedirected serves a packet that a peer has redirected. It is never redirected again, so no packet can
 // loop.
-func (d *decider) serveRedirected(p *Packet, j *job, shard *flowtable.Shard, entry *flowtable.Entry) {
+func (d *decider) serveRedirected(p *Packet, j *job, entry *flowtable.Entry) {
 	if d.engine.nat == nil { // the Offload records and translates it
 		p.Verdict = ToStack
 		d.sender.clampMSSFor(p, j.hdr, j.key.Addr)
@@ -24,10 +24,10 @@ func (d *decider) serveRedirected(p *Packet, j *job, shard *flowtable.Shard, ent
 		from.activity.recordMode(p.Mode)
 	}
 	if entry != nil && entry.Peer() == 0 && !d.isNewConnection(entry, j.hdr) {
-		d.updateReturnPath(entry, p, j.hdr)
-		d.tracker.trackRequest(shard, entry, j.hdr)
+		d.updateReturnPath(p, j, entry)
+		d.tracker.trackRequest(j.shard, entry, j.hdr)
 		d.sender.sendByEntry(p, j, entry)
-	} else if d.serveLocally(p, j, shard, entry) && mayOpenFlow(j.hdr) {
+	} else if d.serveLocally(p, j, entry) && mayOpenFlow(j.hdr) {
 		j.service.count.redirectedIn.Add(1)
 	}
 	if p.Verdict == ToStack && j.route.nat == untranslated {
@@ -37,8 +37,8 @@ func (d *decider) serveRedirected(p *Packet, j *job, shard *flowtable.Shard, ent
 
 // updateReturnPath makes a flow's replies go back through the tunnel if its entry host asks for that. They stay there
 // when it no longer asks: only a handshake can show that direct replies get through.
-func (d *decider) updateReturnPath(entry *flowtable.Entry, p *Packet, h *header.Packet) {
-	state := flowstate.State(entry.Class())
+func (d *decider) updateReturnPath(p *Packet, j *job, entry *flowtable.Entry) {
+	h, state := j.hdr, stateOf(entry)
 	inHandshake := state == flowstate.Embryonic || isSYN(h) && (state == flowstate.Closing || state == flowstate.Closed)
 	isAsked := p.Mode >= TunnelAndBack
 	if isAsked == (entry.Flags()&flagRelayed != 0) || !isAsked && !inHandshake {
@@ -46,7 +46,8 @@ func (d *decider) updateReturnPath(entry *flowtable.Entry, p *Packet, h *header.
 	}
 	d.setTwinFlag(entry, flagRelayed, isAsked)
 	if d.engine.isClaimed(entry) {
-		d.engine.cfg.Steering.Update(d.engine.claimOf(entry))
+		claim := d.engine.claimOf(entry)
+		j.await(func() { d.engine.cfg.Steering.Update(claim) })
 	}
 }
 
@@ -67,14 +68,14 @@ func (d *decider) setTwinFlag(entry *flowtable.Entry, flag uint16, isSet bool) {
 
 // serveLocally gives a packet to this host's server, and records its flow in place of the entry, if there is one. It
 // reports whether the flow is served.
-func (d *decider) serveLocally(p *Packet, j *job, shard *flowtable.Shard, former *flowtable.Entry) bool {
+func (d *decider) serveLocally(p *Packet, j *job, former *flowtable.Entry) bool {
 	h, e := j.hdr, d.engine
 	own, offered := j.service.counterpart(d.view, j.key.Addr, h)
 	if !offered {
 		d.sender.passOrDrop(p)
 		return false
 	}
-	f := newFlow{shard: shard, key: j.key, hash: *j.hash, start: initialEntry(h, 0)}
+	f := newFlow{shard: j.shard, key: j.key, hash: *j.hash, start: initialEntry(h, 0)}
 	f.inner, _ = d.view.innerKey(h.Proto, j.key.Client, own, h.SrcPort, h.DstPort)
 	movesAddr := own != header.AddrWords(&h.Dst)
 	socketIsOwn := !movesAddr
@@ -102,7 +103,7 @@ func (d *decider) serveLocally(p *Packet, j *job, shard *flowtable.Shard, former
 		// the client.
 	default:
 		if former != nil {
-			shard.Delete(former)
+			j.shard.Delete(former)
 		}
 		if entry := d.insertLocal(&f, socketIsOwn, mayOpenFlow(h)); entry != nil {
 			if h.Proto == header.ProtoUDP {
@@ -146,11 +147,6 @@ func (d *decider) insertLocal(f *newFlow, socketIsOwn, opens bool) *flowtable.En
 // sender repeats it. A reset never waits: a client needs it to end an earlier connection in TIME_WAIT on the
 // same ports (RFC 9293, section 3.5.1).
 func mayHold(h *header.Packet) bool { return !isSYN(h) && h.TCPFlags&header.RST == 0 }
-
-func (d *decider) shouldHold(p *Packet, j *job) bool {
-	s := d.engine.cfg.Steering
-	return s != nil && s.ShouldHold(FlowKey{Client: j.hdr.Source(), Frontend: j.hdr.Destination()}, d.view.isRedirected(p, j.key.Addr))
-}
 
 // isRedirected reports whether a peer has redirected a packet here. addr is the index of its frontend.
 func (v *view) isRedirected(p *Packet, addr uint16) bool { return p.Peer != 0 || v.foreign[addr] }

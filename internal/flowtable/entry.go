@@ -55,8 +55,8 @@ type Entry struct {
 	next       uint32 // next entry of the bucket's list or of the free list, 0 at the end; or see bucket
 	prev, succ uint32 // neighbours in the class's ring: touched earlier, touched later
 
-	// ISN is the client's initial sequence number. The caller may read and write it.
-	ISN uint32
+	// Word means what the caller likes, who may read and write it under the lock.
+	Word uint32
 
 	bound  Binding
 	status Status
@@ -77,17 +77,18 @@ const (
 
 // A Start is the initial content of an entry.
 type Start struct {
-	Class    Class
-	Flags    uint16 // twelve bits
-	Peer     uint32 // what the flow is bound to
-	ISN, Seq uint32 // the client's first sequence number, and the one expected next
-	Twin     *Key   // see Table.Twin; nil if the entry needs none
+	Class Class
+	Flags uint16 // twelve bits
+	Peer  uint32 // what the flow is bound to
+	Seq   uint32 // the sequence number that is expected next
+	Word  uint32 // see Entry
+	Twin  *Key   // see Table.Twin; nil if the entry needs none
 }
 
 // fill makes an unused entry the key's.
 func (e *Entry) fill(k *Key, now uint32, s *Start) {
 	e.Key.store(k)
-	e.ISN = s.ISN
+	e.Word = s.Word
 	e.setBinding(bind(s.Peer, s.Seq))
 	e.setStatus(Status(s.Class)<<classBits | Status(s.Flags)<<flagsBits | Status(now)<<touchedBits) // last, see Matches
 }
@@ -216,6 +217,6 @@ func (k *Key) Load(from *Key) {
 func (e *Entry) copy() Entry {
 	return Entry{
 		Key: e.Key, next: e.next, prev: e.prev, succ: e.succ,
-		ISN: e.ISN, bound: e.Binding(), status: e.status,
+		Word: e.Word, bound: e.Binding(), status: e.status,
 	}
 }

@@ -62,11 +62,11 @@ func (s *Shard) tryRenew(e *Entry, now uint32) bool {
 	return stays
 }
 
-// oldest returns the oldest entry of a class if its timeout has passed, and nil otherwise.
+// oldest returns the oldest entry of a class if it may expire now, and nil otherwise.
 func (s *Shard) oldest(class Class, now uint32) *Entry {
 	i := s.entries[s.ring(class)].succ
 	e := &s.entries[i]
-	if i == s.ring(class) || int32(now-e.Touched()) < s.table.timeouts[class].Load() {
+	if i == s.ring(class) || int32(now-e.Touched()) < s.table.timeouts[class].Load() || s.isAwaiting(&e.Key) {
 		return nil
 	}
 	return e

@@ -15,6 +15,7 @@ type Shard struct {
 // init gives an unused shard its part of the entries, from base to end, which must be zero.
 func (s *Shard) init(t *Table, base, end int) {
 	s.table, s.entries, s.buckets, s.mask = t, t.entries, t.buckets, t.mask
+	s.resumed.L = &s.mu
 	s.base, s.end = uint32(base), uint32(end)
 	s.used, s.free = s.base+Classes, 0
 	for c := range uint32(Classes) {
@@ -40,6 +41,25 @@ func (s *Shard) ring(c Class) uint32 { return s.base + uint32(c) }
 
 // Unlock unlocks the shard. Entries that it returned must not be used any more.
 func (s *Shard) Unlock() { s.mu.Unlock() }
+
+// Await calls a function that may wait, and unlocks the shard meanwhile. The key, which the caller has got by
+// Table.Find, stays the caller's: others who Find it wait, and its entry neither expires nor is evicted. So the caller
+// may go on afterwards with that entry, or with its absence. The function must not Find that key.
+func (s *Shard) Await(k *Key, f func()) {
+	s.awaiting = append(s.awaiting, *k)
+	s.mu.Unlock()
+	defer func() {
+		s.mu.Lock()
+		i := slices.Index(s.awaiting, *k)
+		s.awaiting = slices.Delete(s.awaiting, i, i+1)
+		s.resumed.Broadcast()
+	}()
+	f()
+}
+
+func (s *Shard) isAwaiting(k *Key) bool {
+	return len(s.awaiting) > 0 && slices.Contains(s.awaiting, *k)
+}
 
 // FillsHalf reports whether the entries of a class take at least half of the shard's share of the table.
 func (s *Shard) FillsHalf(c Class) bool {
@@ -116,7 +136,7 @@ func (s *Shard) evict() bool {
 // evictFrom removes the oldest entry of a class, if there is one.
 func (s *Shard) evictFrom(c Class) bool {
 	i := s.entries[s.ring(c)].succ
-	if i == s.ring(c) {
+	if i == s.ring(c) || s.isAwaiting(&s.entries[i].Key) {
 		return false
 	}
 	s.remove(&s.entries[i], Evicted)

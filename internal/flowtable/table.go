@@ -266,7 +266,7 @@ func (t *Table) DeleteIf(held *Shard, k *Key, agrees func(*Entry) bool) (deleted
 		defer s.Unlock()
 	}
 	e := s.Lookup(k, h)
-	if e == nil || !agrees(e) {
+	if e == nil || s.isAwaiting(k) || !agrees(e) {
 		return false
 	}
 	s.Delete(e)
@@ -301,12 +301,16 @@ func (t *Table) Lock(h uint64) *Shard {
 	return s
 }
 
-// Find locks the key's shard, as Lock does, and looks the key up.
+// Find locks the key's shard, as Lock does, and looks the key up. If another caller is in Shard.Await with this key,
+// Find waits for that caller.
 func (t *Table) Find(k *Key) (*Shard, *Entry) { return t.FindGuessed(k, t.Hash(k), 0) }
 
 // FindGuessed is Find for a key whose hash is h and for which Prefetch returned the guess.
 func (t *Table) FindGuessed(k *Key, h uint64, guess uint32) (*Shard, *Entry) {
 	s := t.Lock(h)
+	for s.isAwaiting(k) {
+		s.resumed.Wait()
+	}
 	if e := &t.entries[guess]; k.equal(e.Key.words()) && e.Class() != unused {
 		return s, e
 	}
@@ -336,5 +340,8 @@ type state struct {
 	end     uint32
 	used    uint32 // entries[used:end] were never used, so their memory is not resident
 	free    uint32 // the first free entry among those used before
-	count   [Classes]int
+	// awaiting has the keys whose callers are in Await, and resumed is signalled when one of them returns.
+	awaiting []Key
+	count    [Classes]int
+	resumed  sync.Cond
 }

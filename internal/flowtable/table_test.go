@@ -92,7 +92,7 @@ func TestEntryKeepsTheCallersFields(t *testing.T) {
 	k := key(1)
 	h := tab.Hash(&k)
 	s := tab.Lock(h)
-	e := s.Insert(&k, h, 7, &Start{Class: established, Flags: 2, Peer: 0xfffffffe, ISN: 1, Seq: 0xfffffffb})
+	e := s.Insert(&k, h, 7, &Start{Class: established, Flags: 2, Peer: 0xfffffffe, Word: 1, Seq: 0xfffffffb})
 	require.Equal(t, uint32(7), e.Touched())
 	require.Equal(t, [...]uint32{0xfffffffe, 1, 0xfffffffb, 2, 0, uint32(established)}, fields(e))
 	e.SetSeq(2)
@@ -122,7 +122,7 @@ func TestEntryKeepsTheCallersFields(t *testing.T) {
 
 func fields(e *Entry) [6]uint32 {
 	return [...]uint32{
-		e.Peer(), e.ISN, e.Seq(), uint32(e.Flags()), uint32(e.Renewals()), uint32(e.Class()),
+		e.Peer(), e.Word, e.Seq(), uint32(e.Flags()), uint32(e.Renewals()), uint32(e.Class()),
 	}
 }
 
@@ -244,6 +244,26 @@ func TestEvictionOrder(t *testing.T) {
 	require.Equal(t, []uint16{4, 3, 1, 2}, evicted)
 	require.False(t, insert(tab, key(20), established, 20_000), "established entries never give way")
 	require.Equal(t, 6, tab.Len())
+}
+
+// While a caller awaits something, the shard serves others, and nothing removes the caller's entry.
+func TestAwaitKeepsTheEntry(t *testing.T) {
+	cfg := Config{MaxFlows: 1, Shards: 1, Evict: []Class{embryonic}}
+	cfg.Timeouts[embryonic] = time.Second
+	table, k := newTable(t, cfg), key(1)
+	require.True(t, insert(table, k, embryonic, 0))
+	remove := func() (deleted bool) {
+		with(table, key(2), func(s *Shard, _ *Entry) { deleted = table.DeleteIf(s, &k, func(*Entry) bool { return true }) })
+		return deleted
+	}
+	s, _ := table.Find(&k)
+	s.Await(&k, func() {
+		require.Zero(t, table.Expire(2000, 10))
+		require.False(t, insert(table, key(2), embryonic, 2000), "it was evicted")
+		require.False(t, remove())
+	})
+	s.Unlock()
+	require.Equal(t, 1, table.Expire(2000, 10))
 }
 
 func TestFillsUpWholly(t *testing.T) {

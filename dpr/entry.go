@@ -1,0 +1,150 @@
+package dpr
+
+import (
+	"time"
+
+	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+// A flowtable.Entry has three words of the engine's, whose meaning depends on what the entry stands for. The views in
+// this file name them, and nothing else touches Word.
+//
+//	view      Peer             Seq                       Word
+//	tcpFlow   serving host     the client's next byte    the client's ISN; later, the ACK of the server's FIN
+//	udpFlow   serving host     -                         -
+//	fragment  route.peer       -                         route.nat
+//	template  hash of a host   the time of its last use  hash of the proposed host
+
+func stateOf(e *flowtable.Entry) flowstate.State { return flowstate.State(e.Class()) }
+
+// hostOf returns the host that serves a flow; 0 is this one.
+func hostOf(e *flowtable.Entry) PeerID { return PeerID(e.Peer()) }
+
+// The flags of a flow.
+const (
+	// flagCounted marks a flow that has not ended and is included in its peer's counts.
+	flagCounted = 1 << iota
+	// flagLatePacket marks a closed flow that has had one more packet since, which the RST may merely have overtaken.
+	// An open flow has it beside flagSeqJumped if its expected sequence number is that after a FIN, which counts once
+	// the server acknowledges it.
+	flagLatePacket
+	// flagSocketGone marks a flow that is closed because its serving host said that there is no
+	// such connection, not because the client ended it.
+	flagSocketGone
+	// flagActive marks an unconfirmed flow that has had a packet in this round. A busy connection is never silent, so
+	// the serving host is queried by the flow's age.
+	flagActive
+	// flagSeqJumped marks a flow whose expected sequence number jumped by more than endWindow:
+	// either data was lost on the way here, or somebody forged some. A forger would know
+	// the flow's sequence number now, so a FIN or RST no longer counts, and the serving
+	// host says when the flow ends.
+	flagSeqJumped
+	// flagTranslated marks a flow whose inner tuple differs from its outer one.
+	flagTranslated
+	// flagServerFIN marks a flow whose server has sent its FIN.
+	flagServerFIN
+	// flagRelayed marks a flow whose replies pass the entry host's engine, whatever the mode of its peer is. For a flow
+	// that was dialled here and stays here, that ends with the handshake.
+	flagRelayed
+)
+
+// initialEntry returns the entry of a flow that begins with this packet.
+func initialEntry(h *header.Packet, peer PeerID) flowtable.Start {
+	state := flowstate.Embryonic
+	if h.Proto != header.ProtoTCP {
+		state = flowstate.UDPNew
+	}
+	return flowtable.Start{Class: flowtable.Class(state), Peer: uint32(peer), Word: h.Seq, Seq: h.Seq + segmentLen(h)}
+}
+
+// A tcpFlow is the entry of a TCP flow.
+type tcpFlow struct{ *flowtable.Entry }
+
+// A flow with flagServerFIN needs neither flagLatePacket nor flagActive, so their bits say who has acknowledged the
+// other's FIN.
+const flagAckedByClient, flagAckedByServer = flagLatePacket, flagActive
+
+// clientISN returns the sequence number of the client's SYN. After the server's FIN it returns another number, so that
+// every SYN counts as a new one.
+func (f tcpFlow) clientISN() uint32 { return f.Word }
+
+// setClientISN does nothing after the server's FIN.
+func (f tcpFlow) setClientISN(isn uint32) {
+	if !f.hasServerFIN() {
+		f.Word = isn
+	}
+}
+
+func (f tcpFlow) hasServerFIN() bool { return f.Flags()&flagServerFIN != 0 }
+
+// recordServerFIN records the server's first FIN, and the number that acknowledges it.
+func (f tcpFlow) recordServerFIN(ack uint32) {
+	f.ClearFlags(flagAckedByClient | flagAckedByServer)
+	f.SetFlags(flagServerFIN)
+	f.Word = ack
+}
+
+// recordClientACK notes whether the client has acknowledged the server's FIN.
+func (f tcpFlow) recordClientACK(ack uint32) {
+	if f.hasServerFIN() && ack == f.Word {
+		f.SetFlags(flagAckedByClient)
+	}
+}
+
+// recordServerACK notes whether the server has acknowledged the FIN that the client has sent.
+func (f tcpFlow) recordServerACK(ack uint32) {
+	if f.hasServerFIN() && ack == f.Seq() {
+		f.SetFlags(flagAckedByServer)
+	}
+}
+
+// hasAckedFIN reports for each end whether it has acknowledged the other's FIN.
+func (f tcpFlow) hasAckedFIN() (client, server bool) {
+	return f.hasServerFIN() && f.Flags()&flagAckedByClient != 0, f.hasServerFIN() && f.Flags()&flagAckedByServer != 0
+}
+
+// A udpFlow is the entry of a UDP flow. It has no FIN, so that flag's bit says whether the server has replied.
+type udpFlow struct{ *flowtable.Entry }
+
+func (f udpFlow) hasReply() bool { return f.Flags()&flagServerFIN != 0 }
+func (f udpFlow) recordReply()   { f.SetFlags(flagServerFIN) }
+
+// A fragment is the entry of a fragmented datagram, which has the route of its first fragment. If that is translated,
+// the entry's twin is route.tuple.
+type fragment struct{ *flowtable.Entry }
+
+func fragmentEntry(r *route) flowtable.Start {
+	start := flowtable.Start{Class: flowtable.Class(flowstate.Fragment), Peer: uint32(r.peer), Word: uint32(r.nat)}
+	if r.nat != untranslated {
+		start.Twin = &r.tuple
+	}
+	return start
+}
+
+func (f fragment) readRoute(table *flowtable.Table, r *route) {
+	r.nat, r.peer = natKind(f.Word), PeerID(f.Peer())
+	if r.nat != untranslated {
+		r.tuple = *table.Twin(f.Entry)
+	}
+}
+
+// A template is an entry of the templateTable, or nil. Hosts are a tracking.Candidate's Hash, and times are the table's
+// milliseconds. The client's flows go to the proposed host while its own cannot serve them.
+type template struct{ entry *flowtable.Entry }
+
+// flagProvisional is the only flag of a template; see tracking.Template.
+const flagProvisional = 1
+
+func (t template) host() uint32          { return t.entry.Peer() }
+func (t template) proposedHost() uint32  { return t.entry.Word }
+func (t template) lastUse() uint32       { return t.entry.Seq() }
+func (t template) isProvisional() bool   { return t.entry.Flags()&flagProvisional != 0 }
+func (t template) touch(now uint32)      { t.entry.SetSeq(now) }
+func (t template) propose(host uint32)   { t.entry.Word = host }
+func (t template) move(host, now uint32) { t.entry.Bind(host, now) }
+
+func (t template) idleTime(now uint32) time.Duration {
+	return time.Duration(max(int32(now-t.lastUse()), 0)) * time.Millisecond
+}
