@@ -184,7 +184,7 @@ func (s *Shard) remove(e *Entry, cause Cause) {
 	}
 	i := s.unlink(e)
 	s.removeLink(i, e)
-	e.touch(unused, 0)
+	e.setStatus(Status(unused) << classBits) // without flags, for readers that hold no lock
 	e.next, s.free = s.free, i
 }
 

@@ -266,6 +266,17 @@ func TestAwaitKeepsTheEntry(t *testing.T) {
 	require.Equal(t, 1, table.Expire(2000, 10))
 }
 
+// A reader without the lock may have guessed an entry that is deleted since, and must not take it for a flow.
+func TestDeletedEntryHasNoFlags(t *testing.T) {
+	table, k := newTable(t, Config{MaxFlows: 1}), key(1)
+	require.True(t, insert(table, k, established, 0))
+	with(table, k, func(s *Shard, e *Entry) {
+		e.SetFlags(1)
+		s.Delete(e)
+		require.Zero(t, e.Status().Flags())
+	})
+}
+
 func TestFillsUpWholly(t *testing.T) {
 	for _, size := range []int{1, 3, 64, 1000, 20_000} {
 		for _, shards := range []int{1, 4, 64} {
