@@ -45,9 +45,8 @@ type checker struct {
 	logged map[string]*verdict // the last one of each service
 }
 
-// Run checks until the context is done, and then returns nil, even if there is nothing to
-// check. No goroutine outlives it.
-func (c *checker) Run(ctx context.Context) error {
+// Run checks until the context is done, even if there is nothing to check. No goroutine outlives it.
+func (c *checker) Run(ctx context.Context) {
 	var watching sync.WaitGroup
 	logged := make(map[string]*verdict, len(c.Services))
 	for _, s := range c.Services {
@@ -62,7 +61,6 @@ func (c *checker) Run(ctx context.Context) error {
 	c.logged = logged
 	<-ctx.Done()
 	watching.Wait()
-	return nil
 }
 
 func setDefault[T ~int | ~int64](field *T, def T) {

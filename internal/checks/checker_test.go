@@ -91,7 +91,7 @@ func TestChecker(t *testing.T) {
 		}}}}
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error)
-		go func() { done <- c.Run(ctx) }()
+		go func() { c.Run(ctx); done <- nil }()
 		synctest.Wait()
 		require.True(t, healthy(), "at once")
 		change := func(f *atomic.Bool, to bool, least, most time.Duration) {
@@ -126,7 +126,7 @@ func TestNothingToCheck(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 		defer cancel()
 		c := checker{Report: func(string, bool, bool) {}}
-		require.NoError(t, c.Run(ctx))
+		c.Run(ctx)
 		require.Error(t, ctx.Err(), "not before")
 	})
 }
@@ -138,7 +138,7 @@ func TestInterruptedCheckIsNoVerdict(t *testing.T) {
 		}}}
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
-		require.NoError(t, c.Run(ctx))
+		c.Run(ctx)
 	})
 }
 
@@ -163,14 +163,14 @@ func TestChangesAreLoggedWithTheirReason(t *testing.T) {
 			Services: []target{{Name: "www", Check: check, Schedule: health.Schedule{Rise: 1, Timeout: defaultInterval}}},
 			Report:   func(string, bool, bool) {}, Logger: slog.New(slog.NewTextHandler(&log, nil)),
 		}
-		require.NoError(t, c.Run(ctx))
+		c.Run(ctx)
 		require.True(t, ended, "Run waits for its checks")
 		require.Regexp(t, `^.*WARN.*service=www err=refused\n.*INFO.*service=www\n$`, log.String())
 
 		ctx, cancel = context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		c.Logger = nil
-		require.NoError(t, c.Run(ctx), "the logger is optional")
+		c.Run(ctx) // the logger is optional
 	})
 }
 
@@ -189,7 +189,7 @@ func TestDefaultsNeedSeveralResults(t *testing.T) {
 			return nil
 		}
 		c := checker{Services: []target{{Name: "www", Check: check}}, Logger: quiet(), Report: func(string, bool, bool) { changes = append(changes, calls) }}
-		require.NoError(t, c.Run(ctx))
+		c.Run(ctx)
 		require.Equal(t, []int{1, 3, 6}, changes)
 		require.Equal(t, defaultInterval/2, timeout)
 	})
@@ -211,7 +211,7 @@ func TestNextRunLogsOnlyChanges(t *testing.T) {
 		for _, result := range []error{nil, nil, io.EOF, io.EOF, nil} {
 			c.Services = []target{{Name: "www", Check: func(context.Context) error { return result }}}
 			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
-			require.NoError(t, c.Run(ctx))
+			c.Run(ctx)
 			cancel()
 		}
 		require.Equal(t, 5, reports)

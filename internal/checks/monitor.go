@@ -108,16 +108,14 @@ func (m *Monitor) Run(ctx context.Context) error {
 		}
 		checker.Services = m.listTargets()
 		working, stop := context.WithCancel(ctx)
-		ended := make(chan error, 1)
-		go func() { ended <- checker.Run(working) }()
+		var checking sync.WaitGroup
+		checking.Go(func() { checker.Run(working) })
 		select {
 		case <-ctx.Done():
 		case <-m.restart:
 		}
 		stop()
-		if err := <-ended; err != nil {
-			return err
-		}
+		checking.Wait()
 	}
 	return nil
 }

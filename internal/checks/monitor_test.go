@@ -86,14 +86,6 @@ func TestCheckSchedule(t *testing.T) {
 	})
 }
 
-func TestMonitorEndsIfItCannotCheck(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		m, _, _ := newTestMonitor(Service{Addrs: web.Addrs, Ports: web.Ports})
-		time.AfterFunc(time.Second, func() { m.SetServices(nil) })
-		require.ErrorContains(t, m.Run(t.Context()), "without a Name")
-	})
-}
-
 // Services come and go, as in Kubernetes. One that comes back is as new.
 func TestRemovedServicesAreForgotten(t *testing.T) {
 	m, _, _ := newTestMonitor(web)

@@ -45,7 +45,7 @@ func TestSettingsReachMemberlist(t *testing.T) {
 		require.EqualValues(t, reports.DefaultPort, c.AdvertisePort)
 		require.NotNil(t, g.cfg.Dial)
 	}
-	g, _ := newIdleGossip(t, Config{Advertise: netip.MustParseAddrPort("[::ffff:10.0.0.1]:6083")})
+	g, _ := newIdleGossip(t, Config{Advertise: netip.MustParseAddrPort("[::ffff:10.0.0.1]:6082")})
 	require.Equal(t, addrOf(1), g.cfg.Advertise)
 	g.SetKeys(nil)
 	require.Equal(t, keyring(t, 1).Derive(testPurpose), g.keyring.GetKeys())

@@ -254,7 +254,7 @@ func retag(head, fields []byte) []byte {
 }
 
 // header is what precedes the fields: state Up, incarnation 1, weight 1, seq 1.
-var header = []byte{magic, version, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 1, 1}
+var header = []byte{magic, version, oneKey.sendID(), 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 1, 1}
 
 func TestFields(t *testing.T) {
 	id := []byte{fieldID, 1, 'a'}
