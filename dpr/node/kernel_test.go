@@ -37,7 +37,9 @@ func (k *kernel) run() {
 		}
 		router := k.host.runningRouter()
 		toEngine, goesOn := k.steer(pkts[0].Bytes(), router != nil)
-		if goesOn {
+		if flow, _ := tcpFlow(pkts[0].Bytes()); goesOn && flow[0].Addr() == k.host.frontend {
+			k.stack.Sender().Write(pkts)
+		} else if goesOn {
 			k.stack.TUN().Write(pkts)
 		}
 		if toEngine && router != nil {
