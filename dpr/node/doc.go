@@ -18,7 +18,7 @@
 // It chooses the serving host, and if that is a peer, it redirects the connection there. A router is a running
 // Node.
 //
-// A host whose reports have stopped is [loadinfo.Down], although perhaps only its router is gone. If it does not
+// A host whose reports have stopped is [reports.Down], although perhaps only its router is gone. If it does not
 // respond to pings either, it is unreachable, and a peer, its standby, takes over its frontends. After 54 report
 // periods without a sign of life it is dead, and its connections are reset.
 //
@@ -35,8 +35,8 @@ package node
 // Where to start reading:
 //
 //   - One loop (loop.go) feeds reports and events to the state machine of package cluster, which decides about
-//     peers and takeovers. wire (wiring.go) makes engine, datapath and tunnel match its output, and requests.go
+//     peers and takeovers. wiring.go makes engine, datapath and tunnel match its output, and requests.go
 //     does the I/O that it requests.
 //   - A setting goes from Reconfigure to applySetup (reconfigure.go), which calls wire and the other parts in turn.
-//   - A report goes from its transport to loadinfo.Table.Receive. That wakes the loop, and updatePickers
+//   - A report goes from its transport to reports.Table.Receive. That wakes the loop, and updatePickers
 //     (pickers.go) gives a snapshot of the load table to each service's policy.
