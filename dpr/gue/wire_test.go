@@ -83,7 +83,7 @@ func TestDecapRefuses(t *testing.T) {
 		want     Reason
 	}{
 		"good":                      {gue4 + private + good, OK},
-		"symmetric":                 {gue4 + "\x00\x00\x01\x00" + private[4:] + good, OK},
+		"tunnel and back":           {gue4 + "\x00\x00\x01\x00" + private[4:] + good, OK},
 		"padding":                   {gue4 + private + good + "\x00\x00", OK},
 		"empty":                     {"", Short},
 		"half a header":             {"\x03\x04\x00", Short},

@@ -266,7 +266,7 @@ func TestPaths(t *testing.T) {
 			make: oneLink, mode: dpr.L2,
 			mtu: exactly(ethernet), upload: exactly(ethernet), download: exactly(ethernet),
 		},
-		"1500 everywhere, symmetric": {
+		"1500 everywhere, tunnel and back": {
 			make: oneLink, antiSpoofing: true, mode: dpr.TunnelAndBack,
 			mtu: minusTunnel(ethernet), upload: exactly(ethernet), download: exactly(ethernet),
 		},
@@ -295,7 +295,7 @@ func TestPaths(t *testing.T) {
 			mtu: exactly(ethernet), upload: exactly(narrow), download: exactly(narrow),
 			routed: true,
 		},
-		"remote client, symmetric": {
+		"remote client, tunnel and back": {
 			make: routedWorld("client", remote), antiSpoofing: true, mode: dpr.TunnelAndBack,
 			mtu: minusTunnel(ethernet), upload: exactly(narrow), download: exactly(narrow),
 			routed: true,
@@ -304,7 +304,7 @@ func TestPaths(t *testing.T) {
 			make: routedWorld("b", remote), mode: dpr.Tunnel,
 			mtu: minusTunnel(narrow), upload: exactly(ethernet), download: exactly(narrow),
 		},
-		"remote serving host, symmetric": {
+		"remote serving host, tunnel and back": {
 			make: routedWorld("b", remote), antiSpoofing: true, mode: dpr.TunnelAndBack,
 			mtu: minusTunnel(narrow), upload: exactly(ethernet), download: exactly(ethernet),
 		},

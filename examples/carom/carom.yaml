@@ -191,7 +191,7 @@ keys:
 # The forwarding mode to the peers:
 #   link             L2: packets go unchanged to the peer's MAC address, as with IPVS's direct routing
 #   tunnel           packets go inside UDP (GUE), and the peer replies directly
-#   tunnel-and-back  symmetric tunnel: replies also return through this host
+#   tunnel-and-back  in UDP, and replies also return through this host
 # With auto, probes and real handshakes find the best mode for each peer. Otherwise a peer that
 # cannot be reached in that mode gets no connections. (restart)
 #path: auto

@@ -45,7 +45,7 @@ const (
 	directRouted = "none, routed"
 	caromTunnel  = "carom, tunnel"
 	// Here the network drops packets whose source address is not their sender's.
-	caromTunnelAndBack = "carom, symmetric tunnel"
+	caromTunnelAndBack = "carom, tunnel and back"
 )
 
 // forwarders are the forwarders that the lab compares, in the order of the table.

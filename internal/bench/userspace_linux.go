@@ -15,7 +15,7 @@ type userspaceRouter struct {
 
 // name returns the name of the forwarder.
 func (u userspaceRouter) name() string {
-	mode := [...]string{dpr.NoPath: "local", dpr.L2: "L2", dpr.Tunnel: "tunnel", dpr.TunnelAndBack: "symmetric tunnel"}[u.Mode]
+	mode := [...]string{dpr.NoPath: "local", dpr.L2: "L2", dpr.Tunnel: "tunnel", dpr.TunnelAndBack: "tunnel and back"}[u.Mode]
 	if u.Water {
 		return "water, " + mode
 	}

@@ -302,7 +302,7 @@ func clockAhead(sent time.Time, took time.Duration, theirs time.Time) time.Durat
 
 // examinePaths adds the results of the probes, which take the same paths as clients' packets.
 func (r *router) examinePaths(f *findings, id string, theirs *addressing, s *status.Status) {
-	symmetric, broken := "", ""
+	filtered, broken := "", ""
 	for _, p := range s.Paths[id] {
 		at := p.Frontend.Addr()
 		floats := slices.Contains(s.Floating, at) || slices.Contains(theirs.Lists, at) && !theirs.has(at) // see examineHost
@@ -310,7 +310,7 @@ func (r *router) examinePaths(f *findings, id string, theirs *addressing, s *sta
 			broken = fmt.Sprintf("%s redirects no connections of %s to %s: %s", r.id, p.Service, id, p.Why)
 		}
 		if p.Mode == dpr.TunnelAndBack && r.initial.ForwardingMode != dpr.TunnelAndBack {
-			symmetric = fmt.Sprintf("the network drops replies that %s sends from addresses of %s, so they go back through that host: "+
+			filtered = fmt.Sprintf("the network drops replies that %s sends from addresses of %s, so they go back through that host: "+
 				"allow them in the source filter (the provider's source check, a switch's IP source guard)", id, r.id)
 		}
 	}
@@ -322,7 +322,7 @@ func (r *router) examinePaths(f *findings, id string, theirs *addressing, s *sta
 		return
 	}
 	f.add("paths", id, "note", r.describeClosedTunnel(id, s))
-	f.add("source filters", id, "note", symmetric)
+	f.add("source filters", id, "note", filtered)
 	narrow := ""
 	if slices.ContainsFunc(s.Paths[id], func(p status.Path) bool { return p.Narrow }) {
 		narrow = fmt.Sprintf("full-size packets are lost between %s and %s, so packets are limited to %d bytes: widen the path, or give all interfaces its MTU", r.id, id, s.MTU[id])

@@ -22,16 +22,16 @@ func TestOnlyProbesOfPeersAreReflected(t *testing.T) {
 		shared, lost        bool
 		consumed, reflected bool
 	}{
-		"L2":                          {from: b, to: b + ":80", mode: dpr.L2, consumed: true, reflected: true},
-		"symmetric":                   {from: b, to: b + ":80", mode: dpr.TunnelAndBack, tagged: true, consumed: true, reflected: true},
-		"symmetric, with another tag": {from: b, to: b + ":80", mode: dpr.TunnelAndBack, consumed: true},
-		"a stranger is a client":      {from: stranger, to: b + ":80", mode: dpr.L2},
-		"not the peer's address":      {from: stranger, to: stranger + ":80", mode: dpr.L2, consumed: true},
-		"no service's port":           {from: b, to: b + ":81", mode: dpr.L2, consumed: true},
-		"this host's address":         {from: b, to: a + ":80", mode: dpr.TunnelAndBack, tagged: true, consumed: true},
-		"shared":                      {from: a, to: a + ":80", mode: dpr.TunnelAndBack, tagged: true, shared: true, consumed: true, reflected: true},
-		"shared, from anywhere":       {from: b, to: a + ":80", mode: dpr.L2, shared: true, consumed: true},
-		"shared, but not here":        {from: b, to: a + ":80", mode: dpr.TunnelAndBack, tagged: true, shared: true, lost: true, consumed: true},
+		"L2":                                {from: b, to: b + ":80", mode: dpr.L2, consumed: true, reflected: true},
+		"tunnel and back":                   {from: b, to: b + ":80", mode: dpr.TunnelAndBack, tagged: true, consumed: true, reflected: true},
+		"tunnel and back, with another tag": {from: b, to: b + ":80", mode: dpr.TunnelAndBack, consumed: true},
+		"a stranger is a client":            {from: stranger, to: b + ":80", mode: dpr.L2},
+		"not the peer's address":            {from: stranger, to: stranger + ":80", mode: dpr.L2, consumed: true},
+		"no service's port":                 {from: b, to: b + ":81", mode: dpr.L2, consumed: true},
+		"this host's address":               {from: b, to: a + ":80", mode: dpr.TunnelAndBack, tagged: true, consumed: true},
+		"shared":                            {from: a, to: a + ":80", mode: dpr.TunnelAndBack, tagged: true, shared: true, consumed: true, reflected: true},
+		"shared, from anywhere":             {from: b, to: a + ":80", mode: dpr.L2, shared: true, consumed: true},
+		"shared, but not here":              {from: b, to: a + ":80", mode: dpr.TunnelAndBack, tagged: true, shared: true, lost: true, consumed: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newFixture(dpr.Service{Name: "web", Port: 80, Addrs: ips(a)})

@@ -247,15 +247,15 @@ var skippedChains = regexp.MustCompile(`^[\x00\x3c]{0,4}(\x2c\x3c?)?$`)
 
 // replyModeChanged reports whether a peer has asked for another reply mode than before, and not only in a SYN.
 func (x *trial) replyModeChanged() bool {
-	for _, p := range x.peers[:symmetricPeer] {
-		symmetric, modes := p.Mode == dpr.TunnelAndBack, map[bool]bool{}
+	for _, p := range x.peers[:tunnelAndBackPeer] {
+		andBack, modes := p.Mode == dpr.TunnelAndBack, map[bool]bool{}
 		for _, b := range x.before {
 			var h header.Packet
 			if h.Parse(x.inner(b)) != header.OK || !slices.ContainsFunc(p.Addrs, func(a netip.Addr) bool { return subnet.Covers(a, h.Destination().Addr()) }) {
 				continue
 			}
 			if len(modes) == 0 && h.TCPFlags != header.SYN {
-				modes[symmetric] = true
+				modes[andBack] = true
 			}
 			datagram, _ := x.datagramIn(b)
 			modes[len(datagram) > gueLen && datagram[6] != 0] = true

@@ -71,7 +71,7 @@ func FuzzDifferential(f *testing.F) {
 
 func (s *diffHost) fuzz(t *testing.T, b []byte, chosen uint8, seen coverage) {
 	t.Helper()
-	c := script{name: "fuzz", chosen: dpr.PeerID(chosen) % (symmetricPeer + 1), partial: chosen >= 128, restartOnDifference: true}
+	c := script{name: "fuzz", chosen: dpr.PeerID(chosen) % (tunnelAndBackPeer + 1), partial: chosen >= 128, restartOnDifference: true}
 	begin, proceed := s.flowsOfAllKinds(map[bool]int{true: 1}[b[0]>>4 == 6], c.chosen)
 	c.setUp, c.packets = begin, append([][]byte{b, withChecksums(b)}, proceed...)
 	s.play(t, c, seen)

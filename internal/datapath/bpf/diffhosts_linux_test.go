@@ -30,8 +30,8 @@ var (
 	takenOver   = []netip.Addr{netip.MustParseAddr("10.1.0.30"), netip.MustParseAddr("fd01::30")}
 )
 
-// peerNames are by the constants l2Peer, tunnelPeer and symmetricPeer; the first is this host's.
-var peerNames = []string{"self", "L2", "tunnel", "symmetric"}
+// peerNames are by the constants l2Peer, tunnelPeer and tunnelAndBackPeer; the first is this host's.
+var peerNames = []string{"self", "L2", "tunnel", "tunnel and back"}
 
 // A destination is where a packet goes. That of a tunnel is the peer's end.
 type destination string
@@ -81,7 +81,7 @@ func newDiffHost(t testing.TB, outer int) *diffHost {
 	for i := range s.services {
 		s.services[i].Addrs = slices.Concat(own, takenOver)
 	}
-	for id := l2Peer; id <= symmetricPeer; id++ {
+	for id := l2Peer; id <= tunnelAndBackPeer; id++ {
 		_, node := k.tunnelEnds(id)
 		at := peerAddrs(id)
 		if id == l2Peer {
@@ -160,7 +160,7 @@ func (s *diffHost) newEngineHost(t testing.TB, offload dpr.Offload, chosen dpr.P
 	h := &engineHost{Engine: e, diff: s, now: time.Now(), buffer: dpr.NewPackets(1, longestRun)}
 	h.uplink, err = gue.Open(gue.Config{Addr: s.cfg.Node, Conn: fakeSocket{h}, Keys: testKeys})
 	require.NoError(t, err)
-	require.NoError(t, errors.Join(e.Control().SetPeers(s.peers), h.uplink.SetPeers(s.peers[:symmetricPeer])))
+	require.NoError(t, errors.Join(e.Control().SetPeers(s.peers), h.uplink.SetPeers(s.peers[:tunnelAndBackPeer])))
 	snapshot := &lb.Snapshot{}
 	for _, name := range peerNames {
 		snapshot.Hosts = append(snapshot.Hosts, lb.Host{ID: name, Weight: 1})
@@ -225,7 +225,7 @@ func (h *engineHost) process(t *testing.T, b []byte, partial, leaves bool, keep 
 		case v == dpr.ToPeer:
 			_, err := h.uplink.Write(h.buffer)
 			require.NoError(t, err)
-		case v == dpr.ToNetwork, v == dpr.ToStack && leaves:
+		case v == dpr.ToNetwork, v == dpr.ToStack && leaves && p.Off == dpr.Headroom: // an ICMP error begins in the headroom
 			h.sent = append(h.sent, output{toNetwork, completeChecksum(p)})
 		case v == dpr.ToStack:
 			keep(p)
@@ -274,7 +274,7 @@ func (s *diffHost) newBPFHost(t *testing.T, chosen dpr.PeerID) bpfHost {
 	s.clearNAT(t)
 	clearMap[datapathFragKey](t, objects.FirstFragments)
 	for slot, h := range s.hosts {
-		require.NoError(t, objects.SymmetricPeers.Put(slot, map[bool]uint32{true: 1}[h.name == peerNames[symmetricPeer]]))
+		require.NoError(t, objects.SymmetricPeers.Put(slot, map[bool]uint32{true: 1}[h.name == peerNames[tunnelAndBackPeer]]))
 	}
 	return bpfHost{s.newEngineHost(t, s.flows, chosen)}
 }

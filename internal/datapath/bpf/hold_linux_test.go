@@ -115,8 +115,8 @@ func servicesAt(h *lab.Host, others []netip.Addr) []dpr.Service {
 func TestTakenOverAddress(t *testing.T) {
 	eachRunner(t, func(t *testing.T, k *runner, s testAddrs) {
 		k.requireTunnel(t, s)
-		peerFrontend := peerAddrs(symmetricPeer)
-		own, peer := k.tunnelEnds(symmetricPeer)
+		peerFrontend := peerAddrs(tunnelAndBackPeer)
+		own, peer := k.tunnelEnds(tunnelAndBackPeer)
 		web := s.peer[dpr.TunnelAndBack]
 		game := netip.AddrPortFrom(web.Addr(), 1000)
 		k.run(t, k.progs.objects.Ingress, encapsulated(peer, own, dprtest.TCP(s.client, web, syn), true)) // the peer wants replies back

@@ -47,7 +47,7 @@ func TestKernelHelpersFail(t *testing.T) {
 	for family := range 2 {
 		k := newRunner(t, family)
 		s := k.addrsOf(family)
-		own, peer := k.tunnelEnds(symmetricPeer)
+		own, peer := k.tunnelEnds(tunnelAndBackPeer)
 		at, reply := s.peer[dpr.TunnelAndBack], dprtest.TCP(s.own, s.client, data)
 		inside := packetCase{"tunnelled", encapsulated(peer, own, dprtest.TCP(s.own, s.client, data), false), "drop", nil}
 		// A test run wants an Ethernet header, and finds the type of IPv4 in this source address.
@@ -66,7 +66,7 @@ func TestKernelHelpersFail(t *testing.T) {
 		require.EqualValues(t, shot, returns(p.FromEngine))
 
 		p = k.withFailingHelpers(t, asm.FnSkbAdjustRoom, asm.FnSkbChangeHead)
-		forget, long := k.install(t, s, symmetricPeer), dprtest.Options{Seq: 1, Payload: make([]byte, 100)}
+		forget, long := k.install(t, s, tunnelAndBackPeer), dprtest.Options{Seq: 1, Payload: make([]byte, 100)}
 		k.expect(t, "pass, from peer", encapsulated(peer, own, dprtest.TCP(s.client, at, syn), true))
 		k.check(t, p.Ingress, []packetCase{inside, {"to a peer", dprtest.TCP(s.client, s.own, long), "drop, offloaded", nil}})
 		k.check(t, p.Egress, []packetCase{{"back to a peer", dprtest.TCP(s.own, s.client, long), "drop", nil}})

@@ -226,7 +226,7 @@ func checksumCarries(t *testing.T, k *runner, s testAddrs) {
 
 // Malformed packets and packets for no service are left alone, whatever the map contains.
 func malformedPackets(t *testing.T, k *runner, s testAddrs) {
-	defer k.install(t, s, symmetricPeer)()
+	defer k.install(t, s, tunnelAndBackPeer)()
 	whole := dprtest.TCP(s.client, s.own, withIPv4Options(s, data))
 	about := errorAbout(s, dprtest.TCP(s.own, s.client, data))
 	long := dprtest.TCP(s.client, s.own, dprtest.Options{Extensions: slices.Repeat([]dprtest.Extension{dprtest.DestOpts(8)}, 5)})
@@ -309,8 +309,8 @@ func fragmentsWithoutEngine(t *testing.T, k *runner, s testAddrs) {
 
 // The MSS in a SYN is lowered wherever the option is, and nothing else is changed.
 func segmentSizes(t *testing.T, k *runner, s testAddrs) {
-	defer k.install(t, s, symmetricPeer)()
-	from, to := k.tunnelEnds(symmetricPeer)
+	defer k.install(t, s, tunnelAndBackPeer)()
+	from, to := k.tunnelEnds(tunnelAndBackPeer)
 	fits := k.segmentSize(s, dpr.TunnelAndBack)
 	size := func(mss uint16) []byte { return []byte{2, 4, byte(mss >> 8), byte(mss)} }
 	stamps := []byte{8, 10, 1, 2, 3, 4, 0, 0, 0, 0}

@@ -37,9 +37,9 @@ func TestDifferentialCaptures(t *testing.T) {
 func (s *diffHost) captureRoles(family int) []role {
 	own := addrs(s.host)[family]
 	return []role{
-		{name: "entry host", frontend: own, chosen: symmetricPeer},
+		{name: "entry host", frontend: own, chosen: tunnelAndBackPeer},
 		{name: "serving by L2", frontend: peerAddrs(l2Peer)[family], server: own},
-		{name: "serving by symmetric tunnel", frontend: peerAddrs(symmetricPeer)[family], server: own, via: symmetricPeer, symmetric: true},
+		{name: "serving by tunnel and back", frontend: peerAddrs(tunnelAndBackPeer)[family], server: own, via: tunnelAndBackPeer, andBack: true},
 	}
 }
 

@@ -20,7 +20,7 @@ import (
 func newBusyRig(t *testing.T) (*rig, datapath.State) {
 	r := newRig(t)
 	r.config.Pin, r.config.KeepPinned = lab.PinDir(t), true
-	narrow, dead := testPeer(l2Peer), testPeer(symmetricPeer)
+	narrow, dead := testPeer(l2Peer), testPeer(tunnelAndBackPeer)
 	narrow.MTU, dead.ID, dead.Dead, dead.Counterparts = 1400, 0, true, counterparts(dead.Addrs, addrs(r.host))
 	state := datapath.State{
 		Services: servicesAt(r.host, dead.Addrs), Peers: []dpr.Peer{narrow, testPeer(tunnelPeer), dead}, Keys: []clusterkey.Signer{testKey},
@@ -100,7 +100,7 @@ func TestWhatTheFirstApplyNamesIsUnchanged(t *testing.T) {
 }
 
 func TestWhatTheFirstApplyLeavesOutIsRemoved(t *testing.T) {
-	stranger, died := testPeer(symmetricPeer), testPeer(l2Peer)
+	stranger, died := testPeer(tunnelAndBackPeer), testPeer(l2Peer)
 	stranger.Mode, died.ID, died.Dead = dpr.NoPath, 0, true
 	for name, peers := range map[string][]dpr.Peer{
 		"no peers": nil, "a host that gets an old slot": {stranger}, "a host that has died": {died},

@@ -134,7 +134,7 @@ func (r *rig) installs(f *dpr.FlowRecord) bool {
 	return ok
 }
 
-// testPeer returns the peer l2Peer, tunnelPeer or symmetricPeer.
+// testPeer returns the peer l2Peer, tunnelPeer or tunnelAndBackPeer.
 func testPeer(id dpr.PeerID) dpr.Peer {
 	a := peerAddrs(id)
 	return dpr.Peer{ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(a[0], 6080), Addrs: a, Mode: dpr.ForwardingMode(id), MTU: 1500}

@@ -39,9 +39,9 @@ type runner struct {
 
 // The peers of a runner, named after their forwarding modes.
 const (
-	l2Peer        = dpr.PeerID(dpr.L2)
-	tunnelPeer    = dpr.PeerID(dpr.Tunnel)
-	symmetricPeer = dpr.PeerID(dpr.TunnelAndBack)
+	l2Peer            = dpr.PeerID(dpr.L2)
+	tunnelPeer        = dpr.PeerID(dpr.Tunnel)
+	tunnelAndBackPeer = dpr.PeerID(dpr.TunnelAndBack)
 )
 
 // lastByteOf is the last byte of a peer's addresses.
@@ -78,7 +78,7 @@ func newRunner(t testing.TB, family int, changes ...func(*Config)) *runner {
 	k.router.origin += uint64(heartbeatLead)
 	k.Heartbeat()
 	var peers []dpr.Peer
-	for _, id := range []dpr.PeerID{l2Peer, tunnelPeer, symmetricPeer} {
+	for _, id := range []dpr.PeerID{l2Peer, tunnelPeer, tunnelAndBackPeer} {
 		p := peerAddrs(id)
 		peers = append(peers, dpr.Peer{
 			ID: id, Name: fmt.Sprint(id), Node: netip.AddrPortFrom(p[family], 6080), Addrs: p, Counterparts: counterparts(p, addrs(k.host)), Mode: dpr.ForwardingMode(id), MTU: 1500,

@@ -19,9 +19,9 @@ type role struct {
 	chosen   dpr.PeerID
 	frontend netip.Addr // what the client dials
 	server   netip.Addr // this host's address, if it serves the flows
-	// via is the peer from whose tunnel the client's packets come, if any, and symmetric what its header says.
+	// via is the peer from whose tunnel the client's packets come, if any, and andBack what its header says.
 	via         dpr.PeerID
-	symmetric   bool
+	andBack     bool
 	portChanged bool // the flows get another client port
 }
 
@@ -42,12 +42,12 @@ func (s *diffHost) roles(family int) (all []role) {
 			all = append(all, r)
 		}
 	}
-	for id := l2Peer; id <= symmetricPeer; id++ {
+	for id := l2Peer; id <= tunnelAndBackPeer; id++ {
 		name, at := "serving "+peerNames[id], peerAddrs(id)[family]
 		all = append(all,
 			role{name: name + " by L2", frontend: at, server: own},
 			role{name: name + " by tunnel", frontend: at, server: own, via: id},
-			role{name: name + " by symmetric tunnel", frontend: at, server: own, via: id, symmetric: true})
+			role{name: name + " by tunnel and back", frontend: at, server: own, via: id, andBack: true})
 	}
 	return all
 }
@@ -58,7 +58,7 @@ func (s *diffHost) request(r role, b []byte) []byte {
 		return b
 	}
 	own, peer := s.tunnelEnds(r.via)
-	return encapsulated(peer, own, b, r.symmetric)
+	return encapsulated(peer, own, b, r.andBack)
 }
 
 // reply returns a packet from the frontend to the client as the host gets it from the server. outer is its tuple.
@@ -211,8 +211,8 @@ func (d *dialogue) addStrays() {
 func (s *diffHost) collisions(family int) (all []script) {
 	own := addrs(s.host)[family]
 	direct, overL2 := role{frontend: own, server: own}, role{frontend: peerAddrs(l2Peer)[family], server: own}
-	symmetric := role{frontend: peerAddrs(symmetricPeer)[family], server: own, via: symmetricPeer, symmetric: true}
-	for i, pair := range [][2]role{{direct, overL2}, {overL2, direct}, {overL2, symmetric}, {symmetric, {frontend: takenOver[family], server: own}}} {
+	andBack := role{frontend: peerAddrs(tunnelAndBackPeer)[family], server: own, via: tunnelAndBackPeer, andBack: true}
+	for i, pair := range [][2]role{{direct, overL2}, {overL2, direct}, {overL2, andBack}, {andBack, {frontend: takenOver[family], server: own}}} {
 		pair[1].portChanged = true
 		first, second := s.newDialogue(pair[0], s.addrsOf(family).client), s.newDialogue(pair[1], s.addrsOf(family).client)
 		first.begin()
@@ -249,7 +249,7 @@ func (s *diffHost) probes(family int) (all []script) {
 // edgeCases returns scripts with one unusual packet each, in the middle of flows of all kinds.
 func (s *diffHost) edgeCases(family int) (all []script) {
 	at := s.addrsOf(family)
-	own, peer := s.tunnelEnds(symmetricPeer)
+	own, peer := s.tunnelEnds(tunnelAndBackPeer)
 	list := edgePackets(s.runner, at)
 	for _, b := range list {
 		list = append(list, encapsulated(peer, own, b, false))
@@ -268,12 +268,12 @@ func (s *diffHost) edgeCases(family int) (all []script) {
 	flagged = append(gueHead(peer, own, flagged, true), flagged...)
 	flagged[3] = 1
 	list = append(list, dprtest.UDP(peer, own, dprtest.Options{Payload: flagged}))
-	begin, _ := s.flowsOfAllKinds(family, symmetricPeer)
+	begin, _ := s.flowsOfAllKinds(family, tunnelAndBackPeer)
 	early := [][]byte{dprtest.TCP(at.client, at.own, syn), dprtest.TCP(at.client, at.own, dprtest.Options{Flags: ackFlag, Seq: 1 << 20})}
 	gone := netip.AddrPortFrom(takenOver[family], port)
 	stray := [][]byte{dprtest.TCP(at.client, gone, data), dprtest.TCP(at.client, gone, syn)}
 	return append(all, script{name: "far from the SYN", chosen: l2Peer, packets: early}, script{name: "a SYN after a stray", chosen: l2Peer, packets: stray},
-		script{name: "oddities", chosen: symmetricPeer, restartOnDifference: true, setUp: begin, packets: list})
+		script{name: "oddities", chosen: tunnelAndBackPeer, restartOnDifference: true, setUp: begin, packets: list})
 }
 
 // flowsOfAllKinds returns packets that begin flows of one client at several frontends, and others that continue them.
@@ -286,7 +286,7 @@ func (s *diffHost) flowsOfAllKinds(family int, chosen dpr.PeerID) (begin, procee
 	for _, r := range []role{
 		entry,
 		{frontend: peerAddrs(l2Peer)[family], server: own, portChanged: chosen == 0},
-		{frontend: peerAddrs(symmetricPeer)[family], server: own, via: symmetricPeer, symmetric: true, portChanged: true},
+		{frontend: peerAddrs(tunnelAndBackPeer)[family], server: own, via: tunnelAndBackPeer, andBack: true, portChanged: true},
 	} {
 		d := s.newDialogue(r, s.addrsOf(family).client)
 		d.begin()
@@ -299,7 +299,7 @@ func (s *diffHost) flowsOfAllKinds(family int, chosen dpr.PeerID) (begin, procee
 
 // edgePackets returns packets that are cut short, or nearly match a rule.
 func edgePackets(k *runner, s testAddrs) [][]byte {
-	own, peer := k.tunnelEnds(symmetricPeer)
+	own, peer := k.tunnelEnds(tunnelAndBackPeer)
 	reply, bare := dprtest.TCP(s.own, s.client, data), len(dprtest.TCP(s.own, s.client, dprtest.Options{}))
 	about := errorAbout(s, reply)
 	patched := func(b []byte, at int, with ...byte) []byte { return slices.Concat(b[:at], with, b[at+len(with):]) }

@@ -132,8 +132,8 @@ func tunnelledPackets(t *testing.T, k *runner, s testAddrs) {
 // that sends them.
 func repliesFromPeers(t *testing.T, k *runner, s testAddrs) {
 	k.requireTunnel(t, s)
-	defer k.install(t, s, symmetricPeer)()
-	own, peer := k.tunnelEnds(symmetricPeer)
+	defer k.install(t, s, tunnelAndBackPeer)()
+	own, peer := k.tunnelEnds(tunnelAndBackPeer)
 	_, other := k.tunnelEnds(tunnelPeer)
 	reply, last := dprtest.TCP(s.own, s.client, data), data
 	last.TTL = 1
