@@ -228,8 +228,8 @@ const (
 	datapathMapSamples        = "samples"
 	datapathMapServices       = "services"
 	datapathMapStats          = "stats"
-	datapathMapSymmetricPeers = "symmetric_peers"
 	datapathMapSynBucket      = "syn_bucket"
+	datapathMapTunnelAndBack  = "tunnel_and_back"
 	datapathMapTunnelSources  = "tunnel_sources"
 	datapathProgEgress        = "egress"
 	datapathProgFromEngine    = "from_engine"
@@ -324,8 +324,8 @@ type datapathMapSpecs struct {
 	Samples        *ebpf.MapSpec `ebpf:"samples"`
 	Services       *ebpf.MapSpec `ebpf:"services"`
 	Stats          *ebpf.MapSpec `ebpf:"stats"`
-	SymmetricPeers *ebpf.MapSpec `ebpf:"symmetric_peers"`
 	SynBucket      *ebpf.MapSpec `ebpf:"syn_bucket"`
+	TunnelAndBack  *ebpf.MapSpec `ebpf:"tunnel_and_back"`
 	TunnelSources  *ebpf.MapSpec `ebpf:"tunnel_sources"`
 }
 
@@ -388,8 +388,8 @@ type datapathMaps struct {
 	Samples        *ebpf.Map `ebpf:"samples"`
 	Services       *ebpf.Map `ebpf:"services"`
 	Stats          *ebpf.Map `ebpf:"stats"`
-	SymmetricPeers *ebpf.Map `ebpf:"symmetric_peers"`
 	SynBucket      *ebpf.Map `ebpf:"syn_bucket"`
+	TunnelAndBack  *ebpf.Map `ebpf:"tunnel_and_back"`
 	TunnelSources  *ebpf.Map `ebpf:"tunnel_sources"`
 }
 
@@ -416,8 +416,8 @@ func (m *datapathMaps) Close() error {
 		m.Samples,
 		m.Services,
 		m.Stats,
-		m.SymmetricPeers,
 		m.SynBucket,
+		m.TunnelAndBack,
 		m.TunnelSources,
 	)
 }

@@ -274,7 +274,7 @@ func (s *diffHost) newBPFHost(t *testing.T, chosen dpr.PeerID) bpfHost {
 	s.clearNAT(t)
 	clearMap[datapathFragKey](t, objects.FirstFragments)
 	for slot, h := range s.hosts {
-		require.NoError(t, objects.SymmetricPeers.Put(slot, map[bool]uint32{true: 1}[h.name == peerNames[tunnelAndBackPeer]]))
+		require.NoError(t, objects.TunnelAndBack.Put(slot, map[bool]uint32{true: 1}[h.name == peerNames[tunnelAndBackPeer]]))
 	}
 	return bpfHost{s.newEngineHost(t, s.flows, chosen)}
 }

@@ -138,7 +138,7 @@ func TestFailuresOfRestore(t *testing.T) {
 	r.config.Pin, r.config.KeepPinned = lab.PinDir(t), true
 	r.start(testPeer(l2Peer), testPeer(tunnelPeer))
 	require.True(t, r.installs(r.flow(1, tunnelPeer)))
-	require.NoError(t, errors.Join(r.holdFor(addrs(r.host), time.Hour), r.progs.objects.SymmetricPeers.Put(uint32(1), uint32(1))))
+	require.NoError(t, errors.Join(r.holdFor(addrs(r.host), time.Hour), r.progs.objects.TunnelAndBack.Put(uint32(1), uint32(1))))
 	pins := r.progs.pins
 	r.config.Pin = "" // so that the old maps stay
 	d := r.start().progs

@@ -135,7 +135,7 @@ func TestPinnedStateIsRestored(t *testing.T) {
 	defer old.Close()
 	client := netip.AddrPortFrom(w.client.Addr4(), 8080)
 	peers := []dpr.Peer{peerAt(w.b, dpr.L2), testPeer(tunnelPeer)}
-	require.NoError(t, errors.Join(old.setPeers(peers), old.holdFor(addrs(w.a), time.Hour), old.progs.objects.SymmetricPeers.Put(uint32(1), uint32(1)),
+	require.NoError(t, errors.Join(old.setPeers(peers), old.holdFor(addrs(w.a), time.Hour), old.progs.objects.TunnelAndBack.Put(uint32(1), uint32(1)),
 		old.progs.objects.Peers.Put(uint32(probeSlot), &datapathPeer{Mode: 1})))
 	f := dpr.FlowRecord{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: netip.AddrPortFrom(w.a.Addr4(), port)}, Peer: 2}
 	old.flows.Install(&f)
@@ -156,7 +156,7 @@ func TestPinnedStateIsRestored(t *testing.T) {
 	d := n.progs
 	require.Equal(t, old.progs.peerMaps, d.peerMaps)
 	require.Equal(t, map[uint32]slotHost{1: {name: "b"}, 2: {name: "2"}}, n.hosts)
-	require.Equal(t, uint32(1), lookUp[uint32](t, d.objects.SymmetricPeers, uint32(1)))
+	require.Equal(t, uint32(1), lookUp[uint32](t, d.objects.TunnelAndBack, uint32(1)))
 	require.NotZero(t, d.services[endpoint{addr: w.a.Addr4(), protocol: protocolTCP, port: port}.key()].HoldUntil)
 	require.Contains(t, log.String(), "connections=1")
 	require.Error(t, n.restoreFlows(d.pins.dir), "they are there already")

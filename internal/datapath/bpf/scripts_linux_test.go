@@ -19,7 +19,7 @@ type role struct {
 	chosen   dpr.PeerID
 	frontend netip.Addr // what the client dials
 	server   netip.Addr // this host's address, if it serves the flows
-	// via is the peer from whose tunnel the client's packets come, if any, and andBack what its header says.
+	// via is the peer from whose tunnel the client's packets come, if any, and andBack says that its header asks for the replies.
 	via         dpr.PeerID
 	andBack     bool
 	portChanged bool // the flows get another client port

@@ -386,10 +386,10 @@ static __always_inline int is_probe(struct packet *p, struct addr *addr, __be16 
 static __always_inline void record_redirect(struct packet *p, __u32 key)
 {
 	struct counter *c = bpf_map_lookup_elem(&counters, &key);
-	__u32 *symmetric = bpf_map_lookup_elem(&symmetric_peers, &p->entry_peer);
+	__u32 *and_back = bpf_map_lookup_elem(&tunnel_and_back, &p->entry_peer);
 
-	if (symmetric && *symmetric != p->reply_mode && p->reply_mode != REPLY_RELAYED)
-		*symmetric = p->reply_mode;
+	if (and_back && *and_back != p->reply_mode && p->reply_mode != REPLY_RELAYED)
+		*and_back = p->reply_mode;
 	if (c)
 		__sync_fetch_and_add(&c->redirected_in, 1);
 }
@@ -899,17 +899,17 @@ static __always_inline int route_reply(struct __sk_buff *skb, struct packet *p, 
 				       enum relay_reason relay)
 {
 	__u32 *owner = lookup_addr_or_prefix(&peer_frontends, &outer->frontend);
-	__u32 slot = owner ? *owner : 0, *symmetric, by_tunnel;
+	__u32 slot = owner ? *owner : 0, *and_back, by_tunnel;
 	struct peer *to = bpf_map_lookup_elem(&peers, &slot);
 
 	if (!slot && relay == RELAY_REFUSED && heartbeat_fresh(get_router()) && take_syn_token()) {
 		mark_reset(skb, p, REFUSAL_WINDOW);
 		capture_handshake(skb);
 	}
-	symmetric = bpf_map_lookup_elem(&symmetric_peers, &slot);
-	if (!slot || !to || !symmetric)
+	and_back = bpf_map_lookup_elem(&tunnel_and_back, &slot);
+	if (!slot || !to || !and_back)
 		return TC_ACT_UNSPEC;
-	by_tunnel = *symmetric || (relay == RELAY_REQUESTED && to->mode != MODE_NONE);
+	by_tunnel = *and_back || (relay == RELAY_REQUESTED && to->mode != MODE_NONE);
 	if (quotes_syn(skb, p)) /* its client then repeats it, and the entry host redispatches it */
 		return TC_ACT_SHOT;
 	if (relay >= RELAY_REFUSED && to->mode != MODE_NONE && !to->no_relay) {

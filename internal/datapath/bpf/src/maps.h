@@ -149,7 +149,7 @@ enum forwarding_mode {
 	MODE_NONE,
 	MODE_L2,               /* to its MAC address, with direct server return */
 	MODE_TUNNEL,           /* in GUE, with direct server return */
-	MODE_TUNNEL_SYMMETRIC, /* in GUE both ways, since its network drops spoofed sources */
+	MODE_TUNNEL_AND_BACK, /* in GUE both ways, since its network drops spoofed sources */
 };
 
 /* A peer, and the path to it. */
@@ -255,13 +255,13 @@ static __always_inline void complete_prefix(struct addr *prefix, struct addr *fr
 	prefix->word[3] = from->word[3];
 }
 
-/* By slot: whether a peer uses MODE_TUNNEL_SYMMETRIC, and so wants all replies back through the tunnel. */
+/* By slot: whether a peer uses MODE_TUNNEL_AND_BACK, and so wants all replies back through the tunnel. */
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
 	__uint(max_entries, MAX_PEERS);
 	__type(key, __u32);
 	__type(value, __u32);
-} symmetric_peers SEC(".maps");
+} tunnel_and_back SEC(".maps");
 
 /* The peers that may send through the tunnel, by source address. Each has one valid cookie for each key in
  * use. */

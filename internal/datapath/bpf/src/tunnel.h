@@ -11,7 +11,7 @@
 /* Which replies the serving host must send back through the tunnel. */
 enum reply_mode {
 	REPLY_DIRECT,    /* none */
-	REPLY_SYMMETRIC, /* those of all flows from this sender */
+	REPLY_TUNNEL_AND_BACK, /* those of all flows from this sender */
 	REPLY_RELAYED,   /* those of this flow */
 };
 
@@ -97,7 +97,7 @@ static __always_inline long gue_encap(struct __sk_buff *skb, struct packet *p, s
 	struct gue gue = {
 		.hlen = GUE_HLEN,
 		.proto = p->ipv4 ? IPPROTO_IPIP : IPPROTO_IPV6,
-		.reply_mode = relayed ? REPLY_RELAYED : to->mode == MODE_TUNNEL_SYMMETRIC ? REPLY_SYMMETRIC : REPLY_DIRECT,
+		.reply_mode = relayed ? REPLY_RELAYED : to->mode == MODE_TUNNEL_AND_BACK ? REPLY_TUNNEL_AND_BACK : REPLY_DIRECT,
 	};
 	/* The source port is a hash of the flow, so that flows spread over ECMP paths and receive queues. */
 	struct udphdr udp = {
