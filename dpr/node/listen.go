@@ -165,6 +165,9 @@ func (n *Node) addSocket(socket io.Closer, name string) error {
 	if n.leaving.Err() != nil {
 		return errLeft
 	}
+	if !n.listened[name] {
+		n.updateServiceLocked(name) // closed for a moment, which discards a check that has found no server yet
+	}
 	n.sockets[socket], n.listened[name] = name, true
 	n.updateServiceLocked(name)
 	return nil

@@ -60,7 +60,7 @@ func (c *memoryCluster) build(ctx context.Context) error {
 
 // addHost adds a host with its router and its servers.
 func (c *memoryCluster) addHost(r *routerRole) error {
-	h, err := c.AddHost(r.ID, prefix(r.Addr), netstack.Ports(dpr.TCP, servicePort, servicePort), nil)
+	h, err := c.AddHost(r.ID, prefix(r.Addr), nil)
 	if err != nil {
 		return err
 	}
@@ -72,7 +72,7 @@ func (c *memoryCluster) addHost(r *routerRole) error {
 		cfg.Peers = r.seeds()
 		cfg.Transport = func(t reports.TransportConfig) (reports.Transport, error) { return newGossip(h, r, t) }
 	}
-	n, err := c.StartRouter(h, cfg)
+	n, err := c.StartNode(h, cfg)
 	if err != nil {
 		return err
 	}
@@ -83,7 +83,7 @@ func (c *memoryCluster) addHost(r *routerRole) error {
 		}
 		c.Go(func(ctx context.Context) error { return serveDNS(ctx, n, conn, ln) })
 	}
-	ln, err := h.Listen(servicePort)
+	ln, err := n.Listen(serviceName)
 	if err != nil {
 		return err
 	}
@@ -124,7 +124,7 @@ func listenBoth(h *inmem.Host, addr netip.AddrPort) (*netstack.PacketConn, net.L
 
 func (c *memoryCluster) addClient(i int) error {
 	client := &memoryClient{}
-	h, err := c.AddHost(clientName(i), prefix(address(c.o.IPv6, clients, i)), nil, func(d dpr.Device) dpr.Device {
+	h, err := c.AddHost(clientName(i), prefix(address(c.o.IPv6, clients, i)), func(d dpr.Device) dpr.Device {
 		client.wire = &checkedWire{Device: d}
 		return client.wire
 	})

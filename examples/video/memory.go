@@ -6,15 +6,13 @@ import (
 	"net"
 	"net/netip"
 
-	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/lab/inmem"
 )
 
 // inMemory starts the hosts in this process.
 func inMemory(_ context.Context, films []film, _ string) (dial dialer, stop func() error, err error) {
 	c := inmem.New(inmem.PerfectLink)
-	viewers, err := c.AddHost("viewers", netip.PrefixFrom(viewersAddr, 24), nil, nil)
+	viewers, err := c.AddHost("viewers", netip.PrefixFrom(viewersAddr, 24), nil)
 	for i := 0; i < hosts && err == nil; i++ {
 		err = addMemoryHost(c, i, films)
 	}
@@ -25,12 +23,12 @@ func inMemory(_ context.Context, films []film, _ string) (dial dialer, stop func
 }
 
 func addMemoryHost(c *inmem.Cluster, i int, films []film) error {
-	h, err := c.AddHost(hostName(i), netip.PrefixFrom(hostAddr(i), 24), netstack.Ports(dpr.TCP, firstPort, uint16(firstPort+len(films)-1)), nil)
+	h, err := c.AddHost(hostName(i), netip.PrefixFrom(hostAddr(i), 24), nil)
 	if err != nil {
 		return err
 	}
 	s := newSite(i, films)
-	if s.node, err = c.StartRouter(h, s.config(hostAddr(i), clusterKey)); err != nil {
+	if s.node, err = c.StartNode(h, s.config(hostAddr(i), clusterKey)); err != nil {
 		return err
 	}
 	c.Go(func(ctx context.Context) error {

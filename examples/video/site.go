@@ -107,13 +107,16 @@ func (s *site) config(addr netip.Addr, key string) node.Config {
 func (s *site) run(ctx context.Context, listen func(port uint16) (net.Listener, error)) error {
 	server := &http.Server{Handler: s, ConnState: s.countViewer}
 	defer server.Close()
-	for port := statePort; port < firstPort+s.filmCount; port++ {
-		ln, err := listen(uint16(port))
-		if err != nil {
-			return err
-		}
-		go server.Serve(ln)
+	states, err := listen(statePort)
+	if err != nil {
+		return err
 	}
+	go server.Serve(states)
+	films, err := s.node.Listen(service)
+	if err != nil {
+		return err
+	}
+	go server.Serve(films)
 	tick := time.NewTicker(period)
 	defer tick.Stop()
 	for {

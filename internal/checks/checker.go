@@ -78,7 +78,7 @@ func (c *checker) checkLoop(ctx context.Context, s target, logged *verdict) {
 	v := verdict{fall: s.Fall, rise: s.Rise}
 	timer := time.NewTimer(0)
 	defer timer.Stop()
-	for {
+	for isFirst := true; ; isFirst = false {
 		select {
 		case <-ctx.Done():
 			return
@@ -94,7 +94,8 @@ func (c *checker) checkLoop(ctx context.Context, s target, logged *verdict) {
 		if changed || v.isSlow() != wasSlow {
 			c.Report(s.Name, v.healthy, v.isSlow())
 		}
-		if !logged.known || logged.healthy != v.healthy {
+		mayBeStarting := isFirst && !logged.known && !v.healthy // a server often starts just after its router
+		if !mayBeStarting && (!logged.known || logged.healthy != v.healthy) {
 			*logged = v
 			if v.healthy {
 				logger.Info("the server responds", "service", s.Name)

@@ -150,9 +150,9 @@ func TestChangesAreLoggedWithTheirReason(t *testing.T) {
 		calls, ended := 0, false
 		check := func(context.Context) error {
 			switch calls++; calls {
-			case 1:
+			case 1, 2:
 				return errors.New("refused")
-			case 3:
+			case 4:
 				cancel()
 				<-time.After(time.Second)
 				ended = true

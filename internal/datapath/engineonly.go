@@ -37,6 +37,8 @@ func SelectAborted(frontends []netip.Addr, spare Spare, outerTuple func(dpr.Flow
 type EngineOnly struct {
 	// Steering is for a datapath that embeds EngineOnly, and shows the engine only some packets.
 	Steering dpr.Steering
+	// Capture, if not nil, is told whose packets the engine needs, whenever that may have changed.
+	Capture func([]dpr.Service)
 	// Engine is set by NewEngine.
 	Engine *dpr.Engine
 }
@@ -51,7 +53,12 @@ func (t *EngineOnly) NewEngine(cfg dpr.Config) (_ *dpr.Engine, err error) {
 func (*EngineOnly) InheritedCheckpoint() []byte { return nil }
 
 // Apply implements Datapath. The engine has all of the state that matters.
-func (*EngineOnly) Apply(State) error { return nil }
+func (t *EngineOnly) Apply(s State) error {
+	if t.Capture != nil {
+		t.Capture(s.Services)
+	}
+	return nil
+}
 
 // Run implements Datapath.
 func (*EngineOnly) Run(context.Context) error { return nil }

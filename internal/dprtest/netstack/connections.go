@@ -8,6 +8,8 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 	"gvisor.dev/gvisor/pkg/tcpip/stack"
 	"gvisor.dev/gvisor/pkg/tcpip/transport/tcp"
+
+	"github.com/carom-dpr/carom/dpr"
 )
 
 // Connected reports whether the stack has a socket for a TCP connection, in a state
@@ -24,6 +26,12 @@ func (h *Host) Connected(local, remote netip.AddrPort) bool {
 		return false
 	}
 	return true
+}
+
+// Listens reports whether a socket waits for the clients of an address and port.
+func (h *Host) Listens(proto dpr.Proto, at netip.AddrPort) bool {
+	id := stack.TransportEndpointID{LocalAddress: fullAddress(at).Addr, LocalPort: at.Port()}
+	return h.stack.FindTransportEndpoint(protocolOf(at.Addr().Unmap()), tcpip.TransportProtocolNumber(proto), id, wireNIC) != nil
 }
 
 // Abort aborts the wanted TCP connections: the other ends get a reset, and the sockets an

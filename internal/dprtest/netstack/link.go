@@ -120,7 +120,7 @@ func (h *Host) handleInbound(p *dpr.Packet) {
 
 // capture gives a packet to the router if it wants it, and reports whether it did.
 func (h *Host) capture(p *dpr.Packet, leaving bool) bool {
-	return h.cfg.Capture != nil && h.cfg.Capture(p.Bytes(), leaving) && h.tun.put(p)
+	return h.cfg.Capture != nil && h.cfg.Capture(p.Bytes(), leaving) && h.tun.Load().put(p)
 }
 
 // sendLoop moves packets from the stack to the wire, in batches.

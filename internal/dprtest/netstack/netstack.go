@@ -124,7 +124,7 @@ type Host struct {
 	own   map[netip.Addr]bool
 	wire  *nic
 	out   chan *stack.PacketBuffer
-	tun   *tun
+	tun   atomic.Pointer[tun]
 
 	captured, wireFull atomic.Uint64
 
@@ -149,7 +149,7 @@ func New(c Config) (*Host, error) {
 		out:     make(chan *stack.PacketBuffer, queueLen),
 		closing: make(chan struct{}),
 	}
-	h.tun = newTUN(h)
+	h.tun.Store(newTUN(h))
 	h.wire = &nic{host: h, mtu: uint32(c.MTU)}
 	if h.stack, err = newStack(c, h.wire); err != nil {
 		return nil, err
@@ -165,7 +165,13 @@ func New(c Config) (*Host, error) {
 
 // TUN returns the device that a router of this host reads and writes. Read returns captured
 // packets. Write delivers packets into the stack. After Close nothing is captured, as when a router's process ends.
-func (h *Host) TUN() dpr.Device { return h.tun }
+func (h *Host) TUN() dpr.Device { return h.tun.Load() }
+
+// ReopenTUN closes the TUN and returns a new one, for the host's next router.
+func (h *Host) ReopenTUN() dpr.Device {
+	h.tun.Swap(newTUN(h)).Close()
+	return h.TUN()
+}
 
 // Sender returns a writer that sends packets like the stack's own: past the router, to the
 // wire.
@@ -173,7 +179,7 @@ func (h *Host) Sender() dpr.Writer { return sender{h} }
 
 // Stats returns the counters.
 func (h *Host) Stats() Stats {
-	return Stats{Captured: h.captured.Load(), WireFull: h.wireFull.Load(), TUNFull: h.tun.full.Load()}
+	return Stats{Captured: h.captured.Load(), WireFull: h.wireFull.Load(), TUNFull: h.tun.Load().full.Load()}
 }
 
 // Run moves packets between the wire, the TUN and the stack until the context is
@@ -233,6 +239,6 @@ func (h *Host) closeDevices() {
 	default:
 	}
 	close(h.closing)
-	h.tun.Close()
+	h.TUN().Close()
 	h.cfg.Wire.Close()
 }

@@ -91,7 +91,7 @@ func (h *Host) Dial(ctx context.Context, local, remote netip.AddrPort) (net.Conn
 }
 
 // DialContext is [Host.Dial] with the signature that [net/http.Transport] needs. The
-// network is tcp, tcp4 or tcp6; the address is an IP address and a port.
+// network is tcp, tcp4, tcp6 or udp; the address is an IP address and a port.
 func (h *Host) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
 	remote, err := netip.ParseAddrPort(address)
 	if err != nil {
@@ -100,6 +100,12 @@ func (h *Host) DialContext(ctx context.Context, network, address string) (net.Co
 	switch network {
 	case "tcp", "tcp4", "tcp6":
 		return h.Dial(ctx, netip.AddrPort{}, remote)
+	case "udp":
+		c, err := gonet.DialUDP(h.stack, nil, new(fullAddress(remote)), protocolOf(remote.Addr().Unmap()))
+		if err != nil {
+			return nil, h.cfg.errorf("dial %v: %w", remote, err)
+		}
+		return c, nil
 	}
 	return nil, h.cfg.errorf("dial %s: %w", address, net.UnknownNetworkError(network))
 }

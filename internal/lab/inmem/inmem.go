@@ -9,11 +9,11 @@ import (
 	"net"
 	"net/netip"
 	"sync"
+	"sync/atomic"
 
 	gvisorlog "gvisor.dev/gvisor/pkg/log"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/dprtest/netstack"
@@ -38,12 +38,12 @@ func New(link dprtest.Link) *Cluster {
 // A Host is a TCP stack in a cluster.
 type Host struct {
 	*netstack.Host
-	addr netip.Addr
+	addr     netip.Addr
+	captured atomic.Pointer[[]dpr.Service] // by its router
 }
 
-// AddHost adds a host. capture selects the packets for its router, and is nil if it has none. wrap, unless
-// it is nil, may replace the host's network card.
-func (c *Cluster) AddHost(name string, addr netip.Prefix, capture netstack.Capture, wrap func(dpr.Device) dpr.Device) (*Host, error) {
+// AddHost adds a host. wrap, unless it is nil, may replace the host's network card.
+func (c *Cluster) AddHost(name string, addr netip.Prefix, wrap func(dpr.Device) dpr.Device) (*Host, error) {
 	var wire dpr.Device
 	wire, err := c.network.Join(c.link, addr.Addr())
 	if err != nil {
@@ -52,12 +52,14 @@ func (c *Cluster) AddHost(name string, addr netip.Prefix, capture netstack.Captu
 	if wrap != nil {
 		wire = wrap(wire)
 	}
-	stack, err := netstack.New(netstack.Config{Name: name, Addrs: []netip.Prefix{addr}, MTU: c.link.MTU, Wire: wire, Capture: capture})
+	h := &Host{addr: addr.Addr()}
+	h.captured.Store(new([]dpr.Service))
+	h.Host, err = netstack.New(netstack.Config{Name: name, Addrs: []netip.Prefix{addr}, MTU: c.link.MTU, Wire: wire, Capture: h.capture})
 	if err != nil {
 		return nil, err
 	}
-	c.stacks.run(stack.Run)
-	return &Host{stack, addr.Addr()}, nil
+	c.stacks.run(h.Run)
+	return h, nil
 }
 
 // DialTCP connects from the host.
@@ -65,43 +67,14 @@ func (h *Host) DialTCP(ctx context.Context, to netip.AddrPort) (net.Conn, error)
 	return h.Dial(ctx, netip.AddrPort{}, to)
 }
 
-// StartRouter runs a router on a host until the cluster is closed.
-func (c *Cluster) StartRouter(h *Host, cfg node.Config) (*node.Node, error) {
-	cfg.RequireRouter = true
+// StartNode starts a node on a host. It runs until the cluster is closed, at the latest.
+func (c *Cluster) StartNode(h *Host, cfg node.Config) (*node.Node, error) {
 	n, err := node.StartOn(machine{h}, cfg)
 	if err != nil {
 		return nil, err
 	}
 	c.Go(func(ctx context.Context) error { return errors.Join(n.Wait(ctx), n.Close()) })
 	return n, nil
-}
-
-// A machine is a host as a node sees it.
-type machine struct{ *Host }
-
-func (m machine) Listen(port uint16) (net.Listener, error) { return m.Host.Listen(port) }
-
-func (m machine) ListenPacket(port uint16) (net.PacketConn, error) {
-	return m.Host.ListenPacket(netip.AddrPortFrom(m.addr, port))
-}
-
-func (m machine) OpenParts(cfg node.Config) (parts node.Parts, err error) {
-	h, tunnelAddr := m.Host, netip.AddrPortFrom(m.addr, cfg.TunnelPort)
-	tunnelConn, err := h.ListenPacket(tunnelAddr)
-	if err != nil {
-		return parts, err
-	}
-	parts = node.Parts{Device: h.TUN(), Replies: h.Sender(), Dial: h.DialTCP}
-	if parts.Tunnel, err = gue.Open(gue.Config{Addr: tunnelAddr, Conn: tunnelConn, Keys: cfg.Keys}); err != nil {
-		return parts, err
-	}
-	if parts.Listener, err = h.Listen(cfg.TunnelPort); err != nil {
-		return parts, err
-	}
-	if cfg.Transport == nil {
-		parts.Reports, err = h.ListenPacket(netip.AddrPortFrom(h.addr, cfg.ReportPort))
-	}
-	return parts, err
 }
 
 // Go runs a function, such as a server, until Close cancels its context. Close returns its error.

@@ -1,0 +1,216 @@
+// Package nodetest runs a cluster in memory, for the tests of programs that embed a node. It needs no privileges,
+// works on any system, and touches no network:
+//
+//	c := nodetest.New(t, 3, node.Config{Services: []node.Service{{Name: "web", Port: 80}}})
+//	ln, err := c.Node(0).Listen("web") // and likewise on the other hosts
+//	conn, err := c.Dial(ctx, "tcp", "host0:80")
+//
+// Each host has a TCP/IP stack of its own, which is gVisor's. Its node is the real one: it reports its load, checks
+// its servers' health, redirects packets and shuts down as on Linux. What needs a kernel is missing: nodes probe no
+// paths, take over no addresses and adopt no sockets, no connection survives its router, and Shutdown cannot tell
+// which connections are idle. Connections are no [*net.TCPConn]s, and a [node.Service.Check] that dials must use
+// [Cluster.Dial].
+package nodetest
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/netip"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab/inmem"
+)
+
+// A Cluster is hosts with running nodes, and a client. The hosts are numbered from 0, and their IDs are host0, host1
+// and so on. A method fails the test if no host has the number. The methods may be called from several goroutines.
+type Cluster struct {
+	t       testing.TB
+	network *inmem.Cluster
+	client  *inmem.Host
+	hosts   []*host
+}
+
+type host struct {
+	*inmem.Host
+	cfg  node.Config
+	node atomic.Pointer[node.Node]
+	card *card
+}
+
+const (
+	maxHosts = 250
+	// joinLimit ends the wait for hosts that will never know each other.
+	joinLimit = time.Minute
+)
+
+// New starts a cluster of 1 to 250 hosts, and returns when they all know each other. No server runs yet: call Listen on
+// each node, and then WaitReady. New fails the test if cfg has a mistake. The cluster ends with the test.
+//
+// Each host gets cfg with its own ID, Addr and Peers, and without Transport, TUN, TemplateFile and the services' Addrs.
+// If cfg.Addr is an IPv6 address, the cluster uses IPv6. By default there is a key, Period is 100 ms, MaxFlows is
+// 4096, and warnings go to the test's log.
+func New(t testing.TB, hosts int, cfg node.Config) *Cluster {
+	t.Helper()
+	if hosts < 1 || hosts > maxHosts {
+		t.Fatalf("nodetest: %d hosts: give 1 to %d", hosts, maxHosts)
+	}
+	c := &Cluster{t: t, network: inmem.New(inmem.PerfectLink)}
+	t.Cleanup(func() {
+		if err := c.network.Close(); err != nil {
+			t.Errorf("nodetest: %v", err)
+		}
+	})
+	next := netip.MustParsePrefix("192.0.2.0/24")
+	if cfg.Addr.Unmap().Is6() {
+		next = netip.MustParsePrefix("2001:db8::/64")
+	}
+	cfg = adapt(t, cfg)
+	for i := range hosts {
+		next = netip.PrefixFrom(next.Addr().Next(), next.Bits())
+		h := &host{cfg: cfg, card: new(card)}
+		h.cfg.ID, h.cfg.Addr = fmt.Sprint("host", i), next.Addr()
+		h.Host = c.addHost(h.cfg.ID, next, h.card)
+		c.hosts, cfg.Peers = append(c.hosts, h), append(cfg.Peers, next.Addr().String())
+	}
+	c.client = c.addHost("client", netip.PrefixFrom(next.Addr().Next(), next.Bits()), new(card))
+	for i, h := range c.hosts {
+		h.cfg.Peers = cfg.Peers
+		c.Restart(i)
+	}
+	c.awaitJoined()
+	return c
+}
+
+// adapt returns what all hosts' configurations have in common.
+func adapt(t testing.TB, cfg node.Config) node.Config {
+	cfg.Peers, cfg.Transport, cfg.TUN, cfg.TemplateFile = nil, nil, nil, ""
+	cfg.Period, cfg.MaxFlows = cmp.Or(cfg.Period, 100*time.Millisecond), cmp.Or(cfg.MaxFlows, 4096)
+	if len(cfg.Keys) == 0 {
+		cfg.Keys = []string{"the key of a cluster in memory"}
+	}
+	if cfg.Logger == nil {
+		cfg.Logger = slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: slog.LevelWarn}))
+	}
+	cfg.Services = slices.Clone(cfg.Services)
+	for i := range cfg.Services {
+		cfg.Services[i].Addrs = nil
+	}
+	return cfg
+}
+
+func (c *Cluster) addHost(name string, addr netip.Prefix, card *card) *inmem.Host {
+	c.t.Helper()
+	h, err := c.network.AddHost(name, addr, func(d dpr.Device) dpr.Device {
+		card.Device = d
+		return card
+	})
+	if err != nil {
+		c.t.Fatalf("nodetest: %v", err)
+	}
+	return h
+}
+
+// awaitJoined waits until each host sees that all are up.
+func (c *Cluster) awaitJoined() {
+	c.t.Helper()
+	isNotUp := func(h node.HostStatus) bool { return h.State != "up" }
+	for i, deadline := 0, time.Now().Add(joinLimit); i < len(c.hosts); {
+		switch s := c.Node(i).Status(); {
+		case s.Alone != nil:
+			c.t.Fatalf("nodetest: %s has no router: %v", s.ID, s.Alone)
+		case len(s.Hosts) == len(c.hosts) && !slices.ContainsFunc(s.Hosts, isNotUp):
+			i++
+		case time.Now().After(deadline):
+			c.t.Fatalf("nodetest: after %v, %s knows only these hosts: %v", joinLimit, s.ID, s.Hosts)
+		default:
+			time.Sleep(10 * time.Millisecond)
+		}
+	}
+}
+
+func (c *Cluster) host(i int) *host {
+	c.t.Helper()
+	if i < 0 || i >= len(c.hosts) {
+		c.t.Fatalf("nodetest: there is no host %d: give 0 to %d", i, len(c.hosts)-1)
+	}
+	return c.hosts[i]
+}
+
+// Node returns a host's node.
+func (c *Cluster) Node(host int) *node.Node {
+	c.t.Helper()
+	return c.host(host).node.Load()
+}
+
+// Config returns the configuration that a host starts with, to be changed and passed to [node.Node.Reconfigure].
+func (c *Cluster) Config(host int) node.Config {
+	c.t.Helper()
+	cfg := c.host(host).cfg
+	cfg.Services, cfg.Peers, cfg.Keys = slices.Clone(cfg.Services), slices.Clone(cfg.Peers), slices.Clone(cfg.Keys)
+	return cfg
+}
+
+// Dial connects from the client, as [net.Dialer.DialContext] does, so it fits http.Transport. The network is tcp or
+// udp. The address has a host's ID or address, and a port, such as "host0:80".
+func (c *Cluster) Dial(ctx context.Context, network, address string) (net.Conn, error) {
+	name, port, _ := net.SplitHostPort(address) // the client reports a malformed address
+	if i := slices.IndexFunc(c.hosts, func(h *host) bool { return h.cfg.ID == name }); i >= 0 {
+		address = net.JoinHostPort(c.hosts[i].cfg.Addr.String(), port)
+	}
+	return c.client.DialContext(cmp.Or(ctx, context.Background()), network, address)
+}
+
+// Kill ends a host as a power failure would: it sends no more packets, so its peers and clients are told nothing. Its
+// node is closed, and its connections fail.
+func (c *Cluster) Kill(host int) {
+	c.t.Helper()
+	h := c.host(host)
+	h.card.isUnplugged.Store(true)
+	h.node.Load().Close() // the end of the test reports an error
+	h.Abort(func(_, _ netip.AddrPort) bool { return true })
+}
+
+// Restart gives a host a new node, as after a Shutdown or a Kill. It closes the old one if that still runs, and does
+// not wait for the peers.
+func (c *Cluster) Restart(host int) {
+	c.t.Helper()
+	h := c.host(host)
+	if old := h.node.Load(); old != nil {
+		old.Close() // the end of the test reports an error
+	}
+	h.card.isUnplugged.Store(false)
+	n, err := c.network.StartNode(h.Host, h.cfg)
+	if err != nil {
+		c.t.Fatalf("nodetest: %v", err)
+	}
+	h.node.Store(n)
+}
+
+// A card is a host's network card.
+type card struct {
+	dpr.Device
+	isUnplugged atomic.Bool
+}
+
+func (c *card) Read(pkts []dpr.Packet) (int, error) {
+	for {
+		if n, err := c.Device.Read(pkts); err != nil || !c.isUnplugged.Load() {
+			return n, err
+		}
+	}
+}
+
+func (c *card) Write(pkts []dpr.Packet) (int, error) {
+	if c.isUnplugged.Load() {
+		return len(pkts), nil
+	}
+	return c.Device.Write(pkts)
+}

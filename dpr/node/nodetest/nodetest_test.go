@@ -1,0 +1,235 @@
+package nodetest_test
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/netip"
+	"regexp"
+	"runtime"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/dpr/node/nodetest"
+)
+
+// limit ends a test that hangs; no result depends on it.
+const limit, poll = time.Minute, 10 * time.Millisecond
+
+func web() node.Config { return node.Config{Services: []node.Service{{Name: "web", Port: 80}}} }
+
+// serve runs a web server that responds with its host's ID.
+func serve(t *testing.T, n *node.Node, service string) *http.Server {
+	ln, err := n.Listen(service)
+	require.NoError(t, err)
+	id := n.Status().ID
+	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, id) })}
+	go server.Serve(ln)
+	t.Cleanup(func() { server.Close() })
+	return server
+}
+
+// get returns who serves a new connection to the address, or the error.
+func get(c *nodetest.Cluster, address string) string {
+	client := &http.Client{Timeout: 2 * time.Second, Transport: &http.Transport{DialContext: c.Dial, DisableKeepAlives: true}}
+	r, err := client.Get("http://" + address)
+	if err != nil {
+		return err.Error()
+	}
+	defer r.Body.Close()
+	body, _ := io.ReadAll(r.Body)
+	return string(body)
+}
+
+func awaitServer(t *testing.T, c *nodetest.Cluster, address, want string) {
+	t.Helper()
+	require.Eventually(t, func() bool { return get(c, address) == want }, limit, poll, "%s serves %s", want, address)
+}
+
+func within(t *testing.T, d time.Duration) context.Context {
+	ctx, cancel := context.WithTimeout(t.Context(), d)
+	t.Cleanup(cancel)
+	return ctx
+}
+
+func TestHostsStopAndReturn(t *testing.T) {
+	for name, addr := range map[string]netip.Addr{"IPv4": {}, "IPv6": netip.IPv6Loopback()} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			cfg := web()
+			cfg.Addr = addr
+			c := nodetest.New(t, 2, cfg)
+			require.Equal(t, addr.Is6(), c.Config(0).Addr.Is6())
+			serve(t, c.Node(0), "web")
+			serve(t, c.Node(1), "web")
+			require.NoError(t, c.Node(0).WaitReady(within(t, limit)))
+			require.Equal(t, "host0", get(c, "host0"))
+			c.Node(0).Drain(node.StopServing)
+			awaitServer(t, c, "host0", "host1")
+			require.Positive(t, c.Node(0).Status().Services["web"].RedirectedOut)
+
+			require.NoError(t, c.Node(1).Shutdown(within(t, limit)))
+			require.Equal(t, "host0", get(c, "host0"))
+			require.Contains(t, get(c, "host1"), "refused")
+			c.Restart(1)
+			serve(t, c.Node(1), "web")
+			awaitServer(t, c, "host0", "host1")
+
+			c.Kill(1)
+			_, err := c.Dial(within(t, 200*time.Millisecond), "tcp", "host1:80")
+			require.ErrorIs(t, err, context.DeadlineExceeded, "a dead host does not even refuse")
+			awaitServer(t, c, "host0", "host0")
+			c.Restart(1)
+			serve(t, c.Node(1), "web")
+			awaitServer(t, c, "host0", "host1")
+		})
+	}
+}
+
+func TestShutdownWaitsForARedirectedRequest(t *testing.T) {
+	t.Parallel()
+	c := nodetest.New(t, 2, web())
+	ln, err := c.Node(1).Listen("web")
+	require.NoError(t, err)
+	require.NoError(t, c.Node(0).WaitReady(within(t, limit)))
+	require.Eventually(t, func() bool { return !c.Node(0).Status().Services["web"].Healthy }, limit, poll, "host0 has no server")
+	client, err := c.Dial(within(t, limit), "tcp", "host0:80")
+	require.NoError(t, err)
+	server, err := ln.Accept()
+	require.NoError(t, err)
+	require.Equal(t, client.LocalAddr().String(), server.RemoteAddr().String())
+
+	ended := make(chan error, 1)
+	go func() { ended <- c.Node(1).Shutdown(within(t, limit)) }()
+	_, err = ln.Accept()
+	require.ErrorIs(t, err, net.ErrClosed)
+	require.Never(t, func() bool { return len(ended) > 0 }, 500*time.Millisecond, poll)
+	fmt.Fprint(server, "late")
+	require.NoError(t, server.Close())
+	response, err := io.ReadAll(client)
+	require.NoError(t, err)
+	require.Equal(t, "late", string(response))
+	require.NoError(t, client.Close())
+	require.NoError(t, <-ended)
+}
+
+func TestServicesThatAreAddedLater(t *testing.T) {
+	t.Parallel()
+	c := nodetest.New(t, 2, node.Config{})
+	require.NoError(t, c.Node(0).WaitReady(within(t, limit)), "without services, a peer need only be alive")
+	_, err := c.Node(1).Listen("web")
+	require.ErrorContains(t, err, "not among the services")
+	for i := range 2 {
+		cfg := c.Config(i)
+		cfg.Services = []node.Service{
+			{Name: "web", Port: 80, PortEnd: 81, MorePorts: []node.PortRange{{First: 443}}},
+			{Name: "dns", Port: 53, Proto: dpr.UDP},
+		}
+		require.NoError(t, c.Node(i).Reconfigure(cfg))
+	}
+	server := serve(t, c.Node(1), "web")
+	for _, port := range []string{"80", "81", "443"} {
+		awaitServer(t, c, "host0:"+port, "host1")
+	}
+	require.Contains(t, get(c, "host0:82"), "refused")
+	require.NoError(t, server.Close())
+	require.Contains(t, get(c, "host1:443"), "refused")
+
+	socket, err := c.Node(1).ListenPacket("dns")
+	require.NoError(t, err)
+	ended := make(chan error, 1)
+	go func() {
+		for b := make([]byte, 16); ; {
+			n, from, err := socket.ReadFrom(b)
+			if err != nil {
+				ended <- err
+				return
+			}
+			socket.WriteTo(b[:n], from)
+		}
+	}()
+	require.Eventually(t, func() bool {
+		client, err := c.Dial(t.Context(), "udp", "host0:53")
+		if err != nil {
+			return false
+		}
+		defer client.Close()
+		client.SetDeadline(time.Now().Add(200 * time.Millisecond))
+		fmt.Fprint(client, "x")
+		_, err = client.Read(make([]byte, 1))
+		return err == nil
+	}, limit, poll)
+	require.Positive(t, c.Node(1).Status().Services["dns"].RedirectedIn)
+	require.NoError(t, socket.Close())
+	require.ErrorIs(t, <-ended, net.ErrClosed)
+}
+
+func TestWaitReadySaysWhyNoPeerIsUsable(t *testing.T) {
+	t.Parallel()
+	c := nodetest.New(t, 2, web())
+	says := func(want string) {
+		t.Helper()
+		var err error
+		isSaid := func() bool {
+			err = c.Node(0).WaitReady(within(t, poll))
+			return err != nil && regexp.MustCompile(want).MatchString(err.Error())
+		}
+		require.Eventually(t, isSaid, limit, poll, want)
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+	}
+	says(`host "host1" gets no connections of "web": .*(check|server)`)
+	serve(t, c.Node(1), "web")
+	require.NoError(t, c.Node(0).WaitReady(within(t, limit)))
+
+	cfg := c.Config(1)
+	cfg.Services = nil
+	require.NoError(t, c.Node(1).Reconfigure(cfg))
+	says("none of this host's services")
+
+	const other = "the key of another cluster"
+	for _, keys := range [][]string{{cfg.Keys[0], other}, {other, cfg.Keys[0]}, {other}} {
+		cfg.Keys = keys
+		require.NoError(t, c.Node(1).Reconfigure(cfg))
+	}
+	c.Restart(0)
+	says("another key")
+
+	c.Kill(1)
+	c.Restart(0)
+	says("no peer was heard")
+}
+
+// A fatalRecorder is a test whose failure is expected.
+type fatalRecorder struct {
+	*testing.T
+	failure string
+}
+
+func (r *fatalRecorder) Fatalf(format string, args ...any) {
+	r.failure = fmt.Sprintf(format, args...)
+	runtime.Goexit()
+}
+
+func TestMistakesFailTheTest(t *testing.T) {
+	t.Parallel()
+	for want, misuse := range map[string]func(testing.TB){
+		"give 1 to 250": func(t testing.TB) { nodetest.New(t, 0, web()) },
+		"Name is empty": func(t testing.TB) { nodetest.New(t, 2, node.Config{Services: []node.Service{{Port: 80}}}) },
+		"Port is 0":     func(t testing.TB) { nodetest.New(t, 2, node.Config{Services: []node.Service{{Name: "web"}}}) },
+		"no host 1":     func(t testing.TB) { nodetest.New(t, 1, web()).Kill(1) },
+	} {
+		recorder, ended := &fatalRecorder{T: t}, make(chan struct{})
+		go func() {
+			defer close(ended)
+			misuse(recorder)
+		}()
+		<-ended
+		require.Contains(t, recorder.failure, want)
+	}
+}

@@ -1,0 +1,130 @@
+package inmem
+
+import (
+	"net"
+	"net/netip"
+	"slices"
+	"sync/atomic"
+
+	"gvisor.dev/gvisor/pkg/tcpip/adapters/gonet"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/dprtest/netstack"
+	"github.com/carom-dpr/carom/internal/linux/network"
+)
+
+// capture selects the packets of the router's services.
+func (h *Host) capture(pkt []byte, leaving bool) bool {
+	return slices.ContainsFunc(*h.captured.Load(), func(s dpr.Service) bool {
+		return netstack.Ports(s.Proto, s.Port, max(s.Port, s.PortEnd))(pkt, leaving)
+	})
+}
+
+// A machine is a host as its node sees it.
+type machine struct{ host *Host }
+
+func (m machine) OpenParts(cfg node.Config) (parts node.Parts, err error) {
+	h, tunnelAddr := m.host, netip.AddrPortFrom(m.host.addr, cfg.TunnelPort)
+	tunnelConn, err := h.ListenPacket(tunnelAddr)
+	if err != nil {
+		return parts, err
+	}
+	parts = node.Parts{Device: h.ReopenTUN(), Replies: h.Sender(), Dial: h.DialTCP}
+	parts.Datapath = &datapath.EngineOnly{Capture: func(list []dpr.Service) { h.captured.Store(&list) }}
+	parts.Network = stack{host: h}
+	if parts.Tunnel, err = gue.Open(gue.Config{Addr: tunnelAddr, Conn: tunnelConn, Keys: cfg.Keys}); err != nil {
+		return parts, err
+	}
+	if parts.Listener, err = h.Listen(cfg.TunnelPort); err != nil {
+		return parts, err
+	}
+	if cfg.Transport == nil {
+		parts.Reports, err = h.ListenPacket(netip.AddrPortFrom(h.addr, cfg.ReportPort))
+	}
+	return parts, err
+}
+
+func (m machine) Listen(port uint16) (net.Listener, error) {
+	ln, err := m.host.Listen(port)
+	if err != nil {
+		return nil, err
+	}
+	return &listener{Listener: ln}, nil
+}
+
+func (m machine) ListenPacket(port uint16) (net.PacketConn, error) {
+	c, err := m.host.ListenPacket(netip.AddrPortFrom(m.host.addr, port))
+	if err != nil {
+		return nil, err
+	}
+	return &packetConn{PacketConn: c}, nil
+}
+
+// A stack lets the default health check see a host's servers.
+type stack struct {
+	network.NopStack
+	host *Host
+}
+
+func (s stack) HasListener(proto dpr.Proto, addr netip.Addr, port uint16) (bool, error) {
+	return s.host.Listens(proto, netip.AddrPortFrom(addr, port)), nil
+}
+
+// A closeMark remembers that a socket was closed. Servers and the node need to know, and gVisor's errors do not tell.
+type closeMark struct{ isClosed atomic.Bool }
+
+func (m *closeMark) IsClosed() bool { return m.isClosed.Load() }
+
+// explain replaces the error of a closed socket with the one that package net would return.
+func (m *closeMark) explain(err error) error {
+	if err != nil && m.IsClosed() {
+		return net.ErrClosed
+	}
+	return err
+}
+
+type listener struct {
+	net.Listener
+	closeMark
+}
+
+func (l *listener) Accept() (net.Conn, error) {
+	c, err := l.Listener.Accept()
+	if err != nil {
+		return nil, l.explain(err)
+	}
+	return &conn{TCPConn: c.(*gonet.TCPConn)}, nil
+}
+
+func (l *listener) Close() error {
+	l.isClosed.Store(true)
+	return l.Listener.Close()
+}
+
+type conn struct {
+	*gonet.TCPConn
+	closeMark
+}
+
+func (c *conn) Close() error {
+	c.isClosed.Store(true)
+	return c.TCPConn.Close()
+}
+
+type packetConn struct {
+	net.PacketConn
+	closeMark
+}
+
+func (c *packetConn) ReadFrom(b []byte) (int, net.Addr, error) {
+	n, from, err := c.PacketConn.ReadFrom(b)
+	return n, from, c.explain(err)
+}
+
+func (c *packetConn) Close() error {
+	c.isClosed.Store(true)
+	return c.PacketConn.Close()
+}
