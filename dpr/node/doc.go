@@ -1,30 +1,29 @@
-// Package node runs one host of a cluster. It connects the packet router of package dpr to the host's
-// network, to its peers and to their load reports.
+// Package node makes a program one host of a cluster. Clients dial any host, and that host either serves a connection
+// or redirects its packets to a peer with less load. A key and a service are enough:
 //
-// # Which function to call
+//	n, err := node.Start(node.Config{Keys: []string{secret}, Services: []node.Service{{Name: "web", Port: 80}}})
+//	ln, err := n.Listen("web") // instead of net.Listen("tcp", ":80")
+//	go server.Serve(ln)
+//	...
+//	err = n.Shutdown(ctx)
 //
-//   - [Listen], if your program is the server and has one TCP port. It replaces net.Listen. Start here.
-//   - [Join], if your program is the server and has several listeners, UDP, or an inherited socket.
-//   - [Open], if the servers are other programs on this Linux host. The carom command does this.
-//   - [New], if you supply the devices and sockets yourself: in tests, or on other systems than Linux.
-//
-// Listen and Join return listeners that work in any case. Their [Member] starts and stops a [Node] in the
-// background, and the program serves without one where none can run. Open and New return the Node itself, or
-// an error; you then call [Node.Run].
+// The [Node] runs the host's router in the background. Where none can run, as on a laptop, the listeners still work, and
+// the host serves alone. Servers that open their own sockets, in this program or in others, need no call of Listen.
+// Package nodetest runs a whole cluster in memory, for tests.
 //
 // # Terms
 //
 // A frontend is an address at which clients dial a service. The host that has it is a connection's entry host.
-// It chooses the serving host, and if that is a peer, it redirects the connection there. A router is a running
-// Node.
+// It chooses the serving host, and if that is a peer, it redirects the connection there. The router is the part of
+// a node that does this.
 //
-// A host whose reports have stopped is [reports.Down], although perhaps only its router is gone. If it does not
+// A host whose reports have stopped is down, although perhaps only its router is gone. If it does not
 // respond to pings either, it is unreachable, and a peer, its standby, takes over its frontends. After 54 report
 // periods without a sign of life it is dead, and its connections are reset.
 //
 // # Starting and stopping
 //
-// After each start, a node listens to its peers for two report periods. During that time it serves all its own
+// After each start, a router listens to its peers for two report periods. During that time it serves all its own
 // clients, and its peers redirect nothing to it. When it stops, it undoes all changes to the host, except for
 // what open connections still need; see Config.Pin.
 //
@@ -34,6 +33,7 @@ package node
 
 // Where to start reading:
 //
+//   - A Node (handle.go) owns the listeners, and supervise.go starts one router after the other for it.
 //   - One loop (loop.go) feeds reports and events to the state machine of package cluster, which decides about
 //     peers and takeovers. wiring.go makes engine, datapath and tunnel match its output, and requests.go
 //     does the I/O that it requests.

@@ -57,6 +57,7 @@ const drainPollInterval = 100 * time.Millisecond
 //
 // If clients still dial this host, that can take for ever: remove its address from the DNS first.
 func (n *Node) WaitDrained(ctx context.Context) error {
+	ctx = orBackground(ctx)
 	r, why := n.running()
 	if r == nil {
 		return why

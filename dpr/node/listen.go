@@ -109,7 +109,7 @@ func (n *Node) ListenPacket(service string) (net.PacketConn, error) {
 // of TCPListener.File blocking, for all processes that have the socket.
 func (n *Node) Adopt(service string, ln net.Listener) (net.Listener, error) {
 	tcp, _ := ln.(*net.TCPListener)
-	if tcp == nil {
+	if _, err := tcp.SyscallConn(); err != nil {
 		return nil, fmt.Errorf("node: service %q: the listener is nil or wrapped (%T): adopt the *net.TCPListener, and wrap the result", service, ln)
 	}
 	l := &listener{Listener: tcp, node: n}

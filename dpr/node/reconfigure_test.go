@@ -47,6 +47,26 @@ func (a always) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice(a) }
 // testNodePeriod is short enough for a host to be declared dead after 12 seconds.
 const testNodePeriod = 200 * time.Millisecond
 
+// A memoryHost is a stack and its node.
+type memoryHost struct {
+	stack *netstack.Host
+	node  *node.Router
+}
+
+func (h *memoryHost) dial(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
+	return h.stack.Dial(ctx, netip.AddrPort{}, to)
+}
+
+// knows reports whether the other host is known to be up.
+func (h *memoryHost) knows(other string) bool {
+	for _, m := range h.node.Status().Members {
+		if m.ID == other && m.State == loadinfo.Up {
+			return h.node.Node().State() == loadinfo.Up
+		}
+	}
+	return false
+}
+
 // A testNode is an in-memory node with two addresses. Its host captures the services last passed to
 // Apply.
 type testNode struct {

@@ -1,8 +1,9 @@
 // Command webserver is a web server that balances its load with its peers on other hosts.
 // Clients may dial any of them. The one that is dialled redirects the connection to a peer that
-// has clearly fewer. Run this on each host, as root, with the same key (openssl rand -hex 32):
+// has clearly fewer. Run this on each host of one IPv4 network, as root, with the same key
+// (openssl rand -hex 32):
 //
-//	CAROM_KEY=... webserver -addr 10.0.0.1 -peer 10.0.0.2 -peer 10.0.0.3
+//	CAROM_KEY=... webserver
 //
 // When you stop it, it drains: new connections go to the peers, and it waits until its own
 // have ended, but at most half a minute.
@@ -10,11 +11,9 @@ package main
 
 import (
 	"context"
-	"flag"
 	"fmt"
 	"log"
 	"net/http"
-	"net/netip"
 	"os"
 	"os/signal"
 	"syscall"
@@ -24,39 +23,26 @@ import (
 )
 
 func main() {
-	cfg := node.Config{
-		Services: []node.Service{{Name: "web", Port: 80}},
-		Keys:     []string{os.Getenv("CAROM_KEY")},
-	}
-	flag.TextVar(&cfg.Addr, "addr", netip.Addr{}, "this host's address, for clients and peers")
-	flag.Func("peer", "a peer's address, once for each", func(s string) error {
-		cfg.Peers = append(cfg.Peers, s)
-		return nil
-	})
-	flag.Parse()
-
-	n, err := node.Start(cfg)
+	n, err := node.Start(node.Config{Keys: []string{os.Getenv("CAROM_KEY")}, Services: []node.Service{{Name: "web", Port: 80}}})
 	if err != nil {
 		log.Fatal(err)
 	}
 	ln, err := n.Listen("web") // instead of net.Listen("tcp", ":80")
 	if err != nil {
+		n.Close()
 		log.Fatal(err)
 	}
-	defer n.Close()
-	server := &http.Server{Handler: http.HandlerFunc(hello)}
+	name, _ := os.Hostname()
+	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		fmt.Fprintf(w, "%s asked %s, %s answers\n", r.RemoteAddr, r.Host, name)
+	})}
 	go server.Serve(ln)
 
-	signals, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	<-signals.Done()
-	stop() // a second signal ends the program at once
+	stop := make(chan os.Signal, 1)
+	signal.Notify(stop, os.Interrupt, syscall.SIGTERM)
+	<-stop
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	server.SetKeepAlivesEnabled(false)
 	n.Shutdown(ctx) // new connections go to the peers; open ones may finish
-}
-
-func hello(w http.ResponseWriter, r *http.Request) {
-	name, _ := os.Hostname()
-	fmt.Fprintf(w, "%s asked %s, %s answers\n", r.RemoteAddr, r.Host, name)
 }

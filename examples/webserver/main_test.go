@@ -51,7 +51,7 @@ func TestTwoServersShareRequests(t *testing.T) {
 		return h
 	}
 	client, a, b := add("client", "10.0.0.101/24"), add("a", "10.0.0.1/24"), add("b", "10.0.0.2/24")
-	first, second := start(t, a, b), start(t, b, a)
+	first, second := start(t, a, client), start(t, b, client)
 	for _, h := range []*lab.Host{a, b} {
 		require.Eventually(t, func() bool { return listens(t, client, h) }, waitLimit, poll, "the program serves")
 	}
@@ -78,9 +78,10 @@ func TestTwoServersShareRequests(t *testing.T) {
 }
 
 // start runs the program on a host until the test ends.
-func start(t *testing.T, h, peer *lab.Host) *lab.Process {
+func start(t *testing.T, h, gateway *lab.Host) *lab.Process {
 	t.Helper()
-	cmd := exec.Command("/proc/self/exe", "-addr", h.Addr4().String(), "-peer", peer.Addr4().String())
+	require.NoError(t, h.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), gateway.Addr4()))
+	cmd := exec.Command("/proc/self/exe")
 	cmd.Env = append(os.Environ(), childVariable+"="+h.Name(), "CAROM_KEY=00112233445566778899aabbccddeeff")
 	cmd.Stderr = os.Stderr
 	cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWUTS, Unshareflags: syscall.CLONE_NEWNS}

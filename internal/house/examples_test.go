@@ -12,8 +12,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// privileged lists the packages that can do nothing without privileges, so that go test cannot run their examples.
-var privileged = []string{"dpr/raw", "dpr/tun"}
+// notRunnable lists the packages that can do nothing without privileges or a test, so that go test cannot run their examples.
+var notRunnable = []string{"dpr/node/nodetest", "dpr/raw", "dpr/tun"}
 
 // Each public package shows how it is used, in an example whose output go test checks.
 func TestPublicPackagesHaveExamples(t *testing.T) {
@@ -34,7 +34,7 @@ func TestPublicPackagesHaveExamples(t *testing.T) {
 		switch {
 		case len(examples) == 0:
 			broken = append(broken, dir+" has no Example function")
-		case !runs && !slices.Contains(privileged, dir):
+		case !runs && !slices.Contains(notRunnable, dir):
 			broken = append(broken, dir+" has no Example function with an Output comment")
 		}
 	}

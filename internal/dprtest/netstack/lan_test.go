@@ -112,8 +112,14 @@ func startPassThrough(t testing.TB, h *Host) {
 			if err != nil {
 				return
 			}
-			if _, err := h.TUN().Write(pkts[:n]); err != nil {
-				return
+			for i := range n {
+				to := h.Sender()
+				if h.own[destination(pkts[i].Bytes())] {
+					to = h.TUN()
+				}
+				if _, err := to.Write(pkts[i : i+1]); err != nil {
+					return
+				}
 			}
 		}
 	}()
