@@ -20,10 +20,8 @@ func Example() {
 		}
 		go http.Serve(ln, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.Header().Set("Server", fmt.Sprint(i)) }))
 	}
+	c.WaitReady()
 	c.Node(0).Drain(node.StopServing)
-	if err := c.Node(0).WaitReady(t.Context()); err != nil {
-		t.Fatal(err)
-	}
 	client := &http.Client{Transport: &http.Transport{DialContext: c.Dial}}
 	response, err := client.Get("http://host0/")
 	if err != nil {

@@ -3,6 +3,7 @@
 //
 //	c := nodetest.New(t, 3, node.Config{Services: []node.Service{{Name: "web", Port: 80}}})
 //	ln, err := c.Node(0).Listen("web") // and likewise on the other hosts
+//	c.WaitReady()
 //	conn, err := c.Dial(ctx, "tcp", "host0:80")
 //
 // Each host has a TCP/IP stack of its own, which is gVisor's. Its node is the real one: it reports its load, checks
@@ -47,12 +48,12 @@ type host struct {
 
 const (
 	maxHosts = 250
-	// joinLimit ends the wait for hosts that will never know each other.
-	joinLimit = time.Minute
+	// readyLimit ends the wait for hosts that will never be ready.
+	readyLimit = time.Minute
 )
 
-// New starts a cluster of 1 to 250 hosts, and returns when they all know each other. No server runs yet: call Listen on
-// each node, and then WaitReady. New fails the test if cfg has a mistake. The cluster ends with the test.
+// New starts a cluster of 1 to 250 hosts, on which no server runs yet: call Listen on each node, and then
+// [Cluster.WaitReady]. New fails the test if cfg has a mistake, or allows no router. The cluster ends with the test.
 //
 // Each host gets cfg with its own ID, Addr and Peers, and without Transport, TUN, TemplateFile and the services' Addrs.
 // If cfg.Addr is an IPv6 address, the cluster uses IPv6. By default there is a key, Period is 100 ms, MaxFlows is
@@ -85,7 +86,6 @@ func New(t testing.TB, hosts int, cfg node.Config) *Cluster {
 		h.cfg.Peers = cfg.Peers
 		c.Restart(i)
 	}
-	c.awaitJoined()
 	return c
 }
 
@@ -118,18 +118,19 @@ func (c *Cluster) addHost(name string, addr netip.Prefix, card *card) *inmem.Hos
 	return h
 }
 
-// awaitJoined waits until each host sees that all are up.
-func (c *Cluster) awaitJoined() {
+// WaitReady waits until every host can redirect every service's connections to every other, and fails the test with the
+// reason if that takes a minute. If some host is meant to get none, such as a backup, call [node.Node.WaitReady] instead.
+func (c *Cluster) WaitReady() {
 	c.t.Helper()
-	isNotUp := func(h node.HostStatus) bool { return h.State != "up" }
-	for i, deadline := 0, time.Now().Add(joinLimit); i < len(c.hosts); {
+	ctx, cancel := context.WithTimeout(context.Background(), readyLimit)
+	defer cancel()
+	isUnready := func(h node.HostStatus) bool { return h.State != "up" || len(h.Excluded) > 0 }
+	for i := 0; i < len(c.hosts); {
 		switch s := c.Node(i).Status(); {
-		case s.Alone != nil:
-			c.t.Fatalf("nodetest: %s has no router: %v", s.ID, s.Alone)
-		case len(s.Hosts) == len(c.hosts) && !slices.ContainsFunc(s.Hosts, isNotUp):
+		case len(s.Hosts) == len(c.hosts) && !slices.ContainsFunc(s.Hosts, isUnready) && (len(c.hosts) == 1 || c.Node(i).WaitReady(ctx) == nil):
 			i++
-		case time.Now().After(deadline):
-			c.t.Fatalf("nodetest: after %v, %s knows only these hosts: %v", joinLimit, s.ID, s.Hosts)
+		case ctx.Err() != nil:
+			c.t.Fatalf("nodetest: after %v, %s sees these hosts: %+v", readyLimit, s.ID, s.Hosts)
 		default:
 			time.Sleep(10 * time.Millisecond)
 		}
@@ -192,6 +193,9 @@ func (c *Cluster) Restart(host int) {
 		c.t.Fatalf("nodetest: %v", err)
 	}
 	h.node.Store(n)
+	if why := n.Status().Alone; why != nil {
+		c.t.Fatalf("nodetest: %s has no router: %v", h.cfg.ID, why)
+	}
 }
 
 // A card is a host's network card.

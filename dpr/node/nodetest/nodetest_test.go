@@ -68,7 +68,7 @@ func TestHostsStopAndReturn(t *testing.T) {
 			require.Equal(t, addr.Is6(), c.Config(0).Addr.Is6())
 			serve(t, c.Node(0), "web")
 			serve(t, c.Node(1), "web")
-			require.NoError(t, c.Node(0).WaitReady(within(t, limit)))
+			c.WaitReady()
 			require.Equal(t, "host0", get(c, "host0"))
 			c.Node(0).Drain(node.StopServing)
 			awaitServer(t, c, "host0", "host1")
