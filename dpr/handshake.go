@@ -24,7 +24,8 @@ import (
 // its peer must get no new connections, the SYN waits until the peer has confirmed the end.
 //
 // A handshake is the state machine that does this. The function onFirstSYN begins one, and each column of this table is
-// an event with a function: onRepeatedSYN, onSYNACK, onReset, onACK and onTimer.
+// an event with a function: onRepeatedSYN, onSYNACK, onReset, onACK and onTimer. ACKs are events only for flows that
+// are relayed; the handshake of any other flow stays in the stage sent until another SYN takes its slot.
 //
 //	stage         repeated SYN  SYN-ACK      reset        ACK       timer
 //	sent          relayed (1)   replied (2)  refused (3)  free      -
@@ -32,9 +33,9 @@ import (
 //	relayedAgain  -             replied      refused (3)  free (4)  after 100 ms: next host, or sent if there is none
 //	local         -             replied      refused (3)  free (4)  -
 //	replied       -             -            refused (3)  free (5)  -
-//	refused       -             -            -            free (4)  at once: next host
+//	refused       -             -            refused (3)  free (4)  at once: next host
 //	parked        -             -            -            -         after 750 ms, or onPeerResponse: free
-//	free          sent          -            -            -         -
+//	free          as in sent    -            -            -         -
 //
 // The first host and each next one get the SYN from dispatchSYN, which leads to the stage sent. If the host is suspect,
 // it leads to relayed for a peer, and to local for this host. The event onReusedPorts leads to parked, and when that
