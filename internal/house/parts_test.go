@@ -53,7 +53,9 @@ func findLeaks(files []*ast.File, parts patterns) (list []string) {
 		ast.Inspect(f, func(n ast.Node) bool {
 			switch n := n.(type) {
 			case *ast.FuncDecl:
-				methods[n.Name.Name] = methods[n.Name.Name] || n.Recv != nil
+				if of, _ := receiver(n); of != "" {
+					methods[of+n.Name.Name] = true
+				}
 			case *ast.Field:
 				pkg, _, isImported := strings.Cut(strings.TrimPrefix(types.ExprString(n.Type), "*"), ".")
 				for _, name := range n.Names {
@@ -70,11 +72,12 @@ func findLeaks(files []*ast.File, parts patterns) (list []string) {
 				continue
 			}
 			self := fn.Recv.List[0].Names[0].Name
+			of, _ := receiver(fn)
 			leaks := func(arg ast.Expr) bool {
 				_, isClosure := arg.(*ast.FuncLit)
 				text := types.ExprString(arg)
 				member, isMember := strings.CutPrefix(text, self+".")
-				return isClosure || text == self || strings.HasPrefix(text, "&"+self+".") || isMember && methods[member]
+				return isClosure || text == self || strings.HasPrefix(text, "&"+self+".") || isMember && (methods[of+member] || methods["router."+member]) // the loop embeds the router
 			}
 			ast.Inspect(fn, func(n ast.Node) bool {
 				callee, args := splitCall(n)
