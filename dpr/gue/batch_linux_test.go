@@ -92,7 +92,7 @@ func TestHostThatOnlyReceivesOffersGRO(t *testing.T) {
 		require.Len(t, msgs, 2, "one keepalive is enough")
 		a.unread = msgs[:1]
 		require.Zero(t, a.unpack(dpr.NewPackets(1, dpr.MaxPacket)))
-		require.Zero(t, a.Stats().Dropped)
+		require.Zero(t, drops(a))
 		write(t, a, gsoPacket(5000, 1000))
 		require.Len(t, receive(t, b, 5*(headerLen+1040)), 1)
 	}
@@ -134,7 +134,7 @@ func TestBatchesKeepTheirOrder(t *testing.T) {
 	n, err := a.Write(slices.Insert(slices.Clone(sent), 5, tooLong))
 	require.NoError(t, err)
 	require.Equal(t, len(sent), n)
-	require.EqualValues(t, 1, a.Stats().Dropped[Refused])
+	require.EqualValues(t, 1, drops(a)[refusedBySystem])
 	reads := 0
 	for pkts, rest := dpr.NewPackets(10, 200), sent; len(rest) > 0; rest, reads = rest[n:], reads+1 {
 		n, err = b.Read(pkts)
@@ -169,7 +169,7 @@ func TestCongestionIsPassedOn(t *testing.T) {
 		}
 		require.Equal(t, dprtest.UDP(ends[0], ends[1], dprtest.Options{TOS: 0x23}), read(t, b))
 	}
-	require.EqualValues(t, 2, b.Stats().Dropped[Congested])
+	require.EqualValues(t, 2, drops(b)[congested])
 }
 
 func TestBatchesDoNotAllocate(t *testing.T) {

@@ -7,18 +7,20 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 )
 
+// Only package node needs the names in this file, which may change in any release.
+
 // A Control is a control message: a short datagram for a peer's router itself.
 type Control struct {
 	// Peer gets the message.
 	Peer dpr.PeerID
-	// Data is at most MaxControl bytes long.
+	// Data is at most 240 bytes long.
 	Data []byte
 	// Deferrable lets the message wait until the peer calls PollControl; see [Config.DeferControl].
 	Deferrable bool
 }
 
-// MaxControl is the length of the longest control message, in bytes.
-const MaxControl = 240
+// maxControl is the length of the longest control message, in bytes.
+const maxControl = 240
 
 // A sideSocket shares the tunnel's port. It gets the deferrable messages, and no goroutine blocks on it. It also sends
 // all control messages, so that they never wait behind packets.
@@ -51,9 +53,9 @@ func (u *Uplink) WriteControl(list []Control) {
 		to := peers.byID[c.Peer]
 		switch {
 		case to == nil:
-			u.count.dropped[NoPeer].Add(1)
-		case len(c.Data) > MaxControl:
-			u.count.dropped[Malformed].Add(1)
+			u.count.dropped[noPeer].Add(1)
+		case len(c.Data) > maxControl:
+			u.count.dropped[malformed].Add(1)
 		default:
 			start := len(o.buf)
 			o.buf = append(append(o.buf, make([]byte, headerLen)...), c.Data...)
@@ -61,7 +63,7 @@ func (u *Uplink) WriteControl(list []Control) {
 			o.msgs = append(o.msgs, message{b: o.buf[start:], addr: to.addr})
 		}
 	}
-	u.count.dropped[Refused].Add(uint64(len(o.msgs) - u.sendControls(o.msgs)))
+	u.count.dropped[refusedBySystem].Add(uint64(len(o.msgs) - u.sendControls(o.msgs)))
 }
 
 func (u *Uplink) sendControls(msgs []message) (sent int) {
@@ -83,18 +85,18 @@ func (u *Uplink) PollControl() (complete bool) { return u.side == nil || u.side.
 
 // receiveDeferred passes on a datagram of the side socket, which gets only control messages.
 func (u *Uplink) receiveDeferred(b []byte, addr netip.Addr) {
-	if why := u.receiveControl(b, u.peers.Load().byAddr[addr.Unmap()]); why != OK {
+	if why := u.receiveControl(b, u.peers.Load().byAddr[addr.Unmap()]); why != notDropped {
 		u.count.dropped[why].Add(1)
 	}
 }
 
 // receiveControl passes a datagram's control message to the handler.
-func (u *Uplink) receiveControl(b []byte, from *peer) Reason {
+func (u *Uplink) receiveControl(b []byte, from *peer) reason {
 	if from == nil {
-		return UnknownPeer
+		return unknownPeer
 	}
 	data, why := u.ring.Load().decapControl(b, from.addr.Addr(), u.addr)
-	if handle := u.handler.Load(); why == OK && handle != nil {
+	if handle := u.handler.Load(); why == notDropped && handle != nil {
 		(*handle)(from.id, data)
 	}
 	return why

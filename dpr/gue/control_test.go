@@ -46,13 +46,13 @@ func TestBadControlMessagesAreCounted(t *testing.T) {
 	a, b := pair(t, "127.0.0.1", Config{DeferControl: true})
 	got := collect(t, b)
 	require.NoError(t, a.SetKeys(keyTwo))
-	a.WriteControl([]Control{{Peer: peerB}, {Peer: peerB, Deferrable: true}, {Peer: 77}, {Peer: peerB, Data: make([]byte, MaxControl+1)}})
+	a.WriteControl([]Control{{Peer: peerB}, {Peer: peerB, Deferrable: true}, {Peer: 77}, {Peer: peerB, Data: make([]byte, maxControl+1)}})
 	require.NoError(t, a.SetKeys(keyOne))
 	readBehind(t, a, b)
 	b.PollControl()
 	require.Empty(t, *got)
-	require.Equal(t, [NumReasons]uint64{BadCookie: 2}, b.Stats().Dropped)
-	require.Equal(t, [NumReasons]uint64{NoPeer: 1, Malformed: 1}, a.Stats().Dropped)
+	require.Equal(t, [numReasons]uint64{badCookie: 2}, drops(b))
+	require.Equal(t, [numReasons]uint64{noPeer: 1, malformed: 1}, drops(a))
 }
 
 func TestPollControlSaysWhenMessagesWereLost(t *testing.T) {

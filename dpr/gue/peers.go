@@ -1,12 +1,14 @@
 package gue
 
 import (
+	"cmp"
 	"fmt"
 	"net/netip"
 	"sync/atomic"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // peers is an immutable set of peers.
@@ -43,16 +45,16 @@ func (p *peer) noteGRO(offered bool, now time.Duration) {
 // noteSent postpones the next keepalive.
 func (p *peer) noteSent(now time.Duration) { p.keepaliveAt.Store(int64(now + groTTL/2)) }
 
-// SetPeers replaces all peers at once. On an error they stay as they were.
+// SetPeers replaces all peers at once; a [dpr.Router] calls it. On an error they stay as they were.
 //
 // It uses each peer's ID, MTU, Mode and Node. The Node must be in the family of Config.Addr, and its port 0 means
-// [Port]. No two peers may share an address, since it identifies the sender of a packet.
+// that of Config.Addr. No two peers may share an address, since it identifies the sender of a packet.
 func (u *Uplink) SetPeers(list []dpr.Peer) error {
 	next := &peers{make(map[dpr.PeerID]*peer, len(list)), make(map[netip.Addr]*peer, len(list))}
 	for _, p := range list {
-		to := &peer{id: p.ID, addr: withPort(p.Node), mtu: p.MTU}
+		to := &peer{id: p.ID, addr: withPort(p.Node, u.port), mtu: p.MTU}
 		if p.Mode == dpr.L2 {
-			to.mtu -= Overhead(u.addr.Is6())
+			to.mtu -= header.TunnelOverhead(u.addr.Is6())
 		}
 		addr := to.addr.Addr()
 		switch {
@@ -77,12 +79,8 @@ func (u *Uplink) SetPeers(list []dpr.Peer) error {
 }
 
 // withPort returns the address with a port, and an IPv4 address as such.
-func withPort(a netip.AddrPort) netip.AddrPort {
-	port := a.Port()
-	if port == 0 {
-		port = Port
-	}
-	return netip.AddrPortFrom(a.Addr().Unmap(), port)
+func withPort(a netip.AddrPort, defaultPort uint16) netip.AddrPort {
+	return netip.AddrPortFrom(a.Addr().Unmap(), cmp.Or(a.Port(), defaultPort))
 }
 
 // isHost reports whether an address can be a host's, and reachable from all others.

@@ -39,7 +39,7 @@ func (u *Uplink) unpack(pkts []dpr.Packet) (n int) {
 		case n == len(pkts):
 			return n
 		case len(pkts[n].Buf) < dpr.Headroom+len(inner):
-			why = BadInner
+			why = badInner
 		default:
 			p := &pkts[n]
 			*p = dpr.Packet{Buf: p.Buf, Off: dpr.Headroom, Len: len(inner), Peer: from.id, Mode: modeOf(datagram)}
@@ -48,10 +48,10 @@ func (u *Uplink) unpack(pkts []dpr.Packet) (n int) {
 			joinable = u.gro && !p.GSO.NeedsCsum
 			n++
 		}
-		if why == OK && !isControl(datagram) {
+		if why == notDropped && !isControl(datagram) {
 			from.noteGRO(datagram[optionsOffset]&optionGRO != 0, now)
 		}
-		if why != OK {
+		if why != notDropped {
 			u.count.dropped[why].Add(1)
 		} else if inner != nil {
 			u.count.received.Add(1)
@@ -89,10 +89,10 @@ func modeOf(datagram []byte) dpr.ForwardingMode {
 
 // decapDatagram returns the packet inside a datagram, which inherits a mark of congestion from the
 // outer header (RFC 6040, section 4.2).
-func (u *Uplink) decapDatagram(b []byte, from *peer, outerTOS uint8) (inner []byte, why Reason) {
+func (u *Uplink) decapDatagram(b []byte, from *peer, outerTOS uint8) (inner []byte, why reason) {
 	const ce = 3 // both bits of ECN
 	if from == nil {
-		return nil, UnknownPeer
+		return nil, unknownPeer
 	}
 	if isControl(b) {
 		return nil, u.receiveControl(b, from)
@@ -103,7 +103,7 @@ func (u *Uplink) decapDatagram(b []byte, from *peer, outerTOS uint8) (inner []by
 	}
 	switch tos := tosOf(inner); {
 	case tos&ce == 0:
-		return nil, Congested
+		return nil, congested
 	case header.Version(inner) == 6:
 		header.IPv6(inner).SetTOS(tos | ce)
 	default:
@@ -111,7 +111,7 @@ func (u *Uplink) decapDatagram(b []byte, from *peer, outerTOS uint8) (inner []by
 		ip.SetTOS(tos | ce)
 		ip.SetChecksum(checksum.Update16(ip.Checksum(), before, be.Uint16(inner)))
 	}
-	return inner, OK
+	return inner, notDropped
 }
 
 // offloadOf returns the offloads that are still pending for a packet. Over a virtual link, such as veth, what the BPF

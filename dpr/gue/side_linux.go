@@ -17,7 +17,7 @@ type rawSideSocket struct {
 
 	inMu  sync.Mutex
 	in    *mmsg.Batch
-	bufs  [receiveBatch][headerLen + MaxControl]byte
+	bufs  [receiveBatch][headerLen + maxControl]byte
 	drops uint32
 
 	outMu sync.Mutex

@@ -68,8 +68,10 @@ func TestUplink(t *testing.T) {
 			require.Equal(t, 2, n)
 			require.Equal(t, inner4, read(t, b))
 			require.Equal(t, inner6, read(t, b))
-			require.Equal(t, Stats{Sent: 2}, a.Stats())
-			require.Equal(t, Stats{Received: 2}, b.Stats())
+			require.Equal(t, Stats{Sent: 2}, passed(a))
+			require.Zero(t, drops(a))
+			require.Equal(t, Stats{Received: 2}, passed(b))
+			require.Zero(t, drops(b))
 		})
 	}
 }
@@ -99,16 +101,17 @@ func TestDropsByReason(t *testing.T) {
 	n, err := a.Write([]dpr.Packet{packet(inner4, 99), packet([]byte("no IP"), peerB), badFrame})
 	require.NoError(t, err)
 	require.Zero(t, n)
-	require.Equal(t, Stats{Dropped: [NumReasons]uint64{NoPeer: 1, Malformed: 2}}, a.Stats())
+	require.Equal(t, Stats{}, passed(a))
+	require.Equal(t, [numReasons]uint64{noPeer: 1, malformed: 2}, drops(a))
 
 	a.socket = newSocket(refusing{a.conn}, false)
 	n, err = a.Write([]dpr.Packet{packet(inner4, peerB)})
 	require.NoError(t, err, "the device is not gone")
 	require.Zero(t, n)
-	require.EqualValues(t, 1, a.Stats().Dropped[Refused])
+	require.EqualValues(t, 1, drops(a)[refusedBySystem])
 
 	_, why := b.decapDatagram(inner4, nil, 0)
-	require.Equal(t, UnknownPeer, why)
+	require.Equal(t, unknownPeer, why)
 }
 
 type refusing struct{ Conn }
@@ -151,7 +154,8 @@ func TestUseOfTheConn(t *testing.T) {
 	require.NoError(t, err)
 	require.Zero(t, n)
 	require.Equal(t, inner4, read(t, u), "the short datagram is skipped")
-	require.Equal(t, Stats{Sent: 1, Received: 1, Dropped: [NumReasons]uint64{NoPeer: 1, Short: 1}}, u.Stats())
+	require.Equal(t, Stats{Sent: 1, Received: 1}, passed(u))
+	require.Equal(t, [numReasons]uint64{noPeer: 1, tooShort: 1}, drops(u))
 	require.NoError(t, u.Close())
 	require.Equal(t, 1, conn.closes)
 }

@@ -2,7 +2,6 @@ package gue
 
 import (
 	"encoding/binary"
-	"fmt"
 	"net/netip"
 
 	"github.com/carom-dpr/carom/internal/clusterkey"
@@ -37,10 +36,6 @@ const (
 
 var be = binary.BigEndian
 
-// Overhead is what the tunnel adds to each packet, in bytes, for the outer IP, UDP and GUE
-// headers: 44 over IPv4 and 64 over IPv6.
-func Overhead(outerIs6 bool) int { return header.TunnelOverhead(outerIs6) }
-
 // A keyring is an immutable list of keys. It sends with the first, and accepts all.
 type keyring []clusterkey.Signer
 
@@ -55,37 +50,37 @@ func (r keyring) putHeader(b []byte, version uint8, src, dst netip.Addr) {
 }
 
 // decap returns the packet inside a datagram, as a slice of it, or nil for a keepalive.
-func (r keyring) decap(b []byte, src, dst netip.Addr) (inner []byte, why Reason) {
+func (r keyring) decap(b []byte, src, dst netip.Addr) (inner []byte, why reason) {
 	switch {
 	case len(b) < baseLen || len(b) < baseLen+int(b[0]&hlenMask)*4:
-		return nil, Short
+		return nil, tooShort
 	case b[0] != privateLen/4 || b[1] != header.ProtoIPIP && b[1] != header.ProtoIPv6 && !isKeepalive(b) || b[2]|b[3]|b[5]|b[optionsOffset]&^optionGRO != 0:
-		return nil, BadHeader
+		return nil, badHeader
 	}
-	if why := r.checkCookie(b, src, dst); why != OK {
+	if why := r.checkCookie(b, src, dst); why != notDropped {
 		return nil, why
 	}
 	if b[4] > maxHops {
-		return nil, TooManyHops
+		return nil, tooManyHops
 	}
 	if isKeepalive(b) {
-		return nil, OK
+		return nil, notDropped
 	}
 	inner, ok := segment.TrimPadding(b[headerLen:])
 	if !ok || (b[1] == header.ProtoIPv6) != (header.Version(inner) == 6) {
-		return nil, BadInner
+		return nil, badInner
 	}
-	return inner, OK
+	return inner, notDropped
 }
 
 // checkCookie tries each key, as the BPF datapath does. Except during a key change, the first one fits.
-func (r keyring) checkCookie(b []byte, src, dst netip.Addr) Reason {
+func (r keyring) checkCookie(b []byte, src, dst netip.Addr) reason {
 	for _, key := range r {
 		if be.Uint64(b[8:]) == key.Cookie(src, dst) {
-			return OK
+			return notDropped
 		}
 	}
-	return BadCookie
+	return badCookie
 }
 
 // putControlHeader writes the header for a control message to the start of b.
@@ -98,12 +93,12 @@ func (r keyring) putControlHeader(b []byte, isDeferrable bool, src, dst netip.Ad
 }
 
 // decapControl returns the control message inside a datagram, as a slice of it.
-func (r keyring) decapControl(b []byte, src, dst netip.Addr) (data []byte, why Reason) {
+func (r keyring) decapControl(b []byte, src, dst netip.Addr) (data []byte, why reason) {
 	switch {
 	case len(b) < headerLen:
-		return nil, Short
+		return nil, tooShort
 	case !isControl(b) || b[2]|b[3]|b[4]|b[5]|b[optionsOffset] != 0 || b[modeOffset] > deferrable:
-		return nil, BadHeader
+		return nil, badHeader
 	}
 	return b[headerLen:], r.checkCookie(b, src, dst)
 }
@@ -112,53 +107,43 @@ func isControl(b []byte) bool { return len(b) > 1 && b[0] == controlFirstByte &&
 
 func isKeepalive(b []byte) bool { return len(b) == headerLen && b[1] == header.ProtoNone }
 
-// A Reason says why a packet was dropped. The zero Reason is OK: it was not dropped.
-type Reason uint8
+// A reason says why a packet was dropped.
+type reason uint8
 
-// The reasons.
 const (
-	OK Reason = iota
+	notDropped reason = iota
 
 	// When receiving:
 
-	// UnknownPeer: the outer source is not a peer's address.
-	UnknownPeer
-	// Short: the datagram ends inside a header.
-	Short
-	// BadHeader: the GUE header is of an unknown variant, or has fields that this
+	// unknownPeer: the outer source is not a peer's address.
+	unknownPeer
+	// tooShort: the datagram ends inside a header.
+	tooShort
+	// badHeader: the GUE header is of an unknown variant, or has fields that this
 	// package does not know.
-	BadHeader
-	// TooManyHops: the hop count is above 2.
-	TooManyHops
-	// BadCookie: none of this host's keys gives the datagram's cookie.
-	BadCookie
-	// BadInner: the tunnel's content is not a complete IP packet.
-	BadInner
-	// Congested: a router marked the datagram, and the packet inside cannot carry the mark.
-	Congested
+	badHeader
+	// tooManyHops: the hop count is above 2.
+	tooManyHops
+	// badCookie: none of this host's keys gives the datagram's cookie.
+	badCookie
+	// badInner: the tunnel's content is not a complete IP packet.
+	badInner
+	// congested: a router marked the datagram, and the packet inside cannot carry the mark.
+	congested
 
 	// When sending:
 
-	// NoPeer: the packet's Peer is not in the list.
-	NoPeer
-	// Malformed: this is not an IP packet, or not a valid GSO packet.
-	Malformed
-	// Refused: the system did not send the datagram, because of a missing route, a
+	// noPeer: the packet's Peer is not in the list.
+	noPeer
+	// malformed: this is not an IP packet, or not a valid GSO packet.
+	malformed
+	// refusedBySystem: the system did not send the datagram, because of a missing route, a
 	// firewall, or its length.
-	Refused
+	refusedBySystem
 
-	// NumReasons is the number of reasons, for arrays of counters.
-	NumReasons
+	numReasons
 )
 
-// String returns the reason in lower-case words joined by hyphens, for use as a label of
-// metrics.
-func (r Reason) String() string {
-	if r >= NumReasons {
-		return fmt.Sprintf("reason %d", uint8(r))
-	}
-	return [...]string{
-		"ok", "unknown-peer", "short", "bad-header", "too-many-hops",
-		"bad-cookie", "bad-inner-packet", "congested", "no-peer", "malformed", "refused",
-	}[r]
+var reasonNames = [numReasons]string{
+	"", "unknown-peer", "short", "bad-header", "too-many-hops", "bad-cookie", "bad-inner-packet", "congested", "no-peer", "malformed", "refused",
 }

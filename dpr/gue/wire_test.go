@@ -11,6 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/clusterkey"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 var (
@@ -61,15 +62,15 @@ func TestWire(t *testing.T) {
 			b := r.datagram(tc.inner, tc.src, tc.dst)
 			require.Equal(t, strings.ReplaceAll(tc.want, " ", ""), hex.EncodeToString(b[:headerLen]))
 			inner, why := r.decap(b, tc.src, tc.dst)
-			require.Equal(t, OK, why)
+			require.Equal(t, notDropped, why)
 			require.Equal(t, tc.inner, inner)
 		})
 	}
 }
 
 func TestOverhead(t *testing.T) {
-	require.Equal(t, 44, Overhead(false))
-	require.Equal(t, 64, Overhead(true))
+	require.Equal(t, 44, header.TunnelOverhead(false))
+	require.Equal(t, 64, header.TunnelOverhead(true))
 }
 
 func TestDecapRefuses(t *testing.T) {
@@ -80,38 +81,38 @@ func TestDecapRefuses(t *testing.T) {
 	good := string(inner4)
 	for name, tc := range map[string]struct {
 		datagram string
-		want     Reason
+		want     reason
 	}{
-		"good":                      {gue4 + private + good, OK},
-		"tunnel and back":           {gue4 + "\x00\x00\x01\x00" + private[4:] + good, OK},
-		"padding":                   {gue4 + private + good + "\x00\x00", OK},
-		"empty":                     {"", Short},
-		"half a header":             {"\x03\x04\x00", Short},
-		"header beyond the end":     {gue4 + private[:11], Short},
-		"variant 1":                 {good, BadHeader},
-		"variant 2":                 {"\x83\x04\x00\x00" + private + good, BadHeader},
-		"flags":                     {"\x03\x04\x00\x01" + private + good, BadHeader},
-		"high flags":                {"\x03\x04\x80\x00" + private + good, BadHeader},
-		"no private field":          {"\x00\x04\x00\x00" + good, BadHeader},
-		"longer private field":      {"\x04\x04\x00\x00" + private + private[:4] + good, BadHeader},
-		"GRO":                       {gue4 + "\x00\x00\x00\x01" + private[4:] + good, OK},
-		"reserved bits":             {gue4 + "\x00\x00\x00\x02" + private[4:] + good, BadHeader},
-		"no IP inside":              {"\x03\x06\x00\x00" + private + good, BadHeader},
-		"last hop":                  {gue4 + "\x02\x00\x00\x00" + private[4:] + good, OK},
-		"plain GUE header alone":    {"\x00\x04\x00\x00", BadHeader},
-		"hops":                      {gue4 + "\x03\x00\x00\x00" + private[4:] + good, TooManyHops},
-		"IPv6 said, IPv4 inside":    {"\x03\x29\x00\x00" + private + good, BadInner},
-		"inner cut":                 {gue4 + private + good[:len(good)-1], BadInner},
-		"inner shorter than header": {gue4 + private + good[:19], BadInner},
-		"nothing inside":            {gue4 + private, BadInner},
-		"reserved byte":             {gue4 + "\x00\x01\x00\x00" + private[4:] + good, BadHeader},
-		"no cookie":                 {gue4 + string(make([]byte, privateLen)) + good, BadCookie},
-		"wrong cookie":              {gue4 + private[:11] + "\xc5" + good, BadCookie},
+		"good":                      {gue4 + private + good, notDropped},
+		"tunnel and back":           {gue4 + "\x00\x00\x01\x00" + private[4:] + good, notDropped},
+		"padding":                   {gue4 + private + good + "\x00\x00", notDropped},
+		"empty":                     {"", tooShort},
+		"half a header":             {"\x03\x04\x00", tooShort},
+		"header beyond the end":     {gue4 + private[:11], tooShort},
+		"variant 1":                 {good, badHeader},
+		"variant 2":                 {"\x83\x04\x00\x00" + private + good, badHeader},
+		"flags":                     {"\x03\x04\x00\x01" + private + good, badHeader},
+		"high flags":                {"\x03\x04\x80\x00" + private + good, badHeader},
+		"no private field":          {"\x00\x04\x00\x00" + good, badHeader},
+		"longer private field":      {"\x04\x04\x00\x00" + private + private[:4] + good, badHeader},
+		"GRO":                       {gue4 + "\x00\x00\x00\x01" + private[4:] + good, notDropped},
+		"reserved bits":             {gue4 + "\x00\x00\x00\x02" + private[4:] + good, badHeader},
+		"no IP inside":              {"\x03\x06\x00\x00" + private + good, badHeader},
+		"last hop":                  {gue4 + "\x02\x00\x00\x00" + private[4:] + good, notDropped},
+		"plain GUE header alone":    {"\x00\x04\x00\x00", badHeader},
+		"hops":                      {gue4 + "\x03\x00\x00\x00" + private[4:] + good, tooManyHops},
+		"IPv6 said, IPv4 inside":    {"\x03\x29\x00\x00" + private + good, badInner},
+		"inner cut":                 {gue4 + private + good[:len(good)-1], badInner},
+		"inner shorter than header": {gue4 + private + good[:19], badInner},
+		"nothing inside":            {gue4 + private, badInner},
+		"reserved byte":             {gue4 + "\x00\x01\x00\x00" + private[4:] + good, badHeader},
+		"no cookie":                 {gue4 + string(make([]byte, privateLen)) + good, badCookie},
+		"wrong cookie":              {gue4 + private[:11] + "\xc5" + good, badCookie},
 	} {
 		t.Run(name, func(t *testing.T) {
 			inner, why := keyring{signerTwo, signerOne}.decap([]byte(tc.datagram), hostA4, hostB4)
 			require.Equal(t, tc.want, why)
-			if why == OK {
+			if why == notDropped {
 				require.Equal(t, inner4, inner)
 			}
 		})
@@ -124,7 +125,7 @@ func TestCookieIsBoundToItsAddresses(t *testing.T) {
 	b := r.datagram(inner6, hostA4, hostB4)
 	for _, ends := range [][2]netip.Addr{{hostB4, hostA4}, {hostB4, hostB4}, {hostA4, hostA4}} {
 		_, why := r.decap(b, ends[0], ends[1])
-		require.Equal(t, BadCookie, why)
+		require.Equal(t, badCookie, why)
 	}
 }
 
@@ -139,22 +140,27 @@ func TestKeys(t *testing.T) {
 }
 
 func TestReasonsHaveNames(t *testing.T) {
-	seen := map[string]bool{}
-	for r := range NumReasons + 1 {
-		require.NotEmpty(t, r.String())
-		require.False(t, seen[r.String()], r.String())
-		seen[r.String()] = true
-	}
+	require.Len(t, new(Uplink).Stats().Dropped, int(numReasons)-1)
+	require.NotContains(t, new(Uplink).Stats().Dropped, "")
 }
+
+func drops(u *Uplink) (all [numReasons]uint64) {
+	for why, name := range reasonNames {
+		all[why] = u.Stats().Dropped[name]
+	}
+	return all
+}
+
+func passed(u *Uplink) Stats { return Stats{Sent: u.Stats().Sent, Received: u.Stats().Received} }
 
 func FuzzDatagram(f *testing.F) {
 	r := ring(f, keyOne)
 	f.Add(r.datagram(inner4, hostA4, hostB4))
 	f.Add(r.datagram(inner6, hostA4, hostB4))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if inner, why := r.decap(b, hostA4, hostB4); why == OK {
+		if inner, why := r.decap(b, hostA4, hostB4); why == notDropped {
 			again, why := r.decap(r.datagram(inner, hostA4, hostB4), hostA4, hostB4)
-			require.Equal(t, OK, why)
+			require.Equal(t, notDropped, why)
 			require.Equal(t, inner, again)
 		}
 	})

@@ -40,7 +40,7 @@ func (u *Uplink) Write(pkts []dpr.Packet) (sent int, err error) {
 	u.out.refused, u.out.lastRefused = 0, -1
 	peers, now := u.peers.Load(), time.Since(u.opened)
 	for i := range pkts {
-		if why := u.queuePacket(&pkts[i], i, peers.byID[pkts[i].Peer], now); why == OK {
+		if why := u.queuePacket(&pkts[i], i, peers.byID[pkts[i].Peer], now); why == notDropped {
 			sent++
 		} else {
 			u.count.dropped[why].Add(1)
@@ -51,20 +51,20 @@ func (u *Uplink) Write(pkts []dpr.Packet) (sent int, err error) {
 	if u.closed.Load() {
 		return sent, u.wrapError("write", os.ErrClosed)
 	}
-	u.count.dropped[Refused].Add(uint64(u.out.refused))
+	u.count.dropped[refusedBySystem].Add(uint64(u.out.refused))
 	return sent, nil
 }
 
 // queuePacket puts the datagrams of the packet with an index into the outbox.
-func (u *Uplink) queuePacket(p *dpr.Packet, index int, to *peer, now time.Duration) Reason {
+func (u *Uplink) queuePacket(p *dpr.Packet, index int, to *peer, now time.Duration) reason {
 	if to == nil {
-		return NoPeer
+		return noPeer
 	}
 	o, whole := &u.out, *p
 	b, ok := segment.TrimPadding(p.Bytes())
 	whole.Len = len(b)
 	if !ok || p.Len > dpr.MaxPacket || !o.split.Start(&whole) {
-		return Malformed
+		return malformed
 	}
 	var padding []byte
 	if p.GSO.Type == dpr.GSONone {
@@ -110,7 +110,7 @@ func (u *Uplink) queuePacket(p *dpr.Packet, index int, to *peer, now time.Durati
 		o.packetIndex[len(o.msgs)] = index
 		o.msgs = append(o.msgs, m)
 	}
-	return OK
+	return notDropped
 }
 
 // sendKeepalive offers GRO to a peer that gets nothing else from this host, such as an entry host without a server.

@@ -63,7 +63,7 @@ type successorMarker struct{ tun *tun.Interface }
 // claim creates the marker, unless another process has it. Without it, the router only takes longer to end.
 func (p *successorMarker) claim() {
 	if p.tun == nil && !isSuccessorWaiting() {
-		p.tun, _ = tun.Open(tun.Config{Name: successorTUNName})
+		p.tun, _ = tun.Open(successorTUNName)
 	}
 }
 

@@ -28,7 +28,7 @@ func (l *opener) claimTUN() (*tun.Interface, error) {
 		if err := refuseOtherRouter(); err != nil {
 			return nil, err
 		}
-		t, err := tun.Open(tun.Config{Name: l.tunName})
+		t, err := tun.Open(l.tunName)
 		if errors.Is(err, unix.EBUSY) {
 			err = errTUNTaken
 		}
@@ -37,7 +37,7 @@ func (l *opener) claimTUN() (*tun.Interface, error) {
 	var t *tun.Interface
 	var err error
 	pollUntil(func() bool {
-		t, err = tun.Open(tun.Config{Name: checkTUNName})
+		t, err = tun.Open(checkTUNName)
 		return !errors.Is(err, unix.EBUSY)
 	})
 	if err != nil || len(l.replaced) > 0 {

@@ -96,7 +96,7 @@ func TestListEthernetInterfaces(t *testing.T) {
 	h := addBareHost(t, lab.NewForTest(t), "a")
 	require.NoError(t, h.Netlink().LinkSetHardwareAddr(h.nic(t, "lo"), net.HardwareAddr{2, 0, 0, 0, 0, 1}))
 	require.NoError(t, h.Do(func() error {
-		device, err := tun.Open(tun.Config{})
+		device, err := tun.Open("")
 		require.NoError(t, err)
 		defer device.Close()
 		names, err := listEthernetInterfaces()
@@ -157,7 +157,7 @@ func TestRetiringHostNotifiesReachablePeers(t *testing.T) {
 func TestAutoFallsBackOnlyWithoutBPF(t *testing.T) {
 	h := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24")
 	require.NoError(t, h.Do(func() error {
-		vpn, err := tun.Open(tun.Config{Name: "vpn0"})
+		vpn, err := tun.Open("vpn0")
 		t.Cleanup(func() { vpn.Close() })
 		return err
 	}))

@@ -13,7 +13,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
@@ -68,7 +67,7 @@ func TestKernelErrorsAreReported(t *testing.T) {
 		require.ErrorContains(t, n.runLoop(ended), "proxy failed")
 		status := n.Status()
 		require.Equal(t, []uint64{7, 1}, []uint64{status.DatapathStats.Held, status.Tunnel.Sent})
-		require.Len(t, status.Tunnel.Dropped, int(gue.NumReasons)-1)
+		require.Equal(t, map[string]uint64{"short": 2}, status.Tunnel.Dropped)
 	})
 }
 
@@ -91,7 +90,6 @@ func TestDefaultsOfAHost(t *testing.T) {
 	at := addrPorts("203.0.113.1:1", "192.0.2.1:80")
 	require.Equal(t, n.Node().HashFlow(dpr.TCP, dpr.FlowKey{Client: at[0], Frontend: at[1]}), n.Node().HashFlow(0, dpr.FlowKey{Client: at[0], Frontend: at[1]}))
 	require.Equal(t, 10*time.Second, cfg.gracePeriod())
-	require.Len(t, n.Status().Tunnel.Dropped, int(gue.NumReasons)-1, "all reasons are listed")
 	require.NoError(t, n.host.validate(&cfg), "a transport has its own sockets")
 	cfg = n.cfg
 	require.NoError(t, n.Reconfigure(cfg), "and its own targets")

@@ -18,14 +18,14 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/status"
 )
 
 // overhead is what the tunnels of a world add to a packet: its cluster has a key.
-func overhead(v6 bool) int { return gue.Overhead(v6) }
+func overhead(v6 bool) int { return header.TunnelOverhead(v6) }
 
 // headers is the length of IP and TCP headers without options.
 func headers(v6 bool) int {

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // A route describes how packets reach a peer.
@@ -34,7 +34,7 @@ func (w *wiring) measureRoutes() map[string]route {
 		at := m.Node.Addr()
 		mtu = min(mtu, w.routeMTU(at))
 		if mode != dpr.L2 {
-			mtu -= gue.Overhead(at.Is6())
+			mtu -= header.TunnelOverhead(at.Is6())
 		}
 		routes[id] = route{mtu, mode, noRelay}
 	}

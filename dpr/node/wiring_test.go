@@ -22,6 +22,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/probe"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
@@ -75,7 +76,9 @@ type stubTunnel struct{ Tunnel }
 
 func (stubTunnel) SetPeers([]dpr.Peer) error { return nil }
 func (stubTunnel) SetKeys(...string) error   { return nil }
-func (stubTunnel) Stats() gue.Stats          { return gue.Stats{Sent: 1} }
+func (stubTunnel) Stats() gue.Stats {
+	return gue.Stats{Sent: 1, Dropped: map[string]uint64{"short": 2}}
+}
 
 func (s *stub) node(t *testing.T) *router { return s.nodeWith(t, smallConfig()) }
 
@@ -135,7 +138,7 @@ func TestMTUsFollowThePath(t *testing.T) {
 		for path, want := range map[int]int{9000: 9000, minPathMTU: minPathMTU, minPathMTU - 1: ethernetMTU} {
 			s.mtu = path
 			n.Refresh()
-			require.Equal(t, map[string]int{"b": want - gue.Overhead(false)}, n.Status().MTU)
+			require.Equal(t, map[string]int{"b": want - header.TunnelOverhead(false)}, n.Status().MTU)
 			require.Len(t, s.peers, 1)
 			require.NotZero(t, s.peers[0].ID)
 			require.Equal(t, dpr.Tunnel, s.peers[0].Mode)

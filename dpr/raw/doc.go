@@ -1,4 +1,4 @@
-// Package raw sends and receives IP packets through Linux's raw sockets, in batches.
+// Package raw sends IP packets through Linux's raw sockets, in batches. It is the Network of a [dpr.Router].
 //
 // A [Socket] sends packets as they are, whatever their source address: to a peer's MAC
 // address, or towards their own destination. It asks the kernel for the route and the
@@ -13,75 +13,36 @@
 // On other systems [Open] returns an error.
 package raw
 
-import (
-	"fmt"
-	"net/netip"
+import "github.com/carom-dpr/carom/dpr"
 
-	"github.com/carom-dpr/carom/dpr"
-)
+// Mark is the firewall mark of all packets that a Socket sends, and routes are looked up with it. Rules that capture
+// servers' replies must leave such packets alone, as those of package dpr/capture do.
+const Mark = 0xca800010
 
-// Config configures a Socket. The zero Config is valid: such a Socket only sends.
-type Config struct {
-	// Mark is the firewall mark of all packets that are sent. Routes are looked up with it, so
-	// that routing rules can tell these packets from others. It needs CAP_NET_ADMIN unless it is 0.
-	Mark uint32
-	// Source returns the address of this host that stands for a foreign source address, such as
-	// its counterpart of a peer's frontend. The route is looked up with that, so that routing
-	// rules for sources apply. If Source is nil or returns the zero Addr, the route is looked up
-	// without a source. Write calls it, and remembers the result like a route. It must not call
-	// the Socket.
-	Source func(foreign netip.Addr) netip.Addr
-	// Interfaces names the interfaces on which Read receives. Those that are not Ethernet are
-	// ignored. Receiving costs all packets that arrive there a little time. Without Interfaces,
-	// Read blocks until Close.
-	Interfaces []string
-}
+// A reason says why a packet was dropped.
+type reason uint8
 
-// Stats counts what a Socket has done since it was opened.
-type Stats struct {
-	// Sent and Received count packets. A GSO packet counts as one.
-	Sent, Received uint64
-	// Routed counts those of Sent that went through a raw IP socket.
-	Routed uint64
-	// Lookups counts the requests to the kernel for routes, interfaces and neighbours.
-	Lookups uint64
-	// Dropped counts the dropped packets by reason.
-	Dropped [NumReasons]uint64
-}
-
-// A Reason says why a packet was dropped. The zero Reason is OK: it was not dropped.
-type Reason uint8
-
-// The reasons.
 const (
-	OK Reason = iota
-	// Malformed: this is not a complete IP packet, or its GSO does not describe it.
-	Malformed
-	// NoPeer: the packet's Peer is not in the list.
-	NoPeer
-	// NoRoute: no route leads to the destination, or the Peer is not on an Ethernet with this host.
-	NoRoute
-	// Unresolved: the neighbour's MAC address is not known yet, and the packet cannot wait for it in
+	notDropped reason = iota
+	// malformed: this is not a complete IP packet, or its GSO does not describe it.
+	malformed
+	// noPeer: the packet's Peer is not in the list.
+	noPeer
+	// noRoute: no route leads to the destination, or the Peer is not on an Ethernet with this host.
+	noRoute
+	// unresolved: the neighbour's MAC address is not known yet, and the packet cannot wait for it in
 	// the kernel, because it is padded or of another family than the neighbour's address.
-	Unresolved
-	// TooLong: the packet exceeds the interface's MTU, and must not be fragmented.
-	TooLong
-	// Full: the queue of the socket or of the interface is full.
-	Full
-	// Refused: the kernel did not send the packet, because of a firewall or the interface's state.
-	Refused
+	unresolved
+	// tooLong: the packet exceeds the interface's MTU, and must not be fragmented.
+	tooLong
+	// full: the queue of the socket or of the interface is full.
+	full
+	// refused: the kernel did not send the packet, because of a firewall or the interface's state.
+	refused
 
-	// NumReasons is the number of reasons, for arrays of counters.
-	NumReasons
+	numReasons
 )
 
-// String returns the reason in lower-case words joined by hyphens, for use as a label of
-// metrics.
-func (r Reason) String() string {
-	if r >= NumReasons {
-		return fmt.Sprintf("reason %d", uint8(r))
-	}
-	return [...]string{"ok", "malformed", "no-peer", "no-route", "unresolved", "too-long", "full", "refused"}[r]
-}
+var reasonNames = [numReasons]string{"", "malformed", "no-peer", "no-route", "unresolved", "too-long", "full", "refused"}
 
-var _ dpr.Device = (*Socket)(nil)
+var _ dpr.Writer = (*Socket)(nil)

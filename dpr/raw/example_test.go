@@ -12,11 +12,11 @@ import (
 // This forwards every packet that is routed into a TUN to a server on the same Ethernet, unchanged. It needs
 // CAP_NET_ADMIN and CAP_NET_RAW.
 func Example() {
-	in, err := tun.Open(tun.Config{Up: true})
+	in, err := tun.Open("")
 	if err != nil {
 		log.Fatal(err)
 	}
-	out, err := raw.Open(raw.Config{})
+	out, err := raw.Open()
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -157,12 +157,9 @@ func (l *link) isBare() bool {
 	return l.kind == unix.ARPHRD_NONE || l.kind == unix.ARPHRD_RAWIP
 }
 
-// getLink finds an interface by its index or, if that is 0, by its name.
-func (k *rtnetlink) getLink(index int, name string) link {
+// getLink finds an interface by its index.
+func (k *rtnetlink) getLink(index int) link {
 	native.PutUint32(k.begin(unix.RTM_GETLINK, 0, unix.SizeofIfInfomsg)[4:], uint32(index))
-	if index == 0 {
-		k.addAttr(unix.IFLA_IFNAME, append([]byte(name), 0))
-	}
 	msg := k.exchange()
 	if len(msg) < unix.SizeofIfInfomsg {
 		return link{}

@@ -2,7 +2,6 @@ package raw
 
 import (
 	"bytes"
-	"net"
 	"net/netip"
 	"os"
 	"slices"
@@ -19,6 +18,9 @@ import (
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/linux/mmsg"
+	"github.com/carom-dpr/carom/internal/packet/segment"
+	"github.com/carom-dpr/carom/internal/packet/vnet"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -26,7 +28,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 const (
 	limit = 20 * time.Second // ends a test that hangs; no result depends on it
 
-	peerA, peerB = dpr.PeerID(1), dpr.PeerID(2)
+	peerB = dpr.PeerID(2)
 )
 
 var (
@@ -40,12 +42,13 @@ var (
 
 // A world is three hosts on one segment. Host a sends, and b receives for the addresses in remote.
 type world struct {
-	t        *testing.T
-	a, b, c  *lab.Host
-	out, atB *Socket
+	t       *testing.T
+	a, b, c *lab.Host
+	out     *Socket
+	atB     *tap
 }
 
-func newWorld(t *testing.T, cfg Config) *world {
+func newWorld(t *testing.T) *world {
 	t.Helper()
 	skip.Missing(t, lab.Available()) // nothing here needs BPF
 	l := lab.NewForTest(t)
@@ -57,7 +60,7 @@ func newWorld(t *testing.T, cfg Config) *world {
 		return h
 	}
 	w := &world{t: t, a: add("a", "1"), b: add("b", "2"), c: add("c", "3")}
-	w.out, w.atB = w.open(w.a, cfg), w.receiver(w.b)
+	w.out, w.atB = w.open(w.a), w.receiver(w.b)
 	require.NoError(t, w.out.SetPeers([]dpr.Peer{{ID: peerB, Addrs: addrs(w.b)}}))
 	w.awaitResolved()
 	return w
@@ -65,24 +68,52 @@ func newWorld(t *testing.T, cfg Config) *world {
 
 func addrs(h *lab.Host) []netip.Addr { return []netip.Addr{h.Addr4(), h.Addr6()} }
 
-func (w *world) open(h *lab.Host, cfg Config) (s *Socket) {
+func (w *world) open(h *lab.Host) (s *Socket) {
 	w.t.Helper()
 	require.NoError(w.t, h.Do(func() (err error) {
-		s, err = Open(cfg)
+		s, err = Open()
 		return err
 	}))
-	timer := time.AfterFunc(limit, func() { s.Close() })
-	w.t.Cleanup(func() {
-		timer.Stop()
-		require.NoError(w.t, s.Close())
-	})
+	w.t.Cleanup(func() { require.NoError(w.t, s.Close()) })
 	return s
 }
 
-func (w *world) receiver(h *lab.Host) *Socket {
-	s := w.open(h, Config{Interfaces: []string{"eth0"}})
-	require.NoError(w.t, s.SetPeers([]dpr.Peer{{ID: peerA, Addrs: []netip.Addr{remote[0], addr("2001:db8:1::")}}}))
-	return s
+// A tap reads the frames that arrive for a host's MAC address and one of the addresses in remote.
+type tap struct{ *os.File }
+
+func (w *world) receiver(h *lab.Host) *tap {
+	var fd int
+	require.NoError(w.t, h.Do(func() (err error) {
+		fd, err = openSocket(unix.AF_PACKET, int(mmsg.NetOrder(unix.ETH_P_ALL)))
+		return err
+	}))
+	t := &tap{os.NewFile(uintptr(fd), string(w.eth0(h).HardwareAddr))}
+	require.NoError(w.t, t.SetDeadline(time.Now().Add(limit)))
+	w.t.Cleanup(func() { t.Close() })
+	return t
+}
+
+func (t *tap) Read(pkts []dpr.Packet) (int, error) {
+	p := &pkts[0]
+	for frame := p.Buf[p.Off-len(frameHead{}):]; ; {
+		n, err := t.File.Read(frame)
+		if err != nil {
+			return 0, err
+		}
+		b, isIP := segment.TrimPadding(frame[len(frameHead{}):n])
+		if !isIP || string(frame[vnet.Len:][:6]) != t.Name() {
+			continue
+		}
+		if _, dst := addrsOf(b); slices.Contains(remote, dst) {
+			p.Len = len(b)
+			p.GSO, _ = vnet.Parse(frame, b, ethernetLen)
+			return 1, nil
+		}
+	}
+}
+
+type reader interface {
+	Read([]dpr.Packet) (int, error)
 }
 
 func (w *world) awaitResolved() {
@@ -121,10 +152,10 @@ func (w *world) write(pkts ...dpr.Packet) {
 	w.t.Helper()
 	n, err := w.out.Write(pkts)
 	require.NoError(w.t, err)
-	require.Equal(w.t, len(pkts), n, "%+v", w.out.Stats())
+	require.Equal(w.t, len(pkts), n, "%+v", w.out.Dropped())
 }
 
-func (w *world) read(d dpr.Device) dpr.Packet {
+func (w *world) read(d reader) dpr.Packet {
 	w.t.Helper()
 	pkts := dpr.NewPackets(1, dpr.MaxPacket)
 	_, err := d.Read(pkts)
@@ -132,7 +163,7 @@ func (w *world) read(d dpr.Device) dpr.Packet {
 	return pkts[0]
 }
 
-func (w *world) requireRead(d dpr.Device, want dpr.Packet) {
+func (w *world) requireRead(d reader, want dpr.Packet) {
 	w.t.Helper()
 	got := w.read(d)
 	require.Equal(w.t, want.Bytes(), got.Bytes())
@@ -170,7 +201,7 @@ func padded(p dpr.Packet, length int) dpr.Packet {
 func hostPrefix(a netip.Addr) netip.Prefix { return netip.PrefixFrom(a, a.BitLen()) }
 
 func TestPacketsGoWholeToAPeer(t *testing.T) {
-	w := newWorld(t, Config{})
+	w := newWorld(t)
 	for _, own := range [][]netip.Addr{addrs(w.b), {remote[0], w.b.Addr6()}, {w.b.Addr4()}} {
 		require.NoError(t, w.out.SetPeers([]dpr.Peer{{ID: peerB, Addrs: own}}))
 		require.Equal(t, 1500, w.out.LinkMTU(peerB))
@@ -183,43 +214,11 @@ func TestPacketsGoWholeToAPeer(t *testing.T) {
 			w.requireRead(w.atB, p)
 		}
 	}
-	require.Zero(t, w.out.Stats().Routed)
-}
-
-func TestReadReturnsOnlyWhatIsForPeers(t *testing.T) {
-	w := newWorld(t, Config{})
-	for _, others := range []int{0, 5000} { // too many for a filter
-		peers := []dpr.Peer{{ID: peerA, Addrs: []netip.Addr{remote[0]}}, {ID: 3, Addrs: remote[1:]}}
-		for a := addr("fd09::1"); len(peers[0].Addrs) <= others; a = a.Next() {
-			peers[0].Addrs = append(peers[0].Addrs, a)
-		}
-		require.NoError(t, w.atB.SetPeers(peers))
-		atC := w.receiver(w.c)
-		w.write(toPeer(udp(foreign[0], remote[0].Next(), 1)), toPeer(udp(foreign[0], remote[0], 2)),
-			toPeer(udp(foreign[1], remote[1].Next(), 3)), toPeer(udp(foreign[1], remote[1], 4)))
-		for i, id := range []dpr.PeerID{peerA, 3} {
-			p := w.read(w.atB)
-			require.Equal(t, udp(foreign[i], remote[i], 2+2*i).Buf, p.Bytes())
-			require.Equal(t, id, p.Peer)
-			require.Equal(t, dpr.L2, p.Mode)
-		}
-
-		// The bridge floods frames for an unknown MAC address.
-		require.NoError(t, w.a.Netlink().NeighSet(&netlink.Neigh{
-			LinkIndex: w.eth0(w.a).Index, IP: w.b.Addr4().AsSlice(), HardwareAddr: net.HardwareAddr{2, 0, 0, 0, 0, 9}, State: unix.NUD_PERMANENT,
-		}))
-		for i, at := range []*lab.Host{w.c, w.b} {
-			w.expire()
-			w.write(toPeer(udp(foreign[0], remote[0], 5+i)))
-			w.setNeighbour(w.b.Addr4(), at, unix.NUD_PERMANENT)
-		}
-		w.requireRead(atC, udp(foreign[0], remote[0], 6))
-		w.expire()
-	}
+	require.Zero(t, w.out.count.routed.Load())
 }
 
 func TestPaddingIsSent(t *testing.T) {
-	w := newWorld(t, Config{})
+	w := newWorld(t)
 	before := w.eth0(w.b).Statistics.RxBytes
 	w.write(toPeer(padded(udp(foreign[0], remote[0], 1), 1500)))
 	w.requireRead(w.atB, udp(foreign[0], remote[0], 1))
@@ -228,7 +227,7 @@ func TestPaddingIsSent(t *testing.T) {
 
 // A packet for an unresolved neighbour takes a raw IP socket, which must not believe what ICMP says about the path.
 func TestForgedErrorsLowerNoMTU(t *testing.T) {
-	w := newWorld(t, Config{})
+	w := newWorld(t)
 	for i, dst := range addrs(w.c) {
 		conn, err := w.c.ListenPacket("udp", netip.AddrPortFrom(dst, 2000).String())
 		require.NoError(t, err)
@@ -251,7 +250,7 @@ func TestForgedErrorsLowerNoMTU(t *testing.T) {
 
 // The first packet for a neighbour is not lost, and this host is a destination like any other.
 func TestPacketsReachSockets(t *testing.T) {
-	w := newWorld(t, Config{})
+	w := newWorld(t)
 	// Without ARP's help the first packet finds the neighbour unresolved.
 	require.NoError(t, w.c.SetSysctl("net.ipv4.conf.eth0.arp_ignore", "8"))
 	require.NoError(t, w.a.SetSysctl("net.ipv4.neigh.eth0.retrans_time_ms", "100"))
@@ -264,7 +263,7 @@ func TestPacketsReachSockets(t *testing.T) {
 			require.NoError(t, conn.SetDeadline(time.Now().Add(limit)))
 			for _, payload := range []int{10, []int{4000, 1400}[i]} { // IPv4 in fragments
 				w.write(udp(foreign[i], dst, payload))
-				require.NotZero(t, w.out.Stats().Routed)
+				require.NotZero(t, w.out.count.routed.Load())
 				require.NoError(t, w.c.SetSysctl("net.ipv4.conf.eth0.arp_ignore", "0"))
 				n, from, err := conn.ReadFrom(make([]byte, 5000))
 				require.NoError(t, err)
@@ -276,19 +275,18 @@ func TestPacketsReachSockets(t *testing.T) {
 }
 
 func TestRoutesFollowMarkAndSource(t *testing.T) {
-	counterparts := map[netip.Addr]netip.Addr{}
-	w := newWorld(t, Config{Mark: 5, Source: func(a netip.Addr) netip.Addr { return counterparts[a] }})
+	w := newWorld(t)
 	atC := w.receiver(w.c)
 	for i, own := range addrs(w.a) {
-		counterparts[foreign[i]] = own
+		require.NoError(t, w.out.SetPeers([]dpr.Peer{{Counterparts: []dpr.Counterpart{{Frontend: foreign[i], Local: own}}}}))
 		require.NoError(t, w.a.AddRoute(hostPrefix(remote[i]), addrs(w.b)[i]))
 		require.NoError(t, w.a.Netlink().RouteAdd(&netlink.Route{
 			Table: 9, Dst: netlink.NewIPNet(remote[i].AsSlice()), Gw: addrs(w.c)[i].AsSlice(),
 		}))
 		rule := netlink.NewRule()
-		rule.Table, rule.Mark, rule.Src = 9, 5, netlink.NewIPNet(own.AsSlice())
+		rule.Table, rule.Mark, rule.Src = 9, Mark, netlink.NewIPNet(own.AsSlice())
 		require.NoError(t, w.a.Netlink().RuleAdd(rule))
-		for src, at := range map[netip.Addr]*Socket{own: atC, foreign[i]: atC, foreign[i].Next(): w.atB} {
+		for src, at := range map[netip.Addr]*tap{own: atC, foreign[i]: atC, foreign[i].Next(): w.atB} {
 			w.write(udp(src, remote[i], 1))
 			w.requireRead(at, udp(src, remote[i], 1))
 		}
@@ -296,7 +294,7 @@ func TestRoutesFollowMarkAndSource(t *testing.T) {
 }
 
 func TestNeighboursAreFollowedAndKeptFresh(t *testing.T) {
-	w := newWorld(t, Config{})
+	w := newWorld(t)
 	atC, p := w.receiver(w.c), toPeer(udp(foreign[0], remote[0], 1))
 	w.write(p)
 	w.requireRead(w.atB, p)
@@ -312,7 +310,7 @@ func TestNeighboursAreFollowedAndKeptFresh(t *testing.T) {
 	w.write(p)
 	w.requireRead(w.atB, p)
 	require.Equal(t, unix.NUD_PERMANENT, w.neighbour(w.b.Addr4()).State)
-	require.Zero(t, w.out.Stats().Routed)
+	require.Zero(t, w.out.count.routed.Load())
 }
 
 // without runs f on host a without a capability.
@@ -334,9 +332,9 @@ func (w *world) without(capability int, f func()) {
 }
 
 func TestCapabilities(t *testing.T) {
-	w := newWorld(t, Config{})
+	w := newWorld(t)
 	var err error
-	w.without(unix.CAP_NET_RAW, func() { _, err = Open(Config{}) })
+	w.without(unix.CAP_NET_RAW, func() { _, err = Open() })
 	require.ErrorContains(t, err, "CAP_NET_RAW")
 
 	w.setNeighbour(w.b.Addr4(), w.b, unix.NUD_STALE)
@@ -345,21 +343,24 @@ func TestCapabilities(t *testing.T) {
 	require.NoError(t, err)
 	w.requireRead(w.atB, p)
 	require.NotEqual(t, unix.NUD_STALE, w.neighbour(w.b.Addr4()).State)
-	require.EqualValues(t, 1, w.out.Stats().Routed)
+	require.EqualValues(t, 1, w.out.count.routed.Load())
 }
 
 func TestInterfaceWithoutEthernet(t *testing.T) {
 	lab.Require(t)
-	w := newWorld(t, Config{})
+	w := newWorld(t)
 	var dev *tun.Interface
 	require.NoError(t, w.a.Do(func() (err error) {
-		dev, err = tun.Open(tun.Config{Up: true})
+		dev, err = tun.Open("")
 		return err
 	}))
 	defer dev.Close()
 	defer time.AfterFunc(limit, func() { dev.Close() }).Stop()
+	link, err := w.a.Netlink().LinkByName(dev.Name)
+	require.NoError(t, err)
+	require.NoError(t, w.a.Netlink().LinkSetUp(link))
 	for i, dst := range remote {
-		require.NoError(t, w.a.Netlink().RouteAdd(&netlink.Route{LinkIndex: dev.Index, Dst: netlink.NewIPNet(dst.AsSlice())}))
+		require.NoError(t, w.a.Netlink().RouteAdd(&netlink.Route{LinkIndex: link.Attrs().Index, Dst: netlink.NewIPNet(dst.AsSlice())}))
 		want := gsoPacket(foreign[i], dst)
 		w.write(want)
 		got := w.read(dev)
@@ -374,7 +375,7 @@ func TestInterfaceWithoutEthernet(t *testing.T) {
 }
 
 func TestSegmentsAreCutToTheMTU(t *testing.T) {
-	w := newWorld(t, Config{})
+	w := newWorld(t)
 	p := toPeer(gsoPacket(foreign[0], remote[0]))
 	p.GSO.Size = 2000
 	w.write(p)
@@ -382,7 +383,7 @@ func TestSegmentsAreCutToTheMTU(t *testing.T) {
 }
 
 func TestDropsByReason(t *testing.T) {
-	w := newWorld(t, Config{})
+	w := newWorld(t)
 	silent := addr("10.1.0.99")
 	require.NoError(t, w.out.SetPeers([]dpr.Peer{{ID: peerB, Addrs: addrs(w.b)}, {ID: 3, Addrs: []netip.Addr{silent}}, {ID: 4, Addrs: remote}}))
 	to := func(id dpr.PeerID, p dpr.Packet) dpr.Packet {
@@ -400,21 +401,19 @@ func TestDropsByReason(t *testing.T) {
 	})
 	require.NoError(t, err)
 	require.Equal(t, 1, n)
-	require.Equal(t, [NumReasons]uint64{Malformed: 3, NoPeer: 1, NoRoute: 2, Unresolved: 2, TooLong: 3}, w.out.Stats().Dropped)
+	require.Equal(t, map[string]uint64{"malformed": 3, "no-peer": 1, "no-route": 2, "unresolved": 2, "too-long": 3, "full": 0, "refused": 0}, w.out.Dropped())
 	w.requireRead(w.atB, short())
-	require.Equal(t, "refused", (NumReasons - 1).String(), "each reason has a name")
 }
 
 func TestCostPerPacket(t *testing.T) {
-	w := newWorld(t, Config{})
+	w := newWorld(t)
 	require.NoError(t, w.a.AddRoute(prefix("0.0.0.0/0"), w.b.Addr4()))
-	pkts, in := []dpr.Packet{udp(foreign[0], remote[0], 1), toPeer(gsoPacket(foreign[1], remote[1]))}, dpr.NewPackets(2, dpr.MaxPacket)
-	before := w.out.Stats().Lookups
+	pkts := []dpr.Packet{udp(foreign[0], remote[0], 1), toPeer(gsoPacket(foreign[1], remote[1]))}
+	before := w.out.count.lookups.Load()
 	require.Zero(t, testing.AllocsPerRun(500, func() {
 		w.out.Write(pkts)
-		w.atB.Read(in)
 	}))
-	require.Less(t, w.out.Stats().Lookups-before, uint64(500))
+	require.Less(t, w.out.count.lookups.Load()-before, uint64(500))
 
 	client := pkts[:1]
 	client[0].Buf[16] = 11
@@ -427,34 +426,17 @@ func TestCostPerPacket(t *testing.T) {
 		w.out.Write(client)
 	}))
 	require.LessOrEqual(t, len(w.out.routes.routes), maxRoutes)
-	require.Zero(t, w.out.Stats().Dropped[NoRoute])
+	require.Zero(t, w.out.Dropped()["no-route"])
 }
 
 func TestClose(t *testing.T) {
-	w := newWorld(t, Config{})
-	for _, s := range []*Socket{w.out, w.atB} {
-		done := make(chan error)
-		go func() {
-			_, err := s.Read(dpr.NewPackets(1, dpr.MaxPacket))
-			done <- err
-		}()
-		require.NoError(t, s.Close())
-		require.ErrorIs(t, <-done, os.ErrClosed)
-		_, err := s.Write(nil)
-		require.ErrorIs(t, err, os.ErrClosed)
-		require.ErrorIs(t, s.SetPeers(nil), os.ErrClosed)
-	}
+	s := newWorld(t).out
+	require.NoError(t, s.Close())
+	_, err := s.Write(nil)
+	require.ErrorIs(t, err, os.ErrClosed)
+	require.ErrorIs(t, s.SetPeers(nil), os.ErrClosed)
 }
 
 func TestFailedOpenLeavesNothing(t *testing.T) {
-	w := newWorld(t, Config{})
-	before, err := os.ReadDir("/proc/self/fd")
-	require.NoError(t, err)
-	require.ErrorContains(t, w.a.Do(func() error {
-		_, err := Open(Config{Interfaces: []string{"eth9"}})
-		return err
-	}), `no interface "eth9"`)
-	after, err := os.ReadDir("/proc/self/fd")
-	require.NoError(t, err)
-	require.Len(t, after, len(before))
+	require.NoError(t, newWorld(t).a.Do(func() error { return lab.ExhaustDescriptors(Open) }))
 }

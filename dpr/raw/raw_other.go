@@ -16,7 +16,7 @@ type Socket struct{}
 var errUnsupported = fmt.Errorf("raw: needs Linux, and this is %s: %w", runtime.GOOS, errors.ErrUnsupported)
 
 // Open returns an error that matches errors.ErrUnsupported.
-func Open(Config) (*Socket, error) { return nil, errUnsupported }
+func Open() (*Socket, error) { return nil, errUnsupported }
 
 // SetPeers returns an error.
 func (s *Socket) SetPeers([]dpr.Peer) error { return errUnsupported }
@@ -24,14 +24,11 @@ func (s *Socket) SetPeers([]dpr.Peer) error { return errUnsupported }
 // LinkMTU returns 0.
 func (s *Socket) LinkMTU(dpr.PeerID) int { return 0 }
 
-// Read returns an error.
-func (s *Socket) Read([]dpr.Packet) (int, error) { return 0, errUnsupported }
-
 // Write returns an error.
 func (s *Socket) Write([]dpr.Packet) (int, error) { return 0, errUnsupported }
 
 // Close does nothing.
 func (s *Socket) Close() error { return nil }
 
-// Stats returns zeros.
-func (s *Socket) Stats() Stats { return Stats{} }
+// Dropped returns nil.
+func (s *Socket) Dropped() map[string]uint64 { return nil }

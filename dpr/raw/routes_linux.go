@@ -9,6 +9,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/segment"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
 )
 
 const (
@@ -33,10 +34,9 @@ type path struct {
 // A routeCache finds the paths of packets. It forgets everything at once, when it is old or full: the
 // maps keep their memory, and entries need neither times nor an order.
 type routeCache struct {
-	kernel *rtnetlink
-	mark   uint32
-	source func(netip.Addr) netip.Addr
-	peers  map[dpr.PeerID][]netip.Addr
+	kernel       *rtnetlink
+	counterparts map[netip.Addr]netip.Addr // this host's address for each frontend of a peer
+	peers        map[dpr.PeerID][]netip.Addr
 
 	now, expires time.Time
 	routes       map[routeKey]route
@@ -53,13 +53,13 @@ type neighbour struct {
 	lookedUp time.Time
 }
 
-func openRouteCache(cfg Config, count *counters) (*routeCache, error) {
+func openRouteCache(count *counters) (*routeCache, error) {
 	kernel, err := openRtnetlink(&count.lookups)
 	if err != nil {
 		return nil, err
 	}
 	return &routeCache{
-		kernel: kernel, mark: cfg.Mark, source: cfg.Source,
+		kernel: kernel,
 		routes: map[routeKey]route{}, sources: map[netip.Addr]netip.Addr{}, links: map[int]link{}, neighbours: map[nextHop]neighbour{},
 	}, nil
 }
@@ -80,10 +80,10 @@ func (c *routeCache) invalidate() {
 }
 
 // setPeers replaces the peers, and starts to resolve new ones, since a padded probe cannot wait for that.
-func (c *routeCache) setPeers(peers map[dpr.PeerID][]netip.Addr, now time.Time) {
+func (c *routeCache) setPeers(peers map[dpr.PeerID][]netip.Addr, counterparts map[netip.Addr]netip.Addr, now time.Time) {
 	old := c.peers
-	c.peers, c.now = peers, now
-	c.invalidate() // Config.Source probably changes with the peers
+	c.peers, c.counterparts, c.now = peers, counterparts, now
+	c.invalidate()
 	for id := range peers {
 		if old[id] == nil {
 			c.pathToPeer(id, false)
@@ -92,21 +92,21 @@ func (c *routeCache) setPeers(peers map[dpr.PeerID][]netip.Addr, now time.Time) 
 	}
 }
 
-func (c *routeCache) pathOf(p *dpr.Packet) (path, Reason) {
+func (c *routeCache) pathOf(p *dpr.Packet) (path, reason) {
 	b, ok := segment.TrimPadding(p.Bytes())
 	is6 := ok && header.Version(b) == 6
 	switch {
 	case !ok:
-		return path{}, Malformed
+		return path{}, malformed
 	case p.Verdict == dpr.ToPeer:
 		return c.pathToPeer(p.Peer, is6)
 	}
 	src, dst := addrsOf(b)
 	r := c.routeTo(src, dst)
 	if r.kind == unix.RTN_UNSPEC {
-		return path{}, NoRoute
+		return path{}, noRoute
 	}
-	return c.pathAlong(r, dst), OK
+	return c.pathAlong(r, dst), notDropped
 }
 
 // addrsOf returns the addresses of a whole IP packet.
@@ -118,10 +118,10 @@ func addrsOf(b []byte) (src, dst netip.Addr) {
 }
 
 // pathToPeer prefers an address of the packet's family, because only then can a raw IP socket stand in.
-func (c *routeCache) pathToPeer(id dpr.PeerID, is6 bool) (path, Reason) {
+func (c *routeCache) pathToPeer(id dpr.PeerID, is6 bool) (path, reason) {
 	addrs, known := c.peers[id]
 	if !known {
-		return path{}, NoPeer
+		return path{}, noPeer
 	}
 	for _, family6 := range [...]bool{is6, !is6} {
 		for _, a := range addrs {
@@ -133,17 +133,17 @@ func (c *routeCache) pathToPeer(id dpr.PeerID, is6 bool) (path, Reason) {
 				continue
 			}
 			if path := c.pathAlong(r, a); path.link.isEthernet() {
-				return path, OK
+				return path, notDropped
 			}
 		}
 	}
-	return path{}, NoRoute
+	return path{}, noRoute
 }
 
 func (c *routeCache) pathAlong(r route, to netip.Addr) path {
 	l, known := c.links[r.next.index]
 	if !known {
-		l = c.kernel.getLink(r.next.index, "")
+		l = c.kernel.getLink(r.next.index)
 		c.links[r.next.index] = l
 	}
 	p := path{link: l, to: to, source: r.source}
@@ -164,7 +164,7 @@ func (c *routeCache) routeTo(src, dst netip.Addr) route {
 		if len(c.routes) >= maxRoutes {
 			c.invalidate()
 		}
-		r = c.kernel.getRoute(c.ownSource(src), dst, c.mark)
+		r = c.kernel.getRoute(c.ownSource(src), dst, Mark)
 		c.routes[key] = r
 	}
 	return r
@@ -178,8 +178,11 @@ func (c *routeCache) ownSource(src netip.Addr) netip.Addr {
 	}
 	own = src
 	isOwn := c.isLocal(own)
-	if !isOwn && c.source != nil {
-		own = c.source(src).Unmap()
+	if !isOwn {
+		own = c.counterparts[src]
+		if prefix, ok := c.counterparts[subnet.Of(src)]; ok {
+			own = subnet.WithInterfaceID(prefix, src)
+		}
 		isOwn = own.BitLen() == src.BitLen() && c.isLocal(own) // it may have been removed
 	}
 	if !isOwn {
@@ -190,7 +193,7 @@ func (c *routeCache) ownSource(src netip.Addr) netip.Addr {
 }
 
 func (c *routeCache) isLocal(a netip.Addr) bool {
-	return c.kernel.getRoute(netip.Addr{}, a, c.mark).kind == unix.RTN_LOCAL
+	return c.kernel.getRoute(netip.Addr{}, a, Mark).kind == unix.RTN_LOCAL
 }
 
 // resolve returns a neighbour's MAC address, if it is known.

@@ -39,20 +39,20 @@ type sender struct {
 	fragment []byte
 }
 
-func openSender(mark uint32, count *counters) (_ *sender, err error) {
+func openSender(count *counters) (_ *sender, err error) {
 	s := &sender{
 		ip4: -1, ip6: -1, count: count,
 		batch: mmsg.NewBatch(batchSize), single: mmsg.NewBatch(1), segment: dpr.NewPackets(1, dpr.MaxPacket),
 	}
 	// With these protocols the sockets receive nothing.
-	if s.frames, err = openSocket(unix.AF_PACKET, 0, mark); err != nil {
+	if s.frames, err = openSocket(unix.AF_PACKET, 0); err != nil {
 		return nil, err
 	}
-	if s.ip4, err = openSocket(unix.AF_INET, unix.IPPROTO_RAW, mark); err != nil {
+	if s.ip4, err = openSocket(unix.AF_INET, unix.IPPROTO_RAW); err != nil {
 		s.close()
 		return nil, err
 	}
-	if s.ip6, err = openSocket(unix.AF_INET6, unix.IPPROTO_RAW, mark); err != nil && !errors.Is(err, unix.EAFNOSUPPORT) {
+	if s.ip6, err = openSocket(unix.AF_INET6, unix.IPPROTO_RAW); err != nil && !errors.Is(err, unix.EAFNOSUPPORT) {
 		s.close()
 		return nil, err
 	}
@@ -72,7 +72,7 @@ func (s *sender) send(p *dpr.Packet, path *path) {
 	longest := p.Len
 	if p.GSO.Type != dpr.GSONone {
 		if !s.split.Start(p) {
-			s.countResult(Malformed)
+			s.countResult(malformed)
 			return
 		}
 		// TCP does not mind where it is cut.
@@ -126,8 +126,8 @@ func (s *sender) flush() {
 	s.batch.Reset()
 }
 
-func (s *sender) countResult(why Reason) {
-	if why == OK {
+func (s *sender) countResult(why reason) {
+	if why == notDropped {
 		s.count.sent.Add(1)
 	} else {
 		s.count.dropped[why].Add(1)
@@ -135,56 +135,56 @@ func (s *sender) countResult(why Reason) {
 }
 
 // sendSegments sends a packet's segments with complete checksums, until one fails.
-func (s *sender) sendSegments(p *dpr.Packet, path *path) Reason {
+func (s *sender) sendSegments(p *dpr.Packet, path *path) reason {
 	b, _ := segment.TrimPadding(p.Bytes())
 	padded, otherFamily := len(b) < p.Len, path.to.Is6() != (header.Version(b) == 6)
 	switch {
 	case padded && p.Len > path.link.mtu:
-		return TooLong
+		return tooLong
 	case !path.framed && p.Verdict == dpr.ToPeer && (padded || otherFamily):
-		return Unresolved
+		return unresolved
 	}
 	whole := *p
 	whole.Len = len(b)
 	if whole.Len > dpr.MaxPacket || !s.split.Start(&whole) {
-		return Malformed
+		return malformed
 	}
 	for s.split.Left() > 0 {
 		s.split.Next(s.segment)
-		if why := s.sendFragments(s.segment[0].Bytes(), path); why != OK {
+		if why := s.sendFragments(s.segment[0].Bytes(), path); why != notDropped {
 			return why
 		}
 	}
 	if !path.framed {
 		s.count.routed.Add(1)
 	}
-	return OK
+	return notDropped
 }
 
 // sendFragments sends an ordinary packet, in fragments if it needs and allows that.
-func (s *sender) sendFragments(b []byte, path *path) Reason {
+func (s *sender) sendFragments(b []byte, path *path) reason {
 	if len(b) <= path.link.mtu {
 		return s.sendOne(b, path)
 	}
 	var h header.Packet
 	if h.Parse(b) != header.OK {
-		return Malformed
+		return malformed
 	}
 	ip := header.IPv4(b)
 	if h.Version == 6 || h.DF || path.link.mtu < header.IPv4MinMTU {
-		return TooLong
+		return tooLong
 	}
 	room := header.FragmentRoom(ip, path.link.mtu)
 	for at := 0; at < len(ip.Payload()); at += room {
 		s.fragment = header.AppendFragment(s.fragment[:0], ip, at, room)
-		if why := s.sendOne(s.fragment, path); why != OK {
+		if why := s.sendOne(s.fragment, path); why != notDropped {
 			return why
 		}
 	}
-	return OK
+	return notDropped
 }
 
-func (s *sender) sendOne(b []byte, path *path) Reason {
+func (s *sender) sendOne(b []byte, path *path) reason {
 	s.single.Reset()
 	fd := s.frames
 	if path.framed {
@@ -213,18 +213,18 @@ func (s *sender) addRouted(b []byte, path *path) (fd int) {
 	return s.ip4
 }
 
-func reasonOf(err error) Reason {
+func reasonOf(err error) reason {
 	switch {
 	case err == nil:
-		return OK
+		return notDropped
 	case errors.Is(err, unix.EAGAIN), errors.Is(err, unix.ENOBUFS):
-		return Full
+		return full
 	case errors.Is(err, unix.EMSGSIZE):
-		return TooLong
+		return tooLong
 	case errors.Is(err, unix.ENETUNREACH), errors.Is(err, unix.EHOSTUNREACH):
-		return NoRoute
+		return noRoute
 	case errors.Is(err, unix.EINVAL):
-		return Malformed
+		return malformed
 	}
-	return Refused
+	return refused
 }

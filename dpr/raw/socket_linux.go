@@ -1,7 +1,6 @@
 package raw
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -21,55 +20,39 @@ import (
 // batchSize is the most packets in one system call.
 const batchSize = 64
 
-// A Socket is a set of raw sockets. It implements [dpr.Device]: one goroutine reads while any
-// number call the other methods. Bad packets and network errors are counted, not returned.
+// A Socket is a set of raw sockets. Any goroutines may call its methods at once. Bad packets and network errors are
+// counted, not returned.
 type Socket struct {
-	count  counters
-	closed chan struct{}
-	in     *receiver // nil without Config.Interfaces
+	count counters
 
-	mu     sync.Mutex // guards all fields below
-	routes *routeCache
-	out    *sender
+	mu       sync.Mutex // guards all fields below
+	isClosed bool
+	routes   *routeCache
+	out      *sender
 }
 
 type counters struct {
-	sent, received, routed, lookups atomic.Uint64
-	dropped                         [NumReasons]atomic.Uint64
+	sent, routed, lookups atomic.Uint64 // routed counts those of sent that took a raw IP socket
+	dropped               [numReasons]atomic.Uint64
 }
 
-// Open opens the sockets in the network namespace of the calling thread; any thread may use them.
-// It needs CAP_NET_RAW there. On an error nothing is left behind.
-func Open(cfg Config) (*Socket, error) {
-	s := &Socket{closed: make(chan struct{})}
-	if err := s.open(cfg); err != nil {
+// Open opens the sockets in the network namespace of the calling thread; any thread may use them. It needs CAP_NET_RAW
+// there, and before Linux 5.17 CAP_NET_ADMIN, too. On an error nothing is left behind.
+func Open() (_ *Socket, err error) {
+	s := new(Socket)
+	if s.out, err = openSender(&s.count); err == nil {
+		s.routes, err = openRouteCache(&s.count)
+	}
+	if err != nil {
 		s.Close()
 		return nil, fmt.Errorf("raw: %w", err)
 	}
 	return s, nil
 }
 
-func (s *Socket) open(cfg Config) (err error) {
-	if s.out, err = openSender(cfg.Mark, &s.count); err != nil {
-		return err
-	}
-	if s.routes, err = openRouteCache(cfg, &s.count); err != nil {
-		return err
-	}
-	for _, name := range cfg.Interfaces {
-		if s.routes.kernel.getLink(0, name).index == 0 {
-			return fmt.Errorf("Config.Interfaces: there is no interface %q in this network namespace", name)
-		}
-	}
-	if len(cfg.Interfaces) > 0 {
-		s.in, err = openReceiver(cfg.Interfaces, &s.count)
-	}
-	return err
-}
-
 // openSocket opens a raw socket with large buffers. If it is a packet socket, its frames have a
 // virtio_net_hdr. After an error the descriptor is -1.
-func openSocket(family, protocol int, mark uint32) (int, error) {
+func openSocket(family, protocol int) (int, error) {
 	fd, err := unix.Socket(family, unix.SOCK_RAW|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, protocol)
 	switch {
 	case errors.Is(err, unix.EPERM):
@@ -79,19 +62,18 @@ func openSocket(family, protocol int, mark uint32) (int, error) {
 	case err != nil:
 		return -1, fmt.Errorf("open a socket: %w", err)
 	}
-	if err := setOptions(fd, family, mark); err != nil {
+	if err := setOptions(fd, family); err != nil {
 		unix.Close(fd)
 		return -1, err
 	}
 	return fd, nil
 }
 
-func setOptions(fd, family int, mark uint32) error {
+func setOptions(fd, family int) error {
 	mmsg.EnlargeBuffers(fd)
-	if mark != 0 {
-		if err := unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_MARK, int(mark)); err != nil {
-			return fmt.Errorf("Config.Mark: %w: run as root or with CAP_NET_ADMIN", err)
-		}
+	mark := uint32(Mark) // as a constant it would not fit an int of 32 bits
+	if err := unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_MARK, int(mark)); err != nil {
+		return fmt.Errorf("SO_MARK: %w: run as root or with CAP_NET_ADMIN", err)
 	}
 	// Like the packet socket, the IP sockets send all that fits the interface. By default they would believe ICMP errors
 	// about the path, which anybody can forge.
@@ -108,12 +90,15 @@ func setOptions(fd, family int, mark uint32) error {
 	)
 }
 
-// SetPeers replaces all peers at once. It uses their ID, Node and Addrs. A peer's MAC address is that of the first of
-// its Node and Addrs that is on an Ethernet with this host, preferably of the packet's family. For a peer with ID 0,
-// packets are received but none are sent.
+// SetPeers replaces all peers at once; a [dpr.Router] calls it. A peer's MAC address is that of the first of its Node
+// and Addrs that is on an Ethernet with this host, preferably of the packet's family. A reply from a peer's frontend is
+// routed like one from its counterpart, so that routing rules for sources apply. Nothing is sent to a peer with ID 0.
 func (s *Socket) SetPeers(peers []dpr.Peer) error {
-	addrs := make(map[dpr.PeerID][]netip.Addr, len(peers))
+	addrs, counterparts := make(map[dpr.PeerID][]netip.Addr, len(peers)), make(map[netip.Addr]netip.Addr)
 	for _, p := range peers {
+		for _, c := range p.Counterparts {
+			counterparts[c.Frontend.Unmap()] = c.Local.Unmap()
+		}
 		if p.ID == 0 {
 			continue
 		}
@@ -129,15 +114,10 @@ func (s *Socket) SetPeers(peers []dpr.Peer) error {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.isClosed() {
+	if s.isClosed {
 		return fmt.Errorf("raw: SetPeers: %w", os.ErrClosed)
 	}
-	if s.in != nil {
-		if err := s.in.setPeers(peers, s.routes.kernel); err != nil {
-			return fmt.Errorf("raw: SetPeers: %w", err)
-		}
-	}
-	s.routes.setPeers(addrs, time.Now())
+	s.routes.setPeers(addrs, counterparts, time.Now())
 	return nil
 }
 
@@ -146,7 +126,7 @@ func (s *Socket) SetPeers(peers []dpr.Peer) error {
 func (s *Socket) LinkMTU(peer dpr.PeerID) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.isClosed() {
+	if s.isClosed {
 		return 0
 	}
 	s.routes.setTime(time.Now())
@@ -161,13 +141,13 @@ func (s *Socket) LinkMTU(peer dpr.PeerID) int {
 func (s *Socket) Write(pkts []dpr.Packet) (int, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.isClosed() {
+	if s.isClosed {
 		return 0, fmt.Errorf("raw: write: %w", os.ErrClosed)
 	}
 	before := s.count.sent.Load()
 	s.routes.setTime(time.Now())
 	for i := range pkts {
-		if path, why := s.routes.pathOf(&pkts[i]); why == OK {
+		if path, why := s.routes.pathOf(&pkts[i]); why == notDropped {
 			s.out.send(&pkts[i], &path)
 		} else {
 			s.count.dropped[why].Add(1)
@@ -177,47 +157,16 @@ func (s *Socket) Write(pkts []dpr.Packet) (int, error) {
 	return int(s.count.sent.Load() - before), nil
 }
 
-// Read waits for IP packets that arrive on Config.Interfaces for this host's MAC address and one of the peers' Addrs,
-// and returns as many as are waiting. Their Peer is the address's owner, and their Mode is L2. Buffers made for
-// [dpr.MaxPacket] bytes hold every packet; longer ones are dropped and counted. After Close the error matches
-// os.ErrClosed.
-//
-// The packets are copies. The kernel drops the originals, unless it forwards packets: then a firewall or a route must
-// drop them.
-func (s *Socket) Read(pkts []dpr.Packet) (n int, err error) {
-	if s.in == nil {
-		<-s.closed
-	} else if n, err = s.in.read(pkts); err == nil {
-		return n, nil
-	}
-	if s.isClosed() {
-		err = os.ErrClosed
-	}
-	return 0, fmt.Errorf("raw: read: %w", err)
-}
-
-func (s *Socket) isClosed() bool {
-	select {
-	case <-s.closed:
-		return true
-	default:
-		return false
-	}
-}
-
-// Close closes the sockets and unblocks a pending Read. It may be called more than once.
+// Close closes the sockets. It may be called more than once.
 func (s *Socket) Close() (err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.isClosed() {
+	if s.isClosed {
 		return nil
 	}
-	close(s.closed)
-	if s.in != nil {
-		err = s.in.file.Close()
-	}
+	s.isClosed = true
 	if s.routes != nil {
-		err = cmp.Or(err, unix.Close(s.routes.kernel.fd))
+		err = unix.Close(s.routes.kernel.fd)
 	}
 	if s.out != nil {
 		s.out.close()
@@ -225,12 +174,12 @@ func (s *Socket) Close() (err error) {
 	return err
 }
 
-// Stats returns the counters.
-func (s *Socket) Stats() Stats {
-	c := &s.count
-	stats := Stats{Sent: c.sent.Load(), Received: c.received.Load(), Routed: c.routed.Load(), Lookups: c.lookups.Load()}
-	for i := range c.dropped {
-		stats.Dropped[i] = c.dropped[i].Load()
+// Dropped returns how many packets Write has dropped, by reason: "malformed", "no-peer", "no-route", "unresolved",
+// "too-long", "full" or "refused".
+func (s *Socket) Dropped() map[string]uint64 {
+	all := make(map[string]uint64)
+	for why := notDropped + 1; why < numReasons; why++ {
+		all[reasonNames[why]] = s.count.dropped[why].Load()
 	}
-	return stats
+	return all
 }

@@ -16,7 +16,7 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/vnet"
 )
 
-func TestReadDropsAndCounts(t *testing.T) {
+func TestReadDropsBadPackets(t *testing.T) {
 	i, far := fake(t)
 	plain, unknown, fits := make([]byte, vnet.Len), []byte{1: 99, vnet.Len - 1: 0}, udpDatagram(50)
 	for _, frame := range [][]byte{
@@ -35,7 +35,6 @@ func TestReadDropsAndCounts(t *testing.T) {
 	n, err = i.Read(pkts)
 	require.NoError(t, err)
 	require.Equal(t, []dpr.Packet{{Buf: buf, Off: dpr.Headroom, Len: len(fits)}}, pkts[:n])
-	require.Equal(t, Stats{Read: 1, Truncated: 1, Malformed: 3}, i.Stats())
 }
 
 func TestInterruptedWriteIsCounted(t *testing.T) {
@@ -54,31 +53,23 @@ func TestInterruptedWriteIsCounted(t *testing.T) {
 	require.ErrorIs(t, err, os.ErrClosed)
 	require.EqualError(t, err, "tun: write pipe: file already closed")
 	require.Equal(t, 1, n)
-	require.Equal(t, Stats{Written: 1}, i.Stats())
 }
 
 func TestErrorsOfTheKernel(t *testing.T) {
-	for errno, want := range map[unix.Errno]error{unix.EIO: ErrDown, unix.EBADFD: ErrGone, unix.EFAULT: ErrGone, unix.ENOBUFS: unix.ENOBUFS} {
+	for errno, want := range map[unix.Errno]error{unix.EIO: errDown, unix.EBADFD: errGone, unix.EFAULT: errGone, unix.ENOBUFS: unix.ENOBUFS} {
 		err := new(Interface).wrapError("write", &os.PathError{Err: errno})
 		require.ErrorIs(t, err, want)
 		require.Equal(t, errno != unix.ENOBUFS, isFatal(err), errno)
 	}
-	require.ErrorIs(t, new(Interface).wrapError("read", errors.New("not pollable")), ErrGone)
-	require.ErrorIs(t, newInterface(math.MaxInt32, "").Close(), unix.EBADF)
+	require.ErrorIs(t, new(Interface).wrapError("read", errors.New("not pollable")), errGone)
+	require.ErrorIs(t, newInterface(os.NewFile(math.MaxInt32, ""), "").Close(), unix.EBADF)
 	_, err := attach(-1, "a%d")
 	require.EqualError(t, err, "tun: create an interface: bad file descriptor")
 	_, err = attach(-1, "a-name-of-16-byt")
 	require.ErrorIs(t, err, unix.EINVAL)
 	inNamespace(t, func() {
-		i := open(t, Config{Name: "a-name-of-15-by", MTU: maxMTU})
+		i := open(t, "a-name-of-15-by")
 		require.NoError(t, enableOffloads(int(i.file.Fd()), 1<<30), "an offload that this kernel does not know")
-		require.ErrorIs(t, (&Interface{Name: "a-name-of-16-byt"}).setUp(Config{}), unix.EINVAL)
-		for name, want := range map[string]string{"a-name-of-15-by": "another process", "lo": "another kind"} {
-			_, err := Open(Config{Name: name, MTU: minMTU})
-			require.ErrorContains(t, err, want)
-		}
-		require.ErrorContains(t, (&Interface{Name: "nosuch"}).setUp(Config{}), "index")
-		require.ErrorContains(t, (&Interface{Name: "a-name-of-15-by"}).setUp(Config{MTU: 1}), "MTU 1")
 	})
 }
 
@@ -90,23 +81,11 @@ func TestOpenPassesOnFailures(t *testing.T) {
 			if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
 				return err
 			}
-			i, err := Open(Config{Up: true})
+			i, err := Open("")
 			if err != nil {
 				return err
 			}
 			return i.Close()
 		}), in.Err(), in.Site)
-	}
-}
-
-func TestConfig(t *testing.T) {
-	cfg, err := Config{}.withDefaults()
-	require.NoError(t, err)
-	require.Equal(t, Config{Name: "carom%d", MTU: 1500}, cfg)
-	for want, cfg := range map[string]Config{
-		"than the 15 bytes": {Name: "a-name-of-16-byt"}, "within 68 to 65535": {MTU: minMTU - 1}, "65536 is not within": {MTU: maxMTU + 1},
-	} {
-		_, err := Open(cfg)
-		require.ErrorContains(t, err, want)
 	}
 }

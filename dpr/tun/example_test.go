@@ -8,10 +8,10 @@ import (
 	"github.com/carom-dpr/carom/dpr/tun"
 )
 
-// This prints the length of each packet that the kernel routes to a new interface. It needs Linux and
+// This prints the length of each packet that the kernel routes to a new interface, once that is up. It needs Linux and
 // CAP_NET_ADMIN.
 func Example() {
-	device, err := tun.Open(tun.Config{Name: "example0", Up: true})
+	device, err := tun.Open("example0")
 	if err != nil {
 		log.Fatal(err)
 	}

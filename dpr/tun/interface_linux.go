@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"sync"
-	"sync/atomic"
 	"syscall"
 	"unsafe"
 
@@ -21,17 +20,14 @@ import (
 //
 // It implements [dpr.Device]: one goroutine reads while any number write. Read fills the
 // caller's buffers. Buffers made for [dpr.MaxPacket] bytes hold every packet; a packet that
-// is longer than its buffer is dropped and counted. Write puts its header into the ten
+// is longer than its buffer is dropped. Write puts its header into the ten
 // bytes before a packet.
 type Interface struct {
 	// Name is the name that the kernel gave the interface.
 	Name string
-	// Index is the interface's index in the kernel.
-	Index int
 
-	file   *os.File
-	conn   syscall.RawConn
-	closed atomic.Bool
+	file *os.File
+	conn syscall.RawConn
 	// reading is the state of the pending Read. A closure with it would be allocated in each.
 	reading struct {
 		try  func(fd uintptr) bool
@@ -46,29 +42,23 @@ type Interface struct {
 		b     []byte
 		errno unix.Errno
 	}
-	count struct{ read, written, truncated, malformed, refused, noHeadroom atomic.Uint64 }
 }
 
-// newInterface makes an interface from a non-blocking descriptor, and owns it.
-func newInterface(fd int, name string) *Interface {
-	i := &Interface{Name: name, file: os.NewFile(uintptr(fd), "tun "+name)}
+var (
+	errDown = errors.New("interface is down")
+	errGone = errors.New("interface was deleted")
+)
+
+// newInterface makes an interface from a non-blocking file, and owns it.
+func newInterface(file *os.File, name string) *Interface {
+	i := &Interface{Name: name, file: file}
 	i.conn, _ = i.file.SyscallConn() // fails only for a nil file
 	i.reading.try, i.writing.try = i.readWaiting, i.writeNow
 	return i
 }
 
-// Stats returns the interface's counters. Any goroutine may call it.
-func (i *Interface) Stats() Stats {
-	c := &i.count
-	return Stats{
-		Read: c.read.Load(), Written: c.written.Load(), Truncated: c.truncated.Load(), Malformed: c.malformed.Load(),
-		Refused: c.refused.Load(), NoHeadroom: c.noHeadroom.Load(),
-	}
-}
-
 // Close unblocks a pending Read and removes the interface. It may be called more than once.
 func (i *Interface) Close() error {
-	i.closed.Store(true)
 	if err := i.file.Close(); !errors.Is(err, os.ErrClosed) {
 		return err
 	}
@@ -76,8 +66,7 @@ func (i *Interface) Close() error {
 }
 
 // Read waits for a packet, and returns it with those that wait behind it, up to len(pkts). Each
-// buffer must be longer than dpr.Headroom. After Close the error matches os.ErrClosed. If the
-// interface was deleted, it matches [ErrGone].
+// buffer must be longer than dpr.Headroom. After Close the error matches os.ErrClosed.
 func (i *Interface) Read(pkts []dpr.Packet) (int, error) {
 	if len(pkts) == 0 {
 		return 0, nil
@@ -89,7 +78,6 @@ func (i *Interface) Read(pkts []dpr.Packet) (int, error) {
 	if r.n == 0 {
 		return 0, i.wrapError("read", err)
 	}
-	i.count.read.Add(uint64(r.n))
 	return r.n, nil // an error shows again in the next Read
 }
 
@@ -126,26 +114,19 @@ func readNow(fd uintptr, b []byte) (int, error) {
 	return int(n), nil
 }
 
-// accept turns the n bytes that were read into p into a packet, or counts why it cannot.
+// accept turns the n bytes that were read into p into a packet, and reports whether they are a whole one.
 func (i *Interface) accept(p *dpr.Packet, n int) bool {
 	end := dpr.Headroom + max(n, 0)
 	b, ok := segment.TrimPadding(p.Buf[dpr.Headroom:end])
-	if !ok && end == len(p.Buf) {
-		i.count.truncated.Add(1)
-		return false
-	}
 	*p = dpr.Packet{Buf: p.Buf, Off: dpr.Headroom, Len: len(b)}
 	if ok {
 		p.GSO, ok = vnet.Parse(p.Buf[dpr.Headroom-vnet.Len:], b, 0)
-	}
-	if !ok {
-		i.count.malformed.Add(1)
 	}
 	return ok
 }
 
 // Write passes packets to the kernel, including GSO packets and partial checksums. If the kernel refuses a packet
-// because of its content, the packet is dropped and counted. The error matches os.ErrClosed, [ErrGone] or [ErrDown].
+// because of its content, the packet is dropped. An error says that the interface is closed, deleted or down.
 func (i *Interface) Write(pkts []dpr.Packet) (sent int, err error) {
 	write := i.file.Write
 	if len(pkts) < longBatch {
@@ -153,8 +134,7 @@ func (i *Interface) Write(pkts []dpr.Packet) (sent int, err error) {
 	}
 	for k := range pkts {
 		p := &pkts[k]
-		if p.Off < vnet.Len {
-			i.count.noHeadroom.Add(1)
+		if p.Off < vnet.Len { // no room for the header
 			continue
 		}
 		b := p.Buf[p.Off-vnet.Len : p.Off+p.Len]
@@ -165,12 +145,9 @@ func (i *Interface) Write(pkts []dpr.Packet) (sent int, err error) {
 			continue
 		}
 		if err := i.wrapError("write", err); isFatal(err) {
-			i.count.written.Add(uint64(sent))
 			return sent, err
 		}
-		i.count.refused.Add(1)
 	}
-	i.count.written.Add(uint64(sent))
 	return sent, nil
 }
 
@@ -202,20 +179,20 @@ func (i *Interface) writeNow(fd uintptr) bool {
 }
 
 func isFatal(err error) bool {
-	return errors.Is(err, os.ErrClosed) || errors.Is(err, ErrDown) || errors.Is(err, ErrGone)
+	return errors.Is(err, os.ErrClosed) || errors.Is(err, errDown) || errors.Is(err, errGone)
 }
 
 // wrapError converts an error of the kernel for the caller.
 func (i *Interface) wrapError(op string, err error) error {
 	var errno unix.Errno
-	switch {
-	case i.closed.Load():
+	switch _, state := i.file.Stat(); { // the owner of an adopted TUN closes the file itself
+	case errors.Is(state, os.ErrClosed):
 		err = os.ErrClosed
 	case errors.Is(err, unix.EIO):
-		err = ErrDown
+		err = errDown
 	case errors.Is(err, unix.EBADFD), errors.Is(err, unix.EFAULT), // EFAULT: while a Read waited
 		!errors.As(err, &errno): // from the poller, after EPOLLERR
-		err = ErrGone
+		err = errGone
 	}
 	return fmt.Errorf("tun: %s %s: %w", op, i.Name, err)
 }

@@ -1,8 +1,10 @@
 package tun
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
+	"os"
 	"strings"
 
 	"golang.org/x/sys/unix"
@@ -12,35 +14,34 @@ import (
 
 const device = "/dev/net/tun"
 
-// Open creates an interface in the network namespace of the calling thread. It
-// needs CAP_NET_ADMIN there. On an error nothing is left behind.
-func Open(cfg Config) (*Interface, error) {
-	cfg, err := cfg.withDefaults()
+// Open creates an interface in the network namespace of the calling thread. It needs CAP_NET_ADMIN there. The name has
+// at most 15 bytes, and a %d in it stands for the first free number; the default is "carom%d". The interface is down
+// at first, and disappears when it is closed. On an error nothing is left behind.
+func Open(name string) (*Interface, error) {
+	fd, err := openDevice()
 	if err != nil {
 		return nil, err
 	}
-	fd, err := unix.Open(device, unix.O_RDWR|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)
-	if err != nil {
-		return nil, fmt.Errorf("tun: %s: %w%s", device, err, remedy(err))
-	}
-	name, err := attach(fd, cfg.Name)
-	if err != nil {
+	if name, err = attach(fd, cmp.Or(name, "carom%d")); err != nil {
 		unix.Close(fd)
 		return nil, err
 	}
-	i := newInterface(fd, name)
-	if err := i.setUp(cfg); err != nil {
-		i.Close()
-		return nil, err
+	return newInterface(os.NewFile(uintptr(fd), "tun "+name), name), nil
+}
+
+func openDevice() (int, error) {
+	fd, err := unix.Open(device, unix.O_RDWR|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)
+	if err != nil {
+		return -1, fmt.Errorf("tun: %s: %w%s", device, err, remedy(err))
 	}
-	return i, nil
+	return fd, nil
 }
 
 // attach creates the interface, and returns the name that the kernel gave it.
 func attach(fd int, name string) (string, error) {
 	req, err := unix.NewIfreq(name)
 	if err != nil {
-		return "", fmt.Errorf("tun: Name %q: %w", name, err)
+		return "", fmt.Errorf("tun: name %q: %w: give one of at most 15 bytes", name, err)
 	}
 	req.SetUint16(unix.IFF_TUN | unix.IFF_NO_PI | unix.IFF_VNET_HDR)
 	if err := unix.IoctlIfreq(fd, unix.TUNSETIFF, req); err != nil {
@@ -80,38 +81,6 @@ func describeCreation(name string) string {
 	return fmt.Sprintf("create interface %q", name)
 }
 
-// setUp finds the interface's index, sets its MTU and, if requested, brings it up.
-func (i *Interface) setUp(cfg Config) error {
-	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
-	if err != nil {
-		return fmt.Errorf("tun: interface %q: %w", i.Name, err)
-	}
-	defer unix.Close(fd)
-	req, err := unix.NewIfreq(i.Name)
-	if err != nil {
-		return fmt.Errorf("tun: interface %q: %w", i.Name, err)
-	}
-	if err := unix.IoctlIfreq(fd, unix.SIOCGIFINDEX, req); err != nil {
-		return fmt.Errorf("tun: interface %q: index: %w", i.Name, err)
-	}
-	i.Index = int(req.Uint32())
-	req.SetUint32(uint32(cfg.MTU))
-	if err := unix.IoctlIfreq(fd, unix.SIOCSIFMTU, req); err != nil {
-		return fmt.Errorf("tun: interface %q: MTU %d: %w", i.Name, cfg.MTU, err)
-	}
-	if !cfg.Up {
-		return nil
-	}
-	if err := unix.IoctlIfreq(fd, unix.SIOCGIFFLAGS, req); err != nil {
-		return fmt.Errorf("tun: interface %q: flags: %w", i.Name, err)
-	}
-	req.SetUint16(req.Uint16() | unix.IFF_UP)
-	if err := unix.IoctlIfreq(fd, unix.SIOCSIFFLAGS, req); err != nil {
-		return fmt.Errorf("tun: interface %q: up: %w", i.Name, err)
-	}
-	return nil
-}
-
 // remedy returns what to do about an error of the kernel, if known.
 func remedy(err error) string {
 	switch {
@@ -122,9 +91,9 @@ func remedy(err error) string {
 	case errors.Is(err, unix.ENOENT), errors.Is(err, unix.ENODEV):
 		return ": load the kernel's module (modprobe tun), or give the container the device"
 	case errors.Is(err, unix.EBUSY):
-		return ": another process has this interface, choose another Name"
+		return ": another process has this interface, choose another name"
 	case errors.Is(err, unix.EINVAL):
-		return ": an interface of this name and another kind exists, choose another Name"
+		return ": an interface of this name and another kind exists, choose another name"
 	}
 	return ""
 }

@@ -19,7 +19,7 @@ func TestOtherUsersCannotAttach(t *testing.T) {
 		var fds []int
 		names := []string{"new0", "others0"}
 		for _, name := range names {
-			i, err := Open(Config{Name: name})
+			i, err := Open(name)
 			require.NoError(t, err)
 			defer i.Close()
 			fd, err := unix.Open(device, unix.O_RDWR|unix.O_CLOEXEC, 0)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/binary"
 	"fmt"
+	"io"
 	"net"
 	"net/netip"
 	"os"
@@ -54,23 +55,27 @@ func inNamespace(t *testing.T, f func()) {
 }
 
 // open returns an interface that is up and has an address in each family.
-func open(t *testing.T, cfg Config) *Interface {
+func open(t *testing.T, name string) *Interface {
 	t.Helper()
-	i, err := Open(cfg)
+	i, err := Open(name)
 	require.NoError(t, err)
 	t.Cleanup(func() { i.Close() })
-	link, err := netlink.LinkByIndex(i.Index)
+	setUp(t, i.Name)
+	return i
+}
+
+func setUp(t *testing.T, name string) {
+	t.Helper()
+	link, err := netlink.LinkByName(name)
 	require.NoError(t, err)
+	require.NoError(t, netlink.LinkSetUp(link))
 	for _, a := range []string{"10.9.0.1/24", "fd00::1/64"} {
 		addr, err := netlink.ParseAddr(a)
 		require.NoError(t, err)
 		addr.Flags = unix.IFA_F_NODAD
 		require.NoError(t, netlink.AddrAdd(link, addr))
 	}
-	if cfg.Up {
-		awaitLocal(t, i.Index)
-	}
-	return i
+	awaitLocal(t, link.Attrs().Index)
 }
 
 // awaitLocal waits until the kernel accepts packets for the interface's IPv6 address: it
@@ -91,8 +96,8 @@ func awaitLocal(t *testing.T, index int) {
 	t.Fatal("no local route for fd00::1")
 }
 
-// reflect swaps source and destination, addresses and ports, which changes no checksum.
-func reflect(p *dpr.Packet) {
+// swapEnds swaps source and destination, addresses and ports, which changes no checksum.
+func swapEnds(p *dpr.Packet) {
 	b := p.Bytes()
 	swap := func(at, n int) {
 		for i := at; i < at+n; i++ {
@@ -111,30 +116,18 @@ func reflect(p *dpr.Packet) {
 // TestEcho sends datagrams, one at a time and in a GSO packet, into the interface and back to the kernel, which checks
 // every checksum.
 func TestEcho(t *testing.T) {
-	for _, cfg := range []Config{
-		{Name: "echo0", Up: true, MTU: 1400},
-		{Name: "echo%d", Up: true},
-	} {
+	for _, name := range []string{"echo0", "echo%d"} {
 		for _, far := range []string{"10.9.0.2", "fd00::2"} {
-			t.Run(fmt.Sprintf("%+v %s", cfg, far), func(t *testing.T) {
-				inNamespace(t, func() { echo(t, cfg, far) })
+			t.Run(name+" "+far, func(t *testing.T) {
+				inNamespace(t, func() { echo(t, name, far) })
 			})
 		}
 	}
 }
 
-func echo(t *testing.T, cfg Config, far string) {
-	i := open(t, cfg)
+func echo(t *testing.T, name, far string) {
+	i := open(t, name)
 	require.Equal(t, "echo0", i.Name)
-	link, err := net.InterfaceByIndex(i.Index)
-	require.NoError(t, err)
-	require.Equal(t, i.Name, link.Name)
-	want := 1500
-	if cfg.MTU != 0 {
-		want = cfg.MTU
-	}
-	require.Equal(t, want, link.MTU)
-	require.NotZero(t, link.Flags&net.FlagMulticast, "bringing it up changes no other flag")
 
 	addr := netip.AddrPortFrom(netip.MustParseAddr(far), 99)
 	conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(addr))
@@ -189,7 +182,7 @@ func bounce(d dpr.Device, got chan<- int) {
 			if p.GSO.Size > 0 {
 				segs = (p.Len - int(p.GSO.HdrLen) + int(p.GSO.Size) - 1) / int(p.GSO.Size)
 			}
-			reflect(p)
+			swapEnds(p)
 			if _, err := d.Write(pkts[k : k+1]); err != nil {
 				return
 			}
@@ -205,46 +198,48 @@ func bounce(d dpr.Device, got chan<- int) {
 // both directions.
 func TestTCPGSOPackets(t *testing.T) {
 	inNamespace(t, func() {
-		i := open(t, Config{Up: true})
-		l, err := net.Listen("tcp", "10.9.0.1:80")
-		require.NoError(t, err)
-		defer l.Close()
-		require.Zero(t, i.Stats().Written)
-		stop := make(chan int)
-		go func() { stop <- relayTCP(i) }()
-
-		const total = 4 << 20
-		sum := make(chan int, 1)
-		go func() {
-			c, err := l.Accept()
-			if err != nil {
-				sum <- -1
-				return
-			}
-			defer c.Close()
-			n, buf := 0, make([]byte, 1<<16)
-			for n < total {
-				k, err := c.Read(buf)
-				if err != nil {
-					break
-				}
-				n += k
-			}
-			sum <- n
-		}()
-		d := net.Dialer{Timeout: limit}
-		c, err := d.DialContext(context.Background(), "tcp", "10.9.0.2:80")
-		require.NoError(t, err)
-		_, err = c.Write(make([]byte, total))
-		require.NoError(t, err)
-		require.Equal(t, total, <-sum)
-		c.Close()
-		s := i.Stats()
-		require.Zero(t, s.Refused+s.Malformed+s.Truncated)
-		require.Less(t, s.Read, uint64(total/1448), "fewer packets than segments")
-		i.Close()
-		require.Greater(t, <-stop, 10_000, "longest packet")
+		i := open(t, "")
+		require.Greater(t, transfer(t, i, i), 10_000, "longest packet")
 	})
+}
+
+// transfer sends some megabytes through a device that is set up, ends it by closer, and returns the length of its
+// longest packet.
+func transfer(t *testing.T, i dpr.Device, closer io.Closer) (longest int) {
+	l, err := net.Listen("tcp", "10.9.0.1:80")
+	require.NoError(t, err)
+	defer l.Close()
+	stop := make(chan int)
+	go func() { stop <- relayTCP(i) }()
+
+	const total = 4 << 20
+	sum := make(chan int, 1)
+	go func() {
+		c, err := l.Accept()
+		if err != nil {
+			sum <- -1
+			return
+		}
+		defer c.Close()
+		n, buf := 0, make([]byte, 1<<16)
+		for n < total {
+			k, err := c.Read(buf)
+			if err != nil {
+				break
+			}
+			n += k
+		}
+		sum <- n
+	}()
+	d := net.Dialer{Timeout: limit}
+	c, err := d.DialContext(context.Background(), "tcp", "10.9.0.2:80")
+	require.NoError(t, err)
+	_, err = c.Write(make([]byte, total))
+	require.NoError(t, err)
+	require.Equal(t, total, <-sum)
+	c.Close()
+	closer.Close()
+	return <-stop
 }
 
 // relayTCP makes 10.9.0.2 a mirror: packets to it come back to 10.9.0.1 as if it had sent
@@ -278,10 +273,10 @@ func relayTCP(d dpr.Device) (longest int) {
 func TestCloseWakesReadAndLeaksNothing(t *testing.T) {
 	inNamespace(t, func() {
 		pkts := dpr.NewPackets(1, dpr.MaxPacket)
-		require.NoError(t, lab.ExhaustDescriptors(func() (*Interface, error) { return Open(Config{}) })) // also starts Go's poller
+		require.NoError(t, lab.ExhaustDescriptors(func() (*Interface, error) { return Open("") })) // also starts Go's poller
 		before := descriptors(t)
 		for range skip.Size(5, 200) { // a deletion takes the kernel 30 ms
-			i, err := Open(Config{Name: "cycle0"}) // the name is free again each time
+			i, err := Open("cycle0") // the name is free again each time
 			require.NoError(t, err)
 			got := make(chan error)
 			go func() {
@@ -313,19 +308,11 @@ func descriptors(t *testing.T) int {
 
 func TestFailedOpenLeavesNothing(t *testing.T) {
 	inNamespace(t, func() {
-		taken := open(t, Config{Name: "taken0"})
+		taken := open(t, "taken0")
 		before := descriptors(t)
-		for name, tc := range map[string]struct {
-			cfg  Config
-			says string
-		}{
-			"name taken by another queue set": {Config{Name: "lo"}, "lo"},
-			"name too long":                   {Config{Name: "a-name-of-16-byt"}, "Name"},
-			"MTU":                             {Config{MTU: 67}, "MTU"},
-			"name with a slash":               {Config{Name: "a/b"}, "a/b"},
-		} {
-			_, err := Open(tc.cfg)
-			require.ErrorContains(t, err, tc.says, name)
+		for name, says := range map[string]string{"taken0": "another process", "lo": "another kind", "a-name-of-16-byt": "15 bytes", "a/b": "a/b"} {
+			_, err := Open(name)
+			require.ErrorContains(t, err, says, name)
 		}
 		require.Equal(t, before, descriptors(t))
 		require.NoError(t, taken.Close())
@@ -334,7 +321,7 @@ func TestFailedOpenLeavesNothing(t *testing.T) {
 
 func TestDeletedInterfaceIsAnError(t *testing.T) {
 	inNamespace(t, func() {
-		i := open(t, Config{Up: true})
+		i := open(t, "")
 		q := i
 		got := make(chan error)
 		go func() {
@@ -346,22 +333,24 @@ func TestDeletedInterfaceIsAnError(t *testing.T) {
 				}
 			}
 		}()
-		link, err := netlink.LinkByIndex(i.Index)
+		link, err := netlink.LinkByName(i.Name)
 		require.NoError(t, err)
 		require.NoError(t, netlink.LinkDel(link))
-		require.ErrorIs(t, <-got, ErrGone)
+		require.ErrorIs(t, <-got, errGone)
 		_, err = q.Write([]dpr.Packet{packet(make([]byte, 40), dpr.GSO{})})
-		require.ErrorIs(t, err, ErrGone)
+		require.ErrorIs(t, err, errGone)
 		require.ErrorContains(t, err, i.Name)
 	})
 }
 
 func TestInterfaceDownIsAnError(t *testing.T) {
 	inNamespace(t, func() {
-		i := open(t, Config{})
+		i, err := Open("")
+		require.NoError(t, err)
+		defer i.Close()
 		n, err := i.Write([]dpr.Packet{packet(udpDatagram(10), dpr.GSO{})})
 		require.Zero(t, n)
-		require.ErrorIs(t, err, ErrDown)
+		require.ErrorIs(t, err, errDown)
 	})
 }
 
@@ -372,7 +361,7 @@ func fake(t *testing.T) (*Interface, int) {
 	fds, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_DGRAM|unix.SOCK_NONBLOCK|unix.SOCK_CLOEXEC, 0)
 	require.NoError(t, err)
 	require.NoError(t, unix.SetsockoptInt(fds[0], unix.SOL_SOCKET, unix.SO_SNDBUF, 1<<20))
-	i := newInterface(fds[0], "fake0")
+	i := newInterface(os.NewFile(uintptr(fds[0]), ""), "fake0")
 	t.Cleanup(func() { i.Close(); unix.Close(fds[1]) })
 	return i, fds[1]
 }
@@ -399,9 +388,9 @@ func udpGSOPacket(payload, size int) dpr.Packet {
 	})
 }
 
-func TestWriteDropsAndCounts(t *testing.T) {
+func TestWriteDropsBadPackets(t *testing.T) {
 	inNamespace(t, func() {
-		i := open(t, Config{Up: true})
+		i := open(t, "")
 		noHeadroom := packet(udpDatagram(5), dpr.GSO{})
 		noHeadroom.Off = vnet.Len - 1
 		bad := udpGSOPacket(2500, 1000)
@@ -409,8 +398,6 @@ func TestWriteDropsAndCounts(t *testing.T) {
 		n, err := i.Write([]dpr.Packet{noHeadroom, bad, packet(udpDatagram(8), dpr.GSO{})})
 		require.NoError(t, err)
 		require.Equal(t, 1, n)
-		s := i.Stats()
-		require.Equal(t, []uint64{1, 1, 1}, []uint64{s.Written, s.Refused, s.NoHeadroom})
 	})
 }
 
@@ -427,7 +414,6 @@ func TestNothingAllocates(t *testing.T) {
 		unix.Read(far, buf)
 		unix.Read(far, buf)
 	}))
-	require.Equal(t, uint64(101), q.Stats().Read)
 }
 
 func TestReadReturnsWhatIsWaiting(t *testing.T) {
@@ -446,5 +432,4 @@ func TestReadReturnsWhatIsWaiting(t *testing.T) {
 			next++
 		}
 	}
-	require.EqualValues(t, 5, q.Stats().Read)
 }

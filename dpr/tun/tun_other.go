@@ -5,6 +5,7 @@ package tun
 import (
 	"errors"
 	"fmt"
+	"io"
 	"runtime"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -14,20 +15,15 @@ import (
 type Interface struct {
 	// Name is its name.
 	Name string
-	// Index is its number.
-	Index int
 }
 
-var errUnsupported = fmt.Errorf("tun: needs Linux, and this is %s: wrap another TUN with dpr's adapters: %w",
+var errUnsupported = fmt.Errorf("tun: needs Linux, and this is %s: %w",
 	runtime.GOOS, errors.ErrUnsupported)
 
 // Open returns an error that matches errors.ErrUnsupported.
-func Open(cfg Config) (*Interface, error) {
-	if _, err := cfg.withDefaults(); err != nil {
-		return nil, err
-	}
-	return nil, errUnsupported
-}
+func Open(string) (*Interface, error) { return nil, errUnsupported }
+
+func adopt(io.ReadWriteCloser) (*Interface, error) { return nil, errUnsupported }
 
 // Read returns an error.
 func (i *Interface) Read([]dpr.Packet) (int, error) { return 0, errUnsupported }
@@ -37,6 +33,3 @@ func (i *Interface) Write([]dpr.Packet) (int, error) { return 0, errUnsupported 
 
 // Close does nothing.
 func (i *Interface) Close() error { return nil }
-
-// Stats returns zeros.
-func (i *Interface) Stats() Stats { return Stats{} }

@@ -128,6 +128,9 @@ func (o *options) addPeer(arg string) error {
 	if err != nil {
 		return err
 	}
+	if o.hasPeer(h.ID) {
+		return fmt.Errorf("%q is given twice: names must be unique", h.ID)
+	}
 	o.hosts = append(o.hosts, h)
 	return nil
 }

@@ -38,6 +38,7 @@ func runLab(ctx context.Context, o *options) (r *report, err error) {
 		l.measureRound(round)
 	}
 	l.compare(baselineComparisons(userspaceBaselines))
+	l.compare(waterComparisons)
 	l.stopUserspaceRouters()
 	l.compare(baselineComparisons(bpfBaselines))
 	l.compare(comparisons)
@@ -173,6 +174,12 @@ var comparisons = []comparison{
 	{rowDownload, caromLocal, direct},
 	{rowHTTP, caromLocal, direct},
 	{rowHTTPConn, caromLocal, direct},
+}
+
+// waterComparisons show that water's TUN is as fast as that of dpr/tun.
+var waterComparisons = []comparison{
+	{rowUpload, userspaceRouter{true, dpr.L2}.name(), userspaceRouter{false, dpr.L2}.name()},
+	{rowDownload, userspaceRouter{true, dpr.L2}.name(), userspaceRouter{false, dpr.L2}.name()},
 }
 
 // With -baseline these forwarders get a second testbed, whose routers are those of the other build.

@@ -116,7 +116,7 @@ type machine struct {
 
 func newMachine() *machine {
 	return &machine{
-		kernel: newPipe(), uplink: newPipe(),
+		tunnel: new(gue.Uplink).Stats(), kernel: newPipe(), uplink: newPipe(),
 		reports: &reportPipe{in: make(chan []byte), closed: make(chan struct{})},
 		calls:   newPipeListener(ownAddr), peerCalls: newPipeListener(peerTunnel.Addr()),
 		capture: datapath.Stats{Dropped: map[string]uint64{"bad-cookie": 0}},
@@ -181,7 +181,9 @@ func (t tunnel) SetPeers(peers []dpr.Peer) error {
 func (t tunnel) Stats() gue.Stats {
 	t.m.mu.Lock()
 	defer t.m.mu.Unlock()
-	return t.m.tunnel
+	stats := t.m.tunnel
+	stats.Dropped = maps.Clone(stats.Dropped)
+	return stats
 }
 
 // A pipeListener accepts the connections to a host's control channel.

@@ -406,8 +406,8 @@ func scrape(t *testing.T, m *metrics) string {
 
 // tunnelCauses has the tunnel drop a packet for each reason.
 func tunnelCauses() (list []cause) {
-	for reason := gue.OK + 1; reason < gue.NumReasons; reason++ {
-		list = append(list, cause{"carom_tunnel_dropped_packets_total " + reason.String(), func(s *testNode) {
+	for reason := range new(gue.Uplink).Stats().Dropped {
+		list = append(list, cause{"carom_tunnel_dropped_packets_total " + reason, func(s *testNode) {
 			s.change(func(m *machine) { m.tunnel.Dropped[reason]++ })
 		}})
 	}

@@ -13,6 +13,11 @@ import (
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
+// TUNName is the name for a router's TUN interface. Two routers in one network namespace would capture
+// each other's packets and remove each other's programs, so the name also serves as a lock: only one
+// process can have it, only with CAP_NET_ADMIN, and the kernel frees it when that process ends.
+const TUNName = "carom0"
+
 // A State is the desired state of a datapath. What its fields refer to is immutable, so a datapath may keep them, and
 // compare them with the next.
 //

@@ -13,7 +13,7 @@ import (
 )
 
 // notRunnable lists the packages that can do nothing without privileges or a test, so that go test cannot run their examples.
-var notRunnable = []string{"dpr/node/nodetest", "dpr/raw", "dpr/tun"}
+var notRunnable = []string{"dpr/node/nodetest", "dpr/capture", "dpr/raw", "dpr/tun"}
 
 // Each public package shows how it is used, in an example whose output go test checks.
 func TestPublicPackagesHaveExamples(t *testing.T) {

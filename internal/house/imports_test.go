@@ -29,6 +29,7 @@ var heavy = patterns{
 	"github.com/chromedp/...",
 	"github.com/stretchr/testify/...",
 	"github.com/google/gopacket/...",
+	"github.com/songgao/water",
 	"go.uber.org/goleak/...",
 	"pgregory.net/rapid/...",
 	"testing/...",
@@ -52,6 +53,10 @@ var rules = []rule{
 		why:  "it steers the router through the public API, as any other program would have to",
 	},
 	{
+		pkgs: patterns{"./examples/router"}, only: patterns{"std", "!os/exec", "github.com/songgao/water", "./dpr/...", "./lb/...", "./loadinfo/..."}, never: patterns{"./dpr/node"},
+		why: "it shows that the parts work by themselves, without the node and without shell commands",
+	},
+	{
 		pkgs: patterns{"./lb/..."}, only: patterns{"std", "!syscall", "./lb/...", "./internal/splitmix"}, never: patterns{"net/...", "!net/netip"},
 		why: "policies run unchanged in a router, a test and a simulator, so they see no network",
 	},
@@ -70,7 +75,7 @@ var rules = []rule{
 		why: "forecasts are arithmetic, and routers link no more of gonum than its Fourier transform",
 	},
 	{
-		pkgs: patterns{"./dpr/tun", "./dpr/raw", "./dpr/gue"}, never: patterns{"./loadinfo/...", "./internal/reports", "./internal/datapath/bpf", "./dpr/node"},
+		pkgs: patterns{"./dpr/capture", "./dpr/tun", "./dpr/raw", "./dpr/gue"}, never: patterns{"./loadinfo/...", "./internal/reports", "./internal/datapath/bpf", "./dpr/node"},
 		why: "a device carries packets and knows nothing of what is decided about them",
 	},
 	{
@@ -108,7 +113,7 @@ var rules = []rule{
 		why: "the channel carries questions between hosts that share a key; what they mean is its users' matter",
 	},
 	{
-		pkgs:  patterns{"./lb/...", "./loadinfo", "./dpr", "./dpr/node", "./dpr/tun", "./dpr/raw", "./dpr/gue", "./internal/datapath/bpf", "./internal/control", "./internal/linux/neighbour"},
+		pkgs:  patterns{"./lb/...", "./loadinfo", "./dpr", "./dpr/node", "./dpr/capture", "./dpr/tun", "./dpr/raw", "./dpr/gue", "./internal/datapath/bpf", "./internal/control", "./internal/linux/neighbour"},
 		never: append(heavy, "./internal/bench/...", "./internal/lab/...", "./internal/lab/relayout", "./internal/sim/...", "./internal/dprtest/..."),
 		why:   "importers of the library must not inherit what only tests and some programs need",
 	},

@@ -26,7 +26,7 @@ func TestOtherPlatforms(t *testing.T) {
 	checkTypes(t, "linux/386", "./...")
 	checkTypes(t, "darwin/arm64", "./...")
 	checkTypes(t, "darwin/arm64", append([]string{"-test"}, library...)...)
-	checkTypes(t, "windows/amd64", append(library, "./examples/cluster", "./examples/minimal", "./examples/webserver")...)
+	checkTypes(t, "windows/amd64", append(library, "./examples/cluster", "./examples/router", "./examples/webserver")...)
 }
 
 // A listing is what "go list" says about a package.

@@ -123,7 +123,7 @@ func requireSame(t *testing.T, want, got []string, msgAndArgs ...any) {
 func openTUN(t testing.TB, h *lab.Host, name string) (dev *tun.Interface) {
 	t.Helper()
 	require.NoError(t, h.Do(func() (err error) {
-		dev, err = tun.Open(tun.Config{Name: name})
+		dev, err = tun.Open(name)
 		if err == nil {
 			t.Cleanup(func() { dev.Close() })
 		}
@@ -284,7 +284,7 @@ func TestCloseAfterTheTUN(t *testing.T) {
 	before := dump(t, w.a)
 	var n *testDatapath
 	require.NoError(t, w.a.Do(func() error {
-		dev, err := tun.Open(tun.Config{Name: "carom0"})
+		dev, err := tun.Open("carom0")
 		require.NoError(t, err)
 		n, err = openAndAttach(withStubs(Config{TUN: "carom0", Services: services(w.a)}))
 		require.NoError(t, err)

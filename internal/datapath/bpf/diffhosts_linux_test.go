@@ -332,7 +332,7 @@ func isReplyToSYN(b []byte) bool {
 func (h bpfHost) recordOutput(verdict string, out []byte, leaves bool) {
 	s, to := h.diff, toNetwork
 	src, dst := addrsIn(out)
-	outer := gue.Overhead(src.Is6()) - gueLen
+	outer := header.TunnelOverhead(src.Is6()) - gueLen
 	isEncapsulated := src == s.cfg.Node.Addr() && len(out) > outer && be.Uint16(out[outer-6:]) == s.cfg.Node.Port()
 	switch redirected := strings.HasPrefix(verdict, "redirect"); {
 	case strings.HasPrefix(verdict, "drop"):

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
@@ -37,7 +38,7 @@ func TestTunnelToASocket(t *testing.T) {
 			require.NoError(t, b.SetPeers([]dpr.Peer{{ID: 1, Node: cfg.Node}}))
 			var client *raw.Socket
 			require.NoError(t, w.client.Do(func() (err error) {
-				client, err = raw.Open(raw.Config{})
+				client, err = raw.Open()
 				return err
 			}))
 			defer client.Close()
@@ -63,9 +64,14 @@ func TestTunnelToASocket(t *testing.T) {
 			data := dprtest.Options{Flags: dprtest.ACK, Seq: 1, DF: true, Payload: make([]byte, 5000), Checksum: dprtest.ChecksumPartial}
 			long := dprtest.TCP(from, at(addrs(w.a), port), data)
 			gso := dpr.GSO{Type: dpr.GSOTCP4 + dpr.GSOType(i), NeedsCsum: true, CsumStart: l4, CsumOffset: 16, HdrLen: l4 + 20, Size: 1000}
-			for client.Stats().Routed == client.Stats().Sent { // until the client knows a's MAC address
-				write(client, dprtest.UDP(from, at(addrs(w.a), 9), dprtest.Options{}), dpr.GSO{})
-			}
+			nic, err := w.client.Netlink().LinkByName("eth0")
+			require.NoError(t, err)
+			nicOfA, err := w.a.Netlink().LinkByName("eth0")
+			require.NoError(t, err)
+			// Only to a neighbour that is resolved does a GSO packet leave whole.
+			require.NoError(t, w.client.Netlink().NeighSet(&netlink.Neigh{
+				LinkIndex: nic.Attrs().Index, IP: at(addrs(w.a), 0).Addr().AsSlice(), HardwareAddr: nicOfA.Attrs().HardwareAddr, State: netlink.NUD_PERMANENT,
+			}))
 			write(client, long, gso)
 			got := read()
 			require.Equal(t, long[l4:], got.Bytes()[l4:])

@@ -9,12 +9,12 @@ import (
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/datapath"
 )
 
-// TUNName is the name for a router's TUN interface. Two routers in one network namespace would capture
-// each other's packets and remove each other's programs, so the name also serves as a lock: only one
-// process can have it, only with CAP_NET_ADMIN, and the kernel frees it when that process ends.
-const TUNName = "carom0"
+// TUNName is the name for a router's TUN interface, which is also the lock against a second router.
+const TUNName = datapath.TUNName
 
 // aliasPrefix begins the alias of a router's TUN, which says whose it is.
 const aliasPrefix = "carom router "

@@ -12,7 +12,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/skip"
@@ -355,7 +354,7 @@ func (k *runner) mtu(mode dpr.ForwardingMode) int {
 	if mode == dpr.L2 {
 		return 1500
 	}
-	return 1500 - gue.Overhead(k.cfg.Node.Addr().Is6())
+	return 1500 - header.TunnelOverhead(k.cfg.Node.Addr().Is6())
 }
 
 // segmentSize returns the MSS that fits a forwarding mode.

@@ -18,11 +18,11 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // lengthRecorder records the length of the last packet.
@@ -35,7 +35,7 @@ func (w *lengthRecorder) Write(p []dpr.Packet) (int, error) {
 
 func pathsToPeers(t *testing.T, k *runner, s testAddrs) {
 	nl, near, far := k.host.Netlink(), s.peer[dpr.L2], s.client
-	overhead := gue.Overhead(far.Addr().Is6())
+	overhead := header.TunnelOverhead(far.Addr().Is6())
 	best := func(node netip.AddrPort, mode dpr.ForwardingMode, slot uint32) []int {
 		d := k.bestPath(&dpr.Peer{Name: "1", Node: node, Mode: mode, MTU: 9000}, slot)
 		return []int{int(d.Mode), int(d.Mtu)}

@@ -39,7 +39,7 @@ func runChild() {
 	}
 	var l childConfig
 	fail(json.Unmarshal([]byte(os.Getenv(childEnv)), &l))
-	dev, err := tun.Open(tun.Config{Name: "carom0"})
+	dev, err := tun.Open("carom0")
 	fail(err)
 	n, err := openAndAttach(Config{
 		TUN: "carom0", noTCX: l.NoTCX, Pin: l.Pin, Node: netip.AddrPortFrom(l.Own, 6080),

@@ -134,7 +134,7 @@ func startEngine(t *testing.T, h *lab.Host, cfg Config, decide func(e *fakeEngin
 	t.Helper()
 	e := &fakeEngine{decide: decide, got: make(chan struct{}, 1)}
 	require.NoError(t, h.Do(func() error {
-		dev, err := tun.Open(tun.Config{Name: "carom0"})
+		dev, err := tun.Open("carom0")
 		if err != nil {
 			return err
 		}

@@ -17,7 +17,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/dpr/tun"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
@@ -361,7 +360,10 @@ func TestWrite(t *testing.T) {
 func TestInterfaceWithoutEthernet(t *testing.T) {
 	t.Parallel()
 	r := newTestbed(t, Config{})
-	wire := openTUN(t, r.server, tun.Config{Name: "wg0", Up: true})
+	wire := openTUN(t, r.server, "wg0")
+	link, err := r.server.Netlink().LinkByName("wg0")
+	require.NoError(t, err)
+	require.NoError(t, r.server.Netlink().LinkSetUp(link))
 	defer time.AfterFunc(timeout, func() { wire.Close() }).Stop()
 	state := defaultState()
 	state.Interfaces, state.NodeInterface = []string{"wg0"}, ""
@@ -370,7 +372,7 @@ func TestInterfaceWithoutEthernet(t *testing.T) {
 	eachFamily(t, func(t *testing.T, a addrs) {
 		r.expect(t, stack, r.client, r.syn(a)) // eth0 is captured no more
 		client, web := at(a.unknown.Next(), 30000), at(a.own, 80)
-		require.NoError(t, r.server.Netlink().RouteAdd(&netlink.Route{LinkIndex: wire.Index, Dst: netlink.NewIPNet(client.Addr().AsSlice())}))
+		require.NoError(t, r.server.Netlink().RouteAdd(&netlink.Route{LinkIndex: link.Attrs().Index, Dst: netlink.NewIPNet(client.Addr().AsSlice())}))
 		request := dprtest.TCP(client, web, dprtest.Options{Flags: syn, DF: true})
 		_, err := wire.Write([]dpr.Packet{{Buf: append(make([]byte, dpr.Headroom), request...), Off: dpr.Headroom, Len: len(request)}})
 		require.NoError(t, err)
@@ -652,7 +654,7 @@ func TestOpenNamesRemedy(t *testing.T) {
 	link, err := r.server.Netlink().LinkByName("eth1")
 	require.NoError(t, err)
 	require.NoError(t, r.server.Netlink().QdiscAdd(&netlink.Ingress{QdiscAttrs: *clsact(link).Attrs()}))
-	i := openTUN(t, r.server, tun.Config{})
+	i := openTUN(t, r.server, "")
 	open := func(cfg Config, capabilities ...int) error {
 		cfg.TUN = i
 		return r.server.Do(func() error {

@@ -156,9 +156,9 @@ func withCapabilities(f func() error, capabilities ...int) error {
 	return f()
 }
 
-func openTUN(t testing.TB, h *lab.Host, cfg tun.Config) (i *tun.Interface) {
+func openTUN(t testing.TB, h *lab.Host, name string) (i *tun.Interface) {
 	skip.Missing(t, h.Do(func() (err error) {
-		i, err = tun.Open(cfg)
+		i, err = tun.Open(name)
 		return err
 	}))
 	t.Cleanup(func() { i.Close() })
@@ -167,7 +167,7 @@ func openTUN(t testing.TB, h *lab.Host, cfg tun.Config) (i *tun.Interface) {
 
 // open starts a router's use of the server.
 func (r *testbed) open(t testing.TB, cfg Config) {
-	i := openTUN(t, r.server, tun.Config{})
+	i := openTUN(t, r.server, "")
 	cfg.TUN, cfg.Name, cfg.Log = i, i.Name, slog.New(slog.NewTextHandler(logWriter{r}, nil))
 	require.NoError(t, r.server.Do(func() error {
 		return withCapabilities(func() (err error) {

@@ -149,7 +149,7 @@ func narrowPath(v6 bool, mtu int) situation {
 		},
 		play: func(s *site) {
 			s.launchAndAwaitRedirect()
-			fits := mtu - gue.Overhead(v6) - header.IPv4Len - header.UDPLen
+			fits := mtu - header.TunnelOverhead(v6) - header.IPv4Len - header.UDPLen
 			if v6 { // the tunnel must carry this in fragments
 				fits = header.IPv6MinMTU - header.IPv6Len - header.UDPLen
 			}
@@ -159,7 +159,7 @@ func narrowPath(v6 bool, mtu int) situation {
 						return "", true
 					}
 					paths := h.readStatus().Paths[s.hosts[1-i].Name()]
-					return fmt.Sprint(paths), len(paths) > 0 && paths[0].MTU == mtu-gue.Overhead(v6)
+					return fmt.Sprint(paths), len(paths) > 0 && paths[0].MTU == mtu-header.TunnelOverhead(v6)
 				})
 			}
 			await(s.t, "the longest datagram gets through", func() (string, bool) {

@@ -6,8 +6,6 @@ import (
 	"encoding/binary"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/packet/checksum"
-	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // Len is the length of a virtio_net_hdr in bytes: flags, type, header length,
@@ -29,7 +27,6 @@ const (
 	tcpCWR     = 0x80
 	tcpFlags   = 13 // offset in the TCP header
 	tcpDataOff = 12
-	tcpCsum    = 16
 	tcpMinLen  = 20
 	udpHdrLen  = 8
 )
@@ -69,26 +66,6 @@ func Parse(h, b []byte, link int) (g dpr.GSO, ok bool) {
 	}
 	g.HdrLen, g.Size = uint16(hdr), native.Uint16(h[4:])
 	return g, g.NeedsCsum && g.Size > 0 && hdr <= len(b)
-}
-
-// MakePartial gives a partial checksum to a TCP GSO packet that lacks one, and says so in h. Network cards make such
-// packets (LRO), after they have verified the segments' checksums. link is as for [Parse].
-func MakePartial(h, b []byte, link int) {
-	if kind := h[1] &^ gsoECN; h[0]&needsCsum != 0 || kind != gsoTCP4 && kind != gsoTCP6 {
-		return
-	}
-	var p header.Packet
-	if p.Parse(b) != header.OK || p.Proto != header.ProtoTCP || p.Fragment {
-		return
-	}
-	src, dst := p.Src[:], p.Dst[:]
-	if p.Version == 4 {
-		src, dst = src[12:], dst[12:]
-	}
-	header.TCP(b[p.L4:]).SetChecksum(checksum.Fold(checksum.Pseudo(src, dst, p.Proto, uint32(p.Len)-uint32(p.L4))))
-	h[0] = needsCsum
-	native.PutUint16(h[6:], p.L4+uint16(link))
-	native.PutUint16(h[8:], tcpCsum)
 }
 
 // Put writes the virtio_net_hdr of the packet b to h. link is as for [Parse].

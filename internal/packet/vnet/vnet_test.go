@@ -2,13 +2,11 @@ package vnet
 
 import (
 	"bytes"
-	"net/netip"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/dprtest"
 )
 
 func TestHeaderMustFitItsPacket(t *testing.T) {
@@ -93,19 +91,4 @@ func FuzzVnet(f *testing.F) {
 		require.True(t, ok)
 		require.Equal(t, g, again)
 	})
-}
-
-func TestFramesOfLROBecomePartial(t *testing.T) {
-	for kind, ends := range map[dpr.GSOType]string{dpr.GSOTCP4: "192.0.2.1:80", dpr.GSOTCP6: "[2001:db8::1]:80"} {
-		at, o := netip.MustParseAddrPort(ends), dprtest.Options{Flags: dprtest.ACK, Payload: make([]byte, 3000)}
-		h, b := make([]byte, Len), dprtest.TCP(at, at, o)
-		Put(h, b, dpr.GSO{Type: kind, Size: 1000}, 14)
-		MakePartial(h, b, 14)
-		g, ok := Parse(h, b, 14)
-		require.True(t, ok)
-		hdr := uint16(len(b) - 3000)
-		require.Equal(t, dpr.GSO{Type: kind, NeedsCsum: true, CsumStart: hdr - 20, CsumOffset: 16, HdrLen: hdr, Size: 1000}, g)
-		o.Checksum = dprtest.ChecksumPartial
-		require.Equal(t, dprtest.TCP(at, at, o), b)
-	}
 }

@@ -1,0 +1,155 @@
+package capture
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/tun"
+	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/datapath/steer"
+	"github.com/carom-dpr/carom/internal/linux/network"
+)
+
+// A Device is a TUN with the rules that fill it. It implements [dpr.Device]: one goroutine reads while any number call
+// the other methods.
+type Device struct {
+	kernel  *steer.Device
+	network *network.Host
+	lock    io.Closer     // keeps other routers from starting; nil if the TUN itself does
+	reads   atomic.Uint64 // counts the beginnings and ends of Reads, so it is odd during one
+	stop    context.CancelFunc
+	running sync.WaitGroup
+
+	mu       sync.Mutex
+	services []dpr.Service
+	peers    []dpr.Peer
+}
+
+// Open installs the rules in the network namespace of the calling thread. They capture nothing before the first Read.
+// A host has one router, so Open fails while a node or another Device runs. On an error no rules are left behind.
+func Open(cfg Config) (*Device, error) {
+	switch {
+	case cfg.TUN == nil || cfg.Name == "":
+		return nil, errors.New("capture: TUN or Name is missing: give a TUN, and the name of its interface")
+	case len(cfg.Services) == 0:
+		return nil, errors.New("capture: Services is empty: give those of the engine")
+	}
+	if err := (dpr.Config{Services: cfg.Services}).Validate(); err != nil {
+		return nil, err
+	}
+	ctx, stop := context.WithCancel(context.Background())
+	d := &Device{stop: stop}
+	if err := d.open(cfg); err != nil {
+		return nil, errors.Join(fmt.Errorf("capture: %w", err), d.release())
+	}
+	d.running.Go(func() { d.kernel.Run(ctx, func() {}) }) // the kernel has no flows that it could lose
+	d.running.Go(func() { d.sendHeartbeats(ctx) })
+	d.running.Go(func() { _ = d.network.Watch(ctx, func() error { return d.change(func() {}) }) }) // it fails only when closed
+	return d, nil
+}
+
+func (d *Device) open(cfg Config) (err error) {
+	if cfg.Name != datapath.TUNName {
+		lock, err := tun.Open(datapath.TUNName)
+		if errors.Is(err, unix.EBUSY) {
+			return fmt.Errorf("another router is running on this host, since the interface %s is taken: stop it first", datapath.TUNName)
+		}
+		if err != nil {
+			return err
+		}
+		d.lock = lock
+	}
+	log, frontends := cmp.Or(cfg.Logger, slog.Default()), datapath.Frontends(cfg.Services)
+	d.network, err = network.Open(network.Config{Node: cmp.Or(cfg.Addr, frontends[0]), Frontends: frontends, Interfaces: cfg.Interfaces, Log: log})
+	if err != nil {
+		return err
+	}
+	if d.kernel, err = steer.Open(steer.Config{TUN: cfg.TUN, Name: cfg.Name, AllPackets: true, Log: log}); err != nil {
+		return err
+	}
+	return d.change(func() { d.services = slices.Clone(cfg.Services) })
+}
+
+// SetServices replaces the services, whose addresses must be on the interfaces that Open has found. Give them to the
+// engine first.
+func (d *Device) SetServices(services []dpr.Service) error {
+	if err := errors.Join(dpr.Config{Services: services}.Validate(), d.network.CheckServices(services)); err != nil {
+		return fmt.Errorf("capture: %w", err)
+	}
+	return d.change(func() { d.services = slices.Clone(services) })
+}
+
+// SetPeers replaces the peers whose redirected packets are captured. A [dpr.Router] calls it.
+func (d *Device) SetPeers(peers []dpr.Peer) error {
+	return d.change(func() { d.peers = slices.Clone(peers) })
+}
+
+// change calls edit under the lock, and makes the rules match the services, the peers and the host's interfaces.
+func (d *Device) change(edit func()) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	edit()
+	view, err := d.network.View(datapath.Frontends(d.services))
+	if err != nil {
+		return err
+	}
+	return d.kernel.Apply(steer.StateFor(view, d.services, d.peers))
+}
+
+// sendHeartbeats keeps the rules in effect for as long as the reader waits for packets, or comes back for more.
+func (d *Device) sendHeartbeats(ctx context.Context) {
+	for seen := uint64(0); ; {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(cadence.Wait(time.Now(), cadence.Period)):
+		}
+		if reads := d.reads.Load(); reads%2 == 1 || reads != seen {
+			seen = reads
+			d.kernel.Heartbeat()
+		}
+	}
+}
+
+// Read waits for packets that have arrived for a service, or that its server sends. Fragments and ICMP errors for the
+// services' addresses come as well, since only the engine can tell whose they are.
+func (d *Device) Read(pkts []dpr.Packet) (int, error) {
+	d.reads.Add(1)
+	defer d.reads.Add(1)
+	return d.kernel.Read(pkts)
+}
+
+// Write makes packets arrive at this host's stack, and drops those for other addresses than the services'. It does not
+// block.
+func (d *Device) Write(pkts []dpr.Packet) (int, error) { return d.kernel.Write(pkts) }
+
+// Close removes the rules and closes the TUN. It may be called more than once.
+func (d *Device) Close() error { return errors.Join(d.release(), d.kernel.Close()) }
+
+// release undoes as much of open as was done. The lock goes last, since the next router may start then.
+func (d *Device) release() (err error) {
+	d.stop()
+	d.running.Wait()
+	if d.kernel != nil {
+		err = d.kernel.Release(false)
+	}
+	if d.network != nil {
+		err = errors.Join(err, d.network.Close())
+	}
+	if d.lock != nil {
+		err = errors.Join(err, d.lock.Close())
+	}
+	return err
+}

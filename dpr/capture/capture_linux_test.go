@@ -1,0 +1,287 @@
+package capture_test
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"go.uber.org/goleak"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/capture"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/dpr/raw"
+	"github.com/carom-dpr/carom/dpr/tun"
+	"github.com/carom-dpr/carom/internal/datapath/steer"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
+)
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+const (
+	limit = 20 * time.Second // ends a test that hangs; no result depends on it
+
+	webPort, dnsPort, privatePort = 80, 53, 22
+)
+
+// A host has servers at all three ports, and a router for the first two.
+type host struct {
+	*lab.Host
+	services []dpr.Service
+	engine   *dpr.Engine
+	stack    *capture.Device
+	hang     chan struct{} // once it is closed, the router reads no more
+}
+
+// A world has a client, a host a that redirects all flows, and a host b that serves them.
+type world struct {
+	client *lab.Host
+	a, b   *host
+}
+
+func newWorld(t *testing.T, mode dpr.ForwardingMode) *world {
+	l := lab.NewForTest(t)
+	add := func(name string, n int) *lab.Host {
+		h, err := l.AddHost(name, netip.MustParsePrefix(fmt.Sprintf("10.0.0.%d/24", n)), netip.MustParsePrefix(fmt.Sprintf("fd00::%d/64", n)))
+		require.NoError(t, err)
+		require.NoError(t, h.SetSysctl("net.ipv4.conf.all.rp_filter", "1"))
+		return h
+	}
+	w := &world{client: add("client", 101), a: startHost(t, add("a", 1), mode), b: startHost(t, add("b", 2), mode)}
+	for _, self := range []*host{w.a, w.b} {
+		hosts := []lb.Host{{ID: "a", Addr: w.a.Addr4(), Frontends: addrsOf(w.a.Host)}, {ID: "b", Addr: w.b.Addr4(), Frontends: addrsOf(w.b.Host), Weight: 1}}
+		hosts[self.Name()[0]-'a'].Flags = lb.Local
+		for _, s := range self.services {
+			require.NoError(t, self.engine.Update(s.Name, &lb.Snapshot{Hosts: hosts}, time.Now()))
+		}
+	}
+	for _, frontend := range addrsOf(w.a.Host) {
+		require.Eventually(t, func() bool { return w.ask("tcp", frontend, webPort, nil) == "b" }, limit, 50*time.Millisecond, "the routers begin")
+	}
+	return w
+}
+
+func addrsOf(h *lab.Host) []netip.Addr { return []netip.Addr{h.Addr4(), h.Addr6()} }
+
+func startHost(t *testing.T, at *lab.Host, mode dpr.ForwardingMode) *host {
+	h := &host{Host: at, hang: make(chan struct{}), services: []dpr.Service{
+		{Name: "web", Proto: dpr.TCP, Port: webPort, Addrs: addrsOf(at), Policy: policies.LeastConnections{}},
+		{Name: "dns", Proto: dpr.UDP, Port: dnsPort, Addrs: addrsOf(at), Policy: policies.LeastConnections{}},
+	}}
+	h.serve(t)
+	var err error
+	h.engine, err = dpr.New(dpr.Config{Services: h.services, Mode: mode, MaxFlows: 1000})
+	require.NoError(t, err)
+	h.stack, err = h.open()
+	require.NoError(t, err)
+	router := dpr.Router{Engine: h.engine, Stack: hanging{h.stack, h.hang, t.Context()}}
+	var network *raw.Socket
+	require.NoError(t, h.Do(func() (err error) {
+		if network, err = raw.Open(); err == nil && mode != dpr.L2 {
+			router.Tunnel, err = gue.Open(gue.Config{Addr: netip.AddrPortFrom(h.Addr4(), 0), Keys: []string{"the key of a test's cluster"}})
+		}
+		return err
+	}))
+	router.Network = network
+	ended := make(chan error)
+	go func() { ended <- router.Run(t.Context()) }()
+	t.Cleanup(func() {
+		require.NoError(t, <-ended)
+		require.NoError(t, network.Close())
+		require.NoError(t, h.engine.Close())
+	})
+	return h
+}
+
+func (h *host) open() (*capture.Device, error) {
+	var d *capture.Device
+	err := h.Do(func() error {
+		device, err := tun.Open("tun%d")
+		if err != nil {
+			return err
+		}
+		if d, err = capture.Open(capture.Config{TUN: device, Name: device.Name, Services: h.services}); err != nil {
+			device.Close()
+		}
+		return err
+	})
+	return d, err
+}
+
+type hanging struct {
+	*capture.Device
+	hang <-chan struct{}
+	ctx  context.Context
+}
+
+func (d hanging) Read(pkts []dpr.Packet) (int, error) {
+	n, err := d.Device.Read(pkts)
+	select {
+	case <-d.hang:
+		<-d.ctx.Done()
+	default:
+	}
+	return n, err
+}
+
+// serve starts servers that respond with the host's name and all that they have got.
+func (h *host) serve(t *testing.T) {
+	for _, addr := range addrsOf(h.Host) {
+		for _, port := range []uint16{webPort, privatePort} {
+			ln, err := h.Listen("tcp", netip.AddrPortFrom(addr, port).String())
+			require.NoError(t, err)
+			t.Cleanup(func() { ln.Close() })
+			go func() {
+				for c, err := ln.Accept(); err == nil; c, err = ln.Accept() {
+					go func() {
+						defer c.Close()
+						c.SetDeadline(time.Now().Add(limit))
+						defer context.AfterFunc(t.Context(), func() { c.Close() })()
+						io.Copy(c, io.MultiReader(bytes.NewBufferString(h.Name()), c))
+					}()
+				}
+			}()
+		}
+		for _, port := range []uint16{dnsPort, privatePort} {
+			c, err := h.ListenPacket("udp", netip.AddrPortFrom(addr, port).String())
+			require.NoError(t, err)
+			t.Cleanup(func() { c.Close() })
+			go func() {
+				b := append([]byte(h.Name()), make([]byte, 1<<16)...)
+				for n, from, err := c.ReadFrom(b[1:]); err == nil; n, from, err = c.ReadFrom(b[1:]) {
+					c.WriteTo(b[:1+n], from)
+				}
+			}()
+		}
+	}
+}
+
+// ask sends data, and returns the name of the host that has sent it back, or "".
+func (w *world) ask(network string, addr netip.Addr, port uint16, data []byte) string {
+	patience := time.Second
+	if len(data) > 1<<16 {
+		patience = limit
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	defer cancel()
+	c, err := w.client.DialContext(ctx, network, netip.AddrPortFrom(addr, port).String())
+	if err != nil {
+		return ""
+	}
+	defer c.Close()
+	c.SetDeadline(time.Now().Add(patience))
+	go c.Write(data)
+	got := make([]byte, 1+len(data))
+	if _, err := io.ReadFull(c, got); err != nil || !bytes.Equal(got[1:], data) {
+		return ""
+	}
+	return string(got[:1])
+}
+
+func (w *world) requireHost(t *testing.T, want, network string, addr netip.Addr, port uint16, length int) {
+	t.Helper()
+	data := make([]byte, length)
+	rand.Read(data)
+	var got string
+	for range 5 { // the first datagram may only teach its sender the path's MTU
+		if got = w.ask(network, addr, port, data); got != "" {
+			break
+		}
+	}
+	require.Equal(t, want, got, "%d bytes by %s to %v, port %d", length, network, addr, port)
+}
+
+func TestEachModeCarriesStreamsAndFragments(t *testing.T) {
+	for _, mode := range []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelAndBack} {
+		t.Run(mode.String(), func(t *testing.T) {
+			t.Parallel()
+			w := newWorld(t, mode)
+			for _, addr := range append(addrsOf(w.a.Host), addrsOf(w.b.Host)...) {
+				w.requireHost(t, "b", "tcp", addr, webPort, 1<<20)
+				w.requireHost(t, "b", "udp", addr, dnsPort, 100)
+				w.requireHost(t, "b", "udp", addr, dnsPort, 4000)
+			}
+			for _, addr := range addrsOf(w.a.Host) {
+				w.requireHost(t, "a", "tcp", addr, privatePort, 100)
+				w.requireHost(t, "a", "udp", addr, privatePort, 4000)
+			}
+		})
+	}
+}
+
+// Anybody on the link can send packets for a's addresses to b, as a does.
+func TestAPeersAddressLeadsOnlyToServices(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, dpr.L2)
+	nicOf := func(h *lab.Host) *netlink.LinkAttrs {
+		link, err := h.Netlink().LinkByName("eth0")
+		require.NoError(t, err)
+		return link.Attrs()
+	}
+	for _, addr := range addrsOf(w.a.Host) {
+		require.NoError(t, w.client.Netlink().NeighSet(&netlink.Neigh{
+			LinkIndex: nicOf(w.client).Index, IP: net.IP(addr.AsSlice()), HardwareAddr: nicOf(w.b.Host).HardwareAddr, State: netlink.NUD_PERMANENT,
+		}))
+		w.requireHost(t, "b", "tcp", addr, webPort, 100)
+		w.requireHost(t, "b", "udp", addr, dnsPort, 4000)
+		require.Empty(t, w.ask("tcp", addr, privatePort, nil))
+		require.Empty(t, w.ask("udp", addr, privatePort, make([]byte, 4000)))
+	}
+}
+
+func TestAHungRouterFailsOpen(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, dpr.L2)
+	close(w.a.hang)
+	for _, addr := range addrsOf(w.a.Host) {
+		w.requireHost(t, "a", "tcp", addr, webPort, 100)
+		w.requireHost(t, "a", "udp", addr, dnsPort, 4000)
+	}
+}
+
+func TestServicesChange(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, dpr.L2)
+	require.ErrorContains(t, w.a.stack.SetServices([]dpr.Service{{Name: "web"}}), "Proto")
+	require.NoError(t, w.a.stack.SetServices(w.a.services[1:]))
+	w.requireHost(t, "a", "tcp", w.a.Addr4(), webPort, 100)
+	w.requireHost(t, "b", "udp", w.a.Addr4(), dnsPort, 100)
+}
+
+func TestAHostHasOneRouter(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, dpr.L2)
+	hasRules := func() (has bool) {
+		require.NoError(t, w.a.Do(func() (err error) { has, err = steer.HasLeftovers(); return err }))
+		return has
+	}
+	_, err := w.a.open()
+	require.ErrorContains(t, err, "another router")
+	require.True(t, hasRules())
+	w.requireHost(t, "b", "tcp", w.a.Addr4(), webPort, 100)
+
+	for range 2 {
+		require.NoError(t, w.a.stack.Close())
+	}
+	require.False(t, hasRules())
+	next, err := w.a.open()
+	require.NoError(t, err)
+	require.NoError(t, next.Close())
+}
+
+func TestOpenRefusesMistakes(t *testing.T) {
+	_, err := capture.Open(capture.Config{})
+	require.ErrorContains(t, err, "TUN")
+	_, err = capture.Open(capture.Config{TUN: dpr.FromReadWriter(nil), Name: "tun0"})
+	require.ErrorContains(t, err, "Services")
+}

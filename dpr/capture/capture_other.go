@@ -1,0 +1,34 @@
+//go:build !linux
+
+package capture
+
+import (
+	"errors"
+	"fmt"
+	"runtime"
+
+	"github.com/carom-dpr/carom/dpr"
+)
+
+// A Device is a TUN that the kernel fills. This system cannot.
+type Device struct{}
+
+var errUnsupported = fmt.Errorf("capture: needs Linux, and this is %s: %w", runtime.GOOS, errors.ErrUnsupported)
+
+// Open returns an error that matches errors.ErrUnsupported.
+func Open(Config) (*Device, error) { return nil, errUnsupported }
+
+// SetServices returns an error.
+func (d *Device) SetServices([]dpr.Service) error { return errUnsupported }
+
+// SetPeers returns an error.
+func (d *Device) SetPeers([]dpr.Peer) error { return errUnsupported }
+
+// Read returns an error.
+func (d *Device) Read([]dpr.Packet) (int, error) { return 0, errUnsupported }
+
+// Write returns an error.
+func (d *Device) Write([]dpr.Packet) (int, error) { return 0, errUnsupported }
+
+// Close does nothing.
+func (d *Device) Close() error { return nil }

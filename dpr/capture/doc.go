@@ -1,0 +1,42 @@
+// Package capture makes Linux steer the packets of services, and their servers' replies, into any TUN. The result is
+// the Stack of a [dpr.Router]; examples/router shows a whole program. It needs Linux 5.10, CAP_NET_ADMIN and
+// CAP_NET_RAW. It changes no sysctl, routing rule or firewall.
+//
+// The rules are those of dpr/node's datapath in user space: the nftables tables "ip carom" and "ip6 carom", and tc
+// filters. Packets that the engine gives back arrive on the interface by which their clients do, so the firewall and
+// rp_filter treat them like any others. Of the peers' addresses, only the services' ports are captured, and never at
+// an address of this host or of its gateway.
+//
+// The rules fail open. If nothing reads the TUN for a second, because the program hangs or was killed, the kernel
+// serves this host's clients itself. Its local connections go on, and redirected ones are reset. What a killed program
+// leaves does nothing; the next [Open] replaces it, and "carom remove" removes it.
+//
+// Unlike with dpr/node, the connections that this host serves for its own clients pass the engine, too.
+package capture
+
+import (
+	"log/slog"
+	"net/netip"
+
+	"github.com/carom-dpr/carom/dpr"
+)
+
+// Config says what to capture, and where to. TUN, Name and Services are required.
+type Config struct {
+	// TUN reads the interface; package dpr/tun opens one, or adopts one of another package. The Device owns it if Open
+	// succeeds.
+	TUN dpr.Device
+	// Name is the interface's name. Open sets its MTU, and brings it up.
+	Name string
+	// Services are those of the engine.
+	Services []dpr.Service
+	// Addr is this host's node address. Packets that peers redirect here are captured on its interface. The default is
+	// the first address of the first service.
+	Addr netip.Addr
+	// Interfaces are those by which clients arrive. The default is those that have the services' addresses.
+	Interfaces []string
+	// Logger is told when another program breaks the rules, or a firewall blocks the TUN. The default is slog.Default().
+	Logger *slog.Logger
+}
+
+var _ dpr.Device = (*Device)(nil)

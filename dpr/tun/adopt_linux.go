@@ -1,0 +1,100 @@
+package tun
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"reflect"
+	"time"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+)
+
+// fileOf returns the file that a TUN reads, or nil. It knows water's type by name, so that importers need not link
+// that package. Any other wrapper may do more than pass the bytes on, so it must not be bypassed.
+func fileOf(t io.ReadWriteCloser) *os.File {
+	if v := reflect.ValueOf(t); v.Type().String() == "*water.Interface" && !v.IsNil() {
+		if field := v.Elem().FieldByName("ReadWriteCloser"); field.IsValid() {
+			t, _ = reflect.TypeAssert[io.ReadWriteCloser](field)
+		}
+	}
+	file, _ := t.(*os.File)
+	return file
+}
+
+// adopt turns the offloads of a TUN on. If the error matches errors.ErrUnsupported, nothing has changed.
+//
+// The kernel adds a virtio_net_hdr only for a descriptor that has asked for it when it attached, and it lets only one
+// attach. So the interface is made persistent for a moment, while a new descriptor takes the place of the old one.
+func adopt(t io.ReadWriteCloser) (*Interface, error) {
+	unsupported := func(why error) (*Interface, error) { return nil, fmt.Errorf("%w: %w", errors.ErrUnsupported, why) }
+	file := fileOf(t)
+	if file == nil {
+		return unsupported(fmt.Errorf("%T is neither an *os.File nor of package water", t))
+	}
+	about, _ := unix.NewIfreq("") // it fails only for a long name
+	if err := control(file, func(fd int) error { return unix.IoctlIfreq(fd, unix.TUNGETIFF, about) }); err != nil {
+		return unsupported(err)
+	}
+	name, flags := about.Name(), about.Uint16()
+	switch {
+	case flags&unix.IFF_TUN == 0:
+		return nil, fmt.Errorf("tun: %s is a TAP: open a TUN", name)
+	case flags&unix.IFF_VNET_HDR != 0: // it was adopted before
+		return newInterface(file, name), nil
+	case flags&(unix.IFF_MULTI_QUEUE|unix.IFF_PERSIST) != 0: // offloads would surprise its other users
+		return unsupported(fmt.Errorf("%s is persistent, or has several queues", name))
+	}
+	fd, err := openDevice()
+	if err != nil {
+		return unsupported(err)
+	}
+	isInUse := false
+	defer func() {
+		if !isInUse {
+			unix.Close(fd)
+		}
+	}()
+	if _, err := attach(fd, name); !errors.Is(err, unix.EBUSY) {
+		return unsupported(fmt.Errorf("%s cannot be opened again in this network namespace: %v", name, err))
+	}
+	if err := control(file, func(fd int) error { return unix.IoctlSetInt(fd, unix.TUNSETPERSIST, 1) }); err != nil {
+		return unsupported(err)
+	}
+	file.Close()
+	if err := reattach(fd, name); err != nil {
+		return nil, err
+	}
+	// The owner's pointer leads to the new descriptor from now on, so that its Close still ends the interface.
+	*file, isInUse = *os.NewFile(uintptr(fd), file.Name()), true
+	return newInterface(file, name), nil
+}
+
+// reattach attaches to a persistent interface, and ends its persistence. If it cannot, it deletes the interface.
+func reattach(fd int, name string) (err error) {
+	// A child process that is starting has a copy of the old descriptor for a moment.
+	for pause := time.Millisecond; pause < time.Second; pause *= 2 {
+		if _, err = attach(fd, name); !errors.Is(err, unix.EBUSY) {
+			break
+		}
+		time.Sleep(pause)
+	}
+	if errors.Is(err, unix.EBUSY) {
+		err = fmt.Errorf("tun: a child process has inherited %s: start none between opening a TUN and handing it over", name)
+	}
+	if err != nil {
+		return errors.Join(err, netlink.LinkDel(&netlink.Tuntap{LinkAttrs: netlink.LinkAttrs{Name: name}}))
+	}
+	return unix.IoctlSetInt(fd, unix.TUNSETPERSIST, 0)
+}
+
+// control calls f with a file's descriptor, which stays non-blocking.
+func control(file *os.File, f func(fd int) error) (err error) {
+	conn, failed := file.SyscallConn()
+	if failed == nil {
+		failed = conn.Control(func(fd uintptr) { err = f(int(fd)) })
+	}
+	return errors.Join(failed, err)
+}

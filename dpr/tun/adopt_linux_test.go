@@ -1,0 +1,84 @@
+package tun
+
+import (
+	"io"
+	"log/slog"
+	"os"
+	"os/exec"
+	"runtime"
+	"strings"
+	"testing"
+
+	"github.com/songgao/water"
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+
+	"github.com/carom-dpr/carom/dpr"
+)
+
+func openWater(t *testing.T, params water.PlatformSpecificParams) *water.Interface {
+	w, err := water.New(water.Config{DeviceType: water.TUN, PlatformSpecificParams: params})
+	require.NoError(t, err)
+	setUp(t, w.Name())
+	return w
+}
+
+func TestAdoptedTUNIsFastOrSaysSo(t *testing.T) {
+	type wrapper struct{ io.ReadWriteCloser }
+	asItIs := func(w *water.Interface) io.ReadWriteCloser { return w }
+	for name, tt := range map[string]struct {
+		params water.PlatformSpecificParams
+		wrap   func(*water.Interface) io.ReadWriteCloser
+		isFast bool
+	}{
+		"water":          {wrap: asItIs, isFast: true},
+		"file":           {wrap: func(w *water.Interface) io.ReadWriteCloser { return w.ReadWriteCloser }, isFast: true},
+		"another type":   {wrap: func(w *water.Interface) io.ReadWriteCloser { return wrapper{w} }},
+		"several queues": {wrap: asItIs, params: water.PlatformSpecificParams{MultiQueue: true}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inNamespace(t, func() {
+				var log strings.Builder
+				w := openWater(t, tt.params)
+				owners := w.ReadWriteCloser // as "defer w.Close()" has bound it
+				d, err := Adopt(tt.wrap(w), slog.New(slog.NewTextHandler(&log, nil)))
+				require.NoError(t, err)
+				runtime.GC() // no finalizer may close the new descriptor
+
+				require.Equal(t, tt.isFast, transfer(t, d, owners) > 10_000, "it has GSO packets, and the addresses that it had")
+				require.Equal(t, map[bool]int{false: 1}[tt.isFast], strings.Count(log.String(), "slower"), log.String())
+				_, err = d.Read(dpr.NewPackets(1, dpr.MaxPacket))
+				require.ErrorIs(t, err, os.ErrClosed)
+				_, err = netlink.LinkByName(w.Name())
+				require.Error(t, err, "its owner's Close has removed it")
+			})
+		})
+	}
+}
+
+// A program may try again to start its router.
+func TestAdoptTwice(t *testing.T) {
+	inNamespace(t, func() {
+		w := openWater(t, water.PlatformSpecificParams{})
+		_, err := Adopt(w, nil)
+		require.NoError(t, err)
+		d, err := Adopt(w, nil)
+		require.NoError(t, err)
+		require.Greater(t, transfer(t, d, d), 10_000)
+	})
+}
+
+func TestAdoptLeavesNoInterfaceIfAChildHasIt(t *testing.T) {
+	inNamespace(t, func() {
+		w, child := openWater(t, water.PlatformSpecificParams{}), exec.Command("sleep", "60")
+		require.NoError(t, child.Start())
+		defer child.Wait()
+		defer child.Process.Kill()
+		_, err := Adopt(w, nil)
+		require.ErrorContains(t, err, "child process")
+		_, err = netlink.LinkByName(w.Name())
+		require.Error(t, err)
+	})
+	_, err := Adopt(nil, nil)
+	require.ErrorContains(t, err, "nil")
+}

@@ -1,0 +1,75 @@
+// Command router balances a TCP server on port 80 among the hosts of one Ethernet. It is made of carom's parts,
+// without package node: the engine, a policy, gossip, a TUN of songgao/water and raw sockets. It needs CAP_NET_ADMIN
+// and CAP_NET_RAW, and no set-up. If it is killed, the host serves its own clients.
+//
+// Give each host the same key (openssl rand -hex 32), some hosts to begin with, and its own addresses:
+//
+//	CAROM_KEY=... router 10.0.0.1,10.0.0.2 10.0.0.3 2001:db8::3
+package main
+
+import (
+	"context"
+	"log"
+	"net/netip"
+	"os"
+	"os/signal"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/songgao/water"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/capture"
+	"github.com/carom-dpr/carom/dpr/raw"
+	"github.com/carom-dpr/carom/dpr/tun"
+	"github.com/carom-dpr/carom/lb/policies"
+	"github.com/carom-dpr/carom/loadinfo"
+	"github.com/carom-dpr/carom/loadinfo/gossip"
+)
+
+func main() {
+	if len(os.Args) < 3 {
+		log.Fatal("usage: CAROM_KEY=secret router peer[,peer...] address [address ...]")
+	}
+	var addrs []netip.Addr
+	for _, arg := range os.Args[2:] {
+		addrs = append(addrs, must(netip.ParseAddr(arg)))
+	}
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+
+	// The engine decides who serves each connection.
+	services := []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: addrs, Policy: policies.LeastConnections{}}}
+	engine := must(dpr.New(dpr.Config{Services: services}))
+
+	// Gossip tells the peers what the engine counts, and the engine what the peers report.
+	cluster := must(loadinfo.Join(loadinfo.Config{
+		Addr: addrs[0], Keys: []string{os.Getenv("CAROM_KEY")}, Services: []loadinfo.Service{{Name: "web", Addrs: addrs}},
+		Peers: strings.Split(os.Args[1], ","), Transport: gossip.New(gossip.Config{}), Live: engine.Live,
+	}))
+	defer cluster.Close()
+	go func() {
+		defer stop() // without reports, connections would go to peers that may be gone
+		for hosts := range cluster.Watch(ctx, "web") {
+			if err := engine.Update("web", hosts, time.Now()); err != nil {
+				log.Print(err)
+			}
+		}
+	}()
+
+	// The kernel steers the service's packets into the TUN. Raw sockets send to peers and clients.
+	network := must(raw.Open())
+	w := must(water.New(water.Config{DeviceType: water.TUN}))
+	stack := must(capture.Open(capture.Config{TUN: must(tun.Adopt(w, nil)), Name: w.Name(), Services: services}))
+	router := dpr.Router{Engine: engine, Stack: stack, Network: network}
+	if err := router.Run(ctx); err != nil {
+		log.Fatal(err)
+	}
+}
+
+func must[T any](v T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return v
+}

@@ -1,0 +1,67 @@
+package steer
+
+import (
+	"net/netip"
+	"slices"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/linux/network"
+)
+
+// StateFor returns the state that captures the packets of services on a host, and those that peers redirect there.
+func StateFor(view *network.View, services []dpr.Service, peers []dpr.Peer) State {
+	w := State{Ingress: make(map[netip.Addr]int), Services: []dpr.Service{}}
+	for _, c := range view.Interfaces {
+		if c.IsEgressOnly() && c.Link != nil {
+			w.Egress = append(w.Egress, c.Link.Attrs().Index)
+		}
+		if c.Clients {
+			w.Interfaces = append(w.Interfaces, c.Name)
+		}
+		if c.Node {
+			w.NodeInterface = c.Name
+		}
+	}
+	var foreign []netip.Addr
+	for i := range peers {
+		p := &peers[i]
+		foreign = append(foreign, slices.DeleteFunc(slices.Clone(p.Addrs), func(a netip.Addr) bool { return view.WhyNotPeerAddr(a) != "" })...)
+	}
+	for _, service := range services {
+		own, theirs := service, service
+		// The kernel knows nothing of an address that was taken over, so all of its packets go to the engine.
+		own.Addrs = slices.DeleteFunc(slices.Clone(service.Addrs), func(a netip.Addr) bool { return slices.Contains(foreign, a) })
+		theirs.Addrs = foreign
+		w.Services, w.PeerServices = append(w.Services, own), append(w.PeerServices, theirs)
+		for _, a := range own.Addrs {
+			if index, _ := view.Ingress(a); index != 0 {
+				w.Ingress[a] = index
+			}
+		}
+	}
+	w.PeerIngress = peerIngress(view, peers)
+	return w
+}
+
+// peerIngress returns the interfaces by which clients reach the addresses of peers that this host takes over: those
+// of their counterparts. An address whose counterparts do not agree has none.
+func peerIngress(view *network.View, peers []dpr.Peer) map[netip.Addr]string {
+	names := make(map[int]string)
+	for _, c := range view.Interfaces {
+		if c.Link != nil {
+			names[c.Link.Attrs().Index] = c.Name
+		}
+	}
+	ingress := make(map[netip.Addr]string)
+	for i := range peers {
+		for _, c := range peers[i].Counterparts {
+			index, _ := view.Ingress(c.Local)
+			name := names[index]
+			if other, known := ingress[c.Frontend]; known && other != name {
+				name = ""
+			}
+			ingress[c.Frontend] = name
+		}
+	}
+	return ingress
+}
