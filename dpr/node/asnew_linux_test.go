@@ -70,7 +70,7 @@ func (w *world) logConnections(t *testing.T) {
 		if !t.Failed() || h.node == nil {
 			continue
 		}
-		if flows, err := h.node.Connections(); err == nil {
+		if flows, err := h.node.Router().Connections(); err == nil {
 			s := h.node.Control().Status()
 			t.Logf("%s serves %v, has redirected %v, and lists %+v", h.Name(), s.Services, s.Engine.Open, slices.Collect(flows))
 		}

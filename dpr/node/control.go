@@ -11,6 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/inspect"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
 )
@@ -27,6 +28,21 @@ func (c Control) Status() status.Status {
 		return r.Status()
 	}
 	return status.Status{}
+}
+
+// Inspector returns what serves the command's subcommands, the metrics and the page for this node.
+func (c Control) Inspector() *inspect.Inspector { return c.node.inspector }
+
+// Drain is [Node.Drain] in the terms of the status.
+func (c Control) Drain(what status.Drain) {
+	var d Drain
+	if what.NoNewFlows {
+		d |= StopServing
+	}
+	if what.NoRedirects {
+		d |= StopRedirecting
+	}
+	c.node.Drain(d)
 }
 
 // A Machine stands in for the operating system, as the hosts of package nodetest do.

@@ -88,7 +88,7 @@ func TestAddressesThatDoNotCorrespond(t *testing.T) {
 // flowOf returns what the host knows of a client's connection.
 func (h *host) flowOf(t *testing.T, c net.Conn) dpr.FlowInfo {
 	t.Helper()
-	all, err := h.node.Connections()
+	all, err := h.node.Router().Connections()
 	require.NoError(t, err)
 	for f := range all {
 		if f.Client.String() == c.LocalAddr().String() && f.Frontend.String() == c.RemoteAddr().String() {

@@ -1,18 +1,12 @@
 package node
 
 import (
-	"cmp"
 	"context"
 	"fmt"
-	"iter"
-	"net/netip"
 	"time"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/control"
-	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -23,49 +17,9 @@ func (n *Node) running() (*router, error) {
 	return n.router, n.alone
 }
 
-// State returns the state that this host reports: joining, up or draining. A host that drains says so even while it joins.
-func (n *Node) State() reports.State {
-	if r, _ := n.running(); r != nil {
-		return r.view.Load().state()
-	}
-	return reports.Down
-}
-
 // Table returns the node's load table, which is the same for as long as the node lives. An rrdns.Server takes it, and a
 // program can report its objects or resources there.
 func (n *Node) Table() *loadinfo.Table { return &n.table }
-
-// Connections iterates over the current connections and UDP flows of this host's services, in no particular order. It
-// yields those that this host serves, whichever their entry host is (their Peer is empty), and those that it has
-// redirected. An error means that the kernel cannot list its connections. On a busy host it takes a tenth of a second.
-func (n *Node) Connections() (iter.Seq[dpr.FlowInfo], error) {
-	r, why := n.running()
-	if r == nil {
-		return nil, why
-	}
-	return r.Connections()
-}
-
-// HashFlow returns the hashes of a connection, as policies see them. Protocol 0 means TCP. The result is the
-// same on all hosts of a cluster.
-func (n *Node) HashFlow(proto dpr.Proto, key dpr.FlowKey) lb.Flow {
-	if r, _ := n.running(); r != nil {
-		return r.engine.Control().Hash(cmp.Or(proto, dpr.TCP), key)
-	}
-	return lb.Flow{}
-}
-
-// BoundTo returns the ID of the host to which [Service.Persistence] binds a client, for one of
-// this host's frontends. Protocol 0 means TCP.
-func (n *Node) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPort) (host string, isBound bool) {
-	if r, _ := n.running(); r != nil {
-		key := dpr.FlowKey{Client: netip.AddrPortFrom(client, 0), Frontend: frontend}
-		if c, found := r.engine.Control().FindTemplate(cmp.Or(proto, dpr.TCP), key); found {
-			return cmp.Or(c.ID, r.cfg.ID), true
-		}
-	}
-	return "", false
-}
 
 // Call posts a request to a path of another host's Config.Handler, and waits up to 10 seconds for the response.
 // host is that host's ID. Request and response are sent as JSON; response is a pointer, or nil if only success
@@ -77,11 +31,16 @@ func (n *Node) Call(ctx context.Context, host, path string, request, response an
 	if r == nil {
 		return why
 	}
-	m := r.table.Member(host, time.Now())
+	return r.callProgram(orBackground(ctx), host, pathHandler+path, request, response)
+}
+
+// callProgram makes a call in the lane that never delays the router's own.
+func (n *router) callProgram(ctx context.Context, host, path string, request, response any) error {
+	m := n.table.Member(host, time.Now())
 	if !m.Node.IsValid() {
 		return fmt.Errorf("node: no other host is called %q", host)
 	}
-	return r.channel.Call(orBackground(ctx), control.Target{ID: m.ID, Addr: m.Node, Lane: control.ProgramLane}, pathHandler+path, request, response)
+	return n.channel.Call(ctx, control.Target{ID: m.ID, Addr: m.Node, Lane: control.ProgramLane}, path, request, response)
 }
 
 // Forget retires a host that will not return, as [Remove] on that host would have. Its addresses are no

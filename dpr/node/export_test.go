@@ -5,6 +5,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
+	"github.com/carom-dpr/carom/internal/inspect"
 )
 
 // A Router is one run of a host's router, for tests that decide themselves when it runs.
@@ -24,6 +25,9 @@ func (n *Router) Node() *Node {
 	node.table.Use(n.table)
 	return node
 }
+
+// Inspected returns the router as the inspector sees it.
+func (n *Router) Inspected() inspect.Router { return inspected{n, n.Node()} }
 
 // Control lets helpers treat a router like a node.
 func (n *Router) Control() Control { return n.Node().Control() }

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -28,6 +29,9 @@ type Node struct {
 	table     loadinfo.Table // shows the reports of the latest router
 	machine   machine
 	namespace namespace
+
+	inspector  *inspect.Inspector
+	inspecting sync.WaitGroup // ends after stopped
 
 	stopped  context.Context // done when the router must end at once
 	stop     context.CancelFunc
@@ -84,6 +88,7 @@ func start(m machine, cfg Config) (*Node, error) {
 		machine: m, ended: make(chan struct{}), reconfigured: make(chan struct{}, 1),
 		sockets: make(map[io.Closer]string), listened: make(map[string]bool),
 	}
+	n.inspector = n.newInspector(&cfg)
 	n.cfg.Store(&cfg)
 	r, err := n.openRouter() // on the caller's thread, which decides the network namespace
 	if err != nil && (cfg.RequireRouter || isMistake(err) && cfg.findObstacle() == nil) {
@@ -96,6 +101,7 @@ func start(m machine, cfg Config) (*Node, error) {
 	n.namespace = currentNamespace()
 	n.stopped, n.stop = context.WithCancel(context.Background())
 	n.leaving, n.leave = context.WithCancel(n.stopped)
+	n.startInspector()
 	go n.supervise(r, err)
 	return n, nil
 }
@@ -134,6 +140,7 @@ func (n *Node) Close() error {
 	n.stop()
 	n.closeSockets(func(io.Closer) bool { return true })
 	<-n.ended
+	n.inspecting.Wait()
 	return n.closeErr
 }
 

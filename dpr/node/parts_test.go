@@ -87,8 +87,6 @@ func TestDefaultsOfAHost(t *testing.T) {
 	require.NoError(t, cfg.Validate())
 	n := new(stub).nodeWith(t, cfg)
 	n.host.Reports = nil
-	at := addrPorts("203.0.113.1:1", "192.0.2.1:80")
-	require.Equal(t, n.Node().HashFlow(dpr.TCP, dpr.FlowKey{Client: at[0], Frontend: at[1]}), n.Node().HashFlow(0, dpr.FlowKey{Client: at[0], Frontend: at[1]}))
 	require.Equal(t, 10*time.Second, cfg.gracePeriod())
 	require.NoError(t, n.host.validate(&cfg), "a transport has its own sockets")
 	cfg = n.cfg

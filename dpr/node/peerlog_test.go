@@ -105,8 +105,8 @@ func TestConnections(t *testing.T) {
 		for name, flows := range known {
 			for _, f := range flows {
 				require.Equal(t, "web", f.Service)
-				hash := c.machines[0].node.Node().HashFlow(f.Proto, f.FlowKey).Conn
-				require.Equal(t, hash, c.machines[2].node.Node().HashFlow(f.Proto, f.FlowKey).Conn)
+				hash := c.machines[0].node.Inspected().HashFlow(f.Proto, f.FlowKey).Conn
+				require.Equal(t, hash, c.machines[2].node.Inspected().HashFlow(f.Proto, f.FlowKey).Conn)
 				of, who := redirected, f.Peer
 				if who == "" {
 					of, who = served, name

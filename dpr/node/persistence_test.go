@@ -15,6 +15,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/dprtest/netstack"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
@@ -120,7 +121,7 @@ func TestPersistenceLastsWhileOpenAndAfterwards(t *testing.T) {
 		closeAll()
 		time.Sleep(persistence - time.Second/10)
 		c.expect(first, c.visit(), "before the time is over")
-		host, _ := c.machines[0].node.Node().BoundTo(0, c.addrs[0], netip.AddrPortFrom(c.machines[0].frontend, 80))
+		host, _ := c.machines[0].node.Inspected().BoundTo(dpr.TCP, c.addrs[0], netip.AddrPortFrom(c.machines[0].frontend, 80))
 		c.expect(first[:1], host, "according to BoundTo")
 		time.Sleep(persistence + 20*time.Second) // an entry host learns late that a connection has finished closing
 		if c.visit() == first {
@@ -204,7 +205,7 @@ func TestEarlyClientsReturnToTheirSavedHosts(t *testing.T) {
 		for early := time.Duration(0); early < 500*time.Millisecond; early += 100 * time.Millisecond {
 			time.Sleep(30 * time.Second) // until no flow is left to restore
 			c.replaceRouters(0)
-			for c.machines[0].node.Node().State() == loadinfo.Joining {
+			for c.machines[0].node.Status().State == loadinfo.Joining {
 				time.Sleep(time.Millisecond)
 			}
 			time.Sleep(early)

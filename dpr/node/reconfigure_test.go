@@ -61,7 +61,7 @@ func (h *memoryHost) dial(ctx context.Context, to netip.AddrPort) (net.Conn, err
 func (h *memoryHost) knows(other string) bool {
 	for _, m := range h.node.Status().Members {
 		if m.ID == other && m.State == loadinfo.Up {
-			return h.node.Node().State() == loadinfo.Up
+			return h.node.Status().State == loadinfo.Up
 		}
 	}
 	return false
@@ -410,7 +410,7 @@ func TestReconfigureTellsTheCluster(t *testing.T) {
 		p.b.node.Drain(node.StopServing)
 		p.b.cfg.Weight, p.b.cfg.Services[0].Weight = new(5), new(7)
 		p.reconfigure(p.b)
-		require.Equal(t, loadinfo.Draining, p.b.node.Node().State())
+		require.Equal(t, loadinfo.Draining, p.b.node.Status().State)
 		seen := func() loadinfo.Member { return member(p.a.node, "b") }
 		incarnation := seen().Incarnation
 		p.await("a knows", func() bool {

@@ -40,6 +40,9 @@ func (n *router) handleCalls(mux *http.ServeMux) {
 		return none{}, nil
 	})
 	n.templates.HandleCalls(mux)
+	if n.cfg.inspector != nil {
+		mux.Handle("POST "+pathInspect+"/", http.StripPrefix(pathInspect, n.cfg.inspector.PeerHandler()))
+	}
 	if n.cfg.Handler != nil {
 		mux.Handle("POST "+pathHandler+"/", http.StripPrefix(pathHandler, n.cfg.Handler))
 	}

@@ -124,9 +124,9 @@ func addRedirectedFlow(n *router, client string) dpr.FlowQuery {
 func TestDrainBeforeRun(t *testing.T) {
 	n := new(stub).node(t)
 	n.Drain(StopRedirecting)
-	require.Equal(t, loadinfo.Joining, n.Node().State())
+	require.Equal(t, loadinfo.Joining, n.Status().State)
 	n.Drain(StopServing)
-	require.Equal(t, loadinfo.Draining, n.Node().State())
+	require.Equal(t, loadinfo.Draining, n.Status().State)
 	require.Equal(t, status.Drain{NoNewFlows: true}, n.Status().Drain)
 	require.True(t, n.Status().Joining)
 	n.Drain(0)

@@ -154,7 +154,7 @@ func TestOutputNeedsTheSecret(t *testing.T) {
 	(&settings{doc: &document{warns: []string{"all can read EXAMPLE"}}}).warn(r.log)
 	r.log.Warn("cannot move", "err", moveOf(t, "echo moved=EXAMPLE; exit 1")(t.Context(), ownAddr))
 	require.Eventually(t, func() bool {
-		_, body := r.requestWith("GET", "/api/events", "Bearer "+r.secret)
+		_, body := r.requestWith("GET", "/api/events", "Bearer "+secretOf(t, r.node))
 		return strings.Contains(body, "token=EXAMPLE") && strings.Contains(body, "moved=EXAMPLE")
 	}, time.Minute, 10*time.Millisecond)
 	_, out, _ := r.call("events")

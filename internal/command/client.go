@@ -2,6 +2,7 @@ package command
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -10,7 +11,12 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"strings"
 	"syscall"
+
+	"github.com/spf13/cobra"
+
+	"github.com/carom-dpr/carom/internal/inspect"
 )
 
 // errUnreachable marks errors where no router responded.
@@ -18,17 +24,36 @@ var errUnreachable = errors.New("the router cannot be reached")
 
 // An apiClient sends requests to the router on this host.
 type apiClient struct {
-	socket string
-	http   *http.Client
+	sockets []string // it takes the first that it can use
+	http    *http.Client
 }
 
-func newAPIClient(socket string) *apiClient {
-	return &apiClient{socket, &http.Client{Transport: &http.Transport{
-		DisableKeepAlives: true,
-		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
-			return new(net.Dialer).DialContext(ctx, "unix", socket)
-		},
-	}}}
+func newAPIClient(sockets ...string) *apiClient {
+	c := &apiClient{sockets: sockets}
+	c.http = &http.Client{Transport: &http.Transport{DisableKeepAlives: true, DialContext: c.dial}}
+	return c
+}
+
+// dial connects to a router. The error says what to do.
+func (c *apiClient) dial(ctx context.Context, _, _ string) (net.Conn, error) {
+	var failure error
+	for _, socket := range c.sockets {
+		conn, err := new(net.Dialer).DialContext(ctx, "unix", socket)
+		if err == nil && strings.HasPrefix(socket, "@") {
+			if err = inspect.CheckOwner(conn); err != nil {
+				conn.Close()
+			}
+		}
+		switch {
+		case err == nil:
+			return conn, nil
+		case errors.Is(err, os.ErrPermission): // there is a router, so a program that has none must not answer in its place
+			return nil, fmt.Errorf("only root and the router's group may open %s: use sudo, or join that group", socket)
+		case !errors.Is(err, os.ErrNotExist) && !errors.Is(err, syscall.ECONNREFUSED):
+			failure = cmp.Or(failure, err)
+		}
+	}
+	return nil, cmp.Or(failure, fmt.Errorf("no router listens on the socket %s: start it, or name its socket with --socket", strings.Join(c.sockets, " or ")))
 }
 
 // open sends a request and returns the body of a successful response. The caller closes it.
@@ -43,7 +68,7 @@ func (c *apiClient) open(ctx context.Context, method, path string, body any) (io
 	}
 	res, err := c.http.Do(req)
 	if err != nil {
-		return nil, c.explainDialError(err)
+		return nil, fmt.Errorf("%w: %w", errUnreachable, errors.Unwrap(err)) // without the URL, which is made up
 	}
 	if res.StatusCode == http.StatusOK {
 		return res.Body, nil
@@ -59,18 +84,6 @@ func (c *apiClient) open(ctx context.Context, method, path string, body any) (io
 	return nil, errors.New(failure.Error)
 }
 
-// explainDialError adds advice to a socket error.
-func (c *apiClient) explainDialError(err error) error {
-	switch {
-	case errors.Is(err, os.ErrNotExist), errors.Is(err, syscall.ECONNREFUSED):
-		return fmt.Errorf("%w: no router listens on the socket %s: start it, or name its socket with --socket; "+
-			"a router that is embedded in another program has no socket: that program can get its status (Node.Status)", errUnreachable, c.socket)
-	case errors.Is(err, os.ErrPermission):
-		return fmt.Errorf("%w: only root and the router's group may open %s: use sudo, or join that group", errUnreachable, c.socket)
-	}
-	return fmt.Errorf("%w: %w", errUnreachable, err)
-}
-
 // do sends a request, and decodes the response.
 func (c *apiClient) do(ctx context.Context, method, path string, body, response any) error {
 	in, err := c.open(ctx, method, path, body)
@@ -82,4 +95,22 @@ func (c *apiClient) do(ctx context.Context, method, path string, body, response 
 		return fmt.Errorf("%w: %s: the response was cut short: %w", errUnreachable, path, err)
 	}
 	return nil
+}
+
+// clientFlag adds the flag that names the router's socket. The function that it returns connects there. Without that
+// flag it takes the socket of the file that --config names, and otherwise looks for a router of any kind.
+func clientFlag(cmd *cobra.Command) func() *apiClient {
+	socket := cmd.Flags().String("socket", "", "call the router at this `socket`; default: an embedded router's, or "+defaultSocket)
+	return func() *apiClient {
+		if *socket != "" {
+			return newAPIClient(*socket)
+		}
+		path := defaultSocket
+		if file := cmd.Flags().Lookup("config"); file != nil {
+			if path = socketOf(file.Value.String()); file.Changed {
+				return newAPIClient(path)
+			}
+		}
+		return newAPIClient(inspect.RouterSocket, path, inspect.AloneSocket)
+	}
 }

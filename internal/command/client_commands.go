@@ -7,11 +7,18 @@ import (
 	"fmt"
 	"io"
 	"net/url"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
+
+	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/inspect/choices"
+	"github.com/carom-dpr/carom/internal/inspect/doctor"
+	"github.com/carom-dpr/carom/internal/inspect/events"
+	"github.com/carom-dpr/carom/internal/status"
 )
 
 // clientCommands returns the commands that call the running router.
@@ -40,7 +47,7 @@ that it redirected to other hosts, and that it received from them.`,
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		ctx, out := cmd.Context(), cmd.OutOrStdout()
 		for {
-			var v clusterView
+			var v inspect.Cluster
 			err := connect().do(ctx, "GET", "/api/cluster", nil, &v)
 			switch {
 			case ctx.Err() != nil:
@@ -71,15 +78,15 @@ func explainCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "explain CLIENT[:PORT]", Short: "Show which host serves a client, and why", Args: argCount(1, 1),
 		Long: fmt.Sprintf(`Show which host serves a client's connections, which is their entry host, since when, and what the policy
-knew about the candidates when it chose. Each host remembers its last %d choices.`, maxChoices),
+knew about the candidates when it chose. Each host remembers its last %d choices.`, choices.Max),
 	}
 	connect, asJSON := clientFlag(cmd), jsonFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if _, err := parseClient(args[0]); err != nil {
+		if _, err := inspect.ParseClient(args[0]); err != nil {
 			return usageError(cmd, err)
 		}
 		path := "/api/explain?client=" + url.QueryEscape(args[0])
-		var list []explanation
+		var list []inspect.Explanation
 		if err := connect().do(cmd.Context(), "GET", path, nil, &list); err != nil {
 			return err
 		}
@@ -140,7 +147,7 @@ func printFlows(in *json.Decoder, out io.Writer, asJSON bool) error {
 	}
 	for n := 1; ; n++ {
 		var f struct {
-			flowView
+			inspect.Flow
 			Error string
 		}
 		err := in.Decode(&f)
@@ -157,11 +164,11 @@ func printFlows(in *json.Decoder, out io.Writer, asJSON bool) error {
 		case f.Error != "":
 			return errors.Join(table.Flush(), fmt.Errorf("the list is incomplete: %s", f.Error))
 		case asJSON:
-			if err := json.NewEncoder(out).Encode(&f.flowView); err != nil {
+			if err := json.NewEncoder(out).Encode(&f.Flow); err != nil {
 				return err
 			}
 		default:
-			showFlow(table, &f.flowView, now)
+			showFlow(table, &f.Flow, now)
 		}
 	}
 }
@@ -169,7 +176,7 @@ func printFlows(in *json.Decoder, out io.Writer, asJSON bool) error {
 func eventsCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "events", Short: "Show what has happened in the cluster", Args: argCount(0, 0),
-		Long: fmt.Sprintf("Show what the routers of all hosts have logged. Each remembers its last %d events since it started.", maxEvents),
+		Long: fmt.Sprintf("Show what the routers of all hosts have logged. Each remembers its last %d events since it started.", events.Max),
 	}
 	connect, asJSON := clientFlag(cmd), jsonFlag(cmd)
 	since := cmd.Flags().Duration("since", 24*time.Hour, "show only events newer than this `duration`, such as 90m")
@@ -182,7 +189,7 @@ func eventsCommand() *cobra.Command {
 		defer in.Close()
 		for lines := json.NewDecoder(in); ; {
 			var e struct {
-				event
+				events.Event
 				Error string
 			}
 			err := lines.Decode(&e)
@@ -193,7 +200,7 @@ func eventsCommand() *cobra.Command {
 			case e.Error != "":
 				err = fmt.Errorf("the events of some hosts are missing: %s", e.Error)
 			case *asJSON:
-				err = json.NewEncoder(cmd.OutOrStdout()).Encode(&e.event)
+				err = json.NewEncoder(cmd.OutOrStdout()).Encode(&e.Event)
 			default:
 				_, err = fmt.Fprintf(sanitizer{cmd.OutOrStdout()}, "%s  %s  %-5s %s\n", e.Time.Local().Format(time.DateTime), e.Host, e.Level, e.Text)
 			}
@@ -208,7 +215,7 @@ func eventsCommand() *cobra.Command {
 // completeHostIDs completes the name of a host.
 func completeHostIDs(connect func() *apiClient) cobra.CompletionFunc {
 	return func(cmd *cobra.Command, _ []string, _ string) (names []string, _ cobra.ShellCompDirective) {
-		var v clusterView
+		var v inspect.Cluster
 		_ = connect().do(cmd.Context(), "GET", "/api/cluster", nil, &v) // without a router, no name is completed
 		for i := range v.Hosts {
 			names = append(names, v.Hosts[i].ID)
@@ -231,7 +238,8 @@ func drainCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "drain [HOST]", Short: "Keep new connections away from a host; default: this one", Args: argCount(0, 1),
 		Long: `Keep new connections away from a host: other hosts redirect none to it, and it redirects those that clients
-still dial there. Its open connections continue. It stays drained if its router restarts, until undrain.`,
+still dial there. Its open connections continue. It stays drained until undrain, also if its router restarts.
+A program that embeds the router forgets the drain when it exits.`,
 	}
 	connect := clientFlag(cmd)
 	cmd.ValidArgsFunction = completeHostIDs(connect)
@@ -243,8 +251,8 @@ still dial there. Its open connections continue. It stays drained if its router 
 		if err != nil {
 			return err
 		}
-		var h hostView
-		if err := connect().do(cmd.Context(), "POST", "/api/hosts/"+url.PathEscape(host)+"/drain", drainRequest{NoNewFlows: true, NoRedirects: *keep}, &h); err != nil {
+		var h inspect.Host
+		if err := connect().do(cmd.Context(), "POST", "/api/hosts/"+url.PathEscape(host)+"/drain", status.Drain{NoNewFlows: true, NoRedirects: *keep}, &h); err != nil {
 			return err
 		}
 		out := sanitizer{cmd.OutOrStdout()}
@@ -260,7 +268,7 @@ still dial there. Its open connections continue. It stays drained if its router 
 }
 
 // describeRemaining says which connections a draining host still has.
-func describeRemaining(h *hostView) string {
+func describeRemaining(h *inspect.Host) string {
 	if h.WouldBreak == 0 {
 		return "No connection needs it."
 	}
@@ -277,7 +285,7 @@ const (
 func awaitDrained(ctx context.Context, c *apiClient, host string, out io.Writer) error {
 	propagated, last := time.Now().Add(drainPropagation), ""
 	for {
-		var h hostView
+		var h inspect.Host
 		err := c.do(ctx, "GET", "/api/hosts/"+url.PathEscape(host), nil, &h)
 		if err != nil && ctx.Err() == nil {
 			return err
@@ -307,7 +315,7 @@ func undrainCommand() *cobra.Command {
 		if err != nil {
 			return err
 		}
-		var h hostView
+		var h inspect.Host
 		if err := connect().do(cmd.Context(), "POST", "/api/hosts/"+url.PathEscape(host)+"/undrain", nil, &h); err != nil {
 			return err
 		}
@@ -327,24 +335,25 @@ name in DNS. The exit status is 1 if something is wrong. If no router is running
 	connect, asJSON, config := clientFlag(cmd), jsonFlag(cmd), configFlag(cmd)
 	name := cmd.Flags().String("name", "", "compare this `name` in DNS with the hosts; default: dns.name of the configuration")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		out, f := cmd.OutOrStdout(), new(findings)
-		err := connect().do(cmd.Context(), "GET", "/api/doctor?name="+url.QueryEscape(*name), nil, &f.list)
+		out, list := cmd.OutOrStdout(), []doctor.Finding(nil)
+		err := connect().do(cmd.Context(), "GET", "/api/doctor?name="+url.QueryEscape(*name), nil, &list)
 		if errors.Is(err, errUnreachable) {
 			if s, wrong := readSettings(*config); wrong == nil {
-				f = s.examineAlone(cmd.Context())
+				list = s.examineAlone(cmd.Context())
 			} else {
 				err = errors.Join(err, wrong)
 			}
 		}
 		if *asJSON {
-			for i := range f.list {
-				err = errors.Join(err, json.NewEncoder(out).Encode(&f.list[i]))
+			for i := range list {
+				err = errors.Join(err, json.NewEncoder(out).Encode(&list[i]))
 			}
 		} else {
-			err = errors.Join(err, showFindings(out, f.list))
+			err = errors.Join(err, showFindings(out, list))
 		}
-		if n := f.countBad(); err == nil && n > 0 {
-			err = fmt.Errorf("%d of %d checks failed", n, len(f.list))
+		checks := len(list)
+		if bad := slices.DeleteFunc(list, func(f doctor.Finding) bool { return f.Level != "bad" }); err == nil && len(bad) > 0 {
+			err = fmt.Errorf("%d of %d checks failed", len(bad), checks)
 		}
 		return err
 	}
@@ -361,7 +370,29 @@ func pageCommand() *cobra.Command {
 		if err := connect().do(cmd.Context(), "GET", "/api/page", nil, &page); err != nil {
 			return err
 		}
-		fmt.Fprintln(cmd.OutOrStdout(), page.URL)
+		if strings.HasPrefix(page.URL, "#") {
+			fmt.Fprintln(cmd.ErrOrStderr(), "Append this to the address at which the program serves admin.Handler:")
+		}
+		fmt.Fprintln(sanitizer{cmd.OutOrStdout()}, page.URL)
+		return nil
+	}
+	return cmd
+}
+
+func forgetCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "forget HOST", Short: "Retire a host that has failed and will not return", Args: argCount(1, 1),
+		Long: `Retire a host that no longer reports, as "carom remove" there would have. No host takes over its addresses
+any more, so they can be given away. Connections that it served, or whose entry host it was, end. The other
+hosts learn of it from this one. If the host does return, it joins like a new one.`,
+	}
+	connect := clientFlag(cmd)
+	cmd.ValidArgsFunction = completeHostIDs(connect)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if err := connect().do(cmd.Context(), "POST", "/api/hosts/"+url.PathEscape(args[0])+"/forget", nil, new(struct{})); err != nil {
+			return err
+		}
+		fmt.Fprintf(sanitizer{cmd.OutOrStdout()}, "%s is retired: no host takes over its addresses.\n", args[0])
 		return nil
 	}
 	return cmd

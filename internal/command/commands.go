@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra/doc"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/inspect"
 )
 
 // errUsage marks errors in the command line.
@@ -85,12 +86,6 @@ func configFlag(cmd *cobra.Command) *string {
 	return cmd.Flags().StringP("config", "c", defaultConfig, "read the configuration from this `file`")
 }
 
-// clientFlag adds the flag that names the router's socket. The function that it returns connects there.
-func clientFlag(cmd *cobra.Command) func() *apiClient {
-	socket := cmd.Flags().String("socket", defaultSocket, "call the router at this `socket`")
-	return func() *apiClient { return newAPIClient(*socket) }
-}
-
 func runCommand(controller Controller) *cobra.Command {
 	cmd := &cobra.Command{Use: "run", Short: "Run the router", Args: argCount(0, 0)}
 	config := configFlag(cmd)
@@ -146,7 +141,7 @@ The exit status is 2 if the configuration is invalid, and 1 if the host is not r
 func versionCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "version", Short: "Print the version of this program", Args: argCount(0, 0),
-		Run: func(cmd *cobra.Command, _ []string) { fmt.Fprintln(cmd.OutOrStdout(), version()) },
+		Run: func(cmd *cobra.Command, _ []string) { fmt.Fprintln(cmd.OutOrStdout(), inspect.Version()) },
 	}
 }
 
@@ -154,7 +149,7 @@ func manCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "man FOLDER", Short: "Write the manual pages into a folder, one for each command", Args: argCount(1, 1), Hidden: true,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return doc.GenManTree(cmd.Root(), &doc.GenManHeader{Section: "8", Source: "carom " + version(), Manual: "carom"}, args[0])
+			return doc.GenManTree(cmd.Root(), &doc.GenManHeader{Section: "8", Source: "carom " + inspect.Version(), Manual: "carom"}, args[0])
 		},
 	}
 }

@@ -11,6 +11,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/inspect"
 )
 
 func TestExitStatus(t *testing.T) {
@@ -39,7 +41,7 @@ func TestExitStatus(t *testing.T) {
 		{"check --config " + open, exitFailed, "warning: " + open + ":8: keys[0].file"},
 		{"", exitOK, "Available Commands"},
 		{"--help", exitOK, "Exit status"},
-		{"version", exitOK, version()},
+		{"version", exitOK, inspect.Version()},
 		{"check --config " + wrong, exitUsage, "wrong:1: addr: \"1.2.3\""},
 		{"run --config " + wrong, exitUsage, "wrong:1: addr: \"1.2.3\""},
 		{"check --config /nowhere", exitUsage, "name a readable file with --config"},
@@ -49,7 +51,6 @@ func TestExitStatus(t *testing.T) {
 		{"run --log xml", exitUsage, "give one of text, json"},
 		{"run --level loud", exitUsage, "give one of debug, info, warn, error"},
 		{"page --socket " + dir + "/none", exitUnreachable, "no router listens on the socket " + dir + "/none"},
-		{"status --socket " + dir + "/none", exitUnreachable, "embedded in another program has no socket: that program can get its status (Node.Status)"},
 		{"guard --config " + unpinned, exitFailed, "without pin"},
 		{"guard --config " + wrong, exitUsage, "wrong:1: addr: \"1.2.3\""},
 		{"run --config " + good, exitFailed, "good:2: addr 192.0.2.11 is not on any interface"},
@@ -102,7 +103,7 @@ func TestSecret(t *testing.T) {
 	for given, want := range map[string]bool{"": false, "Bearer " + secret: true} {
 		code, body := r.requestWith("GET", "/api/cluster", given)
 		require.Equal(t, http.StatusOK, code)
-		var v clusterView
+		var v inspect.Cluster
 		require.NoError(t, json.Unmarshal([]byte(body), &v))
 		require.Equal(t, want, v.Changeable, given)
 		require.NotContains(t, body, "null")

@@ -86,7 +86,7 @@ func readBaseSettings(file string) (*settings, error) {
 func (s *settings) with(cfg node.Config) *settings {
 	next := *s
 	next.Config = cfg
-	next.Services = slices.Clone(cfg.Services) // their policies will be wrapped
+	next.Services = slices.Clone(cfg.Services) // their policies may be replaced
 	return &next
 }
 
@@ -95,6 +95,6 @@ func (r *router) reconfigure(cfg node.Config) error {
 	r.reloading.Lock()
 	defer r.reloading.Unlock()
 	err := r.apply(r.initial.with(cfg))
-	r.metrics.countReload(err)
+	r.reloads.count(err)
 	return err
 }

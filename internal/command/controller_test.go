@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/inspect"
 )
 
 // A scriptedController starts without services, and then does what a test says.
@@ -85,8 +86,8 @@ func TestUnknownFieldOfControlledFile(t *testing.T) {
 
 func TestHostWithoutServicesIsNotUnhealthy(t *testing.T) {
 	var none, ill strings.Builder
-	showHost(&none, &hostView{ID: "a"}, time.Time{})
-	showHost(&ill, &hostView{ID: "a", Services: map[string]serviceView{"web": {}}}, time.Time{})
+	showHost(&none, &inspect.Host{ID: "a"}, time.Time{})
+	showHost(&ill, &inspect.Host{ID: "a", Services: map[string]inspect.Service{"web": {}}}, time.Time{})
 	require.NotContains(t, none.String(), "unhealthy")
 	require.Contains(t, ill.String(), "web (unhealthy)")
 }

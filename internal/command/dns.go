@@ -9,8 +9,10 @@ import (
 	"strings"
 	"unicode"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/carom-dpr/carom/internal/inspect/metrics"
 	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/rrdns"
@@ -118,4 +120,22 @@ func (d *nameServer) run(ctx context.Context) error {
 		return nil
 	}
 	return d.Run(ctx, d.conn, d.ln)
+}
+
+var descDNSQueries = metrics.NewDesc("dns_queries_total", "DNS queries, by result.", "result")
+
+// A dnsCollector makes metrics of a name server's counts.
+type dnsCollector func() rrdns.Stats
+
+// Describe implements [prometheus.Collector].
+func (dnsCollector) Describe(to chan<- *prometheus.Desc) { to <- descDNSQueries }
+
+// Collect implements [prometheus.Collector].
+func (c dnsCollector) Collect(to chan<- prometheus.Metric) {
+	s := c()
+	for result, n := range map[string]uint64{
+		"answered": s.Answered, "empty": s.Empty, "refused": s.Refused, "invalid": s.Invalid, "failed": s.Failed, "limited": s.Limited,
+	} {
+		metrics.Sink(to).Count(descDNSQueries, n, result)
+	}
 }

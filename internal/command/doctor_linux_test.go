@@ -18,6 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
 
+	"github.com/carom-dpr/carom/internal/inspect/doctor"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
@@ -38,13 +39,13 @@ func TestDoctor(t *testing.T) {
 	d.stop()
 	d.run(d.settings("") + strings.Replace(keys, "0011", "1100", 1))
 	require.EventuallyWithT(t, func(t *assert.CollectT) {
-		found := make(map[finding]string)
+		found := make(map[doctor.Finding]string)
 		for _, f := range a.doctor() {
 			text := f.Text
 			f.Text = ""
 			found[f] = text
 		}
-		for f, cure := range map[finding]string{
+		for f, cure := range map[doctor.Finding]string{
 			{Host: "a", Peer: "b", What: "reports", Level: "bad"}:            "open UDP port 6082",
 			{Host: "c", Peer: "b", What: "source filters", Level: "note"}:    "allow them in the source filter",
 			{Host: "a", Peer: "c", What: "full-size packets", Level: "note"}: "give all interfaces its MTU",
@@ -81,8 +82,8 @@ func TestDoctorBehindFirewall(t *testing.T) {
 	require.NoError(t, s.lab.SetLosses())
 	require.EventuallyWithT(t, func(t *assert.CollectT) {
 		list := a.doctor()
-		require.Contains(t, list, finding{Host: "a", Peer: "b", What: "paths", Level: "ok"})
-		require.Contains(t, list, finding{Host: "b", Peer: "a", What: "paths", Level: "ok"})
+		require.Contains(t, list, doctor.Finding{Host: "a", Peer: "b", What: "paths", Level: "ok"})
+		require.Contains(t, list, doctor.Finding{Host: "b", Peer: "a", What: "paths", Level: "ok"})
 	}, limit, 200*time.Millisecond)
 }
 
@@ -140,11 +141,11 @@ func TestDoctorOfTwoClusters(t *testing.T) {
 }
 
 // awaitFinding waits until the doctor has a finding with this text, and returns all that it says then.
-func (h *siteHost) awaitFinding(what, level, text string) (list []finding) {
+func (h *siteHost) awaitFinding(what, level, text string) (list []doctor.Finding) {
 	h.t.Helper()
 	require.EventuallyWithT(h.t, func(t *assert.CollectT) {
 		list = h.doctor()
-		require.True(t, slices.ContainsFunc(list, func(f finding) bool {
+		require.True(t, slices.ContainsFunc(list, func(f doctor.Finding) bool {
 			return f.What == what && f.Level == level && strings.Contains(f.Text, text)
 		}), list)
 	}, limit, 200*time.Millisecond)
@@ -245,11 +246,11 @@ func TestNoRouterThere(t *testing.T) {
 }
 
 // doctor returns what the doctor finds, whatever it is.
-func (h *siteHost) doctor() (list []finding) {
+func (h *siteHost) doctor() (list []doctor.Finding) {
 	var out, errs bytes.Buffer
 	Run([]string{"doctor", "--json", "--socket", h.socket()}, &out, &errs)
 	for lines := json.NewDecoder(&out); ; {
-		var f finding
+		var f doctor.Finding
 		if err := lines.Decode(&f); errors.Is(err, io.EOF) {
 			return list
 		} else {

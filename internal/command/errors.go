@@ -4,11 +4,11 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"unicode"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/setting"
 )
 
 // locate adds the place in the file to an error of another package. If a field is at fault, it gets the
@@ -24,11 +24,11 @@ func (s *settings) locate(err error) error {
 func (d *document) locate(prefix string, err error) error {
 	wrong, ok := errors.AsType[node.FieldError](err)
 	if !ok {
-		return &locatedError{d.file + ": " + stripPackageNames(err.Error()), err}
+		return &locatedError{d.file + ": " + setting.StripPackageNames(err.Error()), err}
 	}
 	key := prefix + keyOf(wrong.Field())
 	key = cmp.Or(d.origins[key], key)
-	return &locatedError{fmt.Sprintf("%s: %s %s", d.place(key), key, stripPackageNames(wrong.Unwrap().Error())), err}
+	return &locatedError{fmt.Sprintf("%s: %s %s", d.place(key), key, setting.StripPackageNames(wrong.Unwrap().Error())), err}
 }
 
 // place returns the file's name with the line of a key or, if the file lacks it, of the innermost section
@@ -77,17 +77,4 @@ func snakeCase(field string) string {
 		key.WriteRune(unicode.ToLower(r))
 	}
 	return key.String()
-}
-
-// packageNames are those whose names begin errors. They mean nothing to an operator.
-var packageNames = []string{"node", "dpr", "loadinfo", "bpf", "tun", "gue", "gossip", "rrdns"}
-
-// stripPackageNames removes the names of packages from the text of an error.
-func stripPackageNames(text string) string {
-	lines := strings.Split(text, "\n")
-	for i, line := range lines {
-		parts := slices.DeleteFunc(strings.Split(line, ": "), func(part string) bool { return slices.Contains(packageNames, part) })
-		lines[i] = strings.Join(parts, ": ")
-	}
-	return strings.Join(lines, "\n")
 }

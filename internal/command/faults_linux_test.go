@@ -21,7 +21,9 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/status"
 )
 
 // cutTime is a flag, since some timers take minutes and cannot be configured. A cut that is long
@@ -117,7 +119,7 @@ func (c *cluster) expected() view {
 }
 
 // cluster returns a router's view of the cluster.
-func (h *siteHost) cluster() (v clusterView, err error) {
+func (h *siteHost) cluster() (v inspect.Cluster, err error) {
 	text, err := get(h.local, statusAt, "/api/cluster")
 	if err != nil {
 		return v, err
@@ -142,7 +144,7 @@ func (c *cluster) awaitPaths() {
 	}, limit, 10*time.Millisecond, "the paths of all hosts")
 }
 
-func checkPaths(paths []pathView) error {
+func checkPaths(paths []inspect.Path) error {
 	for _, p := range paths {
 		if !p.OK {
 			return fmt.Errorf("%v: %s", p.Frontend, p.Why)
@@ -159,7 +161,7 @@ func (h *siteHost) liveHosts() (view, error) {
 	}
 	v := make(view)
 	for _, m := range s.Hosts {
-		if !slices.Contains([]string{stateUnreachable, stateDead, "down"}, m.State) {
+		if !slices.Contains([]string{status.Unreachable, status.Dead, "down"}, m.State) {
 			v[m.ID] = m.Addr.String() + " " + m.State
 		}
 	}

@@ -15,6 +15,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/inspect/metrics"
 	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/loadinfo/forecast"
 )
@@ -32,27 +34,10 @@ const (
 )
 
 var (
-	descExpected = newDesc("expected_connections", "Forecast of the average number of connections in this hour: the mean, and the limits of the 80 % and 95 % bands.",
+	descExpected = metrics.NewDesc("expected_connections", "Forecast of the average number of connections in this hour: the mean, and the limits of the 80 % and 95 % bands.",
 		"service", "value")
-	descFull = newDesc("capacity_reached_timestamp_seconds", "Time when the chance of exceeding this host's capacity reaches 5 %; absent if that is over a day away.", "service")
+	descFull = metrics.NewDesc("capacity_reached_timestamp_seconds", "Time when the chance of exceeding this host's capacity reaches 5 %; absent if that is over a day away.", "service")
 )
-
-// A forecastView is a host's forecast for a service.
-type forecastView struct {
-	// Capacity is how many connections the host can serve; 0 if unknown.
-	Capacity int `json:"capacity"`
-	// Full is when the chance of exceeding Capacity reaches 5 %; omitted if that is over a day away.
-	Full  time.Time  `json:"full,omitzero"`
-	Hours []hourView `json:"hours,omitempty"` // beginning with the current one; none for the first days
-}
-
-// An hourView is the forecast of the average number of connections in an hour, with its 80 % and 95 % bands.
-type hourView struct {
-	Start  time.Time  `json:"start"`
-	Mean   float64    `json:"mean"`
-	Band80 [2]float64 `json:"band80"`
-	Band95 [2]float64 `json:"band95"`
-}
 
 // A forecaster predicts the load of this host's services from their history.
 type forecaster struct {
@@ -74,7 +59,7 @@ type serviceForecast struct {
 	trained    time.Time
 
 	expected *forecast.Forecast // nil for the first days
-	hours    []hourView         // of the next hours
+	hours    []inspect.Hour     // of the next hours
 	full     time.Time          // when the capacity is reached; zero if not within a day
 }
 
@@ -224,7 +209,7 @@ func (o *forecaster) storeForecast(name string, p *serviceForecast, f *forecast.
 	for i := range forecastHours {
 		start := now.Truncate(time.Hour).Add(time.Duration(i) * time.Hour)
 		e := f.At(start)
-		p.hours = append(p.hours, hourView{start.UTC(), e.Mean, e.Band80, e.Band95})
+		p.hours = append(p.hours, inspect.Hour{Start: start.UTC(), Mean: e.Mean, Band80: e.Band80, Band95: e.Band95})
 	}
 	if capacity > 0 {
 		p.full, _ = f.Reaches(float64(capacity), fullChance, now.Add(24*time.Hour))
@@ -236,10 +221,10 @@ func (o *forecaster) storeForecast(name string, p *serviceForecast, f *forecast.
 }
 
 // view returns the forecast of a service.
-func (o *forecaster) view(service string) forecastView {
+func (o *forecaster) view(service string) inspect.Forecast {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	v := forecastView{Capacity: o.capacity[service]}
+	v := inspect.Forecast{Capacity: o.capacity[service]}
 	if p := o.services[service]; p != nil && p.expected != nil {
 		v.Full, v.Hours = p.full.UTC(), p.hours
 	}
@@ -250,9 +235,9 @@ func (o *forecaster) view(service string) forecastView {
 func (o *forecaster) Describe(to chan<- *prometheus.Desc) { to <- descExpected; to <- descFull }
 
 // Collect implements [prometheus.Collector].
-func (o *forecaster) Collect(to chan<- prometheus.Metric) { o.collect(sink(to), time.Now()) }
+func (o *forecaster) Collect(to chan<- prometheus.Metric) { o.collect(metrics.Sink(to), time.Now()) }
 
-func (o *forecaster) collect(out sink, now time.Time) {
+func (o *forecaster) collect(out metrics.Sink, now time.Time) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	for name, p := range o.services {
@@ -263,10 +248,10 @@ func (o *forecaster) collect(out sink, now time.Time) {
 		for value, x := range map[string]float64{
 			"mean": e.Mean, "low80": e.Band80[0], "high80": e.Band80[1], "low95": e.Band95[0], "high95": e.Band95[1],
 		} {
-			out.gauge(descExpected, x, name, value)
+			out.Gauge(descExpected, x, name, value)
 		}
 		if !p.full.IsZero() {
-			out.gauge(descFull, float64(p.full.Unix()), name)
+			out.Gauge(descFull, float64(p.full.Unix()), name)
 		}
 	}
 }

@@ -13,6 +13,9 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
 	"github.com/carom-dpr/carom/internal/datapath/userspace"
+	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/setting"
+	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/loadinfo/gossip"
 )
 
@@ -50,7 +53,7 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 		case err != nil:
 			return fmt.Errorf("cannot count the connections that this would end (--force skips that): %w", err)
 		case left.Connections > 0:
-			return fmt.Errorf("this would end %s: wait, or start the router and drain this host, or give --force", formatConns(left.Connections))
+			return fmt.Errorf("this would end %s: wait, or start the router and drain this host, or give --force", inspect.FormatConns(left.Connections))
 		}
 		if wrong == nil {
 			err = s.retire()
@@ -58,15 +61,15 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 			err = explainNoPeerNotified(wrong)
 		}
 		if errors.Is(err, node.ErrNoPeerNotified) {
-			fmt.Fprintln(cmd.ErrOrStderr(), "warning: "+stripPackageNames(err.Error()))
+			fmt.Fprintln(cmd.ErrOrStderr(), "warning: "+setting.StripPackageNames(err.Error()))
 		} else if err != nil {
 			return err
 		}
-		if err := saveDrain(socket, 0); err != nil {
+		if err := saveDrain(socket, status.Drain{}); err != nil {
 			return err
 		}
 		if left.Connections > 0 {
-			fmt.Fprintf(cmd.OutOrStdout(), "This has ended %s.\n", formatConns(left.Connections))
+			fmt.Fprintf(cmd.OutOrStdout(), "This has ended %s.\n", inspect.FormatConns(left.Connections))
 		}
 		fmt.Fprintln(cmd.OutOrStdout(), "Nothing is left of a router on this host.")
 		return nil

@@ -26,7 +26,7 @@ import (
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -265,7 +265,7 @@ func (m *machine) runPeer(ctx context.Context) error {
 	mux.HandleFunc("POST /incarnation", func(w http.ResponseWriter, _ *http.Request) {
 		writeJSON(w, map[string]uint64{"incarnation": peerReport("b", 1).Incarnation})
 	})
-	mux.HandleFunc("POST /program/", func(w http.ResponseWriter, r *http.Request) {
+	mux.HandleFunc("POST /inspect/", func(w http.ResponseWriter, r *http.Request) {
 		m.programCalls.Add(1)
 		http.NotFound(w, r)
 	})
@@ -292,19 +292,19 @@ func (m *machine) change(f func(*machine)) {
 // testKeys are those of the node and its peer.
 var (
 	testKeys       = []string{"00112233445566778899aabbccddeeff"}
-	testKeyring, _ = loadinfo.NewKeyring(testKeys...)
+	testKeyring, _ = reports.NewKeyring(testKeys...)
 )
 
 // peerReport returns a report of a peer.
-func peerReport(id string, seq uint64) *loadinfo.Report {
-	return &loadinfo.Report{
-		ID: id, Incarnation: 1, Seq: seq, Weight: 100, Node: peerTunnel, Resources: loadinfo.UnknownResources,
+func peerReport(id string, seq uint64) *reports.Report {
+	return &reports.Report{
+		ID: id, Incarnation: 1, Seq: seq, Weight: 100, Node: peerTunnel, Resources: reports.UnknownResources,
 		Frontends: []netip.Addr{peerTunnel.Addr()},
-		Services:  []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Weight: 100, Healthy: true, Conns: 3, Frontends: []netip.Addr{peerTunnel.Addr()}}},
+		Services:  []reports.ServiceReport{{ID: reports.HashService("web"), Weight: 100, Healthy: true, Conns: 3, Frontends: []netip.Addr{peerTunnel.Addr()}}},
 	}
 }
 
-func encode(t *testing.T, r *loadinfo.Report, keys *loadinfo.Keyring) []byte {
+func encode(t *testing.T, r *reports.Report, keys *reports.Keyring) []byte {
 	t.Helper()
 	msg, err := r.Append(nil, keys)
 	require.NoError(t, err)
@@ -358,3 +358,5 @@ func counters(t *testing.T, registry *prometheus.Registry) map[string]float64 {
 	}
 	return values
 }
+
+func writeJSON(w http.ResponseWriter, v any) { _ = json.NewEncoder(w).Encode(v) }

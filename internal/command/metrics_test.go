@@ -6,9 +6,9 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"encoding/hex"
+	"encoding/json"
 	"errors"
 	"fmt"
-	"log/slog"
 	"maps"
 	"net/http"
 	"net/http/httptest"
@@ -23,7 +23,6 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promhttp"
 	"github.com/prometheus/client_golang/prometheus/testutil/promlint"
 	"github.com/stretchr/testify/require"
 
@@ -31,7 +30,10 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/inspect/metrics"
+	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -51,20 +53,14 @@ var (
 // A testNode is a node on a machine, with a peer, and methods that change its counters.
 type testNode struct {
 	*machine
-	cfg     node.Config
-	t       *testing.T
-	node    *node.Node
-	metrics *metrics
-	do      *atomic.Int32
-	port    uint16 // of the next client
-	seq     atomic.Uint64
-}
-
-// router returns a router around the node.
-func (s *testNode) router() *router {
-	r := &router{id: "a", initial: new(settings), log: slog.New(slog.DiscardHandler), node: s.node}
-	r.forecaster = newForecaster(r.initial, r.log)
-	return r
+	cfg      node.Config
+	t        *testing.T
+	node     *node.Node
+	registry *prometheus.Registry
+	reloads  *reloadMetrics
+	do       *atomic.Int32
+	port     uint16 // of the next client
+	seq      atomic.Uint64
 }
 
 const (
@@ -136,20 +132,21 @@ func (s *testNode) advance(periods int) {
 // withNode runs a test beside a peer, whose addresses within the prefixes this host may take over.
 func withNode(t *testing.T, test func(s *testNode), takeover ...netip.Prefix) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &testNode{machine: newMachine(), t: t, metrics: newMetrics(), do: new(atomic.Int32)}
+		s := &testNode{machine: newMachine(), t: t, reloads: newReloadMetrics(), do: new(atomic.Int32)}
 		addrs := []netip.Addr{ownAddr, ownAddr6}
 		s.cfg = node.Config{
 			ID: "a", Addr: ownAddr, Period: testPeriod, MaxFlows: testFlows,
 			Peers: []string{peerReports.String()}, AliasPrefixes: takeover, NoTakeover: len(takeover) == 0, Keys: testKeys,
 			Services: []node.Service{
-				{Name: "web", Port: 80, Addrs: addrs, Policy: recordingPolicy{switchable{s.do}, "web", new(choiceLog), s.metrics.decisions}},
+				{Name: "web", Port: 80, Addrs: addrs, Policy: switchable{s.do}},
 				{Name: "game", Proto: dpr.UDP, Port: 27015, Addrs: addrs, Policy: policies.Stay{}},
 			},
 		}
 		n, err := s.open(s.cfg)
 		require.NoError(t, err)
 		s.node = n
-		s.metrics.registerNode(n, nil)
+		s.reloads.count(nil)
+		s.registry = metrics.NewRegistry(n.Control().Inspector(), s.reloads.results, s.reloads.changed)
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error, 2)
 		go func() { done <- errors.Join(n.Wait(ctx), n.Close()) }()
@@ -346,13 +343,13 @@ var causes = []cause{
 	{"carom_reports_received_total bad-version", func(s *testNode) { s.receiveReport(changed(encode(s.t, peerReport("b", 9), testKeyring), 1, 99)) }},
 	{"carom_reports_received_total bad-tag", func(s *testNode) { s.receiveReport(changed(encode(s.t, peerReport("b", 9), testKeyring), 14, 9)) }},
 	{"carom_reports_received_total unknown-key", func(s *testNode) {
-		ring, err := loadinfo.NewKeyring(strings.Repeat("99", 16))
+		ring, err := reports.NewKeyring(strings.Repeat("99", 16))
 		require.NoError(s.t, err)
 		s.receiveReport(encode(s.t, peerReport("b", 9), ring))
 	}},
 	{"carom_reports_received_total other-cluster", func(s *testNode) {
 		r := peerReport("b", 9)
-		r.Cluster = loadinfo.HashCluster("green")
+		r.Cluster = reports.HashCluster("green")
 		s.receiveReport(encode(s.t, r, testKeyring))
 	}},
 	{"carom_reports_received_total foreign", func(s *testNode) {
@@ -363,8 +360,8 @@ var causes = []cause{
 		require.NoError(s.t, s.node.Reconfigure(s.cfg))
 	}},
 	{"carom_reports_received_total malformed", func(s *testNode) { s.receiveReport(malformed()) }},
-	{"carom_config_reloads_total success", func(s *testNode) { s.metrics.countReload(nil) }},
-	{"carom_config_reloads_total failure", func(s *testNode) { s.metrics.countReload(errors.New("a mistake")) }},
+	{"carom_config_reloads_total success", func(s *testNode) { s.reloads.count(nil) }},
+	{"carom_config_reloads_total failure", func(s *testNode) { s.reloads.count(errors.New("a mistake")) }},
 
 	{"carom_flow_table_full_total", func(s *testNode) {
 		for range 2 {
@@ -392,14 +389,14 @@ var causes = []cause{
 
 func (s *testNode) ownIncarnation() uint64 {
 	members := s.node.Control().Status().Members
-	return members[slices.IndexFunc(members, func(m loadinfo.Member) bool { return m.Local })].Incarnation
+	return members[slices.IndexFunc(members, func(m reports.Member) bool { return m.Local })].Incarnation
 }
 
 // scrape returns what Prometheus would get.
-func scrape(t *testing.T, m *metrics) string {
+func scrape(t *testing.T, registry *prometheus.Registry) string {
 	t.Helper()
 	w := httptest.NewRecorder()
-	promhttp.HandlerFor(m.registry, promhttp.HandlerOpts{}).ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
+	metrics.Handler(registry).ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
 	require.Equal(t, http.StatusOK, w.Code, w.Body)
 	return w.Body.String()
 }
@@ -418,13 +415,13 @@ func TestEveryCounterMoves(t *testing.T) {
 	withNode(t, func(s *testNode) {
 		caused := make(map[string]bool)
 		for _, c := range slices.Concat(causes, tunnelCauses()) {
-			before := counters(t, s.metrics.registry)
+			before := counters(t, s.registry)
 			require.Contains(t, before, c.counter)
 			c.happens(s)
-			require.Greater(t, counters(t, s.metrics.registry)[c.counter], before[c.counter], c.counter)
+			require.Greater(t, counters(t, s.registry)[c.counter], before[c.counter], c.counter)
 			caused[c.counter] = true
 		}
-		for _, counter := range slices.Sorted(maps.Keys(counters(t, s.metrics.registry))) {
+		for _, counter := range slices.Sorted(maps.Keys(counters(t, s.registry))) {
 			name, service, _ := strings.Cut(strings.TrimPrefix(counter, "carom_flows_decided_total "), " ")
 			if service == "game" && (name == "redirected" || name == "refused") {
 				continue // those of web show that they move
@@ -440,15 +437,17 @@ func TestEveryCounterMoves(t *testing.T) {
 // Each metric explains itself, and operators are told only of metrics that exist.
 func TestMetricsAreExplained(t *testing.T) {
 	metric := regexp.MustCompile("carom_[a-z_]+")
-	var exist []string
 	// Only hosts that probe, translate, or have run for days have these.
-	for _, d := range []*prometheus.Desc{descPath, descExcluded, descExpected, descFull} {
+	exist := []string{"carom_peer_path_ok"}
+	for _, d := range []*prometheus.Desc{descExpected, descFull} {
 		exist = append(exist, metric.FindString(d.String()))
 	}
 	withNode(t, func(s *testNode) {
-		s.metrics.registry.MustRegister(dnsCollector(func() (_ rrdns.Stats) { return }))
+		s.registry.MustRegister(dnsCollector(func() (_ rrdns.Stats) { return }))
 		s.redirect(s.from(client))
-		families, err := s.metrics.registry.Gather()
+		s.node.Control().Drain(status.Drain{NoNewFlows: true}) // which excludes this host
+		s.advance(2)
+		families, err := s.registry.Gather()
 		require.NoError(t, err)
 		for _, f := range families {
 			require.NotEmpty(t, f.GetHelp(), f.GetName())
@@ -484,7 +483,7 @@ func TestAlertsAreListed(t *testing.T) {
 func TestGauges(t *testing.T) {
 	withNode(t, func(s *testNode) {
 		idleFlow(tracking.Open)(s)
-		text := scrape(t, s.metrics)
+		text := scrape(t, s.registry)
 		for _, line := range []string{
 			`carom_state{state="up"} 1`, `carom_state{state="draining"} 0`,
 			`carom_peers{state="up"} 1`, `carom_peers{state="down"} 0`,
@@ -500,30 +499,37 @@ func TestGauges(t *testing.T) {
 // While a peer is unreachable, this host takes over its addresses and says so.
 func TestTakeoverIsShown(t *testing.T) {
 	withNode(t, func(s *testNode) {
-		require.Contains(t, scrape(t, s.metrics), "carom_takeovers 0\n")
+		require.Contains(t, scrape(t, s.registry), "carom_takeovers 0\n")
 		s.peerDown.Store(true)
 		s.advance(10)
-		require.Contains(t, scrape(t, s.metrics), "carom_takeovers 1\n")
-		r := s.router()
-		view := r.viewCluster(s.t.Context(), false)
+		require.Contains(t, scrape(t, s.registry), "carom_takeovers 1\n")
+		view := s.cluster()
 		require.Equal(t, "missing", view.Hosts[1].State)
-		at := view.Addresses[slices.IndexFunc(view.Addresses, func(a addressView) bool { return a.Owner == "b" })]
+		at := view.Addresses[slices.IndexFunc(view.Addresses, func(a inspect.Address) bool { return a.Owner == "b" })]
 		require.Regexp(t, "^silent for ", at.Why)
 		require.WithinDuration(t, time.Now(), at.Since, 10*testPeriod)
 		at.Since, at.Why = time.Time{}, ""
-		require.Equal(t, addressView{Addr: peerTunnel.Addr(), Owner: "b", By: "a"}, at)
+		require.Equal(t, inspect.Address{Addr: peerTunnel.Addr(), Owner: "b", By: "a"}, at)
 		s.peerDown.Store(false)
 		s.advance(6)
-		require.Contains(t, scrape(t, s.metrics), "carom_takeovers 0\n")
+		require.Contains(t, scrape(t, s.registry), "carom_takeovers 0\n")
 	}, netip.PrefixFrom(peerTunnel.Addr(), 24))
 }
 
 func TestMetricsAreLintFree(t *testing.T) {
 	withNode(t, func(s *testNode) {
-		families, err := s.metrics.registry.Gather()
+		families, err := s.registry.Gather()
 		require.NoError(t, err)
 		problems, err := promlint.NewWithMetricFamilies(families).Lint()
 		require.NoError(t, err)
 		require.Empty(t, problems)
 	})
+}
+
+// cluster returns what "carom status" would get.
+func (s *testNode) cluster() (view inspect.Cluster) {
+	w := httptest.NewRecorder()
+	s.node.Control().Inspector().SocketHandler().ServeHTTP(w, httptest.NewRequest("GET", "/api/cluster", nil))
+	require.NoError(s.t, json.NewDecoder(w.Body).Decode(&view))
+	return view
 }

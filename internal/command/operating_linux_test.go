@@ -19,8 +19,11 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/inspect/choices"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/status"
 )
 
 // docs/OPERATING.md shows what the commands print on four hosts with nginx. After a change to their output,
@@ -158,7 +161,7 @@ func (s *fourHosts) requireExplanations() {
 }
 
 // explain asks a host about a connection.
-func (h *siteHost) explain(conn net.Conn) (x explanation) {
+func (h *siteHost) explain(conn net.Conn) (x inspect.Explanation) {
 	h.t.Helper()
 	require.NoError(h.t, json.Unmarshal([]byte(h.command("explain --json "+conn.LocalAddr().String())), &x))
 	return x
@@ -228,7 +231,7 @@ func (s *fourHosts) awaitPolicy(state string) {
 		conn, _ := s.open(h1, 0)
 		defer conn.Close()
 		why := h1.explain(conn).Why
-		return why.Known && !slices.ContainsFunc(why.Candidates, func(c candidateView) bool {
+		return why.Known && !slices.ContainsFunc(why.Candidates, func(c choices.Candidate) bool {
 			return c.ID != h1.Name() && (c.State != state || c.Eligible && !c.Fresh)
 		})
 	}, limit, 10*time.Millisecond)
@@ -254,7 +257,7 @@ func (s *fourHosts) outputOf(name, args string) string {
 	case "forget":
 		failed, other := s.hosts[3], s.hosts[1]
 		require.NoError(s.t, s.lab.PowerOff(failed.Host))
-		other.awaitState(failed, stateUnreachable, stateDead)
+		other.awaitState(failed, status.Unreachable, status.Dead)
 		return other.command(args)
 	case "drain":
 		defer time.AfterFunc(2*time.Second, func() { s.closeServedBy("h3") }).Stop()

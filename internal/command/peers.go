@@ -8,8 +8,7 @@ import (
 	"strconv"
 
 	"github.com/carom-dpr/carom/internal/gossip"
-	"github.com/carom-dpr/carom/internal/linux/network"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
 )
 
@@ -48,16 +47,6 @@ func (s *settings) parsePeer(text string) (string, error) {
 	return host, nil
 }
 
-// networkOf returns the network of an address of this host, or the zero Prefix if no interface has it.
-func networkOf(addr netip.Addr) netip.Prefix {
-	for _, p := range network.Prefixes() {
-		if p.Addr() == addr {
-			return p.Masked()
-		}
-	}
-	return netip.Prefix{}
-}
-
 func portError(err error, at netip.AddrPort) error {
 	return setting.Errorf("ReportPort", "%d: %w: stop the process that uses it, or choose another port on all hosts", at.Port(), err)
 }
@@ -78,7 +67,7 @@ func (d *listeners) openGossip(at netip.AddrPort) error {
 
 // newGossip implements node.Config.Transport. Unlike package loadinfo/gossip it uses sockets that are open already, so
 // that "carom check" tests them.
-func (s *settings) newGossip(host loadinfo.TransportConfig) (loadinfo.Transport, error) {
+func (s *settings) newGossip(host reports.TransportConfig) (reports.Transport, error) {
 	g, err := gossip.New(gossip.Config{
 		Table: host.Table, Conn: s.listeners.gossipUDP, Listener: s.listeners.gossipTCP, Seeds: host.Peers, Keys: host.Keys, Period: host.Period, Logger: host.Logger,
 	})

@@ -10,20 +10,11 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/linux/network"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
-func (s *settings) reportPort() uint16 { return cmp.Or(s.ReportPort, loadinfo.DefaultPort) }
+func (s *settings) reportPort() uint16 { return cmp.Or(s.ReportPort, reports.DefaultPort) }
 func (s *settings) tunnelPort() uint16 { return cmp.Or(s.TunnelPort, gue.Port) }
-
-// describePorts names all ports that must be open between the hosts.
-func (s *settings) describePorts() string {
-	reports := "UDP"
-	if s.Transport != nil {
-		reports = "UDP and TCP"
-	}
-	return fmt.Sprintf("%s port %d, and UDP and TCP port %d", reports, s.reportPort(), s.tunnelPort())
-}
 
 // checkPorts adds errors for ports that are valid for a node alone, but conflict with other hosts or
 // with the other listeners of this program.

@@ -11,6 +11,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"github.com/carom-dpr/carom/internal/inspect/events"
 )
 
 // checkProgram returns an error unless the path names an executable program.
@@ -112,17 +114,8 @@ func (p *program) run(ctx context.Context) error {
 	if ctx.Err() != nil {
 		err = context.Cause(ctx)
 	}
-	return &programError{fmt.Errorf("%s %s: %w", p.path, p.about, err), output.lines()}
+	return &events.OutputError{Err: fmt.Errorf("%s %s: %w", p.path, p.about, err), Output: output.lines()}
 }
-
-// A programError says how a program has failed. Its text lacks the output, which may have secrets, so that no
-// status can give them away. The eventHandler adds it for those who may see it.
-type programError struct {
-	error
-	output string
-}
-
-func (e *programError) Unwrap() error { return e.error }
 
 // The last lines of a program's output say why it failed.
 const maxOutput, outputLines = 1024, 3

@@ -2,53 +2,45 @@ package command
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"log/slog"
 	"net"
 	"net/http"
+	"net/url"
 	"os"
 	"sync"
-	"sync/atomic"
 	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/connlimit"
+	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/inspect/metrics"
+	"github.com/carom-dpr/carom/internal/inspect/page"
+	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/loadinfo/resource"
 )
 
 // A router is the running program.
 type router struct {
 	config     string
-	id         string // of this host
-	started    time.Time
-	secret     string // gives full access by HTTP
 	log        *slog.Logger
 	initial    *settings // with which the router was started
 	node       *node.Node
+	inspector  *inspect.Inspector
 	dns        *nameServer
-	metrics    *metrics
-	choices    choiceLog
-	eventLog   eventLog
-	history    history
 	forecaster *forecaster
-	ended      atomic.Pointer[error] // why the node has ended; nil while it runs
-	// refusing is set if reports were refused recently.
-	refusing atomic.Bool
-	// sharedCalls holds a *sharedCall for each host and path; see callShared.
-	sharedCalls sync.Map
+	registry   *prometheus.Registry
+	reloads    *reloadMetrics
 
 	reloading sync.Mutex
 	policies  map[string]parsedPolicy
 }
 
-const (
-	// shutdownTimeout is how long running requests get to finish at shutdown.
-	shutdownTimeout = time.Second
-	// maxConns and idleTimeout limit the memory for HTTP clients: each connection takes about
-	// 30 KB.
-	maxConns    = 64
-	idleTimeout = time.Minute
-)
+// shutdownTimeout is how long running requests get to finish at shutdown.
+const shutdownTimeout = time.Second
 
 // serve runs a router until ctx is done. open creates the node.
 func serve(ctx context.Context, config string, open opener, reload <-chan os.Signal, log *slog.Logger) error {
@@ -73,12 +65,9 @@ func newRouter(config string, open opener, log *slog.Logger) (*router, error) {
 
 // openRouter is newRouter for settings that have been read.
 func (s *settings) openRouter(open opener, log *slog.Logger) (_ *router, err error) {
-	r := &router{config: s.doc.file, initial: s, metrics: newMetrics(), started: time.Now(), secret: newSecret()}
-	r.log = slog.New(eventHandler{log.Handler(), &r.eventLog})
-	r.history.timing.Observer = r.metrics.decisions
-	s.warn(r.log)
-	s.Logger, s.Resources, s.Handler = r.log, newResources(), r.peerHandler()
-	r.policies = r.wrapPolicies(s)
+	r := &router{config: s.doc.file, initial: s, reloads: newReloadMetrics()}
+	s.Logger, s.Resources, s.NoSocket = log, newResources(), true
+	r.policies = r.keepPolicies(s)
 	if s.socket != "" {
 		s.TemplateFile = s.socket + ".templates" // like a drain, they outlive the router but no reboot
 	}
@@ -86,19 +75,34 @@ func (s *settings) openRouter(open opener, log *slog.Logger) (_ *router, err err
 	s.BeforeAttach = func() error { return s.openListeners(nil) }
 	if r.node, err = open(s.Config); err != nil {
 		s.listeners.close()
+		s.warn(log)
 		return nil, s.locate(err)
 	}
-	r.id = r.node.Control().Status().ID
+	r.inspector = r.node.Control().Inspector()
+	r.log = r.inspector.Log
+	s.warn(r.log)
 	r.resumeDrain()
 	r.cacheAddrs(s)
 	if r.dns, err = s.newNameServer(r.node.Table()); err != nil {
 		return nil, err // it was validated
 	}
-	r.metrics.countReload(nil)
-	r.metrics.registerNode(r.node, r.dns)
+	r.reloads.count(nil)
 	r.forecaster = newForecaster(s, r.log)
-	r.metrics.registry.MustRegister(r.forecaster)
+	r.registry = metrics.NewRegistry(r.inspector, r.forecaster, r.reloads.results, r.reloads.changed)
+	extras := inspect.Extras{Forecast: r.forecaster.view, PageURL: r.pageURL, SaveDrain: func(d status.Drain) error { return saveDrain(s.socket, d) }}
+	if r.dns != nil {
+		extras.DNSName = s.dns.Name
+		r.registry.MustRegister(dnsCollector(r.dns.Stats))
+	}
+	r.inspector.SetExtras(extras)
 	return r, nil
+}
+
+func (r *router) pageURL() (string, error) {
+	if r.initial.listeners.http == nil {
+		return "", errors.New("http is empty in the configuration: give an address and a port, and restart the router")
+	}
+	return (&url.URL{Scheme: "http", Host: r.initial.listeners.http.Addr().String(), Path: "/"}).String(), nil
 }
 
 func (r *router) cacheAddrs(s *settings) {
@@ -122,12 +126,12 @@ func newResources() *resource.Registry {
 // run runs the node and everything else until ctx is done or the node fails. When it returns,
 // all of it has ended. An error of one of the tasks ends it, too.
 func (r *router) run(ctx context.Context, reload <-chan os.Signal, tasks ...func(context.Context) error) error {
-	r.log.Info("the router is running", "id", r.id, "version", version())
+	r.log.Info("the router is running", "id", r.node.Status().ID, "version", inspect.Version())
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	var others sync.WaitGroup
 	servers := r.startServers(&others)
-	others.Go(func() { r.monitor(ctx) })
+	others.Go(func() { r.notifySystemd(ctx) })
 	others.Go(func() { r.forecaster.run(ctx, r.node.Control().Status) })
 	others.Go(func() { r.reloadOn(ctx, reload) })
 	for _, task := range append(tasks, r.dns.run) {
@@ -141,7 +145,6 @@ func (r *router) run(ctx context.Context, reload <-chan os.Signal, tasks ...func
 	if cause := context.Cause(ctx); ctx.Err() != nil && !errors.Is(cause, context.Canceled) {
 		err = errors.Join(cause, err)
 	}
-	r.ended.Store(&err)
 	cancel(nil)
 	quick, done := context.WithTimeout(context.WithoutCancel(ctx), shutdownTimeout)
 	defer done()
@@ -160,71 +163,24 @@ func (r *router) run(ctx context.Context, reload <-chan os.Signal, tasks ...func
 // startServers starts the servers for the socket and for HTTP.
 func (r *router) startServers(running *sync.WaitGroup) (servers []*http.Server) {
 	serve := func(ln net.Listener, h http.Handler) {
-		server := &http.Server{Handler: h, ReadHeaderTimeout: shutdownTimeout, IdleTimeout: idleTimeout}
+		server := inspect.NewServer(h)
 		servers = append(servers, server)
-		running.Go(func() { _ = server.Serve(connlimit.Listener(ln, maxConns)) }) // ends by Shutdown
+		running.Go(func() { _ = server.Serve(connlimit.Listener(ln, inspect.MaxConns)) }) // ends by Shutdown
 	}
-	serve(r.initial.listeners.socket, r.socketHandler())
+	mux := http.NewServeMux()
+	mux.Handle("/", r.inspector.SocketHandler())
+	mux.Handle("GET /metrics", metrics.Handler(r.registry))
+	mux.HandleFunc("GET /api/listeners", func(w http.ResponseWriter, _ *http.Request) {
+		_ = json.NewEncoder(w).Encode(r.initial.listenAddrs()) // fails only if the client is gone
+	})
+	serve(r.initial.listeners.socket, mux)
 	if r.initial.listeners.http != nil {
 		serve(r.initial.listeners.http, r.httpHandler())
 	}
 	return servers
 }
 
-// peerHandler serves the RPCs of the routers of other hosts.
-func (r *router) peerHandler() http.Handler {
-	mux := http.NewServeMux()
-	hostRPC.register(mux, r)
-	flowsRPC.register(mux, r)
-	drainRPC.register(mux, r)
-	eventsRPC.register(mux, r)
-	historyRPC.register(mux, r)
-	doctorRPC.register(mux, r)
-	clockRPC.register(mux, r)
-	addressingRPC.register(mux, r)
-	return mux
-}
-
-// reloadOn reloads the configuration at each signal until ctx is done.
-func (r *router) reloadOn(ctx context.Context, signals <-chan os.Signal) {
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-signals:
-		}
-		if err := r.reload(); err != nil {
-			r.log.Error("configuration not changed", "file", r.config, "err", err)
-			continue
-		}
-		r.log.Info("configuration changed", "file", r.config)
-	}
-}
-
-// reload applies the configuration file. After an error the old configuration stays in force.
-func (r *router) reload() (err error) {
-	r.reloading.Lock()
-	defer r.reloading.Unlock()
-	defer func() { r.metrics.countReload(err) }()
-	s, err := readSettings(r.config)
-	if err != nil {
-		return err
-	}
-	s.warn(r.log)
-	return r.apply(s)
-}
-
-// apply puts valid settings in force. The caller holds reloading.
-func (r *router) apply(s *settings) error {
-	if err := s.checkReloadable(r.initial); err != nil {
-		return err
-	}
-	policies := r.wrapPolicies(s)
-	if err := r.node.Reconfigure(s.Config); err != nil {
-		return s.locate(err)
-	}
-	r.policies = policies
-	r.cacheAddrs(s)
-	r.forecaster.setCapacities(s.capacity)
-	return nil
+// httpHandler is admin.Handler with the command's further metrics.
+func (r *router) httpHandler() http.Handler {
+	return r.inspector.WebHandler(page.Handler(), metrics.Handler(r.registry), r.initial.httpNames)
 }

@@ -3,6 +3,7 @@ package command
 import (
 	"bytes"
 	"context"
+	"encoding/json"
 	"errors"
 	"flag"
 	"io"
@@ -21,13 +22,14 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/inspect"
 )
 
 // childVariable is the environment variable with the arguments of a child process that runs the program.
 const childVariable = "CAROM_ROUTER_ARGS"
 
 func TestMain(m *testing.M) {
-	release = "v0.1.0" // as in the documents
+	inspect.Release = "v0.1.0" // as in the documents
 	if args := os.Getenv(childVariable); args != "" {
 		os.Exit(Run(strings.Fields(args), os.Stdout, os.Stderr))
 	}
@@ -107,7 +109,7 @@ func TestBadReloadChangesNothing(t *testing.T) {
 		r.write(string(editedSettings(t, tt.old, tt.new)))
 		require.Error(t, r.reload(), tt.name)
 		require.Equal(t, before, r.node.Control().Status().Services, tt.name)
-		require.EqualValues(t, i+1, counters(t, r.metrics.registry)["carom_config_reloads_total failure"])
+		require.EqualValues(t, i+1, counters(t, r.registry)["carom_config_reloads_total failure"])
 	}
 	// These are valid, but a running router cannot change to them.
 	for _, tt := range []struct{ old, new, says string }{
@@ -145,7 +147,7 @@ func TestReloadKeepsPolicies(t *testing.T) {
 	r := start(t, strings.Replace(goodSettings, "port: 80", "port: 80\n    policy: rr", 1))
 	was := r.policies["web"]
 	require.NoError(t, r.reload())
-	require.Same(t, was.policy.(recordingPolicy).Policy, r.policies["web"].policy.(recordingPolicy).Policy)
+	require.Same(t, was.policy, r.policies["web"].policy)
 	r.write(strings.Replace(goodSettings, "port: 80", "port: 80\n    policy: random", 1))
 	require.NoError(t, r.reload())
 	require.NotEqual(t, was, r.policies["web"])
@@ -156,11 +158,11 @@ func TestSignalReloads(t *testing.T) {
 	r.write(goodSettings + "  closed: 5s\n")
 	r.hup <- os.Interrupt
 	r.hup <- os.Interrupt // the first one has been dealt with
-	require.GreaterOrEqual(t, counters(t, r.metrics.registry)["carom_config_reloads_total success"], 2.0)
+	require.GreaterOrEqual(t, counters(t, r.registry)["carom_config_reloads_total success"], 2.0)
 	r.write("nonsense")
 	r.hup <- os.Interrupt
 	r.hup <- os.Interrupt
-	require.NotZero(t, counters(t, r.metrics.registry)["carom_config_reloads_total failure"])
+	require.NotZero(t, counters(t, r.registry)["carom_config_reloads_total failure"])
 }
 
 func TestHTTP(t *testing.T) {
@@ -181,11 +183,11 @@ func TestHTTP(t *testing.T) {
 func TestIdleConnections(t *testing.T) {
 	r := start(t, goodSettings)
 	var first net.Conn
-	for range maxConns + 1 {
+	for range inspect.MaxConns + 1 {
 		c, err := net.Dial("tcp", strings.TrimPrefix(r.url, "http://"))
 		require.NoError(t, err)
 		defer c.Close()
-		require.NoError(t, c.SetDeadline(time.Now().Add(idleTimeout/2)))
+		require.NoError(t, c.SetDeadline(time.Now().Add(inspect.IdleTimeout/2)))
 		_, err = io.WriteString(c, "GET /healthz HTTP/1.1\r\nHost: here\r\n\r\n")
 		require.NoError(t, err)
 		_, err = io.ReadFull(c, make([]byte, len("HTTP/1.1 200 OK")))
@@ -201,13 +203,12 @@ func TestIdleConnections(t *testing.T) {
 func TestHealthAfterTheEnd(t *testing.T) {
 	r := start(t, goodSettings)
 	r.kernel.Close() // as when the TUN is gone
-	require.Eventually(t, func() bool { return r.ended.Load() != nil }, time.Minute, time.Millisecond)
-	require.Error(t, r.stop())
+	require.Eventually(t, func() bool { return r.node.Status().Alone != nil }, time.Minute, time.Millisecond)
+	require.ErrorContains(t, r.stop(), "a device was closed")
 	w := httptest.NewRecorder()
 	r.httpHandler().ServeHTTP(w, httptest.NewRequest("GET", "/healthz", nil))
 	require.Equal(t, http.StatusServiceUnavailable, w.Code)
-	require.Contains(t, w.Body.String(), "the router has ended")
-	require.Contains(t, w.Body.String(), "a device was closed")
+	require.Contains(t, w.Body.String(), "this program has no router")
 }
 
 func TestHealthWithoutAnInterface(t *testing.T) {
@@ -230,4 +231,14 @@ func TestOpenFails(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	require.ErrorIs(t, serve(ctx, path, open, nil, slog.New(slog.DiscardHandler)), broken)
+}
+
+// secretOf returns the secret of a node's page.
+func secretOf(t *testing.T, n *node.Node) string {
+	w := httptest.NewRecorder()
+	n.Control().Inspector().SocketHandler().ServeHTTP(w, httptest.NewRequest("GET", "/api/page", nil))
+	var page struct{ URL string }
+	require.NoError(t, json.NewDecoder(w.Body).Decode(&page))
+	_, secret, _ := strings.Cut(page.URL, "#key=")
+	return secret
 }

@@ -9,15 +9,15 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr/node/admin"
 )
 
 // Whatever visitors without the secret ask for, and whether or not they wait for it, a peer gets one call of each
 // kind a second. Requests with the secret get fresh results.
 func TestVisitorsShareCalls(t *testing.T) {
 	withNode(t, func(s *testNode) {
-		r := &router{id: "a", secret: "secret", node: s.node, metrics: s.metrics, initial: newSettings("")}
-		r.forecaster = newForecaster(r.initial, nil)
-		handler := r.httpHandler()
+		handler := admin.Handler(s.node)
 		gone, cancel := context.WithCancel(s.t.Context())
 		cancel()
 		countCalls := func(authorization string, contexts ...context.Context) int32 {
@@ -34,10 +34,8 @@ func TestVisitorsShareCalls(t *testing.T) {
 		}
 		for range 2 {
 			require.EqualValues(s.t, 3, countCalls("", gone, s.t.Context()))
-			require.EqualValues(s.t, 80, countCalls("Bearer secret", s.t.Context()))
-			s.advance(int(sharedFor/testPeriod) + 1)
+			require.EqualValues(s.t, 80, countCalls("Bearer "+secretOf(s.t, s.node), s.t.Context()))
+			s.advance(int(time.Second/testPeriod) + 1)
 		}
-		<-time.After(sharedFor)
-		r.sharedCalls.Range(func(key, _ any) bool { s.t.Errorf("%v is still kept", key); return true })
 	})
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo/rrdns"
 )
@@ -312,7 +313,7 @@ func TestStripPackageNames(t *testing.T) {
 		"node: tun: /dev/net/tun: permission denied":  "/dev/net/tun: permission denied",
 		`6080: gue: listen on "node: x": in use`:      `6080: listen on "node: x": in use`,
 	} {
-		require.Equal(t, want, stripPackageNames(text))
+		require.Equal(t, want, setting.StripPackageNames(text))
 	}
 }
 

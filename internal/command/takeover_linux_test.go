@@ -14,6 +14,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
@@ -93,7 +94,7 @@ func (c *cluster) powerOffEntryHost() {
 	for _, h := range c.hosts[1:] {
 		require.Eventually(t, func() bool {
 			s, err := h.cluster()
-			return err == nil && slices.ContainsFunc(s.Addresses, func(at addressView) bool { return at.Owner == "a" && at.By != "a" && at.By != "" })
+			return err == nil && slices.ContainsFunc(s.Addresses, func(at inspect.Address) bool { return at.Owner == "a" && at.By != "a" && at.By != "" })
 		}, limit, 10*time.Millisecond, "%s knows the standby", h.Name())
 	}
 	takeovers := 0.0

@@ -12,6 +12,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/inspect/events"
 )
 
 // writeProgram writes a shell script.
@@ -37,9 +39,9 @@ func TestMove(t *testing.T) {
 	require.NoError(t, moveOf(t, "sleep 2 &")(t.Context(), ownAddr), "background processes may continue")
 	err := moveOf(t, "seq 1000; echo no rights >&2; exit 3")(t.Context(), ownAddr)
 	require.ErrorContains(t, err, "move 192.0.2.11: exit status 3")
-	var failed *programError
+	var failed *events.OutputError
 	require.ErrorAs(t, err, &failed)
-	require.Equal(t, "999; 1000; no rights", failed.output)
+	require.Equal(t, "999; 1000; no rights", failed.Output)
 }
 
 // If the address should go elsewhere, everything that the program has started is killed.

@@ -40,6 +40,19 @@ var nodeParts = patterns{"./internal/flowsync", "./internal/frontends", "./inter
 
 var rules = []rule{
 	{
+		pkgs:  patterns{"./dpr/node", "./internal/inspect"},
+		never: patterns{"github.com/prometheus/...", "./internal/inspect/page", "github.com/spf13/...", "go.yaml.in/..."},
+		why:   "every router can be inspected, but only programs that import dpr/node/admin link the metrics and the page",
+	},
+	{
+		pkgs: patterns{"./dpr/node/admin"}, never: patterns{"./internal/command/...", "github.com/spf13/...", "go.yaml.in/..."},
+		why: "the command uses the library, not the other way round",
+	},
+	{
+		pkgs: patterns{"./internal/inspect/...", "./internal/status"}, never: patterns{"./dpr/node/...", "./internal/command/..."},
+		why: "inspection gets a router through a small interface, so it is the same in the command and in other programs",
+	},
+	{
 		pkgs: patterns{"./..."}, never: patterns{"C"},
 		why: "the tree cross-compiles without a C compiler",
 	},

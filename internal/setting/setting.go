@@ -6,7 +6,11 @@
 // but operators cannot guess that ForwardingMode is path.
 package setting
 
-import "fmt"
+import (
+	"fmt"
+	"slices"
+	"strings"
+)
 
 // An Error says what is wrong with a field. Other programs see it as a node.FieldError.
 type Error struct {
@@ -36,4 +40,17 @@ func Within(field string, err error) error {
 		return &Error{field + "." + inner.field, inner.err}
 	}
 	return Errorf(field, "cannot be used: %w", err)
+}
+
+// packageNames are those whose names begin errors. They mean nothing to an operator.
+var packageNames = []string{"node", "dpr", "loadinfo", "bpf", "tun", "gue", "gossip", "rrdns"}
+
+// StripPackageNames removes the names of packages from the text of an error.
+func StripPackageNames(text string) string {
+	lines := strings.Split(text, "\n")
+	for i, line := range lines {
+		parts := slices.DeleteFunc(strings.Split(line, ": "), func(part string) bool { return slices.Contains(packageNames, part) })
+		lines[i] = strings.Join(parts, ": ")
+	}
+	return strings.Join(lines, "\n")
 }

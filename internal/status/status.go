@@ -3,11 +3,15 @@
 package status
 
 import (
+	"fmt"
 	"net/netip"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
@@ -16,6 +20,10 @@ import (
 type Status struct {
 	// ID identifies this host.
 	ID string
+	// Started is when the router started.
+	Started time.Time
+	// Settings are the parts of the configuration that advice depends on.
+	Settings Settings
 	// State is the state that this host reports: joining, up or draining.
 	State reports.State
 	// Joining says that the router has just started, and may not have heard all its peers yet.
@@ -28,6 +36,8 @@ type Status struct {
 	Conns Conns
 	// Members are all hosts that this one knows of, itself included, but not those that were retired.
 	Members []reports.Member
+	// Ignored are the hosts whose reports have another cluster name, key or version.
+	Ignored []reports.IgnoredHost
 	// Services holds this host's services, by name.
 	Services map[string]Service
 	// Exclusions says which hosts get no new connections from this one, and why, by service and host. Hosts
@@ -74,6 +84,15 @@ type Status struct {
 	Paths map[string][]Path
 }
 
+// Settings are fields of node.Config, with their defaults.
+type Settings struct {
+	Addr                   netip.Addr
+	ReportPort, TunnelPort uint16
+	ForwardingMode         dpr.ForwardingMode
+	// Gossip and MovesAddrs say that there is a Transport, and a MoveAddr.
+	Gossip, MovesAddrs, NoTakeover bool
+}
+
 // A Drain says what a host has stopped doing for new connections.
 type Drain struct {
 	NoNewFlows  bool `json:"take"` // it serves none
@@ -105,15 +124,16 @@ type Conns struct {
 // An Exclusion says why this host gives another, or itself, no new connections of a service.
 type Exclusion struct {
 	// Service is the service's name, and Host the ID of this host or a peer.
-	Service, Host string
+	Service string `json:"service"`
+	Host    string `json:"host"`
 	// Frontend is valid if only the connections to that frontend are affected.
-	Frontend netip.Addr
+	Frontend netip.Addr `json:"frontend,omitzero"`
 	// Reason is a fixed word for programs, such as "draining" or "unhealthy"; docs/OPERATING.md lists them.
-	Reason string
+	Reason string `json:"reason"`
 	// Why is the reason in words.
-	Why string
+	Why string `json:"why"`
 	// Fault says that an operator should look into it. Other exclusions are intended, or end by themselves.
-	Fault bool
+	Fault bool `json:"fault"`
 }
 
 // A Path is the result of probing the path that a client's packets take: to a peer, and back from the
@@ -179,4 +199,35 @@ func (s *Status) Reported(m *reports.Member) map[string]reports.ServiceReport {
 		}
 	}
 	return named
+}
+
+// Sentence says which hosts have made the exclusion, and why.
+func (x *Exclusion) Sentence(by ...string) string {
+	what := x.Service
+	if x.Frontend.IsValid() {
+		what += " at " + x.Frontend.String()
+	}
+	return fmt.Sprintf("%s gets no new connections of %s from %s: %s", x.Host, what, strings.Join(by, ", "), x.Why)
+}
+
+// IsShownAsPath reports whether the list of paths says the same.
+func (x *Exclusion) IsShownAsPath() bool {
+	return slices.Contains([]eligibility.Reason{eligibility.NoCounterpart, eligibility.TableFull, eligibility.Unprobed, eligibility.PathBroken}, eligibility.Reason(x.Reason))
+}
+
+// The words for the states of a host that the failure detector adds to those of reports.State.
+const (
+	Unreachable = "missing"
+	Dead        = "dead"
+)
+
+// StateOf returns a host's state, as this host knows it.
+func (s *Status) StateOf(m *reports.Member) string {
+	switch {
+	case slices.Contains(s.Dead, m.ID):
+		return Dead
+	case slices.Contains(s.Unreachable, m.ID):
+		return Unreachable
+	}
+	return m.State.String()
 }

@@ -1,4 +1,4 @@
-package command
+package choices
 
 import (
 	"fmt"
@@ -7,7 +7,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/lb"
@@ -24,35 +23,33 @@ func snapshotOf(conns ...int32) *lb.Snapshot {
 	return s
 }
 
-func recordingInto(c *choiceLog, p lb.Policy) recordingPolicy {
-	return recordingPolicy{p, "web", c, prometheus.NewHistogram(prometheus.HistogramOpts{})}
-}
+func recordingInto(c *Log, p lb.Policy) lb.Policy { return c.Recording("web", p) }
 
 // What the policy saw is remembered, even if the counts have changed since.
 func TestChoicesAreRemembered(t *testing.T) {
-	made := new(choiceLog)
+	made := new(Log)
 	s := snapshotOf(14, 10, 3)
 	s.Hosts[2].Flags = lb.Draining
 	var redirected atomic.Int32
 	s.Hosts[1].Live, s.Taken = lb.GaugeOf(&redirected), time.Minute
 	picker := recordingInto(made, policies.PowerOfD{}).Build(s)
-	for conn := range uint64(maxChoices + 10) {
+	for conn := range uint64(Max + 10) {
 		require.Equal(t, lb.Choice{Action: lb.Redirect, Host: 1}, picker.Pick(lb.Flow{Conn: conn}, time.Minute+time.Second))
 	}
 	redirected.Store(99)
-	all := made.index().byHash
-	require.Len(t, all, maxChoices)
+	all := made.Index().byHash
+	require.Len(t, all, Max)
 	require.NotContains(t, all, uint64(9))
 	c := all[10]
-	why := c.explain("h01")
-	require.WithinDuration(t, time.Now().Add(time.Second), c.at, 10*time.Second)
+	why := c.Explain("h01")
+	require.WithinDuration(t, time.Now().Add(time.Second), c.At, 10*time.Second)
 	require.Equal(t, "h02 had 10 connections, and h01 had 14", why.Text)
 	require.Equal(t, "PowerOfD", why.Policy)
-	require.Equal(t, candidateView{ID: "h02", Connections: 10, Weight: 100, State: "up", Age: 1, Eligible: true, Compared: true}, rounded(why.Candidates[1]))
-	require.Equal(t, candidateView{ID: "h03", Connections: 3, Weight: 100, State: "draining", Age: 1}, rounded(why.Candidates[2]))
+	require.Equal(t, Candidate{ID: "h02", Connections: 10, Weight: 100, State: "up", Age: 1, Eligible: true, Compared: true}, rounded(why.Candidates[1]))
+	require.Equal(t, Candidate{ID: "h03", Connections: 3, Weight: 100, State: "draining", Age: 1}, rounded(why.Candidates[2]))
 }
 
-func rounded(c candidateView) candidateView {
+func rounded(c Candidate) Candidate {
 	c.Age = float64(int(c.Age + 0.5))
 	return c
 }
@@ -75,10 +72,10 @@ func TestExplanations(t *testing.T) {
 		{"a policy that does not say", policies.Stay{}, snapshotOf(5, 1), "h01 was dialled, and had 5 connections: no other host was clearly better", 2},
 		{"a large cluster", policies.PowerOfD{}, many, `^(h\d\d|the chosen host) had 0 connections, and h01 had 50$`, maxCandidates},
 	} {
-		made := new(choiceLog)
+		made := new(Log)
 		recordingInto(made, tt.policy).Build(tt.seen).Pick(lb.Flow{Conn: 7}, 0)
-		c := made.index().byHash[7]
-		why := c.explain("h01")
+		c := made.Index().byHash[7]
+		why := c.Explain("h01")
 		require.Regexp(t, tt.want, why.Text, tt.name)
 		require.Len(t, why.Candidates, tt.count, tt.name)
 	}
@@ -86,15 +83,15 @@ func TestExplanations(t *testing.T) {
 
 // The local quota is the same as without the wrapper, and its connections are explained, too.
 func TestLocalQuotaIsExplained(t *testing.T) {
-	made, s := new(choiceLog), snapshotOf(2, 9)
+	made, s := new(Log), snapshotOf(2, 9)
 	require.Zero(t, recordingInto(made, policies.Random{}).Build(s).(lb.QuotaPicker).LocalQuota())
-	require.Empty(t, made.index().quotas)
+	require.Empty(t, made.Index().quotas)
 
 	picker := recordingInto(made, policies.LeastConnections{}).Build(s).(lb.QuotaPicker)
 	picker.Pick(lb.Flow{Conn: 1}, 0)
 	picker.Pick(lb.Flow{Conn: 2}, -time.Minute)
 	require.Equal(t, policies.LeastConnections{}.Build(s).(lb.QuotaPicker).LocalQuota(), picker.LocalQuota())
-	now := made.index().quotas["web"][0].at
+	now := made.Index().quotas["web"][0].At
 	const byQuota, chosen = "^the kernel served it under the local quota: .* h01 had 2 connections", "^h01 .*had 2 connections"
 	for name, tt := range map[string]struct {
 		hash    uint64
@@ -111,29 +108,29 @@ func TestLocalQuotaIsExplained(t *testing.T) {
 		"another service":            {3, "mail", now, ""},
 		"not eligible for a quota":   {3, "web", time.Time{}, ""},
 	} {
-		c, known := made.index().find(tt.hash, tt.service, tt.began)
+		c, known := made.Index().Find(tt.hash, tt.service, tt.began)
 		require.Equal(t, tt.want != "", known, name)
 		if known {
-			require.Regexp(t, tt.want, c.explain("h01").Text, name)
+			require.Regexp(t, tt.want, c.Explain("h01").Text, name)
 		}
 	}
 }
 
 // Pickers run at the same time as readers. They neither wait nor allocate.
 func TestChoicesDoNotWait(t *testing.T) {
-	made := new(choiceLog)
+	made := new(Log)
 	picker := recordingInto(made, policies.PowerOfD{}).Build(snapshotOf(3, 2, 1))
 	require.Zero(t, testing.AllocsPerRun(100, func() { picker.Pick(lb.Flow{Conn: 1}, 0) }))
 	var wg sync.WaitGroup
 	for i := range uint64(4) {
 		wg.Go(func() {
-			for n := range uint64(10 * maxChoices) {
+			for n := range uint64(10 * Max) {
 				picker.Pick(lb.Flow{Conn: n<<2 | i}, 0)
 			}
 		})
 	}
 	for range 10 {
-		for hash, c := range made.index().byHash {
+		for hash, c := range made.Index().byHash {
 			require.Equal(t, hash, c.flow.Conn)
 		}
 	}
@@ -150,7 +147,7 @@ func TestChoicesDoNotWait(t *testing.T) {
 // The cost of remembering choices: the policy alone, and recorded.
 func BenchmarkPick(b *testing.B) {
 	for _, hosts := range []int{4, 100} {
-		for name, policy := range map[string]lb.Policy{"alone": policies.PowerOfD{}, "recorded": recordingInto(new(choiceLog), policies.PowerOfD{})} {
+		for name, policy := range map[string]lb.Policy{"alone": policies.PowerOfD{}, "recorded": recordingInto(new(Log), policies.PowerOfD{})} {
 			b.Run(fmt.Sprintf("%s/%d", name, hosts), func(b *testing.B) {
 				picker := policy.Build(snapshotOf(make([]int32, hosts)...))
 				for i := uint64(1); b.Loop(); i++ {
@@ -162,14 +159,23 @@ func BenchmarkPick(b *testing.B) {
 }
 
 func TestPushedCountsAreExplained(t *testing.T) {
-	made, s := new(choiceLog), snapshotOf(7, 9, 6)
+	made, s := new(Log), snapshotOf(7, 9, 6)
 	s.Hosts[1].Age, s.Hosts[1].Notice, s.Hosts[2].Age = time.Second, new(lb.Notice), time.Second
 	s.Hosts[1].Notice.Store(5, 0)
 	recordingInto(made, policies.LeastConnections{}).Build(s).Pick(lb.Flow{Conn: 1}, 0)
 	s.Hosts[1].Notice.Store(50, 0)
-	c := made.index().byHash[1]
-	why := c.explain("h01")
+	c := made.Index().byHash[1]
+	why := c.Explain("h01")
 	require.Equal(t, "h02 had 5 connections, and h01 had 7", why.Text)
 	require.True(t, why.Candidates[1].Fresh && why.Candidates[1].Compared)
 	require.False(t, why.Candidates[2].Fresh || why.Candidates[2].Compared)
+}
+
+func TestExclusionIsExplained(t *testing.T) {
+	made, seen := new(Log), snapshotOf(0, 1)
+	seen.Hosts[0].Flags |= lb.Unhealthy
+	seen.Excluded = map[string]string{"h01": "it is ill"}
+	recordingInto(made, policies.PowerOfD{}).Build(seen).Pick(lb.Flow{Conn: 7}, 0)
+	c := made.Index().byHash[7]
+	require.Equal(t, "h01 may get no new connections: it is ill", c.Explain("h01").Text)
 }

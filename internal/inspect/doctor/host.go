@@ -1,57 +1,16 @@
-package command
+package doctor
 
 import (
-	"context"
 	"fmt"
-	"log/slog"
-	"net/netip"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
-	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/status"
 )
-
-// checkTimeout limits how long a check waits for a running router to name its ports.
-const checkTimeout = 10 * time.Second
-
-// checkStart is newRouter without the running: it returns the error with which a router would fail to
-// start, and passes on its warnings. If a router is running, this is about the one that replaces it.
-func (s *settings) checkStart(ctx context.Context, warn func(text string)) error {
-	ctx, cancel := context.WithTimeout(ctx, checkTimeout)
-	defer cancel()
-	var replaced []netip.AddrPort
-	// Without a response there is no router, or one that is in the way; Check and openListeners find out which.
-	_ = newAPIClient(s.socket).do(ctx, "GET", "/api/listeners", nil, &replaced)
-	var log eventLog
-	s.Logger = slog.New(eventHandler{slog.DiscardHandler, &log})
-	s.BeforeAttach = func() error {
-		defer s.listeners.close() // a router that starts meanwhile waits only until Check returns
-		return s.openListeners(replaced)
-	}
-	err := node.Check(s.Config, replaced)
-	for _, e := range log.since(time.Time{}) {
-		if e.Level != "info" {
-			warn(stripPackageNames(e.Text))
-		}
-	}
-	if err != nil {
-		return s.locate(err)
-	}
-	return nil
-}
-
-// examineAlone checks a host on which no router is running.
-func (s *settings) examineAlone(ctx context.Context) *findings {
-	f := &findings{host: s.ID}
-	f.addResult("start", s.checkStart(ctx, func(text string) { f.add("start", "", "note", text) }))
-	f.addResult("connection tracking", checkConntrackRoom(conntrackFolder))
-	return f
-}
 
 // examineHost checks the host of a running router.
 func examineHost(f *findings, s *status.Status) {
@@ -83,7 +42,7 @@ func examineBackups(f *findings, s *status.Status) {
 	for i := range s.Members {
 		known = append(known, s.Members[i].ID)
 	}
-	for _, name := range sortedKeys(s.Services) {
+	for _, name := range slices.Sorted(maps.Keys(s.Services)) {
 		for _, id := range s.Services[name].Backup {
 			if !slices.Contains(known, id) {
 				f.add("backups", "", "note", fmt.Sprintf("service %s has the backup %q, but no such host is known: start it, or give one of %s",
@@ -107,4 +66,18 @@ func checkConntrackRoom(folder string) error {
 		return fmt.Errorf("%d of %d entries of the connection tracking table are in use, and the kernel drops new connections when it is full: raise net.netfilter.nf_conntrack_max", count, most)
 	}
 	return nil
+}
+
+// examineExclusions adds a finding for each host that gets no connections because of a fault.
+func examineExclusions(f *findings, s *status.Status) {
+	found := false
+	for _, x := range s.Exclusions {
+		if x.Fault && !x.IsShownAsPath() {
+			f.add("eligibility", x.Host, "bad", x.Sentence(s.ID))
+			found = true
+		}
+	}
+	if !found {
+		f.add("eligibility", "", "ok", "")
+	}
 }

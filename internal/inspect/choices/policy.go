@@ -1,12 +1,10 @@
-package command
+package choices
 
 import (
+	"slices"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
-
 	"github.com/carom-dpr/carom/lb"
-	"github.com/carom-dpr/carom/lb/policies"
 )
 
 // sampleMask selects the decisions that are timed: one flow in 16, since reading the clock
@@ -14,12 +12,14 @@ import (
 // shared.
 const sampleMask = 1<<4 - 1
 
+// Recording returns a policy that chooses like the given one, and adds its choices to the log.
+func (c *Log) Recording(service string, p lb.Policy) lb.Policy { return recordingPolicy{p, service, c} }
+
 // A recordingPolicy is a policy whose decisions are remembered, and some of them timed.
 type recordingPolicy struct {
 	lb.Policy
 	service string
-	choices *choiceLog
-	seconds prometheus.Observer
+	choices *Log
 }
 
 // Build implements lb.Policy.
@@ -43,7 +43,7 @@ func (p *recordingPicker) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	}
 	began := time.Now()
 	c := p.Picker.Pick(f, now)
-	p.seconds.Observe(time.Since(began).Seconds())
+	p.choices.addTime(time.Since(began))
 	p.choices.add(p.summary, p.hosts, f, now, c)
 	return c
 }
@@ -62,28 +62,23 @@ func (p *recordingPicker) LocalQuota() int {
 	return n
 }
 
-// parsedPolicy is a policy in use, and the text that it was parsed from.
-type parsedPolicy struct {
-	spec   string
-	policy lb.Policy
+// Buckets are upper limits for the duration of a choice, in seconds. They cover policies that compare two to a
+// thousand hosts. Anything slower is a fault.
+var Buckets = [...]float64{50e-9, 100e-9, 200e-9, 500e-9, 1e-6, 2e-6, 5e-6, 10e-6, 100e-6, 1e-3}
+
+func (c *Log) addTime(d time.Duration) {
+	i, _ := slices.BinarySearch(Buckets[:], d.Seconds())
+	c.timed[i].Add(1)
+	c.nanos.Add(uint64(d))
 }
 
-// wrapPolicies wraps the policies of the settings in recordingPolicy. It keeps the policies in use whose
-// text has not changed, since some keep state.
-func (r *router) wrapPolicies(s *settings) map[string]parsedPolicy {
-	next := make(map[string]parsedPolicy)
-	for i := range s.Services {
-		service := &s.Services[i]
-		current, known := r.policies[service.Name]
-		if spec := s.policies[service.Name]; !known || current.spec != spec {
-			policy := service.Policy
-			if policy == nil {
-				policy = policies.LeastConnections{}
-			}
-			current = parsedPolicy{spec, recordingPolicy{policy, service.Name, &r.choices, &r.history.timing}}
-		}
-		next[service.Name] = current
-		service.Policy = current.policy
+// Timing returns how many choices were timed, how long they took together, and how many took no longer than each
+// of the Buckets.
+func (c *Log) Timing() (count uint64, sum time.Duration, upTo map[float64]uint64) {
+	upTo = make(map[float64]uint64)
+	for i, limit := range Buckets {
+		count += c.timed[i].Load()
+		upTo[limit] = count
 	}
-	return next
+	return count + c.timed[len(Buckets)].Load(), time.Duration(c.nanos.Load()), upTo
 }

@@ -1,31 +1,29 @@
-package command
+package choices
 
 import (
 	"cmp"
-	"context"
 	"fmt"
 	"math"
 	"slices"
 	"strings"
 	"time"
 
-	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
-// A whyView says why a host serves a connection.
-type whyView struct {
-	Known      bool            `json:"known"`
-	Policy     string          `json:"policy,omitempty"`
-	Text       string          `json:"text"`
-	Candidates []candidateView `json:"candidates"`
+// A Why says why a host serves a connection.
+type Why struct {
+	Known      bool        `json:"known"`
+	Policy     string      `json:"policy,omitempty"`
+	Text       string      `json:"text"`
+	Candidates []Candidate `json:"candidates"`
 	// BoundTo is the host that persistence binds the client to, if there is one.
 	BoundTo string `json:"bound_to,omitempty"`
 }
 
-// A candidateView is what the policy knew about a host when it chose.
-type candidateView struct {
+// A Candidate is what the policy knew about a host when it chose.
+type Candidate struct {
 	ID          string  `json:"id"`
 	Connections int     `json:"connections"`
 	Weight      int     `json:"weight"`
@@ -39,65 +37,16 @@ type candidateView struct {
 	Compared bool `json:"compared"`
 }
 
-// An explanation says where a connection is served, and why.
-type explanation struct {
-	flowView
-	Why whyView `json:"why"`
-}
-
-// explain returns a client's connections, with the reasons for their hosts, newest first.
-func (r *router) explain(ctx context.Context, f flowFilter) ([]explanation, error) {
-	list := []explanation{}
-	err := r.flows(ctx, flowRequest{flowFilter: f, Why: true}, func(v *flowView) bool {
-		x := explanation{flowView: *v, Why: whyView{Text: r.forgottenReason(), Candidates: []candidateView{}}}
-		if v.why != nil {
-			x.Why = *v.why
-		}
-		list = append(list, x)
-		return len(list) < maxPage
-	})
-	slices.SortFunc(list, func(a, b explanation) int { return b.Since.Compare(a.Since) })
-	return list, err
-}
-
-func (r *router) forgottenReason() string {
-	return fmt.Sprintf("the reason is no longer known: each host remembers its last %d choices since its router started", maxChoices)
-}
-
-// explainPersistence returns the reason for a connection that the policy was not asked about, or nil if its client is
-// bound to no host.
-func (r *router) explainPersistence(f *dpr.FlowInfo) *whyView {
-	host, isBound := r.node.BoundTo(f.Proto, f.Client.Addr(), f.Frontend)
-	if !isBound {
-		return nil
-	}
-	why := &whyView{Known: host == cmp.Or(f.Peer, r.id), BoundTo: host, Candidates: []candidateView{}}
-	why.Text = fmt.Sprintf("persistence: the client is bound to %s by an earlier connection to %v", host, f.Frontend.Addr())
-	if !why.Known {
-		why.Text = fmt.Sprintf("persistence now binds the client to %s: this connection is older, or could not go there", host)
-	}
-	return why
-}
-
-// joinPersistence adds the result of explainPersistence, which may be nil, to the reason for a choice.
-func (v *whyView) joinPersistence(bound *whyView) *whyView {
-	if bound != nil {
-		v.BoundTo = bound.BoundTo
-		v.Text += "; persistence binds the client's next connections to " + bound.BoundTo
-	}
-	return v
-}
-
-// explain returns the reason for a choice. It is called on the host that made the choice.
-func (c *choiceRecord) explain(self string) *whyView {
+// Explain returns the reason for a choice. It is called on the host that made the choice.
+func (c *Record) Explain(self string) *Why {
 	x := c.summary
-	view := &whyView{Known: true, Policy: policyName(x.policy)}
+	view := &Why{Known: true, Policy: policyName(x.policy)}
 	compared := c.findCompared()
 	for i := range x.hosts {
 		h := &x.hosts[i]
-		view.Candidates = append(view.Candidates, candidateView{
+		view.Candidates = append(view.Candidates, Candidate{
 			ID: h.ID, Connections: int(c.conns[i]), Weight: int(h.Weight), State: describeFlags(h.Flags), Why: x.excluded[h.ID],
-			Age: (h.Age + c.at.Sub(x.built)).Seconds(), Eligible: h.Eligible(), Fresh: c.fresh[i], Compared: compared[i],
+			Age: (h.Age + c.At.Sub(x.built)).Seconds(), Eligible: h.Eligible(), Fresh: c.fresh[i], Compared: compared[i],
 		})
 		if h.IsLocal() {
 			view.Candidates[i].Age = 0
@@ -126,13 +75,13 @@ func describeFlags(f lb.Flags) string {
 }
 
 // describe returns the reason for the choice, as a sentence.
-func (c *choiceRecord) describe(seen []candidateView, self string) string {
-	own := slices.IndexFunc(seen, func(v candidateView) bool { return v.ID == self })
+func (c *Record) describe(seen []Candidate, self string) string {
+	own := slices.IndexFunc(seen, func(v Candidate) bool { return v.ID == self })
 	chosen := slices.IndexFunc(c.summary.index, func(i int32) bool { return int(i) == c.choice.Host })
 	switch {
 	case c.choice.Action == lb.Refuse:
 		return "the policy refused it"
-	case c.isQuota && own >= 0:
+	case c.IsQuota && own >= 0:
 		return fmt.Sprintf("the kernel served it under the local quota: at about that time %s had %d connections, and the policy would have left the next ones there",
 			self, seen[own].Connections)
 	case own < 0:
@@ -153,7 +102,7 @@ func (c *choiceRecord) describe(seen []candidateView, self string) string {
 	return fmt.Sprintf("%s was dialled, and had %d connections: no other host was clearly better", self, seen[own].Connections)
 }
 
-func ineligibleReason(v *candidateView) string {
+func ineligibleReason(v *Candidate) string {
 	if v.Weight == 0 {
 		return "its weight is 0"
 	}
@@ -163,7 +112,7 @@ func ineligibleReason(v *candidateView) string {
 // findCompared finds out which hosts the policy compared. It asks the policy again for each host: if this
 // host were full and that one were empty, would it be chosen? This works only for policies that choose
 // by connections and the flow's hash, and have no memory.
-func (c *choiceRecord) findCompared() (list [maxCandidates]bool) {
+func (c *Record) findCompared() (list [maxCandidates]bool) {
 	x := c.summary
 	own := slices.IndexFunc(x.hosts, func(h lb.Host) bool { return h.IsLocal() })
 	switch x.policy.(type) {
@@ -171,12 +120,12 @@ func (c *choiceRecord) findCompared() (list [maxCandidates]bool) {
 	default:
 		return list
 	}
-	if own >= 0 && !c.isQuota && c.fresh != list { // least connections looks at all fresh counts
+	if own >= 0 && !c.IsQuota && c.fresh != list { // least connections looks at all fresh counts
 		list = c.fresh
 		list[own] = true
 		return list
 	}
-	if own < 0 || !x.isComplete || c.isQuota {
+	if own < 0 || !x.isComplete || c.IsQuota {
 		return list
 	}
 	list[own] = true

@@ -1,15 +1,14 @@
-package command
+package inspect
 
 import (
 	"context"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
-
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/inspect/choices"
+	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/status"
 )
 
 const (
@@ -38,44 +37,30 @@ type history struct {
 	own     ownTimeline
 	counted sample // at the last step
 	// peers has what the other hosts have reported, by ID. So their curves outlive them and their routers.
-	peers  map[string]*peerHistory
-	timing timing
+	peers map[string]*peerHistory
 }
 
 // A sample is the state of a host, for all of its services together.
 type sample struct {
 	connections     int
-	dialled, served uint64 // since the router started
+	dialled, served uint64        // since the router started
+	timed           uint64        // choices,
+	took            time.Duration // and how long they took together
 }
 
 // A peerHistory has the connections of a peer, each at its step modulo historySteps.
 type peerHistory [historySteps]struct{ step, connections uint32 }
 
-// timing sums up the durations of choices, and passes them on to a histogram.
-type timing struct {
-	prometheus.Observer
-	count, nanos atomic.Uint64
-}
-
-// Observe implements prometheus.Observer.
-func (t *timing) Observe(seconds float64) {
-	t.count.Add(1)
-	t.nanos.Add(uint64(seconds * 1e9))
-	t.Observer.Observe(seconds)
-}
-
-// mean returns the mean since the last call, or nil if nothing was timed.
-func (t *timing) mean() *float64 {
-	count, nanos := t.count.Swap(0), t.nanos.Swap(0)
-	if count == 0 {
+// meanChoiceTime returns the mean since an earlier sample in microseconds, or nil if nothing was timed.
+func (s sample) meanChoiceTime(since sample) *float64 {
+	if s.timed == since.timed {
 		return nil
 	}
-	us := float64(nanos) / float64(count) / 1e3
-	return &us
+	return new(float64(s.took-since.took) / float64(s.timed-since.timed) / 1e3)
 }
 
 // add adds a sample. Steps without a sample are unknown.
-func (h *history) add(now time.Time, s sample, members []loadinfo.Member) {
+func (h *history) add(now time.Time, s sample, members []reports.Member) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	c, step := &h.own, now.UnixNano()/int64(historyStep)
@@ -89,7 +74,7 @@ func (h *history) add(now time.Time, s sample, members []loadinfo.Member) {
 	c.Connections = appendStep(c.Connections, missed, &s.connections)
 	c.Dialled = appendStep(c.Dialled, missed, increase(h.counted.dialled, s.dialled))
 	c.Served = appendStep(c.Served, missed, increase(h.counted.served, s.served))
-	c.DecisionUS = appendStep(c.DecisionUS, missed, h.timing.mean())
+	c.DecisionUS = appendStep(c.DecisionUS, missed, s.meanChoiceTime(h.counted))
 	c.Last, h.counted = step, s
 	h.recordPeers(step, members)
 }
@@ -104,7 +89,7 @@ func appendStep[T any](list []*T, unknown int64, x *T) []*T {
 }
 
 // recordPeers records the connections of the peers that report, and forgets hosts that are no members any more.
-func (h *history) recordPeers(step int64, members []loadinfo.Member) {
+func (h *history) recordPeers(step int64, members []reports.Member) {
 	peers := make(map[string]*peerHistory, len(members))
 	for i := range members {
 		m := &members[i]
@@ -116,7 +101,7 @@ func (h *history) recordPeers(step int64, members []loadinfo.Member) {
 			peer = new(peerHistory)
 		}
 		peers[m.ID] = peer
-		if m.State == loadinfo.Down || m.State == loadinfo.Stale {
+		if m.State == reports.Down || m.State == reports.Stale {
 			continue
 		}
 		at := &peer[step%historySteps]
@@ -145,7 +130,7 @@ func (h *history) fillGaps(hosts map[string]timeline, end int64) {
 	}
 }
 
-var historyRPC = rpc[struct{}, ownTimeline]{path: "/history", respond: func(r *router, _ context.Context, _ struct{}) (ownTimeline, error) {
+var historyRPC = rpc[struct{}, ownTimeline]{path: "/history", respond: func(r *run, _ context.Context, _ struct{}) (ownTimeline, error) {
 	r.history.mu.Lock()
 	defer r.history.mu.Unlock()
 	return r.history.own, nil // its values never change
@@ -158,7 +143,7 @@ type historyView struct {
 	Hosts map[string]timeline `json:"hosts"`
 }
 
-func (r *router) viewHistory(ctx context.Context, now time.Time) historyView {
+func (r *run) viewHistory(ctx context.Context, now time.Time) historyView {
 	end := now.UnixNano() / int64(historyStep)
 	view := historyView{
 		Step: historyStep.Seconds(), Start: time.Unix(0, (end-historySteps+1)*int64(historyStep)).UTC(), Hosts: make(map[string]timeline),
@@ -188,4 +173,13 @@ func alignSteps[T any](list []*T, old int64) []*T {
 		}
 	}
 	return all
+}
+
+func sampleOf(s *status.Status, made *choices.Log) (sum sample) {
+	for name := range s.Services {
+		v := viewService(s, name)
+		sum.connections, sum.dialled, sum.served = sum.connections+v.Connections, sum.dialled+v.Dialled, sum.served+v.Served
+	}
+	sum.timed, sum.took, _ = made.Timing()
+	return sum
 }

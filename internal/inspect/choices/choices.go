@@ -1,4 +1,5 @@
-package command
+// Package choices remembers what the policies of a host have chosen and seen, for "carom explain".
+package choices
 
 import (
 	"slices"
@@ -10,22 +11,25 @@ import (
 )
 
 const (
-	// maxChoices is how many of its last choices a host remembers.
-	maxChoices = 10000
+	// Max is how many of its last choices a host remembers.
+	Max = 10000
 	// maxCandidates is how many candidates are remembered with a choice. In a larger cluster these are this
 	// host and those with the fewest connections.
 	maxCandidates = 8
 )
 
-// A choiceLog has the last choices of this host's policies, with what the policies saw. Adding a choice never
+// A Log has the last choices of this host's policies, with what the policies saw. Adding a choice never
 // waits for readers.
-type choiceLog struct {
+type Log struct {
 	next atomic.Uint64
-	ring [maxChoices]choiceSlot
+	ring [Max]slot
+
+	timed [len(Buckets) + 1]atomic.Uint64 // by bucket; the last has the slower choices
+	nanos atomic.Uint64
 }
 
-// A choiceSlot is an entry of the ring.
-type choiceSlot struct {
+// A slot is an entry of the ring.
+type slot struct {
 	mu          sync.Mutex
 	flow        lb.Flow
 	at          time.Duration    // by the clock of Pick
@@ -84,17 +88,17 @@ func rankCandidate(s *lb.Snapshot, i int32) int {
 
 // add remembers a choice in place of the oldest. It neither waits nor allocates: if that entry is
 // being read, the new choice is dropped.
-func (c *choiceLog) add(x *snapshotSummary, hosts []lb.Host, f lb.Flow, now time.Duration, made lb.Choice) {
+func (c *Log) add(x *snapshotSummary, hosts []lb.Host, f lb.Flow, now time.Duration, made lb.Choice) {
 	c.put(x, hosts, f, now, made, false)
 }
 
 // addQuota is like add, and records that the kernel has got a local quota.
-func (c *choiceLog) addQuota(x *snapshotSummary, hosts []lb.Host) {
+func (c *Log) addQuota(x *snapshotSummary, hosts []lb.Host) {
 	c.put(x, hosts, lb.Flow{}, x.clock+time.Since(x.built), lb.Choice{}, true)
 }
 
-func (c *choiceLog) put(x *snapshotSummary, hosts []lb.Host, f lb.Flow, now time.Duration, made lb.Choice, isQuota bool) {
-	entry := &c.ring[c.next.Add(1)%maxChoices]
+func (c *Log) put(x *snapshotSummary, hosts []lb.Host, f lb.Flow, now time.Duration, made lb.Choice, isQuota bool) {
+	entry := &c.ring[c.next.Add(1)%Max]
 	if !entry.mu.TryLock() {
 		return
 	}
@@ -109,49 +113,49 @@ func (c *choiceLog) put(x *snapshotSummary, hosts []lb.Host, f lb.Flow, now time
 	entry.mu.Unlock()
 }
 
-// A choiceRecord is a copy of a remembered choice.
-type choiceRecord struct {
+// A Record is a copy of a remembered choice.
+type Record struct {
 	flow        lb.Flow
-	at          time.Time
+	At          time.Time
 	summary     *snapshotSummary
 	choice      lb.Choice
 	conns       [maxCandidates]int32
 	fresh       [maxCandidates]bool
 	chosenConns int32
-	isQuota     bool
+	IsQuota     bool
 }
 
-// A choiceIndex is a copy of a choiceLog, for lookups.
-type choiceIndex struct {
-	byHash map[uint64]choiceRecord   // the last choice for each connection
-	quotas map[string][]choiceRecord // by service, the oldest first
+// An Index is a copy of a Log, for lookups.
+type Index struct {
+	byHash map[uint64]Record   // the last choice for each connection
+	quotas map[string][]Record // by service, the oldest first
 }
 
-// index returns the remembered choices and quotas.
-func (c *choiceLog) index() choiceIndex {
-	r := choiceIndex{make(map[uint64]choiceRecord), make(map[string][]choiceRecord)}
+// Index returns the remembered choices and quotas.
+func (c *Log) Index() Index {
+	r := Index{make(map[uint64]Record), make(map[string][]Record)}
 	for i := range c.ring {
 		switch made := c.ring[i].read(); {
 		case made.summary == nil:
-		case made.isQuota:
+		case made.IsQuota:
 			r.quotas[made.summary.service] = append(r.quotas[made.summary.service], made)
-		case r.byHash[made.flow.Conn].at.Before(made.at):
+		case r.byHash[made.flow.Conn].At.Before(made.At):
 			r.byHash[made.flow.Conn] = made
 		}
 	}
 	for _, list := range r.quotas {
-		slices.SortFunc(list, func(a, b choiceRecord) int { return a.at.Compare(b.at) })
+		slices.SortFunc(list, func(a, b Record) int { return a.At.Compare(b.At) })
 	}
 	return r
 }
 
-func (e *choiceSlot) read() choiceRecord {
+func (e *slot) read() Record {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.summary == nil {
-		return choiceRecord{}
+		return Record{}
 	}
-	return choiceRecord{e.flow, e.summary.built.Add(e.at - e.summary.clock), e.summary, lb.Choice{Action: e.do, Host: int(e.host)}, e.conns, e.fresh, e.chosenConns, e.isQuota}
+	return Record{e.flow, e.summary.built.Add(e.at - e.summary.clock), e.summary, lb.Choice{Action: e.do, Host: int(e.host)}, e.conns, e.fresh, e.chosenConns, e.isQuota}
 }
 
 const (
@@ -162,18 +166,18 @@ const (
 	maxChoiceAge = 4 * time.Second
 )
 
-// find returns why a connection is where it is. began is zero unless the kernel may have served it under a local
+// Find returns why a connection is where it is. began is zero unless the kernel may have served it under a local
 // quota. Then a much older choice was for another connection with the same ports.
-func (r choiceIndex) find(hash uint64, service string, began time.Time) (c choiceRecord, known bool) {
+func (r Index) Find(hash uint64, service string, began time.Time) (c Record, known bool) {
 	earliest := began.Add(-beganTolerance - maxChoiceAge)
 	c, known = r.byHash[hash]
-	if began.IsZero() || known && c.at.After(earliest) {
+	if began.IsZero() || known && c.At.After(earliest) {
 		return c, known
 	}
 	quotas := r.quotas[service]
-	n, _ := slices.BinarySearchFunc(quotas, began.Add(beganTolerance), func(q choiceRecord, t time.Time) int { return q.at.Compare(t) })
-	if n == 0 || quotas[n-1].at.Before(earliest) {
-		return choiceRecord{}, false
+	n, _ := slices.BinarySearchFunc(quotas, began.Add(beganTolerance), func(q Record, t time.Time) int { return q.At.Compare(t) })
+	if n == 0 || quotas[n-1].At.Before(earliest) {
+		return Record{}, false
 	}
 	return quotas[n-1], true
 }

@@ -1,9 +1,8 @@
-package command
+package inspect
 
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -12,46 +11,41 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/control"
+	"github.com/carom-dpr/carom/internal/inspect/doctor"
 	"github.com/carom-dpr/carom/internal/keygate"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // An rpc is a procedure that each host runs about itself. This host calls its own directly, and those of other
 // hosts over the cluster's control channel.
 type rpc[Q, A any] struct {
 	path    string
-	respond func(*router, context.Context, Q) (A, error)
+	respond func(*run, context.Context, Q) (A, error)
 	// timeout is how long callAll waits for responses; 0 means rpcTimeout.
 	timeout time.Duration
 }
 
 var (
 	errUnsupported = errors.New("its version of carom does not support this: upgrade it")
-	errNoRouter    = errors.New("no router is running there: start it")
 	errNoResponse  = errors.New("it does not respond: is its TCP port (tunnel_port, by default 6080) open to this host? See \"carom doctor\"")
 	// errClosed is for hosts that close the connection at once.
 	errClosed = errors.New("it closed the connection: it is busy, or has not heard of this host; try again, and see \"carom doctor\"")
 )
 
 // register lets peers call the procedure.
-func (q rpc[Q, A]) register(mux *http.ServeMux, r *router) {
-	mux.HandleFunc("POST "+q.path, func(w http.ResponseWriter, req *http.Request) {
-		var request Q
-		if err := json.NewDecoder(req.Body).Decode(&request); err != nil {
-			http.Error(w, "request not understood: "+err.Error(), http.StatusBadRequest)
-			return
+func (q rpc[Q, A]) register(mux *http.ServeMux, in *Inspector) {
+	control.Handle(mux, q.path, func(ctx context.Context, _ string, request Q) (a A, err error) {
+		r := in.current()
+		if r.alone != nil { // the router is starting or ending
+			return a, r.alone
 		}
-		a, err := q.respond(r, req.Context(), request)
-		if err != nil {
-			http.Error(w, err.Error(), http.StatusInternalServerError)
-			return
-		}
-		writeJSON(w, a)
+		return q.respond(r, ctx, request)
 	})
 }
 
 // call calls one host, which may be this one.
-func (q rpc[Q, A]) call(ctx context.Context, r *router, host string, request Q) (a A, err error) {
+func (q rpc[Q, A]) call(ctx context.Context, r *run, host string, request Q) (a A, err error) {
 	if host == r.id {
 		return q.respond(r, ctx, request)
 	}
@@ -78,7 +72,7 @@ type sharedCall[A any] struct {
 
 // callShared is call for anonymous requests. They can choose nothing about it, neither its request nor its end, and
 // all share its result, which they must not change. So however many there are, a peer gets one call a second.
-func (q rpc[Q, A]) callShared(ctx context.Context, r *router, host string) (a A, err error) {
+func (q rpc[Q, A]) callShared(ctx context.Context, r *run, host string) (a A, err error) {
 	key := [2]string{host, q.path}
 	found, isKnown := r.sharedCalls.LoadOrStore(key, &sharedCall[A]{done: make(chan struct{})})
 	c := found.(*sharedCall[A])
@@ -103,7 +97,7 @@ func (q rpc[Q, A]) callShared(ctx context.Context, r *router, host string) (a A,
 func explainCallError(host string, err error) error {
 	switch {
 	case errors.Is(err, syscall.ECONNREFUSED): // the kernel replies, but no router
-		return fmt.Errorf("host %s: %w", host, errNoRouter)
+		return fmt.Errorf("host %s: %w", host, doctor.ErrNoRouter)
 	case errors.Is(err, context.DeadlineExceeded):
 		return fmt.Errorf("host %s: %w", host, errNoResponse)
 	case errors.Is(err, keygate.ErrRefused):
@@ -125,15 +119,20 @@ type rpcResult[A any] struct {
 // rpcTimeout is how long to wait for other hosts by default. It is short, since people wait for the result.
 const rpcTimeout = 3 * time.Second
 
-// callAll calls this host and all others that are not down.
-func (q rpc[Q, A]) callAll(ctx context.Context, r *router, request Q) map[string]rpcResult[A] {
+// callAll calls this host and all others that are not down. Without a router it calls only this host, so the
+// procedure must then not need one.
+func (q rpc[Q, A]) callAll(ctx context.Context, r *run, request Q) map[string]rpcResult[A] {
+	if r.alone != nil {
+		a, err := q.respond(r, ctx, request)
+		return map[string]rpcResult[A]{r.id: {a, err}}
+	}
 	ctx, cancel := context.WithTimeout(ctx, cmp.Or(q.timeout, rpcTimeout))
 	defer cancel()
 	var calling sync.WaitGroup
 	var mu sync.Mutex
 	results := make(map[string]rpcResult[A])
-	for _, m := range r.node.Table().Reports().Members(time.Now()) {
-		if m.State == loadinfo.Down || !m.Local && !m.Node.IsValid() {
+	for _, m := range r.node.Members() {
+		if m.State == reports.Down || !m.Local && !m.Node.IsValid() {
 			continue
 		}
 		calling.Go(func() {

@@ -1,39 +1,43 @@
-package command
+package doctor
 
 import (
 	"context"
 	"fmt"
+	"net"
 	"net/netip"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/status"
 )
 
-// An addressing has a host's addresses, and those to which it reports. Its reports say too little to tell a mistake from NAT or VRRP.
-type addressing struct {
+// A Description has a host's time and addresses, and those to which it reports. Its reports say too little to tell a mistake from NAT or VRRP.
+type Description struct {
+	Time    time.Time      `json:"time"`
 	Has     []netip.Prefix `json:"has"`     // the addresses of its interfaces
 	Lists   []netip.Addr   `json:"lists"`   // those of its services, whether it has them or not
 	Targets []netip.Addr   `json:"targets"` // where it sends its reports; none with gossip
 }
 
-var addressingRPC = rpc[struct{}, addressing]{path: "/placement", respond: func(r *router, _ context.Context, _ struct{}) (addressing, error) {
-	s := r.node.Control().Status()
-	p := addressing{Has: network.Prefixes(), Targets: s.Targets}
+// Describe returns the description of this host.
+func Describe(s *status.Status) Description {
+	p := Description{Time: time.Now(), Has: network.Prefixes(), Targets: s.Targets}
 	for _, service := range s.Services {
 		p.Lists = append(p.Lists, service.Addrs...)
 	}
-	return p, nil
-}}
+	return p
+}
 
-func (p *addressing) has(a netip.Addr) bool {
+func (p *Description) has(a netip.Addr) bool {
 	return slices.ContainsFunc(p.Has, func(own netip.Prefix) bool { return own.Addr() == a })
 }
 
 // broadcast returns the broadcast address to which the host sends its reports, if there is one.
-func (p *addressing) broadcast() (a netip.Addr, ok bool) {
+func (p *Description) broadcast() (a netip.Addr, ok bool) {
 	if i := slices.IndexFunc(p.Targets, func(a netip.Addr) bool { return network.IsBroadcast(a, p.Has) }); i >= 0 {
 		return p.Targets[i], true
 	}
@@ -45,12 +49,35 @@ const partialAnswerSize = 8
 
 // A namedHost is a host as far as a name in DNS is concerned.
 type namedHost struct {
-	loadinfo.Member
-	addressing // empty if it has not responded
+	reports.Member
+	Description // empty if it has not responded
 }
 
 func (h *namedHost) hasFrontend(a netip.Addr) bool {
 	return subnet.Covered(h.Frontends, a) || subnet.Covered(h.Lists, a)
+}
+
+// ExamineName compares a name in DNS with the hosts. described has the descriptions of those that have responded, by ID.
+func ExamineName(ctx context.Context, s *status.Status, name string, described map[string]Description) []Finding {
+	const what = "name in DNS"
+	f := findings{host: s.ID}
+	found, err := net.DefaultResolver.LookupNetIP(ctx, "ip", name)
+	if err != nil {
+		f.addResult(what, err)
+		return f.list
+	}
+	var hosts []namedHost
+	for _, m := range s.Members {
+		hosts = append(hosts, namedHost{m, described[m.ID]})
+	}
+	faults, notes := compareName(name, found, hosts)
+	if len(notes) > 0 {
+		f.add(what, "", "note", strings.Join(notes, "; "))
+	}
+	if len(faults) > 0 || len(notes) == 0 {
+		f.add(what, "", "bad", strings.Join(faults, "; "))
+	}
+	return f.list
 }
 
 // compareName returns what is wrong with the addresses of a name, and what may be.
@@ -72,7 +99,7 @@ func compareName(name string, found []netip.Addr, hosts []namedHost) (faults, no
 
 // compareFamily is compareName for the addresses of one family. If they are not complete, no host is missed.
 func compareFamily(name string, found []netip.Addr, hosts []namedHost, complete bool) (faults, notes []string) {
-	running := slices.DeleteFunc(slices.Clone(hosts), func(h namedHost) bool { return h.State == loadinfo.Down })
+	running := slices.DeleteFunc(slices.Clone(hosts), func(h namedHost) bool { return h.State == reports.Down })
 	var unnamed, additions []string
 	for _, h := range running {
 		own := slices.DeleteFunc(slices.Clone(h.Frontends), func(a netip.Addr) bool { return a.Is4() != found[0].Is4() || subnet.Is(a) })

@@ -1,4 +1,4 @@
-package command
+package inspect
 
 import (
 	"cmp"
@@ -11,40 +11,41 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/inspect/choices"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // The connections of a cluster are listed in the order of their hashes, which are the same on all hosts. So
 // a long list can be read in pages, and the entries of two hosts about one connection can be merged.
 
-// A flowFilter selects connections. Zero fields match all.
-type flowFilter struct {
+// A FlowFilter selects connections. Zero fields match all.
+type FlowFilter struct {
 	Service string     `json:"service,omitempty"`
 	Client  netip.Addr `json:"client,omitzero"`
 	Port    uint16     `json:"port,omitempty"` // the client's, or the one that the server sees in its place
 }
 
-func (f *flowFilter) matches(x *dpr.FlowInfo) bool {
+func (f *FlowFilter) matches(x *dpr.FlowInfo) bool {
 	return (f.Service == "" || f.Service == x.Service) && (!f.Client.IsValid() || f.Client == x.Client.Addr()) &&
 		(f.Port == 0 || f.Port == x.Client.Port() || f.Port == x.Inner.Client.Port())
 }
 
-// parseClient parses an address with an optional port.
-func parseClient(text string) (f flowFilter, err error) {
+// ParseClient parses an address with an optional port.
+func ParseClient(text string) (f FlowFilter, err error) {
 	if at, err := netip.ParseAddrPort(text); err == nil && at.Port() != 0 {
-		return flowFilter{Client: at.Addr().Unmap(), Port: at.Port()}, nil
+		return FlowFilter{Client: at.Addr().Unmap(), Port: at.Port()}, nil
 	}
 	a, err := netip.ParseAddr(text)
 	if err != nil {
 		return f, fmt.Errorf("client %q: give its address, with its port if you know it, such as 192.0.2.7:4711 or \"[2001:db8::7]:4711\"", text)
 	}
-	return flowFilter{Client: a.Unmap()}, nil
+	return FlowFilter{Client: a.Unmap()}, nil
 }
 
 // A flowRequest asks for at most maxPage connections with hashes above After.
 type flowRequest struct {
-	flowFilter
+	FlowFilter
 	After uint64 `json:"after,string"`
 	Why   bool   `json:"why,omitempty"` // with the reasons for the choices
 }
@@ -70,15 +71,15 @@ type flowEntry struct {
 	ByQuota  bool           `json:"by_quota,omitempty"` // Since and Why assume that the kernel served it under a local quota
 	Idle     float64        `json:"idle,omitempty"`
 	Since    time.Time      `json:"since,omitzero"` // when this host chose who serves it; zero if forgotten
-	Why      *whyView       `json:"why,omitempty"`
+	Why      *choices.Why   `json:"why,omitempty"`
 
-	began time.Time // see recollection.find
+	began time.Time // see choices.Index.Find
 }
 
-var flowsRPC = rpc[flowRequest, flowPage]{path: "/flows", respond: (*router).listFlows}
+var flowsRPC = rpc[flowRequest, flowPage]{path: "/flows", respond: (*run).listFlows}
 
 // listFlows returns a page of the connections that this host knows.
-func (r *router) listFlows(ctx context.Context, q flowRequest) (page flowPage, err error) {
+func (r *run) listFlows(ctx context.Context, q flowRequest) (page flowPage, err error) {
 	flows, err := r.node.Connections()
 	if err != nil {
 		return page, err
@@ -118,24 +119,24 @@ func (r *router) listFlows(ctx context.Context, q flowRequest) (page flowPage, e
 		}
 	}
 	truncate()
-	made := r.choices.index()
+	made := r.Choices.Index()
 	for i := range page.Flows {
 		f := &page.Flows[i]
-		if c, known := made.find(f.Hash, f.Service, f.began); known {
-			f.Since, f.ByQuota = c.at, c.isQuota
+		if c, known := made.Find(f.Hash, f.Service, f.began); known {
+			f.Since, f.ByQuota = c.At, c.IsQuota
 			if f.ByQuota {
 				f.Since = f.began
 			}
 			if q.Why {
-				f.Why = c.explain(r.id).joinPersistence(f.Why)
+				f.Why = joinPersistence(c.Explain(r.id), f.Why)
 			}
 		}
 	}
 	return page, nil
 }
 
-// A flowView is a connection as the cluster sees it.
-type flowView struct {
+// A Flow is a connection as the cluster sees it.
+type Flow struct {
 	Service     string         `json:"service"`
 	Client      netip.AddrPort `json:"client"`
 	Frontend    netip.AddrPort `json:"dialled_at"`
@@ -146,7 +147,7 @@ type flowView struct {
 	Since       time.Time      `json:"since,omitzero"`
 	Idle        float64        `json:"idle_seconds"`
 
-	why *whyView
+	why *choices.Why
 }
 
 // A flowReader reads the connections of one host, page after page.
@@ -158,7 +159,7 @@ type flowReader struct {
 }
 
 // next returns the next connection, or nil at the end.
-func (d *flowReader) next(ctx context.Context, r *router) (*flowEntry, error) {
+func (d *flowReader) next(ctx context.Context, r *run) (*flowEntry, error) {
 	if d.at == len(d.page.Flows) {
 		if !d.page.More {
 			return nil, nil
@@ -191,7 +192,7 @@ func (d *flowReader) setPage(page flowPage) {
 
 // flows calls yield for each connection of the cluster that q selects, until it returns false. The error
 // names the hosts that did not respond; the lists of the others are complete.
-func (r *router) flows(ctx context.Context, q flowRequest, yield func(*flowView) bool) error {
+func (r *run) flows(ctx context.Context, q flowRequest, yield func(*Flow) bool) error {
 	var errs []error
 	var readers []*flowReader
 	for host, first := range flowsRPC.callAll(ctx, r, q) {
@@ -238,11 +239,11 @@ func (r *router) flows(ctx context.Context, q flowRequest, yield func(*flowView)
 }
 
 // frontendOwners returns the hosts by the addresses that clients dial.
-func (r *router) frontendOwners() map[netip.Addr]string {
+func (r *run) frontendOwners() map[netip.Addr]string {
 	owners := make(map[netip.Addr]string)
-	for _, m := range r.node.Table().Reports().Members(time.Now()) {
+	for _, m := range r.node.Members() {
 		for _, a := range m.Frontends {
-			if m.State != loadinfo.Down || owners[a] == "" {
+			if m.State != reports.Down || owners[a] == "" {
 				owners[a] = m.ID
 			}
 		}
@@ -252,14 +253,14 @@ func (r *router) frontendOwners() map[netip.Addr]string {
 
 // mergeFlow combines the entries of several hosts about one connection. The entry host that has redirected it knows
 // who should serve it, and the serving host confirms that.
-func mergeFlow(entries map[string]*flowEntry, owners map[netip.Addr]string) *flowView {
-	var view *flowView
+func mergeFlow(entries map[string]*flowEntry, owners map[netip.Addr]string) *Flow {
+	var view *Flow
 	// At an address that several hosts have, the serving host may take a redirected connection for one of its local quota.
 	isRedirected := slices.ContainsFunc(slices.Collect(maps.Values(entries)), func(f *flowEntry) bool { return f.Peer != "" })
-	for _, host := range sortedKeys(entries) {
+	for _, host := range slices.Sorted(maps.Keys(entries)) {
 		f := entries[host]
 		if at := f.Frontend.Addr(); view == nil {
-			view = &flowView{Service: f.Service, Client: f.Client, Frontend: f.Frontend, EntryHost: cmp.Or(owners[at], owners[subnet.Of(at)]), State: f.State, Idle: f.Idle}
+			view = &Flow{Service: f.Service, Client: f.Client, Frontend: f.Frontend, EntryHost: cmp.Or(owners[at], owners[subnet.Of(at)]), State: f.State, Idle: f.Idle}
 		}
 		switch {
 		case f.Peer == "" && !f.Lost:

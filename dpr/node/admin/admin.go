@@ -1,0 +1,37 @@
+// Package admin serves the metrics and the web page of a node. It is a package of its own, so that programs
+// without them link neither Prometheus nor the page. The command's status, doctor, explain and drain work without it.
+//
+//	go http.ListenAndServe("127.0.0.1:6090", admin.Handler(n))
+package admin
+
+import (
+	"net/http"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/inspect/metrics"
+	"github.com/carom-dpr/carom/internal/inspect/page"
+)
+
+// Handler returns a handler that serves:
+//
+//   - /metrics, for Prometheus;
+//   - /healthz, which responds with 503 and the reason while the router does not do its work;
+//   - the cluster's page at /, its console at /console/, and their API below /api/.
+//
+// Serve it at the root of a port of its own, which only operators and monitoring can reach. Every visitor sees the
+// figures and the logs of all hosts, including the errors of health checks. Clients' addresses and all changes
+// need a secret, which "carom page" prints on this host.
+//
+// Except for /metrics and /healthz, a request must name the host by an address, as localhost, by its ID, or by one
+// of names. This keeps other sites from reading the page through an operator's browser.
+//
+// The handler works whether the node has a router or not, and also after Close. For a nil node it responds with 503.
+func Handler(n *node.Node, names ...string) http.Handler {
+	if n == nil {
+		return http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			http.Error(w, "admin: the node is nil: give the result of node.Start", http.StatusServiceUnavailable)
+		})
+	}
+	in := n.Control().Inspector()
+	return in.WebHandler(page.Handler(), metrics.Handler(metrics.NewRegistry(in)), names)
+}

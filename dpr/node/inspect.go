@@ -1,0 +1,75 @@
+package node
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"net/netip"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// pathInspect is the prefix of the paths of the inspector on the control channel.
+const pathInspect = "/inspect"
+
+// newInspector returns the node's inspector, and makes cfg use it.
+func (n *Node) newInspector(cfg *Config) *inspect.Inspector {
+	cfg.inspector = inspect.New(cfg.ID, cfg.Logger, func() (inspect.Router, error) {
+		r, why := n.running()
+		return inspected{r, n}, why
+	})
+	cfg.Logger = cfg.inspector.Log
+	return cfg.inspector
+}
+
+// startInspector runs the inspector until the node is closed. The caller's thread decides the socket's network namespace.
+func (n *Node) startInspector() {
+	ns := currentNamespace()
+	inHost := ns.do
+	if _, isReal := n.machine.(thisMachine); !isReal || n.cfg.Load().NoSocket {
+		inHost = nil
+	}
+	n.inspecting.Go(func() {
+		defer ns.close()
+		n.inspector.Run(n.stopped, inHost)
+	})
+}
+
+// inspected is a router as the inspector sees it.
+type inspected struct {
+	*router
+	node *Node
+}
+
+func (r inspected) Members() []reports.Member { return r.table.Members(time.Now()) }
+
+func (r inspected) Call(ctx context.Context, host, path string, request, response any) error {
+	return r.callProgram(ctx, host, pathInspect+path, request, response)
+}
+
+func (r inspected) HashFlow(proto dpr.Proto, key dpr.FlowKey) lb.Flow {
+	return r.engine.Control().Hash(proto, key)
+}
+
+func (r inspected) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPort) (host string, isBound bool) {
+	if c, found := r.engine.Control().FindTemplate(proto, dpr.FlowKey{Client: netip.AddrPortFrom(client, 0), Frontend: frontend}); found {
+		return cmp.Or(c.ID, r.cfg.ID), true
+	}
+	return "", false
+}
+
+func (r inspected) Forget(host string) error { return r.node.Forget(host) }
+
+// Drain goes to the node, so that the next router begins with it.
+func (r inspected) Drain(what status.Drain) error {
+	if r.node.leaving.Err() != nil {
+		return errors.New("the program is shutting down, and has drained this host already")
+	}
+	r.node.Control().Drain(what)
+	return nil
+}

@@ -1,0 +1,319 @@
+package inspect
+
+import (
+	"cmp"
+	"context"
+	"crypto/subtle"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/inspect/events"
+	"github.com/carom-dpr/carom/internal/setting"
+)
+
+// A socket and the web handler offer the same API. Whoever may open the socket may also see clients'
+// addresses and change things. Over HTTP this takes a secret, which the socket gives out; without it, only
+// figures are shown.
+
+// SocketHandler serves the API with full access. The socket must keep strangers out.
+func (in *Inspector) SocketHandler() http.Handler {
+	mux := in.apiHandler()
+	mux.HandleFunc("GET /api/page", in.servePage)
+	return mux
+}
+
+// WebHandler serves the API, the page and the metrics to anybody. names are further names of this host.
+func (in *Inspector) WebHandler(page, metrics http.Handler, names []string) http.Handler {
+	mux := in.apiHandler()
+	mux.Handle("GET /", page)
+	mux.Handle("GET /metrics", metrics)
+	return http.NewCrossOriginProtection().Handler(checkHostHeader(append([]string{"localhost", in.id}, names...), in.checkSecret(mux)))
+}
+
+// checkHostHeader refuses requests for other hosts' names. Otherwise any site that an operator visits could point its own
+// name at this host, and read the page through the browser (DNS rebinding). Monitoring uses whichever names it
+// has, so its two paths are exempt.
+func checkHostHeader(own []string, h http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
+		host := (&url.URL{Host: req.Host}).Hostname()
+		_, notAddr := netip.ParseAddr(host)
+		isOwn := slices.ContainsFunc(own, func(name string) bool {
+			return strings.EqualFold(strings.TrimSuffix(name, "."), strings.TrimSuffix(host, "."))
+		})
+		if notAddr != nil && !isOwn && req.URL.Path != "/metrics" && req.URL.Path != "/healthz" {
+			writeError(w, http.StatusMisdirectedRequest, fmt.Errorf("%q is not known as a name of this host: use its address, or add the name to http_names (in a program: to the arguments of admin.Handler)", host))
+			return
+		}
+		h.ServeHTTP(w, req)
+	})
+}
+
+// checkSecret refuses requests with a wrong secret, and marks those without one as anonymous.
+func (in *Inspector) checkSecret(h http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
+		given := req.Header.Get("Authorization")
+		if given != "" && subtle.ConstantTimeCompare([]byte(given), []byte("Bearer "+in.secret)) != 1 {
+			writeError(w, http.StatusUnauthorized, errors.New("the secret does not match the running router's: run \"carom page\" again"))
+			return
+		}
+		if given == "" {
+			req = req.WithContext(context.WithValue(req.Context(), anonymousKey{}, true))
+		}
+		h.ServeHTTP(w, req)
+	})
+}
+
+func (in *Inspector) apiHandler() *http.ServeMux {
+	const needsSecret, needsRouter = 1, 2
+	mux := http.NewServeMux()
+	handle := func(pattern string, needs int, serve func(*run, http.ResponseWriter, *http.Request)) {
+		mux.HandleFunc(pattern, func(w http.ResponseWriter, req *http.Request) {
+			switch r := in.current(); {
+			case needs&needsSecret != 0 && isAnonymous(req.Context()):
+				writeError(w, http.StatusForbidden, errors.New(secretRequired))
+			case needs&needsRouter != 0 && r.alone != nil:
+				writeError(w, http.StatusServiceUnavailable, fmt.Errorf("%s: %w", r.id, r.alone))
+			default:
+				serve(r, w, req)
+			}
+		})
+	}
+	mux.HandleFunc("GET /healthz", in.serveHealth)
+	mux.HandleFunc("GET /api/self", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, map[string]string{"id": in.id}) })
+	handle("GET /api/events", 0, (*run).serveEvents)
+	handle("GET /api/doctor", needsSecret, (*run).serveDoctor)
+	handle("GET /api/cluster", needsRouter, func(r *run, w http.ResponseWriter, req *http.Request) {
+		writeJSON(w, r.viewCluster(req.Context(), !isAnonymous(req.Context())))
+	})
+	handle("GET /api/history", needsRouter, func(r *run, w http.ResponseWriter, req *http.Request) {
+		writeJSON(w, r.viewHistory(req.Context(), time.Now()))
+	})
+	handle("GET /api/hosts/{id}", needsRouter, (*run).serveHost)
+	handle("GET /api/flows", needsSecret|needsRouter, (*run).serveFlows)
+	handle("GET /api/explain", needsSecret|needsRouter, (*run).serveExplain)
+	handle("POST /api/hosts/{id}/drain", needsSecret|needsRouter, (*run).serveDrain)
+	handle("POST /api/hosts/{id}/undrain", needsSecret|needsRouter, (*run).serveDrain)
+	handle("POST /api/hosts/{id}/forget", needsSecret|needsRouter, (*run).serveForget)
+	return mux
+}
+
+// secretRequired is the error for requests without the secret.
+const secretRequired = "only figures are shown here: open the link that \"carom page\" prints on this host"
+
+// serveHost responds with one host's view.
+func (r *run) serveHost(w http.ResponseWriter, req *http.Request) {
+	r.serveHostView(w, req, func(id string) (Host, error) { return hostRPC.call(req.Context(), r, id, struct{}{}) })
+}
+
+// serveDrain drains a host, or ends that.
+func (r *run) serveDrain(w http.ResponseWriter, req *http.Request) {
+	var drain drainRequest
+	if strings.HasSuffix(req.URL.Path, "/drain") {
+		if err := json.NewDecoder(http.MaxBytesReader(w, req.Body, 1<<10)).Decode(&drain); err != nil || !drain.NoNewFlows && !drain.NoRedirects {
+			writeError(w, http.StatusBadRequest, errors.New(`say what to stop: {"take":true} for taking new connections, {"hand":true} for redirecting them, or both`))
+			return
+		}
+	}
+	drain.By = r.id
+	r.serveHostView(w, req, func(id string) (Host, error) { return drainRPC.call(req.Context(), r, id, drain) })
+}
+
+// serveHostView responds with the view that call gets from the host in the request's path.
+func (r *run) serveHostView(w http.ResponseWriter, req *http.Request, call func(id string) (Host, error)) {
+	id := req.PathValue("id")
+	if err := r.checkHostID(id); err != nil {
+		writeError(w, http.StatusNotFound, err)
+		return
+	}
+	view, err := call(id)
+	if err != nil {
+		writeError(w, http.StatusBadGateway, err)
+		return
+	}
+	writeJSON(w, view)
+}
+
+// checkHostID returns an error if there is no such host. It lists the existing ones.
+func (r *run) checkHostID(id string) error {
+	var names []string
+	for _, m := range r.node.Status().Members {
+		names = append(names, m.ID)
+	}
+	return checkOneOf("host", id, names)
+}
+
+func checkOneOf(what, name string, names []string) error {
+	if slices.Contains(names, name) {
+		return nil
+	}
+	return fmt.Errorf("there is no %s %q: give one of %s", what, name, strings.Join(names, ", "))
+}
+
+// serveFlows writes the connections as they arrive, one per line.
+func (r *run) serveFlows(w http.ResponseWriter, req *http.Request) {
+	get := req.URL.Query().Get
+	host := get("host")
+	filter, limit, err := r.parseFlowQuery(get)
+	if err != nil {
+		writeError(w, http.StatusBadRequest, err)
+		return
+	}
+	w.Header().Set("Content-Type", "application/x-ndjson")
+	lines := json.NewEncoder(w)
+	err = r.flows(req.Context(), flowRequest{FlowFilter: filter}, func(v *Flow) bool {
+		if host != "" && host != v.EntryHost && host != v.ServingHost {
+			return true
+		}
+		limit--
+		return limit >= 0 && lines.Encode(v) == nil
+	})
+	if err != nil {
+		_ = lines.Encode(map[string]string{"error": err.Error()})
+	}
+}
+
+// parseFlowQuery returns which connections the client wants, and how many at most.
+func (r *run) parseFlowQuery(get func(string) string) (f FlowFilter, limit int, err error) {
+	if text := get("client"); text != "" {
+		f, err = ParseClient(text)
+	}
+	if host := get("host"); host != "" && err == nil {
+		err = r.checkHostID(host)
+	}
+	f.Service = get("service")
+	if f.Service != "" && err == nil {
+		err = checkOneOf("service", f.Service, slices.Sorted(maps.Keys(r.node.Status().Services)))
+	}
+	if text := get("limit"); text != "" && err == nil {
+		if limit, err = strconv.Atoi(text); err != nil || limit < 0 {
+			err = fmt.Errorf("limit %q: give a number, or 0 for all", text)
+		}
+	}
+	if limit == 0 {
+		limit = math.MaxInt
+	}
+	return f, limit, err
+}
+
+// serveExplain responds with the hosts that serve a client's connections, and the reasons.
+func (r *run) serveExplain(w http.ResponseWriter, req *http.Request) {
+	filter, err := ParseClient(req.URL.Query().Get("client"))
+	if err != nil {
+		writeError(w, http.StatusBadRequest, err)
+		return
+	}
+	list, err := r.explain(req.Context(), filter)
+	if len(list) == 0 && err != nil {
+		writeError(w, http.StatusBadGateway, err)
+		return
+	}
+	writeJSON(w, list)
+}
+
+// servePage responds with the page's URL, or only with its fragment if the program has not said where the page is.
+// The secret is in the fragment, which browsers do not send.
+func (in *Inspector) servePage(w http.ResponseWriter, _ *http.Request) {
+	link, err := "", error(nil)
+	if locate := in.extras.Load().PageURL; locate != nil {
+		link, err = locate()
+	}
+	if err != nil {
+		writeError(w, http.StatusNotFound, err)
+		return
+	}
+	writeJSON(w, map[string]string{"url": link + "#key=" + in.secret})
+}
+
+// serveHealth responds with the router's state in words.
+func (in *Inspector) serveHealth(w http.ResponseWriter, _ *http.Request) {
+	health, err := in.Health()
+	if err != nil {
+		http.Error(w, err.Error(), http.StatusServiceUnavailable)
+		return
+	}
+	fmt.Fprintln(w, health)
+}
+
+func writeJSON(w http.ResponseWriter, v any) {
+	w.Header().Set("Content-Type", "application/json")
+	_ = json.NewEncoder(w).Encode(v) // fails only if the client is gone
+}
+
+// writeError responds with an error.
+func writeError(w http.ResponseWriter, code int, err error) {
+	w.Header().Set("Content-Type", "application/json")
+	w.WriteHeader(code)
+	writeJSON(w, map[string]string{"error": err.Error()})
+}
+
+// serveEvents writes the events of all hosts, one per line, newest last. Only authorized clients see what programs
+// have printed, and warnings about the configuration.
+func (r *run) serveEvents(w http.ResponseWriter, req *http.Request) {
+	authorized := !isAnonymous(req.Context())
+	var since time.Time
+	if text := req.URL.Query().Get("since"); text != "" {
+		var err error
+		if since, err = time.Parse(time.RFC3339, text); err != nil {
+			writeError(w, http.StatusBadRequest, fmt.Errorf("since %q: give a time such as %s", text, time.Now().UTC().Format(time.RFC3339)))
+			return
+		}
+	}
+	w.Header().Set("Content-Type", "application/x-ndjson")
+	lines := json.NewEncoder(w)
+	all, err := r.listEvents(req.Context(), since)
+	for _, e := range all {
+		if !authorized && e.Event == events.WeakConfig {
+			continue
+		}
+		if authorized && e.Output != "" {
+			e.Text += ": " + e.Output
+		}
+		e.Output = ""
+		_ = lines.Encode(e)
+	}
+	if err != nil {
+		_ = lines.Encode(map[string]string{"error": err.Error()})
+	}
+}
+
+var eventsRPC = rpc[time.Time, []events.Event]{path: "/events", respond: func(r *run, _ context.Context, since time.Time) ([]events.Event, error) {
+	return r.Events.Since(since), nil
+}}
+
+// listEvents returns the events of the whole cluster, newest last.
+func (r *run) listEvents(ctx context.Context, since time.Time) (all []events.Event, err error) {
+	for host, result := range eventsRPC.callAll(ctx, r, since) {
+		err = errors.Join(err, result.err)
+		for _, e := range result.response {
+			if e.Host = host; e.Time.After(since) { // a shared call returns all
+				all = append(all, e)
+			}
+		}
+	}
+	slices.SortFunc(all, func(a, b events.Event) int { return cmp.Or(a.Time.Compare(b.Time), cmp.Compare(a.Host, b.Host)) })
+	return all, err
+}
+
+// serveForget retires a host.
+func (r *run) serveForget(w http.ResponseWriter, req *http.Request) {
+	id := req.PathValue("id")
+	if err := r.checkHostID(id); err != nil {
+		writeError(w, http.StatusNotFound, err)
+		return
+	}
+	if err := r.node.Forget(id); err != nil {
+		writeError(w, http.StatusConflict, errors.New(setting.StripPackageNames(err.Error())))
+		return
+	}
+	writeJSON(w, struct{}{})
+}

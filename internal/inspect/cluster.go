@@ -1,0 +1,300 @@
+package inspect
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/status"
+)
+
+// A Cluster is what one host knows about the cluster.
+type Cluster struct {
+	Time time.Time `json:"time"`
+	Host string    `json:"host"` // the one that responds
+	// Changeable says whether the client may change the hosts. If not, WhyNot has the reason.
+	Changeable bool      `json:"changeable"`
+	WhyNot     string    `json:"why_not,omitempty"`
+	Hosts      []Host    `json:"hosts"`
+	Addresses  []Address `json:"addresses"`
+}
+
+// A Host is what a host says about itself. If it does not respond, its last report is used.
+type Host struct {
+	ID           string             `json:"id"`
+	State        string             `json:"state"`
+	Addr         netip.Addr         `json:"addr"`
+	Version      string             `json:"version"`
+	Datapath     string             `json:"datapath"` // bpf or userspace
+	Since        time.Time          `json:"since"`    // when its router started
+	Error        string             `json:"error,omitempty"`
+	Services     map[string]Service `json:"services"`
+	RedirectedTo map[string]int     `json:"handing"` // open connections by the peer that serves them
+	Paths        map[string][]Path  `json:"paths"`   // by peer
+	Drain        []string           `json:"drain"`   // what it was told to stop doing; see drainWords
+	// Exclusions says to which hosts it gives no new connections, and why.
+	Exclusions []status.Exclusion `json:"exclusions"`
+	Stop
+	// Takeovers are the addresses that it has taken over from unreachable hosts, by owner.
+	Takeovers map[string]Takeover `json:"holds,omitempty"`
+	// Lacks are the addresses of its configuration that it does not have now, as beside VRRP.
+	Lacks []netip.Addr `json:"lacks,omitempty"`
+}
+
+// A Service counts the connections of a service on a host. Connections is the number of open ones;
+// the others count since the router started.
+type Service struct {
+	Connections   int      `json:"connections"`
+	Healthy       bool     `json:"healthy"`
+	Weight        int      `json:"weight"`
+	Dialled       uint64   `json:"dialled"`
+	Served        uint64   `json:"served"`
+	RedirectedOut uint64   `json:"handed_over"`
+	RedirectedIn  uint64   `json:"taken"`
+	Refused       uint64   `json:"refused"`
+	Forecast      Forecast `json:"forecast"`
+}
+
+type Path struct {
+	Service  string         `json:"service"`
+	Frontend netip.AddrPort `json:"dialled"`
+	Mode     string         `json:"way"`
+	OK       bool           `json:"ok"`
+	Why      string         `json:"why"`
+	MTU      int            `json:"mtu_bytes"`
+}
+
+type Takeover struct {
+	Addrs []netip.Addr `json:"addrs"`
+	Since time.Time    `json:"since"`
+	Why   string       `json:"why"`
+}
+
+// An Address says which host announces an address.
+type Address struct {
+	Addr  netip.Addr `json:"addr"`
+	Owner string     `json:"owner"`
+	By    string     `json:"by"` // "" if no host does
+	Since time.Time  `json:"since"`
+	Why   string     `json:"why"`
+}
+
+var hostRPC = rpc[struct{}, Host]{path: "/host", respond: (*run).viewSelf}
+
+// viewSelf returns this host's own view.
+func (r *run) viewSelf(context.Context, struct{}) (Host, error) {
+	s := r.node.Status()
+	view := Host{
+		ID: s.ID, State: s.State.String(), Addr: s.Settings.Addr, Version: Version(), Datapath: s.Datapath, Since: s.Started,
+		Services: make(map[string]Service), RedirectedTo: make(map[string]int), Paths: make(map[string][]Path),
+		Takeovers: make(map[string]Takeover),
+		Drain:     drainWords(s.Drain), Exclusions: append([]status.Exclusion{}, s.Exclusions...), Stop: viewStop(&s),
+		Lacks: slices.Concat(s.Lost, s.Floating),
+	}
+	var own map[string]reports.ServiceReport
+	if i := slices.IndexFunc(s.Members, func(m reports.Member) bool { return m.Local }); i >= 0 {
+		own = s.Reported(&s.Members[i])
+	}
+	for name := range s.Services {
+		service := viewService(&s, name)
+		service.Weight = int(own[name].Weight)
+		if forecast := r.extras.Load().Forecast; forecast != nil {
+			service.Forecast = forecast(name)
+		}
+		view.Services[name] = service
+	}
+	for peer, open := range s.Engine.Open {
+		for _, n := range open {
+			view.RedirectedTo[peer] += n
+		}
+	}
+	for peer, paths := range s.Paths {
+		for _, p := range paths {
+			view.Paths[peer] = append(view.Paths[peer], Path{p.Service, p.Frontend, p.Mode.String(), p.OK, p.Why, s.MTU[peer]})
+		}
+	}
+	for _, t := range s.Takeovers {
+		if t.By == s.ID {
+			view.Takeovers[t.Host] = Takeover{t.Addrs, t.Since, t.Why}
+		}
+	}
+	return view, nil
+}
+
+// viewService returns the figures of one of this host's services, without a forecast.
+func viewService(s *status.Status, name string) Service {
+	own, n := s.Services[name], s.Engine.Services[name]
+	return Service{
+		Connections: own.Conns, Healthy: own.Healthy,
+		Dialled: n.Served + n.RedirectedOut + n.Refused, Served: n.Served + n.RedirectedIn,
+		RedirectedOut: n.RedirectedOut, RedirectedIn: n.RedirectedIn, Refused: n.Refused,
+	}
+}
+
+// drainWords returns the API's words for what a host no longer does: "take" new connections, or redirect them ("hand").
+func drainWords(d status.Drain) []string {
+	words := []string{}
+	if d.NoNewFlows {
+		words = append(words, "take")
+	}
+	if d.NoRedirects {
+		words = append(words, "hand")
+	}
+	return words
+}
+
+// viewCluster collects the views of all hosts.
+func (r *run) viewCluster(ctx context.Context, authorized bool) Cluster {
+	s := r.node.Status()
+	view := Cluster{
+		Time: time.Now(), Host: r.id, Changeable: authorized,
+		Hosts: []Host{}, Addresses: []Address{},
+	}
+	if !authorized {
+		view.WhyNot = secretRequired
+	}
+	results := hostRPC.callAll(ctx, r, struct{}{})
+	for i := range s.Members {
+		m := &s.Members[i]
+		h, called := results[m.ID]
+		if !called || h.err != nil {
+			h.response = viewFromReport(m, &s)
+			h.response.Error = "it is silent: these figures are from its last report"
+		}
+		if h.err != nil {
+			h.response.Error = h.err.Error()
+		}
+		h.response.ID, h.response.State = m.ID, s.StateOf(m)
+		view.Hosts = append(view.Hosts, h.response)
+	}
+	view.Addresses = viewAddresses(s.Members, view.Hosts)
+	return view
+}
+
+// viewFromReport returns the view of a host that does not respond, from its last report.
+func viewFromReport(m *reports.Member, s *status.Status) Host {
+	view := Host{
+		Addr: m.Node.Addr(), Since: time.Unix(0, int64(m.Incarnation)), Drain: []string{}, Services: make(map[string]Service),
+		RedirectedTo: make(map[string]int), Paths: make(map[string][]Path),
+		Exclusions: []status.Exclusion{}, Stop: Stop{Why: "it cannot be reached"},
+	}
+	for name, r := range s.Reported(m) {
+		view.Services[name] = Service{Connections: int(r.Conns), Healthy: r.Healthy, Weight: int(r.Weight)}
+	}
+	return view
+}
+
+// viewAddresses returns which host announces each address that clients dial: its owner, or the host that
+// has taken it over.
+func viewAddresses(members []reports.Member, hosts []Host) []Address {
+	list := []Address{}
+	for i := range members {
+		m := &members[i]
+		for _, a := range m.Frontends {
+			at := Address{Addr: a, Owner: m.ID, By: m.ID, Since: hosts[i].Since}
+			if slices.Contains(hosts[i].Lacks, a) {
+				if isOnAnyHost(a, members, hosts) {
+					continue
+				}
+				at.By, at.Since, at.Why = "", time.Time{}, m.ID+" does not have it"
+			}
+			switch hosts[i].State {
+			case status.Unreachable, status.Dead:
+				at.By, at.Why = "", fmt.Sprintf("%s is %s", m.ID, hosts[i].State)
+			case "down":
+				at.Since, at.Why = time.Time{}, "its router is silent; the host itself serves the clients that dial it"
+			}
+			for _, other := range hosts {
+				if takeover := other.Takeovers[m.ID]; slices.Contains(takeover.Addrs, a) {
+					at.By, at.Since, at.Why = other.ID, takeover.Since, cmp.Or(takeover.Why, at.Why)
+				}
+			}
+			list = append(list, at)
+		}
+	}
+	return list
+}
+
+// isOnAnyHost reports whether a host that responds has a frontend's address on an interface.
+func isOnAnyHost(a netip.Addr, members []reports.Member, hosts []Host) bool {
+	for i := range members {
+		if hosts[i].Error == "" && slices.Contains(members[i].Frontends, a) && !slices.Contains(hosts[i].Lacks, a) {
+			return true
+		}
+	}
+	return false
+}
+
+// A Stop says whether a host may be switched off now.
+type Stop struct {
+	MayStop    bool   `json:"may_stop"`
+	WouldBreak int    `json:"would_break"` // connections
+	Why        string `json:"why"`
+}
+
+// viewStop returns whether this host may be switched off now. Its router may be restarted at any time.
+func viewStop(s *status.Status) Stop {
+	served, entered := s.Conns.Served, s.Conns.Redirected
+	others := slices.ContainsFunc(s.Members, func(m reports.Member) bool { return !m.Local && m.State == reports.Up })
+	// What keeps this host from taking over probably keeps the others, too.
+	if others && s.NoTakeover == "" && hasStandby(s) {
+		entered = 0
+	}
+	view := Stop{WouldBreak: served + entered}
+	switch {
+	case !others:
+		view.Why = "no other host is up to take its connections"
+	case served > 0 && entered > 0:
+		view.Why = fmt.Sprintf("it serves %s and forwards %d more, and no other host can take over its address", FormatConns(served), entered)
+	case served > 0:
+		view.Why = "it serves " + FormatConns(served)
+	case entered > 0:
+		view.Why = fmt.Sprintf("it forwards %s to other hosts, and none of them can take over its address", FormatConns(entered))
+	default:
+		view.MayStop, view.Why = true, "no connection needs it"
+	}
+	return view
+}
+
+// hasStandby reports whether another host can take over this host's address when this one is gone.
+func hasStandby(s *status.Status) bool {
+	if s.Settings.NoTakeover || s.Settings.MovesAddrs {
+		return !s.Settings.NoTakeover
+	}
+	own := network.Prefixes()
+	i := slices.IndexFunc(own, func(p netip.Prefix) bool { return p.Addr() == s.Settings.Addr })
+	return i >= 0 && slices.ContainsFunc(s.Members, func(m reports.Member) bool {
+		return !m.Local && m.State == reports.Up && own[i].Contains(m.Node.Addr())
+	})
+}
+
+// FormatConns returns a number of connections with its noun.
+func FormatConns(n int) string {
+	if n == 1 {
+		return "1 connection"
+	}
+	return strconv.Itoa(n) + " connections"
+}
+
+// A Forecast is a host's forecast for a service.
+type Forecast struct {
+	// Capacity is how many connections the host can serve; 0 if unknown.
+	Capacity int `json:"capacity"`
+	// Full is when the chance of exceeding Capacity reaches 5 %; omitted if that is over a day away.
+	Full  time.Time `json:"full,omitzero"`
+	Hours []Hour    `json:"hours,omitempty"` // beginning with the current one; none for the first days
+}
+
+// An Hour is the forecast of the average number of connections in an hour, with its 80 % and 95 % bands.
+type Hour struct {
+	Start  time.Time  `json:"start"`
+	Mean   float64    `json:"mean"`
+	Band80 [2]float64 `json:"band80"`
+	Band95 [2]float64 `json:"band95"`
+}

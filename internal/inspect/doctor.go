@@ -1,0 +1,83 @@
+package inspect
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/inspect/doctor"
+	"github.com/carom-dpr/carom/internal/inspect/events"
+	"github.com/carom-dpr/carom/internal/reports"
+)
+
+// doctorTimeout limits how long the hosts examine themselves and each other.
+const doctorTimeout = 9 * time.Second
+
+// doctorRPC makes a host examine itself and its paths to these others.
+var doctorRPC = rpc[[]string, []doctor.Finding]{path: "/doctor", timeout: doctorTimeout, respond: func(r *run, ctx context.Context, hosts []string) ([]doctor.Finding, error) {
+	return r.describeHost().Examine(ctx, hosts), nil
+}}
+
+var describeRPC = rpc[struct{}, doctor.Description]{path: "/describe", respond: func(r *run, _ context.Context, _ struct{}) (doctor.Description, error) {
+	return doctor.Describe(new(r.node.Status())), nil
+}}
+
+// describeHost returns what the doctor needs to know about this host.
+func (r *run) describeHost() *doctor.Host {
+	h := &doctor.Host{Status: new(r.node.Status()), Ask: func(ctx context.Context, id string) (doctor.Description, error) {
+		return describeRPC.call(ctx, r, id, struct{}{})
+	}}
+	if r.refusing.Load() {
+		h.Refusal = "this host refuses reports, since the sender has another cluster name or key, or the ID of another host: the log names it"
+		for _, e := range r.Events.Since(time.Time{}) {
+			if e.Event == events.Refused {
+				h.Refusal = e.Text
+			}
+		}
+	}
+	return h
+}
+
+// serveDoctor makes all hosts examine themselves and each other, and compares a name in DNS with them.
+func (r *run) serveDoctor(w http.ResponseWriter, req *http.Request) {
+	if r.alone != nil {
+		writeJSON(w, []doctor.Finding{{Host: r.id, What: "router", Level: "bad", Text: r.alone.Error()}})
+		return
+	}
+	ctx, s := req.Context(), r.node.Status()
+	var ids []string
+	for i := range s.Members {
+		if m := &s.Members[i]; m.State != reports.Down || !m.Final { // otherwise it was stopped on purpose
+			ids = append(ids, m.ID)
+		}
+	}
+	list := []doctor.Finding{}
+	results := doctorRPC.callAll(ctx, r, ids)
+	for _, host := range slices.Sorted(maps.Keys(results)) {
+		if reply := results[host]; reply.err == nil {
+			list = append(list, reply.response...)
+		} else {
+			list = append(list, doctor.Finding{Host: r.id, Peer: host, What: "control channel", Level: "bad", Text: reply.err.Error()})
+		}
+	}
+	if name := cmp.Or(req.URL.Query().Get("name"), r.extras.Load().DNSName); name != "" {
+		described := make(map[string]doctor.Description)
+		for host, reply := range describeRPC.callAll(ctx, r, struct{}{}) {
+			described[host] = reply.response
+		}
+		list = append(list, doctor.ExamineName(ctx, &s, name, described)...)
+	}
+	writeJSON(w, list)
+}
+
+// Health returns the router's state in words, or an error if the router does not do its work.
+func (in *Inspector) Health() (doctor.Health, error) {
+	r := in.current()
+	if r.alone != nil {
+		return doctor.Health{}, r.alone
+	}
+	return r.describeHost().CheckHealth()
+}

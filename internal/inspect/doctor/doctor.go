@@ -1,0 +1,276 @@
+// Package doctor finds the common problems of a host and of its paths to others, and says how to fix them. It judges a
+// status, for "carom doctor" and /healthz.
+package doctor
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/setting"
+	"github.com/carom-dpr/carom/internal/status"
+)
+
+// A Finding is the result of a check on a host, or between two hosts.
+type Finding struct {
+	Host  string `json:"host"` // the one that checked
+	Peer  string `json:"peer,omitempty"`
+	What  string `json:"what"`
+	Level string `json:"level"`          // ok, note (it works, but could be better), or bad
+	Text  string `json:"text,omitempty"` // what is wrong, and how to fix it
+}
+
+// findings are the results of one host.
+type findings struct {
+	mu   sync.Mutex
+	host string
+	list []Finding
+}
+
+// add adds the result of a check with a peer, "" for none. An empty text means success.
+func (f *findings) add(what, peer, level, text string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if text == "" {
+		level = "ok"
+	}
+	f.list = append(f.list, Finding{f.host, peer, what, level, text})
+}
+
+// addResult adds the result of a check, from its error.
+func (f *findings) addResult(what string, err error) {
+	if err == nil {
+		f.add(what, "", "ok", "")
+		return
+	}
+	f.add(what, "", "bad", setting.StripPackageNames(err.Error()))
+}
+
+// maxClockSkew is the smallest difference of clocks that is reported. Larger ones confuse people, and
+// hosts that restart.
+const maxClockSkew = time.Second
+
+// ErrNoRouter is the error of a call to a host whose kernel replies, but no router.
+var ErrNoRouter = errors.New("no router is running there: start it")
+
+// A Host is what the doctor knows about a host with a router.
+type Host struct {
+	*status.Status
+	// Refusal says whose reports are being refused and why, or is empty if none are.
+	Refusal string
+	// Ask returns the result of Describe on a peer.
+	Ask func(ctx context.Context, id string) (Description, error)
+}
+
+// Examine checks this host, and its paths to others.
+func (h *Host) Examine(ctx context.Context, hosts []string) []Finding {
+	f := &findings{host: h.ID}
+	var examining sync.WaitGroup
+	examineHost(f, h.Status)
+	examineExclusions(f, h.Status)
+	f.add("keys and IDs", "", "bad", h.Refusal)
+	outsiders := h.Ignored
+	examineOutsiders(f, outsiders)
+	for _, id := range hosts {
+		if id == h.ID {
+			continue
+		}
+		state := reports.Down.String()
+		if i := slices.IndexFunc(h.Members, func(m reports.Member) bool { return m.ID == id }); i >= 0 {
+			state = h.StateOf(&h.Members[i])
+			if o := slices.IndexFunc(outsiders, func(o reports.IgnoredHost) bool { return o.Addr == h.Members[i].Node.Addr() }); o >= 0 {
+				f.add("reports", id, "bad", fmt.Sprintf("%s ignores %s, which was a member and has not left: %s", h.ID, id, setting.StripPackageNames(outsiders[o].Reason.Error())))
+				continue
+			}
+		}
+		if state == status.Unreachable || state == status.Dead {
+			f.add("reports", id, "bad", fmt.Sprintf("%s is unreachable from %s: it is switched off, or cut off from the network; %s", id, h.ID, ForgetHint(id)))
+			continue
+		}
+		examining.Go(func() { h.examinePeer(ctx, f, id, state == "down" || state == "stale") })
+	}
+	examining.Wait()
+	h.examineHealth(f, len(outsiders) > 0)
+	return f.list
+}
+
+// examineHealth adds what /healthz says. Broken paths alone are left to examinePaths.
+func (h *Host) examineHealth(f *findings, hasOutsiders bool) {
+	health, err := h.CheckHealth()
+	fault := ""
+	switch {
+	case err != nil:
+		fault = err.Error()
+	case len(health.unhealthy) > 0 || len(h.SyncFailed) > 0:
+		fault = strings.Join(health.problems(), "; ")
+	case health.isAlone && !hasOutsiders: // with outsiders the port is open, and their note says what to do
+		f.add("other hosts", "", "note", "this host receives no reports from others: if there are others, "+h.hintForNoPeers())
+	}
+	f.add("health", "", "bad", fault)
+}
+
+// broadcastHint is the advice for hosts that rely on broadcasts, and whose reports do not arrive.
+const broadcastHint = "list all hosts in peers, since broadcasts do not leave a network, and most clouds do not carry them"
+
+// usesBroadcast reports whether this host sends its reports to a broadcast address.
+func usesBroadcast(s *status.Status) bool {
+	_, ok := (&Description{Has: network.Prefixes(), Targets: s.Targets}).broadcast()
+	return ok
+}
+
+// firewallHint names all ports at once, since a firewall that closes one probably closes the others.
+func (h *Host) firewallHint() string {
+	protocols := "UDP"
+	if h.Settings.Gossip {
+		protocols = "UDP and TCP"
+	}
+	return fmt.Sprintf("open %s port %d, and UDP and TCP port %d, in the firewalls between the hosts", protocols, h.Settings.ReportPort, h.Settings.TunnelPort)
+}
+
+// hintForNoPeers says why a host may receive no reports. The others probably have a configuration like its own.
+func (h *Host) hintForNoPeers() string {
+	open := h.firewallHint()
+	if usesBroadcast(h.Status) {
+		return open + "; or " + broadcastHint
+	}
+	if len(h.Targets) == 0 {
+		return open + "; and see that peers names a running one"
+	}
+	return fmt.Sprintf("%s; and see that their peers include %v", open, h.Settings.Addr)
+}
+
+// examinePeer checks the paths to and from another host. silent means that its reports do not arrive.
+func (h *Host) examinePeer(ctx context.Context, f *findings, id string, silent bool) {
+	theirs, running := h.examineChannel(ctx, f, id)
+	text := ""
+	if silent {
+		text = fmt.Sprintf("%s receives no reports from %s: %s", h.ID, id, h.hintForNoReports(id, &theirs))
+	} else {
+		h.examinePaths(f, id, &theirs)
+	}
+	if running {
+		f.add("reports", id, "bad", text)
+	}
+}
+
+// hintForNoReports says why the reports of a host do not arrive.
+func (h *Host) hintForNoReports(id string, theirs *Description) string {
+	open := h.firewallHint()
+	if len(theirs.Targets) == 0 || slices.Contains(theirs.Targets, h.Settings.Addr) {
+		return open
+	}
+	if to, ok := theirs.broadcast(); ok {
+		return fmt.Sprintf("it sends them to %v: %s; or %s", to, broadcastHint, open)
+	}
+	return fmt.Sprintf("it sends none there: add %v to peers on %s", h.Settings.Addr, id)
+}
+
+// examineOutsiders notes the hosts that this one ignores. They are no fault, but may have been meant to join.
+func examineOutsiders(f *findings, outsiders []reports.IgnoredHost) {
+	var foreign []netip.Addr
+	for _, o := range outsiders {
+		foreign = append(foreign, o.Addr)
+	}
+	if len(foreign) > 0 {
+		f.add("foreign hosts", "", "note", fmt.Sprintf("this host ignores %v, with another cluster name, key or release: if they belong to this cluster, give all hosts the same", foreign))
+	}
+}
+
+// examineChannel asks another host to describe itself, which tests the control channel, and compares the clocks. The
+// description is empty if the host does not respond.
+func (h *Host) examineChannel(ctx context.Context, f *findings, id string) (_ Description, running bool) {
+	sent := time.Now()
+	theirs, err := h.Ask(ctx, id)
+	took := time.Since(sent)
+	if errors.Is(err, ErrNoRouter) {
+		f.add("control channel", id, "bad", err.Error())
+		return Description{}, false
+	}
+	if err != nil {
+		hint := fmt.Sprintf("%s, and give both the same key: %v", h.firewallHint(), err)
+		if h.Refusal != "" {
+			hint = "fix keys and IDs first"
+		}
+		f.add("control channel", id, "bad", fmt.Sprintf("%s does not respond to %s: %s", id, h.ID, hint))
+		return Description{}, true
+	}
+	f.add("control channel", id, "ok", "")
+	text := ""
+	if ahead := clockAhead(sent, took, theirs.Time); ahead != 0 {
+		text = fmt.Sprintf("the clock of %s is %v ahead of the clock of %s: synchronize both with a time server", id, ahead.Round(time.Second/10), h.ID)
+	}
+	f.add("clocks", id, "bad", text)
+	return theirs, true
+}
+
+// clockAhead returns how far a clock is ahead of this host's, or 0 if the difference may be harmless.
+func clockAhead(sent time.Time, took time.Duration, theirs time.Time) time.Duration {
+	ahead := theirs.Sub(sent.Add(took / 2))
+	if ahead.Abs() <= maxClockSkew+took/2 {
+		return 0
+	}
+	return ahead
+}
+
+// examinePaths adds the results of the probes, which take the same paths as clients' packets.
+func (h *Host) examinePaths(f *findings, id string, theirs *Description) {
+	filtered, broken := "", ""
+	for _, p := range h.Paths[id] {
+		at := p.Frontend.Addr()
+		floats := slices.Contains(h.Floating, at) || slices.Contains(theirs.Lists, at) && !theirs.has(at) // see examineHost
+		if !p.OK && !floats {
+			broken = fmt.Sprintf("%s redirects no connections of %s to %s: %s", h.ID, p.Service, id, p.Why)
+		}
+		if p.Mode == dpr.TunnelAndBack && h.Settings.ForwardingMode != dpr.TunnelAndBack {
+			filtered = fmt.Sprintf("the network drops replies that %s sends from addresses of %s, so they go back through that host: "+
+				"allow them in the source filter (the provider's source check, a switch's IP source guard)", id, h.ID)
+		}
+	}
+	if broken != "" && h.Refusal != "" {
+		return // the peer may not know this host
+	}
+	if broken != "" {
+		f.add("paths", id, "bad", broken)
+		return
+	}
+	f.add("paths", id, "note", h.describeClosedTunnel(id))
+	f.add("source filters", id, "note", filtered)
+	narrow := ""
+	if slices.ContainsFunc(h.Paths[id], func(p status.Path) bool { return p.Narrow }) {
+		narrow = fmt.Sprintf("full-size packets are lost between %s and %s, so packets are limited to %d bytes: widen the path, or give all interfaces its MTU", h.ID, id, h.MTU[id])
+	}
+	f.add("full-size packets", id, "note", narrow)
+}
+
+// describeClosedTunnel says that a peer is reached in L2 mode alone, or returns "". The probes of a new peer may
+// still be under way.
+func (h *Host) describeClosedTunnel(id string) string {
+	isProbed := slices.ContainsFunc(h.Members, func(m reports.Member) bool { return m.ID == id && m.OnTimeFor > maxProbeDelay })
+	if !isProbed || !slices.ContainsFunc(h.Paths[id], func(p status.Path) bool { return p.NoTunnel }) {
+		return ""
+	}
+	return fmt.Sprintf("%s reaches %s by link, but not by tunnel, so load notices are lost and there is no mode to fall back on: open UDP port %d between them",
+		h.ID, id, h.Settings.TunnelPort)
+}
+
+// ForgetHint says what to do about a dead host.
+func ForgetHint(id string) string {
+	return fmt.Sprintf(`if it will not return, run "carom forget %s"`, id)
+}
+
+// ExamineStopped checks a host on which no router is running. start returns the error with which one would fail to
+// start, and passes on its warnings.
+func ExamineStopped(id string, start func(warn func(text string)) error) []Finding {
+	f := &findings{host: id}
+	f.addResult("start", start(func(text string) { f.add("start", "", "note", text) }))
+	f.addResult("connection tracking", checkConntrackRoom(conntrackFolder))
+	return f.list
+}

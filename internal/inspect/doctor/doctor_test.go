@@ -1,0 +1,135 @@
+package doctor
+
+import (
+	"net/netip"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/status"
+)
+
+func TestCompareName(t *testing.T) {
+	addrs := func(text string) (list []netip.Addr) {
+		for word := range strings.FieldsSeq(text) {
+			list = append(list, netip.MustParseAddr(word))
+		}
+		return list
+	}
+	host := func(id, dialled, alsoLists, alsoHas string) namedHost {
+		h := namedHost{reports.Member{ID: id, Frontends: addrs(dialled), State: reports.Up}, Description{Lists: addrs(dialled + " " + alsoLists)}}
+		for _, a := range addrs(dialled + " " + alsoHas) {
+			h.Has = append(h.Has, netip.PrefixFrom(a, a.BitLen()-8))
+		}
+		return h
+	}
+	hosts := []namedHost{
+		host("a", "192.0.2.1 192.0.2.50 2001:db8::1", "", "192.0.2.60"),
+		host("b", "192.0.2.2 2001:db8::2 2001:db8:2::", "192.0.2.50", ""),
+		{Member: reports.Member{ID: "c", Frontends: addrs("198.18.0.3"), State: reports.Down}},
+	}
+	const remove = ", but no running host has that address: remove it"
+	for name, tt := range map[string]struct{ found, faults, note string }{
+		"one family alone":       {"192.0.2.2 ::ffff:192.0.2.1", "", ""},
+		"no name has a prefix":   {"2001:db8::2 2001:db8::1", "", ""},
+		"an address in a prefix": {"2001:db8:2::7 2001:db8::1", "", ""},
+		"a host is down":         {"192.0.2.1 198.18.0.3", "www includes 198.18.0.3" + remove + "; www lacks 192.0.2.2 of b: add it", ""},
+		"a neighbour":            {"192.0.2.2 192.0.2.9", "www includes 192.0.2.9" + remove + "; www lacks 192.0.2.1 or 192.0.2.50 of a: add it", ""},
+		"one too many":           {"192.0.2.1 192.0.2.2 203.0.113.1", "www includes 203.0.113.1" + remove, ""},
+		"1:1 NAT":                {"203.0.113.1 203.0.113.2", "", "translates them to the addresses of a, b"},
+		"one host behind NAT":    {"192.0.2.1 203.0.113.2", "", "translates them to the addresses of b (NAT)"},
+		"VRRP":                   {"192.0.2.50", "", ""},
+		"VRRP, and not in addrs": {"192.0.2.60", "", "which a has but no service lists"},
+	} {
+		faults, notes := compareName("www", addrs(tt.found), hosts)
+		require.Equal(t, tt.faults, strings.Join(faults, "; "), name)
+		require.Equal(t, tt.note == "", len(notes) == 0, "%s: %v", name, notes)
+		require.Contains(t, strings.Join(notes, "; "), tt.note, name)
+	}
+}
+
+func TestClockAhead(t *testing.T) {
+	now := time.Now()
+	for theirs, want := range map[time.Duration]time.Duration{
+		0: 0, time.Second: 0, 2 * time.Second: 0, // which may all be the round trip
+		4 * time.Second: 3 * time.Second, -4 * time.Second: -5 * time.Second,
+	} {
+		require.Equal(t, want, clockAhead(now, 2*time.Second, now.Add(theirs)))
+	}
+}
+
+func TestConntrackRoom(t *testing.T) {
+	dir := t.TempDir()
+	require.NoError(t, checkConntrackRoom(dir), "nothing is tracked")
+	write := func(name, text string) {
+		require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600))
+	}
+	write("nf_conntrack_max", "1000\n")
+	write("nf_conntrack_count", "900\n")
+	require.NoError(t, checkConntrackRoom(dir))
+	write("nf_conntrack_count", "901\n")
+	require.ErrorContains(t, checkConntrackRoom(dir), "901 of 1000 entries")
+}
+
+func TestHealth(t *testing.T) {
+	ownAddr := netip.MustParseAddr("192.0.2.11")
+	up := status.Status{State: reports.Up, Members: []reports.Member{{ID: "a", Local: true}, {ID: "b", State: reports.Up}}}
+	apart := up
+	apart.Members = []reports.Member{{ID: "a", Local: true}, {ID: "b", State: reports.Down}}
+	lost := up
+	lost.Lost = []netip.Addr{ownAddr}
+	blocked := up
+	blocked.Members = []reports.Member{
+		{ID: "b", State: reports.Up, Node: netip.AddrPortFrom(ownAddr, 6080)},
+		{ID: "c", State: reports.Up, OnTimeFor: time.Hour}, {ID: "d", State: reports.Down, OnTimeFor: time.Hour},
+	}
+	blocked.SyncFailed = []string{"b"}
+	blocked.Paths = map[string][]status.Path{"b": {{Why: "new"}}, "c": {{OK: true}, {Why: "the path is blocked"}}, "d": {{Why: "silent"}}}
+	ill := up
+	ill.Services = map[string]status.Service{"web": {}, "game": {Healthy: true}}
+	director := ill
+	director.Exclusions = []status.Exclusion{{Service: "web", Reason: "no-weight"}}
+	for _, tt := range []struct {
+		status   status.Status
+		refusing bool
+		text     string
+		err      string
+	}{
+		{up, true, "up", ""},
+		{director, false, "up", ""},
+		{apart, false, "alone", ""},
+		{apart, true, "", "this host cannot join the others: this host refuses reports"},
+		{lost, false, "", "this host has lost the addresses [192.0.2.11]"},
+		{blocked, false, "up\npeer b: " + noChannel + "\npeer c: the path is blocked", ""},
+		{ill, false, "up\nservice web: its server is unhealthy", ""},
+	} {
+		h := Host{Status: &tt.status}
+		if tt.refusing {
+			h.Refusal = "this host refuses reports"
+		}
+		health, err := h.CheckHealth()
+		if tt.err != "" {
+			require.ErrorContains(t, err, tt.err)
+		} else {
+			require.NoError(t, err)
+			require.Equal(t, tt.text, health.String())
+		}
+	}
+}
+
+// Only faults are findings, and paths have their own.
+func TestExclusionsAreExamined(t *testing.T) {
+	s := status.Status{ID: "a", Exclusions: []status.Exclusion{
+		{Service: "web", Host: "b", Reason: "unhealthy", Why: "it is ill", Fault: true},
+		{Service: "web", Host: "c", Reason: "draining", Why: "it drains"},
+		{Service: "web", Host: "d", Frontend: netip.MustParseAddr("192.0.2.1"), Reason: "path-broken", Why: "lost", Fault: true},
+	}}
+	f := &findings{host: "a"}
+	examineExclusions(f, &s)
+	require.Equal(t, []Finding{{"a", "b", "eligibility", "bad", "b gets no new connections of web from a: it is ill"}}, f.list)
+}

@@ -1,0 +1,40 @@
+package inspect
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/status"
+)
+
+// A drainRequest says what a host should stop doing.
+type drainRequest struct {
+	status.Drain
+	// By is the host that made the request. HTTP clients may leave it empty.
+	By string `json:"by"`
+}
+
+var drainRPC = rpc[drainRequest, Host]{path: "/drain", respond: (*run).drain}
+
+// drain makes this host stop doing what the request says, and resume everything else.
+func (r *run) drain(ctx context.Context, o drainRequest) (Host, error) {
+	if o.By != "" && !reports.ValidID(o.By) {
+		return Host{}, fmt.Errorf("the request is by %q, which is no valid ID", o.By)
+	}
+	if err := r.node.Drain(o.Drain); err != nil {
+		return Host{}, err
+	}
+	if save := r.extras.Load().SaveDrain; save != nil {
+		if err := save(o.Drain); err != nil {
+			r.Log.Warn("the next router will not know of this change", "err", err)
+		}
+	}
+	r.Log.Info(map[status.Drain]string{
+		{}:                                    "this host takes connections again",
+		{NoNewFlows: true}:                    "this host takes no new connections",
+		{NoRedirects: true}:                   "this host redirects no connections",
+		{NoNewFlows: true, NoRedirects: true}: "this host takes no new connections, and redirects none",
+	}[o.Drain], "event", "drain", "by", o.By)
+	return r.viewSelf(ctx, struct{}{})
+}

@@ -1,0 +1,153 @@
+// Package events remembers the last lines of a router's log, for "carom events" and the page.
+package events
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/setting"
+)
+
+// An Event is an entry of a host's log.
+type Event struct {
+	Time  time.Time `json:"time"`
+	Host  string    `json:"host"` // whose log has it
+	Level string    `json:"level"`
+	Event string    `json:"event"` // its kind, such as host-silent, or "log" if it has none
+	Text  string    `json:"text"`
+	About string    `json:"about,omitempty"` // the hosts concerned, if any
+	// Output is what a program has printed before it failed, or the stack of a panic. It may have secrets.
+	Output string `json:"output,omitempty"`
+}
+
+// Max is how many events a host remembers. That is enough for weeks, since each is logged once.
+const Max = 1000
+
+// A Log keeps the last events.
+type Log struct {
+	mu     sync.Mutex
+	events []Event
+}
+
+func (d *Log) add(e Event) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if len(d.events) == Max {
+		d.events = slices.Delete(d.events, 0, 1)
+	}
+	d.events = append(d.events, e)
+}
+
+// Since returns the events after t, the oldest first.
+func (d *Log) Since(t time.Time) []Event {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return slices.DeleteFunc(slices.Clone(d.events), func(e Event) bool { return !e.Time.After(t) })
+}
+
+// Tee returns a logger that writes to the given one, and to this Log.
+func (d *Log) Tee(to *slog.Logger) *slog.Logger { return slog.New(handler{to.Handler(), d}) }
+
+// A handler is a log handler that also writes to a Log.
+type handler struct {
+	slog.Handler
+	events *Log
+}
+
+// Handle implements slog.Handler.
+func (d handler) Handle(ctx context.Context, r slog.Record) error {
+	if output := outputIn(&r); output != "" {
+		r = r.Clone()
+		r.AddAttrs(slog.String("output", output))
+	}
+	if r.Level >= slog.LevelInfo {
+		d.events.add(newEvent(&r))
+	}
+	if !d.Handler.Enabled(ctx, r.Level) {
+		return nil
+	}
+	return d.Handler.Handle(ctx, r)
+}
+
+// outputIn returns what a program has printed, if the record has its error.
+func outputIn(r *slog.Record) (output string) {
+	r.Attrs(func(a slog.Attr) bool {
+		err, _ := a.Value.Any().(error)
+		if failed, ok := errors.AsType[*OutputError](err); ok {
+			output = failed.Output
+		}
+		return true
+	})
+	return output
+}
+
+// Enabled implements slog.Handler. The Log gets events regardless of the log's level.
+func (d handler) Enabled(ctx context.Context, l slog.Level) bool {
+	return l >= slog.LevelInfo || d.Handler.Enabled(ctx, l)
+}
+
+// WithAttrs implements slog.Handler.
+func (d handler) WithAttrs(attrs []slog.Attr) slog.Handler {
+	return handler{d.Handler.WithAttrs(attrs), d.events}
+}
+
+// WithGroup implements slog.Handler.
+func (d handler) WithGroup(name string) slog.Handler {
+	return handler{d.Handler.WithGroup(name), d.events}
+}
+
+func newEvent(r *slog.Record) Event {
+	e := Event{Time: r.Time, Level: strings.ToLower(r.Level.String()), Event: "log"}
+	var more []string
+	why := ""
+	r.Attrs(func(a slog.Attr) bool {
+		value := strings.Trim(a.Value.String(), "[]")
+		switch a.Key {
+		case "event":
+			e.Event = value
+			return true
+		case "output", "stack":
+			e.Output = a.Value.String()
+			return true
+		case "err":
+			why = ": " + setting.StripPackageNames(value)
+			return true
+		case "host", "peer", "hosts", "peers", "from":
+			e.About = value
+		}
+		if value != "" {
+			more = append(more, a.Key+" "+value)
+		}
+		return true
+	})
+	e.Text = r.Message
+	if len(more) > 0 {
+		e.Text = fmt.Sprintf("%s (%s)", r.Message, strings.Join(more, ", "))
+	}
+	e.Text += why
+	return e
+}
+
+// The kinds of events that others look for.
+const (
+	// Refused is the event of a refused report.
+	Refused = "report-refused"
+	// WeakConfig is the event of a warning about the configuration file. It may say where a key can be read.
+	WeakConfig = "configuration-weak"
+)
+
+// An OutputError says how a program has failed. Its text lacks the output, which may have secrets, so that no
+// status can give them away. The Log adds the output for those who may see it.
+type OutputError struct {
+	Err    error
+	Output string
+}
+
+func (e *OutputError) Error() string { return e.Err.Error() }
+func (e *OutputError) Unwrap() error { return e.Err }

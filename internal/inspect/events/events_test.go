@@ -1,0 +1,31 @@
+package events
+
+import (
+	"errors"
+	"io"
+	"log/slog"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestEvents(t *testing.T) {
+	d := new(Log)
+	log := d.Tee(slog.New(slog.NewTextHandler(io.Discard, &slog.HandlerOptions{Level: slog.LevelError})))
+	log.Debug("not this")
+	log.Warn("a host is silent", "event", "host-silent", "hosts", []string{"h2", "h3"}, "since", "12:03:10")
+	log.Info("configuration changed", "id", "", "err", errors.New("node: pin is wrong"))
+	all := d.Since(time.Time{})
+	require.Len(t, all, 2)
+	require.Equal(t, Event{
+		Time: all[0].Time, Level: "warn", Event: "host-silent", Text: "a host is silent (hosts h2 h3, since 12:03:10)", About: "h2 h3",
+	}, all[0])
+	require.Equal(t, Event{Time: all[1].Time, Level: "info", Event: "log", Text: "configuration changed: pin is wrong"}, all[1])
+	require.Empty(t, d.Since(all[1].Time))
+	require.Equal(t, all, d.Since(all[0].Time.Add(-time.Nanosecond)))
+	for range 2 * Max {
+		log.Info("again")
+	}
+	require.Len(t, d.Since(time.Time{}), Max)
+}

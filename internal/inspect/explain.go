@@ -1,0 +1,57 @@
+package inspect
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/inspect/choices"
+)
+
+// An Explanation says where a connection is served, and why.
+type Explanation struct {
+	Flow
+	Why choices.Why `json:"why"`
+}
+
+// explain returns a client's connections, with the reasons for their hosts, newest first.
+func (r *run) explain(ctx context.Context, f FlowFilter) ([]Explanation, error) {
+	list := []Explanation{}
+	forgotten := fmt.Sprintf("the reason is no longer known: each host remembers its last %d choices since its router started", choices.Max)
+	err := r.flows(ctx, flowRequest{FlowFilter: f, Why: true}, func(v *Flow) bool {
+		x := Explanation{Flow: *v, Why: choices.Why{Text: forgotten, Candidates: []choices.Candidate{}}}
+		if v.why != nil {
+			x.Why = *v.why
+		}
+		list = append(list, x)
+		return len(list) < maxPage
+	})
+	slices.SortFunc(list, func(a, b Explanation) int { return b.Since.Compare(a.Since) })
+	return list, err
+}
+
+// explainPersistence returns the reason for a connection that the policy was not asked about, or nil if its client is
+// bound to no host.
+func (r *run) explainPersistence(f *dpr.FlowInfo) *choices.Why {
+	host, isBound := r.node.BoundTo(f.Proto, f.Client.Addr(), f.Frontend)
+	if !isBound {
+		return nil
+	}
+	why := &choices.Why{Known: host == cmp.Or(f.Peer, r.id), BoundTo: host, Candidates: []choices.Candidate{}}
+	why.Text = fmt.Sprintf("persistence: the client is bound to %s by an earlier connection to %v", host, f.Frontend.Addr())
+	if !why.Known {
+		why.Text = fmt.Sprintf("persistence now binds the client to %s: this connection is older, or could not go there", host)
+	}
+	return why
+}
+
+// joinPersistence adds the result of explainPersistence, which may be nil, to the reason for a choice.
+func joinPersistence(v, bound *choices.Why) *choices.Why {
+	if bound != nil {
+		v.BoundTo = bound.BoundTo
+		v.Text += "; persistence binds the client's next connections to " + bound.BoundTo
+	}
+	return v
+}

@@ -1,0 +1,157 @@
+// Package inspect lets operators look into a router and drain it, on its host and from its peers. Every node has an
+// Inspector. It serves the API that the command's subcommands and the page use, and collects what the inspectors of
+// the other hosts know. It gets the router through an interface, and links neither Prometheus nor the page.
+package inspect
+
+import (
+	"context"
+	"crypto/rand"
+	"fmt"
+	"iter"
+	"log/slog"
+	"net/http"
+	"net/netip"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/inspect/choices"
+	"github.com/carom-dpr/carom/internal/inspect/events"
+	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/setting"
+	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// A Router is one run of a host's router. Its methods are those of node.Node, where that has them.
+type Router interface {
+	Status() status.Status
+	// Members returns the Members of the status, and costs less.
+	Members() []reports.Member
+	// Connections lists the flows that this host serves, and those that it has redirected.
+	Connections() (iter.Seq[dpr.FlowInfo], error)
+	// HashFlow returns the hashes that policies see. They are the same on all hosts.
+	HashFlow(dpr.Proto, dpr.FlowKey) lb.Flow
+	// BoundTo returns the host to which persistence binds a client.
+	BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPort) (host string, isBound bool)
+	// Call calls the PeerHandler of another host.
+	Call(ctx context.Context, host, path string, request, response any) error
+	Drain(status.Drain) error
+	Forget(host string) error
+}
+
+// An Inspector answers for one node, whether that has a router or not. Its methods may be called from several goroutines.
+type Inspector struct {
+	// Log writes to the program's logger, and to Events.
+	Log    *slog.Logger
+	Events events.Log
+	// Choices gets the choices of the router's policies.
+	Choices choices.Log
+
+	id      string
+	secret  string // gives full access to the web handler
+	router  func() (Router, error)
+	extras  atomic.Pointer[Extras]
+	history history
+	// refusing is set if reports were refused recently.
+	refusing atomic.Bool
+	// sharedCalls holds a *sharedCall for each host and path; see callShared.
+	sharedCalls sync.Map
+}
+
+// Extras are what the command knows and does beyond an embedded router. Each may be zero.
+type Extras struct {
+	// DNSName is the name that the doctor compares with the hosts by default.
+	DNSName string
+	// Forecast returns the forecast of a service.
+	Forecast func(service string) Forecast
+	// SaveDrain keeps a drain for the next process.
+	SaveDrain func(status.Drain) error
+	// PageURL returns where the web handler is served.
+	PageURL func() (string, error)
+}
+
+// New returns the inspector of a host. router returns the host's router at that moment, or why there is none.
+func New(id string, log *slog.Logger, router func() (Router, error)) *Inspector {
+	in := &Inspector{id: id, secret: rand.Text(), router: router}
+	in.Log = in.Events.Tee(log)
+	in.SetExtras(Extras{})
+	return in
+}
+
+// SetExtras replaces the extras.
+func (in *Inspector) SetExtras(x Extras) { in.extras.Store(&x) }
+
+// A run is the inspector with the router of one moment, so that a request sees no other.
+type run struct {
+	*Inspector
+	node  Router // nil while the host serves alone
+	alone error  // why it does
+}
+
+func (in *Inspector) current() *run {
+	router, why := in.router()
+	if why != nil {
+		return &run{in, nil, fmt.Errorf("this program has no router, and serves only its own clients: %s", setting.StripPackageNames(why.Error()))}
+	}
+	return &run{in, router, nil}
+}
+
+// Status returns the router's status, or why there is no router.
+func (in *Inspector) Status() (status.Status, error) {
+	r := in.current()
+	if r.alone != nil {
+		return status.Status{}, r.alone
+	}
+	return r.node.Status(), nil
+}
+
+// PeerHandler serves the calls of the inspectors of other hosts.
+func (in *Inspector) PeerHandler() http.Handler {
+	mux := http.NewServeMux()
+	hostRPC.register(mux, in)
+	flowsRPC.register(mux, in)
+	drainRPC.register(mux, in)
+	eventsRPC.register(mux, in)
+	historyRPC.register(mux, in)
+	doctorRPC.register(mux, in)
+	describeRPC.register(mux, in)
+	return mux
+}
+
+// maxSeedRetry is the longest time between two attempts of gossip to reach a seed. Only those show that
+// the seed is still refused.
+const maxSeedRetry = 30 * time.Second
+
+// Run records the state of this host every two seconds, and serves the host's socket, until ctx is done. inHost
+// calls a function in the host's network namespace. If it is nil, there is no socket.
+func (in *Inspector) Run(ctx context.Context, inHost func(func() error) error) {
+	local := newSocket(in.SocketHandler(), inHost, in.Log)
+	defer local.close()
+	var refused uint64
+	var refusingUntil time.Time
+	for {
+		s, alone := in.Status()
+		local.keep(alone == nil)
+		if alone == nil {
+			in.history.add(time.Now(), sampleOf(&s, &in.Choices), s.Members)
+		}
+		before := refused
+		refused = countRefused(&s.Reports)
+		if refused > before && s.Settings.Gossip {
+			refusingUntil = time.Now().Add(maxSeedRetry)
+		}
+		in.refusing.Store(refused > before || time.Now().Before(refusingUntil))
+		if !cadence.Sleep(ctx, max(cadence.Wait(time.Now(), historyStep), historyStep/4)) {
+			return
+		}
+	}
+}
+
+// countRefused counts reports of listed peers with another cluster name, key or version, and those with an ID
+// that is in use.
+func countRefused(s *reports.Stats) uint64 {
+	return s.OtherCluster + s.UnknownKey + s.BadTag + s.BadVersion + s.Conflicts
+}

@@ -1,0 +1,98 @@
+package inspect
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/netip"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/inspect/doctor"
+	"github.com/carom-dpr/carom/internal/reports"
+)
+
+// If a client has dialled an address in a prefix, the prefix's host is named.
+func TestFlowAtPrefix(t *testing.T) {
+	film := &flowEntry{Frontend: netip.MustParseAddrPort("[2001:db8:2::7]:80")}
+	view := mergeFlow(map[string]*flowEntry{"a": film}, map[netip.Addr]string{netip.MustParseAddr("2001:db8:2::"): "b"})
+	require.Equal(t, "b", view.EntryHost)
+	require.Equal(t, "a", view.ServingHost)
+}
+
+// If another host does not respond, the error says what to do, not just what the network reported.
+func TestCallErrorsSayWhatToDo(t *testing.T) {
+	for _, tt := range []struct{ said, want error }{
+		{nil, nil}, {syscall.ECONNREFUSED, doctor.ErrNoRouter}, {context.DeadlineExceeded, errNoResponse}, {io.EOF, errClosed},
+		{errors.ErrUnsupported, errUnsupported}, {doctor.ErrNoRouter, doctor.ErrNoRouter},
+	} {
+		said := tt.said
+		if said != nil {
+			said = fmt.Errorf("control: %w", said)
+		}
+		require.ErrorIs(t, explainCallError("b", said), tt.want)
+	}
+}
+
+// The steps of all hosts are aligned, even if one has sampled later, or missed some.
+func TestHistory(t *testing.T) {
+	var h history
+	now := time.Unix(1e9, 0)
+	h.add(now, sample{connections: 1, dialled: 10, served: 4}, nil)
+	h.add(now, sample{connections: 7, dialled: 11, served: 5}, nil)
+	h.add(now.Add(3*historyStep), sample{connections: 2, dialled: 15, served: 3}, nil)
+	require.Equal(t, []any{10, nil, nil, 5}, values(h.own.Dialled))
+	require.Equal(t, []any{4, nil, nil, 0}, values(h.own.Served), "a service was removed")
+	seven := alignSteps(h.own.Connections, 1)
+	require.Len(t, seven, historySteps)
+	require.Equal(t, []any{1, nil, nil, 2, nil}, values(seven[historySteps-5:]))
+	require.Equal(t, []any{nil, nil, 1, nil, nil}, values(alignSteps(h.own.Connections, -1)[historySteps-5:]))
+	h.add(now.Add(10*historySteps*historyStep), sample{connections: 3}, nil)
+	require.Len(t, h.own.Connections, historySteps)
+	require.Equal(t, 3, *h.own.Connections[historySteps-1])
+}
+
+// The curve of a host that does not respond comes from its reports, and ends with them.
+func TestHistoryOfUnreachableHost(t *testing.T) {
+	var h history
+	now := time.Unix(1e9, 0)
+	for i, state := range []reports.State{reports.Up, reports.Up, reports.Stale, reports.Down} {
+		services := []reports.ServiceReport{{Conns: uint32(i)}, {Conns: 5}}
+		h.add(now.Add(time.Duration(i)*historyStep), sample{}, []reports.Member{{ID: "a", Local: true}, {ID: "b", State: state, Services: services}})
+	}
+	curve := func(end int64) []any {
+		hosts := map[string]timeline{}
+		h.fillGaps(hosts, end)
+		require.Len(t, hosts, 1)
+		return values(hosts["b"].Connections[historySteps-5:])
+	}
+	require.Equal(t, []any{nil, 5, 6, nil, nil}, curve(h.own.Last))
+	require.Equal(t, make([]any, 5), curve(h.own.Last+historySteps), "it does not come round again")
+	h.add(now.Add(time.Hour), sample{}, nil)
+	require.Empty(t, h.peers, "it was retired")
+}
+
+func values(list []*int) (v []any) {
+	for _, x := range list {
+		if x == nil {
+			v = append(v, nil)
+		} else {
+			v = append(v, *x)
+		}
+	}
+	return v
+}
+
+// All hosts list an address, and only one has it.
+func TestAddressBesideVRRP(t *testing.T) {
+	vip := []netip.Addr{netip.MustParseAddr("192.0.2.100")}
+	members := []reports.Member{{ID: "a", Frontends: vip}, {ID: "b", Frontends: vip}, {ID: "c", Frontends: vip}}
+	hosts := []Host{{ID: "a"}, {ID: "b", Lacks: vip}, {ID: "c", Lacks: vip}}
+	require.Equal(t, []Address{{Addr: vip[0], Owner: "a", By: "a"}}, viewAddresses(members, hosts))
+	hosts[0].Lacks = vip
+	require.Contains(t, viewAddresses(members, hosts), Address{Addr: vip[0], Owner: "a", Why: "a does not have it"})
+}

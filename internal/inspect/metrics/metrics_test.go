@@ -1,0 +1,45 @@
+package metrics
+
+import (
+	"errors"
+	"log/slog"
+	"net/http/httptest"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/status"
+)
+
+// A fixedRouter has only a status.
+type fixedRouter struct {
+	inspect.Router
+	status status.Status
+}
+
+func (r fixedRouter) Status() status.Status { return r.status }
+
+func scrape(router inspect.Router, alone error) string {
+	in := inspect.New("a", slog.New(slog.DiscardHandler), func() (inspect.Router, error) { return router, alone })
+	w := httptest.NewRecorder()
+	Handler(NewRegistry(in)).ServeHTTP(w, httptest.NewRequest("GET", "/metrics", nil))
+	return w.Body.String()
+}
+
+func TestExclusionsAndPaths(t *testing.T) {
+	text := scrape(fixedRouter{status: status.Status{
+		Exclusions: []status.Exclusion{{Service: "web", Host: "b", Reason: "unhealthy", Why: "it is ill", Fault: true}},
+		Paths:      map[string][]status.Path{"b": {{Service: "web", OK: true}, {Service: "web"}}},
+	}}, nil)
+	require.Contains(t, text, `carom_host_excluded{fault="true",frontend="",host="b",reason="unhealthy",service="web"} 1`)
+	require.Contains(t, text, `carom_peer_path_ok{peer="b",service="web"} 0`)
+	require.Contains(t, text, "carom_router_running 1\n")
+}
+
+// Without a router there are no counters, since zeros would look like good news.
+func TestWithoutRouter(t *testing.T) {
+	text := scrape(nil, errors.New("no rights"))
+	require.Contains(t, text, "carom_router_running 0\n")
+	require.NotContains(t, text, "carom_reports_sent_total")
+}

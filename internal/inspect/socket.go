@@ -1,0 +1,85 @@
+package inspect
+
+import (
+	"log/slog"
+	"net"
+	"net/http"
+	"sync"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/connlimit"
+)
+
+// An embedded router may have no folder to write to, so its socket is in Linux's abstract namespace. That belongs to
+// the network namespace, as the router does, and the kernel cleans it up. But it has no permissions, and any user can
+// take a free name. So both ends ask the kernel who is at the other.
+const (
+	// RouterSocket is the socket of the program that has this host's router.
+	RouterSocket = "@carom/router"
+	// AloneSocket is the socket of a program that has no router. It has another name, so that it never hides a router.
+	AloneSocket = "@carom/alone"
+)
+
+const (
+	// MaxConns and IdleTimeout limit the memory for the clients of a listener: each connection takes about 30 KB.
+	MaxConns    = 64
+	IdleTimeout = time.Minute
+)
+
+// NewServer returns a server for the API. Limit its listeners to MaxConns.
+func NewServer(h http.Handler) *http.Server {
+	return &http.Server{Handler: h, ReadHeaderTimeout: time.Second, IdleTimeout: IdleTimeout}
+}
+
+// A socket serves the API under the name that fits the node's state.
+type socket struct {
+	server  *http.Server
+	inHost  func(func() error) error // see Inspector.Run
+	log     *slog.Logger
+	serving sync.WaitGroup
+
+	listener net.Listener // nil while it has no name
+	name     string       // that it has, or wants
+	failures int          // in a row
+}
+
+func newSocket(h http.Handler, inHost func(func() error) error, log *slog.Logger) *socket {
+	return &socket{server: NewServer(h), inHost: inHost, log: log}
+}
+
+// warnAfterFailures is how often a router fails to get its name before that is logged. The program that had the last
+// router may take a moment to give the name up.
+const warnAfterFailures = 3
+
+// keep takes the right name, if it is free.
+func (s *socket) keep(hasRouter bool) {
+	name := AloneSocket
+	if hasRouter {
+		name = RouterSocket
+	}
+	if s.inHost == nil || s.listener != nil && s.name == name {
+		return
+	}
+	if s.listener != nil {
+		s.listener.Close()
+	}
+	s.name = name
+	s.listener = nil
+	err := s.inHost(func() (err error) { s.listener, err = listenAbstract(name); return err })
+	if err == nil {
+		ln := s.listener
+		s.serving.Go(func() { _ = s.server.Serve(connlimit.Listener(ln, MaxConns)) }) // ends when the listener closes
+	}
+	if err == nil || !hasRouter { // several programs may have no router
+		s.failures = 0
+		return
+	}
+	if s.failures++; s.failures == warnAfterFailures {
+		s.log.Warn(`the carom command cannot reach this router on its own host until the socket is free: "ss -xlp" names its holder; meanwhile use a peer`, "err", err)
+	}
+}
+
+func (s *socket) close() {
+	s.server.Close()
+	s.serving.Wait()
+}

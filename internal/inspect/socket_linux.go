@@ -1,0 +1,72 @@
+package inspect
+
+import (
+	"fmt"
+	"net"
+	"os"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/datapath/bpf"
+)
+
+// listenAbstract listens for root, and for this process's user.
+func listenAbstract(name string) (net.Listener, error) {
+	ln, err := net.Listen("unix", name)
+	if err != nil {
+		return nil, err
+	}
+	return ownerListener{ln}, nil
+}
+
+// An ownerListener closes the connections of strangers at once, so that they take no place from others.
+type ownerListener struct{ net.Listener }
+
+func (l ownerListener) Accept() (net.Conn, error) {
+	for {
+		conn, err := l.Listener.Accept()
+		if err != nil {
+			return nil, err
+		}
+		if user := userAt(conn); mayInspect(user, os.Geteuid()) {
+			return conn, nil
+		}
+		conn.Close()
+	}
+}
+
+// nobody is also what the kernel calls all users that this user namespace has no number for.
+const nobody = 65534
+
+func mayInspect(user, owner int) bool { return user == 0 || user == owner && user != nobody }
+
+// userAt returns the user of the process at the other end of a Unix socket.
+func userAt(conn net.Conn) int {
+	user := nobody
+	if raw, err := conn.(*net.UnixConn).SyscallConn(); err == nil {
+		_ = raw.Control(func(fd uintptr) { // after an error the user stays unknown
+			if cred, err := unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED); err == nil {
+				user = int(cred.Uid)
+			}
+		})
+	}
+	return user
+}
+
+// CheckOwner returns an error unless the program behind a connection to an abstract socket will serve this process,
+// and can be believed. Root believes another user only if that user owns the router's TUN, which takes privileges.
+func CheckOwner(conn net.Conn) error {
+	owner, self := userAt(conn), os.Geteuid()
+	if !mayInspect(self, owner) {
+		return fmt.Errorf("only root and user %d may use the socket %v: use sudo", owner, conn.RemoteAddr())
+	}
+	if owner == self {
+		return nil
+	}
+	link, _ := netlink.LinkByName(bpf.TUNName) // nil if there is no router
+	if tun, ok := link.(*netlink.Tuntap); !ok || int(tun.Owner) != owner {
+		return fmt.Errorf("the socket %v belongs to user %d, who has no router here: if you trust that program, run this command as that user", conn.RemoteAddr(), owner)
+	}
+	return nil
+}
