@@ -5,11 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/guard"
 )
 
 // A Router reads packets from devices, lets an engine decide about them, and writes them
@@ -44,7 +44,8 @@ type Router struct {
 const tickPeriod = cadence.Period
 
 // Run moves packets until ctx is done, which is not an error, or until a device fails. Then
-// it closes Stack and Tunnel, and returns when its last goroutine has ended.
+// it closes Stack and Tunnel, and returns when its last goroutine has ended. A panic in one of them is returned as an
+// error, with its stack. The engine may then be locked for good: do not use or close it, but make another.
 func (r *Router) Run(ctx context.Context) error {
 	if err := r.validate(); err != nil {
 		return err
@@ -56,31 +57,34 @@ func (r *Router) Run(ctx context.Context) error {
 	if _, reachesPeers := r.Network.(peerSetter); reachesPeers {
 		out[toLink] = r.Network
 	}
-	working, cancel := context.WithCancelCause(ctx)
+	working, cancel := guard.WithCancel(ctx)
 	defer cancel(nil)
 	if err := r.Engine.roster.subscribe(func(peers []Peer) error { return r.setPeers(&out, peers) }); err != nil {
 		cancel(err)
 	}
-	var wg sync.WaitGroup
+	var wg guard.Group
 	var loops []*loopProgress
 	for _, d := range devices {
 		batches := new(loopProgress)
 		loops = append(loops, batches)
-		wg.Go(func() {
+		wg.Go(working, func() {
 			if err := r.readLoop(d, out, batches); ctx.Err() == nil { // after ctx is done, a device may fail because it was removed
 				cancel(err)
 			}
 		})
 	}
-	wg.Go(func() { cancel(r.sendWhenDue(working, out)) })
+	wg.Go(working, func() { cancel(r.sendWhenDue(working, out)) })
 	// In a flood of SYNs a tick may take seconds to look up sockets. Packets pass meanwhile, so the heartbeats go on.
-	wg.Go(func() { repeat(working, r.Engine.Tick) })
-	repeat(working, func(now time.Time) { r.reportProgress(now, loops) })
+	wg.Go(working, func() { repeat(working, r.Engine.Tick) })
+	wg.Go(working, func() { repeat(working, func(now time.Time) { r.reportProgress(now, loops) }) })
+	<-working.Done()
 	_ = r.Engine.roster.subscribe(nil) // only devices fail
 	for _, d := range devices {
 		d.Close()
 	}
-	wg.Wait()
+	if err := wg.Finish(time.Second); err != nil {
+		return fmt.Errorf("dpr: %w", err)
+	}
 	if err := context.Cause(working); err != context.Cause(ctx) && !errors.Is(err, os.ErrClosed) {
 		return err
 	}

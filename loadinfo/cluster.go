@@ -6,9 +6,9 @@ import (
 	"fmt"
 	"iter"
 	"net/netip"
-	"sync"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -21,9 +21,9 @@ type Cluster struct {
 	notices *noticeSocket
 	period  time.Duration
 
-	leave   context.CancelFunc
+	leave   context.CancelCauseFunc
 	left    <-chan struct{}
-	running sync.WaitGroup
+	running guard.Group
 	failure error // why the transport has ended; to be read after running
 }
 
@@ -57,12 +57,17 @@ func Join(cfg Config) (*Cluster, error) {
 		return nil, errors.Join(err, c.notices.conn.Close())
 	}
 	c.public.Use(c.table)
-	ctx, leave := context.WithCancel(context.Background())
+	ctx, leave := guard.WithCancel(context.Background())
 	c.leave, c.left = leave, ctx.Done()
-	c.running.Go(func() { c.notices.run(ctx) })
-	c.running.Go(func() {
-		defer leave()
-		if c.failure = transport.Run(ctx); c.failure != nil {
+	c.running.Go(ctx, func() {
+		var work guard.Group
+		var err error
+		work.Go(ctx, func() { c.notices.run(ctx) })
+		work.Go(ctx, func() { defer leave(nil); err = transport.Run(ctx) })
+		if c.failure = work.Finish(10 * time.Second); c.failure == nil {
+			c.failure = err
+		}
+		if c.failure != nil {
 			cfg.Logger.Error("this host has left the cluster, since it can exchange no more reports", "err", c.failure)
 		}
 	})
@@ -118,9 +123,9 @@ func (c *Cluster) SetHealthy(service string, healthy bool) {
 }
 
 // Close tells the peers to send no new connections here, and closes the sockets. With gossip that takes about a
-// second. It returns the failure, if any, that made the host leave earlier. Further calls return the same.
+// second. It returns the failure or panic, if any, that made the host leave earlier. Further calls return the same.
 func (c *Cluster) Close() error {
-	c.leave()
+	c.leave(nil)
 	c.running.Wait()
 	return c.failure
 }

@@ -6,9 +6,9 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
-	"sync"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/resolve"
 )
@@ -80,7 +80,7 @@ func (d *direct) targets() []netip.AddrPort {
 }
 
 func (d *direct) Run(ctx context.Context) error {
-	var resolving sync.WaitGroup
+	var resolving guard.Group
 	defer resolving.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -88,7 +88,7 @@ func (d *direct) Run(ctx context.Context) error {
 	if d.host.Addr.Addr().Is4() {
 		family = "ip4"
 	}
-	resolving.Go(func() {
+	resolving.Go(ctx, func() {
 		for len(d.names) > 0 && ctx.Err() == nil {
 			d.resolver.Refresh(ctx, family, d.names, d.host.Logger)
 			_ = d.SetTargets(d.targets()) // fails only for addresses that targets leaves out

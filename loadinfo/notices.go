@@ -6,10 +6,10 @@ import (
 	"math"
 	"net"
 	"net/netip"
-	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -41,7 +41,7 @@ func openNotices(table *reports.Table, self *reports.Self, keys *reports.Keyring
 		conns[service.Name] = service.Conns
 	}
 	s.SetServices(conns)
-	s.timer = time.AfterFunc(math.MaxInt64, s.notify)
+	s.timer = time.NewTimer(math.MaxInt64)
 	s.timer.Stop()
 	s.conn, err = reports.Listen(self.Node)
 	return s, err
@@ -51,8 +51,19 @@ func openNotices(table *reports.Table, self *reports.Self, keys *reports.Keyring
 func (s *noticeSocket) run(ctx context.Context) {
 	changes, unsubscribe := s.table.SubscribeMajor()
 	defer unsubscribe()
-	var receiving sync.WaitGroup
-	receiving.Go(s.receive)
+	var receiving guard.Group
+	defer receiving.Wait()
+	defer s.conn.Close()
+	receiving.Go(ctx, s.receive)
+	receiving.Go(ctx, func() {
+		for ctx.Err() == nil {
+			select {
+			case <-ctx.Done():
+			case <-s.timer.C:
+				s.notify()
+			}
+		}
+	})
 	for ctx.Err() == nil {
 		nodes := make(map[string]netip.AddrPort)
 		for _, m := range s.table.Members(time.Now()) {
@@ -64,10 +75,6 @@ func (s *noticeSocket) run(ctx context.Context) {
 		case <-changes:
 		}
 	}
-	s.conn.Close()
-	receiving.Wait()
-	s.SetServices(nil) // without watchers, nothing sets the timer again
-	s.timer.Stop()
 }
 
 func (s *noticeSocket) receive() {

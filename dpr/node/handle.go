@@ -71,6 +71,9 @@ type Node struct {
 // A host has room for one router. If another program has it, such as the one that this one replaces, the
 // host serves alone until that router ends; the node then starts its own at once. If another process has one of
 // the router's ports, or if the router fails, the node tries again at growing intervals, of 30 s at most.
+//
+// A panic in one of the router's goroutines is such a failure, and does not end the program. The host serves its own
+// clients meanwhile, and the log has the stack. That includes panics in the functions of cfg.
 func Start(cfg Config) (*Node, error) {
 	if cfg.Addr.IsLoopback() {
 		return start(thisMachine{host: cfg.Addr.String()}, cfg)

@@ -1,6 +1,8 @@
 package node
 
 import (
+	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"net"
@@ -11,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr/tun"
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/linux/sockdiag"
 )
 
@@ -24,22 +27,25 @@ func currentNamespace() namespace {
 	return namespace{handle}
 }
 
-// do calls f on a thread in the namespace.
-func (ns namespace) do(f func() error) error {
-	result := make(chan error)
-	go func() {
+// do calls f on a thread in the namespace. A panic in f is returned as an error.
+func (ns namespace) do(f func() error) (err error) {
+	ctx, cancel := guard.WithCancel(context.Background())
+	defer cancel(nil)
+	var thread guard.Group
+	thread.Go(ctx, func() {
 		runtime.LockOSThread()
 		here := currentNamespace()
 		defer here.close()
 		if !ns.handle.IsOpen() || here.handle.Equal(ns.handle) {
 			defer runtime.UnlockOSThread()
-		} else if err := netns.Set(ns.handle); err != nil { // the thread stays locked, and ends with the goroutine
-			result <- fmt.Errorf("node: enter the caller's network namespace: %w", err)
+		} else if err = netns.Set(ns.handle); err != nil { // the thread stays locked, and ends with the goroutine
+			err = fmt.Errorf("node: enter the caller's network namespace: %w", err)
 			return
 		}
-		result <- f()
-	}()
-	return <-result
+		err = f()
+	})
+	thread.Wait()
+	return cmp.Or(guard.Caught(ctx), err)
 }
 
 func (ns namespace) close() {

@@ -6,11 +6,11 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/peerlog"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/takeover"
@@ -55,7 +55,7 @@ func (n *router) newMachine() *cluster.Machine {
 type loop struct {
 	*router
 	ctx   context.Context
-	calls sync.WaitGroup
+	calls guard.Group
 	log   peerlog.Log
 
 	started     time.Time
@@ -265,7 +265,7 @@ func (l *loop) applyOutput(out *cluster.Output) {
 		}
 		if was.Incarnation != p.Incarnation {
 			l.judge.ForgetFailures(p.ID)
-			l.calls.Go(func() { l.flows.ResetLost(l.ctx, targetOf(p.Member), 4*joinPeriods*l.cfg.Period, l.cfg.gracePeriod()) })
+			l.calls.Go(l.ctx, func() { l.flows.ResetLost(l.ctx, targetOf(p.Member), 4*joinPeriods*l.cfg.Period, l.cfg.gracePeriod()) })
 		}
 		if was.State < cluster.Unreachable && p.State == cluster.Unreachable {
 			l.channel.CloseIdleConnections()

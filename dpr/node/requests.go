@@ -31,7 +31,7 @@ func (l *loop) startRequests() {
 		if r.Kind == cluster.QueryFlows {
 			flows = l.flows.TakeQueries(r.Peer)
 		}
-		l.calls.Go(func() { _ = l.inbox.post(l.ctx, l.performRequest(l.ctx, r, &host, flows, held)) }) // it fails when the loop has ended
+		l.calls.Go(l.ctx, func() { _ = l.inbox.post(l.ctx, l.performRequest(l.ctx, r, &host, flows, held)) }) // it fails when the loop has ended
 	}
 	l.pendingRequests = nil
 }

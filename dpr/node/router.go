@@ -18,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/flowsync"
 	"github.com/carom-dpr/carom/internal/frontends"
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/notices"
 	"github.com/carom-dpr/carom/internal/once"
@@ -65,6 +66,7 @@ type components struct {
 	cfg         Config // the initial configuration, for fields that Reconfigure cannot change
 	incarnation uint64 // the start time, which orders this host's restarts
 	host        Parts
+	closeHost   func() error // closes host once
 	engine      *dpr.Engine
 	table       *reports.Table
 	transport   reports.Transport
@@ -150,6 +152,7 @@ func assembleRouter(cfg Config, host Parts) (*router, error) {
 	}); err != nil {
 		return nil, err
 	}
+	n.closeHost = sync.OnceValue(n.host.close)
 	if err := n.initParts(first); err != nil {
 		return nil, errors.Join(err, n.engine.Close())
 	}
@@ -299,30 +302,32 @@ func (n *router) Run(ctx context.Context) error {
 	}
 	working, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	var router, channel, others sync.WaitGroup
+	var router, channel, others guard.Group
+	var routerErr error
 	fail := func(err error) {
 		if err != nil && ctx.Err() == nil { // during shutdown the network may already be gone
 			cancel(err)
 		}
 	}
-	router.Go(func() { fail(n.runRouter()) })
+	router.Go(ctx, func() { routerErr = n.runRouter(context.WithoutCancel(ctx)); fail(routerErr) })
 	serving, stopServing := context.WithCancel(context.WithoutCancel(ctx))
-	channel.Go(func() { fail(n.channel.Run(serving)) })
+	channel.Go(ctx, func() { fail(n.channel.Run(serving)) })
 	for _, run := range append([]func(context.Context) error{
-		n.transport.Run, n.watchPeerNames, n.sampleResources, n.runLoop, n.templates.Run, n.monitor.Run, n.watchHealth, n.prober.Run, n.host.Datapath.Run,
+		n.transport.Run, n.watchPeerNames, n.sampleResources, n.runLoop, n.templates.Run, n.monitor.Run, n.watchHealth, n.prober.Run, n.notifier.Run, n.host.Datapath.Run,
 	}, n.host.workers...) {
-		others.Go(func() { fail(run(working)) })
+		others.Go(ctx, func() { fail(run(working)) })
 	}
 	<-working.Done()
 	others.Wait()
-	n.takeLeave()
+	n.takeLeave(context.WithoutCancel(ctx))
 	stopServing()
 	channel.Wait()
 	n.markEnded()
-	err := n.host.close() // this stops the router
+	err := n.closeHost() // this stops the router
 	router.Wait()
-	n.notifier.Stop()
-	err = errors.Join(err, n.engine.Close())
+	if !errors.Is(routerErr, guard.ErrAbandoned) {
+		err = errors.Join(err, n.engine.Close())
+	}
 	if cause := context.Cause(working); cause != context.Cause(ctx) {
 		err = errors.Join(cause, err)
 	}
@@ -362,7 +367,7 @@ func (n *router) sampleResources(ctx context.Context) error {
 const minSampleInterval = 2 * time.Second
 
 // runRouter moves packets until a device is closed, which is an error unless the node has ended.
-func (n *router) runRouter() error {
+func (n *router) runRouter(ctx context.Context) error {
 	router := &dpr.Router{
 		Engine:    n.engine,
 		Stack:     n.prober.Filter(n.host.Device),
@@ -375,7 +380,7 @@ func (n *router) runRouter() error {
 	if n.cfg.TUN != nil {
 		closed = "the TUN " + n.cfg.TUN.Name()
 	}
-	return cmp.Or(router.Run(context.Background()), fmt.Errorf("node: %s was closed while the node was running: leave that to the node", closed))
+	return cmp.Or(router.Run(ctx), fmt.Errorf("node: %s was closed while the node was running: leave that to the node", closed))
 }
 
 // sendHeartbeat lets the kernel send packets to the engine. If the pickers are no longer refreshed, it replaces

@@ -3,7 +3,6 @@ package node
 import (
 	"context"
 	"errors"
-	"sync"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -12,6 +11,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/flowsync"
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -187,9 +187,9 @@ func (n *router) hasActiveFlow(match func(*dpr.FlowInfo) bool) bool {
 func (n *router) endFlows(ctx context.Context, request flowsync.EndRequest, spare datapath.Spare) (ended int) {
 	ctx, cancel := context.WithTimeout(ctx, shutdownCallTimeout)
 	defer cancel()
-	var asking sync.WaitGroup
+	var asking guard.Group
 	defer asking.Wait()
-	asking.Go(func() { n.flows.EndRedirected(ctx, listAlive(n.view.Load().cluster), request) })
+	asking.Go(ctx, func() { n.flows.EndRedirected(ctx, listAlive(n.view.Load().cluster), request) })
 	n.mu.Lock()
 	_, frontends := n.wiring.listOrphanedAddrs(n.current.Load(), nil, nil)
 	n.mu.Unlock()
@@ -202,8 +202,8 @@ func (n *router) endFlows(ctx context.Context, request flowsync.EndRequest, spar
 }
 
 // takeLeave is the last work of a router that can still forward packets and respond to its peers.
-func (n *router) takeLeave() {
-	ctx, cancel := context.WithTimeout(context.Background(), shutdownCallTimeout)
+func (n *router) takeLeave(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, shutdownCallTimeout)
 	defer cancel()
 	peers := listAlive(n.view.Load().cluster)
 	if n.connectionsSurvive(n.mayRestart()) {

@@ -1,13 +1,12 @@
 package node
 
 import (
-	"context"
 	"errors"
 	"fmt"
-	"sync"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/guard"
 )
 
 const (
@@ -114,28 +113,46 @@ func (n *Node) reopenRouter(why error, pause time.Duration) (r *router, err erro
 }
 
 // run runs a router until the node is closed, or a shutdown no longer needs it. It returns an error only if the
-// router fails before that.
+// router fails before that, or panics.
 func (n *Node) run(r *router) error {
-	running, end := context.WithCancel(n.stopped)
-	var draining sync.WaitGroup
-	draining.Go(func() {
-		defer end()
+	running, end := guard.WithCancel(n.stopped)
+	var work guard.Group
+	var failure, closeErr error
+	work.Go(running, func() {
+		defer end(nil)
 		select {
 		case <-n.leaving.Done():
 			n.drainRouter(running, r)
 		case <-running.Done():
 		}
 	})
-	err := r.Run(running)
-	hasFailed := running.Err() == nil
-	end()
-	draining.Wait()
-	if hasFailed {
+	work.Go(running, func() {
+		if closeErr = r.Run(running); running.Err() == nil {
+			failure = closeErr
+		}
+		end(nil)
+	})
+	<-running.Done()
+	if guard.Caught(running) != nil {
+		n.setRouter(nil, errPanicked) // the program's calls must not wait for a lock that the panic has left held
+	}
+	if err := work.Finish(panicTimeout); err != nil {
+		// The kernel has been serving new connections since the heartbeat stopped. The next router needs the devices.
+		var closing guard.Group
+		closing.Go(running, func() { _ = r.closeHost() })
+		_ = closing.Finish(panicTimeout)
 		return err
 	}
-	n.closeErr = err
-	return nil
+	if failure == nil {
+		n.closeErr = closeErr
+	}
+	return failure
 }
+
+var errPanicked = errors.New("the router has panicked")
+
+// panicTimeout is how long a router may take to end after a panic. It is longer than an orderly end can take.
+const panicTimeout = 10 * time.Second
 
 // serveAlone records why there is no router, and logs that unless the reason is the same as before.
 func (n *Node) serveAlone(why error) {

@@ -7,10 +7,10 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
-	"sync"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
@@ -47,7 +47,7 @@ type checker struct {
 
 // Run checks until the context is done, even if there is nothing to check. No goroutine outlives it.
 func (c *checker) Run(ctx context.Context) {
-	var watching sync.WaitGroup
+	var watching guard.Group
 	logged := make(map[string]*verdict, len(c.Services))
 	for _, s := range c.Services {
 		setDefault(&s.Interval, defaultInterval)
@@ -56,7 +56,7 @@ func (c *checker) Run(ctx context.Context) {
 		setDefault(&s.Rise, defaultRise)
 		last := cmp.Or(c.logged[s.Name], new(verdict))
 		logged[s.Name] = last
-		watching.Go(func() { c.checkLoop(ctx, s, last) })
+		watching.Go(ctx, func() { c.checkLoop(ctx, s, last) })
 	}
 	c.logged = logged
 	<-ctx.Done()

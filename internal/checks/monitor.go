@@ -11,6 +11,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/linux/network"
 )
 
@@ -108,8 +109,8 @@ func (m *Monitor) Run(ctx context.Context) error {
 		}
 		checker.Services = m.listTargets()
 		working, stop := context.WithCancel(ctx)
-		var checking sync.WaitGroup
-		checking.Go(func() { checker.Run(working) })
+		var checking guard.Group
+		checking.Go(ctx, func() { checker.Run(working) })
 		select {
 		case <-ctx.Done():
 		case <-m.restart:

@@ -124,7 +124,7 @@ func (c *Channel) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	server := c.newServer(ctx)
 	context.AfterFunc(ctx, func() { _ = server.Close() })
-	gate := keygate.Listener(c.cfg.Listener, func() [][]byte { return c.keys.Load().gateSecrets }, nil)
+	gate := keygate.Listener(ctx, c.cfg.Listener, func() [][]byte { return c.keys.Load().gateSecrets }, nil)
 	err := server.ServeTLS(admittingListener{connlimit.Listener(gate, maxInbound), c}, "", "")
 	cancel() // needed if the listener failed
 	c.replaceKeys(new(keys))

@@ -91,7 +91,7 @@ type Datapath interface {
 
 	// Sockets returns a service's connection counters. If there are none, the engine does the counting.
 	Sockets(service string) tracking.SocketCounts
-	// OnCountChange makes the datapath call f once, on a goroutine of its own, when a flow that this host serves next
+	// OnCountChange makes Run call f once, when a flow that this host serves next
 	// begins or ends. A nil f cancels that. It does not block.
 	OnCountChange(f func())
 	// Samples returns how some connections have begun and ended since the last call.

@@ -41,10 +41,13 @@ type EngineOnly struct {
 	Capture func([]dpr.Service)
 	// Engine is set by NewEngine.
 	Engine *dpr.Engine
+
+	due chan func() // the function of OnCountChange, once the count has changed
 }
 
 // NewEngine implements Datapath.
 func (t *EngineOnly) NewEngine(cfg dpr.Config) (_ *dpr.Engine, err error) {
+	t.due = make(chan func(), 1)
 	t.Engine, err = dpr.NewWithOptions(cfg, dpr.Options{Steering: t.Steering, QueryPeers: true})
 	return t.Engine, err
 }
@@ -61,7 +64,16 @@ func (t *EngineOnly) Apply(s State) error {
 }
 
 // Run implements Datapath.
-func (*EngineOnly) Run(context.Context) error { return nil }
+func (t *EngineOnly) Run(ctx context.Context) error {
+	for {
+		select {
+		case f := <-t.due:
+			f()
+		case <-ctx.Done():
+			return nil
+		}
+	}
+}
 
 // Heartbeat implements Datapath.
 func (*EngineOnly) Heartbeat() {}
@@ -73,7 +85,12 @@ func (*EngineOnly) FailOpen() {}
 func (t *EngineOnly) OnCountChange(f func()) {
 	var start *func()
 	if f != nil {
-		start = new(func() { go f() })
+		start = new(func() {
+			select {
+			case t.due <- f:
+			default: // a call is due already
+			}
+		})
 	}
 	t.Engine.Control().OnCountChange(start)
 }

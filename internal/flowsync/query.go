@@ -6,11 +6,11 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/control"
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -104,9 +104,9 @@ func (s *Syncer) LookUpStates(_ context.Context, _ string, q Keys) ([]tracking.S
 // ReconcileBothWays finds out which redirected connections have just ended, and lets the peers do the same while
 // this host can still respond. Otherwise such connections would keep the pinned state of a router that stops.
 func (s *Syncer) ReconcileBothWays(ctx context.Context, peers []control.Target) {
-	var calls sync.WaitGroup
+	var calls guard.Group
 	for _, peer := range peers {
-		calls.Go(func() { _ = s.call(ctx, peer, PathReconcile, nil, nil) }) // if that fails, more stays pinned there
+		calls.Go(ctx, func() { _ = s.call(ctx, peer, PathReconcile, nil, nil) }) // if that fails, more stays pinned there
 	}
 	s.Reconcile(ctx, peers...)
 	calls.Wait()
@@ -132,10 +132,10 @@ func (s *Syncer) EndRedirected(ctx context.Context, peers []control.Target, requ
 // reconcileAfter is Reconcile, but first calls a function for each peer that has connections.
 func (s *Syncer) reconcileAfter(ctx context.Context, peers []control.Target, first func(control.Target)) {
 	flows := s.listRedirected()
-	var calls sync.WaitGroup
+	var calls guard.Group
 	for _, peer := range peers {
 		if id := s.engine.Control().PeerID(peer.ID); len(flows[id]) > 0 {
-			calls.Go(func() {
+			calls.Go(ctx, func() {
 				first(peer)
 				s.findGone(ctx, peer, flows[id])
 			})

@@ -187,7 +187,7 @@ func FuzzReceive(f *testing.F) {
 		s := newNetwork().listen(addrOf(1))
 		g, err := New(Config{Table: table, Conn: s, Listener: s, Keys: keyring(t, 1), Logger: slog.New(slog.DiscardHandler)})
 		require.NoError(t, err)
-		d := &delegate{g}
+		d := &delegate{g, t.Context()}
 		d.NotifyMsg(b)
 		d.MergeRemoteState(b, true)
 		hosts, _ := g.queue.size()

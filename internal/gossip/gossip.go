@@ -18,6 +18,7 @@ import (
 
 	"github.com/hashicorp/memberlist"
 
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/once"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/resolve"
@@ -155,7 +156,7 @@ func (g *Gossip) Run(ctx context.Context) error {
 	}
 	working, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	t := newTransport(g, func(err error) {
+	t := newTransport(ctx, g, func(err error) {
 		if ctx.Err() == nil { // after ctx is done, a socket may fail because the network was removed
 			cancel(err)
 		}
@@ -164,8 +165,10 @@ func (g *Gossip) Run(ctx context.Context) error {
 	if err != nil {
 		return errors.Join(fmt.Errorf("gossip: %w", err), t.Shutdown())
 	}
-	var joining sync.WaitGroup
-	joining.Go(func() { g.joinLoop(working, list) })
+	defer list.Shutdown()
+	var joining guard.Group
+	defer joining.Wait()
+	joining.Go(ctx, func() { g.joinLoop(working, list) })
 	g.cfg.Table.Announce(working, g.pace, g.queueOwnReport)
 	err = context.Cause(working)
 	if !errors.Is(err, errSocket) {
@@ -174,8 +177,6 @@ func (g *Gossip) Run(ctx context.Context) error {
 		<-time.After(min(2*g.cfg.Interval, leaveTimeout)) // let the last report go out first
 		_ = list.Leave(leaveTimeout)                      // hosts that miss it will notice by themselves
 	}
-	joining.Wait()
-	_ = list.Shutdown()
 	return err
 }
 
@@ -205,7 +206,7 @@ func (g *Gossip) memberlistConfig(t *transport) *memberlist.Config {
 	// memberlist fills datagrams up to this size with membership messages; the delegate adds reports.
 	c.UDPBufferSize = g.cfg.MaxDatagram - crcLen - g.reservedLen()
 	c.Logger = log.New(&logWriter{g}, "", 0)
-	d := &delegate{g}
+	d := &delegate{g, t.ctx}
 	c.Delegate, c.Events, c.Alive = d, d, d
 	return c
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/hashicorp/memberlist"
 
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/reports"
 )
 
@@ -105,7 +106,7 @@ func (g *Gossip) joinLoop(ctx context.Context, list *memberlist.Memberlist) {
 
 // joinTargets tries all targets at once and returns when each has responded or failed.
 func (g *Gossip) joinTargets(ctx context.Context, list *memberlist.Memberlist) {
-	var trying sync.WaitGroup
+	var trying guard.Group
 	seeds, lost := g.targets(ctx, list)
 	tried := make(map[netip.AddrPort]time.Time, len(seeds))
 	for _, a := range seeds {
@@ -113,7 +114,7 @@ func (g *Gossip) joinTargets(ctx context.Context, list *memberlist.Memberlist) {
 	}
 	g.firstTried = tried
 	for _, a := range seeds {
-		trying.Go(func() {
+		trying.Go(ctx, func() {
 			if _, err := list.Join([]string{a.String()}); err != nil && ctx.Err() == nil {
 				if first := errors.Unwrap(err); first != nil {
 					err = first // memberlist wraps it in a list that takes several lines
@@ -129,7 +130,7 @@ func (g *Gossip) joinTargets(ctx context.Context, list *memberlist.Memberlist) {
 		})
 	}
 	for _, a := range lost {
-		trying.Go(func() { _, _ = list.Join([]string{a.String()}) }) // errors are normal: it may be gone for good
+		trying.Go(ctx, func() { _, _ = list.Join([]string{a.String()}) }) // errors are normal: it may be gone for good
 	}
 	trying.Wait()
 }

@@ -6,12 +6,12 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
-	"sync"
 	"time"
 
 	"github.com/hashicorp/memberlist"
 
 	"github.com/carom-dpr/carom/internal/connlimit"
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/keygate"
 	"github.com/carom-dpr/carom/internal/reports"
 )
@@ -40,25 +40,25 @@ type transport struct {
 	cancel        context.CancelFunc
 	dialing       context.Context // done before that, when no more peers need to be reached
 	stopDialing   context.CancelFunc
-	readers       sync.WaitGroup
+	readers       guard.Group
 }
 
 // receiveQueue is how many datagrams may wait for memberlist: a few MB.
 const receiveQueue = 1024
 
-func newTransport(g *Gossip, broken func(error)) *transport {
+func newTransport(ctx context.Context, g *Gossip, broken func(error)) *transport {
 	t := &transport{
 		cfg: &g.cfg, budget: g.budget, updateStats: g.updateStats, recordRefusal: g.recordRefusal, onBroken: broken,
 		packets:  make(chan *memberlist.Packet, receiveQueue),
 		streams:  make(chan net.Conn),
-		listener: connlimit.Listener(keygate.Listener(g.cfg.Listener, g.loadSecrets, g.recordWrongKey), maxStreams),
+		listener: connlimit.Listener(keygate.Listener(ctx, g.cfg.Listener, g.loadSecrets, g.recordWrongKey), maxStreams),
 		secrets:  g.loadSecrets,
 		maxHosts: g.cfg.Table.MaxHosts(),
 	}
-	t.ctx, t.cancel = context.WithCancel(context.Background())
+	t.ctx, t.cancel = context.WithCancel(context.WithoutCancel(ctx))
 	t.dialing, t.stopDialing = context.WithCancel(t.ctx)
-	t.readers.Go(t.receiveLoop)
-	t.readers.Go(t.acceptLoop)
+	t.readers.Go(t.ctx, t.receiveLoop)
+	t.readers.Go(t.ctx, t.acceptLoop)
 	return t
 }
 

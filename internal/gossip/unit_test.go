@@ -76,7 +76,7 @@ func TestWhoMayBeAMember(t *testing.T) {
 
 func TestWhichHostsCountAsLost(t *testing.T) {
 	g, _ := newIdleGossip(t, Config{})
-	d := delegate{g}
+	d := delegate{g, t.Context()}
 	drains := func(id string) {
 		msg, err := (&reports.Report{ID: id, Incarnation: 1, Seq: 1, State: reports.Draining, Final: true}).AppendUntagged([]byte{0})
 		require.NoError(t, err)
@@ -153,12 +153,12 @@ func TestSendingIsCounted(t *testing.T) {
 		tr := &transport{cfg: &Config{Conn: &failingSock{every: 2}}, budget: g.budget, updateStats: g.updateStats}
 		g.queueOwnReport(&reports.Report{ID: "h1", Incarnation: 1})
 		for _, to := range []string{"nowhere", "10.0.0.2:1", "10.0.0.2:1", "10.0.0.2:1"} {
-			require.NotEmpty(t, (&delegate{g}).GetBroadcasts(0, 0))
+			require.NotEmpty(t, (&delegate{g, t.Context()}).GetBroadcasts(0, 0))
 			tr.WriteTo([]byte{0}, to)
 		}
 		require.Equal(t, reports.Stats{SendErrors: 2, Sent: 1, SentBytes: size}, g.Stats())
 		g.queueOwnReport(&reports.Report{ID: "h1", Incarnation: 1})
-		require.Empty(t, (&delegate{g}).GetBroadcasts(0, 0), "the budget is spent")
+		require.Empty(t, (&delegate{g, t.Context()}).GetBroadcasts(0, 0), "the budget is spent")
 		require.Zero(t, g.budget.balance(time.Now()))
 		_, err := tr.DialTimeout("nowhere", time.Second)
 		require.Error(t, err)
@@ -220,14 +220,14 @@ func TestStateIsExchanged(t *testing.T) {
 	from, _ := newIdleGossip(t, Config{})
 	to, _ := newIdleGossip(t, Config{})
 	from.queueOwnReport(&reports.Report{ID: "b", Incarnation: 1, Seq: 1})
-	state := (&delegate{from}).LocalState(false)
-	(&delegate{to}).MergeRemoteState(slices.Concat(state, state, []byte{0, 1, 0x80}, state[:3]), false)
+	state := (&delegate{from, t.Context()}).LocalState(false)
+	(&delegate{to, t.Context()}).MergeRemoteState(slices.Concat(state, state, []byte{0, 1, 0x80}, state[:3]), false)
 	var want reports.Stats
 	for _, err := range []error{nil, reports.ErrReplayed, errBadAge, reports.ErrTruncated} {
 		want.Count(err)
 	}
 	require.Equal(t, want, to.Stats())
-	(&delegate{to}).MergeRemoteState(nil, false)
+	(&delegate{to, t.Context()}).MergeRemoteState(nil, false)
 	require.Equal(t, want, to.Stats(), "an empty state is complete")
 }
 
@@ -318,7 +318,7 @@ func TestTransportLeavesNothingOpen(t *testing.T) {
 			dialling = ctx
 			return nil, io.EOF
 		}})
-		tr := newTransport(g, func(err error) { t.Error(err) })
+		tr := newTransport(t.Context(), g, func(err error) { t.Error(err) })
 		_, err := tr.DialTimeout(addrOf(2).String(), time.Hour)
 		require.ErrorIs(t, err, io.EOF)
 		require.Error(t, dialling.Err())

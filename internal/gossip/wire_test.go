@@ -24,7 +24,7 @@ func TestLastMessageEndsWithItsList(t *testing.T) {
 
 func TestStateThatEndsWithinALengthIsTruncated(t *testing.T) {
 	g := new(Gossip)
-	(&delegate{g}).MergeRemoteState([]byte{0}, false)
+	(&delegate{g, t.Context()}).MergeRemoteState([]byte{0}, false)
 	require.Equal(t, reports.Stats{Received: 1, Truncated: 1}, g.Stats())
 }
 

@@ -99,3 +99,36 @@ func clockUses(f *ast.File) (uses []string) {
 	})
 	return uses
 }
+
+// A panic in one of the library's goroutines must not end the program, so package guard starts them all.
+func TestLibraryGuardsItsGoroutines(t *testing.T) {
+	exempt := map[string]string{
+		"./internal/guard/guard.go":  "it is the guard",
+		"./dpr/node/handle.go":       "the supervisor is who learns of panics",
+		"./dpr/node/serve.go":        "the goroutines run the program's own servers",
+		"./dpr/node/merge.go":        "they only call Accept",
+		"./dpr/node/remove_linux.go": "Remove is a command, which runs without a node",
+	}
+	g, library := readTree(t), make(map[string]bool)
+	for queue := []string{"./dpr/node", "./loadinfo/gossip"}; len(queue) > 0; queue = queue[1:] {
+		if !library[queue[0]] {
+			library[queue[0]], queue = true, append(queue, g[queue[0]]...)
+		}
+	}
+	var lines []string
+	eachNamedFile(t, 0, func(pkg, name string, f *ast.File) {
+		ast.Inspect(f, func(n ast.Node) bool {
+			_, starts := n.(*ast.GoStmt)
+			if call, ok := n.(*ast.CallExpr); ok {
+				method, ok := call.Fun.(*ast.SelectorExpr)
+				starts = ok && method.Sel.Name == "Go" && len(call.Args) == 1
+			}
+			if starts && library[pkg] && exempt[pkg+"/"+name] == "" {
+				lines = append(lines, fmt.Sprintf("%s/%s starts a goroutine: use a guard.Group", pkg, name))
+			}
+			return true
+		})
+	})
+	require.True(t, library["./internal/probe"])
+	report(t, lines)
+}

@@ -22,6 +22,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/connlimit"
+	"github.com/carom-dpr/carom/internal/guard"
 )
 
 const (
@@ -95,9 +96,10 @@ func pass(ctx context.Context, conn net.Conn, secret []byte) error {
 // Listener returns a listener that accepts only the connections of l whose callers have one of the secrets. Those
 // that have yet to prove it displace only each other. onRefused, unless it is nil, learns who has given a wrong
 // proof. Several goroutines call both functions at once. The listener starts to work with the first Accept.
-func Listener(l net.Listener, secrets func() [][]byte, onRefused func(from net.Addr)) net.Listener {
+// Only Close ends it: ctx is for package guard.
+func Listener(ctx context.Context, l net.Listener, secrets func() [][]byte, onRefused func(from net.Addr)) net.Listener {
 	g := &gate{Listener: l, secrets: secrets, onRefused: onRefused, waiting: connlimit.NewPool(maxWaiting), results: make(chan result)}
-	g.ctx, g.cancel = context.WithCancel(context.Background())
+	g.ctx, g.cancel = context.WithCancel(context.WithoutCancel(ctx))
 	return g
 }
 
@@ -111,7 +113,7 @@ type gate struct {
 	ctx     context.Context // done after Close
 	cancel  context.CancelFunc
 	start   sync.Once
-	running sync.WaitGroup
+	running guard.Group
 }
 
 // A result is what Accept returns.
@@ -121,7 +123,7 @@ type result struct {
 }
 
 func (g *gate) Accept() (net.Conn, error) {
-	g.start.Do(func() { g.running.Go(g.acceptAll) })
+	g.start.Do(func() { g.running.Go(g.ctx, g.acceptAll) })
 	select {
 	case r := <-g.results:
 		return r.conn, r.err
@@ -151,7 +153,7 @@ func (g *gate) acceptAll() {
 		// again and again would soon leave its router no port to call from.
 		setLinger(conn, 0)
 		leave := g.waiting.Add(conn)
-		g.running.Go(func() {
+		g.running.Go(g.ctx, func() {
 			if !g.check(conn, leave) || !g.deliver(result{conn: conn}) {
 				_ = conn.Close()
 			}

@@ -45,7 +45,7 @@ var first, second, other = []byte("first"), []byte("second"), []byte("other")
 func withGate(t *testing.T, test func(t *testing.T, b backlog, refusals *atomic.Int32)) {
 	synctest.Test(t, func(t *testing.T) {
 		b, refusals := backlog{make(chan net.Conn), make(chan struct{})}, new(atomic.Int32)
-		l := Listener(b, func() [][]byte { return [][]byte{first, second} }, func(net.Addr) { refusals.Add(1) })
+		l := Listener(t.Context(), b, func() [][]byte { return [][]byte{first, second} }, func(net.Addr) { refusals.Add(1) })
 		defer l.Close()
 		go func() {
 			for c, err := l.Accept(); err == nil; c, err = l.Accept() {

@@ -3,6 +3,7 @@
 package notices
 
 import (
+	"context"
 	"math"
 	"sync/atomic"
 	"time"
@@ -22,7 +23,7 @@ type Tunnel interface {
 	PollControl() (complete bool)
 }
 
-// A Notifier has no goroutine: the datapath calls it when this host's load changes, the tunnel when a watch comes, and
+// A Notifier works mostly on the goroutines of others: the datapath calls it when this host's load changes, the tunnel when a watch comes, and
 // a picker when it needs the counts of peers. Several goroutines may call its methods at once.
 type Notifier struct {
 	*reports.Notices
@@ -44,7 +45,7 @@ func New(cfg reports.NoticesConfig, engine *dpr.Engine, tunnel Tunnel, onCountCh
 	if err != nil {
 		return nil, err
 	}
-	t.retry = time.AfterFunc(math.MaxInt64, t.notify)
+	t.retry = time.NewTimer(math.MaxInt64)
 	t.retry.Stop()
 	t.SetPeers(nil)
 	t.tunnel.HandleControl(t.receive)
@@ -114,8 +115,15 @@ func (t *Notifier) notify() {
 	}
 }
 
-// Stop cancels all future callbacks.
-func (t *Notifier) Stop() {
-	t.onCountChange(nil)
-	t.retry.Stop()
+// Run sends the notices that had to wait, until ctx is done.
+func (t *Notifier) Run(ctx context.Context) error {
+	defer t.onCountChange(nil)
+	for {
+		select {
+		case <-t.retry.C:
+			t.notify()
+		case <-ctx.Done():
+			return nil
+		}
+	}
 }

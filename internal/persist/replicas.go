@@ -8,13 +8,13 @@ import (
 	"net/http"
 	"net/netip"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/frontends"
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -91,10 +91,10 @@ func (k *Keeper) sendCopies(ctx context.Context) (took time.Duration) {
 		}
 	}
 	took = time.Since(began)
-	var sending sync.WaitGroup
+	var sending guard.Group
 	reached := make(chan string, len(due))
 	for p, list := range due {
-		sending.Go(func() {
+		sending.Go(ctx, func() {
 			if k.sendTemplates(ctx, p.Member, list, began) == nil {
 				reached <- p.ID
 			}

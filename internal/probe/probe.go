@@ -11,7 +11,6 @@ import (
 	"log/slog"
 	"net/netip"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -20,6 +19,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/clusterkey"
 	"github.com/carom-dpr/carom/internal/frontends"
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/probeport"
 	"github.com/carom-dpr/carom/internal/reports"
@@ -112,9 +112,9 @@ func (p *Prober) Changed() <-chan struct{} { return p.table.changed }
 
 // Run probes the paths to the peers, and replies to their probes, until ctx is done.
 func (p *Prober) Run(ctx context.Context) error {
-	var reflecting sync.WaitGroup
+	var reflecting guard.Group
 	defer reflecting.Wait()
-	reflecting.Go(func() { p.reflect(ctx) }) // not on this goroutine, which may wait for the log
+	reflecting.Go(ctx, func() { p.reflect(ctx) }) // not on this goroutine, which may wait for the log
 	if p.Results().assumed != dpr.NoPath {
 		return nil
 	}

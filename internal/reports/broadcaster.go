@@ -13,6 +13,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/once"
 )
 
@@ -137,17 +138,16 @@ func (b *Broadcaster) Run(ctx context.Context) error {
 		return errors.New("loadinfo: Run was called already: make another Broadcaster")
 	}
 	working, cancel := context.WithCancelCause(ctx)
-	received := make(chan struct{})
-	go func() {
-		defer close(received)
+	defer cancel(nil)
+	var receiving guard.Group
+	defer receiving.Wait()
+	defer b.cfg.Conn.Close()
+	receiving.Go(ctx, func() {
 		if err := b.receiveLoop(); ctx.Err() == nil { // after ctx is done, the socket may fail because the network was removed
 			cancel(err)
 		}
-	}()
+	})
 	b.cfg.Table.Announce(working, b.pace, b.sendReport)
-	b.cfg.Conn.Close()
-	<-received
-	cancel(nil)
 	if err := context.Cause(working); errors.Is(err, errSocket) {
 		return err
 	}

@@ -10,6 +10,8 @@ import (
 	"slices"
 	"strings"
 	"sync"
+
+	"github.com/carom-dpr/carom/internal/guard"
 )
 
 // maxLookups is how many names are looked up at a time.
@@ -37,11 +39,11 @@ func (c *Cache) Refresh(ctx context.Context, network string, names []string, log
 	if lookup == nil {
 		lookup = net.DefaultResolver.LookupNetIP
 	}
-	var lookups sync.WaitGroup
+	var lookups guard.Group
 	slots := make(chan struct{}, maxLookups)
 	for _, name := range names {
 		slots <- struct{}{}
-		lookups.Go(func() {
+		lookups.Go(ctx, func() {
 			defer func() { <-slots }()
 			addrs, err := lookup(ctx, network, name)
 			if ctx.Err() == context.Canceled {

@@ -14,6 +14,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/frontends"
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/once"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
@@ -30,7 +31,7 @@ type Standby struct {
 	log      *slog.Logger
 
 	loggedErrors once.Filter
-	moves        sync.WaitGroup
+	moves        guard.Group
 
 	mu        sync.Mutex // its holder may call the network
 	announced []netip.Addr
@@ -90,7 +91,7 @@ func (s *Standby) move(ctx context.Context, addrs []netip.Addr) {
 		if s.moveAddr != nil && s.moving[a] == nil {
 			moving, cancel := context.WithCancel(ctx)
 			s.moving[a] = cancel
-			s.moves.Go(func() { s.keepMoving(moving, a) })
+			s.moves.Go(ctx, func() { s.keepMoving(moving, a) })
 		}
 	}
 }
@@ -166,9 +167,9 @@ func (s *Standby) SharesLink(owner, standby *reports.Member) bool {
 func (s *Standby) ProbeAddrs(ctx context.Context, own *frontends.Own, owner reports.Member) (free []netip.Addr, ownerIsUp bool) {
 	link, permitted := s.network, s.permittedAddrs(own, owner)
 	free = make([]netip.Addr, len(permitted))
-	var probing sync.WaitGroup
+	var probing guard.Group
 	for i, a := range permitted {
-		probing.Go(func() {
+		probing.Go(ctx, func() {
 			if !link.IsAddrInUse(ctx, a) {
 				free[i] = a
 			}

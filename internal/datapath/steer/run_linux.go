@@ -4,10 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"sync"
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/guard"
 )
 
 // Blocked returns why heartbeats do not get through to the TUN, so that the host serves its own clients, or nil if
@@ -25,12 +26,12 @@ func (d *Device) Blocked() error {
 func (d *Device) Run(ctx context.Context, lost func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	touched, eventsLost, linksChanged := make(chan struct{}, 1), make(chan struct{}, 1), make(chan struct{}, 1)
-	var watchers sync.WaitGroup
-	watchers.Go(func() {
+	var watchers guard.Group
+	watchers.Go(ctx, func() {
 		defer cancel()
 		d.watchTables(touched, eventsLost)
 	})
-	watchers.Go(func() {
+	watchers.Go(ctx, func() {
 		d.routeEvents.watch(func(message) { notify(linksChanged) }, func() { notify(linksChanged) })
 	})
 	defer func() {

@@ -19,6 +19,8 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/net/bpf"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/guard"
 )
 
 const (
@@ -201,10 +203,10 @@ func (s *Proxy) closeSockets() error {
 func (s *Proxy) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	var tasks sync.WaitGroup
+	var tasks guard.Group
 	var arpErr, ndpErr error
-	tasks.Go(func() { defer cancel(); arpErr = s.readFrames(s.arp, s.handleARP) })
-	tasks.Go(func() { defer cancel(); ndpErr = s.readFrames(s.ndp, s.handleNDP) })
+	tasks.Go(ctx, func() { defer cancel(); arpErr = s.readFrames(s.arp, s.handleARP) })
+	tasks.Go(ctx, func() { defer cancel(); ndpErr = s.readFrames(s.ndp, s.handleNDP) })
 	s.runEntries(ctx)
 	err := s.Close()
 	tasks.Wait()
@@ -213,9 +215,9 @@ func (s *Proxy) Run(ctx context.Context) error {
 
 // runEntries sends solicitations and announcements until the context is done.
 func (s *Proxy) runEntries(ctx context.Context) {
-	var tasks sync.WaitGroup
+	var tasks guard.Group
 	defer tasks.Wait()
-	tasks.Go(func() { s.repeatAnnouncements(ctx) })
+	tasks.Go(ctx, func() { s.repeatAnnouncements(ctx) })
 	for {
 		select {
 		case <-ctx.Done():
@@ -223,7 +225,7 @@ func (s *Proxy) runEntries(ctx context.Context) {
 		case <-s.entriesAdded:
 		}
 		for a, e := range s.takeNewEntries() {
-			tasks.Go(func() { s.runEntry(ctx, a, e) })
+			tasks.Go(ctx, func() { s.runEntry(ctx, a, e) })
 		}
 	}
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/linux/gateway"
 	"github.com/carom-dpr/carom/internal/linux/neighbour"
 )
@@ -57,7 +58,7 @@ func (h *Host) OpenProxies() error {
 // RunProxies runs the proxies until ctx is done. It keeps up with addresses and interfaces that come later, go down,
 // are recreated or get another MAC address.
 func (h *Host) RunProxies(ctx context.Context) error {
-	var tasks sync.WaitGroup
+	var tasks guard.Group
 	defer tasks.Wait()
 	running := map[*neighbour.Proxy]bool{}
 	startProxies := func() {
@@ -69,7 +70,7 @@ func (h *Host) RunProxies(ctx context.Context) error {
 		for name, s := range h.proxies {
 			if !running[s] {
 				running[s] = true
-				tasks.Go(func() {
+				tasks.Go(ctx, func() {
 					_ = s.Run(ctx) // it fails when the interface goes down
 					h.dropProxy(name, s)
 					h.markStale()

@@ -8,6 +8,8 @@ import (
 
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/guard"
 )
 
 const (
@@ -38,15 +40,12 @@ func (h *Host) Watch(ctx context.Context, repair func() error) error {
 
 // watch calls repair after the notifications of a socket, which it closes in the end, and after signals on changed.
 func (h *Host) watch(ctx context.Context, notifications *nl.NetlinkSocket, changed chan struct{}, repair func() error) error {
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
+	var forwarding guard.Group
+	defer forwarding.Wait()
+	defer notifications.Close()
+	forwarding.Go(ctx, func() {
 		forwardNotifications(func() (bool, error) { return h.receiveNotifications(notifications) }, changed)
-	}()
-	defer func() {
-		notifications.Close()
-		<-done
-	}()
+	})
 	for wait := resyncPeriod; ; {
 		awaitChange(ctx, changed, wait)
 		if ctx.Err() != nil {
