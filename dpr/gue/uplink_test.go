@@ -147,7 +147,7 @@ func TestUseOfTheConn(t *testing.T) {
 	u.Write([]dpr.Packet{packet(inner4, peerA)})                                                         // before there are peers
 	require.NoError(t, u.SetPeers([]dpr.Peer{{ID: peerA, Node: netip.AddrPortFrom(server4.Addr(), 0)}})) // itself, so the echo has the right cookie
 	u.Write([]dpr.Packet{packet(inner4, peerA)})
-	require.EqualValues(t, Port, conn.to.Port())
+	require.Equal(t, server4, conn.to, "the default port is its own")
 	require.Equal(t, inner4, conn.queue[1][headerLen:])
 
 	n, err := u.Read(nil)

@@ -72,22 +72,20 @@ func adopt(t io.ReadWriteCloser) (*Interface, error) {
 	return newInterface(file, name), nil
 }
 
-// reattach attaches to a persistent interface, and ends its persistence. If it cannot, it deletes the interface.
-func reattach(fd int, name string) (err error) {
-	// A child process that is starting has a copy of the old descriptor for a moment.
-	for pause := time.Millisecond; pause < time.Second; pause *= 2 {
-		if _, err = attach(fd, name); !errors.Is(err, unix.EBUSY) {
-			break
+// reattach attaches to a persistent interface, and ends its persistence. If it cannot, it makes the interface anew.
+func reattach(fd int, name string) error {
+	// water's descriptor is inherited by child processes, and those that are starting have all descriptors for a moment.
+	for pause := time.Millisecond; pause < 200*time.Millisecond; pause *= 2 {
+		if _, err := attach(fd, name); err == nil {
+			return unix.IoctlSetInt(fd, unix.TUNSETPERSIST, 0)
 		}
 		time.Sleep(pause)
 	}
-	if errors.Is(err, unix.EBUSY) {
-		err = fmt.Errorf("tun: a child process has inherited %s: start none between opening a TUN and handing it over", name)
+	if err := netlink.LinkDel(&netlink.Tuntap{LinkAttrs: netlink.LinkAttrs{Name: name}}); err != nil {
+		return fmt.Errorf("tun: cannot attach to %s again, nor delete it: %w", name, err)
 	}
-	if err != nil {
-		return errors.Join(err, netlink.LinkDel(&netlink.Tuntap{LinkAttrs: netlink.LinkAttrs{Name: name}}))
-	}
-	return unix.IoctlSetInt(fd, unix.TUNSETPERSIST, 0)
+	_, err := attach(fd, name)
+	return err
 }
 
 // control calls f with a file's descriptor, which stays non-blocking.

@@ -68,17 +68,22 @@ func TestAdoptTwice(t *testing.T) {
 	})
 }
 
-func TestAdoptLeavesNoInterfaceIfAChildHasIt(t *testing.T) {
+func TestAdoptWhatAChildHasInherited(t *testing.T) {
 	inNamespace(t, func() {
 		w, child := openWater(t, water.PlatformSpecificParams{}), exec.Command("sleep", "60")
 		require.NoError(t, child.Start())
 		defer child.Wait()
 		defer child.Process.Kill()
-		_, err := Adopt(w, nil)
-		require.ErrorContains(t, err, "child process")
+		d, err := Adopt(w, nil)
+		require.NoError(t, err)
+		setUp(t, w.Name())
+		require.Greater(t, transfer(t, d, w), 10_000)
 		_, err = netlink.LinkByName(w.Name())
 		require.Error(t, err)
 	})
+}
+
+func TestAdoptNothing(t *testing.T) {
 	_, err := Adopt(nil, nil)
 	require.ErrorContains(t, err, "nil")
 }

@@ -25,7 +25,7 @@ import (
 // index and settings. Any other TUN carries one ordinary packet per call, as does one that is persistent or has
 // several queues. Then Adopt logs a warning; a nil log means slog.Default().
 //
-// Adopt fails, and the interface is lost, if a child process has inherited the TUN's descriptor.
+// If a child process has inherited the TUN's descriptor, the interface is made anew, and keeps only its name.
 func Adopt(t io.ReadWriteCloser, log *slog.Logger) (dpr.Device, error) {
 	if t == nil {
 		return nil, errors.New("tun: the TUN to adopt is nil: open one first")

@@ -213,6 +213,7 @@ func TestWrongArguments(t *testing.T) {
 		"also \"send-to id\" and refuse":  append([]string{"-policy", "nonsense:x=1"}, append(service, "x")...),
 		"\"self\" is both this host":      append([]string{"-peer", "self"}, append(service, "x")...),
 		"\"h1\" is both this host":        append([]string{"-peer", "h1", "-self", "h1"}, append(service, "x")...),
+		"names must be unique":            {"-peer", "h2", "-peer", "h2"},
 		"give conns or":                   {"-peer", "h2,speed=1"},
 		"must be like conns=3":            {"-peer", "h2,conns=x"},
 		"the ID is empty":                 {"-peer", ""},
@@ -237,7 +238,6 @@ func TestWhatCannotBeRead(t *testing.T) {
 		"unexpected EOF":          {cut},
 		"link type":               {pcap(t, layers.LinkTypeFDDI, frame{0, make([]byte, 60)})},
 		"MTU is 10":               {"-mtu", "10", cut},
-		"names must be unique":    {"-peer", "h2", "-peer", "h2", cut},
 	} {
 		var out, problems strings.Builder
 		args = append([]string{"-service", "web=tcp:80@198.51.100.1"}, args...)
