@@ -29,7 +29,7 @@ const (
 	minPlanInterval = 50 * time.Millisecond
 )
 
-// A controller implements command.Controller.
+// A controller implements daemon.Controller.
 type controller struct {
 	name    string // of this Node
 	connect func() (api, error)
@@ -53,7 +53,7 @@ type routing struct {
 	services []routedService
 }
 
-// Start implements command.Controller.
+// Start implements daemon.Controller.
 func (c *controller) Start(ctx context.Context, base node.Config) (_ node.Config, err error) {
 	if c.api, err = c.connect(); err != nil {
 		return base, err
@@ -104,7 +104,7 @@ func (c *controller) read() cluster {
 	return now
 }
 
-// Steer implements command.Controller.
+// Steer implements daemon.Controller.
 func (c *controller) Steer(ctx context.Context, n *node.Node, reconfigure func(node.Config) error) error {
 	return c.steer(ctx, n, reconfigure)
 }

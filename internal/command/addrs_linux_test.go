@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/command/config"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -31,13 +32,12 @@ func TestOneFileForAllHosts(t *testing.T) {
 	}
 	require.Equal(t, []netip.Addr{a.Addr4(), a.Addr6(), b.Addr4(), b.Addr6()}, dialled)
 
-	boot := newSettings(b.config)
-	boot.atBoot = true
-	require.NoError(t, boot.load(), "outside of the host's namespace")
+	boot, err := config.ReadAtBoot(b.config)
+	require.NoError(t, err, "outside of the host's namespace")
 	require.Equal(t, []netip.Addr{b.Addr4(), b.Addr4(), b.Addr6()}, append([]netip.Addr{boot.Addr}, boot.Services[0].Addrs...))
 
 	require.NoError(t, os.WriteFile(a.config, []byte("services: {name: web, port: 80}"), 0o600))
-	require.ErrorContains(t, a.Do(func() error { _, err := readSettings(a.config); return err }), "addr: it is missing, and this host has no default route")
+	require.ErrorContains(t, a.Do(func() error { _, err := config.Read(a.config); return err }), "addr: it is missing, and this host has no default route")
 	said, err := a.call("guard --config " + a.config)
 	require.NoError(t, err, "its unit does not fail")
 	require.Contains(t, said, "nothing guards this host")

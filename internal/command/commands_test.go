@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"encoding/json"
 	"log/slog"
-	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
@@ -12,6 +11,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/command/cli"
+	"github.com/carom-dpr/carom/internal/command/daemon"
 	"github.com/carom-dpr/carom/internal/inspect"
 )
 
@@ -22,44 +23,45 @@ func TestExitStatus(t *testing.T) {
 		require.NoError(t, os.WriteFile(path, []byte(text), 0o600))
 		return path
 	}
+	const goodSettings = "id: a\naddr: 192.0.2.11\nservices: [{name: web, port: 80}]\nkeys:\n  - {secret: 00112233445566778899aabbccddeeff}\n"
 	good, wrong := write("good", goodSettings), write("wrong", "addr: 1.2.3\n")
 	unpinned := write("unpinned", goodSettings+"pin: \"\"\n")
 	keyless := write("keyless", "addr: 192.0.2.11\nservices: [{name: web, port: 80}]\n")
-	key := secretFile(t)
+	key := write("key", strings.Repeat("ab", 16))
 	require.NoError(t, os.Chmod(key, 0o644))
-	open := write("open", string(editedSettings(t, "secret: 00112233445566778899aabbccddeeff", "file: "+key)))
+	open := write("open", strings.Replace(goodSettings, "secret: 00112233445566778899aabbccddeeff", "file: "+key, 1))
 	for _, tt := range []struct {
 		args string
 		want int
 		says string
 	}{
-		{"check --config " + good, exitFailed, "good:2: addr 192.0.2.11 is not on any interface"},
-		{"check --config " + keyless, exitUsage, keyless + ":1: keys: there are none"},
-		{"check " + good, exitUsage, "name the configuration file with --config"},
-		{"help verson", exitUsage, `unknown command "verson": did you mean version`},
-		{"help check", exitOK, "Check a configuration, and whether"},
-		{"check --config " + open, exitFailed, "warning: " + open + ":8: keys[0].file"},
-		{"", exitOK, "Available Commands"},
-		{"--help", exitOK, "Exit status"},
-		{"version", exitOK, inspect.Version()},
-		{"check --config " + wrong, exitUsage, "wrong:1: addr: \"1.2.3\""},
-		{"run --config " + wrong, exitUsage, "wrong:1: addr: \"1.2.3\""},
-		{"check --config /nowhere", exitUsage, "name a readable file with --config"},
-		{"run -x", exitUsage, "see carom run --help"},
-		{"verson", exitUsage, `unknown command "verson": did you mean version`},
-		{"run word", exitUsage, "see carom run --help"},
-		{"run --log xml", exitUsage, "give one of text, json"},
-		{"run --level loud", exitUsage, "give one of debug, info, warn, error"},
-		{"page --socket " + dir + "/none", exitUnreachable, "no router listens on the socket " + dir + "/none"},
-		{"guard --config " + unpinned, exitFailed, "without pin"},
-		{"guard --config " + wrong, exitUsage, "wrong:1: addr: \"1.2.3\""},
-		{"run --config " + good, exitFailed, "good:2: addr 192.0.2.11 is not on any interface"},
+		{"check --config " + good, cli.ExitFailed, "good:2: addr 192.0.2.11 is not on any interface"},
+		{"check --config " + keyless, cli.ExitUsage, keyless + ":1: keys: there are none"},
+		{"check " + good, cli.ExitUsage, "name the configuration file with --config"},
+		{"help verson", cli.ExitUsage, `unknown command "verson": did you mean version`},
+		{"help check", cli.ExitOK, "Check a configuration, and whether"},
+		{"check --config " + open, cli.ExitFailed, "warning: " + open + ":5: keys[0].file"},
+		{"", cli.ExitOK, "Available Commands"},
+		{"--help", cli.ExitOK, "Exit status"},
+		{"version", cli.ExitOK, inspect.Version()},
+		{"check --config " + wrong, cli.ExitUsage, "wrong:1: addr: \"1.2.3\""},
+		{"run --config " + wrong, cli.ExitUsage, "wrong:1: addr: \"1.2.3\""},
+		{"check --config /nowhere", cli.ExitUsage, "name a readable file with --config"},
+		{"run -x", cli.ExitUsage, "see carom run --help"},
+		{"verson", cli.ExitUsage, `unknown command "verson": did you mean version`},
+		{"run word", cli.ExitUsage, "see carom run --help"},
+		{"run --log xml", cli.ExitUsage, "give one of text, json"},
+		{"run --level loud", cli.ExitUsage, "give one of debug, info, warn, error"},
+		{"page --socket " + dir + "/none", cli.ExitUnreachable, "no router listens on the socket " + dir + "/none"},
+		{"guard --config " + unpinned, cli.ExitFailed, "without pin"},
+		{"guard --config " + wrong, cli.ExitUsage, "wrong:1: addr: \"1.2.3\""},
+		{"run --config " + good, cli.ExitFailed, "good:2: addr 192.0.2.11 is not on any interface"},
 	} {
 		var out, errs bytes.Buffer
 		require.Equal(t, tt.want, Run(strings.Fields(tt.args), &out, &errs), "%s: %s", tt.args, errs.String())
-		said := map[bool]*bytes.Buffer{true: &out, false: &errs}[tt.want == exitOK]
+		said := map[bool]*bytes.Buffer{true: &out, false: &errs}[tt.want == cli.ExitOK]
 		require.Contains(t, said.String(), tt.says)
-		if tt.want != exitOK {
+		if tt.want != cli.ExitOK {
 			require.Empty(t, out.String())
 		}
 	}
@@ -87,33 +89,11 @@ func withoutTime(t *testing.T, line []byte) []byte {
 	return b
 }
 
-// The socket gives out the page's secret. With it, HTTP clients get the same access as through the socket.
-func TestSecret(t *testing.T) {
-	r := start(t, goodSettings)
-	status, out, _ := r.call("page")
-	require.Equal(t, exitOK, status)
-	link, secret, ok := strings.Cut(strings.TrimSpace(out), "#key=")
-	require.True(t, ok)
-	require.Equal(t, r.url+"/", link)
-	for _, given := range []string{"Bearer ", "Bearer x", secret} {
-		code, body := r.requestWith("GET", "/api/cluster", given)
-		require.Equal(t, http.StatusUnauthorized, code)
-		require.Contains(t, body, "carom page")
-	}
-	for given, want := range map[string]bool{"": false, "Bearer " + secret: true} {
-		code, body := r.requestWith("GET", "/api/cluster", given)
-		require.Equal(t, http.StatusOK, code)
-		var v inspect.Cluster
-		require.NoError(t, json.Unmarshal([]byte(body), &v))
-		require.Equal(t, want, v.Changeable, given)
-		require.NotContains(t, body, "null")
-
-		for _, request := range []string{
-			"GET /api/flows", "GET /api/explain", "GET /api/doctor", "POST /api/hosts/a/drain", "POST /api/hosts/a/undrain", "POST /api/hosts/a/forget",
-		} {
-			method, path, _ := strings.Cut(request, " ")
-			code, _ = r.requestWith(method, path, given)
-			require.Equal(t, want, code != http.StatusForbidden, "%s: %d", request, code)
-		}
+func TestCheckOfControlledFile(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "carom.yaml")
+	for text, want := range map[string]int{"cluster: blue": 0, "clutser: blue": 2, "services: [{name: web, port: 80}]": 2} {
+		require.NoError(t, os.WriteFile(path, []byte(text), 0o600))
+		var out strings.Builder
+		require.Equal(t, want, RunWith(struct{ daemon.Controller }{}, []string{"check", "--config", path}, &out, &out), "%s: %s", text, &out)
 	}
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
 
+	"github.com/carom-dpr/carom/internal/command/config"
 	"github.com/carom-dpr/carom/internal/inspect/doctor"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
@@ -93,13 +94,13 @@ func TestRemoveWithoutConfiguration(t *testing.T) {
 		cause     os.PathError
 		complains bool
 	}{
-		{os.PathError{Path: defaultConfig, Err: syscall.ENOENT}, false},
-		{os.PathError{Path: defaultConfig, Err: syscall.EACCES}, true},
+		{os.PathError{Path: config.DefaultFile, Err: syscall.ENOENT}, false},
+		{os.PathError{Path: config.DefaultFile, Err: syscall.EACCES}, true},
 		{os.PathError{Path: "mistyped.yaml", Err: syscall.ENOENT}, true},
 	} {
-		err := explainNoPeerNotified(fmt.Errorf("%w: %w", errSettings, &tt.cause))
+		err := explainNoPeerNotified(fmt.Errorf("%w: %w", config.ErrInvalid, &tt.cause))
 		require.ErrorContains(t, err, `run "carom forget"`)
-		require.Equal(t, tt.complains, errors.Is(err, errSettings), err)
+		require.Equal(t, tt.complains, errors.Is(err, config.ErrInvalid), err)
 	}
 }
 

@@ -79,7 +79,7 @@ func (c *cluster) config(h *siteHost) string {
 	for _, other := range c.hosts {
 		peers = append(peers, c.nodes[other.Name()].String())
 	}
-	if c.transport == transportGossip {
+	if c.transport == "gossip" {
 		peers = peers[:2]
 	}
 	weight := ", policy: stay"
@@ -285,7 +285,7 @@ func (c *cluster) neighbours(from *siteHost, to []*siteHost) (list []*netlink.Ne
 func TestFaults(t *testing.T) {
 	skip.Long(t, "five hosts wait for eight faults in turn")
 	t.Parallel()
-	for _, transport := range []string{transportGossip, transportBroadcast} {
+	for _, transport := range []string{"gossip", "broadcast"} {
 		t.Run(transport, func(t *testing.T) {
 			t.Parallel() // most of it is waiting
 			c := newCluster(t, transport)
@@ -401,7 +401,7 @@ func (c *cluster) rotateKeys() {
 	unknown := func() float64 {
 		m, err := c.hosts[0].metrics()
 		require.NoError(c.t, err)
-		if c.transport == transportGossip { // e is not among the seeds
+		if c.transport == "gossip" { // e is not among the seeds
 			return m[`carom_reports_received_total{result="foreign"}`]
 		}
 		return m[`carom_reports_received_total{result="unknown-key"}`]

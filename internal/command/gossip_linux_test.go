@@ -64,7 +64,7 @@ func TestGossipAndDNS(t *testing.T) {
 func (s *site) lookUp(t *testing.T, h *siteHost) []netip.Addr {
 	t.Helper()
 	r := &net.Resolver{PreferGo: true, Dial: func(ctx context.Context, network, _ string) (net.Conn, error) {
-		return s.client.DialContext(ctx, network, netip.AddrPortFrom(h.Addr4(), dnsPort).String())
+		return s.client.DialContext(ctx, network, netip.AddrPortFrom(h.Addr4(), 53).String())
 	}}
 	ctx, cancel := context.WithTimeout(t.Context(), limit)
 	defer cancel()

@@ -11,12 +11,14 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/command/cli"
+	"github.com/carom-dpr/carom/internal/command/config"
+	"github.com/carom-dpr/carom/internal/command/daemon"
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
 	"github.com/carom-dpr/carom/internal/datapath/userspace"
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/internal/status"
-	"github.com/carom-dpr/carom/loadinfo/gossip"
 )
 
 // kernelCommands returns the commands that change the kernel without a router.
@@ -24,19 +26,19 @@ func kernelCommands() []*cobra.Command { return []*cobra.Command{removeCommand()
 
 func removeCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "remove", Short: "Retire this host, and remove what its stopped router has left in the kernel", Args: argCount(0, 0),
+		Use: "remove", Short: "Retire this host, and remove what its stopped router has left in the kernel", Args: cli.ArgCount(0, 0),
 		Long: `Tell the cluster that this host has left for good, so that no other host takes over its addresses, and
 remove what its stopped router has left in the kernel. Connections that need that end: those that were
 redirected, from this host or to it, and those whose client port was changed. If there are any, this
 takes --force. Before a reboot, or before a router is started again, it is not necessary.`,
 	}
-	config := configFlag(cmd)
+	file := cli.ConfigFlag(cmd)
 	force := cmd.Flags().Bool("force", false, "end the connections that need what is removed")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		pin, socket := bpf.DefaultPin, defaultSocket
-		s, wrong := readSettings(*config) // even without a configuration, the rest can be removed
+		pin, socket := bpf.DefaultPin, config.DefaultSocket
+		s, wrong := config.Read(*file) // even without a configuration, the rest can be removed
 		if wrong == nil {
-			pin, socket = s.Pin, s.socket
+			pin, socket = s.Pin, s.Socket
 		}
 		if conn, err := net.Dial("unix", socket); err == nil {
 			conn.Close()
@@ -56,7 +58,8 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 			return fmt.Errorf("this would end %s: wait, or start the router and drain this host, or give --force", inspect.FormatConns(left.Connections))
 		}
 		if wrong == nil {
-			err = s.retire()
+			s.Logger = slog.New(slog.DiscardHandler) // the error says all that matters
+			err = node.Remove(s.Config)
 		} else if err = errors.Join(bpf.Remove(pin), userspace.Remove()); err == nil {
 			err = explainNoPeerNotified(wrong)
 		}
@@ -65,7 +68,7 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 		} else if err != nil {
 			return err
 		}
-		if err := saveDrain(socket, status.Drain{}); err != nil {
+		if err := daemon.SaveDrain(socket, status.Drain{}); err != nil {
 			return err
 		}
 		if left.Connections > 0 {
@@ -81,20 +84,10 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 // is embedded in a program has no default file, so its absence is not mentioned.
 func explainNoPeerNotified(readErr error) error {
 	err := fmt.Errorf(`%w: if it was in a cluster, run "carom forget" on another host`, node.ErrNoPeerNotified)
-	if e, ok := errors.AsType[*fs.PathError](readErr); ok && e.Path == defaultConfig && errors.Is(e, fs.ErrNotExist) {
+	if e, ok := errors.AsType[*fs.PathError](readErr); ok && e.Path == config.DefaultFile && errors.Is(e, fs.ErrNotExist) {
 		return err
 	}
 	return fmt.Errorf("%w: %w", err, readErr)
-}
-
-// retire calls node.Remove, which needs a transport that opens its own sockets.
-func (s *settings) retire() error {
-	cfg := s.Config
-	if cfg.Transport != nil {
-		cfg.Transport = gossip.New(gossip.Config{})
-	}
-	cfg.Logger = slog.New(slog.DiscardHandler) // the error says all that matters
-	return node.Remove(cfg)
 }
 
 // guardTimeout is how long the kernel waits for the router after the host's network is up.
@@ -102,23 +95,22 @@ const guardTimeout = time.Minute
 
 func guardCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "guard", Short: "At boot: keep the kernel from resetting redirected connections until the router runs", Args: argCount(0, 0),
+		Use: "guard", Short: "At boot: keep the kernel from resetting redirected connections until the router runs", Args: cli.ArgCount(0, 0),
 		Long: `Run this at boot, before the network is up. The kernel then resets no connection that peers may
 serve, until the router runs, or for one minute at most. Without the BPF datapath it does nothing.
 Addresses that the configuration does not spell out are those that the last router has saved in its state folder.`,
 	}
-	config := configFlag(cmd)
+	file := cli.ConfigFlag(cmd)
 	log := logFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		logger, err := log.logger(cmd.ErrOrStderr())
 		if err != nil {
-			return usageError(cmd, err)
+			return cli.UsageError(cmd, err)
 		}
-		s := newSettings(*config)
-		s.Logger, s.atBoot = logger, true
-		err = s.load()
-		if s.failedLookups > 0 && s.failedLookups == len(s.doc.errs) {
-			logger.Info("nothing guards this host, since its addresses are not known yet: the router saves them if state is set", "err", err)
+		s, err := config.ReadAtBoot(*file)
+		s.Logger = logger
+		if errors.Is(err, config.ErrAddrsUnknown) {
+			logger.Info("nothing guards this host, since its addresses are not known yet", "err", err)
 			return nil
 		}
 		if err != nil {
@@ -130,7 +122,7 @@ Addresses that the configuration does not spell out are those that the last rout
 			return nil
 		}
 		if err != nil {
-			return s.locate(err)
+			return s.Locate(err)
 		}
 		return nil
 	}

@@ -22,6 +22,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/command/config"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
@@ -143,7 +144,7 @@ func get(c *http.Client, at netip.AddrPort, path string) (string, error) {
 }
 
 // statusAt is the address of a router's HTTP server.
-var statusAt = netip.MustParseAddrPort(defaultHTTP)
+var statusAt = netip.MustParseAddrPort(config.DefaultHTTP)
 
 // run starts the host's router.
 func (h *siteHost) run(settings string) {

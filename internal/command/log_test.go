@@ -4,12 +4,9 @@ import (
 	"bytes"
 	"io"
 	"log/slog"
-	"net"
 	"os"
-	"strings"
 	"testing"
 	"testing/synctest"
-	"time"
 
 	"github.com/stretchr/testify/require"
 )
@@ -62,27 +59,4 @@ func TestJournal(t *testing.T) {
 	log.Warn("c")
 	log.Error("d", "n", 1)
 	require.Equal(t, "<7>msg=a\n<6>msg=b\n<4>msg=c\n<3>msg=d n=1\n", out.String())
-}
-
-// systemd is told when the router is ready, what its status is, and when it stops.
-func TestNotify(t *testing.T) {
-	path := t.TempDir() + "/n"
-	conn, err := net.ListenUnixgram("unixgram", &net.UnixAddr{Name: path, Net: "unixgram"})
-	require.NoError(t, err)
-	defer conn.Close()
-	t.Setenv("NOTIFY_SOCKET", path)
-	r := start(t, goodSettings)
-	read := func() string {
-		require.NoError(t, conn.SetReadDeadline(time.Now().Add(time.Minute)))
-		b := make([]byte, 1000)
-		n, err := conn.Read(b)
-		require.NoError(t, err)
-		return string(b[:n])
-	}
-	require.Equal(t, "READY=1", read())
-	require.Regexp(t, "^WATCHDOG=1\nSTATUS=(joining|alone)$", read())
-	require.NoError(t, r.stop())
-	for text := read(); text != "STOPPING=1"; text = read() {
-		require.True(t, strings.HasPrefix(text, "WATCHDOG=1"))
-	}
 }

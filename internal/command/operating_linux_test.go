@@ -19,6 +19,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/command/cli"
+	"github.com/carom-dpr/carom/internal/command/config"
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/inspect/choices"
 	"github.com/carom-dpr/carom/internal/lab"
@@ -111,7 +113,7 @@ func (s *fourHosts) open(at *siteHost, port int) (conn net.Conn, served string) 
 func (h *siteHost) command(args string) string {
 	h.t.Helper()
 	var out, errs bytes.Buffer
-	require.Equal(h.t, exitOK, Run(append(strings.Fields(args), "--socket", h.socket()), &out, &errs), "%s: %s", args, &errs)
+	require.Equal(h.t, cli.ExitOK, Run(append(strings.Fields(args), "--socket", h.socket()), &out, &errs), "%s: %s", args, &errs)
 	return out.String()
 }
 
@@ -246,7 +248,7 @@ func (s *fourHosts) outputOf(name, args string) string {
 		require.True(s.t, found)
 		return s.log.String()[:len(begin)+strings.IndexByte(s.log.String()[len(begin):], '\n')+1]
 	case "check":
-		return strings.ReplaceAll(h.mustCall(args+" --config "+h.config), h.config, defaultConfig)
+		return strings.ReplaceAll(h.mustCall(args+" --config "+h.config), h.config, config.DefaultFile)
 	case "version":
 		return h.mustCall(args)
 	case "remove": // only forget may follow

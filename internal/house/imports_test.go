@@ -40,6 +40,10 @@ var nodeParts = patterns{"./internal/flowsync", "./internal/frontends", "./inter
 
 var rules = []rule{
 	{
+		pkgs: patterns{"./internal/command/config"}, never: patterns{"./internal/command/...", "github.com/spf13/...", "github.com/prometheus/..."},
+		why: "it only reads a file",
+	},
+	{
 		pkgs:  patterns{"./dpr/node", "./internal/inspect"},
 		never: patterns{"github.com/prometheus/...", "./internal/inspect/page", "github.com/spf13/...", "go.yaml.in/..."},
 		why:   "every router can be inspected, but only programs that import dpr/node/admin link the metrics and the page",

@@ -1,0 +1,77 @@
+// Package cli has what all subcommands share: their exit status, and common flags and checks of arguments.
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+
+	"github.com/spf13/cobra"
+
+	"github.com/carom-dpr/carom/internal/command/config"
+)
+
+// The exit statuses.
+const (
+	ExitOK          = 0
+	ExitFailed      = 1
+	ExitUsage       = 2
+	ExitUnreachable = 3
+)
+
+// ErrUsage marks errors in the command line.
+var ErrUsage = errors.New("invalid arguments")
+
+// ErrUnreachable marks errors where no router responded.
+var ErrUnreachable = errors.New("the router cannot be reached")
+
+// Execute runs the subcommand that the arguments name, prints its error, and returns the exit status.
+func Execute(ctx context.Context, root *cobra.Command, args []string, out, errs io.Writer) int {
+	root.SilenceUsage, root.SilenceErrors = true, true
+	root.SetFlagErrorFunc(UsageError)
+	root.SetArgs(args)
+	root.SetOut(out)
+	root.SetErr(errs)
+	err := root.ExecuteContext(ctx)
+	if err == nil {
+		return ExitOK
+	}
+	fmt.Fprintf(errs, "%s: %v\n", root.Name(), err)
+	switch {
+	case errors.Is(err, config.ErrInvalid), errors.Is(err, ErrUsage):
+		return ExitUsage
+	case errors.Is(err, ErrUnreachable):
+		return ExitUnreachable
+	}
+	return ExitFailed
+}
+
+// UsageError marks an error in the command line.
+func UsageError(cmd *cobra.Command, err error) error {
+	return fmt.Errorf("%w: %w: see %s --help", ErrUsage, err, cmd.CommandPath())
+}
+
+// ArgCount limits the number of a command's arguments.
+func ArgCount(least, most int) cobra.PositionalArgs {
+	return func(cmd *cobra.Command, args []string) error {
+		err := cobra.RangeArgs(least, most)(cmd, args)
+		if err != nil && cmd.Flags().Lookup("config") != nil {
+			err = fmt.Errorf("%w: name the configuration file with --config", err)
+		}
+		if slices.Contains(args, "") {
+			err = errors.New("an argument is empty")
+		}
+		if err != nil {
+			return UsageError(cmd, err)
+		}
+		return nil
+	}
+}
+
+// ConfigFlag adds the flag that names the configuration.
+func ConfigFlag(cmd *cobra.Command) *string {
+	defer cmd.MarkFlagFilename("config", "yaml")
+	return cmd.Flags().StringP("config", "c", config.DefaultFile, "read the configuration from this `file`")
+}

@@ -1,0 +1,264 @@
+package client
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"maps"
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+	"text/tabwriter"
+	"time"
+	"unicode"
+
+	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/inspect/doctor"
+	"github.com/carom-dpr/carom/internal/status"
+)
+
+// A sanitizer is a writer that replaces control characters. Names and reasons come from other hosts, and could
+// otherwise control the terminal.
+type sanitizer struct{ io.Writer }
+
+func (p sanitizer) Write(b []byte) (int, error) {
+	clean := strings.Map(func(r rune) rune {
+		if unicode.IsControl(r) && r != '\n' {
+			return '?'
+		}
+		return r
+	}, string(b))
+	if _, err := io.WriteString(p.Writer, clean); err != nil {
+		return 0, err
+	}
+	return len(b), nil
+}
+
+func newTable(out io.Writer) *tabwriter.Writer {
+	return tabwriter.NewWriter(sanitizer{out}, 0, 0, 2, ' ', 0)
+}
+
+// ago returns how long ago t was, with about two digits.
+func ago(t, now time.Time) string {
+	if t.IsZero() {
+		return "-"
+	}
+	return formatDuration(now.Sub(t))
+}
+
+func formatDuration(d time.Duration) string {
+	switch {
+	case d < time.Minute:
+		return fmt.Sprintf("%ds", max(int(d.Seconds()), 0))
+	case d < time.Hour:
+		return fmt.Sprintf("%dm", int(d.Minutes()))
+	case d < 48*time.Hour:
+		return fmt.Sprintf("%dh%02dm", int(d.Hours()), int(d.Minutes())%60)
+	}
+	return fmt.Sprintf("%dd", int(d.Hours()/24))
+}
+
+// showCluster prints the output of "carom status".
+func showCluster(out io.Writer, v *inspect.Cluster) error {
+	table := newTable(out)
+	fmt.Fprintln(table, "HOST\tSTATE\tVERSION\tDATAPATH\tUPTIME\tSERVICE\tOPEN\tDIALLED\tSERVED\tREDIRECTED\tRECEIVED\tMAY STOP")
+	for i := range v.Hosts {
+		showHost(table, &v.Hosts[i], v.Time)
+	}
+	fmt.Fprintln(table)
+	fmt.Fprintln(table, "ADDRESS\tOWNER\tANNOUNCED BY\tFOR\tWHY")
+	for _, a := range v.Addresses {
+		fmt.Fprintf(table, "%v\t%s\t%s\t%s\t%s\n", a.Addr, a.Owner, orDash(a.By), ago(a.Since, v.Time), orDash(a.Why))
+	}
+	if err := table.Flush(); err != nil {
+		return err
+	}
+	_, err := fmt.Fprintf(sanitizer{out}, "\n%s\n", strings.Join(clusterRemarks(v), "\n"))
+	return err
+}
+
+func orDash(text string) string {
+	if text == "" {
+		return "-"
+	}
+	return text
+}
+
+func showHost(table io.Writer, h *inspect.Host, now time.Time) {
+	stop := "yes"
+	switch {
+	case h.Error != "":
+		stop = "-"
+	case !h.MayStop && h.WouldBreak == 0: // the last line of the output says why
+		stop = "no"
+	case !h.MayStop:
+		stop = fmt.Sprintf("no: breaks %d", h.WouldBreak)
+	}
+	state := h.State
+	if slices.Contains(h.Drain, "hand") {
+		state += ", no-redirect"
+	}
+	names := slices.Sorted(maps.Keys(h.Services))
+	if len(names) == 0 {
+		names = []string{"-"}
+	}
+	for i, name := range names {
+		s, isService := h.Services[name]
+		who := []string{h.ID, state, orDash(h.Version), orDash(h.Datapath), ago(h.Since, now)}
+		if i > 0 {
+			who, stop = make([]string, len(who)), ""
+		}
+		if isService && !s.Healthy {
+			name += " (unhealthy)"
+		}
+		fmt.Fprintf(table, "%s\t%s\t%d\t%d\t%d\t%d\t%d\t%s\n",
+			strings.Join(who, "\t"), name, s.Connections, s.Dialled, s.Served, s.RedirectedOut, s.RedirectedIn, stop)
+	}
+}
+
+// clusterRemarks returns sentences about problems, paths, and whether this host may be switched off.
+func clusterRemarks(v *inspect.Cluster) (lines []string) {
+	modes, silent, lacks := make(map[string]int), make(map[string]bool), make(map[string][]netip.Addr)
+	for i := range v.Hosts {
+		lacks[v.Hosts[i].ID] = v.Hosts[i].Lacks
+		silent[v.Hosts[i].ID] = slices.Contains([]string{"stale", "down", status.Unreachable, status.Dead}, v.Hosts[i].State)
+	}
+	for i := range v.Hosts {
+		h := &v.Hosts[i]
+		if h.Error != "" {
+			lines = append(lines, fmt.Sprintf("%s: %s", h.ID, h.Error))
+		}
+		if h.State == status.Dead {
+			lines = append(lines, fmt.Sprintf("%s is dead: %s.", h.ID, doctor.ForgetHint(h.ID)))
+		}
+		for _, peer := range slices.Sorted(maps.Keys(h.Paths)) {
+			for _, p := range h.Paths[peer] {
+				at := p.Frontend.Addr()
+				if !p.OK && slices.Contains(h.Lacks, at) {
+					continue // no client can take this path
+				}
+				if !p.OK && slices.Contains(lacks[peer], at) {
+					p.Why = fmt.Sprintf("%s does not have %v now; this is no fault if the address moves between hosts, as with VRRP", peer, at)
+				}
+				modes[p.Mode]++
+				if !p.OK && !silent[peer] {
+					lines = append(lines, fmt.Sprintf("%s redirects no connections of %s to %s: %s", h.ID, p.Service, peer, orDash(p.Why)))
+				}
+			}
+		}
+	}
+	lines = append(lines, exclusionRemarks(v.Hosts)...)
+	var paths []string
+	for _, mode := range slices.Sorted(maps.Keys(modes)) {
+		paths = append(paths, strconv.Itoa(modes[mode])+" "+mode)
+	}
+	if len(paths) > 0 {
+		lines = append(lines, "Paths between hosts: "+strings.Join(paths, ", ")+".")
+	}
+	for i := range v.Hosts {
+		if h := &v.Hosts[i]; h.ID == v.Host {
+			verdict := "should not be switched off now"
+			if h.MayStop {
+				verdict = "may be switched off"
+			}
+			lines = append(lines, fmt.Sprintf("%s, this host, %s: %s.", h.ID, verdict, h.Why))
+		}
+	}
+	return lines
+}
+
+// showFlow prints one line of "carom flows".
+func showFlow(table io.Writer, v *inspect.Flow, now time.Time) {
+	fmt.Fprintf(table, "%s\t%v\t%v\t%s\t%s\t%s\t%s\n", v.Service, v.Client, v.Frontend, orDash(v.EntryHost), orDash(v.ServingHost), v.State, ago(v.Since, now))
+}
+
+// showExplanation prints the output of "carom explain" for one connection.
+func showExplanation(out io.Writer, x *inspect.Explanation, now time.Time) error {
+	since := ""
+	if !x.Since.IsZero() {
+		since = fmt.Sprintf(" since %s (%s)", x.Since.Local().Format(time.DateTime), ago(x.Since, now))
+	}
+	served := "is served by " + x.ServingHost
+	if x.ServingHost == "" {
+		served = "was served by a host that is gone"
+	}
+	fmt.Fprintf(sanitizer{out}, "%v dialled %s at %v and %s%s: %s.\n", x.Client, orDash(x.EntryHost), x.Frontend, served, since, x.Why.Text)
+	if x.SeenAs.IsValid() {
+		fmt.Fprintf(sanitizer{out}, "Another connection had the same client port there, so the server sees %v.\n", x.SeenAs)
+	}
+	if len(x.Why.Candidates) == 0 {
+		return nil
+	}
+	table := newTable(out)
+	fmt.Fprintln(table, "  CANDIDATE\tCONNECTIONS\tWEIGHT\tSTATE\tREPORT AGE\tCOMPARED")
+	for _, c := range x.Why.Candidates {
+		age, compared := fmt.Sprintf("%.1fs", c.Age), "-"
+		if c.Compared {
+			compared = "yes"
+		}
+		if c.Fresh {
+			age = "pushed"
+		}
+		fmt.Fprintf(table, "  %s\t%d\t%d\t%s\t%s\t%s\n", c.ID, c.Connections, c.Weight, c.State, age, compared)
+	}
+	err := table.Flush()
+	for _, c := range x.Why.Candidates {
+		if c.Why != "" {
+			fmt.Fprintf(sanitizer{out}, "  %s could not be chosen: %s\n", c.ID, c.Why)
+		}
+	}
+	return err
+}
+
+// showFindings prints a line for each kind of check, and its problems below.
+func showFindings(out io.Writer, list []doctor.Finding) error {
+	if len(list) == 0 {
+		return nil
+	}
+	out = sanitizer{out}
+	tried, wrong, level := make(map[string]int), make(map[string][]string), make(map[string]string)
+	for i := range list {
+		f := &list[i]
+		tried[f.What]++
+		if f.Level == "ok" {
+			continue
+		}
+		text := f.Text
+		if f.Peer == "" && f.Host != "" {
+			text = f.Host + ": " + text
+		}
+		wrong[f.What] = append(wrong[f.What], text)
+		if level[f.What] != "bad" { // a note must not hide a failure
+			level[f.What] = f.Level
+		}
+	}
+	fmt.Fprintf(out, "%-5s %-22s %s\n", "", "CHECK", "TIMES")
+	for _, what := range slices.Sorted(maps.Keys(tried)) {
+		fmt.Fprintf(out, "%-5s %-22s %d\n", cmp.Or(level[what], "ok"), what, tried[what])
+		for _, text := range wrong[what] {
+			if _, err := fmt.Fprintf(out, "      - %s\n", text); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// exclusionRemarks returns one sentence for each exclusion, however many hosts have made it.
+func exclusionRemarks(hosts []inspect.Host) (lines []string) {
+	var order []status.Exclusion
+	by := make(map[status.Exclusion][]string)
+	for i := range hosts {
+		for _, x := range hosts[i].Exclusions {
+			if by[x] == nil && !x.IsShownAsPath() {
+				order = append(order, x)
+			}
+			by[x] = append(by[x], hosts[i].ID)
+		}
+	}
+	for _, x := range order {
+		lines = append(lines, x.Sentence(by[x]...))
+	}
+	return lines
+}

@@ -1,0 +1,67 @@
+package client
+
+import (
+	"bytes"
+	"net/netip"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/inspect/doctor"
+	"github.com/carom-dpr/carom/internal/status"
+)
+
+func TestExclusionsAreShown(t *testing.T) {
+	s := status.Status{ID: "a", Exclusions: []status.Exclusion{
+		{Service: "web", Host: "b", Reason: "unhealthy", Why: "it is ill", Fault: true},
+		{Service: "web", Host: "c", Reason: "draining", Why: "it drains"},
+		{Service: "web", Host: "d", Frontend: netip.MustParseAddr("192.0.2.1"), Reason: "path-broken", Why: "lost", Fault: true},
+	}}
+	views := s.Exclusions
+	require.Equal(t, []string{"b gets no new connections of web from a, c: it is ill", "c gets no new connections of web from a: it drains"},
+		exclusionRemarks([]inspect.Host{{ID: "a", Exclusions: views}, {ID: "c", Exclusions: views[:1]}}))
+}
+
+// Without findings nothing is printed. Findings about a single host name it.
+func TestShowFindings(t *testing.T) {
+	var out bytes.Buffer
+	require.NoError(t, showFindings(&out, nil))
+	require.Empty(t, out.String())
+	require.NoError(t, showFindings(&out, []doctor.Finding{
+		{Host: "a", Peer: "", What: "health", Level: "bad", Text: "service web: its server is unhealthy"}, {Host: "b", Peer: "", What: "health", Level: "ok", Text: ""}, {Host: "b", Peer: "a", What: "paths", Level: "bad", Text: "b redirects nothing to a"},
+		{Host: "a", Peer: "", What: "start", Level: "note", Text: "a warning"}, {Host: "a", Peer: "", What: "start", Level: "bad", Text: "an error"},
+	}))
+	require.Equal(t, `      CHECK                  TIMES
+bad   health                 2
+      - a: service web: its server is unhealthy
+bad   paths                  1
+      - b redirects nothing to a
+bad   start                  2
+      - a: a warning
+      - a: an error
+`, out.String())
+}
+
+// All hosts list an address, and only one has it.
+func TestStatusBesideVRRP(t *testing.T) {
+	vip := []netip.Addr{netip.MustParseAddr("192.0.2.100")}
+	broken := []inspect.Path{{Service: "web", Frontend: netip.AddrPortFrom(vip[0], 80), Mode: "unreached", Why: "blocked"}}
+	hosts := []inspect.Host{
+		{ID: "a", Paths: map[string][]inspect.Path{"b": broken}}, {ID: "b", Lacks: vip, Paths: map[string][]inspect.Path{"c": broken}}, {ID: "c", Lacks: vip},
+	}
+	text := strings.Join(clusterRemarks(&inspect.Cluster{Host: "a", Hosts: hosts}), "\n")
+	require.Contains(t, text, "a redirects no connections of web to b: b does not have 192.0.2.100 now")
+	require.NotContains(t, text, "blocked")
+	require.NotContains(t, text, "b redirects")
+}
+
+func TestHostWithoutServicesIsNotUnhealthy(t *testing.T) {
+	var none, ill strings.Builder
+	showHost(&none, &inspect.Host{ID: "a"}, time.Time{})
+	showHost(&ill, &inspect.Host{ID: "a", Services: map[string]inspect.Service{"web": {}}}, time.Time{})
+	require.NotContains(t, none.String(), "unhealthy")
+	require.Contains(t, ill.String(), "web (unhealthy)")
+}

@@ -1,0 +1,106 @@
+package config
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/carom-dpr/carom/internal/linux/network"
+)
+
+// readAddr reads this host's own address. So that all hosts can have the same file, it may be left out, or be
+// given by its interface or its network.
+func (s *Settings) readAddr(top *section) {
+	var addrs []netip.Addr
+	var err error
+	if n := top.fields["addr"]; n == nil || n.Tag == "!!null" {
+		if addrs, err = s.findAddrs(""); err != nil && !s.controlled {
+			s.failField("addr", "it is missing, and %v: give this host's address, its interface or its network", err)
+		}
+	}
+	top.scalar("addr", func(text string) error { addrs, err = s.parseAddrs(text); return err })
+	if len(addrs) > 0 && !s.controlled {
+		s.Addr = addrs[0]
+	}
+}
+
+// readAddrs reads the addresses of the service at an index.
+func (s *Settings) readAddrs(f *section, index int) (list []netip.Addr) {
+	f.list("addrs", func(n *yaml.Node, path string) {
+		f.doc.scalar(n, path, func(text string) error {
+			addrs, err := s.parseAddrs(text)
+			for _, a := range addrs {
+				if slices.Contains(list, a) {
+					return fmt.Errorf("%v appears twice: remove one", a)
+				}
+				f.doc.origins[fmt.Sprintf("services[%d].addrs[%d]", index, len(list))] = path
+				list = append(list, a)
+			}
+			return err
+		})
+	})
+	return list
+}
+
+// parseAddrs returns an address, or this host's addresses on an interface or in a network: one of each family.
+func (s *Settings) parseAddrs(text string) ([]netip.Addr, error) {
+	const give = "give an IPv4 or IPv6 address, an interface or a network, such as 192.0.2.1, eth0 or 192.0.2.0/24"
+	if a, err := netip.ParseAddr(text); err == nil && a.Zone() == "" {
+		return []netip.Addr{a.Unmap()}, nil
+	}
+	if _, err := netip.ParsePrefix(text); err != nil && (strings.ContainsAny(text, ":/") || strings.Trim(text, "0123456789.") == "") {
+		return nil, errors.New(give)
+	}
+	addrs, err := s.findAddrs(text)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %s", err, give)
+	}
+	return addrs, nil
+}
+
+// findAddrs is network.FindAddrs with a cache.
+func (s *Settings) findAddrs(place string) (addrs []netip.Addr, err error) {
+	if cached := s.addrCache[place]; len(cached) > 0 {
+		return cached, nil
+	}
+	if addrs, err = network.FindAddrs(place); err != nil {
+		s.failedLookups++
+		return nil, err
+	}
+	s.addrCache[place] = addrs
+	return addrs, nil
+}
+
+// addrCacheFile returns where the router saves the addresses that it has found, or "" if it has no folder for that.
+// The guard needs them at boot, before any interface has one.
+func (s *Settings) addrCacheFile() string {
+	if folder := cmp.Or(s.State, os.Getenv("STATE_DIRECTORY")); folder != "" { // see systemd.exec(5)
+		return filepath.Join(folder, "addresses.json")
+	}
+	return ""
+}
+
+// SaveAddrCache saves the addresses for the guard.
+func (s *Settings) SaveAddrCache() error {
+	if s.addrCacheFile() == "" || len(s.addrCache) == 0 || s.controlled {
+		return nil
+	}
+	text, _ := json.Marshal(s.addrCache) // addresses cannot fail
+	return errors.Join(os.MkdirAll(filepath.Dir(s.addrCacheFile()), 0o700), os.WriteFile(s.addrCacheFile(), text, 0o644))
+}
+
+// loadAddrCache starts from the addresses that the last router has found, if it has left any.
+func (s *Settings) loadAddrCache() {
+	var found map[string][]netip.Addr
+	if text, err := os.ReadFile(s.addrCacheFile()); err == nil && json.Unmarshal(text, &found) == nil && found != nil {
+		s.addrCache = found
+	}
+}

@@ -1,0 +1,275 @@
+package config
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"regexp"
+	"slices"
+	"sort"
+	"strconv"
+	"strings"
+	"time"
+
+	"go.yaml.in/yaml/v3"
+)
+
+// A document is a YAML file that is being read. It collects all mistakes.
+type document struct {
+	file  string
+	lines map[string]int // of each field in the file, by its path
+	// origins has the paths in the file for the items of lists that are numbered differently in Go.
+	origins map[string]string
+	errs    []error
+	warns   []string
+}
+
+// parse returns the top-level mapping, or nil if the file is not a single YAML document.
+func (d *document) parse(text []byte) *section {
+	d.lines, d.origins = make(map[string]int), make(map[string]string)
+	var root, more yaml.Node
+	documents := yaml.NewDecoder(bytes.NewReader(text))
+	if err := documents.Decode(&root); err != nil && err != io.EOF {
+		d.errs = append(d.errs, fmt.Errorf("%s:%d: %s: fix the YAML there", d.file, findBrokenLine(text, err), yamlPrefix.ReplaceAllString(err.Error(), "")))
+		return nil
+	}
+	if documents.Decode(&more) != io.EOF {
+		d.errs = append(d.errs, fmt.Errorf("%s:%d: a second YAML document begins here: give only one, without ---", d.file, max(more.Line, 1)))
+		return nil
+	}
+	if len(root.Content) == 0 {
+		d.errs = append(d.errs, fmt.Errorf("%s:1: the file is empty: start from the example carom.yaml", d.file))
+		return nil
+	}
+	return d.section("", root.Content[0])
+}
+
+var yamlPrefix = regexp.MustCompile(`^yaml: (line \d+: )?`)
+
+// findBrokenLine returns the line of a syntax error, since the library names the start of the enclosing block. It is
+// the first line after which the text may be cut off and still has that error.
+func findBrokenLine(text []byte, err error) int {
+	var ends []int
+	end := 0
+	for line := range bytes.Lines(text) {
+		end += len(line)
+		ends = append(ends, end)
+	}
+	return 1 + sort.Search(len(ends)-1, func(i int) bool {
+		cut := yaml.Unmarshal(text[:ends[i]], new(yaml.Node))
+		return cut != nil && cut.Error() == err.Error()
+	})
+}
+
+func (d *document) fail(n *yaml.Node, path, format string, args ...any) {
+	if path == "" {
+		path = "the file"
+	}
+	d.errs = append(d.errs, fmt.Errorf("%s:%d: %s: %s", d.file, n.Line, path, fmt.Sprintf(format, args...)))
+}
+
+// warn adds a warning about something valid.
+func (d *document) warn(path, text string) {
+	d.warns = append(d.warns, fmt.Sprintf("%s: %s: %s", d.place(path), path, text))
+}
+
+func (d *document) err() error { return errors.Join(d.errs...) }
+
+// A section is one mapping of the file. Callers read its fields one by one; then rejectUnknown reports
+// the fields that nobody has read.
+type section struct {
+	doc     *document
+	path    string
+	node    *yaml.Node
+	fields  map[string]*yaml.Node
+	known   []string
+	omitted []string // fields that are treated as absent, and are not offered
+}
+
+// section returns the mapping at n. If n is not a mapping, it has no fields.
+func (d *document) section(path string, n *yaml.Node) *section {
+	s := &section{doc: d, path: path, node: n, fields: make(map[string]*yaml.Node)}
+	if n.Kind != yaml.MappingNode {
+		d.fail(n, path, "%s: give fields of the form name: value", describeNode(n))
+		return s
+	}
+	for i := 0; i+1 < len(n.Content); i += 2 {
+		key, value := n.Content[i], followAlias(n.Content[i+1])
+		if s.fields[key.Value] != nil {
+			d.fail(key, s.pathOf(key.Value), "appears twice: remove one")
+		}
+		s.fields[key.Value] = value
+		d.lines[s.pathOf(key.Value)] = key.Line
+	}
+	return s
+}
+
+func followAlias(n *yaml.Node) *yaml.Node {
+	if n.Kind == yaml.AliasNode {
+		return n.Alias
+	}
+	return n
+}
+
+func describeNode(n *yaml.Node) string {
+	switch n.Kind {
+	case yaml.MappingNode:
+		return "these are fields"
+	case yaml.SequenceNode:
+		return "this is a list"
+	}
+	return fmt.Sprintf("%q", n.Value)
+}
+
+func (s *section) pathOf(key string) string {
+	if s.path == "" {
+		return key
+	}
+	return s.path + "." + key
+}
+
+// omit makes fields count as absent. Errors do not list them among the valid ones.
+func (s *section) omit(keys []string) {
+	s.omitted = keys
+	for _, key := range keys {
+		delete(s.fields, key)
+	}
+}
+
+// refuse reports a field that must not be there, with advice. Errors do not list it among the valid ones.
+func (s *section) refuse(key, advice string) {
+	s.known, s.omitted = append(s.known, key), slices.Concat(s.omitted, []string{key})
+	if n := s.fields[key]; n != nil {
+		s.doc.fail(n, s.pathOf(key), "%s", advice)
+	}
+}
+
+// rejectUnknown reports the fields that nobody has read, with the valid ones.
+func (s *section) rejectUnknown() {
+	if s.node.Kind != yaml.MappingNode {
+		return
+	}
+	valid := slices.DeleteFunc(slices.Clone(s.known), func(key string) bool { return slices.Contains(s.omitted, key) })
+	for i := 0; i < len(s.node.Content); i += 2 {
+		key := s.node.Content[i]
+		if !slices.Contains(s.known, key.Value) {
+			s.doc.fail(key, s.pathOf(key.Value), "there is no such field: give one of %s", strings.Join(valid, ", "))
+		}
+	}
+}
+
+// get returns a field, or nil if it is missing or null.
+func (s *section) get(key string) *yaml.Node {
+	s.known = append(s.known, key)
+	n := s.fields[key]
+	if n == nil || n.Tag == "!!null" {
+		return nil
+	}
+	return n
+}
+
+// scalar reads a field with parse. The error of parse says what the field must be.
+func (s *section) scalar(key string, parse func(text string) error) {
+	if n := s.get(key); n != nil {
+		s.doc.scalar(n, s.pathOf(key), parse)
+	}
+}
+
+func (d *document) scalar(n *yaml.Node, path string, parse func(text string) error) {
+	err := errors.New("give one value")
+	if n.Kind == yaml.ScalarNode {
+		err = parse(n.Value)
+	}
+	if err != nil {
+		d.fail(n, path, "%s: %s", describeNode(n), err)
+	}
+}
+
+// list calls item for each item of a field. A single value counts as a list of one.
+func (s *section) list(key string, item func(n *yaml.Node, path string)) {
+	n := s.get(key)
+	if n == nil {
+		return
+	}
+	if n.Kind != yaml.SequenceNode {
+		item(n, s.pathOf(key))
+		return
+	}
+	for i, x := range n.Content {
+		path := fmt.Sprintf("%s[%d]", s.pathOf(key), i)
+		s.doc.lines[path] = x.Line
+		item(followAlias(x), path)
+	}
+}
+
+func (s *section) text(key string, to *string) {
+	s.scalar(key, func(text string) error { *to = text; return nil })
+}
+
+// number reads an integer from lo to hi.
+func (s *section) number(key string, to *int, lo, hi int) {
+	s.scalar(key, func(text string) (err error) {
+		n, err := strconv.Atoi(text)
+		if err != nil || n < lo || n > hi {
+			return fmt.Errorf("give a number from %d to %d", lo, hi)
+		}
+		*to = n
+		return nil
+	})
+}
+
+func (s *section) port(key string, to *uint16) {
+	n := int(*to)
+	s.number(key, &n, 1, 65535)
+	*to = uint16(n)
+}
+
+func (s *section) duration(key string, to *time.Duration) { s.durationFrom(key, to, 0) }
+
+// longUnit matches the days, weeks and years of other programs' times.
+var longUnit = regexp.MustCompile(`[0-9] *[dwy]`)
+
+// durationFrom reads a time that is above 0, and not below least.
+func (s *section) durationFrom(key string, to *time.Duration, least time.Duration) {
+	s.scalar(key, func(text string) error {
+		d, err := time.ParseDuration(text)
+		switch {
+		case err != nil && longUnit.MatchString(text):
+			return errors.New("days are not a unit, and hours are the longest: give a time such as 24h")
+		case err != nil:
+			return errors.New("give a time with its unit, such as 500ms or 2h5m")
+		case d <= 0:
+			return errors.New("give a time above 0")
+		case d < least:
+			return fmt.Errorf("give at least %v", least)
+		}
+		*to = d
+		return nil
+	})
+}
+
+// boolean reads a field that is yes or no; true and false are accepted too, as in YAML.
+func (s *section) boolean(key string, to *bool) {
+	s.scalar(key, func(text string) error {
+		*to = text == "yes" || text == "true"
+		if !*to && text != "no" && text != "false" {
+			return errors.New("give yes or no")
+		}
+		return nil
+	})
+}
+
+// readList reads a list without duplicates. The error of parse says what an item must be.
+func readList[T comparable](s *section, key string, to *[]T, parse func(text string) (T, error)) {
+	s.list(key, func(n *yaml.Node, path string) {
+		s.doc.scalar(n, path, func(text string) error {
+			x, err := parse(text)
+			if err == nil && slices.Contains(*to, x) {
+				err = errors.New("it appears twice: remove one")
+			}
+			*to = append(*to, x)
+			return err
+		})
+	})
+}

@@ -1,0 +1,91 @@
+package config
+
+import (
+	"errors"
+	"net/netip"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/carom-dpr/carom/internal/setting"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/resolve"
+)
+
+// Each line has at most one mistake, and gets exactly one message for it.
+func TestSettingsAtTheirEdges(t *testing.T) {
+	const secret = "secret: 00112233445566778899aabbccddeeff"
+	check := func(text string) string { return "services: {name: a, port: 1, check: '" + text + "'}" }
+	dns := func(at, transport string) string {
+		return "dns: {name: a.example, listen: '" + at + "'}, transport: " + transport
+	}
+	for fields, want := range map[string]string{
+		check("http / 100 599"):                      "",
+		check("http / 600"):                          "give tcp",
+		check("http /%"):                             "give tcp",
+		check("http *"):                              "give tcp",
+		check("ftp /"):                               "give tcp",
+		dns("192.0.2.1:0", "gossip"):                 "and a port",
+		dns("192.0.2.1:6082", "gossip"):              "report_port",
+		dns("192.0.2.2:6082", "gossip"):              "",
+		dns("192.0.2.2:6082", "broadcast"):           "report_port",
+		dns("0.0.0.0:6080", "broadcast"):             "tunnel_port",
+		"dns: a":                                     "give fields",
+		`dns: {name: "a\x01"}`:                       "without spaces",
+		"peers: '192.0.2.2:0'":                       "give an address",
+		"weight: &w 65535, max_flows: *w":            "",
+		"weight: ~, takeover: false":                 "",
+		"queues: 2":                                  "no such field: give one of id, .*",
+		"move: /nowhere":                             `move: "/nowhere": stat`,
+		"report_port: 7, peers: '192.0.2.2:1'":       "f:1: peers.*different port",
+		"period: 1ns":                                "f:1: period 1ns",
+		"keys: a":                                    "give fields",
+		"keys: {id: 1, " + secret + "x}":             "hexadecimal",
+		"keys: [{" + secret + "}, {" + secret + "}]": "is missing.*\n.*is missing",
+		"alias_prefixes: [x, y]":                     "give a prefix.*\n.*give a prefix",
+		"services: {name: a, port: 1, policy: 'least-connections:d=3'}": `policy: "least-connections:d=3": policy least-connections: no parameter`,
+		"timeouts: {udp_new: 9999h}":                                    "timeouts.udp_new is",
+	} {
+		if !strings.HasPrefix(fields, "services") {
+			fields += ", services: {name: a, port: 1}"
+		}
+		if !strings.HasPrefix(fields, "keys") {
+			fields += ", keys: {id: 1, " + secret + "}"
+		}
+		if _, err := parseSettings("f", []byte("{addr: 192.0.2.1, "+fields+"}")); want == "" {
+			require.NoError(t, err, fields)
+		} else {
+			require.Regexp(t, "^.*"+want+".*$", err, fields)
+		}
+	}
+}
+
+func TestSettingsOfTheCommand(t *testing.T) {
+	program, err := os.Executable()
+	require.NoError(t, err)
+	s, err := parseSettings("f", []byte("addr: 192.0.2.1\nhttp: ''\nservices:\n- {name: a, port: 1, capacity: 7, check: tcp, policy: least-connections}\n- {name: b, port: 2}\nmove: "+program+"\nkeys: {id: 1, file: "+secretFile(t)+"}"))
+	require.NoError(t, err)
+	require.Equal(t, []any{netip.AddrPort{}, DefaultSocket, 7, program}, []any{s.HTTP, s.Socket, s.Capacity["a"], s.move})
+	require.Zero(t, s.Capacity["b"])
+	require.False(t, s.NoTakeover)
+	require.NotNil(t, s.MoveAddr)
+	require.Equal(t, "least-connections", s.Policies["a"])
+	require.EqualError(t, s.Locate(errors.New("80 is taken")), "f: 80 is taken")
+	require.NotNil(t, s.Services[0].Check)
+	require.EqualError(t, s.Locate(setting.Errorf("Services[1].Proto", "cannot change")), "f:5: services[1].protocol cannot change")
+}
+
+func TestDefaultPeerIsTheBroadcastAddress(t *testing.T) {
+	for addr, want := range map[string]string{"127.0.0.1": "127.255.255.255", "0.0.0.1": "255.255.255.255"} {
+		require.Equal(t, want, resolve.BroadcastOf(netip.MustParseAddr(addr)).String())
+	}
+}
+
+func TestSettingsFileThatIsMissingOrEmpty(t *testing.T) {
+	for file, want := range map[string]string{"nowhere.yaml": "name a readable file", os.DevNull: "is empty"} {
+		_, err := Read(file)
+		require.ErrorIs(t, err, ErrInvalid)
+		require.ErrorContains(t, err, want)
+	}
+}

@@ -1,0 +1,80 @@
+package config
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"strings"
+	"unicode"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/setting"
+)
+
+// Locate adds the place in the file to an error of another package. If a field is at fault, it gets the
+// name that it has in the file.
+func (s *Settings) Locate(err error) error {
+	if wrong, ok := errors.AsType[node.FieldError](err); ok && s.controlled && s.doc.place(keyOf(wrong.Field())) == s.doc.file {
+		return err // the field is the controller's
+	}
+	return s.doc.locate("", err)
+}
+
+// locate is for an error about the struct whose fields are in the file below prefix, such as "dns.".
+func (d *document) locate(prefix string, err error) error {
+	wrong, ok := errors.AsType[node.FieldError](err)
+	if !ok {
+		return &locatedError{d.file + ": " + setting.StripPackageNames(err.Error()), err}
+	}
+	key := prefix + keyOf(wrong.Field())
+	key = cmp.Or(d.origins[key], key)
+	return &locatedError{fmt.Sprintf("%s: %s %s", d.place(key), key, setting.StripPackageNames(wrong.Unwrap().Error())), err}
+}
+
+// place returns the file's name with the line of a key or, if the file lacks it, of the innermost section
+// that would contain it.
+func (d *document) place(key string) string {
+	for ; key != ""; key = key[:max(0, strings.LastIndexAny(key, ".["))] {
+		if line := d.lines[key]; line > 0 {
+			return fmt.Sprintf("%s:%d", d.file, line)
+		}
+	}
+	return d.file
+}
+
+// A locatedError is an error with the field names of the file.
+type locatedError struct {
+	text string
+	err  error
+}
+
+func (e *locatedError) Error() string { return e.text }
+func (e *locatedError) Unwrap() error { return e.err }
+
+// irregularKeys has the keys that are not just their fields' names in snake case.
+var irregularKeys = map[string]string{
+	"Proto": "protocol", "PortEnd": "port", "NoTakeover": "takeover", "ForwardingMode": "path",
+}
+
+// keyOf converts a path in Go, such as Services[0].Proto, to that in the file.
+func keyOf(field string) string {
+	parts := strings.Split(field, ".")
+	for i, part := range parts {
+		name := strings.TrimRight(part, "[0123456789]")
+		parts[i] = cmp.Or(irregularKeys[name], snakeCase(name)) + part[len(name):]
+	}
+	return strings.Join(parts, ".")
+}
+
+// snakeCase converts the name of a Go field to snake case. A word begins with a capital before a small letter,
+// as in SYNRate.
+func snakeCase(field string) string {
+	var key strings.Builder
+	for i, r := range field {
+		if i > 0 && i+1 < len(field) && unicode.IsUpper(r) && unicode.IsLower(rune(field[i+1])) {
+			key.WriteByte('_')
+		}
+		key.WriteRune(unicode.ToLower(r))
+	}
+	return key.String()
+}

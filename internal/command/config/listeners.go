@@ -1,0 +1,48 @@
+package config
+
+import (
+	"cmp"
+	"errors"
+	"net/netip"
+	"path/filepath"
+)
+
+const (
+	// DefaultFile is where the configuration is by default.
+	DefaultFile = "/etc/carom/carom.yaml"
+	// DefaultHTTP cannot be reached from other hosts, unless the configuration changes it.
+	DefaultHTTP = "127.0.0.1:6090"
+	// DefaultSocket is in a folder that systemd creates for the router.
+	DefaultSocket = "/run/carom/carom.sock"
+)
+
+// readListeners reads the addresses of the HTTP server and of the socket.
+func (s *Settings) readListeners(top *section) {
+	s.HTTP, s.Socket = netip.MustParseAddrPort(DefaultHTTP), DefaultSocket
+	top.scalar("http", func(text string) (err error) {
+		if text == "" {
+			s.HTTP = netip.AddrPort{}
+			return nil
+		}
+		if s.HTTP, err = netip.ParseAddrPort(text); err != nil {
+			return errors.New("give an address of this host and a port, such as " + DefaultHTTP + `, or "" for none`)
+		}
+		return nil
+	})
+	readList(top, "http_names", &s.HTTPNames, parseDomain)
+	top.scalar("socket", func(text string) error {
+		s.Socket = text
+		if !filepath.IsAbs(text) {
+			return errors.New("give an absolute path, such as " + DefaultSocket)
+		}
+		return nil
+	})
+}
+
+// SocketOf returns the socket that a file names, or the default. It ignores mistakes elsewhere in the file, such
+// as a key that this user cannot read.
+func SocketOf(file string) string {
+	s := newSettings(file)
+	_ = s.load()
+	return cmp.Or(s.Socket, DefaultSocket)
+}

@@ -1,0 +1,75 @@
+package config
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"slices"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/reports"
+)
+
+func (s *Settings) reportPort() uint16 { return cmp.Or(s.ReportPort, reports.DefaultPort) }
+func (s *Settings) tunnelPort() uint16 { return cmp.Or(s.TunnelPort, gue.Port) }
+
+// ReportAddr and TunnelAddr return this host's address with the ports of reports, and of the tunnel.
+func (s *Settings) ReportAddr() netip.AddrPort { return netip.AddrPortFrom(s.Addr, s.reportPort()) }
+func (s *Settings) TunnelAddr() netip.AddrPort { return netip.AddrPortFrom(s.Addr, s.tunnelPort()) }
+
+// checkPorts adds errors for ports that are valid for a node alone, but conflict with other hosts or
+// With the other listeners of this program.
+func (s *Settings) checkPorts() {
+	port := s.reportPort()
+	if name, ok := s.serviceAt(port, dpr.TCP); ok && s.Transport != nil {
+		s.failField("report_port", "%d is a port of service %q, but gossip needs it for TCP: choose another on all hosts, or change the service's", port, name)
+	}
+	streams := []netip.AddrPort{s.TunnelAddr()}
+	if s.Transport != nil {
+		streams = append(streams, s.ReportAddr())
+	}
+	if s.DNS != nil {
+		s.checkDNSPort(s.DNS.At(s.Addr))
+		streams = append(streams, s.DNS.At(s.Addr))
+	}
+	if network.Overlaps(s.HTTP, streams...) {
+		s.failField("http", "%v has the port of tunnel_port, report_port or dns: choose another port or address", s.HTTP)
+	}
+}
+
+// checkDNSPort adds an error if the port is in use. Servers may listen on all addresses, and so do
+// broadcast reports.
+func (s *Settings) checkDNSPort(at netip.AddrPort) {
+	const choose = "choose another port or address with listen"
+	if name, ok := s.serviceAt(at.Port(), 0); ok {
+		s.failField("dns.listen", "port %d is a port of service %q: %s", at.Port(), name, choose)
+	}
+	own := at.Addr().IsUnspecified() || at.Addr().Unmap() == s.Addr
+	if at.Port() == s.reportPort() && (own || s.Transport == nil) {
+		s.failField("dns.listen", "%v has the port of report_port: %s", at, choose)
+	}
+	if at.Port() == s.tunnelPort() && own {
+		s.failField("dns.listen", "%v has the port of tunnel_port: %s", at, choose)
+	}
+}
+
+// failField adds an error, with the line of the field or of its section, if the file has either.
+func (s *Settings) failField(field, format string, args ...any) {
+	s.doc.errs = append(s.doc.errs, fmt.Errorf("%s: %s: %s", s.doc.place(field), field, fmt.Sprintf(format, args...)))
+}
+
+// serviceAt returns the name of a service that has the port for this protocol, or for any if it is 0.
+func (s *Settings) serviceAt(port uint16, proto dpr.Proto) (string, bool) {
+	for i := range s.Services {
+		service := &s.Services[i]
+		is := cmp.Or(service.Proto, dpr.TCP)
+		has := func(r node.PortRange) bool { return r.First <= port && port <= r.Last }
+		if slices.ContainsFunc(service.Ports(), has) && (proto == 0 || is == proto) {
+			return service.Name, true
+		}
+	}
+	return "", false
+}

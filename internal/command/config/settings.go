@@ -1,0 +1,354 @@
+// Package config reads the configuration file of the command into a node.Config and the command's own settings. Its
+// errors name the line, the field as the file spells it, and the remedy.
+package config
+
+import (
+	"cmp"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/clusterkey"
+	"github.com/carom-dpr/carom/internal/datapath/bpf"
+	"github.com/carom-dpr/carom/lb/policies"
+)
+
+// ErrInvalid marks errors in the configuration file.
+var ErrInvalid = errors.New("the configuration is invalid")
+
+// Settings are the content of a configuration file.
+type Settings struct {
+	node.Config
+	Policies  map[string]string // by service: the argument of policies.Parse; empty for the default
+	DNS       *DNS              // nil: no name server
+	move      string            // program that moves an address to this host; empty for none
+	HTTP      netip.AddrPort    // address of the HTTP server; the zero AddrPort for none
+	HTTPNames []string          // further names that its Host header may have
+	Socket    string            // path of the socket for commands
+	Capacity  map[string]int    // by service: connections that this host can serve; 0 if unknown
+	State     string            // folder for the load history; empty for none
+	doc       *document
+
+	addrCache     map[string][]netip.Addr // by the place where they were looked for; see network.FindAddrs
+	failedLookups int                     // how many places had none
+	atBoot        bool                    // the network is not up, so addrCache starts as the last router has left it
+
+	controlled bool // a controller supplies what the file lacks
+}
+
+// Read reads and validates a configuration file. The error lists all mistakes, each
+// With its line, its field and the remedy.
+func Read(file string) (*Settings, error) {
+	s := newSettings(file)
+	if err := s.load(); err != nil {
+		return nil, err
+	}
+	return s, nil
+}
+
+// ErrAddrsUnknown is the error of ReadAtBoot for a file whose only fault is that this host's addresses are not known.
+var ErrAddrsUnknown = errors.New("the router saves this host's addresses if state is set")
+
+// ReadAtBoot is Read before the network is up. It takes the addresses that the last router has saved.
+func ReadAtBoot(file string) (*Settings, error) {
+	s := newSettings(file)
+	s.atBoot = true
+	err := s.load()
+	if s.failedLookups > 0 && s.failedLookups == len(s.doc.errs) {
+		err = fmt.Errorf("%w: %w", ErrAddrsUnknown, err)
+	}
+	return s, err
+}
+
+// invalid marks the mistakes of a file, if there are any.
+func invalid(mistakes error) error {
+	if mistakes == nil {
+		return nil
+	}
+	return fmt.Errorf("%w:\n%w", ErrInvalid, mistakes)
+}
+
+// load is Read for new settings.
+func (s *Settings) load() error {
+	text, err := os.ReadFile(s.doc.file)
+	if err != nil {
+		return fmt.Errorf("%w: %w: name a readable file with --config", ErrInvalid, err)
+	}
+	if err := s.parse(text); err != nil {
+		return invalid(err)
+	}
+	if text := describeWriters(s.doc.file); text != "" { // they could add a check
+		s.doc.warns = append(s.doc.warns, s.doc.file+": "+text)
+	}
+	return nil
+}
+
+// File returns the name of the file.
+func (s *Settings) File() string { return s.doc.file }
+
+// Warnings says what is valid in the file, but should be changed.
+func (s *Settings) Warnings() []string { return s.doc.warns }
+
+func newSettings(file string) *Settings {
+	return &Settings{Config: node.Config{RequireRouter: true}, Policies: make(map[string]string), Capacity: make(map[string]int), addrCache: make(map[string][]netip.Addr), doc: &document{file: file}}
+}
+
+func (s *Settings) parse(text []byte) error {
+	d := s.doc
+	top := d.parse(text)
+	if top == nil {
+		return d.err()
+	}
+	s.read(top)
+	if len(d.errs) == 0 && len(s.Services) == 0 { // a node could run, but for nothing
+		d.errs = append(d.errs, fmt.Errorf("%s: services is empty: give at least one", d.place("services")))
+	}
+	if len(d.errs) == 0 && len(s.Keys) == 0 {
+		d.fail(cmp.Or(top.fields["keys"], top.node), "keys", "there are none, and every cluster needs one: %s", addKey)
+	}
+	return s.validate()
+}
+
+// validate returns all mistakes that reading has found, or else those that only the whole shows.
+func (s *Settings) validate() error {
+	if d := s.doc; len(d.errs) == 0 {
+		if err := s.Validate(); err != nil {
+			d.errs = append(d.errs, s.Locate(err))
+		} else {
+			s.checkPorts()
+		}
+	}
+	return s.doc.err()
+}
+
+// refuseServers reports whether the file lists servers that run no router. Such a file needs another design, so its
+// other mistakes are not worth reporting.
+func refuseServers(top *section) bool {
+	for _, key := range []string{"servers", "nat_ports"} {
+		if top.fields[key] != nil {
+			top.doc.errs = []error{fmt.Errorf("%s: %s: carom balances only servers whose hosts run a router: remove this field, and run a router on "+
+				"each server's host, or a proxy such as HAProxy on each router's host; see docs/MIGRATING.md", top.doc.place(key), key)}
+			return true
+		}
+	}
+	return false
+}
+
+func (s *Settings) read(top *section) {
+	if refuseServers(top) {
+		return
+	}
+	top.text("id", &s.ID)
+	top.text("cluster", &s.Cluster)
+	s.readState(top)
+	s.readAddr(top)
+	top.text("interface", &s.Interface)
+	readList(top, "interfaces", &s.Interfaces, func(text string) (string, error) { return text, nil })
+	top.list("services", func(n *yaml.Node, path string) { s.readService(top.doc.section(path, n)) })
+	top.port("tunnel_port", &s.TunnelPort)
+	top.port("report_port", &s.ReportPort)
+	s.readPeers(top)
+	s.readListeners(top)
+	s.readDNS(top)
+	s.readKeys(top)
+	s.Weight = readWeight(top)
+	readList(top, "alias_prefixes", &s.AliasPrefixes, parsePrefix)
+	s.readTakeover(top)
+	top.duration("period", &s.Period)
+	top.text("datapath", (*string)(&s.Datapath))
+	top.scalar("path", func(text string) (err error) { s.ForwardingMode, err = parsePath(text); return err })
+	s.Pin = bpf.DefaultPin
+	top.text("pin", &s.Pin)
+	s.NoPin = s.Pin == ""
+	top.number("max_flows", &s.MaxFlows, 1, 1<<30)
+	top.number("syn_rate", &s.SYNRate, 1, 1<<30)
+	s.readTimeouts(top)
+	top.rejectUnknown()
+}
+
+func (s *Settings) readState(top *section) {
+	top.text("state", &s.State)
+	if s.atBoot {
+		s.loadAddrCache()
+	}
+}
+
+func (s *Settings) readTimeouts(top *section) {
+	n := top.get("timeouts")
+	if n == nil {
+		return
+	}
+	t := top.doc.section("timeouts", n)
+	t.duration("embryonic", &s.Timeouts.Embryonic)
+	t.duration("unconfirmed", &s.Timeouts.Unconfirmed)
+	t.duration("established", &s.Timeouts.Established)
+	t.duration("closing", &s.Timeouts.Closing)
+	t.duration("closed", &s.Timeouts.Closed)
+	t.duration("udp_new", &s.Timeouts.UDPNew)
+	t.duration("udp", &s.Timeouts.UDP)
+	t.duration("fragment", &s.Timeouts.Fragment)
+	t.rejectUnknown()
+}
+
+func (s *Settings) readService(f *section) {
+	var service node.Service
+	var policy string
+	f.text("name", &service.Name)
+	f.scalar("protocol", func(text string) error {
+		service.Proto = map[string]dpr.Proto{"tcp": dpr.TCP, "udp": dpr.UDP}[text]
+		if service.Proto == 0 {
+			return errors.New("give tcp or udp")
+		}
+		return nil
+	})
+	readPorts(f, &service)
+	service.Addrs = s.readAddrs(f, len(s.Services))
+	f.scalar("policy", func(text string) (err error) {
+		policy = text
+		service.Policy, err = policies.Parse(text)
+		return err
+	})
+	f.duration("persistence", &service.Persistence)
+	readList(f, "backup", &service.Backup, parseBackup)
+	f.boolean("refuse_if_none_healthy", &service.RefuseIfNoneHealthy)
+	service.Weight = readWeight(f)
+	readCheck(f, &service)
+	capacity := 0
+	f.number("capacity", &capacity, 1, 1<<30)
+	f.rejectUnknown()
+	s.Services = append(s.Services, service)
+	s.Capacity[service.Name] = capacity
+	s.Policies[service.Name] = policy
+}
+
+// parseBackup refuses booleans, as in HAProxy's syntax: they would name a host that does not exist.
+func parseBackup(text string) (string, error) {
+	if slices.Contains([]string{"", "yes", "no", "true", "false"}, text) {
+		return "", errors.New("give the id of each host that is a backup")
+	}
+	return text, nil
+}
+
+// readPorts reads a port or a range, or a list of these.
+func readPorts(f *section, service *node.Service) {
+	var all []node.PortRange
+	readList(f, "port", &all, func(text string) (r node.PortRange, err error) {
+		if r.First, r.Last, err = parsePorts(text); err != nil {
+			return r, err
+		}
+		if slices.ContainsFunc(all, func(o node.PortRange) bool { return o.First <= r.Last && r.First <= o.Last }) {
+			err = errors.New("the list has such a port already: give each once")
+		}
+		return r, err
+	})
+	if len(all) > 0 {
+		service.Port, service.PortEnd, service.MorePorts = all[0].First, all[0].Last, append(service.MorePorts, all[1:]...)
+	}
+}
+
+func parsePath(text string) (dpr.ForwardingMode, error) {
+	mode, ok := map[string]dpr.ForwardingMode{"auto": dpr.NoPath, "link": dpr.L2, "tunnel": dpr.Tunnel, "tunnel-and-back": dpr.TunnelAndBack}[text]
+	if !ok {
+		return mode, errors.New("give auto, link, tunnel or tunnel-and-back")
+	}
+	return mode, nil
+}
+
+// readWeight returns the weight, or nil if the field is missing.
+func readWeight(f *section) *int {
+	n := -1
+	f.number("weight", &n, 0, 65535)
+	if n < 0 {
+		return nil
+	}
+	return &n
+}
+
+func parsePorts(text string) (first, last uint16, err error) {
+	from, to, isRange := strings.Cut(text, "-")
+	a, errA := strconv.ParseUint(strings.TrimSpace(from), 10, 16)
+	b, errB := a, error(nil)
+	if isRange {
+		b, errB = strconv.ParseUint(strings.TrimSpace(to), 10, 16)
+	}
+	if errA != nil || errB != nil || a == 0 || b < a {
+		return 0, 0, errors.New("give a port from 1 to 65535, or a range such as 8000-8010")
+	}
+	return uint16(a), uint16(b), nil
+}
+
+func parsePrefix(text string) (netip.Prefix, error) {
+	p, err := netip.ParsePrefix(text)
+	if err != nil {
+		return p, errors.New("give a prefix, such as 192.0.2.0/24 or 2001:db8::/64")
+	}
+	return p.Masked(), nil
+}
+
+// warnOfReaders warns if all users can read a file with a secret. Its group is usually the router's.
+func (d *document) warnOfReaders(key, file string) {
+	if info, err := os.Stat(file); err == nil && info.Mode().Perm()&0o004 != 0 {
+		d.warn(key, fmt.Sprintf("all users of this host can read %q: run chmod o-r", file))
+	}
+}
+
+// addKey tells the reader of a file without keys what to do.
+const addKey = `run "openssl rand -hex 32" once, store the result in /etc/carom/key on all hosts, ` +
+	`and add the line "keys: [{file: /etc/carom/key}]"`
+
+func (s *Settings) readKeys(top *section) {
+	top.list("keys", func(n *yaml.Node, path string) { s.readKey(top.doc.section(path, n)) })
+	advice := "every cluster has a key, and all hosts that have it may join: remove this line"
+	if len(s.Keys) == 0 && !s.controlled {
+		advice += "; then " + addKey
+	}
+	top.refuse("accept_unlisted", advice)
+}
+
+func (s *Settings) readKey(f *section) {
+	var secret string
+	f.number("id", new(int), 1, 255) // a label for people: hosts recognize a key by itself
+	if n := f.get("secret"); n != nil {
+		var err error
+		if secret, err = parseSecret(n.Value); err != nil {
+			f.doc.fail(n, f.pathOf("secret"), "%v", err)
+		}
+		f.doc.warnOfReaders(f.pathOf("secret"), f.doc.file)
+	}
+	f.scalar("file", func(text string) error {
+		if f.fields["secret"] != nil {
+			return errors.New("there is also a secret: give only one of them")
+		}
+		content, err := os.ReadFile(filepath.Clean(text))
+		if err != nil {
+			return fmt.Errorf("%w: name a readable file", err)
+		}
+		f.doc.warnOfReaders(f.pathOf("file"), text)
+		secret, err = parseSecret(strings.TrimSpace(string(content)))
+		return err
+	})
+	f.rejectUnknown()
+	if f.node.Kind == yaml.MappingNode && f.fields["secret"] == nil && f.fields["file"] == nil {
+		f.doc.fail(f.node, f.path, "secret or file is missing: make one with \"openssl rand -hex 32\"")
+	}
+	s.Keys = append(s.Keys, secret)
+}
+
+// parseSecret returns an error that does not repeat the secret.
+func parseSecret(text string) (string, error) {
+	secret, err := hex.DecodeString(text)
+	if err != nil || len(secret) < clusterkey.MinLen {
+		return "", fmt.Errorf("give at least %d hexadecimal digits, as \"openssl rand -hex 32\" makes", 2*clusterkey.MinLen)
+	}
+	return text, nil
+}

@@ -1,0 +1,62 @@
+package config
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"time"
+)
+
+// readTakeover reads whether this host takes over addresses of others, and the program that moves them.
+func (s *Settings) readTakeover(top *section) {
+	takeover := true
+	top.boolean("takeover", &takeover)
+	s.NoTakeover = !takeover
+	top.duration("takeover_limit", &s.TakeoverLimit)
+	top.scalar("move", func(text string) error {
+		if err := checkProgram(text); err != nil {
+			return err
+		}
+		top.doc.warnOfWriters("move", text)
+		s.move = text
+		s.MoveAddr = func(ctx context.Context, addr netip.Addr) error { return runMove(ctx, text, addr) }
+		return nil
+	})
+}
+
+// moveTimeout is how long the program may take. If it hangs, it is killed and run again.
+const moveTimeout = time.Minute
+
+// runMove runs the program that moves an address to this host. It has the router's capabilities, since it may
+// have to configure the address or a route.
+func runMove(ctx context.Context, path string, addr netip.Addr) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, moveTimeout, fmt.Errorf("ended after %v", moveTimeout))
+	defer cancel()
+	p := program{path: path, args: []string{addr.String()}, about: addr.String()}
+	if err := p.run(ctx); err != nil {
+		return fmt.Errorf("move: %w", err)
+	}
+	return nil
+}
+
+// CheckReloadable returns an error if these settings change something that needs a restart. The node checks
+// its own settings.
+func (s *Settings) CheckReloadable(old *Settings) error {
+	for _, f := range []struct {
+		name     string
+		was, now any
+	}{
+		{"dns", old.DNS.String(), s.DNS.String()},
+		{"takeover", old.NoTakeover, s.NoTakeover},
+		{"move", old.move, s.move},
+		{"http", old.HTTP, s.HTTP},
+		{"http_names", fmt.Sprint(old.HTTPNames), fmt.Sprint(s.HTTPNames)},
+		{"socket", old.Socket, s.Socket},
+		{"state", old.State, s.State},
+	} {
+		if f.was != f.now {
+			return fmt.Errorf("%s: %s: cannot change while the router runs: restart it", s.doc.place(f.name), f.name)
+		}
+	}
+	return nil
+}

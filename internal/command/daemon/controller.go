@@ -1,0 +1,59 @@
+package daemon
+
+import (
+	"context"
+	"log/slog"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/command/config"
+)
+
+// A Controller supplies a router's ID, address, services and peers, and its keys unless the file has some. The
+// file has the other settings. It is read only once, so that no mistake in it can hold up the controller's changes.
+type Controller interface {
+	// Start gets the file's settings and the logger, and blocks until it can return the first configuration.
+	// ctx is done when the router has ended.
+	Start(ctx context.Context, base node.Config) (node.Config, error)
+	// Steer runs beside the node until ctx is done. An error ends the router. In place of the node's Reconfigure it
+	// calls reconfigure, which also lets the subcommands and metrics see the services' decisions.
+	Steer(ctx context.Context, n *node.Node, reconfigure func(node.Config) error) error
+}
+
+// RunControlled is Run for a router that a controller configures.
+func RunControlled(ctx context.Context, file string, controller Controller, log *slog.Logger) error {
+	return serveControlled(ctx, file, node.Start, controller, log)
+}
+
+func serveControlled(ctx context.Context, file string, open opener, controller Controller, log *slog.Logger) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	s, err := config.ReadBase(file)
+	if err != nil {
+		return err
+	}
+	s.Logger = log
+	first, err := controller.Start(ctx, s.Config)
+	if ctx.Err() != nil {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	if s, err = s.Complete(first); err != nil {
+		return err
+	}
+	r, err := openRouter(s, open, log)
+	if err != nil {
+		return err
+	}
+	return r.run(ctx, nil, func(ctx context.Context) error { return controller.Steer(ctx, r.node, r.reconfigure) })
+}
+
+// reconfigure is reload for a controller.
+func (r *router) reconfigure(cfg node.Config) error {
+	r.reloading.Lock()
+	defer r.reloading.Unlock()
+	err := r.apply(r.initial.With(cfg))
+	r.reloads.count(err)
+	return err
+}

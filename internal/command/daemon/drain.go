@@ -1,0 +1,34 @@
+package daemon
+
+import (
+	"encoding/json"
+	"errors"
+	"io/fs"
+	"os"
+
+	"github.com/carom-dpr/carom/internal/status"
+)
+
+// drainFile returns where a drain outlives the router. It is beside the socket, usually in /run, so that
+// a reboot ends it.
+func drainFile(socket string) string { return socket + ".drain" }
+
+// SaveDrain keeps a drain for the next router with this socket. The zero Drain removes the file.
+func SaveDrain(socket string, what status.Drain) error {
+	if what != (status.Drain{}) {
+		text, _ := json.Marshal(what) // booleans cannot fail
+		return os.WriteFile(drainFile(socket), text, 0o644)
+	}
+	if err := os.Remove(drainFile(socket)); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return nil
+}
+
+// resumeDrain continues the drain of the last router, if there was one.
+func (r *router) resumeDrain() {
+	var what status.Drain
+	if text, err := os.ReadFile(drainFile(r.initial.Socket)); err == nil && json.Unmarshal(text, &what) == nil {
+		r.node.Control().Drain(what)
+	}
+}

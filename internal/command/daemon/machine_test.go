@@ -1,0 +1,362 @@
+package daemon
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"maps"
+	"net"
+	"net/http"
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/control"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
+	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// A pipe is a device whose packets come from the test. Writes are discarded.
+type pipe struct {
+	in     chan dpr.Packet
+	closed chan struct{}
+	once   sync.Once
+}
+
+func newPipe() *pipe { return &pipe{in: make(chan dpr.Packet), closed: make(chan struct{})} }
+
+func (p *pipe) Read(pkts []dpr.Packet) (int, error) {
+	select {
+	case x := <-p.in:
+		pkts[0].Off, pkts[0].GSO, pkts[0].Peer = dpr.Headroom, dpr.GSO{}, x.Peer
+		pkts[0].Len = copy(pkts[0].Buf[dpr.Headroom:], x.Buf)
+		return 1, nil
+	case <-p.closed:
+		return 0, os.ErrClosed
+	}
+}
+
+func (p *pipe) Write(pkts []dpr.Packet) (int, error) { return len(pkts), nil }
+
+func (p *pipe) Close() error {
+	p.once.Do(func() { close(p.closed) })
+	return nil
+}
+
+// A reportPipe is a socket for reports. A nil datagram makes Read fail.
+type reportPipe struct {
+	in     chan []byte
+	closed chan struct{}
+	once   sync.Once
+	refuse atomic.Bool // writes
+}
+
+func (r *reportPipe) ReadFromUDPAddrPort(b []byte) (int, netip.AddrPort, error) {
+	select {
+	case msg := <-r.in:
+		if msg == nil {
+			return 0, netip.AddrPort{}, errors.New("some ICMP error")
+		}
+		return copy(b, msg), peerReports, nil
+	case <-r.closed:
+		return 0, netip.AddrPort{}, net.ErrClosed
+	}
+}
+
+func (r *reportPipe) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error) {
+	if r.refuse.Load() {
+		return 0, errors.New("no route")
+	}
+	return len(b), nil
+}
+
+func (r *reportPipe) Close() error {
+	r.once.Do(func() { close(r.closed) })
+	return nil
+}
+
+var (
+	ownAddr     = netip.MustParseAddr("192.0.2.11")
+	ownAddr6    = netip.MustParseAddr("2001:db8::11")
+	peerTunnel  = netip.MustParseAddrPort("192.0.2.12:6080")
+	peerReports = netip.MustParseAddrPort("192.0.2.12:6082")
+)
+
+// A machine is a host in memory that a node runs on.
+type machine struct {
+	datapathtest.Idle
+	kernel, uplink *pipe
+	reports        *reportPipe
+	calls          pipeListener  // from the peer
+	peerCalls      pipeListener  // to it
+	peerDown       atomic.Bool   // the peer does not respond
+	programCalls   atomic.Int32  // counts the command's calls to the peer
+	socketState    atomic.Uint32 // a tracking.SocketState, of all connections
+
+	mu      sync.Mutex
+	capture datapath.Stats
+	tunnel  gue.Stats
+	peer    dpr.PeerID
+}
+
+func newMachine() *machine {
+	return &machine{
+		tunnel: new(gue.Uplink).Stats(), kernel: newPipe(), uplink: newPipe(),
+		reports: &reportPipe{in: make(chan []byte), closed: make(chan struct{})},
+		calls:   newPipeListener(ownAddr), peerCalls: newPipeListener(peerTunnel.Addr()),
+		capture: datapath.Stats{Dropped: map[string]uint64{"bad-cookie": 0}},
+	}
+}
+
+// open is an opener.
+func (m *machine) open(cfg node.Config) (*node.Node, error) { return node.StartOn(m, cfg) }
+
+func (m *machine) Listen(uint16) (net.Listener, error)         { return nil, errors.ErrUnsupported }
+func (m *machine) ListenPacket(uint16) (net.PacketConn, error) { return nil, errors.ErrUnsupported }
+
+func (m *machine) OpenParts(node.Config) (node.Parts, error) {
+	host := node.Parts{
+		Device: m.kernel, Replies: newPipe(), Tunnel: tunnel{m.uplink, m}, Reports: m.reports, Listener: m.calls, Dial: m.dialPeer,
+	}
+	host.Datapath, host.Network = m, m
+	return host, nil
+}
+
+// A machine is a fake host: it accepts all settings, and the test controls its results.
+
+func (m *machine) SocketStates(_ []dpr.FlowKey, states []tracking.SocketState) error {
+	for i := range states {
+		states[i] = tracking.SocketState(m.socketState.Load())
+	}
+	return nil
+}
+
+func (m *machine) Abort(lost []netip.Addr, _ datapath.Spare) (int, error) { return len(lost), nil }
+func (m *machine) OnLinkPrefix(a netip.Addr) netip.Prefix                 { p, _ := a.Prefix(24); return p }
+func (m *machine) IsIsolated(context.Context) bool                        { return false }
+
+func (m *machine) Stats() (datapath.Stats, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	c := m.capture
+	c.Dropped = maps.Clone(c.Dropped)
+	return datapath.Stats(c), nil
+}
+
+// A tunnel leads from a machine to its peer.
+type tunnel struct {
+	*pipe
+	m *machine
+}
+
+func (t tunnel) SetKeys(...string) error                { return nil }
+func (t tunnel) HandleControl(func(dpr.PeerID, []byte)) {}
+func (t tunnel) WriteControl([]gue.Control)             {}
+func (t tunnel) PollControl() bool                      { return true }
+
+func (t tunnel) SetPeers(peers []dpr.Peer) error {
+	t.m.mu.Lock()
+	defer t.m.mu.Unlock()
+	for _, p := range peers {
+		t.m.peer = p.ID
+	}
+	return nil
+}
+
+func (t tunnel) Stats() gue.Stats {
+	t.m.mu.Lock()
+	defer t.m.mu.Unlock()
+	stats := t.m.tunnel
+	stats.Dropped = maps.Clone(stats.Dropped)
+	return stats
+}
+
+// A pipeListener accepts the connections to a host's control channel.
+type pipeListener struct {
+	at     netip.Addr
+	conns  chan net.Conn
+	closed chan struct{}
+	once   *sync.Once
+}
+
+func newPipeListener(at netip.Addr) pipeListener {
+	return pipeListener{at, make(chan net.Conn), make(chan struct{}), new(sync.Once)}
+}
+
+func (c pipeListener) Accept() (net.Conn, error) {
+	select {
+	case conn := <-c.conns:
+		return conn, nil
+	case <-c.closed:
+		return nil, net.ErrClosed
+	}
+}
+
+func (c pipeListener) Addr() net.Addr { return net.TCPAddrFromAddrPort(netip.AddrPortFrom(c.at, 6080)) }
+
+func (c pipeListener) Close() error {
+	c.once.Do(func() { close(c.closed) })
+	return nil
+}
+
+// dial connects the host at an address.
+func (c pipeListener) dial(ctx context.Context, from netip.Addr) (net.Conn, error) {
+	here, there := net.Pipe()
+	select {
+	case c.conns <- pipeConn{there, from}:
+		return here, nil
+	case <-c.closed:
+		return nil, syscall.ECONNREFUSED
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+// A pipeConn is a connection that came from an address.
+type pipeConn struct {
+	net.Conn
+	from netip.Addr
+}
+
+func (c pipeConn) RemoteAddr() net.Addr {
+	return net.TCPAddrFromAddrPort(netip.AddrPortFrom(c.from, 1024))
+}
+
+func (m *machine) dialPeer(ctx context.Context, _ netip.AddrPort) (net.Conn, error) {
+	if m.peerDown.Load() {
+		<-ctx.Done()
+		return nil, ctx.Err()
+	}
+	return m.peerCalls.dial(ctx, ownAddr)
+}
+
+// runPeer runs the peer until ctx is done. It passes flow queries back to this host, and returns
+// the responses as its own.
+func (m *machine) runPeer(ctx context.Context) error {
+	var peer *control.Channel
+	mux := http.NewServeMux()
+	mux.HandleFunc("POST /flow-states", func(w http.ResponseWriter, r *http.Request) {
+		var query, states json.RawMessage
+		err := json.NewDecoder(r.Body).Decode(&query)
+		if err == nil {
+			err = peer.Call(r.Context(), control.Target{ID: "a", Addr: netip.AddrPortFrom(ownAddr, 6080)}, "/flow-states", query, &states)
+		}
+		if err != nil {
+			http.Error(w, err.Error(), http.StatusInternalServerError)
+			return
+		}
+		writeJSON(w, states)
+	})
+	mux.HandleFunc("POST /incarnation", func(w http.ResponseWriter, _ *http.Request) {
+		writeJSON(w, map[string]uint64{"incarnation": peerReport("b", 1).Incarnation})
+	})
+	mux.HandleFunc("POST /inspect/", func(w http.ResponseWriter, r *http.Request) {
+		m.programCalls.Add(1)
+		http.NotFound(w, r)
+	})
+	mux.HandleFunc("POST /served", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, []int{}) })
+	peer, err := control.New(control.Config{
+		ID: "b", Keys: testKeyring, Listener: m.peerCalls, Handler: mux, Known: func(netip.Addr) bool { return true },
+		Dial: func(ctx context.Context, _ netip.AddrPort) (net.Conn, error) {
+			return m.calls.dial(ctx, peerTunnel.Addr())
+		},
+	})
+	if err != nil {
+		return err
+	}
+	return peer.Run(ctx)
+}
+
+// change changes the machine's counters.
+func (m *machine) change(f func(*machine)) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	f(m)
+}
+
+// testKeys are those of the node and its peer.
+var (
+	testKeys       = []string{"00112233445566778899aabbccddeeff"}
+	testKeyring, _ = reports.NewKeyring(testKeys...)
+)
+
+// peerReport returns a report of a peer.
+func peerReport(id string, seq uint64) *reports.Report {
+	return &reports.Report{
+		ID: id, Incarnation: 1, Seq: seq, Weight: 100, Node: peerTunnel, Resources: reports.UnknownResources,
+		Frontends: []netip.Addr{peerTunnel.Addr()},
+		Services:  []reports.ServiceReport{{ID: reports.HashService("web"), Weight: 100, Healthy: true, Conns: 3, Frontends: []netip.Addr{peerTunnel.Addr()}}},
+	}
+}
+
+func encode(t *testing.T, r *reports.Report, keys *reports.Keyring) []byte {
+	t.Helper()
+	msg, err := r.Append(nil, keys)
+	require.NoError(t, err)
+	return msg
+}
+
+// A switchable policy makes the same choice for all connections. The test can change it.
+type switchable struct{ do *atomic.Int32 }
+
+func (p switchable) Build(s *lb.Snapshot) lb.Picker {
+	other := slices.IndexFunc(s.Hosts, func(h lb.Host) bool { return !h.IsLocal() && h.Eligible() })
+	return switchablePicker{p, other}
+}
+
+type switchablePicker struct {
+	switchable
+	other int
+}
+
+func (p switchablePicker) Pick(lb.Flow, time.Duration) lb.Choice {
+	do := lb.Action(p.do.Load())
+	if do == lb.Redirect && p.other < 0 {
+		return lb.Choice{}
+	}
+	return lb.Choice{Action: do, Host: p.other}
+}
+
+// counters returns the current values of the router's own counters, by name and labels. For histograms
+// it returns the number of observations.
+func counters(t *testing.T, registry *prometheus.Registry) map[string]float64 {
+	t.Helper()
+	families, err := registry.Gather()
+	require.NoError(t, err)
+	values := make(map[string]float64)
+	for _, f := range families {
+		if !strings.HasPrefix(f.GetName(), "carom_") {
+			continue
+		}
+		for _, m := range f.GetMetric() {
+			name := f.GetName()
+			for _, l := range m.GetLabel() {
+				name += " " + l.GetValue()
+			}
+			switch {
+			case m.GetCounter() != nil:
+				values[name] = m.GetCounter().GetValue()
+			case m.GetHistogram() != nil:
+				values[name] = float64(m.GetHistogram().GetSampleCount())
+			}
+		}
+	}
+	return values
+}
+
+func writeJSON(w http.ResponseWriter, v any) { _ = json.NewEncoder(w).Encode(v) }

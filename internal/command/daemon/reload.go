@@ -1,0 +1,103 @@
+package daemon
+
+import (
+	"context"
+	"os"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/carom-dpr/carom/internal/command/config"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// reloadOn reloads the configuration at each signal until ctx is done.
+func (r *router) reloadOn(ctx context.Context, signals <-chan os.Signal) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-signals:
+		}
+		if err := r.reload(); err != nil {
+			r.log.Error("configuration not changed", "file", r.initial.File(), "err", err)
+			continue
+		}
+		r.log.Info("configuration changed", "file", r.initial.File())
+	}
+}
+
+// reload applies the configuration file. After an error the old configuration stays in force.
+func (r *router) reload() (err error) {
+	r.reloading.Lock()
+	defer r.reloading.Unlock()
+	defer func() { r.reloads.count(err) }()
+	s, err := config.Read(r.initial.File())
+	if err != nil {
+		return err
+	}
+	logWarnings(s, r.log)
+	return r.apply(s)
+}
+
+// apply puts valid settings in force. The caller holds reloading.
+func (r *router) apply(s *config.Settings) error {
+	if err := s.CheckReloadable(r.initial); err != nil {
+		return err
+	}
+	policies := r.keepPolicies(s)
+	if err := r.node.Reconfigure(s.Config); err != nil {
+		return s.Locate(err)
+	}
+	r.policies = policies
+	r.cacheAddrs(s)
+	r.forecaster.setCapacities(s.Capacity)
+	return nil
+}
+
+// parsedPolicy is a policy in use, and the text that it was parsed from.
+type parsedPolicy struct {
+	spec   string
+	policy lb.Policy
+}
+
+// keepPolicies gives the settings the policies in use whose text has not changed, since some keep state.
+func (r *router) keepPolicies(s *config.Settings) map[string]parsedPolicy {
+	next := make(map[string]parsedPolicy)
+	for i := range s.Services {
+		service := &s.Services[i]
+		spec := s.Policies[service.Name]
+		if current, known := r.policies[service.Name]; known && current.spec == spec {
+			service.Policy = current.policy
+		}
+		next[service.Name] = parsedPolicy{spec, service.Policy}
+	}
+	return next
+}
+
+// reloadMetrics count the attempts to read the configuration.
+type reloadMetrics struct {
+	results *prometheus.CounterVec
+	changed prometheus.Gauge
+}
+
+func newReloadMetrics() *reloadMetrics {
+	m := &reloadMetrics{
+		prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "carom_config_reloads_total", Help: "How often the configuration was read, including the first time.",
+		}, []string{"result"}),
+		prometheus.NewGauge(prometheus.GaugeOpts{
+			Name: "carom_config_last_success_timestamp_seconds", Help: "Time when a configuration was last applied.",
+		}),
+	}
+	m.results.WithLabelValues("failure") // so that it is there before the first
+	return m
+}
+
+func (m *reloadMetrics) count(err error) {
+	if err != nil {
+		m.results.WithLabelValues("failure").Inc()
+		return
+	}
+	m.results.WithLabelValues("success").Inc()
+	m.changed.SetToCurrentTime()
+}

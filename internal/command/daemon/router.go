@@ -1,0 +1,197 @@
+// Package daemon is "carom run". It starts a node, and adds what an embedded one lacks: reloads, a socket in the file
+// system, the HTTP server, the name server, forecasts and systemd's watchdog.
+package daemon
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"log/slog"
+	"net"
+	"net/http"
+	"net/url"
+	"os"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/command/config"
+	"github.com/carom-dpr/carom/internal/connlimit"
+	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/inspect/events"
+	"github.com/carom-dpr/carom/internal/inspect/metrics"
+	"github.com/carom-dpr/carom/internal/inspect/page"
+	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/loadinfo/resource"
+)
+
+// A router is the running program.
+type router struct {
+	log        *slog.Logger
+	initial    *config.Settings // with which the router was started
+	listeners  listeners
+	node       *node.Node
+	inspector  *inspect.Inspector
+	dns        *nameServer
+	forecaster *forecaster
+	registry   *prometheus.Registry
+	reloads    *reloadMetrics
+
+	reloading sync.Mutex
+	policies  map[string]parsedPolicy
+}
+
+// shutdownTimeout is how long running requests get to finish at shutdown.
+const shutdownTimeout = time.Second
+
+// Run runs a router until ctx is done, and reads its file again at each signal on reload.
+func Run(ctx context.Context, file string, reload <-chan os.Signal, log *slog.Logger) error {
+	r, err := newRouter(file, node.Start, log)
+	if err != nil {
+		return err
+	}
+	return r.run(ctx, reload)
+}
+
+// An opener creates a node, as node.Start does.
+type opener func(node.Config) (*node.Node, error)
+
+// newRouter returns a router with an open node. After an error nothing stays open.
+func newRouter(file string, open opener, log *slog.Logger) (*router, error) {
+	s, err := config.Read(file)
+	if err != nil {
+		return nil, err
+	}
+	return openRouter(s, open, log)
+}
+
+// openRouter is newRouter for settings that have been read.
+func openRouter(s *config.Settings, open opener, log *slog.Logger) (_ *router, err error) {
+	r := &router{initial: s, reloads: newReloadMetrics()}
+	s.Logger, s.Resources, s.NoSocket = log, newResources(), true
+	r.policies = r.keepPolicies(s)
+	s.TemplateFile = s.Socket + ".templates" // like a drain, they outlive the router but no reboot
+	s.BeforeAttach = func() error { return r.listeners.open(s, nil) }
+	if s.Transport != nil {
+		s.Transport = r.listeners.newGossip
+	}
+	if r.node, err = open(s.Config); err != nil {
+		r.listeners.close()
+		logWarnings(s, log)
+		return nil, s.Locate(err)
+	}
+	r.inspector = r.node.Control().Inspector()
+	r.log = r.inspector.Log
+	logWarnings(s, r.log)
+	r.resumeDrain()
+	r.cacheAddrs(s)
+	if r.dns, err = r.listeners.newNameServer(s, r.node.Table()); err != nil {
+		return nil, err // it was validated
+	}
+	r.reloads.count(nil)
+	r.forecaster = newForecaster(s, r.log)
+	r.registry = metrics.NewRegistry(r.inspector, r.forecaster, r.reloads.results, r.reloads.changed)
+	extras := inspect.Extras{Forecast: r.forecaster.view, PageURL: r.pageURL, SaveDrain: func(d status.Drain) error { return SaveDrain(s.Socket, d) }}
+	if r.dns != nil {
+		extras.DNSName = s.DNS.Name
+		r.registry.MustRegister(dnsCollector(r.dns.Stats))
+	}
+	r.inspector.SetExtras(extras)
+	return r, nil
+}
+
+func (r *router) pageURL() (string, error) {
+	if r.listeners.http == nil {
+		return "", errors.New("http is empty in the configuration: give an address and a port, and restart the router")
+	}
+	return (&url.URL{Scheme: "http", Host: r.listeners.http.Addr().String(), Path: "/"}).String(), nil
+}
+
+func (r *router) cacheAddrs(s *config.Settings) {
+	if err := s.SaveAddrCache(); err != nil {
+		r.log.Warn("at the next boot, the guard will not know this host's addresses", "err", err)
+	}
+}
+
+// newResources returns what this host reports besides its connections. It leaves out the network, since
+// virtual machines do not know its capacity.
+func newResources() *resource.Registry {
+	r := resource.NewRegistry()
+	for name, meter := range map[string]resource.Meter{
+		resource.CPU: resource.CPUs(), resource.Memory: resource.UsedMemory(), resource.Disk: resource.BusyDisk(""),
+	} {
+		_ = r.Add(resource.Resource{Name: name, Meter: meter, Model: &resource.EWMA{}}) // the names are known
+	}
+	return r
+}
+
+// run runs the node and everything else until ctx is done or the node fails. When it returns,
+// all of it has ended. An error of one of the tasks ends it, too.
+func (r *router) run(ctx context.Context, reload <-chan os.Signal, tasks ...func(context.Context) error) error {
+	r.log.Info("the router is running", "id", r.node.Status().ID, "version", inspect.Version())
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	var others sync.WaitGroup
+	servers := r.startServers(&others)
+	others.Go(func() { r.notifySystemd(ctx) })
+	others.Go(func() { r.forecaster.run(ctx, r.node.Control().Status) })
+	others.Go(func() { r.reloadOn(ctx, reload) })
+	for _, task := range append(tasks, r.dns.run) {
+		others.Go(func() {
+			if err := task(ctx); err != nil {
+				cancel(err)
+			}
+		})
+	}
+	err := errors.Join(r.node.Wait(ctx), r.node.Close())
+	if cause := context.Cause(ctx); ctx.Err() != nil && !errors.Is(cause, context.Canceled) {
+		err = errors.Join(cause, err)
+	}
+	cancel(nil)
+	quick, done := context.WithTimeout(context.WithoutCancel(ctx), shutdownTimeout)
+	defer done()
+	for _, server := range servers {
+		if server.Shutdown(quick) != nil {
+			server.Close()
+		}
+	}
+	others.Wait()
+	if err == nil { // otherwise main prints it
+		r.log.Info("the router has stopped")
+	}
+	return err
+}
+
+// startServers starts the servers for the socket and for HTTP.
+func (r *router) startServers(running *sync.WaitGroup) (servers []*http.Server) {
+	serve := func(ln net.Listener, h http.Handler) {
+		server := inspect.NewServer(h)
+		servers = append(servers, server)
+		running.Go(func() { _ = server.Serve(connlimit.Listener(ln, inspect.MaxConns)) }) // ends by Shutdown
+	}
+	mux := http.NewServeMux()
+	mux.Handle("/", r.inspector.SocketHandler())
+	mux.Handle("GET /metrics", metrics.Handler(r.registry))
+	mux.HandleFunc("GET /api/listeners", func(w http.ResponseWriter, _ *http.Request) {
+		_ = json.NewEncoder(w).Encode(listenAddrs(r.initial)) // fails only if the client is gone
+	})
+	serve(r.listeners.socket, mux)
+	if r.listeners.http != nil {
+		serve(r.listeners.http, r.httpHandler())
+	}
+	return servers
+}
+
+// httpHandler is admin.Handler with the command's further metrics.
+func (r *router) httpHandler() http.Handler {
+	return r.inspector.WebHandler(page.Handler(), metrics.Handler(r.registry), r.initial.HTTPNames)
+}
+
+// logWarnings logs what is valid in the file, but should be changed.
+func logWarnings(s *config.Settings, log *slog.Logger) {
+	for _, w := range s.Warnings() {
+		log.Warn("configuration: "+w, "event", events.WeakConfig)
+	}
+}

@@ -1,8 +1,0 @@
-//go:build !linux
-
-package command
-
-import "os/exec"
-
-// startUnprivileged just starts a program, since only Linux has capabilities.
-func startUnprivileged(cmd *exec.Cmd) error { return cmd.Start() }
