@@ -18,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/status"
 )
 
 // The paths of this package's calls on the control channel.
@@ -56,18 +57,9 @@ func New(engine *dpr.Engine, path datapath.Datapath, replies dpr.Writer, call co
 	return &Syncer{engine: engine, datapath: path, replies: replies, call: call, log: log, queues: make(map[dpr.PeerID]*queue)}
 }
 
-// Stats counts flow queries. A connection counts each time it is queried.
-type Stats struct {
-	// Sent counts the connections about which this host queried its peers. Resolved counts those whose state a
-	// peer reported, and Gone those that it reported as gone.
-	Sent, Resolved, Gone uint64
-	// Received counts the connections about which peers queried this host.
-	Received uint64
-}
-
 // Stats returns the counts since New.
-func (s *Syncer) Stats() Stats {
-	return Stats{Sent: s.sent.Load(), Resolved: s.resolved.Load(), Gone: s.gone.Load(), Received: s.received.Load()}
+func (s *Syncer) Stats() status.FlowQueries {
+	return status.FlowQueries{Sent: s.sent.Load(), Resolved: s.resolved.Load(), Gone: s.gone.Load(), Received: s.received.Load()}
 }
 
 // Keys lists connections in an RPC. In JSON each is a pair of the client and the frontend, which is shorter

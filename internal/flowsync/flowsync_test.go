@@ -17,6 +17,7 @@ import (
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -104,7 +105,7 @@ func TestQueriesAreCounted(t *testing.T) {
 		require.Equal(t, f.err, err)
 	}
 	require.Contains(t, f.logged.String(), "no netlink")
-	require.Equal(t, Stats{Sent: 9, Resolved: 2, Gone: 1, Received: 4}, f.Stats())
+	require.Equal(t, status.FlowQueries{Sent: 9, Resolved: 2, Gone: 1, Received: 4}, f.Stats())
 }
 
 // A request cannot name more connections than an engine queries at once.
