@@ -62,7 +62,7 @@ func (h *host) listen(t *testing.T) net.Listener {
 func (w *stopWorld) shutDown(t *testing.T, deadline time.Duration) error {
 	began := time.Now()
 	err := w.a.node.Shutdown(withTimeout(t, deadline))
-	t.Logf("figure: Shutdown with a deadline of %v took %v", deadline, time.Since(began).Round(time.Millisecond))
+	t.Logf("figure of %s: Shutdown with a deadline of %v took %v", t.Name(), deadline, time.Since(began).Round(time.Millisecond))
 	require.False(t, w.a.hasRouter())
 	return err
 }
@@ -87,6 +87,7 @@ func (s *server) openConns() int {
 func TestStopEndsIdleConnections(t *testing.T) {
 	eachStop(t, func(t *testing.T, w *stopWorld) {
 		own, foreign := w.a.serveOn(t, w.a.listen(t)), w.b.serve(t, port)
+		w.c.serve(t, port) // for its clients, until it knows b
 		entered, served, control := servedBy(t, w.client, w.a.at(port), "b"), servedBy(t, w.client, w.b.at(port), "a"), servedBy(t, w.client, w.c.at(port), "b")
 		local := mustDial(t, w.a.Host, w.a.at(port))
 
@@ -139,6 +140,7 @@ func TestStopResetsTheRest(t *testing.T) {
 		t.Run(how, func(t *testing.T) {
 			eachStop(t, func(t *testing.T, w *stopWorld) {
 				own, foreign := w.a.serveOn(t, w.a.listen(t)), w.b.serve(t, port)
+				w.c.serve(t, port)
 				entered, served, control := servedBy(t, w.client, w.a.at(port), "b"), servedBy(t, w.client, w.b.at(port), "a"), servedBy(t, w.client, w.c.at(port), "b")
 				time.Sleep(period)
 				require.NoError(t, errors.Join(entered.request(opUpload, 1), served.request(opUpload, 1))) // so they are not idle
@@ -333,7 +335,8 @@ func TestStopMovesUDPFlows(t *testing.T) {
 			require.Equal(t, "b", name)
 		}
 		require.NoError(t, <-stopped)
-		t.Logf("figure: the longest time between two replies was %v, and Shutdown took %v", longest.Round(time.Millisecond), time.Since(began).Round(time.Millisecond))
+		t.Logf("figure of %s: the longest time between two replies was %v, and Shutdown took %v",
+			t.Name(), longest.Round(time.Millisecond), time.Since(began).Round(time.Millisecond))
 	})
 }
 
