@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
+	"time"
 	"weak"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -41,7 +42,7 @@ func (s *connSet) accept(ln net.Listener) (net.Conn, error) {
 // prune forgets the closed connections. It runs again when their number has doubled, so that accept costs the
 // same however many are open.
 func (s *connSet) prune() {
-	s.conns = slices.DeleteFunc(s.conns, func(c watchedConn) bool { return c.isClosed() })
+	s.conns = slices.DeleteFunc(s.conns, watchedConn.isClosed)
 	s.pruneAt = 2*len(s.conns) + 64
 }
 
@@ -52,28 +53,48 @@ func (s *connSet) endIdle(spare datapath.Spare) (isEmpty bool) {
 	defer s.mu.Unlock()
 	s.prune()
 	for _, c := range s.conns {
-		if socket := c.socket.Value(); socket != nil && !spare(innerTuple(socket), idleTime(socket)) {
-			_ = socket.CloseRead() // it fails only if the connection has ended
-		}
+		c.endIdle(spare)
 	}
 	return len(s.conns) == 0 && s.accepting == 0
 }
 
 // A watchedConn is an accepted connection. It holds a socket weakly, so that the collector still closes forgotten ones.
 type watchedConn struct {
-	isClosed func() bool
-	socket   weak.Pointer[net.TCPConn] // nil for the connections of a Machine
+	socket weak.Pointer[net.TCPConn]
+	other  machineConn // in place of a socket
+}
+
+// A machineConn is a connection that the listener of a Machine has accepted.
+type machineConn interface {
+	net.Conn
+	CloseRead() error
+	IsClosed() bool
+	IdleTime() time.Duration
 }
 
 func watchConn(c net.Conn) watchedConn {
-	switch c := c.(type) {
-	case *net.TCPConn:
-		p := weak.Make(c)
-		return watchedConn{func() bool { return isClosed(p.Value()) }, p}
-	case interface{ IsClosed() bool }: // from a Machine
-		return watchedConn{isClosed: c.IsClosed}
+	socket, _ := c.(*net.TCPConn)
+	other, _ := c.(machineConn)
+	return watchedConn{weak.Make(socket), other}
+}
+
+// isClosed reports whether c is closed or was collected. It makes no system call.
+func (c watchedConn) isClosed() bool {
+	socket := c.socket.Value()
+	if socket == nil {
+		return c.other == nil || c.other.IsClosed()
 	}
-	return watchedConn{isClosed: func() bool { return true }}
+	raw, err := socket.SyscallConn()
+	return err != nil || raw.Control(func(uintptr) {}) != nil
+}
+
+// endIdle ends c unless it is spared. CloseRead fails only if c has ended.
+func (c watchedConn) endIdle(spare datapath.Spare) {
+	if socket := c.socket.Value(); socket != nil && !spare(innerTuple(socket), idleTime(socket)) {
+		_ = socket.CloseRead()
+	} else if c.other != nil && !spare(innerTuple(c.other), c.other.IdleTime()) {
+		_ = c.other.CloseRead()
+	}
 }
 
 // innerTuple returns the ends of an accepted connection.
@@ -84,13 +105,4 @@ func innerTuple(c net.Conn) dpr.FlowKey {
 		return netip.AddrPortFrom(at.Addr().Unmap().WithZone(""), at.Port())
 	}
 	return dpr.FlowKey{Client: end(c.RemoteAddr()), Frontend: end(c.LocalAddr())}
-}
-
-// isClosed reports whether c is closed or was collected. It makes no system call.
-func isClosed(c *net.TCPConn) bool {
-	if c == nil {
-		return true
-	}
-	raw, err := c.SyscallConn()
-	return err != nil || raw.Control(func(uintptr) {}) != nil
 }

@@ -32,10 +32,12 @@ type stopWorld struct {
 	survives bool
 }
 
-// eachStop runs a test on each datapath, with and without pinning. A short run takes one of them.
+// eachStop runs a test on each datapath, with and without pinning. A short run takes one of those whose
+// connections need the router.
 func eachStop(t *testing.T, test func(*testing.T, *stopWorld)) {
 	t.Parallel()
-	for _, name := range skip.Variants(t, "userspace=abc", "userspace=abc unpinned IPv6", "BPF IPv6", "BPF unpinned") {
+	names := skip.Variants(t, "userspace=abc", "userspace=abc unpinned IPv6", "BPF unpinned")
+	for _, name := range append(names, skip.Size(nil, []string{"BPF IPv6"})...) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			w := newWorld(t, strings.HasSuffix(name, "IPv6"), "a", "b", "c")

@@ -33,12 +33,14 @@ func SelectAborted(frontends []netip.Addr, spare Spare, outerTuple func(dpr.Flow
 }
 
 // An EngineOnly is a Datapath without a kernel: the engine sees all packets of the services, so its flow table has all
-// the state. It holds no packets, resets no connections and sends no probes.
+// the state. It holds no packets and sends no probes.
 type EngineOnly struct {
 	// Steering is for a datapath that embeds EngineOnly, and shows the engine only some packets.
 	Steering dpr.Steering
 	// Capture, if not nil, is told whose packets the engine needs, whenever that may have changed.
 	Capture func([]dpr.Service)
+	// AbortSockets, if not nil, resets the wanted connections of the host, and returns their number.
+	AbortSockets func(wanted func(inner dpr.FlowKey, idle time.Duration) bool) (int, error)
 	// Engine is set by NewEngine.
 	Engine *dpr.Engine
 
@@ -106,7 +108,12 @@ func (t *EngineOnly) OuterTuple(inner dpr.FlowKey) dpr.FlowKey {
 }
 
 // Abort implements Datapath.
-func (*EngineOnly) Abort([]netip.Addr, Spare) (int, error) { return 0, nil }
+func (t *EngineOnly) Abort(frontends []netip.Addr, spare Spare) (int, error) {
+	if t.AbortSockets == nil {
+		return 0, nil
+	}
+	return t.AbortSockets(SelectAborted(frontends, spare, t.OuterTuple))
+}
 
 // TakeHeldFlows implements Datapath.
 func (*EngineOnly) TakeHeldFlows([]netip.Addr) []dpr.FlowKey { return nil }

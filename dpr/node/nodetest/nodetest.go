@@ -8,9 +8,8 @@
 //
 // Each host has a TCP/IP stack of its own, which is gVisor's. Its node is the real one: it reports its load, checks
 // its servers' health, redirects packets and shuts down as on Linux. What needs a kernel is missing: nodes probe no
-// paths, take over no addresses and adopt no sockets, no connection survives its router, and Shutdown cannot tell
-// which connections are idle. Connections are no [*net.TCPConn]s, and a [node.Service.Check] that dials must use
-// [Cluster.Dial].
+// paths, take over no addresses and adopt no sockets, and no connection survives its router.
+// Connections are no [*net.TCPConn]s, and a [node.Service.Check] that dials must use [Cluster.Dial].
 package nodetest
 
 import (

@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
+	"os"
 	"regexp"
 	"runtime"
 	"testing"
@@ -17,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/dpr/node/nodetest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // limit ends a test that hangs; no result depends on it.
@@ -117,6 +119,54 @@ func TestShutdownWaitsForARedirectedRequest(t *testing.T) {
 	require.Equal(t, "late", string(response))
 	require.NoError(t, client.Close())
 	require.NoError(t, <-ended)
+}
+
+// Whichever of its two hosts stops, a connection ends at both ends: by itself if it is idle, and otherwise at the deadline.
+func TestShutdownEndsConnections(t *testing.T) {
+	t.Parallel()
+	for name, tt := range map[string]struct {
+		dialled, stops int
+		isBusy         bool
+	}{
+		"idle, entry host": {0, 0, false}, "idle, serving host": {0, 1, false}, "idle, not redirected": {1, 1, false},
+		"busy, entry host": {0, 0, true}, "busy, serving host": {0, 1, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			if name != "idle, entry host" {
+				skip.Long(t, "it waits for seconds")
+			}
+			t.Parallel()
+			c := nodetest.New(t, 2, web())
+			ln, err := c.Node(1).Listen("web")
+			require.NoError(t, err)
+			require.NoError(t, c.Node(0).WaitReady(within(t, limit)))
+			require.Eventually(t, func() bool { return !c.Node(0).Status().Services["web"].Healthy }, limit, poll, "host0 has no server")
+			client, err := c.Dial(within(t, limit), "tcp", fmt.Sprintf("host%d:80", tt.dialled))
+			require.NoError(t, err)
+			defer client.Close()
+			server, err := ln.Accept()
+			require.NoError(t, err)
+			served := make(chan error, 1)
+			go func() {
+				defer server.Close()
+				server.SetDeadline(time.Now().Add(limit))
+				_, err := io.Copy(io.Discard, server)
+				served <- err
+			}()
+
+			if tt.isBusy {
+				fmt.Fprint(client, "request")
+				require.ErrorIs(t, c.Node(tt.stops).Shutdown(within(t, 3*time.Second)), context.DeadlineExceeded)
+			} else {
+				require.NoError(t, c.Node(tt.stops).Shutdown(within(t, limit)))
+			}
+			client.SetDeadline(time.Now().Add(3 * time.Second)) // the peer would take longer to give up the host
+			_, err = client.Read(make([]byte, 1))
+			require.Error(t, err)
+			require.False(t, os.IsTimeout(err), "the client hangs")
+			require.False(t, os.IsTimeout(<-served), "the server hangs")
+		})
+	}
 }
 
 func TestServicesThatAreAddedLater(t *testing.T) {

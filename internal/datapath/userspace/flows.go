@@ -37,7 +37,7 @@ type Flows struct {
 // NewFlows returns the flows of a kernel. The packet loop uses fastPath, and all others slowPath.
 func NewFlows(kernel TupleSet, fastPath, slowPath Sockets) *Flows {
 	j := newJournal(kernel, fastPath, slowPath)
-	return &Flows{datapath.EngineOnly{Steering: j}, j}
+	return &Flows{datapath.EngineOnly{Steering: j, AbortSockets: slowPath.Abort}, j}
 }
 
 // Load reads the flows of an earlier router, which must have stopped.
@@ -91,11 +91,6 @@ func (d *Flows) ServedFlows(peers, own []netip.Addr) ([]dpr.FlowRecord, error) {
 	pending := d.journal.pendingAt(peers)
 	list, err := d.EngineOnly.ServedFlows(peers, own)
 	return append(list, pending...), err
-}
-
-// Abort implements datapath.Datapath.
-func (d *Flows) Abort(frontends []netip.Addr, spare datapath.Spare) (int, error) {
-	return d.journal.slowPath.Abort(datapath.SelectAborted(frontends, spare, d.OuterTuple))
 }
 
 func isTranslated(f *dpr.FlowInfo) bool {

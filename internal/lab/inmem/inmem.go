@@ -40,6 +40,7 @@ type Host struct {
 	*netstack.Host
 	addr     netip.Addr
 	captured atomic.Pointer[[]dpr.Service] // by its router
+	accepted sync.Map                      // the open connections of the node's listeners, by their ends
 }
 
 // AddHost adds a host. wrap, unless it is nil, may replace the host's network card.

@@ -1,10 +1,12 @@
 package inmem
 
 import (
+	"fmt"
 	"net"
 	"net/netip"
 	"slices"
 	"sync/atomic"
+	"time"
 
 	"gvisor.dev/gvisor/pkg/tcpip/adapters/gonet"
 
@@ -23,6 +25,17 @@ func (h *Host) capture(pkt []byte, leaving bool) bool {
 	})
 }
 
+// abortSockets is datapath.EngineOnly.AbortSockets.
+func (h *Host) abortSockets(wanted func(dpr.FlowKey, time.Duration) bool) (int, error) {
+	return h.Abort(func(local, remote netip.AddrPort) bool {
+		var idle time.Duration
+		if c, isOpen := h.accepted.Load(fmt.Sprint(local, remote)); isOpen {
+			idle = c.(*conn).IdleTime()
+		}
+		return wanted(dpr.FlowKey{Client: remote, Frontend: local}, idle)
+	}), nil
+}
+
 // A machine is a host as its node sees it.
 type machine struct{ host *Host }
 
@@ -33,7 +46,7 @@ func (m machine) OpenParts(cfg node.Config) (parts node.Parts, err error) {
 		return parts, err
 	}
 	parts = node.Parts{Device: h.ReopenTUN(), Replies: h.Sender(), Dial: h.DialTCP}
-	parts.Datapath = &datapath.EngineOnly{Capture: func(list []dpr.Service) { h.captured.Store(&list) }}
+	parts.Datapath = &datapath.EngineOnly{Capture: func(list []dpr.Service) { h.captured.Store(&list) }, AbortSockets: h.abortSockets}
 	parts.Network = stack{host: h}
 	if parts.Tunnel, err = gue.Open(gue.Config{Addr: tunnelAddr, Conn: tunnelConn, Keys: cfg.Keys}); err != nil {
 		return parts, err
@@ -52,7 +65,7 @@ func (m machine) Listen(port uint16) (net.Listener, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &listener{Listener: ln}, nil
+	return &listener{Listener: ln, host: m.host}, nil
 }
 
 func (m machine) ListenPacket(port uint16) (net.PacketConn, error) {
@@ -89,6 +102,7 @@ func (m *closeMark) explain(err error) error {
 type listener struct {
 	net.Listener
 	closeMark
+	host *Host
 }
 
 func (l *listener) Accept() (net.Conn, error) {
@@ -96,7 +110,10 @@ func (l *listener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, l.explain(err)
 	}
-	return &conn{TCPConn: c.(*gonet.TCPConn)}, nil
+	accepted := &conn{TCPConn: c.(*gonet.TCPConn), host: l.host, ends: fmt.Sprint(c.LocalAddr(), c.RemoteAddr())}
+	accepted.idleSince.Store(new(time.Now()))
+	l.host.accepted.Store(accepted.ends, accepted)
+	return accepted, nil
 }
 
 func (l *listener) Close() error {
@@ -107,9 +124,35 @@ func (l *listener) Close() error {
 type conn struct {
 	*gonet.TCPConn
 	closeMark
+	host      *Host
+	ends      string                    // its key in Host.accepted
+	idleSince atomic.Pointer[time.Time] // nil while the client may be waiting
+}
+
+func (c *conn) Read(b []byte) (int, error) {
+	n, err := c.TCPConn.Read(b)
+	if n > 0 {
+		c.idleSince.Store(nil)
+	}
+	return n, err
+}
+
+func (c *conn) Write(b []byte) (int, error) {
+	c.idleSince.Store(nil)
+	defer func() { c.idleSince.Store(new(time.Now())) }()
+	return c.TCPConn.Write(b)
+}
+
+// IdleTime is what sockdiag.IdleTime is on Linux.
+func (c *conn) IdleTime() time.Duration {
+	if since := c.idleSince.Load(); since != nil {
+		return time.Since(*since)
+	}
+	return 0
 }
 
 func (c *conn) Close() error {
+	c.host.accepted.CompareAndDelete(c.ends, c)
 	c.isClosed.Store(true)
 	return c.TCPConn.Close()
 }
