@@ -9,7 +9,8 @@
 //
 // The [Node] runs the host's router in the background. Where none can run, as on a laptop, the listeners still work, and
 // the host serves alone. Servers that open their own sockets, in this program or in others, need no call of Listen.
-// Package nodetest runs a whole cluster in memory, for tests.
+// The carom command inspects and drains any node, and package admin serves its metrics and its page. Package nodetest
+// runs a whole cluster in memory, for tests.
 //
 // # Terms
 //

@@ -74,11 +74,19 @@ type testRouter struct {
 
 func start(t *testing.T, settings string) *testRouter {
 	t.Helper()
-	r := &testRouter{machine: newMachine(), t: t, hup: make(chan os.Signal)}
+	m := newMachine()
+	r := startOn(t, settings, m.open)
+	r.machine = m
+	return r
+}
+
+func startOn(t *testing.T, settings string, open opener) *testRouter {
+	t.Helper()
+	r := &testRouter{t: t, hup: make(chan os.Signal)}
 	path := filepath.Join(t.TempDir(), "carom.yaml")
 	require.NoError(t, os.WriteFile(path, []byte(settings+listenersFor(path)), 0o600))
 	var err error
-	r.router, err = newRouter(path, r.open, slog.New(slog.DiscardHandler))
+	r.router, err = newRouter(path, open, slog.New(slog.DiscardHandler))
 	require.NoError(t, err)
 	r.url = "http://" + r.listeners.http.Addr().String()
 	ctx, cancel := context.WithCancel(context.Background())

@@ -1,0 +1,122 @@
+package daemon
+
+import (
+	"bytes"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"net/netip"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/command/cli"
+	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/lab/inmem"
+)
+
+// The command runs on host a, and a program that embeds a node on host b. The subcommands see both from both.
+func TestBesideAnEmbeddedRouter(t *testing.T) {
+	for name, prefix := range map[string]string{"IPv4": "192.0.2.%d/24", "IPv6": "2001:db8::%d/64"} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			cluster := inmem.New(inmem.PerfectLink)
+			t.Cleanup(func() { require.NoError(t, cluster.Close()) })
+			var hosts []*inmem.Host
+			var addrs []netip.Addr
+			for i := range 3 {
+				at := netip.MustParsePrefix(fmt.Sprintf(prefix, i+1))
+				h, err := cluster.AddHost(fmt.Sprint("h", i), at, nil)
+				require.NoError(t, err)
+				hosts, addrs = append(hosts, h), append(addrs, at.Addr())
+			}
+			const key = "00112233445566778899aabbccddeeff"
+			a := startOn(t, fmt.Sprintf("id: a\naddr: %q\npeers: %q\nperiod: 100ms\nmax_flows: 4096\nkeys: {secret: %s}\nservices: {name: web, port: 80}", addrs[0], addrs[1], key),
+				func(cfg node.Config) (*node.Node, error) { return cluster.StartNode(hosts[0], cfg) })
+			b, err := cluster.StartNode(hosts[1], node.Config{
+				ID: "b", Addr: addrs[1], Peers: []string{addrs[0].String()}, Period: 100 * time.Millisecond, MaxFlows: 4096, Keys: []string{key},
+				Services: []node.Service{{Name: "web", Port: 80}}, Logger: slog.New(slog.DiscardHandler),
+			})
+			require.NoError(t, err)
+			serveName(t, a.node)
+			serveName(t, b)
+
+			sockets := map[string]string{"a": a.initial.Socket, "b": filepath.Join(t.TempDir(), "s")} // a host in memory has no socket of its own
+			ln, err := net.Listen("unix", sockets["b"])
+			require.NoError(t, err)
+			server := inspect.NewServer(b.Control().Inspector().SocketHandler())
+			defer server.Close()
+			go server.Serve(ln)
+			await := func(host, args, pattern string) {
+				t.Helper()
+				require.EventuallyWithT(t, func(c *assert.CollectT) {
+					var out bytes.Buffer
+					require.Zero(c, runClient(append(strings.Fields(args), "--socket", sockets[host]), &out, &out), out.String())
+					require.Regexp(c, pattern, out.String())
+				}, 30*time.Second, 50*time.Millisecond, "carom %s on %s", args, host)
+			}
+			dialB := func() (conn net.Conn, servedBy string) {
+				conn, err := hosts[2].DialTCP(t.Context(), netip.AddrPortFrom(addrs[1], 80))
+				require.NoError(t, err)
+				t.Cleanup(func() { conn.Close() })
+				name := make([]byte, 1)
+				_, err = io.ReadFull(conn, name)
+				require.NoError(t, err)
+				return conn, string(name)
+			}
+			require.NoError(t, b.WaitReady(t.Context()))
+			require.NoError(t, a.node.WaitReady(t.Context()))
+			_, servedBy := dialB()
+			require.Equal(t, "b", servedBy, "the control")
+
+			await("a", "drain b", "b takes no new connections")
+			await("a", "status", `(?m)^b +draining`)
+			redirected, servedBy := dialB()
+			require.Equal(t, "a", servedBy)
+			for _, host := range []string{"a", "b"} {
+				await(host, "status", `(?m)^a .* web +1 +0 +1 +0 +1 .*\nb +draining .* web +1 +2 +1 +1 +0 `)
+				await(host, "explain "+redirected.LocalAddr().String(), `dialled b at .* is served by a .*: b may get no new connections`)
+				await(host, "flows --host b", `(?m) b +a +established`)
+				await(host, "events", `(?m) b +info +this host takes no new connections \(by a\)`)
+				await(host, "doctor", `ok +control channel +2\n`)
+			}
+			await("b", "undrain", "b takes connections again")
+			await("a", "status", `(?m)^b +up`)
+			await("b", "drain a", "a takes no new connections")
+			require.FileExists(t, drainFile(a.initial.Socket), "the command keeps a drain for its next start")
+		})
+	}
+}
+
+// serveName runs a server that sends its host's ID, and keeps each connection until its client ends it.
+func serveName(t *testing.T, n *node.Node) {
+	ln, err := n.Listen("web")
+	require.NoError(t, err)
+	id := n.Status().ID
+	go func() {
+		for conn, err := ln.Accept(); err == nil; conn, err = ln.Accept() {
+			go func() {
+				defer conn.Close()
+				io.WriteString(conn, id)
+				io.Copy(io.Discard, conn)
+			}()
+		}
+	}()
+}
+
+// The doctor finds a router at the socket that its file names.
+func TestDoctorTakesTheSocketOfTheFile(t *testing.T) {
+	r := start(t, goodSettings)
+	var out bytes.Buffer
+	runClient([]string{"doctor", "--config", r.initial.File()}, &out, &out)
+	require.Contains(t, out.String(), "keys and IDs", "only a running router checks that")
+	require.NoError(t, r.stop())
+	require.Equal(t, cli.ExitUnreachable, runClient([]string{"doctor", "--config", r.initial.File()}, &out, &out))
+	require.Contains(t, out.String(), "no router listens on the socket "+r.initial.Socket+":")
+}
