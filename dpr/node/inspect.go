@@ -34,7 +34,7 @@ func (n *Node) startInspector() {
 	if _, isReal := n.machine.(thisMachine); !isReal || n.cfg.Load().NoSocket {
 		inHost = nil
 	}
-	n.inspecting.Go(func() {
+	n.inspecting.Go(n.stopped, func() {
 		defer ns.close()
 		n.inspector.Run(n.stopped, inHost)
 	})

@@ -84,7 +84,7 @@ func (in *Inspector) apiHandler() *http.ServeMux {
 			case needs&needsRouter != 0 && r.alone != nil:
 				writeError(w, http.StatusServiceUnavailable, fmt.Errorf("%s: %w", r.id, r.alone))
 			default:
-				serve(r, w, req)
+				in.survive(req.Context(), func(ctx context.Context) { serve(r, w, req.WithContext(ctx)) })
 			}
 		})
 	}

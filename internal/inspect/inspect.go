@@ -11,12 +11,14 @@ import (
 	"log/slog"
 	"net/http"
 	"net/netip"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/inspect/choices"
 	"github.com/carom-dpr/carom/internal/inspect/events"
 	"github.com/carom-dpr/carom/internal/reports"
@@ -94,7 +96,8 @@ type run struct {
 func (in *Inspector) current() *run {
 	router, why := in.router()
 	if why != nil {
-		return &run{in, nil, fmt.Errorf("this program has no router, and serves only its own clients: %s", setting.StripPackageNames(why.Error()))}
+		text, _, _ := strings.Cut(why.Error(), "\n\n") // visitors must not see the stack of a panic
+		return &run{in, nil, fmt.Errorf("this program has no router, and serves only its own clients: %s", setting.StripPackageNames(text))}
 	}
 	return &run{in, router, nil}
 }
@@ -128,13 +131,35 @@ const maxSeedRetry = 30 * time.Second
 // Run records the state of this host every two seconds, and serves the host's socket, until ctx is done. inHost
 // calls a function in the host's network namespace. If it is nil, there is no socket.
 func (in *Inspector) Run(ctx context.Context, inHost func(func() error) error) {
+	for more := true; more; more = cadence.Sleep(ctx, panicPause) {
+		in.survive(ctx, func(ctx context.Context) { in.watch(ctx, inHost) })
+	}
+}
+
+// panicPause is how long Run waits after a panic.
+const panicPause = 30 * time.Second
+
+// survive calls f, and logs a panic in it or in its goroutines. The router is not at fault then, so it goes on.
+func (in *Inspector) survive(ctx context.Context, f func(context.Context)) {
+	ctx, cancel := guard.WithCancel(ctx)
+	defer func() {
+		cancel(nil)
+		if err := guard.Caught(ctx); err != nil {
+			in.Log.Error("the inspection of this host has failed", "err", err)
+		}
+	}()
+	defer guard.Recover(ctx)
+	f(ctx)
+}
+
+func (in *Inspector) watch(ctx context.Context, inHost func(func() error) error) {
 	local := newSocket(in.SocketHandler(), inHost, in.Log)
 	defer local.close()
 	var refused uint64
 	var refusingUntil time.Time
 	for {
 		s, alone := in.Status()
-		local.keep(alone == nil)
+		local.keep(ctx, alone == nil)
 		if alone == nil {
 			in.history.add(time.Now(), sampleOf(&s, &in.Choices), s.Members)
 		}

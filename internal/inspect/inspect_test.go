@@ -5,9 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
+	"net/http"
+	"net/http/httptest"
 	"net/netip"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -95,4 +99,30 @@ func TestAddressBesideVRRP(t *testing.T) {
 	require.Equal(t, []Address{{Addr: vip[0], Owner: "a", By: "a"}}, viewAddresses(members, hosts))
 	hosts[0].Lacks = vip
 	require.Contains(t, viewAddresses(members, hosts), Address{Addr: vip[0], Owner: "a", Why: "a does not have it"})
+}
+
+// A brokenRouter panics in all methods but Members.
+type brokenRouter struct{ Router }
+
+func (brokenRouter) Members() []reports.Member {
+	return []reports.Member{{ID: "b", State: reports.Up, Node: netip.MustParseAddrPort("192.0.2.2:6080")}}
+}
+
+// A panic ends neither the program nor the inspector. Visitors see that it has happened, but not its stack.
+func TestPanicsAreLogged(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		in := New("a", slog.New(slog.DiscardHandler), func() (Router, error) { return brokenRouter{}, nil })
+		for _, h := range []http.Handler{in.SocketHandler(), in.WebHandler(http.NotFoundHandler(), http.NotFoundHandler(), nil)} {
+			h.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest("GET", "http://localhost/api/history", nil))
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), panicPause+time.Second)
+		defer cancel()
+		in.Run(ctx, nil)
+		logged := in.Events.Since(time.Time{})
+		require.Len(t, logged, 4, "two requests, and two runs")
+		for _, e := range logged {
+			require.Regexp(t, "^the inspection of this host has failed: panic: .*$", e.Text)
+			require.Contains(t, e.Output, "goroutine")
+		}
+	})
 }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/control"
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/inspect/doctor"
 	"github.com/carom-dpr/carom/internal/keygate"
 	"github.com/carom-dpr/carom/internal/reports"
@@ -29,6 +30,7 @@ type rpc[Q, A any] struct {
 var (
 	errUnsupported = errors.New("its version of carom does not support this: upgrade it")
 	errNoResponse  = errors.New("it does not respond: is its TCP port (tunnel_port, by default 6080) open to this host? See \"carom doctor\"")
+	errPanic       = errors.New("carom has failed to answer: the log says why")
 	// errClosed is for hosts that close the connection at once.
 	errClosed = errors.New("it closed the connection: it is busy, or has not heard of this host; try again, and see \"carom doctor\"")
 )
@@ -77,13 +79,14 @@ func (q rpc[Q, A]) callShared(ctx context.Context, r *run, host string) (a A, er
 	found, isKnown := r.sharedCalls.LoadOrStore(key, &sharedCall[A]{done: make(chan struct{})})
 	c := found.(*sharedCall[A])
 	if !isKnown {
-		go func() {
+		new(guard.Group).Go(context.Background(), func() {
 			ctx, cancel := context.WithTimeout(context.Background(), rpcTimeout)
 			defer cancel()
-			c.response, c.err = q.call(ctx, r, host, *new(Q))
+			c.err = errPanic
+			r.survive(ctx, func(ctx context.Context) { c.response, c.err = q.call(ctx, r, host, *new(Q)) })
 			close(c.done)
 			time.AfterFunc(sharedFor, func() { r.sharedCalls.Delete(key) })
-		}()
+		})
 	}
 	select {
 	case <-c.done:
@@ -128,14 +131,14 @@ func (q rpc[Q, A]) callAll(ctx context.Context, r *run, request Q) map[string]rp
 	}
 	ctx, cancel := context.WithTimeout(ctx, cmp.Or(q.timeout, rpcTimeout))
 	defer cancel()
-	var calling sync.WaitGroup
+	var calling guard.Group
 	var mu sync.Mutex
 	results := make(map[string]rpcResult[A])
 	for _, m := range r.node.Members() {
 		if m.State == reports.Down || !m.Local && !m.Node.IsValid() {
 			continue
 		}
-		calling.Go(func() {
+		calling.Go(ctx, func() {
 			a, err := q.call(ctx, r, m.ID, request)
 			mu.Lock()
 			defer mu.Unlock()

@@ -1,13 +1,14 @@
 package inspect
 
 import (
+	"context"
 	"log/slog"
 	"net"
 	"net/http"
-	"sync"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/connlimit"
+	"github.com/carom-dpr/carom/internal/guard"
 )
 
 // An embedded router may have no folder to write to, so its socket is in Linux's abstract namespace. That belongs to
@@ -36,7 +37,7 @@ type socket struct {
 	server  *http.Server
 	inHost  func(func() error) error // see Inspector.Run
 	log     *slog.Logger
-	serving sync.WaitGroup
+	serving guard.Group
 
 	listener net.Listener // nil while it has no name
 	name     string       // that it has, or wants
@@ -52,7 +53,7 @@ func newSocket(h http.Handler, inHost func(func() error) error, log *slog.Logger
 const warnAfterFailures = 3
 
 // keep takes the right name, if it is free.
-func (s *socket) keep(hasRouter bool) {
+func (s *socket) keep(ctx context.Context, hasRouter bool) {
 	name := AloneSocket
 	if hasRouter {
 		name = RouterSocket
@@ -68,7 +69,7 @@ func (s *socket) keep(hasRouter bool) {
 	err := s.inHost(func() (err error) { s.listener, err = listenAbstract(name); return err })
 	if err == nil {
 		ln := s.listener
-		s.serving.Go(func() { _ = s.server.Serve(connlimit.Listener(ln, MaxConns)) }) // ends when the listener closes
+		s.serving.Go(ctx, func() { _ = s.server.Serve(connlimit.Listener(ln, MaxConns)) }) // ends when the listener closes
 	}
 	if err == nil || !hasRouter { // several programs may have no router
 		s.failures = 0

@@ -40,7 +40,7 @@ func newHost(t *testing.T) *lab.Host {
 func serveSocket(t *testing.T, h *lab.Host, log io.Writer) *socket {
 	s := newSocket(http.NotFoundHandler(), h.Do, slog.New(slog.NewTextHandler(log, nil)))
 	t.Cleanup(s.close)
-	s.keep(true)
+	s.keep(t.Context(), true)
 	return s
 }
 
@@ -93,10 +93,10 @@ func TestSocketIsTaken(t *testing.T) {
 	s := serveSocket(t, h, &log)
 	require.Empty(t, log.String(), "the last router may still have the name")
 	for range 2 * warnAfterFailures {
-		s.keep(true)
+		s.keep(t.Context(), true)
 	}
 	require.Equal(t, 1, strings.Count(log.String(), "cannot reach this router"))
 	taken.Close()
-	s.keep(true)
+	s.keep(t.Context(), true)
 	require.True(t, isServed(t, h, 0))
 }

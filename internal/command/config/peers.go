@@ -38,6 +38,8 @@ func (s *Settings) parsePeer(text string) (string, error) {
 	switch {
 	case err != nil:
 		return text, nil
+	case port == "0":
+		return text, errors.New("give an address or a name, without that port")
 	case port != strconv.Itoa(int(s.reportPort())):
 		return text, fmt.Errorf("it has a different port than report_port: give %d, or set report_port: %s on all hosts", s.reportPort(), port)
 	}

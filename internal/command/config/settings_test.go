@@ -266,7 +266,7 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"another port than the hosts have", "192.0.2.255:6082", "192.0.2.255:7000", "f:6: peers", "192.0.2.255:7000", "report_port: 7000 on all hosts"},
 	{"another port than report_port", "syn_rate: 20000", "report_port: 7000", "f:6: peers", "192.0.2.255:6082", "give 7000"},
 	{"gossip on a service's port", "    port: 80", "    port: 6081-7000\ntransport: gossip", "f: report_port", `6082 is a port of service "web"`, "choose another"},
-	{"gossip on a service's own port", "    port: 80", "    port: 7000\ntransport: gossip\nreport_port: 7000", "f:7: report_port", `7000 is a port of service "web"`, "choose another"},
+	{"gossip on a service's own port", "    port: 80\npeers: 192.0.2.255:6082", "    port: 7000\ntransport: gossip\nreport_port: 7000\npeers: 192.0.2.12", "f:7: report_port", `7000 is a port of service "web"`, "choose another"},
 	{"dns on a service's port", "port: 80", "port: 50-60\ndns: {name: www.example.org}", "f:6: dns.listen", `53 is a port of service "web"`, "choose another"},
 	{"dns on a datagram service's port", "    port: 80", "    port: 5353\n    protocol: udp\ndns: {name: www.example.org, listen: 192.0.2.11:5353}", "f:7: dns.listen", `5353 is a port of service "web"`, "choose another"},
 	{"dns on the reports' port", "syn_rate: 20000", "dns: {name: www.example.org, listen: 192.0.2.11:6082}", "f:12: dns.listen", "report_port", "choose another"},

@@ -209,27 +209,27 @@ type cause struct {
 // the node broken.
 var causes = []cause{
 	{"carom_flows_decided_total redirected web", func(s *testNode) { s.redirect(s.from(client4)) }},
-	{"carom_packets_total forward", func(s *testNode) { s.redirect(s.from(client4)) }},
+	{"carom_packets_total peer", func(s *testNode) { s.redirect(s.from(client4)) }},
 	{"carom_flows_decided_total served web", func(s *testNode) { s.decide(lb.Serve); s.fromKernel(s.syn(s.from(client4))) }},
-	{"carom_packets_total local", func(s *testNode) { s.decide(lb.Serve); s.fromKernel(s.syn(s.from(client4))) }},
+	{"carom_packets_total stack", func(s *testNode) { s.decide(lb.Serve); s.fromKernel(s.syn(s.from(client4))) }},
 	{"carom_flows_decided_total refused web", func(s *testNode) { s.decide(lb.Refuse); s.fromKernel(s.syn(s.from(client4))) }},
 	{"carom_packets_dropped_total refused", func(s *testNode) { s.decide(lb.Refuse); s.fromKernel(s.syn(s.from(loopbackClient))) }},
 	{"carom_flows_decided_total in web", func(s *testNode) { s.fromPeer(s.syn(s.from(client4))) }},
 	{"carom_packets_from_peers_total", func(s *testNode) { s.fromPeer(s.syn(s.from(client4))) }},
 	{"carom_flows_decided_total served game", func(s *testNode) { s.fromKernel(dprtest.UDP(s.from(client4), game, dprtest.Options{})) }},
 	{"carom_flows_decided_total in game", func(s *testNode) { s.fromPeer(dprtest.UDP(s.from(client4), game, dprtest.Options{})) }},
-	{"carom_packets_total pass", func(s *testNode) {
+	{"carom_packets_total stack", func(s *testNode) {
 		s.fromKernel(dprtest.TCP(s.from(client4), netip.AddrPortFrom(ownAddr, 22), dprtest.Options{}))
 	}},
 	{"carom_packets_total drop", func(s *testNode) { s.fromKernel([]byte{0}) }},
 	{"carom_packets_unknown_total", func(s *testNode) { s.fromKernel(s.ack(s.from(client4), 1)) }},
-	{"carom_packets_total reply", func(s *testNode) { s.fromKernel(s.ack(s.redirect(s.from(client4)), 1420)) }},
+	{"carom_packets_total network", func(s *testNode) { s.fromKernel(s.ack(s.redirect(s.from(client4)), 1420)) }},
 	{"carom_errors_sent_total", func(s *testNode) { s.fromKernel(s.ack(s.redirect(s.from(client4)), 1420)) }},
 	{"carom_packets_dropped_total too-big", func(s *testNode) { s.fromKernel(s.ack(s.redirect(s.from(loopbackClient)), 1420)) }},
 	{"carom_packets_dropped_total hop-limit", func(s *testNode) {
 		s.fromKernel(dprtest.TCP(s.redirect(s.from(loopbackClient)), web, dprtest.Options{Flags: dprtest.ACK, Seq: 2, TTL: 1}))
 	}},
-	{"carom_packets_total hold", func(s *testNode) {
+	{"carom_packets_total engine", func(s *testNode) {
 		s.fromKernel(dprtest.Fragment(dprtest.UDP(s.from(client4), game, dprtest.Options{ID: 1, Payload: make([]byte, 2000)}), 1500)[1])
 	}},
 	{"carom_packets_dropped_total fragment-lost", func(s *testNode) {
@@ -250,7 +250,7 @@ var causes = []cause{
 		s.fromKernel(s.syn(from))
 		s.fromKernel(s.syn(from))
 	}},
-	{"carom_packets_total transmit", func(s *testNode) { s.fromPeer(s.reply(s.redirect(s.from(client4)))) }},
+	{"carom_packets_total network", func(s *testNode) { s.fromPeer(s.reply(s.redirect(s.from(client4)))) }},
 	{"carom_packets_dropped_total unsolicited", func(s *testNode) { s.fromPeer(s.reply(s.from(client4))) }},
 	{"carom_packets_dropped_total no-checksum", func(s *testNode) {
 		s.fromKernel(dprtest.UDP(s.from(client6), game6, dprtest.Options{Checksum: dprtest.ChecksumZero}))

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
@@ -73,7 +74,7 @@ type Host struct {
 // Examine checks this host, and its paths to others.
 func (h *Host) Examine(ctx context.Context, hosts []string) []Finding {
 	f := &findings{host: h.ID}
-	var examining sync.WaitGroup
+	var examining guard.Group
 	examineHost(f, h.Status)
 	examineExclusions(f, h.Status)
 	f.add("keys and IDs", "", "bad", h.Refusal)
@@ -95,7 +96,7 @@ func (h *Host) Examine(ctx context.Context, hosts []string) []Finding {
 			f.add("reports", id, "bad", fmt.Sprintf("%s is unreachable from %s: it is switched off, or cut off from the network; %s", id, h.ID, ForgetHint(id)))
 			continue
 		}
-		examining.Go(func() { h.examinePeer(ctx, f, id, state == "down" || state == "stale") })
+		examining.Go(ctx, func() { h.examinePeer(ctx, f, id, state == "down" || state == "stale") })
 	}
 	examining.Wait()
 	h.examineHealth(f, len(outsiders) > 0)

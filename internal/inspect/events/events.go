@@ -107,12 +107,15 @@ func newEvent(r *slog.Record) Event {
 	var more []string
 	why := ""
 	r.Attrs(func(a slog.Attr) bool {
-		value := strings.Trim(a.Value.String(), "[]")
+		value, stack, isPanic := strings.Cut(strings.Trim(a.Value.String(), "[]"), "\n\n") // as package guard writes it
+		if isPanic {
+			e.Output = stack
+		}
 		switch a.Key {
 		case "event":
 			e.Event = value
 			return true
-		case "output", "stack":
+		case "output":
 			e.Output = a.Value.String()
 			return true
 		case "err":
