@@ -1,20 +1,37 @@
 package admin_test
 
 import (
+	"fmt"
 	"log"
+	"log/slog"
 	"net/http"
-	"os"
+	"net/http/httptest"
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/dpr/node/admin"
 )
 
 func ExampleHandler() {
-	n, err := node.Start(node.Config{Keys: []string{os.Getenv("CAROM_KEY")}, Services: []node.Service{{Name: "web", Port: 80}}})
+	n, err := node.Start(node.Config{
+		Keys: []string{"a secret that all hosts share"}, Logger: slog.New(slog.DiscardHandler),
+		Services: []node.Service{{Name: "web"}}, // without a port, the host serves alone
+	})
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer n.Close()
-	// Prometheus scrapes http://127.0.0.1:6090/metrics, and the page is at http://127.0.0.1:6090/.
-	log.Print(http.ListenAndServe("127.0.0.1:6090", admin.Handler(n)))
+	server := httptest.NewServer(admin.Handler(n)) // in a program: go http.ListenAndServe("127.0.0.1:6090", admin.Handler(n))
+	defer server.Close()
+
+	for _, path := range []string{"/metrics", "/healthz"} {
+		res, err := http.Get(server.URL + path)
+		if err != nil {
+			log.Fatal(err)
+		}
+		res.Body.Close()
+		fmt.Println(path, res.Status)
+	}
+	// Output:
+	// /metrics 200 OK
+	// /healthz 503 Service Unavailable
 }

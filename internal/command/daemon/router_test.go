@@ -164,7 +164,7 @@ func TestBadReloadChangesNothing(t *testing.T) {
 		{"syn_rate: 20000", "dns: {name: www.example.org}", ":12: dns: cannot change while the router runs"},
 		{"syn_rate: 20000", "takeover: no", ":12: takeover: cannot change while the router runs"},
 		{"syn_rate: 20000", "move: /bin/sh", ":12: move: cannot change while the router runs"},
-		{"{id: 1, ", "{id: 2, ", ":7: keys cannot switch from key 1 to key 2 in one step"},
+		{"secret: 0011", "secret: ff11", ":7: keys cannot switch to another first key in one step"},
 		{"keys:\n  - {id: 1, secret: 00112233445566778899aabbccddeeff}\n", "", "every cluster needs one"},
 	} {
 		r.write(edited(t, tt.old, tt.new))
