@@ -63,17 +63,17 @@ func (n *router) explainUnready() string {
 	case len(excluded) > 0:
 		return strings.Join(excluded, "; ")
 	case len(v.cluster.Unverified) > 0:
-		return "peers report, but do not respond: see that their Peers include this host, and open " + ports
+		return "peers report, but do not respond: see that their peers include this host, and open " + ports
 	case len(v.cluster.Peers) > 0:
 		return "the peers are down, or have none of this host's services: give a service the same name on all hosts"
 	case got.BadTag+got.UnknownKey > 0:
-		return "reports arrive with another key: give all hosts the same Keys"
+		return "reports arrive with another key: give all hosts the same keys"
 	case got.OtherCluster > 0:
-		return "reports arrive from another cluster: give all hosts the same Cluster"
+		return "reports arrive from another cluster: give all hosts the same cluster name"
 	case got.Conflicts > 0:
 		return fmt.Sprintf("another host is called %q, too: give each its own ID", cfg.ID)
 	case got.Foreign+got.BadVersion > 0:
-		return "reports arrive with another key, cluster name or version: give all hosts the same Keys and Cluster"
+		return "reports arrive with another key, cluster name or version: give all hosts the same keys and cluster name"
 	}
-	return "no peer was heard: start one, list it in Peers if the network carries no broadcasts, and open " + ports
+	return "no peer was heard: start one, list it among the peers if the network carries no broadcasts, and open " + ports
 }
