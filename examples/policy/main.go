@@ -2,7 +2,7 @@
 // as possible, so that the others can sleep. The program simulates a day with it, in memory.
 //
 // A policy sees no packets and no clock, so it works in the same way in a router: pass it to
-// node.Service.Policy, or to dpr.Engine.SetSnapshot.
+// node.Service.Policy, or to dpr.Service.Policy.
 package main
 
 import (
