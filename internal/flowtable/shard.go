@@ -25,7 +25,7 @@ func (s *Shard) init(t *Table, base, end int) {
 	}
 }
 
-// flush removes all entries.
+// flush removes all entries, and leaves no room for new ones.
 func (s *Shard) flush() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -34,6 +34,7 @@ func (s *Shard) flush() {
 			s.remove(&s.entries[s.entries[end].succ], Flushed)
 		}
 	}
+	s.free, s.end = 0, s.used
 }
 
 // ring returns the end of the ring of a class.
@@ -136,7 +137,10 @@ func (s *Shard) evict() bool {
 // evictFrom removes the oldest entry of a class, if there is one.
 func (s *Shard) evictFrom(c Class) bool {
 	i := s.entries[s.ring(c)].succ
-	if i == s.ring(c) || s.isAwaiting(&s.entries[i].Key) {
+	for i != s.ring(c) && s.isAwaiting(&s.entries[i].Key) {
+		i = s.entries[i].succ
+	}
+	if i == s.ring(c) {
 		return false
 	}
 	s.remove(&s.entries[i], Evicted)

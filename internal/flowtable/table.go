@@ -134,19 +134,13 @@ func New(cfg Config) (*Table, error) {
 	if t.slab, err = newSlab(slots*cfg.Shards, buckets*cfg.Shards, cfg.Sparse); err != nil {
 		return nil, fmt.Errorf("flowtable: no memory for MaxFlows %d, choose fewer: %w", cfg.MaxFlows, err)
 	}
-	t.divide(t.slab.entries, t.slab.buckets)
-	return t, nil
-}
-
-// divide gives each shard its part of the entries. The hash decides which buckets belong to
-// which shard.
-func (t *Table) divide(entries []Entry, buckets []bucket) {
-	t.entries, t.buckets = entries, buckets
-	t.mask = 1<<bits.Len(uint(len(entries)-1)) - 1
-	slots := len(entries) / len(t.shards)
-	for i := range t.shards {
+	runtime.AddCleanup(t, func(s slab) { _ = s.release() }, t.slab) // it fails only for memory that is not mapped
+	t.entries, t.buckets = t.slab.entries, t.slab.buckets
+	t.mask = 1<<bits.Len(uint(len(t.entries)-1)) - 1
+	for i := range t.shards { // each gets a part of the entries; the hash decides which buckets it has
 		t.shards[i].init(t, i*slots, (i+1)*slots)
 	}
+	return t, nil
 }
 
 // SetTimeout changes the idle timeout of a class, also for existing entries: they stay
@@ -317,16 +311,13 @@ func (t *Table) FindGuessed(k *Key, h uint64, guess uint32) (*Shard, *Entry) {
 	return s, s.Lookup(k, h)
 }
 
-// Close removes all entries, calling OnRemove, and releases the memory. No other method may
-// run at the same time. Afterwards the table is empty, and accepts no new entries.
+// Close removes all entries, calling OnRemove. Afterwards the table accepts no new entries. Other methods may run at
+// the same time, and later: the memory is released only when the table has become unreachable.
 func (t *Table) Close() error {
 	for i := range t.shards {
 		t.shards[i].flush()
 	}
-	t.divide(make([]Entry, Classes*len(t.shards)), make([]bucket, len(t.shards)))
-	freed := t.slab
-	t.slab = slab{twins: make([]Key, len(t.entries))}
-	return freed.release()
+	return nil
 }
 
 // state has the fields of a Shard, without padding.

@@ -408,6 +408,16 @@ func TestClose(t *testing.T) {
 	require.NoError(t, tab.Close(), "closing again does nothing")
 }
 
+// A program may ask for a node's status while its router ends.
+func TestReadersOutliveClose(t *testing.T) {
+	tab, k := newTable(t, Config{MaxFlows: 100}), key(1)
+	require.True(t, insert(tab, k, 0, 0))
+	s, e := tab.Find(&k)
+	s.Unlock()
+	require.NoError(t, tab.Close())
+	require.Equal(t, unused, e.Class(), "readers that hold no lock find the entry gone, and its memory there")
+}
+
 func TestHashIsSecret(t *testing.T) {
 	k := key(1)
 	a, b := newTable(t, Config{MaxFlows: 1}), newTable(t, Config{MaxFlows: 1})

@@ -87,7 +87,7 @@ func (g *Group) Wait() {
 	g.running.Wait()
 }
 
-// ErrAbandoned means that goroutines have not ended after a panic, so their memory must not be unmapped.
+// ErrAbandoned means that goroutines have not ended after a panic, so they may hold locks for ever.
 var ErrAbandoned = errors.New("goroutines are stuck after the panic")
 
 // Finish is Wait for goroutines under a context of WithCancel. It returns what Caught returns. After a panic it waits
