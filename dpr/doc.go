@@ -67,14 +67,15 @@
 //
 // A goroutine takes locks in this order, and at most one of each line:
 //
-//  1. Engine.mu, which guards changes of the view and which packets never take; or sweep.mu, which nobody waits for.
-//  2. heldFragments.mu, or a shard of the flow table. Table.DeleteIf tries a second shard, but never waits for it.
-//  3. A shard of the NAT table or of the templates, or the lock of the handshakes, the queries, the sampler or a
+//  1. roster.mu, which is held while the devices learn of new peers. So their SetPeers must not call the engine.
+//  2. Engine.mu, which guards changes of the view and which packets never take; or sweep.mu, which nobody waits for.
+//  3. heldFragments.mu, or a shard of the flow table. Table.DeleteIf tries a second shard, but never waits for it.
+//  4. A shard of the NAT table or of the templates, or the lock of the handshakes, the queries, the sampler or a
 //     readyQueue.
 //
 // The engine waits for nothing under a lock that packets need. A call of a Steering or an Offload may ask the kernel, and
-// may sleep. So it is made by flowtable.Shard.Await, which unlocks the shard and makes only packets of the same flow
-// wait, and a handshake is taken out of its table rather than used under the table's lock. The only foreign code under
+// may sleep. So it is made by flowtable.Shard.Await, which unlocks the shard for all other flows; only the loop that has
+// read the packet waits. A handshake is taken out of its table rather than used under the table's lock. The only foreign code under
 // a lock must not wait: a policy's picker, Steering.Release, Offload.Counters and the function of OnCountChange.
 //
 // # The method

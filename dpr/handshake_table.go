@@ -154,7 +154,7 @@ func (b *batch) resumeHandshakes(pkts []Packet) (n int) {
 			b.decider.onTimer(p, j, b.lockFlow(j, 0))
 			j.shard.Unlock()
 			if p.Verdict != ToEngine {
-				b.count[p.Verdict]++
+				b.settleVerdict(p, j.hdr)
 				pkts[n], pkts[i] = pkts[i], pkts[n]
 				n++
 			}

@@ -40,6 +40,9 @@ func (b *fixture) takeDeferred() []dpr.Packet {
 		if n == 0 {
 			return all
 		}
+		for _, p := range pkts[:n] {
+			require.LessOrEqual(b.t, p.Verdict, dpr.ToEngine, "a Router would send this packet nowhere")
+		}
 		all = append(all, pkts[:n]...)
 		pkts = dpr.NewPackets(8, 2048)
 	}

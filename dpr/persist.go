@@ -318,7 +318,9 @@ func (e Control) MergeTemplate(t *tracking.Template, now time.Time) {
 	}
 	switch {
 	case slot.host() == t.Host:
+		proposed := slot.proposedHost() // the client may be using that host
 		slot.bind(t.Host, used, isProvisional && t.Provisional)
+		slot.propose(proposed)
 	case isProvisional && !t.Provisional, isProvisional == t.Provisional && isNewer:
 		slot.bind(t.Host, used, t.Provisional)
 	}

@@ -32,7 +32,7 @@ type roster struct {
 //
 // This host is the one with the flag lb.Local.
 // All others are peers, and flows that were dialled at their Frontends are served here. A peer gets a flow only if
-// this host's Frontends have the address that was dialled, and the peer's have a counterpart;
+// this host's Frontends have the address that was dialled, and the peer's are empty or have a counterpart;
 // see lb.Host.Frontends. A host that is in no service's snapshot any more is gone, and the
 // clients of its flows are reset. To merely keep new flows away from a host, give it a flag.
 //
