@@ -19,6 +19,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/linux/network"
 )
 
@@ -27,10 +28,11 @@ import (
 type Device struct {
 	kernel  *steer.Device
 	network *network.Host
-	lock    io.Closer     // keeps other routers from starting; nil if the TUN itself does
-	reads   atomic.Uint64 // counts the beginnings and ends of Reads, so it is odd during one
-	stop    context.CancelFunc
-	running sync.WaitGroup
+	lock    io.Closer       // keeps other routers from starting; nil if the TUN itself does
+	reads   atomic.Uint64   // counts the beginnings and ends of Reads, so it is odd during one
+	ctx     context.Context // of the goroutines
+	stop    context.CancelCauseFunc
+	running guard.Group
 
 	mu       sync.Mutex
 	services []dpr.Service
@@ -39,6 +41,7 @@ type Device struct {
 
 // Open installs the rules in the network namespace of the calling thread. They capture nothing before the first Read.
 // A host has one router, so Open fails while a node or another Device runs. On an error no rules are left behind.
+// If a node has run on this host with BPF, remove its programs first, with "carom remove".
 func Open(cfg Config) (*Device, error) {
 	switch {
 	case cfg.TUN == nil || cfg.Name == "":
@@ -49,14 +52,19 @@ func Open(cfg Config) (*Device, error) {
 	if err := (dpr.Config{Services: cfg.Services}).Validate(); err != nil {
 		return nil, err
 	}
-	ctx, stop := context.WithCancel(context.Background())
-	d := &Device{stop: stop}
+	ctx, stop := guard.WithCancel(context.Background())
+	d := &Device{ctx: ctx, stop: stop}
 	if err := d.open(cfg); err != nil {
 		return nil, errors.Join(fmt.Errorf("capture: %w", err), d.release())
 	}
-	d.running.Go(func() { d.kernel.Run(ctx, func() {}) }) // the kernel has no flows that it could lose
-	d.running.Go(func() { d.sendHeartbeats(ctx) })
-	d.running.Go(func() { _ = d.network.Watch(ctx, func() error { return d.change(func() {}) }) }) // it fails only when closed
+	d.running.Go(ctx, func() { d.kernel.Run(ctx, func() {}) }) // the kernel has no flows that it could lose
+	d.running.Go(ctx, func() { d.sendHeartbeats(ctx) })
+	d.running.Go(ctx, func() { _ = d.network.Watch(ctx, func() error { return d.change(func() {}) }) }) // it fails only when closed
+	context.AfterFunc(ctx, func() {
+		if guard.Caught(ctx) != nil {
+			cfg.TUN.Close() // ends a Read that waits
+		}
+	})
 	return d, nil
 }
 
@@ -124,11 +132,16 @@ func (d *Device) sendHeartbeats(ctx context.Context) {
 }
 
 // Read waits for packets that have arrived for a service, or that its server sends. Fragments and ICMP errors for the
-// services' addresses come as well, since only the engine can tell whose they are.
+// services' addresses come as well, since only the engine can tell whose they are. After a panic in one of the
+// Device's goroutines, Read returns the panic as an error, and the rules fail open.
 func (d *Device) Read(pkts []dpr.Packet) (int, error) {
 	d.reads.Add(1)
 	defer d.reads.Add(1)
-	return d.kernel.Read(pkts)
+	n, err := d.kernel.Read(pkts)
+	if err != nil {
+		err = cmp.Or(guard.Caught(d.ctx), err)
+	}
+	return n, err
 }
 
 // Write makes packets arrive at this host's stack, and drops those for other addresses than the services'. It does not
@@ -140,7 +153,7 @@ func (d *Device) Close() error { return errors.Join(d.release(), d.kernel.Close(
 
 // release undoes as much of open as was done. The lock goes last, since the next router may start then.
 func (d *Device) release() (err error) {
-	d.stop()
+	d.stop(nil)
 	d.running.Wait()
 	if d.kernel != nil {
 		err = d.kernel.Release(false)

@@ -10,12 +10,14 @@ import (
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/packet/vnet"
 )
 
 // fileOf returns the file that a TUN reads, or nil. It knows water's type by name, so that importers need not link
 // that package. Any other wrapper may do more than pass the bytes on, so it must not be bypassed.
 func fileOf(t io.ReadWriteCloser) *os.File {
-	if v := reflect.ValueOf(t); v.Type().String() == "*water.Interface" && !v.IsNil() {
+	if v := reflect.ValueOf(t); v.Type().String() == "*water.Interface" {
 		if field := v.Elem().FieldByName("ReadWriteCloser"); field.IsValid() {
 			t, _ = reflect.TypeAssert[io.ReadWriteCloser](field)
 		}
@@ -34,6 +36,9 @@ func adopt(t io.ReadWriteCloser) (*Interface, error) {
 	if file == nil {
 		return unsupported(fmt.Errorf("%T is neither an *os.File nor of package water", t))
 	}
+	if _, err := file.Stat(); err != nil {
+		return nil, fmt.Errorf("tun: the TUN to adopt must be open: %w", err)
+	}
 	about, _ := unix.NewIfreq("") // it fails only for a long name
 	if err := control(file, func(fd int) error { return unix.IoctlIfreq(fd, unix.TUNGETIFF, about) }); err != nil {
 		return unsupported(err)
@@ -42,7 +47,10 @@ func adopt(t io.ReadWriteCloser) (*Interface, error) {
 	switch {
 	case flags&unix.IFF_TUN == 0:
 		return nil, fmt.Errorf("tun: %s is a TAP: open a TUN", name)
-	case flags&unix.IFF_VNET_HDR != 0: // it was adopted before
+	case flags&unix.IFF_VNET_HDR != 0: // it was adopted before, or its owner has asked for offloads
+		if err := control(file, checkAdopted); err != nil {
+			return nil, fmt.Errorf("tun: %s: %w", name, err)
+		}
 		return newInterface(file, name), nil
 	case flags&(unix.IFF_MULTI_QUEUE|unix.IFF_PERSIST) != 0: // offloads would surprise its other users
 		return unsupported(fmt.Errorf("%s is persistent, or has several queues", name))
@@ -70,6 +78,16 @@ func adopt(t io.ReadWriteCloser) (*Interface, error) {
 	// The owner's pointer leads to the new descriptor from now on, so that its Close still ends the interface.
 	*file, isInUse = *os.NewFile(uintptr(fd), file.Name()), true
 	return newInterface(file, name), nil
+}
+
+// checkAdopted returns an error unless a descriptor with IFF_VNET_HDR is as adopt would have made it.
+func checkAdopted(fd int) error {
+	mode, _ := unix.FcntlInt(uintptr(fd), unix.F_GETFL, 0) // neither call fails for an open TUN
+	size, _ := unix.IoctlGetUint32(fd, unix.TUNGETVNETHDRSZ)
+	if mode&unix.O_NONBLOCK == 0 || size != vnet.Len {
+		return errors.New("its descriptor blocks, or has a header of another size: open the TUN without IFF_VNET_HDR")
+	}
+	return nil
 }
 
 // reattach attaches to a persistent interface, and ends its persistence. If it cannot, it makes the interface anew.

@@ -86,4 +86,11 @@ func TestAdoptWhatAChildHasInherited(t *testing.T) {
 func TestAdoptNothing(t *testing.T) {
 	_, err := Adopt(nil, nil)
 	require.ErrorContains(t, err, "nil")
+	_, err = Adopt((*water.Interface)(nil), nil)
+	require.ErrorContains(t, err, "nil")
+	closed, err := os.Open(os.DevNull)
+	require.NoError(t, err)
+	require.NoError(t, closed.Close())
+	_, err = Adopt(closed, nil)
+	require.ErrorIs(t, err, os.ErrClosed)
 }

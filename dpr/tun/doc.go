@@ -13,6 +13,7 @@ import (
 	"errors"
 	"io"
 	"log/slog"
+	"reflect"
 
 	"github.com/carom-dpr/carom/dpr"
 )
@@ -27,7 +28,7 @@ import (
 //
 // If a child process has inherited the TUN's descriptor, the interface is made anew, and keeps only its name.
 func Adopt(t io.ReadWriteCloser, log *slog.Logger) (dpr.Device, error) {
-	if t == nil {
+	if v := reflect.ValueOf(t); t == nil || v.Kind() == reflect.Pointer && v.IsNil() {
 		return nil, errors.New("tun: the TUN to adopt is nil: open one first")
 	}
 	switch i, err := adopt(t); {

@@ -110,7 +110,7 @@ func TestLibraryGuardsItsGoroutines(t *testing.T) {
 		"./dpr/node/remove_linux.go": "Remove is a command, which runs without a node",
 	}
 	g, library := readTree(t), make(map[string]bool)
-	for queue := []string{"./dpr/node", "./loadinfo/gossip"}; len(queue) > 0; queue = queue[1:] {
+	for queue := []string{"./dpr/node", "./dpr/capture", "./loadinfo/gossip"}; len(queue) > 0; queue = queue[1:] {
 		if !library[queue[0]] {
 			library[queue[0]], queue = true, append(queue, g[queue[0]]...)
 		}

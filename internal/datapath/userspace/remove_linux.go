@@ -1,11 +1,12 @@
 package userspace
 
 import (
+	"time"
+
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/tracking"
-	"time"
 )
 
 // CountLeftoverFlows returns the number of flows that a router has left in the calling thread's network namespace, and that
