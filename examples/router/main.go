@@ -26,6 +26,7 @@ import (
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo"
 	"github.com/carom-dpr/carom/loadinfo/gossip"
+	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
 func main() {
@@ -54,6 +55,13 @@ func main() {
 			if err := engine.Update("web", hosts, time.Now()); err != nil {
 				log.Print(err)
 			}
+		}
+	}()
+
+	// A host whose server is down has the fewest connections, so it must tell its peers to send it none.
+	go func() {
+		for check := health.TCP(netip.AddrPortFrom(addrs[0], 80).String()); ; time.Sleep(time.Second) {
+			cluster.SetHealthy("web", check(ctx) == nil)
 		}
 	}()
 
