@@ -14,7 +14,7 @@ import (
 )
 
 // A Cluster is this host's part in a cluster: it reports the host's load, and learns that of the peers. Several
-// goroutines may call its methods at once.
+// goroutines may call its methods at once. Only [Join] makes a Cluster.
 type Cluster struct {
 	table   *reports.Table
 	public  Table
@@ -81,6 +81,9 @@ func Join(cfg Config) (*Cluster, error) {
 // The sequence ends when ctx is done or the host has left the cluster; [Cluster.Close] says whether a failure was the
 // cause.
 func (c *Cluster) Watch(ctx context.Context, service string) iter.Seq[*lb.Snapshot] {
+	if ctx == nil {
+		ctx = context.Background()
+	}
 	return func(yield func(*lb.Snapshot) bool) {
 		changes, unsubscribe := c.table.Subscribe()
 		defer unsubscribe()

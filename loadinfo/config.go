@@ -27,7 +27,7 @@ type Config struct {
 	// count is of the connections that this host serves. For a peer's ID, it is of those that this host has sent
 	// there and that have not ended, and may be the zero Gauge. Live must not call the Cluster.
 	Live func(host, service string) lb.Gauge
-	// Peers are addresses or DNS names, with an optional port. They may include this host, so that all hosts can have
+	// Peers are DNS names, or addresses with an optional port. They may include this host, so that all hosts can have
 	// the same list. Without a Transport, reports go to exactly these, and the default is the broadcast address of
 	// Addr's IPv4 network. Names are looked up in the background, every 15 s.
 	Peers []string

@@ -142,12 +142,13 @@ func (g *Gossip) updateStats(f func(s *reports.Stats)) {
 
 var errSocket = errors.New("gossip: a socket is broken")
 
-// leaveTimeout is how long a host that stops waits for its leave message to go out.
-const leaveTimeout = 2 * time.Second
+// leaveTimeout is how long a host that stops waits for its leave message to go out. It is short,
+// because a Shutdown whose deadline has passed waits for it.
+const leaveTimeout = 400 * time.Millisecond
 
 // Run takes part in the cluster until the context is done, and then returns nil. If a
-// socket breaks, it returns an error. At the end it leaves the cluster, which takes about a
-// second, or four if Interval is long. It closes the sockets and can be called once:
+// socket breaks, it returns an error. At the end it leaves the cluster, which takes less than a
+// second. It closes the sockets and can be called once:
 // another call returns an error and does nothing. Goroutines of memberlist that are then
 // waiting for a peer end within its timeouts.
 func (g *Gossip) Run(ctx context.Context) error {

@@ -13,6 +13,7 @@ import (
 type tokenBucket struct{ limiter *rate.Limiter }
 
 func newTokenBucket(perSecond int) *tokenBucket {
+	perSecond = min(perSecond, 1<<29) // twice as much must fit into an int
 	return &tokenBucket{rate.NewLimiter(rate.Limit(perSecond), 2*perSecond)}
 }
 

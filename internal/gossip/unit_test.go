@@ -39,7 +39,7 @@ func TestSettingsReachMemberlist(t *testing.T) {
 		"1m0s 3 1s 500ms 32495 1s": {Interval: time.Minute, MaxDatagram: 65000, SeedInterval: time.Second, Period: reports.DefaultMinInterval},
 	} {
 		g, _ := newIdleGossip(t, cfg)
-		c := g.memberlistConfig(nil)
+		c := g.memberlistConfig(new(transport))
 		require.Equal(t, want, fmt.Sprint(c.GossipInterval, c.GossipNodes, c.ProbeInterval, c.ProbeTimeout, c.UDPBufferSize, g.cfg.SeedInterval))
 		require.Equal(t, reports.DefaultMinInterval, g.cfg.MinInterval)
 		require.EqualValues(t, reports.DefaultPort, c.AdvertisePort)
@@ -70,7 +70,7 @@ func TestWhoMayBeAMember(t *testing.T) {
 	} {
 		n := memberlist.Node{Name: "b@1", PMin: protocol, PCur: protocol, PMax: protocol}
 		change(&n)
-		require.Equal(t, i == 0, new(delegate).NotifyAlive(&n) == nil, i)
+		require.Equal(t, i == 0, (&delegate{nil, t.Context()}).NotifyAlive(&n) == nil, i)
 	}
 }
 

@@ -79,7 +79,7 @@ func (m *EWMA) Forecast(time.Time) (mean, deviation float64) {
 // evenly spaced samples. It suits uses that return to their level after each excursion,
 // such as a queue. The forecast n periods after the last sample is mean + r^n (x - mean),
 // with the deviation s sqrt(1 - r^2n) of an Ornstein-Uhlenbeck process. Its error is that
-// of lastValue times sqrt((1+r)/2): a large gain if r is small, none if it is near 1.
+// of repeating the last sample, times sqrt((1+r)/2): a large gain if r is small, none if it is near 1.
 type AR1 struct {
 	// Memory is the number of samples after which a sample's weight is 1/e; 0 means 200. It
 	// takes a few hundred samples to estimate a correlation.

@@ -19,7 +19,7 @@ type limiter struct {
 func newLimiter(perSecond int) *limiter {
 	l := &limiter{seed: maphash.MakeSeed()}
 	for i := range l.cells {
-		l.cells[i] = rate.NewLimiter(rate.Limit(perSecond), 2*perSecond+1)
+		l.cells[i] = rate.NewLimiter(rate.Limit(perSecond), 2*min(perSecond, 1<<29)+1)
 	}
 	return l
 }
