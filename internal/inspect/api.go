@@ -62,6 +62,9 @@ func checkHostHeader(own []string, h http.Handler) http.Handler {
 func (in *Inspector) checkSecret(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		given := req.Header.Get("Authorization")
+		if !strings.HasPrefix(given, "Bearer") || !strings.HasPrefix(req.URL.Path, "/api/") {
+			given = "" // it is meant for whatever a program has put in front of this handler
+		}
 		if given != "" && subtle.ConstantTimeCompare([]byte(given), []byte("Bearer "+in.secret)) != 1 {
 			writeError(w, http.StatusUnauthorized, errors.New("the secret does not match the running router's: run \"carom page\" again"))
 			return
@@ -84,7 +87,9 @@ func (in *Inspector) apiHandler() *http.ServeMux {
 			case needs&needsRouter != 0 && r.alone != nil:
 				writeError(w, http.StatusServiceUnavailable, fmt.Errorf("%s: %w", r.id, r.alone))
 			default:
-				in.survive(req.Context(), func(ctx context.Context) { serve(r, w, req.WithContext(ctx)) })
+				if !in.survive(req.Context(), func(ctx context.Context) { serve(r, w, req.WithContext(ctx)) }) {
+					writeError(w, http.StatusInternalServerError, errPanic)
+				}
 			}
 		})
 	}

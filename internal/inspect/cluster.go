@@ -238,18 +238,20 @@ type Stop struct {
 	Why        string `json:"why"`
 }
 
-// viewStop returns whether this host may be switched off now. Its router may be restarted at any time.
+// viewStop returns whether this host may be switched off now. The command's router may be restarted at any time.
 func viewStop(s *status.Status) Stop {
 	served, entered := s.Conns.Served, s.Conns.Redirected
 	others := slices.ContainsFunc(s.Members, func(m reports.Member) bool { return !m.Local && m.State == reports.Up })
 	// What keeps this host from taking over probably keeps the others, too.
-	if others && s.NoTakeover == "" && hasStandby(s) {
+	if others && s.NoTakeover == "" && hasStandby(s) && !s.ResetsAtStop {
 		entered = 0
 	}
 	view := Stop{WouldBreak: served + entered}
 	switch {
 	case !others:
 		view.Why = "no other host is up to take its connections"
+	case entered > 0 && s.ResetsAtStop:
+		view.Why = fmt.Sprintf("it serves %s and forwards %d more, which end when its program stops", FormatConns(served), entered)
 	case served > 0 && entered > 0:
 		view.Why = fmt.Sprintf("it serves %s and forwards %d more, and no other host can take over its address", FormatConns(served), entered)
 	case served > 0:

@@ -140,7 +140,7 @@ func (in *Inspector) Run(ctx context.Context, inHost func(func() error) error) {
 const panicPause = 30 * time.Second
 
 // survive calls f, and logs a panic in it or in its goroutines. The router is not at fault then, so it goes on.
-func (in *Inspector) survive(ctx context.Context, f func(context.Context)) {
+func (in *Inspector) survive(ctx context.Context, f func(context.Context)) (hasReturned bool) {
 	ctx, cancel := guard.WithCancel(ctx)
 	defer func() {
 		cancel(nil)
@@ -150,6 +150,7 @@ func (in *Inspector) survive(ctx context.Context, f func(context.Context)) {
 	}()
 	defer guard.Recover(ctx)
 	f(ctx)
+	return true
 }
 
 func (in *Inspector) watch(ctx context.Context, inHost func(func() error) error) {

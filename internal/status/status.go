@@ -70,6 +70,8 @@ type Status struct {
 	// NoTakeover says why this host cannot take over although its configuration allows it, as on ipvlan. It
 	// is empty otherwise.
 	NoTakeover string
+	// ResetsAtStop says that the router is part of a server, and that its redirected connections end with that program.
+	ResetsAtStop bool
 	// Aborted counts the connections that this host has reset because their entry host died.
 	Aborted uint64
 	// DatapathStats counts incoming packets before they reach the engine. It is zero if the host does not

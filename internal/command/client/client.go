@@ -39,6 +39,9 @@ func New(sockets ...string) *Client {
 func (c *Client) dial(ctx context.Context, _, _ string) (net.Conn, error) {
 	var failure error
 	for _, socket := range c.sockets {
+		if socket == inspect.AloneSocket && failure != nil {
+			break // there may be a router, so a program that has none must not answer in its place
+		}
 		conn, err := new(net.Dialer).DialContext(ctx, "unix", socket)
 		if err == nil && strings.HasPrefix(socket, "@") {
 			if err = inspect.CheckOwner(conn); err != nil {

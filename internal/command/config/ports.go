@@ -21,7 +21,7 @@ func (s *Settings) ReportAddr() netip.AddrPort { return netip.AddrPortFrom(s.Add
 func (s *Settings) TunnelAddr() netip.AddrPort { return netip.AddrPortFrom(s.Addr, s.tunnelPort()) }
 
 // checkPorts adds errors for ports that are valid for a node alone, but conflict with other hosts or
-// With the other listeners of this program.
+// with the other listeners of this program.
 func (s *Settings) checkPorts() {
 	port := s.reportPort()
 	if name, ok := s.serviceAt(port, dpr.TCP); ok && s.Transport != nil {

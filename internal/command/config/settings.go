@@ -47,7 +47,7 @@ type Settings struct {
 }
 
 // Read reads and validates a configuration file. The error lists all mistakes, each
-// With its line, its field and the remedy.
+// with its line, its field and the remedy.
 func Read(file string) (*Settings, error) {
 	s := newSettings(file)
 	if err := s.load(); err != nil {

@@ -123,7 +123,11 @@ func TestSecret(t *testing.T) {
 	link, secret, ok := strings.Cut(strings.TrimSpace(out), "#key=")
 	require.True(t, ok)
 	require.Equal(t, r.url+"/", link)
-	for _, given := range []string{"Bearer ", "Bearer x", secret} {
+	for path, want := range map[string]int{"/api/cluster": http.StatusOK, "/api/flows": http.StatusForbidden} {
+		code, _ := r.requestWith("GET", path, "Basic "+secret) // as behind a program's own login
+		require.Equal(t, want, code, path)
+	}
+	for _, given := range []string{"Bearer ", "Bearer x"} {
 		code, body := r.requestWith("GET", "/api/cluster", given)
 		require.Equal(t, http.StatusUnauthorized, code)
 		require.Contains(t, body, "carom page")

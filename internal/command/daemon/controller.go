@@ -15,7 +15,7 @@ type Controller interface {
 	// ctx is done when the router has ended.
 	Start(ctx context.Context, base node.Config) (node.Config, error)
 	// Steer runs beside the node until ctx is done. An error ends the router. In place of the node's Reconfigure it
-	// calls reconfigure, which also lets the subcommands and metrics see the services' decisions.
+	// calls reconfigure, which keeps the state of unchanged policies.
 	Steer(ctx context.Context, n *node.Node, reconfigure func(node.Config) error) error
 }
 

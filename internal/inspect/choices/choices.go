@@ -102,6 +102,7 @@ func (c *Log) put(x *snapshotSummary, hosts []lb.Host, f lb.Flow, now time.Durat
 	if !entry.mu.TryLock() {
 		return
 	}
+	defer entry.mu.Unlock() // a policy may have named a host that does not exist
 	entry.flow, entry.at, entry.summary, entry.isQuota, entry.do, entry.host = f, now, x, isQuota, made.Action, int32(made.Host)
 	for k, i := range x.index {
 		entry.conns[k] = int32(hosts[i].Estimate())
@@ -110,7 +111,6 @@ func (c *Log) put(x *snapshotSummary, hosts []lb.Host, f lb.Flow, now time.Durat
 	if made.Action == lb.Redirect && !x.isComplete {
 		entry.chosenConns = int32(hosts[made.Host].Estimate())
 	}
-	entry.mu.Unlock()
 }
 
 // A Record is a copy of a remembered choice.
