@@ -48,7 +48,7 @@ func loopbackAddrs(t *testing.T, n int) (list []string) {
 func join(t *testing.T, addr string, cfg loadinfo.Config) *host {
 	t.Helper()
 	h := &host{cfg: cfg, ended: make(chan struct{})}
-	h.cfg.Addr, h.cfg.Logger = netip.MustParseAddr(addr), logtest.New(t).Logger
+	h.cfg.Addr, h.cfg.Logger = netip.MustParseAddr(addr), logtest.Logger(t)
 	if cfg.Keys == nil {
 		h.cfg.Keys = []string{key}
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -102,6 +103,7 @@ func TestBlindAttacks(t *testing.T) {
 // The same holds for connections to containers, which have no socket on the host, whether they arrived
 // directly or were redirected.
 func TestBlindAttacksOnContainers(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown)
 	skip.Long(t, "it needs worlds of containers")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")

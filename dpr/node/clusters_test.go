@@ -21,7 +21,7 @@ import (
 // gets the first.
 func withTwoNodes(t *testing.T, change func(first, second *node.Config), test func(t *testing.T, n *node.Router)) {
 	synctest.Test(t, func(t *testing.T) {
-		bed, cfgs := newTestbed(2), make([]node.Config, 2)
+		bed, cfgs := newTestbed(t, 2), make([]node.Config, 2)
 		for i, m := range bed.machines {
 			cfgs[i] = m.config()
 			cfgs[i].Logger = slog.New(slog.DiscardHandler)

@@ -49,7 +49,7 @@ func (c Control) Drain(what status.Drain) {
 type Machine interface {
 	// OpenParts opens what one run of the router needs. The configuration has its defaults.
 	OpenParts(Config) (Parts, error)
-	// Listen opens a TCP port at all addresses of the machine. Its connections have the method IsClosed() bool.
+	// Listen opens a TCP port at all addresses of the machine. Its connections have the methods IsClosed, CloseRead and IdleTime.
 	Listen(port uint16) (net.Listener, error)
 	// ListenPacket opens a UDP port.
 	ListenPacket(port uint16) (net.PacketConn, error)

@@ -15,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -172,6 +173,7 @@ func (h *host) redirectedDatagrams(t *testing.T, frontend netip.AddrPort) (c net
 
 // A peer that loses its second address gets nothing for it until it is back. Its first is not affected.
 func TestPeerLosesItsSecondAddress(t *testing.T) {
+	logtest.Expect(t, "address-gone")
 	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
@@ -202,6 +204,7 @@ func TestPeerLosesItsSecondAddress(t *testing.T) {
 
 // Host b refuses to reply from a's second address. Connections that are dialled there stay at a.
 func TestPeerRefusesASecondAddress(t *testing.T) {
+	logtest.Expect(t, "some of a peer's addresses")
 	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
@@ -254,6 +257,7 @@ func TestFullTableStopsRedirects(t *testing.T) {
 
 // After a takeover an address leads only to the services that its owner offered there.
 func TestTakeoverAcceptsOnlyWhatWasOffered(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	skip.Long(t, "it waits for a takeover")
 	t.Parallel()
 	const private = 5432

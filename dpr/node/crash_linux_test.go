@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
@@ -75,6 +76,7 @@ func requireReset(t *testing.T, c *conn) {
 // Without pinning, connections end with the serving host's router. If it stays down they are reset, even
 // though its kernel still responds to pings: otherwise their clients would hang.
 func TestRouterThatStaysAway(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	skip.Long(t, "it waits 12 seconds for a host to be declared dead")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b", "c")

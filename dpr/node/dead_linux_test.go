@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -34,6 +35,7 @@ func isReset(err error) bool { return errors.Is(err, unix.ECONNRESET) || errors.
 // A host is cut off during transfers. Once it is declared dead its clients are reset, even silent ones.
 // Other connections are unaffected.
 func TestDeadHost(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	skip.Long(t, "it waits 11 seconds for a host to be declared dead")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
@@ -78,6 +80,7 @@ func TestDeadHost(t *testing.T) {
 // Without a takeover, serving hosts end the connections whose entry host is dead. That includes servers
 // bound to their host's own address.
 func TestDeadHostWithoutTakeover(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	skip.Long(t, "it waits 11 seconds for a host to be declared dead")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {

@@ -1,10 +1,7 @@
 package node
 
 import (
-	"context"
 	"time"
-
-	"github.com/carom-dpr/carom/internal/status"
 )
 
 // A Drain is a set of flags that say what a host stops doing for new connections. 0 means normal operation.
@@ -24,13 +21,13 @@ func (d Drain) String() string {
 	return [...]string{"nothing", "serving", "redirecting", "serving and redirecting"}[d&(StopServing|StopRedirecting)]
 }
 
-// Drain sets what this host should stop doing. Existing connections continue. It returns at once; see
-// [Node.WaitDrained]. While the host serves alone it has no effect, but the next router begins with it.
+// Drain sets what this host should stop doing. Existing connections continue. It returns at once. While the host
+// serves alone it has no effect, but the next router begins with it. After Shutdown was called, Drain does nothing.
 func (n *Node) Drain(what Drain) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.drain = what
-	if n.router != nil {
+	if n.router != nil && !n.wasShutDown.Load() {
 		n.router.Drain(what)
 	}
 }
@@ -47,33 +44,8 @@ func (n *router) changeDrain(change func(Drain) Drain) {
 	n.publishState(func(v *view) { v.drain = change(v.drain) })
 }
 
-// drainPollInterval is how often WaitDrained polls. The engine updates its counts at the same rate.
+// drainPollInterval is how often a shutdown looks at the connections. The engine updates its counts at the same rate.
 const drainPollInterval = 100 * time.Millisecond
-
-// WaitDrained waits until no connection depends on this host any more. It waits for at least two report
-// periods, so that the peers learn of the drain. If ctx is done first, it returns ctx's error. The node and the
-// server must keep running meanwhile. The server should close idle connections, as an http.Server does after
-// SetKeepAlivesEnabled(false).
-//
-// If clients still dial this host, that can take for ever: remove its address from the DNS first.
-func (n *Node) WaitDrained(ctx context.Context) error {
-	ctx = orBackground(ctx)
-	r, why := n.running()
-	if r == nil {
-		return why
-	}
-	tick := time.NewTicker(drainPollInterval)
-	defer tick.Stop()
-	peersKnowAt := time.Now().Add(joinPeriods * r.cfg.Period)
-	for time.Now().Before(peersKnowAt) || r.usage.count(r.current.Load().Services) != (status.Conns{}) {
-		select {
-		case <-tick.C:
-		case <-ctx.Done():
-			return ctx.Err()
-		}
-	}
-	return nil
-}
 
 // setClosed keeps a service's new connections away from this host, or lets them come again. For this host's
 // own clients it takes effect before it returns.

@@ -12,6 +12,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
@@ -19,6 +20,7 @@ import (
 
 // Without the key, an attacker can neither become a member nor impersonate one.
 func TestForgedReports(t *testing.T) {
+	logtest.Expect(t, "report-refused")
 	skip.Long(t, "package loadinfo tests the same without a kernel")
 	t.Parallel()
 	w := newCluster(t, false, map[string]string{"a": "", "b": ""})

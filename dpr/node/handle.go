@@ -42,9 +42,11 @@ type Node struct {
 	failure  error         // why a required router has ended by itself; read it after ended
 	closeErr error         // from ending the router; read it after ended
 
-	accepted    connSet
-	servers     serverSet
-	wasShutDown atomic.Bool
+	listening     context.Context // done when the node has closed its listeners
+	stopListening context.CancelFunc
+	accepted      connSet
+	servers       serverSet
+	wasShutDown   atomic.Bool
 
 	// changing is held while a router opens and while the configuration changes, so that no router misses a
 	// change. It is taken before mu. Anybody may read cfg.
@@ -74,7 +76,8 @@ type Node struct {
 // the router's ports, or if the router fails, the node tries again at growing intervals, of 30 s at most.
 //
 // A panic in one of the router's goroutines is such a failure, and does not end the program. The host serves its own
-// clients meanwhile, and the log has the stack. That includes panics in the functions of cfg.
+// clients meanwhile, and the log has the stack. That includes a panic in a health check. A panic in a policy or in
+// Config.Handler is only logged: the connection stays on this host, or the peer's call fails.
 func Start(cfg Config) (*Node, error) {
 	if cfg.Addr.IsLoopback() {
 		return start(thisMachine{host: cfg.Addr.String()}, cfg)
@@ -105,6 +108,7 @@ func start(m machine, cfg Config) (*Node, error) {
 	n.namespace = currentNamespace()
 	n.stopped, n.stop = context.WithCancel(context.Background())
 	n.leaving, n.leave = context.WithCancel(n.stopped)
+	n.listening, n.stopListening = context.WithCancel(context.Background())
 	n.startInspector()
 	go n.supervise(r, err)
 	return n, nil
@@ -137,8 +141,8 @@ func (n *Node) Wait(ctx context.Context) error {
 
 // Close closes all listeners and packet connections, and ends the router at once. It returns when all changes
 // to the host are undone, except as Config.Pin says. Redirected connections that do not survive the router are reset
-// at both ends, and all others stay open. A node that has never had a listener is taken to be restarted soon, so in user
-// space it leaves its redirected connections to the next router, and they pause until then.
+// at both ends, and all others stay open. A node that has never had a listener is taken to be restarted soon, so it
+// leaves its redirected connections to the next router; in user space they pause until then.
 // Further calls do nothing, and return the same error.
 func (n *Node) Close() error {
 	n.stop()

@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo/health"
@@ -16,6 +17,7 @@ import (
 
 // A server that accepts connections but fails its own host's check gets none from peers.
 func TestUnhealthyServer(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown)
 	skip.Long(t, "it waits for many rounds of health checks")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")

@@ -10,6 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -42,6 +43,7 @@ func awaitName(t *testing.T, c net.Conn, name string) {
 // Nothing tells a UDP client that its server, or the path to it, is gone. So existing flows move to
 // another server, just like new ones.
 func TestDatagramsFindAnotherServer(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown, "some of a peer's addresses")
 	skip.Long(t, "it waits for many rounds of health checks")
 	t.Parallel()
 	for name, tt := range map[string]struct {

@@ -12,7 +12,7 @@ import (
 // restart.
 func TestHoldingsSpread(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newTestbed(3)
+		c := newTestbed(t, 3)
 		a, b := c.machines[0], c.machines[1]
 		var many []uint64
 		for i := range uint64(10_000) {

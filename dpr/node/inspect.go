@@ -46,6 +46,12 @@ type inspected struct {
 	node *Node
 }
 
+func (r inspected) Status() status.Status {
+	s := r.router.Status()
+	s.ResetsAtStop = r.node.hasListened() && !r.connectionsSurvive(false)
+	return s
+}
+
 func (r inspected) Members() []reports.Member { return r.table.Members(time.Now()) }
 
 func (r inspected) Call(ctx context.Context, host, path string, request, response any) error {

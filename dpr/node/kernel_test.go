@@ -155,6 +155,9 @@ func (l *routerDatapath) Apply(s datapath.State) error {
 
 // Run implements datapath.Datapath.
 func (l *routerDatapath) Run(ctx context.Context) error {
+	var notifying sync.WaitGroup
+	defer notifying.Wait()
+	notifying.Go(func() { must(l.Flows.Run(ctx)) })
 	for ; ctx.Err() == nil; pause(ctx, 5*time.Second) {
 		l.kernel.host.awaitThaw()
 		must(l.AdoptConnections(func(netip.Addr) bool { return false }))

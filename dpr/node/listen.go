@@ -213,6 +213,7 @@ func (n *Node) closeSockets(match func(io.Closer) bool) {
 	for _, socket := range n.openSockets(match) {
 		socket.Close() // fails only if the program closes it, too
 	}
+	n.stopListening()
 }
 
 func (n *Node) hasListeners() bool { return len(n.openSockets(isListener)) > 0 }

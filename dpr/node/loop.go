@@ -69,8 +69,14 @@ type loop struct {
 }
 
 // runLoop runs rounds until ctx is done.
-func (n *router) runLoop(ctx context.Context) error {
+func (n *router) runLoop(ctx context.Context) (err error) {
 	l := &loop{router: n, ctx: ctx, log: peerlog.Log{Logger: n.cfg.Logger, Period: n.cfg.Period}, started: time.Now(), applied: new(cluster.Output), logged: new(cluster.Output)}
+	defer func() {
+		if err = n.standby.Release(); err != nil {
+			err = fmt.Errorf("node: addresses of unreachable hosts: %w", err)
+		}
+	}()
+	defer l.calls.Wait()
 	changes, cancel := n.table.SubscribeMajor()
 	defer cancel()
 	reports, cancel := n.table.Subscribe()
@@ -108,10 +114,6 @@ func (n *router) runLoop(ctx context.Context) error {
 				l.log.Unheard(s.reportTargets(), n.table.Members(time.Now()), fmt.Sprintf("UDP port %d, and UDP and TCP port %d", s.ReportPort, s.TunnelPort))
 			}
 		}
-	}
-	l.calls.Wait()
-	if err := n.standby.Release(); err != nil {
-		return fmt.Errorf("node: addresses of unreachable hosts: %w", err)
 	}
 	return nil
 }

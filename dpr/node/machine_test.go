@@ -190,7 +190,7 @@ func (m *machine) config() node.Config {
 		Pin:      "the stack",
 		MaxFlows: 4096,
 		Handler:  http.HandlerFunc(m.greet),
-		Logger:   slog.New(slog.NewTextHandler(&m.log, nil)).With("on", m.name()),
+		Logger:   slog.New(slog.NewTextHandler(io.MultiWriter(m.warnings, &m.log), nil)).With("on", m.name()),
 	}
 	for _, o := range m.machines {
 		c.Peers = append(c.Peers, netip.AddrPortFrom(o.addr, loadinfo.DefaultPort).String())

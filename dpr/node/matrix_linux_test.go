@@ -17,6 +17,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -45,6 +46,7 @@ func (s site) services(h *host) []node.Service {
 
 // HTTP, long transfers and long datagrams work in every forwarding mode.
 func TestEveryForwardingMode(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown)
 	skip.Long(t, "it builds eight routed networks with containers")
 	t.Parallel()
 	for _, tt := range []struct {

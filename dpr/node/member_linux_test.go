@@ -2,6 +2,7 @@ package node_test
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -30,6 +31,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -47,6 +49,7 @@ func eachMemberDatapath(t *testing.T, test func(*testing.T, node.Datapath)) {
 // join makes the host a member until the test ends.
 func (h *host) join(t *testing.T, cfg node.Config) *node.Node {
 	t.Helper()
+	cfg.Logger = cmp.Or(cfg.Logger, logtest.Logger(t))
 	m := callOn(t, h, func() (*node.Node, error) { return node.Start(cfg) })
 	t.Cleanup(func() { require.NoError(t, m.Close()) })
 	return m
@@ -125,6 +128,7 @@ func mustDialOnce(t *testing.T, w *world, to netip.AddrPort) string {
 }
 
 func TestListenersCloseSeparately(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown)
 	skip.Long(t, "it starts routers for a special case")
 	eachMemberDatapath(t, func(t *testing.T, datapath node.Datapath) {
 		const tlsPort, quicPort = 443, 444
@@ -216,6 +220,7 @@ func TestMemberOutlivesRouters(t *testing.T) {
 // An embedding server is replaced under load, the two processes overlapping: no request fails, and it is
 // balanced again within 5 s.
 func TestServerIsReplacedUnderLoad(t *testing.T) {
+	logtest.Expect(t, "serves without a router")
 	eachMemberDatapath(t, func(t *testing.T, datapath node.Datapath) {
 		for _, name := range append(skip.Variants(t, "shared socket", "SO_REUSEPORT"), skip.Size(nil, []string{"no pin"})...) {
 			t.Run(name, func(t *testing.T) {
@@ -363,7 +368,7 @@ func (h *host) embed(t *testing.T, e embedder, socket *os.File) *exec.Cmd {
 	}
 	spec, err := json.Marshal(e)
 	require.NoError(t, err)
-	cmd.Env, cmd.Stderr = append(os.Environ(), embedderVariable+"="+string(spec)), os.Stderr
+	cmd.Env, cmd.Stderr = append(os.Environ(), embedderVariable+"="+string(spec)), io.MultiWriter(os.Stderr, logtest.Writer(t))
 	out, err := cmd.StdoutPipe()
 	require.NoError(t, err)
 	require.NoError(t, h.Start(cmd))

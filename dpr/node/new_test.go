@@ -27,7 +27,7 @@ func TestNewRefuses(t *testing.T) {
 		"no transport": {func(c *node.Config, _ *node.Parts) {
 			c.Peers = nil
 			c.Transport = func(loadinfo.TransportConfig) (loadinfo.Transport, error) { return nil, nil }
-		}, "Transport returned nil"},
+		}, "it returned nil"},
 		"too many flows": {func(c *node.Config, _ *node.Parts) { c.MaxFlows = math.MaxInt }, "MaxFlows is"},
 		"policy":         {func(c *node.Config, _ *node.Parts) { c.Services[0].Policy = &policies.SlowStart{} }, "Policy cannot be used: SlowStart.Policy"},
 	}

@@ -17,7 +17,7 @@ func TestEvenClientsAreNotShuffled(t *testing.T) {
 	t.Parallel()
 	redirects := func(policy lb.Policy) (redirected int) {
 		synctest.Test(t, func(t *testing.T) {
-			c := newTestbed(3)
+			c := newTestbed(t, 3)
 			for _, m := range c.machines {
 				m.configure = func(_ *machine, cfg *node.Config) { cfg.Services[0].Policy = policy }
 			}

@@ -22,6 +22,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -375,6 +376,7 @@ func (h *host) flushRuleset(t *testing.T) {
 // The kernel's list of flows may get lost, or a router may not come back. Redirected connections then go on, or
 // are reset even if their clients only read.
 func TestUserspaceLosses(t *testing.T) {
+	logtest.Expect(t, logtest.Outage, "changed the nftables table")
 	skip.Long(t, "it waits 11 seconds for a router to be declared dead")
 	t.Parallel()
 	flushed := func(t *testing.T, w *faultWorld, h *host) {

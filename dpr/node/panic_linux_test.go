@@ -3,6 +3,8 @@ package node_test
 import (
 	"context"
 	"log/slog"
+	"net/http"
+	"net/http/httptest"
 	"net/netip"
 	"strings"
 	"sync"
@@ -67,7 +69,9 @@ func TestPanicRestartsTheRouter(t *testing.T) {
 			redirected := servedBy(t, w.client, a.at(port), "b")
 			require.NotContains(t, m.logged(), "panic")
 
+			require.NoError(t, n.Reconfigure(cfg))
 			m.armed.Store(&place)
+			c.serve(t, port)
 			c.open(t, c.role("").config()) // a logs that it has joined
 			eventually(t, "the stack is logged", func() bool {
 				mustDial(t, w.client, a.at(port)).Close() // no client is turned away meanwhile
@@ -77,6 +81,11 @@ func TestPanicRestartsTheRouter(t *testing.T) {
 			require.NoError(t, servedBy(t, w.client, a.at(port), "b").echo())
 			require.NoError(t, n.Status().Alone)
 			require.NoError(t, redirected.echo(), "the next router has adopted it")
+			eventually(t, "peers can inspect the next router", func() bool {
+				reply := httptest.NewRecorder()
+				b.node.Control().Inspector().SocketHandler().ServeHTTP(reply, httptest.NewRequest("GET", "/api/hosts/a", nil))
+				return reply.Code == http.StatusOK && !strings.Contains(reply.Body.String(), "upgrade")
+			})
 		})
 	}
 }

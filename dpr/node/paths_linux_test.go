@@ -19,6 +19,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/status"
@@ -395,6 +396,7 @@ func TestPathChanges(t *testing.T) {
 // A host that comes back on another network, with a new address, is reached in the mode that works now.
 // Connections that it served at its old address are reset.
 func TestPeerMoves(t *testing.T) {
+	logtest.Expect(t, logtest.Outage, "report-refused")
 	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
 	w := newRoutedWorld(t, false, nil)

@@ -12,12 +12,14 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
 // Each host logs a change in another host's state once.
 func TestStateChangesAreLoggedOnce(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	synctest.Test(t, func(t *testing.T) {
-		c := newTestbed(4)
+		c := newTestbed(t, 4)
 		d := c.machines[3]
 		steps := []struct {
 			name    string
@@ -65,7 +67,7 @@ func (c *testbed) takeHostEvents(on string) (list []string) {
 // Programs can send requests over the control channel, which identifies the sender.
 func TestCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, response, errs := newTestbed(3), "", make(map[string]error)
+		c, response, errs := newTestbed(t, 3), "", make(map[string]error)
 		c.run(func() {
 			<-time.After(5 * time.Second)
 			for _, name := range []string{"a", "b", "x"} {
@@ -85,7 +87,7 @@ func TestCall(t *testing.T) {
 // connections.
 func TestConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newTestbed(3)
+		c := newTestbed(t, 3)
 		known := make(map[string][]dpr.FlowInfo)
 		var sessions []*session
 		c.run(func() {

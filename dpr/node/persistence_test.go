@@ -18,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/dprtest/netstack"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
@@ -34,7 +35,7 @@ type clientGroup struct {
 func withClients(t *testing.T, edit func(*machine, *node.Service), test func(*clientGroup)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := &clientGroup{testbed: newTestbed(3), t: t}
+		c := &clientGroup{testbed: newTestbed(t, 3), t: t}
 		c.configure = func(m *machine, cfg *node.Config) { edit(m, &cfg.Services[0]) }
 		for i := range 30 {
 			c.addrs = append(c.addrs, netip.AddrFrom4([4]byte{198, 18, 3, byte(i + 1)}))
@@ -171,6 +172,7 @@ func TestPersistenceSurvivesRestarts(t *testing.T) {
 }
 
 func TestIdleClientsSurviveInAFile(t *testing.T) {
+	logtest.Expect(t, "cannot read to which hosts")
 	dir := t.TempDir()
 	withClients(t, persistFor(time.Minute), func(c *clientGroup) {
 		configure := c.configure
@@ -233,6 +235,7 @@ func (c *clientGroup) replaceRouters(pause time.Duration) {
 }
 
 func TestPersistenceSurvivesTakeover(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	withClients(t, persistFor(time.Hour), func(c *clientGroup) {
 		first := c.visit()
 		c.expectSpread(first, "at first")
@@ -268,6 +271,7 @@ func (f *failingChecks) fail(names string) {
 }
 
 func TestPersistenceYields(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown)
 	var checks failingChecks
 	withClients(t, func(m *machine, s *node.Service) { s.Persistence = time.Hour; checks.add(m, s) }, func(c *clientGroup) {
 		first := c.visit()
@@ -283,6 +287,7 @@ func TestPersistenceYields(t *testing.T) {
 }
 
 func TestBackupHostsAndRefusal(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown)
 	var checks failingChecks
 	withClients(t, func(m *machine, s *node.Service) {
 		s.Backup, s.RefuseIfNoneHealthy = []string{"c", "a"}, true

@@ -7,6 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/status"
 )
@@ -26,6 +27,7 @@ func (h *host) awaitPath(t *testing.T, peer string, ok bool, why string) {
 // A peer that replies to its own clients, but not this host's, gets no connections from here, and the
 // reason is reported.
 func TestPathCheck(t *testing.T) {
+	logtest.Expect(t, "some of a peer's addresses")
 	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {

@@ -68,7 +68,6 @@ func TestOpenRefuses(t *testing.T) {
 		{"report to nowhere", func(c *node.Config) { c.Peers = []string{""} }, []string{"Peers[0]", "give"}},
 		{"report to a group", func(c *node.Config) { c.Peers = []string{"239.1.2.3"} }, []string{"Peers[0]", "multicast", "give"}},
 		{"short key", func(c *node.Config) { c.Keys[0] = "short" }, []string{"Keys[0]", "5 bytes", "16"}},
-		{"one key twice", func(c *node.Config) { c.Keys = append(c.Keys, c.Keys[0]) }, []string{"Keys", "two keys", "ID 1"}},
 		{"period", func(c *node.Config) { c.Period = time.Millisecond }, []string{"Period 1ms", "50ms"}},
 		{"weight", func(c *node.Config) { c.Weight = new(1 << 16) }, []string{"Weight 65536", "65535"}},
 		{"flows", func(c *node.Config) { c.MaxFlows = -1 }, []string{"MaxFlows", "1 to "}},

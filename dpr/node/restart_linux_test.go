@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
@@ -87,6 +88,7 @@ func TestPeerIsQueriedAfterALongRestart(t *testing.T) {
 // A takeover ends even if the router that took over is not running when the owner returns. Otherwise the next
 // router redirects the owner's connections a second time, here back to the owner.
 func TestTakeoverEndsAcrossARestart(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	skip.Long(t, "it waits for a takeover and a restart")
 	withControl(t, func(t *testing.T, fault bool) {
 		w := newWorld(t, false, "a", "b", "c")
@@ -120,6 +122,7 @@ func TestTakeoverEndsAcrossARestart(t *testing.T) {
 // The clients of a dead host are reset even if the entry host's router restarts meanwhile, and so never hears
 // from it.
 func TestPeerDiesAroundARestart(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	skip.Long(t, "it waits 11 seconds for a host to be declared dead")
 	withControl(t, func(t *testing.T, fault bool) {
 		w := newWorld(t, false, "a", "b", "c")
@@ -148,6 +151,7 @@ func TestPeerDiesAroundARestart(t *testing.T) {
 // Hosts that were removed and switched off do not count as unreachable. Otherwise, after half of a cluster has been retired,
 // the others would blame the network for the next death. Nobody takes their addresses, either.
 func TestRetiredHostsHaveNoVote(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	skip.Long(t, "it waits 11 seconds for a host to be declared dead")
 	withControl(t, func(t *testing.T, fault bool) {
 		w := newWorld(t, false, "a", "b", "c", "d", "e", "f")

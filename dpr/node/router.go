@@ -39,8 +39,8 @@ type router struct {
 	*components
 
 	// The node replaces these before Run.
-	servers    *serverSet
-	mayRestart func() bool // whether another router may follow this one
+	servers   *serverSet
+	mustReset func() bool // whether redirected connections are to be reset when this router ends
 
 	started      atomic.Bool               // Run was called
 	refreshed    atomic.Pointer[time.Time] // when the pickers were last rebuilt
@@ -99,6 +99,13 @@ type view struct {
 	hasUsablePeer bool // a peer may get new connections of some service
 }
 
+// locked calls f under mu. Even a panic in f releases the lock, for which the program's calls may be waiting.
+func (n *router) locked(f func()) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	f()
+}
+
 // publish replaces the view with an edited copy, and tells the parts that work by themselves. The caller holds mu.
 func (n *router) publish(edit func(*view)) {
 	next := *n.view.Load()
@@ -140,7 +147,7 @@ func assembleRouter(cfg Config, host Parts) (*router, error) {
 		standby: takeover.New(host.Network, cfg.MoveAddr, cfg.Logger),
 		inbox:   newInbox(),
 	}
-	n := &router{components: c, wiring: wiring{components: c}, servers: new(serverSet), mayRestart: func() bool { return true }}
+	n := &router{components: c, wiring: wiring{components: c}, servers: new(serverSet), mustReset: func() bool { return false }}
 	n.machine = n.newMachine()
 	n.current.Store(first)
 	n.view.Store(&view{cluster: new(cluster.Output), own: new(frontends.Own), joining: true})
@@ -247,9 +254,7 @@ func (n *router) watchHealth(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-n.monitor.Changed():
-			n.mu.Lock()
-			n.publishHealth()
-			n.mu.Unlock()
+			n.locked(n.publishHealth)
 		}
 	}
 }
@@ -293,8 +298,8 @@ func (n *router) wire(s *setup) error {
 	return err
 }
 
-// Run runs the node until a part fails or ctx is done; the latter is not an error. It returns when all
-// goroutines have ended and all changes to the host are undone, except as Config.Pin says. A node runs only once: a second call
+// Run runs the router until a part fails or ctx is done; the latter is not an error. It returns when all
+// goroutines have ended and all changes to the host are undone, except as Config.Pin says. A router runs only once: a second call
 // returns an error and does nothing.
 func (n *router) Run(ctx context.Context) error {
 	if n.started.Swap(true) {
@@ -302,7 +307,7 @@ func (n *router) Run(ctx context.Context) error {
 	}
 	working, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	var router, channel, others guard.Group
+	var router, channel, transport, others guard.Group
 	var routerErr error
 	fail := func(err error) {
 		if err != nil && ctx.Err() == nil { // during shutdown the network may already be gone
@@ -312,18 +317,20 @@ func (n *router) Run(ctx context.Context) error {
 	router.Go(ctx, func() { routerErr = n.runRouter(context.WithoutCancel(ctx)); fail(routerErr) })
 	serving, stopServing := context.WithCancel(context.WithoutCancel(ctx))
 	channel.Go(ctx, func() { fail(n.channel.Run(serving)) })
+	transport.Go(ctx, func() { fail(n.transport.Run(working)) }) // gossip is slow to leave, and the resets must not wait for it
 	for _, run := range append([]func(context.Context) error{
-		n.transport.Run, n.watchPeerNames, n.sampleResources, n.runLoop, n.templates.Run, n.monitor.Run, n.watchHealth, n.prober.Run, n.notifier.Run, n.host.Datapath.Run,
+		n.watchPeerNames, n.sampleResources, n.runLoop, n.templates.Run, n.monitor.Run, n.watchHealth, n.prober.Run, n.notifier.Run, n.host.Datapath.Run,
 	}, n.host.workers...) {
 		others.Go(ctx, func() { fail(run(working)) })
 	}
 	<-working.Done()
 	others.Wait()
 	n.takeLeave(context.WithoutCancel(ctx))
+	transport.Wait()
 	stopServing()
 	channel.Wait()
-	n.markEnded()
-	err := n.closeHost() // this stops the router
+	n.locked(func() { n.ended = true }) // Reconfigure must not use the parts from now on
+	err := n.closeHost()                // this stops the router
 	router.Wait()
 	if !errors.Is(routerErr, guard.ErrAbandoned) {
 		err = errors.Join(err, n.engine.Close())
@@ -345,13 +352,6 @@ func (n *router) Close() error {
 		return err
 	}
 	return nil
-}
-
-// markEnded keeps Reconfigure from using the parts that Run is about to close.
-func (n *router) markEnded() {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.ended = true
 }
 
 // sampleResources measures the host's resources until ctx is done.

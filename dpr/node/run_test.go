@@ -130,8 +130,6 @@ func TestWhatReconfigureKeepsAndChecks(t *testing.T) {
 		require.NotNil(t, reports.keys)
 		cfg.Services[0].Proto = dpr.UDP
 		require.ErrorContains(t, n.Reconfigure(cfg), "give it another name")
-		cfg.Peers = nil
-		require.ErrorContains(t, n.Reconfigure(cfg), "Peers is empty")
 	})
 }
 

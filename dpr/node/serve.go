@@ -18,6 +18,7 @@ import (
 // makes a server, calls its Serve, and then calls http.Server.Shutdown or grpc.Server.GracefulStop.
 //
 // These servers decide which of their connections are idle, so no node ends one before the deadline of a Shutdown.
+// Connections that are accepted while this node has no router count as dialled at this host.
 //
 // Serve closes ln, and returns when ln has failed and all calls of serve have returned. The error is nil if ln was
 // closed, as by Shutdown. If serve returns or closes its listener too early, Serve fails.
@@ -27,12 +28,16 @@ func (n *Node) Serve(ln net.Listener, serve func(net.Listener)) error {
 	}
 	var running sync.WaitGroup
 	defer running.Wait()
-	ctx, end := context.WithCancelCause(context.Background())
+	ctx, end := context.WithCancelCause(n.listening) // a server that accepts no more must not hide the end of ln
 	defer end(nil)
 	defer ln.Close()
-	fail := func() {
-		end(errors.New("node: a server of Serve has ended before its listener: let it run until Accept fails"))
-		ln.Close()
+	context.AfterFunc(ctx, func() { ln.Close() })
+	fail := func() { end(errServerEnded) }
+	failure := func() error {
+		if err := context.Cause(ctx); err == errServerEnded {
+			return err
+		}
+		return nil
 	}
 	byEntry := make(map[string]*entryListener)
 	for {
@@ -40,7 +45,7 @@ func (n *Node) Serve(ln net.Listener, serve func(net.Listener)) error {
 		var temporary interface{ Temporary() bool } // such as a lack of descriptors
 		switch {
 		case errors.Is(err, net.ErrClosed):
-			return context.Cause(ctx)
+			return failure()
 		case errors.As(err, &temporary) && temporary.Temporary() && !os.IsTimeout(err):
 			time.Sleep(pollInterval)
 			continue
@@ -51,11 +56,11 @@ func (n *Node) Serve(ln net.Listener, serve func(net.Listener)) error {
 		if r, _ := n.running(); r != nil {
 			entry = r.findEntryHost(inner)
 		}
-		n.servers.addrs.LoadOrStore(inner.Frontend, true)
+		n.servers.ports.LoadOrStore(inner.Frontend.Port(), true)
 		for byEntry[entry] == nil || !byEntry[entry].deliver(c) {
 			if ctx.Err() != nil {
 				c.Close()
-				return context.Cause(ctx)
+				return failure()
 			}
 			open, stop := context.WithCancel(ctx)
 			l := &entryListener{conns: make(chan net.Conn), addr: ln.Addr(), ended: open.Done(), fail: fail}
@@ -65,6 +70,8 @@ func (n *Node) Serve(ln net.Listener, serve func(net.Listener)) error {
 		}
 	}
 }
+
+var errServerEnded = errors.New("node: a server of Serve has ended before its listener: let it run until Accept fails")
 
 // An entryListener yields the connections of one entry host.
 type entryListener struct {
@@ -106,7 +113,7 @@ func (l *entryListener) Close() error {
 
 // A serverSet knows the servers that Serve has started. Several goroutines may use it at once.
 type serverSet struct {
-	addrs sync.Map // has each netip.AddrPort at which they have accepted a connection
+	ports sync.Map // has each port at which they have accepted a connection
 
 	mu    sync.Mutex
 	stops map[string][]context.CancelFunc // by entry host
@@ -134,6 +141,6 @@ func (s *serverSet) stop(entry string) {
 // spareBusy is the datapath.Spare for the time before a deadline. It leaves the connections of Serve to their servers,
 // which know better than the kernel whether a request is being worked on.
 func (s *serverSet) spareBusy(inner dpr.FlowKey, idle time.Duration) bool {
-	_, isKnown := s.addrs.Load(inner.Frontend)
+	_, isKnown := s.ports.Load(inner.Frontend.Port())
 	return isKnown || idle < flowIdleLimit
 }

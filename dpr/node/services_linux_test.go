@@ -15,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
@@ -24,6 +25,7 @@ import (
 
 // A host whose server does not listen gets no connections from peers, until it does.
 func TestServerThatDoesNotListen(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown)
 	skip.Long(t, "it waits for many rounds of health checks")
 	t.Parallel()
 	for _, policy := range []lb.Policy{policies.Stay{}, policies.PowerOfD{}} {

@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"errors"
+	"net/netip"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -18,6 +19,7 @@ import (
 )
 
 // Shutdown leaves the cluster gracefully, and closes the node. The servers must keep running until it returns.
+// Like Close, it waits for running calls of the functions in Config, so these must not call it.
 //
 // It sends new connections and this host's UDP flows to the peers, and closes the listeners once the peers know. Then
 // it waits until the connections that the listeners have accepted are closed, and until no connection needs the router.
@@ -31,7 +33,8 @@ import (
 // as the start of a stream or an HTTP/2 control frame. Only Linux can tell that a connection is idle.
 //
 // If ctx is done first, Shutdown resets the connections that still need the router, at both ends, and returns ctx's
-// error. That usually takes a fraction of a second. Other accepted connections stay open.
+// error. That usually takes a fraction of a second. Other accepted connections stay open. Always give ctx a deadline,
+// since a busy connection or a redirected UDP flow may never end.
 //
 // If the next program is waiting for the router, and listens on a shared socket or with SO_REUSEPORT, it
 // gets the router as soon as the listeners are closed, and adopts all connections, unless Config.NoPin is set.
@@ -137,14 +140,18 @@ func (n *Node) hasSuccessor(r *router) (found bool) {
 	return false
 }
 
-// mayRestart reports whether another router may follow one that ends now. A node that has neither been shut down nor had
-// a listener runs beside its servers, as the command does, and is likely to be restarted.
-func (n *Node) mayRestart(r *router) bool {
+// mustReset reports whether a router that ends now must reset its redirected connections, because no other router will
+// carry them on. A node that has neither been shut down nor had a listener runs beside its servers, as the command does,
+// and is likely to be restarted.
+func (n *Node) mustReset(r *router) bool {
+	isLeaving := n.wasShutDown.Load() || n.hasListened() && n.leaving.Err() != nil
+	return isLeaving && !r.connectionsSurvive(n.hasSuccessor(r))
+}
+
+func (n *Node) hasListened() bool {
 	n.mu.Lock()
-	hasListened := len(n.listened) > 0
-	n.mu.Unlock()
-	isLeaving := n.wasShutDown.Load() || hasListened && n.leaving.Err() != nil
-	return !isLeaving || n.hasSuccessor(r)
+	defer n.mu.Unlock()
+	return len(n.listened) > 0
 }
 
 // connectionsSurvive reports whether redirected connections would outlast this router, given whether another follows.
@@ -190,9 +197,8 @@ func (n *router) endFlows(ctx context.Context, request flowsync.EndRequest, spar
 	var asking guard.Group
 	defer asking.Wait()
 	asking.Go(ctx, func() { n.flows.EndRedirected(ctx, listAlive(n.view.Load().cluster), request) })
-	n.mu.Lock()
-	_, frontends := n.wiring.listOrphanedAddrs(n.current.Load(), nil, nil)
-	n.mu.Unlock()
+	var frontends []netip.Addr
+	n.locked(func() { _, frontends = n.wiring.listOrphanedAddrs(n.current.Load(), nil, nil) })
 	frontends = append(frontends, n.current.Load().frontendAddrs()...) // its own clients may have got another port
 	ended, err := n.host.Datapath.Abort(frontends, spare)
 	if err != nil && n.loggedErrors.IsNew(err.Error(), time.Now()) {
@@ -206,24 +212,23 @@ func (n *router) takeLeave(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, shutdownCallTimeout)
 	defer cancel()
 	peers := listAlive(n.view.Load().cluster)
-	if n.connectionsSurvive(n.mayRestart()) {
+	if !n.mustReset() {
 		n.flows.ReconcileBothWays(ctx, peers)
 		return
 	}
-	n.mu.Lock()
-	lost := n.flows.OpenFlowsOf(n.wiring.listNewlyGone(nil, nil))
-	n.mu.Unlock()
+	var lost []dpr.FlowKey
+	n.locked(func() { lost = n.flows.OpenFlowsOf(n.wiring.listNewlyGone(nil, nil)) })
 	if n.endFlows(ctx, flowsync.EndRequest{All: true}, datapath.SpareNone)+len(lost) > 0 {
 		time.Sleep(resetTime)
 	}
 	n.flows.ReconcileBothWays(ctx, peers)
 
 	// A peer may have failed to reset its clients. Without peers, this host replies to their next packet with a reset.
-	n.mu.Lock()
-	n.wiring.peers, n.wiring.isFinal = nil, true
-	n.publish(func(v *view) { v.cluster = new(cluster.Output) })
-	_ = n.wire(n.current.Load()) // the datapath is closed next in any case
-	n.mu.Unlock()
+	n.locked(func() {
+		n.wiring.peers, n.wiring.isFinal = nil, true
+		n.publish(func(v *view) { v.cluster = new(cluster.Output) })
+		_ = n.wire(n.current.Load()) // the datapath is closed next in any case
+	})
 	if n.flows.Solicit(lost); len(lost) > 0 {
 		time.Sleep(resetTime)
 	}

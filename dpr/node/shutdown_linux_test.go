@@ -20,6 +20,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -36,6 +37,7 @@ type stopWorld struct {
 // connections need the router.
 func eachStop(t *testing.T, test func(*testing.T, *stopWorld)) {
 	t.Parallel()
+	logtest.Expect(t, logtest.ServerDown) // each test needs only one of the two services
 	names := skip.Variants(t, "userspace=abc", "userspace=abc unpinned IPv6", "BPF unpinned")
 	for _, name := range append(names, skip.Size(nil, []string{"BPF IPv6"})...) {
 		t.Run(name, func(t *testing.T) {
@@ -178,9 +180,9 @@ func TestStopResetsClientsOfSilentPeers(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t, false, "a", "b")
 			a, b := w.hosts["a"], w.hosts["b"]
-			a.serve(t, port)
 			b.serve(t, port)
 			a.open(t, a.role("b").config())
+			a.listen(t)
 			router := b.start(t, b.role(""))
 			c := servedBy(t, w.client, a.at(port), "b")
 			require.NoError(t, router.Signal(unix.SIGSTOP))

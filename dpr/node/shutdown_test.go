@@ -65,7 +65,7 @@ func TestPeerEndsOnlyItsOwnConnections(t *testing.T) {
 
 // A server that fails at once, as for lack of a certificate, must not be started again for ever.
 func TestServeFailsWithItsServer(t *testing.T) {
-	n := new(Node)
+	n := &Node{listening: t.Context()}
 	require.ErrorContains(t, n.Serve(nil, nil), "nil")
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)

@@ -5,7 +5,6 @@ import (
 	"net"
 	"net/netip"
 	"os"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -91,22 +90,6 @@ func newCountingNode(t *testing.T, sockets tracking.SocketCounts) *node.Router {
 		require.NoError(t, n.Run(ended))
 	})
 	return n
-}
-
-func TestDrainedWaitsForConnections(t *testing.T) {
-	t.Parallel()
-	live := new(atomic.Int32)
-	n := newCountingNode(t, tracking.SocketCounts{Live: live})
-	live.Store(1)
-	n.Engine().Tick(time.Now())
-	n.Drain(node.StopServing)
-
-	ctx, cancel := context.WithTimeout(t.Context(), 5*shortPeriod)
-	defer cancel()
-	require.ErrorIs(t, n.Node().WaitDrained(ctx), context.DeadlineExceeded)
-	live.Store(0)
-	n.Engine().Tick(time.Now())
-	require.NoError(t, n.Node().WaitDrained(t.Context()))
 }
 
 // A host that is only devices and sockets has the engine's word on what it serves.

@@ -11,11 +11,13 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // Hosts find their addresses and each other, and no warning precedes the first Listen.
 func TestAKeyAndAServiceAreEnough(t *testing.T) {
+	logtest.Expect(t, "are not shared")
 	eachMemberDatapath(t, func(t *testing.T, datapath node.Datapath) {
 		w := newWorld(t, false, "a", "b")
 		a, b := w.hosts["a"], w.hosts["b"]
@@ -48,6 +50,7 @@ func TestAKeyAndAServiceAreEnough(t *testing.T) {
 }
 
 func TestARouterStartsOnceTheConfigurationAllowsIt(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown, "are not shared")
 	skip.Long(t, "it waits for ten seconds")
 	t.Parallel()
 	a := newWorld(t, true, "a").hosts["a"]

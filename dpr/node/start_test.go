@@ -2,12 +2,14 @@ package node_test
 
 import (
 	"context"
+	"io"
 	"log/slog"
 	"net"
 	"net/netip"
 	"runtime"
 	"strconv"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -106,7 +108,6 @@ func TestBadInputNeverPanics(t *testing.T) {
 	misuse := func() {
 		for _, ctx := range []context.Context{nil, cancelled} {
 			require.Error(t, n.WaitReady(ctx))
-			require.Error(t, n.WaitDrained(ctx))
 		}
 		require.NoError(t, n.Wait(cancelled))
 		require.Error(t, n.Reconfigure(node.Config{}))
@@ -132,4 +133,28 @@ func TestBadInputNeverPanics(t *testing.T) {
 	}
 	misuse()
 	require.ErrorIs(t, n.Status().Alone, net.ErrClosed)
+}
+
+// The server has all the connections that it will take, so Serve cannot hand over the next one.
+func TestServeEndsBehindAFullServer(t *testing.T) {
+	n := startAlone(t, loopbackConfig())
+	ln, err := n.Listen("web")
+	require.NoError(t, err)
+	started, closed, served := make(chan struct{}), make(chan struct{}), make(chan error)
+	go func() {
+		served <- n.Serve(ln, func(net.Listener) {
+			close(started)
+			<-closed
+		})
+	}()
+	client, err := net.Dial("tcp", ln.Addr().String())
+	require.NoError(t, err)
+	defer client.Close()
+	<-started
+	require.NoError(t, n.Close())
+	require.NoError(t, client.SetDeadline(time.Now().Add(time.Minute)))
+	_, err = client.Read(make([]byte, 1))
+	require.ErrorIs(t, err, io.EOF)
+	close(closed)
+	require.NoError(t, <-served)
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
@@ -33,7 +34,7 @@ type hostState struct {
 // run runs f in a cluster that has settled in the state.
 func (s hostState) run(t *testing.T, f func(*testing.T, *testbed)) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newTestbed(map[bool]int{false: 3, true: 4}[s.standby])
+		c := newTestbed(t, map[bool]int{false: 3, true: 4}[s.standby])
 		a := c.machines[0]
 		a.drain = s.drain
 		c.configure = func(m *machine, cfg *node.Config) {
@@ -109,6 +110,7 @@ func forSeconds(n time.Duration) func() { return func() { <-time.After(n * time.
 // Whatever state a host is in, no client gets the sorry server because its router, or that of the only healthy host,
 // restarts. Afterwards all is as before.
 func TestRestartInEachState(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown, logtest.Outage)
 	t.Parallel()
 	for i, state := range []hostState{
 		{name: "stops serving", drain: node.StopServing, servers: "b"},
@@ -173,6 +175,7 @@ func (s hostState) restart(t *testing.T, c *testbed, m *machine) {
 // A backup's new router gives its own server no clients either. The backup does serve once the last primary host is
 // gone, and at once if that host says so.
 func TestBackupWaitsOnlyForRestarts(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown)
 	t.Parallel()
 	hostState{noListener: true}.run(t, func(t *testing.T, c *testbed) {
 		b, backup := c.machines[1], c.machines[2]

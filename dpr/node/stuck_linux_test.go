@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -53,6 +54,7 @@ func TestStuckRouterFailsOpen(t *testing.T) {
 
 // testStuckRouter blocks a's router in its "log" or its "policy".
 func testStuckRouter(t *testing.T, in string) {
+	logtest.Expect(t, logtest.ServerDown)
 	t.Parallel()
 	w := newWorld(t, false, "a", "b", "c")
 	a, b := w.hosts["a"], w.hosts["b"]

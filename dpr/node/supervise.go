@@ -181,7 +181,7 @@ func (n *Node) setRouter(r *router, why error) {
 		return
 	}
 	n.table.Use(r.table)
-	r.servers, r.mayRestart = &n.servers, func() bool { return n.mayRestart(r) }
+	r.servers, r.mustReset = &n.servers, func() bool { return n.mustReset(r) }
 	r.Drain(n.drain)
 	for service := range n.listened {
 		n.updateServiceLocked(service)

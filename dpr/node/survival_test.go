@@ -16,6 +16,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/lab/view"
 )
@@ -28,6 +29,7 @@ import (
 // A failure prints the seed that reproduces the sequences. Goroutine scheduling varies, so it may take
 // several runs to fail again.
 func TestSurvival(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	setDefaultChecks(t)
 	rapid.Check(t, func(rt *rapid.T) {
 		hosts := rapid.IntRange(2, 5).Draw(rt, "hosts")
@@ -133,7 +135,7 @@ func (e *event) drops(from, to int, pkt []byte) bool {
 // play runs events in a synctest bubble, and returns what they broke and the full timeline.
 func play(t *testing.T, hosts int, events []event) (faults []string, log string) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newTestbed(hosts)
+		c := newTestbed(t, hosts)
 		c.run(func() {
 			<-time.After(5 * time.Second)
 			c.dial()

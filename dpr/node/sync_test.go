@@ -6,8 +6,10 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab/logtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // requireSurvival runs a scenario on three hosts in virtual time, and requires that it breaks no connection
@@ -15,7 +17,7 @@ import (
 func requireSurvival(t *testing.T, scenario func(c *testbed, first *machine)) (log string) {
 	synctest.Test(t, func(t *testing.T) {
 		var faults []string
-		c := newTestbed(3)
+		c := newTestbed(t, 3)
 		c.run(func() {
 			<-time.After(5 * time.Second)
 			scenario(c, c.machines[0])
@@ -61,6 +63,7 @@ func (c *testbed) standby() *machine {
 
 // The query at a takeover used to be the only one. If it failed, connections were reset 30 s later.
 func TestFailedSyncIsRepeated(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	requireSurvival(t, func(c *testbed, a *machine) {
 		c.servedBy(a, c.machines[1:]...)
 		c.busy.Store(true)
@@ -73,6 +76,7 @@ func TestFailedSyncIsRepeated(t *testing.T) {
 
 // A standby that does not hear the owner's return goes on accepting connections at its address.
 func TestLateFailback(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	requireSurvival(t, func(c *testbed, a *machine) {
 		c.begin(&event{Kind: linkLost}, a)
 		<-time.After(5 * time.Second)
@@ -88,6 +92,7 @@ func TestLateFailback(t *testing.T) {
 
 // Packets for an unreachable host used to wait for one minute only, even if nothing showed that it was dead.
 func TestUnreachableForLong(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	skip.Long(t, "it plays two minutes of a cluster")
 	requireSurvival(t, func(c *testbed, a *machine) {
 		c.servedBy(a, a)
@@ -102,6 +107,7 @@ func TestUnreachableForLong(t *testing.T) {
 // A firewall that closes the control channel breaks nothing at first. The status and the log name the
 // host, until the port is open again.
 func TestBlockedChannelIsReported(t *testing.T) {
+	logtest.Expect(t, logtest.Late)
 	var during, restarted, after []string
 	log := requireSurvival(t, func(c *testbed, a *machine) {
 		c.servedBy(a, c.machines[1])
@@ -126,6 +132,7 @@ func TestBlockedChannelIsReported(t *testing.T) {
 // A new router cannot translate a flow until it has heard from the entry host. If the server's packets left
 // meanwhile as they are, the client would reset the server's socket.
 func TestRepliesWaitForTheEntryHost(t *testing.T) {
+	logtest.Expect(t, logtest.Late)
 	requireSurvival(t, func(c *testbed, a *machine) {
 		b := c.machines[1]
 		for range 12 {

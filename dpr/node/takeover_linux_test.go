@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -23,6 +24,7 @@ func (h *host) redirected() uint64 {
 // go on. Those that it serves itself go on when it is back.
 // It runs alone, since the host must be back before it counts as dead.
 func TestTakeover(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting
 		w := newWorld(t, v6, "a", "b", "c")
@@ -62,6 +64,7 @@ func TestTakeover(t *testing.T) {
 // A router that has lost its flows gets them back, even from a peer that probes do not reach. That is
 // so for a moment after any outage, and for good if the peer's server has closed its listener.
 func TestSyncWithoutProbes(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown)
 	skip.Long(t, "it starts routers for a special case")
 	if !ownProcess(t) { // other tests' children would keep the stopped router's sockets open
 		return
@@ -85,6 +88,7 @@ func TestSyncWithoutProbes(t *testing.T) {
 // A host whose address was replaced used to go on reporting from the new one, so nobody took over. And
 // when its router then started with the new address, connections at the old one hung.
 func TestAddressReplaced(t *testing.T) {
+	logtest.Expect(t, logtest.Outage, "report-refused", "address-gone")
 	skip.Long(t, "it waits for a takeover and a restart")
 	if !ownProcess(t) { // other tests' children would keep the stopped router's sockets open
 		return

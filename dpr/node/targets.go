@@ -75,11 +75,11 @@ func (c *Config) resolvePeerNames(ctx context.Context, limit time.Duration) {
 func (n *router) watchPeerNames(ctx context.Context) (err error) {
 	for ; ctx.Err() == nil && err == nil; cadence.Sleep(ctx, resolveInterval) {
 		n.current.Load().resolvePeerNames(ctx, resolveInterval)
-		n.mu.Lock()
-		s := n.current.Load()
-		s.resolver.Retain(s.peerNames())
-		err = n.setTargets(s)
-		n.mu.Unlock()
+		n.locked(func() {
+			s := n.current.Load()
+			s.resolver.Retain(s.peerNames())
+			err = n.setTargets(s)
+		})
 	}
 	return err
 }

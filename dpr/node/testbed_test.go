@@ -4,15 +4,18 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"io"
 	"net/netip"
 	"slices"
 	"sync"
 	"sync/atomic"
+	"testing"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/dprtest/netstack"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -23,6 +26,7 @@ type testbed struct {
 	client   *netstack.Host
 	clients  *dprtest.Endpoint
 	log      timeline
+	warnings io.Writer // fails the test for those that it does not expect
 	running  sync.WaitGroup
 	sessions []*session
 	fault    atomic.Pointer[event] // the current network fault, or nil
@@ -60,8 +64,8 @@ func must(err error) {
 	}
 }
 
-func newTestbed(hosts int) *testbed {
-	c := &testbed{network: dprtest.NewNetwork(1)}
+func newTestbed(t *testing.T, hosts int) *testbed {
+	c := &testbed{network: dprtest.NewNetwork(1), warnings: logtest.Writer(t)}
 	c.log.begin = time.Now()
 	c.network.SetFilter(c.passes)
 	for i := range hosts {

@@ -13,6 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -38,6 +39,7 @@ func TestUserspace(t *testing.T) {
 
 // Hosts in user space take over from one with BPF, and the other way round.
 func TestUserspaceTakeover(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	skip.Long(t, "it repeats a test")
 	for _, hosts := range []string{"ac over IPv4", "b over IPv6"} {
 		t.Run(inUserspace+hosts, func(t *testing.T) {

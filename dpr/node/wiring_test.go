@@ -178,18 +178,6 @@ func TestRemovedServiceStaysForItsConnections(t *testing.T) {
 	})
 }
 
-func TestDrainedWaitsUntilPeersKnow(t *testing.T) {
-	withPeer(t, func(t *testing.T, n *router, _ *stub) {
-		began := time.Now()
-		require.NoError(t, n.Node().WaitDrained(t.Context()))
-		require.Equal(t, joinPeriods*n.cfg.Period, time.Since(began))
-		addRedirectedFlow(n, "203.0.113.1:1")
-		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
-		defer cancel()
-		require.ErrorIs(t, n.Node().WaitDrained(ctx), context.DeadlineExceeded)
-	})
-}
-
 type countingKernel struct {
 	datapathtest.Idle
 	sockets tracking.SocketCounts

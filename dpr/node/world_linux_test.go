@@ -2,11 +2,13 @@ package node_test
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"flag"
 	"fmt"
+	"io"
 	"log/slog"
 	"net/netip"
 	"os"
@@ -24,6 +26,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/lab/view"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
@@ -35,6 +38,7 @@ import (
 // stacks. Nodes run in this process, or in a child where it is to be killed.
 
 func TestMain(m *testing.M) {
+	slog.SetDefault(slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn})))
 	if spec := os.Getenv(childVariable); spec != "" {
 		os.Exit(runChild(spec))
 	}
@@ -80,6 +84,7 @@ const inUserspace = "userspace="
 func newEmptyWorld(t *testing.T) *world {
 	t.Helper()
 	l := lab.NewForTest(t)
+	logtest.Expect(t, logtest.Late)
 	w := &world{lab: l, hosts: make(map[string]*host)}
 	_, rest, _ := strings.Cut(t.Name(), inUserspace)
 	w.userspace = rest[:len(rest)-len(strings.TrimLeft(rest, "abc"))]
@@ -154,15 +159,14 @@ type role struct {
 	Report []string
 	// SendTo is the host that gets all new connections; without it they stay.
 	SendTo   string
-	Level    slog.Level // the log level
-	Pin      string     // without it nothing is pinned
+	Pin      string // without it nothing is pinned
 	Datapath node.Datapath
 	// Faults gives the node the services of a faultWorld.
 	Faults bool
 }
 
 func (h *host) role(sendTo string) role {
-	return role{ID: h.Name(), Addr: h.addr, Report: h.w.reports, SendTo: sendTo, Level: slog.LevelError, Datapath: h.datapath()}
+	return role{ID: h.Name(), Addr: h.addr, Report: h.w.reports, SendTo: sendTo, Datapath: h.datapath()}
 }
 
 // datapath is never Auto, since a fallback would hide faults.
@@ -185,7 +189,6 @@ func (r role) config() node.Config {
 		Pin:      r.Pin,
 		NoPin:    r.Pin == "",
 		MaxFlows: 4096, // allocating a million takes longer than most tests
-		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: r.Level})),
 	}
 	if r.Faults {
 		r.addFaultServices(&cfg)
@@ -203,7 +206,7 @@ func (r role) policy() lb.Policy {
 // open runs a node in this process.
 func (h *host) open(t *testing.T, cfg node.Config) {
 	t.Helper()
-	cfg.RequireRouter = true
+	cfg.RequireRouter, cfg.Logger = true, cmp.Or(cfg.Logger, logtest.Logger(t))
 	require.NoError(t, h.Do(func() (err error) {
 		h.node, err = node.Start(cfg)
 		return err
@@ -336,7 +339,7 @@ func (h *host) launch(t *testing.T, r role) (_ *os.Process, await func()) {
 func (h *host) command(t *testing.T, r role) (*exec.Cmd, *bufio.Reader) {
 	t.Helper()
 	cmd := child(t, r)
-	cmd.Stderr = os.Stderr
+	cmd.Stderr = io.MultiWriter(os.Stderr, logtest.Writer(t))
 	out, err := cmd.StdoutPipe()
 	require.NoError(t, err)
 	require.NoError(t, h.Start(cmd))
@@ -357,9 +360,7 @@ func child(t *testing.T, r role) *exec.Cmd {
 func (h *host) unprivileged(t *testing.T, caps []uintptr) string {
 	t.Helper()
 	const nobody = 65534
-	r := h.role("")
-	r.Level = slog.LevelWarn
-	cmd := child(t, r)
+	cmd := child(t, h.role(""))
 	cmd.SysProcAttr = &syscall.SysProcAttr{
 		Credential:  &syscall.Credential{Uid: nobody, Gid: nobody},
 		AmbientCaps: caps,

@@ -21,11 +21,13 @@ import (
 	"github.com/carom-dpr/carom/internal/command/config"
 	"github.com/carom-dpr/carom/internal/inspect/doctor"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // The doctor finds problems between hosts, and says how to fix them.
 func TestDoctor(t *testing.T) {
+	logtest.Expect(t, "report-refused")
 	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
 	s := newSiteOf(t, "a", "b", "c", "d")
@@ -106,6 +108,7 @@ func TestRemoveWithoutConfiguration(t *testing.T) {
 
 // Two clusters share a network. They do not mix, and neither reports a fault, not even a host that is alone.
 func TestDoctorOfTwoClusters(t *testing.T) {
+	logtest.Expect(t, "report-refused")
 	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
 	const gossip, first = "transport: gossip\n", "peers: 10.2.0.1\n"
@@ -179,6 +182,7 @@ func TestDoctorOfUnlistedHosts(t *testing.T) {
 
 // An address that one host has at a time is no fault of either.
 func TestDoctorBesideVRRP(t *testing.T) {
+	logtest.Expect(t, "address-gone")
 	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
 	s := newSite(t)
@@ -200,6 +204,7 @@ func TestDoctorBesideVRRP(t *testing.T) {
 
 // If two hosts have the same ID, each names the other, and reports no further problems.
 func TestDoctorOfClones(t *testing.T) {
+	logtest.Expect(t, "report-refused")
 	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
 	s := newSiteOf(t, "a", "b", "c")

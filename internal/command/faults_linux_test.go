@@ -22,6 +22,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/status"
 )
@@ -283,6 +284,7 @@ func (c *cluster) neighbours(from *siteHost, to []*siteHost) (list []*netlink.Ne
 // Soon after any fault of a host or the network, all hosts see the same cluster again, without a
 // restart of their routers. Connections that do not involve the fault never break.
 func TestFaults(t *testing.T) {
+	logtest.Expect(t, logtest.Outage, "report-refused", "pin cannot be used")
 	skip.Long(t, "five hosts wait for eight faults in turn")
 	t.Parallel()
 	for _, transport := range []string{"gossip", "broadcast"} {

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -26,6 +27,7 @@ func (h *siteHost) gossipSettings(more string) string {
 
 // With transport: gossip, the routers find each other, and clients find them by name on any host.
 func TestGossipAndDNS(t *testing.T) {
+	logtest.Expect(t, "configuration not changed")
 	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
 	s := newSite(t)

@@ -24,6 +24,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/command/config"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -155,6 +156,8 @@ func (h *siteHost) run(settings string) {
 	if h.log == nil {
 		cmd.Stderr, level = os.Stderr, "warn"
 	}
+	logtest.Expect(h.t, logtest.Late)
+	cmd.Stderr = io.MultiWriter(cmd.Stderr, logtest.Writer(h.t))
 	cmd.Env = append(os.Environ(), childVariable+"=run --level "+level+" --config "+h.config)
 	h.router = h.SpawnForTest(h.t, cmd)
 }

@@ -24,6 +24,7 @@ import (
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/inspect/choices"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/status"
 )
@@ -118,6 +119,7 @@ func (h *siteHost) command(args string) string {
 }
 
 func TestOperating(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	skip.Long(t, "it runs each documented command on four hosts")
 	t.Parallel()
 	s := newFourHosts(t)

@@ -11,6 +11,7 @@ import (
 	"github.com/vishvananda/netlink"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/linux/neighbour"
 )
@@ -158,6 +159,7 @@ func (e *departure) requireLeftAlone() {
 
 // After a clean stop nothing is pinned that would name the peers.
 func TestRemovedHostIsNotTakenOver(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	t.Parallel()
 	for name, edit := range map[string]func(string) string{
 		"broadcast":     adding("cluster: blue\n" + keys),
@@ -181,6 +183,7 @@ func TestRemovedHostIsNotTakenOver(t *testing.T) {
 
 // Routers that were away, and remember the host, hear of its retirement from the one that was told.
 func TestRetirementReachesStoppedRouters(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	e := newDeparture(t, adding(keys), "a", "b", "c", "d")
 	away := e.others[:2]
 	for _, h := range away {
@@ -207,6 +210,7 @@ func TestRemoveSaysIfNobodyWasTold(t *testing.T) {
 
 // A host that is stopped and switched off may be rebooting. So it is taken over, until somebody knows better.
 func TestStoppedHostIsTakenOverUntilForgotten(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	e := newDeparture(t, adding(keys), "a", "b", "c")
 	out, err := e.others[0].call("forget c --socket " + e.others[0].socket())
 	require.Error(t, err)
@@ -225,6 +229,7 @@ func TestStoppedHostIsTakenOverUntilForgotten(t *testing.T) {
 }
 
 func TestTakeoverEndsAtItsLimit(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	e := newDeparture(t, adding(keys+"takeover_limit: 20s\n"), "a", "b", "c")
 	require.NoError(t, e.lab.PowerOff(e.leaver.Host))
 	e.awaitTakeover()
@@ -233,6 +238,7 @@ func TestTakeoverEndsAtItsLimit(t *testing.T) {
 
 // The new machine says nothing by itself, and its firewall hides that it has no router.
 func TestTakeoverYieldsToANewMachine(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	t.Parallel()
 	for _, name := range []string{"while the router runs", "while the router is away"} {
 		t.Run(name, func(t *testing.T) {

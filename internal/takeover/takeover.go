@@ -67,7 +67,7 @@ func (s *Standby) Announce(ctx context.Context, own *frontends.Own, before, out 
 	s.announced = taken
 	present := slices.DeleteFunc(own.Addrs(), own.IsLost) // this host must not attract the packets for lost addresses
 	if out.Announce {
-		if err := s.network.Announce(slices.Concat(present, taken)); err != nil {
+		if err := s.network.Announce(slices.Concat(present, taken)); err != nil && ctx.Err() == nil { // the sockets close with ctx
 			s.log.Warn("cannot announce addresses to the neighbours", "addrs", present, "err", err)
 		}
 	}

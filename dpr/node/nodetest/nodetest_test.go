@@ -18,13 +18,17 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/dpr/node/nodetest"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // limit ends a test that hangs; no result depends on it.
 const limit, poll = time.Minute, 10 * time.Millisecond
 
-func web() node.Config { return node.Config{Services: []node.Service{{Name: "web", Port: 80}}} }
+func web(t testing.TB) node.Config {
+	logtest.Expect(t, logtest.Late)
+	return node.Config{Services: []node.Service{{Name: "web", Port: 80}}, Logger: logtest.Logger(t)}
+}
 
 // serve runs a web server that responds with its host's ID.
 func serve(t *testing.T, n *node.Node, service string) *http.Server {
@@ -64,7 +68,7 @@ func TestHostsStopAndReturn(t *testing.T) {
 	for name, addr := range map[string]netip.Addr{"IPv4": {}, "IPv6": netip.IPv6Loopback()} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			cfg := web()
+			cfg := web(t)
 			cfg.Addr = addr
 			c := nodetest.New(t, 2, cfg)
 			require.Equal(t, addr.Is6(), c.Config(0).Addr.Is6())
@@ -95,8 +99,9 @@ func TestHostsStopAndReturn(t *testing.T) {
 }
 
 func TestShutdownWaitsForARedirectedRequest(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown)
 	t.Parallel()
-	c := nodetest.New(t, 2, web())
+	c := nodetest.New(t, 2, web(t))
 	ln, err := c.Node(1).Listen("web")
 	require.NoError(t, err)
 	require.NoError(t, c.Node(0).WaitReady(within(t, limit)))
@@ -123,6 +128,7 @@ func TestShutdownWaitsForARedirectedRequest(t *testing.T) {
 
 // Whichever of its two hosts stops, a connection ends at both ends: by itself if it is idle, and otherwise at the deadline.
 func TestShutdownEndsConnections(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown)
 	t.Parallel()
 	for name, tt := range map[string]struct {
 		dialled, stops int
@@ -136,7 +142,7 @@ func TestShutdownEndsConnections(t *testing.T) {
 				skip.Long(t, "it waits for seconds")
 			}
 			t.Parallel()
-			c := nodetest.New(t, 2, web())
+			c := nodetest.New(t, 2, web(t))
 			ln, err := c.Node(1).Listen("web")
 			require.NoError(t, err)
 			require.NoError(t, c.Node(0).WaitReady(within(t, limit)))
@@ -221,8 +227,9 @@ func TestServicesThatAreAddedLater(t *testing.T) {
 }
 
 func TestWaitReadySaysWhyNoPeerIsUsable(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown, "report-refused")
 	t.Parallel()
-	c := nodetest.New(t, 2, web())
+	c := nodetest.New(t, 2, web(t))
 	says := func(want string) {
 		t.Helper()
 		var err error
@@ -269,10 +276,10 @@ func (r *fatalRecorder) Fatalf(format string, args ...any) {
 func TestMistakesFailTheTest(t *testing.T) {
 	t.Parallel()
 	for want, misuse := range map[string]func(testing.TB){
-		"give 1 to 250": func(t testing.TB) { nodetest.New(t, 0, web()) },
+		"give 1 to 250": func(t testing.TB) { nodetest.New(t, 0, web(t)) },
 		"Name is empty": func(t testing.TB) { nodetest.New(t, 2, node.Config{Services: []node.Service{{Port: 80}}}) },
 		"Port is 0":     func(t testing.TB) { nodetest.New(t, 2, node.Config{Services: []node.Service{{Name: "web"}}}) },
-		"no host 1":     func(t testing.TB) { nodetest.New(t, 1, web()).Kill(1) },
+		"no host 1":     func(t testing.TB) { nodetest.New(t, 1, web(t)).Kill(1) },
 	} {
 		recorder, ended := &fatalRecorder{T: t}, make(chan struct{})
 		go func() {

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"fmt"
 	"io"
-	"log/slog"
 	"net"
 	"net/netip"
 	"path/filepath"
@@ -19,6 +18,7 @@ import (
 	"github.com/carom-dpr/carom/internal/command/cli"
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/lab/inmem"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
 // The command runs on host a, and a program that embeds a node on host b. The subcommands see both from both.
@@ -36,12 +36,13 @@ func TestBesideAnEmbeddedRouter(t *testing.T) {
 				require.NoError(t, err)
 				hosts, addrs = append(hosts, h), append(addrs, at.Addr())
 			}
+			logtest.Expect(t, logtest.Late)
 			const key = "00112233445566778899aabbccddeeff"
 			a := startOn(t, fmt.Sprintf("id: a\naddr: %q\npeers: %q\nperiod: 100ms\nmax_flows: 4096\nkeys: {secret: %s}\nservices: {name: web, port: 80}", addrs[0], addrs[1], key),
 				func(cfg node.Config) (*node.Node, error) { return cluster.StartNode(hosts[0], cfg) })
 			b, err := cluster.StartNode(hosts[1], node.Config{
 				ID: "b", Addr: addrs[1], Peers: []string{addrs[0].String()}, Period: 100 * time.Millisecond, MaxFlows: 4096, Keys: []string{key},
-				Services: []node.Service{{Name: "web", Port: 80}}, Logger: slog.New(slog.DiscardHandler),
+				Services: []node.Service{{Name: "web", Port: 80}}, Logger: logtest.Logger(t),
 			})
 			require.NoError(t, err)
 			serveName(t, a.node)

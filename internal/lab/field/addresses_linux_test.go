@@ -13,7 +13,7 @@ var addressSituations = []situation{
 	{name: "same-address", arrange: shareAddresses, play: balanceSharedAddresses},
 	{
 		// A VRRP address is in the configuration of all hosts. It is on h1, and then moves to h2.
-		name: "keepalived-vip", hosts: 2, manual: true,
+		name: "keepalived-vip", warns: []string{"address-gone"}, hosts: 2, manual: true,
 		arrange: func(s *site) {
 			s.host(1).shell("ip addr add 198.51.100.50/24 dev eth0")
 			s.configureAll("interfaces", "[eth0]")
@@ -39,7 +39,7 @@ var addressSituations = []situation{
 	},
 	{
 		// Each host also has an address from another network, as providers give them. Only h2 is told of that network.
-		name: "floating-address", manual: true,
+		name: "floating-address", warns: []string{"some of a peer's addresses"}, manual: true,
 		arrange: func(s *site) {
 			s.shellOnAll("ip addr add 192.0.2.@/32 dev eth0")
 			s.gateway.shell("for n in 1 2 3; do ip route add 192.0.2.$n via 198.51.100.$n; done")

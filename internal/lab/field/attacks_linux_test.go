@@ -20,15 +20,16 @@ import (
 
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // In these situations handshakes are not what they seem, or strangers use up what the hosts need.
 var attackSituations = []situation{
-	{name: "malicious", noNAT: true, arrange: admitAttacker, play: fakePeerFailures},
+	{name: "malicious", warns: []string{logtest.Rescues}, noNAT: true, arrange: admitAttacker, play: fakePeerFailures},
 	{name: "page-flood", hosts: 2, heavy: true, arrange: useRoundRobin, play: floodPage},
 	{name: "control-port-flood", hosts: 2, heavy: true, arrange: useRoundRobin, play: floodPeerPorts(6080)},
-	{name: "gossip-port-flood-ipv6", hosts: 2, heavy: true, arrange: gossipOverIPv6, play: floodPeerPorts(6080, 6082)},
+	{name: "gossip-port-flood-ipv6", warns: []string{"report-refused"}, hosts: 2, heavy: true, arrange: gossipOverIPv6, play: floodPeerPorts(6080, 6082)},
 	{name: "forged", noNAT: true, arrange: func(s *site) { s.configureAll("services", webRoundRobin) }, play: forgeHandshakes},
 	{
 		// Each SYN has a request, which servers take without a cookie. No SYN-ACK leaves h2.

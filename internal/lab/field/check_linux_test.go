@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -19,6 +20,7 @@ import (
 func TestCheckAgreesWithRun(t *testing.T) { onBoth(t, testCheckAgreesWithRun) }
 
 func testCheckAgreesWithRun(t *testing.T, datapath string) {
+	logtest.Expect(t, logtest.ServerDown, "cannot be used")
 	var ingressQdisc, sharedBlock string
 	if datapath == userspace || !skip.HasLinux(6, 6) { // only tcx needs no qdisc
 		ingressQdisc = `interface eth0 has an ingress qdisc.*: replace it .*clsact`

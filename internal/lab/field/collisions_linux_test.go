@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -44,7 +45,7 @@ type collisions struct {
 }
 
 func (v collisions) situation() situation {
-	return situation{name: "collisions-" + v.name, noNAT: true, manual: true, play: v.play, arrange: func(s *site) {
+	return situation{name: "collisions-" + v.name, warns: []string{logtest.Outage}, noNAT: true, manual: true, play: v.play, arrange: func(s *site) {
 		s.serveOnlyAt(s.host(2))
 		s.configureAll("max_flows", fmt.Sprint(s.countForged()*11/10))
 		s.configureAll("peers", "[198.51.100.1, 198.51.100.2, 198.51.100.3]")

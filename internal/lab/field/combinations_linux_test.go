@@ -17,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -150,6 +151,7 @@ var factors = [][]factor{
 // TestCombinations tries random sets of factors. Wherever the client is served without routers, it is with them.
 // Wherever they then redirect nothing, "carom doctor" fails, and names for each peer a cause that is among the factors.
 func TestCombinations(t *testing.T) {
+	logtest.Expect(t, logtest.Rescues, logtest.Blocked, logtest.ServerDown, "server-ejected")
 	skip.Long(t, "each combination runs a cluster for seconds")
 	var next, working, balanced atomic.Uint64
 	var running sync.WaitGroup

@@ -14,6 +14,7 @@ import (
 	"github.com/vishvananda/netns"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -43,7 +44,7 @@ var datapathSituations = []situation{
 	},
 	{
 		// All hosts leave the choice to carom, and only h3 may use BPF.
-		name: "without-bpf", only: userspace,
+		name: "without-bpf", warns: []string{"BPF datapath cannot be used"}, only: userspace,
 		arrange: func(s *site) {
 			s.host(3).useDatapath(bpf)
 			s.configureAll("datapath", "auto")
@@ -64,7 +65,7 @@ var datapathSituations = []situation{
 	{name: "truthful-commands", hosts: 2, play: checkAllCommands},
 	{
 		// The routers are root only in user namespaces, as in rootless containers. They seem to have all capabilities.
-		name: "user-namespace", hosts: 2, only: userspace,
+		name: "user-namespace", warns: []string{"BPF datapath cannot be used"}, hosts: 2, only: userspace,
 		arrange: func(s *site) {
 			s.configureAll("datapath", "auto")
 			for _, h := range s.hosts {
@@ -81,7 +82,7 @@ var datapathSituations = []situation{
 	},
 	{
 		// h2's firewall lets packets leave only by the interfaces that it knows. BPF does not pass that chain.
-		name: "firewall-blocks-tun", hosts: 2, only: userspace, manual: true,
+		name: "firewall-blocks-tun", warns: []string{logtest.Blocked}, hosts: 2, only: userspace, manual: true,
 		arrange: func(s *site) {
 			s.configureAll("services", webRoundRobin)
 			s.host(2).shell(`nft 'table inet filter { chain output { type filter hook output priority filter; policy drop; oifname { lo, eth0 } accept; }; }'`)
@@ -90,7 +91,7 @@ var datapathSituations = []situation{
 	},
 	{
 		// The firewall's rules are saved, with carom's among them. They are loaded at the next boot, and by a reload.
-		name: "saved-ruleset", hosts: 2, only: userspace,
+		name: "saved-ruleset", warns: []string{"changed the nftables table"}, hosts: 2, only: userspace,
 		arrange: func(s *site) {
 			const at = `port: 80, addrs: [198.51.100.@, "2001:db8:1::@"]`
 			s.configureAll("services", "[{name: web, "+at+"}, {name: game, protocol: udp, "+at+"}]")
@@ -98,7 +99,7 @@ var datapathSituations = []situation{
 		},
 		play: saveAndLoadRulesets,
 	},
-	{name: "switch-datapath", hosts: 2, manual: true, play: switchDatapath},
+	{name: "switch-datapath", warns: []string{"cannot move to"}, hosts: 2, manual: true, play: switchDatapath},
 }
 
 // requireOneWarning requires that one line of the router's log has a text, and that it is a warning with the other words.

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
 // In these situations the hosts' firewalls and routes must treat a redirected connection like a direct one.
@@ -52,11 +53,11 @@ var firewallSituations = []situation{
 			}
 		},
 	},
-	{name: "peer-drops-udp", hosts: 2, arrange: closeToDatagrams("drop", "198.51.100.@"), play: ejectClosedPeer},
-	{name: "peer-rejects-udp-ipv6", hosts: 2, arrange: closeToDatagrams("reject", "2001:db8:1::@"), play: ejectClosedPeer},
+	{name: "peer-drops-udp", warns: []string{"server-ejected"}, hosts: 2, arrange: closeToDatagrams("drop", "198.51.100.@"), play: ejectClosedPeer},
+	{name: "peer-rejects-udp-ipv6", warns: []string{"server-ejected"}, hosts: 2, arrange: closeToDatagrams("reject", "2001:db8:1::@"), play: ejectClosedPeer},
 	{
 		// h1 lets no packet leave that has another's address. In user space, those for its own servers pass that rule.
-		name: "egress-filter", hosts: 2, manual: true,
+		name: "egress-filter", warns: []string{logtest.Rescues, logtest.Blocked}, hosts: 2, manual: true,
 		arrange: func(s *site) {
 			s.configureAll("services", webOnBoth)
 			s.host(1).shell(s.host(1).fillIn(guardEgress))

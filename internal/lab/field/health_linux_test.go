@@ -18,16 +18,17 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
 // In these situations some servers must get no connections, or only seem so.
 var healthSituations = []situation{
 	{name: "overload", arrange: checkByScript, play: overloadServers},
 	{name: "drained-start", arrange: useBackup, play: restartBesideBackup},
-	{name: "primary-only", arrange: checkByScript, play: serveOnlyPrimary},
-	{name: "server-fails-fast", hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(closeAtOnce, "no-answers")},
+	{name: "primary-only", warns: []string{logtest.ServerDown}, arrange: checkByScript, play: serveOnlyPrimary},
+	{name: "server-fails-fast", warns: []string{"server-ejected"}, hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(closeAtOnce, "no-answers")},
 	{
-		name: "server-fails-fast-ipv6", hosts: 2, manual: true,
+		name: "server-fails-fast-ipv6", warns: []string{"server-ejected"}, hosts: 2, manual: true,
 		arrange: func(s *site) {
 			failAtSecondHost(s)
 			s.configureAll("services", `[{name: web, port: 80, policy: rr, addrs: ["2001:db8:1::@"]}]`)
@@ -37,11 +38,11 @@ var healthSituations = []situation{
 		},
 		play: ejectServer(closeAtOnce, "no-answers"),
 	},
-	{name: "server-says-503", hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(send503, "too-quick")},
-	{name: "server-hangs", hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(hang, "no-answers")},
+	{name: "server-says-503", warns: []string{"server-ejected"}, hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(send503, "too-quick")},
+	{name: "server-hangs", warns: []string{"server-ejected"}, hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(hang, "no-answers")},
 	{
 		// No socket has port 80: NAT leads to another port at h1 and h2, and to a container at h3.
-		name: "redirect-port",
+		name: "redirect-port", warns: []string{logtest.ServerDown},
 		arrange: func(s *site) {
 			s.configureAll("services", webRoundRobin)
 			container, err := s.lab.AddContainer(s.host(3).Host, "container", lab.PublishedPort{Network: "tcp", Port: 8080, To: 8080})

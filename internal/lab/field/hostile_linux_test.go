@@ -15,6 +15,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -68,11 +69,11 @@ var hostileSituations = []situation{
 			s.host(1).startServer("other", ":500")
 		},
 	},
-	{name: "fragment-changes-interface", hosts: 2, noNAT: true, manual: true, heavy: true, arrange: trustPrivateInterface("eth0"), play: sneakFragments},
-	{name: "fragment-for-loopback-address", hosts: 2, noNAT: true, manual: true, heavy: true, arrange: trustPrivateInterface("lo"), play: sneakFragments},
+	{name: "fragment-changes-interface", warns: []string{logtest.ServerDown}, hosts: 2, noNAT: true, manual: true, heavy: true, arrange: trustPrivateInterface("eth0"), play: sneakFragments},
+	{name: "fragment-for-loopback-address", warns: []string{logtest.ServerDown, "some of a peer's addresses"}, hosts: 2, noNAT: true, manual: true, heavy: true, arrange: trustPrivateInterface("lo"), play: sneakFragments},
 	{
 		// h1's server is down, and four peers drop the client's packets. h1's server starts when all have had the SYN.
-		name: "fifth-try", hosts: 5, noNAT: true, manual: true, play: tryFifthHost,
+		name: "fifth-try", warns: []string{logtest.ServerDown}, hosts: 5, noNAT: true, manual: true, play: tryFifthHost,
 		arrange: func(s *site) {
 			s.host(1).listen = ""
 			for _, h := range s.hosts[1:] {

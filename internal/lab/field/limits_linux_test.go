@@ -82,7 +82,7 @@ var limitSituations = []situation{
 	},
 	{
 		// h2 has more direct connections than its table has room for.
-		name: "limits-full", hosts: 2,
+		name: "limits-full", warns: []string{"table-full"}, hosts: 2,
 		arrange: func(s *site) {
 			s.configureAll("max_flows", "256")
 			s.host(1).config["services"] = webRoundRobin
@@ -113,7 +113,7 @@ var limitSituations = []situation{
 	},
 	{
 		// h2 loses its second address, while clients dial that of h1.
-		name: "limits-lost", hosts: 2,
+		name: "limits-lost", warns: []string{"address-gone"}, hosts: 2,
 		arrange: func(s *site) {
 			s.shellOnAll("ip addr add 198.51.100.1@/24 dev eth0")
 			s.configureAll("services", "[{name: web, port: 80, policy: rr, addrs: [198.51.100.@, 198.51.100.1@]}]")

@@ -14,6 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -26,6 +27,7 @@ var mtuSituations = []situation{
 
 // redirectAll makes h1 an entry host without a server, which redirects everything to h2 in a forwarding mode.
 func (s *site) redirectAll(path string, v6 bool) {
+	logtest.Expect(s.t, logtest.ServerDown)
 	s.configureAll("services", webAndGame)
 	s.configureAll("path", path)
 	s.host(1).listen = ""

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -31,7 +32,7 @@ var persistenceSituations = []situation{
 	},
 	{
 		// h1 is the entry host, and a backup. The last resort is h3.
-		name: "backups", manual: true,
+		name: "backups", warns: []string{logtest.ServerDown}, manual: true,
 		arrange: func(s *site) {
 			checkByScript(s)
 			for _, h := range s.hosts {

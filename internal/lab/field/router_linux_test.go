@@ -20,6 +20,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
 // buildDir receives the command.
@@ -93,8 +94,10 @@ type router struct{ *lab.Process }
 func (h *host) spawnRouter() *router {
 	h.t.Helper()
 	r := &router{h.SpawnForTest(h.t, h.command("run"))}
+	logtest.Expect(h.t, logtest.Late)
+	logtest.Expect(h.t, "event=configuration-weak") // the files are open to all, since some routers run as another user
 	h.t.Cleanup(func() {
-		if h.t.Failed() {
+		if logtest.Check(h.t, r.Output()); h.t.Failed() {
 			h.t.Logf("the log of %s:\n%s", h.Name(), r.Output())
 		}
 	})
@@ -184,6 +187,7 @@ func (s *site) awaitLog(text string) {
 
 // failHost ends a host as a power failure does, and waits until a peer has taken over its address.
 func (s *site) failHost(h *host) {
+	logtest.Expect(s.t, logtest.Outage)
 	s.t.Helper()
 	h.shell("ip link set group default down")
 	h.stopRouter(unix.SIGKILL)

@@ -17,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -28,6 +29,7 @@ type situation struct {
 	noNAT   bool        // the machine nat only routes, so the kernel need not track connections
 	manual  bool        // play starts the routers
 	heavy   bool        // it keeps the processors busy, so it runs alone
+	warns   []string    // parts of the warnings that routers may log; any other fails the test
 	arrange func(*site) // prepares machines and configurations, before servers and routers start
 	play    func(*site) // what happens then; by default the client holds 30 connections to h1
 }
@@ -173,6 +175,7 @@ func (row situation) runAs(t *testing.T, name string) bool {
 		}
 		s := newSite(t, cmp.Or(row.hosts, 3), datapath)
 		s.control = control
+		logtest.Expect(t, row.warns...)
 		if !row.noNAT {
 			s.nat.shell("nft 'table ip nat { chain out { type nat hook postrouting priority srcnat; oifname eth0 masquerade; }; }'")
 		}

@@ -3,56 +3,82 @@
 package logtest
 
 import (
+	"io"
 	"log/slog"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
 )
 
-// A Log keeps what hosts log during a test. Several goroutines may use it.
-type Log struct {
-	// Logger writes to the Log.
-	Logger *slog.Logger
+// Patterns for the warnings that many tests expect.
+const (
+	// Late matches the warnings about hosts that are late. A busy machine causes them in a healthy cluster, and timing must
+	// not decide a test, so clusters that run by the real clock expect them. Those with a simulated clock do not.
+	Late = "host-silent|path-broken|peers-unheard|cannot keep up|has not confirmed its report|does not respond to queries|deadline exceeded"
+	// Outage matches what follows when a test cuts off or kills a host.
+	Outage = Late + "|host-dead|address-taken|their entry host is gone|cannot announce|" + Blocked + "|" + Rescues
+	// Rescues matches what follows when handshakes with a peer fail.
+	Rescues = "peer-ejected|mode-changed|replies only through this host"
+	// Blocked matches the warning of a router in user space whose own packets do not arrive.
+	Blocked = "no packets reach the router"
+	// ServerDown matches the warning about a server that a test stops, or never starts.
+	ServerDown = "the server does not respond"
+)
 
-	mu       sync.Mutex
-	text     strings.Builder
-	expected []string
+var (
+	mu       sync.Mutex              // guards expected, and all logs
+	expected = map[string][]string{} // by the name of a test
+)
+
+// Expect allows the warnings that match one of the regular expressions, in a test and its subtests.
+func Expect(t testing.TB, patterns ...string) {
+	mu.Lock()
+	defer mu.Unlock()
+	expected[t.Name()] = append(expected[t.Name()], patterns...)
 }
 
-// New returns a log that is checked when the test ends. Call it before starting the hosts, so that their stop counts.
-func New(t testing.TB) *Log {
-	l := new(Log)
-	l.Logger = slog.New(slog.NewTextHandler(l, nil))
+// Check fails the test for each unexpected warning or error in a log that slog's text handler has written.
+func Check(t testing.TB, log string) {
+	t.Helper()
+	mu.Lock()
+	defer mu.Unlock()
+	var allowed []string
+	for name, patterns := range expected {
+		if strings.HasPrefix(t.Name()+"/", name+"/") {
+			allowed = append(allowed, patterns...)
+		}
+	}
+	for line := range strings.Lines(log) {
+		isWarning := strings.Contains(line, "level=WARN") || strings.Contains(line, "level=ERROR")
+		if isWarning && !slices.ContainsFunc(allowed, func(p string) bool { return regexp.MustCompile(p).MatchString(line) }) {
+			t.Errorf("%s does not expect this warning (see logtest.Expect): %s", t.Name(), line)
+		}
+	}
+}
+
+// Writer returns a log that is checked when the test ends. Call Writer before starting a host, so that the host's stop
+// counts. Several goroutines may write.
+func Writer(t testing.TB) io.Writer {
+	l := new(log)
 	t.Cleanup(func() {
-		l.mu.Lock()
-		defer l.mu.Unlock()
-		Check(t, l.text.String(), l.expected...)
+		mu.Lock()
+		text := l.text.String()
+		mu.Unlock()
+		Check(t, text)
 	})
 	return l
 }
 
-// Write adds lines in the format of slog's text handler.
-func (l *Log) Write(p []byte) (int, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
+// Logger returns a logger that writes to a Writer.
+func Logger(t testing.TB) *slog.Logger { return slog.New(slog.NewTextHandler(Writer(t), nil)) }
+
+type log struct{ text strings.Builder }
+
+// Write implements io.Writer.
+func (l *log) Write(p []byte) (int, error) {
+	mu.Lock()
+	defer mu.Unlock()
 	return l.text.Write(p)
-}
-
-// Expect allows the warnings that contain one of the texts, such as "event=peer-silent".
-func (l *Log) Expect(texts ...string) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.expected = append(l.expected, texts...)
-}
-
-// Check fails the test for each warning or error in a log that contains none of the expected texts.
-func Check(t testing.TB, log string, expected ...string) {
-	t.Helper()
-	for line := range strings.Lines(log) {
-		isWarning := strings.Contains(line, "level=WARN") || strings.Contains(line, "level=ERROR")
-		if isWarning && !slices.ContainsFunc(expected, func(text string) bool { return strings.Contains(line, text) }) {
-			t.Errorf("unexpected warning: %s", line)
-		}
-	}
 }
