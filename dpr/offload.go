@@ -30,7 +30,7 @@ func (offloadStore) forwardOffloaded(d *decider, p *Packet, j *job) bool {
 	return true
 }
 
-func (s offloadStore) bind(d *decider, p *Packet, j *job, peer PeerID, isRelayed bool) (serves PeerID, isRepeated, isBound bool) {
+func (o offloadStore) bind(d *decider, p *Packet, j *job, peer PeerID, isRelayed bool) (serves PeerID, isRepeated, isBound bool) {
 	isTCP := j.hdr.Proto == header.ProtoTCP
 	if peer == 0 && isTCP && !isRelayed { // the kernel has its socket
 		return 0, false, false
@@ -40,7 +40,7 @@ func (s offloadStore) bind(d *decider, p *Packet, j *job, peer PeerID, isRelayed
 	if isTCP && !isSYN(j.hdr) {
 		f.State = flowstate.Established
 	}
-	j.await(func() { isRepeated, isBound = s.Install(&f) })
+	j.await(func() { isRepeated, isBound = o.Install(&f) })
 	if !isBound {
 		d.count[tableFull]++
 		return 0, false, false
@@ -65,8 +65,8 @@ func (offloadStore) serveHere(d *decider, p *Packet, j *job) {
 	}
 }
 
-func (s offloadStore) add(_ *callState, f *FlowRecord, _ *flowtable.Key) bool {
-	_, ok := s.Install(f)
+func (o offloadStore) add(_ *callState, f *FlowRecord, _ *flowtable.Key) bool {
+	_, ok := o.Install(f)
 	return ok
 }
 

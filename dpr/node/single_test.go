@@ -13,9 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // nullDevice is a tunnel, or any other part, that never receives anything.
@@ -67,29 +65,6 @@ func singleNodeParts() (node.Config, node.Parts) {
 		}, node.Parts{
 			Device: n, Replies: n, Tunnel: n, Reports: n, Listener: n, Dial: n.dial,
 		}
-}
-
-// countingDatapath is a kernel that counts connections.
-type countingDatapath struct {
-	datapathtest.Idle
-	sockets tracking.SocketCounts
-}
-
-func (c countingDatapath) Sockets(string) tracking.SocketCounts { return c.sockets }
-
-// newCountingNode is a node whose host counts sockets as given.
-func newCountingNode(t *testing.T, sockets tracking.SocketCounts) *node.Router {
-	t.Helper()
-	cfg, host := singleNodeParts()
-	host = host.WithSystem(countingDatapath{sockets: sockets})
-	n, err := node.NewRouter(cfg, host)
-	require.NoError(t, err)
-	t.Cleanup(func() {
-		ended, cancel := context.WithCancel(context.Background())
-		cancel()
-		require.NoError(t, n.Run(ended))
-	})
-	return n
 }
 
 // A host that is only devices and sockets has the engine's word on what it serves.
