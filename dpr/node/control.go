@@ -19,7 +19,7 @@ import (
 // A Control has the methods of a node that only this module needs.
 type Control struct{ node *Node }
 
-// Control returns the door to the node.
+// Control returns the methods that only this module's command needs.
 func (n *Node) Control() Control { return Control{n} }
 
 // Status returns the router's full status, which is zero while the host serves alone.

@@ -21,7 +21,8 @@ func (d Drain) String() string {
 	return [...]string{"nothing", "serving", "redirecting", "serving and redirecting"}[d&(StopServing|StopRedirecting)]
 }
 
-// Drain sets what this host should stop doing. Existing connections continue. It returns at once. While the host
+// Drain sets what this host should stop doing. Existing connections continue. For this host's own clients the change
+// holds when Drain returns; the peers learn of it with the next report. While the host
 // serves alone it has no effect, but the next router begins with it. After Shutdown was called, Drain does nothing.
 func (n *Node) Drain(what Drain) {
 	n.mu.Lock()
@@ -42,6 +43,9 @@ func (n *router) changeDrain(change func(Drain) Drain) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.publishState(func(v *view) { v.drain = change(v.drain) })
+	if !n.ended && n.refreshed.Load() != nil { // otherwise the loop is about to build the first pickers
+		n.updatePickers(time.Now())
+	}
 }
 
 // drainPollInterval is how often a shutdown looks at the connections. The engine updates its counts at the same rate.

@@ -60,6 +60,8 @@ func (n *router) explainUnready() string {
 	switch got := n.transport.Stats(); {
 	case v.joining:
 		return "the router has only just started, and still listens for its peers"
+	case got.Conflicts > 0:
+		return fmt.Sprintf("two hosts have the same ID or address (this one is called %q): give each its own", cfg.ID)
 	case len(excluded) > 0:
 		return strings.Join(excluded, "; ")
 	case len(v.cluster.Unverified) > 0:
@@ -70,10 +72,10 @@ func (n *router) explainUnready() string {
 		return "reports arrive with another key: give all hosts the same keys"
 	case got.OtherCluster > 0:
 		return "reports arrive from another cluster: give all hosts the same cluster name"
-	case got.Conflicts > 0:
-		return fmt.Sprintf("another host is called %q, too: give each its own ID", cfg.ID)
 	case got.Foreign+got.BadVersion > 0:
 		return "reports arrive with another key, cluster name or version: give all hosts the same keys and cluster name"
+	case cfg.Transport != nil:
+		return fmt.Sprintf("no peer was heard: list a running host among the peers, give all hosts the same transport, and open UDP and TCP ports %d and %d", cfg.ReportPort, cfg.TunnelPort)
 	}
 	return "no peer was heard: start one, list it among the peers if the network carries no broadcasts, and open " + ports
 }

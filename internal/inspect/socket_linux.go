@@ -59,7 +59,7 @@ func userAt(conn net.Conn) int {
 func CheckOwner(conn net.Conn) error {
 	owner, self := userAt(conn), os.Geteuid()
 	if !mayInspect(self, owner) {
-		return fmt.Errorf("only root and user %d may use the socket %v, and never the user nobody: use sudo", owner, conn.RemoteAddr())
+		return fmt.Errorf("the socket %v belongs to user %d, and is closed to you: use sudo", conn.RemoteAddr(), owner)
 	}
 	if owner == self {
 		return nil

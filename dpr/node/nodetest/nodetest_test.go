@@ -26,7 +26,7 @@ import (
 const limit, poll = time.Minute, 10 * time.Millisecond
 
 func web(t testing.TB) node.Config {
-	logtest.Expect(t, logtest.Late)
+	logtest.Expect(t, logtest.Late, logtest.ServerDown) // the servers start when all nodes have
 	return node.Config{Services: []node.Service{{Name: "web", Port: 80}}, Logger: logtest.Logger(t)}
 }
 
@@ -65,6 +65,7 @@ func within(t *testing.T, d time.Duration) context.Context {
 }
 
 func TestHostsStopAndReturn(t *testing.T) {
+	logtest.Expect(t, logtest.Outage)
 	for name, addr := range map[string]netip.Addr{"IPv4": {}, "IPv6": netip.IPv6Loopback()} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -99,7 +100,6 @@ func TestHostsStopAndReturn(t *testing.T) {
 }
 
 func TestShutdownWaitsForARedirectedRequest(t *testing.T) {
-	logtest.Expect(t, logtest.ServerDown)
 	t.Parallel()
 	c := nodetest.New(t, 2, web(t))
 	ln, err := c.Node(1).Listen("web")
@@ -128,7 +128,6 @@ func TestShutdownWaitsForARedirectedRequest(t *testing.T) {
 
 // Whichever of its two hosts stops, a connection ends at both ends: by itself if it is idle, and otherwise at the deadline.
 func TestShutdownEndsConnections(t *testing.T) {
-	logtest.Expect(t, logtest.ServerDown)
 	t.Parallel()
 	for name, tt := range map[string]struct {
 		dialled, stops int
@@ -227,7 +226,7 @@ func TestServicesThatAreAddedLater(t *testing.T) {
 }
 
 func TestWaitReadySaysWhyNoPeerIsUsable(t *testing.T) {
-	logtest.Expect(t, logtest.ServerDown, "report-refused")
+	logtest.Expect(t, "report-refused")
 	t.Parallel()
 	c := nodetest.New(t, 2, web(t))
 	says := func(want string) {
@@ -288,5 +287,18 @@ func TestMistakesFailTheTest(t *testing.T) {
 		}()
 		<-ended
 		require.Contains(t, recorder.failure, want)
+	}
+}
+
+func TestDrainHoldsWhenItReturns(t *testing.T) {
+	cfg := web(t)
+	cfg.Period = 500 * time.Millisecond // so that a busy machine makes no report late
+	c := nodetest.New(t, 2, cfg)
+	serve(t, c.Node(0), "web")
+	serve(t, c.Node(1), "web")
+	c.WaitReady()
+	for drain, want := range map[node.Drain]string{node.StopServing: "host1", node.StopRedirecting: "host0"} {
+		c.Node(0).Drain(drain)
+		require.Equal(t, want, get(c, "host0:80"))
 	}
 }
