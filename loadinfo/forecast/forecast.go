@@ -110,7 +110,7 @@ func (f *Forecast) smoothed(cell int) float64 {
 func (f *Forecast) predict(cell int) (mean, deviation float64) {
 	mean, deviation = f.process(cell)
 	if cell >= f.end {
-		mean += (1 - f.model.weight) * (f.smoothed(cell) - mean)
+		mean = (mean + f.smoothed(cell)) / 2
 	}
 	return mean, deviation
 }

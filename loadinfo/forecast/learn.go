@@ -47,7 +47,6 @@ func (k kernel) spectra(points int, a axis) (parts [][]float64) {
 type Model struct {
 	kernel    kernel
 	variances []float64  // of the kernel's parts, and of the noise
-	weight    float64    // of the process relative to the smoothing
 	bands     [2]float64 // half the widths of the 80 and 95 % bands, in standard deviations
 }
 
@@ -129,61 +128,29 @@ func randomSigns(vectors, length int) [][]float64 {
 // normalBands has half the widths of the 80 and 95 % bands if errors are as expected.
 var normalBands = [2]float64{1.2816, 1.96}
 
-// A trial is a forecast of the past.
-type trial struct {
-	process, smoothing, deviation, truth float64 // on the scale
-	scale
-}
-
-func (t *trial) mean(weight float64) float64 {
-	return weight*t.process + (1-weight)*t.smoothing
-}
-
-// calibrate forecasts each of the last days from those before it, and picks the weight and
-// the bands that would have been right.
+// calibrate forecasts each of the last days from those before it, and picks the bands that would have been right.
 func (m *Model) calibrate(ctx context.Context, s *Series, last int) error {
-	var trials []trial
+	var errs []float64 // in standard deviations
 	cells := s.perDay()
 	for end := s.end - last*cells; end < s.end; end += cells {
 		f := m.fit(s, end)
 		for i := end; i < end+cells; i += max(1, cells/24) {
 			if c := s.cell(i); c.x[0] > 0 {
-				t := trial{scale: f.scale, truth: f.to(c.xy[0] / c.x[0]), smoothing: f.smoothed(i)}
-				t.process, t.deviation = f.process(i)
-				trials = append(trials, t)
+				mean, deviation := f.predict(i)
+				errs = append(errs, math.Abs(f.to(c.xy[0]/c.x[0])-mean)/deviation)
 			}
 		}
 		if err := ctx.Err(); err != nil {
 			return err
 		}
 	}
-	m.weight = bestWeight(trials)
 	m.bands = normalBands
-	if len(trials) == 0 {
+	if len(errs) == 0 {
 		return nil
-	}
-	errs := make([]float64, len(trials))
-	for i, t := range trials {
-		errs[i] = math.Abs(t.truth-t.mean(m.weight)) / t.deviation
 	}
 	slices.Sort(errs)
 	// A little more than 80 and 95 %, since errors within a day are similar.
 	m.bands[0] = max(errs[len(errs)*810/1000], 0.1)
 	m.bands[1] = max(errs[len(errs)*965/1000], 1.1*m.bands[0])
 	return nil
-}
-
-// bestWeight returns the weight of the process that gives the least absolute errors.
-func bestWeight(trials []trial) (best float64) {
-	least := math.Inf(1)
-	for _, w := range []float64{0.5, 0.25, 0.75, 0, 1} {
-		sum := 0.0
-		for _, t := range trials {
-			sum += math.Abs(t.from(t.mean(w)) - t.from(t.truth))
-		}
-		if sum < least {
-			least, best = sum, w
-		}
-	}
-	return best
 }

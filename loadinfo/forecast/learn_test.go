@@ -93,9 +93,8 @@ func TestBandsWouldHaveHeld(t *testing.T) {
 		loads[i] = 20 + 10*rhythm(float64(i)/8) + rng.NormFloat64()
 	}
 	loads[50] = math.NaN()
-	s, m := seriesOf(t, 3*time.Hour, loads...), &Model{kernel: webKernel()[:1], variances: []float64{0.1, 0.01}, weight: -1}
+	s, m := seriesOf(t, 3*time.Hour, loads...), &Model{kernel: webKernel()[:1], variances: []float64{0.1, 0.01}}
 	require.NoError(t, m.calibrate(t.Context(), s, 4))
-	require.GreaterOrEqual(t, m.weight, 0.0)
 	var within [2]int
 	for end := 32; end < 64; end += 8 {
 		f := m.fit(s, end)
@@ -117,13 +116,6 @@ func TestBandsWouldHaveHeld(t *testing.T) {
 	require.ErrorIs(t, m.fitVariances(ctx, s.data(8)), context.Canceled)
 }
 
-func TestBestWeight(t *testing.T) {
-	require.Equal(t, 0.5, bestWeight(nil))
-	for truth, want := range map[float64]float64{0.5: 0, 1.3: 0.25, 1.7: 0.75, 3: 1} {
-		require.Equal(t, want, bestWeight([]trial{{smoothing: 1, process: 2, truth: truth, scale: scale{unit: 1}}}))
-	}
-}
-
 func TestSmoothingRepeatsItsSecondWeek(t *testing.T) {
 	f := &Forecast{axis: axis{monday, 30 * time.Minute}, next: 10, hours: []float64{1, 2, 3, 4, 5, 6}}
 	for i, want := range []float64{1, 1, 2, 3, 4, 5, 6, 4, 5, 6, 4} {
@@ -141,11 +133,11 @@ func TestOldCellsAreForgotten(t *testing.T) {
 
 func TestOnlyTheFutureIsMixedWithTheSmoothing(t *testing.T) {
 	s := seriesOf(t, 6*time.Hour, 1, 9, 4, 2, 2, 8, 5, 3)
-	f, err := (&Model{kernel: webKernel()[3:4], variances: []float64{1, 1e-6}, weight: 0.25, bands: normalBands}).Fit(s)
+	f, err := (&Model{kernel: webKernel()[3:4], variances: []float64{1, 1e-6}, bands: normalBands}).Fit(s)
 	require.NoError(t, err)
 	require.InEpsilon(t, 3, f.At(s.time(7)).Mean, 0.15)
 	process, _ := f.process(8)
-	require.InDelta(t, f.from(0.25*process+0.75*f.smoothed(8)), f.At(s.time(8)).Mean, 1e-9)
+	require.InDelta(t, f.from((process+f.smoothed(8))/2), f.At(s.time(8)).Mean, 1e-9)
 	require.LessOrEqual(t, len(f.basis), len(f.weights), "a basis has no more vectors than dimensions")
 	_, ok := f.Reaches(1e30, 0, s.time(9))
 	require.True(t, ok, "anything has a chance of at least 0")
