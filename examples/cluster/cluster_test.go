@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -18,6 +19,7 @@ import (
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/inmem"
 	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/loadinfo/resource"
 )
 
 // argsVariable has the arguments of a child process that runs the program.
@@ -241,4 +243,14 @@ func TestJSONFormat(t *testing.T) {
 			"latency_ms":{"p50":0,"p99":0,"max":0},"imbalance":0}}`, string(b))
 	_, err = (&options{JSON: filepath.Join(path, "x")}).openJSON()
 	require.ErrorContains(t, err, "give a writable file")
+}
+
+func TestBusyMachineIsNamed(t *testing.T) {
+	for use, warns := range map[resource.Use]bool{{Used: 1.9, Capacity: 2}: true, {Used: 0.1, Capacity: 1}: false, {Used: 12, Capacity: 16}: false} {
+		var out strings.Builder
+		synctest.Test(t, func(*testing.T) {
+			warnIfBusy(&out, resource.MeterFunc(func(time.Time) (resource.Use, error) { return use, nil }))
+		})
+		require.Equal(t, warns, out.Len() > 0, use)
+	}
 }

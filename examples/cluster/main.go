@@ -24,6 +24,8 @@ import (
 	"os/signal"
 	"syscall"
 	"time"
+
+	"github.com/carom-dpr/carom/loadinfo/resource"
 )
 
 func main() {
@@ -83,6 +85,8 @@ func runAndShow(ctx context.Context, o options) (last *result, err error) {
 	if o.JSON == "-" {
 		out = os.Stderr
 	}
+	fmt.Fprintln(out, "This example builds a cluster of web servers on this machine, and shows how evenly they are loaded.")
+	warnIfBusy(out, resource.CPUs())
 	build, err := o.network(out)
 	if err != nil {
 		return nil, err
@@ -92,6 +96,15 @@ func runAndShow(ctx context.Context, o options) (last *result, err error) {
 		return newScreen(out).runAll(ctx, o.fallBack(out, err), &o)
 	}
 	return last, err
+}
+
+// warnIfBusy measures for a moment, while this program does nothing, how busy the processors are.
+func warnIfBusy(out io.Writer, processors resource.Meter) {
+	_, _ = processors.Measure(time.Now()) // the first measurement only begins the interval
+	time.Sleep(300 * time.Millisecond)
+	if use, err := processors.Measure(time.Now()); err == nil && use.Capacity-use.Used < min(1, use.Capacity/2) {
+		fmt.Fprintf(out, "warning: other programs keep the processors %.0f %% busy, so the figures below say little about carom\n", 100*use.Used/use.Capacity)
+	}
 }
 
 // runAll does all runs in one kind of cluster.

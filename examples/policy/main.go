@@ -54,6 +54,7 @@ func main() {
 		fmt.Fprintf(os.Stderr, "policy: %q: this program takes no arguments\n", flag.Arg(0))
 		os.Exit(2)
 	}
+	fmt.Println("A custom policy fills each host with 20 connections before it uses the next. These are the connections of four hosts during a day.")
 	simulateDay(os.Stdout, Pack{Full: 20, Then: policies.PowerOfD{}})
 }
 

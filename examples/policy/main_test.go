@@ -3,6 +3,7 @@ package main
 func Example() {
 	main()
 	// Output:
+	// A custom policy fills each host with 20 connections before it uses the next. These are the connections of four hosts during a day.
 	// hour     a    b    c    d
 	// 06:00    5    0    0    0
 	// 08:00   15    0    0    0

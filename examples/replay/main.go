@@ -4,6 +4,8 @@
 //
 //	replay -service web=tcp:80@198.51.100.1 -peer h2 -policy "send-to h2" web.pcap
 //
+// Without arguments it makes a small capture, and replays that.
+//
 // It reads pcap and pcapng files with Ethernet frames (also with VLAN tags), raw IP packets,
 // loopback or PPP. The engine treats packets as coming from the network, or with -uplink from a
 // peer through the tunnel. Its clock follows the timestamps of the capture, so that idle flows
@@ -30,6 +32,9 @@ import (
 func main() { os.Exit(run(os.Args[1:], os.Stdout, os.Stderr)) }
 
 func run(args []string, stdout, stderr io.Writer) int {
+	if len(args) == 0 {
+		return runSample(stdout, stderr)
+	}
 	o, err := parseOptions(args, stderr)
 	if errors.Is(err, flag.ErrHelp) {
 		return 0

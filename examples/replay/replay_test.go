@@ -245,3 +245,9 @@ func TestWhatCannotBeRead(t *testing.T) {
 		require.Contains(t, problems.String(), want)
 	}
 }
+
+func TestWithoutArguments(t *testing.T) {
+	var out strings.Builder
+	require.Zero(t, run(nil, &out, &out), out.String())
+	require.Regexp(t, `3 peer\s+3 stack`, out.String())
+}

@@ -69,6 +69,7 @@ func main() {
 	network := must(raw.Open())
 	w := must(water.New(water.Config{DeviceType: water.TUN}))
 	stack := must(capture.Open(capture.Config{TUN: must(tun.Adopt(w, nil)), Name: w.Name(), Services: services}))
+	log.Print("sharing the connections to port 80 with the peers, by least connections")
 	router := dpr.Router{Engine: engine, Stack: stack, Network: network}
 	if err := router.Run(ctx); err != nil {
 		log.Fatal(err)

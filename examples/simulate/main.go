@@ -77,6 +77,7 @@ func (o *options) run(ctx context.Context, out, log io.Writer) error {
 	case o.scaling != "":
 		return runScaling(ctx, o.scaling, out, log)
 	}
+	fmt.Fprintln(log, "This example simulates a cluster with the routers' own policies, and compares how long clients wait.")
 	for _, s := range o.studies {
 		if err := s.run(ctx, out, log); err != nil {
 			return err
