@@ -1,6 +1,7 @@
 package dpr
 
 import (
+	"net/netip"
 	"slices"
 
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -36,6 +37,10 @@ func (s *service) activeConstraints() constraints {
 
 func (r constraints) isPersistent() bool { return r.Persistence > 0 }
 
+func (r constraints) listsAsDirect(j *job) bool {
+	return slices.ContainsFunc(r.Direct, func(p netip.Prefix) bool { return p.Contains(j.hdr.Source().Addr()) })
+}
+
 // find returns the first host of which something is true, or nil.
 func (r constraints) find(is func(tracking.Candidate) bool) *tracking.Candidate {
 	if i := slices.IndexFunc(r.Hosts, is); i >= 0 {
@@ -55,10 +60,22 @@ func (r constraints) findID(id string) *tracking.Candidate {
 // placeFlow decides about a new flow.
 func (d *decider) placeFlow(j *job) placement {
 	r := j.service.activeConstraints()
-	if r.isPersistent() {
+	switch {
+	case d.isDirect(j):
+		return placement{}
+	case r.listsAsDirect(j): // a standby must not pass the tests of a host that has failed
+		return placement{outcome: rejected}
+	case r.isPersistent():
 		return d.placePersistent(j, r)
 	}
 	return d.placeByLoad(j, r)
+}
+
+// isDirect reports whether a flow's client means this host, so that no other host may serve the flow.
+func (d *decider) isDirect(j *job) bool {
+	r := j.service.activeConstraints()
+	meansOwner := r.PeersAreDirect && d.view.isPeerAddr(&j.hdr.Src) || r.listsAsDirect(j)
+	return meansOwner && !slices.Contains(r.TakenOver, d.view.addrs[j.key.Addr])
 }
 
 // placeByLoad decides about a flow whatever became of its client's others.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"net/netip"
+	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -67,6 +68,16 @@ func (r inspected) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.Ad
 		return cmp.Or(c.ID, r.cfg.ID), true
 	}
 	return "", false
+}
+
+func (r inspected) IsDirect(service string, client netip.Addr) (isListed, isPeer bool) {
+	for _, s := range r.current.Load().Services {
+		if s.Name == service {
+			isListed = slices.ContainsFunc(s.Direct, func(p netip.Prefix) bool { return p.Contains(client) })
+			return isListed, !s.BalancePeers && r.engine.Control().IsPeerAddr(client)
+		}
+	}
+	return false, false
 }
 
 func (r inspected) Forget(host string) error { return r.node.Forget(host) }

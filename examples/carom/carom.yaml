@@ -59,6 +59,12 @@ services:
     # dials at the same address follow, on all of the service's ports, while any is open and for
     # this long after. From 1s to 168h; docs/PERSISTENCE.md has the details.
     #persistence: 5m                 # example; default: each connection is placed by itself
+    # Clients that always get the host that they dial, even if it drains or is unhealthy:
+    # monitoring, deploy scripts, and clients that balance by themselves.
+    #direct: [192.0.2.9/32]          # example; default: none
+    # With no, the cluster's own hosts get the host that they dial, unless it drains, fails its
+    # check or has weight 0. With yes, they are balanced like other clients.
+    #balance_peers: no
     # Hosts, by their id, that get connections only while no other can. Then the
     # first of them that can gets all.
     #backup: [spare, sorry]          # example; default: none

@@ -262,7 +262,8 @@ func (b routedService) service() node.Service {
 	return node.Service{
 		Name: b.name, Proto: b.proto, Port: b.ports[0].First, PortEnd: b.ports[0].Last, MorePorts: b.ports[1:],
 		Addrs: b.addrs, Weight: &weight, Persistence: b.persistence,
-		Check: func(netip.AddrPort) health.Check { return check }, CheckSchedule: health.Schedule{Rise: 1},
+		BalancePeers: true, // a node's address may hide pods, and they mean the Service
+		Check:        func(netip.AddrPort) health.Check { return check }, CheckSchedule: health.Schedule{Rise: 1},
 	}
 }
 

@@ -24,7 +24,9 @@ type Service struct {
 	Check    func(netip.AddrPort) health.Check
 	Schedule health.Schedule
 	// Strict says that no client may reach an unhealthy server, even if no other can serve.
-	Strict      bool
-	Backup      []string
-	Persistence time.Duration
+	Strict       bool
+	Backup       []string
+	Persistence  time.Duration
+	Direct       []netip.Prefix
+	BalancePeers bool
 }

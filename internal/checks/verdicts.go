@@ -36,10 +36,15 @@ func (j *Judge) Evaluate(s Service, snap *lb.Snapshot, f *Facts, now time.Time) 
 	if !f.NoRedirects {
 		outages.AwaitPrimaries(hosts, o.Verdicts, now)
 	}
+	o.Exclusions, o.Constraints = listExclusions(s.Name, snap, o.Verdicts), f.applyVerdicts(snap, o.Verdicts)
+	o.Constraints.Direct = s.Direct
+	for i := range f.Cluster.Peers {
+		o.Constraints.TakenOver = append(o.Constraints.TakenOver, f.Cluster.Peers[i].Takeover.Addrs...)
+	}
 	if i := slices.IndexFunc(hosts, func(h eligibility.Host) bool { return h.Local }); i >= 0 {
 		o.LocalEligible = o.Verdicts[i].Eligible()
+		o.Constraints.PeersAreDirect = !s.BalancePeers && hosts[i].ServesPeers()
 	}
-	o.Exclusions, o.Constraints = listExclusions(s.Name, snap, o.Verdicts), f.applyVerdicts(snap, o.Verdicts)
 	if s.Persistence > 0 || s.Strict || len(s.Backup) > 0 {
 		o.Constraints.Persistence = s.Persistence
 		f.addCandidates(&o, hosts, outages, now)

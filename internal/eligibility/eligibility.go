@@ -134,6 +134,10 @@ func (h *Host) evaluate() Verdict {
 	return v
 }
 
+// ServesPeers reports whether the host keeps the connections that the cluster's other hosts dial at its addresses. Such
+// clients mean this very host, so it keeps them even as a backup, or while it is ejected.
+func (h *Host) ServesPeers() bool { return !h.Draining && h.Weight > 0 && h.Check <= CheckSlow }
+
 // exclude keeps new connections away from a host. An earlier cause stays.
 func (v *Verdict) exclude(c Cause) { v.Cause, v.Excluded = cmp.Or(v.Cause, c), true }
 

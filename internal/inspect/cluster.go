@@ -59,6 +59,8 @@ type Service struct {
 	RedirectedIn  uint64   `json:"taken"`
 	Refused       uint64   `json:"refused"`
 	Forecast      Forecast `json:"forecast"`
+	// Direct lists the clients that always get this host if they dial it.
+	Direct []netip.Prefix `json:"direct,omitempty"`
 }
 
 type Path struct {
@@ -131,7 +133,7 @@ func (r *run) viewSelf(context.Context, struct{}) (Host, error) {
 func viewService(s *status.Status, name string) Service {
 	own, n := s.Services[name], s.Engine.Services[name]
 	return Service{
-		Connections: own.Conns, Healthy: own.Healthy,
+		Connections: own.Conns, Healthy: own.Healthy, Direct: own.Direct,
 		Dialled: n.Served + n.RedirectedOut + n.Refused, Served: n.Served + n.RedirectedIn,
 		RedirectedOut: n.RedirectedOut, RedirectedIn: n.RedirectedIn, Refused: n.Refused,
 	}

@@ -32,6 +32,20 @@ func (r *run) explain(ctx context.Context, f FlowFilter) ([]Explanation, error) 
 	return list, err
 }
 
+// explainDirect returns the reason for a connection whose client means this host, or nil for any other connection.
+func (r *run) explainDirect(f *dpr.FlowInfo) *choices.Why {
+	why := &choices.Why{Known: true, Candidates: []choices.Candidate{}}
+	switch isListed, isPeer := r.node.IsDirect(f.Service, f.Client.Addr()); {
+	case f.Inner.Frontend != f.Frontend, !isListed && !isPeer:
+		return nil
+	case isListed:
+		why.Text = "the service lists the client as direct, so it always gets the host that it dials"
+	default:
+		why.Text = "the client is one of the cluster's own hosts, so it gets the host that it dials; balance_peers changes that"
+	}
+	return why
+}
+
 // explainPersistence returns the reason for a connection that the policy was not asked about, or nil if its client is
 // bound to no host.
 func (r *run) explainPersistence(f *dpr.FlowInfo) *choices.Why {
@@ -49,7 +63,7 @@ func (r *run) explainPersistence(f *dpr.FlowInfo) *choices.Why {
 
 // joinPersistence adds the result of explainPersistence, which may be nil, to the reason for a choice.
 func joinPersistence(v, bound *choices.Why) *choices.Why {
-	if bound != nil {
+	if bound != nil && bound.BoundTo != "" {
 		v.BoundTo = bound.BoundTo
 		v.Text += "; persistence binds the client's next connections to " + bound.BoundTo
 	}

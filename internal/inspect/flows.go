@@ -100,10 +100,12 @@ func (r *run) listFlows(ctx context.Context, q flowRequest) (page flowPage, err 
 				Hash: hash, Service: f.Service, Client: f.Client, Frontend: f.Frontend, State: f.State.String(),
 				Peer: f.Peer, Lost: f.PeerGone, Idle: f.Idle.Seconds(),
 			}
+			var direct *choices.Why
 			if q.Why {
-				entry.Why = r.explainPersistence(&f)
+				direct = r.explainDirect(&f)
+				entry.Why = cmp.Or(direct, r.explainPersistence(&f))
 			}
-			if f.Proto == dpr.TCP && f.Inner.Frontend == f.Frontend {
+			if f.Proto == dpr.TCP && f.Inner.Frontend == f.Frontend && direct == nil { // the local quota may be the reason
 				entry.began = f.Started
 			}
 			if f.Inner.Client != f.Client {

@@ -38,6 +38,8 @@ type Router interface {
 	HashFlow(dpr.Proto, dpr.FlowKey) lb.Flow
 	// BoundTo returns the host to which persistence binds a client.
 	BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPort) (host string, isBound bool)
+	// IsDirect reports whether a service lists a client as direct, and whether the client is a peer that is not balanced.
+	IsDirect(service string, client netip.Addr) (isListed, isPeer bool)
 	// Call calls the PeerHandler of another host.
 	Call(ctx context.Context, host, path string, request, response any) error
 	Drain(status.Drain) error

@@ -107,6 +107,8 @@ type Service struct {
 	Addrs []netip.Addr
 	// Backup is its node.Service.Backup.
 	Backup []string
+	// Direct is its node.Service.Direct.
+	Direct []netip.Prefix
 	// Conns is the number of established connections that this host serves.
 	Conns int
 	// Healthy says that the server passes its check; see Service.Check.

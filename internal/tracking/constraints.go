@@ -18,6 +18,11 @@ type Constraints struct {
 	UnservedFrontends map[string][]netip.Addr
 	// Ejected lists the ejected peers. A small share of the connections tries them, and all others avoid them.
 	Ejected []Ejection
+	// Direct lists the clients that get the host that they dial, whatever its state. PeersAreDirect adds the peers.
+	Direct         []netip.Prefix
+	PeersAreDirect bool
+	// TakenOver lists the frontends of unreachable hosts. No client can get the host that it dials there.
+	TakenOver []netip.Addr
 	// LocalExcluded says that this host must serve no new flow. One that no other host can serve is refused.
 	LocalExcluded bool
 	// Persistence is how long a client stays bound to its host after its last flow; 0 for not at all.

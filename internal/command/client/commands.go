@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -243,7 +244,8 @@ func drainCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "drain [HOST]", Short: "Keep new connections away from a host; default: this one", Args: cli.ArgCount(0, 1),
 		Long: `Keep new connections away from a host: other hosts redirect none to it, and it redirects those that clients
-still dial there. Its open connections continue. It stays drained until undrain, also if its router restarts.
+still dial there, unless the service lists the client as direct. Its open connections continue.
+It stays drained until undrain, also if its router restarts.
 A program that embeds the router forgets the drain when it exits.`,
 	}
 	connect := clientFlag(cmd)
@@ -261,6 +263,9 @@ A program that embeds the router forgets the drain when it exits.`,
 			return err
 		}
 		out := sanitizer{cmd.OutOrStdout()}
+		if !*keep {
+			remindOfDirect(out, &h)
+		}
 		if !*wait {
 			fmt.Fprintf(out, "%s takes no new connections. %s\n", host, describeRemaining(&h))
 			return nil
@@ -270,6 +275,19 @@ A program that embeds the router forgets the drain when it exits.`,
 		return awaitDrained(ctx, connect(), host, out)
 	}
 	return cmd
+}
+
+// remindOfDirect says which clients still reach a drained host, since a test of that host is worthless if a peer responds.
+func remindOfDirect(out io.Writer, h *inspect.Host) {
+	var lists []string
+	for name, s := range h.Services {
+		if len(s.Direct) > 0 {
+			lists = append(lists, fmt.Sprint(s.Direct, " for ", name))
+		}
+	}
+	slices.Sort(lists)
+	fmt.Fprintf(out, "Tests that dial %s now reach other hosts, unless the service lists their client as direct (%s).\n",
+		h.ID, cmp.Or(strings.Join(lists, ", "), "none is listed"))
 }
 
 // describeRemaining says which connections a draining host still has.

@@ -219,6 +219,8 @@ func (s *Settings) readService(f *section) {
 		return err
 	})
 	f.duration("persistence", &service.Persistence)
+	readList(f, "direct", &service.Direct, parsePrefix)
+	f.boolean("balance_peers", &service.BalancePeers)
 	readList(f, "backup", &service.Backup, parseBackup)
 	f.boolean("refuse_if_none_healthy", &service.RefuseIfNoneHealthy)
 	service.Weight = readWeight(f)
