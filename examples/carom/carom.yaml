@@ -104,7 +104,7 @@ services:
     #  tls: yes                  # example; default: no
     #  # ca: /etc/carom/ca.pem   verifies the certificate; default: any will do
     #  # program: [/etc/carom/check, --name, "a b", "{addr}"]   in place of http and tls
-    #  interval: 1s              # from the end of a check to the next
+    #  interval: 1s              # from the end of a check to the next; less when an outage begins
     #  timeout: 500ms            # default: half the interval
     #  fall: 3                   # after so many failures in a row the host gets no new connections,
     #  rise: 2                   # until so many checks in a row succeed; both 1 for the default check

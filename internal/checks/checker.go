@@ -78,12 +78,13 @@ func (c *checker) checkLoop(ctx context.Context, s target, logged *verdict) {
 	v := verdict{fall: s.Fall, rise: s.Rise}
 	timer := time.NewTimer(0)
 	defer timer.Stop()
-	for isFirst := true; ; isFirst = false {
+	for verdictSince := time.Now(); ; {
 		select {
 		case <-ctx.Done():
 			return
 		case <-timer.C:
 		}
+		began := time.Now()
 		err := s.checkOnce(ctx)
 		if ctx.Err() != nil {
 			return // the check was interrupted
@@ -94,7 +95,10 @@ func (c *checker) checkLoop(ctx context.Context, s target, logged *verdict) {
 		if changed || v.isSlow() != wasSlow {
 			c.Report(s.Name, v.healthy, v.isSlow())
 		}
-		mayBeStarting := isFirst && !logged.known && !v.healthy // a server often starts just after its router
+		if changed {
+			verdictSince = began
+		}
+		mayBeStarting := !logged.known && !v.healthy && began.Sub(verdictSince) < s.Interval*9/10 // a server often starts just after its router
 		if !mayBeStarting && (!logged.known || logged.healthy != v.healthy) {
 			*logged = v
 			if v.healthy {
@@ -103,8 +107,19 @@ func (c *checker) checkLoop(ctx context.Context, s target, logged *verdict) {
 				logger.Warn("the server does not respond", "service", s.Name, "err", err)
 			}
 		}
-		timer.Reset(cadence.Next(time.Now(), s.Interval))
+		pause := cadence.Next(time.Now(), s.Interval)
+		if !v.healthy && err != nil && !v.timedOut { // a server that times out may be overloaded
+			pause = min(pause, pauseInOutage(time.Since(verdictSince), time.Since(began)))
+		}
+		timer.Reset(pause)
 	}
+}
+
+// pauseInOutage returns the time until a server that is down is checked again. Most outages are restarts, whose
+// clients return at once and then stay wherever they land. So an outage is prolonged by an eighth at most, as long as
+// the checks take no more than a fifth of the time.
+func pauseInOutage(outage, checkTook time.Duration) time.Duration {
+	return max(10*time.Millisecond, outage/8, 4*checkTook)
 }
 
 // checkOnce makes one check, within its timeout.

@@ -121,6 +121,39 @@ func TestChecker(t *testing.T) {
 	})
 }
 
+func TestRestartedServerIsBackAtOnce(t *testing.T) {
+	for outage, within := range map[time.Duration]time.Duration{
+		100 * time.Millisecond: 15 * time.Millisecond, 1100 * time.Millisecond: 150 * time.Millisecond, time.Hour: 1100 * time.Millisecond,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var down atomic.Bool
+			var failures atomic.Int64
+			verdicts := make(chan bool)
+			c := checker{Report: func(_ string, healthy, _ bool) { verdicts <- healthy }, Logger: quiet(), Services: []target{{
+				Name: "mqtt", Schedule: health.Schedule{Fall: 1, Rise: 1},
+				Check: func(context.Context) error {
+					if !down.Load() {
+						return nil
+					}
+					failures.Add(1)
+					return errors.New("refused")
+				},
+			}}}
+			go c.Run(t.Context())
+			require.True(t, <-verdicts)
+			time.Sleep(time.Minute)
+			down.Store(true)
+			require.False(t, <-verdicts)
+			time.Sleep(outage)
+			down.Store(false)
+			back := time.Now()
+			require.True(t, <-verdicts)
+			require.LessOrEqual(t, time.Since(back), within)
+			require.Less(t, failures.Load(), int64(outage/time.Second)+50, "a long outage costs few more checks")
+		})
+	}
+}
+
 func TestNothingToCheck(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
@@ -147,12 +180,12 @@ func TestChangesAreLoggedWithTheirReason(t *testing.T) {
 		var log bytes.Buffer
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		calls, ended := 0, false
+		began, calls, ended := time.Now(), 0, false
 		check := func(context.Context) error {
-			switch calls++; calls {
-			case 1, 2:
+			if time.Since(began) < 2*defaultInterval {
 				return errors.New("refused")
-			case 4:
+			}
+			if calls++; calls == 2 {
 				cancel()
 				<-time.After(time.Second)
 				ended = true

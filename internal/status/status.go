@@ -22,6 +22,8 @@ type Status struct {
 	ID string
 	// Started is when the router started.
 	Started time.Time
+	// LastBehind is when the router last could not keep up with its packets, or zero.
+	LastBehind time.Time
 	// Settings are the parts of the configuration that advice depends on.
 	Settings Settings
 	// State is the state that this host reports: joining, up or draining.

@@ -4,6 +4,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -132,4 +133,12 @@ func TestExclusionsAreExamined(t *testing.T) {
 	f := &findings{host: "a"}
 	examineExclusions(f, &s)
 	require.Equal(t, []Finding{{"a", "b", "eligibility", "bad", "b gets no new connections of web from a: it is ill"}}, f.list)
+}
+
+func TestRouterThatFellBehindIsNoted(t *testing.T) {
+	for at, isNoted := range map[time.Time]bool{{}: false, time.Now().Add(-time.Minute): true, time.Now().Add(-2 * time.Hour): false} {
+		var f findings
+		examineHost(&f, &status.Status{LastBehind: at})
+		require.Equal(t, isNoted, slices.ContainsFunc(f.list, func(f Finding) bool { return f.What == "keeping up" }), at)
+	}
 }
