@@ -84,6 +84,8 @@ type FlowInfo struct {
 	PeerGone bool
 	// Idle is the time since the last packet.
 	Idle time.Duration
+	// Unanswered says that this host serves the UDP flow, and has never replied.
+	Unanswered bool
 	// Started is when its first packet came here, to within about a second. Only a node with the BPF datapath knows
 	// that, of the flows that it serves; otherwise it is zero.
 	Started time.Time
@@ -124,6 +126,8 @@ type FlowRecord struct {
 	Relayed bool
 	// SeenReply says that a SYN-ACK has passed this host.
 	SeenReply bool
+	// Unanswered is that of FlowInfo.
+	Unanswered bool
 	// Path is the flow's index in tracking.Counters.Completed.
 	Path uint8
 }
@@ -146,9 +150,9 @@ type Offload interface {
 	Find(f *FlowRecord) bool
 	// SetRelayed sets Relayed for a flow whose handshake is not complete.
 	SetRelayed(f *FlowRecord)
-	// ServerISN returns the sequence number of the SYN-ACK with which this host's server has replied to the flow, while
-	// the handshake is not complete.
-	ServerISN(f *FlowRecord) (isn uint32, hasReplied bool)
+	// FindReply reports whether this host's server has replied to a UDP flow, or to a TCP flow whose handshake is not
+	// complete. isn is the sequence number of that SYN-ACK.
+	FindReply(f *FlowRecord) (isn uint32, hasReplied bool)
 	// Flows iterates over the flows, in no order. One that comes or goes meanwhile may be
 	// seen or not, and one that stays is seen once. It leaves out the flows of an earlier
 	// engine until their hosts are known to this one.

@@ -95,10 +95,11 @@ func (e Control) SetSocketCounts(service string, s tracking.SocketCounts) error 
 // host to it. The engine updates it before each choice, in RefreshCounts and in Tick. It is zero if there is no such
 // service.
 //
-// For a TCP service it is the count of SetSocketCounts. If that includes Opened, connections
+// It is the count of SetSocketCounts. If that includes Opened, connections
 // that were chosen for this host but are not yet established are added: in a burst of SYNs
-// each must see those before it, or the whole burst stays here. For a UDP service, and for
-// TCP without SetSocketCounts, it is the number of the engine's entries.
+// each must see those before it, or the whole burst stays here. Without SetSocketCounts
+// it is the number of the engine's entries. In both cases a UDP flow counts for only a second, unless it becomes a
+// session; see tracking.SessionDatagrams.
 func (e Control) ServingGauge(service string) lb.Gauge {
 	for _, s := range e.view.Load().services {
 		if s != nil && s.Name == service {
@@ -112,45 +113,68 @@ func (e Control) ServingGauge(service string) lb.Gauge {
 type localLoad struct {
 	serving atomic.Int32
 	sockets atomic.Pointer[tracking.SocketCounts]
-	// minGap and lastMinGap are the least difference between connections chosen for this host and connections opened,
-	// in this window of time and in the one before. That many will never open.
-	window             atomic.Int64
-	minGap, lastMinGap atomic.Int32
+	// pending follows the flows that were chosen for this host, less those that were established.
+	pending recentRise
+	// Without sockets, briefFlows is that difference for UDP, and briefCounted is its share of the local count.
+	briefFlows, briefCounted atomic.Int32
 }
-
-// handshakeTime is the length of a window. It is far longer than any handshake, so that at
-// some moment of a window few connections are under way. And it is short enough that a
-// flood of SYNs without handshakes is soon forgotten.
-const handshakeTime = time.Second
 
 // refreshServing updates the service's serving count.
 func (s *service) refreshServing(now time.Duration) {
 	sockets := s.load.sockets.Load()
 	switch {
 	case sockets == nil:
+		if s.Proto == UDP {
+			s.countBriefFlows(0, now)
+		}
 		s.load.serving.Store(s.local.total())
 	case sockets.Opened == nil:
 		s.load.serving.Store(sockets.Live.Load())
 	default:
 		chosen := uint32(s.count.served.Load()+s.count.redirectedIn.Load()) + s.local.RedirectedIn.Load() + s.local.QuotaUsed.Load()
-		pending := s.load.pendingHandshakes(int32(chosen-sockets.Opened.Load()), now)
+		pending := s.load.pending.observe(int32(chosen-sockets.Opened.Load()), now)
 		s.load.serving.Store(sockets.Live.Load() + pending)
 	}
 }
 
-// pendingHandshakes returns how many connections are about to be established. gap is the number that
-// were chosen but have not been established. Goroutines that run this at once may each
-// begin a new window, which makes the count wrong by a few connections for one window.
-func (o *localLoad) pendingHandshakes(gap int32, now time.Duration) int32 {
-	if begin := o.window.Load(); int64(now)-begin > int64(handshakeTime) {
-		o.lastMinGap.Store(o.minGap.Load())
-		o.minGap.Store(gap)
-		o.window.Store(int64(now))
+// countBriefFlows adds UDP flows that begin here, or subtracts those that become sessions. The others leave the local
+// count after pendingTime, without a visit to their entries.
+func (s *serviceState) countBriefFlows(delta int32, now time.Duration) {
+	n := s.load.pending.observe(s.load.briefFlows.Add(delta), now)
+	if change := n - s.load.briefCounted.Swap(n); change != 0 {
+		s.local.add(change)
 	}
-	if gap-o.minGap.Load() < 0 {
-		o.minGap.Store(gap)
+}
+
+// pendingTime is how long a flow counts as load without being established. It is far longer than a handshake or a
+// query takes, and short enough that a flood is soon forgotten. It is measured in pendingSteps, so that counts fall
+// smoothly.
+const pendingTime, pendingSteps = time.Second, 8
+
+// A recentRise tells how far a number, which may wrap, is above its lowest value of the last pendingTime.
+type recentRise struct {
+	step atomic.Int64
+	last atomic.Int32
+	lows [pendingSteps + 1]atomic.Int32 // by step
+}
+
+// observe records the number, and returns its rise. Goroutines that run this at once may make the result wrong by a
+// few for pendingTime.
+func (r *recentRise) observe(n int32, now time.Duration) (rise int32) {
+	was, last := r.step.Load(), r.last.Swap(n)
+	step := max(int64(now/(pendingTime/pendingSteps)), was)
+	if step > was && r.step.CompareAndSwap(was, step) {
+		for i := max(was+1, step-pendingSteps); i <= step; i++ {
+			r.lows[i%(pendingSteps+1)].Store(last)
+		}
 	}
-	return max(gap-o.minGap.Load(), gap-o.lastMinGap.Load(), 0)
+	if low := &r.lows[step%(pendingSteps+1)]; n-low.Load() < 0 {
+		low.Store(n)
+	}
+	for i := range r.lows {
+		rise = max(rise, n-r.lows[i].Load())
+	}
+	return rise
 }
 
 // OnCountChange makes the engine call f once, when a flow in its table that this host serves next begins or ends. f runs

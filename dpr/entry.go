@@ -6,6 +6,7 @@ import (
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A flowtable.Entry has three words of the engine's, whose meaning depends on what the entry stands for. The views in
@@ -13,7 +14,7 @@ import (
 //
 //	view      Peer             Seq                       Word
 //	tcpFlow   serving host     the client's next byte    the client's ISN; later, the ACK of the server's FIN
-//	udpFlow   serving host     -                         -
+//	udpFlow   serving host     -                         a byte for each udpField
 //	fragment  route.peer       -                         route.nat
 //	template  hash of a host   the time of its last use  hash of the proposed host
 
@@ -52,11 +53,10 @@ const (
 
 // initialEntry returns the entry of a flow that begins with this packet.
 func initialEntry(h *header.Packet, peer PeerID) flowtable.Start {
-	state := flowstate.Embryonic
 	if h.Proto != header.ProtoTCP {
-		state = flowstate.UDPNew
+		return flowtable.Start{Class: flowtable.Class(flowstate.UDPNew), Peer: uint32(peer)}
 	}
-	return flowtable.Start{Class: flowtable.Class(state), Peer: uint32(peer), Word: h.Seq, Seq: h.Seq + segmentLen(h)}
+	return flowtable.Start{Class: flowtable.Class(flowstate.Embryonic), Peer: uint32(peer), Word: h.Seq, Seq: h.Seq + segmentLen(h)}
 }
 
 // A tcpFlow is the entry of a TCP flow.
@@ -105,11 +105,25 @@ func (f tcpFlow) hasAckedFIN() (client, server bool) {
 	return f.hasServerFIN() && f.Flags()&flagAckedByClient != 0, f.hasServerFIN() && f.Flags()&flagAckedByServer != 0
 }
 
-// A udpFlow is the entry of a UDP flow. It has no FIN, so that flag's bit says whether the server has replied.
+// A udpFlow is the entry of a UDP flow. Only the serving host counts its datagrams, up to tracking.SessionDatagrams.
 type udpFlow struct{ *flowtable.Entry }
 
-func (f udpFlow) hasReply() bool { return f.Flags()&flagServerFIN != 0 }
-func (f udpFlow) recordReply()   { f.SetFlags(flagServerFIN) }
+// A udpField is the position of a byte in a udpFlow's Word.
+type udpField uint8
+
+const (
+	udpRequests udpField = 8 * iota
+	udpReplies
+)
+
+func (f udpFlow) get(at udpField) uint8    { return uint8(f.Word >> at) }
+func (f udpFlow) set(at udpField, n uint8) { f.Word = f.Word&^(0xff<<at) | uint32(n)<<at }
+
+// isUnanswered reports whether the server has never replied. An earlier engine may have seen replies to an inherited
+// flow, so that must first send a few requests in vain.
+func (f udpFlow) isUnanswered() bool {
+	return f.get(udpReplies) == 0 && (f.Flags()&flagSeqJumped == 0 || f.get(udpRequests) == tracking.SessionDatagrams)
+}
 
 // A fragment is the entry of a fragmented datagram, which has the route of its first fragment. If that is translated,
 // the entry's twin is route.tuple.

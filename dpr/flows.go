@@ -51,7 +51,7 @@ func (e Control) DescribeFlows(now time.Time) iter.Seq[FlowInfo] {
 		for entry := range e.table.All() {
 			f, ok := e.view.Load().describeEntry(&entry, e.millis(now))
 			if ok && e.hasInnerTuple(hostOf(&entry)) {
-				f.Inner = e.findInner(&entry.Key)
+				f.Inner, f.Unanswered = e.findInner(&entry.Key), f.Proto == UDP && udpFlow{&entry}.isUnanswered()
 			}
 			f.Idle += time.Duration(entry.Renewals()) * w.interval[entry.Class()]
 			if ok && !yield(f) {
@@ -116,6 +116,30 @@ func (e Control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 	}
 	f.Service = service.Name
 	return e.store.add(&callState{engine: e.Engine, view: v, millis: e.millis(now)}, f, &key)
+}
+
+// ReleaseFlow stops counting a UDP session that this host serves, until its next datagram.
+func (e Control) ReleaseFlow(tuple FlowKey) {
+	v := e.view.Load()
+	key, _ := v.keyOf(UDP, tuple) // no flow has the zero key
+	shard, entry := e.table.Find(&key)
+	defer shard.Unlock()
+	if entry != nil && entry.Peer() == 0 {
+		v.countClosed(entry)
+	}
+}
+
+// UnbindFlow forgets a UDP flow if it is bound to the host, so that its next datagram is placed anew.
+func (e Control) UnbindFlow(tuple FlowKey, host PeerID) {
+	if f := (FlowRecord{Proto: UDP, FlowKey: tuple}); e.store.Find(&f) && f.Peer == host {
+		e.store.Delete(&f)
+	}
+	key, _ := e.view.Load().keyOf(UDP, tuple)
+	shard, entry := e.table.Find(&key)
+	defer shard.Unlock()
+	if entry != nil && hostOf(entry) == host {
+		shard.Delete(entry)
+	}
 }
 
 // isInherited reports whether AddFlow has added a flow, and its sequence number is still unknown.

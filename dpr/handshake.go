@@ -220,7 +220,7 @@ func (d *decider) onACK(p *Packet, j *job, b *binding, s *handshake) (consumed b
 	if s != nil && s.stage == stageLocal && b.entry == nil { // the SYN-ACK of an offloaded flow does not pass the engine
 		var isn uint32
 		var hasReplied bool
-		j.await(func() { isn, hasReplied = d.engine.cfg.Offload.ServerISN(&b.FlowRecord) })
+		j.await(func() { isn, hasReplied = d.engine.cfg.Offload.FindReply(&b.FlowRecord) })
 		if hasReplied {
 			s.onSYNACK(isn, d.now)
 		}

@@ -40,7 +40,14 @@ func (o offloadStore) bind(d *decider, p *Packet, j *job, peer PeerID, isRelayed
 	if isTCP && !isSYN(j.hdr) {
 		f.State = flowstate.Established
 	}
-	j.await(func() { isRepeated, isBound = o.Install(&f) })
+	j.await(func() {
+		if !isTCP && peer != 0 && !j.service.isFailing(d.view, 0) {
+			if _, hasReplied := o.FindReply(&f); hasReplied { // the flow has begun while the kernel failed open
+				f.Peer = 0
+			}
+		}
+		isRepeated, isBound = o.Install(&f)
+	})
 	if !isBound {
 		d.count[tableFull]++
 		return 0, false, false

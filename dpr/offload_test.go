@@ -25,7 +25,8 @@ type fakeOffload struct {
 	flows    map[dpr.FlowKey]*offloadedFlow
 	counters map[[2]string]*tracking.Counters
 	names    map[dpr.PeerID]string
-	listing  func() // if set, it runs before flows are listed
+	answered netip.AddrPort // a client to which this host has replied
+	listing  func()         // if set, it runs before flows are listed
 }
 
 type offloadedFlow struct {
@@ -66,8 +67,8 @@ func (k *fakeOffload) Find(f *dpr.FlowRecord) bool {
 	return have != nil
 }
 
-func (k *fakeOffload) SetRelayed(f *dpr.FlowRecord)             { k.flows[f.FlowKey].Relayed = true }
-func (k *fakeOffload) ServerISN(*dpr.FlowRecord) (uint32, bool) { return 0, false }
+func (k *fakeOffload) SetRelayed(f *dpr.FlowRecord)               { k.flows[f.FlowKey].Relayed = true }
+func (k *fakeOffload) FindReply(f *dpr.FlowRecord) (uint32, bool) { return 0, f.Client == k.answered }
 
 func (k *fakeOffload) Flows() iter.Seq[dpr.FlowRecord] {
 	return func(yield func(dpr.FlowRecord) bool) {

@@ -2,7 +2,9 @@ package dpr_test
 
 import (
 	"net/netip"
+	"slices"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -29,4 +31,48 @@ func TestDirectClientGetsTheHostThatItDials(t *testing.T) {
 		v.setCandidates(nil, unhealthy, func(c *tracking.Constraints) { c.TakenOver = []netip.Addr{v.to.Addr()} })
 		require.Contains(t, []string{wasReset, dropped}, v.dial())
 	})
+}
+
+func TestOnlyUDPSessionsCountForLong(t *testing.T) {
+	for name, tt := range map[string]struct {
+		requests, replies int
+		load              int32
+	}{"a query": {1, 1, 0}, "A and AAAA": {2, 2, 0}, "a log": {3, 0, 1}, "a stream": {1, 3, 1}, "a game": {9, 9, 1}} {
+		t.Run(name, func(t *testing.T) {
+			b := newFixture(t, dpr.Config{})
+			b.choose("self")
+			for range tt.requests {
+				b.fromNetwork(dprtest.UDP(client, dns, dprtest.Options{}))
+			}
+			for range tt.replies {
+				b.fromNetwork(dprtest.UDP(dns, client, dprtest.Options{}))
+			}
+			b.advance(900 * time.Millisecond)
+			require.EqualValues(t, 1, b.ServingGauge("dns").Load())
+			b.advance(250 * time.Millisecond)
+			require.Equal(t, tt.load, b.ServingGauge("dns").Load())
+			require.Equal(t, tt.replies == 0, slices.Collect(b.DescribeFlows(b.now))[0].Unanswered)
+			b.advance(time.Hour)
+			require.Zero(t, b.Live("", "dns").Load())
+		})
+	}
+}
+
+// The kernel has served the flow while it failed open.
+func TestAnsweredUDPFlowStaysHere(t *testing.T) {
+	kernel := newFakeOffload()
+	kernel.answered = client
+	for name, opts := range map[string]dpr.Options{"offloaded": {Offload: kernel}, "steered": {Steering: &fakeSteering{claims: map[dpr.FlowRecord]bool{}}}} {
+		t.Run(name, func(t *testing.T) {
+			b := newFixtureWith(t, dpr.Config{}, opts)
+			b.fromNetwork(dprtest.UDP(dns, client, dprtest.Options{}))
+			b.fromNetwork(dprtest.UDP(client, dns, dprtest.Options{}))
+			b.fromNetwork(dprtest.UDP(client6, dns6, dprtest.Options{}))
+			hosts := map[netip.AddrPort]string{}
+			for f := range b.Flows() {
+				hosts[f.Client] = f.Peer
+			}
+			require.Equal(t, map[netip.AddrPort]string{client: "", client6: "h2"}, hosts)
+		})
+	}
 }

@@ -107,7 +107,10 @@ func (d *decider) serveLocally(p *Packet, j *job, former *flowtable.Entry) bool 
 		}
 		if entry := d.insertLocal(&f, socketIsOwn, mayOpenFlow(h)); entry != nil {
 			if h.Proto == header.ProtoUDP {
-				d.tracker.sampleDatagram(entry, false)
+				j.service.countBriefFlows(1, d.now)
+				d.tracker.trackDatagram(entry, udpRequests)
+			} else if mayOpenFlow(h) {
+				d.view.countOpen(entry)
 			}
 			d.sender.sendByEntry(p, j, entry)
 			return true
@@ -128,7 +131,7 @@ func (s sender) deliverUnrecorded(p *Packet, h *header.Packet, inner *flowtable.
 	return true
 }
 
-// insertLocal enters a flow that this host serves into both tables. It counts as load if this packet opens it.
+// insertLocal enters a flow that this host serves into both tables. opens says that this packet is its first.
 func (d *decider) insertLocal(f *newFlow, socketIsOwn, opens bool) *flowtable.Entry {
 	if !opens {
 		f.start.Flags |= flagSeqJumped
@@ -136,11 +139,7 @@ func (d *decider) insertLocal(f *newFlow, socketIsOwn, opens bool) *flowtable.En
 	if !d.reserveClientPort(f, socketIsOwn) {
 		return nil
 	}
-	entry := d.insertFlow(f)
-	if entry != nil && opens {
-		d.view.countOpen(entry)
-	}
-	return entry
+	return d.insertFlow(f)
 }
 
 // mayHold reports whether a segment of an unknown flow can be dropped instead of being refused, since its

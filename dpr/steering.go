@@ -119,6 +119,19 @@ func (f *relatedHandler) countHeldReset(h *header.Packet) {
 	}
 }
 
+// adoptAnsweredFlow records the unknown UDP flow of a server's reply, so that the flow stays here. The kernel has
+// served it while it failed open.
+func (f *relatedHandler) adoptAnsweredFlow(h *header.Packet) {
+	if f.engine.cfg.Steering == nil || h.Proto != header.ProtoUDP {
+		return
+	}
+	tuple := FlowKey{Client: h.Destination(), Frontend: h.Source()}
+	if key, s := f.view.keyOf(UDP, tuple); s != nil && !f.view.foreign[key.Addr] {
+		tableStore{f.engine}.add(f.callState, &FlowRecord{Proto: UDP, FlowKey: tuple, State: flowstate.UDPNew}, &key)
+		f.trackReply(&key, h)
+	}
+}
+
 // hasListener reports whether a server on this host would have got a SYN. Then it was a firewall that has refused it.
 func (f *relatedHandler) hasListener(inner *flowtable.Key) bool {
 	s := f.engine.cfg.Steering

@@ -87,7 +87,7 @@ func (s tableStore) add(c *callState, f *FlowRecord, key *flowtable.Key) bool {
 		return false
 	}
 	entry = c.insertFlow(&flow)
-	if entry != nil && (f.State != flowstate.Closing || f.Peer != 0) {
+	if entry != nil && (f.Peer != 0 || f.Proto == TCP && f.State != flowstate.Closing) { // a UDP flow may be a mere query
 		c.view.countOpen(entry)
 	}
 	return entry != nil

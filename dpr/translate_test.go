@@ -354,8 +354,8 @@ func TestTranslatedDatagrams(t *testing.T) {
 			p := c.fromNetwork(dprtest.UDP(inner.Frontend, inner.Client, dprtest.Options{}))
 			require.Equal(t, c.route.reply, p.Verdict)
 			require.Empty(t, dprtest.Diff(dprtest.UDP(dns, c.outer.Client, dprtest.Options{}), p.Bytes()))
-			require.Equal(t, 1, c.load())
 		}
+		require.Equal(t, 1, c.load())
 		c.requireEmpty(6 * time.Minute)
 	})
 }

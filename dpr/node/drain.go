@@ -1,7 +1,13 @@
 package node
 
 import (
+	"cmp"
+	"context"
 	"time"
+
+	"github.com/carom-dpr/carom/internal/control"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/flowsync"
 )
 
 // A Drain is a set of flags that say what a host stops doing for new connections. 0 means normal operation.
@@ -9,7 +15,7 @@ type Drain uint32
 
 const (
 	// StopServing keeps new connections away from this host. Peers redirect none to it, and it redirects those
-	// of its own clients.
+	// of its own clients, except for Service.Direct. UDP flows that its server has never answered move within 5 s.
 	StopServing Drain = 1 << iota
 	// StopRedirecting makes this host redirect no new connections, so that fewer and fewer pass through it. Even
 	// together with StopServing it then serves the clients that dial it: remove its address from the DNS first.
@@ -42,6 +48,39 @@ func (n *router) changeDrain(change func(Drain) Drain) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.publishState(func(v *view) { v.drain = change(v.drain) })
+}
+
+// A udpDrain is a host that drains, with a UDP service whose flows another host can take.
+type udpDrain struct {
+	host, service string
+	hasLoad       bool
+}
+
+// releaseInterval is the time between two requests for a host's unanswered flows. The first request waits as long, so
+// that the server can answer the flows that began just before its drain.
+const releaseInterval = 1400 * time.Millisecond
+
+// moveUnanswered takes from the hosts that drain the UDP flows which they have never answered. Only the serving host
+// sees the replies, so it has to be asked.
+func (l *loop) moveUnanswered(now time.Time) {
+	v, last := l.view.Load(), l.releaseAt
+	l.releaseAt = make(map[[2]string]time.Time)
+	for _, d := range v.udpDrains {
+		key := [2]string{d.host, d.service}
+		l.releaseAt[key] = cmp.Or(last[key], now.Add(releaseInterval))
+		mayHaveFlows := d.hasLoad || d.host == l.cfg.ID || l.engine.Control().OpenFlows(d.host, d.service) > 0
+		if now.Before(l.releaseAt[key]) || !mayHaveFlows {
+			continue
+		}
+		l.releaseAt[key] = now.Add(releaseInterval)
+		from := control.Target{ID: d.host, Addr: l.wiring.peers[d.host].Node, Lane: control.ClientLane}
+		request := flowsync.ReleaseRequest{Service: d.service, Frontends: datapath.Frontends(l.wiring.applied.Services)}
+		l.calls.Go(l.ctx, func() {
+			ctx, cancel := context.WithTimeout(l.ctx, syncTimeout)
+			defer cancel()
+			l.flows.MoveUnanswered(ctx, v.own, from, request)
+		})
+	}
 }
 
 // drainPollInterval is how often a shutdown looks at the connections. The engine updates its counts at the same rate.

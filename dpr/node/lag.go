@@ -7,7 +7,7 @@ import (
 )
 
 // A router that falls behind would make clients wait, and lose their SYNs. So it fails open: the kernel accepts
-// new connections of the services that this host can serve. Only when the router gets them again does it learn
+// new flows of the services that this host can serve. Only when the router gets them again does it learn
 // whether the flood is over.
 
 const (

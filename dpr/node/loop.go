@@ -65,7 +65,8 @@ type loop struct {
 	// outdated says that the pickers lack some changes. They are not rebuilt before rebuildAt.
 	outdated  bool
 	rebuildAt time.Time
-	lastUsed  map[string]time.Time // when each peer in use last had a flow of this host
+	lastUsed  map[string]time.Time    // when each peer in use last had a flow of this host
+	releaseAt map[[2]string]time.Time // by host and service; see moveUnanswered
 }
 
 // runLoop runs rounds until ctx is done.
@@ -172,6 +173,7 @@ func (l *loop) checkHost(now time.Time) {
 	l.table.Tick(now)
 	l.refreshOwnReport()
 	l.paceReports()
+	l.moveUnanswered(now)
 	l.wiring.routesValid, l.outdated = false, true
 }
 

@@ -93,7 +93,8 @@ type view struct {
 	drain   Drain
 
 	exclusions  []status.Exclusion
-	servable    []string                 // the TCP services whose new connections this host can serve
+	udpDrains   []udpDrain
+	servable    []string                 // the services whose new flows this host can serve
 	persistence map[string]time.Duration // of the persistent services, as the engine has it
 
 	hasUsablePeer bool // a peer may get new connections of some service

@@ -39,6 +39,9 @@ func (n *router) handleCalls(mux *http.ServeMux) {
 		n.flows.Reconcile(ctx, targetOf(new(n.table.Member(caller, time.Now()))))
 		return none{}, nil
 	})
+	control.Handle(mux, flowsync.PathRelease, func(ctx context.Context, _ string, r flowsync.ReleaseRequest) ([]flowsync.Group, error) {
+		return n.flows.Release(ctx, n.view.Load().own, r)
+	})
 	n.templates.HandleCalls(mux)
 	if n.cfg.inspector != nil {
 		mux.Handle("POST "+pathInspect+"/", http.StripPrefix(pathInspect, n.cfg.inspector.PeerHandler()))

@@ -28,7 +28,7 @@ type State struct {
 	// Services are the endpoints whose packets are captured, including Removed ones. Their Addrs are this host's own,
 	// and those of unreachable peers that it has taken over, which Peers must have, too.
 	Services []dpr.Service
-	// Servable names the TCP services whose new connections this host can serve; see Datapath.FailOpen.
+	// Servable names the services whose new flows this host can serve; see Datapath.FailOpen.
 	Servable []string
 	// Peers are the hosts that flows go to, and from whose addresses this host sends replies. They include dead hosts
 	// whose addresses were taken over, with ID 0. Flows to a peer that is left out
@@ -102,6 +102,8 @@ type Datapath interface {
 	// fills in their Proto, Client, Frontend and State, and what else it knows. It walks all flows, so call it through
 	// a FlowLister.
 	ServedFlows(peers, own []netip.Addr) ([]dpr.FlowRecord, error)
+	// ReleaseFlow stops counting a UDP session that this host serves and has never answered, since it is about to move.
+	ReleaseFlow(dpr.FlowKey)
 	// OuterTuple returns the tuple that the client sees of a TCP connection that this host serves. That of an unknown
 	// connection is its inner tuple.
 	OuterTuple(inner dpr.FlowKey) dpr.FlowKey
@@ -133,8 +135,8 @@ type Stats struct {
 	CapturedSYN, CapturedOther uint64
 	// FailOpen packets stayed with the kernel because the router's heartbeat had stopped.
 	FailOpen uint64
-	// LimitedSYN packets are TCP connection requests above Config.SYNRate, or came within two seconds after the
-	// router could not keep up with its packets (see dpr.Router.OnBacklog). They stayed with the kernel.
+	// LimitedSYN packets are TCP connection requests above Config.SYNRate, or new flows that came within two seconds
+	// after the router could not keep up with its packets (see dpr.Router.OnBacklog). They stayed with the kernel.
 	LimitedSYN uint64
 	// Tagged packets came in a VLAN's frame, or with several tags, and stayed with the
 	// kernel. It passes those of a VLAN on to the VLAN's interface.

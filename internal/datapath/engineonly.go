@@ -102,6 +102,9 @@ func (*EngineOnly) SendProbe(*dpr.Packet, dpr.ForwardingMode, int) error {
 	return errors.ErrUnsupported
 }
 
+// ReleaseFlow implements Datapath.
+func (t *EngineOnly) ReleaseFlow(f dpr.FlowKey) { t.Engine.Control().ReleaseFlow(f) }
+
 // OuterTuple implements Datapath.
 func (t *EngineOnly) OuterTuple(inner dpr.FlowKey) dpr.FlowKey {
 	return t.Engine.Control().OuterTuple(inner)
@@ -142,7 +145,7 @@ func (t *EngineOnly) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord
 		if f.State == flowstate.Unconfirmed {
 			f.State = flowstate.Established
 		}
-		list = append(list, dpr.FlowRecord{Proto: f.Proto, FlowKey: f.FlowKey, Inner: f.Inner, State: f.State, Idle: f.Idle})
+		list = append(list, dpr.FlowRecord{Proto: f.Proto, FlowKey: f.FlowKey, Inner: f.Inner, State: f.State, Idle: f.Idle, Unanswered: f.Unanswered})
 	}
 	return list, nil
 }

@@ -3,6 +3,7 @@
 // An entry host sees only a client's packets, so it queries the serving host to learn whether a connection still
 // exists (query.go). A host that has just started, or taken over an address, asks its peers which connections they
 // serve for that address (sync.go). If one of the two hosts is gone, the other tells the client (reset.go).
+// A host that drains gives back the UDP flows that it has never answered (release.go).
 //
 // The node says when each of these is due, and carries the requests of peers here.
 package flowsync
@@ -31,6 +32,8 @@ const (
 	// PathEnd asks a host to end the connections that it serves for the caller, whose router stops. The request is an
 	// [EndRequest].
 	PathEnd = "/end"
+	// PathRelease asks a host that drains for the UDP flows that it has never answered; [Syncer.Release] responds.
+	PathRelease = "/release"
 )
 
 // A Syncer does this work for one router. Several goroutines may call its methods at once.

@@ -26,6 +26,18 @@ type GroupKey struct {
 	State    flowstate.State `json:"state"`
 }
 
+func groupFlows(flows []dpr.FlowRecord) (list []Group) {
+	groups := make(map[GroupKey][]netip.AddrPort)
+	for _, f := range flows {
+		at := GroupKey{f.Proto, f.Frontend, f.State}
+		groups[at] = append(groups[at], f.Client)
+	}
+	for at, clients := range groups {
+		list = append(list, Group{at, clients})
+	}
+	return list
+}
+
 // Serve responds to a peer's sync with the flows that this host serves for the frontends. held lists the flows whose
 // packets the peer has dropped. If such a packet was the last of a handshake, the connection is still half-open here,
 // but established for its client, so the response includes it.
@@ -38,14 +50,7 @@ func (s *Syncer) Serve(ctx context.Context, frontends []netip.Addr, held Keys) (
 		return nil, err
 	}
 	flows, err := s.lister.ServedFlows(ctx, s.datapath, frontends, nil)
-	groups := make(map[GroupKey][]netip.AddrPort)
-	for _, f := range flows {
-		at := GroupKey{f.Proto, f.Frontend, f.State}
-		groups[at] = append(groups[at], f.Client)
-	}
-	for at, clients := range groups {
-		list = append(list, Group{at, clients})
-	}
+	list = groupFlows(flows)
 	for i, state := range states {
 		if state == tracking.Opening {
 			list = append(list, Group{GroupKey{dpr.TCP, held[i].Frontend, flowstate.Established}, []netip.AddrPort{held[i].Client}})

@@ -42,6 +42,10 @@ const NumPaths = 8
 // PathIndex converts the engine's index of a frontend address to an index of Counters.Completed.
 func PathIndex(addr uint16) uint8 { return uint8(addr % NumPaths) }
 
+// SessionDatagrams is how many datagrams in one direction make a UDP flow a session, which counts as load until it
+// expires. Resolvers send two queries from one port, for A and AAAA.
+const SessionDatagrams = 3
+
 // SocketCounts count this host's own sockets of a service. The kernel or the engine updates them.
 type SocketCounts struct {
 	// Live is the number of established connections.

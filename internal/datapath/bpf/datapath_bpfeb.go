@@ -121,6 +121,8 @@ type datapathNatEntry struct {
 	ServerSeq  uint32
 	ServerAck  uint32
 	ClientFin  uint32
+	Requests   uint16
+	Replies    uint16
 	Since      uint32
 	LastSeen   uint32
 	Ticket     uint32

@@ -97,7 +97,8 @@ func TestInstalledStates(t *testing.T) {
 		count := k.flows.Counters("1", "web")
 		require.Equal(t, []int32{c.live, c.open}, []int32{count.Live.Load(), count.Open.Load()}, c.state)
 		k.flows.Delete(&list[0])
-		require.Zero(t, count.Live.Load()+count.Open.Load())
+		require.Zero(t, count.Open.Load())
+		require.Equal(t, c.proto == dpr.UDP, count.Live.Swap(0) != 0, "the expiry of a UDP flow is no fall in load")
 	}
 }
 

@@ -39,6 +39,7 @@ const (
 	natMaybeReset
 	natReset
 	natRemoved
+	natSession = 1 << 13
 )
 
 // natLimits divides a table's entries, so that no flood leaves it without room for connections.
@@ -200,7 +201,7 @@ func (e *datapathNatEntry) isClosed() bool {
 
 // isEstablished reports whether the flow counts as load.
 func (e *datapathNatEntry) isEstablished() bool {
-	return e.has(natUDP|natAssured) && !e.has(natClientFIN|natServerFIN|natMaybeReset|natReset|natRemoved)
+	return (e.has(natSession) || e.has(natAssured) && !e.has(natUDP)) && !e.has(natClientFIN|natServerFIN|natMaybeReset|natReset|natRemoved)
 }
 
 func (e *datapathNatEntry) isTranslated(inner *datapathFlowKey) bool { return e.outer(inner) != *inner }

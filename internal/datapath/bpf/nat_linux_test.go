@@ -61,7 +61,10 @@ func TestNATTable(t *testing.T) {
 	}
 	t.Run("Run sweeps", func(t *testing.T) {
 		s := k.addrsOf(0)
-		k.deliver(t, dprtest.UDP(s.client, s.game, data))
+		for range tracking.SessionDatagrams {
+			require.Zero(t, k.live("game"), "a query is no session")
+			k.deliver(t, dprtest.UDP(s.client, s.game, data))
+		}
 		require.EqualValues(t, 1, k.live("game"))
 		k.setTimeouts(dpr.Timeouts{UDP: 1, UDPNew: 1})
 		ctx, cancel := context.WithCancel(t.Context())
@@ -279,7 +282,7 @@ func floods(t *testing.T, k *runner, s testAddrs) {
 	}
 	require.EqualValues(t, 3+2*limits.queued, countKeys(t, k.progs.nat.entries))
 	require.EqualValues(t, 3+limits.queued, countKeys(t, k.progs.nat.byOuter))
-	require.Equal(t, []int32{3 + 2*limits.queued, 1 + 2*limits.queued}, []int32{k.progs.nat.size(), k.live("game")})
+	require.Equal(t, []int32{3 + 2*limits.queued, 0}, []int32{k.progs.nat.size(), k.live("game")})
 	for _, c := range open {
 		require.Equal(t, "22", c.play("sA cA"))
 	}
@@ -377,8 +380,11 @@ func sweptConnections(t *testing.T, k *runner, s testAddrs) {
 func sweptUDPFlows(t *testing.T, k *runner, s testAddrs) {
 	k.setTimeouts(dpr.Timeouts{UDPNew: 100 * tick, UDP: 1000 * tick})
 	game := withPort(s.peer[dpr.L2], 1000)
-	k.deliver(t, dprtest.UDP(withPort(s.client, 1), game, data))
 	k.deliver(t, dprtest.UDP(s.client, game, data))
+	for range tracking.SessionDatagrams { // either direction makes a session
+		k.deliver(t, dprtest.UDP(withPort(s.client, 1), game, data))
+		k.run(t, k.progs.objects.Egress, dprtest.UDP(s.game, s.client, data))
+	}
 	k.sweepAfter(t, 90*tick)
 	k.deliver(t, dprtest.UDP(s.client, game, data))
 	require.EqualValues(t, 2, k.live("game"))

@@ -27,7 +27,7 @@ func (dp *Datapath) withNATTable(method string, f func(*natTable) error) error {
 }
 
 // Sockets returns the counts of a service's flows that this host serves, whatever their entry host: established
-// TCP connections, or UDP flows. With Config.Pin they go on from those of the last process. Connections that pass
+// TCP connections, or UDP sessions. With Config.Pin they go on from those of the last process. Connections that pass
 // no program, such as those of this host itself, do not count. The counts may be read at any time, also after
 // Close, and must not be written.
 func (dp *Datapath) Sockets(service string) tracking.SocketCounts {
@@ -74,7 +74,7 @@ func (dp *Datapath) SocketStates(flows []dpr.FlowKey, states []tracking.SocketSt
 }
 
 // ServedFlows returns the open flows that this host serves at the given frontends of peers, and at those of its
-// own. It fills in Proto, FlowKey, State, Idle and Inner, and Age as the time since the first packet.
+// own. It fills in Proto, FlowKey, State, Idle, Inner and Unanswered, and Age as the time since the first packet.
 func (dp *Datapath) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord, err error) {
 	dp.mu.Lock()
 	for _, a := range peers {
@@ -95,13 +95,24 @@ func (dp *Datapath) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord,
 				list = append(list, dpr.FlowRecord{
 					Proto: dpr.Proto(inner.Protocol), FlowKey: outer.decode(), State: state, Idle: e.idle(now),
 					Age:   max(time.Duration(int32(now-e.Since))*tick, time.Nanosecond), // 0 would mean unknown
-					Inner: inner.decode(),
+					Inner: inner.decode(), Unanswered: e.has(natUDP) && !e.has(natReplied),
 				})
 			}
 		}
 		return nil
 	})
 	return list, err
+}
+
+// ReleaseFlow implements datapath.Datapath. A mere query keeps its entry, since its reply may yet come.
+func (dp *Datapath) ReleaseFlow(f dpr.FlowKey) {
+	_ = dp.withNATTable("ReleaseFlow", func(t *natTable) error { // after an error the flow is listed and released again
+		inner, e, found := t.find(new(keyOf(&dpr.FlowRecord{Proto: dpr.UDP, FlowKey: f})))
+		if !found || !e.has(natSession) || e.has(natReplied) {
+			return nil
+		}
+		return t.remove(&inner, &e)
+	})
 }
 
 // OuterTuple implements datapath.Datapath.

@@ -217,7 +217,7 @@ func (d *Device) Heartbeat() {
 	notify(d.heartbeatSent)
 }
 
-// FailOpen leaves the SYNs of State.Servable to the kernel, for 750 ms. It does not block.
+// FailOpen leaves the SYNs and unclaimed datagrams of State.Servable to the kernel, for 750 ms. It does not block.
 func (d *Device) FailOpen() { d.sendSignal(failOpenPort) }
 
 // The destination ports of the signal packets that Heartbeat and FailOpen send.

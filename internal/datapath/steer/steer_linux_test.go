@@ -176,6 +176,14 @@ func TestFailOpenOnRequest(t *testing.T) {
 	}
 	require.NoError(t, r.Apply(s))
 	eachFamily(t, func(t *testing.T, a addrs) { r.expect(t, stack, r.client, r.syn(a)) })
+	query := func(a addrs, port uint16) []byte { return r.udp(at(a.client, port), at(a.own, 53), 0) }
+	eachFamily(t, func(t *testing.T, a addrs) { r.expect(t, stack, r.client, query(a, 30000)) })
+	r.setHeartbeats(t, setFresh, setAlive)
+	eachFamily(t, func(t *testing.T, a addrs) {
+		r.expect(t, engine, r.client, query(a, 30001))
+		r.expect(t, stack, r.client, query(a, 30000))
+		r.expect(t, both, r.server, r.udp(at(a.own, 53), at(a.client, 30000), 0))
+	})
 }
 
 func TestFlows(t *testing.T) {

@@ -224,6 +224,7 @@ func (r *testbed) setHeartbeats(t testing.TB, sets ...string) {
 		table := x.table(f, tableName)
 		table.flushSet(setFresh)
 		table.flushSet(setAlive)
+		table.flushSet(setFailOpen)
 		key := big.AppendUint16(nil, []uint16{unix.ETH_P_IP, unix.ETH_P_IPV6}[i])
 		for _, set := range sets {
 			table.addElements(set, 0, [][]byte{nestedAttr(unix.NFTA_LIST_ELEM,

@@ -1,8 +1,12 @@
 package field
 
 import (
+	"fmt"
+	"net"
 	"net/netip"
+	"slices"
 	"strings"
+	"sync/atomic"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
@@ -15,7 +19,7 @@ var applicationSituations = []situation{
 		name: "one-host-is-meant", noNAT: true,
 		arrange: func(s *site) {
 			s.addClients()
-			const rest = dualStackAddrs + `, policy: rr, direct: [192.168.1.100/32, "2001:db8:3::100/128"]}`
+			const rest = bothFamilies + `, policy: rr, direct: [192.168.1.100/32, "2001:db8:3::100/128"]}`
 			s.configureAll("services", "[{name: web, port: 80, "+rest+", {name: game, protocol: udp, port: 80, "+rest+
 				", {name: api, port: 443, policy: rr, balance_peers: yes}]")
 			for _, h := range s.hosts {
@@ -24,9 +28,17 @@ var applicationSituations = []situation{
 		},
 		play: meanOneHost,
 	},
+	{
+		// Resolvers ask from ever new ports, devices send their logs without a pause, and players are silent for a while.
+		name: "udp-drain", noNAT: true, manual: true,
+		arrange: func(s *site) {
+			s.addClients()
+			s.configureAll("services", "[{name: game, protocol: udp, port: [80, 514], policy: rr, "+bothFamilies+"}]")
+			s.configureAll("timeouts", "{udp_new: 5m}") // so that no flow leaves the counts by expiring
+		},
+		play: drainUDP,
+	},
 }
-
-const dualStackAddrs = `addrs: [198.51.100.@, "2001:db8:1::@"]`
 
 // dialPeer connects one host to another.
 func (h *host) dialPeer(k kind, port uint16) *connection {
@@ -79,4 +91,69 @@ func meanOneHost(s *site) {
 	s.client.shell("ip route add 198.51.100.1 via 192.168.1.1 src 192.168.1.100")
 	_, err := s.dial(h1)
 	require.ErrorIs(s.t, err, unix.ECONNREFUSED, "the standby must not pass for h1")
+}
+
+// countAll returns the load of a service on each host.
+func (s *site) countAll(service string) (counts []int) {
+	for _, h := range s.hosts {
+		counts = append(counts, h.countConnections(service))
+	}
+	return counts
+}
+
+func drainUDP(s *site) {
+	const senders = 12
+	var collectors [senders]atomic.Int32 // the host that has got each sender's last line
+	for _, h := range s.hosts {
+		socket, err := h.ListenPacket("udp", ":514")
+		require.NoError(s.t, err)
+		s.t.Cleanup(func() { socket.Close() })
+		go func() {
+			for line := make([]byte, 1); ; collectors[line[0]].Store(int32(h.number)) {
+				if _, _, err := socket.ReadFrom(line); err != nil {
+					return
+				}
+			}
+		}()
+	}
+	s.startRouters()
+	h1 := s.host(1)
+	kinds := []kind{{"udp", h1.Addr4()}, {"udp", h1.Addr6()}}
+	await(s.t, "h1 redirects", func() (string, bool) { return "", s.control || s.dialAs(0, kinds[1], 80).isRedirected() })
+	players, servers := s.dialAsAll(kinds, 80)
+	var devices []net.Conn
+	for i := range senders {
+		c, err := s.client.DialContext(s.t.Context(), "udp", netip.AddrPortFrom(kinds[i%2].to, 514).String())
+		require.NoError(s.t, err)
+		defer c.Close()
+		devices = append(devices, c)
+	}
+	awaitLogs := func(at ...int) {
+		await(s.t, fmt.Sprint("the devices log at, and are all the load of, the hosts ", at), func() (string, bool) {
+			counts := make([]int, len(s.hosts)+1)
+			for i, c := range devices {
+				counts[collectors[i].Load()]++
+				for range 3 {
+					_, err := c.Write([]byte{byte(i)})
+					require.NoError(s.t, err)
+				}
+			}
+			for number, n := range counts {
+				if slices.Contains(at, number) != (n > 0) {
+					return fmt.Sprint(counts), false
+				}
+			}
+			return fmt.Sprint(counts), s.control || slices.Equal(counts[1:], s.countAll("game"))
+		})
+	}
+	if s.control {
+		awaitLogs(1)
+		return
+	}
+	require.Subset(s.t, servers, []string{"h1", "h2", "h3"})
+	awaitLogs(1, 2, 3)
+	h1.drain()
+	s.host(3).drain()
+	awaitLogs(2)
+	s.exchangeOn(players)
 }

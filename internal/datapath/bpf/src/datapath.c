@@ -586,11 +586,12 @@ static __always_inline int capture_new_flow(struct __sk_buff *skb, struct packet
 					    struct router *r)
 {
 	const int syn = p->flow.protocol == IPPROTO_TCP && !p->fragment && !p->quote_off && is_syn(p);
+	const int opens = syn || (p->flow.protocol == IPPROTO_UDP && !p->fragment);
 
 	if (!heartbeat_fresh(r))
 		return pass(STAT_FAIL_OPEN);
 	/* A flood must not fill the TUN. The kernel can handle it with SYN cookies. */
-	if (syn && ((s->servable && r->fail_open_until > r->heartbeat) || !take_syn_token()))
+	if ((opens && s->servable && r->fail_open_until > r->heartbeat) || (syn && !take_syn_token()))
 		return pass(STAT_LIMITED_SYN);
 	if (syn && take_local_quota(skb, p, s))
 		return pass(STAT_LOCAL);

@@ -29,7 +29,11 @@ enum nat_flag {
 	NAT_SYN_ACKED = 1 << 10,
 	NAT_RELAYED = 1 << 11, /* its replies go back through the tunnel; see nat_track_client */
 	NAT_OFFERED = 1 << 12, /* a SYN-ACK for another connection has left while this one may be open */
+	NAT_SESSION = 1 << 13, /* UDP: it has had SESSION_DATAGRAMS in one direction, so it is no mere query */
 };
+
+/* See tracking.SessionDatagrams. */
+#define SESSION_DATAGRAMS 3
 
 #define NAT_ENDING (NAT_CLIENT_FIN | NAT_SERVER_FIN | NAT_MAYBE_RESET | NAT_RESET | NAT_REMOVED)
 #define NAT_FINS_ACKED (NAT_CLIENT_FIN_ACKED | NAT_SERVER_FIN_ACKED)
@@ -43,6 +47,7 @@ struct nat_entry {
 	__u32 server_seq;          /* the next sequence number that the server will send, */
 	__u32 server_ack;          /* and the next one that it expects */
 	__u32 client_fin;          /* the number that acknowledges the client's FIN */
+	__u16 requests, replies;   /* UDP: its datagrams, until it is a session */
 	__u32 since, last_seen;    /* ticks of its first and its last packet */
 	__u32 ticket;              /* identifies its latest item in an eviction queue */
 	__u32 offered_seq;         /* with NAT_OFFERED, the number that acknowledges that SYN-ACK */
@@ -75,7 +80,7 @@ struct {
 
 /* The load of a service. It fills a cache line, so that services do not slow each other down. */
 struct load {
-	__s32 established; /* connections that neither end has begun to close, and UDP flows */
+	__s32 established; /* connections that neither end has begun to close, and UDP sessions */
 	__u32 opened;      /* how many there have been */
 	__u64 service;     /* a hash of its name, for the router's process; 0 if this entry is free */
 	__u8 pad[48];
@@ -165,7 +170,7 @@ static __always_inline int is_evictable(__u32 flags)
 
 static __always_inline int is_established(__u32 flags)
 {
-	return flags & (NAT_UDP | NAT_ASSURED) && !(flags & NAT_ENDING);
+	return (flags & NAT_SESSION || (flags & (NAT_UDP | NAT_ASSURED)) == NAT_ASSURED) && !(flags & NAT_ENDING);
 }
 
 static __always_inline int is_assured_udp(__u32 flags)
@@ -368,7 +373,6 @@ static __always_inline struct nat_entry *nat_create(struct __sk_buff *skb, struc
 	if (inner->client_port != p->flow.client_port)
 		count_stat(STAT_PORT_CHANGED);
 	__sync_fetch_and_add(&sum->entries, 1);
-	nat_update_counts(sum, entry.load_index, NAT_REMOVED, entry.flags);
 	return bpf_map_lookup_elem(&nat_entries, inner);
 }
 
@@ -416,6 +420,8 @@ static __always_inline enum nat_action nat_track_client(struct __sk_buff *skb, s
 			sample_datagram(e->load_index, p->peer_frontend ? SAMPLE_REDIRECTED : 0);
 		if (e->last_seen - e->since > 1 && sum->assured_udp < max_assured_udp)
 			set = NAT_ASSURED;
+		if (!(flags & NAT_SESSION) && ++e->requests >= SESSION_DATAGRAMS)
+			set |= NAT_SESSION;
 	} else if (p->tcp.rst) {
 		/* The client aborts a handshake. A reset before the SYN-ACK is different: it ends an earlier
 		 * connection's TIME_WAIT, so the entry stays, and the repeated SYN gets the same port. */
@@ -463,6 +469,8 @@ static __always_inline enum nat_action nat_track_server(struct __sk_buff *skb, s
 	nat_refresh(e);
 	if (flags & NAT_UDP) {
 		sample_datagram(e->load_index, SAMPLE_ENDED);
+		if (!(flags & NAT_SESSION) && ++e->replies >= SESSION_DATAGRAMS)
+			set |= NAT_SESSION;
 		clear = 0;
 	} else if (p->tcp.rst) {
 		if (replied && e->server_seq - bpf_ntohl(p->tcp.seq) >= SEQ_WINDOW)
