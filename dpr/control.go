@@ -128,6 +128,10 @@ type FlowRecord struct {
 	SeenReply bool
 	// Unanswered is that of FlowInfo.
 	Unanswered bool
+	// QUIC says that the engine must see a packet with each connection ID of the flow.
+	QUIC bool
+	// IDLen is the length of these IDs in bytes, or 0 while that is unknown.
+	IDLen uint8
 	// Path is the flow's index in tracking.Counters.Completed.
 	Path uint8
 }
@@ -146,7 +150,7 @@ type Offload interface {
 	// the peer, it is served here.
 	Install(f *FlowRecord) (known, ok bool)
 	// Find reports whether the flow with f's key is offloaded, to a peer or to this host. It sets f's Peer,
-	// State, ISN, Generation, Relayed and SeenReply.
+	// State, ISN, Generation, Relayed, SeenReply and IDLen.
 	Find(f *FlowRecord) bool
 	// SetRelayed sets Relayed for a flow whose handshake is not complete.
 	SetRelayed(f *FlowRecord)

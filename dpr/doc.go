@@ -72,6 +72,7 @@
 //  3. heldFragments.mu, or a shard of the flow table. Table.DeleteIf tries a second shard, but never waits for it.
 //  4. A shard of the NAT table or of the templates, or the lock of the handshakes, the queries, the sampler or a
 //     readyQueue.
+//  4. A shard of the QUIC IDs.
 //
 // The engine waits for nothing under a lock that packets need. A call of a Steering or an Offload may ask the kernel, and
 // may sleep. So it is made by flowtable.Shard.Await, which unlocks the shard for all other flows; only the loop that has

@@ -14,7 +14,7 @@ import (
 //
 //	view      Peer             Seq                       Word
 //	tcpFlow   serving host     the client's next byte    the client's ISN; later, the ACK of the server's FIN
-//	udpFlow   serving host     -                         a byte for each udpField
+//	udpFlow   serving host     tag of its QUIC ID        a byte for each udpField
 //	fragment  route.peer       -                         route.nat
 //	template  hash of a host   the time of its last use  hash of the proposed host
 
@@ -114,10 +114,18 @@ type udpField uint8
 const (
 	udpRequests udpField = 8 * iota
 	udpReplies
+	udpIDLen // see FlowRecord.IDLen
 )
 
 func (f udpFlow) get(at udpField) uint8    { return uint8(f.Word >> at) }
 func (f udpFlow) set(at udpField, n uint8) { f.Word = f.Word&^(0xff<<at) | uint32(n)<<at }
+
+// changeIDTag stores the tag of a QUIC ID, and reports whether the last one was different.
+func (f udpFlow) changeIDTag(tag uint32) bool {
+	last := f.Seq()
+	f.SetSeq(tag)
+	return tag != last
+}
 
 // isUnanswered reports whether the server has never replied. An earlier engine may have seen replies to an inherited
 // flow, so that must first send a few requests in vain.
@@ -148,8 +156,19 @@ func (f fragment) readRoute(table *flowtable.Table, r *route) {
 // milliseconds. The client's flows go to the proposed host while its own cannot serve them.
 type template struct{ entry *flowtable.Entry }
 
-// flagProvisional is the only flag of a template; see tracking.Template.
+// flagProvisional is the only flag of a template; see tracking.Template. The next bits have the length of the client's
+// QUIC IDs, or 0.
 const flagProvisional = 1
+
+func (t template) idLen() uint8 { return uint8(t.entry.Flags() >> 1) }
+
+// setIDLen ignores an unknown length.
+func (t template) setIDLen(n uint8) {
+	if n != 0 {
+		t.entry.ClearFlags(0xff << 1)
+		t.entry.SetFlags(uint16(n) << 1)
+	}
+}
 
 func (t template) host() uint32          { return t.entry.Peer() }
 func (t template) proposedHost() uint32  { return t.entry.Word }

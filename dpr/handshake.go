@@ -118,7 +118,7 @@ func (s *handshake) host() PeerID { return s.tried.hosts[s.tried.n-1] }
 
 // onFirstSYN decides about the first SYN of a connection.
 func (d *decider) onFirstSYN(p *Packet, j *job) {
-	at := d.placeFlow(j)
+	at := d.placeFlow(p, j)
 	if d.rejectOrDelay(p, j, at) {
 		return
 	}

@@ -32,13 +32,13 @@ type templateTable struct {
 // flowsPerTemplate is Config.MaxFlows divided by the size of the table.
 const flowsPerTemplate = 4
 
-// create makes the table, unless it exists. The caller holds the engine's lock.
-func (t *templateTable) create(maxFlows int) error {
-	if t.table.Load() != nil {
+// createOnce makes a table, unless it exists. The caller holds the engine's lock.
+func createOnce(t *atomic.Pointer[flowtable.Table], size int) error {
+	if t.Load() != nil {
 		return nil
 	}
-	table, err := flowtable.New(flowtable.Config{MaxFlows: max(maxFlows/flowsPerTemplate, 1)})
-	t.table.Store(table)
+	table, err := flowtable.New(flowtable.Config{MaxFlows: max(size, 1)})
+	t.Store(table)
 	return err
 }
 

@@ -58,14 +58,19 @@ func (r constraints) findID(id string) *tracking.Candidate {
 }
 
 // placeFlow decides about a new flow.
-func (d *decider) placeFlow(j *job) placement {
+func (d *decider) placeFlow(p *Packet, j *job) placement {
 	r := j.service.activeConstraints()
 	switch {
 	case d.isDirect(j):
 		return placement{}
 	case r.listsAsDirect(j): // a standby must not pass the tests of a host that has failed
 		return placement{outcome: rejected}
-	case r.isPersistent():
+	case r.QUIC:
+		if host, found := d.followQUIC(p, j, r); found {
+			return placement{peer: host}
+		}
+	}
+	if r.isPersistent() {
 		return d.placePersistent(j, r)
 	}
 	return d.placeByLoad(j, r)

@@ -99,10 +99,15 @@ func (e Control) SetConstraints(service string, c tracking.Constraints) error {
 	if s == nil {
 		return fmt.Errorf("dpr: there is no service %q", service)
 	}
-	if c.Persistence > 0 {
-		if err := e.templates.create(e.cfg.MaxFlows); err != nil {
-			return fmt.Errorf("dpr: service %q: %w", service, err)
-		}
+	var err error
+	if c.Persistence > 0 || c.QUIC {
+		err = createOnce(&e.templates.table, e.cfg.MaxFlows/flowsPerTemplate)
+	}
+	if c.QUIC && err == nil {
+		err = createOnce(&e.quicIDs, e.cfg.MaxFlows)
+	}
+	if err != nil {
+		return fmt.Errorf("dpr: service %q: %w", service, err)
 	}
 	s.constraints.Store(&c)
 	return nil

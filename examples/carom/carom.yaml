@@ -37,7 +37,8 @@ services:
     # The name identifies the service on all hosts, even if other settings change. Up to 63
     # bytes. Required.
   - name: web
-    # tcp or udp.
+    # tcp, udp or quic. The last is UDP that follows a connection when its client's port or
+    # address changes; its persistence is 1m by default.
     #protocol: tcp
     # The port that clients dial and that the server listens on, a range such as 8000-8010, or a
     # list such as [80, 443, 8000-8010]. Services can share a port only at different addrs. Required.

@@ -27,6 +27,8 @@ type Constraints struct {
 	LocalExcluded bool
 	// Persistence is how long a client stays bound to its host after its last flow; 0 for not at all.
 	Persistence time.Duration
+	// QUIC says that a new UDP flow may continue the connection of another flow. It needs Persistence.
+	QUIC bool
 	// TemplatesUnsynced says that peers or a file may have templates that this host has yet to fetch.
 	TemplatesUnsynced bool
 	// Hosts are those of the snapshot. Only LocalExcluded and Persistence need them.

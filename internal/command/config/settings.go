@@ -205,9 +205,9 @@ func (s *Settings) readService(f *section) {
 	var policy string
 	f.text("name", &service.Name)
 	f.scalar("protocol", func(text string) error {
-		service.Proto = map[string]dpr.Proto{"tcp": dpr.TCP, "udp": dpr.UDP}[text]
+		service.Proto, service.QUIC = map[string]dpr.Proto{"tcp": dpr.TCP, "udp": dpr.UDP, "quic": dpr.UDP}[text], text == "quic"
 		if service.Proto == 0 {
-			return errors.New("give tcp or udp")
+			return errors.New("give tcp, udp or quic")
 		}
 		return nil
 	})

@@ -203,7 +203,7 @@ var badSettings = []struct{ name, old, new, where, says, remedy string }{
 	{"a backup twice", "port: 80", "port: 80\n    backup: [b, b]", "f:6: services[0].backup[1]", "twice", "remove one"},
 	{"a backup as in HAProxy", "port: 80", "port: 80\n    backup: yes", "f:6: services[0].backup", `"yes"`, "give the id"},
 	{"a refusal", "port: 80", "port: 80\n    refuse_if_none_healthy: maybe", "f:6: services[0].refuse_if_none_healthy", `"maybe"`, "give yes or no"},
-	{"a protocol", "    port: 80", "    port: 80\n    protocol: sctp", "f:6: services[0].protocol", `"sctp"`, "give tcp or udp"},
+	{"a protocol", "    port: 80", "    port: 80\n    protocol: sctp", "f:6: services[0].protocol", `"sctp"`, "give tcp, udp or quic"},
 	{"a policy", "    port: 80", "    port: 80\n    policy: best", "f:6: services[0].policy", `"best"`, strings.Join(policies.Names(), ", ")},
 	{"a policy's parameter", "    port: 80", "    port: 80\n    policy: \"least-connections:d=3\"", "f:6: services[0].policy", `no parameter "d"`, "it takes gain"},
 	{"a service's address", "    port: 80", "    port: 80\n    addrs: [192.0.2.11, 0.0.0.0]", "f:6: services[0].addrs[1]", "0.0.0.0", "unicast"},

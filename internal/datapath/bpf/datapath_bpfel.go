@@ -88,6 +88,10 @@ type datapathFlow struct {
 	SeenReply uint8
 	ManySyns  uint8
 	Path      uint8
+	Quic      uint8
+	IdLen     uint8
+	IdsShown  uint16
+	IdTag     uint32
 }
 
 type datapathFlowKey struct {

@@ -1,6 +1,7 @@
 package field
 
 import (
+	"crypto/rand"
 	"fmt"
 	"net"
 	"net/netip"
@@ -37,6 +38,14 @@ var applicationSituations = []situation{
 			s.configureAll("timeouts", "{udp_new: 5m}") // so that no flow leaves the counts by expiring
 		},
 		play: drainUDP,
+	},
+	{
+		name: "quic-migration", noNAT: true,
+		arrange: func(s *site) {
+			s.addClients()
+			s.configureAll("services", "[{name: h3, protocol: quic, port: 80, policy: rr, "+bothFamilies+"}]")
+		},
+		play: migrateQUIC,
 	},
 }
 
@@ -156,4 +165,41 @@ func drainUDP(s *site) {
 	s.host(3).drain()
 	awaitLogs(2)
 	s.exchangeOn(players)
+}
+
+// migrateQUIC sends the headers of QUIC to the usual servers. All connection IDs begin alike.
+func migrateQUIC(s *site) {
+	const conns = 6 // of each family
+	h1 := s.host(1)
+	kinds := []kind{{"udp", h1.Addr4()}, {"udp", h1.Addr6()}}
+	long := func(id string) string { return "\xc0\x00\x00\x00\x01" + string(rune(len(id))) + id + rand.Text() }
+	short := func(conn, id int) string { return fmt.Sprintf("\x40prefix-%02d-%d%s", conn, id, rand.Text()) }
+	dial := func(conn, address int, packet string) *connection {
+		s.request = packet
+		return s.dialAs(conn%conns+address*conns, kinds[conn/conns], 80)
+	}
+	s.awaitChoice("h3")
+	var want []string
+	var flows []*connection
+	for i := range 2 * conns {
+		c := dial(i, 0, long("the client's choice"))
+		for _, packet := range []string{long("prefix-00-0"), short(i, 0), short(i, 1)} {
+			require.NoError(s.t, c.readGreeting(packet))
+		}
+		want, flows = append(want, c.server), append(flows, c)
+	}
+	if !s.control {
+		require.Subset(s.t, want[:conns], []string{"h1", "h2", "h3"})
+		require.Subset(s.t, want[conns:], []string{"h1", "h2", "h3"})
+		s.host(3).drain()
+		h1.awaitLine("status", "h3", "draining")
+	}
+	for i, c := range slices.Backward(flows) { // in this order the policy would choose other hosts
+		require.Equal(s.t, want[i], dial(i, 0, short(i, 1)).server, "a new port")
+		require.Equal(s.t, want[i], dial(i, 0, short(i, 2)).server, "a new port and a new ID")
+		require.Equal(s.t, want[i], dial(i, 1, short(i, 1)).server, "a new address")
+		require.Equal(s.t, want[i], dial(i, 2, short(i, 2)).server, "a new address after a new ID")
+		require.NoError(s.t, c.readGreeting(short(i^1, 1)))
+		require.Equal(s.t, want[i], c.server, "a flow with the ID of another")
+	}
 }

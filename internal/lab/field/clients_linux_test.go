@@ -2,6 +2,7 @@ package field
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -63,7 +64,7 @@ func sharePort(_, _ string, socket syscall.RawConn) (err error) {
 func (c *connection) readGreeting(request string) error {
 	_ = c.SetDeadline(time.Now().Add(clientTimeout))
 	if c.isUDP() {
-		request = "hello"
+		request = cmp.Or(request, "hello")
 	}
 	if request != "" {
 		if _, err := io.WriteString(c, request); err != nil {

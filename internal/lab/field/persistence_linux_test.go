@@ -68,7 +68,7 @@ func (s *site) dialAs(client int, k kind, port uint16) *connection {
 		return err
 	}))
 	s.t.Cleanup(func() { c.Close() })
-	require.NoError(s.t, c.readGreeting(""), "client %d, %v", client, k)
+	require.NoError(s.t, c.readGreeting(s.request), "client %d, %v", client, k)
 	return c
 }
 

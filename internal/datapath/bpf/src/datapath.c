@@ -118,6 +118,7 @@ static __always_inline int is_syn(struct packet *p)
 #include "samples.h"
 #include "nat.h"
 #include "handshake.h"
+#include "quic.h"
 
 /* add_live_flows changes the count that policies use: it adds a flow that begins, or subtracts one that
  * closes. */
@@ -357,7 +358,7 @@ static __always_inline int forward_known_flow(struct __sk_buff *skb, struct pack
 
 	if (!f)
 		return 0;
-	if (skb->ifindex != tun_ifindex && may_redispatch(p, f) && take_syn_token()) {
+	if ((has_new_quic_id(skb, p, f) || may_redispatch(p, f)) && skb->ifindex != tun_ifindex && take_syn_token()) {
 		record_arrival(skb, p);
 		capture_handshake(skb);
 	}

@@ -88,6 +88,10 @@ struct flow {
 	__u8 seen_reply;  /* a SYN-ACK has passed, though the engine may not have read it yet */
 	__u8 many_syns;   /* its SYNs had different sequence numbers, so client_seq may be a forger's */
 	__u8 path;       /* index in completed of struct counter */
+	__u8 quic;        /* the fields below are in use; see quic.h */
+	__u8 id_len;      /* of its connection IDs; 0 if unknown */
+	__u16 ids_shown;  /* how many packets have gone to the engine in the tick last_seen */
+	__u32 id_tag;     /* stands for the last ID that the engine has seen */
 };
 
 struct {

@@ -1,0 +1,152 @@
+package dpr
+
+import (
+	"time"
+
+	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+// A QUIC connection becomes a new flow when its client's port or address changes. If a NAT has done that, the
+// connection ID stays the same. So the entry host records the IDs in the client's short headers; the server issues most
+// of them encrypted. A client that moves on purpose takes a new ID, and is found by its persistence template.
+//
+// A short header does not say how long its ID is (RFC 8999, section 5.2), and some servers begin all IDs alike. So the
+// length is taken from the flow's last long header.
+//
+// IDs only place new flows, so a forged ID moves no live flow. An ID keeps its first host, and none is evicted.
+
+const (
+	// IDs of other lengths are not recorded: shorter ones collide, and RFC 9000 allows no longer ones.
+	minIDLen, maxIDLen = 4, 20
+	// idRenewal is how often a flow's ID is recorded again, as in quic.h.
+	idRenewal = 32 * time.Second
+	// flagAmbiguous marks an ID that flows to several hosts have had, or of which only the beginning is known.
+	flagAmbiguous = 1
+)
+
+// parseQUIC returns what follows the first byte of a short header. For a long header it returns the length of the
+// destination ID instead, but at least 1, since 0 stands for an unknown length.
+func parseQUIC(p *Packet, j *job) (short []byte, idLen uint8) {
+	const longForm, lengthOffset = 0x80, 5
+	switch data := p.Bytes()[j.hdr.L4+header.UDPLen:][:j.hdr.PayloadLen]; {
+	case len(data) <= lengthOffset:
+		return nil, 0
+	case data[0]&longForm != 0:
+		return nil, max(data[lengthOffset], 1)
+	default:
+		return data[1:], 0
+	}
+}
+
+// idKey returns the key of the ID in a short header. Of an ID with an unknown length it takes the beginning.
+func idKey(j *job, short []byte, idLen uint8) (key flowtable.Key, ok bool) {
+	if idLen == 0 {
+		idLen = minIDLen
+	}
+	if idLen < minIDLen || int(idLen) > min(maxIDLen, len(short)) {
+		return key, false
+	}
+	var id [24]byte
+	copy(id[:], short[:idLen])
+	key = *j.key
+	key.Client, key.Frontend, key.ClientPort = [2]uint64{be.Uint64(id[:]), be.Uint64(id[8:])}, be.Uint64(id[16:]), uint16(idLen)
+	return key, true
+}
+
+// trackQUIC follows the IDs of a flow in the table, as quic.h does for an offloaded one.
+func (d *decider) trackQUIC(p *Packet, j *job, flow udpFlow) {
+	short, idLen := parseQUIC(p, j)
+	if idLen != 0 {
+		flow.set(udpIDLen, idLen)
+	}
+	key, ok := idKey(j, short, flow.get(udpIDLen))
+	if ok && flow.changeIDTag(uint32(d.engine.table.Hash(&key))+uint32(d.now/idRenewal)) {
+		d.recordID(p, j, hostOf(flow.Entry), flow.get(udpIDLen))
+	}
+}
+
+// recordID records the host for the ID in a packet, if that has a short header and there is room.
+func (d *decider) recordID(p *Packet, j *job, host PeerID, idLen uint8) {
+	short, _ := parseQUIC(p, j)
+	key, ok := idKey(j, short, idLen)
+	if !ok {
+		return
+	}
+	if slot, _ := d.lockTemplate(j, host); slot.entry != nil {
+		slot.setIDLen(idLen)
+		slot.Unlock()
+	}
+	ids := d.engine.quicIDs.Load()
+	shard, entry := ids.Find(&key)
+	defer shard.Unlock()
+	switch {
+	case entry == nil:
+		entry = shard.Insert(&key, ids.Hash(&key), d.millis, &flowtable.Start{Peer: uint32(host)})
+		if entry != nil && idLen == 0 {
+			entry.SetFlags(flagAmbiguous)
+		}
+	case hostOf(entry) == host:
+		shard.Move(entry, 0, d.millis)
+	default:
+		entry.SetFlags(flagAmbiguous)
+	}
+}
+
+// followQUIC returns the host of the connection that a new flow continues, even if that host drains. It also sets the
+// job's idLen.
+func (d *decider) followQUIC(p *Packet, j *job, r constraints) (host PeerID, found bool) {
+	var short []byte
+	if short, j.idLen = parseQUIC(p, j); short == nil {
+		return 0, false
+	}
+	slot := d.engine.templates.lock(j.key)
+	defer slot.Unlock()
+	if slot.entry != nil {
+		if c := r.findHash(slot.host()); c != nil {
+			host = d.view.ids[c.ID]
+			found = (host == 0) == (c.ID == "") && d.canContinue(j, host)
+		}
+		j.idLen = slot.idLen()
+	}
+	if owner, idLen, isAmbiguous := d.findID(j, short); idLen != 0 && !(isAmbiguous && found) && d.canContinue(j, owner) {
+		host, found = owner, true
+		if !isAmbiguous {
+			j.idLen = idLen
+		}
+	}
+	if c := d.findCandidate(r, host); found && slot.entry == nil && c != nil {
+		slot.bind(c.Hash, d.millis, r.TemplatesUnsynced) // the client may change its ID next
+	}
+	return host, found
+}
+
+// findID returns the longest recorded ID with which a short header begins, or an idLen of 0. If the length of the
+// client's IDs is known, no other counts. Otherwise a forger could claim the beginning that all IDs of a server share.
+func (d *decider) findID(j *job, short []byte) (host PeerID, idLen uint8, isAmbiguous bool) {
+	for n := uint8(maxIDLen); n >= minIDLen && idLen == 0; n-- {
+		if key, ok := idKey(j, short, n); ok && (j.idLen == 0 || j.idLen == n) {
+			shard, entry := d.engine.quicIDs.Load().Find(&key)
+			if entry != nil {
+				host, idLen, isAmbiguous = hostOf(entry), n, entry.Flags()&flagAmbiguous != 0
+			}
+			shard.Unlock()
+		}
+	}
+	return host, idLen, isAmbiguous
+}
+
+// canContinue reports whether a host can go on with a connection that it has.
+func (d *decider) canContinue(j *job, host PeerID) bool {
+	to := d.view.peer(host)
+	return (host == 0 || to != nil && d.canReach(j, to)) && !j.service.isFailing(d.view, host)
+}
+
+// expireIDs removes the IDs whose flows would have expired.
+func (e *Engine) expireIDs(now time.Time) {
+	if ids := e.quicIDs.Load(); ids != nil {
+		ids.SetTimeout(0, e.schedule.Load().timeout[flowstate.UDPFlow]+idRenewal)
+		ids.Expire(e.millis(now), maxExpire)
+	}
+}

@@ -1,0 +1,98 @@
+package dpr_test
+
+import (
+	"net/netip"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+func longHeader(id string) string      { return "\xc0\x00\x00\x00\x01" + string(rune(len(id))) + id }
+func shortHeader(id string) string     { return "\x40" + id + ", and an encrypted payload" }
+func withQUIC(c *tracking.Constraints) { c.QUIC = true }
+
+// sendQUIC sends packets from the port of a numbered client, and returns who gets the last one.
+func (b *fixture) sendQUIC(client byte, port uint16, packets ...string) (host string) {
+	from := netip.AddrPortFrom(netip.AddrFrom4([4]byte{192, 0, 2, client}), port)
+	for _, p := range packets {
+		host = b.hostOf(b.fromNetwork(dprtest.UDP(from, dns, dprtest.Options{Payload: []byte(p)})))
+	}
+	return host
+}
+
+// newQUICFixture has a connection of client 1 at h2 and one of client 2 at h3. Further ones stay here.
+func newQUICFixture(t *testing.T) *fixture {
+	b := newFixture(t, dpr.Config{MaxFlows: 256})
+	b.setCandidates(nil, withQUIC)
+	require.Equal(t, "h2", b.sendQUIC(1, 1, longHeader("a first guess"), longHeader("alike-0"), shortHeader("alike-1")))
+	b.choose("h3")
+	require.Equal(t, "h3", b.sendQUIC(2, 1, longHeader("alike-2"), shortHeader("alike-2")))
+	b.choose("self")
+	return b
+}
+
+func TestQUICConnectionsAreFollowed(t *testing.T) {
+	known, unknown := shortHeader("alike-1"), shortHeader("alike-9")
+	drain := func(b *fixture) { b.setCandidates(map[string]string{"h2": "draining"}, withQUIC) }
+	collide := func(b *fixture) { require.Equal(b.t, "h3", b.sendQUIC(2, 1, known)) }
+	for name, tt := range map[string]struct {
+		before       func(*fixture)
+		client       byte
+		packet, want string
+	}{
+		"a new ID":                       {nil, 1, unknown, "h2"},
+		"a new address":                  {nil, 3, known, "h2"},
+		"another client's address":       {nil, 2, known, "h2"},
+		"a new address and a new ID":     {nil, 3, unknown, "self"},
+		"a new address in a drain":       {drain, 3, known, "h2"},
+		"a new ID in a drain":            {drain, 1, unknown, "h2"},
+		"a new connection in a drain":    {drain, 1, longHeader("alike-1"), "self"},
+		"an ID keeps its first host":     {collide, 3, known, "h2"},
+		"the client decides a collision": {collide, 2, known, "h3"},
+		"a forged beginning":             {func(b *fixture) { b.sendQUIC(2, 1, longHeader("alik"), known) }, 1, unknown, "h2"},
+		"a new ID after a new address":   {func(b *fixture) { b.sendQUIC(3, 1, known) }, 3, unknown, "h2"},
+		"a handshake that was missed":    {func(b *fixture) { b.choose("h3"); b.sendQUIC(4, 1, shortHeader("other")); b.choose("self") }, 3, shortHeader("other"), "h3"},
+		"an ID that has expired":         {func(b *fixture) { b.advance(time.Hour) }, 3, known, "self"},
+		"an ID that is in use": {func(b *fixture) {
+			for range 20 {
+				b.advance(time.Minute)
+				b.sendQUIC(1, 1, known)
+			}
+		}, 3, known, "h2"},
+		"a flood of IDs": {func(b *fixture) {
+			for i := range rune(2000) {
+				b.sendQUIC(2, 1, shortHeader(string(i)))
+			}
+		}, 3, known, "h2"},
+		"a server that has failed": {func(b *fixture) {
+			b.setCandidates(map[string]string{"h2": "unhealthy"}, withQUIC, func(c *tracking.Constraints) { c.Failing = []string{"h2"} })
+		}, 1, known, "self"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			b := newQUICFixture(t)
+			if tt.before != nil {
+				tt.before(b)
+			}
+			require.Equal(t, tt.want, b.sendQUIC(tt.client, 2, tt.packet))
+		})
+	}
+}
+
+// No packets of another client move a connection, before or after its port changes.
+func FuzzQUIC(f *testing.F) {
+	f.Add(longHeader(""), shortHeader("alike-1"))
+	f.Add("\xc0\x00\x00\x00\x01\xff", "\x40alike")
+	f.Add(longHeader("twenty bytes of an ID"[:20]), "")
+	f.Fuzz(func(t *testing.T, first, second string) {
+		b := newQUICFixture(t)
+		for port := range uint16(2) {
+			b.sendQUIC(2, 1+port, first[:min(len(first), 1200)], second[:min(len(second), 1200)])
+			require.Equal(t, "h2", b.sendQUIC(1, 1+port, shortHeader("alike-1")))
+		}
+	})
+}

@@ -1,0 +1,54 @@
+/* SPDX-License-Identifier: BSD-2-Clause OR GPL-2.0-only */
+
+/* quic.h: finds the packets from which the engine learns the connection IDs of QUIC flows; see dpr/quic.go. */
+
+#define QUIC_LONG_FORM 0x80
+#define MIN_ID_LEN 4
+#define MAX_ID_LEN 20
+
+/* The engine sees an ID again after so many ticks, and forgets the IDs that it no longer sees. */
+#define ID_RENEWAL_TICKS 32
+
+/* Connections that share a flow take turns, so each of its packets may seem to have a new ID. */
+#define MAX_IDS_PER_TICK 8
+
+/* has_new_quic_id tells whether a client's packet should pass the engine because of its connection ID. The ID
+ * counts as seen when the packet comes back from there. */
+static __always_inline int has_new_quic_id(struct __sk_buff *skb, struct packet *p, struct flow *f)
+{
+	const __u32 start = p->l4_off + sizeof(struct udphdr);
+	union {
+		struct { __u8 first, version[4], id_len; };
+		__u32 id[MAX_ID_LEN / 4];
+	} h = {.id = {}};
+	__u32 now, tag;
+	__u64 len;
+
+	if (!f->quic || !has_own_header(p) || load_bytes(skb, start, &h, offsetof(typeof(h), id_len) + 1))
+		return 0;
+	now = now_ticks();
+	if (f->last_seen != now)
+		f->ids_shown = 0;
+	if (h.first & QUIC_LONG_FORM) {
+		f->id_len = h.id_len ?: 1;
+		return 0;
+	}
+	h.id[1] = 0;
+	/* Old verifiers learn the bounds only from a comparison of this very register. */
+	len = (__u64)(f->id_len ?: MIN_ID_LEN) - MIN_ID_LEN;
+	barrier_var(len);
+	if (len > MAX_ID_LEN - MIN_ID_LEN || load_bytes(skb, start + 1, h.id, len + MIN_ID_LEN))
+		return 0;
+	/* The next router has another TUN, and knows no IDs. */
+	tag = (tun_ifindex << 16) + (now - f->since) / ID_RENEWAL_TICKS;
+#pragma unroll
+	for (int i = 0; i < MAX_ID_LEN / 4; i++)
+		tag = (tag ^ h.id[i]) * 0x01000193;
+	if (skb->ifindex == tun_ifindex)
+		f->id_tag = tag;
+	if (f->id_tag == tag || f->ids_shown >= MAX_IDS_PER_TICK)
+		return 0;
+	f->ids_shown++;
+	f->last_seen = now;
+	return 1;
+}
