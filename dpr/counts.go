@@ -147,8 +147,7 @@ func (s *serviceState) countBriefFlows(delta int32, now time.Duration) {
 }
 
 // pendingTime is how long a flow counts as load without being established. It is far longer than a handshake or a
-// query takes, and short enough that a flood is soon forgotten. It is measured in pendingSteps, so that counts fall
-// smoothly.
+// query takes, and short enough that a flood is soon forgotten. It is divided into pendingSteps.
 const pendingTime, pendingSteps = time.Second, 8
 
 // A recentRise tells how far a number, which may wrap, is above its lowest value of the last pendingTime.
@@ -161,8 +160,9 @@ type recentRise struct {
 // observe records the number, and returns its rise. Goroutines that run this at once may make the result wrong by a
 // few for pendingTime.
 func (r *recentRise) observe(n int32, now time.Duration) (rise int32) {
+	const length = pendingTime / pendingSteps
 	was, last := r.step.Load(), r.last.Swap(n)
-	step := max(int64(now/(pendingTime/pendingSteps)), was)
+	step := max(int64(now/length), was)
 	if step > was && r.step.CompareAndSwap(was, step) {
 		for i := max(was+1, step-pendingSteps); i <= step; i++ {
 			r.lows[i%(pendingSteps+1)].Store(last)
@@ -171,10 +171,12 @@ func (r *recentRise) observe(n int32, now time.Duration) (rise int32) {
 	if low := &r.lows[step%(pendingSteps+1)]; n-low.Load() < 0 {
 		low.Store(n)
 	}
-	for i := range r.lows {
-		rise = max(rise, n-r.lows[i].Load())
+	for i := range int64(pendingSteps) {
+		rise = max(rise, n-r.lows[(step+2+i)%(pendingSteps+1)].Load())
 	}
-	return rise
+	// The oldest step fades. If it went at once, each host in turn would seem the lightest, and get its peers' flows.
+	oldest := max(n-r.lows[(step+1)%(pendingSteps+1)].Load()-rise, 0)
+	return rise + oldest - int32(time.Duration(oldest)*(max(now, 0)%length)/length)
 }
 
 // OnCountChange makes the engine call f once, when a flow in its table that this host serves next begins or ends. f runs

@@ -76,3 +76,15 @@ func TestAnsweredUDPFlowStaysHere(t *testing.T) {
 		})
 	}
 }
+
+func TestSteadyQueriesAreASteadyLoad(t *testing.T) {
+	b := newFixture(t, dpr.Config{})
+	b.choose("self")
+	for i := range uint16(1000) {
+		b.fromNetwork(dprtest.UDP(netip.AddrPortFrom(client.Addr(), 1+i), dns, dprtest.Options{}))
+		b.advance(2 * time.Millisecond)
+		if i > 600 {
+			require.InDelta(t, 500, b.ServingGauge("dns").Load(), 3)
+		}
+	}
+}
