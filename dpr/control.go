@@ -84,8 +84,8 @@ type FlowInfo struct {
 	PeerGone bool
 	// Idle is the time since the last packet.
 	Idle time.Duration
-	// Unanswered says that this host serves the UDP flow, and has never replied.
-	Unanswered bool
+	// Unreplied says that this host serves the UDP flow, and has never replied.
+	Unreplied bool
 	// Started is when its first packet came here, to within about a second. Only a node with the BPF datapath knows
 	// that, of the flows that it serves; otherwise it is zero.
 	Started time.Time
@@ -126,8 +126,8 @@ type FlowRecord struct {
 	Relayed bool
 	// SeenReply says that a SYN-ACK has passed this host.
 	SeenReply bool
-	// Unanswered is that of FlowInfo.
-	Unanswered bool
+	// Unreplied is that of FlowInfo.
+	Unreplied bool
 	// QUIC says that the engine must see a packet with each connection ID of the flow.
 	QUIC bool
 	// IDLen is the length of these IDs in bytes, or 0 while that is unknown.

@@ -132,18 +132,30 @@ func (s *service) refreshServing(now time.Duration) {
 		s.load.serving.Store(sockets.Live.Load())
 	default:
 		chosen := uint32(s.count.served.Load()+s.count.redirectedIn.Load()) + s.local.RedirectedIn.Load() + s.local.QuotaUsed.Load()
-		pending := s.load.pending.observe(int32(chosen-sockets.Opened.Load()), now)
+		pending := s.observePending(int32(chosen-sockets.Opened.Load()), now)
 		s.load.serving.Store(sockets.Live.Load() + pending)
 	}
 }
 
 // countBriefFlows adds UDP flows that begin here, or subtracts those that become sessions. The others leave the local
 // count after pendingTime, without a visit to their entries.
-func (s *serviceState) countBriefFlows(delta int32, now time.Duration) {
-	n := s.load.pending.observe(s.load.briefFlows.Add(delta), now)
-	if change := n - s.load.briefCounted.Swap(n); change != 0 {
+func (s *service) countBriefFlows(delta int32, now time.Duration) {
+	n := s.observePending(s.load.briefFlows.Add(delta), now)
+	if change := n - s.load.briefCounted.Swap(n); delta > 0 {
 		s.local.add(change)
+	} else { // mere fading must not wake the notifier, which itself refreshes the counts
+		s.local.Live.Add(change)
+		s.local.open.Add(change)
 	}
+}
+
+// observePending returns how many flows are pending. Nobody counts the queries that the kernel serves while the router
+// is behind. So their time stands still then, or the host would look idle in a flood, and attract its peers' queries.
+func (s *service) observePending(n int32, now time.Duration) int32 {
+	if s.Proto == UDP && s.loadConstraints().Behind {
+		now = 0
+	}
+	return s.load.pending.observe(n, now)
 }
 
 // pendingTime is how long a flow counts as load without being established. It is far longer than a handshake or a

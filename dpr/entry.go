@@ -114,23 +114,35 @@ type udpField uint8
 const (
 	udpRequests udpField = 8 * iota
 	udpReplies
-	udpIDLen // see FlowRecord.IDLen
+	udpIDLen  // see FlowRecord.IDLen
+	udpNewIDs // see isNewID
 )
 
 func (f udpFlow) get(at udpField) uint8    { return uint8(f.Word >> at) }
 func (f udpFlow) set(at udpField, n uint8) { f.Word = f.Word&^(0xff<<at) | uint32(n)<<at }
 
-// changeIDTag stores the tag of a QUIC ID, and reports whether the last one was different.
-func (f udpFlow) changeIDTag(tag uint32) bool {
-	last := f.Seq()
+// A UDP flow has no late packets, so that flag's bit says whether the server has replied.
+func (f udpFlow) hasReply() bool { return f.Flags()&flagLatePacket != 0 }
+func (f udpFlow) recordReply()   { f.SetFlags(flagLatePacket) }
+
+// isNewID reports whether a QUIC ID is to be recorded, because its hash or the period differs from the last one.
+func (f udpFlow) isNewID(hash uint32, period uint8) bool {
+	if uint8(f.Seq()) != period {
+		f.set(udpNewIDs, 0)
+	}
+	tag := hash<<8 | uint32(period)
+	if tag == f.Seq() || f.get(udpNewIDs) == maxNewIDs {
+		return false
+	}
 	f.SetSeq(tag)
-	return tag != last
+	f.set(udpNewIDs, f.get(udpNewIDs)+1)
+	return true
 }
 
-// isUnanswered reports whether the server has never replied. An earlier engine may have seen replies to an inherited
+// isUnreplied reports whether the server has never replied. An earlier engine may have seen replies to an inherited
 // flow, so that must first send a few requests in vain.
-func (f udpFlow) isUnanswered() bool {
-	return f.get(udpReplies) == 0 && (f.Flags()&flagSeqJumped == 0 || f.get(udpRequests) == tracking.SessionDatagrams)
+func (f udpFlow) isUnreplied() bool {
+	return !f.hasReply() && (f.Flags()&flagSeqJumped == 0 || f.get(udpRequests) == tracking.SessionDatagrams)
 }
 
 // A fragment is the entry of a fragmented datagram, which has the route of its first fragment. If that is translated,

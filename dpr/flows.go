@@ -51,7 +51,7 @@ func (e Control) DescribeFlows(now time.Time) iter.Seq[FlowInfo] {
 		for entry := range e.table.All() {
 			f, ok := e.view.Load().describeEntry(&entry, e.millis(now))
 			if ok && e.hasInnerTuple(hostOf(&entry)) {
-				f.Inner, f.Unanswered = e.findInner(&entry.Key), f.Proto == UDP && udpFlow{&entry}.isUnanswered()
+				f.Inner, f.Unreplied = e.findInner(&entry.Key), f.Proto == UDP && udpFlow{&entry}.isUnreplied()
 			}
 			f.Idle += time.Duration(entry.Renewals()) * w.interval[entry.Class()]
 			if ok && !yield(f) {

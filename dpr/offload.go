@@ -46,20 +46,20 @@ func (o offloadStore) bind(d *decider, p *Packet, j *job, peer PeerID, isRelayed
 	if isTCP && !isSYN(j.hdr) {
 		f.State = flowstate.Established
 	}
-	j.await(func() {
-		if !isTCP && peer != 0 && !j.service.isFailing(d.view, 0) {
-			if _, hasReplied := o.FindReply(&f); hasReplied { // the flow has begun while the kernel failed open
-				f.Peer = 0
-			}
-		}
-		isRepeated, isBound = o.Install(&f)
-	})
+	j.await(func() { isRepeated, isBound = o.Install(&f) })
 	if !isBound {
 		d.count[tableFull]++
 		return 0, false, false
 	}
 	d.sender.sendToHost(p, j, f.Peer)
 	return f.Peer, isRepeated, true
+}
+
+func (o offloadStore) hasReplied(d *decider, j *job) (has bool) {
+	f := &d.lastBinding.FlowRecord
+	*f = flowRecordOf(j)
+	j.await(func() { _, has = o.FindReply(f) })
+	return has
 }
 
 func (offloadStore) serveHere(d *decider, p *Packet, j *job) {

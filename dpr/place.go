@@ -37,8 +37,8 @@ func (s *service) activeConstraints() constraints {
 
 func (r constraints) isPersistent() bool { return r.Persistence > 0 }
 
-func (r constraints) listsAsDirect(j *job) bool {
-	return slices.ContainsFunc(r.Direct, func(p netip.Prefix) bool { return p.Contains(j.hdr.Source().Addr()) })
+func (r constraints) listsAsDirect(client netip.Addr) bool {
+	return slices.ContainsFunc(r.Direct, func(p netip.Prefix) bool { return p.Contains(client) })
 }
 
 // find returns the first host of which something is true, or nil.
@@ -63,7 +63,7 @@ func (d *decider) placeFlow(p *Packet, j *job) placement {
 	switch {
 	case d.isDirect(j):
 		return placement{}
-	case r.listsAsDirect(j): // a standby must not pass the tests of a host that has failed
+	case r.listsAsDirect(j.hdr.Source().Addr()): // a standby must not pass the tests of a host that has failed
 		return placement{outcome: rejected}
 	case r.QUIC:
 		if host, found := d.followQUIC(p, j, r); found {
@@ -79,8 +79,15 @@ func (d *decider) placeFlow(p *Packet, j *job) placement {
 // isDirect reports whether a flow's client means this host, so that no other host may serve the flow.
 func (d *decider) isDirect(j *job) bool {
 	r := j.service.activeConstraints()
-	meansOwner := r.PeersAreDirect && d.view.isPeerAddr(&j.hdr.Src) || r.listsAsDirect(j)
+	meansOwner := r.PeersAreDirect && d.view.isPeerAddr(&j.hdr.Src) || r.listsAsDirect(j.hdr.Source().Addr())
 	return meansOwner && !slices.Contains(r.TakenOver, d.view.addrs[j.key.Addr])
+}
+
+// ListsAsDirect reports whether a service lists a client as direct.
+func (e Control) ListsAsDirect(name string, client netip.Addr) bool {
+	return slices.ContainsFunc(e.view.Load().services, func(s *service) bool {
+		return s != nil && s.Name == name && constraints{s.loadConstraints()}.listsAsDirect(client)
+	})
 }
 
 // placeByLoad decides about a flow whatever became of its client's others.

@@ -51,7 +51,7 @@ func TestOnlyUDPSessionsCountForLong(t *testing.T) {
 			require.EqualValues(t, 1, b.ServingGauge("dns").Load())
 			b.advance(250 * time.Millisecond)
 			require.Equal(t, tt.load, b.ServingGauge("dns").Load())
-			require.Equal(t, tt.replies == 0, slices.Collect(b.DescribeFlows(b.now))[0].Unanswered)
+			require.Equal(t, tt.replies == 0, slices.Collect(b.DescribeFlows(b.now))[0].Unreplied)
 			b.advance(time.Hour)
 			require.Zero(t, b.Live("", "dns").Load())
 		})
@@ -87,4 +87,21 @@ func TestSteadyQueriesAreASteadyLoad(t *testing.T) {
 			require.InDelta(t, 500, b.ServingGauge("dns").Load(), 3)
 		}
 	}
+	require.NoError(t, b.SetConstraints("dns", tracking.Constraints{Behind: true}))
+	b.advance(5 * time.Second)
+	require.GreaterOrEqual(t, b.ServingGauge("dns").Load(), int32(497), "a host that fails open must not look idle")
+}
+
+func TestReusedPortIsNoSession(t *testing.T) {
+	b := newFixture(t, dpr.Config{})
+	b.choose("self")
+	ask := func(times int, pause time.Duration) int32 {
+		for range times {
+			b.advance(pause)
+			b.fromNetwork(dprtest.UDP(client, dns, dprtest.Options{}))
+			b.fromNetwork(dprtest.UDP(dns, client, dprtest.Options{}))
+		}
+		return b.Live("", "dns").Load()
+	}
+	require.Equal(t, []int32{0, 1, 1, 0}, []int32{ask(5, 10*time.Second), ask(2, 0), ask(5, 25*time.Second), ask(1, time.Minute)})
 }

@@ -22,6 +22,8 @@ const (
 	minIDLen, maxIDLen = 4, 20
 	// idRenewal is how often a flow's ID is recorded again, as in quic.h.
 	idRenewal = 32 * time.Second
+	// maxNewIDs limits the IDs of one flow in that time, or a single flow could fill the table.
+	maxNewIDs = 255
 	// flagAmbiguous marks an ID that flows to several hosts have had, or of which only the beginning is known.
 	flagAmbiguous = 1
 )
@@ -62,7 +64,7 @@ func (d *decider) trackQUIC(p *Packet, j *job, flow udpFlow) {
 		flow.set(udpIDLen, idLen)
 	}
 	key, ok := idKey(j, short, flow.get(udpIDLen))
-	if ok && flow.changeIDTag(uint32(d.engine.table.Hash(&key))+uint32(d.now/idRenewal)) {
+	if ok && flow.isNewID(uint32(d.engine.table.Hash(&key)), uint8(d.now/idRenewal)) {
 		d.recordID(p, j, hostOf(flow.Entry), flow.get(udpIDLen))
 	}
 }
@@ -122,17 +124,21 @@ func (d *decider) followQUIC(p *Packet, j *job, r constraints) (host PeerID, fou
 	return host, found
 }
 
-// findID returns the longest recorded ID with which a short header begins, or an idLen of 0. If the length of the
-// client's IDs is known, no other counts. Otherwise a forger could claim the beginning that all IDs of a server share.
+// findID returns the longest recorded ID with which a short header begins, or an idLen of 0. A forger may have claimed
+// a part of the true ID, or more than it. So the result is ambiguous if another length leads to another host, or if the
+// client's IDs have had another length.
 func (d *decider) findID(j *job, short []byte) (host PeerID, idLen uint8, isAmbiguous bool) {
-	for n := uint8(maxIDLen); n >= minIDLen && idLen == 0; n-- {
-		if key, ok := idKey(j, short, n); ok && (j.idLen == 0 || j.idLen == n) {
-			shard, entry := d.engine.quicIDs.Load().Find(&key)
-			if entry != nil {
-				host, idLen, isAmbiguous = hostOf(entry), n, entry.Flags()&flagAmbiguous != 0
-			}
-			shard.Unlock()
+	for n := uint8(min(maxIDLen, len(short))); n >= minIDLen; n-- {
+		key, _ := idKey(j, short, n)
+		shard, entry := d.engine.quicIDs.Load().Find(&key)
+		switch {
+		case entry == nil:
+		case idLen == 0:
+			host, idLen, isAmbiguous = hostOf(entry), n, entry.Flags()&flagAmbiguous != 0 || j.idLen != 0 && j.idLen != n
+		case hostOf(entry) != host:
+			isAmbiguous = true
 		}
+		shard.Unlock()
 	}
 	return host, idLen, isAmbiguous
 }

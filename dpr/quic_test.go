@@ -27,7 +27,7 @@ func (b *fixture) sendQUIC(client byte, port uint16, packets ...string) (host st
 
 // newQUICFixture has a connection of client 1 at h2 and one of client 2 at h3. Further ones stay here.
 func newQUICFixture(t *testing.T) *fixture {
-	b := newFixture(t, dpr.Config{MaxFlows: 256})
+	b := newFixture(t, dpr.Config{MaxFlows: 512})
 	b.setCandidates(nil, withQUIC)
 	require.Equal(t, "h2", b.sendQUIC(1, 1, longHeader("a first guess"), longHeader("alike-0"), shortHeader("alike-1")))
 	b.choose("h3")
@@ -64,9 +64,19 @@ func TestQUICConnectionsAreFollowed(t *testing.T) {
 				b.sendQUIC(1, 1, known)
 			}
 		}, 3, known, "h2"},
-		"a flood of IDs": {func(b *fixture) {
+		"a forged length": {func(b *fixture) {
+			b.sendQUIC(2, 1, longHeader("alik"), known)
+			b.sendQUIC(1, 9, longHeader("zzzz"), shortHeader("zzzz"))
+		}, 1, known, "h2"},
+		"one flow cannot fill the table": {func(b *fixture) {
 			for i := range rune(2000) {
 				b.sendQUIC(2, 1, shortHeader(string(i)))
+			}
+			b.sendQUIC(1, 1, unknown)
+		}, 3, unknown, "h2"},
+		"a flood of IDs": {func(b *fixture) {
+			for i := range rune(2000) {
+				b.sendQUIC(2, 1+uint16(i%8), shortHeader(string(i)))
 			}
 		}, 3, known, "h2"},
 		"a server that has failed": {func(b *fixture) {

@@ -20,6 +20,8 @@ type flowStore interface {
 	// bind stores a new flow, sends its packet, and returns who serves it. isRepeated says that the flow was stored
 	// already, and that the earlier choice stands. Unless isBound, the packet has no verdict, and is left to this host.
 	bind(d *decider, p *Packet, j *job, peer PeerID, isRelayed bool) (serves PeerID, isRepeated, isBound bool)
+	// hasReplied reports whether this host has replied to an unbound UDP flow, as it does while the kernel fails open.
+	hasReplied(d *decider, j *job) bool
 	// serveHere gives the packet of an unbound flow to this host's stack.
 	serveHere(d *decider, p *Packet, j *job)
 	// add stores a flow for Control.AddFlow.
@@ -39,6 +41,7 @@ type flowStore interface {
 type tableStore struct{ engine *Engine }
 
 func (tableStore) forwardOffloaded(*decider, *Packet, *job) bool { return false }
+func (tableStore) hasReplied(*decider, *job) bool                { return false } // see adoptAnsweredFlow
 func (tableStore) Find(*FlowRecord) bool                         { return false }
 func (tableStore) Flows() iter.Seq[FlowRecord]                   { return func(func(FlowRecord) bool) {} }
 func (tableStore) Delete(*FlowRecord)                            {}

@@ -56,13 +56,13 @@ type udpDrain struct {
 	hasLoad       bool
 }
 
-// releaseInterval is the time between two requests for a host's unanswered flows. The first request waits as long, so
+// releaseInterval is the time between two requests for a host's unreplied flows. The first request waits as long, so
 // that the server can answer the flows that began just before its drain.
 const releaseInterval = 1400 * time.Millisecond
 
-// moveUnanswered takes from the hosts that drain the UDP flows which they have never answered. Only the serving host
+// moveUnreplied takes from the hosts that drain the UDP flows which they have never answered. Only the serving host
 // sees the replies, so it has to be asked.
-func (l *loop) moveUnanswered(now time.Time) {
+func (l *loop) moveUnreplied(now time.Time) {
 	v, last := l.view.Load(), l.releaseAt
 	l.releaseAt = make(map[[2]string]time.Time)
 	for _, d := range v.udpDrains {
@@ -78,7 +78,7 @@ func (l *loop) moveUnanswered(now time.Time) {
 		l.calls.Go(l.ctx, func() {
 			ctx, cancel := context.WithTimeout(l.ctx, syncTimeout)
 			defer cancel()
-			l.flows.MoveUnanswered(ctx, v.own, from, request)
+			l.flows.MoveUnreplied(ctx, v.own, from, request)
 		})
 	}
 }

@@ -71,13 +71,8 @@ func (r inspected) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.Ad
 }
 
 func (r inspected) IsDirect(service string, client netip.Addr) (isListed, isPeer bool) {
-	for _, s := range r.current.Load().Services {
-		if s.Name == service {
-			isListed = slices.ContainsFunc(s.Direct, func(p netip.Prefix) bool { return p.Contains(client) })
-			return isListed, !s.BalancePeers && r.engine.Control().IsPeerAddr(client)
-		}
-	}
-	return false, false
+	balances := slices.ContainsFunc(r.current.Load().Services, func(s Service) bool { return s.Name == service && s.BalancePeers })
+	return r.engine.Control().ListsAsDirect(service, client), !balances && r.engine.Control().IsPeerAddr(client)
 }
 
 func (r inspected) Forget(host string) error { return r.node.Forget(host) }

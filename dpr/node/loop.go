@@ -66,7 +66,7 @@ type loop struct {
 	outdated  bool
 	rebuildAt time.Time
 	lastUsed  map[string]time.Time    // when each peer in use last had a flow of this host
-	releaseAt map[[2]string]time.Time // by host and service; see moveUnanswered
+	releaseAt map[[2]string]time.Time // by host and service; see moveUnreplied
 }
 
 // runLoop runs rounds until ctx is done.
@@ -173,7 +173,7 @@ func (l *loop) checkHost(now time.Time) {
 	l.table.Tick(now)
 	l.refreshOwnReport()
 	l.paceReports()
-	l.moveUnanswered(now)
+	l.moveUnreplied(now)
 	l.wiring.routesValid, l.outdated = false, true
 }
 

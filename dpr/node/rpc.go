@@ -39,8 +39,8 @@ func (n *router) handleCalls(mux *http.ServeMux) {
 		n.flows.Reconcile(ctx, targetOf(new(n.table.Member(caller, time.Now()))))
 		return none{}, nil
 	})
-	control.Handle(mux, flowsync.PathRelease, func(ctx context.Context, _ string, r flowsync.ReleaseRequest) ([]flowsync.Group, error) {
-		return n.flows.Release(ctx, n.view.Load().own, r)
+	control.Handle(mux, flowsync.PathRelease, func(ctx context.Context, _ string, request flowsync.ReleaseRequest) ([]flowsync.Group, error) {
+		return n.flows.Release(ctx, n.view.Load().own, request)
 	})
 	n.templates.HandleCalls(mux)
 	if n.cfg.inspector != nil {

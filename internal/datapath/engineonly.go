@@ -145,7 +145,7 @@ func (t *EngineOnly) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord
 		if f.State == flowstate.Unconfirmed {
 			f.State = flowstate.Established
 		}
-		list = append(list, dpr.FlowRecord{Proto: f.Proto, FlowKey: f.FlowKey, Inner: f.Inner, State: f.State, Idle: f.Idle, Unanswered: f.Unanswered})
+		list = append(list, dpr.FlowRecord{Proto: f.Proto, FlowKey: f.FlowKey, Inner: f.Inner, State: f.State, Idle: f.Idle, Unreplied: f.Unreplied})
 	}
 	return list, nil
 }

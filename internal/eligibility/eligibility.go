@@ -75,9 +75,9 @@ type Verdict struct {
 	Unserved []Unserved
 	// Failing says that it cannot serve the UDP flows that it has either, so they should move.
 	Failing bool
-	// ReleasesUnanswered says that the UDP flows which its server has never answered should move, since it drains. A
+	// ReleasesUnreplied says that the UDP flows which its server has never answered should move, since it drains. A
 	// steady sender, as with syslog, would never let the drain end.
-	ReleasesUnanswered bool
+	ReleasesUnreplied bool
 	// NoFallback says that it is not even the last resort, which the entry host otherwise is.
 	NoFallback bool
 	// MinConns is the least number of connections that policies should see at the host.
@@ -112,7 +112,7 @@ func Evaluate(hosts []Host, udp bool) []Verdict {
 		h, v := &hosts[i], &verdicts[i]
 		serverGone := h.Check == CheckFails || h.Check == CheckTimesOut && !v.Eligible()
 		v.NoFallback = h.Strict && serverGone
-		v.ReleasesUnanswered = udp && hasAlternative && h.Draining && !h.Stopped
+		v.ReleasesUnreplied = udp && hasAlternative && h.Draining && !h.Stopped
 		mayMove := hasAlternative || !h.Local || v.NoFallback
 		if udp && mayMove && (serverGone || v.Reason == NoReplies) {
 			v.Failing = true

@@ -17,18 +17,21 @@ type ReleaseRequest struct {
 }
 
 // Release returns the requested UDP flows that this host's server has never answered, and stops counting them.
+// The flows of direct clients stay.
 func (s *Syncer) Release(ctx context.Context, own *frontends.Own, r ReleaseRequest) ([]Group, error) {
 	flows, err := s.lister.ServedFlows(ctx, s.datapath, r.Frontends, r.Frontends)
-	flows = slices.DeleteFunc(flows, func(f dpr.FlowRecord) bool { return !f.Unanswered || serviceOf(&f, own.Services) != r.Service })
+	flows = slices.DeleteFunc(flows, func(f dpr.FlowRecord) bool {
+		return !f.Unreplied || serviceOf(&f, own.Services) != r.Service || s.engine.Control().ListsAsDirect(r.Service, f.Client.Addr())
+	})
 	for i := range flows {
 		s.datapath.ReleaseFlow(flows[i].FlowKey)
 	}
 	return groupFlows(flows), err
 }
 
-// MoveUnanswered places the flows anew that a host releases, which may be this one. If that fails, the flows stay until
+// MoveUnreplied places the flows anew that a host releases, which may be this one. If that fails, the flows stay until
 // the next call.
-func (s *Syncer) MoveUnanswered(ctx context.Context, own *frontends.Own, from control.Target, r ReleaseRequest) {
+func (s *Syncer) MoveUnreplied(ctx context.Context, own *frontends.Own, from control.Target, r ReleaseRequest) {
 	var released []Group
 	host := s.engine.Control().PeerID(from.ID)
 	if from.ID == own.ID {

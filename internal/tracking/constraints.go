@@ -23,6 +23,8 @@ type Constraints struct {
 	PeersAreDirect bool
 	// TakenOver lists the frontends of unreachable hosts. No client can get the host that it dials there.
 	TakenOver []netip.Addr
+	// Behind says that the router cannot keep up, so the kernel serves new flows without the engine.
+	Behind bool
 	// LocalExcluded says that this host must serve no new flow. One that no other host can serve is refused.
 	LocalExcluded bool
 	// Persistence is how long a client stays bound to its host after its last flow; 0 for not at all.

@@ -385,7 +385,14 @@ func sweptUDPFlows(t *testing.T, k *runner, s testAddrs) {
 		k.deliver(t, dprtest.UDP(withPort(s.client, 1), game, data))
 		k.run(t, k.progs.objects.Egress, dprtest.UDP(s.game, s.client, data))
 	}
-	k.sweepAfter(t, 90*tick)
+	require.EqualValues(t, 2, k.live("game"))
+	k.sweepAfter(t, 40*tick)
+	for range 5 {
+		k.advanceClock(10)
+		k.deliver(t, dprtest.UDP(s.client, game, data))
+		require.EqualValues(t, 1, k.live("game"), "a port that is used again is no session")
+	}
+	k.deliver(t, dprtest.UDP(s.client, game, data))
 	k.deliver(t, dprtest.UDP(s.client, game, data))
 	require.EqualValues(t, 2, k.live("game"))
 	k.sweepAfter(t, 900*tick)

@@ -74,7 +74,7 @@ func (dp *Datapath) SocketStates(flows []dpr.FlowKey, states []tracking.SocketSt
 }
 
 // ServedFlows returns the open flows that this host serves at the given frontends of peers, and at those of its
-// own. It fills in Proto, FlowKey, State, Idle, Inner and Unanswered, and Age as the time since the first packet.
+// own. It fills in Proto, FlowKey, State, Idle, Inner and Unreplied, and Age as the time since the first packet.
 func (dp *Datapath) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord, err error) {
 	dp.mu.Lock()
 	for _, a := range peers {
@@ -95,7 +95,7 @@ func (dp *Datapath) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord,
 				list = append(list, dpr.FlowRecord{
 					Proto: dpr.Proto(inner.Protocol), FlowKey: outer.decode(), State: state, Idle: e.idle(now),
 					Age:   max(time.Duration(int32(now-e.Since))*tick, time.Nanosecond), // 0 would mean unknown
-					Inner: inner.decode(), Unanswered: e.has(natUDP) && !e.has(natReplied),
+					Inner: inner.decode(), Unreplied: e.has(natUDP) && !e.has(natReplied),
 				})
 			}
 		}

@@ -34,6 +34,8 @@ enum nat_flag {
 
 /* See tracking.SessionDatagrams. */
 #define SESSION_DATAGRAMS 3
+#define QUERY_PAUSE_TICKS 2
+#define SESSION_PAUSE_TICKS 29
 
 #define NAT_ENDING (NAT_CLIENT_FIN | NAT_SERVER_FIN | NAT_MAYBE_RESET | NAT_RESET | NAT_REMOVED)
 #define NAT_FINS_ACKED (NAT_CLIENT_FIN_ACKED | NAT_SERVER_FIN_ACKED)
@@ -412,15 +414,20 @@ static __always_inline enum nat_action nat_track_client(struct __sk_buff *skb, s
 	const __u32 ahead = bpf_ntohl(p->tcp.seq) - e->server_ack;
 	const __u32 unacked = e->server_seq - bpf_ntohl(p->tcp.ack_seq);
 	const int replied = flags & NAT_REPLIED;
+	const __u32 previous = e->last_seen;
 	__u32 set = 0, clear = 0;
 
 	nat_refresh(e);
 	if (flags & NAT_UDP) {
+		if (replied && e->last_seen - previous >= (flags & NAT_SESSION ? SESSION_PAUSE_TICKS : QUERY_PAUSE_TICKS)) {
+			e->requests = e->replies = 0;
+			clear = NAT_SESSION;
+		}
 		if (!replied)
 			sample_datagram(e->load_index, p->peer_frontend ? SAMPLE_REDIRECTED : 0);
 		if (e->last_seen - e->since > 1 && sum->assured_udp < max_assured_udp)
 			set = NAT_ASSURED;
-		if (!(flags & NAT_SESSION) && ++e->requests >= SESSION_DATAGRAMS)
+		if (!(flags & ~clear & NAT_SESSION) && ++e->requests >= SESSION_DATAGRAMS)
 			set |= NAT_SESSION;
 	} else if (p->tcp.rst) {
 		/* The client aborts a handshake. A reset before the SYN-ACK is different: it ends an earlier
