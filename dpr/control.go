@@ -84,6 +84,8 @@ type FlowInfo struct {
 	PeerGone bool
 	// Idle is the time since the last packet.
 	Idle time.Duration
+	// Unreplied says that this host serves the UDP flow, and has never replied.
+	Unreplied bool
 	// Started is when its first packet came here, to within about a second. Only a node with the BPF datapath knows
 	// that, of the flows that it serves; otherwise it is zero.
 	Started time.Time
@@ -124,6 +126,12 @@ type FlowRecord struct {
 	Relayed bool
 	// SeenReply says that a SYN-ACK has passed this host.
 	SeenReply bool
+	// Unreplied is that of FlowInfo.
+	Unreplied bool
+	// QUIC says that the engine must see a packet with each connection ID of the flow.
+	QUIC bool
+	// IDLen is the length of these IDs in bytes, or 0 while that is unknown.
+	IDLen uint8
 	// Path is the flow's index in tracking.Counters.Completed.
 	Path uint8
 }
@@ -142,13 +150,13 @@ type Offload interface {
 	// the peer, it is served here.
 	Install(f *FlowRecord) (known, ok bool)
 	// Find reports whether the flow with f's key is offloaded, to a peer or to this host. It sets f's Peer,
-	// State, ISN, Generation, Relayed and SeenReply.
+	// State, ISN, Generation, Relayed, SeenReply and IDLen.
 	Find(f *FlowRecord) bool
 	// SetRelayed sets Relayed for a flow whose handshake is not complete.
 	SetRelayed(f *FlowRecord)
-	// ServerISN returns the sequence number of the SYN-ACK with which this host's server has replied to the flow, while
-	// the handshake is not complete.
-	ServerISN(f *FlowRecord) (isn uint32, hasReplied bool)
+	// FindReply reports whether this host's server has replied to a UDP flow, or to a TCP flow whose handshake is not
+	// complete. isn is the sequence number of that SYN-ACK.
+	FindReply(f *FlowRecord) (isn uint32, hasReplied bool)
 	// Flows iterates over the flows, in no order. One that comes or goes meanwhile may be
 	// seen or not, and one that stays is seen once. It leaves out the flows of an earlier
 	// engine until their hosts are known to this one.

@@ -118,7 +118,7 @@ func (s *handshake) host() PeerID { return s.tried.hosts[s.tried.n-1] }
 
 // onFirstSYN decides about the first SYN of a connection.
 func (d *decider) onFirstSYN(p *Packet, j *job) {
-	at := d.placeFlow(j)
+	at := d.placeFlow(p, j)
 	if d.rejectOrDelay(p, j, at) {
 		return
 	}
@@ -220,7 +220,7 @@ func (d *decider) onACK(p *Packet, j *job, b *binding, s *handshake) (consumed b
 	if s != nil && s.stage == stageLocal && b.entry == nil { // the SYN-ACK of an offloaded flow does not pass the engine
 		var isn uint32
 		var hasReplied bool
-		j.await(func() { isn, hasReplied = d.engine.cfg.Offload.ServerISN(&b.FlowRecord) })
+		j.await(func() { isn, hasReplied = d.engine.cfg.Offload.FindReply(&b.FlowRecord) })
 		if hasReplied {
 			s.onSYNACK(isn, d.now)
 		}

@@ -1,6 +1,7 @@
 package dpr
 
 import (
+	"net/netip"
 	"slices"
 
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -36,6 +37,10 @@ func (s *service) activeConstraints() constraints {
 
 func (r constraints) isPersistent() bool { return r.Persistence > 0 }
 
+func (r constraints) listsAsDirect(client netip.Addr) bool {
+	return slices.ContainsFunc(r.Direct, func(p netip.Prefix) bool { return p.Contains(client) })
+}
+
 // find returns the first host of which something is true, or nil.
 func (r constraints) find(is func(tracking.Candidate) bool) *tracking.Candidate {
 	if i := slices.IndexFunc(r.Hosts, is); i >= 0 {
@@ -53,12 +58,36 @@ func (r constraints) findID(id string) *tracking.Candidate {
 }
 
 // placeFlow decides about a new flow.
-func (d *decider) placeFlow(j *job) placement {
+func (d *decider) placeFlow(p *Packet, j *job) placement {
 	r := j.service.activeConstraints()
+	switch {
+	case d.isDirect(j):
+		return placement{}
+	case r.listsAsDirect(j.hdr.Source().Addr()): // a standby must not pass the tests of a host that has failed
+		return placement{outcome: rejected}
+	case r.QUIC:
+		if host, found := d.followQUIC(p, j, r); found {
+			return placement{peer: host}
+		}
+	}
 	if r.isPersistent() {
 		return d.placePersistent(j, r)
 	}
 	return d.placeByLoad(j, r)
+}
+
+// isDirect reports whether a flow's client means this host, so that no other host may serve the flow.
+func (d *decider) isDirect(j *job) bool {
+	r := j.service.activeConstraints()
+	meansOwner := r.PeersAreDirect && d.view.isPeerAddr(&j.hdr.Src) || r.listsAsDirect(j.hdr.Source().Addr())
+	return meansOwner && !slices.Contains(r.TakenOver, d.view.addrs[j.key.Addr])
+}
+
+// ListsAsDirect reports whether a service lists a client as direct.
+func (e Control) ListsAsDirect(name string, client netip.Addr) bool {
+	return slices.ContainsFunc(e.view.Load().services, func(s *service) bool {
+		return s != nil && s.Name == name && constraints{s.loadConstraints()}.listsAsDirect(client)
+	})
 }
 
 // placeByLoad decides about a flow whatever became of its client's others.

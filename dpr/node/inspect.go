@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"net/netip"
+	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -67,6 +68,11 @@ func (r inspected) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.Ad
 		return cmp.Or(c.ID, r.cfg.ID), true
 	}
 	return "", false
+}
+
+func (r inspected) IsDirect(service string, client netip.Addr) (isListed, isPeer bool) {
+	balances := slices.ContainsFunc(r.current.Load().Services, func(s Service) bool { return s.Name == service && s.BalancePeers })
+	return r.engine.Control().ListsAsDirect(service, client), !balances && r.engine.Control().IsPeerAddr(client)
 }
 
 func (r inspected) Forget(host string) error { return r.node.Forget(host) }

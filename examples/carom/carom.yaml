@@ -37,7 +37,8 @@ services:
     # The name identifies the service on all hosts, even if other settings change. Up to 63
     # bytes. Required.
   - name: web
-    # tcp or udp.
+    # tcp, udp or quic. The last is UDP that follows a connection when its client's port or
+    # address changes; its persistence is 1m by default.
     #protocol: tcp
     # The port that clients dial and that the server listens on, a range such as 8000-8010, or a
     # list such as [80, 443, 8000-8010]. Services can share a port only at different addrs. Required.
@@ -59,6 +60,12 @@ services:
     # dials at the same address follow, on all of the service's ports, while any is open and for
     # this long after. From 1s to 168h; docs/PERSISTENCE.md has the details.
     #persistence: 5m                 # example; default: each connection is placed by itself
+    # Clients that always get the host that they dial, even if it drains or is unhealthy:
+    # monitoring, deploy scripts, and clients that balance by themselves.
+    #direct: [192.0.2.9/32]          # example; default: none
+    # With no, the cluster's own hosts get the host that they dial, unless it drains, fails its
+    # check or has weight 0. With yes, they are balanced like other clients.
+    #balance_peers: no
     # Hosts, by their id, that get connections only while no other can. Then the
     # first of them that can gets all.
     #backup: [spare, sorry]          # example; default: none
@@ -98,7 +105,7 @@ services:
     #  tls: yes                  # example; default: no
     #  # ca: /etc/carom/ca.pem   verifies the certificate; default: any will do
     #  # program: [/etc/carom/check, --name, "a b", "{addr}"]   in place of http and tls
-    #  interval: 1s              # from the end of a check to the next
+    #  interval: 1s              # from the end of a check to the next; less when an outage begins
     #  timeout: 500ms            # default: half the interval
     #  fall: 3                   # after so many failures in a row the host gets no new connections,
     #  rise: 2                   # until so many checks in a row succeed; both 1 for the default check

@@ -75,6 +75,9 @@ type Verdict struct {
 	Unserved []Unserved
 	// Failing says that it cannot serve the UDP flows that it has either, so they should move.
 	Failing bool
+	// ReleasesUnreplied says that the UDP flows which its server has never answered should move, since it drains. A
+	// steady sender, as with syslog, would never let the drain end.
+	ReleasesUnreplied bool
 	// NoFallback says that it is not even the last resort, which the entry host otherwise is.
 	NoFallback bool
 	// MinConns is the least number of connections that policies should see at the host.
@@ -109,6 +112,7 @@ func Evaluate(hosts []Host, udp bool) []Verdict {
 		h, v := &hosts[i], &verdicts[i]
 		serverGone := h.Check == CheckFails || h.Check == CheckTimesOut && !v.Eligible()
 		v.NoFallback = h.Strict && serverGone
+		v.ReleasesUnreplied = udp && hasAlternative && h.Draining && !h.Stopped
 		mayMove := hasAlternative || !h.Local || v.NoFallback
 		if udp && mayMove && (serverGone || v.Reason == NoReplies) {
 			v.Failing = true
@@ -133,6 +137,10 @@ func (h *Host) evaluate() Verdict {
 	v.Cause = cmp.Or(h.stateCause(), v.Cause)
 	return v
 }
+
+// ServesPeers reports whether the host keeps the connections that the cluster's other hosts dial at its addresses. Such
+// clients mean this very host, so it keeps them even as a backup, or while it is ejected.
+func (h *Host) ServesPeers() bool { return !h.Draining && h.Weight > 0 && h.Check <= CheckSlow }
 
 // exclude keeps new connections away from a host. An earlier cause stays.
 func (v *Verdict) exclude(c Cause) { v.Cause, v.Excluded = cmp.Or(v.Cause, c), true }

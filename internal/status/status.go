@@ -22,6 +22,8 @@ type Status struct {
 	ID string
 	// Started is when the router started.
 	Started time.Time
+	// LastBehind is when the router last could not keep up with its packets, or zero.
+	LastBehind time.Time
 	// Settings are the parts of the configuration that advice depends on.
 	Settings Settings
 	// State is the state that this host reports: joining, up or draining.
@@ -107,6 +109,8 @@ type Service struct {
 	Addrs []netip.Addr
 	// Backup is its node.Service.Backup.
 	Backup []string
+	// Direct is its node.Service.Direct.
+	Direct []netip.Prefix
 	// Conns is the number of established connections that this host serves.
 	Conns int
 	// Healthy says that the server passes its check; see Service.Check.

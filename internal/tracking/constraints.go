@@ -18,10 +18,19 @@ type Constraints struct {
 	UnservedFrontends map[string][]netip.Addr
 	// Ejected lists the ejected peers. A small share of the connections tries them, and all others avoid them.
 	Ejected []Ejection
+	// Direct lists the clients that get the host that they dial, whatever its state. PeersAreDirect adds the peers.
+	Direct         []netip.Prefix
+	PeersAreDirect bool
+	// TakenOver lists the frontends of unreachable hosts. No client can get the host that it dials there.
+	TakenOver []netip.Addr
+	// Behind says that the router cannot keep up, so the kernel serves new flows without the engine.
+	Behind bool
 	// LocalExcluded says that this host must serve no new flow. One that no other host can serve is refused.
 	LocalExcluded bool
 	// Persistence is how long a client stays bound to its host after its last flow; 0 for not at all.
 	Persistence time.Duration
+	// QUIC says that a new UDP flow may continue the connection of another flow. It needs Persistence.
+	QUIC bool
 	// TemplatesUnsynced says that peers or a file may have templates that this host has yet to fetch.
 	TemplatesUnsynced bool
 	// Hosts are those of the snapshot. Only LocalExcluded and Persistence need them.

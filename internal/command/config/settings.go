@@ -205,9 +205,9 @@ func (s *Settings) readService(f *section) {
 	var policy string
 	f.text("name", &service.Name)
 	f.scalar("protocol", func(text string) error {
-		service.Proto = map[string]dpr.Proto{"tcp": dpr.TCP, "udp": dpr.UDP}[text]
+		service.Proto, service.QUIC = map[string]dpr.Proto{"tcp": dpr.TCP, "udp": dpr.UDP, "quic": dpr.UDP}[text], text == "quic"
 		if service.Proto == 0 {
-			return errors.New("give tcp or udp")
+			return errors.New("give tcp, udp or quic")
 		}
 		return nil
 	})
@@ -219,6 +219,8 @@ func (s *Settings) readService(f *section) {
 		return err
 	})
 	f.duration("persistence", &service.Persistence)
+	readList(f, "direct", &service.Direct, parsePrefix)
+	f.boolean("balance_peers", &service.BalancePeers)
 	readList(f, "backup", &service.Backup, parseBackup)
 	f.boolean("refuse_if_none_healthy", &service.RefuseIfNoneHealthy)
 	service.Weight = readWeight(f)

@@ -88,6 +88,10 @@ type datapathFlow struct {
 	SeenReply uint8
 	ManySyns  uint8
 	Path      uint8
+	Quic      uint8
+	IdLen     uint8
+	IdsShown  uint16
+	IdTag     uint32
 }
 
 type datapathFlowKey struct {
@@ -121,6 +125,8 @@ type datapathNatEntry struct {
 	ServerSeq  uint32
 	ServerAck  uint32
 	ClientFin  uint32
+	Requests   uint16
+	Replies    uint16
 	Since      uint32
 	LastSeen   uint32
 	Ticket     uint32

@@ -118,6 +118,7 @@ static __always_inline int is_syn(struct packet *p)
 #include "samples.h"
 #include "nat.h"
 #include "handshake.h"
+#include "quic.h"
 
 /* add_live_flows changes the count that policies use: it adds a flow that begins, or subtracts one that
  * closes. */
@@ -357,7 +358,7 @@ static __always_inline int forward_known_flow(struct __sk_buff *skb, struct pack
 
 	if (!f)
 		return 0;
-	if (skb->ifindex != tun_ifindex && may_redispatch(p, f) && take_syn_token()) {
+	if ((has_new_quic_id(skb, p, f) || may_redispatch(p, f)) && skb->ifindex != tun_ifindex && take_syn_token()) {
 		record_arrival(skb, p);
 		capture_handshake(skb);
 	}
@@ -586,11 +587,12 @@ static __always_inline int capture_new_flow(struct __sk_buff *skb, struct packet
 					    struct router *r)
 {
 	const int syn = p->flow.protocol == IPPROTO_TCP && !p->fragment && !p->quote_off && is_syn(p);
+	const int opens = syn || (p->flow.protocol == IPPROTO_UDP && !p->fragment);
 
 	if (!heartbeat_fresh(r))
 		return pass(STAT_FAIL_OPEN);
 	/* A flood must not fill the TUN. The kernel can handle it with SYN cookies. */
-	if (syn && ((s->servable && r->fail_open_until > r->heartbeat) || !take_syn_token()))
+	if ((opens && s->servable && r->fail_open_until > r->heartbeat) || (syn && !take_syn_token()))
 		return pass(STAT_LIMITED_SYN);
 	if (syn && take_local_quota(skb, p, s))
 		return pass(STAT_LOCAL);
