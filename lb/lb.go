@@ -60,6 +60,11 @@ type Host struct {
 	// Notice has the count that the host pushes whenever it changes, if the entry host watches it. Otherwise
 	// it is nil. Read it with [Host.FreshConns].
 	Notice *Notice
+	// Waiting is a second measure of load: the number of TCP connections whose latest request the host's server has
+	// not begun to answer. Idle connections and downloads do not count, but uploads and long polls do, so never add
+	// it to the connections. A peer's count comes with its Notice, and means something only while [Host.FreshConns]
+	// succeeds. It is the zero Gauge for peers that are not watched, and for a local host that does not count.
+	Waiting Gauge
 	// Uptime is how long the host had been accepting connections when the snapshot was made: since it joined,
 	// restarted or recovered. 0 means unknown, and counts as a long time. The policy SlowStart needs it.
 	Uptime time.Duration

@@ -11,7 +11,6 @@ import (
 
 	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/lb"
 )
 
 // A noticeSocket carries watches and notices over a UDP socket of its own. Reports name that socket as the host's node.
@@ -36,11 +35,11 @@ func openNotices(table *reports.Table, self *reports.Self, keys *reports.Keyring
 	if err != nil {
 		return nil, err
 	}
-	conns := make(map[string]lb.Gauge)
+	counts := make(map[string]reports.Counts)
 	for _, service := range self.Services {
-		conns[service.Name] = service.Conns
+		counts[service.Name] = reports.Counts{Conns: service.Conns}
 	}
-	s.SetServices(conns)
+	s.SetServices(counts)
 	s.timer = time.NewTimer(math.MaxInt64)
 	s.timer.Stop()
 	s.conn, err = reports.Listen(self.Node)

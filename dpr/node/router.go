@@ -190,7 +190,7 @@ func (n *router) initParts(first *setup) (err error) {
 		return fmt.Errorf("node: %w", setting.Within("Keys", err))
 	}
 	own := reports.NoticesConfig{ID: n.cfg.ID, Incarnation: n.incarnation, Keys: n.cfg.keyring}
-	if n.notifier, err = notices.New(own, n.engine, n.host.Tunnel, n.host.Datapath.OnCountChange); err != nil {
+	if n.notifier, err = notices.New(own, n.engine, n.host.Tunnel, n.host.Datapath); err != nil {
 		return err
 	}
 	n.monitor.SetServices(first.forChecks())
@@ -235,7 +235,11 @@ func (n *router) publishSelf(s *setup) error {
 		health := n.monitor.Health(service.Name)
 		service.Unhealthy, service.Slow = !health.Healthy, health.Slow
 	}
-	n.notifier.SetServices(v.own)
+	var watchable []notices.Service
+	for _, service := range s.Services {
+		watchable = append(watchable, notices.Service{Name: service.Name, Proto: service.Proto})
+	}
+	n.notifier.SetServices(watchable)
 	return n.table.SetSelf(self)
 }
 

@@ -63,7 +63,7 @@ func (r *webClientRole) Run(ctx context.Context) error {
 			defer mu.Unlock()
 			switch {
 			case err == nil:
-				sum.Add(a.At, ended)
+				sum.Add(a.At, ended, a.Work)
 				out.Served++
 			case ctx.Err() == nil:
 				out.Failed++

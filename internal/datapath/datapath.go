@@ -63,6 +63,10 @@ func SpareNone(dpr.FlowKey, time.Duration) bool { return false }
 // FailOpenDuration is how long a call of Datapath.FailOpen lasts: three heartbeat periods.
 const FailOpenDuration = 750 * time.Millisecond
 
+// MaxControlLen is the length, in bytes, up to which a client's data is taken for a message that gets no answer, such as
+// HTTP/2's WINDOW_UPDATE or a pong, also within TLS.
+const MaxControlLen = 48
+
 // A Datapath moves a host's packets. Its methods may be called concurrently, on any thread.
 type Datapath interface {
 	// NewEngine makes the engine that works with this datapath. Call it once, before all other methods but
@@ -91,6 +95,10 @@ type Datapath interface {
 
 	// Sockets returns a service's connection counters. If there are none, the engine does the counting.
 	Sockets(service string) tracking.SocketCounts
+	// CountWaiting adds to counts, by service, the TCP connections that wait for this host's server. A connection waits
+	// from its client's latest segment with more than MaxControlLen bytes of data until its server's next data, for about
+	// two seconds at most. Call it at least once a second. It may take as long as a listing of those connections.
+	CountWaiting(counts map[string]int)
 	// OnCountChange makes Run call f once, when a flow that this host serves next
 	// begins or ends. A nil f cancels that. It does not block.
 	OnCountChange(f func())

@@ -124,6 +124,9 @@ func (*EngineOnly) Close() error { return nil }
 // Sockets implements Datapath. The engine does the counting.
 func (*EngineOnly) Sockets(string) (none tracking.SocketCounts) { return none }
 
+// CountWaiting implements Datapath. Only a kernel counts.
+func (*EngineOnly) CountWaiting(map[string]int) {}
+
 // Samples implements Datapath.
 func (t *EngineOnly) Samples() []tracking.Sample { return t.Engine.Control().TakeSamples() }
 

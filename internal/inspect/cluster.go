@@ -51,6 +51,7 @@ type Host struct {
 // the others count since the router started.
 type Service struct {
 	Connections   int      `json:"connections"`
+	Waiting       int      `json:"waiting"`
 	Healthy       bool     `json:"healthy"`
 	Weight        int      `json:"weight"`
 	Dialled       uint64   `json:"dialled"`
@@ -131,7 +132,7 @@ func (r *run) viewSelf(context.Context, struct{}) (Host, error) {
 func viewService(s *status.Status, name string) Service {
 	own, n := s.Services[name], s.Engine.Services[name]
 	return Service{
-		Connections: own.Conns, Healthy: own.Healthy,
+		Connections: own.Conns, Waiting: own.Waiting, Healthy: own.Healthy,
 		Dialled: n.Served + n.RedirectedOut + n.Refused, Served: n.Served + n.RedirectedIn,
 		RedirectedOut: n.RedirectedOut, RedirectedIn: n.RedirectedIn, Refused: n.Refused,
 	}

@@ -11,7 +11,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/eligibility"
-	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -23,23 +22,35 @@ type Tunnel interface {
 	PollControl() (complete bool)
 }
 
+// A Datapath is what a Notifier needs of a datapath.Datapath.
+type Datapath interface {
+	OnCountChange(func())
+	CountWaiting(map[string]int)
+}
+
+// A Service is one whose counts peers may watch.
+type Service struct {
+	Name  string
+	Proto dpr.Proto
+}
+
 // A Notifier works mostly on the goroutines of others: the datapath calls it when this host's load changes, the tunnel when a watch comes, and
 // a picker when it needs the counts of peers. Several goroutines may call its methods at once.
 type Notifier struct {
 	*reports.Notices
-	engine        dpr.Control
-	tunnel        Tunnel
-	onCountChange func(func())
+	engine   dpr.Control
+	tunnel   Tunnel
+	datapath Datapath
+	sampler  *sampler
 
 	names atomic.Pointer[map[dpr.PeerID]string]
 	retry *time.Timer   // for a call of Notify that came too early
 	out   []gue.Control // the Notices send under their lock
 }
 
-// New returns a Notifier without peers and services. It sets the functions of cfg itself. onCountChange is that of the
-// datapath.
-func New(cfg reports.NoticesConfig, engine *dpr.Engine, tunnel Tunnel, onCountChange func(func())) (_ *Notifier, err error) {
-	t := &Notifier{engine: engine.Control(), tunnel: tunnel, onCountChange: onCountChange}
+// New returns a Notifier without peers and services. It sets the functions of cfg itself.
+func New(cfg reports.NoticesConfig, engine *dpr.Engine, tunnel Tunnel, datapath Datapath) (_ *Notifier, err error) {
+	t := &Notifier{engine: engine.Control(), tunnel: tunnel, datapath: datapath, sampler: newSampler(datapath.CountWaiting)}
 	cfg.Send, cfg.Poll, cfg.ArmNotify = t.send, tunnel.PollControl, t.armNotify
 	t.Notices, err = reports.NewNotices(cfg)
 	if err != nil {
@@ -62,13 +73,22 @@ func (t *Notifier) SetPeers(peers []dpr.Peer) {
 }
 
 // SetServices replaces the services whose counts peers may watch.
-func (t *Notifier) SetServices(own *frontends.Own) {
-	conns := make(map[string]lb.Gauge)
-	for s := range own.Offered {
-		conns[s.Name] = t.engine.ServingGauge(s.Name)
+func (t *Notifier) SetServices(services []Service) {
+	counts, queues := make(map[string]reports.Counts), make(map[string]queue)
+	for _, s := range services {
+		c := reports.Counts{Conns: t.engine.ServingGauge(s.Name)}
+		if s.Proto == dpr.TCP {
+			q := queue{conns: c.Conns, length: t.sampler.lengthOf(s.Name)}
+			queues[s.Name], c.Waiting = q, lb.GaugeOf(q.length)
+		}
+		counts[s.Name] = c
 	}
-	t.Notices.SetServices(conns)
+	t.sampler.queues.Store(&queues)
+	t.Notices.SetServices(counts)
 }
+
+// Waiting returns the latest sample of lb.Host.Waiting for one of this host's services.
+func (t *Notifier) Waiting(service string) int { return int(t.sampler.lengthOf(service).Load()) }
 
 // Attach connects a snapshot to the latest counts, except for hosts whose counts must not attract connections.
 func (t *Notifier) Attach(service string, snap *lb.Snapshot, verdicts []eligibility.Verdict) {
@@ -85,6 +105,7 @@ func (t *Notifier) Attach(service string, snap *lb.Snapshot, verdicts []eligibil
 }
 
 func (t *Notifier) send(list []reports.Message) {
+	t.sampler.demand() // a watch shows that a policy here reads the counts, and a notice that a peer's does
 	t.out = t.out[:0]
 	for _, m := range list {
 		if peer := t.engine.PeerID(m.To); peer != 0 {
@@ -102,10 +123,13 @@ func (t *Notifier) receive(from dpr.PeerID, data []byte) {
 
 func (t *Notifier) armNotify(on bool) {
 	if !on {
-		t.onCountChange(nil)
+		t.datapath.OnCountChange(nil)
 		return
 	}
-	t.onCountChange(t.notify)
+	t.datapath.OnCountChange(func() {
+		t.sample()
+		t.notify()
+	})
 	t.engine.RefreshCounts(time.Now())
 }
 
@@ -115,13 +139,23 @@ func (t *Notifier) notify() {
 	}
 }
 
-// Run sends the notices that had to wait, until ctx is done.
+// sample reports whether a queue has changed. It may block, so the packet loop must not call it.
+func (t *Notifier) sample() (changed bool) {
+	t.engine.RefreshCounts(time.Now())
+	return t.sampler.sample()
+}
+
+// Run samples the queues and sends the notices that had to wait, until ctx is done.
 func (t *Notifier) Run(ctx context.Context) error {
-	defer t.onCountChange(nil)
+	defer t.datapath.OnCountChange(nil)
 	for {
 		select {
 		case <-t.retry.C:
 			t.notify()
+		case <-t.sampler.due.C:
+			if t.sample() {
+				t.notify()
+			}
 		case <-ctx.Done():
 			return nil
 		}

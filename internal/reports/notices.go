@@ -36,7 +36,7 @@ type NoticesConfig struct {
 	Now func() time.Time
 }
 
-// A Message is an outgoing watch or notice. Each is one datagram of at most 60 bytes.
+// A Message is an outgoing watch or notice. Each is one datagram of at most 64 bytes.
 type Message struct {
 	// To is the ID of the peer.
 	To string
@@ -49,7 +49,7 @@ type Message struct {
 
 // Notices keep the counts of a few peers fresh between reports. An entry host sends a watch, which is a
 // subscription with a lease, to about eight peers, and to more if it redirects more. Each peer responds with
-// a notice of its count, and sends another whenever that has changed by [lb.NoticeStep]. A lost message is
+// a notice of its Counts, and sends another whenever one has changed by [lb.NoticeStep]. A lost message is
 // replaced by the next one. While no connections arrive, nothing is sent.
 //
 // Call SetServices first. Then call Attach for each new snapshot, Receive for each datagram, and Notify when
@@ -125,19 +125,21 @@ func (n *Notices) notifyInterval() time.Duration { return n.cfg.Period / 250 }
 // SetKeys replaces the keyring; see Keyring. Nil changes nothing.
 func (n *Notices) SetKeys(k *Keyring) { n.keys.Store(cmp.Or(k, n.keys.Load())) }
 
-// SetServices names this host's services, with the counts of their connections as in LocalService. The Notices forget
-// all other services.
-func (n *Notices) SetServices(conns map[string]lb.Gauge) {
+// Counts are this host's two measures of a service's load: LocalService.Conns, and lb.Host.Waiting.
+type Counts struct{ Conns, Waiting lb.Gauge }
+
+// SetServices names this host's services. The Notices forget all others.
+func (n *Notices) SetServices(services map[string]Counts) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	watching, published := map[ServiceID]*watchList{}, map[ServiceID]*publication{}
-	for name, gauge := range conns {
+	for name, counts := range services {
 		id := HashService(name)
 		watching[id], published[id] = n.watching[id], n.published[id]
 		if published[id] == nil {
 			watching[id], published[id] = &watchList{Notices: n, service: id}, &publication{service: id}
 		}
-		published[id].conns = gauge
+		published[id].Counts = counts
 	}
 	n.watching, n.published = watching, published
 }

@@ -23,9 +23,9 @@ type noticeNet struct {
 
 type noticeHost struct {
 	*Notices
-	conns      atomic.Int32
-	armed      bool
-	overflowed bool
+	conns, waiting atomic.Int32
+	armed          bool
+	overflowed     bool
 }
 
 type message struct {
@@ -55,7 +55,7 @@ func (n *noticeNet) start(id string, incarnation uint64, secret string) {
 		},
 	})
 	require.NoError(n.t, err)
-	h.SetServices(map[string]lb.Gauge{"www": lb.GaugeOf(&h.conns)})
+	h.SetServices(map[string]Counts{"www": {lb.GaugeOf(&h.conns), lb.GaugeOf(&h.waiting)}})
 	n.hosts[id] = h
 }
 
@@ -135,6 +135,20 @@ func TestNoticesFollowTheCountWhileClientsDial(t *testing.T) {
 	require.False(t, n.hosts["h1"].armed)
 	s.Watch()
 	require.Equal(t, -1, freshConns(s))
+}
+
+func TestNoticesFollowTheQueue(t *testing.T) {
+	n := newNoticeNet(t, 2)
+	s := n.snapshot(0)
+	n.setConns(400)
+	n.dial(s)
+	for _, step := range []struct{ waiting, seen int32 }{{3, 3}, {100, 100}, {104, 100}, {0, 0}} {
+		n.hosts["h1"].waiting.Store(step.waiting)
+		n.deliver(n.setConns(400)...)
+		require.Equal(t, step.seen, s.Hosts[1].Waiting.Load())
+	}
+	n.hosts["h0"].waiting.Store(7)
+	require.EqualValues(t, 7, s.Hosts[0].Waiting.Load())
 }
 
 func TestNoticesHaveABoundedRate(t *testing.T) {

@@ -8,7 +8,7 @@ import (
 // The encoding of a watch or a notice; all numbers are big-endian:
 //
 //	0   magic 0xcb
-//	1   version 1
+//	1   version 2
 //	2   key ID
 //	3   kind: 0 for a watch, 1 for a notice
 //	4   hashes of the sender's ID, the receiver's ID and the service's name, 4 bytes each
@@ -16,13 +16,15 @@ import (
 //	24  when the watch was sent, in nanoseconds on the watcher's clock, 8 bytes
 //	32  seq, 8 bytes; 0 in a watch
 //	40  connections, 4 bytes; 0 in a watch
-//	44  tag, as in a report
+//	44  waiting connections, 4 bytes; 0 in a watch
+//	48  tag, as in a report
 //
 // A notice echoes the incarnation and the time of the latest watch. So the watcher knows by its own clock when the
 // notice expires, however long a socket or an attacker has delayed it.
 const (
-	noticeMagic = 0xcb
-	noticeLen   = 44 // without the tag
+	noticeMagic   = 0xcb
+	noticeVersion = 2
+	noticeLen     = 48 // without the tag
 
 	kindWatch  = 0
 	kindNotice = 1
@@ -34,13 +36,13 @@ type notice struct {
 	from, to                    HostHash
 	service                     ServiceID
 	incarnation, watchTime, seq uint64
-	conns                       uint32
+	conns, waiting              uint32
 }
 
 // appendTo appends the encoded message to b, tagged with the keyring's first key.
 func (m *notice) appendTo(b []byte, keys *Keyring) []byte {
 	start := len(b)
-	b = append(b, noticeMagic, version, keys.sendID(), m.kind)
+	b = append(b, noticeMagic, noticeVersion, keys.sendID(), m.kind)
 	for _, word := range [...]uint32{uint32(m.from), uint32(m.to), uint32(m.service)} {
 		b = binary.BigEndian.AppendUint32(b, word)
 	}
@@ -48,6 +50,7 @@ func (m *notice) appendTo(b []byte, keys *Keyring) []byte {
 		b = binary.BigEndian.AppendUint64(b, word)
 	}
 	b = binary.BigEndian.AppendUint32(b, m.conns)
+	b = binary.BigEndian.AppendUint32(b, m.waiting)
 	return keys.appendTag(b, 0, b[start:])
 }
 
@@ -56,7 +59,7 @@ func parseNotice(b []byte, keys *Keyring) (notice, error) {
 	switch {
 	case len(b) < noticeLen:
 		return notice{}, ErrTruncated
-	case b[0] != noticeMagic || b[1] != version:
+	case b[0] != noticeMagic || b[1] != noticeVersion:
 		return notice{}, ErrVersion
 	}
 	if err := keys.verify(b[2], b[:noticeLen], b[noticeLen:]); err != nil {
@@ -68,6 +71,7 @@ func parseNotice(b []byte, keys *Keyring) (notice, error) {
 	be := binary.BigEndian
 	return notice{
 		kind: b[3], from: HostHash(be.Uint32(b[4:])), to: HostHash(be.Uint32(b[8:])), service: ServiceID(be.Uint32(b[12:])),
-		incarnation: be.Uint64(b[16:]), watchTime: be.Uint64(b[24:]), seq: be.Uint64(b[32:]), conns: be.Uint32(b[40:]),
+		incarnation: be.Uint64(b[16:]), watchTime: be.Uint64(b[24:]), seq: be.Uint64(b[32:]),
+		conns: be.Uint32(b[40:]), waiting: be.Uint32(b[44:]),
 	}, nil
 }

@@ -7,10 +7,10 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// A publication is the count of one of this host's services, and the peers that watch it.
+// A publication has the counts of one of this host's services, and the peers that watch it.
 type publication struct {
-	service  ServiceID
-	conns    lb.Gauge
+	service ServiceID
+	Counts
 	watchers []watcher
 }
 
@@ -19,10 +19,16 @@ type watcher struct {
 	id                     string
 	incarnation, watchTime uint64 // of its latest watch
 	expires                time.Duration
-	lastSent               int64 // the count in its latest notice; noneSent after a new watch
+	conns, waiting         int64 // in its latest notice; conns is noneSent after a new watch
 }
 
 const noneSent = -1
+
+// isOutdated reports whether the watcher needs a notice of these counts.
+func (w *watcher) isOutdated(conns, waiting int64) bool {
+	hasMoved := func(a, b int64) bool { return max(a-b, b-a) >= lb.NoticeStep(min(a, b)) }
+	return w.conns == noneSent || hasMoved(conns, w.conns) || hasMoved(waiting, w.waiting)
+}
 
 // receiveWatch records a watch, and returns the counter for the outcome.
 func (n *Notices) receiveWatch(from string, m *notice) *uint64 {
@@ -30,7 +36,7 @@ func (n *Notices) receiveWatch(from string, m *notice) *uint64 {
 	// Expired watchers are kept for a while, to recognize replays. A later replay only causes unwanted
 	// notices.
 	p.watchers = slices.DeleteFunc(p.watchers, func(w watcher) bool { return now > w.expires+20*n.lease() })
-	next := watcher{id: from, incarnation: m.incarnation, watchTime: m.watchTime, expires: now + n.lease(), lastSent: noneSent}
+	next := watcher{id: from, incarnation: m.incarnation, watchTime: m.watchTime, expires: now + n.lease(), conns: noneSent}
 	i := slices.IndexFunc(p.watchers, func(w watcher) bool { return w.id == from })
 	if i < 0 {
 		p.watchers = append(p.watchers, next)
@@ -66,17 +72,19 @@ func (n *Notices) Notify() (wait time.Duration) {
 	n.cfg.ArmNotify(true)
 	n.seq++
 	for _, p := range n.published {
-		conns := int64(max(p.conns.Load(), 0))
+		conns, waiting := int64(max(p.Conns.Load(), 0)), int64(max(p.Waiting.Load(), 0))
 		for i := range p.watchers {
 			w := &p.watchers[i]
 			if now >= w.expires {
 				continue
 			}
 			watched = true
-			if w.lastSent == noneSent || max(conns-w.lastSent, w.lastSent-conns) >= lb.NoticeStep(min(conns, w.lastSent)) {
-				w.lastSent = conns
+			if w.isOutdated(conns, waiting) {
+				w.conns, w.waiting = conns, waiting
 				n.stats.SentNotices++
-				n.enqueue(w.id, notice{kind: kindNotice, service: p.service, incarnation: w.incarnation, watchTime: w.watchTime, seq: n.seq, conns: uint32(conns)})
+				n.enqueue(w.id, notice{
+					kind: kindNotice, service: p.service, incarnation: w.incarnation, watchTime: w.watchTime, seq: n.seq, conns: uint32(conns), waiting: uint32(waiting),
+				})
 			}
 		}
 	}

@@ -26,6 +26,7 @@ type watchList struct {
 type watchedPeer struct {
 	id             string
 	notice         lb.Notice
+	waiting        atomic.Int32 // in its latest notice
 	live           lb.Gauge
 	watchSentAt    time.Duration // when the last watch was sent
 	watchTime, seq uint64        // of its latest notice
@@ -34,8 +35,8 @@ type watchedPeer struct {
 // minWatched is how many peers a host watches at least. The best of eight is nearly as good as the best of all.
 const minWatched = 8
 
-// Attach chooses which peers to watch for a service. It sets the snapshot's Watch, and the Notice of those
-// peers. Call it once the hosts' flags are final, before a policy gets the snapshot. It sends nothing.
+// Attach chooses which peers to watch for a service. It sets the snapshot's Watch, the Notice of those peers, and
+// Waiting. Call it once the hosts' flags are final, before a policy gets the snapshot. It sends nothing.
 //
 // redirected is the number of open connections that this host has redirected. A host that redirects the load
 // of three hosts watches three times as many peers, since a fixed subset would be overloaded.
@@ -63,6 +64,9 @@ func (n *Notices) Attach(service string, snap *lb.Snapshot, redirected int) {
 	l.size, l.sizedAt = min(wanted, float64(max(len(peers), minWatched))), now
 	l.setWanted(peers[:min(int(l.size), len(peers))], now)
 	snap.Watch = l.watch
+	if self := snap.Self(); self >= 0 {
+		snap.Hosts[self].Waiting = n.published[l.service].Waiting
+	}
 }
 
 // A rankedHost has its place in an order that differs from host to host, so that all have about as many watchers.
@@ -89,7 +93,7 @@ func (l *watchList) setWanted(hosts []rankedHost, now time.Duration) {
 		if now >= time.Duration(p.watchTime)+l.lease() { // the policy may never call Watch again
 			p.notice.Clear()
 		}
-		p.live, h.Notice = h.Live, &p.notice
+		p.live, h.Notice, h.Waiting = h.Live, &p.notice, lb.GaugeOf(&p.waiting)
 		l.wanted = append(l.wanted, p)
 	}
 	l.due.Store(0)
@@ -168,6 +172,7 @@ func (l *watchList) receiveNotice(from string, m *notice) *uint64 {
 		return &l.stats.Unwanted
 	}
 	p.watchTime, p.seq = m.watchTime, m.seq
+	p.waiting.Store(int32(min(m.waiting, math.MaxInt32)))
 	p.notice.Store(m.conns, p.live.Load())
 	l.due.Store(min(l.due.Load(), int64(expires)))
 	return &l.stats.Notices

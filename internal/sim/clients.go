@@ -13,7 +13,12 @@ type Arrival struct {
 	At, Work time.Duration
 	// Entry is the index of the host that the client dials.
 	Entry int
+	// Later are the requests that follow the first on the same connection.
+	Later []Request
 }
+
+// A Request is sent the time Think after the last response, and needs the service time Work.
+type Request struct{ Think, Work time.Duration }
 
 // Arrivals returns the connections of a scenario, in order of time. They are the same as in
 // Run, so a real cluster can be given the same ones. It returns an error if the scenario is
@@ -28,7 +33,7 @@ func (sc Scenario) Arrivals() (iter.Seq[Arrival], error) {
 		for at := c.next(0); at <= length; {
 			next := c.next(at)
 			entry, work, arrives := c.dial(at)
-			if arrives && !yield(Arrival{At: at, Work: work, Entry: entry}) {
+			if arrives && !yield(Arrival{At: at, Work: work, Entry: entry, Later: c.drawLater()}) {
 				return
 			}
 			at = next
@@ -42,12 +47,14 @@ type clients struct {
 	entry              entry
 	service            service
 	crowd              Crowd
+	requests           int // the mean for a connection
+	think              float64
 	gap                time.Duration // mean time between arrivals
 }
 
 func newClients(sc *Scenario) *clients {
 	c := &clients{
-		arrivals: stream(sc.Seed, 1), services: stream(sc.Seed, 2), crowd: sc.Crowd,
+		arrivals: stream(sc.Seed, 1), services: stream(sc.Seed, 2), crowd: sc.Crowd, requests: sc.Requests, think: sc.Think,
 		gap: time.Duration(float64(time.Second) / (sc.rate() * sc.Crowd.Times)),
 	}
 	c.service, _ = parseService(sc.Service)
@@ -71,4 +78,14 @@ func (c *clients) dial(now time.Duration) (entry int, work time.Duration, arrive
 		return 0, work, at >= 0 && at < c.crowd.For
 	}
 	return entry, work, true
+}
+
+// drawLater draws the requests that follow a connection's first.
+func (c *clients) drawLater() (list []Request) {
+	if c.requests > 1 {
+		for range c.services.IntN(2*c.requests - 1) {
+			list = append(list, Request{lifetimes(c.think * c.services.ExpFloat64()), lifetimes(c.service(c.services))})
+		}
+	}
+	return list
 }

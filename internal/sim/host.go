@@ -9,8 +9,9 @@ import (
 
 // A conn is a connection from its arrival to its end.
 type conn struct {
-	arrived  time.Duration
+	arrived  time.Duration // when its current request came, or its last response ended
 	work     time.Duration // the service time that is needed at speed 1
+	later    []Request
 	server   int32
 	balancer int32
 	next     int32 // the next one in a queue
@@ -38,6 +39,8 @@ type host struct {
 	state       state
 	incarnation uint32 // counts its deaths, to recognize events from before the last
 	conns       atomic.Int32
+	waiting     atomic.Int32     // requests without a response; unlike a router, the simulator counts them however old they are
+	idle        []int32          // the connections that have had their last response, oldest first
 	table       *reports.Table   // makes its reports; in some views it hears others too
 	notices     *reports.Notices // nil if the scenario has none
 	lastCount   uint32           // the count in its last report

@@ -32,7 +32,7 @@ func (s *simulation) newNotices(n int32) *reports.Notices {
 	if err != nil {
 		panic(err) // cannot happen, since we made it
 	}
-	notices.SetServices(map[string]lb.Gauge{serviceName: lb.GaugeOf(&h.conns)})
+	notices.SetServices(map[string]reports.Counts{serviceName: {Conns: lb.GaugeOf(&h.conns), Waiting: lb.GaugeOf(&h.waiting)}})
 	return notices
 }
 

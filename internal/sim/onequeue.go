@@ -5,8 +5,10 @@ import "time"
 // OneQueue returns the result of a scenario if all hosts served a single queue: each
 // connection waits until any slot is free, and gets the fastest free one. No other way to
 // distribute connections can be much better, if they are served in order and each by one
-// host. Only the counts, the response times and the scenario are set in the result.
+// host. Only the counts, the response times and the scenario are set in the result. Each request
+// has a connection of its own.
 func OneQueue(sc Scenario) (Result, error) {
+	sc.Requests = 0
 	arrivals, err := sc.Arrivals()
 	if err != nil {
 		return Result{}, err
@@ -18,7 +20,7 @@ func OneQueue(sc Scenario) (Result, error) {
 	}
 	s := NewSummary(sc)
 	for a := range arrivals {
-		s.Add(a.At, q.serve(a))
+		s.Add(a.At, q.serve(a), a.Work)
 	}
 	return s.Result(), nil
 }
@@ -37,13 +39,13 @@ func NewSummary(sc Scenario) *Summary {
 	return &Summary{sc: sc, length: lifetimes(sc.Length), tally: tally{warm: lifetimes(sc.Warm)}}
 }
 
-// Add adds a connection that came and ended at these times. A second is a lifetime.
-func (s *Summary) Add(came, ended time.Duration) {
+// Add adds a request that came and ended at these times, and needed the service time work. A second is a lifetime.
+func (s *Summary) Add(came, ended, work time.Duration) {
 	if came >= s.tally.warm {
 		s.tally.arrived++
 	}
 	if ended <= s.length {
-		s.tally.addFinished(ended, ended-came)
+		s.tally.addFinished(ended, ended-came, work)
 	}
 }
 
@@ -52,7 +54,7 @@ func (s *Summary) Result() Result {
 	t := &s.tally
 	return Result{
 		Scenario: s.sc, Arrived: t.arrived, Finished: t.finished, Mean: t.sum / float64(max(t.finished, 1)),
-		P50: t.times.quantile(0.5), P99: t.times.quantile(0.99), P999: t.times.quantile(0.999),
+		P50: t.times.quantile(0.5), P99: t.times.quantile(0.99), P999: t.times.quantile(0.999), WaitP99: t.waits.quantile(0.99),
 	}
 }
 

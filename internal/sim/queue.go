@@ -14,8 +14,9 @@ type kind uint8
 const (
 	arrive  kind = iota // a connection comes
 	reach               // a redirected connection reaches its host
-	request             // a distant client's request reaches its host
-	finish              // a connection is served
+	request             // a request reaches its host later than its connection
+	finish              // a request is served
+	expire              // the keep-alive of a host's oldest idle connection ends
 	share               // the first connection of a host that shares is served
 	report              // a host reports; everybody: all do
 	deliver             // a message arrives

@@ -35,7 +35,7 @@ type Scenario struct {
 	Length float64 `json:"length,omitempty"`
 	Warm   float64 `json:"warm,omitempty"`
 
-	// Load is the rate of connections, as a share of the hosts' capacity; 0 means 0.9.
+	// Load is the rate of requests, as a share of the hosts' capacity; 0 means 0.9.
 	Load float64 `json:"load,omitempty"`
 	// Entry says which hosts clients dial: "uniform" (the default); "zipf:s=1", where the
 	// k-th host gets a share in proportion to k^-s; "one"; or "resolvers:n=20,s=1", where
@@ -52,6 +52,12 @@ type Scenario struct {
 	// connections is ratio times as long as the others; or "trace:FILE", with one time per
 	// line, in any unit, read in order from a random place.
 	Service string `json:"service,omitempty"`
+	// Requests is the mean number of requests on a connection, each with a service time of its own; 0 means 1. The
+	// number is uniform from 1 to 2·Requests-1. Think is the mean pause between a response and the next request.
+	Requests int     `json:"requests,omitempty"`
+	Think    float64 `json:"think,omitempty"`
+	// KeepAlive is how long a connection stays open after its last response.
+	KeepAlive float64 `json:"keep_alive,omitempty"`
 
 	// Speeds are the hosts' speeds, repeated as often as needed; none means 1.
 	Speeds []float64 `json:"speeds,omitempty"`
@@ -138,7 +144,8 @@ type Event struct {
 	Count int `json:"count,omitempty"`
 	// What is "join" (the host appears; it was not there before), "drain" (it takes no new
 	// connections), "die" (its connections are lost), "return" (it is back after any of the
-	// others) or "speed" (its speed changes, and nobody is told).
+	// others), "reload" (it closes the connections that have had their last response)
+	// or "speed" (its speed changes, and nobody is told).
 	What string `json:"what"`
 	// Speed is the new speed.
 	Speed float64 `json:"speed,omitempty"`
@@ -227,6 +234,7 @@ func (sc *Scenario) validateCluster() error {
 		checkRange("load", sc.Load, 0, 100), checkRange("clients", float64(sc.Clients), 0, math.MaxInt32),
 		checkRange("slots", float64(sc.Slots), 0, maxHosts), checkRange("limit", float64(sc.Limit), 0, maxHosts),
 		checkRange("failing", float64(sc.Failing), 0, float64(sc.Hosts)),
+		checkRange("requests", float64(sc.Requests), 0, 1000), checkRange("think", sc.Think, 0, maxTime), checkRange("keep_alive", sc.KeepAlive, 0, maxTime),
 		checkRange("crowd.at", sc.Crowd.At, 0, maxTime), checkRange("crowd.for", sc.Crowd.For, 0, maxTime),
 		checkRange("crowd.times", sc.Crowd.Times, 1, 1000), checkRange("samples", float64(sc.Samples), 1, 1e6),
 	)
@@ -247,7 +255,7 @@ func (sc *Scenario) validateReports() error {
 func (sc *Scenario) validateEvents() (err error) {
 	for _, e := range sc.Events {
 		err = errors.Join(err,
-			checkOneOf("events: what", e.What, "join", "drain", "die", "return", "speed"), checkRange("events: at", e.At, 0, maxTime),
+			checkOneOf("events: what", e.What, "join", "drain", "die", "return", "reload", "speed"), checkRange("events: at", e.At, 0, maxTime),
 			checkRange("events: host", float64(e.Host), 0, float64(sc.Hosts-1)),
 			checkRange("events: count", float64(e.Count), 0, float64(sc.Hosts-e.Host)))
 		if e.What == "speed" && !(e.Speed > 0 && e.Speed <= maxSpeed) {
@@ -312,7 +320,7 @@ func (sc *Scenario) rate() float64 {
 	if !sc.Sharing {
 		sum *= float64(sc.Slots)
 	}
-	return sc.Load * sum
+	return sc.Load * sum / float64(max(sc.Requests, 1))
 }
 
 // Conns returns the expected number of connections in the scenario, without its crowd.

@@ -17,10 +17,10 @@ func (s *simulation) enter(i int32) {
 		return
 	}
 	h.conns.Add(1)
-	s.onCountChange(c.server)
 	s.addInSystem(+1)
 	c.serverIncarnation = h.incarnation
 	if s.sc.Distance > 0 && s.sc.Routers == 0 {
+		s.onCountChange(c.server)
 		c.arrived += lifetimes(s.sc.Distance)
 		s.events.push(event{s.now + lifetimes(s.sc.Distance), request, i})
 		return
@@ -36,6 +36,8 @@ func (s *simulation) admit(i int32) {
 		s.removeConn(i) // its host died
 		return
 	}
+	h.waiting.Add(1)
+	s.onCountChange(c.server)
 	if s.sc.Slots > 0 && int(h.served) >= s.sc.Slots {
 		h.enqueue(&s.conns, i)
 		return
@@ -56,7 +58,7 @@ func (s *simulation) serve(h *host, i int32) {
 	s.events.push(event{h.share.next(h.speed), share, s.conns.items[i].server})
 }
 
-// finish ends a connection, and starts to serve the one that has waited longest.
+// finish ends a request, and starts to serve the one that has waited longest.
 func (s *simulation) finish(i int32) {
 	c := &s.conns.items[i]
 	h := &s.hosts[c.server]
@@ -65,14 +67,39 @@ func (s *simulation) finish(i int32) {
 		return
 	}
 	h.addServed(-1, s.now)
-	h.conns.Add(-1)
-	s.onCountChange(c.server)
-	s.addInSystem(-1)
-	s.tally.addFinished(s.now, s.now-c.arrived)
-	s.removeConn(i)
+	h.waiting.Add(-1)
+	s.tally.addFinished(s.now, s.now-c.arrived, time.Duration(float64(c.work)/h.speed))
+	switch {
+	case len(c.later) > 0:
+		c.arrived, c.work, c.later = s.now+c.later[0].Think+lifetimes(s.sc.Distance), c.later[0].Work, c.later[1:]
+		s.events.push(event{c.arrived, request, i})
+		s.onCountChange(c.server)
+	case s.sc.KeepAlive > 0:
+		c.arrived, h.idle = s.now, append(h.idle, i)
+		s.events.push(event{s.now + lifetimes(s.sc.KeepAlive), expire, c.server})
+		s.onCountChange(c.server)
+	default:
+		s.closeConn(i)
+	}
 	if next := h.first; next != none {
 		h.first = s.conns.items[next].next
 		s.serve(h, next)
+	}
+}
+
+// closeConn ends a connection that its host has served.
+func (s *simulation) closeConn(i int32) {
+	n := s.conns.items[i].server
+	s.hosts[n].conns.Add(-1)
+	s.onCountChange(n)
+	s.addInSystem(-1)
+	s.removeConn(i)
+}
+
+// closeIdle closes the connections of a host that have been idle since a time, or longer.
+func (s *simulation) closeIdle(n int32, since time.Duration) {
+	for h := &s.hosts[n]; len(h.idle) > 0 && s.conns.items[h.idle[0]].arrived <= since; h.idle = h.idle[1:] {
+		s.closeConn(h.idle[0])
 	}
 }
 
@@ -124,7 +151,7 @@ func (s *simulation) incarnationOf(balancer int32) uint32 {
 // scheduled end, since events cannot be withdrawn.
 func (s *simulation) killHost(h *host) {
 	n := h.conns.Swap(0)
-	s.count(&s.tally.lost, uint64(n))
+	s.count(&s.tally.lost, uint64(int(n)-len(h.idle)))
 	s.addInSystem(-n)
 	h.addServed(-h.served, s.now)
 	h.state, h.incarnation = gone, h.incarnation+1
@@ -133,7 +160,11 @@ func (s *simulation) killHost(h *host) {
 		s.removeConn(i)
 		i = next
 	}
-	h.first = none
+	for _, i := range h.idle {
+		s.removeConn(i)
+	}
+	h.first, h.idle = none, nil
+	h.waiting.Store(0)
 	for len(h.share.ends) > 0 {
 		s.removeConn(h.share.pop())
 	}

@@ -230,6 +230,8 @@ func (s *simulation) handle(e event) {
 		s.notify(e.arg)
 	case finish:
 		s.finish(e.arg)
+	case expire:
+		s.closeIdle(e.arg, s.now-lifetimes(s.sc.KeepAlive))
 	case share:
 		s.finishShare(e.arg)
 	case report:
@@ -250,6 +252,7 @@ func (s *simulation) arrive() {
 	if !arrives {
 		return
 	}
+	later := s.clients.drawLater()
 	entryHost, there := s.entryFor(n)
 	if !there {
 		return
@@ -262,7 +265,7 @@ func (s *simulation) arrive() {
 		return
 	}
 	i := s.conns.add(conn{
-		arrived: s.now, work: work, server: server, balancer: c.number, balancerIncarnation: s.incarnationOf(c.number),
+		arrived: s.now, work: work, later: later, server: server, balancer: c.number, balancerIncarnation: s.incarnationOf(c.number),
 	})
 	if server == c.ownHost {
 		s.enter(i)
@@ -327,6 +330,9 @@ func (s *simulation) applyEvent(e Event) {
 		case (e.What == "join" || e.What == "return") && h.state != up:
 			h.state = up
 			s.view.setHostState(int32(e.Host+i), h.state)
+		case e.What == "reload":
+			s.closeIdle(int32(e.Host+i), s.now)
+			continue
 		case e.What == "speed":
 			s.setSpeed(int32(e.Host+i), e.Speed)
 			continue

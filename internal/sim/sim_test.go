@@ -265,7 +265,7 @@ func TestValidate(t *testing.T) {
 		{"loss", Scenario{Loss: 2}, "loss: 2 is not from 0 to 1"},
 		{"not a number", Scenario{Delay: math.NaN()}, "delay: NaN"},
 		{"view", Scenario{View: "all"}, "use tables, shared, partial"},
-		{"event", Scenario{Events: []Event{{What: "fly", Host: 10}}}, "use join, drain, die, return, speed"},
+		{"event", Scenario{Events: []Event{{What: "fly", Host: 10}}}, "use join, drain, die, return, reload, speed"},
 		{"event's host", Scenario{Events: []Event{{What: "die", Host: 9, Count: 2}}}, "events: count: 2 is not from 0 to 1"},
 	}
 	for _, tt := range tests {
@@ -281,4 +281,23 @@ func TestCancel(t *testing.T) {
 	cancel()
 	_, err := Run(ctx, Scenario{}, nil)
 	require.ErrorIs(t, err, context.Canceled)
+}
+
+// A host that has closed its idle connections has the fewest, and is no less busy than the others.
+func TestReload(t *testing.T) {
+	sc := Scenario{
+		Hosts: 3, Slots: 6, Load: 0.6, Requests: 3, Think: 0.5, KeepAlive: 200, Period: 5, Warm: 220, Length: 450,
+		Events: []Event{{At: 220, Host: 2, What: "reload"}},
+	}
+	p99 := func(policy string) float64 {
+		sc.Policy = policy
+		r, err := Run(t.Context(), sc, nil)
+		require.NoError(t, err)
+		require.InEpsilon(t, 0.6*3*6*230, r.Finished, 0.1, "requests")
+		require.InEpsilon(t, 3*r.Arrived, r.Finished, 0.1)
+		return r.P99
+	}
+	dns := p99("stay")
+	require.Less(t, p99("least-connections"), 1.15*dns)
+	require.Greater(t, p99("least-connections:waiting=ignore"), 2*dns)
 }

@@ -10,8 +10,8 @@ import (
 type Result struct {
 	// Scenario is the simulated scenario, including defaults.
 	Scenario Scenario `json:"scenario"`
-	// Arrived counts connections that came, Finished those that were served, Redirected
-	// those that a balancer sent to another host, Refused those that found no room, and Lost
+	// Arrived counts connections that came, Finished the requests that were served, Redirected
+	// the connections that a balancer sent to another host, Refused those that found no room, and Lost
 	// those whose host died.
 	Arrived    uint64 `json:"arrived"`
 	Finished   uint64 `json:"finished"`
@@ -20,11 +20,13 @@ type Result struct {
 	Lost       uint64 `json:"lost"`
 	// Share is the share of Arrived that was redirected.
 	Share float64 `json:"redirected_share"`
-	// Mean and the quantiles are response times, from dialling to the end.
+	// Mean and the quantiles are response times, from dialling or a later request to the end of the response.
 	Mean float64 `json:"mean"`
 	P50  float64 `json:"p50"`
 	P99  float64 `json:"p99"`
 	P999 float64 `json:"p99.9"`
+	// WaitP99 is the 99th percentile of the response time less the service time.
+	WaitP99 float64 `json:"wait_p99"`
 	// InSystem is the mean number of connections at hosts.
 	InSystem float64 `json:"in_system"`
 	// Imbalance is the standard deviation, over hosts, of connections per speed, and
@@ -60,7 +62,7 @@ type tally struct {
 	warm                                         time.Duration
 	arrived, redirected, refused, lost, finished uint64
 	sum                                          float64
-	times                                        histogram
+	times, waits                                 histogram
 	tail                                         []uint64
 	reports, bytes, notices                      uint64
 	series                                       []Point
@@ -78,14 +80,15 @@ func (s *simulation) count(counter *uint64, n uint64) {
 	}
 }
 
-// addFinished counts a connection that ended.
-func (t *tally) addFinished(now, took time.Duration) {
+// addFinished counts a request that ended.
+func (t *tally) addFinished(now, took, work time.Duration) {
 	if now < t.warm {
 		return
 	}
 	t.finished++
 	t.sum += took.Seconds()
 	t.times.add(took.Seconds())
+	t.waits.add(max(took-work, 0).Seconds())
 }
 
 // addInSystem records that connections came to hosts or left.
@@ -141,7 +144,7 @@ func (s *simulation) result() Result {
 		Refused: t.refused, Lost: t.lost, Share: float64(t.redirected) / float64(max(t.arrived, 1)),
 		Notices: float64(t.notices) / float64(max(t.arrived, 1)),
 		Mean:    t.sum / float64(max(t.finished, 1)), P50: t.times.quantile(0.5),
-		P99: t.times.quantile(0.99), P999: t.times.quantile(0.999), InSystem: t.area / counted,
+		P99: t.times.quantile(0.99), P999: t.times.quantile(0.999), WaitP99: t.waits.quantile(0.99), InSystem: t.area / counted,
 		Tail: t.shares(), Reports: t.reports, ReportBytes: t.bytes,
 		ReportRate: float64(t.bytes) / float64(s.sc.Hosts) / s.now.Seconds(), Series: t.series,
 	}

@@ -109,6 +109,8 @@ type Service struct {
 	Backup []string
 	// Conns is the number of established connections that this host serves.
 	Conns int
+	// Waiting is the latest sample of lb.Host.Waiting.
+	Waiting int
 	// Healthy says that the server passes its check; see Service.Check.
 	Healthy bool
 }

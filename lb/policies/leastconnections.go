@@ -13,6 +13,16 @@ import (
 // and hosts whose Age is 0. Idle hosts come first, whatever their weight, and this host wins a tie. That
 // balances as well as a central balancer does.
 //
+// Idle connections are no work, so the policy also compares the hosts' queues, [lb.Host.Waiting]. It follows either
+// count only where the other does not contradict it:
+//
+//  1. If this host's queue is longer than those of peers that have at most 9/8 of its connections, the one of these
+//     peers with the shortest queue is chosen.
+//  2. Otherwise the connections decide, but no peer is chosen whose queue is longer than this host's.
+//
+// A queue is longer than one of n if it exceeds n + n/4 + 2, relative to weight. A host that may not serve has no
+// queue to compare with, and goes by connections.
+//
 // While no peer's count is fresh, it is [PowerOfD] with its defaults. Old counts would make all entry hosts
 // redirect to the same host (Mitzenmacher, "How Useful Is Old Information?", IEEE TPDS 11(1), 2000).
 //
@@ -26,6 +36,8 @@ type LeastConnections struct {
 	// MaxAge is the age up to which a report counts as fresh, too, when the snapshot is made. Set it only where no
 	// counts are pushed, hosts are few, and connections last for several report periods.
 	MaxAge time.Duration
+	// IgnoreWaiting makes the connections alone decide, as in the paper.
+	IgnoreWaiting bool
 }
 
 // Build implements [lb.Policy].
@@ -36,6 +48,9 @@ func (p LeastConnections) Build(s *lb.Snapshot) lb.Picker {
 			l.watched = append(l.watched, i)
 		}
 	}
+	if i := l.fallback.local; i >= 0 && !p.IgnoreWaiting && s.Hosts[i].Waiting != (lb.Gauge{}) {
+		l.queued = &s.Hosts[i]
+	}
 	l.lastPick.Store(math.MinInt64)
 	return l
 }
@@ -43,6 +58,7 @@ func (p LeastConnections) Build(s *lb.Snapshot) lb.Picker {
 type leastConnections struct {
 	fallback *powerOfD // chooses by old counts
 	watched  []int32   // the peers whose counts may be fresh
+	queued   *lb.Host  // the local host, or nil if queues are not compared
 	watch    func()
 	maxAge   time.Duration
 	margin   int64
@@ -59,11 +75,18 @@ func (p *leastConnections) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	}
 	inBurst := p.lastPick.Swap(int64(now)) > int64(now-burstGap)
 	d := draws(f.Conn)
-	best, pushed := p.lightestFresh(&d)
-	if best.host < 0 {
-		return p.fallback.Pick(f, now)
+	if host, _ := p.findRelief(&d); host >= 0 {
+		return lb.Choice{Action: lb.Redirect, Host: host}
 	}
-	p.offerUnwatched(&best, &d)
+	limit := queueLimitOf(p.queued)
+	best, fresh, pushed := p.lightestFresh(limit, &d)
+	switch {
+	case !fresh:
+		return p.fallback.Pick(f, now)
+	case best.host < 0:
+		return lb.Choice{}
+	}
+	p.offerUnwatched(&best, limit, &d)
 	if p.fallback.local < 0 {
 		return lb.Choice{Action: lb.Redirect, Host: best.host}
 	}
@@ -83,8 +106,50 @@ func (p *leastConnections) Pick(f lb.Flow, now time.Duration) lb.Choice {
 	return p.fallback.localOr(&best, margin)
 }
 
-// lightestFresh returns the lightest of the peers whose counts are fresh, and whether any of these was pushed.
-func (p *leastConnections) lightestFresh(d *draws) (_ lightest, anyPushed bool) {
+// A queueLimit is the longest queue, at a weight, that is not clearly longer than some host's. Some connections wait
+// without costing anything, so a small difference is no evidence. No queue exceeds the zero queueLimit.
+type queueLimit struct{ waiting, weight int64 }
+
+func queueLimitOf(h *lb.Host) queueLimit {
+	if h == nil {
+		return queueLimit{}
+	}
+	n := int64(h.Waiting.Load())
+	return queueLimit{n + n/4 + 2, int64(h.Weight)}
+}
+
+func (l queueLimit) isExceeded(waiting int64, weight uint16) bool {
+	return waiting*l.weight > l.waiting*int64(weight)
+}
+
+// findRelief returns the peer that the first rule chooses, or -1. room is how many of the next connections that rule
+// leaves here, even if all of them wait.
+func (p *leastConnections) findRelief(d *draws) (host int, room int64) {
+	best, room := lightest{host: -1}, int64(math.MaxInt32)
+	if p.queued == nil {
+		return best.host, room
+	}
+	ownConns, ownWaiting, weight := p.queued.Estimate(), int64(p.queued.Waiting.Load()), int64(p.queued.Weight)
+	for _, i := range p.watched {
+		h := &p.fallback.hosts[i]
+		if _, pushed := h.FreshConns(); !pushed && h.Age > 0 {
+			continue
+		}
+		// The rule applies from these counts of this host on.
+		limit := queueLimitOf(h)
+		minWaiting := limit.waiting*weight/limit.weight + 1 + p.margin
+		minConns := (8*h.Estimate()*weight + 9*limit.weight - 1) / (9 * limit.weight)
+		missing := max(minWaiting-ownWaiting, minConns-ownConns, 0)
+		if room = min(room, missing); missing == 0 {
+			best.offerCount(int(i), int64(h.Waiting.Load()), h, d)
+		}
+	}
+	return best.host, room
+}
+
+// lightestFresh returns the lightest of the peers whose counts are fresh and whose queues are within the limit. It also
+// reports whether any peer's count is fresh, and whether any was pushed.
+func (p *leastConnections) lightestFresh(limit queueLimit, d *draws) (_ lightest, anyFresh, anyPushed bool) {
 	idle, busy := lightest{host: -1}, lightest{host: -1}
 	for _, i := range p.watched {
 		h := &p.fallback.hosts[i]
@@ -95,23 +160,25 @@ func (p *leastConnections) lightestFresh(d *draws) (_ lightest, anyPushed bool) 
 		if !pushed {
 			conns = h.Estimate()
 		}
-		anyPushed = anyPushed || pushed
-		if conns == 0 {
+		anyFresh, anyPushed = true, anyPushed || pushed
+		switch {
+		case (pushed || h.Age == 0) && limit.isExceeded(int64(h.Waiting.Load()), h.Weight):
+		case conns == 0:
 			idle.offerCount(int(i), conns, h, d)
-		} else {
+		default:
 			busy.offerCount(int(i), conns, h, d)
 		}
 	}
 	if idle.host >= 0 {
-		return idle, anyPushed
+		return idle, anyFresh, anyPushed
 	}
-	return busy, anyPushed
+	return busy, anyFresh, anyPushed
 }
 
 // offerUnwatched lets a random peer with an old count replace best, if it would be lighter even with twice
 // its reported count. So a flash crowd reaches all hosts, and not only the watched ones. A watched peer whose
 // notices are lost must not stay idle either, so its count is not doubled.
-func (p *leastConnections) offerUnwatched(best *lightest, d *draws) {
+func (p *leastConnections) offerUnwatched(best *lightest, limit queueLimit, d *draws) {
 	i := p.fallback.peers[d.below(uint64(len(p.fallback.peers)))]
 	h := &p.fallback.hosts[i]
 	if _, pushed := h.FreshConns(); pushed || h.Age <= p.maxAge || best.load <= 2*defaultGain {
@@ -119,6 +186,9 @@ func (p *leastConnections) offerUnwatched(best *lightest, d *draws) {
 	}
 	conns, allowance := h.Estimate(), int64(defaultGain)
 	if h.Notice == nil {
+		if limit.isExceeded(conns, h.Weight) { // its queue is unknown, and after a reload all its connections are in it
+			return
+		}
 		allowance += int64(h.Conns)
 	}
 	if best.compare(conns+1+allowance, int64(h.Weight)) < 0 {
@@ -129,7 +199,7 @@ func (p *leastConnections) offerUnwatched(best *lightest, d *draws) {
 // LocalQuota implements [lb.QuotaPicker]. With pushed counts it promises only half of the room: peers that
 // watch this host see that room, too, and will use it.
 func (p *leastConnections) LocalQuota() int {
-	best, pushed := p.lightestFresh(new(draws))
+	best, _, pushed := p.lightestFresh(queueLimit{}, new(draws)) // the limit grows with the next connections
 	if best.host < 0 {
 		return p.fallback.LocalQuota()
 	}
@@ -144,7 +214,8 @@ func (p *leastConnections) LocalQuota() int {
 		room = max(room, 1)
 	}
 	if pushed {
-		return room / 2
+		room /= 2
 	}
-	return room
+	_, untilRelief := p.findRelief(new(draws))
+	return min(room, int(untilRelief))
 }

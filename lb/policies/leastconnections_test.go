@@ -28,17 +28,30 @@ func withNotices(own uint32, pushed ...int) *lb.Snapshot {
 	return s
 }
 
+// withQueues gives the hosts of a snapshot so many waiting connections.
+func withQueues(s *lb.Snapshot, waiting ...int32) *lb.Snapshot {
+	for i, n := range waiting {
+		count := new(atomic.Int32)
+		count.Store(n)
+		s.Hosts[i].Waiting = lb.GaugeOf(count)
+	}
+	return s
+}
+
 func TestLeastConnectionsWithPushedCounts(t *testing.T) {
 	heavyLocal := withNotices(1, 0, 3)
 	heavyLocal.Hosts[0].Weight = 100
+	heavyPeer := withNotices(200, 10)
+	heavyPeer.Hosts[1].Weight = 2
 	unwatched := func(s *lb.Snapshot) *lb.Snapshot {
 		s.Hosts[2].Notice = nil
 		return s
 	}
 	for name, tt := range map[string]struct {
-		snap  *lb.Snapshot
-		burst bool
-		want  []int
+		snap   *lb.Snapshot
+		policy LeastConnections
+		burst  bool
+		want   []int
 	}{
 		"the fewest":                            {snap: withNotices(7, 8, 6, 7), want: []int{2}},
 		"a tie stays":                           {snap: withNotices(6, 8, 6, 7), want: []int{0}},
@@ -51,9 +64,20 @@ func TestLeastConnectionsWithPushedCounts(t *testing.T) {
 		"but not by more":                       {snap: withNotices(100, 95), want: []int{1}},
 		"in a burst a notice may be on its way": {snap: withNotices(7, 6), burst: true, want: []int{0}},
 		"but not two":                           {snap: withNotices(7, 5), burst: true, want: []int{1}},
+
+		"a queue that is hardly longer":  {snap: withQueues(withNotices(200, 10, 100), 4, 7, 4), want: []int{1}},
+		"a longer queue bars a peer":     {snap: withQueues(withNotices(200, 10, 100), 4, 8, 4), want: []int{2}},
+		"or all peers":                   {snap: withQueues(withNotices(200, 10, 100), 4, 8, 8), want: []int{0}},
+		"but not in the paper":           {snap: withQueues(withNotices(200, 10), 4, 8), policy: LeastConnections{IgnoreWaiting: true}, want: []int{1}},
+		"queues count by weight":         {snap: withQueues(heavyPeer, 4, 14), want: []int{1}},
+		"the shortest queue relieves":    {snap: withQueues(withNotices(80, 70, 90), 9, 3, 1), want: []int{2}},
+		"up to an eighth more":           {snap: withQueues(withNotices(80, 91), 9, 1), want: []int{0}},
+		"an old queue is no reason":      {snap: withQueues(withNotices(5, -1), 5, 0), want: []int{0}},
+		"an unwatched peer may be busy":  {snap: withQueues(unwatched(withNotices(30, 20, -1)), 1, 1), want: []int{1}},
+		"but less than one with a crowd": {snap: withQueues(unwatched(withNotices(30, 24, -1)), 30, 24), want: []int{1, 2}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			picker, rnd, got := LeastConnections{}.Build(tt.snap), seeded(3), map[int]bool{}
+			picker, rnd, got := tt.policy.Build(tt.snap), seeded(3), map[int]bool{}
 			now, gap := time.Hour, time.Second
 			if tt.burst {
 				picker.Pick(flow(rnd), now)
@@ -89,4 +113,27 @@ func TestLeastConnectionsNeedsNoNewSnapshot(t *testing.T) {
 		live.Add(1)
 	}
 	require.EqualValues(t, 2, live.Load())
+}
+
+// Clients that want no answer set the queues to anything. A peer still gets no connection once it has an eighth more
+// than the host that was dialled. The local quota holds even if all its connections wait.
+func TestQueuesCannotPileConnectionsUp(t *testing.T) {
+	rnd, relieved, promised := seeded(5), 0, 0
+	for range 5000 {
+		own, peers := rnd.IntN(100), []int{rnd.IntN(100), rnd.IntN(100)}
+		queues := []int32{rnd.Int32N(30), rnd.Int32N(30), rnd.Int32N(30)}
+		after := func(n int) lb.Picker {
+			return LeastConnections{}.Build(withQueues(withNotices(uint32(own+n), peers...), queues[0]+int32(n), queues[1], queues[2]))
+		}
+		if c := after(0).Pick(flow(rnd), 0); c.Action == lb.Redirect && peers[c.Host-1] >= own {
+			require.LessOrEqual(t, peers[c.Host-1], own+own/8)
+			relieved++
+		}
+		for n := range after(0).(lb.QuotaPicker).LocalQuota() {
+			require.Equal(t, lb.Serve, after(n).Pick(flow(rnd), 0).Action)
+			promised++
+		}
+	}
+	require.Positive(t, relieved)
+	require.Positive(t, promised)
 }

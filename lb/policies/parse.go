@@ -20,7 +20,9 @@ var policies = []struct {
 	build func(p *params) lb.Policy
 }{
 	{"least-connections", func(p *params) lb.Policy {
-		return LeastConnections{Gain: gainParam(p, 1), MaxAge: p.duration("max-age", 0, 0, 24*time.Hour)}
+		return LeastConnections{
+			Gain: gainParam(p, 1), MaxAge: p.duration("max-age", 0, 0, 24*time.Hour), IgnoreWaiting: p.enum("waiting", "use", "ignore") == 1,
+		}
 	}},
 	{"power-of-d", func(p *params) lb.Policy {
 		return PowerOfD{D: p.integer("d", 2, 1, maxD), Gain: gainParam(p, defaultGain)}
@@ -77,7 +79,7 @@ func Names() []string {
 // [SlowStart] around it; 0, the default, means none.
 //
 // Most parameters are fields of the policy's type. For [ResourceLoad], the four shares are
-// Demand, at is DemandAt, and full is WhenFull.
+// Demand, at is DemandAt, and full is WhenFull. For [LeastConnections], waiting=ignore is IgnoreWaiting.
 //
 // Each call returns a new policy, which shares no state with others.
 func Parse(spec string) (lb.Policy, error) {

@@ -62,7 +62,7 @@ func formatDuration(d time.Duration) string {
 // showCluster prints the output of "carom status".
 func showCluster(out io.Writer, v *inspect.Cluster) error {
 	table := newTable(out)
-	fmt.Fprintln(table, "HOST\tSTATE\tVERSION\tDATAPATH\tUPTIME\tSERVICE\tOPEN\tDIALLED\tSERVED\tREDIRECTED\tRECEIVED\tMAY STOP")
+	fmt.Fprintln(table, "HOST\tSTATE\tVERSION\tDATAPATH\tUPTIME\tSERVICE\tOPEN\tDIALLED\tSERVED\tREDIRECTED\tRECEIVED\tWAITING\tMAY STOP")
 	for i := range v.Hosts {
 		showHost(table, &v.Hosts[i], v.Time)
 	}
@@ -112,8 +112,8 @@ func showHost(table io.Writer, h *inspect.Host, now time.Time) {
 		if isService && !s.Healthy {
 			name += " (unhealthy)"
 		}
-		fmt.Fprintf(table, "%s\t%s\t%d\t%d\t%d\t%d\t%d\t%s\n",
-			strings.Join(who, "\t"), name, s.Connections, s.Dialled, s.Served, s.RedirectedOut, s.RedirectedIn, stop)
+		fmt.Fprintf(table, "%s\t%s\t%d\t%d\t%d\t%d\t%d\t%d\t%s\n",
+			strings.Join(who, "\t"), name, s.Connections, s.Dialled, s.Served, s.RedirectedOut, s.RedirectedIn, s.Waiting, stop)
 	}
 }
 
@@ -191,16 +191,19 @@ func showExplanation(out io.Writer, x *inspect.Explanation, now time.Time) error
 		return nil
 	}
 	table := newTable(out)
-	fmt.Fprintln(table, "  CANDIDATE\tCONNECTIONS\tWEIGHT\tSTATE\tREPORT AGE\tCOMPARED")
+	fmt.Fprintln(table, "  CANDIDATE\tCONNECTIONS\tWAITING\tWEIGHT\tSTATE\tREPORT AGE\tCOMPARED")
 	for _, c := range x.Why.Candidates {
-		age, compared := fmt.Sprintf("%.1fs", c.Age), "-"
+		age, compared, waiting := fmt.Sprintf("%.1fs", c.Age), "-", "-"
+		if c.Waiting != nil {
+			waiting = strconv.Itoa(*c.Waiting)
+		}
 		if c.Compared {
 			compared = "yes"
 		}
 		if c.Fresh {
 			age = "pushed"
 		}
-		fmt.Fprintf(table, "  %s\t%d\t%d\t%s\t%s\t%s\n", c.ID, c.Connections, c.Weight, c.State, age, compared)
+		fmt.Fprintf(table, "  %s\t%d\t%s\t%d\t%s\t%s\t%s\n", c.ID, c.Connections, waiting, c.Weight, c.State, age, compared)
 	}
 	err := table.Flush()
 	for _, c := range x.Why.Candidates {

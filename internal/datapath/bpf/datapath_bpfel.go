@@ -114,18 +114,19 @@ type datapathNatEntry struct {
 		_   structs.HostLayout
 		Val uint32
 	}
-	Flags      uint32
-	Frontend   datapathAddr
-	ClientPort uint16
-	LoadIndex  uint16
-	ServerSeq  uint32
-	ServerAck  uint32
-	ClientFin  uint32
-	Since      uint32
-	LastSeen   uint32
-	Ticket     uint32
-	OfferedSeq uint32
-	Ifindex    uint32
+	Flags        uint32
+	Frontend     datapathAddr
+	ClientPort   uint16
+	LoadIndex    uint16
+	ServerSeq    uint32
+	ServerAck    uint32
+	ClientFin    uint32
+	Since        uint32
+	LastSeen     uint32
+	Ticket       uint32
+	OfferedSeq   uint32
+	Ifindex      uint32
+	WaitingSince uint32
 }
 
 type datapathNatInner struct {
@@ -142,7 +143,8 @@ type datapathNatSummary struct {
 		Established int32
 		Opened      uint32
 		Service     uint64
-		Pad         [48]uint8
+		Waiting     [8]int32
+		Pad         [16]uint8
 	}
 	Ports      [65536]uint8
 	Entries    int32

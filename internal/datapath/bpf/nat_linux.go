@@ -103,6 +103,20 @@ func (t *natTable) counts(index uint32) tracking.SocketCounts {
 	return tracking.SocketCounts{Live: (*atomic.Int32)(unsafe.Pointer(&load.Established)), Opened: (*atomic.Uint32)(unsafe.Pointer(&load.Opened))}
 }
 
+// countWaiting returns the waiting connections at an index of the summary's loads, and clears the slots that have
+// expired. clock is the last heartbeat. The oldest tick fades: long polls would otherwise make a sawtooth, and the hosts'
+// ticks are not in step.
+func (t *natTable) countWaiting(index uint32, clock uint64) int {
+	const waitingTicks = 3 // as in nat.h
+	slots := &t.summary.Loads[index].Waiting
+	slot := func(age int) *int32 { return &slots[(clock/uint64(tick)-uint64(age))%uint64(len(slots))] }
+	for age := waitingTicks; age < len(slots)-1; age++ { // the last slot is the next tick's, which may begin at any moment
+		atomic.StoreInt32(slot(age), 0)
+	}
+	count := func(age int) uint64 { return uint64(max(atomic.LoadInt32(slot(age)), 0)) }
+	return int(count(0) + count(1) + count(2)*(uint64(tick)-clock%uint64(tick))/uint64(tick))
+}
+
 // loadIndex returns a service's index in the summary's loads: the one that it had under an earlier process, or
 // else one that no service of this process and no connection has. Index 0 is for all that get none.
 func (t *natTable) loadIndex(service string) uint32 {

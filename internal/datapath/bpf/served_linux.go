@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"os"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -34,6 +35,16 @@ func (dp *Datapath) Sockets(service string) tracking.SocketCounts {
 	dp.mu.Lock()
 	defer dp.mu.Unlock()
 	return dp.progs.nat.counts(dp.progs.nat.loadIndex(service))
+}
+
+// CountWaiting implements datapath.Datapath.
+func (dp *Datapath) CountWaiting(counts map[string]int) {
+	dp.mu.Lock()
+	defer dp.mu.Unlock()
+	clock := atomic.LoadUint64(&dp.router.shared.Heartbeat)
+	for service, index := range dp.progs.nat.loads {
+		counts[service] += dp.progs.nat.countWaiting(index, clock)
+	}
 }
 
 // updateFull updates and returns whether this host serves so many flows that peers should redirect no more to it.

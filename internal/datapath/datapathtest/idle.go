@@ -32,6 +32,7 @@ func (idle) Apply(datapath.State) error                               { return n
 func (idle) Run(context.Context) error                                { return nil }
 func (idle) FailOpen()                                                {}
 func (idle) OnCountChange(func())                                     {}
+func (idle) CountWaiting(map[string]int)                              {}
 func (idle) Heartbeat()                                               {}
 func (idle) SendProbe(*dpr.Packet, dpr.ForwardingMode, int) error     { return errors.ErrUnsupported }
 func (idle) Stats() (s datapath.Stats, err error)                     { return s, nil }

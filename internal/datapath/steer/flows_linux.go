@@ -197,16 +197,23 @@ func (f *family) listFlows(c *conn, all map[Tuple]uint32) error {
 }
 
 func (f *family) listFlowsOnce(c *conn, values map[digest]uint32, all map[Tuple]uint32) error {
-	if err := f.listElements(c, setValues, func(key, value []byte) { values[digest(key)] = native.Uint32(value) }); err != nil {
+	if err := f.listElements(c, setValues, func(key, attrs []byte) {
+		values[digest(key)] = native.Uint32(findAttr(attrs, unix.NFTA_SET_ELEM_DATA, unix.NFTA_DATA_VALUE))
+	}); err != nil {
 		return err
 	}
 	return f.listElements(c, setFlows, func(key, _ []byte) {
-		src, _ := netip.AddrFromSlice(key[:f.size])
-		dst, _ := netip.AddrFromSlice(key[f.size : 2*f.size])
-		rest := key[2*f.size:] // each part has four bytes
-		t := Tuple{dpr.Proto(rest[0]), netip.AddrPortFrom(src, big.Uint16(rest[4:])), netip.AddrPortFrom(dst, big.Uint16(rest[8:]))}
+		t := f.parseTuple(key)
 		all[t] = values[t.digest()]
 	})
+}
+
+// parseTuple decodes a key that the match of tuple has loaded.
+func (f *family) parseTuple(key []byte) Tuple {
+	src, _ := netip.AddrFromSlice(key[:f.size])
+	dst, _ := netip.AddrFromSlice(key[f.size : 2*f.size])
+	rest := key[2*f.size:] // each part has four bytes
+	return Tuple{dpr.Proto(rest[0]), netip.AddrPortFrom(src, big.Uint16(rest[4:])), netip.AddrPortFrom(dst, big.Uint16(rest[8:]))}
 }
 
 // Heartbeat tells the kernel that the router works; call it four times a second, from the first Apply on. It counts only

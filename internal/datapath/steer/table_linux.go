@@ -17,7 +17,7 @@ const tableName = "carom"
 // versionStamp is in the user data of the sets that a router has made. Its first byte is a type that nft does not
 // know, and so does not save: tables that were loaded from a file are not mistaken for those of an earlier
 // process. Its last byte is the version of the named sets and the chains.
-var versionStamp = []byte{0xca, 1, 2}
+var versionStamp = []byte{0xca, 1, 3}
 
 // A family is what differs between IPv4 and IPv6.
 type family struct {
@@ -73,12 +73,12 @@ func (f *family) inspectTable(c *conn) (tableState, error) {
 	return foreign, ignoreErrors(err, unix.ENOENT)
 }
 
-// listElements calls each with the key and the value of all elements of a set.
-func (f *family) listElements(c *conn, set string, each func(key, value []byte)) error {
+// listElements calls each with the key and all attributes of each element of a set.
+func (f *family) listElements(c *conn, set string, each func(key, attrs []byte)) error {
 	list, err := c.dump(nftKind(unix.NFT_MSG_GETSETELEM), f.tableHeader(tableName), stringAttr(unix.NFTA_SET_ELEM_LIST_SET, set))
 	for _, body := range list {
 		for _, e := range parseAttrs(findAttr(body[4:], unix.NFTA_SET_ELEM_LIST_ELEMENTS)) {
-			each(findAttr(e, unix.NFTA_SET_ELEM_KEY, unix.NFTA_DATA_VALUE), findAttr(e, unix.NFTA_SET_ELEM_DATA, unix.NFTA_DATA_VALUE))
+			each(findAttr(e, unix.NFTA_SET_ELEM_KEY, unix.NFTA_DATA_VALUE), e)
 		}
 	}
 	return err

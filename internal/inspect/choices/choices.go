@@ -38,8 +38,9 @@ type slot struct {
 	do          lb.Action
 	host        int32                // index of the chosen host in the snapshot
 	conns       [maxCandidates]int32 // of the summary's candidates, when it was made
-	fresh       [maxCandidates]bool  // whether these were pushed
-	chosenConns int32                // connections of the chosen host, if the cluster has more hosts than candidates
+	waiting     [maxCandidates]int32
+	fresh       [maxCandidates]bool // whether these were pushed
+	chosenConns int32               // connections of the chosen host, if the cluster has more hosts than candidates
 }
 
 // A snapshotSummary has what all choices from one snapshot have in common.
@@ -66,7 +67,7 @@ func summarizeSnapshot(service string, policy lb.Policy, s *lb.Snapshot) *snapsh
 	}
 	for _, i := range x.index {
 		h := s.Hosts[i]
-		h.Live, h.Notice = lb.Gauge{}, nil
+		h.Live, h.Waiting, h.Notice = lb.Gauge{}, lb.Gauge{}, nil
 		x.hosts = append(x.hosts, h)
 	}
 	return x
@@ -105,7 +106,7 @@ func (c *Log) put(x *snapshotSummary, hosts []lb.Host, f lb.Flow, now time.Durat
 	defer entry.mu.Unlock() // a policy may have named a host that does not exist
 	entry.flow, entry.at, entry.summary, entry.isQuota, entry.do, entry.host = f, now, x, isQuota, made.Action, int32(made.Host)
 	for k, i := range x.index {
-		entry.conns[k] = int32(hosts[i].Estimate())
+		entry.conns[k], entry.waiting[k] = int32(hosts[i].Estimate()), hosts[i].Waiting.Load()
 		_, entry.fresh[k] = hosts[i].FreshConns()
 	}
 	if made.Action == lb.Redirect && !x.isComplete {
@@ -120,6 +121,7 @@ type Record struct {
 	summary     *snapshotSummary
 	choice      lb.Choice
 	conns       [maxCandidates]int32
+	waiting     [maxCandidates]int32
 	fresh       [maxCandidates]bool
 	chosenConns int32
 	IsQuota     bool
@@ -155,7 +157,7 @@ func (e *slot) read() Record {
 	if e.summary == nil {
 		return Record{}
 	}
-	return Record{e.flow, e.summary.built.Add(e.at - e.summary.clock), e.summary, lb.Choice{Action: e.do, Host: int(e.host)}, e.conns, e.fresh, e.chosenConns, e.isQuota}
+	return Record{e.flow, e.summary.built.Add(e.at - e.summary.clock), e.summary, lb.Choice{Action: e.do, Host: int(e.host)}, e.conns, e.waiting, e.fresh, e.chosenConns, e.isQuota}
 }
 
 const (

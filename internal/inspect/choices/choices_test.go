@@ -171,6 +171,24 @@ func TestPushedCountsAreExplained(t *testing.T) {
 	require.False(t, why.Candidates[2].Fresh || why.Candidates[2].Compared)
 }
 
+func TestQueuesAreExplained(t *testing.T) {
+	for want, counts := range map[string][3]int32{
+		"h02 had 85 connections, and h01 had 80; 1 requests were waiting at h02, and 9 at h01":                                   {85, 1, 9},
+		"h02 had 10 connections, and h01 had 80; 9 requests were waiting at h02, and 1 at h01: no other host was clearly better": {10, 9, 1},
+	} {
+		made, s := new(Log), snapshotOf(80, 0)
+		var peer, own atomic.Int32
+		s.Hosts[0].Waiting, s.Hosts[1].Waiting, s.Hosts[1].Notice = lb.GaugeOf(&own), lb.GaugeOf(&peer), new(lb.Notice)
+		s.Hosts[1].Notice.Store(uint32(counts[0]), 0)
+		peer.Store(counts[1])
+		own.Store(counts[2])
+		recordingInto(made, policies.LeastConnections{}).Build(s).Pick(lb.Flow{Conn: 1}, 0)
+		peer.Store(50)
+		c := made.Index().byHash[1]
+		require.Equal(t, want, c.Explain("h01").Text)
+	}
+}
+
 func TestExclusionIsExplained(t *testing.T) {
 	made, seen := new(Log), snapshotOf(0, 1)
 	seen.Hosts[0].Flags |= lb.Unhealthy

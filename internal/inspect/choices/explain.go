@@ -31,6 +31,8 @@ type Candidate struct {
 	Why         string  `json:"why,omitempty"` // it is not eligible
 	Age         float64 `json:"age_seconds"`   // of the host's last report
 	Eligible    bool    `json:"eligible"`
+	// Waiting is lb.Host.Waiting, or nil for a peer without a load notice.
+	Waiting *int `json:"waiting,omitempty"`
 	// Fresh is set if Connections is from a load notice, and not from the report.
 	Fresh bool `json:"fresh"`
 	// Compared is set if the policy is known to have looked at this host for this connection.
@@ -50,6 +52,9 @@ func (c *Record) Explain(self string) *Why {
 		})
 		if h.IsLocal() {
 			view.Candidates[i].Age = 0
+		}
+		if h.IsLocal() || c.fresh[i] {
+			view.Candidates[i].Waiting = new(int(c.waiting[i]))
 		}
 	}
 	view.Text = c.describe(view.Candidates, self)
@@ -88,18 +93,29 @@ func (c *Record) describe(seen []Candidate, self string) string {
 		return "this host serves no connections itself"
 	case c.choice.Action == lb.Redirect && !seen[own].Eligible:
 		return fmt.Sprintf("%s may get no new connections: %s", self, ineligibleReason(&seen[own]))
+	case c.choice.Action == lb.Redirect && chosen >= 0 && c.fresh[chosen] && c.waiting[chosen] < c.waiting[own]:
+		return compareCounts(&seen[chosen], &seen[own])
 	case c.choice.Action == lb.Redirect && chosen >= 0:
 		return fmt.Sprintf("%s had %d connections, and %s had %d", seen[chosen].ID, seen[chosen].Connections, self, seen[own].Connections)
 	case c.choice.Action == lb.Redirect:
 		return fmt.Sprintf("the chosen host had %d connections, and %s had %d", c.chosenConns, self, seen[own].Connections)
 	}
 	for i := range seen {
+		if c.fresh[i] && c.conns[i] < c.conns[own] && c.waiting[i] > c.waiting[own] {
+			return compareCounts(&seen[i], &seen[own]) + ": no other host was clearly better"
+		}
 		if i != own && seen[i].Compared && !seen[i].Fresh {
 			return fmt.Sprintf("%s had %d connections, and %s had %d: a connection moves only for a gain of more than one",
 				self, seen[own].Connections, seen[i].ID, seen[i].Connections)
 		}
 	}
 	return fmt.Sprintf("%s was dialled, and had %d connections: no other host was clearly better", self, seen[own].Connections)
+}
+
+// compareCounts gives both measures of load, for two hosts whose Waiting is known.
+func compareCounts(a, b *Candidate) string {
+	return fmt.Sprintf("%s had %d connections, and %s had %d; %d requests were waiting at %[1]s, and %[6]d at %[3]s",
+		a.ID, a.Connections, b.ID, b.Connections, *a.Waiting, *b.Waiting)
 }
 
 func ineligibleReason(v *Candidate) string {

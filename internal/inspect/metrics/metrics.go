@@ -37,6 +37,7 @@ var (
 
 	descState   = NewDesc("state", "1 for the state that this host is in.", "state")
 	descConns   = NewDesc("connections", "Established connections that this host serves.", "service")
+	descWaiting = NewDesc("waiting_requests", "Requests that this host's server has not begun to answer.", "service")
 	descHealthy = NewDesc("service_healthy", "Whether the server is healthy.", "service")
 
 	descDecided = NewDesc("flows_decided_total", "New flows: served here, redirected to a peer, refused, or in (redirected here by a peer).",
@@ -158,6 +159,7 @@ func (to Sink) collectSelf(s *status.Status) {
 	to.Gauge(descTakeovers, float64(mine))
 	for name, service := range s.Services {
 		to.Gauge(descConns, float64(service.Conns), name)
+		to.Gauge(descWaiting, float64(service.Waiting), name)
 		to.flag(descHealthy, service.Healthy, name)
 	}
 }

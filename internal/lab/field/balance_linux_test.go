@@ -2,8 +2,13 @@ package field
 
 import (
 	"fmt"
+	"io"
+	"strings"
+	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/datapath"
 )
 
 // In these situations the default policy needs load notices.
@@ -28,6 +33,15 @@ var balanceSituations = []situation{
 			s.t.Logf("redirected of 120: %d one after the other, %d all at once", s.dialBurst(120, s.hosts, inSequence), s.dialBurst(120, s.hosts, inParallel))
 		},
 	},
+	{name: "keep-alive-reload", hosts: 2, arrange: answerOnlyQuestions, play: reloadWithKeepAlive},
+	{
+		name: "keep-alive-reload-ipv6", hosts: 2, play: reloadWithKeepAlive,
+		arrange: func(s *site) {
+			dialByIPv6(s)
+			s.configureAll("services", `[{name: web, port: 80, addrs: ["2001:db8:1::@"]}]`)
+			answerOnlyQuestions(s)
+		},
+	},
 	{
 		// Hosts speak IPv6 with each other, the service is UDP, and firewalls open only the documented ports.
 		name: "udp-notices", hosts: 2,
@@ -49,6 +63,92 @@ var balanceSituations = []situation{
 			}
 		},
 	},
+}
+
+// answerOnlyQuestions starts servers that greet, and then answer only data that ends in a question mark, with one byte.
+func answerOnlyQuestions(s *site) {
+	for _, h := range s.hosts {
+		ln, err := h.Listen("tcp", h.listen)
+		require.NoError(s.t, err)
+		s.t.Cleanup(func() { ln.Close() })
+		h.listen = ""
+		go func() {
+			for c, err := ln.Accept(); err == nil; c, err = ln.Accept() {
+				go func() {
+					defer c.Close()
+					_, err := io.WriteString(c, greeting(h.Name(), c.RemoteAddr().String()))
+					for buf, n := make([]byte, 256), 0; err == nil; {
+						if n, err = c.Read(buf); n > 0 && buf[n-1] == '?' {
+							_, err = io.WriteString(c, "!")
+						}
+					}
+				}()
+			}
+		}()
+	}
+}
+
+// reloadWithKeepAlive leaves h1 with 20 connections and h2 with 6, as after a reload there. Clients repeat their
+// data while the test waits for a count, so that no result depends on when a request expires.
+func reloadWithKeepAlive(s *site) {
+	h1, h2 := s.host(1), s.host(2)
+	var local, redirected []*connection
+	keep := func(c *connection) error {
+		if c.isRedirected() {
+			redirected = append(redirected, c)
+		} else {
+			local = append(local, c)
+		}
+		s.t.Cleanup(func() { c.Close() })
+		return nil
+	}
+	for len(local) < 20 || !s.control && len(redirected) < 6 {
+		s.dialMany(h1, 60, keep)
+	}
+	if s.control {
+		return
+	}
+	for _, c := range append(local[20:], redirected[6:]...) {
+		require.NoError(s.t, c.Close())
+	}
+	local, redirected = local[:20], redirected[:6]
+	send := func(all []*connection, data string) {
+		for _, c := range all {
+			require.NoError(s.t, c.SetDeadline(time.Now().Add(waitLimit)))
+			_, err := io.WriteString(c, data)
+			require.NoError(s.t, err)
+		}
+	}
+	control := strings.Repeat("x", datapath.MaxControlLen)
+	for _, step := range []struct {
+		what, data string
+		waits      int
+	}{
+		{"requests wait", control + "x", 1},
+		{"answered requests do not wait", control + "?", 0},
+		{"the next requests wait", control + "x", 1},
+		{"requests expire, and control messages do not renew them", control, 0},
+	} {
+		await(s.t, step.what, func() (string, bool) {
+			send(local, step.data)
+			send(redirected, step.data)
+			const metric = `carom_waiting_requests{service="web"}`
+			at1, at2 := h1.readMetric(metric), h2.readMetric(metric)
+			return fmt.Sprint(at1, " and ", at2, " wait"), at1 == 20*step.waits && at2 == 6*step.waits
+		})
+	}
+	awaitChoice := func(what, data string, wantRedirect bool) {
+		await(s.t, what, func() (string, bool) {
+			send(redirected, data)
+			c, err := s.dial(h1)
+			require.NoError(s.t, err)
+			defer c.Close()
+			return c.server + " serves", c.isRedirected() == wantRedirect
+		})
+	}
+	awaitChoice("h2 gets connections", control+"?", true)
+	awaitChoice("h2 gets none while its queue is longer", control+"x", false)
+	awaitChoice("h2 gets connections again", control+"?", true)
 }
 
 // requireNotices requires that a peer sends notices because its count moves, and not only to respond to watches.

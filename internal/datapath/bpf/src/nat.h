@@ -47,6 +47,7 @@ struct nat_entry {
 	__u32 ticket;              /* identifies its latest item in an eviction queue */
 	__u32 offered_seq;         /* with NAT_OFFERED, the number that acknowledges that SYN-ACK */
 	__u32 ifindex;             /* that of its service when it began */
+	__u32 waiting_since;       /* the tick of the client's latest request, or 0 if the server has sent data since */
 };
 
 /* The entries, by inner tuple. */
@@ -73,12 +74,21 @@ struct {
 	__type(value, struct nat_inner);
 } nat_by_outer SEC(".maps");
 
+/* A connection counts as waiting in the tick of its request and in the next two. The router's process clears
+ * the other slots, so the errors that races leave do not add up. */
+#define WAITING_TICKS 3
+#define WAITING_SLOTS 8
+
+/* See datapath.MaxControlLen. */
+#define MAX_CONTROL_LEN 48
+
 /* The load of a service. It fills a cache line, so that services do not slow each other down. */
 struct load {
 	__s32 established; /* connections that neither end has begun to close, and UDP flows */
 	__u32 opened;      /* how many there have been */
 	__u64 service;     /* a hash of its name, for the router's process; 0 if this entry is free */
-	__u8 pad[48];
+	__s32 waiting[WAITING_SLOTS]; /* connections, by their waiting_since */
+	__u8 pad[16];
 };
 
 struct nat_summary {
@@ -372,6 +382,24 @@ static __always_inline struct nat_entry *nat_create(struct __sk_buff *skb, struc
 	return bpf_map_lookup_elem(&nat_entries, inner);
 }
 
+/* nat_set_waiting records the tick since which a connection waits for its server, or with 0 that it does not.
+ * It wakes nobody: the router's process samples the counts. */
+static __always_inline void nat_set_waiting(struct nat_summary *sum, struct nat_entry *e, __u32 since)
+{
+	const __u32 old = e->waiting_since;
+	__u64 index = e->load_index;
+
+	if (since == old)
+		return;
+	e->waiting_since = since;
+	barrier_var(index);
+	index %= MAX_LOADS;
+	if (old && e->last_seen - old <= WAITING_TICKS) /* last_seen may be a tick ahead of the heartbeat */
+		__sync_fetch_and_add(&sum->loads[index].waiting[old % WAITING_SLOTS], -1);
+	if (since)
+		__sync_fetch_and_add(&sum->loads[index].waiting[since % WAITING_SLOTS], 1);
+}
+
 /* nat_change_flags sets and clears flags of an entry. One that has just closed joins a queue. */
 static __always_inline enum nat_action nat_change_flags(struct nat_summary *sum, struct nat_entry *e, __u32 set,
 							__u32 clear)
@@ -386,8 +414,10 @@ static __always_inline enum nat_action nat_change_flags(struct nat_summary *sum,
 	e->flags = new;
 	bpf_spin_unlock(&e->lock);
 	nat_update_counts(sum, e->load_index, old, new);
-	if (is_established(old) && !is_established(new))
+	if (is_established(old) && !is_established(new)) {
+		nat_set_waiting(sum, e, 0);
 		notify_load_change(sum);
+	}
 	return is_closed(new) && !is_closed(old) ? NAT_QUEUE_SAFE : NAT_KEEP;
 }
 
@@ -431,8 +461,13 @@ static __always_inline enum nat_action nat_track_client(struct __sk_buff *skb, s
 		set = NAT_REPLIED | NAT_SYN_ACKED | NAT_ASSURED;
 		clear = ~(NAT_REMOVED | NAT_RELAYED);
 	} else if (p->tcp.ack && !p->tcp.syn) {
-		if (replied && unacked < SEQ_WINDOW)
+		if (replied && unacked < SEQ_WINDOW) {
 			set = NAT_ASSURED;
+			/* A frame's padding is too short to pass for a request. */
+			if (ahead < FIN_WINDOW && !(flags & NAT_ENDING) &&
+			    segment_end(p, skb->len - ETH_HLEN) - bpf_ntohl(p->tcp.seq) > MAX_CONTROL_LEN)
+				nat_set_waiting(sum, e, now_ticks());
+		}
 		if (flags & NAT_SERVER_FIN && !unacked)
 			set |= NAT_SERVER_FIN_ACKED;
 		if (p->tcp.fin && (!replied || (ahead < FIN_WINDOW && unacked < FIN_WINDOW))) {
@@ -483,8 +518,10 @@ static __always_inline enum nat_action nat_track_server(struct __sk_buff *skb, s
 		e->server_seq = end;
 		e->server_ack = ack;
 	} else {
-		if ((flags & (NAT_REPLIED | NAT_ASSURED)) != (NAT_REPLIED | NAT_ASSURED) || (__s32)(end - e->server_seq) > 0)
+		if ((flags & (NAT_REPLIED | NAT_ASSURED)) != (NAT_REPLIED | NAT_ASSURED) || (__s32)(end - e->server_seq) > 0) {
 			e->server_seq = end;
+			nat_set_waiting(sum, e, 0);
+		}
 		e->server_ack = ack;
 		if (p->tcp.fin)
 			set |= NAT_SERVER_FIN;

@@ -68,9 +68,9 @@ function renderHosts() {
 }
 
 function renderDetails(h) {
-  const heads = ['Service', 'Connections', 'Dialled', 'Served', 'Redirected', 'Received', 'Refused']
+  const heads = ['Service', 'Connections', 'Waiting', 'Dialled', 'Served', 'Redirected', 'Received', 'Refused']
   const services = Object.entries(h.services).map(([name, s]) => make('tr', {}, make('th', {scope: 'row'}, name + (s.healthy ? '' : ' (unhealthy)')),
-    ...[s.connections, s.dialled, s.served, s.handed_over, s.taken, s.refused].map(n => make('td', {}, number(n)))))
+    ...[s.connections, s.waiting, s.dialled, s.served, s.handed_over, s.taken, s.refused].map(n => make('td', {}, number(n)))))
   const paths = Object.entries(h.paths).map(([peer, list]) => `${peer} ${[...new Set(list.map(p => p.ok ? p.way : 'no path: ' + p.why))].join(', ')}`)
   return [
     make('div', {className: 'wide', tabIndex: 0, role: 'group', ariaLabel: 'Services of ' + h.id}, make('table', {}, make('thead', {}, make('tr', {}, ...heads.map(x => make('th', {scope: 'col'}, x)))), make('tbody', {}, ...services)),
