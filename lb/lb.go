@@ -46,6 +46,8 @@ type Host struct {
 	Conns uint32
 	// Load is the used share of the host's resources, at the time of its report.
 	Load Resources
+	// NamedResources are the further resources that the host reports; see package loadinfo/resource.
+	NamedResources []NamedResource
 	// Age is the age of the report when the snapshot was made. 0 means that Estimate is always current, as
 	// for the local host.
 	Age time.Duration
@@ -64,6 +66,7 @@ type Host struct {
 	// not begun to answer. Idle connections and downloads do not count, but uploads and long polls do, so never add
 	// it to the connections. A peer's count comes with its Notice, and means something only while [Host.FreshConns]
 	// succeeds. It is the zero Gauge for peers that are not watched, and for a local host that does not count.
+	// A program may report a count of its own instead, with Service.Load of package dpr/node.
 	Waiting Gauge
 	// Uptime is how long the host had been accepting connections when the snapshot was made: since it joined,
 	// restarted or recovered. 0 means unknown, and counts as a long time. The policy SlowStart needs it.
@@ -101,6 +104,19 @@ type Resources struct {
 	Disk float32
 	// Network is the share of the links' bandwidth that is used.
 	Network float32
+}
+
+// A NamedResource is what a host says about a resource beyond the four of Resources, such as an accept queue or a
+// licence.
+type NamedResource struct {
+	// Name identifies the resource. It means the same resource and unit on all hosts of a cluster.
+	Name string
+	// Used is the used share of the capacity, from 0 to 1; negative means unknown.
+	Used float32
+	// Capacity is the capacity in the resource's unit; 0 means unknown.
+	Capacity uint64
+	// Age is the age of the sample when the host reported it.
+	Age time.Duration
 }
 
 // Flags describe the state of a host.

@@ -237,7 +237,7 @@ func (n *router) publishSelf(s *setup) error {
 	}
 	var watchable []notices.Service
 	for _, service := range s.Services {
-		watchable = append(watchable, notices.Service{Name: service.Name, Proto: service.Proto})
+		watchable = append(watchable, notices.Service{Name: service.Name, Proto: service.Proto, Load: service.Load})
 	}
 	n.notifier.SetServices(watchable)
 	return n.table.SetSelf(self)

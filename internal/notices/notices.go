@@ -32,6 +32,7 @@ type Datapath interface {
 type Service struct {
 	Name  string
 	Proto dpr.Proto
+	Load  func() int // see node.Service
 }
 
 // A Notifier works mostly on the goroutines of others: the datapath calls it when this host's load changes, the tunnel when a watch comes, and
@@ -77,8 +78,8 @@ func (t *Notifier) SetServices(services []Service) {
 	counts, queues := make(map[string]reports.Counts), make(map[string]queue)
 	for _, s := range services {
 		c := reports.Counts{Conns: t.engine.ServingGauge(s.Name)}
-		if s.Proto == dpr.TCP {
-			q := queue{conns: c.Conns, length: t.sampler.lengthOf(s.Name)}
+		if s.Proto == dpr.TCP || s.Load != nil {
+			q := queue{conns: c.Conns, load: s.Load, length: t.sampler.lengthOf(s.Name)}
 			queues[s.Name], c.Waiting = q, lb.GaugeOf(q.length)
 		}
 		counts[s.Name] = c

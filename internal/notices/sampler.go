@@ -23,6 +23,7 @@ const (
 // A queue counts the waiting connections of one of this host's services.
 type queue struct {
 	conns  lb.Gauge
+	load   func() int // if not nil, it replaces the count from packets
 	length *atomic.Int32
 }
 
@@ -82,6 +83,9 @@ func (s *sampler) readLengths() (changed bool) {
 	s.count(s.counts)
 	for service, q := range *s.queues.Load() {
 		n := min(s.counts[service], int(q.conns.Load())) // nftables counts forged segments, too
+		if q.load != nil {
+			n = q.load()
+		}
 		length := int32(min(max(n, 0), math.MaxInt32))
 		changed = q.length.Swap(length) != length || changed
 	}

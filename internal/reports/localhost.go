@@ -18,7 +18,7 @@ type localHost struct {
 	weight      uint16
 	state       State
 	resources   lb.Resources
-	named       []NamedResource
+	named       []lb.NamedResource
 	namedAt     time.Time // when named was set
 	takeovers   []HostHash
 	holdings    Holdings

@@ -47,7 +47,7 @@ type Report struct {
 	// Resources are the used shares of the host's resources.
 	Resources lb.Resources
 	// NamedResources lists more resources, each once: at most MaxNamedResources.
-	NamedResources []NamedResource
+	NamedResources []lb.NamedResource
 	// Services lists the services that the host serves, each once: at most
 	// MaxServices.
 	Services []ServiceReport
@@ -98,20 +98,6 @@ type ConnStats struct {
 func (s *ServiceReport) equalExceptLoad(o *ServiceReport) bool {
 	return s.ID == o.ID && s.Weight == o.Weight && s.Healthy == o.Healthy && s.Slow == o.Slow && s.ConnStats.Ejection == o.ConnStats.Ejection &&
 		s.Full == o.Full && slices.Equal(s.Frontends, o.Frontends)
-}
-
-// A NamedResource is what a host says about a resource beyond the four of lb.Resources,
-// such as an accept queue or a licence.
-type NamedResource struct {
-	// Name identifies the resource, in 1 to MaxResourceNameLen bytes of UTF-8. It must mean
-	// the same resource and unit on all hosts of a cluster.
-	Name string
-	// Used is the used share of the capacity, from 0 to 1; negative means unknown.
-	Used float32
-	// Capacity is the capacity in the resource's unit; 0 means unknown.
-	Capacity uint64
-	// Age is the age of the sample when the report was made.
-	Age time.Duration
 }
 
 // The limits of a report. Together they keep it below MaxReportLen.
@@ -255,12 +241,12 @@ func (r *Report) validateFrontends() error {
 	return nil
 }
 
-func validateNamedResources(list []NamedResource) error {
+func validateNamedResources(list []lb.NamedResource) error {
 	for i, x := range list {
 		if len(x.Name) == 0 || len(x.Name) > MaxResourceNameLen || !utf8.ValidString(x.Name) {
 			return fmt.Errorf("loadinfo: NamedResources: %q: want 1 to %d bytes of UTF-8", x.Name, MaxResourceNameLen)
 		}
-		if slices.ContainsFunc(list[:i], func(y NamedResource) bool { return y.Name == x.Name }) {
+		if slices.ContainsFunc(list[:i], func(y lb.NamedResource) bool { return y.Name == x.Name }) {
 			return fmt.Errorf("loadinfo: NamedResources: %q appears twice", x.Name)
 		}
 	}

@@ -58,8 +58,8 @@ func TestNewDescriptionKeepsMeasurementsAndTakeovers(t *testing.T) {
 	b := newTableFor(t, TableConfig{}, servesWWW)
 	named := largeReport().NamedResources
 	require.NoError(t, b.SetNamedResources(named, at(0)))
-	require.ErrorContains(t, b.SetNamedResources(append(named, NamedResource{Name: "z"}), at(0)), "at most 8")
-	require.ErrorContains(t, b.SetNamedResources([]NamedResource{{}}, at(0)), "UTF-8")
+	require.ErrorContains(t, b.SetNamedResources(append(named, lb.NamedResource{Name: "z"}), at(0)), "at most 8")
+	require.ErrorContains(t, b.SetNamedResources([]lb.NamedResource{{}}, at(0)), "UTF-8")
 	b.SetTakeovers([]string{"a"})
 	changes, cancel := b.Subscribe()
 	defer cancel()

@@ -199,7 +199,7 @@ func (t *Table) SetResources(r lb.Resources) {
 
 // SetNamedResources sets how much of this host's named resources is in use. Their Age is the age of
 // the samples at now. An error names the resource, and leaves the earlier values.
-func (t *Table) SetNamedResources(list []NamedResource, now time.Time) error {
+func (t *Table) SetNamedResources(list []lb.NamedResource, now time.Time) error {
 	if len(list) > MaxNamedResources {
 		return fmt.Errorf("loadinfo: %d resources by name, at most %d fit in a report", len(list), MaxNamedResources)
 	}

@@ -59,18 +59,19 @@ func (t *Table) peerHost(rec *record, reported *ServiceReport, f lb.Flags, now t
 		f |= lb.Unhealthy
 	}
 	return lb.Host{
-		ID:           rec.report.ID,
-		Addr:         rec.report.Node.Addr(),
-		Frontends:    reported.Frontends,
-		Weight:       reported.Weight,
-		Conns:        reported.Conns,
-		Load:         rec.report.Resources,
-		Age:          max(age(rec.lastReport, now), 1), // 0 would mean that it never gets old
-		Live:         c.gauge,
-		LiveAtReport: c.atReport,
-		Uptime:       rec.uptime(reported, now),
-		Objects:      rec.objects(reported.ID),
-		Flags:        f,
+		ID:             rec.report.ID,
+		Addr:           rec.report.Node.Addr(),
+		Frontends:      reported.Frontends,
+		Weight:         reported.Weight,
+		Conns:          reported.Conns,
+		Load:           rec.report.Resources,
+		NamedResources: rec.report.NamedResources,
+		Age:            max(age(rec.lastReport, now), 1), // 0 would mean that it never gets old
+		Live:           c.gauge,
+		LiveAtReport:   c.atReport,
+		Uptime:         rec.uptime(reported, now),
+		Objects:        rec.objects(reported.ID),
+		Flags:          f,
 	}
 }
 
@@ -119,7 +120,7 @@ type Member struct {
 	// Resources are the used shares of the host's resources.
 	Resources lb.Resources
 	// NamedResources lists further resources.
-	NamedResources []NamedResource
+	NamedResources []lb.NamedResource
 	// Services lists what the host serves.
 	Services []ServiceReport
 }
@@ -204,15 +205,16 @@ func (l *localHost) host(id ServiceID, now time.Time) (lb.Host, bool) {
 	}
 	reported := s.report(now)
 	h := lb.Host{
-		ID:        l.id,
-		Addr:      l.node.Addr(),
-		Frontends: s.frontends,
-		Weight:    s.weight,
-		Load:      l.resources,
-		Live:      s.conns,
-		Uptime:    reported.Uptime,
-		Objects:   l.holdings.Objects[id],
-		Flags:     lb.Local | livenessCounts{}.flags(l.state, l.state),
+		ID:             l.id,
+		Addr:           l.node.Addr(),
+		Frontends:      s.frontends,
+		Weight:         s.weight,
+		Load:           l.resources,
+		NamedResources: l.named,
+		Live:           s.conns,
+		Uptime:         reported.Uptime,
+		Objects:        l.holdings.Objects[id],
+		Flags:          lb.Local | livenessCounts{}.flags(l.state, l.state),
 	}
 	if !s.healthy {
 		h.Flags |= lb.Unhealthy

@@ -247,7 +247,7 @@ func (r *Report) appendServices(b []byte) []byte {
 	return b
 }
 
-func appendNamed(b []byte, list []NamedResource) []byte {
+func appendNamed(b []byte, list []lb.NamedResource) []byte {
 	for _, x := range list {
 		b = append(append(b, byte(len(x.Name))), x.Name...)
 		b = binary.BigEndian.AppendUint16(b, encodeShare(x.Used))
@@ -524,7 +524,7 @@ func (r *Report) parseNamed(v []byte) bool {
 			return false
 		}
 		x := v[name:]
-		r.NamedResources = append(r.NamedResources, NamedResource{
+		r.NamedResources = append(r.NamedResources, lb.NamedResource{
 			Name:     string(v[1:name]),
 			Used:     decodeShare(binary.BigEndian.Uint16(x)),
 			Capacity: decodeQuantity(binary.BigEndian.Uint16(x[2:])),

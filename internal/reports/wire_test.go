@@ -72,7 +72,7 @@ func largeReport() Report {
 		})
 	}
 	for i := range MaxNamedResources {
-		r.NamedResources = append(r.NamedResources, NamedResource{
+		r.NamedResources = append(r.NamedResources, lb.NamedResource{
 			Name: strings.Repeat(string(rune('a'+i)), MaxResourceNameLen), Used: -1, Capacity: 2047 << 31, Age: time.Second,
 		})
 	}
@@ -89,7 +89,7 @@ func reports() map[string]Report {
 	busy.ID, busy.Period = "web-0001", DefaultPeriod
 	busy.Services[0].Uptime = time.Second
 	named := two
-	named.NamedResources = []NamedResource{{Name: "accept queue", Used: 1, Capacity: 4096}, {Name: "é", Age: 2 * time.Second}}
+	named.NamedResources = []lb.NamedResource{{Name: "accept queue", Used: 1, Capacity: 4096}, {Name: "é", Age: 2 * time.Second}}
 	return map[string]Report{
 		"small": smallReport(), "large": largeReport(), "two services": two, "busy": busy, "named": named,
 		"least": {ID: "a", Resources: UnknownResources}, "one named": {ID: "a", NamedResources: named.NamedResources[:1]},
@@ -363,13 +363,15 @@ func TestValidate(t *testing.T) {
 		"Frontends":              func(r *Report) { r.Frontends = []netip.Addr{netip.MustParseAddr("fe80::1%eth0")} },
 		"addresses, at most 16":  func(r *Report) { r.Frontends = make([]netip.Addr, MaxFrontends+1) },
 		"services, at most 32":   func(r *Report) { r.Services = make([]ServiceReport, MaxServices+1) },
-		"9 resources, at most 8": func(r *Report) { r.NamedResources = make([]NamedResource, MaxNamedResources+1) },
-		"NamedResources: \"\"":   func(r *Report) { r.NamedResources = make([]NamedResource, 1) },
+		"9 resources, at most 8": func(r *Report) { r.NamedResources = make([]lb.NamedResource, MaxNamedResources+1) },
+		"NamedResources: \"\"":   func(r *Report) { r.NamedResources = make([]lb.NamedResource, 1) },
 		"hosts, at most 8":       func(r *Report) { r.Takeovers = make([]HostHash, maxTakeovers+1) },
 		"invalid IP":             func(r *Report) { r.Frontends = make([]netip.Addr, 1) },
-		"UTF-8":                  func(r *Report) { r.NamedResources = []NamedResource{{Name: "\xff"}} },
-		"16 bytes":               func(r *Report) { r.NamedResources = []NamedResource{{Name: strings.Repeat("x", MaxResourceNameLen+1)}} },
-		"twice":                  func(r *Report) { r.Services = make([]ServiceReport, 2) },
+		"UTF-8":                  func(r *Report) { r.NamedResources = []lb.NamedResource{{Name: "\xff"}} },
+		"16 bytes": func(r *Report) {
+			r.NamedResources = []lb.NamedResource{{Name: strings.Repeat("x", MaxResourceNameLen+1)}}
+		},
+		"twice": func(r *Report) { r.Services = make([]ServiceReport, 2) },
 	} {
 		r := smallReport()
 		change(&r)

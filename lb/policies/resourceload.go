@@ -2,13 +2,15 @@ package policies
 
 import (
 	"math"
+	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/lb"
 )
 
 // ResourceLoad chooses the host that has room for the most connections. For each host it
-// looks at CPU, memory, disk and network; the scarcest of them decides. A host without room
+// looks at CPU, memory, disk, network and its named resources; the scarcest of them decides.
+// A host without room
 // for one more connection gets none. If no host has room, the connection is refused or
 // served here, as WhenFull says.
 //
@@ -26,8 +28,10 @@ import (
 // old reports compare two hosts, not all.
 type ResourceLoad struct {
 	// Demand is what one connection takes, as a share of each resource of a host.
-	// If all are 0, a thousandth of each.
-	Demand lb.Resources
+	// NamedDemand is the same for [lb.Host.NamedResources], by name; do not change it afterwards.
+	// If neither is given, a connection takes a thousandth of every resource.
+	Demand      lb.Resources
+	NamedDemand map[string]float32
 	// DemandAt is the weight of the host on which Demand was measured: on a host of twice
 	// the weight it is half as much. 0 means that Demand is the same on all.
 	DemandAt uint16
@@ -65,30 +69,45 @@ func (p ResourceLoad) Build(s *lb.Snapshot) lb.Picker {
 	if p.WhenFull == lb.Refuse {
 		r.whenFull.Action = lb.Refuse
 	}
-	if p.Demand == (lb.Resources{}) {
+	namedAverage := averageNamedUse(s)
+	if p.Demand == (lb.Resources{}) && len(p.NamedDemand) == 0 {
+		p.NamedDemand = make(map[string]float32)
+		for name := range namedAverage {
+			p.NamedDemand[name] = defaultDemand
+		}
 		p.Demand = lb.Resources{CPU: defaultDemand, Memory: defaultDemand, Disk: defaultDemand, Network: defaultDemand}
 	}
 	r.room = make([]float64, len(s.Hosts))
 	average := averageUse(s)
 	for i := range s.Hosts {
-		r.room[i] = p.room(&s.Hosts[i], average)
+		r.room[i] = p.room(&s.Hosts[i], average, namedAverage)
 	}
 	return r
 }
 
 // room returns how many more connections fit on a host, according to its report.
-func (p ResourceLoad) room(h *lb.Host, average [numResources]float64) float64 {
+func (p ResourceLoad) room(h *lb.Host, average [numResources]float64, namedAverage map[string]float64) float64 {
 	demand, scale, least := resourceArray(p.Demand), 1.0, math.Inf(1)
 	if p.DemandAt > 0 && h.Weight > 0 {
 		scale = float64(p.DemandAt) / float64(h.Weight)
 	}
-	for k, used := range resourceArray(h.Load) {
+	limit := func(used, average, demand float64) {
 		if used < 0 {
-			used = average[k]
+			used = average
 		}
-		if demand[k] > 0 {
-			least = min(least, (1-used-float64(p.Headroom))/(demand[k]*scale))
+		if demand > 0 {
+			least = min(least, (1-used-float64(p.Headroom))/(demand*scale))
 		}
+	}
+	for k, used := range resourceArray(h.Load) {
+		limit(used, average[k], demand[k])
+	}
+	for name, demand := range p.NamedDemand {
+		used := -1.0
+		if i := slices.IndexFunc(h.NamedResources, func(r lb.NamedResource) bool { return r.Name == name }); i >= 0 {
+			used = float64(h.NamedResources[i].Used)
+		}
+		limit(used, namedAverage[name], float64(demand))
 	}
 	return least
 }
@@ -106,6 +125,20 @@ func averageUse(s *lb.Snapshot) (mean [numResources]float64) {
 	}
 	for k := range mean {
 		mean[k] /= max(reporting[k], 1)
+	}
+	return mean
+}
+
+// averageNamedUse is averageUse for the named resources.
+func averageNamedUse(s *lb.Snapshot) map[string]float64 {
+	mean, reporting := map[string]float64{}, map[string]float64{}
+	for _, i := range eligibleHosts(s) {
+		for _, r := range s.Hosts[i].NamedResources {
+			if r.Used >= 0 {
+				reporting[r.Name]++
+				mean[r.Name] += (float64(r.Used) - mean[r.Name]) / reporting[r.Name]
+			}
+		}
 	}
 	return mean
 }

@@ -156,7 +156,7 @@ func TestLoadFactor(t *testing.T) {
 		{"more used than there is", lb.Resources{CPU: 0.1}, lb.Resources{CPU: 1.5}, math.Inf(1)},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			room := ResourceLoad{Demand: tt.demand}.room(&lb.Host{Load: tt.used}, [numResources]float64{})
+			room := ResourceLoad{Demand: tt.demand}.room(&lb.Host{Load: tt.used}, [numResources]float64{}, nil)
 			if factor := 1 / max(room, 0); math.IsInf(tt.want, 1) {
 				require.True(t, math.IsInf(factor, 1))
 			} else {
@@ -194,5 +194,25 @@ func TestResourceAdmission(t *testing.T) {
 			counter(s.Hosts[0].Live).Add(-1)
 			require.Equal(t, lb.Choice{Action: lb.Redirect}, picker.Pick(lb.Flow{}, 0), "one has ended")
 		})
+	}
+}
+
+func TestResourceLoadWithNamedResources(t *testing.T) {
+	licences := func(used float32) []lb.NamedResource { return []lb.NamedResource{{Name: "licences", Used: used}} }
+	s := &lb.Snapshot{Hosts: []lb.Host{
+		{ID: "0", Weight: 1, Flags: lb.Local, NamedResources: licences(0.9)},
+		{ID: "1", Weight: 1, Load: lb.Resources{CPU: 0.2}, NamedResources: licences(0.5)},
+		{ID: "2", Weight: 1, Load: lb.Resources{CPU: 0.1}}, // it counts as the average
+	}}
+	for name, tt := range map[string]struct {
+		policy ResourceLoad
+		want   lb.Choice
+	}{
+		"by default the scarcest decides": {ResourceLoad{}, lb.Choice{Action: lb.Redirect, Host: 1}},
+		"connections need none":           {ResourceLoad{Demand: lb.Resources{CPU: 0.01}}, lb.Choice{}},
+		"no host has enough":              {ResourceLoad{NamedDemand: map[string]float32{"licences": 0.6}, WhenFull: lb.Refuse}, lb.Choice{Action: lb.Refuse}},
+	} {
+		tt.policy.D = AllHosts
+		require.Equal(t, tt.want, tt.policy.Build(s).Pick(lb.Flow{}, 0), name)
 	}
 }

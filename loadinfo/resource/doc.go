@@ -3,9 +3,10 @@
 //
 // A [Registry] holds a host's resources by name, each with a [Meter] that measures its use
 // and capacity, and a [Model] that smooths or forecasts the use. It publishes them in the
-// host's reports: the four of lb.Resources in their own fields, others by name. From
-// these, and what one connection needs, follows the load
-// factor of Venkatasubramanian and Ramanathan (Load Management in Distributed Video
+// host's reports: the four of lb.Resources in their own fields, others by name, which policies
+// find in lb.Host.NamedResources. From these,
+// and what one connection needs, follows the load factor
+// of Venkatasubramanian and Ramanathan (Load Management in Distributed Video
 // Servers, ICDCS 1997): for each resource, the demand divided by what is left, and of these
 // the largest.
 //

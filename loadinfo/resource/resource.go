@@ -14,6 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -228,7 +229,7 @@ func (r *Registry) LoadFactor(demands map[string]float64, now time.Time) (factor
 // publish puts the readings of all resources into this host's reports.
 func (r *Registry) publish(table *reports.Table, now time.Time) error {
 	standard := reports.UnknownResources
-	var named []reports.NamedResource
+	var named []lb.NamedResource
 	for _, x := range r.Readings(now) {
 		share := float32(x.Share())
 		switch x.Name {
@@ -241,7 +242,7 @@ func (r *Registry) publish(table *reports.Table, now time.Time) error {
 		case Network:
 			standard.Network = share
 		default:
-			named = append(named, reports.NamedResource{Name: x.Name, Used: share, Capacity: uint64(x.Capacity), Age: x.Age})
+			named = append(named, lb.NamedResource{Name: x.Name, Used: share, Capacity: uint64(x.Capacity), Age: x.Age})
 		}
 	}
 	table.SetResources(standard)

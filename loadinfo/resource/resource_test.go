@@ -147,7 +147,7 @@ func TestPublish(t *testing.T) {
 		synctest.Wait()
 		report, _ := table.Report(time.Now())
 		require.Equal(t, lb.Resources{CPU: 0.25, Memory: 0.75, Disk: -1, Network: -1}, report.Resources)
-		require.Equal(t, []reports.NamedResource{{Name: "queue", Used: 0.5, Capacity: 16}}, report.NamedResources)
+		require.Equal(t, []lb.NamedResource{{Name: "queue", Used: 0.5, Capacity: 16}}, report.NamedResources)
 		later, _ := table.Report(time.Now().Add(time.Second))
 		require.Equal(t, time.Second, later.NamedResources[0].Age, "ages go on")
 		meter.failing.Store(true)
