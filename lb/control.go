@@ -23,7 +23,9 @@ func (n *Notice) Store(conns uint32, live int32) {
 // Clear forgets the count, since it may be out of date.
 func (n *Notice) Clear() { n.word.Store(0) }
 
-// NoticeStep returns by how much a count must change before its host pushes it: half of its square root, and
-// at least 1. Counts fluctuate by about their square root, so large hosts need to send almost nothing. A
-// fresh count is wrong by less than this.
-func NoticeStep(conns int64) int64 { return max(int64(math.Sqrt(float64(max(conns, 0))))/2, 1) }
+// NoticeStep returns by how much a count must change before its host pushes it: half of its square root, but at
+// least 1, and from a count of four on at least 2. Counts fluctuate by about their square root, and at a busy host
+// most changes of one are undone by the next. A fresh count is wrong by less than this.
+func NoticeStep(conns int64) int64 {
+	return max(int64(math.Sqrt(float64(max(conns, 0))))/2, min(conns/2, 2), 1)
+}

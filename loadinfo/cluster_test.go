@@ -166,10 +166,10 @@ func TestNoticesChangeTheChoiceBetweenReports(t *testing.T) {
 		// The first notice responds to a watch, which is renewed once a second. The others must not wait for that.
 		begin := time.Now()
 		for conns := range int32(10) {
-			hosts[1].conns.Store(conns + 1)
+			hosts[1].conns.Store(2 * (conns + 1))
 			require.Eventually(t, func() bool {
 				snap.Watch()
-				return snap.Hosts[1].Estimate() == int64(conns+1)
+				return snap.Hosts[1].Estimate() == int64(2*(conns+1))
 			}, 10*time.Second, time.Millisecond)
 		}
 		require.Less(t, time.Since(begin), 4*time.Second, "ten reports would take five seconds")

@@ -65,6 +65,7 @@ type loop struct {
 	// outdated says that the pickers lack some changes. They are not rebuilt before rebuildAt.
 	outdated  bool
 	rebuildAt time.Time
+	byNotices bool                 // see updatePickers
 	lastUsed  map[string]time.Time // when each peer in use last had a flow of this host
 }
 
@@ -91,9 +92,8 @@ func (n *router) runLoop(ctx context.Context) (err error) {
 			earliest, latest = l.runRound()
 		}
 		timer.Reset(time.Until(earlier(latest, l.refreshPickers())))
-		// While this host redirects nothing, routine reports can wait for the next check.
 		routine := reports
-		if len(n.view.Load().inUse) == 0 {
+		if l.canReportsWait() {
 			routine = nil
 		}
 		isRoundDue = true
@@ -175,14 +175,18 @@ func (l *loop) checkHost(now time.Time) {
 	l.wiring.routesValid, l.outdated = false, true
 }
 
+// canReportsWait reports whether routine reports can wait for the next check. They cannot while this host redirects by
+// them, since its estimates assume that a report is new.
+func (l *loop) canReportsWait() bool { return len(l.view.Load().inUse) == 0 || l.byNotices }
+
 // readsPerPeriod is how often reports are read if they come more than twice as often.
 const readsPerPeriod = 10
 
 // paceReports lets the reports of a large cluster queue up, so that they wake this process no more often than
-// those of a small one. A host that redirects reads them at once: its estimates assume that a report is new.
+// those of a small one.
 func (l *loop) paceReports() {
 	var pause time.Duration
-	if v := l.view.Load(); len(v.cluster.Peers) > 2*readsPerPeriod && len(v.inUse) == 0 {
+	if len(l.view.Load().cluster.Peers) > 2*readsPerPeriod && l.canReportsWait() {
 		pause = min(l.cfg.Period, loadinfo.DefaultPeriod) / readsPerPeriod
 	}
 	if l.host.reportPause != nil {
@@ -215,7 +219,7 @@ func (l *loop) refreshPickers() (due time.Time) {
 // rebuildPickers gives the policies the latest reports. The caller holds mu.
 func (l *loop) rebuildPickers() {
 	now := time.Now()
-	l.updatePickers(now)
+	l.byNotices = l.updatePickers(now)
 	l.refreshed.Store(new(time.Now()))
 	l.outdated, l.wiring.peersChanged, l.rebuildAt = false, false, nextRunAfter(now, 2*l.cfg.Period)
 }

@@ -91,8 +91,9 @@ func (t *Notifier) SetServices(services []Service) {
 // Waiting returns the latest sample of lb.Host.Waiting for one of this host's services.
 func (t *Notifier) Waiting(service string) int { return int(t.sampler.lengthOf(service).Load()) }
 
-// Attach connects a snapshot to the latest counts, except for hosts whose counts must not attract connections.
-func (t *Notifier) Attach(service string, snap *lb.Snapshot, verdicts []eligibility.Verdict) {
+// Attach connects a snapshot to the latest counts, except for hosts whose counts must not attract connections. It
+// reports whether a peer's notice is current, and whether this host has redirected open flows of the service.
+func (t *Notifier) Attach(service string, snap *lb.Snapshot, verdicts []eligibility.Verdict) (hasNotices, redirects bool) {
 	redirected := 0
 	for i := range snap.Hosts {
 		redirected += t.engine.OpenFlows(snap.Hosts[i].ID, service)
@@ -102,7 +103,10 @@ func (t *Notifier) Attach(service string, snap *lb.Snapshot, verdicts []eligibil
 		if verdicts[i].MinConns > 0 {
 			snap.Hosts[i].Notice = nil
 		}
+		_, pushed := snap.Hosts[i].FreshConns()
+		hasNotices = hasNotices || pushed
 	}
+	return hasNotices, redirected > 0
 }
 
 func (t *Notifier) send(list []reports.Message) {
@@ -123,12 +127,13 @@ func (t *Notifier) receive(from dpr.PeerID, data []byte) {
 }
 
 func (t *Notifier) armNotify(on bool) {
+	t.sampler.seesConns.Store(on)
 	if !on {
 		t.datapath.OnCountChange(nil)
 		return
 	}
 	t.datapath.OnCountChange(func() {
-		t.sample()
+		t.sample(false)
 		t.notify()
 	})
 	t.engine.RefreshCounts(time.Now())
@@ -141,9 +146,9 @@ func (t *Notifier) notify() {
 }
 
 // sample reports whether a queue has changed. It may block, so the packet loop must not call it.
-func (t *Notifier) sample() (changed bool) {
+func (t *Notifier) sample(isDue bool) (changed bool) {
 	t.engine.RefreshCounts(time.Now())
-	return t.sampler.sample()
+	return t.sampler.sample(isDue)
 }
 
 // Run samples the queues and sends the notices that had to wait, until ctx is done.
@@ -154,7 +159,7 @@ func (t *Notifier) Run(ctx context.Context) error {
 		case <-t.retry.C:
 			t.notify()
 		case <-t.sampler.due.C:
-			if t.sample() {
+			if t.sample(true) {
 				t.notify()
 			}
 		case <-ctx.Done():

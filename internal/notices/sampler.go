@@ -12,8 +12,8 @@ import (
 )
 
 const (
-	// busyInterval is the time between two samples while a policy reads them, and idleInterval otherwise.
-	busyInterval, idleInterval = 20 * time.Millisecond, 500 * time.Millisecond
+	// The times between two samples by the timer.
+	fastInterval, slowInterval = 20 * time.Millisecond, 500 * time.Millisecond
 	// demandLasts is longer than the time between two watches.
 	demandLasts = 2 * time.Second
 	// The pause after a sample is at least sampleBackoff times as long as the sample took.
@@ -28,7 +28,8 @@ type queue struct {
 }
 
 // A sampler keeps the lengths of the queues up to date. They change twice with each request, which is too often to
-// wake the router, and nftables could not. A router that is awake anyway takes its sample early, and saves a wake-up.
+// wake the router, and nftables could not. So samples are taken when a connection begins or ends, and by a timer. A
+// fast timer costs about 1 % of a core, so it is fast only if a policy reads queues that may move by themselves.
 type sampler struct {
 	count  func(map[string]int)
 	queues atomic.Pointer[map[string]queue]
@@ -36,10 +37,12 @@ type sampler struct {
 
 	epoch     time.Time    // the zero of all times below
 	busyUntil atomic.Int64 // see demand
+	seesConns atomic.Bool  // sample is called when a connection begins or ends
 
-	mu             sync.Mutex
-	counts         map[string]int
-	cost, earliest time.Duration // of the last sample, and for the next one
+	mu                 sync.Mutex
+	needsTimer, isFast bool
+	counts             map[string]int
+	cost, earliest     time.Duration // of the last sample, and for the next one
 }
 
 func newSampler(count func(map[string]int)) *sampler {
@@ -53,41 +56,51 @@ func (s *sampler) lengthOf(service string) *atomic.Int32 {
 	return cmp.Or((*s.queues.Load())[service].length, new(atomic.Int32))
 }
 
-// demand makes samples frequent for a while. It does not block.
+// demand records that a policy reads the queues. It does not block.
 func (s *sampler) demand() {
 	if now := time.Since(s.epoch); s.busyUntil.Swap(int64(now+demandLasts)) <= int64(now) {
 		s.due.Reset(0)
 	}
 }
 
-// sample updates the lengths unless it is too early for that, and reports whether one has changed.
-func (s *sampler) sample() (changed bool) {
+// sample updates the lengths unless it is too early for that, and reports whether one has changed. isDue says that the
+// timer has fired.
+func (s *sampler) sample(isDue bool) (changed bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	now := time.Since(s.epoch)
+	now, wasFast := time.Since(s.epoch), s.isFast
 	if now >= s.earliest {
-		changed = s.readLengths()
-		s.cost = min(time.Since(s.epoch)-now, 2*s.cost+busyInterval/sampleBackoff) // the thread may have been preempted
+		var followConns bool
+		changed, followConns = s.readLengths()
+		s.cost = min(time.Since(s.epoch)-now, 2*s.cost+fastInterval/sampleBackoff) // the thread may have been preempted
 		s.earliest = now + sampleBackoff*s.cost
+		s.needsTimer = !followConns || !s.seesConns.Load()
 	}
-	pause := busyInterval
-	if int64(now) >= s.busyUntil.Load() {
-		pause = cadence.Wait(time.Now(), idleInterval)
+	s.isFast = s.needsTimer && int64(now) < s.busyUntil.Load()
+	switch {
+	case s.isFast && (isDue || !wasFast):
+		s.due.Reset(max(fastInterval, s.earliest-now))
+	case isDue:
+		s.due.Reset(cadence.Wait(time.Now(), slowInterval))
 	}
-	s.due.Reset(max(pause, s.earliest-now))
 	return changed
 }
 
-func (s *sampler) readLengths() (changed bool) {
+// readLengths also reports whether all queues follow their connections. A queue does while few connections are idle,
+// since it cannot grow much without new ones.
+func (s *sampler) readLengths() (changed, followConns bool) {
 	clear(s.counts)
 	s.count(s.counts)
+	followConns = true
 	for service, q := range *s.queues.Load() {
-		n := min(s.counts[service], int(q.conns.Load())) // nftables counts forged segments, too
+		conns := int(q.conns.Load())
+		n := min(s.counts[service], conns) // nftables counts forged segments, too
+		followConns = followConns && q.load == nil && conns-n <= n/4+2
 		if q.load != nil {
 			n = q.load()
 		}
 		length := int32(min(max(n, 0), math.MaxInt32))
 		changed = q.length.Swap(length) != length || changed
 	}
-	return changed
+	return changed, followConns
 }

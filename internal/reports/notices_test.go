@@ -120,7 +120,7 @@ func TestNoticesFollowTheCountWhileClientsDial(t *testing.T) {
 	require.Equal(t, 2, n.dial(s), "a watch and its notice")
 	require.Equal(t, 3, freshConns(s))
 	require.Zero(t, n.dial(s))
-	for _, step := range []struct{ conns, seen int }{{4, 4}, {0, 0}, {400, 400}, {409, 400}, {410, 410}} {
+	for _, step := range []struct{ conns, seen int }{{4, 4}, {5, 4}, {6, 6}, {0, 0}, {1, 1}, {400, 400}, {409, 400}, {410, 410}} {
 		n.deliver(n.setConns(int32(step.conns))...)
 		require.Equal(t, step.seen, freshConns(s))
 	}
@@ -142,7 +142,7 @@ func TestNoticesFollowTheQueue(t *testing.T) {
 	s := n.snapshot(0)
 	n.setConns(400)
 	n.dial(s)
-	for _, step := range []struct{ waiting, seen int32 }{{3, 3}, {100, 100}, {104, 100}, {0, 0}} {
+	for _, step := range []struct{ waiting, seen int32 }{{1, 0}, {2, 2}, {100, 100}, {104, 100}, {0, 0}} {
 		n.hosts["h1"].waiting.Store(step.waiting)
 		n.deliver(n.setConns(400)...)
 		require.Equal(t, step.seen, s.Hosts[1].Waiting.Load())
@@ -158,7 +158,7 @@ func TestNoticesHaveABoundedRate(t *testing.T) {
 	sent := 0
 	for i := range 10_000 {
 		n.now = n.now.Add(100 * time.Microsecond)
-		sent += n.deliver(n.setConns(int32(i % 7))...)
+		sent += n.deliver(n.setConns(int32(i % 7 * 2))...)
 	}
 	require.InDelta(t, 500, sent, 70, "in a second")
 
@@ -178,7 +178,7 @@ func TestWatchedPeersGrowWithDemand(t *testing.T) {
 		return len(slices.DeleteFunc(s.Hosts, func(h lb.Host) bool { _, ok := h.FreshConns(); return !ok }))
 	}
 	require.Equal(t, 8, watched(5))
-	require.Equal(t, 24, watched(30), "three hosts' worth")
+	require.Equal(t, 12, watched(30), "three hosts' worth")
 	require.Equal(t, 40, watched(1000))
 	n.now = n.now.Add(time.Minute)
 	require.Equal(t, 8, watched(0))

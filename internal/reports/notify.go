@@ -12,6 +12,8 @@ type publication struct {
 	service ServiceID
 	Counts
 	watchers []watcher
+	// All watchers get the same counts, so that their notices are due together and share a system call.
+	sentConns, sentWaiting int64
 }
 
 // A watcher is a peer that watches this host, or did so recently.
@@ -19,15 +21,18 @@ type watcher struct {
 	id                     string
 	incarnation, watchTime uint64 // of its latest watch
 	expires                time.Duration
-	conns, waiting         int64 // in its latest notice; conns is noneSent after a new watch
+	isNew                  bool // its latest watch has had no notice yet
 }
 
-const noneSent = -1
-
-// isOutdated reports whether the watcher needs a notice of these counts.
-func (w *watcher) isOutdated(conns, waiting int64) bool {
-	hasMoved := func(a, b int64) bool { return max(a-b, b-a) >= lb.NoticeStep(min(a, b)) }
-	return w.conns == noneSent || hasMoved(conns, w.conns) || hasMoved(waiting, w.waiting)
+// update takes the current counts if one has moved by its step, and reports whether it did. The queue's step is larger
+// by one: a connection begins a moment before its request, and that is no news.
+func (p *publication) update() (hasMoved bool) {
+	conns, waiting := int64(max(p.Conns.Load(), 0)), int64(max(p.Waiting.Load(), 0))
+	beyondStep := func(a, b int64) int64 { return max(a-b, b-a) - lb.NoticeStep(min(a, b)) }
+	if hasMoved = beyondStep(conns, p.sentConns) >= 0 || beyondStep(waiting, p.sentWaiting) > 0; hasMoved {
+		p.sentConns, p.sentWaiting = conns, waiting
+	}
+	return hasMoved
 }
 
 // receiveWatch records a watch, and returns the counter for the outcome.
@@ -36,7 +41,7 @@ func (n *Notices) receiveWatch(from string, m *notice) *uint64 {
 	// Expired watchers are kept for a while, to recognize replays. A later replay only causes unwanted
 	// notices.
 	p.watchers = slices.DeleteFunc(p.watchers, func(w watcher) bool { return now > w.expires+20*n.lease() })
-	next := watcher{id: from, incarnation: m.incarnation, watchTime: m.watchTime, expires: now + n.lease(), conns: noneSent}
+	next := watcher{id: from, incarnation: m.incarnation, watchTime: m.watchTime, expires: now + n.lease(), isNew: true}
 	i := slices.IndexFunc(p.watchers, func(w watcher) bool { return w.id == from })
 	if i < 0 {
 		p.watchers = append(p.watchers, next)
@@ -72,18 +77,18 @@ func (n *Notices) Notify() (wait time.Duration) {
 	n.cfg.ArmNotify(true)
 	n.seq++
 	for _, p := range n.published {
-		conns, waiting := int64(max(p.Conns.Load(), 0)), int64(max(p.Waiting.Load(), 0))
+		hasMoved := p.update()
 		for i := range p.watchers {
 			w := &p.watchers[i]
 			if now >= w.expires {
 				continue
 			}
 			watched = true
-			if w.isOutdated(conns, waiting) {
-				w.conns, w.waiting = conns, waiting
+			if w.isNew || hasMoved {
+				w.isNew = false
 				n.stats.SentNotices++
 				n.enqueue(w.id, notice{
-					kind: kindNotice, service: p.service, incarnation: w.incarnation, watchTime: w.watchTime, seq: n.seq, conns: uint32(conns), waiting: uint32(waiting),
+					kind: kindNotice, service: p.service, incarnation: w.incarnation, watchTime: w.watchTime, seq: n.seq, conns: uint32(p.sentConns), waiting: uint32(p.sentWaiting),
 				})
 			}
 		}

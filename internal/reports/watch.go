@@ -39,7 +39,7 @@ const minWatched = 8
 // Waiting. Call it once the hosts' flags are final, before a policy gets the snapshot. It sends nothing.
 //
 // redirected is the number of open connections that this host has redirected. A host that redirects the load
-// of three hosts watches three times as many peers, since a fixed subset would be overloaded.
+// of three hosts watches twelve peers, since a fixed subset would be overloaded.
 func (n *Notices) Attach(service string, snap *lb.Snapshot, redirected int) {
 	var peers []rankedHost
 	var conns float64
@@ -60,7 +60,7 @@ func (n *Notices) Attach(service string, snap *lb.Snapshot, redirected int) {
 	}
 	// The list grows at once, and shrinks by half with each renewal: a new watch takes a while to be of use.
 	decayed := l.size * math.Exp2(-float64(now-l.sizedAt)/float64(n.renewInterval()))
-	wanted := max(minWatched*hostsWorth, decayed, minWatched)
+	wanted := max(minWatched/2*hostsWorth, decayed, minWatched) // with all of minWatched, chance alone would grow the list
 	l.size, l.sizedAt = min(wanted, float64(max(len(peers), minWatched))), now
 	l.setWanted(peers[:min(int(l.size), len(peers))], now)
 	snap.Watch = l.watch

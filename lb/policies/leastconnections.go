@@ -30,7 +30,7 @@ import (
 // Rewriting", 1999. Idle hosts come first as in IPVS's scheduler "never queue" (ip_vs_nq.c).
 type LeastConnections struct {
 	// Gain is the same as in [PowerOfD], but 0 means 1, which is the rule of the paper: any gain is enough.
-	// The policy raises it where a pushed count may be wrong by more: on large hosts, and in a burst of
+	// The policy raises it where a pushed count may be wrong by more: on busy hosts, and in a burst of
 	// connections.
 	Gain int
 	// MaxAge is the age up to which a report counts as fresh, too, when the snapshot is made. Set it only where no

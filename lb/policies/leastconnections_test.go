@@ -53,17 +53,17 @@ func TestLeastConnectionsWithPushedCounts(t *testing.T) {
 		burst  bool
 		want   []int
 	}{
-		"the fewest":                            {snap: withNotices(7, 8, 6, 7), want: []int{2}},
-		"a tie stays":                           {snap: withNotices(6, 8, 6, 7), want: []int{0}},
-		"equal peers share":                     {snap: withNotices(7, 6, 9, 6), want: []int{1, 3}},
+		"the fewest":                            {snap: withNotices(3, 4, 2, 3), want: []int{2}},
+		"a tie stays":                           {snap: withNotices(2, 4, 2, 3), want: []int{0}},
+		"equal peers share":                     {snap: withNotices(3, 2, 5, 2), want: []int{1, 3}},
 		"an idle peer, whatever the weights":    {snap: heavyLocal, want: []int{1}},
-		"an old count is no reason":             {snap: unwatched(withNotices(12, 11, -1)), want: []int{1}},
+		"an old count is no reason":             {snap: unwatched(withNotices(13, 11, -1)), want: []int{1}},
 		"unless it is less than half":           {snap: unwatched(withNotices(30, 20, -1)), want: []int{1, 2}},
-		"or that peer's notices are lost":       {snap: withNotices(12, 11, -1), want: []int{1, 2}},
+		"or that peer's notices are lost":       {snap: withNotices(13, 11, -1), want: []int{1, 2}},
 		"a large count may be wrong by a step":  {snap: withNotices(100, 96), want: []int{0}},
 		"but not by more":                       {snap: withNotices(100, 95), want: []int{1}},
-		"in a burst a notice may be on its way": {snap: withNotices(7, 6), burst: true, want: []int{0}},
-		"but not two":                           {snap: withNotices(7, 5), burst: true, want: []int{1}},
+		"in a burst a notice may be on its way": {snap: withNotices(3, 2), burst: true, want: []int{0}},
+		"but not two":                           {snap: withNotices(3, 1), burst: true, want: []int{1}},
 
 		"a queue that is hardly longer":  {snap: withQueues(withNotices(200, 10, 100), 4, 7, 4), want: []int{1}},
 		"a longer queue bars a peer":     {snap: withQueues(withNotices(200, 10, 100), 4, 8, 4), want: []int{2}},
@@ -105,9 +105,9 @@ func TestLeastConnectionsWithOldCountsIsPowerOfD(t *testing.T) {
 
 // A picker sees the notices that come after it was built, and its own redirects.
 func TestLeastConnectionsNeedsNoNewSnapshot(t *testing.T) {
-	s, live := withNotices(4, -1), new(atomic.Int32)
+	s, live := withNotices(3, -1), new(atomic.Int32)
 	s.Hosts[1].Live = lb.GaugeOf(live)
-	s.Watch = sync.OnceFunc(func() { s.Hosts[1].Notice.Store(2, live.Load()) })
+	s.Watch = sync.OnceFunc(func() { s.Hosts[1].Notice.Store(1, live.Load()) })
 	picker := LeastConnections{}.Build(s)
 	for now := time.Hour; picker.Pick(lb.Flow{}, now).Action == lb.Redirect; now += time.Hour {
 		live.Add(1)
