@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 	"github.com/carom-dpr/carom/internal/sim"
 )
@@ -50,6 +51,20 @@ func (r *webClientRole) Run(ctx context.Context) error {
 	sum, began := sim.NewSummary(r.Scenario), time.Now()
 	out := &webResult{}
 	var mu sync.Mutex
+	record := func(came, work time.Duration, err error) (ended time.Duration) {
+		ended = time.Duration(float64(time.Since(began)-2*distance) / timeUnit)
+		mu.Lock()
+		defer mu.Unlock()
+		switch {
+		case err == nil:
+			sum.Add(came, ended, work)
+			out.Served++
+		case ctx.Err() == nil:
+			out.Failed++
+			out.FirstErr = err.Error()
+		}
+		return ended
+	}
 	var running sync.WaitGroup
 	for a := range arrivals {
 		select {
@@ -57,18 +72,18 @@ func (r *webClientRole) Run(ctx context.Context) error {
 		case <-ctx.Done():
 		}
 		running.Go(func() {
-			err := request(ctx, r.Targets[a.Entry%len(r.Targets)], a.Entry, realTime(a.Work))
-			ended := time.Duration(float64(time.Since(began)-2*distance) / timeUnit)
-			mu.Lock()
-			defer mu.Unlock()
-			switch {
-			case err == nil:
-				sum.Add(a.At, ended, a.Work)
-				out.Served++
-			case ctx.Err() == nil:
-				out.Failed++
-				out.FirstErr = err.Error()
+			to, get := r.Targets[a.Entry%len(r.Targets)], request
+			if r.Scenario.KeepAlive > 0 {
+				v := newVisitor(r.Scenario.Protocol)
+				defer v.CloseIdleConnections()
+				get = v.request
 			}
+			ended := record(a.At, a.Work, get(ctx, to, a.Entry, realTime(a.Work)))
+			for _, next := range a.Later {
+				cadence.Sleep(ctx, realTime(next.Think))
+				ended = record(ended+next.Think, next.Work, get(ctx, to, a.Entry, realTime(next.Work)))
+			}
+			cadence.Sleep(ctx, realTime(toDuration(r.Scenario.KeepAlive)))
 		})
 	}
 	running.Wait()
@@ -101,6 +116,7 @@ type slotServer struct {
 	number               int
 	fails                bool // it closes each connection at once
 	requests, redirected atomic.Uint64
+	idle                 sync.Map // its keys are the connections of visitors between two requests
 
 	mu    sync.Mutex
 	slots chan struct{}
@@ -128,7 +144,6 @@ func (s *slotServer) settings() (context.Context, chan struct{}, float64) {
 }
 
 func (s *slotServer) serve(c net.Conn) {
-	ctx, slots, _ := s.settings()
 	var work time.Duration
 	buf, n := make([]byte, 256), 0
 	for !bytes.HasSuffix(buf[:n], []byte("\r\n\r\n")) {
@@ -139,9 +154,14 @@ func (s *slotServer) serve(c net.Conn) {
 		}
 	}
 	var entry int
-	if _, err := fmt.Sscanf(string(buf[:n]), "GET /%d/%d ", &work, &entry); err != nil || s.fails {
-		return
+	if _, err := fmt.Sscanf(string(buf[:n]), "GET /%d/%d ", &work, &entry); err == nil && !s.fails {
+		s.respond(c, httpCloseResponse, work, entry)
 	}
+}
+
+// respond writes a response after the request has had a slot for its time.
+func (s *slotServer) respond(w io.Writer, response []byte, work time.Duration, entry int) {
+	ctx, slots, _ := s.settings()
 	s.requests.Add(1)
 	if entry != s.number {
 		s.redirected.Add(1)
@@ -155,7 +175,7 @@ func (s *slotServer) serve(c net.Conn) {
 	_, _, speed := s.settings()
 	select {
 	case <-time.After(time.Duration(float64(work) / speed)):
-		c.Write(httpCloseResponse)
+		w.Write(response)
 	case <-ctx.Done():
 	}
 }

@@ -18,6 +18,9 @@ import (
 // directPort is where servers are reached without carom, by DNS alone or by HAProxy.
 const directPort = 8080
 
+// httpModePort is where HAProxy listens in HTTP mode.
+const httpModePort = 81
+
 // A webCluster has hosts with routers and web servers, a client, and HAProxy on a host of its own. All
 // balancers lead to the same servers, carom to a port of its own.
 type webCluster struct {
@@ -40,7 +43,7 @@ func (c *webCluster) close() error {
 // routerSettings returns what the routers are configured with. Clusters that differ in nothing else need not be
 // built again.
 func routerSettings(sc sim.Scenario) string {
-	return fmt.Sprint(sc.Hosts, sc.Policy, sc.Period, sc.Speeds, sc.Weights, sc.Failing, sc.Distance)
+	return fmt.Sprint(sc.Hosts, sc.Policy, sc.Period, sc.Speeds, sc.Weights, sc.Failing, sc.Distance, sc.KeepAlive)
 }
 
 // newWebCluster returns when all routers can redirect. After an error nothing is left behind.
@@ -78,7 +81,11 @@ func (c *webCluster) startServer(i int) error {
 			return err
 		}
 		c.listeners = append(c.listeners, ln)
-		go acceptAll(ln, s.serve)
+		if c.sc.KeepAlive > 0 {
+			go s.serveVisitors(ln)
+		} else {
+			go acceptAll(ln, s.serve)
+		}
 	}
 	return nil
 }
@@ -99,16 +106,16 @@ func (c *webCluster) startProxy() (err error) {
 	fmt.Fprintf(&conf, `global
 	maxconn %d
 defaults
-	mode tcp
+	balance leastconn
 	timeout connect 1m
 	timeout client 1m
 	timeout server 1m
-listen web
-	bind :%d
-	balance leastconn
-`, 2*maxWaiting, httpPort)
-	for i, h := range c.Hosts {
-		fmt.Fprintf(&conf, "\tserver %s %v:%d weight %d\n", h.Name(), h.Addr4(), directPort, min(c.sc.WeightOf(i), 256))
+`, 2*maxWaiting)
+	for mode, port := range map[string]int{"tcp": httpPort, "http": httpModePort} {
+		fmt.Fprintf(&conf, "listen %s\n\tmode %[1]s\n\tbind :%d\n", mode, port)
+		for i, h := range c.Hosts {
+			fmt.Fprintf(&conf, "\tserver %s %v:%d weight %d\n", h.Name(), h.Addr4(), directPort, min(c.sc.WeightOf(i), 256))
+		}
 	}
 	c.haproxy, err = c.StartHAProxy(c.proxy, conf.String())
 	return err
@@ -120,6 +127,8 @@ func (c *webCluster) targets(balancer string) (list []netip.AddrPort) {
 	switch balancer {
 	case byHAProxy:
 		return []netip.AddrPort{netip.AddrPortFrom(c.proxy.Addr4(), httpPort)}
+	case byHTTPMode:
+		return []netip.AddrPort{netip.AddrPortFrom(c.proxy.Addr4(), httpModePort)}
 	case byDNS:
 		port = directPort
 	}
@@ -139,7 +148,11 @@ func (c *webCluster) runScenario(sc sim.Scenario, balancer string) (r sim.Result
 	for _, e := range sc.Events {
 		at := time.AfterFunc(realTime(toDuration(e.At)), func() {
 			for i := range max(e.Count, 1) {
-				c.servers[e.Host+i].setSpeed(e.Speed)
+				if s := c.servers[e.Host+i]; e.What == "reload" {
+					s.closeIdle()
+				} else {
+					s.setSpeed(e.Speed)
+				}
 			}
 		})
 		defer at.Stop()
@@ -195,7 +208,7 @@ func (c *webCluster) processesOf(balancer string) []int {
 	switch balancer {
 	case byCarom:
 		return append(pids, withWorkers(c.Routers)...)
-	case byHAProxy:
+	case byHAProxy, byHTTPMode:
 		return append(pids, withWorkers([]*launch.Child{c.haproxy})...)
 	}
 	return pids

@@ -17,20 +17,26 @@ func TestWebCluster(t *testing.T) {
 	skip.Long(t, "it runs a scenario in real time with each balancer")
 	lab.Require(t)
 	skip.Without(t, "haproxy")
-	t.Setenv("TMPDIR", t.TempDir())
 	sc := sim.Scenario{
 		Hosts: 2, Slots: 4, Load: 0.5, Entry: "one", Period: 5, Service: "fixed", Length: 12, Warm: -1,
 		Events: []sim.Event{{At: 6, Host: 1, What: "speed", Speed: 2}},
 	}.WithDefaults()
+	t.Run("short", func(t *testing.T) { testWebCluster(t, sc) })
+	sc.Requests, sc.KeepAlive, sc.Protocol, sc.Events = 2, 5, "HTTP/2", []sim.Event{{At: 6, What: "reload"}}
+	t.Run("keep-alive", func(t *testing.T) { testWebCluster(t, sc) })
+}
+
+func testWebCluster(t *testing.T, sc sim.Scenario) {
+	t.Setenv("TMPDIR", t.TempDir())
 	c, err := newWebCluster(t.Context(), sc)
 	require.NoError(t, err)
 	sent := uint64(0)
 	arrivals, err := sc.Arrivals()
 	require.NoError(t, err)
-	for range arrivals {
-		sent++
+	for a := range arrivals {
+		sent += uint64(1 + len(a.Later))
 	}
-	for _, w := range balancers {
+	for _, w := range balancersFor(sc) {
 		r, spent, err := c.runScenario(sc, w.name)
 		require.NoError(t, err, w.name)
 		require.Positive(t, spent.CPU)

@@ -7,6 +7,7 @@ import (
 	"iter"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/sim"
@@ -16,13 +17,13 @@ const evaluationHead = `# Evaluation
 
 Web clusters on real kernels, with carom and with its alternatives. ` + "`%s`" + ` writes this document; it needs root, HAProxy and an idle machine. %s, %v
 
-Each host serves eight requests at a time. A request has its own connection, and its server sleeps for 100 ms on average. Requests start on schedule, even if earlier ones are slow. HAProxy runs on one more host, with ` + "`balance leastconn`" + `, and always knows the load. carom has its default settings. *One queue for all* is calculated; no balancer can do much better.
+Unless a scenario says otherwise, each host serves eight requests at a time, and a request has its own connection. Its server sleeps for 100 ms on average. Requests start on schedule, even if earlier ones are slow. HAProxy runs on one more host, in TCP mode with ` + "`balance leastconn`" + `, and always knows the load. carom has its default settings. *One queue for all* is calculated; no balancer can do much better.
 
 `
 
 const evaluationResults = `## Results
 
-Where there is a target, figures are medians of five runs in which the balancers alternate. CPU time includes clients, servers and idle routers. Packets are those of all hosts and clients, including load notices. The scenarios are described below the tables.
+Where there is a target, figures are medians of five runs in which the balancers alternate; with keep-alive they run at the same time, on a cluster each. CPU time includes clients, servers and idle routers. Packets are those of all hosts and clients, including load notices. The scenarios are described below the tables.
 
 `
 
@@ -97,6 +98,7 @@ func (e *evaluation) write(out string) error {
 	names := []string{byDNS, byHAProxy, byCarom, byOneQueue}
 	e.writeResults(&b, "median, ms", names, medianOf)
 	e.writeResults(&b, "99th percentile, ms", names, p99Of)
+	e.writeResults(&b, "99th percentile of the wait, ms", []string{byDNS, byHAProxy, byHTTPMode, byCarom, byOneQueue}, waitOf)
 	e.writeCosts(&b)
 	for i := range studies {
 		if err := studies[i].describe(&b, out); err != nil {
@@ -119,13 +121,15 @@ func (s *webStudy) targets() (targets []target) {
 				targets = append(targets, atMost(s.label(c)+": "+what, measure(), limit))
 			}
 		}
-		ratio := func(of func(sim.Result) float64) func() float64 {
+		ratio := func(rival string, of func(sim.Result) float64) func() float64 {
 			return func() float64 {
-				return extract(c.results(byCarom), of).dividedBy(extract(c.results(byHAProxy), of)).median()
+				return extract(c.results(byCarom), of).dividedBy(extract(c.results(rival), of)).median()
 			}
 		}
-		add("median ÷ HAProxy's", s.Targets.Median, ratio(medianOf))
-		add("99th percentile ÷ HAProxy's", s.Targets.P99, ratio(p99Of))
+		add("median ÷ HAProxy's", s.Targets.Median, ratio(byHAProxy, medianOf))
+		add("99th percentile ÷ HAProxy's", s.Targets.P99, ratio(byHAProxy, p99Of))
+		add("99th percentile of the wait ÷ HAProxy's", s.Targets.WaitP99, ratio(byHAProxy, waitOf))
+		add("99th percentile ÷ that of DNS alone", s.Targets.P99OfDNS, ratio(byDNS, p99Of))
 		add("CPU ÷ HAProxy's", s.Targets.CPU, func() float64 {
 			return extract(c.Costs[byCarom], cpuOf).dividedBy(extract(c.Costs[byHAProxy], cpuOf)).median()
 		})
@@ -147,7 +151,7 @@ func (c *webCell) cost(balancer string) cost {
 func (e *evaluation) writeCosts(b *bytes.Buffer) {
 	lines := [][]string{{"per request", "µs, DNS", "µs, HAProxy", "µs, carom", "packets, DNS", "packets, HAProxy", "packets, carom", "redirected"}}
 	for s, c := range e.listedCells() {
-		if isSimulatedOnly(c.Scenario) {
+		if isSimulatedOnly(c.Scenario) || c.Scenario.KeepAlive > 0 {
 			continue
 		}
 		dns, central, carom := c.cost(byDNS), c.cost(byHAProxy), c.cost(byCarom)
@@ -190,10 +194,13 @@ func (s *webStudy) describe(b *bytes.Buffer, out string) error {
 	return s.plot(out, file)
 }
 
-// writeResults writes a table of one figure for all studies.
+// writeResults writes a table of one figure for the cells that compare all these balancers.
 func (e *evaluation) writeResults(b *bytes.Buffer, title string, names []string, of func(sim.Result) float64) {
 	lines := [][]string{append([]string{title}, names...)}
 	for s, c := range e.listedCells() {
+		if slices.ContainsFunc(names, func(balancer string) bool { return len(c.results(balancer)) == 0 }) {
+			continue
+		}
 		line := []string{s.label(c)}
 		for _, balancer := range names {
 			line = append(line, formatNumber(extract(c.results(balancer), of).median()))

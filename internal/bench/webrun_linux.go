@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/lab"
@@ -47,7 +48,9 @@ func estimateDuration(studies []webStudy) (sum time.Duration) {
 	for _, s := range studies {
 		for _, c := range s.Cells {
 			length := realTime(toDuration(c.Scenario.Length))
-			if !isSimulatedOnly(c.Scenario) {
+			if c.Scenario.KeepAlive > 0 {
+				sum += time.Duration(len(c.Seeds)) * (length + betweenRuns)
+			} else if !isSimulatedOnly(c.Scenario) {
 				sum += time.Duration(len(c.Seeds)*(len(balancers)-1)+1) * (length + betweenRuns)
 			}
 		}
@@ -71,7 +74,7 @@ func (s *webStudy) simulate(ctx context.Context) error {
 }
 
 func (c *webCell) simulate(ctx context.Context, seed uint64) error {
-	for _, w := range balancers {
+	for _, w := range balancersFor(c.Scenario) {
 		sc := c.Scenario
 		sc.Seed = seed
 		w.adapt(&sc)
@@ -110,6 +113,9 @@ func measureCells(ctx context.Context, name string, cells []*webCell) (err error
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+	if cells[0].Scenario.KeepAlive > 0 {
+		return measureAtOnce(ctx, name, cells)
+	}
 	c, err := newWebCluster(ctx, cells[0].Scenario)
 	if err != nil {
 		return err
@@ -132,6 +138,39 @@ func measureCells(ctx context.Context, name string, cells []*webCell) (err error
 	return nil
 }
 
+// measureAtOnce gives each balancer a cluster of its own, and runs them at the same time. Runs with keep-alive are long,
+// and need little processor time. Their servers share a process, so their costs mean nothing.
+func measureAtOnce(ctx context.Context, name string, cells []*webCell) (err error) {
+	list := balancersFor(cells[0].Scenario)
+	clusters, errs := make([]*webCluster, len(list)), make([]error, len(list))
+	for i := range list {
+		if clusters[i], err = newWebCluster(ctx, cells[0].Scenario); err != nil {
+			return err
+		}
+		defer func() { err = errors.Join(err, clusters[i].close()) }()
+	}
+	for _, cell := range cells {
+		for _, seed := range cell.Seeds {
+			var running sync.WaitGroup
+			for i, w := range list {
+				running.Go(func() {
+					if err := cell.measureOnce(clusters[i], seed, w.name); err != nil {
+						errs[i] = fmt.Errorf("%s, %s: %w", name, w.name, err)
+					}
+				})
+			}
+			running.Wait()
+			if err := errors.Join(errs...); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// recording guards the results of all cells.
+var recording sync.Mutex
+
 func (c *webCell) measureOnce(on *webCluster, seed uint64, balancer string) error {
 	sc := c.Scenario
 	sc.Seed = seed
@@ -139,11 +178,13 @@ func (c *webCell) measureOnce(on *webCluster, seed uint64, balancer string) erro
 	if err != nil {
 		return err
 	}
+	recording.Lock()
 	same := c.Simulated[balancer][len(c.Got[balancer])]
-	fmt.Fprintf(os.Stderr, "%d hosts, load %g, %s, %s, %s: median %.0f ms (simulated %.0f), 99th percentile %.0f (%.0f), served %.2f (%.2f), %.0f µs a request\n",
+	fmt.Fprintf(os.Stderr, "%d hosts, load %g, %s, %s, %s: median %.0f ms (simulated %.0f), 99th percentile %.0f (%.0f), of the wait %.0f (%.0f), served %.2f (%.2f), %.0f µs a request\n",
 		sc.Hosts, sc.Load, sc.Entry, sc.Service, balancer, medianOf(r), medianOf(same), p99Of(r), p99Of(same),
-		servedOf(r), servedOf(same), spent.CPU)
+		waitOf(r), waitOf(same), servedOf(r), servedOf(same), spent.CPU)
 	c.Got[balancer] = append(c.Got[balancer], r)
 	c.Costs[balancer] = append(c.Costs[balancer], spent)
+	recording.Unlock()
 	return on.Sleep(betweenRuns)
 }

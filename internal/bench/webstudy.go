@@ -20,16 +20,31 @@ type balancer struct {
 const (
 	byDNS      = "round-robin DNS alone"
 	byHAProxy  = "HAProxy"
+	byHTTPMode = "HAProxy in HTTP mode"
 	byCarom    = "carom"
 	byOneQueue = "one queue for all"
 )
 
 var balancers = []balancer{
 	{byDNS, func(sc *sim.Scenario) { sc.Policy, sc.Period, sc.Least = "stay", 0, 0 }},
-	{byHAProxy, func(sc *sim.Scenario) {
-		sc.Policy, sc.Routers, sc.Period, sc.Least, sc.Hop = "least-connections", 1, 0, 0, 0
-	}},
+	{byHAProxy, useProxy},
 	{byCarom, func(*sim.Scenario) {}},
+}
+
+func useProxy(sc *sim.Scenario) {
+	sc.Policy, sc.Routers, sc.Period, sc.Least, sc.Hop = "least-connections", 1, 0, 0, 0
+}
+
+// balancersFor returns the balancers that a scenario compares. HAProxy's modes choose differently only with keep-alive.
+func balancersFor(sc sim.Scenario) []balancer {
+	list := slices.Clone(balancers)
+	if sc.KeepAlive > 0 {
+		list = append(list, balancer{byHTTPMode, func(sc *sim.Scenario) {
+			useProxy(sc)
+			sc.Requests, sc.KeepAlive = 0, 0
+		}})
+	}
+	return list
 }
 
 // timeUnit is the simulator's unit of time in a real cluster: the mean duration of a request.
@@ -79,6 +94,7 @@ func (s *webStudy) shorten() {
 		s.Sweep[i].Values = kept
 	}
 	s.Scenario.Length, s.Scenario.Warm = s.Scenario.Length/2, s.Scenario.Warm/2
+	s.Scenario.KeepAlive /= 2
 	for i := range s.Scenario.Events {
 		s.Scenario.Events[i].At /= 2
 	}
@@ -98,14 +114,16 @@ func checkRunnable(sc sim.Scenario) error {
 		return nil
 	case sc.NoticeLoss > 0:
 		return fmt.Errorf("notice_loss: real clusters lose none")
+	case sc.KeepAlive == 0 && (sc.Requests > 1 || sc.Protocol != ""), sc.KeepAlive > 0 && (sc.Distance > 0 || sc.Failing > 0):
+		return fmt.Errorf("keep_alive: real clusters need it for requests and protocol, and cannot combine it with distance or failing")
 	case waiting > maxWaiting:
 		return fmt.Errorf("load: at %g there are %.0f requests waiting at the end, more than %d: make it or the length less", sc.Load, waiting, maxWaiting)
 	case sc.Sharing || sc.Routers > 0 || sc.Limit > 0 || sc.Crowd.Times > 1:
 		return fmt.Errorf("sharing, routers, limit, crowd: real clusters support none of them")
 	}
 	for _, e := range sc.Events {
-		if e.What != "speed" {
-			return fmt.Errorf("events: what: real clusters support only speed, not %q; see -faults", e.What)
+		if e.What != "speed" && e.What != "reload" {
+			return fmt.Errorf("events: what: real clusters support only speed and reload, not %q; see -faults", e.What)
 		}
 	}
 	return nil
@@ -168,10 +186,11 @@ func extract[T any](results []T, of func(T) float64) (s samples) {
 func cpuOf(c cost) float64          { return c.CPU }
 func medianOf(r sim.Result) float64 { return r.P50 * timeUnit * 1e3 }
 func p99Of(r sim.Result) float64    { return r.P99 * timeUnit * 1e3 }
+func waitOf(r sim.Result) float64   { return r.WaitP99 * timeUnit * 1e3 }
 
 // servedOf returns the throughput as a share of the hosts' mean capacity.
 func servedOf(r sim.Result) float64 {
 	full := r.Scenario
-	full.Load = 1
+	full.Load, full.Requests = 1, 0
 	return float64(r.Finished) / (full.Conns() * (1 - full.Warm/full.Length))
 }

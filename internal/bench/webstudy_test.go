@@ -46,9 +46,9 @@ func testEvaluation(t *testing.T, short bool) {
 	for i := range studies {
 		for _, c := range studies[i].Cells {
 			for k, seed := range c.Seeds {
-				r := sim.Result{Scenario: c.Scenario, Finished: 900, P50: 0.7, P99: 5}
+				r := sim.Result{Scenario: c.Scenario, Finished: 900, P50: 0.7, P99: 5, WaitP99: 2}
 				r.Scenario.Seed = seed
-				for _, w := range balancers {
+				for _, w := range balancersFor(c.Scenario) {
 					c.Simulated[w.name] = append(c.Simulated[w.name], r)
 					c.Got[w.name] = append(c.Got[w.name], r)
 					c.Costs[w.name] = append(c.Costs[w.name], cost{CPU: float64(500 + k)})
@@ -65,6 +65,7 @@ func testEvaluation(t *testing.T, short bool) {
 	require.NoError(t, err)
 	require.Contains(t, string(text), "99th percentile ÷ HAProxy's")
 	require.Regexp(t, `(?s)Throughput, 0.9 load +\|( +70.0 \|){4}.*Throughput, 0.9 load +\|( +500 \|){4}`, string(text))
+	require.Regexp(t, `(?s)HAProxy in HTTP mode.*Reload, HTTP/1.1 +\|( +200 \|){5}`, string(text))
 	plot, err := os.ReadFile(filepath.Join(out, "evaluation.svg"))
 	require.NoError(t, err)
 	require.NoError(t, xml.Unmarshal(plot, new(struct{})))

@@ -58,6 +58,8 @@ type Scenario struct {
 	Think    float64 `json:"think,omitempty"`
 	// KeepAlive is how long a connection stays open after its last response.
 	KeepAlive float64 `json:"keep_alive,omitempty"`
+	// Protocol is what the clients of a real cluster speak with KeepAlive: "HTTP/1.1" (the default) or "HTTP/2".
+	Protocol string `json:"protocol,omitempty"`
 
 	// Speeds are the hosts' speeds, repeated as often as needed; none means 1.
 	Speeds []float64 `json:"speeds,omitempty"`
@@ -235,6 +237,7 @@ func (sc *Scenario) validateCluster() error {
 		checkRange("slots", float64(sc.Slots), 0, maxHosts), checkRange("limit", float64(sc.Limit), 0, maxHosts),
 		checkRange("failing", float64(sc.Failing), 0, float64(sc.Hosts)),
 		checkRange("requests", float64(sc.Requests), 0, 1000), checkRange("think", sc.Think, 0, maxTime), checkRange("keep_alive", sc.KeepAlive, 0, maxTime),
+		checkOneOf("protocol", cmp.Or(sc.Protocol, "HTTP/1.1"), "HTTP/1.1", "HTTP/2"),
 		checkRange("crowd.at", sc.Crowd.At, 0, maxTime), checkRange("crowd.for", sc.Crowd.For, 0, maxTime),
 		checkRange("crowd.times", sc.Crowd.Times, 1, 1000), checkRange("samples", float64(sc.Samples), 1, 1e6),
 	)

@@ -26,11 +26,14 @@ type Study struct {
 	Targets Targets `json:"targets,omitzero"`
 }
 
-// Targets are upper limits; 0 means none. The first three are ratios to a central balancer's figures.
+// Targets are upper limits; 0 means none. The first four are ratios to a central balancer's figures.
 type Targets struct {
-	Median float64 `json:"median,omitempty"`
-	P99    float64 `json:"p99,omitempty"`
-	CPU    float64 `json:"cpu,omitempty"`
+	Median  float64 `json:"median,omitempty"`
+	P99     float64 `json:"p99,omitempty"`
+	CPU     float64 `json:"cpu,omitempty"`
+	WaitP99 float64 `json:"wait_p99,omitempty"`
+	// P99OfDNS is a ratio to the 99th percentile without a balancer.
+	P99OfDNS float64 `json:"p99_of_dns,omitempty"`
 	// Failed is the share of requests that may fail.
 	Failed float64 `json:"failed,omitempty"`
 }
