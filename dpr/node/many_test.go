@@ -33,7 +33,7 @@ func TestManyPeers(t *testing.T) {
 		Listener: new(net.TCPListener), Dial: func(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed },
 	})
 	require.NoError(t, err)
-	n.prober = probe.New(probe.Config{Offloads: true})
+	n.prober = probe.New(probe.Config{Offloads: true, Completed: n.engine.Control().CompletedHandshakes})
 	ctx, cancel := context.WithTimeout(t.Context(), limit)
 	defer cancel()
 	next := netip.MustParseAddr("10.0.0.0")

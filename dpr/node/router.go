@@ -140,12 +140,8 @@ func assembleRouter(cfg Config, host Parts) (*router, error) {
 	c := &components{
 		cfg: cfg, host: host,
 		incarnation: uint64(time.Now().UnixNano()),
-		prober: probe.New(probe.Config{
-			Offloads: host.datapathKind == BPF || host.datapathKind == Userspace && !cfg.NoPathCheck,
-			NoProbes: cfg.NoPathCheck, Mode: cfg.ForwardingMode, Send: host.Datapath.SendProbe, Log: cfg.Logger,
-		}),
-		standby: takeover.New(host.Network, cfg.MoveAddr, cfg.Logger),
-		inbox:   newInbox(),
+		standby:     takeover.New(host.Network, cfg.MoveAddr, cfg.Logger),
+		inbox:       newInbox(),
 	}
 	n := &router{components: c, wiring: wiring{components: c}, servers: new(serverSet), mustReset: func() bool { return false }}
 	n.machine = n.newMachine()
@@ -159,6 +155,11 @@ func assembleRouter(cfg Config, host Parts) (*router, error) {
 	}); err != nil {
 		return nil, err
 	}
+	n.prober = probe.New(probe.Config{
+		Offloads: host.datapathKind == BPF || host.datapathKind == Userspace && !cfg.NoPathCheck,
+		NoProbes: cfg.NoPathCheck, Mode: cfg.ForwardingMode, Send: host.Datapath.SendProbe, Log: cfg.Logger,
+		Completed: n.engine.Control().CompletedHandshakes,
+	})
 	n.closeHost = sync.OnceValue(n.host.close)
 	if err := n.initParts(first); err != nil {
 		return nil, errors.Join(err, n.engine.Close())

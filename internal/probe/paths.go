@@ -27,6 +27,9 @@ const (
 	fastProbes = 20
 	// probeFall is how many probes in a row are lost before the path counts as broken.
 	probeFall = 3
+	// maxProbeGap is how long completed handshakes may stand in for a path's probes. They may be forged, and do not
+	// show that long packets pass.
+	maxProbeGap = 3 * probeInterval
 	// probeSpacing bounds what a large cluster's probes cost: 100 a second.
 	probeSpacing = 10 * time.Millisecond
 	// baseMTU is the length of the probes that every working path carries (RFC 791; RFC 8899, section 5.1.2).
@@ -55,34 +58,36 @@ type pathKey struct {
 
 // A probeTarget is what the configuration and the reports say about a path.
 type probeTarget struct {
-	key      pathKey
-	peer     dpr.PeerID
-	services []status.Path // those that use the path; probes go to the first one's port, which firewalls between the hosts admit
-	from     netip.Addr    // the probes' source, an address of this host
-	tag      uint32        // see probeTag
-	shared   bool          // the peer has the frontend, too
-	silent   bool          // the peer is silent, so lost probes are expected
-	unused   bool          // the peer has had no flows of this host lately
+	key       pathKey
+	peer      dpr.PeerID
+	services  []status.Path // those that use the path; probes go to the first one's port, which firewalls between the hosts admit
+	from      netip.Addr    // the probes' source, an address of this host
+	tag       uint32        // see probeTag
+	shared    bool          // the peer has the frontend, too
+	silent    bool          // the peer is silent, so lost probes are expected
+	unused    bool          // the peer has had no flows of this host lately
+	completed uint32        // counts the handshakes of clients on the path
 }
 
 // A probedPath is the state of probing one peer for one frontend. Probes test the mode in use, all better ones,
 // and TunnelAndBack, which relayed flows need.
 type probedPath struct {
 	probeTarget
-	onlyMode   dpr.ForwardingMode     // the only mode that may be used; NoPath allows all
-	candidates []candidate            // best first
-	best       *candidate             // the best one that works
-	size       int                    // of the last best candidate, since flows go on while the peer's router is away
-	mtu        int                    // for flows; it differs from size only during a search
-	trials     [searchSteps]candidate // the probes of the search
-	searches   int                    // the rounds that are left of the search for the MTU
-	relays     bool                   // TunnelAndBack works, with that size
-	rounds     int                    // rounds of probes sent; matters only while it is new
-	lastProbed time.Time              // when the last probes were sent
-	probeCount uint32                 // numbers the probes, so that each has a new source port
-	why        string                 // what is wrong; empty if nothing is
-	hasResult  bool                   // the first result is in, good or bad
-	logged     bool                   // the problem was logged
+	onlyMode     dpr.ForwardingMode     // the only mode that may be used; NoPath allows all
+	candidates   []candidate            // best first
+	best         *candidate             // the best one that works
+	size         int                    // of the last best candidate, since flows go on while the peer's router is away
+	mtu          int                    // for flows; it differs from size only during a search
+	trials       [searchSteps]candidate // the probes of the search
+	searches     int                    // the rounds that are left of the search for the MTU
+	relays       bool                   // TunnelAndBack works, with that size
+	rounds       int                    // rounds of probes sent; matters only while it is new
+	lastProbed   time.Time              // when the last probes were sent
+	hasCompleted bool                   // a handshake was completed since the last round
+	probeCount   uint32                 // numbers the probes, so that each has a new source port
+	why          string                 // what is wrong; empty if nothing is
+	hasResult    bool                   // the first result is in, good or bad
+	logged       bool                   // the problem was logged
 }
 
 // A candidate is one forwarding mode and MTU that a path may use, with the state of its probes.
@@ -164,7 +169,7 @@ func (p *pathTable) setTargets(list []probeTarget) {
 				x.hasResult, x.rounds, p.outdated = false, 0, true // treat it as new
 			}
 			p.outdated = p.outdated || !slices.Equal(x.services, to.services)
-			x.probeTarget = to
+			x.probeTarget, x.hasCompleted = to, to.completed != x.completed
 		}
 	}
 	for key, x := range p.paths {
@@ -218,7 +223,8 @@ func (p *pathTable) nextProbes(now time.Time, log func(*probedPath)) (probes []p
 	isFullRound, newProbes := !now.Before(p.nextRound), 0
 	turn := p.findLongestIdle()
 	for _, x := range p.paths {
-		isDue, before := x.isNew() || isFullRound && (!x.isIdle() || x == turn), len(probes)
+		isProven := x.hasCompleted && x.isSound() && now.Sub(x.lastProbed) < maxProbeGap
+		isDue, before := x.isNew() || isFullRound && !isProven && (!x.isIdle() || x == turn), len(probes)
 		if isDue {
 			if !x.hasResult && x.rounds == fastProbes {
 				x.hasResult, p.outdated = true, true
@@ -257,10 +263,12 @@ func (x *probedPath) isNew() bool {
 	return !x.hasResult || isSecondBest && x.rounds <= probeFall
 }
 
-// isIdle reports whether a path is unused, works, and has lost no recent probe.
-func (x *probedPath) isIdle() bool {
+func (x *probedPath) isIdle() bool { return x.unused && x.isSound() }
+
+// isSound reports whether a path works, and has lost no recent probe.
+func (x *probedPath) isSound() bool {
 	hasLostProbe := func(c candidate) bool { return c.ok && c.pending > 0 }
-	return x.unused && !x.silent && x.hasResult && x.best != nil && !slices.ContainsFunc(x.candidates, hasLostProbe)
+	return !x.silent && x.hasResult && x.best != nil && !slices.ContainsFunc(x.candidates, hasLostProbe)
 }
 
 // findLongestIdle returns the idle path whose last probes are the oldest, or nil.

@@ -122,6 +122,29 @@ func TestUnusedPathsTakeTurns(t *testing.T) {
 	require.True(t, p.results.Load().Describe(nil, nil)["b"][0].OK)
 }
 
+// Handshakes complete on a path that loses long packets, too.
+func TestHandshakesReplaceSomeProbes(t *testing.T) {
+	p, list, now := newTestTable(), targetsFor(false, "b"), time.Now()
+	probedRounds := func(rounds int, handshakes uint32, replies bool) (n int) {
+		for range rounds {
+			list[0].completed += handshakes
+			p.setTargets(list)
+			now = now.Add(probeInterval)
+			probes, _ := p.nextProbes(now, func(*probedPath) {})
+			for i := 0; replies && i < len(probes); i++ {
+				p.replyTo(t, &probes[i])
+			}
+			n += min(len(probes), 1)
+		}
+		p.publish()
+		return n
+	}
+	require.Equal(t, 9, probedRounds(9, 0, true))
+	require.Equal(t, 3, probedRounds(9, 1, true))
+	probedRounds(3+probeFall, 1, false)
+	require.Equal(t, whyNoReply, p.results.Load().Describe(nil, nil)["b"][0].Why)
+}
+
 // replyTo simulates a peer's reply to a probe's SYN.
 func (p *pathTable) replyTo(t *testing.T, syn *probe) {
 	t.Helper()

@@ -37,14 +37,17 @@ type Config struct {
 	Mode dpr.ForwardingMode
 	// Send is datapath.Datapath.SendProbe.
 	Send func(p *dpr.Packet, mode dpr.ForwardingMode, mtu int) error
-	Log  *slog.Logger
+	// Completed is dpr.Control.CompletedHandshakes.
+	Completed func(peer, service string, frontend netip.Addr) uint32
+	Log       *slog.Logger
 }
 
 // A Prober probes the paths of one router. Several goroutines may call its methods at once, and only Run waits.
 type Prober struct {
-	send  func(*dpr.Packet, dpr.ForwardingMode, int) error
-	log   *slog.Logger
-	table *pathTable
+	send      func(*dpr.Packet, dpr.ForwardingMode, int) error
+	completed func(string, string, netip.Addr) uint32
+	log       *slog.Logger
+	table     *pathTable
 
 	wired    atomic.Pointer[wired]
 	observed atomic.Pointer[observed]
@@ -72,7 +75,7 @@ type observed struct {
 // New returns a Prober that knows no peers.
 func New(cfg Config) *Prober {
 	p := &Prober{
-		send: cfg.Send, log: cfg.Log, table: newPathTable(cfg.Mode), rewired: make(chan struct{}, 1),
+		send: cfg.Send, completed: cfg.Completed, log: cfg.Log, table: newPathTable(cfg.Mode), rewired: make(chan struct{}, 1),
 		replies: make(chan header.Packet, maxProbeReplies), reflections: make(chan probe, maxProbeReplies),
 	}
 	p.wired.Store(&wired{own: new(frontends.Own)})
@@ -191,10 +194,12 @@ func (p *Prober) listTargets() (list []probeTarget) {
 			case path.Why != "":
 			case j >= 0:
 				list[first+j].services = append(list[first+j].services, path)
+				list[first+j].completed += p.completed(m.ID, path.Service, a)
 			default:
 				list = append(list, probeTarget{
 					key: pathKey{m.ID, a}, peer: w.ids[m.ID], services: []status.Path{path}, from: probeSource(node, a), tag: probeTag(w.key, node, m.Node.Addr()),
 					shared: frontends.PeerHas(m, a), silent: m.State == reports.Stale || m.State == reports.Down, unused: !seen.inUse[m.ID],
+					completed: p.completed(m.ID, path.Service, a),
 				})
 			}
 		}

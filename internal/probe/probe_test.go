@@ -45,7 +45,8 @@ type fixture struct {
 func newFixture(services ...dpr.Service) *fixture {
 	f := &fixture{own: &frontends.Own{Config: frontends.Config{Node: node, Services: services}}}
 	f.Prober = New(Config{
-		Offloads: true, Log: slog.New(slog.NewTextHandler(&f.logged, nil)),
+		Completed: func(string, string, netip.Addr) uint32 { return 0 },
+		Offloads:  true, Log: slog.New(slog.NewTextHandler(&f.logged, nil)),
 		Send: func(*dpr.Packet, dpr.ForwardingMode, int) error { f.sent++; return nil },
 	})
 	return f
