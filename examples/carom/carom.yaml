@@ -50,7 +50,7 @@ services:
     #addrs: [192.0.2.11, "2001:db8::11"]    # example; default: addr
     # Which host serves a new connection:
     #   least-connections  the host with the fewest connections for its weight
-    #                      (but not if more requests wait for an answer there)
+    #                      (but not if clearly more requests wait there)
     #   least-connections:slow-start=30s   the same, but new hosts start slowly
     #   rr                 all hosts in turn, by weight
     #   stay               always this host: nothing is redirected

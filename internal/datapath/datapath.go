@@ -98,6 +98,7 @@ type Datapath interface {
 	// CountWaiting adds to counts, by service, the TCP connections that wait for this host's server. A connection waits
 	// from its client's latest segment with more than MaxControlLen bytes of data until its server's next data, for about
 	// two seconds at most. Call it at least once a second. It may take as long as a listing of those connections.
+	// BPF also ends the wait at the client's FIN or reset, and ignores repeated and blind segments; nftables cannot.
 	CountWaiting(counts map[string]int)
 	// OnCountChange makes Run call f once, when a flow that this host serves next
 	// begins or ends. A nil f cancels that. It does not block.

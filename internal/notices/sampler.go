@@ -16,7 +16,7 @@ const (
 	fastInterval, slowInterval = 20 * time.Millisecond, 500 * time.Millisecond
 	// demandLasts is longer than the time between two watches.
 	demandLasts = 2 * time.Second
-	// The pause after a sample is at least sampleBackoff times as long as the sample took.
+	// On average, the pause after a sample is at least sampleBackoff times as long as the sample took.
 	sampleBackoff = 50
 )
 
@@ -73,8 +73,10 @@ func (s *sampler) sample(isDue bool) (changed bool) {
 		var followConns bool
 		changed, followConns = s.readLengths()
 		s.cost = min(time.Since(s.epoch)-now, 2*s.cost+fastInterval/sampleBackoff) // the thread may have been preempted
-		s.earliest = now + sampleBackoff*s.cost
+		s.earliest = max(s.earliest, now-fastInterval) + sampleBackoff*s.cost      // cheap samples may come in bursts
 		s.needsTimer = !followConns || !s.seesConns.Load()
+	} else {
+		s.needsTimer = true // to make up for this sample
 	}
 	s.isFast = s.needsTimer && int64(now) < s.busyUntil.Load()
 	switch {
@@ -90,7 +92,12 @@ func (s *sampler) sample(isDue bool) (changed bool) {
 // since it cannot grow much without new ones.
 func (s *sampler) readLengths() (changed, followConns bool) {
 	clear(s.counts)
-	s.count(s.counts)
+	for _, q := range *s.queues.Load() {
+		if q.load == nil { // one call counts all services
+			s.count(s.counts)
+			break
+		}
+	}
 	followConns = true
 	for service, q := range *s.queues.Load() {
 		conns := int(q.conns.Load())

@@ -60,7 +60,7 @@ func (n *Notices) Attach(service string, snap *lb.Snapshot, redirected int) {
 	}
 	// The list grows at once, and shrinks by half with each renewal: a new watch takes a while to be of use.
 	decayed := l.size * math.Exp2(-float64(now-l.sizedAt)/float64(n.renewInterval()))
-	wanted := max(minWatched/2*hostsWorth, decayed, minWatched) // with all of minWatched, chance alone would grow the list
+	wanted := max(minWatched/2*hostsWorth, decayed, minWatched) // any host redirects two hosts' worth now and then
 	l.size, l.sizedAt = min(wanted, float64(max(len(peers), minWatched))), now
 	l.setWanted(peers[:min(int(l.size), len(peers))], now)
 	snap.Watch = l.watch

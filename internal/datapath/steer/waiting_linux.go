@@ -28,9 +28,11 @@ const (
 // writeRequests adds the chain that noteRequest leads to.
 func (r *ruleset) writeRequests(t *table) {
 	t.addChain("requests")
+	// If such a segment belongs to no connection, the stack's reset ends its wait.
+	isData := is(tcpFlags(header.SYN|header.RST|header.FIN|header.ACK), header.ACK)
 	for _, s := range r.Services {
 		if s.Proto == dpr.TCP && !r.allPackets {
-			t.addRule("requests", protocol(unix.IPPROTO_TCP), ports(2, s.Port, s.PortEnd), t.tuple(false), updateSet(unix.NFT_DYNSET_OP_UPDATE, setWaiting))
+			t.addRule("requests", isData, ports(2, s.Port, s.PortEnd), t.tuple(false), updateSet(unix.NFT_DYNSET_OP_UPDATE, setWaiting))
 		}
 	}
 }

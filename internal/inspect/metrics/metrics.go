@@ -37,7 +37,7 @@ var (
 
 	descState   = NewDesc("state", "1 for the state that this host is in.", "state")
 	descConns   = NewDesc("connections", "Established connections that this host serves.", "service")
-	descWaiting = NewDesc("waiting_requests", "Requests that this host's server has not begun to answer.", "service")
+	descWaiting = NewDesc("waiting_requests", "Requests that this host's server has not begun to answer, or the load that its program reports.", "service")
 	descHealthy = NewDesc("service_healthy", "Whether the server is healthy.", "service")
 
 	descDecided = NewDesc("flows_decided_total", "New flows: served here, redirected to a peer, refused, or in (redirected here by a peer).",
