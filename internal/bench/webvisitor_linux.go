@@ -16,6 +16,10 @@ import (
 // visitorsPage is so long that a client of HTTP/2 ends with a WINDOW_UPDATE, which gets no answer.
 var visitorsPage = bytes.Repeat([]byte("x"), 8000)
 
+// visitorsPath stands for the bytes that a real path and TLS add to a request. Without it, HTTP/2 compresses a request
+// to the length of a control message, and carom does not see it wait; see docs/POLICIES.md.
+const visitorsPath = "articles/distributed-packet-rewriting/figures/cluster.png"
+
 // A visitor sends its requests on one connection, and dials again if the server has closed that.
 type visitor struct{ *http.Transport }
 
@@ -28,7 +32,7 @@ func newVisitor(protocol string) visitor {
 
 // request is like the function of that name. As a browser does, it repeats a request that has crossed a reload.
 func (v visitor) request(ctx context.Context, to netip.AddrPort, entry int, work time.Duration) error {
-	r, err := http.NewRequestWithContext(ctx, http.MethodGet, fmt.Sprintf("http://%v/%d/%d", to, work, entry), nil)
+	r, err := http.NewRequestWithContext(ctx, http.MethodGet, fmt.Sprintf("http://%v/%d/%d/%s", to, work, entry, visitorsPath), nil)
 	if err != nil || v.fetch(r) == nil {
 		return err
 	}
