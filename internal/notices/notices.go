@@ -80,7 +80,7 @@ func (t *Notifier) SetServices(services []Service) {
 		c := reports.Counts{Conns: t.engine.ServingGauge(s.Name)}
 		if s.Proto == dpr.TCP || s.Load != nil {
 			q := queue{conns: c.Conns, load: s.Load, length: t.sampler.lengthOf(s.Name)}
-			queues[s.Name], c.Waiting = q, lb.GaugeOf(q.length)
+			queues[s.Name], c.Waiting = q, lb.GaugeOf(&q.length.Int32)
 		}
 		counts[s.Name] = c
 	}

@@ -24,8 +24,11 @@ const (
 type queue struct {
 	conns  lb.Gauge
 	load   func() int // if not nil, it replaces the count from packets
-	length *atomic.Int32
+	length *counter
 }
+
+// A counter belongs to the sampler. It outlasts a change of the services, since snapshots point to it.
+type counter struct{ atomic.Int32 }
 
 // A sampler keeps the lengths of the queues up to date. They change twice with each request, which is too often to
 // wake the router, and nftables could not. So samples are taken when a connection begins or ends, and by a timer. A
@@ -52,8 +55,8 @@ func newSampler(count func(map[string]int)) *sampler {
 }
 
 // lengthOf returns the counter of a service's queue, or a new one if it has none.
-func (s *sampler) lengthOf(service string) *atomic.Int32 {
-	return cmp.Or((*s.queues.Load())[service].length, new(atomic.Int32))
+func (s *sampler) lengthOf(service string) *counter {
+	return cmp.Or((*s.queues.Load())[service].length, new(counter))
 }
 
 // demand records that a policy reads the queues. It does not block.

@@ -26,7 +26,8 @@ func TestSamplesInTenSeconds(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				var samples int
-				var conns, length atomic.Int32
+				var conns atomic.Int32
+				var length counter
 				s := newSampler(func(counts map[string]int) {
 					samples++
 					counts["web"] += tt.waiting

@@ -28,9 +28,9 @@ import (
 // old reports compare two hosts, not all.
 type ResourceLoad struct {
 	// Demand is what one connection takes, as a share of each resource of a host.
+	Demand lb.Resources
 	// NamedDemand is the same for [lb.Host.NamedResources], by name; do not change it afterwards.
 	// If neither is given, a connection takes a thousandth of every resource.
-	Demand      lb.Resources
 	NamedDemand map[string]float32
 	// DemandAt is the weight of the host on which Demand was measured: on a host of twice
 	// the weight it is half as much. 0 means that Demand is the same on all.
