@@ -141,12 +141,8 @@ func assembleRouter(cfg Config, host Parts) (*router, error) {
 	c := &components{
 		cfg: cfg, host: host,
 		incarnation: uint64(time.Now().UnixNano()),
-		prober: probe.New(probe.Config{
-			Offloads: host.datapathKind == BPF || host.datapathKind == Userspace && !cfg.NoPathCheck,
-			NoProbes: cfg.NoPathCheck, Mode: cfg.ForwardingMode, Send: host.Datapath.SendProbe, Log: cfg.Logger,
-		}),
-		standby: takeover.New(host.Network, cfg.MoveAddr, cfg.Logger),
-		inbox:   newInbox(),
+		standby:     takeover.New(host.Network, cfg.MoveAddr, cfg.Logger),
+		inbox:       newInbox(),
 	}
 	n := &router{components: c, wiring: wiring{components: c}, servers: new(serverSet), mustReset: func() bool { return false }}
 	n.machine = n.newMachine()
@@ -160,6 +156,11 @@ func assembleRouter(cfg Config, host Parts) (*router, error) {
 	}); err != nil {
 		return nil, err
 	}
+	n.prober = probe.New(probe.Config{
+		Offloads: host.datapathKind == BPF || host.datapathKind == Userspace && !cfg.NoPathCheck,
+		NoProbes: cfg.NoPathCheck, Mode: cfg.ForwardingMode, Send: host.Datapath.SendProbe, Log: cfg.Logger,
+		Completed: n.engine.Control().CompletedHandshakes,
+	})
 	n.closeHost = sync.OnceValue(n.host.close)
 	if err := n.initParts(first); err != nil {
 		return nil, errors.Join(err, n.engine.Close())
@@ -191,7 +192,7 @@ func (n *router) initParts(first *setup) (err error) {
 		return fmt.Errorf("node: %w", setting.Within("Keys", err))
 	}
 	own := reports.NoticesConfig{ID: n.cfg.ID, Incarnation: n.incarnation, Keys: n.cfg.keyring}
-	if n.notifier, err = notices.New(own, n.engine, n.host.Tunnel, n.host.Datapath.OnCountChange); err != nil {
+	if n.notifier, err = notices.New(own, n.engine, n.host.Tunnel, n.host.Datapath); err != nil {
 		return err
 	}
 	n.monitor.SetServices(first.forChecks())
@@ -236,7 +237,11 @@ func (n *router) publishSelf(s *setup) error {
 		health := n.monitor.Health(service.Name)
 		service.Unhealthy, service.Slow = !health.Healthy, health.Slow
 	}
-	n.notifier.SetServices(v.own)
+	var watchable []notices.Service
+	for _, service := range s.Services {
+		watchable = append(watchable, notices.Service{Name: service.Name, Proto: service.Proto, Load: service.Load})
+	}
+	n.notifier.SetServices(watchable)
 	return n.table.SetSelf(self)
 }
 
