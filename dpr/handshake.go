@@ -18,7 +18,7 @@ import (
 // connections through NAT. So the same peer is tried first: the SYN goes there by tunnel, and the flow's replies are
 // relayed by the entry host. Only if the peer stays silent does the SYN go elsewhere. Its reply to the first SYN may
 // still be on its way to the client. So the client's ACK has the last word: if that is not for the next host's SYN-ACK,
-// the flow goes back.
+// the flow goes back. The same happens if the peer replies, but its client repeats the SYN as if it had not.
 //
 // A SYN on the ports of a connection that has ended follows that connection, since its end may have been forged. If
 // its peer must get no new connections, the SYN waits until the peer has confirmed the end.
@@ -32,7 +32,7 @@ import (
 //	relayed       -             replied      refused (3)  free (4)  after 50 ms: relayedAgain
 //	relayedAgain  -             replied      refused (3)  free (4)  after 100 ms: next host, or sent if there is none
 //	local         -             replied      refused (3)  free (4)  -
-//	replied       -             -            refused (3)  free (5)  -
+//	replied       refused (6)   -            refused (3)  free (5)  -
 //	refused       -             -            refused (3)  free (4)  at once: next host
 //	parked        -             -            -            -         after 750 ms, or onPeerResponse: free
 //	free          as in sent    -            -            -         -
@@ -46,6 +46,7 @@ import (
 //  3. If the reset is marked and there is a next host. Otherwise the reset reaches the client, and the stage is free.
 //  4. If a silent host may have replied after all, the ACK is dropped until the SYN-ACK comes, for a second at most.
 //  5. An ACK of that SYN-ACK is reported as a rescue. Any other sends the flow back to the silent host, if there is one.
+//  6. If the path is in doubt (see doubt.go), or from the fourth repetition on.
 
 // A stage says what a handshake waits for.
 type stage uint8
@@ -68,6 +69,10 @@ const (
 	maxWaitWhenStalled = time.Second
 	// parkTime is how long a peer has to confirm an end. It is less than a client waits to repeat its SYN.
 	parkTime = 750 * time.Millisecond
+	// A SYN that is repeated within replyTime of its SYN-ACK may have crossed that on its way.
+	replyTime = 500 * time.Millisecond
+	// maxRetransmits is the repetition of a SYN that chance no longer explains.
+	maxRetransmits = 4
 )
 
 // A progress is what the entry host remembers about a handshake. It is only a hint: without it a client is rescued
@@ -91,7 +96,8 @@ type progress struct {
 	// isInconclusive says that the next host has got a SYN from the client, besides the saved one. Its reply then
 	// proves nothing against the silent host, since no server may reply to the saved SYN.
 	isInconclusive bool
-	movesClient    bool // see placement
+	movesClient    bool   // see placement
+	divertedFrom   PeerID // likewise, or the peer whose reply has not reached the client
 }
 
 // enter moves a handshake to a stage, and starts the timer of that stage.
@@ -126,11 +132,11 @@ func (d *decider) onFirstSYN(p *Packet, j *job) {
 	s := d.engine.handshakes.saveSYN(p, j, d.now)
 	defer d.engine.handshakes.release(s)
 	if s != nil {
-		s.movesClient = at.movesClient
+		s.movesClient, s.divertedFrom = at.movesClient, at.divertedFrom
 	} else if isTrial {
 		peer = 0 // nothing would rescue it
 	}
-	d.dispatchSYN(p, j, s, peer, isTrial)
+	d.dispatchSYN(p, j, s, peer, isTrial || at.divertedFrom != 0)
 }
 
 // dispatchSYN binds a handshake, which may be nil, to a host and sends its SYN there. If that host is suspect, or may
@@ -147,6 +153,11 @@ func (d *decider) dispatchSYN(p *Packet, j *job, s *handshake, peer PeerID, isSu
 	relays := (isSuspect || moves) && (peer == 0 || !d.view.peer(peer).noRelay)
 	peer = d.bindFlow(p, j, peer, relays)
 	s.tried.add(peer)
+	if peer != 0 {
+		d.tallyOf(j, peer).sent.Add(1)
+	} else if s.divertedFrom != 0 {
+		d.tallyOf(j, s.divertedFrom).diverted.Add(1)
+	}
 	s.completed = d.view.completedHandshakes(j.key, peer)
 	switch {
 	case relays && peer != 0:
@@ -178,6 +189,8 @@ func (d *decider) reviseHandshake(p *Packet, j *job, b *binding) (consumed bool)
 	case !isSYN(h):
 		return d.onACK(p, j, b, s)
 	case to == nil:
+	case b.State == flowstate.Embryonic && s != nil && s.stage == stageReplied:
+		return d.onLostReply(p, j, s)
 	case b.State == flowstate.Embryonic:
 		d.onRepeatedSYN(p, j, b, s)
 	case b.State == flowstate.Closing && to.count[j.key.Service].Quiesced.Load() != 0:
@@ -202,13 +215,32 @@ func (d *decider) onRepeatedSYN(p *Packet, j *job, b *binding, s *handshake) {
 	if isAnother || s.stage != stageSent || j.hdr.Seq != s.isn {
 		return
 	}
-	s.retransmits = min(s.retransmits+1, 2)
+	s.retransmits = min(s.retransmits+1, maxRetransmits)
 	// If others have got through meanwhile, the loss is most likely this client's own.
 	if shouldWait := completed != s.completed || d.view.peer(b.Peer).noRelay; shouldWait && s.retransmits < 2 {
 		return
 	}
 	d.setRelayed(j, b)
 	s.enter(stageRelayed, d.now)
+}
+
+// onLostReply gives a SYN to another host if the client has repeated it although this host has relayed the reply. It
+// reports whether it has consumed the packet. On a path that works, the loss is most likely the client's own, and a
+// second SYN-ACK could break its connection.
+func (d *decider) onLostReply(p *Packet, j *job, s *handshake) (consumed bool) {
+	if j.hdr.Seq != s.isn || d.now-s.since < replyTime {
+		return false
+	}
+	s.retransmits = min(s.retransmits+1, maxRetransmits)
+	if s.retransmits < maxRetransmits && !d.isDoubted(j, s.host()) {
+		return false
+	}
+	if s.next, consumed = d.chooseForRedispatch(j, s.tried.all(), true); consumed {
+		s.silentHost, s.divertedFrom, s.isInconclusive = s.host(), s.host(), true // it was not silent to this host
+		s.enter(stageRefused, d.now)
+		p.Verdict = ToEngine
+	}
+	return consumed
 }
 
 // onACK ends a rescue when the client goes on, and reports whether it has consumed the packet.
@@ -231,6 +263,9 @@ func (d *decider) onACK(p *Packet, j *job, b *binding, s *handshake) (consumed b
 		d.reportRescue(s, j, s.host(), s.completed, tracking.RescuedByRelay)
 		if !s.isInconclusive {
 			d.reportRescue(s, j, s.silentHost, s.silentCompleted, tracking.RescuedByRedispatch)
+		}
+		if s.divertedFrom != 0 {
+			d.tallyOf(j, s.divertedFrom).served.Add(1)
 		}
 		if s.movesClient {
 			d.moveClient(j, s.host())
@@ -311,6 +346,7 @@ func (s *handshake) onSYNACK(isn uint32, now time.Duration) {
 
 // onReset chooses the next host for a SYN that was refused, and reports whether there is one.
 func (d *decider) onReset(j *job, s *handshake, mark resetMark) (goesOn bool) {
+	d.tallyOf(j, s.host()).settled.Add(1)
 	switch {
 	case mark != unmarked && s.stage == stageRefused:
 		return true

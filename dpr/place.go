@@ -12,6 +12,8 @@ type placement struct {
 	outcome outcome
 	// movesClient says that a persistent client is to be bound to the host with which it completes this handshake.
 	movesClient bool
+	// divertedFrom is the policy's choice, if this host serves the flow only because that path is in doubt.
+	divertedFrom PeerID
 }
 
 type outcome uint8
@@ -66,10 +68,15 @@ func (d *decider) placeByLoad(j *job, r constraints) placement {
 	if peer := d.chooseTrial(j); peer != 0 {
 		return placement{peer: peer, outcome: onTrial}
 	}
+	if peer := d.chooseStalled(j, r); peer != 0 {
+		return placement{peer: peer} // by the usual way, since the relay may work where that does not
+	}
 	peer, isRefused := d.chooseHost(j)
 	switch {
 	case isRefused:
 		return placement{outcome: rejected}
+	case d.shouldDivert(j, peer):
+		return placement{divertedFrom: peer}
 	case peer != 0 || !r.LocalExcluded:
 		return placement{peer: peer}
 	}

@@ -165,6 +165,32 @@ func TestRepeatedSYNIsRelayedToTheSamePeerFirst(t *testing.T) {
 	})
 }
 
+func TestSYNLeavesAPeerWhoseRepliesAreLost(t *testing.T) {
+	for isDoubted, repeats := range map[bool]int{true: 1, false: 3} {
+		eachFamily(t, func(t *testing.T, h handshake) {
+			h.send(syn, 1000, 0)
+			h.send(syn, 1000, 0)
+			h.fromPeer("h2", h.accept(77))
+			if isDoubted {
+				require.NoError(t, h.SetConstraints("web", tracking.Constraints{Doubted: []tracking.Ejection{{Host: "h2", Frontend: h.to.Addr()}}}))
+			}
+			h.requireForward(h.send(syn, 1000, 0), "h2") // it has crossed the reply
+			for range repeats {
+				require.Empty(t, h.after(time.Second))
+				h.send(syn, 1000, 0)
+			}
+			sent := h.after(0)
+			require.Len(t, sent, 1)
+			require.Equal(t, dpr.ToStack, sent[0].Verdict)
+			h.fromNetwork(h.accept(1 << 30))
+			require.Equal(t, dpr.ToStack, h.send(ack, 1001, 1<<30+1).Verdict)
+			require.Empty(t, h.rescueKinds(), "the peer was not silent")
+			path := tracking.PathKey{Host: "h2", Service: "web", Frontend: h.to.Addr()}
+			require.Equal(t, map[tracking.PathKey]tracking.Tally{path: {Sent: 1, Diverted: 1, Served: 1}}, h.TakeTallies())
+		})
+	}
+}
+
 func TestGuessedACKIsNoEvidence(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		h.send(syn, 1000, 0)

@@ -10,6 +10,7 @@ import (
 	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -112,13 +113,21 @@ func takenFrontends(out *cluster.Output, service string) (lists [][]netip.Addr) 
 	return lists
 }
 
-// addHandshakes adds the verdicts of real handshakes to the evidence about a service's hosts.
-func (j *Judge) addHandshakes(service string, hosts []eligibility.Host) {
+// addHandshakes adds the verdicts of real handshakes to the evidence about a service's hosts. It returns the paths that are
+// in doubt.
+func (j *Judge) addHandshakes(service string, hosts []eligibility.Host) (doubted []tracking.Ejection) {
 	for _, h := range hosts {
 		for i := range h.Paths {
-			h.Paths[i].Ejected = j.handshakes.IsEjected(eligibility.PathKey{Host: h.ID, Service: service, Frontend: h.Paths[i].Frontend})
+			p := &h.Paths[i]
+			key := eligibility.PathKey{Host: h.ID, Service: service, Frontend: p.Frontend}
+			isDoubted, isStalled := j.stalls.Verdict(key)
+			p.Ejected, p.Stalled = j.handshakes.IsEjected(key), isStalled
+			if isDoubted {
+				doubted = append(doubted, tracking.Ejection{Host: h.ID, Frontend: p.Frontend})
+			}
 		}
 	}
+	return doubted
 }
 
 // addOutliers adds what the samples say to the evidence about this host. If there are new samples, the detector

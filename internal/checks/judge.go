@@ -1,6 +1,7 @@
 package checks
 
 import (
+	"cmp"
 	"log/slog"
 	"sync"
 	"time"
@@ -20,6 +21,7 @@ type Judge struct {
 
 	mu         sync.Mutex // its holder may call the engine
 	handshakes eligibility.Handshakes
+	stalls     eligibility.Stalls
 	histories  map[string]*history // by service
 }
 
@@ -65,7 +67,7 @@ func (j *Judge) historyOf(service string) *history {
 	return j.histories[service]
 }
 
-// EvaluateHandshakes takes from the engine the handshakes that needed a relay or a redispatch, and reports whether the
+// EvaluateHandshakes takes from the engine what has become of the redirected handshakes, and reports whether the
 // verdict on a path has changed.
 func (j *Judge) EvaluateHandshakes(now time.Time) (changed bool) {
 	j.mu.Lock()
@@ -85,6 +87,10 @@ func (j *Judge) EvaluateHandshakes(now time.Time) (changed bool) {
 	for _, key := range j.handshakes.Sweep(completed, now) {
 		record(key, eligibility.Reinstated)
 	}
+	for key, change := range j.stalls.Update(j.engine.TakeTallies(), now) {
+		j.logPathChange(key, change)
+		changed = true
+	}
 	return changed
 }
 
@@ -100,10 +106,11 @@ func (j *Judge) ForgetFailures(peer string) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	j.handshakes.ForgetFailures(peer)
+	j.stalls.ForgetFailures(peer)
 }
 
 func (j *Judge) logPathChange(key eligibility.PathKey, change eligibility.Change) {
-	log := j.log.With("peer", key.Host, "service", key.Service, "frontend", key.Frontend)
+	log := j.log.With("peer", cmp.Or(key.Host, "all"), "service", key.Service, "frontend", key.Frontend)
 	if change == eligibility.Rerouted && j.fixedMode != dpr.NoPath {
 		log.Warn("clients get a peer's replies only through this host, and wait a second for them: "+
 			"remove path from the configuration, or give tunnel and back", "event", "mode-unfit")
@@ -115,6 +122,9 @@ func (j *Judge) logPathChange(key eligibility.PathKey, change eligibility.Change
 			"a gateway may drop packets from an address that is not their sender's", "event", "mode-changed")
 	case eligibility.Ejected:
 		log.Warn("a peer does not reply to clients that other hosts serve, so it gets only a few to try: check its firewall", "event", "peer-ejected")
+	case eligibility.Stalled:
+		log.Warn("clients complete their handshakes only when they are not redirected, so only a few are: "+
+			"look for egress filters and policy routing on the hosts, and for filters on the way", "event", "path-stalled")
 	case eligibility.Reinstated:
 		log.Info("a peer replies to clients again", "event", "peer-reinstated")
 	}

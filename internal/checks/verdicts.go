@@ -30,7 +30,7 @@ func (j *Judge) Evaluate(s Service, snap *lb.Snapshot, f *Facts, now time.Time) 
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	hosts, outages := f.gatherEvidence(&s, snap), &j.historyOf(s.Name).outages
-	j.addHandshakes(s.Name, hosts)
+	doubted := j.addHandshakes(s.Name, hosts)
 	o.ConnStats = j.addOutliers(s.Name, hosts, now)
 	o.Verdicts = eligibility.Evaluate(hosts, s.Proto == dpr.UDP)
 	if !f.NoRedirects {
@@ -40,6 +40,7 @@ func (j *Judge) Evaluate(s Service, snap *lb.Snapshot, f *Facts, now time.Time) 
 		o.LocalEligible = o.Verdicts[i].Eligible()
 	}
 	o.Exclusions, o.Constraints = listExclusions(s.Name, snap, o.Verdicts), f.applyVerdicts(snap, o.Verdicts)
+	o.Constraints.Doubted = doubted
 	if s.Persistence > 0 || s.Strict || len(s.Backup) > 0 {
 		o.Constraints.Persistence = s.Persistence
 		f.addCandidates(&o, hosts, outages, now)
@@ -88,16 +89,16 @@ func (f *Facts) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict)
 			failing = append(failing, h.ID)
 		}
 	}
-	trials := listEjectedPaths(snap, verdicts)
+	ejected, stalled := listPathsToTry(snap, verdicts, eligibility.NoHandshake), listPathsToTry(snap, verdicts, eligibility.NoCompletion)
 	if f.NoRedirects { // not even what is refused here
-		trials = nil
+		ejected, stalled = nil, nil
 		for i := range snap.Hosts {
 			if !snap.Hosts[i].IsLocal() {
 				snap.Hosts[i].Flags |= lb.Draining
 			}
 		}
 	}
-	return tracking.Constraints{Failing: failing, UnservedFrontends: unserved, Ejected: trials}
+	return tracking.Constraints{Failing: failing, UnservedFrontends: unserved, Ejected: ejected, Stalled: stalled}
 }
 
 // listExclusions returns the verdicts that explain to an operator why a host gets no connections.
@@ -118,11 +119,11 @@ func listExclusions(service string, snap *lb.Snapshot, verdicts []eligibility.Ve
 	return list
 }
 
-// listEjectedPaths returns the paths that would get connections if they were not ejected.
-func listEjectedPaths(snap *lb.Snapshot, verdicts []eligibility.Verdict) (list []tracking.Ejection) {
+// listPathsToTry returns the paths that would get connections but for a reason that only a trial can end.
+func listPathsToTry(snap *lb.Snapshot, verdicts []eligibility.Verdict, reason eligibility.Reason) (list []tracking.Ejection) {
 	for i := range verdicts {
 		for _, u := range verdicts[i].Unserved {
-			if u.Reason == eligibility.NoHandshake && slices.Contains([]eligibility.Reason{eligibility.None, u.Reason}, verdicts[i].Reason) {
+			if u.Reason == reason && slices.Contains([]eligibility.Reason{eligibility.None, eligibility.NoHandshake, eligibility.NoCompletion}, verdicts[i].Reason) {
 				list = append(list, tracking.Ejection{Host: snap.Hosts[i].ID, Frontend: u.Frontend})
 			}
 		}

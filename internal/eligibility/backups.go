@@ -22,7 +22,7 @@ func excludeBackups(hosts []Host, verdicts []Verdict) {
 
 // standBy excludes a backup host.
 func (v *Verdict) standBy(c Cause) {
-	if v.Reason == NoHandshake { // or some clients would try it
+	if v.Reason == NoHandshake || v.Reason == NoCompletion { // or some clients would try it
 		v.Cause = Cause{}
 	}
 	v.exclude(c)

@@ -52,6 +52,8 @@ type Path struct {
 	Problem string
 	// Ejected says that real clients got no SYN-ACK; see [Handshakes].
 	Ejected bool
+	// Stalled says that real clients do not complete their handshakes; see [Stalls].
+	Stalled bool
 }
 
 // A Probe is the result of probing a path.
@@ -178,6 +180,8 @@ func (p *Path) cause(peer *Host) Cause {
 		return newCause(PathBroken, p.Problem)
 	case p.Ejected:
 		return newCause(NoHandshake, p.Frontend)
+	case p.Stalled:
+		return newCause(NoCompletion, p.Frontend)
 	}
 	return Cause{}
 }

@@ -2,7 +2,6 @@ package eligibility
 
 import (
 	"maps"
-	"net/netip"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -25,10 +24,7 @@ const (
 )
 
 // A PathKey names the path to a host for the connections of one service and frontend.
-type PathKey struct {
-	Host, Service string
-	Frontend      netip.Addr
-}
+type PathKey = tracking.PathKey
 
 // Handshakes evaluates paths and peers by the handshakes that needed help. The zero value knows of none.
 type Handshakes struct {
@@ -70,7 +66,8 @@ const (
 	Unchanged  Change = iota
 	Rerouted          // the host's replies are to come back through the tunnel
 	Ejected           // the host gets only a small share of the connections
-	Reinstated        // and all of its share again
+	Stalled           // the same, since clients do not complete their handshakes; see [Stalls]
+	Reinstated        // it gets all of its share again
 )
 
 // Add takes the evidence of one handshake.
@@ -78,7 +75,7 @@ func (h *Handshakes) Add(r *tracking.Rescue, now time.Time) Change {
 	if h.paths == nil {
 		h.paths, h.relays = make(map[PathKey]*pathRecord), make(map[string]relay)
 	}
-	key := PathKey{r.Host, r.Service, r.Frontend}
+	key := PathKey{Host: r.Host, Service: r.Service, Frontend: r.Frontend}
 	p := h.paths[key]
 	if p == nil {
 		p = &pathRecord{completed: r.CompletedBefore}

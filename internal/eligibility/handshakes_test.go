@@ -17,7 +17,7 @@ type pathTest struct {
 	completed uint32
 }
 
-var testPath = PathKey{"b", "web", netip.MustParseAddr("192.0.2.1")}
+var testPath = PathKey{Host: "b", Service: "web", Frontend: netip.MustParseAddr("192.0.2.1")}
 
 // rescue adds handshakes, each a time after the last, and returns the changes.
 func (s *pathTest) rescue(n int, how tracking.RescueKind, gap time.Duration) (changes []Change) {
@@ -64,7 +64,7 @@ func TestSilentPeerIsEjectedUntilItServesAClient(t *testing.T) {
 	s.now = s.now.Add(time.Hour)
 	require.Empty(t, s.sweep())
 	require.True(t, s.IsEjected(testPath))
-	require.False(t, s.IsEjected(PathKey{"b", "web", netip.MustParseAddr("2001:db8::1")}))
+	require.False(t, s.IsEjected(PathKey{Host: "b", Service: "web", Frontend: netip.MustParseAddr("2001:db8::1")}))
 	require.Equal(t, []Change{Reinstated}, s.rescue(20, tracking.TrialPassed, time.Second))
 
 	require.Equal(t, []Change{Ejected}, s.rescue(4, tracking.RescuedByRedispatch, time.Second))

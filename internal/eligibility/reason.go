@@ -23,6 +23,7 @@ const (
 	Unprobed      Reason = "unprobed"
 	PathBroken    Reason = "path-broken"
 	NoHandshake   Reason = "no-handshake"
+	NoCompletion  Reason = "no-completion"
 	Backup        Reason = "backup"
 )
 
@@ -51,6 +52,8 @@ var reasons = map[Reason]struct {
 	PathBroken: {true, "%s"},
 	NoHandshake: {true, "it does not answer the clients of %v, which other hosts then serve, so only a few try it:" +
 		" its firewall may drop or reject them, or its server's queue is full"},
+	NoCompletion: {true, "clients of %v do not complete their handshakes when they are redirected, but do when they are not, so only a few try it:" +
+		" its replies get lost, also through the host that was dialled: look for egress filters and policy routing on both hosts, and for filters on the way"},
 }
 
 // IsFault reports whether an operator should look into the reason.

@@ -18,6 +18,9 @@ type Constraints struct {
 	UnservedFrontends map[string][]netip.Addr
 	// Ejected lists the ejected peers. A small share of the connections tries them, and all others avoid them.
 	Ejected []Ejection
+	// Doubted lists the paths whose recent handshakes were not completed, so that some of their SYNs are served here
+	// for comparison. Stalled lists those that have lost the comparison; they are tried more rarely than ejected ones.
+	Doubted, Stalled []Ejection
 	// LocalExcluded says that this host must serve no new flow. One that no other host can serve is refused.
 	LocalExcluded bool
 	// Persistence is how long a client stays bound to its host after its last flow; 0 for not at all.
@@ -28,7 +31,7 @@ type Constraints struct {
 	Hosts []Candidate
 }
 
-// An Ejection names a peer that gets only a small share of the connections to a frontend.
+// An Ejection names a peer that gets less than its share of the connections to a frontend.
 type Ejection struct {
 	Host     string
 	Frontend netip.Addr

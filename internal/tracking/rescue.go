@@ -26,3 +26,24 @@ const (
 	// client.
 	TrialPassed
 )
+
+// A PathKey names the path to a peer for the connections of one service and frontend.
+type PathKey struct {
+	Host, Service string
+	Frontend      netip.Addr
+}
+
+// A Tally counts what has become of the SYNs that were meant for a path.
+type Tally struct {
+	// Sent counts the SYNs that took the path. Settled counts those whose clients have completed their handshakes or
+	// were refused, and those that a Rescue accounts for.
+	Sent, Settled int
+	// Diverted counts the SYNs that another host got because the path was in doubt, and Served those among them whose
+	// clients have completed their handshakes there. Served cannot be forged.
+	Diverted, Served int
+}
+
+// Plus returns the sum of two tallies.
+func (t Tally) Plus(u Tally) Tally {
+	return Tally{t.Sent + u.Sent, t.Settled + u.Settled, t.Diverted + u.Diverted, t.Served + u.Served}
+}

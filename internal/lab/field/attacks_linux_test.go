@@ -121,7 +121,7 @@ func forgeHandshakes(s *site) {
 	if !s.control {
 		time.Sleep(evaluationTime)
 		v := h1.readStatus()
-		require.Empty(s.t, v.listExcluded(eligibility.NoHandshake, eligibility.NoReplies, eligibility.TooQuick))
+		require.Empty(s.t, v.listExcluded(eligibility.NoHandshake, eligibility.NoCompletion, eligibility.NoReplies, eligibility.TooQuick))
 		for _, peer := range []string{"h2", "h3"} {
 			require.Equal(s.t, "by link", v.Paths[peer][0].Way, peer)
 		}

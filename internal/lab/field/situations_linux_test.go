@@ -123,7 +123,7 @@ var situations = []situation{
 func TestSituations(t *testing.T) {
 	skip.Long(t, "each situation runs a cluster for seconds")
 	// The first rows wait longest.
-	rows := slices.Concat(limitSituations, hostileSituations, persistenceSituations, attackSituations, handshakeSituations, healthSituations, balanceSituations, addressSituations,
+	rows := slices.Concat(limitSituations, hostSituations, hostileSituations, persistenceSituations, attackSituations, handshakeSituations, healthSituations, balanceSituations, addressSituations,
 		collisionSituations, mtuSituations, situations, stateSituations, keySituations, datapathSituations, serverSituations, firewallSituations)
 	// Rows mostly wait, so more of them run at once than t.Parallel would allow.
 	turns := make(chan struct{}, 5)

@@ -1,0 +1,120 @@
+package eligibility
+
+import (
+	"maps"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// Success is the only evidence of health. If few handshakes on a path are completed, the path is in doubt, and the
+// engine diverts some of its SYNs to this host. If the diverted handshakes are completed and the others still are not,
+// the path is stalled, whatever the cause. Forged SYNs fail in both groups, and so prove nothing.
+//
+// All paths of a frontend are also judged together, under a key without a host. So a fault of this host costs no more
+// clients in a large cluster than in a small one.
+
+const (
+	// A path is in doubt after minUnsettled SYNs, and minFailureSpan.
+	minUnsettled = 3
+	// A path works if it settles one handshake for every stallRatio that it should.
+	stallRatio = 4
+	// A comparison lasts until clients have repeated their SYNs, since the relay may help them. After
+	// maxComparison it begins again if some SYNs were forged, so that a flood which has ended hides nothing.
+	minComparison, maxComparison = 1250 * time.Millisecond, 5 * time.Second
+	// Among forged SYNs, a few real ones may all be diverted by chance. So for noiseTime after a diverted handshake
+	// has failed, a verdict needs minNoisyFailures instead of minFailures.
+	noiseTime        = time.Minute
+	minNoisyFailures = 16
+)
+
+// Stalls finds the paths on which clients do not complete their handshakes. The zero value knows of none.
+type Stalls struct {
+	paths      map[PathKey]*comparison
+	noisyUntil map[PathKey]time.Time // by frontend
+}
+
+// A comparison is the state of a path whose last handshakes are unsettled.
+type comparison struct {
+	tracking.Tally
+	since            time.Time // when the tally began
+	doubted, stalled bool
+}
+
+// wholeFrontend returns the key for all paths of a frontend.
+func wholeFrontend(key PathKey) PathKey { return PathKey{Service: key.Service, Frontend: key.Frontend} }
+
+// Update takes what has happened since the last call, and returns the new verdicts. A path that has only come into
+// doubt or out of it is listed as Unchanged. Call Update several times a second.
+func (s *Stalls) Update(tallies map[PathKey]tracking.Tally, now time.Time) map[PathKey]Change {
+	if s.paths == nil {
+		s.paths, s.noisyUntil = make(map[PathKey]*comparison), make(map[PathKey]time.Time)
+	}
+	for path, t := range tallies {
+		for _, key := range []PathKey{path, wholeFrontend(path)} {
+			if s.paths[key] == nil {
+				s.paths[key] = &comparison{since: now}
+			}
+			s.paths[key].Tally = s.paths[key].Plus(t)
+		}
+	}
+	// One trial that passes ends the verdict on a frontend, so no verdict on one of its paths may outlast that.
+	maps.DeleteFunc(s.paths, func(key PathKey, _ *comparison) bool { return key.Host != "" && s.find(wholeFrontend(key)).stalled })
+	maps.DeleteFunc(s.noisyUntil, func(_ PathKey, until time.Time) bool { return now.After(until) })
+	changes := make(map[PathKey]Change)
+	for key, c := range s.paths {
+		was := *c
+		s.evaluate(key, c, now)
+		switch is := s.find(key); {
+		case is.stalled && !was.stalled:
+			changes[key] = Stalled
+		case was.stalled && !is.stalled:
+			changes[key] = Reinstated
+		case is.doubted != was.doubted:
+			changes[key] = Unchanged
+		}
+	}
+	return changes
+}
+
+// evaluate takes a comparison to its next stage, or ends it.
+func (s *Stalls) evaluate(key PathKey, c *comparison, now time.Time) {
+	age, expected, needed := now.Sub(c.since), c.Sent, minFailures
+	if c.doubted { // each client that was served here stands for at least one real client on the path
+		expected = max(c.Served, 1)
+	}
+	if c.Diverted > c.Served+1 { // one may be under way
+		s.noisyUntil[wholeFrontend(key)] = now.Add(noiseTime)
+	}
+	if _, isNoisy := s.noisyUntil[wholeFrontend(key)]; isNoisy {
+		needed = minNoisyFailures
+	}
+	areReal := 8*c.Served >= 7*c.Diverted
+	switch {
+	case c.Settled*stallRatio >= expected, c.stalled && c.Settled > 0, !c.stalled && age > failureTTL:
+		delete(s.paths, key)
+	case c.stalled:
+	case !c.doubted && c.Sent >= minUnsettled && age >= minFailureSpan, c.doubted && !areReal && age >= maxComparison:
+		*c = comparison{since: now, doubted: true}
+	case c.doubted && areReal && c.Served >= needed && c.Sent >= minUnsettled && age >= minComparison:
+		*c = comparison{since: now, doubted: true, stalled: true}
+	}
+}
+
+func (s *Stalls) find(key PathKey) comparison {
+	if c := s.paths[key]; c != nil {
+		return *c
+	}
+	return comparison{}
+}
+
+// Verdict reports whether a path is in doubt, and whether it is stalled, too.
+func (s *Stalls) Verdict(key PathKey) (doubted, stalled bool) {
+	path, all := s.find(key), s.find(wholeFrontend(key))
+	return path.doubted || all.doubted, path.stalled || all.stalled
+}
+
+// ForgetFailures clears the paths to a host whose router has restarted, and the verdicts that they were part of.
+func (s *Stalls) ForgetFailures(host string) {
+	maps.DeleteFunc(s.paths, func(key PathKey, _ *comparison) bool { return key.Host == host || key.Host == "" })
+}

@@ -1,0 +1,58 @@
+package eligibility
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/tracking"
+)
+
+// Five SYNs a second go to random peers for ten minutes, and no client repeats its SYN.
+func TestStalls(t *testing.T) {
+	for name, c := range map[string]struct {
+		peers, broken int
+		forged        float64
+	}{
+		"all is well":             {peers: 2},
+		"all paths are broken":    {peers: 2, broken: 2},
+		"in a large cluster":      {peers: 50, broken: 50},
+		"one path is broken":      {peers: 3, broken: 1},
+		"all SYNs are forged":     {peers: 2, forged: 1},
+		"most SYNs are forged":    {peers: 2, forged: .9},
+		"half of them are forged": {peers: 2, forged: .5},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var s Stalls
+			rng, now, failed, diverts := rand.New(rand.NewPCG(1, 2)), time.Unix(0, 0), 0, false
+			pathTo := func(peer int) PathKey { return PathKey{Host: fmt.Sprint(peer), Frontend: testPath.Frontend} }
+			for range 3000 {
+				peer, completes := rng.IntN(c.peers), int(rng.Float64()+1-c.forged)
+				doubted, stalled := s.Verdict(pathTo(peer))
+				diverts = diverts != doubted
+				var tally tracking.Tally
+				switch {
+				case stalled:
+					require.Less(t, peer, c.broken, "a path that works is stalled")
+				case doubted && diverts:
+					tally = tracking.Tally{Diverted: 1, Served: completes}
+				case peer < c.broken:
+					tally.Sent, failed = 1, failed+1
+				default:
+					tally = tracking.Tally{Sent: 1, Settled: completes}
+				}
+				now = now.Add(time.Second / 5)
+				s.Update(map[PathKey]tracking.Tally{pathTo(peer): tally}, now)
+			}
+			require.LessOrEqual(t, failed, 10)
+			s.Update(map[PathKey]tracking.Tally{pathTo(0): {Sent: 1, Settled: 1}}, now)
+			for peer := range c.peers {
+				_, stalled := s.Verdict(pathTo(peer))
+				require.False(t, stalled, "after a trial has passed")
+			}
+		})
+	}
+}

@@ -1,0 +1,94 @@
+package field
+
+import (
+	"context"
+	"net/netip"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+)
+
+// In these situations the hosts have routes, guests and programs that were not set up with carom in mind.
+var hostSituations = []situation{
+	{
+		// The gateway drops direct replies, and a filter on h1 drops the relayed ones, which it knows by their TTL.
+		name: "replies-filtered",
+		arrange: func(s *site) {
+			s.configureAll("services", webOnBoth)
+			s.host(1).shell(`tc qdisc add dev eth0 clsact; tc filter add dev eth0 egress pref 200 protocol ip u32 \
+				match ip dst 203.0.113.10 match u8 63 0xff at 8 action mirred egress redirect dev lo`)
+			s.dropAtGateway("ip", "198.51.100.1")
+		},
+		play: func(s *site) {
+			stallAndResume(s, clientTimeout, s.host(1).machine, "tc filter del dev eth0 egress pref 200")
+		},
+	},
+	{
+		// The peers' replies arrive with a hop limit that a filter on the way takes for forged. No client repeats its SYN.
+		name: "replies-lost-ipv6",
+		arrange: func(s *site) {
+			s.configureAll("services", webOnBoth)
+			s.host(1).frontend = s.host(1).Addr6()
+			require.NoError(s.t, s.host(1).SetSysctl("net.ipv6.conf.eth0.hop_limit", "128"))
+			s.gateway.shell("nft 'table ip6 lose { chain forward { type filter hook forward priority 0; tcp sport 80 ip6 hoplimit < 100 drop; }; }'")
+		},
+		play: func(s *site) { stallAndResume(s, 900*time.Millisecond, s.gateway, "nft delete table ip6 lose") },
+	},
+	{
+		// Most SYNs are forged, so few handshakes complete on any path.
+		name:    "few-real-clients",
+		arrange: func(s *site) { s.configureAll("services", webRoundRobin) },
+		play: func(s *site) {
+			h1 := s.host(1)
+			for i := range 400 {
+				require.NoError(s.t, s.nat.Send(forgePacket(unix.IPPROTO_TCP, forgeSource(i), h1)))
+				if i > 100 && i%20 == 0 {
+					s.dialAtOnce(h1, 1)
+				}
+				time.Sleep(10 * time.Millisecond)
+			}
+			require.True(s.t, s.control || !strings.Contains(h1.router.Output(), "path-stalled"))
+			holdConnections(s)
+		},
+	},
+}
+
+// stallAndResume requires that few clients fail while a machine drops the replies of all peers, and that
+// h1 redirects again after a cure there. Clients wait for their handshakes as long as their patience.
+func stallAndResume(s *site, patience time.Duration, culprit machine, cure string) {
+	h1 := s.host(1)
+	countFailures := func(gap time.Duration, goesOn func(dialled int) bool) int {
+		var failed atomic.Int32
+		var clients sync.WaitGroup
+		for i := 0; goesOn(i); i++ {
+			clients.Go(func() {
+				ctx, cancel := context.WithTimeout(s.t.Context(), patience)
+				defer cancel()
+				if c, err := s.client.DialContext(ctx, "tcp", netip.AddrPortFrom(h1.frontend, 80).String()); err == nil {
+					c.Close()
+				} else {
+					failed.Add(1)
+				}
+			})
+			time.Sleep(gap)
+		}
+		clients.Wait()
+		return int(failed.Load())
+	}
+	if s.control {
+		s.dialAtOnce(h1, 6)
+		return
+	}
+	before := countFailures(time.Second/5, func(n int) bool { return n < 300 && !strings.Contains(h1.router.Output(), "peer=all") })
+	h1.awaitLine("doctor", "h2", "do not complete their handshakes")
+	after := countFailures(5*time.Millisecond, func(n int) bool { return n < 200 })
+	s.t.Logf("%d clients failed before the verdict, and %d of 200 after it", before, after)
+	require.LessOrEqual(s.t, before, 10)
+	require.LessOrEqual(s.t, after, 2)
+	culprit.shell(cure)
+	await(s.t, "a trial passes", func() (string, bool) { return "", s.dialAtOnce(h1, 50) > 1 })
+}
