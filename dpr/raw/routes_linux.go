@@ -1,12 +1,14 @@
 package raw
 
 import (
+	"cmp"
 	"net/netip"
 	"time"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/linux/gateway"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/segment"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
@@ -35,12 +37,14 @@ type path struct {
 // maps keep their memory, and entries need neither times nor an order.
 type routeCache struct {
 	kernel       *rtnetlink
+	rules        *gateway.Rules
 	counterparts map[netip.Addr]netip.Addr // this host's address for each frontend of a peer
 	peers        map[dpr.PeerID][]netip.Addr
 
 	now, expires time.Time
 	routes       map[routeKey]route
 	sources      map[netip.Addr]netip.Addr
+	uplinks      map[netip.Addr]gateway.Gateway // by source; IPv6 addresses by their /64
 	links        map[int]link
 	neighbours   map[nextHop]neighbour
 }
@@ -58,8 +62,13 @@ func openRouteCache(count *counters) (*routeCache, error) {
 	if err != nil {
 		return nil, err
 	}
+	rules, err := gateway.OpenRules()
+	if err != nil {
+		unix.Close(kernel.fd)
+		return nil, err
+	}
 	return &routeCache{
-		kernel: kernel,
+		kernel: kernel, rules: rules, uplinks: map[netip.Addr]gateway.Gateway{},
 		routes: map[routeKey]route{}, sources: map[netip.Addr]netip.Addr{}, links: map[int]link{}, neighbours: map[nextHop]neighbour{},
 	}, nil
 }
@@ -75,6 +84,7 @@ func (c *routeCache) invalidate() {
 	c.expires = c.now.Add(cacheTTL)
 	clear(c.routes)
 	clear(c.sources)
+	clear(c.uplinks)
 	clear(c.links)
 	clear(c.neighbours)
 }
@@ -140,12 +150,17 @@ func (c *routeCache) pathToPeer(id dpr.PeerID, is6 bool) (path, reason) {
 	return path{}, noRoute
 }
 
-func (c *routeCache) pathAlong(r route, to netip.Addr) path {
-	l, known := c.links[r.next.index]
+func (c *routeCache) linkOf(index int) link {
+	l, known := c.links[index]
 	if !known {
-		l = c.kernel.getLink(r.next.index)
-		c.links[r.next.index] = l
+		l = c.kernel.getLink(index)
+		c.links[index] = l
 	}
+	return l
+}
+
+func (c *routeCache) pathAlong(r route, to netip.Addr) path {
+	l := c.linkOf(r.next.index)
 	p := path{link: l, to: to, source: r.source}
 	switch {
 	case r.kind != unix.RTN_UNICAST || r.encap:
@@ -164,10 +179,29 @@ func (c *routeCache) routeTo(src, dst netip.Addr) route {
 		if len(c.routes) >= maxRoutes {
 			c.invalidate()
 		}
-		r = c.kernel.getRoute(c.ownSource(src), dst, Mark)
+		own := c.ownSource(src)
+		r = c.kernel.getRoute(own, dst, Mark)
+		isNeighbour := r.kind == unix.RTN_LOCAL || r.next.addr == dst && c.linkOf(r.next.index).kind == unix.ARPHRD_ETHER
+		if up := c.uplinkOf(own); up.Interface != 0 && up.Interface != r.next.index && !isNeighbour {
+			r = route{kind: unix.RTN_UNICAST, next: nextHop{up.Interface, cmp.Or(up.Addr, dst)}, source: own}
+		}
 		c.routes[key] = r
 	}
 	return r
+}
+
+// uplinkOf returns the gateway that policy routing gives to the replies from an address of this host, if any.
+func (c *routeCache) uplinkOf(own netip.Addr) gateway.Gateway {
+	key := own
+	if own.Is6() { // clients may dial any number of addresses in a prefix
+		key = subnet.Of(own)
+	}
+	up, known := c.uplinks[key]
+	if !known && own.IsValid() {
+		up = c.rules.FindUplink(own, 0)
+		c.uplinks[key] = up
+	}
+	return up
 }
 
 // ownSource returns the address of this host that stands for a source address, if there is one.

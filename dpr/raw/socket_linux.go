@@ -166,6 +166,7 @@ func (s *Socket) Close() (err error) {
 	}
 	s.isClosed = true
 	if s.routes != nil {
+		s.routes.rules.Close()
 		err = unix.Close(s.routes.kernel.fd)
 	}
 	if s.out != nil {

@@ -194,6 +194,8 @@ type datapathService struct {
 	TakenOver      uint32
 	Servable       uint32
 	SharedMtu      uint32
+	Gateway        datapathAddr
+	Netmask        datapathAddr
 }
 
 type datapathTunnelSource struct {

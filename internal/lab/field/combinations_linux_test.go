@@ -88,6 +88,8 @@ var factors = [][]factor{
 		}},
 		{"address-on-lo", func(r combination) { r.routeTo("lo") }},
 		{"floating-address", func(r combination) { r.routeTo("eth0") }},
+		{"uplink-by-mark", func(r combination) { r.addUplink("fwmark 7", connectionMark) }},
+		{"uplink-by-port", func(r combination) { r.addUplink("sport 80", "") }},
 		{"asymmetric-routes", func(r combination) {
 			r.addPrivateNetwork()
 			require.NoError(r.t, r.lab.AddPort(r.gateway.Host, 2, port("private", "10.0.0.254/24")))

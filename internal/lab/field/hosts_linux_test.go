@@ -55,6 +55,10 @@ var hostSituations = []situation{
 			holdConnections(s)
 		},
 	},
+	{name: "connmark-uplink", hosts: 2, arrange: routeByPolicy("fwmark 7", connectionMark, "auto"), play: dialFromFarAndNear},
+	{name: "connmark-uplink-relayed", hosts: 2, arrange: routeByPolicy("fwmark 7", connectionMark, "tunnel-and-back"), play: dialFromFarAndNear},
+	{name: "mark-uplink", hosts: 2, arrange: routeByPolicy("fwmark 0x100/0xf00", "tcp sport 80 meta mark set 0x100", "tunnel-and-back"), play: dialFromFarAndNear},
+	{name: "port-uplink", hosts: 2, arrange: routeByPolicy("ipproto tcp sport 80", "", "tunnel-and-back"), play: dialFromFarAndNear},
 }
 
 // stallAndResume requires that few clients fail while a machine drops the replies of all peers, and that
@@ -91,4 +95,39 @@ func stallAndResume(s *site, patience time.Duration, culprit machine, cure strin
 	require.LessOrEqual(s.t, after, 2)
 	culprit.shell(cure)
 	await(s.t, "a trial passes", func() (string, bool) { return "", s.dialAtOnce(h1, 50) > 1 })
+}
+
+const connectionMark = "ct mark 7 meta mark set ct mark"
+
+// addUplink gives the hosts default routes on a private network that leads nowhere. Only packets that match a routing
+// rule find the public gateway. marking is a rule for the output chain.
+func (s *site) addUplink(rule, marking string) {
+	s.addPrivateNetwork()
+	s.configureAll("addr", "10.0.0.@")
+	s.shellOnAll(`ip route replace default via 10.0.0.254; ip -6 route replace default via fe80::254 dev eth1
+		ip route add 198.51.100.0/24 dev eth0 table 7; ip route add default via 198.51.100.254 table 7
+		ip route add 2001:db8:1::/64 dev eth0 table 7; ip route add default via 2001:db8:1::254 table 7
+		for family in -4 -6; do ip $family rule add ` + rule + ` table 7; done
+		nft 'table inet uplink {
+			chain in { type filter hook prerouting priority mangle; iifname eth0 ct state new ct mark set 7; }
+			chain out { type route hook output priority mangle; ` + marking + `; }; }'`)
+}
+
+func routeByPolicy(rule, marking, path string) func(*site) {
+	return func(s *site) {
+		s.addUplink(rule, marking)
+		s.configureAll("services", webOnBoth)
+		s.configureAll("path", path)
+	}
+}
+
+// dialFromFarAndNear holds connections of both families, and then those of a neighbour, whom the gateway cannot reach.
+func dialFromFarAndNear(s *site) {
+	h1 := s.host(1)
+	for _, h1.frontend = range []netip.Addr{h1.Addr6(), h1.Addr4()} {
+		s.dialMany(h1, 12, s.hold)
+	}
+	s.client = s.addNeighbour()
+	s.gateway.shell("ip route add blackhole 198.51.100.200")
+	s.dialMany(h1, 12, s.hold)
 }

@@ -18,10 +18,11 @@ import (
 type kernelCache struct {
 	// watching says that Watch reads the notifications. Without them, nothing in the cache may be used.
 	watching bool
-	own      map[netip.Addr]int         // see View; nil if unknown
-	routes   map[netip.Addr]cachedRoute // to all addresses that were looked up
-	links    map[int]netlink.Link       // the interfaces of these routes, by index
-	indexes  []int                      // of the interfaces that have an address or a default route
+	own      map[netip.Addr]int          // see View; nil if unknown
+	prefixes map[netip.Addr]netip.Prefix // the networks of own
+	routes   map[netip.Addr]cachedRoute  // to all addresses that were looked up
+	links    map[int]netlink.Link        // the interfaces of these routes, by index
+	indexes  []int                       // of the interfaces that have an address or a default route
 }
 
 // A cachedRoute may be used until a time.

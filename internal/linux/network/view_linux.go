@@ -21,9 +21,18 @@ type View struct {
 	Interfaces []Interface
 	// Own has the host's addresses, with the indexes of their interfaces. Do not change it.
 	Own map[netip.Addr]int
+	// Uplinks has the frontends whose replies find their gateway by policy routing; see [gateway.Rules.FindUplink].
+	Uplinks map[netip.Addr]Uplink
 
 	node     netip.Addr
 	gateways []gateway.Gateway
+}
+
+// An Uplink is the way to a frontend's clients.
+type Uplink struct {
+	Gateway netip.Addr
+	// Network is the frontend's, whose clients need no gateway. It is zero if there is none.
+	Network netip.Prefix
 }
 
 // View asks the kernel, which takes about a millisecond. The addresses of the services are needed to find
@@ -51,8 +60,17 @@ func (h *Host) View(frontends []netip.Addr) (*View, error) {
 	if v.gateways, err = gateway.Defaults(h.nl, sources, indexes); err != nil {
 		return nil, err
 	}
-	v.Own, err = h.ownAddrs()
-	return v, err
+	if v.Own, err = h.ownAddrs(); err != nil {
+		return nil, err
+	}
+	v.Uplinks = make(map[netip.Addr]Uplink)
+	for _, a := range sources {
+		index, _ := v.Ingress(a)
+		if g := h.rules.FindUplink(a.Unmap(), index); g.Addr.IsValid() {
+			v.Uplinks[a.Unmap()], v.gateways = Uplink{g.Addr, h.cache.prefixes[a.Unmap()]}, append(v.gateways, g)
+		}
+	}
+	return v, nil
 }
 
 // WhyNotPeerAddr returns the reason why this host must not send replies from a peer's address, or "".
@@ -133,9 +151,11 @@ func (h *Host) ownAddrs() (map[netip.Addr]int, error) {
 		return nil, fmt.Errorf("list addresses: %w", err)
 	}
 	own := make(map[netip.Addr]int, len(addrs))
+	h.cache.prefixes = make(map[netip.Addr]netip.Prefix, len(addrs))
 	for _, a := range addrs {
+		bits, _ := a.Mask.Size()
 		ip, _ := netip.AddrFromSlice(a.IP)
-		own[ip.Unmap()] = a.LinkIndex
+		own[ip.Unmap()], h.cache.prefixes[ip.Unmap()] = a.LinkIndex, netip.PrefixFrom(ip.Unmap(), bits)
 	}
 	h.cache.own = own
 	return own, nil

@@ -270,20 +270,40 @@ static __always_inline void record_arrival(struct __sk_buff *skb, struct packet 
 	bpf_map_update_elem(&arrivals, &k, &ifindex, 0);
 }
 
+/* needs_gateway tells whether a reply must be given its service's gateway, which the kernel would not find. */
+static __always_inline int needs_gateway(struct packet *p, struct service *s)
+{
+	__be32 gateway = 0, differs = 0;
+
+	for (int i = 0; i < 4; i++) {
+		gateway |= s->gateway.word[i];
+		differs |= (p->flow.client.word[i] ^ p->flow.frontend.word[i]) & s->netmask.word[i];
+	}
+	return gateway && differs;
+}
+
 /* send_to_client sends a reply through the interface that its flow's first packet came from or, if that is
  * forgotten, through the one by which the clients of its service arrive. */
 static __always_inline int send_to_client(struct __sk_buff *skb, struct packet *p)
 {
 	struct flow_key k = reverse_key(&p->flow);
 	__u32 *arrival = bpf_map_lookup_elem(&arrivals, &k);
-	struct service *s = arrival ? 0 : lookup_source_service(p);
+	struct service *s = lookup_source_service(p);
+	struct bpf_redir_neigh next_hop = {.nh_family = AF_INET6};
 	__u32 ifindex = arrival ? *arrival : s ? s->ifindex : 0;
 
 	if (!ifindex)
 		return drop(STAT_NO_INTERFACE);
 	count_stat(STAT_TO_CLIENT);
 	skb->mark = MARK_DONE;
-	return bpf_redirect_neigh(ifindex, 0, 0, 0);
+	if (!s || s->ifindex != ifindex || !needs_gateway(p, s))
+		return bpf_redirect_neigh(ifindex, 0, 0, 0);
+	__builtin_memcpy(next_hop.ipv6_nh, &s->gateway, sizeof(s->gateway));
+	if (p->ipv4) {
+		next_hop.nh_family = AF_INET;
+		next_hop.ipv4_nh = s->gateway.word[3];
+	}
+	return bpf_redirect_neigh(ifindex, &next_hop, sizeof(next_hop), 0);
 }
 
 /* capture_exception passes a packet to the engine that the programs cannot forward: it exceeds the path's

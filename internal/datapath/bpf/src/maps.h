@@ -52,6 +52,8 @@ struct service {
 	__u32 taken_over;       /* the address is a peer's; this saves a lookup in peer_frontends */
 	__u32 servable;         /* this host can serve new connections if the router fails open */
 	__u32 shared_mtu;       /* if peers have the address too, the MTU of their tunnels; else 0 */
+	struct addr gateway;    /* of its replies, if only policy routing leads there; else 0 */
+	struct addr netmask;    /* clients within it need no gateway */
 };
 
 struct {
