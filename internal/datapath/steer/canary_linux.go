@@ -1,11 +1,8 @@
 package steer
 
 import (
-	"errors"
 	"fmt"
 	"net/netip"
-
-	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/packet/header"
@@ -14,8 +11,11 @@ import (
 // What Write delivers passes an interface's egress path before a tc filter redirects it to ingress. So it passes the
 // nftables chains of the egress hook, where an anti-spoofing rule would drop it, and the router would lose every
 // packet that it captures. Therefore a canary takes that path before each heartbeat, and the heartbeat is skipped if
-// the canary is dropped. The kernel reports the drop at once, and the router's own table drops the canaries that
-// arrive.
+// the canary does not arrive. The router's own table notes the ports of those that do, and drops them. The result of
+// the system call says nothing: some kernels report a drop for each packet that a filter redirects.
+
+// firstCanaryPort is the source port of the first canary. The others have the following ones.
+const firstCanaryPort = 49152
 
 // A canary looks like a client's packet for a service.
 type canary struct {
@@ -31,7 +31,7 @@ func (p *addrTable) makeCanaries(services []dpr.Service) (list []canary) {
 			on := p.addrs[a].ingress
 			if kind := [2]int{on.index, a.BitLen()}; on.index != 0 && !covered[kind] {
 				covered[kind] = true
-				list = append(list, canary{makeCanaryPacket(s.Proto, netip.AddrPortFrom(a, s.Port)), on})
+				list = append(list, canary{makeCanaryPacket(s.Proto, uint16(firstCanaryPort+len(list)), netip.AddrPortFrom(a, s.Port)), on})
 			}
 		}
 	}
@@ -39,8 +39,8 @@ func (p *addrTable) makeCanaries(services []dpr.Service) (list []canary) {
 }
 
 // makeCanaryPacket returns the first packet of a flow from the family's canarySource.
-func makeCanaryPacket(proto dpr.Proto, to netip.AddrPort) dpr.Packet {
-	const port, length, hops = 49152, header.TCPLen, 64
+func makeCanaryPacket(proto dpr.Proto, port uint16, to netip.AddrPort) dpr.Packet {
+	const length, hops = header.TCPLen, 64
 	f := families[to.Addr().BitLen()/128]
 	b := make([]byte, f.headerLen+length)
 	src, dst, l4 := f.canarySource.As16(), to.Addr().As16(), b[f.headerLen:]
@@ -58,7 +58,7 @@ func makeCanaryPacket(proto dpr.Proto, to netip.AddrPort) dpr.Packet {
 	return dpr.Packet{Buf: b, Len: len(b)}
 }
 
-// checkDelivery sends the canaries, and returns an error if one is dropped.
+// checkDelivery sends the canaries, and returns an error if one has not arrived.
 func (d *Device) checkDelivery() error {
 	d.socketsMu.RLock()
 	defer d.socketsMu.RUnlock()
@@ -71,9 +71,21 @@ func (d *Device) checkDelivery() error {
 	for i := range p.canaries {
 		c := &p.canaries[i]
 		b.add(&c.packet, c.on)
-		_, err := b.Send(d.packet, 0)
-		b.Reset()
-		if errors.Is(err, unix.ENOBUFS) {
+		b.flush(d.packet)
+	}
+	d.canaryMu.Lock()
+	defer d.canaryMu.Unlock()
+	arrived := map[int]bool{}
+	for i, f := range families {
+		if !d.familyInUse[i].Load() {
+			continue
+		}
+		if err := f.listElements(d.canaryConn, setCanaries, func(port, _ []byte) { arrived[int(big.Uint16(port))] = true }); err != nil {
+			return wrapNftError(err)
+		}
+	}
+	for i, c := range p.canaries {
+		if !arrived[firstCanaryPort+i] {
 			return fmt.Errorf("a filter on %s drops clients' packets, which the router delivers through that interface's egress: "+
 				"let its nftables chain with \"hook egress\" begin with: meta mark %#x accept", c.on.name, uint32(markDeliver))
 		}
