@@ -162,6 +162,8 @@ type Stats struct {
 	// Blocked says why no packets reach a router in user space, and what to do, if that is so. The host then
 	// serves its own clients, and peers redirect nothing to it.
 	Blocked string
+	// Hazards say which other programs on this host may collide with the datapath, and how to prevent that.
+	Hazards []string
 	// Unpinned is the reason why Config.Pin cannot be used, if there is one.
 	Unpinned string
 }

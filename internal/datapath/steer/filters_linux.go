@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
@@ -80,7 +81,14 @@ func checkQdisc(c *conn, link *netlink.LinkAttrs) error {
 }
 
 // An egressFilters is an interface on which this process has put filters.
-type egressFilters struct{ ownQdisc bool }
+type egressFilters struct {
+	ownQdisc bool
+	lostAt   time.Time // when they were found missing; zero while they are there
+}
+
+// yieldTime is how long the place of a deleted qdisc is left to the program that has deleted it. A traffic shaper clears
+// an interface before it adds its own qdiscs, and would fail if clsact were back by then.
+const yieldTime = 5 * time.Second
 
 // addFilters puts the filters on an interface, in the place of those of an earlier process. It does nothing
 // if this process has done so, as known says, and they are still there.
@@ -93,8 +101,17 @@ func addFilters(c *conn, link *netlink.LinkAttrs, tun int, known *egressFilters)
 	if known != nil && len(own) == len(filterMarks) {
 		return known, nil
 	}
+	if known != nil && known.lostAt.IsZero() {
+		known.lostAt = time.Now()
+	}
 	if err := checkQdisc(c, link); err != nil {
 		return nil, err
+	}
+	if known != nil && time.Since(known.lostAt) < yieldTime {
+		if indexes, _ := listClsact(c); !slices.Contains(indexes, link.Index) {
+			known.ownQdisc = false
+			return nil, fmt.Errorf("another program has deleted the clsact qdisc of %s: it is put back after %v, unless an ingress qdisc takes its place", link.Name, yieldTime)
+		}
 	}
 	err = c.do(unix.RTM_NEWQDISC, unix.NLM_F_CREATE|unix.NLM_F_EXCL, tcHeader(link.Index, clsactHandle, netlink.HANDLE_CLSACT, 0), stringAttr(nl.TCA_KIND, "clsact"))
 	if ignoreErrors(err, unix.EEXIST) != nil {

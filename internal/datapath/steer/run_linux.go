@@ -153,6 +153,9 @@ func (d *Device) checkHeartbeats() error {
 		arrived = arrived && found
 	}
 	if arrived {
+		if len(d.rules.links.unfiltered) > 0 {
+			_ = d.syncFilters() // an interface that only replies leave by does not stop the heartbeats
+		}
 		return nil
 	}
 	link, err := d.links.LinkByIndex(d.tunIndex)
@@ -172,13 +175,14 @@ func (d *Device) checkHeartbeats() error {
 		"(nftables: oifname %[1]q accept, in output and postrouting chains; iptables -I OUTPUT -o %[1]s -j ACCEPT)", d.rules.tun)
 }
 
-// reportHeartbeats logs when heartbeats stop getting through, and when they do again.
+// reportHeartbeats logs when heartbeats stop getting through, when the reason changes, and when they get through again.
 func (d *Device) reportHeartbeats(misses int, why error) {
 	const maxMisses = 2 // the first miss may have been repaired
 	switch {
 	case misses == 0 && d.blocked.Swap(nil) != nil:
 		d.log.Info("packets reach the router again")
-	case misses >= maxMisses && d.blocked.Swap(&why) == nil:
+	case misses >= maxMisses && fmt.Sprint(d.Blocked()) != why.Error():
+		d.blocked.Store(&why)
 		d.log.Warn("no packets reach the router, so this host serves its own clients", "err", why)
 	}
 }

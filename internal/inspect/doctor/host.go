@@ -30,6 +30,9 @@ func examineHost(f *findings, s *status.Status) {
 	if s.NoTakeover != "" {
 		f.add("takeover", "", "note", s.NoTakeover)
 	}
+	for _, warning := range s.DatapathStats.Hazards {
+		f.add("other programs", "", "note", warning)
+	}
 	if s.Datapath != "userspace" {
 		f.add("BPF file system", "", "bad", unpinned)
 	}

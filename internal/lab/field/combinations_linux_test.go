@@ -81,6 +81,16 @@ var factors = [][]factor{
 		}
 	}}, {"mixed", func(r combination) { r.host(2).useDatapath(userspace) }}},
 	{
+		{"no-bridge", nil},
+		{"bridges", func(r combination) {
+			for _, h := range r.hosts {
+				r.addGuest(h)
+			}
+		}},
+		{"guest-of-entry-host", func(r combination) { r.client = r.addGuest(r.host(1)) }},
+		{"guest-of-peer", func(r combination) { r.client = r.addGuest(r.host(2)) }},
+	},
+	{
 		{"one-network", nil},
 		{"private-network", func(r combination) {
 			r.addPrivateNetwork()
@@ -108,6 +118,11 @@ var factors = [][]factor{
 		{"no-tunnel", func(r combination) {
 			r.shellOnAll("nft 'table netdev guard { chain out { type filter hook egress device eth0 priority 0; udp dport 6080 drop; }; }'")
 			r.mayPrevent("the path is blocked")
+		}},
+		{"all-replies-filtered", func(r combination) {
+			r.dropAtGateway(r.family("ip", "ip6"), r.host(1).frontend.String())
+			r.gateway.shell("nft 'table inet lose { chain in { type filter hook prerouting priority 0; tcp sport 80 " + r.family("ip ttl", "ip6 hoplimit") + " < 64 drop; }; }'")
+			r.mayPrevent("do not complete their handshakes")
 		}},
 		{"egress-filter", func(r combination) {
 			r.shellOnAll(guardEgress)

@@ -55,10 +55,67 @@ var hostSituations = []situation{
 			holdConnections(s)
 		},
 	},
-	{name: "connmark-uplink", hosts: 2, arrange: routeByPolicy("fwmark 7", connectionMark, "auto"), play: dialFromFarAndNear},
+	{name: "connmark-uplink", hosts: 2, arrange: routeByPolicy("fwmark 7", connectionMark, "tunnel"), play: dialFromFarAndNear},
 	{name: "connmark-uplink-relayed", hosts: 2, arrange: routeByPolicy("fwmark 7", connectionMark, "tunnel-and-back"), play: dialFromFarAndNear},
 	{name: "mark-uplink", hosts: 2, arrange: routeByPolicy("fwmark 0x100/0xf00", "tcp sport 80 meta mark set 0x100", "tunnel-and-back"), play: dialFromFarAndNear},
 	{name: "port-uplink", hosts: 2, arrange: routeByPolicy("ipproto tcp sport 80", "", "tunnel-and-back"), play: dialFromFarAndNear},
+	{
+		// A guest on h2's bridge dials h1. Its frames pass h2, which must serve none.
+		name: "bridge-guest",
+		arrange: func(s *site) {
+			s.configureAll("services", webRoundRobin)
+			s.host(2).config["weight"] = "0"
+			s.client = s.addGuest(s.host(2))
+		},
+		play: func(s *site) {
+			holdConnections(s)
+			require.Zero(s.t, s.countHeld()["h2"])
+			s.host(2).shell("ip link set eth0 address 02:00:00:00:00:22") // as when a bridge gets another port
+			s.client.shell("ip neigh flush all")
+			s.dialMany(s.host(2), 12, s.hold)
+		},
+	},
+	{
+		// The firewall's file begins with "flush ruleset". In user space the operator is warned, and changes that.
+		name: "firewall-reload", hosts: 2,
+		arrange: func(s *site) { s.filterFamily("inet", "drop", stateful, routerPorts, "tcp dport 80 accept") },
+		play: func(s *site) {
+			holdConnections(s)
+			head := "flush ruleset"
+			if s.datapath == userspace {
+				out, _ := s.host(1).carom("check")
+				require.Contains(s.t, out, head)
+				s.host(1).awaitLine("doctor", head, "delete table inet filter")
+				head = "table inet filter; delete table inet filter"
+			}
+			s.underLoad(func() { s.shellOnAll(`nft "` + head + `; $(nft list table inet filter)"`) })
+		},
+	},
+	{
+		// A traffic shaper clears h2's interface, and then adds an ingress qdisc.
+		name: "ingress-shaper", hosts: 2, only: userspace,
+		arrange: func(s *site) {
+			s.configureAll("services", webRoundRobin)
+			s.host(2).shell("tc qdisc add dev eth0 root htb")
+		},
+		play: func(s *site) {
+			h1, h2 := s.host(1), s.host(2)
+			if !s.control {
+				h1.awaitLine("doctor", "h2", "no ingress qdisc can be added")
+			}
+			holdConnections(s)
+			h2.shell("tc qdisc del dev eth0 clsact || true; sleep .5; tc qdisc add dev eth0 ingress")
+			if !s.control {
+				h1.awaitLine("doctor", "h2", "eth0 has an ingress qdisc")
+				h2.requireOneWarning("eth0 has an ingress qdisc")
+				out, _ := h2.carom("check")
+				require.Contains(s.t, out, "eth0 has an ingress qdisc")
+			}
+			require.Zero(s.t, s.dialAtOnce(h1, 12)+s.dialAtOnce(h2, 12))
+			h2.shell("tc qdisc del dev eth0 ingress")
+			s.awaitRedirect(h1)
+		},
+	},
 }
 
 // stallAndResume requires that few clients fail while a machine drops the replies of all peers, and that
@@ -130,4 +187,17 @@ func dialFromFarAndNear(s *site) {
 	s.client = s.addNeighbour()
 	s.gateway.shell("ip route add blackhole 198.51.100.200")
 	s.dialMany(h1, 12, s.hold)
+}
+
+// addGuest makes a host's eth0 a bridge with br_netfilter, as on Proxmox, and returns a guest on that bridge.
+func (s *site) addGuest(h *host) machine {
+	guest, err := s.lab.AddHostWithPorts(h.fillIn("guest@"), port(h.fillIn("guests@"), h.fillIn("198.51.100.10@/24"), h.fillIn("2001:db8:1::10@/64")))
+	require.NoError(s.t, err)
+	require.NoError(s.t, s.lab.AddPort(h.Host, 2, port(h.fillIn("guests@"))))
+	h.shell(h.fillIn(`ip link set eth0 down; ip addr flush dev eth0; ip link set eth0 name uplink
+		ip link add eth0 address ` + h.linkAddr().String() + ` up type bridge nf_call_iptables 1 nf_call_ip6tables 1 mcast_snooping 0
+		for port in uplink eth2; do ip link set $port master eth0 up; done
+		ip addr add 198.51.100.@/24 brd + dev eth0; ip addr add 2001:db8:1::@/64 dev eth0 nodad
+		ip route add default via 198.51.100.254; ip route add default via 2001:db8:1::254`))
+	return machine{guest, s.t}
 }
