@@ -1,6 +1,7 @@
 package dpr
 
 import (
+	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flowstate"
@@ -136,7 +137,8 @@ func (d *decider) onFirstSYN(p *Packet, j *job) {
 	} else if isTrial {
 		peer = 0 // nothing would rescue it
 	}
-	d.dispatchSYN(p, j, s, peer, isTrial || at.divertedFrom != 0)
+	needsRelay := peer != 0 && slices.Contains(j.service.loadConstraints().RelayedClients, j.hdr.Source().Addr())
+	d.dispatchSYN(p, j, s, peer, isTrial || needsRelay || at.divertedFrom != 0)
 }
 
 // dispatchSYN binds a handshake, which may be nil, to a host and sends its SYN there. If that host is suspect, or may

@@ -69,6 +69,16 @@ func (r inspected) BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.Ad
 	return "", false
 }
 
+func (r inspected) DropsPackets(ctx context.Context, node netip.AddrPort) bool {
+	if !r.host.Network.OnLinkPrefix(node.Addr()).IsValid() || !r.host.Network.IsAddrInUse(ctx, node.Addr()) {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	responded, _ := r.channel.Ping(ctx, node)
+	return !responded
+}
+
 func (r inspected) Forget(host string) error { return r.node.Forget(host) }
 
 // Drain goes to the node, so that the next router begins with it.

@@ -27,7 +27,9 @@ var describeRPC = rpc[struct{}, doctor.Description]{path: "/describe", respond: 
 
 // describeHost returns what the doctor needs to know about this host.
 func (r *run) describeHost() *doctor.Host {
-	h := &doctor.Host{Status: new(r.node.Status()), Ask: func(ctx context.Context, id string) (doctor.Description, error) {
+	h := &doctor.Host{Status: new(r.node.Status()), DropsPackets: r.node.DropsPackets, Ask: func(ctx context.Context, id string) (doctor.Description, error) {
+		ctx, cancel := context.WithTimeout(ctx, rpcTimeout) // or a host that waits for a silent one would seem silent itself
+		defer cancel()
 		return describeRPC.call(ctx, r, id, struct{}{})
 	}}
 	if r.refusing.Load() {

@@ -40,6 +40,8 @@ type Router interface {
 	BoundTo(proto dpr.Proto, client netip.Addr, frontend netip.AddrPort) (host string, isBound bool)
 	// Call calls the PeerHandler of another host.
 	Call(ctx context.Context, host, path string, request, response any) error
+	// DropsPackets reports whether a host replies to ARP or neighbour discovery, but to no ping. It takes up to seconds.
+	DropsPackets(ctx context.Context, node netip.AddrPort) bool
 	Drain(status.Drain) error
 	Forget(host string) error
 }

@@ -69,6 +69,8 @@ type Host struct {
 	Refusal string
 	// Ask returns the result of Describe on a peer.
 	Ask func(ctx context.Context, id string) (Description, error)
+	// DropsPackets reports whether a host replies to ARP or neighbour discovery, but to no ping.
+	DropsPackets func(ctx context.Context, node netip.AddrPort) bool
 }
 
 // Examine checks this host, and its paths to others.
@@ -92,11 +94,7 @@ func (h *Host) Examine(ctx context.Context, hosts []string) []Finding {
 				continue
 			}
 		}
-		if state == status.Unreachable || state == status.Dead {
-			f.add("reports", id, "bad", fmt.Sprintf("%s is unreachable from %s: it is switched off, or cut off from the network; %s", id, h.ID, ForgetHint(id)))
-			continue
-		}
-		examining.Go(ctx, func() { h.examinePeer(ctx, f, id, state == "down" || state == "stale") })
+		examining.Go(ctx, func() { h.examinePeer(ctx, f, id, state) })
 	}
 	examining.Wait()
 	h.examineHealth(f, len(outsiders) > 0)
@@ -148,8 +146,21 @@ func (h *Host) hintForNoPeers() string {
 	return fmt.Sprintf("%s; and see that their peers include %v", open, h.Settings.Addr)
 }
 
-// examinePeer checks the paths to and from another host. silent means that its reports do not arrive.
-func (h *Host) examinePeer(ctx context.Context, f *findings, id string, silent bool) {
+// examinePeer checks the paths to and from another host.
+func (h *Host) examinePeer(ctx context.Context, f *findings, id, state string) {
+	unreachable := state == status.Unreachable || state == status.Dead
+	silent := unreachable || state == "down" || state == "stale"
+	i := slices.IndexFunc(h.Members, func(m reports.Member) bool { return m.ID == id })
+	hasStandby := slices.ContainsFunc(h.Takeovers, func(t status.Takeover) bool { return t.Host == id }) // which replies to ARP for it
+	switch {
+	case silent && i >= 0 && !hasStandby && h.DropsPackets(ctx, h.Members[i].Node):
+		f.add("reports", id, "bad", fmt.Sprintf("%s is on, but drops packets of %s: run \"carom doctor\" there, since its connection tracking table may be full; or %s",
+			id, h.ID, h.firewallHint()))
+		return
+	case unreachable:
+		f.add("reports", id, "bad", fmt.Sprintf("%s is unreachable from %s: it is switched off, or cut off from the network; %s", id, h.ID, ForgetHint(id)))
+		return
+	}
 	theirs, running := h.examineChannel(ctx, f, id)
 	text := ""
 	if silent {

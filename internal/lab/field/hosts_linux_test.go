@@ -116,6 +116,42 @@ var hostSituations = []situation{
 			s.awaitRedirect(h1)
 		},
 	},
+	{
+		// The firewall of h1's bridge drops the direct replies to its guest. Other clients keep their path.
+		name: "host-bridge", hosts: 2,
+		arrange: func(s *site) {
+			s.configureAll("services", webRoundRobin)
+			s.client = s.addGuest(s.host(1))
+			s.host(1).shell("nft 'table inet filter { chain forward { type filter hook forward priority 0; ct state invalid drop; }; }'")
+		},
+		play: func(s *site) {
+			holdConnections(s)
+			if h1 := s.host(1); !s.control {
+				require.NotZero(s.t, h1.readMetric("carom_connections_relayed_total"))
+				require.Equal(s.t, "by link", h1.readStatus().Paths["h2"][0].Way)
+			}
+		},
+	},
+	{
+		// h2 replies to ARP, but drops all new IP packets, as it does while its connection tracking table is full. The
+		// interfaces have a small MTU.
+		name: "doctor-blames-bystander", only: userspace,
+		arrange: func(s *site) { s.shellOnAll("ip link set eth0 mtu 1280") },
+		play: func(s *site) {
+			s.awaitRedirect(s.host(1))
+			s.host(2).shell(`nft 'table ip deaf { chain in { type filter hook input priority 0; policy drop; }
+				chain out { type filter hook output priority 0; policy drop; }; }'`)
+			if s.control {
+				return
+			}
+			await(s.t, "both hosts know what h2 does", func() (string, bool) {
+				out, _ := s.host(1).carom("doctor")
+				require.NotRegexp(s.t, "h3: it does not respond|carom forget|packets are lost", out)
+				return out, strings.Count(out, "h2 is on, but drops packets") == 2
+			})
+			s.host(2).shell("nft delete table ip deaf")
+		},
+	},
 }
 
 // stallAndResume requires that few clients fail while a machine drops the replies of all peers, and that
