@@ -30,6 +30,7 @@ func TestAKeyAndAServiceAreEnough(t *testing.T) {
 		lost := a.join(t, config(a))
 		require.ErrorContains(t, lost.Status().Alone, "no default route")
 		require.ErrorIs(t, lost.WaitReady(t.Context()), lost.Status().Alone)
+		require.NoError(t, lost.Close())
 
 		var nodes []*node.Node
 		for _, h := range []*host{a, b} {
@@ -47,6 +48,21 @@ func TestAKeyAndAServiceAreEnough(t *testing.T) {
 		require.NoError(t, nodes[0].Reconfigure(config(a)))
 		require.Empty(t, log.String())
 	})
+}
+
+func TestARouterStartsOnceTheHostHasAnAddress(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, false, "a")
+	a := w.hosts["a"]
+	require.NoError(t, a.AddRoute(netip.MustParsePrefix("::/0"), w.client.Addr6()))
+	cfg := a.role("").config()
+	cfg.Addr, cfg.Peers, cfg.Services[0].Addrs = netip.Addr{}, nil, nil
+	n := a.join(t, cfg)
+	require.ErrorContains(t, n.Status().Alone, "no peer is known in that family")
+	require.NoError(t, a.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), w.client.Addr4()))
+	eventually(t, "the router starts", func() bool { return n.Status().Alone == nil })
+	require.Equal(t, []netip.Addr{a.Addr4()}, n.Control().Status().Services[service].Addrs)
+	require.NoError(t, n.Reconfigure(cfg))
 }
 
 func TestARouterStartsOnceTheConfigurationAllowsIt(t *testing.T) {

@@ -12,6 +12,8 @@ import (
 const (
 	// pollInterval is how often a node checks a condition that it waits for.
 	pollInterval = 25 * time.Millisecond
+	// addrInterval is how often a node looks for an address while it has none.
+	addrInterval = time.Second
 	// The pause between two attempts at a router doubles from minPause to maxPause, since each loads the datapath.
 	minPause, maxPause = 250 * time.Millisecond, 30 * time.Second
 )
@@ -60,6 +62,14 @@ func (n *Node) openRouter() (*router, error) {
 	n.changing.Lock()
 	defer n.changing.Unlock()
 	cfg := *n.cfg.Load()
+	if cfg.addrErr != nil {
+		next, err := cfg.withOwnAddr()
+		if err != nil {
+			return nil, err
+		}
+		n.cfg.Store(&next)
+		cfg = next
+	}
 	if err := cfg.findObstacle(); err != nil {
 		return nil, err
 	}
@@ -90,6 +100,8 @@ func (n *Node) reopenRouter(why error, pause time.Duration) (r *router, err erro
 			for cadence.Sleep(n.leaving, pollInterval) && isRouterRunning() {
 				marker.claim()
 			}
+		case n.cfg.Load().addrErr != nil:
+			cadence.Sleep(n.leaving, addrInterval)
 		case n.willRetry(why):
 			cadence.Sleep(n.leaving, pause)
 		default:

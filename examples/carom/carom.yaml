@@ -20,7 +20,8 @@
 # This host's own address, IPv4 or IPv6. Peers reach the host there, and so do clients,
 # unless a service has other addresses. So that all hosts can have the same file, you may give
 # its interface (eth1) or its network (192.0.2.0/24) instead, or leave it out: the default is
-# the address of the default route. IPv4 is preferred. (restart)
+# the address of the default route. It has the family of the peers, IPv4 if both fit. Until the
+# host has such an address the router exits, and systemd starts it again. (restart)
 addr: 192.0.2.11
 
 # The interface to the peers. Its MTU limits the size of packets in the tunnel. (restart)

@@ -1,11 +1,15 @@
 package resolve
 
 import (
+	"context"
 	"errors"
+	"fmt"
 	"net"
 	"net/netip"
+	"slices"
 	"strconv"
 	"strings"
+	"time"
 )
 
 // ParsePeer reads an item of a list of peers, which is an address or a name. An address without a port gets the given
@@ -38,4 +42,37 @@ func BroadcastOf(addr netip.Addr) netip.Addr {
 		}
 	}
 	return netip.AddrFrom4(last)
+}
+
+// lookupTimeout limits how long ChooseAddr waits for a name server.
+const lookupTimeout = 2 * time.Second
+
+// ChooseAddr returns the first of this host's addresses that has the family of a peer. Names are looked up if no peer
+// is given by its address. While nothing is known about the peers, only IPv4 will do: a booting host often has an IPv6
+// address long before it has its IPv4 address and its name server.
+func ChooseAddr(own []netip.Addr, peers []string) (netip.Addr, error) {
+	var theirs []netip.Addr
+	var names []string
+	for _, peer := range peers {
+		if host, _, err := net.SplitHostPort(peer); err == nil {
+			peer = host
+		}
+		if a, err := netip.ParseAddr(peer); err == nil {
+			theirs = append(theirs, a)
+		} else if IsName(peer) {
+			names = append(names, peer)
+		}
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), lookupTimeout)
+	defer cancel()
+	for i := 0; i < len(names) && len(theirs) == 0; i++ {
+		theirs, _ = net.DefaultResolver.LookupNetIP(ctx, "ip", names[i]) // the router reports the names that fail
+		theirs = slices.DeleteFunc(theirs, netip.Addr.IsLoopback)
+	}
+	for _, a := range own {
+		if len(theirs) == 0 && a.Is4() || slices.ContainsFunc(theirs, func(peer netip.Addr) bool { return peer.Unmap().Is4() == a.Is4() }) {
+			return a, nil
+		}
+	}
+	return netip.Addr{}, fmt.Errorf("this host has only %v so far, and no peer is known in that family", own[0])
 }

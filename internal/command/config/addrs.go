@@ -14,10 +14,11 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/resolve"
 )
 
 // readAddr reads this host's own address. So that all hosts can have the same file, it may be left out, or be
-// given by its interface or its network.
+// given by its interface or its network. Then it must fit the peers, which have been read.
 func (s *Settings) readAddr(top *section) {
 	var addrs []netip.Addr
 	var err error
@@ -26,9 +27,20 @@ func (s *Settings) readAddr(top *section) {
 			s.failField("addr", "it is missing, and %v: give this host's address, its interface or its network", err)
 		}
 	}
-	top.scalar("addr", func(text string) error { addrs, err = s.parseAddrs(text); return err })
-	if len(addrs) > 0 && !s.controlled {
-		s.Addr = addrs[0]
+	var place string
+	top.scalar("addr", func(text string) error { place = text; addrs, err = s.parseAddrs(text); return err })
+	if len(addrs) == 0 || s.controlled {
+		return
+	}
+	s.Addr = addrs[0]
+	isFirstOfGossip := s.Transport != nil && len(s.Peers) == 0
+	if s.addrCache[place] == nil || s.atBoot || isFirstOfGossip {
+		return
+	}
+	if s.Addr, err = resolve.ChooseAddr(addrs, s.Peers); err != nil {
+		s.failField("addr", "%v: start the router again when the network is up, or give this host's address", err)
+	} else if s.Addr != addrs[0] {
+		slices.Reverse(s.addrCache[place]) // the guard takes the first
 	}
 }
 

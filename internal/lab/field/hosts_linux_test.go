@@ -152,6 +152,31 @@ var hostSituations = []situation{
 			s.host(2).shell("nft delete table ip deaf")
 		},
 	},
+	{
+		// h1 has its IPv6 address before DHCP has given it a route for IPv4.
+		name: "boot-ipv6-first", hosts: 2, only: userspace, manual: true,
+		play: func(s *site) {
+			h1 := s.host(1)
+			s.configureAll("peers", "[198.51.100.1, 198.51.100.2]")
+			delete(h1.config, "addr")
+			h1.shell("ip route del default")
+			early := h1.spawnRouter()
+			require.False(s.t, early.awaitStart(s.t))
+			require.Contains(s.t, early.Output(), "no peer is known in that family")
+			h1.shell("ip route add default via 198.51.100.254")
+			s.startRouters()
+			holdConnections(s)
+		},
+	},
+	{
+		// The hosts have both families, and their peers only IPv6.
+		name: "found-ipv6", hosts: 2, only: userspace,
+		arrange: func(s *site) {
+			s.configureAll("peers", `["2001:db8:1::1", "2001:db8:1::2"]`)
+			s.configureAll("addr", "eth0")
+			s.host(1).frontend = s.host(1).Addr6()
+		},
+	},
 }
 
 // stallAndResume requires that few clients fail while a machine drops the replies of all peers, and that
