@@ -199,8 +199,9 @@ keys:
 
 # How many flows can be redirected to peers at the same time, and how many this host can serve
 # before peers avoid it. UDP gets half at most. Each takes 100 to 300 bytes, once it exists. If
-# there are more, this host still serves its own clients. (restart)
-#max_flows: 1048576
+# there are more, this host still serves its own clients. The default follows the memory: 131072
+# with 2 GB, and at most 1048576. (restart)
+#max_flows: 1048576              # example; default: by memory
 
 # How many new TCP connections a second the router handles. If there are more, as in a SYN
 # flood, this host serves them itself. (restart)
