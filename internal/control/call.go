@@ -16,8 +16,10 @@ import (
 	"net/netip"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"syscall"
 
+	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/keygate"
 )
 
@@ -58,15 +60,14 @@ func (t Target) expectID(cs tls.ConnectionState) string {
 // http.Error is in the returned error. Only status 404 differs: it means that the peer lacks the path, and the
 // error matches errors.ErrUnsupported.
 //
-// A request may arrive twice, if a reused connection turns out to be dead. So calls must be idempotent.
+// A request may arrive twice, if a reused connection turns out to be dead. So calls must be idempotent. It may
+// also arrive after the deadline of ctx.
 func (c *Channel) Call(ctx context.Context, to Target, path string, request, response any) error {
 	body, err := json.Marshal(request)
 	if err != nil {
 		return fmt.Errorf("control: the request %s for host %s: %w", path, to.ID, err)
 	}
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
-	defer cancel()
-	status, payload, err := c.exchange(ctx, to, path, body)
+	status, payload, err := c.await(ctx, to, path, body)
 	switch {
 	case err != nil:
 	case status == http.StatusNotFound:
@@ -82,16 +83,61 @@ func (c *Channel) Call(ctx context.Context, to Target, path string, request, res
 	return fmt.Errorf("control: host %s at %s: %w", cmp.Or(to.ID, "of unknown ID"), to.Addr, err)
 }
 
-// CloseIdleConnections makes the next calls use new connections. Call it after a peer was silent: old
-// connections may be dead without showing it.
+// await is exchange, except that a deadline of ctx ends only the wait if the call has a TCP connection by then. To give
+// up the call would close that connection. Hosts that lack processor time would then repeat their TLS handshakes for
+// ever. A program's calls do end, since two slow ones would occupy its lane.
+func (c *Channel) await(ctx context.Context, to Target, path string, body []byte) (status int, payload []byte, err error) {
+	if ctx.Err() != nil {
+		return 0, nil, ctx.Err()
+	}
+	var result struct {
+		status  int
+		payload []byte
+		err     error
+	}
+	var connected atomic.Bool
+	work, cancel := context.WithTimeout(context.WithoutCancel(ctx), callTimeout)
+	done := make(chan struct{})
+	new(guard.Group).Go(work, func() {
+		defer close(done)
+		defer cancel()
+		result.status, result.payload, result.err = c.exchange(work, to, path, body, &connected)
+	})
+	select {
+	case <-done:
+		return result.status, result.payload, result.err
+	case <-ctx.Done():
+	}
+	if !connected.Load() || ctx.Err() == context.Canceled || to.Lane == ProgramLane {
+		cancel()
+		<-done
+		return 0, nil, ctx.Err()
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	stop := context.AfterFunc(c.abandoned, cancel)
+	context.AfterFunc(work, func() { stop() })
+	return 0, nil, fmt.Errorf("it accepts connections, but: %w", ctx.Err())
+}
+
+// CloseIdleConnections makes the next calls use new connections, and ends the calls that nobody waits for. Call it after
+// a peer was silent: old connections may be dead without showing it.
 func (c *Channel) CloseIdleConnections() {
-	if k := c.keys.Load(); k.client != nil {
+	c.mu.Lock()
+	c.endAbandoned()
+	k := c.keys.Load()
+	if k.client != nil {
+		c.abandoned, c.endAbandoned = context.WithCancel(context.Background())
+	}
+	c.mu.Unlock()
+	if k.client != nil {
 		k.client.CloseIdleConnections()
 	}
 }
 
-// exchange sends a request, and returns the status and body of the response.
-func (c *Channel) exchange(ctx context.Context, to Target, path string, body []byte) (status int, payload []byte, err error) {
+// exchange sends a request, and returns the status and body of the response. It sets connected once the request has a
+// TCP connection.
+func (c *Channel) exchange(ctx context.Context, to Target, path string, body []byte, connected *atomic.Bool) (status int, payload []byte, err error) {
 	k := c.keys.Load()
 	if k.client == nil {
 		return 0, nil, net.ErrClosed
@@ -101,7 +147,7 @@ func (c *Channel) exchange(ctx context.Context, to Target, path string, body []b
 			k.client.CloseIdleConnections()
 		}
 	}()
-	res, err := c.send(ctx, k, to, path, body)
+	res, err := c.send(ctx, k, to, path, body, connected)
 	if err != nil {
 		return 0, nil, err
 	}
@@ -119,10 +165,13 @@ type connectKey struct{}
 
 // send returns the start of the peer's response. It repeats the request as long as reused connections
 // turn out to be dead. The HTTP transport would do so, too, but not after part of a long request has been written.
-func (c *Channel) send(ctx context.Context, k *keys, to Target, path string, body []byte) (*http.Response, error) {
+func (c *Channel) send(ctx context.Context, k *keys, to Target, path string, body []byte, connected *atomic.Bool) (*http.Response, error) {
 	reused := false
-	callCtx := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(i httptrace.GotConnInfo) { reused = i.Reused }})
-	callCtx = context.WithValue(callCtx, connectKey{}, func() (net.Conn, error) { return c.connect(ctx, k, to) })
+	callCtx := httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(i httptrace.GotConnInfo) {
+		reused = i.Reused
+		connected.Store(true)
+	}})
+	callCtx = context.WithValue(callCtx, connectKey{}, func() (net.Conn, error) { return c.connect(ctx, k, to, connected) })
 	host := hex.EncodeToString(fmt.Append(nil, to)) // the transport keeps connections by this name
 	for {
 		r, err := http.NewRequestWithContext(callCtx, http.MethodPost, "https://"+host+path, bytes.NewReader(body))
@@ -138,13 +187,15 @@ func (c *Channel) send(ctx context.Context, k *keys, to Target, path string, bod
 	}
 }
 
-func (c *Channel) connect(ctx context.Context, k *keys, to Target) (net.Conn, error) {
-	raw, err := keygate.Dial(ctx, k.gateSecrets[0], func() (net.Conn, error) { return c.cfg.Dial(ctx, to.Addr) })
+func (c *Channel) connect(ctx context.Context, k *keys, to Target, connected *atomic.Bool) (net.Conn, error) {
+	raw, err := keygate.Dial(ctx, k.gateSecrets[0], func() (net.Conn, error) {
+		conn, err := c.cfg.Dial(ctx, to.Addr)
+		connected.CompareAndSwap(false, err == nil)
+		return conn, err
+	})
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
-	defer cancel()
 	conn := tls.Client(raw, k.tlsConfig(to.expectID))
 	if err := conn.HandshakeContext(ctx); err != nil {
 		_ = raw.Close()

@@ -21,6 +21,7 @@ import (
 	"net/http"
 	"net/netip"
 	"runtime/debug"
+	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -58,9 +59,7 @@ type Config struct {
 }
 
 const (
-	// handshakeTimeout limits the time for the other side to authenticate, and then the time for a request's header.
-	handshakeTimeout = time.Second
-	// callTimeout limits the time for a request and its response.
+	// callTimeout limits the time for a TLS handshake, and that for a request and its response.
 	callTimeout = 10 * time.Second
 	// idleTimeout is how long the called host keeps an idle connection. The caller closes it earlier, so that
 	// requests seldom arrive just as it ends.
@@ -86,6 +85,9 @@ type Channel struct {
 
 	mu      sync.Mutex     // also held to change keys
 	inbound []*inboundConn // the oldest first
+	// abandoned ends the calls that nobody waits for. CloseIdleConnections cancels and replaces it.
+	abandoned    context.Context
+	endAbandoned context.CancelFunc
 }
 
 // New returns a Channel that can make calls. It handles those of peers while Run runs.
@@ -114,6 +116,7 @@ func New(cfg Config) (*Channel, error) {
 	}
 	c := &Channel{cfg: cfg, limiter: cpuLimiter{accounts: make(map[account]*rate.Limiter)}, measureCPU: measureCPU}
 	c.keys.Store(k)
+	c.abandoned, c.endAbandoned = context.WithCancel(context.Background())
 	return c, nil
 }
 
@@ -128,6 +131,7 @@ func (c *Channel) Run(ctx context.Context) error {
 	err := server.ServeTLS(admittingListener{connlimit.Listener(gate, maxInbound), c}, "", "")
 	cancel() // needed if the listener failed
 	c.replaceKeys(new(keys))
+	c.CloseIdleConnections()
 	c.serving.Wait()
 	if errors.Is(err, http.ErrServerClosed) {
 		return nil
@@ -137,17 +141,16 @@ func (c *Channel) Run(ctx context.Context) error {
 
 func (c *Channel) newServer(ctx context.Context) *http.Server {
 	s := &http.Server{
-		Handler:           http.HandlerFunc(c.handleCall),
-		TLSConfig:         &tls.Config{GetConfigForClient: c.configForCaller},
-		Protocols:         new(http.Protocols),
-		ReadHeaderTimeout: handshakeTimeout, // also limits the handshake, as the shortest timeout
-		ReadTimeout:       callTimeout,
-		WriteTimeout:      callTimeout,
-		IdleTimeout:       idleTimeout,
-		MaxHeaderBytes:    maxHeader,
-		ConnState:         c.trackConnState,
-		ErrorLog:          slog.NewLogLogger(c.cfg.Log.Handler(), slog.LevelDebug),
-		BaseContext:       func(net.Listener) context.Context { return ctx },
+		Handler:        http.HandlerFunc(c.handleCall),
+		TLSConfig:      &tls.Config{GetConfigForClient: c.configForCaller},
+		Protocols:      new(http.Protocols),
+		ReadTimeout:    callTimeout, // also limits the handshake
+		WriteTimeout:   callTimeout,
+		IdleTimeout:    idleTimeout,
+		MaxHeaderBytes: maxHeader,
+		ConnState:      c.trackConnState,
+		ErrorLog:       slog.NewLogLogger(c.cfg.Log.Handler(), slog.LevelDebug),
+		BaseContext:    func(net.Listener) context.Context { return ctx },
 	}
 	s.Protocols.SetHTTP1(true)
 	return s
@@ -193,10 +196,10 @@ func CallerID(r *http.Request) string {
 
 // SetKeys changes the cluster's keys. Connections with the old keys are closed; if a call is in progress, after
 // its response. To change a key, follow the steps in loadinfo.Keyring: hosts that are one step apart understand
-// each other. After an error, or after Run has returned, nothing changes.
+// each other. With the same keys, after an error, or after Run has returned, nothing changes.
 func (c *Channel) SetKeys(ring *loadinfo.Keyring) error {
 	k, err := newKeys(c.cfg.ID, ring)
-	if err == nil {
+	if err == nil && !slices.EqualFunc(k.secrets, c.keys.Load().secrets, bytes.Equal) {
 		c.replaceKeys(k)
 	}
 	return err

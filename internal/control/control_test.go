@@ -2,6 +2,7 @@ package control
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
 	"io"
 	"log/slog"
@@ -159,9 +160,9 @@ func TestPeerThatDoesNotRespond(t *testing.T) {
 		within time.Duration
 	}{
 		{"nobody listens", func(*testing.T, *network) {}, "connection refused", 0},
-		{"nobody accepts", func(_ *testing.T, n *network) { n.listen(2) }, "it accepts connections, but: context deadline exceeded", handshakeTimeout},
-		{"another host", func(t *testing.T, n *network) { run(t, n.config("c", 2, ring(t, 1))) }, `says it is "c" and cannot be verified as "b"`, handshakeTimeout},
-		{"a black hole", func(_ *testing.T, n *network) { n.lost[addr(2)] = true }, "context deadline exceeded", 10 * time.Second},
+		{"nobody accepts", func(_ *testing.T, n *network) { n.listen(2) }, "it accepts connections, but: context deadline exceeded", time.Second},
+		{"another host", func(t *testing.T, n *network) { run(t, n.config("c", 2, ring(t, 1))) }, `says it is "c" and cannot be verified as "b"`, time.Second},
+		{"a black hole", func(_ *testing.T, n *network) { n.lost[addr(2)] = true }, "context deadline exceeded", time.Second},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -169,12 +170,36 @@ func TestPeerThatDoesNotRespond(t *testing.T) {
 				a, _ := run(t, n.config("a", 1, ring(t, 1)))
 				tt.there(t, n)
 				began := time.Now()
-				err := a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, "/", nil, nil)
+				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+				defer cancel()
+				err := a.Call(ctx, Target{ID: "b", Addr: addr(2)}, "/", nil, nil)
 				require.ErrorContains(t, err, tt.want)
 				require.LessOrEqual(t, time.Since(began), tt.within)
 			})
 		})
 	}
+}
+
+func TestAConnectionOutlivesADeadlineAndAReload(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n, dials := newNetwork(), 0
+		caller, called := n.config("a", 1, ring(t, 1)), n.config("b", 2, ring(t, 1))
+		dial := caller.Dial
+		caller.Dial = func(ctx context.Context, to netip.AddrPort) (net.Conn, error) { dials++; return dial(ctx, to) }
+		called.Known = func(netip.Addr) bool { <-time.After(3 * time.Second); return true } // as on a busy host
+		a, _ := run(t, caller)
+		b, _ := run(t, called)
+		call := func() error {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			defer cancel()
+			return a.Call(ctx, Target{ID: "b", Addr: addr(2)}, "/", nil, nil)
+		}
+		require.ErrorIs(t, call(), context.DeadlineExceeded)
+		<-time.After(3 * time.Second)
+		require.NoError(t, b.SetKeys(ring(t, 1)))
+		require.NoError(t, call())
+		require.Equal(t, 1, dials)
+	})
 }
 
 func TestRestart(t *testing.T) {

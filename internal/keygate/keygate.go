@@ -26,8 +26,9 @@ import (
 )
 
 const (
-	// Timeout limits the time for the proof, on both sides.
-	Timeout = time.Second
+	// Timeout limits the time for the proof, on both sides. It is long enough for a host that lacks processor time;
+	// maxWaiting is what limits strangers.
+	Timeout = 10 * time.Second
 	// maxWaiting limits the connections that have not given their proof yet. A flood must open that many within a
 	// caller's round-trip time to displace it, and the caller then tries again, up to maxAttempts times in all.
 	maxWaiting  = 1024
