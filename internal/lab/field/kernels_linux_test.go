@@ -81,6 +81,22 @@ func TestGuestUserspace(t *testing.T) {
 	}.runAs(t, userspace)
 }
 
+// A host with each datapath redirects to the other. That is all that is run on the less common builds.
+func TestGuestBothDatapaths(t *testing.T) {
+	situation{
+		name: "mixed", hosts: 2, noNAT: true,
+		arrange: func(s *site) {
+			s.configureAll("services", webRoundRobin)
+			s.host(2).useDatapath(userspace)
+		},
+		play: func(s *site) {
+			for _, h := range s.hosts {
+				s.dialMany(h, 8, s.hold)
+			}
+		},
+	}.runAs(t, bpf)
+}
+
 // killUnderLoad is a cheap form of restartUnderLoad.
 func killUnderLoad(s *site) {
 	s.dialMany(s.host(1), 8, s.hold)
