@@ -1,7 +1,6 @@
 package dpr
 
 import (
-	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flowstate"
@@ -137,8 +136,7 @@ func (d *decider) onFirstSYN(p *Packet, j *job) {
 	} else if isTrial {
 		peer = 0 // nothing would rescue it
 	}
-	needsRelay := peer != 0 && slices.Contains(j.service.loadConstraints().RelayedClients, j.hdr.Source().Addr())
-	d.dispatchSYN(p, j, s, peer, isTrial || needsRelay || at.divertedFrom != 0)
+	d.dispatchSYN(p, j, s, peer, isTrial || at.divertedFrom != 0)
 }
 
 // dispatchSYN binds a handshake, which may be nil, to a host and sends its SYN there. If that host is suspect, or may
@@ -152,7 +150,7 @@ func (d *decider) dispatchSYN(p *Packet, j *job, s *handshake, peer PeerID, isSu
 		return
 	}
 	moves := s.movesClient && d.proposeHost(j, peer)
-	relays := (isSuspect || moves) && (peer == 0 || !d.view.peer(peer).noRelay)
+	relays := (isSuspect || moves || d.mayBeGuest(j, peer)) && (peer == 0 || !d.view.peer(peer).noRelay)
 	peer = d.bindFlow(p, j, peer, relays)
 	s.tried.add(peer)
 	if peer != 0 {

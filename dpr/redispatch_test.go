@@ -79,7 +79,7 @@ func (h handshake) setFlags(flags map[string]lb.Flags) {
 
 func (h handshake) rescueKinds() (list []tracking.RescueKind) {
 	for _, r := range h.TakeRescues(nil) {
-		require.Equal(h.t, tracking.Rescue{Host: "h2", Service: "web", Client: h.from.Addr(), Frontend: h.to.Addr(), Kind: r.Kind}, r)
+		require.Equal(h.t, tracking.Rescue{Host: "h2", Service: "web", Frontend: h.to.Addr(), Kind: r.Kind}, r)
 		list = append(list, r.Kind)
 	}
 	return list

@@ -58,6 +58,7 @@ type router struct {
 	wiring          wiring
 	tableFull       bool // the NAT table is full
 	blocked         bool // no packets reach the router
+	bridged         bool // see loadinfo.ServiceReport
 	ended           bool // Run is shutting down
 }
 
@@ -176,7 +177,7 @@ func (n *router) initParts(first *setup) (err error) {
 	})
 	log := n.cfg.Logger
 	n.usage = usage{n.engine, n.table}
-	n.monitor, n.judge = checks.NewMonitor(n.host.Network, log), checks.NewJudge(n.engine, n.host.Network, n.cfg.ForwardingMode, log)
+	n.monitor, n.judge = checks.NewMonitor(n.host.Network, log), checks.NewJudge(n.engine, n.cfg.ForwardingMode, log)
 	mux := http.NewServeMux()
 	if n.channel, err = control.New(control.Config{
 		ID: n.cfg.ID, Keys: n.cfg.keyring, Listener: n.host.Listener, Dial: n.host.Dial, Known: n.isKnownPeer, Handler: mux, Log: log,
@@ -231,6 +232,7 @@ func (n *router) publishSelf(s *setup) error {
 	for i := range self.Services {
 		service := &self.Services[i]
 		service.Conns, service.Full = n.engine.Control().ServingGauge(service.Name), n.tableFull || n.blocked
+		service.Bridged = n.bridged
 		service.Frontends = v.own.AsReported(service.Frontends)
 		health := n.monitor.Health(service.Name)
 		service.Unhealthy, service.Slow = !health.Healthy, health.Slow
@@ -275,14 +277,15 @@ func (n *router) checkAddrs(s *setup) (changed bool) {
 func (n *router) refreshOwnReport() {
 	stats, err := n.host.Datapath.Stats()
 	s, wasFull, wasBlocked := n.current.Load(), n.tableFull, n.blocked
-	addrsChanged := n.checkAddrs(s)
+	addrsChanged, wasBridged := n.checkAddrs(s), n.bridged
+	n.bridged = n.host.Network.HasBridge()
 	n.tableFull, n.blocked = stats.Full || err != nil && wasFull, stats.Blocked != "" // the datapath logs the latter
 	switch {
 	case n.tableFull && !wasFull:
 		n.cfg.Logger.Warn("the NAT table is full, so peers redirect nothing to this host; its own clients are served: raise max_flows", "event", "table-full")
 	case !n.tableFull && wasFull:
 		n.cfg.Logger.Info("the NAT table has room again", "event", "table-room")
-	case !addrsChanged && n.blocked == wasBlocked:
+	case !addrsChanged && n.blocked == wasBlocked && n.bridged == wasBridged:
 		return
 	}
 	_ = n.publishSelf(s) // the setup was valid with all of its addresses

@@ -8,6 +8,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/frontends"
+	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -19,6 +20,7 @@ type Facts struct {
 	Own     *frontends.Own
 	Cluster *cluster.Output
 	Probes  *probe.Results
+	Network network.Stack
 	// Members has the latest report of each host, and Wired the report of each peer that the datapath goes by.
 	Members, Wired map[string]reports.Member
 	// Joining says that this host may not have heard all its peers yet, and NoRedirects that it is told to redirect nothing.
@@ -97,6 +99,21 @@ func (f *Facts) gatherPaths(h *eligibility.Host, service string, ours []netip.Ad
 			h.Paths = append(h.Paths, p)
 		}
 	}
+}
+
+// findGuestNetworks returns, by peer, the networks on which a service's clients may be guests of that peer or of this host.
+func (f *Facts) findGuestNetworks(s *Service) map[string][]netip.Prefix {
+	var networks []netip.Prefix
+	for _, a := range s.Addrs {
+		networks = append(networks, f.Network.OnLinkPrefix(a))
+	}
+	byPeer, hasBridge := make(map[string][]netip.Prefix), f.Network.HasBridge()
+	for id, m := range f.Members {
+		if report := frontends.FindService(&m, s.Name); hasBridge || report != nil && report.Bridged {
+			byPeer[id] = networks
+		}
+	}
+	return byPeer
 }
 
 // takenFrontends returns a service's frontends on each host that this one has taken over.

@@ -9,7 +9,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/frontends"
-	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
@@ -17,7 +16,6 @@ import (
 // may call its methods at once.
 type Judge struct {
 	engine    dpr.Control
-	network   network.Stack
 	fixedMode dpr.ForwardingMode
 	log       *slog.Logger
 
@@ -36,8 +34,8 @@ type history struct {
 
 // NewJudge returns a Judge of the engine's connections. fixedMode is the only forwarding mode that the configuration
 // allows, or NoPath.
-func NewJudge(engine *dpr.Engine, link network.Stack, fixedMode dpr.ForwardingMode, log *slog.Logger) *Judge {
-	return &Judge{engine: engine.Control(), network: link, fixedMode: fixedMode, log: log, histories: make(map[string]*history)}
+func NewJudge(engine *dpr.Engine, fixedMode dpr.ForwardingMode, log *slog.Logger) *Judge {
+	return &Judge{engine: engine.Control(), fixedMode: fixedMode, log: log, histories: make(map[string]*history)}
 }
 
 // AddSamples records how some connections of this host's servers have begun and ended. The Judge forgets the services
@@ -81,9 +79,6 @@ func (j *Judge) EvaluateHandshakes(now time.Time) (changed bool) {
 		}
 	}
 	for _, r := range j.engine.TakeRescues(nil) {
-		if r.Kind == tracking.RescuedByRelay && j.network.OnLinkPrefix(r.Client).IsValid() && j.handshakes.AddNeighbour(r.Client, now) {
-			r.Kind, changed = tracking.TrialPassed, true // which is no evidence against the forwarding mode
-		}
 		record(eligibility.PathKey{Host: r.Host, Service: r.Service, Frontend: r.Frontend}, j.handshakes.Add(&r, now))
 	}
 	completed := func(key eligibility.PathKey) (uint32, bool) {

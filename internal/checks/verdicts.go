@@ -40,7 +40,7 @@ func (j *Judge) Evaluate(s Service, snap *lb.Snapshot, f *Facts, now time.Time) 
 		o.LocalEligible = o.Verdicts[i].Eligible()
 	}
 	o.Exclusions, o.Constraints = listExclusions(s.Name, snap, o.Verdicts), f.applyVerdicts(snap, o.Verdicts)
-	o.Constraints.Doubted, o.Constraints.RelayedClients = doubted, j.handshakes.RelayedNeighbours()
+	o.Constraints.Doubted, o.Constraints.RelayedClients = doubted, f.findGuestNetworks(&s)
 	if s.Persistence > 0 || s.Strict || len(s.Backup) > 0 {
 		o.Constraints.Persistence = s.Persistence
 		f.addCandidates(&o, hosts, outages, now)

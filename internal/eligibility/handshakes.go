@@ -2,8 +2,6 @@ package eligibility
 
 import (
 	"maps"
-	"net/netip"
-	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -30,9 +28,8 @@ type PathKey = tracking.PathKey
 
 // Handshakes evaluates paths and peers by the handshakes that needed help. The zero value knows of none.
 type Handshakes struct {
-	paths      map[PathKey]*pathRecord
-	relays     map[string]relay         // by host
-	neighbours map[netip.Addr]time.Time // until when the replies to each are relayed
+	paths  map[PathKey]*pathRecord
+	relays map[string]relay // by host
 }
 
 type pathRecord struct {
@@ -108,25 +105,6 @@ func (h *Handshakes) Add(r *tracking.Rescue, now time.Time) Change {
 	return Unchanged
 }
 
-// maxNeighbours limits the clients for which an exception is made.
-const maxNeighbours = 16
-
-// AddNeighbour records that a client on this host's network has needed the relay, and reports whether there is room for
-// it. Such a client may be a guest on this host's bridge, whose firewall drops direct replies to connections that it
-// has not seen. That says nothing about other clients.
-func (h *Handshakes) AddNeighbour(client netip.Addr, now time.Time) bool {
-	if h.neighbours == nil {
-		h.neighbours = make(map[netip.Addr]time.Time)
-	}
-	if len(h.neighbours) < maxNeighbours {
-		h.neighbours[client] = now.Add(baseRelayTime)
-	}
-	return !h.neighbours[client].IsZero()
-}
-
-// RelayedNeighbours returns the clients whose replies are to be relayed at once.
-func (h *Handshakes) RelayedNeighbours() []netip.Addr { return slices.Collect(maps.Keys(h.neighbours)) }
-
 // Sweep reinstates the hosts that have completed a handshake without help, and returns their paths. It forgets what
 // is old. completed returns a path's count in tracking.Counters.Completed, and whether the host is still a peer.
 func (h *Handshakes) Sweep(completed func(PathKey) (n uint32, isPeer bool), now time.Time) (reinstated []PathKey) {
@@ -140,7 +118,6 @@ func (h *Handshakes) Sweep(completed func(PathKey) (n uint32, isPeer bool), now 
 		}
 	}
 	maps.DeleteFunc(h.relays, func(_ string, r relay) bool { return now.Sub(r.until) > maxRelayTime })
-	maps.DeleteFunc(h.neighbours, func(_ netip.Addr, until time.Time) bool { return now.After(until) })
 	return reinstated
 }
 

@@ -34,6 +34,7 @@ type localService struct {
 	healthy   bool
 	slow      bool
 	full      bool
+	bridged   bool
 	connStats ConnStats
 	frontends []netip.Addr
 	upSince   time.Time // when it began to accept connections; zero if it does not
@@ -87,6 +88,6 @@ func (l *localHost) report(now time.Time) Report {
 func (s *localService) report(now time.Time) ServiceReport {
 	return ServiceReport{
 		ID: s.id, Conns: uint32(max(s.conns.Load(), 0)), Weight: s.weight, Healthy: s.healthy, Slow: s.slow,
-		Full: s.full, Frontends: s.frontends, Uptime: s.uptime(now), ConnStats: s.connStats,
+		Full: s.full, Bridged: s.bridged, Frontends: s.frontends, Uptime: s.uptime(now), ConnStats: s.connStats,
 	}
 }

@@ -69,6 +69,9 @@ type ServiceReport struct {
 	// Full says that the host cannot track more flows, for example because its flow table is full. Peers must
 	// redirect none to it.
 	Full bool
+	// Bridged says that the host has a frontend on a bridge, so that clients on its network may be its guests. The
+	// bridge's firewall drops a guest's connection if only one direction passes it.
+	Bridged bool
 	// Frontends lists those of Report.Frontends at which the host offers the service, in the order of its
 	// configuration. Two hosts' addresses of the same family at the same position are counterparts. If the
 	// host does not have an address at present, the unspecified address of that family stands in its place.
@@ -97,7 +100,7 @@ type ConnStats struct {
 // equalExceptLoad reports whether two reports of a service differ at most in its load.
 func (s *ServiceReport) equalExceptLoad(o *ServiceReport) bool {
 	return s.ID == o.ID && s.Weight == o.Weight && s.Healthy == o.Healthy && s.Slow == o.Slow && s.ConnStats.Ejection == o.ConnStats.Ejection &&
-		s.Full == o.Full && slices.Equal(s.Frontends, o.Frontends)
+		s.Full == o.Full && s.Bridged == o.Bridged && slices.Equal(s.Frontends, o.Frontends)
 }
 
 // A NamedResource is what a host says about a resource beyond the four of lb.Resources,

@@ -54,6 +54,8 @@ type LocalService struct {
 	Slow bool
 	// Full means that peers must redirect no more flows to this host.
 	Full bool
+	// Bridged means that clients may be guests of this host; see [ServiceReport].
+	Bridged bool
 	// Frontends are the service's addresses; see ServiceReport.
 	Frontends []netip.Addr
 }
@@ -117,7 +119,7 @@ func (s Self) build() (localHost, error) {
 func (s LocalService) build(host uint16) (localService, error) {
 	l := localService{
 		name: s.Name, id: HashService(s.Name), conns: s.Conns, healthy: !s.Unhealthy,
-		slow: s.Slow, full: s.Full, frontends: slices.Clone(s.Frontends),
+		slow: s.Slow, full: s.Full, bridged: s.Bridged, frontends: slices.Clone(s.Frontends),
 	}
 	if s.Name == "" {
 		return l, fmt.Errorf("loadinfo: Self.Services: a service without a name")

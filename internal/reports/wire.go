@@ -69,6 +69,8 @@ const (
 	flagSlow
 
 	ejectionShift, ejectionMask = iota, 3 // ConnStats.Ejection takes the next two bits
+
+	flagBridged = 1 << (ejectionShift + 2)
 )
 
 // connStatsLen is the length of a service's ConnStats, in bytes: two quantities, microseconds and bytes.
@@ -267,6 +269,9 @@ func appendService(b []byte, s ServiceReport) []byte {
 	}
 	if s.Full {
 		flags |= flagFull
+	}
+	if s.Bridged {
+		flags |= flagBridged
 	}
 	if s.Slow {
 		flags |= flagSlow
@@ -498,6 +503,7 @@ func (r *Report) parseServices(v []byte) bool {
 			ConnStats: ConnStats{Ejection: v[10] >> ejectionShift & ejectionMask},
 			Slow:      v[10]&flagSlow != 0,
 			Full:      v[10]&flagFull != 0,
+			Bridged:   v[10]&flagBridged != 0,
 		})
 	}
 	return len(v) == 0

@@ -21,8 +21,8 @@ type Constraints struct {
 	// Doubted lists the paths whose recent handshakes were not completed, so that some of their SYNs are served here
 	// for comparison. Stalled lists those that have lost the comparison; they are tried more rarely than ejected ones.
 	Doubted, Stalled []Ejection
-	// RelayedClients get the replies of peers only through this host.
-	RelayedClients []netip.Addr
+	// RelayedClients has, by host, the networks whose clients must get that host's replies through this one.
+	RelayedClients map[string][]netip.Prefix
 	// LocalExcluded says that this host must serve no new flow. One that no other host can serve is refused.
 	LocalExcluded bool
 	// Persistence is how long a client stays bound to its host after its last flow; 0 for not at all.

@@ -6,9 +6,9 @@ import "net/netip"
 // client that receives its replies can cause one.
 type Rescue struct {
 	// Host is the peer, and Frontend is the address that the client dialled.
-	Host, Service    string
-	Client, Frontend netip.Addr
-	Kind             RescueKind
+	Host, Service string
+	Frontend      netip.Addr
+	Kind          RescueKind
 	// CompletedBefore and CompletedAfter are the path's count in Counters.Completed when the peer got the first SYN,
 	// and now.
 	CompletedBefore, CompletedAfter uint32

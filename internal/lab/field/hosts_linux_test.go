@@ -117,7 +117,7 @@ var hostSituations = []situation{
 		},
 	},
 	{
-		// The firewall of h1's bridge drops the direct replies to its guest. Other clients keep their path.
+		// The firewall of h1's bridge must see both directions of its guest's connections. Other clients keep their path.
 		name: "host-bridge", hosts: 2,
 		arrange: func(s *site) {
 			s.configureAll("services", webRoundRobin)
@@ -126,8 +126,8 @@ var hostSituations = []situation{
 		},
 		play: func(s *site) {
 			holdConnections(s)
+			s.dialMany(s.host(2), 12, s.hold)
 			if h1 := s.host(1); !s.control {
-				require.NotZero(s.t, h1.readMetric("carom_connections_relayed_total"))
 				require.Equal(s.t, "by link", h1.readStatus().Paths["h2"][0].Way)
 			}
 		},

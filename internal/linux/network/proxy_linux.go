@@ -245,6 +245,13 @@ func (h *Host) OnLinkPrefix(a netip.Addr) netip.Prefix {
 	return h.attachmentOf(a).network
 }
 
+// HasBridge implements Stack.
+func (h *Host) HasBridge() bool {
+	h.proxyMu.Lock()
+	defer h.proxyMu.Unlock()
+	return slices.ContainsFunc(h.frontends, func(a netip.Addr) bool { return h.networks[a].kind == "bridge" })
+}
+
 // proxyFor returns the proxy on the network of an address, or nil.
 func (h *Host) proxyFor(a netip.Addr) *neighbour.Proxy {
 	h.proxyMu.Lock()
