@@ -18,7 +18,7 @@ import (
 // connections through NAT. So the same peer is tried first: the SYN goes there by tunnel, and the flow's replies are
 // relayed by the entry host. Only if the peer stays silent does the SYN go elsewhere. Its reply to the first SYN may
 // still be on its way to the client. So the client's ACK has the last word: if that is not for the next host's SYN-ACK,
-// the flow goes back. The same happens if the peer replies, but its client repeats the SYN as if it had not.
+// the flow goes back. A SYN also goes elsewhere if the peer replies, but the client goes on repeating the SYN.
 //
 // A SYN on the ports of a connection that has ended follows that connection, since its end may have been forged. If
 // its peer must get no new connections, the SYN waits until the peer has confirmed the end.
@@ -65,8 +65,8 @@ const (
 const (
 	// relayRetryAfter and silentAfter are how long a peer has to reply to the first and the second relayed SYN.
 	relayRetryAfter, silentAfter = 50 * time.Millisecond, 100 * time.Millisecond
-	// maxWaitWhenStalled is how long a reply is waited for while this process may be too slow to read it.
-	maxWaitWhenStalled = time.Second
+	// maxWaitWhenHeldUp is how long a reply is waited for while this process may be too slow to read it.
+	maxWaitWhenHeldUp = time.Second
 	// parkTime is how long a peer has to confirm an end. It is less than a client waits to repeat its SYN.
 	parkTime = 750 * time.Millisecond
 	// A SYN that is repeated within replyTime of its SYN-ACK may have crossed that on its way.
@@ -294,7 +294,7 @@ func (s *handshake) awaitsReply(now time.Duration) bool {
 	if s.firstAck == 0 {
 		s.firstAck = now
 	}
-	return now-s.firstAck < maxWaitWhenStalled
+	return now-s.firstAck < maxWaitWhenHeldUp
 }
 
 // inspectReply finds the event that a server's packet is, on its way through the entry host, and reports whether the
@@ -383,7 +383,7 @@ func (d *decider) onTimer(p *Packet, j *job, entry *flowtable.Entry) {
 	case b.Peer != s.host() || b.State != flowstate.Embryonic:
 		s.enter(stageFree, d.now)
 	case b.SeenReply: // the SYN-ACK waits in the engine's queue
-	case s.stage == stageRelayed, d.wasStalled(s):
+	case s.stage == stageRelayed, d.wasHeldUp(s):
 		s.enter(stageRelayedAgain, d.now)
 		d.sendByBinding(p, j, b)
 	default:
@@ -391,9 +391,9 @@ func (d *decider) onTimer(p *Packet, j *job, entry *flowtable.Entry) {
 	}
 }
 
-// wasStalled reports whether this process was held up while it waited for a reply, which may then be in its queue.
-func (d *decider) wasStalled(s *handshake) bool {
-	return d.now-s.wasDue > silentAfter/4 && d.now-s.since < maxWaitWhenStalled
+// wasHeldUp reports whether this process was held up while it waited for a reply, which may then be in its queue.
+func (d *decider) wasHeldUp(s *handshake) bool {
+	return d.now-s.wasDue > silentAfter/4 && d.now-s.since < maxWaitWhenHeldUp
 }
 
 // leaveSilentHost gives a SYN to another host. If there is none, the client's next repeated SYN tries the peer again.

@@ -19,9 +19,10 @@ const (
 	minUnsettled = 3
 	// A path works if it settles one handshake for every stallRatio that it should.
 	stallRatio = 4
-	// A comparison lasts until clients have repeated their SYNs, since the relay may help them. After
-	// maxComparison it begins again if some SYNs were forged, so that a flood which has ended hides nothing.
-	minComparison, maxComparison = 1250 * time.Millisecond, 5 * time.Second
+	// A comparison lasts until clients have repeated their SYNs, since the relay may help them.
+	minComparison = 1250 * time.Millisecond
+	// stallTime is how long a verdict lasts without a trial that passes. A quiet frontend may have no trial for days.
+	stallTime = time.Hour
 	// Among forged SYNs, a few real ones may all be diverted by chance. So for noiseTime after a diverted handshake
 	// has failed, a verdict needs minNoisyFailures instead of minFailures.
 	noiseTime        = time.Minute
@@ -39,6 +40,8 @@ type comparison struct {
 	tracking.Tally
 	since            time.Time // when the tally began
 	doubted, stalled bool
+	host             string // the first whose path has added to the tally
+	hasOtherHosts    bool
 }
 
 // wholeFrontend returns the key for all paths of a frontend.
@@ -53,9 +56,10 @@ func (s *Stalls) Update(tallies map[PathKey]tracking.Tally, now time.Time) map[P
 	for path, t := range tallies {
 		for _, key := range []PathKey{path, wholeFrontend(path)} {
 			if s.paths[key] == nil {
-				s.paths[key] = &comparison{since: now}
+				s.paths[key] = &comparison{since: now, host: path.Host}
 			}
-			s.paths[key].Tally = s.paths[key].Plus(t)
+			c := s.paths[key]
+			c.Tally, c.hasOtherHosts = c.Plus(t), c.hasOtherHosts || path.Host != c.host
 		}
 	}
 	// One trial that passes ends the verdict on a frontend, so no verdict on one of its paths may outlast that.
@@ -89,15 +93,17 @@ func (s *Stalls) evaluate(key PathKey, c *comparison, now time.Time) {
 	if _, isNoisy := s.noisyUntil[wholeFrontend(key)]; isNoisy {
 		needed = minNoisyFailures
 	}
-	areReal := 8*c.Served >= 7*c.Diverted
+	isProven := c.Served >= minNoisyFailures || c.Served >= needed && 8*c.Served >= 7*c.Diverted
 	switch {
 	case c.Settled*stallRatio >= expected, c.stalled && c.Settled > 0, !c.stalled && age > failureTTL:
 		delete(s.paths, key)
-	case c.stalled:
-	case !c.doubted && c.Sent >= minUnsettled && age >= minFailureSpan, c.doubted && !areReal && age >= maxComparison:
-		*c = comparison{since: now, doubted: true}
-	case c.doubted && areReal && c.Served >= needed && c.Sent >= minUnsettled && age >= minComparison:
-		*c = comparison{since: now, doubted: true, stalled: true}
+	case !c.doubted && c.Sent >= minUnsettled && age >= minFailureSpan, age > stallTime:
+		c.Tally, c.since, c.doubted, c.stalled = tracking.Tally{}, now, true, false
+	case c.stalled || !c.doubted || !isProven || c.Sent < minUnsettled || age < minComparison:
+	case key.Host == "" && !c.hasOtherHosts: // that one path has its own verdict
+		delete(s.paths, key)
+	default:
+		c.Tally, c.since, c.stalled = tracking.Tally{}, now, true
 	}
 }
 

@@ -16,14 +16,17 @@ func TestStalls(t *testing.T) {
 	for name, c := range map[string]struct {
 		peers, broken int
 		forged        float64
+		attracts      bool // the first peer gets all SYNs until it is stalled
 	}{
-		"all is well":             {peers: 2},
-		"all paths are broken":    {peers: 2, broken: 2},
-		"in a large cluster":      {peers: 50, broken: 50},
-		"one path is broken":      {peers: 3, broken: 1},
-		"all SYNs are forged":     {peers: 2, forged: 1},
-		"most SYNs are forged":    {peers: 2, forged: .9},
-		"half of them are forged": {peers: 2, forged: .5},
+		"all is well":                 {peers: 2},
+		"all paths are broken":        {peers: 2, broken: 2},
+		"in a large cluster":          {peers: 50, broken: 50},
+		"one path is broken":          {peers: 3, broken: 1},
+		"and gets all SYNs":           {peers: 3, broken: 1, attracts: true},
+		"broken, and some are forged": {peers: 2, broken: 2, forged: .3},
+		"all SYNs are forged":         {peers: 2, forged: 1},
+		"most SYNs are forged":        {peers: 2, forged: .9},
+		"half of them are forged":     {peers: 2, forged: .5},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var s Stalls
@@ -31,6 +34,9 @@ func TestStalls(t *testing.T) {
 			pathTo := func(peer int) PathKey { return PathKey{Host: fmt.Sprint(peer), Frontend: testPath.Frontend} }
 			for range 3000 {
 				peer, completes := rng.IntN(c.peers), int(rng.Float64()+1-c.forged)
+				if _, stalled := s.Verdict(pathTo(0)); c.attracts && !stalled {
+					peer = 0
+				}
 				doubted, stalled := s.Verdict(pathTo(peer))
 				diverts = diverts != doubted
 				var tally tracking.Tally
@@ -47,7 +53,7 @@ func TestStalls(t *testing.T) {
 				now = now.Add(time.Second / 5)
 				s.Update(map[PathKey]tracking.Tally{pathTo(peer): tally}, now)
 			}
-			require.LessOrEqual(t, failed, 10)
+			require.LessOrEqual(t, failed, map[bool]int{false: 10, true: 40}[c.forged > 0])
 			s.Update(map[PathKey]tracking.Tally{pathTo(0): {Sent: 1, Settled: 1}}, now)
 			for peer := range c.peers {
 				_, stalled := s.Verdict(pathTo(peer))

@@ -36,7 +36,8 @@ func (c *Counters) Reset() {
 	}
 }
 
-// NumPaths is how many of this host's frontends have separate counts of handshakes. Further ones share them.
+// NumPaths is how many of this host's frontends have separate counts of handshakes. Further ones share them, so a
+// fault of one may be blamed on another.
 const NumPaths = 8
 
 // PathIndex converts the engine's index of a frontend address to an index of Counters.Completed.

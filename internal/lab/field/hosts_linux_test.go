@@ -205,7 +205,10 @@ func stallAndResume(s *site, patience time.Duration, culprit machine, cure strin
 		s.dialAtOnce(h1, 6)
 		return
 	}
-	before := countFailures(time.Second/5, func(n int) bool { return n < 300 && !strings.Contains(h1.router.Output(), "peer=all") })
+	before := countFailures(time.Second/5, func(n int) bool {
+		log := h1.router.Output()
+		return n < 300 && !strings.Contains(log, "peer=all") && strings.Count(log, "path-stalled") < 2
+	})
 	h1.awaitLine("doctor", "h2", "do not complete their handshakes")
 	after := countFailures(5*time.Millisecond, func(n int) bool { return n < 200 })
 	s.t.Logf("%d clients failed before the verdict, and %d of 200 after it", before, after)
