@@ -107,25 +107,27 @@ type nextHop struct {
 // A route is the result of a lookup for one destination.
 type route struct {
 	kind   uint8 // RTN_UNICAST, RTN_LOCAL and so on; RTN_UNSPEC if there is no route
+	bits   uint8 // the length of its prefix, with RTM_F_FIB_MATCH
 	encap  bool  // the route adds headers of its own
 	next   nextHop
 	source netip.Addr // that it was looked up with, if any
 }
 
-func (k *rtnetlink) getRoute(src, dst netip.Addr, mark uint32) route {
+func (k *rtnetlink) getRoute(src, dst netip.Addr, flags uint32) route {
 	msg := k.begin(unix.RTM_GETROUTE, 0, unix.SizeofRtMsg)
 	msg[0], msg[1], msg[2] = familyOf(dst), byte(dst.BitLen()), byte(src.BitLen())
+	native.PutUint32(msg[8:], flags)
 	k.addAddr(unix.RTA_DST, dst)
 	if src.IsValid() {
 		k.addAddr(unix.RTA_SRC, src)
 	}
 	var number [4]byte
-	k.addAttr(unix.RTA_MARK, native.AppendUint32(number[:0], mark))
+	k.addAttr(unix.RTA_MARK, native.AppendUint32(number[:0], Mark))
 	msg = k.exchange()
 	if len(msg) < unix.SizeofRtMsg {
 		return route{}
 	}
-	r := route{kind: msg[7], next: nextHop{addr: dst}, source: src}
+	r := route{kind: msg[7], bits: msg[1], next: nextHop{addr: dst}, source: src}
 	for kind, value := range attrs(msg[unix.SizeofRtMsg:]) {
 		switch kind {
 		case unix.RTA_OIF:

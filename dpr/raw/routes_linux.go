@@ -180,14 +180,18 @@ func (c *routeCache) routeTo(src, dst netip.Addr) route {
 			c.invalidate()
 		}
 		own := c.ownSource(src)
-		r = c.kernel.getRoute(own, dst, Mark)
-		isNeighbour := r.kind == unix.RTN_LOCAL || r.next.addr == dst && c.linkOf(r.next.index).kind == unix.ARPHRD_ETHER
-		if up := c.uplinkOf(own); up.Interface != 0 && up.Interface != r.next.index && !isNeighbour {
+		r = c.kernel.getRoute(own, dst, 0)
+		if up := c.uplinkOf(own); up.Interface != 0 && up.Interface != r.next.index && !c.hasOwnRoute(own, dst) {
 			r = route{kind: unix.RTN_UNICAST, next: nextHop{up.Interface, cmp.Or(up.Addr, dst)}, source: own}
 		}
 		c.routes[key] = r
 	}
 	return r
+}
+
+// hasOwnRoute reports whether a destination is reached by another route than the default one.
+func (c *routeCache) hasOwnRoute(src, dst netip.Addr) bool {
+	return c.kernel.getRoute(src, dst, unix.RTM_F_FIB_MATCH).bits > gateway.MaxDefaultBits
 }
 
 // uplinkOf returns the gateway that policy routing gives to the replies from an address of this host, if any.
@@ -227,7 +231,7 @@ func (c *routeCache) ownSource(src netip.Addr) netip.Addr {
 }
 
 func (c *routeCache) isLocal(a netip.Addr) bool {
-	return c.kernel.getRoute(netip.Addr{}, a, Mark).kind == unix.RTN_LOCAL
+	return c.kernel.getRoute(netip.Addr{}, a, 0).kind == unix.RTN_LOCAL
 }
 
 // resolve returns a neighbour's MAC address, if it is known.

@@ -43,7 +43,7 @@ func (r *Rules) FindUplink(from netip.Addr, index int) Gateway {
 	if from.Is4() {
 		to = remote4[0]
 	}
-	if r.getRoute(from, to, 0, nil).Interface != index {
+	if r.getRoute(from, to, unix.RTM_F_FIB_MATCH, nil).Interface != index { // an entry with several next hops names none
 		for _, selector := range selectors {
 			if g := r.getRoute(from, to, 0, selector); g.Interface == index {
 				return g
