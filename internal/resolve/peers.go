@@ -48,8 +48,8 @@ func BroadcastOf(addr netip.Addr) netip.Addr {
 const lookupTimeout = 2 * time.Second
 
 // ChooseAddr returns the first of this host's addresses that has the family of a peer. Names are looked up if no peer
-// is given by its address. While nothing is known about the peers, only IPv4 will do: a booting host often has an IPv6
-// address long before it has its IPv4 address and its name server.
+// is given by its address. While nothing is known about the peers, only IPv4 will do, and with names only on a host
+// without IPv6: a booting host often has its first address long before the other one and its name server.
 func ChooseAddr(own []netip.Addr, peers []string) (netip.Addr, error) {
 	var theirs []netip.Addr
 	var names []string
@@ -68,6 +68,9 @@ func ChooseAddr(own []netip.Addr, peers []string) (netip.Addr, error) {
 	for i := 0; i < len(names) && len(theirs) == 0; i++ {
 		theirs, _ = net.DefaultResolver.LookupNetIP(ctx, "ip", names[i]) // the router reports the names that fail
 		theirs = slices.DeleteFunc(theirs, netip.Addr.IsLoopback)
+	}
+	if len(theirs) == 0 && len(names) > 0 && len(own) > 1 {
+		return netip.Addr{}, errors.New("this host has both address families, and no name in peers resolves yet")
 	}
 	for _, a := range own {
 		if len(theirs) == 0 && a.Is4() || slices.ContainsFunc(theirs, func(peer netip.Addr) bool { return peer.Unmap().Is4() == a.Is4() }) {

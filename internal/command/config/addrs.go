@@ -34,7 +34,8 @@ func (s *Settings) readAddr(top *section) {
 	}
 	s.Addr = addrs[0]
 	isFirstOfGossip := s.Transport != nil && len(s.Peers) == 0
-	if s.addrCache[place] == nil || s.atBoot || isFirstOfGossip {
+	_, notAddr := netip.ParseAddr(strings.Split(place, "/")[0]) // an address or a network states its family
+	if notAddr == nil || s.atBoot || isFirstOfGossip {
 		return
 	}
 	if s.Addr, err = resolve.ChooseAddr(addrs, s.Peers); err != nil {
