@@ -84,7 +84,7 @@ const inUserspace = "userspace="
 func newEmptyWorld(t *testing.T) *world {
 	t.Helper()
 	l := lab.NewForTest(t)
-	logtest.Expect(t, logtest.Late)
+	logtest.Expect(t, logtest.Late, logtest.Hazards)
 	w := &world{lab: l, hosts: make(map[string]*host)}
 	_, rest, _ := strings.Cut(t.Name(), inUserspace)
 	w.userspace = rest[:len(rest)-len(strings.TrimLeft(rest, "abc"))]

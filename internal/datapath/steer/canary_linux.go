@@ -1,8 +1,11 @@
 package steer
 
 import (
+	"errors"
 	"fmt"
 	"net/netip"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/packet/header"
@@ -66,16 +69,20 @@ func (d *Device) checkDelivery() error {
 	if p == nil || !p.complete || d.packet < 0 { // without the filters, they would leave the host
 		return nil
 	}
+	arrived := map[int]bool{}
 	b := batches.Get().(*batch)
 	defer batches.Put(b)
 	for i := range p.canaries {
 		c := &p.canaries[i]
 		b.add(&c.packet, c.on)
-		b.flush(d.packet)
+		_, err := b.Send(d.packet, 0)
+		b.Reset()
+		if errors.Is(err, unix.ENETDOWN) {
+			arrived[firstCanaryPort+i] = true // no client comes by that interface, and the others still work
+		}
 	}
 	d.canaryMu.Lock()
 	defer d.canaryMu.Unlock()
-	arrived := map[int]bool{}
 	for i, f := range families {
 		if !d.familyInUse[i].Load() {
 			continue
@@ -86,7 +93,7 @@ func (d *Device) checkDelivery() error {
 	}
 	for i, c := range p.canaries {
 		if !arrived[firstCanaryPort+i] {
-			return fmt.Errorf("a filter on %s drops clients' packets, which the router delivers through that interface's egress: "+
+			return fmt.Errorf("%s has no carrier, or a filter there drops clients' packets, which the router delivers through that interface's egress: "+
 				"let its nftables chain with \"hook egress\" begin with: meta mark %#x accept", c.on.name, uint32(markDeliver))
 		}
 	}

@@ -1,6 +1,7 @@
 package steer
 
 import (
+	"bytes"
 	"fmt"
 	"net"
 	"os"
@@ -34,7 +35,8 @@ func (d *Device) ListHazards(interfaces []string) (warnings []string) {
 
 var flushesRuleset = regexp.MustCompile(`(?m)^\s*flush\s+ruleset`)
 
-// mayFlushRuleset reports whether another program has a table, unless the distribution's firewall file is harmless.
+// mayFlushRuleset reports whether another program has an inet table, as firewalls do but not iptables, unless the
+// distribution's firewall file is harmless.
 func (d *Device) mayFlushRuleset() bool {
 	for _, name := range []string{"/etc/nftables.conf", "/etc/nftables.nft"} {
 		if text, err := os.ReadFile(name); err == nil && !flushesRuleset.Match(text) {
@@ -42,7 +44,9 @@ func (d *Device) mayFlushRuleset() bool {
 		}
 	}
 	tables, _ := d.nft.dump(nftKind(unix.NFT_MSG_GETTABLE), make([]byte, 4))
-	return slices.ContainsFunc(tables, func(t []byte) bool { return unix.ByteSliceToString(findAttr(t[4:], unix.NFTA_TABLE_NAME)) != tableName })
+	return slices.ContainsFunc(tables, func(t []byte) bool {
+		return t[0] == unix.NFPROTO_INET && !bytes.HasPrefix(findAttr(t[4:], unix.NFTA_TABLE_NAME), []byte(tableName))
+	})
 }
 
 // mayDisplaceShaper reports whether an interface has no ingress filters, although it has a shaper's qdisc or the host

@@ -8,12 +8,14 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // Routers that begin to join at the same time, and share a quarter of a core, form a cluster and balance.
 func TestStarvedRoutersJoin(t *testing.T) {
 	skip.Long(t, "it runs sixteen routers")
+	logtest.Expect(t, logtest.Outage)
 	s := newSite(t, 16, bpf)
 	for _, h := range s.hosts {
 		h.startServer(h.Name(), h.listen)

@@ -10,13 +10,15 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
 // In these situations the hosts have routes, guests and programs that were not set up with carom in mind.
 var hostSituations = []situation{
 	{
 		// The gateway drops direct replies, and a filter on h1 drops the relayed ones, which it knows by their TTL.
-		name: "replies-filtered",
+		name: "replies-filtered", warns: []string{logtest.Rescues},
 		arrange: func(s *site) {
 			s.configureAll("services", webOnBoth)
 			s.host(1).shell(`tc qdisc add dev eth0 clsact; tc filter add dev eth0 egress pref 200 protocol ip u32 \
@@ -29,7 +31,7 @@ var hostSituations = []situation{
 	},
 	{
 		// The peers' replies arrive with a hop limit that a filter on the way takes for forged. No client repeats its SYN.
-		name: "replies-lost-ipv6",
+		name: "replies-lost-ipv6", warns: []string{logtest.Rescues},
 		arrange: func(s *site) {
 			s.configureAll("services", webOnBoth)
 			s.host(1).frontend = s.host(1).Addr6()
@@ -93,7 +95,7 @@ var hostSituations = []situation{
 	},
 	{
 		// A traffic shaper clears h2's interface, and then adds an ingress qdisc.
-		name: "ingress-shaper", hosts: 2, only: userspace,
+		name: "ingress-shaper", warns: []string{logtest.Outage}, hosts: 2, only: userspace,
 		arrange: func(s *site) {
 			s.configureAll("services", webRoundRobin)
 			s.host(2).shell("tc qdisc add dev eth0 root htb")
@@ -135,7 +137,7 @@ var hostSituations = []situation{
 	{
 		// h2 replies to ARP, but drops all new IP packets, as it does while its connection tracking table is full. The
 		// interfaces have a small MTU.
-		name: "doctor-blames-bystander", only: userspace,
+		name: "doctor-blames-bystander", warns: []string{logtest.Outage, "operation not permitted"}, only: userspace,
 		arrange: func(s *site) { s.shellOnAll("ip link set eth0 mtu 1280") },
 		play: func(s *site) {
 			s.awaitRedirect(s.host(1))

@@ -94,7 +94,7 @@ type router struct{ *lab.Process }
 func (h *host) spawnRouter() *router {
 	h.t.Helper()
 	r := &router{h.SpawnForTest(h.t, h.command("run"))}
-	logtest.Expect(h.t, logtest.Late)
+	logtest.Expect(h.t, logtest.Late, logtest.Hazards)
 	logtest.Expect(h.t, "event=configuration-weak") // the files are open to all, since some routers run as another user
 	h.t.Cleanup(func() {
 		if logtest.Check(h.t, r.Output()); h.t.Failed() {

@@ -20,9 +20,11 @@ const (
 	// Outage matches what follows when a test cuts off or kills a host.
 	Outage = Late + "|host-dead|address-taken|their entry host is gone|cannot announce|" + Blocked + "|" + Rescues
 	// Rescues matches what follows when handshakes with a peer fail.
-	Rescues = "peer-ejected|mode-changed|replies only through this host"
+	Rescues = "peer-ejected|path-stalled|mode-changed|replies only through this host"
 	// Blocked matches the warning of a router in user space whose own packets do not arrive.
 	Blocked = "no packets reach the router"
+	// Hazards matches the warnings of a router in user space about firewalls and traffic shapers.
+	Hazards = "a firewall that is reloaded|seems to shape traffic"
 	// ServerDown matches the warning about a server that a test stops, or never starts.
 	ServerDown = "the server does not respond"
 )
