@@ -28,8 +28,9 @@ type pathTally struct {
 
 // sampling chooses the SYNs with which a service tests its paths.
 type sampling struct {
-	nextDiversion atomic.Int64 // on the engine's clock
-	justDiverted  atomic.Bool
+	nextDiversion atomic.Int64                     // on the engine's clock
+	turns         atomic.Uint32                    // SYNs that could have been diverted
+	tookFirst     atomic.Bool                      // the first of the last two was chosen
 	untried       [tracking.NumPaths]atomic.Uint32 // SYNs that could have tried a stalled path
 }
 
@@ -47,17 +48,21 @@ func (d *decider) isDoubted(j *job, peer PeerID) bool {
 	return to != nil && slices.Contains(j.service.loadConstraints().Doubted, tracking.Ejection{Host: to.name, Frontend: d.view.addrs[j.key.Addr]})
 }
 
-// shouldDivert reports whether this host is to serve a new flow instead of the policy's choice. That is so for every
-// second SYN at most, so that a path which works can prove it.
+// shouldDivert reports whether this host is to serve a new flow instead of the policy's choice. That is so for one of
+// each two SYNs at most, so that a path which works can prove it. Chance decides which, or real and forged SYNs that
+// come in a rhythm would end in different groups.
 func (d *decider) shouldDivert(j *job, peer PeerID) bool {
 	if !isSYN(j.hdr) || !d.isDoubted(j, peer) {
 		return false
 	}
 	s, c := &j.service.sampling, j.service.balancer.Load()
-	if c.self < 0 || !c.snap.Hosts[c.self].Eligible() || s.justDiverted.Swap(false) || int64(d.now) < s.nextDiversion.Load() {
+	isFirst := s.turns.Add(1)%2 == 1
+	if isFirst {
+		s.tookFirst.Store(*j.hash>>24&1 == 0)
+	}
+	if c.self < 0 || !c.snap.Hosts[c.self].Eligible() || isFirst != s.tookFirst.Load() || int64(d.now) < s.nextDiversion.Load() {
 		return false
 	}
-	s.justDiverted.Store(true)
 	s.nextDiversion.Store(int64(d.now + divertInterval))
 	return true
 }
