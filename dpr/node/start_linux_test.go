@@ -51,6 +51,7 @@ func TestAKeyAndAServiceAreEnough(t *testing.T) {
 }
 
 func TestARouterStartsOnceTheHostHasAnAddress(t *testing.T) {
+	logtest.Expect(t, "no peer is known in that family", logtest.ServerDown)
 	t.Parallel()
 	w := newWorld(t, false, "a")
 	a := w.hosts["a"]

@@ -225,7 +225,9 @@ const heartbeatPort, failOpenPort = 9, 10
 
 func (d *Device) sendHeartbeats() {
 	if d.checkDelivery() == nil {
+		now := time.Now()
 		d.sendSignal(heartbeatPort)
+		d.lastSent.Store(&now)
 	}
 }
 

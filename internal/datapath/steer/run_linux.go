@@ -142,7 +142,7 @@ func (d *Device) repairTables() error {
 
 // checkHeartbeats returns why the last heartbeat has not counted, after it has repaired what it can for the next.
 func (d *Device) checkHeartbeats() error {
-	arrived := true
+	arrived, sent := true, d.lastSent.Load()
 	for i, f := range families {
 		found := !d.familyInUse[i].Load()
 		if !found {
@@ -158,6 +158,7 @@ func (d *Device) checkHeartbeats() error {
 		}
 		return nil
 	}
+	hasExpired := sent == nil || time.Since(*sent) > freshTimeout/2
 	link, err := d.links.LinkByIndex(d.tunIndex)
 	if isGone(err) {
 		return fmt.Errorf("the TUN %s was closed or deleted: keep it open while the router runs, and start the router again", d.rules.tun)
@@ -170,6 +171,9 @@ func (d *Device) checkHeartbeats() error {
 	}
 	if err != nil {
 		return err
+	}
+	if hasExpired { // this process was held up, so nothing new is known
+		return d.Blocked()
 	}
 	return fmt.Errorf("the firewall blocks the TUN: accept all packets that leave by %[1]s, and do not change their mark "+
 		"(nftables: oifname %[1]q accept, in output and postrouting chains; iptables -I OUTPUT -o %[1]s -j ACCEPT)", d.rules.tun)
