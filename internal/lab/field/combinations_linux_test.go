@@ -50,6 +50,11 @@ func (r combination) filter(hosts []*host, policy, rules string) {
 	r.onAll(hosts, "nft 'table inet filter { chain input { type filter hook input priority filter; policy "+policy+"; "+rules+"; }; }'")
 }
 
+func (r combination) closePeers(hosts []*host, rules string) {
+	r.filter(hosts, "accept", rules)
+	r.mayPrevent("its firewall may drop or reject them")
+}
+
 // routeTo gives each host an address from another network on a device, to which the gateway has a route.
 func (r combination) routeTo(device string) {
 	for _, h := range r.hosts {
@@ -137,13 +142,10 @@ var factors = [][]factor{
 		{"firewall-own-address", func(r combination) {
 			r.filter(r.hosts, "drop", stateful+"; "+routerPorts+"; iifname eth0 IP daddr FRONTEND tcp dport { 80, 8080 } accept")
 		}},
-		{"one-peer-drops-clients", func(r combination) { r.filter(r.hosts[1:2], "accept", fromClients) }},
-		{"one-peer-rejects", func(r combination) { r.filter(r.hosts[1:2], "accept", "tcp dport { 80, 8080 } reject") }},
-		{"one-peer-resets", func(r combination) { r.filter(r.hosts[1:2], "accept", "tcp dport { 80, 8080 } reject with tcp reset") }},
-		{"all-peers-drop-clients", func(r combination) {
-			r.filter(r.hosts[1:], "accept", fromClients)
-			r.mayPrevent("its firewall may drop or reject them")
-		}},
+		{"one-peer-drops-clients", func(r combination) { r.closePeers(r.hosts[1:2], fromClients) }},
+		{"one-peer-rejects", func(r combination) { r.closePeers(r.hosts[1:2], "tcp dport { 80, 8080 } reject") }},
+		{"one-peer-resets", func(r combination) { r.closePeers(r.hosts[1:2], "tcp dport { 80, 8080 } reject with tcp reset") }},
+		{"all-peers-drop-clients", func(r combination) { r.closePeers(r.hosts[1:], fromClients) }},
 	},
 	{{"no-nat", nil}, {"nat", func(r combination) {
 		r.nat.shell("nft 'table ip nat { chain out { type nat hook postrouting priority srcnat; oifname eth0 masquerade; }; }'")

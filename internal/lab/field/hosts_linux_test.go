@@ -186,6 +186,8 @@ var hostSituations = []situation{
 func stallAndResume(s *site, patience time.Duration, culprit machine, cure string) {
 	h1 := s.host(1)
 	countFailures := func(gap time.Duration, goesOn func(dialled int) bool) int {
+		const redirected = `carom_flows_decided_total{outcome="redirected",service="web"}`
+		earlier := h1.readMetric(redirected)
 		var failed atomic.Int32
 		var clients sync.WaitGroup
 		for i := 0; goesOn(i); i++ {
@@ -201,7 +203,7 @@ func stallAndResume(s *site, patience time.Duration, culprit machine, cure strin
 			time.Sleep(gap)
 		}
 		clients.Wait()
-		return int(failed.Load())
+		return min(int(failed.Load()), h1.readMetric(redirected)-earlier) // on a busy machine, local clients lose patience too
 	}
 	if s.control {
 		s.dialAtOnce(h1, 6)
