@@ -20,7 +20,8 @@
 # This host's own address, IPv4 or IPv6. Peers reach the host there, and so do clients,
 # unless a service has other addresses. So that all hosts can have the same file, you may give
 # its interface (eth1) or its network (192.0.2.0/24) instead, or leave it out: the default is
-# the address of the default route. IPv4 is preferred. (restart)
+# the address of the default route. It has the family of the peers, IPv4 if both fit. Until the
+# host has such an address the router exits, and systemd starts it again. (restart)
 addr: 192.0.2.11
 
 # The interface to the peers. Its MTU limits the size of packets in the tunnel. (restart)
@@ -206,8 +207,9 @@ keys:
 
 # How many flows can be redirected to peers at the same time, and how many this host can serve
 # before peers avoid it. UDP gets half at most. Each takes 100 to 300 bytes, once it exists. If
-# there are more, this host still serves its own clients. (restart)
-#max_flows: 1048576
+# there are more, this host still serves its own clients. The default follows the memory: 131072
+# with 2 GB, and at most 1048576. (restart)
+#max_flows: 1048576              # example; default: by memory
 
 # How many new TCP connections a second the router handles. If there are more, as in a SYN
 # flood, this host serves them itself. (restart)

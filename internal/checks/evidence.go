@@ -8,8 +8,10 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/frontends"
+	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -18,6 +20,7 @@ type Facts struct {
 	Own     *frontends.Own
 	Cluster *cluster.Output
 	Probes  *probe.Results
+	Network network.Stack
 	// Members has the latest report of each host, and Wired the report of each peer that the datapath goes by.
 	Members, Wired map[string]reports.Member
 	// Joining says that this host may not have heard all its peers yet, and NoRedirects that it is told to redirect nothing.
@@ -98,6 +101,21 @@ func (f *Facts) gatherPaths(h *eligibility.Host, service string, ours []netip.Ad
 	}
 }
 
+// findGuestNetworks returns, by peer, the networks on which a service's clients may be guests of that peer or of this host.
+func (f *Facts) findGuestNetworks(s *Service) map[string][]netip.Prefix {
+	var networks []netip.Prefix
+	for _, a := range s.Addrs {
+		networks = append(networks, f.Network.OnLinkPrefix(a))
+	}
+	byPeer, hasBridge := make(map[string][]netip.Prefix), f.Network.HasBridge()
+	for id, m := range f.Members {
+		if report := frontends.FindService(&m, s.Name); hasBridge || report != nil && report.Bridged {
+			byPeer[id] = networks
+		}
+	}
+	return byPeer
+}
+
 // takenFrontends returns a service's frontends on each host that this one has taken over.
 func takenFrontends(out *cluster.Output, service string) (lists [][]netip.Addr) {
 	for i := range out.Peers {
@@ -112,13 +130,21 @@ func takenFrontends(out *cluster.Output, service string) (lists [][]netip.Addr) 
 	return lists
 }
 
-// addHandshakes adds the verdicts of real handshakes to the evidence about a service's hosts.
-func (j *Judge) addHandshakes(service string, hosts []eligibility.Host) {
+// addHandshakes adds the verdicts of real handshakes to the evidence about a service's hosts. It returns the paths that are
+// in doubt.
+func (j *Judge) addHandshakes(service string, hosts []eligibility.Host) (doubted []tracking.Ejection) {
 	for _, h := range hosts {
 		for i := range h.Paths {
-			h.Paths[i].Ejected = j.handshakes.IsEjected(eligibility.PathKey{Host: h.ID, Service: service, Frontend: h.Paths[i].Frontend})
+			p := &h.Paths[i]
+			key := eligibility.PathKey{Host: h.ID, Service: service, Frontend: p.Frontend}
+			isDoubted, isStalled := j.stalls.Verdict(key)
+			p.Ejected, p.Stalled = j.handshakes.IsEjected(key), isStalled
+			if isDoubted {
+				doubted = append(doubted, tracking.Ejection{Host: h.ID, Frontend: p.Frontend})
+			}
 		}
 	}
+	return doubted
 }
 
 // addOutliers adds what the samples say to the evidence about this host. If there are new samples, the detector

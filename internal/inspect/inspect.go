@@ -42,6 +42,8 @@ type Router interface {
 	IsDirect(service string, client netip.Addr) (isListed, isPeer bool)
 	// Call calls the PeerHandler of another host.
 	Call(ctx context.Context, host, path string, request, response any) error
+	// DropsPackets reports whether a host replies to ARP or neighbour discovery, but to no ping. It takes up to seconds.
+	DropsPackets(ctx context.Context, node netip.AddrPort) bool
 	Drain(status.Drain) error
 	Forget(host string) error
 }

@@ -25,6 +25,11 @@ type Constraints struct {
 	TakenOver []netip.Addr
 	// Behind says that the router cannot keep up, so the kernel serves new flows without the engine.
 	Behind bool
+	// Doubted lists the paths whose recent handshakes were not completed, so that some of their SYNs are served here
+	// for comparison. Stalled lists those that have lost the comparison; they are tried more rarely than ejected ones.
+	Doubted, Stalled []Ejection
+	// RelayedClients has, by host, the networks whose clients must get that host's replies through this one.
+	RelayedClients map[string][]netip.Prefix
 	// LocalExcluded says that this host must serve no new flow. One that no other host can serve is refused.
 	LocalExcluded bool
 	// Persistence is how long a client stays bound to its host after its last flow; 0 for not at all.
@@ -37,7 +42,7 @@ type Constraints struct {
 	Hosts []Candidate
 }
 
-// An Ejection names a peer that gets only a small share of the connections to a frontend.
+// An Ejection names a peer that gets less than its share of the connections to a frontend.
 type Ejection struct {
 	Host     string
 	Frontend netip.Addr

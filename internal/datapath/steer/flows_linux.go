@@ -232,7 +232,9 @@ const heartbeatPort, failOpenPort = 9, 10
 
 func (d *Device) sendHeartbeats() {
 	if d.checkDelivery() == nil {
+		now := time.Now()
 		d.sendSignal(heartbeatPort)
+		d.lastSent.Store(&now)
 	}
 }
 

@@ -142,7 +142,7 @@ func (d *Device) repairTables() error {
 
 // checkHeartbeats returns why the last heartbeat has not counted, after it has repaired what it can for the next.
 func (d *Device) checkHeartbeats() error {
-	arrived := true
+	arrived, sent := true, d.lastSent.Load()
 	for i, f := range families {
 		found := !d.familyInUse[i].Load()
 		if !found {
@@ -153,8 +153,12 @@ func (d *Device) checkHeartbeats() error {
 		arrived = arrived && found
 	}
 	if arrived {
+		if len(d.rules.links.unfiltered) > 0 {
+			_ = d.syncFilters() // an interface that only replies leave by does not stop the heartbeats
+		}
 		return nil
 	}
+	hasExpired := sent == nil || time.Since(*sent) > freshTimeout/2
 	link, err := d.links.LinkByIndex(d.tunIndex)
 	if isGone(err) {
 		return fmt.Errorf("the TUN %s was closed or deleted: keep it open while the router runs, and start the router again", d.rules.tun)
@@ -168,17 +172,21 @@ func (d *Device) checkHeartbeats() error {
 	if err != nil {
 		return err
 	}
+	if hasExpired { // this process was held up, so nothing new is known
+		return d.Blocked()
+	}
 	return fmt.Errorf("the firewall blocks the TUN: accept all packets that leave by %[1]s, and do not change their mark "+
 		"(nftables: oifname %[1]q accept, in output and postrouting chains; iptables -I OUTPUT -o %[1]s -j ACCEPT)", d.rules.tun)
 }
 
-// reportHeartbeats logs when heartbeats stop getting through, and when they do again.
+// reportHeartbeats logs when heartbeats stop getting through, when the reason changes, and when they get through again.
 func (d *Device) reportHeartbeats(misses int, why error) {
 	const maxMisses = 2 // the first miss may have been repaired
 	switch {
 	case misses == 0 && d.blocked.Swap(nil) != nil:
 		d.log.Info("packets reach the router again")
-	case misses >= maxMisses && d.blocked.Swap(&why) == nil:
+	case misses >= maxMisses && fmt.Sprint(d.Blocked()) != why.Error():
+		d.blocked.Store(&why)
 		d.log.Warn("no packets reach the router, so this host serves its own clients", "err", why)
 	}
 }

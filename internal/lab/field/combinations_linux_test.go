@@ -50,6 +50,11 @@ func (r combination) filter(hosts []*host, policy, rules string) {
 	r.onAll(hosts, "nft 'table inet filter { chain input { type filter hook input priority filter; policy "+policy+"; "+rules+"; }; }'")
 }
 
+func (r combination) closePeers(hosts []*host, rules string) {
+	r.filter(hosts, "accept", rules)
+	r.mayPrevent("its firewall may drop or reject them")
+}
+
 // routeTo gives each host an address from another network on a device, to which the gateway has a route.
 func (r combination) routeTo(device string) {
 	for _, h := range r.hosts {
@@ -81,6 +86,16 @@ var factors = [][]factor{
 		}
 	}}, {"mixed", func(r combination) { r.host(2).useDatapath(userspace) }}},
 	{
+		{"no-bridge", nil},
+		{"bridges", func(r combination) {
+			for _, h := range r.hosts {
+				r.addGuest(h)
+			}
+		}},
+		{"guest-of-entry-host", func(r combination) { r.client = r.addGuest(r.host(1)) }},
+		{"guest-of-peer", func(r combination) { r.client = r.addGuest(r.host(2)) }},
+	},
+	{
 		{"one-network", nil},
 		{"private-network", func(r combination) {
 			r.addPrivateNetwork()
@@ -88,6 +103,8 @@ var factors = [][]factor{
 		}},
 		{"address-on-lo", func(r combination) { r.routeTo("lo") }},
 		{"floating-address", func(r combination) { r.routeTo("eth0") }},
+		{"uplink-by-mark", func(r combination) { r.addUplink("fwmark 7", connectionMark) }},
+		{"uplink-by-port", func(r combination) { r.addUplink("sport 80", "") }},
 		{"asymmetric-routes", func(r combination) {
 			r.addPrivateNetwork()
 			require.NoError(r.t, r.lab.AddPort(r.gateway.Host, 2, port("private", "10.0.0.254/24")))
@@ -107,6 +124,11 @@ var factors = [][]factor{
 			r.shellOnAll("nft 'table netdev guard { chain out { type filter hook egress device eth0 priority 0; udp dport 6080 drop; }; }'")
 			r.mayPrevent("the path is blocked")
 		}},
+		{"all-replies-filtered", func(r combination) {
+			r.dropAtGateway(r.family("ip", "ip6"), r.host(1).frontend.String())
+			r.gateway.shell("nft 'table inet lose { chain in { type filter hook prerouting priority 0; tcp sport 80 " + r.family("ip ttl", "ip6 hoplimit") + " < 64 drop; }; }'")
+			r.mayPrevent("do not complete their handshakes")
+		}},
 		{"egress-filter", func(r combination) {
 			r.shellOnAll(guardEgress)
 			r.mayPrevent("hook egress")
@@ -120,13 +142,10 @@ var factors = [][]factor{
 		{"firewall-own-address", func(r combination) {
 			r.filter(r.hosts, "drop", stateful+"; "+routerPorts+"; iifname eth0 IP daddr FRONTEND tcp dport { 80, 8080 } accept")
 		}},
-		{"one-peer-drops-clients", func(r combination) { r.filter(r.hosts[1:2], "accept", fromClients) }},
-		{"one-peer-rejects", func(r combination) { r.filter(r.hosts[1:2], "accept", "tcp dport { 80, 8080 } reject") }},
-		{"one-peer-resets", func(r combination) { r.filter(r.hosts[1:2], "accept", "tcp dport { 80, 8080 } reject with tcp reset") }},
-		{"all-peers-drop-clients", func(r combination) {
-			r.filter(r.hosts[1:], "accept", fromClients)
-			r.mayPrevent("its firewall may drop or reject them")
-		}},
+		{"one-peer-drops-clients", func(r combination) { r.closePeers(r.hosts[1:2], fromClients) }},
+		{"one-peer-rejects", func(r combination) { r.closePeers(r.hosts[1:2], "tcp dport { 80, 8080 } reject") }},
+		{"one-peer-resets", func(r combination) { r.closePeers(r.hosts[1:2], "tcp dport { 80, 8080 } reject with tcp reset") }},
+		{"all-peers-drop-clients", func(r combination) { r.closePeers(r.hosts[1:], fromClients) }},
 	},
 	{{"no-nat", nil}, {"nat", func(r combination) {
 		r.nat.shell("nft 'table ip nat { chain out { type nat hook postrouting priority srcnat; oifname eth0 masquerade; }; }'")
