@@ -80,7 +80,7 @@ func TestSocketIsTaken(t *testing.T) {
 		})
 	}
 	require.NoError(t, checkAs(1234))
-	require.ErrorContains(t, checkAs(4321), "only root and user 1234")
+	require.ErrorContains(t, checkAs(4321), "belongs to user 1234, and is closed")
 	require.ErrorContains(t, checkAs(0), "user 1234, who has no router here")
 	for owner, isBelieved := range map[uint32]bool{0: false, 1234: true} {
 		tun := &netlink.Tuntap{LinkAttrs: netlink.LinkAttrs{Name: bpf.TUNName}, Mode: netlink.TUNTAP_MODE_TUN, Owner: owner}
