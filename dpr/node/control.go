@@ -88,6 +88,7 @@ type Parts struct {
 	closers      []func() error                // the other parts of the system, in opening order
 	lock         io.Closer                     // keeps other routers from starting, if Device does not
 	workers      []func(context.Context) error // their background work
+	removeGuard  func() error                  // ends SuppressResets; nil without a kernel
 }
 
 // A Tunnel carries packets to and from the peers. [*gue.Uplink] implements it. Its methods are called from

@@ -66,6 +66,7 @@ type loop struct {
 	outdated  bool
 	rebuildAt time.Time
 	lastUsed  map[string]time.Time // when each peer in use last had a flow of this host
+	hasSynced bool                 // this host has known all flows at its addresses, at least once
 }
 
 // runLoop runs rounds until ctx is done.
@@ -145,6 +146,7 @@ func (l *loop) runRound() (earliest, latest time.Time) {
 		l.cfg.Logger.Error("cannot apply a change in the cluster; it will be tried again", "err", err)
 	}
 	l.applyOutput(out)
+	l.endGuard(out)
 	l.startRequests()
 	l.flows.SolicitAgain(now)
 	if l.wiring.peersChanged { // a picker must not name a peer that is gone
@@ -277,6 +279,20 @@ func (l *loop) applyOutput(out *cluster.Output) {
 		l.log.Changes(l.logged, out)
 		l.logged = out
 	}
+}
+
+// endGuard ends the effect of [SuppressResets] when this host has synced for the first time.
+func (l *loop) endGuard(out *cluster.Output) {
+	isHeld := func(a netip.Addr) bool { return slices.Contains(out.Hold, a) }
+	if l.hasSynced || l.host.removeGuard == nil || slices.ContainsFunc(l.current.Load().frontendAddrs(), isHeld) {
+		return
+	}
+	l.hasSynced = true
+	l.calls.Go(l.ctx, func() {
+		if err := l.host.removeGuard(); err != nil {
+			l.cfg.Logger.Warn("cannot remove the guard against resets at boot; if there is one, it ends by itself", "err", err)
+		}
+	})
 }
 
 // inUseFor is how long a peer is in use after its last flow of this host.

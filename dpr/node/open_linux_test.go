@@ -7,7 +7,6 @@ import (
 	"net"
 	"net/http"
 	"net/netip"
-	"regexp"
 	"strings"
 	"syscall"
 	"testing"
@@ -73,36 +72,6 @@ func TestOnlyAHostWithAPinIsPinned(t *testing.T) {
 		require.Equal(t, pin != "", l.host.pinned)
 		require.NoError(t, l.host.close())
 	}
-}
-
-func TestSuppressResetsBeforeTheNetworkIsUp(t *testing.T) {
-	skip.Long(t, "it loads the datapath")
-	h, cfg := addBareHost(t, lab.NewForTest(t), "a"), openerAt("192.0.2.1").cfg
-	cfg.Pin, cfg.NoPin = lab.PinDir(t), false
-	limit, sites := time.Duration(0), ""
-	suppress := func() error { limit += time.Hour; return SuppressResets(cfg, limit) }
-	for in := range lab.Injections(t) {
-		if sites += in.Site; regexp.MustCompile(`^$|ethernets|tun\.Open|bpf\.setEndpoints`).MatchString(in.Site) {
-			require.ErrorIs(t, h.inject(in, suppress), in.Err(), in.Site)
-		}
-	}
-	require.Contains(t, sites, "bpf.setEndpoints")
-	cfg.Interfaces = []string{"eth9"}
-	require.ErrorContains(t, h.Do(suppress), "Interfaces includes eth9")
-}
-
-func TestListEthernetInterfaces(t *testing.T) {
-	t.Parallel()
-	h := addBareHost(t, lab.NewForTest(t), "a")
-	require.NoError(t, h.Netlink().LinkSetHardwareAddr(h.nic(t, "lo"), net.HardwareAddr{2, 0, 0, 0, 0, 1}))
-	require.NoError(t, h.Do(func() error {
-		device, err := tun.Open("")
-		require.NoError(t, err)
-		defer device.Close()
-		names, err := listEthernetInterfaces()
-		require.Equal(t, []string{"eth0"}, names)
-		return err
-	}))
 }
 
 // A closeReporter is a listener that tells when its only connection is closed.

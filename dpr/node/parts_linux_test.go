@@ -17,13 +17,11 @@ import (
 
 func TestConfigIsCheckedBeforeTheKernel(t *testing.T) {
 	cfg := smallConfig()
-	require.ErrorContains(t, SuppressResets(cfg, 0), "cannot be suppressed without pin")
 	require.ErrorContains(t, Remove(Config{}), "Keys is empty")
 	cfg.Peers = []string{"239.1.2.3"}
 	for want, cfg := range map[string]Config{"Keys is empty": {}, "Peers[0]": cfg} {
 		_, err := openRouter(cfg)
 		require.ErrorContains(t, err, want)
-		require.ErrorContains(t, SuppressResets(cfg, 0), want)
 	}
 	require.Empty(t, portInUseAdvice(io.EOF))
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
+	"github.com/carom-dpr/carom/internal/datapath/steer"
 	"github.com/carom-dpr/carom/internal/datapath/userspace"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
@@ -48,7 +49,7 @@ func Remove(cfg Config) error {
 	left, _ := bpf.ReadLeftovers(cfg.Pin) // there are other ways to find the peers
 	cfg.resolvePeerNames(context.Background(), resolveTimeout)
 	notifyErr := cfg.notifyPeers(left.Peers)
-	if err := errors.Join(bpf.Remove(cfg.Pin), userspace.Remove()); err != nil || notifyErr == nil {
+	if err := errors.Join(bpf.Remove(cfg.Pin), userspace.Remove(), steer.RemoveGuard()); err != nil || notifyErr == nil {
 		return err
 	}
 	return fmt.Errorf("%w: if the cluster has other hosts, make one of them forget this one (\"carom forget %s\"), or they may take over its addresses: %w",

@@ -160,8 +160,7 @@ keys:
 #pin: /sys/fs/bpf/carom
 
 # A folder for the load of each service in the last eight weeks, from which the router makes
-# forecasts. Without it, they start from nothing after each restart. The router also saves there
-# which addresses it has found, for "carom guard"; under systemd that needs no setting. (restart)
+# forecasts. Without it, they start from nothing after each restart. (restart)
 #state: /var/lib/carom           # example; default: none
 
 # The address of the HTTP server, with metrics, health and the cluster's page; "" for none.

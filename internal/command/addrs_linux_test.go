@@ -3,7 +3,6 @@ package command
 import (
 	"net/netip"
 	"os"
-	"path/filepath"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -12,15 +11,14 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// Hosts with the same text for their addresses and peers form a cluster. At boot, the guard knows the addresses
-// that the last router has found.
+// Hosts with the same text for their addresses and peers form a cluster.
 func TestOneFileForAllHosts(t *testing.T) {
 	skip.Long(t, "routers take seconds to find each other")
 	t.Parallel()
 	s := newSite(t)
 	const shared = "addr: 10.2.0.0/24\nservices: {name: web, port: 80, addrs: eth0}\npeers: [10.2.0.1, 10.2.0.2]\npin: ''\n" + keys
 	for _, h := range s.hosts {
-		h.run(shared + "id: " + h.Name() + "\nsocket: " + h.socket() + "\nstate: " + filepath.Dir(h.config)) // they share a name and a disk
+		h.run(shared + "id: " + h.Name() + "\nsocket: " + h.socket()) // they share a name and a disk
 	}
 	a, b := s.hosts[0], s.hosts[1]
 	a.awaitPeers(1)
@@ -32,13 +30,6 @@ func TestOneFileForAllHosts(t *testing.T) {
 	}
 	require.Equal(t, []netip.Addr{a.Addr4(), a.Addr6(), b.Addr4(), b.Addr6()}, dialled)
 
-	boot, err := config.ReadAtBoot(b.config)
-	require.NoError(t, err, "outside of the host's namespace")
-	require.Equal(t, []netip.Addr{b.Addr4(), b.Addr4(), b.Addr6()}, append([]netip.Addr{boot.Addr}, boot.Services[0].Addrs...))
-
 	require.NoError(t, os.WriteFile(a.config, []byte("services: {name: web, port: 80}"), 0o600))
 	require.ErrorContains(t, a.Do(func() error { _, err := config.Read(a.config); return err }), "addr: it is missing, and this host has no default route")
-	said, err := a.call("guard --config " + a.config)
-	require.NoError(t, err, "its unit does not fail")
-	require.Contains(t, said, "nothing guards this host")
 }

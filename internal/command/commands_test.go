@@ -25,7 +25,6 @@ func TestExitStatus(t *testing.T) {
 	}
 	const goodSettings = "id: a\naddr: 192.0.2.11\nservices: [{name: web, port: 80}]\nkeys:\n  - {secret: 00112233445566778899aabbccddeeff}\n"
 	good, wrong := write("good", goodSettings), write("wrong", "addr: 1.2.3\n")
-	unpinned := write("unpinned", goodSettings+"pin: \"\"\n")
 	keyless := write("keyless", "addr: 192.0.2.11\nservices: [{name: web, port: 80}]\n")
 	key := write("key", strings.Repeat("ab", 16))
 	require.NoError(t, os.Chmod(key, 0o644))
@@ -53,8 +52,8 @@ func TestExitStatus(t *testing.T) {
 		{"run --log xml", cli.ExitUsage, "give one of text, json"},
 		{"run --level loud", cli.ExitUsage, "give one of debug, info, warn, error"},
 		{"page --socket " + dir + "/none", cli.ExitUnreachable, "no router listens on the socket " + dir + "/none"},
-		{"guard --config " + unpinned, cli.ExitFailed, "without pin"},
-		{"guard --config " + wrong, cli.ExitUsage, "wrong:1: addr: \"1.2.3\""},
+		{"guard --config " + write("port", "services: {port: http}"), cli.ExitUsage, "give a port from 1 to 65535"},
+		{"guard --config " + wrong, cli.ExitUsage, "services has no port"},
 		{"run --config " + good, cli.ExitFailed, "good:2: addr 192.0.2.11 is not on any interface"},
 	} {
 		var out, errs bytes.Buffer

@@ -15,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/internal/command/config"
 	"github.com/carom-dpr/carom/internal/command/daemon"
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
+	"github.com/carom-dpr/carom/internal/datapath/steer"
 	"github.com/carom-dpr/carom/internal/datapath/userspace"
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/setting"
@@ -60,7 +61,7 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 		if wrong == nil {
 			s.Logger = slog.New(slog.DiscardHandler) // the error says all that matters
 			err = node.Remove(s.Config)
-		} else if err = errors.Join(bpf.Remove(pin), userspace.Remove()); err == nil {
+		} else if err = errors.Join(bpf.Remove(pin), userspace.Remove(), steer.RemoveGuard()); err == nil {
 			err = explainNoPeerNotified(wrong)
 		}
 		if errors.Is(err, node.ErrNoPeerNotified) {
@@ -90,41 +91,21 @@ func explainNoPeerNotified(readErr error) error {
 	return fmt.Errorf("%w: %w", err, readErr)
 }
 
-// guardTimeout is how long the kernel waits for the router after the host's network is up.
-const guardTimeout = time.Minute
-
 func guardCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "guard", Short: "At boot: keep the kernel from resetting redirected connections until the router runs", Args: cli.ArgCount(0, 0),
-		Long: `Run this at boot, before the network is up. The kernel then resets no connection that peers may
-serve, until the router runs, or for one minute at most. Without the BPF datapath it does nothing.
-Addresses that the configuration does not spell out are those that the last router has saved in its state folder.`,
+		Long: `Run this at boot, after the firewall is loaded and before the network is up. An nftables rule then drops
+the resets from the services' TCP ports, until the router has learnt its connections from the peers, or until the
+timeout. Of the configuration it reads only the services' protocols and ports. Beside a running router it does nothing.`,
 	}
 	file := cli.ConfigFlag(cmd)
-	log := logFlags(cmd)
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		logger, err := log.logger(cmd.ErrOrStderr())
-		if err != nil {
-			return cli.UsageError(cmd, err)
-		}
-		s, err := config.ReadAtBoot(*file)
-		s.Logger = logger
-		if errors.Is(err, config.ErrAddrsUnknown) {
-			logger.Info("nothing guards this host, since its addresses are not known yet", "err", err)
-			return nil
-		}
+	timeout := cmd.Flags().Duration("timeout", time.Minute, "how long to wait for the router")
+	cmd.RunE = func(*cobra.Command, []string) error {
+		services, err := config.ReadPorts(*file)
 		if err != nil {
 			return err
 		}
-		err = node.SuppressResets(s.Config, guardTimeout)
-		if s.Datapath == node.Userspace || s.Datapath != node.BPF && errors.Is(err, bpf.ErrUnavailable) {
-			s.Logger.Info("nothing guards this host, since only the BPF datapath can") // which is no reason for its unit to fail
-			return nil
-		}
-		if err != nil {
-			return s.Locate(err)
-		}
-		return nil
+		return node.SuppressResets(node.Config{Services: services}, *timeout)
 	}
 	return cmd
 }

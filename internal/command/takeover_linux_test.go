@@ -6,7 +6,6 @@ import (
 	"os"
 	"os/exec"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -53,13 +52,13 @@ func TestGuard(t *testing.T) {
 	t.Parallel()
 	s := newSite(t)
 	a := s.hosts[0]
-	settings := strings.Replace(a.settings(""), `pin: ""`, "pin: "+lab.PinDir(t), 1) + keys
+	settings := a.settings("") + keys
 	before, err := s.client.DialContext(t.Context(), "tcp", netip.AddrPortFrom(a.Addr4(), 80).String())
 	require.NoError(t, err)
 	defer before.Close()
 	addr4, addr6 := a.Addr4(), a.Addr6()
 	s.restart(a)
-	require.NoError(t, os.WriteFile(a.config, []byte(settings), 0o600))
+	require.NoError(t, os.WriteFile(a.config, []byte("addr: late0\nservices: {port: 1-6000}"), 0o600))
 	a.mustCall("guard --config " + a.config)
 	eth0, err := a.Netlink().LinkByName("eth0")
 	require.NoError(t, err)

@@ -1,13 +1,9 @@
 package config
 
 import (
-	"cmp"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"net/netip"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 
@@ -22,7 +18,7 @@ func (s *Settings) readAddr(top *section) {
 	var addrs []netip.Addr
 	var err error
 	if n := top.fields["addr"]; n == nil || n.Tag == "!!null" {
-		if addrs, err = s.findAddrs(""); err != nil && !s.controlled {
+		if addrs, err = network.FindAddrs(""); err != nil && !s.controlled {
 			s.failField("addr", "it is missing, and %v: give this host's address, its interface or its network", err)
 		}
 	}
@@ -59,48 +55,9 @@ func (s *Settings) parseAddrs(text string) ([]netip.Addr, error) {
 	if _, err := netip.ParsePrefix(text); err != nil && (strings.ContainsAny(text, ":/") || strings.Trim(text, "0123456789.") == "") {
 		return nil, errors.New(give)
 	}
-	addrs, err := s.findAddrs(text)
+	addrs, err := network.FindAddrs(text)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %s", err, give)
 	}
 	return addrs, nil
-}
-
-// findAddrs is network.FindAddrs with a cache.
-func (s *Settings) findAddrs(place string) (addrs []netip.Addr, err error) {
-	if cached := s.addrCache[place]; len(cached) > 0 {
-		return cached, nil
-	}
-	if addrs, err = network.FindAddrs(place); err != nil {
-		s.failedLookups++
-		return nil, err
-	}
-	s.addrCache[place] = addrs
-	return addrs, nil
-}
-
-// addrCacheFile returns where the router saves the addresses that it has found, or "" if it has no folder for that.
-// The guard needs them at boot, before any interface has one.
-func (s *Settings) addrCacheFile() string {
-	if folder := cmp.Or(s.State, os.Getenv("STATE_DIRECTORY")); folder != "" { // see systemd.exec(5)
-		return filepath.Join(folder, "addresses.json")
-	}
-	return ""
-}
-
-// SaveAddrCache saves the addresses for the guard.
-func (s *Settings) SaveAddrCache() error {
-	if s.addrCacheFile() == "" || len(s.addrCache) == 0 || s.controlled {
-		return nil
-	}
-	text, _ := json.Marshal(s.addrCache) // addresses cannot fail
-	return errors.Join(os.MkdirAll(filepath.Dir(s.addrCacheFile()), 0o700), os.WriteFile(s.addrCacheFile(), text, 0o644))
-}
-
-// loadAddrCache starts from the addresses that the last router has found, if it has left any.
-func (s *Settings) loadAddrCache() {
-	var found map[string][]netip.Addr
-	if text, err := os.ReadFile(s.addrCacheFile()); err == nil && json.Unmarshal(text, &found) == nil && found != nil {
-		s.addrCache = found
-	}
 }

@@ -1,8 +1,6 @@
 package config
 
 import (
-	"fmt"
-	"os"
 	"slices"
 
 	"github.com/carom-dpr/carom/dpr/node"
@@ -13,9 +11,9 @@ var controlledFields = []string{"id", "addr", "services", "weight", "peers", "tr
 
 // ReadBase reads a file that a controller is to complete.
 func ReadBase(file string) (*Settings, error) {
-	text, err := os.ReadFile(file)
+	text, err := readFile(file)
 	if err != nil {
-		return nil, invalid(fmt.Errorf("%w: name a readable file with --config", err))
+		return nil, err
 	}
 	s := newSettings(file)
 	s.controlled = true

@@ -39,10 +39,6 @@ type Settings struct {
 	State     string            // folder for the load history; empty for none
 	doc       *document
 
-	addrCache     map[string][]netip.Addr // by the place where they were looked for; see network.FindAddrs
-	failedLookups int                     // how many places had none
-	atBoot        bool                    // the network is not up, so addrCache starts as the last router has left it
-
 	controlled bool // a controller supplies what the file lacks
 }
 
@@ -56,18 +52,33 @@ func Read(file string) (*Settings, error) {
 	return s, nil
 }
 
-// ErrAddrsUnknown is the error of ReadAtBoot for a file whose only fault is that this host's addresses are not known.
-var ErrAddrsUnknown = errors.New("the router saves this host's addresses if state is set")
-
-// ReadAtBoot is Read before the network is up. It takes the addresses that the last router has saved.
-func ReadAtBoot(file string) (*Settings, error) {
-	s := newSettings(file)
-	s.atBoot = true
-	err := s.load()
-	if s.failedLookups > 0 && s.failedLookups == len(s.doc.errs) {
-		err = fmt.Errorf("%w: %w", ErrAddrsUnknown, err)
+// ReadPorts reads only the protocols and ports of a file's services. Unlike Read, it works before the network is up.
+func ReadPorts(file string) (services []node.Service, _ error) {
+	text, err := readFile(file)
+	if err != nil {
+		return nil, err
 	}
-	return s, err
+	d := &document{file: file}
+	if top := d.parse(text); top != nil {
+		top.list("services", func(n *yaml.Node, path string) {
+			var service node.Service
+			if readPorts(d.section(path, n), &service); service.Port != 0 {
+				services = append(services, service)
+			}
+		})
+	}
+	if len(d.errs) == 0 && len(services) == 0 {
+		return nil, invalid(fmt.Errorf("%s: services has no port: give at least one", d.place("services")))
+	}
+	return services, invalid(d.err())
+}
+
+func readFile(file string) ([]byte, error) {
+	text, err := os.ReadFile(file)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w: name a readable file with --config", ErrInvalid, err)
+	}
+	return text, nil
 }
 
 // invalid marks the mistakes of a file, if there are any.
@@ -80,9 +91,9 @@ func invalid(mistakes error) error {
 
 // load is Read for new settings.
 func (s *Settings) load() error {
-	text, err := os.ReadFile(s.doc.file)
+	text, err := readFile(s.doc.file)
 	if err != nil {
-		return fmt.Errorf("%w: %w: name a readable file with --config", ErrInvalid, err)
+		return err
 	}
 	if err := s.parse(text); err != nil {
 		return invalid(err)
@@ -100,7 +111,7 @@ func (s *Settings) File() string { return s.doc.file }
 func (s *Settings) Warnings() []string { return s.doc.warns }
 
 func newSettings(file string) *Settings {
-	return &Settings{Config: node.Config{RequireRouter: true}, Policies: make(map[string]string), Capacity: make(map[string]int), addrCache: make(map[string][]netip.Addr), doc: &document{file: file}}
+	return &Settings{Config: node.Config{RequireRouter: true}, Policies: make(map[string]string), Capacity: make(map[string]int), doc: &document{file: file}}
 }
 
 func (s *Settings) parse(text []byte) error {
@@ -150,7 +161,7 @@ func (s *Settings) read(top *section) {
 	}
 	top.text("id", &s.ID)
 	top.text("cluster", &s.Cluster)
-	s.readState(top)
+	top.text("state", &s.State)
 	s.readAddr(top)
 	top.text("interface", &s.Interface)
 	readList(top, "interfaces", &s.Interfaces, func(text string) (string, error) { return text, nil })
@@ -176,13 +187,6 @@ func (s *Settings) read(top *section) {
 	top.rejectUnknown()
 }
 
-func (s *Settings) readState(top *section) {
-	top.text("state", &s.State)
-	if s.atBoot {
-		s.loadAddrCache()
-	}
-}
-
 func (s *Settings) readTimeouts(top *section) {
 	n := top.get("timeouts")
 	if n == nil {
@@ -204,13 +208,6 @@ func (s *Settings) readService(f *section) {
 	var service node.Service
 	var policy string
 	f.text("name", &service.Name)
-	f.scalar("protocol", func(text string) error {
-		service.Proto = map[string]dpr.Proto{"tcp": dpr.TCP, "udp": dpr.UDP}[text]
-		if service.Proto == 0 {
-			return errors.New("give tcp or udp")
-		}
-		return nil
-	})
 	readPorts(f, &service)
 	service.Addrs = s.readAddrs(f, len(s.Services))
 	f.scalar("policy", func(text string) (err error) {
@@ -239,8 +236,15 @@ func parseBackup(text string) (string, error) {
 	return text, nil
 }
 
-// readPorts reads a port or a range, or a list of these.
+// readPorts reads the protocol, and a port or a range, or a list of these.
 func readPorts(f *section, service *node.Service) {
+	f.scalar("protocol", func(text string) error {
+		service.Proto = map[string]dpr.Proto{"tcp": dpr.TCP, "udp": dpr.UDP}[text]
+		if service.Proto == 0 {
+			return errors.New("give tcp or udp")
+		}
+		return nil
+	})
 	var all []node.PortRange
 	readList(f, "port", &all, func(text string) (r node.PortRange, err error) {
 		if r.First, r.Last, err = parsePorts(text); err != nil {

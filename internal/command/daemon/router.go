@@ -86,7 +86,6 @@ func openRouter(s *config.Settings, open opener, log *slog.Logger) (_ *router, e
 	r.log = r.inspector.Log
 	logWarnings(s, r.log)
 	r.resumeDrain()
-	r.cacheAddrs(s)
 	if r.dns, err = r.listeners.newNameServer(s, r.node.Table()); err != nil {
 		return nil, err // it was validated
 	}
@@ -107,12 +106,6 @@ func (r *router) pageURL() (string, error) {
 		return "", errors.New("http is empty in the configuration: give an address and a port, and restart the router")
 	}
 	return (&url.URL{Scheme: "http", Host: r.listeners.http.Addr().String(), Path: "/"}).String(), nil
-}
-
-func (r *router) cacheAddrs(s *config.Settings) {
-	if err := s.SaveAddrCache(); err != nil {
-		r.log.Warn("at the next boot, the guard will not know this host's addresses", "err", err)
-	}
 }
 
 // newResources returns what this host reports besides its connections. It leaves out the network, since

@@ -18,7 +18,7 @@ func (dp *testDatapath) setCheckpoint(checkpoint []byte) error {
 
 func TestCheckpointReachesTheNextRouter(t *testing.T) {
 	r := newRig(t)
-	r.config.Pin, r.config.KeepPinned = lab.PinDir(t), true
+	r.config.Pin, r.config.keepPinned = lab.PinDir(t), true
 	require.Nil(t, r.start().InheritedCheckpoint())
 	for _, size := range []int{1, checkpointEntry - checkpointHeader, checkpointEntry - checkpointHeader + 1, 1 << 20} {
 		checkpoint, inherited := make([]byte, size), r.InheritedCheckpoint()
@@ -35,7 +35,7 @@ func TestCheckpointReachesTheNextRouter(t *testing.T) {
 	require.NoError(t, r.setCheckpoint([]byte("for another version")))
 	require.NoError(t, r.Close())
 	require.NoError(t, relayout.Relayout(r.config.Pin))
-	r.config.KeepPinned = false
+	r.config.keepPinned = false
 	require.Equal(t, "for another version", string(r.start().InheritedCheckpoint()))
 	require.NoError(t, r.Close())
 	require.NoDirExists(t, r.config.Pin, "a checkpoint alone is no reason to stay")

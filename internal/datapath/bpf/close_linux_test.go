@@ -240,7 +240,7 @@ func TestRefusedProgramIsNotAMissingCapability(t *testing.T) {
 // Before Linux 6.6 the programs share a qdisc with those of others.
 func TestOtherUsersOfTheQdisc(t *testing.T) {
 	r := newRig(t)
-	r.config.noTCX, r.config.Pin, r.config.KeepPinned = true, lab.PinDir(t), true
+	r.config.noTCX, r.config.Pin, r.config.keepPinned = true, lab.PinDir(t), true
 	nl := r.host.Netlink()
 	eth0, err := nl.LinkByName("eth0")
 	require.NoError(t, err)

@@ -60,7 +60,7 @@ func TestHold(t *testing.T) {
 	})
 }
 
-// A router that starts replaces the guard's programs before its first heartbeat. Packets that come in between are
+// A router that starts replaces its predecessor's programs before its first heartbeat. Packets that come in between are
 // held, too.
 func TestHoldWhileRouterStarts(t *testing.T) {
 	skip.Long(t, "it loads the programs for a rule that TestTakenOverAddress covers, too")

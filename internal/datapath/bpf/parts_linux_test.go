@@ -128,7 +128,7 @@ func TestPinnedStateIsRestored(t *testing.T) {
 	var log bytes.Buffer
 	cfg := withStubs(w.config(w.a, false))
 	cfg.Pin, cfg.Log = lab.PinDir(t), slog.New(slog.NewTextHandler(&log, nil))
-	cfg.KeepPinned = true
+	cfg.keepPinned = true
 	openTUN(t, w.a, cfg.TUN)
 	old, err := open(w.a, cfg)
 	require.NoError(t, err)

@@ -134,7 +134,7 @@ func startPinnedEngine(t *testing.T, w *topology, h *lab.Host, pin string, edits
 	var log bytes.Buffer
 	cfg := w.config(h, false)
 	cfg.Pin, cfg.Log = pin, slog.New(slog.NewTextHandler(&log, nil))
-	cfg.KeepPinned = true
+	cfg.keepPinned = true
 	for _, edit := range edits {
 		edit(&cfg)
 	}
@@ -242,7 +242,7 @@ func TestPinCannotBeUsed(t *testing.T) {
 // A router that removes the filters of a stranger keeps its own.
 func TestAnotherOwnerOfFilters(t *testing.T) {
 	r := newRig(t)
-	r.config.Pin, r.config.KeepPinned, r.config.noTCX = lab.PinDir(t), true, true
+	r.config.Pin, r.config.keepPinned, r.config.noTCX = lab.PinDir(t), true, true
 	before := listNetwork(t, r.start().host)
 	r.config.Node = netip.AddrPortFrom(r.host.Addr6(), 6080)
 	requireSame(t, before, listNetwork(t, r.start().host))
@@ -252,7 +252,7 @@ func TestAnotherOwnerOfFilters(t *testing.T) {
 // What a router leaves stays until its successor applies a state.
 func TestWhatStaysUntilTheFirstApply(t *testing.T) {
 	r := newSerialRig(t)
-	r.config.Pin, r.config.KeepPinned, r.config.noTCX = lab.PinDir(t), true, true
+	r.config.Pin, r.config.keepPinned, r.config.noTCX = lab.PinDir(t), true, true
 	r.start(testPeer(l2Peer), testPeer(tunnelPeer))
 	peerFrontend, eth0 := peerAddrs(tunnelPeer), r.nics[0].link
 	require.NoError(t, r.setServices(servicesAt(r.host, peerFrontend)))
@@ -287,7 +287,7 @@ func TestWhatStaysUntilTheFirstApply(t *testing.T) {
 func TestRoutersInSuccession(t *testing.T) {
 	skip.BeforeLinux(t, 6, 6, "TCX")
 	r := newRig(t)
-	r.config.Pin, r.config.KeepPinned = lab.PinDir(t), true
+	r.config.Pin, r.config.keepPinned = lab.PinDir(t), true
 	links := map[link.ID]bool{}
 	for range 3 {
 		r.start(testPeer(l2Peer))

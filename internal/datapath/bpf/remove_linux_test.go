@@ -144,7 +144,7 @@ func TestStateOfOtherNamespaces(t *testing.T) {
 	require.NoError(t, err)
 	r.config.Pin = pin
 	cfg, dev := r.config, openTUN(t, twin, r.config.TUN)
-	cfg.KeepPinned = true
+	cfg.keepPinned = true
 	n, err := open(twin, cfg)
 	require.NoError(t, err)
 	require.NoError(t, errors.Join(n.setPeers([]dpr.Peer{testPeer(l2Peer)}), n.Close(), dev.Close()))
@@ -169,7 +169,7 @@ func TestInterfaceNoLongerUsed(t *testing.T) {
 	eachHook(t, func(t *testing.T, noTCX bool) {
 		r := newRig(t)
 		r.addLink("eth1")
-		r.config.Pin, r.config.KeepPinned, r.config.noTCX = lab.PinDir(t), true, noTCX
+		r.config.Pin, r.config.keepPinned, r.config.noTCX = lab.PinDir(t), true, noTCX
 		hasPrograms := func(name string) bool {
 			return slices.ContainsFunc(listNetwork(t, r.host), func(s string) bool {
 				return strings.HasPrefix(s, "filter "+name) || strings.HasPrefix(s, "tcx "+name) && strings.HasSuffix(s, " 1 programs")
@@ -190,7 +190,7 @@ func TestInterfaceNoLongerUsed(t *testing.T) {
 func TestConversionToASmallerTable(t *testing.T) {
 	const translated, direct = 12, 200
 	r := newRig(t)
-	r.config.Pin, r.config.KeepPinned = lab.PinDir(t), true
+	r.config.Pin, r.config.keepPinned = lab.PinDir(t), true
 	r.start()
 	for i := range uint16(translated + direct) {
 		frontend := r.host.Addr4()

@@ -19,7 +19,7 @@ import (
 // addresses of a dead host, where packets are held. It also returns that router's state.
 func newBusyRig(t *testing.T) (*rig, datapath.State) {
 	r := newRig(t)
-	r.config.Pin, r.config.KeepPinned = lab.PinDir(t), true
+	r.config.Pin, r.config.keepPinned = lab.PinDir(t), true
 	narrow, dead := testPeer(l2Peer), testPeer(tunnelAndBackPeer)
 	narrow.MTU, dead.ID, dead.Dead, dead.Counterparts = 1400, 0, true, counterparts(dead.Addrs, addrs(r.host))
 	state := datapath.State{
@@ -72,9 +72,7 @@ func (r *rig) takeSnapshot() mapSnapshot {
 func TestWhatTheFirstApplyNamesIsUnchanged(t *testing.T) {
 	r, state := newBusyRig(t)
 	before := r.takeSnapshot()
-	r.config.Holds = map[netip.Addr]time.Time{r.host.Addr4(): time.Now().Add(time.Minute)} // as a guard does
 	require.Equal(t, before, r.start().takeSnapshot())
-	r.config.Holds = nil
 	require.Equal(t, before, r.start().takeSnapshot())
 	require.NoError(t, r.syncPeers()) // as when a route changes
 	require.Equal(t, before, r.takeSnapshot())

@@ -603,15 +603,6 @@ static __always_inline int capture_new_flow(struct __sk_buff *skb, struct packet
 	return pass(STAT_FAIL_OPEN); /* its process has just ended */
 }
 
-/* is_syn_before_startup tells whether a SYN comes while this host is booting, before its router and its
- * server are up. The stack would refuse it. */
-static __always_inline int is_syn_before_startup(struct __sk_buff *skb, struct packet *p, struct service *s,
-						 struct router *r)
-{
-	return p->flow.protocol == IPPROTO_TCP && is_syn(p) && !p->peer_frontend &&
-	       hold_active(&s->hold_until) && !heartbeat_fresh(r) && !has_listener(skb, p, &p->flow);
-}
-
 /* bypasses_engine tells whether a packet of an unknown flow goes straight to the stack. */
 static __always_inline int bypasses_engine(struct __sk_buff *skb, struct packet *p)
 {
@@ -635,8 +626,6 @@ static __always_inline int handle_unknown_flow(struct __sk_buff *skb, struct pac
 {
 	if (must_hold(skb, p, s))
 		return hold_packet(skb, p);
-	if (is_syn_before_startup(skb, p, s, r))
-		return drop(STAT_HELD);
 	if (came_by_other_interface(skb, s) || bypasses_engine(skb, p))
 		return pass(STAT_LOCAL);
 	return capture_new_flow(skb, p, s, r);
