@@ -97,13 +97,9 @@ func (r *run) viewSelf(context.Context, struct{}) (Host, error) {
 		Drain:     drainWords(s.Drain), Exclusions: append([]status.Exclusion{}, s.Exclusions...), Stop: viewStop(&s),
 		Lacks: slices.Concat(s.Lost, s.Floating),
 	}
-	var own map[string]reports.ServiceReport
-	if i := slices.IndexFunc(s.Members, func(m reports.Member) bool { return m.Local }); i >= 0 {
-		own = s.Reported(&s.Members[i])
-	}
 	for name := range s.Services {
 		service := viewService(&s, name)
-		service.Weight = int(own[name].Weight)
+		service.Weight = s.Weight(name)
 		if forecast := r.extras.Load().Forecast; forecast != nil {
 			service.Forecast = forecast(name)
 		}

@@ -203,6 +203,17 @@ func (s *Status) Reported(m *reports.Member) map[string]reports.ServiceReport {
 	return named
 }
 
+// Weight returns this host's weight for a service. With 0 the host only redirects, like an IPVS director, and needs no
+// server.
+func (s *Status) Weight(service string) int {
+	for i := range s.Members {
+		if m := &s.Members[i]; m.Local {
+			return int(s.Reported(m)[service].Weight)
+		}
+	}
+	return 0
+}
+
 // Sentence says which hosts have made the exclusion, and why.
 func (x *Exclusion) Sentence(by ...string) string {
 	what := x.Service

@@ -489,7 +489,7 @@ func TestGauges(t *testing.T) {
 			`carom_peers{state="up"} 1`, `carom_peers{state="down"} 0`,
 			`carom_flows{state="established"} 1`, `carom_redirected_flows{peer="b",service="web"} 1`,
 			`carom_peer_connections{peer="b",service="web"} 3`, `carom_peer_report_age_seconds{peer="b"} 0.5`,
-			`carom_connections{service="web"} 0`, `carom_service_healthy{service="web"} 1`,
+			`carom_connections{service="web"} 0`, `carom_service_healthy{service="web"} 1`, `carom_service_weight{service="web"} 100`,
 		} {
 			require.Contains(t, text, line+"\n")
 		}

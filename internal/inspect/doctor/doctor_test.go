@@ -93,7 +93,7 @@ func TestHealth(t *testing.T) {
 	ill := up
 	ill.Services = map[string]status.Service{"web": {}, "game": {Healthy: true}}
 	director := ill
-	director.Exclusions = []status.Exclusion{{Service: "web", Reason: "no-weight"}}
+	ill.Members = append([]reports.Member{{Local: true, Services: []reports.ServiceReport{{ID: reports.HashService("web"), Weight: 1}}}}, up.Members...)
 	for _, tt := range []struct {
 		status   status.Status
 		refusing bool

@@ -7,7 +7,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
 )
@@ -55,10 +54,7 @@ func (h *Host) CheckHealth() (health Health, _ error) {
 	}
 	health = Health{state: h.State, isAlone: others == 0 && !h.Joining, blocked: describeBlockedPeers(h.Status)}
 	for _, name := range slices.Sorted(maps.Keys(h.Services)) {
-		isIdle := slices.ContainsFunc(h.Exclusions, func(x status.Exclusion) bool { // like an IPVS director, it needs no server
-			return x.Host == h.ID && x.Service == name && x.Reason == string(eligibility.NoWeight)
-		})
-		if !h.Services[name].Healthy && !isIdle {
+		if !h.Services[name].Healthy && h.Weight(name) > 0 {
 			health.unhealthy = append(health.unhealthy, fmt.Sprintf("service %s: its server is unhealthy", name))
 		}
 	}

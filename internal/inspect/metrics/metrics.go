@@ -38,6 +38,7 @@ var (
 	descState   = NewDesc("state", "1 for the state that this host is in.", "state")
 	descConns   = NewDesc("connections", "Established connections that this host serves.", "service")
 	descHealthy = NewDesc("service_healthy", "Whether the server is healthy.", "service")
+	descWeight  = NewDesc("service_weight", "This host's weight. With 0 it only redirects, and needs no server.", "service")
 
 	descDecided = NewDesc("flows_decided_total", "New flows: served here, redirected to a peer, refused, or in (redirected here by a peer).",
 		"service", "outcome")
@@ -159,6 +160,7 @@ func (to Sink) collectSelf(s *status.Status) {
 	for name, service := range s.Services {
 		to.Gauge(descConns, float64(service.Conns), name)
 		to.flag(descHealthy, service.Healthy, name)
+		to.Gauge(descWeight, float64(s.Weight(name)), name)
 	}
 }
 
