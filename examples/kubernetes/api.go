@@ -31,6 +31,7 @@ const ownName = "carom"
 // A cluster is what the API says at one moment. Its objects must not be changed.
 type cluster struct {
 	daemonSet *appsv1.DaemonSet // nil if it is deleted
+	pods      []*corev1.Pod     // of carom's namespace
 	nodes     []*corev1.Node
 	services  []*corev1.Service
 	endpoints []*discoveryv1.EndpointSlice
@@ -56,7 +57,7 @@ type client struct {
 	namespace             string
 	core, apps, discovery *rest.RESTClient
 
-	daemonSets, nodes, services, endpoints cache.Store
+	daemonSets, pods, nodes, services, endpoints cache.Store
 }
 
 // connectInCluster returns a client with the pod's service account.
@@ -99,6 +100,7 @@ func (c *client) watch(ctx, starting context.Context, changed func()) error {
 		return store
 	}
 	c.daemonSets = mirror(c.apps, "daemonsets", c.namespace, fields.OneTermEqualSelector("metadata.name", ownName), new(appsv1.DaemonSet))
+	c.pods = mirror(c.core, "pods", c.namespace, fields.Everything(), new(corev1.Pod))
 	c.nodes = mirror(c.core, "nodes", "", fields.Everything(), new(corev1.Node))
 	c.services = mirror(c.core, "services", "", fields.Everything(), new(corev1.Service))
 	c.endpoints = mirror(c.discovery, "endpointslices", "", fields.Everything(), new(discoveryv1.EndpointSlice))
@@ -119,7 +121,10 @@ func dropUnused(object any) (any, error) {
 }
 
 func (c *client) read() cluster {
-	now := cluster{nodes: list[corev1.Node](c.nodes), services: list[corev1.Service](c.services), endpoints: list[discoveryv1.EndpointSlice](c.endpoints)}
+	now := cluster{
+		pods: list[corev1.Pod](c.pods), nodes: list[corev1.Node](c.nodes),
+		services: list[corev1.Service](c.services), endpoints: list[discoveryv1.EndpointSlice](c.endpoints),
+	}
 	for _, set := range list[appsv1.DaemonSet](c.daemonSets) {
 		if set.DeletionTimestamp == nil {
 			now.daemonSet = set

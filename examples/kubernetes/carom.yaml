@@ -17,7 +17,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata: {name: carom, namespace: carom}
 data:
-  # The settings of the command carom, except id, addr, services, servers, weight, peers, transport and dns. After a
+  # The settings of the command carom, except id, addr, services, weight, peers, transport and dns. After a
   # change, run "kubectl -n carom rollout restart daemonset carom".
   carom.yaml: |
     # Metrics, the page, and the readiness probe below. Prometheus needs 0.0.0.0:6090.
@@ -52,6 +52,7 @@ kind: Role
 metadata: {name: carom, namespace: carom}
 rules:
   - {apiGroups: [""], resources: [secrets], resourceNames: [carom], verbs: [get, patch]}
+  - {apiGroups: [""], resources: [pods], verbs: [list, watch]}
   - {apiGroups: [apps], resources: [daemonsets], resourceNames: [carom], verbs: [list, watch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -71,10 +72,10 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: carom}
     spec:
-      # The Nodes with these labels are carom's peers. Routers read this field.
+      # The Nodes that nodeSelector and affinity select are carom's peers. Routers read both fields.
       nodeSelector:
         kubernetes.io/os: linux
-      # They do not read this one, but know the label.
+      # kubeadm and Talos give this label to control planes. To run there too, remove the affinity.
       affinity:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -91,6 +92,10 @@ spec:
           env:
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
             - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+            - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
+            # If the cluster has no other load balancer, carom may take the Services without a class, too:
+            # - {name: CAROM_DEFAULT_CLASS, value: "true"}
           securityContext:
             privileged: true # runtimes keep other containers from /dev/net/tun, or from writing to /sys/fs/bpf
             readOnlyRootFilesystem: true

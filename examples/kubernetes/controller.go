@@ -3,31 +3,40 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
 	"net/netip"
+	"os"
 	"reflect"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	corev1 "k8s.io/api/core/v1"
+	"k8s.io/apimachinery/pkg/types"
+	"k8s.io/component-helpers/scheduling/corev1/nodeaffinity"
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
 const (
-	// resyncInterval is how often a plan is made without a change in the API: the node's own ports may have changed, or
-	// a write may have failed.
-	resyncInterval = 10 * time.Second
+	// resyncInterval is how often a plan is made without a change in the API: the router's peers or the node's own
+	// ports may have changed, or a write may have failed.
+	resyncInterval = time.Second
 	// minPlanInterval is the least time between two plans. In a large cluster something changes all the time.
 	minPlanInterval = 50 * time.Millisecond
 )
+
+// classlessVariable is the environment variable that makes carom take the Services without a class, too.
+const classlessVariable = "CAROM_DEFAULT_CLASS"
 
 // A controller implements daemon.Controller.
 type controller struct {
@@ -35,14 +44,16 @@ type controller struct {
 	connect func() (api, error)
 	host    host
 
-	api          api
-	stopWatching context.CancelFunc // nil before Start
-	changed      chan struct{}
-	base         node.Config // all that stays the same
+	api            api
+	stopWatching   context.CancelFunc // nil before Start
+	changed        chan struct{}
+	base           node.Config // all that stays the same
+	takesClassless bool
+	latest         atomic.Pointer[plan] // the last one that the router has taken
 
 	// self and selector are the last that were known. Their objects are deleted before this pod.
 	self     *corev1.Node
-	selector map[string]string
+	selector nodeaffinity.RequiredNodeAffinity
 	applied  routing
 	opened   bool // a router has run
 }
@@ -55,6 +66,9 @@ type routing struct {
 
 // Start implements daemon.Controller.
 func (c *controller) Start(ctx context.Context, base node.Config) (_ node.Config, err error) {
+	if c.takesClassless, err = strconv.ParseBool(cmp.Or(os.Getenv(classlessVariable), "false")); err != nil {
+		return base, fmt.Errorf("%s is %q: give true or false", classlessVariable, os.Getenv(classlessVariable))
+	}
 	if c.api, err = c.connect(); err != nil {
 		return base, err
 	}
@@ -81,9 +95,25 @@ func (c *controller) Start(ctx context.Context, base node.Config) (_ node.Config
 		}
 		c.base.Keys = []string{string(secret)}
 	}
-	err = c.apply(c.makePlan(now), func(node.Config) error { return nil })
+	err = c.apply(c.makePlan(now, node.Status{}), func(node.Config) error { return nil })
 	return c.configure(c.applied), err
 }
+
+// ReportFailure implements daemon.Controller, by an Event on this pod.
+func (c *controller) ReportFailure(ctx context.Context, failure error) error {
+	a, err := c.connect() // Start may not have been called
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, writeTimeout)
+	defer cancel()
+	pod := corev1.ObjectReference{APIVersion: "v1", Kind: "Pod", Namespace: os.Getenv("POD_NAMESPACE"), Name: os.Getenv("POD_NAME"), UID: types.UID(os.Getenv("POD_UID"))}
+	why := strings.ReplaceAll(failure.Error(), "\n", " ") // kubectl shows only the first line
+	return a.createEvent(ctx, newEvent(pod, refuse(reasonFailed, "The router cannot run: %s", why)))
+}
+
+// Problems implements daemon.Controller.
+func (c *controller) Problems() []string { return cmp.Or(c.latest.Load(), new(plan)).listProblems() }
 
 func (c *controller) wake() {
 	select {
@@ -99,7 +129,7 @@ func (c *controller) read() cluster {
 		c.self = now.nodes[i]
 	}
 	if now.daemonSet != nil {
-		c.selector = now.daemonSet.Spec.Template.Spec.NodeSelector
+		c.selector = nodeaffinity.GetRequiredNodeAffinity(&corev1.Pod{Spec: now.daemonSet.Spec.Template.Spec})
 	}
 	return now
 }
@@ -116,16 +146,20 @@ func (c *controller) steer(ctx context.Context, r router, reconfigure func(node.
 	defer publishing.Wait()
 	defer cancel()
 	plans := make(chan plan, 1)
-	publishing.Go(func() { newPublisher(c.api, r, c.base.ID, c.base.Logger).run(ctx, plans) })
+	publishing.Go(func() { newPublisher(c.api, r, c.base.Logger).run(ctx, plans) })
+	var outages map[listing]outage
 	for {
 		now := c.read()
 		if !slices.Contains(addrsOf(c.self), c.base.Addr) {
 			return fmt.Errorf("Node %s no longer has the InternalIP %v, so its router must start again", c.name, c.base.Addr)
 		}
-		p := c.makePlan(now)
+		p := c.makePlan(now, r.Status())
 		if err := c.apply(p, reconfigure); err != nil {
 			c.base.Logger.Error("configuration not changed", "err", err)
 		} else {
+			outages = p.findOutages(outages)
+			p.outages = outages
+			c.latest.Store(&p)
 			select {
 			case <-plans: // it is out of date
 			default:
@@ -249,15 +283,17 @@ func (c *controller) configure(r routing) node.Config {
 
 var errNoPod = errors.New("no pod of the Service is ready on this node")
 
-// service returns what the router gets. The weight follows the API, so it falls as soon as a pod begins to
+// service returns what the router gets. The weight follows the API, so it can fall as soon as a pod begins to
 // terminate. The check follows kube-proxy, which drops a Service's packets until its rules have a pod.
 func (b routedService) service() node.Service {
 	weight, check := 0, health.Check(func(context.Context) error { return errNoPod })
 	if b.listed {
 		weight = b.pods
 	}
-	if b.pods > 0 {
+	if b.healthCheck.IsValid() {
 		check = health.HTTP("http://"+b.healthCheck.String()+"/healthz", health.HTTPOptions{})
+	} else if b.pods > 0 {
+		check = func(context.Context) error { return nil }
 	}
 	return node.Service{
 		Name: b.name, Proto: b.proto, Port: b.ports[0].First, PortEnd: b.ports[0].Last, MorePorts: b.ports[1:],

@@ -3,11 +3,15 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"net/netip"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -24,6 +28,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/command"
 	loadinfo "github.com/carom-dpr/carom/internal/reports"
 )
 
@@ -43,6 +48,7 @@ type world struct {
 	ipvs      bool
 	removed   bool
 	members   []node.HostStatus
+	drain     node.Drain
 	forgotten []string
 	rejected  string // the name of a service that the router does not take
 	cfg       node.Config
@@ -56,7 +62,7 @@ func (w *world) fetchSecret(context.Context) ([]byte, error) {
 func (w *world) read() cluster {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return cluster{w.daemonSet, slices.Clone(w.nodes), slices.Clone(w.services), slices.Clone(w.endpoints)}
+	return cluster{w.daemonSet, slices.Clone(w.pods), slices.Clone(w.nodes), slices.Clone(w.services), slices.Clone(w.endpoints)}
 }
 
 func (w *world) setIngress(ctx context.Context, s *corev1.Service, ingress []corev1.LoadBalancerIngress) error {
@@ -101,7 +107,7 @@ func (w *world) remove(node.Config) error { w.removed = true; return nil }
 func (w *world) Status() node.Status {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return node.Status{Hosts: w.members}
+	return node.Status{ID: "n1", Drain: w.drain, Hosts: w.members}
 }
 
 func (w *world) Forget(host string) error {
@@ -129,6 +135,14 @@ func inWorld(t *testing.T, test func(*testing.T, *world)) {
 			services: []*corev1.Service{newService("web", 80)}, endpoints: []*discoveryv1.EndpointSlice{newSlice("web", pod(1, "n1", true))},
 		}}
 		w.daemonSet.Spec.Template.Spec.NodeSelector = map[string]string{"edge": "yes"}
+		w.daemonSet.Spec.Template.Spec.Affinity = &corev1.Affinity{NodeAffinity: &corev1.NodeAffinity{
+			RequiredDuringSchedulingIgnoredDuringExecution: &corev1.NodeSelector{NodeSelectorTerms: []corev1.NodeSelectorTerm{{
+				MatchExpressions: []corev1.NodeSelectorRequirement{{Key: corev1.LabelNodeExcludeBalancers, Operator: corev1.NodeSelectorOpDoesNotExist}},
+			}}},
+		}}
+		for i := 1; i <= 6; i++ {
+			w.pods = append(w.pods, newRouterPod(i, ""))
+		}
 		w.controller = &controller{name: "n1", host: w, connect: func() (api, error) { return w, nil }}
 		ctx, cancel := context.WithCancel(t.Context())
 		var err error
@@ -184,6 +198,34 @@ func newNode(i int) *corev1.Node {
 			},
 		},
 	}
+}
+
+// newRouterPod returns a pod of carom, which is ready unless it has a reason to wait.
+func newRouterPod(i int, waiting string) *corev1.Pod {
+	state := corev1.ContainerState{Waiting: &corev1.ContainerStateWaiting{Reason: waiting}}
+	return &corev1.Pod{
+		ObjectMeta: metav1.ObjectMeta{OwnerReferences: []metav1.OwnerReference{{Name: ownName, Controller: new(true)}}},
+		Spec:       corev1.PodSpec{NodeName: fmt.Sprint("n", i)},
+		Status:     corev1.PodStatus{ContainerStatuses: []corev1.ContainerStatus{{Name: ownName, Ready: waiting == "", State: state}}},
+	}
+}
+
+func member(id, state string) node.HostStatus {
+	return node.HostStatus{ID: id, State: state, Load: map[string]int{"web.default": 0}}
+}
+
+// listNodes adds the nodes from n2 to a last one to the status of web.
+func (w *world) listNodes(last int) {
+	s := w.services[0].DeepCopy()
+	for i := 2; i <= last; i++ {
+		s.Status.LoadBalancer.Ingress = append(s.Status.LoadBalancer.Ingress, corev1.LoadBalancerIngress{IP: fmt.Sprint("192.0.2.", i)})
+	}
+	w.services[0] = s
+}
+
+func (w *world) awaitUnlisting() {
+	time.Sleep(unlistAfter + resyncInterval)
+	synctest.Wait()
 }
 
 func newService(name string, ports ...int32) *corev1.Service {
@@ -375,14 +417,9 @@ func TestTooManyPorts(t *testing.T) {
 
 func TestNodesComeAndGo(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
-		member := func(id string, state string) (m node.HostStatus) { m.ID, m.State = id, state; return m }
 		w.edit(func() {
 			w.nodes = append(w.nodes, newNode(4), newNode(5), newNode(6))
-			s := w.services[0].DeepCopy()
-			for i := 2; i <= 6; i++ {
-				s.Status.LoadBalancer.Ingress = append(s.Status.LoadBalancer.Ingress, corev1.LoadBalancerIngress{IP: fmt.Sprint("192.0.2.", i)})
-			}
-			w.services[0] = s
+			w.listNodes(6)
 		})
 		require.Len(t, w.cfg.Peers, 6)
 		require.Len(t, w.listed(0), 6)
@@ -395,9 +432,101 @@ func TestNodesComeAndGo(t *testing.T) {
 			w.members = []node.HostStatus{member("n2", "up"), member("n3", "down"), member("n4", "down"), member("n6", "down")}
 		})
 		require.Len(t, w.cfg.Peers, 4)
+		w.awaitUnlisting()
 		require.Equal(t, []string{"192.0.2.1", "192.0.2.2", "192.0.2.6"}, w.listed(0), "n2 is not ready but heard, and n6 the reverse")
 		require.Equal(t, []string{"n4"}, w.forgotten)
+		w.edit(func() { w.daemonSet = new(appsv1.DaemonSet) })
+		require.Len(t, w.cfg.Peers, 6, "labels count only as far as the DaemonSet says")
 	})
+}
+
+// At first n3 has the only pod, and n1 redirects there. n1 does not hear n2.
+func TestListing(t *testing.T) {
+	for name, tt := range map[string]struct {
+		change      func(*world)
+		left, event string // the address that leaves the status, and why
+	}{
+		"a ready router is not heard": {change: func(*world) {}},
+		"an unready router is heard":  {change: func(w *world) { w.pods[1], w.members = newRouterPod(2, "x"), append(w.members, member("n2", "up")) }},
+		"a wrong image":               {func(w *world) { w.pods[1] = newRouterPod(2, "ErrImagePull") }, "192.0.2.2", "n2.*ErrImagePull"},
+		"no router's pod":             {func(w *world) { w.pods = slices.Delete(w.pods, 1, 2) }, "192.0.2.2", "n2.*no pod of carom"},
+		"this router is unready":      {func(w *world) { w.pods[0] = newRouterPod(1, "x") }, "192.0.2.1", "n1.*not ready"},
+		"no router beside the pod":    {func(w *world) { w.pods[2], w.members = newRouterPod(3, "x"), nil }, "192.0.2.1", "n1.*redirects to no node"},
+		"redirecting is stopped":      {func(w *world) { w.drain = node.StopRedirecting }, "192.0.2.1", "n1.*redirects to no node"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inWorld(t, func(t *testing.T, w *world) {
+				w.edit(func() {
+					w.listNodes(3)
+					w.endpoints[0], w.members = newSlice("web", pod(1, "n3", true)), []node.HostStatus{member("n3", "up")}
+				})
+				w.edit(func() { tt.change(w) })
+				all := w.listed(0)
+				require.Len(t, all, 3, "a router may only be restarting")
+				require.Regexp(t, cmp.Or(tt.event, "^$"), strings.Join(w.controller.Problems(), "\n"))
+				w.awaitUnlisting()
+				require.Equal(t, slices.DeleteFunc(all, func(a string) bool { return a == tt.left }), w.listed(0))
+				require.Regexp(t, cmp.Or(tt.event, "^$"), w.events["web"])
+				require.Empty(t, w.controller.Problems())
+			})
+		})
+	}
+}
+
+func TestDrainUnlists(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.edit(func() { w.drain = node.StopServing })
+		require.Len(t, w.listed(0), 1, "only its own pod can serve its clients")
+		w.edit(func() { w.members = []node.HostStatus{member("n2", "up")} })
+		require.Empty(t, w.listed(0))
+		require.Equal(t, []string{"web"}, w.served(), "it still redirects")
+		w.edit(func() { w.drain |= node.StopRedirecting })
+		require.Empty(t, w.listed(0))
+		w.edit(func() { w.drain = 0 })
+		require.Len(t, w.listed(0), 1)
+	})
+}
+
+func TestTerminatingPodsAreTheLastResort(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		ending := func(i int, node string, serving bool) discoveryv1.Endpoint {
+			e := pod(i, node, false)
+			e.Conditions.Serving, e.Conditions.Terminating = &serving, new(true)
+			return e
+		}
+		weightBeside := func(other discoveryv1.Endpoint) int {
+			w.edit(func() { w.endpoints[0] = newSlice("web", ending(1, "n1", true), ending(2, "n1", true), other) })
+			return *w.cfg.Services[0].Weight
+		}
+		w.edit(func() { w.members = []node.HostStatus{member("n2", "up")} })
+		require.Equal(t, 2, weightBeside(ending(3, "n1", false)))
+		require.NoError(t, w.cfg.Services[0].Check(netip.AddrPort{})(t.Context()), "kube-proxy is not asked")
+		require.Equal(t, 2, weightBeside(ending(3, "n2", true)))
+		require.Equal(t, 2, weightBeside(pod(3, "n3", true)), "n3 is not usable yet")
+		require.Equal(t, 1, weightBeside(pod(3, "n1", true)))
+		require.Zero(t, weightBeside(pod(3, "n2", true)))
+	})
+}
+
+func TestDefaultClass(t *testing.T) {
+	t.Setenv(classlessVariable, "true")
+	inWorld(t, func(t *testing.T, w *world) {
+		w.add(edited(newService("chart", 81), func(s *corev1.ServiceSpec) { s.LoadBalancerClass = nil }),
+			edited(newService("foreign", 82), func(s *corev1.ServiceSpec) { s.LoadBalancerClass = new("other") }))
+		require.Equal(t, []string{"chart", "web"}, w.served())
+	})
+}
+
+func TestBadSettingIsAnEvent(t *testing.T) {
+	t.Setenv("POD_NAME", "router")
+	t.Setenv(classlessVariable, "perhaps")
+	for text, want := range map[string]string{"htpp: ''": "htpp", "http: ''": classlessVariable} {
+		w, file := &world{events: make(map[string]string)}, filepath.Join(t.TempDir(), "carom.yaml")
+		require.NoError(t, os.WriteFile(file, []byte(text), 0o600))
+		c := &controller{connect: func() (api, error) { return w, nil }}
+		require.NotZero(t, command.RunWith(c, []string{"run", "--config", file}, io.Discard, io.Discard))
+		require.Regexp(t, "^RouterFailed: .*"+want, w.events["router"])
+	}
 }
 
 func TestEnd(t *testing.T) {

@@ -8,11 +8,13 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"strings"
 	"time"
 
 	corev1 "k8s.io/api/core/v1"
 	discoveryv1 "k8s.io/api/discovery/v1"
-	"k8s.io/apimachinery/pkg/labels"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/component-helpers/scheduling/corev1/nodeaffinity"
 	"k8s.io/utils/ptr"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -25,15 +27,25 @@ type plan struct {
 	peers map[string]*corev1.Node
 	// offers has one entry for each Service of carom's class. Earlier ones have priority.
 	offers []*offer
+	// routers are carom's own pods, by the IDs of their nodes.
+	routers map[string]*corev1.Pod
+	// status is that of this node's router. It is zero before the router runs.
+	status node.Status
+	// outages are found after the router has taken the plan.
+	outages map[listing]outage
 }
 
 // An offer is how this node serves a Service, or why it does not.
 type offer struct {
 	service *corev1.Service
-	addrs   []netip.Addr    // this node's, one for each of the Service's families
-	routed  []routedService // one for each of its protocols
+	addrs   []netip.Addr        // this node's, one for each of the Service's families
+	routed  []routedService     // one for each of its protocols
+	pods    map[string]podCount // by the IDs of the nodes that have any
 	refusal *refusal
 }
+
+// A podCount counts the pods of a Service that serve on one node.
+type podCount struct{ ready, terminating int }
 
 // A routedService is a node.Service in a form that can be compared.
 type routedService struct {
@@ -41,11 +53,12 @@ type routedService struct {
 	proto       dpr.Proto
 	ports       []node.PortRange
 	addrs       []netip.Addr
-	pods        int // that are ready on this node
+	pods        int // that get new connections on this node
 	persistence time.Duration
 	// listed says that the Service's status has addrs. Until then kube-proxy does not lead them to the pods.
 	listed bool
-	// healthCheck is where kube-proxy says whether its rules have a pod of this node.
+	// healthCheck is where kube-proxy says whether its rules have a ready pod of this node. It is zero for
+	// terminating pods: kube-proxy leads to them, but does not count them.
 	healthCheck netip.AddrPort
 }
 
@@ -57,6 +70,8 @@ const (
 	reasonUnsupported = "Unsupported"
 	reasonPortInUse   = "PortInUse"
 	reasonRejected    = "Rejected" // by the router
+	reasonUnlisted    = "NodeUnlisted"
+	reasonFailed      = "RouterFailed"
 )
 
 func refuse(reason, format string, args ...any) *refusal {
@@ -92,44 +107,52 @@ var controlPorts = map[port]string{
 // A planner makes one plan.
 type planner struct {
 	*controller
+	plan
 	endpoints map[string][]*discoveryv1.EndpointSlice // by the key of their Service
 	claims    map[port][]*corev1.Service              // who has a port at this node's addresses
 }
 
 // makePlan returns this node's plan. It changes nothing.
-func (c *controller) makePlan(now cluster) plan {
-	p := &planner{c, make(map[string][]*discoveryv1.EndpointSlice), make(map[port][]*corev1.Service)}
+func (c *controller) makePlan(now cluster, status node.Status) plan {
+	p := &planner{
+		controller: c, plan: plan{peers: selectPeers(now.nodes, c.selector), routers: make(map[string]*corev1.Pod), status: status},
+		endpoints: make(map[string][]*discoveryv1.EndpointSlice), claims: make(map[port][]*corev1.Service),
+	}
+	for _, pod := range now.pods {
+		if owner := metav1.GetControllerOfNoCopy(pod); owner != nil && owner.Name == ownName && pod.DeletionTimestamp == nil {
+			p.routers[shorten(pod.Spec.NodeName)] = pod
+		}
+	}
 	for _, slice := range now.endpoints {
 		key := slice.Namespace + "/" + slice.Labels[discoveryv1.LabelServiceName]
 		p.endpoints[key] = append(p.endpoints[key], slice)
 	}
-	var offers []*offer
 	for _, s := range slices.SortedFunc(slices.Values(now.services), comparePriority) {
 		p.claimForeignPorts(s)
-		if isOurs(s) {
-			offers = append(offers, &offer{service: s})
+		if p.isOurs(s) {
+			p.offers = append(p.offers, &offer{service: s})
 		}
 	}
-	for _, o := range offers {
+	for _, o := range p.offers {
 		p.fill(o)
 	}
-	return plan{selectPeers(now.nodes, c.selector), offers}
+	return p.plan
 }
 
-// selectPeers returns the Nodes that the manifest's nodeSelector and affinity select.
-func selectPeers(nodes []*corev1.Node, selector map[string]string) map[string]*corev1.Node {
+// selectPeers returns the Nodes that the DaemonSet's nodeSelector and affinity select.
+func selectPeers(nodes []*corev1.Node, selector nodeaffinity.RequiredNodeAffinity) map[string]*corev1.Node {
 	peers := make(map[string]*corev1.Node)
 	for _, n := range nodes {
-		_, excluded := n.Labels[corev1.LabelNodeExcludeBalancers]
-		if !excluded && labels.ValidatedSetSelector(selector).Matches(labels.Set(n.Labels)) {
+		if matches, _ := selector.Match(n); matches { // an invalid term selects nothing, as for the scheduler
 			peers[shorten(n.Name)] = n
 		}
 	}
 	return peers
 }
 
-func isOurs(s *corev1.Service) bool {
-	return s.Spec.Type == corev1.ServiceTypeLoadBalancer && ptr.Deref(s.Spec.LoadBalancerClass, "") == ownName
+func (p *planner) isOurs(s *corev1.Service) bool {
+	class := ptr.Deref(s.Spec.LoadBalancerClass, "")
+	return s.Spec.Type == corev1.ServiceTypeLoadBalancer && (class == ownName || class == "" && p.takesClassless)
 }
 
 func keyOf(s *corev1.Service) string { return s.Namespace + "/" + s.Name }
@@ -158,7 +181,7 @@ func portStatus(s *corev1.Service) (ports []corev1.PortStatus) {
 // claimForeignPorts notes the ports that kube-proxy gives a Service at this node's addresses without carom.
 func (p *planner) claimForeignPorts(s *corev1.Service) {
 	frontends := slices.Clone(s.Spec.ExternalIPs)
-	if !isOurs(s) {
+	if !p.isOurs(s) {
 		for _, in := range s.Status.LoadBalancer.Ingress {
 			frontends = append(frontends, in.IP)
 		}
@@ -212,6 +235,7 @@ func familyOf(a netip.Addr) corev1.IPFamily {
 func (p *planner) fill(o *offer) {
 	s := o.service
 	o.addrs = slices.DeleteFunc(addrsOf(p.self), func(a netip.Addr) bool { return !slices.Contains(s.Spec.IPFamilies, familyOf(a)) })
+	o.pods = p.countPods(s)
 	if o.refusal = p.check(o); o.refusal == nil {
 		o.routed = p.listRouted(o)
 		p.claimPorts(s)
@@ -241,11 +265,13 @@ func (p *planner) check(o *offer) *refusal {
 }
 
 func (p *planner) listRouted(o *offer) (services []routedService) {
-	s := o.service
+	s, here := o.service, o.pods[p.base.ID]
 	common := routedService{
-		addrs: o.addrs, pods: p.countPods(s, familyOf(o.addrs[0])), persistence: persistenceOf(s),
-		listed:      slices.ContainsFunc(s.Status.LoadBalancer.Ingress, func(in corev1.LoadBalancerIngress) bool { return p.isOwnAddr(in.IP) }),
-		healthCheck: netip.AddrPortFrom(o.addrs[0], uint16(s.Spec.HealthCheckNodePort)),
+		addrs: o.addrs, pods: here.ready, persistence: persistenceOf(s),
+		listed: len(entriesOf(s, p.self)) > 0,
+	}
+	if here.ready > 0 {
+		common.healthCheck = netip.AddrPortFrom(o.addrs[0], uint16(s.Spec.HealthCheckNodePort))
 	}
 	for _, kind := range []struct {
 		proto  corev1.Protocol
@@ -253,6 +279,10 @@ func (p *planner) listRouted(o *offer) (services []routedService) {
 	}{{corev1.ProtocolTCP, ""}, {corev1.ProtocolUDP, ".udp"}} {
 		b := common
 		b.name, b.proto = shorten(s.Name+"."+s.Namespace+kind.suffix), protocols[kind.proto]
+		// Terminating pods count until a ready one can take their place. That is a moment after the API calls it ready.
+		if here.ready == 0 && !slices.ContainsFunc(p.usablePeers(b.name), func(id string) bool { return o.pods[id].ready > 0 }) {
+			b.pods = here.terminating
+		}
 		if b.ports = listRanges(s, kind.proto); len(b.ports) > 0 {
 			services = append(services, b)
 		}
@@ -332,18 +362,31 @@ func (p *planner) hasHostNetworkPod(s *corev1.Service, what port) bool {
 	})
 }
 
-// countPods returns the number of a Service's ready pods on this node. A pod may be in several slices.
-func (p *planner) countPods(s *corev1.Service, family corev1.IPFamily) int {
-	pods := make(map[string]bool)
+// countPods counts a Service's pods on each node. A pod may be in several slices, such as one for each family.
+func (p *planner) countPods(s *corev1.Service) map[string]podCount {
+	counts, seen := make(map[string]podCount), make(map[string]bool)
 	for _, slice := range p.endpoints[keyOf(s)] {
 		for _, e := range slice.Endpoints {
-			isHere := string(slice.AddressType) == string(family) && ptr.Deref(e.NodeName, "") == p.self.Name
-			if isHere && ptr.Deref(e.Conditions.Ready, true) && len(e.Addresses) > 0 {
-				pods[e.Addresses[0]] = true
+			name := strings.Join(e.Addresses, " ") // of an endpoint that was made by hand
+			if e.TargetRef != nil {
+				name = e.TargetRef.Name
 			}
+			id := shorten(ptr.Deref(e.NodeName, ""))
+			count := counts[id]
+			switch c := e.Conditions; {
+			case seen[name]:
+				continue
+			case ptr.Deref(c.Ready, true):
+				count.ready++
+			case ptr.Deref(c.Serving, true) && ptr.Deref(c.Terminating, false):
+				count.terminating++
+			default:
+				continue
+			}
+			counts[id], seen[name] = count, true
 		}
 	}
-	return len(pods)
+	return counts
 }
 
 func persistenceOf(s *corev1.Service) time.Duration {

@@ -18,7 +18,13 @@ const doctorTimeout = 9 * time.Second
 
 // doctorRPC makes a host examine itself and its paths to these others.
 var doctorRPC = rpc[[]string, []doctor.Finding]{path: "/doctor", timeout: doctorTimeout, respond: func(r *run, ctx context.Context, hosts []string) ([]doctor.Finding, error) {
-	return r.describeHost().Examine(ctx, hosts), nil
+	list := r.describeHost().Examine(ctx, hosts)
+	if problems := r.extras.Load().Problems; problems != nil {
+		for _, text := range problems() {
+			list = append(list, doctor.Finding{Host: r.id, What: "controller", Level: "bad", Text: text})
+		}
+	}
+	return list, nil
 }}
 
 var describeRPC = rpc[struct{}, doctor.Description]{path: "/describe", respond: func(r *run, _ context.Context, _ struct{}) (doctor.Description, error) {

@@ -73,6 +73,8 @@ type Extras struct {
 	SaveDrain func(status.Drain) error
 	// PageURL returns where the web handler is served.
 	PageURL func() (string, error)
+	// Problems returns the faults that a controller has found, for the doctor.
+	Problems func() []string
 }
 
 // New returns the inspector of a host. router returns the host's router at that moment, or why there is none.

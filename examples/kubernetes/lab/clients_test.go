@@ -43,7 +43,11 @@ func (c client) dial(node string) (*conn, error) {
 	if c.from != nil {
 		dialer.LocalAddr = &net.TCPAddr{IP: c.from}
 	}
-	raw, err := dialer.Dial(c.network, net.JoinHostPort(addrOf(node), fmt.Sprint(c.port)))
+	addr := addrOf(node)
+	if c.network == "tcp6" {
+		addr = "fd77::" + strings.TrimPrefix(node, "n")
+	}
+	raw, err := dialer.Dial(c.network, net.JoinHostPort(addr, fmt.Sprint(c.port)))
 	if err != nil {
 		return nil, err
 	}

@@ -95,6 +95,11 @@ func awaitListed(t *testing.T, name string, listed ...string) {
 	})
 }
 
+// listEvents returns the Events about an object, one in each line.
+func listEvents(t require.TestingT, name string) string {
+	return run(t, "", "kubectl", "get", "events", "--field-selector", "involvedObject.name="+name, "-o", `jsonpath={range .items[*]}{.reason}: {.message}{"\n"}{end}`)
+}
+
 // A hostView is a part of what "carom status --json" says about a host.
 type hostView struct {
 	ID, State string

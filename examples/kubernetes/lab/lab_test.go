@@ -21,6 +21,8 @@ var (
 	guard      = flag.String("guard", "", "the command carom, a `program` for the slow scenarios; without it they are left out")
 )
 
+const excludeLabel = "node.kubernetes.io/exclude-from-external-load-balancers"
+
 // web is the routers' name for the Service web.
 const web = "web.default"
 
@@ -50,10 +52,14 @@ func TestKubernetes(t *testing.T) {
 		t.Logf("kubectl %s: %.0f s", verb, time.Since(began).Seconds())
 	}
 
+	kubectl(t, "label nodes --all "+excludeLabel+"=") // as on control planes
 	followReadme(t, "apply")
+	for _, verb := range []string{"set env", "patch"} {
+		run(t, "", "sh", "-c", fromReadme(t, `(?m)^    (kubectl -n carom `+verb+` .*)$`))
+	}
 	apply(t, pods("web", ""))
 	awaitRollout(t, "carom -n carom") // without any Service
-	apply(t, service("web", class(t), "80", "443", "53, protocol: UDP"), service("control", "type: LoadBalancer, externalTrafficPolicy: Local", "90, nodePort: 30090"))
+	apply(t, service("web", class(t), "80", "443", "53, protocol: UDP"), service("control", "type: LoadBalancer, loadBalancerClass: none, externalTrafficPolicy: Local", "90, nodePort: 30090"))
 	kubectl(t, `patch service control --subresource status -p {"status":{"loadBalancer":{"ingress":[{"ip":"10.77.0.1"},{"ip":"10.77.0.2"},{"ip":"10.77.0.3"}]}}}`)
 	awaitListed(t, "web", nodes...)
 
@@ -64,13 +70,15 @@ func TestKubernetes(t *testing.T) {
 	}{
 		{name: "the API is away", play: apiIsAway}, // first, since the watches take a while to return
 		{name: "all dial one node", play: allDialOne},
+		{name: "dual stack, without a class", play: dualStack},
 		{name: "commands in the pod", play: commandsInPod},
 		{name: "rights", play: rights},
 		{name: "session affinity", play: sessionAffinity},
 		{name: "refused Services", play: refusedServices},
 		{name: "uneven pods", play: unevenPods},
 		{name: "pods roll", play: podsRoll},
-		{name: "no pod, and carom rolls", play: noPod},
+		{name: "no pod, and carom rolls and breaks", play: noPod},
+		{name: "the only pod is drained", play: onlyPodIsDrained},
 		{name: "a node is left out", play: func(t *testing.T) { nodeIsLeftOut(t, before["n3"]) }, slow: true},
 		{name: "no router has crashed", play: func(t *testing.T) {
 			require.Equal(t, "0 0 0", kubectl(t, "-n carom get pods -o jsonpath={..restartCount}"))
@@ -129,6 +137,21 @@ func allDialOne(t *testing.T) {
 	datagrams := client{network: "udp", port: 53, patience: patience}.burst(t, burstSize, "n1")
 	t.Logf("carom, UDP: %v", datagrams)
 	datagrams.requireShares(t, third, third, third)
+}
+
+func dualStack(t *testing.T) {
+	apply(t, service("dual", "type: LoadBalancer, externalTrafficPolicy: Local, ipFamilyPolicy: RequireDualStack", "60"))
+	defer kubectl(t, "delete service dual")
+	awaitWeights(t, "dual.default", onePodEach)
+	for _, node := range nodes { // the health check covers only the first family
+		await(t, "kube-proxy has the IPv6 rules", func(c *assert.CollectT) {
+			assert.Regexp(c, `fd77::`+node[1:]+`\b.*default/dual`, on(c, node, "ip6tables-save; nft list ruleset ip6"))
+		})
+	}
+	result := client{network: "tcp6", port: 60, patience: patience}.burst(t, 90, "n1")
+	t.Logf("carom, IPv6: %v", result)
+	result.requireShares(t, [2]int{1, 98})
+	result.requireAlive(t, "")
 }
 
 func commandsInPod(t *testing.T) {
@@ -217,7 +240,7 @@ func refusedServices(t *testing.T) {
 	for _, r := range refused {
 		var said string
 		await(t, "an Event for "+r.name, func(c *assert.CollectT) {
-			said = run(c, "", "kubectl", "get", "events", "--field-selector", "involvedObject.name="+r.name, "-o", `jsonpath={range .items[*]}{.reason}: {.message}{"\n"}{end}`)
+			said = listEvents(c, r.name)
 			assert.Regexp(c, `^`+r.event+`.*\n$`, said)
 		})
 		t.Logf("%s: %s", r.name, strings.TrimSpace(said))
@@ -269,14 +292,56 @@ func noPod(t *testing.T) {
 	result.requireShares(t, [2]int{0, 0}, [2]int{40, 60})
 
 	empty, others := balanced.stream(t, "n1"), balanced.stream(t, "n2", "n3")
-	kubectl(t, "rollout restart daemonset carom -n carom")
+	kubectl(t, "delete events --field-selector involvedObject.name=web")
+	kubectl(t, "label nodes --all "+excludeLabel+"-")
+	kubectl(t, "apply -f "+filepath.Join(*workFolder, "release/carom-kubernetes.yaml")) // that brings the affinity back, in a rollout
 	awaitRollout(t, "carom -n carom")
 	awaitWeights(t, web, weights)
 	t.Logf("carom rolls, at the node without a pod: %v", empty())
 	t.Logf("carom rolls, at the others: %v", others())
+	if strings.Contains(listEvents(t, "web"), "Node n1 is not listed") { // the restart was slow, and these clients ignore the status
+		delete(empty().failed, "connection refused")
+	}
 	require.Empty(t, empty().failed)
 	require.Empty(t, others().failed)
 	result.requireAlive(t, "")
+
+	// A rollout of a wrong image would stop at any one node, so this gives the image to the pod of n1.
+	awaitListed(t, "web", nodes...)
+	router, began := kubectl(t, "-n carom get pods --field-selector spec.nodeName=n1 -o name"), time.Now()
+	kubectl(t, "-n carom set image "+router+" carom=localhost/missing:1")
+	awaitListed(t, "web", "n2", "n3")
+	t.Logf("with a wrong image, n1 is unlisted after %.0f s", time.Since(began).Seconds())
+	await(t, "an Event says why", func(c *assert.CollectT) {
+		assert.Regexp(c, "NodeUnlisted: Node n1 .* its router is not ready", listEvents(c, "web"))
+	})
+	require.Empty(t, balanced.burst(t, 30, "n2", "n3").failed)
+	result.requireAlive(t, "")
+	kubectl(t, "-n carom delete "+router)
+	awaitListed(t, "web", nodes...)
+}
+
+// onlyPodIsDrained has a pod that serves on while it terminates. Its successor starts only when the test says so.
+func onlyPodIsDrained(t *testing.T) {
+	pod := func(node string) string {
+		return fmt.Sprintf(`{apiVersion: v1, kind: Pod, metadata: {name: only-%[1]s, labels: {app: only}}, spec: {nodeName: %[1]s, terminationGracePeriodSeconds: 600,
+containers: [{name: server, image: "localhost/server:1", env: [{name: NODE_NAME, value: %[1]s}], lifecycle: {preStop: {sleep: {seconds: 600}}},
+readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1, failureThreshold: 60}}]}}`, node)
+	}
+	apply(t, pod("n3"), strings.Replace(service("only", class(t), "61"), "app: web", "app: only", 1))
+	defer kubectl(t, "delete service/only pod/only-n2 pod/only-n3 --force --ignore-not-found")
+	awaitWeights(t, "only.default", map[string]int{"n1": 0, "n2": 0, "n3": 1})
+	dialler := client{network: "tcp", port: 61, patience: patience}
+	stop := dialler.stream(t, nodes...)
+	// This is what "kubectl drain" does, which would also wait for the pod's end.
+	run(t, `{"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "only-n3"}}`,
+		"kubectl", "create", "--raw", "/api/v1/namespaces/default/pods/only-n3/eviction", "-f", "-")
+	kubectl(t, "wait endpointslices -l kubernetes.io/service-name=only --for jsonpath={.endpoints[0].conditions.terminating}=true")
+	require.Equal(t, map[string]int{"n3": burstSize}, dialler.burst(t, burstSize, nodes...).served)
+	apply(t, pod("n2"))
+	awaitWeights(t, "only.default", map[string]int{"n1": 0, "n2": 1, "n3": 0})
+	t.Logf("carom: %v", stop())
+	require.Empty(t, stop().failed)
 }
 
 func apiIsAway(t *testing.T) {
@@ -296,11 +361,18 @@ func apiIsAway(t *testing.T) {
 }
 
 func nodeIsLeftOut(t *testing.T, traces string) {
-	const label = "label node n3 node.kubernetes.io/exclude-from-external-load-balancers"
-	balanced.burst(t, 60, "n3").requireShares(t, [2]int{1, 98})
+	const label, drain = "label node n3 " + excludeLabel, "-n carom exec daemonset/carom -- carom drain n3"
+	stop := balanced.stream(t, nodes...)
+	kubectl(t, drain)
+	awaitListed(t, "web", "n1", "n2")
+	late := balanced.burst(t, 60, "n3") // their resolvers still have the address
+	require.Empty(t, late.failed)
+	late.close()
+	t.Logf("n3 is unlisted: %v", stop())
+	require.Empty(t, stop().failed)
+	kubectl(t, drain+" --keep --wait")
 	kubectl(t, label+"=")
 	defer kubectl(t, label+"-")
-	awaitListed(t, "web", "n1", "n2")
 	await(t, "nothing is left on n3, and the others have forgotten it", func(c *assert.CollectT) {
 		assert.Equal(c, traces, listTraces(c, "n3"))
 		assert.NotContains(c, viewHosts(c), "n3")
@@ -333,8 +405,8 @@ func nodeDies(t *testing.T) {
 	t.Logf("after Kubernetes has noticed: %v", late)
 	require.Empty(t, late.failed)
 	config := filepath.Join(t.TempDir(), "carom.yaml")
-	require.NoError(t, os.WriteFile(config, []byte("addr: 10.77.0.1\nservices: [{name: web, port: 80}]\n"), 0o600))
-	lab(t, "boot", "1", *guard, "guard", "--config", config)
+	require.NoError(t, os.WriteFile(config, []byte("services: {port: 80}"), 0o600))
+	lab(t, "boot", "1", *guard, "guard", "--timeout", "5m", "--config", config)
 	result.requireAlive(t, "") // the first waits for the router
 	awaitListed(t, "web", nodes...)
 	awaitWeights(t, web, onePodEach)

@@ -6,6 +6,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/command/config"
+	"github.com/carom-dpr/carom/internal/inspect"
 )
 
 // A Controller supplies a router's ID, address, services and peers, and its keys unless the file has some. The
@@ -17,11 +18,21 @@ type Controller interface {
 	// Steer runs beside the node until ctx is done. An error ends the router. In place of the node's Reconfigure it
 	// calls reconfigure, which keeps the state of unchanged policies.
 	Steer(ctx context.Context, n *node.Node, reconfigure func(node.Config) error) error
+	// Problems returns a sentence for each fault that "carom doctor" should show. It is called concurrently.
+	Problems() []string
+	// ReportFailure tells the operator why the router has ended or could not start, even before Start.
+	ReportFailure(ctx context.Context, failure error) error
 }
 
 // RunControlled is Run for a router that a controller configures.
 func RunControlled(ctx context.Context, file string, controller Controller, log *slog.Logger) error {
-	return serveControlled(ctx, file, node.Start, controller, log)
+	failure := serveControlled(ctx, file, node.Start, controller, log)
+	if failure != nil {
+		if err := controller.ReportFailure(ctx, failure); err != nil {
+			log.Warn("cannot report the router's failure", "err", err)
+		}
+	}
+	return failure
 }
 
 func serveControlled(ctx context.Context, file string, open opener, controller Controller, log *slog.Logger) error {
@@ -42,7 +53,7 @@ func serveControlled(ctx context.Context, file string, open opener, controller C
 	if s, err = s.Complete(first); err != nil {
 		return err
 	}
-	r, err := openRouter(s, open, log)
+	r, err := openRouter(s, open, inspect.Extras{Problems: controller.Problems}, log)
 	if err != nil {
 		return err
 	}

@@ -34,6 +34,9 @@ func (c *scriptedController) Steer(_ context.Context, n *node.Node, reconfigure 
 	return c.steer(c.cfg, n, reconfigure)
 }
 
+func (*scriptedController) Problems() []string                         { return []string{"a node serves nobody"} }
+func (*scriptedController) ReportFailure(context.Context, error) error { return nil }
+
 // runControlled runs a router in memory until the controller ends it.
 func runControlled(t *testing.T, path, text string, c Controller) error {
 	require.NoError(t, os.WriteFile(path, []byte(text+listenersFor(path)), 0o600))
@@ -43,7 +46,7 @@ func runControlled(t *testing.T, path, text string, c Controller) error {
 // The subcommands show what a controller has configured, together with the file's settings.
 func TestController(t *testing.T) {
 	path, done := filepath.Join(t.TempDir(), "carom.yaml"), errors.New("done")
-	var before, after, errs strings.Builder
+	var before, after, findings, errs strings.Builder
 	var cfg node.Config
 	var good, bad error
 	status := []string{"status", "--json", "--socket", filepath.Join(filepath.Dir(path), "s")}
@@ -55,10 +58,12 @@ func TestController(t *testing.T) {
 		first.Services = []node.Service{{Name: "portless"}}
 		bad = reconfigure(first)
 		runClient(status, &after, &errs)
+		runClient(append([]string{"doctor"}, status[2:]...), &findings, &errs)
 		return done
 	}})
 	require.ErrorIs(t, err, done)
 	require.NoError(t, good)
+	require.Regexp(t, `(?is)bad +controller.*a node serves nobody`, findings.String())
 	require.ErrorContains(t, bad, "portless")
 	require.Equal(t, "blue", cfg.Cluster)
 	require.Nil(t, cfg.Services[0].Policy, "the controller's list is left alone")

@@ -64,11 +64,11 @@ func newRouter(file string, open opener, log *slog.Logger) (*router, error) {
 	if err != nil {
 		return nil, err
 	}
-	return openRouter(s, open, log)
+	return openRouter(s, open, inspect.Extras{}, log)
 }
 
-// openRouter is newRouter for settings that have been read.
-func openRouter(s *config.Settings, open opener, log *slog.Logger) (_ *router, err error) {
+// openRouter is newRouter for settings that have been read. It adds its own extras to the caller's.
+func openRouter(s *config.Settings, open opener, extras inspect.Extras, log *slog.Logger) (_ *router, err error) {
 	r := &router{initial: s, reloads: newReloadMetrics()}
 	s.Logger, s.Resources, s.NoSocket = log, newResources(), true
 	r.policies = r.keepPolicies(s)
@@ -92,7 +92,8 @@ func openRouter(s *config.Settings, open opener, log *slog.Logger) (_ *router, e
 	r.reloads.count(nil)
 	r.forecaster = newForecaster(s, r.log)
 	r.registry = metrics.NewRegistry(r.inspector, r.forecaster, r.reloads.results, r.reloads.changed)
-	extras := inspect.Extras{Forecast: r.forecaster.view, PageURL: r.pageURL, SaveDrain: func(d status.Drain) error { return SaveDrain(s.Socket, d) }}
+	extras.Forecast, extras.PageURL = r.forecaster.view, r.pageURL
+	extras.SaveDrain = func(d status.Drain) error { return SaveDrain(s.Socket, d) }
 	if r.dns != nil {
 		extras.DNSName = s.DNS.Name
 		r.registry.MustRegister(dnsCollector(r.dns.Stats))

@@ -1,0 +1,168 @@
+//go:build linux
+
+package main
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"slices"
+	"time"
+
+	corev1 "k8s.io/api/core/v1"
+
+	"github.com/carom-dpr/carom/dpr/node"
+)
+
+// A Service's status lists a node only while the node's clients get served: by a pod there, or because the router
+// there redirects them. Only a node itself adds its addresses, since that makes kube-proxy take the ports there, and
+// only that node knows whether the ports are free. Any node may remove them.
+
+// unlistAfter is how long a node may serve nobody before it is unlisted. A restart of its router takes less. Clients
+// that dial a listed node meanwhile only wait, whereas an unlisted node refuses them.
+const unlistAfter = 8 * time.Second
+
+// A listing is one node in the status of one Service.
+type listing struct{ service, host string }
+
+// An outage says since when the clients of a listing are not served, and why.
+type outage struct {
+	since    time.Time
+	why      string
+	isListed bool
+}
+
+// findOutages returns the outages of all selected nodes. Those that were there before keep their beginning.
+func (p *plan) findOutages(before map[listing]outage) map[listing]outage {
+	outages := make(map[listing]outage)
+	for _, o := range p.offers {
+		for id, n := range p.peers {
+			if why := p.whyUnserved(o, id); why != "" {
+				key := listing{keyOf(o.service), id}
+				outages[key] = outage{cmp.Or(before[key].since, time.Now()), why, len(entriesOf(o.service, n)) > 0}
+			}
+		}
+	}
+	return outages
+}
+
+// whyUnserved says why the clients that dial a node are not served, or returns "". A peer is at fault only if the
+// API says so too. The peer then finds the same about itself, so nodes that cannot hear each other do not take turns
+// to rewrite a status.
+func (p *plan) whyUnserved(o *offer, id string) string {
+	isSelf := id == p.status.ID
+	isReporting := func(h node.HostStatus) bool { return h.ID == id && h.State != "stale" && h.State != "down" }
+	switch {
+	case !isSelf && slices.ContainsFunc(p.status.Hosts, isReporting): // it judges itself, and may only lack the API
+		return ""
+	case !isReady(p.peers[id]):
+		return "the Node is not ready"
+	case o.pods[id] != podCount{}:
+		return ""
+	}
+	if why := whyUnready(p.routers[id]); why != "" {
+		return "it has no ready pod of the Service, and " + why
+	}
+	if isSelf && len(o.pods) > 0 && !p.redirects(o) {
+		return `it has no ready pod of the Service, and its router redirects to no node that has one: see "carom status"`
+	}
+	return ""
+}
+
+func isReady(n *corev1.Node) bool {
+	return slices.ContainsFunc(n.Status.Conditions, func(c corev1.NodeCondition) bool {
+		return c.Type == corev1.NodeReady && c.Status == corev1.ConditionTrue
+	})
+}
+
+// whyUnready says what is wrong with the pod of a router, or returns "".
+func whyUnready(pod *corev1.Pod) string {
+	if pod == nil {
+		return "no pod of carom: see the Events of carom's DaemonSet"
+	}
+	state := "not ready"
+	for _, c := range pod.Status.ContainerStatuses {
+		switch {
+		case c.Name != ownName:
+		case c.Ready:
+			return ""
+		case c.State.Waiting != nil:
+			state += " (" + c.State.Waiting.Reason + ")"
+		case c.State.Terminated != nil:
+			state += " (" + c.State.Terminated.Reason + ")"
+		}
+	}
+	return fmt.Sprintf(`its router is %s: see "kubectl -n %s describe pod %s"`, state, pod.Namespace, pod.Name)
+}
+
+// redirects reports whether this node's router has a peer for each protocol of a Service.
+func (p *plan) redirects(o *offer) bool {
+	lacksPeer := func(b routedService) bool { return len(p.usablePeers(b.name)) == 0 }
+	return p.status.Drain&node.StopRedirecting == 0 && !slices.ContainsFunc(o.routed, lacksPeer)
+}
+
+// usablePeers returns the IDs of the peers that may get new connections of one of the router's services.
+func (p *plan) usablePeers(service string) (ids []string) {
+	for _, h := range p.status.Hosts {
+		if _, has := h.Load[service]; has && h.ID != p.status.ID && h.State == "up" && h.Excluded[service] == "" {
+			ids = append(ids, h.ID)
+		}
+	}
+	return ids
+}
+
+// entriesOf returns the entries that a Service's status has for a Node.
+func entriesOf(s *corev1.Service, n *corev1.Node) (entries []corev1.LoadBalancerIngress) {
+	addrs := addrsOf(n)
+	for _, in := range s.Status.LoadBalancer.Ingress {
+		if a, _ := netip.ParseAddr(in.IP); slices.Contains(addrs, a) {
+			entries = append(entries, in)
+		}
+	}
+	return entries
+}
+
+// listIngress returns the entries that a Service's status should have, and why selected nodes are left out.
+func (p *plan) listIngress(o *offer) (ingress []corev1.LoadBalancerIngress, omissions []*refusal) {
+	isDrained := p.status.Drain&node.StopServing != 0
+	for id, n := range p.peers {
+		isSelf, entries := id == p.status.ID, entriesOf(o.service, n)
+		out, isOut := p.outages[listing{keyOf(o.service), id}]
+		switch {
+		case isSelf && o.refusal != nil:
+			omissions = append(omissions, o.refusal)
+		// A drained node that cannot redirect needs its entries, or kube-proxy would not lead its clients to its pods.
+		case isSelf && isDrained && (len(entries) == 0 || len(o.pods) == 0 || p.redirects(o)):
+			omissions = append(omissions, refuse(reasonUnlisted, `Node %s is not listed: it is drained, until "carom undrain %s"`, n.Name, id))
+		case isOut && time.Since(out.since) >= unlistAfter:
+			if isSelf || out.isListed { // or each later state of a failing pod would be an Event of each Service
+				omissions = append(omissions, refuse(reasonUnlisted, "Node %s is not listed: %s", n.Name, out.why))
+			}
+		case isOut || !isSelf:
+			ingress = append(ingress, entries...)
+		default:
+			for _, a := range o.addrs {
+				ingress = append(ingress, corev1.LoadBalancerIngress{IP: a.String(), IPMode: new(corev1.LoadBalancerIPModeVIP), Ports: portStatus(o.service)})
+			}
+		}
+	}
+	slices.SortFunc(ingress, func(a, b corev1.LoadBalancerIngress) int { return cmp.Compare(a.IP, b.IP) })
+	// A Node that was replaced may still have the address of its successor.
+	return slices.CompactFunc(ingress, func(a, b corev1.LoadBalancerIngress) bool { return a.IP == b.IP }), omissions
+}
+
+// listProblems describes the listed nodes that serve nobody.
+func (p *plan) listProblems() (problems []string) {
+	for key, out := range p.outages {
+		if out.isListed {
+			problems = append(problems, fmt.Sprintf("Service %s lists node %s, which serves nobody: %s", key.service, key.host, out.why))
+		}
+	}
+	for _, o := range p.offers {
+		if len(o.pods) == 0 && len(o.service.Status.LoadBalancer.Ingress) > 0 {
+			problems = append(problems, fmt.Sprintf("Service %s has no ready pod, so its nodes serve nobody: start one", keyOf(o.service)))
+		}
+	}
+	slices.Sort(problems)
+	return problems
+}
