@@ -238,8 +238,9 @@ type Stop struct {
 func viewStop(s *status.Status) Stop {
 	served, entered := s.Conns.Served, s.Conns.Redirected
 	others := slices.ContainsFunc(s.Members, func(m reports.Member) bool { return !m.Local && m.State == reports.Up })
-	// What keeps this host from taking over probably keeps the others, too.
-	if others && s.NoTakeover == "" && hasStandby(s) && !s.ResetsAtStop {
+	// What keeps this host from taking over probably keeps the others, too. A host that has stopped redirecting is about
+	// to leave for good, and nobody takes over from a retired host.
+	if others && !s.Drain.NoRedirects && s.NoTakeover == "" && hasStandby(s) && !s.ResetsAtStop {
 		entered = 0
 	}
 	view := Stop{WouldBreak: served + entered}
@@ -248,6 +249,8 @@ func viewStop(s *status.Status) Stop {
 		view.Why = "no other host is up to take its connections"
 	case entered > 0 && s.ResetsAtStop:
 		view.Why = fmt.Sprintf("it serves %s and forwards %d more, which end when its program stops", FormatConns(served), entered)
+	case s.Drain.NoRedirects && entered > 0:
+		view.Why = fmt.Sprintf("it serves %s and still forwards %d", FormatConns(served), entered)
 	case served > 0 && entered > 0:
 		view.Why = fmt.Sprintf("it serves %s and forwards %d more, and no other host can take over its address", FormatConns(served), entered)
 	case served > 0:
