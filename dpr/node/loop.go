@@ -281,10 +281,12 @@ func (l *loop) applyOutput(out *cluster.Output) {
 	}
 }
 
-// endGuard ends the effect of [SuppressResets] when this host has synced for the first time.
+// endGuard ends the effect of [SuppressResets] when this host has synced for the first time. A host that hears no
+// peer stops holding packets too, but its switch port may only be late, so its guard stays until the limit.
 func (l *loop) endGuard(out *cluster.Output) {
 	isHeld := func(a netip.Addr) bool { return slices.Contains(out.Hold, a) }
-	if l.hasSynced || l.host.removeGuard == nil || slices.ContainsFunc(l.current.Load().frontendAddrs(), isHeld) {
+	isAlive := func(p cluster.Peer) bool { return p.State == cluster.Alive }
+	if l.hasSynced || l.host.removeGuard == nil || !slices.ContainsFunc(out.Peers, isAlive) || slices.ContainsFunc(l.current.Load().frontendAddrs(), isHeld) {
 		return
 	}
 	l.hasSynced = true

@@ -53,6 +53,7 @@ func TestExitStatus(t *testing.T) {
 		{"run --level loud", cli.ExitUsage, "give one of debug, info, warn, error"},
 		{"page --socket " + dir + "/none", cli.ExitUnreachable, "no router listens on the socket " + dir + "/none"},
 		{"guard --config " + write("port", "services: {port: http}"), cli.ExitUsage, "give a port from 1 to 65535"},
+		{"guard --timeout 0", cli.ExitUsage, "--timeout: give a positive time"},
 		{"guard --config " + wrong, cli.ExitUsage, "services has no port"},
 		{"run --config " + good, cli.ExitFailed, "good:2: addr 192.0.2.11 is not on any interface"},
 	} {

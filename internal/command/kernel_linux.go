@@ -101,6 +101,9 @@ timeout. Of the configuration it reads only the services' protocols and ports. B
 	file := cli.ConfigFlag(cmd)
 	timeout := cmd.Flags().Duration("timeout", time.Minute, "how long to wait for the router")
 	cmd.RunE = func(*cobra.Command, []string) error {
+		if *timeout <= 0 {
+			return cli.UsageError(cmd, errors.New("--timeout: give a positive time, such as 5m"))
+		}
 		services, err := config.ReadPorts(*file)
 		if err != nil {
 			return err

@@ -59,7 +59,7 @@ func TestGuard(t *testing.T) {
 	addr4, addr6 := a.Addr4(), a.Addr6()
 	s.restart(a)
 	require.NoError(t, os.WriteFile(a.config, []byte("addr: late0\nservices: {port: 1-6000}"), 0o600))
-	a.mustCall("guard --config " + a.config)
+	a.mustCall("guard --timeout 1h --config " + a.config)
 	eth0, err := a.Netlink().LinkByName("eth0")
 	require.NoError(t, err)
 	require.NoError(t, a.Netlink().AddrAdd(eth0, &netlink.Addr{IPNet: &net.IPNet{IP: addr4.AsSlice(), Mask: net.CIDRMask(24, 32)}}))
@@ -75,6 +75,7 @@ func TestGuard(t *testing.T) {
 	_, err = before.Read(make([]byte, 1))
 	require.ErrorIs(t, err, os.ErrDeadlineExceeded, "no reset")
 
+	s.hosts[1].run(s.hosts[1].settings("") + keys)
 	a.run(settings)
 	require.NoError(t, before.SetReadDeadline(time.Now().Add(limit)))
 	_, err = before.Read(make([]byte, 1))
