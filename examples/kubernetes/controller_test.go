@@ -448,6 +448,7 @@ func TestListing(t *testing.T) {
 	}{
 		"a ready router is not heard": {change: func(*world) {}},
 		"an unready router is heard":  {change: func(w *world) { w.pods[1], w.members = newRouterPod(2, "x"), append(w.members, member("n2", "up")) }},
+		"the pod's node has died":     {change: func(w *world) { w.members = nil }},
 		"a wrong image":               {func(w *world) { w.pods[1] = newRouterPod(2, "ErrImagePull") }, "192.0.2.2", "n2.*ErrImagePull"},
 		"no router's pod":             {func(w *world) { w.pods = slices.Delete(w.pods, 1, 2) }, "192.0.2.2", "n2.*no pod of carom"},
 		"this router is unready":      {func(w *world) { w.pods[0] = newRouterPod(1, "x") }, "192.0.2.1", "n1.*not ready"},
@@ -471,6 +472,15 @@ func TestListing(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestLastNodeStaysListed(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.edit(func() { w.endpoints[0], w.pods[2] = newSlice("web", pod(1, "n3", true)), newRouterPod(3, "x") })
+		w.awaitUnlisting()
+		require.Equal(t, []string{"192.0.2.1"}, w.listed(0))
+		require.Len(t, w.controller.Problems(), 1)
+	})
 }
 
 func TestDrainUnlists(t *testing.T) {

@@ -18,8 +18,8 @@ import (
 // there redirects them. Only a node itself adds its addresses, since that makes kube-proxy take the ports there, and
 // only that node knows whether the ports are free. Any node may remove them.
 
-// unlistAfter is how long a node may serve nobody before it is unlisted. A restart of its router takes less. Clients
-// that dial a listed node meanwhile only wait, whereas an unlisted node refuses them.
+// unlistAfter is how long a node may serve nobody before it is unlisted. A restart of its router takes less, unless
+// an image must be pulled. Clients that dial a listed node meanwhile only wait, whereas an unlisted node refuses them.
 const unlistAfter = 8 * time.Second
 
 // A listing is one node in the status of one Service.
@@ -51,9 +51,8 @@ func (p *plan) findOutages(before map[listing]outage) map[listing]outage {
 // to rewrite a status.
 func (p *plan) whyUnserved(o *offer, id string) string {
 	isSelf := id == p.status.ID
-	isReporting := func(h node.HostStatus) bool { return h.ID == id && h.State != "stale" && h.State != "down" }
 	switch {
-	case !isSelf && slices.ContainsFunc(p.status.Hosts, isReporting): // it judges itself, and may only lack the API
+	case !isSelf && p.isReporting[id]: // it judges itself, and may only lack the API
 		return ""
 	case !isReady(p.peers[id]):
 		return "the Node is not ready"
@@ -63,8 +62,14 @@ func (p *plan) whyUnserved(o *offer, id string) string {
 	if why := whyUnready(p.routers[id]); why != "" {
 		return "it has no ready pod of the Service, and " + why
 	}
-	if isSelf && len(o.pods) > 0 && !p.redirects(o) {
-		return `it has no ready pod of the Service, and its router redirects to no node that has one: see "carom status"`
+	if !isSelf || p.redirects(o) {
+		return ""
+	}
+	for other := range o.pods {
+		// A silent node whose router the API still calls ready has probably died. It must not be the only one listed.
+		if p.isReporting[other] || whyUnready(p.routers[other]) != "" {
+			return `it has no ready pod of the Service, and its router redirects to no node that has one: see "carom status"`
+		}
 	}
 	return ""
 }
@@ -124,6 +129,8 @@ func entriesOf(s *corev1.Service, n *corev1.Node) (entries []corev1.LoadBalancer
 
 // listIngress returns the entries that a Service's status should have, and why selected nodes are left out.
 func (p *plan) listIngress(o *offer) (ingress []corev1.LoadBalancerIngress, omissions []*refusal) {
+	var failing []corev1.LoadBalancerIngress
+	var causes []*refusal
 	isDrained := p.status.Drain&node.StopServing != 0
 	for id, n := range p.peers {
 		isSelf, entries := id == p.status.ID, entriesOf(o.service, n)
@@ -135,8 +142,9 @@ func (p *plan) listIngress(o *offer) (ingress []corev1.LoadBalancerIngress, omis
 		case isSelf && isDrained && (len(entries) == 0 || len(o.pods) == 0 || p.redirects(o)):
 			omissions = append(omissions, refuse(reasonUnlisted, `Node %s is not listed: it is drained, until "carom undrain %s"`, n.Name, id))
 		case isOut && time.Since(out.since) >= unlistAfter:
+			failing = append(failing, entries...)
 			if isSelf || out.isListed { // or each later state of a failing pod would be an Event of each Service
-				omissions = append(omissions, refuse(reasonUnlisted, "Node %s is not listed: %s", n.Name, out.why))
+				causes = append(causes, refuse(reasonUnlisted, "Node %s is not listed: %s", n.Name, out.why))
 			}
 		case isOut || !isSelf:
 			ingress = append(ingress, entries...)
@@ -145,6 +153,11 @@ func (p *plan) listIngress(o *offer) (ingress []corev1.LoadBalancerIngress, omis
 				ingress = append(ingress, corev1.LoadBalancerIngress{IP: a.String(), IPMode: new(corev1.LoadBalancerIPModeVIP), Ports: portStatus(o.service)})
 			}
 		}
+	}
+	if len(ingress) == 0 && len(failing) > 0 { // an empty status helps no client, and resolvers remember that a name is gone
+		ingress = failing
+	} else {
+		omissions = append(omissions, causes...)
 	}
 	slices.SortFunc(ingress, func(a, b corev1.LoadBalancerIngress) int { return cmp.Compare(a.IP, b.IP) })
 	// A Node that was replaced may still have the address of its successor.

@@ -31,6 +31,8 @@ type plan struct {
 	routers map[string]*corev1.Pod
 	// status is that of this node's router. It is zero before the router runs.
 	status node.Status
+	// isReporting has the IDs of the hosts whose reports arrive.
+	isReporting map[string]bool
 	// outages are found after the router has taken the plan.
 	outages map[listing]outage
 }
@@ -117,6 +119,10 @@ func (c *controller) makePlan(now cluster, status node.Status) plan {
 	p := &planner{
 		controller: c, plan: plan{peers: selectPeers(now.nodes, c.selector), routers: make(map[string]*corev1.Pod), status: status},
 		endpoints: make(map[string][]*discoveryv1.EndpointSlice), claims: make(map[port][]*corev1.Service),
+	}
+	p.isReporting = make(map[string]bool)
+	for _, h := range status.Hosts {
+		p.isReporting[h.ID] = h.State != "stale" && h.State != "down"
 	}
 	for _, pod := range now.pods {
 		if owner := metav1.GetControllerOfNoCopy(pod); owner != nil && owner.Name == ownName && pod.DeletionTimestamp == nil {
