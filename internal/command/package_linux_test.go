@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
 // boot starts systemd in a folder with a Debian system: $1, with its processes in the control group $2.
@@ -134,6 +136,7 @@ func TestPackage(t *testing.T) {
 	if folder == "" {
 		t.Skip("CAROM_DEBIAN is not set")
 	}
+	logtest.Expect(t, logtest.Outage) // the router is killed, and purged with open connections
 	s := newSite(t)
 	b := s.hosts[1]
 	b.run(fmt.Sprintf("id: b\ndatapath: bpf\npin: %q\nsocket: %s\naddr: %v\nservices: [{name: web, port: 80}]\n%s", "", b.socket(), b.Addr4(), keys))
