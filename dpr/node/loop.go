@@ -68,6 +68,7 @@ type loop struct {
 	lastUsed  map[string]time.Time    // when each peer in use last had a flow of this host
 	releaseAt map[[2]string]time.Time // by host and service; see moveUnreplied
 	byNotices bool                    // see updatePickers
+	hasSynced bool                    // this host has known all flows at its addresses, at least once
 }
 
 // runLoop runs rounds until ctx is done.
@@ -146,6 +147,7 @@ func (l *loop) runRound() (earliest, latest time.Time) {
 		l.cfg.Logger.Error("cannot apply a change in the cluster; it will be tried again", "err", err)
 	}
 	l.applyOutput(out)
+	l.endGuard(out)
 	l.startRequests()
 	l.flows.SolicitAgain(now)
 	if l.wiring.peersChanged { // a picker must not name a peer that is gone
@@ -283,6 +285,22 @@ func (l *loop) applyOutput(out *cluster.Output) {
 		l.log.Changes(l.logged, out)
 		l.logged = out
 	}
+}
+
+// endGuard ends the effect of [SuppressResets] when this host has synced for the first time. A host that hears no
+// peer stops holding packets too, but its switch port may only be late, so its guard stays until the limit.
+func (l *loop) endGuard(out *cluster.Output) {
+	isHeld := func(a netip.Addr) bool { return slices.Contains(out.Hold, a) }
+	isAlive := func(p cluster.Peer) bool { return p.State == cluster.Alive }
+	if l.hasSynced || l.host.removeGuard == nil || !slices.ContainsFunc(out.Peers, isAlive) || slices.ContainsFunc(l.current.Load().frontendAddrs(), isHeld) {
+		return
+	}
+	l.hasSynced = true
+	l.calls.Go(l.ctx, func() {
+		if err := l.host.removeGuard(); err != nil {
+			l.cfg.Logger.Warn("cannot remove the guard against resets at boot; if there is one, it ends by itself", "err", err)
+		}
+	})
 }
 
 // inUseFor is how long a peer is in use after its last flow of this host.

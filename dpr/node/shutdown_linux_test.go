@@ -37,7 +37,7 @@ type stopWorld struct {
 // connections need the router.
 func eachStop(t *testing.T, test func(*testing.T, *stopWorld)) {
 	t.Parallel()
-	logtest.Expect(t, logtest.ServerDown) // each test needs only one of the two services
+	logtest.Expect(t, logtest.ServerDown, "their entry host is gone") // each test needs only one of the two services
 	names := skip.Variants(t, "userspace=abc", "userspace=abc unpinned IPv6", "BPF unpinned")
 	for _, name := range append(names, skip.Size(nil, []string{"BPF IPv6"})...) {
 		t.Run(name, func(t *testing.T) {

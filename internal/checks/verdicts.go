@@ -115,7 +115,7 @@ func listExclusions(service string, snap *lb.Snapshot, verdicts []eligibility.Ve
 			parts = slices.DeleteFunc(slices.Clone(v.Unserved), func(u eligibility.Unserved) bool { return u.Frontend.IsUnspecified() })
 		}
 		for _, u := range parts {
-			x := status.Exclusion{service, snap.Hosts[i].ID, u.Frontend, string(u.Reason), u.Why, u.Reason.IsFault()}
+			x := status.Exclusion{Service: service, Host: snap.Hosts[i].ID, Frontend: u.Frontend, Reason: string(u.Reason), Why: u.Why, Fault: u.Reason.IsFault()}
 			if !slices.Contains(list, x) { // two unreachable hosts may have had the same address
 				list = append(list, x)
 			}

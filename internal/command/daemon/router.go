@@ -64,11 +64,11 @@ func newRouter(file string, open opener, log *slog.Logger) (*router, error) {
 	if err != nil {
 		return nil, err
 	}
-	return openRouter(s, open, log)
+	return openRouter(s, open, inspect.Extras{}, log)
 }
 
-// openRouter is newRouter for settings that have been read.
-func openRouter(s *config.Settings, open opener, log *slog.Logger) (_ *router, err error) {
+// openRouter is newRouter for settings that have been read. It adds its own extras to the caller's.
+func openRouter(s *config.Settings, open opener, extras inspect.Extras, log *slog.Logger) (_ *router, err error) {
 	r := &router{initial: s, reloads: newReloadMetrics()}
 	s.Logger, s.Resources, s.NoSocket = log, newResources(), true
 	r.policies = r.keepPolicies(s)
@@ -86,14 +86,14 @@ func openRouter(s *config.Settings, open opener, log *slog.Logger) (_ *router, e
 	r.log = r.inspector.Log
 	logWarnings(s, r.log)
 	r.resumeDrain()
-	r.cacheAddrs(s)
 	if r.dns, err = r.listeners.newNameServer(s, r.node.Table()); err != nil {
 		return nil, err // it was validated
 	}
 	r.reloads.count(nil)
 	r.forecaster = newForecaster(s, r.log)
 	r.registry = metrics.NewRegistry(r.inspector, r.forecaster, r.reloads.results, r.reloads.changed)
-	extras := inspect.Extras{Forecast: r.forecaster.view, PageURL: r.pageURL, SaveDrain: func(d status.Drain) error { return SaveDrain(s.Socket, d) }}
+	extras.Forecast, extras.PageURL = r.forecaster.view, r.pageURL
+	extras.SaveDrain = func(d status.Drain) error { return SaveDrain(s.Socket, d) }
 	if r.dns != nil {
 		extras.DNSName = s.DNS.Name
 		r.registry.MustRegister(dnsCollector(r.dns.Stats))
@@ -107,12 +107,6 @@ func (r *router) pageURL() (string, error) {
 		return "", errors.New("http is empty in the configuration: give an address and a port, and restart the router")
 	}
 	return (&url.URL{Scheme: "http", Host: r.listeners.http.Addr().String(), Path: "/"}).String(), nil
-}
-
-func (r *router) cacheAddrs(s *config.Settings) {
-	if err := s.SaveAddrCache(); err != nil {
-		r.log.Warn("at the next boot, the guard will not know this host's addresses", "err", err)
-	}
 }
 
 // newResources returns what this host reports besides its connections. It leaves out the network, since

@@ -39,6 +39,7 @@ var (
 	descConns   = NewDesc("connections", "Established connections that this host serves.", "service")
 	descWaiting = NewDesc("waiting_requests", "Requests that this host's server has not begun to answer, or the load that its program reports.", "service")
 	descHealthy = NewDesc("service_healthy", "Whether the server is healthy.", "service")
+	descWeight  = NewDesc("service_weight", "This host's weight. With 0 it only redirects, and needs no server.", "service")
 
 	descDecided = NewDesc("flows_decided_total", "New flows: served here, redirected to a peer, refused, or in (redirected here by a peer).",
 		"service", "outcome")
@@ -161,6 +162,7 @@ func (to Sink) collectSelf(s *status.Status) {
 		to.Gauge(descConns, float64(service.Conns), name)
 		to.Gauge(descWaiting, float64(service.Waiting), name)
 		to.flag(descHealthy, service.Healthy, name)
+		to.Gauge(descWeight, float64(s.Weight(name)), name)
 	}
 }
 
