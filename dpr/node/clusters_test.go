@@ -14,7 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // withTwoNodes runs two nodes that list each other, after change has edited their configurations. The test
@@ -47,7 +47,7 @@ func withTwoNodes(t *testing.T, change func(first, second *node.Config), test fu
 			require.NoError(t, err)
 			uplink, err := gue.Open(gue.Config{Addr: at, Conn: tunnel, Keys: cfg.Keys})
 			require.NoError(t, err)
-			reports, err := stack.ListenPacket(netip.AddrPortFrom(cfg.Addr, loadinfo.DefaultPort))
+			reports, err := stack.ListenPacket(netip.AddrPortFrom(cfg.Addr, reports.DefaultPort))
 			require.NoError(t, err)
 			ln, err := stack.Listen(gue.Port)
 			require.NoError(t, err)

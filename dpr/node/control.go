@@ -12,7 +12,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/inspect"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
 )
 
@@ -73,7 +73,7 @@ type Parts struct {
 	// Tunnel carries packets to and from the peers.
 	Tunnel Tunnel
 	// Reports is the socket for load reports. It is not needed with Config.Transport.
-	Reports loadinfo.PacketConn
+	Reports reports.PacketConn
 	// Listener accepts connections of the control channel, at Config.Addr and the TCP port TunnelPort.
 	Listener net.Listener
 	// Dial connects to a peer's Listener.

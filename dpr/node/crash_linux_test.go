@@ -12,7 +12,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // withChild makes a cluster of two in which a's node, a process of its own, sends
@@ -153,7 +153,7 @@ func TestKilledServingRouter(t *testing.T) {
 	process := a.start(t, pinned)
 	redirected := servedBy(t, w.client, b.at(port), "a")
 	kill(t, process)
-	eventually(t, "b misses a's reports", func() bool { return member(b.node, "a").State != loadinfo.Up })
+	eventually(t, "b misses a's reports", func() bool { return member(b.node, "a").State != reports.Up })
 	require.NoError(t, redirected.echo())
 	killed := member(b.node, "a").Incarnation
 	a.start(t, pinned)

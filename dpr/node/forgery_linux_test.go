@@ -14,7 +14,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
 )
 
@@ -25,29 +25,29 @@ func TestForgedReports(t *testing.T) {
 	t.Parallel()
 	w := newCluster(t, false, map[string]string{"a": "", "b": ""})
 	a, b := w.hosts["a"], w.hosts["b"]
-	mallory := loadinfo.Report{
+	mallory := reports.Report{
 		ID: "mallory", Incarnation: uint64(time.Now().UnixNano()), Seq: 1, Weight: 100,
 		Node:      netip.AddrPortFrom(w.evil.Addr4(), gue.Port),
 		Frontends: []netip.Addr{w.evil.Addr4()},
-		Services:  []loadinfo.ServiceReport{{ID: loadinfo.HashService(service), Weight: 100, Healthy: true, Frontends: []netip.Addr{w.evil.Addr4()}}},
+		Services:  []reports.ServiceReport{{ID: reports.HashService(service), Weight: 100, Healthy: true, Frontends: []netip.Addr{w.evil.Addr4()}}},
 	}
 	drained := mallory // impersonates b, which would get no more connections
-	drained.ID, drained.Node, drained.State = "b", b.at(gue.Port), loadinfo.Draining
+	drained.ID, drained.Node, drained.State = "b", b.at(gue.Port), reports.Draining
 	old := drained
 	old.Incarnation = 1
 
 	for _, c := range []struct {
 		name   string
-		report loadinfo.Report
+		report reports.Report
 		key    string
-		count  func(loadinfo.Stats) uint64
+		count  func(reports.Stats) uint64
 	}{
-		{"new host, wrong key", mallory, wrongKey, func(s loadinfo.Stats) uint64 { return s.Foreign }},
-		{"member, wrong key", drained, wrongKey, func(s loadinfo.Stats) uint64 { return s.UnknownKey + s.BadTag }},
-		{"member, recorded in a former incarnation", old, secret, func(s loadinfo.Stats) uint64 { return s.Replayed }},
+		{"new host, wrong key", mallory, wrongKey, func(s reports.Stats) uint64 { return s.Foreign }},
+		{"member, wrong key", drained, wrongKey, func(s reports.Stats) uint64 { return s.UnknownKey + s.BadTag }},
+		{"member, recorded in a former incarnation", old, secret, func(s reports.Stats) uint64 { return s.Replayed }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			ring, err := loadinfo.NewKeyring(c.key)
+			ring, err := reports.NewKeyring(c.key)
 			require.NoError(t, err)
 			msg, err := c.report.Append(nil, ring)
 			require.NoError(t, err)
@@ -55,7 +55,7 @@ func TestForgedReports(t *testing.T) {
 			sendUDP(t, w.evil, a.at(6082), msg)
 			eventually(t, "it is counted", func() bool { return c.count(a.node.Control().Status().Reports) > c.count(before) })
 			require.Zero(t, member(a.node, "mallory"))
-			require.NotEqual(t, loadinfo.Draining, member(a.node, "b").State)
+			require.NotEqual(t, reports.Draining, member(a.node, "b").State)
 		})
 	}
 	t.Logf("reports: %+v", a.node.Control().Status().Reports)

@@ -28,7 +28,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // FuzzMember lets a member that knows the cluster's key send arbitrary reports, requests and responses.
@@ -104,10 +104,10 @@ func (m *scriptedPeer) id() string {
 
 // report returns a report with about half of its fields correct. A fully random one would be rejected at
 // once.
-func (m *scriptedPeer) report() (r loadinfo.Report) {
+func (m *scriptedPeer) report() (r reports.Report) {
 	m.seq++
 	r = newReport(m.id(), netip.AddrPortFrom(memberAddr, 6080), memberAddr)
-	r.Seq, r.State, r.Incarnation = m.seq, loadinfo.State(m.pick(3)), uint64(insiderIncarnation+m.pick(2))
+	r.Seq, r.State, r.Incarnation = m.seq, reports.State(m.pick(3)), uint64(insiderIncarnation+m.pick(2))
 	if m.pick(4) == 0 {
 		r.Node = m.addrPort()
 	}
@@ -115,7 +115,7 @@ func (m *scriptedPeer) report() (r loadinfo.Report) {
 		r.Frontends = append(r.Frontends, m.addr())
 	}
 	for range m.pick(4) {
-		r.Takeovers = append(r.Takeovers, loadinfo.HashHost(m.id()))
+		r.Takeovers = append(r.Takeovers, reports.HashHost(m.id()))
 	}
 	r.HoldingsVersion, r.Period = uint32(m.pick(3)), time.Duration(m.pick(3))*time.Hour
 	r.Services[0].Conns, r.Services[0].Healthy = uint32(m.pick(256))<<24, m.pick(4) > 0
@@ -295,7 +295,7 @@ func runScript(t *testing.T, script []byte) {
 		},
 	}.WithSystem(h))
 	require.NoError(t, err)
-	keys, err := loadinfo.NewKeyring(key)
+	keys, err := reports.NewKeyring(key)
 	require.NoError(t, err)
 	channel, err := control.New(control.Config{
 		ID: m.id(), Keys: keys, Listener: peerListener, Known: func(netip.Addr) bool { return true }, Handler: m, Log: slog.New(slog.DiscardHandler),

@@ -18,7 +18,7 @@ import (
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/dprtest/netstack"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
@@ -28,8 +28,8 @@ type insider struct {
 	t     *testing.T
 	addr  netip.Addr
 	stack *netstack.Host
-	conn  loadinfo.PacketConn
-	keys  *loadinfo.Keyring
+	conn  reports.PacketConn
+	keys  *reports.Keyring
 	seq   atomic.Uint64
 }
 
@@ -39,7 +39,7 @@ func newInsider(t *testing.T, network *dprtest.Network, addr netip.Addr) *inside
 	var err error
 	x.conn, err = x.stack.ListenPacket(netip.AddrPortFrom(addr, 6082))
 	require.NoError(t, err)
-	x.keys, err = loadinfo.NewKeyring("00112233445566778899aabbccddeeff")
+	x.keys, err = reports.NewKeyring("00112233445566778899aabbccddeeff")
 	require.NoError(t, err)
 	x.run(x.stack.Run)
 	return x
@@ -72,15 +72,15 @@ func (x *insider) impersonate(id string, port uint16) {
 }
 
 // newReport returns the report of a host at the address with plenty of spare capacity.
-func newReport(id string, at netip.AddrPort, frontends ...netip.Addr) loadinfo.Report {
-	return loadinfo.Report{
-		ID: id, Incarnation: insiderIncarnation, Seq: 1, Weight: 1000, Node: at, Frontends: frontends, Resources: loadinfo.UnknownResources,
-		Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Weight: 1000, Healthy: true, Frontends: frontends}},
+func newReport(id string, at netip.AddrPort, frontends ...netip.Addr) reports.Report {
+	return reports.Report{
+		ID: id, Incarnation: insiderIncarnation, Seq: 1, Weight: 1000, Node: at, Frontends: frontends, Resources: reports.UnknownResources,
+		Services: []reports.ServiceReport{{ID: reports.HashService("web"), Weight: 1000, Healthy: true, Frontends: frontends}},
 	}
 }
 
 // sendReport sends a report to a host.
-func (x *insider) sendReport(r loadinfo.Report, to *testNode) {
+func (x *insider) sendReport(r reports.Report, to *testNode) {
 	msg, err := r.Append(nil, x.keys)
 	require.NoError(x.t, err)
 	_, err = x.conn.WriteToUDPAddrPort(msg, netip.AddrPortFrom(to.addrs[0], 6082))
@@ -95,11 +95,11 @@ func TestRecordedReports(t *testing.T) {
 		before := member(p.a.node, "b")
 		ahead := newReport("b", before.Node, before.Frontends...)
 		ahead.Incarnation = uint64(time.Now().Add(24 * time.Hour).UnixNano()) // its clock was wrong once
-		ahead.State = loadinfo.Draining
+		ahead.State = reports.Draining
 		moved := ahead
 		moved.Node = netip.AddrPortFrom(x.addr, gue.Port)
 		gone := newReport("gone", moved.Node, moved.Node.Addr())
-		for name, r := range map[string]loadinfo.Report{
+		for name, r := range map[string]reports.Report{
 			"of a host that is gone, by who has its address": gone,
 			"of an incarnation whose clock was ahead":        ahead,
 			"of an incarnation at another address":           moved,
@@ -113,7 +113,7 @@ func TestRecordedReports(t *testing.T) {
 		p.await("b is still heard", func() bool { return p.a.node.Status().Reports.Accepted > accepted+2 })
 		require.Empty(t, member(p.a.node, "gone"))
 		after := member(p.a.node, "b")
-		require.Equal(t, []any{before.Incarnation, before.Node, loadinfo.Up}, []any{after.Incarnation, after.Node, after.State})
+		require.Equal(t, []any{before.Incarnation, before.Node, reports.Up}, []any{after.Incarnation, after.Node, after.State})
 	})
 }
 
@@ -123,7 +123,7 @@ func TestNonsenseCostsItsPeerAlone(t *testing.T) {
 	withPair(t, func(t *testing.T, p *pair) {
 		x := newInsider(t, p.network, netip.MustParseAddr("198.18.0.66"))
 		at := netip.AddrPortFrom(x.addr, gue.Port)
-		reports := []loadinfo.Report{newReport("other port", netip.AddrPortFrom(at.Addr(), 7000), at.Addr())}
+		reports := []reports.Report{newReport("other port", netip.AddrPortFrom(at.Addr(), 7000), at.Addr())}
 		x.impersonate("other port", 7000)
 		wrong := newReport("wrong addresses", at)
 		for _, a := range []string{"0.0.0.0", "::", "224.0.0.1", "ff02::1", "127.0.0.1", "::1", "255.255.255.255", "169.254.1.1", "fe80::1", "198.18.0.1", "198.18.0.2"} {

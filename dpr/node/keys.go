@@ -7,7 +7,7 @@ import (
 	"net/netip"
 	"syscall"
 
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
 )
 
@@ -19,9 +19,9 @@ func (c *Config) hashSeed() [16]byte {
 }
 
 // openTransport opens the configured transport, or else one on the socket.
-func (c *Config) openTransport(table *loadinfo.Table, conn loadinfo.PacketConn) (loadinfo.Transport, error) {
+func (c *Config) openTransport(table *reports.Table, conn reports.PacketConn) (reports.Transport, error) {
 	if c.Transport != nil {
-		t, err := c.Transport(loadinfo.TransportConfig{
+		t, err := c.Transport(reports.TransportConfig{
 			Table: table, Keys: c.keyring, Addr: netip.AddrPortFrom(c.Addr, c.ReportPort), Peers: c.Peers, Period: c.Period, Logger: c.Logger,
 		})
 		if err == nil && t == nil {
@@ -32,7 +32,7 @@ func (c *Config) openTransport(table *loadinfo.Table, conn loadinfo.PacketConn) 
 		}
 		return t, err
 	}
-	return loadinfo.NewBroadcaster(loadinfo.BroadcasterConfig{
+	return reports.NewBroadcaster(reports.BroadcasterConfig{
 		Table:  table,
 		Conn:   conn,
 		To:     c.reportTargets(),
@@ -44,7 +44,7 @@ func (c *Config) openTransport(table *loadinfo.Table, conn loadinfo.PacketConn) 
 
 // validateKeys checks Keys, and makes the keyring from them.
 func (c *Config) validateKeys() (err error) {
-	c.keyring, err = loadinfo.NewKeyring(c.Keys...)
+	c.keyring, err = reports.NewKeyring(c.Keys...)
 	return err
 }
 
@@ -61,7 +61,7 @@ func (c *Config) validateKeyChange(old *Config) error {
 // A reportSocket sends nothing while this host lacks its node address. The kernel would choose another
 // source, and peers would never take over from a host that they cannot reach.
 type reportSocket struct {
-	loadinfo.PacketConn
+	reports.PacketConn
 	n *router
 }
 

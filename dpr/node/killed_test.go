@@ -15,7 +15,7 @@ import (
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // trio is three in-memory hosts and a client. a redirects everything to b, b to c, and c to a.
@@ -155,7 +155,7 @@ func TestKilledHost(t *testing.T) {
 			return !owns(from, dead) && !owns(to, dead)
 		})
 		for _, name := range []string{"a", "c"} {
-			p.await("b is down", func() bool { return member(p.hosts[name].node, "b").State == loadinfo.Down })
+			p.await("b is down", func() bool { return member(p.hosts[name].node, "b").State == reports.Down })
 		}
 		for _, c := range slices.Concat(served, entered, reading) {
 			require.ErrorContains(t, <-c.failed, "reset")
@@ -187,7 +187,7 @@ func TestHostThatGetsNoReports(t *testing.T) {
 			return !owns(to, isolated) || !isReport(pkt)
 		})
 		for _, name := range []string{"a", "c"} {
-			p.await("b hears nobody", func() bool { return member(isolated.node, name).State == loadinfo.Down })
+			p.await("b hears nobody", func() bool { return member(isolated.node, name).State == reports.Down })
 		}
 		p.network.SetFilter(nil)
 		p.await("b hears them again", func() bool { return isolated.knows("a") && isolated.knows("c") })

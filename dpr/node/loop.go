@@ -12,7 +12,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/peerlog"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/takeover"
 )
 
@@ -191,7 +191,7 @@ const readsPerPeriod = 10
 func (l *loop) paceReports() {
 	var pause time.Duration
 	if len(l.view.Load().cluster.Peers) > 2*readsPerPeriod && l.canReportsWait() {
-		pause = min(l.cfg.Period, loadinfo.DefaultPeriod) / readsPerPeriod
+		pause = min(l.cfg.Period, reports.DefaultPeriod) / readsPerPeriod
 	}
 	if l.host.reportPause != nil {
 		l.host.reportPause.Store(int64(pause))
@@ -245,7 +245,7 @@ func (n *router) step(events []cluster.Event) *cluster.Output {
 		if n.flows.HasQueries(m.ID) {
 			in.Wanted = append(in.Wanted, cluster.Request{Kind: cluster.QueryFlows, Peer: m.ID})
 		}
-		if !m.Local && m.State < loadinfo.Stale && n.table.NeedsHoldings(m.ID) {
+		if !m.Local && m.State < reports.Stale && n.table.NeedsHoldings(m.ID) {
 			in.Wanted = append(in.Wanted, cluster.Request{Kind: cluster.FetchHoldings, Peer: m.ID})
 		}
 	}

@@ -24,7 +24,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // Package cluster tests the decisions. These tests show that the loop carries them out: they run it on a fake
@@ -200,9 +200,9 @@ func (s *fixture) report(ctx context.Context, to *router) {
 		seq, reporting := s.seq, s.reporting
 		s.mu.Unlock()
 		if reporting {
-			_ = to.table.ReceiveVerified(loadinfo.Report{
+			_ = to.table.ReceiveVerified(reports.Report{
 				ID: "b", Incarnation: 1, Seq: seq, Weight: 1, Node: netip.AddrPortFrom(peerAddr, gue.Port), Frontends: []netip.Addr{peerAddr},
-				Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: []netip.Addr{peerAddr}}},
+				Services: []reports.ServiceReport{{ID: reports.HashService("web"), Healthy: true, Weight: 1, Frontends: []netip.Addr{peerAddr}}},
 			}, time.Now())
 		}
 	}
@@ -392,7 +392,7 @@ func TestHostThatKeepsAnAddress(t *testing.T) {
 		s.with(func(s *fixtureState) { s.occupied = []netip.Addr{peerAddr} })
 		for node, there := range map[string]bool{"192.0.2.3": false, "192.0.2.2": true, "203.0.113.2": true} {
 			began := time.Now()
-			b := loadinfo.Member{ID: "b", Node: addrPorts(node + ":6080")[0], Frontends: ips(node, "192.0.2.2", "192.0.2.4")}
+			b := reports.Member{ID: "b", Node: addrPorts(node + ":6080")[0], Frontends: ips(node, "192.0.2.2", "192.0.2.4")}
 			free, ownerIsUp := s.n.standby.ProbeAddrs(t.Context(), s.n.view.Load().own, b)
 			require.Equal(t, there, ownerIsUp, node)
 			require.NotContains(t, free, peerAddr)
@@ -405,8 +405,8 @@ func TestReportsNeedVerifying(t *testing.T) {
 	withPeer(t, func(t *testing.T, a *router, s *stub) {
 		b, _ := newRespondingPeer(t, a, s)
 		verify := func(id string, incarnation uint64) []bool {
-			host := loadinfo.Member{ID: id, Node: a.wiring.peers["b"].Node}
-			e := a.performRequest(t.Context(), cluster.Request{Kind: cluster.Verify, Report: &loadinfo.Report{Incarnation: incarnation}}, &host, nil, nil)
+			host := reports.Member{ID: id, Node: a.wiring.peers["b"].Node}
+			e := a.performRequest(t.Context(), cluster.Request{Kind: cluster.Verify, Report: &reports.Report{Incarnation: incarnation}}, &host, nil, nil)
 			return []bool{e.OK, e.Refused}
 		}
 		require.Equal(t, []bool{true, false}, verify("b", b.incarnation))

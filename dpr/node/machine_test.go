@@ -23,7 +23,7 @@ import (
 	"github.com/carom-dpr/carom/internal/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
@@ -150,7 +150,7 @@ func (m *machine) startRouter() {
 	must(err)
 	uplink, err := gue.Open(gue.Config{Addr: at, Conn: tunnel, Keys: m.config().Keys})
 	must(err)
-	reports, err := m.stack.ListenPacket(netip.AddrPortFrom(m.addr, loadinfo.DefaultPort))
+	reports, err := m.stack.ListenPacket(netip.AddrPortFrom(m.addr, reports.DefaultPort))
 	must(err)
 	device := newRouterDatapath(m.kernel)
 	must(device.Load())
@@ -193,7 +193,7 @@ func (m *machine) config() node.Config {
 		Logger:   slog.New(slog.NewTextHandler(io.MultiWriter(m.warnings, &m.log), nil)).With("on", m.name()),
 	}
 	for _, o := range m.machines {
-		c.Peers = append(c.Peers, netip.AddrPortFrom(o.addr, loadinfo.DefaultPort).String())
+		c.Peers = append(c.Peers, netip.AddrPortFrom(o.addr, reports.DefaultPort).String())
 	}
 	if m.configure != nil {
 		m.configure(m, &c)
@@ -273,7 +273,7 @@ type (
 		m *machine
 	}
 	slowReports struct {
-		loadinfo.PacketConn
+		reports.PacketConn
 		m *machine
 	}
 	slowListener struct {

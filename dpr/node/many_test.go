@@ -16,7 +16,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/probe"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // Periodic work is linear in the number of peers, however many an attacker invents. This test takes a
@@ -39,13 +39,13 @@ func TestManyPeers(t *testing.T) {
 	next := netip.MustParseAddr("10.0.0.0")
 	for seq := range uint64(3) {
 		for i := range hosts {
-			r := loadinfo.Report{ID: fmt.Sprint("x", i), Incarnation: 1, Seq: seq + 1}
+			r := reports.Report{ID: fmt.Sprint("x", i), Incarnation: 1, Seq: seq + 1}
 			r.Node = netip.AddrPortFrom(netip.AddrFrom4([4]byte{11, 0, byte(i >> 8), byte(i)}), caller.Port())
 			for range addrs {
 				next = next.Next()
 				r.Frontends = append(r.Frontends, next)
 			}
-			r.Services = []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: r.Frontends}}
+			r.Services = []reports.ServiceReport{{ID: reports.HashService("web"), Healthy: true, Weight: 1, Frontends: r.Frontends}}
 			require.NoError(t, n.table.ReceiveVerified(r, time.Now()))
 		}
 		for name, work := range map[string]func(){

@@ -20,7 +20,7 @@ import (
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 func TestPortsFailToOpen(t *testing.T) {
@@ -41,7 +41,7 @@ func TestPortsFailToOpen(t *testing.T) {
 func TestWhereReportsAreReceived(t *testing.T) {
 	require.Equal(t, ips("0.0.0.0", "::"), []netip.Addr{reportListenAddr(peerAddr), reportListenAddr(netip.IPv6Loopback())})
 	l := new(opener)
-	l.cfg.Transport = func(loadinfo.TransportConfig) (loadinfo.Transport, error) { return nil, nil }
+	l.cfg.Transport = func(reports.TransportConfig) (reports.Transport, error) { return nil, nil }
 	require.NoError(t, l.openReports())
 	require.Nil(t, l.host.Reports, "the transport may need the port")
 }
@@ -108,7 +108,7 @@ func TestRetiringHostNotifiesReachablePeers(t *testing.T) {
 	go func() { ended <- b.Run(ctx) }()
 
 	cfg.Addr, cfg.TunnelPort = at.Addr(), at.Port()
-	cfg.Transport = func(loadinfo.TransportConfig) (loadinfo.Transport, error) { return nil, errNoReports }
+	cfg.Transport = func(reports.TransportConfig) (reports.Transport, error) { return nil, errNoReports }
 	away := []dpr.Peer{{Name: "away", Node: addrPorts("127.0.60.3:0")[0]}}
 	require.ErrorIs(t, cfg.notifyPeers(away), syscall.EADDRINUSE, "a node is still running")
 	cfg.ID, cfg.Addr = "", at.Addr().Prev()

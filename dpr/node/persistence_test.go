@@ -19,7 +19,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
@@ -207,7 +207,7 @@ func TestEarlyClientsReturnToTheirSavedHosts(t *testing.T) {
 		for early := time.Duration(0); early < 500*time.Millisecond; early += 100 * time.Millisecond {
 			time.Sleep(30 * time.Second) // until no flow is left to restore
 			c.replaceRouters(0)
-			for c.machines[0].node.Status().State == loadinfo.Joining {
+			for c.machines[0].node.Status().State == reports.Joining {
 				time.Sleep(time.Millisecond)
 			}
 			time.Sleep(early)

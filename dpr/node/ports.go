@@ -4,13 +4,13 @@ import (
 	"net/netip"
 	"slices"
 
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
 )
 
 // maxRanges is how many ports or ranges all services may have together. The BPF programs search them for each new
 // flow that a peer redirects.
-const maxRanges = loadinfo.MaxServices
+const maxRanges = reports.MaxServices
 
 // Ports returns all ports of the service, beginning with Port. Each Last is set.
 func (s *Service) Ports() []PortRange {

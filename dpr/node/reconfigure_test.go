@@ -23,7 +23,7 @@ import (
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/linux/network"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -60,8 +60,8 @@ func (h *memoryHost) dial(ctx context.Context, to netip.AddrPort) (net.Conn, err
 // knows reports whether the other host is known to be up.
 func (h *memoryHost) knows(other string) bool {
 	for _, m := range h.node.Status().Members {
-		if m.ID == other && m.State == loadinfo.Up {
-			return h.node.Status().State == loadinfo.Up
+		if m.ID == other && m.State == reports.Up {
+			return h.node.Status().State == reports.Up
 		}
 	}
 	return false
@@ -172,13 +172,13 @@ func (c *testNode) echo(t *testing.T, ports ...uint16) {
 }
 
 // member returns what a node knows of a host.
-func member(n interface{ Control() node.Control }, id string) loadinfo.Member {
+func member(n interface{ Control() node.Control }, id string) reports.Member {
 	for _, m := range n.Control().Status().Members {
 		if m.ID == id {
 			return m
 		}
 	}
-	return loadinfo.Member{}
+	return reports.Member{}
 }
 
 // pair is two hosts and a client. a redirects everything to b.
@@ -410,12 +410,12 @@ func TestReconfigureTellsTheCluster(t *testing.T) {
 		p.b.node.Drain(node.StopServing)
 		p.b.cfg.Weight, p.b.cfg.Services[0].Weight = new(5), new(7)
 		p.reconfigure(p.b)
-		require.Equal(t, loadinfo.Draining, p.b.node.Status().State)
-		seen := func() loadinfo.Member { return member(p.a.node, "b") }
+		require.Equal(t, reports.Draining, p.b.node.Status().State)
+		seen := func() reports.Member { return member(p.a.node, "b") }
 		incarnation := seen().Incarnation
 		p.await("a knows", func() bool {
 			m := seen()
-			return m.State == loadinfo.Draining && m.Weight == 5 && m.Services[0].Weight == 7
+			return m.State == reports.Draining && m.Weight == 5 && m.Services[0].Weight == 7
 		})
 		require.Equal(t, incarnation, seen().Incarnation, "it is the same incarnation")
 		p.b.node.Drain(0)

@@ -18,7 +18,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/steer"
 	"github.com/carom-dpr/carom/internal/datapath/userspace"
 	"github.com/carom-dpr/carom/internal/linux/network"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
 )
 
@@ -122,19 +122,19 @@ const (
 var errNoReports = errors.New("no reports have arrived")
 
 // discoverPeers listens to the reports for a few periods, and returns the other hosts that send them.
-func (c *Config) discoverPeers() ([]loadinfo.Member, error) {
-	table := loadinfo.NewTable(loadinfo.TableConfig{Period: c.Period, MaxHosts: maxPeers})
+func (c *Config) discoverPeers() ([]reports.Member, error) {
+	table := reports.NewTable(reports.TableConfig{Period: c.Period, MaxHosts: maxPeers})
 	// A transport may have to send in order to receive. Nodes ignore a host that has no address, whereas a
 	// report with this host's ID and address would look like its return.
-	if err := table.SetSelf(loadinfo.Self{Cluster: c.Cluster, ID: "(a host that retires)", State: loadinfo.Draining}); err != nil {
+	if err := table.SetSelf(reports.Self{Cluster: c.Cluster, ID: "(a host that retires)", State: reports.Draining}); err != nil {
 		return nil, err
 	}
 	transport, err := c.openReceiveOnly(table)
 	if err != nil {
 		return nil, err
 	}
-	peers := func() []loadinfo.Member {
-		return slices.DeleteFunc(table.Members(time.Now()), func(m loadinfo.Member) bool { return !m.Node.IsValid() || m.Node.Addr() == c.Addr })
+	peers := func() []reports.Member {
+		return slices.DeleteFunc(table.Members(time.Now()), func(m reports.Member) bool { return !m.Node.IsValid() || m.Node.Addr() == c.Addr })
 	}
 	changes, unsubscribe := table.Subscribe()
 	defer unsubscribe()
@@ -168,11 +168,11 @@ func (c *Config) discoverPeers() ([]loadinfo.Member, error) {
 }
 
 // openReceiveOnly opens the transport of reports for a host that only listens.
-func (c *Config) openReceiveOnly(table *loadinfo.Table) (loadinfo.Transport, error) {
+func (c *Config) openReceiveOnly(table *reports.Table) (reports.Transport, error) {
 	if c.Transport != nil {
 		return c.openTransport(table, nil)
 	}
-	conn, err := loadinfo.Listen(netip.AddrPortFrom(reportListenAddr(c.Addr), c.ReportPort))
+	conn, err := reports.Listen(netip.AddrPortFrom(reportListenAddr(c.Addr), c.ReportPort))
 	if err != nil {
 		return nil, fmt.Errorf("node: %w", setting.Errorf("ReportPort", "%d: %w", c.ReportPort, err))
 	}
@@ -184,7 +184,7 @@ func (c *Config) openReceiveOnly(table *loadinfo.Table) (loadinfo.Transport, err
 }
 
 // A readOnlySocket discards what it should send.
-type readOnlySocket struct{ loadinfo.PacketConn }
+type readOnlySocket struct{ reports.PacketConn }
 
 func (readOnlySocket) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error) { return len(b), nil }
 

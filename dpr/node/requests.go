@@ -9,7 +9,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/flowsync"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // syncTimeout is how long one sync may take. Ten thousand connections take a tenth of a second.
@@ -23,7 +23,7 @@ func (l *loop) startRequests() {
 		held = l.flows.Held(out.Hold)
 	}
 	for _, r := range l.pendingRequests {
-		host := loadinfo.Member{ID: r.Peer, Node: r.Node}
+		host := reports.Member{ID: r.Peer, Node: r.Node}
 		if p := out.Peer(r.Peer); p != nil && p.Node == r.Node {
 			host = *p.Member
 		}
@@ -37,7 +37,7 @@ func (l *loop) startRequests() {
 }
 
 // performRequest makes a request, and returns its result. flows are those of QueryFlows, and held those of Sync.
-func (n *router) performRequest(ctx context.Context, r cluster.Request, host *loadinfo.Member, flows []dpr.FlowQuery, held flowsync.Keys) cluster.Event {
+func (n *router) performRequest(ctx context.Context, r cluster.Request, host *reports.Member, flows []dpr.FlowQuery, held flowsync.Keys) cluster.Event {
 	e := cluster.Event{Request: r}
 	switch r.Kind {
 	case cluster.Ping:
@@ -65,7 +65,7 @@ func (n *router) performRequest(ctx context.Context, r cluster.Request, host *lo
 }
 
 // syncWith exchanges records with a peer, and gives the engine the flows that it serves for the frontends.
-func (n *router) syncWith(ctx context.Context, host *loadinfo.Member, frontends []netip.Addr, held flowsync.Keys) (records []cluster.Record, ok bool) {
+func (n *router) syncWith(ctx context.Context, host *reports.Member, frontends []netip.Addr, held flowsync.Keys) (records []cluster.Record, ok bool) {
 	ctx, cancel := context.WithTimeout(ctx, syncTimeout)
 	defer cancel()
 	var response syncResponse

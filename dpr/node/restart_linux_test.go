@@ -15,7 +15,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // withControl runs a scenario twice. The two runs differ in one step, so if only the one with the fault fails,
@@ -101,7 +101,7 @@ func TestTakeoverEndsAcrossARestart(t *testing.T) {
 			standby.stop()
 		}
 		a.plug(t)
-		eventually(t, "a is back", func() bool { return member(third.node, "a").State == loadinfo.Up })
+		eventually(t, "a is back", func() bool { return member(third.node, "a").State == reports.Up })
 		if !fault {
 			eventually(t, "the takeover ends", func() bool { return len(standby.node.Control().Status().Takeovers) == 0 })
 			standby.stop()

@@ -11,7 +11,7 @@ import (
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/flowsync"
 	"github.com/carom-dpr/carom/internal/peercall"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // The paths of the node's own RPCs on the control channel. The parts name theirs.
@@ -52,7 +52,7 @@ func (n *router) handleCalls(mux *http.ServeMux) {
 }
 
 // targetOf returns where to call a host, in the cluster's lane.
-func targetOf(m *loadinfo.Member) control.Target { return control.Target{ID: m.ID, Addr: m.Node} }
+func targetOf(m *reports.Member) control.Target { return control.Target{ID: m.ID, Addr: m.Node} }
 
 // listAlive returns the peers that can be called.
 func listAlive(out *cluster.Output) (peers []control.Target) {

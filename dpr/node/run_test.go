@@ -19,7 +19,7 @@ import (
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/probe"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -42,12 +42,12 @@ func (q *slowDevice) Read([]dpr.Packet) (int, error) {
 func (q *slowDevice) Close() error { q.once.Do(func() { close(q.closed) }); return nil }
 
 type noReports struct {
-	*loadinfo.Broadcaster
-	keys *loadinfo.Keyring
+	*reports.Broadcaster
+	keys *reports.Keyring
 }
 
-func (*noReports) Run(context.Context) error     { return nil }
-func (r *noReports) SetKeys(k *loadinfo.Keyring) { r.keys = k }
+func (*noReports) Run(context.Context) error    { return nil }
+func (r *noReports) SetKeys(k *reports.Keyring) { r.keys = k }
 
 // A heartbeatCounter counts heartbeats, and fails to close.
 type heartbeatCounter struct {
@@ -109,7 +109,7 @@ func TestWhatPoliciesSee(t *testing.T) {
 		for seq := range uint64(10) { // until the peer has joined
 			now := <-time.After(n.cfg.Period)
 			b := n.wiring.peers["b"]
-			require.NoError(t, n.table.Receive(loadinfo.Report{ID: "b", Incarnation: 1, Seq: 2 + seq, Weight: 1, Node: b.Node, Frontends: b.Frontends, Services: b.Services}, now))
+			require.NoError(t, n.table.Receive(reports.Report{ID: "b", Incarnation: 1, Seq: 2 + seq, Weight: 1, Node: b.Node, Frontends: b.Frontends, Services: b.Services}, now))
 		}
 		require.True(t, usable())
 		require.Len(t, policy.last.Hosts, 2)
@@ -135,8 +135,8 @@ func TestWhatReconfigureKeepsAndChecks(t *testing.T) {
 
 func TestOrphanedFlowsAreAborted(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *router, s *stub) {
-		n.wiring.peers = map[string]loadinfo.Member{"b": {Frontends: ips("192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4")}, "c": {}}
-		next := map[string]loadinfo.Member{"b": {Frontends: ips("192.0.2.2")}, "c": {Frontends: ips("192.0.2.3")}}
+		n.wiring.peers = map[string]reports.Member{"b": {Frontends: ips("192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4")}, "c": {}}
+		next := map[string]reports.Member{"b": {Frontends: ips("192.0.2.2")}, "c": {Frontends: ips("192.0.2.3")}}
 		n.flows.Abort(n.wiring.listOrphanedAddrs(n.current.Load(), next, next))
 		require.Equal(t, ips("192.0.2.4"), s.aborted)
 		require.Contains(t, s.logged(), "peers=[b]")

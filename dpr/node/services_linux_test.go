@@ -17,7 +17,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -75,7 +75,7 @@ func TestDrain(t *testing.T) {
 	local := servedBy(t, w.client, a.at(port), "a")
 
 	a.node.Drain(node.StopServing)
-	eventually(t, "b knows", func() bool { return member(b.node, "a").State == loadinfo.Draining })
+	eventually(t, "b knows", func() bool { return member(b.node, "a").State == reports.Draining })
 	eventually(t, "b keeps its connections", func() bool { // its picker is updated a moment later
 		for range 10 {
 			if c := mustDial(t, w.client, b.at(port)); c.served != "b" {

@@ -14,7 +14,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/flowsync"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // dialledSockets is a host with a busy connection for each of some addresses. The client's port is the address's index.
@@ -54,8 +54,8 @@ func TestPeerEndsOnlyItsOwnConnections(t *testing.T) {
 	} {
 		n, sockets := new(stub).node(t), &dialledSockets{dialled: ips(own, ofB, ofC)}
 		n.host.system = systemOf(sockets)
-		b, c := loadinfo.Member{ID: "b", Frontends: tt.claimed}, loadinfo.Member{ID: "c", Frontends: ips(ofC)}
-		n.wiring.peers = map[string]loadinfo.Member{"b": b, "c": c}
+		b, c := reports.Member{ID: "b", Frontends: tt.claimed}, reports.Member{ID: "c", Frontends: ips(ofC)}
+		n.wiring.peers = map[string]reports.Member{"b": b, "c": c}
 		n.publish(func(v *view) { v.cluster = &cluster.Output{Peers: []cluster.Peer{{Member: &b}, {Member: &c}}} })
 		_, err := n.serveEnd(t.Context(), tt.caller, flowsync.EndRequest{All: tt.all})
 		require.NoError(t, err)

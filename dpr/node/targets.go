@@ -8,7 +8,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/frontends"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/resolve"
 )
 
@@ -89,7 +89,7 @@ func (n *router) setTargets(s *setup) error {
 	if g, ok := n.transport.(interface{ SetSeeds([]string) error }); ok { // this package must not link gossip
 		return g.SetSeeds(s.Peers)
 	}
-	if b, ok := n.transport.(*loadinfo.Broadcaster); ok && s.Transport == nil {
+	if b, ok := n.transport.(*reports.Broadcaster); ok && s.Transport == nil {
 		return b.SetTargets(s.reportTargets())
 	}
 	return nil

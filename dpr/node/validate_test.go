@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 func ips(list ...string) (addrs []netip.Addr) {
@@ -77,12 +77,12 @@ func TestLimitsOfServices(t *testing.T) {
 		for i := range n {
 			c.Services = append(c.Services, Service{Name: fmt.Sprint(i), Port: i + 1})
 		}
-	}, []uint16{0, loadinfo.MaxServices}, loadinfo.MaxServices+1)
-	requireRange(t, fmt.Sprintf("%d addresses in all: give at most %d", loadinfo.MaxFrontends+1, loadinfo.MaxFrontends), func(c *Config, n byte) {
+	}, []uint16{0, reports.MaxServices}, reports.MaxServices+1)
+	requireRange(t, fmt.Sprintf("%d addresses in all: give at most %d", reports.MaxFrontends+1, reports.MaxFrontends), func(c *Config, n byte) {
 		for i := range n {
 			c.Services[0].Addrs = append(c.Services[0].Addrs, netip.AddrFrom4([4]byte{10, 0, 0, i}))
 		}
-	}, []byte{loadinfo.MaxFrontends}, loadinfo.MaxFrontends+1)
+	}, []byte{reports.MaxFrontends}, reports.MaxFrontends+1)
 	requireRange(t, "Name", func(c *Config, s string) { c.Services[0].Name = s }, []string{letters(63)}, "", letters(64), "\xff", "a\n")
 	requireRange(t, "Proto", func(c *Config, p dpr.Proto) { c.Services[0].Proto = p }, []dpr.Proto{dpr.TCP, dpr.UDP}, 1)
 	requireRange(t, "PortEnd", func(c *Config, p uint16) { c.Services[0].PortEnd = p }, []uint16{80, 81}, 79)

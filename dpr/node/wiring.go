@@ -13,7 +13,7 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/frontends"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
 )
 
@@ -28,18 +28,18 @@ type wiring struct {
 	// What the peers were last computed from.
 	setup    *setup
 	own      *frontends.Own
-	reported map[string]loadinfo.Member // the peers as they describe themselves
-	dead     map[string]bool            // those of them that are dead, but whose addresses are taken over
+	reported map[string]reports.Member // the peers as they describe themselves
+	dead     map[string]bool           // those of them that are dead, but whose addresses are taken over
 
-	peers        map[string]loadinfo.Member // reported, filtered by FilterPeers
-	routes       map[string]route           // to the peers
-	routesValid  bool                       // routes is up to date
-	enginePeers  []dpr.Peer                 // as the engine has them
-	peersApplied bool                       // enginePeers is up to date
-	peersChanged bool                       // enginePeers has changed since the pickers were built
-	shared       map[netip.Addr]int         // see datapath.State
-	checkpoint   []byte                     // for the next router
-	isFinal      bool                       // see datapath.State
+	peers        map[string]reports.Member // reported, filtered by FilterPeers
+	routes       map[string]route          // to the peers
+	routesValid  bool                      // routes is up to date
+	enginePeers  []dpr.Peer                // as the engine has them
+	peersApplied bool                      // enginePeers is up to date
+	peersChanged bool                      // enginePeers has changed since the pickers were built
+	shared       map[netip.Addr]int        // see datapath.State
+	checkpoint   []byte                    // for the next router
+	isFinal      bool                      // see datapath.State
 
 	applied datapath.State
 	failed  bool         // the datapath may have parts of another state
@@ -166,7 +166,7 @@ func (w *wiring) wirePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) {
 }
 
 // listNewlyGone returns the peers that have served connections until now, and are dead or not in next.
-func (w *wiring) listNewlyGone(next map[string]loadinfo.Member, dead map[string]bool) map[string]bool {
+func (w *wiring) listNewlyGone(next map[string]reports.Member, dead map[string]bool) map[string]bool {
 	gone := make(map[string]bool)
 	for id := range w.peers {
 		if _, stays := next[id]; !w.dead[id] && (!stays || dead[id]) {
@@ -178,7 +178,7 @@ func (w *wiring) listNewlyGone(next map[string]loadinfo.Member, dead map[string]
 
 // listOrphanedAddrs returns the frontends that no host has any more, and their former owners. Such an owner is not
 // in next, and nobody has taken over its addresses; or it no longer lists the address in reported.
-func (w *wiring) listOrphanedAddrs(s *setup, next, reported map[string]loadinfo.Member) (owners []string, addrs []netip.Addr) {
+func (w *wiring) listOrphanedAddrs(s *setup, next, reported map[string]reports.Member) (owners []string, addrs []netip.Addr) {
 	for id, m := range w.peers {
 		_, stays := next[id]
 		gone := slices.DeleteFunc(slices.Clone(m.Frontends), func(a netip.Addr) bool { return stays && slices.Contains(reported[id].Frontends, a) })
@@ -195,8 +195,8 @@ func (w *wiring) listOrphanedAddrs(s *setup, next, reported map[string]loadinfo.
 
 // listPeers returns the hosts that the parts must know. A host that is dead counts only while its addresses are taken
 // over, because the connections to those frontends go on.
-func listPeers(out *cluster.Output) (peers map[string]loadinfo.Member, dead map[string]bool) {
-	peers, dead = make(map[string]loadinfo.Member, len(out.Peers)), make(map[string]bool)
+func listPeers(out *cluster.Output) (peers map[string]reports.Member, dead map[string]bool) {
+	peers, dead = make(map[string]reports.Member, len(out.Peers)), make(map[string]bool)
 	for i := range out.Peers {
 		switch p := &out.Peers[i]; {
 		case p.State < cluster.Dead:
@@ -210,8 +210,8 @@ func listPeers(out *cluster.Output) (peers map[string]loadinfo.Member, dead map[
 
 // sameWiring reports whether the parts need no update when a peer changes from a to b. A restart needs
 // none: if only the router restarted, the flows continue; if the host rebooted, its kernel resets them.
-func sameWiring(a, b loadinfo.Member) bool {
-	sameService := func(x, y loadinfo.ServiceReport) bool {
+func sameWiring(a, b reports.Member) bool {
+	sameService := func(x, y reports.ServiceReport) bool {
 		return x.ID == y.ID && x.Full == y.Full && slices.Equal(x.Frontends, y.Frontends)
 	}
 	return a.Node == b.Node && slices.Equal(a.Frontends, b.Frontends) && slices.EqualFunc(a.Services, b.Services, sameService)

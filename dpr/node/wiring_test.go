@@ -24,7 +24,7 @@ import (
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/probe"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
@@ -104,9 +104,9 @@ func withPeer(t *testing.T, test func(*testing.T, *router, *stub)) {
 	synctest.Test(t, func(t *testing.T) {
 		s := new(stub)
 		n := s.node(t)
-		require.NoError(t, n.table.ReceiveVerified(loadinfo.Report{
-			ID: "b", Incarnation: 1, Seq: 1, Weight: 1, State: loadinfo.Up, Node: addrPorts("192.0.2.2:6080")[0], Frontends: ips("192.0.2.2"),
-			Services: []loadinfo.ServiceReport{{ID: loadinfo.HashService("web"), Healthy: true, Weight: 1, Frontends: ips("192.0.2.2")}},
+		require.NoError(t, n.table.ReceiveVerified(reports.Report{
+			ID: "b", Incarnation: 1, Seq: 1, Weight: 1, State: reports.Up, Node: addrPorts("192.0.2.2:6080")[0], Frontends: ips("192.0.2.2"),
+			Services: []reports.ServiceReport{{ID: reports.HashService("web"), Healthy: true, Weight: 1, Frontends: ips("192.0.2.2")}},
 		}, time.Now()))
 		n.Refresh()
 		require.Empty(t, s.logged())
@@ -124,13 +124,13 @@ func addRedirectedFlow(n *router, client string) dpr.FlowQuery {
 func TestDrainBeforeRun(t *testing.T) {
 	n := new(stub).node(t)
 	n.Drain(StopRedirecting)
-	require.Equal(t, loadinfo.Joining, n.Status().State)
+	require.Equal(t, reports.Joining, n.Status().State)
 	n.Drain(StopServing)
-	require.Equal(t, loadinfo.Draining, n.Status().State)
+	require.Equal(t, reports.Draining, n.Status().State)
 	require.Equal(t, status.Drain{NoNewFlows: true}, n.Status().Drain)
 	require.True(t, n.Status().Joining)
 	n.Drain(0)
-	require.Equal(t, loadinfo.Joining, n.table.Members(time.Now())[0].Reported)
+	require.Equal(t, reports.Joining, n.table.Members(time.Now())[0].Reported)
 }
 
 func TestMTUsFollowThePath(t *testing.T) {
@@ -192,8 +192,8 @@ func TestUDPFlowsLeaveAServerThatFails(t *testing.T) {
 		require.NoError(t, n.Reconfigure(cfg))
 		n.engine.Control().AddFlow(&dpr.FlowRecord{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: at[0], Frontend: at[1]}, State: flowstate.UDPFlow, Peer: n.engine.Control().PeerID("b")}, time.Now())
 		for i, healthy := range []bool{true, false} {
-			services := []loadinfo.ServiceReport{{ID: loadinfo.HashService("dns"), Healthy: healthy, Weight: 1, Frontends: b.Frontends}}
-			require.NoError(t, n.table.Receive(loadinfo.Report{ID: "b", Incarnation: 1, Seq: uint64(2 + i), Node: b.Node, Frontends: b.Frontends, Services: services}, time.Now()))
+			services := []reports.ServiceReport{{ID: reports.HashService("dns"), Healthy: healthy, Weight: 1, Frontends: b.Frontends}}
+			require.NoError(t, n.table.Receive(reports.Report{ID: "b", Incarnation: 1, Seq: uint64(2 + i), Node: b.Node, Frontends: b.Frontends, Services: services}, time.Now()))
 			n.Refresh()
 			data := dprtest.UDP(at[0], at[1], dprtest.Options{})
 			pkts := []dpr.Packet{{Buf: append(make([]byte, dpr.Headroom), data...), Off: dpr.Headroom, Len: len(data)}}
@@ -239,8 +239,8 @@ func (stubTunnel) PollControl() bool                      { return true }
 
 // A peer that is dead, or gone, counts once.
 func TestNewlyGonePeers(t *testing.T) {
-	w, dead := wiring{peers: map[string]loadinfo.Member{"gone": {}, "dead": {}, "well": {}}}, map[string]bool{"dead": true}
-	require.Equal(t, map[string]bool{"gone": true, "dead": true}, w.listNewlyGone(map[string]loadinfo.Member{"dead": {}, "well": {}}, dead))
+	w, dead := wiring{peers: map[string]reports.Member{"gone": {}, "dead": {}, "well": {}}}, map[string]bool{"dead": true}
+	require.Equal(t, map[string]bool{"gone": true, "dead": true}, w.listNewlyGone(map[string]reports.Member{"dead": {}, "well": {}}, dead))
 	w.dead = dead
 	require.Empty(t, w.listNewlyGone(w.peers, dead))
 }

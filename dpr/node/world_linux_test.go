@@ -29,7 +29,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/lab/view"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -264,7 +264,7 @@ func allUp(n *node.Node, hosts int) bool {
 		for _, s := range m.Services {
 			healthy = healthy && s.Healthy
 		}
-		if m.State == loadinfo.Up && healthy {
+		if m.State == reports.Up && healthy {
 			up++
 		}
 	}

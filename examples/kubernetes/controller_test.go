@@ -29,7 +29,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/command"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // A world is the API, the kernel and the router of the node n1, in memory. Package lab has the real ones.
@@ -392,11 +392,11 @@ func TestRejectionHoldsUpNothing(t *testing.T) {
 func TestTooManyServices(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		var many []*corev1.Service
-		for i := range int32(loadinfo.MaxServices) {
+		for i := range int32(reports.MaxServices) {
 			many = append(many, newService(fmt.Sprintf("%s%02d", strings.Repeat("a", 61), i), 1000+i))
 		}
 		w.add(many...)
-		require.Len(t, w.served(), loadinfo.MaxServices)
+		require.Len(t, w.served(), reports.MaxServices)
 		require.Contains(t, w.served(), "web")
 		require.Len(t, w.events, 1)
 		require.Contains(t, w.events[many[len(many)-1].Name], "at most 32")

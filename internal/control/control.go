@@ -31,7 +31,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/connlimit"
 	"github.com/carom-dpr/carom/internal/keygate"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // Config configures a Channel. ID, Keys, Listener, Known and Handler have no default.
@@ -40,7 +40,7 @@ type Config struct {
 	ID string
 	// Keys are the cluster's keys: the host authenticates with the first, and accepts
 	// peers that use any.
-	Keys *loadinfo.Keyring
+	Keys *reports.Keyring
 	// Listener accepts peers' connections. The channel owns it once New has returned
 	// without an error.
 	Listener net.Listener
@@ -195,9 +195,9 @@ func CallerID(r *http.Request) string {
 }
 
 // SetKeys changes the cluster's keys. Connections with the old keys are closed; if a call is in progress, after
-// its response. To change a key, follow the steps in loadinfo.Keyring: hosts that are one step apart understand
+// its response. To change a key, follow the steps in reports.Keyring: hosts that are one step apart understand
 // each other. With the same keys, after an error, or after Run has returned, nothing changes.
-func (c *Channel) SetKeys(ring *loadinfo.Keyring) error {
+func (c *Channel) SetKeys(ring *reports.Keyring) error {
 	k, err := newKeys(c.cfg.ID, ring)
 	if err == nil && !slices.EqualFunc(k.secrets, c.keys.Load().secrets, bytes.Equal) {
 		c.replaceKeys(k)

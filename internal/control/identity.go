@@ -15,7 +15,7 @@ import (
 	"net"
 	"net/http"
 
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // keys are what a host uses to authenticate itself and to verify others, until the cluster's
@@ -27,7 +27,7 @@ type keys struct {
 	client      *http.Transport
 }
 
-func newKeys(id string, ring *loadinfo.Keyring) (*keys, error) {
+func newKeys(id string, ring *reports.Keyring) (*keys, error) {
 	k := &keys{secrets: ring.Derive("control channel"), gateSecrets: ring.Derive("control channel, gate")}
 	if len(k.secrets) == 0 {
 		return nil, errors.New("control: Config.Keys is nil: give it the cluster's keyring")
@@ -79,7 +79,7 @@ func (k *keys) tlsConfig(expected func(tls.ConnectionState) string) *tls.Config 
 }
 
 func (k *keys) verify(cs tls.ConnectionState, id string) error {
-	if !loadinfo.ValidID(claimedID(cs)) {
+	if !reports.ValidID(claimedID(cs)) {
 		return fmt.Errorf("the host there says it is %q, which is no valid ID", claimedID(cs))
 	}
 	key, _ := cs.PeerCertificates[0].PublicKey.(ed25519.PublicKey)

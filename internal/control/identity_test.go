@@ -16,7 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/keygate"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // A stranger at b's address relays between a and other members. If all hosts had one
@@ -124,7 +124,7 @@ func TestFalseCaller(t *testing.T) {
 func TestRotation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
-		steps := []*loadinfo.Keyring{ring(t, 1), ring(t, 1, 2), ring(t, 2, 1), ring(t, 2)}
+		steps := []*reports.Keyring{ring(t, 1), ring(t, 1, 2), ring(t, 2, 1), ring(t, 2)}
 		a, _ := run(t, n.config("a", 1, steps[0]))
 		b, _ := run(t, n.config("b", 2, steps[0]))
 		callBoth := func() {

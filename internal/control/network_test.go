@@ -16,7 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -111,7 +111,7 @@ func (n *network) countDials() int {
 
 // config returns the configuration of host i, in a cluster whose addresses end in less than
 // 100.
-func (n *network) config(id string, i int, ring *loadinfo.Keyring) Config {
+func (n *network) config(id string, i int, ring *reports.Keyring) Config {
 	return Config{
 		ID: id, Keys: ring, Listener: n.listen(i), Dial: n.dial(i),
 		Known:   func(a netip.Addr) bool { return a.As4()[3] < 100 },
@@ -146,7 +146,7 @@ func run(t *testing.T, cfg Config) (c *Channel, stop func()) {
 	return c, stop
 }
 
-func ring(t *testing.T, ids ...uint8) *loadinfo.Keyring {
+func ring(t *testing.T, ids ...uint8) *reports.Keyring {
 	t.Helper()
 	var keys []string
 	for _, id := range ids {
@@ -154,7 +154,7 @@ func ring(t *testing.T, ids ...uint8) *loadinfo.Keyring {
 		secret[0] = id
 		keys = append(keys, hex.EncodeToString(secret))
 	}
-	r, err := loadinfo.NewKeyring(keys...)
+	r, err := reports.NewKeyring(keys...)
 	require.NoError(t, err)
 	return r
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/flowstate"
-	loadinfo "github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
 )
 
@@ -39,7 +39,7 @@ func Of(n *node.Node, service string) View {
 		if slices.ContainsFunc(s.Paths[m.ID], func(p status.Path) bool { return p.Service == service && p.OK && p.Mode == dpr.L2 }) {
 			v.L2Peers = append(v.L2Peers, m.ID)
 		}
-		if m.State == loadinfo.Up && !slices.Contains(impaired, m.ID) {
+		if m.State == reports.Up && !slices.Contains(impaired, m.ID) {
 			v.Up = append(v.Up, m.ID)
 		}
 	}
@@ -50,7 +50,7 @@ func Of(n *node.Node, service string) View {
 // CountUp returns how many hosts a router considers up, including its own.
 func CountUp(n *node.Node) (up int) {
 	for _, m := range n.Table().Reports().Members(time.Now()) {
-		if m.State == loadinfo.Up {
+		if m.State == reports.Up {
 			up++
 		}
 	}
