@@ -46,7 +46,7 @@ import (
 //  3. If the reset is marked and there is a next host. Otherwise the reset reaches the client, and the stage is free.
 //  4. If a silent host may have replied after all, the ACK is dropped until the SYN-ACK comes, for a second at most.
 //  5. An ACK of that SYN-ACK is reported as a rescue. Any other sends the flow back to the silent host, if there is one.
-//  6. If the path is in doubt (see doubt.go), or from the fourth repetition on.
+//  6. If the path is in doubt (see doubt.go), or from the fourth repetition on; never after a silent host.
 
 // A stage says what a handshake waits for.
 type stage uint8
@@ -226,9 +226,10 @@ func (d *decider) onRepeatedSYN(p *Packet, j *job, b *binding, s *handshake) {
 
 // onLostReply gives a SYN to another host if the client has repeated it although this host has relayed the reply. It
 // reports whether it has consumed the packet. On a path that works, the loss is most likely the client's own, and a
-// second SYN-ACK could break its connection.
+// second SYN-ACK could break its connection. A SYN that has left a silent host stays: the client may yet take that host's
+// SYN-ACK, and a handshake remembers only one host to go back to.
 func (d *decider) onLostReply(p *Packet, j *job, s *handshake) (consumed bool) {
-	if j.hdr.Seq != s.isn || d.now-s.since < replyTime {
+	if j.hdr.Seq != s.isn || d.now-s.since < replyTime || s.silentHost != 0 {
 		return false
 	}
 	s.retransmits = min(s.retransmits+1, maxRetransmits)

@@ -856,6 +856,9 @@ static __always_inline int undo_late_redirect(struct __sk_buff *skb, struct pack
 	f = bpf_map_lookup_elem(&flows, &p->flow);
 	if (!f || !f->peer)
 		return 1;
+	/* The client's ACK, which came just after this SYN, has sent the flow back to a peer that seemed silent. */
+	if (f->state == FLOW_OPEN && f->client_seq != bpf_ntohl(p->tcp.seq))
+		return 0;
 	if (f->state != FLOW_CLOSING)
 		add_live_flows(f->counter, -1);
 	add_open_flows(f->counter, -1);
