@@ -97,7 +97,7 @@ func (d *decider) placeByLoad(j *job, r constraints) placement {
 	if peer := d.chooseTrial(j); peer != 0 {
 		return placement{peer: peer, outcome: onTrial}
 	}
-	if peer := d.chooseStalled(j, r); peer != 0 {
+	if peer := d.chooseStalled(j, r); peer != 0 && !d.mayBeGuest(j, peer) {
 		return placement{peer: peer} // by the usual way, since the relay may work where that does not
 	}
 	peer, isRefused := d.chooseHost(j)
