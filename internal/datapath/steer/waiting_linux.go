@@ -22,7 +22,8 @@ const (
 	// once a second, and until then all its deleted elements are in one chain of the hash table.
 	waitTimeout, answeredTimeout = 2250 * time.Millisecond, 100 * time.Millisecond
 	// maxWaiting bounds the set, including expired elements that are not swept yet. Further connections are not counted.
-	maxWaiting = 1 << 16
+	// Anybody can fill the set with forged segments, and a listing holds the Device's lock, so the bound is low.
+	maxWaiting = 1 << 13
 )
 
 // writeRequests adds the chain that noteRequest leads to.
