@@ -163,10 +163,12 @@ func (h *host) redirectedDatagrams(t *testing.T, frontend netip.AddrPort) (c net
 		t.Cleanup(func() { next.Close() })
 		c = next
 		require.NoError(t, c.SetDeadline(deadline))
-		_, err = c.Write([]byte("echo"))
-		require.NoError(t, err)
-		_, err = c.Read(make([]byte, 4))
-		require.NoError(t, err)
+		for range 3 { // fewer would be a query, which soon stops counting as load
+			_, err = c.Write([]byte("echo"))
+			require.NoError(t, err)
+			_, err = c.Read(make([]byte, 4))
+			require.NoError(t, err)
+		}
 	}
 	return c
 }

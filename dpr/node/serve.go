@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cadence"
 )
 
 // Serve lets servers close their connections gracefully when a host stops; see [Node.Shutdown]. It accepts the
@@ -28,9 +29,14 @@ func (n *Node) Serve(ln net.Listener, serve func(net.Listener)) error {
 	}
 	var running sync.WaitGroup
 	defer running.Wait()
-	ctx, end := context.WithCancelCause(n.listening) // a server that accepts no more must not hide the end of ln
+	ctx, end := context.WithCancelCause(context.Background())
 	defer end(nil)
 	defer ln.Close()
+	// A server that accepts no more must not hide the end of ln. Any other gets the time to take its last connection.
+	defer context.AfterFunc(n.listening, func() {
+		cadence.Sleep(ctx, drainPollInterval)
+		end(nil)
+	})()
 	context.AfterFunc(ctx, func() { ln.Close() })
 	fail := func() { end(errServerEnded) }
 	failure := func() error {

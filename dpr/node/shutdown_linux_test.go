@@ -182,7 +182,7 @@ func TestStopResetsClientsOfSilentPeers(t *testing.T) {
 			a, b := w.hosts["a"], w.hosts["b"]
 			b.serve(t, port)
 			a.open(t, a.role("b").config())
-			a.listen(t)
+			a.serveOn(t, a.listen(t))
 			router := b.start(t, b.role(""))
 			c := servedBy(t, w.client, a.at(port), "b")
 			require.NoError(t, router.Signal(unix.SIGSTOP))

@@ -99,7 +99,7 @@ func (c *checker) checkLoop(ctx context.Context, s target, logged *verdict) {
 			verdictSince = began
 		}
 		mayBeStarting := !logged.known && !v.healthy && began.Sub(verdictSince) < s.Interval*9/10 // a server often starts just after its router
-		if !mayBeStarting && (!logged.known || logged.healthy != v.healthy) {
+		if !mayBeStarting && v.healthy == (err == nil) && (!logged.known || logged.healthy != v.healthy) {
 			*logged = v
 			if v.healthy {
 				logger.Info("the server responds", "service", s.Name)

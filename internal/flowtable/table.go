@@ -80,8 +80,7 @@ const (
 	Flushed              // the table was closed
 )
 
-// A Table is a table of flows. Several goroutines may call all its methods at once, except
-// Close, which must come after all others.
+// A Table is a table of flows. Several goroutines may call all its methods at once.
 type Table struct {
 	hash           hash
 	shift          uint // hash >> 1 >> shift is the index of the shard
