@@ -303,6 +303,9 @@ func (s *session) recordEnd(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.broken = err.Error()
+	if s.by == nil {
+		s.log.note("a client of %s is not served: %v", s.entry.name(), err)
+	}
 	if s.by != nil && s.by.bootCount.Load() == s.serverBoot {
 		s.broken = fmt.Sprintf("broken at %.3f s: %v", time.Since(s.log.begin).Seconds(), err)
 		s.log.note("BROKEN: %v", s)
