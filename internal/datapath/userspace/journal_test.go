@@ -91,6 +91,12 @@ func TestOnlyOpenConnectionsAreInherited(t *testing.T) {
 	require.Len(t, inherited, 1)
 	require.EqualValues(t, open, inherited[0].Client.Port())
 	require.Len(t, kernel.has, 2)
+
+	// The same client dials this host itself, from the same ports. It must not take the inherited flow's inner tuple.
+	for port, passes := range map[uint16]bool{open: false, ended: true} {
+		syn := dprtest.TCP(netip.AddrPortFrom(frontend.Addr(), port), inherited[0].Inner.Frontend, dprtest.Options{Flags: dprtest.SYN})
+		require.Equal(t, passes, filteredDevice{journal: next}.isReady(&dpr.Packet{Buf: syn, Len: len(syn)}), port)
+	}
 }
 
 // A router stops in the middle of a handshake. The next one must not give the repeated SYN to another server.
