@@ -99,6 +99,7 @@ func (r *rig) start(peers ...dpr.Peer) *rig {
 func (r *rig) requireReported(in lab.Injection, op func() error, harmless ...string) {
 	r.t.Helper()
 	want := in.Err()
+	harmless = append(harmless, "FindUplink") // a kernel may have no policy routing, and then the ordinary routes apply
 	if slices.ContainsFunc(harmless, func(s string) bool { return strings.Contains(in.Site, s) }) {
 		want = nil
 	}

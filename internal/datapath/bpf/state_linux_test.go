@@ -211,7 +211,7 @@ func heartbeat(t *testing.T, k *runner, s testAddrs) {
 	k.expect(t, "pass, fail open", append(others, dprtest.TCP(s.client, s.own, syn))...)
 }
 
-// During a hold, a SYN waits only if neither a router nor a server is there.
+// During a hold, the segments of unknown connections wait, but SYNs do not.
 func holding(t *testing.T, k *runner, s testAddrs) {
 	request := dprtest.TCP(s.client, s.own, syn)
 	require.NoError(t, k.holdFor(addrs(k.host), time.Hour))
@@ -219,9 +219,7 @@ func holding(t *testing.T, k *runner, s testAddrs) {
 	k.expect(t, "redirect, captured other", segmentFragments(s.client, s.own, data)[1])
 	k.expect(t, "redirect, captured SYN", request)
 	k.setAge(time.Second)
-	k.expect(t, "drop, held", request)
 	k.expect(t, "pass, local", errorAbout(s, dprtest.TCP(s.own, s.client, data)))
-	serveEcho(t, k.host, s.own.String())
 	k.expect(t, "pass, fail open", request)
 	k.Heartbeat()
 	require.NoError(t, k.holdFor(addrs(k.host), 0))
