@@ -7,8 +7,10 @@ import (
 	"io"
 	"net"
 	"os"
+	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -34,6 +36,9 @@ type client struct {
 	port     int
 	from     net.IP // nil for the default
 	patience time.Duration
+	// resolve returns the addresses in the Service's status. If it is set, a client that an unlisted node refuses
+	// dials a listed one. A refusal by a listed node is always a failure.
+	resolve func() []string
 }
 
 var errAddressLost = errors.New("the pod sees another address than the client's")
@@ -48,6 +53,11 @@ func (c client) dial(node string) (*conn, error) {
 		addr = "fd77::" + strings.TrimPrefix(node, "n")
 	}
 	raw, err := dialer.Dial(c.network, net.JoinHostPort(addr, fmt.Sprint(c.port)))
+	if c.resolve != nil && errors.Is(err, syscall.ECONNREFUSED) {
+		if listed := c.resolve(); len(listed) > 0 && !slices.Contains(listed, addr) {
+			raw, err = dialer.Dial(c.network, net.JoinHostPort(listed[0], fmt.Sprint(c.port)))
+		}
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -66,6 +76,23 @@ func (c client) dial(node string) (*conn, error) {
 		return nil, err
 	}
 	return &conn{raw, served}, nil
+}
+
+// following returns a client that follows a Service's status. Connections that ask at the same time share a request.
+func (c client) following(t *testing.T, service string) client {
+	var mu sync.Mutex
+	var requested time.Time
+	var listed []string
+	c.resolve = func() []string {
+		asked := time.Now()
+		mu.Lock()
+		defer mu.Unlock()
+		if requested.Before(asked) {
+			requested, listed = time.Now(), strings.Fields(listAddrs(t, service))
+		}
+		return listed
+	}
+	return c
 }
 
 func addrOf(node string) string { return "10.77.0." + strings.TrimPrefix(node, "n") }

@@ -83,6 +83,11 @@ func service(name, fields string, ports ...string) string {
 	return fmt.Sprintf("{apiVersion: v1, kind: Service, metadata: {name: %s}, spec: {%s, selector: {app: web}, ports: [%s]}}", name, fields, strings.Join(list, ", "))
 }
 
+// listAddrs returns the addresses in a Service's status, with spaces between them.
+func listAddrs(t require.TestingT, name string) string {
+	return kubectl(t, "get service "+name+" -o jsonpath={.status.loadBalancer.ingress[*].ip}")
+}
+
 // awaitListed waits until a Service's status has exactly these nodes.
 func awaitListed(t *testing.T, name string, listed ...string) {
 	t.Helper()
@@ -91,7 +96,7 @@ func awaitListed(t *testing.T, name string, listed ...string) {
 		want = append(want, addrOf(node))
 	}
 	await(t, "the status of "+name, func(c *assert.CollectT) {
-		assert.Equal(c, strings.Join(want, " "), kubectl(c, "get service "+name+" -o jsonpath={.status.loadBalancer.ingress[*].ip}"))
+		assert.Equal(c, strings.Join(want, " "), listAddrs(c, name))
 	})
 }
 

@@ -291,17 +291,14 @@ func noPod(t *testing.T) {
 	require.Empty(t, alone.served)
 	result.requireShares(t, [2]int{0, 0}, [2]int{40, 60})
 
-	empty, others := balanced.stream(t, "n1"), balanced.stream(t, "n2", "n3")
-	kubectl(t, "delete events --field-selector involvedObject.name=web")
+	follower := balanced.following(t, "web")
+	empty, others := follower.stream(t, "n1"), balanced.stream(t, "n2", "n3")
 	kubectl(t, "label nodes --all "+excludeLabel+"-")
 	kubectl(t, "apply -f "+filepath.Join(*workFolder, "release/carom-kubernetes.yaml")) // that brings the affinity back, in a rollout
 	awaitRollout(t, "carom -n carom")
 	awaitWeights(t, web, weights)
 	t.Logf("carom rolls, at the node without a pod: %v", empty())
 	t.Logf("carom rolls, at the others: %v", others())
-	if strings.Contains(listEvents(t, "web"), "Node n1 is not listed") { // the restart was slow, and these clients ignore the status
-		delete(empty().failed, "connection refused")
-	}
 	require.Empty(t, empty().failed)
 	require.Empty(t, others().failed)
 	result.requireAlive(t, "")
@@ -315,7 +312,7 @@ func noPod(t *testing.T) {
 	await(t, "an Event says why", func(c *assert.CollectT) {
 		assert.Regexp(c, "NodeUnlisted: Node n1 .* its router is not ready", listEvents(c, "web"))
 	})
-	require.Empty(t, balanced.burst(t, 30, "n2", "n3").failed)
+	require.Empty(t, follower.burst(t, 30, nodes...).failed)
 	result.requireAlive(t, "")
 	kubectl(t, "-n carom delete "+router)
 	awaitListed(t, "web", nodes...)
