@@ -474,6 +474,51 @@ func TestListing(t *testing.T) {
 	}
 }
 
+// setRouter gives n3 the only pod, and makes the router of n1 wait for a reason, or makes it ready.
+func (w *world) setRouter(waiting string) {
+	w.edit(func() {
+		w.listNodes(3)
+		w.endpoints[0], w.members = newSlice("web", pod(1, "n3", true)), []node.HostStatus{member("n3", "up")}
+		w.pods[0] = newRouterPod(1, waiting)
+	})
+}
+
+func TestListingDoesNotFlap(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.setRouter("x")
+		w.awaitUnlisting()
+		for range 10 {
+			w.setRouter("x")
+			w.setRouter("")
+			require.Len(t, w.listed(0), 2)
+		}
+		time.Sleep(listAfter)
+		w.edit(func() {})
+		require.Len(t, w.listed(0), 3)
+
+		w.setRouter("x")
+		w.awaitUnlisting()
+		require.Len(t, w.listed(0), 2)
+		w.edit(func() { w.endpoints[0] = newSlice("web", pod(2, "n1", true)) })
+		require.Len(t, w.listed(0), 3, "a pod gets no clients until its node is listed, so that must not wait")
+	})
+}
+
+func TestEachOutageIsOneEvent(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		for range 2 {
+			w.setRouter("x")
+			w.awaitUnlisting()
+			require.Contains(t, w.events["web"], "Node n1 is not listed")
+			w.edit(func() { clear(w.events) })
+			time.Sleep(2 * time.Minute)
+			w.setRouter("")
+			w.awaitUnlisting()
+			require.Empty(t, w.events)
+		}
+	})
+}
+
 func TestLastNodeStaysListed(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		w.edit(func() { w.endpoints[0], w.pods[2] = newSlice("web", pod(1, "n3", true)), newRouterPod(3, "x") })

@@ -22,24 +22,30 @@ import (
 // an image must be pulled. Clients that dial a listed node meanwhile only wait, whereas an unlisted node refuses them.
 const unlistAfter = 8 * time.Second
 
+// listAfter is how long a node without a pod waits after an outage before it adds itself. Otherwise a router or a peer
+// that works only for moments would make DNS flap. The router redirects meanwhile, so the wait costs no client.
+const listAfter = 5 * time.Second
+
 // A listing is one node in the status of one Service.
 type listing struct{ service, host string }
 
-// An outage says since when the clients of a listing are not served, and why.
+// An outage says when the clients of a listing were first and last found unserved, and why.
 type outage struct {
-	since    time.Time
-	why      string
-	isListed bool
+	first, last time.Time
+	why         string
+	isListed    bool
 }
 
 // findOutages returns the outages of all selected nodes. Those that were there before keep their beginning.
 func (p *plan) findOutages(before map[listing]outage) map[listing]outage {
-	outages := make(map[listing]outage)
+	outages, now := make(map[listing]outage), time.Now()
 	for _, o := range p.offers {
 		for id, n := range p.peers {
-			if why := p.whyUnserved(o, id); why != "" {
-				key := listing{keyOf(o.service), id}
-				outages[key] = outage{cmp.Or(before[key].since, time.Now()), why, len(entriesOf(o.service, n)) > 0}
+			key, isListed := listing{keyOf(o.service), id}, len(entriesOf(o.service, n)) > 0
+			if was, why := before[key], p.whyUnserved(o, id); why != "" {
+				outages[key] = outage{cmp.Or(was.first, now), now, why, isListed}
+			} else if !isListed && o.pods[id] == (podCount{}) && now.Sub(was.last) < listAfter {
+				outages[key] = outage{was.first, was.last, was.why, isListed}
 			}
 		}
 	}
@@ -141,10 +147,10 @@ func (p *plan) listIngress(o *offer) (ingress []corev1.LoadBalancerIngress, omis
 		// A drained node that cannot redirect needs its entries, or kube-proxy would not lead its clients to its pods.
 		case isSelf && isDrained && (len(entries) == 0 || len(o.pods) == 0 || p.redirects(o)):
 			omissions = append(omissions, refuse(reasonUnlisted, `Node %s is not listed: it is drained, until "carom undrain %s"`, n.Name, id))
-		case isOut && time.Since(out.since) >= unlistAfter:
+		case isOut && out.last.Sub(out.first) >= unlistAfter:
 			failing = append(failing, entries...)
 			if isSelf || out.isListed { // or each later state of a failing pod would be an Event of each Service
-				causes = append(causes, refuse(reasonUnlisted, "Node %s is not listed: %s", n.Name, out.why))
+				causes = append(causes, &refusal{reasonUnlisted, fmt.Sprintf("Node %s is not listed: %s", n.Name, out.why), out.first})
 			}
 		case isOut || !isSelf:
 			ingress = append(ingress, entries...)

@@ -65,7 +65,10 @@ type routedService struct {
 }
 
 // A refusal becomes an Event.
-type refusal struct{ reason, message string }
+type refusal struct {
+	reason, message string
+	began           time.Time // tells one outage from the next; zero for other causes
+}
 
 // The reasons of Events.
 const (
@@ -77,7 +80,7 @@ const (
 )
 
 func refuse(reason, format string, args ...any) *refusal {
-	return &refusal{reason, fmt.Sprintf(format, args...)}
+	return &refusal{reason: reason, message: fmt.Sprintf(format, args...)}
 }
 
 // A port is a port of a protocol.
