@@ -136,7 +136,8 @@ func allDialOne(t *testing.T) {
 	awaitWeights(t, web+".udp", onePodEach)
 	datagrams := client{network: "udp", port: 53, patience: patience}.burst(t, burstSize, "n1")
 	t.Logf("carom, UDP: %v", datagrams)
-	datagrams.requireShares(t, third, third, third)
+	// A single datagram counts as load for only a second, so the exact shares depend on timing.
+	datagrams.requireShares(t, [2]int{1, 98}, [2]int{1, 98}, [2]int{1, 98})
 }
 
 func dualStack(t *testing.T) {
@@ -291,17 +292,14 @@ func noPod(t *testing.T) {
 	require.Empty(t, alone.served)
 	result.requireShares(t, [2]int{0, 0}, [2]int{40, 60})
 
-	empty, others := balanced.stream(t, "n1"), balanced.stream(t, "n2", "n3")
-	kubectl(t, "delete events --field-selector involvedObject.name=web")
+	follower := balanced.following(t, "web")
+	empty, others := follower.stream(t, "n1"), balanced.stream(t, "n2", "n3")
 	kubectl(t, "label nodes --all "+excludeLabel+"-")
 	kubectl(t, "apply -f "+filepath.Join(*workFolder, "release/carom-kubernetes.yaml")) // that brings the affinity back, in a rollout
 	awaitRollout(t, "carom -n carom")
 	awaitWeights(t, web, weights)
 	t.Logf("carom rolls, at the node without a pod: %v", empty())
 	t.Logf("carom rolls, at the others: %v", others())
-	if strings.Contains(listEvents(t, "web"), "Node n1 is not listed") { // the restart was slow, and these clients ignore the status
-		delete(empty().failed, "connection refused")
-	}
 	require.Empty(t, empty().failed)
 	require.Empty(t, others().failed)
 	result.requireAlive(t, "")
@@ -315,7 +313,7 @@ func noPod(t *testing.T) {
 	await(t, "an Event says why", func(c *assert.CollectT) {
 		assert.Regexp(c, "NodeUnlisted: Node n1 .* its router is not ready", listEvents(c, "web"))
 	})
-	require.Empty(t, balanced.burst(t, 30, "n2", "n3").failed)
+	require.Empty(t, follower.burst(t, 30, nodes...).failed)
 	result.requireAlive(t, "")
 	kubectl(t, "-n carom delete "+router)
 	awaitListed(t, "web", nodes...)
@@ -331,6 +329,7 @@ readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1, failureThreshold: 60
 	apply(t, pod("n3"), strings.Replace(service("only", class(t), "61"), "app: web", "app: only", 1))
 	defer kubectl(t, "delete service/only pod/only-n2 pod/only-n3 --force --ignore-not-found")
 	awaitWeights(t, "only.default", map[string]int{"n1": 0, "n2": 0, "n3": 1})
+	awaitListed(t, "only", nodes...)
 	dialler := client{network: "tcp", port: 61, patience: patience}
 	stop := dialler.stream(t, nodes...)
 	// This is what "kubectl drain" does, which would also wait for the pod's end.
