@@ -238,6 +238,8 @@ func lateSYN(t *testing.T, k *runner, s testAddrs) {
 	e.write(t, dprtest.TCP(s.client, s.own, data))
 	e.write(t, segmentFragments(s.client, s.own, syn)[0])
 	require.True(t, k.flows.Find(&f), "only a whole SYN counts")
+	e.write(t, dprtest.TCP(s.client, s.own, dprtest.Options{Flags: dprtest.SYN, Seq: f.ISN - 1}))
+	require.True(t, k.flows.Find(&f), "the flow was installed for the ACK after this SYN")
 
 	captured := slices.Index(statNames[:], "captured other")
 	before := k.counts(t)[captured]
