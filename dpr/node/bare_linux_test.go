@@ -5,7 +5,6 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
-	"github.com/vishvananda/netlink"
 
 	"github.com/carom-dpr/carom/internal/lab"
 )
@@ -29,12 +28,6 @@ func addBareHost(t *testing.T, l *lab.Lab, name string, addrs ...string) *bareHo
 // inject runs f on the host, with a system call that fails.
 func (h *bareHost) inject(in lab.Injection, f func() error) error {
 	return in.Do(func() error { return h.Do(f) })
-}
-
-func (h *bareHost) nic(t *testing.T, name string) netlink.Link {
-	nic, err := h.Netlink().LinkByName(name)
-	require.NoError(t, err)
-	return nic
 }
 
 // openerAt returns a host with nothing open yet. The first of its service's addresses is the node address.

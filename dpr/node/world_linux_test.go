@@ -119,12 +119,6 @@ func eachFamily(t *testing.T, test func(t *testing.T, v6 bool)) {
 	}
 }
 
-func each(t *testing.T, families map[string]bool, test func(t *testing.T, v6 bool)) {
-	for name, v6 := range families {
-		t.Run(name, func(t *testing.T) { test(t, v6) })
-	}
-}
-
 // newWorld creates hosts with the given names, on which nothing runs yet. All have addresses of both
 // families; v6 selects the family of host.addr.
 func newWorld(t *testing.T, v6 bool, names ...string) *world {

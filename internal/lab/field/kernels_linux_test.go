@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -111,6 +112,7 @@ func killUnderLoad(s *site) {
 // Hosts have their addresses on WireGuard's interfaces, by which clients arrive, too. These have no Ethernet
 // headers, so routers fall back to user space although they may use BPF. WireGuard forbids foreign sources.
 func TestGuestWireGuard(t *testing.T) {
+	logtest.Expect(t, "has no Ethernet headers")
 	skip.Without(t, "wg")
 	situation{
 		name: "wireguard", hosts: 2, noNAT: true,
@@ -178,6 +180,7 @@ const firewall = `nft 'table inet filter { chain input { type filter hook input 
 
 // On ipvlan a host cannot take over, and its log, "carom check" and "carom doctor" say so. On macvlan they do not.
 func TestGuestIPVLAN(t *testing.T) {
+	logtest.Expect(t, "is of type ipvlan")
 	for _, kind := range []string{"ipvlan", "macvlan"} {
 		h := newSite(t, 1, userspace).host(1) // it starts faster
 		h.shell("ip link add net0 link eth0 type " + kind)
