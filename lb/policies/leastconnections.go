@@ -11,7 +11,7 @@ import (
 // LeastConnections is the default policy. It chooses the host with the fewest connections for its weight,
 // among those whose counts are fresh: this host, the peers that push their counts (see [lb.Host.FreshConns]),
 // and hosts whose Age is 0. Idle hosts come first, whatever their weight, and this host wins a tie. That
-// balances as well as a central balancer does.
+// balances nearly as well as a central balancer does.
 //
 // Idle connections are no work, so the policy also compares the hosts' queues, [lb.Host.Waiting]. It follows either
 // count only where the other does not contradict it:
