@@ -98,6 +98,9 @@ func start(m machine, cfg Config) (*Node, error) {
 	n.inspector = n.newInspector(&cfg)
 	n.cfg.Store(&cfg)
 	r, err := n.openRouter() // on the caller's thread, which decides the network namespace
+	if cfg.RequireRouter && errors.Is(err, ErrRouterRunning) && awaitDyingRouter() {
+		r, err = n.openRouter()
+	}
 	if err != nil && (cfg.RequireRouter || isMistake(err) && cfg.findObstacle() == nil) {
 		cfg.closeTUN()
 		return nil, err

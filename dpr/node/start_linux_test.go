@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/dpr/tun"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
@@ -86,4 +87,17 @@ func TestARouterStartsOnceTheConfigurationAllowsIt(t *testing.T) {
 
 	cfg.Addr, cfg.Services[0].Port = a.addr.Next(), port
 	require.ErrorContains(t, a.Do(func() error { _, err := node.Start(cfg); return err }), "give one of its own addresses")
+}
+
+// A script may start the next router while the kernel still closes the TUN of one that was killed.
+func TestStartOutwaitsADyingRouter(t *testing.T) {
+	skip.Long(t, "it starts a router for a special case")
+	if !ownProcess(t) { // other tests' children would keep the TUN open
+		return
+	}
+	a := newWorld(t, false, "a").hosts["a"]
+	a.serve(t, port)
+	dying := callOn(t, a, func() (*tun.Interface, error) { return tun.Open("carom0") })
+	time.AfterFunc(200*time.Millisecond, func() { dying.Close() })
+	a.open(t, a.role("").config())
 }

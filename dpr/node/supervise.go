@@ -84,6 +84,19 @@ func (n *Node) openRouter() (*router, error) {
 	return r, err
 }
 
+// awaitDyingRouter reports whether the host's router ends within two seconds. After "kill -9" has returned, the kernel
+// still takes a while to close that process's TUN and sockets.
+func awaitDyingRouter() bool {
+	for range 2 * time.Second / minPause {
+		isGone := !isRouterRunning()
+		time.Sleep(minPause) // the sockets may close after the TUN
+		if isGone {
+			return true
+		}
+	}
+	return false
+}
+
 // willRetry reports whether the reason why there is no router can go away without a change of the configuration.
 func (n *Node) willRetry(why error) bool {
 	return errors.Is(why, ErrRouterRunning) || isPortInUse(why) || n.hadRouter.Load()
