@@ -49,6 +49,7 @@ func eachMemberDatapath(t *testing.T, test func(*testing.T, node.Datapath)) {
 // join makes the host a member until the test ends.
 func (h *host) join(t *testing.T, cfg node.Config) *node.Node {
 	t.Helper()
+	logtest.Expect(t, logtest.ServerDown) // the test listens later, or never
 	cfg.Logger = cmp.Or(cfg.Logger, logtest.Logger(t))
 	m := callOn(t, h, func() (*node.Node, error) { return node.Start(cfg) })
 	t.Cleanup(func() { require.NoError(t, m.Close()) })

@@ -200,6 +200,9 @@ func (r role) policy() lb.Policy {
 // open runs a node in this process.
 func (h *host) open(t *testing.T, cfg node.Config) {
 	t.Helper()
+	if len(h.servers) == 0 {
+		logtest.Expect(t, logtest.ServerDown)
+	}
 	cfg.RequireRouter, cfg.Logger = true, cmp.Or(cfg.Logger, logtest.Logger(t))
 	require.NoError(t, h.Do(func() (err error) {
 		h.node, err = node.Start(cfg)

@@ -20,7 +20,7 @@ import (
 func TestCheckAgreesWithRun(t *testing.T) { onBoth(t, testCheckAgreesWithRun) }
 
 func testCheckAgreesWithRun(t *testing.T, datapath string) {
-	logtest.Expect(t, logtest.ServerDown, "cannot be used")
+	logtest.Expect(t, "cannot be used")
 	var ingressQdisc, sharedBlock string
 	if datapath == userspace || !skip.HasLinux(6, 6) { // only tcx needs no qdisc
 		ingressQdisc = `interface eth0 has an ingress qdisc.*: replace it .*clsact`
@@ -221,6 +221,7 @@ func testChecksDuringAStart(t *testing.T, datapath string) {
 // onBoth runs a test with each datapath, side by side.
 func onBoth(t *testing.T, test func(t *testing.T, datapath string)) {
 	skip.Long(t, "it starts many routers")
+	logtest.Expect(t, logtest.ServerDown) // these hosts have no server
 	for _, datapath := range datapaths {
 		t.Run(datapath, func(t *testing.T) {
 			t.Parallel()

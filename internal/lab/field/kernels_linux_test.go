@@ -180,7 +180,7 @@ const firewall = `nft 'table inet filter { chain input { type filter hook input 
 
 // On ipvlan a host cannot take over, and its log, "carom check" and "carom doctor" say so. On macvlan they do not.
 func TestGuestIPVLAN(t *testing.T) {
-	logtest.Expect(t, "is of type ipvlan")
+	logtest.Expect(t, "is of type ipvlan", logtest.ServerDown)
 	for _, kind := range []string{"ipvlan", "macvlan"} {
 		h := newSite(t, 1, userspace).host(1) // it starts faster
 		h.shell("ip link add net0 link eth0 type " + kind)
