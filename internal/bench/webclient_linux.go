@@ -66,6 +66,9 @@ func (r *webClientRole) Run(ctx context.Context) error {
 		return ended
 	}
 	var running sync.WaitGroup
+	for i := range map[string]int{"polls": 300 * r.Scenario.Hosts, "uploads": r.Scenario.Hosts - 1}[r.Scenario.Unanswered] {
+		running.Go(func() { record(0, 0, keepWaiting(ctx, r.Targets[i%len(r.Targets)], r.Scenario.Unanswered)) })
+	}
 	for a := range arrivals {
 		select {
 		case <-time.After(time.Until(began.Add(realTime(a.At)))):
@@ -74,7 +77,7 @@ func (r *webClientRole) Run(ctx context.Context) error {
 		running.Go(func() {
 			to, get := r.Targets[a.Entry%len(r.Targets)], request
 			if r.Scenario.KeepAlive > 0 {
-				v := newVisitor(r.Scenario.Protocol)
+				v := newVisitor(r.Scenario)
 				defer v.CloseIdleConnections()
 				get = v.request
 			}

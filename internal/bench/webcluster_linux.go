@@ -206,7 +206,7 @@ func (c *webCluster) readMeters(balancer string) (m meters, err error) {
 func (c *webCluster) processesOf(balancer string) []int {
 	pids := []int{os.Getpid()}
 	switch balancer {
-	case byCarom:
+	case byCarom, byConns:
 		return append(pids, withWorkers(c.Routers)...)
 	case byHAProxy, byHTTPMode:
 		return append(pids, withWorkers([]*launch.Child{c.haproxy})...)

@@ -3,7 +3,7 @@ package main
 import (
 	"errors"
 	"fmt"
-	"path/filepath"
+	"image/color"
 
 	"gonum.org/v1/plot"
 	"gonum.org/v1/plot/plotter"
@@ -14,20 +14,55 @@ import (
 	"github.com/carom-dpr/carom/internal/sim/chart"
 )
 
-// plot draws response time and throughput against the load.
-func (s *webStudy) plot(out, file string) error {
-	row, err := plotAgainstLoad(s.Cells)
-	if err != nil {
-		return err
+// colours tell the balancers apart in all panels.
+var colours = map[string]color.Color{
+	byDNS: chart.Colours[7], byHAProxy: chart.Colours[1], byHTTPMode: chart.Colours[5], byCarom: chart.Colours[0], byOneQueue: chart.Colours[6],
+}
+
+// plot draws the studies that sweep the load, and the first cell of those that compare HAProxy's modes.
+func (e *evaluation) plot(file string) error {
+	var panels []*plot.Plot
+	for _, s := range e.Studies {
+		var more []*plot.Plot
+		var err error
+		if c := s.Cells[0]; s.sweeps("load") {
+			more, err = plotAgainstLoad(s.Cells)
+		} else if c.Got[byHTTPMode] != nil {
+			more, err = plotWaits(s.label(c), c)
+		}
+		if err != nil {
+			return err
+		}
+		panels = append(panels, more...)
 	}
-	return chart.Save(filepath.Join(out, file), row)
+	if len(panels) == 0 {
+		return nil
+	}
+	return chart.Save(file, panels)
+}
+
+func plotWaits(label string, c *webCell) ([]*plot.Plot, error) {
+	p := chart.Axes(fmt.Sprintf("%s: %d hosts, even DNS, load %g", label, c.Scenario.Hosts, c.Scenario.Load),
+		"99th percentile of the wait, ms", "", false, false)
+	names := []string{byCarom, byHTTPMode, byHAProxy, byDNS}
+	for i, balancer := range names {
+		bar, err := plotter.NewBarChart(plotter.Values{extract(c.Got[balancer], waitOf).median()}, vg.Points(24))
+		if err != nil {
+			return nil, err
+		}
+		bar.Horizontal, bar.XMin, bar.Color, bar.LineStyle.Width = true, float64(i), colours[balancer], 0
+		p.Add(bar)
+	}
+	p.NominalY(names...)
+	p.Y.Min, p.Y.Max = -0.5, float64(len(names))-0.5
+	return []*plot.Plot{p}, nil
 }
 
 func plotAgainstLoad(cells []*webCell) ([]*plot.Plot, error) {
 	hosts := cells[0].Scenario.Hosts
 	const x = "offered load (dashed: simulated)"
-	response := chart.Axes(fmt.Sprintf("%d hosts: 99th percentile of response times", hosts), x, "ms", false, true)
-	served := chart.Axes(fmt.Sprintf("%d hosts: throughput", hosts), x, "served, share of capacity", false, false)
+	response := chart.Axes(fmt.Sprintf("%d hosts, uneven DNS: 99th percentile of response times", hosts), x, "ms", false, true)
+	served := chart.Axes(fmt.Sprintf("%d hosts, uneven DNS: throughput", hosts), x, "served, share of capacity", false, false)
 	served.Y.Min = 0
 	var loads plot.ConstantTicks
 	for _, c := range cells {
@@ -48,7 +83,7 @@ func addCurves(p *plot.Plot, cells []*webCell, of func(sim.Result) float64) erro
 				got = append(got, plotter.XY{X: c.Scenario.Load, Y: extract(c.Got[balancer], of).median()})
 			}
 		}
-		colour := chart.Colours[[]int{1, 4, 0, 6}[i]]
+		colour := colours[balancer]
 		dashed, err := plotter.NewLine(simulated)
 		if err != nil {
 			return err
@@ -63,7 +98,9 @@ func addCurves(p *plot.Plot, cells []*webCell, of func(sim.Result) float64) erro
 		if err != nil {
 			return err
 		}
-		line.Color, line.Width, dots.Color, dots.Shape, dots.Radius = colour, vg.Points(1.4), colour, draw.CircleGlyph{}, vg.Points(2.2)
+		line.Color, line.Width, dots.Color = colour, vg.Points(1.4), colour
+		// Where the curves coincide, carom's dots lie within HAProxy's squares.
+		dots.Shape, dots.Radius = []draw.GlyphDrawer{draw.PyramidGlyph{}, draw.SquareGlyph{}, draw.CircleGlyph{}}[i], []vg.Length{3, 5, 2.4}[i]
 		p.Add(line, dots)
 		p.Legend.Add(balancer, line, dots)
 	}

@@ -15,15 +15,19 @@ import (
 
 const evaluationHead = `# Evaluation
 
-Web clusters on real kernels, with carom and with its alternatives. ` + "`%s`" + ` writes this document; it needs root, HAProxy and an idle machine. %s, %v
+This page compares web clusters on real kernels, with carom and with its alternatives. ` + "`%s`" + ` writes this document; it needs root, HAProxy and an idle machine. %s, %v
 
 Unless a scenario says otherwise, each host serves eight requests at a time, and a request has its own connection. Its server sleeps for 100 ms on average. Requests start on schedule, even if earlier ones are slow. HAProxy runs on one more host, in TCP mode with ` + "`balance leastconn`" + `, and always knows the load. carom has its default settings. *One queue for all* is calculated; no balancer can do much better.
+
+![Response times, throughput and waits with DNS alone, HAProxy and carom](evaluation.svg)
+
+## Summary
 
 `
 
 const evaluationResults = `## Results
 
-Where there is a target, figures are medians of five runs in which the balancers alternate; with keep-alive they run at the same time, on a cluster each. CPU time includes clients, servers and idle routers. Packets are those of all hosts and clients, including load notices. The scenarios are described below the tables.
+Most scenarios with a target run five times, and the tables show the medians. The balancers alternate; with keep-alive they run at the same time, on a cluster each. A request's *wait* is its response time without the server's own work. CPU time includes clients, servers and idle routers. Packets are those of all hosts and clients, including load notices. The scenarios are described below the tables.
 
 `
 
@@ -86,14 +90,11 @@ func (e *evaluation) write(out string) error {
 	studies := e.Studies
 	var b bytes.Buffer
 	fmt.Fprintf(&b, evaluationHead, e.Command, e.Date, &e.Machine)
-	var targets []target
+	targets := [][]string{{"target", "wanted", "median", "all runs", ""}}
 	for i := range studies {
 		targets = append(targets, studies[i].targets()...)
 	}
-	if len(targets) > 0 {
-		b.WriteString("## Summary\n\n")
-		writeTargets(&b, targets)
-	}
+	writeTable(&b, targets)
 	b.WriteString(evaluationResults)
 	names := []string{byDNS, byHAProxy, byCarom, byOneQueue}
 	e.writeResults(&b, "median, ms", names, medianOf)
@@ -101,41 +102,46 @@ func (e *evaluation) write(out string) error {
 	e.writeResults(&b, "99th percentile of the wait, ms", []string{byDNS, byHAProxy, byHTTPMode, byCarom, byOneQueue}, waitOf)
 	e.writeCosts(&b)
 	for i := range studies {
-		if err := studies[i].describe(&b, out); err != nil {
-			return err
-		}
+		studies[i].describe(&b)
+	}
+	if err := e.plot(filepath.Join(out, "evaluation.svg")); err != nil {
+		return err
 	}
 	b.WriteString(evaluationTail)
 	return os.WriteFile(filepath.Join(out, "EVALUATION.md"), b.Bytes(), 0o644)
 }
 
-// targets returns the study's targets for each cell, and those for the throughput beyond the limit.
-func (s *webStudy) targets() (targets []target) {
+// targets returns the summary's rows: the study's targets for each cell, and those for the throughput beyond the limit.
+func (s *webStudy) targets() (rows [][]string) {
 	for _, c := range s.Cells {
+		add := func(what string, limit float64, got samples) {
+			if limit == 0 || len(got) == 0 {
+				return
+			}
+			verdict := formatMet(got.median() <= limit)
+			if got.median() > limit && slices.Min(got) <= limit {
+				verdict = "met by some runs"
+			}
+			rows = append(rows, []string{
+				s.label(c) + ": " + what, "≤ " + formatNumber(limit), formatNumber(got.median()),
+				formatNumber(slices.Min(got)) + " to " + formatNumber(slices.Max(got)), verdict,
+			})
+		}
+		ratio := func(rival string, of func(sim.Result) float64) samples {
+			return extract(c.results(byCarom), of).dividedBy(extract(c.results(rival), of))
+		}
 		if c.Scenario.Load > 1 {
-			served := extract(c.Got[byCarom], servedOf).median() / extract(c.Simulated[byOneQueue], servedOf).median()
-			targets = append(targets, atLeast(fmt.Sprintf("Load %g: served ÷ capacity", c.Scenario.Load), served, 0.97))
-		}
-		add := func(what string, limit float64, measure func() float64) {
-			if limit > 0 {
-				targets = append(targets, atMost(s.label(c)+": "+what, measure(), limit))
-			}
-		}
-		ratio := func(rival string, of func(sim.Result) float64) func() float64 {
-			return func() float64 {
-				return extract(c.results(byCarom), of).dividedBy(extract(c.results(rival), of)).median()
-			}
+			add("capacity ÷ served", 1.03, extract(c.Simulated[byOneQueue], servedOf).dividedBy(extract(c.Got[byCarom], servedOf)))
 		}
 		add("median ÷ HAProxy's", s.Targets.Median, ratio(byHAProxy, medianOf))
 		add("99th percentile ÷ HAProxy's", s.Targets.P99, ratio(byHAProxy, p99Of))
 		add("99th percentile of the wait ÷ HAProxy's", s.Targets.WaitP99, ratio(byHAProxy, waitOf))
 		add("99th percentile ÷ that of DNS alone", s.Targets.P99OfDNS, ratio(byDNS, p99Of))
-		add("CPU ÷ HAProxy's", s.Targets.CPU, func() float64 {
-			return extract(c.Costs[byCarom], cpuOf).dividedBy(extract(c.Costs[byHAProxy], cpuOf)).median()
-		})
-		add("share failed", s.Targets.Failed, func() float64 { return c.cost(byCarom).Failed })
+		add("99th percentile ÷ that by connections alone", s.Targets.P99OfDNS, ratio(byConns, p99Of))
+		add("CPU ÷ HAProxy's", s.Targets.CPU, extract(c.Costs[byCarom], cpuOf).dividedBy(extract(c.Costs[byHAProxy], cpuOf)))
+		add("share failed", s.Targets.Failed, extract(c.Costs[byCarom], func(c cost) float64 { return c.Failed }))
 	}
-	return targets
+	return rows
 }
 
 // cost returns the medians of a balancer's costs.
@@ -178,20 +184,14 @@ func (e *evaluation) listedCells() iter.Seq2[*webStudy, *webCell] {
 	}
 }
 
-// describe writes the study's paragraph, and if the load is swept a plot into the folder.
-func (s *webStudy) describe(b *bytes.Buffer, out string) error {
+// describe writes the study's paragraph.
+func (s *webStudy) describe(b *bytes.Buffer) {
 	fmt.Fprintf(b, "**%s.** %s", s.Title, s.Note)
 	if c := s.Cells[0]; c.Scenario.Failing > 0 {
 		fmt.Fprintf(b, " With DNS alone %.1f %% of the requests fail, with HAProxy %.1f %%, and with carom %.1f %%.",
 			100*c.cost(byDNS).Failed, 100*c.cost(byHAProxy).Failed, 100*c.cost(byCarom).Failed)
 	}
 	b.WriteString("\n\n")
-	if !s.sweeps("load") {
-		return nil
-	}
-	const file = "evaluation.svg"
-	fmt.Fprintf(b, "![Response time and throughput against the load](%s)\n\n", file)
-	return s.plot(out, file)
 }
 
 // writeResults writes a table of one figure for the cells that compare all these balancers.
@@ -223,27 +223,4 @@ func (s *webStudy) label(c *webCell) string {
 		}
 	}
 	return label
-}
-
-// A target is a limit from a scenario file, with the measured value.
-type target struct {
-	what, limit string
-	value       float64
-	isMet       bool
-}
-
-func atLeast(what string, value, limit float64) target {
-	return target{what, "≥ " + formatNumber(limit), value, value >= limit}
-}
-
-func atMost(what string, value, limit float64) target {
-	return target{what, "≤ " + formatNumber(limit), value, value <= limit}
-}
-
-func writeTargets(b *bytes.Buffer, targets []target) {
-	lines := [][]string{{"target", "wanted", "measured", ""}}
-	for _, t := range targets {
-		lines = append(lines, []string{t.what, t.limit, formatNumber(t.value), formatMet(t.isMet)})
-	}
-	writeTable(b, lines)
 }

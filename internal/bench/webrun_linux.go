@@ -143,8 +143,12 @@ func measureCells(ctx context.Context, name string, cells []*webCell) (err error
 func measureAtOnce(ctx context.Context, name string, cells []*webCell) (err error) {
 	list := balancersFor(cells[0].Scenario)
 	clusters, errs := make([]*webCluster, len(list)), make([]error, len(list))
-	for i := range list {
-		if clusters[i], err = newWebCluster(ctx, cells[0].Scenario); err != nil {
+	for i, w := range list {
+		sc := cells[0].Scenario
+		if w.name == byConns {
+			w.adapt(&sc)
+		}
+		if clusters[i], err = newWebCluster(ctx, sc); err != nil {
 			return err
 		}
 		defer func() { err = errors.Join(err, clusters[i].close()) }()

@@ -22,6 +22,7 @@ const (
 	byHAProxy  = "HAProxy"
 	byHTTPMode = "HAProxy in HTTP mode"
 	byCarom    = "carom"
+	byConns    = "carom by connections alone"
 	byOneQueue = "one queue for all"
 )
 
@@ -38,7 +39,9 @@ func useProxy(sc *sim.Scenario) {
 // balancersFor returns the balancers that a scenario compares. HAProxy's modes choose differently only with keep-alive.
 func balancersFor(sc sim.Scenario) []balancer {
 	list := slices.Clone(balancers)
-	if sc.KeepAlive > 0 {
+	if sc.Unanswered != "" {
+		list = append(list, balancer{byConns, func(sc *sim.Scenario) { sc.Policy = "least-connections:waiting=ignore" }})
+	} else if sc.KeepAlive > 0 {
 		list = append(list, balancer{byHTTPMode, func(sc *sim.Scenario) {
 			useProxy(sc)
 			sc.Requests, sc.KeepAlive = 0, 0
@@ -114,8 +117,8 @@ func checkRunnable(sc sim.Scenario) error {
 		return nil
 	case sc.NoticeLoss > 0:
 		return fmt.Errorf("notice_loss: real clusters lose none")
-	case sc.KeepAlive == 0 && (sc.Requests > 1 || sc.Protocol != ""), sc.KeepAlive > 0 && (sc.Distance > 0 || sc.Failing > 0):
-		return fmt.Errorf("keep_alive: real clusters need it for requests and protocol, and cannot combine it with distance or failing")
+	case sc.KeepAlive == 0 && (sc.Requests > 1 || sc.Protocol != "" || sc.Unanswered != ""), sc.KeepAlive > 0 && (sc.Distance > 0 || sc.Failing > 0):
+		return fmt.Errorf("keep_alive: real clusters need it for requests, protocol and unanswered, and cannot combine it with distance or failing")
 	case waiting > maxWaiting:
 		return fmt.Errorf("load: at %g there are %.0f requests waiting at the end, more than %d: make it or the length less", sc.Load, waiting, maxWaiting)
 	case sc.Sharing || sc.Routers > 0 || sc.Limit > 0 || sc.Crowd.Times > 1:

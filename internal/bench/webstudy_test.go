@@ -66,6 +66,7 @@ func testEvaluation(t *testing.T, short bool) {
 	require.Contains(t, string(text), "99th percentile ÷ HAProxy's")
 	require.Regexp(t, `(?s)Throughput, 0.9 load +\|( +70.0 \|){4}.*Throughput, 0.9 load +\|( +500 \|){4}`, string(text))
 	require.Regexp(t, `(?s)HAProxy in HTTP mode.*Reload, HTTP/1.1 +\|( +200 \|){5}`, string(text))
+	require.Regexp(t, `uploads: 99th percentile ÷ that by connections alone +\| ≤ 1.10 \| +1(.00)? `, string(text))
 	plot, err := os.ReadFile(filepath.Join(out, "evaluation.svg"))
 	require.NoError(t, err)
 	require.NoError(t, xml.Unmarshal(plot, new(struct{})))

@@ -60,6 +60,9 @@ type Scenario struct {
 	KeepAlive float64 `json:"keep_alive,omitempty"`
 	// Protocol is what the clients of a real cluster speak with KeepAlive: "HTTP/1.1" (the default) or "HTTP/2".
 	Protocol string `json:"protocol,omitempty"`
+	// Unanswered gives a real cluster with KeepAlive further connections, which wait and cost nothing: "polls" are 300
+	// long polls on each host, and "uploads" one slow upload on each host but the last, while all responses are downloads.
+	Unanswered string `json:"unanswered,omitempty"`
 
 	// Speeds are the hosts' speeds, repeated as often as needed; none means 1.
 	Speeds []float64 `json:"speeds,omitempty"`
@@ -238,6 +241,7 @@ func (sc *Scenario) validateCluster() error {
 		checkRange("failing", float64(sc.Failing), 0, float64(sc.Hosts)),
 		checkRange("requests", float64(sc.Requests), 0, 1000), checkRange("think", sc.Think, 0, maxTime), checkRange("keep_alive", sc.KeepAlive, 0, maxTime),
 		checkOneOf("protocol", cmp.Or(sc.Protocol, "HTTP/1.1"), "HTTP/1.1", "HTTP/2"),
+		checkOneOf("unanswered", cmp.Or(sc.Unanswered, "polls"), "polls", "uploads"),
 		checkRange("crowd.at", sc.Crowd.At, 0, maxTime), checkRange("crowd.for", sc.Crowd.For, 0, maxTime),
 		checkRange("crowd.times", sc.Crowd.Times, 1, 1000), checkRange("samples", float64(sc.Samples), 1, 1e6),
 	)

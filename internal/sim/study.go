@@ -32,7 +32,8 @@ type Targets struct {
 	P99     float64 `json:"p99,omitempty"`
 	CPU     float64 `json:"cpu,omitempty"`
 	WaitP99 float64 `json:"wait_p99,omitempty"`
-	// P99OfDNS is a ratio to the 99th percentile without a balancer.
+	// P99OfDNS is a ratio to the 99th percentile without a balancer. With Scenario.Unanswered it also applies to plain
+	// least connections.
 	P99OfDNS float64 `json:"p99_of_dns,omitempty"`
 	// Failed is the share of requests that may fail.
 	Failed float64 `json:"failed,omitempty"`
