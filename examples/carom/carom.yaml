@@ -60,7 +60,7 @@ services:
     #policy: least-connections
     # Keeps a client on one host. Its first connection is placed by the policy. The others that it
     # dials at the same address follow, on all of the service's ports, while any is open and for
-    # this long after. From 1s to 168h; docs/PERSISTENCE.md has the details.
+    # this long after. From 1s to 168h; docs/APPLICATIONS.md has the details.
     #persistence: 5m                 # example; default: each connection is placed by itself
     # Clients that always get the host that they dial, even if it drains or is unhealthy:
     # monitoring, deploy scripts, and clients that balance by themselves.

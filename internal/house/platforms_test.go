@@ -18,7 +18,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// What docs/PLATFORMS.md says about other platforms holds. What needs Linux says so by a build constraint.
+// What docs/EMBEDDING.md says about other platforms holds. What needs Linux says so by a build constraint.
 // The type checker finds that out in seconds, where the compiler would spend minutes on the dependencies.
 func TestOtherPlatforms(t *testing.T) {
 	skip.Long(t, "it reads all dependencies")

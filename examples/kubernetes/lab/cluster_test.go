@@ -55,12 +55,12 @@ func awaitRollout(t *testing.T, daemonSet string) {
 	kubectl(t, fmt.Sprintf("rollout status --timeout %v daemonset %s", limit, daemonSet))
 }
 
-// fromReadme returns what a pattern's group matches in the README.
-func fromReadme(t *testing.T, pattern string) string {
-	text, err := os.ReadFile("../../../README.md")
+// fromGuide returns what a pattern's group matches in KUBERNETES.md.
+func fromGuide(t *testing.T, pattern string) string {
+	text, err := os.ReadFile("../../../docs/KUBERNETES.md")
 	require.NoError(t, err)
 	match := regexp.MustCompile(pattern).FindSubmatch(text)
-	require.NotNil(t, match, "README.md lacks %s", pattern)
+	require.NotNil(t, match, "KUBERNETES.md lacks %s", pattern)
 	return string(match[1])
 }
 

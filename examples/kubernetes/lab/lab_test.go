@@ -17,7 +17,7 @@ import (
 )
 
 var (
-	workFolder = flag.String("in", "", "the `folder` in which the README's commands find the folder release")
+	workFolder = flag.String("in", "", "the `folder` in which KUBERNETES.md's commands find the folder release")
 	guard      = flag.String("guard", "", "the command carom, a `program` for the slow scenarios; without it they are left out")
 )
 
@@ -35,7 +35,7 @@ var (
 	third      = [2]int{28, 39}
 )
 
-// TestKubernetes installs carom as the README says, plays the scenarios, and removes it. It runs under
+// TestKubernetes installs carom as KUBERNETES.md says, plays the scenarios, and removes it. It runs under
 // "lab.sh client", after the release's image is loaded. Each connection also checks that its pod sees the client's address.
 func TestKubernetes(t *testing.T) {
 	if os.Getenv("CAROM_IN_LAB") == "" {
@@ -46,16 +46,16 @@ func TestKubernetes(t *testing.T) {
 	for _, node := range nodes {
 		before[node] = listTraces(t, node)
 	}
-	followReadme := func(t *testing.T, verb string) {
+	followGuide := func(t *testing.T, verb string) {
 		began := time.Now()
-		run(t, "", "env", "-C", *workFolder, "sh", "-c", fromReadme(t, `(?m)^    (kubectl `+verb+` -f .*)$`))
+		run(t, "", "env", "-C", *workFolder, "sh", "-c", fromGuide(t, `(?m)^    (kubectl `+verb+` -f .*)$`))
 		t.Logf("kubectl %s: %.0f s", verb, time.Since(began).Seconds())
 	}
 
 	kubectl(t, "label nodes --all "+excludeLabel+"=") // as on control planes
-	followReadme(t, "apply")
+	followGuide(t, "apply")
 	for _, verb := range []string{"set env", "patch"} {
-		run(t, "", "sh", "-c", fromReadme(t, `(?m)^    (kubectl -n carom `+verb+` .*)$`))
+		run(t, "", "sh", "-c", fromGuide(t, `(?m)^    (kubectl -n carom `+verb+` .*)$`))
 	}
 	apply(t, pods("web", ""))
 	awaitRollout(t, "carom -n carom") // without any Service
@@ -98,7 +98,7 @@ func TestKubernetes(t *testing.T) {
 		awaitIdle(t, nodes...)
 		balanced.burst(t, 60, "n1").requireShares(t, [2]int{1, 98}) // for these a router would leave its state behind
 		require.NotEqual(t, before["n1"], listTraces(t, "n1"))
-		followReadme(t, "delete")
+		followGuide(t, "delete")
 		for _, node := range nodes {
 			require.Equal(t, before[node], listTraces(t, node), node)
 		}
@@ -106,9 +106,9 @@ func TestKubernetes(t *testing.T) {
 	})
 }
 
-// class returns the README's fields that give a Service to carom.
+// class returns KUBERNETES.md's fields that give a Service to carom.
 func class(t *testing.T) string {
-	return strings.ReplaceAll(fromReadme(t, `(?m)^    (type: LoadBalancer(?:\n    .+)+)`), "\n    ", ", ")
+	return strings.ReplaceAll(fromGuide(t, `(?m)^    (type: LoadBalancer(?:\n    .+)+)`), "\n    ", ", ")
 }
 
 func logFailure(t *testing.T) {
@@ -159,7 +159,7 @@ func commandsInPod(t *testing.T) {
 	open := balanced.burst(t, 30, "n1").open
 	i := slices.IndexFunc(open, func(c *conn) bool { return c.node != "n1" })
 	require.GreaterOrEqual(t, i, 0, "one is redirected")
-	status := fromReadme(t, `(?m)^    kubectl (.* -- carom status)$`)
+	status := fromGuide(t, `(?m)^    kubectl (.* -- carom status)$`)
 	shown := kubectl(t, status)
 	t.Log("\n" + shown)
 	require.Regexp(t, `(?s)n1.*n2.*n3`, shown)
