@@ -12,16 +12,17 @@
 # restarts. (restart)
 #id: the host's name
 
-# The name of the cluster, the same on all its hosts. Hosts with another name or another key
-# never join. That is a fault only if "peers" lists them, so clusters can share a network. The name
-# also seeds the hashes by which policies choose. (restart)
+# The name of the cluster, the same on all its hosts. Hosts with another name or another key are
+# ignored, so several clusters can share a network. carom reports a fault only if "peers" lists
+# such a host. The name also seeds the hashes that some policies use. (restart)
 #cluster: production             # example; default: no name
 
 # This host's own address, IPv4 or IPv6. Peers reach the host there, and so do clients,
 # unless a service has other addresses. So that all hosts can have the same file, you may give
 # its interface (eth1) or its network (192.0.2.0/24) instead, or leave it out: the default is
-# the address of the default route. It has the family of the peers, IPv4 if both fit. Until the
-# host has such an address the router exits, and systemd starts it again. (restart)
+# the address of the default route. carom then picks an address with the IP version of the peers,
+# and prefers IPv4. If the host has no such address yet, the router exits, and systemd starts it
+# again. (restart)
 addr: 192.0.2.11
 
 # The interface to the peers. Its MTU limits the size of packets in the tunnel. (restart)
@@ -38,17 +39,17 @@ services:
     # The name identifies the service on all hosts, even if other settings change. Up to 63
     # bytes. Required.
   - name: web
-    # tcp, udp or quic. The last is UDP that follows a connection when its client's port or
-    # address changes; its persistence is 1m by default.
+    # tcp, udp or quic. With quic, a connection keeps its host when its client's port or
+    # address changes, and persistence is 1m by default.
     #protocol: tcp
     # The port that clients dial and that the server listens on, a range such as 8000-8010, or a
     # list such as [80, 443, 8000-8010]. Services can share a port only at different addrs. Required.
     port: 80
     # The frontends: this host's addresses that clients dial, IPv4, IPv6 or both. An address that ends
     # in four zero groups, such as 2001:db8:1::, stands for its whole /64. Keep the same order
-    # on all hosts: what is dialled at one host's second IPv4 address is served at another's second.
-    # An interface or a network stands for this host's main address of each family there, as found
-    # at a start or on SIGHUP.
+    # on all hosts: a client that dials one host's second IPv4 address is served at a peer's second one.
+    # If you give an interface or a network, carom takes this host's main IPv4 and IPv6 address
+    # there. It looks them up at each start and on SIGHUP.
     #addrs: [192.0.2.11, "2001:db8::11"]    # example; default: addr
     # Which host serves a new connection:
     #   least-connections  the host with the fewest connections for its weight
@@ -58,18 +59,18 @@ services:
     #   stay               always this host: nothing is redirected
     # "go doc github.com/carom-dpr/carom/lb/policies" lists all policies.
     #policy: least-connections
-    # Keeps a client on one host. Its first connection is placed by the policy. The others that it
-    # dials at the same address follow, on all of the service's ports, while any is open and for
-    # this long after. From 1s to 168h; docs/APPLICATIONS.md has the details.
+    # Keeps a client on one host. The policy chooses the host for the client's first connection.
+    # Further connections to the same address go to that host, on all of the service's ports, until
+    # the client has had no connection for this long. From 1s to 168h; see docs/APPLICATIONS.md.
     #persistence: 5m                 # example; default: each connection is placed by itself
     # Clients that always get the host that they dial, even if it drains or is unhealthy:
     # monitoring, deploy scripts, and clients that balance by themselves.
     #direct: [192.0.2.9/32]          # example; default: none
-    # With no, the cluster's own hosts get the host that they dial, unless it drains, fails its
-    # check or has weight 0. With yes, they are balanced like other clients.
+    # Whether connections from the cluster's own hosts are balanced. With no, the dialled host
+    # serves them, unless it drains, fails its check or has weight 0.
     #balance_peers: no
-    # Hosts, by their id, that get connections only while no other can. Then the
-    # first of them that can gets all.
+    # Hosts, by their id, that get connections only while no other host can take them.
+    # The first available host of the list then gets all new connections.
     #backup: [spare, sorry]          # example; default: none
     # What happens to a client if no healthy server can take it. With no, the host that it has dialled serves
     # it, since a check may be wrong. Say yes if that does harm, as at a database's replica.
@@ -82,14 +83,14 @@ services:
     #   /etc/carom/check   this program succeeds; its argument is the server's address and port
     #   /usr/bin/pg_isready -h {addr} -p {port}   the same with arguments of your choice
     # A program has no capabilities, even as root.
-    # Default: whether a socket has the port, or NAT leads from it to one.
-    # While most hosts' checks time out, all may merely be busy, and they still get connections.
+    # The default check passes if a socket listens on the port, or a NAT rule leads to such a socket.
+    # If the checks of most hosts time out, these hosts may merely be busy, and still get connections.
     #check: http /healthz            # example
     # This host's capacity for the service. 0 means no new connections.
     #weight: the weight below
-    # How many connections of the service this host can serve at the same time. This is no
-    # limit. But after some days the router can forecast the load, and the log warns if the
-    # probability of more connections within a day reaches 5 %.
+    # How many connections of the service this host can serve at the same time. carom does not
+    # enforce this number. After some days the router can forecast the load, and the log warns if
+    # the chance of exceeding the number within a day reaches 5 %.
     #capacity: 10000                 # example; default: no warning
 
     # A second service, as an example: UDP, with a range of ports.
@@ -97,8 +98,8 @@ services:
     protocol: udp
     port: 27015-27030
     persistence: 5m
-    # A check with details, all of them optional. Without http or program it connects by TCP; with
-    # only the last four, it is the default check.
+    # A check with details, all of them optional. Without http or program, the check connects by TCP.
+    # If you give only interval, timeout, fall or rise, they apply to the default check.
     #check:
     #  port: 8443                # example; default: the server's
     #  http: /healthz            # example; the path of a GET
@@ -126,9 +127,12 @@ services:
 
 # The cluster's keys, the same on all hosts. Required: every host that has one can join the
 # cluster, and no other. Make one with "openssl rand -hex 32". The first key authenticates what
-# this host sends to others; it accepts any of them, and there may be four. To change the key: add
-# the new one after the old one; put it first; remove the old one. Finish each step on all hosts
-# before the next, also on those whose router is stopped: the kernel goes on with the keys that it had.
+# this host sends. The host accepts any key of the list, which may have up to four. To change the key:
+#   1. Add the new key after the old one.
+#   2. Put the new key first.
+#   3. Remove the old key.
+# Finish each step on all hosts before the next. That includes hosts whose router is stopped,
+# because their kernels go on forwarding with the keys that they had.
 keys:
   - id: 1                        # optional: a label for people, from 1 to 255
     file: /etc/carom/key         # a file with only the key's digits, which other users cannot read
@@ -142,7 +146,7 @@ keys:
 # addr, and the addresses on the same networks as those of this host's services.
 #alias_prefixes: [192.0.2.0/24, "2001:db8::/64"]   # example
 
-# Whether this host may take over the addresses of an unreachable host, until that one is back.
+# Whether this host may take over the addresses of an unreachable host, until that host is back.
 # Must be the same on all hosts. (restart)
 #takeover: yes
 
@@ -163,9 +167,9 @@ keys:
 #period: 500ms
 
 # A folder in a BPF file system. With it, redirected connections continue while the router
-# restarts or is down. "" for none. A router that stops leaves nothing there unless connections
-# need it; "carom remove" then deletes it, and nothing else. Before you change the folder, drain
-# the host: the next router knows nothing of the old one. (restart)
+# restarts or is down. "" for none. A router that stops leaves its state there only if connections
+# need it. "carom remove" deletes that state, but no other files. Before you change the folder,
+# drain the host, because the next router does not look into the old folder. (restart)
 #pin: /sys/fs/bpf/carom
 
 # A folder for the load of each service in the last eight weeks, from which the router makes
@@ -186,8 +190,8 @@ keys:
 #socket: /run/carom/carom.sock
 
 # The UDP ports of the tunnel (GUE) and of the reports. Must be the same on all hosts. The
-# control channel between hosts uses the TCP port with the tunnel's number, and gossip also
-# the one with the reports' number. No service may have these. (restart)
+# hosts also call each other on tunnel_port over TCP, and gossip also uses report_port over TCP.
+# No service may use these ports. (restart)
 #tunnel_port: 6080
 #report_port: 6082
 
@@ -205,9 +209,9 @@ keys:
 #path: auto
 
 # How many flows can be redirected to peers at the same time, and how many this host can serve
-# before peers avoid it. UDP gets half at most. Each takes 100 to 300 bytes, once it exists. If
-# there are more, this host still serves its own clients. The default follows the memory: 131072
-# with 2 GB, and at most 1048576. (restart)
+# before peers avoid it. UDP flows may take up to half. Each open flow needs 100 to 300 bytes.
+# Beyond the limit, this host still serves its own clients. The default depends on the host's
+# memory: it is 131072 with 2 GB, and at most 1048576. (restart)
 #max_flows: 1048576              # example; default: by memory
 
 # How many new TCP connections a second the router handles. If there are more, as in a SYN
