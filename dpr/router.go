@@ -34,7 +34,7 @@ type Router struct {
 	// others that the router is alive.
 	Heartbeat func(now time.Time)
 	// OnBacklog, if not nil, is called before Heartbeat if packets have lately been waiting at Stack for
-	// 200 ms on end, or for a second if they were fewer than a thousand. A burst that is over sooner does not count.
+	// a second on end. For five seconds after that, 200 ms are enough. A burst that is over sooner does not count.
 	// Use it to let the kernel serve new connections.
 	OnBacklog func(now time.Time)
 }
@@ -123,33 +123,32 @@ type loopProgress struct {
 	steps atomic.Uint64 // counts the beginnings and ends of batches, so it is odd during one
 	seen  uint64        // steps at the last check
 
-	since      time.Time   // since when all batches have been long
-	backlog    int         // their packets
-	backlogged atomic.Bool // the backlog has lasted too long, at some time since the last check
-	_          [8]byte     // each loop has its own cache line
+	since       time.Time   // since when all batches have been long; zero if the last one was short
+	lastBacklog time.Time   // when backlogged was last set
+	backlogged  atomic.Bool // the backlog has lasted too long, at some time since the last check
+	_           [56]byte    // each loop has its own cache lines
 }
 
 const (
 	// longBatch is the length of a batch after which more packets are likely to wait. It is less than maxBatch,
 	// since a device may filter some out.
 	longBatch = maxBatch * 3 / 4
-	// maxBacklog is how long a device may go without being drained. On a busy machine a harmless burst takes
-	// longer, so up to smallBurst packets have until clients repeat their SYNs.
-	maxBacklog, maxSmallBacklog = 200 * time.Millisecond, time.Second
-	smallBurst                  = 1000
+	// maxBacklog is how long a device may go without being drained. A storm of returning clients needs balancing most,
+	// and their wait does little harm until they repeat their SYNs.
+	maxBacklog = time.Second
+	// A backlog within floodMemory of the last one is taken for the same flood, and may last only maxFloodBacklog.
+	floodMemory, maxFloodBacklog = 5 * time.Second, 200 * time.Millisecond
 )
 
 // recordBatch records that a batch of n packets was read.
 func (p *loopProgress) recordBatch(n int, now time.Time) {
-	if n < longBatch {
-		p.backlog = 0
-		return
-	}
-	if p.backlog == 0 {
+	switch {
+	case n < longBatch:
+		p.since = time.Time{}
+	case p.since.IsZero():
 		p.since = now
-	}
-	p.backlog = min(p.backlog+n, smallBurst)
-	if lasted := now.Sub(p.since); lasted >= maxSmallBacklog || lasted >= maxBacklog && p.backlog == smallBurst {
+	case now.Sub(p.since) >= maxBacklog, now.Sub(p.since) >= maxFloodBacklog && now.Sub(p.lastBacklog) < floodMemory:
+		p.lastBacklog = now
 		p.backlogged.Store(true)
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -127,42 +128,49 @@ func TestRouterEndsWithAFailingDevice(t *testing.T) {
 	require.True(t, uplink.closed.Load())
 }
 
-// A backlog is a device with packets waiting, of which it gives a batch after each pause.
+// A backlog is a device that gives a batch every 10 ms. The batch is full unless the device is drained at that time.
 type backlog struct {
 	*pipe
-	waiting int
-	pause   time.Duration
+	began time.Time
+	turns []time.Duration // when backlogs end and begin, in turn
 }
 
 func (b *backlog) Read(pkts []dpr.Packet) (int, error) {
-	if b.waiting == 0 {
+	time.Sleep(10 * time.Millisecond)
+	turn, _ := slices.BinarySearch(b.turns, time.Since(b.began))
+	if turn == len(b.turns) {
 		return b.pipe.Read(pkts)
+	} else if turn%2 == 1 {
+		pkts = pkts[:1]
 	}
-	time.Sleep(b.pause)
-	n := min(b.waiting, len(pkts))
-	for i := range n {
+	for i := range pkts {
 		pkts[i].Off, pkts[i].Len = dpr.Headroom, 1
 	}
-	b.waiting -= n
-	return n, nil
+	return len(pkts), nil
 }
 
 func TestRouterReportsOnlyALongBacklog(t *testing.T) {
-	for _, tt := range []struct {
-		waiting int
-		pause   time.Duration
-		behind  bool
-	}{{5000, time.Millisecond, false}, {1500, 10 * time.Millisecond, true}, {600, 90 * time.Millisecond, false}, {600, 130 * time.Millisecond, true}} {
+	const ms = time.Millisecond
+	for name, tt := range map[string]struct {
+		turns []time.Duration
+		last  time.Duration // of the reports
+	}{
+		"two storms of clients":   {[]time.Duration{900 * ms, 2000 * ms, 2900 * ms}, 0},
+		"a flood":                 {[]time.Duration{1100 * ms}, 1100 * ms},
+		"the flood goes on":       {[]time.Duration{1100 * ms, 4000 * ms, 4300 * ms}, 4300 * ms},
+		"a burst after the flood": {[]time.Duration{1100 * ms, 4000 * ms, 4100 * ms}, 1100 * ms},
+		"a storm long after it":   {[]time.Duration{1100 * ms, 7000 * ms, 7900 * ms}, 1100 * ms},
+	} {
 		synctest.Test(t, func(t *testing.T) {
-			var behind atomic.Bool
+			began, last := time.Now(), time.Duration(0)
 			r := &dpr.Router{
-				Engine: newFixture(t, dpr.Config{}).Engine, Stack: &backlog{newPipe(), tt.waiting, tt.pause},
-				OnBacklog: func(time.Time) { behind.Store(true) },
+				Engine: newFixture(t, dpr.Config{}).Engine, Stack: &backlog{newPipe(), began, tt.turns},
+				OnBacklog: func(now time.Time) { last = now.Sub(began) },
 			}
-			ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+			ctx, cancel := context.WithTimeout(t.Context(), 9*time.Second)
 			defer cancel()
 			require.NoError(t, r.Run(ctx))
-			require.Equal(t, tt.behind, behind.Load(), "%+v", tt)
+			require.InDelta(t, tt.last.Seconds(), last.Seconds(), 0.3, name)
 		})
 	}
 }
