@@ -114,7 +114,8 @@ type localLoad struct {
 	serving atomic.Int32
 	sockets atomic.Pointer[tracking.SocketCounts]
 	// pending follows the flows that were chosen for this host, less those that were established.
-	pending recentRise
+	pending     recentRise
+	lastPending atomic.Int32 // see observePending
 	// Without sockets, briefFlows is that difference for UDP, and briefCounted is its share of the local count.
 	briefFlows, briefCounted atomic.Int32
 }
@@ -150,12 +151,14 @@ func (s *service) countBriefFlows(delta int32, now time.Duration) {
 }
 
 // observePending returns how many flows are pending. Nobody counts the queries that the kernel serves while the router
-// is behind. So their time stands still then, or the host would look idle in a flood, and attract its peers' queries.
+// is behind. So the count does not fall then, or the host would look idle in a flood, and attract its peers' queries.
 func (s *service) observePending(n int32, now time.Duration) int32 {
+	pending := s.load.pending.observe(n, now)
 	if s.Proto == UDP && s.loadConstraints().Behind {
-		now = 0
+		pending = max(pending, s.load.lastPending.Load())
 	}
-	return s.load.pending.observe(n, now)
+	s.load.lastPending.Store(pending)
+	return pending
 }
 
 // pendingTime is how long a flow counts as load without being established. It is far longer than a handshake or a

@@ -90,6 +90,11 @@ func TestSteadyQueriesAreASteadyLoad(t *testing.T) {
 	require.NoError(t, b.SetConstraints("dns", tracking.Constraints{Behind: true}))
 	b.advance(5 * time.Second)
 	require.GreaterOrEqual(t, b.ServingGauge("dns").Load(), int32(497), "a host that fails open must not look idle")
+	for i := range uint16(2000) {
+		b.fromNetwork(dprtest.UDP(netip.AddrPortFrom(client.Addr(), 2000+i), dns, dprtest.Options{}))
+		b.advance(2 * time.Millisecond)
+	}
+	require.InDelta(t, 500, b.ServingGauge("dns").Load(), 5, "nor do its queries add up")
 }
 
 func TestReusedPortIsNoSession(t *testing.T) {
