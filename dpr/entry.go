@@ -135,7 +135,6 @@ func (f udpFlow) isNewID(hash uint32, period uint8) bool {
 		return false
 	}
 	f.SetSeq(tag)
-	f.set(udpNewIDs, f.get(udpNewIDs)+1)
 	return true
 }
 

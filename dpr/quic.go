@@ -64,17 +64,17 @@ func (d *decider) trackQUIC(p *Packet, j *job, flow udpFlow) {
 		flow.set(udpIDLen, idLen)
 	}
 	key, ok := idKey(j, short, flow.get(udpIDLen))
-	if ok && flow.isNewID(uint32(d.engine.table.Hash(&key)), uint8(d.now/idRenewal)) {
-		d.recordID(p, j, hostOf(flow.Entry), flow.get(udpIDLen))
+	if ok && flow.isNewID(uint32(d.engine.table.Hash(&key)), uint8(d.now/idRenewal)) && d.recordID(p, j, hostOf(flow.Entry), flow.get(udpIDLen)) {
+		flow.set(udpNewIDs, flow.get(udpNewIDs)+1)
 	}
 }
 
 // recordID records the host for the ID in a packet, if that has a short header and there is room.
-func (d *decider) recordID(p *Packet, j *job, host PeerID, idLen uint8) {
+func (d *decider) recordID(p *Packet, j *job, host PeerID, idLen uint8) (wasUnknown bool) {
 	short, _ := parseQUIC(p, j)
 	key, ok := idKey(j, short, idLen)
 	if !ok {
-		return
+		return false
 	}
 	if slot, _ := d.lockTemplate(j, host); slot.entry != nil {
 		slot.setIDLen(idLen)
@@ -89,11 +89,13 @@ func (d *decider) recordID(p *Packet, j *job, host PeerID, idLen uint8) {
 		if entry != nil && idLen == 0 {
 			entry.SetFlags(flagAmbiguous)
 		}
+		return true
 	case hostOf(entry) == host:
 		shard.Move(entry, 0, d.millis)
 	default:
 		entry.SetFlags(flagAmbiguous)
 	}
+	return false
 }
 
 // followQUIC returns the host of the connection that a new flow continues, even if that host drains. It also sets the

@@ -74,6 +74,12 @@ func TestQUICConnectionsAreFollowed(t *testing.T) {
 			}
 			b.sendQUIC(1, 1, unknown)
 		}, 3, unknown, "h2"},
+		"two connections share a flow": {func(b *fixture) {
+			for range 200 {
+				b.sendQUIC(1, 1, known, shortHeader("alike-8"))
+			}
+			b.sendQUIC(1, 1, unknown)
+		}, 3, unknown, "h2"},
 		"a flood of IDs": {func(b *fixture) {
 			for i := range rune(2000) {
 				b.sendQUIC(2, 1+uint16(i%8), shortHeader(string(i)))
