@@ -25,6 +25,7 @@ type natTable struct {
 	expire           *ebpf.Program
 	summary          *datapathNatSummary // shared with the kernel
 	loads            map[string]uint32   // indexes in the summary's loads, by service
+	counted          uint64              // the heartbeat at the last count of waiting connections
 }
 
 // The flags of an entry, as in nat.h.
@@ -111,7 +112,11 @@ func (t *natTable) countWaiting(index uint32, clock uint64) int {
 	const waitingTicks = 3 // as in nat.h
 	slots := &t.summary.Loads[index].Waiting
 	slot := func(age int) *int32 { return &slots[(clock/uint64(tick)-uint64(age))%uint64(len(slots))] }
-	for age := waitingTicks; age < len(slots)-1; age++ { // the last slot is the next tick's, which may begin at any moment
+	first, end := waitingTicks, len(slots)-1         // the last slot is the next tick's, which may begin at any moment
+	if clock-t.counted > waitingTicks*uint64(tick) { // no router has cleared the slots, so their age is unknown
+		first, end = 0, len(slots)
+	}
+	for age := first; age < end; age++ {
 		atomic.StoreInt32(slot(age), 0)
 	}
 	count := func(age int) uint64 { return uint64(max(atomic.LoadInt32(slot(age)), 0)) }

@@ -503,3 +503,11 @@ func countKeys(t *testing.T, m *ebpf.Map) (n int) {
 	require.NoError(t, all.Err())
 	return n
 }
+
+func TestWaitingCountsOfUnknownAgeAreDropped(t *testing.T) {
+	for pause, want := range map[uint64]int{1: 5, 8: 0, 9: 0} {
+		table := natTable{summary: new(datapathNatSummary), counted: 16 * uint64(tick)}
+		table.summary.Loads[1].Waiting[0] = 5
+		require.Equal(t, want, table.countWaiting(1, table.counted+pause*uint64(tick)), "after %d ticks", pause)
+	}
+}

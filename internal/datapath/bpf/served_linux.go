@@ -45,6 +45,7 @@ func (dp *Datapath) CountWaiting(counts map[string]int) {
 	for service, index := range dp.progs.nat.loads {
 		counts[service] += dp.progs.nat.countWaiting(index, clock)
 	}
+	dp.progs.nat.counted = clock
 }
 
 // updateFull updates and returns whether this host serves so many flows that peers should redirect no more to it.
