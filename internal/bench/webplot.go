@@ -41,8 +41,15 @@ func (e *evaluation) plot(file string) error {
 	return chart.Save(file, panels)
 }
 
+func describeCluster(sc sim.Scenario) string {
+	if sc.Entry == "uniform" {
+		return fmt.Sprint(sc.Hosts, " hosts, even DNS")
+	}
+	return fmt.Sprint(sc.Hosts, " hosts, uneven DNS")
+}
+
 func plotWaits(label string, c *webCell) ([]*plot.Plot, error) {
-	p := chart.Axes(fmt.Sprintf("%s: %d hosts, even DNS, load %g", label, c.Scenario.Hosts, c.Scenario.Load),
+	p := chart.Axes(fmt.Sprintf("%s: %s, load %g", label, describeCluster(c.Scenario), c.Scenario.Load),
 		"99th percentile of the wait, ms", "", false, false)
 	names := []string{byCarom, byHTTPMode, byHAProxy, byDNS}
 	for i, balancer := range names {
@@ -59,10 +66,10 @@ func plotWaits(label string, c *webCell) ([]*plot.Plot, error) {
 }
 
 func plotAgainstLoad(cells []*webCell) ([]*plot.Plot, error) {
-	hosts := cells[0].Scenario.Hosts
+	hosts := describeCluster(cells[0].Scenario)
 	const x = "offered load (dashed: simulated)"
-	response := chart.Axes(fmt.Sprintf("%d hosts, uneven DNS: 99th percentile of response times", hosts), x, "ms", false, true)
-	served := chart.Axes(fmt.Sprintf("%d hosts, uneven DNS: throughput", hosts), x, "served, share of capacity", false, false)
+	response := chart.Axes(hosts+": 99th percentile of response times", x, "ms", false, true)
+	served := chart.Axes(hosts+": throughput", x, "served, share of capacity", false, false)
 	served.Y.Min = 0
 	var loads plot.ConstantTicks
 	for _, c := range cells {

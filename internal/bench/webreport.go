@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"iter"
+	"math"
 	"os"
 	"path/filepath"
 	"slices"
@@ -115,16 +116,14 @@ func (e *evaluation) write(out string) error {
 func (s *webStudy) targets() (rows [][]string) {
 	for _, c := range s.Cells {
 		add := func(what string, limit float64, got samples) {
-			if limit == 0 || len(got) == 0 {
+			if limit == 0 {
 				return
-			}
-			verdict := formatMet(got.median() <= limit)
-			if got.median() > limit && slices.Min(got) <= limit {
-				verdict = "met by some runs"
+			} else if len(got) == 0 {
+				got = samples{math.NaN()} // not measured, and so not met
 			}
 			rows = append(rows, []string{
 				s.label(c) + ": " + what, "≤ " + formatNumber(limit), formatNumber(got.median()),
-				formatNumber(slices.Min(got)) + " to " + formatNumber(slices.Max(got)), verdict,
+				formatNumber(slices.Min(got)) + " to " + formatNumber(slices.Max(got)), formatMet(got.median() <= limit),
 			})
 		}
 		ratio := func(rival string, of func(sim.Result) float64) samples {
@@ -137,7 +136,9 @@ func (s *webStudy) targets() (rows [][]string) {
 		add("99th percentile ÷ HAProxy's", s.Targets.P99, ratio(byHAProxy, p99Of))
 		add("99th percentile of the wait ÷ HAProxy's", s.Targets.WaitP99, ratio(byHAProxy, waitOf))
 		add("99th percentile ÷ that of DNS alone", s.Targets.P99OfDNS, ratio(byDNS, p99Of))
-		add("99th percentile ÷ that by connections alone", s.Targets.P99OfDNS, ratio(byConns, p99Of))
+		if c.Scenario.Unanswered != "" {
+			add("99th percentile ÷ that by connections alone", s.Targets.P99OfDNS, ratio(byConns, p99Of))
+		}
 		add("CPU ÷ HAProxy's", s.Targets.CPU, extract(c.Costs[byCarom], cpuOf).dividedBy(extract(c.Costs[byHAProxy], cpuOf)))
 		add("share failed", s.Targets.Failed, extract(c.Costs[byCarom], func(c cost) float64 { return c.Failed }))
 	}
