@@ -2,7 +2,6 @@
 // and prints ratios, since these depend less on the machine.
 //
 //	go run ./internal/bench -rewrite  translation, compared with gopacket and gVisor
-//	go run ./internal/bench -micro    the engine's time per packet and memory per flow
 //	go run ./internal/bench -lab      whole networks, compared with the kernel and proxies
 //	go run ./internal/bench -idle 16  routers without traffic, in clusters of the given sizes
 //	go run ./internal/bench -soak     millions of connections, to find leaks
@@ -32,27 +31,26 @@ import (
 
 // options are the settings from the command line.
 type options struct {
-	micro, lab, soak, faults bool
-	instructions             bool
-	rewrite, web             bool
-	scenarios, out, from     string
-	rounds, pairs, threads   int
-	seconds                  float64
-	idle                     []int
-	only, baseline           string
-	forwarders               []string
-	connections, parallel    int
-	events                   string
-	ipv6, short              bool
-	gossip, containers       bool
-	userspace                bool
-	json, doc                string
+	lab, soak, faults      bool
+	instructions           bool
+	rewrite, web           bool
+	scenarios, out, from   string
+	rounds, pairs, threads int
+	seconds                float64
+	idle                   []int
+	only, baseline         string
+	forwarders             []string
+	connections, parallel  int
+	events                 string
+	ipv6, short            bool
+	gossip, containers     bool
+	userspace              bool
+	json, doc              string
 }
 
 func parseOptions() *options {
 	o := &options{}
 	flag.BoolVar(&o.rewrite, "rewrite", false, "measure translation")
-	flag.BoolVar(&o.micro, "micro", false, "measure the engine")
 	flag.BoolVar(&o.lab, "lab", false, "measure whole networks")
 	flag.BoolVar(&o.instructions, "instructions", false, "in a guest of .ci/kernels, compare the instructions of carom and IPVS; it needs ipvsadm")
 	flag.BoolVar(&o.soak, "soak", false, "run many connections through the engine, to find leaks")
@@ -129,8 +127,6 @@ func run(ctx context.Context, o *options) error {
 	switch {
 	case o.rewrite:
 		measure = runRewrite
-	case o.micro:
-		measure = runMicro
 	case o.lab:
 	case len(o.idle) > 0:
 		measure = runIdle

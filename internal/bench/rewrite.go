@@ -5,7 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"runtime"
+	"slices"
 	"strings"
+	"time"
 
 	"github.com/carom-dpr/carom/internal/bench/rewrite"
 )
@@ -38,12 +40,10 @@ func measureRewrites(t *table, c rewrite.Case, rounds int) (err error) {
 	defer func() { err = errors.Join(err, all.Close()) }()
 	runtime.GC()
 	for _, size := range []int{rewrite.Short, rewrite.Long} {
-		race := contest{flows: 1}
 		for _, who := range all.Contestants {
 			who.SetSize(size)
-			race.add(who.Name, rewriter{who})
 		}
-		times := race.measure(rounds)
+		times := takeTurns(all.Contestants, rounds)
 		line := make([]samples, len(t.Columns))
 		for i, who := range all.Contestants {
 			if err := who.Verify(); err != nil {
@@ -57,7 +57,32 @@ func measureRewrites(t *table, c rewrite.Case, rounds int) (err error) {
 	return nil
 }
 
-// A rewriter is a runner that has its own order of flows.
-type rewriter struct{ *rewrite.Contestant }
+// takeTurns returns the times per packet of each contestant, in nanoseconds. In each round each runs twice, in the
+// order ABC CBA, so that a machine that slows down affects all of them equally.
+func takeTurns(contestants []*rewrite.Contestant, rounds int) []samples {
+	times := make([]samples, len(contestants))
+	for range rounds {
+		for i, who := range contestants {
+			times[i] = append(times[i], timePerPacket(who))
+		}
+		for i, who := range slices.Backward(contestants) {
+			times[i] = append(times[i], timePerPacket(who))
+		}
+	}
+	return times
+}
 
-func (r rewriter) run(*[rewrite.Batch]uint32) { r.Run() }
+// turnLength is how long a contestant runs at a time: much longer than reading the clock, and shorter than
+// disturbances by other processes.
+const turnLength = 100 * time.Millisecond
+
+func timePerPacket(who *rewrite.Contestant) float64 {
+	packets, start := 0, time.Now()
+	for time.Since(start) < turnLength {
+		for range 64 {
+			who.Run()
+			packets += rewrite.Batch
+		}
+	}
+	return float64(time.Since(start).Nanoseconds()) / float64(packets)
+}

@@ -9,6 +9,11 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
+var (
+	benchClient   = netip.MustParseAddrPort("10.0.0.1:40000")
+	benchFrontend = netip.MustParseAddrPort("198.51.100.1:80")
+)
+
 // soakDelays are the times of a connection's packets, in steps of soakStep after the first packet. Some are so
 // late that the flow's state times out in between.
 var soakDelays = []int{0, 5, 15, 60, 200, 2000}
