@@ -1,14 +1,10 @@
 package main
 
 import (
-	"bytes"
-	"cmp"
 	"errors"
 	"fmt"
 	"net/netip"
-	"os"
 	"os/exec"
-	"path/filepath"
 	"strings"
 
 	"github.com/carom-dpr/carom/internal/lab/launch"
@@ -17,8 +13,8 @@ import (
 // A forwarder is what takes the client's connections to the server.
 type forwarder struct {
 	name string
-	// check, unless it is nil, returns an error if this machine lacks something for it.
-	check func() error
+	// needs is a program that must be installed, or "".
+	needs string
 	// setUp starts it. It may change the testbed's target and serving host.
 	setUp func(*testbed) error
 	noUDP bool
@@ -52,9 +48,8 @@ const (
 var forwarders = append([]forwarder{
 	{name: direct, setUp: setUpDirect},
 	{name: oneHop, setUp: setUpOneHop},
-	{name: nftables, check: needs("nft"), setUp: setUpDNAT},
-	{name: haproxy, check: needs("haproxy"), setUp: setUpHAProxy, noUDP: true},
-	{name: "nginx stream", check: checkNginx, setUp: setUpNginx},
+	{name: nftables, needs: "nft", setUp: setUpDNAT},
+	{name: haproxy, needs: "haproxy", setUp: setUpHAProxy, noUDP: true},
 	{name: "Go io.Copy", setUp: setUpProxy, noUDP: true},
 	{name: caromL2, setUp: setUpRedirect},
 	{name: caromLocal, setUp: setUpLocal},
@@ -68,33 +63,6 @@ func checkInstalled(program string) error {
 		return errors.New(program + " is not installed")
 	}
 	return nil
-}
-
-func needs(program string) func() error {
-	return func() error { return checkInstalled(program) }
-}
-
-// nginxModules are the folders where distributions install nginx's dynamic modules.
-var nginxModules = []string{"/usr/lib/nginx/modules", "/usr/lib64/nginx/modules", "/usr/local/lib/nginx/modules"}
-
-// streamModule returns the path of nginx's stream module, or "" if it is built in.
-func streamModule() (path string, err error) {
-	for _, dir := range nginxModules {
-		path := filepath.Join(dir, "ngx_stream_module.so")
-		if _, err := os.Stat(path); err == nil {
-			return path, nil
-		}
-	}
-	out, err := exec.Command("nginx", "-V").CombinedOutput()
-	if err != nil || !bytes.Contains(out, []byte("--with-stream ")) {
-		return "", errors.New("nginx has no stream module (libnginx-mod-stream)")
-	}
-	return "", nil
-}
-
-func checkNginx() error {
-	_, err := streamModule()
-	return cmp.Or(checkInstalled("nginx"), err)
 }
 
 func setUpDirect(w *testbed) error {
@@ -146,31 +114,6 @@ listen bench
 	bind :%d-%d
 	server s %v
 `, httpPort, bulkPort, w.server.Addr4()))
-	w.processes = append(w.processes, child)
-	return err
-}
-
-func setUpNginx(w *testbed) error {
-	module, err := streamModule()
-	if err != nil {
-		return err
-	}
-	load := ""
-	if module != "" {
-		load = "load_module " + module + ";"
-	}
-	child, err := w.StartNginx(w.entry, load+fmt.Sprintf(`
-worker_processes auto;
-worker_rlimit_nofile 16384;
-events { worker_connections 12000; }
-stream {
-	proxy_half_close on;
-	proxy_timeout 1h;
-	server { listen %[1]d backlog=4096; proxy_pass %[4]v:%[1]d; }
-	server { listen %[2]d backlog=4096; proxy_pass %[4]v:%[2]d; }
-	server { listen %[3]d udp; proxy_pass %[4]v:%[3]d; }
-}
-`, httpPort, bulkPort, udpPort, w.server.Addr4()))
 	w.processes = append(w.processes, child)
 	return err
 }

@@ -59,7 +59,7 @@ func (l *labRun) buildTestbeds() error {
 	}
 	for _, f := range forwarders {
 		isSelected := len(l.o.forwarders) == 0 || slices.Contains(l.o.forwarders, f.name)
-		if !isSelected || f.check != nil && l.noteIfMissing(f.name, f.check()) {
+		if !isSelected || f.needs != "" && l.noteIfMissing(f.name, checkInstalled(f.needs)) {
 			continue
 		}
 		if err := l.addTestbed(f); err != nil {
