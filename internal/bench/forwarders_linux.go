@@ -103,7 +103,7 @@ func setUpDNAT(w *testbed) error {
 }
 
 func setUpHAProxy(w *testbed) error {
-	child, err := w.StartHAProxy(w.entry, fmt.Sprintf(`global
+	_, err := w.StartHAProxy(w.entry, fmt.Sprintf(`global
 	maxconn 8000
 defaults
 	mode tcp
@@ -114,13 +114,11 @@ listen bench
 	bind :%d-%d
 	server s %v
 `, httpPort, bulkPort, w.server.Addr4()))
-	w.processes = append(w.processes, child)
 	return err
 }
 
 func setUpProxy(w *testbed) error {
-	child, err := w.Start(w.entry, &proxyRole{To: w.server.Addr4().String()})
-	w.processes = append(w.processes, child)
+	_, err := w.Start(w.entry, &proxyRole{To: w.server.Addr4().String()})
 	return err
 }
 

@@ -89,7 +89,6 @@ func (l *labRun) addTestbed(f forwarder) error {
 	if err != nil {
 		return err
 	}
-	w.wrkThreads = l.o.threads
 	l.testbeds = append(l.testbeds, w)
 	return nil
 }
@@ -108,8 +107,8 @@ func (l *labRun) selectMeasurements() {
 // prepareReport adds the notes on the method, and creates the table of the rounds.
 func (l *labRun) prepareReport() {
 	l.report.Notes = append(l.report.Notes,
-		fmt.Sprintf("Tables show medians of %d rounds of %v s, every other one in reverse order. A transfer has %d connections; wrk has %d, and -t%d.",
-			l.o.rounds, l.o.seconds, streams, wrkConnections, l.o.threads),
+		fmt.Sprintf("Tables show medians of %d rounds of %v s, every other one in reverse order. A transfer has %d connections; wrk has %d, and one thread.",
+			l.o.rounds, l.o.seconds, streams, wrkConnections),
 		fmt.Sprintf("For each comparison, its two forwarders alternate %d more times. It shows the median of these pairs' ratios.", l.o.pairs),
 		"Client, entry host and server share the machine's cores. CPU is that of the whole machine, interrupts included.")
 	var rows, columns []string
@@ -194,7 +193,7 @@ func baselineOf(name string) string { return "baseline " + name }
 // baselineComparisons returns the comparisons of the forwarders with their baselines.
 func baselineComparisons(names []string) (list []comparison) {
 	for _, name := range names {
-		for _, row := range []string{rowUpload, rowDownload, rowUDP, rowHTTP, rowHTTPConn, rowUploadCPU, rowDownloadCPU, rowP50} {
+		for _, row := range []string{rowUpload, rowDownload, rowUDP, rowHTTP, rowHTTPConn, rowUploadCPU, rowP50} {
 			list = append(list, comparison{row, name, baselineOf(name)})
 		}
 	}

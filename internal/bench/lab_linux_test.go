@@ -22,12 +22,12 @@ func TestLabMeasuresAndLeavesNothing(t *testing.T) {
 	skip.Long(t, "it measures with each forwarder")
 	lab.Require(t)
 	t.Setenv("TMPDIR", t.TempDir())
-	o := &options{rounds: 2, seconds: 0.1, only: "upload,download1g,latency,udp", forwarders: []string{direct, caromL2}}
+	o := &options{rounds: 2, seconds: 0.1, only: "upload,upload1g,latency,udp", forwarders: []string{direct, caromL2}}
 	r, err := runLab(t.Context(), o)
 	require.NoError(t, err)
 	require.Empty(t, r.Failures)
 	tab := r.Tables[0]
-	for _, row := range []string{rowUpload, rowDownload1G, rowDownloadCPU, rowP50, rowP99, rowUDP} {
+	for _, row := range []string{rowUpload, rowUpload1G, rowUploadCPU, rowP50, rowP99, rowUDP} {
 		for _, column := range []string{direct, caromL2} {
 			require.Positive(t, tab.median(row, column), "%s, %s", row, column)
 		}

@@ -31,21 +31,21 @@ import (
 
 // options are the settings from the command line.
 type options struct {
-	lab, soak, faults      bool
-	instructions           bool
-	rewrite, web           bool
-	scenarios, out, from   string
-	rounds, pairs, threads int
-	seconds                float64
-	idle                   []int
-	only, baseline         string
-	forwarders             []string
-	connections, parallel  int
-	events                 string
-	ipv6, short            bool
-	gossip, containers     bool
-	userspace              bool
-	json, doc              string
+	lab, soak, faults     bool
+	instructions          bool
+	rewrite, web          bool
+	scenarios, out, from  string
+	rounds, pairs         int
+	seconds               float64
+	idle                  []int
+	only, baseline        string
+	forwarders            []string
+	connections, parallel int
+	events                string
+	ipv6, short           bool
+	gossip, containers    bool
+	userspace             bool
+	json, doc             string
 }
 
 func parseOptions() *options {
@@ -62,7 +62,6 @@ func parseOptions() *options {
 	flag.IntVar(&o.rounds, "rounds", 5, "number of measurements; results are medians")
 	flag.IntVar(&o.pairs, "pairs", 20, "number of alternating pairs for each comparison of the lab")
 	flag.Float64Var(&o.seconds, "seconds", 3, "how long each measurement of the lab, or of an idle cluster, takes")
-	flag.IntVar(&o.threads, "threads", 1, "threads of wrk in the lab; with one for each processor, no processor is ever idle")
 	flag.Func("idle", "measure idle clusters with these numbers of hosts, comma-separated", func(list string) error {
 		for item := range strings.SplitSeq(list, ",") {
 			hosts, err := strconv.Atoi(item)
@@ -73,7 +72,7 @@ func parseOptions() *options {
 		}
 		return nil
 	})
-	flag.StringVar(&o.only, "only", "", "measure only these, comma-separated: upload, download, upload1g, download1g, udp, http, conn, latency, memory, maps")
+	flag.StringVar(&o.only, "only", "", "measure only these, comma-separated: upload, download, upload1g, udp, http, conn, latency, maps")
 	flag.Func("forwarder", "measure only this forwarder in the lab, by its column's name; may be repeated", func(name string) error {
 		o.forwarders = append(o.forwarders, name)
 		return nil

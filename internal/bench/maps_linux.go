@@ -39,7 +39,7 @@ func (l *labRun) addMaps(t *table, column string, redirected, local *testbed) {
 		if w == nil {
 			continue
 		}
-		idle, each, err := w.measurePerConnection(w.mapBytes)
+		idle, each, err := w.measurePerConnection()
 		if err != nil {
 			l.recordFailure("maps", w, err)
 			continue

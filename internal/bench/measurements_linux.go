@@ -22,22 +22,18 @@ type measurement struct {
 
 // The rows of the table.
 const (
-	rowUpload       = "TCP upload, Gbit/s"
-	rowDownload     = "TCP download, Gbit/s"
-	rowUpload1G     = "TCP upload at 1 Gbit/s, Gbit/s"
-	rowUploadCPU    = "TCP upload at 1 Gbit/s, CPU s per GB"
-	rowDownload1G   = "TCP download at 1 Gbit/s, Gbit/s"
-	rowDownloadCPU  = "TCP download at 1 Gbit/s, CPU s per GB"
-	rowUDP          = "UDP, 64 bytes, kpps"
-	rowHTTP         = "HTTP, keep-alive, requests/s"
-	rowHTTPErrors   = "HTTP, keep-alive, errors per 1,000 requests"
-	rowHTTPConn     = "HTTP, one connection per request, requests/s"
-	rowConnErrors   = "HTTP, one connection per request, errors per 1,000"
-	rowConnCPU      = "CPU s per 1,000 connections"
-	rowP50          = "round trip of a byte, p50, µs"
-	rowP99          = "round trip of a byte, p99, µs"
-	rowMemory       = "memory per connection in processes, bytes"
-	rowKernelMemory = "memory per connection in the kernel, bytes"
+	rowUpload     = "TCP upload, Gbit/s"
+	rowDownload   = "TCP download, Gbit/s"
+	rowUpload1G   = "TCP upload at 1 Gbit/s, Gbit/s"
+	rowUploadCPU  = "TCP upload at 1 Gbit/s, CPU s per GB"
+	rowUDP        = "UDP, 64 bytes, kpps"
+	rowHTTP       = "HTTP, keep-alive, requests/s"
+	rowHTTPErrors = "HTTP, keep-alive, errors per 1,000 requests"
+	rowHTTPConn   = "HTTP, one connection per request, requests/s"
+	rowConnErrors = "HTTP, one connection per request, errors per 1,000"
+	rowConnCPU    = "CPU s per 1,000 connections"
+	rowP50        = "round trip of a byte, p50, µs"
+	rowP99        = "round trip of a byte, p99, µs"
 )
 
 // streams is the number of connections of a bulk transfer.
@@ -49,13 +45,11 @@ const gigabit = 125_000_000
 var measurements = []measurement{
 	{name: "upload", rows: []string{rowUpload}, run: measureTransfer("upload")},
 	{name: "download", rows: []string{rowDownload}, run: measureTransfer("download")},
-	{name: "upload1g", rows: []string{rowUpload1G, rowUploadCPU}, run: measureGigabit("upload")},
-	{name: "download1g", rows: []string{rowDownload1G, rowDownloadCPU}, run: measureGigabit("download")},
+	{name: "upload1g", rows: []string{rowUpload1G, rowUploadCPU}, run: measureGigabit},
 	{name: "udp", rows: []string{rowUDP}, run: measureUDP, udp: true},
 	{name: "http", rows: []string{rowHTTP, rowHTTPErrors}, run: measureKeepAlive, wrk: true},
 	{name: "conn", rows: []string{rowHTTPConn, rowConnErrors, rowConnCPU}, run: measureConnections, wrk: true},
 	{name: "latency", rows: []string{rowP50, rowP99}, run: measureLatency},
-	{name: "memory", rows: []string{rowMemory, rowKernelMemory}, run: measureMemory},
 }
 
 // runClient runs a client against the testbed's target.
@@ -83,26 +77,24 @@ func measureTransfer(direction string) func(*testbed, float64) ([]float64, error
 	}
 }
 
-// measureGigabit measures a transfer over a link of 1 Gbit/s, and the processor time of the whole machine,
+// measureGigabit measures an upload over a link of 1 Gbit/s, and the processor time of the whole machine,
 // including client and server.
-func measureGigabit(direction string) func(*testbed, float64) ([]float64, error) {
-	return func(w *testbed, seconds float64) (values []float64, err error) {
-		undo, err := w.limitRate(gigabit)
-		if err != nil {
-			return nil, err
-		}
-		defer func() { err = errors.Join(err, undo()) }()
-		before, err := machineCPU()
-		if err != nil {
-			return nil, err
-		}
-		gbits, sum, err := w.transfer(direction, seconds)
-		if err != nil {
-			return nil, err
-		}
-		after, err := machineCPU()
-		return []float64{gbits, (after - before) / (float64(sum.Bytes) / 1e9)}, err
+func measureGigabit(w *testbed, seconds float64) (values []float64, err error) {
+	undo, err := w.limitRate(gigabit)
+	if err != nil {
+		return nil, err
 	}
+	defer func() { err = errors.Join(err, undo()) }()
+	before, err := machineCPU()
+	if err != nil {
+		return nil, err
+	}
+	gbits, sum, err := w.transfer("upload", seconds)
+	if err != nil {
+		return nil, err
+	}
+	after, err := machineCPU()
+	return []float64{gbits, (after - before) / (float64(sum.Bytes) / 1e9)}, err
 }
 
 // measureUDP sends as many datagrams as one core can, and counts how many arrive.
@@ -144,7 +136,7 @@ var (
 // runWrk runs the program wrk on the client.
 func (w *testbed) runWrk(seconds float64, headers ...string) (*wrkResult, error) {
 	whole := strconv.Itoa(int(seconds) + 1)
-	args := []string{"-t" + strconv.Itoa(max(1, w.wrkThreads)), "-c" + strconv.Itoa(wrkConnections), "-d" + whole + "s"}
+	args := []string{"-t1", "-c" + strconv.Itoa(wrkConnections), "-d" + whole + "s"}
 	for _, h := range headers {
 		args = append(args, "-H", h)
 	}
@@ -216,21 +208,13 @@ func measureLatency(w *testbed, seconds float64) ([]float64, error) {
 	return []float64{micros(sum.RTT[0]), micros(sum.RTT[1])}, nil
 }
 
-// idleConnections is the number of idle connections while memory is measured. A proxy needs six file
-// descriptors for each, of 20,000.
+// idleConnections is the number of idle connections while memory is measured.
 const idleConnections = 2000
 
-// measureMemory measures the memory for idle connections in the forwarder's processes, and in the kernel,
-// including that for client and server.
-func measureMemory(w *testbed, _ float64) ([]float64, error) {
-	_, each, err := w.measurePerConnection(w.readMemory)
-	return each, err
-}
-
-// measurePerConnection returns some values before it opens idle connections, and what each
+// measurePerConnection returns the sizes of the routers' BPF maps before it opens idle connections, and what each
 // connection adds to them.
-func (w *testbed) measurePerConnection(measure func() ([]float64, error)) (before, each []float64, err error) {
-	if before, err = measure(); err != nil {
+func (w *testbed) measurePerConnection() (before, each []float64, err error) {
+	if before, err = w.mapBytes(); err != nil {
 		return nil, nil, err
 	}
 	client, err := w.Start(w.client, &clientRole{Action: "idle", To: w.target.String(), Conns: idleConnections})
@@ -238,18 +222,9 @@ func (w *testbed) measurePerConnection(measure func() ([]float64, error)) (befor
 		return nil, nil, err
 	}
 	defer func() { err = errors.Join(err, w.Stop(client, syscall.SIGTERM)) }()
-	after, err := measure()
+	after, err := w.mapBytes()
 	for i := range after {
 		each = append(each, (after[i]-before[i])/idleConnections)
 	}
 	return before, each, err
-}
-
-func (w *testbed) readMemory() ([]float64, error) {
-	process, err := residentMemory(withWorkers(w.processes))
-	if err != nil {
-		return nil, err
-	}
-	kernel, err := kernelSlab()
-	return []float64{process, kernel}, err
 }

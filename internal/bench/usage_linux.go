@@ -84,9 +84,6 @@ func residentMemory(pids []int) (total float64, err error) {
 	return total, nil
 }
 
-// kernelSlab returns the memory of the kernel's objects, such as sockets and tracked connections, in bytes.
-func kernelSlab() (float64, error) { return readKilobytes("/proc/meminfo", "Slab:") }
-
 // readKilobytes returns the value of a line "name  value kB", in bytes.
 func readKilobytes(file, name string) (float64, error) {
 	b, err := os.ReadFile(file)
