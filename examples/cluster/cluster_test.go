@@ -150,20 +150,16 @@ func TestBars(t *testing.T) {
 
 func TestRuns(t *testing.T) {
 	for args, want := range map[string][]string{
-		"":                                    {"stay", "least-connections"},
-		"-policy=rr":                          {"stay", "rr"},
-		"-policy=rr -once":                    {"rr"},
-		"-policy=stay":                        {"stay"},
-		"-compare=least-connections,rr -keep": {"least-connections", "rr"},
-		"-compare=least-connections,stay -hosts=2":                {"least-connections", "stay"},
-		"-compare=power-of-d:d=4,gain=3,least-connections:gain=3": {"power-of-d:d=4,gain=3", "least-connections:gain=3"},
+		"":                 {"stay", "least-connections"},
+		"-policy=rr":       {"stay", "rr"},
+		"-policy=rr -once": {"rr"},
+		"-policy=stay":     {"stay"},
 	} {
 		o, err := parseOptions(strings.Fields(args), io.Discard)
 		require.NoError(t, err)
 		var got []string
-		for i, run := range o.runs() {
+		for _, run := range o.runs() {
 			got = append(got, run.Policy)
-			require.False(t, run.Keep && i == 0)
 		}
 		require.Equal(t, want, got, args)
 	}
@@ -207,10 +203,7 @@ func TestOptionErrors(t *testing.T) {
 		"-load 9: give more than 0 and at most 3":                 {"-load=9"},
 		"-slots -1: give 1 or more":                               {"-slots=-1"},
 		"there is no -load: give -concurrency":                    {"-slots=0"},
-		`-compare "rr": give two policies`:                        {"-compare=rr"},
-		"-policy least-connections:d=1: policy least-connections": {"-compare=stay,least-connections:d=1"},
-		`-compare "least-connections,rr,stay": give two`:          {"-compare=least-connections,rr,stay"},
-		"-compare already names both policies":                    {"-compare=stay,rr", "-policy=least-connections"},
+		"-policy least-connections:d=1: policy least-connections": {"-policy=least-connections:d=1"},
 		"-service-time -1s: give 0 or more":                       {"-service-time=-1s"},
 		`-server "apache": give builtin`:                          {"-server=apache"},
 		`-datapath "xdp": give auto`:                              {"-datapath=xdp"},

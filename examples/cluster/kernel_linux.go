@@ -9,7 +9,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"strings"
 
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
@@ -143,13 +142,4 @@ func (c *kernelCluster) countServed(i int) (served int) {
 	}
 	c.servers[i].LastReport(&served)
 	return served
-}
-
-func (c *kernelCluster) enterInstructions() string {
-	var b strings.Builder
-	b.WriteString("Enter a host with one of:\n")
-	for i, h := range c.Hosts {
-		fmt.Fprintf(&b, "  nsenter --net=%s    # %s, %v\n", h.Path(), h.Name(), address(c.o.IPv6, hosts, i))
-	}
-	return b.String()
 }

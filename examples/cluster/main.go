@@ -74,8 +74,6 @@ type cluster interface {
 	runLoad(ctx context.Context) error
 	// result returns the counts so far.
 	result() *result
-	// enterInstructions returns how to enter the hosts, for -keep.
-	enterInstructions() string
 	Close() error
 }
 
@@ -142,10 +140,6 @@ func (s *screen) runOnce(ctx context.Context, build builder, o *options, before 
 		r.print(s.w)
 	} else {
 		s.compare(before, r)
-	}
-	if o.Keep {
-		fmt.Fprintf(s.w, "\nThe cluster stays up until you interrupt this command (Ctrl-C).\n%s\n", c.enterInstructions())
-		<-ctx.Done()
 	}
 	return r, nil
 }

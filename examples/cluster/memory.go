@@ -184,10 +184,6 @@ func (c *memoryCluster) result() *result {
 	return r
 }
 
-func (c *memoryCluster) enterInstructions() string {
-	return "It is in this process's memory: there is nothing to enter."
-}
-
 // A checkedWire is a client's network card. It checks the sources of SYN-ACKs.
 type checkedWire struct {
 	dpr.Device

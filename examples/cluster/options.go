@@ -20,7 +20,6 @@ type options struct {
 	Entry       string
 	Policy      string
 	Once        bool
-	Compare     string
 	Requests    int
 	Load        float64
 	Concurrency int
@@ -33,8 +32,6 @@ type options struct {
 	Gossip      string
 	DNS         bool
 	JSON        string
-	Keep        bool
-	given       []string // names of the flags that were given
 	// link is each host's connection to the network in memory.
 	link dprtest.Link
 }
@@ -51,7 +48,6 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	f.StringVar(&o.Entry, "entry", "resolvers", "which hosts the clients dial: resolvers (the addresses that a few large and many small DNS resolvers have cached), all (evenly), or one (as with a broken DNS cache)")
 	f.StringVar(&o.Policy, "policy", "least-connections", "the policy that chooses the serving host, from docs/POLICIES.md, such as least-connections or power-of-d:d=3; stay redirects nothing")
 	f.BoolVar(&o.Once, "once", false, "do only the run with carom")
-	f.StringVar(&o.Compare, "compare", "", "compare any two policies, such as stay,least-connections, instead of with and without carom")
 	f.IntVar(&o.Requests, "requests", 2000, "number of HTTP requests in a run, one connection each")
 	f.Float64Var(&o.Load, "load", 0.85, "the request rate, as a share of the hosts' capacity")
 	f.IntVar(&o.Concurrency, "concurrency", 0, "keep this many requests open at all times, instead of -load")
@@ -64,14 +60,12 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	f.StringVar(&o.Gossip, "gossip", "broadcast", "how hosts report their load: broadcast or memberlist")
 	f.BoolVar(&o.DNS, "dns", false, "clients find the hosts through name servers on the hosts")
 	f.StringVar(&o.JSON, "json", "", "write the summary as JSON to this file, or - for standard output; the field \"without\" has the run without carom")
-	f.BoolVar(&o.Keep, "keep", false, "keep the cluster running until interrupted")
 	if err := f.Parse(args); err != nil {
 		return o, err
 	}
 	if f.NArg() > 0 {
 		return o, fmt.Errorf("unexpected argument %q: all settings are flags, see -help", f.Arg(0))
 	}
-	f.Visit(func(f *flag.Flag) { o.given = append(o.given, f.Name) })
 	return o, o.validate()
 }
 
@@ -110,56 +104,23 @@ func (o *options) validate() error {
 	case o.Server != "builtin" && o.Net == "memory":
 		return fmt.Errorf("-server %s needs the kernel's network: give -net kernel, or -server builtin", o.Server)
 	}
-	return o.validatePolicies()
+	if _, err := policies.Parse(o.Policy); err != nil {
+		return fmt.Errorf("-policy %s: %w", o.Policy, err)
+	}
+	return nil
 }
 
 // maxLoad limits the number of waiting requests to what a process can have open.
 const maxLoad = 3
 
-func (o *options) validatePolicies() error {
-	if o.Compare != "" {
-		if slices.Contains(o.given, "policy") || o.Once {
-			return errors.New("-compare already names both policies: give no -policy and no -once")
-		}
-		if len(o.runs()) != 2 {
-			return fmt.Errorf("-compare %q: give two policies with a comma between them", o.Compare)
-		}
-	}
-	for _, run := range o.runs() {
-		if _, err := policies.Parse(run.Policy); err != nil {
-			return fmt.Errorf("-policy %s: %w", run.Policy, err)
-		}
-	}
-	return nil
-}
-
 // runs returns the options of each run, one or two.
-func (o options) runs() (runs []options) {
-	list := []string{"stay", o.Policy}
-	switch {
-	case o.Compare != "":
-		list = splitPolicies(o.Compare)
-	case o.Once || o.Policy == "stay":
-		list = list[1:]
+func (o options) runs() []options {
+	if o.Once || o.Policy == "stay" {
+		return []options{o}
 	}
-	for i, p := range list {
-		run := o
-		run.Policy, run.Keep = p, o.Keep && i == len(list)-1
-		runs = append(runs, run)
-	}
-	return runs
-}
-
-// splitPolicies splits a list at its commas, except those between the parameters of a policy.
-func splitPolicies(text string) (list []string) {
-	for part := range strings.SplitSeq(text, ",") {
-		if name, _, parameter := strings.Cut(part, "="); parameter && !strings.Contains(name, ":") && len(list) > 0 {
-			list[len(list)-1] += "," + part
-		} else {
-			list = append(list, part)
-		}
-	}
-	return list
+	without := o
+	without.Policy = "stay"
+	return []options{without, o}
 }
 
 func (o *options) String() string {

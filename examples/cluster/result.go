@@ -23,7 +23,7 @@ type result struct {
 	Imbalance   float64      `json:"imbalance"`
 	// PerSecond is the number of successful requests per second.
 	PerSecond float64 `json:"requests_per_second"`
-	// Without is the run that this one is compared with, by default the one without carom.
+	// Without is the run without carom, with which this one is compared.
 	Without *result `json:"without,omitempty"`
 	// seconds is the time from the first request to the last response.
 	seconds float64

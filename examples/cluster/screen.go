@@ -111,7 +111,7 @@ func (s *screen) compare(a, b *result) {
 
 // nextSteps suggests further commands.
 const nextSteps = `
-Next, try -entry one (all clients dial h1), -compare least-connections,rr (any two policies), or -help (all flags).
+Next, try -entry one (all clients dial h1), -policy rr (another policy), or -help (all flags).
 `
 
 const (
