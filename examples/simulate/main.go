@@ -58,12 +58,7 @@ func run(ctx context.Context, args []string, out, log io.Writer) int {
 		fmt.Fprintln(log, "simulate:", err)
 		return 2
 	}
-	stop, err := o.startProfile()
-	if err == nil {
-		err = o.run(ctx, out, log)
-		stop()
-	}
-	if err != nil {
+	if err := o.run(ctx, out, log); err != nil {
 		fmt.Fprintln(log, "simulate:", err)
 		return 1
 	}

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"encoding/csv"
-	"encoding/json"
 	"encoding/xml"
 	"image/png"
 	"os"
@@ -32,7 +31,7 @@ func TestSweepOfFlags(t *testing.T) {
 	file := func(name string) string { return filepath.Join(dir, name) }
 	status, out, log := simulate("-hosts", "4", "-length", "50", "-speeds", "[1, 2]",
 		"-sweep", "period=1 2 4", "-sweep", "policy=least-connections power-of-d:gain=3",
-		"-csv", file("a.csv"), "-json", file("a.json"), "-x", "period", "-plot", file("a.png"))
+		"-csv", file("a.csv"), "-x", "period", "-plot", file("a.png"))
 	require.Zero(t, status, log)
 	require.Equal(t, 7, strings.Count(out, "\n"), out)
 
@@ -42,14 +41,6 @@ func TestSweepOfFlags(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, rows, 7)
 	require.Equal(t, []string{"4", "power-of-d:gain=3", "4"}, rows[6][1:4])
-
-	text, err = os.ReadFile(file("a.json"))
-	require.NoError(t, err)
-	var results []sim.Result
-	require.NoError(t, json.Unmarshal(text, &results))
-	require.Len(t, results, 6)
-	require.Len(t, results[0].Series, 200)
-	require.Equal(t, []float64{1, 2}, results[0].Scenario.Speeds)
 
 	f, err := os.Open(file("a.png"))
 	require.NoError(t, err)
@@ -62,10 +53,10 @@ func TestStudyOfFile(t *testing.T) {
 	dir := t.TempDir()
 	study, plot := filepath.Join(dir, "s.json"), filepath.Join(dir, "s.svg")
 	require.NoError(t, os.WriteFile(study, []byte(`{
-		"title": "T", "conns": 500, "periods": 10,
+		"title": "T", "conns": 500,
 		"scenario": {"hosts": 3, "policy": "least-connections"},
 		"sweep": [{"field": "period", "values": ["0.5", "100"]}],
-		"plots": [{"file": `+strconv.Quote(plot)+`, "x": "period", "y": "redirected", "best": true, "log_x": true}]
+		"plots": [{"file": `+strconv.Quote(plot)+`, "x": "period", "y": "redirected"}]
 	}`), 0o600))
 	status, out, log := simulate("-policy", "random", study)
 	require.Zero(t, status, log)
@@ -111,10 +102,8 @@ func TestWrongArguments(t *testing.T) {
 		{"no connections", []string{"-conns", "0"}, "-conns=0: it must be above 0"},
 		{"no seeds", []string{"-check", "-seeds", "0"}, "-seeds=0"},
 		{"no folder for CSV", []string{"-csv", "nowhere/a.csv"}, "nowhere/a.csv"},
-		{"no folder for JSON", []string{"-json", "nowhere/a.json"}, "nowhere/a.json"},
 		{"no folder for a plot", []string{"-plot", "nowhere/a.svg"}, "nowhere/a.svg"},
 		{"no folder for scaling", []string{"-scaling", "nowhere/a.svg"}, "nowhere/a.svg"},
-		{"no folder for a profile", []string{"-cpuprofile", "nowhere/cpu"}, "nowhere/cpu"},
 		{"no picture", []string{"-plot", "x.gif"}, "must end in .svg or .png"},
 		{"no picture of scaling", []string{"-scaling", "x.gif"}, "must end in .svg or .png"},
 		{"no such field along", []string{"-plot", "x.svg", "-x", "perio"}, `no field "perio"`},

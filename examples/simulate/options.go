@@ -7,7 +7,6 @@ import (
 	"os"
 	"reflect"
 	"regexp"
-	"runtime/pprof"
 	"slices"
 	"strconv"
 	"strings"
@@ -20,17 +19,7 @@ type options struct {
 	seeds   int
 	only    *regexp.Regexp
 	scaling string
-	cpu     string
 	studies []study
-}
-
-// repeatedFlag collects the values of a flag that may be given several times.
-type repeatedFlag []string
-
-func (l *repeatedFlag) String() string { return strings.Join(*l, "; ") }
-func (l *repeatedFlag) Set(s string) error {
-	*l = append(*l, s)
-	return nil
 }
 
 func parseOptions(args []string, log io.Writer) (*options, error) {
@@ -44,13 +33,14 @@ func parseOptions(args []string, log io.Writer) (*options, error) {
 		return err
 	})
 	fs.StringVar(&o.scaling, "scaling", "", "measure how the maximum load on a ring and a torus grows, and plot it to this `FILE`")
-	fs.StringVar(&o.cpu, "cpuprofile", "", "write a CPU profile to this `FILE`")
 	var extra study
-	var sweeps repeatedFlag
-	fs.Var(&sweeps, "sweep", "run once for each value of a field, as in `\"FIELD=VALUE VALUE ...\"`; may be repeated")
+	fs.Func("sweep", "run once for each value of a field, as in `\"FIELD=VALUE VALUE ...\"`; may be repeated", func(text string) error {
+		a, err := parseAxis(text)
+		extra.Sweep = append(extra.Sweep, a)
+		return err
+	})
 	fs.Float64Var(&extra.Conns, "conns", 0, "simulate this `NUMBER` of connections, instead of -length")
 	fs.StringVar(&extra.CSV, "csv", "", "write results to this `FILE`; - for standard output")
-	fs.StringVar(&extra.JSON, "json", "", "write results with their series to this `FILE`; - for standard output")
 	p := plotFlags(fs)
 	given := scenarioFlags(fs)
 	if err := fs.Parse(args); err != nil {
@@ -58,13 +48,6 @@ func parseOptions(args []string, log io.Writer) (*options, error) {
 	}
 	if err := checkPositive(fs, "seeds", "conns"); err != nil {
 		return nil, err
-	}
-	for _, text := range sweeps {
-		a, err := parseAxis(text)
-		if err != nil {
-			return nil, err
-		}
-		extra.Sweep = append(extra.Sweep, a)
 	}
 	if p.File != "" {
 		extra.Plots = []figure{*p}
@@ -88,7 +71,7 @@ func checkPositive(fs *flag.FlagSet, names ...string) (err error) {
 
 // checkOutputs checks before the run that all results can be written.
 func (o *options) checkOutputs() error {
-	files := []string{o.cpu, o.scaling}
+	files := []string{o.scaling}
 	if o.scaling != "" {
 		if err := checkPlotName(o.scaling); err != nil {
 			return err
@@ -107,7 +90,7 @@ func (o *options) checkOutputs() error {
 			}
 			files = append(files, c.Plot)
 		}
-		files = append(files, s.CSV, s.JSON)
+		files = append(files, s.CSV)
 		for k := range s.Plots {
 			if err := s.Plots[k].check(s); err != nil {
 				return err
@@ -198,19 +181,4 @@ func scenarioFlags(fs *flag.FlagSet) *[]assignment {
 func fieldName(f reflect.StructField) string {
 	name, _, _ := strings.Cut(f.Tag.Get("json"), ",")
 	return name
-}
-
-// startProfile starts a CPU profile, if the flags ask for one.
-func (o *options) startProfile() (stop func(), err error) {
-	if o.cpu == "" {
-		return func() {}, nil
-	}
-	f, err := os.Create(o.cpu)
-	if err != nil {
-		return nil, err
-	}
-	if err := pprof.StartCPUProfile(f); err != nil {
-		return nil, err
-	}
-	return func() { pprof.StopCPUProfile(); f.Close() }, nil
 }

@@ -2,7 +2,6 @@ package main
 
 import (
 	"encoding/csv"
-	"encoding/json"
 	"fmt"
 	"io"
 	"os"
@@ -94,14 +93,6 @@ func formatNumber(x float64) string {
 
 func (s *study) writeFiles(results []sim.Result) error {
 	if err := writeTo(s.CSV, func(w io.Writer) error { return s.writeCSV(w, results) }); err != nil {
-		return err
-	}
-	err := writeTo(s.JSON, func(w io.Writer) error {
-		e := json.NewEncoder(w)
-		e.SetIndent("", " ")
-		return e.Encode(results)
-	})
-	if err != nil {
 		return err
 	}
 	for _, p := range s.Plots {

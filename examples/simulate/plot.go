@@ -11,7 +11,6 @@ import (
 	"gonum.org/v1/plot"
 	"gonum.org/v1/plot/plotter"
 	"gonum.org/v1/plot/vg"
-	"gonum.org/v1/plot/vg/draw"
 
 	"github.com/carom-dpr/carom/internal/sim"
 	"github.com/carom-dpr/carom/internal/sim/chart"
@@ -28,12 +27,10 @@ type figure struct {
 	X      string `json:"x"`
 	Y      string `json:"y,omitempty"`
 	Panels string `json:"panels,omitempty"`
-	// Log makes both axes logarithmic, LogX only the x axis.
-	Log  bool `json:"log,omitempty"`
-	LogX bool `json:"log_x,omitempty"`
-	// Top is the highest value to show; 0 means all. Best marks the lowest line at each X.
-	Top  float64 `json:"top,omitempty"`
-	Best bool    `json:"best,omitempty"`
+	// Log makes both axes logarithmic.
+	Log bool `json:"log,omitempty"`
+	// Top is the highest value to show; 0 means all.
+	Top float64 `json:"top,omitempty"`
 }
 
 // A curve is one line of a panel.
@@ -164,7 +161,7 @@ func (f *figure) y() string {
 }
 
 func (f *figure) drawPanel(p panel) (*plot.Plot, error) {
-	out := chart.Axes(p.title, f.X, f.y(), f.Log || f.LogX, f.Log)
+	out := chart.Axes(p.title, f.X, f.y(), f.Log, f.Log)
 	if f.X == "period" {
 		out.X.Label.Text = "report period / mean connection lifetime"
 	}
@@ -182,9 +179,6 @@ func (f *figure) drawPanel(p panel) (*plot.Plot, error) {
 		}
 		out.Add(line)
 		out.Legend.Add(c.name, line)
-	}
-	if f.Best {
-		return out, f.markBest(out, p)
 	}
 	return out, nil
 }
@@ -205,31 +199,4 @@ func clipAt(points plotter.XYs, top float64) plotter.XYs {
 		break
 	}
 	return kept
-}
-
-// markBest marks the lowest line at each X.
-func (f *figure) markBest(out *plot.Plot, p panel) error {
-	for i, c := range p.curves {
-		var points plotter.XYs
-		for _, q := range c.points {
-			if !slices.ContainsFunc(p.curves, func(o curve) bool { return o.beats(q) }) {
-				points = append(points, q)
-			}
-		}
-		if len(points) == 0 {
-			continue
-		}
-		dots, err := plotter.NewScatter(points)
-		if err != nil {
-			return err
-		}
-		dots.Shape, dots.Radius, dots.Color = draw.CircleGlyph{}, vg.Points(3), chart.Colours[i%len(chart.Colours)]
-		out.Add(dots)
-	}
-	return nil
-}
-
-// beats reports whether the curve is below a point.
-func (c curve) beats(q plotter.XY) bool {
-	return slices.ContainsFunc(c.points, func(p plotter.XY) bool { return p.X == q.X && p.Y < q.Y })
 }

@@ -12,9 +12,8 @@ import (
 // A study is the content of a scenario file.
 type study struct {
 	sim.Study
-	// CSV and JSON are files for the results.
+	// CSV is a file for the results.
 	CSV   string   `json:"csv,omitempty"`
-	JSON  string   `json:"json,omitempty"`
 	Plots []figure `json:"plots,omitempty"`
 	// Catalogue, if given, is simulated instead of everything else.
 	Catalogue *catalogue.Study `json:"catalogue,omitempty"`
@@ -35,13 +34,10 @@ func parseAxis(text string) (sim.Axis, error) {
 // override returns the study with the settings from the command line.
 func (s study) override(o study) *study {
 	if o.Conns > 0 {
-		s.Conns, s.Periods = o.Conns, 0
+		s.Conns = o.Conns
 	}
 	if o.CSV != "" {
 		s.CSV = o.CSV
-	}
-	if o.JSON != "" {
-		s.JSON = o.JSON
 	}
 	if len(o.Plots) > 0 {
 		s.Plots = o.Plots

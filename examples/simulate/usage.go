@@ -2,7 +2,7 @@ package main
 
 // usage has the help text for the flag of each field of a scenario.
 var usage = map[string]string{
-	"name":        "a `NAME` for the CSV and JSON files",
+	"name":        "a `NAME` for the CSV file",
 	"seed":        "seed of the random numbers; the same `NUMBER` gives the same run",
 	"hosts":       "`NUMBER` of hosts (default 10)",
 	"routers":     "`NUMBER` of separate routers that serve no connections; 0: every host is router and server",

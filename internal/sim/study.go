@@ -15,10 +15,8 @@ type Study struct {
 	Note  string `json:"note,omitempty"`
 	// Scenario is what all runs have in common.
 	Scenario Scenario `json:"scenario"`
-	// Conns is how many connections each run has, instead of Scenario.Length, and Periods the
-	// minimum number of report periods that it lasts.
-	Conns   float64 `json:"conns,omitempty"`
-	Periods float64 `json:"periods,omitempty"`
+	// Conns is how many connections each run has, instead of Scenario.Length.
+	Conns float64 `json:"conns,omitempty"`
 	// Sweep lists what differs: the runs combine every value of each field with every value
 	// of the others.
 	Sweep []Axis `json:"sweep,omitempty"`
@@ -85,7 +83,7 @@ func (s *Study) Scenarios() ([]Scenario, error) {
 	for i := range list {
 		if s.Conns > 0 {
 			list[i].Length = 1
-			list[i].Length = max(s.Conns/list[i].Conns(), s.Periods*list[i].Period)
+			list[i].Length = s.Conns / list[i].Conns()
 		}
 		if err := list[i].Validate(); err != nil {
 			return nil, err
