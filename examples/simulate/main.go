@@ -95,28 +95,8 @@ func runCheck(ctx context.Context, seeds int, only *regexp.Regexp, out, log io.W
 	}
 	fmt.Fprintf(out, "\n%d of %d figures within tolerance, %d seeds, %v\n",
 		lines-wrong, lines, seeds, time.Since(began).Round(time.Second))
-	if only == nil {
-		if err := compareCorrections(ctx, out, log); err != nil {
-			return err
-		}
-	}
 	if wrong > 0 {
 		return fmt.Errorf("%d figures are outside their tolerance", wrong)
-	}
-	return nil
-}
-
-// compareCorrections compares the estimate of package lb with the simpler one in the figures.
-func compareCorrections(ctx context.Context, out, log io.Writer) error {
-	fmt.Fprint(out, "\nMean response times if routers count what they sent, as in the figures, and with the estimate of package lb:\n")
-	p := newProgress(log)
-	rows, err := figures.CompareCorrections(ctx, 1, p.set)
-	p.end()
-	if err != nil {
-		return err
-	}
-	for _, d := range rows {
-		fmt.Fprintln(out, d)
 	}
 	return nil
 }

@@ -2,7 +2,6 @@ package figures
 
 import (
 	"context"
-	"fmt"
 	"slices"
 
 	"github.com/carom-dpr/carom/internal/sim"
@@ -98,51 +97,4 @@ func maglevMoves(seed uint64) []float64 {
 		ten += moved / removals
 	}
 	return []float64{one, needless, ten}
-}
-
-// CompareCorrections compares the two corrections of old reports, as a table: the number of
-// connections sent since the report, which the figures use, and the change of a live count,
-// which package lb uses.
-func CompareCorrections(ctx context.Context, seed uint64, progress func(float64)) (rows []Difference, err error) {
-	results, err := sim.Sweep(ctx, correctionScenarios(seed), progress)
-	if err != nil {
-		return nil, err
-	}
-	for i := 0; i < len(results); i += 2 {
-		sc := results[i].Scenario
-		rows = append(rows, Difference{
-			What: fmt.Sprintf("n=%d T=%g %s", sc.Hosts, sc.Period, sc.Name),
-			Sent: results[i], Live: results[i+1],
-		})
-	}
-	return rows, nil
-}
-
-// correctionScenarios returns pairs of scenarios that differ only in their correction.
-func correctionScenarios(seed uint64) (list []sim.Scenario) {
-	for _, hosts := range []int{10, 100} {
-		for _, m := range []string{"low+inc", "p2", "p3"} {
-			for _, period := range []float64{1, 5, 10, 50} {
-				sc := methods[m].scenario(hosts, 0.9, period)
-				sc.Seed, sc.Name = seed, m
-				sc.Length = 3e5 / float64(hosts)
-				list = append(list, sc)
-				sc.Correction = "live"
-				list = append(list, sc)
-			}
-		}
-	}
-	return list
-}
-
-// A Difference has the results of one scenario with both corrections.
-type Difference struct {
-	What       string
-	Sent, Live sim.Result
-}
-
-// String returns the difference as a row of a table.
-func (d Difference) String() string {
-	return fmt.Sprintf("%-24s sent %6.2f (redirected %.2f)   live %6.2f (redirected %.2f)   %+.0f %%",
-		d.What, d.Sent.Mean, d.Sent.Share, d.Live.Mean, d.Live.Share, 100*(d.Live.Mean/d.Sent.Mean-1))
 }

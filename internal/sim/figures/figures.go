@@ -4,7 +4,7 @@
 //
 // Some figures are for balancers that correct reports by what they have sent since. The
 // simulated balancers then do the same. Package lb uses a better correction, the change of a
-// live count; [CompareCorrections] shows both side by side.
+// live count.
 package figures
 
 import (

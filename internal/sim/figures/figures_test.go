@@ -61,7 +61,6 @@ func TestEveryScenarioRuns(t *testing.T) {
 			require.Positive(t, m.maxLoads[0], c.label())
 		}
 	}
-	start("corrections", correctionScenarios(1))
 }
 
 func TestInvalidScenarioIsNamed(t *testing.T) {
