@@ -40,7 +40,7 @@ func TestSweepOfFlags(t *testing.T) {
 	rows, err := csv.NewReader(bytes.NewReader(text)).ReadAll()
 	require.NoError(t, err)
 	require.Len(t, rows, 7)
-	require.Equal(t, []string{"4", "power-of-d:gain=3", "4"}, rows[6][1:4])
+	require.Equal(t, []string{"4", "power-of-d:gain=3", "4"}, rows[6][:3])
 
 	f, err := os.Open(file("a.png"))
 	require.NoError(t, err)

@@ -124,7 +124,7 @@ func writeTo(name string, write func(io.Writer) error) error {
 
 func (s *study) writeCSV(w io.Writer, results []sim.Result) error {
 	c := csv.NewWriter(w)
-	fields := []string{"name", "hosts", "policy", "period", "load", "seed"}
+	fields := []string{"hosts", "policy", "period", "load", "seed"}
 	for _, a := range s.Sweep {
 		if !slices.Contains(fields, a.Field) {
 			fields = append(fields, a.Field)

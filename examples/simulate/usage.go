@@ -2,7 +2,6 @@ package main
 
 // usage has the help text for the flag of each field of a scenario.
 var usage = map[string]string{
-	"name":        "a `NAME` for the CSV file",
 	"seed":        "seed of the random numbers; the same `NUMBER` gives the same run",
 	"hosts":       "`NUMBER` of hosts (default 10)",
 	"routers":     "`NUMBER` of separate routers that serve no connections; 0: every host is router and server",
@@ -12,8 +11,7 @@ var usage = map[string]string{
 	"load":        "rate of requests, as a `SHARE` of the hosts' capacity (default 0.9)",
 	"entry":       "which hosts the clients dial: uniform, zipf:s=1, one, or resolvers:n=20,s=1 (the addresses that n resolvers have cached), a `KIND` (default uniform)",
 	"crowd":       "a flash crowd, as `JSON`: {\"at\": 50, \"for\": 20, \"times\": 2.5}",
-	"clients":     "`NUMBER` of client addresses; 0: one for each connection",
-	"service":     "service times: exp, fixed, pareto:alpha=1.5, bimodal:share=0.1,ratio=10 or trace:FILE, a `KIND` (default exp)",
+	"service":     "service times: exp, fixed, pareto:alpha=1.5 or bimodal:share=0.1,ratio=10, a `KIND` (default exp)",
 	"requests":    "mean `NUMBER` of requests on a connection (default 1)",
 	"think":       "mean `LIFETIMES` between a response and the connection's next request",
 	"keep_alive":  "`LIFETIMES` for which a connection stays open after its last response",
@@ -32,7 +30,6 @@ var usage = map[string]string{
 	"rebuild":     "minimum `LIFETIMES` between two snapshots of a router; 0: a new one after each change",
 	"loss":        "`PROBABILITY` that a report does not reach a router",
 	"delay":       "`LIFETIMES` until a report arrives",
-	"jitter":      "mean `LIFETIMES` of a random additional delay of reports",
 	"correction":  "how a router corrects a report, a `KIND`: live (by the change of its own connections), sent (by those sent since the report) or none (default live)",
 	"unseen":      "`PROBABILITY` that a router does not notice the end of a redirected connection",
 	"hop":         "`LIFETIMES` until a redirected connection reaches its host, and a load notice its watcher",

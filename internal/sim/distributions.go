@@ -1,12 +1,10 @@
 package sim
 
 import (
-	"bufio"
 	"fmt"
 	"maps"
 	"math"
 	"math/rand/v2"
-	"os"
 	"slices"
 	"sort"
 	"strconv"
@@ -49,9 +47,6 @@ func names[V any](m map[string]V) []string { return slices.Sorted(maps.Keys(m)) 
 type service func(r *rand.Rand) float64
 
 func parseService(text string) (service, error) {
-	if file, ok := strings.CutPrefix(text, "trace:"); ok {
-		return readTrace(file)
-	}
 	s, err := parseSpec("service", text, map[string]map[string]float64{
 		"exp": {}, "fixed": {}, "pareto": {"alpha": 1.5}, "bimodal": {"share": 0.1, "ratio": 10},
 	})
@@ -87,48 +82,6 @@ func bimodal(share, ratio float64) (service, error) {
 		}
 		return short
 	}, nil
-}
-
-// readTrace reads service times, one per line, and scales them to mean 1. It skips empty
-// lines and those that begin with #.
-func readTrace(file string) (service, error) {
-	f, err := os.Open(file)
-	if err != nil {
-		return nil, fmt.Errorf("sim: service: %w", err)
-	}
-	defer f.Close()
-	var times []float64
-	sum, lines := 0.0, bufio.NewScanner(f)
-	for n := 1; lines.Scan(); n++ {
-		line := strings.TrimSpace(lines.Text())
-		if line == "" || line[0] == '#' {
-			continue
-		}
-		x, err := strconv.ParseFloat(line, 64)
-		if err != nil || !(x > 0) || math.IsInf(x, 0) {
-			return nil, fmt.Errorf("sim: service: %s:%d: %q is not a time above 0", file, n, line)
-		}
-		times, sum = append(times, x), sum+x
-	}
-	if err := lines.Err(); err != nil {
-		return nil, fmt.Errorf("sim: service: %s: %w", file, err)
-	}
-	if len(times) == 0 {
-		return nil, fmt.Errorf("sim: service: %s has no times", file)
-	}
-	return replay(times, sum/float64(len(times))), nil
-}
-
-// replay returns the times in order, starting at a random place, in units of their mean.
-func replay(times []float64, mean float64) service {
-	at := -1
-	return func(r *rand.Rand) float64 {
-		if at < 0 {
-			at = r.IntN(len(times))
-		}
-		at = (at + 1) % len(times)
-		return times[at] / mean
-	}
 }
 
 // An entry draws the host that a client dials.

@@ -2,8 +2,6 @@ package sim
 
 import (
 	"math/rand/v2"
-	"os"
-	"path/filepath"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -11,8 +9,6 @@ import (
 )
 
 func TestServices(t *testing.T) {
-	file := filepath.Join(t.TempDir(), "trace")
-	require.NoError(t, os.WriteFile(file, []byte("# seconds\n1\n\n3\n"), 0o600))
 	tests := []struct {
 		spec           string
 		variance, diff float64
@@ -21,7 +17,6 @@ func TestServices(t *testing.T) {
 		{"fixed", 0, 0},
 		{"pareto:alpha=4", 1.0 / 8, 0.02},
 		{"bimodal:share=0.1,ratio=10", 10.9/(1.9*1.9) - 1, 0.03},
-		{"trace:" + file, 0.25, 1e-4},
 	}
 	for _, tt := range tests {
 		t.Run(tt.spec, func(t *testing.T) {
@@ -35,21 +30,6 @@ func TestServices(t *testing.T) {
 			require.InDelta(t, 1, mean, 0.01)
 			require.InDelta(t, tt.variance, variance, tt.diff)
 		})
-	}
-}
-
-func TestBadTraces(t *testing.T) {
-	for text, says := range map[string]string{
-		"":         "has no times",
-		"1\n2 s\n": `:2: "2 s" is not a time`,
-		"1\n-1\n":  `:2: "-1" is not a time`,
-		"NaN\n":    `:1: "NaN" is not a time`,
-		"+Inf\n":   `:1: "+Inf" is not a time`,
-	} {
-		file := filepath.Join(t.TempDir(), "trace")
-		require.NoError(t, os.WriteFile(file, []byte(text), 0o600))
-		_, err := parseService("trace:" + file)
-		require.ErrorContains(t, err, says)
 	}
 }
 
@@ -81,9 +61,6 @@ func FuzzSpec(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, text string) {
 		r := rand.New(rand.NewPCG(1, 1))
-		if len(text) >= 5 && text[:5] == "trace" {
-			return
-		}
 		if draw, err := parseService(text); err == nil {
 			require.GreaterOrEqual(t, draw(r), 0.0)
 		}

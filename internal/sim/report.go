@@ -1,8 +1,6 @@
 package sim
 
 import (
-	"time"
-
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
@@ -111,15 +109,11 @@ func (s *simulation) transmit(r *reports.Report, to int32) {
 	if s.sc.Loss > 0 && s.random.network.Float64() < s.sc.Loss {
 		return
 	}
-	if s.sc.Delay == 0 && s.sc.Jitter == 0 {
+	if s.sc.Delay == 0 {
 		s.view.receive(to, r)
 		return
 	}
-	late := lifetimes(s.sc.Delay)
-	if s.sc.Jitter > 0 {
-		late += time.Duration(s.random.network.ExpFloat64() * float64(lifetimes(s.sc.Jitter)))
-	}
-	s.events.push(event{s.now + late, deliver, s.messages.add(message{r, to})})
+	s.events.push(event{s.now + lifetimes(s.sc.Delay), deliver, s.messages.add(message{r, to})})
 }
 
 func (s *simulation) deliver(i int32) {

@@ -17,8 +17,6 @@ import (
 // Times are in lifetimes, see the package documentation. Zero fields take the defaults
 // stated.
 type Scenario struct {
-	// Name is for people.
-	Name string `json:"name,omitempty"`
 	// Seed seeds the random numbers.
 	Seed uint64 `json:"seed,omitempty"`
 
@@ -44,13 +42,9 @@ type Scenario struct {
 	Entry string `json:"entry,omitempty"`
 	// Crowd is a flash crowd.
 	Crowd Crowd `json:"crowd,omitzero"`
-	// Clients is the number of client addresses, which matters to policies that hash them;
-	// 0 means a new one for each connection.
-	Clients int `json:"clients,omitempty"`
 	// Service is the distribution of service times, with mean 1: "exp" (the default);
-	// "fixed"; "pareto:alpha=1.5"; "bimodal:share=0.1,ratio=10", where a share of the
-	// connections is ratio times as long as the others; or "trace:FILE", with one time per
-	// line, in any unit, read in order from a random place.
+	// "fixed"; "pareto:alpha=1.5"; or "bimodal:share=0.1,ratio=10", where a share of the
+	// connections is ratio times as long as the others.
 	Service string `json:"service,omitempty"`
 	// Requests is the mean number of requests on a connection, each with a service time of its own; 0 means 1. The
 	// number is uniform from 1 to 2·Requests-1. Think is the mean pause between a response and the next request.
@@ -102,10 +96,9 @@ type Scenario struct {
 	// each connection, if a report has come.
 	Rebuild float64 `json:"rebuild,omitempty"`
 	// Loss is the probability that a report does not reach a balancer. Delay is how long a
-	// report takes, and Jitter the mean of an additional random delay.
-	Loss   float64 `json:"loss,omitempty"`
-	Delay  float64 `json:"delay,omitempty"`
-	Jitter float64 `json:"jitter,omitempty"`
+	// report takes.
+	Loss  float64 `json:"loss,omitempty"`
+	Delay float64 `json:"delay,omitempty"`
 	// Correction is what a balancer adds to a report: "live" (the default), the
 	// change of the number of its own connections there, see lb.Host.Estimate;
 	// "sent", what it has sent there since the report; or "none".
@@ -236,7 +229,7 @@ func (sc *Scenario) validateCluster() error {
 	return errors.Join(
 		checkRange("hosts", float64(sc.Hosts), 1, maxHosts), checkRange("routers", float64(sc.Routers), 0, maxHosts),
 		checkRange("length", sc.Length, 0, maxTime), checkRange("warm", sc.Warm, 0, sc.Length),
-		checkRange("load", sc.Load, 0, 100), checkRange("clients", float64(sc.Clients), 0, math.MaxInt32),
+		checkRange("load", sc.Load, 0, 100),
 		checkRange("slots", float64(sc.Slots), 0, maxHosts), checkRange("limit", float64(sc.Limit), 0, maxHosts),
 		checkRange("failing", float64(sc.Failing), 0, float64(sc.Hosts)),
 		checkRange("requests", float64(sc.Requests), 0, 1000), checkRange("think", sc.Think, 0, maxTime), checkRange("keep_alive", sc.KeepAlive, 0, maxTime),
@@ -253,7 +246,7 @@ func (sc *Scenario) validateReports() error {
 		checkRange("known", float64(sc.Known), 0, float64(sc.Hosts)), checkRange("period", sc.Period, 0, maxTime),
 		checkRange("least", sc.Least, 0, max(sc.Period, 0)),
 		checkRange("rebuild", sc.Rebuild, 0, maxTime), checkRange("loss", sc.Loss, 0, 1),
-		checkRange("delay", sc.Delay, 0, maxTime), checkRange("jitter", sc.Jitter, 0, maxTime),
+		checkRange("delay", sc.Delay, 0, maxTime),
 		checkRange("unseen", sc.Unseen, 0, 1), checkRange("hop", sc.Hop, 0, maxTime),
 		checkRange("notice_loss", sc.NoticeLoss, 0, 1), checkRange("distance", sc.Distance, 0, maxTime),
 	)

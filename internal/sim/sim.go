@@ -301,9 +301,6 @@ func (s *simulation) entryFor(n int) (balancer int32, there bool) {
 func (s *simulation) drawFlow() lb.Flow {
 	f := lb.Flow{Conn: s.random.flows.Uint64()}
 	f.Client = ^f.Conn
-	if s.sc.Clients > 0 {
-		f.Client = hash(uint64(s.random.flows.IntN(s.sc.Clients)), s.sc.Seed)
-	}
 	return f
 }
 

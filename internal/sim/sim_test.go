@@ -97,7 +97,7 @@ func TestLittle(t *testing.T) {
 		{Hosts: 10, Period: 1},
 		{Hosts: 10, Period: 5, Policy: "least-connections", Sync: true, View: "shared"},
 		{Hosts: 20, Period: 1, Sharing: true, Speeds: []float64{1, 2}, Entry: "zipf"},
-		{Hosts: 20, Period: 1, Slots: 4, Loss: 0.2, Delay: 0.1, Jitter: 0.1, Unseen: 0.5},
+		{Hosts: 20, Period: 1, Slots: 4, Loss: 0.2, Delay: 0.1, Unseen: 0.5},
 		{Hosts: 20, Period: 2, Known: 4, Service: "bimodal"},
 	}...) {
 		sc.Length, sc.Load = 1_000, 0.8
@@ -112,7 +112,7 @@ func TestDeterminism(t *testing.T) {
 		{Hosts: 10, Period: 1, Policy: "basic-li"},
 		{Hosts: 30, Period: 1, View: "shared", Policy: "least-connections", Crowd: Crowd{10, 5, 3}},
 		{Hosts: 10, Policy: "power-of-d:d=3,gain=1", Sharing: true},
-		{Hosts: 40, Known: 5, Period: 2, Loss: 0.1, Jitter: 0.5, Policy: "resource", Hop: 0.01, Events: []Event{
+		{Hosts: 40, Known: 5, Period: 2, Loss: 0.1, Delay: 0.5, Policy: "resource", Hop: 0.01, Events: []Event{
 			{At: 20, Host: 1, What: "die"}, {At: 30, Host: 2, What: "drain"}, {At: 50, Host: 1, What: "return"}}},
 	} {
 		sc.Length, sc.Seed = 100, 7
@@ -258,7 +258,6 @@ func TestValidate(t *testing.T) {
 		{"entry", Scenario{Entry: "two"}, `entry: there is no "two": use one, resolvers, uniform, zipf`},
 		{"parameter", Scenario{Service: "pareto:beta=2"}, `pareto does not take "beta=2": use alpha=NUMBER`},
 		{"no mean", Scenario{Service: "pareto:alpha=1"}, "alpha 1 is not above 1"},
-		{"no trace", Scenario{Service: "trace:/nowhere"}, "/nowhere"},
 		{"speed", Scenario{Speeds: []float64{0}}, "speeds: 0"},
 		{"no end", Scenario{Load: 1.1}, "load: 1.1 is more than the hosts can serve"},
 		{"no speed", Scenario{Events: []Event{{What: "speed"}}}, "events: speed: 0 is not above 0"},
