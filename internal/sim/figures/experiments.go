@@ -11,7 +11,7 @@ import (
 // An experiment derives values from the results of scenarios. The scenarios are data, so
 // that they can be validated without running them.
 type experiment struct {
-	scenarios []sim.Scenario // the seed of a run is added to refTrials
+	scenarios []sim.Scenario // the seed of a run is added to their seeds
 	values    func([]sim.Result) []float64
 }
 

@@ -47,8 +47,8 @@ type check interface {
 	label() string
 	// scenarios returns all scenarios that run simulates.
 	scenarios() []sim.Scenario
-	// run runs the experiment for one seed, or reuses the result from another check.
-	run(ctx context.Context, of *runCache, seed uint64) (measured, error)
+	// run runs the experiment for one seed.
+	run(ctx context.Context, seed uint64) (measured, error)
 	// compare compares the results with what is expected. There is one measured for each
 	// seed.
 	compare(all []measured) []Line
@@ -75,9 +75,8 @@ func Check(ctx context.Context, w io.Writer, seeds int, only *regexp.Regexp, pro
 	for i := range j.checks {
 		j.all[i], j.left[i] = make([]measured, seeds), seeds
 	}
-	made := new(runCache)
 	err = sim.Each(ctx, len(j.checks)*seeds, func(ctx context.Context, n int) error {
-		m, err := j.checks[n/seeds].run(ctx, made, uint64(n%seeds+1))
+		m, err := j.checks[n/seeds].run(ctx, uint64(n%seeds+1))
 		if err == nil {
 			err = j.done(n/seeds, n%seeds, m)
 		}

@@ -11,7 +11,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/sim"
-	"github.com/carom-dpr/carom/lb/policies"
 )
 
 // TestTables checks that every cell of every table can be read.
@@ -56,7 +55,7 @@ func TestEveryScenarioRuns(t *testing.T) {
 			require.Len(t, c.of.values(results), len(c.values), c.label())
 		case jobTable:
 			c.hosts, c.conns, c.trials = 8, 8, 1
-			m, err := c.run(t.Context(), new(runCache), 1)
+			m, err := c.run(t.Context(), 1)
 			require.NoError(t, err, c.label())
 			require.Positive(t, m.maxLoads[0], c.label())
 		}
@@ -89,7 +88,7 @@ func TestNear(t *testing.T) {
 // TestSmallChecks runs the quick experiments, with right and with wrong expectations.
 func TestSmallChecks(t *testing.T) {
 	judge := func(c check) Line {
-		m, err := c.run(context.Background(), new(runCache), 1)
+		m, err := c.run(context.Background(), 1)
 		require.NoError(t, err)
 		return c.compare([]measured{m})[0]
 	}
@@ -125,33 +124,4 @@ func TestOrder(t *testing.T) {
 	require.NoError(t, j.done(0, 0, measured{values: []float64{1}}))
 	require.Less(t, strings.Index(out.String(), "first"), strings.Index(out.String(), "second"))
 	require.Equal(t, []int{2, 1}, []int{j.lines, j.wrong})
-}
-
-// TestRuns checks that figures of one experiment share it, and others do not.
-func TestRuns(t *testing.T) {
-	r, made := new(runCache), 0
-	get := func(name string) float64 {
-		m, err := r.get(name, func() (measured, error) {
-			made++
-			return measured{values: []float64{float64(made)}}, nil
-		})
-		require.NoError(t, err)
-		return m.values[0]
-	}
-	require.Equal(t, []float64{1, 2, 1}, []float64{get("a"), get("b"), get("a")})
-	require.Equal(t, 2, made)
-
-	short := jobTable{policy: uniform(2), hosts: 10, conns: 10, trials: 3}
-	other := short
-	other.policy = uniform(3)
-	for _, c := range []check{short, short, other, jobTable{policy: ring(2, 1, policies.ToAny), hosts: 10, conns: 10, trials: 3}} {
-		_, err := c.run(context.Background(), r, 1)
-		require.NoError(t, err)
-	}
-	require.Len(t, r.made, 2+3)
-	for _, seed := range []uint64{1, 2, 1} {
-		_, err := r.queues(context.Background(), sim.Scenario{Hosts: 2, Length: 1, Seed: seed})
-		require.NoError(t, err)
-	}
-	require.Len(t, r.made, 2+3+2)
 }

@@ -76,9 +76,9 @@ func (t jobTable) label() string { return t.source + " " + t.what }
 
 func (jobTable) scenarios() []sim.Scenario { return nil }
 
-func (t jobTable) run(ctx context.Context, of *runCache, seed uint64) (measured, error) {
+func (t jobTable) run(ctx context.Context, seed uint64) (measured, error) {
 	j := sim.Jobs{Policy: t.policy, Hosts: t.hosts, Conns: t.conns, Moving: t.moving}
-	return of.jobs(ctx, j, t.trials, seed)
+	return measured{maxLoads: sim.MaxLoad(j, t.trials, seed)}, ctx.Err()
 }
 
 func (t jobTable) compare(all []measured) []Line {

@@ -157,10 +157,10 @@ func (q *queueCheck) label() string { return q.source + " " + q.what }
 
 func (q *queueCheck) scenarios() []sim.Scenario { return []sim.Scenario{q.scenario} }
 
-func (q *queueCheck) run(ctx context.Context, of *runCache, seed uint64) (measured, error) {
+func (q *queueCheck) run(ctx context.Context, seed uint64) (measured, error) {
 	sc := q.scenario
 	sc.Seed = seed
-	r, err := of.queues(ctx, sc)
+	r, err := sim.Run(ctx, sc, nil)
 	return measured{result: r}, err
 }
 
@@ -213,11 +213,11 @@ type derivedCheck struct {
 
 func (d derivedCheck) scenarios() []sim.Scenario { return d.of.scenarios }
 
-func (d derivedCheck) run(ctx context.Context, of *runCache, seed uint64) (measured, error) {
+func (d derivedCheck) run(ctx context.Context, seed uint64) (measured, error) {
 	var results []sim.Result
 	for _, sc := range d.of.scenarios {
 		sc.Seed += seed
-		r, err := of.queues(ctx, sc)
+		r, err := sim.Run(ctx, sc, nil)
 		if err != nil {
 			return measured{}, err
 		}
@@ -234,7 +234,7 @@ type hashCheck struct {
 
 func (hashCheck) scenarios() []sim.Scenario { return nil }
 
-func (h hashCheck) run(ctx context.Context, _ *runCache, seed uint64) (measured, error) {
+func (h hashCheck) run(ctx context.Context, seed uint64) (measured, error) {
 	x, err := h.of(ctx, seed)
 	return measured{values: x}, err
 }
