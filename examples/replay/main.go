@@ -9,8 +9,7 @@
 // It reads pcap and pcapng files with Ethernet frames (also with VLAN tags), raw IP packets,
 // loopback or PPP. The engine treats packets as coming from the network, or with -uplink from a
 // peer through the tunnel. Its clock follows the timestamps of the capture, so that idle flows
-// expire at the right time. With -w, packets that would leave the engine are written to a pcapng
-// file, each with its output line as a comment.
+// expire at the right time.
 //
 // A line has the packet's number, the time since the first packet in seconds, the verdict, the
 // flow's state, the packet, and after a bar the changes to it. Packets without a number left
@@ -68,28 +67,9 @@ func replayFile(o *options, out io.Writer) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, r.engine.Close()) }()
-	if o.write != "" {
-		if isSameFile(in, o.write) {
-			return fmt.Errorf("-w %s is the capture itself: write to another file", o.write)
-		}
-		f, err := os.Create(o.write)
-		if err != nil {
-			return err
-		}
-		defer f.Close()
-		if r.pcapOut, err = newNgWriter(f); err != nil {
-			return err
-		}
-	}
 	if err := r.run(capture); err != nil {
 		return fmt.Errorf("%s: %w", o.file, err)
 	}
-	return r.finish()
-}
-
-// isSameFile reports whether the path is that of the open file.
-func isSameFile(f *os.File, path string) bool {
-	a, errA := f.Stat()
-	b, errB := os.Stat(path)
-	return errA == nil && errB == nil && os.SameFile(a, b)
+	r.finish()
+	return nil
 }

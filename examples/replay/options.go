@@ -25,7 +25,6 @@ type options struct {
 	uplink string
 	gso    int
 	still  bool
-	write  string
 	file   string
 }
 
@@ -47,7 +46,6 @@ func parseOptions(args []string, stderr io.Writer) (*options, error) {
 	f.IntVar(&o.config.MTU, "mtu", 1500, "MTU of the network between the hosts, in `bytes`; the tunnel takes 44 of them")
 	f.IntVar(&o.gso, "gso", 0, "treat TCP packets with more payload than this, in `bytes`, as GSO packets with segments of this size")
 	f.BoolVar(&o.still, "still", false, "stop the clock, instead of following the capture's timestamps")
-	f.StringVar(&o.write, "w", "", "write packets that would leave the engine to this pcapng `file`")
 	if err := f.Parse(args); err != nil {
 		return nil, err
 	}

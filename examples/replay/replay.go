@@ -21,15 +21,14 @@ import (
 // A replay runs a capture through an engine.
 type replay struct {
 	*options
-	engine  *dpr.Engine
-	peers   []dpr.Peer
-	out     io.Writer
-	pcapOut *ngWriter         // nil without -w
-	before  map[string]uint64 // the counters before the packet
-	origin  time.Time         // of the capture
-	start   time.Time         // of the engine's clock
-	now     time.Time         // by the engine's clock
-	frames  int
+	engine *dpr.Engine
+	peers  []dpr.Peer
+	out    io.Writer
+	before map[string]uint64 // the counters before the packet
+	origin time.Time         // of the capture
+	start  time.Time         // of the engine's clock
+	now    time.Time         // by the engine's clock
+	frames int
 }
 
 func newReplay(o *options, out io.Writer) (*replay, error) {
@@ -75,14 +74,12 @@ func (r *replay) run(c capture) error {
 		if err != nil {
 			return err
 		}
-		if err := r.processPacket(data, at); err != nil {
-			return err
-		}
+		r.processPacket(data, at)
 	}
 }
 
 // processPacket processes a packet, and those that it releases.
-func (r *replay) processPacket(data []byte, at time.Time) error {
+func (r *replay) processPacket(data []byte, at time.Time) {
 	if r.origin.IsZero() {
 		r.origin = at
 	}
@@ -101,25 +98,21 @@ func (r *replay) processPacket(data []byte, at time.Time) error {
 	}
 	pkts := []dpr.Packet{p}
 	r.engine.Process(pkts, r.now)
-	if err := r.printPacket(fmt.Sprintf("%6d", r.frames), at, data, &pkts[0]); err != nil {
-		return err
-	}
-	return r.printReleased(at)
+	r.printPacket(fmt.Sprintf("%6d", r.frames), at, data, &pkts[0])
+	r.printReleased(at)
 }
 
 // headerRoom is enough for replies to a short packet, such as a reset.
 const headerRoom = 128
 
 // printReleased prints packets that waited for this one, or that this one was split into.
-func (r *replay) printReleased(at time.Time) error {
+func (r *replay) printReleased(at time.Time) {
 	for {
 		p := dpr.NewPackets(1, dpr.MaxPacket)
 		if r.engine.TakeDeferred(p, r.now) == 0 {
-			return nil
+			return
 		}
-		if err := r.printPacket("     +", at, p[0].Bytes(), &p[0]); err != nil {
-			return err
-		}
+		r.printPacket("     +", at, p[0].Bytes(), &p[0])
 	}
 }
 
@@ -144,8 +137,8 @@ func (r *replay) gsoOf(data []byte) dpr.GSO {
 	return g
 }
 
-// printPacket prints the line for a packet, and writes the packet if it leaves the engine.
-func (r *replay) printPacket(number string, at time.Time, in []byte, p *dpr.Packet) error {
+// printPacket prints the line for a packet.
+func (r *replay) printPacket(number string, at time.Time, in []byte, p *dpr.Packet) {
 	verdict := p.Verdict.String()
 	if p.Verdict == dpr.ToPeer {
 		verdict += " " + r.peerName(p.Peer)
@@ -161,15 +154,6 @@ func (r *replay) printPacket(number string, at time.Time, in []byte, p *dpr.Pack
 		fmt.Fprintf(r.out, " | %s", what)
 	}
 	fmt.Fprintln(r.out)
-	return r.write(at, p, joinNonEmpty(strings.TrimSpace(number)+": "+verdict, "flow "+state, what))
-}
-
-// write writes a packet that leaves the engine to the file.
-func (r *replay) write(at time.Time, p *dpr.Packet, comment string) error {
-	if r.pcapOut == nil || p.Verdict == dpr.Drop || p.Verdict == dpr.ToEngine {
-		return nil
-	}
-	return r.pcapOut.writePacket(at, p.Bytes(), comment)
 }
 
 func (r *replay) peerName(id dpr.PeerID) string {
@@ -236,7 +220,7 @@ func (r *replay) proto(service string) dpr.Proto {
 }
 
 // finish prints the totals.
-func (r *replay) finish() error {
+func (r *replay) finish() {
 	counters := r.engine.Counters()
 	fmt.Fprintf(r.out, "\n%d frames\n", r.frames)
 	for _, group := range []struct{ prefix, label string }{{"verdict/", ""}, {"dropped/", "dropped: "}, {"flows/", "in the table: "}} {
@@ -246,10 +230,6 @@ func (r *replay) finish() error {
 			}
 		}
 	}
-	if r.pcapOut == nil {
-		return nil
-	}
-	return r.pcapOut.flush()
 }
 
 // A field is a part of an IP header that may be rewritten.

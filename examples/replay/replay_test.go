@@ -2,8 +2,6 @@ package main
 
 import (
 	"bytes"
-	"encoding/binary"
-	"io"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -148,54 +146,15 @@ func TestPoliciesAndUplink(t *testing.T) {
 	requireWords(t, runReplay(t, "-policy", "send-to h2", "-gso", "1460", big)[1], "network", "MTU 1456")
 }
 
-func TestWhatLeavesIsWritten(t *testing.T) {
-	pkts := [][]byte{tcp(dprtest.SYN, 1000, 0), tcp(dprtest.ACK, 1001, 7), tcp(dprtest.ACK, 1008, 1460), tcp(dprtest.SYN, 1, 0)[:20]}
-	var frames []frame
-	for i, pkt := range pkts {
-		frames = append(frames, frame{time.Duration(i) * time.Millisecond, pkt})
-	}
-	file := filepath.Join(t.TempDir(), "out.pcapng")
-	lines := runReplay(t, "-policy", "send-to h2", "-w", file, pcap(t, layers.LinkTypeRaw, frames...))
-	written, err := os.ReadFile(file)
+func TestPcapng(t *testing.T) {
+	name, syn := filepath.Join(t.TempDir(), "test.pcapng"), tcp(dprtest.SYN, 1, 0)
+	var file bytes.Buffer
+	w, err := pcapgo.NewNgWriter(&file, layers.LinkTypeRaw)
 	require.NoError(t, err)
-	r, err := pcapgo.NewNgReader(bytes.NewReader(written), pcapgo.DefaultNgReaderOptions)
-	require.NoError(t, err)
-	require.Equal(t, layers.LinkTypeRaw, r.LinkType())
-	comments := packetComments(t, written)
-	require.Len(t, comments, 3)
-	for i, verdict := range []string{"peer h2", "peer h2", "network"} {
-		data, info, err := r.ReadPacketData()
-		require.NoError(t, err)
-		require.NoError(t, dprtest.Check(data))
-		require.Equal(t, began.Add(time.Duration(i)*time.Millisecond), info.Timestamp.UTC())
-		if verdict != "network" {
-			require.Equal(t, pkts[i][20:], data[20:])
-			require.Equal(t, byte(63), data[8])
-		}
-		requireWords(t, comments[i], verdict, "flow ")
-		_, what, _ := strings.Cut(lines[i], " | ")
-		require.True(t, strings.HasSuffix(comments[i], what), "the comment says what the line says")
-	}
-	_, _, err = r.ReadPacketData()
-	require.ErrorIs(t, err, io.EOF)
-	// And what was written can be replayed.
-	require.Len(t, runReplay(t, "-policy", "send-to h2", file), 3+1+1+2+1)
-}
-
-// packetComments reads the comments of a little-endian pcapng file's packets.
-func packetComments(t *testing.T, file []byte) (comments []string) {
-	for len(file) > 0 {
-		kind, n := binary.LittleEndian.Uint32(file), binary.LittleEndian.Uint32(file[4:])
-		require.Equal(t, n, binary.LittleEndian.Uint32(file[n-4:n]), "the length stands at both ends")
-		if kind == 6 {
-			at := 28 + (binary.LittleEndian.Uint32(file[20:])+3)&^3
-			require.Equal(t, uint16(1), binary.LittleEndian.Uint16(file[at:]))
-			length := uint32(binary.LittleEndian.Uint16(file[at+2:]))
-			comments = append(comments, string(file[at+4:at+4+length]))
-		}
-		file = file[n:]
-	}
-	return comments
+	require.NoError(t, w.WritePacket(gopacket.CaptureInfo{Timestamp: began, CaptureLength: len(syn), Length: len(syn)}, syn))
+	require.NoError(t, w.Flush())
+	require.NoError(t, os.WriteFile(name, file.Bytes(), 0o600))
+	requireWords(t, runReplay(t, "-policy", "send-to h2", name)[0], "1 ", "peer h2")
 }
 
 func TestWrongArguments(t *testing.T) {
