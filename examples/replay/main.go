@@ -7,9 +7,8 @@
 // Without arguments it makes a small capture, and replays that.
 //
 // It reads pcap and pcapng files with Ethernet frames (also with VLAN tags), raw IP packets,
-// loopback or PPP. The engine treats packets as coming from the network, or with -uplink from a
-// peer through the tunnel. Its clock follows the timestamps of the capture, so that idle flows
-// expire at the right time.
+// loopback or PPP. The engine treats packets as coming from the network.
+// Its clock follows the timestamps of the capture, so that idle flows expire at the right time.
 //
 // A line has the packet's number, the time since the first packet in seconds, the verdict, the
 // flow's state, the packet, and after a bar the changes to it. Packets without a number left

@@ -51,8 +51,8 @@ func newReplay(o *options, out io.Writer) (*replay, error) {
 // configure gives the engine a snapshot for each service.
 func (r *replay) configure() error {
 	for _, s := range r.config.Services {
-		snap := &lb.Snapshot{Hosts: []lb.Host{r.self}}
-		for _, h := range r.hosts {
+		snap := &lb.Snapshot{Hosts: []lb.Host{r.hosts[0]}}
+		for _, h := range r.hosts[1:] {
 			h.Live = r.engine.Live(h.ID, s.Name)
 			snap.Hosts = append(snap.Hosts, h)
 		}
@@ -83,7 +83,7 @@ func (r *replay) processPacket(data []byte, at time.Time) {
 	if r.origin.IsZero() {
 		r.origin = at
 	}
-	if now := r.start.Add(at.Sub(r.origin)); !r.still && now.After(r.now) {
+	if now := r.start.Add(at.Sub(r.origin)); now.After(r.now) {
 		r.now = now
 	}
 	r.engine.Tick(r.now)
@@ -93,9 +93,6 @@ func (r *replay) processPacket(data []byte, at time.Time) {
 	p := dpr.NewPackets(1, max(len(data), headerRoom))[0]
 	p.Len = copy(p.Buf[p.Off:], data)
 	p.GSO = r.gsoOf(data)
-	if i := slices.IndexFunc(r.peers, func(p dpr.Peer) bool { return p.Name == r.uplink }); i >= 0 {
-		p.Peer = r.peers[i].ID
-	}
 	pkts := []dpr.Packet{p}
 	r.engine.Process(pkts, r.now)
 	r.printPacket(fmt.Sprintf("%6d", r.frames), at, data, &pkts[0])

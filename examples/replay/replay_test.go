@@ -106,9 +106,8 @@ func TestConnection(t *testing.T) {
 	require.Equal(t, []string{"", "9 frames", "       1 drop", "       2 network", "       4 peer", "       1 stack", "       1 dropped: short"}, lines[9:])
 }
 
-func TestClockStandsStill(t *testing.T) {
+func TestClockFollowsTheCapture(t *testing.T) {
 	name := pcap(t, layers.LinkTypeRaw, frame{0, tcp(dprtest.SYN, 1, 0)}, frame{time.Hour, tcp(dprtest.ACK, 2, 0)})
-	requireWords(t, runReplay(t, "-policy", "send-to h2", "-still", name)[1], "3600.000000", "peer h2", "established")
 	requireWords(t, runReplay(t, "-policy", "send-to h2", name)[2], "3600.000000", "stack", "unknown flow")
 }
 
@@ -126,17 +125,14 @@ func TestFragments(t *testing.T) {
 	requireWords(t, lines[1], "+", "peer h3")
 }
 
-func TestPoliciesAndUplink(t *testing.T) {
+func TestPoliciesAndGSO(t *testing.T) {
 	syn := pcap(t, layers.LinkTypeIPv4, frame{0, tcp(dprtest.SYN, 1, 0)})
 	for _, tt := range []struct {
 		args []string
 		want string
 	}{
 		{[]string{"-policy", "stay"}, "stack"},
-		{[]string{"-policy", "refuse"}, "network"},
 		{[]string{"-policy", "send-to h3"}, "peer h3"},
-		{[]string{"-policy", "least-connections", "-self", "h1,conns=9", "-peer", "h4,conns=5"}, "peer h"},
-		{[]string{"-policy", "send-to h2", "-uplink", "h3"}, "stack"},
 	} {
 		requireWords(t, runReplay(t, append(tt.args, syn)...)[0], "1 ", tt.want)
 	}
@@ -167,15 +163,10 @@ func TestWrongArguments(t *testing.T) {
 		"port \"http\"":                   {"-service", "web=tcp:http@198.51.100.1"},
 		"unable to parse IP":              {"-service", "web=tcp:80@here"},
 		"add -peer h2":                    append([]string{"-policy", "send-to h2"}, append(service, "x")...),
-		"-uplink h3: add -peer h3":        append([]string{"-uplink", "h3"}, append(service, "x")...),
 		"-policy: no policy \"nonsense\"": append([]string{"-policy", "nonsense"}, append(service, "x")...),
-		"also \"send-to id\" and refuse":  append([]string{"-policy", "nonsense:x=1"}, append(service, "x")...),
-		"\"self\" is both this host":      append([]string{"-peer", "self"}, append(service, "x")...),
-		"\"h1\" is both this host":        append([]string{"-peer", "h1", "-self", "h1"}, append(service, "x")...),
+		"nor \"self\"":                    append([]string{"-peer", "self"}, append(service, "x")...),
 		"names must be unique":            {"-peer", "h2", "-peer", "h2"},
-		"give conns or":                   {"-peer", "h2,speed=1"},
-		"must be like conns=3":            {"-peer", "h2,conns=x"},
-		"the ID is empty":                 {"-peer", ""},
+		"neither empty":                   {"-peer", ""},
 		"-gso -1: must be between":        append([]string{"-gso", "-1"}, append(service, "x")...),
 	} {
 		var out, problems strings.Builder
