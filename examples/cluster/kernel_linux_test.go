@@ -2,9 +2,12 @@ package main
 
 import (
 	"fmt"
+	"io"
+	"net/netip"
 	"os"
 	"os/exec"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -35,6 +38,32 @@ func TestKernelGossipAndDNS(t *testing.T) {
 	lab.Require(t)
 	t.Parallel()
 	testGossipAndDNS(t, "kernel")
+}
+
+// A reply to a dial that the check does not know counts as wrong.
+func TestKernelFindsWrongSources(t *testing.T) {
+	lab.Require(t)
+	l, err := lab.New()
+	require.NoError(t, err)
+	defer l.Close()
+	h, err := l.AddHost("h")
+	require.NoError(t, err)
+	for _, address := range []string{"127.0.0.1:80", "[::1]:80"} {
+		ln, err := h.Listen("tcp", address)
+		require.NoError(t, err)
+		defer ln.Close()
+		var sources sourceCheck
+		var watch io.Closer
+		require.NoError(t, h.Do(func() (err error) {
+			watch, err = sources.watchReplies(netip.MustParseAddrPort(address).Addr().Is6())
+			return err
+		}))
+		defer watch.Close()
+		conn, err := h.DialContext(t.Context(), "tcp", address)
+		require.NoError(t, err)
+		defer conn.Close()
+		require.Eventually(t, func() bool { return sources.countWrongSources() == 1 }, time.Minute, time.Millisecond, address)
+	}
 }
 
 // Namespaces can be made, but routers cannot start in them.

@@ -136,7 +136,7 @@ func (c *memoryCluster) addClient(i int) error {
 		// Always use TCP, since this stack only dials streams.
 		dns = newResolver(servers, func(ctx context.Context, _ string, to netip.AddrPort) (net.Conn, error) { return h.DialTCP(ctx, to) })
 	}
-	client.load, err = newLoad(c.o.workload(i), h.DialTCP, dns)
+	client.load, err = newLoad(c.o.workload(i), client.wire.recordDials(h.DialTCP), dns)
 	c.clients = append(c.clients, client)
 	return err
 }
@@ -184,31 +184,19 @@ func (c *memoryCluster) result() *result {
 	return r
 }
 
-// A checkedWire is a client's network card. It checks the sources of SYN-ACKs.
+// A checkedWire is a client's network card. It checks the sources of SYN-ACKs, except those of name servers.
 type checkedWire struct {
 	dpr.Device
 	sourceCheck
 }
 
-func (w *checkedWire) Write(pkts []dpr.Packet) (int, error) {
-	forEachSegment(pkts, header.SYN, func(h *header.Packet) { w.recordDial(h.SrcPort, netip.AddrFrom16(h.Dst)) })
-	return w.Device.Write(pkts)
-}
-
 func (w *checkedWire) Read(pkts []dpr.Packet) (int, error) {
 	n, err := w.Device.Read(pkts)
-	if err == nil {
-		forEachSegment(pkts[:n], header.SYN|header.ACK, func(h *header.Packet) { w.checkSynAck(h.DstPort, netip.AddrFrom16(h.Src)) })
-	}
-	return n, err
-}
-
-// forEachSegment calls f for each TCP packet with exactly these flags among SYN and ACK.
-func forEachSegment(pkts []dpr.Packet, flags uint8, f func(*header.Packet)) {
-	for i := range pkts {
+	for i := range pkts[:n] {
 		var h header.Packet
-		if h.Parse(pkts[i].Bytes()) == header.OK && h.Proto == header.ProtoTCP && h.TCPFlags&(header.SYN|header.ACK) == flags {
-			f(&h)
+		if h.Parse(pkts[i].Bytes()) == header.OK && h.SrcPort != dnsPort && h.TCPFlags&(header.SYN|header.ACK) == header.SYN|header.ACK {
+			w.recordSynAck(h.DstPort, netip.AddrFrom16(h.Src))
 		}
 	}
+	return n, err
 }

@@ -75,19 +75,24 @@ type clientRole struct {
 	DNS  []netip.AddrPort // the name servers; none if clients dial addresses
 }
 
+func dialTCP(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
+	return new(net.Dialer).DialContext(ctx, "tcp", to.String())
+}
+
 func (r *clientRole) Run(ctx context.Context) error {
-	watch, err := watchSources(r.Work.Targets[0].Addr().Is6())
+	var sources sourceCheck
+	watch, err := sources.watchReplies(r.Work.Targets[0].Addr().Is6())
 	if err != nil {
 		return err
 	}
-	defer watch.close()
+	defer watch.Close()
 	var dns *resolver
 	if len(r.DNS) > 0 {
 		dns = newResolver(r.DNS, func(ctx context.Context, network string, to netip.AddrPort) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, network, to.String())
 		})
 	}
-	l, err := newLoad(r.Work, watch.dial, dns)
+	l, err := newLoad(r.Work, sources.recordDials(dialTCP), dns)
 	if err != nil {
 		return err
 	}
@@ -96,7 +101,7 @@ func (r *clientRole) Run(ctx context.Context) error {
 		defer finish()
 		l.run(ctx)
 	}()
-	progress := func() *clientProgress { return l.progress(watch.countWrongSources()) }
+	progress := func() *clientProgress { return l.progress(sources.countWrongSources()) }
 	launch.ReportEvery(running, reportEvery, progress)
 	last := progress()
 	last.Latencies = l.copyLatencies()

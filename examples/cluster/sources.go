@@ -1,43 +1,44 @@
 package main
 
 import (
+	"context"
+	"net"
 	"net/netip"
 	"sync"
 )
 
-// A sourceCheck counts the SYN-ACKs that reach a client from an address that it has not dialled.
+// A sourceCheck finds the SYN-ACKs that reach a client from an address that it has not dialled.
 type sourceCheck struct {
-	mu      sync.Mutex
-	dialled map[dialledAddr]bool
-	wrong   int
+	dialled, replied sync.Map // sets of ends
 }
 
-// A dialledAddr is a client's port and an address that it dialled from there. If a port was used again
-// there are several, and all are valid, since replies to earlier dials may be late.
-type dialledAddr struct {
+// The ends of a connection are the client's port and the server's address.
+type ends struct {
 	port uint16
 	addr netip.Addr
 }
 
-func (c *sourceCheck) recordDial(clientPort uint16, to netip.Addr) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.dialled == nil {
-		c.dialled = make(map[dialledAddr]bool)
-	}
-	c.dialled[dialledAddr{clientPort, to.Unmap()}] = true
-}
-
-func (c *sourceCheck) checkSynAck(clientPort uint16, from netip.Addr) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if !c.dialled[dialledAddr{clientPort, from.Unmap()}] {
-		c.wrong++
+// recordDials returns a dialer that notes each connection.
+func (c *sourceCheck) recordDials(dial dialer) dialer {
+	return func(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
+		conn, err := dial(ctx, to)
+		if err == nil {
+			c.dialled.Store(ends{conn.LocalAddr().(*net.TCPAddr).AddrPort().Port(), to.Addr()}, nil)
+		}
+		return conn, err
 	}
 }
 
-func (c *sourceCheck) countWrongSources() int {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.wrong
+func (c *sourceCheck) recordSynAck(clientPort uint16, from netip.Addr) {
+	c.replied.Store(ends{clientPort, from.Unmap()}, nil)
+}
+
+// countWrongSources counts the replies that belong to no connection. The count is exact once all dials have returned.
+func (c *sourceCheck) countWrongSources() (wrong int) {
+	for e := range c.replied.Range {
+		if _, isDialled := c.dialled.Load(e); !isDialled {
+			wrong++
+		}
+	}
+	return wrong
 }
