@@ -62,26 +62,11 @@ func stripLinkHeader(frame []byte, link layers.LinkType) ([]byte, error) {
 		return nil, fmt.Errorf("link type %v: only Ethernet, raw IP, loopback, PPP and Linux cooked captures are supported", link)
 	}
 	for _, layer := range gopacket.NewPacket(frame, link, gopacket.NoCopy).Layers() {
-		switch l := layer.(type) {
-		case *layers.Ethernet:
-			if isIP(l.EthernetType) {
-				return l.Payload, nil
-			}
-		case *layers.Dot1Q:
-			if isIP(l.Type) {
-				return l.Payload, nil
-			}
-		case *layers.LinuxSLL:
-			if isIP(l.EthernetType) {
-				return l.Payload, nil
-			}
-		case *layers.PPP, *layers.Loopback:
-			return l.LayerPayload(), nil
+		next, ok := layer.(gopacket.DecodingLayer)
+		isIP := ok && layers.LayerClassIPNetwork.Contains(next.NextLayerType())
+		if isIP || layer.LayerType() == layers.LayerTypePPP {
+			return layer.LayerPayload(), nil
 		}
 	}
 	return nil, nil
-}
-
-func isIP(t layers.EthernetType) bool {
-	return t == layers.EthernetTypeIPv4 || t == layers.EthernetTypeIPv6
 }
