@@ -58,7 +58,6 @@ func (n *nic) WritePackets(pkts stack.PacketBufferList) (int, tcpip.Error) {
 		case n.host.out <- c:
 		default:
 			c.DecRef()
-			n.host.wireFull.Add(1)
 		}
 	}
 	return len(list), nil

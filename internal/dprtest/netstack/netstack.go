@@ -40,9 +40,6 @@ type Config struct {
 	Wire dpr.Device
 	// Capture selects the packets that go to the TUN. Nil captures nothing.
 	Capture Capture
-	// TimeWait is how long a closed connection holds its port. The default is one second:
-	// in memory no packet is delayed for longer, and a test opens thousands of connections.
-	TimeWait time.Duration
 	// Synctest must be set for a host in a bubble of testing/synctest. Otherwise the stack's idle goroutines keep
 	// the bubble's clock from advancing.
 	Synctest bool
@@ -64,9 +61,11 @@ func Ports(proto dpr.Proto, first, last uint16) Capture {
 }
 
 const (
-	defaultMTU      = 1500
-	minMTU          = header.IPv6MinimumMTU
-	defaultTimeWait = time.Second
+	defaultMTU = 1500
+	minMTU     = header.IPv6MinimumMTU
+	// timeWait is how long a closed connection holds its port. In memory no packet is delayed for longer, and a
+	// test opens thousands of connections.
+	timeWait = time.Second
 	// batch is the number of packets that move at once.
 	batch = 32
 	// queueLen is the length of the queues to the wire and to the TUN, in packets: a few
@@ -84,9 +83,6 @@ func (c Config) withDefaults() (Config, error) {
 	if c.MTU == 0 {
 		c.MTU = defaultMTU
 	}
-	if c.TimeWait == 0 {
-		c.TimeWait = defaultTimeWait
-	}
 	switch {
 	case c.Wire == nil:
 		return c, c.errorf("Config.Wire is nil; give it a device")
@@ -94,8 +90,6 @@ func (c Config) withDefaults() (Config, error) {
 		return c, c.errorf("Config.Addrs is empty; a host needs an address")
 	case c.MTU < minMTU || c.MTU > dpr.MaxPacket:
 		return c, c.errorf("Config.MTU %d is not between %d and %d", c.MTU, minMTU, dpr.MaxPacket)
-	case c.TimeWait < 0:
-		return c, c.errorf("Config.TimeWait %v is negative", c.TimeWait)
 	}
 	for _, a := range c.Addrs {
 		if !a.IsValid() || a.Addr().Is4In6() {
@@ -113,8 +107,6 @@ func (c Config) errorf(format string, args ...any) error {
 type Stats struct {
 	// Captured is the number of packets that went to the TUN.
 	Captured uint64
-	// WireFull and TUNFull are the numbers of packets dropped because that queue was full.
-	WireFull, TUNFull uint64
 }
 
 // A Host is an IP host in memory. Its methods may be called from any goroutine.
@@ -126,7 +118,7 @@ type Host struct {
 	out   chan *stack.PacketBuffer
 	tun   atomic.Pointer[tun]
 
-	captured, wireFull atomic.Uint64
+	captured atomic.Uint64
 
 	mu sync.Mutex // held while the devices are closed
 
@@ -179,7 +171,7 @@ func (h *Host) Sender() dpr.Writer { return sender{h} }
 
 // Stats returns the counters.
 func (h *Host) Stats() Stats {
-	return Stats{Captured: h.captured.Load(), WireFull: h.wireFull.Load(), TUNFull: h.tun.Load().full.Load()}
+	return Stats{Captured: h.captured.Load()}
 }
 
 // Run moves packets between the wire, the TUN and the stack until the context is

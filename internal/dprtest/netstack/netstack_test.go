@@ -420,7 +420,6 @@ func TestConfig(t *testing.T) {
 		{"invalid address", "Config.Addrs", Config{Wire: l.port(), Addrs: []netip.Prefix{{}}}},
 		{"same address", "192.0.2.1/24", Config{Wire: l.port(), Addrs: []netip.Prefix{good[0], good[0]}}},
 		{"MTU", "Config.MTU 1279", Config{Wire: l.port(), Addrs: good, MTU: 1279}},
-		{"time wait", "Config.TimeWait", Config{Wire: l.port(), Addrs: good, TimeWait: -1}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			c.config.Name = "x"

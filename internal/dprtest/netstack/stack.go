@@ -41,7 +41,7 @@ func newStack(c Config, wire *nic) (*stack.Stack, error) {
 }
 
 func setUp(s *stack.Stack, c Config, wire *nic) error {
-	if err := setTCP(s, c); err != nil {
+	if err := setTCP(s); err != nil {
 		return err
 	}
 	if err := s.CreateNIC(wireNIC, wire); err != nil {
@@ -64,10 +64,10 @@ func setUp(s *stack.Stack, c Config, wire *nic) error {
 // and the sender then stops for good, without a timer: after HyStart CUBIC has no maximum
 // to aim at, only its estimate of what Reno would do, which falls as round trips get
 // longer. A busy machine is enough to cause this (google/gvisor#13958).
-func setTCP(s *stack.Stack, c Config) error {
+func setTCP(s *stack.Stack) error {
 	sack := tcpip.TCPSACKEnabled(true)
 	moderate := tcpip.TCPModerateReceiveBufferOption(true)
-	wait := tcpip.TCPTimeWaitTimeoutOption(c.TimeWait)
+	wait := tcpip.TCPTimeWaitTimeoutOption(timeWait)
 	reuse := tcpip.TCPTimeWaitReuseGlobal
 	recovery := tcpip.TCPRecovery(0)
 	for _, o := range []tcpip.SettableTransportProtocolOption{

@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"os"
 	"sync"
-	"sync/atomic"
 
 	"github.com/carom-dpr/carom/dpr"
 )
@@ -13,7 +12,6 @@ import (
 type tun struct {
 	host  *Host
 	queue chan dpr.Packet // each packet owns its buffer
-	full  atomic.Uint64
 
 	closed    chan struct{}
 	closeOnce sync.Once
@@ -40,8 +38,7 @@ func (t *tun) put(p *dpr.Packet) bool {
 	select {
 	case t.queue <- c:
 		t.host.captured.Add(1)
-	default:
-		t.full.Add(1)
+	default: // a full queue drops packets
 	}
 	return true
 }
