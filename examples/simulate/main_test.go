@@ -80,6 +80,15 @@ func TestTimePlot(t *testing.T) {
 	require.FileExists(t, plot)
 }
 
+func TestLogarithmOfZero(t *testing.T) {
+	args := []string{"-length", "20", "-sweep", "load=0.5 0.9", "-x", "load", "-log", "-plot", filepath.Join(t.TempDir(), "t.svg")}
+	status, _, log := simulate(args...)
+	require.Zero(t, status, log)
+	status, _, log = simulate(append(args, "-y", "lost")...)
+	require.Equal(t, 1, status)
+	require.Contains(t, log, "plot without log")
+}
+
 func TestWrongArguments(t *testing.T) {
 	tests := []struct {
 		name string

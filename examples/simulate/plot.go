@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"math"
 	"path/filepath"
@@ -179,6 +180,9 @@ func (f *figure) drawPanel(p panel) (*plot.Plot, error) {
 		}
 		out.Add(line)
 		out.Legend.Add(c.name, line)
+	}
+	if f.Log && (min(out.X.Min, out.Y.Min) <= 0 || out.X.Min == out.X.Max || out.Y.Min == out.Y.Max) {
+		return nil, errors.New("logarithmic axes need values that differ and are above 0: plot without log")
 	}
 	return out, nil
 }
