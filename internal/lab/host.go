@@ -11,7 +11,6 @@ import (
 	"net"
 	"net/netip"
 	"os"
-	"path/filepath"
 	"strings"
 	"sync"
 	"time"
@@ -42,9 +41,6 @@ func (h *Host) Name() string { return h.name }
 
 // Namespace returns the name for `ip netns exec`.
 func (h *Host) Namespace() string { return h.netns }
-
-// Path returns the file that holds the namespace open, for `nsenter --net=`.
-func (h *Host) Path() string { return filepath.Join(namespaceDir, h.netns) }
 
 // Netlink returns the netlink handle of the host's namespace. It belongs to the host, and
 // may be used until the lab is closed.

@@ -119,7 +119,7 @@ func TestStartInNamespace(t *testing.T) {
 	l := NewForTest(t)
 	h, err := l.AddHost("h", netip.MustParsePrefix("10.1.0.1/24"))
 	require.NoError(t, err)
-	want, err := os.Stat(h.Path())
+	want, err := os.Stat("/run/netns/" + h.Namespace())
 	require.NoError(t, err)
 
 	cmd := exec.Command("sh", "-c", "stat -L -c %i /proc/self/ns/net; exec sleep 1000")
