@@ -43,7 +43,8 @@ services:
     # address changes, and persistence is 1m by default.
     #protocol: tcp
     # The port that clients dial and that the server listens on, a range such as 8000-8010, or a
-    # list such as [80, 443, 8000-8010]. Services can share a port only at different addrs. Required.
+    # list such as [80, 443, 8000-8010]. Two services can have the same port if their addrs differ,
+    # or if one uses TCP and the other UDP or QUIC. Required.
     port: 80
     # The frontends: this host's addresses that clients dial, IPv4, IPv6 or both. An address that ends
     # in four zero groups, such as 2001:db8:1::, stands for its whole /64. Keep the same order
@@ -169,7 +170,9 @@ keys:
 # A folder in a BPF file system. With it, redirected connections continue while the router
 # restarts or is down. "" for none. A router that stops leaves its state there only if connections
 # need it. "carom remove" deletes that state, but no other files. Before you change the folder,
-# drain the host, because the next router does not look into the old folder. (restart)
+# drain the host, because the next router does not look into the old folder.
+# The datapath in user space keeps its state in nftables, and does not use the folder. There, ""
+# makes a stop end the redirected connections; with any folder they pause for up to 27 s. (restart)
 #pin: /sys/fs/bpf/carom
 
 # A folder for the load of each service in the last eight weeks, from which the router makes
