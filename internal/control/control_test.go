@@ -140,7 +140,6 @@ func TestConfig(t *testing.T) {
 		"Config.ID is empty":      func(c *Config) { c.ID = "" },
 		`Config.ID "\xff"`:        func(c *Config) { c.ID = "\xff" },
 		"Config.Listener is nil:": func(c *Config) { c.Listener = nil },
-		"Config.Keys is nil":      func(c *Config) { c.Keys = nil },
 		"Config.Known is nil":     func(c *Config) { c.Known = nil },
 		"Config.Handler is nil":   func(c *Config) { c.Handler = nil },
 	} {

@@ -9,7 +9,6 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
-	"errors"
 	"fmt"
 	"math/big"
 	"net"
@@ -29,9 +28,6 @@ type keys struct {
 
 func newKeys(id string, ring *reports.Keyring) (*keys, error) {
 	k := &keys{secrets: ring.Derive("control channel"), gateSecrets: ring.Derive("control channel, gate")}
-	if len(k.secrets) == 0 {
-		return nil, errors.New("control: Config.Keys is nil: give it the cluster's keyring")
-	}
 	key := derivePrivateKey(k.secrets[0], id)
 	template := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: id}}
 	cert, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)

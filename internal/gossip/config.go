@@ -123,8 +123,6 @@ func (c *Config) validate() error {
 		return fmt.Errorf("gossip: Config.MinInterval %v is above Period %v", c.MinInterval, c.Period)
 	case c.ProbeTimeout > c.ProbeInterval:
 		return fmt.Errorf("gossip: Config.ProbeTimeout %v is above ProbeInterval %v", c.ProbeTimeout, c.ProbeInterval)
-	case c.Keys == nil:
-		return errors.New("gossip: Config.Keys is missing, and every cluster needs a key: give all hosts the same one, as \"openssl rand -hex 32\" makes")
 	}
 	return nil
 }

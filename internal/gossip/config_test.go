@@ -42,7 +42,6 @@ func TestConfigErrors(t *testing.T) {
 		"Config.MaxDatagram 65001":               func(c *Config) { c.MaxDatagram = 65001 },
 		"MinInterval 1s is above Period 500ms":   func(c *Config) { c.MinInterval = time.Second },
 		"ProbeTimeout 2s is above ProbeInterval": func(c *Config) { c.ProbeTimeout = 2 * time.Second },
-		"every cluster needs a key":              func(c *Config) { c.Keys = nil },
 		`Config.Seeds: ":6083"`:                  seed(":6083"),
 		`Config.Seeds: "10.0.0.2:0"`:             seed("10.0.0.2:0"),
 		"port 65536: give one from 1 to 65535":   seed("10.0.0.2:65536"),

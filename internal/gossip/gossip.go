@@ -105,12 +105,9 @@ func parseMemberName(name string) (id string, incarnation uint64, ok bool) {
 	return name[:at], incarnation, err == nil
 }
 
-// SetKeys replaces the keyring. It may be called at any time. If k is nil, the keys stay as they are.
+// SetKeys replaces the keyring. It may be called at any time.
 func (g *Gossip) SetKeys(k *reports.Keyring) {
 	keys := k.Derive(g.keyPurpose)
-	if len(keys) == 0 {
-		return
-	}
 	g.secrets.Store(new(k.Derive(g.keyPurpose + ", gate")))
 	for _, key := range keys {
 		_ = g.keyring.AddKey(key) // fails only for lengths other than Derive's

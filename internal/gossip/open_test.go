@@ -24,8 +24,6 @@ func TestOpen(t *testing.T) {
 	require.NoError(t, conn.Close())
 	require.NoError(t, listener.Close())
 
-	_, err = open()
-	require.ErrorContains(t, err, "every cluster needs a key")
 	host.Keys = keyring(t, 1)
 	_, err = open("two words")
 	require.ErrorContains(t, err, "Seeds")

@@ -47,7 +47,6 @@ func TestSettingsReachMemberlist(t *testing.T) {
 	}
 	g, _ := newIdleGossip(t, Config{Advertise: netip.MustParseAddrPort("[::ffff:10.0.0.1]:6082")})
 	require.Equal(t, addrOf(1), g.cfg.Advertise)
-	g.SetKeys(nil)
 	require.Equal(t, keyring(t, 1).Derive(testPurpose), g.keyring.GetKeys())
 	g.SetKeys(keyring(t, 1, 2))
 	g.SetKeys(keyring(t, 2))

@@ -95,8 +95,6 @@ func NewBroadcaster(cfg BroadcasterConfig) (*Broadcaster, error) {
 		return nil, errors.New("loadinfo: BroadcasterConfig.Table is nil: make one with NewTable")
 	case cfg.Conn == nil:
 		return nil, errors.New("loadinfo: BroadcasterConfig.Conn is nil: open one with Listen")
-	case cfg.Keys == nil:
-		return nil, fmt.Errorf("loadinfo: BroadcasterConfig.Keys is nil: %w", errNoKeyring)
 	case cfg.Period < DefaultMinInterval:
 		return nil, fmt.Errorf("loadinfo: BroadcasterConfig.Period %v: give at least %v", cfg.Period, DefaultMinInterval)
 	}
@@ -126,8 +124,8 @@ func (b *Broadcaster) SetTargets(to []netip.AddrPort) error {
 }
 
 // SetKeys replaces the keyring, beginning with the next report, to change a cluster's key.
-// It may be called at any time. Nil changes nothing.
-func (b *Broadcaster) SetKeys(k *Keyring) { b.keys.Store(cmp.Or(k, b.keys.Load())) }
+// It may be called at any time.
+func (b *Broadcaster) SetKeys(k *Keyring) { b.keys.Store(k) }
 
 // Run sends and receives until the context is done, and then returns nil. If the socket breaks, it returns an
 // error. Its final report says that this host drains, so that peers need not wait for a timeout. Run closes

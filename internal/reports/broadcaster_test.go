@@ -307,7 +307,6 @@ func TestWrongTagInTheLog(t *testing.T) {
 	b := &Broadcaster{cfg: BroadcasterConfig{Logger: slog.New(slog.NewTextHandler(&log, nil))}}
 	require.NoError(t, b.SetTargets([]netip.AddrPort{from}))
 	b.SetKeys(oneKey)
-	b.SetKeys(nil) // changes nothing
 	msg := encode(t, smallReport(), oneKey)
 	msg[len(msg)-1] ^= 1 // in the tag
 	b.handleDatagram(msg, from, time.Now())
@@ -480,7 +479,6 @@ func TestBroadcasterConfigErrors(t *testing.T) {
 	for want, change := range map[string]func(c *BroadcasterConfig){
 		"BroadcasterConfig.Table":                          func(c *BroadcasterConfig) { c.Table = nil },
 		"BroadcasterConfig.Conn":                           func(c *BroadcasterConfig) { c.Conn = nil },
-		"Keys is nil: every cluster needs a key":           func(c *BroadcasterConfig) { c.Keys = nil },
 		"BroadcasterConfig.To is empty":                    func(c *BroadcasterConfig) { c.To = nil },
 		`BroadcasterConfig.To: "203.0.113.1:0" is not`:     func(c *BroadcasterConfig) { c.To[0] = netip.AddrPortFrom(node(1).Addr(), 0) },
 		`BroadcasterConfig.To: "0.0.0.0:1" is not`:         func(c *BroadcasterConfig) { c.To[0] = netip.MustParseAddrPort("0.0.0.0:1") },

@@ -4,7 +4,6 @@ import (
 	"crypto/hkdf"
 	"crypto/hmac"
 	"crypto/sha256"
-	"errors"
 	"hash"
 	"slices"
 	"sync"
@@ -14,9 +13,6 @@ import (
 
 // tagLen is the length of a message's tag, in bytes.
 const tagLen = 16
-
-// errNoKeyring is for a nil *Keyring.
-var errNoKeyring = errors.New("every cluster needs a key: call NewKeyring")
 
 // A Keyring tags reports with one key and accepts several. It is immutable, and several goroutines may use
 // it. Make it with [NewKeyring].
@@ -54,11 +50,8 @@ func NewKeyring(keys ...string) (*Keyring, error) {
 
 // Derive returns a secret of 32 bytes for another purpose from each key, in the keys'
 // order, by HKDF-SHA256 (RFC 5869). Such a secret does not reveal the key. Give each
-// purpose its own name. A nil Keyring returns none.
+// purpose its own name.
 func (k *Keyring) Derive(purpose string) (derived [][]byte) {
-	if k == nil {
-		return nil
-	}
 	for _, secret := range k.secrets {
 		d, err := hkdf.Key(sha256.New, secret, nil, purpose, sha256.Size)
 		if err != nil {

@@ -1,9 +1,7 @@
 package reports
 
 import (
-	"cmp"
 	"errors"
-	"fmt"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -93,8 +91,6 @@ func NewNotices(cfg NoticesConfig) (*Notices, error) {
 	switch {
 	case cfg.ID == "" || cfg.Incarnation == 0:
 		return nil, errors.New("loadinfo: NoticesConfig.ID or Incarnation is missing: give those of this host's reports")
-	case cfg.Keys == nil:
-		return nil, fmt.Errorf("loadinfo: NoticesConfig.Keys is nil: %w", errNoKeyring)
 	case cfg.Send == nil:
 		return nil, errors.New("loadinfo: NoticesConfig.Send is nil: give a function that sends datagrams to peers")
 	}
@@ -122,8 +118,8 @@ func (n *Notices) lease() time.Duration         { return 5 * n.cfg.Period }
 // notifyInterval is the shortest average time between two reads of this host's counts.
 func (n *Notices) notifyInterval() time.Duration { return n.cfg.Period / 250 }
 
-// SetKeys replaces the keyring; see Keyring. Nil changes nothing.
-func (n *Notices) SetKeys(k *Keyring) { n.keys.Store(cmp.Or(k, n.keys.Load())) }
+// SetKeys replaces the keyring; see Keyring.
+func (n *Notices) SetKeys(k *Keyring) { n.keys.Store(k) }
 
 // Counts are this host's two measures of a service's load: LocalService.Conns, and lb.Host.Waiting.
 type Counts struct{ Conns, Waiting lb.Gauge }

@@ -104,9 +104,6 @@ var (
 // Append appends the encoded report to b, tagged with the keyring's first key. If a field is invalid, it
 // returns b unchanged, and an error that names the field.
 func (r *Report) Append(b []byte, keys *Keyring) ([]byte, error) {
-	if keys == nil {
-		return b, fmt.Errorf("loadinfo: %w", errNoKeyring)
-	}
 	start := len(b)
 	b, err := r.appendBody(b, keys.sendID(), tagLen)
 	if err != nil {
@@ -296,9 +293,6 @@ func appendList(b []byte, kind byte, list []byte, size int) []byte {
 // ParseReport decodes a datagram. It accepts only reports tagged with a key of the keyring. The report shares no
 // memory with b.
 func ParseReport(b []byte, keys *Keyring) (Report, error) {
-	if keys == nil {
-		return Report{}, fmt.Errorf("%w: %w", ErrKey, errNoKeyring)
-	}
 	if err := checkFrame(b, tagLen); err != nil {
 		return Report{}, err
 	}

@@ -196,7 +196,6 @@ func TestKeys(t *testing.T) {
 		{"rotation missed", keyring(t, 2, 1), keyring(t, 1), ErrKey},
 		{"another secret under the same ID", stranger, keyring(t, 1), ErrTag},
 		{"the reader has two keys with one ID", keyring(t, 1), twins, nil},
-		{"the reader has no keyring", keyring(t, 1), nil, ErrKey},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			_, err := ParseReport(encode(t, smallReport(), tt.sends), tt.reads)
@@ -214,7 +213,6 @@ func TestKeys(t *testing.T) {
 func TestDerivedSecrets(t *testing.T) {
 	require.Equal(t, "[464047934f6ead87c462e255420dba796d0a02876ab7e577b3f6d303f17d7506 "+
 		"2d2ba492417c5dd11574af3cf7bec34be15fce0619a8e9d3c956afac91b57316]", fmt.Sprintf("%x", keyring(t, 2, 1).Derive("test")))
-	require.Empty(t, (*Keyring)(nil).Derive("test"))
 }
 
 func TestUptimeOfOneServiceIsSent(t *testing.T) {
