@@ -1,6 +1,7 @@
 package node_test
 
 import (
+	"context"
 	"errors"
 	"flag"
 	"fmt"
@@ -92,7 +93,9 @@ func startAndStop(h *lab.Host, cfg node.Config, spare int) error {
 		if err != nil {
 			return err
 		}
-		return n.Close()
+		ended, cancel := context.WithCancel(context.Background())
+		cancel()
+		return n.Run(ended)
 	})
 }
 

@@ -42,7 +42,6 @@ type router struct {
 	servers   *serverSet
 	mustReset func() bool // whether redirected connections are to be reset when this router ends
 
-	started      atomic.Bool               // Run was called
 	refreshed    atomic.Pointer[time.Time] // when the pickers were last rebuilt
 	lag          lag
 	loggedErrors once.Filter // errors that were already logged
@@ -308,12 +307,8 @@ func (n *router) wire(s *setup) error {
 }
 
 // Run runs the router until a part fails or ctx is done; the latter is not an error. It returns when all
-// goroutines have ended and all changes to the host are undone, except as Config.Pin says. A router runs only once: a second call
-// returns an error and does nothing.
+// goroutines have ended and all changes to the host are undone, except as Config.Pin says. Call it once.
 func (n *router) Run(ctx context.Context) error {
-	if n.started.Swap(true) {
-		return errAlreadyRun
-	}
 	working, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	var router, channel, transport, others guard.Group
@@ -348,19 +343,6 @@ func (n *router) Run(ctx context.Context) error {
 		err = errors.Join(cause, err)
 	}
 	return err
-}
-
-var errAlreadyRun = errors.New("node: Run or Close was called already: make another node")
-
-// Close releases the resources of a node that never ran. If Run was called, Close does nothing, because
-// Run releases them.
-func (n *router) Close() error {
-	ended, cancel := context.WithCancel(context.Background())
-	cancel()
-	if err := n.Run(ended); !errors.Is(err, errAlreadyRun) {
-		return err
-	}
-	return nil
 }
 
 // sampleResources measures the host's resources until ctx is done.

@@ -59,7 +59,7 @@ func (k *heartbeatCounter) Heartbeat()   { k.beats.Add(1) }
 func (k *heartbeatCounter) Close() error { return io.ErrClosedPipe }
 
 func TestHowRunEnds(t *testing.T) {
-	for _, end := range []string{"failure", "context", "Close"} {
+	for _, end := range []string{"failure", "context", "at once"} {
 		withPeer(t, func(t *testing.T, n *router, _ *stub) {
 			q, k, h, ended := &slowDevice{closed: make(chan struct{})}, new(heartbeatCounter), &n.host, false
 			h.system, h.Device, h.Tunnel, h.Reports, h.Listener = systemOf(k), q, q, nil, pipeListener{closed: make(chan struct{})}
@@ -69,11 +69,8 @@ func TestHowRunEnds(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), map[string]time.Duration{"failure": time.Minute, "context": time.Second}[end])
 			defer cancel()
 			addRedirectedFlow(n, "203.0.113.1:1")
-			var err error
-			if end == "Close" {
-				err = n.Close()
-			} else {
-				err = n.Run(ctx)
+			err := n.Run(ctx)
+			if end != "at once" {
 				require.Positive(t, k.beats.Load())
 			}
 			require.True(t, ended, "it waits for all parts")

@@ -73,7 +73,7 @@ func TestEngineCountsWithoutAKernel(t *testing.T) {
 	cfg.Services = append(cfg.Services, node.Service{Name: "dns", Proto: dpr.UDP, Port: 53})
 	n, err := node.NewRouter(cfg, host)
 	require.NoError(t, err)
-	defer n.Close()
+	t.Cleanup(func() { _ = n.Run(t.Context()) }) // the context is done, so Run only releases the router
 	client, web := netip.MustParseAddrPort("203.0.113.1:9"), netip.AddrPortFrom(cfg.Addr, 80)
 	serves := func(pkts ...[]byte) (services []string) {
 		for _, b := range pkts {

@@ -1,11 +1,9 @@
 package gossip
 
 import (
-	"context"
 	"net"
 	"net/netip"
 	"strings"
-	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -64,22 +62,6 @@ func TestConfigErrors(t *testing.T) {
 		require.ErrorContains(t, err, want)
 		require.True(t, strings.HasPrefix(err.Error(), "gossip: "))
 	}
-}
-
-// A Gossip's sockets last for one Run.
-func TestRunsOnce(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		h := startHost(t, newNetwork(), 1, hostConfig{})
-		advance(time.Second)
-		var calls sync.WaitGroup
-		for range 4 {
-			calls.Go(func() { require.ErrorContains(t, h.g.Run(context.Background()), "Run was called already") })
-		}
-		calls.Wait()
-		require.Contains(t, h.states(), "h1:up")
-		h.stop()
-		require.ErrorContains(t, h.g.Run(context.Background()), "Run was called already")
-	})
 }
 
 // However rarely a host gossips, and whatever it waits for when it is stopped, it has

@@ -39,7 +39,6 @@ type Gossip struct {
 	resolved   atomic.Pointer[[]netip.AddrPort] // the addresses of the seeds at the last attempt
 	names      resolve.Cache
 	firstTried map[netip.AddrPort]time.Time // since when each seed has been no member; only for joinLoop
-	started    atomic.Bool
 
 	mu     sync.Mutex
 	stats  reports.Stats
@@ -145,13 +144,9 @@ const leaveTimeout = 400 * time.Millisecond
 
 // Run takes part in the cluster until the context is done, and then returns nil. If a
 // socket breaks, it returns an error. At the end it leaves the cluster, which takes less than a
-// second. It closes the sockets and can be called once:
-// another call returns an error and does nothing. Goroutines of memberlist that are then
-// waiting for a peer end within its timeouts.
+// second. It closes the sockets and can be called once.
+// Goroutines of memberlist that are then waiting for a peer end within its timeouts.
 func (g *Gossip) Run(ctx context.Context) error {
-	if g.started.Swap(true) {
-		return errors.New("gossip: Run was called already: make another Gossip")
-	}
 	working, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	t := newTransport(ctx, g, func(err error) {

@@ -72,7 +72,6 @@ type Broadcaster struct {
 	targets   atomic.Pointer[[]netip.AddrPort]
 	reportLen int         // of the last report, in bytes
 	warned    once.Filter // which senders were logged
-	started   atomic.Bool
 
 	mu    sync.Mutex
 	stats Stats
@@ -129,12 +128,8 @@ func (b *Broadcaster) SetKeys(k *Keyring) { b.keys.Store(k) }
 
 // Run sends and receives until the context is done, and then returns nil. If the socket breaks, it returns an
 // error. Its final report says that this host drains, so that peers need not wait for a timeout. Run closes
-// the socket and ends all its goroutines. It can be called once: another call returns an error and does
-// nothing.
+// the socket and ends all its goroutines. Call it once.
 func (b *Broadcaster) Run(ctx context.Context) error {
-	if b.started.Swap(true) {
-		return errors.New("loadinfo: Run was called already: make another Broadcaster")
-	}
 	working, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	var receiving guard.Group

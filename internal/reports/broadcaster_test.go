@@ -491,23 +491,6 @@ func TestBroadcasterConfigErrors(t *testing.T) {
 	}
 }
 
-// A Broadcaster's socket lasts for one Run.
-func TestBroadcasterRunsOnce(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		b, err := NewBroadcaster(BroadcasterConfig{Keys: oneKey, Table: NewTable(TableConfig{}), Conn: newNetwork().listen(1), To: []netip.AddrPort{broadcastAddr}})
-		require.NoError(t, err)
-		ctx, cancel := context.WithCancel(t.Context())
-		done := make(chan error, 1)
-		go func() { done <- b.Run(ctx) }()
-		synctest.Wait()
-		require.ErrorContains(t, b.Run(ctx), "Run was called already")
-		require.Empty(t, done, "the first goes on")
-		cancel()
-		require.NoError(t, <-done)
-		require.ErrorContains(t, b.Run(context.Background()), "Run was called already")
-	})
-}
-
 // Two hosts over real sockets on the loopback interface.
 func TestUDP(t *testing.T) {
 	var conns []*net.UDPConn
