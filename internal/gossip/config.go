@@ -42,9 +42,6 @@ type Config struct {
 	// Period is the shortest regular interval between reports of this host, give or take a
 	// tenth; 0 means reports.DefaultPeriod.
 	Period time.Duration
-	// MinInterval is the shortest interval between reports when much changes; 0 means
-	// reports.DefaultMinInterval.
-	MinInterval time.Duration
 	// MaxRate limits what this host sends, in bytes per second including headers; 0 means
 	// reports.DefaultMaxRate. Reports become rarer to stay within it. The membership protocol, which sends
 	// some 200 bytes per second, is never delayed.
@@ -55,15 +52,9 @@ type Config struct {
 	// Interval is the time between two rounds of gossip. 0 means 100 ms, or longer if that
 	// would exceed MaxRate.
 	Interval time.Duration
-	// Fanout is the number of hosts that get messages in each round; 0 means 3.
-	Fanout int
 	// ProbeInterval is the time between two probes, each of one peer; 0 means 1 s. It determines how soon a
-	// dead host is found: see package memberlist. ProbeTimeout is the time to wait for a probe's ack; 0 means
-	// half the interval.
-	ProbeInterval, ProbeTimeout time.Duration
-	// SeedInterval is the time between two attempts to reach seeds and lost hosts; 0 means
-	// 15 s.
-	SeedInterval time.Duration
+	// dead host is found: see package memberlist. A probe's ack may take half of that time.
+	ProbeInterval time.Duration
 	// Logger gets messages about problems that an operator can fix, each at most once a
 	// minute; nil means slog.Default.
 	Logger *slog.Logger
@@ -71,10 +62,10 @@ type Config struct {
 
 const (
 	defaultInterval      = 100 * time.Millisecond
-	defaultFanout        = 3
 	defaultMaxDatagram   = 1400
 	defaultProbeInterval = time.Second
-	defaultSeedInterval  = 15 * time.Second
+	// fanout is the number of hosts that get messages in each round.
+	fanout = 3
 	// minDatagram holds the largest report and its overhead.
 	minDatagram = reports.MaxReportLen + 100
 )
@@ -83,14 +74,10 @@ const (
 // the invalid field.
 func (c Config) withDefaults() (Config, error) {
 	setDefault(&c.Period, reports.DefaultPeriod)
-	setDefault(&c.MinInterval, reports.DefaultMinInterval)
 	setDefault(&c.MaxRate, reports.DefaultMaxRate)
 	setDefault(&c.MaxDatagram, defaultMaxDatagram)
-	setDefault(&c.Fanout, defaultFanout)
 	setDefault(&c.Interval, defaultInterval)
 	setDefault(&c.ProbeInterval, defaultProbeInterval)
-	setDefault(&c.ProbeTimeout, c.ProbeInterval/2)
-	setDefault(&c.SeedInterval, defaultSeedInterval)
 	if c.Logger == nil {
 		c.Logger = slog.Default()
 	}
@@ -100,7 +87,7 @@ func (c Config) withDefaults() (Config, error) {
 	if err := c.validate(); err != nil {
 		return c, err
 	}
-	round := time.Duration(c.Fanout*(c.MaxDatagram+udpOverhead)) * time.Second / time.Duration(c.MaxRate)
+	round := time.Duration(fanout*(c.MaxDatagram+udpOverhead)) * time.Second / time.Duration(c.MaxRate)
 	c.Interval = max(c.Interval, round)
 	return c, c.setAdvertise()
 }
@@ -119,10 +106,6 @@ func (c *Config) validate() error {
 		return errors.New("gossip: Config.Conn or Listener is nil: open both with Listen")
 	case c.MaxDatagram < minDatagram || c.MaxDatagram > 65000:
 		return fmt.Errorf("gossip: Config.MaxDatagram %d: want %d to 65000, so that every report fits", c.MaxDatagram, minDatagram)
-	case c.MinInterval > c.Period:
-		return fmt.Errorf("gossip: Config.MinInterval %v is above Period %v", c.MinInterval, c.Period)
-	case c.ProbeTimeout > c.ProbeInterval:
-		return fmt.Errorf("gossip: Config.ProbeTimeout %v is above ProbeInterval %v", c.ProbeTimeout, c.ProbeInterval)
 	}
 	return nil
 }

@@ -84,20 +84,20 @@ func measureCost(t *testing.T, n int) (rates, int) {
 }
 
 // expectedCost calculates the rates from the length of a report. In each round a host sends
-// to Fanout others, and each second it sends a ping and an ack. All of these carry
+// to fanout others, and each second it sends a ping and an ack. All of these carry
 // reports: each version as often as copies says, if there is room. Every 30 s, and more
 // rarely with more than 32 hosts, it sends everything to one host, and one requests the
 // same.
 func expectedCost(n, length int) rates {
 	g := &Gossip{cfg: Config{
-		Period: reports.DefaultPeriod, MinInterval: reports.DefaultMinInterval,
-		Interval: defaultInterval, Fanout: defaultFanout, MaxDatagram: defaultMaxDatagram,
+		Period:   reports.DefaultPeriod,
+		Interval: defaultInterval, MaxDatagram: defaultMaxDatagram,
 	}, queue: newRelayQueue()}
 	for i := range n {
 		g.queue.put(&reports.Report{ID: strconv.Itoa(i)}, make([]byte, length), time.Time{}, false)
 	}
 	period, _ := g.pace()
-	packets := defaultFanout/defaultInterval.Seconds() + 2
+	packets := fanout/defaultInterval.Seconds() + 2
 	message := float64(length + messageOverhead)
 	fits := packets * (defaultMaxDatagram - roundOverhead)
 	relayed := min(fits, float64(n*g.retransmitLimit())/period.Seconds()*message)

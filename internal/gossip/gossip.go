@@ -192,9 +192,9 @@ func (g *Gossip) memberlistConfig(t *transport) *memberlist.Config {
 	c.ProtocolVersion = protocol
 	c.EnableCompression = false // reports hardly compress
 	c.GossipInterval = g.cfg.Interval
-	c.GossipNodes = g.cfg.Fanout
+	c.GossipNodes = fanout
 	c.ProbeInterval = g.cfg.ProbeInterval
-	c.ProbeTimeout = g.cfg.ProbeTimeout
+	c.ProbeTimeout = g.cfg.ProbeInterval / 2
 	c.TCPTimeout = streamTimeout
 	// memberlist fills datagrams up to this size with membership messages; the delegate adds reports.
 	c.UDPBufferSize = g.cfg.MaxDatagram - crcLen - g.reservedLen()
@@ -212,10 +212,10 @@ const redundancy = 4
 // datagrams of a period.
 func (g *Gossip) pace() (period, minInterval time.Duration) {
 	hosts, length := g.queue.size()
-	perRound := g.cfg.Fanout * (g.cfg.MaxDatagram - roundOverhead) / (length + messageOverhead)
+	perRound := fanout * (g.cfg.MaxDatagram - roundOverhead) / (length + messageOverhead)
 	rounds := float64(hosts*redundancy) / float64(perRound)
 	period = max(g.cfg.Period, time.Duration(rounds*float64(g.cfg.Interval)))
-	return period, max(g.cfg.MinInterval, period/10)
+	return period, max(reports.DefaultMinInterval, period/10)
 }
 
 // The overhead of a datagram, including encryption, and of each message in it.

@@ -73,7 +73,9 @@ func shuffled(list []netip.AddrPort) []netip.AddrPort {
 }
 
 const (
-	// firstJoinWait is the wait after the first attempt. It doubles up to SeedInterval as long
+	// seedInterval is the time between two attempts to reach seeds and lost hosts.
+	seedInterval = 15 * time.Second
+	// firstJoinWait is the wait after the first attempt. It doubles up to seedInterval as long
 	// as this host is alone.
 	firstJoinWait = time.Second
 	// maxSeeds and maxLostTargets limit the addresses that are tried at once. One that does
@@ -86,7 +88,7 @@ const (
 
 // joinLoop keeps joining seeds and lost hosts that are not members, until the context is done.
 func (g *Gossip) joinLoop(ctx context.Context, list *memberlist.Memberlist) {
-	wait := min(firstJoinWait, g.cfg.SeedInterval)
+	wait := firstJoinWait
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for {
@@ -97,10 +99,10 @@ func (g *Gossip) joinLoop(ctx context.Context, list *memberlist.Memberlist) {
 		}
 		g.joinTargets(ctx, list)
 		if list.NumMembers() > 1 {
-			wait = g.cfg.SeedInterval
+			wait = seedInterval
 		}
 		timer.Reset(wait - wait/10 + rand.N(wait/5+1))
-		wait = min(2*wait, g.cfg.SeedInterval)
+		wait = min(2*wait, seedInterval)
 	}
 }
 

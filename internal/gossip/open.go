@@ -13,8 +13,7 @@ func Open(host reports.TransportConfig, cfg Config) (reports.Transport, error) {
 		return nil, err
 	}
 	cfg.Table, cfg.Conn, cfg.Listener, cfg.Keys, cfg.Logger = host.Table, conn, listener, host.Keys, host.Logger
-	cfg.Period, cfg.MinInterval = host.Period, min(host.Period, reports.DefaultMinInterval)
-	cfg.Seeds = host.Peers
+	cfg.Period, cfg.Seeds = host.Period, host.Peers
 	g, err := New(cfg)
 	if err != nil {
 		return nil, errors.Join(err, conn.Close(), listener.Close())

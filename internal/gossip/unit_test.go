@@ -34,14 +34,13 @@ func newIdleGossip(t *testing.T, cfg Config) (*Gossip, *safeBuffer) {
 
 func TestSettingsReachMemberlist(t *testing.T) {
 	for want, cfg := range map[string]Config{
-		"100ms 3 1s 500ms 695 15s": {},
-		"2s 1 3s 3s 645 15s":       {Fanout: 1, MaxDatagram: 1300, MaxRate: 664, ProbeInterval: 3 * time.Second, ProbeTimeout: 3 * time.Second},
-		"1m0s 3 1s 500ms 32495 1s": {Interval: time.Minute, MaxDatagram: 65000, SeedInterval: time.Second, Period: reports.DefaultMinInterval},
+		"100ms 3 1s 500ms 695":  {},
+		"6s 3 3s 1.5s 645":      {MaxDatagram: 1300, MaxRate: 664, ProbeInterval: 3 * time.Second},
+		"1m0s 3 1s 500ms 32495": {Interval: time.Minute, MaxDatagram: 65000, Period: reports.DefaultMinInterval},
 	} {
 		g, _ := newIdleGossip(t, cfg)
 		c := g.memberlistConfig(new(transport))
-		require.Equal(t, want, fmt.Sprint(c.GossipInterval, c.GossipNodes, c.ProbeInterval, c.ProbeTimeout, c.UDPBufferSize, g.cfg.SeedInterval))
-		require.Equal(t, reports.DefaultMinInterval, g.cfg.MinInterval)
+		require.Equal(t, want, fmt.Sprint(c.GossipInterval, c.GossipNodes, c.ProbeInterval, c.ProbeTimeout, c.UDPBufferSize))
 		require.EqualValues(t, reports.DefaultPort, c.AdvertisePort)
 		require.NotNil(t, g.cfg.Dial)
 	}
@@ -264,11 +263,11 @@ func TestInvalidOwnReportIsLogged(t *testing.T) {
 }
 
 func TestPeriodGrowsUntilAllReportsFit(t *testing.T) {
-	for room, fit := range map[int]time.Duration{1399: 13, 1400: 14} {
-		g, _ := newIdleGossip(t, Config{Fanout: 1, MaxDatagram: room + roundOverhead})
-		g.queue = filledQueue(13*14, 100-messageOverhead)
+	for room, fit := range map[int]time.Duration{1399: 41, 1400: 42} {
+		g, _ := newIdleGossip(t, Config{MaxDatagram: room + roundOverhead})
+		g.queue = filledQueue(41*42, 100-messageOverhead)
 		period, _ := g.pace()
-		require.Equal(t, 13*14/fit*redundancy*defaultInterval, period)
+		require.Equal(t, 41*42/fit*redundancy*defaultInterval, period)
 	}
 }
 
