@@ -21,7 +21,7 @@ type Config struct {
 	// Table makes this host's reports, and gets those of others. Call its SetSelf first.
 	// Required.
 	Table *reports.Table
-	// Conn is the socket for datagrams; see Listen. Required. Run closes it.
+	// Conn is the socket for datagrams. Required. Run closes it.
 	Conn reports.PacketConn
 	// Listener is the socket for streams, on the same port. Required. Run closes it.
 	Listener net.Listener
@@ -103,7 +103,7 @@ func (c *Config) validate() error {
 	case c.Table == nil:
 		return errors.New("gossip: Config.Table is nil: make one with reports.NewTable")
 	case c.Conn == nil || c.Listener == nil:
-		return errors.New("gossip: Config.Conn or Listener is nil: open both with Listen")
+		return errors.New("gossip: Config.Conn or Listener is nil: open both")
 	case c.MaxDatagram < minDatagram || c.MaxDatagram > 65000:
 		return fmt.Errorf("gossip: Config.MaxDatagram %d: want %d to 65000, so that every report fits", c.MaxDatagram, minDatagram)
 	}
@@ -157,31 +157,4 @@ func dialFrom(ln net.Listener) func(context.Context, netip.AddrPort) (net.Conn, 
 		}
 		return d.DialContext(ctx, "tcp", to.String())
 	}
-}
-
-// Listen opens the two sockets of a Gossip on one address. Port 0 picks a free port.
-func Listen(local netip.AddrPort) (conn *net.UDPConn, listener *net.TCPListener, err error) {
-	for range maxPortPicks {
-		conn, listener, err = listenBoth(local)
-		if err == nil || local.Port() != 0 {
-			break
-		}
-	}
-	return conn, listener, err
-}
-
-// maxPortPicks limits the search for a port. The kernel picks one that is free for TCP, but not always for UDP.
-const maxPortPicks = 10
-
-func listenBoth(local netip.AddrPort) (*net.UDPConn, *net.TCPListener, error) {
-	listener, err := net.ListenTCP("tcp", net.TCPAddrFromAddrPort(local))
-	if err != nil {
-		return nil, nil, fmt.Errorf("gossip: listen for streams on %v: %w", local, err)
-	}
-	port := listener.Addr().(*net.TCPAddr).AddrPort().Port()
-	conn, err := reports.Listen(netip.AddrPortFrom(local.Addr(), port))
-	if err != nil {
-		return nil, nil, errors.Join(err, listener.Close())
-	}
-	return conn, listener, nil
 }

@@ -7,6 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/loadinfo/rrdns"
 )
 
 func TestOpen(t *testing.T) {
@@ -15,14 +16,16 @@ func TestOpen(t *testing.T) {
 		host.Peers = peers
 		return Open(host, Config{})
 	}
-	conn, listener, err := Listen(netip.MustParseAddrPort("127.0.0.1:0"))
+	conn, listener, err := rrdns.Listen(netip.MustParseAddrPort("127.0.0.1:0")) // finds a port that is free for UDP and TCP
 	require.NoError(t, err)
 	host = reports.TransportConfig{Table: reports.NewTable(reports.TableConfig{}), Addr: netip.MustParseAddrPort(listener.Addr().String())}
 	require.NoError(t, host.Table.SetSelf(reports.Self{ID: "a"}))
 	_, err = open()
 	require.ErrorContains(t, err, "listen for streams on "+host.Addr.String())
-	require.NoError(t, conn.Close())
 	require.NoError(t, listener.Close())
+	_, err = open()
+	require.ErrorContains(t, err, "listen for reports on "+host.Addr.String())
+	require.NoError(t, conn.Close())
 
 	host.Keys = keyring(t, 1)
 	_, err = open("two words")

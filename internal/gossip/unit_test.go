@@ -203,17 +203,6 @@ func TestSeedsWithNames(t *testing.T) {
 	require.Contains(t, log.String(), "name=www.example.org")
 }
 
-func TestListenNeedsBothPorts(t *testing.T) {
-	conn, ln, err := Listen(netip.MustParseAddrPort("127.0.0.1:0"))
-	require.NoError(t, err)
-	defer conn.Close()
-	for range 2 {
-		_, _, err = Listen(netip.MustParseAddrPort(ln.Addr().String()))
-		require.Error(t, err)
-		ln.Close()
-	}
-}
-
 func TestStateIsExchanged(t *testing.T) {
 	from, _ := newIdleGossip(t, Config{})
 	to, _ := newIdleGossip(t, Config{})
