@@ -111,8 +111,8 @@ func TestRetiringHostNotifiesReachablePeers(t *testing.T) {
 	cfg.Transport = func(reports.TransportConfig) (reports.Transport, error) { return nil, errNoReports }
 	away := []dpr.Peer{{Name: "away", Node: addrPorts("127.0.60.3:0")[0]}}
 	require.ErrorIs(t, cfg.notifyPeers(away), syscall.EADDRINUSE, "a node is still running")
-	cfg.ID, cfg.Addr = "", at.Addr().Prev()
-	require.ErrorContains(t, cfg.notifyPeers(away), "ID is empty")
+	cfg.ID, cfg.Addr = "\xff", at.Addr().Prev()
+	require.ErrorContains(t, cfg.notifyPeers(away), "a certificate for Config.ID")
 	cfg.ID, cfg.Peers = "a", []string{"127.0.60.1:9", "255.255.255.255:9"}
 	require.ErrorIs(t, cfg.notifyPeers(nil), errNoReports, "there may be peers that it does not list")
 	require.ErrorContains(t, cfg.notifyPeers(away), "away")

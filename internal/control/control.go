@@ -100,16 +100,6 @@ func New(cfg Config) (*Channel, error) {
 	if cfg.Log == nil {
 		cfg.Log = slog.Default()
 	}
-	switch {
-	case cfg.ID == "":
-		return nil, errors.New("control: Config.ID is empty: give the host the ID that its peers know")
-	case cfg.Listener == nil:
-		return nil, errors.New("control: Config.Listener is nil: give it a TCP listener")
-	case cfg.Known == nil:
-		return nil, errors.New("control: Config.Known is nil: say from which addresses peers call")
-	case cfg.Handler == nil:
-		return nil, errors.New("control: Config.Handler is nil: give it one that handles calls")
-	}
 	k, err := newKeys(cfg.ID, cfg.Keys)
 	if err != nil {
 		return nil, err

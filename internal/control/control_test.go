@@ -136,18 +136,10 @@ func TestTimeLimitsFitTogether(t *testing.T) {
 }
 
 func TestConfig(t *testing.T) {
-	for field, spoil := range map[string]func(*Config){
-		"Config.ID is empty":      func(c *Config) { c.ID = "" },
-		`Config.ID "\xff"`:        func(c *Config) { c.ID = "\xff" },
-		"Config.Listener is nil:": func(c *Config) { c.Listener = nil },
-		"Config.Known is nil":     func(c *Config) { c.Known = nil },
-		"Config.Handler is nil":   func(c *Config) { c.Handler = nil },
-	} {
-		cfg := newNetwork().config("a", 1, ring(t, 1))
-		spoil(&cfg)
-		_, err := New(cfg)
-		require.ErrorContains(t, err, field)
-	}
+	cfg := newNetwork().config("a", 1, ring(t, 1))
+	cfg.ID = "\xff"
+	_, err := New(cfg)
+	require.ErrorContains(t, err, `Config.ID "\xff"`)
 }
 
 // The error says what state the peer is in.

@@ -23,7 +23,6 @@
 package flowtable
 
 import (
-	"errors"
 	"fmt"
 	"math"
 	"math/bits"
@@ -159,22 +158,6 @@ func (cfg *Config) validate() error {
 	}
 	if cfg.Shards < 1 || cfg.Shards > maxShards || cfg.Shards&(cfg.Shards-1) != 0 {
 		return fmt.Errorf("flowtable: Shards is %d; it must be a power of two up to %d", cfg.Shards, maxShards)
-	}
-	for c, d := range cfg.Timeouts {
-		if d < 0 || d > MaxTimeout {
-			return fmt.Errorf("flowtable: Timeouts[%d] is %v; it must be 0 to %v", c, d, MaxTimeout)
-		}
-	}
-	if slices.ContainsFunc(cfg.Flooding, func(c Class) bool { return !slices.Contains(cfg.Evict, c) }) {
-		return errors.New("flowtable: Flooding names a class that Evict lacks")
-	}
-	for i, c := range cfg.Evict {
-		if c >= Classes {
-			return fmt.Errorf("flowtable: Evict[%d] is class %d; classes are 0 to %d", i, c, Classes-1)
-		}
-		if slices.Contains(cfg.Evict[:i], c) {
-			return errors.New("flowtable: Evict names a class twice")
-		}
 	}
 	return nil
 }

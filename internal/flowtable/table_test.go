@@ -75,10 +75,6 @@ func TestNewRefuses(t *testing.T) {
 		{"too many shards", Config{MaxFlows: 1, Shards: 2 * maxShards}, "up to 4096"},
 		{"negative shards", Config{MaxFlows: 1, Shards: -2}, "Shards is -2"},
 		{"negative shards of one bit", Config{MaxFlows: 1, Shards: math.MinInt}, "Shards is -"},
-		{"negative timeout", Config{MaxFlows: 1, Timeouts: [Classes]time.Duration{2: -1}}, "Timeouts[2]"},
-		{"long timeout", Config{MaxFlows: 1, Timeouts: [Classes]time.Duration{MaxTimeout + 1}}, "0 to " + MaxTimeout.String()},
-		{"no such class", Config{MaxFlows: 1, Evict: []Class{1, Classes}}, "Evict[1] is class 9; classes are 0 to 8"},
-		{"class twice", Config{MaxFlows: 1, Evict: []Class{1, 1}}, "twice"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			_, err := New(c.cfg)

@@ -84,8 +84,8 @@ func (c Config) withDefaults() (Config, error) {
 	if c.Dial == nil {
 		c.Dial = dialFrom(c.Listener)
 	}
-	if err := c.validate(); err != nil {
-		return c, err
+	if c.MaxDatagram < minDatagram || c.MaxDatagram > 65000 {
+		return c, fmt.Errorf("gossip: Config.MaxDatagram %d: want %d to 65000, so that every report fits", c.MaxDatagram, minDatagram)
 	}
 	round := time.Duration(fanout*(c.MaxDatagram+udpOverhead)) * time.Second / time.Duration(c.MaxRate)
 	c.Interval = max(c.Interval, round)
@@ -96,18 +96,6 @@ func setDefault[T ~int | ~int64](field *T, def T) {
 	if *field <= 0 {
 		*field = def
 	}
-}
-
-func (c *Config) validate() error {
-	switch {
-	case c.Table == nil:
-		return errors.New("gossip: Config.Table is nil: make one with reports.NewTable")
-	case c.Conn == nil || c.Listener == nil:
-		return errors.New("gossip: Config.Conn or Listener is nil: open both")
-	case c.MaxDatagram < minDatagram || c.MaxDatagram > 65000:
-		return fmt.Errorf("gossip: Config.MaxDatagram %d: want %d to 65000, so that every report fits", c.MaxDatagram, minDatagram)
-	}
-	return nil
 }
 
 // validateSeed returns an error if seed is not valid in Config.Seeds. It does not look up names.

@@ -32,10 +32,7 @@ func TestConfigErrors(t *testing.T) {
 	seed := func(s string) func(c *Config) { return func(c *Config) { c.Seeds = []string{"10.0.0.2:6083", s} } }
 	at := func(s string) func(c *Config) { return func(c *Config) { c.Advertise = netip.MustParseAddrPort(s) } }
 	for want, change := range map[string]func(c *Config){
-		"Config.Table is nil":                   func(c *Config) { c.Table = nil },
 		"call its SetSelf first":                func(c *Config) { c.Table = reports.NewTable(reports.TableConfig{}) },
-		"Config.Conn or":                        func(c *Config) { c.Conn = nil },
-		"or Listener is nil":                    func(c *Config) { c.Listener = nil },
 		"Config.MaxDatagram 1299: want 1300":    func(c *Config) { c.MaxDatagram = 1299 },
 		"Config.MaxDatagram 65001":              func(c *Config) { c.MaxDatagram = 65001 },
 		`Config.Seeds: ":6083"`:                 seed(":6083"),

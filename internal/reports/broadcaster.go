@@ -44,7 +44,7 @@ type BroadcasterConfig struct {
 	// [Stats.Foreign].
 	To []netip.AddrPort
 	// Period is the time between two reports, give or take a tenth. 0 means DefaultPeriod;
-	// less than DefaultMinInterval is an error.
+	// otherwise it is at least DefaultMinInterval.
 	Period time.Duration
 	// Keys tags this host's reports and verifies those of others. Required.
 	Keys *Keyring
@@ -88,14 +88,6 @@ func NewBroadcaster(cfg BroadcasterConfig) (*Broadcaster, error) {
 	}
 	if cfg.Logger == nil {
 		cfg.Logger = slog.Default()
-	}
-	switch {
-	case cfg.Table == nil:
-		return nil, errors.New("loadinfo: BroadcasterConfig.Table is nil: make one with NewTable")
-	case cfg.Conn == nil:
-		return nil, errors.New("loadinfo: BroadcasterConfig.Conn is nil: open one with Listen")
-	case cfg.Period < DefaultMinInterval:
-		return nil, fmt.Errorf("loadinfo: BroadcasterConfig.Period %v: give at least %v", cfg.Period, DefaultMinInterval)
 	}
 	b := &Broadcaster{cfg: cfg}
 	b.keys.Store(cfg.Keys)

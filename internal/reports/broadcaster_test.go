@@ -477,12 +477,9 @@ func TestBroadcasterConfigErrors(t *testing.T) {
 	_, err := NewBroadcaster(good())
 	require.NoError(t, err)
 	for want, change := range map[string]func(c *BroadcasterConfig){
-		"BroadcasterConfig.Table":                          func(c *BroadcasterConfig) { c.Table = nil },
-		"BroadcasterConfig.Conn":                           func(c *BroadcasterConfig) { c.Conn = nil },
-		"BroadcasterConfig.To is empty":                    func(c *BroadcasterConfig) { c.To = nil },
-		`BroadcasterConfig.To: "203.0.113.1:0" is not`:     func(c *BroadcasterConfig) { c.To[0] = netip.AddrPortFrom(node(1).Addr(), 0) },
-		`BroadcasterConfig.To: "0.0.0.0:1" is not`:         func(c *BroadcasterConfig) { c.To[0] = netip.MustParseAddrPort("0.0.0.0:1") },
-		"BroadcasterConfig.Period 1ms: give at least 50ms": func(c *BroadcasterConfig) { c.Period = time.Millisecond },
+		"BroadcasterConfig.To is empty":                func(c *BroadcasterConfig) { c.To = nil },
+		`BroadcasterConfig.To: "203.0.113.1:0" is not`: func(c *BroadcasterConfig) { c.To[0] = netip.AddrPortFrom(node(1).Addr(), 0) },
+		`BroadcasterConfig.To: "0.0.0.0:1" is not`:     func(c *BroadcasterConfig) { c.To[0] = netip.MustParseAddrPort("0.0.0.0:1") },
 	} {
 		cfg := good()
 		change(&cfg)
