@@ -29,12 +29,9 @@ const pollInterval = 5 * time.Millisecond
 func openNotices(table *reports.Table, self *reports.Self, keys *reports.Keyring, period time.Duration) (_ *noticeSocket, err error) {
 	s := &noticeSocket{table: table}
 	s.nodes.Store(new(map[string]netip.AddrPort))
-	s.Notices, err = reports.NewNotices(reports.NoticesConfig{
+	s.Notices = reports.NewNotices(reports.NoticesConfig{
 		ID: self.ID, Incarnation: self.Incarnation, Period: period, Keys: keys, Send: s.send, ArmNotify: s.poll,
 	})
-	if err != nil {
-		return nil, err
-	}
 	counts := make(map[string]reports.Counts)
 	for _, service := range self.Services {
 		counts[service.Name] = reports.Counts{Conns: service.Conns}

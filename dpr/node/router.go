@@ -192,9 +192,7 @@ func (n *router) initParts(first *setup) (err error) {
 		return fmt.Errorf("node: %w", setting.Within("Keys", err))
 	}
 	own := reports.NoticesConfig{ID: n.cfg.ID, Incarnation: n.incarnation, Keys: n.cfg.keyring}
-	if n.notifier, err = notices.New(own, n.engine, n.host.Tunnel, n.host.Datapath); err != nil {
-		return err
-	}
+	n.notifier = notices.New(own, n.engine, n.host.Tunnel, n.host.Datapath)
 	n.monitor.SetServices(first.forChecks())
 	n.checkAddrs(first)
 	n.step([]cluster.Event{decodeCheckpoint(n.cfg.Cluster, n.host.Datapath.InheritedCheckpoint(), log)})

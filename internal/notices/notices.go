@@ -50,18 +50,15 @@ type Notifier struct {
 }
 
 // New returns a Notifier without peers and services. It sets the functions of cfg itself.
-func New(cfg reports.NoticesConfig, engine *dpr.Engine, tunnel Tunnel, datapath Datapath) (_ *Notifier, err error) {
+func New(cfg reports.NoticesConfig, engine *dpr.Engine, tunnel Tunnel, datapath Datapath) *Notifier {
 	t := &Notifier{engine: engine.Control(), tunnel: tunnel, datapath: datapath, sampler: newSampler(datapath.CountWaiting)}
 	cfg.Send, cfg.Poll, cfg.ArmNotify = t.send, tunnel.PollControl, t.armNotify
-	t.Notices, err = reports.NewNotices(cfg)
-	if err != nil {
-		return nil, err
-	}
+	t.Notices = reports.NewNotices(cfg)
 	t.retry = time.NewTimer(math.MaxInt64)
 	t.retry.Stop()
 	t.SetPeers(nil)
 	t.tunnel.HandleControl(t.receive)
-	return t, nil
+	return t
 }
 
 // SetPeers replaces the peers that have a router.

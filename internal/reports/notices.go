@@ -1,7 +1,6 @@
 package reports
 
 import (
-	"errors"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -86,14 +85,8 @@ type NoticeStats struct {
 	Unwanted uint64
 }
 
-// NewNotices returns Notices that watch nobody yet. An error names the field.
-func NewNotices(cfg NoticesConfig) (*Notices, error) {
-	switch {
-	case cfg.ID == "" || cfg.Incarnation == 0:
-		return nil, errors.New("loadinfo: NoticesConfig.ID or Incarnation is missing: give those of this host's reports")
-	case cfg.Send == nil:
-		return nil, errors.New("loadinfo: NoticesConfig.Send is nil: give a function that sends datagrams to peers")
-	}
+// NewNotices returns Notices that watch nobody yet.
+func NewNotices(cfg NoticesConfig) *Notices {
 	cfg.Period = durationOr(cfg.Period, DefaultPeriod)
 	if cfg.ArmNotify == nil {
 		cfg.ArmNotify = func(bool) {}
@@ -106,7 +99,7 @@ func NewNotices(cfg NoticesConfig) (*Notices, error) {
 		watching: map[ServiceID]*watchList{}, published: map[ServiceID]*publication{},
 	}
 	n.keys.Store(cfg.Keys)
-	return n, nil
+	return n
 }
 
 func (n *Notices) now() time.Duration { return n.cfg.Now().Sub(n.epoch) }

@@ -45,7 +45,7 @@ func (n *noticeNet) start(id string, incarnation uint64, secret string) {
 	keys, err := NewKeyring(hex.EncodeToString([]byte(secret)))
 	require.NoError(n.t, err)
 	h := new(noticeHost)
-	h.Notices, err = NewNotices(NoticesConfig{
+	h.Notices = NewNotices(NoticesConfig{
 		ID: id, Incarnation: incarnation, Keys: keys, Now: func() time.Time { return n.now },
 		ArmNotify: func(on bool) { h.armed = on }, Poll: func() bool { return !h.overflowed },
 		Send: func(list []Message) {
@@ -54,7 +54,6 @@ func (n *noticeNet) start(id string, incarnation uint64, secret string) {
 			}
 		},
 	})
-	require.NoError(n.t, err)
 	h.SetServices(map[string]Counts{"www": {lb.GaugeOf(&h.conns), lb.GaugeOf(&h.waiting)}})
 	n.hosts[id] = h
 }

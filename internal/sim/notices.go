@@ -23,15 +23,12 @@ func (s *simulation) newNotices(n int32) *reports.Notices {
 		return nil
 	}
 	h := &s.hosts[n]
-	notices, err := reports.NewNotices(reports.NoticesConfig{
+	notices := reports.NewNotices(reports.NoticesConfig{
 		ID: h.id, Incarnation: uint64(h.incarnation) + 1, Period: s.period(), Keys: keys,
 		Send:      func(list []reports.Message) { s.sendNotices(n, list) },
 		ArmNotify: func(on bool) { h.watched = on },
 		Now:       func() time.Time { return clock(s.now) },
 	})
-	if err != nil {
-		panic(err) // cannot happen, since we made it
-	}
 	notices.SetServices(map[string]reports.Counts{serviceName: {Conns: lb.GaugeOf(&h.conns), Waiting: lb.GaugeOf(&h.waiting)}})
 	return notices
 }
