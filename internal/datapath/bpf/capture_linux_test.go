@@ -323,8 +323,11 @@ func TestSetServices(t *testing.T) {
 	require.NoError(t, e.dp.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 81, Addrs: addrs(w.a)}}))
 	require.False(t, captured(80))
 	require.True(t, captured(81))
-	err := e.dp.setServices([]dpr.Service{{Proto: dpr.TCP, Port: 82, PortEnd: 81, Addrs: addrs(w.a)}})
-	require.ErrorContains(t, err, "Services[0]: ports 82 to 81")
+	err := e.dp.setServices([]dpr.Service{
+		{Proto: dpr.TCP, Port: 82, PortEnd: 65535, Addrs: addrs(w.a)},
+		{Proto: dpr.UDP, Port: 82, PortEnd: 65535, Addrs: addrs(w.a)},
+	})
+	require.ErrorContains(t, err, "Services[1]: more than 132096 endpoints")
 	require.True(t, captured(81), "a refused set changes nothing")
 }
 

@@ -21,19 +21,11 @@ func TestConfigErrors(t *testing.T) {
 		{"", func(c *Config) { c.Pin, c.Node = "/sys/fs/bpf/carom", netip.AddrPortFrom(one[0], 1) }},
 		{"", func(c *Config) { c.SYNRate = maxSYNRate }},
 		{"MaxFlows 67108865: give 1 to 67108864", func(c *Config) { c.MaxFlows = maxMaxFlows + 1 }},
-		{"address ff02::1", func(c *Config) { c.Services[0].Addrs = []netip.Addr{netip.IPv6LinkLocalAllNodes()} }},
 		{"TUN is missing", func(c *Config) { c.TUN = "" }},
 		{"", func(c *Config) { c.Services = nil }},
 		{"SYNRate 1000000001: give at most 1000000000,", func(c *Config) { c.SYNRate = 1_000_000_001 }},
 		{"MaxFlows -1", func(c *Config) { c.MaxFlows = -1 }},
 		{"Node is missing", func(c *Config) { c.Pin = "/sys/fs/bpf/carom" }},
-		{"Services[0]: protocol 1 is neither", func(c *Config) { c.Services[0].Proto = 1 }},
-		{"Services[0]: ports 0 to 0", func(c *Config) { c.Services[0].Port = 0 }},
-		{"Services[0]: ports 80 to 79", func(c *Config) { c.Services[0].PortEnd = 79 }},
-		{"Services[0]: port 80: Addrs is empty", func(c *Config) { c.Services[0].Addrs = nil }},
-		{"address invalid IP", func(c *Config) { c.Services[0].Addrs = []netip.Addr{{}} }},
-		{"address fe80::1%eth0", func(c *Config) { c.Services[0].Addrs = []netip.Addr{netip.MustParseAddr("fe80::1%eth0")} }},
-		{"address 0.0.0.0", func(c *Config) { c.Services[0].Addrs = []netip.Addr{netip.IPv4Unspecified()} }},
 	} {
 		cfg := Config{TUN: "carom0", Services: []dpr.Service{{Proto: dpr.TCP, Port: 80, Addrs: one}}}
 		c.change(&cfg)

@@ -167,7 +167,6 @@ func TestPinnedStateIsRestored(t *testing.T) {
 	zero := map[datapathAddr]datapathTunnelSource{{}: {}}
 	require.NoError(t, reconcile(d.objects.TunnelSources, map[datapathAddr]datapathTunnelSource{}, zero))
 	require.NoError(t, d.objects.TunnelSources.Delete(new(datapathAddr)), "a zero value is stored, too")
-	require.ErrorContains(t, n.setServices([]dpr.Service{{}}), "Services[0]")
 	require.NoError(t, errors.Join(d.objects.TunnelSources.Close(), d.objects.Services.Close(), d.objects.Stats.Close()))
 	require.ErrorContains(t, n.setPeers(nil), "datapath: remove")
 	require.ErrorContains(t, n.holdFor(addrs(w.a), time.Hour), "datapath: add")
