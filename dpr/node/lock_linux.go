@@ -9,6 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr/tun"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
 )
 
@@ -50,7 +51,7 @@ func (l *opener) claimTUN() (*tun.Interface, error) {
 }
 
 // errTUNTaken also covers a router that is starting or ending, whose interface does not name it.
-var errTUNTaken = fmt.Errorf("%w, or another program has the interface %s: stop it, or remove the interface", ErrRouterRunning, bpf.TUNName)
+var errTUNTaken = fmt.Errorf("%w, or another program has the interface %s: stop it, or remove the interface", ErrRouterRunning, datapath.TUNName)
 
 // checkNoRouter returns ErrRouterRunning, and names the router, if this host has one.
 func checkNoRouter() error {
@@ -65,7 +66,7 @@ func refuseOtherRouter() error {
 	if err := checkNoRouter(); err != nil {
 		return fmt.Errorf("%w, or let all programs share one: run the carom command with a service for each, and let the programs just listen", err)
 	}
-	if hasInterface(bpf.TUNName) {
+	if hasInterface(datapath.TUNName) {
 		return errTUNTaken
 	}
 	return nil

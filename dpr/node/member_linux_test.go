@@ -206,7 +206,7 @@ func TestMemberOutlivesRouters(t *testing.T) {
 		if cfg.TUN != nil {
 			require.NoError(t, cfg.TUN.Close())
 		} else {
-			require.NoError(t, a.Netlink().LinkDel(callOn(t, a, func() (netlink.Link, error) { return netlink.LinkByName(bpf.TUNName) })))
+			require.NoError(t, a.Netlink().LinkDel(callOn(t, a, func() (netlink.Link, error) { return netlink.LinkByName("carom0") })))
 		}
 		eventually(t, "the router ends", func() bool { return strings.Contains(log.String(), "this host serves all its own clients") })
 		require.Equal(t, "a", mustDialOnce(t, w, a.at(port)))

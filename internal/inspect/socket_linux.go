@@ -8,7 +8,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/internal/datapath/bpf"
+	"github.com/carom-dpr/carom/internal/datapath"
 )
 
 // listenAbstract listens for root, and for this process's user.
@@ -64,7 +64,7 @@ func CheckOwner(conn net.Conn) error {
 	if owner == self {
 		return nil
 	}
-	link, _ := netlink.LinkByName(bpf.TUNName) // nil if there is no router
+	link, _ := netlink.LinkByName(datapath.TUNName) // nil if there is no router
 	if tun, ok := link.(*netlink.Tuntap); !ok || int(tun.Owner) != owner {
 		return fmt.Errorf("the socket %v belongs to user %d, who has no router here: if you trust that program, run this command as that user", conn.RemoteAddr(), owner)
 	}

@@ -13,9 +13,6 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 )
 
-// TUNName is the name for a router's TUN interface, which is also the lock against a second router.
-const TUNName = datapath.TUNName
-
 // aliasPrefix begins the alias of a router's TUN, which says whose it is.
 const aliasPrefix = "carom router "
 
@@ -29,12 +26,12 @@ func TUNAlias(id string) string {
 // FindRouter describes the router that runs in the calling thread's network namespace, or returns "" if there is
 // none. It needs no privileges.
 func FindRouter() (who string, err error) {
-	tun, err := netlink.LinkByName(TUNName)
+	tun, err := netlink.LinkByName(datapath.TUNName)
 	if errors.As(err, new(netlink.LinkNotFoundError)) {
 		return "", nil
 	}
 	if err != nil {
-		return "", fmt.Errorf("interface %s: %w", TUNName, err)
+		return "", fmt.Errorf("interface %s: %w", datapath.TUNName, err)
 	}
 	who, isRouter := strings.CutPrefix(tun.Attrs().Alias, aliasPrefix)
 	if !isRouter || tun.Attrs().RawFlags&unix.IFF_LOWER_UP == 0 { // a persistent TUN outlives its process
