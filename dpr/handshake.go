@@ -3,6 +3,7 @@ package dpr
 import (
 	"time"
 
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/packet/header"
@@ -427,7 +428,7 @@ func (d *decider) onReusedPorts(p *Packet, j *job, b *binding, s *handshake) (co
 		s.tried.add(b.Peer)
 		s.enter(stageParked, d.now)
 		d.engine.enqueueQuery(to, d.now, FlowQuery{FlowKey: b.FlowKey, Generation: b.Generation})
-		signal(d.engine.queries.urgent)
+		cadence.Signal(d.engine.queries.urgent)
 	}
 	p.Verdict = ToEngine
 	return true

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/tracking"
@@ -102,7 +103,7 @@ func (t *handshakeTable) release(s *handshake) {
 		}
 		if earliest := t.due.Load(); earliest == 0 || int64(s.due) < earliest {
 			t.due.Store(int64(s.due))
-			signal(t.wake)
+			cadence.Signal(t.wake)
 		}
 	}
 	s.releases.Add(1)
@@ -161,12 +162,4 @@ func (b *batch) resumeHandshakes(pkts []Packet) (n int) {
 		}
 	}
 	return n
-}
-
-// signal wakes a channel's receiver, and does not wait for it.
-func signal(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
 }

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/resolve"
@@ -92,10 +93,7 @@ func (d *direct) Run(ctx context.Context) error {
 		for len(d.names) > 0 && ctx.Err() == nil {
 			d.resolver.Refresh(ctx, family, d.names, d.host.Logger)
 			_ = d.SetTargets(d.targets()) // fails only for addresses that targets leaves out
-			select {
-			case <-ctx.Done():
-			case <-time.After(resolveInterval):
-			}
+			cadence.Sleep(ctx, resolveInterval)
 		}
 	})
 	return d.Broadcaster.Run(ctx)

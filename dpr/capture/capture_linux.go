@@ -119,10 +119,8 @@ func (d *Device) change(edit func()) error {
 // sendHeartbeats keeps the rules in effect for as long as the reader waits for packets, or comes back for more.
 func (d *Device) sendHeartbeats(ctx context.Context) {
 	for seen := uint64(0); ; {
-		select {
-		case <-ctx.Done():
+		if !cadence.Sleep(ctx, cadence.Wait(time.Now(), cadence.Period)) {
 			return
-		case <-time.After(cadence.Wait(time.Now(), cadence.Period)):
 		}
 		if reads := d.reads.Load(); reads%2 == 1 || reads != seen {
 			seen = reads

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
@@ -152,10 +153,7 @@ func (c *Config) discoverPeers() ([]reports.Member, error) {
 			case <-changes:
 			}
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(extraPeriods * c.Period):
-		}
+		cadence.Sleep(ctx, extraPeriods*c.Period)
 	})
 	err = transport.Run(ctx)
 	cancel()

@@ -10,6 +10,7 @@ import (
 
 	"github.com/hashicorp/memberlist"
 
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/connlimit"
 	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/keygate"
@@ -178,10 +179,7 @@ func (t *transport) handleError(err error, times int) bool {
 		return true
 	}
 	t.updateStats(func(s *reports.Stats) { s.ReadErrors++ })
-	select {
-	case <-time.After(time.Duration(times) * time.Millisecond):
-	case <-t.ctx.Done():
-	}
+	cadence.Sleep(t.ctx, time.Duration(times)*time.Millisecond)
 	return false
 }
 

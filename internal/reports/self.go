@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -188,10 +189,7 @@ func (t *Table) SetConnStats(service string, c ConnStats) {
 // wakeAnnouncer makes Announce check for a change now. Until peers know of it, they redirect connections that
 // this host refuses.
 func (t *Table) wakeAnnouncer() {
-	select {
-	case t.announceNow <- struct{}{}:
-	default:
-	}
+	cadence.Signal(t.announceNow)
 }
 
 // SetResources sets how much of this host's resources is in use.

@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -273,9 +274,6 @@ func (t *Table) notify(isMajor bool) {
 		if w.onlyMajor && !isMajor {
 			continue
 		}
-		select {
-		case w.changes <- struct{}{}:
-		default: // the last change has not been read yet
-		}
+		cadence.Signal(w.changes)
 	}
 }

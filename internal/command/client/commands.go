@@ -15,6 +15,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/command/cli"
 	"github.com/carom-dpr/carom/internal/command/config"
 	"github.com/carom-dpr/carom/internal/inspect"
@@ -70,10 +71,8 @@ that it redirected to other hosts, and that it received from them.`,
 			if err != nil || !*watch {
 				return err
 			}
-			select {
-			case <-ctx.Done():
+			if !cadence.Sleep(ctx, watchInterval) {
 				return nil
-			case <-time.After(watchInterval):
 			}
 		}
 	}
@@ -321,10 +320,8 @@ func awaitDrained(ctx context.Context, c *Client, host string, out io.Writer) er
 			fmt.Fprintf(out, "%s may be stopped.\n", host)
 			return nil
 		}
-		select {
-		case <-ctx.Done():
+		if !cadence.Sleep(ctx, drainPollInterval) {
 			return fmt.Errorf("%s still has connections: wait longer with --timeout, or stop it and break them; it stays drained", host)
-		case <-time.After(drainPollInterval):
 		}
 	}
 }

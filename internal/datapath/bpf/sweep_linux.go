@@ -27,10 +27,8 @@ func (dp *Datapath) runSweeper(ctx context.Context) {
 	// Without a router the programs have no clock, so idle times count from this one's start.
 	start := dp.router.ticks()
 	for last, pause := start, shortestPause; ; {
-		select {
-		case <-ctx.Done():
+		if !cadence.Sleep(ctx, cadence.Wait(time.Now(), pause+cadence.Period)) {
 			return
-		case <-time.After(cadence.Wait(time.Now(), pause+cadence.Period)):
 		}
 		began, now := time.Now(), dp.router.ticks()
 		var due time.Duration

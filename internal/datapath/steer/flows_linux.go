@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -221,7 +222,7 @@ func (f *family) parseTuple(key []byte) Tuple {
 // block.
 func (d *Device) Heartbeat() {
 	d.sendHeartbeats()
-	notify(d.heartbeatSent)
+	cadence.Signal(d.heartbeatSent)
 }
 
 // FailOpen leaves the SYNs and unclaimed datagrams of State.Servable to the kernel, for 750 ms. It does not block.

@@ -8,6 +8,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/guard"
 )
 
@@ -32,7 +33,7 @@ func (d *Device) Run(ctx context.Context, lost func()) {
 		d.watchTables(touched, eventsLost)
 	})
 	watchers.Go(ctx, func() {
-		d.routeEvents.watch(func(message) { notify(linksChanged) }, func() { notify(linksChanged) })
+		d.routeEvents.watch(func(message) { cadence.Signal(linksChanged) }, func() { cadence.Signal(linksChanged) })
 	})
 	defer func() {
 		for _, c := range []*conn{d.nftEvents, d.routeEvents} {
@@ -103,7 +104,7 @@ func (d *Device) watchTables(touched, eventsLost chan<- struct{}) {
 	var ours bool
 	endTransaction := func() {
 		if ours {
-			notify(touched)
+			cadence.Signal(touched)
 		}
 		ours = false
 	}
@@ -118,7 +119,7 @@ func (d *Device) watchTables(touched, eventsLost chan<- struct{}) {
 		}
 	}, func() {
 		endTransaction()
-		notify(eventsLost)
+		cadence.Signal(eventsLost)
 	})
 }
 

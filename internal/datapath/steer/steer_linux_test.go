@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
@@ -285,7 +286,7 @@ func TestConnectionThroughDevice(t *testing.T) {
 	go func() {
 		for p := range r.engine {
 			if p.GSO.Type != dpr.GSONone {
-				notify(long)
+				cadence.Signal(long)
 			}
 			_, _ = r.Write([]dpr.Packet{p})
 		}

@@ -16,6 +16,7 @@ import (
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/linux/gateway"
 	"github.com/carom-dpr/carom/internal/linux/neighbour"
@@ -86,10 +87,7 @@ func (h *Host) RunProxies(ctx context.Context) error {
 }
 
 func (h *Host) markStale() {
-	select {
-	case h.stale <- struct{}{}:
-	default:
-	}
+	cadence.Signal(h.stale)
 }
 
 // SetFrontends implements Stack.

@@ -9,6 +9,7 @@ import (
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/guard"
 )
 
@@ -77,10 +78,7 @@ func forwardNotifications(receive func() (relevant bool, err error), changed cha
 		if !relevant {
 			continue
 		}
-		select {
-		case changed <- struct{}{}:
-		default:
-		}
+		cadence.Signal(changed)
 	}
 }
 
