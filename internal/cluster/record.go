@@ -101,7 +101,7 @@ func (r *Record) isValid() bool {
 
 // member returns the host as one that gets no new connections.
 func (r *Record) member() *reports.Member {
-	m := &reports.Member{ID: r.ID, Incarnation: r.Incarnation, Node: r.Node, Frontends: r.Frontends, State: reports.Down, Resources: reports.UnknownResources}
+	m := &reports.Member{ID: r.ID, Incarnation: r.Incarnation, Node: r.Node, Frontends: r.Frontends, State: reports.Down}
 	for _, o := range r.Offers {
 		m.Services = append(m.Services, reports.ServiceReport{ID: o.Service, Frontends: o.Frontends})
 	}

@@ -27,9 +27,8 @@ type entry struct {
 	made        time.Time // when its sender made it, on this host's clock
 	ttl         time.Duration
 	final       bool // it says that the host leaves
-	own         bool
-	transmits   int // number of copies; see extraDrainTransmits
-	index       int // index in the heap
+	transmits   int  // number of copies; see extraDrainTransmits
+	index       int  // index in the heap
 }
 
 // extraDrainTransmits is how many more times a report is sent if it says that its host drains. It also goes
@@ -60,7 +59,7 @@ func (q *relayQueue) put(r *reports.Report, msg []byte, made time.Time, own bool
 	*e = entry{
 		id: r.ID, incarnation: r.Incarnation, msg: string(msg), made: made,
 		ttl:   ttlPeriods * max(r.Period, reports.DefaultPeriod),
-		final: r.Final, own: own, index: e.index,
+		final: r.Final, index: e.index,
 	}
 	if r.State == reports.Draining {
 		e.transmits = -extraDrainTransmits

@@ -70,7 +70,8 @@ func TestNewDescriptionKeepsMeasurementsAndTakeovers(t *testing.T) {
 	require.True(t, m.Local)
 	require.EqualValues(t, 6, m.Incarnation)
 	require.Equal(t, []HostHash{HashHost("a")}, m.Takeovers)
-	require.Equal(t, named[0].Age+time.Minute, m.NamedResources[0].Age)
+	r, _ := b.Report(at(time.Minute))
+	require.Equal(t, named[0].Age+time.Minute, r.NamedResources[0].Age)
 }
 
 func TestTickReportsEachChangeOnce(t *testing.T) {

@@ -117,10 +117,6 @@ type Member struct {
 	OnTimeFor time.Duration
 	// Period is the time between its reports; 0 means this host's own.
 	Period time.Duration
-	// Resources are the used shares of the host's resources.
-	Resources lb.Resources
-	// NamedResources lists further resources.
-	NamedResources []lb.NamedResource
 	// Services lists what the host serves.
 	Services []ServiceReport
 }
@@ -168,7 +164,7 @@ func (r *record) member(s State, now time.Time) Member {
 	return Member{
 		ID: reported.ID, Node: reported.Node, Frontends: reported.Frontends, State: s, Reported: reported.State, Final: reported.Final,
 		Incarnation: reported.Incarnation, Weight: reported.Weight, Age: age(r.lastReport, now), OnTimeFor: age(r.onTimeSince, now), Period: reported.Period,
-		Resources: reported.Resources, NamedResources: reported.NamedResources, Services: reported.Services, Takeovers: reported.Takeovers,
+		Services: reported.Services, Takeovers: reported.Takeovers,
 	}
 }
 

@@ -63,7 +63,7 @@ const (
 
 // Build implements [lb.Policy].
 func (p *SlowStart) Build(s *lb.Snapshot) lb.Picker {
-	q := &slowStart{all: p.Policy.Build(s), picks: &p.picks, self: s.Self()}
+	q := &slowStart{all: p.Policy.Build(s), picks: &p.picks}
 	keyed, hashes := q.all.(keyer)
 	factors := p.factors(s)
 	if hashes {
@@ -226,7 +226,6 @@ type slowStart struct {
 	all, warm lb.Picker
 	cold      []coldHost // by host
 	picks     *atomic.Int64
-	self      int
 }
 
 func (p *slowStart) Pick(f lb.Flow, now time.Duration) lb.Choice {
