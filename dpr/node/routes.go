@@ -12,9 +12,10 @@ import (
 
 // A route describes how packets reach a peer.
 type route struct {
-	mtu     int // the length of the longest packet that the tunnel carries, in bytes
-	mode    dpr.ForwardingMode
-	noRelay bool // see dpr.Peer
+	mtu        int // the length of the longest packet that the tunnel carries, in bytes
+	configured int // see routeMTU
+	mode       dpr.ForwardingMode
+	noRelay    bool // see dpr.Peer
 }
 
 // measureRoutes returns the routes to the peers, by ID.
@@ -32,11 +33,12 @@ func (w *wiring) measureRoutes() map[string]route {
 			mode = max(mode, dpr.Tunnel)
 		}
 		at := m.Node.Addr()
-		mtu = min(mtu, w.routeMTU(at))
+		configured := w.routeMTU(at)
+		mtu = min(mtu, configured)
 		if mode != dpr.L2 {
 			mtu -= header.TunnelOverhead(at.Is6())
 		}
-		routes[id] = route{mtu, mode, noRelay}
+		routes[id] = route{mtu, configured, mode, noRelay}
 	}
 	return routes
 }

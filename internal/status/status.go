@@ -84,6 +84,8 @@ type Status struct {
 	// MTU is the length of the longest packet that fits the tunnel to each peer, in
 	// bytes, by the peer's ID.
 	MTU map[string]int
+	// RouteMTU is the MTU that is configured for the route to each peer or for its interface, in bytes.
+	RouteMTU map[string]int
 	// Paths holds the probe results and the paths that reports rule out, by the peer's ID; see Config.NoPathCheck.
 	Paths map[string][]Path
 }

@@ -258,6 +258,9 @@ func (h *Host) examinePaths(f *findings, id string, theirs *Description) {
 	narrow := ""
 	if slices.ContainsFunc(h.Paths[id], func(p status.Path) bool { return p.Narrow }) {
 		narrow = fmt.Sprintf("full-size packets are lost between %s and %s, so packets are limited to %d bytes: widen the path, or give all interfaces its MTU", h.ID, id, h.MTU[id])
+		if mtu, known := theirs.MTU[h.ID]; known && mtu < h.RouteMTU[id] {
+			narrow = fmt.Sprintf("%s has an MTU of %d, and %s of %d, so packets between them are limited to %d bytes: raise the MTU of %[1]s, or give all interfaces its MTU", id, mtu, h.ID, h.RouteMTU[id], h.MTU[id])
+		}
 	}
 	f.add("full-size packets", id, "note", narrow)
 }

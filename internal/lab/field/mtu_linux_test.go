@@ -23,6 +23,18 @@ var mtuSituations = []situation{
 	forgedICMP("link", false), forgedICMP("tunnel", false), forgedICMP("tunnel-and-back", false),
 	forgedICMP("link", true), forgedICMP("tunnel", true), forgedICMP("tunnel-and-back", true),
 	narrowPath(false, 1100), narrowPath(true, 1280),
+	{
+		name: "unequal-mtus", hosts: 2,
+		arrange: func(s *site) { s.host(2).shell("ip link set eth0 mtu 1400") },
+		play: func(s *site) {
+			if h1 := s.host(1); !s.control {
+				h1.awaitLine("doctor", "h2 has an MTU of 1400, and h1 of 1500")
+				out, _ := h1.carom("doctor")
+				require.NotContains(s.t, out, "packets are lost")
+			}
+			holdConnections(s)
+		},
+	},
 }
 
 // redirectAll makes h1 an entry host without a server, which redirects everything to h2 in a forwarding mode.
