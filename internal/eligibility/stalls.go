@@ -21,7 +21,9 @@ const (
 	stallRatio = 4
 	// A comparison lasts until clients have repeated their SYNs, since the relay may help them.
 	minComparison = 1250 * time.Millisecond
-	// stallTime is how long a verdict lasts without a trial that passes. A quiet frontend may have no trial for days.
+	// minTrials must pass in a row to end a verdict. A few clients, such as neighbours, may get through a broken path.
+	minTrials = 2
+	// stallTime is how long a verdict lasts without such trials. A quiet frontend may have no trial for days.
 	stallTime = time.Hour
 	// Among forged SYNs, a few real ones may all be diverted by chance. So for noiseTime after a diverted handshake
 	// has failed, a verdict needs minNoisyFailures instead of minFailures.
@@ -62,7 +64,7 @@ func (s *Stalls) Update(tallies map[PathKey]tracking.Tally, now time.Time) map[P
 			c.Tally, c.hasOtherHosts = c.Plus(t), c.hasOtherHosts || path.Host != c.host
 		}
 	}
-	// One trial that passes ends the verdict on a frontend, so no verdict on one of its paths may outlast that.
+	// Trials on any path end the verdict on a frontend, so no verdict on one of its paths may outlast that.
 	maps.DeleteFunc(s.paths, func(key PathKey, _ *comparison) bool { return key.Host != "" && s.find(wholeFrontend(key)).stalled })
 	maps.DeleteFunc(s.noisyUntil, func(_ PathKey, until time.Time) bool { return now.After(until) })
 	changes := make(map[PathKey]Change)
@@ -95,10 +97,12 @@ func (s *Stalls) evaluate(key PathKey, c *comparison, now time.Time) {
 	}
 	isProven := c.Served >= minNoisyFailures || c.Served >= needed && 8*c.Served >= 7*c.Diverted
 	switch {
-	case c.Settled*stallRatio >= expected, c.stalled && c.Settled > 0, !c.stalled && age > failureTTL:
+	case c.stalled && c.Settled >= minTrials, !c.stalled && (c.Settled*stallRatio >= expected || age > failureTTL):
 		delete(s.paths, key)
 	case !c.doubted && c.Sent >= minUnsettled && age >= minFailureSpan, age > stallTime:
 		c.Tally, c.since, c.doubted, c.stalled = tracking.Tally{}, now, true, false
+	case c.stalled && c.Sent > c.Settled+1: // a trial has failed, and the last one may be under way
+		c.Tally = tracking.Tally{Sent: 1}
 	case c.stalled || !c.doubted || !isProven || c.Sent < minUnsettled || age < minComparison:
 	case key.Host == "" && !c.hasOtherHosts: // that one path has its own verdict
 		delete(s.paths, key)

@@ -54,10 +54,15 @@ func TestStalls(t *testing.T) {
 				s.Update(map[PathKey]tracking.Tally{pathTo(peer): tally}, now)
 			}
 			require.LessOrEqual(t, failed, map[bool]int{false: 10, true: 40}[c.forged > 0])
-			s.Update(map[PathKey]tracking.Tally{pathTo(0): {Sent: 1, Settled: 1}}, now)
+			for _, passes := range []int{1, 0, 1, 0, 0, 1, 1} {
+				_, stalled := s.Verdict(pathTo(0))
+				require.Equal(t, c.broken > 0, stalled, "while only single trials pass")
+				s.Update(map[PathKey]tracking.Tally{pathTo(0): {Sent: 1}}, now)
+				s.Update(map[PathKey]tracking.Tally{pathTo(0): {Settled: passes}}, now)
+			}
 			for peer := range c.peers {
 				_, stalled := s.Verdict(pathTo(peer))
-				require.False(t, stalled, "after a trial has passed")
+				require.False(t, stalled, "after two trials in a row have passed")
 			}
 		})
 	}

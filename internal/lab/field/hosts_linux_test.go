@@ -219,7 +219,7 @@ func stallAndResume(s *site, patience time.Duration, culprit machine, cure strin
 	require.LessOrEqual(s.t, before, 10)
 	require.LessOrEqual(s.t, after, 2)
 	culprit.shell(cure)
-	await(s.t, "a trial passes", func() (string, bool) { return "", s.dialAtOnce(h1, 50) > 1 })
+	await(s.t, "trials pass", func() (string, bool) { return "", s.dialAtOnce(h1, 50) > 1 })
 }
 
 const connectionMark = "ct mark 7 meta mark set ct mark"
