@@ -51,7 +51,7 @@ var reasons = map[Reason]struct {
 	Unprobed:   {false, "the host is new or was silent, and is being probed"},
 	PathBroken: {true, "%s"},
 	NoHandshake: {true, "it does not answer the clients of %v, which other hosts then serve, so only a few try it:" +
-		" its firewall may drop or reject them, or its server's queue is full"},
+		" its firewall may drop or reject them, or its server's queue is full, or the host lacks processor time"},
 	NoCompletion: {true, "clients of %v do not complete their handshakes when they are redirected, but do when they are not, so only a few try it:" +
 		" its replies get lost, also through the host that was dialled: look for egress filters and policy routing on both hosts, and for filters on the way"},
 }

@@ -168,7 +168,10 @@ func (d *Device) checkHeartbeats() error {
 		err = errors.Join(d.links.LinkSetUp(link), d.syncFilters(), d.addRoutes(), d.repairTables())
 	}
 	if err == nil {
-		err = d.checkDelivery()
+		began := time.Now()
+		if err = d.checkDelivery(); time.Since(began) > canaryTimeout/2 { // the table may have forgotten the canaries
+			return d.Blocked()
+		}
 	}
 	if err != nil {
 		return err

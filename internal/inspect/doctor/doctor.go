@@ -208,6 +208,9 @@ func (h *Host) examineChannel(ctx context.Context, f *findings, id string) (_ De
 	}
 	if err != nil {
 		hint := fmt.Sprintf("%s, and give both the same key: %v", h.firewallHint(), err)
+		if slices.ContainsFunc(h.Paths[id], func(p status.Path) bool { return p.OK }) {
+			hint = "unless one of them lacks processor time, " + hint
+		}
 		if h.Refusal != "" {
 			hint = "fix keys and IDs first"
 		}
