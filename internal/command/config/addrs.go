@@ -28,6 +28,10 @@ func (s *Settings) readAddr(top *section) {
 	if len(addrs) == 0 || s.controlled {
 		return
 	}
+	if slices.Contains(addrs, s.running) {
+		s.Addr = s.running
+		return
+	}
 	s.Addr = addrs[0]
 	isFirstOfGossip := s.Transport != nil && len(s.Peers) == 0
 	_, notAddr := netip.ParseAddr(strings.Split(place, "/")[0]) // an address or a network states its family

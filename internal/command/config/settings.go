@@ -39,13 +39,18 @@ type Settings struct {
 	State     string            // folder for the load history; empty for none
 	doc       *document
 
-	controlled bool // a controller supplies what the file lacks
+	running    netip.Addr // the address of the router that reloads the file
+	controlled bool       // a controller supplies what the file lacks
 }
 
 // Read reads and validates a configuration file. The error lists all mistakes, each
 // with its line, its field and the remedy.
-func Read(file string) (*Settings, error) {
+func Read(file string) (*Settings, error) { return Reread(file, netip.Addr{}) }
+
+// Reread is Read for a router that runs at an address. If the file allows that address, no name server is asked.
+func Reread(file string, running netip.Addr) (*Settings, error) {
 	s := newSettings(file)
+	s.running = running
 	if err := s.load(); err != nil {
 		return nil, err
 	}

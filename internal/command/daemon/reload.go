@@ -31,7 +31,7 @@ func (r *router) reload() (err error) {
 	r.reloading.Lock()
 	defer r.reloading.Unlock()
 	defer func() { r.reloads.count(err) }()
-	s, err := config.Read(r.initial.File())
+	s, err := config.Reread(r.initial.File(), r.initial.Addr)
 	if err != nil {
 		return err
 	}

@@ -171,12 +171,21 @@ var hostSituations = []situation{
 		},
 	},
 	{
-		// The hosts have both families, and their peers only IPv6.
-		name: "found-ipv6", hosts: 2, only: userspace,
+		// The hosts have both families, and their peers only IPv6. A reload keeps the address, though no name resolves.
+		name: "found-ipv6", warns: []string{"name-unresolved", logtest.Outage}, hosts: 2, only: userspace,
 		arrange: func(s *site) {
 			s.configureAll("peers", `["2001:db8:1::1", "2001:db8:1::2"]`)
 			s.configureAll("addr", "eth0")
 			s.host(1).frontend = s.host(1).Addr6()
+		},
+		play: func(s *site) {
+			holdConnections(s)
+			if h1 := s.host(1); !s.control {
+				h1.config["peers"] = "[peers.invalid]"
+				h1.writeConfig()
+				require.NoError(s.t, h1.router.Cmd.Process.Signal(unix.SIGHUP))
+				s.awaitLog("name-unresolved")
+			}
 		},
 	},
 }
