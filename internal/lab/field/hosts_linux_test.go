@@ -80,7 +80,14 @@ var hostSituations = []situation{
 	{
 		// The firewall's file begins with "flush ruleset". In user space the operator is warned, and changes that.
 		name: "firewall-reload", hosts: 2,
-		arrange: func(s *site) { s.filterFamily("inet", "drop", stateful, routerPorts, "tcp dport 80 accept") },
+		arrange: func(s *site) {
+			s.filterFamily("inet", "drop", stateful, routerPorts, "tcp dport 80 accept")
+			if h1 := s.host(1); s.datapath == userspace { // its router must not read this machine's file
+				h1.shell("cd " + h1.dir + `; echo flush ruleset >rules
+					echo "for f in /etc/nftables.*; do [ ! -f \$f ] || mount --bind $PWD/rules \$f; done; exec \"\$@\"" >wrap`)
+				h1.prefix = "unshare --mount sh -e " + h1.dir + "/wrap " + h1.prefix
+			}
+		},
 		play: func(s *site) {
 			holdConnections(s)
 			head := "flush ruleset"
