@@ -56,7 +56,12 @@ func UsageError(cmd *cobra.Command, err error) error {
 // ArgCount limits the number of a command's arguments.
 func ArgCount(least, most int) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
-		err := cobra.RangeArgs(least, most)(cmd, args)
+		var err error
+		if len(args) < least {
+			err = errors.New("an argument is missing")
+		} else if len(args) > most {
+			err = fmt.Errorf("unexpected argument %q", args[most])
+		}
 		if err != nil && cmd.Flags().Lookup("config") != nil {
 			err = fmt.Errorf("%w: name the configuration file with --config", err)
 		}

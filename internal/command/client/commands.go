@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"net/url"
+	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -360,7 +361,7 @@ name in DNS. The exit status is 1 if something is wrong. If no router is running
 		if errors.Is(err, cli.ErrUnreachable) {
 			if s, wrong := config.Read(*file); wrong == nil {
 				list = examineStopped(cmd.Context(), s)
-			} else {
+			} else if _, missing := os.Stat(*file); !os.IsNotExist(missing) || cmd.Flags().Changed("config") { // an embedded router has no file
 				err = errors.Join(err, wrong)
 			}
 		}

@@ -231,7 +231,9 @@ func showFindings(out io.Writer, list []doctor.Finding) error {
 		if f.Peer == "" && f.Host != "" {
 			text = f.Host + ": " + text
 		}
-		wrong[f.What] = append(wrong[f.What], text)
+		if !slices.Contains(wrong[f.What], text) { // all hosts may say the same about a peer
+			wrong[f.What] = append(wrong[f.What], text)
+		}
 		if level[f.What] != "bad" { // a note must not hide a failure
 			level[f.What] = f.Level
 		}

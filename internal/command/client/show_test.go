@@ -33,11 +33,12 @@ func TestShowFindings(t *testing.T) {
 	require.NoError(t, showFindings(&out, []doctor.Finding{
 		{Host: "a", Peer: "", What: "health", Level: "bad", Text: "service web: its server is unhealthy"}, {Host: "b", Peer: "", What: "health", Level: "ok", Text: ""}, {Host: "b", Peer: "a", What: "paths", Level: "bad", Text: "b redirects nothing to a"},
 		{Host: "a", Peer: "", What: "start", Level: "note", Text: "a warning"}, {Host: "a", Peer: "", What: "start", Level: "bad", Text: "an error"},
+		{Host: "c", Peer: "a", What: "paths", Level: "bad", Text: "b redirects nothing to a"},
 	}))
 	require.Equal(t, `      CHECK                  TIMES
 bad   health                 2
       - a: service web: its server is unhealthy
-bad   paths                  1
+bad   paths                  2
       - b redirects nothing to a
 bad   start                  2
       - a: a warning

@@ -67,7 +67,7 @@ func TestExplanations(t *testing.T) {
 		count  int
 	}{
 		{"it stays", policies.PowerOfD{}, snapshotOf(5, 4), "h01 had 5 connections, and h02 had 4: a connection moves only for a gain of more than one", 2},
-		{"it goes", policies.LeastConnections{}, snapshotOf(5, 1, 2), "h02 had 1 connections, and h01 had 5", 3},
+		{"it goes", policies.LeastConnections{}, snapshotOf(5, 1, 2), "h02 had 1 connection, and h01 had 5", 3},
 		{"this host gets none", policies.PowerOfD{}, drained, "h01 may get no new connections: its weight is 0", 2},
 		{"a policy that does not say", policies.Stay{}, snapshotOf(5, 1), "h01 was dialled, and had 5 connections: no other host was clearly better", 2},
 		{"a large cluster", policies.PowerOfD{}, many, `^(h\d\d|the chosen host) had 0 connections, and h01 had 50$`, maxCandidates},

@@ -87,8 +87,8 @@ func (c *Record) describe(seen []Candidate, self string) string {
 	case c.choice.Action == lb.Refuse:
 		return "the policy refused it"
 	case c.IsQuota && own >= 0:
-		return fmt.Sprintf("the kernel served it under the local quota: at about that time %s had %d connections, and the policy would have left the next ones there",
-			self, seen[own].Connections)
+		return fmt.Sprintf("the kernel served it under the local quota: at about that time %s had %s, and the policy would have left the next ones there",
+			self, connections(seen[own].Connections))
 	case own < 0:
 		return "this host serves no connections itself"
 	case c.choice.Action == lb.Redirect && !seen[own].Eligible:
@@ -96,26 +96,26 @@ func (c *Record) describe(seen []Candidate, self string) string {
 	case c.choice.Action == lb.Redirect && chosen >= 0 && c.fresh[chosen] && c.waiting[chosen] < c.waiting[own]:
 		return compareCounts(&seen[chosen], &seen[own])
 	case c.choice.Action == lb.Redirect && chosen >= 0:
-		return fmt.Sprintf("%s had %d connections, and %s had %d", seen[chosen].ID, seen[chosen].Connections, self, seen[own].Connections)
+		return fmt.Sprintf("%s had %s, and %s had %d", seen[chosen].ID, connections(seen[chosen].Connections), self, seen[own].Connections)
 	case c.choice.Action == lb.Redirect:
-		return fmt.Sprintf("the chosen host had %d connections, and %s had %d", c.chosenConns, self, seen[own].Connections)
+		return fmt.Sprintf("the chosen host had %s, and %s had %d", connections(c.chosenConns), self, seen[own].Connections)
 	}
 	for i := range seen {
 		if c.fresh[i] && c.conns[i] < c.conns[own] && c.waiting[i] > c.waiting[own] {
 			return compareCounts(&seen[i], &seen[own]) + ": no other host was clearly better"
 		}
 		if i != own && seen[i].Compared && !seen[i].Fresh {
-			return fmt.Sprintf("%s had %d connections, and %s had %d: a connection moves only for a gain of more than one",
-				self, seen[own].Connections, seen[i].ID, seen[i].Connections)
+			return fmt.Sprintf("%s had %s, and %s had %d: a connection moves only for a gain of more than one",
+				self, connections(seen[own].Connections), seen[i].ID, seen[i].Connections)
 		}
 	}
-	return fmt.Sprintf("%s was dialled, and had %d connections: no other host was clearly better", self, seen[own].Connections)
+	return fmt.Sprintf("%s was dialled, and had %s: no other host was clearly better", self, connections(seen[own].Connections))
 }
 
 // compareCounts gives both measures of load, for two hosts whose Waiting is known.
 func compareCounts(a, b *Candidate) string {
-	return fmt.Sprintf("%s had %d connections, and %s had %d; %d requests were waiting at %[1]s, and %[6]d at %[3]s",
-		a.ID, a.Connections, b.ID, b.Connections, *a.Waiting, *b.Waiting)
+	return fmt.Sprintf("%s had %s, and %s had %d; %d requests were waiting at %[1]s, and %[6]d at %[3]s",
+		a.ID, connections(a.Connections), b.ID, b.Connections, *a.Waiting, *b.Waiting)
 }
 
 func ineligibleReason(v *Candidate) string {
@@ -158,4 +158,12 @@ func (c *Record) findCompared() (list [maxCandidates]bool) {
 		list[i] = again.Action == lb.Redirect && again.Host == i
 	}
 	return list
+}
+
+// connections returns a count with its noun.
+func connections[N int | int32 | int64](n N) string {
+	if n == 1 {
+		return "1 connection"
+	}
+	return fmt.Sprint(n, " connections")
 }
