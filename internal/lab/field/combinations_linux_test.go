@@ -231,8 +231,7 @@ func (s *site) worksWithoutRouters() bool {
 		return false
 	}
 	require.NoError(s.t, c.Close())
-	require.Zero(s.t, s.dialAtOnce(s.host(1), 6))
-	return true
+	return s.dialAtOnce(s.host(1), 6) == 0 // a peer's NAT rule may catch what its guest sends to h1
 }
 
 // servesAll starts the routers, and requires that all connections work. It reports whether some were redirected.
