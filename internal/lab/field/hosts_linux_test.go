@@ -162,6 +162,26 @@ var hostSituations = []situation{
 		},
 	},
 	{
+		// h2 tracks no new connection, as with a full table. A rule stands in, since all namespaces share the table's limit.
+		name: "conntrack-full", warns: []string{logtest.Outage, logtest.Rescues, logtest.Blocked, logtest.ServerDown, "operation not permitted"},
+		arrange: func(s *site) {
+			s.configureAll("services", webRoundRobin)
+			s.filterFamily("inet", "drop", stateful, routerPorts, "tcp dport 80 accept")
+		},
+		play: func(s *site) {
+			holdConnections(s)
+			s.host(2).shell(`nft 'table inet full { chain in { type filter hook prerouting priority -199; ct state new drop; }
+				chain out { type filter hook output priority -199; ct state new drop; }; }'`)
+			for range 4 {
+				require.Equal(s.t, !s.control, s.dialAtOnce(s.host(1), 12) > 0)
+			}
+			for _, c := range s.held {
+				require.NoError(s.t, c.exchange())
+			}
+			s.host(2).shell("nft delete table inet full")
+		},
+	},
+	{
 		// h1 has its IPv6 address before DHCP has given it a route for IPv4.
 		name: "boot-ipv6-first", hosts: 2, only: userspace, manual: true,
 		play: func(s *site) {
