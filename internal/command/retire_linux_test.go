@@ -159,7 +159,7 @@ func (e *departure) requireLeftAlone() {
 
 // After a clean stop nothing is pinned that would name the peers.
 func TestRemovedHostIsNotTakenOver(t *testing.T) {
-	logtest.Expect(t, logtest.Outage)
+	logtest.Expect(t, logtest.Outage, "seed-unheard") // the only seed starts last, and is then removed
 	t.Parallel()
 	for name, edit := range map[string]func(string) string{
 		"broadcast":     adding("cluster: blue\n" + keys),
