@@ -181,7 +181,7 @@ type datapathRouter struct {
 	HoldUntil     uint32
 	Bridged       uint32
 	NodeIfindex   uint32
-	BridgeDnat    uint32
+	_             [4]byte
 }
 
 type datapathSample struct {
@@ -218,7 +218,6 @@ type datapathTunnelSource struct {
 // Used for safe lookups in a Collection or CollectionSpec.
 const (
 	datapathMapArrivals       = "arrivals"
-	datapathMapBridgeMacs     = "bridge_macs"
 	datapathMapCounterparts   = "counterparts"
 	datapathMapCounters       = "counters"
 	datapathMapEngineProg     = "engine_prog"
@@ -242,7 +241,6 @@ const (
 	datapathMapSynBucket      = "syn_bucket"
 	datapathMapTunnelAndBack  = "tunnel_and_back"
 	datapathMapTunnelSources  = "tunnel_sources"
-	datapathProgBridgePort    = "bridge_port"
 	datapathProgEgress        = "egress"
 	datapathProgFromEngine    = "from_engine"
 	datapathProgIngress       = "ingress"
@@ -304,7 +302,6 @@ type datapathSpecs struct {
 //
 // It can be passed ebpf.CollectionSpec.Assign.
 type datapathProgramSpecs struct {
-	BridgePort *ebpf.ProgramSpec `ebpf:"bridge_port"`
 	Egress     *ebpf.ProgramSpec `ebpf:"egress"`
 	FromEngine *ebpf.ProgramSpec `ebpf:"from_engine"`
 	Ingress    *ebpf.ProgramSpec `ebpf:"ingress"`
@@ -317,7 +314,6 @@ type datapathProgramSpecs struct {
 // It can be passed ebpf.CollectionSpec.Assign.
 type datapathMapSpecs struct {
 	Arrivals       *ebpf.MapSpec `ebpf:"arrivals"`
-	BridgeMacs     *ebpf.MapSpec `ebpf:"bridge_macs"`
 	Counterparts   *ebpf.MapSpec `ebpf:"counterparts"`
 	Counters       *ebpf.MapSpec `ebpf:"counters"`
 	EngineProg     *ebpf.MapSpec `ebpf:"engine_prog"`
@@ -382,7 +378,6 @@ func (o *datapathObjects) Close() error {
 // It can be passed to loadDatapathObjects or ebpf.CollectionSpec.LoadAndAssign.
 type datapathMaps struct {
 	Arrivals       *ebpf.Map `ebpf:"arrivals"`
-	BridgeMacs     *ebpf.Map `ebpf:"bridge_macs"`
 	Counterparts   *ebpf.Map `ebpf:"counterparts"`
 	Counters       *ebpf.Map `ebpf:"counters"`
 	EngineProg     *ebpf.Map `ebpf:"engine_prog"`
@@ -411,7 +406,6 @@ type datapathMaps struct {
 func (m *datapathMaps) Close() error {
 	return _DatapathClose(
 		m.Arrivals,
-		m.BridgeMacs,
 		m.Counterparts,
 		m.Counters,
 		m.EngineProg,
@@ -460,7 +454,6 @@ type datapathVariables struct {
 //
 // It can be passed to loadDatapathObjects or ebpf.CollectionSpec.LoadAndAssign.
 type datapathPrograms struct {
-	BridgePort *ebpf.Program `ebpf:"bridge_port"`
 	Egress     *ebpf.Program `ebpf:"egress"`
 	FromEngine *ebpf.Program `ebpf:"from_engine"`
 	Ingress    *ebpf.Program `ebpf:"ingress"`
@@ -470,7 +463,6 @@ type datapathPrograms struct {
 
 func (p *datapathPrograms) Close() error {
 	return _DatapathClose(
-		p.BridgePort,
 		p.Egress,
 		p.FromEngine,
 		p.Ingress,

@@ -1,18 +1,11 @@
 package bpf
 
 import (
-	"encoding/binary"
 	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
 	"slices"
 
-	"github.com/cilium/ebpf"
 	"github.com/vishvananda/netlink"
-	"golang.org/x/sys/unix"
-
-	"github.com/carom-dpr/carom/internal/linux/network"
 )
 
 // A nic is an interface that clients' packets arrive on, or leave by. It is identified by its name: if
@@ -122,70 +115,4 @@ func (dp *Datapath) reattach(c *nic, link netlink.Link) error {
 	}
 	dp.cfg.Log.Info("bpf: the interface is back, and packets are captured on it", "interface", c.name)
 	return nil
-}
-
-// findBridgePorts returns the ports of the bridges that have the ingress program, and the entries of bridge_macs.
-func (dp *Datapath) findBridgePorts() (ports []netlink.Link, macs map[uint32]uint64, err error) {
-	bridges, captured := map[int]uint64{}, map[int]bool{}
-	for _, c := range dp.nics {
-		if c.link == nil || c.egressOnly {
-			continue
-		}
-		captured[c.link.Attrs().Index] = true
-		if c.link.Type() == "bridge" && ports == nil {
-			if ports, err = network.RetryDump(dp.nl.LinkList); err != nil {
-				return nil, nil, fmt.Errorf("ports of %s: %w", c.name, err)
-			}
-		}
-	}
-	for _, l := range ports { // a bridge's address changes with its ports
-		if l.Type() == "bridge" && captured[l.Attrs().Index] {
-			bridges[l.Attrs().Index] = binary.NativeEndian.Uint64(slices.Concat(l.Attrs().HardwareAddr, make([]byte, 8)))
-		}
-	}
-	ports = slices.DeleteFunc(ports, func(l netlink.Link) bool {
-		// A hypervisor limits a guest's rate with an ingress qdisc, for which a filter would leave no room.
-		return bridges[l.Attrs().MasterIndex] == 0 || captured[l.Attrs().Index] || dp.progs.noTCX && l.Type() == "tuntap"
-	})
-	macs = map[uint32]uint64{}
-	for _, l := range ports {
-		macs[uint32(l.Attrs().Index)] = bridges[l.Attrs().MasterIndex]
-	}
-	return ports, macs, nil
-}
-
-// syncBridgePorts attaches the program bridge_port to new ports, and releases former ones.
-func (dp *Datapath) syncBridgePorts() error {
-	ports, macs, err := dp.findBridgePorts()
-	if err != nil {
-		return err
-	}
-	progs := dp.progs
-	errs := []error{reconcile(progs.objects.BridgeMacs, progs.bridgeMACs, macs)}
-	for index, detach := range dp.bridgePorts {
-		if macs[uint32(index)] != 0 {
-			continue
-		}
-		delete(dp.bridgePorts, index)
-		_ = detach() // fails if the interface is gone
-		if progs.pins != nil {
-			errs = append(errs, os.RemoveAll(filepath.Join(progs.pins.dir, attachmentName(ebpf.AttachTCXIngress, index))))
-		}
-	}
-	for _, port := range ports {
-		if dp.bridgePorts[port.Attrs().Index] != nil {
-			continue
-		}
-		errs = append(errs, dp.network.InNamespace(func() error {
-			if dp.checkInterface(port) != nil { // most hosts work without the program
-				return nil
-			}
-			detach, err := progs.attach(dp.nl, port, progs.objects.BridgePort, ebpf.AttachTCXIngress)
-			if err == nil {
-				dp.bridgePorts[port.Attrs().Index] = detach
-			}
-			return ignore(err, unix.ENODEV)
-		}))
-	}
-	return errors.Join(errs...)
 }

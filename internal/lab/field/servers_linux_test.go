@@ -14,7 +14,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
@@ -57,26 +56,27 @@ var serverSituations = []situation{
 		},
 	},
 	{
-		// With br_netfilter a bridge applies the DNAT rule of a published port before its own interface gets the packet.
+		// br_netfilter applies the DNAT rule of a published port before BPF sees the packet, unless it is turned off.
+		// This is a known fault in docs/SETUP.md.
 		name: "published-port-on-bridge", hosts: 2,
 		arrange: func(s *site) {
 			_, err := os.Stat("/proc/sys/net/bridge") // the module br_netfilter makes it
 			skip.Missing(s.t, err)
-			for _, h := range s.hosts {
-				s.addGuest(h)
-			}
+			useBridges(s)
 			s.useContainers()
-			s.configureAll("services", webOnBoth)
+			s.configureAll("services", webRoundRobin)
+			s.shellOnAll("echo 0 >/proc/sys/net/bridge/bridge-nf-call-iptables")
 		},
 		play: func(s *site) {
 			h1 := s.host(1)
-			for _, h1.frontend = range []netip.Addr{h1.Addr6(), h1.Addr4()} {
-				s.dialMany(h1, 12, s.hold)
+			s.awaitRedirect(h1)
+			s.shellOnAll("echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables")
+			if s.control || s.datapath == userspace {
+				holdConnections(s)
+				return
 			}
-			if !s.control && s.datapath == bpf { // the next routers have to notice the rule anew
-				s.stopRouters(unix.SIGKILL)
-				s.underLoad(s.startRouters)
-			}
+			require.Zero(s.t, s.countRedirects(h1, 30, s.hold))
+			await(s.t, "h1 counts no connection", func() (string, bool) { return "", h1.countConnections("web") == 0 })
 		},
 	},
 	{

@@ -60,10 +60,6 @@ const volatile __u64 syn_burst = 0;
 /* Marks packets that the next program must leave alone: their tuple may look like another flow's. */
 #define MARK_DONE 0xca803a1e
 
-/* The tc_index of a packet that was for a service when it entered a bridge. Firewalls use the mark there. */
-#define INDEX_LOCAL 0xca80
-#define INDEX_REDIRECTED 0xca81
-
 /* A verdict within ingress: the packet is for a server of this host, and needs a NAT entry. */
 #define VERDICT_SERVE 100
 
@@ -794,41 +790,7 @@ static __always_inline int classify(struct __sk_buff *skb, struct packet *p)
 	}
 	if (is_probe_reply(p) && !(skb->vlan_present && bpf_skb_vlan_pop(skb)))
 		bpf_tail_call(skb, &engine_prog, 0);
-	if (r && (skb->tc_index == INDEX_LOCAL || skb->tc_index == INDEX_REDIRECTED)) {
-		r->bridge_dnat = 1;
-		if (skb->tc_index == INDEX_REDIRECTED) /* the server would reset its connection */
-			return drop(STAT_NOT_SERVICE);
-	}
 	return pass_not_service(p);
-}
-
-/* bridge_port handles the frames that enter a bridge whose interface has the program ingress.
- *
- * With br_netfilter a bridge applies DNAT rules, such as those of published ports, before ingress sees a packet.
- * But it leaves tagged frames to the stack, which applies the rules afterwards. So the services' packets get a
- * priority tag, which names no VLAN. Since ebtables sees the tag, that begins only when ingress has missed one. */
-SEC("tc")
-int bridge_port(struct __sk_buff *skb)
-{
-	__u32 port = skb->ifindex;
-	__u64 to = 0, *bridge = bpf_map_lookup_elem(&bridge_macs, &port);
-	struct router *r = get_router();
-	struct service *s;
-	struct packet p;
-	struct addr own;
-
-	if (!r || !bridge || skb->vlan_present || bpf_skb_load_bytes(skb, 0, &to, ETH_ALEN) ||
-	    (to != *bridge && skb->pkt_type != PACKET_HOST) || !parse_packet(skb, &p))
-		return TC_ACT_UNSPEC;
-	s = lookup_service(&p, &p.flow.frontend);
-	/* All fragments of a datagram must be reassembled in one place, and only the first has ports. */
-	if (!s && !p.fragment && !lookup_counterpart(&p, &own))
-		return TC_ACT_UNSPEC;
-	if (r->bridge_dnat)
-		bpf_skb_vlan_push(skb, bpf_htons(ETH_P_8021Q), 0);
-	else if (!p.fragment)
-		skb->tc_index = s && !s->taken_over && !lookup_flow(&p.flow) ? INDEX_LOCAL : INDEX_REDIRECTED;
-	return TC_ACT_UNSPEC;
 }
 
 /* ingress handles the packets that a network interface receives. */

@@ -299,15 +299,6 @@ struct {
 	__type(value, __u32);
 } arrivals SEC(".maps");
 
-/* The MAC address of a bridge, by the index of each of its ports. */
-struct {
-	__uint(type, BPF_MAP_TYPE_HASH);
-	__uint(map_flags, BPF_F_NO_PREALLOC);
-	__uint(max_entries, 1 << 12);
-	__type(key, __u32);
-	__type(value, __u64); /* padded with zeros */
-} bridge_macs SEC(".maps");
-
 /* What the router's process tells the programs. */
 struct router {
 	__u64 heartbeat;       /* monotonic time of the last one, in ns */
@@ -315,7 +306,6 @@ struct router {
 	__u32 hold_until;      /* until this tick, redirected packets of unknown flows are dropped */
 	__u32 bridged;         /* one of the interfaces is a bridge */
 	__u32 node_ifindex;    /* the interface by which peers' packets arrive; 0 if that may be any */
-	__u32 bridge_dnat;     /* set by ingress: a bridge has translated a service's packet; see bridge_port */
 };
 
 struct {
