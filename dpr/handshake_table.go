@@ -23,7 +23,7 @@ const (
 	maxRescues = 1024
 )
 
-// handshakeTable is a direct-mapped table. Whoever has locked a flow's shard may take the flow's handshake by find or
+// handshakeTable has two slots for each hash. Whoever has locked a flow's shard may take the flow's handshake by find or
 // saveSYN, and use it without the table's lock until release. Meanwhile all others leave its slot alone.
 type handshakeTable struct {
 	due atomic.Int64 // the earliest due time; 0 if none is waiting
@@ -51,19 +51,32 @@ type handshake struct {
 
 func (s *handshake) isTaken() bool { return s.takes != s.releases.Load() }
 
+// isBusy reports whether the slot must not go to another flow.
+func (s *handshake) isBusy(now time.Duration) bool {
+	return s.isTaken() || s.stage > stageSent && now-s.since < rescueTime
+}
+
 func (t *handshakeTable) init(maxFlows int) {
 	n := min(maxFlows, maxHandshakes)
 	t.wake, t.slots, t.waiting = make(chan struct{}, 1), make([]handshake, n), make([]*handshake, 0, n)
 	t.rescues = make(chan tracking.Rescue, maxRescues)
 }
 
-func (t *handshakeTable) slot(hash uint64) *handshake { return &t.slots[hash>>32%uint64(len(t.slots))] }
+// slot returns the one of a key's two slots that has the key. Otherwise it returns the first, unless that is busy.
+func (t *handshakeTable) slot(key *flowtable.Key, hash uint64, now time.Duration) *handshake {
+	n := uint64(len(t.slots))
+	first, second := &t.slots[hash>>32%n], &t.slots[(hash>>32+1)%n]
+	if first.key != *key && (second.key == *key || first.isBusy(now)) {
+		return second
+	}
+	return first
+}
 
 // find takes a flow's handshake, or returns nil.
 func (t *handshakeTable) find(key *flowtable.Key, hash uint64) *handshake {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	s := t.slot(hash)
+	s := t.slot(key, hash, 0)
 	if s.key != *key || s.stage == stageFree {
 		return nil
 	}
@@ -75,8 +88,8 @@ func (t *handshakeTable) find(key *flowtable.Key, hash uint64) *handshake {
 func (t *handshakeTable) saveSYN(p *Packet, j *job, now time.Duration) *handshake {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	s := t.slot(*j.hash)
-	isBusy := s.key != *j.key && (s.isTaken() || s.stage > stageSent && now-s.since < rescueTime)
+	s := t.slot(j.key, *j.hash, now)
+	isBusy := s.key != *j.key && s.isBusy(now)
 	if isBusy || j.hdr.Fragment || j.hdr.Len-j.hdr.PayloadLen > maxSavedSYN {
 		return nil
 	}

@@ -239,6 +239,22 @@ func TestOnlyACompletedHandshakeMovesAClient(t *testing.T) {
 	}
 }
 
+func TestClientsMoveAtOnce(t *testing.T) {
+	for port := range uint16(800) { // with some ports, the two handshakes collide
+		first := &persistentClient{newFixture(t, small), netip.AddrPortFrom(client.Addr(), port), vip}
+		second := first.next()
+		first.setCandidates(nil)
+		require.Equal(t, "h2h2", first.dial()+second.dial())
+		first.choose("h3")
+		first.setCandidates(map[string]string{"h2": "draining"})
+		require.Equal(t, "h3h3", first.dial()+second.dial())
+		first.complete("h3", false)
+		second.complete("h3", false)
+		first.setCandidates(nil)
+		require.Equal(t, "h3h3", first.dial()+second.dial())
+	}
+}
+
 func TestTrialsKeepClientsTogether(t *testing.T) {
 	v := &persistentClient{newFixture(t, dpr.Config{}), client, vip}
 	v.choose("h3")
