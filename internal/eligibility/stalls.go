@@ -97,7 +97,7 @@ func (s *Stalls) evaluate(key PathKey, c *comparison, now time.Time) {
 	}
 	isProven := c.Served >= minNoisyFailures || c.Served >= needed && 8*c.Served >= 7*c.Diverted
 	switch {
-	case c.stalled && c.Settled >= minTrials, !c.stalled && (c.Settled*stallRatio >= expected || age > failureTTL):
+	case c.stalled && 2*c.Settled >= c.Sent+minTrials, !c.stalled && (c.Settled*stallRatio >= expected || age > failureTTL):
 		delete(s.paths, key)
 	case !c.doubted && c.Sent >= minUnsettled && age >= minFailureSpan, age > stallTime:
 		c.Tally, c.since, c.doubted, c.stalled = tracking.Tally{}, now, true, false

@@ -54,6 +54,9 @@ func TestStalls(t *testing.T) {
 				s.Update(map[PathKey]tracking.Tally{pathTo(peer): tally}, now)
 			}
 			require.LessOrEqual(t, failed, map[bool]int{false: 10, true: 40}[c.forged > 0])
+			for _, passes := range []int{1, 0, 1, 0, 0} { // quick trials begin and end between two updates
+				s.Update(map[PathKey]tracking.Tally{pathTo(0): {Sent: 1, Settled: passes}}, now)
+			}
 			for _, passes := range []int{1, 0, 1, 0, 0, 1, 1} {
 				_, stalled := s.Verdict(pathTo(0))
 				require.Equal(t, c.broken > 0, stalled, "while only single trials pass")
