@@ -173,8 +173,8 @@ func TestPushedCountsAreExplained(t *testing.T) {
 
 func TestQueuesAreExplained(t *testing.T) {
 	for want, counts := range map[string][3]int32{
-		"h02 had 85 connections, and h01 had 80; 1 requests were waiting at h02, and 9 at h01":                                   {85, 1, 9},
-		"h02 had 10 connections, and h01 had 80; 9 requests were waiting at h02, and 1 at h01: no other host was clearly better": {10, 9, 1},
+		"h02 had 85 connections, and h01 had 80; waiting requests: 1 at h02, and 9 at h01":                                   {85, 1, 9},
+		"h02 had 10 connections, and h01 had 80; waiting requests: 9 at h02, and 1 at h01: no other host was clearly better": {10, 9, 1},
 	} {
 		made, s := new(Log), snapshotOf(80, 0)
 		var peer, own atomic.Int32

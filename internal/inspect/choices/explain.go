@@ -114,7 +114,7 @@ func (c *Record) describe(seen []Candidate, self string) string {
 
 // compareCounts gives both measures of load, for two hosts whose Waiting is known.
 func compareCounts(a, b *Candidate) string {
-	return fmt.Sprintf("%s had %s, and %s had %d; %d requests were waiting at %[1]s, and %[6]d at %[3]s",
+	return fmt.Sprintf("%s had %s, and %s had %d; waiting requests: %d at %[1]s, and %[6]d at %[3]s",
 		a.ID, connections(a.Connections), b.ID, b.Connections, *a.Waiting, *b.Waiting)
 }
 
