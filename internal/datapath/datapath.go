@@ -173,6 +173,8 @@ type Stats struct {
 	// Blocked says why no packets reach a router in user space, and what to do, if that is so. The host then
 	// serves its own clients, and peers redirect nothing to it.
 	Blocked string
+	// Bypassed says why BPF does not see the clients of a service, and what to do, if that is so. The host serves them.
+	Bypassed string
 	// Hazards say which other programs on this host may collide with the datapath, and how to prevent that.
 	Hazards []string
 	// Unpinned is the reason why Config.Pin cannot be used, if there is one.

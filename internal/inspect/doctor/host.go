@@ -35,6 +35,9 @@ func examineHost(f *findings, s *status.Status) {
 	if s.NoTakeover != "" {
 		f.add("takeover", "", "note", s.NoTakeover)
 	}
+	if s.DatapathStats.Bypassed != "" {
+		f.add("bridge", "", "bad", s.DatapathStats.Bypassed)
+	}
 	for _, warning := range s.DatapathStats.Hazards {
 		f.add("other programs", "", "note", warning)
 	}

@@ -170,7 +170,7 @@ var factors = [][]factor{
 // TestCombinations tries random sets of factors. Wherever the client is served without routers, it is with them.
 // Wherever they then redirect nothing, "carom doctor" fails, and names for each peer a cause that is among the factors.
 func TestCombinations(t *testing.T) {
-	logtest.Expect(t, logtest.Rescues, logtest.Blocked, logtest.ServerDown, "server-ejected")
+	logtest.Expect(t, logtest.Rescues, logtest.Blocked, logtest.ServerDown, "server-ejected", "br_netfilter")
 	skip.Long(t, "each combination runs a cluster for seconds")
 	var next, working, balanced atomic.Uint64
 	var running sync.WaitGroup
@@ -214,6 +214,9 @@ func prepare(t *testing.T, is6 bool, chosen []factor) combination {
 		if c.add != nil {
 			c.add(r)
 		}
+	}
+	if last := chosen[len(chosen)-1].name; chosen[1].name != "no-bridge" && (last == "container" || last == "redirect-port") {
+		r.mayPrevent("br_netfilter")
 	}
 	for _, h := range r.hosts {
 		h.config["services"] = fmt.Sprintf(`[{name: web, port: 80, policy: rr, addrs: ["%v"]}]`, h.frontend)

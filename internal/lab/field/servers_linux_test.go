@@ -58,7 +58,7 @@ var serverSituations = []situation{
 	{
 		// br_netfilter applies the DNAT rule of a published port before BPF sees the packet, unless it is turned off.
 		// This is a known fault in docs/SETUP.md.
-		name: "published-port-on-bridge", hosts: 2,
+		name: "published-port-on-bridge", warns: []string{"br_netfilter"}, hosts: 2,
 		arrange: func(s *site) {
 			_, err := os.Stat("/proc/sys/net/bridge") // the module br_netfilter makes it
 			skip.Missing(s.t, err)
@@ -70,6 +70,8 @@ var serverSituations = []situation{
 		play: func(s *site) {
 			h1 := s.host(1)
 			s.awaitRedirect(h1)
+			out, _ := h1.carom("check")
+			require.NotContains(s.t, out, "br_netfilter")
 			s.shellOnAll("echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables")
 			if s.control || s.datapath == userspace {
 				holdConnections(s)
@@ -77,6 +79,11 @@ var serverSituations = []situation{
 			}
 			require.Zero(s.t, s.countRedirects(h1, 30, s.hold))
 			await(s.t, "h1 counts no connection", func() (string, bool) { return "", h1.countConnections("web") == 0 })
+			out, _ = h1.carom("check")
+			require.Contains(s.t, out, "br_netfilter")
+			h1.shell("ip addr add 192.0.2.99/32 dev eth0") // a sysctl's change is noticed only with the next resync
+			h1.awaitLine("doctor", "br_netfilter", "datapath: userspace")
+			s.awaitLog("br_netfilter")
 		},
 	},
 	{

@@ -1,0 +1,39 @@
+package network
+
+import (
+	"fmt"
+	"net/netip"
+	"os"
+	"slices"
+
+	"github.com/carom-dpr/carom/dpr"
+)
+
+// FindBridgedNAT looks for a service whose packets a bridge translates before tc's hook sees them, as it does with
+// br_netfilter and a published port. It returns a warning with the cure, or "".
+func (h *Host) FindBridgedNAT(view *View, services []dpr.Service) string {
+	for _, s := range services {
+		for _, a := range s.Addrs {
+			index, _ := view.Ingress(a)
+			i := slices.IndexFunc(view.Interfaces, func(c Interface) bool {
+				return c.Link != nil && c.Link.Attrs().Index == index && c.Link.Type() == "bridge"
+			})
+			if i < 0 || s.Removed {
+				continue
+			}
+			setting, value := "bridge-nf-call-iptables", []byte(nil)
+			if a.Is6() {
+				setting = "bridge-nf-call-ip6tables"
+			}
+			_ = h.InNamespace(func() (err error) { // without the module, the file is missing
+				value, err = os.ReadFile("/proc/sys/net/bridge/" + setting)
+				return err
+			})
+			if at := netip.AddrPortFrom(a, s.Port); string(value) == "1\n" && len(h.natRules().Targets(uint8(s.Proto), at)) > 0 {
+				return fmt.Sprintf("with br_netfilter, the bridge %s applies the NAT rule for %v before BPF sees the packets, so these clients "+
+					`are not balanced: set "datapath: userspace", or the sysctl net.bridge.%s to 0`, view.Interfaces[i].Name, at, setting)
+			}
+		}
+	}
+	return ""
+}
