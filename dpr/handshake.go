@@ -88,6 +88,7 @@ type progress struct {
 	retransmits     uint8
 	completed       uint32        // the count of the current host's path when it got the SYN
 	serverISN       uint32        // from the current host's SYN-ACK
+	lostISN         uint32        // from the SYN-ACK of a host that it has left because its replies were lost; 0 if there is none
 	silentHost      PeerID        // the host that it has left for its silence, if any
 	silentCompleted uint32        // completed, for that host
 	since           time.Duration // when it entered its stage
@@ -239,6 +240,7 @@ func (d *decider) onLostReply(p *Packet, j *job, s *handshake) (consumed bool) {
 	}
 	if s.next, consumed = d.chooseForRedispatch(j, s.tried.all(), true); consumed {
 		s.silentHost, s.divertedFrom, s.isInconclusive = s.host(), s.host(), true // it was not silent to this host
+		s.lostISN = s.serverISN
 		s.enter(stageRefused, d.now)
 		p.Verdict = ToEngine
 	}
@@ -321,6 +323,8 @@ func (d *decider) inspectReply(key *flowtable.Key, h *header.Packet, mark resetM
 	switch {
 	case isReply && h.TCPFlags&header.RST != 0:
 		return d.onReset(&j, s, mark)
+	case isReply && s.lostISN != 0 && h.Seq == s.lostISN: // that host has repeated its reply, which was already in the queue
+		return true
 	case isReply:
 		s.onSYNACK(h.Seq, d.now)
 	case mark == noListener:

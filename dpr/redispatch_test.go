@@ -191,6 +191,25 @@ func TestSYNLeavesAPeerWhoseRepliesAreLost(t *testing.T) {
 	}
 }
 
+// BPF has checked a relayed reply's sender before the reply waits in the engine's queue, so the reply may be outdated.
+func TestQueuedReplyIsNotTakenForTheNextHosts(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		h.send(syn, 1000, 0)
+		h.send(syn, 1000, 0)
+		h.fromPeer("h2", h.accept(77))
+		for range 3 {
+			h.after(time.Second)
+			h.send(syn, 1000, 0)
+		}
+		require.Equal(t, dpr.ToStack, h.after(0)[0].Verdict)
+		outdated := h.fromNetwork(h.accept(77))
+		require.NotEqual(t, dpr.ToPeer, h.send(ack, 1001, 1<<30+1).Verdict, "the client has taken this host's reply")
+		require.Equal(t, dpr.Drop, outdated.Verdict)
+		h.fromNetwork(h.accept(1 << 30))
+		require.Equal(t, dpr.ToStack, h.send(ack, 1001, 1<<30+1).Verdict)
+	})
+}
+
 func TestGuessedACKIsNoEvidence(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		h.send(syn, 1000, 0)
