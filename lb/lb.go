@@ -122,7 +122,7 @@ type NamedResource struct {
 // Flags describe the state of a host.
 type Flags uint8
 
-// The flags. Any but Local keeps new connections away from the host.
+// The flags. Any but Local makes [Host.Eligible] false. A policy must check that itself, since the engine follows its choice.
 const (
 	// Local marks the entry host itself. A snapshot has at most one such host, and none on a router that
 	// serves nothing itself.

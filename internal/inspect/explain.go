@@ -55,6 +55,9 @@ func (r *run) explainPersistence(f *dpr.FlowInfo) *choices.Why {
 	}
 	why := &choices.Why{Known: host == cmp.Or(f.Peer, r.id), BoundTo: host, Candidates: []choices.Candidate{}}
 	why.Text = fmt.Sprintf("persistence: the client is bound to %s by an earlier connection to %v", host, f.Frontend.Addr())
+	if f.Proto == dpr.UDP {
+		why.Text += " (with QUIC, perhaps from another address)"
+	}
 	if !why.Known {
 		why.Text = fmt.Sprintf("persistence now binds the client to %s: this connection is older, or could not go there", host)
 	}
