@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"sync"
 	"time"
@@ -25,6 +26,10 @@ func runWeb(ctx context.Context, o *options) error {
 		return err
 	}
 	if err := checkInstalled("haproxy"); err != nil {
+		return err
+	}
+	// A missing folder must not show only after half an hour.
+	if err := errors.Join(os.MkdirAll(o.out, 0o755), os.MkdirAll(filepath.Dir(o.json), 0o755)); err != nil {
 		return err
 	}
 	fmt.Fprintf(os.Stderr, "measuring takes about %v\n", estimateDuration(studies).Round(time.Minute/2))
