@@ -38,13 +38,17 @@ type TransportConfig struct {
 	Logger *slog.Logger
 }
 
-// DefaultMinInterval is the shortest time between two reports of a host, which limits them to 20 per second.
+// DefaultMinInterval limits a host to 20 reports per second.
 const DefaultMinInterval = 50 * time.Millisecond
+
+// urgentBurst is how many changes of state or health need not wait for the minimum interval. A server's restart makes
+// two, and its clients return within milliseconds.
+const urgentBurst = 2
 
 // Announce is the sending loop of a [Transport]. It calls send with this host's report once per period, give
 // or take a tenth. After a large change it calls send early, but no sooner than minInterval after the last
-// report. It notices a change of state or health at once, and others within half a period. It calls pace
-// before each report, since both times may depend on the number of hosts. It also calls [Table.Tick].
+// report. It notices such a change within half a period. A change of state or health is sent at once; see urgentBurst.
+// It calls pace before each report, since both times may depend on the number of hosts. It also calls [Table.Tick].
 //
 // Announce blocks until the context is done. Then it sends a final report which says that the host drains, so
 // that peers need not wait for a timeout.
@@ -52,7 +56,8 @@ func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval t
 	wake := time.NewTimer(0)
 	defer wake.Stop()
 	var lastSent, previous Report
-	var earliest time.Time // of the next poll
+	var earliest time.Time   // of the next poll, at the steady rate
+	var credit time.Duration // how much sooner an urgent one may come
 	due, pollInterval := time.Now(), time.Duration(0)
 	for {
 		select {
@@ -60,11 +65,11 @@ func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval t
 			t.sendFinalReport(send)
 			return
 		case <-t.announceNow:
-			wake.Reset(time.Until(earliest))
+			wake.Reset(time.Until(earliest) - credit)
 		case now := <-wake.C:
 			t.Tick(now)
 			period, minInterval := pace()
-			earliest = now.Add(minInterval)
+			earliest, credit = now.Add(max(earliest.Sub(now), 0)+minInterval), urgentBurst*minInterval
 			next := t.peekReport()
 			if !now.Before(due) || isLargeChange(&lastSent, next) {
 				if r, ok := t.Report(now); ok {

@@ -1,0 +1,31 @@
+package reports
+
+import (
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestServerRestartIsAnnouncedAtOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		table := NewTable(TableConfig{})
+		require.NoError(t, table.SetSelf(Self{ID: "a", Services: []LocalService{{Name: "www"}}}))
+		var sent atomic.Int32
+		pace := func() (_, _ time.Duration) { return time.Hour, DefaultMinInterval }
+		go table.Announce(t.Context(), pace, func(*Report) { sent.Add(1) })
+		advance(time.Second)
+		flap := func(times int) int {
+			sent.Store(0)
+			for i := range times {
+				table.SetHealth("www", i%2 == 1, false)
+				advance(7 * time.Millisecond)
+			}
+			return int(sent.Load())
+		}
+		require.Equal(t, 2, flap(2), "the outage and its end")
+		require.LessOrEqual(t, flap(1000), 7*20+urgentBurst, "the rate stays limited")
+	})
+}
