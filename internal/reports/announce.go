@@ -38,11 +38,11 @@ type TransportConfig struct {
 	Logger *slog.Logger
 }
 
-// DefaultMinInterval limits a host to 20 reports per second.
+// DefaultMinInterval limits a host to 20 reports per second, apart from urgentBurst.
 const DefaultMinInterval = 50 * time.Millisecond
 
-// urgentBurst is how many changes of state or health need not wait for the minimum interval. A server's restart makes
-// two, and its clients return within milliseconds.
+// urgentBurst is how many changes of state or health need not wait for the minimum interval, after each regular report.
+// A server's restart makes two, and its clients return within milliseconds.
 const urgentBurst = 2
 
 // Announce is the sending loop of a [Transport]. It calls send with this host's report once per period, give
@@ -56,8 +56,8 @@ func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval t
 	wake := time.NewTimer(0)
 	defer wake.Stop()
 	var lastSent, previous Report
-	var earliest time.Time   // of the next poll, at the steady rate
-	var credit time.Duration // how much sooner an urgent one may come
+	var earliest time.Time // of the next poll
+	burst := 0             // what is left of urgentBurst
 	due, pollInterval := time.Now(), time.Duration(0)
 	for {
 		select {
@@ -65,11 +65,14 @@ func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval t
 			t.sendFinalReport(send)
 			return
 		case <-t.announceNow:
-			wake.Reset(time.Until(earliest) - credit)
+			if burst > 0 {
+				wake.Reset(0)
+			} else {
+				wake.Reset(time.Until(earliest))
+			}
 		case now := <-wake.C:
 			t.Tick(now)
 			period, minInterval := pace()
-			earliest, credit = now.Add(max(earliest.Sub(now), 0)+minInterval), urgentBurst*minInterval
 			next := t.peekReport()
 			if !now.Before(due) || isLargeChange(&lastSent, next) {
 				if r, ok := t.Report(now); ok {
@@ -77,8 +80,14 @@ func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval t
 					send(&r)
 					lastSent = r
 				}
+				if !now.Before(due) {
+					burst = urgentBurst
+				} else if now.Before(earliest) {
+					burst--
+				}
 				due = now.Add(cadence.Next(now, period))
 			}
+			earliest = now.Add(minInterval)
 			// Poll less often while little changes, or a lightly loaded host would do little else.
 			pollInterval = min(2*pollInterval, period/2)
 			if !slices.EqualFunc(next.Services, previous.Services, isSmallChange) {

@@ -10,22 +10,27 @@ import (
 )
 
 func TestServerRestartIsAnnouncedAtOnce(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		table := NewTable(TableConfig{})
-		require.NoError(t, table.SetSelf(Self{ID: "a", Services: []LocalService{{Name: "www"}}}))
-		var sent atomic.Int32
-		pace := func() (_, _ time.Duration) { return time.Hour, DefaultMinInterval }
-		go table.Announce(t.Context(), pace, func(*Report) { sent.Add(1) })
-		advance(time.Second)
-		flap := func(times int) int {
-			sent.Store(0)
-			for i := range times {
-				table.SetHealth("www", i%2 == 1, false)
-				advance(7 * time.Millisecond)
+	for _, period := range []time.Duration{100 * time.Millisecond, DefaultPeriod} {
+		synctest.Test(t, func(t *testing.T) {
+			table := NewTable(TableConfig{})
+			require.NoError(t, table.SetSelf(Self{ID: "a", Services: []LocalService{{Name: "www"}}}))
+			var sent atomic.Int32
+			pace := func() (_, _ time.Duration) { return period, DefaultMinInterval }
+			go table.Announce(t.Context(), pace, func(*Report) { sent.Add(1) })
+			advance(time.Minute)
+			for sent.Store(0); sent.Load() == 0; { // until just after a regular report
+				advance(time.Millisecond)
 			}
-			return int(sent.Load())
-		}
-		require.Equal(t, 2, flap(2), "the outage and its end")
-		require.LessOrEqual(t, flap(1000), 7*20+urgentBurst, "the rate stays limited")
-	})
+			flap := func(times int) int {
+				sent.Store(0)
+				for i := range times {
+					table.SetHealth("www", i%2 == 1, false)
+					advance(7 * time.Millisecond)
+				}
+				return int(sent.Load())
+			}
+			require.Equal(t, 2, flap(2), "the outage and its end")
+			require.LessOrEqual(t, flap(1000), 7*20+urgentBurst*int(7*time.Second/period), "the rate stays limited")
+		})
+	}
 }
