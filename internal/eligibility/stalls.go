@@ -21,7 +21,7 @@ const (
 	stallRatio = 4
 	// A comparison lasts until clients have repeated their SYNs, since the relay may help them.
 	minComparison = 1250 * time.Millisecond
-	// minTrials must pass in a row to end a verdict. A few clients, such as neighbours, may get through a broken path.
+	// At least minTrials must pass in a row to end a verdict. A few clients, such as neighbours, may get through a broken path.
 	minTrials = 2
 	// stallTime is how long a verdict lasts without such trials. A quiet frontend may have no trial for days.
 	stallTime = time.Hour
