@@ -50,7 +50,7 @@ func describeCluster(sc sim.Scenario) string {
 
 func plotWaits(label string, c *webCell) ([]*plot.Plot, error) {
 	p := chart.Axes(fmt.Sprintf("%s: %s, load %g", label, describeCluster(c.Scenario), c.Scenario.Load),
-		"99th percentile of the wait, ms", "", false, false)
+		"wait, 99th percentile, ms", "", false, false)
 	names := []string{byCarom, byHTTPMode, byHAProxy, byDNS}
 	for i, balancer := range names {
 		bar, err := plotter.NewBarChart(plotter.Values{extract(c.Got[balancer], waitOf).median()}, vg.Points(24))
@@ -61,6 +61,7 @@ func plotWaits(label string, c *webCell) ([]*plot.Plot, error) {
 		p.Add(bar)
 	}
 	p.NominalY(names...)
+	p.Y.Padding = vg.Points(24) // a browser may have a wider font
 	p.Y.Min, p.Y.Max = -0.5, float64(len(names))-0.5
 	return []*plot.Plot{p}, nil
 }
