@@ -41,7 +41,7 @@ type TransportConfig struct {
 // DefaultMinInterval limits a host to 20 reports per second, apart from urgentBurst.
 const DefaultMinInterval = 50 * time.Millisecond
 
-// urgentBurst is how many changes of state or health need not wait for the minimum interval, after each regular report.
+// urgentBurst is how many changes of state or health per period need not wait for the minimum interval.
 // A server's restart makes two, and its clients return within milliseconds.
 const urgentBurst = 2
 
@@ -57,7 +57,8 @@ func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval t
 	defer wake.Stop()
 	var lastSent, previous Report
 	var earliest time.Time // of the next poll
-	burst := 0             // what is left of urgentBurst
+	var refilled time.Time // when burst was last set to urgentBurst
+	burst := 0
 	due, pollInterval := time.Now(), time.Duration(0)
 	for {
 		select {
@@ -65,10 +66,14 @@ func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval t
 			t.sendFinalReport(send)
 			return
 		case <-t.announceNow:
+			if time.Since(refilled) >= lastSent.Period {
+				burst, refilled = urgentBurst, time.Now()
+			}
 			if burst > 0 {
+				burst--
 				wake.Reset(0)
 			} else {
-				wake.Reset(time.Until(earliest))
+				wake.Reset(min(time.Until(earliest), time.Until(due)))
 			}
 		case now := <-wake.C:
 			t.Tick(now)
@@ -79,11 +84,6 @@ func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval t
 					r.Period = period
 					send(&r)
 					lastSent = r
-				}
-				if !now.Before(due) {
-					burst = urgentBurst
-				} else if now.Before(earliest) {
-					burst--
 				}
 				due = now.Add(cadence.Next(now, period))
 			}

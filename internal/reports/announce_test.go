@@ -31,6 +31,13 @@ func TestServerRestartIsAnnouncedAtOnce(t *testing.T) {
 			}
 			require.Equal(t, 2, flap(2), "the outage and its end")
 			require.LessOrEqual(t, flap(1000), 7*20+urgentBurst*int(7*time.Second/period), "the rate stays limited")
+
+			for i := range 21 { // early reports keep postponing the regular one
+				require.NoError(t, table.SetSelf(Self{ID: "a", Weight: new(2 + i), Services: []LocalService{{Name: "www"}}}))
+				table.SetHealth("www", true, false) // no change, so it uses up nothing
+				advance(DefaultMinInterval)
+			}
+			require.GreaterOrEqual(t, flap(2), 2, "a restart on a busy host")
 		})
 	}
 }

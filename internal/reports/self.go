@@ -148,8 +148,12 @@ func weightOr(w *int, def uint16) (uint16, error) {
 // SetState sets whether this host accepts connections: Up, Joining or Draining. Any other
 // state counts as Draining. Like the other setters, it has no effect before SetSelf.
 func (t *Table) SetState(s State) {
-	t.updateSelf(true, func(l *localHost) { l.state = min(s, Draining) })
-	t.wakeAnnouncer()
+	t.updateSelf(true, func(l *localHost) {
+		if s = min(s, Draining); s != l.state {
+			l.state = s
+			t.wakeAnnouncer()
+		}
+	})
 }
 
 // SetTakeovers sets the IDs of the hosts whose addresses this one has taken over. Only the first 8 are
@@ -165,11 +169,11 @@ func (t *Table) SetTakeovers(hosts []string) {
 // SetHealth sets the result of a service's health check; see [ServiceReport] for healthy and slow.
 func (t *Table) SetHealth(service string, healthy, slow bool) {
 	t.updateSelf(true, func(l *localHost) {
-		if s := l.service(HashService(service)); s != nil {
+		if s := l.service(HashService(service)); s != nil && (s.healthy != healthy || s.slow != slow) {
 			s.healthy, s.slow = healthy, slow
+			t.wakeAnnouncer()
 		}
 	})
-	t.wakeAnnouncer()
 }
 
 // SetConnStats sets the statistics of a service's server. They stay until the service is removed.
