@@ -34,8 +34,6 @@ const (
 	maxPeers = 3072
 	// firstReportTimeout is how soon after startup each peer in Config.Peers should have reported.
 	firstReportTimeout = 10 * time.Second
-	// minRoundGap is the minimum time between two rounds. In a large cluster something changes all the time.
-	minRoundGap = 10 * time.Millisecond
 )
 
 // gracePeriod is gracePeriods as a time. However short the period is, it leaves room for several syncs.
@@ -57,6 +55,9 @@ type loop struct {
 	ctx   context.Context
 	calls guard.Group
 	log   peerlog.Log
+
+	// In a large cluster something changes all the time, so rounds and rebuilds of the pickers are paced.
+	rounds, rebuilds cadence.Pacer
 
 	started     time.Time
 	applied     *cluster.Output // the last output that was applied
@@ -157,7 +158,7 @@ func (l *loop) runRound() (earliest, latest time.Time) {
 	if joinAt.After(now) {
 		latest = earlier(latest, joinAt)
 	}
-	return nextRunAfter(now, l.cfg.Period/4), latest
+	return l.rounds.Done(now, l.cfg.Period/4), latest
 }
 
 // earlier returns the earlier of two times, or a if b is zero.
@@ -198,13 +199,6 @@ func (l *loop) paceReports() {
 	}
 }
 
-// nextRunAfter returns when work that began at a time may be done again. The pause is nine times as long as the
-// work, so that it takes at most a tenth of the time, but no longer than maxPause.
-func nextRunAfter(began time.Time, maxPause time.Duration) time.Time {
-	took := time.Since(began)
-	return began.Add(max(minRoundGap, took+min(9*took, maxPause)))
-}
-
 // refreshPickers rebuilds the pickers if they are outdated. If it is too early for that, it returns the time at
 // which to call it again.
 func (l *loop) refreshPickers() (due time.Time) {
@@ -225,7 +219,7 @@ func (l *loop) rebuildPickers() {
 	now := time.Now()
 	l.byNotices = l.updatePickers(now)
 	l.refreshed.Store(new(time.Now()))
-	l.outdated, l.wiring.peersChanged, l.rebuildAt = false, false, nextRunAfter(now, 2*l.cfg.Period)
+	l.outdated, l.wiring.peersChanged, l.rebuildAt = false, false, l.rebuilds.Done(now, 2*l.cfg.Period)
 }
 
 // step steps the machine, and publishes its output. The caller holds mu.

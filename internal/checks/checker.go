@@ -76,6 +76,7 @@ func (c *checker) checkLoop(ctx context.Context, s target, logged *verdict) {
 		logger = slog.Default()
 	}
 	v := verdict{fall: s.Fall, rise: s.Rise}
+	var pacer cadence.Pacer
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for verdictSince := time.Now(); ; {
@@ -109,17 +110,12 @@ func (c *checker) checkLoop(ctx context.Context, s target, logged *verdict) {
 		}
 		pause := cadence.Next(time.Now(), s.Interval)
 		if !v.healthy && err != nil && !v.timedOut { // a server that times out may be overloaded
-			pause = min(pause, pauseInOutage(time.Since(verdictSince), time.Since(began)))
+			// Most outages are restarts, whose clients return at once and then stay wherever they land. So an outage
+			// is prolonged by an eighth at most, unless the checks are costly.
+			pause = min(pause, max(time.Since(verdictSince)/8, time.Until(pacer.Done(began, s.Interval))))
 		}
 		timer.Reset(pause)
 	}
-}
-
-// pauseInOutage returns the time until a server that is down is checked again. Most outages are restarts, whose
-// clients return at once and then stay wherever they land. So an outage is prolonged by an eighth at most, as long as
-// the checks take no more than a fifth of the time.
-func pauseInOutage(outage, checkTook time.Duration) time.Duration {
-	return max(10*time.Millisecond, outage/8, 4*checkTook)
 }
 
 // checkOnce makes one check, within its timeout.
