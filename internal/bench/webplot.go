@@ -77,6 +77,8 @@ func plotAgainstLoad(cells []*webCell) ([]*plot.Plot, error) {
 		loads = append(loads, plot.Tick{Value: c.Scenario.Load, Label: fmt.Sprint(c.Scenario.Load)})
 	}
 	response.X.Tick.Marker, served.X.Tick.Marker = loads, loads
+	response.X.Max = 1.03 * cells[len(cells)-1].Scenario.Load // room for the last label
+	served.X.Max, response.Legend.Padding, served.Legend.Padding = response.X.Max, vg.Points(3), vg.Points(3)
 	return []*plot.Plot{response, served}, errors.Join(addCurves(response, cells, p99Of), addCurves(served, cells, servedOf))
 }
 

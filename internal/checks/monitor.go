@@ -8,12 +8,17 @@ import (
 	"maps"
 	"net/netip"
 	"sync"
+	"time"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/linux/network"
 )
+
+// restartGrace is how long a TCP listener may be missing before its server is unhealthy. Refused SYNs go to other hosts
+// meanwhile. That stops the moment the listener is back, whereas peers hear of a recovery only after many clients have come.
+const restartGrace = 250 * time.Millisecond
 
 // A Monitor knows which of this host's servers are healthy. Several goroutines may call its methods at once.
 type Monitor struct {
@@ -137,6 +142,9 @@ func (m *Monitor) listTargets() (list []target) {
 		}
 		if target.Check == nil && m.canSeeListeners(s.Proto) {
 			target.Check = func(context.Context) error { return m.checkListening(&s.Service) }
+			if s.Proto == dpr.TCP && target.Fall <= 0 {
+				target.Fall, target.FastInterval = 2, restartGrace
+			}
 			target.Fall, target.Rise = max(target.Fall, 1), max(target.Rise, 1) // the kernel is reliable, so once is enough
 		}
 		if target.Check == nil {

@@ -25,12 +25,12 @@ var web = Service{Name: "web", Addrs: []netip.Addr{netip.MustParseAddr("192.0.2.
 // A kernel has a server on one port.
 type kernel struct {
 	network.NopStack
-	port uint16
+	port atomic.Uint32
 	err  error
 }
 
 func (k *kernel) HasListener(_ dpr.Proto, _ netip.Addr, port uint16) (bool, error) {
-	return port == k.port, k.err
+	return uint32(port) == k.port.Load(), k.err
 }
 
 func newTestMonitor(services ...Service) (*Monitor, *kernel, *bytes.Buffer) {
@@ -43,9 +43,8 @@ func newTestMonitor(services ...Service) (*Monitor, *kernel, *bytes.Buffer) {
 func TestOwnServerIsFoundOnAnyPort(t *testing.T) {
 	m, k, logged := newTestMonitor(web)
 	target := m.listTargets()[0]
-	require.True(t, target.Fall == 1 && target.Rise == 1, "the kernel is trusted at once")
-	for port, want := range map[uint16]bool{79: false, 80: true, 82: true, 83: false} {
-		k.port = port
+	for port, want := range map[uint32]bool{79: false, 80: true, 82: true, 83: false} {
+		k.port.Store(port)
 		require.Equal(t, want, target.Check(t.Context()) == nil, port)
 	}
 	for err, warns := range map[error]bool{errors.ErrUnsupported: false, errors.New("no netlink"): true} {
@@ -57,6 +56,35 @@ func TestOwnServerIsFoundOnAnyPort(t *testing.T) {
 		require.Empty(t, m.listTargets())
 		require.True(t, m.Health("web").Healthy, "it cannot be checked")
 		require.Equal(t, warns, logged.Len() > 0)
+	}
+}
+
+// A refused SYN goes to another host, but a datagram is lost.
+func TestQuickRestartExcludesOnlyUDPServer(t *testing.T) {
+	for _, proto := range []dpr.Proto{dpr.TCP, dpr.UDP} {
+		synctest.Test(t, func(t *testing.T) {
+			s := web
+			s.Proto = proto
+			m, k, _ := newTestMonitor(s)
+			k.port.Store(80)
+			go func() { _ = m.Run(t.Context()) }()
+			isNoticed := func(outage time.Duration) bool {
+				time.Sleep(910 * time.Millisecond) // the outages begin at all phases of the checks
+				require.True(t, m.Health("web").Healthy)
+				k.port.Store(0)
+				defer k.port.Store(80)
+				time.Sleep(outage)
+				return !m.Health("web").Healthy
+			}
+			excluded := false
+			for range 50 {
+				excluded = isNoticed(200*time.Millisecond) || excluded
+			}
+			require.Equal(t, proto == dpr.UDP, excluded)
+			for range 50 {
+				require.True(t, isNoticed(1400*time.Millisecond))
+			}
+		})
 	}
 }
 

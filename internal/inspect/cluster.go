@@ -64,6 +64,7 @@ type Service struct {
 	Direct []netip.Prefix `json:"direct,omitempty"`
 }
 
+// A Path is the result of probing whether a peer can serve the clients of one frontend.
 type Path struct {
 	Service  string         `json:"service"`
 	Frontend netip.AddrPort `json:"dialled"`
@@ -73,6 +74,7 @@ type Path struct {
 	MTU      int            `json:"mtu_bytes"`
 }
 
+// A Takeover lists addresses that a host announces in place of their owner.
 type Takeover struct {
 	Addrs []netip.Addr `json:"addrs"`
 	Since time.Time    `json:"since"`
