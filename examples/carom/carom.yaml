@@ -100,7 +100,8 @@ services:
     port: 27015-27030
     persistence: 5m
     # A check with details, all of them optional. Without http or program, the check connects by TCP.
-    # If you give only interval, timeout, fall or rise, they apply to the default check.
+    # If you give only interval, timeout, fall or rise, they apply to the default check. There, fall and rise are 1,
+    # but unless you set fall, a missing TCP listener gets 250 ms to come back.
     #check:
     #  port: 8443                # example; default: the server's
     #  http: /healthz            # example; the path of a GET
@@ -112,7 +113,7 @@ services:
     #  interval: 1s              # from the end of a check to the next; less when an outage begins
     #  timeout: 500ms            # default: half the interval
     #  fall: 3                   # after so many failures in a row the host gets no new connections,
-    #  rise: 2                   # until so many checks in a row succeed; both 1 for the default check
+    #  rise: 2                   # until so many checks in a row succeed
 
 # How load reports travel. broadcast: from each host to all others, for a cluster on one
 # network. gossip: from host to host, for a cluster on several networks, or with hundreds of

@@ -22,8 +22,7 @@ type target struct {
 	Check health.Check
 	// Schedule says how often it is checked, and when the verdict changes.
 	health.Schedule
-	// FastInterval, if it is set, replaces a longer Interval after a healthy server has failed a check, like HAProxy's
-	// fastinter.
+	// FastInterval, if it is set, replaces Interval after a healthy server has failed a check, like HAProxy's fastinter.
 	FastInterval time.Duration
 }
 
@@ -115,7 +114,7 @@ func (c *checker) checkLoop(ctx context.Context, s target, logged *verdict) {
 		switch {
 		case err == nil:
 		case v.healthy && s.FastInterval > 0:
-			pause = min(pause, s.FastInterval)
+			pause = s.FastInterval
 		case !v.healthy && !v.timedOut: // a server that times out may be overloaded
 			// Most outages are restarts, whose clients return at once and then stay wherever they land. So an outage
 			// is prolonged by an eighth at most, unless the checks are costly.

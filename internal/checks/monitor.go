@@ -16,8 +16,9 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/network"
 )
 
-// restartGrace is how long a TCP listener may be missing before its server is unhealthy. Refused SYNs go to other hosts
-// meanwhile. That stops the moment the listener is back, whereas peers hear of a recovery only after many clients have come.
+// restartGrace is how long a TCP listener may be missing before its server is unhealthy. Meanwhile most refused SYNs
+// are redispatched. Redispatching ends the moment the listener is back, whereas peers would hear of a recovery only
+// after many clients have come.
 const restartGrace = 250 * time.Millisecond
 
 // A Monitor knows which of this host's servers are healthy. Several goroutines may call its methods at once.

@@ -15,8 +15,12 @@ func TestServerRestartIsAnnouncedAtOnce(t *testing.T) {
 			table := NewTable(TableConfig{})
 			require.NoError(t, table.SetSelf(Self{ID: "a", Services: []LocalService{{Name: "www"}}}))
 			var sent atomic.Int32
+			var saysHealthy atomic.Bool
 			pace := func() (_, _ time.Duration) { return period, DefaultMinInterval }
-			go table.Announce(t.Context(), pace, func(*Report) { sent.Add(1) })
+			go table.Announce(t.Context(), pace, func(r *Report) {
+				sent.Add(1)
+				saysHealthy.Store(r.Services[0].Healthy)
+			})
 			advance(time.Minute)
 			for sent.Store(0); sent.Load() == 0; { // until just after a regular report
 				advance(time.Millisecond)
@@ -32,12 +36,17 @@ func TestServerRestartIsAnnouncedAtOnce(t *testing.T) {
 			require.Equal(t, 2, flap(2), "the outage and its end")
 			require.LessOrEqual(t, flap(1000), 7*20+urgentBurst*int(7*time.Second/period), "the rate stays limited")
 
-			for i := range 21 { // early reports keep postponing the regular one
+			for i := range 21 { // for over two periods, early reports keep postponing the regular one
 				require.NoError(t, table.SetSelf(Self{ID: "a", Weight: new(2 + i), Services: []LocalService{{Name: "www"}}}))
 				table.SetHealth("www", true, false) // no change, so it uses up nothing
 				advance(DefaultMinInterval)
 			}
-			require.GreaterOrEqual(t, flap(2), 2, "a restart on a busy host")
+			table.SetHealth("www", false, false)
+			advance(time.Millisecond)
+			require.False(t, saysHealthy.Load(), "an outage on a busy host")
+			require.NoError(t, table.SetSelf(Self{ID: "a", Services: []LocalService{{Name: "www"}}}))
+			advance(time.Millisecond)
+			require.True(t, saysHealthy.Load(), "its end, which comes with a reload")
 		})
 	}
 }

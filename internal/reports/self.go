@@ -82,6 +82,9 @@ func (t *Table) SetSelf(s Self) error {
 		t.trackService(svc.id, svc.name)
 		if was := t.self.service(svc.id); was != nil {
 			next.services[i].upSince, next.services[i].connStats = was.upSince, was.connStats
+			if svc.healthy != was.healthy { // a later SetHealth would see no change
+				t.wakeAnnouncer()
+			}
 		}
 	}
 	t.self = next

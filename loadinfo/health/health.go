@@ -97,7 +97,7 @@ func HTTP(url string, o HTTPOptions) Check {
 type Schedule struct {
 	// Interval is the time from the end of a check to the next, give or take a tenth; 0 means 1 s.
 	// A server that has just become unhealthy is checked more often until it passes once, unless its checks time out:
-	// at first every 10 ms, and then after an eighth of its outage.
+	// at first every 10 ms, and then after an eighth of its outage. Slow checks get a tenth of the time on average.
 	Interval time.Duration
 	// Timeout limits each check; 0 means half the interval.
 	Timeout time.Duration
