@@ -76,10 +76,13 @@ func plotAgainstLoad(cells []*webCell) ([]*plot.Plot, error) {
 	for _, c := range cells {
 		loads = append(loads, plot.Tick{Value: c.Scenario.Load, Label: fmt.Sprint(c.Scenario.Load)})
 	}
-	response.X.Tick.Marker, served.X.Tick.Marker = loads, loads
-	response.X.Max = 1.03 * cells[len(cells)-1].Scenario.Load // room for the last label
-	served.X.Max, response.Legend.Padding, served.Legend.Padding = response.X.Max, vg.Points(3), vg.Points(3)
-	return []*plot.Plot{response, served}, errors.Join(addCurves(response, cells, p99Of), addCurves(served, cells, servedOf))
+	panels := []*plot.Plot{response, served}
+	for _, p := range panels {
+		p.X.Tick.Marker = loads
+		p.X.Max = 1.03 * loads[len(loads)-1].Value // room for the last label
+		p.Legend.Padding = vg.Points(3)
+	}
+	return panels, errors.Join(addCurves(response, cells, p99Of), addCurves(served, cells, servedOf))
 }
 
 // addCurves adds two curves for each balancer: a solid one with dots for what was measured, and a dashed one

@@ -286,8 +286,8 @@ func remindOfDirect(out io.Writer, h *inspect.Host) {
 		}
 	}
 	slices.Sort(lists)
-	fmt.Fprintf(out, "Tests that dial %s now reach other hosts, unless the service lists their client as direct (%s).\n",
-		h.ID, cmp.Or(strings.Join(lists, ", "), "none is listed"))
+	fmt.Fprintf(out, "Tests that dial %s now reach other hosts, unless they come from a client that is listed as direct. Direct clients: %s.\n",
+		h.ID, cmp.Or(strings.Join(lists, ", "), "none"))
 }
 
 // describeRemaining says which connections a draining host still has.
