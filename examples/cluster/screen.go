@@ -86,8 +86,7 @@ func (s *screen) compare(a, b *result) {
 	)
 	busiest := slices.MaxFunc(a.Hosts, func(x, y hostResult) int { return cmp.Compare(x.Dialled, y.Dialled) })
 	fmt.Fprintf(s.w, "\n%.0f %% of the clients dialled %s.\n", 100*float64(busiest.Dialled)/float64(a.Requests), busiest.Name)
-	width := max(barWidth+numberWidth, len(label(a.Policy)))
-	fmt.Fprintf(s.w, "\n%-*s  %-*s  %s\n", nameWidth, "", width, label(a.Policy), label(b.Policy))
+	fmt.Fprintf(s.w, "\n%-*s  %-*s  %s\n", nameWidth, "", barWidth+numberWidth, label(a.Policy), label(b.Policy))
 	for i, l := range lines {
 		if i > 0 && l.group != lines[i-1].group {
 			fmt.Fprintln(s.w)
@@ -98,7 +97,7 @@ func (s *screen) compare(a, b *result) {
 				most = max(most, o.values[0], o.values[1])
 			}
 		}
-		fmt.Fprintf(s.w, "%-*s  %s%*s  %s\n", nameWidth, l.name, s.bar(l.values[0], most, amber), width-barWidth-numberWidth, "", strings.TrimRight(s.bar(l.values[1], most, green), " "))
+		fmt.Fprintf(s.w, "%-*s  %s  %s\n", nameWidth, l.name, s.bar(l.values[0], most, amber), strings.TrimRight(s.bar(l.values[1], most, green), " "))
 	}
 	for _, r := range []*result{a, b} {
 		if r.Failed > 0 || r.WrongSource > 0 {

@@ -25,6 +25,7 @@ var columns = []column{
 	{"*p50", func(r *sim.Result) float64 { return r.P50 }},
 	{"*p99", func(r *sim.Result) float64 { return r.P99 }},
 	{"*p99.9", func(r *sim.Result) float64 { return r.P999 }},
+	{"wait_p99", func(r *sim.Result) float64 { return r.WaitP99 }},
 	{"*redirected", func(r *sim.Result) float64 { return r.Share }},
 	{"*imbalance", func(r *sim.Result) float64 { return r.Imbalance }},
 	{"*fullest", func(r *sim.Result) float64 { return r.Fullest }},
@@ -36,6 +37,7 @@ var columns = []column{
 	{"*reports", func(r *sim.Result) float64 { return float64(r.Reports) }},
 	{"*bytes", func(r *sim.Result) float64 { return float64(r.ReportBytes) }},
 	{"report_rate", func(r *sim.Result) float64 { return r.ReportRate }},
+	{"notices", func(r *sim.Result) float64 { return r.Notices }},
 }
 
 // columnOf returns the column with this name.

@@ -105,7 +105,7 @@ func measureIdle(ctx context.Context, o *options, hosts int, t *table) (err erro
 		add(rowIdleAll, cores.mean()*float64(hosts))
 		add(rowCrowded, cores[0]/uncrowded)
 	}
-	memory, err := residentMemory(withWorkers(c.Routers))
+	memory, err := residentMemory(pidsOf(c.Routers))
 	if err != nil {
 		return err
 	}

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
 	"strconv"
 	"strings"
 
@@ -41,19 +40,9 @@ func machineCPU() (seconds float64, err error) {
 	return seconds, nil
 }
 
-// withWorkers returns the IDs of the processes and of their children, such as the workers of nginx.
-func withWorkers(children []*launch.Child) (pids []int) {
+func pidsOf(children []*launch.Child) (pids []int) {
 	for _, c := range children {
 		pids = append(pids, c.PID())
-		lists, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", c.PID()))
-		for _, list := range lists {
-			b, _ := os.ReadFile(list) // empty if the process is gone
-			for _, f := range strings.Fields(string(b)) {
-				if pid, err := strconv.Atoi(f); err == nil {
-					pids = append(pids, pid)
-				}
-			}
-		}
 	}
 	return pids
 }
@@ -75,26 +64,15 @@ func processCPU(pids []int) (total float64, err error) {
 // residentMemory returns the memory of processes, in bytes.
 func residentMemory(pids []int) (total float64, err error) {
 	for _, pid := range pids {
-		n, err := readKilobytes(fmt.Sprintf("/proc/%d/status", pid), "VmRSS:")
+		statm, err := os.ReadFile(fmt.Sprintf("/proc/%d/statm", pid))
 		if err != nil {
 			return 0, err
 		}
-		total += n
+		var mapped, resident int // pages
+		if _, err := fmt.Sscan(string(statm), &mapped, &resident); err != nil {
+			return 0, fmt.Errorf("memory of %d: %w", pid, err)
+		}
+		total += float64(resident) * float64(os.Getpagesize())
 	}
 	return total, nil
-}
-
-// readKilobytes returns the value of a line "name  value kB", in bytes.
-func readKilobytes(file, name string) (float64, error) {
-	b, err := os.ReadFile(file)
-	if err != nil {
-		return 0, err
-	}
-	for line := range strings.Lines(string(b)) {
-		if fields := strings.Fields(line); len(fields) == 3 && fields[0] == name {
-			n, err := strconv.ParseUint(fields[1], 10, 64)
-			return float64(n) * 1024, err
-		}
-	}
-	return 0, fmt.Errorf("%s: no %s", file, name)
 }

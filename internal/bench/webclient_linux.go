@@ -70,10 +70,7 @@ func (r *webClientRole) Run(ctx context.Context) error {
 		running.Go(func() { record(0, 0, keepWaiting(ctx, r.Targets[i%len(r.Targets)], r.Scenario.Unanswered)) })
 	}
 	for a := range arrivals {
-		select {
-		case <-time.After(time.Until(began.Add(realTime(a.At)))):
-		case <-ctx.Done():
-		}
+		cadence.Sleep(ctx, time.Until(began.Add(realTime(a.At))))
 		running.Go(func() {
 			to, get := r.Targets[a.Entry%len(r.Targets)], request
 			if r.Scenario.KeepAlive > 0 {

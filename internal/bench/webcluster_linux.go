@@ -207,9 +207,9 @@ func (c *webCluster) processesOf(balancer string) []int {
 	pids := []int{os.Getpid()}
 	switch balancer {
 	case byCarom, byConns:
-		return append(pids, withWorkers(c.Routers)...)
+		return append(pids, pidsOf(c.Routers)...)
 	case byHAProxy, byHTTPMode:
-		return append(pids, withWorkers([]*launch.Child{c.haproxy})...)
+		return append(pids, c.haproxy.PID())
 	}
 	return pids
 }

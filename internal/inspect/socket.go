@@ -22,8 +22,9 @@ const (
 )
 
 const (
-	// MaxConns and IdleTimeout limit the memory for the clients of a listener: each connection takes about 30 KB.
-	MaxConns    = 64
+	// MaxConns limits the memory for the clients of a listener: each connection takes about 30 KB.
+	MaxConns = 64
+	// IdleTimeout is how long a silent client may keep one of those connections.
 	IdleTimeout = time.Minute
 )
 

@@ -16,8 +16,10 @@ import (
 func (s *Settings) reportPort() uint16 { return cmp.Or(s.ReportPort, reports.DefaultPort) }
 func (s *Settings) tunnelPort() uint16 { return cmp.Or(s.TunnelPort, gue.Port) }
 
-// ReportAddr and TunnelAddr return this host's address with the ports of reports, and of the tunnel.
+// ReportAddr returns this host's address with the port of load reports.
 func (s *Settings) ReportAddr() netip.AddrPort { return netip.AddrPortFrom(s.Addr, s.reportPort()) }
+
+// TunnelAddr returns this host's address with the port of the tunnel.
 func (s *Settings) TunnelAddr() netip.AddrPort { return netip.AddrPortFrom(s.Addr, s.tunnelPort()) }
 
 // checkPorts adds errors for ports that are valid for a node alone, but conflict with other hosts or
