@@ -60,11 +60,15 @@ func TestOwnServerIsFoundOnAnyPort(t *testing.T) {
 }
 
 // A refused SYN goes to another host, but a datagram is lost.
-func TestQuickRestartExcludesOnlyUDPServer(t *testing.T) {
-	for _, proto := range []dpr.Proto{dpr.TCP, dpr.UDP} {
+func TestQuickRestartOfTCPServerIsIgnoredByDefault(t *testing.T) {
+	for _, c := range []struct {
+		proto    dpr.Proto
+		fall     int
+		excluded bool
+	}{{dpr.TCP, 0, false}, {dpr.UDP, 0, true}, {dpr.TCP, 1, true}} {
 		synctest.Test(t, func(t *testing.T) {
 			s := web
-			s.Proto = proto
+			s.Proto, s.Schedule.Fall = c.proto, c.fall
 			m, k, _ := newTestMonitor(s)
 			k.port.Store(80)
 			go func() { _ = m.Run(t.Context()) }()
@@ -80,7 +84,7 @@ func TestQuickRestartExcludesOnlyUDPServer(t *testing.T) {
 			for range 50 {
 				excluded = isNoticed(200*time.Millisecond) || excluded
 			}
-			require.Equal(t, proto == dpr.UDP, excluded)
+			require.Equal(t, c.excluded, excluded, "%+v", c)
 			for range 50 {
 				require.True(t, isNoticed(1400*time.Millisecond))
 			}
