@@ -77,8 +77,11 @@ func Save(file string, plots []*plot.Plot) error {
 	} else {
 		canvas = vgsvg.New(w, h)
 	}
-	tiles := draw.Tiles{Rows: down, Cols: across, PadX: vg.Points(8), PadY: vg.Points(8)}
+	const pad = 8 // points; a browser may have a wider font
+	tiles := draw.Tiles{Rows: down, Cols: across, PadX: 2 * pad, PadY: pad, PadTop: pad, PadLeft: pad, PadRight: pad}
 	at := draw.New(canvas)
+	at.SetColor(color.White) // the page may be dark
+	at.Fill(at.Path())
 	for i, p := range plots {
 		p.Draw(tiles.At(at, i%across, i/across))
 	}
