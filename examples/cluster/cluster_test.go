@@ -32,7 +32,18 @@ func TestMain(m *testing.M) {
 		main()
 	}
 	_ = flag.Set("test.parallel", skip.Size("4", "2")) // only a default: short runs mostly wait
-	goleak.VerifyTestMain(m)
+	goleak.VerifyTestMain(gossipingTests{m})
+}
+
+// gossipingTests give goroutines as long to end as package gossip documents. goleak alone waits for half a second.
+type gossipingTests struct{ *testing.M }
+
+func (m gossipingTests) Run() int {
+	code := m.M.Run()
+	for end := time.Now().Add(10 * time.Second); goleak.Find() != nil && time.Now().Before(end); {
+		time.Sleep(100 * time.Millisecond)
+	}
+	return code
 }
 
 // busyFlags are the flags for many requests on hosts without a limit.

@@ -13,6 +13,9 @@
 //
 // All datagrams and streams are encrypted with AES-256-GCM, under keys that are derived from the cluster's keys and
 // name. A host that has a key is trusted with all that it relays.
+//
+// When a host stops, its sockets are closed, but memberlist cannot interrupt a probe that waits for its reply. That
+// probe's goroutine ends by itself within eight times [Config.ProbeInterval]. Tests for leaks must wait that long.
 package gossip
 
 import (
