@@ -13,6 +13,7 @@ import (
 )
 
 // Routers that begin to join at the same time, and share a quarter of a core, form a cluster and balance.
+// The test needs a quiet machine, since other work would use up the moments in which the routers may run.
 func TestStarvedRoutersJoin(t *testing.T) {
 	skip.Long(t, "it runs sixteen routers")
 	logtest.Expect(t, logtest.Outage)
