@@ -198,10 +198,10 @@ func (s *fourHosts) closeServedBy(served string) {
 func (s *fourHosts) loadFirstHost() {
 	h1, others := s.hosts[0], s.hosts[1:]
 	for _, h := range others {
-		for range 2 {
-			_, served := s.open(h, 0)
-			require.Equal(s.t, h.Name(), served)
-		}
+		// Only an idle host is sure to serve its client. A second client goes to an idle peer as soon as that
+		// peer's load notice has arrived.
+		_, served := s.open(h, 0)
+		require.Equal(s.t, h.Name(), served)
 		h1.command("drain " + h.Name())
 	}
 	h1.awaitMetric(`carom_peers{state="draining"}`, 3)
@@ -219,7 +219,7 @@ func (s *fourHosts) loadFirstHost() {
 	}
 	for _, h := range others {
 		h1.command("undrain " + h.Name())
-		h1.awaitMetric(fmt.Sprintf(`carom_peer_connections{peer=%q,service="web"}`, h.Name()), 2)
+		h1.awaitMetric(fmt.Sprintf(`carom_peer_connections{peer=%q,service="web"}`, h.Name()), 1)
 	}
 	h1.awaitMetric(`carom_peers{state="up"}`, 3)
 	s.awaitPolicy("up")
