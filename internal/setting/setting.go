@@ -18,6 +18,7 @@ type Error struct {
 	err   error
 }
 
+// Error returns the path of the field, followed by what is wrong with it.
 func (e *Error) Error() string { return e.field + " " + e.err.Error() }
 
 // Field returns the field's path in Go, such as Services[0].Addrs[1].

@@ -152,5 +152,8 @@ type OutputError struct {
 	Output string
 }
 
+// Error returns the text of Err, without the output.
 func (e *OutputError) Error() string { return e.Err.Error() }
+
+// Unwrap returns Err.
 func (e *OutputError) Unwrap() error { return e.Err }
