@@ -14,7 +14,6 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -26,6 +25,7 @@ import (
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
+	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/reports"
@@ -229,54 +229,12 @@ func (h *fuzzedHost) Abort(list []netip.Addr, _ datapath.Spare) (int, error) {
 	return 0, nil
 }
 
-// A pipeListener is an in-memory listener.
-type pipeListener struct {
-	addr  netip.AddrPort
-	calls chan net.Conn
-	done  chan struct{}
-	once  sync.Once
-}
-
-func newPipeListener(a netip.Addr) *pipeListener {
-	return &pipeListener{addr: netip.AddrPortFrom(a, 6080), calls: make(chan net.Conn), done: make(chan struct{})}
-}
-
-func (c *pipeListener) Accept() (net.Conn, error) {
-	select {
-	case conn := <-c.calls:
-		return conn, nil
-	case <-c.done:
-		return nil, net.ErrClosed
-	}
-}
-
-func (c *pipeListener) Addr() net.Addr { return net.TCPAddrFromAddrPort(c.addr) }
-func (c *pipeListener) Close() error   { c.once.Do(func() { close(c.done) }); return nil }
-
-// dial connects from an address.
-func (c *pipeListener) dial(ctx context.Context, from netip.Addr) (net.Conn, error) {
-	here, there := net.Pipe()
-	select {
-	case c.calls <- pipeConn{there, netip.AddrPortFrom(from, 1024)}:
-		return here, nil
-	case <-c.done:
-	case <-ctx.Done():
-	}
-	return nil, syscall.ECONNREFUSED
-}
-
-type pipeConn struct {
-	net.Conn
-	from netip.AddrPort
-}
-
-func (c pipeConn) RemoteAddr() net.Addr { return net.TCPAddrFromAddrPort(c.from) }
-
 func runScript(t *testing.T, script []byte) {
 	const period = 200 * time.Millisecond
 	ctx, cancel := context.WithCancel(t.Context())
 	m, h := &scriptedPeer{script: script}, &fuzzedHost{reports: make(chan []byte), Context: ctx}
-	peerListener, hostListener := newPipeListener(memberAddr), newPipeListener(fuzzedAddr)
+	memberControl, hostControl := netip.AddrPortFrom(memberAddr, 6080), netip.AddrPortFrom(fuzzedAddr, 6080)
+	peerListener, hostListener := dprtest.Listen(memberControl), dprtest.Listen(hostControl)
 	var log strings.Builder
 	quiet := nullDevice{make(chan struct{})}
 	logger := slog.New(slog.NewTextHandler(&log, nil))
@@ -287,11 +245,11 @@ func runScript(t *testing.T, script []byte) {
 	}, node.Parts{
 		Device: quiet, Replies: quiet, Tunnel: quiet, Reports: h, Listener: hostListener,
 		Dial: func(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
-			if m.unreachable.Load() || to != peerListener.addr {
+			if m.unreachable.Load() || to != memberControl {
 				<-ctx.Done()
 				return nil, ctx.Err()
 			}
-			return peerListener.dial(ctx, fuzzedAddr)
+			return peerListener.Dial(fuzzedAddr)
 		},
 	}.WithSystem(h))
 	require.NoError(t, err)
@@ -299,8 +257,8 @@ func runScript(t *testing.T, script []byte) {
 	require.NoError(t, err)
 	channel, err := control.New(control.Config{
 		ID: m.id(), Keys: keys, Listener: peerListener, Known: func(netip.Addr) bool { return true }, Handler: m, Log: slog.New(slog.DiscardHandler),
-		Dial: func(ctx context.Context, _ netip.AddrPort) (net.Conn, error) {
-			return hostListener.dial(ctx, memberAddr)
+		Dial: func(_ context.Context, _ netip.AddrPort) (net.Conn, error) {
+			return hostListener.Dial(memberAddr)
 		},
 	})
 	if err != nil {
@@ -323,7 +281,7 @@ func runScript(t *testing.T, script []byte) {
 			}
 			path := rpcPaths[m.pick(len(rpcPaths))]
 			callCtx, done := context.WithTimeout(ctx, time.Second)
-			_ = channel.Call(callCtx, control.Target{ID: "host", Addr: hostListener.addr}, path, m.randomJSON(), nil)
+			_ = channel.Call(callCtx, control.Target{ID: "host", Addr: hostControl}, path, m.randomJSON(), nil)
 			done()
 		default:
 			r := m.report()

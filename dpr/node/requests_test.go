@@ -12,43 +12,17 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/flowsync"
 	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-// A pipeListener is a listener in memory, whose callers all have the address of "a".
-type pipeListener struct {
-	net.Listener
-	calls  chan net.Conn
-	closed chan struct{}
-}
-
-type connFromA struct{ net.Conn }
-
-func (connFromA) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IP{192, 0, 2, 1}} }
-
-func (l pipeListener) Close() error { close(l.closed); return nil }
-
-func (l pipeListener) Accept() (net.Conn, error) {
-	select {
-	case c := <-l.calls:
-		return connFromA{c}, nil
-	case <-l.closed:
-		return nil, net.ErrClosed
-	}
-}
-
-func (l pipeListener) dial(context.Context, netip.AddrPort) (net.Conn, error) {
-	here, there := net.Pipe()
-	l.calls <- there
-	return here, nil
-}
-
 // newRespondingPeer returns a node "b" whose control channel responds to a, which runs on the given stub.
 func newRespondingPeer(t *testing.T, a *router, under *stub) (*router, *stub) {
-	cfg, l := smallConfig(), pipeListener{calls: make(chan net.Conn, 8), closed: make(chan struct{})}
-	cfg.ID, cfg.Addr, under.dial = "b", peerAddr, l.dial
+	cfg, l := smallConfig(), dprtest.Listen(netip.AddrPortFrom(peerAddr, 6080))
+	cfg.ID, cfg.Addr = "b", peerAddr
+	under.dial = func(context.Context, netip.AddrPort) (net.Conn, error) { return l.Dial(smallConfig().Addr) }
 	s := &stub{listener: l}
 	b := s.nodeWith(t, cfg)
 	own, _ := a.table.Report(time.Now())

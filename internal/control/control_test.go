@@ -107,9 +107,6 @@ func TestHandlerErrors(t *testing.T) {
 		} {
 			err := a.Call(t.Context(), Target{ID: "b", Addr: addr(2)}, tt.path, tt.request, new(any))
 			require.EqualError(t, err, tt.want)
-			// If both ends of a pipe hang up at once, TLS holds a lock for 5 s. Waiting for that lock
-			// would stop the bubble's clock for good.
-			<-time.After(7 * time.Second)
 		}
 		synctest.Wait()
 		require.Contains(t, log.String(), "path=/panic from=a panic=oops")

@@ -64,7 +64,7 @@ func TestHandshakesWithoutTheKey(t *testing.T) {
 		for range 1100 {
 			raw, err := n.dial(1)(t.Context(), addr(2))
 			require.NoError(t, err)
-			go func() { _, _ = io.WriteString(raw, "\x16\x03\x01\x02\x00"+strings.Repeat("x", 512)) }()
+			_, _ = io.WriteString(raw, "\x16\x03\x01\x02\x00"+strings.Repeat("x", 512))
 			got, _ := io.ReadAll(raw)
 			require.Less(t, len(got), 20)
 		}

@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
+	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/reports"
 )
 
@@ -24,63 +25,25 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // network connects hosts in memory.
 type network struct {
 	mu    sync.Mutex
-	at    map[netip.AddrPort]*listener
+	at    map[netip.AddrPort]*dprtest.Listener
 	lost  map[netip.AddrPort]bool // addresses where nothing replies, not even a refusal
 	dials int
 }
 
-// listener has a backlog, like the kernel's listeners: a caller is connected before anybody
-// accepts.
-type listener struct {
-	net     *network
-	addr    netip.AddrPort
-	backlog chan net.Conn
-	closed  chan struct{}
-	once    sync.Once
-}
-
-type conn struct {
-	net.Conn
-	remote net.Addr
-}
-
-func (c conn) RemoteAddr() net.Addr { return c.remote }
-
 func newNetwork() *network {
-	return &network{at: map[netip.AddrPort]*listener{}, lost: map[netip.AddrPort]bool{}}
+	return &network{at: map[netip.AddrPort]*dprtest.Listener{}, lost: map[netip.AddrPort]bool{}}
 }
 
 func addr(i int) netip.AddrPort {
 	return netip.AddrPortFrom(netip.AddrFrom4([4]byte{203, 0, 113, byte(i)}), 6081)
 }
 
-func (n *network) listen(i int) *listener {
+func (n *network) listen(i int) *dprtest.Listener {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	l := &listener{net: n, addr: addr(i), backlog: make(chan net.Conn, 1000), closed: make(chan struct{})}
-	n.at[l.addr] = l
+	l := dprtest.Listen(addr(i))
+	n.at[addr(i)] = l
 	return l
-}
-
-func (l *listener) Accept() (net.Conn, error) {
-	select {
-	case c := <-l.backlog:
-		return c, nil
-	case <-l.closed:
-		return nil, net.ErrClosed
-	}
-}
-
-func (l *listener) Addr() net.Addr { return net.TCPAddrFromAddrPort(l.addr) }
-
-func (l *listener) Close() error {
-	l.once.Do(func() {
-		l.net.mu.Lock()
-		defer l.net.mu.Unlock()
-		delete(l.net.at, l.addr)
-		close(l.closed)
-	})
-	return nil
 }
 
 // dial returns the function that host i uses to connect to others.
@@ -97,9 +60,7 @@ func (n *network) dial(i int) func(context.Context, netip.AddrPort) (net.Conn, e
 		case l == nil:
 			return nil, &net.OpError{Op: "dial", Err: syscall.ECONNREFUSED}
 		}
-		here, there := net.Pipe()
-		l.backlog <- conn{there, net.TCPAddrFromAddrPort(addr(i))}
-		return conn{here, l.Addr()}, nil
+		return l.Dial(addr(i).Addr())
 	}
 }
 

@@ -4,7 +4,8 @@
 // invalid on request. [Check] validates a packet independently, with gopacket as its
 // decoder, and [Describe] and [Diff] describe packets in words. A [Network] joins endpoints
 // in memory over links with loss, delay, reordering, duplication and an MTU. An [Endpoint]
-// is a dpr.Device. It works under testing/synctest, where seconds of delay cost no time.
+// is a dpr.Device. It works under testing/synctest, where seconds of delay cost no time. A [Listener]
+// connects byte streams in memory, for tests that need no packets.
 //
 // The builders panic on arguments that make no sense, such as addresses of different IP
 // versions: that is a mistake in the test.

@@ -13,7 +13,6 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"testing"
 	"time"
 
@@ -26,6 +25,7 @@ import (
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
+	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
@@ -102,11 +102,11 @@ type machine struct {
 	datapathtest.Idle
 	kernel, uplink *pipe
 	reports        *reportPipe
-	calls          pipeListener  // from the peer
-	peerCalls      pipeListener  // to it
-	peerDown       atomic.Bool   // the peer does not respond
-	programCalls   atomic.Int32  // counts the command's calls to the peer
-	socketState    atomic.Uint32 // a tracking.SocketState, of all connections
+	calls          *dprtest.Listener // from the peer
+	peerCalls      *dprtest.Listener // to it
+	peerDown       atomic.Bool       // the peer does not respond
+	programCalls   atomic.Int32      // counts the command's calls to the peer
+	socketState    atomic.Uint32     // a tracking.SocketState, of all connections
 
 	mu      sync.Mutex
 	capture datapath.Stats
@@ -118,7 +118,7 @@ func newMachine() *machine {
 	return &machine{
 		tunnel: new(gue.Uplink).Stats(), kernel: newPipe(), uplink: newPipe(),
 		reports: &reportPipe{in: make(chan []byte), closed: make(chan struct{})},
-		calls:   newPipeListener(ownAddr), peerCalls: newPipeListener(peerTunnel.Addr()),
+		calls:   dprtest.Listen(netip.AddrPortFrom(ownAddr, 6080)), peerCalls: dprtest.Listen(netip.AddrPortFrom(peerTunnel.Addr(), 6080)),
 		capture: datapath.Stats{Dropped: map[string]uint64{"bad-cookie": 0}},
 	}
 }
@@ -186,63 +186,12 @@ func (t tunnel) Stats() gue.Stats {
 	return stats
 }
 
-// A pipeListener accepts the connections to a host's control channel.
-type pipeListener struct {
-	at     netip.Addr
-	conns  chan net.Conn
-	closed chan struct{}
-	once   *sync.Once
-}
-
-func newPipeListener(at netip.Addr) pipeListener {
-	return pipeListener{at, make(chan net.Conn), make(chan struct{}), new(sync.Once)}
-}
-
-func (c pipeListener) Accept() (net.Conn, error) {
-	select {
-	case conn := <-c.conns:
-		return conn, nil
-	case <-c.closed:
-		return nil, net.ErrClosed
-	}
-}
-
-func (c pipeListener) Addr() net.Addr { return net.TCPAddrFromAddrPort(netip.AddrPortFrom(c.at, 6080)) }
-
-func (c pipeListener) Close() error {
-	c.once.Do(func() { close(c.closed) })
-	return nil
-}
-
-// dial connects the host at an address.
-func (c pipeListener) dial(ctx context.Context, from netip.Addr) (net.Conn, error) {
-	here, there := net.Pipe()
-	select {
-	case c.conns <- pipeConn{there, from}:
-		return here, nil
-	case <-c.closed:
-		return nil, syscall.ECONNREFUSED
-	case <-ctx.Done():
-		return nil, ctx.Err()
-	}
-}
-
-// A pipeConn is a connection that came from an address.
-type pipeConn struct {
-	net.Conn
-	from netip.Addr
-}
-
-func (c pipeConn) RemoteAddr() net.Addr {
-	return net.TCPAddrFromAddrPort(netip.AddrPortFrom(c.from, 1024))
-}
-
 func (m *machine) dialPeer(ctx context.Context, _ netip.AddrPort) (net.Conn, error) {
 	if m.peerDown.Load() {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
-	return m.peerCalls.dial(ctx, ownAddr)
+	return m.peerCalls.Dial(ownAddr)
 }
 
 // runPeer runs the peer until ctx is done. It passes flow queries back to this host, and returns
@@ -272,8 +221,8 @@ func (m *machine) runPeer(ctx context.Context) error {
 	mux.HandleFunc("POST /served", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, []int{}) })
 	peer, err := control.New(control.Config{
 		ID: "b", Keys: testKeyring, Listener: m.peerCalls, Handler: mux, Known: func(netip.Addr) bool { return true },
-		Dial: func(ctx context.Context, _ netip.AddrPort) (net.Conn, error) {
-			return m.calls.dial(ctx, peerTunnel.Addr())
+		Dial: func(_ context.Context, _ netip.AddrPort) (net.Conn, error) {
+			return m.calls.Dial(peerTunnel.Addr())
 		},
 	})
 	if err != nil {
