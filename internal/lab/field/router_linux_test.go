@@ -189,6 +189,7 @@ func (s *site) awaitLog(text string) {
 func (s *site) failHost(h *host) {
 	logtest.Expect(s.t, logtest.Outage)
 	s.t.Helper()
+	require.NoError(s.t, h.router.Signal(unix.SIGSTOP)) // or the router would see its links go down, and warn
 	h.shell("ip link set group default down")
 	h.stopRouter(unix.SIGKILL)
 	s.closeHeld(func(c *connection) bool { return c.server == h.Name() })
