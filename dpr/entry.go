@@ -67,7 +67,7 @@ type tcpFlow struct{ *flowtable.Entry }
 const flagAckedByClient, flagAckedByServer = flagLatePacket, flagActive
 
 // clientISN returns the sequence number of the client's SYN. After the server's FIN it returns another number, so that
-// every SYN counts as a new one.
+// every SYN counts as a new one. A reset during a handshake with a peer can replace it, too; see onRepeatedSYN.
 func (f tcpFlow) clientISN() uint32 { return f.Word }
 
 // setClientISN does nothing after the server's FIN.

@@ -118,6 +118,8 @@ func (f *modelFlow) follow(flags dprtest.Flags, seq uint32, payload int) {
 			}
 			f.state, f.late, f.socketGone = next, false, false
 			f.end()
+		} else if f.state == "embryonic" && f.host != "local" {
+			f.isn = seq
 		}
 	case flags&ack == 0:
 	case within(seq, f.next, 16<<20):

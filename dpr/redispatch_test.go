@@ -165,6 +165,41 @@ func TestRepeatedSYNIsRelayedToTheSamePeerFirst(t *testing.T) {
 	})
 }
 
+// The peer has an earlier connection on these ports in TIME_WAIT, and replies with an ACK. The client resets that
+// connection, and repeats its SYN (RFC 9293, section 3.5.1).
+func TestSYNAfterTheClientsResetIsNoSignOfLoss(t *testing.T) {
+	const near, far = 900, 1 << 30
+	for name, tt := range map[string]struct {
+		earlierSeq uint32
+		then       func(h handshake)
+	}{
+		"the peer accepts": {far, func(h handshake) {
+			h.requireForward(h.send(ack, 1001, 78), "h2")
+			require.EqualValues(h.t, 1, h.CompletedHandshakes("h2", "web", h.to.Addr()))
+		}},
+		"the sequence numbers are close": {near, func(h handshake) { h.requireForward(h.send(ack, 1001, 78), "h2") }},
+		"the next reply is lost":         {far, func(h handshake) { require.Equal(h.t, dpr.Relayed, h.send(syn, 1000, 0).Mode) }},
+		"the peer ignores resets": {far, func(h handshake) {
+			h.send(rst, far, 0)
+			require.Equal(h.t, dpr.Relayed, h.send(syn, 1000, 0).Mode)
+			require.Equal(h.t, dpr.ToStack, h.after(time.Second)[1].Verdict)
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			eachFamily(t, func(t *testing.T, h handshake) {
+				h.requireForward(h.send(syn, 1000, 0), "h2")
+				h.choose("self") // a second choice would show
+				h.requireForward(h.send(rst, tt.earlierSeq, 0), "h2")
+				repeat := h.send(syn, 1000, 0)
+				h.requireForward(repeat, "h2")
+				require.Equal(t, dpr.Tunnel, repeat.Mode)
+				require.Empty(t, h.after(time.Second))
+				tt.then(h)
+			})
+		})
+	}
+}
+
 func TestSYNLeavesAPeerWhoseRepliesAreLost(t *testing.T) {
 	for isDoubted, repeats := range map[bool]int{true: 1, false: 3} {
 		eachFamily(t, func(t *testing.T, h handshake) {

@@ -92,7 +92,7 @@ var transitions = map[string]struct {
 	"another SYN":       {flowOpening, synFlag, 7, 0, flowOpening, 7},
 	"handshake":         {flowOpening, ackFlag, 101, 9, flowOpen, 100},
 	"end of the window": {flowOpening, ackFlag, 100 + firstWindow, 9, flowOpen, 100},
-	"after the window":  {flowOpening, rstFlag, 101 + firstWindow, 9, flowOpening, 100},
+	"after the window":  {flowOpening, rstFlag, 101 + firstWindow, 9, flowOpening, 101 + firstWindow},
 	"before the window": {flowOpening, ackFlag, 100, 9, flowOpening, 100},
 	"SYN while open":    {flowOpen, synFlag, 7, 0, flowOpen, 100},
 	"FIN":               {flowOpen, finFlag, 7, 0, flowClosing, 100},

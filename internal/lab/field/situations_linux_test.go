@@ -70,10 +70,17 @@ var situations = []situation{
 			s.client.shell("echo 40000 40007 >/proc/sys/net/ipv4/ip_local_port_range")
 		},
 		play: func(s *site) {
+			var dialling time.Duration
 			for _, clock := range []string{"1", "2", "1"} {
 				require.NoError(s.t, s.client.SetSysctl("net.ipv4.tcp_timestamps", clock))
+				began := time.Now()
 				s.dialMany(s.host(1), 8, (*connection).closeByServer)
+				dialling += time.Since(began)
 				s.host(1).awaitNoFlows()
+			}
+			if !s.control {
+				require.LessOrEqual(s.t, s.host(1).readMetric("carom_connections_relayed_total"), int(dialling/time.Second),
+					"only a client that has waited a second for its reply needs a relay")
 			}
 		},
 	},

@@ -162,7 +162,9 @@ static __always_inline int take_local_quota(struct __sk_buff *skb, struct packet
  * the SYN may be forged, on the ports of a connection that no socket of this namespace has.
  * If there were several SYNs, the true one is unknown, and any packet belongs to the flow.
  * Any reset belongs to it, too. If the serving host still has an earlier connection on these
- * ports, the client must reset that one, with its sequence number (RFC 9293, section 3.5.1). */
+ * ports, the client must reset that one, with its sequence number (RFC 9293, section 3.5.1).
+ * A reset that does not continue the SYN is recorded as if it were another SYN. That tells
+ * the engine why the client repeats its SYN; see onRepeatedSYN in dpr/handshake.go. */
 static __always_inline int flow_track_client(struct packet *p, struct flow *f, __u32 now)
 {
 	if (f->state == FLOW_CLOSING && is_syn(p)) { /* another connection, if it is not forged */
@@ -174,13 +176,15 @@ static __always_inline int flow_track_client(struct packet *p, struct flow *f, _
 	if (f->last_seen != now)
 		f->last_seen = now;
 	if (f->state == FLOW_OPENING && p->flow.protocol == IPPROTO_TCP && has_own_header(p)) {
-		if (is_syn(p)) {
+		const int continues_syn = bpf_ntohl(p->tcp.seq) - f->client_seq - 1 < SEQ_WINDOW;
+
+		if (is_syn(p) || (p->tcp.rst && !continues_syn)) {
 			f->many_syns |= f->client_seq != bpf_ntohl(p->tcp.seq);
 			f->client_seq = bpf_ntohl(p->tcp.seq);
 			return 1;
 		}
-		if (bpf_ntohl(p->tcp.seq) - f->client_seq - 1 >= SEQ_WINDOW && (p->tcp.rst || !f->many_syns))
-			return p->tcp.rst;
+		if (!continues_syn && !f->many_syns)
+			return 0;
 		f->state = FLOW_OPEN;
 		if (!p->tcp.rst)
 			count_handshake(f);

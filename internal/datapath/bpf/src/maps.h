@@ -80,7 +80,7 @@ enum flow_state {
 
 /* An offloaded flow and the host that serves it. */
 struct flow {
-	__u32 client_seq; /* sequence number of the client's SYN */
+	__u32 client_seq; /* sequence number of the client's SYN; see flow_track_client for resets */
 	__u32 last_seen;  /* tick of its last packet */
 	__u32 since;      /* tick at which it began, or closed */
 	__u32 peer;       /* slot in peers; 0 is this host */
@@ -88,7 +88,7 @@ struct flow {
 	__u32 state;      /* enum flow_state */
 	__u8 relayed;     /* its packets take the tunnel, and its replies come back through it */
 	__u8 seen_reply;  /* a SYN-ACK has passed, though the engine may not have read it yet */
-	__u8 many_syns;   /* its SYNs had different sequence numbers, so client_seq may be a forger's */
+	__u8 many_syns;   /* client_seq has changed, so it may be a forger's */
 	__u8 path;       /* index in completed of struct counter */
 	__u8 quic;        /* the fields below are in use; see quic.h */
 	__u8 id_len;      /* of its connection IDs; 0 if unknown */
