@@ -43,7 +43,7 @@ import (
 // stage ends the SYN goes on, as a first one if the last connection is over.
 //
 //  1. If other clients have got through to the peer meanwhile, only the second repetition counts. The first repetition
-//     that follows a reset from the client never counts.
+//     that follows a reset from the client is excused.
 //  2. Only if an earlier host was silent, so that the client's ACK has to be compared with this reply.
 //  3. If the reset is marked and there is a next host. Otherwise the reset reaches the client, and the stage is free.
 //  4. If a silent host may have replied after all, the ACK is dropped until the SYN-ACK comes, for a second at most.
@@ -206,9 +206,10 @@ func (d *decider) reviseHandshake(p *Packet, j *job, b *binding) (consumed bool)
 // onRepeatedSYN relays a SYN that its client has repeated to the same peer, if it is time for that.
 //
 // A client that gets a reply from an earlier connection on its ports resets that connection, and repeats its SYN (RFC
-// 9293, section 3.5.1). This repetition is no sign of loss. With BPF the engine does not see the reset, so both datapaths
+// 9293, section 3.5.1). This repetition is no sign of loss. With BPF the engine may not see the reset, so both datapaths
 // store the sequence number of a reset outside the window as the flow's ISN. Only one repetition is excused, because the
-// peer may ignore resets in TIME_WAIT (RFC 1337), and then another host has to serve the client.
+// peer may ignore resets in TIME_WAIT (RFC 1337), and then another host has to serve the client. A handshake that
+// loses its slot in the table starts over.
 func (d *decider) onRepeatedSYN(p *Packet, j *job, b *binding, s *handshake) {
 	t, completed := &d.engine.handshakes, d.view.completedHandshakes(j.key, b.Peer)
 	followsReset := s != nil && j.hdr.Seq == s.isn && b.ISN != s.isn
