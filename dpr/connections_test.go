@@ -65,7 +65,7 @@ func newNATFixture(t *testing.T, cfg dpr.Config, steered bool) *natFixture {
 	require.NoError(t, x.SetPeers(natPeers()))
 	hosts := []lb.Host{{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: "h2", Weight: 1}}
 	for _, s := range []string{"web", "dns"} {
-		require.NoError(t, x.SetSnapshot(s, x.policy, &lb.Snapshot{Hosts: hosts}, x.now))
+		require.NoError(t, x.SetSnapshot(s, x.policy, &lb.Snapshot{Hosts: hosts}, nil, x.now))
 	}
 	x.choose("self")
 	return x

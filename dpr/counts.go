@@ -154,7 +154,7 @@ func (s *service) countBriefFlows(delta int32, now time.Duration) {
 // is behind. So the count does not fall then, or the host would look idle in a flood, and attract its peers' queries.
 func (s *service) observePending(n int32, now time.Duration) int32 {
 	pending := s.load.pending.observe(n, now)
-	if s.Proto == UDP && s.loadConstraints().Behind {
+	if s.Proto == UDP && s.currentBalancer().Behind {
 		pending = max(pending, s.load.lastPending.Load())
 	}
 	s.load.lastPending.Store(pending)

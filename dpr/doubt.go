@@ -45,7 +45,7 @@ func (d *decider) tallyOf(j *job, peer PeerID) *pathTally {
 // isDoubted reports whether the node doubts a flow's path to a peer.
 func (d *decider) isDoubted(j *job, peer PeerID) bool {
 	to := d.view.peer(peer)
-	return to != nil && slices.Contains(j.service.loadConstraints().Doubted, tracking.Ejection{Host: to.name, Frontend: d.view.addrs[j.key.Addr]})
+	return to != nil && slices.Contains(d.balancer.Doubted, tracking.Ejection{Host: to.name, Frontend: d.view.addrs[j.key.Addr]})
 }
 
 // shouldDivert reports whether this host is to serve a new flow instead of the policy's choice. That is so for one of
@@ -55,7 +55,7 @@ func (d *decider) shouldDivert(j *job, peer PeerID) bool {
 	if !isSYN(j.hdr) || !d.isDoubted(j, peer) {
 		return false
 	}
-	s, c := &j.service.sampling, j.service.balancer.Load()
+	s, c := &j.service.sampling, d.balancer
 	isFirst := s.turns.Add(1)%2 == 1
 	if isFirst {
 		s.tookFirst.Store(*j.hash>>24&1 == 0)
@@ -68,15 +68,15 @@ func (d *decider) shouldDivert(j *job, peer PeerID) bool {
 }
 
 // chooseStalled returns the peer on a stalled path that a new connection is to try, or 0.
-func (d *decider) chooseStalled(j *job, r constraints) PeerID {
-	if len(r.Stalled) == 0 || !isSYN(j.hdr) {
+func (d *decider) chooseStalled(j *job) PeerID {
+	if len(d.balancer.Stalled) == 0 || !isSYN(j.hdr) {
 		return 0
 	}
 	n := j.service.sampling.untried[tracking.PathIndex(j.key.Addr)].Add(1)
 	if n%stalledShare != 0 {
 		return 0
 	}
-	return d.findPeerToTry(j, r.Stalled, uint64(n/stalledShare))
+	return d.findPeerToTry(j, d.balancer.Stalled, uint64(n/stalledShare))
 }
 
 // TakeTallies returns what has happened on the paths since the last call. It leaves out the idle ones.

@@ -101,7 +101,9 @@ func newFixtureWith(t *testing.T, cfg dpr.Config, opts dpr.Options) *fixture {
 				{ID: "h2", Weight: 1, Live: e.Live("h2", s)},
 				{ID: "h3", Weight: 1, Live: e.Live("h3", s)},
 			},
-		}, time.Now()))
+		}, nil,
+
+			time.Now()))
 	}
 	return b
 }
@@ -621,7 +623,6 @@ func TestFailingServer(t *testing.T) {
 	require.NoError(t, b.SetConstraints("dns", tracking.Constraints{Failing: []string{""}}))
 	b.requireForward(b.fromNetwork(datagram), "h2")
 	require.Equal(t, 1, b.countFlows())
-	require.ErrorContains(t, b.SetConstraints("other", tracking.Constraints{}), "no service")
 }
 
 // A flow stays here if the policy insists on a host that cannot serve its address.

@@ -2,7 +2,20 @@ package dpr
 
 import (
 	"time"
+
+	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/lb"
 )
+
+// SetConstraints sets a service's snapshot and picker again, with other constraints.
+func (e Control) SetConstraints(name string, c tracking.Constraints) error {
+	last := e.view.Load().serviceNamed(name, e.serviceIndex).currentBalancer()
+	return e.SetSnapshot(name, builtPolicy{last.picker}, last.snap, &c, e.epoch.Add(last.snap.Taken))
+}
+
+type builtPolicy struct{ picker lb.Picker }
+
+func (p builtPolicy) Build(*lb.Snapshot) lb.Picker { return p.picker }
 
 // BeginProcess begins a call of Process. The returned function finishes it with the services and
 // peers as they are now, even if they change in between.

@@ -114,7 +114,7 @@ func (e Control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 	if service == nil || v.peer(f.Peer) == nil && !e.hasInnerTuple(f.Peer) {
 		return false
 	}
-	f.Service, f.QUIC = service.Name, service.activeConstraints().QUIC
+	f.Service, f.QUIC = service.Name, service.activeBalancer().QUIC
 	return e.store.add(&callState{engine: e.Engine, view: v, millis: e.millis(now)}, f, &key)
 }
 

@@ -95,7 +95,7 @@ func TestPolicyNeedsNoLocalQuota(t *testing.T) {
 	require.NoError(t, b.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32)}))
 	b.choose("self")
 	b.connect()
-	require.NoError(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{}, b.now), "that is no fault")
+	require.NoError(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{}, nil, b.now), "that is no fault")
 }
 
 func TestNoFlowGoesToTheNodeThatItComesFrom(t *testing.T) {

@@ -79,7 +79,7 @@ func (c *changingCluster) apply() {
 		c.constraints.Hosts = append(c.constraints.Hosts, tracking.Candidate{ID: id, Hash: uint32(1 + slices.Index(allHosts, id)), Usable: c.flags[id] == 0})
 	}
 	require.NoError(c.rt, c.SetPeers(peers))
-	require.NoError(c.rt, c.SetSnapshot("web", c.policy, &lb.Snapshot{Hosts: hosts}, c.now))
+	require.NoError(c.rt, c.SetSnapshot("web", c.policy, &lb.Snapshot{Hosts: hosts}, nil, c.now))
 	require.NoError(c.rt, c.SetConstraints("web", c.constraints))
 	for from, d := range c.clients {
 		if d.host() != "self" && !slices.Contains(c.peers, d.host()) {

@@ -165,7 +165,7 @@ func (b *batch) resumeHandshakes(pkts []Packet) (n int) {
 			if j.service == nil || b.view.foreign[j.key.Addr] {
 				continue
 			}
-			b.decider.onTimer(p, j, b.lockFlow(j, 0))
+			b.decider.onTimer(p, j, b.decider.lockFlow(j, 0))
 			j.shard.Unlock()
 			if p.Verdict != ToEngine {
 				b.settleVerdict(p, j.hdr)

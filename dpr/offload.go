@@ -24,7 +24,7 @@ func (offloadStore) forwardOffloaded(d *decider, p *Packet, j *job) bool {
 	if d.isPeerGone(b.Peer) || b.State == flowstate.Closed && (b.Peer == 0 || isSYN(j.hdr)) {
 		return false
 	}
-	if j.service.activeConstraints().QUIC {
+	if d.balancer.QUIC {
 		d.recordID(p, j, b.Peer, b.IDLen)
 	}
 	if !d.reviseHandshake(p, j, b) {
@@ -40,7 +40,7 @@ func (o offloadStore) bind(d *decider, p *Packet, j *job, peer PeerID, isRelayed
 	}
 	f := flowRecordOf(j)
 	f.Peer, f.Relayed = peer, isRelayed
-	if j.service.activeConstraints().QUIC {
+	if d.balancer.QUIC {
 		f.QUIC, f.IDLen = true, j.idLen
 	}
 	if isTCP && !isSYN(j.hdr) {

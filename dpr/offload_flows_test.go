@@ -131,9 +131,11 @@ func TestReplacedPolicyGrantsNoQuota(t *testing.T) {
 	require.NoError(t, c.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32)}))
 	var err error
 	require.NoError(t, c.SetSnapshot("web", quotaPolicy(func() int {
-		err = c.SetSnapshot("web", c.policy, &lb.Snapshot{}, c.now)
+		err = c.SetSnapshot("web", c.policy, &lb.Snapshot{}, nil, c.now)
 		return 9
-	}), &lb.Snapshot{}, c.now))
+	}), &lb.Snapshot{}, nil,
+
+		c.now))
 	c.send(tcp(syn, 0, 0))
 	require.NoError(t, err)
 	require.Zero(t, c.kernel.Counters("", "web").QuotaLimit.Load())
@@ -153,9 +155,9 @@ func TestOffloadedFlowOfARemovedServiceEndsWithItsSocket(t *testing.T) {
 func TestLocalQuotaThatPanics(t *testing.T) {
 	b := newFixture(t, small)
 	require.NoError(t, b.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32)}))
-	require.NoError(t, b.SetSnapshot("web", quotaPolicy(func() int { panic("not today") }), &lb.Snapshot{}, b.now))
+	require.NoError(t, b.SetSnapshot("web", quotaPolicy(func() int { panic("not today") }), &lb.Snapshot{}, nil, b.now))
 	require.Equal(t, dpr.ToStack, b.fromNetwork(tcp(syn, 0, 0)).Verdict)
-	require.ErrorContains(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{}, b.now), "not today")
+	require.ErrorContains(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{}, nil, b.now), "not today")
 }
 
 func TestNoPeerRepliesForALocalPendingFlow(t *testing.T) {
@@ -193,7 +195,7 @@ func TestOldOffloadedFlowIsQueriedWhenIdle(t *testing.T) {
 func TestLocalQuotaIsLessThanHalfOfTheCounter(t *testing.T) {
 	c := newOffloadFixture(t)
 	require.NoError(t, c.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32)}))
-	require.NoError(t, c.SetSnapshot("web", quotaPolicy(func() int { return math.MaxInt }), &lb.Snapshot{}, c.now))
+	require.NoError(t, c.SetSnapshot("web", quotaPolicy(func() int { return math.MaxInt }), &lb.Snapshot{}, nil, c.now))
 	c.send(tcp(syn, 0, 0))
 	require.Positive(t, int32(c.kernel.Counters("", "web").QuotaLimit.Load()))
 }

@@ -397,7 +397,7 @@ func TestFlowHashVector(t *testing.T) {
 		cfg.Seed[i] = byte(i)
 	}
 	b := newFixture(t, cfg)
-	require.NoError(t, b.SetSnapshot("web", recorder(got), &lb.Snapshot{Hosts: []lb.Host{{ID: "h1", Weight: 1}}}, b.now))
+	require.NoError(t, b.SetSnapshot("web", recorder(got), &lb.Snapshot{Hosts: []lb.Host{{ID: "h1", Weight: 1}}}, nil, b.now))
 	b.fromNetwork(tcpFrom(netip.MustParseAddrPort("192.0.2.10:31337"), syn, 1, 0))
 	f := <-got
 	require.Equal(t, lb.Flow{Conn: flowVectorConn, Client: flowVectorClient, Object: 80}, f)

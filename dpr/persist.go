@@ -91,14 +91,14 @@ func (t *templateTable) wasFull(persistence, now time.Duration) bool {
 func (t *templateTable) markFull(now time.Duration) { t.fullAt.Store(max(int64(now), 1)) }
 
 // placePersistent decides about a new flow of a persistent service.
-func (d *decider) placePersistent(j *job, r constraints) placement {
+func (d *decider) placePersistent(j *job) placement {
 	t := &d.engine.templates
 	slot := t.lock(j.key) // until the end, so that flows that begin together agree
 	defer slot.Unlock()
 	isNew := slot.entry == nil
 	if !isNew {
 		slot.touch(d.millis)
-		if at, holds := d.followTemplate(j, r.findHash(slot.host())); holds {
+		if at, holds := d.followTemplate(j, d.balancer.findHash(slot.host())); holds {
 			return at
 		}
 	}
@@ -107,21 +107,21 @@ func (d *decider) placePersistent(j *job, r constraints) placement {
 	}
 	at, found := placement{}, false
 	if !isNew {
-		at.peer, found = d.findUsable(j, r.findHash(slot.proposedHost()))
-	} else if t.wasFull(r.Persistence, d.now) {
-		at.peer, found = d.placeStateless(j, r)
+		at.peer, found = d.findUsable(j, d.balancer.findHash(slot.proposedHost()))
+	} else if t.wasFull(d.balancer.Persistence, d.now) {
+		at.peer, found = d.placeStateless(j)
 	}
 	if !found {
-		at = d.placeByLoad(j, r)
+		at = d.placeByLoad(j)
 	}
-	switch host := d.findCandidate(r, at.peer); {
+	switch host := d.findCandidate(at.peer); {
 	case slot.entry == nil:
 	case host == nil || at.outcome >= rejected:
 		if isNew {
 			slot.Delete(slot.entry)
 		}
 	case isNew || !isSYN(j.hdr): // UDP has no handshake
-		slot.bind(host.Hash, d.millis, isNew && r.TemplatesUnsynced)
+		slot.bind(host.Hash, d.millis, isNew && d.balancer.TemplatesUnsynced)
 	default:
 		slot.propose(host.Hash)
 	}
@@ -157,35 +157,35 @@ func (d *decider) findUsable(j *job, host *tracking.Candidate) (peer PeerID, can
 // canTry reports whether a flow can be a trial of an ejected peer.
 func (d *decider) canTry(j *job, host string) bool {
 	to, path := d.view.peer(d.view.ids[host]), tracking.Ejection{Host: host, Frontend: d.view.addrs[j.key.Addr]}
-	return to != nil && isSYN(j.hdr) && d.canReach(j, to) && slices.Contains(j.service.loadConstraints().Ejected, path)
+	return to != nil && isSYN(j.hdr) && d.canReach(j, to) && slices.Contains(d.balancer.Ejected, path)
 }
 
 // findCandidate returns the host that a peer is, or nil.
-func (d *decider) findCandidate(r constraints, peer PeerID) *tracking.Candidate {
+func (d *decider) findCandidate(peer PeerID) *tracking.Candidate {
 	if peer == 0 {
-		return r.findID("")
+		return d.balancer.findID("")
 	}
 	if to := d.view.peer(peer); to != nil {
-		return r.findID(to.name)
+		return d.balancer.findID(to.name)
 	}
 	return nil
 }
 
 // placeStateless chooses the same host for all flows of a client. That is this host, where the kernel also
 // leaves what exceeds the rate of SYNs. If it cannot serve, rendezvous hashing decides.
-func (d *decider) placeStateless(j *job, r constraints) (peer PeerID, found bool) {
+func (d *decider) placeStateless(j *job) (peer PeerID, found bool) {
 	var best uint64
 	var input [20]byte
 	copy(input[4:], j.hdr.Src[:])
-	for i := range r.Hosts {
-		id, canGo := d.findUsable(j, &r.Hosts[i])
+	for i := range d.balancer.Hosts {
+		id, canGo := d.findUsable(j, &d.balancer.Hosts[i])
 		if !canGo {
 			continue
 		}
 		if id == 0 {
 			return 0, true
 		}
-		be.PutUint32(input[:], r.Hosts[i].Hash)
+		be.PutUint32(input[:], d.balancer.Hosts[i].Hash)
 		if score := d.engine.keyedHash(input[:]); score >= best {
 			best, peer, found = score, id, true
 		}
@@ -196,8 +196,7 @@ func (d *decider) placeStateless(j *job, r constraints) (peer PeerID, found bool
 // findClientsHost returns the host that a flow's client is bound to, or else the one that is proposed for it, if the
 // flow can go there and has not been there.
 func (d *decider) findClientsHost(j *job, tried excludedHosts) (peer PeerID, found bool) {
-	r := j.service.activeConstraints()
-	if !r.isPersistent() {
+	if !d.balancer.isPersistent() {
 		return 0, false
 	}
 	slot := d.engine.templates.lock(j.key)
@@ -206,7 +205,7 @@ func (d *decider) findClientsHost(j *job, tried excludedHosts) (peer PeerID, fou
 		return 0, false
 	}
 	for _, hash := range [...]uint32{slot.host(), slot.proposedHost()} {
-		if peer, canGo := d.findUsable(j, r.findHash(hash)); canGo && !slices.Contains(tried, peer) {
+		if peer, canGo := d.findUsable(j, d.balancer.findHash(hash)); canGo && !slices.Contains(tried, peer) {
 			return peer, true
 		}
 	}
@@ -216,9 +215,8 @@ func (d *decider) findClientsHost(j *job, tried excludedHosts) (peer PeerID, fou
 // lockTemplate returns the template of a flow's client, and the hash of a host. If either is missing, the slot has no
 // entry. Otherwise the caller must unlock it.
 func (d *decider) lockTemplate(j *job, peer PeerID) (slot templateSlot, hash uint32) {
-	r := j.service.activeConstraints()
-	host := d.findCandidate(r, peer)
-	if host == nil || !r.isPersistent() {
+	host := d.findCandidate(peer)
+	if host == nil || !d.balancer.isPersistent() {
 		return slot, 0
 	}
 	if slot = d.engine.templates.lock(j.key); slot.entry == nil {
@@ -246,14 +244,14 @@ func (d *decider) moveClient(j *job, peer PeerID) {
 	}
 }
 
-// findPersistentFlow returns the key and the constraints of a flow, if it was dialled here and its service is
+// findPersistentFlow returns the key and the balancer of a flow, if it was dialled here and its service is
 // persistent.
-func (v *view) findPersistentFlow(proto Proto, tuple FlowKey) (key flowtable.Key, r constraints, found bool) {
+func (v *view) findPersistentFlow(proto Proto, tuple FlowKey) (key flowtable.Key, r *balancer, found bool) {
 	key, s := v.keyOf(proto, tuple)
 	if s == nil || v.foreign[key.Addr] {
 		return key, r, false
 	}
-	r = s.activeConstraints()
+	r = s.activeBalancer()
 	return key, r, r.isPersistent()
 }
 
@@ -295,7 +293,7 @@ func (e Control) RenewTemplate(proto Proto, tuple FlowKey, host string, now time
 func (e Control) MergeTemplate(t *tracking.Template, now time.Time) {
 	v := e.view.Load()
 	i := slices.IndexFunc(v.services, func(s *service) bool { return s != nil && s.Name == t.Service })
-	if i < 0 || t.Idle < 0 || t.Idle > 2*v.services[i].loadConstraints().Persistence {
+	if i < 0 || t.Idle < 0 || t.Idle > 2*v.services[i].currentBalancer().Persistence {
 		return
 	}
 	s := v.services[i]
@@ -303,7 +301,7 @@ func (e Control) MergeTemplate(t *tracking.Template, now time.Time) {
 		s = s.next
 	}
 	key, at := v.keyOf(s.Proto, FlowKey{Client: netip.AddrPortFrom(t.Client, 0), Frontend: netip.AddrPortFrom(t.Frontend, s.Port)})
-	if at == nil || at.index != s.index || !s.activeConstraints().isPersistent() {
+	if at == nil || at.index != s.index || !s.activeBalancer().isPersistent() {
 		return
 	}
 	slot, used := e.templates.lock(&key), e.millis(now.Add(-t.Idle))
@@ -346,7 +344,7 @@ func (e Control) Templates(now time.Time) iter.Seq[tracking.Template] {
 // were open then must have been passed to RenewTemplate.
 func (e Control) ExpireTemplates(at time.Time) {
 	isOver := func(entry *flowtable.Entry) bool {
-		r := constraints{e.view.Load().states[entry.Key.Service].loadConstraints()}
+		r := e.view.Load().states[entry.Key.Service].currentBalancer()
 		return !r.isPersistent() || template{entry}.idleTime(e.millis(at)) >= r.Persistence
 	}
 	for entry := range e.templates.all() {

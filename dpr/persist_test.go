@@ -302,7 +302,7 @@ func TestExcludedHostServesNobody(t *testing.T) {
 		v.setCandidates(nil, bar)
 		require.Equal(t, "h2", v.dial(), "whatever the policy says")
 		for _, s := range []string{"web", "dns"} {
-			require.NoError(t, v.SetSnapshot(s, v.policy, &lb.Snapshot{Hosts: []lb.Host{{ID: "h1", Flags: lb.Local | lb.Unhealthy}}}, v.now))
+			require.NoError(t, v.SetSnapshot(s, v.policy, &lb.Snapshot{Hosts: []lb.Host{{ID: "h1", Flags: lb.Local | lb.Unhealthy}}}, nil, v.now))
 		}
 		require.Equal(t, map[dpr.Proto]string{dpr.TCP: wasReset, dpr.UDP: dropped}[v.proto()], v.dial())
 		v.setCandidates(map[string]string{"h2": "awaited"}, bar)
@@ -337,8 +337,34 @@ func TestPersistentServiceHasNoLocalQuota(t *testing.T) {
 		if isPersistent {
 			c.setCandidates(nil)
 		}
-		require.NoError(t, c.SetSnapshot("web", quotaPolicy(func() int { return 9 }), &lb.Snapshot{}, c.now))
+		require.NoError(t, c.SetSnapshot("web", quotaPolicy(func() int { return 9 }), &lb.Snapshot{}, nil, c.now))
 		v.dial()
 		require.Equal(t, isPersistent, c.kernel.Counters("", "web").QuotaLimit.Load() == 0)
 	}
+}
+
+// Exactly one host is healthy at any time, so no client may be refused.
+func TestFailoverRefusesNobody(t *testing.T) {
+	eachPersistentClient(t, dpr.Config{}, func(t *testing.T, v *persistentClient) {
+		service := map[dpr.Proto]string{dpr.TCP: "web", dpr.UDP: "dns"}[v.proto()]
+		// The policy always stays. It calls one function during the update, and the other during each decision.
+		failOver := func(to string, whileUpdating, whileDeciding func()) {
+			hosts := []lb.Host{{ID: "self", Weight: 1, Flags: lb.Local}, {ID: "h2", Weight: 1}}
+			hosts[slices.IndexFunc(hosts, func(h lb.Host) bool { return h.ID != to })].Flags |= lb.Unhealthy
+			picker := faultyPolicy{pick: func() lb.Choice { whileDeciding(); return lb.Choice{} }}
+			policy := faultyPolicy{build: func() lb.Picker { whileUpdating(); return picker }}
+			require.NoError(t, v.SetSnapshot(service, policy, &lb.Snapshot{Hosts: hosts}, &tracking.Constraints{LocalExcluded: to != "self"}, v.now))
+		}
+		var served []string
+		nothing, dial := func() {}, func() { served = append(served, v.dial()) }
+		for _, hosts := range [][2]string{{"self", "h2"}, {"h2", "self"}} {
+			from, to := hosts[0], hosts[1]
+			failOver(from, nothing, nothing)
+			failOver(to, dial, nothing)
+			dial()
+			failOver(from, nothing, func() { failOver(to, nothing, nothing) })
+			dial()
+		}
+		require.Equal(t, []string{"self", "h2", "self", "h2", "self", "h2"}, served)
+	})
 }

@@ -36,7 +36,7 @@ var (
 func newFilms(t *testing.T, proto dpr.Proto) *fixture {
 	b := newFixture(t, dpr.Config{Services: []dpr.Service{{Name: "films", Proto: proto, Port: 8080, Addrs: []netip.Addr{filmsHere, filmsOfH2}}}})
 	require.NoError(t, b.SetPeers([]dpr.Peer{{Name: "h2", Addrs: []netip.Addr{filmsOfH2}}, {Name: "h3"}}))
-	require.NoError(t, b.SetSnapshot("films", byObject{}, &lb.Snapshot{Hosts: []lb.Host{{ID: "h1", Flags: lb.Local}, {ID: "h2"}, {ID: "h3"}}}, b.now))
+	require.NoError(t, b.SetSnapshot("films", byObject{}, &lb.Snapshot{Hosts: []lb.Host{{ID: "h1", Flags: lb.Local}, {ID: "h2"}, {ID: "h3"}}}, nil, b.now))
 	return b
 }
 

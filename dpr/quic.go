@@ -100,7 +100,7 @@ func (d *decider) recordID(p *Packet, j *job, host PeerID, idLen uint8) (wasUnkn
 
 // followQUIC returns the host of the connection that a new flow continues, even if that host drains. It also sets the
 // job's idLen.
-func (d *decider) followQUIC(p *Packet, j *job, r constraints) (host PeerID, found bool) {
+func (d *decider) followQUIC(p *Packet, j *job) (host PeerID, found bool) {
 	var short []byte
 	if short, j.idLen = parseQUIC(p, j); short == nil {
 		return 0, false
@@ -108,7 +108,7 @@ func (d *decider) followQUIC(p *Packet, j *job, r constraints) (host PeerID, fou
 	slot := d.engine.templates.lock(j.key)
 	defer slot.Unlock()
 	if slot.entry != nil {
-		if c := r.findHash(slot.host()); c != nil {
+		if c := d.balancer.findHash(slot.host()); c != nil {
 			host = d.view.ids[c.ID]
 			found = (host == 0) == (c.ID == "") && d.canContinue(j, host)
 		}
@@ -120,8 +120,8 @@ func (d *decider) followQUIC(p *Packet, j *job, r constraints) (host PeerID, fou
 			j.idLen = idLen
 		}
 	}
-	if c := d.findCandidate(r, host); found && slot.entry == nil && c != nil {
-		slot.bind(c.Hash, d.millis, r.TemplatesUnsynced) // the client may change its ID next
+	if c := d.findCandidate(host); found && slot.entry == nil && c != nil {
+		slot.bind(c.Hash, d.millis, d.balancer.TemplatesUnsynced) // the client may change its ID next
 	}
 	return host, found
 }

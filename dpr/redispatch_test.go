@@ -74,7 +74,7 @@ func (h handshake) setFlags(flags map[string]lb.Flags) {
 	for i := range hosts {
 		hosts[i].Weight, hosts[i].Flags = 1, hosts[i].Flags|flags[hosts[i].ID]
 	}
-	require.NoError(h.t, h.SetSnapshot("web", h.policy, &lb.Snapshot{Hosts: hosts}, h.now))
+	require.NoError(h.t, h.SetSnapshot("web", h.policy, &lb.Snapshot{Hosts: hosts}, nil, h.now))
 }
 
 func (h handshake) rescueKinds() (list []tracking.RescueKind) {

@@ -60,7 +60,7 @@ func TestServicesAfterRefusedOnes(t *testing.T) {
 	require.Error(t, b.SetServices([]dpr.Service{bad}))
 	require.Zero(t, b.OpenFlows("h2", "new"))
 	b.requireForward(b.fromNetwork(tcp(syn, 1, 0)), "h2") // nothing changed
-	require.Error(t, b.SetSnapshot("new", b.policy, &lb.Snapshot{}, b.now))
+	require.Error(t, b.SetSnapshot("new", b.policy, &lb.Snapshot{}, nil, b.now))
 	require.Zero(t, b.ServingGauge("new"))
 	good := dpr.Service{Name: "new", Proto: dpr.TCP, Port: 8080, Addrs: []netip.Addr{vip.Addr()}}
 	require.NoError(t, b.SetServices([]dpr.Service{good}))

@@ -14,9 +14,14 @@ import (
 )
 
 // SetSnapshot is the part of Update that gives a policy a snapshot, which was made at now. Flows for a host that is not
-// a peer (see SetPeers) are served here, and so are all flows of a service without a snapshot. An error about a faulty
-// policy does not keep the snapshot from being applied; after other errors nothing has changed.
-func (e Control) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot, now time.Time) error {
+// a peer (see SetPeers) are served here, and so are all flows of a service without a snapshot.
+//
+// The constraints say what a snapshot cannot, and take effect together with it. If they are nil, the last ones stay. The
+// engine keeps them: do not change them.
+//
+// The snapshot is applied in spite of an error about a faulty policy, or about a table that the constraints need; in
+// the second case the last constraints stay. After other errors nothing has changed.
+func (e Control) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot, constraints *tracking.Constraints, now time.Time) error {
 	if err := validateSnapshot(name, policy, snap); err != nil {
 		return err
 	}
@@ -31,11 +36,16 @@ func (e Control) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot, n
 	if s == nil {
 		return fmt.Errorf("dpr: there is no service %q", name)
 	}
-	next.peers = peersOf(snap, v.ids)
+	next.peers, next.Constraints = peersOf(snap, v.ids), s.currentBalancer().Constraints
+	constraints = cmp.Or(constraints, next.Constraints)
+	err := e.createTables(name, constraints)
+	if err == nil {
+		next.Constraints = constraints
+	}
 	last := s.balancer.Swap(next)
 	v.markQuiesced(s.index, next)
 	s.local.setLocalQuota(0) // withdraws what the last picker allowed
-	return errors.Join(last.takeError(name), next.takeError(name))
+	return errors.Join(err, last.takeError(name), next.takeError(name))
 }
 
 func validateSnapshot(name string, policy lb.Policy, snap *lb.Snapshot) error {
@@ -90,16 +100,8 @@ func (c *balancer) takeError(service string) error {
 	return nil
 }
 
-// SetConstraints tells the engine what a snapshot cannot say about the hosts of a service. Each call replaces the one
-// before. The engine keeps the map and the lists: do not change them.
-func (e Control) SetConstraints(service string, c tracking.Constraints) error {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	s := e.view.Load().serviceNamed(service, e.serviceIndex)
-	if s == nil {
-		return fmt.Errorf("dpr: there is no service %q", service)
-	}
-	var err error
+// createTables makes the tables that some constraints need. The caller holds the engine's lock.
+func (e *Engine) createTables(service string, c *tracking.Constraints) (err error) {
 	if c.Persistence > 0 || c.QUIC {
 		err = createOnce(&e.templates.table, e.cfg.MaxFlows/flowsPerTemplate)
 	}
@@ -109,24 +111,30 @@ func (e Control) SetConstraints(service string, c tracking.Constraints) error {
 	if err != nil {
 		return fmt.Errorf("dpr: service %q: %w", service, err)
 	}
-	s.constraints.Store(&c)
 	return nil
 }
 
-var noConstraints tracking.Constraints
+// noBalancer stands in for the balancer of a service without a snapshot. It knows no hosts and no constraints.
+var noBalancer = &balancer{Constraints: new(tracking.Constraints), snap: new(lb.Snapshot), picker: tracking.StayWithoutQuota{}, self: -1}
 
-func (s *serviceState) loadConstraints() *tracking.Constraints {
-	return cmp.Or(s.constraints.Load(), &noConstraints)
+func (s *serviceState) currentBalancer() *balancer { return cmp.Or(s.balancer.Load(), noBalancer) }
+
+// activeBalancer returns the balancer of an endpoint. A removed endpoint only waits for its old flows to end.
+func (s *service) activeBalancer() *balancer {
+	if s.Removed {
+		return noBalancer
+	}
+	return s.currentBalancer()
 }
 
 // canServeFrontend reports whether a peer can serve the flows that were dialled at an address.
-func (s *serviceState) canServeFrontend(p *peer, frontend netip.Addr) bool {
-	return !slices.ContainsFunc(s.loadConstraints().UnservedFrontends[p.name], func(a netip.Addr) bool { return subnet.Covers(a, frontend) })
+func (c *balancer) canServeFrontend(p *peer, frontend netip.Addr) bool {
+	return !slices.ContainsFunc(c.UnservedFrontends[p.name], func(a netip.Addr) bool { return subnet.Covers(a, frontend) })
 }
 
 // isFailing reports whether a host cannot serve the UDP flows that it has.
 func (s *serviceState) isFailing(v *view, peer PeerID) bool {
-	failing, name := s.loadConstraints().Failing, ""
+	failing, name := s.currentBalancer().Failing, ""
 	if len(failing) == 0 {
 		return false
 	}
@@ -154,7 +162,7 @@ func (v *view) refreshBalancers() {
 			continue
 		}
 		if c := s.balancer.Load(); c != nil {
-			next := &balancer{snap: c.snap, picker: c.picker, peers: peersOf(c.snap, v.ids), self: c.self}
+			next := &balancer{Constraints: c.Constraints, snap: c.snap, picker: c.picker, peers: peersOf(c.snap, v.ids), self: c.self}
 			next.fault.Store(c.fault.Load())
 			s.balancer.Store(next)
 		}

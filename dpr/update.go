@@ -77,10 +77,8 @@ func (e *Engine) Update(service string, hosts *lb.Snapshot, now time.Time) error
 	if err := r.apply(); err != nil {
 		return err
 	}
-	if err := e.Control().SetConstraints(service, tracking.Constraints{UnservedFrontends: e.listUnserved(hosts, own[service])}); err != nil {
-		return err
-	}
-	return e.Control().SetSnapshot(service, services[i].Policy, hosts, now)
+	constraints := &tracking.Constraints{UnservedFrontends: e.listUnserved(hosts, own[service])}
+	return e.Control().SetSnapshot(service, services[i].Policy, hosts, constraints, now)
 }
 
 // Peers returns the peers that Update has named, sorted by name. A program that calls Process itself finds there

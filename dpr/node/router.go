@@ -379,7 +379,7 @@ func (n *router) sendHeartbeat(now time.Time) {
 	const slack = time.Second // for a slow refresh; the longest pause before one is two periods
 	if last := n.refreshed.Load(); last != nil && now.Sub(*last) >= 2*n.cfg.Period+slack {
 		for _, s := range n.current.Load().Services {
-			_ = n.engine.Control().SetSnapshot(s.Name, policies.Stay{}, &lb.Snapshot{}, now) // the service may be on its way in or out
+			_ = n.engine.Control().SetSnapshot(s.Name, policies.Stay{}, &lb.Snapshot{}, nil, now) // the service may be on its way in or out
 		}
 	}
 	if n.lag.wasBehindWithin(failOpenFor, now) {

@@ -86,7 +86,7 @@ func (s *soak) setPeers(names ...string) error {
 		snap.Hosts = append(snap.Hosts, lb.Host{ID: name, Weight: 1})
 	}
 	snap.Hosts[0].Flags = lb.Local
-	return errors.Join(s.engine.Control().SetSnapshot("tcp", soakPolicy{}, snap, s.now), s.engine.Control().SetSnapshot("udp", soakPolicy{}, snap, s.now))
+	return errors.Join(s.engine.Control().SetSnapshot("tcp", soakPolicy{}, snap, nil, s.now), s.engine.Control().SetSnapshot("udp", soakPolicy{}, snap, nil, s.now))
 }
 
 // soakPolicy gives equal shares of the connections to this host, to two peers and to

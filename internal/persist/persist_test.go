@@ -14,6 +14,7 @@ import (
 	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/lb"
 )
 
 func TestPeerBindsOnlyItsOwnClients(t *testing.T) {
@@ -24,7 +25,7 @@ func TestPeerBindsOnlyItsOwnClients(t *testing.T) {
 		require.NoError(t, err)
 		defer engine.Close()
 		require.NoError(t, engine.Control().SetPeers([]dpr.Peer{{Name: "b", Addrs: theirs, Counterparts: []dpr.Counterpart{{Service: "web", Frontend: theirs[0], Local: own[0]}}}}))
-		require.NoError(t, engine.Control().SetConstraints("web", tracking.Constraints{Persistence: time.Minute}))
+		require.NoError(t, engine.Control().SetSnapshot("web", tracking.StayWithoutQuota{}, new(lb.Snapshot), &tracking.Constraints{Persistence: time.Minute}, time.Now()))
 		k := New(engine, nil, nil, "", nil)
 		k.Observe(State{
 			Own:     &frontends.Own{Config: frontends.Config{Services: services}},

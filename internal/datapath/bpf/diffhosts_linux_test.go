@@ -167,7 +167,7 @@ func (s *diffHost) newEngineHost(t testing.TB, offload dpr.Offload, chosen dpr.P
 	}
 	snapshot.Hosts[0].Flags = lb.Local
 	for _, service := range s.services {
-		require.NoError(t, e.Control().SetSnapshot(service.Name, fixedPolicy(chosen), snapshot, h.now))
+		require.NoError(t, e.Control().SetSnapshot(service.Name, fixedPolicy(chosen), snapshot, nil, h.now))
 	}
 	return h
 }
