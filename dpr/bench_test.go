@@ -36,10 +36,7 @@ func benchEngine(b *testing.B, maxFlows int) *dpr.Engine {
 	for _, service := range []string{"web", "dns"} {
 		err = e.Control().SetSnapshot(service, sendTo("h2"), &lb.Snapshot{
 			Hosts: []lb.Host{{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: "h2", Weight: 1}},
-		}, nil,
-
-			time.Now())
-
+		}, nil, time.Now())
 		if err != nil {
 			b.Fatal(err)
 		}

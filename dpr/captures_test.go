@@ -124,9 +124,7 @@ func (r *captureRun) newFixture(t *testing.T) *fixture {
 	require.NoError(t, e.Control().SetPeers([]dpr.Peer{{Name: "h2", MTU: r.mtu}}))
 	require.NoError(t, e.Control().SetSnapshot("s", b.policy, &lb.Snapshot{Hosts: []lb.Host{
 		{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: "h2", Weight: 1},
-	}}, nil,
-
-		time.Now()))
+	}}, nil, time.Now()))
 	return b
 }
 

@@ -133,9 +133,7 @@ func TestReplacedPolicyGrantsNoQuota(t *testing.T) {
 	require.NoError(t, c.SetSnapshot("web", quotaPolicy(func() int {
 		err = c.SetSnapshot("web", c.policy, &lb.Snapshot{}, nil, c.now)
 		return 9
-	}), &lb.Snapshot{}, nil,
-
-		c.now))
+	}), &lb.Snapshot{}, nil, c.now))
 	c.send(tcp(syn, 0, 0))
 	require.NoError(t, err)
 	require.Zero(t, c.kernel.Counters("", "web").QuotaLimit.Load())

@@ -253,9 +253,7 @@ func TestOffloadLocalQuota(t *testing.T) {
 	snapshot := func(policy lb.Policy, peer uint32) {
 		require.NoError(t, c.SetSnapshot("web", policy, &lb.Snapshot{Hosts: []lb.Host{
 			{ID: "h1", Weight: 1, Live: c.ServingGauge("web"), Flags: lb.Local}, {ID: "h2", Weight: 1, Conns: peer},
-		}}, nil,
-
-			c.now))
+		}}, nil, c.now))
 		require.Zero(t, left())
 	}
 	next := 0

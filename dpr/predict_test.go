@@ -133,9 +133,7 @@ func TestPredictionFromSeveralGoroutines(t *testing.T) {
 	for service, peer := range map[string]string{"web": "h2", "other": "h3"} {
 		require.NoError(t, b.SetSnapshot(service, sendTo(peer), &lb.Snapshot{
 			Hosts: []lb.Host{{ID: "h1", Weight: 1, Flags: lb.Local}, {ID: peer, Weight: 1}},
-		}, nil,
-
-			b.now))
+		}, nil, b.now))
 	}
 	h2, h3 := b.PeerID("h2"), b.PeerID("h3")
 	const ports, rounds = 15, 3000

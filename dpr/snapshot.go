@@ -114,7 +114,8 @@ func (e *Engine) createTables(service string, c *tracking.Constraints) (err erro
 	return nil
 }
 
-// noBalancer stands in for the balancer of a service without a snapshot. It knows no hosts and no constraints.
+// noBalancer stands in for the balancer of a service without a snapshot, or of a removed endpoint. It knows no hosts
+// and no constraints.
 var noBalancer = &balancer{Constraints: new(tracking.Constraints), snap: new(lb.Snapshot), picker: tracking.StayWithoutQuota{}, self: -1}
 
 func (s *serviceState) currentBalancer() *balancer { return cmp.Or(s.balancer.Load(), noBalancer) }

@@ -229,7 +229,7 @@ func TestErrorsOfPartsArePassedOn(t *testing.T) {
 		n.host.system = systemOf(countingKernel{sockets: tracking.SocketCounts{Live: new(atomic.Int32)}})
 		require.ErrorContains(t, n.initParts(first), "no service")
 		n.updatePickers(time.Now())
-		require.Regexp(t, "cannot tell the engine.*no service", s.logged())
+		require.Regexp(t, "cannot balance.*no service", s.logged())
 	})
 }
 
