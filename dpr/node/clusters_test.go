@@ -65,7 +65,7 @@ func withTwoNodes(t *testing.T, change func(first, second *node.Config), test fu
 // usesPeer lets ten seconds of the bubble's time pass, and reports whether the second host then gets connections.
 func usesPeer(n *node.Router) bool {
 	<-time.After(10 * time.Second)
-	return len(n.Node().Table().Snapshot("web").Hosts) == 2 && n.Node().Table().Reports().Member("b", time.Now()).Age < time.Second
+	return len(n.Node().Table().Snapshot("web").Hosts) == 2 && n.Node().Table().Reports().Members(time.Now())[1].Age < time.Second
 }
 
 func TestHostsNeedTheSameClusterName(t *testing.T) {

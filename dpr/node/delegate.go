@@ -3,7 +3,6 @@ package node
 import (
 	"context"
 	"fmt"
-	"time"
 
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/control"
@@ -36,11 +35,11 @@ func (n *Node) Call(ctx context.Context, host, path string, request, response an
 
 // callProgram makes a call in the lane that never delays the router's own.
 func (n *router) callProgram(ctx context.Context, host, path string, request, response any) error {
-	m := n.table.Member(host, time.Now())
-	if !m.Node.IsValid() {
+	addr := n.table.NodeAddr(host)
+	if !addr.IsValid() {
 		return fmt.Errorf("node: no other host is called %q", host)
 	}
-	return n.channel.Call(ctx, control.Target{ID: m.ID, Addr: m.Node, Lane: control.ProgramLane}, path, request, response)
+	return n.channel.Call(ctx, control.Target{ID: host, Addr: addr, Lane: control.ProgramLane}, path, request, response)
 }
 
 // Forget retires a host that will not return, as [Remove] on that host would have. Its addresses are no

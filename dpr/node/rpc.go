@@ -36,7 +36,9 @@ func (n *router) handleCalls(mux *http.ServeMux) {
 	control.Handle(mux, flowsync.PathEnd, n.serveEnd)
 	control.Handle(mux, flowsync.PathStates, n.flows.LookUpStates)
 	control.Handle(mux, flowsync.PathReconcile, func(ctx context.Context, caller string, _ none) (none, error) {
-		n.flows.Reconcile(ctx, targetOf(new(n.table.Member(caller, time.Now()))))
+		if addr := n.table.NodeAddr(caller); addr.IsValid() {
+			n.flows.Reconcile(ctx, control.Target{ID: caller, Addr: addr})
+		}
 		return none{}, nil
 	})
 	control.Handle(mux, flowsync.PathRelease, func(ctx context.Context, _ string, request flowsync.ReleaseRequest) ([]flowsync.Group, error) {

@@ -109,14 +109,14 @@ func (f *Facts) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict)
 // listExclusions returns the verdicts that explain to an operator why a host gets no connections.
 func listExclusions(service string, snap *lb.Snapshot, verdicts []eligibility.Verdict) (list []status.Exclusion) {
 	for i := range verdicts {
-		v := &verdicts[i]
+		v, first := &verdicts[i], len(list)
 		parts := []eligibility.Unserved{{Cause: v.Cause}}
 		if v.Eligible() { // nobody dials an address that this host lacks
 			parts = slices.DeleteFunc(slices.Clone(v.Unserved), func(u eligibility.Unserved) bool { return u.Frontend.IsUnspecified() })
 		}
 		for _, u := range parts {
 			x := status.Exclusion{Service: service, Host: snap.Hosts[i].ID, Frontend: u.Frontend, Reason: string(u.Reason), Why: u.Why, Fault: u.Reason.IsFault()}
-			if !slices.Contains(list, x) { // two unreachable hosts may have had the same address
+			if !slices.Contains(list[first:], x) { // two unreachable hosts may have had the same address
 				list = append(list, x)
 			}
 		}

@@ -89,7 +89,7 @@ func TestWhichHostsCountAsLost(t *testing.T) {
 		d.NotifyJoin(n)
 		require.Empty(t, g.lost.sample(1))
 	}
-	require.Equal(t, reports.Down, g.cfg.Table.Member("b", time.Now()).State)
+	require.True(t, slices.ContainsFunc(g.cfg.Table.Members(time.Now()), func(m reports.Member) bool { return m.ID == "b" && m.State == reports.Down }))
 	g.lost.add(addrOf(3), "d@1")
 	drains("d")
 	require.Empty(t, g.lost.sample(1), "its last report came late")

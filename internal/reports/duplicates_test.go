@@ -35,7 +35,7 @@ func (w *duplicateTest) receiveFor(d time.Duration, reports ...Report) {
 
 func (w *duplicateTest) requireAt(want int, why string) {
 	w.t.Helper()
-	require.Equal(w.t, node(want), w.table.Member("a", at(w.now)).Node, why)
+	require.Equal(w.t, node(want), w.table.NodeAddr("a"), why)
 }
 
 func TestDuplicateWaitsUntilTheFirstIsGone(t *testing.T) {

@@ -108,7 +108,6 @@ func TestWhoReplacesADeadHost(t *testing.T) {
 		require.NoError(t, b.Receive(dead, at(0)))
 		require.NoError(t, b.Receive(other, now))
 		require.Equal(t, tt.want+" self:up", states(b, now), name)
-		require.Equal(t, b.Members(now)[0], b.Member("dead", now), name)
 	}
 }
 
@@ -142,8 +141,8 @@ func TestSilentHostThatIsStillJoiningIsOnlyStale(t *testing.T) {
 
 func TestLateReportResetsOnTimeFor(t *testing.T) {
 	b := NewTable(TableConfig{})
-	require.Equal(t, 750*time.Millisecond, b.Member("a", receiveAt(t, b, 0, 0, 750)).OnTimeFor)
-	require.Zero(t, b.Member("a", receiveAt(t, b, 0, 1501)).OnTimeFor)
+	require.Equal(t, 750*time.Millisecond, b.Members(receiveAt(t, b, 0, 0, 750))[0].OnTimeFor)
+	require.Zero(t, b.Members(receiveAt(t, b, 0, 1501))[0].OnTimeFor)
 }
 
 func TestMarkDownResetsUptime(t *testing.T) {

@@ -142,21 +142,14 @@ func (t *Table) Members(now time.Time) []Member {
 	return list
 }
 
-// Member returns the entry of Members for another host, or the zero Member if the table
-// does not know it.
-func (t *Table) Member(id string, now time.Time) Member {
+// NodeAddr returns the node address of another host, or the zero value if the table does not know the host.
+func (t *Table) NodeAddr(id string) netip.AddrPort {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	rec := t.hosts[id]
-	if rec == nil {
-		return Member{}
+	if rec := t.hosts[id]; rec != nil {
+		return rec.report.Node
 	}
-	byService := make(map[ServiceID]livenessCounts)
-	for i := range rec.report.Services {
-		service := rec.report.Services[i].ID
-		byService[service] = t.countLiveness(service, now)
-	}
-	return rec.member(t.overallState(rec, byService, now), now)
+	return netip.AddrPort{}
 }
 
 func (r *record) member(s State, now time.Time) Member {

@@ -43,6 +43,14 @@ func (s *Status) DescribeCluster(members []reports.Member, out *cluster.Output, 
 
 // listTakeovers returns the takeovers of this host, and those that peers report.
 func (s *Status) listTakeovers(out *cluster.Output, now time.Time) (list []Takeover) {
+	standbys := make(map[reports.HostHash][]string) // by owner
+	for i := range out.Peers {
+		if by := &out.Peers[i]; by.State == cluster.Alive {
+			for _, owner := range by.Takeovers {
+				standbys[owner] = append(standbys[owner], by.ID)
+			}
+		}
+	}
 	for i := range out.Peers {
 		owner := &out.Peers[i]
 		why := fmt.Sprintf("silent for %v", now.Sub(owner.LastReport).Round(time.Second))
@@ -52,11 +60,8 @@ func (s *Status) listTakeovers(out *cluster.Output, now time.Time) (list []Takeo
 		if t := &owner.Takeover; t.IsAnnounced() {
 			list = append(list, Takeover{Host: owner.ID, By: s.ID, Addrs: t.Addrs, Since: t.Since, Why: why})
 		}
-		id := reports.HashHost(owner.ID)
-		for j := range out.Peers {
-			if by := &out.Peers[j]; by.State == cluster.Alive && slices.Contains(by.Takeovers, id) {
-				list = append(list, Takeover{Host: owner.ID, By: by.ID, Why: why})
-			}
+		for _, by := range standbys[reports.HashHost(owner.ID)] {
+			list = append(list, Takeover{Host: owner.ID, By: by, Why: why})
 		}
 	}
 	return list
