@@ -11,7 +11,6 @@ import (
 
 // Each Drain flag stops only what it names. Host a redirects everything to b.
 func TestDrainFlags(t *testing.T) {
-	t.Parallel()
 	withPair(t, func(t *testing.T, p *pair) {
 		open := p.redirected(80)
 		p.await("a counts what b serves", func() bool { return p.a.node.Status().Conns == status.Conns{Redirected: 1} })

@@ -89,7 +89,6 @@ func (x *insider) sendReport(r reports.Report, to *testNode) {
 
 // A replayed report neither adds a member nor fakes a restart, because its host must confirm it.
 func TestRecordedReports(t *testing.T) {
-	t.Parallel()
 	withPair(t, func(t *testing.T, p *pair) {
 		x := newInsider(t, p.network, netip.MustParseAddr("198.18.0.66"))
 		before := member(p.a.node, "b")
@@ -119,7 +118,6 @@ func TestRecordedReports(t *testing.T) {
 
 // An invalid report from one peer does not affect the other peers.
 func TestNonsenseCostsItsPeerAlone(t *testing.T) {
-	t.Parallel()
 	withPair(t, func(t *testing.T, p *pair) {
 		x := newInsider(t, p.network, netip.MustParseAddr("198.18.0.66"))
 		at := netip.AddrPortFrom(x.addr, gue.Port)

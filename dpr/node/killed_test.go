@@ -138,7 +138,6 @@ func (c *busyConn) run() error {
 // their entry host. The others are unaffected.
 func TestKilledHost(t *testing.T) {
 	skip.Long(t, "it keeps six connections busy until a host is declared dead")
-	t.Parallel()
 	withTrio(t, func(t *testing.T, p *trio) {
 		var served, entered, others []*busyConn
 		for range 2 {
@@ -178,7 +177,6 @@ func TestKilledHost(t *testing.T) {
 // A host that hears nobody for a while blames the network. The connections that it serves for others
 // continue once it hears them again.
 func TestHostThatGetsNoReports(t *testing.T) {
-	t.Parallel()
 	withTrio(t, func(t *testing.T, p *trio) {
 		c := p.dialBusy("a", "b")
 		<-c.rounds

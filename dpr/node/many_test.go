@@ -40,7 +40,7 @@ func TestManyPeers(t *testing.T) {
 	}
 }
 
-// A job that is linear in the number of peers takes about the same time per peer in both clusters.
+// A job that is linear in the number of peers takes about the same time per peer with few peers as with many.
 func BenchmarkManyPeers(b *testing.B) {
 	for _, peers := range []int{300, 3000} {
 		for _, name := range []string{"round", "status", "records", "lookups"} {

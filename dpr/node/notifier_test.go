@@ -15,7 +15,6 @@ import (
 
 // Clients dial three hosts in turn, between two reports. Only load notices tell a host that the others are as busy.
 func TestEvenClientsAreNotShuffled(t *testing.T) {
-	t.Parallel()
 	redirects := func(policy lb.Policy) (redirected int) {
 		synctest.Test(t, func(t *testing.T) {
 			c := newTestbed(t, 3)
@@ -44,7 +43,6 @@ func TestEvenClientsAreNotShuffled(t *testing.T) {
 
 // Clients dial the first of three hosts. The second has no connections, but its program says that it is busy.
 func TestProgramsReportTheirLoad(t *testing.T) {
-	t.Parallel()
 	for name, report := range map[string]func(cfg *node.Config, percent int){
 		"by a function": func(cfg *node.Config, percent int) { cfg.Services[0].Load = func() int { return percent } },
 		"by a named resource": func(cfg *node.Config, percent int) {

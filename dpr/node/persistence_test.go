@@ -33,7 +33,6 @@ type clientGroup struct {
 
 // withClients runs a test with three machines, whose service is changed by a function.
 func withClients(t *testing.T, edit func(*machine, *node.Service), test func(*clientGroup)) {
-	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := &clientGroup{testbed: newTestbed(t, 3), t: t}
 		c.configure = func(m *machine, cfg *node.Config) { edit(m, &cfg.Services[0]) }

@@ -290,7 +290,6 @@ func (c *connection) requireEcho() {
 // Each change is made on both hosts while a redirected connection is open. The connection survives, and
 // removed endpoints are forgotten when it ends.
 func TestReconfigureKeepsConnections(t *testing.T) {
-	t.Parallel()
 	for name, tt := range map[string]struct {
 		change  func(c *testNode)
 		removed bool // port 80 is removed
@@ -345,7 +344,6 @@ func TestReconfigureKeepsConnections(t *testing.T) {
 }
 
 func TestReconfigureRefuses(t *testing.T) {
-	t.Parallel()
 	withPair(t, func(t *testing.T, p *pair) {
 		open := p.redirected(80)
 		was := p.a.services()
@@ -386,7 +384,6 @@ func TestReconfigureRefuses(t *testing.T) {
 
 // If the host fails halfway through, everything is rolled back.
 func TestReconfigureIsAllOrNothing(t *testing.T) {
-	t.Parallel()
 	withPair(t, func(t *testing.T, p *pair) {
 		was := p.a.services()
 		refused := errors.New("no room")
@@ -405,7 +402,6 @@ func TestReconfigureIsAllOrNothing(t *testing.T) {
 
 // Drain outlasts a change of the configuration; weights and keys reach their users.
 func TestReconfigureTellsTheCluster(t *testing.T) {
-	t.Parallel()
 	withPair(t, func(t *testing.T, p *pair) {
 		p.b.node.Drain(node.StopServing)
 		p.b.cfg.Weight, p.b.cfg.Services[0].Weight = new(5), new(7)
@@ -439,7 +435,6 @@ func TestReconfigureTellsTheCluster(t *testing.T) {
 
 // A host whose address is outside the prefixes is still a peer.
 func TestAliasPrefixesChange(t *testing.T) {
-	t.Parallel()
 	withPair(t, func(t *testing.T, p *pair) {
 		p.b.cfg.AliasPrefixes = []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")}
 		p.reconfigure(p.b)

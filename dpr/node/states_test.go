@@ -111,7 +111,6 @@ func forSeconds(n time.Duration) func() { return func() { <-time.After(n * time.
 // restarts. Afterwards all is as before.
 func TestRestartInEachState(t *testing.T) {
 	logtest.Expect(t, logtest.ServerDown, logtest.Outage)
-	t.Parallel()
 	for i, state := range []hostState{
 		{name: "stops serving", drain: node.StopServing, servers: "b"},
 		{name: "up", servers: "ab"},
@@ -176,7 +175,6 @@ func (s hostState) restart(t *testing.T, c *testbed, m *machine) {
 // gone, and at once if that host says so.
 func TestBackupWaitsOnlyForRestarts(t *testing.T) {
 	logtest.Expect(t, logtest.ServerDown)
-	t.Parallel()
 	hostState{noListener: true}.run(t, func(t *testing.T, c *testbed) {
 		b, backup := c.machines[1], c.machines[2]
 		backup.stopRouter()

@@ -45,7 +45,9 @@ func TestMain(m *testing.M) {
 	if spec := os.Getenv(embedderVariable); spec != "" {
 		os.Exit(runEmbedder(spec))
 	}
-	parallel := skip.Size("10", "6") // the parallel tests mostly wait
+	// The parallel tests mostly wait. A cluster with a simulated clock never waits, and would starve the hosts that run by
+	// the real clock. So the tests of such clusters are not parallel, although their subtests may be.
+	parallel := skip.Size("10", "6")
 	if runtime.NumCPU() == 1 {
 		parallel = "3" // hosts that starve take each other for dead
 	}
