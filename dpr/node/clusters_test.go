@@ -14,6 +14,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/reports"
 )
 
@@ -89,5 +91,23 @@ func TestEveryClusterNeedsAKey(t *testing.T) {
 	_, errStart := node.Start(cfg)
 	for _, err := range []error{cfg.Validate(), errNew, errStart} {
 		require.ErrorContains(t, err, "Keys[0] is empty, and every cluster needs a key: give all hosts the same secret")
+	}
+}
+
+// A new host confirms its report only to the hosts that it has heard. If it misses their first reports, nothing is wrong.
+func TestOnlyALastingLossOfReportsIsLogged(t *testing.T) {
+	const warning = "has not confirmed its report"
+	logtest.Expect(t, warning, "peers-unheard")
+	for loss, warns := range map[time.Duration]bool{3 * reports.DefaultPeriod: false, 10 * time.Second: true} {
+		synctest.Test(t, func(t *testing.T) {
+			c, began := newTestbed(t, 2), time.Now()
+			c.network.SetFilter(func(_, to *dprtest.Endpoint, pkt []byte) bool {
+				return c.numberOf(to) != 1 || !isReport(pkt) || time.Since(began) > loss
+			})
+			c.run(func() { <-time.After(loss + 5*time.Second) })
+			log := c.log.text.String()
+			require.Equal(t, warns, strings.Contains(log, warning), log)
+			require.Regexp(t, "on=a .*host-joined", log)
+		})
 	}
 }

@@ -410,6 +410,7 @@ func TestReportsNeedVerifying(t *testing.T) {
 			return []bool{e.OK, e.Refused}
 		}
 		require.Equal(t, []bool{true, false}, verify("b", b.incarnation))
+		a.view.Load().cluster.Unverified = map[string]netip.AddrPort{"c": {}} // a host's first silences are not logged
 		for id, want := range map[string]string{"b": "has not confirmed", "c": `one node address.*\[b c\]`} {
 			for range 2 {
 				require.Equal(t, []bool{false, id == "b"}, verify(id, b.incarnation-1))

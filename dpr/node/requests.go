@@ -59,7 +59,8 @@ func (n *router) performRequest(ctx context.Context, r cluster.Request, host *re
 	case cluster.FetchHoldings:
 		e.OK = n.caller.FetchHoldings(ctx, targetOf(host))
 	case cluster.Verify:
-		e.OK, e.Refused, e.Pinned = n.caller.Confirm(ctx, targetOf(host), r.Report.Incarnation)
+		_, keepsFailing := n.view.Load().cluster.Unverified[host.ID]
+		e.OK, e.Refused, e.Pinned = n.caller.Confirm(ctx, targetOf(host), r.Report.Incarnation, keepsFailing)
 	}
 	return e
 }

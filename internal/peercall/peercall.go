@@ -69,13 +69,15 @@ func (c *Caller) FetchHoldings(ctx context.Context, host control.Target) (ok boo
 }
 
 // Confirm asks a host whether a report is from its present router. If the host neither confirms nor denies that, it has
-// not responded.
-func (c *Caller) Confirm(ctx context.Context, host control.Target, incarnation uint64) (confirmed, denied, pinned bool) {
+// not responded. One lost report can cause that, so Confirm warns of it only if keepsFailing says that earlier calls
+// got no response either.
+func (c *Caller) Confirm(ctx context.Context, host control.Target, incarnation uint64, keepsFailing bool) (confirmed, denied, pinned bool) {
 	pinned, err := c.verify(ctx, host, incarnation)
-	if err != nil && ctx.Err() == nil {
+	denied = errors.Is(err, errOtherIncarnation)
+	if err != nil && ctx.Err() == nil && (denied || keepsFailing) {
 		c.logUnverified(host, err)
 	}
-	return err == nil, errors.Is(err, errOtherIncarnation), pinned
+	return err == nil, denied, pinned
 }
 
 var errOtherIncarnation = errors.New("the report is from a different run of that host's router")
