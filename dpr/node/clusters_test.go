@@ -97,17 +97,33 @@ func TestEveryClusterNeedsAKey(t *testing.T) {
 // A new host confirms its report only to the hosts that it has heard. If it misses their first reports, nothing is wrong.
 func TestOnlyALastingLossOfReportsIsLogged(t *testing.T) {
 	const warning = "has not confirmed its report"
-	logtest.Expect(t, warning, "peers-unheard")
-	for loss, warns := range map[time.Duration]bool{3 * reports.DefaultPeriod: false, 10 * time.Second: true} {
-		synctest.Test(t, func(t *testing.T) {
-			c, began := newTestbed(t, 2), time.Now()
-			c.network.SetFilter(func(_, to *dprtest.Endpoint, pkt []byte) bool {
-				return c.numberOf(to) != 1 || !isReport(pkt) || time.Since(began) > loss
+	for name, tt := range map[string]struct {
+		loss, period time.Duration // both of the second host
+		warns        bool
+	}{
+		"short":                      {loss: 3 * reports.DefaultPeriod},
+		"lasting":                    {loss: 10 * time.Second, warns: true},
+		"lasting, with rare reports": {loss: 2 * time.Minute, period: 15 * time.Second, warns: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			if tt.warns {
+				logtest.Expect(t, warning, "peers-unheard")
+			}
+			synctest.Test(t, func(t *testing.T) {
+				c, began := newTestbed(t, 2), time.Now()
+				c.configure = func(m *machine, cfg *node.Config) {
+					if m.number == 1 {
+						cfg.Period = tt.period
+					}
+				}
+				c.network.SetFilter(func(_, to *dprtest.Endpoint, pkt []byte) bool {
+					return c.numberOf(to) != 1 || !isReport(pkt) || time.Since(began) > tt.loss
+				})
+				c.run(func() { <-time.After(tt.loss + tt.period + 5*time.Second) })
+				log := c.log.text.String()
+				require.Equal(t, tt.warns, strings.Contains(log, warning), log)
+				require.Regexp(t, "on=a .*host-joined", log)
 			})
-			c.run(func() { <-time.After(loss + 5*time.Second) })
-			log := c.log.text.String()
-			require.Equal(t, warns, strings.Contains(log, warning), log)
-			require.Regexp(t, "on=a .*host-joined", log)
 		})
 	}
 }

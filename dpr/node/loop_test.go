@@ -410,7 +410,9 @@ func TestReportsNeedVerifying(t *testing.T) {
 			return []bool{e.OK, e.Refused}
 		}
 		require.Equal(t, []bool{true, false}, verify("b", b.incarnation))
-		a.view.Load().cluster.Unverified = map[string]netip.AddrPort{"c": {}} // a host's first silences are not logged
+		out := *a.view.Load().cluster
+		out.Unverified = map[string]netip.AddrPort{"c": {}} // a host's first silences are not logged
+		a.publish(func(v *view) { v.cluster = &out })
 		for id, want := range map[string]string{"b": "has not confirmed", "c": `one node address.*\[b c\]`} {
 			for range 2 {
 				require.Equal(t, []bool{false, id == "b"}, verify(id, b.incarnation-1))

@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"net"
 	"net/netip"
+	"strings"
 	"testing"
 	"time"
 
@@ -18,17 +19,17 @@ import (
 
 // Hosts find their addresses and each other, and no warning precedes the first Listen.
 func TestAKeyAndAServiceAreEnough(t *testing.T) {
+	logtest.Expect(t, "are not shared")
 	eachMemberDatapath(t, func(t *testing.T, datapath node.Datapath) {
 		w := newWorld(t, false, "a", "b")
 		a, b := w.hosts["a"], w.hosts["b"]
+		var log logBuffer
 		config := func(h *host) node.Config {
 			cfg := h.role("b").config()
 			cfg.Addr, cfg.Peers, cfg.Datapath, cfg.Period = netip.Addr{}, nil, datapath, 0
 			return cfg
 		}
-		quiet := config(a)
-		quiet.Logger = slog.New(slog.DiscardHandler) // it rightly warns that it is alone
-		lost := a.join(t, quiet)
+		lost := a.join(t, config(a))
 		require.ErrorContains(t, lost.Status().Alone, "no default route")
 		require.ErrorIs(t, lost.WaitReady(t.Context()), lost.Status().Alone)
 		require.NoError(t, lost.Close())
@@ -36,7 +37,9 @@ func TestAKeyAndAServiceAreEnough(t *testing.T) {
 		var nodes []*node.Node
 		for _, h := range []*host{a, b} {
 			require.NoError(t, h.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), w.client.Addr4()))
-			n := h.join(t, config(h))
+			cfg := config(h)
+			cfg.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
+			n := h.join(t, cfg)
 			eventually(t, "a check has found no server", func() bool { return !n.Status().Services[service].Healthy })
 			h.serveOn(t, callOn(t, h, func() (net.Listener, error) { return n.Listen(service) }))
 			require.True(t, n.Status().Services[service].Healthy, "it does not wait for the next check")
@@ -45,6 +48,9 @@ func TestAKeyAndAServiceAreEnough(t *testing.T) {
 		require.NoError(t, nodes[0].WaitReady(withTimeout(t, limit)))
 		require.Equal(t, "b", mustDialOnce(t, w, a.at(port)), "the first connection after WaitReady is redirected")
 		require.NoError(t, nodes[0].Reconfigure(config(a)))
+		for warning := range strings.Lines(log.String()) {
+			require.Regexp(t, logtest.Late, warning)
+		}
 	})
 }
 

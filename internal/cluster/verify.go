@@ -33,8 +33,8 @@ type verifier struct {
 // verifyFailures counts the verifications in a row to which a host has not responded.
 type verifyFailures struct {
 	count int
-	last  time.Time
-	node  netip.AddrPort // of the last one
+	due   time.Time      // when the host's next report, and so the next verification, is due
+	node  netip.AddrPort // of the last verification
 }
 
 func (m *Machine) startVerification(e *Event) {
@@ -81,7 +81,8 @@ func (m *Machine) finishVerification(e *Event) {
 	if e.OK || e.Refused {
 		delete(c.failures, key.id)
 	} else if s, known := c.failures[key.id]; known || len(c.failures) < MaxVerifications {
-		c.failures[key.id] = verifyFailures{s.count + 1, m.now, key.node}
+		period := min(e.Report.Period, time.Minute) // limited, so that no report is remembered for ever
+		c.failures[key.id] = verifyFailures{s.count + 1, m.now.Add(period), key.node}
 	}
 }
 
@@ -91,7 +92,7 @@ func (m *Machine) stepVerifier() {
 		return
 	}
 	maps.DeleteFunc(c.inFlight, func(_ routerID, sent time.Time) bool { return m.since(sent) > callTimeout+m.periods(settlePeriods) })
-	maps.DeleteFunc(c.failures, func(_ string, s verifyFailures) bool { return m.since(s.last) > m.cfg.GracePeriod })
+	maps.DeleteFunc(c.failures, func(_ string, s verifyFailures) bool { return m.since(s.due) > m.cfg.GracePeriod })
 	for key := range c.inFlight {
 		m.out.Verifying = append(m.out.Verifying, key.node)
 	}
