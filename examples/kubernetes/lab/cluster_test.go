@@ -100,6 +100,23 @@ func awaitListed(t *testing.T, name string, listed ...string) {
 	})
 }
 
+// awaitRules waits until a new Service has all nodes' addresses, in each of its families, and each kube-proxy has rules
+// for them. The health check does not show that: it passes as soon as kube-proxy knows the pods.
+func awaitRules(t *testing.T, name string) {
+	t.Helper()
+	families := strings.Fields(kubectl(t, "get service "+name+" -o jsonpath={.spec.ipFamilies[*]}"))
+	await(t, "kube-proxy has the rules of "+name, func(c *assert.CollectT) {
+		addrs := strings.Fields(listAddrs(c, name))
+		require.Len(c, addrs, len(nodes)*len(families))
+		for _, node := range nodes {
+			rules := on(c, node, "iptables-save; ip6tables-save; nft list ruleset ip; nft list ruleset ip6")
+			for _, addr := range addrs {
+				require.Regexp(c, regexp.QuoteMeta(addr)+`\b.*default/`+name+`\b`, rules, node)
+			}
+		}
+	})
+}
+
 // listEvents returns the Events about an object, one in each line.
 func listEvents(t require.TestingT, name string) string {
 	return run(t, "", "kubectl", "get", "events", "--field-selector", "involvedObject.name="+name, "-o", `jsonpath={range .items[*]}{.reason}: {.message}{"\n"}{end}`)

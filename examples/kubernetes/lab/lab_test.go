@@ -62,6 +62,8 @@ func TestKubernetes(t *testing.T) {
 	apply(t, service("web", class(t), "80", "443", "53, protocol: UDP"), service("control", "type: LoadBalancer, loadBalancerClass: none, externalTrafficPolicy: Local", "90, nodePort: 30090"))
 	kubectl(t, `patch service control --subresource status -p {"status":{"loadBalancer":{"ingress":[{"ip":"10.77.0.1"},{"ip":"10.77.0.2"},{"ip":"10.77.0.3"}]}}}`)
 	awaitListed(t, "web", nodes...)
+	awaitRules(t, "web")
+	awaitRules(t, "control")
 
 	for _, s := range []struct {
 		name string
@@ -119,7 +121,6 @@ func logFailure(t *testing.T) {
 }
 
 func allDialOne(t *testing.T) {
-	await(t, "kube-proxy has the control", func(c *assert.CollectT) { assert.Empty(c, control.burst(t, 1, "n1").failed) })
 	patient := control
 	patient.patience = patience
 	alone, result := patient.burst(t, burstSize, "n1"), balanced.burst(t, burstSize, "n1")
@@ -144,11 +145,7 @@ func dualStack(t *testing.T) {
 	apply(t, service("dual", "type: LoadBalancer, externalTrafficPolicy: Local, ipFamilyPolicy: RequireDualStack", "60"))
 	defer kubectl(t, "delete service dual")
 	awaitWeights(t, "dual.default", onePodEach)
-	for _, node := range nodes { // the health check covers only the first family
-		await(t, "kube-proxy has the IPv6 rules", func(c *assert.CollectT) {
-			assert.Regexp(c, `fd77::`+node[1:]+`\b.*default/dual`, on(c, node, "ip6tables-save; nft list ruleset ip6"))
-		})
-	}
+	awaitRules(t, "dual")
 	result := client{network: "tcp6", port: 60, patience: patience}.burst(t, 90, "n1")
 	t.Logf("carom, IPv6: %v", result)
 	result.requireShares(t, [2]int{1, 98})
@@ -186,6 +183,7 @@ func sessionAffinity(t *testing.T) {
 	apply(t, service("sticky", class(t)+", sessionAffinity: ClientIP", "70"))
 	defer kubectl(t, "delete service sticky")
 	awaitWeights(t, "sticky.default", onePodEach)
+	awaitRules(t, "sticky")
 	moved, used := map[int]int{}, map[string]bool{}
 	for i := range clients {
 		from := net.IPv4(10, 78, 0, byte(101+i))
@@ -329,7 +327,7 @@ readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1, failureThreshold: 60
 	apply(t, pod("n3"), strings.Replace(service("only", class(t), "61"), "app: web", "app: only", 1))
 	defer kubectl(t, "delete service/only pod/only-n2 pod/only-n3 --force --ignore-not-found")
 	awaitWeights(t, "only.default", map[string]int{"n1": 0, "n2": 0, "n3": 1})
-	awaitListed(t, "only", nodes...)
+	awaitRules(t, "only")
 	dialler := client{network: "tcp", port: 61, patience: patience}
 	stop := dialler.stream(t, nodes...)
 	// This is what "kubectl drain" does, which would also wait for the pod's end.
