@@ -98,8 +98,9 @@ func TestEveryClusterNeedsAKey(t *testing.T) {
 func TestOnlyALastingLossOfReportsIsLogged(t *testing.T) {
 	const warning = "has not confirmed its report"
 	for name, tt := range map[string]struct {
-		loss, period time.Duration // both of the second host
-		warns        bool
+		loss   time.Duration // of the reports to the second host
+		period time.Duration // of the reports from the second host
+		warns  bool
 	}{
 		"short":                      {loss: 3 * reports.DefaultPeriod},
 		"lasting":                    {loss: 10 * time.Second, warns: true},

@@ -33,7 +33,7 @@ type verifier struct {
 // verifyFailures counts the verifications in a row to which a host has not responded.
 type verifyFailures struct {
 	count int
-	due   time.Time      // when the host's next report, and so the next verification, is due
+	due   time.Time      // by when the host should have reported again
 	node  netip.AddrPort // of the last verification
 }
 
@@ -81,7 +81,7 @@ func (m *Machine) finishVerification(e *Event) {
 	if e.OK || e.Refused {
 		delete(c.failures, key.id)
 	} else if s, known := c.failures[key.id]; known || len(c.failures) < MaxVerifications {
-		period := min(e.Report.Period, time.Minute) // limited, so that no report is remembered for ever
+		period := min(e.Report.Period, time.Minute) // no node has a longer one, whatever a report claims
 		c.failures[key.id] = verifyFailures{s.count + 1, m.now.Add(period), key.node}
 	}
 }

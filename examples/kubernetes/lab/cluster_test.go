@@ -100,14 +100,15 @@ func awaitListed(t *testing.T, name string, listed ...string) {
 	})
 }
 
-// awaitRules waits until a new Service has all nodes' addresses, in each of its families, and each kube-proxy has rules
+// awaitRules waits until a new Service has all nodes' IPv4 addresses and the given ones, and each kube-proxy has rules
 // for them. The health check does not show that: it passes as soon as kube-proxy knows the pods.
-func awaitRules(t *testing.T, name string) {
+func awaitRules(t *testing.T, name string, addrs ...string) {
 	t.Helper()
-	families := strings.Fields(kubectl(t, "get service "+name+" -o jsonpath={.spec.ipFamilies[*]}"))
+	for _, node := range nodes {
+		addrs = append(addrs, addrOf(node))
+	}
 	await(t, "kube-proxy has the rules of "+name, func(c *assert.CollectT) {
-		addrs := strings.Fields(listAddrs(c, name))
-		require.Len(c, addrs, len(nodes)*len(families))
+		require.ElementsMatch(c, addrs, strings.Fields(listAddrs(c, name)))
 		for _, node := range nodes {
 			rules := on(c, node, "iptables-save; ip6tables-save; nft list ruleset ip; nft list ruleset ip6")
 			for _, addr := range addrs {

@@ -63,7 +63,11 @@ func TestKubernetes(t *testing.T) {
 	kubectl(t, `patch service control --subresource status -p {"status":{"loadBalancer":{"ingress":[{"ip":"10.77.0.1"},{"ip":"10.77.0.2"},{"ip":"10.77.0.3"}]}}}`)
 	awaitListed(t, "web", nodes...)
 	awaitRules(t, "web")
-	awaitRules(t, "control")
+	await(t, "kube-proxy has the control", func(c *assert.CollectT) {
+		result := control.burst(t, 1, "n1")
+		result.close()
+		assert.Empty(c, result.failed)
+	})
 
 	for _, s := range []struct {
 		name string
@@ -145,7 +149,7 @@ func dualStack(t *testing.T) {
 	apply(t, service("dual", "type: LoadBalancer, externalTrafficPolicy: Local, ipFamilyPolicy: RequireDualStack", "60"))
 	defer kubectl(t, "delete service dual")
 	awaitWeights(t, "dual.default", onePodEach)
-	awaitRules(t, "dual")
+	awaitRules(t, "dual", "fd77::1", "fd77::2", "fd77::3")
 	result := client{network: "tcp6", port: 60, patience: patience}.burst(t, 90, "n1")
 	t.Logf("carom, IPv6: %v", result)
 	result.requireShares(t, [2]int{1, 98})
