@@ -6,18 +6,26 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// Routers that begin to join at the same time, and share a quarter of a core, form a cluster and balance.
+// Routers that begin to join at the same time, and are short of processor time, form a cluster and balance.
+// They get twice what a formed cluster uses on the same machine, which is far less than they would take to join.
+// A fixed share of a core would test the machine's speed: on a slow one it does not even sustain idle routers.
 // The test needs a quiet machine, since other work would use up the moments in which the routers may run.
 func TestStarvedRoutersJoin(t *testing.T) {
 	skip.Long(t, "it runs sixteen routers")
 	logtest.Expect(t, logtest.Outage)
-	s := newSite(t, 16, bpf)
+	const hosts = 16
+	var cores float64
+	t.Run("control", func(t *testing.T) { cores = 2 * measureFormedCluster(newSite(t, hosts, bpf)) })
+	s := newSite(t, hosts, bpf) // first, since it skips where the control has skipped
+	require.Positive(t, cores, "the control has measured nothing")
+	t.Logf("the routers share %.2f cores", cores)
 	for _, h := range s.hosts {
 		h.startServer(h.Name(), h.listen)
 		h.router = h.spawnRouter()
@@ -26,7 +34,7 @@ func TestStarvedRoutersJoin(t *testing.T) {
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	var throttling sync.WaitGroup
-	throttling.Go(func() { s.throttleRouters(ctx, .25) })
+	throttling.Go(func() { s.throttleRouters(ctx, cores) })
 	defer throttling.Wait()
 	defer cancel()
 	began := time.Now()
@@ -36,22 +44,44 @@ func TestStarvedRoutersJoin(t *testing.T) {
 	holdConnections(s)
 }
 
+// measureFormedCluster forms a cluster, and returns how many cores its routers then use in all. Meanwhile it asks
+// for the status as often as startRouters does, since the routers pay for that, too.
+func measureFormedCluster(s *site) (cores float64) {
+	for _, h := range s.hosts {
+		h.startServer(h.Name(), h.listen)
+	}
+	s.startRouters()
+	time.Sleep(5 * time.Second) // the calls and probes that follow a join would inflate the figure
+	began, before := time.Now(), s.routersCPU()
+	await(s.t, "the measurement is over", func() (string, bool) {
+		out, _ := s.host(1).carom("status")
+		return out, time.Since(began) > 5*time.Second
+	})
+	return float64(s.routersCPU()-before) / float64(time.Since(began))
+}
+
+// routersCPU returns the processor time that all routers have used.
+func (s *site) routersCPU() (used time.Duration) {
+	for _, h := range s.hosts {
+		var clock unix.Timespec
+		_ = unix.ClockGettime(int32(^h.router.Cmd.Process.Pid<<3|2), &clock) // see clock_getcpuclockid(3)
+		used += time.Duration(clock.Nano())
+	}
+	return used
+}
+
 // throttleRouters lets the routers run only while they have used less than some cores in all, as the quota of a
 // control group does, until ctx is done.
 func (s *site) throttleRouters(ctx context.Context, cores float64) {
-	signalAll := func(signal unix.Signal) (used time.Duration) {
+	signalAll := func(signal unix.Signal) {
 		for _, h := range s.hosts {
-			var clock unix.Timespec
 			_ = h.router.Signal(signal)
-			_ = unix.ClockGettime(int32(^h.router.Cmd.Process.Pid<<3|2), &clock) // see clock_getcpuclockid(3)
-			used += time.Duration(clock.Nano())
 		}
-		return used
 	}
-	began, before := time.Now(), signalAll(unix.SIGCONT)
-	for ; ctx.Err() == nil; signalAll(unix.SIGCONT) {
+	began, before := time.Now(), s.routersCPU()
+	for signalAll(unix.SIGCONT); ctx.Err() == nil; signalAll(unix.SIGCONT) {
 		time.Sleep(25 * time.Millisecond)
-		used := signalAll(unix.SIGSTOP) - before
-		time.Sleep(time.Duration(float64(used)/cores) - time.Since(began))
+		signalAll(unix.SIGSTOP)
+		time.Sleep(time.Duration(float64(s.routersCPU()-before)/cores) - time.Since(began))
 	}
 }
