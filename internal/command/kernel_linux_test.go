@@ -335,6 +335,8 @@ func TestReloadsUnderLoad(t *testing.T) {
 	skip.Long(t, "it reloads a hundred times")
 	t.Parallel()
 	const reloads = 60 // of each host, enough to show a leak
+	// Two variations add a service without a server, which a router reports if the next reload is late.
+	logtest.Expect(t, logtest.ServerDown+`" service=(extra|dgram) `)
 	s := newSite(t)
 	for _, h := range s.hosts {
 		h.run(h.settings("") + keys)
