@@ -6,7 +6,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab/logtest"
@@ -14,17 +13,18 @@ import (
 )
 
 // Routers that begin to join at the same time, and are short of processor time, form a cluster and balance.
-// They get twice what a formed cluster uses on the same machine, which is far less than they would take to join.
-// A fixed share of a core would test the machine's speed: on a slow one it does not even sustain idle routers.
+// They share a quarter of a core. On a slow machine that barely sustains idle routers, so they get at least twice
+// what a formed cluster uses there.
 // The test needs a quiet machine, since other work would use up the moments in which the routers may run.
 func TestStarvedRoutersJoin(t *testing.T) {
 	skip.Long(t, "it runs sixteen routers")
 	logtest.Expect(t, logtest.Outage)
 	const hosts = 16
-	var cores float64
-	t.Run("control", func(t *testing.T) { cores = 2 * measureFormedCluster(newSite(t, hosts, bpf)) })
-	s := newSite(t, hosts, bpf) // first, since it skips where the control has skipped
-	require.Positive(t, cores, "the control has measured nothing")
+	cores := .25
+	t.Run("calibration", func(t *testing.T) { // a subtest, so that its cluster is gone afterwards
+		cores = max(cores, 2*measureFormedCluster(newSite(t, hosts, bpf)))
+	})
+	s := newSite(t, hosts, bpf)
 	t.Logf("the routers share %.2f cores", cores)
 	for _, h := range s.hosts {
 		h.startServer(h.Name(), h.listen)
