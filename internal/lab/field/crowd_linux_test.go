@@ -13,8 +13,8 @@ import (
 )
 
 // Routers that begin to join at the same time, and are short of processor time, form a cluster and balance.
-// They share a quarter of a core. On a slow machine that barely sustains idle routers, so they get at least twice
-// what a formed cluster uses there.
+// They share a quarter of a core. A slow machine needs most of that quarter for idle routers, so the routers get
+// at least twice what a formed cluster uses on the same machine.
 // The test needs a quiet machine, since other work would use up the moments in which the routers may run.
 func TestStarvedRoutersJoin(t *testing.T) {
 	skip.Long(t, "it runs sixteen routers")
