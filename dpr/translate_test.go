@@ -211,6 +211,23 @@ func TestEndOfAConnectionLeavesOthersAlone(t *testing.T) {
 	}
 }
 
+// A router that stops frees the tuples of ended connections, and of no others.
+func TestForgetEnded(t *testing.T) {
+	x := newNATFixture(t, dpr.Config{}, false)
+	c := x.dial(viaL2, client)
+	for _, step := range []func(){
+		func() { c.accept() }, c.exchange, func() { c.client(finAck, 0) }, func() { c.server(finAck, 10) }, func() { c.client(ack, 0) },
+	} {
+		require.False(t, x.ForgetEnded())
+		step()
+	}
+	c.setSocket(tracking.Gone)
+	require.False(t, x.ForgetEnded(), "a client may have got another port just before")
+	x.requireEmpty(0)
+	require.Equal(t, client, x.dial(direct, client).accept().inner.Client)
+	require.True(t, x.ForgetEnded())
+}
+
 // A proxy makes 100,000 short connections in ten seconds, to three frontends, beside one that stays.
 func TestOneClientDoesNotRunOutOfPorts(t *testing.T) {
 	x := newNATFixture(t, dpr.Config{MaxFlows: 1 << 17}, false)

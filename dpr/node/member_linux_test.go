@@ -244,6 +244,9 @@ func replaceUnderLoad(t *testing.T, datapath node.Datapath, shared, pinned bool)
 	e := embedder{Role: a.role("b"), Name: "old", Datapath: datapath}
 	if pinned {
 		e.Role.Pin = lab.PinDir(t)
+	} else { // with so few ports, the client often dials a from a port that it has just used for b
+		require.NoError(t, w.client.SetSysctl("net.ipv4.ip_local_port_range", "20000 20599"))
+		require.NoError(t, w.client.SetSysctl("net.ipv4.tcp_max_tw_buckets", "0"))
 	}
 	old := a.embed(t, e, socket)
 

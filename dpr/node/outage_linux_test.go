@@ -173,29 +173,32 @@ func (x *transfer) awaitProgress() error {
 	return nil
 }
 
+// dialFrom is like mustDial, from a port of the client that other connections may have, too.
+func (w *world) dialFrom(t *testing.T, from int, to *host) *conn {
+	t.Helper()
+	dialer := net.Dialer{Timeout: limit, LocalAddr: &net.TCPAddr{Port: from}, Control: func(_, _ string, c syscall.RawConn) error {
+		return c.Control(func(fd uintptr) { _ = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEADDR, 1) })
+	}}
+	var c net.Conn
+	require.NoError(t, w.client.Do(func() (err error) {
+		c, err = dialer.Dial("tcp", to.at(port).String())
+		return err
+	}))
+	t.Cleanup(func() { c.Close() })
+	require.NoError(t, c.SetDeadline(time.Now().Add(5*limit)))
+	var name [nameLen]byte
+	_, err := io.ReadFull(c, name[:])
+	require.NoError(t, err)
+	return &conn{c.(*net.TCPConn), string(name[:])}
+}
+
 // dialTwice connects one port of the client to two hosts. b serves both, and so sees another port on the second.
 func (w *faultWorld) dialTwice(t *testing.T, first, second *host) (kept, changed *conn) {
 	t.Helper()
-	dialer := net.Dialer{Timeout: limit, Control: func(_, _ string, c syscall.RawConn) error {
-		return c.Control(func(fd uintptr) { _ = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEADDR, 1) })
-	}}
-	connect := func(to *host) *conn {
-		var c net.Conn
-		require.NoError(t, w.client.Do(func() (err error) {
-			c, err = dialer.Dial("tcp", to.at(port).String())
-			return err
-		}))
-		t.Cleanup(func() { c.Close() })
-		require.NoError(t, c.SetDeadline(time.Now().Add(5*limit)))
-		var name [nameLen]byte
-		_, err := io.ReadFull(c, name[:])
-		require.NoError(t, err)
-		return &conn{c.(*net.TCPConn), string(name[:])}
-	}
 	for try := 0; ; try++ { // on a busy machine a router may be late
 		require.Less(t, try, 100)
-		dialer.LocalAddr = &net.TCPAddr{Port: 20000 + 100*len(w.flows) + try}
-		kept, changed = connect(first), connect(second)
+		from := 20000 + 100*len(w.flows) + try
+		kept, changed = w.dialFrom(t, from, first), w.dialFrom(t, from, second)
 		if kept.served == "b" && changed.served == "b" {
 			return kept, changed
 		}

@@ -30,6 +30,7 @@ const (
 	opDownload = 'D' // size bytes of stream follow, then their SHA-256 as sent
 	opUpload   = 'U' // the client sends size bytes, the server their SHA-256 as received
 	opEcho     = 'E' // the client sends size bytes, the server the same
+	opClose    = 'C' // the server closes the connection
 	nameLen    = 1
 )
 
@@ -135,6 +136,8 @@ func (s *server) serveConn(c net.Conn, name string) error {
 		case opEcho:
 			_, err = io.CopyN(c, c, size)
 			sum = nil
+		case opClose:
+			return nil
 		}
 		if err == nil && sum != nil {
 			_, err = c.Write(sum.Sum(nil))

@@ -25,7 +25,7 @@ import (
 // it waits until the connections that the listeners have accepted are closed, and until no connection needs the router.
 // Redirected connections need it unless they survive it; see Config.Pin. If they do need it, this host redirects no
 // more, so that new clients are refused and try another address, and it asks its peers to end the connections that
-// they serve for it. The packet connections are closed last.
+// they serve for it. An unfinished handshake is awaited for two seconds. The packet connections are closed last.
 //
 // Servers under [Node.Serve] close their connections themselves, here and on the peers. Of other servers, a connection
 // is ended once it is idle: its server has sent the last data, and both ends have been silent for two seconds since.
@@ -88,13 +88,18 @@ func (n *Node) drainRouter(ctx context.Context, r *router) {
 	}
 	r.drainMore(StopRedirecting)
 	var took time.Duration // a round lists all sockets of several hosts, so it is followed by a pause that is as long
-	for began := time.Now(); cadence.Sleep(ctx, drainPollInterval+took); {
+	for began, lastNeeded := time.Now(), time.Now(); cadence.Sleep(ctx, drainPollInterval+took); {
 		roundBegan, survives := time.Now(), survive()
+		// A server may outlast the router. While any translated connection has an entry, a new client of that server
+		// can get another port, and come to need the router.
+		isSettled := survives || r.host.Datapath.ForgetEnded()
 		if !survives {
 			r.endFlows(ctx, flowsync.EndRequest{}, n.servers.spareBusy)
 		}
 		hasLingered := survives && time.Since(began) >= lingerTime
-		if !isServing() && (hasLingered || !r.hasActiveFlow(isRedirected)) {
+		if isServing() || !hasLingered && r.hasActiveFlow(isRedirected) {
+			lastNeeded = time.Now()
+		} else if isSettled || roundBegan.Sub(lastNeeded) >= flowIdleLimit { // an unfinished handshake must not hold up the stop
 			return
 		}
 		took = time.Since(roundBegan)
@@ -216,10 +221,12 @@ func (n *router) takeLeave(ctx context.Context) {
 		n.flows.ReconcileBothWays(ctx, peers)
 		return
 	}
+	n.host.Datapath.ForgetEnded() // a client that got another port after the resets would hang
 	var lost []dpr.FlowKey
 	n.locked(func() { lost = n.flows.OpenFlowsOf(n.wiring.listNewlyGone(nil, nil)) })
 	if n.endFlows(ctx, flowsync.EndRequest{All: true}, datapath.SpareNone)+len(lost) > 0 {
 		time.Sleep(resetTime)
+		n.host.Datapath.ForgetEnded()
 	}
 	n.flows.ReconcileBothWays(ctx, peers)
 

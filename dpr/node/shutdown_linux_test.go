@@ -137,6 +137,58 @@ func TestStopWaitsForSlowResponses(t *testing.T) {
 	})
 }
 
+// A server may outlast its router. A client that dials it during the stop must not come to need the router, just
+// because a redirected connection, which has ended, came from the same port.
+func TestStopSparesClientsThatReuseAPort(t *testing.T) {
+	eachStop(t, func(t *testing.T, w *stopWorld) {
+		own := w.a.serve(t, port)
+		w.b.serve(t, port)
+		busy, idle := servedBy(t, w.client, w.b.at(port), "a"), servedBy(t, w.client, w.b.at(port), "a")
+		from := 20000
+		endRedirected := func(end func(*conn)) int {
+			for range polls(t, "served by a") {
+				from++
+				c := w.dialFrom(t, from, w.b)
+				if end(c); c.served == "a" {
+					break
+				}
+			}
+			return from
+		}
+		ports := map[string]int{
+			"closed by the client": endRedirected(func(c *conn) { c.Close() }),
+			"reset":                endRedirected(func(c *conn) { _ = c.SetLinger(0); c.Close() }),
+			"in TIME_WAIT": endRedirected(func(c *conn) {
+				require.NoError(t, c.request(opClose, 0))
+				requireEnded(t, c)
+				c.Close()
+			}),
+			"unused, the control": 19999,
+		}
+		eventually(t, "the connections have ended", func() bool { return own.openConns() == 2 })
+		time.Sleep(period) // so that the kernel's coarse clock shows that the client has sent last
+		require.NoError(t, errors.Join(busy.request(opUpload, 1), idle.echo()))
+
+		stopped := make(chan error, 1)
+		go func() { stopped <- w.a.node.Shutdown(withTimeout(t, limit)) }()
+		if w.survives {
+			eventually(t, "the router ends", func() bool { return len(stopped) > 0 })
+		} else {
+			requireEnded(t, idle) // so the stop is under way, and waits for the busy connection
+		}
+		conns := map[string]*conn{}
+		for name, from := range ports {
+			conns[name] = w.dialFrom(t, from, w.a)
+		}
+		busy.Close()
+		require.NoError(t, <-stopped)
+		for name, c := range conns {
+			require.Equal(t, "a", c.served)
+			require.NoError(t, c.echo(), name)
+		}
+	})
+}
+
 // Close, and the deadline of Shutdown, reset both ends of the connections that need the router.
 func TestStopResetsTheRest(t *testing.T) {
 	t.Parallel()

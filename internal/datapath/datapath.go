@@ -120,6 +120,11 @@ type Datapath interface {
 	// are spared, and returns their number. Ten thousand may take a second. The resets need the peers that own the
 	// addresses, so call it before Apply removes them.
 	Abort(frontends []netip.Addr, spare Spare) (int, error)
+	// ForgetEnded removes the NAT entries of translated TCP connections that have ended. Call it only if the router is
+	// about to go: such an entry keeps new connections away from a socket in TIME_WAIT, but it does so by changing their
+	// client port, which makes them need the router. It reports whether it found no translated TCP connection at all,
+	// whether ended, open or just beginning. If it found one, a client may just have got another port, so call it again.
+	ForgetEnded() (foundNone bool)
 	// TakeHeldFlows returns and forgets the connections whose packets a hold has dropped at the addresses.
 	TakeHeldFlows([]netip.Addr) []dpr.FlowKey
 

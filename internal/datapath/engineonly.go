@@ -118,6 +118,9 @@ func (t *EngineOnly) Abort(frontends []netip.Addr, spare Spare) (int, error) {
 	return t.AbortSockets(SelectAborted(frontends, spare, t.OuterTuple))
 }
 
+// ForgetEnded implements Datapath.
+func (t *EngineOnly) ForgetEnded() (foundNone bool) { return t.Engine.Control().ForgetEnded() }
+
 // TakeHeldFlows implements Datapath.
 func (*EngineOnly) TakeHeldFlows([]netip.Addr) []dpr.FlowKey { return nil }
 

@@ -203,11 +203,12 @@ func (t *natTable) all() iter.Seq2[*datapathFlowKey, *datapathNatEntry] {
 	})
 }
 
-// remove removes an entry, unless it has had a packet since it was read.
+// remove removes an entry, unless its flags or the tick of its last packet have changed since it was read.
 func (t *natTable) remove(inner *datapathFlowKey, e *datapathNatEntry) error {
 	const ethernetHeader = 14
 	packet, _ := binary.Append(make([]byte, ethernetHeader), binary.NativeEndian, inner) // it has a fixed size
-	_, err := t.expire.Run(&ebpf.RunOptions{Data: binary.NativeEndian.AppendUint32(packet, e.LastSeen)})
+	packet = binary.NativeEndian.AppendUint32(packet, e.LastSeen)
+	_, err := t.expire.Run(&ebpf.RunOptions{Data: binary.NativeEndian.AppendUint32(packet, e.Flags)})
 	return err
 }
 
@@ -216,6 +217,12 @@ func (e *datapathNatEntry) has(flags uint32) bool { return e.Flags&flags != 0 }
 
 func (e *datapathNatEntry) isClosed() bool {
 	return e.has(natReset|natRemoved) || e.has(natClientFINAcked) && e.has(natServerFINAcked)
+}
+
+// isOpening reports whether a handshake may be under way, with or without a socket. now is in ticks.
+func (e *datapathNatEntry) isOpening(now uint32) bool {
+	const synRetransmitTime = 2 * time.Second // a client may take so long to repeat its SYN for the first time
+	return !e.has(natAssured) && e.idle(now) < synRetransmitTime
 }
 
 // isEstablished reports whether the flow counts as load.

@@ -51,6 +51,7 @@ func TestNATTable(t *testing.T) {
 			{"offered services", offeredServices}, {"changed counterpart", changedCounterpart}, {"counts", countsOfConnections},
 			{"forged packets", forgedPackets}, {"floods", floods}, {"conflicting socket", conflictingSocket}, {"full", fullTable},
 			{"sweep of connections", sweptConnections}, {"sweep of UDP flows", sweptUDPFlows}, {"queries", queries},
+			{"forgotten connections", forgottenConnections},
 		} {
 			k.setAge(0) // no entry ages, unless a part moves the clock
 			t.Run(family+"/"+part.name, func(t *testing.T) { part.test(t, k, k.addrsOf(i)) })
@@ -374,6 +375,24 @@ func sweptConnections(t *testing.T, k *runner, s testAddrs) {
 		require.Equal(t, step.known, []bool{idle.isKnown(), vanished.isKnown(), closed.isKnown()}, step.after)
 		require.Equal(t, step.live, k.live("web"), step.after)
 	}
+}
+
+// A router that stops frees the tuples of translated connections that have ended, and of no others.
+func forgottenConnections(t *testing.T, k *runner, s testAddrs) {
+	k.advanceClock(10) // ahead of the kernel's clock, so that all happens within one tick
+	direct := k.connection(t, withPort(s.client, 1), s.own).handshake()
+	c := k.connection(t, s.client, s.peer[dpr.L2]).handshake()
+	require.False(t, k.forgetEnded(k.progs.nat))
+	require.True(t, c.isKnown())
+
+	inner, e, _ := k.progs.nat.find(new(tcpKey(dpr.FlowKey{Client: c.client, Frontend: c.frontend})))
+	c.request(rstFlag)
+	require.NoError(t, k.progs.nat.remove(&inner, &e))
+	require.True(t, c.isKnown(), "its flags have changed since it was read")
+
+	require.False(t, k.forgetEnded(k.progs.nat))
+	require.Equal(t, []bool{true, false}, []bool{direct.isKnown(), c.isKnown()})
+	require.True(t, k.forgetEnded(k.progs.nat))
 }
 
 // A UDP flow ends when it has been idle in both directions, and sooner if it was short.

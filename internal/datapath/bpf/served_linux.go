@@ -56,9 +56,6 @@ func (dp *Datapath) updateFull() bool {
 	return dp.full
 }
 
-// synRetransmitTime is how long a client may take to repeat its SYN for the first time.
-const synRetransmitTime = 2 * time.Second
-
 // SocketStates sets states[i] to the state on this host of the TCP connection flows[i].
 func (dp *Datapath) SocketStates(flows []dpr.FlowKey, states []tracking.SocketState) error {
 	return dp.withNATTable("SocketStates", func(t *natTable) error {
@@ -67,8 +64,8 @@ func (dp *Datapath) SocketStates(flows []dpr.FlowKey, states []tracking.SocketSt
 		for i, f := range flows {
 			outer := tcpKey(f)
 			switch inner, e, found := t.find(&outer); {
-			case found && !e.has(natAssured) && e.idle(dp.router.ticks()) < synRetransmitTime:
-				states[i] = tracking.Opening // with or without a socket
+			case found && e.isOpening(dp.router.ticks()):
+				states[i] = tracking.Opening
 			case !found, e.isClosed():
 				states[i] = tracking.Gone
 			case e.isEstablished():
@@ -144,6 +141,33 @@ func (dp *Datapath) Abort(frontends []netip.Addr, spare datapath.Spare) (aborted
 		return err
 	})
 	return aborted, err
+}
+
+// ForgetEnded implements datapath.Datapath.
+func (dp *Datapath) ForgetEnded() (foundNone bool) {
+	_ = dp.withNATTable("ForgetEnded", func(t *natTable) error { // it fails only after Close
+		foundNone = dp.forgetEnded(t)
+		return nil
+	})
+	return foundNone
+}
+
+// forgetEnded ignores errors: an entry that stays is found again by the next call.
+func (dp *Datapath) forgetEnded(t *natTable) (foundNone bool) {
+	var keys []datapathFlowKey
+	var entries []datapathNatEntry
+	foundNone = true
+	for inner, e := range t.all() {
+		if e.has(natUDP) || !e.isTranslated(inner) {
+			continue
+		}
+		foundNone = false
+		if e.isClosed() || !e.isEstablished() && !e.isOpening(dp.router.ticks()) {
+			keys, entries = append(keys, *inner), append(entries, *e)
+		}
+	}
+	_ = dp.removeSocketless(t, keys, entries)
+	return foundNone
 }
 
 // lookUpSockets returns the state of each connection, by its inner tuple.

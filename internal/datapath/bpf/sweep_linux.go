@@ -71,13 +71,18 @@ func (dp *Datapath) sweep(t *natTable, start, last, now uint32) (due time.Durati
 			err = t.remove(inner, e)
 		}
 	}
-	states, failed := lookUpSockets(dp.network.Sockets, keys)
+	return due, errors.Join(err, dp.removeSocketless(t, keys, entries))
+}
+
+// removeSocketless removes those of the entries whose sockets are gone or in TIME_WAIT.
+func (dp *Datapath) removeSocketless(t *natTable, keys []datapathFlowKey, entries []datapathNatEntry) error {
+	states, err := lookUpSockets(dp.network.Sockets, keys)
 	for i, state := range states {
 		if state == tracking.Gone && err == nil {
 			err = t.remove(&keys[i], &entries[i])
 		}
 	}
-	return due, errors.Join(err, failed)
+	return err
 }
 
 // lookUpsAfter returns how often a connection's socket is looked up while it is idle for so long.

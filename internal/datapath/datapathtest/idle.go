@@ -40,6 +40,7 @@ func (idle) Sockets(string) (s tracking.SocketCounts)                 { return s
 func (idle) Samples() []tracking.Sample                               { return nil }
 func (idle) SocketStates([]dpr.FlowKey, []tracking.SocketState) error { return nil }
 func (idle) ServedFlows(_, _ []netip.Addr) ([]dpr.FlowRecord, error)  { return nil, nil }
+func (idle) ForgetEnded() bool                                        { return true }
 func (idle) ReleaseFlow(dpr.FlowKey)                                  {}
 func (idle) OuterTuple(inner dpr.FlowKey) dpr.FlowKey                 { return inner }
 func (idle) Abort([]netip.Addr, datapath.Spare) (int, error)          { return 0, nil }

@@ -561,13 +561,14 @@ static __always_inline int is_served_here(struct __sk_buff *skb, struct packet *
 	return has_socket(skb, p, &inner);
 }
 
-/* An entry that the router's process has found to be over, and the time of its last packet then. */
+/* An entry that the router's process has found to be over, and its state then. The flags reveal a
+ * new connection on the same ports that the server has answered within the same tick. */
 struct nat_expiry {
 	struct flow_key inner;
-	__u32 last_seen;
+	__u32 last_seen, flags;
 };
 
-/* nat_expire deletes an entry, unless a packet has come meanwhile. The router's process runs it with
+/* nat_expire deletes an entry, unless it has changed meanwhile. The router's process runs it with
  * BPF_PROG_TEST_RUN, and a struct nat_expiry as the packet, since only a program can delete an entry and
  * update the counts in one step. */
 SEC("tc")
@@ -580,7 +581,7 @@ int nat_expire(struct __sk_buff *skb)
 	if (!sum || load_bytes(skb, 0, &expiry, sizeof(expiry)))
 		return 0;
 	e = bpf_map_lookup_elem(&nat_entries, &expiry.inner);
-	if (e && e->last_seen == expiry.last_seen)
+	if (e && e->last_seen == expiry.last_seen && e->flags == expiry.flags)
 		nat_delete(sum, &expiry.inner, e, 1);
 	return 0;
 }
