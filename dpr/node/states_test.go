@@ -194,3 +194,30 @@ func TestBackupWaitsOnlyForRestarts(t *testing.T) {
 		require.Equal(t, "c", c.dialDuring(c.machines[:1], forSeconds(7))["a"], "its clients wait, and none is refused")
 	})
 }
+
+// In a rolling restart, b's router stops when a's new router has only just heard of b. The load table gives up such a
+// host sooner than others, but its clients must wait for it as long.
+func TestBackupWaitsDuringARollingRestart(t *testing.T) {
+	logtest.Expect(t, logtest.ServerDown, logtest.Outage)
+	for name, stop := range map[string]func(*machine){"stopped": (*machine).stopRouter, "killed": (*machine).killRouter} {
+		for _, gap := range []time.Duration{800 * time.Millisecond, 3 * time.Second} { // the longer gap is the control
+			t.Run(name+" after "+gap.String(), func(t *testing.T) {
+				hostState{noListener: true}.run(t, func(t *testing.T, c *testbed) {
+					a, b := c.machines[0], c.machines[1]
+					a.stopRouter()
+					a.startRouter()
+					<-time.After(gap)
+					stop(b)
+					require.Equal(t, "b", c.dialDuring(c.machines[:1], func() {
+						<-time.After(2 * time.Second)
+						b.startRouter()
+						<-time.After(3 * time.Second)
+					})["a"])
+					stop(b)
+					<-time.After(2 * time.Second)
+					require.Equal(t, "c", c.dialDuring(c.machines[:1], forSeconds(1))["a"], "the wait ends if b stays away")
+				})
+			})
+		}
+	}
+}

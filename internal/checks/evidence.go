@@ -3,6 +3,7 @@ package checks
 import (
 	"net/netip"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cluster"
@@ -58,6 +59,23 @@ func (f *Facts) gatherEvidence(s *Service, snap *lb.Snapshot) []eligibility.Host
 		}
 	}
 	return hosts
+}
+
+// gatherMissing returns those of the last candidates that have left the snapshot, although their routers may only be
+// restarting. The load table gives up a host after ten report periods, and sooner if the host was new, or if gossip says
+// that it has left.
+func (f *Facts) gatherMissing(s *Service, snap *lb.Snapshot, last []tracking.Candidate) (missing []eligibility.Host) {
+	for _, c := range last {
+		_, isListed := slices.BinarySearchFunc(snap.Hosts, c.ID, func(h lb.Host, id string) int { return strings.Compare(h.ID, id) })
+		m, p := f.Members[c.ID], f.Cluster.Peer(c.ID)
+		if report := frontends.FindService(&m, s.Name); !isListed && report != nil && (c.Usable || c.Awaited) {
+			missing = append(missing, eligibility.Host{
+				ID: c.ID, Weight: report.Weight, Stale: true, Backup: slices.Index(s.Backup, c.ID) + 1,
+				Unreachable: p != nil && p.State >= cluster.Unreachable,
+			})
+		}
+	}
+	return missing
 }
 
 // reportedCheck returns the state of a host's check, according to its report.

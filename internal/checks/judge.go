@@ -28,6 +28,7 @@ type Judge struct {
 // A history is what a Judge remembers about one service.
 type history struct {
 	outages       eligibility.Outages
+	candidates    []tracking.Candidate        // those of the last evaluation
 	outliers      eligibility.OutlierDetector // of this host's server
 	hasNewSamples bool                        // the detector has not evaluated them yet
 }

@@ -29,13 +29,16 @@ type Outcome struct {
 func (j *Judge) Evaluate(s Service, snap *lb.Snapshot, f *Facts, now time.Time) (o Outcome) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	hosts, outages := f.gatherEvidence(&s, snap), &j.historyOf(s.Name).outages
+	hosts, history := f.gatherEvidence(&s, snap), j.historyOf(s.Name)
 	doubted := j.addHandshakes(s.Name, hosts)
 	o.ConnStats = j.addOutliers(s.Name, hosts, now)
-	o.Verdicts = eligibility.Evaluate(hosts, s.Proto == dpr.UDP)
+	// The missing hosts come last. They matter only to the clients that wait for them.
+	hosts = append(hosts, f.gatherMissing(&s, snap, history.candidates)...)
+	verdicts := eligibility.Evaluate(hosts, s.Proto == dpr.UDP)
 	if !f.NoRedirects {
-		outages.AwaitPrimaries(hosts, o.Verdicts, now)
+		history.outages.AwaitPrimaries(hosts, verdicts, now)
 	}
+	o.Verdicts = verdicts[:len(snap.Hosts)]
 	o.Exclusions, o.Constraints = listExclusions(s.Name, snap, o.Verdicts), f.applyVerdicts(snap, o.Verdicts)
 	o.Constraints.Direct = s.Direct
 	for i := range f.Cluster.Peers {
@@ -48,14 +51,15 @@ func (j *Judge) Evaluate(s Service, snap *lb.Snapshot, f *Facts, now time.Time) 
 	o.Constraints.Doubted, o.Constraints.RelayedClients = doubted, f.findGuestNetworks(&s)
 	if s.Persistence > 0 || s.Strict || len(s.Backup) > 0 {
 		o.Constraints.Persistence = s.Persistence
-		f.addCandidates(&o, hosts, outages, now)
+		f.addCandidates(&o, hosts, history.outages.Evaluate(hosts, verdicts, now))
 	}
+	history.candidates = o.Constraints.Hosts
 	return o
 }
 
 // addCandidates adds the constraints that persistence, backups and refusals need.
-func (f *Facts) addCandidates(o *Outcome, hosts []eligibility.Host, outages *eligibility.Outages, now time.Time) {
-	for i, verdict := range outages.Evaluate(hosts, o.Verdicts, now) {
+func (f *Facts) addCandidates(o *Outcome, hosts []eligibility.Host, verdicts []eligibility.PersistenceVerdict) {
+	for i, verdict := range verdicts {
 		c := tracking.Candidate{Hash: uint32(reports.HashHost(hosts[i].ID)), Usable: verdict.Usable, Awaited: verdict.ReturnsSoon}
 		switch {
 		case hosts[i].Local:

@@ -38,7 +38,7 @@ type Constraints struct {
 	QUIC bool
 	// TemplatesUnsynced says that peers or a file may have templates that this host has yet to fetch.
 	TemplatesUnsynced bool
-	// Hosts are those of the snapshot. Only LocalExcluded and Persistence need them.
+	// Hosts are those of the snapshot, and those that have just left it. Only LocalExcluded and Persistence need them.
 	Hosts []Candidate
 }
 
