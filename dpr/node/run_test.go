@@ -23,6 +23,7 @@ import (
 	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
 )
 
 // A slowDevice is a device and a tunnel where nothing arrives. Its readers take a second to see that it is closed.
@@ -140,4 +141,47 @@ func TestOrphanedFlowsAreAborted(t *testing.T) {
 		require.Equal(t, ips("192.0.2.4"), s.aborted)
 		require.Contains(t, s.logged(), "peers=[b]")
 	})
+}
+
+// A hookPolicy calls a function in the middle of the router's round.
+type hookPolicy func()
+
+func (hook hookPolicy) Build(snap *lb.Snapshot) lb.Picker {
+	hook()
+	return policies.Stay{}.Build(snap)
+}
+
+// A router's last report says that its host drains and that the router ends. A round that saw only the drain would
+// bring in the backup, although clients should wait for the next router. The control is a real drain.
+func TestLastReportDuringARoundBringsInNoBackup(t *testing.T) {
+	for _, final := range []bool{false, true} {
+		withPeer(t, func(t *testing.T, n *router, _ *stub) {
+			b := n.wiring.peers["b"]
+			report := reports.Report{ID: "b", Incarnation: 1, Seq: 1, Weight: 1, Node: b.Node, Frontends: b.Frontends, Services: b.Services}
+			receive := func() {
+				report.Seq++
+				require.NoError(t, n.table.Receive(report, time.Now()))
+			}
+			for range 10 { // until the peer has joined
+				<-time.After(n.cfg.Period)
+				receive()
+			}
+			cfg, web := smallConfig(), new(spyPolicy)
+			cfg.MaxFlows = n.cfg.MaxFlows
+			cfg.Services = []Service{
+				{Name: "mail", Port: 25, Policy: hookPolicy(receive)},
+				{Name: "web", Port: 80, Policy: web, Backup: []string{n.cfg.ID}},
+			}
+			require.NoError(t, n.Reconfigure(cfg))
+			n.publishState(func(v *view) { v.joining = false })
+			backupServes := func() bool {
+				n.Refresh()
+				return web.last.Excluded[n.cfg.ID] == ""
+			}
+			require.False(t, backupServes())
+			report.State, report.Final = reports.Draining, final
+			n.Refresh() // the report arrives between the two services
+			require.Equal(t, !final, backupServes(), "final: %v", final)
+		})
+	}
 }

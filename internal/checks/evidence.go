@@ -22,7 +22,8 @@ type Facts struct {
 	Cluster *cluster.Output
 	Probes  *probe.Results
 	Network network.Stack
-	// Members has the latest report of each host, and Wired the report of each peer that the datapath goes by.
+	// Members has each host's report, and must come from the same call of reports.Table.Snapshots as the snapshots.
+	// Wired has the report of each peer that the datapath goes by.
 	Members, Wired map[string]reports.Member
 	// Joining says that this host may not have heard all its peers yet, and NoRedirects that it is told to redirect nothing.
 	Joining, NoRedirects bool
@@ -44,10 +45,6 @@ func (f *Facts) gatherEvidence(s *Service, snap *lb.Snapshot) []eligibility.Host
 		}
 		m := f.Members[h.ID]
 		report := frontends.FindService(&m, s.Name)
-		if report == nil { // it has just left the load table
-			h.Stale = true
-			continue
-		}
 		h.Check, h.Ejection = reportedCheck(report), eligibility.Ejection(report.ConnStats.Ejection)
 		h.Stats = eligibility.Stats{Duration: report.ConnStats.Duration, Bytes: report.ConnStats.ResponseBytes}
 		h.Joining = from.Flags&lb.Unhealthy != 0 && (report.Healthy || m.State == reports.Joining) // a snapshot has one flag for both

@@ -16,6 +16,21 @@ import (
 func (t *Table) Snapshot(service string, now time.Time) *lb.Snapshot {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	return t.snapshot(service, now)
+}
+
+// Snapshots returns a Snapshot of each service, and the Members. No report arrives in between, so all of them agree
+// about each host.
+func (t *Table) Snapshots(services []string, now time.Time) (snapshots []*lb.Snapshot, members []Member) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, service := range services {
+		snapshots = append(snapshots, t.snapshot(service, now))
+	}
+	return snapshots, t.members(now)
+}
+
+func (t *Table) snapshot(service string, now time.Time) *lb.Snapshot {
 	id := HashService(service)
 	t.trackService(id, service)
 	t.services[id] = trackedService{service, now}
@@ -126,6 +141,10 @@ type Member struct {
 func (t *Table) Members(now time.Time) []Member {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	return t.members(now)
+}
+
+func (t *Table) members(now time.Time) []Member {
 	t.self.updateUptimes(now)
 	list := make([]Member, 0, len(t.sorted)+1)
 	byService := t.byService(now)
