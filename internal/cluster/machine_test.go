@@ -347,6 +347,22 @@ func TestHostThatNeverConfirmsIsNamed(t *testing.T) {
 	}
 }
 
+// A host that reports rarely is remembered until its next report, but no claimed period keeps it for good.
+func TestUnverifiedHostIsForgottenWhateverItsPeriod(t *testing.T) {
+	b := newHarness(time.Second)
+	b.respond = func(*cluster.Event) {}
+	b.run(1)
+	e := reportFrom("d", 1)
+	e.Report.Period = time.Hour
+	for range 3 {
+		b.step(0, e)
+		b.run(60)
+	}
+	require.Contains(t, b.out.Unverified, "d")
+	b.run(30)
+	require.Empty(t, b.out.Unverified)
+}
+
 // A script makes choices from the fuzzer's bytes.
 type script []byte
 
