@@ -20,7 +20,7 @@ var colours = map[string]color.Color{
 }
 
 // plot draws the studies that sweep the load, and the first cell of those that compare HAProxy's modes.
-func (e *evaluation) plot(file string) error {
+func (e *evaluation) plot() ([]*plot.Plot, error) {
 	var panels []*plot.Plot
 	for _, s := range e.Studies {
 		var more []*plot.Plot
@@ -31,14 +31,11 @@ func (e *evaluation) plot(file string) error {
 			more, err = plotWaits(s.label(c), c)
 		}
 		if err != nil {
-			return err
+			return nil, err
 		}
 		panels = append(panels, more...)
 	}
-	if len(panels) == 0 {
-		return nil
-	}
-	return chart.Save(file, panels)
+	return panels, nil
 }
 
 func describeCluster(sc sim.Scenario) string {

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/sim"
+	"github.com/carom-dpr/carom/internal/sim/chart"
 )
 
 const evaluationHead = `# Evaluation
@@ -19,10 +20,6 @@ const evaluationHead = `# Evaluation
 This page compares web clusters on real kernels, with carom and with its alternatives. ` + "`%s`" + ` writes this document; it needs root, HAProxy and an idle machine. %s, %v
 
 Unless a scenario says otherwise, each host serves eight requests at a time, and a request has its own connection. Its server sleeps for 100 ms on average. Requests start on schedule, even if earlier ones are slow. HAProxy runs on one more host, in TCP mode with ` + "`balance leastconn`" + `, and always knows the load. carom has its default settings. *One queue for all* is calculated; no balancer can do much better.
-
-![Response times, throughput and waits with DNS alone, HAProxy and carom](evaluation.svg)
-
-## Summary
 
 `
 
@@ -91,6 +88,17 @@ func (e *evaluation) write(out string) error {
 	studies := e.Studies
 	var b bytes.Buffer
 	fmt.Fprintf(&b, evaluationHead, e.Command, e.Date, &e.Machine)
+	panels, err := e.plot()
+	if err != nil {
+		return err
+	}
+	if len(panels) > 0 {
+		if err := chart.Save(filepath.Join(out, "evaluation.svg"), panels); err != nil {
+			return err
+		}
+		b.WriteString("![Response times, throughput and waits with DNS alone, HAProxy and carom](evaluation.svg)\n\n")
+	}
+	b.WriteString("## Summary\n\n")
 	targets := [][]string{{"target", "wanted", "median", "all runs", ""}}
 	for i := range studies {
 		targets = append(targets, studies[i].targets()...)
@@ -104,9 +112,6 @@ func (e *evaluation) write(out string) error {
 	e.writeCosts(&b)
 	for i := range studies {
 		studies[i].describe(&b)
-	}
-	if err := e.plot(filepath.Join(out, "evaluation.svg")); err != nil {
-		return err
 	}
 	b.WriteString(evaluationTail)
 	return os.WriteFile(filepath.Join(out, "EVALUATION.md"), b.Bytes(), 0o644)

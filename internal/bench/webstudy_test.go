@@ -70,4 +70,10 @@ func testEvaluation(t *testing.T, short bool) {
 	plot, err := os.ReadFile(filepath.Join(out, "evaluation.svg"))
 	require.NoError(t, err)
 	require.NoError(t, xml.Unmarshal(plot, new(struct{})))
+	require.Contains(t, string(text), "(evaluation.svg)")
+
+	require.NoError(t, newEvaluation(nil, short).write(out))
+	text, err = os.ReadFile(filepath.Join(out, "EVALUATION.md"))
+	require.NoError(t, err)
+	require.NotContains(t, string(text), "evaluation.svg", "without panels, the link would show an earlier run's figure")
 }
