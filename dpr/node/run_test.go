@@ -152,7 +152,8 @@ func (hook hookPolicy) Build(snap *lb.Snapshot) lb.Picker {
 }
 
 // A router's last report says that its host drains and that the router ends. A round that saw only the drain would
-// bring in the backup, although clients should wait for the next router. The control is a real drain.
+// bring in the backup, although clients should wait for the next router. The control is an ordinary drain, without
+// Final, which must bring in the backup.
 func TestLastReportDuringARoundBringsInNoBackup(t *testing.T) {
 	for _, final := range []bool{false, true} {
 		withPeer(t, func(t *testing.T, n *router, _ *stub) {

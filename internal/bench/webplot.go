@@ -19,8 +19,8 @@ var colours = map[string]color.Color{
 	byDNS: chart.Colours[7], byHAProxy: chart.Colours[1], byHTTPMode: chart.Colours[5], byCarom: chart.Colours[0], byOneQueue: chart.Colours[6],
 }
 
-// plot draws the studies that sweep the load, and the first cell of those that compare HAProxy's modes.
-func (e *evaluation) plot() ([]*plot.Plot, error) {
+// drawPanels draws the studies that sweep the load, and the first cell of those that compare HAProxy's modes.
+func (e *evaluation) drawPanels() ([]*plot.Plot, error) {
 	var panels []*plot.Plot
 	for _, s := range e.Studies {
 		var more []*plot.Plot

@@ -88,7 +88,7 @@ func (e *evaluation) write(out string) error {
 	studies := e.Studies
 	var b bytes.Buffer
 	fmt.Fprintf(&b, evaluationHead, e.Command, e.Date, &e.Machine)
-	panels, err := e.plot()
+	panels, err := e.drawPanels()
 	if err != nil {
 		return err
 	}

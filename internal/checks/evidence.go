@@ -22,8 +22,8 @@ type Facts struct {
 	Cluster *cluster.Output
 	Probes  *probe.Results
 	Network network.Stack
-	// Members has each host's report, and must come from the same call of reports.Table.Snapshots as the snapshots.
-	// Wired has the report of each peer that the datapath goes by.
+	// Members has each host's report, and must come from the same call of reports.Table.Snapshots as the snapshot
+	// that Evaluate gets. Wired has the report of each peer that the datapath goes by.
 	Members, Wired map[string]reports.Member
 	// Joining says that this host may not have heard all its peers yet, and NoRedirects that it is told to redirect nothing.
 	Joining, NoRedirects bool
@@ -44,7 +44,7 @@ func (f *Facts) gatherEvidence(s *Service, snap *lb.Snapshot) []eligibility.Host
 			h.Unreachable = p.State >= cluster.Unreachable
 		}
 		m := f.Members[h.ID]
-		report := frontends.FindService(&m, s.Name)
+		report := frontends.FindService(&m, s.Name) // not nil: see Facts.Members
 		h.Check, h.Ejection = reportedCheck(report), eligibility.Ejection(report.ConnStats.Ejection)
 		h.Stats = eligibility.Stats{Duration: report.ConnStats.Duration, Bytes: report.ConnStats.ResponseBytes}
 		h.Joining = from.Flags&lb.Unhealthy != 0 && (report.Healthy || m.State == reports.Joining) // a snapshot has one flag for both

@@ -347,7 +347,7 @@ func TestHostThatNeverConfirmsIsNamed(t *testing.T) {
 	}
 }
 
-// A host that reports rarely is remembered until its next report, but no claimed period keeps it for good.
+// A host that reports rarely is remembered for a minute and the grace period at most, whatever period it claims.
 func TestUnverifiedHostIsForgottenWhateverItsPeriod(t *testing.T) {
 	b := newHarness(time.Second)
 	b.respond = func(*cluster.Event) {}

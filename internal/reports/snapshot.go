@@ -19,8 +19,8 @@ func (t *Table) Snapshot(service string, now time.Time) *lb.Snapshot {
 	return t.snapshot(service, now)
 }
 
-// Snapshots returns a Snapshot of each service, and the Members. No report arrives in between, so all of them agree
-// about each host.
+// Snapshots returns a Snapshot of each service, and the Members. All come from the same reports, so each host of a
+// snapshot is a member that has the service.
 func (t *Table) Snapshots(services []string, now time.Time) (snapshots []*lb.Snapshot, members []Member) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

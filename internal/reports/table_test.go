@@ -435,6 +435,25 @@ func TestTableIsConcurrent(t *testing.T) {
 	require.True(t, slices.IsSortedFunc(b.Members(at(0)), func(a, b Member) int { return strings.Compare(a.ID, b.ID) }))
 }
 
+// A peer adds and removes a service without pause. The snapshot lists the peer exactly if its member has the service.
+func TestSnapshotsAgreeWithMembers(t *testing.T) {
+	b := NewTable(TableConfig{HoldDown: NoHoldDown})
+	require.NoError(t, b.Receive(reportOf("a", 1, 1, 1, 0), at(0)))
+	var wg sync.WaitGroup
+	t.Cleanup(wg.Wait)
+	wg.Go(func() {
+		for seq := uint64(2); t.Context().Err() == nil; seq++ {
+			r := reportOf("a", 1, seq, 1, 0)
+			r.Services = r.Services[:seq%2]
+			_ = b.Receive(r, at(0))
+		}
+	})
+	for range 20_000 {
+		snapshots, members := b.Snapshots([]string{"www"}, at(0))
+		require.Len(t, snapshots[0].Hosts, len(members[0].Services))
+	}
+}
+
 func BenchmarkSnapshot(b *testing.B) {
 	for _, n := range []int{10, 1000} {
 		table := NewTable(TableConfig{HoldDown: NoHoldDown})
