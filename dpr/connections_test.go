@@ -13,8 +13,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -53,7 +53,7 @@ type natFixture struct {
 // newNATFixture returns a natFixture whose engine has its kernel as a Steering if steered is set.
 func newNATFixture(t *testing.T, cfg dpr.Config, steered bool) *natFixture {
 	t.Helper()
-	x := &natFixture{isSteered: steered, kernel: &fakeSteering{claims: map[dpr.FlowRecord]bool{}, sockets: map[dpr.FlowKey]tracking.SocketState{}}}
+	x := &natFixture{isSteered: steered, kernel: &fakeSteering{claims: map[dpr.FlowRecord]bool{}, sockets: map[dpr.FlowKey]flowstate.SocketState{}}}
 	var opts dpr.Options
 	if steered {
 		opts = dpr.Options{Steering: x.kernel, QueryPeers: true}
@@ -105,8 +105,8 @@ func (x *natFixture) requireEmpty(after time.Duration) {
 type fakeSteering struct {
 	firewall bool // a server listens, so resets come from a firewall
 	mu       sync.Mutex
-	claims   map[dpr.FlowRecord]bool              // nil: they are not noted
-	sockets  map[dpr.FlowKey]tracking.SocketState // Gone is TIME_WAIT
+	claims   map[dpr.FlowRecord]bool               // nil: they are not noted
+	sockets  map[dpr.FlowKey]flowstate.SocketState // Gone is TIME_WAIT
 	faults   []string
 	full     bool // no claim works
 	holds    bool
@@ -142,17 +142,17 @@ func (s *fakeSteering) HasListener(dpr.FlowKey) bool { return s.firewall }
 
 func (s *fakeSteering) HasConnection(inner dpr.FlowKey, timeWait bool) bool {
 	socket, exists := s.sockets[inner]
-	return exists && (socket != tracking.Gone || timeWait)
+	return exists && (socket != flowstate.SocketGone || timeWait)
 }
 
-func (s *fakeSteering) SocketStates(inner []dpr.FlowKey) (sockets []tracking.SocketState, err error) {
+func (s *fakeSteering) SocketStates(inner []dpr.FlowKey) (sockets []flowstate.SocketState, err error) {
 	if s.broken {
 		return nil, errors.New("no sockets")
 	}
 	for _, ends := range inner {
 		socket, exists := s.sockets[ends]
 		if !exists {
-			socket = tracking.Gone
+			socket = flowstate.SocketGone
 		}
 		sockets = append(sockets, socket)
 	}
@@ -290,12 +290,12 @@ func (c *connection) accept() *connection {
 	c.t.Helper()
 	c.server(syn|ack, 0)
 	c.client(ack, 0)
-	c.setSocket(tracking.Open)
+	c.setSocket(flowstate.SocketOpen)
 	return c
 }
 
 // setSocket sets the state of the connection's socket, if this host has one.
-func (c *connection) setSocket(socket tracking.SocketState) {
+func (c *connection) setSocket(socket flowstate.SocketState) {
 	if c.route.chosen == "self" {
 		c.kernel.sockets[c.inner] = socket
 	}

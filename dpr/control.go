@@ -4,8 +4,8 @@ import (
 	"iter"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/flowcount"
 	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // This file is the door through which package node and its datapaths reach the engine. Its names are exported only
@@ -132,7 +132,7 @@ type FlowRecord struct {
 	QUIC bool
 	// IDLen is the length of these IDs in bytes, or 0 while that is unknown.
 	IDLen uint8
-	// Path is the flow's index in tracking.Counters.Completed.
+	// Path is the flow's index in flowcount.Counters.Completed.
 	Path uint8
 }
 
@@ -166,7 +166,7 @@ type Offload interface {
 	// Counters returns the counters of a service's flows that the host serves. An empty
 	// host is this one. The pointer stays valid as long as the Offload, but once the peer or the service is gone,
 	// others may get the counters.
-	Counters(host, service string) *tracking.Counters
+	Counters(host, service string) *flowcount.Counters
 }
 
 // A Steering is a kernel that serves local flows without the engine, and so shows it only some packets: those that
@@ -190,7 +190,7 @@ type Steering interface {
 	// HasListener reports whether a socket of this host would get a SYN with the key, or whether that is unknown.
 	HasListener(inner FlowKey) bool
 	// SocketStates returns the states of this host's TCP connections.
-	SocketStates(inner []FlowKey) ([]tracking.SocketState, error)
+	SocketStates(inner []FlowKey) ([]flowstate.SocketState, error)
 	// ShouldHold reports whether the packets of an unknown TCP flow are to be dropped for now, since it may yet
 	// become known. redirected says that a peer has sent the packet here.
 	ShouldHold(outer FlowKey, redirected bool) bool

@@ -7,7 +7,7 @@ import (
 	"time"
 	"weak"
 
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/flowcount"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -69,19 +69,19 @@ func (e *Engine) attachCounters(v *view) {
 					count[i] = &flowCounters{Counters: shared}
 				}
 			} else if count[i] == nil {
-				count[i] = &flowCounters{Counters: new(tracking.Counters)}
+				count[i] = &flowCounters{Counters: new(flowcount.Counters)}
 			}
 		}
 		p.count = count
 	}
-	maps.DeleteFunc(e.ownCounters, func(_ hostService, c weak.Pointer[tracking.Counters]) bool { return c.Value() == nil })
+	maps.DeleteFunc(e.ownCounters, func(_ hostService, c weak.Pointer[flowcount.Counters]) bool { return c.Value() == nil })
 }
 
 type hostService struct{ host, service string }
 
 // SetSocketCounts tells the engine where this host's own connections of a TCP service are counted, so that ServingGauge
 // is right.
-func (e Control) SetSocketCounts(service string, s tracking.SocketCounts) error {
+func (e Control) SetSocketCounts(service string, s flowcount.SocketCounts) error {
 	for _, have := range e.view.Load().services {
 		if have != nil && have.Name == service {
 			have.load.sockets.Store(&s)
@@ -99,7 +99,7 @@ func (e Control) SetSocketCounts(service string, s tracking.SocketCounts) error 
 // that were chosen for this host but are not yet established are added: in a burst of SYNs
 // each must see those before it, or the whole burst stays here. Without SetSocketCounts
 // it is the number of the engine's entries. In both cases a UDP flow counts for only a second, unless it becomes a
-// session; see tracking.SessionDatagrams.
+// session; see flowstate.SessionDatagrams.
 func (e Control) ServingGauge(service string) lb.Gauge {
 	for _, s := range e.view.Load().services {
 		if s != nil && s.Name == service {
@@ -112,7 +112,7 @@ func (e Control) ServingGauge(service string) lb.Gauge {
 // localLoad counts what this host serves of a service.
 type localLoad struct {
 	serving atomic.Int32
-	sockets atomic.Pointer[tracking.SocketCounts]
+	sockets atomic.Pointer[flowcount.SocketCounts]
 	// pending follows the flows that were chosen for this host, less those that were established.
 	pending     recentRise
 	lastPending atomic.Int32 // see observePending

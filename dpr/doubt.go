@@ -5,7 +5,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/choice"
+	"github.com/carom-dpr/carom/internal/evidence"
+	"github.com/carom-dpr/carom/internal/flowcount"
 )
 
 // A peer may reply to each SYN, and yet no client gets the reply. To the entry host, such clients look like forged
@@ -19,7 +21,7 @@ const (
 	stalledShare = 101
 )
 
-// A pathTally is a tracking.Tally that the packet path can add to.
+// A pathTally is a evidence.Tally that the packet path can add to.
 type pathTally struct {
 	sent, settled, diverted, served atomic.Uint32
 	addr                            atomic.Uint32 // the index of its frontend
@@ -28,16 +30,16 @@ type pathTally struct {
 
 // sampling chooses the SYNs with which a service tests its paths.
 type sampling struct {
-	nextDiversion atomic.Int64                     // on the engine's clock
-	turns         atomic.Uint32                    // SYNs that could have been diverted
-	tookFirst     atomic.Bool                      // the first of the last two was chosen
-	untried       [tracking.NumPaths]atomic.Uint32 // SYNs that could have tried a stalled path
+	nextDiversion atomic.Int64                      // on the engine's clock
+	turns         atomic.Uint32                     // SYNs that could have been diverted
+	tookFirst     atomic.Bool                       // the first of the last two was chosen
+	untried       [flowcount.NumPaths]atomic.Uint32 // SYNs that could have tried a stalled path
 }
 
 // tallyOf returns the tally of a flow's path to a peer. Nobody reads that of this host, which also stands in for a peer
 // that is gone.
 func (d *decider) tallyOf(j *job, peer PeerID) *pathTally {
-	t := &d.view.countersOf(j.key.Service, d.peerOrLocal(peer)).tallies[tracking.PathIndex(j.key.Addr)]
+	t := &d.view.countersOf(j.key.Service, d.peerOrLocal(peer)).tallies[flowcount.PathIndex(j.key.Addr)]
 	t.addr.Store(uint32(j.key.Addr))
 	return t
 }
@@ -45,7 +47,7 @@ func (d *decider) tallyOf(j *job, peer PeerID) *pathTally {
 // isDoubted reports whether the node doubts a flow's path to a peer.
 func (d *decider) isDoubted(j *job, peer PeerID) bool {
 	to := d.view.peer(peer)
-	return to != nil && slices.Contains(d.balancer.Doubted, tracking.Ejection{Host: to.name, Frontend: d.view.addrs[j.key.Addr]})
+	return to != nil && slices.Contains(d.balancer.Doubted, choice.Path{Host: to.name, Frontend: d.view.addrs[j.key.Addr]})
 }
 
 // shouldDivert reports whether this host is to serve a new flow instead of the policy's choice. That is so for one of
@@ -72,7 +74,7 @@ func (d *decider) chooseStalled(j *job) PeerID {
 	if len(d.balancer.Stalled) == 0 || !isSYN(j.hdr) {
 		return 0
 	}
-	n := j.service.sampling.untried[tracking.PathIndex(j.key.Addr)].Add(1)
+	n := j.service.sampling.untried[flowcount.PathIndex(j.key.Addr)].Add(1)
 	if n%stalledShare != 0 {
 		return 0
 	}
@@ -80,10 +82,10 @@ func (d *decider) chooseStalled(j *job) PeerID {
 }
 
 // TakeTallies returns what has happened on the paths since the last call. It leaves out the idle ones.
-func (e Control) TakeTallies() map[tracking.PathKey]tracking.Tally {
+func (e Control) TakeTallies() map[evidence.PathKey]evidence.Tally {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	v, all := e.view.Load(), make(map[tracking.PathKey]tracking.Tally)
+	v, all := e.view.Load(), make(map[evidence.PathKey]evidence.Tally)
 	for name, id := range v.ids {
 		for i, s := range v.services {
 			c := v.countersOf(uint16(i), id)
@@ -92,12 +94,12 @@ func (e Control) TakeTallies() map[tracking.PathKey]tracking.Tally {
 			}
 			for path := range c.tallies {
 				t, completed := &c.tallies[path], c.Completed[path].Load()
-				tally := tracking.Tally{
+				tally := evidence.Tally{
 					Sent: int(t.sent.Swap(0)), Settled: int(t.settled.Swap(0) + completed - t.completed),
 					Diverted: int(t.diverted.Swap(0)), Served: int(t.served.Swap(0)),
 				}
-				if t.completed = completed; tally != (tracking.Tally{}) {
-					all[tracking.PathKey{Host: name, Service: s.Name, Frontend: v.addrs[t.addr.Load()]}] = tally
+				if t.completed = completed; tally != (evidence.Tally{}) {
+					all[evidence.PathKey{Host: name, Service: s.Name, Frontend: v.addrs[t.addr.Load()]}] = tally
 				}
 			}
 		}

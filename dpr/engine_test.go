@@ -12,10 +12,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/choice"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/flowcount"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -438,8 +439,8 @@ func TestConnectionsUnderWayCount(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	var live atomic.Int32
 	var opened atomic.Uint32
-	require.ErrorContains(t, b.SetSocketCounts("nothing", tracking.SocketCounts{Live: &live}), `no service "nothing"`)
-	require.NoError(t, b.SetSocketCounts("web", tracking.SocketCounts{Live: &live, Opened: &opened}))
+	require.ErrorContains(t, b.SetSocketCounts("nothing", flowcount.SocketCounts{Live: &live}), `no service "nothing"`)
+	require.NoError(t, b.SetSocketCounts("web", flowcount.SocketCounts{Live: &live, Opened: &opened}))
 	serving := b.ServingGauge("web")
 	count := func() int32 { b.RefreshCounts(b.now); return serving.Load() }
 	b.choose("self")
@@ -463,7 +464,7 @@ func TestConnectionsUnderWayCount(t *testing.T) {
 	opened.Add(1)
 	require.Equal(t, int32(1), count())
 	// Without Opened, only the sockets count.
-	require.NoError(t, b.SetSocketCounts("web", tracking.SocketCounts{Live: &live}))
+	require.NoError(t, b.SetSocketCounts("web", flowcount.SocketCounts{Live: &live}))
 	b.fromNetwork(tcp(syn, 1, 0))
 	require.Equal(t, int32(1), count())
 }
@@ -493,7 +494,7 @@ func TestFullTable(t *testing.T) {
 		}
 	}
 	require.EqualValues(t, 200, b.Stats().TableFull)
-	require.Equal(t, tracking.ServiceStats{Served: 200, RedirectedOut: 100}, b.Stats().Services["web"])
+	require.Equal(t, flowcount.ServiceStats{Served: 200, RedirectedOut: 100}, b.Stats().Services["web"])
 	require.Equal(t, 100, b.countFlows())
 }
 
@@ -609,16 +610,16 @@ func TestFailingServer(t *testing.T) {
 	b.requireForward(b.fromNetwork(datagram), "h2")
 	b.choose("h3")
 	b.requireForward(b.fromNetwork(datagram), "h2")
-	require.NoError(t, b.SetConstraints("dns", tracking.Constraints{Failing: []string{"h2"}}))
+	require.NoError(t, b.SetConstraints("dns", choice.Constraints{Failing: []string{"h2"}}))
 	b.requireForward(b.fromNetwork(datagram), "h3")
-	require.NoError(t, b.SetConstraints("dns", tracking.Constraints{Failing: []string{""}}))
+	require.NoError(t, b.SetConstraints("dns", choice.Constraints{Failing: []string{""}}))
 	b.requireForward(b.fromNetwork(datagram), "h3")
 	b.choose("self")
-	require.NoError(t, b.SetConstraints("dns", tracking.Constraints{Failing: []string{"h3"}}))
+	require.NoError(t, b.SetConstraints("dns", choice.Constraints{Failing: []string{"h3"}}))
 	require.Equal(t, dpr.ToStack, b.fromNetwork(datagram).Verdict)
 	b.choose("h2")
 	require.Equal(t, dpr.ToStack, b.fromNetwork(datagram).Verdict)
-	require.NoError(t, b.SetConstraints("dns", tracking.Constraints{Failing: []string{""}}))
+	require.NoError(t, b.SetConstraints("dns", choice.Constraints{Failing: []string{""}}))
 	b.requireForward(b.fromNetwork(datagram), "h2")
 	require.Equal(t, 1, b.countFlows())
 }
@@ -626,7 +627,7 @@ func TestFailingServer(t *testing.T) {
 // A flow stays here if the policy insists on a host that cannot serve its address.
 func TestUnservedAddress(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
-	require.NoError(t, b.SetConstraints("web", tracking.Constraints{UnservedFrontends: map[string][]netip.Addr{"h2": {vip.Addr()}, "h3": {vip.Addr().Next()}}}))
+	require.NoError(t, b.SetConstraints("web", choice.Constraints{UnservedFrontends: map[string][]netip.Addr{"h2": {vip.Addr()}, "h3": {vip.Addr().Next()}}}))
 	require.Equal(t, dpr.ToStack, b.fromNetwork(tcp(syn, 1, 0)).Verdict)
 	b.choose("h3")
 	b.requireForward(b.fromNetwork(tcpFrom(clientPort(2), syn, 1, 0)), "h3")
@@ -637,7 +638,7 @@ func TestConnectionsStayOnAFailingServer(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	b.requireForward(b.fromNetwork(tcp(syn, 1, 0)), "h2")
 	b.choose("h3")
-	require.NoError(t, b.SetConstraints("web", tracking.Constraints{Failing: []string{"h2"}}))
+	require.NoError(t, b.SetConstraints("web", choice.Constraints{Failing: []string{"h2"}}))
 	b.requireForward(b.fromNetwork(tcp(syn, 1, 0)), "h2")
 	b.requireForward(b.fromNetwork(tcp(ack, 2, 0)), "h2")
 }

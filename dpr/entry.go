@@ -6,7 +6,6 @@ import (
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A flowtable.Entry has three words of the engine's, whose meaning depends on what the entry stands for. The views in
@@ -105,7 +104,7 @@ func (f tcpFlow) hasAckedFIN() (client, server bool) {
 	return f.hasServerFIN() && f.Flags()&flagAckedByClient != 0, f.hasServerFIN() && f.Flags()&flagAckedByServer != 0
 }
 
-// A udpFlow is the entry of a UDP flow. Only the serving host counts its datagrams, up to tracking.SessionDatagrams.
+// A udpFlow is the entry of a UDP flow. Only the serving host counts its datagrams, up to flowstate.SessionDatagrams.
 type udpFlow struct{ *flowtable.Entry }
 
 // A udpField is the position of a byte in a udpFlow's Word.
@@ -141,7 +140,7 @@ func (f udpFlow) isNewID(hash uint32, period uint8) bool {
 // isUnreplied reports whether the server has never replied. An earlier engine may have seen replies to an inherited
 // flow, so that must first send a few requests in vain.
 func (f udpFlow) isUnreplied() bool {
-	return !f.hasReply() && (f.Flags()&flagSeqJumped == 0 || f.get(udpRequests) == tracking.SessionDatagrams)
+	return !f.hasReply() && (f.Flags()&flagSeqJumped == 0 || f.get(udpRequests) == flowstate.SessionDatagrams)
 }
 
 // A fragment is the entry of a fragmented datagram, which has the route of its first fragment. If that is translated,
@@ -163,11 +162,11 @@ func (f fragment) readRoute(table *flowtable.Table, r *route) {
 	}
 }
 
-// A template is an entry of the templateTable, or nil. Hosts are a tracking.Candidate's Hash, and times are the table's
+// A template is an entry of the templateTable, or nil. Hosts are a choice.Candidate's Hash, and times are the table's
 // milliseconds. The client's flows go to the proposed host while its own cannot serve them.
 type template struct{ entry *flowtable.Entry }
 
-// flagProvisional is the only flag of a template; see tracking.Template. The next bits have the length of the client's
+// flagProvisional is the only flag of a template; see choice.Template. The next bits have the length of the client's
 // QUIC IDs, or 0.
 const flagProvisional = 1
 

@@ -3,12 +3,12 @@ package dpr
 import (
 	"time"
 
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/choice"
 	"github.com/carom-dpr/carom/lb"
 )
 
 // SetConstraints sets a service's snapshot and picker again, with other constraints.
-func (e Control) SetConstraints(name string, c tracking.Constraints) error {
+func (e Control) SetConstraints(name string, c choice.Constraints) error {
 	last := e.view.Load().serviceNamed(name, e.serviceIndex).currentBalancer()
 	return e.SetSnapshot(name, builtPolicy{last.picker}, last.snap, &c, e.epoch.Add(last.snap.Taken))
 }

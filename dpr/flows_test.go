@@ -10,8 +10,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/flowcount"
 	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -65,7 +65,7 @@ func TestServingIsTheCountOfSockets(t *testing.T) {
 	require.NoError(t, b.SetServices([]dpr.Service{service("new", 80, vip.Addr())}))
 	var live atomic.Int32
 	live.Store(7)
-	require.NoError(t, b.SetSocketCounts("new", tracking.SocketCounts{Live: &live}))
+	require.NoError(t, b.SetSocketCounts("new", flowcount.SocketCounts{Live: &live}))
 	require.Equal(t, dpr.ToStack, b.fromNetwork(tcp(syn, 0, 0)).Verdict, "there is no snapshot yet")
 	b.RefreshCounts(b.now)
 	require.EqualValues(t, 7, b.ServingGauge("new").Load())
@@ -74,7 +74,7 @@ func TestServingIsTheCountOfSockets(t *testing.T) {
 func TestHandshakesThatNeverEndStopCounting(t *testing.T) {
 	b := newFixture(t, small)
 	var opened atomic.Uint32
-	require.NoError(t, b.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32), Opened: &opened}))
+	require.NoError(t, b.SetSocketCounts("web", flowcount.SocketCounts{Live: new(atomic.Int32), Opened: &opened}))
 	port := 1000
 	serving := func(syns int, after time.Duration) int {
 		for range syns {
@@ -92,7 +92,7 @@ func TestHandshakesThatNeverEndStopCounting(t *testing.T) {
 
 func TestPolicyNeedsNoLocalQuota(t *testing.T) {
 	b := newFixture(t, small)
-	require.NoError(t, b.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32)}))
+	require.NoError(t, b.SetSocketCounts("web", flowcount.SocketCounts{Live: new(atomic.Int32)}))
 	b.choose("self")
 	b.connect()
 	require.NoError(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{}, nil, b.now), "that is no fault")

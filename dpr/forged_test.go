@@ -11,10 +11,10 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/evidence"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A forged packet belongs to somebody else's connection. It has flags, and a distance from
@@ -102,7 +102,7 @@ func repairChecksums(b []byte) {
 func TestFlowEndsByQueryAfterASequenceJump(t *testing.T) {
 	c := newQueryFixture(t, dpr.Config{})
 	c.warmUpPeer()
-	c.sockets[client] = tracking.Open
+	c.sockets[client] = flowstate.SocketOpen
 	c.fromNetwork(tcp(syn, 1000, 0))
 	c.fromNetwork(tcp(ack, 1001, 0))
 	c.run(2 * time.Second)
@@ -145,7 +145,7 @@ func TestSYNsThatStacksIgnoreDecideNothing(t *testing.T) {
 
 // A client can find other SYNs that all servers ignore, and send a good one once the peer has been left.
 func TestReplyToAnotherSYNIsNoEvidence(t *testing.T) {
-	for sendsAnother, want := range map[bool][]tracking.RescueKind{false: {tracking.RescuedByRedispatch}, true: nil} {
+	for sendsAnother, want := range map[bool][]evidence.RescueKind{false: {evidence.RescuedByRedispatch}, true: nil} {
 		eachFamily(t, func(t *testing.T, h handshake) {
 			require.Equal(t, dpr.ToStack, h.leaveH2().Verdict)
 			if sendsAnother {
@@ -186,7 +186,7 @@ func TestOnlyTheServingHostEndsAConnection(t *testing.T) {
 	} {
 		t.Run("entry host/"+name, func(t *testing.T) {
 			c := newQueryFixture(t, small)
-			c.sockets[client] = tracking.Open
+			c.sockets[client] = flowstate.SocketOpen
 			c.connect()
 			c.run(2 * time.Second)
 			c.choose("h3")
@@ -215,9 +215,9 @@ func TestOnlyTheServingHostEndsAConnection(t *testing.T) {
 			c.exchange()
 			forge(c)
 			flood(c.fixture)
-			state := []tracking.SocketState{tracking.Unknown}
+			state := []flowstate.SocketState{flowstate.SocketUnknown}
 			require.NoError(t, c.SocketStates([]dpr.FlowKey{c.outer}, state))
-			require.Equal(t, tracking.Open, state[0])
+			require.Equal(t, flowstate.SocketOpen, state[0])
 			c.wait(time.Hour)
 			c.exchange()
 		})

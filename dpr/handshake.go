@@ -4,10 +4,10 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/evidence"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A choice is provisional until the client has completed its handshake. Three things revise it.
@@ -277,9 +277,9 @@ func (d *decider) onACK(p *Packet, j *job, b *binding, s *handshake) (consumed b
 	switch {
 	case s == nil:
 	case s.stage == stageReplied && h.Ack == s.serverISN+1: // which nobody can guess
-		d.reportRescue(s, j, s.host(), s.completed, tracking.RescuedByRelay)
+		d.reportRescue(s, j, s.host(), s.completed, evidence.RescuedByRelay)
 		if !s.isInconclusive {
-			d.reportRescue(s, j, s.silentHost, s.silentCompleted, tracking.RescuedByRedispatch)
+			d.reportRescue(s, j, s.silentHost, s.silentCompleted, evidence.RescuedByRedispatch)
 		}
 		if s.divertedFrom != 0 {
 			d.tallyOf(j, s.divertedFrom).served.Add(1)

@@ -12,10 +12,10 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/choice"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -29,7 +29,7 @@ type changingCluster struct {
 	peers       []string
 	flags       map[string]lb.Flags
 	noRelay     map[string]bool
-	constraints tracking.Constraints
+	constraints choice.Constraints
 	hasService  bool
 
 	clients map[netip.AddrPort]*dialer
@@ -73,10 +73,10 @@ func (c *changingCluster) apply() {
 	require.NoError(c.rt, c.SetServices([]dpr.Service{web}))
 	var peers []dpr.Peer
 	hosts := []lb.Host{{ID: "self", Weight: 1, Flags: lb.Local | c.flags["self"]}}
-	c.constraints.Hosts = []tracking.Candidate{{Hash: 1, Usable: c.flags["self"] == 0}}
+	c.constraints.Hosts = []choice.Candidate{{Hash: 1, Usable: c.flags["self"] == 0}}
 	for _, id := range c.peers {
 		peers, hosts = append(peers, dpr.Peer{Name: id, NoRelay: c.noRelay[id]}), append(hosts, lb.Host{ID: id, Weight: 1, Flags: c.flags[id]})
-		c.constraints.Hosts = append(c.constraints.Hosts, tracking.Candidate{ID: id, Hash: uint32(1 + slices.Index(allHosts, id)), Usable: c.flags[id] == 0})
+		c.constraints.Hosts = append(c.constraints.Hosts, choice.Candidate{ID: id, Hash: uint32(1 + slices.Index(allHosts, id)), Usable: c.flags[id] == 0})
 	}
 	require.NoError(c.rt, c.SetPeers(peers))
 	require.NoError(c.rt, c.SetSnapshot("web", c.policy, &lb.Snapshot{Hosts: hosts}, nil, c.now))
@@ -120,7 +120,7 @@ func (c *changingCluster) mayChange() {
 	case "persistence":
 		c.constraints.Persistence = persistence - c.constraints.Persistence
 	case "ejection":
-		c.constraints.Ejected = []tracking.Ejection{{Host: host(), Frontend: vip.Addr()}}[:rapid.IntRange(0, 1).Draw(c.rt, "ejected")]
+		c.constraints.Ejected = []choice.Path{{Host: host(), Frontend: vip.Addr()}}[:rapid.IntRange(0, 1).Draw(c.rt, "ejected")]
 	case "refusal":
 		c.constraints.LocalExcluded = !c.constraints.LocalExcluded
 	}
@@ -220,7 +220,7 @@ func (c *changingCluster) accept(d *dialer) {
 	if c.offload != nil {
 		c.offload.flows[ends].State = flowstate.Established
 	}
-	c.SetSocketState(&dpr.FlowQuery{Peer: c.PeerID(d.host()), FlowKey: ends}, tracking.Open, c.now)
+	c.SetSocketState(&dpr.FlowQuery{Peer: c.PeerID(d.host()), FlowKey: ends}, flowstate.SocketOpen, c.now)
 }
 
 // useOpen sends any segment on each open connection. All must reach its host.

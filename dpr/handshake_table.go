@@ -7,9 +7,9 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/evidence"
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 const (
@@ -29,7 +29,7 @@ type handshakeTable struct {
 	due atomic.Int64 // the earliest due time; 0 if none is waiting
 	// wake tells the Router that TakeDeferred is due earlier than it was.
 	wake    chan struct{}
-	rescues chan tracking.Rescue
+	rescues chan evidence.Rescue
 
 	mu      sync.Mutex
 	slots   []handshake
@@ -59,7 +59,7 @@ func (s *handshake) isBusy(now time.Duration) bool {
 func (t *handshakeTable) init(maxFlows int) {
 	n := min(maxFlows, maxHandshakes)
 	t.wake, t.slots, t.waiting = make(chan struct{}, 1), make([]handshake, n), make([]*handshake, 0, n)
-	t.rescues = make(chan tracking.Rescue, maxRescues)
+	t.rescues = make(chan evidence.Rescue, maxRescues)
 }
 
 // slot returns the one of a key's two slots that has the key. Otherwise it returns the first, unless that is busy.

@@ -10,10 +10,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/choice"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/flowcount"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/flowtable"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -86,8 +87,8 @@ func TestServiceComesBackWithoutSocketsAndConstraints(t *testing.T) {
 	b.send(tcp(syn, 0, 0))
 	var live atomic.Int32
 	live.Store(7)
-	require.NoError(t, b.SetSocketCounts("web", tracking.SocketCounts{Live: &live}))
-	require.NoError(t, b.SetConstraints("web", tracking.Constraints{UnservedFrontends: map[string][]netip.Addr{"h2": {vip.Addr()}}}))
+	require.NoError(t, b.SetSocketCounts("web", flowcount.SocketCounts{Live: &live}))
+	require.NoError(t, b.SetConstraints("web", choice.Constraints{UnservedFrontends: map[string][]netip.Addr{"h2": {vip.Addr()}}}))
 	require.NoError(t, b.SetServices(nil))
 	require.NoError(t, b.SetServices([]dpr.Service{service("web", 80, vip.Addr())}))
 	require.NoError(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{Hosts: []lb.Host{{ID: "h2", Weight: 1}}}, nil, b.now))

@@ -14,7 +14,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A modelFlow is what the model knows about a connection: no more than the documents say
@@ -165,16 +164,16 @@ func (f *modelFlow) advance(flags dprtest.Flags, seq uint32, payload int) {
 }
 
 // applyResponse applies a serving host's response.
-func (m *model) applyResponse(q dpr.FlowQuery, socket tracking.SocketState, peer string, now time.Time) {
+func (m *model) applyResponse(q dpr.FlowQuery, socket flowstate.SocketState, peer string, now time.Time) {
 	f := m.flows[q.Client]
-	if f == nil || f.host != peer || f.state == "closed" && (socket == tracking.Gone || f.socketGone) {
+	if f == nil || f.host != peer || f.state == "closed" && (socket == flowstate.SocketGone || f.socketGone) {
 		return
 	}
 	switch {
-	case socket == tracking.Gone:
+	case socket == flowstate.SocketGone:
 		f.state, f.socketGone, f.seen = "closed", true, now
 		f.end()
-	case socket == tracking.Open && (f.state == "embryonic" || f.state == "unconfirmed" || f.state == "closed"):
+	case socket == flowstate.SocketOpen && (f.state == "embryonic" || f.state == "unconfirmed" || f.state == "closed"):
 		f.state, f.late, f.seen = "established", false, now
 		f.begin()
 	}
@@ -276,7 +275,7 @@ func (m *machine) reply(t *rapid.T) {
 	}
 	i := rapid.IntRange(0, len(m.queries)-1).Draw(t, "query")
 	q := m.queries[i]
-	socket := rapid.SampledFrom([]tracking.SocketState{tracking.Unknown, tracking.Opening, tracking.Open, tracking.Gone}).Draw(t, "socket state")
+	socket := rapid.SampledFrom([]flowstate.SocketState{flowstate.SocketUnknown, flowstate.SocketOpening, flowstate.SocketOpen, flowstate.SocketGone}).Draw(t, "socket state")
 	peer := ""
 	for _, h := range m.hosts {
 		if m.bench.PeerID(h) == q.Peer {

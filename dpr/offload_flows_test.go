@@ -10,9 +10,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/choice"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/flowcount"
 	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -20,7 +21,7 @@ import (
 func (c *offloadFixture) install(port int, state flowstate.State) {
 	f := dpr.FlowRecord{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: clientPort(port), Frontend: vip}, Peer: c.PeerID("h2")}
 	require.True(c.t, c.AddFlow(&f, c.now))
-	c.kernel.flows[f.FlowKey].State, c.sockets[f.Client] = state, tracking.Open
+	c.kernel.flows[f.FlowKey].State, c.sockets[f.Client] = state, flowstate.SocketOpen
 }
 
 func TestOffloadedFlowsAreListed(t *testing.T) {
@@ -89,10 +90,10 @@ func TestOnlyOffloadedUDPFlowsLeaveAFailingServer(t *testing.T) {
 	c.install(1, flowstate.Established)
 	c.install(2, flowstate.Embryonic)
 	c.send(datagram(client, 1, dprtest.Options{}))
-	require.NoError(t, c.SetConstraints("dns", tracking.Constraints{Failing: []string{"h2"}}))
+	require.NoError(t, c.SetConstraints("dns", choice.Constraints{Failing: []string{"h2"}}))
 	c.run(time.Second)
 	require.Equal(t, 2, c.countFlows())
-	require.NoError(t, c.SetConstraints("web", tracking.Constraints{Failing: []string{"h2"}}))
+	require.NoError(t, c.SetConstraints("web", choice.Constraints{Failing: []string{"h2"}}))
 	c.run(time.Second)
 	require.Equal(t, 2, c.countFlows())
 }
@@ -128,7 +129,7 @@ func (k quotaPolicy) LocalQuota() int                     { return k() }
 
 func TestReplacedPolicyGrantsNoQuota(t *testing.T) {
 	c := newOffloadFixture(t)
-	require.NoError(t, c.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32)}))
+	require.NoError(t, c.SetSocketCounts("web", flowcount.SocketCounts{Live: new(atomic.Int32)}))
 	var err error
 	require.NoError(t, c.SetSnapshot("web", quotaPolicy(func() int {
 		err = c.SetSnapshot("web", c.policy, &lb.Snapshot{}, nil, c.now)
@@ -145,14 +146,14 @@ func TestOffloadedFlowOfARemovedServiceEndsWithItsSocket(t *testing.T) {
 	c.install(1, flowstate.Established)
 	c.install(2, flowstate.Established)
 	require.NoError(t, c.SetServices(nil))
-	c.sockets[clientPort(1)] = tracking.Gone
+	c.sockets[clientPort(1)] = flowstate.SocketGone
 	c.run(3 * time.Second)
 	require.Equal(t, clientPort(2), c.onlyFlow().Client)
 }
 
 func TestLocalQuotaThatPanics(t *testing.T) {
 	b := newFixture(t, small)
-	require.NoError(t, b.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32)}))
+	require.NoError(t, b.SetSocketCounts("web", flowcount.SocketCounts{Live: new(atomic.Int32)}))
 	require.NoError(t, b.SetSnapshot("web", quotaPolicy(func() int { panic("not today") }), &lb.Snapshot{}, nil, b.now))
 	require.Equal(t, dpr.ToStack, b.fromNetwork(tcp(syn, 0, 0)).Verdict)
 	require.ErrorContains(t, b.SetSnapshot("web", b.policy, &lb.Snapshot{}, nil, b.now), "not today")
@@ -192,7 +193,7 @@ func TestOldOffloadedFlowIsQueriedWhenIdle(t *testing.T) {
 // The kernel compares counters that wrap, so more would look like less.
 func TestLocalQuotaIsLessThanHalfOfTheCounter(t *testing.T) {
 	c := newOffloadFixture(t)
-	require.NoError(t, c.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32)}))
+	require.NoError(t, c.SetSocketCounts("web", flowcount.SocketCounts{Live: new(atomic.Int32)}))
 	require.NoError(t, c.SetSnapshot("web", quotaPolicy(func() int { return math.MaxInt }), &lb.Snapshot{}, nil, c.now))
 	c.send(tcp(syn, 0, 0))
 	require.Positive(t, int32(c.kernel.Counters("", "web").QuotaLimit.Load()))
@@ -213,7 +214,7 @@ func TestQueriesAboutEndedFlowsAreBatched(t *testing.T) {
 			for range perSecond {
 				port++
 				c.install(port, flowstate.Closing)
-				c.sockets[clientPort(port)] = tracking.Gone
+				c.sockets[clientPort(port)] = flowstate.SocketGone
 			}
 			for _, f := range c.kernel.flows { // the newest have ended just before the next round
 				if f.since.Equal(c.kernel.now) {

@@ -12,8 +12,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/flowcount"
 	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -23,7 +23,7 @@ type fakeOffload struct {
 	now      time.Time
 	room     int
 	flows    map[dpr.FlowKey]*offloadedFlow
-	counters map[[2]string]*tracking.Counters
+	counters map[[2]string]*flowcount.Counters
 	names    map[dpr.PeerID]string
 	answered netip.AddrPort // a client to which this host has replied
 	listing  func()         // if set, it runs before flows are listed
@@ -36,7 +36,7 @@ type offloadedFlow struct {
 
 func newFakeOffload() *fakeOffload {
 	return &fakeOffload{
-		room: 1000, flows: map[dpr.FlowKey]*offloadedFlow{}, counters: map[[2]string]*tracking.Counters{}, names: map[dpr.PeerID]string{},
+		room: 1000, flows: map[dpr.FlowKey]*offloadedFlow{}, counters: map[[2]string]*flowcount.Counters{}, names: map[dpr.PeerID]string{},
 	}
 }
 
@@ -91,10 +91,10 @@ func (k *fakeOffload) Delete(f *dpr.FlowRecord) {
 	}
 }
 
-func (k *fakeOffload) Counters(host, service string) *tracking.Counters {
+func (k *fakeOffload) Counters(host, service string) *flowcount.Counters {
 	key := [2]string{host, service}
 	if k.counters[key] == nil {
-		k.counters[key] = new(tracking.Counters)
+		k.counters[key] = new(flowcount.Counters)
 	}
 	return k.counters[key]
 }
@@ -173,7 +173,7 @@ func TestOffloadQueries(t *testing.T) {
 	c.fromNetwork(tcpFrom(clientPort(1), syn, 1, 0))
 	flow := c.kernel.flows[dpr.FlowKey{Client: clientPort(1), Frontend: vip}]
 	flow.State = flowstate.Established
-	c.sockets[clientPort(1)] = tracking.Open
+	c.sockets[clientPort(1)] = flowstate.SocketOpen
 
 	c.run(time.Minute)
 	require.Len(t, c.kernel.flows, 1)
@@ -185,7 +185,7 @@ func TestOffloadQueries(t *testing.T) {
 	require.GreaterOrEqual(t, c.queried, 3, "half closed: at 1, 2, 4, 8 s")
 	require.Len(t, c.kernel.flows, 1)
 
-	c.sockets[clientPort(1)] = tracking.Gone
+	c.sockets[clientPort(1)] = flowstate.SocketGone
 	c.run(8 * time.Second)
 	require.Empty(t, c.kernel.flows)
 	require.Zero(t, c.openFlows("h2", "web"))
@@ -199,7 +199,7 @@ func TestOffloadTimeouts(t *testing.T) {
 			c.unresponsive = unresponsive
 			c.fromNetwork(tcpFrom(clientPort(1), syn, 1, 0))
 			c.kernel.flows[dpr.FlowKey{Client: clientPort(1), Frontend: vip}].State = flowstate.Established
-			c.sockets[clientPort(1)] = tracking.Open
+			c.sockets[clientPort(1)] = flowstate.SocketOpen
 			c.run(2*time.Hour + time.Minute)
 			require.Len(t, c.kernel.flows, 1)
 			c.run(10 * time.Minute)
@@ -267,7 +267,7 @@ func TestOffloadLocalQuota(t *testing.T) {
 	snapshot(policies.LeastConnections{}, 9)
 	require.Zero(t, connect())
 	require.Zero(t, left(), "nobody would count them")
-	require.NoError(t, c.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}))
+	require.NoError(t, c.SetSocketCounts("web", flowcount.SocketCounts{Live: new(atomic.Int32), Opened: new(atomic.Uint32)}))
 	require.Zero(t, connect())
 	require.EqualValues(t, 8, left(), "with ten here it is one more than there")
 	own.QuotaUsed.Add(8)

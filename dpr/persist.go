@@ -7,8 +7,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/choice"
 	"github.com/carom-dpr/carom/internal/flowtable"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // Persistence works as in IPVS. A client's first flow is placed by load, and leaves a template that its other flows
@@ -131,7 +131,7 @@ func (d *decider) placePersistent(j *job) placement {
 
 // followTemplate places a flow at the host that its client is bound to, which is nil if it is gone. It fails if the
 // client has to move.
-func (d *decider) followTemplate(j *job, host *tracking.Candidate) (at placement, holds bool) {
+func (d *decider) followTemplate(j *job, host *choice.Candidate) (at placement, holds bool) {
 	if host == nil {
 		return at, false
 	}
@@ -146,7 +146,7 @@ func (d *decider) followTemplate(j *job, host *tracking.Candidate) (at placement
 }
 
 // findUsable returns the peer of a host, which may be nil, and whether a flow can go there now.
-func (d *decider) findUsable(j *job, host *tracking.Candidate) (peer PeerID, canGo bool) {
+func (d *decider) findUsable(j *job, host *choice.Candidate) (peer PeerID, canGo bool) {
 	if host == nil {
 		return 0, false
 	}
@@ -156,12 +156,12 @@ func (d *decider) findUsable(j *job, host *tracking.Candidate) (peer PeerID, can
 
 // canTry reports whether a flow can be a trial of an ejected peer.
 func (d *decider) canTry(j *job, host string) bool {
-	to, path := d.view.peer(d.view.ids[host]), tracking.Ejection{Host: host, Frontend: d.view.addrs[j.key.Addr]}
+	to, path := d.view.peer(d.view.ids[host]), choice.Path{Host: host, Frontend: d.view.addrs[j.key.Addr]}
 	return to != nil && isSYN(j.hdr) && d.canReach(j, to) && slices.Contains(d.balancer.Ejected, path)
 }
 
 // findCandidate returns the host that a peer is, or nil.
-func (d *decider) findCandidate(peer PeerID) *tracking.Candidate {
+func (d *decider) findCandidate(peer PeerID) *choice.Candidate {
 	if peer == 0 {
 		return d.balancer.findID("")
 	}
@@ -256,7 +256,7 @@ func (v *view) findPersistentFlow(proto Proto, tuple FlowKey) (key flowtable.Key
 }
 
 // FindTemplate returns the host that the client of a flow is bound to, if the flow was dialled here.
-func (e Control) FindTemplate(proto Proto, tuple FlowKey) (host tracking.Candidate, found bool) {
+func (e Control) FindTemplate(proto Proto, tuple FlowKey) (host choice.Candidate, found bool) {
 	key, r, found := e.view.Load().findPersistentFlow(proto, tuple)
 	if !found {
 		return host, false
@@ -290,7 +290,7 @@ func (e Control) RenewTemplate(proto Proto, tuple FlowKey, host string, now time
 // MergeTemplate adds a template that another host has sent, if its service is persistent here, its frontend is known,
 // it is not long overdue and there is room. Of two for one client, a provisional one gives way, and otherwise the one
 // that was used earlier.
-func (e Control) MergeTemplate(t *tracking.Template, now time.Time) {
+func (e Control) MergeTemplate(t *choice.Template, now time.Time) {
 	v := e.view.Load()
 	i := slices.IndexFunc(v.services, func(s *service) bool { return s != nil && s.Name == t.Service })
 	if i < 0 || t.Idle < 0 || t.Idle > 2*v.services[i].currentBalancer().Persistence {
@@ -325,12 +325,12 @@ func (e Control) MergeTemplate(t *tracking.Template, now time.Time) {
 }
 
 // Templates iterates over the templates of all services, in no order. No lock is held meanwhile.
-func (e Control) Templates(now time.Time) iter.Seq[tracking.Template] {
-	return func(yield func(tracking.Template) bool) {
+func (e Control) Templates(now time.Time) iter.Seq[choice.Template] {
+	return func(yield func(choice.Template) bool) {
 		for entry := range e.templates.all() {
 			v := e.view.Load() // the entry's address may be new
 			s, t := v.services[entry.Key.Service], template{&entry}
-			if s != nil && !yield(tracking.Template{
+			if s != nil && !yield(choice.Template{
 				Service: s.Name, Client: addrOf(entry.Key.Client), Frontend: v.frontendOf(&entry.Key).Addr(),
 				Host: t.host(), Idle: t.idleTime(e.millis(now)), Provisional: t.isProvisional(),
 			}) {

@@ -10,8 +10,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/choice"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/flowcount"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -21,10 +22,10 @@ const persistence = 5 * time.Minute
 const dropped, wasReset = "dropped", "reset"
 
 // setCandidates makes both services persistent. Hosts are usable, unless a word says otherwise.
-func (b *fixture) setCandidates(states map[string]string, edits ...func(*tracking.Constraints)) {
-	r := &tracking.Constraints{Persistence: persistence}
+func (b *fixture) setCandidates(states map[string]string, edits ...func(*choice.Constraints)) {
+	r := &choice.Constraints{Persistence: persistence}
 	for i, id := range []string{"self", "h2", "h3"} {
-		c := tracking.Candidate{ID: id, Hash: uint32(i + 1), Usable: states[id] == "", Awaited: states[id] == "awaited"}
+		c := choice.Candidate{ID: id, Hash: uint32(i + 1), Usable: states[id] == "", Awaited: states[id] == "awaited"}
 		if i == 0 {
 			c.ID = ""
 		}
@@ -114,7 +115,7 @@ func TestClientFollowsItsFirstFlow(t *testing.T) {
 		v.ExpireTemplates(v.now)
 		require.Equal(t, []string{"h2", "h3"}, []string{v.dial(), other.dial()}, "only the first has a flow, wherever that is")
 
-		require.NoError(t, v.SetConstraints(map[dpr.Proto]string{dpr.TCP: "web", dpr.UDP: "dns"}[v.proto()], tracking.Constraints{}))
+		require.NoError(t, v.SetConstraints(map[dpr.Proto]string{dpr.TCP: "web", dpr.UDP: "dns"}[v.proto()], choice.Constraints{}))
 		require.Equal(t, "h3", v.dial())
 		v.ExpireTemplates(v.now)
 		require.Empty(t, slices.Collect(v.Templates(v.now)))
@@ -205,8 +206,8 @@ func TestOnlyTheFirstSYNMovesATemplate(t *testing.T) {
 
 // A forger sees no SYN-ACK, so it cannot acknowledge one.
 func TestOnlyACompletedHandshakeMovesAClient(t *testing.T) {
-	eject := func(r *tracking.Constraints) {
-		r.Ejected = []tracking.Ejection{{Host: "h2", Frontend: vip.Addr()}, {Host: "h2", Frontend: vip6.Addr()}}
+	eject := func(r *choice.Constraints) {
+		r.Ejected = []choice.Path{{Host: "h2", Frontend: vip.Addr()}, {Host: "h2", Frontend: vip6.Addr()}}
 	}
 	for name, leaveH2 := range map[string]func(v *persistentClient) string{
 		"the first SYN is refused": func(v *persistentClient) string { return v.refuseAt("h2") },
@@ -258,7 +259,7 @@ func TestClientsMoveAtOnce(t *testing.T) {
 func TestTrialsKeepClientsTogether(t *testing.T) {
 	v := &persistentClient{newFixture(t, dpr.Config{}), client, vip}
 	v.choose("h3")
-	v.setCandidates(map[string]string{"h2": "ejected"}, func(r *tracking.Constraints) { r.Ejected = []tracking.Ejection{{Host: "h2", Frontend: vip.Addr()}} })
+	v.setCandidates(map[string]string{"h2": "ejected"}, func(r *choice.Constraints) { r.Ejected = []choice.Path{{Host: "h2", Frontend: vip.Addr()}} })
 	for first := ""; first != "h2"; {
 		v = v.next()
 		first = v.dial()
@@ -277,26 +278,26 @@ func TestTrialsKeepClientsTogether(t *testing.T) {
 func TestMergedTemplates(t *testing.T) {
 	v := &persistentClient{newFixture(t, dpr.Config{}), client, vip}
 	merge := func(host uint32, idle time.Duration, provisional bool) string {
-		v.MergeTemplate(&tracking.Template{Service: "web", Client: client.Addr(), Frontend: vip.Addr(), Host: host, Idle: idle, Provisional: provisional}, v.now)
+		v.MergeTemplate(&choice.Template{Service: "web", Client: client.Addr(), Frontend: vip.Addr(), Host: host, Idle: idle, Provisional: provisional}, v.now)
 		defer v.advance(time.Second)
 		return v.dial()
 	}
 	require.Equal(t, "h2", merge(3, 0, false), "the service is not persistent")
-	v.setCandidates(nil, func(r *tracking.Constraints) { r.TemplatesUnsynced = true })
+	v.setCandidates(nil, func(r *choice.Constraints) { r.TemplatesUnsynced = true })
 	require.Equal(t, "h2", v.dial())
 	require.Equal(t, "h3", merge(3, time.Minute, false), "a provisional one gives way")
 	require.Equal(t, "h3", merge(2, time.Minute, false), "an older one")
 	require.Equal(t, "h3", merge(2, 0, true), "a provisional one")
 	require.Equal(t, "h3", merge(2, -time.Hour, false), "one from the future")
 	require.Equal(t, "self", merge(1, 0, false), "a newer one")
-	for _, odd := range []tracking.Template{{}, {Service: "web"}, {Service: "web", Client: client.Addr(), Frontend: router}} {
+	for _, odd := range []choice.Template{{}, {Service: "web"}, {Service: "web", Client: client.Addr(), Frontend: router}} {
 		v.MergeTemplate(&odd, v.now)
 	}
 	require.Len(t, slices.Collect(v.Templates(v.now)), 1)
 }
 
 func TestExcludedHostServesNobody(t *testing.T) {
-	bar := func(r *tracking.Constraints) { r.Persistence, r.LocalExcluded = 0, true }
+	bar := func(r *choice.Constraints) { r.Persistence, r.LocalExcluded = 0, true }
 	eachPersistentClient(t, dpr.Config{MaxFlows: 64}, func(t *testing.T, v *persistentClient) {
 		v.choose("self")
 		v.setCandidates(nil, bar)
@@ -331,7 +332,7 @@ func TestPersistenceAllocatesNothing(t *testing.T) {
 
 func TestPersistentServiceHasNoLocalQuota(t *testing.T) {
 	c := newOffloadFixture(t)
-	require.NoError(t, c.SetSocketCounts("web", tracking.SocketCounts{Live: new(atomic.Int32)}))
+	require.NoError(t, c.SetSocketCounts("web", flowcount.SocketCounts{Live: new(atomic.Int32)}))
 	v := &persistentClient{c.fixture, client, vip}
 	for _, isPersistent := range []bool{false, true} {
 		if isPersistent {
@@ -353,7 +354,7 @@ func TestFailoverRefusesNobody(t *testing.T) {
 			hosts[slices.IndexFunc(hosts, func(h lb.Host) bool { return h.ID != to })].Flags |= lb.Unhealthy
 			picker := faultyPolicy{pick: func() lb.Choice { whileDeciding(); return lb.Choice{} }}
 			policy := faultyPolicy{build: func() lb.Picker { whileUpdating(); return picker }}
-			require.NoError(t, v.SetSnapshot(service, policy, &lb.Snapshot{Hosts: hosts}, &tracking.Constraints{LocalExcluded: to != "self"}, v.now))
+			require.NoError(t, v.SetSnapshot(service, policy, &lb.Snapshot{Hosts: hosts}, &choice.Constraints{LocalExcluded: to != "self"}, v.now))
 		}
 		var served []string
 		nothing, dial := func() {}, func() { served = append(served, v.dial()) }

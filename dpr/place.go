@@ -4,7 +4,7 @@ import (
 	"net/netip"
 	"slices"
 
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/choice"
 )
 
 // A placement says what becomes of a new flow.
@@ -33,19 +33,19 @@ func (c *balancer) listsAsDirect(client netip.Addr) bool {
 }
 
 // find returns the first host of which something is true, or nil.
-func (c *balancer) find(is func(tracking.Candidate) bool) *tracking.Candidate {
+func (c *balancer) find(is func(choice.Candidate) bool) *choice.Candidate {
 	if i := slices.IndexFunc(c.Hosts, is); i >= 0 {
 		return &c.Hosts[i]
 	}
 	return nil
 }
 
-func (c *balancer) findHash(hash uint32) *tracking.Candidate {
-	return c.find(func(h tracking.Candidate) bool { return h.Hash == hash })
+func (c *balancer) findHash(hash uint32) *choice.Candidate {
+	return c.find(func(h choice.Candidate) bool { return h.Hash == hash })
 }
 
-func (c *balancer) findID(id string) *tracking.Candidate {
-	return c.find(func(h tracking.Candidate) bool { return h.ID == id })
+func (c *balancer) findID(id string) *choice.Candidate {
+	return c.find(func(h choice.Candidate) bool { return h.ID == id })
 }
 
 // placeFlow decides about a new flow.
@@ -99,7 +99,7 @@ func (d *decider) placeByLoad(j *job) placement {
 	if peer, found := d.chooseAlternative(j, excludedHosts{0}); found {
 		return placement{peer: peer}
 	}
-	if d.balancer.find(func(h tracking.Candidate) bool { return h.Awaited }) != nil {
+	if d.balancer.find(func(h choice.Candidate) bool { return h.Awaited }) != nil {
 		return placement{outcome: delayed}
 	}
 	return placement{outcome: rejected}

@@ -9,14 +9,14 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/choice"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 func TestDirectClientGetsTheHostThatItDials(t *testing.T) {
 	eachPersistentClient(t, dpr.Config{}, func(t *testing.T, v *persistentClient) {
 		require.Equal(t, "h2", v.dial())
-		unhealthy := func(c *tracking.Constraints) {
+		unhealthy := func(c *choice.Constraints) {
 			c.Direct = []netip.Prefix{netip.PrefixFrom(v.from.Addr(), v.from.Addr().BitLen())}
 			c.LocalExcluded, c.Failing = true, []string{""}
 		}
@@ -28,7 +28,7 @@ func TestDirectClientGetsTheHostThatItDials(t *testing.T) {
 			require.Empty(t, v.takeDeferred(), "no peer gets the SYN")
 		}
 
-		v.setCandidates(nil, unhealthy, func(c *tracking.Constraints) { c.TakenOver = []netip.Addr{v.to.Addr()} })
+		v.setCandidates(nil, unhealthy, func(c *choice.Constraints) { c.TakenOver = []netip.Addr{v.to.Addr()} })
 		require.Contains(t, []string{wasReset, dropped}, v.dial())
 	})
 }
@@ -87,7 +87,7 @@ func TestSteadyQueriesAreASteadyLoad(t *testing.T) {
 			require.InDelta(t, 500, b.ServingGauge("dns").Load(), 3)
 		}
 	}
-	require.NoError(t, b.SetConstraints("dns", tracking.Constraints{Behind: true}))
+	require.NoError(t, b.SetConstraints("dns", choice.Constraints{Behind: true}))
 	b.advance(5 * time.Second)
 	require.GreaterOrEqual(t, b.ServingGauge("dns").Load(), int32(497), "a host that fails open must not look idle")
 	for i := range uint16(2000) {

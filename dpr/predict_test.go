@@ -14,7 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -89,7 +89,7 @@ func TestPredictionChangesNothing(t *testing.T) {
 func (b *fixture) respond() []dpr.FlowQuery {
 	list := b.TakeQueries(nil)
 	for i := range list {
-		b.SetSocketState(&list[i], tracking.Opening, b.now)
+		b.SetSocketState(&list[i], flowstate.SocketOpening, b.now)
 	}
 	return list
 }

@@ -7,7 +7,6 @@ import (
 
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/flowtable"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // maxQueries limits the queries that wait to be taken. The rest are made in a later round.
@@ -138,7 +137,7 @@ func (e *Engine) queryLocalSockets(now time.Time) {
 }
 
 // lookUpSockets returns the states of the sockets of flows in the table.
-func (e *Engine) lookUpSockets(keys []flowtable.Key) ([]tracking.SocketState, error) {
+func (e *Engine) lookUpSockets(keys []flowtable.Key) ([]flowstate.SocketState, error) {
 	if len(keys) == 0 {
 		return nil, nil
 	}
@@ -150,7 +149,7 @@ func (e *Engine) lookUpSockets(keys []flowtable.Key) ([]tracking.SocketState, er
 }
 
 // SocketStates sets states[i] to the state of the connection flows[i], which a peer has redirected here.
-func (e Control) SocketStates(flows []FlowKey, states []tracking.SocketState) error {
+func (e Control) SocketStates(flows []FlowKey, states []flowstate.SocketState) error {
 	var uncertain []flowtable.Key
 	var at []int
 	v := e.view.Load()
@@ -172,19 +171,19 @@ func (e Control) SocketStates(flows []FlowKey, states []tracking.SocketState) er
 }
 
 // socketStateOf returns what an entry, which may be nil, says about a connection that this host serves.
-func socketStateOf(entry *flowtable.Entry) (socket tracking.SocketState, isCertain bool) {
+func socketStateOf(entry *flowtable.Entry) (socket flowstate.SocketState, isCertain bool) {
 	if entry == nil || entry.Peer() != 0 {
-		return tracking.Gone, true
+		return flowstate.SocketGone, true
 	}
 	switch stateOf(entry) {
 	case flowstate.Embryonic:
-		return tracking.Opening, true
+		return flowstate.SocketOpening, true
 	case flowstate.Closed:
-		return tracking.Gone, entry.Flags()&flagSocketGone != 0
+		return flowstate.SocketGone, entry.Flags()&flagSocketGone != 0
 	case flowstate.Established:
-		return tracking.Open, entry.Flags()&flagCounted != 0
+		return flowstate.SocketOpen, entry.Flags()&flagCounted != 0
 	}
-	return tracking.Open, false
+	return flowstate.SocketOpen, false
 }
 
 // enqueueQuery adds a query for a peer, unless the list is full.
@@ -241,14 +240,14 @@ func (e Control) RedirectedFlows() iter.Seq[FlowQuery] {
 // another peer by now. Gone takes the flow out of the counts and lets it expire soon, but its packets still go to the
 // peer. A packet that opens or continues a connection brings the flow back, since it may have been on its way when the
 // peer responded.
-func (e Control) SetSocketState(q *FlowQuery, socket tracking.SocketState, now time.Time) {
+func (e Control) SetSocketState(q *FlowQuery, socket flowstate.SocketState, now time.Time) {
 	v := e.view.Load()
 	p := v.peer(q.Peer)
-	if p == nil || socket == tracking.Unknown {
+	if p == nil || socket == flowstate.SocketUnknown {
 		return
 	}
 	p.recordResponse(time.Duration(e.lastTick.Load()))
-	if socket == tracking.Gone { // even if the service was removed: no timeout ends an offloaded flow
+	if socket == flowstate.SocketGone { // even if the service was removed: no timeout ends an offloaded flow
 		e.store.Delete(&FlowRecord{Proto: TCP, FlowKey: q.FlowKey, Peer: q.Peer, Generation: q.Generation})
 	}
 	if key, service := v.keyOf(TCP, q.FlowKey); service != nil {

@@ -9,14 +9,13 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A queryFixture is a fixture whose peers respond to queries as the test tells them.
 type queryFixture struct {
 	*fixture
-	sockets      map[netip.AddrPort]tracking.SocketState // by client; if absent, the connection is gone
-	unresponsive bool                                    // responses get lost
+	sockets      map[netip.AddrPort]flowstate.SocketState // by client; if absent, the connection is gone
+	unresponsive bool                                     // responses get lost
 	queried      int
 }
 
@@ -25,7 +24,7 @@ func newQueryFixture(t *testing.T, cfg dpr.Config) *queryFixture {
 }
 
 func withQueries(b *fixture) *queryFixture {
-	return &queryFixture{fixture: b, sockets: make(map[netip.AddrPort]tracking.SocketState)}
+	return &queryFixture{fixture: b, sockets: make(map[netip.AddrPort]flowstate.SocketState)}
 }
 
 // run lets time pass in ticks, and responds to queries.
@@ -36,8 +35,8 @@ func (c *queryFixture) run(d time.Duration) {
 		for _, q := range c.TakeQueries(nil) {
 			c.queried++
 			socket := c.sockets[q.Client]
-			if socket == tracking.Unknown {
-				socket = tracking.Gone
+			if socket == flowstate.SocketUnknown {
+				socket = flowstate.SocketGone
 			}
 			if !c.unresponsive {
 				c.SetSocketState(&q, socket, c.now)
@@ -51,7 +50,7 @@ func clientPort(port int) netip.AddrPort { return netip.AddrPortFrom(client.Addr
 // warmUpPeer lets h2 respond to a query, so that the engine knows that it is responsive.
 func (c *queryFixture) warmUpPeer() {
 	from := clientPort(9)
-	c.sockets[from] = tracking.Open
+	c.sockets[from] = flowstate.SocketOpen
 	c.fromNetwork(tcpFrom(from, syn, 1, 0))
 	c.run(2 * time.Second)
 	delete(c.sockets, from)
@@ -74,7 +73,7 @@ func TestConfirmedFlowLivesAsLongAsItsSocket(t *testing.T) {
 	for _, from := range []netip.AddrPort{client, client6} {
 		c := newQueryFixture(t, dpr.Config{})
 		c.warmUpPeer()
-		c.sockets[from] = tracking.Open
+		c.sockets[from] = flowstate.SocketOpen
 		c.fromNetwork(tcpFrom(from, syn, 1000, 0))
 		c.requireForward(c.fromNetwork(tcpFrom(from, ack, 1001, 0)), "h2")
 		require.Equal(t, "unconfirmed", c.state(from))
@@ -99,7 +98,7 @@ func TestConfirmedFlowLivesAsLongAsItsSocket(t *testing.T) {
 // A connection whose client is never silent is confirmed as soon as any other. While it is
 // busy, it lives even without confirmation.
 func TestBusyFlowIsConfirmed(t *testing.T) {
-	for _, socket := range []tracking.SocketState{tracking.Open, tracking.Opening} {
+	for _, socket := range []flowstate.SocketState{flowstate.SocketOpen, flowstate.SocketOpening} {
 		c := newQueryFixture(t, dpr.Config{})
 		c.warmUpPeer()
 		c.sockets[client] = socket
@@ -108,7 +107,7 @@ func TestBusyFlowIsConfirmed(t *testing.T) {
 			c.requireForward(c.fromNetwork(tcpFrom(client, ack, 1001, 0)), "h2")
 			c.run(200 * time.Millisecond)
 		}
-		if socket == tracking.Open {
+		if socket == flowstate.SocketOpen {
 			require.Equal(t, "established", c.state(client))
 			require.Equal(t, 1, c.queried)
 			continue
@@ -167,7 +166,7 @@ func TestRefusedConnectionLeavesAtOnce(t *testing.T) {
 func TestUnconfirmedFlowLivesOneMinute(t *testing.T) {
 	c := newQueryFixture(t, dpr.Config{})
 	c.warmUpPeer()
-	c.sockets[client] = tracking.Opening // the handshake never ends
+	c.sockets[client] = flowstate.SocketOpening // the handshake never ends
 	c.fromNetwork(tcp(syn, 1000, 0))
 	c.fromNetwork(tcp(ack, 1001, 0))
 	c.run(59 * time.Second)
@@ -254,7 +253,7 @@ func TestConfirmationSurvivesLoss(t *testing.T) {
 	for n := range flows {
 		from := clientPort(1000 + n)
 		if n%2 == 0 {
-			c.sockets[from] = tracking.Open
+			c.sockets[from] = flowstate.SocketOpen
 		}
 		c.fromNetwork(tcpFrom(from, syn, 1, 0))
 		c.fromNetwork(tcpFrom(from, ack, 2, 0))
@@ -278,7 +277,7 @@ func TestConfirmedFlowsAreNeverEvicted(t *testing.T) {
 	const real = 500
 	for n := range real {
 		from := clientPort(1000 + n)
-		c.sockets[from] = tracking.Open
+		c.sockets[from] = flowstate.SocketOpen
 		c.fromNetwork(tcpFrom(from, syn, 1, 0))
 		c.fromNetwork(tcpFrom(from, ack, 2, 0))
 	}
@@ -305,7 +304,7 @@ func TestConfirmedFlowsAreNeverEvicted(t *testing.T) {
 func TestResponsesThatMatchNoFlow(t *testing.T) {
 	c := newQueryFixture(t, dpr.Config{})
 	c.warmUpPeer()
-	c.sockets[client] = tracking.Open
+	c.sockets[client] = flowstate.SocketOpen
 	c.fromNetwork(tcp(syn, 1000, 0))
 	c.fromNetwork(tcp(ack, 1001, 0))
 	c.run(2 * time.Second)
@@ -321,15 +320,15 @@ func TestResponsesThatMatchNoFlow(t *testing.T) {
 	} {
 		lie := q
 		change(&lie)
-		c.SetSocketState(&lie, tracking.Gone, c.now)
+		c.SetSocketState(&lie, flowstate.SocketGone, c.now)
 		require.Equal(t, "established", c.state(client), name)
 	}
-	c.SetSocketState(&q, tracking.Unknown, c.now)
+	c.SetSocketState(&q, flowstate.SocketUnknown, c.now)
 	require.Equal(t, "established", c.state(client))
-	c.SetSocketState(&q, tracking.Gone, c.now)
-	c.SetSocketState(&q, tracking.Gone, c.now)
+	c.SetSocketState(&q, flowstate.SocketGone, c.now)
+	c.SetSocketState(&q, flowstate.SocketGone, c.now)
 	require.Zero(t, c.Live("h2", "web").Load(), "counted once")
-	c.SetSocketState(&q, tracking.Open, c.now)
+	c.SetSocketState(&q, flowstate.SocketOpen, c.now)
 	require.Equal(t, "closed", c.state(client), "a late response")
 }
 
@@ -347,7 +346,7 @@ func TestQueriesAreBounded(t *testing.T) {
 func TestAddedFlows(t *testing.T) {
 	c := newQueryFixture(t, dpr.Config{})
 	c.choose("self") // a new flow would be served here
-	c.sockets[client] = tracking.Open
+	c.sockets[client] = flowstate.SocketOpen
 	f := dpr.FlowRecord{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: client, Frontend: vip}, Peer: c.PeerID("h2"), State: flowstate.Established}
 	require.True(t, c.AddFlow(&f, c.now))
 	require.True(t, c.AddFlow(&f, c.now), "it is there already")
@@ -355,7 +354,7 @@ func TestAddedFlows(t *testing.T) {
 	c.requireForward(c.fromNetwork(tcpFrom(client, ack, 7_000_000, 10)), "h2")
 	c.requireForward(c.fromNetwork(tcpFrom(client, rst, 7_000_010, 0)), "h2")
 	require.Equal(t, "established", c.state(client), "nobody knows the sequence number, so anybody may have sent the reset")
-	c.sockets[client] = tracking.Gone
+	c.sockets[client] = flowstate.SocketGone
 	c.run(time.Minute)
 	require.Equal(t, "none", c.state(client))
 	require.Zero(t, c.openFlows("h2", "web"))
@@ -387,7 +386,7 @@ func TestAddedFlowWasChosenElsewhere(t *testing.T) {
 func TestResetThatTheServerIgnores(t *testing.T) {
 	c := newQueryFixture(t, dpr.Config{})
 	c.warmUpPeer()
-	c.sockets[client] = tracking.Open
+	c.sockets[client] = flowstate.SocketOpen
 	c.fromNetwork(tcpFrom(client, syn, 1000, 0))
 	c.fromNetwork(tcpFrom(client, ack, 1001, 0))
 	c.run(2 * time.Second)
@@ -400,7 +399,7 @@ func TestResetThatTheServerIgnores(t *testing.T) {
 	offloaded := newOffloadFixture(t)
 	offloaded.fromNetwork(tcpFrom(client, syn, 1000, 0))
 	offloaded.kernel.flows[dpr.FlowKey{Client: client, Frontend: vip}].State = flowstate.Closing // as after any reset
-	offloaded.sockets[client] = tracking.Open
+	offloaded.sockets[client] = flowstate.SocketOpen
 	offloaded.run(time.Hour)
 	require.Len(t, offloaded.kernel.flows, 1)
 }

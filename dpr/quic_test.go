@@ -8,13 +8,13 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/choice"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
-func longHeader(id string) string      { return "\xc0\x00\x00\x00\x01" + string(rune(len(id))) + id }
-func shortHeader(id string) string     { return "\x40" + id + ", and an encrypted payload" }
-func withQUIC(c *tracking.Constraints) { c.QUIC = true }
+func longHeader(id string) string    { return "\xc0\x00\x00\x00\x01" + string(rune(len(id))) + id }
+func shortHeader(id string) string   { return "\x40" + id + ", and an encrypted payload" }
+func withQUIC(c *choice.Constraints) { c.QUIC = true }
 
 // sendQUIC sends packets from the port of a numbered client, and returns who gets the last one.
 func (b *fixture) sendQUIC(client byte, port uint16, packets ...string) (host string) {
@@ -86,7 +86,7 @@ func TestQUICConnectionsAreFollowed(t *testing.T) {
 			}
 		}, 3, known, "h2"},
 		"a server that has failed": {func(b *fixture) {
-			b.setCandidates(map[string]string{"h2": "unhealthy"}, withQUIC, func(c *tracking.Constraints) { c.Failing = []string{"h2"} })
+			b.setCandidates(map[string]string{"h2": "unhealthy"}, withQUIC, func(c *choice.Constraints) { c.Failing = []string{"h2"} })
 		}, 1, known, "self"},
 	} {
 		t.Run(name, func(t *testing.T) {

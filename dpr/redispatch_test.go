@@ -8,10 +8,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/choice"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/evidence"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -77,9 +78,9 @@ func (h handshake) setFlags(flags map[string]lb.Flags) {
 	require.NoError(h.t, h.SetSnapshot("web", h.policy, &lb.Snapshot{Hosts: hosts}, nil, h.now))
 }
 
-func (h handshake) rescueKinds() (list []tracking.RescueKind) {
+func (h handshake) rescueKinds() (list []evidence.RescueKind) {
 	for _, r := range h.TakeRescues(nil) {
-		require.Equal(h.t, tracking.Rescue{Host: "h2", Service: "web", Frontend: h.to.Addr(), Kind: r.Kind}, r)
+		require.Equal(h.t, evidence.Rescue{Host: "h2", Service: "web", Frontend: h.to.Addr(), Kind: r.Kind}, r)
 		list = append(list, r.Kind)
 	}
 	return list
@@ -160,7 +161,7 @@ func TestRepeatedSYNIsRelayedToTheSamePeerFirst(t *testing.T) {
 		require.Empty(t, h.after(time.Second), "no other host may reply now")
 		require.Empty(t, h.rescueKinds(), "the client may be forged")
 		require.Equal(t, dpr.Relayed, h.send(ack, 1001, 78).Mode)
-		require.Equal(t, []tracking.RescueKind{tracking.RescuedByRelay}, h.rescueKinds())
+		require.Equal(t, []evidence.RescueKind{evidence.RescuedByRelay}, h.rescueKinds())
 		require.Equal(t, dpr.Relayed, h.send(ack, 1001, 99).Mode)
 	})
 }
@@ -207,7 +208,7 @@ func TestSYNLeavesAPeerWhoseRepliesAreLost(t *testing.T) {
 			h.send(syn, 1000, 0)
 			h.fromPeer("h2", h.accept(77))
 			if isDoubted {
-				require.NoError(t, h.SetConstraints("web", tracking.Constraints{Doubted: []tracking.Ejection{{Host: "h2", Frontend: h.to.Addr()}}}))
+				require.NoError(t, h.SetConstraints("web", choice.Constraints{Doubted: []choice.Path{{Host: "h2", Frontend: h.to.Addr()}}}))
 			}
 			h.requireForward(h.send(syn, 1000, 0), "h2") // it has crossed the reply
 			for range repeats {
@@ -220,8 +221,8 @@ func TestSYNLeavesAPeerWhoseRepliesAreLost(t *testing.T) {
 			h.fromNetwork(h.accept(1 << 30))
 			require.Equal(t, dpr.ToStack, h.send(ack, 1001, 1<<30+1).Verdict)
 			require.Empty(t, h.rescueKinds(), "the peer was not silent")
-			path := tracking.PathKey{Host: "h2", Service: "web", Frontend: h.to.Addr()}
-			require.Equal(t, map[tracking.PathKey]tracking.Tally{path: {Sent: 1, Diverted: 1, Served: 1}}, h.TakeTallies())
+			path := evidence.PathKey{Host: "h2", Service: "web", Frontend: h.to.Addr()}
+			require.Equal(t, map[evidence.PathKey]evidence.Tally{path: {Sent: 1, Diverted: 1, Served: 1}}, h.TakeTallies())
 		})
 	}
 }
@@ -263,7 +264,7 @@ func TestSYNLeavesASilentPeer(t *testing.T) {
 		require.Empty(t, h.after(time.Second))
 		require.Empty(t, h.rescueKinds())
 		require.Equal(t, dpr.ToStack, h.send(ack, 1001, 1<<30+1).Verdict)
-		require.Equal(t, []tracking.RescueKind{tracking.RescuedByRedispatch}, h.rescueKinds())
+		require.Equal(t, []evidence.RescueKind{evidence.RescuedByRedispatch}, h.rescueKinds())
 		require.Equal(t, dpr.ToStack, h.send(ack, 1001, 78).Verdict, "the choice is final")
 	})
 }
@@ -325,7 +326,7 @@ func TestRescuedLocalFlowIsClaimedOnlyForItsHandshake(t *testing.T) {
 	require.Equal(t, []any{dpr.ToNetwork, h.accept(77)}, []any{p.Verdict, p.Bytes()})
 	require.Equal(t, dpr.ToStack, h.send(ack, 1001, 78).Verdict)
 	require.Empty(t, x.kernel.claims)
-	require.Equal(t, []tracking.RescueKind{tracking.RescuedByRedispatch}, h.rescueKinds())
+	require.Equal(t, []evidence.RescueKind{evidence.RescuedByRedispatch}, h.rescueKinds())
 	x.requireEmpty(time.Minute + closedLinger)
 }
 
@@ -334,7 +335,7 @@ func TestInheritedHandshakeIsRescued(t *testing.T) {
 		ends := dpr.FlowKey{Client: h.from, Frontend: h.to}
 		require.True(t, h.AddFlow(&dpr.FlowRecord{Proto: dpr.TCP, FlowKey: ends, Peer: h.PeerID("h2"), State: flowstate.Unconfirmed}, h.now))
 		h.advance(2 * time.Second)
-		h.SetSocketState(&h.TakeQueries(nil)[0], tracking.Opening, h.now)
+		h.SetSocketState(&h.TakeQueries(nil)[0], flowstate.SocketOpening, h.now)
 		h.send(syn, 1000, 0)
 		require.Equal(t, dpr.Relayed, h.send(syn, 1000, 0).Mode)
 		require.Equal(t, dpr.ToStack, h.after(time.Second)[1].Verdict)
@@ -387,7 +388,7 @@ func TestForgedSYNsMoveNoConnection(t *testing.T) {
 }
 
 func TestReusedPortRespectsADrain(t *testing.T) {
-	for socket, want := range map[tracking.SocketState]string{tracking.Gone: "h3", tracking.Open: "h2", tracking.Unknown: "h2"} {
+	for socket, want := range map[flowstate.SocketState]string{flowstate.SocketGone: "h3", flowstate.SocketOpen: "h2", flowstate.SocketUnknown: "h2"} {
 		eachFamily(t, func(t *testing.T, h handshake) {
 			h.send(syn, 1000, 0)
 			h.send(ack, 1001, 1)
@@ -397,7 +398,7 @@ func TestReusedPortRespectsADrain(t *testing.T) {
 			require.Equal(t, dpr.ToEngine, h.send(syn, 5000, 0).Verdict)
 			require.Len(t, h.UrgentQueries(), 1)
 			h.SetSocketState(&h.TakeQueries(nil)[0], socket, h.now)
-			sent := h.after(map[bool]time.Duration{true: time.Second}[socket == tracking.Unknown])
+			sent := h.after(map[bool]time.Duration{true: time.Second}[socket == flowstate.SocketUnknown])
 			require.Len(t, sent, 1)
 			h.requireForward(sent[0], want)
 		})
@@ -419,7 +420,7 @@ func TestChoiceAmongTheOthers(t *testing.T) {
 func TestEjectedPeerIsTriedWithASmallShare(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		h.choose("self")
-		require.NoError(t, h.SetConstraints("web", tracking.Constraints{Ejected: []tracking.Ejection{{Host: "h2", Frontend: h.to.Addr()}}}))
+		require.NoError(t, h.SetConstraints("web", choice.Constraints{Ejected: []choice.Path{{Host: "h2", Frontend: h.to.Addr()}}}))
 		trials := 0
 		for port := range uint16(800) {
 			h.from = netip.AddrPortFrom(h.from.Addr(), 1000+port)

@@ -19,7 +19,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/flowstate"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -313,10 +313,10 @@ type slowSockets struct {
 func (*slowSockets) HasListener(dpr.FlowKey) bool         { return false }
 func (*slowSockets) HasConnection(dpr.FlowKey, bool) bool { return false }
 
-func (s *slowSockets) SocketStates(inner []dpr.FlowKey) ([]tracking.SocketState, error) {
+func (s *slowSockets) SocketStates(inner []dpr.FlowKey) ([]flowstate.SocketState, error) {
 	s.asked.Store(true)
 	time.Sleep(5 * time.Second)
-	return make([]tracking.SocketState, len(inner)), nil
+	return make([]flowstate.SocketState, len(inner)), nil
 }
 
 func TestHeartbeatGoesOnDuringASlowTick(t *testing.T) {

@@ -8,25 +8,26 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/evidence"
+	"github.com/carom-dpr/carom/internal/flowstate"
 )
 
 func TestSamples(t *testing.T) {
 	for _, tt := range []struct {
 		route route
-		begun tracking.Sample
+		begun evidence.Sample
 	}{
-		{direct, tracking.Sample{Service: "web"}},
-		{viaL2, tracking.Sample{Service: "web", Redirected: true}},
+		{direct, evidence.Sample{Service: "web"}},
+		{viaL2, evidence.Sample{Service: "web", Redirected: true}},
 	} {
 		x := newSteeredFixture(t)
 		require.Empty(t, x.TakeSamples())
 		var open []*connection
 		for port := range 20 { // they are open together, and none displaces another
 			open = append(open, x.dial(tt.route, clientPort(2*port)).accept())
-			open[port].setSocket(tracking.Open)
+			open[port].setSocket(flowstate.SocketOpen)
 			x.dial(tt.route, clientPort(100+port)).accept().close()
-			require.Equal(t, []tracking.Sample{tt.begun}, x.TakeSamples(), "the second one came too soon")
+			require.Equal(t, []evidence.Sample{tt.begun}, x.TakeSamples(), "the second one came too soon")
 		}
 		x.wait(time.Second)
 		for i, c := range open {
@@ -38,7 +39,7 @@ func TestSamples(t *testing.T) {
 				c.server(finAck, 0)
 			}
 			c.client(finAck, 0)
-			require.Equal(t, []tracking.Sample{want}, x.TakeSamples())
+			require.Equal(t, []evidence.Sample{want}, x.TakeSamples())
 		}
 	}
 }
@@ -52,15 +53,15 @@ func TestSamplesOfDatagrams(t *testing.T) {
 		x.choose(r.chosen)
 		request := dprtest.UDP(client, netip.AddrPortFrom(c.outer.Frontend.Addr(), 53), dprtest.Options{})
 		inner := endsIn(c.inject(request))
-		asked, replied := tracking.Sample{Service: "dns", Redirected: r.name == viaL2.name}, tracking.Sample{Service: "dns", Ended: true}
-		require.Equal(t, []tracking.Sample{asked}, x.TakeSamples())
+		asked, replied := evidence.Sample{Service: "dns", Redirected: r.name == viaL2.name}, evidence.Sample{Service: "dns", Ended: true}
+		require.Equal(t, []evidence.Sample{asked}, x.TakeSamples())
 		for range 2 {
 			c.inject(request)
 		}
 		for range 2 {
 			x.fromNetwork(dprtest.UDP(inner.Frontend, inner.Client, dprtest.Options{}))
 		}
-		require.Equal(t, []tracking.Sample{asked, replied}, x.TakeSamples())
+		require.Equal(t, []evidence.Sample{asked, replied}, x.TakeSamples())
 		c.inject(request)
 		require.Empty(t, x.TakeSamples())
 	}

@@ -12,7 +12,6 @@ import (
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // Half-open flows are evicted first, and soon; those with an ACK stay. Real connections can
@@ -112,7 +111,7 @@ func TestHalfClosedTransfers(t *testing.T) {
 // the table is full, it is evicted before open flows.
 func TestHalfClosedFlowsLeave(t *testing.T) {
 	c := newQueryFixture(t, dpr.Config{MaxFlows: 1000})
-	c.sockets[client] = tracking.Open
+	c.sockets[client] = flowstate.SocketOpen
 	c.fromNetwork(tcp(syn, 1000, 0))
 	c.fromNetwork(tcp(ack, 1001, 0))
 	c.run(2 * time.Second)

@@ -8,12 +8,11 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // roundsQueried lets n rounds pass, with the client's packets before each. It returns the rounds that brought a query,
 // and responds to each with the socket state.
-func (b *fixture) roundsQueried(n int, round time.Duration, socket tracking.SocketState, pkts ...[]byte) (rounds []int) {
+func (b *fixture) roundsQueried(n int, round time.Duration, socket flowstate.SocketState, pkts ...[]byte) (rounds []int) {
 	for i := range n {
 		b.send(pkts...)
 		b.advance(round)
@@ -29,15 +28,15 @@ func TestNewFlowsAreQueriedEveryFewSeconds(t *testing.T) {
 	for name, pkts := range map[string][][]byte{"silent": nil, "busy": {tcp(ack, 1, 0)}} {
 		c := newQueryFixture(t, small)
 		c.connect()
-		require.Equal(t, []int{1, 2, 4, 8, 12, 16}, c.roundsQueried(16, time.Second, tracking.Opening, pkts...), name)
+		require.Equal(t, []int{1, 2, 4, 8, 12, 16}, c.roundsQueried(16, time.Second, flowstate.SocketOpening, pkts...), name)
 	}
 }
 
 func TestQueriesAboutIdleFlowsBackOff(t *testing.T) {
 	c := newQueryFixture(t, small)
 	c.connect()
-	c.roundsQueried(1, time.Second, tracking.Open)
-	require.Equal(t, []int{1, 2, 4, 8, 16, 32, 64, 128, 256, 384, 512}, c.roundsQueried(600, 15*time.Second, tracking.Open))
+	c.roundsQueried(1, time.Second, flowstate.SocketOpen)
+	require.Equal(t, []int{1, 2, 4, 8, 16, 32, 64, 128, 256, 384, 512}, c.roundsQueried(600, 15*time.Second, flowstate.SocketOpen))
 	require.Equal(t, 600*15*time.Second, c.onlyFlow().Idle)
 }
 
@@ -45,18 +44,18 @@ func TestFlowReportedGoneIsQueriedOnlyIfItComesBack(t *testing.T) {
 	for name, pkts := range map[string][][]byte{"silence": nil, "SYN": {tcp(syn, 0, 0)}, "ACK": {tcp(ack, 1, 0)}} {
 		c := newQueryFixture(t, small)
 		c.connect()
-		c.roundsQueried(1, time.Second, tracking.Gone)
+		c.roundsQueried(1, time.Second, flowstate.SocketGone)
 		c.send(pkts...)
-		require.Len(t, c.roundsQueried(9, time.Second, tracking.Open), len(pkts), name)
+		require.Len(t, c.roundsQueried(9, time.Second, flowstate.SocketOpen), len(pkts), name)
 	}
 }
 
 func TestPeerThatCannotTellCountsAsSilent(t *testing.T) {
 	c := newQueryFixture(t, small)
 	c.connect()
-	c.roundsQueried(30, time.Second, tracking.Unknown)
+	c.roundsQueried(30, time.Second, flowstate.SocketUnknown)
 	require.Equal(t, flowstate.Unconfirmed, c.onlyFlow().State, "an idle flow may still be evicted")
-	c.roundsQueried(30, time.Second, tracking.Unknown)
+	c.roundsQueried(30, time.Second, flowstate.SocketUnknown)
 	require.Equal(t, flowstate.Established, c.onlyFlow().State)
 }
 
@@ -66,14 +65,14 @@ func TestNewTimeoutsApplyWithQueries(t *testing.T) {
 	c.send(tcp(syn, 0, 0), tcp(rst, 1, 0), tcpFrom(client6, syn, 0, 0))
 	c.advance(time.Second)
 	require.Equal(t, client6, c.onlyFlow().Client, "a timeout may be shorter than a round")
-	c.roundsQueried(59, time.Second, tracking.Opening)
+	c.roundsQueried(59, time.Second, flowstate.SocketOpening)
 	require.Zero(t, c.countFlows(), "other timeouts have their defaults")
 }
 
 func TestDataCountsAsConfirmationOnlyAtTheEndOfARound(t *testing.T) {
 	c := newQueryFixture(t, small)
 	c.connect()
-	c.roundsQueried(30, time.Second, tracking.Unknown)
+	c.roundsQueried(30, time.Second, flowstate.SocketUnknown)
 	c.send(tcp(ack, 1, 10))
 	require.Equal(t, flowstate.Unconfirmed, c.onlyFlow().State)
 	c.advance(time.Second)
@@ -84,19 +83,19 @@ func TestDataCountsAsConfirmationOnlyAtTheEndOfARound(t *testing.T) {
 func TestHalfClosedFlowIsQueriedOncePerTimeout(t *testing.T) {
 	c := newQueryFixture(t, small)
 	c.send(tcp(syn, 0, 0), tcp(finAck, 1, 0))
-	require.Equal(t, []int{1, 2, 4, 8, 16, 32, 48}, c.roundsQueried(48, 15*time.Second, tracking.Open))
+	require.Equal(t, []int{1, 2, 4, 8, 16, 32, 48}, c.roundsQueried(48, 15*time.Second, flowstate.SocketOpen))
 }
 
 func TestResponsesEndNoFlowFromWhenTheServiceWasUDP(t *testing.T) {
 	b := newFixture(t, small)
 	require.True(t, b.AddFlow(&dpr.FlowRecord{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: client, Frontend: dns}, Peer: b.PeerID("h2"), State: flowstate.UDPFlow}, b.now))
 	require.NoError(t, b.SetServices([]dpr.Service{service("dns", dns.Port(), dns.Addr())}))
-	b.SetSocketState(&dpr.FlowQuery{Peer: b.PeerID("h2"), FlowKey: dpr.FlowKey{Client: client, Frontend: dns}}, tracking.Gone, b.now)
+	b.SetSocketState(&dpr.FlowQuery{Peer: b.PeerID("h2"), FlowKey: dpr.FlowKey{Client: client, Frontend: dns}}, flowstate.SocketGone, b.now)
 	require.Equal(t, flowstate.UDPFlow, b.onlyFlow().State)
 }
 
 func TestResetFlowIsQueriedBeforeItExpires(t *testing.T) {
 	c := newQueryFixture(t, small)
 	c.send(tcp(syn, 0, 0), tcp(rst, 1, 0))
-	require.Equal(t, []int{5}, c.roundsQueried(10, time.Second, tracking.Unknown))
+	require.Equal(t, []int{5}, c.roundsQueried(10, time.Second, flowstate.SocketUnknown))
 }

@@ -8,8 +8,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/choice"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -21,13 +21,13 @@ import (
 //
 // The snapshot is applied in spite of an error about a faulty policy, or about a table that the constraints need; in
 // the second case the last constraints stay. After other errors nothing has changed.
-func (e Control) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot, constraints *tracking.Constraints, now time.Time) error {
+func (e Control) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot, constraints *choice.Constraints, now time.Time) error {
 	if err := validateSnapshot(name, policy, snap); err != nil {
 		return err
 	}
 	dated := *snap
 	dated.Taken = e.clock(now)
-	next := &balancer{snap: &dated, picker: tracking.StayWithoutQuota{}, self: snap.Self()}
+	next := &balancer{snap: &dated, picker: stayPicker{}, self: snap.Self()}
 	next.buildPicker(policy)
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -101,7 +101,7 @@ func (c *balancer) takeError(service string) error {
 }
 
 // createTables makes the tables that some constraints need. The caller holds the engine's lock.
-func (e *Engine) createTables(service string, c *tracking.Constraints) (err error) {
+func (e *Engine) createTables(service string, c *choice.Constraints) (err error) {
 	if c.Persistence > 0 || c.QUIC {
 		err = createOnce(&e.templates.table, e.cfg.MaxFlows/flowsPerTemplate)
 	}
@@ -114,9 +114,14 @@ func (e *Engine) createTables(service string, c *tracking.Constraints) (err erro
 	return nil
 }
 
+// A stayPicker keeps every flow on this host. A balancer has it until its policy has built a picker.
+type stayPicker struct{}
+
+func (stayPicker) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{} }
+
 // noBalancer stands in for the balancer of a service without a snapshot, or of a removed endpoint. It knows no hosts
 // and no constraints.
-var noBalancer = &balancer{Constraints: new(tracking.Constraints), snap: new(lb.Snapshot), picker: tracking.StayWithoutQuota{}, self: -1}
+var noBalancer = &balancer{Constraints: new(choice.Constraints), snap: new(lb.Snapshot), picker: stayPicker{}, self: -1}
 
 func (s *serviceState) currentBalancer() *balancer { return cmp.Or(s.balancer.Load(), noBalancer) }
 

@@ -3,10 +3,10 @@ package dpr
 import (
 	"sync/atomic"
 
+	"github.com/carom-dpr/carom/internal/flowcount"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/flowtable"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A dropReason says why a packet was dropped.
@@ -126,8 +126,8 @@ func (e *Engine) Counters() map[string]uint64 {
 }
 
 // Stats is Engine.Counters with all details.
-func (e Control) Stats() tracking.Stats {
-	s := tracking.Stats{
+func (e Control) Stats() flowcount.Stats {
+	s := flowcount.Stats{
 		Verdicts:     make(map[string]uint64, numVerdicts),
 		Drops:        make(map[string]uint64, numReasons),
 		FromPeers:    e.stats.total(fromUplink),
@@ -141,7 +141,7 @@ func (e Control) Stats() tracking.Stats {
 		Relayed:      e.stats.total(flowsRelayed),
 		Redispatched: e.stats.total(redispatched),
 		Flows:        make(map[flowstate.State]int, flowstate.Count),
-		Services:     make(map[string]tracking.ServiceStats),
+		Services:     make(map[string]flowcount.ServiceStats),
 		Open:         make(map[string]map[string]int),
 	}
 	for v := range numVerdicts {
@@ -157,13 +157,13 @@ func (e Control) Stats() tracking.Stats {
 	return s
 }
 
-func (v *view) addTo(s *tracking.Stats) {
+func (v *view) addTo(s *flowcount.Stats) {
 	for _, service := range v.services {
 		if service == nil {
 			continue
 		}
 		c := &service.count
-		s.Services[service.Name] = tracking.ServiceStats{
+		s.Services[service.Name] = flowcount.ServiceStats{
 			Served:        c.served.Load() + uint64(service.local.QuotaUsed.Load()),
 			RedirectedOut: c.redirectedOut.Load() + uint64(service.local.PortReuses.Load()),
 			Refused:       c.refused.Load(),

@@ -9,7 +9,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 func newSteeredFixture(t *testing.T) *natFixture { return newNATFixture(t, dpr.Config{}, true) }
@@ -19,7 +18,7 @@ func (x *natFixture) bypass(port int) *connection {
 	x.t.Helper()
 	c := x.dial(direct, clientPort(port))
 	c.seq, c.ack = c.seq+1<<28, c.ack+1<<28
-	c.setSocket(tracking.Open)
+	c.setSocket(flowstate.SocketOpen)
 	return c
 }
 
@@ -80,7 +79,7 @@ func TestCopiesOfEndsPass(t *testing.T) {
 			p := x.fromNetwork(end(c))
 			require.Equal(t, []any{dpr.ToEngine, end(c)}, []any{p.Verdict, p.Bytes()})
 			require.Zero(t, x.load())
-			c.setSocket(tracking.Gone)
+			c.setSocket(flowstate.SocketGone)
 			x.requireEmpty(20 * time.Second)
 			require.Equal(t, dpr.ToEngine, x.fromNetwork(end(c)).Verdict, "of an unknown flow")
 		})
@@ -91,13 +90,13 @@ func TestCopiesOfEndsPass(t *testing.T) {
 func TestSocketsSettleBypassedConnections(t *testing.T) {
 	x := newSteeredFixture(t)
 	lasting, ending, forged := x.bypass(1), x.bypass(2), x.bypass(3)
-	forged.setSocket(tracking.Opening)
+	forged.setSocket(flowstate.SocketOpening)
 	require.Equal(t, 3, x.load())
 	x.wait(2 * time.Second)
 	require.Equal(t, 2, x.load(), "a handshake that takes so long may be forged")
 
 	x.fromNetwork(tcpFrom(lasting.outer.Client, rst, 1, 0)) // a blind one
-	ending.setSocket(tracking.Gone)
+	ending.setSocket(flowstate.SocketGone)
 	x.wait(3 * time.Hour)
 	require.Equal(t, 1, x.load())
 	require.NotEqual(t, lasting.inner, x.dial(viaL2, lasting.outer.Client).inner)
@@ -112,7 +111,7 @@ func TestSocketsSettleBypassedConnections(t *testing.T) {
 
 // A socket that the engine does not know keeps its ends.
 func TestSocketsWithoutEntries(t *testing.T) {
-	for _, socket := range []tracking.SocketState{tracking.Open, tracking.Gone} {
+	for _, socket := range []flowstate.SocketState{flowstate.SocketOpen, flowstate.SocketGone} {
 		x := newSteeredFixture(t)
 		x.kernel.sockets[dpr.FlowKey{Client: client, Frontend: vip}] = socket
 		c := x.dial(viaL2, client)
@@ -123,7 +122,7 @@ func TestSocketsWithoutEntries(t *testing.T) {
 
 // The kernel has served a copy of a SYN while that waited for the engine.
 func TestLateSYNStaysWithItsSocket(t *testing.T) {
-	for socket, want := range map[tracking.SocketState]dpr.Verdict{tracking.Opening: dpr.ToStack, tracking.Open: dpr.ToStack, tracking.Gone: dpr.ToPeer} {
+	for socket, want := range map[flowstate.SocketState]dpr.Verdict{flowstate.SocketOpening: dpr.ToStack, flowstate.SocketOpen: dpr.ToStack, flowstate.SocketGone: dpr.ToPeer} {
 		x := newSteeredFixture(t)
 		x.choose("h2")
 		x.kernel.sockets[dpr.FlowKey{Client: client, Frontend: vip}] = socket
@@ -160,7 +159,7 @@ func TestRestoredFlows(t *testing.T) {
 			last.bypass(int(client.Port())) // so that the port is changed
 			c := last.dial(r, client).accept()
 			c.natFixture = x
-			c.setSocket(tracking.Open)
+			c.setSocket(flowstate.SocketOpen)
 			for f := range last.kernel.claimed() {
 				f.State = flowstate.Established
 				require.True(t, x.AddFlow(&f, x.now))
@@ -184,21 +183,21 @@ func TestRestoredFlows(t *testing.T) {
 func TestSocketStatesOfServedConnections(t *testing.T) {
 	x := newSteeredFixture(t)
 	var queries []dpr.FlowKey
-	var want []tracking.SocketState
-	expect := func(socket tracking.SocketState, play func(c *connection)) {
+	var want []flowstate.SocketState
+	expect := func(socket flowstate.SocketState, play func(c *connection)) {
 		c := x.plan(viaL2, clientPort(1+len(want)))
 		play(c)
 		queries, want = append(queries, c.outer), append(want, socket)
 	}
 	open := func(c *connection) *connection { c.sendSYN(); return c.accept() }
-	expect(tracking.Gone, func(*connection) {})
-	expect(tracking.Opening, (*connection).sendSYN)
-	expect(tracking.Open, func(c *connection) { open(c).exchange() })
-	expect(tracking.Open, func(c *connection) { open(c).client(finAck, 0) })
-	expect(tracking.Gone, func(c *connection) { open(c).close() })
-	expect(tracking.Gone, func(c *connection) { open(c).setSocket(tracking.Gone) }) // the ACK was forged
-	expect(tracking.Open, func(c *connection) { open(c).client(rst, 0) })           // the stack has ignored it
-	sockets := make([]tracking.SocketState, len(want))
+	expect(flowstate.SocketGone, func(*connection) {})
+	expect(flowstate.SocketOpening, (*connection).sendSYN)
+	expect(flowstate.SocketOpen, func(c *connection) { open(c).exchange() })
+	expect(flowstate.SocketOpen, func(c *connection) { open(c).client(finAck, 0) })
+	expect(flowstate.SocketGone, func(c *connection) { open(c).close() })
+	expect(flowstate.SocketGone, func(c *connection) { open(c).setSocket(flowstate.SocketGone) }) // the ACK was forged
+	expect(flowstate.SocketOpen, func(c *connection) { open(c).client(rst, 0) })                  // the stack has ignored it
+	sockets := make([]flowstate.SocketState, len(want))
 	require.NoError(t, x.SocketStates(queries, sockets))
 	require.Equal(t, want, sockets)
 	x.kernel.broken = true

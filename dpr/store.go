@@ -5,9 +5,9 @@ import (
 	"time"
 	"weak"
 
+	"github.com/carom-dpr/carom/internal/flowcount"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/flowtable"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A flowStore keeps the flows that the engine has decided about. An engine chooses one when it is made: the tableStore
@@ -33,7 +33,7 @@ type flowStore interface {
 	Find(f *FlowRecord) bool
 	Flows() iter.Seq[FlowRecord]
 	Delete(f *FlowRecord)
-	Counters(host, service string) *tracking.Counters
+	Counters(host, service string) *flowcount.Counters
 }
 
 // A tableStore has each flow in the flow table, and those that this host serves in the NAT table, too. No flow is
@@ -108,11 +108,11 @@ func (s tableStore) tick(now time.Time) {
 }
 
 // Counters returns counters that last as long as a view or a gauge refers to them. The caller holds the engine's lock.
-func (s tableStore) Counters(host, service string) *tracking.Counters {
+func (s tableStore) Counters(host, service string) *flowcount.Counters {
 	key := hostService{host, service}
 	c := s.engine.ownCounters[key].Value()
 	if c == nil {
-		c = new(tracking.Counters)
+		c = new(flowcount.Counters)
 		s.engine.ownCounters[key] = weak.Make(c)
 	}
 	return c
@@ -146,7 +146,7 @@ func (d *decider) findBinding(j *job, entry *flowtable.Entry) *binding {
 // flowRecordOf describes a packet's flow for the Offload.
 func flowRecordOf(j *job) FlowRecord {
 	h := j.hdr
-	return FlowRecord{Service: j.service.Name, Proto: Proto(h.Proto), FlowKey: FlowKey{Client: h.Source(), Frontend: h.Destination()}, ISN: h.Seq, Path: tracking.PathIndex(j.key.Addr)}
+	return FlowRecord{Service: j.service.Name, Proto: Proto(h.Proto), FlowKey: FlowKey{Client: h.Source(), Frontend: h.Destination()}, ISN: h.Seq, Path: flowcount.PathIndex(j.key.Addr)}
 }
 
 // unbindFlow forgets a flow.

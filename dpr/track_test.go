@@ -10,7 +10,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // How far an end and data may be from the expected sequence number.
@@ -148,7 +147,7 @@ func TestWhatRevivesAFlowThatWasAddedAsClosed(t *testing.T) {
 	for name, revive := range map[string]func(*fixture){
 		"data": func(b *fixture) { b.send(tcp(ack, 0, 1)) },
 		"its peer": func(b *fixture) {
-			b.SetSocketState(&dpr.FlowQuery{Peer: b.PeerID("h2"), FlowKey: dpr.FlowKey{Client: client, Frontend: vip}}, tracking.Open, b.now)
+			b.SetSocketState(&dpr.FlowQuery{Peer: b.PeerID("h2"), FlowKey: dpr.FlowKey{Client: client, Frontend: vip}}, flowstate.SocketOpen, b.now)
 		},
 	} {
 		b := newFixture(t, small)

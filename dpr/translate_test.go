@@ -14,7 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/flowstate"
 )
 
 // closedLinger is the time after which nothing is left of a closed connection, whose port stays reserved for a minute.
@@ -53,7 +53,7 @@ func TestEndsOfTranslatedConnections(t *testing.T) {
 				c.wait(3 * time.Second)
 				require.Equal(t, 1, c.load())
 				end(c)
-				c.setSocket(tracking.Gone)
+				c.setSocket(flowstate.SocketGone)
 				require.Zero(t, c.load())
 				c.requireEmpty(closedLinger)
 			})
@@ -170,7 +170,7 @@ func TestClientUsesItsPortAgain(t *testing.T) {
 			eachRoute(t, func(t *testing.T, c *connection) {
 				first := c.inner
 				end(c.accept())
-				c.setSocket(tracking.Gone)
+				c.setSocket(flowstate.SocketGone)
 				c.seq, c.ack = c.seq+1<<28, c.ack+1<<28
 				c.sendSYN()
 				if c.route.chosen == "self" {
@@ -221,7 +221,7 @@ func TestForgetEnded(t *testing.T) {
 		require.False(t, x.ForgetEnded())
 		step()
 	}
-	c.setSocket(tracking.Gone)
+	c.setSocket(flowstate.SocketGone)
 	require.False(t, x.ForgetEnded(), "a client may have got another port just before")
 	x.requireEmpty(0)
 	require.Equal(t, client, x.dial(direct, client).accept().inner.Client)

@@ -10,9 +10,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/choice"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -77,7 +77,7 @@ func (e *Engine) Update(service string, hosts *lb.Snapshot, now time.Time) error
 	if err := r.apply(); err != nil {
 		return err
 	}
-	constraints := &tracking.Constraints{UnservedFrontends: e.listUnserved(hosts, own[service])}
+	constraints := &choice.Constraints{UnservedFrontends: e.listUnserved(hosts, own[service])}
 	return e.Control().SetSnapshot(service, services[i].Policy, hosts, constraints, now)
 }
 

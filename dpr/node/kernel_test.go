@@ -14,8 +14,8 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/steer"
 	"github.com/carom-dpr/carom/internal/datapath/userspace"
 	"github.com/carom-dpr/carom/internal/dprtest/netstack"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A kernel does for a machine what the rules of package steer do on Linux, and outlives its routers as they do.
@@ -107,11 +107,11 @@ func (k *kernel) HasConnection(c dpr.FlowKey, _ bool) bool {
 }
 
 // SocketStates implements userspace.Sockets.
-func (k *kernel) SocketStates(list []dpr.FlowKey) ([]tracking.SocketState, error) {
-	states := make([]tracking.SocketState, len(list))
+func (k *kernel) SocketStates(list []dpr.FlowKey) ([]flowstate.SocketState, error) {
+	states := make([]flowstate.SocketState, len(list))
 	for i, c := range list {
-		if states[i] = tracking.Gone; k.stack.Connected(c.Frontend, c.Client) {
-			states[i] = tracking.Open
+		if states[i] = flowstate.SocketGone; k.stack.Connected(c.Frontend, c.Client) {
+			states[i] = flowstate.SocketOpen
 		}
 	}
 	return states, nil

@@ -4,6 +4,8 @@ import (
 	"log/slog"
 	"sync/atomic"
 	"time"
+
+	"github.com/carom-dpr/carom/lb"
 )
 
 // A router that falls behind would make clients wait, and lose their SYNs. So it fails open: the kernel accepts
@@ -45,3 +47,11 @@ func (l *lag) check(now time.Time, log *slog.Logger) (serveLocally bool) {
 	}
 	return serveLocally
 }
+
+// stayWithoutQuota is the policy of a router that is behind, and its picker. Like policies.Stay it never redirects, but
+// it is no lb.QuotaPicker. So the engine gets all SYNs, and learns from them whether it keeps up again.
+type stayWithoutQuota struct{}
+
+func (p stayWithoutQuota) Build(*lb.Snapshot) lb.Picker { return p }
+
+func (stayWithoutQuota) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{} }

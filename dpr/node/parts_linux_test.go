@@ -11,8 +11,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 func TestConfigIsCheckedBeforeTheKernel(t *testing.T) {
@@ -53,7 +53,7 @@ func TestPartsOfALinuxHost(t *testing.T) {
 	far := ips("203.0.113.1", "2001:db8::")
 	require.False(t, l.network.IsAddrInUse(t.Context(), far[0]))
 	require.NoError(t, l.host.close())
-	require.Error(t, l.host.Datapath.SocketStates(make([]dpr.FlowKey, 1), make([]tracking.SocketState, 1)))
+	require.Error(t, l.host.Datapath.SocketStates(make([]dpr.FlowKey, 1), make([]flowstate.SocketState, 1)))
 	_, err = l.host.Datapath.ServedFlows(nil, nil)
 	require.Error(t, err)
 	_, err = l.network.HasListener(dpr.TCP, cfg.Addr, 1)

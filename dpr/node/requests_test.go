@@ -15,7 +15,6 @@ import (
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/flowsync"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // newRespondingPeer returns a node "b" whose control channel responds to a, which runs on the given stub.
@@ -65,7 +64,7 @@ func TestWhichConnectionsAreListed(t *testing.T) {
 // The last packet of a handshake may reach a host that has just got the address back, and holds it. The serving
 // host then has only a half-open connection, which used to be reset when the hold ended.
 func TestHandshakeThatStraddlesAMove(t *testing.T) {
-	for state, found := range map[tracking.SocketState]int{tracking.Opening: 1, tracking.Gone: 0} {
+	for state, found := range map[flowstate.SocketState]int{flowstate.SocketOpening: 1, flowstate.SocketGone: 0} {
 		withPeer(t, func(t *testing.T, a *router, s *stub) {
 			_, kernel := newRespondingPeer(t, a, s)
 			kernel.state, s.held = state, []dpr.FlowKey{{Client: addrPorts("203.0.113.1:9")[0], Frontend: addrPorts("192.0.2.1:80")[0]}}

@@ -15,7 +15,6 @@ import (
 	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/status"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // Shutdown leaves the cluster gracefully, and closes the node. The servers must keep running until it returns.
@@ -179,7 +178,7 @@ func (n *router) hasActiveFlow(match func(*dpr.FlowInfo) bool) bool {
 		return n.usage.count(n.current.Load().Services) != status.Conns{}
 	}
 	for f := range flows {
-		var socket [1]tracking.SocketState
+		var socket [1]flowstate.SocketState
 		switch {
 		case !match(&f) || f.State == flowstate.Closed:
 		case f.Proto == dpr.UDP || f.State == flowstate.Embryonic:
@@ -187,7 +186,7 @@ func (n *router) hasActiveFlow(match func(*dpr.FlowInfo) bool) bool {
 				return true
 			}
 		// A socket may be gone without a packet that says so, if its client has never closed it.
-		case f.Peer != "" || n.host.Datapath.SocketStates([]dpr.FlowKey{f.FlowKey}, socket[:]) != nil || socket[0] != tracking.Gone:
+		case f.Peer != "" || n.host.Datapath.SocketStates([]dpr.FlowKey{f.FlowKey}, socket[:]) != nil || socket[0] != flowstate.SocketGone:
 			return true
 		}
 	}

@@ -21,12 +21,12 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/flowcount"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A stub is the kernel, the reply device and the log of a node that does not run. The test calls the
@@ -40,8 +40,8 @@ type stub struct {
 	peers     []dpr.Peer
 	aborted   []netip.Addr
 	held      []dpr.FlowKey
-	flows     []dpr.FlowRecord     // those that it serves
-	state     tracking.SocketState // of the first flow of any query
+	flows     []dpr.FlowRecord      // those that it serves
+	state     flowstate.SocketState // of the first flow of any query
 	listener  net.Listener
 	dial      func(context.Context, netip.AddrPort) (net.Conn, error)
 	sent      []dpr.Packet
@@ -60,7 +60,7 @@ func (s *stub) Abort(a []netip.Addr, _ datapath.Spare) (int, error) {
 func (s *stub) ServedFlows(_, _ []netip.Addr) ([]dpr.FlowRecord, error) { return s.flows, s.err }
 func (s *stub) Write(p []dpr.Packet) (int, error)                       { s.sent = append(s.sent, p...); return len(p), nil }
 
-func (s *stub) SocketStates(_ []dpr.FlowKey, states []tracking.SocketState) error {
+func (s *stub) SocketStates(_ []dpr.FlowKey, states []flowstate.SocketState) error {
 	states[0] = s.state
 	return s.err
 }
@@ -162,7 +162,7 @@ func TestRemovedServiceStaysForItsConnections(t *testing.T) {
 		cfg.MaxFlows, cfg.Services = n.cfg.MaxFlows, []Service{{Name: "mail", Port: 25}}
 		var live atomic.Int32
 		live.Store(1)
-		require.NoError(t, n.engine.Control().SetSocketCounts("web", tracking.SocketCounts{Live: &live}))
+		require.NoError(t, n.engine.Control().SetSocketCounts("web", flowcount.SocketCounts{Live: &live}))
 		require.NoError(t, n.Reconfigure(cfg))
 		n.dropUnused()
 		require.Len(t, n.wiring.applied.Services, 2)
@@ -180,10 +180,10 @@ func TestRemovedServiceStaysForItsConnections(t *testing.T) {
 
 type countingKernel struct {
 	datapathtest.Idle
-	sockets tracking.SocketCounts
+	sockets flowcount.SocketCounts
 }
 
-func (k countingKernel) Sockets(string) tracking.SocketCounts { return k.sockets }
+func (k countingKernel) Sockets(string) flowcount.SocketCounts { return k.sockets }
 
 func TestUDPFlowsLeaveAServerThatFails(t *testing.T) {
 	withPeer(t, func(t *testing.T, n *router, _ *stub) {
@@ -226,7 +226,7 @@ func TestErrorsOfPartsArePassedOn(t *testing.T) {
 		first.Weight = new(-1)
 		require.ErrorContains(t, n.initParts(first), "Weight")
 		first.Services[0].Name = "unknown"
-		n.host.system = systemOf(countingKernel{sockets: tracking.SocketCounts{Live: new(atomic.Int32)}})
+		n.host.system = systemOf(countingKernel{sockets: flowcount.SocketCounts{Live: new(atomic.Int32)}})
 		require.ErrorContains(t, n.initParts(first), "no service")
 		n.updatePickers(time.Now())
 		require.Regexp(t, "cannot balance.*no service", s.logged())

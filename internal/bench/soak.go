@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -148,9 +148,9 @@ func (s *soak) tick(step int) {
 		if s.queryCount%soakLoss == 0 {
 			continue
 		}
-		state := tracking.Open
+		state := flowstate.SocketOpen
 		if step-connectionOf(q.Client) > soakSocketSteps {
-			state = tracking.Gone
+			state = flowstate.SocketGone
 			s.goneResponses++
 		}
 		s.engine.Control().SetSocketState(q, state, s.now)

@@ -6,13 +6,13 @@ import (
 	"strings"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/choice"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -61,7 +61,7 @@ func (f *Facts) gatherEvidence(s *Service, snap *lb.Snapshot) []eligibility.Host
 // gatherMissing returns those of the last candidates that have left the snapshot, although their routers may only be
 // restarting. The load table gives up a host after ten report periods, and sooner if the host was new, or if gossip says
 // that it has left.
-func (f *Facts) gatherMissing(s *Service, snap *lb.Snapshot, last []tracking.Candidate) (missing []eligibility.Host) {
+func (f *Facts) gatherMissing(s *Service, snap *lb.Snapshot, last []choice.Candidate) (missing []eligibility.Host) {
 	for _, c := range last {
 		_, isListed := slices.BinarySearchFunc(snap.Hosts, c.ID, func(h lb.Host, id string) int { return strings.Compare(h.ID, id) })
 		m, p := f.Members[c.ID], f.Cluster.Peer(c.ID)
@@ -147,7 +147,7 @@ func takenFrontends(out *cluster.Output, service string) (lists [][]netip.Addr) 
 
 // addHandshakes adds the verdicts of real handshakes to the evidence about a service's hosts. It returns the paths that are
 // in doubt.
-func (j *Judge) addHandshakes(service string, hosts []eligibility.Host) (doubted []tracking.Ejection) {
+func (j *Judge) addHandshakes(service string, hosts []eligibility.Host) (doubted []choice.Path) {
 	for _, h := range hosts {
 		for i := range h.Paths {
 			p := &h.Paths[i]
@@ -155,7 +155,7 @@ func (j *Judge) addHandshakes(service string, hosts []eligibility.Host) (doubted
 			isDoubted, isStalled := j.stalls.Verdict(key)
 			p.Ejected, p.Stalled = j.handshakes.IsEjected(key), isStalled
 			if isDoubted {
-				doubted = append(doubted, tracking.Ejection{Host: h.ID, Frontend: p.Frontend})
+				doubted = append(doubted, choice.Path{Host: h.ID, Frontend: p.Frontend})
 			}
 		}
 	}

@@ -7,9 +7,10 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/choice"
 	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/evidence"
 	"github.com/carom-dpr/carom/internal/frontends"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A Judge remembers how connections have fared at each host, and judges the hosts of each service. Several goroutines
@@ -28,7 +29,7 @@ type Judge struct {
 // A history is what a Judge remembers about one service.
 type history struct {
 	outages       eligibility.Outages
-	candidates    []tracking.Candidate        // those of the last evaluation
+	candidates    []choice.Candidate          // those of the last evaluation
 	outliers      eligibility.OutlierDetector // of this host's server
 	hasNewSamples bool                        // the detector has not evaluated them yet
 }
@@ -41,10 +42,10 @@ func NewJudge(engine *dpr.Engine, fixedMode dpr.ForwardingMode, log *slog.Logger
 
 // AddSamples records how some connections of this host's servers have begun and ended. The Judge forgets the services
 // that this host no longer offers.
-func (j *Judge) AddSamples(own *frontends.Own, samples []tracking.Sample, now time.Time) {
+func (j *Judge) AddSamples(own *frontends.Own, samples []evidence.Sample, now time.Time) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	byService := make(map[string][]tracking.Sample)
+	byService := make(map[string][]evidence.Sample)
 	for _, s := range samples {
 		byService[s.Service] = append(byService[s.Service], s)
 	}

@@ -6,10 +6,10 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/choice"
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -19,7 +19,7 @@ type Outcome struct {
 	Verdicts      []eligibility.Verdict
 	LocalEligible bool
 	// Constraints are for the engine, and Exclusions for an operator.
-	Constraints tracking.Constraints
+	Constraints choice.Constraints
 	Exclusions  []status.Exclusion
 	// ConnStats is for this host's reports. It is nil if there is nothing new.
 	ConnStats *reports.ConnStats
@@ -60,7 +60,7 @@ func (j *Judge) Evaluate(s Service, snap *lb.Snapshot, f *Facts, now time.Time) 
 // addCandidates adds the constraints that persistence, backups and refusals need.
 func (f *Facts) addCandidates(o *Outcome, hosts []eligibility.Host, verdicts []eligibility.PersistenceVerdict) {
 	for i, verdict := range verdicts {
-		c := tracking.Candidate{Hash: uint32(reports.HashHost(hosts[i].ID)), Usable: verdict.Usable, Awaited: verdict.ReturnsSoon}
+		c := choice.Candidate{Hash: uint32(reports.HashHost(hosts[i].ID)), Usable: verdict.Usable, Awaited: verdict.ReturnsSoon}
 		switch {
 		case hosts[i].Local:
 			o.Constraints.LocalExcluded = o.Verdicts[i].NoFallback
@@ -74,7 +74,7 @@ func (f *Facts) addCandidates(o *Outcome, hosts []eligibility.Host, verdicts []e
 }
 
 // applyVerdicts marks the hosts of a snapshot, and returns the constraints that a snapshot cannot express.
-func (f *Facts) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict) tracking.Constraints {
+func (f *Facts) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict) choice.Constraints {
 	var failing []string
 	unserved := make(map[string][]netip.Addr)
 	snap.Excluded = make(map[string]string)
@@ -107,7 +107,7 @@ func (f *Facts) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict)
 			}
 		}
 	}
-	return tracking.Constraints{Failing: failing, UnservedFrontends: unserved, Ejected: ejected, Stalled: stalled}
+	return choice.Constraints{Failing: failing, UnservedFrontends: unserved, Ejected: ejected, Stalled: stalled}
 }
 
 // listExclusions returns the verdicts that explain to an operator why a host gets no connections.
@@ -129,11 +129,11 @@ func listExclusions(service string, snap *lb.Snapshot, verdicts []eligibility.Ve
 }
 
 // listPathsToTry returns the paths that would get connections but for a reason that only a trial can end.
-func listPathsToTry(snap *lb.Snapshot, verdicts []eligibility.Verdict, reason eligibility.Reason) (list []tracking.Ejection) {
+func listPathsToTry(snap *lb.Snapshot, verdicts []eligibility.Verdict, reason eligibility.Reason) (list []choice.Path) {
 	for i := range verdicts {
 		for _, u := range verdicts[i].Unserved {
 			if u.Reason == reason && slices.Contains([]eligibility.Reason{eligibility.None, eligibility.NoHandshake, eligibility.NoCompletion}, verdicts[i].Reason) {
-				list = append(list, tracking.Ejection{Host: snap.Hosts[i].ID, Frontend: u.Frontend})
+				list = append(list, choice.Path{Host: snap.Hosts[i].ID, Frontend: u.Frontend})
 			}
 		}
 	}

@@ -10,7 +10,9 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/clusterkey"
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/evidence"
+	"github.com/carom-dpr/carom/internal/flowcount"
+	"github.com/carom-dpr/carom/internal/flowstate"
 )
 
 // TUNName is the name for a router's TUN interface. Two routers in one network namespace would capture
@@ -94,7 +96,7 @@ type Datapath interface {
 	Stats() (Stats, error)
 
 	// Sockets returns a service's connection counters. If there are none, the engine does the counting.
-	Sockets(service string) tracking.SocketCounts
+	Sockets(service string) flowcount.SocketCounts
 	// CountWaiting adds to counts, by service, the TCP connections that wait for this host's server. A connection waits
 	// from its client's latest segment with more than MaxControlLen bytes of data until its server's next data, for about
 	// two seconds at most. Call it at least once a second. It may take as long as a listing of those connections.
@@ -104,9 +106,9 @@ type Datapath interface {
 	// begins or ends. A nil f cancels that. It does not block.
 	OnCountChange(f func())
 	// Samples returns how some connections have begun and ended since the last call.
-	Samples() []tracking.Sample
+	Samples() []evidence.Sample
 	// SocketStates sets states[i] to the socket state of flows[i], which a peer has redirected here.
-	SocketStates(flows []dpr.FlowKey, states []tracking.SocketState) error
+	SocketStates(flows []dpr.FlowKey, states []flowstate.SocketState) error
 	// ServedFlows returns the flows that this host serves at the given frontend addresses, of peers and of its own. It
 	// fills in their Proto, Client, Frontend and State, and what else it knows. It walks all flows, so call it through
 	// a FlowLister.

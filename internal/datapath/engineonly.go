@@ -7,9 +7,10 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/evidence"
+	"github.com/carom-dpr/carom/internal/flowcount"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // DefaultSYNRate is how many connection requests go to the engine in a second, unless the user says otherwise: a
@@ -128,16 +129,16 @@ func (*EngineOnly) TakeHeldFlows([]netip.Addr) []dpr.FlowKey { return nil }
 func (*EngineOnly) Close() error { return nil }
 
 // Sockets implements Datapath. The engine does the counting.
-func (*EngineOnly) Sockets(string) (none tracking.SocketCounts) { return none }
+func (*EngineOnly) Sockets(string) (none flowcount.SocketCounts) { return none }
 
 // CountWaiting implements Datapath. Only a kernel counts.
 func (*EngineOnly) CountWaiting(map[string]int) {}
 
 // Samples implements Datapath.
-func (t *EngineOnly) Samples() []tracking.Sample { return t.Engine.Control().TakeSamples() }
+func (t *EngineOnly) Samples() []evidence.Sample { return t.Engine.Control().TakeSamples() }
 
 // SocketStates implements Datapath.
-func (t *EngineOnly) SocketStates(flows []dpr.FlowKey, states []tracking.SocketState) error {
+func (t *EngineOnly) SocketStates(flows []dpr.FlowKey, states []flowstate.SocketState) error {
 	return t.Engine.Control().SocketStates(flows, states)
 }
 

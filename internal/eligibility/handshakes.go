@@ -4,7 +4,7 @@ import (
 	"maps"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/evidence"
 )
 
 // Probes come from a host and pass no gateway, so they may get through where clients do not. Real handshakes
@@ -24,7 +24,7 @@ const (
 )
 
 // A PathKey names the path to a host for the connections of one service and frontend.
-type PathKey = tracking.PathKey
+type PathKey = evidence.PathKey
 
 // Handshakes evaluates paths and peers by the handshakes that needed help. The zero value knows of none.
 type Handshakes struct {
@@ -71,7 +71,7 @@ const (
 )
 
 // Add takes the evidence of one handshake.
-func (h *Handshakes) Add(r *tracking.Rescue, now time.Time) Change {
+func (h *Handshakes) Add(r *evidence.Rescue, now time.Time) Change {
 	if h.paths == nil {
 		h.paths, h.relays = make(map[PathKey]*pathRecord), make(map[string]relay)
 	}
@@ -86,15 +86,15 @@ func (h *Handshakes) Add(r *tracking.Rescue, now time.Time) Change {
 		*p = pathRecord{completed: r.CompletedAfter}
 	}
 	p.last = now
-	if r.Kind != tracking.RescuedByRedispatch {
+	if r.Kind != evidence.RescuedByRedispatch {
 		p.redispatched, p.ejected = failureCount{}, false
 	}
 	switch {
 	case r.CompletedBefore != r.CompletedAfter: // others have got through meanwhile
-	case r.Kind == tracking.RescuedByRedispatch && p.redispatched.add(now) && !wasEjected:
+	case r.Kind == evidence.RescuedByRedispatch && p.redispatched.add(now) && !wasEjected:
 		p.ejected = true
 		return Ejected
-	case r.Kind == tracking.RescuedByRelay && !h.NeedsRelay(r.Host, now) && p.relayed.add(now):
+	case r.Kind == evidence.RescuedByRelay && !h.NeedsRelay(r.Host, now) && p.relayed.add(now):
 		span := min(max(2*h.relays[r.Host].span, baseRelayTime), maxRelayTime)
 		h.relays[r.Host], p.relayed = relay{now.Add(span), span}, failureCount{}
 		return Rerouted
@@ -106,7 +106,7 @@ func (h *Handshakes) Add(r *tracking.Rescue, now time.Time) Change {
 }
 
 // Sweep reinstates the hosts that have completed a handshake without help, and returns their paths. It forgets what
-// is old. completed returns a path's count in tracking.Counters.Completed, and whether the host is still a peer.
+// is old. completed returns a path's count in flowcount.Counters.Completed, and whether the host is still a peer.
 func (h *Handshakes) Sweep(completed func(PathKey) (n uint32, isPeer bool), now time.Time) (reinstated []PathKey) {
 	for key, p := range h.paths {
 		n, isPeer := completed(key)

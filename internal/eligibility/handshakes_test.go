@@ -7,7 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/evidence"
 )
 
 // A pathTest feeds one path's handshakes to Handshakes.
@@ -20,10 +20,10 @@ type pathTest struct {
 var testPath = PathKey{Host: "b", Service: "web", Frontend: netip.MustParseAddr("192.0.2.1")}
 
 // rescue adds handshakes, each a time after the last, and returns the changes.
-func (s *pathTest) rescue(n int, how tracking.RescueKind, gap time.Duration) (changes []Change) {
+func (s *pathTest) rescue(n int, how evidence.RescueKind, gap time.Duration) (changes []Change) {
 	for range n {
 		s.now = s.now.Add(gap)
-		r := tracking.Rescue{Host: "b", Service: "web", Frontend: testPath.Frontend, Kind: how, CompletedBefore: s.completed, CompletedAfter: s.completed}
+		r := evidence.Rescue{Host: "b", Service: "web", Frontend: testPath.Frontend, Kind: how, CompletedBefore: s.completed, CompletedAfter: s.completed}
 		if c := s.Add(&r, s.now); c != Unchanged {
 			changes = append(changes, c)
 		}
@@ -38,7 +38,7 @@ func (s *pathTest) sweep() []PathKey {
 func TestDroppedRepliesChangeThePathForLongerEachTime(t *testing.T) {
 	s := pathTest{now: time.Unix(0, 0)}
 	for _, span := range []time.Duration{10 * time.Minute, 20 * time.Minute} {
-		require.Equal(t, []Change{Rerouted}, s.rescue(4, tracking.RescuedByRelay, time.Second))
+		require.Equal(t, []Change{Rerouted}, s.rescue(4, evidence.RescuedByRelay, time.Second))
 		require.True(t, s.NeedsRelay("b", s.now.Add(span-time.Second)))
 		s.now = s.now.Add(span)
 		require.Empty(t, s.sweep())
@@ -48,7 +48,7 @@ func TestDroppedRepliesChangeThePathForLongerEachTime(t *testing.T) {
 }
 
 func TestLossAndShortOutagesGiveNoVerdict(t *testing.T) {
-	for _, how := range []tracking.RescueKind{tracking.RescuedByRelay, tracking.RescuedByRedispatch} {
+	for _, how := range []evidence.RescueKind{evidence.RescuedByRelay, evidence.RescuedByRedispatch} {
 		s := pathTest{now: time.Unix(0, 0)}
 		require.Empty(t, s.rescue(100, how, time.Millisecond), "all at once")
 		for range 10 {
@@ -60,14 +60,14 @@ func TestLossAndShortOutagesGiveNoVerdict(t *testing.T) {
 
 func TestSilentPeerIsEjectedUntilItServesAClient(t *testing.T) {
 	s := pathTest{now: time.Unix(0, 0)}
-	require.Equal(t, []Change{Ejected}, s.rescue(20, tracking.RescuedByRedispatch, time.Second))
+	require.Equal(t, []Change{Ejected}, s.rescue(20, evidence.RescuedByRedispatch, time.Second))
 	s.now = s.now.Add(time.Hour)
 	require.Empty(t, s.sweep())
 	require.True(t, s.IsEjected(testPath))
 	require.False(t, s.IsEjected(PathKey{Host: "b", Service: "web", Frontend: netip.MustParseAddr("2001:db8::1")}))
-	require.Equal(t, []Change{Reinstated}, s.rescue(20, tracking.TrialPassed, time.Second))
+	require.Equal(t, []Change{Reinstated}, s.rescue(20, evidence.TrialPassed, time.Second))
 
-	require.Equal(t, []Change{Ejected}, s.rescue(4, tracking.RescuedByRedispatch, time.Second))
+	require.Equal(t, []Change{Ejected}, s.rescue(4, evidence.RescuedByRedispatch, time.Second))
 	s.completed++
 	require.Equal(t, []PathKey{testPath}, s.sweep())
 	require.False(t, s.IsEjected(testPath))

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/evidence"
 )
 
 // A server that fails at once has the fewest connections, and would attract all new ones. So each host watches
@@ -82,7 +82,7 @@ type OutlierDetector struct {
 
 // A timedSample is a sample that was taken between two times.
 type timedSample struct {
-	tracking.Sample
+	evidence.Sample
 	after, before time.Time
 }
 
@@ -92,7 +92,7 @@ func (n *timedSample) isAborted() bool {
 }
 
 // Add adds the samples since the last call. Call it regularly, also without any.
-func (d *OutlierDetector) Add(samples []tracking.Sample, now time.Time) {
+func (d *OutlierDetector) Add(samples []evidence.Sample, now time.Time) {
 	for _, s := range samples {
 		d.samples = append(d.samples, timedSample{s, cmp.Or(d.lastAdd, now), now})
 	}
@@ -104,18 +104,18 @@ func (d *OutlierDetector) Add(samples []tracking.Sample, now time.Time) {
 // AddDatagrams is Add for a UDP service, whose firewall no handshake tests. Replies count as connections that
 // were served, and requests as ones that were not, but only while the server is silent to all. So requests that
 // deserve no reply cannot make a server look bad that has real clients.
-func (d *OutlierDetector) AddDatagrams(samples []tracking.Sample, now time.Time) {
-	var ends []tracking.Sample
+func (d *OutlierDetector) AddDatagrams(samples []evidence.Sample, now time.Time) {
+	var ends []evidence.Sample
 	for _, s := range samples {
 		if s.Ended {
 			d.pending, d.lastReply = nil, now
-			ends = append(ends, tracking.Sample{Ended: true, Duration: replyTimeout, Bytes: 1})
+			ends = append(ends, evidence.Sample{Ended: true, Duration: replyTimeout, Bytes: 1})
 		} else if len(d.pending) < maxSamples {
 			d.pending = append(d.pending, timedSample{Sample: s, before: now})
 		}
 	}
 	for len(d.pending) > 0 && now.Sub(d.pending[0].before) >= replyTimeout && now.Sub(d.lastReply) >= quietTime {
-		ends = append(ends, tracking.Sample{Ended: true, Duration: replyTimeout, Redirected: d.pending[0].Redirected})
+		ends = append(ends, evidence.Sample{Ended: true, Duration: replyTimeout, Redirected: d.pending[0].Redirected})
 		d.pending = d.pending[1:]
 	}
 	d.Add(ends, now)
@@ -126,7 +126,7 @@ func (d *OutlierDetector) Ejection() Ejection { return d.ejection }
 
 // Stats returns what other servers are compared with.
 func (d *OutlierDetector) Stats() Stats {
-	var ends []tracking.Sample
+	var ends []evidence.Sample
 	for _, n := range slices.Backward(d.samples) {
 		if n.Ended && !n.isAborted() && len(ends) < statsSamples {
 			ends = append(ends, n.Sample)
@@ -139,16 +139,16 @@ func (d *OutlierDetector) Stats() Stats {
 	// would now and then have a series of the worse kind by chance.
 	f := Stats{Duration: quantile(ends, 4, durationOf)}
 	if quantile(ends, 4, bytesOf) > 0 {
-		ends = slices.DeleteFunc(ends, func(s tracking.Sample) bool { return s.Bytes == 0 })
+		ends = slices.DeleteFunc(ends, func(s evidence.Sample) bool { return s.Bytes == 0 })
 		f = Stats{quantile(ends, 4, durationOf), quantile(ends, 2, bytesOf)}
 	}
 	return f
 }
 
-func durationOf(s tracking.Sample) time.Duration {
+func durationOf(s evidence.Sample) time.Duration {
 	return min(max(s.Duration, time.Microsecond), maxDuration)
 }
-func bytesOf(s tracking.Sample) uint32 { return s.Bytes }
+func bytesOf(s evidence.Sample) uint32 { return s.Bytes }
 
 // quantile returns the lower median of a property if parts is 2, and its first quartile if it is 4. The list must
 // not be empty.
@@ -165,7 +165,7 @@ func quantile[T any, V cmp.Ordered](list []T, parts int, of func(T) V) V {
 type window struct {
 	Stats                   // their medians
 	begun int               // some of these may still be open
-	ends  []tracking.Sample // none is aborted
+	ends  []evidence.Sample // none is aborted
 }
 
 // latestWindow returns the shortest window that is long enough to judge by, if there is one.
@@ -196,7 +196,7 @@ func (d *OutlierDetector) latestWindow(now time.Time) (w window, ok bool) {
 	return w, false
 }
 
-func (w *window) count(is func(tracking.Sample) bool) (n int) {
+func (w *window) count(is func(evidence.Sample) bool) (n int) {
 	for _, s := range w.ends {
 		if is(s) {
 			n++
@@ -214,7 +214,7 @@ func (w *window) resembles(earlier *window) bool {
 // are still open count in its favour.
 func (w *window) compare(others *baseline) Ejection {
 	all := max(w.begun, len(w.ends))
-	withoutReply := w.count(func(s tracking.Sample) bool { return s.Bytes == 0 })
+	withoutReply := w.count(func(s evidence.Sample) bool { return s.Bytes == 0 })
 	if withoutReply == len(w.ends) && 4*withoutReply >= 3*all {
 		// If no connection has ended at the others, they can only be compared with one that closes connections at once.
 		if others.Bytes > 0 || others.onlyOpenConns && w.Duration < minClientWait {
@@ -227,8 +227,8 @@ func (w *window) compare(others *baseline) Ejection {
 		return NotEjected
 	}
 	// Good connections are what a malicious client cannot take away, so very few of them clear a server.
-	usual := w.count(func(s tracking.Sample) bool { return s.Duration >= others.Duration })
-	quick := w.count(func(s tracking.Sample) bool { return s.Duration < others.Duration/2 })
+	usual := w.count(func(s evidence.Sample) bool { return s.Duration >= others.Duration })
+	quick := w.count(func(s evidence.Sample) bool { return s.Duration < others.Duration/2 })
 	if usual <= all/64 && 8*quick >= 7*all {
 		return EjectedTooQuick
 	}

@@ -9,25 +9,25 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/evidence"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 const ms = time.Millisecond
 
 // A server says how an honest client's connection ends.
-type server func(*rand.Rand) tracking.Sample
+type server func(*rand.Rand) evidence.Sample
 
 func repliesAfter(mean time.Duration) server {
-	return func(r *rand.Rand) tracking.Sample {
-		return tracking.Sample{Duration: time.Duration(r.ExpFloat64() * float64(mean)), Bytes: 500, ByServer: true}
+	return func(r *rand.Rand) evidence.Sample {
+		return evidence.Sample{Duration: time.Duration(r.ExpFloat64() * float64(mean)), Bytes: 500, ByServer: true}
 	}
 }
 
-func always(s tracking.Sample) server { return func(*rand.Rand) tracking.Sample { return s } }
+func always(s evidence.Sample) server { return func(*rand.Rand) evidence.Sample { return s } }
 
 func either(percent int, a, b server) server {
-	return func(r *rand.Rand) tracking.Sample {
+	return func(r *rand.Rand) evidence.Sample {
 		if r.IntN(100) < percent {
 			return a(r)
 		}
@@ -37,10 +37,10 @@ func either(percent int, a, b server) server {
 
 var (
 	healthy      = repliesAfter(100 * ms)
-	closesAtOnce = always(tracking.Sample{Duration: ms / 5, ByServer: true})
-	sendsError   = always(tracking.Sample{Duration: ms / 2, Bytes: 60, ByServer: true})
-	hangs        = always(tracking.Sample{Duration: 3 * time.Second})
-	onlyReads    = always(tracking.Sample{Duration: time.Second})
+	closesAtOnce = always(evidence.Sample{Duration: ms / 5, ByServer: true})
+	sendsError   = always(evidence.Sample{Duration: ms / 2, Bytes: 60, ByServer: true})
+	hangs        = always(evidence.Sample{Duration: 3 * time.Second})
+	onlyReads    = always(evidence.Sample{Duration: time.Second})
 )
 
 // A world is a cluster in which honest clients go to random eligible hosts. The first host's server may be odd.
@@ -61,7 +61,7 @@ type outcome struct {
 func (w world) simulate(length time.Duration) outcome {
 	const round = 500 * ms
 	type pending struct {
-		tracking.Sample
+		evidence.Sample
 		at time.Time
 	}
 	r, n := rand.New(rand.NewPCG(1, 2)), len(w.servers)
@@ -70,7 +70,7 @@ func (w world) simulate(length time.Duration) outcome {
 	for now := start; now.Sub(start) < length; now = now.Add(round) {
 		var eligible []int
 		for i := range hosts {
-			var samples []tracking.Sample
+			var samples []evidence.Sample
 			slices.SortStableFunc(due[i], func(a, b pending) int { return a.at.Compare(b.at) })
 			for ; len(due[i]) > 0 && !due[i][0].at.After(now); due[i] = due[i][1:] {
 				samples = append(samples, due[i][0].Sample)
@@ -89,7 +89,7 @@ func (w world) simulate(length time.Duration) outcome {
 				o.othersOut++
 			}
 		}
-		connect := func(i int, end tracking.Sample) {
+		connect := func(i int, end evidence.Sample) {
 			began := now.Add(time.Duration(r.Int64N(int64(round))))
 			end.Ended, end.Redirected = true, r.IntN(2) == 0
 			due[i] = append(due[i], pending{at: began}, pending{end, began.Add(end.Duration)})
@@ -165,7 +165,7 @@ func TestMaliciousClientEjectsNobody(t *testing.T) {
 
 func TestRepairedServerComesBack(t *testing.T) {
 	failures := 0
-	o := world{rate: 40, servers: oneOf(2, func(r *rand.Rand) tracking.Sample {
+	o := world{rate: 40, servers: oneOf(2, func(r *rand.Rand) evidence.Sample {
 		failures++
 		if failures < 60 {
 			return closesAtOnce(r)
@@ -196,8 +196,8 @@ func TestMinConns(t *testing.T) {
 }
 
 func TestUDPServerThatDoesNotReply(t *testing.T) {
-	request, reply := tracking.Sample{Redirected: true}, tracking.Sample{Ended: true}
-	junk := slices.Repeat([]tracking.Sample{request}, 25)
+	request, reply := evidence.Sample{Redirected: true}, evidence.Sample{Ended: true}
+	junk := slices.Repeat([]evidence.Sample{request}, 25)
 	for name, tt := range map[string]struct {
 		replyEvery    int // in rounds of half a second; 0 for never
 		othersReply   bool
@@ -212,12 +212,12 @@ func TestUDPServerThatDoesNotReply(t *testing.T) {
 		var reason Reason
 		var moved bool
 		for round := range 60 {
-			now, samples := start.Add(time.Duration(round)*500*ms), [2][]tracking.Sample{junk, junk}
+			now, samples := start.Add(time.Duration(round)*500*ms), [2][]evidence.Sample{junk, junk}
 			if tt.replyEvery != 0 && round%tt.replyEvery == 0 {
 				samples[0] = append(junk, reply)
 			}
 			if tt.othersReply {
-				samples[1] = []tracking.Sample{request, reply}
+				samples[1] = []evidence.Sample{request, reply}
 			}
 			for i := range hosts {
 				detectors[i].AddDatagrams(samples[i], now)

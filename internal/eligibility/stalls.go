@@ -4,7 +4,7 @@ import (
 	"maps"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/evidence"
 )
 
 // Success is the only evidence of health. If few handshakes on a path are completed, the path is in doubt, and the
@@ -39,7 +39,7 @@ type Stalls struct {
 
 // A comparison is the state of a path whose last handshakes are unsettled.
 type comparison struct {
-	tracking.Tally
+	evidence.Tally
 	since            time.Time // when the tally began
 	doubted, stalled bool
 	host             string // the first whose path has added to the tally
@@ -51,7 +51,7 @@ func wholeFrontend(key PathKey) PathKey { return PathKey{Service: key.Service, F
 
 // Update takes what has happened since the last call, and returns the new verdicts. A path that has only come into
 // doubt or out of it is listed as Unchanged. Call Update several times a second.
-func (s *Stalls) Update(tallies map[PathKey]tracking.Tally, now time.Time) map[PathKey]Change {
+func (s *Stalls) Update(tallies map[PathKey]evidence.Tally, now time.Time) map[PathKey]Change {
 	if s.paths == nil {
 		s.paths, s.noisyUntil = make(map[PathKey]*comparison), make(map[PathKey]time.Time)
 	}
@@ -100,14 +100,14 @@ func (s *Stalls) evaluate(key PathKey, c *comparison, now time.Time) {
 	case c.stalled && 2*c.Settled >= c.Sent+minTrials, !c.stalled && (c.Settled*stallRatio >= expected || age > failureTTL):
 		delete(s.paths, key)
 	case !c.doubted && c.Sent >= minUnsettled && age >= minFailureSpan, age > stallTime:
-		c.Tally, c.since, c.doubted, c.stalled = tracking.Tally{}, now, true, false
+		c.Tally, c.since, c.doubted, c.stalled = evidence.Tally{}, now, true, false
 	case c.stalled && c.Sent > c.Settled+1: // a trial has failed, and the last one may be under way
-		c.Tally = tracking.Tally{Sent: 1}
+		c.Tally = evidence.Tally{Sent: 1}
 	case c.stalled || !c.doubted || !isProven || c.Sent < minUnsettled || age < minComparison:
 	case key.Host == "" && !c.hasOtherHosts: // that one path has its own verdict
 		delete(s.paths, key)
 	default:
-		c.Tally, c.since, c.stalled = tracking.Tally{}, now, true
+		c.Tally, c.since, c.stalled = evidence.Tally{}, now, true
 	}
 }
 

@@ -8,7 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/evidence"
 )
 
 // Five SYNs a second go to random peers for ten minutes, and no client repeats its SYN.
@@ -39,29 +39,29 @@ func TestStalls(t *testing.T) {
 				}
 				doubted, stalled := s.Verdict(pathTo(peer))
 				diverts = diverts != doubted
-				var tally tracking.Tally
+				var tally evidence.Tally
 				switch {
 				case stalled:
 					require.Less(t, peer, c.broken, "a path that works is stalled")
 				case doubted && diverts:
-					tally = tracking.Tally{Diverted: 1, Served: completes}
+					tally = evidence.Tally{Diverted: 1, Served: completes}
 				case peer < c.broken:
 					tally.Sent, failed = 1, failed+1
 				default:
-					tally = tracking.Tally{Sent: 1, Settled: completes}
+					tally = evidence.Tally{Sent: 1, Settled: completes}
 				}
 				now = now.Add(time.Second / 5)
-				s.Update(map[PathKey]tracking.Tally{pathTo(peer): tally}, now)
+				s.Update(map[PathKey]evidence.Tally{pathTo(peer): tally}, now)
 			}
 			require.LessOrEqual(t, failed, map[bool]int{false: 10, true: 40}[c.forged > 0])
 			for _, passes := range []int{1, 0, 1, 0, 0} { // quick trials begin and end between two updates
-				s.Update(map[PathKey]tracking.Tally{pathTo(0): {Sent: 1, Settled: passes}}, now)
+				s.Update(map[PathKey]evidence.Tally{pathTo(0): {Sent: 1, Settled: passes}}, now)
 			}
 			for _, passes := range []int{1, 0, 1, 0, 0, 1, 1} {
 				_, stalled := s.Verdict(pathTo(0))
 				require.Equal(t, c.broken > 0, stalled, "while only single trials pass")
-				s.Update(map[PathKey]tracking.Tally{pathTo(0): {Sent: 1}}, now)
-				s.Update(map[PathKey]tracking.Tally{pathTo(0): {Settled: passes}}, now)
+				s.Update(map[PathKey]evidence.Tally{pathTo(0): {Sent: 1}}, now)
+				s.Update(map[PathKey]evidence.Tally{pathTo(0): {Settled: passes}}, now)
 			}
 			for peer := range c.peers {
 				_, stalled := s.Verdict(pathTo(peer))

@@ -1,4 +1,4 @@
-// Package flowstate names the states of a flow, for the engine, the datapaths and the node.
+// Package flowstate names the states of a flow and of its socket, for the engine, the datapaths and the node.
 package flowstate
 
 import "fmt"
@@ -29,3 +29,7 @@ func (s State) String() string {
 	}
 	return [Count]string{"embryonic", "established", "closing", "closed", "udp-new", "udp", "fragment", "local-pending", "unconfirmed"}[s]
 }
+
+// SessionDatagrams is how many datagrams in one direction make a UDP flow a session, which counts as load until it
+// expires. Resolvers send two queries from one port, for A and AAAA.
+const SessionDatagrams = 3

@@ -18,7 +18,6 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/status"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 var (
@@ -37,7 +36,7 @@ type fixture struct {
 	flows   []dpr.FlowRecord
 	queried int // the connections about which the datapath was asked
 	packets int // sent to clients
-	respond func(Keys) []tracking.SocketState
+	respond func(Keys) []flowstate.SocketState
 }
 
 func newFixture(t *testing.T) *fixture {
@@ -48,7 +47,7 @@ func newFixture(t *testing.T) *fixture {
 	f := new(fixture)
 	f.Syncer = New(engine, fixtureDatapath{f: f}, f, func(_ context.Context, to control.Target, _ string, q, response any) error {
 		require.Equal(t, control.ClientLane, to.Lane, "clients decide how many queries there are")
-		*response.(*[]tracking.SocketState) = f.respond(q.(Keys))
+		*response.(*[]flowstate.SocketState) = f.respond(q.(Keys))
 		return f.err
 	}, slog.New(slog.NewTextHandler(&f.logged, nil)))
 	return f
@@ -68,7 +67,7 @@ func (d fixtureDatapath) ServedFlows(_, _ []netip.Addr) ([]dpr.FlowRecord, error
 	return d.f.flows, d.f.err
 }
 
-func (d fixtureDatapath) SocketStates(flows []dpr.FlowKey, _ []tracking.SocketState) error {
+func (d fixtureDatapath) SocketStates(flows []dpr.FlowKey, _ []flowstate.SocketState) error {
 	d.f.queried += len(flows)
 	return d.f.err
 }
@@ -91,8 +90,8 @@ func (f *fixture) redirectMany(t *testing.T, peer string, n int, state flowstate
 func TestQueriesAreCounted(t *testing.T) {
 	f := newFixture(t)
 	flows := f.redirectMany(t, "b", 3, flowstate.Established)
-	for _, states := range [][]tracking.SocketState{{tracking.Gone}, {tracking.Unknown, tracking.Open, tracking.Gone}} { // the first is too short
-		f.respond = func(q Keys) []tracking.SocketState {
+	for _, states := range [][]flowstate.SocketState{{flowstate.SocketGone}, {flowstate.SocketUnknown, flowstate.SocketOpen, flowstate.SocketGone}} { // the first is too short
+		f.respond = func(q Keys) []flowstate.SocketState {
 			require.Equal(t, flows[2].Client, q[2].Client)
 			return states
 		}
@@ -123,9 +122,9 @@ func TestQueriesAreBounded(t *testing.T) {
 func TestAllEndedFlowsAreReconciled(t *testing.T) {
 	f := newFixture(t)
 	f.redirectMany(t, "b", 2*maxQueryFlows+1, flowstate.Closing)
-	f.respond = func(q Keys) []tracking.SocketState {
+	f.respond = func(q Keys) []flowstate.SocketState {
 		require.LessOrEqual(t, len(q), maxQueryFlows)
-		return slices.Repeat([]tracking.SocketState{tracking.Gone}, len(q))
+		return slices.Repeat([]flowstate.SocketState{flowstate.SocketGone}, len(q))
 	}
 	f.Reconcile(t.Context(), b)
 	require.Equal(t, 2*maxQueryFlows+1, f.engine.Control().Stats().Flows[flowstate.Closed])

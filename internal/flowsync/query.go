@@ -10,8 +10,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/control"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/guard"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 const (
@@ -63,7 +63,7 @@ func (s *Syncer) TakeQueries(peer string) []dpr.FlowQuery {
 
 // Query asks a peer about connections that it serves, gives the engine their states, and returns those that are gone.
 func (s *Syncer) Query(ctx context.Context, peer control.Target, flows []dpr.FlowQuery) (gone Keys, responded bool) {
-	q, states := make(Keys, len(flows)), []tracking.SocketState(nil)
+	q, states := make(Keys, len(flows)), []flowstate.SocketState(nil)
 	for i, f := range flows {
 		q[i] = f.FlowKey
 	}
@@ -76,10 +76,10 @@ func (s *Syncer) Query(ctx context.Context, peer control.Target, flows []dpr.Flo
 	}
 	for i := range flows {
 		s.engine.Control().SetSocketState(&flows[i], states[i], time.Now())
-		if states[i] != tracking.Unknown {
+		if states[i] != flowstate.SocketUnknown {
 			s.resolved.Add(1)
 		}
-		if states[i] == tracking.Gone {
+		if states[i] == flowstate.SocketGone {
 			s.gone.Add(1)
 			gone = append(gone, q[i])
 		}
@@ -88,11 +88,11 @@ func (s *Syncer) Query(ctx context.Context, peer control.Target, flows []dpr.Flo
 }
 
 // LookUpStates responds to a peer's query from this host's sockets.
-func (s *Syncer) LookUpStates(_ context.Context, _ string, q Keys) ([]tracking.SocketState, error) {
+func (s *Syncer) LookUpStates(_ context.Context, _ string, q Keys) ([]flowstate.SocketState, error) {
 	if len(q) > maxQueryFlows {
 		return nil, fmt.Errorf("%d connections: query %d at most", len(q), maxQueryFlows)
 	}
-	states := make([]tracking.SocketState, len(q))
+	states := make([]flowstate.SocketState, len(q))
 	if err := s.datapath.SocketStates(q, states); err != nil {
 		s.log.Warn("cannot tell a peer which connections still exist", "err", err)
 		return nil, err

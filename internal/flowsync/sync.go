@@ -9,7 +9,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A Group holds the flows of a sync that differ only in their clients. Grouped like this, 300,000 flows over IPv4 fit
@@ -42,7 +41,7 @@ func groupFlows(flows []dpr.FlowRecord) (list []Group) {
 // packets the peer has dropped. If such a packet was the last of a handshake, the connection is still half-open here,
 // but established for its client, so the response includes it.
 func (s *Syncer) Serve(ctx context.Context, frontends []netip.Addr, held Keys) (list []Group, err error) {
-	var states []tracking.SocketState
+	var states []flowstate.SocketState
 	if len(held) > 0 { // first, since they may be established meanwhile
 		states, err = s.LookUpStates(ctx, "", held)
 	}
@@ -52,7 +51,7 @@ func (s *Syncer) Serve(ctx context.Context, frontends []netip.Addr, held Keys) (
 	flows, err := s.lister.ServedFlows(ctx, s.datapath, frontends, nil)
 	list = groupFlows(flows)
 	for i, state := range states {
-		if state == tracking.Opening {
+		if state == flowstate.SocketOpening {
 			list = append(list, Group{GroupKey{dpr.TCP, held[i].Frontend, flowstate.Established}, []netip.AddrPort{held[i].Client}})
 		}
 	}

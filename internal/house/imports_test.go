@@ -83,7 +83,7 @@ var rules = []rule{
 	},
 	{
 		pkgs:  patterns{"./dpr"},
-		only:  patterns{"std", "!syscall", "./lb", "./internal/cadence", "./internal/packet/checksum", "./internal/flowstate", "./internal/flowtable", "./internal/guard", "./internal/packet/header", "./internal/setting", "./internal/splitmix", "github.com/dchest/siphash", "./internal/packet/subnet", "./internal/tracking"},
+		only:  patterns{"std", "!syscall", "./lb", "./internal/cadence", "./internal/packet/checksum", "./internal/flowstate", "./internal/flowtable", "./internal/guard", "./internal/packet/header", "./internal/setting", "./internal/splitmix", "github.com/dchest/siphash", "./internal/packet/subnet", "./internal/choice", "./internal/evidence", "./internal/flowcount"},
 		never: patterns{"net/...", "!net/netip", "./loadinfo/...", "./internal/reports", "./dpr/..."},
 		why:   "the engine decides and rewrites; policies, devices, sockets and reports reach it through its interfaces",
 	},
@@ -118,7 +118,7 @@ var rules = []rule{
 		why:   "the state machine has no lock, context, randomness or I/O, so that a simulation shows what it does",
 	},
 	{
-		pkgs: patterns{"./internal/eligibility"}, only: patterns{"cmp", "fmt", "maps", "math", "net/netip", "slices", "time", "./internal/tracking"},
+		pkgs: patterns{"./internal/eligibility"}, only: patterns{"cmp", "fmt", "maps", "math", "net/netip", "slices", "time", "./internal/evidence"},
 		why: "it judges the evidence that it is given, without lock, randomness or I/O",
 	},
 	{

@@ -10,11 +10,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/choice"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
 )
 
 func TestPeerBindsOnlyItsOwnClients(t *testing.T) {
@@ -25,7 +26,7 @@ func TestPeerBindsOnlyItsOwnClients(t *testing.T) {
 		require.NoError(t, err)
 		defer engine.Close()
 		require.NoError(t, engine.Control().SetPeers([]dpr.Peer{{Name: "b", Addrs: theirs, Counterparts: []dpr.Counterpart{{Service: "web", Frontend: theirs[0], Local: own[0]}}}}))
-		require.NoError(t, engine.Control().SetSnapshot("web", tracking.StayWithoutQuota{}, new(lb.Snapshot), &tracking.Constraints{Persistence: time.Minute}, time.Now()))
+		require.NoError(t, engine.Control().SetSnapshot("web", policies.Stay{}, new(lb.Snapshot), &choice.Constraints{Persistence: time.Minute}, time.Now()))
 		k := New(engine, nil, nil, "", nil)
 		k.Observe(State{
 			Own:     &frontends.Own{Config: frontends.Config{Services: services}},

@@ -11,13 +11,13 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/choice"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // The paths of this package's calls on the control channel.
@@ -83,7 +83,7 @@ func (k *Keeper) sendCopies(ctx context.Context) (took time.Duration) {
 	if !maps.Equal(replicas.incarnations, k.incarnations) { // some have lost their copies, or get those of others
 		k.incarnations, k.sent = replicas.incarnations, make(map[string]time.Time)
 	}
-	due := make(map[*cluster.Peer][]tracking.Template)
+	due := make(map[*cluster.Peer][]choice.Template)
 	for t := range k.engine.Templates(began) {
 		used := began.Add(cadence.Period - t.Idle) // the time is taken a little before it is stored
 		if p := replicas.peerFor(&t); p != nil && used.After(k.sent[p.ID]) && subnet.Covered(addrs, t.Frontend) {
@@ -133,7 +133,7 @@ func findReplicaPeers(s *State) replicaPeers {
 
 // peerFor returns the peer that stores a template's copy, or nil. If possible that is its serving host, whose
 // death makes it useless anyway.
-func (h replicaPeers) peerFor(t *tracking.Template) *cluster.Peer {
+func (h replicaPeers) peerFor(t *choice.Template) *cluster.Peer {
 	return cmp.Or(h.byHash[t.Host], h.next[t.Service])
 }
 
@@ -152,7 +152,7 @@ func isServing(m *reports.Member, service string) bool {
 }
 
 // sendTemplates gives a peer copies of templates, whose Idle was measured at the given time.
-func (k *Keeper) sendTemplates(ctx context.Context, peer *reports.Member, list []tracking.Template, at time.Time) error {
+func (k *Keeper) sendTemplates(ctx context.Context, peer *reports.Member, list []choice.Template, at time.Time) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	for chunk := range slices.Chunk(list, maxChunk) {
@@ -179,7 +179,7 @@ type templateGroupKey struct {
 }
 
 // groupTemplates encodes templates. ago is the time since they were listed.
-func groupTemplates(list []tracking.Template, ago time.Duration) (groups []templateGroup) {
+func groupTemplates(list []choice.Template, ago time.Duration) (groups []templateGroup) {
 	index := make(map[templateGroupKey]int)
 	for _, t := range list {
 		key := templateGroupKey{t.Service, t.Frontend, t.Host, t.Provisional}
@@ -203,7 +203,7 @@ func (k *Keeper) mergeTemplates(groups []templateGroup, ago time.Duration, isWan
 			continue
 		}
 		for i, client := range g.Clients {
-			k.engine.MergeTemplate(&tracking.Template{
+			k.engine.MergeTemplate(&choice.Template{
 				Service: g.Service, Client: client, Frontend: g.Frontend, Host: g.Host, Provisional: g.Guessed,
 				Idle: time.Duration(g.Idle[i])*time.Millisecond + ago,
 			}, now)
@@ -217,14 +217,14 @@ func (k *Keeper) listTemplates(_ context.Context, _ string, addrs []netip.Addr) 
 	if len(addrs) > maxChunk {
 		return nil, errors.New("too many addresses")
 	}
-	var list []tracking.Template
+	var list []choice.Template
 	for t := range k.engine.Templates(time.Now()) {
 		if subnet.Covered(addrs, t.Frontend) {
 			list = append(list, t)
 		}
 	}
 	if len(list) > maxTemplates {
-		slices.SortFunc(list, func(a, b tracking.Template) int { return cmp.Compare(a.Idle, b.Idle) })
+		slices.SortFunc(list, func(a, b choice.Template) int { return cmp.Compare(a.Idle, b.Idle) })
 		list = list[:maxTemplates]
 	}
 	return groupTemplates(list, 0), nil

@@ -12,8 +12,8 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/flowcount"
 	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A Status is a snapshot of a router's state. The caller owns it.
@@ -46,7 +46,7 @@ type Status struct {
 	// that are down or lack the service are not listed.
 	Exclusions []Exclusion
 	// Engine counts packets and flows.
-	Engine tracking.Stats
+	Engine flowcount.Stats
 	// Reports counts load reports.
 	Reports reports.Stats
 	// Notices counts load notices, and the watches that ask for them.

@@ -26,8 +26,8 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -106,7 +106,7 @@ type machine struct {
 	peerCalls      *dprtest.Listener // to it
 	peerDown       atomic.Bool       // the peer does not respond
 	programCalls   atomic.Int32      // counts the command's calls to the peer
-	socketState    atomic.Uint32     // a tracking.SocketState, of all connections
+	socketState    atomic.Uint32     // a flowstate.SocketState, of all connections
 
 	mu      sync.Mutex
 	capture datapath.Stats
@@ -139,9 +139,9 @@ func (m *machine) OpenParts(node.Config) (node.Parts, error) {
 
 // A machine is a fake host: it accepts all settings, and the test controls its results.
 
-func (m *machine) SocketStates(_ []dpr.FlowKey, states []tracking.SocketState) error {
+func (m *machine) SocketStates(_ []dpr.FlowKey, states []flowstate.SocketState) error {
 	for i := range states {
-		states[i] = tracking.SocketState(m.socketState.Load())
+		states[i] = flowstate.SocketState(m.socketState.Load())
 	}
 	return nil
 }

@@ -30,11 +30,11 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/inspect/metrics"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
-	"github.com/carom-dpr/carom/internal/tracking"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo/rrdns"
@@ -159,7 +159,7 @@ func withNode(t *testing.T, test func(s *testNode), takeover ...netip.Prefix) {
 }
 
 // idleFlow opens a flow that the peer serves and lets it idle until the peer is queried.
-func idleFlow(state tracking.SocketState) func(*testNode) {
+func idleFlow(state flowstate.SocketState) func(*testNode) {
 	return func(s *testNode) {
 		s.socketState.Store(uint32(state))
 		s.redirect(s.from(client4))
@@ -285,10 +285,10 @@ var causes = []cause{
 		}
 	}},
 
-	{"carom_flow_queries_sent_total", idleFlow(tracking.Unknown)},
-	{"carom_flow_queries_resolved_total", idleFlow(tracking.Open)},
-	{"carom_flow_queries_gone_total", idleFlow(tracking.Gone)},
-	{"carom_flow_queries_received_total", idleFlow(tracking.Open)},
+	{"carom_flow_queries_sent_total", idleFlow(flowstate.SocketUnknown)},
+	{"carom_flow_queries_resolved_total", idleFlow(flowstate.SocketOpen)},
+	{"carom_flow_queries_gone_total", idleFlow(flowstate.SocketGone)},
+	{"carom_flow_queries_received_total", idleFlow(flowstate.SocketOpen)},
 	{"carom_connections_reset_total", func(s *testNode) {
 		flow := s.redirect(s.from(client4))
 		s.peerDown.Store(true)
@@ -368,7 +368,7 @@ var causes = []cause{
 			for range testFlows {
 				s.redirect(s.from(client4))
 			}
-			idleFlow(tracking.Open)(s) // established flows do not give way
+			idleFlow(flowstate.SocketOpen)(s) // established flows do not give way
 		}
 	}},
 	{"carom_flows_lost_total", func(s *testNode) {
@@ -482,7 +482,7 @@ func TestAlertsAreListed(t *testing.T) {
 
 func TestGauges(t *testing.T) {
 	withNode(t, func(s *testNode) {
-		idleFlow(tracking.Open)(s)
+		idleFlow(flowstate.SocketOpen)(s)
 		text := scrape(t, s.registry)
 		for _, line := range []string{
 			`carom_state{state="up"} 1`, `carom_state{state="draining"} 0`,

@@ -9,13 +9,13 @@ import (
 	"github.com/cilium/ebpf"
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/flowcount"
 )
 
 // A counterArray is the map of counters, mapped into memory. There is one for each pair of a host and a service.
 // The programs count flows as they close, so a policy reads current counts without a system call.
 type counterArray struct {
-	cells []tracking.Counters
+	cells []flowcount.Counters
 
 	mu      sync.RWMutex
 	indexes map[hostService]uint32
@@ -37,12 +37,12 @@ type hostService struct{ host, service string }
 const maxCounters = 16384
 
 func mapCounters(m *ebpf.Map) (*counterArray, error) {
-	b, err := unix.Mmap(m.FD(), 0, maxCounters*int(unsafe.Sizeof(tracking.Counters{})), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	b, err := unix.Mmap(m.FD(), 0, maxCounters*int(unsafe.Sizeof(flowcount.Counters{})), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err != nil {
 		return nil, fmt.Errorf("map the counters: %w", os.NewSyscallError("mmap", err))
 	}
 	return &counterArray{
-		cells:   unsafe.Slice((*tracking.Counters)(unsafe.Pointer(unsafe.SliceData(b))), maxCounters),
+		cells:   unsafe.Slice((*flowcount.Counters)(unsafe.Pointer(unsafe.SliceData(b))), maxCounters),
 		indexes: map[hostService]uint32{}, owners: make([]counterOwner, 1),
 	}, nil
 }
@@ -55,7 +55,7 @@ func (m *counterArray) release() error {
 	for i := range last {
 		last[i] = cell{m.cells[i].Live.Load(), m.cells[i].Open.Load()}
 	}
-	if err := makePrivate(unsafe.Pointer(unsafe.SliceData(m.cells)), uintptr(len(m.cells))*unsafe.Sizeof(tracking.Counters{})); err != nil {
+	if err := makePrivate(unsafe.Pointer(unsafe.SliceData(m.cells)), uintptr(len(m.cells))*unsafe.Sizeof(flowcount.Counters{})); err != nil {
 		return fmt.Errorf("bpf: release the counters: %w", err)
 	}
 	for i, c := range last {
@@ -133,7 +133,7 @@ func (m *counterArray) service(index uint32) string {
 	return m.owners[index].service
 }
 
-func (m *counterArray) at(index uint32) *tracking.Counters { return &m.cells[index%maxCounters] }
+func (m *counterArray) at(index uint32) *flowcount.Counters { return &m.cells[index%maxCounters] }
 
 // addFlow counts a flow that is added to the map, removeFlow one that is removed.
 func (m *counterArray) addFlow(f *datapathFlow)    { m.count(f, 1) }

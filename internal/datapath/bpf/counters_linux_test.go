@@ -13,7 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/flowcount"
 )
 
 func TestCountersRunOut(t *testing.T) {
@@ -70,12 +70,12 @@ func TestCountersOfHostsAndServicesThatComeAndGo(t *testing.T) {
 	require.Len(t, r.refusedAddrs, 1)
 }
 
-func placeOf(c *tracking.Counters) uintptr { return uintptr(unsafe.Pointer(c)) }
+func placeOf(c *flowcount.Counters) uintptr { return uintptr(unsafe.Pointer(c)) }
 
 func TestCountersThatCannotBeReleased(t *testing.T) {
 	page, err := unix.Mmap(-1, 0, os.Getpagesize(), unix.PROT_READ, unix.MAP_PRIVATE|unix.MAP_ANON)
 	require.NoError(t, err)
 	defer unix.Munmap(page)
-	misaligned := counterArray{cells: unsafe.Slice((*tracking.Counters)(unsafe.Pointer(&page[8])), 1)}
+	misaligned := counterArray{cells: unsafe.Slice((*flowcount.Counters)(unsafe.Pointer(&page[8])), 1)}
 	require.ErrorIs(t, misaligned.release(), unix.EINVAL)
 }

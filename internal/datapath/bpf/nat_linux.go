@@ -14,8 +14,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/flowcount"
 	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A natTable is the kernel's table of the flows that this host serves; see src/nat.h. Its keys are inner tuples,
@@ -100,9 +100,9 @@ func (t *natTable) release() error {
 func (t *natTable) size() int32 { return atomic.LoadInt32(&t.summary.Entries) }
 
 // counts returns the counts at an index of the summary's loads.
-func (t *natTable) counts(index uint32) tracking.SocketCounts {
+func (t *natTable) counts(index uint32) flowcount.SocketCounts {
 	load := &t.summary.Loads[index]
-	return tracking.SocketCounts{Live: (*atomic.Int32)(unsafe.Pointer(&load.Established)), Opened: (*atomic.Uint32)(unsafe.Pointer(&load.Opened))}
+	return flowcount.SocketCounts{Live: (*atomic.Int32)(unsafe.Pointer(&load.Established)), Opened: (*atomic.Uint32)(unsafe.Pointer(&load.Opened))}
 }
 
 // countWaiting returns the waiting connections at an index of the summary's loads, and clears the slots that have

@@ -16,7 +16,6 @@ import (
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // smallTable is the MaxFlows of TestNATTable.
@@ -62,7 +61,7 @@ func TestNATTable(t *testing.T) {
 	}
 	t.Run("Run sweeps", func(t *testing.T) {
 		s := k.addrsOf(0)
-		for range tracking.SessionDatagrams {
+		for range flowstate.SessionDatagrams {
 			require.Zero(t, k.live("game"), "a query is no session")
 			k.deliver(t, dprtest.UDP(s.client, s.game, data))
 		}
@@ -400,7 +399,7 @@ func sweptUDPFlows(t *testing.T, k *runner, s testAddrs) {
 	k.setTimeouts(dpr.Timeouts{UDPNew: 100 * tick, UDP: 1000 * tick})
 	game := withPort(s.peer[dpr.L2], 1000)
 	k.deliver(t, dprtest.UDP(s.client, game, data))
-	for range tracking.SessionDatagrams { // either direction makes a session
+	for range flowstate.SessionDatagrams { // either direction makes a session
 		k.deliver(t, dprtest.UDP(withPort(s.client, 1), game, data))
 		k.run(t, k.progs.objects.Egress, dprtest.UDP(s.game, s.client, data))
 	}
@@ -434,11 +433,11 @@ func queries(t *testing.T, k *runner, s testAddrs) {
 	k.connection(t, s.client, s.own).handshake()
 	changed := k.connection(t, s.client, web).handshake()
 	k.connection(t, withPort(s.client, 1), web).handshake().request(rstFlag)
-	states := make([]tracking.SocketState, 3)
+	states := make([]flowstate.SocketState, 3)
 	require.NoError(t, k.SocketStates([]dpr.FlowKey{
 		{Client: s.client, Frontend: web}, {Client: withPort(s.client, 1), Frontend: web}, {Client: s.client, Frontend: s.peer[dpr.TunnelAndBack]},
 	}, states))
-	require.Equal(t, []tracking.SocketState{tracking.Open, tracking.Gone, tracking.Gone}, states)
+	require.Equal(t, []flowstate.SocketState{flowstate.SocketOpen, flowstate.SocketGone, flowstate.SocketGone}, states)
 
 	list, err := k.ServedFlows([]netip.Addr{web.Addr()}, nil)
 	require.NoError(t, err)

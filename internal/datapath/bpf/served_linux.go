@@ -11,9 +11,10 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/flowcount"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // withNATTable calls f while the NAT table and the sockets are open. It does not hold up changes of peers and
@@ -31,7 +32,7 @@ func (dp *Datapath) withNATTable(method string, f func(*natTable) error) error {
 // TCP connections, or UDP sessions. With Config.Pin they go on from those of the last process. Connections that pass
 // no program, such as those of this host itself, do not count. The counts may be read at any time, also after
 // Close, and must not be written.
-func (dp *Datapath) Sockets(service string) tracking.SocketCounts {
+func (dp *Datapath) Sockets(service string) flowcount.SocketCounts {
 	dp.mu.Lock()
 	defer dp.mu.Unlock()
 	return dp.progs.nat.counts(dp.progs.nat.loadIndex(service))
@@ -57,7 +58,7 @@ func (dp *Datapath) updateFull() bool {
 }
 
 // SocketStates sets states[i] to the state on this host of the TCP connection flows[i].
-func (dp *Datapath) SocketStates(flows []dpr.FlowKey, states []tracking.SocketState) error {
+func (dp *Datapath) SocketStates(flows []dpr.FlowKey, states []flowstate.SocketState) error {
 	return dp.withNATTable("SocketStates", func(t *natTable) error {
 		var uncertain []datapathFlowKey
 		var indexes []int
@@ -65,11 +66,11 @@ func (dp *Datapath) SocketStates(flows []dpr.FlowKey, states []tracking.SocketSt
 			outer := tcpKey(f)
 			switch inner, e, found := t.find(&outer); {
 			case found && e.isOpening(dp.router.ticks()):
-				states[i] = tracking.Opening
+				states[i] = flowstate.SocketOpening
 			case !found, e.isClosed():
-				states[i] = tracking.Gone
+				states[i] = flowstate.SocketGone
 			case e.isEstablished():
-				states[i] = tracking.Open // if its socket is gone, the sweep finds that out
+				states[i] = flowstate.SocketOpen // if its socket is gone, the sweep finds that out
 			default:
 				uncertain, indexes = append(uncertain, inner), append(indexes, i)
 			}
@@ -171,7 +172,7 @@ func (dp *Datapath) forgetEnded(t *natTable) (foundNone bool) {
 }
 
 // lookUpSockets returns the state of each connection, by its inner tuple.
-func lookUpSockets(sockets *network.Sockets, keys []datapathFlowKey) ([]tracking.SocketState, error) {
+func lookUpSockets(sockets *network.Sockets, keys []datapathFlowKey) ([]flowstate.SocketState, error) {
 	flows := make([]dpr.FlowKey, len(keys))
 	for i := range keys {
 		flows[i] = keys[i].decode()

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/flowstate"
 )
 
 const (
@@ -78,7 +78,7 @@ func (dp *Datapath) sweep(t *natTable, start, last, now uint32) (due time.Durati
 func (dp *Datapath) removeSocketless(t *natTable, keys []datapathFlowKey, entries []datapathNatEntry) error {
 	states, err := lookUpSockets(dp.network.Sockets, keys)
 	for i, state := range states {
-		if state == tracking.Gone && err == nil {
+		if state == flowstate.SocketGone && err == nil {
 			err = t.remove(&keys[i], &entries[i])
 		}
 	}

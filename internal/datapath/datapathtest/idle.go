@@ -8,8 +8,10 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/evidence"
+	"github.com/carom-dpr/carom/internal/flowcount"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/linux/network"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // A System is both parts of a node's host in one value.
@@ -27,22 +29,22 @@ func (idle) NewEngine(cfg dpr.Config) (*dpr.Engine, error) {
 	return new(datapath.EngineOnly).NewEngine(cfg)
 }
 
-func (idle) InheritedCheckpoint() []byte                              { return nil }
-func (idle) Apply(datapath.State) error                               { return nil }
-func (idle) Run(context.Context) error                                { return nil }
-func (idle) FailOpen()                                                {}
-func (idle) OnCountChange(func())                                     {}
-func (idle) CountWaiting(map[string]int)                              {}
-func (idle) Heartbeat()                                               {}
-func (idle) SendProbe(*dpr.Packet, dpr.ForwardingMode, int) error     { return errors.ErrUnsupported }
-func (idle) Stats() (s datapath.Stats, err error)                     { return s, nil }
-func (idle) Sockets(string) (s tracking.SocketCounts)                 { return s }
-func (idle) Samples() []tracking.Sample                               { return nil }
-func (idle) SocketStates([]dpr.FlowKey, []tracking.SocketState) error { return nil }
-func (idle) ServedFlows(_, _ []netip.Addr) ([]dpr.FlowRecord, error)  { return nil, nil }
-func (idle) ForgetEnded() bool                                        { return true }
-func (idle) ReleaseFlow(dpr.FlowKey)                                  {}
-func (idle) OuterTuple(inner dpr.FlowKey) dpr.FlowKey                 { return inner }
-func (idle) Abort([]netip.Addr, datapath.Spare) (int, error)          { return 0, nil }
-func (idle) TakeHeldFlows([]netip.Addr) []dpr.FlowKey                 { return nil }
-func (idle) Close() error                                             { return nil }
+func (idle) InheritedCheckpoint() []byte                               { return nil }
+func (idle) Apply(datapath.State) error                                { return nil }
+func (idle) Run(context.Context) error                                 { return nil }
+func (idle) FailOpen()                                                 {}
+func (idle) OnCountChange(func())                                      {}
+func (idle) CountWaiting(map[string]int)                               {}
+func (idle) Heartbeat()                                                {}
+func (idle) SendProbe(*dpr.Packet, dpr.ForwardingMode, int) error      { return errors.ErrUnsupported }
+func (idle) Stats() (s datapath.Stats, err error)                      { return s, nil }
+func (idle) Sockets(string) (s flowcount.SocketCounts)                 { return s }
+func (idle) Samples() []evidence.Sample                                { return nil }
+func (idle) SocketStates([]dpr.FlowKey, []flowstate.SocketState) error { return nil }
+func (idle) ServedFlows(_, _ []netip.Addr) ([]dpr.FlowRecord, error)   { return nil, nil }
+func (idle) ForgetEnded() bool                                         { return true }
+func (idle) ReleaseFlow(dpr.FlowKey)                                   {}
+func (idle) OuterTuple(inner dpr.FlowKey) dpr.FlowKey                  { return inner }
+func (idle) Abort([]netip.Addr, datapath.Spare) (int, error)           { return 0, nil }
+func (idle) TakeHeldFlows([]netip.Addr) []dpr.FlowKey                  { return nil }
+func (idle) Close() error                                              { return nil }

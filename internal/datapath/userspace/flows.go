@@ -8,7 +8,6 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
 	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // TupleSet is the kernel's list of the flows whose packets it brings to the engine. *steer.Device is one.
@@ -22,7 +21,7 @@ type TupleSet interface {
 type Sockets interface {
 	HasConnection(c dpr.FlowKey, timeWait bool) bool
 	HasListener(c dpr.FlowKey) bool
-	SocketStates([]dpr.FlowKey) ([]tracking.SocketState, error)
+	SocketStates([]dpr.FlowKey) ([]flowstate.SocketState, error)
 	List(each func(c dpr.FlowKey, closing bool)) error
 	Abort(wanted func(c dpr.FlowKey, idle time.Duration) bool) (int, error)
 }
@@ -72,7 +71,7 @@ func (d *Flows) AdoptConnections(isOwn func(netip.Addr) bool) error {
 }
 
 // SocketStates implements datapath.Datapath.
-func (d *Flows) SocketStates(flows []dpr.FlowKey, states []tracking.SocketState) error {
+func (d *Flows) SocketStates(flows []dpr.FlowKey, states []flowstate.SocketState) error {
 	pending := make([]bool, len(flows))
 	for i, f := range flows { // first, since a flow may be restored meanwhile
 		pending[i] = d.journal.isPending(flowID{dpr.TCP, f})
@@ -80,7 +79,7 @@ func (d *Flows) SocketStates(flows []dpr.FlowKey, states []tracking.SocketState)
 	err := d.EngineOnly.SocketStates(flows, states)
 	for i := range flows {
 		if pending[i] {
-			states[i] = tracking.Unknown
+			states[i] = flowstate.SocketUnknown
 		}
 	}
 	return err

@@ -11,7 +11,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/tracking"
+	"github.com/carom-dpr/carom/internal/flowstate"
 )
 
 // countingTuples is a kernel that counts its deletions.
@@ -66,9 +66,9 @@ type socketsAt struct {
 	open map[uint16]bool
 }
 
-func (s socketsAt) SocketStates(list []dpr.FlowKey) (states []tracking.SocketState, _ error) {
+func (s socketsAt) SocketStates(list []dpr.FlowKey) (states []flowstate.SocketState, _ error) {
 	for _, c := range list {
-		states = append(states, map[bool]tracking.SocketState{true: tracking.Open, false: tracking.Gone}[s.open[c.Client.Port()]])
+		states = append(states, map[bool]flowstate.SocketState{true: flowstate.SocketOpen, false: flowstate.SocketGone}[s.open[c.Client.Port()]])
 	}
 	return states, nil
 }

@@ -5,8 +5,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/linux/network"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // CountLeftoverFlows returns the number of flows that a router has left in the calling thread's network namespace, and that
@@ -16,7 +16,7 @@ func CountLeftoverFlows() (flows int, err error) {
 		states, err := sockets.SocketStates(served)
 		flows = others
 		for _, state := range states {
-			if state != tracking.Gone {
+			if state != flowstate.SocketGone {
 				flows++
 			}
 		}

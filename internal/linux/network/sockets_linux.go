@@ -5,9 +5,9 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/linux/conntrack"
 	"github.com/carom-dpr/carom/internal/linux/sockdiag"
-	"github.com/carom-dpr/carom/internal/tracking"
 )
 
 // Sockets finds this host's TCP connections: in the kernel's sockets, or, for
@@ -40,15 +40,15 @@ func (t *Sockets) hasConntrackEntries() bool {
 }
 
 // SocketStates returns the state of each connection.
-func (t *Sockets) SocketStates(keys []dpr.FlowKey) ([]tracking.SocketState, error) {
-	states, results := make([]sockdiag.State, len(keys)), make([]tracking.SocketState, len(keys))
+func (t *Sockets) SocketStates(keys []dpr.FlowKey) ([]flowstate.SocketState, error) {
+	states, results := make([]sockdiag.State, len(keys)), make([]flowstate.SocketState, len(keys))
 	if err := t.diag.States(keys, states); err != nil {
 		return nil, err
 	}
 	tracks := len(keys) > 0 && t.hasConntrackEntries()
 	for i, state := range states {
 		results[i] = socketStateOf(state)
-		if results[i] != tracking.Gone || !tracks {
+		if results[i] != flowstate.SocketGone || !tracks {
 			continue
 		}
 		open, err := t.conntrack.HasOpenDNAT(keys[i])
@@ -56,7 +56,7 @@ func (t *Sockets) SocketStates(keys []dpr.FlowKey) ([]tracking.SocketState, erro
 			return nil, err
 		}
 		if open {
-			results[i] = tracking.Open
+			results[i] = flowstate.SocketOpen
 		}
 	}
 	return results, nil
@@ -67,7 +67,7 @@ func (t *Sockets) SocketStates(keys []dpr.FlowKey) ([]tracking.SocketState, erro
 func (t *Sockets) HasConnection(c dpr.FlowKey, timeWait bool) bool {
 	var state [1]sockdiag.State
 	err := t.diag.States([]dpr.FlowKey{c}, state[:])
-	hasSocket := socketStateOf(state[0]) != tracking.Gone || timeWait && state[0] == sockdiag.TimeWait
+	hasSocket := socketStateOf(state[0]) != flowstate.SocketGone || timeWait && state[0] == sockdiag.TimeWait
 	if err != nil || hasSocket {
 		return true
 	}
@@ -99,12 +99,12 @@ func (t *Sockets) Abort(wanted func(c dpr.FlowKey, idle time.Duration) bool) (in
 }
 
 // socketStateOf says what a socket's state means for its connection.
-func socketStateOf(state sockdiag.State) tracking.SocketState {
+func socketStateOf(state sockdiag.State) flowstate.SocketState {
 	switch state {
 	case sockdiag.SynSent, sockdiag.SynReceived:
-		return tracking.Opening
+		return flowstate.SocketOpening
 	case sockdiag.Established, sockdiag.FinWait1, sockdiag.FinWait2, sockdiag.CloseWait, sockdiag.LastAck, sockdiag.Closing:
-		return tracking.Open
+		return flowstate.SocketOpen
 	}
-	return tracking.Gone
+	return flowstate.SocketGone
 }

@@ -183,7 +183,7 @@ struct {
 
 #define NUM_PATHS 8
 
-/* Counts the flows of one service on one host, like tracking.Counters. */
+/* Counts the flows of one service on one host, like flowcount.Counters. */
 struct counter {
 	__s32 live, open;
 	__u32 redirected_in, port_reuses;

@@ -32,7 +32,7 @@ enum nat_flag {
 	NAT_SESSION = 1 << 13, /* UDP: it has had SESSION_DATAGRAMS in one direction, so it is no mere query */
 };
 
-/* See tracking.SessionDatagrams. */
+/* See flowstate.SessionDatagrams. */
 #define SESSION_DATAGRAMS 3
 #define QUERY_PAUSE_TICKS 2
 #define SESSION_PAUSE_TICKS 29

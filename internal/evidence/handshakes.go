@@ -1,4 +1,4 @@
-package tracking
+package evidence
 
 import "net/netip"
 
@@ -9,7 +9,7 @@ type Rescue struct {
 	Host, Service string
 	Frontend      netip.Addr
 	Kind          RescueKind
-	// CompletedBefore and CompletedAfter are the path's count in Counters.Completed when the peer got the first SYN,
+	// CompletedBefore and CompletedAfter are the path's count in flowcount.Counters.Completed when the peer got the first SYN,
 	// and now.
 	CompletedBefore, CompletedAfter uint32
 }

@@ -1,4 +1,4 @@
-package tracking
+package choice
 
 import (
 	"net/netip"

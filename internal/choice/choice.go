@@ -1,10 +1,11 @@
-package tracking
+// Package choice has what limits the engine's choice of a host for a new flow, whatever the policy says: the
+// constraints, which package checks derives from its verdicts, and the templates of persistence, which package persist
+// keeps up.
+package choice
 
 import (
 	"net/netip"
 	"time"
-
-	"github.com/carom-dpr/carom/lb"
 )
 
 // Constraints are what the engine must know about the hosts of a service beyond their snapshot, which keeps new flows
@@ -16,8 +17,8 @@ type Constraints struct {
 	// UnservedFrontends has, by host, the addresses whose new flows that host cannot serve. If the policy chooses it, the
 	// engine chooses among the others.
 	UnservedFrontends map[string][]netip.Addr
-	// Ejected lists the ejected peers. A small share of the connections tries them, and all others avoid them.
-	Ejected []Ejection
+	// Ejected lists the paths to ejected peers. A small share of the connections tries them, and all others avoid them.
+	Ejected []Path
 	// Direct lists the clients that get the host that they dial, whatever its state. PeersAreDirect adds the peers.
 	Direct         []netip.Prefix
 	PeersAreDirect bool
@@ -27,7 +28,7 @@ type Constraints struct {
 	Behind bool
 	// Doubted lists the paths whose recent handshakes were not completed, so that some of their SYNs are served here
 	// for comparison. Stalled lists those that have lost the comparison; they are tried more rarely than ejected ones.
-	Doubted, Stalled []Ejection
+	Doubted, Stalled []Path
 	// RelayedClients has, by host, the networks whose clients must get that host's replies through this one.
 	RelayedClients map[string][]netip.Prefix
 	// LocalExcluded says that this host must serve no new flow. One that no other host can serve is refused.
@@ -42,18 +43,8 @@ type Constraints struct {
 	Hosts []Candidate
 }
 
-// An Ejection names a peer that gets less than its share of the connections to a frontend.
-type Ejection struct {
+// A Path leads to a peer, for the connections to one frontend of the service.
+type Path struct {
 	Host     string
 	Frontend netip.Addr
 }
-
-// StayWithoutQuota is a policy that never redirects, and its picker. Unlike policies.Stay it is no lb.QuotaPicker, so
-// the engine sees all SYNs.
-type StayWithoutQuota struct{}
-
-// Build implements lb.Policy.
-func (p StayWithoutQuota) Build(*lb.Snapshot) lb.Picker { return p }
-
-// Pick implements lb.Picker.
-func (StayWithoutQuota) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{} }

@@ -1,9 +1,8 @@
-package tracking
+// Package flowcount has the counts of flows: the live counters that the engine shares with the datapaths and the
+// policies, and the statistics that it gives to the status.
+package flowcount
 
-import (
-	"sync/atomic"
-	"time"
-)
+import "sync/atomic"
 
 // Counters count the flows of one service that are offloaded to one host, or that peers have redirected to this host.
 // BPF shares their memory, so their layout must not change.
@@ -45,14 +44,6 @@ const NumPaths = 8
 
 // PathIndex converts the engine's index of a frontend address to an index of Counters.Completed.
 func PathIndex(addr uint16) uint8 { return uint8(addr % NumPaths) }
-
-// SessionDatagrams is how many datagrams in one direction make a UDP flow a session, which counts as load until it
-// expires. Resolvers send two queries from one port, for A and AAAA.
-const SessionDatagrams = 3
-
-// Resolvers also use their ports again. So once a flow has had a reply, a request after QueryPause starts the count anew.
-// It ends a session only after SessionPause, which is longer than the keepalives for NATs take.
-const QueryPause, SessionPause = 2 * time.Second, 30 * time.Second
 
 // SocketCounts count this host's own sockets of a service. The kernel or the engine updates them.
 type SocketCounts struct {

@@ -1,4 +1,6 @@
-package tracking
+// Package evidence has what the engine and the datapaths observe of how clients fare: samples of connections, and what
+// becomes of handshakes. Package eligibility judges hosts by it.
+package evidence
 
 import "time"
 

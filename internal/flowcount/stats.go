@@ -1,4 +1,4 @@
-package tracking
+package flowcount
 
 import (
 	"github.com/carom-dpr/carom/internal/flowstate"
