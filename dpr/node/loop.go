@@ -11,7 +11,6 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/guard"
-	"github.com/carom-dpr/carom/internal/peerlog"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/takeover"
 )
@@ -54,7 +53,7 @@ type loop struct {
 	*router
 	ctx   context.Context
 	calls guard.Group
-	log   peerlog.Log
+	log   peerLog
 
 	// In a large cluster something changes all the time, so rounds and rebuilds of the pickers are paced.
 	rounds, rebuilds cadence.Pacer
@@ -74,7 +73,7 @@ type loop struct {
 
 // runLoop runs rounds until ctx is done.
 func (n *router) runLoop(ctx context.Context) (err error) {
-	l := &loop{router: n, ctx: ctx, log: peerlog.Log{Logger: n.cfg.Logger, Period: n.cfg.Period}, started: time.Now(), applied: new(cluster.Output), logged: new(cluster.Output)}
+	l := &loop{router: n, ctx: ctx, log: peerLog{logger: n.cfg.Logger, period: n.cfg.Period}, started: time.Now(), applied: new(cluster.Output), logged: new(cluster.Output)}
 	defer func() {
 		if err = n.standby.Release(); err != nil {
 			err = fmt.Errorf("node: addresses of unreachable hosts: %w", err)
@@ -114,7 +113,7 @@ func (n *router) runLoop(ctx context.Context) (err error) {
 			l.outdated, l.hostChecked = true, time.Time{}
 		case <-firstReportsDue:
 			if s := n.current.Load(); s.Transport == nil { // a Transport warns about its seeds by itself
-				l.log.Unheard(s.reportTargets(), n.table.Members(time.Now()), fmt.Sprintf("UDP port %d, and UDP and TCP port %d", s.ReportPort, s.TunnelPort))
+				l.log.logUnheard(s.reportTargets(), n.table.Members(time.Now()), fmt.Sprintf("UDP port %d, and UDP and TCP port %d", s.ReportPort, s.TunnelPort))
 			}
 		}
 	}
@@ -276,7 +275,7 @@ func (l *loop) applyOutput(out *cluster.Output) {
 		}
 	}
 	if !l.view.Load().joining { // until then it may not have heard from all hosts
-		l.log.Changes(l.logged, out)
+		l.log.logChanges(l.logged, out)
 		l.logged = out
 	}
 }

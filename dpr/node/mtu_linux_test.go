@@ -7,8 +7,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
 
 // If a path silently drops long packets, probes detect that in each mode. TCP's own black hole detection
@@ -90,7 +90,7 @@ func TestServiceOnProbePort(t *testing.T) {
 	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	w := newWorld(t, false, "a")
-	a, port := w.hosts["a"], uint16(probeport.First+1)
+	a, port := w.hosts["a"], uint16(datapath.FirstProbePort+1)
 	a.serve(t, port)
 	cfg := a.role("").config()
 	cfg.Services[0].Port = port

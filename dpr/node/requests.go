@@ -57,10 +57,10 @@ func (n *router) performRequest(ctx context.Context, r cluster.Request, host *re
 	case cluster.QueryFlows:
 		_, e.OK = n.flows.Query(ctx, targetOf(host), flows)
 	case cluster.FetchHoldings:
-		e.OK = n.caller.FetchHoldings(ctx, targetOf(host))
+		e.OK = n.caller.fetchHoldings(ctx, targetOf(host))
 	case cluster.Verify:
 		_, keepsFailing := n.view.Load().cluster.Unverified[host.ID]
-		e.OK, e.Refused, e.Pinned = n.caller.Confirm(ctx, targetOf(host), r.Report.Incarnation, keepsFailing)
+		e.OK, e.Refused, e.Pinned = n.caller.confirm(ctx, targetOf(host), r.Report.Incarnation, keepsFailing)
 	}
 	return e
 }

@@ -22,7 +22,6 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/notices"
 	"github.com/carom-dpr/carom/internal/once"
-	"github.com/carom-dpr/carom/internal/peercall"
 	"github.com/carom-dpr/carom/internal/persist"
 	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/internal/reports"
@@ -79,7 +78,7 @@ type components struct {
 	prober      *probe.Prober
 	templates   *persist.Keeper
 	standby     *takeover.Standby
-	caller      *peercall.Caller
+	caller      *peerCaller
 	inbox       *inbox
 }
 
@@ -186,7 +185,7 @@ func (n *router) initParts(first *setup) (err error) {
 		return err
 	}
 	n.flows = flowsync.New(n.engine, n.host.Datapath, n.host.Replies, n.channel.Call, log)
-	n.caller = peercall.New(n.table, n.channel.Call, joinPeriods*n.cfg.Period, log)
+	n.caller = &peerCaller{table: n.table, call: n.channel.Call, timeout: joinPeriods * n.cfg.Period, log: log}
 	n.templates = persist.New(n.engine, n.flows.Connections, n.channel.Call, n.cfg.TemplateFile, log)
 	if err := n.host.Tunnel.SetKeys(n.cfg.Keys...); err != nil {
 		return fmt.Errorf("node: %w", setting.Within("Keys", err))

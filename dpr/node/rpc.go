@@ -10,14 +10,15 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/flowsync"
-	"github.com/carom-dpr/carom/internal/peercall"
 	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // The paths of the node's own RPCs on the control channel. The parts name theirs.
 const (
-	pathSync   = "/sync"   // which flows of these frontends do you serve, and which hosts are silent?
-	pathRetire = "/retire" // the sender is gone for good
+	pathRun      = "/incarnation" // which incarnation is your router, and is it pinned?
+	pathHoldings = "/holdings"    // which objects do you hold?
+	pathSync     = "/sync"        // which flows of these frontends do you serve, and which hosts are silent?
+	pathRetire   = "/retire"      // the sender is gone for good
 	// pathHandler is the prefix of the paths of Config.Handler.
 	pathHandler = "/program"
 )
@@ -28,7 +29,12 @@ const shutdownCallTimeout = 500 * time.Millisecond
 // handleCalls connects the paths of the control channel to those who respond.
 func (n *router) handleCalls(mux *http.ServeMux) {
 	type none = struct{}
-	n.caller.HandleCalls(mux, peercall.Run{Incarnation: n.incarnation, Pinned: n.host.pinned})
+	control.Handle(mux, pathRun, func(context.Context, string, none) (runInfo, error) {
+		return runInfo{Incarnation: n.incarnation, Pinned: n.host.pinned}, nil
+	})
+	control.Handle(mux, pathHoldings, func(context.Context, string, none) (reports.Holdings, error) {
+		return n.table.Holdings(), nil
+	})
 	control.Handle(mux, pathSync, n.serveSync)
 	control.Handle(mux, pathRetire, func(ctx context.Context, caller string, _ none) (none, error) {
 		return none{}, n.inbox.postRetirement(ctx, caller)

@@ -7,6 +7,22 @@ import (
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
+// A probe is a SYN by which a host tests a path to a peer. The peer's router replies to it with a reset, so its
+// firewall and its servers never see it. The two lowest bits of its source port are its dpr.ForwardingMode. Clients use
+// these ports, too, but a probe comes from an address of its host, and has a window of its own.
+const (
+	// FirstProbePort is the first of the ports that probes come from, and ProbePortCount is their number.
+	FirstProbePort = 4096
+	ProbePortCount = 4096
+	// ProbeWindow is the TCP window of probes and of their replies.
+	ProbeWindow = 0xca81
+)
+
+// IsProbePort reports whether probes come from the port.
+func IsProbePort(port uint16) bool {
+	return FirstProbePort <= port && port < FirstProbePort+ProbePortCount
+}
+
 // PadProbe returns a probe with the padding that Datapath.SendProbe describes. node is the peer's address, and pathMTU
 // the length of the longest inner packet in that forwarding mode.
 func PadProbe(p *dpr.Packet, mode dpr.ForwardingMode, node netip.Addr, mtu, pathMTU int) dpr.Packet {

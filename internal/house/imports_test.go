@@ -36,7 +36,7 @@ var heavy = patterns{
 }
 
 // nodeParts lists the packages that do the work of dpr/node.
-var nodeParts = patterns{"./internal/flowsync", "./internal/frontends", "./internal/probe", "./internal/checks", "./internal/persist", "./internal/takeover", "./internal/peerlog", "./internal/notices", "./internal/peercall"}
+var nodeParts = patterns{"./internal/flowsync", "./internal/frontends", "./internal/probe", "./internal/checks", "./internal/persist", "./internal/takeover", "./internal/notices"}
 
 var rules = []rule{
 	{

@@ -12,7 +12,6 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/packet/probeport"
 	"github.com/carom-dpr/carom/internal/status"
 )
 
@@ -408,8 +407,8 @@ func modeOfPort(port uint16) dpr.ForwardingMode {
 // newProbe returns the next probe. A port is reused only after minutes, when filters on the path have forgotten it.
 func (x *probedPath) newProbe(c *candidate) probe {
 	x.probeCount++
-	port := probeport.First + uint16(x.probeCount<<2|uint32(c.mode))%probeport.Count
-	fields := header.TCPFields{Seq: c.seq, Flags: header.SYN, Window: probeport.Window}
+	port := datapath.FirstProbePort + uint16(x.probeCount<<2|uint32(c.mode))%datapath.ProbePortCount
+	fields := header.TCPFields{Seq: c.seq, Flags: header.SYN, Window: datapath.ProbeWindow}
 	if c.mode == dpr.TunnelAndBack {
 		fields.Ack = x.tag
 	}

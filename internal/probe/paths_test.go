@@ -13,7 +13,6 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/packet/probeport"
 	"github.com/carom-dpr/carom/internal/status"
 )
 
@@ -167,7 +166,7 @@ func TestProbesAreNewClients(t *testing.T) {
 			from := parsed(t, probes[i].Packet).SrcPort
 			last, known := seen[from]
 			require.False(t, known && at-last < memory, "port %d after %v", from, at-last)
-			require.True(t, probeport.Is(from))
+			require.True(t, datapath.IsProbePort(from))
 			require.Equal(t, probes[i].mode, modeOfPort(from))
 			seen[from] = at
 		}
@@ -201,7 +200,7 @@ func TestSilentHostIsProbedAsNew(t *testing.T) {
 // replyTo returns a peer's reply to a probe.
 func replyTo(t *testing.T, syn dpr.Packet) dpr.Packet {
 	h := parsed(t, syn)
-	return datapath.NewSegment(h.Destination(), h.Source(), header.TCPFields{Ack: h.Seq + 1, Flags: header.RST | header.ACK, Window: probeport.Window})
+	return datapath.NewSegment(h.Destination(), h.Source(), header.TCPFields{Ack: h.Seq + 1, Flags: header.RST | header.ACK, Window: datapath.ProbeWindow})
 }
 
 func TestWhichRepliesMatchAProbe(t *testing.T) {

@@ -18,10 +18,10 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/clusterkey"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/packet/probeport"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
 )
@@ -243,13 +243,13 @@ func (f filter) Read(pkts []dpr.Packet) (int, error) {
 // consume takes a packet if it is a probe or the reply to one, and reports whether it did.
 func (p *Prober) consume(pkt *dpr.Packet) bool {
 	var h header.Packet
-	if h.Parse(pkt.Bytes()) != header.OK || h.Proto != header.ProtoTCP || h.Fragment || header.TCP(pkt.Bytes()[h.L4:]).Window() != probeport.Window {
+	if h.Parse(pkt.Bytes()) != header.OK || h.Proto != header.ProtoTCP || h.Fragment || header.TCP(pkt.Bytes()[h.L4:]).Window() != datapath.ProbeWindow {
 		return false
 	}
 	switch own, from := p.wired.Load().own, h.Source().Addr(); {
-	case h.TCPFlags == header.SYN && probeport.Is(h.SrcPort) && (h.Src == h.Dst || from == own.Node.Addr() || p.isPeer(from)):
+	case h.TCPFlags == header.SYN && datapath.IsProbePort(h.SrcPort) && (h.Src == h.Dst || from == own.Node.Addr() || p.isPeer(from)):
 		p.queueReflection(&h)
-	case h.TCPFlags == header.RST|header.ACK && probeport.Is(h.DstPort) && own.Offers(from):
+	case h.TCPFlags == header.RST|header.ACK && datapath.IsProbePort(h.DstPort) && own.Offers(from):
 		select {
 		case p.replies <- h:
 		default: // the probe counts as lost

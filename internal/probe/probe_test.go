@@ -16,11 +16,11 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/clusterkey"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/packet/probeport"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
 )
@@ -147,9 +147,9 @@ func TestProbesOfBothFamilies(t *testing.T) {
 		return status.Path{Service: service, Frontend: at, OK: true, Mode: dpr.L2}
 	}
 	require.Equal(t, map[string][]status.Path{"b": {works("game", at[3]), works("web", at[0]), works("web", at[1])}}, f.Results().Describe(f.own, []reports.Member{*f.b}))
-	client := emptySegment(at[2], netip.AddrPortFrom(at[0].Addr(), probeport.First), header.SYN, 0)
+	client := emptySegment(at[2], netip.AddrPortFrom(at[0].Addr(), datapath.FirstProbePort), header.SYN, 0)
 	require.False(t, f.consume(&client))
-	to := netip.AddrPortFrom(node.Addr(), probeport.First)
+	to := netip.AddrPortFrom(node.Addr(), datapath.FirstProbePort)
 	datagram, malformed := dprtest.UDP(at[0], to, dprtest.Options{}), emptySegment(at[0], to, header.ACK, 0)
 	malformed.Bytes()[header.IPv4Len+12] = 0 // the length of the TCP header
 	require.False(t, f.consume(&malformed))
@@ -197,7 +197,7 @@ func (s *scriptedDevice) Read(pkts []dpr.Packet) (int, error) {
 func TestEngineDoesNotReadRepliesToProbes(t *testing.T) {
 	f, at := newFixture(web), addrPorts("203.0.113.1:1", "192.0.2.1:80")
 	f.report(offerOf("web", "192.0.2.2"))
-	reply, ordinary := replyTo(t, emptySegment(netip.AddrPortFrom(node.Addr(), probeport.First), at[1], header.SYN, 0)), emptySegment(at[0], at[1], header.ACK, 0)
+	reply, ordinary := replyTo(t, emptySegment(netip.AddrPortFrom(node.Addr(), datapath.FirstProbePort), at[1], header.SYN, 0)), emptySegment(at[0], at[1], header.ACK, 0)
 	device, pkts := f.Filter(&scriptedDevice{batches: [][]dpr.Packet{{reply}, {reply, ordinary}}}), make([]dpr.Packet, 2)
 	count, _ := device.Read(pkts)
 	require.Equal(t, []dpr.Packet{ordinary}, pkts[:count])

@@ -10,7 +10,6 @@ import (
 	"github.com/carom-dpr/carom/internal/clusterkey"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
 
 // The reflector replies to the probes of peers, from the probed frontend. It replies only for frontends whose flows this
@@ -69,7 +68,7 @@ func (p *Prober) queueReflection(h *header.Packet) {
 	if i < 0 {
 		return
 	}
-	reply := probe{Packet: datapath.NewSegment(h.Destination(), h.Source(), header.TCPFields{Ack: h.Seq + 1, Flags: header.RST | header.ACK, Window: probeport.Window})}
+	reply := probe{Packet: datapath.NewSegment(h.Destination(), h.Source(), header.TCPFields{Ack: h.Seq + 1, Flags: header.RST | header.ACK, Window: datapath.ProbeWindow})}
 	reply.Peer = list[i].peer
 	if isTunnelAndBack {
 		reply.mode = dpr.Tunnel

@@ -10,7 +10,6 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
 
 func TestOnlyProbesOfPeersAreReflected(t *testing.T) {
@@ -37,9 +36,9 @@ func TestOnlyProbesOfPeersAreReflected(t *testing.T) {
 			r := newFixture(dpr.Service{Name: "web", Port: 80, Addrs: ips(a)})
 			r.own.Lost = map[bool][]netip.Addr{true: ips(a)}[tt.lost]
 			r.report(offerOf("web", b), offerOf("other", map[bool]string{true: a, false: b}[tt.shared]))
-			from, to := netip.AddrPortFrom(ips(tt.from)[0], probeport.First+uint16(tt.mode)), addrPorts(tt.to)[0]
+			from, to := netip.AddrPortFrom(ips(tt.from)[0], datapath.FirstProbePort+uint16(tt.mode)), addrPorts(tt.to)[0]
 			tag := map[bool]uint32{true: probeTag(keys[0], ips(b)[0], ips(a)[0])}[tt.tagged]
-			syn := datapath.NewSegment(from, to, header.TCPFields{Seq: 7, Ack: tag, Flags: header.SYN, Window: probeport.Window})
+			syn := datapath.NewSegment(from, to, header.TCPFields{Seq: 7, Ack: tag, Flags: header.SYN, Window: datapath.ProbeWindow})
 			require.False(t, r.consume(new(emptySegment(from, to, header.SYN, 7))), "a peer may be a client")
 			require.Equal(t, tt.consumed, r.consume(&syn))
 			require.Equal(t, tt.reflected, len(r.reflections) == 1)

@@ -18,7 +18,6 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
 
 // eachFamily runs a test over IPv4 and IPv6, attached by TCX and by clsact.
@@ -394,13 +393,13 @@ func TestNegativeSYNRateIsNoLimit(t *testing.T) {
 func TestProbeReplies(t *testing.T) {
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		reply := func(from netip.Addr, sport, dport layers.TCPPort) []byte {
-			return packet(t, from, a, layers.IPProtocolTCP, &layers.TCP{SrcPort: sport, DstPort: dport, Ack: 1, RST: true, ACK: true, Window: probeport.Window})
+			return packet(t, from, a, layers.IPProtocolTCP, &layers.TCP{SrcPort: sport, DstPort: dport, Ack: 1, RST: true, ACK: true, Window: datapath.ProbeWindow})
 		}
 		send(t, w.client,
-			reply(client, port, probeport.First), // not from an address of a service
-			reply(a, port+1, probeport.First),
-			reply(a, port, probeport.First+probeport.Count))
-		want := reply(a, port, probeport.First)
+			reply(client, port, datapath.FirstProbePort), // not from an address of a service
+			reply(a, port+1, datapath.FirstProbePort),
+			reply(a, port, datapath.FirstProbePort+datapath.ProbePortCount))
+		want := reply(a, port, datapath.FirstProbePort)
 		send(t, w.client, want)
 		got := e.await(t, 1)
 		require.Len(t, got, 1)

@@ -7,9 +7,9 @@ import (
 	"slices"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/packet/checksum"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/packet/probeport"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 )
 
@@ -92,7 +92,7 @@ var differences = []difference{
 		"replies to probes",
 		"The programs show them to the node. In user space the node takes them out before the engine, to which they are unsolicited.",
 		func(x *trial) bool {
-			return x.fromTunnel() && probeport.Is(x.hdr.DstPort) && x.isOwnAddr(x.hdr.Destination().Addr()) && len(x.engine) == 0 && x.unchanged(x.bpf)
+			return x.fromTunnel() && datapath.IsProbePort(x.hdr.DstPort) && x.isOwnAddr(x.hdr.Destination().Addr()) && len(x.engine) == 0 && x.unchanged(x.bpf)
 		},
 	},
 	{

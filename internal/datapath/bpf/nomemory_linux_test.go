@@ -14,7 +14,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	"github.com/carom-dpr/carom/internal/linux/kerneltypes"
 )
 
 // withFailingHelpers loads the programs again, on the same maps. Their calls of these helpers fail.
@@ -30,7 +29,7 @@ func (k *runner) withFailingHelpers(t *testing.T, helpers ...asm.BuiltinFunc) (p
 			}
 		}
 	}
-	opts := ebpf.CollectionOptions{Cache: kerneltypes.Cache(), MapReplacements: map[string]*ebpf.Map{}}
+	opts := ebpf.CollectionOptions{Cache: kernelTypes.get(), MapReplacements: map[string]*ebpf.Map{}}
 	maps := reflect.ValueOf(k.progs.objects.datapathMaps)
 	for i := range maps.NumField() {
 		opts.MapReplacements[maps.Type().Field(i).Tag.Get("ebpf")] = maps.Field(i).Interface().(*ebpf.Map)

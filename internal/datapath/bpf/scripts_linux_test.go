@@ -8,9 +8,9 @@ import (
 	"slices"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
 
 // A role is the part that a host plays in a client's flows.
@@ -234,12 +234,12 @@ func (s *diffHost) probes(family int) (all []script) {
 		}
 		c := script{name: r.name + ", probes"}
 		own, peer := s.tunnelEnds(r.via)
-		d := s.newDialogue(r, netip.AddrPortFrom(s.addrsOf(family).client.Addr(), probeport.First+1000+uint16(dpr.TunnelAndBack)))
+		d := s.newDialogue(r, netip.AddrPortFrom(s.addrsOf(family).client.Addr(), datapath.FirstProbePort+1000+uint16(dpr.TunnelAndBack)))
 		d.addRequests(dprtest.TCP(d.client, d.web, probeSYN), dprtest.TCP(d.client, d.game, probeSYN))
 		d.addReplies(dprtest.TCP(d.web, d.client, dprtest.Options{Flags: synFlag | ackFlag, Ack: 1, MSS: 9000}))
 		d.addRequests(dprtest.TCP(d.client, d.web, dprtest.Options{Flags: dprtest.RST, Seq: 1}))
 		c.packets = d.packets
-		reply := dprtest.TCP(s.addrsOf(family).own, withPort(s.addrsOf(family).own, probeport.First), probeReply)
+		reply := dprtest.TCP(s.addrsOf(family).own, withPort(s.addrsOf(family).own, datapath.FirstProbePort), probeReply)
 		c.packets = append(c.packets, reply, encapsulated(peer, own, reply, false))
 		all = append(all, c)
 	}
@@ -311,8 +311,8 @@ func edgePackets(k *runner, s testAddrs) [][]byte {
 		errorAbout(s, dprtest.IP(s.own.Addr(), s.client.Addr(), 47, dprtest.Options{Payload: reply[bare-20:]})),
 		encapsulated(peer, own, reply[:bare-1], false), encapsulated(peer, peer, reply, false), dprtest.TCP(peer, own, data),
 		dprtest.UDP(peer, withPort(own, 9), data), fragments(testAddrs{client: peer, game: own})[0],
-		errorAbout(s, dprtest.TCP(withPort(s.own, probeport.First), s.own, data)), dprtest.UDP(s.game, withPort(s.own, probeport.First), data),
-		dprtest.TCP(s.game, withPort(s.own, probeport.First), data), dprtest.TCP(withPort(s.own, 9), withPort(s.own, probeport.First), data),
+		errorAbout(s, dprtest.TCP(withPort(s.own, datapath.FirstProbePort), s.own, data)), dprtest.UDP(s.game, withPort(s.own, datapath.FirstProbePort), data),
+		dprtest.TCP(s.game, withPort(s.own, datapath.FirstProbePort), data), dprtest.TCP(withPort(s.own, 9), withPort(s.own, datapath.FirstProbePort), data),
 		headed(slices.Repeat([]dprtest.Extension{dprtest.DestOpts(8)}, 4)...),
 		dprtest.TCP(s.client, s.peer[dpr.L2], dprtest.Options{Extensions: []dprtest.Extension{dprtest.AtomicFragment(1), dprtest.DestOpts(16)}}),
 	}
@@ -322,7 +322,7 @@ func edgePackets(k *runner, s testAddrs) [][]byte {
 		dprtest.IP(s.client.Addr(), s.own.Addr(), 47, dprtest.Options{Payload: reply}), patched(reply, 0, 0x44), cut(about, dprtest.ShortQuote-3),
 		aboutFragment(s, dprtest.Fragment(dprtest.UDP(s.game, s.client, ports), 1280)[1]), // its data looks like ports
 		replaceAddr(about, 0, s.own.Addr(), s.client.Addr()),                              // only the quote counts
-		encapsulated(peer, own, dprtest.TCP(s.own, withPort(s.own, probeport.First), data), false), fragments(s)[0])
+		encapsulated(peer, own, dprtest.TCP(s.own, withPort(s.own, datapath.FirstProbePort), data), false), fragments(s)[0])
 	for _, kind := range []byte{3, 5, 11, 12, 127, 128} {
 		list = append(list, patched(about, bare-20, kind))
 	}

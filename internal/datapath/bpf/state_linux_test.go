@@ -14,7 +14,6 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
 
 // What the programs remember and count, and packets at the edges of their rules. The parts share a
@@ -130,8 +129,8 @@ func flowStates(t *testing.T, k *runner, s testAddrs) {
 }
 
 var (
-	probeSYN   = dprtest.Options{Flags: dprtest.SYN, Window: probeport.Window}
-	probeReply = dprtest.Options{Flags: dprtest.RST | dprtest.ACK, Window: probeport.Window}
+	probeSYN   = dprtest.Options{Flags: dprtest.SYN, Window: datapath.ProbeWindow}
+	probeReply = dprtest.Options{Flags: dprtest.RST | dprtest.ACK, Window: datapath.ProbeWindow}
 )
 
 // Connections from peers are counted by their SYNs, UDP flows once, and probes not at all.
@@ -142,11 +141,11 @@ func countsOfRedirects(t *testing.T, k *runner, s testAddrs) {
 	udp.RedirectedIn.Store(0)
 	k.expect(t, "drop, no entry", errorAbout(s, dprtest.UDP(game, s.client, data)))
 	k.expect(t, "pass, from peer", dprtest.TCP(s.client, at, data))
-	k.expect(t, "redirect", dprtest.TCP(withPort(at, probeport.First), at, probeSYN), dprtest.TCP(withPort(at, probeport.First+probeport.Count-1), at, probeSYN))
+	k.expect(t, "redirect", dprtest.TCP(withPort(at, datapath.FirstProbePort), at, probeSYN), dprtest.TCP(withPort(at, datapath.FirstProbePort+datapath.ProbePortCount-1), at, probeSYN))
 	require.Zero(t, tcp.RedirectedIn.Load()+udp.RedirectedIn.Load())
-	k.expect(t, "pass, from peer", dprtest.TCP(withPort(at, probeport.First), at, syn))
+	k.expect(t, "pass, from peer", dprtest.TCP(withPort(at, datapath.FirstProbePort), at, syn))
 	require.EqualValues(t, 1, tcp.RedirectedIn.Swap(0), "a peer may be a client")
-	for _, client := range []netip.AddrPort{withPort(s.client, probeport.First+1), withPort(at, probeport.First-1), withPort(at, probeport.First+probeport.Count)} {
+	for _, client := range []netip.AddrPort{withPort(s.client, datapath.FirstProbePort+1), withPort(at, datapath.FirstProbePort-1), withPort(at, datapath.FirstProbePort+datapath.ProbePortCount)} {
 		k.expect(t, "pass, from peer", dprtest.TCP(client, at, probeSYN))
 		require.EqualValues(t, 1, tcp.RedirectedIn.Swap(0), client)
 	}
@@ -159,12 +158,12 @@ func probesFromNodes(t *testing.T, k *runner, s testAddrs) {
 	count := &k.flows.Counters("", "web").RedirectedIn
 	count.Store(0)
 	put(t, k.progs.objects.TunnelSources, encodeAddr(s.client.Addr()), datapathTunnelSource{Peer: k.flows.slots[target{peer: l2Peer}]})
-	k.expect(t, "redirect", dprtest.TCP(withPort(s.client, probeport.First), s.peer[dpr.L2], probeSYN))
+	k.expect(t, "redirect", dprtest.TCP(withPort(s.client, datapath.FirstProbePort), s.peer[dpr.L2], probeSYN))
 	require.Zero(t, count.Load())
 
 	second := netip.AddrPortFrom(k.cfg.Node.Addr().Next(), port)
 	put(t, k.progs.objects.Services, endpoint{addr: second.Addr(), port: port, protocol: protocolTCP}.key(), datapathService{})
-	k.expect(t, "redirect", dprtest.TCP(second, withPort(k.cfg.Node, probeport.First), probeReply))
+	k.expect(t, "redirect", dprtest.TCP(second, withPort(k.cfg.Node, datapath.FirstProbePort), probeReply))
 }
 
 // A reinjected packet is not captured again, and loses its mark.

@@ -16,8 +16,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
 
 // A tap sees where packets really go, which a test run does not tell. It gives a runner's host a
@@ -162,7 +162,7 @@ func sendTagged(t *testing.T, k *runner, s testAddrs, ingress *ebpf.Program, tag
 		}
 		require.Equal(t, want, p.awaitDestination(t, out, false), dprtest.Describe(in))
 	}
-	for _, b := range [][]byte{dprtest.TCP(s.client, s.own, syn), dprtest.TCP(s.own, withPort(s.own, probeport.First), probeReply)} {
+	for _, b := range [][]byte{dprtest.TCP(s.client, s.own, syn), dprtest.TCP(s.own, withPort(s.own, datapath.FirstProbePort), probeReply)} {
 		goes("engine", b, b)
 	}
 	defer k.install(t, s, l2Peer)()

@@ -21,9 +21,9 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/tun"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
 
 func TestMain(m *testing.M) {
@@ -180,7 +180,7 @@ func (e *fakeEngine) run() {
 }
 
 func (e *fakeEngine) record(b []byte) {
-	if h := new(header.Packet); h.Parse(b) == header.OK && h.SrcPort == port && h.TCPFlags&header.RST != 0 && !probeport.Is(h.DstPort) {
+	if h := new(header.Packet); h.Parse(b) == header.OK && h.SrcPort == port && h.TCPFlags&header.RST != 0 && !datapath.IsProbePort(h.DstPort) {
 		return // no server listens
 	}
 	decoder := gopacket.Decoder(layers.LayerTypeIPv4)

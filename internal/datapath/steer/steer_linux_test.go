@@ -18,11 +18,11 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/linux/mmsg"
-	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
 
 const syn, ack, fin, rst = dprtest.SYN, dprtest.ACK, dprtest.FIN, dprtest.RST
@@ -77,10 +77,10 @@ func TestRules(t *testing.T) {
 				{"foreign address, other port", in, r.tcp(client, at(a.foreign, 83), ack), stack, stack, stack},
 				{"foreign fragments", in, r.udp(client, at(a.foreign, 53), 2000), engine, nobody, stack},
 				{"foreign error", in, icmp(r.udp(at(a.foreign, 53), client, 0)), engine, nobody, stack},
-				{"response to a probe", in, r.probeReply(web, at(a.node, probeport.First)), engine, stack, stack},
-				{"forged reply to a port of probes", in, r.tcp(web, at(a.node, probeport.First), rst|ack), stack, stack, stack},
+				{"response to a probe", in, r.probeReply(web, at(a.node, datapath.FirstProbePort)), engine, stack, stack},
+				{"forged reply to a port of probes", in, r.tcp(web, at(a.node, datapath.FirstProbePort), rst|ack), stack, stack, stack},
 				{"forged reply of a known flow", in, r.tcp(web, translated, ack), nobody, nobody, nobody},
-				{"SYN-ACK from a client", in, r.tcp(client, at(a.node, probeport.First), syn|ack), stack, stack, stack},
+				{"SYN-ACK from a client", in, r.tcp(client, at(a.node, datapath.FirstProbePort), syn|ack), stack, stack, stack},
 				{"client's fragments for no service", in, r.udp(client, at(a.node, 9), 2000), stack, stack, stack},
 
 				{"reply of a known flow", out, r.tcp(web, translated, ack), engine, engine, stack},

@@ -18,12 +18,12 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/tun"
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/linux/mmsg"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/packet/probeport"
 )
 
 const timeout, tick = 20 * time.Second, 2 * time.Millisecond
@@ -267,7 +267,7 @@ func (r *testbed) tcp(src, dst netip.AddrPort, flags dprtest.Flags) []byte {
 
 func (r *testbed) probeReply(src, dst netip.AddrPort) []byte {
 	o := r.options(dprtest.RST|dprtest.ACK, 0)
-	o.Window = probeport.Window
+	o.Window = datapath.ProbeWindow
 	return dprtest.TCP(src, dst, o)
 }
 

@@ -6,7 +6,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/linux/conntrack"
 	"github.com/carom-dpr/carom/internal/linux/sockdiag"
 )
 
@@ -14,7 +13,7 @@ import (
 // containers, in connection tracking.
 type Sockets struct {
 	diag      *sockdiag.Socket
-	conntrack *conntrack.Socket // nil without connection tracking
+	conntrack *conntrackSocket // nil without connection tracking
 }
 
 // OpenSockets opens sockets that stay in the network namespace of the calling thread.
@@ -23,7 +22,7 @@ func OpenSockets() (*Sockets, error) {
 	if err != nil {
 		return nil, err
 	}
-	tracked, _ := conntrack.Open() // without tracking no port leads to a container
+	tracked, _ := openConntrack() // without tracking no port leads to a container
 	return &Sockets{diag, tracked}, nil
 }
 
@@ -36,7 +35,7 @@ func (t *Sockets) Close() error {
 }
 
 func (t *Sockets) hasConntrackEntries() bool {
-	return t.conntrack != nil && t.conntrack.MayHaveEntries()
+	return t.conntrack != nil && t.conntrack.mayHaveEntries()
 }
 
 // SocketStates returns the state of each connection.
@@ -51,7 +50,7 @@ func (t *Sockets) SocketStates(keys []dpr.FlowKey) ([]flowstate.SocketState, err
 		if results[i] != flowstate.SocketGone || !tracks {
 			continue
 		}
-		open, err := t.conntrack.HasOpenDNAT(keys[i])
+		open, err := t.conntrack.hasOpenDNAT(keys[i])
 		if err != nil {
 			return nil, err
 		}
@@ -74,7 +73,7 @@ func (t *Sockets) HasConnection(c dpr.FlowKey, timeWait bool) bool {
 	if !t.hasConntrackEntries() {
 		return false
 	}
-	open, _ := t.conntrack.HasOpenDNAT(c) // a kernel may track connections and lack the netlink interface
+	open, _ := t.conntrack.hasOpenDNAT(c) // a kernel may track connections and lack the netlink interface
 	return open
 }
 
@@ -90,7 +89,7 @@ func (t *Sockets) List(each func(c dpr.FlowKey, closing bool)) error {
 	if err != nil || !t.hasConntrackEntries() {
 		return err
 	}
-	return t.conntrack.ListOpenDNAT(each)
+	return t.conntrack.listOpenDNAT(each)
 }
 
 // Abort resets the wanted connections, and returns their number. It cannot reach those of containers.

@@ -36,7 +36,7 @@ char __license[] SEC("license") = "Dual BSD/GPL";
 /* The TUN interface that leads to the engine. Set by the loader, like all constants that follow. */
 const volatile __u32 tun_ifindex = 0;
 
-/* The range of ports that probes come from, and the window of probes and their replies; see package probeport. */
+/* The range of ports that probes come from, and the window of probes and their replies; see datapath.FirstProbePort. */
 const volatile __u16 first_probe_port = 0, probe_port_count = 0, probe_window = 0;
 
 /* The slot in peers that has the path of the probe that is being sent. */

@@ -1,4 +1,4 @@
-package probeport
+package datapath
 
 import (
 	"testing"
@@ -6,8 +6,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestIs(t *testing.T) {
+func TestIsProbePort(t *testing.T) {
 	for port, want := range map[uint16]bool{4095: false, 4096: true, 8191: true, 8192: false} {
-		require.Equal(t, want, Is(port), port)
+		require.Equal(t, want, IsProbePort(port), port)
 	}
 }

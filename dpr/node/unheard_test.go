@@ -1,4 +1,4 @@
-package peerlog
+package node
 
 import (
 	"net/netip"
@@ -6,7 +6,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/reports"
 )
 
@@ -15,25 +14,6 @@ func TestTargetsWithoutReports(t *testing.T) {
 	targets := addrPorts("192.0.2.2:1", "192.0.2.3:1", "192.0.2.255:1", "255.255.255.255:1", "192.0.2.4:1", "10.0.0.1:1", "10.0.0.255:1")
 	require.Len(t, listUnheard(targets, []reports.Member{{Local: true}}, networks), len(targets))
 	require.Empty(t, listUnheard(targets[:1], []reports.Member{{Local: true, Node: targets[0]}}, networks), "a host that lists only itself")
-	require.False(t, network.IsBroadcast(ips("ffff:ffff::1")[0], networks))
 	peer := reports.Member{Node: targets[0], Frontends: ips("192.0.2.3")}
 	require.Equal(t, ips("192.0.2.4", "10.0.0.1", "10.0.0.255"), listUnheard(targets, []reports.Member{peer}, networks))
-}
-
-func TestNetworksOfThisHost(t *testing.T) {
-	require.Contains(t, network.Prefixes(), netip.MustParsePrefix("127.0.0.1/8"))
-}
-
-func ips(texts ...string) (list []netip.Addr) {
-	for _, text := range texts {
-		list = append(list, netip.MustParseAddr(text))
-	}
-	return list
-}
-
-func addrPorts(texts ...string) (list []netip.AddrPort) {
-	for _, text := range texts {
-		list = append(list, netip.MustParseAddrPort(text))
-	}
-	return list
 }

@@ -1,7 +1,4 @@
-// Package peerlog writes one line when another host joins, leaves, falls silent, dies, or comes back. If the same thing
-// happens to several hosts at once, they share a line. Each line is a difference between two outputs of the machine of
-// package cluster.
-package peerlog
+package node
 
 import (
 	"log/slog"
@@ -14,11 +11,12 @@ import (
 	"github.com/carom-dpr/carom/internal/reports"
 )
 
-// A Log logs what happens to the peers of one host.
-type Log struct {
-	Logger *slog.Logger
-	// Period is this host's report period.
-	Period time.Duration
+// A peerLog writes one line when another host joins, leaves, falls silent, dies, or comes back. If the same thing
+// happens to several hosts at once, they share a line. Each line is a difference between two outputs of the
+// [cluster.Machine].
+type peerLog struct {
+	logger *slog.Logger
+	period time.Duration // this host's report period
 }
 
 // A loggedState is a host's state as the log shows it.
@@ -51,7 +49,7 @@ var loggedTransitions = []struct {
 // silentPeriods is how many report periods a host can be quiet before it counts as silent.
 const silentPeriods = 3
 
-func (l Log) loggedStateOf(p *cluster.Peer) loggedState {
+func (l peerLog) loggedStateOf(p *cluster.Peer) loggedState {
 	switch {
 	case p == nil:
 		return stateUnknown
@@ -59,7 +57,7 @@ func (l Log) loggedStateOf(p *cluster.Peer) loggedState {
 		return stateRetired
 	case p.State == cluster.Dead:
 		return stateDead
-	case p.Reporting && p.Member.State < reports.Stale && p.Age <= silentPeriods*max(p.Period, l.Period):
+	case p.Reporting && p.Member.State < reports.Stale && p.Age <= silentPeriods*max(p.Period, l.period):
 		return stateUp
 	case p.Final:
 		return stateStopped
@@ -67,8 +65,8 @@ func (l Log) loggedStateOf(p *cluster.Peer) loggedState {
 	return stateSilent
 }
 
-// Changes logs what has happened to other hosts between two outputs.
-func (l Log) Changes(before, now *cluster.Output) {
+// logChanges logs what has happened to other hosts between two outputs.
+func (l peerLog) logChanges(before, now *cluster.Output) {
 	hosts, since := make([][]string, len(loggedTransitions)), make([]time.Time, len(loggedTransitions))
 	for i := range now.Peers {
 		p := &now.Peers[i]
@@ -95,40 +93,40 @@ func (l Log) Changes(before, now *cluster.Output) {
 		switch {
 		case len(hosts[j]) == 0:
 		case t.warn:
-			l.Logger.Warn(t.text, "event", t.event, "hosts", hosts[j], "since", since[j].Format(time.TimeOnly))
+			l.logger.Warn(t.text, "event", t.event, "hosts", hosts[j], "since", since[j].Format(time.TimeOnly))
 		default:
-			l.Logger.Info(t.text, "event", t.event, "hosts", hosts[j])
+			l.logger.Info(t.text, "event", t.event, "hosts", hosts[j])
 		}
 	}
 }
 
 // logTakeover logs that a takeover has begun or ended. Either peer may be nil.
-func (l Log) logTakeover(was, p *cluster.Peer, now time.Time) {
+func (l peerLog) logTakeover(was, p *cluster.Peer, now time.Time) {
 	had, has := was != nil && was.Takeover.IsAnnounced(), p != nil && p.Takeover.IsAnnounced()
 	switch {
 	case has && !had:
-		l.Logger.Warn("a host is unreachable: this one has taken over its addresses", "event", "address-taken", "host", p.ID, "addrs", p.Takeover.Addrs,
+		l.logger.Warn("a host is unreachable: this one has taken over its addresses", "event", "address-taken", "host", p.ID, "addrs", p.Takeover.Addrs,
 			"silent", now.Sub(p.LastReport).Round(time.Millisecond))
 	case had && !has:
-		l.Logger.Info("this host has released the addresses of another", "event", "address-returned", "host", was.ID,
+		l.logger.Info("this host has released the addresses of another", "event", "address-returned", "host", was.ID,
 			"back", p != nil && p.State == cluster.Alive)
 	}
 }
 
-func (l Log) logSync(was, p *cluster.Peer) {
+func (l peerLog) logSync(was, p *cluster.Peer) {
 	switch failed := was != nil && was.SyncFailed; {
 	case p.SyncFailed && !failed:
-		l.Logger.Warn("a peer reports but does not respond to queries, so this host may reset connections that it serves: open its TCP port",
+		l.logger.Warn("a peer reports but does not respond to queries, so this host may reset connections that it serves: open its TCP port",
 			"peer", p.ID, "at", p.Node)
 	case failed && !p.SyncFailed && p.State == cluster.Alive:
-		l.Logger.Info("a peer responds to queries again", "peer", p.ID)
+		l.logger.Info("a peer responds to queries again", "peer", p.ID)
 	}
 }
 
-// Unheard logs the targets of this host's reports from which none have come. ports says what firewalls must admit.
-func (l Log) Unheard(targets []netip.AddrPort, members []reports.Member, ports string) {
+// logUnheard logs the targets of this host's reports from which none have come. ports says what firewalls must admit.
+func (l peerLog) logUnheard(targets []netip.AddrPort, members []reports.Member, ports string) {
 	if silent := listUnheard(targets, members, network.Prefixes()); len(silent) > 0 {
-		l.Logger.Warn("no reports from some peers: they are not running, their peers lack this host, a firewall blocks their reports, "+
+		l.logger.Warn("no reports from some peers: they are not running, their peers lack this host, a firewall blocks their reports, "+
 			"the network carries no broadcasts, or this host rejects them (which is logged separately)",
 			"event", "peers-unheard", "peers", silent, "open", ports)
 	}

@@ -1,4 +1,4 @@
-package conntrack
+package network
 
 import (
 	"errors"
@@ -13,41 +13,42 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 )
 
-// A Socket looks up connections in the network namespace in which it was opened. It is safe
-// for concurrent use.
-type Socket struct {
+// A conntrackSocket looks up TCP connections in the connection tracking of the network namespace in which it was
+// opened. That includes the connections of containers, whose sockets are in other namespaces. It is safe for concurrent
+// use.
+type conntrackSocket struct {
 	conn  *conntrack.Conn
 	count *os.File // belongs to that namespace; nil if the kernel's module was not loaded at first
 }
 
-const countFile = "/proc/sys/net/netfilter/nf_conntrack_count"
+const conntrackCountFile = "/proc/sys/net/netfilter/nf_conntrack_count"
 
-// Open opens a socket. The kernel's module may be loaded later, as when Docker starts after the router.
-func Open() (*Socket, error) {
+// openConntrack opens a socket. The kernel's module may be loaded later, as when Docker starts after the router.
+func openConntrack() (*conntrackSocket, error) {
 	conn, err := conntrack.Dial(nil)
 	if err != nil {
 		return nil, fmt.Errorf("conntrack: %w", err)
 	}
-	count, err := os.Open(countFile)
+	count, err := os.Open(conntrackCountFile)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("conntrack: %w", errors.Join(err, conn.Close()))
 	}
-	return &Socket{conn, count}, nil
+	return &conntrackSocket{conn, count}, nil
 }
 
 // Close closes the socket.
-func (s *Socket) Close() error {
+func (s *conntrackSocket) Close() error {
 	if s.count == nil {
 		return s.conn.Close()
 	}
 	return errors.Join(s.conn.Close(), s.count.Close())
 }
 
-// MayHaveEntries returns false if no connection is tracked. The kernel tracks connections only if a
+// mayHaveEntries returns false if no connection is tracked. The kernel tracks connections only if a
 // firewall rule needs it. Call it before the other methods, whose requests would load the kernel's module.
-func (s *Socket) MayHaveEntries() bool {
+func (s *conntrackSocket) mayHaveEntries() bool {
 	if s.count == nil {
-		_, err := os.Stat(countFile) // its number would be that of this thread's namespace
+		_, err := os.Stat(conntrackCountFile) // its number would be that of this thread's namespace
 		return err == nil
 	}
 	var b [1]byte
@@ -57,16 +58,16 @@ func (s *Socket) MayHaveEntries() bool {
 
 // The states of an open tracked TCP connection, as in the kernel's nf_conntrack_tcp.h: from
 // established to waiting for the last ACK.
-const established, lastACK = 3, 6
+const trackedEstablished, trackedLastACK = 3, 6
 
 func isOpenDNAT(f *conntrack.Flow) bool {
 	tcp := f.ProtoInfo.TCP
-	return f.Status.DstNAT() && tcp != nil && established <= tcp.State && tcp.State <= lastACK
+	return f.Status.DstNAT() && tcp != nil && trackedEstablished <= tcp.State && tcp.State <= trackedLastACK
 }
 
-// HasOpenDNAT reports whether a TCP connection is open and has its destination translated, as those to the
+// hasOpenDNAT reports whether a TCP connection is open and has its destination translated, as those to the
 // published ports of containers do.
-func (s *Socket) HasOpenDNAT(key dpr.FlowKey) (bool, error) {
+func (s *conntrackSocket) hasOpenDNAT(key dpr.FlowKey) (bool, error) {
 	f, err := s.conn.Get(conntrack.Flow{TupleOrig: conntrack.Tuple{
 		IP:    conntrack.IPTuple{SourceAddress: key.Client.Addr().Unmap(), DestinationAddress: key.Frontend.Addr().Unmap()},
 		Proto: conntrack.ProtoTuple{Protocol: unix.IPPROTO_TCP, SourcePort: key.Client.Port(), DestinationPort: key.Frontend.Port()},
@@ -77,10 +78,10 @@ func (s *Socket) HasOpenDNAT(key dpr.FlowKey) (bool, error) {
 	return isOpenDNAT(&f), nil
 }
 
-// ListOpenDNAT calls each with all connections for which HasOpenDNAT returns true, and with whether one end has
+// listOpenDNAT calls each with all connections for which hasOpenDNAT returns true, and with whether one end has
 // closed. It has all entries with destination NAT in memory at once. Before Linux 5.15, which ignores the filter,
 // that is so for all entries.
-func (s *Socket) ListOpenDNAT(each func(key dpr.FlowKey, closing bool)) error {
+func (s *conntrackSocket) listOpenDNAT(each func(key dpr.FlowKey, closing bool)) error {
 	flows, err := s.conn.DumpFilter(conntrack.NewFilter().Status(conntrack.StatusDstNAT), nil)
 	if err != nil {
 		return fmt.Errorf("conntrack: listing connections: %w", err)
@@ -89,7 +90,7 @@ func (s *Socket) ListOpenDNAT(each func(key dpr.FlowKey, closing bool)) error {
 		if f := &flows[i]; isOpenDNAT(f) {
 			ip, ports := f.TupleOrig.IP, f.TupleOrig.Proto
 			client, frontend := netip.AddrPortFrom(ip.SourceAddress, ports.SourcePort), netip.AddrPortFrom(ip.DestinationAddress, ports.DestinationPort)
-			each(dpr.FlowKey{Client: client, Frontend: frontend}, f.ProtoInfo.TCP.State != established)
+			each(dpr.FlowKey{Client: client, Frontend: frontend}, f.ProtoInfo.TCP.State != trackedEstablished)
 		}
 	}
 	return nil

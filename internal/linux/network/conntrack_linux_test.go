@@ -1,4 +1,4 @@
-package conntrack
+package network
 
 import (
 	"net/netip"
@@ -30,22 +30,22 @@ func TestOpenDNAT(t *testing.T) {
 		require.NoError(t, err)
 		defer ln.Close()
 	}
-	var s *Socket
+	var s *conntrackSocket
 	require.NoError(t, host.Do(func() (err error) {
-		s, err = Open()
+		s, err = openConntrack()
 		return err
 	}))
 	defer s.Close()
-	require.NoError(t, host.Do(func() error { return lab.ExhaustDescriptors(Open) }))
+	require.NoError(t, host.Do(func() error { return lab.ExhaustDescriptors(openConntrack) }))
 	require.NoError(t, client.Do(func() error {
-		untracked, err := Open()
+		untracked, err := openConntrack()
 		require.NoError(t, err)
-		require.False(t, untracked.MayHaveEntries(), "this host has no firewall")
+		require.False(t, untracked.mayHaveEntries(), "this host has no firewall")
 		return untracked.Close()
 	}))
 	for in := range lab.Injections(t) {
 		require.ErrorIs(t, in.Do(func() error {
-			s, err := Open()
+			s, err := openConntrack()
 			if err != nil {
 				return err
 			}
@@ -61,37 +61,37 @@ func TestOpenDNAT(t *testing.T) {
 			key := dpr.FlowKey{Client: netip.MustParseAddrPort(c.LocalAddr().String()), Frontend: to}
 			translated := func(want bool) func() bool {
 				return func() bool {
-					got, err := s.HasOpenDNAT(key)
+					got, err := s.hasOpenDNAT(key)
 					require.NoError(t, err)
 					return got == want
 				}
 			}
 			require.True(t, translated(want)(), "%v", to)
 			var listed []dpr.FlowKey
-			require.NoError(t, s.ListOpenDNAT(func(key dpr.FlowKey, closing bool) {
+			require.NoError(t, s.listOpenDNAT(func(key dpr.FlowKey, closing bool) {
 				require.False(t, closing)
 				listed = append(listed, key)
 			}))
 			require.Equal(t, map[bool][]dpr.FlowKey{true: {key}}[want], listed)
-			require.True(t, s.MayHaveEntries())
+			require.True(t, s.mayHaveEntries())
 			require.NoError(t, c.(interface{ SetLinger(int) error }).SetLinger(0))
 			require.NoError(t, c.Close())
 			require.Eventually(t, translated(false), time.Minute, time.Millisecond)
 		}
-		unknown, err := s.HasOpenDNAT(unused)
+		unknown, err := s.hasOpenDNAT(unused)
 		require.NoError(t, err)
 		require.False(t, unknown)
 	}
 	require.NoError(t, s.Close())
-	require.True(t, s.MayHaveEntries(), "if it is unknown")
-	require.Error(t, s.ListOpenDNAT(nil))
-	_, err = s.HasOpenDNAT(unused)
+	require.True(t, s.mayHaveEntries(), "if it is unknown")
+	require.Error(t, s.listOpenDNAT(nil))
+	_, err = s.hasOpenDNAT(unused)
 	require.Error(t, err)
 }
 
 func TestWhichEntriesAreOpen(t *testing.T) {
 	require.False(t, isOpenDNAT(&conntrack.Flow{Status: conntrack.StatusDstNAT}), "not TCP")
-	for state, want := range map[byte]bool{established - 1: false, established: true, lastACK: true, lastACK + 1: false} {
+	for state, want := range map[byte]bool{trackedEstablished - 1: false, trackedEstablished: true, trackedLastACK: true, trackedLastACK + 1: false} {
 		info := conntrack.ProtoInfo{TCP: &conntrack.ProtoInfoTCP{State: state}}
 		require.Equal(t, want, isOpenDNAT(&conntrack.Flow{Status: conntrack.StatusDstNAT, ProtoInfo: info}))
 		require.False(t, isOpenDNAT(&conntrack.Flow{Status: ^conntrack.StatusDstNAT, ProtoInfo: info}), "old kernels list these, too")
