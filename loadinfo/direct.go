@@ -6,16 +6,12 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
-	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/resolve"
 )
-
-// resolveInterval is the time between two lookups of the peers' names.
-const resolveInterval = 15 * time.Second
 
 // direct is the default transport: it sends each report to all peers, and follows their names.
 type direct struct {
@@ -65,19 +61,18 @@ func openDirect(host reports.TransportConfig) (reports.Transport, error) {
 	return d, nil
 }
 
-// targets returns the destinations of reports. This host is among them only if there is no other.
+// targets returns the destinations of reports. Unlike a node it accepts loopback addresses for a name,
+// so that one machine can have several hosts.
 func (d *direct) targets() []netip.AddrPort {
 	list := slices.Clone(d.addrs)
 	for _, name := range d.names {
 		for _, a := range d.resolver.Addrs(name) {
-			list = append(list, netip.AddrPortFrom(a, d.host.Addr.Port()))
+			if !a.IsUnspecified() {
+				list = append(list, netip.AddrPortFrom(a, d.host.Addr.Port()))
+			}
 		}
 	}
-	list = slices.DeleteFunc(list, func(to netip.AddrPort) bool { return to == d.host.Addr || to.Addr().IsUnspecified() })
-	if len(list) == 0 {
-		return []netip.AddrPort{d.host.Addr}
-	}
-	return list
+	return resolve.Targets(list, d.host.Addr)
 }
 
 func (d *direct) Run(ctx context.Context) error {
@@ -85,15 +80,11 @@ func (d *direct) Run(ctx context.Context) error {
 	defer resolving.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	family := "ip6"
-	if d.host.Addr.Addr().Is4() {
-		family = "ip4"
-	}
 	resolving.Go(ctx, func() {
 		for len(d.names) > 0 && ctx.Err() == nil {
-			d.resolver.Refresh(ctx, family, d.names, d.host.Logger)
+			d.resolver.Refresh(ctx, resolve.NetworkOf(d.host.Addr.Addr()), d.names, d.host.Logger)
 			_ = d.SetTargets(d.targets()) // fails only for addresses that targets leaves out
-			cadence.Sleep(ctx, resolveInterval)
+			cadence.Sleep(ctx, resolve.Interval)
 		}
 	})
 	return d.Broadcaster.Run(ctx)

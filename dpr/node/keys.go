@@ -2,10 +2,6 @@ package node
 
 import (
 	"crypto/sha256"
-	"errors"
-	"fmt"
-	"net/netip"
-	"syscall"
 
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
@@ -16,30 +12,6 @@ import (
 func (c *Config) hashSeed() [16]byte {
 	sum := sha256.Sum256([]byte("carom flow hash seed\x00" + c.Cluster))
 	return [16]byte(sum[:16])
-}
-
-// openTransport opens the configured transport, or else one on the socket.
-func (c *Config) openTransport(table *reports.Table, conn reports.PacketConn) (reports.Transport, error) {
-	if c.Transport != nil {
-		t, err := c.Transport(reports.TransportConfig{
-			Table: table, Keys: c.keyring, Addr: netip.AddrPortFrom(c.Addr, c.ReportPort), Peers: c.Peers, Period: c.Period, Logger: c.Logger,
-		})
-		if err == nil && t == nil {
-			err = errors.New("it returned nil and no error: return a transport")
-		}
-		if _, namesField := errors.AsType[FieldError](err); err != nil && !namesField {
-			err = fmt.Errorf("node: %w", setting.Within("Transport", err))
-		}
-		return t, err
-	}
-	return reports.NewBroadcaster(reports.BroadcasterConfig{
-		Table:  table,
-		Conn:   conn,
-		To:     c.reportTargets(),
-		Period: c.Period,
-		Keys:   c.keyring,
-		Logger: c.Logger,
-	})
 }
 
 // validateKeys checks Keys, and makes the keyring from them.
@@ -56,18 +28,4 @@ func (c *Config) validateKeyChange(old *Config) error {
 			"add the new key after the old one on all hosts, then put it first on all, then remove the old one")
 	}
 	return nil
-}
-
-// A reportSocket sends nothing while this host lacks its node address. The kernel would choose another
-// source, and peers would never take over from a host that they cannot reach.
-type reportSocket struct {
-	reports.PacketConn
-	n *router
-}
-
-func (s reportSocket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
-	if s.n.view.Load().own.IsLost(s.n.cfg.Addr) {
-		return 0, syscall.EADDRNOTAVAIL
-	}
-	return s.PacketConn.WriteToUDPAddrPort(b, to)
 }

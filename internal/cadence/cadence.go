@@ -1,4 +1,4 @@
-// Package cadence says when periodic work and load reports are due.
+// Package cadence says when periodic work is due.
 //
 // It makes the periodic work of a process happen at the same moments. For an idle
 // process waking up is the largest cost, whatever it then does: 0.2 to 0.3 ms of processor

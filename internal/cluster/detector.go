@@ -3,7 +3,7 @@ package cluster
 import (
 	"time"
 
-	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // A host whose reports stop need not be dead. Its router may have stopped or hung, or the network between the
@@ -153,7 +153,7 @@ func (m *Machine) stateOf(p *peer) State {
 		return Dead
 	case d.lostPings >= maxLostPings:
 		return Unreachable
-	case m.since(d.lastResponse) < cadence.LateAfter(m.cfg.Period):
+	case m.since(d.lastResponse) < reports.LateAfter(m.cfg.Period):
 		return Silent
 	}
 	return Suspect

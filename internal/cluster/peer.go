@@ -6,7 +6,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/reports"
 )
 
@@ -141,7 +140,7 @@ func (m *Machine) observeMembers(members []reports.Member) {
 }
 
 func (m *Machine) observeMember(p *peer, member *reports.Member) {
-	reported, lateAfter := m.now.Add(-member.Age), cadence.LateAfter(max(member.Period, m.cfg.Period))
+	reported, lateAfter := m.now.Add(-member.Age), reports.LateAfter(max(member.Period, m.cfg.Period))
 	p.timely = member.Age <= lateAfter
 	if p.timely {
 		m.wakeAt(reported.Add(lateAfter + time.Millisecond))
@@ -180,7 +179,7 @@ func (m *Machine) recordReport(p *peer, at time.Time) {
 // reportedAfter reports whether a peer's router ran after a time. A report that comes a little later may
 // have been on its way.
 func (m *Machine) reportedAfter(p *peer, t time.Time) bool {
-	return p.lastReport.Sub(t) > cadence.LateAfter(m.periodOf(p))
+	return p.lastReport.Sub(t) > reports.LateAfter(m.periodOf(p))
 }
 
 // retire records that a peer has been gone for good since a time, unless it has reported since. The next syncs

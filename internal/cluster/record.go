@@ -5,7 +5,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/reports"
 )
 
@@ -149,7 +148,7 @@ func (m *Machine) mergeRecords(e *Event) {
 // isNewer reports whether a report that another host has heard changes what is known of a peer. Small differences
 // do not, or the time would creep forward as hosts pass it on.
 func (m *Machine) isNewer(p *peer, heard time.Time) bool {
-	isLater := func(t time.Time) bool { return !t.IsZero() && heard.Sub(t) > cadence.LateAfter(m.periodOf(p)) }
+	isLater := func(t time.Time) bool { return !t.IsZero() && heard.Sub(t) > reports.LateAfter(m.periodOf(p)) }
 	return isLater(p.lastReport) || isLater(p.retiredAt)
 }
 

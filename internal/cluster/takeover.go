@@ -7,7 +7,6 @@ import (
 
 	"github.com/dchest/siphash"
 
-	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/reports"
 )
 
@@ -135,7 +134,7 @@ func (m *Machine) shouldTakeOver(owner *peer) bool {
 		}
 	}
 	period := m.periodOf(owner)
-	missed := latest(owner.lastReport, owner.detector.lastResponse).Add(cadence.LateAfter(period))
+	missed := latest(owner.lastReport, owner.detector.lastResponse).Add(reports.LateAfter(period))
 	turn := latest(missed, t.electionStart).Add(time.Duration(ahead*turnPeriods) * period)
 	m.wakeAt(turn)
 	return ours < maxTakeovers && !m.now.Before(turn)

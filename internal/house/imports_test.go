@@ -113,7 +113,7 @@ var rules = []rule{
 	},
 	{
 		pkgs:  patterns{"./internal/cluster"},
-		only:  patterns{"cmp", "maps", "net/netip", "slices", "time", "./internal/cadence", "github.com/dchest/siphash", "./internal/reports"},
+		only:  patterns{"cmp", "maps", "net/netip", "slices", "time", "github.com/dchest/siphash", "./internal/reports"},
 		never: patterns{"./dpr/..."},
 		why:   "the state machine has no lock, context, randomness or I/O, so that a simulation shows what it does",
 	},

@@ -103,7 +103,7 @@ func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval t
 // isSmallChange reports whether a service has changed so little between two polls that the next one is
 // unlikely to find a large change.
 func isSmallChange(next, prev ServiceReport) bool {
-	return next.equalExceptLoad(&prev) && !cadence.IsHalfLargeChange(next.Conns, prev.Conns)
+	return next.equalExceptLoad(&prev) && !isHalfLargeCountChange(next.Conns, prev.Conns)
 }
 
 // sendFinalReport tells peers to send no new connections here.
@@ -124,7 +124,7 @@ func isLargeChange(prev *Report, next Report) bool {
 	}
 	for i, s := range next.Services {
 		old := prev.Services[i]
-		if !s.equalExceptLoad(&old) || cadence.IsLargeChange(s.Conns, old.Conns) {
+		if !s.equalExceptLoad(&old) || IsLargeCountChange(s.Conns, old.Conns) {
 			return true
 		}
 	}

@@ -6,8 +6,6 @@ import (
 	"net/netip"
 	"slices"
 	"time"
-
-	"github.com/carom-dpr/carom/internal/cadence"
 )
 
 // The reasons for refusing a report.
@@ -57,7 +55,7 @@ func (t *Table) receive(r Report, now time.Time, verified bool) error {
 		rec.joinedAt, rec.reportCount = now, 0 // a gap restarts the hold-down
 	}
 	was := rec.state
-	isLate := age(rec.lastReport, now) > cadence.LateAfter(max(r.Period, t.cfg.Period))
+	isLate := age(rec.lastReport, now) > LateAfter(max(r.Period, t.cfg.Period))
 	isMajor := isLate || isLargeChange(&rec.report, r) ||
 		r.HoldingsVersion != rec.report.HoldingsVersion || !slices.Equal(r.Takeovers, rec.report.Takeovers)
 	if isLate {

@@ -28,6 +28,19 @@ func ParsePeer(text string, port uint16) (addr netip.AddrPort, name string, err 
 	return addr, "", nil
 }
 
+// Targets returns the destinations of a host's reports, and may overwrite peers. It leaves out the host's own address,
+// so that the host is not woken by its own reports, unless there is no other.
+func Targets(peers []netip.AddrPort, own netip.AddrPort) []netip.AddrPort {
+	own = unmap(own)
+	others := slices.DeleteFunc(peers, func(peer netip.AddrPort) bool { return unmap(peer) == own })
+	if len(others) == 0 {
+		return []netip.AddrPort{own}
+	}
+	return others
+}
+
+func unmap(a netip.AddrPort) netip.AddrPort { return netip.AddrPortFrom(a.Addr().Unmap(), a.Port()) }
+
 // BroadcastOf returns the broadcast address of the IPv4 network of an address of this host. If no interface has the
 // address, it returns 255.255.255.255.
 func BroadcastOf(addr netip.Addr) netip.Addr {

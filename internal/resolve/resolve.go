@@ -10,9 +10,13 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/carom-dpr/carom/internal/guard"
 )
+
+// Interval is the time between two lookups of the peers' names.
+const Interval = 15 * time.Second
 
 // maxLookups is how many names are looked up at a time.
 const maxLookups = 16
@@ -59,6 +63,14 @@ func (c *Cache) Refresh(ctx context.Context, network string, names []string, log
 		})
 	}
 	lookups.Wait()
+}
+
+// NetworkOf returns the network in which Refresh finds the peers of a host with this address.
+func NetworkOf(own netip.Addr) string {
+	if own.Unmap().Is4() {
+		return "ip4"
+	}
+	return "ip6"
 }
 
 // store records the result of a lookup, and returns the one before.

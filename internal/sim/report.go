@@ -1,7 +1,6 @@
 package sim
 
 import (
-	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -88,7 +87,7 @@ func (s *simulation) onCountChange(n int32) {
 	if h.watched {
 		s.notify(n)
 	}
-	if s.sc.Least > 0 && s.now-h.lastReport >= lifetimes(s.sc.Least) && cadence.IsLargeChange(uint32(h.conns.Load()), h.lastCount) {
+	if s.sc.Least > 0 && s.now-h.lastReport >= lifetimes(s.sc.Least) && reports.IsLargeCountChange(uint32(h.conns.Load()), h.lastCount) {
 		s.sendReport(n)
 	}
 }

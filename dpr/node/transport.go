@@ -2,22 +2,60 @@ package node
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"net/netip"
 	"slices"
+	"syscall"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/resolve"
+	"github.com/carom-dpr/carom/internal/setting"
 )
 
-const (
-	// resolveInterval is the time between two lookups of the names in Config.Peers.
-	resolveInterval = 15 * time.Second
-	// resolveTimeout limits a lookup that a start or a reload waits for.
-	resolveTimeout = 2 * time.Second
-)
+// resolveTimeout limits a lookup that a start or a reload waits for.
+const resolveTimeout = 2 * time.Second
+
+// openTransport opens the configured transport, or else one on the socket.
+func (c *Config) openTransport(table *reports.Table, conn reports.PacketConn) (reports.Transport, error) {
+	if c.Transport != nil {
+		t, err := c.Transport(reports.TransportConfig{
+			Table: table, Keys: c.keyring, Addr: netip.AddrPortFrom(c.Addr, c.ReportPort), Peers: c.Peers, Period: c.Period, Logger: c.Logger,
+		})
+		if err == nil && t == nil {
+			err = errors.New("it returned nil and no error: return a transport")
+		}
+		if _, namesField := errors.AsType[FieldError](err); err != nil && !namesField {
+			err = fmt.Errorf("node: %w", setting.Within("Transport", err))
+		}
+		return t, err
+	}
+	return reports.NewBroadcaster(reports.BroadcasterConfig{
+		Table:  table,
+		Conn:   conn,
+		To:     c.reportTargets(),
+		Period: c.Period,
+		Keys:   c.keyring,
+		Logger: c.Logger,
+	})
+}
+
+// A reportSocket sends nothing while this host lacks its node address. The kernel would choose another
+// source, and peers would never take over from a host that they cannot reach.
+type reportSocket struct {
+	reports.PacketConn
+	n *router
+}
+
+func (s reportSocket) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
+	if s.n.view.Load().own.IsLost(s.n.cfg.Addr) {
+		return 0, syscall.EADDRNOTAVAIL
+	}
+	return s.PacketConn.WriteToUDPAddrPort(b, to)
+}
 
 // peerNames returns the names in Peers. A Transport looks them up by itself.
 func (c *Config) peerNames() (names []string) {
@@ -47,34 +85,22 @@ func (c *Config) listedPeers() (list []netip.AddrPort) {
 	return list
 }
 
-// reportTargets returns the destinations of reports. It leaves out this host's own address, so that the node
-// is not woken by its own reports, unless there is no other.
+// reportTargets returns the destinations of reports.
 func (c *Config) reportTargets() []netip.AddrPort {
-	own := netip.AddrPortFrom(c.Addr.Unmap(), c.ReportPort)
-	others := slices.DeleteFunc(c.listedPeers(), func(a netip.AddrPort) bool {
-		return netip.AddrPortFrom(a.Addr().Unmap(), a.Port()) == own
-	})
-	if len(others) == 0 {
-		return []netip.AddrPort{own}
-	}
-	return others
+	return resolve.Targets(c.listedPeers(), netip.AddrPortFrom(c.Addr, c.ReportPort))
 }
 
 // resolvePeerNames looks up the names in Peers, for at most limit.
 func (c *Config) resolvePeerNames(ctx context.Context, limit time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	family := "ip6"
-	if c.Addr.Unmap().Is4() {
-		family = "ip4"
-	}
-	c.resolver.Refresh(ctx, family, c.peerNames(), c.Logger)
+	c.resolver.Refresh(ctx, resolve.NetworkOf(c.Addr), c.peerNames(), c.Logger)
 }
 
 // watchPeerNames sends reports to wherever the names in Peers lead, until ctx is done.
 func (n *router) watchPeerNames(ctx context.Context) (err error) {
-	for ; ctx.Err() == nil && err == nil; cadence.Sleep(ctx, resolveInterval) {
-		n.current.Load().resolvePeerNames(ctx, resolveInterval)
+	for ; ctx.Err() == nil && err == nil; cadence.Sleep(ctx, resolve.Interval) {
+		n.current.Load().resolvePeerNames(ctx, resolve.Interval)
 		n.locked(func() {
 			s := n.current.Load()
 			s.resolver.Retain(s.peerNames())

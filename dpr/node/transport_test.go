@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/resolve"
 )
 
 // Reports follow a name's addresses.
@@ -35,7 +37,7 @@ func TestPeerNames(t *testing.T) {
 			{new(ips("192.0.2.1", "127.0.1.1", "192.0.2.2")), "192.0.2.2"}, {nil, "192.0.2.2"}, {new(ips("192.0.2.3")), "192.0.2.3"},
 		} {
 			answer.Store(step.answer)
-			time.Sleep(resolveInterval + time.Second)
+			time.Sleep(resolve.Interval + time.Second)
 			require.Equal(t, ips(step.want), n.Status().Targets)
 		}
 	})

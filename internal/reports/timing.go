@@ -1,4 +1,4 @@
-package cadence
+package reports
 
 import "time"
 
@@ -9,12 +9,14 @@ const (
 	largeShare = 4 // a quarter
 )
 
-// IsLargeChange reports whether a number of connections has changed so much since the last
+// IsLargeCountChange reports whether a number of connections has changed so much since the last
 // report that peers are told before the next regular one.
-func IsLargeChange(is, was uint32) bool { return max(is, was)-min(is, was) >= largeChangeFrom(was) }
+func IsLargeCountChange(is, was uint32) bool {
+	return max(is, was)-min(is, was) >= largeChangeFrom(was)
+}
 
-// IsHalfLargeChange reports whether two such changes would make a large one.
-func IsHalfLargeChange(is, was uint32) bool {
+// isHalfLargeCountChange reports whether two such changes would make a large one.
+func isHalfLargeCountChange(is, was uint32) bool {
 	return max(is, was)-min(is, was) >= largeChangeFrom(was)/2
 }
 
