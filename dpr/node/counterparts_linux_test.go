@@ -17,7 +17,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
@@ -42,7 +42,7 @@ func (h *host) withSecond(t *testing.T, sendTo string) node.Config {
 func (h *host) awaitWhy(t *testing.T, peer string, frontend netip.AddrPort, why string) {
 	t.Helper()
 	eventually(t, why, func() bool {
-		return slices.ContainsFunc(h.node.Control().Status().Paths[peer], func(p status.Path) bool {
+		return slices.ContainsFunc(h.node.Control().Status().Paths[peer], func(p probe.PathStatus) bool {
 			return p.Frontend == frontend && !p.OK && strings.Contains(p.Why, why)
 		})
 	})

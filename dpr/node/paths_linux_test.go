@@ -22,7 +22,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/internal/probe"
 )
 
 // overhead is what the tunnels of a world add to a packet: its cluster has a key.
@@ -139,7 +139,7 @@ func (h *host) awaitMode(t *testing.T, peer string, mode dpr.ForwardingMode) {
 // reaches reports whether the host reaches a peer in that mode.
 func (h *host) reaches(peer string, mode dpr.ForwardingMode) bool {
 	paths := h.node.Control().Status().Paths[peer]
-	return len(paths) > 0 && !slices.ContainsFunc(paths, func(p status.Path) bool { return !p.OK || p.Mode != mode })
+	return len(paths) > 0 && !slices.ContainsFunc(paths, func(p probe.PathStatus) bool { return !p.OK || p.Mode != mode })
 }
 
 // servedOver returns a connection to the host that the peer serves, opened while both used the given mode

@@ -9,13 +9,13 @@ import (
 
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/internal/probe"
 )
 
 // awaitPath waits until the host's path to a peer has the given state and reason.
 func (h *host) awaitPath(t *testing.T, peer string, ok bool, why string) {
 	t.Helper()
-	var paths []status.Path
+	var paths []probe.PathStatus
 	eventually(t, "the path is as it should be", func() bool {
 		paths = h.node.Control().Status().Paths[peer]
 		return len(paths) == 1 && paths[0].OK == ok && strings.Contains(paths[0].Why, why)

@@ -26,7 +26,6 @@ import (
 	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
-	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/internal/takeover"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -91,7 +90,7 @@ type view struct {
 	joining bool             // the node may not have heard all its peers yet
 	drain   Drain
 
-	exclusions  []status.Exclusion
+	exclusions  []checks.Exclusion
 	udpDrains   []udpDrain
 	servable    []string                 // the services whose new flows this host can serve
 	persistence map[string]time.Duration // of the persistent services, as the engine has it

@@ -14,11 +14,11 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/checks"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -43,7 +43,7 @@ func TestServerThatDoesNotListen(t *testing.T) {
 
 			server.close()
 			eventually(t, "b says that its server does not listen", func() bool {
-				return slices.ContainsFunc(a.node.Control().Status().Exclusions, func(x status.Exclusion) bool { return x.Host == "b" && x.Reason == "unhealthy" })
+				return slices.ContainsFunc(a.node.Control().Status().Exclusions, func(x checks.Exclusion) bool { return x.Host == "b" && x.Reason == "unhealthy" })
 			})
 			before := a.node.Control().Status().Engine.Services[service].RedirectedOut
 			for range 20 {

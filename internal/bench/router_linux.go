@@ -16,8 +16,8 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 	"github.com/carom-dpr/carom/internal/lab/view"
+	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo/gossip"
@@ -110,7 +110,7 @@ func (r *routerRole) reachesAllPeers(n *node.Node) bool {
 	if view.CountUp(n) < len(r.Peers) { // a status costs much more
 		return false
 	}
-	isWanted := func(p status.Path) bool {
+	isWanted := func(p probe.PathStatus) bool {
 		return p.OK && p.Service == "tcp" && (r.Userspace == nil || p.Mode == r.Userspace.Mode)
 	}
 	reached := 0

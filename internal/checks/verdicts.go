@@ -9,7 +9,6 @@ import (
 	"github.com/carom-dpr/carom/internal/choice"
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/status"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -20,9 +19,18 @@ type Outcome struct {
 	LocalEligible bool
 	// Constraints are for the engine, and Exclusions for an operator.
 	Constraints choice.Constraints
-	Exclusions  []status.Exclusion
+	Exclusions  []Exclusion
 	// ConnStats is for this host's reports. It is nil if there is nothing new.
 	ConnStats *reports.ConnStats
+}
+
+// DistrustedCounts says for each host of the snapshot whether its own count of connections must not attract more.
+func (o *Outcome) DistrustedCounts() []bool {
+	distrusted := make([]bool, len(o.Verdicts))
+	for i := range o.Verdicts {
+		distrusted[i] = o.Verdicts[i].MinConns > 0
+	}
+	return distrusted
 }
 
 // Evaluate judges the hosts of a service, and marks in the snapshot those that policies must avoid.
@@ -111,7 +119,7 @@ func (f *Facts) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict)
 }
 
 // listExclusions returns the verdicts that explain to an operator why a host gets no connections.
-func listExclusions(service string, snap *lb.Snapshot, verdicts []eligibility.Verdict) (list []status.Exclusion) {
+func listExclusions(service string, snap *lb.Snapshot, verdicts []eligibility.Verdict) (list []Exclusion) {
 	for i := range verdicts {
 		v, first := &verdicts[i], len(list)
 		parts := []eligibility.Unserved{{Cause: v.Cause}}
@@ -119,7 +127,7 @@ func listExclusions(service string, snap *lb.Snapshot, verdicts []eligibility.Ve
 			parts = slices.DeleteFunc(slices.Clone(v.Unserved), func(u eligibility.Unserved) bool { return u.Frontend.IsUnspecified() })
 		}
 		for _, u := range parts {
-			x := status.Exclusion{Service: service, Host: snap.Hosts[i].ID, Frontend: u.Frontend, Reason: string(u.Reason), Why: u.Why, Fault: u.Reason.IsFault()}
+			x := Exclusion{Service: service, Host: snap.Hosts[i].ID, Frontend: u.Frontend, Reason: string(u.Reason), Why: u.Why, Fault: u.Reason.IsFault()}
 			if !slices.Contains(list[first:], x) { // two unreachable hosts may have had the same address
 				list = append(list, x)
 			}

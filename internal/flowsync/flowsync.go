@@ -19,7 +19,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/status"
 )
 
 // The paths of this package's calls on the control channel.
@@ -35,6 +34,16 @@ const (
 	// PathRelease asks a host that drains for the UDP flows that it has never answered; [Syncer.Release] responds.
 	PathRelease = "/release"
 )
+
+// QueryStats counts flow queries. An entry host sees only a client's packets, so it queries the serving
+// host to learn whether a connection still exists. A connection counts each time it is queried.
+type QueryStats struct {
+	// Sent counts the connections about which this host queried its peers. Resolved counts those whose state a
+	// peer reported, and Gone those that it reported as gone.
+	Sent, Resolved, Gone uint64
+	// Received counts the connections about which peers queried this host.
+	Received uint64
+}
 
 // A Syncer does this work for one router. Several goroutines may call its methods at once.
 type Syncer struct {
@@ -61,8 +70,8 @@ func New(engine *dpr.Engine, path datapath.Datapath, replies dpr.Writer, call co
 }
 
 // Stats returns the counts since New.
-func (s *Syncer) Stats() status.FlowQueries {
-	return status.FlowQueries{Sent: s.sent.Load(), Resolved: s.resolved.Load(), Gone: s.gone.Load(), Received: s.received.Load()}
+func (s *Syncer) Stats() QueryStats {
+	return QueryStats{Sent: s.sent.Load(), Resolved: s.resolved.Load(), Gone: s.gone.Load(), Received: s.received.Load()}
 }
 
 // Keys lists connections in an RPC. In JSON each is a pair of the client and the frontend, which is shorter

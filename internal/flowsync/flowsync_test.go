@@ -17,7 +17,6 @@ import (
 	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/status"
 )
 
 var (
@@ -104,7 +103,7 @@ func TestQueriesAreCounted(t *testing.T) {
 		require.Equal(t, f.err, err)
 	}
 	require.Contains(t, f.logged.String(), "no netlink")
-	require.Equal(t, status.FlowQueries{Sent: 9, Resolved: 2, Gone: 1, Received: 4}, f.Stats())
+	require.Equal(t, QueryStats{Sent: 9, Resolved: 2, Gone: 1, Received: 4}, f.Stats())
 }
 
 // A request cannot name more connections than an engine queries at once.

@@ -9,6 +9,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/checks"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
@@ -39,7 +40,7 @@ type Host struct {
 	Paths        map[string][]Path  `json:"paths"`   // by peer
 	Drain        []string           `json:"drain"`   // what it was told to stop doing; see drainWords
 	// Exclusions says to which hosts it gives no new connections, and why.
-	Exclusions []status.Exclusion `json:"exclusions"`
+	Exclusions []checks.Exclusion `json:"exclusions"`
 	Stop
 	// Takeovers are the addresses that it has taken over from unreachable hosts, by owner.
 	Takeovers map[string]Takeover `json:"holds,omitempty"`
@@ -99,7 +100,7 @@ func (r *run) viewSelf(context.Context, struct{}) (Host, error) {
 		ID: s.ID, State: s.State.String(), Addr: s.Settings.Addr, Version: Version(), Datapath: s.Datapath, Since: s.Started,
 		Services: make(map[string]Service), RedirectedTo: make(map[string]int), Paths: make(map[string][]Path),
 		Takeovers: make(map[string]Takeover),
-		Drain:     drainWords(s.Drain), Exclusions: append([]status.Exclusion{}, s.Exclusions...), Stop: viewStop(&s),
+		Drain:     drainWords(s.Drain), Exclusions: append([]checks.Exclusion{}, s.Exclusions...), Stop: viewStop(&s),
 		Lacks: slices.Concat(s.Lost, s.Floating),
 	}
 	for name := range s.Services {
@@ -183,7 +184,7 @@ func viewFromReport(m *reports.Member, s *status.Status) Host {
 	view := Host{
 		Addr: m.Node.Addr(), Since: time.Unix(0, int64(m.Incarnation)), Drain: []string{}, Services: make(map[string]Service),
 		RedirectedTo: make(map[string]int), Paths: make(map[string][]Path),
-		Exclusions: []status.Exclusion{}, Stop: Stop{Why: "it cannot be reached"},
+		Exclusions: []checks.Exclusion{}, Stop: Stop{Why: "it cannot be reached"},
 	}
 	for name, r := range s.Reported(m) {
 		view.Services[name] = Service{Connections: int(r.Conns), Healthy: r.Healthy, Weight: int(r.Weight)}

@@ -10,7 +10,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -88,16 +87,17 @@ func (t *Notifier) SetServices(services []Service) {
 // Waiting returns the latest sample of lb.Host.Waiting for one of this host's services.
 func (t *Notifier) Waiting(service string) int { return int(t.sampler.lengthOf(service).Load()) }
 
-// Attach connects a snapshot to the latest counts, except for hosts whose counts must not attract connections. It
-// reports whether a peer's notice is current, and whether this host has redirected open flows of the service.
-func (t *Notifier) Attach(service string, snap *lb.Snapshot, verdicts []eligibility.Verdict) (hasNotices, redirects bool) {
+// Attach connects a snapshot to the latest counts. distrusted says for each host of the snapshot whether its counts must
+// not attract connections; such a host is left out. Attach reports whether a peer's notice is current, and whether this
+// host has redirected open flows of the service.
+func (t *Notifier) Attach(service string, snap *lb.Snapshot, distrusted []bool) (hasNotices, redirects bool) {
 	redirected := 0
 	for i := range snap.Hosts {
 		redirected += t.engine.OpenFlows(snap.Hosts[i].ID, service)
 	}
 	t.Notices.Attach(service, snap, redirected)
-	for i := range verdicts {
-		if verdicts[i].MinConns > 0 {
+	for i := range distrusted {
+		if distrusted[i] {
 			snap.Hosts[i].Notice = nil
 		}
 		_, pushed := snap.Hosts[i].FreshConns()

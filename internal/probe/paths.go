@@ -12,7 +12,6 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/status"
 )
 
 const (
@@ -59,13 +58,13 @@ type pathKey struct {
 type probeTarget struct {
 	key       pathKey
 	peer      dpr.PeerID
-	services  []status.Path // those that use the path; probes go to the first one's port, which firewalls between the hosts admit
-	from      netip.Addr    // the probes' source, an address of this host
-	tag       uint32        // see probeTag
-	shared    bool          // the peer has the frontend, too
-	silent    bool          // the peer is silent, so lost probes are expected
-	unused    bool          // the peer has had no flows of this host lately
-	completed uint32        // counts the handshakes of clients on the path
+	services  []PathStatus // those that use the path; probes go to the first one's port, which firewalls between the hosts admit
+	from      netip.Addr   // the probes' source, an address of this host
+	tag       uint32       // see probeTag
+	shared    bool         // the peer has the frontend, too
+	silent    bool         // the peer is silent, so lost probes are expected
+	unused    bool         // the peer has had no flows of this host lately
+	completed uint32       // counts the handshakes of clients on the path
 }
 
 // A probedPath is the state of probing one peer for one frontend. Probes test the mode in use, all better ones,

@@ -13,7 +13,6 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/status"
 )
 
 // fixedSizes is the number of candidates that need no search.
@@ -29,7 +28,7 @@ func newTestTable(peers ...string) *pathTable {
 func targetsFor(silent bool, peers ...string) (list []probeTarget) {
 	web := netip.MustParseAddrPort("192.0.2.1:80")
 	for _, peer := range peers {
-		list = append(list, probeTarget{key: pathKey{peer, web.Addr()}, services: []status.Path{{Service: "web", Frontend: web}}, from: web.Addr(), silent: silent})
+		list = append(list, probeTarget{key: pathKey{peer, web.Addr()}, services: []PathStatus{{Service: "web", Frontend: web}}, from: web.Addr(), silent: silent})
 	}
 	return list
 }

@@ -23,7 +23,6 @@ import (
 	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/status"
 )
 
 // Config configures a Prober.
@@ -197,7 +196,7 @@ func (p *Prober) listTargets() (list []probeTarget) {
 				list[first+j].completed += p.completed(m.ID, path.Service, a)
 			default:
 				list = append(list, probeTarget{
-					key: pathKey{m.ID, a}, peer: w.ids[m.ID], services: []status.Path{path}, from: probeSource(node, a), tag: probeTag(w.key, node, m.Node.Addr()),
+					key: pathKey{m.ID, a}, peer: w.ids[m.ID], services: []PathStatus{path}, from: probeSource(node, a), tag: probeTag(w.key, node, m.Node.Addr()),
 					shared: frontends.PeerHas(m, a), silent: m.State == reports.Stale || m.State == reports.Down, unused: !seen.inUse[m.ID],
 					completed: p.completed(m.ID, path.Service, a),
 				})

@@ -22,7 +22,6 @@ import (
 	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/status"
 )
 
 const idOfB = dpr.PeerID(7)
@@ -143,10 +142,10 @@ func TestProbesOfBothFamilies(t *testing.T) {
 	require.Equal(t, 2, strings.Count(f.logged.String(), "path-works"))
 	at := addrPorts("192.0.2.7:80", "[2001:db8::1]:80", "203.0.113.1:1", "192.0.2.7:99")
 	f.table.publish()
-	works := func(service string, at netip.AddrPort) status.Path {
-		return status.Path{Service: service, Frontend: at, OK: true, Mode: dpr.L2}
+	works := func(service string, at netip.AddrPort) PathStatus {
+		return PathStatus{Service: service, Frontend: at, OK: true, Mode: dpr.L2}
 	}
-	require.Equal(t, map[string][]status.Path{"b": {works("game", at[3]), works("web", at[0]), works("web", at[1])}}, f.Results().Describe(f.own, []reports.Member{*f.b}))
+	require.Equal(t, map[string][]PathStatus{"b": {works("game", at[3]), works("web", at[0]), works("web", at[1])}}, f.Results().Describe(f.own, []reports.Member{*f.b}))
 	client := emptySegment(at[2], netip.AddrPortFrom(at[0].Addr(), datapath.FirstProbePort), header.SYN, 0)
 	require.False(t, f.consume(&client))
 	to := netip.AddrPortFrom(node.Addr(), datapath.FirstProbePort)

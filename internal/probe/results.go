@@ -10,7 +10,6 @@ import (
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/status"
 )
 
 // Results are what the probes have found at one moment. They are immutable.
@@ -19,9 +18,30 @@ type Results struct {
 	byPeer  map[string][]pathResult
 }
 
+// A PathStatus is the result of probing the path that a client's packets take: to a peer, and back from the
+// frontend. Services with the same address share their probes.
+type PathStatus struct {
+	// Service is the name of the service.
+	Service string
+	// Frontend is its endpoint, at one of this host's addresses.
+	Frontend netip.AddrPort
+	// OK says that the peer replies. Until it does, it gets no connections of this frontend.
+	OK bool
+	// Mode is the best forwarding mode that works.
+	Mode dpr.ForwardingMode
+	// Why describes the problem in words; it is empty if OK.
+	Why string
+	// NoTunnel says that the peer replies in L2 mode, but not through the tunnel: a firewall probably closes
+	// the UDP port node.Config.TunnelPort. The peer gets connections, but none is relayed, and load notices are lost.
+	NoTunnel bool
+	// Narrow says that full-size packets are lost on the path. [Results.ModeTo] returns the MTU that the
+	// probes have found instead.
+	Narrow bool
+}
+
 // A pathResult is the state of one service's path.
 type pathResult struct {
-	status.Path
+	PathStatus
 	mtu       int  // of Mode, including tunnel headers
 	hasResult bool // false while the first probes are pending
 	relays    bool
@@ -63,13 +83,13 @@ func (r *Results) Evidence(peer, service string, frontend netip.Addr) (_ eligibi
 
 // Describe returns each peer's probed paths, sorted, and then those that its report rules out. A host that wants no
 // connections needs none of the latter.
-func (r *Results) Describe(own *frontends.Own, members []reports.Member) map[string][]status.Path {
-	list := make(map[string][]status.Path)
+func (r *Results) Describe(own *frontends.Own, members []reports.Member) map[string][]PathStatus {
+	list := make(map[string][]PathStatus)
 	for peer, paths := range r.byPeer {
 		for _, p := range paths {
-			list[peer] = append(list[peer], p.Path)
+			list[peer] = append(list[peer], p.PathStatus)
 		}
-		slices.SortFunc(list[peer], func(a, b status.Path) int {
+		slices.SortFunc(list[peer], func(a, b PathStatus) int {
 			return cmp.Or(strings.Compare(a.Service, b.Service), a.Frontend.Compare(b.Frontend))
 		})
 	}
@@ -86,7 +106,7 @@ func (r *Results) Describe(own *frontends.Own, members []reports.Member) map[str
 
 // listPaths returns a path for each address that this host has, of each service that the peer has, too. Why is set if
 // the peer's report rules the path out; the others are to be probed.
-func listPaths(own *frontends.Own, m *reports.Member) (paths []status.Path) {
+func listPaths(own *frontends.Own, m *reports.Member) (paths []PathStatus) {
 	for service := range own.Offered {
 		report := frontends.FindService(m, service.Name)
 		if report == nil {
@@ -96,7 +116,7 @@ func listPaths(own *frontends.Own, m *reports.Member) (paths []status.Path) {
 		for _, a := range ours {
 			if !a.IsUnspecified() {
 				why := eligibility.CauseFromReport(a, frontends.LacksCounterpart(a, ours, m, report), report.Full).Why
-				paths = append(paths, status.Path{Service: service.Name, Frontend: netip.AddrPortFrom(a, service.Port), Why: why})
+				paths = append(paths, PathStatus{Service: service.Name, Frontend: netip.AddrPortFrom(a, service.Port), Why: why})
 			}
 		}
 	}

@@ -3,16 +3,16 @@
 package status
 
 import (
-	"fmt"
 	"net/netip"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/checks"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/flowcount"
+	"github.com/carom-dpr/carom/internal/flowsync"
+	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/internal/reports"
 )
 
@@ -44,7 +44,7 @@ type Status struct {
 	Services map[string]Service
 	// Exclusions says which hosts get no new connections from this one, and why, by service and host. Hosts
 	// that are down or lack the service are not listed.
-	Exclusions []Exclusion
+	Exclusions []checks.Exclusion
 	// Engine counts packets and flows.
 	Engine flowcount.Stats
 	// Reports counts load reports.
@@ -52,7 +52,7 @@ type Status struct {
 	// Notices counts load notices, and the watches that ask for them.
 	Notices reports.NoticeStats
 	// FlowQueries counts the queries between entry hosts and serving hosts about their connections.
-	FlowQueries FlowQueries
+	FlowQueries flowsync.QueryStats
 	// Lost lists the addresses of the configuration that this host no longer has. Those that a peer has
 	// now, as with VRRP, are in Floating instead.
 	Lost, Floating []netip.Addr
@@ -87,7 +87,7 @@ type Status struct {
 	// RouteMTU is the MTU that is configured for the route to each peer or for its interface, in bytes.
 	RouteMTU map[string]int
 	// Paths holds the probe results and the paths that reports rule out, by the peer's ID; see Config.NoPathCheck.
-	Paths map[string][]Path
+	Paths map[string][]probe.PathStatus
 }
 
 // Settings are fields of node.Config, with their defaults.
@@ -131,41 +131,6 @@ type Conns struct {
 	Redirected int
 }
 
-// An Exclusion says why this host gives another, or itself, no new connections of a service.
-type Exclusion struct {
-	// Service is the service's name, and Host the ID of this host or a peer.
-	Service string `json:"service"`
-	Host    string `json:"host"`
-	// Frontend is valid if only the connections to that frontend are affected.
-	Frontend netip.Addr `json:"frontend,omitzero"`
-	// Reason is a fixed word for programs, such as "draining" or "unhealthy"; docs/OPERATING.md lists them.
-	Reason string `json:"reason"`
-	// Why is the reason in words.
-	Why string `json:"why"`
-	// Fault says that an operator should look into it. Other exclusions are intended, or end by themselves.
-	Fault bool `json:"fault"`
-}
-
-// A Path is the result of probing the path that a client's packets take: to a peer, and back from the
-// frontend. Services with the same address share their probes.
-type Path struct {
-	// Service is the name of the service.
-	Service string
-	// Frontend is its endpoint, at one of this host's addresses.
-	Frontend netip.AddrPort
-	// OK says that the peer replies. Until it does, it gets no connections of this frontend.
-	OK bool
-	// Mode is the best forwarding mode that works.
-	Mode dpr.ForwardingMode
-	// Why describes the problem in words; it is empty if OK.
-	Why string
-	// NoTunnel says that the peer replies in L2 mode, but not through the tunnel: a firewall probably closes
-	// the UDP port Config.TunnelPort. The peer gets connections, but none is relayed, and load notices are lost.
-	NoTunnel bool
-	// Narrow says that full-size packets are lost on the path. Status.MTU has what the probes have found instead.
-	Narrow bool
-}
-
 // A Takeover says which host has taken over the addresses of an unreachable one.
 type Takeover struct {
 	// Host is the ID of the unreachable host, and By that of the standby that has taken over.
@@ -176,16 +141,6 @@ type Takeover struct {
 	Since time.Time
 	// Why gives the reason, for people.
 	Why string
-}
-
-// FlowQueries counts flow queries. An entry host sees only a client's packets, so it queries the serving
-// host to learn whether a connection still exists. A connection counts each time it is queried.
-type FlowQueries struct {
-	// Sent counts the connections about which this host queried its peers. Resolved counts those whose state a
-	// peer reported, and Gone those that it reported as gone.
-	Sent, Resolved, Gone uint64
-	// Received counts the connections about which peers queried this host.
-	Received uint64
 }
 
 // Tunnel counts the packets in the tunnels. A GSO packet counts as its segments.
@@ -220,20 +175,6 @@ func (s *Status) Weight(service string) int {
 		}
 	}
 	return 0
-}
-
-// Sentence says which hosts have made the exclusion, and why.
-func (x *Exclusion) Sentence(by ...string) string {
-	what := x.Service
-	if x.Frontend.IsValid() {
-		what += " at " + x.Frontend.String()
-	}
-	return fmt.Sprintf("%s gets no new connections of %s from %s: %s", x.Host, what, strings.Join(by, ", "), x.Why)
-}
-
-// IsShownAsPath reports whether the list of paths says the same.
-func (x *Exclusion) IsShownAsPath() bool {
-	return slices.Contains([]eligibility.Reason{eligibility.NoCounterpart, eligibility.TableFull, eligibility.Unprobed, eligibility.PathBroken}, eligibility.Reason(x.Reason))
 }
 
 // The words for the states of a host that the failure detector adds to those of reports.State.

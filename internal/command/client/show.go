@@ -13,6 +13,7 @@ import (
 	"time"
 	"unicode"
 
+	"github.com/carom-dpr/carom/internal/checks"
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/inspect/doctor"
 	"github.com/carom-dpr/carom/internal/status"
@@ -252,8 +253,8 @@ func showFindings(out io.Writer, list []doctor.Finding) error {
 
 // exclusionRemarks returns one sentence for each exclusion, however many hosts have made it.
 func exclusionRemarks(hosts []inspect.Host) (lines []string) {
-	var order []status.Exclusion
-	by := make(map[status.Exclusion][]string)
+	var order []checks.Exclusion
+	by := make(map[checks.Exclusion][]string)
 	for i := range hosts {
 		for _, x := range hosts[i].Exclusions {
 			if by[x] == nil && !x.IsShownAsPath() {

@@ -9,13 +9,14 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/checks"
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/inspect/doctor"
 	"github.com/carom-dpr/carom/internal/status"
 )
 
 func TestExclusionsAreShown(t *testing.T) {
-	s := status.Status{ID: "a", Exclusions: []status.Exclusion{
+	s := status.Status{ID: "a", Exclusions: []checks.Exclusion{
 		{Service: "web", Host: "b", Reason: "unhealthy", Why: "it is ill", Fault: true},
 		{Service: "web", Host: "c", Reason: "draining", Why: "it drains"},
 		{Service: "web", Host: "d", Frontend: netip.MustParseAddr("192.0.2.1"), Reason: "path-broken", Why: "lost", Fault: true},

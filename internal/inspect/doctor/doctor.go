@@ -15,6 +15,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/internal/status"
@@ -208,7 +209,7 @@ func (h *Host) examineChannel(ctx context.Context, f *findings, id string) (_ De
 	}
 	if err != nil {
 		hint := fmt.Sprintf("%s, and give both the same key: %v", h.firewallHint(), err)
-		if slices.ContainsFunc(h.Paths[id], func(p status.Path) bool { return p.OK }) {
+		if slices.ContainsFunc(h.Paths[id], func(p probe.PathStatus) bool { return p.OK }) {
 			hint = "unless one of them lacks processor time, " + hint
 		}
 		if h.Refusal != "" {
@@ -259,7 +260,7 @@ func (h *Host) examinePaths(f *findings, id string, theirs *Description) {
 	f.add("paths", id, "note", h.describeClosedTunnel(id))
 	f.add("source filters", id, "note", filtered)
 	narrow := ""
-	if slices.ContainsFunc(h.Paths[id], func(p status.Path) bool { return p.Narrow }) {
+	if slices.ContainsFunc(h.Paths[id], func(p probe.PathStatus) bool { return p.Narrow }) {
 		narrow = fmt.Sprintf("full-size packets are lost between %s and %s, so packets are limited to %d bytes: widen the path, or give all interfaces its MTU", h.ID, id, h.MTU[id])
 		if mtu, known := theirs.MTU[h.ID]; known && mtu < h.RouteMTU[id] {
 			narrow = fmt.Sprintf("%s has an MTU of %d, and %s of %d, so packets between them are limited to %d bytes: raise the MTU of %[1]s, or give all interfaces its MTU", id, mtu, h.ID, h.RouteMTU[id], h.MTU[id])
@@ -272,7 +273,7 @@ func (h *Host) examinePaths(f *findings, id string, theirs *Description) {
 // still be under way.
 func (h *Host) describeClosedTunnel(id string) string {
 	isProbed := slices.ContainsFunc(h.Members, func(m reports.Member) bool { return m.ID == id && m.OnTimeFor > maxProbeDelay })
-	if !isProbed || !slices.ContainsFunc(h.Paths[id], func(p status.Path) bool { return p.NoTunnel }) {
+	if !isProbed || !slices.ContainsFunc(h.Paths[id], func(p probe.PathStatus) bool { return p.NoTunnel }) {
 		return ""
 	}
 	return fmt.Sprintf("%s reaches %s by link, but not by tunnel, so load notices are lost and there is no mode to fall back on: open UDP port %d between them",

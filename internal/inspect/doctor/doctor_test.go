@@ -11,6 +11,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/checks"
+	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
 )
@@ -90,7 +92,7 @@ func TestHealth(t *testing.T) {
 		{ID: "c", State: reports.Up, OnTimeFor: time.Hour}, {ID: "d", State: reports.Down, OnTimeFor: time.Hour},
 	}
 	blocked.SyncFailed = []string{"b"}
-	blocked.Paths = map[string][]status.Path{"b": {{Why: "new"}}, "c": {{OK: true}, {Why: "the path is blocked"}}, "d": {{Why: "silent"}}}
+	blocked.Paths = map[string][]probe.PathStatus{"b": {{Why: "new"}}, "c": {{OK: true}, {Why: "the path is blocked"}}, "d": {{Why: "silent"}}}
 	ill := up
 	ill.Services = map[string]status.Service{"web": {}, "game": {Healthy: true}}
 	director := ill
@@ -125,7 +127,7 @@ func TestHealth(t *testing.T) {
 
 // Only faults are findings, and paths have their own.
 func TestExclusionsAreExamined(t *testing.T) {
-	s := status.Status{ID: "a", Exclusions: []status.Exclusion{
+	s := status.Status{ID: "a", Exclusions: []checks.Exclusion{
 		{Service: "web", Host: "b", Reason: "unhealthy", Why: "it is ill", Fault: true},
 		{Service: "web", Host: "c", Reason: "draining", Why: "it drains"},
 		{Service: "web", Host: "d", Frontend: netip.MustParseAddr("192.0.2.1"), Reason: "path-broken", Why: "lost", Fault: true},

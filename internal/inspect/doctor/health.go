@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
 )
@@ -70,7 +71,7 @@ func describeBlockedPeers(s *status.Status) (lines []string) {
 		if m.State != reports.Up {
 			continue
 		}
-		if i := slices.IndexFunc(s.Paths[m.ID], func(p status.Path) bool { return !p.OK }); i >= 0 && m.OnTimeFor > maxProbeDelay {
+		if i := slices.IndexFunc(s.Paths[m.ID], func(p probe.PathStatus) bool { return !p.OK }); i >= 0 && m.OnTimeFor > maxProbeDelay {
 			lines = append(lines, fmt.Sprintf("peer %s: %s", m.ID, s.Paths[m.ID][i].Why))
 		}
 	}

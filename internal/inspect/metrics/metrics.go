@@ -11,7 +11,9 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/flowsync"
 	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/status"
 )
@@ -198,7 +200,7 @@ func (to Sink) collectEngine(s *status.Status) {
 	to.Count(descAborted, s.Aborted)
 }
 
-func (to Sink) collectFlowQueries(s *status.FlowQueries) {
+func (to Sink) collectFlowQueries(s *flowsync.QueryStats) {
 	to.Count(descQuerySent, s.Sent)
 	to.Count(descQueryResolved, s.Resolved)
 	to.Count(descQueryGone, s.Gone)
@@ -294,7 +296,7 @@ func (to Sink) collectExclusions(s *status.Status) {
 }
 
 // pathsOK returns for each service whether all of its paths work.
-func pathsOK(paths []status.Path) map[string]bool {
+func pathsOK(paths []probe.PathStatus) map[string]bool {
 	ok := make(map[string]bool)
 	for _, p := range paths {
 		was, known := ok[p.Service]

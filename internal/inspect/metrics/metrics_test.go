@@ -8,7 +8,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/checks"
 	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/internal/status"
 )
 
@@ -29,8 +31,8 @@ func scrape(router inspect.Router, alone error) string {
 
 func TestExclusionsAndPaths(t *testing.T) {
 	text := scrape(fixedRouter{status: status.Status{
-		Exclusions: []status.Exclusion{{Service: "web", Host: "b", Reason: "unhealthy", Why: "it is ill", Fault: true}},
-		Paths:      map[string][]status.Path{"b": {{Service: "web", OK: true}, {Service: "web"}}},
+		Exclusions: []checks.Exclusion{{Service: "web", Host: "b", Reason: "unhealthy", Why: "it is ill", Fault: true}},
+		Paths:      map[string][]probe.PathStatus{"b": {{Service: "web", OK: true}, {Service: "web"}}},
 	}}, nil)
 	require.Contains(t, text, `carom_host_excluded{fault="true",frontend="",host="b",reason="unhealthy",service="web"} 1`)
 	require.Contains(t, text, `carom_peer_path_ok{peer="b",service="web"} 0`)

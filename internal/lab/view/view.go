@@ -9,8 +9,8 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/status"
 )
 
 // A View is such a summary, in a form that a child process can print.
@@ -36,7 +36,7 @@ func Of(n *node.Node, service string) View {
 		impaired = append(impaired, t.Host)
 	}
 	for _, m := range s.Members {
-		if slices.ContainsFunc(s.Paths[m.ID], func(p status.Path) bool { return p.Service == service && p.OK && p.Mode == dpr.L2 }) {
+		if slices.ContainsFunc(s.Paths[m.ID], func(p probe.PathStatus) bool { return p.Service == service && p.OK && p.Mode == dpr.L2 }) {
 			v.L2Peers = append(v.L2Peers, m.ID)
 		}
 		if m.State == reports.Up && !slices.Contains(impaired, m.ID) {
