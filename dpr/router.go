@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/guard"
+	"github.com/carom-dpr/carom/internal/panics"
 )
 
 // A Router reads packets from devices, lets an engine decide about them, and writes them
@@ -57,12 +57,12 @@ func (r *Router) Run(ctx context.Context) error {
 	if _, reachesPeers := r.Network.(peerSetter); reachesPeers {
 		out[toLink] = r.Network
 	}
-	working, cancel := guard.WithCancel(ctx)
+	working, cancel := panics.WithCancel(ctx)
 	defer cancel(nil)
 	if err := r.Engine.roster.subscribe(func(peers []Peer) error { return r.setPeers(&out, peers) }); err != nil {
 		cancel(err)
 	}
-	var wg guard.Group
+	var wg panics.Group
 	var loops []*loopProgress
 	for _, d := range devices {
 		batches := new(loopProgress)

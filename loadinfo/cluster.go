@@ -8,7 +8,7 @@ import (
 	"net/netip"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/guard"
+	"github.com/carom-dpr/carom/internal/panics"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -23,7 +23,7 @@ type Cluster struct {
 
 	leave   context.CancelCauseFunc
 	left    <-chan struct{}
-	running guard.Group
+	running panics.Group
 	failure error // why the transport has ended; to be read after running
 }
 
@@ -57,10 +57,10 @@ func Join(cfg Config) (*Cluster, error) {
 		return nil, errors.Join(err, c.notices.conn.Close())
 	}
 	c.public.Use(c.table)
-	ctx, leave := guard.WithCancel(context.Background())
+	ctx, leave := panics.WithCancel(context.Background())
 	c.leave, c.left = leave, ctx.Done()
 	c.running.Go(ctx, func() {
-		var work guard.Group
+		var work panics.Group
 		var err error
 		work.Go(ctx, func() { c.notices.run(ctx) })
 		work.Go(ctx, func() { defer leave(nil); err = transport.Run(ctx) })

@@ -8,7 +8,7 @@ import (
 	"slices"
 
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/guard"
+	"github.com/carom-dpr/carom/internal/panics"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/resolve"
 )
@@ -76,7 +76,7 @@ func (d *direct) targets() []netip.AddrPort {
 }
 
 func (d *direct) Run(ctx context.Context) error {
-	var resolving guard.Group
+	var resolving panics.Group
 	defer resolving.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/guard"
+	"github.com/carom-dpr/carom/internal/panics"
 	"github.com/carom-dpr/carom/internal/reports"
 )
 
@@ -47,7 +47,7 @@ func openNotices(table *reports.Table, self *reports.Self, keys *reports.Keyring
 func (s *noticeSocket) run(ctx context.Context) {
 	changes, unsubscribe := s.table.SubscribeMajor()
 	defer unsubscribe()
-	var receiving guard.Group
+	var receiving panics.Group
 	defer receiving.Wait()
 	defer s.conn.Close()
 	receiving.Go(ctx, s.receive)

@@ -19,8 +19,8 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
-	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/panics"
 )
 
 // A Device is a TUN with the rules that fill it. It implements [dpr.Device]: one goroutine reads while any number call
@@ -32,7 +32,7 @@ type Device struct {
 	reads   atomic.Uint64   // counts the beginnings and ends of Reads, so it is odd during one
 	ctx     context.Context // of the goroutines
 	stop    context.CancelCauseFunc
-	running guard.Group
+	running panics.Group
 
 	mu       sync.Mutex
 	services []dpr.Service
@@ -52,7 +52,7 @@ func Open(cfg Config) (*Device, error) {
 	if err := (dpr.Config{Services: cfg.Services}).Validate(); err != nil {
 		return nil, err
 	}
-	ctx, stop := guard.WithCancel(context.Background())
+	ctx, stop := panics.WithCancel(context.Background())
 	d := &Device{ctx: ctx, stop: stop}
 	if err := d.open(cfg); err != nil {
 		return nil, errors.Join(fmt.Errorf("capture: %w", err), d.release())
@@ -61,7 +61,7 @@ func Open(cfg Config) (*Device, error) {
 	d.running.Go(ctx, func() { d.sendHeartbeats(ctx) })
 	d.running.Go(ctx, func() { _ = d.network.Watch(ctx, func() error { return d.change(func() {}) }) }) // it fails only when closed
 	context.AfterFunc(ctx, func() {
-		if guard.Caught(ctx) != nil {
+		if panics.Caught(ctx) != nil {
 			cfg.TUN.Close() // ends a Read that waits
 		}
 	})
@@ -137,7 +137,7 @@ func (d *Device) Read(pkts []dpr.Packet) (int, error) {
 	defer d.reads.Add(1)
 	n, err := d.kernel.Read(pkts)
 	if err != nil {
-		err = cmp.Or(guard.Caught(d.ctx), err)
+		err = cmp.Or(panics.Caught(d.ctx), err)
 	}
 	return n, err
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/lab/view"
+	"github.com/carom-dpr/carom/internal/lab/summary"
 )
 
 // requireAsNew ends a fault test: nothing of the fault may be left in the routers. It closes the test's
@@ -29,7 +29,7 @@ func (w *world) requireAsNew(t *testing.T, open ...io.Closer) {
 	responses := make(map[*host]uint64) // of the hosts that redirect
 	var fresh []*conn
 	for _, h := range w.hosts {
-		before, to := h.view(t), w.hosts[h.sendsTo]
+		before, to := h.summary(t), w.hosts[h.sendsTo]
 		if to == nil || to == h {
 			fresh = append(fresh, servedBy(t, w.client, h.at(port), h.Name()))
 			continue
@@ -37,7 +37,7 @@ func (w *world) requireAsNew(t *testing.T, open ...io.Closer) {
 		responses[h] = before.QueryResponses
 		fresh = append(fresh, h.redirect(t, to.Name()))
 	}
-	w.awaitViews(t, "queries about the new connections get responses", func(c *assert.CollectT, h *host, v view.View) {
+	w.awaitSummaries(t, "queries about the new connections get responses", func(c *assert.CollectT, h *host, v summary.Summary) {
 		if before, redirects := responses[h]; redirects {
 			assert.Greater(c, v.QueryResponses, before, "on %s", h.Name())
 		}
@@ -49,7 +49,7 @@ func (w *world) requireAsNew(t *testing.T, open ...io.Closer) {
 		require.NoError(t, w.client.AwaitReset(h.at(port), limit), "%s holds no packets", h.Name())
 	}
 	defer w.logConnections(t)
-	w.awaitViews(t, "no connection counts", func(c *assert.CollectT, h *host, v view.View) {
+	w.awaitSummaries(t, "no connection counts", func(c *assert.CollectT, h *host, v summary.Summary) {
 		assert.Zero(c, v.Conns, "on %s", h.Name())
 	})
 }
@@ -59,7 +59,7 @@ func (w *world) requireAsNew(t *testing.T, open ...io.Closer) {
 func (w *world) awaitAllUp(t *testing.T) {
 	t.Helper()
 	live := slices.Sorted(maps.Keys(w.hosts))
-	w.awaitViews(t, "all hosts are up, and none is taken over", func(c *assert.CollectT, h *host, v view.View) {
+	w.awaitSummaries(t, "all hosts are up, and none is taken over", func(c *assert.CollectT, h *host, v summary.Summary) {
 		assert.Equal(c, live, v.Up, "on %s", h.Name())
 	})
 }
@@ -77,12 +77,12 @@ func (w *world) logConnections(t *testing.T) {
 	}
 }
 
-// awaitViews waits until the views of all routers pass a check.
-func (w *world) awaitViews(t *testing.T, what string, check func(*assert.CollectT, *host, view.View)) {
+// awaitSummaries waits until the views of all routers pass a check.
+func (w *world) awaitSummaries(t *testing.T, what string, check func(*assert.CollectT, *host, summary.Summary)) {
 	t.Helper()
 	require.EventuallyWithT(t, func(c *assert.CollectT) {
 		for _, h := range w.hosts {
-			check(c, h, h.view(c))
+			check(c, h, h.summary(c))
 		}
 	}, 2*limit, 10*poll, what) // a peer that was silent for long is queried only twice a minute
 }
@@ -92,9 +92,9 @@ func (w *world) awaitViews(t *testing.T, what string, check func(*assert.Collect
 func (h *host) redirect(t *testing.T, peer string) *conn {
 	t.Helper()
 	for range polls(t, h.Name()+" redirects to "+peer) {
-		before := h.view(t).Redirected
+		before := h.summary(t).Redirected
 		c := servedBy(t, h.w.client, h.at(port), peer)
-		if h.view(t).Redirected > before {
+		if h.summary(t).Redirected > before {
 			return c
 		}
 		c.Close()

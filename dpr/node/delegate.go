@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/internal/control"
+	"github.com/carom-dpr/carom/internal/rpc"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -39,7 +39,7 @@ func (n *router) callProgram(ctx context.Context, host, path string, request, re
 	if !addr.IsValid() {
 		return fmt.Errorf("node: no other host is called %q", host)
 	}
-	return n.channel.Call(ctx, control.Target{ID: host, Addr: addr, Lane: control.ProgramLane}, path, request, response)
+	return n.channel.Call(ctx, rpc.Target{ID: host, Addr: addr, Lane: rpc.ProgramLane}, path, request, response)
 }
 
 // Forget retires a host that will not return, as [Remove] on that host would have. Its addresses are no

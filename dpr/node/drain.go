@@ -5,9 +5,9 @@ import (
 	"context"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/flowsync"
+	"github.com/carom-dpr/carom/internal/rpc"
 )
 
 // A Drain is a set of flags that say what a host stops doing for new connections. 0 means normal operation.
@@ -77,7 +77,7 @@ func (l *loop) moveUnreplied(now time.Time) {
 			continue
 		}
 		l.releaseAt[key] = now.Add(releaseInterval)
-		from := control.Target{ID: d.host, Addr: l.wiring.peers[d.host].Node, Lane: control.ClientLane}
+		from := rpc.Target{ID: d.host, Addr: l.wiring.peers[d.host].Node, Lane: rpc.ClientLane}
 		request := flowsync.ReleaseRequest{Service: d.service, Frontends: datapath.Frontends(l.wiring.applied.Services)}
 		l.calls.Go(l.ctx, func() {
 			ctx, cancel := context.WithTimeout(l.ctx, syncTimeout)

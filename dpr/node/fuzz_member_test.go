@@ -22,13 +22,13 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/rpc"
 )
 
 // FuzzMember lets a member that knows the cluster's key send arbitrary reports, requests and responses.
@@ -255,7 +255,7 @@ func runScript(t *testing.T, script []byte) {
 	require.NoError(t, err)
 	keys, err := reports.NewKeyring(key)
 	require.NoError(t, err)
-	channel, err := control.New(control.Config{
+	channel, err := rpc.New(rpc.Config{
 		ID: m.id(), Keys: keys, Listener: peerListener, Known: func(netip.Addr) bool { return true }, Handler: m, Log: slog.New(slog.DiscardHandler),
 		Dial: func(_ context.Context, _ netip.AddrPort) (net.Conn, error) {
 			return hostListener.Dial(memberAddr)
@@ -281,7 +281,7 @@ func runScript(t *testing.T, script []byte) {
 			}
 			path := rpcPaths[m.pick(len(rpcPaths))]
 			callCtx, done := context.WithTimeout(ctx, time.Second)
-			_ = channel.Call(callCtx, control.Target{ID: "host", Addr: hostControl}, path, m.randomJSON(), nil)
+			_ = channel.Call(callCtx, rpc.Target{ID: "host", Addr: hostControl}, path, m.randomJSON(), nil)
 			done()
 		default:
 			r := m.report()

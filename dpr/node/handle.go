@@ -9,8 +9,8 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/panics"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 
@@ -32,7 +32,7 @@ type Node struct {
 	namespace namespace
 
 	inspector  *inspect.Inspector
-	inspecting guard.Group // ends after stopped
+	inspecting panics.Group // ends after stopped
 
 	stopped  context.Context // done when the router must end at once
 	stop     context.CancelFunc

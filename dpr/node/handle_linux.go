@@ -13,8 +13,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr/tun"
-	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/linux/sockdiag"
+	"github.com/carom-dpr/carom/internal/panics"
 )
 
 // A namespace is the network namespace of the thread that called into this package.
@@ -29,9 +29,9 @@ func currentNamespace() namespace {
 
 // do calls f on a thread in the namespace. A panic in f is returned as an error.
 func (ns namespace) do(f func() error) (err error) {
-	ctx, cancel := guard.WithCancel(context.Background())
+	ctx, cancel := panics.WithCancel(context.Background())
 	defer cancel(nil)
-	var thread guard.Group
+	var thread panics.Group
 	thread.Go(ctx, func() {
 		runtime.LockOSThread()
 		here := currentNamespace()
@@ -45,7 +45,7 @@ func (ns namespace) do(f func() error) (err error) {
 		err = f()
 	})
 	thread.Wait()
-	return cmp.Or(guard.Caught(ctx), err)
+	return cmp.Or(panics.Caught(ctx), err)
 }
 
 func (ns namespace) close() {

@@ -15,10 +15,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/rpc"
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
@@ -60,7 +60,7 @@ func (x *insider) impersonate(id string, port uint16) {
 	x.t.Helper()
 	ln, err := x.stack.Listen(port)
 	require.NoError(x.t, err)
-	c, err := control.New(control.Config{
+	c, err := rpc.New(rpc.Config{
 		ID: id, Keys: x.keys, Listener: ln, Known: func(netip.Addr) bool { return true },
 		Dial: func(context.Context, netip.AddrPort) (net.Conn, error) { return nil, net.ErrClosed },
 		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

@@ -10,7 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/internal/guard"
+	"github.com/carom-dpr/carom/internal/panics"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/takeover"
 )
@@ -52,7 +52,7 @@ func (n *router) newMachine() *cluster.Machine {
 type loop struct {
 	*router
 	ctx   context.Context
-	calls guard.Group
+	calls panics.Group
 	log   peerLog
 
 	// In a large cluster something changes all the time, so rounds and rebuilds of the pickers are paced.

@@ -17,10 +17,10 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/tun"
-	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/rpc"
 )
 
 func TestPortsFailToOpen(t *testing.T) {
@@ -99,9 +99,9 @@ func TestRetiringHostNotifiesReachablePeers(t *testing.T) {
 	defer cancel()
 	cfg, err := smallConfig().withDefaults()
 	require.NoError(t, err)
-	b, err := control.New(control.Config{
+	b, err := rpc.New(rpc.Config{
 		ID: "b", Keys: cfg.keyring, Listener: closeReporter{ln, cancel}, Known: netip.Addr.IsLoopback,
-		Handler: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { called <- control.CallerID(r) + r.URL.Path }),
+		Handler: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { called <- rpc.CallerID(r) + r.URL.Path }),
 	})
 	require.NoError(t, err)
 	ended := make(chan error, 1)

@@ -410,12 +410,12 @@ func TestUserspaceLosses(t *testing.T) {
 			t.Parallel()
 			w := newFaultWorld(t, false)
 			// If replies went back through a, no reset could reach a silent client without a's router.
-			eventually(t, "b replies directly", func() bool { return slices.Contains(w.a.view(t).L2Peers, "b") })
+			eventually(t, "b replies directly", func() bool { return slices.Contains(w.a.summary(t).L2Peers, "b") })
 			conns := []*conn{servedBy(t, w.client, w.a.at(port), "b"), servedBy(t, w.client, w.a.at(port), "b")}
 			for _, c := range conns {
 				require.NoError(t, errors.Join(c.SetKeepAlive(false), c.SetDeadline(time.Now().Add(limit)), c.echo()))
 			}
-			eventually(t, "they are confirmed: a routine query would end them silently", func() bool { return w.a.view(t).Unconfirmed == 0 })
+			eventually(t, "they are confirmed: a routine query would end them silently", func() bool { return w.a.summary(t).Unconfirmed == 0 })
 			tt.lose(t, w, w.hosts[tt.host])
 			if tt.survives {
 				require.NoError(t, errors.Join(conns[0].echo(), conns[1].echo()))

@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/rpc"
 )
 
 const (
@@ -32,14 +32,14 @@ type runInfo struct {
 // Several goroutines may call its methods at once.
 type peerCaller struct {
 	table   *reports.Table
-	call    control.CallFunc
+	call    rpc.CallFunc
 	timeout time.Duration // how long a host may take to confirm a report
 	log     *slog.Logger
 	warned  atomic.Pointer[time.Time]
 }
 
 // fetchHoldings gives the table the list of objects that a host's report refers to.
-func (c *peerCaller) fetchHoldings(ctx context.Context, host control.Target) (ok bool) {
+func (c *peerCaller) fetchHoldings(ctx context.Context, host rpc.Target) (ok bool) {
 	ctx, cancel := context.WithTimeout(ctx, holdingsTimeout)
 	defer cancel()
 	var holdings reports.Holdings
@@ -53,7 +53,7 @@ func (c *peerCaller) fetchHoldings(ctx context.Context, host control.Target) (ok
 // confirm asks a host whether a report is from its present router. If the host neither confirms nor denies that, it has
 // not responded. One lost report can cause that, so confirm warns of it only if keepsFailing says that earlier calls
 // got no response either.
-func (c *peerCaller) confirm(ctx context.Context, host control.Target, incarnation uint64, keepsFailing bool) (confirmed, denied, pinned bool) {
+func (c *peerCaller) confirm(ctx context.Context, host rpc.Target, incarnation uint64, keepsFailing bool) (confirmed, denied, pinned bool) {
 	pinned, err := c.verify(ctx, host, incarnation)
 	denied = errors.Is(err, errOtherIncarnation)
 	if err != nil && ctx.Err() == nil && (denied || keepsFailing) {
@@ -66,7 +66,7 @@ var errOtherIncarnation = errors.New("the report is from a different run of that
 
 // verify checks with a host that its router has the incarnation. If it has not, or does not respond, the call
 // lasts until its timeout, which limits how often a false report is checked.
-func (c *peerCaller) verify(ctx context.Context, host control.Target, incarnation uint64) (pinned bool, why error) {
+func (c *peerCaller) verify(ctx context.Context, host rpc.Target, incarnation uint64) (pinned bool, why error) {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 	for ctx.Err() == nil {
@@ -86,7 +86,7 @@ func (c *peerCaller) verify(ctx context.Context, host control.Target, incarnatio
 }
 
 // logUnverified warns of a report that was not confirmed, at most once a minute.
-func (c *peerCaller) logUnverified(host control.Target, why error) {
+func (c *peerCaller) logUnverified(host rpc.Target, why error) {
 	now, last := time.Now(), c.warned.Load()
 	isRecent := last != nil && now.Sub(*last) < time.Minute
 	if isRecent || !c.warned.CompareAndSwap(last, &now) {

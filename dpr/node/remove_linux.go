@@ -14,12 +14,12 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
 	"github.com/carom-dpr/carom/internal/datapath/userspace"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/rpc"
 	"github.com/carom-dpr/carom/internal/setting"
 )
 
@@ -67,7 +67,7 @@ func (c *Config) notifyPeers(pinned []dpr.Peer) error {
 	defer ln.Close()
 	home := currentNamespace()
 	defer home.close()
-	channel, err := control.New(control.Config{
+	channel, err := rpc.New(rpc.Config{
 		ID: c.ID, Keys: c.keyring, Listener: ln, Dial: home.dialer(c.dialer()), Log: c.Logger,
 		Known: func(netip.Addr) bool { return false }, Handler: http.NotFoundHandler(),
 	})
@@ -88,7 +88,7 @@ func (c *Config) notifyPeers(pinned []dpr.Peer) error {
 }
 
 // findPeers returns the peers that are listed, pinned or discovered. The error says why there may be others.
-func (c *Config) findPeers(pinned []dpr.Peer) (peers []control.Target, err error) {
+func (c *Config) findPeers(pinned []dpr.Peer) (peers []rpc.Target, err error) {
 	ids, networks := map[netip.Addr]string{}, network.Prefixes()
 	for _, to := range c.listedPeers() {
 		if a := to.Addr().Unmap(); !a.IsMulticast() && !network.IsBroadcast(a, networks) {
@@ -104,7 +104,7 @@ func (c *Config) findPeers(pinned []dpr.Peer) (peers []control.Target, err error
 	}
 	delete(ids, c.Addr)
 	for _, a := range slices.SortedFunc(maps.Keys(ids), netip.Addr.Compare) {
-		peers = append(peers, control.Target{ID: ids[a], AnyID: ids[a] == "", Addr: netip.AddrPortFrom(a, c.TunnelPort)})
+		peers = append(peers, rpc.Target{ID: ids[a], AnyID: ids[a] == "", Addr: netip.AddrPortFrom(a, c.TunnelPort)})
 	}
 	return peers, err
 }

@@ -172,7 +172,7 @@ func TestRetiredHostsHaveNoVote(t *testing.T) {
 		for _, name := range retired {
 			w.hosts[name].unplug(t)
 			delete(w.hosts, name)
-			eventually(t, name+" is no longer up", func() bool { return !slices.Contains(a.view(t).Up, name) })
+			eventually(t, name+" is no longer up", func() bool { return !slices.Contains(a.summary(t).Up, name) })
 		}
 		c.unplug(t)
 		eventually(t, "c is dead", func() bool { return slices.Contains(a.node.Control().Status().Dead, "c") })

@@ -14,17 +14,17 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/checks"
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/flowsync"
 	"github.com/carom-dpr/carom/internal/frontends"
-	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/notices"
 	"github.com/carom-dpr/carom/internal/once"
+	"github.com/carom-dpr/carom/internal/panics"
 	"github.com/carom-dpr/carom/internal/persist"
 	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/rpc"
 	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/internal/takeover"
 	"github.com/carom-dpr/carom/lb"
@@ -69,7 +69,7 @@ type components struct {
 	table       *reports.Table
 	transport   reports.Transport
 	notifier    *notices.Notifier
-	channel     *control.Channel
+	channel     *rpc.Channel
 	flows       *flowsync.Syncer
 	monitor     *checks.Monitor
 	judge       *checks.Judge
@@ -178,7 +178,7 @@ func (n *router) initParts(first *setup) (err error) {
 	n.usage = usage{n.engine, n.table}
 	n.monitor, n.judge = checks.NewMonitor(n.host.Network, log), checks.NewJudge(n.engine, n.cfg.ForwardingMode, log)
 	mux := http.NewServeMux()
-	if n.channel, err = control.New(control.Config{
+	if n.channel, err = rpc.New(rpc.Config{
 		ID: n.cfg.ID, Keys: n.cfg.keyring, Listener: n.host.Listener, Dial: n.host.Dial, Known: n.isKnownPeer, Handler: mux, Log: log,
 	}); err != nil {
 		return err
@@ -234,9 +234,9 @@ func (n *router) publishSelf(s *setup) error {
 		health := n.monitor.Health(service.Name)
 		service.Unhealthy, service.Slow = !health.Healthy, health.Slow
 	}
-	var watchable []notices.Service
+	var watchable []notices.ServiceConfig
 	for _, service := range s.Services {
-		watchable = append(watchable, notices.Service{Name: service.Name, Proto: service.Proto, Load: service.Load})
+		watchable = append(watchable, notices.ServiceConfig{Name: service.Name, Proto: service.Proto, Load: service.Load})
 	}
 	n.notifier.SetServices(watchable)
 	return n.table.SetSelf(self)
@@ -307,7 +307,7 @@ func (n *router) wire(s *setup) error {
 func (n *router) Run(ctx context.Context) error {
 	working, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	var router, channel, transport, others guard.Group
+	var router, channel, transport, others panics.Group
 	var routerErr error
 	fail := func(err error) {
 		if err != nil && ctx.Err() == nil { // during shutdown the network may already be gone
@@ -332,7 +332,7 @@ func (n *router) Run(ctx context.Context) error {
 	n.locked(func() { n.ended = true }) // Reconfigure must not use the parts from now on
 	err := n.closeHost()                // this stops the router
 	router.Wait()
-	if !errors.Is(routerErr, guard.ErrAbandoned) {
+	if !errors.Is(routerErr, panics.ErrAbandoned) {
 		err = errors.Join(err, n.engine.Close())
 	}
 	if cause := context.Cause(working); cause != context.Cause(ctx) {

@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/flowsync"
 	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/rpc"
 )
 
 // The paths of the node's own RPCs on the control channel. The parts name theirs.
@@ -29,25 +29,25 @@ const shutdownCallTimeout = 500 * time.Millisecond
 // handleCalls connects the paths of the control channel to those who respond.
 func (n *router) handleCalls(mux *http.ServeMux) {
 	type none = struct{}
-	control.Handle(mux, pathRun, func(context.Context, string, none) (runInfo, error) {
+	rpc.Handle(mux, pathRun, func(context.Context, string, none) (runInfo, error) {
 		return runInfo{Incarnation: n.incarnation, Pinned: n.host.pinned}, nil
 	})
-	control.Handle(mux, pathHoldings, func(context.Context, string, none) (reports.Holdings, error) {
+	rpc.Handle(mux, pathHoldings, func(context.Context, string, none) (reports.Holdings, error) {
 		return n.table.Holdings(), nil
 	})
-	control.Handle(mux, pathSync, n.serveSync)
-	control.Handle(mux, pathRetire, func(ctx context.Context, caller string, _ none) (none, error) {
+	rpc.Handle(mux, pathSync, n.serveSync)
+	rpc.Handle(mux, pathRetire, func(ctx context.Context, caller string, _ none) (none, error) {
 		return none{}, n.inbox.postRetirement(ctx, caller)
 	})
-	control.Handle(mux, flowsync.PathEnd, n.serveEnd)
-	control.Handle(mux, flowsync.PathStates, n.flows.LookUpStates)
-	control.Handle(mux, flowsync.PathReconcile, func(ctx context.Context, caller string, _ none) (none, error) {
+	rpc.Handle(mux, flowsync.PathEnd, n.serveEnd)
+	rpc.Handle(mux, flowsync.PathStates, n.flows.LookUpStates)
+	rpc.Handle(mux, flowsync.PathReconcile, func(ctx context.Context, caller string, _ none) (none, error) {
 		if addr := n.table.NodeAddr(caller); addr.IsValid() {
-			n.flows.Reconcile(ctx, control.Target{ID: caller, Addr: addr})
+			n.flows.Reconcile(ctx, rpc.Target{ID: caller, Addr: addr})
 		}
 		return none{}, nil
 	})
-	control.Handle(mux, flowsync.PathRelease, func(ctx context.Context, _ string, request flowsync.ReleaseRequest) ([]flowsync.Group, error) {
+	rpc.Handle(mux, flowsync.PathRelease, func(ctx context.Context, _ string, request flowsync.ReleaseRequest) ([]flowsync.Group, error) {
 		return n.flows.Release(ctx, n.view.Load().own, request)
 	})
 	n.templates.HandleCalls(mux)
@@ -60,10 +60,10 @@ func (n *router) handleCalls(mux *http.ServeMux) {
 }
 
 // targetOf returns where to call a host, in the cluster's lane.
-func targetOf(m *reports.Member) control.Target { return control.Target{ID: m.ID, Addr: m.Node} }
+func targetOf(m *reports.Member) rpc.Target { return rpc.Target{ID: m.ID, Addr: m.Node} }
 
 // listAlive returns the peers that can be called.
-func listAlive(out *cluster.Output) (peers []control.Target) {
+func listAlive(out *cluster.Output) (peers []rpc.Target) {
 	for i := range out.Peers {
 		if p := &out.Peers[i]; p.State == cluster.Alive {
 			peers = append(peers, targetOf(p.Member))
@@ -82,7 +82,7 @@ func (n *router) isKnownPeer(from netip.Addr) bool {
 }
 
 // CallerID returns the ID of the host that sent a request to Config.Handler. The cluster's key authenticates it.
-func CallerID(r *http.Request) string { return control.CallerID(r) }
+func CallerID(r *http.Request) string { return rpc.CallerID(r) }
 
 // A syncRequest requests the flows that a peer serves for some frontends. It may name none, and only exchange records.
 type syncRequest struct {

@@ -17,11 +17,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/rpc"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -66,7 +66,7 @@ func TestHowRunEnds(t *testing.T) {
 		withPeer(t, func(t *testing.T, n *router, _ *stub) {
 			q, k, h, ended := &slowDevice{closed: make(chan struct{})}, new(heartbeatCounter), &n.host, false
 			h.system, h.Device, h.Tunnel, h.Reports, h.Listener = systemOf(k), q, q, nil, dprtest.Listen(netip.AddrPort{})
-			n.channel, _ = control.New(control.Config{ID: "a", Keys: n.cfg.keyring, Listener: h.Listener, Known: n.isKnownPeer, Handler: http.NewServeMux()})
+			n.channel, _ = rpc.New(rpc.Config{ID: "a", Keys: n.cfg.keyring, Listener: h.Listener, Known: n.isKnownPeer, Handler: http.NewServeMux()})
 			n.transport, h.Listener = new(noReports), nil
 			h.workers = append(h.workers, func(context.Context) error { <-time.After(2 * time.Second); ended = true; return io.EOF })
 			ctx, cancel := context.WithTimeout(t.Context(), map[string]time.Duration{"failure": time.Minute, "context": time.Second}[end])

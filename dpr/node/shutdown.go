@@ -12,8 +12,8 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/flowsync"
-	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/panics"
 	"github.com/carom-dpr/carom/internal/status"
 )
 
@@ -198,7 +198,7 @@ func (n *router) hasActiveFlow(match func(*dpr.FlowInfo) bool) bool {
 func (n *router) endFlows(ctx context.Context, request flowsync.EndRequest, spare datapath.Spare) (ended int) {
 	ctx, cancel := context.WithTimeout(ctx, shutdownCallTimeout)
 	defer cancel()
-	var asking guard.Group
+	var asking panics.Group
 	defer asking.Wait()
 	asking.Go(ctx, func() { n.flows.EndRedirected(ctx, listAlive(n.view.Load().cluster), request) })
 	var frontends []netip.Addr

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/guard"
+	"github.com/carom-dpr/carom/internal/panics"
 )
 
 const (
@@ -140,8 +140,8 @@ func (n *Node) reopenRouter(why error, pause time.Duration) (r *router, err erro
 // run runs a router until the node is closed, or a shutdown no longer needs it. It returns an error only if the
 // router fails before that, or panics.
 func (n *Node) run(r *router) error {
-	running, end := guard.WithCancel(n.stopped)
-	var work guard.Group
+	running, end := panics.WithCancel(n.stopped)
+	var work panics.Group
 	var failure, closeErr error
 	work.Go(running, func() {
 		defer end(nil)
@@ -158,12 +158,12 @@ func (n *Node) run(r *router) error {
 		end(nil)
 	})
 	<-running.Done()
-	if guard.Caught(running) != nil {
+	if panics.Caught(running) != nil {
 		n.setRouter(nil, errPanicked) // the program's calls must not wait for a lock that the panic has left held
 	}
 	if err := work.Finish(panicTimeout); err != nil {
 		// The kernel has been serving new connections since the heartbeat stopped. The next router needs the devices.
-		var closing guard.Group
+		var closing panics.Group
 		closing.Go(running, func() { _ = r.closeHost() })
 		_ = closing.Finish(panicTimeout)
 		return err

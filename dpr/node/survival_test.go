@@ -18,7 +18,7 @@ import (
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	"github.com/carom-dpr/carom/internal/lab/view"
+	"github.com/carom-dpr/carom/internal/lab/summary"
 )
 
 // Only the death of the serving host breaks a connection: random sequences of faults are played on
@@ -318,16 +318,16 @@ func (c *testbed) listFailures() (faults []string) {
 // checkAsNew switches all hosts on, and returns what is left of the faults in their routers.
 func (c *testbed) checkAsNew() (faults []string) {
 	c.log.note("as new?")
-	awaitViews := func(what string, wanted func(*machine, view.View) bool) {
+	awaitSummaries := func(what string, wanted func(*machine, summary.Summary) bool) {
 		for _, m := range c.machines {
-			if len(faults) == 0 && m.bootCount.Load() > 0 && !await(resetLimit, func() bool { return wanted(m, view.Of(m.node.Node(), "web")) }) {
-				faults = append(faults, fmt.Sprintf("in the end %s never %s: %+v", m.name(), what, view.Of(m.node.Node(), "web")))
+			if len(faults) == 0 && m.bootCount.Load() > 0 && !await(resetLimit, func() bool { return wanted(m, summary.Of(m.node.Node(), "web")) }) {
+				faults = append(faults, fmt.Sprintf("in the end %s never %s: %+v", m.name(), what, summary.Of(m.node.Node(), "web")))
 			}
 		}
 	}
 	closeAll := func() {
 		c.endSessions()
-		awaitViews("counts no connection", func(_ *machine, v view.View) bool { return v.Conns == 0 })
+		awaitSummaries("counts no connection", func(_ *machine, v summary.Summary) bool { return v.Conns == 0 })
 	}
 	closeAll()
 	for _, m := range c.machines {
@@ -336,17 +336,17 @@ func (c *testbed) checkAsNew() (faults []string) {
 			m.startRouter()
 		}
 	}
-	awaitViews("takes all hosts for up", func(_ *machine, v view.View) bool { return len(v.Up) == len(c.machines) })
-	before := make(map[*machine]view.View)
+	awaitSummaries("takes all hosts for up", func(_ *machine, v summary.Summary) bool { return len(v.Up) == len(c.machines) })
+	before := make(map[*machine]summary.Summary)
 	for _, m := range c.machines {
-		before[m] = view.Of(m.node.Node(), "web")
+		before[m] = summary.Of(m.node.Node(), "web")
 	}
-	awaitViews("redirects", func(m *machine, v view.View) bool {
+	awaitSummaries("redirects", func(m *machine, v summary.Summary) bool {
 		c.open(m, 'e')
 		return v.Redirected > before[m].Redirected
 	})
-	awaitViews("gets responses to its queries", func(m *machine, v view.View) bool { return v.QueryResponses > before[m].QueryResponses })
-	awaitViews("resets a stray packet", func(m *machine, _ view.View) bool { return c.resetsStray(m) })
+	awaitSummaries("gets responses to its queries", func(m *machine, v summary.Summary) bool { return v.QueryResponses > before[m].QueryResponses })
+	awaitSummaries("resets a stray packet", func(m *machine, _ summary.Summary) bool { return c.resetsStray(m) })
 	await(dialFor, c.hasDialled)
 	faults = append(faults, c.listFailures()...)
 	closeAll()

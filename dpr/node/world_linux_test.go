@@ -28,7 +28,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	"github.com/carom-dpr/carom/internal/lab/view"
+	"github.com/carom-dpr/carom/internal/lab/summary"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -100,9 +100,9 @@ type host struct {
 	addr netip.Addr
 
 	node    *node.Node
-	stop    func()                           // ends the node, returns when all is undone
-	view    func(require.TestingT) view.View // queries the node, also in a child process
-	sendsTo string                           // the host that its policy chooses
+	stop    func()                                 // ends the node, returns when all is undone
+	summary func(require.TestingT) summary.Summary // queries the node, also in a child process
+	sendsTo string                                 // the host that its policy chooses
 	servers []*server
 }
 
@@ -215,7 +215,7 @@ func (h *host) open(t *testing.T, cfg node.Config) {
 	if len(cfg.Services) > 0 {
 		to, _ = cfg.Services[0].Policy.(sendTo)
 	}
-	h.sendsTo, h.view = string(to), func(require.TestingT) view.View { return view.Of(n, service) }
+	h.sendsTo, h.summary = string(to), func(require.TestingT) summary.Summary { return summary.Of(n, service) }
 	h.stop = func() { require.NoError(t, errors.Join(n.Close(), n.Wait(context.Background()))) }
 	t.Cleanup(h.stop)
 }
@@ -309,7 +309,7 @@ func (h *host) start(t *testing.T, r role) *os.Process {
 func (h *host) launch(t *testing.T, r role) (_ *os.Process, await func()) {
 	t.Helper()
 	cmd, out := h.command(t, r)
-	h.sendsTo, h.view = r.SendTo, func(t require.TestingT) (v view.View) {
+	h.sendsTo, h.summary = r.SendTo, func(t require.TestingT) (v summary.Summary) {
 		require.NoError(t, cmd.Process.Signal(unix.SIGUSR1))
 		output, err := out.ReadBytes('\n')
 		require.NoError(t, err)
@@ -389,7 +389,7 @@ func readLine(t *testing.T, r *bufio.Reader) string {
 	return s[:len(s)-1]
 }
 
-// runChild is the main function of a child: a node that prints when it is ready, and then its view at each SIGUSR1.
+// runChild is the main function of a child: a node that prints when it is ready, and then its summary at each SIGUSR1.
 func runChild(spec string) int {
 	var r role
 	err := json.Unmarshal([]byte(spec), &r)
@@ -431,7 +431,7 @@ func (r role) run() error {
 		case err := <-done:
 			return err
 		case <-viewRequests:
-			if err := json.NewEncoder(os.Stdout).Encode(view.Of(n, service)); err != nil {
+			if err := json.NewEncoder(os.Stdout).Encode(summary.Of(n, service)); err != nil {
 				return err
 			}
 		}

@@ -15,7 +15,7 @@ import (
 	"github.com/carom-dpr/carom/internal/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/gossip"
 	"github.com/carom-dpr/carom/internal/lab/inmem"
-	"github.com/carom-dpr/carom/internal/lab/view"
+	"github.com/carom-dpr/carom/internal/lab/summary"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/reports"
 )
@@ -145,7 +145,7 @@ func (c *memoryCluster) addClient(i int) error {
 func (c *memoryCluster) awaitUp(ctx context.Context) error {
 	const limit = 30 * time.Second
 	timeout := time.After(limit)
-	for slices.ContainsFunc(c.routers, func(n *node.Node) bool { return view.CountUp(n) < c.o.Hosts }) {
+	for slices.ContainsFunc(c.routers, func(n *node.Node) bool { return summary.CountUp(n) < c.o.Hosts }) {
 		select {
 		case <-time.After(reportEvery):
 		case <-ctx.Done():

@@ -9,7 +9,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/launch"
-	"github.com/carom-dpr/carom/internal/lab/view"
+	"github.com/carom-dpr/carom/internal/lab/summary"
 	"github.com/carom-dpr/carom/loadinfo/gossip"
 	"github.com/carom-dpr/carom/loadinfo/rrdns"
 )
@@ -34,7 +34,7 @@ func (r *routerRole) Run(ctx context.Context) error {
 		return err
 	}
 	go launch.ReportEvery(ctx, reportEvery, func() routerCounts { return countsOf(n) })
-	go launch.ReadyWhen(ctx, reportEvery, func() bool { return view.CountUp(n) == len(r.Peers) })
+	go launch.ReadyWhen(ctx, reportEvery, func() bool { return summary.CountUp(n) == len(r.Peers) })
 	if !r.DNS {
 		return errors.Join(n.Wait(ctx), n.Close())
 	}

@@ -15,20 +15,20 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/launch"
-	"github.com/carom-dpr/carom/internal/lab/view"
+	"github.com/carom-dpr/carom/internal/lab/summary"
 )
 
 // recoveryLimit is how long each part of a cluster's recovery may take, once its connections have continued.
 const recoveryLimit = 90 * time.Second
 
-// reportViewsOnSignal reports the router's view regularly, from the first SIGUSR1 on. Before that it would
+// reportSummariesOnSignal reports the router's summary regularly, from the first SIGUSR1 on. Before that it would
 // disturb the measurement.
-func reportViewsOnSignal(ctx context.Context, n *node.Node) {
+func reportSummariesOnSignal(ctx context.Context, n *node.Node) {
 	signalled := make(chan os.Signal, 1)
 	signal.Notify(signalled, syscall.SIGUSR1)
 	go func() {
 		<-signalled
-		launch.ReportEvery(ctx, pacePeriod, func() view.View { return view.Of(n, "tcp") })
+		launch.ReportEvery(ctx, pacePeriod, func() summary.Summary { return summary.Of(n, "tcp") })
 	}()
 }
 
@@ -43,7 +43,7 @@ func (c *faultCluster) checkRecovery(e *event) error {
 			}
 		}
 	}
-	if err := c.awaitViews(live, "considers all live hosts up", func(_ int, v view.View) bool {
+	if err := c.awaitSummaries(live, "considers all live hosts up", func(_ int, v summary.Summary) bool {
 		return !slices.ContainsFunc(live, func(i int) bool { return !slices.Contains(v.Up, c.Hosts[i].Name()) })
 	}); err != nil {
 		return err
@@ -59,7 +59,7 @@ func (c *faultCluster) checkRecovery(e *event) error {
 	if e.removesAddress {
 		return nil // servers are not told about the connections of a removed address
 	}
-	return c.awaitViews(live, "counts no connection", func(_ int, v view.View) bool { return v.Conns == 0 })
+	return c.awaitSummaries(live, "counts no connection", func(_ int, v summary.Summary) bool { return v.Conns == 0 })
 }
 
 // checkRedirects requires that each of the hosts redirects to all others, and gets responses to its queries.
@@ -67,7 +67,7 @@ func (c *faultCluster) checkRecovery(e *event) error {
 func (c *faultCluster) checkRedirects(live []int) error {
 	responses := make(map[int]uint64)
 	for _, i := range live {
-		var before view.View
+		var before summary.Summary
 		c.Routers[i].LastReport(&before)
 		responses[i] = before.QueryResponses
 		open, err := c.reachAll(i, len(live))
@@ -78,7 +78,7 @@ func (c *faultCluster) checkRedirects(live []int) error {
 			return err
 		}
 	}
-	return c.awaitViews(live, "gets responses to its queries", func(i int, v view.View) bool { return v.QueryResponses > responses[i] || len(live) == 1 })
+	return c.awaitSummaries(live, "gets responses to its queries", func(i int, v summary.Summary) bool { return v.QueryResponses > responses[i] || len(live) == 1 })
 }
 
 // reachAll dials the i-th host until this many hosts have served, and returns a connection to each.
@@ -104,11 +104,11 @@ func (c *faultCluster) reachAll(i, hosts int) (open map[byte]net.Conn, err error
 	return open, err
 }
 
-// awaitViews waits until the views of the hosts' routers are all as wanted.
-func (c *faultCluster) awaitViews(hosts []int, what string, isWanted func(int, view.View) bool) error {
+// awaitSummaries waits until the views of the hosts' routers are all as wanted.
+func (c *faultCluster) awaitSummaries(hosts []int, what string, isWanted func(int, summary.Summary) bool) error {
 	return c.Await(recoveryLimit, func() (errs error) {
 		for _, i := range hosts {
-			var v view.View
+			var v summary.Summary
 			if !c.Routers[i].LastReport(&v) || !isWanted(i, v) {
 				errs = errors.Join(errs, fmt.Errorf("%s never %s: %+v", c.Hosts[i].Name(), what, v))
 			}

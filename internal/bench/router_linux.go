@@ -15,7 +15,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/launch"
-	"github.com/carom-dpr/carom/internal/lab/view"
+	"github.com/carom-dpr/carom/internal/lab/summary"
 	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb"
@@ -98,7 +98,7 @@ func (r *routerRole) Run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	reportViewsOnSignal(ctx, n)
+	reportSummariesOnSignal(ctx, n)
 	interval := time.Duration(max(len(r.Peers), 5)) * 10 * time.Millisecond
 	go launch.ReadyWhen(ctx, interval, func() bool { return !r.AwaitPeers || r.reachesAllPeers(n) })
 	return errors.Join(n.Wait(ctx), n.Close())
@@ -107,7 +107,7 @@ func (r *routerRole) Run(ctx context.Context) error {
 // reachesAllPeers reports whether the router can redirect to all others. In user space it must use the
 // forwarding mode that is to be measured.
 func (r *routerRole) reachesAllPeers(n *node.Node) bool {
-	if view.CountUp(n) < len(r.Peers) { // a status costs much more
+	if summary.CountUp(n) < len(r.Peers) { // a status costs much more
 		return false
 	}
 	isWanted := func(p probe.PathStatus) bool {

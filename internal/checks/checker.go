@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/guard"
+	"github.com/carom-dpr/carom/internal/panics"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
@@ -49,7 +49,7 @@ type checker struct {
 
 // Run checks until the context is done, even if there is nothing to check. No goroutine outlives it.
 func (c *checker) Run(ctx context.Context) {
-	var watching guard.Group
+	var watching panics.Group
 	logged := make(map[string]*verdict, len(c.Services))
 	for _, s := range c.Services {
 		setDefault(&s.Interval, defaultInterval)

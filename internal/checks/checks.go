@@ -13,8 +13,8 @@ import (
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
-// A Service is what the checks need of a node.Service, which explains the fields.
-type Service struct {
+// A ServiceConfig is what the checks need of a node.Service, which explains the fields.
+type ServiceConfig struct {
 	Name  string
 	Proto dpr.Proto
 	Addrs []netip.Addr

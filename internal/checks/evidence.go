@@ -30,7 +30,7 @@ type Facts struct {
 }
 
 // gatherEvidence returns what the reports and the probes say about each host of a service's snapshot.
-func (f *Facts) gatherEvidence(s *Service, snap *lb.Snapshot) []eligibility.Host {
+func (f *Facts) gatherEvidence(s *ServiceConfig, snap *lb.Snapshot) []eligibility.Host {
 	ours, taken := f.Own.AsReported(s.Addrs), takenFrontends(f.Cluster, s.Name)
 	hosts := make([]eligibility.Host, len(snap.Hosts))
 	for i := range snap.Hosts {
@@ -61,7 +61,7 @@ func (f *Facts) gatherEvidence(s *Service, snap *lb.Snapshot) []eligibility.Host
 // gatherMissing returns those of the last candidates that have left the snapshot, although their routers may only be
 // restarting. The load table gives up a host after ten report periods, and sooner if the host was new, or if gossip says
 // that it has left.
-func (f *Facts) gatherMissing(s *Service, snap *lb.Snapshot, last []choice.Candidate) (missing []eligibility.Host) {
+func (f *Facts) gatherMissing(s *ServiceConfig, snap *lb.Snapshot, last []choice.Candidate) (missing []eligibility.Host) {
 	for _, c := range last {
 		_, isListed := slices.BinarySearchFunc(snap.Hosts, c.ID, func(h lb.Host, id string) int { return strings.Compare(h.ID, id) })
 		m, p := f.Members[c.ID], f.Cluster.Peer(c.ID)
@@ -117,7 +117,7 @@ func (f *Facts) gatherPaths(h *eligibility.Host, service string, ours []netip.Ad
 }
 
 // findGuestNetworks returns, by peer, the networks on which a service's clients may be guests of that peer or of this host.
-func (f *Facts) findGuestNetworks(s *Service) map[string][]netip.Prefix {
+func (f *Facts) findGuestNetworks(s *ServiceConfig) map[string][]netip.Prefix {
 	var networks []netip.Prefix
 	for _, a := range s.Addrs {
 		networks = append(networks, f.Network.OnLinkPrefix(a))

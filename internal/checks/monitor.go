@@ -12,8 +12,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/panics"
 )
 
 // restartGrace is how long a TCP listener may be missing before its server is unhealthy. Meanwhile most refused SYNs
@@ -34,7 +34,7 @@ type Monitor struct {
 
 // A server holds the facts about the server of one service.
 type server struct {
-	Service
+	ServiceConfig
 	closed  bool // the program has closed its last socket
 	checked bool // result is valid
 	result  Health
@@ -49,13 +49,13 @@ func NewMonitor(link network.Stack, log *slog.Logger) *Monitor {
 }
 
 // SetServices replaces the services. The Monitor forgets all about those that are left out.
-func (m *Monitor) SetServices(services []Service) {
+func (m *Monitor) SetServices(services []ServiceConfig) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	servers := make(map[string]server, len(services))
 	for _, service := range services {
 		s := m.servers[service.Name]
-		s.Service = service
+		s.ServiceConfig = service
 		servers[service.Name] = s
 	}
 	m.servers = servers
@@ -71,7 +71,7 @@ func (m *Monitor) SetClosed(service string, closed bool) (changed bool) {
 	if !isKnown || s.closed == closed {
 		return false
 	}
-	m.servers[service] = server{Service: s.Service, closed: closed}
+	m.servers[service] = server{ServiceConfig: s.ServiceConfig, closed: closed}
 	cadence.Signal(m.restart)
 	return true
 }
@@ -100,7 +100,7 @@ func (m *Monitor) record(service string, healthy, slow bool) {
 		return
 	}
 	if next := (Health{healthy, slow}); !s.checked || s.result != next {
-		m.servers[service] = server{Service: s.Service, checked: true, result: next}
+		m.servers[service] = server{ServiceConfig: s.ServiceConfig, checked: true, result: next}
 		cadence.Signal(m.changed)
 	}
 }
@@ -115,7 +115,7 @@ func (m *Monitor) Run(ctx context.Context) error {
 		}
 		checker.Services = m.listTargets()
 		working, stop := context.WithCancel(ctx)
-		var checking guard.Group
+		var checking panics.Group
 		checking.Go(ctx, func() { checker.Run(working) })
 		select {
 		case <-ctx.Done():
@@ -142,7 +142,7 @@ func (m *Monitor) listTargets() (list []target) {
 			target.Check = s.Check(netip.AddrPortFrom(s.Addrs[0], s.Ports[0][0]))
 		}
 		if target.Check == nil && m.canSeeListeners(s.Proto) {
-			target.Check = func(context.Context) error { return m.checkListening(&s.Service) }
+			target.Check = func(context.Context) error { return m.checkListening(&s.ServiceConfig) }
 			if s.Proto == dpr.TCP && target.Fall <= 0 {
 				target.Fall, target.FastInterval = 2, restartGrace
 			}
@@ -167,11 +167,11 @@ func (m *Monitor) canSeeListeners(proto dpr.Proto) bool {
 }
 
 // IsListening asks the kernel whether any program has a server for a service.
-func (m *Monitor) IsListening(s Service) bool { return m.checkListening(&s) == nil }
+func (m *Monitor) IsListening(s ServiceConfig) bool { return m.checkListening(&s) == nil }
 
 // checkListening returns nil if a server listens on any address and port of the service. With UDP only the first
 // address counts, since a datagram that finds no server is not sent to another host.
-func (m *Monitor) checkListening(s *Service) error {
+func (m *Monitor) checkListening(s *ServiceConfig) error {
 	addrs := s.Addrs
 	if s.Proto == dpr.UDP {
 		addrs = addrs[:1]

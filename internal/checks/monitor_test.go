@@ -20,7 +20,7 @@ import (
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
-var web = Service{Name: "web", Addrs: []netip.Addr{netip.MustParseAddr("192.0.2.1")}, Ports: [][2]uint16{{80, 82}}}
+var web = ServiceConfig{Name: "web", Addrs: []netip.Addr{netip.MustParseAddr("192.0.2.1")}, Ports: [][2]uint16{{80, 82}}}
 
 // A kernel has a server on one port.
 type kernel struct {
@@ -33,7 +33,7 @@ func (k *kernel) HasListener(_ dpr.Proto, _ netip.Addr, port uint16) (bool, erro
 	return uint32(port) == k.port.Load(), k.err
 }
 
-func newTestMonitor(services ...Service) (*Monitor, *kernel, *bytes.Buffer) {
+func newTestMonitor(services ...ServiceConfig) (*Monitor, *kernel, *bytes.Buffer) {
 	k, logged := new(kernel), new(bytes.Buffer)
 	m := NewMonitor(k, slog.New(slog.NewTextHandler(logged, nil)))
 	m.SetServices(services)
@@ -123,13 +123,13 @@ func TestRemovedServicesAreForgotten(t *testing.T) {
 	m, _, _ := newTestMonitor(web)
 	require.True(t, m.SetClosed("web", true))
 	for _, name := range []string{"a", "b", "c"} {
-		m.SetServices([]Service{{Name: name}})
+		m.SetServices([]ServiceConfig{{Name: name}})
 		m.record(name, false, false)
 		m.record("web", false, false) // a check that was under way
 		require.False(t, m.SetClosed("web", true))
 	}
 	require.Equal(t, []string{"c"}, slices.Collect(maps.Keys(m.servers)))
-	m.SetServices([]Service{web, {Name: "a"}, {Name: "c"}})
+	m.SetServices([]ServiceConfig{web, {Name: "a"}, {Name: "c"}})
 	require.Equal(t, []bool{true, true, false}, []bool{m.Health("web").Healthy, m.Health("a").Healthy, m.Health("c").Healthy})
 }
 

@@ -34,7 +34,7 @@ func (o *Outcome) DistrustedCounts() []bool {
 }
 
 // Evaluate judges the hosts of a service, and marks in the snapshot those that policies must avoid.
-func (j *Judge) Evaluate(s Service, snap *lb.Snapshot, f *Facts, now time.Time) (o Outcome) {
+func (j *Judge) Evaluate(s ServiceConfig, snap *lb.Snapshot, f *Facts, now time.Time) (o Outcome) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	hosts, history := f.gatherEvidence(&s, snap), j.historyOf(s.Name)

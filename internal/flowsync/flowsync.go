@@ -17,8 +17,8 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/rpc"
 )
 
 // The paths of this package's calls on the control channel.
@@ -50,7 +50,7 @@ type Syncer struct {
 	engine   *dpr.Engine
 	datapath datapath.Datapath
 	replies  dpr.Writer
-	call     control.CallFunc
+	call     rpc.CallFunc
 	log      *slog.Logger
 	lister   datapath.FlowLister
 
@@ -65,7 +65,7 @@ type Syncer struct {
 }
 
 // New returns a Syncer, which starts no goroutine. replies sends packets to clients.
-func New(engine *dpr.Engine, path datapath.Datapath, replies dpr.Writer, call control.CallFunc, log *slog.Logger) *Syncer {
+func New(engine *dpr.Engine, path datapath.Datapath, replies dpr.Writer, call rpc.CallFunc, log *slog.Logger) *Syncer {
 	return &Syncer{engine: engine, datapath: path, replies: replies, call: call, log: log, queues: make(map[dpr.PeerID]*queue)}
 }
 

@@ -14,9 +14,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/rpc"
 )
 
 var (
@@ -24,7 +24,7 @@ var (
 	other  = netip.MustParseAddrPort("192.0.2.2:80")
 	client = netip.MustParseAddrPort("203.0.113.1:1024")
 	own    = []netip.Addr{web.Addr()}
-	b      = control.Target{ID: "b"}
+	b      = rpc.Target{ID: "b"}
 )
 
 // A fixture is a Syncer with the datapath, the clients and the peers around it. The peers are "b", "c" and "d".
@@ -44,8 +44,8 @@ func newFixture(t *testing.T) *fixture {
 	t.Cleanup(func() { require.NoError(t, engine.Close()) })
 	require.NoError(t, engine.Control().SetPeers([]dpr.Peer{{Name: "b"}, {Name: "c"}, {Name: "d"}}))
 	f := new(fixture)
-	f.Syncer = New(engine, fixtureDatapath{f: f}, f, func(_ context.Context, to control.Target, _ string, q, response any) error {
-		require.Equal(t, control.ClientLane, to.Lane, "clients decide how many queries there are")
+	f.Syncer = New(engine, fixtureDatapath{f: f}, f, func(_ context.Context, to rpc.Target, _ string, q, response any) error {
+		require.Equal(t, rpc.ClientLane, to.Lane, "clients decide how many queries there are")
 		*response.(*[]flowstate.SocketState) = f.respond(q.(Keys))
 		return f.err
 	}, slog.New(slog.NewTextHandler(&f.logged, nil)))

@@ -9,9 +9,9 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/guard"
+	"github.com/carom-dpr/carom/internal/panics"
+	"github.com/carom-dpr/carom/internal/rpc"
 )
 
 const (
@@ -62,7 +62,7 @@ func (s *Syncer) TakeQueries(peer string) []dpr.FlowQuery {
 }
 
 // Query asks a peer about connections that it serves, gives the engine their states, and returns those that are gone.
-func (s *Syncer) Query(ctx context.Context, peer control.Target, flows []dpr.FlowQuery) (gone Keys, responded bool) {
+func (s *Syncer) Query(ctx context.Context, peer rpc.Target, flows []dpr.FlowQuery) (gone Keys, responded bool) {
 	q, states := make(Keys, len(flows)), []flowstate.SocketState(nil)
 	for i, f := range flows {
 		q[i] = f.FlowKey
@@ -70,7 +70,7 @@ func (s *Syncer) Query(ctx context.Context, peer control.Target, flows []dpr.Flo
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	s.sent.Add(uint64(len(flows)))
-	peer.Lane = control.ClientLane
+	peer.Lane = rpc.ClientLane
 	if err := s.call(ctx, peer, PathStates, q, &states); err != nil || len(states) != len(flows) {
 		return nil, false // the engine repeats the queries
 	}
@@ -103,8 +103,8 @@ func (s *Syncer) LookUpStates(_ context.Context, _ string, q Keys) ([]flowstate.
 
 // ReconcileBothWays finds out which redirected connections have just ended, and lets the peers do the same while
 // this host can still respond. Otherwise such connections would keep the pinned state of a router that stops.
-func (s *Syncer) ReconcileBothWays(ctx context.Context, peers []control.Target) {
-	var calls guard.Group
+func (s *Syncer) ReconcileBothWays(ctx context.Context, peers []rpc.Target) {
+	var calls panics.Group
 	for _, peer := range peers {
 		calls.Go(ctx, func() { _ = s.call(ctx, peer, PathReconcile, nil, nil) }) // if that fails, more stays pinned there
 	}
@@ -113,8 +113,8 @@ func (s *Syncer) ReconcileBothWays(ctx context.Context, peers []control.Target) 
 }
 
 // Reconcile queries peers about the connections that they serve for this host, and forgets those that are gone.
-func (s *Syncer) Reconcile(ctx context.Context, peers ...control.Target) {
-	s.reconcileAfter(ctx, peers, func(control.Target) {})
+func (s *Syncer) Reconcile(ctx context.Context, peers ...rpc.Target) {
+	s.reconcileAfter(ctx, peers, func(rpc.Target) {})
 }
 
 // An EndRequest names no connections, so that a host can end only those that were dialled at its own frontends.
@@ -125,14 +125,14 @@ type EndRequest struct {
 
 // EndRedirected asks peers to end the connections that they serve for this host, and forgets those that are gone.
 // A peer that fails to do so keeps its connections.
-func (s *Syncer) EndRedirected(ctx context.Context, peers []control.Target, request EndRequest) {
-	s.reconcileAfter(ctx, peers, func(peer control.Target) { _ = s.call(ctx, peer, PathEnd, request, nil) })
+func (s *Syncer) EndRedirected(ctx context.Context, peers []rpc.Target, request EndRequest) {
+	s.reconcileAfter(ctx, peers, func(peer rpc.Target) { _ = s.call(ctx, peer, PathEnd, request, nil) })
 }
 
 // reconcileAfter is Reconcile, but first calls a function for each peer that has connections.
-func (s *Syncer) reconcileAfter(ctx context.Context, peers []control.Target, first func(control.Target)) {
+func (s *Syncer) reconcileAfter(ctx context.Context, peers []rpc.Target, first func(rpc.Target)) {
 	flows := s.listRedirected()
-	var calls guard.Group
+	var calls panics.Group
 	for _, peer := range peers {
 		if id := s.engine.Control().PeerID(peer.ID); len(flows[id]) > 0 {
 			calls.Go(ctx, func() {
@@ -156,7 +156,7 @@ func (s *Syncer) listRedirected() map[dpr.PeerID][]dpr.FlowQuery {
 }
 
 // findGone is Query for any number of connections.
-func (s *Syncer) findGone(ctx context.Context, peer control.Target, flows []dpr.FlowQuery) (gone Keys) {
+func (s *Syncer) findGone(ctx context.Context, peer rpc.Target, flows []dpr.FlowQuery) (gone Keys) {
 	for chunk := range slices.Chunk(flows, maxQueryFlows) {
 		more, _ := s.Query(ctx, peer, chunk)
 		gone = append(gone, more...)

@@ -6,8 +6,8 @@ import (
 	"slices"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/frontends"
+	"github.com/carom-dpr/carom/internal/rpc"
 )
 
 // A ReleaseRequest names the flows that an entry host can place anew: those of a service at its frontends.
@@ -31,7 +31,7 @@ func (s *Syncer) Release(ctx context.Context, own *frontends.Own, r ReleaseReque
 
 // MoveUnreplied places the flows anew that a host releases, which may be this one. If that fails, the flows stay until
 // the next call.
-func (s *Syncer) MoveUnreplied(ctx context.Context, own *frontends.Own, from control.Target, r ReleaseRequest) {
+func (s *Syncer) MoveUnreplied(ctx context.Context, own *frontends.Own, from rpc.Target, r ReleaseRequest) {
 	var released []Group
 	host := s.engine.Control().PeerID(from.ID)
 	if from.ID == own.ID {

@@ -8,10 +8,10 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/rpc"
 )
 
 const (
@@ -62,7 +62,7 @@ func (s *Syncer) OpenFlowsOf(peers map[string]bool) (flows Keys) {
 // ResetLost solicits the clients of the connections that a peer has lost since its last router, as in a reboot. A new
 // router holds packets, which would delay the resets. So ResetLost first waits for usualHold, and solicits the clients
 // again after longestHold.
-func (s *Syncer) ResetLost(ctx context.Context, peer control.Target, usualHold, longestHold time.Duration) {
+func (s *Syncer) ResetLost(ctx context.Context, peer rpc.Target, usualHold, longestHold time.Duration) {
 	flows := s.listRedirected()[s.engine.Control().PeerID(peer.ID)] // before routine queries remove some
 	if !cadence.Sleep(ctx, usualHold) {
 		return

@@ -11,13 +11,13 @@ import (
 
 	"github.com/hashicorp/memberlist"
 
-	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/keygate"
+	"github.com/carom-dpr/carom/internal/panics"
 	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // delegate has the methods that memberlist calls. memberlist holds its lock while it calls those for events. The
-// goroutines are memberlist's, so each method that does any work guards itself.
+// goroutines are memberlist's, so each method that does any work catches its own panics.
 type delegate struct {
 	g   *Gossip
 	ctx context.Context // of Run
@@ -28,7 +28,7 @@ func (d *delegate) NodeMeta(int) []byte { return nil }
 
 // NotifyMsg receives a report.
 func (d *delegate) NotifyMsg(msg []byte) {
-	defer guard.Recover(d.ctx)
+	defer panics.Recover(d.ctx)
 	d.g.handleReport(msg, time.Now())
 }
 
@@ -36,7 +36,7 @@ func (d *delegate) NotifyMsg(msg []byte) {
 // of the datagram; the reports' own half is added. memberlist calls this unless membership traffic have
 // filled their half to the last three bytes.
 func (d *delegate) GetBroadcasts(overhead, limit int) [][]byte {
-	defer guard.Recover(d.ctx)
+	defer panics.Recover(d.ctx)
 	now := time.Now()
 	if !d.g.budget.hasTokens(now) {
 		return nil
@@ -46,13 +46,13 @@ func (d *delegate) GetBroadcasts(overhead, limit int) [][]byte {
 
 // LocalState returns all reports, for a push/pull exchange over a stream.
 func (d *delegate) LocalState(bool) []byte {
-	defer guard.Recover(d.ctx)
+	defer panics.Recover(d.ctx)
 	return d.g.queue.appendAll(time.Now(), nil)
 }
 
 // MergeRemoteState receives the reports of a peer.
 func (d *delegate) MergeRemoteState(state []byte, _ bool) {
-	defer guard.Recover(d.ctx)
+	defer panics.Recover(d.ctx)
 	now := time.Now()
 	for len(state) > 0 {
 		msg, rest, ok := nextMessage(state)
@@ -84,7 +84,7 @@ const protocol = 5
 // protocol version. memberlist does not validate the versions that a member states, and lets nobody join a
 // cluster whose members have no version in common.
 func (d *delegate) NotifyAlive(n *memberlist.Node) error {
-	defer guard.Recover(d.ctx)
+	defer panics.Recover(d.ctx)
 	if _, _, ok := parseMemberName(n.Name); !ok {
 		return fmt.Errorf("gossip: %q is not a host's name", n.Name)
 	}
@@ -96,7 +96,7 @@ func (d *delegate) NotifyAlive(n *memberlist.Node) error {
 
 // NotifyJoin removes the member's address from the lost ones.
 func (d *delegate) NotifyJoin(n *memberlist.Node) {
-	defer guard.Recover(d.ctx)
+	defer panics.Recover(d.ctx)
 	d.g.lost.removeAddr(nodeAddr(n))
 }
 
@@ -105,7 +105,7 @@ func (d *delegate) NotifyUpdate(*memberlist.Node) {}
 
 // NotifyLeave marks a host as down in the table.
 func (d *delegate) NotifyLeave(n *memberlist.Node) {
-	defer guard.Recover(d.ctx)
+	defer panics.Recover(d.ctx)
 	id, incarnation, ok := parseMemberName(n.Name)
 	if !ok || n.Name == d.g.name {
 		return

@@ -18,8 +18,8 @@ import (
 
 	"github.com/hashicorp/memberlist"
 
-	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/once"
+	"github.com/carom-dpr/carom/internal/panics"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/resolve"
 )
@@ -159,7 +159,7 @@ func (g *Gossip) Run(ctx context.Context) error {
 		return errors.Join(fmt.Errorf("gossip: %w", err), t.Shutdown())
 	}
 	defer list.Shutdown()
-	var joining guard.Group
+	var joining panics.Group
 	defer joining.Wait()
 	joining.Go(ctx, func() { g.joinLoop(working, list) })
 	g.cfg.Table.Announce(working, g.pace, g.queueOwnReport)

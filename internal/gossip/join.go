@@ -14,7 +14,7 @@ import (
 
 	"github.com/hashicorp/memberlist"
 
-	"github.com/carom-dpr/carom/internal/guard"
+	"github.com/carom-dpr/carom/internal/panics"
 	"github.com/carom-dpr/carom/internal/reports"
 )
 
@@ -108,7 +108,7 @@ func (g *Gossip) joinLoop(ctx context.Context, list *memberlist.Memberlist) {
 
 // joinTargets tries all targets at once and returns when each has responded or failed.
 func (g *Gossip) joinTargets(ctx context.Context, list *memberlist.Memberlist) {
-	var trying guard.Group
+	var trying panics.Group
 	seeds, lost := g.targets(ctx, list)
 	tried := make(map[netip.AddrPort]time.Time, len(seeds))
 	for _, a := range seeds {

@@ -12,8 +12,8 @@ import (
 
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/connlimit"
-	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/keygate"
+	"github.com/carom-dpr/carom/internal/panics"
 	"github.com/carom-dpr/carom/internal/reports"
 )
 
@@ -41,7 +41,7 @@ type transport struct {
 	cancel        context.CancelFunc
 	dialing       context.Context // done before that, when no more peers need to be reached
 	stopDialing   context.CancelFunc
-	readers       guard.Group
+	readers       panics.Group
 }
 
 // receiveQueue is how many datagrams may wait for memberlist: a few MB.

@@ -96,14 +96,14 @@ func clockUses(f *ast.File) (uses []string) {
 	return uses
 }
 
-// A panic in one of the library's goroutines must not end the program, so package guard starts them all.
-func TestLibraryGuardsItsGoroutines(t *testing.T) {
+// A panic in one of the library's goroutines must not end the program, so package panics starts them all.
+func TestLibraryCatchesPanicsOfItsGoroutines(t *testing.T) {
 	exempt := map[string]string{
-		"./internal/guard/guard.go":  "it is the guard",
-		"./dpr/node/handle.go":       "the supervisor is who learns of panics",
-		"./dpr/node/serve.go":        "the goroutines run the program's own servers",
-		"./dpr/node/merge.go":        "they only call Accept",
-		"./dpr/node/remove_linux.go": "Remove is a command, which runs without a node",
+		"./internal/panics/panics.go": "it starts them",
+		"./dpr/node/handle.go":        "the supervisor is who learns of panics",
+		"./dpr/node/serve.go":         "the goroutines run the program's own servers",
+		"./dpr/node/merge.go":         "they only call Accept",
+		"./dpr/node/remove_linux.go":  "Remove is a command, which runs without a node",
 	}
 	g, library := readTree(t), make(map[string]bool)
 	for queue := []string{"./dpr/node", "./dpr/capture", "./loadinfo/gossip"}; len(queue) > 0; queue = queue[1:] {
@@ -120,7 +120,7 @@ func TestLibraryGuardsItsGoroutines(t *testing.T) {
 				starts = ok && method.Sel.Name == "Go" && len(call.Args) == 1
 			}
 			if starts && library[pkg] && exempt[pkg+"/"+name] == "" {
-				lines = append(lines, fmt.Sprintf("%s/%s starts a goroutine: use a guard.Group", pkg, name))
+				lines = append(lines, fmt.Sprintf("%s/%s starts a goroutine: use a panics.Group", pkg, name))
 			}
 			return true
 		})

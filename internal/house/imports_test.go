@@ -83,7 +83,7 @@ var rules = []rule{
 	},
 	{
 		pkgs:  patterns{"./dpr"},
-		only:  patterns{"std", "!syscall", "./lb", "./internal/cadence", "./internal/packet/checksum", "./internal/flowstate", "./internal/flowtable", "./internal/guard", "./internal/packet/header", "./internal/setting", "./internal/splitmix", "github.com/dchest/siphash", "./internal/packet/subnet", "./internal/choice", "./internal/evidence", "./internal/flowcount"},
+		only:  patterns{"std", "!syscall", "./lb", "./internal/cadence", "./internal/packet/checksum", "./internal/flowstate", "./internal/flowtable", "./internal/panics", "./internal/packet/header", "./internal/setting", "./internal/splitmix", "github.com/dchest/siphash", "./internal/packet/subnet", "./internal/choice", "./internal/evidence", "./internal/flowcount"},
 		never: patterns{"net/...", "!net/netip", "./loadinfo/...", "./internal/reports", "./dpr/..."},
 		why:   "the engine decides and rewrites; policies, devices, sockets and reports reach it through its interfaces",
 	},
@@ -107,7 +107,7 @@ var rules = []rule{
 	},
 	{
 		pkgs:  patterns{"./internal/linux/neighbour"},
-		only:  patterns{"std", "!syscall", "./internal/guard", "./internal/packet/header", "github.com/mdlayher/...", "github.com/vishvananda/netlink", "golang.org/x/..."},
+		only:  patterns{"std", "!syscall", "./internal/panics", "./internal/packet/header", "github.com/mdlayher/...", "github.com/vishvananda/netlink", "golang.org/x/..."},
 		never: patterns{"./lb/...", "./loadinfo/...", "./dpr/..."},
 		why:   "who is dead, and who answers in its place, is decided elsewhere",
 	},
@@ -126,11 +126,11 @@ var rules = []rule{
 		why: "a part of the node gets values and returns values; the node connects the parts",
 	},
 	{
-		pkgs: patterns{"./internal/control"}, only: patterns{"std", "./internal/connlimit", "./internal/guard", "./internal/keygate", "./internal/reports", "golang.org/x/sys/unix", "golang.org/x/time/rate"}, never: patterns{"./dpr/..."},
+		pkgs: patterns{"./internal/rpc"}, only: patterns{"std", "./internal/connlimit", "./internal/panics", "./internal/keygate", "./internal/reports", "golang.org/x/sys/unix", "golang.org/x/time/rate"}, never: patterns{"./dpr/..."},
 		why: "the channel carries questions between hosts that share a key; what they mean is its users' matter",
 	},
 	{
-		pkgs:  patterns{"./lb/...", "./loadinfo", "./dpr", "./dpr/node", "./dpr/capture", "./dpr/tun", "./dpr/raw", "./dpr/gue", "./internal/datapath/bpf", "./internal/control", "./internal/linux/neighbour"},
+		pkgs:  patterns{"./lb/...", "./loadinfo", "./dpr", "./dpr/node", "./dpr/capture", "./dpr/tun", "./dpr/raw", "./dpr/gue", "./internal/datapath/bpf", "./internal/rpc", "./internal/linux/neighbour"},
 		never: append(heavy, "./internal/bench/...", "./internal/lab/...", "./internal/lab/relayout", "./internal/sim/...", "./internal/dprtest/..."),
 		why:   "importers of the library must not inherit what only tests and some programs need",
 	},

@@ -13,12 +13,12 @@ import (
 )
 
 // Importers cannot name what is internal, go doc does not show it, and it may change in any release. So no exported
-// declaration mentions an internal package, except those of a door: a file control.go, and the methods of its Control.
+// declaration mentions an internal package, except those of a door: a file door.go, and the methods of its Control.
 func TestPublicAPINamesNothingInternal(t *testing.T) {
 	public := patterns{"./dpr/...", "./lb/...", "./loadinfo/..."}
 	var lines []string
 	eachNamedFile(t, 0, func(pkg, name string, f *ast.File) {
-		if !public.match(pkg) || name == "control.go" || slices.Contains(strings.Split(pkg, "/"), "internal") {
+		if !public.match(pkg) || name == "door.go" || slices.Contains(strings.Split(pkg, "/"), "internal") {
 			return
 		}
 		for _, mention := range internalMentions(f) {

@@ -291,7 +291,7 @@ func (r *run) serveEvents(w http.ResponseWriter, req *http.Request) {
 	}
 }
 
-var eventsRPC = rpc[time.Time, []events.Event]{path: "/events", respond: func(r *run, _ context.Context, since time.Time) ([]events.Event, error) {
+var eventsRPC = procedure[time.Time, []events.Event]{path: "/events", respond: func(r *run, _ context.Context, since time.Time) ([]events.Event, error) {
 	return r.Events.Since(since), nil
 }}
 

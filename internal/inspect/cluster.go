@@ -28,17 +28,17 @@ type Cluster struct {
 
 // A Host is what a host says about itself. If it does not respond, its last report is used.
 type Host struct {
-	ID           string             `json:"id"`
-	State        string             `json:"state"`
-	Addr         netip.Addr         `json:"addr"`
-	Version      string             `json:"version"`
-	Datapath     string             `json:"datapath"` // bpf or userspace
-	Since        time.Time          `json:"since"`    // when its router started
-	Error        string             `json:"error,omitempty"`
-	Services     map[string]Service `json:"services"`
-	RedirectedTo map[string]int     `json:"handing"` // open connections by the peer that serves them
-	Paths        map[string][]Path  `json:"paths"`   // by peer
-	Drain        []string           `json:"drain"`   // what it was told to stop doing; see drainWords
+	ID           string                   `json:"id"`
+	State        string                   `json:"state"`
+	Addr         netip.Addr               `json:"addr"`
+	Version      string                   `json:"version"`
+	Datapath     string                   `json:"datapath"` // bpf or userspace
+	Since        time.Time                `json:"since"`    // when its router started
+	Error        string                   `json:"error,omitempty"`
+	Services     map[string]ServiceCounts `json:"services"`
+	RedirectedTo map[string]int           `json:"handing"` // open connections by the peer that serves them
+	Paths        map[string][]Path        `json:"paths"`   // by peer
+	Drain        []string                 `json:"drain"`   // what it was told to stop doing; see drainWords
 	// Exclusions says to which hosts it gives no new connections, and why.
 	Exclusions []checks.Exclusion `json:"exclusions"`
 	Stop
@@ -48,9 +48,9 @@ type Host struct {
 	Lacks []netip.Addr `json:"lacks,omitempty"`
 }
 
-// A Service counts the connections of a service on a host. Connections is the number of open ones;
+// ServiceCounts counts the connections of a service on a host. Connections is the number of open ones;
 // the others count since the router started.
-type Service struct {
+type ServiceCounts struct {
 	Connections   int      `json:"connections"`
 	Waiting       int      `json:"waiting"`
 	Healthy       bool     `json:"healthy"`
@@ -91,14 +91,14 @@ type Address struct {
 	Why   string     `json:"why"`
 }
 
-var hostRPC = rpc[struct{}, Host]{path: "/host", respond: (*run).viewSelf}
+var hostRPC = procedure[struct{}, Host]{path: "/host", respond: (*run).viewSelf}
 
 // viewSelf returns this host's own view.
 func (r *run) viewSelf(context.Context, struct{}) (Host, error) {
 	s := r.node.Status()
 	view := Host{
 		ID: s.ID, State: s.State.String(), Addr: s.Settings.Addr, Version: Version(), Datapath: s.Datapath, Since: s.Started,
-		Services: make(map[string]Service), RedirectedTo: make(map[string]int), Paths: make(map[string][]Path),
+		Services: make(map[string]ServiceCounts), RedirectedTo: make(map[string]int), Paths: make(map[string][]Path),
 		Takeovers: make(map[string]Takeover),
 		Drain:     drainWords(s.Drain), Exclusions: append([]checks.Exclusion{}, s.Exclusions...), Stop: viewStop(&s),
 		Lacks: slices.Concat(s.Lost, s.Floating),
@@ -130,9 +130,9 @@ func (r *run) viewSelf(context.Context, struct{}) (Host, error) {
 }
 
 // viewService returns the figures of one of this host's services, without a forecast.
-func viewService(s *status.Status, name string) Service {
+func viewService(s *status.Status, name string) ServiceCounts {
 	own, n := s.Services[name], s.Engine.Services[name]
-	return Service{
+	return ServiceCounts{
 		Connections: own.Conns, Waiting: own.Waiting, Healthy: own.Healthy, Direct: own.Direct,
 		Dialled: n.Served + n.RedirectedOut + n.Refused, Served: n.Served + n.RedirectedIn,
 		RedirectedOut: n.RedirectedOut, RedirectedIn: n.RedirectedIn, Refused: n.Refused,
@@ -182,12 +182,12 @@ func (r *run) viewCluster(ctx context.Context, authorized bool) Cluster {
 // viewFromReport returns the view of a host that does not respond, from its last report.
 func viewFromReport(m *reports.Member, s *status.Status) Host {
 	view := Host{
-		Addr: m.Node.Addr(), Since: time.Unix(0, int64(m.Incarnation)), Drain: []string{}, Services: make(map[string]Service),
+		Addr: m.Node.Addr(), Since: time.Unix(0, int64(m.Incarnation)), Drain: []string{}, Services: make(map[string]ServiceCounts),
 		RedirectedTo: make(map[string]int), Paths: make(map[string][]Path),
 		Exclusions: []checks.Exclusion{}, Stop: Stop{Why: "it cannot be reached"},
 	}
 	for name, r := range s.Reported(m) {
-		view.Services[name] = Service{Connections: int(r.Conns), Healthy: r.Healthy, Weight: int(r.Weight)}
+		view.Services[name] = ServiceCounts{Connections: int(r.Conns), Healthy: r.Healthy, Weight: int(r.Weight)}
 	}
 	return view
 }

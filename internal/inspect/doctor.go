@@ -17,7 +17,7 @@ import (
 const doctorTimeout = 9 * time.Second
 
 // doctorRPC makes a host examine itself and its paths to these others.
-var doctorRPC = rpc[[]string, []doctor.Finding]{path: "/doctor", timeout: doctorTimeout, respond: func(r *run, ctx context.Context, hosts []string) ([]doctor.Finding, error) {
+var doctorRPC = procedure[[]string, []doctor.Finding]{path: "/doctor", timeout: doctorTimeout, respond: func(r *run, ctx context.Context, hosts []string) ([]doctor.Finding, error) {
 	list := r.describeHost().Examine(ctx, hosts)
 	if problems := r.extras.Load().Problems; problems != nil {
 		for _, text := range problems() {
@@ -27,7 +27,7 @@ var doctorRPC = rpc[[]string, []doctor.Finding]{path: "/doctor", timeout: doctor
 	return list, nil
 }}
 
-var describeRPC = rpc[struct{}, doctor.Description]{path: "/describe", respond: func(r *run, _ context.Context, _ struct{}) (doctor.Description, error) {
+var describeRPC = procedure[struct{}, doctor.Description]{path: "/describe", respond: func(r *run, _ context.Context, _ struct{}) (doctor.Description, error) {
 	return doctor.Describe(new(r.node.Status())), nil
 }}
 

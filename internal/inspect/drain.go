@@ -15,7 +15,7 @@ type drainRequest struct {
 	By string `json:"by"`
 }
 
-var drainRPC = rpc[drainRequest, Host]{path: "/drain", respond: (*run).drain}
+var drainRPC = procedure[drainRequest, Host]{path: "/drain", respond: (*run).drain}
 
 // drain makes this host stop doing what the request says, and resume everything else.
 func (r *run) drain(ctx context.Context, o drainRequest) (Host, error) {

@@ -76,7 +76,7 @@ type flowEntry struct {
 	began time.Time // see choices.Index.Find
 }
 
-var flowsRPC = rpc[flowRequest, flowPage]{path: "/flows", respond: (*run).listFlows}
+var flowsRPC = procedure[flowRequest, flowPage]{path: "/flows", respond: (*run).listFlows}
 
 // listFlows returns a page of the connections that this host knows.
 func (r *run) listFlows(ctx context.Context, q flowRequest) (page flowPage, err error) {

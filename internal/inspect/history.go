@@ -130,7 +130,7 @@ func (h *history) fillGaps(hosts map[string]timeline, end int64) {
 	}
 }
 
-var historyRPC = rpc[struct{}, ownTimeline]{path: "/history", respond: func(r *run, _ context.Context, _ struct{}) (ownTimeline, error) {
+var historyRPC = procedure[struct{}, ownTimeline]{path: "/history", respond: func(r *run, _ context.Context, _ struct{}) (ownTimeline, error) {
 	r.history.mu.Lock()
 	defer r.history.mu.Unlock()
 	return r.history.own, nil // its values never change

@@ -18,9 +18,9 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/inspect/choices"
 	"github.com/carom-dpr/carom/internal/inspect/events"
+	"github.com/carom-dpr/carom/internal/panics"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
 	"github.com/carom-dpr/carom/internal/status"
@@ -147,14 +147,14 @@ const panicPause = 30 * time.Second
 
 // survive calls f, and logs a panic in it or in its goroutines. The router is not at fault then, so it goes on.
 func (in *Inspector) survive(ctx context.Context, f func(context.Context)) (hasReturned bool) {
-	ctx, cancel := guard.WithCancel(ctx)
+	ctx, cancel := panics.WithCancel(ctx)
 	defer func() {
 		cancel(nil)
-		if err := guard.Caught(ctx); err != nil {
+		if err := panics.Caught(ctx); err != nil {
 			in.Log.Error("the inspection of this host has failed", "err", err)
 		}
 	}()
-	defer guard.Recover(ctx)
+	defer panics.Recover(ctx)
 	f(ctx)
 	return true
 }

@@ -11,16 +11,16 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/control"
-	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/inspect/doctor"
 	"github.com/carom-dpr/carom/internal/keygate"
+	"github.com/carom-dpr/carom/internal/panics"
 	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/rpc"
 )
 
-// An rpc is a procedure that each host runs about itself. This host calls its own directly, and those of other
+// A procedure is a question that each host answers about itself. This host calls its own directly, and those of other
 // hosts over the cluster's control channel.
-type rpc[Q, A any] struct {
+type procedure[Q, A any] struct {
 	path    string
 	respond func(*run, context.Context, Q) (A, error)
 	// timeout is how long callAll waits for responses; 0 means rpcTimeout.
@@ -36,8 +36,8 @@ var (
 )
 
 // register lets peers call the procedure.
-func (q rpc[Q, A]) register(mux *http.ServeMux, in *Inspector) {
-	control.Handle(mux, q.path, func(ctx context.Context, _ string, request Q) (a A, err error) {
+func (q procedure[Q, A]) register(mux *http.ServeMux, in *Inspector) {
+	rpc.Handle(mux, q.path, func(ctx context.Context, _ string, request Q) (a A, err error) {
 		r := in.current()
 		if r.alone != nil { // the router is starting or ending
 			return a, r.alone
@@ -47,7 +47,7 @@ func (q rpc[Q, A]) register(mux *http.ServeMux, in *Inspector) {
 }
 
 // call calls one host, which may be this one.
-func (q rpc[Q, A]) call(ctx context.Context, r *run, host string, request Q) (a A, err error) {
+func (q procedure[Q, A]) call(ctx context.Context, r *run, host string, request Q) (a A, err error) {
 	if host == r.id {
 		return q.respond(r, ctx, request)
 	}
@@ -74,12 +74,12 @@ type sharedCall[A any] struct {
 
 // callShared is call for anonymous requests. They can choose nothing about it, neither its request nor its end, and
 // all share its result, which they must not change. So however many there are, a peer gets one call a second.
-func (q rpc[Q, A]) callShared(ctx context.Context, r *run, host string) (a A, err error) {
+func (q procedure[Q, A]) callShared(ctx context.Context, r *run, host string) (a A, err error) {
 	key := [2]string{host, q.path}
 	found, isKnown := r.sharedCalls.LoadOrStore(key, &sharedCall[A]{done: make(chan struct{})})
 	c := found.(*sharedCall[A])
 	if !isKnown {
-		new(guard.Group).Go(context.Background(), func() {
+		new(panics.Group).Go(context.Background(), func() {
 			ctx, cancel := context.WithTimeout(context.Background(), rpcTimeout)
 			defer cancel()
 			c.err = errPanic
@@ -124,14 +124,14 @@ const rpcTimeout = 3 * time.Second
 
 // callAll calls this host and all others that are not down. Without a router it calls only this host, so the
 // procedure must then not need one.
-func (q rpc[Q, A]) callAll(ctx context.Context, r *run, request Q) map[string]rpcResult[A] {
+func (q procedure[Q, A]) callAll(ctx context.Context, r *run, request Q) map[string]rpcResult[A] {
 	if r.alone != nil {
 		a, err := q.respond(r, ctx, request)
 		return map[string]rpcResult[A]{r.id: {a, err}}
 	}
 	ctx, cancel := context.WithTimeout(ctx, cmp.Or(q.timeout, rpcTimeout))
 	defer cancel()
-	var calling guard.Group
+	var calling panics.Group
 	var mu sync.Mutex
 	results := make(map[string]rpcResult[A])
 	for _, m := range r.node.Members() {

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/connlimit"
-	"github.com/carom-dpr/carom/internal/guard"
+	"github.com/carom-dpr/carom/internal/panics"
 )
 
 // An embedded router may have no folder to write to, so its socket is in Linux's abstract namespace. That belongs to
@@ -38,7 +38,7 @@ type socket struct {
 	server  *http.Server
 	inHost  func(func() error) error // see Inspector.Run
 	log     *slog.Logger
-	serving guard.Group
+	serving panics.Group
 
 	listener net.Listener // nil while it has no name
 	name     string       // that it has, or wants

@@ -22,7 +22,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/connlimit"
-	"github.com/carom-dpr/carom/internal/guard"
+	"github.com/carom-dpr/carom/internal/panics"
 )
 
 const (
@@ -97,7 +97,7 @@ func pass(ctx context.Context, conn net.Conn, secret []byte) error {
 // Listener returns a listener that accepts only the connections of l whose callers have one of the secrets. Those
 // that have yet to prove it displace only each other. onRefused, unless it is nil, learns who has given a wrong
 // proof. Several goroutines call both functions at once. The listener starts to work with the first Accept.
-// Only Close ends it: ctx is for package guard.
+// Only Close ends it: ctx is for package panics.
 func Listener(ctx context.Context, l net.Listener, secrets func() [][]byte, onRefused func(from net.Addr)) net.Listener {
 	g := &gate{Listener: l, secrets: secrets, onRefused: onRefused, waiting: connlimit.NewPool(maxWaiting), results: make(chan result)}
 	g.ctx, g.cancel = context.WithCancel(context.WithoutCancel(ctx))
@@ -114,7 +114,7 @@ type gate struct {
 	ctx     context.Context // done after Close
 	cancel  context.CancelFunc
 	start   sync.Once
-	running guard.Group
+	running panics.Group
 }
 
 // A result is what Accept returns.

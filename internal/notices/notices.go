@@ -27,8 +27,8 @@ type Datapath interface {
 	CountWaiting(map[string]int)
 }
 
-// A Service is one whose counts peers may watch.
-type Service struct {
+// A ServiceConfig is one whose counts peers may watch.
+type ServiceConfig struct {
 	Name  string
 	Proto dpr.Proto
 	Load  func() int // see node.Service
@@ -70,7 +70,7 @@ func (t *Notifier) SetPeers(peers []dpr.Peer) {
 }
 
 // SetServices replaces the services whose counts peers may watch.
-func (t *Notifier) SetServices(services []Service) {
+func (t *Notifier) SetServices(services []ServiceConfig) {
 	counts, queues := make(map[string]reports.Counts), make(map[string]queue)
 	for _, s := range services {
 		c := reports.Counts{Conns: t.engine.ServingGauge(s.Name)}

@@ -17,11 +17,11 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/frontends"
 	"github.com/carom-dpr/carom/internal/once"
 	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/rpc"
 )
 
 const (
@@ -55,7 +55,7 @@ type ListFunc func(*frontends.Own, []cluster.Peer) (iter.Seq[dpr.FlowInfo], erro
 type Keeper struct {
 	engine dpr.Control
 	list   ListFunc
-	call   control.CallFunc
+	call   rpc.CallFunc
 	file   string
 	log    *slog.Logger
 
@@ -73,7 +73,7 @@ type Keeper struct {
 }
 
 // New returns a Keeper for which no service is persistent. file may be empty.
-func New(engine *dpr.Engine, list ListFunc, call control.CallFunc, file string, log *slog.Logger) *Keeper {
+func New(engine *dpr.Engine, list ListFunc, call rpc.CallFunc, file string, log *slog.Logger) *Keeper {
 	k := &Keeper{engine: engine.Control(), list: list, call: call, file: file, log: log, persistent: make(chan struct{}, 1)}
 	k.Observe(State{Own: new(frontends.Own), Cluster: new(cluster.Output), Joining: true})
 	return k

@@ -13,11 +13,11 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/choice"
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/frontends"
-	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/panics"
 	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/rpc"
 )
 
 // The paths of this package's calls on the control channel.
@@ -38,20 +38,20 @@ const (
 
 // HandleCalls makes the Keeper respond to those of its peers.
 func (k *Keeper) HandleCalls(mux *http.ServeMux) {
-	control.Handle(mux, pathStoreTemplates, k.storeCopies)
-	control.Handle(mux, pathListTemplates, k.listTemplates)
+	rpc.Handle(mux, pathStoreTemplates, k.storeCopies)
+	rpc.Handle(mux, pathListTemplates, k.listTemplates)
 }
 
 // Fetch gets a peer's templates for some frontends. If that fails, no packets wait for it: a second sync follows each
 // first one, and open connections bind their clients anyway.
-func (k *Keeper) Fetch(ctx context.Context, peer control.Target, addrs []netip.Addr) {
+func (k *Keeper) Fetch(ctx context.Context, peer rpc.Target, addrs []netip.Addr) {
 	if len(addrs) == 0 || len(k.state.Load().Persistence) == 0 {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
 	defer cancel()
 	var groups []templateGroup
-	peer.Lane = control.ClientLane
+	peer.Lane = rpc.ClientLane
 	if k.call(ctx, peer, pathListTemplates, addrs, &groups) == nil {
 		k.mergeTemplates(groups, 0, func(a netip.Addr) bool { return subnet.Covered(addrs, a) })
 	}
@@ -91,7 +91,7 @@ func (k *Keeper) sendCopies(ctx context.Context) (took time.Duration) {
 		}
 	}
 	took = time.Since(began)
-	var sending guard.Group
+	var sending panics.Group
 	reached := make(chan string, len(due))
 	for p, list := range due {
 		sending.Go(ctx, func() {
@@ -156,7 +156,7 @@ func (k *Keeper) sendTemplates(ctx context.Context, peer *reports.Member, list [
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	for chunk := range slices.Chunk(list, maxChunk) {
-		if err := k.call(ctx, control.Target{ID: peer.ID, Addr: peer.Node, Lane: control.ClientLane}, pathStoreTemplates, groupTemplates(chunk, time.Since(at)), nil); err != nil {
+		if err := k.call(ctx, rpc.Target{ID: peer.ID, Addr: peer.Node, Lane: rpc.ClientLane}, pathStoreTemplates, groupTemplates(chunk, time.Since(at)), nil); err != nil {
 			return err
 		}
 	}

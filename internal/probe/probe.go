@@ -20,8 +20,8 @@ import (
 	"github.com/carom-dpr/carom/internal/clusterkey"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/frontends"
-	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/panics"
 	"github.com/carom-dpr/carom/internal/reports"
 )
 
@@ -114,7 +114,7 @@ func (p *Prober) Changed() <-chan struct{} { return p.table.changed }
 
 // Run probes the paths to the peers, and replies to their probes, until ctx is done.
 func (p *Prober) Run(ctx context.Context) error {
-	var reflecting guard.Group
+	var reflecting panics.Group
 	defer reflecting.Wait()
 	reflecting.Go(ctx, func() { p.reflect(ctx) }) // not on this goroutine, which may wait for the log
 	if p.Results().assumed != dpr.NoPath {

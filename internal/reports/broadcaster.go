@@ -13,8 +13,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/once"
+	"github.com/carom-dpr/carom/internal/panics"
 )
 
 // DefaultPort is the UDP port of reports: close to GUE's 6080, but not 6081, which is
@@ -124,7 +124,7 @@ func (b *Broadcaster) SetKeys(k *Keyring) { b.keys.Store(k) }
 func (b *Broadcaster) Run(ctx context.Context) error {
 	working, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	var receiving guard.Group
+	var receiving panics.Group
 	defer receiving.Wait()
 	defer b.cfg.Conn.Close()
 	receiving.Go(ctx, func() {

@@ -12,7 +12,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/guard"
+	"github.com/carom-dpr/carom/internal/panics"
 )
 
 // Interval is the time between two lookups of the peers' names.
@@ -43,7 +43,7 @@ func (c *Cache) Refresh(ctx context.Context, network string, names []string, log
 	if lookup == nil {
 		lookup = net.DefaultResolver.LookupNetIP
 	}
-	var lookups guard.Group
+	var lookups panics.Group
 	slots := make(chan struct{}, maxLookups)
 	for _, name := range names {
 		slots <- struct{}{}

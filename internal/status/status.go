@@ -41,7 +41,7 @@ type Status struct {
 	// Ignored are the hosts whose reports have another cluster name, key or version.
 	Ignored []reports.IgnoredHost
 	// Services holds this host's services, by name.
-	Services map[string]Service
+	Services map[string]ServiceState
 	// Exclusions says which hosts get no new connections from this one, and why, by service and host. Hosts
 	// that are down or lack the service are not listed.
 	Exclusions []checks.Exclusion
@@ -105,8 +105,8 @@ type Drain struct {
 	NoRedirects bool `json:"hand"` // it redirects none
 }
 
-// A Service is the state of one service of this host.
-type Service struct {
+// A ServiceState is the state of one service of this host.
+type ServiceState struct {
 	// Addrs are the addresses that it is configured with.
 	Addrs []netip.Addr
 	// Backup is its node.Service.Backup.

@@ -14,10 +14,10 @@ import (
 	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/frontends"
-	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/once"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/panics"
 	"github.com/carom-dpr/carom/internal/reports"
 )
 
@@ -31,7 +31,7 @@ type Standby struct {
 	log      *slog.Logger
 
 	loggedErrors once.Filter
-	moves        guard.Group
+	moves        panics.Group
 
 	mu        sync.Mutex // its holder may call the network
 	announced []netip.Addr
@@ -167,7 +167,7 @@ func (s *Standby) SharesLink(owner, standby *reports.Member) bool {
 func (s *Standby) ProbeAddrs(ctx context.Context, own *frontends.Own, owner reports.Member) (free []netip.Addr, ownerIsUp bool) {
 	link, permitted := s.network, s.permittedAddrs(own, owner)
 	free = make([]netip.Addr, len(permitted))
-	var probing guard.Group
+	var probing panics.Group
 	for i, a := range permitted {
 		probing.Go(ctx, func() {
 			if !link.IsAddrInUse(ctx, a) {

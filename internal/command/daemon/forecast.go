@@ -99,7 +99,7 @@ func (o *forecaster) run(ctx context.Context, status func() status.Status) {
 }
 
 // pruneServices forgets services that no longer exist. Their files stay.
-func (o *forecaster) pruneServices(services map[string]status.Service) {
+func (o *forecaster) pruneServices(services map[string]status.ServiceState) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	maps.DeleteFunc(o.services, func(name string, _ *serviceForecast) bool { _, there := services[name]; return !there })

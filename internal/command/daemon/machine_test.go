@@ -22,12 +22,12 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/control"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/flowstate"
 	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/rpc"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -197,13 +197,13 @@ func (m *machine) dialPeer(ctx context.Context, _ netip.AddrPort) (net.Conn, err
 // runPeer runs the peer until ctx is done. It passes flow queries back to this host, and returns
 // the responses as its own.
 func (m *machine) runPeer(ctx context.Context) error {
-	var peer *control.Channel
+	var peer *rpc.Channel
 	mux := http.NewServeMux()
 	mux.HandleFunc("POST /flow-states", func(w http.ResponseWriter, r *http.Request) {
 		var query, states json.RawMessage
 		err := json.NewDecoder(r.Body).Decode(&query)
 		if err == nil {
-			err = peer.Call(r.Context(), control.Target{ID: "a", Addr: netip.AddrPortFrom(ownAddr, 6080)}, "/flow-states", query, &states)
+			err = peer.Call(r.Context(), rpc.Target{ID: "a", Addr: netip.AddrPortFrom(ownAddr, 6080)}, "/flow-states", query, &states)
 		}
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusInternalServerError)
@@ -219,7 +219,7 @@ func (m *machine) runPeer(ctx context.Context) error {
 		http.NotFound(w, r)
 	})
 	mux.HandleFunc("POST /served", func(w http.ResponseWriter, _ *http.Request) { writeJSON(w, []int{}) })
-	peer, err := control.New(control.Config{
+	peer, err := rpc.New(rpc.Config{
 		ID: "b", Keys: testKeyring, Listener: m.peerCalls, Handler: mux, Known: func(netip.Addr) bool { return true },
 		Dial: func(_ context.Context, _ netip.AddrPort) (net.Conn, error) {
 			return m.calls.Dial(peerTunnel.Addr())

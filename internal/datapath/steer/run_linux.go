@@ -9,7 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/guard"
+	"github.com/carom-dpr/carom/internal/panics"
 )
 
 // Blocked returns why heartbeats do not get through to the TUN, so that the host serves its own clients, or nil if
@@ -27,7 +27,7 @@ func (d *Device) Blocked() error {
 func (d *Device) Run(ctx context.Context, lost func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	touched, eventsLost, linksChanged := make(chan struct{}, 1), make(chan struct{}, 1), make(chan struct{}, 1)
-	var watchers guard.Group
+	var watchers panics.Group
 	watchers.Go(ctx, func() {
 		defer cancel()
 		d.watchTables(touched, eventsLost)

@@ -13,8 +13,8 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/panics"
 	"github.com/carom-dpr/carom/internal/probe"
 	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/internal/setting"
@@ -77,7 +77,7 @@ type Host struct {
 // Examine checks this host, and its paths to others.
 func (h *Host) Examine(ctx context.Context, hosts []string) []Finding {
 	f := &findings{host: h.ID}
-	var examining guard.Group
+	var examining panics.Group
 	examineHost(f, h.Status)
 	examineExclusions(f, h.Status)
 	f.add("keys and IDs", "", "bad", h.Refusal)

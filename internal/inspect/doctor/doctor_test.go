@@ -94,7 +94,7 @@ func TestHealth(t *testing.T) {
 	blocked.SyncFailed = []string{"b"}
 	blocked.Paths = map[string][]probe.PathStatus{"b": {{Why: "new"}}, "c": {{OK: true}, {Why: "the path is blocked"}}, "d": {{Why: "silent"}}}
 	ill := up
-	ill.Services = map[string]status.Service{"web": {}, "game": {Healthy: true}}
+	ill.Services = map[string]status.ServiceState{"web": {}, "game": {Healthy: true}}
 	director := ill
 	ill.Members = append([]reports.Member{{Local: true, Services: []reports.ServiceReport{{ID: reports.HashService("web"), Weight: 1}}}}, up.Members...)
 	for _, tt := range []struct {

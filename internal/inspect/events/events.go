@@ -107,7 +107,7 @@ func newEvent(r *slog.Record) Event {
 	var more []string
 	why := ""
 	r.Attrs(func(a slog.Attr) bool {
-		value, stack, isPanic := strings.Cut(strings.Trim(a.Value.String(), "[]"), "\n\n") // as package guard writes it
+		value, stack, isPanic := strings.Cut(strings.Trim(a.Value.String(), "[]"), "\n\n") // as package panics writes it
 		if isPanic {
 			e.Output = stack
 		}

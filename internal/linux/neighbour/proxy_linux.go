@@ -20,7 +20,7 @@ import (
 	"golang.org/x/net/bpf"
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/internal/guard"
+	"github.com/carom-dpr/carom/internal/panics"
 )
 
 const (
@@ -203,7 +203,7 @@ func (s *Proxy) closeSockets() error {
 func (s *Proxy) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	var tasks guard.Group
+	var tasks panics.Group
 	var arpErr, ndpErr error
 	tasks.Go(ctx, func() { defer cancel(); arpErr = s.readFrames(s.arp, s.handleARP) })
 	tasks.Go(ctx, func() { defer cancel(); ndpErr = s.readFrames(s.ndp, s.handleNDP) })
@@ -215,7 +215,7 @@ func (s *Proxy) Run(ctx context.Context) error {
 
 // runEntries sends solicitations and announcements until the context is done.
 func (s *Proxy) runEntries(ctx context.Context) {
-	var tasks guard.Group
+	var tasks panics.Group
 	defer tasks.Wait()
 	tasks.Go(ctx, func() { s.repeatAnnouncements(ctx) })
 	for {

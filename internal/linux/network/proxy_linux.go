@@ -17,9 +17,9 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/linux/gateway"
 	"github.com/carom-dpr/carom/internal/linux/neighbour"
+	"github.com/carom-dpr/carom/internal/panics"
 )
 
 // proxyState is the part of a Host that does proxy ARP and proxy neighbour discovery.
@@ -59,7 +59,7 @@ func (h *Host) OpenProxies() error {
 // RunProxies runs the proxies until ctx is done. It keeps up with addresses and interfaces that come later, go down,
 // are recreated or get another MAC address.
 func (h *Host) RunProxies(ctx context.Context) error {
-	var tasks guard.Group
+	var tasks panics.Group
 	defer tasks.Wait()
 	running := map[*neighbour.Proxy]bool{}
 	startProxies := func() {

@@ -10,7 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/guard"
+	"github.com/carom-dpr/carom/internal/panics"
 )
 
 const (
@@ -41,7 +41,7 @@ func (h *Host) Watch(ctx context.Context, repair func() error) error {
 
 // watch calls repair after the notifications of a socket, which it closes in the end, and after signals on changed.
 func (h *Host) watch(ctx context.Context, notifications *nl.NetlinkSocket, changed chan struct{}, repair func() error) error {
-	var forwarding guard.Group
+	var forwarding panics.Group
 	defer forwarding.Wait()
 	defer notifications.Close()
 	forwarding.Go(ctx, func() {

@@ -1,8 +1,8 @@
-// Package guard keeps a panic in one of the library's goroutines from ending the program that embeds it.
+// Package panics keeps a panic in one of the library's goroutines from ending the program that embeds it.
 //
 // Whoever can deal with a panic, usually by starting again, makes a context with [WithCancel]. Goroutines are started
 // by a [Group], with that context or one that derives from it. A panic in any of them then cancels the context.
-package guard
+package panics
 
 import (
 	"context"

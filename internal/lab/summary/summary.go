@@ -1,6 +1,6 @@
-// Package view summarizes what a router knows about itself and its cluster. Tests and the fault table use it to
+// Package summary summarizes what a router knows about itself and its cluster. Tests and the fault table use it to
 // check that a cluster has recovered.
-package view
+package summary
 
 import (
 	"slices"
@@ -13,8 +13,8 @@ import (
 	"github.com/carom-dpr/carom/internal/reports"
 )
 
-// A View is such a summary, in a form that a child process can print.
-type View struct {
+// A Summary has that in a form that a child process can print.
+type Summary struct {
 	Up             []string // the hosts that are up, reachable and synced
 	L2Peers        []string // the peers that it reaches by their MAC addresses
 	Conns          int      // those that it serves, and those that it has redirected
@@ -23,10 +23,10 @@ type View struct {
 	QueryResponses uint64   // responses to its flow queries
 }
 
-// Of returns a router's view for one service.
-func Of(n *node.Node, service string) View {
+// Of returns a router's summary for one service.
+func Of(n *node.Node, service string) Summary {
 	s := n.Control().Status()
-	v := View{Conns: s.Services[service].Conns, Redirected: s.Engine.Services[service].RedirectedOut, QueryResponses: s.FlowQueries.Resolved}
+	v := Summary{Conns: s.Services[service].Conns, Redirected: s.Engine.Services[service].RedirectedOut, QueryResponses: s.FlowQueries.Resolved}
 	v.Unconfirmed = s.Engine.Flows[flowstate.Unconfirmed]
 	for _, open := range s.Engine.Open {
 		v.Conns += open[service]

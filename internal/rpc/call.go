@@ -1,4 +1,4 @@
-package control
+package rpc
 
 import (
 	"bytes"
@@ -19,8 +19,8 @@ import (
 	"sync/atomic"
 	"syscall"
 
-	"github.com/carom-dpr/carom/internal/guard"
 	"github.com/carom-dpr/carom/internal/keygate"
+	"github.com/carom-dpr/carom/internal/panics"
 )
 
 // A Target is a host to call: its address, and the ID that it must have.
@@ -98,7 +98,7 @@ func (c *Channel) await(ctx context.Context, to Target, path string, body []byte
 	var connected atomic.Bool
 	work, cancel := context.WithTimeout(context.WithoutCancel(ctx), callTimeout)
 	done := make(chan struct{})
-	new(guard.Group).Go(work, func() {
+	new(panics.Group).Go(work, func() {
 		defer close(done)
 		defer cancel()
 		result.status, result.payload, result.err = c.exchange(work, to, path, body, &connected)

@@ -1,5 +1,6 @@
-// Package control is the RPC channel between the hosts of a cluster, for what does not fit into a datagram. Each
-// host has one TCP port, which uses TLS 1.3, and JSON over HTTP/1.1.
+// Package rpc carries calls between the hosts of a cluster, for what does not fit into a datagram. Each host has one
+// TCP port for them, which uses TLS 1.3, and JSON over HTTP/1.1. Operators know it as the control channel, so the
+// package's errors begin with that word.
 //
 // A caller first proves that it has the cluster's key; see package keygate. Until then it costs next to nothing, and
 // counts against nobody. Connections and processor time are then limited by its ID and [Lane], never by its address.
@@ -7,7 +8,7 @@
 // Each host authenticates with its own private key, which is derived from the cluster's key and the host's ID.
 // Both sides check it, and the caller also checks for the ID that it expects. If all hosts had one identity, a
 // stranger could relay a connection to another member and pretend to be the host that was called.
-package control
+package rpc
 
 import (
 	"bytes"
