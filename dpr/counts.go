@@ -7,7 +7,7 @@ import (
 	"time"
 	"weak"
 
-	"github.com/carom-dpr/carom/internal/flowcount"
+	"github.com/carom-dpr/carom/internal/flow/flowcount"
 	"github.com/carom-dpr/carom/lb"
 )
 

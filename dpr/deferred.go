@@ -5,7 +5,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
 )
 
 // A deferredPacket leaves the engine later than the call of Process that it came in with.

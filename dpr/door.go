@@ -4,8 +4,8 @@ import (
 	"iter"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/flowcount"
-	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/flowcount"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 )
 
 // This file is the door through which package node and its datapaths reach the engine. Its names are exported only

@@ -5,7 +5,7 @@ import (
 	"math/bits"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 )
 
 // The entry host sees only what clients send, and a client's ACK proves nothing, since it may be forged. Nor does

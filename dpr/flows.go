@@ -5,7 +5,7 @@ import (
 	"net/netip"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
 )
 
 // A FlowKey identifies a flow of one protocol by its two ends.

@@ -9,7 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
 
 // FuzzProcess gives the engine arbitrary bytes, from the network and from a peer. It must

@@ -3,11 +3,11 @@ package dpr
 import (
 	"time"
 
-	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/evidence"
-	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/flow/evidence"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
 	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
 // A choice is provisional until the client has completed its handshake. Three things revise it.

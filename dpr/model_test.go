@@ -12,8 +12,8 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
 
 // A modelFlow is what the model knows about a connection: no more than the documents say

@@ -7,8 +7,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/choice"
-	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/flow/choice"
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
 )
 
 // Persistence works as in IPVS. A client's first flow is placed by load, and leaves a template that its other flows

@@ -4,7 +4,7 @@ import (
 	"net/netip"
 	"slices"
 
-	"github.com/carom-dpr/carom/internal/choice"
+	"github.com/carom-dpr/carom/internal/flow/choice"
 )
 
 // A placement says what becomes of a new flow.

@@ -5,8 +5,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
 )
 
 // maxQueries limits the queries that wait to be taken. The rest are made in a later round.

@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
 
 // twoFragments returns the two fragments of a datagram.

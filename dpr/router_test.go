@@ -18,8 +18,8 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/choice"
+	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/lb"
 )

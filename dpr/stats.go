@@ -3,9 +3,9 @@ package dpr
 import (
 	"sync/atomic"
 
-	"github.com/carom-dpr/carom/internal/flowcount"
-	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/flow/flowcount"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 

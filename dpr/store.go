@@ -5,9 +5,9 @@ import (
 	"time"
 	"weak"
 
-	"github.com/carom-dpr/carom/internal/flowcount"
-	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/flowtable"
+	"github.com/carom-dpr/carom/internal/flow/flowcount"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
 )
 
 // A flowStore keeps the flows that the engine has decided about. An engine chooses one when it is made: the tableStore

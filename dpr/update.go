@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/choice"
+	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/lb"

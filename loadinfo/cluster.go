@@ -8,8 +8,8 @@ import (
 	"net/netip"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/panics"
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/util/panics"
 	"github.com/carom-dpr/carom/lb"
 )
 

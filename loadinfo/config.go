@@ -10,7 +10,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/lb"
 )
 

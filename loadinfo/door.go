@@ -1,6 +1,6 @@
 package loadinfo
 
-import "github.com/carom-dpr/carom/internal/reports"
+import "github.com/carom-dpr/carom/internal/load/reports"
 
 // This file has what other packages of this module need of this one. Its declarations may change in any release.
 

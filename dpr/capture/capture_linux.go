@@ -16,11 +16,11 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/tun"
-	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
 	"github.com/carom-dpr/carom/internal/linux/network"
-	"github.com/carom-dpr/carom/internal/panics"
+	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
 // A Device is a TUN with the rules that fill it. It implements [dpr.Device]: one goroutine reads while any number call

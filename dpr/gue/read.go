@@ -4,9 +4,9 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/linux/segment"
 	"github.com/carom-dpr/carom/internal/packet/checksum"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/packet/segment"
 )
 
 // Read waits for packets from peers, and returns as many as have arrived together. Their Peer is the sender, and their

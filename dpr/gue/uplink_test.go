@@ -12,7 +12,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

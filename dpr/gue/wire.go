@@ -4,9 +4,9 @@ import (
 	"encoding/binary"
 	"net/netip"
 
-	"github.com/carom-dpr/carom/internal/clusterkey"
+	"github.com/carom-dpr/carom/internal/auth/clusterkey"
+	"github.com/carom-dpr/carom/internal/linux/segment"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/packet/segment"
 )
 
 // Port is the UDP port that IANA assigned to GUE.

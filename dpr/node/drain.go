@@ -5,8 +5,8 @@ import (
 	"context"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/cluster/flowsync"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/flowsync"
 	"github.com/carom-dpr/carom/internal/rpc"
 )
 

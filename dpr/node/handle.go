@@ -10,7 +10,7 @@ import (
 	"sync/atomic"
 
 	"github.com/carom-dpr/carom/internal/inspect"
-	"github.com/carom-dpr/carom/internal/panics"
+	"github.com/carom-dpr/carom/internal/util/panics"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 

@@ -14,7 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/tun"
 	"github.com/carom-dpr/carom/internal/linux/sockdiag"
-	"github.com/carom-dpr/carom/internal/panics"
+	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
 // A namespace is the network namespace of the thread that called into this package.

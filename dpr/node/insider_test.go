@@ -15,9 +15,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/dprtest/netstack"
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/dprtest/netstack"
+	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/rpc"
 	"github.com/carom-dpr/carom/lb/policies"
 )

@@ -13,8 +13,8 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
 	"github.com/carom-dpr/carom/internal/datapath/userspace"
-	"github.com/carom-dpr/carom/internal/dprtest/netstack"
-	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/lab/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 

@@ -3,8 +3,8 @@ package node
 import (
 	"crypto/sha256"
 
-	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/setting"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
 // hashSeed returns the seed of the flow hashes, which all hosts must share for as long as the cluster lives. So it

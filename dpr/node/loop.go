@@ -8,11 +8,11 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/internal/panics"
-	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/takeover"
+	"github.com/carom-dpr/carom/internal/cluster/takeover"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
 // One loop drives the node. In each round it reads the load table and the host's state, steps the state machine

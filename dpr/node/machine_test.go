@@ -19,11 +19,11 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
-	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/dprtest/netstack"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/reports"
 	"github.com/carom-dpr/carom/lb/policies"
 )
 

@@ -8,7 +8,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/linux/network"
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // A peerLog writes one line when another host joins, leaves, falls silent, dies, or comes back. If the same thing

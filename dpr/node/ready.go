@@ -6,8 +6,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
 // WaitReady waits until this host can redirect connections to a peer: the peer reports, its server is healthy, and

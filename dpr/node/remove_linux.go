@@ -13,14 +13,14 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
 	"github.com/carom-dpr/carom/internal/datapath/userspace"
 	"github.com/carom-dpr/carom/internal/linux/network"
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/rpc"
-	"github.com/carom-dpr/carom/internal/setting"
+	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
 // ErrNoPeerNotified is wrapped by the error of a [Remove] that has cleaned up this host, but has reached no peer.

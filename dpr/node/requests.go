@@ -8,8 +8,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/internal/flowsync"
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/cluster/flowsync"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // syncTimeout is how long one sync may take. Ten thousand connections take a tenth of a second.

@@ -11,11 +11,11 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
-	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // withControl runs a scenario twice. The two runs differ in one step, so if only the one with the fault fails,

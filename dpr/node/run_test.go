@@ -18,9 +18,9 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
-	"github.com/carom-dpr/carom/internal/dprtest"
-	"github.com/carom-dpr/carom/internal/probe"
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/eligibility/probe"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/rpc"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"

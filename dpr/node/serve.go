@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
 // Serve lets servers close their connections gracefully when a host stops; see [Node.Shutdown]. It accepts the

@@ -7,14 +7,14 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/cluster/flowsync"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/flowsync"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
-	"github.com/carom-dpr/carom/internal/panics"
-	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
 // Shutdown leaves the cluster gracefully, and closes the node. The servers must keep running until it returns.

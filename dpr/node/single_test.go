@@ -13,7 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
 
 // nullDevice is a tunnel, or any other part, that never receives anything.

@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/panics"
+	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
 const (

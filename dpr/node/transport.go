@@ -9,11 +9,11 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/frontends"
-	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/resolve"
-	"github.com/carom-dpr/carom/internal/setting"
+	"github.com/carom-dpr/carom/internal/cluster/frontends"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/load/resolve"
+	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
 // resolveTimeout limits a lookup that a start or a reload waits for.

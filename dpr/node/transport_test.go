@@ -11,7 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/resolve"
+	"github.com/carom-dpr/carom/internal/load/resolve"
 )
 
 // Reports follow a name's addresses.

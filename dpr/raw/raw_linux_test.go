@@ -15,12 +15,12 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/tun"
-	"github.com/carom-dpr/carom/internal/dprtest"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/linux/mmsg"
-	"github.com/carom-dpr/carom/internal/packet/segment"
-	"github.com/carom-dpr/carom/internal/packet/vnet"
+	"github.com/carom-dpr/carom/internal/linux/segment"
+	"github.com/carom-dpr/carom/internal/linux/vnet"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

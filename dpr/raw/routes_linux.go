@@ -9,8 +9,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/linux/gateway"
+	"github.com/carom-dpr/carom/internal/linux/segment"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/packet/segment"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 )
 

@@ -9,9 +9,9 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/linux/mmsg"
+	"github.com/carom-dpr/carom/internal/linux/segment"
+	"github.com/carom-dpr/carom/internal/linux/vnet"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/packet/segment"
-	"github.com/carom-dpr/carom/internal/packet/vnet"
 )
 
 const ethernetLen = 14

@@ -11,7 +11,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/internal/packet/vnet"
+	"github.com/carom-dpr/carom/internal/linux/vnet"
 )
 
 // fileOf returns the file that a TUN reads, or nil. It knows water's type by name, so that importers need not link

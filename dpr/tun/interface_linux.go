@@ -12,8 +12,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/packet/segment"
-	"github.com/carom-dpr/carom/internal/packet/vnet"
+	"github.com/carom-dpr/carom/internal/linux/segment"
+	"github.com/carom-dpr/carom/internal/linux/vnet"
 )
 
 // Interface is a TUN interface.

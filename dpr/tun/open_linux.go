@@ -9,7 +9,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/internal/packet/vnet"
+	"github.com/carom-dpr/carom/internal/linux/vnet"
 )
 
 const device = "/dev/net/tun"

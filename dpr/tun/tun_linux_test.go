@@ -20,7 +20,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	"github.com/carom-dpr/carom/internal/packet/vnet"
+	"github.com/carom-dpr/carom/internal/linux/vnet"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

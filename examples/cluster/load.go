@@ -13,7 +13,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/sim"
+	"github.com/carom-dpr/carom/internal/lab/sim"
 )
 
 // dialer opens a connection from a client.

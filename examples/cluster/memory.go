@@ -12,12 +12,12 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/dprtest/netstack"
-	"github.com/carom-dpr/carom/internal/gossip"
+	"github.com/carom-dpr/carom/internal/lab/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/lab/inmem"
 	"github.com/carom-dpr/carom/internal/lab/summary"
+	"github.com/carom-dpr/carom/internal/load/gossip"
+	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/packet/header"
-	"github.com/carom-dpr/carom/internal/reports"
 )
 
 // A memoryCluster has a gVisor TCP stack for each host and client, connected by a network in

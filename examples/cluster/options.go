@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/inmem"
 	"github.com/carom-dpr/carom/lb/policies"
 )

@@ -5,7 +5,7 @@ import (
 	"net/netip"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/sim"
+	"github.com/carom-dpr/carom/internal/lab/sim"
 )
 
 // The ports and times of both kinds of cluster.

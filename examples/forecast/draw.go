@@ -12,7 +12,7 @@ import (
 	"gonum.org/v1/plot"
 	"gonum.org/v1/plot/plotter"
 
-	"github.com/carom-dpr/carom/internal/sim/chart"
+	"github.com/carom-dpr/carom/internal/lab/sim/chart"
 )
 
 // lastDays returns the first step of what is drawn.

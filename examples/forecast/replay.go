@@ -8,7 +8,7 @@ import (
 	"math"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/holtwinters"
+	"github.com/carom-dpr/carom/internal/load/holtwinters"
 	"github.com/carom-dpr/carom/loadinfo/forecast"
 )
 

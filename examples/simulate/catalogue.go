@@ -12,8 +12,8 @@ import (
 	"gonum.org/v1/plot/plotter"
 	"gonum.org/v1/plot/vg"
 
-	"github.com/carom-dpr/carom/internal/sim/catalogue"
-	"github.com/carom-dpr/carom/internal/sim/chart"
+	"github.com/carom-dpr/carom/internal/lab/sim/catalogue"
+	"github.com/carom-dpr/carom/internal/lab/sim/chart"
 )
 
 // runCatalogue compares strategies for hosts that can each hold only some of the titles.

@@ -10,9 +10,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/sim"
+	"github.com/carom-dpr/carom/internal/lab/sim/catalogue"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	"github.com/carom-dpr/carom/internal/sim"
-	"github.com/carom-dpr/carom/internal/sim/catalogue"
 )
 
 // Every run of every scenario file can start.

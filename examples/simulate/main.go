@@ -1,4 +1,4 @@
-// Command simulate simulates clusters and shows the results. The simulator, internal/sim, runs
+// Command simulate simulates clusters and shows the results. The simulator, internal/lab/sim, runs
 // the real policies and load tables of this module on simulated hosts.
 //
 //	simulate -hosts 100 -period 5 -policy least-connections
@@ -9,7 +9,7 @@
 //	simulate -scaling scaling.svg
 //	simulate examples/simulate/scenarios/placement.json
 //
-// Each field of a scenario is a flag; internal/sim's Scenario explains them. The unit of time is
+// Each field of a scenario is a flag; internal/lab/sim's Scenario explains them. The unit of time is
 // the mean service time of a connection. A scenario file has a scenario, the fields to sweep, and
 // the plots. Flags override it. Some of the supplied files write plots into docs, so run them from
 // the top of the tree.
@@ -29,8 +29,8 @@ import (
 	"runtime/debug"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/sim"
-	"github.com/carom-dpr/carom/internal/sim/figures"
+	"github.com/carom-dpr/carom/internal/lab/sim"
+	"github.com/carom-dpr/carom/internal/lab/sim/figures"
 )
 
 func main() {

@@ -16,7 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"gonum.org/v1/plot/plotter"
 
-	"github.com/carom-dpr/carom/internal/sim"
+	"github.com/carom-dpr/carom/internal/lab/sim"
 )
 
 // simulate runs the command and returns its exit status and output.

@@ -11,7 +11,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/carom-dpr/carom/internal/sim"
+	"github.com/carom-dpr/carom/internal/lab/sim"
 )
 
 type options struct {

@@ -10,7 +10,7 @@ import (
 	"strings"
 	"text/tabwriter"
 
-	"github.com/carom-dpr/carom/internal/sim"
+	"github.com/carom-dpr/carom/internal/lab/sim"
 )
 
 // A column is a value of a run's result.

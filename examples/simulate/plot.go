@@ -13,8 +13,8 @@ import (
 	"gonum.org/v1/plot/plotter"
 	"gonum.org/v1/plot/vg"
 
-	"github.com/carom-dpr/carom/internal/sim"
-	"github.com/carom-dpr/carom/internal/sim/chart"
+	"github.com/carom-dpr/carom/internal/lab/sim"
+	"github.com/carom-dpr/carom/internal/lab/sim/chart"
 )
 
 // A figure is a plot of a study, with Y over X. It has a line for each combination of the swept fields

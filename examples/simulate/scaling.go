@@ -13,8 +13,8 @@ import (
 	"gonum.org/v1/plot/vg"
 	"gonum.org/v1/plot/vg/draw"
 
-	"github.com/carom-dpr/carom/internal/sim"
-	"github.com/carom-dpr/carom/internal/sim/chart"
+	"github.com/carom-dpr/carom/internal/lab/sim"
+	"github.com/carom-dpr/carom/internal/lab/sim/chart"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )

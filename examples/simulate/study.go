@@ -5,8 +5,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/carom-dpr/carom/internal/sim"
-	"github.com/carom-dpr/carom/internal/sim/catalogue"
+	"github.com/carom-dpr/carom/internal/lab/sim"
+	"github.com/carom-dpr/carom/internal/lab/sim/catalogue"
 )
 
 // A study is the content of a scenario file.

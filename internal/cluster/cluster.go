@@ -1,6 +1,7 @@
-// Package cluster decides which peers are alive, whose addresses this host takes over, and whether it knows all
-// flows at its frontends. It holds the failure detector, the election of standbys and the flow sync. Nothing else
-// in a node decides those things.
+// Package cluster declares peers alive or dead, and decides whose addresses this host takes over and whether it knows
+// all flows at its frontends. It holds the failure detector, the election of standbys and the flow sync. Nothing else
+// in a node decides those things. The packages below this one do the I/O that follows, and keep the hosts in agreement
+// about addresses, flows and persistent clients.
 //
 // A [Machine] has no lock, goroutine, clock or I/O, like the core of etcd's raft. Its driver calls
 // [Machine.Step] after each event and by [Output.Next] at the latest, makes the host match the Output, and
@@ -13,7 +14,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // Config is what does not change while a Machine runs.

@@ -3,7 +3,7 @@ package cluster
 import (
 	"time"
 
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // A host whose reports stop need not be dead. Its router may have stopped or hung, or the network between the

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // This file does in the simulated world what dpr/node does around a Machine.

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // State is the failure detector's view of a peer. From Dead on, it serves no flows and has no vote.

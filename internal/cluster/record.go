@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // A Record is what a router knows about a host, for its peers or for the next router. Those may never hear

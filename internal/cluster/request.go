@@ -4,7 +4,7 @@ import (
 	"net/netip"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // A Kind is the type of a Request or an Event.

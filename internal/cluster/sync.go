@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // A host does not know all flows at its addresses after it has started, after it was cut off, or when it takes

@@ -7,7 +7,7 @@ import (
 
 	"github.com/dchest/siphash"
 
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // When a host is unreachable, another one takes over its addresses. This standby forwards the flows that the

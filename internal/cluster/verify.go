@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // A report only shows that somebody once had the cluster's key. It may be a replay, and its host may since

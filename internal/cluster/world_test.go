@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cluster"
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // This file is a world for Machines to live in: hosts on one link with a gateway, and the clients' flows. It

@@ -18,8 +18,8 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/steer"
 	"github.com/carom-dpr/carom/internal/datapath/userspace"
 	"github.com/carom-dpr/carom/internal/inspect"
-	"github.com/carom-dpr/carom/internal/setting"
-	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
 // kernelCommands returns the commands that change the kernel without a router.

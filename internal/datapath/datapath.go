@@ -1,6 +1,6 @@
-// Package datapath is the interface between a node and the part that moves its host's packets. There are two
-// implementations: BPF programs in the kernel (package bpf), and the engine between a TUN interface and raw sockets
-// (package userspace).
+// Package datapath and those below it forward a host's packets: in the kernel, by BPF programs (package bpf), or in user
+// space, by the engine between a TUN interface and raw sockets (package userspace). This package is the interface that
+// both implement for the node.
 package datapath
 
 import (
@@ -9,10 +9,10 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/clusterkey"
-	"github.com/carom-dpr/carom/internal/evidence"
-	"github.com/carom-dpr/carom/internal/flowcount"
-	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/auth/clusterkey"
+	"github.com/carom-dpr/carom/internal/flow/evidence"
+	"github.com/carom-dpr/carom/internal/flow/flowcount"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 )
 
 // TUNName is the name for a router's TUN interface. Two routers in one network namespace would capture

@@ -1,4 +1,5 @@
-// Package eligibility alone says whether a host may get new connections of a service, and if not, why.
+// Package eligibility says which live hosts may get new connections of a service, and ejects those whose servers or
+// paths fail. Nothing else decides that. The packages below this one gather the evidence.
 //
 // The node gathers what it knows about each [Host], and [Evaluate] returns a [Verdict] for each. The package
 // has no I/O, goroutine or clock, so its rules can be tested as tables.

@@ -4,7 +4,7 @@ import (
 	"maps"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/evidence"
+	"github.com/carom-dpr/carom/internal/flow/evidence"
 )
 
 // Probes come from a host and pass no gateway, so they may get through where clients do not. Real handshakes

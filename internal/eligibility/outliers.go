@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/evidence"
+	"github.com/carom-dpr/carom/internal/flow/evidence"
 )
 
 // A server that fails at once has the fewest connections, and would attract all new ones. So each host watches

@@ -9,7 +9,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/evidence"
+	"github.com/carom-dpr/carom/internal/flow/evidence"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 

@@ -4,7 +4,7 @@ import (
 	"maps"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/evidence"
+	"github.com/carom-dpr/carom/internal/flow/evidence"
 )
 
 // Success is the only evidence of health. If few handshakes on a path are completed, the path is in doubt, and the

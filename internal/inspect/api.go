@@ -18,7 +18,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/inspect/events"
-	"github.com/carom-dpr/carom/internal/setting"
+	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
 // A socket and the web handler offer the same API. Whoever may open the socket may also see clients'

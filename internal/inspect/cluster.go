@@ -9,10 +9,10 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/checks"
+	"github.com/carom-dpr/carom/internal/eligibility/checks"
+	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/linux/network"
-	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // A Cluster is what one host knows about the cluster.

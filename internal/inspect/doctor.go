@@ -10,7 +10,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/inspect/doctor"
 	"github.com/carom-dpr/carom/internal/inspect/events"
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // doctorTimeout limits how long the hosts examine themselves and each other.

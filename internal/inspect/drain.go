@@ -4,8 +4,8 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // A drainRequest says what a host should stop doing.

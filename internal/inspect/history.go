@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/inspect/choices"
-	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 const (

@@ -11,11 +11,11 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/auth/keygate"
 	"github.com/carom-dpr/carom/internal/inspect/doctor"
-	"github.com/carom-dpr/carom/internal/keygate"
-	"github.com/carom-dpr/carom/internal/panics"
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/rpc"
+	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
 // A procedure is a question that each host answers about itself. This host calls its own directly, and those of other

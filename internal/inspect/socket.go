@@ -7,8 +7,8 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/connlimit"
-	"github.com/carom-dpr/carom/internal/panics"
+	"github.com/carom-dpr/carom/internal/util/connlimit"
+	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
 // An embedded router may have no folder to write to, so its socket is in Linux's abstract namespace. That belongs to

@@ -1,4 +1,6 @@
-// Package lab builds networks from Linux network namespaces, for tests and examples: hosts
+// Package lab and those below it are the rigs that test, simulate and measure carom, and are no part of a router.
+//
+// This package builds networks from Linux network namespaces, for tests and examples: hosts
 // with real kernel stacks, connected by Ethernet segments, on one machine and without
 // touching its own network.
 //

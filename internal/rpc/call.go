@@ -19,8 +19,8 @@ import (
 	"sync/atomic"
 	"syscall"
 
-	"github.com/carom-dpr/carom/internal/keygate"
-	"github.com/carom-dpr/carom/internal/panics"
+	"github.com/carom-dpr/carom/internal/auth/keygate"
+	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
 // A Target is a host to call: its address, and the ID that it must have.

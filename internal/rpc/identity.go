@@ -14,7 +14,7 @@ import (
 	"net"
 	"net/http"
 
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // keys are what a host uses to authenticate itself and to verify others, until the cluster's

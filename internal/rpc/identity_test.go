@@ -15,8 +15,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/keygate"
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/auth/keygate"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // A stranger at b's address relays between a and other members. If all hosts had one

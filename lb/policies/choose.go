@@ -5,7 +5,7 @@ import (
 	"math"
 	"math/bits"
 
-	"github.com/carom-dpr/carom/internal/splitmix"
+	"github.com/carom-dpr/carom/internal/util/splitmix"
 	"github.com/carom-dpr/carom/lb"
 )
 

@@ -5,7 +5,7 @@ import (
 	"math"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/holtwinters"
+	"github.com/carom-dpr/carom/internal/load/holtwinters"
 )
 
 // A Forecast predicts a load; [Model.Fit] makes one.

@@ -21,8 +21,8 @@ package gossip
 import (
 	"time"
 
-	"github.com/carom-dpr/carom/internal/gossip"
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/load/gossip"
+	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 

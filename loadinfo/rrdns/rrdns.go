@@ -13,8 +13,8 @@ import (
 
 	"github.com/miekg/dns"
 
-	"github.com/carom-dpr/carom/internal/connlimit"
-	"github.com/carom-dpr/carom/internal/setting"
+	"github.com/carom-dpr/carom/internal/util/connlimit"
+	"github.com/carom-dpr/carom/internal/util/setting"
 	"github.com/carom-dpr/carom/loadinfo"
 )
 

@@ -13,10 +13,10 @@ import (
 	"time"
 	"unicode"
 
-	"github.com/carom-dpr/carom/internal/checks"
+	"github.com/carom-dpr/carom/internal/eligibility/checks"
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/inspect/doctor"
-	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/internal/inspect/status"
 )
 
 // A sanitizer is a writer that replaces control characters. Names and reasons come from other hosts, and could

@@ -10,7 +10,7 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/carom-dpr/carom/internal/linux/network"
-	"github.com/carom-dpr/carom/internal/resolve"
+	"github.com/carom-dpr/carom/internal/load/resolve"
 )
 
 // readAddr reads this host's own address. So that all hosts can have the same file, it may be left out, or be

@@ -7,10 +7,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/carom-dpr/carom/internal/setting"
+	"github.com/carom-dpr/carom/internal/util/setting"
 	"github.com/stretchr/testify/require"
 
-	"github.com/carom-dpr/carom/internal/resolve"
+	"github.com/carom-dpr/carom/internal/load/resolve"
 )
 
 // Each line has at most one mistake, and gets exactly one message for it.

@@ -18,7 +18,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/clusterkey"
+	"github.com/carom-dpr/carom/internal/auth/clusterkey"
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
 	"github.com/carom-dpr/carom/lb/policies"
 )

@@ -6,7 +6,7 @@ import (
 	"io/fs"
 	"os"
 
-	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/internal/inspect/status"
 )
 
 // drainFile returns where a drain outlives the router. It is beside the socket, usually in /run, so that

@@ -18,7 +18,7 @@ import (
 	"github.com/carom-dpr/carom/internal/command/config"
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/inspect/metrics"
-	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/loadinfo/forecast"
 )
 

@@ -11,7 +11,7 @@ import (
 	"github.com/carom-dpr/carom/internal/command/config"
 	"github.com/carom-dpr/carom/internal/inspect/doctor"
 	"github.com/carom-dpr/carom/internal/inspect/events"
-	"github.com/carom-dpr/carom/internal/setting"
+	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
 // checkTimeout limits how long a check waits for a running router to name its ports.

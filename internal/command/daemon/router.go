@@ -18,12 +18,12 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/command/config"
-	"github.com/carom-dpr/carom/internal/connlimit"
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/inspect/events"
 	"github.com/carom-dpr/carom/internal/inspect/metrics"
 	"github.com/carom-dpr/carom/internal/inspect/page"
-	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/util/connlimit"
 	"github.com/carom-dpr/carom/loadinfo/resource"
 )
 

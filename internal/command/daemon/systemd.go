@@ -8,7 +8,7 @@ import (
 
 	systemd "github.com/coreos/go-systemd/v22/daemon"
 
-	"github.com/carom-dpr/carom/internal/cadence"
+	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
 // watchdogInterval is how often systemd gets the router's state.

@@ -13,7 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/flowcount"
+	"github.com/carom-dpr/carom/internal/flow/flowcount"
 )
 
 func TestCountersRunOut(t *testing.T) {

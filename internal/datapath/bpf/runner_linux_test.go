@@ -15,9 +15,9 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/tun"
-	"github.com/carom-dpr/carom/internal/clusterkey"
-	"github.com/carom-dpr/carom/internal/dprtest"
+	"github.com/carom-dpr/carom/internal/auth/clusterkey"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )

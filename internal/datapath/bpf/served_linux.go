@@ -11,8 +11,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/flowcount"
-	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/flowcount"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 )

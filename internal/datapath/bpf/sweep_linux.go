@@ -5,8 +5,8 @@ import (
 	"errors"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/cadence"
-	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
 const (

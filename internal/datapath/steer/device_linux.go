@@ -10,9 +10,9 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/linux/mmsg"
+	"github.com/carom-dpr/carom/internal/linux/vnet"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
-	"github.com/carom-dpr/carom/internal/packet/vnet"
 )
 
 var _ dpr.Device = (*Device)(nil)

@@ -7,7 +7,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/datapath/steer"
-	"github.com/carom-dpr/carom/internal/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 )
 
 // TupleSet is the kernel's list of the flows whose packets it brings to the engine. *steer.Device is one.

@@ -9,10 +9,10 @@ import (
 	"strings"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
-	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/status"
 )
 
 // A Description has a host's time and addresses, and those to which it reports. Its reports say too little to tell a mistake from NAT or VRRP.

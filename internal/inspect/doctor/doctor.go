@@ -13,12 +13,12 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/eligibility/probe"
+	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/linux/network"
-	"github.com/carom-dpr/carom/internal/panics"
-	"github.com/carom-dpr/carom/internal/probe"
-	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/setting"
-	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/util/panics"
+	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
 // A Finding is the result of a check on a host, or between two hosts.

@@ -7,9 +7,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/probe"
-	"github.com/carom-dpr/carom/internal/reports"
-	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/internal/eligibility/probe"
+	"github.com/carom-dpr/carom/internal/inspect/status"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 const noChannel = "it reports, but does not respond on the control channel: open its TCP port (tunnel_port, by default 6080), and the same UDP port"

@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/status"
+	"github.com/carom-dpr/carom/internal/inspect/status"
 )
 
 // examineHost checks the host of a running router.

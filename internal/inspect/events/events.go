@@ -11,7 +11,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/setting"
+	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
 // An Event is an entry of a host's log.

@@ -14,7 +14,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/dprtest/netstack"
+	"github.com/carom-dpr/carom/internal/lab/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/linux/network"
 )
 

@@ -8,9 +8,9 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/flowstate"
-	"github.com/carom-dpr/carom/internal/probe"
-	"github.com/carom-dpr/carom/internal/reports"
+	"github.com/carom-dpr/carom/internal/eligibility/probe"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // A Summary has that in a form that a child process can print.

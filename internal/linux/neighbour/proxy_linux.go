@@ -20,7 +20,7 @@ import (
 	"golang.org/x/net/bpf"
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/internal/panics"
+	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
 const (

@@ -13,7 +13,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/linux/gateway"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
-	"github.com/carom-dpr/carom/internal/setting"
+	"github.com/carom-dpr/carom/internal/util/setting"
 )
 
 // An Interface is one that the router uses. It is identified by its name: if it is deleted and created again, the new

@@ -16,10 +16,10 @@ import (
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 
-	"github.com/carom-dpr/carom/internal/cadence"
 	"github.com/carom-dpr/carom/internal/linux/gateway"
 	"github.com/carom-dpr/carom/internal/linux/neighbour"
-	"github.com/carom-dpr/carom/internal/panics"
+	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
 // proxyState is the part of a Host that does proxy ARP and proxy neighbour discovery.

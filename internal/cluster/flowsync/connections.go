@@ -1,0 +1,69 @@
+package flowsync
+
+import (
+	"cmp"
+	"context"
+	"iter"
+	"net/netip"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/cluster/frontends"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+)
+
+// Connections iterates over the flows that this host serves, whichever their entry host is, and over those that it has
+// redirected. An error means that the kernel cannot list its connections. On a busy host it takes a tenth of a second.
+func (s *Syncer) Connections(own *frontends.Own, peers []cluster.Peer) (iter.Seq[dpr.FlowInfo], error) {
+	var theirs []netip.Addr
+	for i := range peers {
+		theirs = append(theirs, peers[i].Frontends...)
+	}
+	served, err := s.lister.ServedFlows(context.Background(), s.datapath, theirs, own.Addrs())
+	if err != nil {
+		return nil, err
+	}
+	listed := time.Now()
+	return func(yield func(dpr.FlowInfo) bool) {
+		for i := range served {
+			f := &served[i]
+			service := serviceOf(f, own.Services)
+			if service == "" {
+				continue
+			}
+			info := dpr.FlowInfo{Service: service, Proto: f.Proto, FlowKey: f.FlowKey, Inner: f.Inner, State: f.State, Idle: f.Idle}
+			if f.Age > 0 {
+				info.Started = listed.Add(-f.Age)
+			}
+			if !yield(info) {
+				return
+			}
+		}
+		for f := range s.engine.Control().DescribeFlows(time.Now()) {
+			if f.Peer == "" && !f.PeerGone { // the datapath has listed it
+				continue
+			}
+			if !yield(f) {
+				return
+			}
+		}
+	}, nil
+}
+
+// serviceOf returns the name of the service of a flow that this host serves, or "" if there is none. Among
+// services that share its port, the address at which it is served decides.
+func serviceOf(f *dpr.FlowRecord, services []dpr.Service) (name string) {
+	at, port := cmp.Or(f.Inner.Frontend, f.Frontend).Addr(), f.Frontend.Port()
+	for i := range services {
+		s := &services[i]
+		if s.Proto != f.Proto || port < s.Port || port > max(s.Port, s.PortEnd) {
+			continue
+		}
+		if subnet.Covered(s.Addrs, at) {
+			return s.Name
+		}
+		name = cmp.Or(name, s.Name)
+	}
+	return name
+}

@@ -1,0 +1,207 @@
+package flowsync
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"log/slog"
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/rpc"
+)
+
+var (
+	web    = netip.MustParseAddrPort("192.0.2.1:80")
+	other  = netip.MustParseAddrPort("192.0.2.2:80")
+	client = netip.MustParseAddrPort("203.0.113.1:1024")
+	own    = []netip.Addr{web.Addr()}
+	b      = rpc.Target{ID: "b"}
+)
+
+// A fixture is a Syncer with the datapath, the clients and the peers around it. The peers are "b", "c" and "d".
+type fixture struct {
+	*Syncer
+	logged  bytes.Buffer
+	err     error // what the datapath and the peers return
+	flows   []dpr.FlowRecord
+	queried int // the connections about which the datapath was asked
+	packets int // sent to clients
+	respond func(Keys) []flowstate.SocketState
+}
+
+func newFixture(t *testing.T) *fixture {
+	engine, err := dpr.New(dpr.Config{MaxFlows: 2 * maxSolicited, Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{web.Addr(), other.Addr()}}}})
+	require.NoError(t, err)
+	t.Cleanup(func() { require.NoError(t, engine.Close()) })
+	require.NoError(t, engine.Control().SetPeers([]dpr.Peer{{Name: "b"}, {Name: "c"}, {Name: "d"}}))
+	f := new(fixture)
+	f.Syncer = New(engine, fixtureDatapath{f: f}, f, func(_ context.Context, to rpc.Target, _ string, q, response any) error {
+		require.Equal(t, rpc.ClientLane, to.Lane, "clients decide how many queries there are")
+		*response.(*[]flowstate.SocketState) = f.respond(q.(Keys))
+		return f.err
+	}, slog.New(slog.NewTextHandler(&f.logged, nil)))
+	return f
+}
+
+func (f *fixture) Write(pkts []dpr.Packet) (int, error) {
+	f.packets += len(pkts)
+	return len(pkts), nil
+}
+
+type fixtureDatapath struct {
+	datapathtest.Idle
+	f *fixture
+}
+
+func (d fixtureDatapath) ServedFlows(_, _ []netip.Addr) ([]dpr.FlowRecord, error) {
+	return d.f.flows, d.f.err
+}
+
+func (d fixtureDatapath) SocketStates(flows []dpr.FlowKey, _ []flowstate.SocketState) error {
+	d.f.queried += len(flows)
+	return d.f.err
+}
+
+// redirect adds a connection that a peer serves.
+func (f *fixture) redirect(t *testing.T, peer string, from netip.Addr, state flowstate.State) dpr.FlowQuery {
+	q := dpr.FlowQuery{Peer: f.engine.Control().PeerID(peer), FlowKey: dpr.FlowKey{Client: netip.AddrPortFrom(from, 1), Frontend: web}}
+	require.True(t, f.engine.Control().AddFlow(&dpr.FlowRecord{Proto: dpr.TCP, FlowKey: q.FlowKey, State: state, Peer: q.Peer}, time.Now()))
+	return q
+}
+
+// redirectMany adds n connections that a peer serves.
+func (f *fixture) redirectMany(t *testing.T, peer string, n int, state flowstate.State) (list []dpr.FlowQuery) {
+	for from := netip.MustParseAddr("198.18.0.1"); len(list) < n; from = from.Next() {
+		list = append(list, f.redirect(t, peer, from, state))
+	}
+	return list
+}
+
+func TestQueriesAreCounted(t *testing.T) {
+	f := newFixture(t)
+	flows := f.redirectMany(t, "b", 3, flowstate.Established)
+	for _, states := range [][]flowstate.SocketState{{flowstate.SocketGone}, {flowstate.SocketUnknown, flowstate.SocketOpen, flowstate.SocketGone}} { // the first is too short
+		f.respond = func(q Keys) []flowstate.SocketState {
+			require.Equal(t, flows[2].Client, q[2].Client)
+			return states
+		}
+		f.Query(t.Context(), b, flows)
+	}
+	f.err = errors.New("a malformed response")
+	f.Query(t.Context(), b, flows)
+	for _, f.err = range []error{nil, errors.New("no netlink")} {
+		_, err := f.LookUpStates(t.Context(), "b", make(Keys, 4))
+		require.Equal(t, f.err, err)
+	}
+	require.Contains(t, f.logged.String(), "no netlink")
+	require.Equal(t, QueryStats{Sent: 9, Resolved: 2, Gone: 1, Received: 4}, f.Stats())
+}
+
+// A request cannot name more connections than an engine queries at once.
+func TestQueriesAreBounded(t *testing.T) {
+	f := newFixture(t)
+	_, err := f.LookUpStates(t.Context(), "b", make(Keys, maxQueryFlows+1))
+	require.EqualError(t, err, "4097 connections: query 4096 at most")
+	require.Zero(t, f.queried)
+	states, err := f.LookUpStates(t.Context(), "b", make(Keys, maxQueryFlows))
+	require.NoError(t, err)
+	require.Len(t, states, maxQueryFlows)
+}
+
+// A busy host has more connections that have just ended than fit in one query.
+func TestAllEndedFlowsAreReconciled(t *testing.T) {
+	f := newFixture(t)
+	f.redirectMany(t, "b", 2*maxQueryFlows+1, flowstate.Closing)
+	f.respond = func(q Keys) []flowstate.SocketState {
+		require.LessOrEqual(t, len(q), maxQueryFlows)
+		return slices.Repeat([]flowstate.SocketState{flowstate.SocketGone}, len(q))
+	}
+	f.Reconcile(t.Context(), b)
+	require.Equal(t, 2*maxQueryFlows+1, f.engine.Control().Stats().Flows[flowstate.Closed])
+}
+
+// A peer's response counts only for the requested frontends. And a peer may respond before the engine knows it, whose
+// connections must not be taken for this host's.
+func TestWhatASyncInstalls(t *testing.T) {
+	f := newFixture(t)
+	flow := func(at netip.AddrPort, s flowstate.State) Group {
+		return Group{GroupKey{dpr.TCP, at, s}, []netip.AddrPort{client}}
+	}
+	f.Install("b", []Group{
+		flow(other, flowstate.Established), flow(netip.AddrPortFrom(web.Addr(), 81), flowstate.Established), flow(web, flowstate.Embryonic), flow(web, 99),
+		{GroupKey{Proto: dpr.TCP, State: flowstate.Established}, []netip.AddrPort{{}}},
+	}, own)
+	require.False(t, f.Install("unknown", []Group{flow(web, flowstate.Established)}, own))
+	require.Empty(t, slices.Collect(f.engine.Control().DescribeFlows(time.Now())))
+	require.True(t, f.Install("b", []Group{flow(web, flowstate.Established)}, own))
+	flows := slices.Collect(f.engine.Control().DescribeFlows(time.Now()))
+	require.Len(t, flows, 1)
+	require.Equal(t, []any{client, web, "b"}, []any{flows[0].Client, flows[0].Frontend, flows[0].Peer})
+}
+
+// A response may have 8 MiB. A longer one fails, and then none of its connections survive a takeover.
+func TestManyFlowsFitIntoASyncResponse(t *testing.T) {
+	f := newFixture(t)
+	for text, thousands := range map[string]int{"203.100.113.100:50000": 300, "[2001:1db8:1111:2222:3333:4444:5555:6666]:50000": 150} {
+		at := netip.MustParseAddrPort(text)
+		f.flows = slices.Repeat([]dpr.FlowRecord{{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: at, Frontend: at}, State: flowstate.Established}}, 1000)
+		list, err := f.Serve(t.Context(), []netip.Addr{at.Addr()}, nil)
+		require.NoError(t, err)
+		require.Len(t, list[0].Clients, 1000)
+		encoded, err := json.Marshal(list)
+		require.NoError(t, err)
+		require.Less(t, thousands*len(encoded), 8<<20)
+	}
+}
+
+func TestOpenFlowsOfDeadPeers(t *testing.T) {
+	f, from := newFixture(t), client.Addr()
+	f.redirect(t, "b", from, flowstate.Closed)
+	var flows Keys
+	for _, peer := range []string{"b", "c", "d"} {
+		from = from.Next()
+		flows = append(flows, f.redirect(t, peer, from, flowstate.Established).FlowKey)
+	}
+	dead := map[string]bool{"b": true, "c": true}
+	require.ElementsMatch(t, flows[:2], f.OpenFlowsOf(dead))
+	f.redirectMany(t, "b", maxSolicited, flowstate.Established)
+	require.Equal(t, maxSolicited, len(f.OpenFlowsOf(dead)))
+	f.engine = nil
+	require.Empty(t, f.OpenFlowsOf(nil), "without a death the flows are not read")
+}
+
+// A client that ignores the first two ACKs gets two more, after its rate limit has passed.
+func TestACKsAreSolicitedTwice(t *testing.T) {
+	f := newFixture(t)
+	f.Solicit(Keys{{Client: client, Frontend: web}})
+	var sent []int
+	for _, after := range []time.Duration{time.Second / 2, time.Second, 2 * time.Second} {
+		f.SolicitAgain(f.solicited.Add(after))
+		sent = append(sent, f.packets)
+	}
+	require.Equal(t, []int{2, 4, 4}, sent)
+}
+
+func TestRepeatsAreBoundedAndOnTime(t *testing.T) {
+	f := newFixture(t)
+	f.repeats = make(Keys, maxSolicited-1)
+	f.Solicit(nil)
+	require.Zero(t, f.solicited, "only new clients put off the repeat")
+	f.Solicit(slices.Repeat(Keys{{Client: client, Frontend: web}}, 2))
+	require.Equal(t, maxSolicited, len(f.repeats))
+}
+
+func TestAbortWithoutConnectionsIsNotLogged(t *testing.T) {
+	f := newFixture(t)
+	f.Abort([]string{"b"}, []netip.Addr{other.Addr()})
+	require.Empty(t, f.logged.String())
+}

@@ -1,0 +1,165 @@
+package flowsync
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/rpc"
+	"github.com/carom-dpr/carom/internal/util/panics"
+)
+
+const (
+	// maxQueryFlows limits the connections in one request. An engine never queries more at once.
+	maxQueryFlows = 4096
+	// queryTimeout is how long a peer may take to respond. After that the engine repeats its queries.
+	queryTimeout = 5 * time.Second
+	// maxReconciled is about how many connections a peer can be queried about in half a second.
+	maxReconciled = 16 * maxQueryFlows
+)
+
+// A queue holds the queries that wait until the previous call to their peer has ended.
+type queue struct {
+	flows []dpr.FlowQuery
+	since time.Time
+}
+
+// CollectQueries adds the engine's new queries to those that are not sent yet, since a client may be waiting for one.
+// Queries that have waited for a second are dropped, and the engine repeats them.
+func (s *Syncer) CollectQueries(now time.Time) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	maps.DeleteFunc(s.queues, func(_ dpr.PeerID, q *queue) bool { return now.Sub(q.since) > time.Second })
+	for _, flow := range s.engine.Control().TakeQueries(nil) {
+		if s.queues[flow.Peer] == nil {
+			s.queues[flow.Peer] = &queue{since: now}
+		}
+		if q := s.queues[flow.Peer]; len(q.flows) < maxQueryFlows {
+			q.flows = append(q.flows, flow)
+		}
+	}
+}
+
+// HasQueries reports whether collected queries wait for a peer.
+func (s *Syncer) HasQueries(peer string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.queues) > 0 && s.queues[s.engine.Control().PeerID(peer)] != nil
+}
+
+// TakeQueries returns and forgets the queries that wait for a peer.
+func (s *Syncer) TakeQueries(peer string) []dpr.FlowQuery {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	id := s.engine.Control().PeerID(peer)
+	defer delete(s.queues, id)
+	return cmp.Or(s.queues[id], new(queue)).flows
+}
+
+// Query asks a peer about connections that it serves, gives the engine their states, and returns those that are gone.
+func (s *Syncer) Query(ctx context.Context, peer rpc.Target, flows []dpr.FlowQuery) (gone Keys, responded bool) {
+	q, states := make(Keys, len(flows)), []flowstate.SocketState(nil)
+	for i, f := range flows {
+		q[i] = f.FlowKey
+	}
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	s.sent.Add(uint64(len(flows)))
+	peer.Lane = rpc.ClientLane
+	if err := s.call(ctx, peer, PathStates, q, &states); err != nil || len(states) != len(flows) {
+		return nil, false // the engine repeats the queries
+	}
+	for i := range flows {
+		s.engine.Control().SetSocketState(&flows[i], states[i], time.Now())
+		if states[i] != flowstate.SocketUnknown {
+			s.resolved.Add(1)
+		}
+		if states[i] == flowstate.SocketGone {
+			s.gone.Add(1)
+			gone = append(gone, q[i])
+		}
+	}
+	return gone, true
+}
+
+// LookUpStates responds to a peer's query from this host's sockets.
+func (s *Syncer) LookUpStates(_ context.Context, _ string, q Keys) ([]flowstate.SocketState, error) {
+	if len(q) > maxQueryFlows {
+		return nil, fmt.Errorf("%d connections: query %d at most", len(q), maxQueryFlows)
+	}
+	states := make([]flowstate.SocketState, len(q))
+	if err := s.datapath.SocketStates(q, states); err != nil {
+		s.log.Warn("cannot tell a peer which connections still exist", "err", err)
+		return nil, err
+	}
+	s.received.Add(uint64(len(q)))
+	return states, nil
+}
+
+// ReconcileBothWays finds out which redirected connections have just ended, and lets the peers do the same while
+// this host can still respond. Otherwise such connections would keep the pinned state of a router that stops.
+func (s *Syncer) ReconcileBothWays(ctx context.Context, peers []rpc.Target) {
+	var calls panics.Group
+	for _, peer := range peers {
+		calls.Go(ctx, func() { _ = s.call(ctx, peer, PathReconcile, nil, nil) }) // if that fails, more stays pinned there
+	}
+	s.Reconcile(ctx, peers...)
+	calls.Wait()
+}
+
+// Reconcile queries peers about the connections that they serve for this host, and forgets those that are gone.
+func (s *Syncer) Reconcile(ctx context.Context, peers ...rpc.Target) {
+	s.reconcileAfter(ctx, peers, func(rpc.Target) {})
+}
+
+// An EndRequest names no connections, so that a host can end only those that were dialled at its own frontends.
+type EndRequest struct {
+	// All asks to reset all connections. Otherwise only idle ones end, and servers may close the others.
+	All bool `json:"all"`
+}
+
+// EndRedirected asks peers to end the connections that they serve for this host, and forgets those that are gone.
+// A peer that fails to do so keeps its connections.
+func (s *Syncer) EndRedirected(ctx context.Context, peers []rpc.Target, request EndRequest) {
+	s.reconcileAfter(ctx, peers, func(peer rpc.Target) { _ = s.call(ctx, peer, PathEnd, request, nil) })
+}
+
+// reconcileAfter is Reconcile, but first calls a function for each peer that has connections.
+func (s *Syncer) reconcileAfter(ctx context.Context, peers []rpc.Target, first func(rpc.Target)) {
+	flows := s.listRedirected()
+	var calls panics.Group
+	for _, peer := range peers {
+		if id := s.engine.Control().PeerID(peer.ID); len(flows[id]) > 0 {
+			calls.Go(ctx, func() {
+				first(peer)
+				s.findGone(ctx, peer, flows[id])
+			})
+		}
+	}
+	calls.Wait()
+}
+
+// listRedirected returns the connections that each peer serves for this host, up to maxReconciled.
+func (s *Syncer) listRedirected() map[dpr.PeerID][]dpr.FlowQuery {
+	flows := make(map[dpr.PeerID][]dpr.FlowQuery)
+	for q := range s.engine.Control().RedirectedFlows() {
+		if len(flows[q.Peer]) < maxReconciled {
+			flows[q.Peer] = append(flows[q.Peer], q)
+		}
+	}
+	return flows
+}
+
+// findGone is Query for any number of connections.
+func (s *Syncer) findGone(ctx context.Context, peer rpc.Target, flows []dpr.FlowQuery) (gone Keys) {
+	for chunk := range slices.Chunk(flows, maxQueryFlows) {
+		more, _ := s.Query(ctx, peer, chunk)
+		gone = append(gone, more...)
+	}
+	return gone
+}

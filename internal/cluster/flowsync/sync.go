@@ -1,0 +1,118 @@
+package flowsync
+
+import (
+	"context"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+)
+
+// A Group holds the flows of a sync that differ only in their clients. Grouped like this, 300,000 flows over IPv4 fit
+// into a response, or half as many over IPv6.
+type Group struct {
+	GroupKey
+	Clients []netip.AddrPort `json:"clients"`
+}
+
+// A GroupKey is what the flows of a Group share.
+type GroupKey struct {
+	Proto    dpr.Proto       `json:"proto"`
+	Frontend netip.AddrPort  `json:"frontend"`
+	State    flowstate.State `json:"state"`
+}
+
+func groupFlows(flows []dpr.FlowRecord) (list []Group) {
+	groups := make(map[GroupKey][]netip.AddrPort)
+	for _, f := range flows {
+		at := GroupKey{f.Proto, f.Frontend, f.State}
+		groups[at] = append(groups[at], f.Client)
+	}
+	for at, clients := range groups {
+		list = append(list, Group{at, clients})
+	}
+	return list
+}
+
+// Serve responds to a peer's sync with the flows that this host serves for the frontends. held lists the flows whose
+// packets the peer has dropped. If such a packet was the last of a handshake, the connection is still half-open here,
+// but established for its client, so the response includes it.
+func (s *Syncer) Serve(ctx context.Context, frontends []netip.Addr, held Keys) (list []Group, err error) {
+	var states []flowstate.SocketState
+	if len(held) > 0 { // first, since they may be established meanwhile
+		states, err = s.LookUpStates(ctx, "", held)
+	}
+	if err != nil || len(frontends) == 0 {
+		return nil, err
+	}
+	flows, err := s.lister.ServedFlows(ctx, s.datapath, frontends, nil)
+	list = groupFlows(flows)
+	for i, state := range states {
+		if state == flowstate.SocketOpening {
+			list = append(list, Group{GroupKey{dpr.TCP, held[i].Frontend, flowstate.Established}, []netip.AddrPort{held[i].Client}})
+		}
+	}
+	return list, err
+}
+
+// Install gives the engine the flows that a peer serves, but only those of the requested frontends. It fails if the
+// engine does not know the peer.
+func (s *Syncer) Install(host string, flows []Group, frontends []netip.Addr) bool {
+	peer, now := s.engine.Control().PeerID(host), time.Now()
+	if peer == 0 { // which would mean that this host serves them
+		return false
+	}
+	for _, f := range flows {
+		open := f.State == flowstate.Established || f.State == flowstate.Closing || f.State == flowstate.UDPFlow
+		if !open || !subnet.Covered(frontends, f.Frontend.Addr()) {
+			continue
+		}
+		for _, client := range f.Clients {
+			s.engine.Control().AddFlow(&dpr.FlowRecord{Proto: f.Proto, FlowKey: dpr.FlowKey{Client: client, Frontend: f.Frontend}, State: f.State, Peer: peer}, now)
+		}
+	}
+	return true
+}
+
+// Held returns the latest connections whose packets were dropped at the held addresses, as many as a sync can name.
+func (s *Syncer) Held(addrs []netip.Addr) Keys {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.collectHeld(addrs)
+	return slices.Clone(s.held[max(len(s.held)-maxQueryFlows, 0):])
+}
+
+// EndHolds solicits the clients whose packets were dropped at the released addresses, since their next retransmission
+// may be half a minute away. It remembers only the connections at the addresses that are still held.
+func (s *Syncer) EndHolds(released, stillHeld []netip.Addr) {
+	s.mu.Lock()
+	s.collectHeld(released)
+	var ended Keys
+	s.held = slices.DeleteFunc(s.held, func(f dpr.FlowKey) bool {
+		if subnet.Covered(released, f.Frontend.Addr()) {
+			ended = append(ended, f)
+		}
+		return !subnet.Covered(stillHeld, f.Frontend.Addr())
+	})
+	s.mu.Unlock()
+	s.Solicit(ended)
+}
+
+// collectHeld fetches from the datapath the connections whose packets were held at some addresses. The caller holds mu.
+func (s *Syncer) collectHeld(addrs []netip.Addr) {
+	if len(addrs) == 0 {
+		return
+	}
+	known := make(map[dpr.FlowKey]bool, len(s.held))
+	for _, f := range s.held {
+		known[f] = true
+	}
+	for _, f := range s.datapath.TakeHeldFlows(addrs) {
+		if !known[f] && len(s.held) < maxSolicited {
+			s.held = append(s.held, f)
+		}
+	}
+}

@@ -1,0 +1,66 @@
+package frontends
+
+import (
+	"net/netip"
+	"slices"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+)
+
+// A host serves a redirected flow at its own counterpart of the frontend: the address with the same service, family and
+// position. Both hosts find it from the same reports, so a flow is redirected only to a host that will serve it.
+//
+// Hosts may also share a frontend, as behind ECMP. A peer cannot tell whether a packet for it comes from a client or
+// from this host, and would decide again, unless it comes through the tunnel. The peer's replies go straight to
+// the client, since they cannot name the entry host.
+
+// Counterparts pairs a peer's addresses with this host's.
+func (o *Own) Counterparts(m *reports.Member) (list []dpr.Counterpart) {
+	for service := range o.Offered {
+		report := FindService(m, service.Name)
+		if report == nil {
+			continue
+		}
+		ours := o.AsReported(service.Addrs)
+		for _, a := range report.Frontends {
+			mayClaim := slices.Contains(m.Frontends, a) // see FilterPeers
+			if own, ok := subnet.Counterpart(a, report.Frontends, ours); ok && mayClaim {
+				list = append(list, dpr.Counterpart{Service: service.Name, Frontend: a, Local: own})
+			}
+		}
+	}
+	return list
+}
+
+// Shared returns this host's frontends that a peer has, too.
+func (o *Own) Shared(m *reports.Member) []netip.Addr {
+	return slices.DeleteFunc(o.AsReported(o.Addrs()), func(a netip.Addr) bool { return !PeerHas(m, a) })
+}
+
+// PeerHas reports whether a peer offers any service at an address.
+func PeerHas(m *reports.Member, a netip.Addr) bool {
+	return !a.IsUnspecified() && slices.ContainsFunc(m.Services, func(r reports.ServiceReport) bool { return slices.Contains(r.Frontends, a) })
+}
+
+// FindService returns what a member says about a service, or nil if it does not have it.
+func FindService(m *reports.Member, service string) *reports.ServiceReport {
+	id := reports.HashService(service)
+	for i := range m.Services {
+		if m.Services[i].ID == id {
+			return &m.Services[i]
+		}
+	}
+	return nil
+}
+
+// LacksCounterpart reports whether a peer has no address that corresponds to one of a host's frontends. If the peer has
+// that address itself, no other can stand for it.
+func LacksCounterpart(a netip.Addr, frontends []netip.Addr, m *reports.Member, peer *reports.ServiceReport) bool {
+	if PeerHas(m, a) {
+		return !slices.Contains(peer.Frontends, a)
+	}
+	_, ok := subnet.Counterpart(a, frontends, peer.Frontends)
+	return !ok
+}

@@ -1,0 +1,122 @@
+package frontends
+
+import (
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"slices"
+
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+)
+
+// A peer's report decides which source addresses this host uses in replies, and whose connections it resets. So
+// implausible claims are filtered out here, where they affect only the peer that made them.
+
+// maxAliases limits the peer addresses that this host replies from. The kernel's map has room for 4096.
+const maxAliases = 3072
+
+// FilterPeers returns the peers whose reports are plausible, each with only the addresses that it may claim.
+func (c *Config) FilterPeers(facts network.Stack, reported map[string]reports.Member, log *slog.Logger) (map[string]reports.Member, error) {
+	peers := make(map[string]reports.Member, len(reported))
+	for id, m := range reported {
+		if why := c.whyInvalidPeer(&m); why != "" {
+			log.Warn("a peer's report is invalid, so it gets no connections", "peer", id, "node", m.Node, "why", why)
+			continue
+		}
+		peers[id] = m
+	}
+	c.logSharedFrontends(peers, log)
+	return peers, c.limitAliases(facts, peers, log)
+}
+
+// logSharedFrontends logs the frontends that several hosts have.
+func (c *Config) logSharedFrontends(peers map[string]reports.Member, log *slog.Logger) {
+	hosts := make(map[netip.Addr][]string)
+	for _, a := range c.Addrs() {
+		hosts[a] = []string{c.ID}
+	}
+	for id, m := range peers {
+		for _, a := range sortUnique(slices.Clone(m.Frontends)) {
+			hosts[a] = append(hosts[a], id)
+		}
+	}
+	for a, ids := range hosts {
+		if len(ids) > 1 {
+			slices.Sort(ids)
+			log.Info("several hosts list the same address: those that have it are reached by tunnel, and nobody will take it over", "addr", a, "hosts", ids)
+		}
+	}
+}
+
+// limitAliases reduces each peer's addresses to those that this host may reply from on its behalf. It also
+// removes this host's own frontends.
+func (c *Config) limitAliases(facts network.Stack, peers map[string]reports.Member, log *slog.Logger) error {
+	var all []netip.Addr
+	nodes := make(map[netip.Addr]string, len(peers))
+	for id, m := range peers {
+		all = append(all, m.Frontends...)
+		nodes[m.Node.Addr()] = id
+	}
+	allowed, err := facts.FilterPeerAddrs(sortUnique(all), c.Addrs())
+	if err != nil {
+		return fmt.Errorf("addresses of peers: %w", err)
+	}
+	own := c.Addrs()
+	for id, m := range peers {
+		var problems []string
+		limited := slices.Clone(m.Frontends[:min(len(m.Frontends), max(1, maxAliases/len(peers)))])
+		m.Frontends = slices.DeleteFunc(limited, func(a netip.Addr) bool {
+			if subnet.Covered(own, a) || slices.ContainsFunc(own, func(b netip.Addr) bool { return subnet.Covers(a, b) }) {
+				return true
+			}
+			why := c.whyInvalidAlias(facts, &m, a)
+			_, isAllowed := slices.BinarySearchFunc(allowed, a, netip.Addr.Compare)
+			switch {
+			case why != "":
+			case !isAllowed:
+				why = "it is an address of this host, or its default gateway"
+			case nodes[a] != "" && nodes[a] != id:
+				why = "it belongs to another host"
+			}
+			if why != "" {
+				problems = append(problems, fmt.Sprintf("%v: %s", a, why))
+			}
+			return why != ""
+		})
+		peers[id] = m
+		if len(problems) > 0 {
+			log.Warn("cannot serve connections for some of a peer's addresses", "peer", id, "addrs", problems)
+		}
+	}
+	return nil
+}
+
+// whyInvalidPeer returns why a host cannot be a peer, or "" if it can.
+func (c *Config) whyInvalidPeer(m *reports.Member) string {
+	at := m.Node.Addr()
+	switch {
+	case !IsUnicast(at) || at.IsLoopback() || at.Is4() != c.Node.Addr().Unmap().Is4() || at == c.Node.Addr().Unmap():
+		return "its address is not usable from this host"
+	case m.Node.Port() != c.Node.Port():
+		return "its tunnel_port differs from this host's"
+	}
+	return ""
+}
+
+// whyInvalidAlias returns why this host must not reply from a peer's address, or "" if it may. The peer's node
+// address has already been verified.
+func (c *Config) whyInvalidAlias(facts network.Stack, m *reports.Member, a netip.Addr) string {
+	switch {
+	case !a.IsGlobalUnicast():
+		return "no client can dial it"
+	case len(c.AliasPrefixes) > 0:
+		if !slices.ContainsFunc(c.AliasPrefixes, func(p netip.Prefix) bool { return p.Contains(a) }) {
+			return "it is outside alias_prefixes"
+		}
+	case a != m.Node.Addr() && !facts.OnLinkPrefix(a).IsValid():
+		return "it is not on a network of this host's services: add its network to alias_prefixes"
+	}
+	return ""
+}

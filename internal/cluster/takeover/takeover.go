@@ -1,0 +1,199 @@
+// Package takeover is the network's side of taking over the addresses of an unreachable host: it finds out which of
+// them are free, and attracts their packets. Package cluster decides who takes over, and when.
+package takeover
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/cluster/frontends"
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/util/once"
+	"github.com/carom-dpr/carom/internal/util/panics"
+)
+
+// moveRetryInterval is the time after which a failed move of an address is repeated.
+const moveRetryInterval = 5 * time.Second
+
+// A Standby acts for one router. Several goroutines may call its methods at once.
+type Standby struct {
+	network  network.Stack
+	moveAddr func(context.Context, netip.Addr) error
+	log      *slog.Logger
+
+	loggedErrors once.Filter
+	moves        panics.Group
+
+	mu        sync.Mutex // its holder may call the network
+	announced []netip.Addr
+	moving    map[netip.Addr]context.CancelFunc
+}
+
+// New returns a Standby. moveAddr is node.Config.MoveAddr, and may be nil.
+func New(link network.Stack, moveAddr func(context.Context, netip.Addr) error, log *slog.Logger) *Standby {
+	return &Standby{network: link, moveAddr: moveAddr, log: log, moving: make(map[netip.Addr]context.CancelFunc)}
+}
+
+// Announce makes the network deliver the packets for the addresses that this host has taken over according to out.
+// before is the output of the last call. Moves of addresses go on until ctx is done.
+func (s *Standby) Announce(ctx context.Context, own *frontends.Own, before, out *cluster.Output) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var taken []netip.Addr
+	for i := range out.Peers {
+		if t := &out.Peers[i].Takeover; t.IsAnnounced() {
+			taken = append(taken, t.Addrs...)
+		}
+	}
+	if err := s.network.SetProxied(taken); err != nil && s.loggedErrors.IsNew(err.Error(), out.Now) {
+		s.log.Error("cannot proxy the addresses of unreachable hosts", "err", err)
+	}
+	if ended := listEndedInheritances(before, out); len(ended) > 0 {
+		s.network.AnnounceOwners(ended)
+	}
+	changed := !slices.Equal(taken, s.announced)
+	if !changed && !out.Announce && !out.Reroute {
+		return
+	}
+	s.announced = taken
+	present := slices.DeleteFunc(own.Addrs(), own.IsLost) // this host must not attract the packets for lost addresses
+	if out.Announce {
+		if err := s.network.Announce(slices.Concat(present, taken)); err != nil && ctx.Err() == nil { // the sockets close with ctx
+			s.log.Warn("cannot announce addresses to the neighbours", "addrs", present, "err", err)
+		}
+	}
+	if out.Reroute {
+		s.move(ctx, nil) // so that all are moved again
+	}
+	if changed || out.Reroute {
+		s.move(ctx, slices.Concat(present, taken))
+	}
+}
+
+// move starts to move the addresses that are new in the list, and stops moving those that have left it.
+func (s *Standby) move(ctx context.Context, addrs []netip.Addr) {
+	for a, cancel := range s.moving {
+		if !slices.Contains(addrs, a) {
+			cancel()
+			delete(s.moving, a)
+		}
+	}
+	for _, a := range addrs {
+		if s.moveAddr != nil && s.moving[a] == nil {
+			moving, cancel := context.WithCancel(ctx)
+			s.moving[a] = cancel
+			s.moves.Go(ctx, func() { s.keepMoving(moving, a) })
+		}
+	}
+}
+
+// keepMoving calls moveAddr until it succeeds.
+func (s *Standby) keepMoving(ctx context.Context, a netip.Addr) {
+	for ctx.Err() == nil {
+		err := s.moveAddr(ctx, a)
+		if err == nil || ctx.Err() != nil {
+			return
+		}
+		s.log.Warn("an address cannot be moved to this host yet", "addr", a, "err", err)
+		cadence.Sleep(ctx, moveRetryInterval)
+	}
+}
+
+// Release waits for the moves, whose context must be done, and stops proxying addresses.
+func (s *Standby) Release() error {
+	s.moves.Wait()
+	return s.network.SetProxied(nil)
+}
+
+// WhyUnable says why this host cannot take over although it is configured to, or returns "".
+func (s *Standby) WhyUnable(cfg *frontends.Config) string {
+	for _, a := range cfg.Addrs() {
+		if s.moveAddr != nil || !cfg.Offers(a) {
+			continue
+		}
+		if err := s.network.CheckProxy(a); err != nil {
+			return fmt.Sprintf("this host cannot take over addresses on the network of %v: %v", a, err)
+		}
+	}
+	return ""
+}
+
+// listEndedInheritances returns the addresses that an earlier router had taken over, and that this one has
+// just decided not to keep. The neighbours still send their packets here.
+func listEndedInheritances(before, out *cluster.Output) (ended []netip.Addr) {
+	for i := range before.Peers {
+		was := &before.Peers[i]
+		if was.Takeover.Phase != cluster.Inherited {
+			continue
+		}
+		for _, a := range was.Takeover.Addrs {
+			if p := out.Peer(was.ID); p == nil || !slices.Contains(p.Takeover.Addrs, a) {
+				ended = append(ended, a)
+			}
+		}
+	}
+	return ended
+}
+
+// Owners returns the IDs of the hosts that this one has taken over.
+func Owners(out *cluster.Output) (ids []string) {
+	for i := range out.Peers {
+		if p := &out.Peers[i]; p.Takeover.Phase != cluster.Idle {
+			ids = append(ids, p.ID)
+		}
+	}
+	return ids
+}
+
+// SharesLink reports whether a standby shares one of this host's networks with the owner of some addresses.
+func (s *Standby) SharesLink(owner, standby *reports.Member) bool {
+	return slices.ContainsFunc(owner.Frontends, func(a netip.Addr) bool {
+		network := s.network.OnLinkPrefix(a)
+		return s.moveAddr != nil || network.Contains(standby.Node.Addr()) || slices.ContainsFunc(standby.Frontends, network.Contains)
+	})
+}
+
+// ProbeAddrs returns those of an unreachable host's addresses that this host may take over, and that no
+// neighbour uses. It probes all at once, since each free one takes a timeout.
+func (s *Standby) ProbeAddrs(ctx context.Context, own *frontends.Own, owner reports.Member) (free []netip.Addr, ownerIsUp bool) {
+	link, permitted := s.network, s.permittedAddrs(own, owner)
+	free = make([]netip.Addr, len(permitted))
+	var probing panics.Group
+	for i, a := range permitted {
+		probing.Go(ctx, func() {
+			if !link.IsAddrInUse(ctx, a) {
+				free[i] = a
+			}
+		})
+	}
+	probing.Wait()
+	free = slices.DeleteFunc(free, func(a netip.Addr) bool { return !a.IsValid() })
+	// A host that has lost its node address is unreachable, even if it keeps others.
+	lostNode := slices.Contains(free, owner.Node.Addr()) && link.OnLinkPrefix(owner.Node.Addr()).IsValid()
+	return free, len(free) < len(permitted) && !lostNode
+}
+
+// permittedAddrs returns the addresses of an unreachable host that this one may take over.
+func (s *Standby) permittedAddrs(own *frontends.Own, owner reports.Member) []netip.Addr {
+	silent := slog.New(slog.DiscardHandler) // the problems were logged when the host joined
+	owners, err := own.FilterPeers(s.network, map[string]reports.Member{owner.ID: owner}, silent)
+	if err != nil {
+		s.log.Error("cannot find out which addresses of an unreachable host may be taken over", "host", owner.ID, "err", err)
+		return nil
+	}
+	return slices.DeleteFunc(owners[owner.ID].Frontends, func(a netip.Addr) bool {
+		if subnet.Is(a) {
+			a = owner.Node.Addr() // a prefix is routed to its host
+		}
+		return s.moveAddr == nil && (!s.network.OnLinkPrefix(a).IsValid() || s.network.CheckProxy(a) != nil)
+	})
+}

@@ -1,0 +1,99 @@
+package takeover
+
+import (
+	"context"
+	"errors"
+	"io"
+	"log/slog"
+	"net/netip"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster/frontends"
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/load/reports"
+)
+
+// A proxyStub is a host on the network of all addresses.
+type proxyStub struct {
+	network.NopStack
+	err error // why it cannot proxy them
+}
+
+func (proxyStub) OnLinkPrefix(a netip.Addr) netip.Prefix { return netip.PrefixFrom(a, 24).Masked() }
+
+func (s proxyStub) CheckProxy(netip.Addr) error { return s.err }
+
+// A host that cannot proxy addresses, as on ipvlan, takes over only those that MoveAddr brings to it.
+func TestTakeoverNeedsProxyOrMove(t *testing.T) {
+	a, b := netip.MustParseAddrPort("192.0.2.1:6080"), netip.MustParseAddrPort("192.0.2.2:6080")
+	own := &frontends.Own{Config: frontends.Config{Node: a, Services: []dpr.Service{{Addrs: []netip.Addr{a.Addr()}}}}}
+	owner := reports.Member{ID: "b", Node: b, Frontends: []netip.Addr{b.Addr()}}
+	for name, tt := range map[string]struct {
+		err  error
+		move func(context.Context, netip.Addr) error
+		want bool
+	}{
+		"proxy":   {want: true},
+		"neither": {err: errors.ErrUnsupported},
+		"move":    {errors.ErrUnsupported, func(context.Context, netip.Addr) error { return nil }, true},
+	} {
+		s := New(proxyStub{err: tt.err}, tt.move, nil)
+		require.Equal(t, tt.want, len(s.permittedAddrs(own, owner)) == 1, name)
+		require.Equal(t, tt.want, s.WhyUnable(&own.Config) == "", name)
+	}
+}
+
+var peerAddr = netip.MustParseAddr("192.0.2.2")
+
+func TestFailedMovesAreSpaced(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		var log strings.Builder
+		began, calls := time.Now(), 0
+		New(nil, func(context.Context, netip.Addr) error {
+			if calls++; calls == 2 {
+				cancel()
+			}
+			return io.EOF
+		}, slog.New(slog.NewTextHandler(&log, nil))).keepMoving(ctx, peerAddr)
+		require.Equal(t, moveRetryInterval, time.Since(began))
+		require.Regexp(t, `^.*err=EOF\n$`, log.String(), "a move that was cancelled has not failed")
+	})
+}
+
+// moveAddr is called until it succeeds, or until the address is no longer wanted.
+func TestMoveAddrIsRetried(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var log strings.Builder
+		calls, ended := 0, false
+		m := New(nil, nil, slog.New(slog.NewTextHandler(&log, nil)))
+		m.moveAddr = func(ctx context.Context, a netip.Addr) error {
+			require.Equal(t, peerAddr, a)
+			if calls++; calls < 3 {
+				return errors.New("the provider is busy")
+			}
+			<-ctx.Done()
+			ended = true
+			return ctx.Err()
+		}
+		m.move(t.Context(), []netip.Addr{peerAddr})
+		<-time.After(2*moveRetryInterval + time.Second)
+		synctest.Wait()
+		require.Equal(t, 3, calls)
+		require.Equal(t, 2, strings.Count(log.String(), "the provider is busy"))
+		require.False(t, ended)
+		m.move(t.Context(), []netip.Addr{peerAddr})
+		require.False(t, ended, "it is still to be here")
+		m.move(t.Context(), nil)
+		m.moves.Wait()
+		require.True(t, ended)
+		require.Equal(t, 3, calls)
+	})
+}

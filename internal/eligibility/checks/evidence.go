@@ -1,0 +1,184 @@
+package checks
+
+import (
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/cluster/frontends"
+	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/eligibility/probe"
+	"github.com/carom-dpr/carom/internal/flow/choice"
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// Facts are what the other parts of a node know at one moment.
+type Facts struct {
+	Own     *frontends.Own
+	Cluster *cluster.Output
+	Probes  *probe.Results
+	Network network.Stack
+	// Members has each host's report, and must come from the same call of reports.Table.Snapshots as the snapshot
+	// that Evaluate gets. Wired has the report of each peer that the datapath goes by.
+	Members, Wired map[string]reports.Member
+	// Joining says that this host may not have heard all its peers yet, and NoRedirects that it is told to redirect nothing.
+	Joining, NoRedirects bool
+}
+
+// gatherEvidence returns what the reports and the probes say about each host of a service's snapshot.
+func (f *Facts) gatherEvidence(s *ServiceConfig, snap *lb.Snapshot) []eligibility.Host {
+	ours, taken := f.Own.AsReported(s.Addrs), takenFrontends(f.Cluster, s.Name)
+	hosts := make([]eligibility.Host, len(snap.Hosts))
+	for i := range snap.Hosts {
+		from, h := &snap.Hosts[i], &hosts[i]
+		*h = eligibility.Host{
+			ID: from.ID, Local: from.IsLocal(), Weight: from.Weight, Conns: uint32(from.Estimate()),
+			Draining: from.Flags&lb.Draining != 0, Stale: from.Flags&lb.Stale != 0,
+			Backup: slices.Index(s.Backup, from.ID) + 1, Strict: s.Strict,
+		}
+		if p := f.Cluster.Peer(h.ID); p != nil {
+			h.Unreachable = p.State >= cluster.Unreachable
+		}
+		m := f.Members[h.ID]
+		report := frontends.FindService(&m, s.Name) // not nil: see Facts.Members
+		h.Check, h.Ejection = reportedCheck(report), eligibility.Ejection(report.ConnStats.Ejection)
+		h.Stats = eligibility.Stats{Duration: report.ConnStats.Duration, Bytes: report.ConnStats.ResponseBytes}
+		h.Joining = from.Flags&lb.Unhealthy != 0 && (report.Healthy || m.State == reports.Joining) // a snapshot has one flag for both
+		h.Stopped = m.Final
+		if h.Local {
+			h.Joining = f.Joining
+		} else {
+			f.gatherPaths(h, s.Name, ours, taken)
+		}
+	}
+	return hosts
+}
+
+// gatherMissing returns those of the last candidates that have left the snapshot, although their routers may only be
+// restarting. The load table gives up a host after ten report periods, and sooner if the host was new, or if gossip says
+// that it has left.
+func (f *Facts) gatherMissing(s *ServiceConfig, snap *lb.Snapshot, last []choice.Candidate) (missing []eligibility.Host) {
+	for _, c := range last {
+		_, isListed := slices.BinarySearchFunc(snap.Hosts, c.ID, func(h lb.Host, id string) int { return strings.Compare(h.ID, id) })
+		m, p := f.Members[c.ID], f.Cluster.Peer(c.ID)
+		if report := frontends.FindService(&m, s.Name); !isListed && report != nil && (c.Usable || c.Awaited) {
+			missing = append(missing, eligibility.Host{
+				ID: c.ID, Weight: report.Weight, Stale: true, Backup: slices.Index(s.Backup, c.ID) + 1,
+				Unreachable: p != nil && p.State >= cluster.Unreachable,
+			})
+		}
+	}
+	return missing
+}
+
+// reportedCheck returns the state of a host's check, according to its report.
+func reportedCheck(r *reports.ServiceReport) eligibility.Check {
+	switch {
+	case r.Healthy && r.Slow:
+		return eligibility.CheckSlow
+	case r.Healthy:
+		return eligibility.CheckPasses
+	case r.Slow:
+		return eligibility.CheckTimesOut
+	}
+	return eligibility.CheckFails
+}
+
+// gatherPaths adds a peer's paths: for this host's own frontends, and for the lists of those that it has taken
+// over. It goes by the report that the datapath has, which may be older than the load table's.
+func (f *Facts) gatherPaths(h *eligibility.Host, service string, ours []netip.Addr, taken [][]netip.Addr) {
+	m := f.Wired[h.ID]
+	report := frontends.FindService(&m, service)
+	if report == nil {
+		h.Joining = true
+		return
+	}
+	h.TableFull, h.NoAddrs = report.Full, !slices.ContainsFunc(report.Frontends, func(a netip.Addr) bool { return !a.IsUnspecified() })
+	best := eligibility.Path{Probe: eligibility.ProbePending}
+	for _, a := range ours {
+		p := eligibility.Path{Frontend: a, NoCounterpart: frontends.LacksCounterpart(a, ours, &m, report)}
+		p.Probe, p.Problem = f.Probes.Evidence(h.ID, service, a)
+		if best.Probe != eligibility.ProbePassed {
+			best = p
+		}
+		h.Paths = append(h.Paths, p)
+	}
+	for _, list := range taken {
+		for _, a := range list { // these are not probed, but take the same path to the peer
+			p := best
+			p.Frontend, p.NoCounterpart = a, frontends.LacksCounterpart(a, list, &m, report) || frontends.PeerHas(&m, a)
+			h.Paths = append(h.Paths, p)
+		}
+	}
+}
+
+// findGuestNetworks returns, by peer, the networks on which a service's clients may be guests of that peer or of this host.
+func (f *Facts) findGuestNetworks(s *ServiceConfig) map[string][]netip.Prefix {
+	var networks []netip.Prefix
+	for _, a := range s.Addrs {
+		networks = append(networks, f.Network.OnLinkPrefix(a))
+	}
+	byPeer, hasBridge := make(map[string][]netip.Prefix), f.Network.HasBridge()
+	for id, m := range f.Members {
+		if report := frontends.FindService(&m, s.Name); hasBridge || report != nil && report.Bridged {
+			byPeer[id] = networks
+		}
+	}
+	return byPeer
+}
+
+// takenFrontends returns a service's frontends on each host that this one has taken over.
+func takenFrontends(out *cluster.Output, service string) (lists [][]netip.Addr) {
+	for i := range out.Peers {
+		p := &out.Peers[i]
+		if p.Takeover.Phase == cluster.Idle {
+			continue
+		}
+		if report := frontends.FindService(p.Member, service); report != nil {
+			lists = append(lists, report.Frontends)
+		}
+	}
+	return lists
+}
+
+// addHandshakes adds the verdicts of real handshakes to the evidence about a service's hosts. It returns the paths that are
+// in doubt.
+func (j *Judge) addHandshakes(service string, hosts []eligibility.Host) (doubted []choice.Path) {
+	for _, h := range hosts {
+		for i := range h.Paths {
+			p := &h.Paths[i]
+			key := eligibility.PathKey{Host: h.ID, Service: service, Frontend: p.Frontend}
+			isDoubted, isStalled := j.stalls.Verdict(key)
+			p.Ejected, p.Stalled = j.handshakes.IsEjected(key), isStalled
+			if isDoubted {
+				doubted = append(doubted, choice.Path{Host: h.ID, Frontend: p.Frontend})
+			}
+		}
+	}
+	return doubted
+}
+
+// addOutliers adds what the samples say to the evidence about this host. If there are new samples, the detector
+// evaluates them first, and addOutliers returns what this host's reports must say from now on.
+func (j *Judge) addOutliers(service string, hosts []eligibility.Host, now time.Time) *reports.ConnStats {
+	h, i := j.historyOf(service), slices.IndexFunc(hosts, func(h eligibility.Host) bool { return h.Local })
+	if i < 0 {
+		return nil
+	}
+	self := &hosts[i]
+	self.Stats, self.Ejection = h.outliers.Stats(), h.outliers.Ejection()
+	if !h.hasNewSamples {
+		return nil
+	}
+	was := self.Ejection
+	h.outliers.Update(self.ID, hosts, now)
+	self.Ejection, h.hasNewSamples = h.outliers.Ejection(), false
+	if reason := self.Ejection.Reason(); self.Ejection != was && reason.IsFault() {
+		j.log.Warn("a server gets no connections for a while: "+reason.Description(), "host", self.ID, "service", service, "event", "server-ejected")
+	}
+	return &reports.ConnStats{Duration: self.Stats.Duration, ResponseBytes: self.Stats.Bytes, Ejection: uint8(self.Ejection)}
+}

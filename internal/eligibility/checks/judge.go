@@ -1,0 +1,133 @@
+package checks
+
+import (
+	"cmp"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster/frontends"
+	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/flow/choice"
+	"github.com/carom-dpr/carom/internal/flow/evidence"
+)
+
+// A Judge remembers how connections have fared at each host, and judges the hosts of each service. Several goroutines
+// may call its methods at once.
+type Judge struct {
+	engine    dpr.Control
+	fixedMode dpr.ForwardingMode
+	log       *slog.Logger
+
+	mu         sync.Mutex // its holder may call the engine
+	handshakes eligibility.Handshakes
+	stalls     eligibility.Stalls
+	histories  map[string]*history // by service
+}
+
+// A history is what a Judge remembers about one service.
+type history struct {
+	outages       eligibility.Outages
+	candidates    []choice.Candidate          // those of the last evaluation
+	outliers      eligibility.OutlierDetector // of this host's server
+	hasNewSamples bool                        // the detector has not evaluated them yet
+}
+
+// NewJudge returns a Judge of the engine's connections. fixedMode is the only forwarding mode that the configuration
+// allows, or NoPath.
+func NewJudge(engine *dpr.Engine, fixedMode dpr.ForwardingMode, log *slog.Logger) *Judge {
+	return &Judge{engine: engine.Control(), fixedMode: fixedMode, log: log, histories: make(map[string]*history)}
+}
+
+// AddSamples records how some connections of this host's servers have begun and ended. The Judge forgets the services
+// that this host no longer offers.
+func (j *Judge) AddSamples(own *frontends.Own, samples []evidence.Sample, now time.Time) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	byService := make(map[string][]evidence.Sample)
+	for _, s := range samples {
+		byService[s.Service] = append(byService[s.Service], s)
+	}
+	histories := make(map[string]*history, len(j.histories))
+	for s := range own.Offered {
+		h := j.historyOf(s.Name)
+		if s.Proto == dpr.UDP {
+			h.outliers.AddDatagrams(byService[s.Name], now)
+		} else {
+			h.outliers.Add(byService[s.Name], now)
+		}
+		histories[s.Name], h.hasNewSamples = h, true
+	}
+	j.histories = histories
+}
+
+func (j *Judge) historyOf(service string) *history {
+	if j.histories[service] == nil {
+		j.histories[service] = new(history)
+	}
+	return j.histories[service]
+}
+
+// EvaluateHandshakes takes from the engine what has become of the redirected handshakes, and reports whether the
+// verdict on a path has changed.
+func (j *Judge) EvaluateHandshakes(now time.Time) (changed bool) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	record := func(key eligibility.PathKey, change eligibility.Change) {
+		if change != eligibility.Unchanged {
+			j.logPathChange(key, change)
+			changed = true
+		}
+	}
+	for _, r := range j.engine.TakeRescues(nil) {
+		record(eligibility.PathKey{Host: r.Host, Service: r.Service, Frontend: r.Frontend}, j.handshakes.Add(&r, now))
+	}
+	completed := func(key eligibility.PathKey) (uint32, bool) {
+		return j.engine.CompletedHandshakes(key.Host, key.Service, key.Frontend), j.engine.PeerID(key.Host) != 0
+	}
+	for _, key := range j.handshakes.Sweep(completed, now) {
+		record(key, eligibility.Reinstated)
+	}
+	for key, change := range j.stalls.Update(j.engine.TakeTallies(), now) {
+		j.logPathChange(key, change)
+		changed = true
+	}
+	return changed
+}
+
+// NeedsRelay reports whether real handshakes show that a peer's replies must come back through this host.
+func (j *Judge) NeedsRelay(peer string, now time.Time) bool {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	return j.fixedMode == dpr.NoPath && j.handshakes.NeedsRelay(peer, now)
+}
+
+// ForgetFailures gives a peer whose router has restarted a new chance.
+func (j *Judge) ForgetFailures(peer string) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	j.handshakes.ForgetFailures(peer)
+	j.stalls.ForgetFailures(peer)
+}
+
+func (j *Judge) logPathChange(key eligibility.PathKey, change eligibility.Change) {
+	log := j.log.With("peer", cmp.Or(key.Host, "all"), "service", key.Service, "frontend", key.Frontend)
+	if change == eligibility.Rerouted && j.fixedMode != dpr.NoPath {
+		log.Warn("clients get a peer's replies only through this host, and wait a second for them: "+
+			"remove path from the configuration, or give tunnel and back", "event", "mode-unfit")
+		return
+	}
+	switch change {
+	case eligibility.Rerouted:
+		log.Warn("clients get a peer's replies only through this host, so they all take the tunnel back: "+
+			"a gateway may drop packets from an address that is not their sender's", "event", "mode-changed")
+	case eligibility.Ejected:
+		log.Warn("a peer does not reply to clients that other hosts serve, so it gets only a few to try: check its firewall", "event", "peer-ejected")
+	case eligibility.Stalled:
+		log.Warn("clients complete their handshakes only when they are not redirected, so only a few are: "+
+			"look for egress filters and policy routing on the hosts, and for filters on the way", "event", "path-stalled")
+	case eligibility.Reinstated:
+		log.Info("a peer replies to clients again", "event", "peer-reinstated")
+	}
+}

@@ -1,0 +1,194 @@
+package checks
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net/netip"
+	"sync"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/util/panics"
+)
+
+// restartGrace is how long a TCP listener may be missing before its server is unhealthy. Meanwhile most refused SYNs
+// are redispatched. Redispatching ends the moment the listener is back, whereas peers would hear of a recovery only
+// after many clients have come.
+const restartGrace = 250 * time.Millisecond
+
+// A Monitor knows which of this host's servers are healthy. Several goroutines may call its methods at once.
+type Monitor struct {
+	network network.Stack
+	log     *slog.Logger
+	restart chan struct{} // tells Run that other checks are due
+	changed chan struct{}
+
+	mu      sync.Mutex // its holder calls nothing
+	servers map[string]server
+}
+
+// A server holds the facts about the server of one service.
+type server struct {
+	ServiceConfig
+	closed  bool // the program has closed its last socket
+	checked bool // result is valid
+	result  Health
+}
+
+// Health is the verdict on a server; see reports.ServiceReport.
+type Health struct{ Healthy, Slow bool }
+
+// NewMonitor returns a Monitor without services.
+func NewMonitor(link network.Stack, log *slog.Logger) *Monitor {
+	return &Monitor{network: link, log: log, restart: make(chan struct{}, 1), changed: make(chan struct{}, 1)}
+}
+
+// SetServices replaces the services. The Monitor forgets all about those that are left out.
+func (m *Monitor) SetServices(services []ServiceConfig) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	servers := make(map[string]server, len(services))
+	for _, service := range services {
+		s := m.servers[service.Name]
+		s.ServiceConfig = service
+		servers[service.Name] = s
+	}
+	m.servers = servers
+	cadence.Signal(m.restart)
+}
+
+// SetClosed records whether a service lacks a socket, and reports whether that has changed. A server that opens one
+// is checked anew.
+func (m *Monitor) SetClosed(service string, closed bool) (changed bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	s, isKnown := m.servers[service]
+	if !isKnown || s.closed == closed {
+		return false
+	}
+	m.servers[service] = server{ServiceConfig: s.ServiceConfig, closed: closed}
+	cadence.Signal(m.restart)
+	return true
+}
+
+// Health says whether a service's server has a socket and passes its check. Until the first check it counts as healthy,
+// unless the service is strict.
+func (m *Monitor) Health(service string) Health {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	s := m.servers[service]
+	if !s.checked {
+		return Health{Healthy: !s.closed && !s.Strict}
+	}
+	return s.result
+}
+
+// Changed is signalled when a check has a new result.
+func (m *Monitor) Changed() <-chan struct{} { return m.changed }
+
+// record notes the result of a check.
+func (m *Monitor) record(service string, healthy, slow bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	s, isKnown := m.servers[service]
+	if !isKnown || s.closed { // the check was under way when the service was removed or closed
+		return
+	}
+	if next := (Health{healthy, slow}); !s.checked || s.result != next {
+		m.servers[service] = server{ServiceConfig: s.ServiceConfig, checked: true, result: next}
+		cadence.Signal(m.changed)
+	}
+}
+
+// Run checks the servers until ctx is done.
+func (m *Monitor) Run(ctx context.Context) error {
+	checker := checker{Report: m.record, Logger: m.log}
+	for ctx.Err() == nil {
+		select {
+		case <-m.restart: // listTargets is about to see that change
+		default:
+		}
+		checker.Services = m.listTargets()
+		working, stop := context.WithCancel(ctx)
+		var checking panics.Group
+		checking.Go(ctx, func() { checker.Run(working) })
+		select {
+		case <-ctx.Done():
+		case <-m.restart:
+		}
+		stop()
+		checking.Wait()
+	}
+	return nil
+}
+
+// listTargets returns the checks of the servers, named after their services. A server that cannot be checked is assumed
+// to be healthy.
+func (m *Monitor) listTargets() (list []target) {
+	m.mu.Lock()
+	servers := maps.Clone(m.servers)
+	m.mu.Unlock()
+	for name, s := range servers {
+		if s.closed {
+			continue
+		}
+		target := target{Name: name, Schedule: s.Schedule}
+		if s.Check != nil {
+			target.Check = s.Check(netip.AddrPortFrom(s.Addrs[0], s.Ports[0][0]))
+		}
+		if target.Check == nil && m.canSeeListeners(s.Proto) {
+			target.Check = func(context.Context) error { return m.checkListening(&s.ServiceConfig) }
+			if s.Proto == dpr.TCP && target.Fall <= 0 {
+				target.Fall, target.FastInterval = 2, restartGrace
+			}
+			target.Fall, target.Rise = max(target.Fall, 1), max(target.Rise, 1) // the kernel is reliable, so once is enough
+		}
+		if target.Check == nil {
+			m.record(name, true, false) // it may have had a check before
+			continue
+		}
+		list = append(list, target)
+	}
+	return list
+}
+
+// canSeeListeners reports whether the kernel can tell if a server is listening.
+func (m *Monitor) canSeeListeners(proto dpr.Proto) bool {
+	_, err := m.network.HasListener(proto, netip.IPv6Unspecified(), 1)
+	if err != nil && !errors.Is(err, errors.ErrUnsupported) {
+		m.log.Warn("cannot see whether servers are listening: those without a check are assumed to be healthy", "protocol", proto, "err", err)
+	}
+	return err == nil
+}
+
+// IsListening asks the kernel whether any program has a server for a service.
+func (m *Monitor) IsListening(s ServiceConfig) bool { return m.checkListening(&s) == nil }
+
+// checkListening returns nil if a server listens on any address and port of the service. With UDP only the first
+// address counts, since a datagram that finds no server is not sent to another host.
+func (m *Monitor) checkListening(s *ServiceConfig) error {
+	addrs := s.Addrs
+	if s.Proto == dpr.UDP {
+		addrs = addrs[:1]
+	}
+	for _, r := range s.Ports {
+		for port := int(r[0]); port <= int(r[1]); port++ {
+			for _, a := range addrs {
+				ok, err := m.network.HasListener(s.Proto, a, uint16(port))
+				if err != nil {
+					return fmt.Errorf("cannot see whether a server listens on %v: %w", netip.AddrPortFrom(a, uint16(port)), err)
+				}
+				if ok {
+					return nil
+				}
+			}
+		}
+	}
+	return errors.New("no server listens: peers redirect no connections to this host until you start it; " +
+		"if it is reached by iptables-legacy, TPROXY or BPF, give the service a check")
+}

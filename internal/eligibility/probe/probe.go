@@ -1,0 +1,264 @@
+// Package probe tests the paths to the peers. A [Prober] sends a SYN as if a client had dialled this host, and expects
+// the peer's reflector to reply from the frontend. That shows the best forwarding mode of each path, and its MTU.
+// Whether the peer's firewall and server let clients in shows only in real handshakes.
+//
+// paths.go decides which probes are due, reflector.go replies to those of peers, and this file does the I/O.
+package probe
+
+import (
+	"cmp"
+	"context"
+	"log/slog"
+	"net/netip"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/auth/clusterkey"
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/cluster/frontends"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/internal/util/panics"
+)
+
+// Config configures a Prober.
+type Config struct {
+	// Offloads says that the kernel forwards flows to the peers. If it does not, all flows use the tunnel, and no
+	// probes are sent.
+	Offloads bool
+	// NoProbes turns probing off, so that the best mode is assumed to work. The probes of peers still get replies.
+	NoProbes bool
+	// Mode is the only forwarding mode to use; NoPath allows all.
+	Mode dpr.ForwardingMode
+	// Send is datapath.Datapath.SendProbe.
+	Send func(p *dpr.Packet, mode dpr.ForwardingMode, mtu int) error
+	// Completed is dpr.Control.CompletedHandshakes.
+	Completed func(peer, service string, frontend netip.Addr) uint32
+	Log       *slog.Logger
+}
+
+// A Prober probes the paths of one router. Several goroutines may call its methods at once, and only Run waits.
+type Prober struct {
+	send      func(*dpr.Packet, dpr.ForwardingMode, int) error
+	completed func(string, string, netip.Addr) uint32
+	log       *slog.Logger
+	table     *pathTable
+
+	wired    atomic.Pointer[wired]
+	observed atomic.Pointer[observed]
+	rewired  chan struct{}
+	// The packet loop must neither log nor wait, so it queues the replies to this host's probes, and the reflections
+	// of those of peers.
+	replies     chan header.Packet
+	reflections chan probe
+}
+
+// wired is what SetPeers was last told.
+type wired struct {
+	own    *frontends.Own
+	key    clusterkey.Signer
+	ids    map[string]dpr.PeerID
+	offers map[netip.Addr][]offer // by frontend
+}
+
+// observed is what Observe was last told.
+type observed struct {
+	peers []cluster.Peer
+	inUse map[string]bool
+}
+
+// New returns a Prober that knows no peers.
+func New(cfg Config) *Prober {
+	p := &Prober{
+		send: cfg.Send, completed: cfg.Completed, log: cfg.Log, table: newPathTable(cfg.Mode), rewired: make(chan struct{}, 1),
+		replies: make(chan header.Packet, maxProbeReplies), reflections: make(chan probe, maxProbeReplies),
+	}
+	p.wired.Store(&wired{own: new(frontends.Own)})
+	p.observed.Store(new(observed))
+	switch {
+	case !cfg.Offloads:
+		p.table.results.Store(&Results{assumed: cmp.Or(cfg.Mode, dpr.Tunnel)})
+	case cfg.NoProbes:
+		p.table.results.Store(&Results{assumed: cmp.Or(cfg.Mode, dpr.L2)})
+	}
+	return p
+}
+
+// SetPeers says which peers the datapath can reach, and so which paths there are. peers are those that have a router,
+// and members has what each has reported. keys are the tunnel's; the first is used to send.
+func (p *Prober) SetPeers(own *frontends.Own, keys []clusterkey.Signer, peers []dpr.Peer, members map[string]reports.Member) {
+	w := &wired{own: own, key: keys[0], ids: make(map[string]dpr.PeerID, len(peers)), offers: make(map[netip.Addr][]offer)}
+	for i := range peers {
+		w.ids[peers[i].Name] = peers[i].ID
+		w.addOffers(keys, &peers[i], own.Shared(new(members[peers[i].Name])))
+	}
+	p.wired.Store(w)
+	cadence.Signal(p.rewired)
+}
+
+// Observe gives the next round of probes the latest reports. Only the paths to the peers in inUse are watched closely;
+// the others take turns. The Prober keeps both arguments, which must not change.
+func (p *Prober) Observe(peers []cluster.Peer, inUse map[string]bool) {
+	p.observed.Store(&observed{peers, inUse})
+}
+
+// Results returns what the probes have found so far.
+func (p *Prober) Results() *Results { return p.table.results.Load() }
+
+// Changed is signalled when there are new Results.
+func (p *Prober) Changed() <-chan struct{} { return p.table.changed }
+
+// Run probes the paths to the peers, and replies to their probes, until ctx is done.
+func (p *Prober) Run(ctx context.Context) error {
+	var reflecting panics.Group
+	defer reflecting.Wait()
+	reflecting.Go(ctx, func() { p.reflect(ctx) }) // not on this goroutine, which may wait for the log
+	if p.Results().assumed != dpr.NoPath {
+		return nil
+	}
+	timer := time.NewTimer(0)
+	defer timer.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-timer.C:
+			timer.Reset(p.sendProbes())
+		case <-p.rewired:
+			timer.Reset(p.sendProbes())
+		case reply := <-p.replies:
+			p.table.handleReply(&reply, p.logPath)
+			p.receiveReplies()
+		}
+		p.table.publish()
+	}
+}
+
+// maxProbeReplies is how many replies may wait: more than one round of probes gets in a large cluster.
+const maxProbeReplies = 1024
+
+// sendProbes sends the probes that are due, and returns the time until the next ones are.
+func (p *Prober) sendProbes() time.Duration {
+	p.receiveReplies() // or their probes would count as lost
+	p.table.setTargets(p.listTargets())
+	probes, wait := p.table.nextProbes(time.Now(), p.logPath)
+	for i := range probes {
+		_ = p.send(&probes[i].Packet, probes[i].mode, probes[i].mtu) // a failure counts as a lost probe
+		p.receiveReplies()
+	}
+	return wait
+}
+
+// receiveReplies passes the replies that are waiting to the table.
+func (p *Prober) receiveReplies() {
+	for range len(p.replies) {
+		p.table.handleReply(new(<-p.replies), p.logPath)
+	}
+}
+
+// logPath logs that a path is broken, or works again. It skips silent hosts, which the log has named already.
+func (p *Prober) logPath(x *probedPath) {
+	if x.why == "" && x.logged {
+		x.logged = false
+		p.table.publish() // first, since the log may block
+		p.log.Info("a peer replies to probes again", "event", "path-works",
+			"peer", x.key.peer, "frontend", x.key.frontend, "mode", x.mode())
+	}
+	if x.why == "" || x.why == whyProbing {
+		return
+	}
+	x.logged = true
+	p.table.publish()
+	p.log.Warn("probes to a peer fail, so it gets no connections", "event", "path-broken",
+		"peer", x.key.peer, "frontend", x.key.frontend, "why", x.why)
+}
+
+// listTargets returns the paths to probe: one for each peer, and each frontend of this host for which it has a
+// service. That holds even if its server is down, since this host's replies may take the tunnel to it, and must fit.
+func (p *Prober) listTargets() (list []probeTarget) {
+	w, seen := p.wired.Load(), p.observed.Load()
+	node := w.own.Node.Addr()
+	for i := range seen.peers {
+		m, first := seen.peers[i].Member, len(list)
+		if !seen.peers[i].Reporting || w.ids[m.ID] == 0 {
+			continue
+		}
+		for _, path := range listPaths(w.own, m) {
+			a := path.Frontend.Addr()
+			switch j := slices.IndexFunc(list[first:], func(t probeTarget) bool { return t.key.frontend == a }); {
+			case path.Why != "":
+			case j >= 0:
+				list[first+j].services = append(list[first+j].services, path)
+				list[first+j].completed += p.completed(m.ID, path.Service, a)
+			default:
+				list = append(list, probeTarget{
+					key: pathKey{m.ID, a}, peer: w.ids[m.ID], services: []PathStatus{path}, from: probeSource(node, a), tag: probeTag(w.key, node, m.Node.Addr()),
+					shared: frontends.PeerHas(m, a), silent: m.State == reports.Stale || m.State == reports.Down, unused: !seen.inUse[m.ID],
+					completed: p.completed(m.ID, path.Service, a),
+				})
+			}
+		}
+	}
+	return list
+}
+
+// probeSource returns the source address for a probe: the node address or, in the other family, the frontend itself.
+func probeSource(node, frontend netip.Addr) netip.Addr {
+	if node.Is4() == frontend.Is4() {
+		return node
+	}
+	return frontend
+}
+
+// Filter returns a device that delivers what d does, but for probes and their replies, which go to the Prober.
+func (p *Prober) Filter(d dpr.Device) dpr.Device { return filter{d, p} }
+
+type filter struct {
+	dpr.Device
+	prober *Prober
+}
+
+// Read implements dpr.Device.
+func (f filter) Read(pkts []dpr.Packet) (int, error) {
+	for {
+		n, err := f.Device.Read(pkts)
+		rest := 0
+		for i := range pkts[:n] {
+			if !f.prober.consume(&pkts[i]) {
+				pkts[rest], pkts[i] = pkts[i], pkts[rest]
+				rest++
+			}
+		}
+		if rest > 0 || err != nil {
+			return rest, err
+		}
+	}
+}
+
+// consume takes a packet if it is a probe or the reply to one, and reports whether it did.
+func (p *Prober) consume(pkt *dpr.Packet) bool {
+	var h header.Packet
+	if h.Parse(pkt.Bytes()) != header.OK || h.Proto != header.ProtoTCP || h.Fragment || header.TCP(pkt.Bytes()[h.L4:]).Window() != datapath.ProbeWindow {
+		return false
+	}
+	switch own, from := p.wired.Load().own, h.Source().Addr(); {
+	case h.TCPFlags == header.SYN && datapath.IsProbePort(h.SrcPort) && (h.Src == h.Dst || from == own.Node.Addr() || p.isPeer(from)):
+		p.queueReflection(&h)
+	case h.TCPFlags == header.RST|header.ACK && datapath.IsProbePort(h.DstPort) && own.Offers(from):
+		select {
+		case p.replies <- h:
+		default: // the probe counts as lost
+		}
+	default:
+		return false
+	}
+	return true
+}
+
+func (p *Prober) isPeer(node netip.Addr) bool {
+	return slices.ContainsFunc(p.observed.Load().peers, func(peer cluster.Peer) bool { return peer.Node.Addr() == node })
+}

@@ -1,0 +1,224 @@
+package probe
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"log/slog"
+	"net/netip"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/auth/clusterkey"
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/cluster/frontends"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+const idOfB = dpr.PeerID(7)
+
+var (
+	node = netip.MustParseAddrPort("192.0.2.1:6080")
+	keys = []clusterkey.Signer{{1}}
+	web  = dpr.Service{Name: "web", Port: 80, Addrs: ips("192.0.2.1")}
+)
+
+// A fixture is the Prober of a host with one peer, "b".
+type fixture struct {
+	*Prober
+	own    *frontends.Own
+	b      *reports.Member
+	logged strings.Builder
+	sent   int
+}
+
+func newFixture(services ...dpr.Service) *fixture {
+	f := &fixture{own: &frontends.Own{Config: frontends.Config{Node: node, Services: services}}}
+	f.Prober = New(Config{
+		Completed: func(string, string, netip.Addr) uint32 { return 0 },
+		Offloads:  true, Log: slog.New(slog.NewTextHandler(&f.logged, nil)),
+		Send: func(*dpr.Packet, dpr.ForwardingMode, int) error { f.sent++; return nil },
+	})
+	return f
+}
+
+// report tells the Prober that "b" has the services.
+func (f *fixture) report(services ...reports.ServiceReport) {
+	f.b = &reports.Member{ID: "b", State: reports.Up, Node: netip.MustParseAddrPort("192.0.2.2:6080"), Frontends: services[0].Frontends, Services: services}
+	f.Observe([]cluster.Peer{{Member: f.b, Reporting: true}}, nil)
+	f.SetPeers(f.own, keys, []dpr.Peer{{ID: idOfB, Name: "b", Node: f.b.Node, Counterparts: f.own.Counterparts(f.b)}}, map[string]reports.Member{"b": *f.b})
+}
+
+func offerOf(service string, addrs ...string) reports.ServiceReport {
+	return reports.ServiceReport{ID: reports.HashService(service), Healthy: true, Weight: 1, Frontends: ips(addrs...)}
+}
+
+func ips(texts ...string) (list []netip.Addr) {
+	for _, text := range texts {
+		list = append(list, netip.MustParseAddr(text))
+	}
+	return list
+}
+
+func addrPorts(texts ...string) (list []netip.AddrPort) {
+	for _, text := range texts {
+		list = append(list, netip.MustParseAddrPort(text))
+	}
+	return list
+}
+
+func parsed(t *testing.T, p dpr.Packet) (h header.Packet) {
+	t.Helper()
+	require.Equal(t, header.OK, h.Parse(p.Bytes()))
+	return h
+}
+
+func TestWhatIsAssumedWithoutProbes(t *testing.T) {
+	for _, tt := range []struct {
+		cfg  Config
+		want dpr.ForwardingMode
+	}{{Config{}, dpr.Tunnel}, {Config{Offloads: true, NoProbes: true}, dpr.L2}, {Config{Offloads: true, NoProbes: true, Mode: dpr.TunnelAndBack}, dpr.TunnelAndBack}} {
+		f := newFixture(web)
+		f.Prober = New(tt.cfg) // it cannot send
+		f.report(offerOf("web", "192.0.2.2"))
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
+		require.NoError(t, f.Run(ctx))
+		cancel()
+		mode, _ := f.Results().ModeTo("b")
+		require.Equal(t, tt.want, mode)
+	}
+}
+
+func TestWhatIsProbed(t *testing.T) {
+	f := newFixture(web, dpr.Service{Name: "web", Port: 443, Addrs: web.Addrs}, dpr.Service{Name: "old", Port: 25, Addrs: ips("192.0.2.9"), Removed: true})
+	f.report(offerOf("web", "192.0.2.2"), offerOf("old", "192.0.2.2"))
+	for _, f.b.State = range []reports.State{reports.Up, reports.Stale, reports.Down} {
+		require.Len(t, f.listTargets(), 1)
+		require.Len(t, f.listTargets()[0].services, 1)
+		require.Equal(t, f.b.State != reports.Up, f.listTargets()[0].silent)
+	}
+	f.SetPeers(f.own, keys, nil, nil)
+	require.Empty(t, f.listTargets())
+	var x probedPath
+	for _, x.why = range []string{"", whyProbing, whyNoReply, whyProbing, whyNoReply, "", ""} {
+		f.logPath(&x)
+	}
+	require.Regexp(t, `^(.*path-broken.*\n){2}.*path-works.*\n$`, f.logged.String())
+}
+
+func TestProbesOfBothFamilies(t *testing.T) {
+	f := newFixture(
+		dpr.Service{Name: "web", Port: 80, Addrs: ips("2001:db8::1", "192.0.2.7")},
+		dpr.Service{Name: "not on b", Port: 25, Addrs: ips("192.0.2.7")},
+		dpr.Service{Name: "game", Proto: dpr.UDP, Port: 99, Addrs: ips("192.0.2.7")},
+	)
+	f.report(offerOf("web", "192.0.2.2", "2001:db8::2"), offerOf("game", "192.0.2.2", "2001:db8::2"))
+	require.Len(t, f.listTargets(), 2, "services share the probes of an address")
+	f.table.setTargets(f.listTargets())
+	var probes []probe
+	for range fastProbes + 1 {
+		probes, _ = f.table.nextProbes(time.Now(), f.logPath)
+	}
+	require.Equal(t, 2, strings.Count(f.logged.String(), "path-broken"))
+	for _, p := range probes {
+		syn, reply := parsed(t, p.Packet), replyTo(t, p.Packet)
+		require.Contains(t, []netip.Addr{node.Addr(), syn.Destination().Addr()}, syn.Source().Addr())
+		require.Equal(t, idOfB, p.Peer)
+		require.Equal(t, dpr.ToPeer, p.Verdict)
+		require.EqualValues(t, header.SYN, syn.TCPFlags)
+		require.NoError(t, dprtest.Check(p.Bytes()))
+		require.True(t, f.consume(&reply))
+		f.receiveReplies()
+	}
+	require.Equal(t, 2, strings.Count(f.logged.String(), "path-works"))
+	at := addrPorts("192.0.2.7:80", "[2001:db8::1]:80", "203.0.113.1:1", "192.0.2.7:99")
+	f.table.publish()
+	works := func(service string, at netip.AddrPort) PathStatus {
+		return PathStatus{Service: service, Frontend: at, OK: true, Mode: dpr.L2}
+	}
+	require.Equal(t, map[string][]PathStatus{"b": {works("game", at[3]), works("web", at[0]), works("web", at[1])}}, f.Results().Describe(f.own, []reports.Member{*f.b}))
+	client := emptySegment(at[2], netip.AddrPortFrom(at[0].Addr(), datapath.FirstProbePort), header.SYN, 0)
+	require.False(t, f.consume(&client))
+	to := netip.AddrPortFrom(node.Addr(), datapath.FirstProbePort)
+	datagram, malformed := dprtest.UDP(at[0], to, dprtest.Options{}), emptySegment(at[0], to, header.ACK, 0)
+	malformed.Bytes()[header.IPv4Len+12] = 0 // the length of the TCP header
+	require.False(t, f.consume(&malformed))
+	require.False(t, f.consume(&dpr.Packet{Buf: datagram, Len: len(datagram)}))
+}
+
+func TestNewPathIsProbedOften(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(web)
+		f.report(offerOf("web", "192.0.2.2"))
+		ctx, cancel := context.WithTimeout(t.Context(), 5*fastProbeInterval/2)
+		defer cancel()
+		<-f.rewired
+		require.NoError(t, f.Run(ctx))
+		require.Equal(t, 3*fixedSizes, f.sent)
+	})
+}
+
+// A peer may refuse a new address, even though it serves for another.
+func TestNewAddressAwaitsItsProbe(t *testing.T) {
+	f := newFixture(web)
+	f.report(offerOf("web", "192.0.2.2", "192.0.2.12"))
+	f.table.setTargets(f.listTargets())
+	f.table.replyRounds(t, func(*probe) bool { return true })
+	for frontend, want := range map[string]eligibility.Probe{"192.0.2.1": eligibility.ProbePassed, "192.0.2.11": eligibility.ProbePending} {
+		got, _ := f.Results().Evidence("b", "web", ips(frontend)[0])
+		require.Equal(t, want, got, frontend)
+	}
+}
+
+// A scriptedDevice is a device that delivers batches of packets, and then fails.
+type scriptedDevice struct {
+	dpr.Device
+	batches [][]dpr.Packet
+}
+
+func (s *scriptedDevice) Read(pkts []dpr.Packet) (int, error) {
+	if len(s.batches) == 0 {
+		return 0, io.EOF
+	}
+	defer func() { s.batches = s.batches[1:] }()
+	return copy(pkts, s.batches[0]), nil
+}
+
+func TestEngineDoesNotReadRepliesToProbes(t *testing.T) {
+	f, at := newFixture(web), addrPorts("203.0.113.1:1", "192.0.2.1:80")
+	f.report(offerOf("web", "192.0.2.2"))
+	reply, ordinary := replyTo(t, emptySegment(netip.AddrPortFrom(node.Addr(), datapath.FirstProbePort), at[1], header.SYN, 0)), emptySegment(at[0], at[1], header.ACK, 0)
+	device, pkts := f.Filter(&scriptedDevice{batches: [][]dpr.Packet{{reply}, {reply, ordinary}}}), make([]dpr.Packet, 2)
+	count, _ := device.Read(pkts)
+	require.Equal(t, []dpr.Packet{ordinary}, pkts[:count])
+	_, err := device.Read(pkts)
+	require.ErrorIs(t, err, io.EOF)
+}
+
+// The work is linear in the number of peers, however many an attacker invents.
+func TestTargetsOfManyPeers(t *testing.T) {
+	const hosts = 3000
+	f, began := newFixture(web), time.Now()
+	var observed []cluster.Peer
+	var peers []dpr.Peer
+	for i := range hosts {
+		m := &reports.Member{ID: fmt.Sprint("x", i), Services: []reports.ServiceReport{offerOf("web", "10.0.0.1")}}
+		observed, peers = append(observed, cluster.Peer{Member: m, Reporting: true}), append(peers, dpr.Peer{ID: dpr.PeerID(i + 1), Name: m.ID})
+	}
+	f.Observe(observed, nil)
+	for range 3 {
+		f.SetPeers(f.own, keys, peers, nil)
+		f.table.setTargets(f.listTargets())
+	}
+	require.Len(t, f.table.paths, hosts)
+	require.Less(t, time.Since(began), 30*time.Second)
+}

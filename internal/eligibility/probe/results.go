@@ -1,0 +1,124 @@
+package probe
+
+import (
+	"cmp"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster/frontends"
+	"github.com/carom-dpr/carom/internal/eligibility"
+	"github.com/carom-dpr/carom/internal/load/reports"
+)
+
+// Results are what the probes have found at one moment. They are immutable.
+type Results struct {
+	assumed dpr.ForwardingMode // the mode that is taken to work, if probing is off
+	byPeer  map[string][]pathResult
+}
+
+// A PathStatus is the result of probing the path that a client's packets take: to a peer, and back from the
+// frontend. Services with the same address share their probes.
+type PathStatus struct {
+	// Service is the name of the service.
+	Service string
+	// Frontend is its endpoint, at one of this host's addresses.
+	Frontend netip.AddrPort
+	// OK says that the peer replies. Until it does, it gets no connections of this frontend.
+	OK bool
+	// Mode is the best forwarding mode that works.
+	Mode dpr.ForwardingMode
+	// Why describes the problem in words; it is empty if OK.
+	Why string
+	// NoTunnel says that the peer replies in L2 mode, but not through the tunnel: a firewall probably closes
+	// the UDP port node.Config.TunnelPort. The peer gets connections, but none is relayed, and load notices are lost.
+	NoTunnel bool
+	// Narrow says that full-size packets are lost on the path. [Results.ModeTo] returns the MTU that the
+	// probes have found instead.
+	Narrow bool
+}
+
+// A pathResult is the state of one service's path.
+type pathResult struct {
+	PathStatus
+	mtu       int  // of Mode, including tunnel headers
+	hasResult bool // false while the first probes are pending
+	relays    bool
+}
+
+// ModeTo returns the best mode that suits all working paths to a peer, and its MTU according to the probes. The
+// MTU includes tunnel headers.
+func (r *Results) ModeTo(peer string) (mode dpr.ForwardingMode, mtu int) {
+	mode, mtu = r.assumed, dpr.MaxPacket
+	for _, p := range r.byPeer[peer] {
+		mode, mtu = max(mode, p.Mode), min(mtu, p.mtu)
+	}
+	return mode, mtu
+}
+
+// CanRelay reports whether TunnelAndBack works on all working paths to a peer. Without probes it is assumed to.
+func (r *Results) CanRelay(peer string) bool {
+	paths := r.byPeer[peer]
+	works := func(p pathResult) bool { return p.OK }
+	return !slices.ContainsFunc(paths, func(p pathResult) bool { return !p.relays && (p.OK || !slices.ContainsFunc(paths, works)) })
+}
+
+// Evidence returns what the probes say about the path to a peer for one of this host's frontends.
+func (r *Results) Evidence(peer, service string, frontend netip.Addr) (_ eligibility.Probe, problem string) {
+	if r.assumed != dpr.NoPath {
+		return eligibility.ProbePassed, ""
+	}
+	for _, p := range r.byPeer[peer] {
+		switch {
+		case p.Service != service || p.Frontend.Addr() != frontend:
+		case p.OK:
+			return eligibility.ProbePassed, ""
+		case p.hasResult:
+			return eligibility.ProbeFailed, p.Why
+		}
+	}
+	return eligibility.ProbePending, ""
+}
+
+// Describe returns each peer's probed paths, sorted, and then those that its report rules out. A host that wants no
+// connections needs none of the latter.
+func (r *Results) Describe(own *frontends.Own, members []reports.Member) map[string][]PathStatus {
+	list := make(map[string][]PathStatus)
+	for peer, paths := range r.byPeer {
+		for _, p := range paths {
+			list[peer] = append(list[peer], p.PathStatus)
+		}
+		slices.SortFunc(list[peer], func(a, b PathStatus) int {
+			return cmp.Or(strings.Compare(a.Service, b.Service), a.Frontend.Compare(b.Frontend))
+		})
+	}
+	for i := range members {
+		m := &members[i]
+		for _, p := range listPaths(own, m) {
+			if p.Why != "" && !m.Local && m.State == reports.Up && frontends.FindService(m, p.Service).Weight > 0 {
+				list[m.ID] = append(list[m.ID], p)
+			}
+		}
+	}
+	return list
+}
+
+// listPaths returns a path for each address that this host has, of each service that the peer has, too. Why is set if
+// the peer's report rules the path out; the others are to be probed.
+func listPaths(own *frontends.Own, m *reports.Member) (paths []PathStatus) {
+	for service := range own.Offered {
+		report := frontends.FindService(m, service.Name)
+		if report == nil {
+			continue
+		}
+		ours := own.AsReported(service.Addrs)
+		for _, a := range ours {
+			if !a.IsUnspecified() {
+				why := eligibility.CauseFromReport(a, frontends.LacksCounterpart(a, ours, m, report), report.Full).Why
+				paths = append(paths, PathStatus{Service: service.Name, Frontend: netip.AddrPortFrom(a, service.Port), Why: why})
+			}
+		}
+	}
+	return paths
+}

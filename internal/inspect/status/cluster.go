@@ -1,0 +1,82 @@
+package status
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/load/reports"
+)
+
+// DescribeCluster fills in what a status says about the hosts. members are those of the load table, and become the
+// status's own. ID must be set.
+func (s *Status) DescribeCluster(members []reports.Member, out *cluster.Output, now time.Time) {
+	s.Members = slices.DeleteFunc(members, func(m reports.Member) bool {
+		p := out.Peer(m.ID)
+		return p != nil && (p.State == cluster.Left || !p.Reporting)
+	})
+	s.SyncFailed = slices.Collect(maps.Keys(out.Unverified))
+	for i := range out.Peers {
+		p := &out.Peers[i]
+		if !p.Reporting && p.State != cluster.Left {
+			m := *p.Member
+			m.State, m.Age = reports.Down, now.Sub(p.LastReport)
+			s.Members = append(s.Members, m)
+		}
+		switch {
+		case p.State == cluster.Dead:
+			s.Dead = append(s.Dead, p.ID)
+		case p.State == cluster.Unreachable:
+			s.Unreachable = append(s.Unreachable, p.ID)
+		case p.SyncFailed:
+			s.SyncFailed = append(s.SyncFailed, p.ID)
+		}
+	}
+	slices.SortFunc(s.Members, func(a, b reports.Member) int { return cmp.Compare(a.ID, b.ID) })
+	slices.Sort(s.SyncFailed)
+	s.SyncFailed, s.Takeovers = slices.Compact(s.SyncFailed), s.listTakeovers(out, now)
+}
+
+// listTakeovers returns the takeovers of this host, and those that peers report.
+func (s *Status) listTakeovers(out *cluster.Output, now time.Time) (list []Takeover) {
+	standbys := make(map[reports.HostHash][]string) // by owner
+	for i := range out.Peers {
+		if by := &out.Peers[i]; by.State == cluster.Alive {
+			for _, owner := range by.Takeovers {
+				standbys[owner] = append(standbys[owner], by.ID)
+			}
+		}
+	}
+	for i := range out.Peers {
+		owner := &out.Peers[i]
+		why := fmt.Sprintf("silent for %v", now.Sub(owner.LastReport).Round(time.Second))
+		if owner.State == cluster.Dead {
+			why = "dead: " + why
+		}
+		if t := &owner.Takeover; t.IsAnnounced() {
+			list = append(list, Takeover{Host: owner.ID, By: s.ID, Addrs: t.Addrs, Since: t.Since, Why: why})
+		}
+		for _, by := range standbys[reports.HashHost(owner.ID)] {
+			list = append(list, Takeover{Host: owner.ID, By: by, Why: why})
+		}
+	}
+	return list
+}
+
+// SeparateFloating moves the addresses that a peer has from Lost to Floating. No node address floats.
+func (s *Status) SeparateFloating(node netip.Addr) {
+	s.Lost = slices.DeleteFunc(s.Lost, func(a netip.Addr) bool {
+		floats := a != node && slices.ContainsFunc(s.Members, func(m reports.Member) bool {
+			has := func(r reports.ServiceReport) bool { return slices.Contains(r.Frontends, a) }
+			return !m.Local && m.State != reports.Down && m.Node.Addr() != a && slices.ContainsFunc(m.Services, has)
+		})
+		if floats {
+			s.Floating = append(s.Floating, a)
+		}
+		return floats
+	})
+}

@@ -1,0 +1,195 @@
+// Package status describes a router in full: for the commands that inspect it, for its metrics, and for tests.
+// Programs that embed a router get the summary node.Status.
+package status
+
+import (
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster/flowsync"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/eligibility/checks"
+	"github.com/carom-dpr/carom/internal/eligibility/probe"
+	"github.com/carom-dpr/carom/internal/flow/flowcount"
+	"github.com/carom-dpr/carom/internal/load/reports"
+)
+
+// A Status is a snapshot of a router's state. The caller owns it.
+type Status struct {
+	// ID identifies this host.
+	ID string
+	// Started is when the router started.
+	Started time.Time
+	// LastBehind is when the router last could not keep up with its packets, or zero.
+	LastBehind time.Time
+	// Settings are the parts of the configuration that advice depends on.
+	Settings Settings
+	// State is the state that this host reports: joining, up or draining.
+	State reports.State
+	// Joining says that the router has just started, and may not have heard all its peers yet.
+	Joining bool
+	// Datapath is "bpf" or "userspace"; it is empty for a router in memory.
+	Datapath string
+	// Drain is what this host has stopped doing.
+	Drain Drain
+	// Conns counts the connections that depend on this host.
+	Conns Conns
+	// Members are all hosts that this one knows of, itself included, but not those that were retired.
+	Members []reports.Member
+	// Ignored are the hosts whose reports have another cluster name, key or version.
+	Ignored []reports.IgnoredHost
+	// Services holds this host's services, by name.
+	Services map[string]ServiceState
+	// Exclusions says which hosts get no new connections from this one, and why, by service and host. Hosts
+	// that are down or lack the service are not listed.
+	Exclusions []checks.Exclusion
+	// Engine counts packets and flows.
+	Engine flowcount.Stats
+	// Reports counts load reports.
+	Reports reports.Stats
+	// Notices counts load notices, and the watches that ask for them.
+	Notices reports.NoticeStats
+	// FlowQueries counts the queries between entry hosts and serving hosts about their connections.
+	FlowQueries flowsync.QueryStats
+	// Lost lists the addresses of the configuration that this host no longer has. Those that a peer has
+	// now, as with VRRP, are in Floating instead.
+	Lost, Floating []netip.Addr
+	// Targets are the addresses to which reports go. It is empty with a Config.Transport.
+	Targets []netip.Addr
+	// SyncFailed lists the hosts that send reports but do not respond on the control channel. A firewall may be
+	// blocking their TCP port.
+	SyncFailed []string
+	// Unlisted has the node addresses of those in SyncFailed that are not among the Targets, by ID. A host does
+	// not respond to another from which it gets no reports.
+	Unlisted map[string]netip.Addr
+	// Unreachable lists the hosts that neither report nor respond to pings. Dead lists those that have been
+	// silent for so long that their connections are reset.
+	Unreachable, Dead []string
+	// Takeovers lists the unreachable hosts whose addresses have been taken over.
+	Takeovers []Takeover
+	// NoTakeover says why this host cannot take over although its configuration allows it, as on ipvlan. It
+	// is empty otherwise.
+	NoTakeover string
+	// ResetsAtStop says that the router is part of a server, and that its redirected connections end with that program.
+	ResetsAtStop bool
+	// Aborted counts the connections that this host has reset because their entry host died.
+	Aborted uint64
+	// DatapathStats counts incoming packets before they reach the engine. It is zero if the host does not
+	// count them, and after Run has returned.
+	DatapathStats datapath.Stats
+	// Tunnel counts the packets between the hosts that are not offloaded to the kernel.
+	Tunnel Tunnel
+	// MTU is the length of the longest packet that fits the tunnel to each peer, in
+	// bytes, by the peer's ID.
+	MTU map[string]int
+	// RouteMTU is the MTU that is configured for the route to each peer or for its interface, in bytes.
+	RouteMTU map[string]int
+	// Paths holds the probe results and the paths that reports rule out, by the peer's ID; see Config.NoPathCheck.
+	Paths map[string][]probe.PathStatus
+}
+
+// Settings are fields of node.Config, with their defaults.
+type Settings struct {
+	Addr                   netip.Addr
+	ReportPort, TunnelPort uint16
+	ForwardingMode         dpr.ForwardingMode
+	// Gossip and MovesAddrs say that there is a Transport, and a MoveAddr.
+	Gossip, MovesAddrs, NoTakeover bool
+}
+
+// A Drain says what a host has stopped doing for new connections.
+type Drain struct {
+	NoNewFlows  bool `json:"take"` // it serves none
+	NoRedirects bool `json:"hand"` // it redirects none
+}
+
+// A ServiceState is the state of one service of this host.
+type ServiceState struct {
+	// Addrs are the addresses that it is configured with.
+	Addrs []netip.Addr
+	// Backup is its node.Service.Backup.
+	Backup []string
+	// Direct is its node.Service.Direct.
+	Direct []netip.Prefix
+	// Conns is the number of established connections that this host serves.
+	Conns int
+	// Waiting is the latest sample of lb.Host.Waiting.
+	Waiting int
+	// Healthy says that the server passes its check; see Service.Check.
+	Healthy bool
+}
+
+// Conns counts the connections that depend on this host. Unless Config.NoPin is set, they survive a
+// restart of its router.
+type Conns struct {
+	// Served counts the connections that this host serves. They end if it goes down.
+	Served int
+	// Redirected counts the connections that this host has redirected. They survive this host if another one
+	// may take over its addresses; see Config.NoTakeover.
+	Redirected int
+}
+
+// A Takeover says which host has taken over the addresses of an unreachable one.
+type Takeover struct {
+	// Host is the ID of the unreachable host, and By that of the standby that has taken over.
+	Host, By string
+	// Addrs are the addresses. They are set only in the status of By.
+	Addrs []netip.Addr
+	// Since is when the router of By began the takeover. It is set only in the status of By.
+	Since time.Time
+	// Why gives the reason, for people.
+	Why string
+}
+
+// Tunnel counts the packets in the tunnels. A GSO packet counts as its segments.
+type Tunnel struct {
+	// Sent and Received count the packets that passed.
+	Sent, Received uint64
+	// Dropped counts the packets that were dropped, by reason.
+	Dropped map[string]uint64
+}
+
+// Reported returns a host's reports about the services that this host has, by name. The reports themselves contain only
+// hashes of the names.
+func (s *Status) Reported(m *reports.Member) map[string]reports.ServiceReport {
+	named := make(map[string]reports.ServiceReport)
+	for name := range s.Services {
+		id := reports.HashService(name)
+		for _, r := range m.Services {
+			if r.ID == id {
+				named[name] = r
+			}
+		}
+	}
+	return named
+}
+
+// Weight returns this host's weight for a service. With 0 the host only redirects, like an IPVS director, and needs no
+// server.
+func (s *Status) Weight(service string) int {
+	for i := range s.Members {
+		if m := &s.Members[i]; m.Local {
+			return int(s.Reported(m)[service].Weight)
+		}
+	}
+	return 0
+}
+
+// The words for the states of a host that the failure detector adds to those of reports.State.
+const (
+	Unreachable = "missing"
+	Dead        = "dead"
+)
+
+// StateOf returns a host's state, as this host knows it.
+func (s *Status) StateOf(m *reports.Member) string {
+	switch {
+	case slices.Contains(s.Dead, m.ID):
+		return Dead
+	case slices.Contains(s.Unreachable, m.ID):
+		return Unreachable
+	}
+	return m.State.String()
+}

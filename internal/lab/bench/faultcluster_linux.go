@@ -1,0 +1,251 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/launch"
+	"github.com/carom-dpr/carom/internal/load/reports"
+)
+
+// A faultCluster has a server and a router on each host. The routers redirect by round robin. An entry of
+// Hosts is nil while that host is powered off.
+type faultCluster struct {
+	cluster
+	o              *options
+	ports          []lab.Port    // by host
+	frontends      []netip.Addr  // by host
+	nodeAddrs      []netip.Addr  // by host
+	pins           string        // a BPF file system, with a folder for each host
+	firstIsRemoved atomic.Bool   // the first frontend is gone, so new connections dial the others
+	clockOffset    time.Duration // for routers that start now
+	containerCount int
+
+	sessions     []*session
+	running      sync.WaitGroup
+	sessionCtx   context.Context // done when the sessions should end normally
+	stopSessions context.CancelFunc
+}
+
+// newFaultCluster creates a cluster, and waits until each host redirects to all others. After an error
+// nothing is left behind.
+func newFaultCluster(ctx context.Context, o *options, e *event) (_ *faultCluster, err error) {
+	c := &faultCluster{o: o}
+	family := 0
+	if o.ipv6 {
+		family = 1
+	}
+	for i := range cmp.Or(e.hosts, 4) {
+		p, nodePort := port(0, i+1), port(0, i+1)
+		if e.separateNodeAddrs {
+			nodePort = port(1, i+1)
+			p.Addrs = append(p.Addrs, nodePort.Addrs...)
+		}
+		c.ports = append(c.ports, p)
+		c.frontends = append(c.frontends, p.Addrs[family].Addr())
+		c.nodeAddrs = append(c.nodeAddrs, nodePort.Addrs[family].Addr())
+	}
+	if c.cluster, err = newCluster(ctx, launch.Config{Hosts: len(c.ports), Port: func(i int) lab.Port { return c.ports[i] }}); err != nil {
+		return nil, err
+	}
+	c.sessionCtx, c.stopSessions = context.WithCancel(context.Background())
+	if err := c.start(); err != nil {
+		return nil, errors.Join(err, c.close())
+	}
+	return c, nil
+}
+
+func (c *faultCluster) start() (err error) {
+	if c.pins, err = c.BPFDir(); err != nil {
+		return err
+	}
+	for i := range c.Hosts {
+		if err := c.prepareHost(i); err != nil {
+			return err
+		}
+		if err := c.startHost(i); err != nil {
+			return err
+		}
+	}
+	for i := range c.Hosts {
+		if err := c.awaitRouter(i); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// prepareHost gives the i-th host a folder for pins, and default routes. The client is the gateway, since it
+// never fails.
+func (c *faultCluster) prepareHost(i int) error {
+	for _, a := range port(0, clientNumber).Addrs {
+		if err := c.Hosts[i].AddRoute(netip.PrefixFrom(a.Addr(), 0).Masked(), a.Addr()); err != nil {
+			return err
+		}
+	}
+	return os.Mkdir(c.pinDir(i), 0o700)
+}
+
+func (c *faultCluster) pinDir(i int) string { return filepath.Join(c.pins, string(serverName(i))) }
+
+// startHost starts the i-th host's server and router.
+func (c *faultCluster) startHost(i int) error {
+	if err := c.startServer(i); err != nil {
+		return err
+	}
+	return c.StartRouter(i, c.router(i))
+}
+
+// nginxUpstreamPort is where nginx reaches the web servers.
+const nginxUpstreamPort = 8080
+
+// startServer starts the i-th host's server, behind nginx if that is installed.
+func (c *faultCluster) startServer(i int) (err error) {
+	h := c.Hosts[i]
+	if c.o.containers {
+		c.containerCount++
+		h, err = c.AddContainer(h, fmt.Sprintf("%s-%d", h.Name(), c.containerCount),
+			lab.PublishedPort{Network: "tcp", Port: httpPort, To: httpPort}, lab.PublishedPort{Network: "tcp", Port: bulkPort, To: bulkPort},
+			lab.PublishedPort{Network: "udp", Port: udpPort, To: udpPort})
+		if err != nil {
+			return err
+		}
+	}
+	if checkInstalled("nginx") != nil {
+		_, err := c.Start(h, &serverRole{Name: serverName(i), Web: httpPort})
+		return err
+	}
+	if _, err := c.Start(h, &serverRole{Name: serverName(i), Web: nginxUpstreamPort}); err != nil {
+		return err
+	}
+	_, err = c.StartNginx(h, launch.NginxHTTP(fmt.Sprintf(`
+		keepalive_timeout 1h;
+		keepalive_requests 1000000;
+		location / {
+			proxy_pass http://127.0.0.1:%d;
+			proxy_http_version 1.1;
+			proxy_set_header Upgrade $http_upgrade;
+			proxy_set_header Connection $http_connection;
+			proxy_read_timeout 1h;
+		}`, nginxUpstreamPort)))
+	return err
+}
+
+// router returns the role of the i-th host's router.
+func (c *faultCluster) router(i int) *routerRole {
+	r := &routerRole{
+		ID: c.Hosts[i].Name(), Addr: c.nodeAddrs[i], Frontends: c.frontends[i : i+1], Policy: "rr",
+		Pin: c.pinDir(i), ClockOffset: c.clockOffset, Gossip: c.o.gossip,
+	}
+	if c.o.userspace {
+		r.Userspace = &userspaceRouter{}
+	}
+	for _, a := range c.nodeAddrs {
+		r.Peers = append(r.Peers, netip.AddrPortFrom(a, reports.DefaultPort))
+	}
+	return r
+}
+
+// awaitRouter waits until the i-th host has redirected connections to all hosts that are powered on.
+func (c *faultCluster) awaitRouter(i int) error {
+	if err := c.AwaitReady(c.Routers[i]); err != nil {
+		return err
+	}
+	servers, want := map[byte]bool{}, len(c.poweredHosts())
+	return c.Await(launch.StartTimeout, func() error {
+		if name, err := c.callServer(c.client, c.frontends[i], cmdName, 1); err == nil {
+			servers[name[0]] = true
+		}
+		if len(servers) < want {
+			return fmt.Errorf("connections to %s reach %d of %d hosts", c.Hosts[i].Name(), len(servers), want)
+		}
+		return nil
+	})
+}
+
+// restartRouter stops the i-th host's router with a signal, calls meanwhile, starts a new router, and waits
+// until that redirects to all hosts.
+func (c *faultCluster) restartRouter(i int, by syscall.Signal, meanwhile func() error) error {
+	if err := c.Stop(c.Routers[i], by); err != nil {
+		return err
+	}
+	if err := meanwhile(); err != nil {
+		return err
+	}
+	if err := c.StartRouter(i, c.router(i)); err != nil {
+		return err
+	}
+	return c.awaitRouter(i)
+}
+
+// powerOff removes the i-th host, with all state of its kernel.
+func (c *faultCluster) powerOff(i int) error {
+	h := c.Hosts[i]
+	c.Hosts[i] = nil
+	c.expectLoss(servedBy(i))
+	return errors.Join(c.PowerOff(h), os.RemoveAll(c.pinDir(i)))
+}
+
+// powerOn boots the i-th host again, but starts neither server nor router. Before its network is up it gets a
+// guard, so that it resets no unknown connections until its router runs.
+func (c *faultCluster) powerOn(i int) (err error) {
+	p := c.ports[i]
+	p.Unplugged = true
+	if c.Hosts[i], err = c.AddHost(fmt.Sprint("h", i+1), p); err != nil {
+		return err
+	}
+	if err := c.prepareHost(i); err != nil {
+		return err
+	}
+	guard := c.router(i)
+	guard.GuardOnly = true
+	if _, err := c.Run(c.Hosts[i], guard, nil); err != nil {
+		return err
+	}
+	return c.SetLink(c.Hosts[i], true)
+}
+
+func (c *faultCluster) poweredHosts() []*lab.Host {
+	return slices.DeleteFunc(slices.Clone(c.Hosts), func(h *lab.Host) bool { return h == nil })
+}
+
+// expectLoss notes that some sessions cannot go on.
+func (c *faultCluster) expectLoss(isLost func(*session) bool) {
+	for _, s := range c.sessions {
+		if isLost(s) {
+			s.lostAt = time.Now()
+		}
+	}
+}
+
+func servedBy(i int) func(*session) bool {
+	return func(s *session) bool { return s.server == serverName(i) }
+}
+
+// frontendFor returns the address for the i-th connection. Three of four dial the first host. If there are more
+// than two hosts, none dial the last one, which only serves.
+func (c *faultCluster) frontendFor(i int) netip.Addr {
+	if i%4 < 3 && !c.firstIsRemoved.Load() {
+		return c.frontends[0]
+	}
+	others := c.frontends[1:max(2, len(c.frontends)-1)]
+	return others[i/4%len(others)]
+}
+
+// close ends the sessions, and removes the cluster.
+func (c *faultCluster) close() error {
+	c.finishSessions(0)
+	c.Kill()
+	return c.Close()
+}

@@ -1,0 +1,151 @@
+package main
+
+import (
+	"bytes"
+	"net/netip"
+	"os"
+	"slices"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/load/reports"
+)
+
+// Without an event nothing may break, and afterwards nothing is left.
+func TestFaultsWithoutEvent(t *testing.T) {
+	skip.Long(t, "it runs a cluster for seconds")
+	lab.Require(t)
+	t.Setenv("TMPDIR", t.TempDir())
+	r, err := runFaults(t.Context(), &options{events: "none", connections: 24, short: true})
+	require.NoError(t, err)
+	require.Empty(t, r.Failures)
+	require.Len(t, r.Faults, 1)
+	require.Zero(t, r.countMissedTargets())
+	require.Positive(t, r.Faults[0].Gap)
+	require.Positive(t, r.Faults[0].Slowest, "new connections were served")
+	left, err := os.ReadDir(os.TempDir())
+	require.NoError(t, err)
+	require.Empty(t, left)
+}
+
+func TestSelectEvents(t *testing.T) {
+	names := func(list string, short bool) (names []string) {
+		chosen, err := selectEvents(list, short)
+		require.NoError(t, err)
+		for _, e := range chosen {
+			names = append(names, e.name)
+		}
+		return names
+	}
+	require.Len(t, names("", false), len(events))
+	require.NotContains(t, names("", true), "away")
+	require.Equal(t, []string{"kill", "away"}, names("away, kill", true))
+	_, err := selectEvents("kill,quake", false)
+	require.ErrorContains(t, err, `no event "quake"`)
+}
+
+func TestLongestEventsStartFirst(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		list := []event{{name: "a", seconds: 1}, {name: "b", seconds: 2}, {name: "c", seconds: 1}, {name: "d", seconds: 4}}
+		var r report
+		start := time.Now()
+		r.addFaults(list, 2, func(e *event) (*faultResult, error) {
+			time.Sleep(time.Duration(e.seconds) * time.Second)
+			return &faultResult{Event: e.name}, nil
+		})
+		require.Equal(t, 4*time.Second, time.Since(start))
+		require.Equal(t, []faultResult{{Event: "a"}, {Event: "b"}, {Event: "c"}, {Event: "d"}}, r.Faults)
+	})
+}
+
+func TestProgress(t *testing.T) {
+	start := time.Now()
+	at := func(s int) time.Time { return start.Add(time.Duration(s) * time.Second) }
+	p := progress{last: start}
+	for _, s := range []int{1, 4, 5} {
+		p.recordProgress(at(s))
+	}
+	require.Equal(t, 3*time.Second, p.gap)
+	require.True(t, p.hasProgressedSince(at(4)))
+	require.False(t, p.hasProgressedSince(at(5)))
+	require.Equal(t, 3*time.Second, p.gap, "it may still move")
+	p.recordProgress(at(12))
+	require.Equal(t, 7*time.Second, p.gap)
+}
+
+func TestFaultCounts(t *testing.T) {
+	f, death := faultResult{}, time.Now()
+	reset := os.NewSyscallError("read", syscall.ECONNRESET)
+	sessions := []*session{
+		{cmd: cmdEcho, server: '1', progress: progress{gap: time.Second}},
+		{cmd: cmdEcho, server: '1', err: reset},
+		{cmd: cmdEcho, server: '1', err: os.NewSyscallError("write", syscall.ECONNRESET)},
+		{cmd: cmdSteadyUpload, server: '1', err: os.NewSyscallError("read", syscall.ETIMEDOUT)},
+		{cmd: cmdSteadyDownload, server: '1', err: errWrongBytes},
+		{cmd: cmdEcho, server: '1', err: os.ErrDeadlineExceeded, progress: progress{gap: time.Minute}},
+		{cmd: cmdEcho, server: '1', stuck: true},
+		{cmd: cmdEcho, server: '2', lostAt: death, err: reset, progress: progress{gap: time.Hour, last: death.Add(31 * time.Second)}},
+		{cmd: cmdEcho, server: '2', lostAt: death, err: errWrongBytes},
+		{cmd: cmdEcho, server: '2', lostAt: death, stuck: true},
+	}
+	errs := f.countSessions(sessions, false)
+	require.Equal(t, faultResult{Broken: 5, Hung: 3, Reset: 1, LastReset: 31, Gap: 60}, f)
+	require.Equal(t, 2, errs["'e' of '1': connection reset by peer"])
+	require.Equal(t, 1, errs["'D' of '1': wrong bytes"])
+
+	f = faultResult{}
+	f.countSessions(sessions, true)
+	require.Equal(t, faultResult{Broken: 5, Hung: 2, Expected: 2, Gap: 60}, f, "a removed address excuses only its own connections")
+}
+
+type sentReport struct {
+	reports.PacketConn
+	b []byte
+}
+
+func (s *sentReport) WriteToUDPAddrPort(b []byte, _ netip.AddrPort) (int, error) {
+	s.b = b
+	return len(b), nil
+}
+
+func TestReportsOfAClockAhead(t *testing.T) {
+	keys, err := reports.NewKeyring(clusterKey)
+	require.NoError(t, err)
+	report := reports.Report{ID: "h1", Incarnation: 7, Seq: 1}
+	b, err := report.Append(nil, keys)
+	require.NoError(t, err)
+	var sent sentReport
+	_, err = (&skewedConn{&sent, time.Hour, keys}).WriteToUDPAddrPort(b, netip.AddrPort{})
+	require.NoError(t, err)
+	got, err := reports.ParseReport(sent.b, keys)
+	require.NoError(t, err)
+	require.EqualValues(t, 7+time.Hour, got.Incarnation)
+}
+
+func TestSteadyBytesAreChecked(t *testing.T) {
+	var sent bytes.Buffer
+	stop, chunks := make(chan struct{}), 0
+	require.NoError(t, sendSteadily(&sent, stop, func() {
+		if chunks++; chunks == 2 {
+			close(stop)
+		}
+	}))
+	good := sent.Bytes()
+	receive := func(b []byte) error { return receiveSteadily(bytes.NewReader(b), func() {}) }
+	require.NoError(t, receive(good))
+	changed := slices.Clone(good)
+	changed[paceBytes]++
+	for name, b := range map[string][]byte{
+		"nothing": nil, "cut off": good[:len(good)-1], "a byte changed": changed,
+		"a chunk missing": good[paceBytes:], "a chunk twice": slices.Concat(good[:paceBytes], good),
+		"swapped": slices.Concat(good[paceBytes:2*paceBytes], good[:paceBytes], good[2*paceBytes:]),
+	} {
+		require.ErrorIs(t, receive(b), errWrongBytes, name)
+	}
+}

@@ -1,0 +1,311 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"os"
+	"slices"
+	"strconv"
+	"syscall"
+	"time"
+
+	"github.com/vishvananda/netlink"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/launch"
+	"github.com/carom-dpr/carom/internal/load/reports"
+)
+
+// The rows of the table of idle clusters, whose columns are numbers of hosts.
+const (
+	rowIdle      = "a router, % of a core"
+	rowIdleAll   = "all routers, cores"
+	rowResident  = "resident memory without the maps, MB"
+	rowCrowded   = "on a crowded host ÷ on others"
+	rowJoined    = "all routers reach each other after, s"
+	rowRejoined  = "a restarted router reaches all after, s"
+	rowRestart   = "CPU of that restart for each peer, ms"
+	rowDeath     = "CPU of a host's death for each peer, ms"
+	rowAfter     = "a router afterwards, % of a core"
+	rowImbalance = "connections of the busiest host ÷ mean"
+)
+
+var idleRows = []string{rowIdle, rowIdleAll, rowCrowded, rowResident, rowJoined, rowRejoined, rowRestart, rowDeath, rowAfter, rowImbalance}
+
+const (
+	// dyingHosts is the size from which a host dies, too. All have noticed that and synced after deathTime.
+	dyingHosts = 32
+	deathTime  = 33 * time.Second
+	// syncTime lets the syncs end that follow a start.
+	syncTime = 3 * time.Second
+	// What other programs have on a crowded host.
+	crowdLinks, crowdRoutes, crowdSockets = 200, 20_000, 2000
+)
+
+// runIdle measures clusters without traffic, one after another.
+func runIdle(ctx context.Context, o *options) (*report, error) {
+	if err := lab.Available(); err != nil {
+		return nil, err
+	}
+	var columns []string
+	for _, hosts := range o.idle {
+		columns = append(columns, strconv.Itoa(hosts))
+	}
+	r, t := newReport("idle"), newTable("idle hosts", idleRows, columns)
+	for _, hosts := range o.idle {
+		if err := measureIdle(ctx, o, hosts, t); err != nil {
+			r.Failures = append(r.Failures, fmt.Sprintf("%d hosts: %v", hosts, err))
+		}
+	}
+	r.Tables = []*table{t}
+	return r, nil
+}
+
+// measureIdle fills the column of one size.
+func measureIdle(ctx context.Context, o *options, hosts int, t *table) (err error) {
+	add := func(row string, value float64) { t.add(row, strconv.Itoa(hosts), value) }
+	base, err := newCluster(ctx, launch.Config{Hosts: hosts})
+	if err != nil {
+		return err
+	}
+	c := &idleCluster{cluster: base}
+	defer func() { err = errors.Join(err, c.close()) }()
+	if o.userspace {
+		c.userspace = &userspaceRouter{Mode: dpr.L2}
+	}
+	for i, h := range c.Hosts {
+		if err := errors.Join(c.serveNumber(h, byte(i)), addNeighbours(h, hosts)); err != nil {
+			return err
+		}
+	}
+	if err := c.addClutter(c.Hosts[0]); err != nil {
+		return err
+	}
+	took, err := c.startRouters()
+	if err != nil {
+		return err
+	}
+	add(rowJoined, took.Seconds())
+	if err := c.Sleep(syncTime); err != nil {
+		return err
+	}
+	for range o.rounds {
+		cores, err := watchCPU(c.Routers, func() error { return c.Sleep(toDuration(o.seconds)) })
+		if err != nil {
+			return err
+		}
+		uncrowded := cores[1:].mean()
+		add(rowIdle, 100*uncrowded)
+		add(rowIdleAll, cores.mean()*float64(hosts))
+		add(rowCrowded, cores[0]/uncrowded)
+	}
+	memory, err := residentMemory(pidsOf(c.Routers))
+	if err != nil {
+		return err
+	}
+	add(rowResident, memory/float64(hosts)/1e6)
+	idle := t.median(rowIdle, strconv.Itoa(hosts)) / 100
+	if err := c.measureRestart(add, idle); err != nil {
+		return err
+	}
+	if hosts >= dyingHosts {
+		if err := c.measureDeath(add, idle); err != nil {
+			return err
+		}
+	}
+	imbalance, err := c.measureBalance()
+	add(rowImbalance, imbalance)
+	return errors.Join(err, c.Check())
+}
+
+// watchCPU returns how many cores each process uses during a call.
+func watchCPU(children []*launch.Child, during func() error) (cores samples, err error) {
+	cores = make(samples, len(children))
+	read := func(sign float64) {
+		for i, c := range children {
+			seconds, failed := processCPU([]int{c.PID()})
+			cores[i], err = cores[i]+sign*seconds, errors.Join(err, failed)
+		}
+	}
+	began := time.Now()
+	read(-1)
+	err = errors.Join(err, during())
+	read(1)
+	for i := range cores {
+		cores[i] /= time.Since(began).Seconds()
+	}
+	return cores, err
+}
+
+func (s samples) mean() (mean float64) {
+	for _, x := range s {
+		mean += x / float64(len(s))
+	}
+	return mean
+}
+
+// An idleCluster is hosts with a router each, and a server that sends its host's number.
+type idleCluster struct {
+	cluster
+	userspace *userspaceRouter
+	sockets   []io.Closer
+}
+
+func (c *idleCluster) serveNumber(h *lab.Host, number byte) error {
+	ln, err := h.Listen("tcp", fmt.Sprintf(":%d", httpPort))
+	if err != nil {
+		return err
+	}
+	c.sockets = append(c.sockets, ln)
+	go acceptAll(ln, func(conn net.Conn) {
+		conn.Write([]byte{number})
+		io.Copy(io.Discard, conn)
+	})
+	return nil
+}
+
+// addNeighbours gives a host permanent entries for the others. All namespaces share one table, which has room
+// for only 1024 of other kinds.
+func addNeighbours(h *lab.Host, hosts int) error {
+	link, err := h.Netlink().LinkByName("eth0")
+	for i := 0; i < hosts && err == nil; i++ {
+		p := port(0, i+1)
+		err = h.Netlink().NeighSet(&netlink.Neigh{LinkIndex: link.Attrs().Index, State: netlink.NUD_PERMANENT, IP: p.Addrs[0].Addr().AsSlice(), HardwareAddr: p.MAC})
+	}
+	return err
+}
+
+// addClutter gives a host the interfaces, routes and sockets of other programs, as on a node of Kubernetes.
+func (c *idleCluster) addClutter(h *lab.Host) error {
+	for i := range crowdLinks / 2 {
+		if err := h.Netlink().LinkAdd(&netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: fmt.Sprintf("pod%d", i)}, PeerName: fmt.Sprintf("in%d", i)}); err != nil {
+			return err
+		}
+	}
+	for i := range crowdRoutes {
+		if err := h.AddRoute(netip.PrefixFrom(netip.AddrFrom4([4]byte{10, byte(i >> 8), byte(i), 0}), 24), c.client.Addr4()); err != nil {
+			return err
+		}
+	}
+	const firstPort = 20000
+	for i := range crowdSockets / 2 {
+		ln, err := h.Listen("tcp", fmt.Sprintf(":%d", firstPort+i))
+		if err != nil {
+			return err
+		}
+		c.sockets = append(c.sockets, ln)
+		conn, err := h.ListenPacket("udp", fmt.Sprintf(":%d", firstPort+i))
+		if err != nil {
+			return err
+		}
+		c.sockets = append(c.sockets, conn)
+	}
+	return nil
+}
+
+// startRouters starts all routers, and returns the time from the last start until each can redirect to all others.
+func (c *idleCluster) startRouters() (time.Duration, error) {
+	for i := range c.Hosts {
+		if err := c.startRouter(i); err != nil {
+			return 0, err
+		}
+		// Loading the programs takes a moment of a whole core, and real hosts do not share theirs.
+		if err := c.awaitOpen(i); err != nil {
+			return 0, err
+		}
+	}
+	began := time.Now()
+	err := c.AwaitReady(c.Routers...)
+	return time.Since(began), err
+}
+
+func (c *idleCluster) startRouter(i int) error {
+	h := c.Hosts[i]
+	return c.StartRouter(i, &routerRole{
+		ID: h.Name(), Addr: h.Addr4(), Peers: reportAddrs(c.Hosts), Policy: "least-connections", Userspace: c.userspace, AwaitPeers: true,
+	})
+}
+
+// awaitOpen waits until the i-th router has opened its port for reports.
+func (c *idleCluster) awaitOpen(i int) error {
+	return c.Await(launch.StartTimeout, func() error {
+		sockets, _ := os.ReadFile(fmt.Sprintf("/proc/%d/net/udp6", c.Routers[i].PID())) // empty if it has ended
+		if !bytes.Contains(sockets, fmt.Appendf(nil, ":%04X ", reports.DefaultPort)) {
+			return fmt.Errorf("the router of %s has no port for reports", c.Hosts[i].Name())
+		}
+		return nil
+	})
+}
+
+// measureRestart replaces the last router. idle is how many cores a router takes anyway.
+func (c *idleCluster) measureRestart(add func(row string, value float64), idle float64) error {
+	last, began := len(c.Hosts)-1, time.Now()
+	cores, err := watchCPU(c.Routers[:last], func() (err error) {
+		if err := c.Stop(c.Routers[last], syscall.SIGTERM); err != nil {
+			return err
+		}
+		started := time.Now()
+		if err := c.startRouter(last); err != nil {
+			return err
+		}
+		if err := c.AwaitReady(c.Routers[last]); err != nil {
+			return err
+		}
+		add(rowRejoined, time.Since(started).Seconds())
+		return c.Sleep(syncTime)
+	})
+	add(rowRestart, (cores.mean()-idle)*float64(time.Since(began).Milliseconds()))
+	return err
+}
+
+// measureDeath switches the last host off. idle is how many cores a router takes anyway.
+func (c *idleCluster) measureDeath(add func(row string, value float64), idle float64) error {
+	last := len(c.Hosts) - 1
+	if err := c.PowerOff(c.Hosts[last]); err != nil {
+		return err
+	}
+	c.Hosts, c.Routers = c.Hosts[:last], c.Routers[:last]
+	during, err := watchCPU(c.Routers, func() error { return c.Sleep(deathTime) })
+	add(rowDeath, (during.mean()-idle)*float64(deathTime.Milliseconds()))
+	after, failed := watchCPU(c.Routers, func() error { return c.Sleep(syncTime) })
+	add(rowAfter, 100*after.mean())
+	return errors.Join(err, failed)
+}
+
+// measureBalance dials eight connections for each host, all at the second, and keeps them open. It returns the
+// number of the busiest host, divided by the mean.
+func (c *idleCluster) measureBalance() (float64, error) {
+	const each = 8
+	ctx, cancel := context.WithTimeout(c.Context(), launch.StartTimeout)
+	defer cancel()
+	served := make([]int, len(c.Hosts))
+	for range each * len(c.Hosts) {
+		conn, err := c.client.DialContext(ctx, "tcp", netip.AddrPortFrom(c.Hosts[1].Addr4(), httpPort).String())
+		if err != nil {
+			return 0, err
+		}
+		c.sockets = append(c.sockets, conn)
+		var number [1]byte
+		conn.SetDeadline(time.Now().Add(launch.StartTimeout))
+		if _, err := io.ReadFull(conn, number[:]); err != nil {
+			return 0, err
+		}
+		served[number[0]]++
+	}
+	return float64(slices.Max(served)) / each, nil
+}
+
+// close removes the cluster.
+func (c *idleCluster) close() error {
+	for _, s := range c.sockets {
+		s.Close()
+	}
+	c.Kill() // nothing is pinned, and each router that stops in order would query all others
+	return c.Close()
+}

@@ -1,0 +1,158 @@
+// Command bench compares carom with its alternatives. It measures them side by side in one run,
+// and prints ratios, since these depend less on the machine.
+//
+//	go run ./internal/lab/bench -rewrite  translation, compared with gopacket and gVisor
+//	go run ./internal/lab/bench -lab      whole networks, compared with the kernel and proxies
+//	go run ./internal/lab/bench -idle 16  routers without traffic, in clusters of the given sizes
+//	go run ./internal/lab/bench -soak     millions of connections, to find leaks
+//	go run ./internal/lab/bench -faults   a cluster's connections while routers, hosts and networks fail
+//	go run ./internal/lab/bench -web      web clusters under load, compared with other ways to balance it
+//
+// The lab, the faults and all clusters need Linux and permission to create network namespaces.
+// The lab prints which other forwarders are not installed. Results are printed as Markdown. -json
+// writes all samples, and -doc replaces a section of docs/PERFORMANCE.md or docs/FAULTS.md. -web
+// writes docs/EVALUATION.md and its plots, in 30 minutes, or with -short in four.
+//
+// Exit status: 0 for success, 1 if a measurement failed, the soak found a leak or a fault missed its
+// target, 2 for invalid arguments.
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+	"os/signal"
+	"strconv"
+	"strings"
+	"syscall"
+)
+
+// options are the settings from the command line.
+type options struct {
+	lab, soak, faults     bool
+	instructions          bool
+	rewrite, web          bool
+	scenarios, out, from  string
+	rounds, pairs         int
+	seconds               float64
+	idle                  []int
+	only, baseline        string
+	forwarders            []string
+	connections, parallel int
+	events                string
+	ipv6, short           bool
+	gossip, containers    bool
+	userspace             bool
+	json, doc             string
+}
+
+func parseOptions() *options {
+	o := &options{}
+	flag.BoolVar(&o.rewrite, "rewrite", false, "measure translation")
+	flag.BoolVar(&o.lab, "lab", false, "measure whole networks")
+	flag.BoolVar(&o.instructions, "instructions", false, "in a guest of .ci/kernels, compare the instructions of carom and IPVS; it needs ipvsadm")
+	flag.BoolVar(&o.soak, "soak", false, "run many connections through the engine, to find leaks")
+	flag.BoolVar(&o.faults, "faults", false, "let routers, hosts and the network of a cluster fail, and count broken connections")
+	flag.BoolVar(&o.web, "web", false, "measure web clusters under load and write docs/EVALUATION.md")
+	flag.StringVar(&o.scenarios, "scenarios", "examples/simulate/scenarios/web-*.json", "scenario files of the web clusters")
+	flag.StringVar(&o.out, "out", "docs", "folder for the evaluation of the web clusters")
+	flag.StringVar(&o.from, "from", "", "write the evaluation of the web clusters again, from this file of an earlier -json")
+	flag.IntVar(&o.rounds, "rounds", 5, "number of measurements; results are medians")
+	flag.IntVar(&o.pairs, "pairs", 20, "number of alternating pairs for each comparison of the lab")
+	flag.Float64Var(&o.seconds, "seconds", 3, "how long each measurement of the lab, or of an idle cluster, takes")
+	flag.Func("idle", "measure idle clusters with these numbers of hosts, comma-separated", func(list string) error {
+		for item := range strings.SplitSeq(list, ",") {
+			hosts, err := strconv.Atoi(item)
+			if err != nil || hosts < 2 || hosts > 250 {
+				return errors.New("give numbers from 2 to 250")
+			}
+			o.idle = append(o.idle, hosts)
+		}
+		return nil
+	})
+	flag.StringVar(&o.only, "only", "", "measure only these, comma-separated: upload, download, upload1g, udp, http, conn, latency, maps")
+	flag.Func("forwarder", "measure only this forwarder in the lab, by its column's name; may be repeated", func(name string) error {
+		o.forwarders = append(o.forwarders, name)
+		return nil
+	})
+	flag.StringVar(&o.baseline, "baseline", "", "another build of this command; the lab compares its routers with those of this one")
+	flag.IntVar(&o.connections, "connections", 0, "number of connections of the soak or of each fault; 0 means 10,000,000 or 500")
+	flag.StringVar(&o.events, "events", "", "only these faults, comma-separated, by their names in docs/FAULTS.md")
+	flag.IntVar(&o.parallel, "parallel", 0, "how many faults run at the same time, each in its own cluster; 0 means one, or all with -short")
+	flag.BoolVar(&o.ipv6, "6", false, "use IPv6 for the faults")
+	flag.BoolVar(&o.gossip, "gossip", false, "for the faults, use gossip instead of broadcast reports")
+	flag.BoolVar(&o.containers, "containers", false, "for the faults, run servers in containers with published ports")
+	flag.Func("datapath", "for the faults and -idle, bpf (the default) or userspace", func(name string) error {
+		if o.userspace = name == "userspace"; !o.userspace && name != "bpf" {
+			return errors.New("give bpf or userspace")
+		}
+		return nil
+	})
+	flag.BoolVar(&o.short, "short", false, "run fewer faults or web clusters, with fewer connections and in less time")
+	flag.StringVar(&o.json, "json", "", "write the report as JSON to this file")
+	flag.StringVar(&o.doc, "doc", "", "write the report into its section of this document")
+	flag.Parse()
+	return o
+}
+
+// listIncludes reports whether a comma-separated list has the name. An empty list means all.
+func listIncludes(list, name string) bool {
+	if list == "" {
+		return true
+	}
+	for item := range strings.SplitSeq(list, ",") {
+		if strings.EqualFold(strings.TrimSpace(item), name) {
+			return true
+		}
+	}
+	return false
+}
+
+func main() {
+	runIfChild()
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	o := parseOptions()
+	if err := run(ctx, o); err != nil {
+		fmt.Fprintln(os.Stderr, "bench:", err)
+		os.Exit(1)
+	}
+}
+
+func run(ctx context.Context, o *options) error {
+	measure := runLab
+	switch {
+	case o.rewrite:
+		measure = runRewrite
+	case o.lab:
+	case len(o.idle) > 0:
+		measure = runIdle
+	case o.instructions:
+		measure = runInstructions
+	case o.soak:
+		measure = runSoak
+	case o.faults:
+		measure = runFaults
+	case o.web:
+		return runWeb(ctx, o)
+	default:
+		flag.Usage()
+		os.Exit(2)
+	}
+	r, err := measure(ctx, o)
+	if err != nil {
+		return err
+	}
+	if err := r.save(o); err != nil {
+		return err
+	}
+	if n := len(r.Failures); n > 0 {
+		return fmt.Errorf("%d measurements failed", n)
+	}
+	if n := r.countMissedTargets(); n > 0 {
+		return fmt.Errorf("%d events missed their target", n)
+	}
+	return nil
+}

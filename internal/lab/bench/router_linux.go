@@ -1,0 +1,171 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"net/netip"
+	"os"
+	"slices"
+	"time"
+
+	"github.com/songgao/water"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/eligibility/probe"
+	"github.com/carom-dpr/carom/internal/lab/launch"
+	"github.com/carom-dpr/carom/internal/lab/summary"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/lb/policies"
+	"github.com/carom-dpr/carom/loadinfo/gossip"
+)
+
+// A routerRole is carom's router on a host. The names in JSON must not change, since -baseline passes it to
+// older builds.
+type routerRole struct {
+	ID        string
+	Addr      netip.Addr
+	Frontends []netip.Addr     // by default Addr
+	Peers     []netip.AddrPort // where load reports go
+	Weight    *int
+	Period    time.Duration
+	Userspace *userspaceRouter `json:"User"` // instead of the BPF datapath
+
+	// Without either of these, the host serves all connections itself.
+	Policy      string // as in policies.Parse
+	RedirectAll bool   `json:"Away"` // to the first peer
+
+	AwaitPeers  bool          // it is not ready before it can redirect to all peers
+	Pin         string        // the host's folder in a BPF file system
+	ClockOffset time.Duration // how far the host's clock is ahead
+	Gossip      bool          // reports travel by gossip
+	GuardOnly   bool          // only install the guard for a booting host
+}
+
+// clusterKey is the cluster's key. It protects nothing, since the hosts are on networks of the bench's own.
+const clusterKey = "0123456789abcdef0123456789abcdef"
+
+func (r *routerRole) config() (node.Config, error) {
+	policy, err := policies.Parse(cmp.Or(r.Policy, "stay"))
+	if r.RedirectAll {
+		policy = firstEligiblePeer{}
+	}
+	cfg := node.Config{
+		Weight: r.Weight, Period: r.Period, Datapath: node.BPF,
+		ID:   r.ID,
+		Addr: r.Addr,
+		Services: []node.Service{
+			{Name: "tcp", Port: httpPort, PortEnd: bulkPort, Addrs: r.Frontends, Policy: policy},
+			{Name: "udp", Proto: dpr.UDP, Port: udpPort, Addrs: r.Frontends, Policy: policy},
+		},
+		Keys:   []string{clusterKey},
+		Logger: slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
+	}
+	for _, p := range r.Peers {
+		cfg.Peers = append(cfg.Peers, p.String())
+	}
+	cfg.Pin, cfg.NoPin = r.Pin, r.Pin == ""
+	if r.ClockOffset != 0 {
+		cfg.Peers, cfg.Transport = nil, r.newSkewedTransport
+	}
+	if r.Gossip {
+		cfg.Transport = gossip.New(gossip.Config{})
+	}
+	return cfg, err
+}
+
+func (r *routerRole) Run(ctx context.Context) error {
+	cfg, err := r.config()
+	if err != nil {
+		return err
+	}
+	if r.GuardOnly {
+		return node.SuppressResets(cfg, time.Minute)
+	}
+	if r.Userspace != nil {
+		cfg.Datapath = node.Userspace
+	}
+	if r.Userspace != nil && r.Userspace.Water {
+		if cfg.TUN, err = water.New(water.Config{DeviceType: water.TUN}); err != nil {
+			return err
+		}
+	}
+	cfg.RequireRouter = true
+	n, err := node.Start(cfg)
+	if err != nil {
+		return err
+	}
+	reportSummariesOnSignal(ctx, n)
+	interval := time.Duration(max(len(r.Peers), 5)) * 10 * time.Millisecond
+	go launch.ReadyWhen(ctx, interval, func() bool { return !r.AwaitPeers || r.reachesAllPeers(n) })
+	return errors.Join(n.Wait(ctx), n.Close())
+}
+
+// reachesAllPeers reports whether the router can redirect to all others. In user space it must use the
+// forwarding mode that is to be measured.
+func (r *routerRole) reachesAllPeers(n *node.Node) bool {
+	if summary.CountUp(n) < len(r.Peers) { // a status costs much more
+		return false
+	}
+	isWanted := func(p probe.PathStatus) bool {
+		return p.OK && p.Service == "tcp" && (r.Userspace == nil || p.Mode == r.Userspace.Mode)
+	}
+	reached := 0
+	for _, paths := range n.Control().Status().Paths {
+		if slices.ContainsFunc(paths, isWanted) {
+			reached++
+		}
+	}
+	return reached == len(r.Peers)-1
+}
+
+// newSkewedTransport sends reports like a host whose clock is ahead. This affects only the incarnation in reports.
+func (r *routerRole) newSkewedTransport(host reports.TransportConfig) (reports.Transport, error) {
+	conn, err := reports.Listen(host.Addr)
+	if err != nil {
+		return nil, err
+	}
+	others := slices.DeleteFunc(slices.Clone(r.Peers), func(p netip.AddrPort) bool { return p.Addr() == r.Addr })
+	return reports.NewBroadcaster(reports.BroadcasterConfig{Table: host.Table, Conn: &skewedConn{conn, r.ClockOffset, host.Keys}, To: others, Keys: host.Keys})
+}
+
+// A skewedConn adds an offset to the incarnation in each report that it sends.
+type skewedConn struct {
+	reports.PacketConn
+	offset time.Duration
+	keys   *reports.Keyring
+}
+
+func (c *skewedConn) WriteToUDPAddrPort(b []byte, to netip.AddrPort) (int, error) {
+	r, err := reports.ParseReport(b, c.keys)
+	if err != nil {
+		return 0, err
+	}
+	r.Incarnation += uint64(c.offset)
+	if b, err = r.Append(nil, c.keys); err != nil {
+		return 0, err
+	}
+	return c.PacketConn.WriteToUDPAddrPort(b, to)
+}
+
+// firstEligiblePeer redirects all connections to the first eligible peer.
+type firstEligiblePeer struct{}
+
+func (firstEligiblePeer) Build(s *lb.Snapshot) lb.Picker {
+	for i := range s.Hosts {
+		if !s.Hosts[i].IsLocal() && s.Hosts[i].Eligible() {
+			return fixedHost(i)
+		}
+	}
+	return policies.Stay{}.Build(s)
+}
+
+// fixedHost is the index of the host that gets all connections.
+type fixedHost int
+
+func (h fixedHost) Pick(lb.Flow, time.Duration) lb.Choice {
+	return lb.Choice{Action: lb.Redirect, Host: int(h)}
+}

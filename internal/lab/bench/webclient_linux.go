@@ -1,0 +1,181 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/lab/launch"
+	"github.com/carom-dpr/carom/internal/lab/sim"
+	"github.com/carom-dpr/carom/internal/util/cadence"
+)
+
+// A webClientRole is the clients of a web cluster. They send the simulator's requests, each
+// request when it is due, however long others take.
+type webClientRole struct {
+	Scenario sim.Scenario
+	Targets  []netip.AddrPort // by host; where all go to one place, only that
+}
+
+// A webResult is what the clients saw.
+type webResult struct {
+	Result         sim.Result
+	Served, Failed int
+	FirstErr       string
+}
+
+// realTime turns a time of the simulator, in which a mean request takes a second, into one of the cluster.
+func realTime(t time.Duration) time.Duration { return time.Duration(float64(t) * timeUnit) }
+
+func (r *webClientRole) Run(ctx context.Context) error {
+	arrivals, err := r.Scenario.Arrivals()
+	if err != nil {
+		return err
+	}
+	distance := realTime(toDuration(r.Scenario.Distance))
+	if distance > 0 {
+		if err := delayPackets(r.Targets, distance); err != nil {
+			return fmt.Errorf("delaying the clients' packets: %w", err)
+		}
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	// No deadline: a dial would fail by it before the context does.
+	defer time.AfterFunc(realTime(toDuration(r.Scenario.Length)), cancel).Stop()
+	sum, began := sim.NewSummary(r.Scenario), time.Now()
+	out := &webResult{}
+	var mu sync.Mutex
+	record := func(came, work time.Duration, err error) (ended time.Duration) {
+		ended = time.Duration(float64(time.Since(began)-2*distance) / timeUnit)
+		mu.Lock()
+		defer mu.Unlock()
+		switch {
+		case err == nil:
+			sum.Add(came, ended, work)
+			out.Served++
+		case ctx.Err() == nil:
+			out.Failed++
+			out.FirstErr = err.Error()
+		}
+		return ended
+	}
+	var running sync.WaitGroup
+	for i := range map[string]int{"polls": 300 * r.Scenario.Hosts, "uploads": r.Scenario.Hosts - 1}[r.Scenario.Unanswered] {
+		running.Go(func() { record(0, 0, keepWaiting(ctx, r.Targets[i%len(r.Targets)], r.Scenario.Unanswered)) })
+	}
+	for a := range arrivals {
+		cadence.Sleep(ctx, time.Until(began.Add(realTime(a.At))))
+		running.Go(func() {
+			to, get := r.Targets[a.Entry%len(r.Targets)], request
+			if r.Scenario.KeepAlive > 0 {
+				v := newVisitor(r.Scenario)
+				defer v.CloseIdleConnections()
+				get = v.request
+			}
+			ended := record(a.At, a.Work, get(ctx, to, a.Entry, realTime(a.Work)))
+			for _, next := range a.Later {
+				cadence.Sleep(ctx, realTime(next.Think))
+				ended = record(ended+next.Think, next.Work, get(ctx, to, a.Entry, realTime(next.Work)))
+			}
+			cadence.Sleep(ctx, realTime(toDuration(r.Scenario.KeepAlive)))
+		})
+	}
+	running.Wait()
+	out.Result = sum.Result()
+	launch.Report(out)
+	return nil
+}
+
+// request requests a page that takes the server the time work. entry is the number of the entry host.
+func request(ctx context.Context, to netip.AddrPort, entry int, work time.Duration) error {
+	conn, err := new(net.Dialer).DialContext(ctx, "tcp", to.String())
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	defer context.AfterFunc(ctx, func() { conn.Close() })()
+	if _, err := fmt.Fprintf(conn, "GET /%d/%d HTTP/1.1\r\nHost: carom\r\nConnection: close\r\n\r\n", work, entry); err != nil {
+		return err
+	}
+	page, err := io.ReadAll(conn)
+	if err == nil && !bytes.Equal(page, httpCloseResponse) {
+		return errWrongBytes
+	}
+	return err
+}
+
+// A slotServer is a host's web server: it waits as long as each request says, for a limited
+// number at a time; the others queue.
+type slotServer struct {
+	number               int
+	fails                bool // it closes each connection at once
+	requests, redirected atomic.Uint64
+	idle                 sync.Map // its keys are the connections of visitors between two requests
+
+	mu    sync.Mutex
+	slots chan struct{}
+	speed float64
+	ctx   context.Context // of the run
+}
+
+// reset prepares the server for a run, which ends with ctx.
+func (s *slotServer) reset(ctx context.Context, slots int, speed float64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.ctx, s.slots, s.speed = ctx, make(chan struct{}, slots), speed
+}
+
+func (s *slotServer) setSpeed(speed float64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.speed = speed
+}
+
+func (s *slotServer) settings() (context.Context, chan struct{}, float64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.ctx, s.slots, s.speed
+}
+
+func (s *slotServer) serve(c net.Conn) {
+	var work time.Duration
+	buf, n := make([]byte, 256), 0
+	for !bytes.HasSuffix(buf[:n], []byte("\r\n\r\n")) {
+		m, err := c.Read(buf[n:])
+		n += m
+		if err != nil || n == len(buf) {
+			return
+		}
+	}
+	var entry int
+	if _, err := fmt.Sscanf(string(buf[:n]), "GET /%d/%d ", &work, &entry); err == nil && !s.fails {
+		s.respond(c, httpCloseResponse, work, entry)
+	}
+}
+
+// respond writes a response after the request has had a slot for its time.
+func (s *slotServer) respond(w io.Writer, response []byte, work time.Duration, entry int) {
+	ctx, slots, _ := s.settings()
+	s.requests.Add(1)
+	if entry != s.number {
+		s.redirected.Add(1)
+	}
+	select {
+	case slots <- struct{}{}:
+		defer func() { <-slots }()
+	case <-ctx.Done():
+		return
+	}
+	_, _, speed := s.settings()
+	select {
+	case <-time.After(time.Duration(float64(work) / speed)):
+		w.Write(response)
+	case <-ctx.Done():
+	}
+}

@@ -1,0 +1,215 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/launch"
+	"github.com/carom-dpr/carom/internal/lab/sim"
+)
+
+// directPort is where servers are reached without carom, by DNS alone or by HAProxy.
+const directPort = 8080
+
+// httpModePort is where HAProxy listens in HTTP mode.
+const httpModePort = 81
+
+// A webCluster has hosts with routers and web servers, a client, and HAProxy on a host of its own. All
+// balancers lead to the same servers, carom to a port of its own.
+type webCluster struct {
+	cluster
+	sc        sim.Scenario
+	servers   []*slotServer
+	listeners []net.Listener // of the servers
+	proxy     *lab.Host
+	haproxy   *launch.Child
+}
+
+// close removes the cluster.
+func (c *webCluster) close() error {
+	for _, ln := range c.listeners {
+		ln.Close()
+	}
+	return c.Close()
+}
+
+// routerSettings returns what the routers are configured with. Clusters that differ in nothing else need not be
+// built again.
+func routerSettings(sc sim.Scenario) string {
+	return fmt.Sprint(sc.Hosts, sc.Policy, sc.Period, sc.Speeds, sc.Weights, sc.Failing, sc.Distance, sc.KeepAlive)
+}
+
+// newWebCluster returns when all routers can redirect. After an error nothing is left behind.
+func newWebCluster(ctx context.Context, sc sim.Scenario) (*webCluster, error) {
+	base, err := newCluster(ctx, launch.Config{Hosts: sc.Hosts})
+	if err != nil {
+		return nil, err
+	}
+	c := &webCluster{cluster: base, sc: sc}
+	if err := c.build(); err != nil {
+		return nil, errors.Join(err, c.close())
+	}
+	return c, nil
+}
+
+func (c *webCluster) build() error {
+	for i := range c.Hosts {
+		if err := c.startServer(i); err != nil {
+			return err
+		}
+	}
+	if err := c.StartRouters(c.router); err != nil {
+		return err
+	}
+	return c.startProxy()
+}
+
+func (c *webCluster) startServer(i int) error {
+	s := &slotServer{number: i, fails: c.sc.Fails(i)}
+	s.reset(c.Context(), 1, 1)
+	c.servers = append(c.servers, s)
+	for _, port := range []int{httpPort, directPort} {
+		ln, err := c.Hosts[i].Listen("tcp", fmt.Sprintf(":%d", port))
+		if err != nil {
+			return err
+		}
+		c.listeners = append(c.listeners, ln)
+		if c.sc.KeepAlive > 0 {
+			go s.serveVisitors(ln)
+		} else {
+			go acceptAll(ln, s.serve)
+		}
+	}
+	return nil
+}
+
+func (c *webCluster) router(i int) launch.Role {
+	return &routerRole{
+		ID: c.Hosts[i].Name(), Addr: c.Hosts[i].Addr4(), Peers: reportAddrs(c.Hosts), Policy: c.sc.Policy, Weight: new(c.sc.WeightOf(i)),
+		Period: realTime(toDuration(c.sc.Period)), AwaitPeers: true,
+	}
+}
+
+// startProxy starts HAProxy, on one more host in front of the others.
+func (c *webCluster) startProxy() (err error) {
+	if c.proxy, err = c.AddHost("proxy", port(0, 201)); err != nil {
+		return err
+	}
+	var conf strings.Builder
+	fmt.Fprintf(&conf, `global
+	maxconn %d
+defaults
+	balance leastconn
+	timeout connect 1m
+	timeout client 1m
+	timeout server 1m
+`, 2*maxWaiting)
+	for mode, port := range map[string]int{"tcp": httpPort, "http": httpModePort} {
+		fmt.Fprintf(&conf, "listen %s\n\tmode %[1]s\n\tbind :%d\n", mode, port)
+		for i, h := range c.Hosts {
+			fmt.Fprintf(&conf, "\tserver %s %v:%d weight %d\n", h.Name(), h.Addr4(), directPort, min(c.sc.WeightOf(i), 256))
+		}
+	}
+	c.haproxy, err = c.StartHAProxy(c.proxy, conf.String())
+	return err
+}
+
+// targets returns what clients dial, by host.
+func (c *webCluster) targets(balancer string) (list []netip.AddrPort) {
+	port := uint16(httpPort)
+	switch balancer {
+	case byHAProxy:
+		return []netip.AddrPort{netip.AddrPortFrom(c.proxy.Addr4(), httpPort)}
+	case byHTTPMode:
+		return []netip.AddrPort{netip.AddrPortFrom(c.proxy.Addr4(), httpModePort)}
+	case byDNS:
+		port = directPort
+	}
+	for _, h := range c.Hosts {
+		list = append(list, netip.AddrPortFrom(h.Addr4(), port))
+	}
+	return list
+}
+
+// runScenario gives the cluster the requests of a scenario, and returns what the clients saw and what it cost.
+func (c *webCluster) runScenario(sc sim.Scenario, balancer string) (r sim.Result, _ cost, err error) {
+	ctx, cancel := context.WithCancel(c.Context())
+	defer cancel()
+	for i, s := range c.servers {
+		s.reset(ctx, sc.Slots, sc.Speeds[i%len(sc.Speeds)])
+	}
+	for _, e := range sc.Events {
+		at := time.AfterFunc(realTime(toDuration(e.At)), func() {
+			for i := range max(e.Count, 1) {
+				if s := c.servers[e.Host+i]; e.What == "reload" {
+					s.closeIdle()
+				} else {
+					s.setSpeed(e.Speed)
+				}
+			}
+		})
+		defer at.Stop()
+	}
+	before, err := c.readMeters(balancer)
+	if err != nil {
+		return r, cost{}, err
+	}
+	var got webResult
+	client, err := c.Run(c.client, &webClientRole{Scenario: sc, Targets: c.targets(balancer)}, &got)
+	if err != nil {
+		return r, cost{}, err
+	}
+	after, err := c.readMeters(balancer)
+	if err == nil && got.Failed > 0 && sc.Failing == 0 {
+		err = fmt.Errorf("%d requests failed: %s", got.Failed, got.FirstErr)
+	}
+	clients := client.Cmd.ProcessState.UserTime() + client.Cmd.ProcessState.SystemTime()
+	ended := float64(got.Served + got.Failed)
+	return got.Result, cost{
+		CPU:        1e6 * (after.cpu - before.cpu + clients.Seconds()) / ended,
+		Packets:    float64(after.packets-before.packets) / ended,
+		Redirected: float64(after.redirected-before.redirected) / float64(max(after.requests-before.requests, 1)),
+		Failed:     float64(got.Failed) / ended,
+	}, errors.Join(err, c.Check())
+}
+
+// meters are the totals from which the cost of a run follows.
+type meters struct {
+	cpu                           float64 // seconds
+	packets, requests, redirected uint64
+}
+
+func (c *webCluster) readMeters(balancer string) (m meters, err error) {
+	for _, h := range append([]*lab.Host{c.client, c.proxy}, c.Hosts...) {
+		link, err := h.Netlink().LinkByName("eth0")
+		if err != nil {
+			return m, err
+		}
+		m.packets += link.Attrs().Statistics.TxPackets
+	}
+	for _, s := range c.servers {
+		m.requests, m.redirected = m.requests+s.requests.Load(), m.redirected+s.redirected.Load()
+	}
+	m.cpu, err = processCPU(c.processesOf(balancer))
+	return m, err
+}
+
+// processesOf returns the processes that work for a balancer, except the client. The servers
+// are in this one. The kernel's work for a packet nearly always counts for the process that sends it.
+func (c *webCluster) processesOf(balancer string) []int {
+	pids := []int{os.Getpid()}
+	switch balancer {
+	case byCarom, byConns:
+		return append(pids, pidsOf(c.Routers)...)
+	case byHAProxy, byHTTPMode:
+		return append(pids, c.haproxy.PID())
+	}
+	return pids
+}

@@ -1,0 +1,199 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/sim"
+)
+
+func runWeb(ctx context.Context, o *options) error {
+	if o.from != "" {
+		return rewriteEvaluation(o)
+	}
+	studies, err := readStudies(o.scenarios, o.short)
+	if err != nil {
+		return err
+	}
+	if err := lab.Available(); err != nil {
+		return err
+	}
+	if err := checkInstalled("haproxy"); err != nil {
+		return err
+	}
+	// A missing folder must not show only after half an hour.
+	if err := errors.Join(os.MkdirAll(o.out, 0o755), os.MkdirAll(filepath.Dir(o.json), 0o755)); err != nil {
+		return err
+	}
+	fmt.Fprintf(os.Stderr, "measuring takes about %v\n", estimateDuration(studies).Round(time.Minute/2))
+	for i := range studies {
+		if err := studies[i].simulate(ctx); err != nil {
+			return err
+		}
+		if err := studies[i].measure(ctx); err != nil {
+			return err
+		}
+	}
+	e := newEvaluation(studies, o.short)
+	if err := e.save(o.json); err != nil {
+		return err
+	}
+	return e.write(o.out)
+}
+
+// estimateDuration returns about how long the studies take to measure.
+func estimateDuration(studies []webStudy) (sum time.Duration) {
+	for _, s := range studies {
+		for _, c := range s.Cells {
+			length := realTime(toDuration(c.Scenario.Length))
+			if c.Scenario.KeepAlive > 0 {
+				sum += time.Duration(len(c.Seeds)) * (length + betweenRuns)
+			} else if !isSimulatedOnly(c.Scenario) {
+				sum += time.Duration(len(c.Seeds)*(len(balancers)-1)+1) * (length + betweenRuns)
+			}
+		}
+	}
+	return sum
+}
+
+// betweenRuns is how long a cluster has to become idle, and clients to start.
+const betweenRuns = 500 * time.Millisecond
+
+// simulate simulates the scenarios with each balancer.
+func (s *webStudy) simulate(ctx context.Context) error {
+	for _, c := range s.Cells {
+		for _, seed := range c.Seeds {
+			if err := c.simulate(ctx, seed); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (c *webCell) simulate(ctx context.Context, seed uint64) error {
+	for _, w := range balancersFor(c.Scenario) {
+		sc := c.Scenario
+		sc.Seed = seed
+		w.adapt(&sc)
+		r, err := sim.Run(ctx, sc, nil)
+		if err != nil {
+			return err
+		}
+		r.Series, r.Tail = nil, nil // they are not needed here
+		c.Simulated[w.name] = append(c.Simulated[w.name], r)
+	}
+	sc := c.Scenario
+	sc.Seed = seed
+	best, err := sim.OneQueue(sc)
+	c.Simulated[byOneQueue] = append(c.Simulated[byOneQueue], best)
+	return err
+}
+
+// measure runs the scenarios on real clusters. Consecutive ones with the same router settings share a cluster.
+func (s *webStudy) measure(ctx context.Context) error {
+	for from := 0; from < len(s.Cells); {
+		to := from + 1
+		for to < len(s.Cells) && routerSettings(s.Cells[to].Scenario) == routerSettings(s.Cells[from].Scenario) {
+			to++
+		}
+		if err := measureCells(ctx, s.Name, s.Cells[from:to]); err != nil {
+			return err
+		}
+		from = to
+	}
+	return nil
+}
+
+func measureCells(ctx context.Context, name string, cells []*webCell) (err error) {
+	if isSimulatedOnly(cells[0].Scenario) {
+		return nil
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	if cells[0].Scenario.KeepAlive > 0 {
+		return measureAtOnce(ctx, name, cells)
+	}
+	c, err := newWebCluster(ctx, cells[0].Scenario)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, c.close()) }()
+	order := slices.Clone(balancers)
+	for _, cell := range cells {
+		for _, seed := range cell.Seeds {
+			for _, w := range order {
+				if w.name == byDNS && seed != cell.Seeds[0] {
+					continue // it is far from the others, and has no target
+				}
+				if err := cell.measureOnce(c, seed, w.name); err != nil {
+					return fmt.Errorf("%s, %s: %w", name, w.name, err)
+				}
+			}
+			slices.Reverse(order)
+		}
+	}
+	return nil
+}
+
+// measureAtOnce gives each balancer a cluster of its own, and runs them at the same time. Runs with keep-alive are long,
+// and need little processor time. Their servers share a process, so their costs mean nothing.
+func measureAtOnce(ctx context.Context, name string, cells []*webCell) (err error) {
+	list := balancersFor(cells[0].Scenario)
+	clusters, errs := make([]*webCluster, len(list)), make([]error, len(list))
+	for i, w := range list {
+		sc := cells[0].Scenario
+		if w.name == byConns {
+			w.adapt(&sc)
+		}
+		if clusters[i], err = newWebCluster(ctx, sc); err != nil {
+			return err
+		}
+		defer func() { err = errors.Join(err, clusters[i].close()) }()
+	}
+	for _, cell := range cells {
+		for _, seed := range cell.Seeds {
+			var running sync.WaitGroup
+			for i, w := range list {
+				running.Go(func() {
+					if err := cell.measureOnce(clusters[i], seed, w.name); err != nil {
+						errs[i] = fmt.Errorf("%s, %s: %w", name, w.name, err)
+					}
+				})
+			}
+			running.Wait()
+			if err := errors.Join(errs...); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// recording guards the results of all cells.
+var recording sync.Mutex
+
+func (c *webCell) measureOnce(on *webCluster, seed uint64, balancer string) error {
+	sc := c.Scenario
+	sc.Seed = seed
+	r, spent, err := on.runScenario(sc, balancer)
+	if err != nil {
+		return err
+	}
+	recording.Lock()
+	same := c.Simulated[balancer][len(c.Got[balancer])]
+	fmt.Fprintf(os.Stderr, "%d hosts, load %g, %s, %s, %s: median %.0f ms (simulated %.0f), 99th percentile %.0f (%.0f), of the wait %.0f (%.0f), served %.2f (%.2f), %.0f µs a request\n",
+		sc.Hosts, sc.Load, sc.Entry, sc.Service, balancer, medianOf(r), medianOf(same), p99Of(r), p99Of(same),
+		waitOf(r), waitOf(same), servedOf(r), servedOf(same), spent.CPU)
+	c.Got[balancer] = append(c.Got[balancer], r)
+	c.Costs[balancer] = append(c.Costs[balancer], spent)
+	recording.Unlock()
+	return on.Sleep(betweenRuns)
+}

@@ -1,0 +1,81 @@
+package segment_test
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/linux/segment"
+)
+
+func withSpareRoom(b []byte) dpr.Packet {
+	p := dpr.NewPackets(1, 2*dpr.MaxPacket)[0]
+	p.Len = copy(p.Buf[p.Off:], b)
+	return p
+}
+
+func TestJoinUndoesSplit(t *testing.T) {
+	for _, s := range []spec{tcp4(3501), tcp6(3501)} {
+		s.flags |= psh
+		segments := s.segments(1000)
+		p := withSpareRoom(segments[0])
+		for _, next := range segments[1:] {
+			require.True(t, segment.Join(&p, next))
+		}
+		want := s.gsoPacket(1000)
+		require.Equal(t, want.Bytes(), p.Bytes())
+		require.Equal(t, want.GSO, p.GSO)
+	}
+}
+
+func TestJoinStopsAtTheLongestPacket(t *testing.T) {
+	s := tcp6(1000)
+	p := withSpareRoom(s.bytes(false))
+	for s.seq += 1000; segment.Join(&p, s.bytes(false)); s.seq += 1000 {
+	}
+	require.Equal(t, s.hdrLen()+65000, p.Len)
+}
+
+// Segments that differ in anything that a GSO packet has only once stay apart, as do damaged ones.
+func TestJoinRefuses(t *testing.T) {
+	for name, change := range map[string]func(*spec){
+		"nothing": func(*spec) {}, "TOS": func(s *spec) { s.tos++ }, "TTL": func(s *spec) { s.ttl++ },
+		"ID or label": func(s *spec) { s.id++; s.flow++ }, "ports": func(s *spec) { s.ports++ }, "gap": func(s *spec) { s.seq++ },
+		"acknowledgement": func(s *spec) { s.ack++ }, "window": func(s *spec) { s.window++ }, "FIN": func(s *spec) { s.flags |= fin },
+		"CWR": func(s *spec) { s.flags |= cwr }, "no options": func(s *spec) { s.tcpOpts = nil },
+		"timestamp": func(s *spec) { s.tcpOpts = append(slices.Clone(timestamps[:11]), 9) },
+		"longer":    func(s *spec) { s.payload = pattern(101) }, "empty": func(s *spec) { s.payload = nil },
+		"family": func(s *spec) { s.is6 = !s.is6 }, "UDP": func(s *spec) { s.udp = true },
+	} {
+		for _, first := range []spec{tcp4(100), tcp6(100)} {
+			next := first
+			next.seq, next.id = next.seq+100, next.id+1
+			change(&next)
+			p := withSpareRoom(first.bytes(false))
+			require.Equal(t, name == "nothing", segment.Join(&p, next.bytes(false)), name)
+		}
+	}
+	segments := tcp4(200).segments(100)
+	for which := range segments {
+		for at := range segments[which] {
+			damaged := [][]byte{slices.Clone(segments[0]), slices.Clone(segments[1])}
+			damaged[which][at] ^= 0x10
+			p := withSpareRoom(damaged[0])
+			require.False(t, segment.Join(&p, damaged[1]), "byte %d of segment %d", at, which)
+			require.Equal(t, damaged[0], p.Bytes())
+		}
+	}
+}
+
+func FuzzJoin(f *testing.F) {
+	for _, s := range []spec{tcp4(20), tcp6(20)} {
+		f.Add(s.segments(10)[0], s.segments(10)[1])
+	}
+	f.Fuzz(func(t *testing.T, first, next []byte) {
+		if p := withSpareRoom(first); segment.Join(&p, next) {
+			require.Len(t, split(t, &p, 2), 2)
+		}
+	})
+}

@@ -1,0 +1,177 @@
+package gossip
+
+import (
+	"context"
+	"encoding/binary"
+	"fmt"
+	"net"
+	"net/netip"
+	"strings"
+	"time"
+
+	"github.com/hashicorp/memberlist"
+
+	"github.com/carom-dpr/carom/internal/auth/keygate"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/util/panics"
+)
+
+// delegate has the methods that memberlist calls. memberlist holds its lock while it calls those for events. The
+// goroutines are memberlist's, so each method that does any work catches its own panics.
+type delegate struct {
+	g   *Gossip
+	ctx context.Context // of Run
+}
+
+// NodeMeta returns nothing, since reports contain everything.
+func (d *delegate) NodeMeta(int) []byte { return nil }
+
+// NotifyMsg receives a report.
+func (d *delegate) NotifyMsg(msg []byte) {
+	defer panics.Recover(d.ctx)
+	d.g.handleReport(msg, time.Now())
+}
+
+// GetBroadcasts returns the reports for a datagram. limit is what membership messages have left of their half
+// of the datagram; the reports' own half is added. memberlist calls this unless membership traffic have
+// filled their half to the last three bytes.
+func (d *delegate) GetBroadcasts(overhead, limit int) [][]byte {
+	defer panics.Recover(d.ctx)
+	now := time.Now()
+	if !d.g.budget.hasTokens(now) {
+		return nil
+	}
+	return d.g.queue.take(now, overhead, limit+d.g.reservedLen(), d.g.retransmitLimit())
+}
+
+// LocalState returns all reports, for a push/pull exchange over a stream.
+func (d *delegate) LocalState(bool) []byte {
+	defer panics.Recover(d.ctx)
+	return d.g.queue.appendAll(time.Now(), nil)
+}
+
+// MergeRemoteState receives the reports of a peer.
+func (d *delegate) MergeRemoteState(state []byte, _ bool) {
+	defer panics.Recover(d.ctx)
+	now := time.Now()
+	for len(state) > 0 {
+		msg, rest, ok := nextMessage(state)
+		if !ok {
+			d.g.updateStats(func(s *reports.Stats) { s.Count(reports.ErrTruncated) })
+			return
+		}
+		d.g.handleReport(msg, now)
+		state = rest
+	}
+}
+
+// nextMessage splits off the first message. Its length precedes it.
+func nextMessage(b []byte) (msg, rest []byte, ok bool) {
+	if len(b) < 2 {
+		return nil, nil, false
+	}
+	n := int(binary.BigEndian.Uint16(b))
+	if len(b) < 2+n {
+		return nil, nil, false
+	}
+	return b[2 : 2+n], b[2+n:], true
+}
+
+// protocol is the version of memberlist's protocol that this package uses.
+const protocol = 5
+
+// NotifyAlive refuses members that are not hosts of this package, and members that do not support its
+// protocol version. memberlist does not validate the versions that a member states, and lets nobody join a
+// cluster whose members have no version in common.
+func (d *delegate) NotifyAlive(n *memberlist.Node) error {
+	defer panics.Recover(d.ctx)
+	if _, _, ok := parseMemberName(n.Name); !ok {
+		return fmt.Errorf("gossip: %q is not a host's name", n.Name)
+	}
+	if n.PCur != protocol || n.PMin > protocol || n.PMax < protocol || n.DMin != 0 || n.DCur != 0 {
+		return fmt.Errorf("gossip: %q speaks version %d of %d to %d, not %d", n.Name, n.PCur, n.PMin, n.PMax, protocol)
+	}
+	return nil
+}
+
+// NotifyJoin removes the member's address from the lost ones.
+func (d *delegate) NotifyJoin(n *memberlist.Node) {
+	defer panics.Recover(d.ctx)
+	d.g.lost.removeAddr(nodeAddr(n))
+}
+
+// NotifyUpdate is called for changes of NodeMeta, which is not used.
+func (d *delegate) NotifyUpdate(*memberlist.Node) {}
+
+// NotifyLeave marks a host as down in the table.
+func (d *delegate) NotifyLeave(n *memberlist.Node) {
+	defer panics.Recover(d.ctx)
+	id, incarnation, ok := parseMemberName(n.Name)
+	if !ok || n.Name == d.g.name {
+		return
+	}
+	d.g.cfg.Table.MarkDown(id, incarnation, time.Now())
+	if !d.g.queue.hasLeft(id, incarnation) { // memberlist does not tell whether it left or died
+		d.g.lost.add(nodeAddr(n), n.Name)
+	}
+}
+
+func nodeAddr(n *memberlist.Node) netip.AddrPort {
+	addr, _ := netip.AddrFromSlice(n.Addr)
+	return netip.AddrPortFrom(addr.Unmap(), n.Port)
+}
+
+// logWriter receives memberlist's log. Most messages are about normal network problems, and are logged for
+// debugging only. Messages about a host with another key go to recordRefusal, and refused members are logged
+// as warnings.
+type logWriter struct{ g *Gossip }
+
+func (w *logWriter) Write(line []byte) (int, error) {
+	text := strings.TrimSpace(string(line))
+	_, sender, _ := strings.Cut(text, "from=")
+	sender, _, _ = strings.Cut(sender, " ")
+	from, err := netip.ParseAddrPort(sender)
+	switch {
+	case err == nil && isKeyError(text):
+		w.g.recordRefusal(reports.ErrKey, from.Addr())
+	case strings.Contains(text, "gnoring an alive message"), strings.Contains(text, "ignoring alive message"):
+		w.g.updateStats(func(s *reports.Stats) { s.Count(reports.ErrVersion) })
+		w.g.warnOnce("member", "gossip: a member was refused", "why", text)
+	default:
+		w.g.cfg.Logger.Debug(text)
+	}
+	return len(line), nil
+}
+
+// isKeyError reports whether a message of memberlist says that no key fits. Its errors have no types.
+func isKeyError(text string) bool {
+	return strings.Contains(text, "keys could decrypt") || strings.Contains(text, "Decrypt packet failed") ||
+		strings.Contains(text, keygate.ErrRefused.Error())
+}
+
+var errOtherKey = fmt.Errorf("%w, or with another cluster name", reports.ErrKey)
+
+// recordWrongKey records a stream whose caller has another key.
+func (g *Gossip) recordWrongKey(caller net.Addr) {
+	from, _ := netip.ParseAddrPort(caller.String())
+	g.recordRefusal(reports.ErrKey, from.Addr())
+}
+
+// recordRefusal counts data from an address that was not accepted. It logs a sender that has another key, or
+// belongs to a cluster that is too large.
+func (g *Gossip) recordRefusal(err error, from netip.Addr) {
+	from = from.Unmap()
+	if err == reports.ErrKey && !g.isSeed(from) {
+		g.updateStats((*reports.Stats).CountForeign)
+		g.cfg.Table.RecordIgnored(from, errOtherKey, time.Now(), g.cfg.Logger)
+		return
+	}
+	g.updateStats(func(s *reports.Stats) { s.Count(err) })
+	switch err {
+	case errTooLong:
+		g.warnOnce("length from "+from.String(), "gossip: a stream was refused: it is longer than a cluster of TableConfig.MaxHosts hosts can need",
+			"from", from, "hosts", g.cfg.Table.MaxHosts())
+	case reports.ErrKey:
+		g.warnOnce("key of "+from.String(), "gossip: undecryptable; the host is not heard: does it have the cluster's name and key?", "event", "report-refused", "from", from)
+	}
+}

@@ -1,0 +1,291 @@
+package gossip
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"log"
+	"math"
+	"net"
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/hashicorp/memberlist"
+
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/load/resolve"
+	"github.com/carom-dpr/carom/internal/util/once"
+	"github.com/carom-dpr/carom/internal/util/panics"
+)
+
+// A Gossip is a [reports.Transport] that sends this host's reports, receives those of others, and relays
+// them. Several goroutines may call its methods at once.
+type Gossip struct {
+	cfg        Config
+	name       string // this host's name as a member
+	keyring    *memberlist.Keyring
+	keyPurpose string                   // what keys are derived for
+	secrets    atomic.Pointer[[][]byte] // for the gate before the streams
+	queue      *relayQueue
+	budget     *tokenBucket
+	lost       lostHosts
+	seeds      atomic.Pointer[[]string]
+	resolved   atomic.Pointer[[]netip.AddrPort] // the addresses of the seeds at the last attempt
+	names      resolve.Cache
+	firstTried map[netip.AddrPort]time.Time // since when each seed has been no member; only for joinLoop
+
+	mu     sync.Mutex
+	stats  reports.Stats
+	warned once.Filter
+}
+
+var _ reports.Transport = (*Gossip)(nil)
+
+// New returns a Gossip that does nothing until Run. An error names the field of the
+// configuration; the caller then still owns the sockets.
+func New(cfg Config) (*Gossip, error) {
+	cfg, err := cfg.withDefaults()
+	if err != nil {
+		return nil, err
+	}
+	self, ok := cfg.Table.Report(time.Now())
+	if !ok {
+		return nil, errors.New("gossip: Config.Table does not say who this host is: call its SetSelf first")
+	}
+	g := &Gossip{
+		cfg:        cfg,
+		name:       memberName(self.ID, self.Incarnation),
+		keyring:    &memberlist.Keyring{},
+		keyPurpose: fmt.Sprintf("carom gossip, AES-256-GCM, cluster %016x", uint64(self.Cluster)),
+		queue:      newRelayQueue(),
+		budget:     newTokenBucket(cfg.MaxRate),
+	}
+	g.resolved.Store(new([]netip.AddrPort))
+	g.SetKeys(cfg.Keys)
+	if err := g.SetSeeds(cfg.Seeds); err != nil {
+		return nil, err
+	}
+	return g, nil
+}
+
+// SetSeeds changes the seeds, beginning with the next attempt; see Config.Seeds. It may be
+// called at any time. On an error nothing changes.
+func (g *Gossip) SetSeeds(seeds []string) error {
+	seeds = slices.Clone(seeds)
+	for i, seed := range seeds {
+		if _, _, err := net.SplitHostPort(seed); err != nil {
+			seeds[i] = net.JoinHostPort(seed, strconv.Itoa(int(g.cfg.Advertise.Port())))
+		}
+		if err := validateSeed(seeds[i]); err != nil {
+			return fmt.Errorf("gossip: Config.Seeds: %q: %w", seed, err)
+		}
+	}
+	g.seeds.Store(&seeds)
+	return nil
+}
+
+// memberName differs for each incarnation of a host.
+func memberName(id string, incarnation uint64) string {
+	return id + "@" + strconv.FormatUint(incarnation, 16)
+}
+
+func parseMemberName(name string) (id string, incarnation uint64, ok bool) {
+	at := strings.LastIndexByte(name, '@')
+	if at < 1 {
+		return "", 0, false
+	}
+	incarnation, err := strconv.ParseUint(name[at+1:], 16, 64)
+	return name[:at], incarnation, err == nil
+}
+
+// SetKeys replaces the keyring. It may be called at any time.
+func (g *Gossip) SetKeys(k *reports.Keyring) {
+	keys := k.Derive(g.keyPurpose)
+	g.secrets.Store(new(k.Derive(g.keyPurpose + ", gate")))
+	for _, key := range keys {
+		_ = g.keyring.AddKey(key) // fails only for lengths other than Derive's
+	}
+	_ = g.keyring.UseKey(keys[0])
+	for _, key := range slices.Clone(g.keyring.GetKeys()) {
+		if !slices.ContainsFunc(keys, func(k []byte) bool { return string(k) == string(key) }) {
+			_ = g.keyring.RemoveKey(key) // works, since it is not the one in use
+		}
+	}
+}
+
+func (g *Gossip) loadSecrets() [][]byte { return *g.secrets.Load() }
+
+// Stats returns the counts so far. Several copies of each report arrive by different paths;
+// all but the first count as Replayed. Sent counts datagrams, both with reports and of the
+// membership protocol.
+func (g *Gossip) Stats() reports.Stats {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.stats
+}
+
+func (g *Gossip) updateStats(f func(s *reports.Stats)) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	f(&g.stats)
+}
+
+var errSocket = errors.New("gossip: a socket is broken")
+
+// leaveTimeout is how long a host that stops waits for its leave message to go out. It is short,
+// because a Shutdown whose deadline has passed waits for it.
+const leaveTimeout = 400 * time.Millisecond
+
+// Run takes part in the cluster until the context is done, and then returns nil. If a
+// socket breaks, it returns an error. At the end it leaves the cluster, which takes less than a
+// second. It closes the sockets and can be called once.
+// Goroutines of memberlist that are then waiting for a peer end within its timeouts.
+func (g *Gossip) Run(ctx context.Context) error {
+	working, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	t := newTransport(ctx, g, func(err error) {
+		if ctx.Err() == nil { // after ctx is done, a socket may fail because the network was removed
+			cancel(err)
+		}
+	})
+	list, err := memberlist.Create(g.memberlistConfig(t))
+	if err != nil {
+		return errors.Join(fmt.Errorf("gossip: %w", err), t.Shutdown())
+	}
+	defer list.Shutdown()
+	var joining panics.Group
+	defer joining.Wait()
+	joining.Go(ctx, func() { g.joinLoop(working, list) })
+	g.cfg.Table.Announce(working, g.pace, g.queueOwnReport)
+	err = context.Cause(working)
+	if !errors.Is(err, errSocket) {
+		err = nil
+		t.stopDialing()                                   // do not wait for seeds that do not respond
+		<-time.After(min(2*g.cfg.Interval, leaveTimeout)) // let the last report go out first
+		_ = list.Leave(leaveTimeout)                      // hosts that miss it will notice by themselves
+	}
+	return err
+}
+
+// reservedLen is the part of each datagram that is reserved for reports: half.
+func (g *Gossip) reservedLen() int { return g.cfg.MaxDatagram / 2 }
+
+// crcLen is the length of a datagram's CRC and its type, in bytes, which memberlist does
+// not count.
+const crcLen = 5
+
+// streamTimeout limits an exchange over a stream.
+const streamTimeout = 10 * time.Second
+
+func (g *Gossip) memberlistConfig(t *transport) *memberlist.Config {
+	c := memberlist.DefaultLANConfig()
+	c.Name = g.name
+	c.Transport = t
+	c.Keyring = g.keyring
+	c.BindPort, c.AdvertisePort = int(g.cfg.Advertise.Port()), int(g.cfg.Advertise.Port())
+	c.ProtocolVersion = protocol
+	c.EnableCompression = false // reports hardly compress
+	c.GossipInterval = g.cfg.Interval
+	c.GossipNodes = fanout
+	c.ProbeInterval = g.cfg.ProbeInterval
+	c.ProbeTimeout = g.cfg.ProbeInterval / 2
+	c.TCPTimeout = streamTimeout
+	// memberlist fills datagrams up to this size with membership messages; the delegate adds reports.
+	c.UDPBufferSize = g.cfg.MaxDatagram - crcLen - g.reservedLen()
+	c.Logger = log.New(&logWriter{g}, "", 0)
+	d := &delegate{g, t.ctx}
+	c.Delegate, c.Events, c.Alive = d, d, d
+	return c
+}
+
+// redundancy is how many copies of each report a host should be able to relay. With 4
+// copies to random hosts, one host in 55 misses a version, and gets the next one.
+const redundancy = 4
+
+// pace makes the period grow with the cluster, so that all reports of a period fit into the
+// datagrams of a period.
+func (g *Gossip) pace() (period, minInterval time.Duration) {
+	hosts, length := g.queue.size()
+	perRound := fanout * (g.cfg.MaxDatagram - roundOverhead) / (length + messageOverhead)
+	rounds := float64(hosts*redundancy) / float64(perRound)
+	period = max(g.cfg.Period, time.Duration(rounds*float64(g.cfg.Interval)))
+	return period, max(reports.DefaultMinInterval, period/10)
+}
+
+// The overhead of a datagram, including encryption, and of each message in it.
+const (
+	roundOverhead   = 40
+	messageOverhead = 3 + 2 // compound and type; age
+)
+
+// retransmitLimit is how often this host sends each report: as often as memberlist sends a membership
+// message, 4 ceil(log10(n+1)) times.
+func (g *Gossip) retransmitLimit() int {
+	hosts, _ := g.queue.size()
+	return 4 * int(math.Ceil(math.Log10(float64(hosts)+1)))
+}
+
+// queueOwnReport stores this host's report for the next round.
+func (g *Gossip) queueOwnReport(r *reports.Report) {
+	msg, err := r.AppendUntagged(nil)
+	if err != nil { // cannot happen, since SetSelf validated it
+		g.cfg.Logger.Error("gossip: own report cannot be sent", "err", err)
+		return
+	}
+	g.queue.put(r, msg, time.Now(), true)
+}
+
+// maxReportAge is older than any report that still matters.
+const maxReportAge = time.Hour
+
+var errBadAge = fmt.Errorf("%w: age", reports.ErrMalformed)
+
+// handleReport handles a report as sent between hosts: its age in milliseconds as a varint, then the report.
+// New reports are relayed. Most are duplicates, since every host relays them, and those need not be parsed
+// again.
+func (g *Gossip) handleReport(msg []byte, now time.Time) {
+	report, made, err := parseAge(msg, now)
+	var r reports.Report
+	switch {
+	case err != nil:
+	case g.queue.has(report):
+		err = reports.ErrReplayed
+	default:
+		r, err = reports.ParseUntagged(report)
+	}
+	if err == nil {
+		err = g.cfg.Table.Receive(r, made)
+	}
+	if err == nil {
+		g.queue.put(&r, report, made, false)
+		if r.Final {
+			g.lost.removeMember(memberName(r.ID, r.Incarnation))
+		}
+	}
+	var actionable bool
+	g.updateStats(func(s *reports.Stats) { actionable = s.Count(err) })
+	if actionable {
+		g.warnOnce("report of "+r.ID, "gossip: report refused; the host is not heard", "event", "report-refused", "id", r.ID, "node", r.Node, "err", err)
+	}
+}
+
+func parseAge(msg []byte, now time.Time) (report []byte, made time.Time, err error) {
+	age, n := binary.Uvarint(msg)
+	if n <= 0 || age > uint64(maxReportAge/time.Millisecond) {
+		return nil, now, errBadAge
+	}
+	return msg[n:], now.Add(-time.Duration(age) * time.Millisecond), nil
+}
+
+// warnOnce logs a message, unless the same problem was logged and has persisted since.
+func (g *Gossip) warnOnce(kind, msg string, args ...any) {
+	if g.warned.IsNew(kind, time.Now()) {
+		g.cfg.Logger.Warn(msg, args...)
+	}
+}

@@ -1,0 +1,200 @@
+package gossip
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"math/rand/v2"
+	"net"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/hashicorp/memberlist"
+
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/util/panics"
+)
+
+// lostHosts remembers the addresses of hosts that died without leaving, to try them again when a
+// partition may have healed.
+type lostHosts struct {
+	mu    sync.Mutex
+	addrs map[netip.AddrPort]string // the member's name
+}
+
+// maxLost limits the number of addresses. When it is reached, a random one is forgotten.
+const maxLost = 256
+
+func (l *lostHosts) add(a netip.AddrPort, name string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.addrs == nil {
+		l.addrs = map[netip.AddrPort]string{}
+	}
+	for old := range l.addrs {
+		if len(l.addrs) < maxLost {
+			break
+		}
+		delete(l.addrs, old)
+	}
+	l.addrs[a] = name
+}
+
+// removeAddr removes an address at which there is a host again.
+func (l *lostHosts) removeAddr(a netip.AddrPort) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	delete(l.addrs, a)
+}
+
+// removeMember removes a member whose final report arrived after it was declared dead.
+func (l *lostHosts) removeMember(name string) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	maps.DeleteFunc(l.addrs, func(_ netip.AddrPort, n string) bool { return n == name })
+}
+
+// sample returns up to n random addresses.
+func (l *lostHosts) sample(n int) (list []netip.AddrPort) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for a := range l.addrs {
+		list = append(list, a)
+	}
+	return shuffled(list)[:min(n, len(list))]
+}
+
+func shuffled(list []netip.AddrPort) []netip.AddrPort {
+	rand.Shuffle(len(list), func(i, j int) { list[i], list[j] = list[j], list[i] })
+	return list
+}
+
+const (
+	// seedInterval is the time between two attempts to reach seeds and lost hosts.
+	seedInterval = 15 * time.Second
+	// firstJoinWait is the wait after the first attempt. It doubles up to seedInterval as long
+	// as this host is alone.
+	firstJoinWait = time.Second
+	// maxSeeds and maxLostTargets limit the addresses that are tried at once. One that does
+	// not respond takes streamTimeout.
+	maxSeeds       = 16
+	maxLostTargets = 4
+	// seedGrace is how long a seed must fail before that is logged. Hosts start in any order, and restart.
+	seedGrace = 10 * time.Second
+)
+
+// joinLoop keeps joining seeds and lost hosts that are not members, until the context is done.
+func (g *Gossip) joinLoop(ctx context.Context, list *memberlist.Memberlist) {
+	wait := firstJoinWait
+	timer := time.NewTimer(0)
+	defer timer.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-timer.C:
+		}
+		g.joinTargets(ctx, list)
+		if list.NumMembers() > 1 {
+			wait = seedInterval
+		}
+		timer.Reset(wait - wait/10 + rand.N(wait/5+1))
+		wait = min(2*wait, seedInterval)
+	}
+}
+
+// joinTargets tries all targets at once and returns when each has responded or failed.
+func (g *Gossip) joinTargets(ctx context.Context, list *memberlist.Memberlist) {
+	var trying panics.Group
+	seeds, lost := g.targets(ctx, list)
+	tried := make(map[netip.AddrPort]time.Time, len(seeds))
+	for _, a := range seeds {
+		tried[a] = cmp.Or(g.firstTried[a], time.Now())
+	}
+	g.firstTried = tried
+	for _, a := range seeds {
+		trying.Go(ctx, func() {
+			if _, err := list.Join([]string{a.String()}); err != nil && ctx.Err() == nil {
+				if first := errors.Unwrap(err); first != nil {
+					err = first // memberlist wraps it in a list that takes several lines
+				}
+				if isKeyError(err.Error()) {
+					g.recordRefusal(reports.ErrKey, a.Addr())
+					return
+				}
+				if time.Since(tried[a]) >= seedGrace {
+					g.warnOnce("join "+a.String(), "gossip: a seed does not respond, and will be tried again", "event", "seed-unheard", "addr", a, "err", err)
+				}
+			}
+		})
+	}
+	for _, a := range lost {
+		trying.Go(ctx, func() { _, _ = list.Join([]string{a.String()}) }) // errors are normal: it may be gone for good
+	}
+	trying.Wait()
+}
+
+// targets returns the addresses of seeds, and of some lost hosts, that are not members now.
+func (g *Gossip) targets(ctx context.Context, list *memberlist.Memberlist) (seeds, lost []netip.AddrPort) {
+	known := map[netip.AddrPort]bool{g.cfg.Advertise: true}
+	for _, n := range list.Members() {
+		known[nodeAddr(n)] = true
+	}
+	markNew := func(a netip.AddrPort) bool {
+		was := known[a]
+		known[a] = true
+		return !was
+	}
+	resolved := g.resolveSeeds(ctx, *g.seeds.Load())
+	g.resolved.Store(&resolved)
+	for _, a := range resolved {
+		if markNew(a) && len(seeds) < maxSeeds {
+			seeds = append(seeds, a)
+		}
+	}
+	for _, a := range g.lost.sample(maxLostTargets) {
+		if markNew(a) {
+			lost = append(lost, a)
+		}
+	}
+	return seeds, lost
+}
+
+// isSeed reports whether a seed has the address. Seeds that are names count once they have been looked up.
+func (g *Gossip) isSeed(a netip.Addr) bool {
+	has := func(seed netip.AddrPort) bool { return seed.Addr().Unmap() == a }
+	return slices.ContainsFunc(*g.resolved.Load(), has) || slices.ContainsFunc(*g.seeds.Load(), func(seed string) bool {
+		at, err := netip.ParseAddrPort(seed)
+		return err == nil && has(at)
+	})
+}
+
+// resolveSeeds returns the addresses of the seeds; those of each one are in random order.
+func (g *Gossip) resolveSeeds(ctx context.Context, seeds []string) (addrs []netip.AddrPort) {
+	var names []string
+	for _, seed := range seeds {
+		host, _, _ := net.SplitHostPort(seed) // cannot fail, since SetSeeds has checked it
+		names = append(names, host)
+	}
+	g.names.Retain(names)
+	g.names.Refresh(ctx, "ip", names, g.cfg.Logger) // an address resolves to itself
+	for _, seed := range seeds {
+		host, service, _ := net.SplitHostPort(seed)
+		port, err := net.DefaultResolver.LookupPort(ctx, "tcp", service)
+		if err != nil {
+			if ctx.Err() == nil {
+				g.warnOnce("port "+seed, "gossip: cannot find the port of a seed, and will try again", "seed", seed, "err", err)
+			}
+			continue
+		}
+		first := len(addrs)
+		for _, a := range g.names.Addrs(host) {
+			addrs = append(addrs, netip.AddrPortFrom(a, uint16(port)))
+		}
+		shuffled(addrs[first:])
+	}
+	return addrs
+}

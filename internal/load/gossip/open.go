@@ -1,0 +1,28 @@
+package gossip
+
+import (
+	"errors"
+	"fmt"
+	"net"
+
+	"github.com/carom-dpr/carom/internal/load/reports"
+)
+
+// Open returns a Gossip with sockets of its own, at the host's address. Of cfg, only the tuning counts.
+func Open(host reports.TransportConfig, cfg Config) (reports.Transport, error) {
+	listener, err := net.ListenTCP("tcp", net.TCPAddrFromAddrPort(host.Addr))
+	if err != nil {
+		return nil, fmt.Errorf("gossip: listen for streams on %v: %w", host.Addr, err)
+	}
+	conn, err := reports.Listen(host.Addr)
+	if err != nil {
+		return nil, errors.Join(err, listener.Close())
+	}
+	cfg.Table, cfg.Conn, cfg.Listener, cfg.Keys, cfg.Logger = host.Table, conn, listener, host.Keys, host.Logger
+	cfg.Period, cfg.Seeds = host.Period, host.Peers
+	g, err := New(cfg)
+	if err != nil {
+		return nil, errors.Join(err, conn.Close(), listener.Close())
+	}
+	return g, nil
+}

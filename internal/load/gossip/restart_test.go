@@ -1,0 +1,81 @@
+package gossip
+
+import (
+	"net/netip"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/load/reports"
+)
+
+// withIncarnation makes a host report the given incarnation.
+func withIncarnation(incarnation uint64, id string, addr int) func(c *Config) {
+	return func(c *Config) {
+		_ = c.Table.SetSelf(reports.Self{
+			ID: id, Incarnation: incarnation, Node: netip.AddrPortFrom(addrOf(addr).Addr(), 6080), Services: []reports.LocalService{{Name: "www"}},
+		})
+	}
+}
+
+// A host crashes, and when it is back its clock has gone back. Others still relay reports
+// of its earlier incarnation, which must not end the new one.
+func TestRestartWithAnEarlierClock(t *testing.T) {
+	for name, addr := range map[string]int{"same address": 2, "new address": 9} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				n := newNetwork()
+				hosts := startFiveHosts(t, n, hostConfig{})
+				hosts[1].kill()
+				advance(time.Second)
+				again := startHost(t, n, 2, hostConfig{addr: addr, change: withIncarnation(1, "h2", addr)})
+				rest := []*testHost{hosts[0], hosts[2], hosts[3], hosts[4], again}
+				took := within(t, 30*time.Second, func() bool {
+					return agree(rest, allUp(1, 5)) && !slices.ContainsFunc(rest, func(h *testHost) bool {
+						return h.table.Members(time.Now())[1].Incarnation != 1
+					})
+				})
+				t.Log("up again after", took)
+				began := time.Now()
+				for range skip.Size(300, 1200) {
+					advance(100 * time.Millisecond)
+					for _, h := range rest {
+						require.Equal(t, allUp(1, 5), h.states(), "host %d, %v later", h.i, time.Since(began))
+					}
+				}
+				stopAll(append(rest, hosts[1])...)
+			})
+		})
+	}
+}
+
+// A host restarts several times before anybody notices. In the end it is up, and nobody
+// looks for its earlier incarnations.
+func TestRestartsInARow(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := newNetwork()
+		hosts := startFiveHosts(t, n, hostConfig{})
+		var killed []*testHost
+		for i := range 10 {
+			if i%2 == 0 {
+				hosts[1].kill()
+				killed = append(killed, hosts[1])
+			} else {
+				hosts[1].stop()
+			}
+			hosts[1] = startHost(t, n, 2, hostConfig{addr: 20 + i})
+			advance(time.Duration(i) * 100 * time.Millisecond)
+		}
+		took := within(t, 30*time.Second, func() bool { return agree(hosts, allUp(1, 5)) })
+		t.Log("up after", took)
+		for range skip.Size(400, 1200) {
+			advance(100 * time.Millisecond)
+			require.True(t, agree(hosts, allUp(1, 5)))
+		}
+		stopAll(append(hosts, killed...)...)
+	})
+}

@@ -1,0 +1,166 @@
+// Package notices carries load notices as control messages of the tunnel, so that they need no port of their own.
+// Package reports says what they mean.
+package notices
+
+import (
+	"context"
+	"math"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/dpr/gue"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// A Tunnel is what a Notifier needs of a gue.Uplink.
+type Tunnel interface {
+	HandleControl(func(from dpr.PeerID, data []byte))
+	WriteControl([]gue.Control)
+	PollControl() (complete bool)
+}
+
+// A Datapath is what a Notifier needs of a datapath.Datapath.
+type Datapath interface {
+	OnCountChange(func())
+	CountWaiting(map[string]int)
+}
+
+// A ServiceConfig is one whose counts peers may watch.
+type ServiceConfig struct {
+	Name  string
+	Proto dpr.Proto
+	Load  func() int // see node.Service
+}
+
+// A Notifier works mostly on the goroutines of others: the datapath calls it when this host's load changes, the tunnel when a watch comes, and
+// a picker when it needs the counts of peers. Several goroutines may call its methods at once.
+type Notifier struct {
+	*reports.Notices
+	engine   dpr.Control
+	tunnel   Tunnel
+	datapath Datapath
+	sampler  *sampler
+
+	names atomic.Pointer[map[dpr.PeerID]string]
+	retry *time.Timer   // for a call of Notify that came too early
+	out   []gue.Control // the Notices send under their lock
+}
+
+// New returns a Notifier without peers and services. It sets the functions of cfg itself.
+func New(cfg reports.NoticesConfig, engine *dpr.Engine, tunnel Tunnel, datapath Datapath) *Notifier {
+	t := &Notifier{engine: engine.Control(), tunnel: tunnel, datapath: datapath, sampler: newSampler(datapath.CountWaiting)}
+	cfg.Send, cfg.Poll, cfg.ArmNotify = t.send, tunnel.PollControl, t.armNotify
+	t.Notices = reports.NewNotices(cfg)
+	t.retry = time.NewTimer(math.MaxInt64)
+	t.retry.Stop()
+	t.SetPeers(nil)
+	t.tunnel.HandleControl(t.receive)
+	return t
+}
+
+// SetPeers replaces the peers that have a router.
+func (t *Notifier) SetPeers(peers []dpr.Peer) {
+	names := make(map[dpr.PeerID]string, len(peers))
+	for i := range peers {
+		names[peers[i].ID] = peers[i].Name
+	}
+	t.names.Store(&names)
+}
+
+// SetServices replaces the services whose counts peers may watch.
+func (t *Notifier) SetServices(services []ServiceConfig) {
+	counts, queues := make(map[string]reports.Counts), make(map[string]queue)
+	for _, s := range services {
+		c := reports.Counts{Conns: t.engine.ServingGauge(s.Name)}
+		if s.Proto == dpr.TCP || s.Load != nil {
+			q := queue{conns: c.Conns, load: s.Load, length: t.sampler.lengthOf(s.Name)}
+			queues[s.Name], c.Waiting = q, lb.GaugeOf(&q.length.Int32)
+		}
+		counts[s.Name] = c
+	}
+	t.sampler.queues.Store(&queues)
+	t.Notices.SetServices(counts)
+}
+
+// Waiting returns the latest sample of lb.Host.Waiting for one of this host's services.
+func (t *Notifier) Waiting(service string) int { return int(t.sampler.lengthOf(service).Load()) }
+
+// Attach connects a snapshot to the latest counts. distrusted says for each host of the snapshot whether its counts must
+// not attract connections; such a host is left out. Attach reports whether a peer's notice is current, and whether this
+// host has redirected open flows of the service.
+func (t *Notifier) Attach(service string, snap *lb.Snapshot, distrusted []bool) (hasNotices, redirects bool) {
+	redirected := 0
+	for i := range snap.Hosts {
+		redirected += t.engine.OpenFlows(snap.Hosts[i].ID, service)
+	}
+	t.Notices.Attach(service, snap, redirected)
+	for i := range distrusted {
+		if distrusted[i] {
+			snap.Hosts[i].Notice = nil
+		}
+		_, pushed := snap.Hosts[i].FreshConns()
+		hasNotices = hasNotices || pushed
+	}
+	return hasNotices, redirected > 0
+}
+
+func (t *Notifier) send(list []reports.Message) {
+	t.sampler.demand() // a watch shows that a policy here reads the counts, and a notice that a peer's does
+	t.out = t.out[:0]
+	for _, m := range list {
+		if peer := t.engine.PeerID(m.To); peer != 0 {
+			t.out = append(t.out, gue.Control{Peer: peer, Data: m.Data, Deferrable: m.Deferrable})
+		}
+	}
+	t.tunnel.WriteControl(t.out)
+}
+
+func (t *Notifier) receive(from dpr.PeerID, data []byte) {
+	if t.Receive((*t.names.Load())[from], data) {
+		t.notify()
+	}
+}
+
+func (t *Notifier) armNotify(on bool) {
+	t.sampler.seesConns.Store(on)
+	if !on {
+		t.datapath.OnCountChange(nil)
+		return
+	}
+	t.datapath.OnCountChange(func() {
+		t.sample(false)
+		t.notify()
+	})
+	t.engine.RefreshCounts(time.Now())
+}
+
+func (t *Notifier) notify() {
+	if wait := t.Notify(); wait > 0 {
+		t.retry.Reset(wait)
+	}
+}
+
+// sample reports whether a queue has changed. It may block, so the packet loop must not call it.
+func (t *Notifier) sample(isDue bool) (changed bool) {
+	t.engine.RefreshCounts(time.Now())
+	return t.sampler.sample(isDue)
+}
+
+// Run samples the queues and sends the notices that had to wait, until ctx is done.
+func (t *Notifier) Run(ctx context.Context) error {
+	defer t.datapath.OnCountChange(nil)
+	for {
+		select {
+		case <-t.retry.C:
+			t.notify()
+		case <-t.sampler.due.C:
+			if t.sample(true) {
+				t.notify()
+			}
+		case <-ctx.Done():
+			return nil
+		}
+	}
+}

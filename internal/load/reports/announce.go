@@ -1,0 +1,132 @@
+package reports
+
+import (
+	"context"
+	"log/slog"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/util/cadence"
+)
+
+// A Transport sends this host's reports to its peers, and puts theirs into the [Table] that it was made with.
+// [Broadcaster] and gossip.Gossip are Transports.
+type Transport interface {
+	// Run works until the context is done, and then returns nil. It can be called once.
+	// When it returns, it has closed its sockets and ended its goroutines.
+	Run(ctx context.Context) error
+	// SetKeys replaces the keyring. It can be called at any time; see Keyring.
+	SetKeys(k *Keyring)
+	// Stats returns the counts so far.
+	Stats() Stats
+}
+
+// A TransportConfig is the argument of a function that opens a [Transport].
+type TransportConfig struct {
+	// Table makes this host's reports, and gets those of others. Its SetSelf has been called.
+	Table *Table
+	// Keys protect the reports.
+	Keys *Keyring
+	// Addr is this host's address, with the port that all hosts use for reports.
+	Addr netip.AddrPort
+	// Peers are addresses or names of hosts, with an optional port.
+	Peers []string
+	// Period is the time between two reports.
+	Period time.Duration
+	// Logger gets messages for operators.
+	Logger *slog.Logger
+}
+
+// DefaultMinInterval limits a host to 20 reports per second, apart from urgentBurst.
+const DefaultMinInterval = 50 * time.Millisecond
+
+// urgentBurst is how many changes of state or health per period need not wait for the minimum interval.
+// A server's restart makes two, and its clients return within milliseconds.
+const urgentBurst = 2
+
+// Announce is the sending loop of a [Transport]. It calls send with this host's report once per period, give
+// or take a tenth. After a large change it calls send early, but no sooner than minInterval after the last
+// report. It notices such a change within half a period. A change of state or health is sent at once; see urgentBurst.
+// It calls pace before each report, since both times may depend on the number of hosts. It also calls [Table.Tick].
+//
+// Announce blocks until the context is done. Then it sends a final report which says that the host drains, so
+// that peers need not wait for a timeout.
+func (t *Table) Announce(ctx context.Context, pace func() (period, minInterval time.Duration), send func(r *Report)) {
+	wake := time.NewTimer(0)
+	defer wake.Stop()
+	var lastSent, previous Report
+	var earliest time.Time // of the next poll
+	var refilled time.Time // when burst was last set to urgentBurst
+	burst := 0
+	due, pollInterval := time.Now(), time.Duration(0)
+	for {
+		select {
+		case <-ctx.Done():
+			t.sendFinalReport(send)
+			return
+		case <-t.announceNow:
+			if time.Since(refilled) >= lastSent.Period {
+				burst, refilled = urgentBurst, time.Now()
+			}
+			if burst > 0 {
+				burst--
+				wake.Reset(0)
+			} else {
+				wake.Reset(min(time.Until(earliest), time.Until(due)))
+			}
+		case now := <-wake.C:
+			t.Tick(now)
+			period, minInterval := pace()
+			next := t.peekReport()
+			if !now.Before(due) || isLargeChange(&lastSent, next) {
+				if r, ok := t.Report(now); ok {
+					r.Period = period
+					send(&r)
+					lastSent = r
+				}
+				due = now.Add(cadence.Next(now, period))
+			}
+			earliest = now.Add(minInterval)
+			// Poll less often while little changes, or a lightly loaded host would do little else.
+			pollInterval = min(2*pollInterval, period/2)
+			if !slices.EqualFunc(next.Services, previous.Services, isSmallChange) {
+				pollInterval = 0
+			}
+			pollInterval, previous = max(pollInterval, minInterval), next
+			now = time.Now()
+			wake.Reset(min(due.Sub(now), max(cadence.Wait(now, pollInterval), minInterval)))
+		}
+	}
+}
+
+// isSmallChange reports whether a service has changed so little between two polls that the next one is
+// unlikely to find a large change.
+func isSmallChange(next, prev ServiceReport) bool {
+	return next.equalExceptLoad(&prev) && !isHalfLargeCountChange(next.Conns, prev.Conns)
+}
+
+// sendFinalReport tells peers to send no new connections here.
+func (t *Table) sendFinalReport(send func(r *Report)) {
+	if r, ok := t.Report(time.Now()); ok {
+		r.State, r.Final = Draining, true
+		send(&r)
+	}
+}
+
+// isLargeChange reports whether peers should learn of the change from prev to next before the next regular
+// report.
+func isLargeChange(prev *Report, next Report) bool {
+	if next.ID != prev.ID || next.Incarnation != prev.Incarnation || next.State != prev.State || next.Final != prev.Final ||
+		next.Weight != prev.Weight || next.Node != prev.Node ||
+		!slices.Equal(next.Frontends, prev.Frontends) || len(next.Services) != len(prev.Services) {
+		return true
+	}
+	for i, s := range next.Services {
+		old := prev.Services[i]
+		if !s.equalExceptLoad(&old) || IsLargeCountChange(s.Conns, old.Conns) {
+			return true
+		}
+	}
+	return false
+}

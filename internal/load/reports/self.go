@@ -1,0 +1,247 @@
+package reports
+
+import (
+	"fmt"
+	"math"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// defaultWeight is the weight of a host that sets none. With a hundred, another host can be
+// set to be a little smaller.
+const defaultWeight = 100
+
+// Self describes this host. The slices are copied.
+type Self struct {
+	// Cluster is the name of the host's cluster, which may be empty. The table refuses reports of hosts
+	// with another one. It is no secret. Do not change it once a Transport has been made.
+	Cluster string
+	// ID identifies the host among its peers and across restarts. Required.
+	ID string
+	// Incarnation must rise with each restart. 0 means the wall clock in nanoseconds at the first SetSelf
+	// with this ID.
+	Incarnation uint64
+	// Node is the address at which peers reach this host's tunnel.
+	Node netip.AddrPort
+	// Frontends lists the addresses that clients dial at this host.
+	Frontends []netip.Addr
+	// Weight is the host's capacity relative to its peers, up to 65535. Nil means 100.
+	// With 0 the host gets no new connections for any service.
+	Weight *int
+	// State is Up, Joining or Draining.
+	State State
+	// Services lists what this host serves; a host that only routes has none.
+	Services []LocalService
+}
+
+// A LocalService is a service that this host serves.
+type LocalService struct {
+	// Name is the service's name, the same on all hosts.
+	Name string
+	// Conns is the number of established connections of the service that this host serves.
+	// It is reported to peers, and is what policies see for this host. Give lb.GaugeOf a counter
+	// of your own, or what dpr.Engine.Live returns for this host. The zero Gauge reports 0.
+	Conns lb.Gauge
+	// Weight is the host's capacity for this service, up to 65535. Nil means the host's
+	// Weight, and 0 no new connections.
+	Weight *int
+	// Unhealthy means that the server has not passed its health check; see [Table.SetHealth].
+	Unhealthy bool
+	// Slow means that its health check times out; see [ServiceReport].
+	Slow bool
+	// Full means that peers must redirect no more flows to this host.
+	Full bool
+	// Bridged means that clients may be guests of this host; see [ServiceReport].
+	Bridged bool
+	// Frontends are the service's addresses; see ServiceReport.
+	Frontends []netip.Addr
+}
+
+// SetSelf sets who this host is and what it serves, and replaces the settings of an earlier
+// call. An error names the field, and leaves the table unchanged.
+func (t *Table) SetSelf(s Self) error {
+	next, err := s.build()
+	if err != nil {
+		return err
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	next.seq = t.self.seq
+	if s.Incarnation == 0 && t.self.id == s.ID {
+		next.incarnation = t.self.incarnation // a new description does not begin a new incarnation
+	}
+	if t.self.isSet {
+		next.resources, next.named, next.namedAt = t.self.resources, t.self.named, t.self.namedAt
+		next.takeovers, next.holdings = t.self.takeovers, t.self.holdings
+	}
+	for i, svc := range next.services {
+		t.trackService(svc.id, svc.name)
+		if was := t.self.service(svc.id); was != nil {
+			next.services[i].upSince, next.services[i].connStats = was.upSince, was.connStats
+			if svc.healthy != was.healthy { // a later SetHealth would see no change
+				t.wakeAnnouncer()
+			}
+		}
+	}
+	t.self = next
+	if t.hosts[s.ID] != nil { // an earlier incarnation of this host
+		t.removeHost(s.ID)
+	}
+	t.notifyMajor()
+	return nil
+}
+
+func (s Self) build() (localHost, error) {
+	l := localHost{isSet: true, cluster: HashCluster(s.Cluster), id: s.ID, incarnation: s.Incarnation, node: s.Node, state: s.State, resources: UnknownResources}
+	l.frontends = slices.Clone(s.Frontends)
+	if l.incarnation == 0 {
+		l.incarnation = uint64(time.Now().UnixNano())
+	}
+	var err error
+	if l.weight, err = weightOr(s.Weight, defaultWeight); err != nil {
+		return localHost{}, fmt.Errorf("loadinfo: Self.Weight: %w", err)
+	}
+	for _, svc := range s.Services {
+		built, err := svc.build(l.weight)
+		if err != nil {
+			return localHost{}, err
+		}
+		if other := l.service(built.id); other != nil {
+			return localHost{}, fmt.Errorf("loadinfo: services %q and %q have the same hash: rename one",
+				other.name, svc.Name)
+		}
+		l.services = append(l.services, built)
+	}
+	r := l.report(time.Time{})
+	return l, r.validate()
+}
+
+func (s LocalService) build(host uint16) (localService, error) {
+	l := localService{
+		name: s.Name, id: HashService(s.Name), conns: s.Conns, healthy: !s.Unhealthy,
+		slow: s.Slow, full: s.Full, bridged: s.Bridged, frontends: slices.Clone(s.Frontends),
+	}
+	if s.Name == "" {
+		return l, fmt.Errorf("loadinfo: Self.Services: a service without a name")
+	}
+	var err error
+	if l.weight, err = weightOr(s.Weight, host); err != nil {
+		return l, fmt.Errorf("loadinfo: weight of service %q: %w", s.Name, err)
+	}
+	if host == 0 {
+		l.weight = 0 // applies to all services
+	}
+	return l, nil
+}
+
+func weightOr(w *int, def uint16) (uint16, error) {
+	switch {
+	case w == nil:
+		return def, nil
+	case *w < 0 || *w > math.MaxUint16:
+		return 0, fmt.Errorf("%d is outside 0 to %d", *w, math.MaxUint16)
+	}
+	return uint16(*w), nil
+}
+
+// SetState sets whether this host accepts connections: Up, Joining or Draining. Any other
+// state counts as Draining. Like the other setters, it has no effect before SetSelf.
+func (t *Table) SetState(s State) {
+	t.updateSelf(true, func(l *localHost) {
+		if s = min(s, Draining); s != l.state {
+			l.state = s
+			t.wakeAnnouncer()
+		}
+	})
+}
+
+// SetTakeovers sets the IDs of the hosts whose addresses this one has taken over. Only the first 8 are
+// reported.
+func (t *Table) SetTakeovers(hosts []string) {
+	var list []HostHash
+	for _, id := range hosts[:min(len(hosts), maxTakeovers)] {
+		list = append(list, HashHost(id))
+	}
+	t.updateSelf(true, func(l *localHost) { l.takeovers = list })
+}
+
+// SetHealth sets the result of a service's health check; see [ServiceReport] for healthy and slow.
+func (t *Table) SetHealth(service string, healthy, slow bool) {
+	t.updateSelf(true, func(l *localHost) {
+		if s := l.service(HashService(service)); s != nil && (s.healthy != healthy || s.slow != slow) {
+			s.healthy, s.slow = healthy, slow
+			t.wakeAnnouncer()
+		}
+	})
+}
+
+// SetConnStats sets the statistics of a service's server. They stay until the service is removed.
+func (t *Table) SetConnStats(service string, c ConnStats) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	s := t.self.service(HashService(service))
+	if s == nil {
+		return
+	}
+	if s.connStats.Ejection != c.Ejection {
+		t.wakeAnnouncer()
+	}
+	s.connStats = c
+}
+
+// wakeAnnouncer makes Announce check for a change now. Until peers know of it, they redirect connections that
+// this host refuses.
+func (t *Table) wakeAnnouncer() {
+	cadence.Signal(t.announceNow)
+}
+
+// SetResources sets how much of this host's resources is in use.
+func (t *Table) SetResources(r lb.Resources) {
+	t.updateSelf(false, func(l *localHost) { l.resources = r })
+}
+
+// SetNamedResources sets how much of this host's named resources is in use. Their Age is the age of
+// the samples at now. An error names the resource, and leaves the earlier values.
+func (t *Table) SetNamedResources(list []lb.NamedResource, now time.Time) error {
+	if len(list) > MaxNamedResources {
+		return fmt.Errorf("loadinfo: %d resources by name, at most %d fit in a report", len(list), MaxNamedResources)
+	}
+	if err := validateNamedResources(list); err != nil {
+		return err
+	}
+	t.updateSelf(false, func(l *localHost) { l.named, l.namedAt = slices.Clone(list), now })
+	return nil
+}
+
+func (t *Table) updateSelf(isMajor bool, f func(*localHost)) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.self.isSet {
+		f(&t.self)
+		t.notify(isMajor)
+	}
+}
+
+// Report returns this host's report at now, with the next sequence number. Do not modify its slices. ok is
+// false before SetSelf.
+func (t *Table) Report(now time.Time) (r Report, ok bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if !t.self.isSet {
+		return Report{}, false
+	}
+	t.self.seq++
+	t.self.updateUptimes(now)
+	return t.self.report(now), true
+}
+
+// peekReport is Report without a new sequence number, for comparison with the last report.
+func (t *Table) peekReport() Report {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.self.report(time.Time{})
+}

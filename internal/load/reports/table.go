@@ -1,0 +1,279 @@
+package reports
+
+import (
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/util/cadence"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// DefaultPeriod is the time between two reports of a host. Half a second is well
+// below the lifetime of the connections that matter for balance.
+const DefaultPeriod = 500 * time.Millisecond
+
+// TableConfig configures a Table. Zero fields take the defaults stated.
+type TableConfig struct {
+	// Period is the time between two reports of a host; 0 means DefaultPeriod.
+	Period time.Duration
+	// HoldDown is how long a host that is new, or was down, must send reports before it gets new connections.
+	// At least three must arrive, less than 3 periods apart. 0 means 2 periods, NoHoldDown none. Without a
+	// hold-down, a single replayed or delayed datagram could bring a dead host back.
+	HoldDown time.Duration
+	// MaxHosts limits the number of hosts, and so the memory; 0 means 4096. When it is
+	// reached, a new host replaces the one that has been down the longest, or is refused.
+	// Package gossip accepts no more data from a peer at once than a cluster of this size
+	// needs.
+	MaxHosts int
+	// Verify is called with each report of a host that is new, has restarted or has moved. Such a report may
+	// be a replay, so the table refuses it. The program checks it with the host itself, and then passes it to
+	// [Table.ReceiveVerified]. Verify returns false if it has no room to queue the report. The table is
+	// locked during the call: Verify must neither call it nor block. Nil accepts reports without
+	// verification.
+	Verify func(r Report, now time.Time) (room bool)
+	// Live returns the counter of flows that this process has redirected to a host for a
+	// service, for lb.Host.Live, as dpr.Engine.Live does. Live may be nil, and its result zero.
+	// The table calls it with each report, since a counter may go to another host once its own is gone. The table is
+	// locked during the call, so Live must not call it.
+	Live func(host, service string) lb.Gauge
+	// UpdateCounts, if not nil, brings this host's own counts up to date, for counts that have to be polled.
+	// Tick calls it, so it runs before each report.
+	UpdateCounts func(now time.Time)
+
+	// These times are longer for a host that reports a longer period of its own.
+
+	// staleAfter is the time without a report after which a host gets no new connections. Two lost datagrams
+	// do not matter.
+	staleAfter time.Duration
+	// downAfter is the time after which it leaves the snapshots. A host that comes back with a lower
+	// Incarnation must wait that long.
+	downAfter time.Duration
+	// forgetAfter is the time after which the table deletes its record; 0 means an hour. Until then it
+	// refuses the host's old reports.
+	forgetAfter time.Duration
+}
+
+// NoHoldDown, as a HoldDown, accepts every host with its first report.
+const NoHoldDown = -1
+
+func (c TableConfig) withDefaults() TableConfig {
+	c.Period = durationOr(c.Period, DefaultPeriod)
+	c.staleAfter, c.downAfter = 3*c.Period, 10*c.Period
+	c.forgetAfter = max(durationOr(c.forgetAfter, time.Hour), c.downAfter)
+	if c.HoldDown == 0 {
+		c.HoldDown = 2 * c.Period
+	}
+	if c.MaxHosts <= 0 {
+		c.MaxHosts = 4096
+	}
+	return c
+}
+
+func durationOr(d, def time.Duration) time.Duration {
+	if d > 0 {
+		return d
+	}
+	return def
+}
+
+// A Table is the load table: it keeps the latest report of each host, and this host's own description.
+// Several goroutines may call its methods at once; only Announce blocks. Pass times from time.Now to methods
+// that take one, for the monotonic clock. A time before an earlier one does no harm.
+type Table struct {
+	cfg         TableConfig
+	announceNow chan struct{} // tells Announce that this host has begun or stopped to accept connections
+
+	mu          sync.Mutex
+	hosts       map[string]*record
+	sorted      []*record                    // the same, sorted by ID
+	nodes       map[netip.AddrPort]string    // the ID of the host at each node address
+	services    map[ServiceID]trackedService // this host's, and those that Snapshot was lately called for
+	self        localHost
+	subscribers []subscriber
+
+	ignored map[netip.Addr]IgnoredHost
+}
+
+// A trackedService is one for which the table records the live counters.
+type trackedService struct {
+	name         string
+	lastSnapshot time.Time
+}
+
+// unusedServiceTime is how long after its last snapshot a service is forgotten, unless this host has it.
+const unusedServiceTime = time.Minute
+
+// record is one host in the table.
+type record struct {
+	report       Report
+	lastReport   time.Time
+	joinedAt     time.Time // its first report, or the first after it was down
+	onTimeSince  time.Time // since when no report has been late
+	reportCount  int       // number of reports since joinedAt, up to holdDownReports
+	rejoined     bool      // it was down, and came back without a restart
+	markedDownAt time.Time // the time of MarkDown, or zero
+	state        State     // at the last Tick, to notice changes
+	timeouts     timeouts
+	live         map[ServiceID]liveCounter
+	holdings     Holdings // as last fetched from the host
+	conflicts    idConflicts
+}
+
+// A liveCounter counts the connections that this process has redirected to a host for a service.
+type liveCounter struct {
+	gauge    lb.Gauge
+	atReport int32 // its value when the last report arrived
+}
+
+// NewTable returns an empty table. Negative fields of the configuration, except HoldDown,
+// count as zero.
+func NewTable(cfg TableConfig) *Table {
+	return &Table{
+		cfg:         cfg.withDefaults(),
+		announceNow: make(chan struct{}, 1),
+		hosts:       map[string]*record{},
+		nodes:       map[netip.AddrPort]string{},
+		services:    map[ServiceID]trackedService{},
+
+		ignored: map[netip.Addr]IgnoredHost{},
+	}
+}
+
+// MaxHosts returns how many hosts the table has room for; see TableConfig.
+func (t *Table) MaxHosts() int { return t.cfg.MaxHosts }
+
+// HostAt returns the ID of the host with the node address, "" if there is none.
+func (t *Table) HostAt(node netip.AddrPort) string {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.nodes[node]
+}
+
+func (t *Table) removeHost(name string) {
+	if node := t.hosts[name].report.Node; t.nodes[node] == name {
+		delete(t.nodes, node)
+	}
+	delete(t.hosts, name)
+	if at, found := t.find(name); found {
+		t.sorted = slices.Delete(t.sorted, at, at+1)
+	}
+}
+
+// find returns the index of a host in sorted, or where to insert it.
+func (t *Table) find(id string) (at int, found bool) {
+	return slices.BinarySearchFunc(t.sorted, id, func(rec *record, id string) int {
+		return strings.Compare(rec.report.ID, id)
+	})
+}
+
+// recordLive records a host's counter for a service, with its value at the time of a report.
+func (t *Table) recordLive(rec *record, id ServiceID) {
+	s, isTracked := t.services[id]
+	if !isTracked || t.cfg.Live == nil {
+		return
+	}
+	if live := t.cfg.Live(rec.report.ID, s.name); live != (lb.Gauge{}) {
+		rec.live[id] = liveCounter{live, live.Load()}
+	}
+}
+
+// forgetServices forgets the services that are no longer used.
+func (t *Table) forgetServices(now time.Time) {
+	for id, s := range t.services {
+		if t.self.service(id) != nil || age(s.lastSnapshot, now) < unusedServiceTime {
+			continue
+		}
+		delete(t.services, id)
+		for _, rec := range t.sorted {
+			delete(rec.live, id)
+		}
+	}
+}
+
+// MarkDown marks one incarnation of a host as Down at once, because another failure detector found it dead.
+// Reports of a later incarnation, or made after now, are still accepted.
+func (t *Table) MarkDown(id string, incarnation uint64, now time.Time) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if rec := t.hosts[id]; rec != nil && rec.report.Incarnation == incarnation {
+		rec.markedDownAt, rec.state = now, Down
+		t.notifyMajor()
+	}
+}
+
+// Tick records which hosts have timed out, forgets those that have been silent for an hour, and notifies
+// subscribers. A Transport calls it; without one, call it once per period. Snapshot and Members do not depend
+// on it.
+func (t *Table) Tick(now time.Time) {
+	if t.cfg.UpdateCounts != nil {
+		t.cfg.UpdateCounts(now)
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.tick(now)
+}
+
+func (t *Table) tick(now time.Time) {
+	t.forgetServices(now)
+	t.self.updateUptimes(now)
+	changed := false
+	pools := t.byService(now)
+	var old []string
+	for _, rec := range t.sorted {
+		state := t.overallState(rec, pools, now)
+		changed = changed || state != rec.state
+		rec.state = state
+		if age(rec.lastReport, now) >= t.cfg.forgetAfter {
+			old = append(old, rec.report.ID)
+		}
+	}
+	for _, name := range old {
+		t.removeHost(name)
+	}
+	if changed || len(old) > 0 {
+		t.notifyMajor()
+	}
+}
+
+// Subscribe returns a channel that gets a value whenever the results of Snapshot or Members
+// may have changed: a report came, a host fell silent, or this host's own state was set.
+// Its capacity is 1, so several changes become one if nobody reads them. cancel ends the
+// subscription; it does not close the channel.
+func (t *Table) Subscribe() (changes <-chan struct{}, cancel func()) { return t.subscribe(false) }
+
+// SubscribeMajor is like Subscribe, but leaves out the frequent small changes: new values of resources, and
+// reports that are on time and differ from the previous one only by a small change of load.
+func (t *Table) SubscribeMajor() (changes <-chan struct{}, cancel func()) { return t.subscribe(true) }
+
+// A subscriber is the channel of a subscription.
+type subscriber struct {
+	changes   chan struct{}
+	onlyMajor bool
+}
+
+func (t *Table) subscribe(onlyMajor bool) (changes <-chan struct{}, cancel func()) {
+	s := subscriber{make(chan struct{}, 1), onlyMajor}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.subscribers = append(t.subscribers, s)
+	return s.changes, func() {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		t.subscribers = slices.DeleteFunc(t.subscribers, func(w subscriber) bool { return w == s })
+	}
+}
+
+// notifyMajor tells all subscribers of a change.
+func (t *Table) notifyMajor() { t.notify(true) }
+
+func (t *Table) notify(isMajor bool) {
+	for _, w := range t.subscribers {
+		if w.onlyMajor && !isMajor {
+			continue
+		}
+		cadence.Signal(w.changes)
+	}
+}

@@ -1,0 +1,179 @@
+package reports
+
+import (
+	"cmp"
+	"maps"
+	"math"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/util/splitmix"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// A watchList has the peers that this host watches for one service. The lock of the Notices guards it.
+type watchList struct {
+	*Notices
+	service ServiceID
+	peers   map[string]*watchedPeer // including those that are no longer wanted, until their watch expires
+	wanted  []*watchedPeer
+	size    float64       // how many peers are wanted
+	sizedAt time.Duration // when size was set
+	due     atomic.Int64  // when a watch must be renewed, or a count expires
+}
+
+type watchedPeer struct {
+	id             string
+	notice         lb.Notice
+	waiting        atomic.Int32 // in its latest notice
+	live           lb.Gauge
+	watchSentAt    time.Duration // when the last watch was sent
+	watchTime, seq uint64        // of its latest notice
+}
+
+// minWatched is how many peers a host watches at least. The best of eight is nearly as good as the best of all.
+const minWatched = 8
+
+// Attach chooses which peers to watch for a service. It sets the snapshot's Watch, the Notice of those peers, and
+// Waiting. Call it once the hosts' flags are final, before a policy gets the snapshot. It sends nothing.
+//
+// redirected is the number of open connections that this host has redirected. A host that redirects the load
+// of three hosts watches twelve peers, since a fixed subset would be overloaded.
+func (n *Notices) Attach(service string, snap *lb.Snapshot, redirected int) {
+	var peers []rankedHost
+	var conns float64
+	for i := range snap.Hosts {
+		if h := &snap.Hosts[i]; h.Eligible() && !h.IsLocal() && h.Age > 0 {
+			peers = append(peers, rankedHost{splitmix.Mix(uint64(n.self)<<32 | uint64(HashHost(h.ID))), h})
+			conns += float64(h.Conns)
+		}
+	}
+	slices.SortFunc(peers, func(a, b rankedHost) int { return cmp.Compare(a.rank, b.rank) })
+	hostsWorth := float64(redirected) / (conns/float64(max(len(peers), 1)) + 1)
+
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	l, now := n.watching[HashService(service)], n.now()
+	if l == nil {
+		return
+	}
+	// The list grows at once, and shrinks by half with each renewal: a new watch takes a while to be of use.
+	decayed := l.size * math.Exp2(-float64(now-l.sizedAt)/float64(n.renewInterval()))
+	wanted := max(minWatched/2*hostsWorth, decayed, minWatched) // any host redirects two hosts' worth now and then
+	l.size, l.sizedAt = min(wanted, float64(max(len(peers), minWatched))), now
+	l.setWanted(peers[:min(int(l.size), len(peers))], now)
+	snap.Watch = l.watch
+	if self := snap.Self(); self >= 0 {
+		snap.Hosts[self].Waiting = n.published[l.service].Waiting
+	}
+}
+
+// A rankedHost has its place in an order that differs from host to host, so that all have about as many watchers.
+type rankedHost struct {
+	rank uint64
+	*lb.Host
+}
+
+// setWanted replaces the peers to watch.
+func (l *watchList) setWanted(hosts []rankedHost, now time.Duration) {
+	maps.DeleteFunc(l.peers, func(_ string, p *watchedPeer) bool {
+		return now >= p.watchSentAt+l.lease() && !slices.Contains(l.wanted, p)
+	})
+	if l.peers == nil {
+		l.peers = map[string]*watchedPeer{}
+	}
+	l.wanted = l.wanted[:0]
+	for _, h := range hosts {
+		p := l.peers[h.ID]
+		if p == nil {
+			p = &watchedPeer{id: h.ID}
+			l.peers[h.ID] = p
+		}
+		if now >= time.Duration(p.watchTime)+l.lease() { // the policy may never call Watch again
+			p.notice.Clear()
+		}
+		p.live, h.Notice, h.Waiting = h.Live, &p.notice, lb.GaugeOf(&p.waiting)
+		l.wanted = append(l.wanted, p)
+	}
+	l.due.Store(0)
+}
+
+// pollsPerInterval limits how often a flood of new connections calls Poll.
+const pollsPerInterval = 20
+
+// watch is lb.Snapshot.Watch.
+func (l *watchList) watch() {
+	now := l.now()
+	if l.claimPoll(now) {
+		if complete := l.cfg.Poll(); !complete {
+			l.restartWatches()
+		}
+	}
+	if int64(now) >= l.due.Load() {
+		l.renewWatches(now)
+	}
+}
+
+// claimPoll reports whether the caller should call Poll now. Of several at the same moment, only one does.
+func (n *Notices) claimPoll(now time.Duration) bool {
+	last := n.lastPoll.Load()
+	isDue := n.cfg.Poll != nil && now-time.Duration(last) >= n.notifyInterval()/pollsPerInterval
+	return isDue && n.lastPoll.CompareAndSwap(last, int64(now))
+}
+
+// restartWatches forgets all counts, since the newest notices were lost. The next choices send new watches.
+func (n *Notices) restartWatches() {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for _, l := range n.watching {
+		for _, p := range l.peers {
+			p.notice.Clear()
+			p.watchSentAt = min(p.watchSentAt, n.now()-n.renewInterval())
+		}
+		l.due.Store(0)
+	}
+}
+
+// renewWatches sends the watches that are due, and forgets the counts whose watch has expired.
+func (l *watchList) renewWatches(now time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	due := now + l.renewInterval()
+	for _, p := range l.wanted {
+		if expires := time.Duration(p.watchTime) + l.lease(); now >= expires {
+			p.notice.Clear()
+		} else {
+			due = min(due, expires)
+		}
+		if now >= p.watchSentAt+l.renewInterval() {
+			p.watchSentAt = now
+			l.stats.SentWatches++
+			l.enqueue(p.id, notice{kind: kindWatch, service: l.service, incarnation: l.cfg.Incarnation, watchTime: uint64(now)})
+		}
+		due = min(due, p.watchSentAt+l.renewInterval())
+	}
+	l.due.Store(int64(due))
+	l.flush()
+}
+
+// receiveNotice stores a peer's count, and returns the counter for the outcome. Notices are ordered by their
+// watch first, since seq starts over when the peer restarts.
+func (l *watchList) receiveNotice(from string, m *notice) *uint64 {
+	p := l.peers[from]
+	switch {
+	case p == nil || m.incarnation != l.cfg.Incarnation || m.watchTime > uint64(p.watchSentAt):
+		return &l.stats.Unwanted
+	case m.watchTime < p.watchTime || m.watchTime == p.watchTime && m.seq <= p.seq:
+		return &l.stats.Replayed
+	}
+	expires := time.Duration(m.watchTime) + l.lease()
+	if l.now() >= expires {
+		return &l.stats.Unwanted
+	}
+	p.watchTime, p.seq = m.watchTime, m.seq
+	p.waiting.Store(int32(min(m.waiting, math.MaxInt32)))
+	p.notice.Store(m.conns, p.live.Load())
+	l.due.Store(min(l.due.Load(), int64(expires)))
+	return &l.stats.Notices
+}

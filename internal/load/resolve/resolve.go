@@ -1,0 +1,120 @@
+// Package resolve remembers the addresses of DNS names, so that a cluster outlives its name server.
+package resolve
+
+import (
+	"context"
+	"log/slog"
+	"maps"
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/util/panics"
+)
+
+// Interval is the time between two lookups of the peers' names.
+const Interval = 15 * time.Second
+
+// maxLookups is how many names are looked up at a time.
+const maxLookups = 16
+
+// A Cache has the last addresses of some names. The zero Cache is ready, and its methods may be called
+// concurrently.
+type Cache struct {
+	// Lookup is for tests. Nil means that of net.DefaultResolver.
+	Lookup func(ctx context.Context, network, name string) ([]netip.Addr, error)
+
+	mu    sync.Mutex
+	names map[string]entry
+}
+
+type entry struct {
+	addrs   []netip.Addr
+	failing bool
+}
+
+// Refresh looks up names, and returns when all have a result or ctx is done. network is ip, ip4 or ip6. A name
+// that fails keeps its addresses. That is logged once, and so is its recovery.
+func (c *Cache) Refresh(ctx context.Context, network string, names []string, log *slog.Logger) {
+	lookup := c.Lookup
+	if lookup == nil {
+		lookup = net.DefaultResolver.LookupNetIP
+	}
+	var lookups panics.Group
+	slots := make(chan struct{}, maxLookups)
+	for _, name := range names {
+		slots <- struct{}{}
+		lookups.Go(ctx, func() {
+			defer func() { <-slots }()
+			addrs, err := lookup(ctx, network, name)
+			if ctx.Err() == context.Canceled {
+				return
+			}
+			switch was := c.store(name, addrs, err); {
+			case err != nil && !was.failing:
+				log.Warn("a name in peers does not resolve: it keeps its last addresses, and will be tried again",
+					"event", "name-unresolved", "name", name, "addrs", was.addrs, "err", err)
+			case err == nil && was.failing:
+				log.Info("a name in peers resolves again", "event", "name-resolved", "name", name, "addrs", c.Addrs(name))
+			}
+		})
+	}
+	lookups.Wait()
+}
+
+// NetworkOf returns the network in which Refresh finds the peers of a host with this address.
+func NetworkOf(own netip.Addr) string {
+	if own.Unmap().Is4() {
+		return "ip4"
+	}
+	return "ip6"
+}
+
+// store records the result of a lookup, and returns the one before.
+func (c *Cache) store(name string, found []netip.Addr, err error) (was entry) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.names == nil {
+		c.names = make(map[string]entry)
+	}
+	was = c.names[name]
+	if err != nil {
+		c.names[name] = entry{was.addrs, true}
+		return was
+	}
+	var addrs []netip.Addr
+	for _, a := range found {
+		addrs = append(addrs, a.Unmap())
+	}
+	slices.SortFunc(addrs, netip.Addr.Compare)
+	c.names[name] = entry{addrs: addrs}
+	return was
+}
+
+// Addrs returns the last addresses of a name, sorted. The caller must not change them.
+func (c *Cache) Addrs(name string) []netip.Addr {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.names[name].addrs
+}
+
+// Retain forgets all other names.
+func (c *Cache) Retain(names []string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	maps.DeleteFunc(c.names, func(name string, _ entry) bool { return !slices.Contains(names, name) })
+}
+
+// IsName reports whether a host can have the name (RFC 1123, section 2.1, and underscores). A mistyped address is
+// no name, since its last label is a number.
+func IsName(name string) bool {
+	const digits, others = "0123456789", "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ-_"
+	labels := strings.Split(strings.TrimSuffix(name, "."), ".")
+	isInvalid := func(label string) bool {
+		return label == "" || len(label) > 63 || strings.Trim(label, digits+others) != ""
+	}
+	return len(name) <= 254 && !slices.ContainsFunc(labels, isInvalid) && strings.Trim(labels[len(labels)-1], digits) != ""
+}
