@@ -16,10 +16,10 @@ import (
 //
 // For a peer, it is the number of flows that the engine has redirected to it, less those that it has seen end. Only
 // differences mean something: flows that time out, or whose peer leaves, are never subtracted.
-// The method fits loadinfo.TableConfig.Live.
+// The method fits loadinfo.Config.Live.
 //
 // The empty host is this one. Its count is the number of open flows in the table that are served here, whichever host
-// is their entry host, as loadinfo.LocalService.Conns wants it. A node counts its sockets instead, and has the result
+// is their entry host, as loadinfo.Config.Live wants it. A node counts its sockets instead, and has the result
 // in its status.
 func (e *Engine) Live(host, service string) lb.Gauge {
 	e.mu.Lock()

@@ -14,7 +14,8 @@ import (
 )
 
 const (
-	// confirmRetryInterval is the pause before a host is asked again to confirm its report. It may not have heard of this one yet.
+	// confirmRetryInterval is the pause before a host is asked again to confirm its report. It may not have heard of
+	// this one yet.
 	confirmRetryInterval = 100 * time.Millisecond
 	// holdingsTimeout is how long a peer may take to list its objects.
 	holdingsTimeout = 2 * time.Second

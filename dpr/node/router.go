@@ -55,7 +55,7 @@ type router struct {
 	wiring          wiring
 	tableFull       bool // the NAT table is full
 	blocked         bool // no packets reach the router
-	bridged         bool // see loadinfo.ServiceReport
+	bridged         bool // see reports.ServiceReport.Bridged
 	ended           bool // Run is shutting down
 }
 

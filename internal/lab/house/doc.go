@@ -1,4 +1,5 @@
 // Package house holds the rules of this tree, as tests: what may be at its top level, which
-// package may import which, which may not read a clock, and how long documents may grow.
-// Each rule comes with its reason. There is nothing to import here.
+// package may import which, which may not read a clock, and that comments and
+// documents name only what exists. Each rule comes with its reason.
+// There is nothing to import here.
 package house

@@ -3,7 +3,6 @@ package house
 import (
 	"go/ast"
 	"go/parser"
-	"io/fs"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -68,7 +67,7 @@ func tracked(t *testing.T) (dirs []string) {
 
 // Links within the tree work, and no text mentions a path on its author's machine.
 func TestDocuments(t *testing.T) {
-	documents := []string{"README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "NOTICE"}
+	documents := []string{"README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "NOTICE", "internal/README.md"}
 	found, err := os.ReadDir(filepath.Join(root, "docs"))
 	require.NoError(t, err)
 	for _, f := range found {
@@ -91,43 +90,6 @@ func TestDocuments(t *testing.T) {
 		}
 		for _, place := range []string{"home", "root", "tmp"} {
 			require.NotContains(t, text, "/"+place+"/", name)
-		}
-	}
-}
-
-// A document that cites a test, a row of internal/lab/field or a source file must not outlive it.
-func TestCitationsExist(t *testing.T) {
-	var tree strings.Builder
-	var documents []string
-	rows, rowName := map[string]bool{}, regexp.MustCompile(`\bname: +"([\w-]+)"`)
-	require.NoError(t, fs.WalkDir(os.DirFS(root), ".", func(name string, d fs.DirEntry, err error) error {
-		if err == nil && d.IsDir() && name != "." && name[0] == '.' {
-			return fs.SkipDir
-		}
-		tree.WriteString("/" + name + "\n")
-		switch {
-		case strings.HasSuffix(name, "_test.go"):
-			text := read(t, name)
-			tree.WriteString(text)
-			if strings.HasPrefix(name, "internal/lab/field/") {
-				for _, m := range rowName.FindAllStringSubmatch(text, -1) {
-					rows[m[1]] = true
-				}
-			}
-		case strings.HasSuffix(name, ".md"):
-			documents = append(documents, name)
-		}
-		return err
-	}))
-	citation := regexp.MustCompile("`(?:((?:Test|Fuzz)\\w+)(?:/([\\w-]+))?|([\\w/]+\\.(?:go|c)))`")
-	for _, name := range documents {
-		for _, m := range citation.FindAllStringSubmatch(read(t, name), -1) {
-			test, row, file := m[1], m[2], m[3]
-			exists := strings.Contains(tree.String(), "/"+file+"\n")
-			if test != "" {
-				exists = strings.Contains(tree.String(), "func "+test+"(") && (row == "" || rows[row])
-			}
-			require.True(t, exists, "%s cites %s, which does not exist", name, m[0])
 		}
 	}
 }

@@ -20,7 +20,7 @@ type Study struct {
 	// Sweep lists what differs: the runs combine every value of each field with every value
 	// of the others.
 	Sweep []Axis `json:"sweep,omitempty"`
-	// Targets are what the evaluation of package bench requires of each scenario.
+	// Targets are what the evaluation of internal/lab/bench requires of each scenario.
 	Targets Targets `json:"targets,omitzero"`
 }
 

@@ -1,7 +1,7 @@
 // Package gossip relays the reports of package reports from host to host, for clusters that span several
 // broadcast domains.
 //
-// A [Gossip] replaces a [loadinfo.Broadcaster]; both are transports of a [loadinfo.Table]. It uses
+// A [Gossip] replaces a [reports.Broadcaster]; both are transports of a [reports.Table]. It uses
 // hashicorp/memberlist to find the cluster's members: the SWIM protocol (Das, Gupta, Motivala, DSN 2002) with
 // Lifeguard's extensions (Dadgar, Phillips, Currey, 2017). Reports are piggybacked on its datagrams.
 //
@@ -35,5 +35,5 @@
 // keyring and the cluster's name. A host with a key is trusted with all that it relays. A stream begins with a
 // cheap proof that its caller has the key. Until then it gets no response from memberlist, and none of the 32 places
 // for streams. Nothing is decoded before it is decrypted, memory is allocated only as bytes arrive, and a stream may be
-// no longer than a cluster of [loadinfo.TableConfig.MaxHosts] needs.
+// no longer than a cluster of [reports.TableConfig.MaxHosts] needs.
 package gossip

@@ -50,7 +50,7 @@ var be = binary.BigEndian
 
 // An Addr is an IPv6 address, or an IPv4 address in its v4-mapped form
 // (::ffff:192.0.2.1), so that both versions share code and tables. It converts
-// to and from netip with netip.AddrFrom16 and Addr.As16.
+// to and from netip with netip.AddrFrom16 and netip.Addr.As16.
 type Addr = [16]byte
 
 // V4 returns the v4-mapped form of the first four bytes of b.

@@ -1,6 +1,6 @@
 // Command sizes prints, for each package of a commit, its lines of code, its lines of tests and its exported names.
 //
-//	go run ./internal/lab/house/sizes [COMMIT]
+//	go run ./internal/lab/house/sizes [commit]
 //
 // Lines are those of Go and C, with comments, and without generated files. Exported names include the fields and
 // methods of exported types; a name that is declared for several platforms counts once.
