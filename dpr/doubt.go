@@ -21,7 +21,7 @@ const (
 	stalledShare = 101
 )
 
-// A pathTally is a evidence.Tally that the packet path can add to.
+// A pathTally is an evidence.Tally that the packet path can add to.
 type pathTally struct {
 	sent, settled, diverted, served atomic.Uint32
 	addr                            atomic.Uint32 // the index of its frontend

@@ -77,7 +77,7 @@ func (w *world) logConnections(t *testing.T) {
 	}
 }
 
-// awaitSummaries waits until the views of all routers pass a check.
+// awaitSummaries waits until the summaries of all routers pass a check.
 func (w *world) awaitSummaries(t *testing.T, what string, check func(*assert.CollectT, *host, summary.Summary)) {
 	t.Helper()
 	require.EventuallyWithT(t, func(c *assert.CollectT) {

@@ -1,3 +1,4 @@
-// Package auth and those below it turn the cluster's key into proofs that a host has it: for the tunnel's packets, and
-// for TCP connections between hosts. Load reports carry a proof of their own; see package reports.
+// Package auth and those below it let a host prove to its peers that it has the cluster's key. They make the proofs
+// for the tunnel's packets, and for TCP connections between hosts. Load reports carry one of their own; see package
+// reports.
 package auth

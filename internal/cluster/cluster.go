@@ -1,7 +1,7 @@
-// Package cluster declares peers alive or dead, and decides whose addresses this host takes over and whether it knows
-// all flows at its frontends. It holds the failure detector, the election of standbys and the flow sync. Nothing else
-// in a node decides those things. The packages below this one do the I/O that follows, and keep the hosts in agreement
-// about addresses, flows and persistent clients.
+// Package cluster declares peers alive or dead, and decides how this host repairs what their failures break. It holds
+// the failure detector, elects the standbys that take over addresses, and says when this host must sync its flows with
+// its peers. Nothing else in a node decides those things. The packages below this one do the I/O that follows, and keep
+// the hosts in agreement about addresses, flows and persistent clients.
 //
 // A [Machine] has no lock, goroutine, clock or I/O, like the core of etcd's raft. Its driver calls
 // [Machine.Step] after each event and by [Output.Next] at the latest, makes the host match the Output, and

@@ -1,5 +1,6 @@
-// Package command is the command carom. It puts the subcommands together from its parts: config reads the file, daemon
-// runs the router, and client calls a router. The comment of examples/carom describes the command for users.
+// Package command is the program that operators run, with its subcommands and its configuration file. It puts the
+// subcommands together from its parts: config reads the file, daemon runs the router, and client calls a router. The
+// comment of examples/carom describes the command for users.
 package command
 
 import (

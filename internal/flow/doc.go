@@ -1,3 +1,4 @@
-// Package flow and those below it are the engine's bookkeeping: the hash table of flows, their states and counts, and
-// the values about flows that the engine exchanges with the node and the datapaths.
+// Package flow and those below it keep the books about connections for the engine, which is package dpr. They have the
+// hash table of flows, their states and counts, and the values that the engine exchanges with the node and both
+// datapaths.
 package flow

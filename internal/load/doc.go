@@ -1,3 +1,4 @@
-// Package load and those below it spread each host's load to its peers: they make, send, parse and keep load reports,
-// by broadcast or gossip, and the notices between reports. Package loadinfo is their public face.
+// Package load and those below it tell each host how loaded its peers are: they make, send, parse and keep load
+// reports. Reports travel by broadcast or gossip, and short notices keep their counts fresh. Package loadinfo is the
+// public face of this folder.
 package load

@@ -104,7 +104,7 @@ func (c *faultCluster) reachAll(i, hosts int) (open map[byte]net.Conn, err error
 	return open, err
 }
 
-// awaitSummaries waits until the views of the hosts' routers are all as wanted.
+// awaitSummaries waits until the summaries of the hosts' routers are all as wanted.
 func (c *faultCluster) awaitSummaries(hosts []int, what string, isWanted func(int, summary.Summary) bool) error {
 	return c.Await(recoveryLimit, func() (errs error) {
 		for _, i := range hosts {

@@ -13,7 +13,7 @@ import (
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
-// A Summary has that in a form that a child process can print.
+// A Summary is what a router knows about itself and its cluster, in a form that a child process can print.
 type Summary struct {
 	Up             []string // the hosts that are up, reachable and synced
 	L2Peers        []string // the peers that it reaches by their MAC addresses

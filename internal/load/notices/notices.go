@@ -27,7 +27,7 @@ type Datapath interface {
 	CountWaiting(map[string]int)
 }
 
-// A ServiceConfig is one whose counts peers may watch.
+// A ServiceConfig describes a service whose counts peers may watch.
 type ServiceConfig struct {
 	Name  string
 	Proto dpr.Proto

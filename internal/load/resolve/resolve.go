@@ -1,4 +1,5 @@
-// Package resolve remembers the addresses of DNS names, so that a cluster outlives its name server.
+// Package resolve turns a list of peers into the addresses to which reports go. It remembers the addresses of DNS names,
+// so that a cluster outlives its name server.
 package resolve
 
 import (
