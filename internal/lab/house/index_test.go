@@ -24,17 +24,18 @@ type index struct {
 	foreign     map[string]bool          // the names under which packages of other modules are imported
 	identifiers map[string]bool          // of all Go code
 	words       map[string]bool          // in Go's strings, and in all files but Go and Markdown
-	rows        map[string]bool          // the names of the rows of the field suite
+	rows        map[string]bool          // the strings in the field suite that may name a row or another subtest
 	texts       []text
 }
 
 // declarations are those of one package, with its tests.
 type declarations struct {
-	name     string
-	topLevel map[string]bool
-	members  map[string]map[string]bool // the fields and methods of each type
-	embedded map[string][]string        // the types whose members each type has too, as the source writes them
-	foreign  map[string]bool            // like index.foreign, for this package alone
+	name        string
+	identifiers map[string]bool // all that occur in its code
+	topLevel    map[string]bool
+	members     map[string]map[string]bool // the fields and methods of each type
+	embedded    map[string][]string        // the types whose members each type has too, as the source writes them
+	foreign     map[string]bool            // like index.foreign, for this package alone
 }
 
 // A text is a document, a comment in Go, or a whole file of another kind.
@@ -49,7 +50,7 @@ const self = "internal/lab/house"
 
 var (
 	word         = regexp.MustCompile(`\w+`)
-	rowName      = regexp.MustCompile(`\bname: +"([\w-]+)"`)
+	rowName      = regexp.MustCompile(`"([\w-]+)"`)
 	majorVersion = regexp.MustCompile(`/v\d+$`)
 	// notProse matches the files that hold data, or the code of others.
 	notProse = regexp.MustCompile(`\.(o|png|svg|csv|sum)$|/uplot/|/testdata/`)
@@ -130,11 +131,12 @@ func (x *index) addGo(t *testing.T, file, source, module string) {
 	folder := path.Dir(file)
 	if x.packages[folder] == nil {
 		x.packages[folder] = &declarations{
-			name:     strings.TrimSuffix(f.Name.Name, "_test"),
-			topLevel: make(map[string]bool),
-			members:  make(map[string]map[string]bool),
-			embedded: make(map[string][]string),
-			foreign:  make(map[string]bool),
+			name:        strings.TrimSuffix(f.Name.Name, "_test"),
+			identifiers: make(map[string]bool),
+			topLevel:    make(map[string]bool),
+			members:     make(map[string]map[string]bool),
+			embedded:    make(map[string][]string),
+			foreign:     make(map[string]bool),
 		}
 	}
 	pkg := x.packages[folder]
@@ -153,6 +155,7 @@ func (x *index) addGo(t *testing.T, file, source, module string) {
 		switch n := n.(type) {
 		case *ast.Ident:
 			x.identifiers[n.Name] = true
+			pkg.identifiers[n.Name] = true
 		case *ast.BasicLit:
 			if folder != self {
 				x.addWords(n.Value)

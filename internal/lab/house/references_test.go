@@ -14,12 +14,14 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Comments and documents name only what exists.
+// Comments and documents name only what exists, as far as referenceKinds can tell a name from prose. A single word in a
+// comment is not checked unless it is a doc link, and neither are the names in other modules.
 func TestReferencesResolve(t *testing.T) {
 	report(t, readIndex(t, os.DirFS(root), modulePath(t)).findBroken())
 }
 
-// notOurs lists what looks like a reference to this tree, and is none. A package stands for all its names.
+// notOurs lists what looks like a reference to this tree, and is none. A package or a variable stands for all that
+// may follow its dot.
 var notOurs = []string{
 	// Files of Linux.
 	"include/net/tcp_states.h", "ip_vs_nq.c", "ip_vs_sed.c", "linux/pkt_cls.h", "nf_conntrack_tcp.h", "posix-timers.h",
@@ -27,8 +29,8 @@ var notOurs = []string{
 	"ExternalIP", "healthCheckNodePort", "hostPort", "loadBalancerIP",
 	// Packages that only the documents' examples import, and a product.
 	"grpc", "netutil", "Socket.IO",
-	// The variable cluster in the comments of loadinfo.
-	"cluster.Table", "cluster.Watch",
+	// Variables in examples.
+	"cluster.Table", "cluster.Watch", "conn", "engine", "inFlight", "server",
 }
 
 // A referenceKind is one way in which texts name things.
@@ -45,7 +47,7 @@ var sourcesAndDocuments = []string{".go", ".c", ".h", ".md"}
 
 var referenceKinds = []referenceKind{
 	{ // a path from the top of the tree, such as internal/lab/house
-		pattern:  regexp.MustCompile(`(?:^|[^\w/.-]|\./|carom-dpr/carom/)((?:internal|dpr|lb|loadinfo|examples|docs)(?:/[\w-]+)+(?:\.[a-z]+\b)?\*?)`),
+		pattern:  regexp.MustCompile(`(?:^|[^\w/.-]|\./|carom-dpr/carom/)((?:\.ci|internal|dpr|lb|loadinfo|examples|docs)(?:/[\w-]+)+(?:\.[a-z]+\b)?\*?)`),
 		resolves: (*index).resolvesPath,
 	},
 	{ // a source file or a document, such as index_test.go, but not the system's headers in angle brackets
@@ -53,10 +55,9 @@ var referenceKinds = []referenceKind{
 		pattern:    regexp.MustCompile(`(?:^|[^\w/.*<-])((?:[\w-]+/)*[a-zA-Z][\w-]*\.(?:go|c|h|md))\b`),
 		resolves:   (*index).resolvesPath,
 	},
-	{ // a test, perhaps with a row of the field suite
-		extensions: sourcesAndDocuments,
-		pattern:    regexp.MustCompile(`\b((?:Test|Fuzz|Benchmark)[A-Z]\w+(?:/[a-z][\w-]+)?)`),
-		resolves:   (*index).resolvesTest,
+	{ // a test, perhaps with a row of the field suite; in a script, go test would silently run none
+		pattern:  regexp.MustCompile(`\b((?:Test|Fuzz|Benchmark)[A-Z]\w+(?:/[a-z][\w-]+)?)`),
+		resolves: (*index).resolvesTest,
 	},
 	{ // a name with its package or its type, such as dpr.Engine or Engine.Tick
 		extensions: sourcesAndDocuments,
@@ -139,7 +140,10 @@ func (x *index) resolvesQualified(from *declarations, name string) bool {
 		return x.declares(from, name)
 	case token.IsExported(first):
 		owners := x.packagesWithType(first)
-		return len(owners) == 0 || x.anyDeclares(owners, name)
+		if len(owners) == 0 { // a field, or a type of another module
+			return x.identifiers[first] || !token.IsExported(rest)
+		}
+		return x.anyDeclares(owners, name)
 	case token.IsExported(rest):
 		return x.resolvesInPackage(from, first, rest)
 	case isOwnType:
@@ -154,10 +158,16 @@ func (x *index) resolvesInPackage(from *declarations, qualifier, name string) bo
 	if from != nil && from.foreign[qualifier] {
 		return true
 	}
-	if packages := x.packagesNamed(qualifier); len(packages) > 0 {
+	// A package that declares nothing only describes its folder. In a text, its name is a variable's.
+	packages := slices.DeleteFunc(x.packagesNamed(qualifier), func(pkg *declarations) bool { return len(pkg.topLevel) == 0 })
+	if len(packages) > 0 {
 		return x.anyDeclares(packages, name)
 	}
-	return x.foreign[qualifier] || x.identifiers[qualifier]
+	isVariable := len(qualifier) <= 2 // no package has so short a name
+	if from != nil && from.identifiers[qualifier] {
+		isVariable = true
+	}
+	return isVariable || x.foreign[qualifier]
 }
 
 // resolvesLink is stricter than resolvesQualified, which sees the same words: a link cannot begin with a variable, or
@@ -193,6 +203,9 @@ func TestBrokenReferencesAreFound(t *testing.T) {
 			[]string{"gone.Box", "shape.Box.Gone", "shape.Gone"},
 		},
 		{"members", "dpr/a.h", "/* Box.Area, and Box.Name from what it embeds, but not Box.Gone */", []string{"Box.Gone"}},
+		{"a type that is gone", "docs/A.md", "Width.Seconds but not Gone.Method", []string{"Gone.Method"}},
+		{"variables", "docs/A.md", "n.Any but not label.Any, which a package could have been called", []string{"label.Any"}},
+		{"tests in scripts", ".ci/run", "go test -run TestArea but not -run '^TestGone$'", []string{"TestGone"}},
 		{"private members", "internal/shape/a.go", "package shape // label.text but not label.gone", []string{"label.gone"}},
 		{"the own type comes first", "dpr/a.go", "package dpr; type Box struct{ Depth int } // Box.Depth but not Box.Width", []string{"Box.Width"}},
 		{
