@@ -47,7 +47,7 @@ func (d *decider) tallyOf(j *job, peer PeerID) *pathTally {
 // isDoubted reports whether the node doubts a flow's path to a peer.
 func (d *decider) isDoubted(j *job, peer PeerID) bool {
 	to := d.view.peer(peer)
-	return to != nil && slices.Contains(d.balancer.Doubted, choice.Path{Host: to.name, Frontend: d.view.addrs[j.key.Addr]})
+	return to != nil && slices.Contains(d.balancer.Doubted, choice.PathID{Host: to.name, Frontend: d.view.addrs[j.key.Addr]})
 }
 
 // shouldDivert reports whether this host is to serve a new flow instead of the policy's choice. That is so for one of

@@ -120,7 +120,7 @@ func (c *changingCluster) mayChange() {
 	case "persistence":
 		c.constraints.Persistence = persistence - c.constraints.Persistence
 	case "ejection":
-		c.constraints.Ejected = []choice.Path{{Host: host(), Frontend: vip.Addr()}}[:rapid.IntRange(0, 1).Draw(c.rt, "ejected")]
+		c.constraints.Ejected = []choice.PathID{{Host: host(), Frontend: vip.Addr()}}[:rapid.IntRange(0, 1).Draw(c.rt, "ejected")]
 	case "refusal":
 		c.constraints.LocalExcluded = !c.constraints.LocalExcluded
 	}

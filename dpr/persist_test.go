@@ -207,7 +207,7 @@ func TestOnlyTheFirstSYNMovesATemplate(t *testing.T) {
 // A forger sees no SYN-ACK, so it cannot acknowledge one.
 func TestOnlyACompletedHandshakeMovesAClient(t *testing.T) {
 	eject := func(r *choice.Constraints) {
-		r.Ejected = []choice.Path{{Host: "h2", Frontend: vip.Addr()}, {Host: "h2", Frontend: vip6.Addr()}}
+		r.Ejected = []choice.PathID{{Host: "h2", Frontend: vip.Addr()}, {Host: "h2", Frontend: vip6.Addr()}}
 	}
 	for name, leaveH2 := range map[string]func(v *persistentClient) string{
 		"the first SYN is refused": func(v *persistentClient) string { return v.refuseAt("h2") },
@@ -259,7 +259,7 @@ func TestClientsMoveAtOnce(t *testing.T) {
 func TestTrialsKeepClientsTogether(t *testing.T) {
 	v := &persistentClient{newFixture(t, dpr.Config{}), client, vip}
 	v.choose("h3")
-	v.setCandidates(map[string]string{"h2": "ejected"}, func(r *choice.Constraints) { r.Ejected = []choice.Path{{Host: "h2", Frontend: vip.Addr()}} })
+	v.setCandidates(map[string]string{"h2": "ejected"}, func(r *choice.Constraints) { r.Ejected = []choice.PathID{{Host: "h2", Frontend: vip.Addr()}} })
 	for first := ""; first != "h2"; {
 		v = v.next()
 		first = v.dial()

@@ -208,7 +208,7 @@ func TestSYNLeavesAPeerWhoseRepliesAreLost(t *testing.T) {
 			h.send(syn, 1000, 0)
 			h.fromPeer("h2", h.accept(77))
 			if isDoubted {
-				require.NoError(t, h.SetConstraints("web", choice.Constraints{Doubted: []choice.Path{{Host: "h2", Frontend: h.to.Addr()}}}))
+				require.NoError(t, h.SetConstraints("web", choice.Constraints{Doubted: []choice.PathID{{Host: "h2", Frontend: h.to.Addr()}}}))
 			}
 			h.requireForward(h.send(syn, 1000, 0), "h2") // it has crossed the reply
 			for range repeats {
@@ -420,7 +420,7 @@ func TestChoiceAmongTheOthers(t *testing.T) {
 func TestEjectedPeerIsTriedWithASmallShare(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		h.choose("self")
-		require.NoError(t, h.SetConstraints("web", choice.Constraints{Ejected: []choice.Path{{Host: "h2", Frontend: h.to.Addr()}}}))
+		require.NoError(t, h.SetConstraints("web", choice.Constraints{Ejected: []choice.PathID{{Host: "h2", Frontend: h.to.Addr()}}}))
 		trials := 0
 		for port := range uint16(800) {
 			h.from = netip.AddrPortFrom(h.from.Addr(), 1000+port)

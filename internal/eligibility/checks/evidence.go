@@ -147,7 +147,7 @@ func takenFrontends(out *cluster.Output, service string) (lists [][]netip.Addr) 
 
 // addHandshakes adds the verdicts of real handshakes to the evidence about a service's hosts. It returns the paths that are
 // in doubt.
-func (j *Judge) addHandshakes(service string, hosts []eligibility.Host) (doubted []choice.Path) {
+func (j *Judge) addHandshakes(service string, hosts []eligibility.Host) (doubted []choice.PathID) {
 	for _, h := range hosts {
 		for i := range h.Paths {
 			p := &h.Paths[i]
@@ -155,7 +155,7 @@ func (j *Judge) addHandshakes(service string, hosts []eligibility.Host) (doubted
 			isDoubted, isStalled := j.stalls.Verdict(key)
 			p.Ejected, p.Stalled = j.handshakes.IsEjected(key), isStalled
 			if isDoubted {
-				doubted = append(doubted, choice.Path{Host: h.ID, Frontend: p.Frontend})
+				doubted = append(doubted, choice.PathID{Host: h.ID, Frontend: p.Frontend})
 			}
 		}
 	}

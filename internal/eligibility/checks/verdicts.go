@@ -137,11 +137,11 @@ func listExclusions(service string, snap *lb.Snapshot, verdicts []eligibility.Ve
 }
 
 // listPathsToTry returns the paths that would get connections but for a reason that only a trial can end.
-func listPathsToTry(snap *lb.Snapshot, verdicts []eligibility.Verdict, reason eligibility.Reason) (list []choice.Path) {
+func listPathsToTry(snap *lb.Snapshot, verdicts []eligibility.Verdict, reason eligibility.Reason) (list []choice.PathID) {
 	for i := range verdicts {
 		for _, u := range verdicts[i].Unserved {
 			if u.Reason == reason && slices.Contains([]eligibility.Reason{eligibility.None, eligibility.NoHandshake, eligibility.NoCompletion}, verdicts[i].Reason) {
-				list = append(list, choice.Path{Host: snap.Hosts[i].ID, Frontend: u.Frontend})
+				list = append(list, choice.PathID{Host: snap.Hosts[i].ID, Frontend: u.Frontend})
 			}
 		}
 	}

@@ -18,7 +18,7 @@ type Constraints struct {
 	// engine chooses among the others.
 	UnservedFrontends map[string][]netip.Addr
 	// Ejected lists the paths to ejected peers. A small share of the connections tries them, and all others avoid them.
-	Ejected []Path
+	Ejected []PathID
 	// Direct lists the clients that get the host that they dial, whatever its state. PeersAreDirect adds the peers.
 	Direct         []netip.Prefix
 	PeersAreDirect bool
@@ -28,7 +28,7 @@ type Constraints struct {
 	Behind bool
 	// Doubted lists the paths whose recent handshakes were not completed, so that some of their SYNs are served here
 	// for comparison. Stalled lists those that have lost the comparison; they are tried more rarely than ejected ones.
-	Doubted, Stalled []Path
+	Doubted, Stalled []PathID
 	// RelayedClients has, by host, the networks whose clients must get that host's replies through this one.
 	RelayedClients map[string][]netip.Prefix
 	// LocalExcluded says that this host must serve no new flow. One that no other host can serve is refused.
@@ -43,8 +43,8 @@ type Constraints struct {
 	Hosts []Candidate
 }
 
-// A Path leads to a peer, for the connections to one frontend of the service.
-type Path struct {
+// A PathID names the path to a peer, for the connections to one frontend of the service.
+type PathID struct {
 	Host     string
 	Frontend netip.Addr
 }
