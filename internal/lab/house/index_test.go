@@ -1,6 +1,7 @@
 package house
 
 import (
+	"bytes"
 	"go/ast"
 	"go/parser"
 	"go/token"
@@ -52,8 +53,8 @@ var (
 	word         = regexp.MustCompile(`\w+`)
 	rowName      = regexp.MustCompile(`"([\w-]+)"`)
 	majorVersion = regexp.MustCompile(`/v\d+$`)
-	// notProse matches the files that hold data, or the code of others.
-	notProse = regexp.MustCompile(`\.(o|png|svg|csv|sum)$|/uplot/|/testdata/`)
+	// notProse matches the text files that hold data, or the code of others.
+	notProse = regexp.MustCompile(`\.(svg|csv|sum)$|/uplot/|/testdata/`)
 )
 
 // readIndex reads a tree. module is the path of its Go module.
@@ -74,6 +75,9 @@ func readIndex(t *testing.T, tree fs.FS, module string) *index {
 		}
 		content, err := fs.ReadFile(tree, file)
 		require.NoError(t, err)
+		if isBinary := bytes.IndexByte(content, 0) >= 0; isBinary { // such as a program that go build has left
+			continue
+		}
 		switch path.Ext(file) {
 		case ".go":
 			x.addGo(t, file, string(content), module)

@@ -20,8 +20,8 @@ func TestReferencesResolve(t *testing.T) {
 	report(t, readIndex(t, os.DirFS(root), modulePath(t)).findBroken())
 }
 
-// notOurs lists what looks like a reference to this tree, and is none. A package or a variable stands for all that
-// may follow its dot.
+// notOurs lists what looks like a reference to this tree, and is none. A package or a variable stands for all exported
+// names after its dot.
 var notOurs = []string{
 	// Files of Linux.
 	"include/net/tcp_states.h", "ip_vs_nq.c", "ip_vs_sed.c", "linux/pkt_cls.h", "nf_conntrack_tcp.h", "posix-timers.h",
@@ -31,6 +31,14 @@ var notOurs = []string{
 	"grpc", "netutil", "Socket.IO",
 	// Variables in examples.
 	"cluster.Table", "cluster.Watch", "conn", "engine", "inFlight", "server",
+}
+
+func isNotOurs(reference string) bool {
+	qualifier, name, _ := strings.Cut(reference, ".")
+	if token.IsExported(name) && slices.Contains(notOurs, qualifier) {
+		return true
+	}
+	return slices.Contains(notOurs, reference)
 }
 
 // A referenceKind is one way in which texts name things.
@@ -102,9 +110,7 @@ func (x *index) findBrokenOfKind(text text, kind referenceKind) (lines []string)
 	for _, match := range kind.pattern.FindAllStringSubmatchIndex(text.body, -1) {
 		start, end := match[2], match[3]
 		reference := text.body[start:end]
-		qualifier, _, _ := strings.Cut(reference, ".")
-		isNotOurs := slices.Contains(notOurs, reference) || slices.Contains(notOurs, qualifier)
-		if isNotOurs || kind.resolves(x, from, reference) {
+		if isNotOurs(reference) || kind.resolves(x, from, reference) {
 			continue
 		}
 		line := text.line + strings.Count(text.body[:start], "\n")
@@ -163,11 +169,11 @@ func (x *index) resolvesInPackage(from *declarations, qualifier, name string) bo
 	if len(packages) > 0 {
 		return x.anyDeclares(packages, name)
 	}
-	isVariable := len(qualifier) <= 2 // no package has so short a name
 	if from != nil && from.identifiers[qualifier] {
-		isVariable = true
+		return true
 	}
-	return isVariable || x.foreign[qualifier]
+	isShortVariable := len(qualifier) <= 2 // such as the n of the documents' examples
+	return isShortVariable || x.foreign[qualifier]
 }
 
 // resolvesLink is stricter than resolvesQualified, which sees the same words: a link cannot begin with a variable, or
@@ -206,6 +212,8 @@ func TestBrokenReferencesAreFound(t *testing.T) {
 		{"a type that is gone", "docs/A.md", "Width.Seconds but not Gone.Method", []string{"Gone.Method"}},
 		{"variables", "docs/A.md", "n.Any but not label.Any, which a package could have been called", []string{"label.Any"}},
 		{"tests in scripts", ".ci/run", "go test -run TestArea but not -run '^TestGone$'", []string{"TestGone"}},
+		{"files named like variables", "docs/A.md", "server.Serve but not server.go", []string{"server.go"}},
+		{"a program that was built in the tree", "examples/x/x", "\x7fELF\x00 internal/poll", nil},
 		{"private members", "internal/shape/a.go", "package shape // label.text but not label.gone", []string{"label.gone"}},
 		{"the own type comes first", "dpr/a.go", "package dpr; type Box struct{ Depth int } // Box.Depth but not Box.Width", []string{"Box.Width"}},
 		{
