@@ -85,7 +85,8 @@ func (d *decider) chooseStalled(j *job) PeerID {
 func (e Control) TakeTallies() map[evidence.PathKey]evidence.Tally {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	v, all := e.view.Load(), make(map[evidence.PathKey]evidence.Tally)
+	v := e.view.Load()
+	all := make(map[evidence.PathKey]evidence.Tally)
 	for name, id := range v.ids {
 		for i, s := range v.services {
 			c := v.countersOf(uint16(i), id)

@@ -140,7 +140,11 @@ func (f udpFlow) isNewID(hash uint32, period uint8) bool {
 // isUnreplied reports whether the server has never replied. An earlier engine may have seen replies to an inherited
 // flow, so that must first send a few requests in vain.
 func (f udpFlow) isUnreplied() bool {
-	return !f.hasReply() && (f.Flags()&flagSeqJumped == 0 || f.get(udpRequests) == flowstate.SessionDatagrams)
+	if f.hasReply() {
+		return false
+	}
+	isInherited := f.Flags()&flagSeqJumped != 0
+	return !isInherited || f.get(udpRequests) == flowstate.SessionDatagrams
 }
 
 // A fragment is the entry of a fragmented datagram, which has the route of its first fragment. If that is translated,

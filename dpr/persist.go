@@ -156,7 +156,8 @@ func (d *decider) findUsable(j *job, host *choice.Candidate) (peer PeerID, canGo
 
 // canTry reports whether a flow can be a trial of an ejected peer.
 func (d *decider) canTry(j *job, host string) bool {
-	to, path := d.view.peer(d.view.ids[host]), choice.PathID{Host: host, Frontend: d.view.addrs[j.key.Addr]}
+	to := d.view.peer(d.view.ids[host])
+	path := choice.PathID{Host: host, Frontend: d.view.addrs[j.key.Addr]}
 	return to != nil && isSYN(j.hdr) && d.canReach(j, to) && slices.Contains(d.balancer.Ejected, path)
 }
 

@@ -40,9 +40,8 @@
 //
 // # Who may send
 //
-// Datagrams are accepted only from addresses of known peers, and only with a cookie that one of the keys
-// gives. It is the same for all packets from one host to another: SipHash-2-4 over the outer source
-// address and then the destination, each in 16 bytes. Like the cookie
-// of L2TPv3 (RFC 3931, section 8.2), it keeps attackers from injecting packets if they
-// cannot see the traffic between the hosts, but not if they have seen a packet.
+// Datagrams are accepted only from addresses of known peers, and only with a cookie that one of the keys gives. The
+// cookie is SipHash-2-4 over the outer source address and then the destination, each in 16 bytes. So it is the same for
+// all packets from one host to another. Like that of L2TPv3 (RFC 3931, section 8.2), it keeps attackers from injecting
+// packets if they cannot see the traffic between the hosts, but not if they have seen a packet.
 package gue

@@ -55,7 +55,7 @@ type router struct {
 	wiring          wiring
 	tableFull       bool // the NAT table is full
 	blocked         bool // no packets reach the router
-	bridged         bool // see reports.ServiceReport.Bridged
+	bridged         bool // a frontend is on a bridge, so clients on its network may be this host's guests
 	ended           bool // Run is shutting down
 }
 

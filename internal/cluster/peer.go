@@ -140,7 +140,8 @@ func (m *Machine) observeMembers(members []reports.Member) {
 }
 
 func (m *Machine) observeMember(p *peer, member *reports.Member) {
-	reported, lateAfter := m.now.Add(-member.Age), reports.LateAfter(max(member.Period, m.cfg.Period))
+	reported := m.now.Add(-member.Age)
+	lateAfter := reports.LateAfter(max(member.Period, m.cfg.Period))
 	p.timely = member.Age <= lateAfter
 	if p.timely {
 		m.wakeAt(reported.Add(lateAfter + time.Millisecond))

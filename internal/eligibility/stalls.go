@@ -100,14 +100,19 @@ func (s *Stalls) evaluate(key PathKey, c *comparison, now time.Time) {
 	case c.stalled && 2*c.Settled >= c.Sent+minTrials, !c.stalled && (c.Settled*stallRatio >= expected || age > failureTTL):
 		delete(s.paths, key)
 	case !c.doubted && c.Sent >= minUnsettled && age >= minFailureSpan, age > stallTime:
-		c.Tally, c.since, c.doubted, c.stalled = evidence.Tally{}, now, true, false
+		c.Tally = evidence.Tally{}
+		c.since = now
+		c.doubted = true
+		c.stalled = false
 	case c.stalled && c.Sent > c.Settled+1: // a trial has failed, and the last one may be under way
 		c.Tally = evidence.Tally{Sent: 1}
 	case c.stalled || !c.doubted || !isProven || c.Sent < minUnsettled || age < minComparison:
 	case key.Host == "" && !c.hasOtherHosts: // that one path has its own verdict
 		delete(s.paths, key)
 	default:
-		c.Tally, c.since, c.stalled = evidence.Tally{}, now, true
+		c.Tally = evidence.Tally{}
+		c.since = now
+		c.stalled = true
 	}
 }
 

@@ -63,7 +63,8 @@ func (s *Syncer) TakeQueries(peer string) []dpr.FlowQuery {
 
 // Query asks a peer about connections that it serves, gives the engine their states, and returns those that are gone.
 func (s *Syncer) Query(ctx context.Context, peer rpc.Target, flows []dpr.FlowQuery) (gone Keys, responded bool) {
-	q, states := make(Keys, len(flows)), []flowstate.SocketState(nil)
+	var states []flowstate.SocketState
+	q := make(Keys, len(flows))
 	for i, f := range flows {
 		q[i] = f.FlowKey
 	}

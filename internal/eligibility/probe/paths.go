@@ -60,7 +60,7 @@ type probeTarget struct {
 	peer      dpr.PeerID
 	services  []PathStatus // those that use the path; probes go to the first one's port, which firewalls between the hosts admit
 	from      netip.Addr   // the probes' source, an address of this host
-	tag       uint32       // see probeTag
+	tag       uint32       // the acknowledgment number of probes in the mode TunnelAndBack, which names this host
 	shared    bool         // the peer has the frontend, too
 	silent    bool         // the peer is silent, so lost probes are expected
 	unused    bool         // the peer has had no flows of this host lately

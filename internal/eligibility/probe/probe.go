@@ -246,7 +246,7 @@ func (p *Prober) consume(pkt *dpr.Packet) bool {
 		return false
 	}
 	switch own, from := p.wired.Load().own, h.Source().Addr(); {
-	case h.TCPFlags == header.SYN && datapath.IsProbePort(h.SrcPort) && (h.Src == h.Dst || from == own.Node.Addr() || p.isPeer(from)):
+	case h.TCPFlags == header.SYN && datapath.IsProbePort(h.SrcPort) && p.hasProbeSource(&h, own):
 		p.queueReflection(&h)
 	case h.TCPFlags == header.RST|header.ACK && datapath.IsProbePort(h.DstPort) && own.Offers(from):
 		select {
@@ -257,6 +257,13 @@ func (p *Prober) consume(pkt *dpr.Packet) bool {
 		return false
 	}
 	return true
+}
+
+// hasProbeSource reports whether a SYN comes from an address that probes come from: the frontend that it is for, or
+// the node address of this host or a peer.
+func (p *Prober) hasProbeSource(h *header.Packet, own *frontends.Own) bool {
+	from := h.Source().Addr()
+	return h.Src == h.Dst || from == own.Node.Addr() || p.isPeer(from)
 }
 
 func (p *Prober) isPeer(node netip.Addr) bool {

@@ -1,6 +1,6 @@
-// Package choice has what limits the engine's choice of a host for a new flow, whatever the policy says: the
-// constraints, which package checks derives from its verdicts, and the templates of persistence, which package persist
-// keeps up.
+// Package choice has the values that limit which host the engine may choose for a new flow, whatever the policy says.
+// Package checks derives the constraints from its verdicts. Package persist renews and copies the templates, which bind
+// persistent clients to their hosts.
 package choice
 
 import (

@@ -40,7 +40,8 @@ func (t *Sockets) hasConntrackEntries() bool {
 
 // SocketStates returns the state of each connection.
 func (t *Sockets) SocketStates(keys []dpr.FlowKey) ([]flowstate.SocketState, error) {
-	states, results := make([]sockdiag.State, len(keys)), make([]flowstate.SocketState, len(keys))
+	states := make([]sockdiag.State, len(keys))
+	results := make([]flowstate.SocketState, len(keys))
 	if err := t.diag.States(keys, states); err != nil {
 		return nil, err
 	}
@@ -66,7 +67,8 @@ func (t *Sockets) SocketStates(keys []dpr.FlowKey) ([]flowstate.SocketState, err
 func (t *Sockets) HasConnection(c dpr.FlowKey, timeWait bool) bool {
 	var state [1]sockdiag.State
 	err := t.diag.States([]dpr.FlowKey{c}, state[:])
-	hasSocket := socketStateOf(state[0]) != flowstate.SocketGone || timeWait && state[0] == sockdiag.TimeWait
+	countsAsTimeWait := timeWait && state[0] == sockdiag.TimeWait
+	hasSocket := socketStateOf(state[0]) != flowstate.SocketGone || countsAsTimeWait
 	if err != nil || hasSocket {
 		return true
 	}
