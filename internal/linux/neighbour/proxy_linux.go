@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net"
 	"net/netip"
 	"slices"
@@ -40,6 +41,9 @@ type Config struct {
 	Interface string
 	// Log gets failures of what Run does by itself. The default is slog.Default.
 	Log *slog.Logger
+	// IsLost reports whether this host no longer has one of its own addresses. Run calls it without a lock, before it
+	// repeats an announcement. By default no address is lost.
+	IsLost func(netip.Addr) bool
 }
 
 // A Proxy replies to ARP and neighbour discovery for other hosts' addresses on one link. Several goroutines may call
@@ -292,7 +296,26 @@ func (s *Proxy) repeatAnnouncements(ctx context.Context) {
 				return
 			case <-time.After(retransTimer):
 			}
+			s.forgetLost()
 			more = s.announceAgain()
+		}
+	}
+}
+
+// forgetLost cancels the repeats for addresses that this host has lost. Such an address may have moved to another
+// machine, as with VRRP, and a repeat would take that machine's clients away.
+func (s *Proxy) forgetLost() {
+	if s.cfg.IsLost == nil {
+		return
+	}
+	s.mu.Lock()
+	addrs := slices.Collect(maps.Keys(s.repeats))
+	s.mu.Unlock()
+	for _, a := range addrs {
+		if s.cfg.IsLost(a) {
+			s.mu.Lock()
+			delete(s.repeats, a)
+			s.mu.Unlock()
 		}
 	}
 }

@@ -14,7 +14,6 @@ import (
 	"github.com/vishvananda/netlink"
 
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // requireSoon repeats a check, since a busy machine may miss the time limit of a solicitation.
@@ -37,7 +36,6 @@ func TestOnLinkPrefix(t *testing.T) {
 
 // A host that could not list its addresses used to start without that network, and never took over there.
 func TestOpenProxiesPassesOnFailures(t *testing.T) {
-	skip.Long(t, "closing a packet socket takes tens of milliseconds")
 	h := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24", "192.0.2.7/24")
 	for in := range lab.Injections(t) {
 		if strings.Contains(in.Site, "neighbour.open neighbour.") {
@@ -126,6 +124,37 @@ func TestYieldedAddressStaysYielded(t *testing.T) {
 	require.NoError(t, l.SetProxied(taken))
 	requireSoon(t, "named again", func() bool { return client.leadsTo(t, "192.0.2.2", h) })
 	require.Empty(t, l.YieldedAddrs())
+}
+
+// An address that moves away, as with VRRP, must not be claimed by the host that had it.
+func TestLostAddressIsNotAnnounced(t *testing.T) {
+	t.Parallel()
+	const kept, lostBefore, lostAfter = "192.0.2.1", "192.0.2.50", "192.0.2.51"
+	network := lab.NewForTest(t)
+	h := addBareHost(t, network, "a", kept+"/24", lostBefore+"/24", lostAfter+"/24")
+	client := addBareHost(t, network, "client", "192.0.2.9/24")
+	require.NoError(t, client.SetSysctl("net.ipv4.conf.eth0.arp_accept", "1"))
+	l := h.runProxies(t, kept, lostBefore, lostAfter)
+	lose := func(a string) {
+		h.change(t, (*netlink.Handle).AddrDel, a+"/24")
+		requireSoon(t, "the loss is noticed", func() bool { return len(l.MissingAddrs(ips(a))) > 0 })
+	}
+	// awaitAgain lets the client forget what it has heard, and waits for the next announcement.
+	awaitAgain := func() {
+		for _, a := range []string{lostAfter, kept} {
+			_ = client.Netlink().NeighDel(&netlink.Neigh{LinkIndex: client.nic(t, "eth0").Attrs().Index, IP: net.ParseIP(a)}) // it may not be there
+		}
+		requireSoon(t, "the announcement is repeated", func() bool { return client.leadsTo(t, kept, h) })
+	}
+
+	lose(lostBefore)
+	require.NoError(t, l.Announce(ips(lostBefore, kept, lostAfter)))
+	requireSoon(t, "it is announced", func() bool { return client.leadsTo(t, lostAfter, h) })
+	require.False(t, client.leadsTo(t, lostBefore, h))
+
+	lose(lostAfter)
+	awaitAgain()
+	require.Never(t, func() bool { return client.leadsTo(t, lostAfter, h) }, 200*time.Millisecond, 10*time.Millisecond)
 }
 
 func TestProxyResumesWhenItsInterfaceIsBack(t *testing.T) {
