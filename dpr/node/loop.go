@@ -2,9 +2,11 @@ package node
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"net/netip"
+	"os"
 	"slices"
 	"time"
 
@@ -143,8 +145,8 @@ func (l *loop) runRound() (earliest, latest time.Time) {
 	}
 	l.flows.CollectQueries(now)
 	out := l.step(l.inbox.take())
-	if err := l.wire(l.current.Load()); err != nil && l.loggedErrors.IsNew(err.Error(), now) {
-		l.cfg.Logger.Error("cannot apply a change in the cluster; it will be tried again", "err", err)
+	if err := l.wire(l.current.Load()); err != nil {
+		l.logWiringError(err, now)
 	}
 	l.applyOutput(out)
 	l.endGuard(out)
@@ -158,6 +160,18 @@ func (l *loop) runRound() (earliest, latest time.Time) {
 		latest = earlier(latest, joinAt)
 	}
 	return l.rounds.Done(now, l.cfg.Period/4), latest
+}
+
+// logWiringError logs why a round could not apply its changes.
+func (l *loop) logWiringError(err error, now time.Time) {
+	if errors.Is(err, os.ErrClosed) {
+		// The TUN is gone, and this round has noticed before the packet loop. That loop is about to end the router
+		// with the reason, so nothing will be tried again.
+		return
+	}
+	if l.loggedErrors.IsNew(err.Error(), now) {
+		l.cfg.Logger.Error("cannot apply a change in the cluster; it will be tried again", "err", err)
+	}
 }
 
 // earlier returns the earlier of two times, or a if b is zero.

@@ -8,7 +8,9 @@ import (
 	"log/slog"
 	"net"
 	"net/netip"
+	"os"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -119,6 +121,20 @@ func addRedirectedFlow(n *router, client string) dpr.FlowQuery {
 	q := dpr.FlowQuery{Peer: n.engine.Control().PeerID("b"), FlowKey: dpr.FlowKey{Client: addrPorts(client)[0], Frontend: addrPorts("192.0.2.1:80")[0]}}
 	n.engine.Control().AddFlow(&dpr.FlowRecord{Proto: dpr.TCP, FlowKey: q.FlowKey, State: flowstate.Established, Peer: q.Peer}, time.Now())
 	return q
+}
+
+// A round may notice before the packet loop that the TUN is gone. Run gives that reason, and nothing is tried again.
+func TestRoundLeavesAClosedDeviceToRun(t *testing.T) {
+	for failure, isLogged := range map[error]bool{os.ErrClosed: false, os.ErrPermission: true} {
+		withPeer(t, func(t *testing.T, n *router, s *stub) {
+			s.err = failure
+			n.wiring.failed = true // so that the round applies its state
+			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
+			defer cancel()
+			require.NoError(t, n.runLoop(ctx))
+			require.Equal(t, isLogged, strings.Contains(s.logged(), "it will be tried again"), failure)
+		})
+	}
 }
 
 func TestDrainBeforeRun(t *testing.T) {

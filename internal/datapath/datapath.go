@@ -78,7 +78,8 @@ type Datapath interface {
 	// there is none, or if the datapath stores none. Call it once the datapath is attached; Apply does not change it.
 	InheritedCheckpoint() []byte
 	// Apply puts a state into effect. It costs little if nothing has changed. After an error any part of
-	// the state may be in effect, and the next call tries the rest again.
+	// the state may be in effect, and the next call tries the rest again. An error that wraps os.ErrClosed says
+	// that the datapath or its device is gone, so that no call will succeed.
 	Apply(State) error
 	// Run does the background work until ctx is done, which is not an error. Call it once.
 	Run(ctx context.Context) error

@@ -160,10 +160,10 @@ func (d *Device) checkHeartbeats() error {
 		return nil
 	}
 	hasExpired := sent == nil || time.Since(*sent) > freshTimeout/2
-	link, err := d.links.LinkByIndex(d.tunIndex)
-	if isGone(err) {
-		return fmt.Errorf("the TUN %s was closed or deleted: keep it open while the router runs, and start the router again", d.rules.tun)
+	if err := d.checkTUN(); err != nil {
+		return err
 	}
+	link, err := d.links.LinkByIndex(d.tunIndex)
 	if err == nil {
 		err = errors.Join(d.links.LinkSetUp(link), d.syncFilters(), d.addRoutes(), d.repairTables())
 	}

@@ -434,6 +434,17 @@ func TestFirewallBlocksTUN(t *testing.T) {
 	require.Empty(t, r.lost, "other tables are not the router's business")
 }
 
+func TestApplySaysThatTheTUNIsGone(t *testing.T) {
+	t.Parallel()
+	r := newTestbed(t, Config{})
+	changed := r.rules.State
+	changed.Services = changed.Services[:1]
+	require.NoError(t, r.tun.Close())
+	err := r.Apply(changed)
+	require.ErrorIs(t, err, os.ErrClosed)
+	require.ErrorContains(t, err, "was closed or deleted")
+}
+
 func TestTUNClosedByOwner(t *testing.T) {
 	t.Parallel()
 	r := newTestbed(t, Config{})
