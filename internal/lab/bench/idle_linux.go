@@ -11,6 +11,7 @@ import (
 	"os"
 	"slices"
 	"strconv"
+	"sync"
 	"syscall"
 	"time"
 
@@ -20,6 +21,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
 // The rows of the table of idle clusters, whose columns are numbers of hosts.
@@ -87,7 +89,7 @@ func measureIdle(ctx context.Context, o *options, hosts int, t *table) (err erro
 	if err := c.addClutter(c.Hosts[0]); err != nil {
 		return err
 	}
-	took, err := c.startRouters()
+	took, err := c.startRouters(o.cores)
 	if err != nil {
 		return err
 	}
@@ -210,7 +212,9 @@ func (c *idleCluster) addClutter(h *lab.Host) error {
 }
 
 // startRouters starts all routers, and returns the time from the last start until each can redirect to all others.
-func (c *idleCluster) startRouters() (time.Duration, error) {
+// If cores is positive, the routers all begin to join at the same moment, and share only so many cores meanwhile.
+func (c *idleCluster) startRouters(cores float64) (time.Duration, error) {
+	isStarved := cores > 0
 	for i := range c.Hosts {
 		if err := c.startRouter(i); err != nil {
 			return 0, err
@@ -219,10 +223,49 @@ func (c *idleCluster) startRouters() (time.Duration, error) {
 		if err := c.awaitOpen(i); err != nil {
 			return 0, err
 		}
+		if isStarved {
+			signalAll(c.Routers[i:i+1], syscall.SIGSTOP)
+		}
+	}
+	if isStarved {
+		defer throttle(c.Routers, cores)()
 	}
 	began := time.Now()
 	err := c.AwaitReady(c.Routers...)
 	return time.Since(began), err
+}
+
+// throttle lets processes run only while they have used less than some cores in all, as the quota of a control group
+// does. They run freely again once stop has returned.
+func throttle(children []*launch.Child, cores float64) (stop func()) {
+	const turn = 25 * time.Millisecond
+	used := func() float64 {
+		seconds, _ := processCPU(pidsOf(children)) // the cluster reports a process that has ended
+		return seconds
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	var throttling sync.WaitGroup
+	throttling.Go(func() {
+		defer signalAll(children, syscall.SIGCONT)
+		began, before := time.Now(), used()
+		for ctx.Err() == nil {
+			signalAll(children, syscall.SIGCONT)
+			time.Sleep(turn)
+			signalAll(children, syscall.SIGSTOP)
+			paidOff := began.Add(toDuration((used() - before) / cores))
+			cadence.Sleep(ctx, time.Until(paidOff))
+		}
+	})
+	return func() {
+		cancel()
+		throttling.Wait()
+	}
+}
+
+func signalAll(children []*launch.Child, signal syscall.Signal) {
+	for _, child := range children {
+		_ = child.Signal(signal) // the cluster reports a process that has ended
+	}
 }
 
 func (c *idleCluster) startRouter(i int) error {

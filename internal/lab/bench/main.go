@@ -36,7 +36,7 @@ type options struct {
 	rewrite, web          bool
 	scenarios, out, from  string
 	rounds, pairs         int
-	seconds               float64
+	seconds, cores        float64
 	idle                  []int
 	only, baseline        string
 	forwarders            []string
@@ -72,6 +72,7 @@ func parseOptions() *options {
 		}
 		return nil
 	})
+	flag.Float64Var(&o.cores, "cores", 0, "for -idle, starve the routers while they first join: together they get this many cores, such as 0.25")
 	flag.StringVar(&o.only, "only", "", "measure only these, comma-separated: upload, download, upload1g, udp, http, conn, latency, maps")
 	flag.Func("forwarder", "measure only this forwarder in the lab, by its column's name; may be repeated", func(name string) error {
 		o.forwarders = append(o.forwarders, name)
