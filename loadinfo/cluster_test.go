@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab/logtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo"
@@ -48,7 +49,8 @@ func loopbackAddrs(t *testing.T, n int) (list []string) {
 func join(t *testing.T, addr string, cfg loadinfo.Config) *host {
 	t.Helper()
 	h := &host{cfg: cfg, ended: make(chan struct{})}
-	h.cfg.Addr, h.cfg.Logger = netip.MustParseAddr(addr), logtest.Logger(t)
+	h.cfg.Addr = netip.MustParseAddr(addr)
+	h.cfg.Logger = logtest.NewChecked(t, addr).Logger()
 	if cfg.Keys == nil {
 		h.cfg.Keys = []string{key}
 	}
@@ -96,6 +98,7 @@ func (h *host) awaitEligible(t *testing.T, ids ...string) *lb.Snapshot {
 }
 
 func eachTransport(t *testing.T, test func(t *testing.T, addrs []string, cfg loadinfo.Config)) {
+	skip.RealClock(t)
 	t.Parallel()
 	t.Run("direct", func(t *testing.T) {
 		t.Parallel()
@@ -177,6 +180,7 @@ func TestNoticesChangeTheChoiceBetweenReports(t *testing.T) {
 }
 
 func TestOnlyHostsOfTheClusterJoin(t *testing.T) {
+	skip.RealClock(t)
 	t.Parallel()
 	addrs := loopbackAddrs(t, 4)
 	const period = 50 * time.Millisecond
@@ -191,6 +195,7 @@ func TestOnlyHostsOfTheClusterJoin(t *testing.T) {
 func freePort() uint16 { return uint16(10000 + 4*rand.N(2000)) }
 
 func TestPeerByName(t *testing.T) {
+	skip.RealClock(t)
 	t.Parallel()
 	port, other := freePort(), loopbackAddrs(t, 1)
 	a := join(t, "127.0.0.1", loadinfo.Config{ID: "a", Port: port, Peers: other})
@@ -199,11 +204,10 @@ func TestPeerByName(t *testing.T) {
 }
 
 func TestIPv6(t *testing.T) {
+	skip.RealClock(t)
 	t.Parallel()
 	probe, err := net.ListenPacket("udp", "[::1]:0")
-	if err != nil {
-		t.Skipf("this machine has no IPv6: %v", err)
-	}
+	skip.Missing(t, err)
 	require.NoError(t, probe.Close())
 	port := freePort()
 	peers := []string{"[::1]:" + strconv.Itoa(int(port)), "[::1]:" + strconv.Itoa(int(port+2))}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -25,9 +26,7 @@ func pair(t testing.TB, addr string, cfg Config) (a, b *Uplink) {
 	open := func() (*Uplink, netip.AddrPort) {
 		at := netip.AddrPortFrom(netip.MustParseAddr(addr), 0)
 		conn, err := net.ListenUDP("udp", net.UDPAddrFromAddrPort(at))
-		if err != nil {
-			t.Skipf("no socket on %s: %v", addr, err)
-		}
+		skip.Missing(t, err)
 		cfg.Addr, cfg.Conn, cfg.Keys = at, conn, []string{keyOne}
 		u, err := Open(cfg)
 		require.NoError(t, err)

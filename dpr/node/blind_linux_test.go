@@ -14,7 +14,6 @@ import (
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // liveMemory returns this process's live memory in bytes, excluding fixed-size tables and the race detector.
@@ -30,7 +29,6 @@ var pairs = flag.Int("pairs", 50_000, "how many connections TestBlindAttacks pre
 // An off-path attacker who can spoof any address harms no connection, either by forging its packets or
 // by faking many new connections.
 func TestBlindAttacks(t *testing.T) {
-	skip.Long(t, "it sends a hundred thousand packets")
 	if !ownProcess(t, fmt.Sprint("-pairs=", *pairs)) {
 		return
 	}
@@ -104,7 +102,6 @@ func TestBlindAttacks(t *testing.T) {
 // directly or were redirected.
 func TestBlindAttacksOnContainers(t *testing.T) {
 	logtest.Expect(t, logtest.ServerDown)
-	skip.Long(t, "it needs worlds of containers")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
 	w.serveSites(t)

@@ -6,14 +6,12 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/stretchr/testify/require"
 )
 
 // When Run has returned, host and process are as they were before Open, and the
 // host's own connections go on.
 func TestNothingIsLeft(t *testing.T) {
-	skip.Long(t, "TestCleanEndRemovesThePins is enough for a short run")
 	if !ownProcess(t) {
 		return
 	}

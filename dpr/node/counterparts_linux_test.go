@@ -2,7 +2,6 @@ package node_test
 
 import (
 	"context"
-	"log/slog"
 	"net"
 	"net/netip"
 	"slices"
@@ -17,7 +16,6 @@ import (
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
@@ -63,7 +61,6 @@ func (w *world) countByServer(t *testing.T, frontend netip.AddrPort) map[string]
 
 // Host b has no second address. What is dialled at a's second one goes only to c, which has one.
 func TestAddressesThatDoNotCorrespond(t *testing.T) {
-	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting
@@ -103,7 +100,6 @@ func (h *host) flowOf(t *testing.T, c net.Conn) dpr.FlowInfo {
 // Each of two services on one port is served at its own address, and is counted and listed by its name.
 // That survives restarts: b's with its pins, and a's without.
 func TestServicesThatShareAPort(t *testing.T) {
-	skip.Long(t, "it starts routers for a special case")
 	if !ownProcess(t) { // other tests' children would keep the stopped routers' sockets open
 		return
 	}
@@ -176,7 +172,6 @@ func (h *host) redirectedDatagrams(t *testing.T, frontend netip.AddrPort) (c net
 // A peer that loses its second address gets nothing for it until it is back. Its first is not affected.
 func TestPeerLosesItsSecondAddress(t *testing.T) {
 	logtest.Expect(t, "address-gone")
-	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting
@@ -207,7 +202,6 @@ func TestPeerLosesItsSecondAddress(t *testing.T) {
 // Host b refuses to reply from a's second address. Connections that are dialled there stay at a.
 func TestPeerRefusesASecondAddress(t *testing.T) {
 	logtest.Expect(t, "some of a peer's addresses")
-	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
 	a, b := w.hosts["a"], w.hosts["b"]
@@ -229,13 +223,12 @@ func TestPeerRefusesASecondAddress(t *testing.T) {
 
 // A host whose NAT table is full serves its own clients, but gets nothing from peers until it has room.
 func TestFullTableStopsRedirects(t *testing.T) {
-	skip.Long(t, "it waits for NAT entries to expire")
 	t.Parallel()
 	const maxFlows = 256
-	var log logBuffer
+	log := logtest.New(t, "b")
 	w, a, _ := newRedirectingWorld(t, false, func(cfg *node.Config) {
 		if cfg.ID == "b" {
-			cfg.MaxFlows, cfg.Logger = maxFlows, slog.New(slog.NewTextHandler(&log, nil))
+			cfg.MaxFlows, cfg.Logger = maxFlows, log.Logger()
 		}
 	})
 	b := w.hosts["b"]
@@ -260,7 +253,6 @@ func TestFullTableStopsRedirects(t *testing.T) {
 // After a takeover an address leads only to the services that its owner offered there.
 func TestTakeoverAcceptsOnlyWhatWasOffered(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
-	skip.Long(t, "it waits for a takeover")
 	t.Parallel()
 	const private = 5432
 	w := newWorld(t, false, "a", "b", "c")

@@ -77,7 +77,6 @@ func requireReset(t *testing.T, c *conn) {
 // though its kernel still responds to pings: otherwise their clients would hang.
 func TestRouterThatStaysAway(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
-	skip.Long(t, "it waits 12 seconds for a host to be declared dead")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b", "c")
 	a, b, c := w.hosts["a"], w.hosts["b"], w.hosts["c"]
@@ -97,7 +96,6 @@ func TestRouterThatStaysAway(t *testing.T) {
 
 // Nothing of a killed router is left once its successor has ended.
 func TestStartAfterKill(t *testing.T) {
-	skip.Long(t, "it starts several routers after each other")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
 	a, b := w.hosts["a"], w.hosts["b"]
@@ -120,7 +118,6 @@ func TestStartAfterKill(t *testing.T) {
 
 // While a router hangs, its host serves locally. When it resumes, it takes part again.
 func TestStoppedRouter(t *testing.T) {
-	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	w, a, _, process := withChild(t)
 	require.NoError(t, process.Signal(unix.SIGSTOP))
@@ -141,7 +138,6 @@ func TestStoppedRouter(t *testing.T) {
 
 // When a serving host's router is killed, its connections go on, and the next router counts them.
 func TestKilledServingRouter(t *testing.T) {
-	skip.Long(t, "TestKilledRouter is enough for a short run")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
 	a, b := w.hosts["a"], w.hosts["b"]

@@ -21,13 +21,11 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // Starting and stopping a node leaks nothing, wherever the start fails. A descriptor limit makes each
 // step fail in turn, and the cleanup has to work without new descriptors.
 func TestStartAndStopLeaveNothing(t *testing.T) {
-	skip.Long(t, "it starts and stops hundreds of routers")
 	if !ownProcess(t, fmt.Sprint("-cycles=", *cycles)) {
 		return
 	}

@@ -15,7 +15,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // unplug takes a host off the network, as a power cut does.
@@ -36,7 +35,6 @@ func isReset(err error) bool { return errors.Is(err, unix.ECONNRESET) || errors.
 // Other connections are unaffected.
 func TestDeadHost(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
-	skip.Long(t, "it waits 11 seconds for a host to be declared dead")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting
@@ -81,7 +79,6 @@ func TestDeadHost(t *testing.T) {
 // bound to their host's own address.
 func TestDeadHostWithoutTakeover(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
-	skip.Long(t, "it waits 11 seconds for a host to be declared dead")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting
@@ -190,7 +187,6 @@ func (x *transfer) finish(t *testing.T) {
 // When an entry host's router is killed, the connections that it redirected are reset. The peers' other
 // connections continue.
 func TestDeadEntryHost(t *testing.T) {
-	skip.Long(t, "TestKilledRouter is enough for a short run")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b", "c")
 	a, b, c := w.hosts["a"], w.hosts["b"], w.hosts["c"]

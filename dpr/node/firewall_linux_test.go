@@ -12,13 +12,11 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // If the network drops foreign source addresses, replies return through the entry host. It forwards them
 // only for connections that it has redirected.
 func TestNetworkForbidsForeignSources(t *testing.T) {
-	skip.Long(t, "TestFragmentedDatagram and TestMixedCluster are enough for a short run")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel()
@@ -80,7 +78,6 @@ func (h *host) loadFirewall(t *testing.T) {
 // Even a strictly configured host needs no rule or setting for carom. Changes to its firewall or its
 // connection tracking table break nothing.
 func TestStrictHosts(t *testing.T) {
-	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
 	a, b := w.hosts["a"], w.hosts["b"]

@@ -9,7 +9,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // abort resets the server's connections, as if it had been killed.
@@ -47,7 +46,6 @@ func (h *host) countFlows(state flowstate.State) int {
 // The entry host learns that a connection exists soon after its handshake. It learns that it is gone
 // soon after the server's reset, even though that bypasses the entry host.
 func TestConnectionsAreConfirmed(t *testing.T) {
-	skip.Long(t, "it waits for queries about idle connections")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting
@@ -70,7 +68,6 @@ func TestConnectionsAreConfirmed(t *testing.T) {
 
 // Confirmation also works with a server bound to its host's address, and a non-default tunnel port.
 func TestConnectionOfBoundServerIsConfirmed(t *testing.T) {
-	skip.Long(t, "it waits for queries about idle connections")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
 	a, b := w.hosts["a"], w.hosts["b"]

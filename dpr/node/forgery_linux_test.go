@@ -14,14 +14,12 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // Without the key, an attacker can neither become a member nor impersonate one.
 func TestForgedReports(t *testing.T) {
 	logtest.Expect(t, "report-refused")
-	skip.Long(t, "package loadinfo tests the same without a kernel")
 	t.Parallel()
 	w := newCluster(t, false, map[string]string{"a": "", "b": ""})
 	a, b := w.hosts["a"], w.hosts["b"]

@@ -17,7 +17,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
@@ -141,7 +140,6 @@ func TestFragmentedDatagram(t *testing.T) {
 // Long datagrams from ordinary sockets get through, too. IPv4 without DF is fragmented for the tunnel.
 // Others are lost until the entry host has told the client the MTU.
 func TestLongDatagrams(t *testing.T) {
-	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	cases := map[string]struct {
 		v6, df bool
@@ -155,7 +153,7 @@ func TestLongDatagrams(t *testing.T) {
 		"IPv6, fragments":      {true, true, 3000},
 		"IPv6, very many":      {true, true, 40_000},
 	}
-	for _, name := range skip.Variants(t, slices.Sorted(maps.Keys(cases))...) {
+	for _, name := range slices.Sorted(maps.Keys(cases)) {
 		tt := cases[name]
 		for antiSpoofing, mode := range modeByAntiSpoofing {
 			t.Run(name+", "+mode.String(), func(t *testing.T) {

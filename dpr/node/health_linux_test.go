@@ -10,7 +10,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
@@ -18,7 +17,6 @@ import (
 // A server that accepts connections but fails its own host's check gets none from peers.
 func TestUnhealthyServer(t *testing.T) {
 	logtest.Expect(t, logtest.ServerDown)
-	skip.Long(t, "it waits for many rounds of health checks")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
 	var down atomic.Bool
@@ -45,7 +43,6 @@ func TestUnhealthyServer(t *testing.T) {
 
 // A server that closes connections at once has the fewest, but must not attract them all.
 func TestServerFailsAtOnce(t *testing.T) {
-	skip.Long(t, "it needs many connections to judge a server")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
 	for name, h := range w.hosts {

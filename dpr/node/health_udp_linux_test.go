@@ -11,7 +11,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -44,7 +43,6 @@ func awaitName(t *testing.T, c net.Conn, name string) {
 // another server, just like new ones.
 func TestDatagramsFindAnotherServer(t *testing.T) {
 	logtest.Expect(t, logtest.ServerDown, "some of a peer's addresses")
-	skip.Long(t, "it waits for many rounds of health checks")
 	t.Parallel()
 	for name, tt := range map[string]struct {
 		from, to string

@@ -3,7 +3,6 @@ package node_test
 import (
 	"errors"
 	"fmt"
-	"log/slog"
 	"net/netip"
 	"os"
 	"strings"
@@ -14,12 +13,11 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
-	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
 // Two routers on one host would capture each other's packets, whatever their ports.
 func TestSecondRouterIsRefused(t *testing.T) {
-	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	w := newCluster(t, false, map[string]string{"a": "b", "b": ""})
 	a := w.hosts["a"]
@@ -53,9 +51,9 @@ func TestListenNamesMissingCapabilities(t *testing.T) {
 		{"CAP_SYS_ADMIN covers BPF", "CAP_NET_ADMIN, CAP_NET_RAW", 1 << unix.CAP_SYS_ADMIN},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			var log logBuffer
+			log := logtest.New(t, "a")
 			cfg := a.role("").config()
-			cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
+			cfg.Logger = log.Logger()
 			require.NoError(t, a.withCapabilities(c.caps|1<<unix.CAP_NET_BIND_SERVICE, func() error {
 				n, err := node.Start(cfg)
 				if err != nil {

@@ -1,7 +1,6 @@
 package node_test
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"io"
@@ -9,7 +8,6 @@ import (
 	"net"
 	"net/netip"
 	"strings"
-	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -18,25 +16,8 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
-
-// A logBuffer is what a logger has written.
-type logBuffer struct {
-	mu   sync.Mutex
-	text bytes.Buffer
-}
-
-func (l *logBuffer) Write(b []byte) (int, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.text.Write(b)
-}
-
-func (l *logBuffer) String() string {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.text.String()
-}
 
 // freePort returns an unused TCP port.
 func freePort(t *testing.T) uint16 {
@@ -61,7 +42,7 @@ func requireServes(t *testing.T, ln net.Listener, client net.Conn) {
 
 // If no router can run, the program still listens and serves, and one log line says why.
 func TestListenWithoutARouter(t *testing.T) {
-	var log logBuffer
+	log := logtest.New(t, "the host")
 	port := freePort(t)
 	m, err := node.Start(node.Config{
 		Addr:     netip.MustParseAddr("127.0.0.1"),
@@ -69,7 +50,7 @@ func TestListenWithoutARouter(t *testing.T) {
 		Peers:    []string{"198.18.0.2"},
 		Keys:     []string{"00112233445566778899aabbccddeeff"},
 		NoPin:    true,
-		Logger:   slog.New(slog.NewTextHandler(&log, nil)),
+		Logger:   log.Logger(),
 	})
 	require.NoError(t, err)
 	ln, err := m.Listen("web")
@@ -143,9 +124,9 @@ func TestAdoptRefuses(t *testing.T) {
 // A peer that is not running, or is blocked by a firewall, is logged soon after startup.
 func TestPeersWithoutReportsAreLogged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var log logBuffer
+		log := logtest.New(t, "the host")
 		cfg, host := singleNodeParts()
-		cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
+		cfg.Logger = log.Logger()
 		n, err := node.NewRouter(cfg, host)
 		require.NoError(t, err)
 		done := make(chan error)

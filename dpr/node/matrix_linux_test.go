@@ -18,7 +18,6 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // A site is a server's ports on its host.
@@ -47,7 +46,6 @@ func (s site) services(h *host) []node.Service {
 // HTTP, long transfers and long datagrams work in every forwarding mode.
 func TestEveryForwardingMode(t *testing.T) {
 	logtest.Expect(t, logtest.ServerDown)
-	skip.Long(t, "it builds eight routed networks with containers")
 	t.Parallel()
 	for _, tt := range []struct {
 		name         string

@@ -2,7 +2,6 @@ package node_test
 
 import (
 	"bufio"
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -32,13 +31,12 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath/bpf"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
-// eachMemberDatapath runs a test on both datapaths, or in a short run on the one that opens faster.
+// eachMemberDatapath runs a test on both datapaths.
 func eachMemberDatapath(t *testing.T, test func(*testing.T, node.Datapath)) {
 	t.Parallel()
-	for _, datapath := range append([]node.Datapath{node.Userspace}, skip.Size(nil, []node.Datapath{node.BPF})...) {
+	for _, datapath := range []node.Datapath{node.Userspace, node.BPF} {
 		t.Run(string(datapath), func(t *testing.T) {
 			t.Parallel()
 			test(t, datapath)
@@ -50,7 +48,7 @@ func eachMemberDatapath(t *testing.T, test func(*testing.T, node.Datapath)) {
 func (h *host) join(t *testing.T, cfg node.Config) *node.Node {
 	t.Helper()
 	logtest.Expect(t, logtest.ServerDown) // the test listens later, or never
-	cfg.Logger = cmp.Or(cfg.Logger, logtest.Logger(t))
+	cfg.Logger = h.loggerFor(t, cfg)
 	m := callOn(t, h, func() (*node.Node, error) { return node.Start(cfg) })
 	t.Cleanup(func() { require.NoError(t, m.Close()) })
 	return m
@@ -130,7 +128,6 @@ func mustDialOnce(t *testing.T, w *world, to netip.AddrPort) string {
 
 func TestListenersCloseSeparately(t *testing.T) {
 	logtest.Expect(t, logtest.ServerDown)
-	skip.Long(t, "it starts routers for a special case")
 	eachMemberDatapath(t, func(t *testing.T, datapath node.Datapath) {
 		const tlsPort, quicPort = 443, 444
 		w := newWorld(t, false, "a", "b")
@@ -174,15 +171,14 @@ func TestListenersCloseSeparately(t *testing.T) {
 
 // A program gets the router when the one before it ends, and keeps serving while its own fails and starts again.
 func TestMemberOutlivesRouters(t *testing.T) {
-	skip.Long(t, "it starts routers for a special case")
 	eachMemberDatapath(t, func(t *testing.T, datapath node.Datapath) {
 		w := newWorld(t, false, "a")
 		a := w.hosts["a"]
-		var log logBuffer
+		log := logtest.New(t, "a")
 		cfg := a.role("").config()
 		cfg.Datapath = datapath
 		first := a.join(t, cfg)
-		cfg.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
+		cfg.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelWarn}))
 		if datapath == node.Userspace {
 			cfg.TUN = callOn(t, a, func() (*water.Interface, error) { return water.New(water.Config{DeviceType: water.TUN}) })
 		}
@@ -223,7 +219,7 @@ func TestMemberOutlivesRouters(t *testing.T) {
 func TestServerIsReplacedUnderLoad(t *testing.T) {
 	logtest.Expect(t, "serves without a router")
 	eachMemberDatapath(t, func(t *testing.T, datapath node.Datapath) {
-		for _, name := range append(skip.Variants(t, "shared socket", "SO_REUSEPORT"), skip.Size(nil, []string{"no pin"})...) {
+		for _, name := range []string{"shared socket", "SO_REUSEPORT", "no pin"} {
 			t.Run(name, func(t *testing.T) {
 				t.Parallel()
 				replaceUnderLoad(t, datapath, name == "shared socket", name != "no pin")
@@ -372,7 +368,7 @@ func (h *host) embed(t *testing.T, e embedder, socket *os.File) *exec.Cmd {
 	}
 	spec, err := json.Marshal(e)
 	require.NoError(t, err)
-	cmd.Env, cmd.Stderr = append(os.Environ(), embedderVariable+"="+string(spec)), io.MultiWriter(os.Stderr, logtest.Writer(t))
+	cmd.Env, cmd.Stderr = append(os.Environ(), embedderVariable+"="+string(spec)), logtest.NewChecked(t, h.Name())
 	out, err := cmd.StdoutPipe()
 	require.NoError(t, err)
 	require.NoError(t, h.Start(cmd))

@@ -8,13 +8,11 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // If a path silently drops long packets, probes detect that in each mode. TCP's own black hole detection
 // is off, as it is by default.
 func TestMTUBlackHole(t *testing.T) {
-	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
 	onLink := func(t *testing.T, v6 bool) *world {
 		w := oneLink(t, v6)
@@ -58,7 +56,6 @@ func TestMTUBlackHole(t *testing.T) {
 // If the network drops foreign source addresses from only one host, the two directions use different
 // modes, with different MTUs.
 func TestAntiSpoofingOnOneHost(t *testing.T) {
-	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		w := oneLink(t, v6)
@@ -87,7 +84,6 @@ func TestAntiSpoofingOnOneHost(t *testing.T) {
 
 // Services and clients may use the probes' source ports.
 func TestServiceOnProbePort(t *testing.T) {
-	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	w := newWorld(t, false, "a")
 	a, port := w.hosts["a"], uint16(datapath.FirstProbePort+1)

@@ -8,14 +8,12 @@ import (
 
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // After its interface is deleted and recreated, a host still works as an entry host and as a serving
 // host.
 func TestInterfaceMadeAgain(t *testing.T) {
 	logtest.Expect(t, logtest.Outage, "the interface is gone", "address-gone")
-	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel()

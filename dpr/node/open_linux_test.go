@@ -18,7 +18,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/tun"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/rpc"
 )
@@ -62,7 +61,6 @@ func TestControlChannelSendsShortSegments(t *testing.T) {
 }
 
 func TestOnlyAHostWithAPinIsPinned(t *testing.T) {
-	skip.Long(t, "it loads the datapath twice")
 	h := addBareHost(t, lab.NewForTest(t), "a", "192.0.2.1/24")
 	for _, pin := range []string{"", lab.PinDir(t)} {
 		l := openerAt("192.0.2.1")

@@ -23,7 +23,6 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
@@ -323,7 +322,6 @@ func (w *faultWorld) endOutage(t *testing.T, by unix.Signal, hosts ...*host) {
 // No flow breaks when routers in user space are out for four seconds. Meanwhile their hosts serve new
 // connections, and those that are not translated go on.
 func TestUserspaceOutage(t *testing.T) {
-	skip.Long(t, "it takes twenty seconds to use and end flows of all kinds")
 	t.Parallel()
 	for i, hosts := range []string{"ab", "a", "b"} {
 		t.Run(hosts, func(t *testing.T) {
@@ -380,7 +378,6 @@ func (h *host) flushRuleset(t *testing.T) {
 // are reset even if their clients only read.
 func TestUserspaceLosses(t *testing.T) {
 	logtest.Expect(t, logtest.Outage, "changed the nftables table")
-	skip.Long(t, "it waits 11 seconds for a router to be declared dead")
 	t.Parallel()
 	flushed := func(t *testing.T, w *faultWorld, h *host) {
 		h.flushRuleset(t)

@@ -15,7 +15,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
@@ -48,7 +47,7 @@ func (m *mine) logged() string {
 // The log is written by the router's loop, and a check runs three goroutines below the router's own.
 func TestPanicRestartsTheRouter(t *testing.T) {
 	t.Parallel()
-	for _, name := range skip.Variants(t, "check BPF", "log userspace=abc", "check userspace=abc IPv6", "log BPF IPv6") {
+	for _, name := range []string{"check BPF", "log userspace=abc", "check userspace=abc IPv6", "log BPF IPv6"} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			place, m := strings.Fields(name)[0], new(mine)

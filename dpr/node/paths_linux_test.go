@@ -21,7 +21,6 @@ import (
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -310,7 +309,7 @@ func TestPaths(t *testing.T) {
 			mtu: minusTunnel(narrow), upload: exactly(ethernet), download: exactly(ethernet),
 		},
 	}
-	for _, name := range skip.Variants(t, slices.Sorted(maps.Keys(cases))...) {
+	for _, name := range slices.Sorted(maps.Keys(cases)) {
 		path := cases[name]
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -365,7 +364,7 @@ var modeByAntiSpoofing = map[bool]dpr.ForwardingMode{false: dpr.L2, true: dpr.Tu
 // eachReplyPath runs a test in each family for replies that leave directly, and for those that
 // return through the entry host.
 func eachReplyPath(t *testing.T, test func(t *testing.T, v6, antiSpoofing bool)) {
-	for _, antiSpoofing := range skip.Variants(t, false, true) {
+	for _, antiSpoofing := range []bool{false, true} {
 		t.Run(modeByAntiSpoofing[antiSpoofing].String(), func(t *testing.T) {
 			eachFamily(t, func(t *testing.T, v6 bool) { test(t, v6, antiSpoofing) })
 		})
@@ -374,7 +373,6 @@ func eachReplyPath(t *testing.T, test func(t *testing.T, v6, antiSpoofing bool))
 
 // A connection survives a drop in the path MTU, and the tunnel's MTU recovers when the path's does.
 func TestPathChanges(t *testing.T) {
-	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
 	const size = 8 * mebibyte
 	eachFamily(t, func(t *testing.T, v6 bool) {
@@ -397,7 +395,6 @@ func TestPathChanges(t *testing.T) {
 // Connections that it served at its old address are reset.
 func TestPeerMoves(t *testing.T) {
 	logtest.Expect(t, logtest.Outage, "report-refused")
-	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
 	w := newRoutedWorld(t, false, nil)
 	a, b, there := w.hosts["a"], w.hosts["b"], addrsOn(far, 2)
@@ -447,7 +444,6 @@ func (c *conn) downloadWatched(t *testing.T, size int64) time.Duration {
 // The serving host advertises an MSS that fits the tunnel from the entry host, whatever the mode is. Its own
 // clients get the full MSS.
 func TestAdvertisedMSS(t *testing.T) {
-	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	eachReplyPath(t, func(t *testing.T, v6, antiSpoofing bool) {
 		t.Parallel()

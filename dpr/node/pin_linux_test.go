@@ -2,7 +2,6 @@ package node_test
 
 import (
 	"io"
-	"log/slog"
 	"net"
 	"path/filepath"
 	"strings"
@@ -15,7 +14,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
 // A pinnedPair is a world in which a redirects to b. Both pin in the same folder.
@@ -24,7 +23,7 @@ type pinnedPair struct {
 	a, b    *host
 	folder  string
 	configs map[string]node.Config
-	logs    map[string]*logBuffer
+	logs    map[string]*logtest.Log
 	before  map[string][]string // the hosts without nodes
 }
 
@@ -33,13 +32,13 @@ func newPinnedPair(t *testing.T) *pinnedPair {
 	w := newWorld(t, false, "a", "b")
 	p := &pinnedPair{
 		world: w, a: w.hosts["a"], b: w.hosts["b"], folder: lab.PinDir(t),
-		configs: map[string]node.Config{}, logs: map[string]*logBuffer{}, before: map[string][]string{},
+		configs: map[string]node.Config{}, logs: map[string]*logtest.Log{}, before: map[string][]string{},
 	}
 	for name, h := range w.hosts {
 		h.serve(t, port)
-		p.before[name], p.logs[name] = dump(t, h.Host), new(logBuffer)
+		p.before[name], p.logs[name] = dump(t, h.Host), logtest.New(t, name)
 		cfg := h.role("b").config()
-		cfg.Pin, cfg.NoPin, cfg.Logger = p.folder, false, slog.New(slog.NewTextHandler(p.logs[name], nil))
+		cfg.Pin, cfg.NoPin, cfg.Logger = p.folder, false, p.logs[name].Logger()
 		p.configs[name] = cfg
 		h.open(t, cfg)
 	}
@@ -83,7 +82,7 @@ func TestCleanEndRemovesThePins(t *testing.T) {
 			stopping.Wait()
 		},
 	}
-	for _, name := range skip.Variants(t, "entry host first", "serving host first", "together") {
+	for _, name := range []string{"entry host first", "serving host first", "together"} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel() // most of it is waiting
 			p := newPinnedPair(t)
@@ -108,7 +107,6 @@ func (c *conn) finish(t *testing.T) {
 
 // An open connection keeps the state of both hosts, until Remove ends it.
 func TestOpenConnectionKeepsThePins(t *testing.T) {
-	skip.Long(t, "it starts routers for a special case")
 	if !ownProcess(t) { // other tests' children would keep the stopped routers' sockets open
 		return
 	}
@@ -136,7 +134,6 @@ func TestOpenConnectionKeepsThePins(t *testing.T) {
 
 // When an entry host is removed, its peers reset the connections that they serve for it.
 func TestRemoveTellsThePeers(t *testing.T) {
-	skip.Long(t, "TestOpenConnectionKeepsThePins is enough for a short run")
 	if !ownProcess(t) { // other tests' children would keep the stopped routers' sockets open
 		return
 	}
@@ -156,7 +153,6 @@ func TestRemoveTellsThePeers(t *testing.T) {
 
 // Without pinning nothing would translate a connection any more, so a clean end resets it.
 func TestUnpinnedEndResetsTranslatedConnections(t *testing.T) {
-	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	w := newCluster(t, false, map[string]string{"a": "b", "b": ""})
 	a, b := w.hosts["a"], w.hosts["b"]
@@ -172,7 +168,6 @@ func TestUnpinnedEndResetsTranslatedConnections(t *testing.T) {
 
 // A program drains before it exits. Its next run must take connections, even if the state has stayed.
 func TestListenIsNotDrainingAfterARestart(t *testing.T) {
-	skip.Long(t, "it starts several routers after each other")
 	if !ownProcess(t) { // other tests' children would keep the stopped router's sockets open
 		return
 	}

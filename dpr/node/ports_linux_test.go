@@ -14,7 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/dpr/node"
-	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
 // A port that is taken is an error for Open. A program that embeds the router serves alone, and starts the
@@ -29,7 +29,7 @@ func TestPortIsTaken(t *testing.T) {
 		"control channel": {func() (io.Closer, error) { return net.Listen("tcp", ":6080") }, "TunnelPort 6080: "},
 		"reports":         {func() (io.Closer, error) { return net.ListenPacket("udp", ":6082") }, "ReportPort 6082: "},
 	}
-	for _, name := range skip.Variants(t, slices.Sorted(maps.Keys(cases))...) {
+	for _, name := range slices.Sorted(maps.Keys(cases)) {
 		tt := cases[name]
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t, false, "a")
@@ -42,8 +42,8 @@ func TestPortIsTaken(t *testing.T) {
 			require.ErrorIs(t, err, unix.EADDRINUSE)
 			require.ErrorContains(t, err, tt.named)
 
-			var log logBuffer
-			cfg.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
+			log := logtest.New(t, "a")
+			cfg.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelWarn}))
 			m := a.join(t, cfg)
 			a.serveOn(t, callOn(t, a, func() (net.Listener, error) { return m.Listen(service) }))
 			alone := mustDial(t, w.client, a.at(port))

@@ -10,14 +10,12 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // A service has a /64 at each host, and every host serves for all of them. Like any others, these
 // connections are recovered after a restart, and survive the loss of their entry host.
 func TestPrefix(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
-	skip.Long(t, "it starts several routers after each other")
 	t.Parallel()
 	w := newWorld(t, true, "a", "b", "c")
 	prefixes := map[string]netip.Prefix{

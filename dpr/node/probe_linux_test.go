@@ -9,7 +9,6 @@ import (
 
 	"github.com/carom-dpr/carom/internal/eligibility/probe"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // awaitPath waits until the host's path to a peer has the given state and reason.
@@ -28,7 +27,6 @@ func (h *host) awaitPath(t *testing.T, peer string, ok bool, why string) {
 // reason is reported.
 func TestPathCheck(t *testing.T) {
 	logtest.Expect(t, "some of a peer's addresses")
-	skip.Long(t, "it waits for many rounds of probes")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting

@@ -199,7 +199,7 @@ func newBubbleStack(network *dprtest.Network, name string, addr netip.Addr, capt
 	wire, err := network.Join(cable, addr)
 	must(err)
 	stack, err := netstack.New(netstack.Config{
-		Name: name, Addrs: []netip.Prefix{netip.PrefixFrom(addr, 16)}, Wire: wire, Capture: capture, Synctest: true,
+		Name: name, Addrs: []netip.Prefix{netip.PrefixFrom(addr, 16)}, Wire: wire, Capture: capture,
 	})
 	must(err)
 	return stack

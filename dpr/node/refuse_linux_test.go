@@ -14,13 +14,11 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // An invalid configuration gets an error that names the field and the fix, and leaves the host
 // unchanged.
 func TestOpenRefuses(t *testing.T) {
-	skip.Long(t, "it compares the whole host after each of thirty attempts")
 	if !ownProcess(t) { // another test's child would hold the closed TUN between fork and exec
 		return
 	}
@@ -102,7 +100,6 @@ func TestOpenRefuses(t *testing.T) {
 
 // If a capability is missing, Open names it. It needs no more than those.
 func TestOpenWithoutCapabilities(t *testing.T) {
-	skip.Long(t, "it starts several routers after each other")
 	t.Parallel()
 	w := newWorld(t, false, "a")
 	a := w.hosts["a"]

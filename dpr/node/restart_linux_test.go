@@ -14,7 +14,6 @@ import (
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
@@ -51,7 +50,6 @@ func (w *world) openPinned(t *testing.T, sendTo map[string]string, edit func(*no
 // A peer whose router was away for long is queried again. Otherwise its closed connections would go on
 // counting, and its idle ones would be forgotten at their timeout.
 func TestPeerIsQueriedAfterALongRestart(t *testing.T) {
-	skip.Long(t, "a router is away for more than ten seconds")
 	const (
 		timeout = 8 * time.Second  // it is over before the first keepalive
 		outage  = 11 * time.Second // longer than the engine waits for a response
@@ -89,7 +87,6 @@ func TestPeerIsQueriedAfterALongRestart(t *testing.T) {
 // router redirects the owner's connections a second time, here back to the owner.
 func TestTakeoverEndsAcrossARestart(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
-	skip.Long(t, "it waits for a takeover and a restart")
 	withControl(t, func(t *testing.T, fault bool) {
 		w := newWorld(t, false, "a", "b", "c")
 		a, standby, third := w.hosts["a"], w.hosts["b"], w.hosts["c"]
@@ -123,7 +120,6 @@ func TestTakeoverEndsAcrossARestart(t *testing.T) {
 // from it.
 func TestPeerDiesAroundARestart(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
-	skip.Long(t, "it waits 11 seconds for a host to be declared dead")
 	withControl(t, func(t *testing.T, fault bool) {
 		w := newWorld(t, false, "a", "b", "c")
 		a, b := w.hosts["a"], w.hosts["b"]
@@ -152,7 +148,6 @@ func TestPeerDiesAroundARestart(t *testing.T) {
 // the others would blame the network for the next death. Nobody takes their addresses, either.
 func TestRetiredHostsHaveNoVote(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
-	skip.Long(t, "it waits 11 seconds for a host to be declared dead")
 	withControl(t, func(t *testing.T, fault bool) {
 		w := newWorld(t, false, "a", "b", "c", "d", "e", "f")
 		a, c := w.hosts["a"], w.hosts["c"]

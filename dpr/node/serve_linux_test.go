@@ -21,7 +21,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // The protocol between the tests' clients and servers: the server sends its one-byte name as soon as it
@@ -309,7 +308,6 @@ func (w *watched) Read(b []byte) (int, error) {
 
 // A server bound to its host's own address still gets connections that were dialled at a peer.
 func TestBoundServers(t *testing.T) {
-	skip.Long(t, "TestMixedCluster is enough for a short run")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel()

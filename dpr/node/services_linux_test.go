@@ -17,7 +17,6 @@ import (
 	"github.com/carom-dpr/carom/internal/eligibility/checks"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
@@ -26,7 +25,6 @@ import (
 // A host whose server does not listen gets no connections from peers, until it does.
 func TestServerThatDoesNotListen(t *testing.T) {
 	logtest.Expect(t, logtest.ServerDown)
-	skip.Long(t, "it waits for many rounds of health checks")
 	t.Parallel()
 	for _, policy := range []lb.Policy{policies.Stay{}, policies.PowerOfD{}} {
 		t.Run(fmt.Sprintf("%T", policy), func(t *testing.T) {
@@ -61,7 +59,6 @@ func TestServerThatDoesNotListen(t *testing.T) {
 
 // A host that drains redirects new connections to peers and keeps those that it has.
 func TestDrain(t *testing.T) {
-	skip.Long(t, "TestDrainFlags is enough for a short run")
 	t.Parallel()
 	w := newWorld(t, false, "a", "b")
 	a, b := w.hosts["a"], w.hosts["b"]
@@ -102,7 +99,7 @@ func TestDrain(t *testing.T) {
 // A program that learns of its services from elsewhere starts without any, and may lose them all again.
 func TestNoServices(t *testing.T) {
 	t.Parallel()
-	for _, datapath := range skip.Variants(t, node.BPF, node.Userspace) {
+	for _, datapath := range []node.Datapath{node.BPF, node.Userspace} {
 		t.Run(string(datapath), func(t *testing.T) {
 			t.Parallel()
 			w := newWorld(t, false, "a", "b")
@@ -138,7 +135,6 @@ func TestNoServices(t *testing.T) {
 
 // Services with different protocols, ports and policies are balanced independently.
 func TestSeveralServices(t *testing.T) {
-	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		w := newWorld(t, v6, "a", "b")

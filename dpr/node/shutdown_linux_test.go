@@ -21,7 +21,6 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // A stopWorld has three hosts, of which a stops. The clients of a are served by b, and those of b by a. The
@@ -33,13 +32,11 @@ type stopWorld struct {
 	survives bool
 }
 
-// eachStop runs a test on each datapath, with and without pinning. A short run takes one of those whose
-// connections need the router.
+// eachStop runs a test on each datapath, with and without pinning.
 func eachStop(t *testing.T, test func(*testing.T, *stopWorld)) {
 	t.Parallel()
 	logtest.Expect(t, logtest.ServerDown, "their entry host is gone") // each test needs only one of the two services
-	names := skip.Variants(t, "userspace=abc", "userspace=abc unpinned IPv6", "BPF unpinned")
-	for _, name := range append(names, skip.Size(nil, []string{"BPF IPv6"})...) {
+	for _, name := range []string{"userspace=abc", "userspace=abc unpinned IPv6", "BPF unpinned", "BPF IPv6"} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			w := newWorld(t, strings.HasSuffix(name, "IPv6"), "a", "b", "c")
@@ -110,7 +107,6 @@ func TestStopEndsIdleConnections(t *testing.T) {
 }
 
 func TestStopWaitsForSlowResponses(t *testing.T) {
-	skip.Long(t, "its requests take longer than a connection may be idle")
 	eachStop(t, func(t *testing.T, w *stopWorld) {
 		w.a.serveOn(t, w.a.listen(t))
 		w.b.serve(t, port)
@@ -192,7 +188,7 @@ func TestStopSparesClientsThatReuseAPort(t *testing.T) {
 // Close, and the deadline of Shutdown, reset both ends of the connections that need the router.
 func TestStopResetsTheRest(t *testing.T) {
 	t.Parallel()
-	for _, how := range skip.Variants(t, "deadline", "Close") {
+	for _, how := range []string{"deadline", "Close"} {
 		t.Run(how, func(t *testing.T) {
 			eachStop(t, func(t *testing.T, w *stopWorld) {
 				own, foreign := w.a.serveOn(t, w.a.listen(t)), w.b.serve(t, port)
@@ -226,7 +222,6 @@ func TestStopResetsTheRest(t *testing.T) {
 
 // A serving host may be unable to reset a connection, as if its kernel lacks the means. The client must not hang.
 func TestStopResetsClientsOfSilentPeers(t *testing.T) {
-	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	for _, name := range []string{"userspace=a", "BPF"} {
 		t.Run(name, func(t *testing.T) {

@@ -14,7 +14,6 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/dpr/tun"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // Hosts find their addresses and each other, and no warning precedes the first Listen.
@@ -23,7 +22,7 @@ func TestAKeyAndAServiceAreEnough(t *testing.T) {
 	eachMemberDatapath(t, func(t *testing.T, datapath node.Datapath) {
 		w := newWorld(t, false, "a", "b")
 		a, b := w.hosts["a"], w.hosts["b"]
-		var log logBuffer
+		log := logtest.New(t, "all hosts")
 		config := func(h *host) node.Config {
 			cfg := h.role("b").config()
 			cfg.Addr, cfg.Peers, cfg.Datapath, cfg.Period = netip.Addr{}, nil, datapath, 0
@@ -38,7 +37,7 @@ func TestAKeyAndAServiceAreEnough(t *testing.T) {
 		for _, h := range []*host{a, b} {
 			require.NoError(t, h.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), w.client.Addr4()))
 			cfg := config(h)
-			cfg.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
+			cfg.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelWarn}))
 			n := h.join(t, cfg)
 			eventually(t, "a check has found no server", func() bool { return !n.Status().Services[service].Healthy })
 			h.serveOn(t, callOn(t, h, func() (net.Listener, error) { return n.Listen(service) }))
@@ -72,7 +71,6 @@ func TestARouterStartsOnceTheHostHasAnAddress(t *testing.T) {
 
 func TestARouterStartsOnceTheConfigurationAllowsIt(t *testing.T) {
 	logtest.Expect(t, logtest.ServerDown, "are not shared")
-	skip.Long(t, "it waits for ten seconds")
 	t.Parallel()
 	a := newWorld(t, true, "a").hosts["a"]
 	cfg := a.role("").config()
@@ -94,7 +92,6 @@ func TestARouterStartsOnceTheConfigurationAllowsIt(t *testing.T) {
 
 // A script may start the next router while the kernel still closes the TUN of one that was killed.
 func TestStartOutwaitsADyingRouter(t *testing.T) {
-	skip.Long(t, "it starts a router for a special case")
 	if !ownProcess(t) { // other tests' children would keep the TUN open
 		return
 	}

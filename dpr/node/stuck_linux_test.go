@@ -9,7 +9,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -45,7 +44,6 @@ func (p blockingPicker) Pick(f lb.Flow, now time.Duration) lb.Choice {
 
 // If a router is stuck in its program's code, the kernel serves new connections, and redirected ones go on.
 func TestStuckRouterFailsOpen(t *testing.T) {
-	skip.Long(t, "it waits for a heartbeat to stop")
 	t.Parallel()
 	for _, in := range []string{"log", "policy"} {
 		t.Run(in, func(t *testing.T) { testStuckRouter(t, in) })

@@ -11,7 +11,6 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // suppressResets calls node.SuppressResets on the host, for a range of ports that begins with the service's.
@@ -31,7 +30,6 @@ func requireRefusal(t *testing.T, from *lab.Host, to netip.AddrPort, why string)
 // redirected to a peer survives, whether or not the host's own server is listening yet.
 func TestSuppressResets(t *testing.T) {
 	logtest.Expect(t, logtest.Outage, logtest.ServerDown)
-	skip.Long(t, "it starts several routers after each other")
 	t.Parallel()
 	for name, tt := range map[string]struct {
 		datapath    node.Datapath

@@ -12,7 +12,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // redirected counts the connections that a host has redirected.
@@ -65,7 +64,6 @@ func TestTakeover(t *testing.T) {
 // so for a moment after any outage, and for good if the peer's server has closed its listener.
 func TestSyncWithoutProbes(t *testing.T) {
 	logtest.Expect(t, logtest.ServerDown)
-	skip.Long(t, "it starts routers for a special case")
 	if !ownProcess(t) { // other tests' children would keep the stopped router's sockets open
 		return
 	}
@@ -89,7 +87,6 @@ func TestSyncWithoutProbes(t *testing.T) {
 // when its router then started with the new address, connections at the old one hung.
 func TestAddressReplaced(t *testing.T) {
 	logtest.Expect(t, logtest.Outage, "report-refused", "address-gone")
-	skip.Long(t, "it waits for a takeover and a restart")
 	if !ownProcess(t) { // other tests' children would keep the stopped router's sockets open
 		return
 	}
@@ -121,7 +118,6 @@ func TestAddressReplaced(t *testing.T) {
 // A host that loses its node address falls silent, and a peer takes over. Here it is the only address of
 // its family, so routes vanish with it.
 func TestNodeAddressRemoved(t *testing.T) {
-	skip.Long(t, "it waits for a takeover")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting

@@ -65,7 +65,7 @@ func must(err error) {
 }
 
 func newTestbed(t *testing.T, hosts int) *testbed {
-	c := &testbed{network: dprtest.NewNetwork(1), warnings: logtest.Writer(t)}
+	c := &testbed{network: dprtest.NewNetwork(1), warnings: logtest.NewChecked(t, "all hosts")}
 	c.log.begin = time.Now()
 	c.network.SetFilter(c.passes)
 	for i := range hosts {
@@ -86,7 +86,7 @@ var cable = dprtest.Link{Delay: 50 * time.Microsecond}
 func (c *testbed) join(name string, capture netstack.Capture, own ...netip.Addr) (*dprtest.Endpoint, *netstack.Host) {
 	wire, err := c.network.Join(cable)
 	must(err)
-	cfg := netstack.Config{Name: name, Wire: wire, Capture: capture, Synctest: true}
+	cfg := netstack.Config{Name: name, Wire: wire, Capture: capture}
 	for _, a := range own {
 		cfg.Addrs = append(cfg.Addrs, netip.PrefixFrom(a, 16))
 	}

@@ -12,16 +12,12 @@ import (
 	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 const mebibyte = 1 << 20
 
-// longTransfer returns a transfer size that is large enough to show a connection's cost. It is smaller in a
-// short run.
-func longTransfer() int64 {
-	return skip.Size[int64](2, 64) * mebibyte
-}
+// longTransfer is a size that is large enough to show a connection's cost.
+const longTransfer int64 = 64 * mebibyte
 
 // traffic is what a host has counted between two moments.
 type traffic struct {
@@ -94,7 +90,7 @@ func fragmentCount(t *testing.T, name, value string) uint64 {
 // the replies bypass the entry host.
 func TestRedirectedTransfer(t *testing.T) {
 	t.Parallel()
-	sizes := map[bool]int64{false: 4 * longTransfer(), true: longTransfer() / 2} // by v6
+	sizes := map[bool]int64{false: 4 * longTransfer, true: longTransfer / 2} // by v6
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		w := newCluster(t, v6, map[string]string{"a": "b", "b": ""})
 		a, b, size := w.hosts["a"], w.hosts["b"], sizes[v6]
@@ -152,8 +148,8 @@ func TestLocalConnection(t *testing.T) {
 		c := mustDial(t, w.client, a.at(port))
 		t.Logf("until it is served: engine %v", a.node.Control().Status().Engine.Verdicts)
 		before := a.node.Control().Status()
-		c.download(t, longTransfer())
-		c.upload(t, longTransfer())
+		c.download(t, longTransfer)
+		c.upload(t, longTransfer)
 		d := a.since(before)
 		t.Logf("two transfers: engine %v, capture %+v", d.engine, d.capture)
 		require.Zero(t, d.total)
@@ -166,7 +162,7 @@ func TestLocalConnection(t *testing.T) {
 			return a.since(before).capture.Local >= forgedSYNs
 		})
 		require.Zero(t, a.since(before).total, "they meet the socket")
-		c.download(t, longTransfer())
+		c.download(t, longTransfer)
 		require.NoError(t, c.echo())
 		require.Zero(t, a.since(before).total)
 	})
@@ -174,7 +170,6 @@ func TestLocalConnection(t *testing.T) {
 
 // A spoofed SYN does not harm a redirected connection either.
 func TestRedirectedConnectionMeetsBlindSYN(t *testing.T) {
-	skip.Long(t, "it starts routers for a special case")
 	t.Parallel()
 	w := newCluster(t, false, map[string]string{"a": "b", "b": ""})
 	a := w.hosts["a"]
@@ -182,7 +177,7 @@ func TestRedirectedConnectionMeetsBlindSYN(t *testing.T) {
 	before := a.node.Control().Status()
 	forgeSYNs(t, w, c, a)
 	eventually(t, "the forged SYNs have come", func() bool { return a.since(before).capture.Offloaded >= forgedSYNs })
-	c.download(t, longTransfer())
+	c.download(t, longTransfer)
 	require.NoError(t, c.echo())
 	require.Equal(t, before.Engine.Services[service].RedirectedOut, a.node.Control().Status().Engine.Services[service].RedirectedOut)
 }

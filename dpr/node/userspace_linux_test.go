@@ -14,12 +14,10 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // Hosts in user space pass the tests that were written for BPF; see inUserspace.
 func TestUserspace(t *testing.T) {
-	skip.Long(t, "it repeats many tests")
 	t.Parallel()
 	for _, tt := range []struct {
 		hosts, name string
@@ -40,7 +38,6 @@ func TestUserspace(t *testing.T) {
 // Hosts in user space take over from one with BPF, and the other way round.
 func TestUserspaceTakeover(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
-	skip.Long(t, "it repeats a test")
 	for _, hosts := range []string{"ac over IPv4", "b over IPv6"} {
 		t.Run(inUserspace+hosts, func(t *testing.T) {
 			t.Parallel()
@@ -63,7 +60,7 @@ func TestMixedCluster(t *testing.T) {
 			rows = append(rows, row{hosts, mode, len(rows)%2 == 1})
 		}
 	}
-	for _, tt := range skip.Variants(t, rows...) {
+	for _, tt := range rows {
 		t.Run(inUserspace+tt.userspace+" "+tt.mode.String(), func(t *testing.T) {
 			t.Parallel()
 			w := newRoutedWorld(t, tt.v6, map[string]byte{"b": map[dpr.ForwardingMode]byte{dpr.Tunnel: far}[tt.mode]})

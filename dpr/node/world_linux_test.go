@@ -2,13 +2,11 @@ package node_test
 
 import (
 	"bufio"
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"flag"
 	"fmt"
-	"io"
 	"log/slog"
 	"net/netip"
 	"os"
@@ -27,7 +25,6 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/lab/summary"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/lb"
@@ -38,7 +35,7 @@ import (
 // stacks. Nodes run in this process, or in a child where it is to be killed.
 
 func TestMain(m *testing.M) {
-	slog.SetDefault(slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelWarn})))
+	slog.SetDefault(slog.New(slog.NewTextHandler(os.Stderr, nil))) // in a child, this is the log of its host
 	if spec := os.Getenv(childVariable); spec != "" {
 		os.Exit(runChild(spec))
 	}
@@ -47,7 +44,7 @@ func TestMain(m *testing.M) {
 	}
 	// The parallel tests mostly wait. A cluster with a simulated clock never waits, and would starve the hosts that run by
 	// the real clock. So the tests of such clusters are not parallel, although their subtests may be.
-	parallel := skip.Size("10", "6")
+	parallel := "6"
 	if runtime.NumCPU() == 1 {
 		parallel = "3" // hosts that starve take each other for dead
 	}
@@ -85,7 +82,11 @@ const inUserspace = "userspace="
 // newEmptyWorld creates a world without hosts.
 func newEmptyWorld(t *testing.T) *world {
 	t.Helper()
-	l := lab.NewForTest(t)
+	return newWorldIn(t, lab.NewForTest(t))
+}
+
+// newWorldIn is newEmptyWorld in a given lab.
+func newWorldIn(t *testing.T, l *lab.Lab) *world {
 	logtest.Expect(t, logtest.Late, logtest.Hazards)
 	w := &world{lab: l, hosts: make(map[string]*host)}
 	_, rest, _ := strings.Cut(t.Name(), inUserspace)
@@ -109,14 +110,13 @@ type host struct {
 // families are the versions of IP, by name.
 var families = map[string]bool{"IPv4": false, "IPv6": true}
 
-// eachFamily runs a test over IPv4 and IPv6. In a short run, half of the tests use one and half the
-// other. A subtest whose name ends like "over IPv6" uses only that family.
+// eachFamily runs a test over IPv4 and IPv6. A subtest whose name ends like "over IPv6" uses only that family.
 func eachFamily(t *testing.T, test func(t *testing.T, v6 bool)) {
 	if _, version, named := strings.Cut(t.Name(), "_over_"); named {
 		t.Run(version, func(t *testing.T) { test(t, families[version]) })
 		return
 	}
-	for _, name := range skip.Variants(t, "IPv4", "IPv6") {
+	for _, name := range []string{"IPv4", "IPv6"} {
 		t.Run(name, func(t *testing.T) { test(t, families[name]) })
 	}
 }
@@ -126,6 +126,13 @@ func eachFamily(t *testing.T, test func(t *testing.T, v6 bool)) {
 func newWorld(t *testing.T, v6 bool, names ...string) *world {
 	t.Helper()
 	w := newEmptyWorld(t)
+	w.addHosts(t, v6, names...)
+	return w
+}
+
+// addHosts adds the clients and the hosts of newWorld.
+func (w *world) addHosts(t *testing.T, v6 bool, names ...string) {
+	t.Helper()
 	add := func(name string, last byte) *lab.Host {
 		h, err := w.lab.AddHost(name, addrsOn(near, last)...)
 		require.NoError(t, err)
@@ -135,7 +142,6 @@ func newWorld(t *testing.T, v6 bool, names ...string) *world {
 	for i, name := range names {
 		w.addHost(add(name, byte(i+1)), v6)
 	}
-	return w
 }
 
 // addHost makes a host a member of the cluster.
@@ -199,13 +205,22 @@ func (r role) policy() lb.Policy {
 	return sendTo(r.SendTo)
 }
 
+// loggerFor returns the logger of a configuration, or one whose warnings fail the test if the configuration has none.
+func (h *host) loggerFor(t *testing.T, cfg node.Config) *slog.Logger {
+	if cfg.Logger != nil {
+		return cfg.Logger
+	}
+	return logtest.NewChecked(t, h.Name()).Logger()
+}
+
 // open runs a node in this process.
 func (h *host) open(t *testing.T, cfg node.Config) {
 	t.Helper()
 	if len(h.servers) == 0 {
 		logtest.Expect(t, logtest.ServerDown)
 	}
-	cfg.RequireRouter, cfg.Logger = true, cmp.Or(cfg.Logger, logtest.Logger(t))
+	cfg.RequireRouter = true
+	cfg.Logger = h.loggerFor(t, cfg)
 	require.NoError(t, h.Do(func() (err error) {
 		h.node, err = node.Start(cfg)
 		return err
@@ -334,11 +349,11 @@ func (h *host) launch(t *testing.T, r role) (_ *os.Process, await func()) {
 	return cmd.Process, func() { require.Equal(t, ready, readLine(t, out)) }
 }
 
-// command starts a child. What it logs goes where this process's log goes.
+// command starts a child.
 func (h *host) command(t *testing.T, r role) (*exec.Cmd, *bufio.Reader) {
 	t.Helper()
 	cmd := child(t, r)
-	cmd.Stderr = io.MultiWriter(os.Stderr, logtest.Writer(t))
+	cmd.Stderr = logtest.NewChecked(t, h.Name())
 	out, err := cmd.StdoutPipe()
 	require.NoError(t, err)
 	require.NoError(t, h.Start(cmd))

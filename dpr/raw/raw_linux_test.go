@@ -17,7 +17,6 @@ import (
 	"github.com/carom-dpr/carom/dpr/tun"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/linux/mmsg"
 	"github.com/carom-dpr/carom/internal/linux/segment"
 	"github.com/carom-dpr/carom/internal/linux/vnet"
@@ -50,7 +49,6 @@ type world struct {
 
 func newWorld(t *testing.T) *world {
 	t.Helper()
-	skip.Missing(t, lab.Available()) // nothing here needs BPF
 	l := lab.NewForTest(t)
 	add := func(name, n string) *lab.Host {
 		h, err := l.AddHost(name, prefix("10.1.0."+n+"/24"), prefix("fd01::"+n+"/64"))

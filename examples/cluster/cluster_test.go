@@ -2,7 +2,6 @@ package main
 
 import (
 	"bytes"
-	"flag"
 	"fmt"
 	"io"
 	"os"
@@ -18,6 +17,7 @@ import (
 
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/inmem"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/loadinfo/resource"
 )
@@ -31,19 +31,7 @@ func TestMain(m *testing.M) {
 		os.Args = append(os.Args[:1], strings.Fields(args)...)
 		main()
 	}
-	_ = flag.Set("test.parallel", skip.Size("4", "2")) // only a default: short runs mostly wait
-	goleak.VerifyTestMain(gossipingTests{m})
-}
-
-// gossipingTests give goroutines as long to end as package gossip documents. goleak alone waits for half a second.
-type gossipingTests struct{ *testing.M }
-
-func (m gossipingTests) Run() int {
-	code := m.M.Run()
-	for end := time.Now().Add(10 * time.Second); goleak.Find() != nil && time.Now().Before(end); {
-		time.Sleep(100 * time.Millisecond)
-	}
-	return code
+	goleak.VerifyTestMain(m)
 }
 
 // busyFlags are the flags for many requests on hosts without a limit.
@@ -55,6 +43,7 @@ func runCluster(t *testing.T, link dprtest.Link, args ...string) *result {
 	o, err := parseOptions(append(slices.Clone(busyFlags), args...), io.Discard)
 	require.NoError(t, err)
 	o.link = link
+	o.logOf = func(host string) io.Writer { return logtest.New(t, host) }
 	var out bytes.Buffer
 	build, err := o.network(&out)
 	require.NoError(t, err)
@@ -69,8 +58,17 @@ func runCluster(t *testing.T, link dprtest.Link, args ...string) *result {
 	return r
 }
 
-// requireBalanced checks what must be true on any machine, however busy. CI checks the quality of the
-// balance in a separate run.
+// runInMemory is runCluster for a cluster in memory, on the simulated clock.
+func runInMemory(t *testing.T, link dprtest.Link, args ...string) (r *result) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		defer time.Sleep(time.Minute) // gossip's goroutines may outlive its stop, and need the clock to end
+		r = runCluster(t, link, append([]string{"-net=memory"}, args...)...)
+	})
+	return r
+}
+
+// requireBalanced checks what must be true on any machine, however busy.
 func requireBalanced(t *testing.T, r *result, requests int) {
 	t.Helper()
 	require.Equal(t, requests, r.Requests)
@@ -92,19 +90,17 @@ func requests() int {
 }
 
 func TestMemoryEntryOne(t *testing.T) {
-	t.Parallel()
 	for _, family := range skip.Variants(t, "-6=false", "-6") {
 		n := requests()
-		r := runCluster(t, inmem.PerfectLink, "-net=memory", "-entry=one", fmt.Sprint("-requests=", n), family)
+		r := runInMemory(t, inmem.PerfectLink, "-entry=one", fmt.Sprint("-requests=", n), family)
 		requireBalanced(t, r, n)
 		require.Equal(t, n, r.Hosts[0].Dialled)
 	}
 }
 
 func TestMemoryEntryAll(t *testing.T) {
-	t.Parallel()
 	n := max(requests(), 400) // fewer would not spread evenly
-	r := runCluster(t, inmem.PerfectLink, "-net=memory", "-entry=all", fmt.Sprint("-requests=", n))
+	r := runInMemory(t, inmem.PerfectLink, "-entry=all", fmt.Sprint("-requests=", n))
 	requireBalanced(t, r, n)
 	for _, h := range r.Hosts {
 		require.InDelta(t, n/4, h.Dialled, float64(n)/10)
@@ -113,10 +109,9 @@ func TestMemoryEntryAll(t *testing.T) {
 
 // If more clients dial a host than it can serve, they wait. With carom the other hosts serve them.
 func TestOverloadedHostIsRelieved(t *testing.T) {
-	skip.Long(t, "clients queue in real time")
-	args := []string{"-net=memory", "-requests=100", "-service-time=100ms", "-slots=2", "-concurrency=0", "-load=0.8"}
-	without := runCluster(t, inmem.PerfectLink, append(args, "-policy=stay")...)
-	with := runCluster(t, inmem.PerfectLink, args...)
+	args := []string{"-requests=100", "-service-time=100ms", "-slots=2", "-concurrency=0", "-load=0.8"}
+	without := runInMemory(t, inmem.PerfectLink, append(args, "-policy=stay")...)
+	with := runInMemory(t, inmem.PerfectLink, args...)
 	for _, r := range []*result{without, with} {
 		require.Equal(t, 100, r.Requests)
 		require.Zero(t, r.Failed, r.firstError)
@@ -135,15 +130,17 @@ func TestOverloadedHostIsRelieved(t *testing.T) {
 	require.True(t, strings.HasSuffix(text, nextSteps))
 }
 
+// With gossipAndDNS, hosts find each other by gossip, and clients find the hosts by the cluster's name.
+var gossipAndDNS = []string{"-gossip=memberlist", "-dns", fmt.Sprint("-requests=", requests())}
+
 func TestMemoryGossipAndDNS(t *testing.T) {
-	t.Parallel()
-	testGossipAndDNS(t, "memory")
+	requireAllFound(t, runInMemory(t, inmem.PerfectLink, gossipAndDNS...))
 }
 
-// Hosts find each other by gossip, and clients find the hosts by the cluster's name.
-func testGossipAndDNS(t *testing.T, network string) {
+// requireAllFound checks a run with gossipAndDNS.
+func requireAllFound(t *testing.T, r *result) {
+	t.Helper()
 	n := requests()
-	r := runCluster(t, inmem.PerfectLink, "-net="+network, "-gossip=memberlist", "-dns", fmt.Sprint("-requests=", n))
 	requireBalanced(t, r, n)
 	for _, h := range r.Hosts {
 		require.InDelta(t, n/4, h.Dialled, float64(n)/8, "the DNS answers name all hosts")
@@ -177,9 +174,8 @@ func TestRuns(t *testing.T) {
 }
 
 func TestMemoryStay(t *testing.T) {
-	t.Parallel()
 	n := skip.Size(100, 300)
-	r := runCluster(t, inmem.PerfectLink, "-net=memory", "-entry=one", "-policy=stay", fmt.Sprint("-requests=", n))
+	r := runInMemory(t, inmem.PerfectLink, "-entry=one", "-policy=stay", fmt.Sprint("-requests=", n))
 	require.Equal(t, n, r.Hosts[0].Served)
 	require.Zero(t, r.Failed, r.firstError)
 }
@@ -187,12 +183,11 @@ func TestMemoryStay(t *testing.T) {
 // Packets get lost, reordered and duplicated, between clients and hosts and inside tunnels. Every
 // connection must still succeed.
 func TestMemoryBadNetwork(t *testing.T) {
-	skip.Long(t, "lost packets are repeated in real time")
 	bad := dprtest.Link{
 		MTU: 1500, Queue: 4096,
 		Loss: 0.01, Duplicate: 0.01, Delay: 200 * time.Microsecond, Jitter: time.Millisecond,
 	}
-	r := runCluster(t, bad, "-net=memory", "-entry=one", "-requests=400", "-concurrency=32")
+	r := runInMemory(t, bad, "-entry=one", "-requests=400", "-concurrency=32")
 	require.Equal(t, 400, r.Requests)
 	require.Zero(t, r.Failed, r.firstError)
 	require.Zero(t, r.WrongSource)

@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/launch"
@@ -40,6 +41,18 @@ func newKernelCluster(ctx context.Context, o options) (cluster, error) {
 		return nil, fmt.Errorf("%w (%w)", errNoKernelCluster, err)
 	}
 	return c, nil
+}
+
+// Close stops the cluster, and passes on what its routers have logged.
+func (c *kernelCluster) Close() error {
+	routers := slices.Clone(c.Routers)
+	err := c.Cluster.Close()
+	for i, router := range routers {
+		if router != nil && c.o.logOf != nil {
+			fmt.Fprint(c.o.logOf(hostName(i)), router.Output())
+		}
+	}
+	return err
 }
 
 func port(ipv6 bool, g group, i int) lab.Port {

@@ -20,8 +20,8 @@ import (
 func TestKernelEntryOne(t *testing.T) {
 	lab.Require(t)
 	t.Parallel()
-	for _, server := range skip.Variants(t, "builtin", "container") {
-		for _, family := range skip.Variants(t, "-6=false", "-6") {
+	for _, server := range []string{"builtin", "container"} {
+		for _, family := range []string{"-6=false", "-6"} {
 			t.Run(server+family, func(t *testing.T) {
 				t.Parallel()
 				n := requests()
@@ -34,10 +34,9 @@ func TestKernelEntryOne(t *testing.T) {
 }
 
 func TestKernelGossipAndDNS(t *testing.T) {
-	skip.Long(t, "it starts four more routers")
 	lab.Require(t)
 	t.Parallel()
-	testGossipAndDNS(t, "kernel")
+	requireAllFound(t, runCluster(t, inmem.PerfectLink, append([]string{"-net=kernel"}, gossipAndDNS...)...))
 }
 
 // A reply to a dial that the check does not know counts as wrong.

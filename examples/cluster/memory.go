@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"net/netip"
+	"os"
 	"slices"
 	"sync"
 	"time"
@@ -64,7 +66,11 @@ func (c *memoryCluster) addHost(r *routerRole) error {
 	if err != nil {
 		return err
 	}
-	cfg, err := r.config()
+	var log io.Writer = os.Stderr
+	if c.o.logOf != nil {
+		log = c.o.logOf(r.ID)
+	}
+	cfg, err := r.config(log)
 	if err != nil {
 		return err
 	}

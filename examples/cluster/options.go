@@ -34,6 +34,8 @@ type options struct {
 	JSON        string
 	// link is each host's connection to the network in memory.
 	link dprtest.Link
+	// logOf, unless it is nil, returns where a host's whole log goes. Otherwise only errors are shown.
+	logOf func(host string) io.Writer
 }
 
 // entries maps the values of -entry to those of the simulator.

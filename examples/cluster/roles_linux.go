@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net"
 	"net/netip"
+	"os"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr/node"
@@ -19,7 +20,7 @@ func runIfChild() { launch.Main(new(routerRole), new(serverRole), new(clientRole
 
 // Run runs a router, which is ready when it knows that all hosts are up.
 func (r *routerRole) Run(ctx context.Context) error {
-	cfg, err := r.config()
+	cfg, err := r.config(os.Stderr)
 	if err != nil {
 		return err
 	}

@@ -5,10 +5,10 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"net"
 	"net/netip"
-	"os"
 
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/load/reports"
@@ -29,18 +29,23 @@ type routerRole struct {
 	Datapath node.Datapath
 	Gossip   bool // instead of broadcast
 	DNS      bool // also run a name server
+	LogLevel slog.Level
 }
 
 // router returns the settings of the i-th host's router.
 func (o *options) router(i int) *routerRole {
+	level := slog.LevelError
+	if o.logOf != nil {
+		level = slog.LevelInfo
+	}
 	return &routerRole{
 		ID: hostName(i), Addr: address(o.IPv6, hosts, i), Peers: o.hostAddrs(reports.DefaultPort, 0), Key: clusterKey, Policy: o.Policy,
-		Datapath: node.Datapath(o.Datapath), Gossip: o.Gossip == "memberlist", DNS: o.DNS,
+		Datapath: node.Datapath(o.Datapath), Gossip: o.Gossip == "memberlist", DNS: o.DNS, LogLevel: level,
 	}
 }
 
 // config returns the node's configuration, for reports by broadcast.
-func (r *routerRole) config() (node.Config, error) {
+func (r *routerRole) config(log io.Writer) (node.Config, error) {
 	policy, err := policies.Parse(r.Policy)
 	return node.Config{
 		ID:       r.ID,
@@ -48,7 +53,7 @@ func (r *routerRole) config() (node.Config, error) {
 		Services: []node.Service{{Name: serviceName, Port: servicePort, Addrs: []netip.Addr{r.Addr}, Policy: policy}},
 		Peers:    r.peers(),
 		Keys:     []string{r.Key},
-		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
+		Logger:   slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: r.LogLevel})),
 	}, err
 }
 

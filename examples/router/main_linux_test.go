@@ -18,6 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
 // childVariable makes this test's executable the program.
@@ -104,7 +105,9 @@ func start(t *testing.T, h *lab.Host) *lab.Process {
 func startRouter(t *testing.T, h *lab.Host) *lab.Process {
 	cmd := exec.Command("/proc/self/exe", "10.0.0.1", h.Addr4().String(), h.Addr6().String())
 	cmd.Env = append(os.Environ(), childVariable+"=1", "CAROM_KEY=the key of a test's cluster")
-	return h.SpawnForTest(t, cmd)
+	router, log := h.SpawnForTest(t, cmd), logtest.New(t, h.Name())
+	t.Cleanup(func() { fmt.Fprint(log, router.Output()) })
+	return router
 }
 
 type connection struct {

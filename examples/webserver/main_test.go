@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
 // childVariable makes this test's executable the program, on a host of that name.
@@ -83,7 +84,7 @@ func start(t *testing.T, h, gateway *lab.Host) *lab.Process {
 	require.NoError(t, h.AddRoute(netip.MustParsePrefix("0.0.0.0/0"), gateway.Addr4()))
 	cmd := exec.Command("/proc/self/exe")
 	cmd.Env = append(os.Environ(), childVariable+"="+h.Name(), "CAROM_KEY=00112233445566778899aabbccddeeff")
-	cmd.Stderr = os.Stderr
+	cmd.Stderr = logtest.New(t, h.Name())
 	cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWUTS, Unshareflags: syscall.CLONE_NEWNS}
 	return h.SpawnForTest(t, cmd)
 }

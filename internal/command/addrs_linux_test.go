@@ -8,12 +8,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/command/config"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // Hosts with the same text for their addresses and peers form a cluster.
 func TestOneFileForAllHosts(t *testing.T) {
-	skip.Long(t, "routers take seconds to find each other")
 	t.Parallel()
 	s := newSite(t)
 	const shared = "addr: 10.2.0.0/24\nservices: {name: web, port: 80, addrs: eth0}\npeers: [10.2.0.1, 10.2.0.2]\npin: ''\n" + keys

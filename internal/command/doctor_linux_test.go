@@ -22,13 +22,11 @@ import (
 	"github.com/carom-dpr/carom/internal/inspect/doctor"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // The doctor finds problems between hosts, and says how to fix them.
 func TestDoctor(t *testing.T) {
 	logtest.Expect(t, "report-refused")
-	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
 	s := newSiteOf(t, "a", "b", "c", "d")
 	a, b, c, d := s.hosts[0], s.hosts[1], s.hosts[2], s.hosts[3]
@@ -64,7 +62,6 @@ func TestDoctor(t *testing.T) {
 
 // Behind a firewall, the first advice names all ports. A closed tunnel port alone is a note, since L2 works.
 func TestDoctorBehindFirewall(t *testing.T) {
-	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
 	s := newSite(t)
 	a := s.hosts[0]
@@ -109,7 +106,6 @@ func TestRemoveWithoutConfiguration(t *testing.T) {
 // Two clusters share a network. They do not mix, and neither reports a fault, not even a host that is alone.
 func TestDoctorOfTwoClusters(t *testing.T) {
 	logtest.Expect(t, "report-refused")
-	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
 	const gossip, first = "transport: gossip\n", "peers: 10.2.0.1\n"
 	otherKeys := strings.Replace(keys, "0011", "1100", 1)
@@ -158,7 +154,6 @@ func (h *siteHost) awaitFinding(what, level, text string) (list []doctor.Finding
 
 // If reports are not sent, or do not arrive, no port is blamed.
 func TestDoctorOfUnlistedHosts(t *testing.T) {
-	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
 	s := newSite(t)
 	a, b := s.hosts[0], s.hosts[1]
@@ -183,7 +178,6 @@ func TestDoctorOfUnlistedHosts(t *testing.T) {
 // An address that one host has at a time is no fault of either.
 func TestDoctorBesideVRRP(t *testing.T) {
 	logtest.Expect(t, "address-gone")
-	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
 	s := newSite(t)
 	a, b := s.hosts[0], s.hosts[1]
@@ -205,7 +199,6 @@ func TestDoctorBesideVRRP(t *testing.T) {
 // If two hosts have the same ID, each names the other, and reports no further problems.
 func TestDoctorOfClones(t *testing.T) {
 	logtest.Expect(t, "report-refused")
-	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
 	s := newSiteOf(t, "a", "b", "c")
 	a, b, c := s.hosts[0], s.hosts[1], s.hosts[2]
@@ -230,7 +223,6 @@ func TestDoctorOfClones(t *testing.T) {
 
 // If only a host's router is gone, all say so, and that the host still serves its clients.
 func TestNoRouterThere(t *testing.T) {
-	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
 	s := newSite(t)
 	a, b := s.hosts[0], s.hosts[1]

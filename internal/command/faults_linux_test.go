@@ -24,13 +24,12 @@ import (
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // cutTime is a flag, since some timers take minutes and cannot be configured. A cut that is long
 // enough for them takes too long for most runs:
 //
-//	go test ./internal/command -run TestFaults -v -timeout 1h -args -cut 10m
+//	CAROM_LONG=1 go test ./internal/command -run TestFaults -v -timeout 1h -args -cut 10m
 var cutTime = flag.Duration("cut", 0, "how long TestFaults cuts the network in two, at least; 0 is until both sides have seen it")
 
 // agreeTime is how soon after a fault all routers must see the same cluster.
@@ -285,7 +284,6 @@ func (c *cluster) neighbours(from *siteHost, to []*siteHost) (list []*netlink.Ne
 // restart of their routers. Connections that do not involve the fault never break.
 func TestFaults(t *testing.T) {
 	logtest.Expect(t, logtest.Outage, "report-refused", "pin cannot be used")
-	skip.Long(t, "five hosts wait for eight faults in turn")
 	t.Parallel()
 	for _, transport := range []string{"gossip", "broadcast"} {
 		t.Run(transport, func(t *testing.T) {

@@ -15,7 +15,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // gossipSettings returns the host's configuration with gossip instead of broadcast, with the first host as
@@ -28,7 +27,6 @@ func (h *siteHost) gossipSettings(more string) string {
 // With transport: gossip, the routers find each other, and clients find them by name on any host.
 func TestGossipAndDNS(t *testing.T) {
 	logtest.Expect(t, "configuration not changed")
-	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
 	s := newSite(t)
 	a, b := s.hosts[0], s.hosts[1]

@@ -151,14 +151,13 @@ var statusAt = netip.MustParseAddrPort(config.DefaultHTTP)
 func (h *siteHost) run(settings string) {
 	h.t.Helper()
 	require.NoError(h.t, os.WriteFile(h.config, []byte(settings), 0o600))
-	cmd, level := exec.Command("/proc/self/exe"), "info"
-	cmd.Stderr = h.log
-	if h.log == nil {
-		cmd.Stderr, level = os.Stderr, "warn"
-	}
 	logtest.Expect(h.t, logtest.Late)
-	cmd.Stderr = io.MultiWriter(cmd.Stderr, logtest.Writer(h.t))
-	cmd.Env = append(os.Environ(), childVariable+"=run --level "+level+" --config "+h.config)
+	cmd := exec.Command("/proc/self/exe")
+	cmd.Stderr = logtest.NewChecked(h.t, h.Name())
+	if h.log != nil {
+		cmd.Stderr = io.MultiWriter(cmd.Stderr, h.log)
+	}
+	cmd.Env = append(os.Environ(), childVariable+"=run --config "+h.config)
 	h.router = h.SpawnForTest(h.t, cmd)
 }
 
@@ -270,7 +269,6 @@ func TestBesideNginx(t *testing.T) {
 // The time from the start of the program to the first connection that it handles, and its use of
 // processor time and memory when idle.
 func TestStartAndIdle(t *testing.T) {
-	skip.Long(t, "it measures, so nothing can run beside it")
 	s := newSite(t)
 	a := s.hosts[0]
 	began := time.Now()
@@ -332,7 +330,6 @@ func (h *siteHost) variations() []string {
 
 // During reloads under load, no request fails and nothing leaks.
 func TestReloadsUnderLoad(t *testing.T) {
-	skip.Long(t, "it reloads a hundred times")
 	t.Parallel()
 	const reloads = 60 // of each host, enough to show a leak
 	// Two variations add a service without a server, which a router reports if the next reload is late.

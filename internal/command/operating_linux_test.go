@@ -26,13 +26,12 @@ import (
 	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // docs/OPERATING.md shows what the commands print on four hosts with nginx. After a change to their output,
 // this updates the document:
 //
-//	go test ./internal/command -run TestOperating -args -write
+//	CAROM_LONG=1 go test ./internal/command -run TestOperating -args -write
 var write = flag.Bool("write", false, "write the output of the commands into docs/OPERATING.md, instead of comparing it")
 
 const operating = "../../docs/OPERATING.md"
@@ -120,7 +119,6 @@ func (h *siteHost) command(args string) string {
 
 func TestOperating(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
-	skip.Long(t, "it runs each documented command on four hosts")
 	t.Parallel()
 	s := newFourHosts(t)
 	s.loadFirstHost()

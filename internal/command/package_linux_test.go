@@ -14,7 +14,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // boot starts systemd in a folder with a Debian system: $1, with its processes in the control group $2.
@@ -132,10 +134,8 @@ func (d *debian) files() (all []string) {
 // are open, and removes it. CAROM_DEBIAN is a folder with a minimal Debian with systemd, root, and two versions
 // of the package, 1.deb and 2.deb.
 func TestPackage(t *testing.T) {
-	folder := os.Getenv("CAROM_DEBIAN")
-	if folder == "" {
-		t.Skip("CAROM_DEBIAN is not set")
-	}
+	lab.Require(t)
+	folder := skip.Unset(t, "CAROM_DEBIAN", ".ci/run -all makes the packages, and runs this test")
 	logtest.Expect(t, logtest.Outage) // the router is killed, and purged with open connections
 	s := newSite(t)
 	b := s.hosts[1]

@@ -19,7 +19,6 @@ import (
 // The page works with the real API. With the link from "carom page" it shows the cluster, and can drain another
 // host with the keyboard.
 func TestPage(t *testing.T) {
-	skip.Long(t, "it needs a browser and four hosts")
 	path := skip.Without(t, "chromium")
 	t.Parallel()
 	s := newFourHosts(t)

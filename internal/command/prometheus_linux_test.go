@@ -111,7 +111,6 @@ func plots(t *testing.T) map[string]string {
 // A Prometheus that scrapes a cluster has all metrics for the dashboard and the alerts, and notices when a router
 // has stopped.
 func TestPrometheus(t *testing.T) {
-	skip.Long(t, "it waits for a real Prometheus")
 	path := skip.Without(t, "prometheus")
 	t.Parallel()
 	s := newSite(t)

@@ -30,7 +30,6 @@ type departure struct {
 
 // newDeparture starts a cluster. The configurations are those of siteHost.settings with a pin folder, after edit.
 func newDeparture(t *testing.T, edit func(string) string, names ...string) *departure {
-	skip.Long(t, "routers take seconds to notice each change")
 	t.Parallel()
 	e := &departure{site: newSiteOf(t, names...), t: t, settings: map[*siteHost]string{}, logs: map[*siteHost]*syncBuffer{}}
 	e.others, e.leaver = e.hosts[:len(names)-1], e.hosts[len(names)-1]

@@ -48,7 +48,6 @@ func (s *site) restart(h *siteHost) {
 // After a reboot, a host with a guard does not reset unknown connections. Once its router runs, and no peer has
 // them, it does.
 func TestGuard(t *testing.T) {
-	skip.Long(t, "it boots hosts")
 	t.Parallel()
 	s := newSite(t)
 	a := s.hosts[0]

@@ -59,8 +59,16 @@ var available = sync.OnceValue(func() error {
 	return errors.Join(ns.Close(), removeNamespace(name))
 })
 
-// Require skips a test if labs cannot be created, or if this machine gives their hosts no TUN or no BPF.
+// Require makes a test a long one, since hosts in a lab run by the real clock. It also skips the test if labs cannot be
+// created, or if this machine gives their hosts no TUN or no BPF.
 func Require(t skip.TB) {
+	t.Helper()
+	skip.RealClock(t)
+	requireKernel(t)
+}
+
+// requireKernel skips a test if the kernel, or this process's privileges, do not suffice for a lab with routers.
+func requireKernel(t skip.TB) {
 	t.Helper()
 	skip.Missing(t, Available())
 	skip.Missing(t, probeDevices())

@@ -23,6 +23,14 @@ type TB interface {
 func NewForTest(t TB) *Lab {
 	t.Helper()
 	Require(t)
+	return NewForUntimedTest(t)
+}
+
+// NewForUntimedTest is [NewForTest] for a test that also belongs to a short run. No delay may change the test's result,
+// even if the whole machine stands still for seconds.
+func NewForUntimedTest(t TB) *Lab {
+	t.Helper()
+	requireKernel(t)
 	l, err := New()
 	failOn(t, err)
 	t.Cleanup(func() { failOn(t, l.Close()) })

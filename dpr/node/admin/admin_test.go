@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -22,54 +23,56 @@ func request(h http.Handler, method, url string) (code int, body string) {
 }
 
 func TestHandler(t *testing.T) {
-	c := nodetest.New(t, 2, node.Config{Services: []node.Service{{Name: "web", Port: 80}}})
-	for i := range 2 {
-		ln, err := c.Node(i).Listen("web")
-		require.NoError(t, err)
-		go http.Serve(ln, http.NotFoundHandler())
-	}
-	c.WaitReady()
-	h := admin.Handler(c.Node(0), "admin.example")
-	const redirected = `carom_flows_decided_total{outcome="redirected",service="web"} `
-	_, body := request(h, "GET", "http://localhost/metrics")
-	require.Contains(t, body, redirected+"0\n")
-
-	c.Node(0).Drain(node.StopServing)
-	require.Eventually(t, func() bool {
-		return slices.ContainsFunc(c.Node(0).Status().Hosts, func(h node.HostStatus) bool { return h.ID == "host0" && h.Excluded["web"] != "" })
-	}, time.Minute, time.Millisecond)
-	conn, err := c.Dial(t.Context(), "tcp", "host0:80")
-	require.NoError(t, err)
-	defer conn.Close()
-
-	for _, tt := range []struct {
-		method, url string
-		code        int
-		says        string
-	}{
-		{"GET", "http://any.example/metrics", 200, redirected + "1\n"},
-		{"GET", "http://any.example/healthz", 200, "draining"},
-		{"GET", "http://admin.example/", 200, "<html"},
-		{"GET", "http://host0/console/", 200, "<html"},
-		{"GET", "http://127.0.0.1/api/hosts/host1", 200, `"taken":1,`},
-		{"GET", "http://any.example/api/cluster", http.StatusMisdirectedRequest, "admin.Handler"},
-		{"GET", "http://localhost/api/flows", http.StatusForbidden, "carom page"},
-		{"POST", "http://localhost/api/hosts/host1/drain", http.StatusForbidden, "carom page"},
-		{"GET", "http://localhost/api/page", http.StatusNotFound, ""},
-	} {
-		code, body := request(h, tt.method, tt.url)
-		require.Equal(t, tt.code, code, tt.url)
-		require.Contains(t, body, tt.says, tt.url)
-	}
-
-	conn.Close()
-	require.NoError(t, c.Node(0).Close())
-	_, body = request(h, "GET", "http://localhost/metrics")
-	require.Contains(t, body, "carom_router_running 0\n")
-	for _, h := range []http.Handler{h, admin.Handler(nil)} {
-		for _, path := range []string{"/healthz", "/api/cluster", "/api/history", "/api/hosts/host1"} {
-			code, _ := request(h, "GET", "http://localhost"+path)
-			require.Equal(t, http.StatusServiceUnavailable, code, path)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.New(t, 2, node.Config{Services: []node.Service{{Name: "web", Port: 80}}})
+		for i := range 2 {
+			ln, err := c.Node(i).Listen("web")
+			require.NoError(t, err)
+			go http.Serve(ln, http.NotFoundHandler())
 		}
-	}
+		c.WaitReady()
+		h := admin.Handler(c.Node(0), "admin.example")
+		const redirected = `carom_flows_decided_total{outcome="redirected",service="web"} `
+		_, body := request(h, "GET", "http://localhost/metrics")
+		require.Contains(t, body, redirected+"0\n")
+
+		c.Node(0).Drain(node.StopServing)
+		require.Eventually(t, func() bool {
+			return slices.ContainsFunc(c.Node(0).Status().Hosts, func(h node.HostStatus) bool { return h.ID == "host0" && h.Excluded["web"] != "" })
+		}, time.Minute, time.Millisecond)
+		conn, err := c.Dial(t.Context(), "tcp", "host0:80")
+		require.NoError(t, err)
+		defer conn.Close()
+
+		for _, tt := range []struct {
+			method, url string
+			code        int
+			says        string
+		}{
+			{"GET", "http://any.example/metrics", 200, redirected + "1\n"},
+			{"GET", "http://any.example/healthz", 200, "draining"},
+			{"GET", "http://admin.example/", 200, "<html"},
+			{"GET", "http://host0/console/", 200, "<html"},
+			{"GET", "http://127.0.0.1/api/hosts/host1", 200, `"taken":1,`},
+			{"GET", "http://any.example/api/cluster", http.StatusMisdirectedRequest, "admin.Handler"},
+			{"GET", "http://localhost/api/flows", http.StatusForbidden, "carom page"},
+			{"POST", "http://localhost/api/hosts/host1/drain", http.StatusForbidden, "carom page"},
+			{"GET", "http://localhost/api/page", http.StatusNotFound, ""},
+		} {
+			code, body := request(h, tt.method, tt.url)
+			require.Equal(t, tt.code, code, tt.url)
+			require.Contains(t, body, tt.says, tt.url)
+		}
+
+		conn.Close()
+		require.NoError(t, c.Node(0).Close())
+		_, body = request(h, "GET", "http://localhost/metrics")
+		require.Contains(t, body, "carom_router_running 0\n")
+		for _, h := range []http.Handler{h, admin.Handler(nil)} {
+			for _, path := range []string{"/healthz", "/api/cluster", "/api/history", "/api/hosts/host1"} {
+				code, _ := request(h, "GET", "http://localhost"+path)
+				require.Equal(t, http.StatusServiceUnavailable, code, path)
+			}
+		}
+	})
 }

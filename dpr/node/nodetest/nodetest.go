@@ -10,13 +10,26 @@
 // its servers' health, redirects packets and shuts down as on Linux. What needs a kernel is missing: nodes probe no
 // paths, take over no addresses and adopt no sockets, and no connection survives its router.
 // Connections are no [*net.TCPConn]s, and a [node.Service.Check] that dials must use [Cluster.Dial].
+//
+// # The simulated clock
+//
+// Hosts judge each other by how late their reports are, so on the real clock a busy machine can change what a test
+// sees. In a bubble of [testing/synctest] it cannot, and waiting takes no time:
+//
+//	synctest.Test(t, func(t *testing.T) {
+//		c := nodetest.New(t, 3, cfg)
+//		// …
+//	})
+//
+// Call New inside the bubble, with the bubble's t. As always in a bubble, the test must use no real socket, and its own
+// goroutines must end. The end of the test closes the nodes' listeners and all connections, which ends most servers.
+// Go 1.26's race detector can crash when timers fire in a bubble; the flag -cpu 1 makes that rare.
 package nodetest
 
 import (
 	"cmp"
 	"context"
 	"fmt"
-	"log/slog"
 	"net"
 	"net/netip"
 	"slices"
@@ -27,6 +40,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/inmem"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
 // A Cluster is hosts with running nodes, and a client. The hosts are numbered from 0, and their IDs are host0, host1
@@ -49,6 +63,8 @@ const (
 	maxHosts = 250
 	// readyLimit ends the wait for hosts that will never be ready.
 	readyLimit = time.Minute
+	// defaultKey is hexadecimal, since each node would take tens of milliseconds to stretch a passphrase.
+	defaultKey = "00112233445566778899aabbccddeeff"
 )
 
 // New starts a cluster of 1 to 250 hosts, on which no server runs yet: call Listen on each node, and then
@@ -56,11 +72,15 @@ const (
 //
 // Each host gets cfg with its own ID, Addr and Peers, and without Transport, TUN, TemplateFile and the services' Addrs.
 // If cfg.Addr is an IPv6 address, the cluster uses IPv6. By default there is a key, Period is 100 ms, MaxFlows is
-// 4096, and warnings go to the test's log.
+// 4096, and each host's log is printed if the test fails.
 func New(t testing.TB, hosts int, cfg node.Config) *Cluster {
 	t.Helper()
 	if hosts < 1 || hosts > maxHosts {
 		t.Fatalf("nodetest: %d hosts: give 1 to %d", hosts, maxHosts)
+	}
+	var logs []*logtest.Log // they are made first, so that they are printed after the hosts have stopped
+	for i := range hosts {
+		logs = append(logs, logtest.New(t, hostID(i)))
 	}
 	c := &Cluster{t: t, network: inmem.New(inmem.PerfectLink)}
 	t.Cleanup(func() {
@@ -72,11 +92,12 @@ func New(t testing.TB, hosts int, cfg node.Config) *Cluster {
 	if cfg.Addr.Unmap().Is6() {
 		next = netip.MustParsePrefix("2001:db8::/64")
 	}
-	cfg = adapt(t, cfg)
+	cfg = adapt(cfg)
 	for i := range hosts {
 		next = netip.PrefixFrom(next.Addr().Next(), next.Bits())
 		h := &host{cfg: cfg, card: new(card)}
-		h.cfg.ID, h.cfg.Addr = fmt.Sprint("host", i), next.Addr()
+		h.cfg.ID, h.cfg.Addr = hostID(i), next.Addr()
+		h.cfg.Logger = cmp.Or(cfg.Logger, logs[i].Logger())
 		h.Host = c.addHost(h.cfg.ID, next, h.card)
 		c.hosts, cfg.Peers = append(c.hosts, h), append(cfg.Peers, next.Addr().String())
 	}
@@ -88,15 +109,14 @@ func New(t testing.TB, hosts int, cfg node.Config) *Cluster {
 	return c
 }
 
+func hostID(host int) string { return fmt.Sprint("host", host) }
+
 // adapt returns what all hosts' configurations have in common.
-func adapt(t testing.TB, cfg node.Config) node.Config {
+func adapt(cfg node.Config) node.Config {
 	cfg.Peers, cfg.Transport, cfg.TUN, cfg.TemplateFile = nil, nil, nil, ""
 	cfg.Period, cfg.MaxFlows = cmp.Or(cfg.Period, 100*time.Millisecond), cmp.Or(cfg.MaxFlows, 4096)
 	if len(cfg.Keys) == 0 {
-		cfg.Keys = []string{"the key of a cluster in memory"}
-	}
-	if cfg.Logger == nil {
-		cfg.Logger = slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: slog.LevelWarn}))
+		cfg.Keys = []string{defaultKey}
 	}
 	cfg.Services = slices.Clone(cfg.Services)
 	for i := range cfg.Services {

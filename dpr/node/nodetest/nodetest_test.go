@@ -11,6 +11,7 @@ import (
 	"regexp"
 	"runtime"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -19,15 +20,14 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/dpr/node/nodetest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // limit ends a test that hangs; no result depends on it.
 const limit, poll = time.Minute, 10 * time.Millisecond
 
 func web(t testing.TB) node.Config {
-	logtest.Expect(t, logtest.Late, logtest.ServerDown) // the servers start when all nodes have
-	return node.Config{Services: []node.Service{{Name: "web", Port: 80}}, Logger: logtest.Logger(t)}
+	logtest.Expect(t, logtest.ServerDown) // the servers start when all nodes have
+	return node.Config{Services: []node.Service{{Name: "web", Port: 80}}, Logger: logtest.NewChecked(t, "all hosts").Logger()}
 }
 
 // serve runs a web server that responds with its host's ID.
@@ -64,11 +64,62 @@ func within(t *testing.T, d time.Duration) context.Context {
 	return ctx
 }
 
+// runInBubble runs a subtest on the simulated clock.
+func runInBubble(t *testing.T, name string, test func(*testing.T)) {
+	t.Run(name, func(t *testing.T) { synctest.Test(t, test) })
+}
+
+// The package's example works on either clock. It leaves its server and an idle connection to the end of the test, and
+// a bubble would notice their goroutines.
+func TestBothClocks(t *testing.T) {
+	test := func(t *testing.T) {
+		c := nodetest.New(t, 2, node.Config{Services: []node.Service{{Name: "web", Port: 80}}})
+		for i := range 2 {
+			ln, err := c.Node(i).Listen("web")
+			require.NoError(t, err)
+			go http.Serve(ln, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "host", i) }))
+		}
+		c.Node(0).Drain(node.StopServing)
+		awaitServer(t, c, "host0", "host1")
+		client := &http.Client{Transport: &http.Transport{DialContext: c.Dial}}
+		response, err := client.Head("http://host1/")
+		require.NoError(t, err)
+		require.NoError(t, response.Body.Close())
+	}
+	t.Run("real", test)
+	runInBubble(t, "simulated", test)
+}
+
+// A printRecorder is a test that can pretend to have failed, and keeps what it would print.
+type printRecorder struct {
+	*testing.T
+	hasFailed bool
+	printed   string
+}
+
+func (r *printRecorder) Failed() bool { return r.hasFailed }
+
+func (r *printRecorder) Logf(format string, args ...any) { r.printed += fmt.Sprintf(format, args...) }
+
+func TestOnlyAFailedTestPrintsTheLogs(t *testing.T) {
+	printed := func(hasFailed bool) string {
+		recorder := &printRecorder{hasFailed: hasFailed}
+		synctest.Test(t, func(t *testing.T) {
+			recorder.T = t
+			nodetest.New(recorder, 2, node.Config{}).WaitReady()
+		})
+		return recorder.printed
+	}
+	require.Empty(t, printed(false))
+	for _, host := range []string{"host0", "host1"} {
+		require.Regexp(t, "the log of "+host+":\n.*level=INFO", printed(true))
+	}
+}
+
 func TestHostsStopAndReturn(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)
 	for name, addr := range map[string]netip.Addr{"IPv4": {}, "IPv6": netip.IPv6Loopback()} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
+		runInBubble(t, name, func(t *testing.T) {
 			cfg := web(t)
 			cfg.Addr = addr
 			c := nodetest.New(t, 2, cfg)
@@ -100,35 +151,35 @@ func TestHostsStopAndReturn(t *testing.T) {
 }
 
 func TestShutdownWaitsForARedirectedRequest(t *testing.T) {
-	t.Parallel()
-	c := nodetest.New(t, 2, web(t))
-	ln, err := c.Node(1).Listen("web")
-	require.NoError(t, err)
-	require.NoError(t, c.Node(0).WaitReady(within(t, limit)))
-	require.Eventually(t, func() bool { return !c.Node(0).Status().Services["web"].Healthy }, limit, poll, "host0 has no server")
-	client, err := c.Dial(within(t, limit), "tcp", "host0:80")
-	require.NoError(t, err)
-	server, err := ln.Accept()
-	require.NoError(t, err)
-	require.Equal(t, client.LocalAddr().String(), server.RemoteAddr().String())
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.New(t, 2, web(t))
+		ln, err := c.Node(1).Listen("web")
+		require.NoError(t, err)
+		require.NoError(t, c.Node(0).WaitReady(within(t, limit)))
+		require.Eventually(t, func() bool { return !c.Node(0).Status().Services["web"].Healthy }, limit, poll, "host0 has no server")
+		client, err := c.Dial(within(t, limit), "tcp", "host0:80")
+		require.NoError(t, err)
+		server, err := ln.Accept()
+		require.NoError(t, err)
+		require.Equal(t, client.LocalAddr().String(), server.RemoteAddr().String())
 
-	ended := make(chan error, 1)
-	go func() { ended <- c.Node(1).Shutdown(within(t, limit)) }()
-	_, err = ln.Accept()
-	require.ErrorIs(t, err, net.ErrClosed)
-	require.Never(t, func() bool { return len(ended) > 0 }, 500*time.Millisecond, poll)
-	fmt.Fprint(server, "late")
-	require.NoError(t, server.Close())
-	response, err := io.ReadAll(client)
-	require.NoError(t, err)
-	require.Equal(t, "late", string(response))
-	require.NoError(t, client.Close())
-	require.NoError(t, <-ended)
+		ended := make(chan error, 1)
+		go func() { ended <- c.Node(1).Shutdown(within(t, limit)) }()
+		_, err = ln.Accept()
+		require.ErrorIs(t, err, net.ErrClosed)
+		require.Never(t, func() bool { return len(ended) > 0 }, 500*time.Millisecond, poll)
+		fmt.Fprint(server, "late")
+		require.NoError(t, server.Close())
+		response, err := io.ReadAll(client)
+		require.NoError(t, err)
+		require.Equal(t, "late", string(response))
+		require.NoError(t, client.Close())
+		require.NoError(t, <-ended)
+	})
 }
 
 // Whichever of its two hosts stops, a connection ends at both ends: by itself if it is idle, and otherwise at the deadline.
 func TestShutdownEndsConnections(t *testing.T) {
-	t.Parallel()
 	for name, tt := range map[string]struct {
 		dialled, stops int
 		isBusy         bool
@@ -136,11 +187,7 @@ func TestShutdownEndsConnections(t *testing.T) {
 		"idle, entry host": {0, 0, false}, "idle, serving host": {0, 1, false}, "idle, not redirected": {1, 1, false},
 		"busy, entry host": {0, 0, true}, "busy, serving host": {0, 1, true},
 	} {
-		t.Run(name, func(t *testing.T) {
-			if name != "idle, entry host" {
-				skip.Long(t, "it waits for seconds")
-			}
-			t.Parallel()
+		runInBubble(t, name, func(t *testing.T) {
 			c := nodetest.New(t, 2, web(t))
 			ln, err := c.Node(1).Listen("web")
 			require.NoError(t, err)
@@ -175,90 +222,92 @@ func TestShutdownEndsConnections(t *testing.T) {
 }
 
 func TestServicesThatAreAddedLater(t *testing.T) {
-	t.Parallel()
-	c := nodetest.New(t, 2, node.Config{})
-	require.NoError(t, c.Node(0).WaitReady(within(t, limit)), "without services, a peer need only be alive")
-	_, err := c.Node(1).Listen("web")
-	require.ErrorContains(t, err, "not among the services")
-	for i := range 2 {
-		cfg := c.Config(i)
-		cfg.Services = []node.Service{
-			{Name: "web", Port: 80, PortEnd: 81, MorePorts: []node.PortRange{{First: 443}}},
-			{Name: "dns", Port: 53, Proto: dpr.UDP},
-		}
-		require.NoError(t, c.Node(i).Reconfigure(cfg))
-	}
-	server := serve(t, c.Node(1), "web")
-	for _, port := range []string{"80", "81", "443"} {
-		awaitServer(t, c, "host0:"+port, "host1")
-	}
-	require.Contains(t, get(c, "host0:82"), "refused")
-	require.NoError(t, server.Close())
-	require.Contains(t, get(c, "host1:443"), "refused")
-
-	socket, err := c.Node(1).ListenPacket("dns")
-	require.NoError(t, err)
-	ended := make(chan error, 1)
-	go func() {
-		for b := make([]byte, 16); ; {
-			n, from, err := socket.ReadFrom(b)
-			if err != nil {
-				ended <- err
-				return
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.New(t, 2, node.Config{})
+		require.NoError(t, c.Node(0).WaitReady(within(t, limit)), "without services, a peer need only be alive")
+		_, err := c.Node(1).Listen("web")
+		require.ErrorContains(t, err, "not among the services")
+		for i := range 2 {
+			cfg := c.Config(i)
+			cfg.Services = []node.Service{
+				{Name: "web", Port: 80, PortEnd: 81, MorePorts: []node.PortRange{{First: 443}}},
+				{Name: "dns", Port: 53, Proto: dpr.UDP},
 			}
-			socket.WriteTo(b[:n], from)
+			require.NoError(t, c.Node(i).Reconfigure(cfg))
 		}
-	}()
-	require.Eventually(t, func() bool {
-		client, err := c.Dial(t.Context(), "udp", "host0:53")
-		if err != nil {
-			return false
+		server := serve(t, c.Node(1), "web")
+		for _, port := range []string{"80", "81", "443"} {
+			awaitServer(t, c, "host0:"+port, "host1")
 		}
-		defer client.Close()
-		client.SetDeadline(time.Now().Add(200 * time.Millisecond))
-		fmt.Fprint(client, "x")
-		_, err = client.Read(make([]byte, 1))
-		return err == nil
-	}, limit, poll)
-	require.Positive(t, c.Node(1).Status().Services["dns"].RedirectedIn)
-	require.NoError(t, socket.Close())
-	require.ErrorIs(t, <-ended, net.ErrClosed)
+		require.Contains(t, get(c, "host0:82"), "refused")
+		require.NoError(t, server.Close())
+		require.Contains(t, get(c, "host1:443"), "refused")
+
+		socket, err := c.Node(1).ListenPacket("dns")
+		require.NoError(t, err)
+		ended := make(chan error, 1)
+		go func() {
+			for b := make([]byte, 16); ; {
+				n, from, err := socket.ReadFrom(b)
+				if err != nil {
+					ended <- err
+					return
+				}
+				socket.WriteTo(b[:n], from)
+			}
+		}()
+		require.Eventually(t, func() bool {
+			client, err := c.Dial(t.Context(), "udp", "host0:53")
+			if err != nil {
+				return false
+			}
+			defer client.Close()
+			client.SetDeadline(time.Now().Add(200 * time.Millisecond))
+			fmt.Fprint(client, "x")
+			_, err = client.Read(make([]byte, 1))
+			return err == nil
+		}, limit, poll)
+		require.Positive(t, c.Node(1).Status().Services["dns"].RedirectedIn)
+		require.NoError(t, socket.Close())
+		require.ErrorIs(t, <-ended, net.ErrClosed)
+	})
 }
 
 func TestWaitReadySaysWhyNoPeerIsUsable(t *testing.T) {
-	logtest.Expect(t, "report-refused")
-	t.Parallel()
-	c := nodetest.New(t, 2, web(t))
-	says := func(want string) {
-		t.Helper()
-		var err error
-		isSaid := func() bool {
-			err = c.Node(0).WaitReady(within(t, poll))
-			return err != nil && regexp.MustCompile(want).MatchString(err.Error())
+	synctest.Test(t, func(t *testing.T) {
+		logtest.Expect(t, "report-refused")
+		c := nodetest.New(t, 2, web(t))
+		says := func(want string) {
+			t.Helper()
+			var err error
+			isSaid := func() bool {
+				err = c.Node(0).WaitReady(within(t, poll))
+				return err != nil && regexp.MustCompile(want).MatchString(err.Error())
+			}
+			require.Eventually(t, isSaid, limit, poll, want)
+			require.ErrorIs(t, err, context.DeadlineExceeded)
 		}
-		require.Eventually(t, isSaid, limit, poll, want)
-		require.ErrorIs(t, err, context.DeadlineExceeded)
-	}
-	says(`host "host1" gets no connections of "web": .*(check|server)`)
-	serve(t, c.Node(1), "web")
-	require.NoError(t, c.Node(0).WaitReady(within(t, limit)))
+		says(`host "host1" gets no connections of "web": .*(check|server)`)
+		serve(t, c.Node(1), "web")
+		require.NoError(t, c.Node(0).WaitReady(within(t, limit)))
 
-	cfg := c.Config(1)
-	cfg.Services = nil
-	require.NoError(t, c.Node(1).Reconfigure(cfg))
-	says("none of this host's services")
-
-	const other = "the key of another cluster"
-	for _, keys := range [][]string{{cfg.Keys[0], other}, {other, cfg.Keys[0]}, {other}} {
-		cfg.Keys = keys
+		cfg := c.Config(1)
+		cfg.Services = nil
 		require.NoError(t, c.Node(1).Reconfigure(cfg))
-	}
-	c.Restart(0)
-	says("another key")
+		says("none of this host's services")
 
-	c.Kill(1)
-	c.Restart(0)
-	says("no peer was heard")
+		const other = "the key of another cluster"
+		for _, keys := range [][]string{{cfg.Keys[0], other}, {other, cfg.Keys[0]}, {other}} {
+			cfg.Keys = keys
+			require.NoError(t, c.Node(1).Reconfigure(cfg))
+		}
+		c.Restart(0)
+		says("another key")
+
+		c.Kill(1)
+		c.Restart(0)
+		says("no peer was heard")
+	})
 }
 
 // A fatalRecorder is a test whose failure is expected.
@@ -291,14 +340,14 @@ func TestMistakesFailTheTest(t *testing.T) {
 }
 
 func TestDrainHoldsWhenItReturns(t *testing.T) {
-	cfg := web(t)
-	cfg.Period = 500 * time.Millisecond // so that a busy machine makes no report late
-	c := nodetest.New(t, 2, cfg)
-	serve(t, c.Node(0), "web")
-	serve(t, c.Node(1), "web")
-	c.WaitReady()
-	for drain, want := range map[node.Drain]string{node.StopServing: "host1", node.StopRedirecting: "host0"} {
-		c.Node(0).Drain(drain)
-		require.Equal(t, want, get(c, "host0:80"))
-	}
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.New(t, 2, web(t))
+		serve(t, c.Node(0), "web")
+		serve(t, c.Node(1), "web")
+		c.WaitReady()
+		for drain, want := range map[node.Drain]string{node.StopServing: "host1", node.StopRedirecting: "host0"} {
+			c.Node(0).Drain(drain)
+			require.Equal(t, want, get(c, "host0:80"))
+		}
+	})
 }

@@ -19,10 +19,12 @@ import (
 	"github.com/carom-dpr/carom/internal/inspect"
 	"github.com/carom-dpr/carom/internal/lab/inmem"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // The command runs on host a, and a program that embeds a node on host b. The subcommands see both from both.
 func TestBesideAnEmbeddedRouter(t *testing.T) {
+	skip.RealClock(t) // the subcommands need real sockets, which would stop a simulated clock
 	for name, prefix := range map[string]string{"IPv4": "192.0.2.%d/24", "IPv6": "2001:db8::%d/64"} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -42,7 +44,7 @@ func TestBesideAnEmbeddedRouter(t *testing.T) {
 				func(cfg node.Config) (*node.Node, error) { return cluster.StartNode(hosts[0], cfg) })
 			b, err := cluster.StartNode(hosts[1], node.Config{
 				ID: "b", Addr: addrs[1], Peers: []string{addrs[0].String()}, Period: 100 * time.Millisecond, MaxFlows: 4096, Keys: []string{key},
-				Services: []node.Service{{Name: "web", Port: 80}}, Logger: logtest.Logger(t),
+				Services: []node.Service{{Name: "web", Port: 80}}, Logger: logtest.NewChecked(t, "b").Logger(),
 			})
 			require.NoError(t, err)
 			serveName(t, a.node)

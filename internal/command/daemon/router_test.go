@@ -25,6 +25,8 @@ import (
 	"github.com/carom-dpr/carom/internal/command/cli"
 	"github.com/carom-dpr/carom/internal/command/client"
 	"github.com/carom-dpr/carom/internal/inspect"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 func TestMain(m *testing.M) {
@@ -86,7 +88,7 @@ func startOn(t *testing.T, settings string, open opener) *testRouter {
 	path := filepath.Join(t.TempDir(), "carom.yaml")
 	require.NoError(t, os.WriteFile(path, []byte(settings+listenersFor(path)), 0o600))
 	var err error
-	r.router, err = newRouter(path, open, slog.New(slog.DiscardHandler))
+	r.router, err = newRouter(path, open, logtest.New(t, "the command").Logger())
 	require.NoError(t, err)
 	r.url = "http://" + r.listeners.http.Addr().String()
 	ctx, cancel := context.WithCancel(context.Background())
@@ -216,6 +218,7 @@ func TestHTTP(t *testing.T) {
 
 // Idle HTTP clients use only a limited number of connections, and do not block later ones.
 func TestIdleConnections(t *testing.T) {
+	skip.RealClock(t)
 	r := start(t, goodSettings)
 	var first net.Conn
 	for range inspect.MaxConns + 1 {

@@ -17,7 +17,7 @@ import (
 
 // BenchmarkCapture measures the program's time per packet, for each kind.
 func BenchmarkCapture(b *testing.B) {
-	h, err := lab.NewForTest(b).AddHost("a", netip.MustParsePrefix("10.1.0.2/24"))
+	h, err := lab.NewForUntimedTest(b).AddHost("a", netip.MustParsePrefix("10.1.0.2/24"))
 	require.NoError(b, err)
 	ln, err := h.Listen("tcp", "10.1.0.2:80")
 	require.NoError(b, err)
@@ -73,7 +73,7 @@ func ackFrame(sport, dport uint16) []byte {
 // BenchmarkFlows adds a million flows to the map and finds them again. Each takes a system
 // call.
 func BenchmarkFlows(b *testing.B) {
-	lab.Require(b)
+	lab.NewForUntimedTest(b) // only for its test of the privileges
 	count := 1_000_000
 	if skip.Short() {
 		count = 1000

@@ -17,7 +17,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // eachFamily runs a test over IPv4 and IPv6, attached by TCX and by clsact.
@@ -29,7 +28,7 @@ func eachFamily(t *testing.T, test func(t *testing.T, w *topology, e *fakeEngine
 		family int
 	}
 	all := []variant{{"tcx/IPv4", false, 0}, {"tcx/IPv6", false, 1}, {"clsact/IPv4", true, 0}, {"clsact/IPv6", true, 1}}
-	for _, v := range skip.Variants(t, all...) {
+	for _, v := range all {
 		t.Run(v.name, func(t *testing.T) {
 			w := newTopology(t)
 			e := startEngine(t, w.a, Config{Services: services(w.a), noTCX: v.noTCX}, nil)
@@ -188,7 +187,6 @@ func TestPortReuseInTimeWaitIsANewConnection(t *testing.T) {
 }
 
 func TestUnknownFlowStaysWithTheKernel(t *testing.T) {
-	skip.Long(t, "it loads the programs for a rule that TestPackets covers, too")
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		serveEcho(t, w.a, netip.AddrPortFrom(a, port).String())
 		send(t, w.client, packet(t, client, a, layers.IPProtocolTCP, &layers.TCP{SrcPort: 40001, DstPort: port, Seq: 1, Ack: 1, ACK: true}))
@@ -199,7 +197,6 @@ func TestUnknownFlowStaysWithTheKernel(t *testing.T) {
 }
 
 func TestStaleHeartbeatFailsOpen(t *testing.T) {
-	skip.Long(t, "it loads the programs for a rule that TestProgramState covers, too")
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		to := netip.AddrPortFrom(a, port)
 		serveEcho(t, w.a, to.String())
@@ -275,7 +272,6 @@ func TestFragmentsOfProtocolsWithoutService(t *testing.T) {
 }
 
 func TestErrorsAreNotCaptured(t *testing.T) {
-	skip.Long(t, "it loads the programs for a rule that TestPackets covers, too")
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		to := netip.AddrPortFrom(a, port)
 		serveEcho(t, w.a, to.String())
@@ -353,7 +349,7 @@ func sendSYNBurst(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr
 
 func TestSYNsAboveTheRateStayWithTheKernel(t *testing.T) {
 	const syns, rate = 300, 5 // a minute's worth
-	for _, i := range skip.Variants(t, 0, 1) {
+	for i := range 2 {
 		t.Run([]string{"IPv4", "IPv6"}[i], func(t *testing.T) {
 			w := newTopology(t)
 			e := startEngine(t, w.a, Config{Services: services(w.a), SYNRate: rate}, nil)
@@ -379,7 +375,6 @@ func TestSYNsAboveTheRateStayWithTheKernel(t *testing.T) {
 }
 
 func TestNegativeSYNRateIsNoLimit(t *testing.T) {
-	skip.Long(t, "it loads the programs for a rule that TestProgramState covers, too")
 	w := newTopology(t)
 	e := startEngine(t, w.a, Config{Services: services(w.a), SYNRate: -1}, nil)
 	e.dp.Heartbeat()

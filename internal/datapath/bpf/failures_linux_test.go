@@ -23,7 +23,7 @@ import (
 // Whichever system call fails, the caller learns of it, and nothing is left half set up.
 
 func TestFailuresBeforeThePrograms(t *testing.T) {
-	r := newFailingRig(t)
+	r := newSerialRig(t)
 	for in := range lab.Injections(t) {
 		n := newUnopened(t, r.host, r.config)
 		r.requireReported(in, func() error {
@@ -37,7 +37,7 @@ func TestFailuresBeforeThePrograms(t *testing.T) {
 }
 
 func TestFailuresOfStart(t *testing.T) {
-	r := newFailingRig(t)
+	r := newSerialRig(t)
 	before := listNetwork(t, r.host)
 	cfg, err := r.config.withDefaults()
 	require.NoError(t, err)
@@ -73,7 +73,7 @@ func TestFailuresOfLoading(t *testing.T) {
 }
 
 func TestFailuresOfClose(t *testing.T) {
-	r := newFailingRig(t)
+	r := newSerialRig(t)
 	r.config.noTCX = true
 	for in := range lab.Injections(t) {
 		require.NoError(t, r.host.Do(func() error { return Remove("") }))
@@ -83,7 +83,7 @@ func TestFailuresOfClose(t *testing.T) {
 }
 
 func TestFailuresOfApply(t *testing.T) {
-	r, peer := newFailingRig(t).start(), testPeer(l2Peer)
+	r, peer := newSerialRig(t).start(), testPeer(l2Peer)
 	peer.Counterparts = counterparts(peer.Addrs, addrs(r.host))
 	for in := range lab.Injections(t) {
 		r.requireReported(in, func() error { return r.setPeers([]dpr.Peer{peer}) }, "RouteTo") // the peer keeps its path
@@ -100,7 +100,7 @@ func TestFailuresOfApply(t *testing.T) {
 }
 
 func TestFailuresOfRequests(t *testing.T) {
-	r := newFailingRig(t).start(testPeer(l2Peer))
+	r := newSerialRig(t).start(testPeer(l2Peer))
 	for in := range lab.Injections(t) {
 		r.requireReported(in, func() error { _, err := r.network.FilterPeerAddrs(nil, nil); return err })
 	}
@@ -118,7 +118,7 @@ func TestFailuresOfRequests(t *testing.T) {
 }
 
 func TestFailuresOfRepair(t *testing.T) {
-	r := newFailingRig(t)
+	r := newSerialRig(t)
 	r.config.noTCX = true
 	r.start()
 	for in := range lab.Injections(t) {
@@ -134,7 +134,7 @@ func TestFailuresOfRepair(t *testing.T) {
 }
 
 func TestFailuresOfRestore(t *testing.T) {
-	r := newFailingRig(t)
+	r := newSerialRig(t)
 	r.config.Pin, r.config.keepPinned = lab.PinDir(t), true
 	r.start(testPeer(l2Peer), testPeer(tunnelPeer))
 	require.True(t, r.installs(r.flow(1, tunnelPeer)))
@@ -155,7 +155,7 @@ func TestFailuresOfRestore(t *testing.T) {
 
 // After a failure the next router still finds all that was pinned.
 func TestFailuresOfPinning(t *testing.T) {
-	r := newFailingRig(t)
+	r := newSerialRig(t)
 	r.config.Pin = lab.PinDir(t)
 	r.start(testPeer(l2Peer))
 	for in := range lab.Injections(t) {
@@ -170,7 +170,7 @@ func TestFailuresOfPinning(t *testing.T) {
 }
 
 func TestFailuresOfPinnedLinks(t *testing.T) {
-	r := newFailingRig(t)
+	r := newSerialRig(t)
 	r.config.Pin = lab.PinDir(t)
 	d := r.start().progs
 	attach := func(to netlink.Link) error {
@@ -202,7 +202,7 @@ func (r *rig) strangersDir() (dir string) {
 }
 
 func TestFailuresOfRemoval(t *testing.T) {
-	r := newFailingRig(t).start()
+	r := newSerialRig(t).start()
 	r.config.Pin = lab.PinDir(t)
 	for _, folder := range []string{"", r.config.Pin} {
 		for in := range lab.Injections(t) {
@@ -214,7 +214,7 @@ func TestFailuresOfRemoval(t *testing.T) {
 }
 
 func TestFailuresOfTheFolder(t *testing.T) {
-	r := newFailingRig(t)
+	r := newSerialRig(t)
 	r.config.Pin = lab.PinDir(t)
 	for in := range lab.Injections(t) {
 		require.NoError(t, errors.Join(os.RemoveAll(r.config.Pin), os.MkdirAll(r.strangersDir(), 0o700)))

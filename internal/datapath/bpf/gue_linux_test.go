@@ -12,14 +12,13 @@ import (
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/raw"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // Host a runs the programs, and b reads and writes the tunnel with a socket. Over veth nothing cuts
 // their GSO packets on the way.
 func TestTunnelToASocket(t *testing.T) {
-	for _, i := range skip.Variants(t, 0, 1) {
+	for i := range 2 {
 		t.Run([]string{"IPv4", "IPv6"}[i], func(t *testing.T) {
 			w := newTopology(t)
 			at := func(addrs []netip.Addr, port uint16) netip.AddrPort { return netip.AddrPortFrom(addrs[i], port) }

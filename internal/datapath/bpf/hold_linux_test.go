@@ -223,7 +223,6 @@ func TestTakeoverOfADeadHost(t *testing.T) {
 
 // The next router keeps taken-over addresses and holds before it knows of them.
 func TestTakeoverOutlivesTheRouter(t *testing.T) {
-	skip.Long(t, "it starts several routers after each other")
 	w := newTopology(t)
 	pin, dead := lab.PinDir(t), netip.MustParseAddr("10.1.0.9")
 	setNeighbour(t, w.client, dead, w.a)

@@ -12,12 +12,10 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/relayout"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // State from another version, whose structures differ, is read by field names.
 func TestStateOfAnotherLayout(t *testing.T) {
-	skip.Long(t, "it starts several routers after each other")
 	w := newTopology(t)
 	pin := lab.PinDir(t)
 	b := startEngine(t, w.b, w.config(w.b, false), nil)

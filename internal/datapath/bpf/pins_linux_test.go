@@ -105,7 +105,6 @@ func keysOf(names ...string) (keys []clusterkey.Signer) {
 // A cluster may change its key in any number of steps while a router is down. But a router with another address takes
 // over nothing.
 func TestWhoInheritsPins(t *testing.T) {
-	skip.Long(t, "it starts several routers after each other")
 	w := newTopology(t)
 	pin, peer := lab.PinDir(t), peerAt(w.b, dpr.Tunnel)
 	a, _ := startPinnedEngine(t, w, w.a, pin)
@@ -146,7 +145,6 @@ func startPinnedEngine(t *testing.T, w *topology, h *lab.Host, pin string, edits
 // The serving host keeps translating without a router. The next one shares the NAT table or converts it, and
 // goes on counting.
 func TestServersOutliveTheirRouter(t *testing.T) {
-	skip.Long(t, "it starts several routers after each other")
 	w := newTopology(t)
 	require.NoError(t, w.lab.DropSpoofed(w.b))
 	a := startEngine(t, w.a, w.config(w.a, false), redirectToPeer)
@@ -222,7 +220,6 @@ func dialFrom(t *testing.T, h *lab.Host, from int, to netip.Addr) *net.TCPConn {
 
 // If nothing can be pinned, a router works as without Pin, and logs it.
 func TestPinCannotBeUsed(t *testing.T) {
-	skip.Long(t, "it starts several routers after each other")
 	w := newTopology(t)
 	pin := lab.PinDir(t)
 	for folder, reason := range map[string]string{

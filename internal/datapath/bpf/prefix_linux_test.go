@@ -10,7 +10,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // ownPrefix makes a host accept all packets for a /64 that the client routes to it. It
@@ -27,7 +26,7 @@ func ownPrefix(t *testing.T, w *topology, h *lab.Host, prefix string) netip.Addr
 // sees the same address of its own prefix.
 func TestPrefix(t *testing.T) {
 	t.Parallel()
-	for _, mode := range skip.Variants(t, dpr.L2, dpr.Tunnel, dpr.TunnelAndBack) {
+	for _, mode := range allModes {
 		t.Run(mode.String(), func(t *testing.T) {
 			if mode != dpr.L2 {
 				requireMixedTunnels(t)

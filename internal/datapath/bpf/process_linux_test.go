@@ -16,7 +16,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/tun"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // childEnv makes a process of this test run a router instead of the tests.
@@ -79,7 +78,6 @@ func startChild(t *testing.T, h *lab.Host, l childConfig) *exec.Cmd {
 // A stopped process still holds the TUN and the program. Only the missing heartbeat shows
 // that it is stopped.
 func TestStoppedProcessFailsOpen(t *testing.T) {
-	skip.Long(t, "it waits for a repeated SYN, and nothing can run beside it")
 	w := newSerialTopology(t)
 	serveEcho(t, w.a, ":80")
 	child := startChild(t, w.a, childConfig{})
@@ -92,7 +90,7 @@ func TestStoppedProcessFailsOpen(t *testing.T) {
 }
 
 func TestStartAfterKill(t *testing.T) {
-	for _, noTCX := range skip.Variants(t, false, true) {
+	for _, noTCX := range []bool{false, true} {
 		t.Run(fmt.Sprintf("noTCX=%v", noTCX), func(t *testing.T) {
 			w := newSerialTopology(t)
 			before := dump(t, w.a)

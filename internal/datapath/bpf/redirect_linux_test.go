@@ -14,7 +14,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
@@ -51,7 +50,7 @@ var allModes = []dpr.ForwardingMode{dpr.L2, dpr.Tunnel, dpr.TunnelAndBack}
 func eachMode(t *testing.T, modes []dpr.ForwardingMode, test func(t *testing.T, w *topology, a, b *fakeEngine, mode dpr.ForwardingMode, i int)) {
 	t.Parallel()
 	for _, mode := range modes {
-		for _, i := range skip.Variants(t, 0, 1) {
+		for i := range 2 {
 			t.Run(mode.String()+[]string{"/IPv4", "/IPv6"}[i], func(t *testing.T) {
 				if mode != dpr.L2 && i == 1 {
 					requireMixedTunnels(t)
@@ -90,7 +89,7 @@ func TestConnectionsAreRedirected(t *testing.T) {
 }
 
 func TestDatagramsAreRedirected(t *testing.T) {
-	eachMode(t, skip.Variants(t, allModes...), func(t *testing.T, w *topology, a, b *fakeEngine, mode dpr.ForwardingMode, i int) {
+	eachMode(t, allModes, func(t *testing.T, w *topology, a, b *fakeEngine, mode dpr.ForwardingMode, i int) {
 		frontends := netip.AddrPortFrom(addrs(w.a)[i], 1000)
 		for _, at := range []string{":1000", netip.AddrPortFrom(addrs(w.b)[i], 1000).String()} {
 			server, err := w.b.ListenPacket("udp", at)

@@ -16,7 +16,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // withStubs replaces the programs with ones that let everything pass, and shrinks the maps. Such a datapath loads
@@ -58,13 +57,7 @@ func newRig(t *testing.T) *rig {
 	return newSerialRig(t)
 }
 
-// newFailingRig is for tests that use lab.Injections.
-func newFailingRig(t *testing.T) *rig {
-	t.Helper()
-	skip.Long(t, "it makes each system call fail in turn, and nothing can run beside it")
-	return newSerialRig(t)
-}
-
+// newSerialRig is for tests beside which nothing can run, such as those that use lab.Injections.
 func newSerialRig(t *testing.T) *rig {
 	t.Helper()
 	l := lab.NewForTest(t)

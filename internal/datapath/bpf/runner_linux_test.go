@@ -61,7 +61,7 @@ var (
 // newRunner opens a datapath with tunnels over IPv4 if family is 0, over IPv6 if it is 1.
 func newRunner(t testing.TB, family int, changes ...func(*Config)) *runner {
 	t.Helper()
-	l := lab.NewForTest(t)
+	l := lab.NewForUntimedTest(t)
 	host, err := l.AddHost("a", netip.MustParsePrefix("10.1.0.2/24"), netip.MustParsePrefix("fd01::2/64"))
 	require.NoError(t, err)
 	k := &runner{host: host, tun: openTUN(t, host, "carom0")}

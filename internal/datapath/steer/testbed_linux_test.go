@@ -87,6 +87,7 @@ type testbed struct {
 }
 
 func newHosts(t testing.TB) *testbed {
+	skip.RealClock(t)
 	skip.Missing(t, lab.Available())
 	l, err := lab.New()
 	require.NoError(t, err)

@@ -20,6 +20,7 @@ import (
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/packet/header"
 )
@@ -220,5 +221,7 @@ func TestTargetsOfManyPeers(t *testing.T) {
 		f.table.setTargets(f.listTargets())
 	}
 	require.Len(t, f.table.paths, hosts)
-	require.Less(t, time.Since(began), 30*time.Second)
+	if !skip.Short() { // a slow machine must not fail a short run
+		require.Less(t, time.Since(began), 30*time.Second)
+	}
 }

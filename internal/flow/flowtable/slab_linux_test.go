@@ -10,6 +10,8 @@ import (
 	"unsafe"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 func TestSlabThatCannotBeMapped(t *testing.T) {
@@ -18,9 +20,8 @@ func TestSlabThatCannotBeMapped(t *testing.T) {
 }
 
 func TestOnlyLargeSlabsAskForHugePages(t *testing.T) {
-	if _, err := os.Stat("/sys/kernel/mm/transparent_hugepage"); err != nil {
-		t.Skip(err)
-	}
+	_, err := os.Stat("/sys/kernel/mm/transparent_hugepage")
+	skip.Missing(t, err)
 	advised := func() int {
 		maps, err := os.ReadFile("/proc/self/smaps")
 		require.NoError(t, err)

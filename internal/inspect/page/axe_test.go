@@ -1,7 +1,6 @@
 package page
 
 import (
-	"errors"
 	"os"
 	"testing"
 
@@ -14,10 +13,7 @@ import (
 // variable CAROM_AXE names its file.
 func axe(t *testing.T) string {
 	t.Helper()
-	path := os.Getenv("CAROM_AXE")
-	if path == "" {
-		skip.Missing(t, errors.New("CAROM_AXE names no axe.min.js: npm install axe-core has one"))
-	}
+	path := skip.Unset(t, "CAROM_AXE", "give the path of axe.min.js, which \"npm install axe-core\" fetches")
 	text, err := os.ReadFile(path)
 	require.NoError(t, err)
 	return string(text)

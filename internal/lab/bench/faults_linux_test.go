@@ -13,13 +13,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // Without an event nothing may break, and afterwards nothing is left.
 func TestFaultsWithoutEvent(t *testing.T) {
-	skip.Long(t, "it runs a cluster for seconds")
 	lab.Require(t)
 	t.Setenv("TMPDIR", t.TempDir())
 	r, err := runFaults(t.Context(), &options{events: "none", connections: 24, short: true})

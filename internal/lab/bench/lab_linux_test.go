@@ -9,7 +9,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // TestMain lets the test executable play the roles of the lab's child processes.
@@ -19,7 +18,6 @@ func TestMain(m *testing.M) {
 }
 
 func TestLabMeasuresAndLeavesNothing(t *testing.T) {
-	skip.Long(t, "it measures with each forwarder")
 	lab.Require(t)
 	t.Setenv("TMPDIR", t.TempDir())
 	o := &options{rounds: 2, seconds: 0.1, only: "upload,upload1g,latency,udp", forwarders: []string{direct, caromL2}}
@@ -38,7 +36,6 @@ func TestLabMeasuresAndLeavesNothing(t *testing.T) {
 }
 
 func TestLabMeasuresInUserSpace(t *testing.T) {
-	skip.Long(t, "it measures with several forwarders")
 	lab.Require(t)
 	names := []string{userspaceRouter{Mode: dpr.L2}.name(), userspaceRouter{Water: true, Mode: dpr.Tunnel}.name()}
 	r, err := runLab(t.Context(), &options{rounds: 1, seconds: 0.3, only: "upload,download", forwarders: append(names, direct)})
@@ -53,7 +50,6 @@ func TestLabMeasuresInUserSpace(t *testing.T) {
 }
 
 func TestLabComparesWithBaseline(t *testing.T) {
-	skip.Long(t, "it starts the routers of two builds")
 	lab.Require(t)
 	self, err := os.Executable()
 	require.NoError(t, err)
@@ -66,7 +62,6 @@ func TestLabComparesWithBaseline(t *testing.T) {
 }
 
 func TestLabMeasuresMaps(t *testing.T) {
-	skip.Long(t, "it opens thousands of connections")
 	lab.Require(t)
 	r, err := runLab(t.Context(), &options{only: "maps", forwarders: []string{caromL2}})
 	require.NoError(t, err)

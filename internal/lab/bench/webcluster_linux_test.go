@@ -14,7 +14,6 @@ import (
 // A real cluster gets the simulator's requests through each balancer, serves all of them, and
 // leaves nothing.
 func TestWebCluster(t *testing.T) {
-	skip.Long(t, "it runs a scenario in real time with each balancer")
 	lab.Require(t)
 	skip.Without(t, "haproxy")
 	sc := sim.Scenario{

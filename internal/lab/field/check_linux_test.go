@@ -220,7 +220,6 @@ func testChecksDuringAStart(t *testing.T, datapath string) {
 
 // onBoth runs a test with each datapath, side by side.
 func onBoth(t *testing.T, test func(t *testing.T, datapath string)) {
-	skip.Long(t, "it starts many routers")
 	logtest.Expect(t, logtest.ServerDown) // these hosts have no server
 	for _, datapath := range datapaths {
 		t.Run(datapath, func(t *testing.T) {

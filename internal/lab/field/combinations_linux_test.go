@@ -17,8 +17,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 var (
@@ -170,8 +170,8 @@ var factors = [][]factor{
 // TestCombinations tries random sets of factors. Wherever the client is served without routers, it is with them.
 // Wherever they then redirect nothing, "carom doctor" fails, and names for each peer a cause that is among the factors.
 func TestCombinations(t *testing.T) {
+	lab.Require(t)
 	logtest.Expect(t, logtest.Rescues, logtest.Blocked, logtest.ServerDown, "server-ejected", "br_netfilter")
-	skip.Long(t, "each combination runs a cluster for seconds")
 	var next, working, balanced atomic.Uint64
 	var running sync.WaitGroup
 	for range 4 {

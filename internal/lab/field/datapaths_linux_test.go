@@ -1,6 +1,7 @@
 package field
 
 import (
+	"fmt"
 	"net"
 	"os"
 	"os/exec"
@@ -147,7 +148,7 @@ func checkAllCommands(s *site) {
 func (h *host) moveToUserNamespace() {
 	skip.Without(h.t, "nsenter")
 	if out, status := h.execute(exec.Command(skip.Without(h.t, "unshare"), "--map-root-user", "--net", "true")); status != 0 {
-		h.t.Skip("user namespaces cannot be made: ", out)
+		skip.Missing(h.t, fmt.Errorf("user namespaces cannot be made: %s", out))
 	}
 	file := filepath.Join(h.dir, "pid")
 	h.shellInBackground("exec unshare --map-root-user --net sh -c 'echo $$ >" + file + "; exec sleep infinity'")

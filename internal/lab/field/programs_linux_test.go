@@ -14,18 +14,9 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
-
-// folderOf returns the folder that a variable names, or skips the test.
-func folderOf(t *testing.T, variable string) string {
-	t.Helper()
-	dir := os.Getenv(variable)
-	if dir == "" {
-		t.Skip("it needs a third party's program: set " + variable + " as the test's comment says")
-	}
-	return dir
-}
 
 // replaceServices restarts the routers with other services.
 func (s *site) replaceServices(old, replacement string) {
@@ -56,9 +47,11 @@ func countWords(text string) map[string]int {
 // Each request of a Socket.IO session must reach the same server. Run it as root:
 //
 //	npm install --prefix /tmp/socketio socket.io@4 socket.io-client@4
-//	CAROM_SOCKET_IO=/tmp/socketio/node_modules go test -v -run SocketIO ./internal/lab/field
+//	CAROM_LONG=1 CAROM_SOCKET_IO=/tmp/socketio/node_modules go test -v -run SocketIO ./internal/lab/field
 func TestSocketIO(t *testing.T) {
-	node := "env NODE_PATH=" + folderOf(t, "CAROM_SOCKET_IO") + " " + skip.Without(t, "node") + " testdata/socketio.js "
+	lab.Require(t)
+	modules := skip.Unset(t, "CAROM_SOCKET_IO", "give a folder node_modules with socket.io and socket.io-client")
+	node := "env NODE_PATH=" + modules + " " + skip.Without(t, "node") + " testdata/socketio.js "
 	openSessions := func(s *site, how string) map[string]int {
 		s.awaitChoice("web")
 		servers := countWords(s.client.shell(node + fmt.Sprintf("dial http://198.51.100.1 $(seq -f 192.168.1.%%g 100 %d)", 99+clients)))
@@ -97,16 +90,24 @@ type database struct {
 	bin string
 }
 
-// A query is cancelled by a second connection, which must reach the same server. Run it as root:
-//
-//	CAROM_POSTGRESQL=/usr/lib/postgresql/15/bin go test -v -run PostgreSQL ./internal/lab/field
+// A query is cancelled by a second connection, which must reach the same server.
 func TestPostgreSQL(t *testing.T) {
-	bin := folderOf(t, "CAROM_POSTGRESQL")
+	lab.Require(t)
+	bin := findPostgreSQL(t)
 	situation{
 		name: "primary-and-replica", hosts: 2, noNAT: true,
 		arrange: func(s *site) { database{s, bin}.start() },
 		play:    func(s *site) { database{s, bin}.play() },
 	}.run(t)
+}
+
+// findPostgreSQL returns the folder of PostgreSQL's programs. Debian keeps them out of the path.
+func findPostgreSQL(t *testing.T) string {
+	t.Helper()
+	if servers, _ := filepath.Glob("/usr/lib/postgresql/*/bin/postgres"); len(servers) > 0 { // the pattern is valid
+		return filepath.Dir(servers[0])
+	}
+	return filepath.Dir(skip.Without(t, "postgres"))
 }
 
 // asNobody returns a call of one of PostgreSQL's programs, which do not run as root.

@@ -17,8 +17,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // A situation is something that users meet. Only its name is required.
@@ -128,7 +128,7 @@ var situations = []situation{
 }
 
 func TestSituations(t *testing.T) {
-	skip.Long(t, "each situation runs a cluster for seconds")
+	lab.Require(t)
 	// The first rows wait longest.
 	rows := slices.Concat(limitSituations, hostSituations, hostileSituations, persistenceSituations, attackSituations, handshakeSituations, healthSituations, balanceSituations, addressSituations,
 		collisionSituations, mtuSituations, situations, stateSituations, keySituations, datapathSituations, serverSituations, applicationSituations, firewallSituations)

@@ -1,9 +1,9 @@
-// Package logtest fails a test in which a host logs a warning that the test does not expect. A healthy cluster logs
-// none, so that operators can take each warning seriously.
+// Package logtest keeps the logs of a test's hosts, and prints them if the test fails. It also fails a test in which a
+// host logs a warning that the test does not expect. A healthy cluster logs none, so that operators can take each
+// warning seriously.
 package logtest
 
 import (
-	"io"
 	"log/slog"
 	"regexp"
 	"slices"
@@ -30,7 +30,7 @@ const (
 )
 
 var (
-	mu       sync.Mutex              // guards expected, and all logs
+	mu       sync.Mutex              // guards expected
 	expected = map[string][]string{} // by the name of a test
 )
 
@@ -60,27 +60,44 @@ func Check(t testing.TB, log string) {
 	}
 }
 
-// Writer returns a log that is checked when the test ends. Call Writer before starting a host, so that the host's stop
-// counts. Several goroutines may write.
-func Writer(t testing.TB) io.Writer {
-	l := new(log)
+// A Log is what one host has logged. Several goroutines may use it.
+type Log struct {
+	mu   sync.Mutex
+	text strings.Builder
+}
+
+// New returns a host's log, which is printed when the test ends if it has failed. Call New before starting the host, so
+// that the log has the host's stop, too.
+func New(t testing.TB, host string) *Log {
+	l := new(Log)
 	t.Cleanup(func() {
-		mu.Lock()
-		text := l.text.String()
-		mu.Unlock()
-		Check(t, text)
+		if text := l.String(); t.Failed() && text != "" {
+			t.Logf("the log of %s:\n%s", host, text)
+		}
 	})
 	return l
 }
 
-// Logger returns a logger that writes to a Writer.
-func Logger(t testing.TB) *slog.Logger { return slog.New(slog.NewTextHandler(Writer(t), nil)) }
-
-type log struct{ text strings.Builder }
+// NewChecked is New for a log that must pass [Check] when the test ends.
+func NewChecked(t testing.TB, host string) *Log {
+	l := New(t, host)
+	t.Cleanup(func() { Check(t, l.String()) })
+	return l
+}
 
 // Write implements io.Writer.
-func (l *log) Write(p []byte) (int, error) {
-	mu.Lock()
-	defer mu.Unlock()
+func (l *Log) Write(p []byte) (int, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
 	return l.text.Write(p)
 }
+
+// String returns what was logged so far.
+func (l *Log) String() string {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.text.String()
+}
+
+// Logger returns a logger that writes to the log, from the level Info on.
+func (l *Log) Logger() *slog.Logger { return slog.New(slog.NewTextHandler(l, nil)) }

@@ -1,5 +1,5 @@
 // Package skip decides which tests do not run: those that need something that is missing,
-// and those that take long unless somebody asks for them.
+// and the long ones unless somebody asks for them. A test is long if it is slow, or if a slow machine could fail it.
 package skip
 
 import (
@@ -45,6 +45,17 @@ func Without(t TB, command string) string {
 	return path
 }
 
+// Unset skips a test like Missing if an environment variable is empty, and otherwise returns its value. The argument
+// how says how to get what the variable names.
+func Unset(t TB, variable, how string) string {
+	t.Helper()
+	value := os.Getenv(variable)
+	if value == "" {
+		Missing(t, fmt.Errorf("%s is not set: %s", variable, how))
+	}
+	return value
+}
+
 // BeforeLinux skips a test on kernels that are older than the one that introduced a feature. On later ones
 // the test runs, and so fails if the feature does not work.
 func BeforeLinux(t TB, major, minor int, feature string) {
@@ -68,6 +79,13 @@ func Long(t TB, why string) {
 	if Short() {
 		t.Skip(why + ": CAROM_LONG=1 runs it")
 	}
+}
+
+// RealClock makes a test a long one because its hosts run by the real clock. They take each other's lateness for a
+// fault, so a machine that is slow enough fails such a test, and that must not happen in a short run.
+func RealClock(t TB) {
+	t.Helper()
+	Long(t, "it runs by the real clock")
 }
 
 // Short reports whether long tests are not requested. Tests then check less.

@@ -13,11 +13,9 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 func TestOpenPassesOnFailures(t *testing.T) {
-	skip.Long(t, "the kernel takes a while to close each packet socket")
 	_, h := newLoneHost(t)
 	for in := range lab.Injections(t) {
 		var s *Proxy

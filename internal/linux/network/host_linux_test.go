@@ -19,7 +19,6 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // twoInterfaces returns a host with 192.0.2.1 on eth0 and 198.18.0.1 on eth1.
@@ -107,7 +106,6 @@ func TestFailuresOfOpen(t *testing.T) {
 	h := twoInterfaces(t)
 	open := func() (*Host, error) { return Open(Config{Node: h.Addr4(), Frontends: ips("192.0.2.1")}) }
 	require.NoError(t, h.Do(func() error { return lab.ExhaustDescriptors(open) }))
-	skip.Long(t, "it makes each system call fail in turn, and nothing can run beside it")
 	for in := range lab.Injections(t) {
 		var n *Host
 		err := h.inject(in, func() (err error) { n, err = open(); return err })

@@ -8,7 +8,6 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
-	"log/slog"
 	"net"
 	"net/netip"
 	"runtime"
@@ -21,6 +20,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/lb"
@@ -172,25 +172,8 @@ type testHost struct {
 	sock  *sock
 	table *reports.Table
 	g     *Gossip
-	log   *safeBuffer
+	log   *logtest.Log
 	stop  func()
-}
-
-type safeBuffer struct {
-	mu sync.Mutex
-	b  bytes.Buffer
-}
-
-func (s *safeBuffer) Write(b []byte) (int, error) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.b.Write(b)
-}
-
-func (s *safeBuffer) String() string {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.b.String()
 }
 
 type hostConfig struct {
@@ -218,10 +201,10 @@ func startHost(t *testing.T, n *network, i int, h hostConfig) *testHost {
 		Cluster: h.cluster, ID: h.id, Node: netip.AddrPortFrom(addrOf(h.addr).Addr(), 6080),
 		Services: []reports.LocalService{{Name: "www", Conns: lb.GaugeOf(conns)}},
 	}))
-	s := &testHost{i: i, sock: n.listen(addrOf(h.addr)), table: table, conns: conns, log: new(safeBuffer)}
+	s := &testHost{i: i, sock: n.listen(addrOf(h.addr)), table: table, conns: conns, log: logtest.New(t, h.id)}
 	cfg := Config{
 		Table: table, Conn: s.sock, Listener: s.sock, Dial: s.sock.dial, Keys: h.keys,
-		Seeds: []string{addrOf(1).String()}, Logger: slog.New(slog.NewTextHandler(s.log, nil)),
+		Seeds: []string{addrOf(1).String()}, Logger: s.log.Logger(),
 	}
 	if h.change != nil {
 		h.change(&cfg)

@@ -17,12 +17,13 @@ import (
 	"github.com/hashicorp/memberlist"
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // newIdleGossip returns a Gossip that does not run, and its log. The test calls its parts.
-func newIdleGossip(t *testing.T, cfg Config) (*Gossip, *safeBuffer) {
-	s, log := newNetwork().listen(addrOf(1)), new(safeBuffer)
+func newIdleGossip(t *testing.T, cfg Config) (*Gossip, *logtest.Log) {
+	s, log := newNetwork().listen(addrOf(1)), logtest.New(t, "the host")
 	cfg.Table, cfg.Conn, cfg.Listener = reports.NewTable(reports.TableConfig{}), s, s
 	cfg.Keys = keyring(t, 1)
 	cfg.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug}))

@@ -42,7 +42,7 @@ func (n *nic) inject(pkt []byte) {
 	pb := stack.NewPacketBuffer(stack.PacketBufferOptions{Payload: buffer.MakeWithData(pkt)})
 	d.DeliverNetworkPacket(proto, pb)
 	pb.DecRef()
-	if n.host.cfg.Synctest {
+	if n.host.isPaused {
 		n.host.runStack()
 	}
 }

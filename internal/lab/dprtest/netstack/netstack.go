@@ -1,6 +1,6 @@
 // Package netstack gives tests and demonstrations whole IP hosts in memory: a real TCP/IP
 // stack (gVisor's), connected to a router of this module like a Linux kernel. It works on
-// any system and without privileges.
+// any system and without privileges, in a bubble of testing/synctest and outside of one.
 //
 // A [Host] has two sides. The wire is a [dpr.Device] that stands for the host's network
 // card. The TUN is another one, which a router reads and writes. A packet from the wire or from
@@ -40,9 +40,6 @@ type Config struct {
 	Wire dpr.Device
 	// Capture selects the packets that go to the TUN. Nil captures nothing.
 	Capture Capture
-	// Synctest must be set for a host in a bubble of testing/synctest. Otherwise the stack's idle goroutines keep
-	// the bubble's clock from advancing.
-	Synctest bool
 }
 
 // A Capture reports whether a packet goes to the TUN: one that arrives from the wire or, if
@@ -122,7 +119,8 @@ type Host struct {
 
 	mu sync.Mutex // held while the devices are closed
 
-	stackMu sync.Mutex // held while the stack works; see pollStack
+	isPaused bool       // the stack works only in runStack, because the clock is simulated
+	stackMu  sync.Mutex // held while a paused stack works
 
 	closing   chan struct{}
 	closeOnce sync.Once
@@ -136,10 +134,11 @@ func New(c Config) (*Host, error) {
 		return nil, err
 	}
 	h := &Host{
-		cfg:     c,
-		own:     make(map[netip.Addr]bool),
-		out:     make(chan *stack.PacketBuffer, queueLen),
-		closing: make(chan struct{}),
+		cfg:      c,
+		isPaused: isClockSimulated(),
+		own:      make(map[netip.Addr]bool),
+		out:      make(chan *stack.PacketBuffer, queueLen),
+		closing:  make(chan struct{}),
 	}
 	h.tun.Store(newTUN(h))
 	h.wire = &nic{host: h, mtu: uint32(c.MTU)}
@@ -149,7 +148,7 @@ func New(c Config) (*Host, error) {
 	for _, a := range c.Addrs {
 		h.own[a.Addr()] = true
 	}
-	if c.Synctest {
+	if h.isPaused {
 		h.stack.Pause()
 	}
 	return h, nil
@@ -188,7 +187,7 @@ func (h *Host) Run(ctx context.Context) error {
 			h.closeDevices()
 		}
 	})
-	if h.cfg.Synctest {
+	if h.isPaused {
 		wg.Go(h.pollStack)
 	}
 	recvErr := h.receiveLoop()
@@ -212,7 +211,7 @@ func (h *Host) Close() error {
 	h.closeOnce.Do(func() {
 		h.stackMu.Lock()
 		defer h.stackMu.Unlock()
-		if h.cfg.Synctest {
+		if h.isPaused {
 			h.stack.Resume()
 		}
 		h.stack.Close()

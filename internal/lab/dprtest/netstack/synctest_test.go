@@ -24,7 +24,7 @@ func TestSynctest(t *testing.T) {
 			addr := netip.AddrFrom4([4]byte{198, 18, 0, byte(i + 1)})
 			wire, err := network.Join(dprtest.Link{Delay: time.Millisecond}, addr)
 			require.NoError(t, err)
-			hosts[i], err = New(Config{Name: "x", Addrs: []netip.Prefix{netip.PrefixFrom(addr, 16)}, Wire: wire, Synctest: true})
+			hosts[i], err = New(Config{Name: "x", Addrs: []netip.Prefix{netip.PrefixFrom(addr, 16)}, Wire: wire})
 			require.NoError(t, err)
 			ctx, cancel := context.WithCancel(t.Context())
 			done := make(chan error)
