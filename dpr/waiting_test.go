@@ -94,7 +94,7 @@ func requireSignal(t *testing.T, c <-chan struct{}, what string) {
 	t.Helper()
 	select {
 	case <-c:
-	case <-time.After(20 * time.Second):
+	case <-time.After(5 * time.Minute):
 		require.FailNow(t, "timed out", what)
 	}
 }

@@ -2,7 +2,6 @@ package node_test
 
 import (
 	"context"
-	"log/slog"
 	"net/netip"
 	"strings"
 	"sync"
@@ -26,7 +25,7 @@ func withTwoNodes(t *testing.T, change func(first, second *node.Config), test fu
 		bed, cfgs := newTestbed(t, 2), make([]node.Config, 2)
 		for i, m := range bed.machines {
 			cfgs[i] = m.config()
-			cfgs[i].Logger = slog.New(slog.DiscardHandler)
+			cfgs[i].Logger = logtest.New(t, m.name()).Logger()
 		}
 		change(&cfgs[0], &cfgs[1])
 		bed.network.SetFilter(nil) // it is for machines that were booted

@@ -58,14 +58,10 @@ func runCluster(t *testing.T, link dprtest.Link, args ...string) *result {
 	return r
 }
 
-// runInMemory is runCluster for a cluster in memory, on the simulated clock.
-func runInMemory(t *testing.T, link dprtest.Link, args ...string) (r *result) {
+// runInMemory is runCluster for a cluster in memory. Call it in a bubble.
+func runInMemory(t *testing.T, link dprtest.Link, args ...string) *result {
 	t.Helper()
-	synctest.Test(t, func(t *testing.T) {
-		defer time.Sleep(time.Minute) // gossip's goroutines may outlive its stop, and need the clock to end
-		r = runCluster(t, link, append([]string{"-net=memory"}, args...)...)
-	})
-	return r
+	return runCluster(t, link, append([]string{"-net=memory"}, args...)...)
 }
 
 // requireBalanced checks what must be true on any machine, however busy.
@@ -90,51 +86,59 @@ func requests() int {
 }
 
 func TestMemoryEntryOne(t *testing.T) {
-	for _, family := range skip.Variants(t, "-6=false", "-6") {
-		n := requests()
-		r := runInMemory(t, inmem.PerfectLink, "-entry=one", fmt.Sprint("-requests=", n), family)
-		requireBalanced(t, r, n)
-		require.Equal(t, n, r.Hosts[0].Dialled)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		for _, family := range skip.Variants(t, "-6=false", "-6") {
+			n := requests()
+			r := runInMemory(t, inmem.PerfectLink, "-entry=one", fmt.Sprint("-requests=", n), family)
+			requireBalanced(t, r, n)
+			require.Equal(t, n, r.Hosts[0].Dialled)
+		}
+	})
 }
 
 func TestMemoryEntryAll(t *testing.T) {
-	n := max(requests(), 400) // fewer would not spread evenly
-	r := runInMemory(t, inmem.PerfectLink, "-entry=all", fmt.Sprint("-requests=", n))
-	requireBalanced(t, r, n)
-	for _, h := range r.Hosts {
-		require.InDelta(t, n/4, h.Dialled, float64(n)/10)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		n := max(requests(), 400) // fewer would not spread evenly
+		r := runInMemory(t, inmem.PerfectLink, "-entry=all", fmt.Sprint("-requests=", n))
+		requireBalanced(t, r, n)
+		for _, h := range r.Hosts {
+			require.InDelta(t, n/4, h.Dialled, float64(n)/10)
+		}
+	})
 }
 
 // If more clients dial a host than it can serve, they wait. With carom the other hosts serve them.
 func TestOverloadedHostIsRelieved(t *testing.T) {
-	args := []string{"-requests=100", "-service-time=100ms", "-slots=2", "-concurrency=0", "-load=0.8"}
-	without := runInMemory(t, inmem.PerfectLink, append(args, "-policy=stay")...)
-	with := runInMemory(t, inmem.PerfectLink, args...)
-	for _, r := range []*result{without, with} {
-		require.Equal(t, 100, r.Requests)
-		require.Zero(t, r.Failed, r.firstError)
-		require.Positive(t, r.PerSecond)
-		require.Greater(t, r.Hosts[0].Dialled, 100/3, "the largest resolver's clients")
-	}
-	require.Equal(t, without.Hosts[0].Dialled, without.Hosts[0].Served)
-	require.Less(t, with.Hosts[0].Served, without.Hosts[0].Served)
+	synctest.Test(t, func(t *testing.T) {
+		args := []string{"-requests=100", "-service-time=100ms", "-slots=2", "-concurrency=0", "-load=0.8"}
+		without := runInMemory(t, inmem.PerfectLink, append(args, "-policy=stay")...)
+		with := runInMemory(t, inmem.PerfectLink, args...)
+		for _, r := range []*result{without, with} {
+			require.Equal(t, 100, r.Requests)
+			require.Zero(t, r.Failed, r.firstError)
+			require.Positive(t, r.PerSecond)
+			require.Greater(t, r.Hosts[0].Dialled, 100/3, "the largest resolver's clients")
+		}
+		require.Equal(t, without.Hosts[0].Dialled, without.Hosts[0].Served)
+		require.Less(t, with.Hosts[0].Served, without.Hosts[0].Served)
 
-	s := screen{w: new(bytes.Buffer)}
-	s.compare(without, with)
-	text := fmt.Sprint(s.w)
-	require.NotContains(t, text, "\x1b", "not a terminal")
-	require.Contains(t, text, " % of the clients dialled h1.\n")
-	require.Regexp(t, `without carom +with carom \(least-connections\)\nh1 served +█+.* \d+ +█+.* \d+\n`, text)
-	require.True(t, strings.HasSuffix(text, nextSteps))
+		s := screen{w: new(bytes.Buffer)}
+		s.compare(without, with)
+		text := fmt.Sprint(s.w)
+		require.NotContains(t, text, "\x1b", "not a terminal")
+		require.Contains(t, text, " % of the clients dialled h1.\n")
+		require.Regexp(t, `without carom +with carom \(least-connections\)\nh1 served +█+.* \d+ +█+.* \d+\n`, text)
+		require.True(t, strings.HasSuffix(text, nextSteps))
+	})
 }
 
 // With gossipAndDNS, hosts find each other by gossip, and clients find the hosts by the cluster's name.
 var gossipAndDNS = []string{"-gossip=memberlist", "-dns", fmt.Sprint("-requests=", requests())}
 
 func TestMemoryGossipAndDNS(t *testing.T) {
-	requireAllFound(t, runInMemory(t, inmem.PerfectLink, gossipAndDNS...))
+	synctest.Test(t, func(t *testing.T) {
+		requireAllFound(t, runInMemory(t, inmem.PerfectLink, gossipAndDNS...))
+	})
 }
 
 // requireAllFound checks a run with gossipAndDNS.
@@ -174,28 +178,32 @@ func TestRuns(t *testing.T) {
 }
 
 func TestMemoryStay(t *testing.T) {
-	n := skip.Size(100, 300)
-	r := runInMemory(t, inmem.PerfectLink, "-entry=one", "-policy=stay", fmt.Sprint("-requests=", n))
-	require.Equal(t, n, r.Hosts[0].Served)
-	require.Zero(t, r.Failed, r.firstError)
+	synctest.Test(t, func(t *testing.T) {
+		n := skip.Size(100, 300)
+		r := runInMemory(t, inmem.PerfectLink, "-entry=one", "-policy=stay", fmt.Sprint("-requests=", n))
+		require.Equal(t, n, r.Hosts[0].Served)
+		require.Zero(t, r.Failed, r.firstError)
+	})
 }
 
 // Packets get lost, reordered and duplicated, between clients and hosts and inside tunnels. Every
 // connection must still succeed.
 func TestMemoryBadNetwork(t *testing.T) {
-	bad := dprtest.Link{
-		MTU: 1500, Queue: 4096,
-		Loss: 0.01, Duplicate: 0.01, Delay: 200 * time.Microsecond, Jitter: time.Millisecond,
-	}
-	r := runInMemory(t, bad, "-entry=one", "-requests=400", "-concurrency=32")
-	require.Equal(t, 400, r.Requests)
-	require.Zero(t, r.Failed, r.firstError)
-	require.Zero(t, r.WrongSource)
-	redirected := 0
-	for _, h := range r.Hosts {
-		redirected += h.RedirectedOut
-	}
-	require.Greater(t, redirected, 100)
+	synctest.Test(t, func(t *testing.T) {
+		bad := dprtest.Link{
+			MTU: 1500, Queue: 4096,
+			Loss: 0.01, Duplicate: 0.01, Delay: 200 * time.Microsecond, Jitter: time.Millisecond,
+		}
+		r := runInMemory(t, bad, "-entry=one", "-requests=400", "-concurrency=32")
+		require.Equal(t, 400, r.Requests)
+		require.Zero(t, r.Failed, r.firstError)
+		require.Zero(t, r.WrongSource)
+		redirected := 0
+		for _, h := range r.Hosts {
+			redirected += h.RedirectedOut
+		}
+		require.Greater(t, redirected, 100)
+	})
 }
 
 func TestOptionErrors(t *testing.T) {

@@ -105,7 +105,8 @@ func start(t *testing.T, h *lab.Host) *lab.Process {
 func startRouter(t *testing.T, h *lab.Host) *lab.Process {
 	cmd := exec.Command("/proc/self/exe", "10.0.0.1", h.Addr4().String(), h.Addr6().String())
 	cmd.Env = append(os.Environ(), childVariable+"=1", "CAROM_KEY=the key of a test's cluster")
-	router, log := h.SpawnForTest(t, cmd), logtest.New(t, h.Name())
+	log := logtest.New(t, h.Name())
+	router := h.SpawnForTest(t, cmd)
 	t.Cleanup(func() { fmt.Fprint(log, router.Output()) })
 	return router
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
 // embed starts a node in a host, as a program with no thought of inspection would.
@@ -79,7 +80,7 @@ func TestProgramWithoutRouter(t *testing.T) {
 	require.NoError(t, h.Do(func() (err error) {
 		alone, err = node.Start(node.Config{
 			ID: "lone", Addr: netip.MustParseAddr("127.0.0.1"), Keys: []string{"00112233445566778899aabbccddeeff"},
-			Services: []node.Service{{Name: "web", Port: 8080}}, Logger: slog.New(slog.DiscardHandler),
+			Services: []node.Service{{Name: "web", Port: 8080}}, Logger: logtest.New(t, "lone").Logger(),
 		})
 		return err
 	}))

@@ -41,13 +41,6 @@ func newDeparture(t *testing.T, edit func(string) string, names ...string) *depa
 		e.settings[h] = edit(strings.Replace(h.settings(""), `pin: ""`, "max_flows: 1024\npin: "+pins+h.Name(), 1))
 		h.run(e.settings[h])
 	}
-	t.Cleanup(func() {
-		for _, h := range e.hosts {
-			if t.Failed() {
-				t.Logf("%s:\n%s", h.Name(), e.logs[h])
-			}
-		}
-	})
 	require.NoError(t, e.client.Do(func() (err error) {
 		e.speaker, err = neighbour.Open(neighbour.Config{Interface: "eth0"})
 		return err

@@ -64,11 +64,12 @@ var available = sync.OnceValue(func() error {
 func Require(t skip.TB) {
 	t.Helper()
 	skip.RealClock(t)
-	requireKernel(t)
+	RequireKernel(t)
 }
 
-// requireKernel skips a test if the kernel, or this process's privileges, do not suffice for a lab with routers.
-func requireKernel(t skip.TB) {
+// RequireKernel skips a test if the kernel, or this process's privileges, do not suffice for a lab with routers.
+// Unlike [Require], it does not make the test a long one.
+func RequireKernel(t skip.TB) {
 	t.Helper()
 	skip.Missing(t, Available())
 	skip.Missing(t, probeDevices())

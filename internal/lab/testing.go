@@ -30,7 +30,7 @@ func NewForTest(t TB) *Lab {
 // even if the whole machine stands still for seconds.
 func NewForUntimedTest(t TB) *Lab {
 	t.Helper()
-	requireKernel(t)
+	RequireKernel(t)
 	l, err := New()
 	failOn(t, err)
 	t.Cleanup(func() { failOn(t, l.Close()) })

@@ -41,6 +41,7 @@ func TestCall(t *testing.T) {
 // Uses the kernel's TCP. A peer responds, also right after a restart. While it is down,
 // connections are refused.
 func TestTCP(t *testing.T) {
+	skip.RealClock(t)
 	start := func(id, at string) (*Channel, Target, func()) {
 		l, err := net.Listen("tcp", at)
 		require.NoError(t, err)

@@ -9,12 +9,17 @@
 // Each host has a TCP/IP stack of its own, which is gVisor's. Its node is the real one: it reports its load, checks
 // its servers' health, redirects packets and shuts down as on Linux. What needs a kernel is missing: nodes probe no
 // paths, take over no addresses and adopt no sockets, and no connection survives its router.
-// Connections are no [*net.TCPConn]s, and a [node.Service.Check] that dials must use [Cluster.Dial].
+// Redirected datagrams must fit into one packet of 1500 bytes.
+//
+// Sockets are no [*net.TCPConn]s or [*net.UDPConn]s, and their errors are gVisor's: [errors.Is] finds no errno or
+// [os.ErrDeadlineExceeded] in them. A [node.Service.Check] that dials would reach the real network, so leave it out, or
+// let it call [Cluster.Dial].
 //
 // # The simulated clock
 //
 // Hosts judge each other by how late their reports are, so on the real clock a busy machine can change what a test
-// sees. In a bubble of [testing/synctest] it cannot, and waiting takes no time:
+// sees. In a bubble of [testing/synctest] it cannot, and a simulated minute of three hosts takes less than a second.
+// That cost grows with the square of the hosts, and falls with a longer Period.
 //
 //	synctest.Test(t, func(t *testing.T) {
 //		c := nodetest.New(t, 3, cfg)
@@ -23,6 +28,7 @@
 //
 // Call New inside the bubble, with the bubble's t. As always in a bubble, the test must use no real socket, and its own
 // goroutines must end. The end of the test closes the nodes' listeners and all connections, which ends most servers.
+// Give reads a deadline: the nodes keep the clock running, so a test that hangs ends only by -timeout, and prints no logs.
 // Go 1.26's race detector can crash when timers fire in a bubble; the flag -cpu 1 makes that rare.
 package nodetest
 
@@ -189,7 +195,8 @@ func (c *Cluster) Dial(ctx context.Context, network, address string) (net.Conn, 
 }
 
 // Kill ends a host as a power failure would: it sends no more packets, so its peers and clients are told nothing. Its
-// node is closed, and its connections fail.
+// node is closed, and its connections fail. Only a majority gives up a host, so it takes three hosts for the clients
+// that were redirected to this one to be reset.
 func (c *Cluster) Kill(host int) {
 	c.t.Helper()
 	h := c.host(host)

@@ -20,6 +20,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/dpr/node/nodetest"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // limit ends a test that hangs; no result depends on it.
@@ -86,8 +87,23 @@ func TestBothClocks(t *testing.T) {
 		require.NoError(t, err)
 		require.NoError(t, response.Body.Close())
 	}
-	t.Run("real", test)
+	t.Run("real", func(t *testing.T) {
+		skip.RealClock(t)
+		test(t)
+	})
 	runInBubble(t, "simulated", test)
+}
+
+// The guide's server shuts down after its listener is closed, and polls with a timer until its connections are gone.
+func TestServersMayNeedTheClockToEnd(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ln, err := nodetest.New(t, 1, web(t)).Node(0).Listen("web")
+		require.NoError(t, err)
+		go func() {
+			http.Serve(ln, nil)
+			time.Sleep(10 * time.Second)
+		}()
+	})
 }
 
 // A printRecorder is a test that can pretend to have failed, and keeps what it would print.
@@ -322,21 +338,22 @@ func (r *fatalRecorder) Fatalf(format string, args ...any) {
 }
 
 func TestMistakesFailTheTest(t *testing.T) {
-	t.Parallel()
-	for want, misuse := range map[string]func(testing.TB){
-		"give 1 to 250": func(t testing.TB) { nodetest.New(t, 0, web(t)) },
-		"Name is empty": func(t testing.TB) { nodetest.New(t, 2, node.Config{Services: []node.Service{{Port: 80}}}) },
-		"Port is 0":     func(t testing.TB) { nodetest.New(t, 2, node.Config{Services: []node.Service{{Name: "web"}}}) },
-		"no host 1":     func(t testing.TB) { nodetest.New(t, 1, web(t)).Kill(1) },
-	} {
-		recorder, ended := &fatalRecorder{T: t}, make(chan struct{})
-		go func() {
-			defer close(ended)
-			misuse(recorder)
-		}()
-		<-ended
-		require.Contains(t, recorder.failure, want)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		for want, misuse := range map[string]func(testing.TB){
+			"give 1 to 250": func(t testing.TB) { nodetest.New(t, 0, web(t)) },
+			"Name is empty": func(t testing.TB) { nodetest.New(t, 2, node.Config{Services: []node.Service{{Port: 80}}}) },
+			"Port is 0":     func(t testing.TB) { nodetest.New(t, 2, node.Config{Services: []node.Service{{Name: "web"}}}) },
+			"no host 1":     func(t testing.TB) { nodetest.New(t, 1, web(t)).Kill(1) },
+		} {
+			recorder, ended := &fatalRecorder{T: t}, make(chan struct{})
+			go func() {
+				defer close(ended)
+				misuse(recorder)
+			}()
+			<-ended
+			require.Contains(t, recorder.failure, want)
+		}
+	})
 }
 
 func TestDrainHoldsWhenItReturns(t *testing.T) {

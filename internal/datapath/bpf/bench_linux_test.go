@@ -73,7 +73,7 @@ func ackFrame(sport, dport uint16) []byte {
 // BenchmarkFlows adds a million flows to the map and finds them again. Each takes a system
 // call.
 func BenchmarkFlows(b *testing.B) {
-	lab.NewForUntimedTest(b) // only for its test of the privileges
+	lab.RequireKernel(b)
 	count := 1_000_000
 	if skip.Short() {
 		count = 1000

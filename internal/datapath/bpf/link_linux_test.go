@@ -10,7 +10,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab"
-	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // A packetSocket sends and receives frames on a host's eth0.
@@ -54,7 +53,6 @@ func (s packetSocket) receive(t *testing.T) gopacket.Packet {
 }
 
 func TestExtensionHeaders(t *testing.T) {
-	skip.Long(t, "it loads the programs for a rule that TestPackets covers, too")
 	w := newTopology(t)
 	e := startEngine(t, w.a, Config{Services: services(w.a)}, nil)
 	e.dp.Heartbeat()

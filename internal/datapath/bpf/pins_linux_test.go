@@ -24,6 +24,7 @@ import (
 	"github.com/carom-dpr/carom/internal/auth/clusterkey"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/relayout"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
@@ -155,7 +156,7 @@ func TestServersOutliveTheirRouter(t *testing.T) {
 	echo(t, older, 1)
 
 	cfg := w.config(w.b, false)
-	cfg.Pin, cfg.Log = lab.PinDir(t), slog.New(slog.DiscardHandler)
+	cfg.Pin, cfg.Log = lab.PinDir(t), logtest.New(t, "b").Logger()
 	b := startEngine(t, w.b, cfg, nil)
 	require.NoError(t, b.dp.setPeers([]dpr.Peer{testPeer(tunnelPeer), peerAt(w.a, dpr.TunnelAndBack)}))
 	all := []*net.TCPConn{ // of each pair, the second gets another port

@@ -87,7 +87,9 @@ type testbed struct {
 }
 
 func newHosts(t testing.TB) *testbed {
-	skip.RealClock(t)
+	if _, isBenchmark := t.(*testing.B); !isBenchmark {
+		skip.RealClock(t)
+	}
 	skip.Missing(t, lab.Available())
 	l, err := lab.New()
 	require.NoError(t, err)

@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
@@ -95,7 +96,7 @@ func TestPostgreSQL(t *testing.T) {
 	lab.Require(t)
 	bin := findPostgreSQL(t)
 	situation{
-		name: "primary-and-replica", hosts: 2, noNAT: true,
+		name: "primary-and-replica", warns: []string{logtest.ServerDown}, hosts: 2, noNAT: true,
 		arrange: func(s *site) { database{s, bin}.start() },
 		play:    func(s *site) { database{s, bin}.play() },
 	}.run(t)

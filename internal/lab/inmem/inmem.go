@@ -10,6 +10,7 @@ import (
 	"net/netip"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	gvisorlog "gvisor.dev/gvisor/pkg/log"
 
@@ -83,7 +84,13 @@ func (c *Cluster) Go(f func(context.Context) error) { c.nodes.run(f) }
 
 // Close stops the routers and the functions of Go, and then the stacks that they use.
 func (c *Cluster) Close() error {
-	return errors.Join(c.nodes.stop(), c.stacks.stop(), c.network.Close())
+	err := errors.Join(c.nodes.stop(), c.stacks.stop(), c.network.Close())
+	if netstack.IsClockSimulated() {
+		// A bubble's clock stops when its test ends. Some goroutines need a timer to notice that their sockets are gone,
+		// such as gossip's and that of http.Server.Shutdown.
+		time.Sleep(time.Minute)
+	}
+	return err
 }
 
 // A group is goroutines that stop together.

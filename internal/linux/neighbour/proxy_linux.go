@@ -41,9 +41,9 @@ type Config struct {
 	Interface string
 	// Log gets failures of what Run does by itself. The default is slog.Default.
 	Log *slog.Logger
-	// IsLost reports whether this host no longer has one of its own addresses. Run calls it without a lock, before it
-	// repeats an announcement. By default no address is lost.
-	IsLost func(netip.Addr) bool
+	// MissingAddrs returns those of some addresses that this host does not have. Run calls it without a lock, before it
+	// repeats announcements. By default none is missing.
+	MissingAddrs func([]netip.Addr) []netip.Addr
 }
 
 // A Proxy replies to ARP and neighbour discovery for other hosts' addresses on one link. Several goroutines may call
@@ -296,36 +296,31 @@ func (s *Proxy) repeatAnnouncements(ctx context.Context) {
 				return
 			case <-time.After(retransTimer):
 			}
-			s.forgetLost()
-			more = s.announceAgain()
+			more = s.announceAgain(s.listLost())
 		}
 	}
 }
 
-// forgetLost cancels the repeats for addresses that this host has lost. Such an address may have moved to another
-// machine, as with VRRP, and a repeat would take that machine's clients away.
-func (s *Proxy) forgetLost() {
-	if s.cfg.IsLost == nil {
-		return
+// listLost returns the addresses whose announcements are to be repeated, but which this host has lost. Such an address
+// may have moved to another machine, as with VRRP, and a repeat would take that machine's clients away.
+func (s *Proxy) listLost() []netip.Addr {
+	if s.cfg.MissingAddrs == nil {
+		return nil
 	}
 	s.mu.Lock()
 	addrs := slices.Collect(maps.Keys(s.repeats))
 	s.mu.Unlock()
-	for _, a := range addrs {
-		if s.cfg.IsLost(a) {
-			s.mu.Lock()
-			delete(s.repeats, a)
-			s.mu.Unlock()
-		}
-	}
+	return s.cfg.MissingAddrs(addrs)
 }
 
-// announceAgain makes the announcements that are due, and reports whether any are left.
-func (s *Proxy) announceAgain() (more bool) {
+// announceAgain makes the announcements that are due, except for lost addresses, and reports whether any are left.
+func (s *Proxy) announceAgain(lost []netip.Addr) (more bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for a := range s.repeats {
-		_ = s.announce(a, s.ifi.HardwareAddr) // if the link is broken, Run ends
+		if !slices.Contains(lost, a) {
+			_ = s.announce(a, s.ifi.HardwareAddr) // if the link is broken, Run ends
+		}
 		s.repeats[a]--
 		if s.repeats[a] == 0 {
 			delete(s.repeats, a)

@@ -133,8 +133,8 @@ func TestEachWaiterGetsTheFirstReply(t *testing.T) {
 func TestNothingRepeatsAfterTheLastAnnouncement(t *testing.T) {
 	s, _, a, _ := newRecordedProxy()
 	s.repeats[a] = 2
-	require.True(t, s.announceAgain())
-	require.False(t, s.announceAgain())
+	require.True(t, s.announceAgain(nil))
+	require.False(t, s.announceAgain(nil))
 }
 
 func TestMalformedMessagesAreNotSent(t *testing.T) {

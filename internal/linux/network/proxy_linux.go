@@ -184,7 +184,7 @@ func findAttachments(frontends []netip.Addr, before map[netip.Addr]attachment, l
 func (h *Host) openProxy(name string) error {
 	var s *neighbour.Proxy
 	err := h.InNamespace(func() (err error) {
-		s, err = neighbour.Open(neighbour.Config{Interface: name, Log: h.cfg.Log, IsLost: h.isLost})
+		s, err = neighbour.Open(neighbour.Config{Interface: name, Log: h.cfg.Log, MissingAddrs: h.MissingAddrs})
 		return err
 	})
 	if err != nil {
@@ -333,8 +333,6 @@ func (h *Host) Announce(addrs []netip.Addr) error {
 	isForeign := func(a netip.Addr) bool { return slices.Contains(missing, a) && !slices.Contains(h.proxied, a) }
 	return h.forEachProxy(slices.DeleteFunc(slices.Clone(addrs), isForeign), (*neighbour.Proxy).Announce)
 }
-
-func (h *Host) isLost(a netip.Addr) bool { return len(h.MissingAddrs([]netip.Addr{a})) > 0 }
 
 // IsAddrInUse implements Stack.
 func (h *Host) IsAddrInUse(ctx context.Context, a netip.Addr) bool {

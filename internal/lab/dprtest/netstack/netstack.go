@@ -135,7 +135,7 @@ func New(c Config) (*Host, error) {
 	}
 	h := &Host{
 		cfg:      c,
-		isPaused: isClockSimulated(),
+		isPaused: IsClockSimulated(),
 		own:      make(map[netip.Addr]bool),
 		out:      make(chan *stack.PacketBuffer, queueLen),
 		closing:  make(chan struct{}),

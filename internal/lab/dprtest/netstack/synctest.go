@@ -6,9 +6,9 @@ import "time"
 // testing/synctest takes for running. But between Pause and Resume they wait at a channel,
 // which it recognizes.
 
-// isClockSimulated reports whether the caller is in a bubble. No function tells, but a bubble's clock begins in the
+// IsClockSimulated reports whether the caller is in a bubble. No function tells, but a bubble's clock begins in the
 // year 2000. A machine whose real clock is as far behind only gets a slower stack.
-func isClockSimulated() bool { return time.Now().Year() < 2020 }
+func IsClockSimulated() bool { return time.Now().Year() < 2020 }
 
 // runStack lets the stack do all pending work.
 func (h *Host) runStack() {
