@@ -118,6 +118,7 @@ func TestAddressReplaced(t *testing.T) {
 // A host that loses its node address falls silent, and a peer takes over. Here it is the only address of
 // its family, so routes vanish with it.
 func TestNodeAddressRemoved(t *testing.T) {
+	logtest.Expect(t, logtest.Outage, "address-gone")
 	t.Parallel()
 	eachFamily(t, func(t *testing.T, v6 bool) {
 		t.Parallel() // most of it is waiting

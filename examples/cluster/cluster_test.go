@@ -2,8 +2,10 @@ package main
 
 import (
 	"bytes"
+	"context"
 	"fmt"
 	"io"
+	"net"
 	"os"
 	"path/filepath"
 	"slices"
@@ -31,6 +33,8 @@ func TestMain(m *testing.M) {
 		os.Args = append(os.Args[:1], strings.Fields(args)...)
 		main()
 	}
+	// The first lookup makes a channel that all resolvers share. If a bubble made it, no other could use it.
+	_, _ = (&net.Resolver{PreferGo: true}).LookupHost(context.Background(), "localhost")
 	goleak.VerifyTestMain(m)
 }
 

@@ -106,6 +106,24 @@ func TestServersMayNeedTheClockToEnd(t *testing.T) {
 	})
 }
 
+func TestEndlessTalkReachesItsDeadline(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.New(t, 1, web(t))
+		ln, err := c.Node(0).Listen("web")
+		require.NoError(t, err)
+		client, err := c.Dial(t.Context(), "tcp", "host0:80")
+		require.NoError(t, err)
+		server, err := ln.Accept()
+		require.NoError(t, err)
+		go io.Copy(server, server)
+		fmt.Fprint(client, "x")
+		require.NoError(t, client.SetDeadline(time.Now().Add(30*time.Millisecond)))
+		echoed, err := io.Copy(client, client)
+		require.True(t, os.IsTimeout(err), err)
+		require.Greater(t, echoed, int64(100))
+	})
+}
+
 // A printRecorder is a test that can pretend to have failed, and keeps what it would print.
 type printRecorder struct {
 	*testing.T

@@ -126,6 +126,7 @@ func (h *Host) capture(p *dpr.Packet, leaving bool) bool {
 func (h *Host) sendLoop() error {
 	defer h.drain()
 	pkts := dpr.NewPackets(batch, h.cfg.MTU)
+	var sent burst
 	for {
 		select {
 		case <-h.closing:
@@ -140,6 +141,9 @@ func (h *Host) sendLoop() error {
 			}
 			if _, err := h.cfg.Wire.Write(pkts[:n]); err != nil {
 				return err
+			}
+			if h.isPaused {
+				sent.add(n)
 			}
 		}
 	}

@@ -39,3 +39,29 @@ func (h *Host) pollStack() {
 		}
 	}
 }
+
+// A simulated clock stands still while anybody works. So two hosts that answer each other until some time would never
+// get there, as gVisor's sockets do in TIME_WAIT if they disagree about their sequence numbers. A delay for each packet
+// would cure that. But it would stop the clock for good whenever a goroutine waits for a mutex whose holder waits for a
+// packet. So packets take no time, and a host only pauses after a long burst.
+const (
+	maxBurst   = 1000 // packets
+	burstPause = 20 * time.Millisecond
+)
+
+// A burst is the packets that a host has sent since the clock last moved.
+type burst struct {
+	at      time.Time
+	packets int
+}
+
+// add counts packets, and pauses if there are too many.
+func (b *burst) add(packets int) {
+	if now := time.Now(); !now.Equal(b.at) {
+		*b = burst{at: now}
+	}
+	b.packets += packets
+	if b.packets >= maxBurst {
+		time.Sleep(burstPause)
+	}
+}
