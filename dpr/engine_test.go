@@ -2,6 +2,7 @@ package dpr_test
 
 import (
 	"bytes"
+	"cmp"
 	"net/netip"
 	"runtime"
 	"sync/atomic"
@@ -82,6 +83,7 @@ func newFixtureWith(t *testing.T, cfg dpr.Config, opts dpr.Options) *fixture {
 	// number of processors decides how many shards there are, and in a small table some would have nothing to evict.
 	cryptotest.SetGlobalRandom(t, 1)
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(2))
+	cfg.MaxFlows = cmp.Or(cfg.MaxFlows, 1<<15) // tables for a million take longer to make than most tests
 	cfg.Services = append(cfg.Services,
 		dpr.Service{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{vip.Addr(), vip6.Addr()}},
 		dpr.Service{Name: "dns", Proto: dpr.UDP, Port: 53, Addrs: []netip.Addr{vip.Addr(), vip6.Addr()}},

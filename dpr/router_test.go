@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"runtime/debug"
 	"slices"
 	"sync/atomic"
 	"testing"
@@ -22,7 +23,10 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) {
+	debug.SetGCPercent(400) // the tests discard many engines and buffers, and keep little
+	goleak.VerifyTestMain(m)
+}
 
 // A pipe is a device whose packets the test writes and reads.
 type pipe struct {

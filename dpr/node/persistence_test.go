@@ -19,6 +19,7 @@ import (
 	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/lab/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
@@ -193,6 +194,7 @@ func TestIdleClientsSurviveInAFile(t *testing.T) {
 
 // The file is read a moment after its node has joined. What is chosen for a client before that must not last.
 func TestEarlyClientsReturnToTheirSavedHosts(t *testing.T) {
+	skip.Long(t, "it restarts whole clusters for a second")
 	dir := t.TempDir()
 	withClients(t, persistFor(time.Hour), func(c *clientGroup) {
 		configure := c.configure

@@ -32,6 +32,7 @@ func TestNASA(t *testing.T) {
 
 // Sixteen days of a user's file are enough for a forecast and its picture.
 func TestOwnFile(t *testing.T) {
+	skip.Long(t, "it learns from a file for a second")
 	file, picture := filepath.Join(t.TempDir(), "load.csv"), filepath.Join(t.TempDir(), "forecast.svg")
 	days, _, found := strings.Cut(string(nasa), "1995-07-17")
 	require.True(t, found)

@@ -134,6 +134,7 @@ func TestSameConnections(t *testing.T) {
 // TestViewsAgree simulates the same cluster with a table for each host and with a shared
 // one. If no reports are lost, both must agree.
 func TestViewsAgree(t *testing.T) {
+	skip.Long(t, "it simulates whole clusters for a second")
 	t.Parallel()
 	for _, policy := range skip.Variants(t, "power-of-d:gain=1", "least-connections:max-age=1h", "basic-li") {
 		for _, sync := range []bool{true, false} {
@@ -166,6 +167,7 @@ func TestCorrections(t *testing.T) {
 // With load notices the default policy is nearly as good as a central balancer, however clients dial. Without them it is
 // the power of two choices.
 func TestNoticesMatchACentralBalancer(t *testing.T) {
+	skip.Long(t, "it simulates whole clusters for a second")
 	t.Parallel()
 	for _, entry := range skip.Variants(t, "uniform", "zipf:s=1", "one") {
 		sc := Scenario{Hosts: 24, Slots: 8, Entry: entry, Period: 5, Hop: 0.002, Rebuild: 0.5, NoticeLoss: 0.1, Warm: 20, Length: 100}

@@ -19,6 +19,7 @@ import (
 	"gvisor.dev/gvisor/pkg/tcpip/header"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/lab/skip"
 )
 
 // serve runs a web server on the host until the test ends. GET / responds with the host's
@@ -237,6 +238,7 @@ func datagram(src, dst netip.Addr, sport, dport uint16, payload string) dpr.Pack
 // A peer acknowledges in small steps, then one segment late, then whole windows at once.
 // With gVisor's CUBIC this left a congestion window of no packets, for good.
 func TestUnevenAcknowledgements(t *testing.T) {
+	skip.RealClock(t)
 	const (
 		mss   = 536 - 12 // if a peer announces none (RFC 9293), less timestamps
 		quick = 8        // acknowledgements of a quarter of the data in flight
