@@ -21,6 +21,7 @@ import (
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 	"github.com/carom-dpr/carom/loadinfo/gossip"
+	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
 // A routerRole is carom's router on a host. The names in JSON must not change, since -baseline passes it to
@@ -42,6 +43,7 @@ type routerRole struct {
 	Pin         string        // the host's folder in a BPF file system
 	ClockOffset time.Duration // how far the host's clock is ahead
 	Gossip      bool          // reports travel by gossip
+	HasChecked  bool          // it also has the service at checkedPort
 	GuardOnly   bool          // only install the guard for a booting host
 }
 
@@ -63,6 +65,12 @@ func (r *routerRole) config() (node.Config, error) {
 		},
 		Keys:   []string{clusterKey},
 		Logger: slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
+	}
+	if r.HasChecked {
+		check := func(at netip.AddrPort) health.Check {
+			return health.HTTP("http://"+at.String()+"/0/0", health.HTTPOptions{})
+		}
+		cfg.Services = append(cfg.Services, node.Service{Name: "checked", Port: checkedPort, Policy: policy, Check: check})
 	}
 	for _, p := range r.Peers {
 		cfg.Peers = append(cfg.Peers, p.String())

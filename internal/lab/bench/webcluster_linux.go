@@ -18,6 +18,9 @@ import (
 // directPort is where servers are reached without carom, by DNS alone or by HAProxy.
 const directPort = 8080
 
+// checkedPort leads to the same servers, by a service with a health check. Only clusters with failing servers have that.
+const checkedPort = 8081
+
 // httpModePort is where HAProxy listens in HTTP mode.
 const httpModePort = 81
 
@@ -75,7 +78,7 @@ func (c *webCluster) startServer(i int) error {
 	s := &slotServer{number: i, fails: c.sc.Fails(i)}
 	s.reset(c.Context(), 1, 1)
 	c.servers = append(c.servers, s)
-	for _, port := range []int{httpPort, directPort} {
+	for _, port := range []int{httpPort, directPort, checkedPort} {
 		ln, err := c.Hosts[i].Listen("tcp", fmt.Sprintf(":%d", port))
 		if err != nil {
 			return err
@@ -93,7 +96,7 @@ func (c *webCluster) startServer(i int) error {
 func (c *webCluster) router(i int) launch.Role {
 	return &routerRole{
 		ID: c.Hosts[i].Name(), Addr: c.Hosts[i].Addr4(), Peers: reportAddrs(c.Hosts), Policy: c.sc.Policy, Weight: new(c.sc.WeightOf(i)),
-		Period: realTime(toDuration(c.sc.Period)), AwaitPeers: true,
+		Period: realTime(toDuration(c.sc.Period)), AwaitPeers: true, HasChecked: c.sc.Failing > 0,
 	}
 }
 
@@ -131,6 +134,8 @@ func (c *webCluster) targets(balancer string) (list []netip.AddrPort) {
 		return []netip.AddrPort{netip.AddrPortFrom(c.proxy.Addr4(), httpModePort)}
 	case byDNS:
 		port = directPort
+	case byChecked:
+		port = checkedPort
 	}
 	for _, h := range c.Hosts {
 		list = append(list, netip.AddrPortFrom(h.Addr4(), port))
@@ -206,7 +211,7 @@ func (c *webCluster) readMeters(balancer string) (m meters, err error) {
 func (c *webCluster) processesOf(balancer string) []int {
 	pids := []int{os.Getpid()}
 	switch balancer {
-	case byCarom, byConns:
+	case byCarom, byConns, byChecked:
 		return append(pids, pidsOf(c.Routers)...)
 	case byHAProxy, byHTTPMode:
 		return append(pids, c.haproxy.PID())

@@ -145,7 +145,8 @@ func (s *webStudy) targets() (rows [][]string) {
 			add("99th percentile ÷ that by connections alone", s.Targets.P99OfDNS, ratio(byConns, p99Of))
 		}
 		add("CPU ÷ HAProxy's", s.Targets.CPU, extract(c.Costs[byCarom], cpuOf).dividedBy(extract(c.Costs[byHAProxy], cpuOf)))
-		add("share failed", s.Targets.Failed, extract(c.Costs[byCarom], func(c cost) float64 { return c.Failed }))
+		beyondDNS := func(run cost) float64 { return run.Failed - c.cost(byDNS).Failed }
+		add("share failed − that of DNS alone", s.Targets.FailedBeyondDNS, extract(c.Costs[byCarom], beyondDNS))
 	}
 	return rows
 }
@@ -196,6 +197,7 @@ func (s *webStudy) describe(b *bytes.Buffer) {
 	if c := s.Cells[0]; c.Scenario.Failing > 0 {
 		fmt.Fprintf(b, " With DNS alone %.1f %% of the requests fail, with HAProxy %.1f %%, and with carom %.1f %%.",
 			100*c.cost(byDNS).Failed, 100*c.cost(byHAProxy).Failed, 100*c.cost(byCarom).Failed)
+		fmt.Fprintf(b, " If carom has a health check, %.1f %% fail.", 100*c.cost(byChecked).Failed)
 	}
 	b.WriteString("\n\n")
 }

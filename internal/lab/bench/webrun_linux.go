@@ -127,6 +127,9 @@ func measureCells(ctx context.Context, name string, cells []*webCell) (err error
 	}
 	defer func() { err = errors.Join(err, c.close()) }()
 	order := slices.Clone(balancers)
+	if cells[0].Scenario.Failing > 0 {
+		order = append(order, balancer{name: byChecked})
+	}
 	for _, cell := range cells {
 		for _, seed := range cell.Seeds {
 			for _, w := range order {

@@ -23,6 +23,7 @@ const (
 	byHTTPMode = "HAProxy in HTTP mode"
 	byCarom    = "carom"
 	byConns    = "carom by connections alone"
+	byChecked  = "carom with a check"
 	byOneQueue = "one queue for all"
 )
 

@@ -33,8 +33,8 @@ type Targets struct {
 	// P99OfDNS is a ratio to the 99th percentile without a balancer. With Scenario.Unanswered it also applies to plain
 	// least connections.
 	P99OfDNS float64 `json:"p99_of_dns,omitempty"`
-	// Failed is the share of requests that may fail.
-	Failed float64 `json:"failed,omitempty"`
+	// FailedBeyondDNS is the share of requests that may fail, besides those that fail with round-robin DNS alone.
+	FailedBeyondDNS float64 `json:"failed_beyond_dns,omitempty"`
 }
 
 // An Axis is a field of a scenario and its values, as for [Scenario.Set].
