@@ -145,7 +145,7 @@ func TestSYNsThatStacksIgnoreDecideNothing(t *testing.T) {
 
 // A client can find other SYNs that all servers ignore, and send a good one once the peer has been left.
 func TestReplyToAnotherSYNIsNoEvidence(t *testing.T) {
-	for sendsAnother, want := range map[bool][]evidence.RescueKind{false: {evidence.RescuedByRedispatch}, true: nil} {
+	for sendsAnother, want := range map[bool]evidence.Tally{false: {Redispatched: 1}, true: {}} {
 		eachFamily(t, func(t *testing.T, h handshake) {
 			require.Equal(t, dpr.ToStack, h.leaveH2().Verdict)
 			if sendsAnother {
@@ -153,7 +153,7 @@ func TestReplyToAnotherSYNIsNoEvidence(t *testing.T) {
 			}
 			h.fromNetwork(h.accept(7000))
 			require.Equal(t, dpr.ToStack, h.send(ack, 1001, 7001).Verdict)
-			require.Equal(t, want, h.rescueKinds())
+			require.Equal(t, want, h.rescues())
 		})
 	}
 }

@@ -3,7 +3,6 @@ package dpr
 import (
 	"time"
 
-	"github.com/carom-dpr/carom/internal/flow/evidence"
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/flow/flowtable"
 	"github.com/carom-dpr/carom/internal/packet/header"
@@ -38,8 +37,8 @@ import (
 //	parked        -             -            -            -         after 750 ms, or onPeerResponse: free
 //	free          as in sent    -            -            -         -
 //
-// The first host and each next one get the SYN from dispatchSYN, which leads to the stage sent. If the host is suspect,
-// it leads to relayed for a peer, and to local for this host. The event onReusedPorts leads to parked, and when that
+// The first host and each next one get the SYN from dispatchSYN, which leads to the stage sent. If the handshake is
+// watched, it leads to relayed for a peer, and to local for this host. The event onReusedPorts leads to parked, and when that
 // stage ends the SYN goes on, as a first one if the last connection is over.
 //
 //  1. If other clients have got through to the peer meanwhile, only the second repetition counts. The first repetition
@@ -47,8 +46,8 @@ import (
 //  2. Only if an earlier host was silent, so that the client's ACK has to be compared with this reply.
 //  3. If the reset is marked and there is a next host. Otherwise the reset reaches the client, and the stage is free.
 //  4. If a silent host may have replied after all, the ACK is dropped until the SYN-ACK comes, for a second at most.
-//  5. An ACK of that SYN-ACK is reported as a rescue. Any other sends the flow back to the silent host, if there is one.
-//  6. If the path is in doubt (see doubt.go), or from the fourth repetition on; never after a silent host.
+//  5. An ACK of that SYN-ACK is counted as a rescue. Any other sends the flow back to the silent host, if there is one.
+//  6. If the path is in doubt or ejected for its losses, or from the fourth repetition on; never after a silent host.
 
 // A stage says what a handshake waits for.
 type stage uint8
@@ -132,20 +131,22 @@ func (d *decider) onFirstSYN(p *Packet, j *job) {
 	if d.rejectOrDelay(p, j, at) {
 		return
 	}
-	peer, isTrial := at.peer, at.outcome == onTrial
 	s := d.engine.handshakes.saveSYN(p, j, d.now)
 	defer d.engine.handshakes.release(s)
 	if s != nil {
 		s.movesClient, s.divertedFrom = at.movesClient, at.divertedFrom
-	} else if isTrial {
-		peer = 0 // nothing would rescue it
+	} else if at.outcome == onTrial { // nothing would rescue it
+		at = d.placeByPolicy(j)
+		if d.rejectOrDelay(p, j, at) {
+			return
+		}
 	}
-	d.dispatchSYN(p, j, s, peer, isTrial || at.divertedFrom != 0)
+	d.dispatchSYN(p, j, s, at.peer, at.isWatched)
 }
 
-// dispatchSYN binds a handshake, which may be nil, to a host and sends its SYN there. If that host is suspect, or may
-// become a persistent client's, the engine watches the handshake: a peer gets the SYN relayed at once.
-func (d *decider) dispatchSYN(p *Packet, j *job, s *handshake, peer PeerID, isSuspect bool) {
+// dispatchSYN binds a handshake, which may be nil, to a host and sends its SYN there. If the caller asks for that, or the
+// host may become a persistent client's, the engine watches the handshake: a peer gets the SYN relayed at once.
+func (d *decider) dispatchSYN(p *Packet, j *job, s *handshake, peer PeerID, isWatched bool) {
 	if peer != 0 && !j.hdr.Fragment {
 		stripSYNData(p, j.hdr, p.Bytes()[j.hdr.Len-j.hdr.PayloadLen:])
 	}
@@ -154,7 +155,9 @@ func (d *decider) dispatchSYN(p *Packet, j *job, s *handshake, peer PeerID, isSu
 		return
 	}
 	moves := s.movesClient && d.proposeHost(j, peer)
-	relays := (isSuspect || moves || d.mayBeGuest(j, peer)) && (peer == 0 || !d.view.peer(peer).noRelay)
+	needsWatching := isWatched || moves || d.mayBeGuest(j, peer)
+	canRelay := peer == 0 || !d.view.peer(peer).noRelay
+	relays := needsWatching && canRelay
 	peer = d.bindFlow(p, j, peer, relays)
 	s.tried.add(peer)
 	if peer != 0 {
@@ -248,7 +251,7 @@ func (d *decider) onLostReply(p *Packet, j *job, s *handshake) (consumed bool) {
 		return false
 	}
 	s.retransmits = min(s.retransmits+1, maxRetransmits)
-	if s.retransmits < maxRetransmits && !d.isDoubted(j, s.host()) {
+	if s.retransmits < maxRetransmits && !d.guessAbout(j, s.host()).DoubtsReplies() {
 		return false
 	}
 	if s.next, consumed = d.chooseForRedispatch(j, s.tried.all(), true); consumed {
@@ -277,13 +280,7 @@ func (d *decider) onACK(p *Packet, j *job, b *binding, s *handshake) (consumed b
 	switch {
 	case s == nil:
 	case s.stage == stageReplied && h.Ack == s.serverISN+1: // which nobody can guess
-		d.reportRescue(s, j, s.host(), s.completed, evidence.RescuedByRelay)
-		if !s.isInconclusive {
-			d.reportRescue(s, j, s.silentHost, s.silentCompleted, evidence.RescuedByRedispatch)
-		}
-		if s.divertedFrom != 0 {
-			d.tallyOf(j, s.divertedFrom).served.Add(1)
-		}
+		d.countRescues(j, s)
 		if s.movesClient {
 			d.moveClient(j, s.host())
 		}

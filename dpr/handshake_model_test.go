@@ -120,7 +120,8 @@ func (c *changingCluster) mayChange() {
 	case "persistence":
 		c.constraints.Persistence = persistence - c.constraints.Persistence
 	case "ejection":
-		c.constraints.Ejected = []choice.PathID{{Host: host(), Frontend: vip.Addr()}}[:rapid.IntRange(0, 1).Draw(c.rt, "ejected")]
+		kind := choice.GuessKind(rapid.IntRange(0, int(choice.ServerFails)).Draw(c.rt, "guess"))
+		c.constraints.Guesses = guessing(kind, host())
 	case "refusal":
 		c.constraints.LocalExcluded = !c.constraints.LocalExcluded
 	}
@@ -239,8 +240,8 @@ func (c *changingCluster) checkCounts(*rapid.T) {
 	for host, services := range c.Stats().Open {
 		require.GreaterOrEqual(c.rt, services["web"], 0, host)
 	}
-	for _, r := range c.TakeRescues(nil) {
-		require.Contains(c.rt, allHosts[1:], r.Host, fmt.Sprint(r))
+	for path, tally := range c.TakeTallies() {
+		require.Contains(c.rt, allHosts[1:], path.Host, fmt.Sprint(tally))
 	}
 }
 

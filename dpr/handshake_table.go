@@ -6,7 +6,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/flow/evidence"
 	"github.com/carom-dpr/carom/internal/flow/flowtable"
 	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/util/cadence"
@@ -19,8 +18,6 @@ const (
 	maxHandshakes = 1 << 13
 	// rescueTime is how long a rescue may take. It allows for the loss of a SYN-ACK.
 	rescueTime = 4 * time.Second
-	// maxRescues limits the rescues that wait to be taken.
-	maxRescues = 1024
 )
 
 // handshakeTable has two slots for each hash. Whoever has locked a flow's shard may take the flow's handshake by find or
@@ -28,8 +25,7 @@ const (
 type handshakeTable struct {
 	due atomic.Int64 // the earliest due time; 0 if none is waiting
 	// wake tells the Router that TakeDeferred is due earlier than it was.
-	wake    chan struct{}
-	rescues chan evidence.Rescue
+	wake chan struct{}
 
 	mu      sync.Mutex
 	slots   []handshake
@@ -59,7 +55,6 @@ func (s *handshake) isBusy(now time.Duration) bool {
 func (t *handshakeTable) init(maxFlows int) {
 	n := min(maxFlows, maxHandshakes)
 	t.wake, t.slots, t.waiting = make(chan struct{}, 1), make([]handshake, n), make([]*handshake, 0, n)
-	t.rescues = make(chan evidence.Rescue, maxRescues)
 }
 
 // slot returns the one of a key's two slots that has the key. Otherwise it returns the first, unless that is busy.

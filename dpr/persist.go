@@ -135,12 +135,9 @@ func (d *decider) followTemplate(j *job, host *choice.Candidate) (at placement, 
 	if host == nil {
 		return at, false
 	}
-	peer, canGo := d.findUsable(j, host)
-	switch {
-	case canGo:
-		return placement{peer: peer}, true
-	case d.canTry(j, host.ID): // it has served this client, and may have been ejected for others
-		return placement{peer: peer, outcome: onTrial, movesClient: true}, true
+	if peer, canGo := d.findUsable(j, host); canGo {
+		// A guess moves no client. It only lets the engine notice sooner that the peer ignores this SYN.
+		return placement{peer: peer, isWatched: d.guessAbout(j, peer) == choice.NoHandshake}, true
 	}
 	return placement{outcome: delayed}, host.Awaited
 }
@@ -152,13 +149,6 @@ func (d *decider) findUsable(j *job, host *choice.Candidate) (peer PeerID, canGo
 	}
 	peer = d.view.ids[host.ID]
 	return peer, host.Usable && (host.ID == "" || d.canServe(j, peer))
-}
-
-// canTry reports whether a flow can be a trial of an ejected peer.
-func (d *decider) canTry(j *job, host string) bool {
-	to := d.view.peer(d.view.ids[host])
-	path := choice.PathID{Host: host, Frontend: d.view.addrs[j.key.Addr]}
-	return to != nil && isSYN(j.hdr) && d.canReach(j, to) && slices.Contains(d.balancer.Ejected, path)
 }
 
 // findCandidate returns the host that a peer is, or nil.

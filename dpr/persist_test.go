@@ -206,20 +206,11 @@ func TestOnlyTheFirstSYNMovesATemplate(t *testing.T) {
 
 // A forger sees no SYN-ACK, so it cannot acknowledge one.
 func TestOnlyACompletedHandshakeMovesAClient(t *testing.T) {
-	eject := func(r *choice.Constraints) {
-		r.Ejected = []choice.PathID{{Host: "h2", Frontend: vip.Addr()}, {Host: "h2", Frontend: vip6.Addr()}}
-	}
 	for name, leaveH2 := range map[string]func(v *persistentClient) string{
 		"the first SYN is refused": func(v *persistentClient) string { return v.refuseAt("h2") },
 		"the host drains": func(v *persistentClient) string {
 			v.setCandidates(map[string]string{"h2": "draining"})
 			return v.dial()
-		},
-		"the host is ejected and silent": func(v *persistentClient) string {
-			v.setCandidates(map[string]string{"h2": "ejected"}, eject)
-			v.dial()
-			sent := handshake{fixture: v.fixture}.after(160 * time.Millisecond)
-			return v.hostOf(sent[len(sent)-1])
 		},
 	} {
 		for _, next := range []string{"h3", "self"} {
@@ -254,25 +245,6 @@ func TestClientsMoveAtOnce(t *testing.T) {
 		first.setCandidates(nil)
 		require.Equal(t, "h3h3", first.dial()+second.dial())
 	}
-}
-
-func TestTrialsKeepClientsTogether(t *testing.T) {
-	v := &persistentClient{newFixture(t, dpr.Config{}), client, vip}
-	v.choose("h3")
-	v.setCandidates(map[string]string{"h2": "ejected"}, func(r *choice.Constraints) { r.Ejected = []choice.PathID{{Host: "h2", Frontend: vip.Addr()}} })
-	for first := ""; first != "h2"; {
-		v = v.next()
-		first = v.dial()
-		for range 8 {
-			require.Equal(t, first, v.dial())
-		}
-		if first != "h2" {
-			handshake{fixture: v.fixture}.after(10 * time.Second) // or their SYNs could crowd out the next ones
-		}
-	}
-	handshake{fixture: v.fixture}.after(time.Second) // h2 stays silent
-	v.complete("self", false)
-	require.Equal(t, "self", v.dial())
 }
 
 func TestMergedTemplates(t *testing.T) {

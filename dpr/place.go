@@ -11,6 +11,8 @@ import (
 type placement struct {
 	peer    PeerID // 0 is this host
 	outcome outcome
+	// isWatched says that the engine is to follow the handshake from its first SYN on, to rescue it or to count it.
+	isWatched bool
 	// movesClient says that a persistent client is to be bound to the host with which it completes this handshake.
 	movesClient bool
 	// divertedFrom is the policy's choice, if this host serves the flow only because that path is in doubt.
@@ -21,7 +23,7 @@ type outcome uint8
 
 const (
 	placed   outcome = iota
-	onTrial          // at an ejected peer
+	onTrial          // at a peer that has not replied to SYNs, so only if the handshake can be rescued
 	rejected         // the client is refused
 	delayed          // the packet is dropped, since a host will soon be there when the client repeats it
 )
@@ -81,18 +83,24 @@ func (e Control) ListsAsDirect(name string, client netip.Addr) bool {
 
 // placeByLoad decides about a flow whatever became of its client's others.
 func (d *decider) placeByLoad(j *job) placement {
-	if peer := d.chooseTrial(j); peer != 0 {
-		return placement{peer: peer, outcome: onTrial}
+	at := d.placeByPolicy(j)
+	if at.outcome >= rejected {
+		return at
 	}
-	if peer := d.chooseStalled(j); peer != 0 && !d.mayBeGuest(j, peer) {
-		return placement{peer: peer} // by the usual way, since the relay may work where that does not
+	if trial, isTrial := d.placeTrial(j); isTrial {
+		return trial
 	}
+	return at
+}
+
+// placeByPolicy is placeByLoad for a flow that is no trial.
+func (d *decider) placeByPolicy(j *job) placement {
 	peer, isRefused := d.chooseHost(j)
 	switch {
 	case isRefused:
 		return placement{outcome: rejected}
 	case d.shouldDivert(j, peer):
-		return placement{divertedFrom: peer}
+		return placement{divertedFrom: peer, isWatched: true}
 	case peer != 0 || !d.balancer.LocalExcluded:
 		return placement{peer: peer}
 	}

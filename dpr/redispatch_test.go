@@ -78,12 +78,10 @@ func (h handshake) setFlags(flags map[string]lb.Flags) {
 	require.NoError(h.t, h.SetSnapshot("web", h.policy, &lb.Snapshot{Hosts: hosts}, nil, h.now))
 }
 
-func (h handshake) rescueKinds() (list []evidence.RescueKind) {
-	for _, r := range h.TakeRescues(nil) {
-		require.Equal(h.t, evidence.Rescue{Host: "h2", Service: "web", Frontend: h.to.Addr(), Kind: r.Kind}, r)
-		list = append(list, r.Kind)
-	}
-	return list
+// rescues returns the rescues on the path to h2 since the last call.
+func (h handshake) rescues() evidence.Tally {
+	t := h.TakeTallies()[evidence.PathKey{Host: "h2", Service: "web", Frontend: h.to.Addr()}]
+	return evidence.Tally{Relayed: t.Relayed, Redispatched: t.Redispatched, RelayedAtOnce: t.RelayedAtOnce}
 }
 
 func TestRefusedSYNGoesToEachHostOnce(t *testing.T) {
@@ -159,9 +157,9 @@ func TestRepeatedSYNIsRelayedToTheSamePeerFirst(t *testing.T) {
 		require.Equal(t, dpr.Relayed, repeat.Mode)
 		require.Equal(t, dpr.ToNetwork, h.fromPeer("h2", h.accept(77)).Verdict)
 		require.Empty(t, h.after(time.Second), "no other host may reply now")
-		require.Empty(t, h.rescueKinds(), "the client may be forged")
+		require.Zero(t, h.rescues(), "the client may be forged")
 		require.Equal(t, dpr.Relayed, h.send(ack, 1001, 78).Mode)
-		require.Equal(t, []evidence.RescueKind{evidence.RescuedByRelay}, h.rescueKinds())
+		require.Equal(t, evidence.Tally{Relayed: 1}, h.rescues())
 		require.Equal(t, dpr.Relayed, h.send(ack, 1001, 99).Mode)
 	})
 }
@@ -208,7 +206,7 @@ func TestSYNLeavesAPeerWhoseRepliesAreLost(t *testing.T) {
 			h.send(syn, 1000, 0)
 			h.fromPeer("h2", h.accept(77))
 			if isDoubted {
-				require.NoError(t, h.SetConstraints("web", choice.Constraints{Doubted: []choice.PathID{{Host: "h2", Frontend: h.to.Addr()}}}))
+				require.NoError(t, h.SetConstraints("web", choice.Constraints{Guesses: guessing(choice.InDoubt, "h2")}))
 			}
 			h.requireForward(h.send(syn, 1000, 0), "h2") // it has crossed the reply
 			for range repeats {
@@ -220,9 +218,8 @@ func TestSYNLeavesAPeerWhoseRepliesAreLost(t *testing.T) {
 			require.Equal(t, dpr.ToStack, sent[0].Verdict)
 			h.fromNetwork(h.accept(1 << 30))
 			require.Equal(t, dpr.ToStack, h.send(ack, 1001, 1<<30+1).Verdict)
-			require.Empty(t, h.rescueKinds(), "the peer was not silent")
 			path := evidence.PathKey{Host: "h2", Service: "web", Frontend: h.to.Addr()}
-			require.Equal(t, map[evidence.PathKey]evidence.Tally{path: {Sent: 1, Diverted: 1, Served: 1}}, h.TakeTallies())
+			require.Equal(t, map[evidence.PathKey]evidence.Tally{path: {Sent: 1, Diverted: 1, Served: 1}}, h.TakeTallies(), "the peer was not silent")
 		})
 	}
 }
@@ -252,7 +249,7 @@ func TestGuessedACKIsNoEvidence(t *testing.T) {
 		h.send(syn, 1000, 0)
 		h.fromPeer("h2", h.accept(77))
 		h.send(ack, 1001, 5)
-		require.Empty(t, h.rescueKinds())
+		require.Zero(t, h.rescues())
 	})
 }
 
@@ -262,9 +259,9 @@ func TestSYNLeavesASilentPeer(t *testing.T) {
 		require.Equal(t, dpr.Drop, h.fromPeer("h2", h.accept(77)).Verdict, "the client gets one SYN-ACK")
 		require.Equal(t, dpr.ToNetwork, h.fromNetwork(h.accept(1<<30)).Verdict)
 		require.Empty(t, h.after(time.Second))
-		require.Empty(t, h.rescueKinds())
+		require.Zero(t, h.rescues())
 		require.Equal(t, dpr.ToStack, h.send(ack, 1001, 1<<30+1).Verdict)
-		require.Equal(t, []evidence.RescueKind{evidence.RescuedByRedispatch}, h.rescueKinds())
+		require.Equal(t, evidence.Tally{Redispatched: 1}, h.rescues())
 		require.Equal(t, dpr.ToStack, h.send(ack, 1001, 78).Verdict, "the choice is final")
 	})
 }
@@ -292,7 +289,7 @@ func TestClientsACKTakesTheFlowBackToTheSilentPeer(t *testing.T) {
 				}
 				h.requireForward(h.send(syn, 1000, 0), "h2")
 				require.Empty(t, h.after(time.Second))
-				require.Empty(t, h.rescueKinds())
+				require.Zero(t, h.rescues())
 				require.Zero(t, h.CompletedHandshakes("h2", "web", h.to.Addr()))
 				require.Equal(t, []int{1, 0, 0}, []int{h.openFlows("h2", "web"), h.openFlows("h3", "web"), int(h.Live("", "web").Load())})
 			})
@@ -326,7 +323,7 @@ func TestRescuedLocalFlowIsClaimedOnlyForItsHandshake(t *testing.T) {
 	require.Equal(t, []any{dpr.ToNetwork, h.accept(77)}, []any{p.Verdict, p.Bytes()})
 	require.Equal(t, dpr.ToStack, h.send(ack, 1001, 78).Verdict)
 	require.Empty(t, x.kernel.claims)
-	require.Equal(t, []evidence.RescueKind{evidence.RescuedByRedispatch}, h.rescueKinds())
+	require.Equal(t, evidence.Tally{Redispatched: 1}, h.rescues())
 	x.requireEmpty(time.Minute + closedLinger)
 }
 
@@ -420,7 +417,7 @@ func TestChoiceAmongTheOthers(t *testing.T) {
 func TestEjectedPeerIsTriedWithASmallShare(t *testing.T) {
 	eachFamily(t, func(t *testing.T, h handshake) {
 		h.choose("self")
-		require.NoError(t, h.SetConstraints("web", choice.Constraints{Ejected: []choice.PathID{{Host: "h2", Frontend: h.to.Addr()}}}))
+		require.NoError(t, h.SetConstraints("web", choice.Constraints{Guesses: guessing(choice.NoHandshake, "h2")}))
 		trials := 0
 		for port := range uint16(800) {
 			h.from = netip.AddrPortFrom(h.from.Addr(), 1000+port)

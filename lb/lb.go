@@ -131,7 +131,8 @@ const (
 	Draining
 	// Stale marks a host whose last report is too old to use.
 	Stale
-	// Unhealthy marks a host whose server for this service fails its health check, or does not serve yet.
+	// Unhealthy marks a host whose server for this service fails its health check, does not serve yet, or
+	// seems to fail its clients.
 	Unhealthy
 )
 

@@ -54,7 +54,7 @@ func (n *router) changeDrain(change func(Drain) Drain) {
 	}
 }
 
-// A udpDrain is a host that drains, with a UDP service whose flows another host can take.
+// A udpDrain is a host that drains or seems to answer nobody, with a UDP service whose flows another host can take.
 type udpDrain struct {
 	host, service string
 	hasLoad       bool
@@ -64,7 +64,7 @@ type udpDrain struct {
 // that the server can answer the flows that began just before its drain.
 const releaseInterval = 1400 * time.Millisecond
 
-// moveUnreplied takes from the hosts that drain the UDP flows which they have never answered. Only the serving host
+// moveUnreplied takes from the hosts of udpDrains the UDP flows which they have never answered. Only the serving host
 // sees the replies, so it has to be asked.
 func (l *loop) moveUnreplied(now time.Time) {
 	v, last := l.view.Load(), l.releaseAt

@@ -140,6 +140,10 @@ func (l *loop) runRound() (earliest, latest time.Time) {
 	if !now.Before(joinAt) && l.view.Load().joining {
 		l.publishState(func(v *view) { v.joining = false })
 	}
+	// This is done in each round, since a failing server attracts all clients until it is noticed.
+	for service, stats := range l.judge.AddSamples(l.view.Load().own, l.host.Datapath.Samples(), now) {
+		l.table.SetConnStats(service, stats)
+	}
 	if l.judge.EvaluateHandshakes(now) {
 		l.wiring.routesValid, l.outdated = false, true
 	}
@@ -185,7 +189,6 @@ func earlier(a, b time.Time) time.Time {
 // checkHost polls what changes without a notification.
 func (l *loop) checkHost(now time.Time) {
 	l.dropUnused()
-	l.judge.AddSamples(l.view.Load().own, l.host.Datapath.Samples(), now)
 	l.table.Tick(now)
 	l.refreshOwnReport()
 	l.paceReports()

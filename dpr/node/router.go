@@ -176,7 +176,8 @@ func (n *router) initParts(first *setup) (err error) {
 	})
 	log := n.cfg.Logger
 	n.usage = usage{n.engine, n.table}
-	n.monitor, n.judge = checks.NewMonitor(n.host.Network, log), checks.NewJudge(n.engine, n.cfg.ForwardingMode, log)
+	n.monitor = checks.NewMonitor(n.host.Network, log)
+	n.judge = checks.NewJudge(n.cfg.ID, n.engine, n.cfg.ForwardingMode, log)
 	mux := http.NewServeMux()
 	if n.channel, err = rpc.New(rpc.Config{
 		ID: n.cfg.ID, Keys: n.cfg.keyring, Listener: n.host.Listener, Dial: n.host.Dial, Known: n.isKnownPeer, Handler: mux, Log: log,

@@ -4,8 +4,6 @@ import "time"
 
 // excludeBackups excludes all backup hosts while a primary one is eligible, and otherwise all but the first that is.
 // That is what HAProxy's backup and keepalived's sorry_server do.
-//
-// It comes before ejections, which compare servers that should be alike. A backup may only serve an error page.
 func excludeBackups(hosts []Host, verdicts []Verdict) {
 	var first *Host
 	for i := range hosts {
@@ -15,17 +13,9 @@ func excludeBackups(hosts []Host, verdicts []Verdict) {
 	}
 	for i := range hosts {
 		if v := &verdicts[i]; first != nil && hosts[i].Backup > first.Backup {
-			v.standBy(newCause(Backup, first.ID))
+			v.exclude(newCause(Backup, first.ID))
 		}
 	}
-}
-
-// standBy excludes a backup host.
-func (v *Verdict) standBy(c Cause) {
-	if v.Reason == NoHandshake || v.Reason == NoCompletion { // or some clients would try it
-		v.Cause = Cause{}
-	}
-	v.exclude(c)
 }
 
 // AwaitPrimaries excludes the backup hosts while this host joins, and while no primary host is eligible but one is
@@ -50,7 +40,7 @@ func (p *Outages) AwaitPrimaries(hosts []Host, verdicts []Verdict, now time.Time
 	for i := range hosts {
 		h, v := &hosts[i], &verdicts[i]
 		if h.Backup > 0 {
-			v.standBy(newCause(Unprobed))
+			v.exclude(newCause(Unprobed))
 		}
 		v.NoFallback = v.NoFallback || h.Local && (h.Backup > 0 || h.Check == CheckFails)
 	}

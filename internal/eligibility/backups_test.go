@@ -31,12 +31,6 @@ func TestBackups(t *testing.T) {
 	verdicts := Evaluate(hosts, false)
 	new(Outages).AwaitPrimaries(hosts, verdicts, time.Now())
 	require.Equal(t, "xxxx", marks(verdicts, isExcluded), "a router that starts may hear of a backup first")
-
-	hosts = withBackups("fppp")
-	hosts[1].Ejection, hosts[3].Paths = EjectedFirstTime, []Path{{Frontend: first, Ejected: true}}
-	verdicts = Evaluate(hosts, false)
-	require.True(t, verdicts[1].Eligible(), "a backup is nothing to compare the last primary host with")
-	require.Equal(t, Cause{Backup, "it is a backup, and b can serve"}, verdicts[3].Cause, "not even for a trial")
 }
 
 func TestStrictHostsAreNoFallbackWhileUnhealthy(t *testing.T) {

@@ -12,7 +12,7 @@ const (
 	CheckFails                 // it was refused, or got an error
 )
 
-// excludeTimeouts excludes the hosts whose checks time out. If most do, it excludes none and returns true.
+// excludeTimeouts excludes the hosts whose checks time out. If most do, it excludes none.
 //
 // A check waits in the same queue as the clients. If all servers are busy, each exclusion adds to the load of the
 // others, until the last one gets it all. So, as with Envoy's panic threshold, timeouts count only while at
@@ -21,7 +21,7 @@ const (
 //
 // A host whose own server passes in time honours all timeouts. The others may hang, and its own clients
 // are no more than it would have without a cluster.
-func excludeTimeouts(hosts []Host, verdicts []Verdict) (allBusy bool) {
+func excludeTimeouts(hosts []Host, verdicts []Verdict) {
 	candidates, prompt, promptHere := 0, 0, false
 	for i := range hosts {
 		if !verdicts[i].Eligible() {
@@ -34,12 +34,11 @@ func excludeTimeouts(hosts []Host, verdicts []Verdict) (allBusy bool) {
 		}
 	}
 	if 2*prompt < candidates && !promptHere {
-		return true
+		return
 	}
 	for i := range hosts {
 		if hosts[i].Check == CheckTimesOut {
 			verdicts[i].exclude(newCause(TimedOut))
 		}
 	}
-	return false
 }

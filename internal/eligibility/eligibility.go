@@ -1,11 +1,13 @@
 // Package eligibility says which live hosts may get new connections of a service, and ejects those whose servers or
 // paths fail. Nothing else decides that. The packages below this one gather the evidence.
 //
-// The node gathers what it knows about each [Host], and [Evaluate] returns a [Verdict] for each. The package
-// has no I/O, goroutine or clock, so its rules can be tested as tables.
+// The node gathers what it knows about each [Host]. [Evaluate] returns a [Verdict] for each, from facts alone: from
+// what hosts say of themselves, and what checks and probes find. Whatever is inferred from how clients fare is a guess,
+// and takes effect only through [HeedGuesses]. The package has no I/O, goroutine or clock, so its rules can be tested as
+// tables.
 //
-// A new kind of evidence needs a field in Host or Path, a [Reason] with its description, and a case in
-// Host.healthCause or Path.cause.
+// A new kind of evidence needs a field in Host or Path, and a [Reason] with its description. A fact also needs a case
+// in Host.healthCause or Path.cause, and a guess one in Path.guess.
 package eligibility
 
 import (
@@ -32,7 +34,7 @@ type Host struct {
 	Strict bool
 	// Conns is the number of its connections.
 	Conns uint32
-	// Stats and Ejection are what its server's [OutlierDetector] says, here or on that host.
+	// Stats and Ejection are what its server's [OutlierDetector] says, here or on that host. The ejection is a guess.
 	Stats    Stats
 	Ejection Ejection
 	// TableFull says that a peer can record no more flows.
@@ -51,10 +53,10 @@ type Path struct {
 	// Probe is the result of probing the path, and Problem says in words what the probes have found.
 	Probe   Probe
 	Problem string
-	// Ejected says that real clients got no SYN-ACK; see [Handshakes].
+	// Ejected says that real clients got no SYN-ACK, according to [Handshakes]. This is a guess.
 	Ejected bool
-	// Stalled says that real clients do not complete their handshakes; see [Stalls].
-	Stalled bool
+	// Stall says whether real clients complete their handshakes, according to [Stalls]. This is a guess, too.
+	Stall StallStage
 }
 
 // A Probe is the result of probing a path.
@@ -83,8 +85,6 @@ type Verdict struct {
 	ReleasesUnreplied bool
 	// NoFallback says that it is not even the last resort, which the entry host otherwise is.
 	NoFallback bool
-	// MinConns is the least number of connections that policies should see at the host.
-	MinConns uint32
 }
 
 // An Unserved is a frontend whose connections a peer cannot serve.
@@ -96,18 +96,14 @@ type Unserved struct {
 // Eligible reports whether the host may get new connections, at least of one frontend.
 func (v *Verdict) Eligible() bool { return v.Reason == None }
 
-// Evaluate returns a verdict for each host of a service, in the same order.
+// Evaluate returns a verdict for each host of a service, in the same order. It ignores all guesses.
 func Evaluate(hosts []Host, udp bool) []Verdict {
 	verdicts := make([]Verdict, len(hosts))
 	for i := range hosts {
 		verdicts[i] = hosts[i].evaluate()
 	}
-	allBusy := excludeTimeouts(hosts, verdicts)
+	excludeTimeouts(hosts, verdicts)
 	excludeBackups(hosts, verdicts)
-	if !allBusy {
-		excludeOutliers(hosts, verdicts)
-	}
-	setMinConns(hosts, verdicts)
 	hasAlternative := slices.ContainsFunc(verdicts, func(v Verdict) bool { return v.Eligible() })
 	for i := range hosts {
 		// Nothing tells a UDP client that its server is gone. Missing reports do not show that: a router may be
@@ -117,7 +113,7 @@ func Evaluate(hosts []Host, udp bool) []Verdict {
 		v.NoFallback = h.Strict && serverGone
 		v.ReleasesUnreplied = udp && hasAlternative && h.Draining && !h.Stopped
 		mayMove := hasAlternative || !h.Local || v.NoFallback
-		if udp && mayMove && (serverGone || v.Reason == NoReplies) {
+		if udp && mayMove && serverGone {
 			v.Failing = true
 		}
 	}
@@ -142,7 +138,7 @@ func (h *Host) evaluate() Verdict {
 }
 
 // ServesPeers reports whether the host keeps the connections that the cluster's other hosts dial at its addresses. Such
-// clients mean this very host, so it keeps them even as a backup, or while it is ejected.
+// clients mean this very host, so it keeps them even as a backup.
 func (h *Host) ServesPeers() bool { return !h.Draining && h.Weight > 0 && h.Check <= CheckSlow }
 
 // exclude keeps new connections away from a host. An earlier cause stays.
@@ -187,10 +183,6 @@ func (p *Path) cause(peer *Host) Cause {
 		return newCause(Unprobed)
 	case p.Probe == ProbeFailed:
 		return newCause(PathBroken, p.Problem)
-	case p.Ejected:
-		return newCause(NoHandshake, p.Frontend)
-	case p.Stalled:
-		return newCause(NoCompletion, p.Frontend)
 	}
 	return Cause{}
 }

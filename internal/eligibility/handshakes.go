@@ -1,6 +1,7 @@
 package eligibility
 
 import (
+	"cmp"
 	"maps"
 	"time"
 
@@ -16,7 +17,7 @@ const (
 	// SYNs, but all at once.
 	minFailures    = 4
 	minFailureSpan = 500 * time.Millisecond
-	// failureTTL is how long failures count if no more follow.
+	// failureTTL is how long failures, and an ejection for them, count if no more follow.
 	failureTTL = 10 * time.Minute
 	// A peer's replies are relayed for baseRelayTime, and twice as long after each further verdict. Only clients can
 	// find out that they are no longer dropped, and those wait a second if they still are.
@@ -33,7 +34,6 @@ type Handshakes struct {
 }
 
 type pathRecord struct {
-	completed             uint32 // the path's count, which has not changed since the first failure
 	relayed, redispatched failureCount
 	ejected               bool
 	last                  time.Time
@@ -44,13 +44,13 @@ type failureCount struct {
 	first time.Time
 }
 
-// add counts a failure, and reports whether there are enough.
-func (s *failureCount) add(now time.Time) bool {
-	s.n++
-	if s.n == 1 {
+// add counts failures, and reports whether these have made them enough.
+func (s *failureCount) add(n int, now time.Time) bool {
+	if s.n == 0 {
 		s.first = now
 	}
-	return s.n >= minFailures && now.Sub(s.first) >= minFailureSpan
+	s.n += n
+	return n > 0 && s.n >= minFailures && now.Sub(s.first) >= minFailureSpan
 }
 
 type relay struct {
@@ -70,55 +70,63 @@ const (
 	Reinstated        // it gets all of its share again
 )
 
-// Add takes the evidence of one handshake.
-func (h *Handshakes) Add(r *evidence.Rescue, now time.Time) Change {
+// Update takes what has happened since the last call, and returns the new verdicts. A path whose ejection has only
+// expired is listed as Unchanged. Call Update several times a second.
+func (h *Handshakes) Update(tallies map[PathKey]evidence.Tally, now time.Time) map[PathKey]Change {
 	if h.paths == nil {
 		h.paths, h.relays = make(map[PathKey]*pathRecord), make(map[string]relay)
 	}
-	key := PathKey{Host: r.Host, Service: r.Service, Frontend: r.Frontend}
-	p := h.paths[key]
-	if p == nil {
-		p = &pathRecord{completed: r.CompletedBefore}
-		h.paths[key] = p
-	}
-	wasEjected := p.ejected
-	if p.completed != r.CompletedAfter {
-		*p = pathRecord{completed: r.CompletedAfter}
-	}
-	p.last = now
-	if r.Kind != evidence.RescuedByRedispatch {
-		p.redispatched, p.ejected = failureCount{}, false
-	}
-	switch {
-	case r.CompletedBefore != r.CompletedAfter: // others have got through meanwhile
-	case r.Kind == evidence.RescuedByRedispatch && p.redispatched.add(now) && !wasEjected:
-		p.ejected = true
-		return Ejected
-	case r.Kind == evidence.RescuedByRelay && !h.NeedsRelay(r.Host, now) && p.relayed.add(now):
-		span := min(max(2*h.relays[r.Host].span, baseRelayTime), maxRelayTime)
-		h.relays[r.Host], p.relayed = relay{now.Add(span), span}, failureCount{}
-		return Rerouted
-	}
-	if wasEjected && !p.ejected {
-		return Reinstated
-	}
-	return Unchanged
-}
-
-// Sweep reinstates the hosts that have completed a handshake without help, and returns their paths. It forgets what
-// is old. completed returns a path's count in flowcount.Counters.Completed, and whether the host is still a peer.
-func (h *Handshakes) Sweep(completed func(PathKey) (n uint32, isPeer bool), now time.Time) (reinstated []PathKey) {
-	for key, p := range h.paths {
-		n, isPeer := completed(key)
-		if isPeer && n != p.completed && p.ejected {
-			reinstated = append(reinstated, key)
+	changes := make(map[PathKey]Change)
+	for key, t := range tallies {
+		if change := h.add(key, t, now); change != Unchanged {
+			changes[key] = change
 		}
-		if !isPeer || n != p.completed || !p.ejected && now.Sub(p.last) > failureTTL {
-			delete(h.paths, key)
+	}
+	for key, p := range h.paths {
+		if now.Sub(p.last) <= failureTTL {
+			continue
+		}
+		delete(h.paths, key)
+		if p.ejected {
+			changes[key] = Unchanged
 		}
 	}
 	maps.DeleteFunc(h.relays, func(_ string, r relay) bool { return now.Sub(r.until) > maxRelayTime })
-	return reinstated
+	return changes
+}
+
+// add takes the tally of one path.
+func (h *Handshakes) add(key PathKey, t evidence.Tally, now time.Time) Change {
+	wasEjected := h.IsEjected(key)
+	hasReplied := t.Relayed+t.RelayedAtOnce > 0
+	switch {
+	case t.Completed > 0:
+		delete(h.paths, key)
+	case hasReplied || t.Redispatched > 0:
+		p := cmp.Or(h.paths[key], new(pathRecord))
+		h.paths[key] = p
+		p.last = now
+		if hasReplied {
+			p.redispatched = failureCount{}
+			p.ejected = false
+		}
+		if p.redispatched.add(t.Redispatched, now) {
+			p.ejected = true
+		}
+		if !h.NeedsRelay(key.Host, now) && p.relayed.add(t.Relayed, now) {
+			span := min(max(2*h.relays[key.Host].span, baseRelayTime), maxRelayTime)
+			h.relays[key.Host] = relay{now.Add(span), span}
+			p.relayed = failureCount{}
+			return Rerouted
+		}
+	}
+	switch isEjected := h.IsEjected(key); {
+	case isEjected == wasEjected:
+		return Unchanged
+	case isEjected:
+		return Ejected
+	}
+	return Reinstated
 }
 
 // ForgetFailures clears a host whose router has restarted. It may have been silent only because it had none.

@@ -13,62 +13,70 @@ import (
 // A pathTest feeds one path's handshakes to Handshakes.
 type pathTest struct {
 	Handshakes
-	now       time.Time
-	completed uint32
+	now time.Time
 }
 
 var testPath = PathKey{Host: "b", Service: "web", Frontend: netip.MustParseAddr("192.0.2.1")}
 
-// rescue adds handshakes, each a time after the last, and returns the changes.
-func (s *pathTest) rescue(n int, how evidence.RescueKind, gap time.Duration) (changes []Change) {
+// What can become of one handshake.
+var (
+	completed     = evidence.Tally{Completed: 1}
+	relayed       = evidence.Tally{Relayed: 1}
+	redispatched  = evidence.Tally{Redispatched: 1}
+	relayedAtOnce = evidence.Tally{RelayedAtOnce: 1}
+)
+
+// play adds a tally n times, each a time after the last, and returns the changes.
+func (s *pathTest) play(n int, tally evidence.Tally, gap time.Duration) (changes []Change) {
 	for range n {
 		s.now = s.now.Add(gap)
-		r := evidence.Rescue{Host: "b", Service: "web", Frontend: testPath.Frontend, Kind: how, CompletedBefore: s.completed, CompletedAfter: s.completed}
-		if c := s.Add(&r, s.now); c != Unchanged {
+		for _, c := range s.Update(map[PathKey]evidence.Tally{testPath: tally}, s.now) {
 			changes = append(changes, c)
 		}
 	}
 	return changes
 }
 
-func (s *pathTest) sweep() []PathKey {
-	return s.Sweep(func(PathKey) (uint32, bool) { return s.completed, true }, s.now)
-}
-
 func TestDroppedRepliesChangeThePathForLongerEachTime(t *testing.T) {
 	s := pathTest{now: time.Unix(0, 0)}
 	for _, span := range []time.Duration{10 * time.Minute, 20 * time.Minute} {
-		require.Equal(t, []Change{Rerouted}, s.rescue(4, evidence.RescuedByRelay, time.Second))
+		require.Equal(t, []Change{Rerouted}, s.play(4, relayed, time.Second))
 		require.True(t, s.NeedsRelay("b", s.now.Add(span-time.Second)))
-		s.now = s.now.Add(span)
-		require.Empty(t, s.sweep())
+		require.Empty(t, s.play(1, evidence.Tally{}, span))
 		require.False(t, s.NeedsRelay("b", s.now))
 	}
 	require.False(t, s.IsEjected(testPath))
 }
 
 func TestLossAndShortOutagesGiveNoVerdict(t *testing.T) {
-	for _, how := range []evidence.RescueKind{evidence.RescuedByRelay, evidence.RescuedByRedispatch} {
+	for _, rescue := range []evidence.Tally{relayed, redispatched} {
 		s := pathTest{now: time.Unix(0, 0)}
-		require.Empty(t, s.rescue(100, how, time.Millisecond), "all at once")
+		require.Empty(t, s.play(100, rescue, time.Millisecond), "all at once")
+		require.Empty(t, s.play(5, evidence.Tally{Sent: 1}, time.Second), "and then no more")
 		for range 10 {
-			s.completed++
-			require.Empty(t, s.rescue(3, how, time.Second), "others get through")
+			require.Empty(t, s.play(1, completed, 0))
+			require.Empty(t, s.play(3, rescue, time.Second), "others get through")
 		}
+		require.Empty(t, s.play(10, rescue.Plus(completed), time.Second), "in the same round")
 	}
 }
 
 func TestSilentPeerIsEjectedUntilItServesAClient(t *testing.T) {
 	s := pathTest{now: time.Unix(0, 0)}
-	require.Equal(t, []Change{Ejected}, s.rescue(20, evidence.RescuedByRedispatch, time.Second))
-	s.now = s.now.Add(time.Hour)
-	require.Empty(t, s.sweep())
-	require.True(t, s.IsEjected(testPath))
-	require.False(t, s.IsEjected(PathKey{Host: "b", Service: "web", Frontend: netip.MustParseAddr("2001:db8::1")}))
-	require.Equal(t, []Change{Reinstated}, s.rescue(20, evidence.TrialPassed, time.Second))
+	for _, success := range []evidence.Tally{relayedAtOnce, completed} {
+		require.Equal(t, []Change{Ejected}, s.play(20, redispatched, time.Minute))
+		require.True(t, s.IsEjected(testPath))
+		require.False(t, s.IsEjected(PathKey{Host: "b", Service: "web", Frontend: netip.MustParseAddr("2001:db8::1")}))
+		require.Equal(t, []Change{Reinstated}, s.play(20, success, time.Second))
+		require.False(t, s.IsEjected(testPath))
+	}
+}
 
-	require.Equal(t, []Change{Ejected}, s.rescue(4, evidence.RescuedByRedispatch, time.Second))
-	s.completed++
-	require.Equal(t, []PathKey{testPath}, s.sweep())
+// A persistent service makes no trials, and may have no client that is bound to the peer.
+func TestEjectionExpiresWithoutTrials(t *testing.T) {
+	s := pathTest{now: time.Unix(0, 0)}
+	require.Equal(t, []Change{Ejected}, s.play(4, redispatched, time.Second))
+	require.Empty(t, s.play(9, evidence.Tally{}, time.Minute))
+	require.Equal(t, []Change{Unchanged}, s.play(2, evidence.Tally{}, time.Minute))
 	require.False(t, s.IsEjected(testPath))
 }

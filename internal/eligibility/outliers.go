@@ -2,6 +2,7 @@ package eligibility
 
 import (
 	"cmp"
+	"math"
 	"slices"
 	"time"
 
@@ -11,20 +12,22 @@ import (
 // A server that fails at once has the fewest connections, and would attract all new ones. So each host watches
 // its own servers. It reports its verdict, and all peers act on it at once.
 //
-// Nothing here knows a protocol, so a server is only ever compared with the others. Clients can make any server
-// look bad. So an ejection is also an experiment: the server's clients go to the others, and if those then look
-// the same, it was a false alarm.
+// Nothing here knows a protocol, so a server is only ever compared with the others, and clients can make any server
+// look bad. The verdict is therefore a guess. It comes early, and lasts as long as the latest connections bear it out.
 
 const (
-	// A server is judged by its last minWindowConns connections, and by all of the last minWindowSpan, so that a burst
-	// of bad ones does not hide the good ones.
-	minWindowConns = 8
+	// A server is judged by its last minWindowConns connections, and by all of the last minWindowSpan.
+	minWindowConns = 3
 	minWindowSpan  = 400 * time.Millisecond
-	// Those must have ended within maxLocalWindow, which monitors that dial an idle host do not achieve. If at least
-	// minRedirected came from the clients of other hosts, maxWindow will do.
-	maxLocalWindow = 3 * time.Second
-	maxWindow      = time.Minute
-	minRedirected  = 2
+	// So few may be chance, and are evidence only for minEvidenceTime. Each further failure in a row doubles that time.
+	// No sample counts for longer than maxWindow.
+	minEvidenceTime = 2 * time.Second
+	maxWindow       = time.Minute
+	// If no connection ends at the other servers, monitors may be all that ends here. So the first failures must then
+	// come within maxFirstSpan.
+	maxFirstSpan = 5 * time.Second
+	// reportLag is how long it takes until a peer's first connections show in the Stats that this host has of it.
+	reportLag = 1500 * time.Millisecond
 	// durationRatio is how many times longer the others' connections must last.
 	durationRatio = 10
 	// maxDuration caps the durations that are compared, since the ends of long connections may be missed.
@@ -33,27 +36,32 @@ const (
 	minClientWait = 250 * time.Millisecond
 	// A server's Stats are those of its last statsSamples connections within maxWindow, and need minStatsSamples.
 	statsSamples, minStatsSamples = 16, 3
-	// The first ejection lasts baseEjectionTime, and each further one four times as long, up to maxEjectionTime.
-	baseEjectionTime = 2 * time.Second
-	maxEjectionTime  = 30 * time.Second
-	// suppressTime is how long a server is not suspected of the same again.
-	suppressTime = 30 * time.Second
-	// maxSamples bounds the samples that an OutlierDetector keeps.
+	// maxSamples bounds each list of samples that an OutlierDetector keeps.
 	maxSamples = 256
 	// A UDP request counts as failed after replyTimeout, if the server has sent nothing to anybody for quietTime.
 	replyTimeout, quietTime = time.Second, 10 * time.Second
 )
 
-// An Ejection says why a server gets no connections for a while.
+// An Ejection says why few connections are redirected to a server.
 type Ejection uint8
 
 // The ejections. Reports carry these numbers.
 const (
 	NotEjected       Ejection = iota
-	EjectedFirstTime          // for the first time: its clients may be at fault
-	EjectedNoReplies          // again, because it does not reply
-	EjectedTooQuick           // again, because it ends connections far sooner than the others
+	EjectedNoReplies          // it does not reply
+	EjectedTooQuick           // it ends connections far sooner than the others
 )
+
+// Reason returns the reason that goes with an ejection.
+func (e Ejection) Reason() Reason {
+	switch e {
+	case EjectedNoReplies:
+		return NoReplies
+	case EjectedTooQuick:
+		return TooQuick
+	}
+	return None
+}
 
 // Stats describe a server's recent connections. They are zero if too few have ended lately.
 type Stats struct {
@@ -65,71 +73,85 @@ type Stats struct {
 
 // An OutlierDetector decides whether one server of one service is ejected. The zero value is ready.
 type OutlierDetector struct {
-	samples []timedSample // the latest samples, oldest first
-	lastAdd time.Time     // of the last Add
-	since   time.Time     // connections that began earlier are no evidence
+	all        sampleList
+	redirected sampleList // apart, since the host's own clients would crowd out the few trials
+	lastAdd    time.Time
+	ejection   Ejection
 
-	pending   []timedSample // UDP requests since the last reply
-	lastReply time.Time     // when that was
+	others      Stats     // the baseline
+	pooledSince time.Time // since when some other host has more connections than this one, and no Stats
 
-	ejection      Ejection
-	until         time.Time     // when the ejection ends, or has ended
-	ejectionTime  time.Duration // of the last ejection
-	evidence      window        // for it
-	falseAlarm    window        // the evidence that has turned out to mean nothing
-	suppressUntil time.Time     // until when such evidence is ignored
+	isUDP     bool
+	pending   sampleList // UDP requests since the last reply
+	lastReply time.Time  // when that was
 }
 
-// A timedSample is a sample that was taken between two times.
+// A sampleList has a server's latest samples, oldest first.
+type sampleList []timedSample
+
+// A timedSample is a sample, and when it was added.
 type timedSample struct {
 	evidence.Sample
-	after, before time.Time
+	added time.Time
 }
 
 // isAborted reports whether the client left before it could expect a reply, as probes and port checks do.
-func (n *timedSample) isAborted() bool {
-	return n.Ended && n.Bytes == 0 && !n.ByServer && n.Duration < minClientWait
+func (s *timedSample) isAborted() bool {
+	return s.Ended && s.Bytes == 0 && !s.ByServer && s.Duration < minClientWait
 }
 
-// Add adds the samples since the last call. Call it regularly, also without any.
+// Add adds the samples since the last call, and judges the server. Call it several times a second, also without any.
 func (d *OutlierDetector) Add(samples []evidence.Sample, now time.Time) {
 	for _, s := range samples {
-		d.samples = append(d.samples, timedSample{s, cmp.Or(d.lastAdd, now), now})
+		d.all = append(d.all, timedSample{s, now})
+		if s.Redirected {
+			d.redirected = append(d.redirected, timedSample{s, now})
+		}
 	}
 	d.lastAdd = now
-	d.samples = d.samples[max(len(d.samples)-maxSamples, 0):]
-	d.samples = slices.DeleteFunc(d.samples, func(n timedSample) bool { return now.Sub(n.before) > maxWindow })
+	d.all = d.all[max(len(d.all)-maxSamples, 0):]
+	d.redirected = d.redirected[max(len(d.redirected)-maxSamples, 0):]
+	d.redirected = slices.DeleteFunc(d.redirected, d.isOld)
+	d.ejection = d.judge()
 }
+
+func (d *OutlierDetector) isOld(s timedSample) bool { return d.lastAdd.Sub(s.added) > maxWindow }
 
 // AddDatagrams is Add for a UDP service, whose firewall no handshake tests. Replies count as connections that
 // were served, and requests as ones that were not, but only while the server is silent to all. So requests that
 // deserve no reply cannot make a server look bad that has real clients.
 func (d *OutlierDetector) AddDatagrams(samples []evidence.Sample, now time.Time) {
+	d.isUDP = true
 	var ends []evidence.Sample
 	for _, s := range samples {
 		if s.Ended {
-			d.pending, d.lastReply = nil, now
+			d.pending = nil
+			d.redirected = nil // a reply does not tell whether its flow was redirected
+			d.lastReply = now
 			ends = append(ends, evidence.Sample{Ended: true, Duration: replyTimeout, Bytes: 1})
 		} else if len(d.pending) < maxSamples {
-			d.pending = append(d.pending, timedSample{Sample: s, before: now})
+			d.pending = append(d.pending, timedSample{s, now})
 		}
 	}
-	for len(d.pending) > 0 && now.Sub(d.pending[0].before) >= replyTimeout && now.Sub(d.lastReply) >= quietTime {
+	for len(d.pending) > 0 && now.Sub(d.pending[0].added) >= replyTimeout && now.Sub(d.lastReply) >= quietTime {
 		ends = append(ends, evidence.Sample{Ended: true, Duration: replyTimeout, Redirected: d.pending[0].Redirected})
 		d.pending = d.pending[1:]
 	}
 	d.Add(ends, now)
 }
 
-// Ejection returns the verdict of the last Update.
+// Ejection returns the verdict of the last Add.
 func (d *OutlierDetector) Ejection() Ejection { return d.ejection }
 
 // Stats returns what other servers are compared with.
 func (d *OutlierDetector) Stats() Stats {
 	var ends []evidence.Sample
-	for _, n := range slices.Backward(d.samples) {
-		if n.Ended && !n.isAborted() && len(ends) < statsSamples {
-			ends = append(ends, n.Sample)
+	for _, s := range slices.Backward(d.all) {
+		if len(ends) == statsSamples || d.isOld(s) {
+			break
+		}
+		if s.Ended && !s.isAborted() {
+			ends = append(ends, s.Sample)
 		}
 	}
 	if len(ends) < minStatsSamples {
@@ -137,12 +159,11 @@ func (d *OutlierDetector) Stats() Stats {
 	}
 	// A server is suspected only of what is rare at the others. If they have both kinds of connections, it
 	// would now and then have a series of the worse kind by chance.
-	f := Stats{Duration: quantile(ends, 4, durationOf)}
-	if quantile(ends, 4, bytesOf) > 0 {
-		ends = slices.DeleteFunc(ends, func(s evidence.Sample) bool { return s.Bytes == 0 })
-		f = Stats{quantile(ends, 4, durationOf), quantile(ends, 2, bytesOf)}
+	if quantile(ends, 4, bytesOf) == 0 {
+		return Stats{Duration: quantile(ends, 4, durationOf)}
 	}
-	return f
+	ends = slices.DeleteFunc(ends, func(s evidence.Sample) bool { return s.Bytes == 0 })
+	return Stats{quantile(ends, 4, durationOf), quantile(ends, 2, bytesOf)}
 }
 
 func durationOf(s evidence.Sample) time.Duration {
@@ -152,7 +173,7 @@ func bytesOf(s evidence.Sample) uint32 { return s.Bytes }
 
 // quantile returns the lower median of a property if parts is 2, and its first quartile if it is 4. The list must
 // not be empty.
-func quantile[T any, V cmp.Ordered](list []T, parts int, of func(T) V) V {
+func quantile[V cmp.Ordered](list []evidence.Sample, parts int, of func(evidence.Sample) V) V {
 	values := make([]V, len(list))
 	for i := range list {
 		values[i] = of(list[i])
@@ -161,187 +182,180 @@ func quantile[T any, V cmp.Ordered](list []T, parts int, of func(T) V) V {
 	return values[(len(values)-1)/parts]
 }
 
-// A window holds a server's latest connections.
-type window struct {
-	Stats                   // their medians
-	begun int               // some of these may still be open
-	ends  []evidence.Sample // none is aborted
-}
-
-// latestWindow returns the shortest window that is long enough to judge by, if there is one.
-func (d *OutlierDetector) latestWindow(now time.Time) (w window, ok bool) {
-	redirected := 0
-	for i, n := range slices.Backward(d.samples) {
-		if !n.before.After(d.since) {
-			break
-		}
-		switch {
-		case !n.Ended:
-			w.begun++
-		case n.before.Add(-n.Duration).Before(d.since):
-		case n.isAborted():
-			w.begun--
-		default:
-			w.ends = append(w.ends, n.Sample)
-			if n.Redirected {
-				redirected++
-			}
-		}
-		firstOfItsTime := i == 0 || d.samples[i-1].before.Before(n.before)
-		if firstOfItsTime && len(w.ends) >= minWindowConns && now.Sub(n.after) >= minWindowSpan {
-			w.Stats = Stats{quantile(w.ends, 2, durationOf), quantile(w.ends, 2, bytesOf)}
-			return w, redirected >= minRedirected || now.Sub(n.before) <= maxLocalWindow
-		}
-	}
-	return w, false
-}
-
-func (w *window) count(is func(evidence.Sample) bool) (n int) {
-	for _, s := range w.ends {
-		if is(s) {
-			n++
-		}
-	}
-	return n
-}
-
-// resembles reports whether a window is no worse than an earlier one.
-func (w *window) resembles(earlier *window) bool {
-	return (w.Bytes == 0) == (earlier.Bytes == 0) && w.Duration >= earlier.Duration/4
-}
-
-// compare compares a window with the other servers, and returns what is wrong with it, if anything. Connections that
-// are still open count in its favour.
-func (w *window) compare(others *baseline) Ejection {
-	all := max(w.begun, len(w.ends))
-	withoutReply := w.count(func(s evidence.Sample) bool { return s.Bytes == 0 })
-	if withoutReply == len(w.ends) && 4*withoutReply >= 3*all {
-		// If no connection has ended at the others, they can only be compared with one that closes connections at once.
-		if others.Bytes > 0 || others.onlyOpenConns && w.Duration < minClientWait {
-			return EjectedNoReplies
-		}
-	}
-	// A server that gives the same replies is merely fast, and the others may be overloaded.
-	sameReplies := max(w.Bytes, others.Bytes)-min(w.Bytes, others.Bytes) <= 2+others.Bytes/64
-	if others.Bytes == 0 || w.Bytes == 0 || sameReplies || w.Duration*durationRatio > others.Duration {
+// judge returns what is wrong with the server.
+func (d *OutlierDetector) judge() Ejection {
+	others := d.others
+	latest := d.latest(d.all, minWindowConns)
+	if len(latest.ends) == 0 || others.Bytes == 0 {
 		return NotEjected
 	}
-	// Good connections are what a malicious client cannot take away, so very few of them clear a server.
-	usual := w.count(func(s evidence.Sample) bool { return s.Duration >= others.Duration })
-	quick := w.count(func(s evidence.Sample) bool { return s.Duration < others.Duration/2 })
-	if usual <= all/64 && 8*quick >= 7*all {
-		return EjectedTooQuick
+	isFirstVerdict := d.ejection == NotEjected
+	if others.Bytes == unknownReply && isFirstVerdict && d.lastAdd.Sub(latest.since) > maxFirstSpan {
+		return NotEjected
 	}
-	return NotEjected
+
+	// Errors are all alike. A server whose replies vary, or are like the others', is merely fast.
+	f := failure{reply: quantile(latest.ends, 2, bytesOf), maxQuick: others.Duration / durationRatio}
+	if isSimilar(f.reply, others.Bytes) || !latest.mostlyFails(f) || !d.isRecent(f) {
+		return NotEjected
+	}
+	// The last redirected connection must have failed, too. An idle host may have no other clients than monitors, and
+	// these must not outweigh a trial that succeeds.
+	if !d.latest(d.redirected, 1).mostlyFails(f) {
+		return NotEjected
+	}
+	if f.reply == 0 {
+		return EjectedNoReplies
+	}
+	return EjectedTooQuick
 }
 
-// A baseline is what the other servers of a service are like.
-type baseline struct {
-	Stats              // the lower medians of theirs
-	onlyOpenConns bool // they have connections, but none has Stats
+// A failure describes how a server's connections seem to fail.
+type failure struct {
+	reply    uint32 // the length of its error message, or 0
+	maxQuick time.Duration
 }
 
-// baselineFor returns the baseline for a host: all others that are known to be healthy.
-func baselineFor(id string, hosts []Host) (ref baseline) {
-	var known []Stats
-	for i := range hosts {
-		h := &hosts[i]
-		if h.ID == id || h.Ejection != NotEjected || h.Check != CheckPasses || h.stateCause().Reason != None || h.healthCause().Reason != None {
+func (f failure) isQuick(s evidence.Sample) bool { return s.Duration < f.maxQuick }
+
+// matches reports whether a connection has got no reply at all, or the error at once.
+func (f failure) matches(s evidence.Sample) bool {
+	if f.reply == 0 {
+		return s.Bytes == 0
+	}
+	return f.isQuick(s) && isSimilar(s.Bytes, f.reply)
+}
+
+// isRecent reports whether the server's last connections are still evidence. An ejected server may get none for a while.
+func (d *OutlierDetector) isRecent(f failure) bool {
+	var lastEnd time.Time
+	inARow := 0
+	for _, s := range slices.Backward(d.all) {
+		if !s.Ended || s.isAborted() {
 			continue
 		}
-		ref.onlyOpenConns = ref.onlyOpenConns || h.Conns > 1
-		if h.Stats.Duration > 0 {
-			known = append(known, h.Stats)
+		lastEnd = cmp.Or(lastEnd, s.added)
+		if !f.matches(s.Sample) {
+			break
 		}
+		inARow++
 	}
-	if len(known) == 0 {
-		return ref
+	evidenceTime := minEvidenceTime
+	for range inARow - minWindowConns {
+		evidenceTime = min(2*evidenceTime, maxWindow)
 	}
-	return baseline{Stats: Stats{
-		Duration: quantile(known, 2, func(f Stats) time.Duration { return f.Duration }),
-		Bytes:    quantile(known, 2, func(f Stats) uint32 { return f.Bytes }),
-	}}
+	return d.lastAdd.Sub(lastEnd) < evidenceTime
 }
 
-// Update ejects the server, or ends its ejection. id is its host's among the hosts of the service.
-func (d *OutlierDetector) Update(id string, hosts []Host, now time.Time) {
-	if d.ejection != NotEjected {
-		others := baselineFor(id, hosts)
-		others.Duration *= 3 // chance alone moves it a little
-		isCleared := d.evidence.compare(&others) == NotEjected
-		if isCleared && others.Duration > 0 {
-			d.falseAlarm, d.suppressUntil, d.ejectionTime = d.evidence, now.Add(suppressTime), 0
-		}
-		if isCleared || !now.Before(d.until) { // it is tried again
-			d.ejection, d.until, d.since = NotEjected, now, now
-		}
-		return
-	}
-	w, ok := d.latestWindow(now)
-	isSuppressed := now.Before(d.suppressUntil) && w.resembles(&d.falseAlarm)
-	if !ok || isSuppressed {
-		return
-	}
-	others := baselineFor(id, hosts)
-	fault := w.compare(&others)
-	if now.Sub(d.until) > maxWindow || fault == NotEjected && !w.resembles(&d.evidence) {
-		d.ejectionTime = 0
-	}
-	switch {
-	case fault == NotEjected:
-		return
-	case d.ejectionTime == 0:
-		d.ejection, d.ejectionTime = EjectedFirstTime, baseEjectionTime
-	default:
-		d.ejection, d.ejectionTime = fault, min(4*d.ejectionTime, maxEjectionTime)
-	}
-	d.evidence, d.until = w, now.Add(d.ejectionTime)
+// isSimilar reports whether two replies have about the same length. A reply is never like none.
+func isSimilar(a, b uint32) bool {
+	return (a == 0) == (b == 0) && max(a, b)-min(a, b) <= 2+b/64
 }
 
-// excludeOutliers excludes the servers that were ejected, but no more than half of the candidates. Those that were
-// ejected more than once go first.
-func excludeOutliers(hosts []Host, verdicts []Verdict) {
-	room := 0
-	for i := range verdicts {
-		if verdicts[i].Eligible() {
-			room++
-		}
-	}
-	room /= 2
-	for _, ejection := range []Ejection{EjectedNoReplies, EjectedTooQuick, EjectedFirstTime} {
-		for i := range hosts {
-			if room > 0 && hosts[i].Ejection == ejection && verdicts[i].Eligible() {
-				verdicts[i].exclude(newCause(ejection.Reason()))
-				room--
-			}
-		}
-	}
+// A window holds a server's latest connections.
+type window struct {
+	ends  []evidence.Sample // none is aborted
+	begun int               // some of these may still be open
+	since time.Time         // when its first sample was added
 }
 
-// Reason returns the reason that goes with an ejection.
-func (e Ejection) Reason() Reason {
-	return map[Ejection]Reason{EjectedFirstTime: Suspect, EjectedNoReplies: NoReplies, EjectedTooQuick: TooQuick}[e]
+// latest returns the shortest window of a list that spans minWindowSpan and has n ends, or an empty one.
+func (d *OutlierDetector) latest(l sampleList, n int) (w window) {
+	for _, s := range slices.Backward(l) {
+		isBeyond := s.added.Before(w.since) && d.lastAdd.Sub(s.added) >= minWindowSpan
+		if isBeyond && len(w.ends) >= n {
+			break
+		}
+		// A connection that has only just begun may be about to fail. It may keep an ejection from beginning, but not end one.
+		isTooNew := d.ejection != NotEjected && d.lastAdd.Sub(s.added) < minWindowSpan
+		switch {
+		case s.isAborted():
+			w.begun--
+		case s.Ended:
+			w.ends = append(w.ends, s.Sample)
+		case !isTooNew:
+			w.begun++
+		}
+		w.since = s.added
+	}
+	if len(w.ends) < n {
+		return window{}
+	}
+	return w
 }
 
-// setMinConns keeps a server with quick connections from attracting all new ones before any other has Stats to
-// compare with. It counts as no less loaded than the lightest of those, so some connections go there.
-func setMinConns(hosts []Host, verdicts []Verdict) {
-	var lightest *Host
-	var known []int
+// mostlyFails reports whether three quarters of a window's connections have failed.
+func (w window) mostlyFails(f failure) bool {
+	failed, quick := 0, 0
+	for _, s := range w.ends {
+		if f.matches(s) {
+			failed++
+		}
+		if f.isQuick(s) {
+			quick++
+		}
+	}
+	// If a server fails at once, a connection that stays open speaks for it. If it hangs, all stay open for a while.
+	all := len(w.ends)
+	if 2*quick > all {
+		all = max(all, w.begun)
+	}
+	return failed > 0 && 4*failed >= 3*all
+}
+
+// unknownReply stands for the length of the replies of a server that has no Stats.
+const unknownReply = math.MaxUint32
+
+// These stand in for the Stats of a server at which no connection has ended lately.
+var (
+	// A server whose connections stay open, as in a database's pools.
+	poolsStats = Stats{Duration: durationRatio * minClientWait, Bytes: unknownReply}
+	// A server that is idle, or has only just got its first clients. It is only assumed to reply.
+	idleStats = Stats{Bytes: unknownReply}
+)
+
+// CompareWith sets what the server is compared with from now on: a typical one of the other healthy servers. self is
+// its host, and hosts are all of the service. Ejected servers count too, or one ejection would lead to the next.
+func (d *OutlierDetector) CompareWith(self *Host, hosts []Host, now time.Time) {
+	var known []Stats
+	pooled, idle := 0, 0
 	for i := range hosts {
 		h := &hosts[i]
+		isHealthy := h.Check == CheckPasses && h.stateCause().Reason == None && h.healthCause().Reason == None
 		switch {
-		case !verdicts[i].Eligible():
+		case h.ID == self.ID || !isHealthy:
 		case h.Stats.Duration > 0:
-			known = append(known, i)
-		case lightest == nil || uint64(h.Conns)*uint64(lightest.Weight) < uint64(lightest.Conns)*uint64(h.Weight):
-			lightest = h
+			known = append(known, h.Stats)
+		case d.isUDP: // without Stats nothing says that this kind of server replies at all
+		case h.Conns > max(self.Conns, 1):
+			pooled++
+		default:
+			idle++
 		}
 	}
-	if lightest == nil || len(known) != 1 { // two can be compared
-		return
+
+	if pooled == 0 || d.pooledSince.IsZero() {
+		d.pooledSince = now
 	}
-	if h := &hosts[known[0]]; !h.Local && h.Stats.Duration < minClientWait {
-		verdicts[known[0]].MinConns = uint32(min(uint64(lightest.Conns)*uint64(h.Weight)/uint64(lightest.Weight), 1<<30))
+	if now.Sub(d.pooledSince) >= reportLag {
+		known = append(known, slices.Repeat([]Stats{poolsStats}, pooled)...)
 	}
+	switch {
+	case len(known) > 0:
+		d.others = upperMedian(known)
+	case pooled+idle > 0:
+		d.others = idleStats
+	default:
+		d.others = Stats{}
+	}
+}
+
+// upperMedian returns the Stats of a typical server. Of two it takes the one that looks less like a failure, so that
+// two servers which fail alike do not excuse each other.
+func upperMedian(list []Stats) Stats {
+	replies := func(s Stats) uint32 { return min(s.Bytes, 1) }
+	slices.SortFunc(list, func(a, b Stats) int {
+		return cmp.Or(cmp.Compare(replies(a), replies(b)), cmp.Compare(a.Duration, b.Duration))
+	})
+	return list[len(list)/2]
 }

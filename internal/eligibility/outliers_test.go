@@ -2,6 +2,7 @@ package eligibility
 
 import (
 	"cmp"
+	"fmt"
 	"math/rand/v2"
 	"slices"
 	"testing"
@@ -43,15 +44,25 @@ var (
 	onlyReads    = always(evidence.Sample{Duration: time.Second})
 )
 
-// A world is a cluster in which honest clients go to random eligible hosts. The first host's server may be odd.
-type world struct {
-	servers []server
-	rate    int    // honest connections a second
-	attack  server // if set, a client dials the first host fifty times a second, and ends connections so wherever it is served
-	aimed   bool   // it does so only at the first host, and ends the others quietly
+// fastPages is a server with many different pages, which it sends at once.
+func fastPages(r *rand.Rand) evidence.Sample {
+	return evidence.Sample{Duration: ms, Bytes: 1000 + r.Uint32N(3000), ByServer: true}
 }
 
-// An outcome counts the rounds, twice a second, in which the first host had each reason, and the honest connections that it got.
+// keepsOpen is a server whose connections do not end, as in a database's pools.
+var keepsOpen = always(evidence.Sample{Duration: 24 * time.Hour, Bytes: 500})
+
+// A world is a cluster in which an entry host redirects its clients to random hosts, except ejected ones.
+type world struct {
+	servers []server
+	rate    int    // redirected connections a second
+	own     server // if set, five clients a second dial the first host itself, and their connections end so
+	// From repairedAt on, if that is set, the first server is like the last.
+	repairedAt time.Duration
+}
+
+// An outcome counts the rounds, twice a second, in which the first host had each reason, and the connections that were
+// redirected to it.
 type outcome struct {
 	rounds     map[Reason]int
 	first, all int
@@ -68,46 +79,53 @@ func (w world) simulate(length time.Duration) outcome {
 	hosts, detectors, due := hostsWithChecks("pppppppp"[:n]), make([]OutlierDetector, n), make([][]pending, n)
 	o, start := outcome{rounds: map[Reason]int{}}, time.Unix(1e9, 0)
 	for now := start; now.Sub(start) < length; now = now.Add(round) {
-		var eligible []int
+		if w.repairedAt > 0 && now.Sub(start) == w.repairedAt {
+			w.servers[0] = w.servers[n-1]
+		}
+		var trusted, ejected []int
 		for i := range hosts {
 			var samples []evidence.Sample
 			slices.SortStableFunc(due[i], func(a, b pending) int { return a.at.Compare(b.at) })
 			for ; len(due[i]) > 0 && !due[i][0].at.After(now); due[i] = due[i][1:] {
 				samples = append(samples, due[i][0].Sample)
 			}
+			detectors[i].CompareWith(&hosts[i], hosts, now)
 			detectors[i].Add(samples, now)
-			detectors[i].Update(hosts[i].ID, hosts, now)
-			hosts[i].Stats, hosts[i].Ejection = detectors[i].Stats(), detectors[i].Ejection()
-		}
-		for i, v := range Evaluate(hosts, false) {
+			h := &hosts[i]
+			h.Stats = detectors[i].Stats()
+			h.Ejection = detectors[i].Ejection()
+			h.Conns = uint32(len(due[i]))
 			switch {
-			case v.Eligible():
-				eligible = append(eligible, i)
+			case h.Ejection == NotEjected:
+				trusted = append(trusted, i)
+				continue
 			case i == 0:
-				o.rounds[v.Reason]++
+				o.rounds[h.Ejection.Reason()]++
 			default:
 				o.othersOut++
 			}
+			ejected = append(ejected, i)
 		}
-		connect := func(i int, end evidence.Sample) {
+		connect := func(i int, end evidence.Sample, isRedirected bool) {
 			began := now.Add(time.Duration(r.Int64N(int64(round))))
-			end.Ended, end.Redirected = true, r.IntN(2) == 0
-			due[i] = append(due[i], pending{at: began}, pending{end, began.Add(end.Duration)})
+			end.Ended = true
+			end.Redirected = isRedirected
+			due[i] = append(due[i], pending{evidence.Sample{Redirected: isRedirected}, began}, pending{end, began.Add(end.Duration)})
 		}
 		for range w.rate / 2 {
-			i := eligible[r.IntN(len(eligible))]
-			connect(i, w.servers[i](r))
 			o.all++
+			candidates := trusted
+			if isTrial := len(ejected) > 0 && o.all%101 == 0; isTrial || len(trusted) == 0 {
+				candidates = ejected
+			}
+			i := candidates[r.IntN(len(candidates))]
+			connect(i, w.servers[i](r), true)
 			if i == 0 {
 				o.first++
 			}
 		}
-		for k := 0; k < 25 && w.attack != nil; k++ {
-			if eligible[0] == 0 {
-				connect(0, w.attack(r))
-			} else if !w.aimed {
-				connect(eligible[r.IntN(len(eligible))], w.attack(r))
-			}
+		for k := r.IntN(6); k > 0 && w.own != nil; k-- {
+			connect(0, w.own(r), false)
 		}
 	}
 	return o
@@ -117,118 +135,151 @@ func oneOf(n int, first, others server) []server {
 	return append([]server{first}, slices.Repeat([]server{others}, n-1)...)
 }
 
+var failures = map[string]struct {
+	server server
+	want   Reason
+}{"closes at once": {closesAtOnce, NoReplies}, "hangs": {hangs, NoReplies}, "sends an error": {sendsError, TooQuick}}
+
+// requireEjected requires that the first server is ejected nearly all the time, and gets few redirected connections.
+func (w world) requireEjected(t *testing.T, want Reason, name string) outcome {
+	t.Helper()
+	o := w.simulate(2 * time.Minute)
+	about := fmt.Sprintf("%s, %d hosts, %d a second: %+v", name, len(w.servers), w.rate, o)
+	require.Greater(t, o.rounds[want], 220, about)
+	require.Less(t, o.first, o.all/25, about)
+	return o
+}
+
 func TestFailingServerIsEjected(t *testing.T) {
-	for name, tt := range map[string]struct {
-		server server
-		want   Reason
-	}{"closes at once": {closesAtOnce, NoReplies}, "hangs": {hangs, NoReplies}, "sends an error": {sendsError, TooQuick}} {
+	for name, tt := range failures {
 		for _, hosts := range skip.Size([]int{2}, []int{2, 3, 8}) {
-			for _, rate := range []int{4 * hosts, 50 * hosts} {
-				o := world{servers: oneOf(hosts, tt.server, healthy), rate: rate}.simulate(5 * time.Minute)
-				require.Greater(t, o.rounds[tt.want], 400, "%s, %d hosts, %d a second: %+v", name, hosts, rate, o)
-				require.Less(t, o.first, o.all/hosts/4, "%s, %d hosts, %d a second", name, hosts, rate)
-				require.Zero(t, o.othersOut, name)
+			for _, rate := range []int{10 * hosts, 50 * hosts} {
+				for _, own := range []server{nil, tt.server} {
+					w := world{servers: oneOf(hosts, tt.server, healthy), rate: rate, own: own}
+					// Until the first clients of a hanging server give up, the others look too quick beside it.
+					require.LessOrEqual(t, w.requireEjected(t, tt.want, name).othersOut, 8*hosts, name)
+				}
 			}
 		}
 	}
 }
 
+func TestNoConnectionEndsAtTheOthers(t *testing.T) {
+	for name, tt := range failures {
+		world{servers: oneOf(3, tt.server, keepsOpen), rate: 20}.requireEjected(t, tt.want, name)
+	}
+}
+
+func TestServersThatFailAlikeDoNotExcuseEachOther(t *testing.T) {
+	for name, tt := range failures {
+		for _, third := range []server{healthy, keepsOpen} {
+			world{servers: []server{tt.server, tt.server, third}, rate: 40}.requireEjected(t, tt.want, name)
+		}
+	}
+}
+
+// False alarms are allowed, but must be rare enough to cost little balance.
 func TestHealthyServersStay(t *testing.T) {
 	both := either(40, sendsError, repliesAfter(5*time.Second))
-	for name, servers := range map[string][]server{
-		"alike":                  oneOf(3, healthy, healthy),
-		"a hundred times faster": oneOf(2, repliesAfter(2*ms), repliesAfter(200*ms)),
-		"much slower":            oneOf(3, repliesAfter(2*time.Second), repliesAfter(2*ms)),
-		"short and long":         oneOf(2, both, both),
-		"scanned":                oneOf(2, either(50, closesAtOnce, healthy), either(50, closesAtOnce, healthy)),
-		"nobody replies":         oneOf(3, onlyReads, onlyReads),
-		"all fail":               oneOf(3, closesAtOnce, closesAtOnce),
+	probed := either(20, sendsError, repliesAfter(time.Second))
+	scanned := either(50, closesAtOnce, healthy)
+	for name, w := range map[string]world{
+		"alike":                   {servers: oneOf(3, healthy, healthy)},
+		"a hundred times faster":  {servers: oneOf(2, repliesAfter(2*ms), repliesAfter(200*ms))},
+		"faster, with any page":   {servers: oneOf(2, fastPages, repliesAfter(2*time.Second))},
+		"much slower":             {servers: oneOf(3, repliesAfter(2*time.Second), repliesAfter(2*ms))},
+		"short and long":          {servers: oneOf(2, both, both)},
+		"scanned":                 {servers: oneOf(2, scanned, scanned)},
+		"nobody replies":          {servers: oneOf(3, onlyReads, onlyReads)},
+		"all fail":                {servers: oneOf(3, closesAtOnce, closesAtOnce)},
+		"few clients, and probes": {servers: oneOf(2, probed, probed), rate: 4},
+		"monitored":               {servers: oneOf(2, keepsOpen, keepsOpen), own: sendsError},
 	} {
-		o := world{servers: servers, rate: 40}.simulate(skip.Size(4, time.Duration(20)) * time.Minute)
-		require.Zero(t, o.rounds[NoReplies]+o.rounds[TooQuick], name)
-		require.LessOrEqual(t, o.rounds[Suspect]+o.othersOut, 8, name)
+		w.rate = cmp.Or(w.rate, 40)
+		o := w.simulate(2 * time.Minute)
+		require.Less(t, o.rounds[NoReplies]+o.rounds[TooQuick]+o.othersOut, 24, "%s: %+v", name, o)
 	}
 }
 
-func TestMaliciousClientEjectsNobody(t *testing.T) {
-	for name, attack := range map[string]server{"closed": closesAtOnce, "bad request": sendsError, "waits": hangs} {
-		for _, aimed := range []bool{false, true} {
-			o := world{servers: oneOf(2, healthy, healthy), rate: 20, attack: attack, aimed: aimed}.simulate(5 * time.Minute)
-			require.Greater(t, o.first, o.all/3, "%s, aimed: %v: %+v", name, aimed, o)
-		}
-	}
-	o := world{servers: oneOf(2, healthy, healthy), rate: 2, attack: sendsError}.simulate(5 * time.Minute)
-	require.Positive(t, o.rounds[Suspect], "the attack is strong enough")
-	require.Less(t, o.rounds[Suspect], 60)
-	require.Zero(t, o.rounds[TooQuick], "the others have seen the same clients")
-}
-
-func TestRepairedServerComesBack(t *testing.T) {
-	failures := 0
-	o := world{rate: 40, servers: oneOf(2, func(r *rand.Rand) evidence.Sample {
-		failures++
-		if failures < 60 {
-			return closesAtOnce(r)
-		}
-		return healthy(r)
-	}, healthy)}.simulate(10 * time.Minute)
-	require.Positive(t, o.rounds[NoReplies])
-	require.Greater(t, o.first, o.all/3)
-}
-
-func TestAtMostHalfAreEjected(t *testing.T) {
-	for checks, excluded := range map[string]string{"p": ".", "pp": "x.", "ppp": "x..", "pppp": "xx..", "pf": ".x", "lll": "..."} {
-		hosts := hostsWithChecks(checks)
-		for i := range hosts {
-			hosts[i].Ejection = EjectedNoReplies
-		}
-		require.Equal(t, excluded, marks(Evaluate(hosts, false), isExcluded), checks)
+// A server that fails from the start may get all clients before any other has something to report.
+func TestOnlyALackOfRepliesNeedsNoComparison(t *testing.T) {
+	for name, tt := range map[string]struct {
+		server server
+		want   Ejection
+	}{
+		"closes at once":  {closesAtOnce, EjectedNoReplies},
+		"sends an error":  {sendsError, NotEjected}, // or the first second of a benchmark would not be balanced
+		"works for 20 ms": {always(evidence.Sample{Duration: 20 * ms, Bytes: 60}), NotEjected},
+	} {
+		hosts := hostsWithChecks("pp")
+		hosts[1].Conns = 16
+		end := tt.server(nil)
+		end.Ended = true
+		end.Redirected = true
+		var d OutlierDetector
+		d.CompareWith(&hosts[0], hosts, time.Unix(1, 0))
+		d.Add(slices.Repeat([]evidence.Sample{end}, minWindowConns), time.Unix(1, 0))
+		require.Equal(t, tt.want, d.Ejection(), name)
 	}
 }
 
-// A server that attracts all connections leaves nothing to compare it with.
-func TestMinConns(t *testing.T) {
-	hosts := hostsWithChecks("ppp")
-	hosts[0].Conns, hosts[2].Conns, hosts[1].Stats = 30, 20, Stats{Duration: ms}
-	require.EqualValues(t, 20, Evaluate(hosts, false)[1].MinConns)
-	hosts[0].Stats = Stats{Duration: ms}
-	require.Zero(t, Evaluate(hosts, false)[1].MinConns)
+// A monitor's connections are redirected to the host with the fewest, and are the only ones that end.
+func TestMonitorAmongPoolsEjectsNobody(t *testing.T) {
+	hosts := hostsWithChecks("pp")
+	hosts[1].Conns = 50
+	var d OutlierDetector
+	for second := range 300 {
+		var samples []evidence.Sample
+		if second%10 == 0 {
+			samples = []evidence.Sample{{Redirected: true}, {Redirected: true, Ended: true, Duration: ms, Bytes: 60}}
+		}
+		now := time.Unix(int64(second), 0)
+		d.CompareWith(&hosts[0], hosts, now)
+		d.Add(samples, now)
+		require.Zero(t, d.Ejection(), second)
+	}
+}
+
+// Monitors go on making quick connections that are alike, and far more of them than there are trials.
+func TestOneGoodTrialEndsAnEjection(t *testing.T) {
+	for name, good := range map[string]server{"it ends": healthy, "it stays open": keepsOpen} {
+		o := world{rate: 40, servers: oneOf(2, sendsError, good), own: sendsError, repairedAt: 10 * time.Second}.simulate(time.Minute)
+		require.Greater(t, o.rounds[TooQuick], 12, name)
+		require.Less(t, o.rounds[TooQuick], 30, name)
+	}
 }
 
 func TestUDPServerThatDoesNotReply(t *testing.T) {
 	request, reply := evidence.Sample{Redirected: true}, evidence.Sample{Ended: true}
 	junk := slices.Repeat([]evidence.Sample{request}, 25)
 	for name, tt := range map[string]struct {
-		replyEvery    int // in rounds of half a second; 0 for never
-		othersReply   bool
-		reason        Reason
-		flowsMustMove bool
+		replyEvery int // in rounds of half a second; 0 for never
+		others     []evidence.Sample
+		want       Ejection
 	}{
-		"its firewall drops all":         {0, true, NoReplies, true},
-		"a rare reply amid junk":         {19, true, None, false},
-		"no server of this kind replies": {0, false, None, false},
+		"its firewall drops all":         {0, []evidence.Sample{request, reply}, EjectedNoReplies},
+		"a rare reply amid junk":         {19, []evidence.Sample{request, reply}, NotEjected},
+		"no server of this kind replies": {0, junk, NotEjected},
+		"the others' flows are idle":     {0, nil, NotEjected},
 	} {
 		hosts, detectors, start := hostsWithChecks("pp"), make([]OutlierDetector, 2), time.Unix(1e9, 0)
-		var reason Reason
-		var moved bool
+		hosts[1].Conns = 50
+		var worst Ejection
 		for round := range 60 {
-			now, samples := start.Add(time.Duration(round)*500*ms), [2][]evidence.Sample{junk, junk}
+			now, samples := start.Add(time.Duration(round)*500*ms), [2][]evidence.Sample{junk, tt.others}
 			if tt.replyEvery != 0 && round%tt.replyEvery == 0 {
 				samples[0] = append(junk, reply)
 			}
-			if tt.othersReply {
-				samples[1] = []evidence.Sample{request, reply}
-			}
 			for i := range hosts {
 				detectors[i].AddDatagrams(samples[i], now)
-				detectors[i].Update(hosts[i].ID, hosts, now)
-				hosts[i].Stats, hosts[i].Ejection = detectors[i].Stats(), detectors[i].Ejection()
+				detectors[i].CompareWith(&hosts[i], hosts, now)
+				hosts[i].Stats = detectors[i].Stats()
 			}
-			v := Evaluate(hosts, true)
-			require.True(t, v[1].Eligible(), name)
-			require.Equal(t, v[0].Reason == NoReplies, v[0].Failing, "%s: a trial moves no flow", name)
-			reason, moved = cmp.Or(v[0].Reason, reason), moved || v[0].Failing
+			require.Zero(t, detectors[1].Ejection(), name)
+			worst = max(worst, detectors[0].Ejection())
 		}
-		require.Equal(t, []any{tt.reason, tt.flowsMustMove}, []any{reason, moved}, name)
+		require.Equal(t, tt.want, worst, name)
+		detectors[0].AddDatagrams([]evidence.Sample{reply}, start.Add(30*time.Second))
+		require.Zero(t, detectors[0].Ejection(), "%s: after one reply", name)
 	}
 }

@@ -37,7 +37,7 @@ func (p *Outages) Evaluate(hosts []Host, verdicts []Verdict, now time.Time) []Pe
 	for i := range hosts {
 		h, v := &hosts[i], &verdicts[i]
 		servesAlready := h.Local && v.Reason == Joining && h.Check <= CheckSlow && h.Backup == 0
-		result[i].Usable = v.Eligible() || v.Reason == Suspect || servesAlready
+		result[i].Usable = v.Eligible() || servesAlready
 		if o, isOut := p.track(h, v, now); isOut {
 			next[h.ID], result[i].ReturnsSoon = o, o.isAwaited(h)
 		}
@@ -52,7 +52,7 @@ func (p *Outages) track(h *Host, v *Verdict, now time.Time) (o outage, isOut boo
 	if v.Eligible() && slices.ContainsFunc(v.Unserved, func(u Unserved) bool { return u.Reason == Unprobed }) {
 		reason = Unprobed
 	}
-	if reason == None || reason == Suspect {
+	if reason == None {
 		return o, false
 	}
 	o, continues := p.byHost[h.ID]

@@ -31,7 +31,7 @@ func TestPersistenceVerdicts(t *testing.T) {
 		"it drains, and starts":  {[]Host{{Local: true, Draining: true, Joining: true}, {Local: true, Draining: true}}, "wait move"},
 		"its server fails":       {[]Host{{Check: CheckFails}, joining}, "move move"},
 		"its path breaks":        {[]Host{broken, broken}, "move move"},
-		"it is suspect":          {[]Host{{Ejection: EjectedFirstTime}, {Ejection: EjectedNoReplies}}, "go move"},
+		"it is ejected":          {[]Host{{Ejection: EjectedNoReplies}, {Paths: []Path{{Frontend: first, Ejected: true}}}}, "go go"},
 		"this router starts":     {[]Host{{Local: true, Joining: true}, {Local: true, Joining: true, Check: CheckFails}}, "go wait"},
 		"it is no longer needed": {[]Host{{Backup: 1}}, "move"},
 	} {

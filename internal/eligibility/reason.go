@@ -15,7 +15,6 @@ const (
 	Unchecked     Reason = "unchecked"
 	Unhealthy     Reason = "unhealthy"
 	TimedOut      Reason = "check-timeout"
-	Suspect       Reason = "suspect"
 	NoReplies     Reason = "no-answers"
 	TooQuick      Reason = "too-quick"
 	NoCounterpart Reason = "no-counterpart"
@@ -41,9 +40,8 @@ var reasons = map[Reason]struct {
 	Unchecked: {false, "its server has not been checked yet"},
 	Unhealthy: {true, "its server is unhealthy: it does not listen, or fails its check"},
 	TimedOut:  {true, "its server does not answer its check in time: it hangs, or is overloaded"},
-	Suspect:   {false, "its server's last connections have ended unusually, so the others get its clients for a moment, to compare"},
-	NoReplies: {true, "its server, unlike the others, does not answer the clients that it gets: look at that server and, with UDP, at its firewall"},
-	TooQuick:  {true, "its server ends connections much sooner than the others, and with a different reply, such as an error: look at that server"},
+	NoReplies: {true, "its server, unlike the others, does not answer the clients that it gets, so only a few try it: look at that server and, with UDP, at its firewall"},
+	TooQuick:  {true, "its server ends connections much sooner than the others, and with a different reply, such as an error, so only a few try it: look at that server"},
 	NoCounterpart: {true, "the peer has no address that corresponds to %v, so connections that are dialled there do not go to it:" +
 		" on both hosts the service needs as many addrs of each family, in the same order, and the hosts must really have them;" +
 		" this is no fault if the address moves between hosts, as with VRRP"},

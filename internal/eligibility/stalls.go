@@ -31,6 +31,16 @@ const (
 	minNoisyFailures = 16
 )
 
+// A StallStage says how far the comparison of a path has come.
+type StallStage uint8
+
+// The stages, from good to bad.
+const (
+	PathTrusted StallStage = iota
+	PathInDoubt            // its last handshakes were not completed
+	PathStalled            // those that this host has served instead were
+)
+
 // Stalls finds the paths on which clients do not complete their handshakes. The zero value knows of none.
 type Stalls struct {
 	paths      map[PathKey]*comparison
@@ -40,10 +50,10 @@ type Stalls struct {
 // A comparison is the state of a path whose last handshakes are unsettled.
 type comparison struct {
 	evidence.Tally
-	since            time.Time // when the tally began
-	doubted, stalled bool
-	host             string // the first whose path has added to the tally
-	hasOtherHosts    bool
+	since         time.Time // when the tally began
+	stage         StallStage
+	host          string // the first whose path has added to the tally
+	hasOtherHosts bool
 }
 
 // wholeFrontend returns the key for all paths of a frontend.
@@ -65,18 +75,21 @@ func (s *Stalls) Update(tallies map[PathKey]evidence.Tally, now time.Time) map[P
 		}
 	}
 	// Trials on any path end the verdict on a frontend, so no verdict on one of its paths may outlast that.
-	maps.DeleteFunc(s.paths, func(key PathKey, _ *comparison) bool { return key.Host != "" && s.find(wholeFrontend(key)).stalled })
+	maps.DeleteFunc(s.paths, func(key PathKey, _ *comparison) bool {
+		return key.Host != "" && s.stageOf(wholeFrontend(key)) == PathStalled
+	})
 	maps.DeleteFunc(s.noisyUntil, func(_ PathKey, until time.Time) bool { return now.After(until) })
 	changes := make(map[PathKey]Change)
 	for key, c := range s.paths {
-		was := *c
+		was := c.stage
 		s.evaluate(key, c, now)
-		switch is := s.find(key); {
-		case is.stalled && !was.stalled:
+		switch is := s.stageOf(key); {
+		case is == was:
+		case is == PathStalled:
 			changes[key] = Stalled
-		case was.stalled && !is.stalled:
+		case was == PathStalled:
 			changes[key] = Reinstated
-		case is.doubted != was.doubted:
+		default:
 			changes[key] = Unchanged
 		}
 	}
@@ -85,48 +98,70 @@ func (s *Stalls) Update(tallies map[PathKey]evidence.Tally, now time.Time) map[P
 
 // evaluate takes a comparison to its next stage, or ends it.
 func (s *Stalls) evaluate(key PathKey, c *comparison, now time.Time) {
-	age, expected, needed := now.Sub(c.since), c.Sent, minFailures
-	if c.doubted { // each client that was served here stands for at least one real client on the path
-		expected = max(c.Served, 1)
-	}
 	if c.Diverted > c.Served+1 { // one may be under way
 		s.noisyUntil[wholeFrontend(key)] = now.Add(noiseTime)
 	}
-	if _, isNoisy := s.noisyUntil[wholeFrontend(key)]; isNoisy {
-		needed = minNoisyFailures
-	}
-	isProven := c.Served >= minNoisyFailures || c.Served >= needed && 8*c.Served >= 7*c.Diverted
-	switch {
-	case c.stalled && 2*c.Settled >= c.Sent+minTrials, !c.stalled && (c.Settled*stallRatio >= expected || age > failureTTL):
-		delete(s.paths, key)
-	case !c.doubted && c.Sent >= minUnsettled && age >= minFailureSpan, age > stallTime:
-		c.Tally = evidence.Tally{}
-		c.since = now
-		c.doubted = true
-		c.stalled = false
-	case c.stalled && c.Sent > c.Settled+1: // a trial has failed, and the last one may be under way
-		c.Tally = evidence.Tally{Sent: 1}
-	case c.stalled || !c.doubted || !isProven || c.Sent < minUnsettled || age < minComparison:
-	case key.Host == "" && !c.hasOtherHosts: // that one path has its own verdict
-		delete(s.paths, key)
-	default:
-		c.Tally = evidence.Tally{}
-		c.since = now
-		c.stalled = true
+	age := now.Sub(c.since)
+	switch c.stage {
+	case PathTrusted:
+		if c.settles(c.Sent) || age > failureTTL {
+			delete(s.paths, key)
+		} else if c.Sent >= minUnsettled && age >= minFailureSpan {
+			c.enter(PathInDoubt, now)
+		}
+
+	case PathInDoubt:
+		realClients := max(c.Served, 1) // each client that was served here stands for at least one on the path
+		hasLost := s.provesRealClients(key, c) && c.Sent >= minUnsettled && age >= minComparison
+		isOnlyOnePath := key.Host == "" && !c.hasOtherHosts // and that path has its own verdict
+		switch {
+		case c.settles(realClients), age > failureTTL, hasLost && isOnlyOnePath:
+			delete(s.paths, key)
+		case hasLost:
+			c.enter(PathStalled, now)
+		}
+
+	case PathStalled:
+		switch {
+		case 2*c.Settled >= c.Sent+minTrials:
+			delete(s.paths, key)
+		case age > stallTime:
+			c.enter(PathInDoubt, now)
+		case c.Sent > c.Settled+1: // a trial has failed, and the last one may be under way
+			c.Tally = evidence.Tally{Sent: 1}
+		}
 	}
 }
 
-func (s *Stalls) find(key PathKey) comparison {
+// enter begins a stage with an empty tally.
+func (c *comparison) enter(stage StallStage, now time.Time) {
+	c.Tally = evidence.Tally{}
+	c.since = now
+	c.stage = stage
+}
+
+// settles reports whether the path works, given how many handshakes it should have settled.
+func (c *comparison) settles(expected int) bool { return c.Settled*stallRatio >= expected }
+
+// provesRealClients reports whether enough diverted handshakes were completed to rule out that the others are forged.
+func (s *Stalls) provesRealClients(key PathKey, c *comparison) bool {
+	if c.Served >= minNoisyFailures {
+		return true
+	}
+	_, isNoisy := s.noisyUntil[wholeFrontend(key)]
+	return !isNoisy && c.Served >= minFailures && 8*c.Served >= 7*c.Diverted
+}
+
+func (s *Stalls) stageOf(key PathKey) StallStage {
 	if c := s.paths[key]; c != nil {
-		return *c
+		return c.stage
 	}
-	return comparison{}
+	return PathTrusted
 }
 
-// Verdict reports whether a path is in doubt, and whether it is stalled, too.
-func (s *Stalls) Verdict(key PathKey) (doubted, stalled bool) {
-	path, all := s.find(key), s.find(wholeFrontend(key))
-	return path.doubted || all.doubted, path.stalled || all.stalled
+// Verdict returns the stage of a path, or that of its whole frontend if that is worse.
+func (s *Stalls) Verdict(key PathKey) StallStage {
+	return max(s.stageOf(key), s.stageOf(wholeFrontend(key)))
 }
 
 // ForgetFailures clears the paths to a host whose router has restarted, and the verdicts that they were part of.

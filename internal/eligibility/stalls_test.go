@@ -34,10 +34,11 @@ func TestStalls(t *testing.T) {
 			pathTo := func(peer int) PathKey { return PathKey{Host: fmt.Sprint(peer), Frontend: testPath.Frontend} }
 			for range 3000 {
 				peer, completes := rng.IntN(c.peers), int(rng.Float64()+1-c.forged)
-				if _, stalled := s.Verdict(pathTo(0)); c.attracts && !stalled {
+				if c.attracts && s.Verdict(pathTo(0)) != PathStalled {
 					peer = 0
 				}
-				doubted, stalled := s.Verdict(pathTo(peer))
+				stalled := s.Verdict(pathTo(peer)) == PathStalled
+				doubted := s.Verdict(pathTo(peer)) != PathTrusted
 				diverts = diverts != doubted
 				var tally evidence.Tally
 				switch {
@@ -58,13 +59,13 @@ func TestStalls(t *testing.T) {
 				s.Update(map[PathKey]evidence.Tally{pathTo(0): {Sent: 1, Settled: passes}}, now)
 			}
 			for _, passes := range []int{1, 0, 1, 0, 0, 1, 1} {
-				_, stalled := s.Verdict(pathTo(0))
+				stalled := s.Verdict(pathTo(0)) == PathStalled
 				require.Equal(t, c.broken > 0, stalled, "while only single trials pass")
 				s.Update(map[PathKey]evidence.Tally{pathTo(0): {Sent: 1}}, now)
 				s.Update(map[PathKey]evidence.Tally{pathTo(0): {Settled: passes}}, now)
 			}
 			for peer := range c.peers {
-				_, stalled := s.Verdict(pathTo(peer))
+				stalled := s.Verdict(pathTo(peer)) == PathStalled
 				require.False(t, stalled, "after two trials in a row have passed")
 			}
 		})

@@ -4,7 +4,6 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
@@ -145,40 +144,14 @@ func takenFrontends(out *cluster.Output, service string) (lists [][]netip.Addr) 
 	return lists
 }
 
-// addHandshakes adds the verdicts of real handshakes to the evidence about a service's hosts. It returns the paths that are
-// in doubt.
-func (j *Judge) addHandshakes(service string, hosts []eligibility.Host) (doubted []choice.PathID) {
+// addHandshakes adds the verdicts of real handshakes to the evidence about a service's hosts.
+func (j *Judge) addHandshakes(service string, hosts []eligibility.Host) {
 	for _, h := range hosts {
 		for i := range h.Paths {
 			p := &h.Paths[i]
 			key := eligibility.PathKey{Host: h.ID, Service: service, Frontend: p.Frontend}
-			isDoubted, isStalled := j.stalls.Verdict(key)
-			p.Ejected, p.Stalled = j.handshakes.IsEjected(key), isStalled
-			if isDoubted {
-				doubted = append(doubted, choice.PathID{Host: h.ID, Frontend: p.Frontend})
-			}
+			p.Ejected = j.handshakes.IsEjected(key)
+			p.Stall = j.stalls.Verdict(key)
 		}
 	}
-	return doubted
-}
-
-// addOutliers adds what the samples say to the evidence about this host. If there are new samples, the detector
-// evaluates them first, and addOutliers returns what this host's reports must say from now on.
-func (j *Judge) addOutliers(service string, hosts []eligibility.Host, now time.Time) *reports.ConnStats {
-	h, i := j.historyOf(service), slices.IndexFunc(hosts, func(h eligibility.Host) bool { return h.Local })
-	if i < 0 {
-		return nil
-	}
-	self := &hosts[i]
-	self.Stats, self.Ejection = h.outliers.Stats(), h.outliers.Ejection()
-	if !h.hasNewSamples {
-		return nil
-	}
-	was := self.Ejection
-	h.outliers.Update(self.ID, hosts, now)
-	self.Ejection, h.hasNewSamples = h.outliers.Ejection(), false
-	if reason := self.Ejection.Reason(); self.Ejection != was && reason.IsFault() {
-		j.log.Warn("a server gets no connections for a while: "+reason.Description(), "host", self.ID, "service", service, "event", "server-ejected")
-	}
-	return &reports.ConnStats{Duration: self.Stats.Duration, ResponseBytes: self.Stats.Bytes, Ejection: uint8(self.Ejection)}
 }

@@ -33,6 +33,13 @@ func (x *Exclusion) Sentence(by ...string) string {
 	return fmt.Sprintf("%s gets no new connections of %s from %s: %s", x.Host, what, strings.Join(by, ", "), x.Why)
 }
 
+// IsGuess reports whether the host is only ejected. It then keeps its own clients and its bound ones, and gets all others
+// again if no other host can serve them.
+func (x *Exclusion) IsGuess() bool {
+	guesses := []eligibility.Reason{eligibility.NoReplies, eligibility.TooQuick, eligibility.NoHandshake, eligibility.NoCompletion}
+	return slices.Contains(guesses, eligibility.Reason(x.Reason))
+}
+
 // IsShownAsPath reports whether the list of paths says the same.
 func (x *Exclusion) IsShownAsPath() bool {
 	return slices.Contains([]eligibility.Reason{eligibility.NoCounterpart, eligibility.TableFull, eligibility.Unprobed, eligibility.PathBroken}, eligibility.Reason(x.Reason))

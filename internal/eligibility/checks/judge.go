@@ -11,11 +11,13 @@ import (
 	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/flow/evidence"
+	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // A Judge remembers how connections have fared at each host, and judges the hosts of each service. Several goroutines
 // may call its methods at once.
 type Judge struct {
+	self      string // this host's ID
 	engine    dpr.Control
 	fixedMode dpr.ForwardingMode
 	log       *slog.Logger
@@ -28,21 +30,21 @@ type Judge struct {
 
 // A history is what a Judge remembers about one service.
 type history struct {
-	outages       eligibility.Outages
-	candidates    []choice.Candidate          // those of the last evaluation
-	outliers      eligibility.OutlierDetector // of this host's server
-	hasNewSamples bool                        // the detector has not evaluated them yet
+	outages    eligibility.Outages
+	candidates []choice.Candidate          // those of the last evaluation
+	outliers   eligibility.OutlierDetector // of this host's server
+	episode    episode                     // of its ejection
 }
 
-// NewJudge returns a Judge of the engine's connections. fixedMode is the only forwarding mode that the configuration
-// allows, or NoPath.
-func NewJudge(engine *dpr.Engine, fixedMode dpr.ForwardingMode, log *slog.Logger) *Judge {
-	return &Judge{engine: engine.Control(), fixedMode: fixedMode, log: log, histories: make(map[string]*history)}
+// NewJudge returns a Judge of the engine's connections, on the host with the ID self. fixedMode is the only forwarding
+// mode that the configuration allows, or NoPath.
+func NewJudge(self string, engine *dpr.Engine, fixedMode dpr.ForwardingMode, log *slog.Logger) *Judge {
+	return &Judge{self: self, engine: engine.Control(), fixedMode: fixedMode, log: log, histories: make(map[string]*history)}
 }
 
-// AddSamples records how some connections of this host's servers have begun and ended. The Judge forgets the services
-// that this host no longer offers.
-func (j *Judge) AddSamples(own *frontends.Own, samples []evidence.Sample, now time.Time) {
+// AddSamples records how some connections of this host's servers have begun and ended, and returns what its reports
+// must say about each service from now on. The Judge forgets the services that this host no longer offers.
+func (j *Judge) AddSamples(own *frontends.Own, samples []evidence.Sample, now time.Time) map[string]reports.ConnStats {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	byService := make(map[string][]evidence.Sample)
@@ -50,6 +52,7 @@ func (j *Judge) AddSamples(own *frontends.Own, samples []evidence.Sample, now ti
 		byService[s.Service] = append(byService[s.Service], s)
 	}
 	histories := make(map[string]*history, len(j.histories))
+	all := make(map[string]reports.ConnStats, len(j.histories))
 	for s := range own.Offered {
 		h := j.historyOf(s.Name)
 		if s.Proto == dpr.UDP {
@@ -57,9 +60,38 @@ func (j *Judge) AddSamples(own *frontends.Own, samples []evidence.Sample, now ti
 		} else {
 			h.outliers.Add(byService[s.Name], now)
 		}
-		histories[s.Name], h.hasNewSamples = h, true
+		histories[s.Name] = h
+
+		stats, ejection := h.outliers.Stats(), h.outliers.Ejection()
+		all[s.Name] = reports.ConnStats{Duration: stats.Duration, ResponseBytes: stats.Bytes, Ejection: uint8(ejection)}
+		if ejection != eligibility.NotEjected && h.episode.isWorthAWarning(now) {
+			j.log.Warn("a server gets few redirected connections: "+ejection.Reason().Description(), "host", j.self, "service", s.Name, "event", "server-ejected")
+		}
 	}
 	j.histories = histories
+	return all
+}
+
+// warnAfter is how long a server is ejected before that is logged. The detector is eager, and a false alarm seldom lasts.
+const warnAfter = 3 * time.Second
+
+// An episode is a time in which a server is ejected, with no pause as long as warnAfter.
+type episode struct {
+	first, last time.Time // when it was ejected
+	hasWarned   bool
+}
+
+// isWorthAWarning notes that the server is ejected, and returns true once in each episode that lasts.
+func (e *episode) isWorthAWarning(now time.Time) bool {
+	if now.Sub(e.last) >= warnAfter {
+		*e = episode{first: now}
+	}
+	e.last = now
+	if e.hasWarned || now.Sub(e.first) < warnAfter {
+		return false
+	}
+	e.hasWarned = true
+	return true
 }
 
 func (j *Judge) historyOf(service string) *history {
@@ -74,26 +106,16 @@ func (j *Judge) historyOf(service string) *history {
 func (j *Judge) EvaluateHandshakes(now time.Time) (changed bool) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	record := func(key eligibility.PathKey, change eligibility.Change) {
-		if change != eligibility.Unchanged {
-			j.logPathChange(key, change)
-			changed = true
-		}
-	}
-	for _, r := range j.engine.TakeRescues(nil) {
-		record(eligibility.PathKey{Host: r.Host, Service: r.Service, Frontend: r.Frontend}, j.handshakes.Add(&r, now))
-	}
-	completed := func(key eligibility.PathKey) (uint32, bool) {
-		return j.engine.CompletedHandshakes(key.Host, key.Service, key.Frontend), j.engine.PeerID(key.Host) != 0
-	}
-	for _, key := range j.handshakes.Sweep(completed, now) {
-		record(key, eligibility.Reinstated)
-	}
-	for key, change := range j.stalls.Update(j.engine.TakeTallies(), now) {
+	tallies := j.engine.TakeTallies()
+	byRescues := j.handshakes.Update(tallies, now)
+	byStalls := j.stalls.Update(tallies, now)
+	for key, change := range byRescues {
 		j.logPathChange(key, change)
-		changed = true
 	}
-	return changed
+	for key, change := range byStalls {
+		j.logPathChange(key, change)
+	}
+	return len(byRescues)+len(byStalls) > 0
 }
 
 // NeedsRelay reports whether real handshakes show that a peer's replies must come back through this host.

@@ -17,37 +17,45 @@ type Outcome struct {
 	// Verdicts has one for each host of the snapshot, and LocalEligible repeats that of this host.
 	Verdicts      []eligibility.Verdict
 	LocalEligible bool
+	// ReleasesUnreplied says for each host whether the UDP flows that it has never answered should move: it drains, or
+	// seems to answer nobody.
+	ReleasesUnreplied []bool
 	// Constraints are for the engine, and Exclusions for an operator.
 	Constraints choice.Constraints
 	Exclusions  []Exclusion
-	// ConnStats is for this host's reports. It is nil if there is nothing new.
-	ConnStats *reports.ConnStats
-}
-
-// DistrustedCounts says for each host of the snapshot whether its own count of connections must not attract more.
-func (o *Outcome) DistrustedCounts() []bool {
-	distrusted := make([]bool, len(o.Verdicts))
-	for i := range o.Verdicts {
-		distrusted[i] = o.Verdicts[i].MinConns > 0
-	}
-	return distrusted
 }
 
 // Evaluate judges the hosts of a service, and marks in the snapshot those that policies must avoid.
-func (j *Judge) Evaluate(s ServiceConfig, snap *lb.Snapshot, f *Facts, now time.Time) (o Outcome) {
+func (j *Judge) Evaluate(s ServiceConfig, snap *lb.Snapshot, f *Facts, now time.Time) Outcome {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	hosts, history := f.gatherEvidence(&s, snap), j.historyOf(s.Name)
-	doubted := j.addHandshakes(s.Name, hosts)
-	o.ConnStats = j.addOutliers(s.Name, hosts, now)
+	j.addHandshakes(s.Name, hosts)
+	if self := snap.Self(); self >= 0 {
+		history.outliers.CompareWith(&hosts[self], hosts, now)
+	}
 	// The missing hosts come last. They matter only to the clients that wait for them.
 	hosts = append(hosts, f.gatherMissing(&s, snap, history.candidates)...)
+	o := f.decide(&s, snap, hosts, &history.outages, now)
+	history.candidates = o.Constraints.Hosts
+	return o
+}
+
+// decide is Evaluate, once the evidence about the hosts is gathered.
+func (f *Facts) decide(s *ServiceConfig, snap *lb.Snapshot, hosts []eligibility.Host, outages *eligibility.Outages, now time.Time) (o Outcome) {
 	verdicts := eligibility.Evaluate(hosts, s.Proto == dpr.UDP)
 	if !f.NoRedirects {
-		history.outages.AwaitPrimaries(hosts, verdicts, now)
+		outages.AwaitPrimaries(hosts, verdicts, now)
 	}
 	o.Verdicts = verdicts[:len(snap.Hosts)]
-	o.Exclusions, o.Constraints = listExclusions(s.Name, snap, o.Verdicts), f.applyVerdicts(snap, o.Verdicts)
+	for i := range o.Verdicts {
+		o.ReleasesUnreplied = append(o.ReleasesUnreplied, o.Verdicts[i].ReleasesUnreplied)
+	}
+	o.Exclusions = listExclusions(s.Name, snap, o.Verdicts)
+	o.Constraints = f.applyVerdicts(snap, o.Verdicts)
+	if !f.NoRedirects { // or there would be trials
+		o.applyGuesses(s, snap, eligibility.HeedGuesses(hosts, verdicts))
+	}
 	o.Constraints.Direct = s.Direct
 	for i := range f.Cluster.Peers {
 		o.Constraints.TakenOver = append(o.Constraints.TakenOver, f.Cluster.Peers[i].Takeover.Addrs...)
@@ -56,12 +64,11 @@ func (j *Judge) Evaluate(s ServiceConfig, snap *lb.Snapshot, f *Facts, now time.
 		o.LocalEligible = o.Verdicts[i].Eligible()
 		o.Constraints.PeersAreDirect = !s.BalancePeers && hosts[i].ServesPeers()
 	}
-	o.Constraints.Doubted, o.Constraints.RelayedClients = doubted, f.findGuestNetworks(&s)
+	o.Constraints.RelayedClients = f.findGuestNetworks(s)
 	if s.Persistence > 0 || s.Strict || len(s.Backup) > 0 {
 		o.Constraints.Persistence = s.Persistence
-		f.addCandidates(&o, hosts, history.outages.Evaluate(hosts, verdicts, now))
+		f.addCandidates(&o, hosts, outages.Evaluate(hosts, verdicts, now))
 	}
-	history.candidates = o.Constraints.Hosts
 	return o
 }
 
@@ -89,7 +96,6 @@ func (f *Facts) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict)
 	for i := range verdicts {
 		h, v := &snap.Hosts[i], &verdicts[i]
 		h.Flags &^= lb.Unhealthy
-		h.Conns = max(h.Conns, v.MinConns)
 		if !v.Eligible() {
 			snap.Excluded[h.ID] = v.Why
 		}
@@ -106,43 +112,57 @@ func (f *Facts) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict)
 			failing = append(failing, h.ID)
 		}
 	}
-	ejected, stalled := listPathsToTry(snap, verdicts, eligibility.NoHandshake), listPathsToTry(snap, verdicts, eligibility.NoCompletion)
 	if f.NoRedirects { // not even what is refused here
-		ejected, stalled = nil, nil
 		for i := range snap.Hosts {
 			if !snap.Hosts[i].IsLocal() {
 				snap.Hosts[i].Flags |= lb.Draining
 			}
 		}
 	}
-	return choice.Constraints{Failing: failing, UnservedFrontends: unserved, Ejected: ejected, Stalled: stalled}
+	return choice.Constraints{Failing: failing, UnservedFrontends: unserved}
+}
+
+// applyGuesses passes on what HeedGuesses allows.
+func (o *Outcome) applyGuesses(s *ServiceConfig, snap *lb.Snapshot, avoidances []eligibility.Avoidance) {
+	for i := range snap.Hosts {
+		h, a := &snap.Hosts[i], &avoidances[i]
+		o.Constraints.Guesses = append(o.Constraints.Guesses, a.Guesses...)
+		if s.Proto == dpr.UDP && s.Persistence == 0 && a.ReleasesUnreplied() { // a bound client's flow would only return
+			o.ReleasesUnreplied[i] = true
+		}
+		if !a.IsTotal {
+			o.Exclusions = appendExclusions(o.Exclusions, s.Name, h.ID, a.Ejected)
+			continue
+		}
+		cause := a.Ejected[0].Cause
+		o.Exclusions = appendExclusions(o.Exclusions, s.Name, h.ID, []eligibility.Unserved{{Cause: cause}})
+		h.Flags |= lb.Unhealthy
+		snap.Excluded[h.ID] = cause.Why
+	}
 }
 
 // listExclusions returns the verdicts that explain to an operator why a host gets no connections.
 func listExclusions(service string, snap *lb.Snapshot, verdicts []eligibility.Verdict) (list []Exclusion) {
 	for i := range verdicts {
-		v, first := &verdicts[i], len(list)
-		parts := []eligibility.Unserved{{Cause: v.Cause}}
-		if v.Eligible() { // nobody dials an address that this host lacks
-			parts = slices.DeleteFunc(slices.Clone(v.Unserved), func(u eligibility.Unserved) bool { return u.Frontend.IsUnspecified() })
+		v := &verdicts[i]
+		parts := v.Unserved
+		if !v.Eligible() {
+			parts = []eligibility.Unserved{{Cause: v.Cause}}
 		}
-		for _, u := range parts {
-			x := Exclusion{Service: service, Host: snap.Hosts[i].ID, Frontend: u.Frontend, Reason: string(u.Reason), Why: u.Why, Fault: u.Reason.IsFault()}
-			if !slices.Contains(list[first:], x) { // two unreachable hosts may have had the same address
-				list = append(list, x)
-			}
-		}
+		list = appendExclusions(list, service, snap.Hosts[i].ID, parts)
 	}
 	return list
 }
 
-// listPathsToTry returns the paths that would get connections but for a reason that only a trial can end.
-func listPathsToTry(snap *lb.Snapshot, verdicts []eligibility.Verdict, reason eligibility.Reason) (list []choice.PathID) {
-	for i := range verdicts {
-		for _, u := range verdicts[i].Unserved {
-			if u.Reason == reason && slices.Contains([]eligibility.Reason{eligibility.None, eligibility.NoHandshake, eligibility.NoCompletion}, verdicts[i].Reason) {
-				list = append(list, choice.PathID{Host: snap.Hosts[i].ID, Frontend: u.Frontend})
-			}
+// appendExclusions appends those of one host. A part without a frontend stands for the whole host.
+func appendExclusions(list []Exclusion, service, host string, parts []eligibility.Unserved) []Exclusion {
+	first := len(list)
+	for _, u := range parts {
+		x := Exclusion{Service: service, Host: host, Frontend: u.Frontend, Reason: string(u.Reason), Why: u.Why, Fault: u.Reason.IsFault()}
+		isDialled := !u.Frontend.IsUnspecified()     // nobody dials an address that this host lacks
+		isListed := slices.Contains(list[first:], x) // two unreachable hosts may have had the same address
+		if isDialled && !isListed {
+			list = append(list, x)
 		}
 	}
 	return list

@@ -17,8 +17,10 @@ type Constraints struct {
 	// UnservedFrontends has, by host, the addresses whose new flows that host cannot serve. If the policy chooses it, the
 	// engine chooses among the others.
 	UnservedFrontends map[string][]netip.Addr
-	// Ejected lists the paths to ejected peers. A small share of the connections tries them, and all others avoid them.
-	Ejected []PathID
+	// Guesses lists the paths that look bad, each at most once. They only affect the new flows of unbound clients.
+	Guesses []Guess
+	// NoTrials says that no flow is to try an ejected path, because this host redirects nothing by its own choice.
+	NoTrials bool
 	// Direct lists the clients that get the host that they dial, whatever its state. PeersAreDirect adds the peers.
 	Direct         []netip.Prefix
 	PeersAreDirect bool
@@ -26,9 +28,6 @@ type Constraints struct {
 	TakenOver []netip.Addr
 	// Behind says that the router cannot keep up, so the kernel serves new flows without the engine.
 	Behind bool
-	// Doubted lists the paths whose recent handshakes were not completed, so that some of their SYNs are served here
-	// for comparison. Stalled lists those that have lost the comparison; they are tried more rarely than ejected ones.
-	Doubted, Stalled []PathID
 	// RelayedClients has, by host, the networks whose clients must get that host's replies through this one.
 	RelayedClients map[string][]netip.Prefix
 	// LocalExcluded says that this host must serve no new flow. One that no other host can serve is refused.
@@ -43,8 +42,32 @@ type Constraints struct {
 	Hosts []Candidate
 }
 
-// A PathID names the path to a peer, for the connections to one frontend of the service.
-type PathID struct {
+// A Guess says that the path to a peer looks bad, for the flows to one frontend of the service. It is inferred from how
+// clients fare, so clients can cause it.
+type Guess struct {
 	Host     string
 	Frontend netip.Addr
+	Kind     GuessKind
 }
+
+// A GuessKind says what seems to be wrong with a path.
+type GuessKind uint8
+
+// The kinds of guess.
+const (
+	NoGuess GuessKind = iota
+	// InDoubt means that the path's last handshakes were not completed. The entry host serves some of its SYNs, to compare.
+	InDoubt
+	// NoCompletion means that the path has lost this comparison.
+	NoCompletion
+	// NoHandshake means that the peer does not reply to SYNs which other hosts accept.
+	NoHandshake
+	// ServerFails means that the peer's server accepts clients, but does not seem to serve them.
+	ServerFails
+)
+
+// Ejects reports whether new flows avoid the path, apart from a few trials.
+func (k GuessKind) Ejects() bool { return k != NoGuess && k != InDoubt }
+
+// DoubtsReplies reports whether the peer's replies may not reach the clients.
+func (k GuessKind) DoubtsReplies() bool { return k == InDoubt || k == NoCompletion || k == NoHandshake }

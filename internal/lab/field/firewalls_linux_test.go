@@ -259,7 +259,7 @@ func ejectClosedPeer(s *site) {
 	h1.awaitLine("doctor", "h2 gets no new connections", "firewall")
 	s.host(2).shell("nft delete table inet filter")
 	await(s.t, "h2 serves", func() (string, bool) {
-		sendRequests(2)
+		sendRequests(20) // one in a hundred is a trial
 		return fmt.Sprint(servers), slices.Contains(servers, "h2 ")
 	})
 }

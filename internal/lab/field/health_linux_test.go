@@ -4,11 +4,13 @@ import (
 	"bufio"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -17,6 +19,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/eligibility"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
@@ -26,7 +29,7 @@ var healthSituations = []situation{
 	{name: "overload", arrange: checkByScript, play: overloadServers},
 	{name: "drained-start", arrange: useBackup, play: restartBesideBackup},
 	{name: "primary-only", warns: []string{logtest.ServerDown}, arrange: checkByScript, play: serveOnlyPrimary},
-	{name: "server-fails-fast", warns: []string{"server-ejected"}, hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(closeAtOnce, "no-answers")},
+	{name: "server-fails-fast", warns: []string{"server-ejected"}, hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(closeAtOnce, eligibility.NoReplies)},
 	{
 		name: "server-fails-fast-ipv6", warns: []string{"server-ejected"}, hosts: 2, manual: true,
 		arrange: func(s *site) {
@@ -36,10 +39,10 @@ var healthSituations = []situation{
 				h.frontend = h.Addr6()
 			}
 		},
-		play: ejectServer(closeAtOnce, "no-answers"),
+		play: ejectServer(closeAtOnce, eligibility.NoReplies),
 	},
-	{name: "server-says-503", warns: []string{"server-ejected"}, hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(send503, "too-quick")},
-	{name: "server-hangs", warns: []string{"server-ejected"}, hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(hang, "no-answers")},
+	{name: "server-says-503", warns: []string{"server-ejected"}, hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(send503, eligibility.TooQuick)},
+	{name: "server-hangs", warns: []string{"server-ejected"}, hosts: 2, manual: true, arrange: failAtSecondHost, play: ejectServer(hang, eligibility.NoReplies)},
 	{
 		// No socket has port 80: NAT leads to another port at h1 and h2, and to a container at h3.
 		name: "redirect-port", warns: []string{logtest.ServerDown},
@@ -182,7 +185,7 @@ func serveOnlyPrimary(s *site) {
 	}
 }
 
-// failAtSecondHost leaves it to ejectServer to start the servers.
+// failAtSecondHost leaves it to the play to start the servers.
 func failAtSecondHost(s *site) {
 	s.configureAll("services", webRoundRobin)
 	for _, h := range s.hosts {
@@ -202,22 +205,12 @@ const (
 	shortTimeout = 2 * time.Second
 )
 
-// ejectServer returns a play in which h2's server fails in a way, until it is ejected for a reason.
-// Its own clients are then served, too.
-func ejectServer(fail func(net.Conn), reason string) func(*site) {
+// ejectServer returns a play in which h2's server fails in a way, until it is ejected for a reason. After its
+// repair a trial brings it back.
+func ejectServer(fail func(net.Conn), reason eligibility.Reason) func(*site) {
 	return func(s *site) {
 		h1, h2 := s.host(1), s.host(2)
-		var failing atomic.Bool
-		for _, h := range s.hosts {
-			h.serveWith(func(c net.Conn) {
-				if h == h2 && failing.Load() {
-					fail(c)
-					return
-				}
-				time.Sleep(serviceTime)
-				_, _ = io.WriteString(c, greeting(h.Name(), c.RemoteAddr().String()))
-			})
-		}
+		failing := s.serveSlowly(fail)
 		if s.control {
 			failing.Store(true)
 			require.Equal(s.t, []string{"h1", ""}, []string{s.dialForName(h1, clientTimeout), s.dialForName(h2, shortTimeout)})
@@ -227,17 +220,62 @@ func ejectServer(fail func(net.Conn), reason string) func(*site) {
 		s.awaitRedirect(h1)
 		failing.Store(true)
 		defer s.keepDialling(h1)()
-		isEjected := func() bool { return strings.Contains(h1.scrape(), `host="h2",reason="`+reason+`"`) }
-		await(s.t, "h2 is ejected, and gets no clients", func() (string, bool) {
-			if !isEjected() {
-				return h1.scrape(), false
-			}
-			return "clients fail", inParallel(6, func(int) error {
-				return map[bool]error{false: io.EOF}[s.dialForName(h2, shortTimeout) == "h1"]
-			}) == nil
-		})
+		h1.awaitEjection("h2", reason)
+		require.LessOrEqual(s.t, s.countServers(h1, 12)[""], 1, "only a trial may fail")
 		h1.awaitLine("doctor", "h2 gets no new connections", "look at that server")
+		h2.awaitLog("event=server-ejected")
+
+		failing.Store(false)
+		await(s.t, "h2 serves the clients of h1 again", func() (string, bool) {
+			servers := s.countServers(h1, 12)
+			return fmt.Sprint(servers), servers["h2"] > 1
+		})
 	}
+}
+
+// serveSlowly starts servers that greet after serviceTime. That of h2 fails in a way while the result is set.
+func (s *site) serveSlowly(fail func(net.Conn)) (failing *atomic.Bool) {
+	failing = new(atomic.Bool)
+	for _, h := range s.hosts {
+		h.serveWith(func(c net.Conn) {
+			if h == s.host(2) && failing.Load() {
+				fail(c)
+				return
+			}
+			time.Sleep(serviceTime)
+			_, _ = io.WriteString(c, greeting(h.Name(), c.RemoteAddr().String()))
+		})
+	}
+	return failing
+}
+
+// awaitEjection waits until this host has ejected a peer for a reason.
+func (h *host) awaitEjection(peer string, reason eligibility.Reason) {
+	h.t.Helper()
+	await(h.t, h.Name()+" ejects "+peer, func() (string, bool) {
+		v := h.readStatus()
+		return fmt.Sprint(v.Exclusions), slices.Contains(v.listExcluded(reason), peer)
+	})
+}
+
+// awaitLog waits until the host's router has logged a text.
+func (h *host) awaitLog(text string) {
+	h.t.Helper()
+	await(h.t, h.Name()+" logs "+text, func() (string, bool) { return "", strings.Contains(h.router.Output(), text) })
+}
+
+// countServers dials a host n times at once, and counts who serves. The name "" stands for a failure.
+func (s *site) countServers(to *host, n int) map[string]int {
+	names := make([]string, n)
+	_ = inParallel(n, func(i int) error {
+		names[i] = s.dialForName(to, shortTimeout)
+		return nil
+	})
+	counts := make(map[string]int)
+	for _, name := range names {
+		counts[name]++
+	}
+	return counts
 }
 
 // serveWith serves port 80 until the test ends. Each connection is closed when the function returns.

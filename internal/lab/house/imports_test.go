@@ -112,7 +112,7 @@ var rules = []rule{
 		why:   "the state machine has no lock, context, randomness or I/O, so that a simulation shows what it does",
 	},
 	{
-		pkgs: patterns{"./internal/eligibility"}, only: patterns{"cmp", "fmt", "maps", "math", "net/netip", "slices", "time", "./internal/flow/evidence"},
+		pkgs: patterns{"./internal/eligibility"}, only: patterns{"cmp", "fmt", "maps", "math", "net/netip", "slices", "time", "./internal/flow/choice", "./internal/flow/evidence"},
 		why: "it judges the evidence that it is given, without lock, randomness or I/O",
 	},
 	{

@@ -87,19 +87,15 @@ func (t *Notifier) SetServices(services []ServiceConfig) {
 // Waiting returns the latest sample of lb.Host.Waiting for one of this host's services.
 func (t *Notifier) Waiting(service string) int { return int(t.sampler.lengthOf(service).Load()) }
 
-// Attach connects a snapshot to the latest counts. distrusted says for each host of the snapshot whether its counts must
-// not attract connections; such a host is left out. Attach reports whether a peer's notice is current, and whether this
+// Attach connects a snapshot to the latest counts. It reports whether a peer's notice is current, and whether this
 // host has redirected open flows of the service.
-func (t *Notifier) Attach(service string, snap *lb.Snapshot, distrusted []bool) (hasNotices, redirects bool) {
+func (t *Notifier) Attach(service string, snap *lb.Snapshot) (hasNotices, redirects bool) {
 	redirected := 0
 	for i := range snap.Hosts {
 		redirected += t.engine.OpenFlows(snap.Hosts[i].ID, service)
 	}
 	t.Notices.Attach(service, snap, redirected)
-	for i := range distrusted {
-		if distrusted[i] {
-			snap.Hosts[i].Notice = nil
-		}
+	for i := range snap.Hosts {
 		_, pushed := snap.Hosts[i].FreshConns()
 		hasNotices = hasNotices || pushed
 	}

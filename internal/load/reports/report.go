@@ -91,15 +91,20 @@ type ConnStats struct {
 	// ResponseBytes is the median length of the server's responses. It is 0 if a quarter of the connections
 	// get none, or if Duration is 0.
 	ResponseBytes uint32
-	// Ejection is 0, or why the host has ejected its server for a while: 1 the first time, when the clients
-	// may be at fault; later 2 if it does not respond, and 3 if it closes connections much too soon.
-	// Snapshots ignore it, since an entry host must not eject most hosts at once.
+	// Ejection is 0, or why the host thinks that its server fails: 1 if it does not respond, and 2 if it closes
+	// connections much too soon. Snapshots ignore it, since it is only a guess.
 	Ejection uint8
+}
+
+// isNoNewsAfter reports whether peers can learn of a change at the next routine report. They must know at once of an
+// ejection, and of a server's first statistics, without which a failing server has nothing to compare itself with.
+func (c ConnStats) isNoNewsAfter(before ConnStats) bool {
+	return c.Ejection == before.Ejection && (c.Duration == 0) == (before.Duration == 0)
 }
 
 // equalExceptLoad reports whether two reports of a service differ at most in its load.
 func (s *ServiceReport) equalExceptLoad(o *ServiceReport) bool {
-	return s.ID == o.ID && s.Weight == o.Weight && s.Healthy == o.Healthy && s.Slow == o.Slow && s.ConnStats.Ejection == o.ConnStats.Ejection &&
+	return s.ID == o.ID && s.Weight == o.Weight && s.Healthy == o.Healthy && s.Slow == o.Slow && s.ConnStats.isNoNewsAfter(o.ConnStats) &&
 		s.Full == o.Full && s.Bridged == o.Bridged && slices.Equal(s.Frontends, o.Frontends)
 }
 

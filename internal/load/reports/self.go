@@ -187,7 +187,7 @@ func (t *Table) SetConnStats(service string, c ConnStats) {
 	if s == nil {
 		return
 	}
-	if s.connStats.Ejection != c.Ejection {
+	if !c.isNoNewsAfter(s.connStats) {
 		t.wakeAnnouncer()
 	}
 	s.connStats = c

@@ -1,0 +1,135 @@
+package dpr
+
+import (
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/flow/choice"
+	"github.com/carom-dpr/carom/internal/flow/flowcount"
+)
+
+// The node guesses from how clients fare that a path or a server is broken, and decides which of its guesses the engine
+// is to heed (eligibility.HeedGuesses). This file has what the engine does about them:
+//
+//   - The new flows of unbound clients avoid an ejected path, unless no other host is left for them.
+//   - A few of these flows try the path, since only their success can end the guess.
+//   - While a path is only in doubt, this host serves some of its SYNs. A peer may reply to each SYN, and yet no client
+//     gets the reply. Such clients look like forged SYNs, but they complete their handshakes if this host serves them.
+
+const (
+	// One in trialShare new flows tries an ejected path. If the trial fails, its client fails or waits for seconds.
+	// The number is a prime, so that clients which come in a rhythm take turns.
+	trialShare = 101
+	// One in cheapTrialShare tries a peer that has not replied to SYNs, or fewer in a larger cluster. If the peer is still
+	// silent, another host serves the client after 150 ms.
+	cheapTrialShare = 8
+	// divertInterval limits how many SYNs of a flood are diverted, since the engine has to watch each of them.
+	divertInterval = 50 * time.Millisecond
+)
+
+// sampling chooses the flows with which a service tests its paths.
+type sampling struct {
+	nextDiversion atomic.Int64                      // on the engine's clock
+	turns         atomic.Uint32                     // SYNs that could have been diverted
+	tookFirst     atomic.Bool                       // the first of the last two was chosen
+	untried       [flowcount.NumPaths]atomic.Uint32 // flows that could have tried an ejected path
+}
+
+// guessAbout returns what seems to be wrong with a flow's path to a peer.
+func (d *decider) guessAbout(j *job, peer PeerID) choice.GuessKind {
+	to := d.view.peer(peer)
+	if to == nil {
+		return choice.NoGuess
+	}
+	for _, guess := range d.balancer.Guesses {
+		if guess.Host == to.name && guess.Frontend == d.view.addrs[j.key.Addr] {
+			return guess.Kind
+		}
+	}
+	return choice.NoGuess
+}
+
+// placeTrial returns the ejected peer that a new flow is to try, if it is that flow's turn. Trials are a share of the
+// flows, which an attacker cannot use up as it could use up trials at fixed times.
+func (d *decider) placeTrial(j *job) (at placement, isTrial bool) {
+	c := d.balancer
+	if !needsTrials(c.Constraints) {
+		return placement{}, false
+	}
+
+	random := d.policyFlow(j.hdr, j.service).Conn >> 16 // policies use the lower bits
+	if share := uint64(max(cheapTrialShare, len(c.peers))); random%share == 0 {
+		isSilent := func(guess *choice.Guess, _ PeerID) bool { return guess.Kind == choice.NoHandshake }
+		if peer := d.findEjected(j, random/share, isSilent); peer != 0 {
+			return placement{peer: peer, outcome: onTrial, isWatched: true}, true
+		}
+	}
+
+	if n := j.service.sampling.untried[flowcount.PathIndex(j.key.Addr)].Add(1); n%trialShare == 0 {
+		// This trial takes the usual way, since the relay may work where that does not.
+		canTry := func(guess *choice.Guess, peer PeerID) bool {
+			if guess.Kind == choice.NoCompletion {
+				return !d.mayBeGuest(j, peer) // a guest's handshake would be relayed
+			}
+			return guess.Kind == choice.ServerFails
+		}
+		if peer := d.findEjected(j, uint64(n/trialShare), canTry); peer != 0 {
+			return placement{peer: peer}, true
+		}
+	}
+	return placement{}, false
+}
+
+// findEjected returns an ejected peer that can serve a flow and fits a condition, or 0. It looks from a position on.
+func (d *decider) findEjected(j *job, from uint64, fits func(*choice.Guess, PeerID) bool) PeerID {
+	guesses := d.balancer.Guesses
+	for i := range guesses {
+		guess := &guesses[(from+uint64(i))%uint64(len(guesses))]
+		if !guess.Kind.Ejects() || guess.Frontend != d.view.addrs[j.key.Addr] {
+			continue
+		}
+		if peer := d.view.ids[guess.Host]; d.canServe(j, peer) && fits(guess, peer) {
+			return peer
+		}
+	}
+	return 0
+}
+
+// chooseLastResort returns an ejected peer for a flow that no other host can serve, or 0. The node heeds a guess only
+// while it knows of another host, but that host may have refused this very flow.
+func (d *decider) chooseLastResort(j *job, tried excludedHosts) PeerID {
+	return d.findEjected(j, *j.hash, func(_ *choice.Guess, peer PeerID) bool { return !slices.Contains(tried, peer) })
+}
+
+// needsTrials reports whether some flows of a service are to try ejected paths.
+//
+// A persistent service makes no trials. A trial would either bind its client to a host that is likely to fail, or else
+// lose the client's session if it succeeds. The clients that are bound to the peer go on testing it.
+func needsTrials(c *choice.Constraints) bool {
+	if c.NoTrials || c.Persistence > 0 {
+		return false
+	}
+	return slices.ContainsFunc(c.Guesses, func(guess choice.Guess) bool { return guess.Kind.Ejects() })
+}
+
+// shouldDivert reports whether this host is to serve a new flow instead of the policy's choice. That is so for one of
+// each two SYNs at most, so that a path which works can prove it. Chance decides which, or real and forged SYNs that
+// come in a rhythm would end in different groups.
+func (d *decider) shouldDivert(j *job, peer PeerID) bool {
+	if !isSYN(j.hdr) || d.guessAbout(j, peer) != choice.InDoubt {
+		return false
+	}
+	s, c := &j.service.sampling, d.balancer
+	isFirst := s.turns.Add(1)%2 == 1
+	if isFirst {
+		s.tookFirst.Store(*j.hash>>24&1 == 0)
+	}
+	canServeHere := c.self >= 0 && c.snap.Hosts[c.self].Eligible()
+	isChosen := isFirst == s.tookFirst.Load()
+	if !canServeHere || !isChosen || int64(d.now) < s.nextDiversion.Load() {
+		return false
+	}
+	s.nextDiversion.Store(int64(d.now + divertInterval))
+	return true
+}

@@ -1,0 +1,109 @@
+package dpr_test
+
+import (
+	"net/netip"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/flow/choice"
+)
+
+// guessing returns the same guess about all paths to some hosts.
+func guessing(kind choice.GuessKind, hosts ...string) (guesses []choice.Guess) {
+	for _, host := range hosts {
+		for _, frontend := range []netip.Addr{vip.Addr(), vip6.Addr()} {
+			guesses = append(guesses, choice.Guess{Host: host, Frontend: frontend, Kind: kind})
+		}
+	}
+	return guesses
+}
+
+var ejectingGuesses = map[string]choice.GuessKind{
+	"no completion": choice.NoCompletion, "no handshake": choice.NoHandshake, "server fails": choice.ServerFails,
+}
+
+// eachKindOfFlow runs a test for TCP and UDP, over IPv4 and IPv6.
+func eachKindOfFlow(t *testing.T, test func(v *persistentClient)) {
+	for _, ends := range [][2]netip.AddrPort{{client, vip}, {client6, vip6}} {
+		for _, port := range []uint16{80, 53} {
+			test(&persistentClient{newFixture(t, dpr.Config{}), ends[0], netip.AddrPortFrom(ends[1].Addr(), port)})
+		}
+	}
+}
+
+func TestOneFlowInAHundredTriesAFailingServer(t *testing.T) {
+	eachKindOfFlow(t, func(v *persistentClient) {
+		require.Equal(t, "h2", v.dial(), "the policy's choice")
+		for _, service := range []string{"web", "dns"} {
+			require.NoError(t, v.SetConstraints(service, choice.Constraints{Guesses: guessing(choice.ServerFails, "h2")}))
+		}
+		trials := 0
+		for range 505 {
+			if v.dial() == "h2" {
+				trials++
+			}
+		}
+		require.Equal(t, 5, trials, v.to)
+	})
+}
+
+func TestTrialsNeedAPolicyThatRedirects(t *testing.T) {
+	for name, c := range map[string]struct {
+		choice   string
+		noTrials bool
+	}{"it stays": {"self", true}, "it refuses": {"", false}} {
+		v := &persistentClient{newFixture(t, dpr.Config{}), client, vip}
+		v.choose(c.choice)
+		require.NoError(t, v.SetConstraints("web", choice.Constraints{Guesses: guessing(choice.ServerFails, "h2"), NoTrials: c.noTrials}))
+		for range 202 {
+			require.NotEqual(t, "h2", v.dial(), name)
+		}
+	}
+}
+
+func TestPersistentClientsMakeNoTrials(t *testing.T) {
+	for name, kind := range ejectingGuesses {
+		eachKindOfFlow(t, func(v *persistentClient) {
+			v.setCandidates(nil, func(c *choice.Constraints) { c.Guesses = guessing(kind, "h2") })
+			for range 202 {
+				v = v.next()
+				require.NotEqual(t, "h2", v.dial(), name)
+			}
+		})
+	}
+}
+
+func TestBoundClientStaysAtAnEjectedPeer(t *testing.T) {
+	v := &persistentClient{newFixture(t, small), client, vip}
+	v.setCandidates(nil)
+	require.Equal(t, "h2", v.dial())
+	v.setCandidates(nil, func(c *choice.Constraints) { c.Guesses = guessing(choice.NoHandshake, "h2") })
+	require.Equal(t, "h2", v.dial())
+
+	sent := handshake{fixture: v.fixture}.after(160 * time.Millisecond)
+	require.Equal(t, "self", v.hostOf(sent[len(sent)-1]), "a SYN without a reply is tried elsewhere")
+	v.complete("self", false)
+	require.Equal(t, "h2", v.dial())
+}
+
+// A server may have stopped, although no check has noticed that yet.
+func TestEjectedPeerIsTheLastResort(t *testing.T) {
+	for name, kind := range ejectingGuesses {
+		eachFamily(t, func(t *testing.T, h handshake) {
+			h.choose("self")
+			require.Equal(t, dpr.ToStack, h.send(syn, 1000, 0).Verdict)
+			require.NoError(t, h.SetConstraints("web", choice.Constraints{Guesses: guessing(kind, "h2")}))
+			h.fromNetwork(h.reset(0))
+			sent := h.after(0)
+			require.Len(t, sent, 1, name)
+			require.Equal(t, "h3", h.hostOf(sent[0]), name)
+			h.fromPeer("h3", h.reset(refusalWindow))
+			sent = h.after(0)
+			require.Len(t, sent, 1, name)
+			require.Equal(t, "h2", h.hostOf(sent[0]), name)
+		})
+	}
+}

@@ -1,0 +1,94 @@
+package eligibility
+
+import (
+	"net/netip"
+	"slices"
+
+	"github.com/carom-dpr/carom/internal/flow/choice"
+)
+
+// An Avoidance says which new connections had better not be redirected to a peer. It never affects a bound client, or
+// a flow that has been answered.
+type Avoidance struct {
+	// Guesses has the peer's paths that are ejected or in doubt.
+	Guesses []choice.Guess
+	// Ejected has the frontends of the ejected paths, with the causes.
+	Ejected []Unserved
+	// IsTotal says that this leaves no path to the peer.
+	IsTotal bool
+}
+
+// HeedGuesses returns an Avoidance for each host, given the final verdicts. It is the only way in which a guess takes
+// effect, and it applies this rule:
+//
+// A guess may only keep new, unbound connections from being redirected to a peer, and only while some host that is not
+// suspected can serve them.
+//
+// So a wrong guess costs only balance, and the detectors need no defence against false alarms. This host never suspects
+// itself: its own clients then fare as they would with DNS alone.
+func HeedGuesses(hosts []Host, verdicts []Verdict) []Avoidance {
+	canServeHere := false
+	hasTrustedPeer := make(map[netip.Addr]bool) // by frontend
+	for i := range hosts {
+		h := &hosts[i]
+		if h.Local {
+			canServeHere = verdicts[i].Eligible()
+		}
+		for _, p := range h.listUsablePaths(&verdicts[i]) {
+			if kind, _ := p.guess(h); !kind.Ejects() {
+				hasTrustedPeer[p.Frontend] = true
+			}
+		}
+	}
+
+	avoidances := make([]Avoidance, len(hosts))
+	for i := range hosts {
+		h, a := &hosts[i], &avoidances[i]
+		paths := h.listUsablePaths(&verdicts[i])
+		for _, p := range paths {
+			kind, cause := p.guess(h)
+			hasAlternative := canServeHere || hasTrustedPeer[p.Frontend]
+			if kind == choice.NoGuess || !hasAlternative {
+				continue
+			}
+			a.Guesses = append(a.Guesses, choice.Guess{Host: h.ID, Frontend: p.Frontend, Kind: kind})
+			if kind.Ejects() {
+				a.Ejected = append(a.Ejected, Unserved{p.Frontend, cause})
+			}
+		}
+		a.IsTotal = len(a.Ejected) > 0 && len(a.Ejected) == len(paths)
+	}
+	return avoidances
+}
+
+// ReleasesUnreplied reports whether the UDP flows that the peer has never answered should move. They have no session to
+// lose, and a firewall that drops them would otherwise swallow them for good.
+func (a *Avoidance) ReleasesUnreplied() bool {
+	return slices.ContainsFunc(a.Ejected, func(u Unserved) bool { return u.Reason == NoReplies })
+}
+
+// listUsablePaths returns the paths to a host against which no fact speaks.
+func (h *Host) listUsablePaths(v *Verdict) []Path {
+	if !v.Eligible() {
+		return nil
+	}
+	if len(v.Unserved) == 0 {
+		return h.Paths
+	}
+	return slices.DeleteFunc(slices.Clone(h.Paths), func(p Path) bool { return p.cause(h).Reason != None })
+}
+
+// guess returns what seems to be wrong with a path or its peer. Only a guess that ejects has a cause.
+func (p *Path) guess(peer *Host) (choice.GuessKind, Cause) {
+	switch {
+	case p.Ejected:
+		return choice.NoHandshake, newCause(NoHandshake, p.Frontend)
+	case p.Stall == PathStalled:
+		return choice.NoCompletion, newCause(NoCompletion, p.Frontend)
+	case peer.Ejection.Reason() != None:
+		return choice.ServerFails, newCause(peer.Ejection.Reason())
+	case p.Stall == PathInDoubt:
+		return choice.InDoubt, Cause{}
+	}
+	return choice.NoGuess, Cause{}
+}
