@@ -196,6 +196,9 @@ func (d *OutlierDetector) judge() Ejection {
 
 	// Errors are all alike. A server whose replies vary, or are like the others', is merely fast.
 	f := failure{reply: quantile(latest.ends, 2, bytesOf), maxQuick: others.Duration / durationRatio}
+	if !isFirstVerdict { // or one error that a busy host sends late would bring all clients back
+		f.maxQuick = others.Duration / 2
+	}
 	if isSimilar(f.reply, others.Bytes) || !latest.mostlyFails(f) || !d.isRecent(f) {
 		return NotEjected
 	}
@@ -324,6 +327,7 @@ func (d *OutlierDetector) CompareWith(self *Host, hosts []Host, now time.Time) {
 		isHealthy := h.Check == CheckPasses && h.stateCause().Reason == None && h.healthCause().Reason == None
 		switch {
 		case h.ID == self.ID || !isHealthy:
+		case h.Backup != self.Backup: // a backup may only serve an error page
 		case h.Stats.Duration > 0:
 			known = append(known, h.Stats)
 		case d.isUDP: // without Stats nothing says that this kind of server replies at all

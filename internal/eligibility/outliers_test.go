@@ -164,6 +164,19 @@ func TestFailingServerIsEjected(t *testing.T) {
 	}
 }
 
+func TestALateErrorIsStillAnError(t *testing.T) {
+	trials := 0
+	busy := func(r *rand.Rand) evidence.Sample {
+		s := sendsError(r)
+		if trials++; trials > 40 {
+			s.Duration = 20 * ms
+		}
+		return s
+	}
+	steady := always(evidence.Sample{Duration: 100 * ms, Bytes: 500})
+	world{servers: oneOf(2, busy, steady), rate: 100}.requireEjected(t, TooQuick, "busy")
+}
+
 func TestNoConnectionEndsAtTheOthers(t *testing.T) {
 	for name, tt := range failures {
 		world{servers: oneOf(3, tt.server, keepsOpen), rate: 20}.requireEjected(t, tt.want, name)
