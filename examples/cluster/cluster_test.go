@@ -47,6 +47,10 @@ func runCluster(t *testing.T, link dprtest.Link, args ...string) *result {
 	o, err := parseOptions(append(slices.Clone(busyFlags), args...), io.Discard)
 	require.NoError(t, err)
 	o.link = link
+	if link.Loss > 0 {
+		// After a lost SYN, gVisor waits up to nine seconds for each further loss, and then twice as long.
+		o.timeout = 10 * time.Minute
+	}
 	o.logOf = func(host string) io.Writer { return logtest.New(t, host) }
 	var out bytes.Buffer
 	build, err := o.network(&out)

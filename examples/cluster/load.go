@@ -24,6 +24,7 @@ type dialer func(ctx context.Context, to netip.AddrPort) (net.Conn, error)
 type workload struct {
 	Scenario        sim.Scenario
 	TimeUnit        time.Duration // the simulator's unit of time
+	Timeout         time.Duration // of a request
 	Requests        int           // of all clients
 	Concurrency     int           // of this client; 0: requests start at the simulator's times
 	Client, Clients int
@@ -137,7 +138,7 @@ func (l *load) record(took time.Duration, err error) {
 }
 
 func (l *load) request(ctx context.Context, to netip.AddrPort) error {
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	ctx, cancel := context.WithTimeout(ctx, l.Timeout)
 	defer cancel()
 	conn, err := l.dial(ctx, to)
 	if err != nil {

@@ -34,6 +34,8 @@ type options struct {
 	JSON        string
 	// link is each host's connection to the network in memory.
 	link dprtest.Link
+	// timeout is how long a client waits for a request.
+	timeout time.Duration
 	// logOf, unless it is nil, returns where a host's whole log goes. Otherwise only errors are shown.
 	logOf func(host string) io.Writer
 }
@@ -43,7 +45,7 @@ var entries = map[string]string{"resolvers": "resolvers", "all": "uniform", "one
 
 // parseOptions reads the command line. Errors name the flag and the remedy.
 func parseOptions(args []string, stderr io.Writer) (options, error) {
-	o := options{link: inmem.PerfectLink}
+	o := options{link: inmem.PerfectLink, timeout: requestTimeout}
 	f := flag.NewFlagSet("cluster", flag.ContinueOnError)
 	f.SetOutput(stderr)
 	f.IntVar(&o.Hosts, "hosts", 4, "number of hosts, 1 to 64")
