@@ -56,7 +56,7 @@ func estimateDuration(studies []webStudy) (sum time.Duration) {
 			if c.Scenario.KeepAlive > 0 {
 				sum += time.Duration(len(c.Seeds)) * (length + betweenRuns)
 			} else if !isSimulatedOnly(c.Scenario) {
-				sum += time.Duration(len(c.Seeds)*(len(balancers)-1)+1) * (length + betweenRuns)
+				sum += time.Duration(len(c.Seeds)*(len(balancersFor(c.Scenario))-1)+1) * (length + betweenRuns)
 			}
 		}
 	}
@@ -126,10 +126,7 @@ func measureCells(ctx context.Context, name string, cells []*webCell) (err error
 		return err
 	}
 	defer func() { err = errors.Join(err, c.close()) }()
-	order := slices.Clone(balancers)
-	if cells[0].Scenario.Failing > 0 {
-		order = append(order, balancer{name: byChecked})
-	}
+	order := balancersFor(cells[0].Scenario)
 	for _, cell := range cells {
 		for _, seed := range cell.Seeds {
 			for _, w := range order {

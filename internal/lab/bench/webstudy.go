@@ -40,6 +40,9 @@ func useProxy(sc *sim.Scenario) {
 // balancersFor returns the balancers that a scenario compares. HAProxy's modes choose differently only with keep-alive.
 func balancersFor(sc sim.Scenario) []balancer {
 	list := slices.Clone(balancers)
+	if sc.Failing > 0 {
+		list = append(list, balancer{byChecked, func(*sim.Scenario) {}}) // the simulator has no checks
+	}
 	if sc.Unanswered != "" {
 		list = append(list, balancer{byConns, func(sc *sim.Scenario) { sc.Policy = "least-connections:waiting=ignore" }})
 	} else if sc.KeepAlive > 0 {
