@@ -79,7 +79,7 @@ type OutlierDetector struct {
 	ejection   Ejection
 
 	others      Stats     // the baseline
-	pooledSince time.Time // since when some other host has more connections than this one, and no Stats
+	pooledSince time.Time // since when some other host has many connections, and no Stats
 
 	isUDP     bool
 	pending   sampleList // UDP requests since the last reply
@@ -331,7 +331,7 @@ func (d *OutlierDetector) CompareWith(self *Host, hosts []Host, now time.Time) {
 		case h.Stats.Duration > 0:
 			known = append(known, h.Stats)
 		case d.isUDP: // without Stats nothing says that this kind of server replies at all
-		case h.Conns > max(self.Conns, 1):
+		case h.Conns > max(self.Conns/2, 1): // a full server falls behind only when it is too late
 			pooled++
 		default:
 			idle++

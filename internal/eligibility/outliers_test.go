@@ -214,6 +214,23 @@ func TestHealthyServersStay(t *testing.T) {
 	}
 }
 
+// Pools grow evenly until one server is full. Its first errors must count, although it is not behind yet.
+func TestFullServerIsNoticedAtOnce(t *testing.T) {
+	hosts := hostsWithChecks("pp")
+	var d OutlierDetector
+	var now time.Time
+	for conns := range uint32(20) {
+		now = time.Unix(int64(conns), 0)
+		hosts[0].Conns = conns
+		hosts[1].Conns = conns
+		d.CompareWith(&hosts[0], hosts, now)
+		d.Add([]evidence.Sample{{}}, now)
+	}
+	refusal := []evidence.Sample{{Redirected: true}, {Redirected: true, Ended: true, Duration: ms, Bytes: 27}}
+	d.Add(slices.Repeat(refusal, minWindowConns), now.Add(time.Second))
+	require.Equal(t, EjectedTooQuick, d.Ejection())
+}
+
 // A server that fails from the start may get all clients before any other has something to report.
 func TestOnlyALackOfRepliesNeedsNoComparison(t *testing.T) {
 	for name, tt := range map[string]struct {
