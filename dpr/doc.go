@@ -49,6 +49,7 @@
 //	process.go  batch           parses packets and looks up their flows; predict.go is its fast path
 //	decide.go   decider         handles packets for a service; choose.go asks the policy about new flows
 //	place.go                    or follows the client's earlier ones, by the templates of persist.go
+//	guesses.go                  keeps new flows from paths that look bad, apart from trials; tally.go has the evidence
 //	handshake.go                revises the choice until the handshake is complete, by the table at its head
 //	store.go    flowStore       binds the flow, in the engine's tables or in a kernel (offload.go)
 //	serve.go                    handles the flows that this host serves; nat.go gives them their inner tuples

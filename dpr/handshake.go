@@ -38,8 +38,8 @@ import (
 //	free          as in sent    -            -            -         -
 //
 // The first host and each next one get the SYN from dispatchSYN, which leads to the stage sent. If the handshake is
-// watched, it leads to relayed for a peer, and to local for this host. The event onReusedPorts leads to parked, and when that
-// stage ends the SYN goes on, as a first one if the last connection is over.
+// watched, it leads to relayed for a peer, and to local for this host. The event onReusedPorts leads to parked,
+// and when that stage ends the SYN goes on, as a first one if the last connection is over.
 //
 //  1. If other clients have got through to the peer meanwhile, only the second repetition counts. The first repetition
 //     that follows a reset from the client is excused.
