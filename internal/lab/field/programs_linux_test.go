@@ -96,7 +96,8 @@ func TestPostgreSQL(t *testing.T) {
 	lab.Require(t)
 	bin := findPostgreSQL(t)
 	situation{
-		name: "primary-and-replica", warns: []string{logtest.ServerDown}, hosts: 2, noNAT: true,
+		// Without persistence, h2 may get only the requests to cancel, to which no server replies.
+		name: "primary-and-replica", warns: []string{logtest.ServerDown, "server-ejected"}, hosts: 2, noNAT: true,
 		arrange: func(s *site) { database{s, bin}.start() },
 		play:    func(s *site) { database{s, bin}.play() },
 	}.run(t)
@@ -156,10 +157,12 @@ func (d database) play() {
 	d.host(1).awaitLine("status", "h1 gets no new connections of write")
 	require.Equal(d.t, map[string]int{"primary": clients, "cancelled": clients}, d.cancelQueries("5432", "for writing"))
 
+	d.awaitChoice("read")
 	reads := d.cancelQueries("5433", "for reading, with persistence")
 	require.Equal(d.t, clients, reads["cancelled"])
 	require.Positive(d.t, min(reads["primary"], reads["replica"]))
 	d.replaceServices(", persistence: 5m", "")
+	d.awaitChoice("read")
 	require.Less(d.t, d.cancelQueries("5433", "for reading, without persistence")["cancelled"], clients)
 
 	d.host(2).shell("echo false >>" + filepath.Join(d.host(2).dir, "is-primary"))
@@ -171,7 +174,6 @@ func (d database) play() {
 func (d database) cancelQueries(port, how string) map[string]int {
 	const query = `do $$ begin
 		raise notice 'at the %', case when pg_is_in_recovery() then 'replica' else 'primary' end; perform pg_sleep(10); end $$`
-	d.awaitChoice("read")
 	var messages strings.Builder
 	var outputs []io.Reader
 	for client := range clients {
