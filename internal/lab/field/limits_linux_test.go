@@ -98,6 +98,7 @@ var limitSituations = []situation{
 				isCounted := func() bool { return s.host(2).readMetric(`carom_capture_packets_total{outcome="table-full"}`) > 0 }
 				if s.datapath == userspace { // it sees no handshake end, so for a second each connection makes room for the next
 					await(s.t, "a connection finds no room", func() (string, bool) {
+						time.Sleep(3 * time.Second) // a steady stream would displace each connection before it counts as open
 						require.Zero(s.t, s.countRedirects(s.host(2), 10, s.hold))
 						return "", isCounted()
 					})
