@@ -79,6 +79,7 @@ type OutlierDetector struct {
 	ejection   Ejection
 
 	others      Stats     // the baseline
+	isDisputed  bool      // the baseline is a server with pools, although other servers do have Stats
 	pooledSince time.Time // since when some other host has many connections, and no Stats
 
 	isUDP     bool
@@ -196,7 +197,8 @@ func (d *OutlierDetector) judge() Ejection {
 
 	// Errors are all alike. A server whose replies vary, or are like the others', is merely fast.
 	f := failure{reply: quantile(latest.ends, 2, bytesOf), maxQuick: others.Duration / durationRatio}
-	if !isFirstVerdict { // or one error that a busy host sends late would bring all clients back
+	f.mustClose = d.isDisputed // those other servers may fail alike, or all may serve short requests
+	if !isFirstVerdict {       // or one error that a busy host sends late would bring all clients back
 		f.maxQuick = others.Duration / 2
 	}
 	if isSimilar(f.reply, others.Bytes) || !latest.mostlyFails(f) || !d.isRecent(f) {
@@ -215,8 +217,9 @@ func (d *OutlierDetector) judge() Ejection {
 
 // A failure describes how a server's connections seem to fail.
 type failure struct {
-	reply    uint32 // the length of its error message, or 0
-	maxQuick time.Duration
+	reply     uint32 // the length of its error message, or 0
+	maxQuick  time.Duration
+	mustClose bool // an error counts only if the server has then closed the connection
 }
 
 func (f failure) isQuick(s evidence.Sample) bool { return s.Duration < f.maxQuick }
@@ -225,6 +228,9 @@ func (f failure) isQuick(s evidence.Sample) bool { return s.Duration < f.maxQuic
 func (f failure) matches(s evidence.Sample) bool {
 	if f.reply == 0 {
 		return s.Bytes == 0
+	}
+	if f.mustClose && !s.ByServer {
+		return false
 	}
 	return f.isQuick(s) && isSimilar(s.Bytes, f.reply)
 }
@@ -338,6 +344,7 @@ func (d *OutlierDetector) CompareWith(self *Host, hosts []Host, now time.Time) {
 		}
 	}
 
+	hasStats := len(known) > 0
 	if pooled == 0 || d.pooledSince.IsZero() {
 		d.pooledSince = now
 	}
@@ -352,6 +359,7 @@ func (d *OutlierDetector) CompareWith(self *Host, hosts []Host, now time.Time) {
 	default:
 		d.others = Stats{}
 	}
+	d.isDisputed = hasStats && d.others == poolsStats
 }
 
 // upperMedian returns the Stats of a typical server. Of two it takes the one that looks less like a failure, so that

@@ -214,6 +214,13 @@ func TestHealthyServersStay(t *testing.T) {
 	}
 }
 
+// One host has only idle connections. The other two serve short requests, whose clients close their connections.
+func TestIdleConnectionsAtOneHostEjectNobody(t *testing.T) {
+	short := always(evidence.Sample{Duration: ms, Bytes: 60})
+	o := world{servers: []server{short, short, keepsOpen}, rate: 40}.simulate(time.Minute)
+	require.Empty(t, o.rounds)
+}
+
 // Pools grow evenly until one server is full. Its first errors must count, although it is not behind yet.
 func TestFullServerIsNoticedAtOnce(t *testing.T) {
 	hosts := hostsWithChecks("pp")

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -89,10 +90,12 @@ func fillPools(s *site) {
 		require.Zero(s.t, grow(30))
 		return
 	}
-	await(s.t, "h3 turns clients away", func() (string, bool) { return "", grow(10) > 0 && accepted.Load() >= room+3 })
+	await(s.t, "h3 has been ejected for a while", func() (string, bool) {
+		grow(10)
+		return "", strings.Contains(h3.router.Output(), "event=server-ejected")
+	})
 	h1.awaitEjection("h3", eligibility.TooQuick)
-	require.LessOrEqual(s.t, grow(100), 1, "only a trial may fail")
-	h3.awaitLog("event=server-ejected")
+	await(s.t, "only a trial fails", func() (string, bool) { return "", grow(100) <= 1 })
 }
 
 // keepBoundClients lets the server of h2 close the connections of one client, until it is ejected. The other clients

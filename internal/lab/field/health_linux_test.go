@@ -221,7 +221,8 @@ func ejectServer(fail func(net.Conn), reason eligibility.Reason) func(*site) {
 		failing.Store(true)
 		defer s.keepDialling(h1)()
 		h1.awaitEjection("h2", reason)
-		require.LessOrEqual(s.t, s.countServers(h1, 12)[""], 1, "only a trial may fail")
+		// An ejection that rests on few failures ends after some seconds, and the next one lasts longer.
+		await(s.t, "h1 serves all its clients", func() (string, bool) { return "", s.countServers(h1, 12)["h1"] == 12 })
 		h1.awaitLine("doctor", "h2 gets no new connections", "look at that server")
 		h2.awaitLog("event=server-ejected")
 
