@@ -317,8 +317,9 @@ const unknownReply = math.MaxUint32
 
 // These stand in for the Stats of a server at which no connection has ended lately.
 var (
-	// A server whose connections stay open, as in a database's pools.
-	poolsStats = Stats{Duration: durationRatio * minClientWait, Bytes: unknownReply}
+	// A server whose connections stay open, as in a database's pools. Beside it, a connection that ends within 25 ms is
+	// quick. A longer time would take in young connections that a server closes when it reloads.
+	poolsStats = Stats{Duration: durationRatio * 25 * time.Millisecond, Bytes: unknownReply}
 	// A server that is idle, or has only just got its first clients. It is only assumed to reply.
 	idleStats = Stats{Bytes: unknownReply}
 )
