@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
 // In these situations the default policy needs load notices.
@@ -91,6 +92,7 @@ func answerOnlyQuestions(s *site) {
 // reloadWithKeepAlive leaves h1 with 20 connections and h2 with 6, as after a reload there. Clients repeat their
 // data while the test waits for a count, so that no result depends on when a request expires.
 func reloadWithKeepAlive(s *site) {
+	logtest.Expect(s.t, "server-ejected") // the spare connections are closed at once, and look like errors beside the idle ones
 	h1, h2 := s.host(1), s.host(2)
 	var local, redirected []*connection
 	keep := func(c *connection) error {
