@@ -84,8 +84,9 @@ type FlowInfo struct {
 	PeerGone bool
 	// Idle is the time since the last packet.
 	Idle time.Duration
-	// Unreplied says that this host serves the UDP flow, and has never replied.
-	Unreplied bool
+	// SeenReply says that this host serves the UDP flow and that this router has seen a reply. Unreplied says that no
+	// router has.
+	SeenReply, Unreplied bool
 	// Started is when its first packet came here, to within about a second. Only a node with the BPF datapath knows
 	// that, of the flows that it serves; otherwise it is zero.
 	Started time.Time
@@ -124,10 +125,12 @@ type FlowRecord struct {
 	// Relayed says that the flow's packets take the tunnel, and its replies come back through it. Until its
 	// handshake is complete, the engine sees both. If this host serves the flow, the engine sees the client's ACK.
 	Relayed bool
-	// SeenReply says that a SYN-ACK has passed this host.
+	// SeenReply says that a SYN-ACK has passed this host, or that the serving host has seen a reply to a UDP flow.
 	SeenReply bool
 	// Unreplied is that of FlowInfo.
 	Unreplied bool
+	// IsFirstNews says that a peer lists the flow in its first sync with a router that has inherited no flows.
+	IsFirstNews bool
 	// QUIC says that the engine must see a packet with each connection ID of the flow.
 	QUIC bool
 	// IDLen is the length of these IDs in bytes, or 0 while that is unknown.
@@ -150,7 +153,7 @@ type Offload interface {
 	// the peer, it is served here.
 	Install(f *FlowRecord) (known, ok bool)
 	// Find reports whether the flow with f's key is offloaded, to a peer or to this host. It sets f's Peer,
-	// State, ISN, Generation, Relayed, SeenReply and IDLen.
+	// State, Idle, ISN, Generation, Relayed, SeenReply and IDLen.
 	Find(f *FlowRecord) bool
 	// SetRelayed sets Relayed for a flow whose handshake is not complete.
 	SetRelayed(f *FlowRecord)

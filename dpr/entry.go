@@ -115,6 +115,10 @@ const (
 	udpReplies
 	udpIDLen  // see FlowRecord.IDLen
 	udpNewIDs // see isNewID
+
+	// udpIdleBefore is for a flow that a peer serves, whose replies are not counted. It says for how many seconds the flow
+	// had been idle when a sync added it, until its next datagram.
+	udpIdleBefore = udpReplies
 )
 
 func (f udpFlow) get(at udpField) uint8    { return uint8(f.Word >> at) }
@@ -137,15 +141,11 @@ func (f udpFlow) isNewID(hash uint32, period uint8) bool {
 	return true
 }
 
-// isUnreplied reports whether the server has never replied. An earlier engine may have seen replies to an inherited
-// flow, so that must first send a few requests in vain.
-func (f udpFlow) isUnreplied() bool {
-	if f.hasReply() {
-		return false
-	}
-	isInherited := f.Flags()&flagSeqJumped != 0
-	return !isInherited || f.get(udpRequests) == flowstate.SessionDatagrams
-}
+// A UDP flow has no sequence numbers, so this bit says that it was answered before it was added to this engine.
+const flagAnsweredEarlier = flagSeqJumped
+
+// isUnreplied reports whether the server has never replied.
+func (f udpFlow) isUnreplied() bool { return !f.hasReply() && f.Flags()&flagAnsweredEarlier == 0 }
 
 // A fragment is the entry of a fragmented datagram, which has the route of its first fragment. If that is translated,
 // the entry's twin is route.tuple.

@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/flow/flowtable"
 )
 
@@ -42,18 +43,19 @@ func (e *Engine) Flows() iter.Seq[Flow] {
 func (e Control) DescribeFlows(now time.Time) iter.Seq[FlowInfo] {
 	return func(yield func(FlowInfo) bool) {
 		// The view is loaded after each flow, whose address or peer may be new.
-		w := e.schedule.Load()
 		for f := range e.store.Flows() {
 			if !yield(e.view.Load().describeOffloaded(&f)) {
 				return
 			}
 		}
 		for entry := range e.table.All() {
-			f, ok := e.view.Load().describeEntry(&entry, e.millis(now))
+			f, ok := e.view.Load().describeEntry(&entry)
 			if ok && e.hasInnerTuple(hostOf(&entry)) {
-				f.Inner, f.Unreplied = e.findInner(&entry.Key), f.Proto == UDP && udpFlow{&entry}.isUnreplied()
+				f.Inner = e.findInner(&entry.Key)
+				f.SeenReply = f.Proto == UDP && udpFlow{&entry}.hasReply()
+				f.Unreplied = f.Proto == UDP && udpFlow{&entry}.isUnreplied()
 			}
-			f.Idle += time.Duration(entry.Renewals()) * w.interval[entry.Class()]
+			f.Idle = e.idleTime(&entry, e.millis(now))
 			if ok && !yield(f) {
 				return
 			}
@@ -72,8 +74,18 @@ func (v *view) describeOffloaded(f *FlowRecord) FlowInfo {
 	return flow
 }
 
-// describeEntry describes an entry. It fails for fragments and for flows of removed services.
-func (v *view) describeEntry(e *flowtable.Entry, now uint32) (FlowInfo, bool) {
+// idleTime returns the time since an entry's last packet. now is in the table's milliseconds.
+func (e *Engine) idleTime(entry *flowtable.Entry, now uint32) time.Duration {
+	idle := time.Duration(int32(now-entry.Touched())) * time.Millisecond
+	idle += time.Duration(entry.Renewals()) * e.schedule.Load().interval[entry.Class()] // each review touches the entry
+	if isUDP(stateOf(entry)) && entry.Peer() != 0 {
+		idle += time.Duration(udpFlow{entry}.get(udpIdleBefore)) * time.Second
+	}
+	return idle
+}
+
+// describeEntry describes an entry, apart from its idle time. It fails for fragments and for flows of removed services.
+func (v *view) describeEntry(e *flowtable.Entry) (FlowInfo, bool) {
 	index := int(e.Key.Service)
 	if index >= len(v.services) || v.services[index] == nil {
 		return FlowInfo{}, false
@@ -83,7 +95,6 @@ func (v *view) describeEntry(e *flowtable.Entry, now uint32) (FlowInfo, bool) {
 		Proto:   v.services[index].Proto,
 		FlowKey: FlowKey{Client: netip.AddrPortFrom(addrOf(e.Key.Client), e.Key.ClientPort), Frontend: v.frontendOf(&e.Key)},
 		State:   stateOf(e),
-		Idle:    time.Duration(int32(now-e.Touched())) * time.Millisecond,
 	}
 	if p := v.peer(hostOf(e)); p != nil {
 		f.Peer = p.name
@@ -105,9 +116,9 @@ func (e *Engine) findInner(key *flowtable.Key) FlowKey {
 
 // AddFlow adds a flow that has begun without this engine: an earlier one had it, this host has taken over its entry
 // host's address, or the kernel has served it. Set FlowKey, Proto, State and Peer of f, and Inner and Relayed if the flow is
-// translated. A known flow stays as it is, unless a peer has it and has not confirmed it: if that peer lost the
-// client's SYN, the client may have come in by another host since. AddFlow fails if there is no such service or peer,
-// if another flow has the inner tuple, or if there is no room.
+// translated. Of a UDP flow, also set Unreplied if this host serves it, and otherwise Idle, SeenReply and IsFirstNews, which
+// decide whose record stays if the flow is known already. AddFlow fails if there is no such service or peer, if another flow has the inner tuple,
+// or if there is no room.
 func (e Control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 	v := e.view.Load()
 	key, service := v.keyOf(f.Proto, f.FlowKey)
@@ -118,28 +129,34 @@ func (e Control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 	return e.store.add(&callState{engine: e.Engine, view: v, millis: e.millis(now)}, f, &key)
 }
 
-// ReleaseFlow stops counting a UDP session that this host serves, until its next datagram.
-func (e Control) ReleaseFlow(tuple FlowKey) {
-	v := e.view.Load()
-	key, _ := v.keyOf(UDP, tuple) // no flow has the zero key
-	shard, entry := e.table.Find(&key)
-	defer shard.Unlock()
-	if entry != nil && entry.Peer() == 0 {
-		v.countClosed(entry)
+// idleTolerance is by how much two hosts' idle times of a flow may differ although they stem from the same datagram.
+// BPF's clock ticks about once a second.
+const idleTolerance = 2 * time.Second
+
+// replaces reports whether a record that AddFlow gets is to replace the one that this host has. It is the only rule for
+// that, whichever store has the flow.
+func (f *FlowRecord) replaces(known *FlowRecord) bool {
+	if f.Peer == 0 || f.Peer == known.Peer {
+		return false
 	}
+	if f.Proto == TCP {
+		// If the chosen peer lost the client's SYN, the client may have come in by another host since.
+		return !known.isSettled()
+	}
+	// A host that has lost its records serves the flows of its peers by mistake, until it hears of them.
+	if f.IsFirstNews && known.Peer == 0 {
+		return true
+	}
+	// A flow that has moved is still listed by its former host. Its session is where it was answered last.
+	return f.SeenReply && f.Idle+idleTolerance < known.Idle
 }
 
-// UnbindFlow forgets a UDP flow if it is bound to the host, so that its next datagram is placed anew.
-func (e Control) UnbindFlow(tuple FlowKey, host PeerID) {
-	if f := (FlowRecord{Proto: UDP, FlowKey: tuple}); e.store.Find(&f) && f.Peer == host {
-		e.store.Delete(&f)
+// isSettled reports whether the host that serves a TCP flow is known to have it, or is this one and will know soon.
+func (f *FlowRecord) isSettled() bool {
+	if f.State == flowstate.Unconfirmed {
+		return f.Peer == 0
 	}
-	key, _ := e.view.Load().keyOf(UDP, tuple)
-	shard, entry := e.table.Find(&key)
-	defer shard.Unlock()
-	if entry != nil && hostOf(entry) == host {
-		shard.Delete(entry)
-	}
+	return f.State == flowstate.Established || f.State == flowstate.Closing
 }
 
 // isInherited reports whether AddFlow has added a flow, and its sequence number is still unknown.

@@ -2,7 +2,6 @@ package dpr
 
 import (
 	"iter"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -79,6 +78,10 @@ func (offloadStore) serveHere(d *decider, p *Packet, j *job) {
 }
 
 func (o offloadStore) add(_ *callState, f *FlowRecord, _ *flowtable.Key) bool {
+	known := FlowRecord{Proto: f.Proto, FlowKey: f.FlowKey}
+	if o.Find(&known) && f.replaces(&known) {
+		o.Delete(&known)
+	}
 	_, ok := o.Install(f)
 	return ok
 }
@@ -135,12 +138,17 @@ func (o offloadStore) tick(at time.Time) {
 			return
 		}
 		s.seen[f.State]++
-		round := s.began - s.lastBegan
 		s.sawNew = s.sawNew || f.Age < sweepInterval
+		v := e.view.Load() // an earlier view may not have the flow's peer
+		if f.Proto == UDP {
+			e.reviewOffloadedUDP(v, &f)
+			continue
+		}
+		round := s.began - s.lastBegan
 		if f.State == flowstate.Closing || f.State == flowstate.Closed {
 			round = s.endedRound
 		}
-		e.reviewOffloaded(e.view.Load(), w, &f, round) // an earlier view may not have the flow's peer
+		e.reviewOffloaded(v, w, &f, round)
 	}
 }
 
@@ -161,24 +169,21 @@ func (s *sweep) end() {
 	s.next, s.stop, s.seen = nil, nil, [flowstate.Count]int32{}
 }
 
-// reviewOffloaded decides about one offloaded flow. round is the time since the last round.
+// reviewOffloaded decides about one offloaded TCP flow. round is the time since the last round.
 func (e *Engine) reviewOffloaded(v *view, w *reviewSchedule, f *FlowRecord, round time.Duration) {
 	p, now := v.peer(f.Peer), time.Duration(e.lastTick.Load())
-	var (
-		peerRemoved  = f.Peer != 0 && p == nil
-		serverFailed = f.Proto == UDP && v.isServerFailing(f)
-	)
+	peerRemoved := f.Peer != 0 && p == nil
 	// An Offload does not record confirmations, so any of its flows may have had one.
 	facts := flowFacts{
 		state: f.State, age: f.Age, idle: f.Idle, round: round, timeout: w.timeout[f.State],
-		presumedOpen: true, abandoned: peerRemoved || serverFailed,
+		presumedOpen: true, abandoned: peerRemoved,
 	}
 	if f.State == flowstate.Embryonic {
 		// Its client may repeat the SYN for ever, and so is never idle. And ages are only to the second, but the
 		// repetition of a lost SYN must have had time to arrive.
 		facts.idle, facts.age = f.Age, max(f.Age-time.Second, 0)
 	}
-	if p != nil && f.Proto == TCP {
+	if p != nil {
 		facts.server = p.facts(e.canQuery(p.id), now)
 	}
 	switch facts.nextAction() {
@@ -187,9 +192,4 @@ func (e *Engine) reviewOffloaded(v *view, w *reviewSchedule, f *FlowRecord, roun
 	case queryFlow:
 		e.enqueueQuery(p, now, FlowQuery{FlowKey: f.FlowKey, Generation: f.Generation})
 	}
-}
-
-// isServerFailing reports whether the server of an offloaded flow is known to be down.
-func (v *view) isServerFailing(f *FlowRecord) bool {
-	return slices.ContainsFunc(v.services, func(s *service) bool { return s != nil && s.Name == f.Service && s.isFailing(v, f.Peer) })
 }

@@ -16,14 +16,18 @@ const maxQueries = 4096
 // reviewed.
 type reviewSchedule struct {
 	timeout, interval [flowstate.Count]time.Duration
+	udp               flowstate.UDPTimeouts
 }
 
 // maxRounds is less than an entry can count.
 const maxRounds = 1 << 15
 
-// newReviewSchedule divides the timeouts into rounds. Without queries each is one round.
+// newReviewSchedule divides the timeouts into rounds. Without queries, each of TCP's is one round.
 func newReviewSchedule(t *Timeouts, canQuery bool) *reviewSchedule {
-	w := &reviewSchedule{interval: t.byClass(), timeout: t.byClass()}
+	w := &reviewSchedule{interval: t.byClass(), timeout: t.byClass(), udp: flowstate.UDPTimeouts{New: t.UDPNew, Flow: t.UDP}}
+	// A UDP flow may stop counting as load after UDPNew. Rounding up lets the last round end no sooner than the timeout.
+	udpRounds := min((t.UDP+t.UDPNew-1)/t.UDPNew, maxRounds)
+	w.interval[flowstate.UDPFlow] = (t.UDP + udpRounds - 1) / udpRounds
 	for state, limit := range w.timeout {
 		interval := reviewInterval(flowstate.State(state))
 		if !canQuery || interval == 0 {
@@ -64,6 +68,9 @@ func (q *queryQueue) free() int {
 // reviewEntry decides about an entry that had no packet for another round, or that is still unconfirmed after
 // one. It returns the entry's next class, and whether it stays.
 func (e *Engine) reviewEntry(entry *flowtable.Entry) (flowtable.Class, bool) {
+	if isUDP(stateOf(entry)) {
+		return entry.Class(), e.reviewUDPEntry(entry)
+	}
 	v, now := e.view.Load(), time.Duration(e.lastTick.Load())
 	facts, p := e.countRound(entry), v.peer(hostOf(entry))
 	switch {

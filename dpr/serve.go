@@ -108,7 +108,7 @@ func (d *decider) serveLocally(p *Packet, j *job, former *flowtable.Entry) bool 
 		if entry := d.insertLocal(&f, socketIsOwn, mayOpenFlow(h)); entry != nil {
 			if h.Proto == header.ProtoUDP {
 				j.service.countBriefFlows(1, d.now)
-				d.tracker.trackDatagram(entry, udpRequests)
+				d.tracker.countDatagram(entry, udpRequests)
 			} else if mayOpenFlow(h) {
 				d.view.countOpen(entry)
 			}

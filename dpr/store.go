@@ -2,6 +2,7 @@ package dpr
 
 import (
 	"iter"
+	"math"
 	"time"
 	"weak"
 
@@ -70,18 +71,24 @@ func (s tableStore) add(c *callState, f *FlowRecord, key *flowtable.Key) bool {
 	e := s.engine
 	shard, entry := e.table.Find(key)
 	defer shard.Unlock()
-	if entry != nil && (hostOf(entry) == f.Peer || f.Peer == 0 || isSettled(entry)) {
-		return true
-	}
 	if entry != nil {
+		known := FlowRecord{Peer: hostOf(entry), State: stateOf(entry), Idle: e.idleTime(entry, c.millis)}
+		if !f.replaces(&known) {
+			return true
+		}
 		shard.Delete(entry)
 	}
-	// The next sequence number is unknown, so only the server can say when the flow ends.
 	flow := newFlow{shard: shard, key: key, hash: e.table.Hash(key)}
-	flow.start = flowtable.Start{Class: flowtable.Class(f.State), Peer: uint32(f.Peer), Flags: flagSeqJumped}
+	flow.start = flowtable.Start{Class: flowtable.Class(f.State), Peer: uint32(f.Peer)}
+	if f.Proto == TCP {
+		flow.start.Flags = flagSeqJumped // the next sequence number is unknown, so only the server can say when the flow ends
+	} else if !f.Unreplied {
+		flow.start.Flags = flagAnsweredEarlier
+	}
 	inner := f.FlowKey
 	if f.Inner.Client.IsValid() && f.Inner != inner {
-		inner, flow.start.Flags = f.Inner, flagSeqJumped|flagTranslated
+		inner = f.Inner
+		flow.start.Flags |= flagTranslated
 	}
 	if f.Relayed {
 		flow.start.Flags |= flagRelayed
@@ -90,16 +97,17 @@ func (s tableStore) add(c *callState, f *FlowRecord, key *flowtable.Key) bool {
 		return false
 	}
 	entry = c.insertFlow(&flow)
-	if entry != nil && (f.Peer != 0 || f.Proto == TCP && f.State != flowstate.Closing) { // a UDP flow may be a mere query
+	if entry == nil {
+		return false
+	}
+	isOpenConnection := f.Proto == TCP && f.State != flowstate.Closing
+	if f.Peer != 0 || isOpenConnection { // a UDP flow that is served here may be a mere query
 		c.view.countOpen(entry)
 	}
-	return entry != nil
-}
-
-// isSettled reports whether the host that serves a flow is known to have it, or is this one and will know soon.
-func isSettled(entry *flowtable.Entry) bool {
-	s := stateOf(entry)
-	return s == flowstate.Established || s == flowstate.Closing || s == flowstate.UDPFlow || s == flowstate.Unconfirmed && entry.Peer() == 0
+	if f.Peer != 0 && f.Proto == UDP {
+		udpFlow{entry}.set(udpIdleBefore, uint8(min(f.Idle/time.Second, math.MaxUint8)))
+	}
+	return true
 }
 
 func (s tableStore) tick(now time.Time) {

@@ -54,7 +54,8 @@ func (n *router) changeDrain(change func(Drain) Drain) {
 	}
 }
 
-// A udpDrain is a host that drains or seems to answer nobody, with a UDP service whose flows another host can take.
+// A udpDrain is a host that drains, is cut off or seems to answer nobody, with a UDP service whose flows another host
+// can take.
 type udpDrain struct {
 	host, service string
 	hasLoad       bool

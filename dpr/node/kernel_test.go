@@ -98,6 +98,9 @@ func (k *kernel) All() (map[steer.Tuple]uint32, error) {
 	return maps.Clone(k.tuples), nil
 }
 
+// Answered implements userspace.TupleSet.
+func (k *kernel) Answered() ([]dpr.FlowKey, error) { return nil, nil } // it has no UDP
+
 // HasListener implements userspace.Sockets.
 func (k *kernel) HasListener(dpr.FlowKey) bool { return false } // it has no firewall
 

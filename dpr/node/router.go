@@ -233,7 +233,9 @@ func (n *router) publishSelf(s *setup) error {
 		service.Bridged = n.bridged
 		service.Frontends = v.own.AsReported(service.Frontends)
 		health := n.monitor.Health(service.Name)
-		service.Unhealthy, service.Slow = !health.Healthy, health.Slow
+		service.Unhealthy = !health.Healthy
+		service.Slow = health.Slow
+		service.Unchecked = health.Unchecked
 	}
 	var watchable []notices.ServiceConfig
 	for _, service := range s.Services {
@@ -246,8 +248,9 @@ func (n *router) publishSelf(s *setup) error {
 // publishHealth tells the peers at once how this host's servers are. The caller holds mu.
 func (n *router) publishHealth() {
 	for _, s := range n.current.Load().Services {
-		health := n.monitor.Health(s.Name)
-		n.table.SetHealth(s.Name, health.Healthy, health.Slow)
+		if health := n.monitor.Health(s.Name); !health.Unchecked {
+			n.table.SetHealth(s.Name, health.Healthy, health.Slow)
+		}
 	}
 }
 

@@ -77,6 +77,9 @@ type Datapath interface {
 	// InheritedCheckpoint returns the Checkpoint of the last State that an earlier process has applied. It is nil if
 	// there is none, or if the datapath stores none. Call it once the datapath is attached; Apply does not change it.
 	InheritedCheckpoint() []byte
+	// HasInheritedFlows reports whether an earlier process has left its records of flows. Call it once the
+	// datapath is attached.
+	HasInheritedFlows() bool
 	// Apply puts a state into effect. It costs little if nothing has changed. After an error any part of
 	// the state may be in effect, and the next call tries the rest again. An error that wraps os.ErrClosed says
 	// that the datapath or its device is gone, so that no call will succeed.
@@ -111,7 +114,7 @@ type Datapath interface {
 	// SocketStates sets states[i] to the socket state of flows[i], which a peer has redirected here.
 	SocketStates(flows []dpr.FlowKey, states []flowstate.SocketState) error
 	// ServedFlows returns the flows that this host serves at the given frontend addresses, of peers and of its own. It
-	// fills in their Proto, Client, Frontend and State, and what else it knows. It walks all flows, so call it through
+	// fills in their Proto, Client, Frontend, State, Idle, SeenReply and Unreplied, and what else it knows. It walks all flows, so call it through
 	// a FlowLister.
 	ServedFlows(peers, own []netip.Addr) ([]dpr.FlowRecord, error)
 	// ReleaseFlow stops counting a UDP session that this host serves and has never answered, since it is about to move.

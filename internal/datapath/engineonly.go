@@ -58,6 +58,9 @@ func (t *EngineOnly) NewEngine(cfg dpr.Config) (_ *dpr.Engine, err error) {
 // InheritedCheckpoint implements Datapath. None is stored.
 func (*EngineOnly) InheritedCheckpoint() []byte { return nil }
 
+// HasInheritedFlows implements Datapath. Without a kernel, nothing outlives the engine.
+func (*EngineOnly) HasInheritedFlows() bool { return false }
+
 // Apply implements Datapath. The engine has all of the state that matters.
 func (t *EngineOnly) Apply(s State) error {
 	if t.Capture != nil {
@@ -152,7 +155,9 @@ func (t *EngineOnly) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord
 		if f.State == flowstate.Unconfirmed {
 			f.State = flowstate.Established
 		}
-		list = append(list, dpr.FlowRecord{Proto: f.Proto, FlowKey: f.FlowKey, Inner: f.Inner, State: f.State, Idle: f.Idle, Unreplied: f.Unreplied})
+		list = append(list, dpr.FlowRecord{
+			Proto: f.Proto, FlowKey: f.FlowKey, Inner: f.Inner, State: f.State, Idle: f.Idle, SeenReply: f.SeenReply, Unreplied: f.Unreplied,
+		})
 	}
 	return list, nil
 }

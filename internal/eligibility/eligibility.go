@@ -14,6 +14,7 @@ import (
 	"cmp"
 	"net/netip"
 	"slices"
+	"time"
 )
 
 // A Host is what is known about one candidate for a service: this host or a peer.
@@ -41,6 +42,8 @@ type Host struct {
 	TableFull bool
 	// NoAddrs says that a peer has none of its addresses for the service.
 	NoAddrs bool
+	// CutOffFor is how long probes have found no path to a peer although its router runs, according to [Cutoffs].
+	CutOffFor time.Duration
 	// Paths has one entry for each of this host's frontends. It is empty for this host.
 	Paths []Path
 }
@@ -80,8 +83,8 @@ type Verdict struct {
 	Unserved []Unserved
 	// Failing says that it cannot serve the UDP flows that it has either, so they should move.
 	Failing bool
-	// ReleasesUnreplied says that the UDP flows which its server has never answered should move, since it drains. A
-	// steady sender, as with syslog, would never let the drain end.
+	// ReleasesUnreplied says that the UDP flows which its server has never answered should move, since it drains or
+	// cannot be reached. They have no session to lose, and a steady sender, as with syslog, would never let a drain end.
 	ReleasesUnreplied bool
 	// NoFallback says that it is not even the last resort, which the entry host otherwise is.
 	NoFallback bool
@@ -106,15 +109,10 @@ func Evaluate(hosts []Host, udp bool) []Verdict {
 	excludeBackups(hosts, verdicts)
 	hasAlternative := slices.ContainsFunc(verdicts, func(v Verdict) bool { return v.Eligible() })
 	for i := range hosts {
-		// Nothing tells a UDP client that its server is gone. Missing reports do not show that: a router may be
-		// restarting while its server works. With no alternative, this host keeps its flows.
 		h, v := &hosts[i], &verdicts[i]
-		serverGone := h.Check == CheckFails || h.Check == CheckTimesOut && !v.Eligible()
-		v.NoFallback = h.Strict && serverGone
-		v.ReleasesUnreplied = udp && hasAlternative && h.Draining && !h.Stopped
-		mayMove := hasAlternative || !h.Local || v.NoFallback
-		if udp && mayMove && serverGone {
-			v.Failing = true
+		v.NoFallback = h.Strict && h.Check >= CheckTimesOut
+		if udp {
+			h.judgeUDPFlows(v, hasAlternative)
 		}
 	}
 	return verdicts
@@ -122,7 +120,7 @@ func Evaluate(hosts []Host, udp bool) []Verdict {
 
 // evaluate returns the verdict that follows from the host's own evidence, whatever the others do.
 func (h *Host) evaluate() Verdict {
-	v := Verdict{Cause: h.healthCause(), Failing: h.NoAddrs}
+	v := Verdict{Cause: h.healthCause()}
 	for i := range h.Paths {
 		if cause := h.Paths[i].cause(h); cause.Reason != None {
 			v.Unserved = append(v.Unserved, Unserved{h.Paths[i].Frontend, cause})
@@ -130,7 +128,6 @@ func (h *Host) evaluate() Verdict {
 	}
 	if len(h.Paths) > 0 && len(v.Unserved) == len(h.Paths) {
 		v.Cause = cmp.Or(v.Cause, v.Unserved[0].Cause)
-		v.Failing = v.Failing || slices.ContainsFunc(h.Paths, func(p Path) bool { return p.Probe == ProbeFailed })
 	}
 	v.Excluded = !v.Eligible()
 	v.Cause = cmp.Or(h.stateCause(), v.Cause)

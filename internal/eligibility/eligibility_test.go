@@ -14,7 +14,6 @@ func TestOneHost(t *testing.T) {
 		host     Host
 		want     Reason
 		unserved int
-		failing  bool
 	}{
 		"well":             {host: Host{Paths: []Path{{Frontend: first}}}},
 		"draining":         {host: Host{Draining: true, Check: CheckFails}, want: Draining},
@@ -25,8 +24,8 @@ func TestOneHost(t *testing.T) {
 		"full":             {host: Host{TableFull: true, Paths: []Path{{Frontend: first}}}, want: TableFull, unserved: 1},
 		"one path of two":  {host: Host{Paths: []Path{{Frontend: first}, {Frontend: second, Probe: ProbeFailed, Problem: "lost"}}}, unserved: 1},
 		"not probed yet":   {host: Host{Paths: []Path{{Frontend: first, Probe: ProbePending}}}, want: Unprobed, unserved: 1},
-		"no path":          {host: Host{Paths: []Path{{Frontend: first, Probe: ProbeFailed, Problem: "lost"}}}, want: PathBroken, unserved: 1, failing: true},
-		"lost its address": {host: Host{NoAddrs: true, Paths: []Path{{Frontend: first, NoCounterpart: true}}}, want: NoCounterpart, unserved: 1, failing: true},
+		"no path":          {host: Host{Paths: []Path{{Frontend: first, Probe: ProbeFailed, Problem: "lost"}}}, want: PathBroken, unserved: 1},
+		"lost its address": {host: Host{NoAddrs: true, Paths: []Path{{Frontend: first, NoCounterpart: true}}}, want: NoCounterpart, unserved: 1},
 	} {
 		tt.host.Weight = 1
 		v := Evaluate([]Host{tt.host}, false)[0]
@@ -34,7 +33,6 @@ func TestOneHost(t *testing.T) {
 		require.Equal(t, tt.want == None, v.Why == "", name)
 		require.NotContains(t, v.Why, "%!", name)
 		require.Len(t, v.Unserved, tt.unserved, name)
-		require.Equal(t, tt.failing, v.Failing, name)
 	}
 	require.Equal(t, NoWeight, Evaluate([]Host{{}}, false)[0].Reason)
 }

@@ -3,7 +3,7 @@
 // An entry host sees only a client's packets, so it queries the serving host to learn whether a connection still
 // exists (query.go). A host that has just started, or taken over an address, asks its peers which connections they
 // serve for that address (sync.go). If one of the two hosts is gone, the other tells the client (reset.go).
-// A host that drains gives back the UDP flows that it has never answered (release.go).
+// A host that drains, or that cannot be reached by probes, gives back the UDP flows that it has never answered (release.go).
 //
 // The node says when each of these is due, and carries the requests of peers here.
 package flowsync
@@ -59,14 +59,15 @@ type Syncer struct {
 	// mu guards the rest. Its holder may call the engine, the datapath and replies, but calls no peer.
 	mu        sync.Mutex
 	queues    map[dpr.PeerID]*queue
-	held      Keys // the connections whose packets the current holds have dropped
-	repeats   Keys // the connections whose clients are solicited once more
+	synced    map[string]bool // the peers that have ever listed their flows to this router
+	held      Keys            // the connections whose packets the current holds have dropped
+	repeats   Keys            // the connections whose clients are solicited once more
 	solicited time.Time
 }
 
 // New returns a Syncer, which starts no goroutine. replies sends packets to clients.
 func New(engine *dpr.Engine, path datapath.Datapath, replies dpr.Writer, call rpc.CallFunc, log *slog.Logger) *Syncer {
-	return &Syncer{engine: engine, datapath: path, replies: replies, call: call, log: log, queues: make(map[dpr.PeerID]*queue)}
+	return &Syncer{engine: engine, datapath: path, replies: replies, call: call, log: log, queues: make(map[dpr.PeerID]*queue), synced: make(map[string]bool)}
 }
 
 // Stats returns the counts since New.

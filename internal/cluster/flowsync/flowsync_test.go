@@ -134,7 +134,7 @@ func TestAllEndedFlowsAreReconciled(t *testing.T) {
 func TestWhatASyncInstalls(t *testing.T) {
 	f := newFixture(t)
 	flow := func(at netip.AddrPort, s flowstate.State) Group {
-		return Group{GroupKey{dpr.TCP, at, s}, []netip.AddrPort{client}}
+		return Group{GroupKey{Proto: dpr.TCP, Frontend: at, State: s}, []netip.AddrPort{client}}
 	}
 	f.Install("b", []Group{
 		flow(other, flowstate.Established), flow(netip.AddrPortFrom(web.Addr(), 81), flowstate.Established), flow(web, flowstate.Embryonic), flow(web, 99),

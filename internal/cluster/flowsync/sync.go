@@ -23,12 +23,19 @@ type GroupKey struct {
 	Proto    dpr.Proto       `json:"proto"`
 	Frontend netip.AddrPort  `json:"frontend"`
 	State    flowstate.State `json:"state"`
+	// SeenReply and Idle are those of dpr.FlowRecord, and only for UDP. Idle is in seconds.
+	SeenReply bool `json:"replied,omitempty"`
+	Idle      int  `json:"idle,omitempty"`
 }
 
 func groupFlows(flows []dpr.FlowRecord) (list []Group) {
 	groups := make(map[GroupKey][]netip.AddrPort)
 	for _, f := range flows {
-		at := GroupKey{f.Proto, f.Frontend, f.State}
+		at := GroupKey{Proto: f.Proto, Frontend: f.Frontend, State: f.State}
+		if f.Proto == dpr.UDP {
+			at.SeenReply = f.SeenReply
+			at.Idle = int(f.Idle / time.Second)
+		}
 		groups[at] = append(groups[at], f.Client)
 	}
 	for at, clients := range groups {
@@ -52,7 +59,7 @@ func (s *Syncer) Serve(ctx context.Context, frontends []netip.Addr, held Keys) (
 	list = groupFlows(flows)
 	for i, state := range states {
 		if state == flowstate.SocketOpening {
-			list = append(list, Group{GroupKey{dpr.TCP, held[i].Frontend, flowstate.Established}, []netip.AddrPort{held[i].Client}})
+			list = append(list, Group{GroupKey{Proto: dpr.TCP, Frontend: held[i].Frontend, State: flowstate.Established}, []netip.AddrPort{held[i].Client}})
 		}
 	}
 	return list, err
@@ -65,15 +72,37 @@ func (s *Syncer) Install(host string, flows []Group, frontends []netip.Addr) boo
 	if peer == 0 { // which would mean that this host serves them
 		return false
 	}
-	for _, f := range flows {
-		open := f.State == flowstate.Established || f.State == flowstate.Closing || f.State == flowstate.UDPFlow
-		if !open || !subnet.Covered(frontends, f.Frontend.Addr()) {
+	isFirstNews := s.noteSync(host, frontends) && !s.datapath.HasInheritedFlows()
+	for _, g := range flows {
+		if !g.isOpen() || !subnet.Covered(frontends, g.Frontend.Addr()) {
 			continue
 		}
-		for _, client := range f.Clients {
-			s.engine.Control().AddFlow(&dpr.FlowRecord{Proto: f.Proto, FlowKey: dpr.FlowKey{Client: client, Frontend: f.Frontend}, State: f.State, Peer: peer}, now)
+		for _, client := range g.Clients {
+			s.engine.Control().AddFlow(&dpr.FlowRecord{
+				Proto: g.Proto, FlowKey: dpr.FlowKey{Client: client, Frontend: g.Frontend}, State: g.State, Peer: peer,
+				SeenReply: g.SeenReply, Idle: time.Duration(max(g.Idle, 0)) * time.Second, IsFirstNews: isFirstNews,
+			}, now)
 		}
 	}
+	return true
+}
+
+// isOpen reports whether the flows have a state in which their protocol can go on.
+func (g *GroupKey) isOpen() bool {
+	if g.Proto == dpr.UDP {
+		return g.State == flowstate.UDPNew || g.State == flowstate.UDPFlow
+	}
+	return g.State == flowstate.Established || g.State == flowstate.Closing
+}
+
+// noteSync records that a peer has listed its flows for some frontends, and reports whether it did so for the first time.
+func (s *Syncer) noteSync(host string, frontends []netip.Addr) (isFirst bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if len(frontends) == 0 || s.synced[host] {
+		return false
+	}
+	s.synced[host] = true
 	return true
 }
 

@@ -26,6 +26,9 @@ const (
 // checkpoints are the last router's, and the one that is pinned now.
 type checkpoints struct{ inherited, pinned []byte }
 
+// HasInheritedFlows implements datapath.Datapath. Whoever has pinned flows has pinned a checkpoint, too.
+func (dp *Datapath) HasInheritedFlows() bool { return dp.InheritedCheckpoint() != nil }
+
 // InheritedCheckpoint returns the Checkpoint of the last state that an earlier process has applied with the same
 // Config.Pin, or nil. Call it after [Datapath.Attach]. The caller must not change the result.
 func (dp *Datapath) InheritedCheckpoint() []byte {

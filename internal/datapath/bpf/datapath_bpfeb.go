@@ -92,6 +92,7 @@ type datapathFlow struct {
 	IdLen     uint8
 	IdsShown  uint16
 	IdTag     uint32
+	Datagrams uint32
 }
 
 type datapathFlowKey struct {

@@ -73,9 +73,9 @@ type diffHost struct {
 	peers    []dpr.Peer
 }
 
-func newDiffHost(t testing.TB, outer int) *diffHost {
+func newDiffHost(t testing.TB, outer int, changes ...func(*Config)) *diffHost {
 	t.Helper()
-	k := newRunner(t, outer)
+	k := newRunner(t, outer, changes...)
 	require.NoError(t, k.host.AddLocalRoute(netip.PrefixFrom(ownNetwork, 64)))
 	s, own := &diffHost{runner: k, services: services(k.host)}, append(addrs(k.host), ownNetwork)
 	for i := range s.services {
@@ -161,15 +161,20 @@ func (s *diffHost) newEngineHost(t testing.TB, offload dpr.Offload, chosen dpr.P
 	h.uplink, err = gue.Open(gue.Config{Addr: s.cfg.Node, Conn: fakeSocket{h}, Keys: testKeys})
 	require.NoError(t, err)
 	require.NoError(t, errors.Join(e.Control().SetPeers(s.peers), h.uplink.SetPeers(s.peers[:tunnelAndBackPeer])))
+	h.choose(t, chosen)
+	return h
+}
+
+// choose gives all new flows to one peer, or to the host itself for 0.
+func (h *engineHost) choose(t testing.TB, chosen dpr.PeerID) {
 	snapshot := &lb.Snapshot{}
 	for _, name := range peerNames {
 		snapshot.Hosts = append(snapshot.Hosts, lb.Host{ID: name, Weight: 1})
 	}
 	snapshot.Hosts[0].Flags = lb.Local
-	for _, service := range s.services {
-		require.NoError(t, e.Control().SetSnapshot(service.Name, fixedPolicy(chosen), snapshot, nil, h.now))
+	for _, service := range h.diff.services {
+		require.NoError(t, h.Control().SetSnapshot(service.Name, fixedPolicy(chosen), snapshot, nil, h.now))
 	}
-	return h
 }
 
 // longestRun is the length of the longest packet, in bytes, that kernels take for a test run, with some to spare.

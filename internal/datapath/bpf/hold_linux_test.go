@@ -1,7 +1,6 @@
 package bpf
 
 import (
-	"fmt"
 	"net"
 	"net/netip"
 	"slices"
@@ -304,20 +303,21 @@ func setNeighbour(t *testing.T, from *lab.Host, a netip.Addr, to *lab.Host) {
 // A flow that a serving host reports replaces one whose SYN has had no reply.
 func TestSyncedFlowReplacesOpeningOne(t *testing.T) {
 	t.Parallel()
-	k := newRunner(t, 0, useStubs)
+	k := newDiffHost(t, 0, useStubs)
+	h := k.newEngineHost(t, k.flows, 0)
+	defer h.Close()
 	s := k.addrsOf(0)
-	f := dpr.FlowRecord{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: l2Peer}
+	first, second := h.Control().PeerID(peerNames[l2Peer]), h.Control().PeerID(peerNames[tunnelPeer])
+	f := dpr.FlowRecord{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: first}
 	_, ok := k.flows.Install(&f)
 	require.True(t, ok)
-	f.Peer, f.State = tunnelPeer, flowstate.Established
-	known, ok := k.flows.Install(&f)
-	require.Equal(t, []bool{false, true}, []bool{known, ok})
-	f.Peer = l2Peer
-	known, _ = k.flows.Install(&f)
-	require.True(t, known)
-	require.Equal(t, tunnelPeer, f.Peer, "one that is open stays")
+	f.State = flowstate.Established
+	for _, f.Peer = range []dpr.PeerID{second, first} { // the last one finds an open flow, which stays
+		require.True(t, h.Control().AddFlow(new(f), h.now))
+		require.Equal(t, second, slices.Collect(k.flows.Flows())[0].Peer)
+	}
 	k.flows.Delete(&slices.Collect(k.flows.Flows())[0])
 	for _, id := range []dpr.PeerID{l2Peer, tunnelPeer} {
-		require.Zero(t, k.flows.Counters(fmt.Sprint(id), "web").Open.Load())
+		require.Zero(t, k.flows.Counters(peerNames[id], "web").Open.Load())
 	}
 }

@@ -205,10 +205,27 @@ func (t *natTable) all() iter.Seq2[*datapathFlowKey, *datapathNatEntry] {
 
 // remove removes an entry, unless its flags or the tick of its last packet have changed since it was read.
 func (t *natTable) remove(inner *datapathFlowKey, e *datapathNatEntry) error {
+	return t.runExpire(natExpiry{Inner: *inner, LastSeen: e.LastSeen, Flags: e.Flags})
+}
+
+// uncount stops counting a UDP session as load until its next datagram, on the same condition as remove.
+func (t *natTable) uncount(inner *datapathFlowKey, e *datapathNatEntry) error {
+	if !e.has(natSession) {
+		return nil
+	}
+	return t.runExpire(natExpiry{Inner: *inner, LastSeen: e.LastSeen, Flags: e.Flags, KeepsEntry: 1})
+}
+
+// A natExpiry is a struct nat_expiry of nat.h.
+type natExpiry struct {
+	Inner                       datapathFlowKey
+	LastSeen, Flags, KeepsEntry uint32
+}
+
+func (t *natTable) runExpire(x natExpiry) error {
 	const ethernetHeader = 14
-	packet, _ := binary.Append(make([]byte, ethernetHeader), binary.NativeEndian, inner) // it has a fixed size
-	packet = binary.NativeEndian.AppendUint32(packet, e.LastSeen)
-	_, err := t.expire.Run(&ebpf.RunOptions{Data: binary.NativeEndian.AppendUint32(packet, e.Flags)})
+	packet, _ := binary.Append(make([]byte, ethernetHeader), binary.NativeEndian, &x) // it has a fixed size
+	_, err := t.expire.Run(&ebpf.RunOptions{Data: packet})
 	return err
 }
 
@@ -244,13 +261,8 @@ func (e *datapathNatEntry) idle(now uint32) time.Duration {
 	return time.Duration(max(int32(now-e.LastSeen), 0)) * tick
 }
 
-// udpTimeout returns how long a UDP flow may be idle.
-func (e *datapathNatEntry) udpTimeout(t *dpr.Timeouts) time.Duration {
-	if e.has(natAssured) {
-		return t.UDP
-	}
-	return t.UDPNew
-}
+// isUnreplied reports whether the server has never replied to a UDP flow.
+func (e *datapathNatEntry) isUnreplied() bool { return e.has(natUDP) && !e.has(natReplied) }
 
 // state returns a flow's state as its entry host sees it, that is, from the client's packets only. It
 // fails for connections that have not begun, or that have ended.

@@ -84,7 +84,7 @@ func (dp *Datapath) SocketStates(flows []dpr.FlowKey, states []flowstate.SocketS
 }
 
 // ServedFlows returns the open flows that this host serves at the given frontends of peers, and at those of its
-// own. It fills in Proto, FlowKey, State, Idle, Inner and Unreplied, and Age as the time since the first packet.
+// own. It fills in Proto, FlowKey, State, Idle, Inner, SeenReply and Unreplied, and Age as the time since the first packet.
 func (dp *Datapath) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord, err error) {
 	dp.mu.Lock()
 	for _, a := range peers {
@@ -105,7 +105,7 @@ func (dp *Datapath) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord,
 				list = append(list, dpr.FlowRecord{
 					Proto: dpr.Proto(inner.Protocol), FlowKey: outer.decode(), State: state, Idle: e.idle(now),
 					Age:   max(time.Duration(int32(now-e.Since))*tick, time.Nanosecond), // 0 would mean unknown
-					Inner: inner.decode(), Unreplied: e.has(natUDP) && !e.has(natReplied),
+					Inner: inner.decode(), SeenReply: e.has(natUDP) && e.has(natReplied), Unreplied: e.isUnreplied(),
 				})
 			}
 		}
@@ -114,14 +114,14 @@ func (dp *Datapath) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord,
 	return list, err
 }
 
-// ReleaseFlow implements datapath.Datapath. A mere query keeps its entry, since its reply may yet come.
+// ReleaseFlow implements datapath.Datapath.
 func (dp *Datapath) ReleaseFlow(f dpr.FlowKey) {
 	_ = dp.withNATTable("ReleaseFlow", func(t *natTable) error { // after an error the flow is listed and released again
 		inner, e, found := t.find(new(keyOf(&dpr.FlowRecord{Proto: dpr.UDP, FlowKey: f})))
-		if !found || !e.has(natSession) || e.has(natReplied) {
+		if !found {
 			return nil
 		}
-		return t.remove(&inner, &e)
+		return t.uncount(&inner, &e)
 	})
 }
 

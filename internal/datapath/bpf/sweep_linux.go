@@ -48,27 +48,37 @@ func (dp *Datapath) runSweeper(ctx context.Context) {
 // Closed connections are never due: they are no load, and are evicted if they are many.
 func (dp *Datapath) sweep(t *natTable, start, last, now uint32) (due time.Duration, err error) {
 	running, sinceLast, timeouts := time.Duration(now-start)*tick, time.Duration(now-last)*tick, dp.timeouts.Load()
-	due = min(firstLookUp, timeouts.UDPNew, timeouts.UDP)
+	udp := flowstate.UDPTimeouts{New: timeouts.UDPNew, Flow: timeouts.UDP}
+	due = min(firstLookUp, udp.New, udp.Flow)
 	var keys []datapathFlowKey
 	var entries []datapathNatEntry
 	for inner, e := range t.all() {
-		idle, expired := min(e.idle(now), running), false
+		idle := min(e.idle(now), running)
+		fate := flowstate.Keep
 		switch {
 		case e.has(natUDP):
-			expired = idle >= e.udpTimeout(timeouts)
-			if !expired {
-				due = min(due, e.udpTimeout(timeouts)-idle)
+			state, _ := e.state()
+			var changesIn time.Duration
+			fate, changesIn = udp.Review(flowstate.UDPFacts{State: state, Idle: idle, Unreplied: e.isUnreplied()})
+			if fate != flowstate.Expire {
+				due = min(due, changesIn)
 			}
 		case e.isClosed():
-			expired = idle >= timeWait
+			if idle >= timeWait {
+				fate = flowstate.Expire
+			}
 		default:
 			if lookUpsAfter(idle) > lookUpsAfter(idle-sinceLast) {
 				keys, entries = append(keys, *inner), append(entries, *e)
 			}
 			due = min(due, firstLookUp+time.Duration(lookUpsAfter(idle))*nextLookUp-idle)
 		}
-		if expired && err == nil {
+		switch {
+		case err != nil:
+		case fate == flowstate.Expire:
 			err = t.remove(inner, e)
+		case fate == flowstate.Uncount:
+			err = t.uncount(inner, e)
 		}
 	}
 	return due, errors.Join(err, dp.removeSocketless(t, keys, entries))

@@ -29,6 +29,7 @@ func (idle) NewEngine(cfg dpr.Config) (*dpr.Engine, error) {
 	return new(datapath.EngineOnly).NewEngine(cfg)
 }
 
+func (idle) HasInheritedFlows() bool                                   { return false }
 func (idle) InheritedCheckpoint() []byte                               { return nil }
 func (idle) Apply(datapath.State) error                                { return nil }
 func (idle) Run(context.Context) error                                 { return nil }

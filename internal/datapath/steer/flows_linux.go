@@ -159,6 +159,29 @@ func (d *Device) All() (map[Tuple]uint32, error) {
 	return listTuples(d.nft)
 }
 
+// Answered returns the inner tuples of the UDP flows that this host's servers have lately answered, whether or not a
+// router was running. Nothing else in the kernel tells such a flow from a new one. It may be called before Apply.
+func (d *Device) Answered() (flows []dpr.FlowKey, _ error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.released {
+		return nil, os.ErrClosed
+	}
+	for _, f := range families {
+		state, err := f.inspectTable(d.nft)
+		if state == stamped {
+			err = f.listElements(d.nft, setServed, func(key, _ []byte) {
+				t := f.parseTuple(key)
+				flows = append(flows, dpr.FlowKey{Client: t.Src, Frontend: t.Dst})
+			})
+		}
+		if err != nil {
+			return flows, fmt.Errorf("answered flows in table %s %s: %w", f.name, tableName, err)
+		}
+	}
+	return flows, nil
+}
+
 // LeftoverTuples returns what All would, in the network namespace of the calling thread and without a Device.
 func LeftoverTuples() (all map[Tuple]uint32, err error) {
 	err = withNetlink(func(nft, _ *conn) (err error) {

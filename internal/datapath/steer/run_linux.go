@@ -56,7 +56,7 @@ func (d *Device) Run(ctx context.Context, lost func()) {
 		case <-linksChanged:
 			_ = d.whileApplied(d.syncFilters)
 		case <-d.rebuilt:
-			if time.Since(lastHeartbeat) < freshTimeout {
+			if time.Since(lastHeartbeat) < FreshTimeout {
 				d.sendHeartbeats()
 			}
 			lost()
@@ -159,7 +159,7 @@ func (d *Device) checkHeartbeats() error {
 		}
 		return nil
 	}
-	hasExpired := sent == nil || time.Since(*sent) > freshTimeout/2
+	hasExpired := sent == nil || time.Since(*sent) > FreshTimeout/2
 	if err := d.checkTUN(); err != nil {
 		return err
 	}

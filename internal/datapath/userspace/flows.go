@@ -2,6 +2,7 @@ package userspace
 
 import (
 	"net/netip"
+	"sync/atomic"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -15,6 +16,7 @@ type TupleSet interface {
 	Add(t steer.Tuple, value uint32) bool
 	Delete(steer.Tuple)
 	All() (map[steer.Tuple]uint32, error)
+	Answered() ([]dpr.FlowKey, error)
 }
 
 // Sockets are the kernel's TCP connections. *network.Sockets is one.
@@ -31,19 +33,35 @@ type Sockets interface {
 type Flows struct {
 	datapath.EngineOnly
 	journal *journal
+
+	hasInherited bool // Load has found flows
+	// wasAway says that the kernel may have served new UDP flows by itself, since the engine last adopted them.
+	wasAway atomic.Bool
 }
 
 // NewFlows returns the flows of a kernel. The packet loop uses fastPath, and all others slowPath.
 func NewFlows(kernel TupleSet, fastPath, slowPath Sockets) *Flows {
 	j := newJournal(kernel, fastPath, slowPath)
-	return &Flows{datapath.EngineOnly{Steering: j, AbortSockets: slowPath.Abort}, j}
+	return &Flows{EngineOnly: datapath.EngineOnly{Steering: j, AbortSockets: slowPath.Abort}, journal: j}
 }
 
 // Load reads the flows of an earlier router, which must have stopped.
-func (d *Flows) Load() error { return d.journal.load(time.Now()) }
+func (d *Flows) Load() error {
+	if err := d.journal.load(time.Now()); err != nil {
+		return err
+	}
+	answered, err := d.journal.kernel.Answered()
+	d.journal.markAnswered(answered)
+	d.hasInherited = len(answered) > 0 || d.journal.countPending() > 0
+	d.wasAway.Store(true)
+	return err
+}
+
+// HasInheritedFlows implements datapath.Datapath.
+func (d *Flows) HasInheritedFlows() bool { return d.hasInherited }
 
 // Filter returns the kernel's device as the engine is to see it.
-func (d *Flows) Filter(kernel dpr.Device) dpr.Device { return filteredDevice{kernel, d.journal} }
+func (d *Flows) Filter(kernel dpr.Device) dpr.Device { return filteredDevice{kernel, d} }
 
 // Prepare takes the holds and the peers of a state. Call it before the kernel gets that state.
 func (d *Flows) Prepare(s datapath.State) {
@@ -68,6 +86,23 @@ func (d *Flows) AdoptConnections(isOwn func(netip.Addr) bool) error {
 		d.Engine.Control().AddFlow(&dpr.FlowRecord{Proto: dpr.TCP, FlowKey: c, State: flowstate.Unconfirmed}, time.Now())
 	}
 	return err
+}
+
+// adoptAnswered gives the engine the UDP flows that this host has answered, if the router has been away. The engine would
+// otherwise take their next datagrams for new flows, and might redirect them.
+func (d *Flows) adoptAnswered() {
+	if !d.wasAway.Load() {
+		return
+	}
+	d.wasAway.Store(false)
+	answered, _ := d.journal.kernel.Answered() // if the tables are damaged, the kernel's Device reports that
+	now := time.Now()
+	for _, f := range answered {
+		// A pending flow is translated, or has moved to a peer since. AddFlow leaves out such flows once they are restored.
+		if !d.journal.isPending(flowID{dpr.UDP, f}) {
+			d.Engine.Control().AddFlow(&dpr.FlowRecord{Proto: dpr.UDP, FlowKey: f, State: flowstate.UDPFlow}, now)
+		}
+	}
 }
 
 // SocketStates implements datapath.Datapath.

@@ -95,7 +95,7 @@ func TestOnlyOpenConnectionsAreInherited(t *testing.T) {
 	// The same client dials this host itself, from the same ports. It must not take the inherited flow's inner tuple.
 	for port, passes := range map[uint16]bool{open: false, ended: true} {
 		syn := dprtest.TCP(netip.AddrPortFrom(frontend.Addr(), port), inherited[0].Inner.Frontend, dprtest.Options{Flags: dprtest.SYN})
-		require.Equal(t, passes, filteredDevice{journal: next}.isReady(&dpr.Packet{Buf: syn, Len: len(syn)}), port)
+		require.Equal(t, passes, filteredDevice{flows: &Flows{journal: next}}.isReady(&dpr.Packet{Buf: syn, Len: len(syn)}), port)
 	}
 }
 
@@ -108,7 +108,7 @@ func TestRepeatedSYNWaitsForItsFlow(t *testing.T) {
 		require.True(t, newJournal(kernel, nil, nil).Claim(f))
 		next := newJournal(kernel, nil, nil)
 		require.NoError(t, next.load(time.Now().Add(-age)))
-		require.Equal(t, passes, filteredDevice{journal: next}.isReady(&dpr.Packet{Buf: b, Len: len(b)}), age)
+		require.Equal(t, passes, filteredDevice{flows: &Flows{journal: next}}.isReady(&dpr.Packet{Buf: b, Len: len(b)}), age)
 		require.Equal(t, passes, len(kernel.has) == 0, age)
 	}
 }

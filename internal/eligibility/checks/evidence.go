@@ -39,9 +39,7 @@ func (f *Facts) gatherEvidence(s *ServiceConfig, snap *lb.Snapshot) []eligibilit
 			Draining: from.Flags&lb.Draining != 0, Stale: from.Flags&lb.Stale != 0,
 			Backup: slices.Index(s.Backup, from.ID) + 1, Strict: s.Strict,
 		}
-		if p := f.Cluster.Peer(h.ID); p != nil {
-			h.Unreachable = p.State >= cluster.Unreachable
-		}
+		h.Unreachable = isUnreachable(f.Cluster.Peer(h.ID))
 		m := f.Members[h.ID]
 		report := frontends.FindService(&m, s.Name) // not nil: see Facts.Members
 		h.Check, h.Ejection = reportedCheck(report), eligibility.Ejection(report.ConnStats.Ejection)
@@ -62,21 +60,30 @@ func (f *Facts) gatherEvidence(s *ServiceConfig, snap *lb.Snapshot) []eligibilit
 // that it has left.
 func (f *Facts) gatherMissing(s *ServiceConfig, snap *lb.Snapshot, last []choice.Candidate) (missing []eligibility.Host) {
 	for _, c := range last {
-		_, isListed := slices.BinarySearchFunc(snap.Hosts, c.ID, func(h lb.Host, id string) int { return strings.Compare(h.ID, id) })
 		m, p := f.Members[c.ID], f.Cluster.Peer(c.ID)
-		if report := frontends.FindService(&m, s.Name); !isListed && report != nil && (c.Usable || c.Awaited) {
+		if report := frontends.FindService(&m, s.Name); !isListed(snap, c.ID) && report != nil && (c.Usable || c.Awaited) {
 			missing = append(missing, eligibility.Host{
 				ID: c.ID, Weight: report.Weight, Stale: true, Backup: slices.Index(s.Backup, c.ID) + 1,
-				Unreachable: p != nil && p.State >= cluster.Unreachable,
+				Unreachable: isUnreachable(p),
 			})
 		}
 	}
 	return missing
 }
 
+// isUnreachable reports whether a peer, which may be nil, responds to no ping or is gone for good.
+func isUnreachable(p *cluster.Peer) bool { return p != nil && p.State >= cluster.Unreachable }
+
+func isListed(snap *lb.Snapshot, id string) bool {
+	_, found := slices.BinarySearchFunc(snap.Hosts, id, func(h lb.Host, id string) int { return strings.Compare(h.ID, id) })
+	return found
+}
+
 // reportedCheck returns the state of a host's check, according to its report.
 func reportedCheck(r *reports.ServiceReport) eligibility.Check {
 	switch {
+	case r.Unchecked:
+		return eligibility.CheckPending
 	case r.Healthy && r.Slow:
 		return eligibility.CheckSlow
 	case r.Healthy:

@@ -31,6 +31,7 @@ type Judge struct {
 // A history is what a Judge remembers about one service.
 type history struct {
 	outages    eligibility.Outages
+	cutoffs    eligibility.Cutoffs
 	candidates []choice.Candidate          // those of the last evaluation
 	outliers   eligibility.OutlierDetector // of this host's server
 	episode    episode                     // of its ejection

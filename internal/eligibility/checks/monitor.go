@@ -41,7 +41,7 @@ type server struct {
 }
 
 // Health is the verdict on a server; see reports.ServiceReport.
-type Health struct{ Healthy, Slow bool }
+type Health struct{ Healthy, Slow, Unchecked bool }
 
 // NewMonitor returns a Monitor without services.
 func NewMonitor(link network.Stack, log *slog.Logger) *Monitor {
@@ -83,7 +83,7 @@ func (m *Monitor) Health(service string) Health {
 	defer m.mu.Unlock()
 	s := m.servers[service]
 	if !s.checked {
-		return Health{Healthy: !s.closed && !s.Strict}
+		return Health{Healthy: !s.closed && !s.Strict, Unchecked: !s.closed && s.Strict}
 	}
 	return s.result
 }
@@ -99,7 +99,7 @@ func (m *Monitor) record(service string, healthy, slow bool) {
 	if !isKnown || s.closed { // the check was under way when the service was removed or closed
 		return
 	}
-	if next := (Health{healthy, slow}); !s.checked || s.result != next {
+	if next := (Health{Healthy: healthy, Slow: slow}); !s.checked || s.result != next {
 		m.servers[service] = server{ServiceConfig: s.ServiceConfig, checked: true, result: next}
 		cadence.Signal(m.changed)
 	}

@@ -17,8 +17,8 @@ type Outcome struct {
 	// Verdicts has one for each host of the snapshot, and LocalEligible repeats that of this host.
 	Verdicts      []eligibility.Verdict
 	LocalEligible bool
-	// ReleasesUnreplied says for each host whether the UDP flows that it has never answered should move: it drains, or
-	// seems to answer nobody.
+	// ReleasesUnreplied says for each host whether the UDP flows that it has never answered should move: it drains, is
+	// cut off, or seems to answer nobody.
 	ReleasesUnreplied []bool
 	// Constraints are for the engine, and Exclusions for an operator.
 	Constraints choice.Constraints
@@ -31,6 +31,7 @@ func (j *Judge) Evaluate(s ServiceConfig, snap *lb.Snapshot, f *Facts, now time.
 	defer j.mu.Unlock()
 	hosts, history := f.gatherEvidence(&s, snap), j.historyOf(s.Name)
 	j.addHandshakes(s.Name, hosts)
+	history.cutoffs.Measure(hosts, now)
 	if self := snap.Self(); self >= 0 {
 		history.outliers.CompareWith(&hosts[self], hosts, now)
 	}
@@ -53,6 +54,9 @@ func (f *Facts) decide(s *ServiceConfig, snap *lb.Snapshot, hosts []eligibility.
 	}
 	o.Exclusions = listExclusions(s.Name, snap, o.Verdicts)
 	o.Constraints = f.applyVerdicts(snap, o.Verdicts)
+	if s.Proto == dpr.UDP {
+		o.Constraints.Failing = append(o.Constraints.Failing, f.listGone(snap)...)
+	}
 	if !f.NoRedirects { // or there would be trials
 		o.applyGuesses(s, snap, eligibility.HeedGuesses(hosts, verdicts))
 	}
@@ -122,6 +126,17 @@ func (f *Facts) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict)
 	return choice.Constraints{Failing: failing, UnservedFrontends: unserved}
 }
 
+// listGone returns the unreachable peers that have left a snapshot. They get no verdict, but may still have UDP flows.
+func (f *Facts) listGone(snap *lb.Snapshot) (ids []string) {
+	for i := range f.Cluster.Peers {
+		p := &f.Cluster.Peers[i]
+		if isUnreachable(p) && !isListed(snap, p.ID) {
+			ids = append(ids, p.ID)
+		}
+	}
+	return ids
+}
+
 // applyGuesses passes on what HeedGuesses allows.
 func (o *Outcome) applyGuesses(s *ServiceConfig, snap *lb.Snapshot, avoidances []eligibility.Avoidance) {
 	for i := range snap.Hosts {
@@ -159,9 +174,9 @@ func appendExclusions(list []Exclusion, service, host string, parts []eligibilit
 	first := len(list)
 	for _, u := range parts {
 		x := Exclusion{Service: service, Host: host, Frontend: u.Frontend, Reason: string(u.Reason), Why: u.Why, Fault: u.Reason.IsFault()}
-		isDialled := !u.Frontend.IsUnspecified()     // nobody dials an address that this host lacks
-		isListed := slices.Contains(list[first:], x) // two unreachable hosts may have had the same address
-		if isDialled && !isListed {
+		isDialled := !u.Frontend.IsUnspecified()       // nobody dials an address that this host lacks
+		isRepeated := slices.Contains(list[first:], x) // two unreachable hosts may have had the same address
+		if isDialled && !isRepeated {
 			list = append(list, x)
 		}
 	}

@@ -29,7 +29,3 @@ func (s State) String() string {
 	}
 	return [Count]string{"embryonic", "established", "closing", "closed", "udp-new", "udp", "fragment", "local-pending", "unconfirmed"}[s]
 }
-
-// SessionDatagrams is how many datagrams in one direction make a UDP flow a session, which counts as load until it
-// expires. Resolvers send two queries from one port, for A and AAAA.
-const SessionDatagrams = 3

@@ -33,6 +33,7 @@ type localService struct {
 	weight    uint16
 	healthy   bool
 	slow      bool
+	unchecked bool
 	full      bool
 	bridged   bool
 	connStats ConnStats
@@ -87,7 +88,7 @@ func (l *localHost) report(now time.Time) Report {
 
 func (s *localService) report(now time.Time) ServiceReport {
 	return ServiceReport{
-		ID: s.id, Conns: uint32(max(s.conns.Load(), 0)), Weight: s.weight, Healthy: s.healthy, Slow: s.slow,
+		ID: s.id, Conns: uint32(max(s.conns.Load(), 0)), Weight: s.weight, Healthy: s.healthy, Slow: s.slow, Unchecked: s.unchecked,
 		Full: s.full, Bridged: s.bridged, Frontends: s.frontends, Uptime: s.uptime(now), ConnStats: s.connStats,
 	}
 }

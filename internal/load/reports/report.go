@@ -66,6 +66,9 @@ type ServiceReport struct {
 	// Slow says that the health check times out. If the server is still Healthy, only the last one or two
 	// checks did. If it is not, it may merely be busy.
 	Slow bool
+	// Unchecked says that the server is not Healthy only because its router has just started, and the service is strict.
+	// It may be serving its clients well.
+	Unchecked bool
 	// Full says that the host cannot track more flows, for example because its flow table is full. Peers must
 	// redirect none to it.
 	Full bool
@@ -105,7 +108,7 @@ func (c ConnStats) isNoNewsAfter(before ConnStats) bool {
 // equalExceptLoad reports whether two reports of a service differ at most in its load.
 func (s *ServiceReport) equalExceptLoad(o *ServiceReport) bool {
 	return s.ID == o.ID && s.Weight == o.Weight && s.Healthy == o.Healthy && s.Slow == o.Slow && s.ConnStats.isNoNewsAfter(o.ConnStats) &&
-		s.Full == o.Full && s.Bridged == o.Bridged && slices.Equal(s.Frontends, o.Frontends)
+		s.Unchecked == o.Unchecked && s.Full == o.Full && s.Bridged == o.Bridged && slices.Equal(s.Frontends, o.Frontends)
 }
 
 // The limits of a report. Together they keep it below MaxReportLen.

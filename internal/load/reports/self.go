@@ -53,6 +53,8 @@ type LocalService struct {
 	Unhealthy bool
 	// Slow means that its health check times out; see [ServiceReport].
 	Slow bool
+	// Unchecked means that its first health check is still to come; see [ServiceReport].
+	Unchecked bool
 	// Full means that peers must redirect no more flows to this host.
 	Full bool
 	// Bridged means that clients may be guests of this host; see [ServiceReport].
@@ -123,7 +125,7 @@ func (s Self) build() (localHost, error) {
 func (s LocalService) build(host uint16) (localService, error) {
 	l := localService{
 		name: s.Name, id: HashService(s.Name), conns: s.Conns, healthy: !s.Unhealthy,
-		slow: s.Slow, full: s.Full, bridged: s.Bridged, frontends: slices.Clone(s.Frontends),
+		slow: s.Slow, unchecked: s.Unchecked, full: s.Full, bridged: s.Bridged, frontends: slices.Clone(s.Frontends),
 	}
 	if s.Name == "" {
 		return l, fmt.Errorf("loadinfo: Self.Services: a service without a name")
@@ -170,10 +172,17 @@ func (t *Table) SetTakeovers(hosts []string) {
 }
 
 // SetHealth sets the result of a service's health check; see [ServiceReport] for healthy and slow.
+// The service is no longer unchecked then.
 func (t *Table) SetHealth(service string, healthy, slow bool) {
 	t.updateSelf(true, func(l *localHost) {
-		if s := l.service(HashService(service)); s != nil && (s.healthy != healthy || s.slow != slow) {
-			s.healthy, s.slow = healthy, slow
+		s := l.service(HashService(service))
+		if s == nil {
+			return
+		}
+		if s.healthy != healthy || s.slow != slow || s.unchecked {
+			s.healthy = healthy
+			s.slow = slow
+			s.unchecked = false
 			t.wakeAnnouncer()
 		}
 	})

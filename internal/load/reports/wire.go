@@ -70,7 +70,8 @@ const (
 
 	ejectionShift, ejectionMask = iota, 3 // ConnStats.Ejection takes the next two bits
 
-	flagBridged = 1 << (ejectionShift + 2)
+	flagBridged   = 1 << (ejectionShift + 2)
+	flagUnchecked = flagBridged << 1
 )
 
 // connStatsLen is the length of a service's ConnStats, in bytes: two quantities, microseconds and bytes.
@@ -272,6 +273,9 @@ func appendService(b []byte, s ServiceReport) []byte {
 	}
 	if s.Slow {
 		flags |= flagSlow
+	}
+	if s.Unchecked {
+		flags |= flagUnchecked
 	}
 	return append(b, flags)
 }
@@ -496,6 +500,7 @@ func (r *Report) parseServices(v []byte) bool {
 			Healthy:   v[10]&flagHealthy != 0,
 			ConnStats: ConnStats{Ejection: v[10] >> ejectionShift & ejectionMask},
 			Slow:      v[10]&flagSlow != 0,
+			Unchecked: v[10]&flagUnchecked != 0,
 			Full:      v[10]&flagFull != 0,
 			Bridged:   v[10]&flagBridged != 0,
 		})

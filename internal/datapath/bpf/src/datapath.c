@@ -154,6 +154,15 @@ static __always_inline int take_local_quota(struct __sk_buff *skb, struct packet
 	return 1;
 }
 
+/* flow_track_datagram records a datagram of a flow of the map. The engine decides what follows from that. */
+static __always_inline void flow_track_datagram(struct packet *p, struct flow *f, __u32 now)
+{
+	if (f->last_seen != now)
+		f->last_seen = now;
+	if (f->datagrams < SESSION_DATAGRAMS && has_own_header(p))
+		f->datagrams++;
+}
+
 /* flow_track_client tells whether a packet belongs to a flow of the map, and updates the flow's state.
  *
  * A SYN on the ports of a known flow always does, and the serving host's TCP decides about
@@ -167,6 +176,10 @@ static __always_inline int take_local_quota(struct __sk_buff *skb, struct packet
  * the engine why the client repeats its SYN; see onRepeatedSYN in dpr/handshake.go. */
 static __always_inline int flow_track_client(struct packet *p, struct flow *f, __u32 now)
 {
+	if (p->flow.protocol == IPPROTO_UDP) {
+		flow_track_datagram(p, f, now);
+		return 1;
+	}
 	if (f->state == FLOW_CLOSING && is_syn(p)) { /* another connection, if it is not forged */
 		f->state = FLOW_OPEN;
 		f->since = now;
@@ -175,7 +188,7 @@ static __always_inline int flow_track_client(struct packet *p, struct flow *f, _
 	}
 	if (f->last_seen != now)
 		f->last_seen = now;
-	if (f->state == FLOW_OPENING && p->flow.protocol == IPPROTO_TCP && has_own_header(p)) {
+	if (f->state == FLOW_OPENING && has_own_header(p)) {
 		const int continues_syn = bpf_ntohl(p->tcp.seq) - f->client_seq - 1 < SEQ_WINDOW;
 
 		if (is_syn(p) || (p->tcp.rst && !continues_syn)) {
@@ -691,6 +704,8 @@ static __always_inline int relay_reply(struct __sk_buff *skb, struct packet *p, 
 	f = bpf_map_lookup_elem(&flows, &k);
 	if (!f || f->peer != sender || decrement_ttl(skb, p))
 		return drop(STAT_UNSOLICITED);
+	if (p->flow.protocol == IPPROTO_UDP)
+		flow_track_datagram(p, f, now_ticks());
 	if (p->tcp.syn)
 		f->seen_reply = 1;
 	if (is_marked_reset(p) || ((p->tcp.syn || p->tcp.rst) && awaits_handshake(f)))

@@ -78,6 +78,9 @@ enum flow_state {
  * and more than any initial window. */
 #define SEQ_WINDOW 65536
 
+/* See flowstate.SessionDatagrams. No rule needs a higher count of datagrams. */
+#define SESSION_DATAGRAMS 3
+
 /* An offloaded flow and the host that serves it. */
 struct flow {
 	__u32 client_seq; /* sequence number of the client's SYN; see flow_track_client for resets */
@@ -85,7 +88,7 @@ struct flow {
 	__u32 since;      /* tick at which it began, or closed */
 	__u32 peer;       /* slot in peers; 0 is this host */
 	__u32 counter;    /* index in counters */
-	__u32 state;      /* enum flow_state */
+	__u32 state;      /* TCP: enum flow_state */
 	__u8 relayed;     /* its packets take the tunnel, and its replies come back through it */
 	__u8 seen_reply;  /* a SYN-ACK has passed, though the engine may not have read it yet */
 	__u8 many_syns;   /* client_seq has changed, so it may be a forger's */
@@ -94,6 +97,7 @@ struct flow {
 	__u8 id_len;      /* of its connection IDs; 0 if unknown */
 	__u16 ids_shown;  /* how many packets have gone to the engine in the tick last_seen */
 	__u32 id_tag;     /* stands for the last ID that the engine has seen */
+	__u32 datagrams;  /* UDP: how many have passed, up to SESSION_DATAGRAMS */
 };
 
 struct {

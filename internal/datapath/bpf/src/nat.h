@@ -18,7 +18,7 @@
 enum nat_flag {
 	NAT_UDP = 1 << 0,
 	NAT_REPLIED = 1 << 1, /* with TCP, server_seq and server_ack are known */
-	NAT_ASSURED = 1 << 2, /* TCP: the client has acknowledged a reply. UDP: it has sent for seconds */
+	NAT_ASSURED = 1 << 2, /* TCP: the client has acknowledged a reply. UDP: it has sent another datagram */
 	NAT_CLIENT_FIN = 1 << 3,
 	NAT_SERVER_FIN = 1 << 4,
 	NAT_CLIENT_FIN_ACKED = 1 << 5,
@@ -29,11 +29,10 @@ enum nat_flag {
 	NAT_SYN_ACKED = 1 << 10,
 	NAT_RELAYED = 1 << 11, /* its replies go back through the tunnel; see nat_track_client */
 	NAT_OFFERED = 1 << 12, /* a SYN-ACK for another connection has left while this one may be open */
-	NAT_SESSION = 1 << 13, /* UDP: it has had SESSION_DATAGRAMS in one direction, so it is no mere query */
+	NAT_SESSION = 1 << 13, /* UDP: it has had SESSION_DATAGRAMS in one direction, and counts as load */
 };
 
-/* See flowstate.SessionDatagrams. */
-#define SESSION_DATAGRAMS 3
+/* See queryPause and sessionPause in dpr/udp.go. */
 #define QUERY_PAUSE_TICKS 2
 #define SESSION_PAUSE_TICKS 29
 
@@ -49,7 +48,7 @@ struct nat_entry {
 	__u32 server_seq;          /* the next sequence number that the server will send, */
 	__u32 server_ack;          /* and the next one that it expects */
 	__u32 client_fin;          /* the number that acknowledges the client's FIN */
-	__u16 requests, replies;   /* UDP: its datagrams, until it is a session */
+	__u16 requests, replies;   /* UDP: its datagrams, up to SESSION_DATAGRAMS */
 	__u32 since, last_seen;    /* ticks of its first and its last packet */
 	__u32 ticket;              /* identifies its latest item in an eviction queue */
 	__u32 offered_seq;         /* with NAT_OFFERED, the number that acknowledges that SYN-ACK */
@@ -435,6 +434,26 @@ static __always_inline void nat_refresh(struct nat_entry *e)
 		e->last_seen = now;
 }
 
+/* nat_track_datagram counts a request, and tells which flags it sets and clears. It repeats countDatagram of
+ * dpr/udp.go, since the load must be right without the engine. pause is in ticks. */
+static __always_inline void nat_track_datagram(struct nat_summary *sum, struct nat_entry *e, __u32 pause, __u32 *set,
+					       __u32 *clear)
+{
+	const __u32 flags = e->flags;
+	const __u32 ending_pause = flags & NAT_SESSION ? SESSION_PAUSE_TICKS : QUERY_PAUSE_TICKS;
+
+	if (e->requests && sum->assured_udp < max_assured_udp)
+		*set |= NAT_ASSURED;
+	if (flags & NAT_REPLIED && pause >= ending_pause) {
+		e->requests = e->replies = 0;
+		*clear |= NAT_SESSION;
+	}
+	if (e->requests < SESSION_DATAGRAMS)
+		e->requests++;
+	if (e->requests >= SESSION_DATAGRAMS)
+		*set |= NAT_SESSION;
+}
+
 /* nat_track_client updates an entry from a packet of its client. Blind packets neither assure a connection
  * nor make it evictable (RFC 5961). */
 static __always_inline enum nat_action nat_track_client(struct __sk_buff *skb, struct packet *p,
@@ -449,16 +468,9 @@ static __always_inline enum nat_action nat_track_client(struct __sk_buff *skb, s
 
 	nat_refresh(e);
 	if (flags & NAT_UDP) {
-		if (replied && e->last_seen - previous >= (flags & NAT_SESSION ? SESSION_PAUSE_TICKS : QUERY_PAUSE_TICKS)) {
-			e->requests = e->replies = 0;
-			clear = NAT_SESSION;
-		}
 		if (!replied)
 			sample_datagram(e->load_index, p->peer_frontend ? SAMPLE_REDIRECTED : 0);
-		if (e->last_seen - e->since > 1 && sum->assured_udp < max_assured_udp)
-			set = NAT_ASSURED;
-		if (!(flags & ~clear & NAT_SESSION) && ++e->requests >= SESSION_DATAGRAMS)
-			set |= NAT_SESSION;
+		nat_track_datagram(sum, e, e->last_seen - previous, &set, &clear);
 	} else if (p->tcp.rst) {
 		/* The client aborts a handshake. A reset before the SYN-ACK is different: it ends an earlier
 		 * connection's TIME_WAIT, so the entry stays, and the repeated SYN gets the same port. */
@@ -511,7 +523,9 @@ static __always_inline enum nat_action nat_track_server(struct __sk_buff *skb, s
 	nat_refresh(e);
 	if (flags & NAT_UDP) {
 		sample_datagram(e->load_index, SAMPLE_ENDED);
-		if (!(flags & NAT_SESSION) && ++e->replies >= SESSION_DATAGRAMS)
+		if (e->replies < SESSION_DATAGRAMS)
+			e->replies++;
+		if (e->replies >= SESSION_DATAGRAMS)
 			set |= NAT_SESSION;
 		clear = 0;
 	} else if (p->tcp.rst) {
@@ -566,10 +580,11 @@ static __always_inline int is_served_here(struct __sk_buff *skb, struct packet *
 struct nat_expiry {
 	struct flow_key inner;
 	__u32 last_seen, flags;
+	__u32 keeps_entry; /* a UDP flow only stops counting as load */
 };
 
-/* nat_expire deletes an entry, unless it has changed meanwhile. The router's process runs it with
- * BPF_PROG_TEST_RUN, and a struct nat_expiry as the packet, since only a program can delete an entry and
+/* nat_expire deletes or uncounts an entry, unless it has changed meanwhile. The router's process runs it with
+ * BPF_PROG_TEST_RUN, and a struct nat_expiry as the packet, since only a program can change an entry and
  * update the counts in one step. */
 SEC("tc")
 int nat_expire(struct __sk_buff *skb)
@@ -581,7 +596,11 @@ int nat_expire(struct __sk_buff *skb)
 	if (!sum || load_bytes(skb, 0, &expiry, sizeof(expiry)))
 		return 0;
 	e = bpf_map_lookup_elem(&nat_entries, &expiry.inner);
-	if (e && e->last_seen == expiry.last_seen && e->flags == expiry.flags)
+	if (!e || e->last_seen != expiry.last_seen || e->flags != expiry.flags)
+		return 0;
+	if (expiry.keeps_entry)
+		nat_change_flags(sum, e, 0, NAT_SESSION);
+	else
 		nat_delete(sum, &expiry.inner, e, 1);
 	return 0;
 }

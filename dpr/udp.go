@@ -1,0 +1,121 @@
+package dpr
+
+import (
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
+)
+
+// This file follows the life of a UDP flow. Package flowstate has the rules for its states and timeouts.
+//
+// BPF must count datagrams without the engine, so nat_track_datagram repeats what countDatagram does. The histories of
+// the BPF datapath's tests run against both.
+
+// Resolvers use their ports again. So once a UDP flow has had a reply, a request after queryPause starts the count of its
+// datagrams anew. It ends a session only after sessionPause, which is longer than the keepalives for NATs take.
+const (
+	queryPause   = 2 * time.Second
+	sessionPause = 30 * time.Second
+)
+
+// trackDatagram records another datagram of a known flow: a request, or a reply that a peer has sent through the tunnel.
+func (t tracker) trackDatagram(shard *flowtable.Shard, entry *flowtable.Entry) {
+	if entry.Peer() == 0 {
+		t.countDatagram(entry, udpRequests)
+	} else {
+		udpFlow{entry}.set(udpIdleBefore, 0)
+	}
+	state := flowstate.UDPFlow
+	if shard.FillsHalf(flowtable.Class(flowstate.UDPFlow)) {
+		state = stateOf(entry) // the other half is for TCP, so further UDP flows remain evictable
+	}
+	shard.Move(entry, flowtable.Class(state), t.millis)
+}
+
+// countDatagram counts a request or a reply of a flow that this host serves, and decides whether the flow is load.
+func (t tracker) countDatagram(entry *flowtable.Entry, kind udpField) {
+	t.sampleDatagram(entry, kind == udpReplies)
+	flow := udpFlow{entry}
+	v := t.engine.view.Load() // the flow may be newer than the batch
+	pause := queryPause
+	if entry.Flags()&flagCounted != 0 {
+		pause = sessionPause
+	}
+	if kind == udpReplies {
+		flow.recordReply()
+	} else if flow.hasReply() && t.engine.idleTime(entry, t.millis) >= pause {
+		flow.set(udpRequests, 0)
+		flow.set(udpReplies, 0)
+		v.countClosed(entry)
+	}
+	flow.set(kind, min(flow.get(kind)+1, flowstate.SessionDatagrams))
+	if flow.get(kind) == flowstate.SessionDatagrams && entry.Flags()&flagCounted == 0 {
+		v.countOpen(entry)
+		if s := v.services[entry.Key.Service]; s != nil {
+			s.countBriefFlows(-1, t.now)
+		}
+	}
+}
+
+// reviewUDPEntry decides about a UDP flow of the table that has been idle for another round, and reports whether it stays.
+func (e *Engine) reviewUDPEntry(entry *flowtable.Entry) (stays bool) {
+	now := time.Duration(e.lastTick.Load())
+	fate, _ := e.schedule.Load().udp.Review(flowstate.UDPFacts{
+		State:     stateOf(entry),
+		Idle:      e.idleTime(entry, uint32(now/time.Millisecond)),
+		Unreplied: entry.Peer() == 0 && udpFlow{entry}.isUnreplied(),
+	})
+	entry.SetRenewals(entry.Renewals() + 1)
+	if fate == flowstate.Uncount {
+		e.view.Load().countClosed(entry)
+	}
+	return fate != flowstate.Expire
+}
+
+// reviewOffloadedUDP decides about an offloaded UDP flow. The Offload's own table of served flows counts the load.
+func (e *Engine) reviewOffloadedUDP(v *view, f *FlowRecord) {
+	s := &e.offloadSweep
+	facts := flowstate.UDPFacts{
+		State: f.State,
+		Idle:  min(f.Idle, s.began), // idle times count from this engine's start, since an Offload has no clock without one
+	}
+	if int(s.seen[flowstate.UDPFlow]) > e.cfg.MaxFlows/2 {
+		facts.State = flowstate.UDPNew // the other half is for TCP
+	}
+	fate, _ := e.schedule.Load().udp.Review(facts)
+	isPeerRemoved := f.Peer != 0 && v.peer(f.Peer) == nil
+	if fate == flowstate.Expire || isPeerRemoved || v.isServerFailing(f) {
+		e.store.Delete(f)
+	}
+}
+
+// isServerFailing reports whether the server of an offloaded flow is known to be down.
+func (v *view) isServerFailing(f *FlowRecord) bool {
+	return slices.ContainsFunc(v.services, func(s *service) bool { return s != nil && s.Name == f.Service && s.isFailing(v, f.Peer) })
+}
+
+// ReleaseFlow stops counting a UDP session that this host serves, until its next datagram.
+func (e Control) ReleaseFlow(tuple FlowKey) {
+	v := e.view.Load()
+	key, _ := v.keyOf(UDP, tuple) // no flow has the zero key
+	shard, entry := e.table.Find(&key)
+	defer shard.Unlock()
+	if entry != nil && entry.Peer() == 0 {
+		v.countClosed(entry)
+	}
+}
+
+// UnbindFlow forgets a UDP flow if it is bound to the host, so that its next datagram is placed anew.
+func (e Control) UnbindFlow(tuple FlowKey, host PeerID) {
+	if f := (FlowRecord{Proto: UDP, FlowKey: tuple}); e.store.Find(&f) && f.Peer == host {
+		e.store.Delete(&f)
+	}
+	key, _ := e.view.Load().keyOf(UDP, tuple)
+	shard, entry := e.table.Find(&key)
+	defer shard.Unlock()
+	if entry != nil && hostOf(entry) == host {
+		shard.Delete(entry)
+	}
+}

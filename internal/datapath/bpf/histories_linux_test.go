@@ -1,0 +1,349 @@
+package bpf
+
+import (
+	"net/netip"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/lab/dprtest"
+)
+
+// The times of the histories keep clear of the timeouts, since BPF's clock ticks only about once a second.
+const (
+	pastUDPNew = 40 * time.Second
+	beforeUDP  = 280 * time.Second
+	pastUDP    = 320 * time.Second
+)
+
+// udpHistories are what may happen to one UDP flow. Both datapaths must come to the same results.
+var udpHistories = map[string]func(f *flowHistory){
+	"a single datagram keeps its host for a short time": func(f *flowHistory) {
+		f.begin(l2Peer, 1)
+		f.wait(20 * time.Second)
+		f.requireHost(l2Peer)
+	},
+	"a single datagram is forgotten": func(f *flowHistory) {
+		f.begin(l2Peer, 1)
+		f.wait(pastUDPNew)
+		f.requireHost(laterChoice)
+	},
+	"two datagrams in the same instant keep their host for long": func(f *flowHistory) {
+		f.begin(l2Peer, 2)
+		f.wait(beforeUDP)
+		f.requireHost(l2Peer)
+	},
+	"so they do on this host": func(f *flowHistory) {
+		f.begin(0, 2)
+		f.wait(beforeUDP)
+		f.requireHost(0)
+	},
+	"an idle flow is forgotten in the end": func(f *flowHistory) {
+		f.begin(l2Peer, 5)
+		f.wait(pastUDP)
+		f.requireHost(laterChoice)
+	},
+	"replies through the tunnel keep a flow": func(f *flowHistory) {
+		f.begin(tunnelAndBackPeer, 1)
+		for range 2 {
+			f.relayReply()
+			f.wait(beforeUDP)
+		}
+		f.requireHost(tunnelAndBackPeer)
+	},
+	"this host's replies keep a flow": func(f *flowHistory) {
+		f.begin(0, 1)
+		for range 3 {
+			f.reply(1)
+			f.wait(20 * time.Second)
+		}
+		f.requireHost(0)
+	},
+
+	"a served flow lives as long as on its entry host": func(f *flowHistory) {
+		f.redirectHere(1)
+		f.requireServed(flowstate.UDPNew)
+		f.redirectHere(1)
+		f.wait(beforeUDP)
+		f.requireServed(flowstate.UDPFlow)
+		f.wait(pastUDP - beforeUDP)
+		f.requireServed()
+	},
+	"a served query is forgotten": func(f *flowHistory) {
+		f.redirectHere(1)
+		f.reply(1)
+		f.wait(pastUDPNew)
+		f.requireServed()
+	},
+	"two queries are no load": func(f *flowHistory) {
+		f.redirectHere(2)
+		f.reply(2)
+		f.requireLoad(0)
+	},
+	"queries from a reused port are no load": func(f *flowHistory) {
+		for range 4 {
+			f.redirectHere(1)
+			f.reply(1)
+			f.wait(5 * time.Second)
+		}
+		f.requireLoad(0)
+	},
+	"three replies are load": func(f *flowHistory) {
+		f.redirectHere(1)
+		f.reply(3)
+		f.requireLoad(1)
+	},
+	"an answered session is load until it expires": func(f *flowHistory) {
+		f.redirectHere(3)
+		f.reply(1)
+		f.wait(beforeUDP)
+		f.requireLoad(1)
+		f.wait(pastUDP - beforeUDP)
+		f.requireLoad(0)
+	},
+	"a session outlasts a keepalive's pause, but no longer one": func(f *flowHistory) {
+		f.redirectHere(3)
+		f.reply(1)
+		f.wait(20 * time.Second)
+		f.redirectHere(1)
+		f.requireLoad(1)
+		f.wait(pastUDPNew)
+		f.redirectHere(1)
+		f.requireLoad(0)
+	},
+	"an unanswered flow is load only while it sends": func(f *flowHistory) {
+		f.redirectHere(3)
+		f.wait(20 * time.Second)
+		f.requireLoad(1)
+		f.wait(20 * time.Second)
+		f.requireLoad(0)
+		f.requireServed(flowstate.UDPFlow)
+		f.redirectHere(1)
+		f.requireLoad(1)
+	},
+	"a released flow is no load until it sends again": func(f *flowHistory) {
+		f.redirectHere(3)
+		f.served.ReleaseFlow(dpr.FlowKey{Client: f.client, Frontend: f.foreign})
+		f.requireLoad(0)
+		f.requireServed(flowstate.UDPFlow)
+		f.redirectHere(1)
+		f.requireLoad(1)
+	},
+
+	"a sync adds a flow": func(f *flowHistory) {
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow})
+		f.wait(beforeUDP)
+		f.requireHost(l2Peer)
+	},
+	"a sync adds a flow of one datagram, whose next one makes it last": func(f *flowHistory) {
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPNew})
+		f.requireHost(l2Peer)
+		f.wait(beforeUDP)
+		f.requireHost(l2Peer)
+	},
+	"a former host does not get a flow back": func(f *flowHistory) {
+		f.begin(l2Peer, 1)
+		f.wait(10 * time.Second)
+		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, SeenReply: true, Idle: 10 * time.Second})
+		f.requireHost(l2Peer)
+	},
+	"nor from this host": func(f *flowHistory) {
+		f.begin(0, 2)
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true})
+		f.requireHost(0)
+	},
+	"a flow goes to the host that has answered it since": func(f *flowHistory) {
+		f.begin(0, 2)
+		f.wait(pastUDPNew)
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true})
+		f.requireHost(l2Peer)
+	},
+	"but not to one that has only received it": func(f *flowHistory) {
+		f.begin(0, 2)
+		f.wait(pastUDPNew)
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow})
+		f.requireHost(0)
+	},
+	"a host that has lost its records gives a flow back": func(f *flowHistory) {
+		f.begin(0, 5)
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, Idle: 5 * time.Second, IsFirstNews: true})
+		f.requireHost(l2Peer)
+	},
+	"of two peers the later one wins, if it comes second": func(f *flowHistory) {
+		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, SeenReply: true, Idle: time.Minute, IsFirstNews: true})
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, Idle: pastUDPNew, IsFirstNews: true})
+		f.requireHost(l2Peer)
+	},
+	"of two peers the later one wins, if it comes first": func(f *flowHistory) {
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, Idle: pastUDPNew, IsFirstNews: true})
+		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, SeenReply: true, Idle: time.Minute, IsFirstNews: true})
+		f.requireHost(l2Peer)
+	},
+}
+
+func TestUDPHistories(t *testing.T) {
+	t.Parallel()
+	s := newDiffHost(t, 0)
+	for name, play := range udpHistories {
+		for family, version := range []string{"IPv4", "IPv6"} {
+			t.Run(name+"/"+version+"/engine", func(t *testing.T) { play(newFlowHistory(t, s, family, false)) })
+			t.Run(name+"/"+version+"/BPF", func(t *testing.T) { play(newFlowHistory(t, s, family, true)) })
+		}
+	}
+}
+
+// laterChoice gets all new flows once a history's flow has begun, so that a flow which is placed anew shows.
+const laterChoice = tunnelPeer
+
+// udpService is that of function services.
+const udpService = "game"
+
+// A flowHistory follows one UDP flow on a host whose clocks the test advances.
+type flowHistory struct {
+	t       *testing.T
+	host    *engineHost
+	usesBPF bool
+	served  interface {
+		ServedFlows(peers, own []netip.Addr) ([]dpr.FlowRecord, error)
+		ReleaseFlow(dpr.FlowKey)
+	}
+	start uint32 // the tick at which the history began
+
+	client, own, foreign netip.AddrPort
+}
+
+func newFlowHistory(t *testing.T, s *diffHost, family int, usesBPF bool) *flowHistory {
+	const servicePort = 1000
+	f := &flowHistory{
+		t: t, usesBPF: usesBPF, start: s.router.ticks(),
+		client:  netip.MustParseAddrPort([]string{"203.0.113.7:4000", "[2001:db8:c::7]:4000"}[family]),
+		own:     netip.AddrPortFrom(addrs(s.host)[family], servicePort),
+		foreign: netip.AddrPortFrom(peerAddrs(l2Peer)[family], servicePort),
+	}
+	if usesBPF {
+		f.host = s.newBPFHost(t, laterChoice).engineHost
+		f.served = s.Datapath
+	} else {
+		f.host = s.newEngineHost(t, nil, laterChoice)
+		f.served = &datapath.EngineOnly{Engine: f.host.Engine}
+	}
+	t.Cleanup(func() { require.NoError(t, f.host.Close()) })
+	return f
+}
+
+// send gives the host a packet, and returns where that goes.
+func (f *flowHistory) send(packet []byte) destination {
+	h := f.host
+	var sent []output
+	if !f.usesBPF {
+		sent = h.handle(f.t, packet, false)
+	} else if h.diff.isOutbound(packet) {
+		sent = bpfHost{h}.handle(f.t, packet, false)
+	} else {
+		verdict, out := h.diff.run(f.t, h.diff.progs.objects.Ingress, packet)
+		if strings.Contains(verdict, "captured") { // the second run stands for from_engine; the flow is known by then
+			h.process(f.t, out, false, false, func(p *dpr.Packet) { verdict, out = h.diff.run(f.t, h.diff.progs.objects.Ingress, p.Bytes()) })
+		}
+		bpfHost{h}.recordOutput(verdict, out, false)
+		sent = h.takeSent()
+	}
+	require.Len(f.t, sent, 1)
+	return sent[0].to
+}
+
+func datagramBetween(from, to netip.AddrPort) []byte {
+	return dprtest.UDP(from, to, dprtest.Options{Payload: []byte("hello")})
+}
+
+// begin lets the client send its first datagrams, which the policy gives to a host.
+func (f *flowHistory) begin(host dpr.PeerID, datagrams int) {
+	f.host.choose(f.t, host)
+	for range datagrams {
+		f.requireHost(host)
+		f.host.choose(f.t, laterChoice)
+	}
+}
+
+// requireHost lets the client send another datagram, and requires that a host gets it.
+func (f *flowHistory) requireHost(host dpr.PeerID) {
+	f.t.Helper()
+	want := map[dpr.PeerID]destination{0: toStack, l2Peer: toLink}[host]
+	if want == "" {
+		_, end := f.host.diff.tunnelEnds(host)
+		want = destination(end.String())
+	}
+	require.Equal(f.t, want, f.send(datagramBetween(f.client, f.own)))
+}
+
+// redirectHere lets a peer redirect datagrams of the client to this host.
+func (f *flowHistory) redirectHere(datagrams int) {
+	for range datagrams {
+		require.Equal(f.t, toStack, f.send(datagramBetween(f.client, f.foreign)))
+	}
+}
+
+// reply lets this host's server reply.
+func (f *flowHistory) reply(datagrams int) {
+	for range datagrams {
+		require.Equal(f.t, toNetwork, f.send(datagramBetween(f.own, f.client)))
+	}
+}
+
+// relayReply lets a peer's server reply through the tunnel.
+func (f *flowHistory) relayReply() {
+	own, peer := f.host.diff.tunnelEnds(tunnelAndBackPeer)
+	require.Equal(f.t, toNetwork, f.send(encapsulated(peer, own, datagramBetween(f.own, f.client), false)))
+}
+
+// sync lets a peer list the flow.
+func (f *flowHistory) sync(record dpr.FlowRecord) {
+	record.Proto = dpr.UDP
+	record.Peer = f.host.Control().PeerID(peerNames[record.Peer])
+	record.FlowKey = dpr.FlowKey{Client: f.client, Frontend: f.own}
+	require.True(f.t, f.host.Control().AddFlow(&record, f.host.now))
+}
+
+// wait lets time pass, and the engine and the datapath do their periodic work.
+func (f *flowHistory) wait(d time.Duration) {
+	const step = 2500 * time.Millisecond
+	s := f.host.diff
+	for ; d > 0; d -= step {
+		f.host.now = f.host.now.Add(step)
+		if f.usesBPF {
+			last := s.router.ticks()
+			s.router.origin += uint64(step)
+			s.Heartbeat()
+			_, err := s.sweep(s.progs.nat, f.start, last, s.router.ticks())
+			require.NoError(f.t, err)
+		}
+		f.host.Tick(f.host.now)
+	}
+}
+
+// requireLoad requires a count of sessions, once the second has passed for which any new flow counts.
+func (f *flowHistory) requireLoad(want int32) {
+	f.t.Helper()
+	f.wait(time.Second)
+	load := f.host.Control().ServingGauge(udpService).Load()
+	if f.usesBPF {
+		load = f.host.diff.Sockets(udpService).Live.Load()
+	}
+	require.Equal(f.t, want, load)
+}
+
+// requireServed requires the states of the flows that this host would list in a peer's sync.
+func (f *flowHistory) requireServed(want ...flowstate.State) {
+	f.t.Helper()
+	flows, err := f.served.ServedFlows([]netip.Addr{f.foreign.Addr()}, nil)
+	require.NoError(f.t, err)
+	var states []flowstate.State
+	for i := range flows {
+		states = append(states, flows[i].State)
+	}
+	require.Equal(f.t, want, states)
+}

@@ -1,0 +1,67 @@
+package eligibility
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+var brokenPaths = []Path{{Frontend: first, Probe: ProbeFailed, Problem: "lost"}}
+
+// judgeAfter returns the verdict on a peer that has been in the same state for a time, beside a host that is well.
+func judgeAfter(c *Cutoffs, peer Host, from time.Time, lasted time.Duration) Verdict {
+	peer.ID = "b"
+	peer.Weight = 1
+	var hosts []Host
+	for _, now := range []time.Time{from, from.Add(lasted)} {
+		hosts = []Host{{ID: "a", Local: true, Weight: 1}, peer}
+		c.Measure(hosts, now)
+	}
+	return Evaluate(hosts, true)[1]
+}
+
+func TestWhichUDPFlowsLeaveAPeer(t *testing.T) {
+	const none, unanswered, all = "none", "unanswered", "all"
+	for name, tt := range map[string]struct {
+		peer   Host
+		lasted time.Duration
+		want   string
+	}{
+		"it is well":                 {Host{Paths: []Path{{Frontend: first}}}, time.Hour, none},
+		"its server is gone":         {Host{Check: CheckFails}, 0, all},
+		"it responds to no ping":     {Host{Stale: true, Unreachable: true}, 0, all},
+		"it has lost its address":    {Host{NoAddrs: true, Paths: []Path{{Frontend: first, NoCounterpart: true}}}, 0, all},
+		"it drains":                  {Host{Draining: true}, time.Hour, unanswered},
+		"its router is frozen":       {Host{Stale: true, Paths: brokenPaths}, time.Hour, none},
+		"its router has stopped":     {Host{Draining: true, Stopped: true, Paths: brokenPaths}, time.Hour, none},
+		"its router starts":          {Host{Joining: true, Paths: brokenPaths}, time.Hour, none},
+		"its first check is to come": {Host{Strict: true, Check: CheckPending}, 0, none},
+		"its path has just broken":   {Host{Paths: brokenPaths}, 29 * time.Second, unanswered},
+		"its path stays broken":      {Host{Paths: brokenPaths}, 30 * time.Second, all},
+		"one of two paths is broken": {Host{Paths: append([]Path{{Frontend: second}}, brokenPaths...)}, time.Hour, none},
+	} {
+		v := judgeAfter(new(Cutoffs), tt.peer, time.Unix(0, 0), tt.lasted)
+		got := none
+		if v.Failing {
+			got = all
+		} else if v.ReleasesUnreplied {
+			got = unanswered
+		}
+		require.Equal(t, tt.want, got, name)
+	}
+}
+
+// When a router comes back, the probes that it has missed still make its paths look broken.
+func TestRoutersAbsenceIsNoCutoff(t *testing.T) {
+	var c Cutoffs
+	require.False(t, judgeAfter(&c, Host{Paths: brokenPaths}, time.Unix(0, 0), time.Second).Failing)
+	require.False(t, judgeAfter(&c, Host{Paths: brokenPaths, Stale: true}, time.Unix(1, 0), time.Minute).Failing)
+	require.False(t, judgeAfter(&c, Host{Paths: brokenPaths}, time.Unix(61, 0), time.Second).Failing)
+}
+
+func TestStrictServerGetsNoClientBeforeItsFirstCheck(t *testing.T) {
+	v := Evaluate([]Host{{Local: true, Weight: 1, Strict: true, Check: CheckPending}}, true)[0]
+	require.True(t, v.NoFallback)
+	require.False(t, v.Failing, "it keeps the flows that it has")
+}

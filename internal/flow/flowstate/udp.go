@@ -1,0 +1,60 @@
+package flowstate
+
+import "time"
+
+// Nothing tells a router that a UDP flow has ended. This file has the rules that stand in for that, for the engine's
+// table and for both of BPF's. The tables only store the facts.
+
+// SessionDatagrams is how many datagrams in one direction make a UDP flow a session, which counts as load. Resolvers
+// send two queries from one port, for A and AAAA.
+const SessionDatagrams = 3
+
+// OfUDP returns the state of a UDP flow, given how many of its datagrams have passed the entry host.
+func OfUDP(datagrams int) State {
+	if datagrams > 1 {
+		return UDPFlow
+	}
+	return UDPNew
+}
+
+// UDPTimeouts say how long a flow may be idle in the states UDPNew and UDPFlow.
+type UDPTimeouts struct{ New, Flow time.Duration }
+
+// UDPFacts are what a table knows about a UDP flow.
+type UDPFacts struct {
+	State State
+	// Idle is the time since its last datagram.
+	Idle time.Duration
+	// Unreplied says that this host serves the flow, and that its server has never replied.
+	Unreplied bool
+}
+
+// A Fate is what becomes of an idle UDP flow.
+type Fate uint8
+
+// The fates of a UDP flow.
+const (
+	Keep    Fate = iota
+	Uncount      // it keeps its host, but is no load until it sends again
+	Expire
+)
+
+// Review returns a flow's fate, and how much longer the flow must be idle until its fate changes.
+//
+// Anybody can send datagrams that no server answers. Such a flow keeps its host like any other, as a syslog sender
+// needs. But it costs the server nothing while it is silent.
+func (t UDPTimeouts) Review(f UDPFacts) (_ Fate, changesIn time.Duration) {
+	timeout := t.New
+	if f.State == UDPFlow {
+		timeout = t.Flow
+	}
+	switch {
+	case f.Idle >= timeout:
+		return Expire, 0
+	case !f.Unreplied:
+		return Keep, timeout - f.Idle
+	case f.Idle >= t.New:
+		return Uncount, timeout - f.Idle
+	}
+	return Keep, min(t.New, timeout) - f.Idle
+}
