@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"net/netip"
 	"syscall"
 	"time"
 
@@ -68,8 +69,8 @@ var events = []event{
 	}},
 	{name: "service", description: "the first host's address removed, but not its node address", permanent: true, removesAddress: true, separateNodeAddrs: true, do: func(c *faultCluster) error {
 		c.firstIsRemoved.Store(true)
-		c.expectLoss(func(s *session) bool {
-			return servedBy(0)(s) || s.conn.RemoteAddr().(*net.TCPAddr).AddrPort().Addr().Unmap() == c.frontends[0]
+		c.expectLoss(func(server byte, frontend netip.Addr) bool {
+			return server == serverName(0) || frontend == c.frontends[0]
 		})
 		return c.changeAddress(c.Hosts[0].Netlink().AddrDel, 1)
 	}},

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -36,12 +37,15 @@ type faultCluster struct {
 	running      sync.WaitGroup
 	sessionCtx   context.Context // done when the sessions should end normally
 	stopSessions context.CancelFunc
+
+	udpClients  []*udpClient
+	udpSchedule udpSchedule
 }
 
 // newFaultCluster creates a cluster, and waits until each host redirects to all others. After an error
 // nothing is left behind.
 func newFaultCluster(ctx context.Context, o *options, e *event) (_ *faultCluster, err error) {
-	c := &faultCluster{o: o}
+	c := &faultCluster{o: o, udpSchedule: newUDPSchedule(o.pause)}
 	family := 0
 	if o.ipv6 {
 		family = 1
@@ -123,10 +127,10 @@ func (c *faultCluster) startServer(i int) (err error) {
 		}
 	}
 	if checkInstalled("nginx") != nil {
-		_, err := c.Start(h, &serverRole{Name: serverName(i), Web: httpPort})
+		_, err := c.Start(h, &serverRole{Name: serverName(i), Web: httpPort, UDPSessions: true})
 		return err
 	}
-	if _, err := c.Start(h, &serverRole{Name: serverName(i), Web: nginxUpstreamPort}); err != nil {
+	if _, err := c.Start(h, &serverRole{Name: serverName(i), Web: nginxUpstreamPort, UDPSessions: true}); err != nil {
 		return err
 	}
 	_, err = c.StartNginx(h, launch.NginxHTTP(fmt.Sprintf(`
@@ -220,17 +224,23 @@ func (c *faultCluster) poweredHosts() []*lab.Host {
 	return slices.DeleteFunc(slices.Clone(c.Hosts), func(h *lab.Host) bool { return h == nil })
 }
 
+// A lossRule reports whether an event ends the sessions that have this server and were dialled at this frontend.
+type lossRule func(server byte, frontend netip.Addr) bool
+
 // expectLoss notes that some sessions cannot go on.
-func (c *faultCluster) expectLoss(isLost func(*session) bool) {
+func (c *faultCluster) expectLoss(isLost lossRule) {
 	for _, s := range c.sessions {
-		if isLost(s) {
+		if isLost(s.server, s.conn.RemoteAddr().(*net.TCPAddr).AddrPort().Addr().Unmap()) {
 			s.lostAt = time.Now()
 		}
 	}
+	for _, u := range c.udpClients {
+		u.expectLoss(isLost)
+	}
 }
 
-func servedBy(i int) func(*session) bool {
-	return func(s *session) bool { return s.server == serverName(i) }
+func servedBy(i int) lossRule {
+	return func(server byte, _ netip.Addr) bool { return server == serverName(i) }
 }
 
 // frontendFor returns the address for the i-th connection. Three of four dial the first host. If there are more
@@ -246,6 +256,7 @@ func (c *faultCluster) frontendFor(i int) netip.Addr {
 // close ends the sessions, and removes the cluster.
 func (c *faultCluster) close() error {
 	c.finishSessions(0)
+	stopUDPClients(c.udpClients)
 	c.Kill()
 	return c.Close()
 }

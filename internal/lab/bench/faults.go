@@ -17,24 +17,38 @@ type faultResult struct {
 	Failed     int     `json:"failed"`     // new connections that were not served in time
 	LastFailed float64 `json:"lastFailed"` // when the last of them started, after the start of the event
 	Slowest    float64 `json:"slowest"`    // the longest time until a response for the others
-	Met        bool    `json:"met"`        // whether the target was met
+
+	UDPSessions   int `json:"udpSessions"`   // long UDP sessions at the start of the event
+	UDPRedirected int `json:"udpRedirected"` // those whose server was not on the host that they dialled
+	UDPLost       int `json:"udpLost"`       // sessions that were refused or got no more replies, although their host and address were there
+
+	Met bool `json:"met"` // whether the target was met
 }
 
-// meetsTarget reports whether the fault meets its target: no connection breaks or hangs, and if a host or an
-// address is gone for good, the recovery takes no longer than docs/FAULTS.md says.
+// meetsTarget reports whether the fault meets its target: no connection breaks or hangs, no UDP session is
+// lost, and if a host or an address is gone for good, the recovery takes no longer than docs/FAULTS.md says.
 func (f *faultResult) meetsTarget(permanent bool) bool {
-	return f.Broken+f.Hung == 0 && (!permanent || f.LastReset <= 40 && f.Gap <= 5 && f.LastFailed <= 4)
+	if f.Broken+f.Hung+f.UDPLost > 0 {
+		return false
+	}
+	if f.UDPRedirected == 0 {
+		return false // the sessions would have survived without carom, and prove nothing
+	}
+	isQuick := f.LastReset <= 40 && f.Gap <= 5 && f.LastFailed <= 4
+	return isQuick || !permanent
 }
 
 func writeFaults(b *bytes.Buffer, faults []faultResult) {
 	lines := [][]string{{
 		"event", "broken", "hung", "expected to break or hang", "reset, as they must be", "last reset, s", "longest gap, s",
-		"new ones failed", "last failure, s", "slowest new one, s", "target",
+		"new ones failed", "last failure, s", "slowest new one, s",
+		"UDP sessions", "UDP redirected", "UDP lost", "target",
 	}}
 	for _, f := range faults {
 		lines = append(lines, []string{
 			f.Event, strconv.Itoa(f.Broken), strconv.Itoa(f.Hung), strconv.Itoa(f.Expected), strconv.Itoa(f.Reset), formatNumber(f.LastReset), formatNumber(f.Gap),
-			strconv.Itoa(f.Failed), formatNumber(f.LastFailed), formatNumber(f.Slowest), formatMet(f.Met),
+			strconv.Itoa(f.Failed), formatNumber(f.LastFailed), formatNumber(f.Slowest),
+			strconv.Itoa(f.UDPSessions), strconv.Itoa(f.UDPRedirected), strconv.Itoa(f.UDPLost), formatMet(f.Met),
 		})
 	}
 	writeTable(b, lines)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"net/netip"
 	"slices"
@@ -57,6 +58,7 @@ func runFaults(ctx context.Context, o *options) (*report, error) {
 	}
 	r := newReport("faults")
 	r.Notes = append(r.Notes, fmt.Sprintf("%d long connections and %d new ones a second in each event, and for %v s after it.", connections, newPerSecond, after.Seconds()))
+	r.Notes = append(r.Notes, fmt.Sprintf("Four of five UDP sessions pause for at least %v s, from just before the event.", o.pause.Seconds()))
 	parallel := max(o.parallel, 1)
 	if o.short && o.parallel == 0 {
 		parallel = len(chosen)
@@ -103,7 +105,15 @@ func (e *event) measure(ctx context.Context, o *options, connections int, after 
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, c.close()) }()
-	if err := errors.Join(c.openSessions(connections), c.Sleep(time.Second)); err != nil {
+	if err := c.openSessions(connections); err != nil {
+		return nil, err
+	}
+	// These come last, so that their pauses begin just before the event.
+	if err := c.openUDPSessions(min(connections, maxUDPSessions)); err != nil {
+		return nil, err
+	}
+	pausesEnd := time.Now().Add(o.pause)
+	if err := c.Sleep(time.Second); err != nil {
 		return nil, err
 	}
 	f = &faultResult{Event: e.name + ": " + e.description}
@@ -113,6 +123,7 @@ func (e *event) measure(ctx context.Context, o *options, connections int, after 
 	probing.Go(func() { c.probeNewConnections(probeCtx, f) })
 	start := time.Now()
 	err = e.do(c)
+	close(c.udpSchedule.eventOver)
 	if err == nil {
 		over := time.Now()
 		// TCP's next retry may take as long as the interruption did.
@@ -125,15 +136,22 @@ func (e *event) measure(ctx context.Context, o *options, connections int, after 
 	}
 	c.finishSessions(finishLimit)
 	errs := f.countSessions(c.sessions, e.removesAddress)
-	f.Met = f.meetsTarget(e.permanent)
-	logProgress("%s: %+v, errors %v", e.name, *f, errs)
-	if f.Broken+f.Hung > 0 {
-		return f, nil // their servers may still count them
+	logProgress("%s: errors of connections %v", e.name, errs)
+	// The servers of broken connections may still count them. The UDP sessions go on meanwhile, so that their
+	// pauses cost little extra time.
+	if f.Broken+f.Hung == 0 {
+		ended := time.Now()
+		err = c.checkRecovery(e)
+		logProgress("%s: checked the recovery in %.0f s, error %v", e.name, time.Since(ended).Seconds(), err)
 	}
-	ended := time.Now()
-	err = c.checkRecovery(e)
-	logProgress("%s: checked the recovery in %.0f s, error %v", e.name, time.Since(ended).Seconds(), err)
-	return f, err
+	finishUDPSessions(c.udpClients, c.udpSchedule, max(time.Until(pausesEnd), 0)+progressLimit)
+	losses := f.countUDPSessions(c.udpClients)
+	f.Met = f.meetsTarget(e.permanent)
+	for _, pattern := range slices.Sorted(maps.Keys(losses)) {
+		logProgress("%s: lost %d UDP sessions (%s): %s", e.name, len(losses[pattern]), pattern, strings.Join(losses[pattern], "; "))
+	}
+	logProgress("%s: %+v", e.name, *f)
+	return f, errors.Join(err, c.Check())
 }
 
 // openSessions starts n sessions, equally many of each kind.

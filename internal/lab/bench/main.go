@@ -27,6 +27,7 @@ import (
 	"strconv"
 	"strings"
 	"syscall"
+	"time"
 )
 
 // options are the settings from the command line.
@@ -42,6 +43,7 @@ type options struct {
 	forwarders            []string
 	connections, parallel int
 	events                string
+	pause                 time.Duration
 	ipv6, short           bool
 	gossip, containers    bool
 	userspace             bool
@@ -82,6 +84,7 @@ func parseOptions() *options {
 	flag.IntVar(&o.connections, "connections", 0, "number of connections of the soak or of each fault; 0 means 10,000,000 or 500")
 	flag.StringVar(&o.events, "events", "", "only these faults, comma-separated, by their names in docs/FAULTS.md")
 	flag.IntVar(&o.parallel, "parallel", 0, "how many faults run at the same time, each in its own cluster; 0 means one, or all with -short")
+	flag.DurationVar(&o.pause, "pause", 40*time.Second, "how long UDP sessions pause in each fault")
 	flag.BoolVar(&o.ipv6, "6", false, "use IPv6 for the faults")
 	flag.BoolVar(&o.gossip, "gossip", false, "for the faults, use gossip instead of broadcast reports")
 	flag.BoolVar(&o.containers, "containers", false, "for the faults, run servers in containers with published ports")

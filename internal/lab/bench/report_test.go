@@ -65,14 +65,15 @@ func TestListIncludes(t *testing.T) {
 }
 
 func TestFaultsInReport(t *testing.T) {
-	r := &report{Name: "faults", Faults: []faultResult{{Event: "none", Gap: 0.1, Met: true}, {
+	r := &report{Name: "faults", Faults: []faultResult{{Event: "none", Gap: 0.1, UDPSessions: 9, UDPRedirected: 6, Met: true}, {
 		Event: "dead", Broken: 12, Hung: 3, Expected: 4, Reset: 7, LastReset: 31, Gap: 3.5, Failed: 2, LastFailed: 5, Slowest: 1,
+		UDPSessions: 100, UDPRedirected: 75, UDPLost: 8,
 	}}}
 	var b bytes.Buffer
 	require.NoError(t, r.write(&b))
 	words := strings.Join(strings.Fields(b.String()), " ")
-	require.Contains(t, words, "| none | 0 | 0 | 0 | 0 | 0 | 0.10 | 0 | 0 | 0 | met |")
-	require.Contains(t, words, "| dead | 12 | 3 | 4 | 7 | 31.0 | 3.50 | 2 | 5.00 | 1.00 | not met |")
+	require.Contains(t, words, "| none | 0 | 0 | 0 | 0 | 0 | 0.10 | 0 | 0 | 0 | 9 | 6 | 0 | met |")
+	require.Contains(t, words, "| dead | 12 | 3 | 4 | 7 | 31.0 | 3.50 | 2 | 5.00 | 1.00 | 100 | 75 | 8 | not met |")
 	require.Equal(t, 1, r.countMissedTargets())
 }
 
@@ -87,7 +88,10 @@ func TestFaultTargets(t *testing.T) {
 		{faultResult{LastFailed: 4.1}, true, false},
 		{faultResult{Broken: 1}, false, false},
 		{faultResult{Hung: 1}, false, false},
+		{faultResult{UDPLost: 1}, false, false},
 	} {
+		require.False(t, c.f.meetsTarget(false), "no UDP session was redirected: %+v", c.f)
+		c.f.UDPRedirected = 1
 		require.Equal(t, c.met, c.f.meetsTarget(false), "%+v", c.f)
 		require.Equal(t, c.metIfPermanent, c.f.meetsTarget(true), "%+v", c.f)
 	}

@@ -28,8 +28,9 @@ const (
 // A serverRole is the server of the lab: HTTP, bulk transfers, and a sink for datagrams. It does as little
 // work as possible, so that measurements show the forwarder.
 type serverRole struct {
-	Name byte
-	Web  uint16 `json:",omitempty"` // the port of a real web server, which replaces the HTTP server
+	Name        byte
+	Web         uint16 `json:",omitempty"` // the port of a real web server, which replaces the HTTP server
+	UDPSessions bool   `json:",omitempty"` // a udpServer replaces the sink
 }
 
 // serverName returns the name of the i-th host's server.
@@ -76,14 +77,18 @@ func (r *serverRole) Run(ctx context.Context) error {
 		closers = append(closers, ln)
 		wg.Go(func() { acceptAll(ln, handle) })
 	}
-	sink, err := net.ListenPacket("udp", fmt.Sprintf(":%d", udpPort))
+	udp, err := net.ListenPacket("udp", fmt.Sprintf(":%d", udpPort))
 	if err != nil {
 		return err
 	}
-	wg.Go(func() { s.countDatagrams(sink) })
+	serveUDP := s.countDatagrams
+	if r.UDPSessions {
+		serveUDP = newUDPServer(r.Name).serve
+	}
+	wg.Go(func() { serveUDP(udp) })
 	launch.Ready()
 	<-ctx.Done()
-	for _, c := range append(closers, sink) {
+	for _, c := range append(closers, udp) {
 		c.Close()
 	}
 	wg.Wait()

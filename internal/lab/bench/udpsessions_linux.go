@@ -1,0 +1,104 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/lab/launch"
+)
+
+// maxUDPSessions is the number of UDP sessions in an event, unless it has fewer long connections.
+const maxUDPSessions = 100
+
+// openUDPSessions starts n sessions, equally many of each pattern.
+func (c *faultCluster) openUDPSessions(n int) error {
+	ctx, cancel := context.WithTimeout(c.Context(), launch.StartTimeout)
+	defer cancel()
+	if err := c.awaitUDPRedirects(ctx); err != nil {
+		return err
+	}
+	for i := range n {
+		u, err := c.openUDPSession(ctx, c.frontendFor(i), udpPatterns[i%len(udpPatterns)])
+		if err != nil {
+			return err
+		}
+		c.udpClients = append(c.udpClients, u)
+		u.start(c.Context(), c.udpSchedule)
+	}
+	return nil
+}
+
+// awaitUDPRedirects waits until the first host has redirected UDP sessions to all hosts. Each service is
+// checked on its own, so TCP's redirects do not imply that.
+func (c *faultCluster) awaitUDPRedirects(ctx context.Context) error {
+	servers := map[byte]bool{}
+	for len(servers) < len(c.Hosts) {
+		u, err := c.openUDPSession(ctx, c.frontends[0], udpPattern{firstRequests: 1})
+		if err != nil {
+			return fmt.Errorf("UDP sessions reach %d of %d hosts: %w", len(servers), len(c.Hosts), err)
+		}
+		servers[u.server] = true
+		if err := errors.Join(u.conn.Close(), c.Sleep(20*time.Millisecond)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (c *faultCluster) openUDPSession(ctx context.Context, frontend netip.Addr, pattern udpPattern) (*udpClient, error) {
+	conn, err := c.client.DialContext(ctx, "udp", netip.AddrPortFrom(frontend, udpPort).String())
+	if err != nil {
+		return nil, err
+	}
+	u := &udpClient{udpPattern: pattern, conn: conn, frontend: frontend}
+	if err := u.open(ctx); err != nil {
+		return nil, errors.Join(fmt.Errorf("opening a UDP session at %v: %w", frontend, err), conn.Close())
+	}
+	u.redirected = u.server != serverName(slices.Index(c.frontends, frontend))
+	return u, nil
+}
+
+// finishUDPSessions waits until each session has ended its pause and proved that it lives, at most for limit.
+// It does not wait for sessions whose host or address went away.
+func finishUDPSessions(clients []*udpClient, s udpSchedule, limit time.Duration) {
+	close(s.finishing)
+	ctx, cancel := context.WithTimeout(context.Background(), limit)
+	defer cancel()
+	for _, u := range clients {
+		u.giveUpIfDoomed()
+	}
+	for _, u := range clients {
+		waitFor(ctx, u.ended)
+	}
+	stopUDPClients(clients)
+}
+
+// stopUDPClients makes the clients give up, and waits for them.
+func stopUDPClients(clients []*udpClient) {
+	for _, u := range clients {
+		u.giveUp()
+	}
+	for _, u := range clients {
+		<-u.ended
+	}
+}
+
+// countUDPSessions counts the results of clients that have ended, and describes the losses by pattern.
+func (f *faultResult) countUDPSessions(clients []*udpClient) map[string][]string {
+	losses := map[string][]string{}
+	for _, u := range clients {
+		f.UDPSessions++
+		if u.redirected {
+			f.UDPRedirected++
+		}
+		if u.err != nil && !u.isLossExpected() {
+			f.UDPLost++
+			losses[u.name] = append(losses[u.name], fmt.Sprintf("%q via %v: %v", u.server, u.frontend, u.err))
+		}
+	}
+	return losses
+}
