@@ -31,7 +31,7 @@ type udpPattern struct {
 	outwaits      bool // the pause lasts at least until the event is over
 }
 
-// udpPatterns are used in turn. Their number is odd, so that each meets every frontend and every server.
+// udpPatterns are used in turn. Their number is odd, so that each dials every frontend.
 var udpPatterns = []udpPattern{
 	{name: "steady", firstRequests: burstRequests},
 	{name: "one request, pause", firstRequests: 1, pauses: true},

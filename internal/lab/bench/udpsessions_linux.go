@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/lab/launch"
@@ -14,22 +15,28 @@ import (
 // maxUDPSessions is the number of UDP sessions in an event, unless it has fewer long connections.
 const maxUDPSessions = 100
 
-// openUDPSessions starts n sessions, equally many of each pattern.
+// openUDPSessions starts n sessions, equally many of each pattern. It opens them all at once, since on a busy
+// machine the first would otherwise be silent for long before the last has begun.
 func (c *faultCluster) openUDPSessions(n int) error {
 	ctx, cancel := context.WithTimeout(c.Context(), launch.StartTimeout)
 	defer cancel()
 	if err := c.awaitUDPRedirects(ctx); err != nil {
 		return err
 	}
+	clients := make([]*udpClient, n)
+	errs := make([]error, n)
+	var opening sync.WaitGroup
 	for i := range n {
-		u, err := c.openUDPSession(ctx, c.frontendFor(i), udpPatterns[i%len(udpPatterns)])
-		if err != nil {
-			return err
-		}
-		c.udpClients = append(c.udpClients, u)
-		u.start(c.Context(), c.udpSchedule)
+		opening.Go(func() { clients[i], errs[i] = c.openUDPSession(ctx, c.frontendFor(i), udpPatterns[i%len(udpPatterns)]) })
 	}
-	return nil
+	opening.Wait()
+	for _, u := range clients {
+		if u != nil {
+			c.udpClients = append(c.udpClients, u)
+			u.start(c.Context(), c.udpSchedule)
+		}
+	}
+	return errors.Join(errs...)
 }
 
 // awaitUDPRedirects waits until the first host has redirected UDP sessions to all hosts. Each service is
