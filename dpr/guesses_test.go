@@ -51,16 +51,11 @@ func TestOneFlowInAHundredTriesAFailingServer(t *testing.T) {
 }
 
 func TestTrialsNeedAPolicyThatRedirects(t *testing.T) {
-	for name, c := range map[string]struct {
-		choice   string
-		noTrials bool
-	}{"it stays": {"self", true}, "it refuses": {"", false}} {
-		v := &persistentClient{newFixture(t, dpr.Config{}), client, vip}
-		v.choose(c.choice)
-		require.NoError(t, v.SetConstraints("web", choice.Constraints{Guesses: guessing(choice.ServerFails, "h2"), NoTrials: c.noTrials}))
-		for range 202 {
-			require.NotEqual(t, "h2", v.dial(), name)
-		}
+	v := &persistentClient{newFixture(t, dpr.Config{}), client, vip}
+	v.choose("self")
+	require.NoError(t, v.SetConstraints("web", choice.Constraints{Guesses: guessing(choice.ServerFails, "h2"), NoTrials: true}))
+	for range 202 {
+		require.Equal(t, "self", v.dial())
 	}
 }
 
@@ -105,5 +100,32 @@ func TestEjectedPeerIsTheLastResort(t *testing.T) {
 			require.Len(t, sent, 1, name)
 			require.Equal(t, "h2", h.hostOf(sent[0]), name)
 		})
+	}
+}
+
+func TestBoundClientWaitsAsLongForALostReply(t *testing.T) {
+	for _, kind := range []choice.GuessKind{choice.NoGuess, choice.InDoubt, choice.NoHandshake} {
+		v := &persistentClient{newFixture(t, small), client, vip}
+		v.setCandidates(nil)
+		require.Equal(t, "h2", v.dial())
+		v.complete("h2", false)
+		v.setCandidates(nil, func(c *choice.Constraints) { c.Guesses = guessing(kind, "h2") })
+
+		h := handshake{fixture: v.fixture, from: netip.AddrPortFrom(client.Addr(), 9), to: vip}
+		h.send(syn, 1000, 0)
+		h.send(syn, 1000, 0)
+		h.fromPeer("h2", h.accept(77))
+		require.Empty(t, h.after(time.Second))
+		h.requireForward(h.send(syn, 1000, 0), "h2")
+		require.Empty(t, h.after(0), "one lost reply must not cost the session")
+	}
+}
+
+func TestGuessGetsNoClientRefused(t *testing.T) {
+	for want, guesses := range map[string][]choice.Guess{wasReset: nil, "h2": guessing(choice.ServerFails, "h2")} {
+		v := &persistentClient{newFixture(t, small), client, vip}
+		v.choose("") // the policy finds all eligible hosts full
+		require.NoError(t, v.SetConstraints("web", choice.Constraints{Guesses: guesses}))
+		require.Equal(t, want, v.dial())
 	}
 }

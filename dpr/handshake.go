@@ -251,7 +251,9 @@ func (d *decider) onLostReply(p *Packet, j *job, s *handshake) (consumed bool) {
 		return false
 	}
 	s.retransmits = min(s.retransmits+1, maxRetransmits)
-	if s.retransmits < maxRetransmits && !d.guessAbout(j, s.host()).DoubtsReplies() {
+	isBound := d.balancer.isPersistent() && !s.movesClient // then no guess may hurry it away from its session
+	leavesEarly := !isBound && d.guessAbout(j, s.host()).DoubtsReplies()
+	if s.retransmits < maxRetransmits && !leavesEarly {
 		return false
 	}
 	if s.next, consumed = d.chooseForRedispatch(j, s.tried.all(), true); consumed {

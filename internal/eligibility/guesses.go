@@ -24,7 +24,7 @@ type Avoidance struct {
 // A guess may only keep new, unbound connections from being redirected to a peer, and only while some host that is not
 // suspected can serve them.
 //
-// So a wrong guess costs only balance, and the detectors need no defence against false alarms. This host never suspects
+// So a wrong guess costs only balance, and the detectors can be eager. This host never suspects
 // itself: its own clients then fare as they would with DNS alone.
 func HeedGuesses(hosts []Host, verdicts []Verdict) []Avoidance {
 	canServeHere := false

@@ -112,6 +112,7 @@ func (d *OutlierDetector) Add(samples []evidence.Sample, now time.Time) {
 	d.lastAdd = now
 	d.all = d.all[max(len(d.all)-maxSamples, 0):]
 	d.redirected = d.redirected[max(len(d.redirected)-maxSamples, 0):]
+	d.all = slices.DeleteFunc(d.all, d.isOld)
 	d.redirected = slices.DeleteFunc(d.redirected, d.isOld)
 	d.ejection = d.judge()
 }
@@ -148,7 +149,7 @@ func (d *OutlierDetector) Ejection() Ejection { return d.ejection }
 func (d *OutlierDetector) Stats() Stats {
 	var ends []evidence.Sample
 	for _, s := range slices.Backward(d.all) {
-		if len(ends) == statsSamples || d.isOld(s) {
+		if len(ends) == statsSamples {
 			break
 		}
 		if s.Ended && !s.isAborted() {

@@ -164,6 +164,19 @@ func TestFailingServerIsEjected(t *testing.T) {
 	}
 }
 
+func TestOldFailuresAreNoEvidence(t *testing.T) {
+	failures := slices.Repeat([]evidence.Sample{{Ended: true, ByServer: true, Duration: ms, Redirected: true}}, 20)
+	hosts := []Host{{ID: "a", Local: true, Weight: 1}, {ID: "b", Weight: 1, Stats: Stats{Duration: 100 * ms, Bytes: 500}}}
+	for pause, want := range map[time.Duration]Ejection{time.Second: EjectedNoReplies, time.Hour: NotEjected} {
+		var d OutlierDetector
+		now := time.Unix(1e6, 0)
+		d.CompareWith(&hosts[0], hosts, now)
+		d.Add(failures, now)
+		d.Add(failures[:1], now.Add(pause))
+		require.Equal(t, want, d.Ejection(), pause)
+	}
+}
+
 func TestALateErrorIsStillAnError(t *testing.T) {
 	trials := 0
 	busy := func(r *rand.Rand) evidence.Sample {

@@ -192,6 +192,9 @@ func TestGuessesOnlyWithdrawHelp(t *testing.T) {
 		require.Equal(t, byFacts.LocalEligible, byGuesses.LocalEligible)
 		require.Equal(t, byFacts.Constraints.PeersAreDirect, byGuesses.Constraints.PeersAreDirect)
 		require.Equal(t, byFacts.Constraints.Failing, byGuesses.Constraints.Failing, "with BPF these flows move without a packet")
+		if service.Persistence > 0 {
+			require.Equal(t, byFacts.ReleasesUnreplied, byGuesses.ReleasesUnreplied, "a bound client's flows would be placed anew")
+		}
 
 		for client, flow := range flows {
 			if without, with := both(flow); service.Proto == dpr.UDP && !byFacts.Verdicts[hostOf[client]].Failing {
