@@ -46,7 +46,10 @@ var events = []event{
 	routerStopped(3), routerStopped(12), routerStopped(60),
 	routerFrozen(3), routerFrozen(12), routerFrozen(60),
 	switchDown(8), switchDown(60),
-	{name: "cable", description: "the first host's cable unplugged for 20 s", seconds: 30, do: func(c *faultCluster) error { return c.unplug(20, c.Hosts[0]) }},
+	{name: "cable", description: "the first host's cable unplugged for 20 s", seconds: 30, do: func(c *faultCluster) error {
+		c.expectCutoff(0)
+		return c.unplug(20, c.Hosts[0])
+	}},
 	partition("split13", 1, 8), partition("split22", 2, 8), partition("split60", 2, 60),
 	{name: "reports", description: "all load reports lost for 60 s", seconds: 60, do: func(c *faultCluster) error {
 		return c.dropPackets(60, lab.Loss{UDPPort: reports.DefaultPort})
@@ -140,6 +143,9 @@ func partition(name string, n, seconds int) event {
 		name: name, description: fmt.Sprintf("the network split between %d and %d hosts for %d s", n, 4-n, seconds), seconds: 2 * seconds,
 		do: func(c *faultCluster) error {
 			some, others := c.poweredHosts()[:n], c.poweredHosts()[n:]
+			if n == 1 { // without a majority, no side acts
+				c.expectCutoff(0)
+			}
 			return c.dropPackets(seconds, lab.Loss{From: some, To: others}, lab.Loss{From: others, To: some})
 		},
 	}
@@ -178,6 +184,7 @@ func reboot(seconds int) event {
 		name: fmt.Sprintf("reboot%d", seconds), description: fmt.Sprintf("the first host without power for %d s, its router 3 s after its kernel", seconds),
 		seconds: seconds + 15,
 		do: func(c *faultCluster) error {
+			c.expectBoot(0)
 			for _, step := range []func() error{
 				func() error { return c.powerOff(0) }, c.sleepFunc(seconds),
 				func() error { return c.powerOn(0) }, c.sleepFunc(3),

@@ -21,6 +21,7 @@ type faultResult struct {
 	UDPSessions   int `json:"udpSessions"`   // long UDP sessions at the start of the event
 	UDPRedirected int `json:"udpRedirected"` // those whose server was not on the host that they dialled
 	UDPLost       int `json:"udpLost"`       // sessions that were refused or got no more replies, although their host and address were there
+	UDPLimited    int `json:"udpLimited"`    // sessions that were refused for a reason that FAULTS.md lists, and are not in UDPLost
 
 	Met bool `json:"met"` // whether the target was met
 }
@@ -42,13 +43,13 @@ func writeFaults(b *bytes.Buffer, faults []faultResult) {
 	lines := [][]string{{
 		"event", "broken", "hung", "expected to break or hang", "reset, as they must be", "last reset, s", "longest gap, s",
 		"new ones failed", "last failure, s", "slowest new one, s",
-		"UDP sessions", "UDP redirected", "UDP lost", "target",
+		"UDP sessions", "UDP redirected", "UDP lost", "UDP refused, by a limit", "target",
 	}}
 	for _, f := range faults {
 		lines = append(lines, []string{
 			f.Event, strconv.Itoa(f.Broken), strconv.Itoa(f.Hung), strconv.Itoa(f.Expected), strconv.Itoa(f.Reset), formatNumber(f.LastReset), formatNumber(f.Gap),
 			strconv.Itoa(f.Failed), formatNumber(f.LastFailed), formatNumber(f.Slowest),
-			strconv.Itoa(f.UDPSessions), strconv.Itoa(f.UDPRedirected), strconv.Itoa(f.UDPLost), formatMet(f.Met),
+			strconv.Itoa(f.UDPSessions), strconv.Itoa(f.UDPRedirected), strconv.Itoa(f.UDPLost), strconv.Itoa(f.UDPLimited), formatMet(f.Met),
 		})
 	}
 	writeTable(b, lines)

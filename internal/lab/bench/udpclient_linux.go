@@ -16,6 +16,8 @@ const (
 	repeatAfter = 500 * time.Millisecond
 	// burstRequests is the number of requests in quick succession, as in a handshake.
 	burstRequests = 4
+	// fewestRequests begin a TURN session. A flow of a single request lasts only for timeouts.udp_new.
+	fewestRequests = 2
 )
 
 var (
@@ -34,9 +36,9 @@ type udpPattern struct {
 // udpPatterns are used in turn. Their number is odd, so that each dials every frontend.
 var udpPatterns = []udpPattern{
 	{name: "steady", firstRequests: burstRequests},
-	{name: "one request, pause", firstRequests: 1, pauses: true},
+	{name: "two requests, pause", firstRequests: fewestRequests, pauses: true},
 	{name: "burst, pause", firstRequests: burstRequests, pauses: true},
-	{name: "one request, pause beyond the event", firstRequests: 1, pauses: true, outwaits: true},
+	{name: "two requests, pause beyond the event", firstRequests: fewestRequests, pauses: true, outwaits: true},
 	{name: "burst, pause beyond the event", firstRequests: burstRequests, pauses: true, outwaits: true},
 }
 
@@ -56,6 +58,11 @@ type udpClient struct {
 	mu       sync.Mutex
 	server   byte // the name of the session's server
 	isDoomed bool // the session's host or address went away
+
+	// These are for the limits that FAULTS.md states.
+	isCutOff bool // the session's host has been unreachable for most of its peers
+	booting  byte // the name of the server on the host that was dialled, if that host has rebooted
+	strayed  bool // that server has refused the session, which is another server's
 }
 
 // A udpSchedule tells UDP clients how far the measurement is.
@@ -151,6 +158,10 @@ func (u *udpClient) exchange(ctx context.Context, kind byte) (byte, error) {
 		if !ok {
 			continue
 		}
+		if reply.Kind == udpRefused && u.excuseStray(reply.Server) { // the session must yet find its own server again
+			waitFor(ctx, time.After(repeatAfter))
+			continue
+		}
 		if reply.Kind == udpRefused {
 			return 0, fmt.Errorf("%w by %q", errRefused, reply.Server)
 		}
@@ -183,6 +194,31 @@ func (u *udpClient) expectLoss(isLost lossRule) {
 	if isLost(u.server, u.frontend) {
 		u.isDoomed = true
 	}
+}
+
+// expectCutoff notes that most hosts are going to take a server's host for gone.
+func (u *udpClient) expectCutoff(server byte) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.isCutOff = u.server == server
+}
+
+// expectBoot notes that a server is going to get the datagrams for a frontend, until its host's router has synced.
+func (u *udpClient) expectBoot(server byte, frontend netip.Addr) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if u.frontend == frontend {
+		u.booting = server
+	}
+}
+
+// excuseStray reports whether a server has refused the session only because its host boots, and notes that.
+func (u *udpClient) excuseStray(server byte) bool {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	isStray := server == u.booting && server != u.server
+	u.strayed = u.strayed || isStray
+	return isStray
 }
 
 func (u *udpClient) isLossExpected() bool {

@@ -69,6 +69,20 @@ func (c *faultCluster) openUDPSession(ctx context.Context, frontend netip.Addr, 
 	return u, nil
 }
 
+// expectCutoff notes that the other hosts will find a host unreachable, and move its UDP sessions.
+func (c *faultCluster) expectCutoff(host int) {
+	for _, u := range c.udpClients {
+		u.expectCutoff(serverName(host))
+	}
+}
+
+// expectBoot notes that a host's own server will get the UDP sessions that dial the host, until its router has synced.
+func (c *faultCluster) expectBoot(host int) {
+	for _, u := range c.udpClients {
+		u.expectBoot(serverName(host), c.frontends[host])
+	}
+}
+
 // finishUDPSessions waits until each session has ended its pause and proved that it lives, at most for limit.
 // It does not wait for sessions whose host or address went away.
 func finishUDPSessions(clients []*udpClient, s udpSchedule, limit time.Duration) {
@@ -102,7 +116,11 @@ func (f *faultResult) countUDPSessions(clients []*udpClient) map[string][]string
 		if u.redirected {
 			f.UDPRedirected++
 		}
-		if u.err != nil && !u.isLossExpected() {
+		isLost := u.err != nil && !u.isLossExpected()
+		switch {
+		case isLost && u.isCutOff, !isLost && u.strayed:
+			f.UDPLimited++
+		case isLost:
 			f.UDPLost++
 			losses[u.name] = append(losses[u.name], fmt.Sprintf("%q via %v: %v", u.server, u.frontend, u.err))
 		}
