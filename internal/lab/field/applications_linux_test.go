@@ -8,9 +8,13 @@ import (
 	"slices"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/carom-dpr/carom/internal/datapath/steer"
+	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
 // In these situations an application needs more than an even share of connections.
@@ -38,6 +42,15 @@ var applicationSituations = []situation{
 			s.configureAll("timeouts", "{udp_new: 5m}") // so that no flow leaves the counts by expiring
 		},
 		play: drainUDP,
+	},
+	{
+		// Players are silent while routers come and go, and their servers go on.
+		name: "udp-outlives-routers", noNAT: true, warns: []string{logtest.Outage},
+		arrange: func(s *site) {
+			s.addClients()
+			s.configureAll("services", "[{name: game, protocol: udp, port: 80, policy: rr, "+bothFamilies+"}]")
+		},
+		play: outliveRouters,
 	},
 	{
 		name: "quic-migration", noNAT: true,
@@ -165,6 +178,39 @@ func drainUDP(s *site) {
 	s.host(3).drain()
 	awaitLogs(2)
 	s.exchangeOn(players)
+}
+
+// outliveRouters requires that UDP sessions keep their hosts, be that their entry host or a peer.
+func outliveRouters(s *site) {
+	h1, h3 := s.host(1), s.host(3)
+	kinds := []kind{{"udp", h1.Addr4()}, {"udp", h1.Addr6()}}
+	s.awaitChoice("game")
+	players, servers := s.dialAsAll(kinds, 80)
+	s.exchangeOn(players)
+	if s.control {
+		return
+	}
+	require.Subset(s.t, servers, []string{"h1", "h2", "h3"})
+	// resume lets the players send once a flow that had been forgotten could get any host.
+	resume := func() {
+		s.startRouters()
+		s.awaitChoice("game")
+		s.exchangeOn(players)
+	}
+
+	require.NoError(s.t, h3.router.Signal(unix.SIGSTOP))
+	h1.awaitLog("event=host-silent")
+	require.NoError(s.t, h3.router.Signal(unix.SIGCONT))
+	resume()
+
+	for _, signal := range []unix.Signal{unix.SIGKILL, unix.SIGTERM} {
+		h1.stopRouter(signal)
+		time.Sleep(steer.FreshTimeout) // by then the kernel serves new flows by itself
+		early, _ := s.dialAsAll(kinds, 80)
+		s.exchangeOn(early)
+		players = append(players, early...)
+		resume()
+	}
 }
 
 // migrateQUIC sends the headers of QUIC to the usual servers. All connection IDs begin alike.
