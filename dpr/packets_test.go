@@ -361,7 +361,7 @@ func TestExtensionHeaders(t *testing.T) {
 		"hop by hop and destination": {dprtest.HopByHop(), dprtest.DestOpts(8)},
 		"atomic fragment":            {dprtest.AtomicFragment(5)},
 		"used routing header":        {dprtest.Routing(0, router6)},
-		"authentication":             {dprtest.Auth(1, 1)},
+		"long headers":               {dprtest.DestOpts(256), dprtest.DestOpts(256)},
 	} {
 		b := newFixture(t, dpr.Config{})
 		p := b.fromNetwork(dprtest.TCP(client6, vip6, dprtest.Options{Flags: syn, Extensions: ext}))
@@ -371,6 +371,8 @@ func TestExtensionHeaders(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	p := b.fromNetwork(dprtest.TCP(client6, vip6, dprtest.Options{Flags: syn, Extensions: []dprtest.Extension{dprtest.Routing(1, router6)}}))
 	require.Equal(t, dpr.ToStack, p.Verdict, "a stop on its way is the kernel's to judge")
+	p = b.fromNetwork(dprtest.TCP(client6, vip6, dprtest.Options{Flags: syn, Extensions: []dprtest.Extension{dprtest.Auth(1, 1)}}))
+	require.Equal(t, dpr.ToStack, p.Verdict, "IPsec stays with the host that has the key")
 }
 
 // Only the checksums of SYNs are verified. The serving host's stack must be able to do that for the other packets.

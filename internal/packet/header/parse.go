@@ -2,13 +2,9 @@ package header
 
 import "net/netip"
 
-// Limits for the chain of IPv6 extension headers. Legitimate packets have one or two, a few
-// dozen bytes in all. RFC 8883 lets a node have its own limits, and RFC 8504, section 5.3,
-// suggests a limit of eight options.
-const (
-	MaxExtHeaders = 8
-	MaxExtBytes   = 256
-)
+// MaxExtHeaders is the longest chain of IPv6 extension headers, whatever their lengths are. RFC 8200, section 4.1,
+// recommends an order that has seven, and RFC 8883 lets a node have a limit.
+const MaxExtHeaders = 8
 
 // lenience says what the parser accepts.
 type lenience uint8
@@ -159,9 +155,6 @@ func (p *Packet) parseExtensions(b []byte, l lenience) Reason {
 		size := p.readExtension(rest)
 		p.Proto = rest[0]
 		p.L4 += uint16(size)
-		if p.L4 > IPv6Len+MaxExtBytes {
-			return ExtLimit
-		}
 		if size > len(rest) {
 			return p.cutOff(l)
 		}

@@ -26,8 +26,7 @@ const (
 	// BadExtension: an IPv6 extension header is in a wrong place: hop-by-hop options that
 	// are not first, or a fragment header inside a fragment.
 	BadExtension
-	// ExtLimit: more IPv6 extension headers, in number or in bytes, than legitimate packets
-	// have; see MaxExtHeaders and MaxExtBytes.
+	// ExtLimit: more IPv6 extension headers than legitimate packets have; see MaxExtHeaders.
 	ExtLimit
 	// BadFragment: a fragment ends beyond 65,535 bytes, is empty, overwrites a TCP header
 	// (RFC 1858, section 4.2), or is not the last one although its length is not a multiple
