@@ -22,6 +22,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/linux/mmsg"
+	"github.com/carom-dpr/carom/internal/packet/header"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
@@ -96,6 +97,16 @@ func TestRules(t *testing.T) {
 			if inWide := at(wide.Next(), 80); a.own.Is6() {
 				all = append(all, row{"SYN for a /64", in, r.tcp(client, inWide, syn), engine, stack, stack},
 					row{"held reset of a /64", out, r.tcp(inWide, client, rst), engine, engine, engine})
+				headed := func(to netip.AddrPort, padding int, e dprtest.Extension) []byte {
+					o := r.options(0, padding)
+					o.Extensions = []dprtest.Extension{e}
+					return dprtest.UDP(client, to, o)
+				}
+				all = append(all,
+					row{"atomic fragment", in, headed(dns, 0, dprtest.AtomicFragment(1)), engine, stack, stack},
+					row{"atomic fragment for another port", in, headed(other, 0, dprtest.AtomicFragment(1)), stack, stack, stack},
+					row{"fragments with options", in, headed(dns, 2000, dprtest.DestOpts(8)), engine, stack, stack},
+					row{"foreign fragments with options", in, headed(at(a.foreign, 53), 2000, dprtest.DestOpts(8)), engine, nobody, stack})
 			}
 			return all
 		}
@@ -155,6 +166,20 @@ func TestLongReplyIsStolenInFragments(t *testing.T) {
 			require.Equal(t, more, parse(p.Bytes()).More)
 		}
 	})
+}
+
+// The kernel reassembles a packet whose first fragment ends within its extension headers, though it may be for any flow.
+func TestFirstFragmentWithoutPortsGoesToEngine(t *testing.T) {
+	t.Parallel()
+	r := newTestbed(t, Config{})
+	r.setHeartbeats(t, setFresh, setAlive)
+	o := r.options(ack, 0)
+	o.Extensions = []dprtest.Extension{dprtest.DestOpts(8), dprtest.DestOpts(8)}
+	const fitsOneHeader = header.IPv6Len + header.IPv6FragmentLen + 8
+	first := dprtest.Fragment(dprtest.TCP(at(v6.client, 30000), at(v6.own, 80), o), fitsOneHeader)[0]
+	require.NoError(t, r.client.Send(first))
+	got := r.next(t)
+	require.Equal(t, first, got.Bytes())
 }
 
 func TestSYNRate(t *testing.T) {

@@ -325,7 +325,8 @@ func (r *testbed) send(t testing.TB, from *lab.Host, packet []byte) (f receiver,
 		switch b := q.Bytes(); {
 		case !bytes.HasSuffix(b, packet[len(packet)-8:]) && parse(b).Proto == sentinelProto:
 			return f, got
-		case bytes.HasSuffix(b, packet[len(packet)-8:]) && parse(b).Proto == p.Proto:
+		case !bytes.HasSuffix(b, packet[len(packet)-8:]):
+		case parse(b).Proto == p.Proto, parse(b).Proto == header.ProtoDestOpts: // a later fragment may not name the protocol
 			f, got = f+engine, b
 		}
 	}
