@@ -173,7 +173,8 @@ type Stats struct {
 	// Dropped counts invalid packets by reason. "no-nat-entry": the packet needed translation, and its flow has
 	// no entry. "unknown-peer" and "bad-cookie": it came through the tunnel from a sender that is not a member.
 	// "unsolicited": it was a reply that belongs to no flow of this host. "forged-reply": it came from the network, but
-	// claimed to be a reply of this host. "no-interface": the interface for it was unknown. In user space, "refused-by-kernel":
+	// claimed to be a reply of this host. "no-interface": the interface for it was unknown. "malformed": it may have been
+	// for a service, but BPF could not find its flow, or its frame was for all hosts. In user space, "refused-by-kernel":
 	// it could not be delivered; and reasons that begin with "send-": it could not be sent.
 	Dropped map[string]uint64
 	// Full says that this host serves so many flows that peers redirect no more to it.

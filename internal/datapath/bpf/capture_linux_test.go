@@ -17,6 +17,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // eachFamily runs a test over IPv4 and IPv6, attached by TCX and by clsact.
@@ -142,6 +143,25 @@ func TestBlindSYNDoesNotMoveLocalConnection(t *testing.T) {
 		after, err := e.dp.Stats()
 		require.NoError(t, err)
 		require.Equal(t, before.CapturedSYN, after.CapturedSYN)
+		require.Empty(t, e.take())
+	})
+}
+
+// The engine does not know this host's connections, and would give their ports to a peer.
+func TestSYNInFragmentsDoesNotMoveLocalConnection(t *testing.T) {
+	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
+		to := netip.AddrPortFrom(a, port)
+		serveEcho(t, w.a, to.String())
+		c := dial(t, w.client, to)
+		echo(t, c, 1000)
+		e.requireOnlySYN(t)
+		firstFragment := func(from netip.AddrPort) []byte {
+			return disguise{firstLen: 24}.packets(header.ProtoTCP, from, to)[0]
+		}
+		control := firstFragment(netip.AddrPortFrom(client, 1))
+		send(t, w.client, firstFragment(addrPort(c.LocalAddr())), control)
+		require.Equal(t, control, e.await(t, 1)[0].Data())
+		echo(t, c, 1000)
 		require.Empty(t, e.take())
 	})
 }

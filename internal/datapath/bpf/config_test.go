@@ -53,7 +53,7 @@ func TestEndpoints(t *testing.T) {
 		{v6, protocolTCP, 80, false}: "web", {v6, protocolTCP, 81, false}: "web",
 		{v4, protocolUDP, 65535, false}: "game",
 		{v4, protocolTCP, 0, true}:      "web", {v4, protocolUDP, 0, true}: "game",
-		{v6, protocolTCP, 0, true}: "web", {v6, protocolDestOpts, 0, true}: "web",
+		{v6, protocolTCP, 0, true}: "web", {v6, protocolHidden, 0, true}: "web",
 	}, set)
 
 	_, err = endpoints([]dpr.Service{

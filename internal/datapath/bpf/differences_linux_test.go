@@ -3,7 +3,6 @@ package bpf
 import (
 	"bytes"
 	"net/netip"
-	"regexp"
 	"slices"
 
 	"github.com/carom-dpr/carom/dpr"
@@ -179,9 +178,9 @@ var differences = []difference{
 		},
 	},
 	{
-		"long chains of headers",
-		"The verifier limits the programs to four headers of options and one of fragments, and in quotes to the latter. The engine skips all kinds.",
-		func(x *trial) bool { return x.hdr.Version == 6 && x.isTooDeep() && x.ignored(x.bpf) },
+		"extension headers in quotes",
+		"In the packet that an ICMP error quotes, the programs skip only a fragment header. Servers send no others.",
+		func(x *trial) bool { return x.hdr.Version == 6 && x.quotesExtensions() && x.ignored(x.bpf) },
 	},
 	{
 		"the MSS in odd SYNs",
@@ -222,28 +221,16 @@ func (x *trial) ignored(sent []output) bool {
 	return x.unchanged(sent) || x.fromTunnel() && len(sent) == 0
 }
 
-// isTooDeep reports whether an IPv6 packet or its quote has extension headers that the programs do not skip.
-func (x *trial) isTooDeep() bool {
-	var chain []byte
-	for next, at := x.packet[6], header.IPv6Len; at < int(x.hdr.L4); {
-		size := 8 + 8*int(x.packet[at+1])
-		chain = append(chain, next)
-		if next == header.ProtoFragment {
-			size = header.IPv6FragmentLen
-		}
-		next, at = x.packet[at], at+size
-	}
+// quotesExtensions reports whether an ICMPv6 error quotes other extension headers than one fragment header.
+func (x *trial) quotesExtensions() bool {
 	var quote header.Packet
-	if body := x.packet[min(int(x.hdr.L4)+header.ICMPLen, len(x.packet)):]; x.hdr.IsICMPError() && quote.ParseQuote(body) == header.OK {
-		if quote.L4 > header.IPv6Len && (body[6] != header.ProtoFragment || quote.L4 > header.IPv6Len+header.IPv6FragmentLen) {
-			return true
-		}
+	body := x.packet[min(int(x.hdr.L4)+header.ICMPLen, len(x.packet)):]
+	if !x.hdr.IsICMPError() || quote.ParseQuote(body) != header.OK {
+		return false
 	}
-	return !skippedChains.Match(chain)
+	isOnlyFragment := body[6] == header.ProtoFragment && quote.L4 == header.IPv6Len+header.IPv6FragmentLen
+	return quote.L4 > header.IPv6Len && !isOnlyFragment
 }
-
-// skippedChains matches the numbers of headers: hop-by-hop options are 0, a fragment is 44, destination options are 60.
-var skippedChains = regexp.MustCompile(`^[\x00\x3c]{0,4}(\x2c\x3c?)?$`)
 
 // replyModeChanged reports whether a peer has asked for another reply mode than before, and not only in a SYN.
 func (x *trial) replyModeChanged() bool {

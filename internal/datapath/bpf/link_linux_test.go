@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab"
 )
 
@@ -61,17 +62,16 @@ func TestExtensionHeaders(t *testing.T) {
 		kinds = append(kinds, byte(layers.IPProtocolTCP))
 		var chain []byte
 		for _, next := range kinds[1:] {
-			chain = append(chain, next, 0, 1, 4, 0, 0, 0, 0) // one padding option
+			chain = append(chain, next, 0, 0, 0, 0, 0, 0, 0) // padding, or no segments left
 		}
 		return packet(t, w.client.Addr6(), w.a.Addr6(), layers.IPProtocol(kinds[0]), payload(append(chain, tcp...)))
 	}
 	send(t, w.client,
-		options(60, 60, 60, 60, 60), // more than the program walks
-		options(43),                 // routing
+		options(60, 60, 60, 60, 60, 60, 60, 60, 60), // one too many
+		options(43), // routing
 		options(0, 60),
-		options(60, 60, 60, 60))
-	require.Len(t, e.await(t, 2), 2)
-	stats, err := e.dp.Stats()
-	require.NoError(t, err)
-	require.Equal(t, uint64(2), stats.CapturedSYN)
+		options(60, 60, 60, 60, 60, 60, 60, 60))
+	require.Len(t, e.await(t, 3), 3)
+	stats := e.awaitStats(t, "one is dropped", func(s datapath.Stats) bool { return s.Dropped["malformed"] == 1 })
+	require.Equal(t, uint64(3), stats.CapturedSYN)
 }

@@ -223,28 +223,29 @@ func checksumCarries(t *testing.T, k *runner, s testAddrs) {
 	k.check(t, k.progs.objects.Ingress, []packetCase{{"inner and outer", b, "redirect, offloaded", out()}})
 }
 
-// Malformed packets and packets for no service are left alone, whatever the map contains.
+// Malformed packets are dropped if they may be for a service, whatever the map contains. Others are left alone.
 func malformedPackets(t *testing.T, k *runner, s testAddrs) {
 	defer k.install(t, s, tunnelAndBackPeer)()
 	whole := dprtest.TCP(s.client, s.own, withIPv4Options(s, data))
 	about := errorAbout(s, dprtest.TCP(s.own, s.client, data))
-	long := dprtest.TCP(s.client, s.own, dprtest.Options{Extensions: slices.Repeat([]dprtest.Extension{dprtest.DestOpts(8)}, 5)})
-	var list []packetCase
-	for name, b := range map[string][]byte{
-		"cut in the TCP header":    cut(whole, len(data.Payload)+1),
-		"cut in the UDP header":    cut(dprtest.UDP(s.client, s.game, dprtest.Options{}), 1),
-		"cut in the ICMP header":   about[:len(about)/2-1],
-		"cut in the quoted header": cut(about, dprtest.ShortQuote+1),
-		"cut in the quoted ports":  cut(about, dprtest.ShortQuote-3),
-	} {
-		list = append(list, packetCase{name, b, "pass, not service", nil})
+	list := []packetCase{
+		{"cut in the TCP header", cut(whole, len(data.Payload)+1), malformed, nil},
+		{"cut in the UDP header", cut(dprtest.UDP(s.client, s.game, dprtest.Options{}), 1), malformed, nil},
+		{"cut, for another port", cut(dprtest.UDP(s.client, s.own, dprtest.Options{}), 1), leftAlone, nil},
+		{"cut in the ICMP header", about[:len(about)/2-1], leftAlone, nil},
+		{"cut in the quoted header", cut(about, dprtest.ShortQuote+1), leftAlone, nil},
+		{"cut in the quoted ports", cut(about, dprtest.ShortQuote-3), leftAlone, nil},
 	}
 	if s.own.Addr().Is4() {
 		short := slices.Clone(whole)
 		short[0] = 0x44
-		list = append(list, packetCase{"header shorter than it is", short, "pass, not service", nil})
+		list = append(list, packetCase{"header shorter than it is", short, leftAlone, nil})
 	} else {
-		list = append(list, packetCase{"more extension headers than the program reads", long, "pass, not service", nil})
+		long := dprtest.Options{Extensions: slices.Repeat([]dprtest.Extension{dprtest.DestOpts(8)}, header.MaxExtHeaders+1)}
+		elsewhere := netip.AddrPortFrom(s.client.Addr().Next(), port)
+		list = append(list,
+			packetCase{"too many extension headers", dprtest.TCP(s.client, s.own, long), malformed, nil},
+			packetCase{"too many extension headers, for another address", dprtest.TCP(s.client, elsewhere, long), leftAlone, nil})
 	}
 	k.check(t, k.progs.objects.Ingress, list)
 }

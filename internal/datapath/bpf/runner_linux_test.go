@@ -96,7 +96,7 @@ func newRunner(t testing.TB, family int, changes ...func(*Config)) *runner {
 var statNames = [...]string{
 	"not service", "local", "offloaded", "from peer", "captured SYN", "captured other", "fail open", "limited SYN", "tagged",
 	"peer gone", "no entry", "unknown peer", "bad cookie", "unsolicited", "to client", "held", "table full", "port changed",
-	"no interface", "forged reply",
+	"no interface", "forged reply", "malformed",
 }
 
 // Verdicts of programs (linux/pkt_cls.h).

@@ -264,6 +264,7 @@ func (s *diffHost) edgeCases(family int) (all []script) {
 	}
 	list = append(list, dprtest.TooBig(at.client.Addr(), dprtest.TCP(at.peer[dpr.L2], at.client, data), 1280, dprtest.ShortQuote))
 	list[len(list)-1] = withChecksums(replaceAddr(list[len(list)-1], 0, at.peer[dpr.L2].Addr(), at.own.Addr()))
+	list = append(list, dprtest.TooBig(at.client.Addr(), dprtest.TCP(at.own, at.client, withOptions(at, data)), 1280, dprtest.LongQuote))
 	flagged := dprtest.TCP(at.client, at.peer[dpr.TunnelAndBack], data)
 	flagged = append(gueHead(peer, own, flagged, true), flagged...)
 	flagged[3] = 1

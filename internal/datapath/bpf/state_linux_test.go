@@ -235,8 +235,7 @@ func lateSYN(t *testing.T, k *runner, s testAddrs) {
 	f := dpr.FlowRecord{Service: "web", Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}, Peer: l2Peer, State: flowstate.Established}
 	k.flows.Install(&f)
 	e.write(t, dprtest.TCP(s.client, s.own, data))
-	e.write(t, segmentFragments(s.client, s.own, syn)[0])
-	require.True(t, k.flows.Find(&f), "only a whole SYN counts")
+	require.True(t, k.flows.Find(&f), "only a SYN counts")
 	e.write(t, dprtest.TCP(s.client, s.own, dprtest.Options{Flags: dprtest.SYN, Seq: f.ISN - 1}))
 	require.True(t, k.flows.Find(&f), "the flow was installed for the ACK after this SYN")
 
@@ -246,6 +245,11 @@ func lateSYN(t *testing.T, k *runner, s testAddrs) {
 	require.Equal(t, before, k.counts(t)[captured], "nothing returns to the engine")
 	e.write(t, dprtest.TCP(s.client, s.own, syn))
 	require.False(t, k.flows.Find(&f))
+	f.State = flowstate.Embryonic
+	k.flows.Install(&f)
+	require.True(t, k.flows.Find(&f))
+	e.write(t, segmentFragments(s.client, s.own, syn)[0])
+	require.False(t, k.flows.Find(&f), "a SYN in fragments takes no connection from this host, either")
 	require.Equal(t, []int32{live, open}, []int32{count.Live.Load(), count.Open.Load()})
 }
 

@@ -239,12 +239,19 @@ static __always_inline struct service *lookup_service(struct packet *p, struct a
 	return lookup_addr_or_prefix(&services, &key.addr);
 }
 
-/* lookup_any_service returns one of this host's services at a fragment's address, whatever its port is. */
+/* lookup_any_service returns one of this host's services at a packet's address, whatever its port is. */
 static __always_inline struct service *lookup_any_service(struct packet *p)
 {
 	struct endpoint key = {.addr = p->flow.frontend, .protocol = p->flow.protocol, .fragment = 1};
 
 	return lookup_addr_or_prefix(&services, &key.addr);
+}
+
+/* lookup_possible_service returns the service that a packet is for, or one that it may be for if its ports are
+ * unknown. */
+static __always_inline struct service *lookup_possible_service(struct packet *p)
+{
+	return p->flow.frontend_port ? lookup_service(p, &p->flow.frontend) : lookup_any_service(p);
 }
 
 /* lookup_source_service returns the service of this host that the packet comes from, if any. For an ICMP
@@ -514,6 +521,19 @@ static __always_inline int pass_not_service(struct packet *p)
 	return pass(STAT_NOT_SERVICE);
 }
 
+/* pass_unless_for_service returns the verdict for a packet that cannot take the way of a flow. If the stack might
+ * give it to a service, it is dropped: the stack would act on it although a peer may serve its flow. A later
+ * fragment reaches nobody without its first one. */
+static __always_inline int pass_unless_for_service(struct packet *p)
+{
+	const __u8 protocol = p->flow.protocol;
+	const int may_have_ports = protocol == IPPROTO_TCP || protocol == IPPROTO_UDP || protocol == PROTOCOL_HIDDEN;
+
+	if (may_have_ports && has_own_header(p) && lookup_possible_service(p))
+		return drop(STAT_MALFORMED);
+	return pass(STAT_NOT_SERVICE);
+}
+
 /* deliver_to_stack passes a translated packet to the stack, on an interface. A bridge may have shown the
  * packet to netfilter already, with its outer tuple, so there it is always received anew. */
 static __always_inline int deliver_to_stack(struct __sk_buff *skb, __u32 ifindex)
@@ -642,14 +662,15 @@ static __always_inline int capture_new_flow(struct __sk_buff *skb, struct packet
 	return pass(STAT_FAIL_OPEN); /* its process has just ended */
 }
 
-/* bypasses_engine tells whether a packet of an unknown flow goes straight to the stack. */
+/* bypasses_engine tells whether a packet of an unknown flow goes straight to the stack. The engine does not know
+ * this host's connections, and would take a SYN on the ports of one for a new flow, also in a first fragment. */
 static __always_inline int bypasses_engine(struct __sk_buff *skb, struct packet *p)
 {
-	if (p->flow.protocol != IPPROTO_TCP || p->fragment)
-		return p->quote_off != 0;
-	if (!is_syn(p))
+	if (is_syn(p))
+		return is_served_here(skb, p);
+	if (p->quote_off)
 		return 1;
-	return is_served_here(skb, p);
+	return p->flow.protocol == IPPROTO_TCP && !p->fragment;
 }
 
 /* came_by_other_interface tells whether a packet came by another interface than the one that has its address.
@@ -779,14 +800,15 @@ static __always_inline int classify(struct __sk_buff *skb, struct packet *p)
 	if (skb->mark == MARK_REINJECTED)
 		return handle_reinjected(skb, p);
 	/* Frames for other hosts are seen here too. */
-	if (skb->pkt_type != PACKET_HOST)
+	if (skb->pkt_type == PACKET_OTHERHOST)
 		return TC_ACT_UNSPEC;
 	/* So are frames of VLANs, before they get to their own interface. A priority tag
 	 * names no VLAN. The kernel has removed the outermost tag from the frame. */
 	if (skb->vlan_present && (skb->vlan_tci & VLAN_VID_MASK || is_vlan_proto(skb->protocol)))
 		return pass(STAT_TAGGED);
-	if (!parse_packet(skb, p))
-		return pass(STAT_NOT_SERVICE);
+	/* All hosts get a broadcast or multicast frame, so none may forward it. But UDP would accept it. */
+	if (!parse_packet(skb, p) || skb->pkt_type != PACKET_HOST)
+		return pass_unless_for_service(p);
 	if (is_tunnel_packet(p)) {
 		from = gue_decap(skb, p, &verdict);
 		return from ? handle_tunnelled(skb, p, from->peer) : verdict;
@@ -794,7 +816,7 @@ static __always_inline int classify(struct __sk_buff *skb, struct packet *p)
 	r = get_router();
 	/* While the engine runs it gets all fragments that may be for a service, and puts them in order. */
 	may_forward = !p->fragment || !heartbeat_fresh(r);
-	s = p->fragment == FRAG_LATER && !p->flow.frontend_port ? lookup_any_service(p) : lookup_service(p, &p->flow.frontend);
+	s = p->fragment == FRAG_LATER ? lookup_possible_service(p) : lookup_service(p, &p->flow.frontend);
 	if (!s && p->fragment == FRAG_FIRST)
 		show_first_fragment(skb, p, r);
 	find_entry_peer(skb, p, s);
@@ -870,7 +892,7 @@ static __always_inline int undo_late_redirect(struct __sk_buff *skb, struct pack
 {
 	struct flow *f;
 
-	if (p->flow.protocol != IPPROTO_TCP || p->fragment || p->quote_off || !is_syn(p) || !is_served_here(skb, p))
+	if (!is_syn(p) || !is_served_here(skb, p))
 		return 0;
 	f = bpf_map_lookup_elem(&flows, &p->flow);
 	if (!f || !f->peer)

@@ -24,6 +24,7 @@ enum stat {
 	STAT_PORT_CHANGED,
 	STAT_NO_INTERFACE,
 	STAT_FORGED_REPLY,
+	STAT_MALFORMED,
 	STAT_MAX,
 };
 
@@ -35,7 +36,7 @@ struct {
 } stats SEC(".maps");
 
 /* An endpoint of a service. If fragment is set it stands for all ports, since only the
- * first fragment of a datagram has ports. */
+ * first fragment of a datagram has ports. Each IPv6 address also has such an endpoint for PROTOCOL_HIDDEN. */
 struct endpoint {
 	struct addr addr;
 	__be16 port;

@@ -1,12 +1,17 @@
 /* SPDX-License-Identifier: BSD-2-Clause OR GPL-2.0-only */
 
-/* packet.h: reads as much of a packet's headers as the programs need. */
+/* packet.h: reads as much of a packet's headers as the programs need. It must find the same flow as the kernel
+ * and as package header; FuzzParsers and TestUnparsedPacketsReachNoService compare them. */
 
 #define IPV4_FRAGMENT 0x3fff /* more fragments, or an offset */
 #define IPV4_OFFSET 0x1fff
 #define IPV6_OFFSET 0xfff8
 #define IPV6_MORE 1
-#define MAX_EXTENSIONS 4 /* IPv6 extension headers that are skipped */
+#define PORTS_LEN 4
+#define MAX_EXTENSIONS 8 /* see header.MaxExtHeaders */
+
+/* The protocol of an IPv6 packet whose extension headers cannot be followed to their end. It may be TCP or UDP. */
+#define PROTOCOL_HIDDEN IPPROTO_DSTOPTS
 
 /* ICMP and ICMPv6 alike: 8 bytes, then the quoted packet (RFC 792, RFC 4443). */
 struct icmp {
@@ -80,6 +85,29 @@ static __always_inline long load_words(struct __sk_buff *skb, const __u32 off, v
 	return 0;
 }
 
+/* hide_from_verifier returns n, but makes the verifier lose what it knows about the value. The verifier
+ * walks the rest of a program once for each state that it can tell apart, which is most of the time that
+ * loading takes. Hidden values let it prune those states. */
+static __always_inline __u32 hide_from_verifier(struct __sk_buff *skb, __u32 n)
+{
+	asm volatile("*(u32 *)(%[skb] + %[cb]) = %[n]\n"
+		     "%[n] = *(u32 *)(%[skb] + %[cb])"
+		     : [n] "+r"(n) : [skb] "r"(skb), [cb] "i"(offsetof(struct __sk_buff, cb)));
+	return n;
+}
+
+/* received_length returns the length of an IP packet without the padding of its frame. */
+static __always_inline __u32 received_length(struct __sk_buff *skb, struct packet *p)
+{
+	const __u32 off = p->ipv4 ? offsetof(struct iphdr, tot_len) : offsetof(struct ipv6hdr, payload_len);
+	__be16 field = 0;
+
+	load_bytes(skb, off, &field, sizeof(field));
+	if (!field) /* a GSO packet of more than 64 KiB */
+		return skb->len - ETH_HLEN;
+	return bpf_ntohs(field) + (p->ipv4 ? 0 : sizeof(struct ipv6hdr));
+}
+
 static __always_inline void set_mapped_ipv4(struct addr *to, __be32 addr)
 {
 	to->word[0] = 0;
@@ -105,8 +133,16 @@ static __always_inline int has_own_header(struct packet *p)
 	return !p->quote_off && p->fragment != FRAG_LATER;
 }
 
-/* parse_transport reads the ports, and returns whether there are any. fixed_off is their offset in packets
- * without options. */
+/* parse_cut_ports reads the ports of a transport header that is cut off, and returns 0. They stay 0 if they
+ * are cut off, too. */
+static __always_inline int parse_cut_ports(struct __sk_buff *skb, struct packet *p, __u32 off)
+{
+	load_bytes(skb, off, &p->flow.client_port, PORTS_LEN);
+	return 0;
+}
+
+/* parse_transport reads the header of TCP or UDP, and returns whether there is a whole one. fixed_off is its
+ * offset in packets without options. */
 static __always_inline int parse_transport(struct __sk_buff *skb, struct packet *p, __u8 protocol, __u32 off,
 					   const __u32 fixed_off)
 {
@@ -116,14 +152,15 @@ static __always_inline int parse_transport(struct __sk_buff *skb, struct packet 
 	if (protocol == IPPROTO_TCP) {
 		if (off == fixed_off ? load_words(skb, fixed_off, &p->tcp, sizeof(p->tcp)) :
 				       load_bytes(skb, off, &p->tcp, sizeof(p->tcp)))
-			return 0;
+			return parse_cut_ports(skb, p, off);
 		p->flow.client_port = p->tcp.source;
 		p->flow.frontend_port = p->tcp.dest;
 		return 1;
 	}
-	if (protocol != IPPROTO_UDP ||
-	    (off == fixed_off ? load_words(skb, fixed_off, &udp, sizeof(udp)) : load_bytes(skb, off, &udp, sizeof(udp))))
+	if (protocol != IPPROTO_UDP)
 		return 0;
+	if (off == fixed_off ? load_words(skb, fixed_off, &udp, sizeof(udp)) : load_bytes(skb, off, &udp, sizeof(udp)))
+		return parse_cut_ports(skb, p, off);
 	p->flow.client_port = udp.source;
 	p->flow.frontend_port = udp.dest;
 	return 1;
@@ -215,52 +252,100 @@ static __always_inline int parse_ipv4(struct __sk_buff *skb, struct packet *p)
 	return parse_transport(skb, p, ip.protocol, p->l4_off, sizeof(ip));
 }
 
+/* The first 8 bytes of an IPv6 extension header. None is shorter. */
+union extension {
+	struct { __u8 next, length, routing_type, segments_left; };
+	struct fragment_header fragment;
+};
+
+/* is_extension tells whether a header is one that the kernel skips on its way to TCP or UDP. IPsec's are not:
+ * the kernel accepts them only with a key of this host, so no other host could serve such a packet. */
+static __always_inline int is_extension(__u8 header)
+{
+	return header == IPPROTO_HOPOPTS || header == IPPROTO_ROUTING || header == IPPROTO_FRAGMENT ||
+	       header == IPPROTO_DSTOPTS;
+}
+
+/* skip_extensions moves l4_off past the extension headers, of which next is the first, and returns the protocol
+ * there. That is IPPROTO_ROUTING if this host is only a stop on the packet's way. */
+static __always_inline __u8 skip_extensions(struct __sk_buff *skb, struct packet *p, __u8 next)
+{
+	const __u32 end = received_length(skb, p);
+	union extension ext;
+
+#pragma nounroll
+	for (int i = 0; i < MAX_EXTENSIONS; i++) {
+		if (p->l4_off + sizeof(ext) > end || load_bytes(skb, p->l4_off, &ext, sizeof(ext)))
+			break;
+		if (next == IPPROTO_ROUTING && ext.segments_left)
+			return IPPROTO_ROUTING;
+		if (next == IPPROTO_FRAGMENT) {
+			if (p->fragment)
+				break; /* a fragment within a fragment */
+			if (ext.fragment.offset & bpf_htons(IPV6_OFFSET))
+				p->fragment = FRAG_LATER;
+			else if (ext.fragment.offset & bpf_htons(IPV6_MORE)) /* or else it is a whole packet (RFC 6946) */
+				p->fragment = FRAG_FIRST;
+			p->frag_id = ext.fragment.id;
+			ext.length = 0; /* this header has a reserved byte there */
+		}
+		p->l4_off = hide_from_verifier(skb, p->l4_off + (ext.length + 1) * 8);
+		p->fragment = hide_from_verifier(skb, p->fragment);
+		next = ext.next;
+		if (!is_extension(next))
+			return next;
+		if (p->fragment == FRAG_LATER)
+			break; /* only the first fragment has the other headers */
+	}
+	return PROTOCOL_HIDDEN;
+}
+
 static __always_inline int parse_ipv6(struct __sk_buff *skb, struct packet *p)
 {
-	__u32 off = sizeof(struct ipv6hdr);
-	struct fragment_header frag;
-	struct ipv6_opt_hdr ext;
 	struct ipv6hdr ip;
-	__u8 next;
+	__u8 protocol;
+	int ok;
 
 	if (load_words(skb, 0, &ip, sizeof(ip)))
 		return 0;
 	__builtin_memcpy(&p->flow.frontend, &ip.daddr, sizeof(p->flow.frontend));
 	__builtin_memcpy(&p->flow.client, &ip.saddr, sizeof(p->flow.client));
-	if (is_ipv4(&p->flow.frontend) || is_ipv4(&p->flow.client))
-		return 0; /* it would pass for a packet of an IPv4 flow */
-	next = ip.nexthdr;
-	for (int i = 0; i < MAX_EXTENSIONS; i++) {
-		if (next != IPPROTO_HOPOPTS && next != IPPROTO_DSTOPTS)
-			break;
-		if (load_bytes(skb, off, &ext, sizeof(ext)))
-			return 0;
-		next = ext.nexthdr;
-		off += (ext.hdrlen + 1) * 8;
-	}
-	if (next == IPPROTO_FRAGMENT) {
-		if (load_bytes(skb, off, &frag, sizeof(frag)))
-			return 0;
-		if (frag.offset & bpf_htons(IPV6_OFFSET | IPV6_MORE)) /* or else it is a whole packet (RFC 6946) */
-			p->fragment = frag.offset & bpf_htons(IPV6_OFFSET) ? FRAG_LATER : FRAG_FIRST;
-		p->frag_id = frag.id;
-		next = frag.next;
-		off += sizeof(frag);
-		if (p->fragment != FRAG_LATER && next == IPPROTO_DSTOPTS) {
-			if (load_bytes(skb, off, &ext, sizeof(ext)))
-				return 0;
-			next = ext.nexthdr;
-			off += (ext.hdrlen + 1) * 8;
-		}
+	/* With a mapped address it would pass for a packet of an IPv4 flow. The kernel has no such address, but it
+	 * accepts datagrams from one, so then the ports are still needed. */
+	if (is_ipv4(&p->flow.frontend))
+		return 0;
+	p->l4_off = sizeof(ip);
+	protocol = ip.nexthdr;
+	if (is_extension(protocol)) {
+		protocol = hide_from_verifier(skb, skip_extensions(skb, p, protocol));
+		p->l4_off = hide_from_verifier(skb, p->l4_off);
+		p->fragment = hide_from_verifier(skb, p->fragment);
 	}
 	if (p->fragment == FRAG_LATER) {
-		p->flow.protocol = next;
-		return 1;
+		p->flow.protocol = protocol;
+		ok = 1;
+	} else if (protocol == IPPROTO_ICMPV6 && !p->fragment) {
+		ok = parse_icmpv6(skb, p, p->l4_off);
+	} else {
+		ok = parse_transport(skb, p, protocol, p->l4_off, sizeof(ip));
 	}
-	p->l4_off = off;
-	if (next == IPPROTO_ICMPV6 && !p->fragment)
-		return parse_icmpv6(skb, p, off);
-	return parse_transport(skb, p, next, off, sizeof(ip));
+	return ok && !is_ipv4((struct addr *)&ip.saddr);
+}
+
+/* check_first_fragment tells whether a first fragment has its whole transport header (RFC 7112; RFC 1858). The
+ * kernel cuts off a frame's padding, and a later fragment takes its place. So ports in the padding are
+ * forgotten. */
+static __always_inline int check_first_fragment(struct __sk_buff *skb, struct packet *p)
+{
+	const __u32 end = received_length(skb, p);
+
+	if (p->l4_off + PORTS_LEN > end) {
+		p->flow.client_port = 0;
+		p->flow.frontend_port = 0;
+	}
+	if (p->flow.protocol != IPPROTO_TCP)
+		return p->l4_off + sizeof(struct udphdr) <= end;
+	return p->l4_off + sizeof(struct tcphdr) <= end && p->l4_off + p->tcp.doff * 4 <= end;
 }
 
 /* Identifies a datagram that comes in fragments (RFC 791; RFC 8200, section 4.5). */
@@ -312,18 +397,8 @@ static __always_inline void track_fragment(struct packet *p)
 	p->flow.protocol = first->protocol;
 }
 
-/* hide_from_verifier returns n, but makes the verifier lose what it knows about the value. The verifier
- * walks the rest of a program once for each state that it can tell apart, which is most of the time that
- * loading takes. Hidden values let it prune those states. */
-static __always_inline __u32 hide_from_verifier(struct __sk_buff *skb, __u32 n)
-{
-	asm volatile("*(u32 *)(%[skb] + %[cb]) = %[n]\n"
-		     "%[n] = *(u32 *)(%[skb] + %[cb])"
-		     : [n] "+r"(n) : [skb] "r"(skb), [cb] "i"(offsetof(struct __sk_buff, cb)));
-	return n;
-}
-
-/* parse_packet fills in p, and returns whether the packet has a whole 5-tuple or is a fragment. */
+/* parse_packet fills in p, and returns whether the packet belongs to a flow or is a later fragment. If not, p->flow
+ * has as much of its tuple as is known; see pass_unless_for_service. */
 static __always_inline int parse_packet(struct __sk_buff *skb, struct packet *p)
 {
 	const __u8 zero = hide_from_verifier(skb, 0);
@@ -334,8 +409,11 @@ static __always_inline int parse_packet(struct __sk_buff *skb, struct packet *p)
 		ok = parse_ipv4(skb, p);
 	else if (skb->protocol == bpf_htons(ETH_P_IPV6))
 		ok = parse_ipv6(skb, p);
-	if (ok && p->fragment)
+	if (p->fragment) {
+		if (p->fragment == FRAG_FIRST)
+			ok = hide_from_verifier(skb, check_first_fragment(skb, p) & ok);
 		track_fragment(p);
+	}
 	p->quote_off = hide_from_verifier(skb, p->quote_off);
 	p->quote_l4_off = hide_from_verifier(skb, p->quote_l4_off);
 	p->flow.frontend.word[0] = hide_from_verifier(skb, p->flow.frontend.word[0]);
@@ -347,16 +425,4 @@ static __always_inline int parse_packet(struct __sk_buff *skb, struct packet *p)
 static __always_inline __u32 segment_end(struct packet *p, __u32 length)
 {
 	return bpf_ntohl(p->tcp.seq) + length - p->l4_off - p->tcp.doff * 4 + p->tcp.syn + p->tcp.fin;
-}
-
-/* received_length returns the length of an IP packet without the padding of its frame. */
-static __always_inline __u32 received_length(struct __sk_buff *skb, struct packet *p)
-{
-	const __u32 off = p->ipv4 ? offsetof(struct iphdr, tot_len) : offsetof(struct ipv6hdr, payload_len);
-	__be16 field = 0;
-
-	load_bytes(skb, off, &field, sizeof(field));
-	if (!field) /* a GSO packet of more than 64 KiB */
-		return skb->len - ETH_HLEN;
-	return bpf_ntohs(field) + (p->ipv4 ? 0 : sizeof(struct ipv6hdr));
 }
