@@ -113,7 +113,8 @@ type FlowRecord struct {
 	Proto Proto
 	// Peer serves the flow; 0 is this host.
 	Peer PeerID
-	// ISN is the sequence number of the client's SYN. During the handshake, a reset outside the window replaces it.
+	// ISN is the sequence number of the client's SYN. During the handshake, a reset outside the window replaces it,
+	// and so does a relayed reply that will cause such a reset.
 	ISN uint32
 	// State is Embryonic, Established or Closing for TCP, UDPNew or UDPFlow for UDP.
 	State flowstate.State

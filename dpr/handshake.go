@@ -20,6 +20,10 @@ import (
 // still be on its way to the client. So the client's ACK has the last word: if that is not for the next host's SYN-ACK,
 // the flow goes back. A SYN also goes elsewhere if the peer replies, but the client goes on repeating the SYN.
 //
+// An earlier connection on the same ports may answer a SYN. The client resets that connection, and its NAT takes the
+// reset for the end of the handshake. Only the client's next SYN makes the NAT track the ports again, and a connection
+// whose SYN-ACK comes before that breaks. So no timer sends a saved SYN in between.
+//
 // A SYN on the ports of a connection that has ended follows that connection, since its end may have been forged. If
 // its peer must get no new connections, the SYN waits until the peer has confirmed the end.
 //
@@ -29,8 +33,8 @@ import (
 //
 //	stage         repeated SYN  SYN-ACK      reset        ACK       timer
 //	sent          relayed (1)   replied (2)  refused (3)  free      -
-//	relayed       -             replied      refused (3)  free (4)  after 50 ms: relayedAgain
-//	relayedAgain  -             replied      refused (3)  free (4)  after 100 ms: next host, or sent if there is none
+//	relayed       -             replied      refused (3)  free (4)  after 50 ms: relayedAgain (7)
+//	relayedAgain  -             replied      refused (3)  free (4)  after 100 ms: next host, or sent if there is none (7)
 //	local         -             replied      refused (3)  free (4)  -
 //	replied       refused (6)   -            refused (3)  free (5)  -
 //	refused       -             -            refused (3)  free (4)  at once: next host
@@ -42,12 +46,14 @@ import (
 // and when that stage ends the SYN goes on, as a first one if the last connection is over.
 //
 //  1. If other clients have got through to the peer meanwhile, only the second repetition counts. The first repetition
-//     that follows a reset from the client is excused.
+//     that follows a reset from the client is excused, and leads to relayed only if the flow is relayed already.
+//     The second goes to the next host at once.
 //  2. Only if an earlier host was silent, so that the client's ACK has to be compared with this reply.
 //  3. If the reset is marked and there is a next host. Otherwise the reset reaches the client, and the stage is free.
 //  4. If a silent host may have replied after all, the ACK is dropped until the SYN-ACK comes, for a second at most.
 //  5. An ACK of that SYN-ACK is counted as a rescue. Any other sends the flow back to the silent host, if there is one.
 //  6. If the path is in doubt or ejected for its losses, or from the fourth repetition on; never after a silent host.
+//  7. If an earlier connection has answered the client's last SYN, or that SYN was another one: sent.
 
 // A stage says what a handshake waits for.
 type stage uint8
@@ -199,47 +205,62 @@ func (d *decider) reviseHandshake(p *Packet, j *job, b *binding) (consumed bool)
 	case b.State == flowstate.Embryonic && s != nil && s.stage == stageReplied:
 		return d.onLostReply(p, j, s)
 	case b.State == flowstate.Embryonic:
-		d.onRepeatedSYN(p, j, b, s)
+		return d.onRepeatedSYN(p, j, b, s)
 	case b.State == flowstate.Closing && to.count[j.key.Service].Quiesced.Load() != 0:
 		return d.onReusedPorts(p, j, b, s)
 	}
 	return false
 }
 
-// onRepeatedSYN relays a SYN that its client has repeated to the same peer, if it is time for that.
+// onRepeatedSYN relays a SYN that its client has repeated to the same peer, if it is time for that. It reports
+// whether it has consumed the packet.
 //
 // A client that gets a reply from an earlier connection on its ports resets that connection, and repeats its SYN (RFC
 // 9293, section 3.5.1). This repetition is no sign of loss. With BPF the engine may not see the reset, so both datapaths
-// store the sequence number of a reset outside the window as the flow's ISN. Only one repetition is excused, because the
-// peer may ignore resets in TIME_WAIT (RFC 1337), and then another host has to serve the client. A handshake that
-// loses its slot in the table starts over.
-func (d *decider) onRepeatedSYN(p *Packet, j *job, b *binding, s *handshake) {
+// store the sequence number of a reset outside the window as the flow's ISN. They do that as soon as they relay the
+// reply that will cause the reset, since a distant client's reset comes later than the timers. Only one repetition is
+// excused, because the peer may ignore resets in TIME_WAIT (RFC 1337), and then another host has to serve the client. A
+// handshake that loses its slot in the table starts over.
+func (d *decider) onRepeatedSYN(p *Packet, j *job, b *binding, s *handshake) (consumed bool) {
 	t, completed := &d.engine.handshakes, d.view.completedHandshakes(j.key, b.Peer)
 	followsReset := s != nil && j.hdr.Seq == s.isn && b.ISN != s.isn
 	if followsReset && !s.wasExcused {
 		s.wasExcused = true
-		return
+		if b.Relayed && s.stage == stageSent { // the reset has interrupted the watch
+			s.enter(stageRelayed, d.now)
+		}
+		return false
+	}
+	if s != nil && s.stage != stageSent {
+		return false
 	}
 	isAnother := j.hdr.Seq != b.ISN && !followsReset // a new attempt, or a forged one
-	if s == nil || s.stage == stageSent && (isAnother || s.host() != b.Peer) {
+	if s == nil || j.hdr.Seq != s.isn || s.host() != b.Peer {
 		s = t.saveSYN(p, j, d.now)
 		if s == nil {
-			return
+			return false
 		}
 		defer t.release(s)
 		s.tried.add(b.Peer)
 		s.completed = completed
 	}
-	if isAnother || s.stage != stageSent || j.hdr.Seq != s.isn {
-		return
+	if isAnother {
+		return false
 	}
 	s.retransmits = min(s.retransmits+1, maxRetransmits)
+	if followsReset {
+		stripSYNData(p, j.hdr, p.Bytes()[j.hdr.Len-j.hdr.PayloadLen:])
+		if d.leaveSilentHost(p, j, s, b) {
+			return true
+		}
+	}
 	// If others have got through meanwhile, the loss is most likely this client's own.
 	if shouldWait := completed != s.completed || d.view.peer(b.Peer).noRelay; shouldWait && s.retransmits < 2 {
-		return
+		return false
 	}
 	d.setRelayed(j, b)
 	s.enter(stageRelayed, d.now)
+	return false
 }
 
 // onLostReply gives a SYN to another host if the client has repeated it although this host has relayed the reply. It
@@ -400,6 +421,8 @@ func (d *decider) onTimer(p *Packet, j *job, entry *flowtable.Entry) {
 		d.dispatchSYN(p, j, s, d.peerOrLocal(s.next), s.silentHost != 0)
 	case b.Peer != s.host() || b.State != flowstate.Embryonic:
 		s.enter(stageFree, d.now)
+	case b.ISN != s.isn: // the client's NAT no longer expects a reply to the saved SYN
+		s.enter(stageSent, d.now)
 	case b.SeenReply: // the SYN-ACK waits in the engine's queue
 	case s.stage == stageRelayed, d.wasHeldUp(s):
 		s.enter(stageRelayedAgain, d.now)
@@ -414,12 +437,13 @@ func (d *decider) wasHeldUp(s *handshake) bool {
 	return d.now-s.wasDue > silentAfter/4 && d.now-s.since < maxWaitWhenHeldUp
 }
 
-// leaveSilentHost gives a SYN to another host. If there is none, the client's next repeated SYN tries the peer again.
-func (d *decider) leaveSilentHost(p *Packet, j *job, s *handshake, b *binding) {
+// leaveSilentHost gives a SYN to another host, and reports whether there is one. If not, the client's next repeated SYN
+// tries the peer again.
+func (d *decider) leaveSilentHost(p *Packet, j *job, s *handshake, b *binding) (hasLeft bool) {
 	next, found := d.chooseForRedispatch(j, s.tried.all(), true)
 	if !found {
 		s.enter(stageSent, d.now)
-		return
+		return false
 	}
 	if s.silentHost == 0 {
 		s.silentHost, s.silentCompleted = s.host(), s.completed
@@ -427,6 +451,7 @@ func (d *decider) leaveSilentHost(p *Packet, j *job, s *handshake, b *binding) {
 	d.count[redispatched]++
 	d.unbindFlow(j, b)
 	d.dispatchSYN(p, j, s, next, true)
+	return true
 }
 
 // onReusedPorts holds a SYN, and queries the peer whether the last connection on its ports is over.

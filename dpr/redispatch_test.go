@@ -53,6 +53,11 @@ func (h handshake) accept(isn uint32) []byte {
 // leaveH2 repeats the SYN, and returns it as it goes to the host after the silent h2.
 func (h handshake) leaveH2() dpr.Packet {
 	h.requireForward(h.send(syn, 1000, 0), "h2")
+	return h.leaveAfterRepeat()
+}
+
+// leaveAfterRepeat is leaveH2 for a SYN that h2 has got already.
+func (h handshake) leaveAfterRepeat() dpr.Packet {
 	h.send(syn, 1000, 0)
 	sent := h.after(160 * time.Millisecond)
 	require.Len(h.t, sent, 2)
@@ -178,10 +183,17 @@ func TestSYNAfterTheClientsResetIsNoSignOfLoss(t *testing.T) {
 		}},
 		"the sequence numbers are close": {near, func(h handshake) { h.requireForward(h.send(ack, 1001, 78), "h2") }},
 		"the next reply is lost":         {far, func(h handshake) { require.Equal(h.t, dpr.Relayed, h.send(syn, 1000, 0).Mode) }},
+		"the peer ignores resets, and no other host is left": {far, func(h handshake) {
+			h.setFlags(map[string]lb.Flags{"h1": lb.Unhealthy, "h3": lb.Unhealthy})
+			h.send(rst, far, 0)
+			h.requireForward(h.send(syn, 1000, 0), "h2")
+		}},
 		"the peer ignores resets": {far, func(h handshake) {
 			h.send(rst, far, 0)
-			require.Equal(h.t, dpr.Relayed, h.send(syn, 1000, 0).Mode)
-			require.Equal(h.t, dpr.ToStack, h.after(time.Second)[1].Verdict)
+			require.Equal(h.t, dpr.ToStack, h.send(syn, 1000, 0).Verdict)
+			require.Empty(h.t, h.after(time.Second))
+			h.fromNetwork(h.accept(1 << 30))
+			require.Equal(h.t, dpr.ToStack, h.send(ack, 1001, 1<<30+1).Verdict)
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -197,6 +209,59 @@ func TestSYNAfterTheClientsResetIsNoSignOfLoss(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A client resets an earlier connection that has answered its SYN. Its NAT then takes the handshake for ended, and breaks
+// a connection whose SYN-ACK comes before the client's next SYN.
+func TestNoSavedSYNFollowsTheClientsReset(t *testing.T) {
+	const earlierSeq = 1 << 30
+	answer := func(flags dprtest.Flags, acked uint32) func(h handshake) {
+		return func(h handshake) {
+			p := h.fromPeer("h2", dprtest.TCP(h.to, h.from, dprtest.Options{Flags: flags, Seq: 5, Ack: acked}))
+			require.Equal(h.t, dpr.ToNetwork, p.Verdict)
+		}
+	}
+	for name, tt := range map[string]struct {
+		event  func(h handshake)
+		goesOn bool
+	}{
+		"nothing happens":                  {func(handshake) {}, true},
+		"the peer answers a forged packet": {answer(ack, 1001), true},
+		"the client's reset comes":         {func(h handshake) { h.send(rst, earlierSeq, 0) }, false},
+		"an ACK is on its way":             {answer(ack, earlierSeq), false},
+		"an old SYN-ACK is on its way":     {answer(syn|ack, earlierSeq), false},
+	} {
+		for _, delay := range []time.Duration{0, 100 * time.Millisecond} {
+			t.Run(name+" after "+delay.String(), func(t *testing.T) {
+				eachFamily(t, func(t *testing.T, h handshake) {
+					h.send(syn, 1000, 0)
+					require.Equal(t, dpr.Relayed, h.send(syn, 1000, 0).Mode)
+					h.after(delay)
+					tt.event(h)
+					if tt.goesOn {
+						require.NotEmpty(t, h.after(time.Second))
+						return
+					}
+					require.Empty(t, h.after(time.Second))
+					h.requireForward(h.send(syn, 1000, 0), "h2")
+					h.fromPeer("h2", h.accept(77))
+					require.Empty(t, h.after(time.Second))
+					h.requireForward(h.send(ack, 1001, 78), "h2")
+					require.Equal(t, evidence.Tally{Relayed: 1}, h.rescues())
+				})
+			})
+		}
+	}
+}
+
+func TestNewAttemptDuringARescueIsRescued(t *testing.T) {
+	eachFamily(t, func(t *testing.T, h handshake) {
+		h.send(syn, 1<<30, 0)
+		h.send(syn, 1<<30, 0)
+		h.send(syn, 1000, 0)
+		require.Empty(t, h.after(time.Second), "the client has given up the saved SYN")
+		require.Equal(t, h.segment(syn, 1000, 0), new(h.leaveAfterRepeat()).Bytes())
+	})
 }
 
 func TestSYNLeavesAPeerWhoseRepliesAreLost(t *testing.T) {

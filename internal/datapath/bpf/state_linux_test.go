@@ -24,7 +24,8 @@ func TestProgramState(t *testing.T) {
 			name string
 			test func(*testing.T, *runner, testAddrs)
 		}{
-			{"flow states", flowStates}, {"counts of redirects", countsOfRedirects}, {"heartbeat", heartbeat},
+			{"flow states", flowStates}, {"replies in handshakes", repliesInHandshakes},
+			{"counts of redirects", countsOfRedirects}, {"heartbeat", heartbeat},
 			{"holding", holding}, {"late SYN", lateSYN}, {"GSO packets", gsoPackets},
 			{"probes", probesFromNodes}, {"reinjected", reinjectedPackets}, {"from the engine", packetsFromEngine}, {"tags", priorityTags},
 			{"paths", pathsToPeers}, {"offload", offloadRules},
@@ -124,6 +125,42 @@ func flowStates(t *testing.T, k *runner, s testAddrs) {
 			require.Equal(t, f, lookUp[datapathFlow](t, flows, &key))
 			require.Equal(t, live[tt.is], count.Load())
 			require.EqualValues(t, max(0, live[tt.is]-live[tt.was]), k.flows.Counters("", "web").PortReuses.Swap(0))
+		})
+	}
+}
+
+// A relayed reply from an earlier connection replaces the ISN, as the client's reset is going to.
+func repliesInHandshakes(t *testing.T, k *runner, s testAddrs) {
+	k.requireTunnel(t, s)
+	defer k.install(t, s, tunnelAndBackPeer)()
+	own, peer := k.tunnelEnds(tunnelAndBackPeer)
+	flows := k.progs.objects.Flows
+	key := keyOf(&dpr.FlowRecord{Proto: dpr.TCP, FlowKey: dpr.FlowKey{Client: s.client, Frontend: s.own}})
+	const isn, earlier = 100, 1 << 30
+	for name, tt := range map[string]struct {
+		state     uint32
+		flags     dprtest.Flags
+		ack, isn  uint32
+		seenReply uint8
+	}{
+		"SYN-ACK":                   {flowOpening, synFlag | ackFlag, isn + 1, isn, 1},
+		"answer to a forged packet": {flowOpening, ackFlag, isn + 1, isn, 0},
+		"earlier ACK":               {flowOpening, ackFlag, earlier, earlier, 0},
+		"earlier SYN-ACK":           {flowOpening, synFlag | ackFlag, earlier, earlier, 0},
+		"earlier reset":             {flowOpening, rstFlag | ackFlag, earlier, isn, 0},
+		"ACK while open":            {flowOpen, ackFlag, earlier, isn, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := lookUp[datapathFlow](t, flows, &key)
+			f.State = tt.state
+			f.ClientSeq = isn
+			f.SeenReply = 0
+			require.NoError(t, flows.Put(&key, &f))
+			reply := dprtest.TCP(s.own, s.client, dprtest.Options{Flags: tt.flags, Seq: 5, Ack: tt.ack})
+			k.expect(t, "redirect, to client", encapsulated(peer, own, reply, false))
+			f = lookUp[datapathFlow](t, flows, &key)
+			require.Equal(t, tt.isn, f.ClientSeq)
+			require.Equal(t, tt.seenReply, f.SeenReply)
 		})
 	}
 }

@@ -81,6 +81,14 @@ var handshakeSituations = []situation{
 	{name: "peer-drops-clients", warns: []string{logtest.Rescues}, hosts: 2, arrange: closeToClients("drop"), play: ejectAndReinstate},
 	{name: "peer-rejects-clients", warns: []string{logtest.Rescues}, hosts: 2, arrange: closeToClients("reject with icmpx admin-prohibited"), play: ejectAndReinstate},
 	{name: "peer-resets-clients", warns: []string{logtest.Rescues}, hosts: 2, arrange: closeToClients("reject with tcp reset"), play: ejectAndReinstate},
+	{
+		name: "half-open-at-peer", warns: []string{logtest.Rescues}, hosts: 2,
+		arrange: func(s *site) {
+			filterAtGateway("ip", "198.51.100.1")(s)
+			s.host(1).config["weight"] = "0"
+		},
+		play: reuseAbandonedPort,
+	},
 	{name: "late-syn-ack", warns: []string{logtest.Rescues}, hosts: 2, arrange: redirectAll, play: acceptLate},
 	{name: "late-syn-ack-third-host", warns: []string{logtest.Rescues}, arrange: redirectAll, play: acceptLate},
 	{
@@ -150,6 +158,30 @@ func (h *host) linkAddr() net.HardwareAddr {
 func redirectAll(s *site) {
 	s.configureAll("services", webRoundRobin)
 	s.host(1).config["weight"] = "0"
+}
+
+// reuseAbandonedPort gives up a handshake whose reply is lost, and dials from the same port again. The peer's half-open
+// connection answers the relayed SYN, and the client's reset ends the connection for its NAT, too.
+func reuseAbandonedPort(s *site) {
+	h1, port := s.host(1), 20000
+	await(s.t, "a handshake is abandoned", func() (string, bool) {
+		if s.control {
+			return "", true
+		}
+		port++
+		dialer := net.Dialer{Timeout: 300 * time.Millisecond, LocalAddr: &net.TCPAddr{Port: port}}
+		err := s.client.Do(func() error {
+			c, err := dialer.Dial("tcp", netip.AddrPortFrom(h1.frontend, 80).String())
+			if err != nil {
+				return err
+			}
+			return c.Close()
+		})
+		return fmt.Sprint(err), err != nil
+	})
+	c, err := s.dialFrom("tcp", port, h1)
+	require.NoError(s.t, err)
+	require.NoError(s.t, s.hold(c))
 }
 
 // acceptLate lets h2's SYN-ACKs reach their clients only after h1 has given the SYNs to another host. The clients

@@ -725,10 +725,14 @@ static __always_inline int relay_reply(struct __sk_buff *skb, struct packet *p, 
 	f = bpf_map_lookup_elem(&flows, &k);
 	if (!f || f->peer != sender || decrement_ttl(skb, p))
 		return drop(STAT_UNSOLICITED);
-	if (p->flow.protocol == IPPROTO_UDP)
+	if (p->flow.protocol == IPPROTO_UDP) {
 		flow_track_datagram(p, f, now_ticks());
-	if (p->tcp.syn)
+	} else if (f->state == FLOW_OPENING && is_from_earlier_connection(p, f)) {
+		f->many_syns = 1;
+		f->client_seq = bpf_ntohl(p->tcp.ack_seq); /* as the client's reset will; see flow_track_client */
+	} else if (p->tcp.syn) {
 		f->seen_reply = 1;
+	}
 	if (is_marked_reset(p) || ((p->tcp.syn || p->tcp.rst) && awaits_handshake(f)))
 		capture_handshake(skb);
 	return send_to_client(skb, p);

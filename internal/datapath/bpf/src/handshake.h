@@ -54,6 +54,13 @@ static __always_inline int awaits_handshake(struct flow *f)
 	return f->relayed && f->state == FLOW_OPENING;
 }
 
+/* is_from_earlier_connection tells whether a server's segment in a handshake acknowledges something else
+ * than the SYN. The client answers it with a reset. */
+static __always_inline int is_from_earlier_connection(struct packet *p, struct flow *f)
+{
+	return p->tcp.ack && !p->tcp.rst && bpf_ntohl(p->tcp.ack_seq) - f->client_seq - 1 >= SEQ_WINDOW;
+}
+
 /* may_redispatch tells whether a client's packet may make the engine choose again: it repeats a SYN,
  * continues a relayed handshake, or reuses its ports towards a quiesced host. */
 static __always_inline int may_redispatch(struct packet *p, struct flow *f)
