@@ -87,6 +87,8 @@ type FlowInfo struct {
 	// SeenReply says that this host serves the UDP flow and that this router has seen a reply. Unreplied says that no
 	// router has.
 	SeenReply, Unreplied bool
+	// ClientIdle is the time since the client's last datagram, if this host serves the UDP flow.
+	ClientIdle time.Duration
 	// Started is when its first packet came here, to within about a second. Only a node with the BPF datapath knows
 	// that, of the flows that it serves; otherwise it is zero.
 	Started time.Time
@@ -128,8 +130,9 @@ type FlowRecord struct {
 	Relayed bool
 	// SeenReply says that a SYN-ACK has passed this host, or that the serving host has seen a reply to a UDP flow.
 	SeenReply bool
-	// Unreplied is that of FlowInfo.
-	Unreplied bool
+	// Unreplied and ClientIdle are those of FlowInfo.
+	Unreplied  bool
+	ClientIdle time.Duration
 	// IsFirstNews says that a peer lists the flow in its first sync with a router that has inherited no flows.
 	IsFirstNews bool
 	// QUIC says that the engine must see a packet with each connection ID of the flow.
@@ -159,11 +162,12 @@ type Offload interface {
 	// SetRelayed sets Relayed for a flow whose handshake is not complete.
 	SetRelayed(f *FlowRecord)
 	// FindReply reports whether this host's server has replied to a UDP flow, or to a TCP flow whose handshake is not
-	// complete. isn is the sequence number of that SYN-ACK.
+	// complete. isn is the sequence number of that SYN-ACK. It sets f's Idle.
 	FindReply(f *FlowRecord) (isn uint32, hasReplied bool)
 	// Flows iterates over the flows, in no order. One that comes or goes meanwhile may be
 	// seen or not, and one that stays is seen once. It leaves out the flows of an earlier
-	// engine until their hosts are known to this one.
+	// engine until their hosts are known to this one. The Idle of a UDP flow leaves out the time before an engine was last
+	// away, in which the Offload may have had no clock.
 	Flows() iter.Seq[FlowRecord]
 	// Delete removes a flow, unless a new one has begun on its ports.
 	Delete(f *FlowRecord)

@@ -1,6 +1,7 @@
 package dpr
 
 import (
+	"math/bits"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
@@ -13,7 +14,7 @@ import (
 //
 //	view      Peer             Seq                       Word
 //	tcpFlow   serving host     the client's next byte    the client's ISN; later, the ACK of the server's FIN
-//	udpFlow   serving host     tag of its QUIC ID        a byte for each udpField
+//	udpFlow   serving host     tag of its QUIC ID        some bits for each udpField
 //	fragment  route.peer       -                         route.nat
 //	template  hash of a host   the time of its last use  hash of the proposed host
 
@@ -107,22 +108,40 @@ func (f tcpFlow) hasAckedFIN() (client, server bool) {
 // A udpFlow is the entry of a UDP flow. Only the serving host counts its datagrams, up to flowstate.SessionDatagrams.
 type udpFlow struct{ *flowtable.Entry }
 
-// A udpField is the position of a byte in a udpFlow's Word.
-type udpField uint8
+// A udpField is a mask of some bits in a udpFlow's Word.
+type udpField uint32
 
 const (
-	udpRequests udpField = 8 * iota
-	udpReplies
-	udpIDLen  // see FlowRecord.IDLen
-	udpNewIDs // see isNewID
-
-	// udpIdleBefore is for a flow that a peer serves, whose replies are not counted. It says for how many seconds the flow
-	// had been idle when a sync added it, until its next datagram.
-	udpIdleBefore = udpReplies
+	udpRequests udpField = 0x3 << 0
+	udpReplies  udpField = 0x3 << 2
+	udpIDLen    udpField = 0x1f << 4    // see FlowRecord.IDLen
+	udpNewIDs   udpField = 0xff << 9    // see isNewID
+	udpLastSent udpField = 0x7fff << 17 // the second of the client's last datagram, if this host serves it
 )
 
-func (f udpFlow) get(at udpField) uint8    { return uint8(f.Word >> at) }
-func (f udpFlow) set(at udpField, n uint8) { f.Word = f.Word&^(0xff<<at) | uint32(n)<<at }
+func (f udpFlow) get(field udpField) uint8 {
+	return uint8(f.Word & uint32(field) >> field.shift())
+}
+
+// set stores the field's highest value if n is higher.
+func (f udpFlow) set(field udpField, n uint8) { f.store(field, min(uint32(n), field.limit())) }
+
+func (f udpFlow) store(field udpField, n uint32) {
+	f.Word = f.Word&^uint32(field) | n<<field.shift()
+}
+
+func (field udpField) shift() int    { return bits.TrailingZeros32(uint32(field)) }
+func (field udpField) limit() uint32 { return uint32(field) >> field.shift() }
+
+// recordRequest notes the time of a client's datagram. now is in the table's milliseconds.
+func (f udpFlow) recordRequest(now uint32) { f.store(udpLastSent, now/1000&udpLastSent.limit()) }
+
+// clientIdle returns the time since recordRequest, to the second. It starts anew after nine hours.
+func (f udpFlow) clientIdle(now uint32) time.Duration {
+	const ahead = 4 // seconds by which a batch's clock may be later than now
+	seconds := (now/1000 + ahead - f.Word>>udpLastSent.shift()) & udpLastSent.limit()
+	return time.Duration(max(int(seconds)-ahead, 0)) * time.Second
+}
 
 // A UDP flow has no late packets, so that flag's bit says whether the server has replied.
 func (f udpFlow) hasReply() bool { return f.Flags()&flagLatePacket != 0 }

@@ -5,7 +5,6 @@ import (
 	"net/netip"
 	"time"
 
-	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/flow/flowtable"
 )
 
@@ -52,8 +51,11 @@ func (e Control) DescribeFlows(now time.Time) iter.Seq[FlowInfo] {
 			f, ok := e.view.Load().describeEntry(&entry)
 			if ok && e.hasInnerTuple(hostOf(&entry)) {
 				f.Inner = e.findInner(&entry.Key)
-				f.SeenReply = f.Proto == UDP && udpFlow{&entry}.hasReply()
-				f.Unreplied = f.Proto == UDP && udpFlow{&entry}.isUnreplied()
+			}
+			if flow := (udpFlow{&entry}); f.Proto == UDP && e.hasInnerTuple(hostOf(&entry)) {
+				f.SeenReply = flow.hasReply()
+				f.Unreplied = flow.isUnreplied()
+				f.ClientIdle = flow.clientIdle(e.millis(now))
 			}
 			f.Idle = e.idleTime(&entry, e.millis(now))
 			if ok && !yield(f) {
@@ -78,9 +80,6 @@ func (v *view) describeOffloaded(f *FlowRecord) FlowInfo {
 func (e *Engine) idleTime(entry *flowtable.Entry, now uint32) time.Duration {
 	idle := time.Duration(int32(now-entry.Touched())) * time.Millisecond
 	idle += time.Duration(entry.Renewals()) * e.schedule.Load().interval[entry.Class()] // each review touches the entry
-	if isUDP(stateOf(entry)) && entry.Peer() != 0 {
-		idle += time.Duration(udpFlow{entry}.get(udpIdleBefore)) * time.Second
-	}
 	return idle
 }
 
@@ -112,51 +111,6 @@ func (e *Engine) findInner(key *flowtable.Key) FlowKey {
 		return FlowKey{}
 	}
 	return e.view.Load().innerTuple(e.table.Twin(entry))
-}
-
-// AddFlow adds a flow that has begun without this engine: an earlier one had it, this host has taken over its entry
-// host's address, or the kernel has served it. Set FlowKey, Proto, State and Peer of f, and Inner and Relayed if the flow is
-// translated. Of a UDP flow, also set Unreplied if this host serves it, and otherwise Idle, SeenReply and IsFirstNews, which
-// decide whose record stays if the flow is known already. AddFlow fails if there is no such service or peer, if another flow has the inner tuple,
-// or if there is no room.
-func (e Control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
-	v := e.view.Load()
-	key, service := v.keyOf(f.Proto, f.FlowKey)
-	if service == nil || v.peer(f.Peer) == nil && !e.hasInnerTuple(f.Peer) {
-		return false
-	}
-	f.Service, f.QUIC = service.Name, service.activeBalancer().QUIC
-	return e.store.add(&callState{engine: e.Engine, view: v, millis: e.millis(now)}, f, &key)
-}
-
-// idleTolerance is by how much two hosts' idle times of a flow may differ although they stem from the same datagram.
-// BPF's clock ticks about once a second.
-const idleTolerance = 2 * time.Second
-
-// replaces reports whether a record that AddFlow gets is to replace the one that this host has. It is the only rule for
-// that, whichever store has the flow.
-func (f *FlowRecord) replaces(known *FlowRecord) bool {
-	if f.Peer == 0 || f.Peer == known.Peer {
-		return false
-	}
-	if f.Proto == TCP {
-		// If the chosen peer lost the client's SYN, the client may have come in by another host since.
-		return !known.isSettled()
-	}
-	// A host that has lost its records serves the flows of its peers by mistake, until it hears of them.
-	if f.IsFirstNews && known.Peer == 0 {
-		return true
-	}
-	// A flow that has moved is still listed by its former host. Its session is where it was answered last.
-	return f.SeenReply && f.Idle+idleTolerance < known.Idle
-}
-
-// isSettled reports whether the host that serves a TCP flow is known to have it, or is this one and will know soon.
-func (f *FlowRecord) isSettled() bool {
-	if f.State == flowstate.Unconfirmed {
-		return f.Peer == 0
-	}
-	return f.State == flowstate.Established || f.State == flowstate.Closing
 }
 
 // isInherited reports whether AddFlow has added a flow, and its sequence number is still unknown.

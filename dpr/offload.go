@@ -77,9 +77,16 @@ func (offloadStore) serveHere(d *decider, p *Packet, j *job) {
 	}
 }
 
-func (o offloadStore) add(_ *callState, f *FlowRecord, _ *flowtable.Key) bool {
+func (o offloadStore) add(_ *callState, f *FlowRecord, _ *flowtable.Key, replaces func(*FlowRecord) bool) bool {
 	known := FlowRecord{Proto: f.Proto, FlowKey: f.FlowKey}
-	if o.Find(&known) && f.replaces(&known) {
+	isKnown := o.Find(&known)
+	if !isKnown && f.Proto == UDP { // the kernel may serve it without the engine's choice
+		_, isKnown = o.FindReply(&known)
+	}
+	if isKnown && !replaces(&known) {
+		return true
+	}
+	if isKnown {
 		o.Delete(&known)
 	}
 	_, ok := o.Install(f)
@@ -105,6 +112,7 @@ type sweep struct {
 	began, lastBegan time.Duration // of this round and the last one, since epoch
 	lastEndedRound   time.Duration // when the last round began that queried ended flows
 	endedRound       time.Duration // the time since then for this round, or 0 if it makes no such queries
+	crowdedFor       time.Duration // for how long lasting UDP flows have filled half of the Offload, or 0
 	sawNew           bool          // the round has seen a flow that has just begun or ended
 	next             func() (FlowRecord, bool)
 	stop             func() // nil between rounds
@@ -125,6 +133,7 @@ func (o offloadStore) tick(at time.Time) {
 	}
 	if s.stop == nil {
 		s.begin(now)
+		s.measureCrowding(e.cfg.MaxFlows)
 		s.next, s.stop = iter.Pull(o.Flows())
 	}
 	w := e.schedule.Load()
@@ -159,6 +168,15 @@ func (s *sweep) begin(now time.Duration) {
 	s.lastBegan, s.began, s.sawNew, s.endedRound = s.began, now, false, 0
 	if !postpones {
 		s.lastEndedRound, s.endedRound = now, now-s.lastEndedRound
+	}
+}
+
+// measureCrowding updates crowdedFor at the start of a round.
+func (s *sweep) measureCrowding(maxFlows int) {
+	if int(s.last[flowstate.UDPFlow].Load()) > maxFlows/2 {
+		s.crowdedFor += s.began - s.lastBegan
+	} else {
+		s.crowdedFor = 0
 	}
 }
 

@@ -127,7 +127,8 @@ func (f *relatedHandler) adoptAnsweredFlow(h *header.Packet) {
 	}
 	tuple := FlowKey{Client: h.Destination(), Frontend: h.Source()}
 	if key, s := f.view.keyOf(UDP, tuple); s != nil && !f.view.foreign[key.Addr] {
-		tableStore{f.engine}.add(f.callState, &FlowRecord{Proto: UDP, FlowKey: tuple, State: flowstate.UDPNew}, &key)
+		never := func(*FlowRecord) bool { return false }
+		tableStore{f.engine}.add(f.callState, &FlowRecord{Proto: UDP, FlowKey: tuple, State: flowstate.UDPNew}, &key, never)
 		f.trackReply(&key, h)
 	}
 }

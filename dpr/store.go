@@ -2,7 +2,6 @@ package dpr
 
 import (
 	"iter"
-	"math"
 	"time"
 	"weak"
 
@@ -25,8 +24,8 @@ type flowStore interface {
 	hasReplied(d *decider, j *job) bool
 	// serveHere gives the packet of an unbound flow to this host's stack.
 	serveHere(d *decider, p *Packet, j *job)
-	// add stores a flow for Control.AddFlow.
-	add(c *callState, f *FlowRecord, key *flowtable.Key) bool
+	// add stores a flow for Control.AddFlow. If the flow is known, it asks replaces, and otherwise leaves it as it is.
+	add(c *callState, f *FlowRecord, key *flowtable.Key, replaces func(known *FlowRecord) bool) bool
 	// tick does the store's part of Engine.Tick.
 	tick(now time.Time)
 
@@ -67,13 +66,13 @@ func (s tableStore) bind(d *decider, p *Packet, j *job, peer PeerID, isRelayed b
 
 func (tableStore) serveHere(d *decider, p *Packet, j *job) { d.serveLocally(p, j, nil) }
 
-func (s tableStore) add(c *callState, f *FlowRecord, key *flowtable.Key) bool {
+func (s tableStore) add(c *callState, f *FlowRecord, key *flowtable.Key, replaces func(*FlowRecord) bool) bool {
 	e := s.engine
 	shard, entry := e.table.Find(key)
 	defer shard.Unlock()
 	if entry != nil {
 		known := FlowRecord{Peer: hostOf(entry), State: stateOf(entry), Idle: e.idleTime(entry, c.millis)}
-		if !f.replaces(&known) {
+		if !replaces(&known) {
 			return true
 		}
 		shard.Delete(entry)
@@ -104,8 +103,8 @@ func (s tableStore) add(c *callState, f *FlowRecord, key *flowtable.Key) bool {
 	if f.Peer != 0 || isOpenConnection { // a UDP flow that is served here may be a mere query
 		c.view.countOpen(entry)
 	}
-	if f.Peer != 0 && f.Proto == UDP {
-		udpFlow{entry}.set(udpIdleBefore, uint8(min(f.Idle/time.Second, math.MaxUint8)))
+	if f.Proto == UDP {
+		udpFlow{entry}.recordRequest(c.millis)
 	}
 	return true
 }

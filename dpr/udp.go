@@ -24,8 +24,6 @@ const (
 func (t tracker) trackDatagram(shard *flowtable.Shard, entry *flowtable.Entry) {
 	if entry.Peer() == 0 {
 		t.countDatagram(entry, udpRequests)
-	} else {
-		udpFlow{entry}.set(udpIdleBefore, 0)
 	}
 	state := flowstate.UDPFlow
 	if shard.FillsHalf(flowtable.Class(flowstate.UDPFlow)) {
@@ -45,7 +43,10 @@ func (t tracker) countDatagram(entry *flowtable.Entry, kind udpField) {
 	}
 	if kind == udpReplies {
 		flow.recordReply()
-	} else if flow.hasReply() && t.engine.idleTime(entry, t.millis) >= pause {
+	} else {
+		flow.recordRequest(t.millis)
+	}
+	if kind == udpRequests && flow.hasReply() && t.engine.idleTime(entry, t.millis) >= pause {
 		flow.set(udpRequests, 0)
 		flow.set(udpReplies, 0)
 		v.countClosed(entry)
@@ -76,13 +77,9 @@ func (e *Engine) reviewUDPEntry(entry *flowtable.Entry) (stays bool) {
 
 // reviewOffloadedUDP decides about an offloaded UDP flow. The Offload's own table of served flows counts the load.
 func (e *Engine) reviewOffloadedUDP(v *view, f *FlowRecord) {
-	s := &e.offloadSweep
-	facts := flowstate.UDPFacts{
-		State: f.State,
-		Idle:  min(f.Idle, s.began), // idle times count from this engine's start, since an Offload has no clock without one
-	}
-	if int(s.seen[flowstate.UDPFlow]) > e.cfg.MaxFlows/2 {
-		facts.State = flowstate.UDPNew // the other half is for TCP
+	facts := flowstate.UDPFacts{State: f.State, Idle: f.Idle}
+	if f.Age < e.offloadSweep.crowdedFor {
+		facts.State = flowstate.UDPNew // as in trackDatagram, the other half is for TCP
 	}
 	fate, _ := e.schedule.Load().udp.Review(facts)
 	isPeerRemoved := f.Peer != 0 && v.peer(f.Peer) == nil

@@ -114,7 +114,7 @@ type Datapath interface {
 	// SocketStates sets states[i] to the socket state of flows[i], which a peer has redirected here.
 	SocketStates(flows []dpr.FlowKey, states []flowstate.SocketState) error
 	// ServedFlows returns the flows that this host serves at the given frontend addresses, of peers and of its own. It
-	// fills in their Proto, Client, Frontend, State, Idle, SeenReply and Unreplied, and what else it knows. It walks all flows, so call it through
+	// fills in their Proto, Client, Frontend, State, Idle, and the fields for UDP, and what else it knows. It walks all flows, so call it through
 	// a FlowLister.
 	ServedFlows(peers, own []netip.Addr) ([]dpr.FlowRecord, error)
 	// ReleaseFlow stops counting a UDP session that this host serves and has never answered, since it is about to move.

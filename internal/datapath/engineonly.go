@@ -156,7 +156,8 @@ func (t *EngineOnly) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord
 			f.State = flowstate.Established
 		}
 		list = append(list, dpr.FlowRecord{
-			Proto: f.Proto, FlowKey: f.FlowKey, Inner: f.Inner, State: f.State, Idle: f.Idle, SeenReply: f.SeenReply, Unreplied: f.Unreplied,
+			Proto: f.Proto, FlowKey: f.FlowKey, Inner: f.Inner, State: f.State, Idle: f.Idle,
+			SeenReply: f.SeenReply, Unreplied: f.Unreplied, ClientIdle: f.ClientIdle,
 		})
 	}
 	return list, nil

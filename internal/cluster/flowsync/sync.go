@@ -23,9 +23,9 @@ type GroupKey struct {
 	Proto    dpr.Proto       `json:"proto"`
 	Frontend netip.AddrPort  `json:"frontend"`
 	State    flowstate.State `json:"state"`
-	// SeenReply and Idle are those of dpr.FlowRecord, and only for UDP. Idle is in seconds.
-	SeenReply bool `json:"replied,omitempty"`
-	Idle      int  `json:"idle,omitempty"`
+	// SeenReply and ClientIdle are those of dpr.FlowRecord, and only for UDP. ClientIdle is in seconds.
+	SeenReply  bool `json:"replied,omitempty"`
+	ClientIdle int  `json:"idle,omitempty"`
 }
 
 func groupFlows(flows []dpr.FlowRecord) (list []Group) {
@@ -34,7 +34,7 @@ func groupFlows(flows []dpr.FlowRecord) (list []Group) {
 		at := GroupKey{Proto: f.Proto, Frontend: f.Frontend, State: f.State}
 		if f.Proto == dpr.UDP {
 			at.SeenReply = f.SeenReply
-			at.Idle = int(f.Idle / time.Second)
+			at.ClientIdle = int(f.ClientIdle / time.Second)
 		}
 		groups[at] = append(groups[at], f.Client)
 	}
@@ -80,7 +80,7 @@ func (s *Syncer) Install(host string, flows []Group, frontends []netip.Addr) boo
 		for _, client := range g.Clients {
 			s.engine.Control().AddFlow(&dpr.FlowRecord{
 				Proto: g.Proto, FlowKey: dpr.FlowKey{Client: client, Frontend: g.Frontend}, State: g.State, Peer: peer,
-				SeenReply: g.SeenReply, Idle: time.Duration(max(g.Idle, 0)) * time.Second, IsFirstNews: isFirstNews,
+				SeenReply: g.SeenReply, ClientIdle: time.Duration(max(g.ClientIdle, 0)) * time.Second, IsFirstNews: isFirstNews,
 			}, now)
 		}
 	}

@@ -130,6 +130,7 @@ type datapathNatEntry struct {
 	Replies      uint16
 	Since        uint32
 	LastSeen     uint32
+	LastRequest  uint32
 	Ticket       uint32
 	OfferedSeq   uint32
 	Ifindex      uint32

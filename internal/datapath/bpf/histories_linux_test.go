@@ -2,6 +2,7 @@ package bpf
 
 import (
 	"net/netip"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -63,6 +64,19 @@ var udpHistories = map[string]func(f *flowHistory){
 			f.wait(20 * time.Second)
 		}
 		f.requireHost(0)
+	},
+
+	"a flow that sends while the router is frozen is not idle": func(f *flowHistory) {
+		f.begin(l2Peer, 2)
+		f.freeze(pastUDP, func() { f.requireHost(l2Peer) })
+		f.wait(10 * time.Second)
+		f.requireHost(l2Peer)
+	},
+	"nor is one that is served here": func(f *flowHistory) {
+		f.redirectHere(2)
+		f.freeze(pastUDP, func() { f.redirectHere(1) })
+		f.wait(10 * time.Second)
+		f.requireServed(flowstate.UDPFlow)
 	},
 
 	"a served flow lives as long as on its entry host": func(f *flowHistory) {
@@ -149,10 +163,21 @@ var udpHistories = map[string]func(f *flowHistory){
 	"a former host does not get a flow back": func(f *flowHistory) {
 		f.begin(l2Peer, 1)
 		f.wait(10 * time.Second)
-		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, SeenReply: true, Idle: 10 * time.Second})
+		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: 10 * time.Second})
 		f.requireHost(l2Peer)
 	},
-	"nor from this host": func(f *flowHistory) {
+	"nor do two former hosts": func(f *flowHistory) {
+		f.begin(0, 2)
+		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute})
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: pastUDPNew})
+		f.requireHost(0)
+	},
+	"a standby gives a flow to the later of two peers": func(f *flowHistory) {
+		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute})
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: pastUDPNew})
+		f.requireHost(l2Peer)
+	},
+	"a former host takes no flow from this host": func(f *flowHistory) {
 		f.begin(0, 2)
 		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true})
 		f.requireHost(0)
@@ -171,17 +196,38 @@ var udpHistories = map[string]func(f *flowHistory){
 	},
 	"a host that has lost its records gives a flow back": func(f *flowHistory) {
 		f.begin(0, 5)
-		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, Idle: 5 * time.Second, IsFirstNews: true})
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: 5 * time.Second, IsFirstNews: true})
 		f.requireHost(l2Peer)
 	},
+	"also one that it has redirected": func(f *flowHistory) {
+		f.begin(tunnelAndBackPeer, 5)
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: 5 * time.Second, IsFirstNews: true})
+		f.requireHost(l2Peer)
+	},
+	"a flow that only its replies have kept is not taken": func(f *flowHistory) {
+		f.begin(0, 1)
+		for range 3 {
+			f.reply(1)
+			f.wait(20 * time.Second)
+		}
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute})
+		f.requireHost(0)
+	},
+	"a server that goes on sending does not make its flow seem recent": func(f *flowHistory) {
+		f.redirectHere(2)
+		f.wait(pastUDPNew)
+		f.reply(1)
+		require.InDelta(f.t, pastUDPNew, f.clientIdle(), float64(2*time.Second))
+	},
 	"of two peers the later one wins, if it comes second": func(f *flowHistory) {
-		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, SeenReply: true, Idle: time.Minute, IsFirstNews: true})
-		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, Idle: pastUDPNew, IsFirstNews: true})
+		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute, IsFirstNews: true})
+		f.requireHost(tunnelAndBackPeer)
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: pastUDPNew, IsFirstNews: true})
 		f.requireHost(l2Peer)
 	},
 	"of two peers the later one wins, if it comes first": func(f *flowHistory) {
-		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, Idle: pastUDPNew, IsFirstNews: true})
-		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, SeenReply: true, Idle: time.Minute, IsFirstNews: true})
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: pastUDPNew, IsFirstNews: true})
+		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute, IsFirstNews: true})
 		f.requireHost(l2Peer)
 	},
 }
@@ -325,6 +371,15 @@ func (f *flowHistory) wait(d time.Duration) {
 	}
 }
 
+// freeze lets time pass without the router's periodic work, and calls atEnd before that goes on.
+func (f *flowHistory) freeze(d time.Duration, atEnd func()) {
+	f.host.now = f.host.now.Add(d)
+	if f.usesBPF {
+		f.host.diff.router.origin += uint64(d)
+	}
+	atEnd()
+}
+
 // requireLoad requires a count of sessions, once the second has passed for which any new flow counts.
 func (f *flowHistory) requireLoad(want int32) {
 	f.t.Helper()
@@ -336,14 +391,27 @@ func (f *flowHistory) requireLoad(want int32) {
 	require.Equal(f.t, want, load)
 }
 
-// requireServed requires the states of the flows that this host would list in a peer's sync.
-func (f *flowHistory) requireServed(want ...flowstate.State) {
-	f.t.Helper()
+// listServed returns the flows that this host would list in a peer's sync.
+func (f *flowHistory) listServed() []dpr.FlowRecord {
 	flows, err := f.served.ServedFlows([]netip.Addr{f.foreign.Addr()}, nil)
 	require.NoError(f.t, err)
+	return flows
+}
+
+// clientIdle returns for how long the client of the only served flow has been silent.
+func (f *flowHistory) clientIdle() time.Duration {
+	if f.usesBPF {
+		return f.listServed()[0].ClientIdle
+	}
+	return slices.Collect(f.host.Control().DescribeFlows(f.host.now))[0].ClientIdle // ServedFlows reads the real clock
+}
+
+// requireServed requires the states of those flows.
+func (f *flowHistory) requireServed(want ...flowstate.State) {
+	f.t.Helper()
 	var states []flowstate.State
-	for i := range flows {
-		states = append(states, flows[i].State)
+	for _, flow := range f.listServed() {
+		states = append(states, flow.State)
 	}
 	require.Equal(f.t, want, states)
 }

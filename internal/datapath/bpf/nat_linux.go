@@ -258,7 +258,7 @@ func (e *datapathNatEntry) outer(inner *datapathFlowKey) datapathFlowKey {
 
 // idle returns the time since the last packet. now is in ticks.
 func (e *datapathNatEntry) idle(now uint32) time.Duration {
-	return time.Duration(max(int32(now-e.LastSeen), 0)) * tick
+	return ticksSince(e.LastSeen, now)
 }
 
 // isUnreplied reports whether the server has never replied to a UDP flow.

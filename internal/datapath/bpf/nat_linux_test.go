@@ -28,8 +28,9 @@ func TestUDPFlowGetsAPortWhenAllAreTaken(t *testing.T) {
 	const ports = 1<<16 - 1024
 	k := newRunner(t, 0, func(cfg *Config) { cfg.MaxFlows = 1 << 18 })
 	s := k.addrsOf(0)
-	k.advanceClock(3600) // so that each flow seems to have lasted, and is assured
-	k.runMany(t, ports, func(i int) []byte { return dprtest.UDP(withPort(s.client, uint16(1024+i)), s.game, data) })
+	k.runMany(t, 2*ports, func(i int) []byte { // the second datagram assures a flow
+		return dprtest.UDP(withPort(s.client, uint16(1024+i/2)), s.game, data)
+	})
 	require.EqualValues(t, ports, k.progs.nat.summary.AssuredUdp)
 	for i := range uint16(20) {
 		_, local := k.deliver(t, dprtest.UDP(withPort(s.client, 1024+i), withPort(s.peer[dpr.L2], s.game.Port()), data))
@@ -49,7 +50,7 @@ func TestNATTable(t *testing.T) {
 		}{
 			{"offered services", offeredServices}, {"changed counterpart", changedCounterpart}, {"counts", countsOfConnections},
 			{"forged packets", forgedPackets}, {"floods", floods}, {"conflicting socket", conflictingSocket}, {"full", fullTable},
-			{"sweep of connections", sweptConnections}, {"sweep of UDP flows", sweptUDPFlows}, {"queries", queries},
+			{"sweep of connections", sweptConnections}, {"queries", queries},
 			{"forgotten connections", forgottenConnections},
 		} {
 			k.setAge(0) // no entry ages, unless a part moves the clock
@@ -392,39 +393,6 @@ func forgottenConnections(t *testing.T, k *runner, s testAddrs) {
 	require.False(t, k.forgetEnded(k.progs.nat))
 	require.Equal(t, []bool{true, false}, []bool{direct.isKnown(), c.isKnown()})
 	require.True(t, k.forgetEnded(k.progs.nat))
-}
-
-// A UDP flow ends when it has been idle in both directions, and sooner if it was short.
-func sweptUDPFlows(t *testing.T, k *runner, s testAddrs) {
-	k.setTimeouts(dpr.Timeouts{UDPNew: 100 * tick, UDP: 1000 * tick})
-	game := withPort(s.peer[dpr.L2], 1000)
-	k.deliver(t, dprtest.UDP(s.client, game, data))
-	for range flowstate.SessionDatagrams { // either direction makes a session
-		k.deliver(t, dprtest.UDP(withPort(s.client, 1), game, data))
-		k.run(t, k.progs.objects.Egress, dprtest.UDP(s.game, s.client, data))
-	}
-	require.EqualValues(t, 2, k.live("game"))
-	k.sweepAfter(t, 40*tick)
-	for range 5 {
-		k.advanceClock(10)
-		k.deliver(t, dprtest.UDP(s.client, game, data))
-		require.EqualValues(t, 1, k.live("game"), "a port that is used again is no session")
-	}
-	k.deliver(t, dprtest.UDP(s.client, game, data))
-	k.deliver(t, dprtest.UDP(s.client, game, data))
-	require.EqualValues(t, 2, k.live("game"))
-	k.sweepAfter(t, 900*tick)
-	require.EqualValues(t, 1, k.live("game"))
-	k.run(t, k.progs.objects.Egress, dprtest.UDP(s.game, s.client, data))
-	k.sweepAfter(t, 999*tick)
-	require.EqualValues(t, 1, k.live("game"))
-
-	now := k.advanceClock(1)
-	_, sweepErr := k.sweep(k.progs.nat, now-1, now-1, now)
-	require.NoError(t, sweepErr)
-	require.EqualValues(t, 1, k.live("game"), "a router that has just started does not know how long it was idle")
-	k.sweepAfter(t, 0)
-	require.Zero(t, k.live("game"))
 }
 
 // Flow queries and listings use the outer tuple.

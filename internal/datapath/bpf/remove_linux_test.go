@@ -67,6 +67,7 @@ func TestCleanEnd(t *testing.T) {
 		"direct":                 {func(r *rig) { r.connect(r.host.Addr4()) }, false, 0, true},
 		"translated":             {func(r *rig) { r.connect(peer) }, true, 1, false},
 		"translated UDP":         {func(r *rig) { r.addNATEntry(client, peer, natUDP) }, true, 1, false},
+		"an answered datagram":   {func(r *rig) { r.addNATEntry(client, r.host.Addr4(), natUDP|natReplied) }, true, 0, false},
 		"without a socket":       {func(r *rig) { r.addNATEntry(client, peer, natAssured) }, false, 0, false},
 		"redirected":             {func(r *rig) { redirect(r, flowstate.Established) }, true, 1, true},
 		"redirected half closed": {func(r *rig) { redirect(r, flowstate.Closing) }, true, 0, false},

@@ -18,6 +18,9 @@ type routerState struct {
 	shared *datapathRouter
 	origin uint64 // the kernel's monotonic clock, in nanoseconds, at start
 	start  time.Time
+
+	// lastBeat is the time of this process's last heartbeat, and steadySince that of the first one after the last gap.
+	lastBeat, steadySince atomic.Uint64
 }
 
 func (r *routerState) open(m *ebpf.Map) error {
@@ -43,8 +46,29 @@ func monotonic() (uint64, error) {
 	return uint64(now.Nano()), wrap(err, "monotonic clock")
 }
 
+// longestGap is the longest time between two heartbeats for which the programs' clock counts as running.
+const longestGap = 5 * time.Second
+
 // writeHeartbeat uses Go's clock, which is the kernel's monotonic clock and needs no system call.
-func (r *routerState) writeHeartbeat() { atomic.StoreUint64(&r.shared.Heartbeat, r.now()) }
+func (r *routerState) writeHeartbeat() {
+	now := r.now()
+	atomic.StoreUint64(&r.shared.Heartbeat, now)
+	if time.Duration(now-r.lastBeat.Load()) > longestGap {
+		r.steadySince.Store(now)
+	}
+	r.lastBeat.Store(now)
+}
+
+// steadyFor returns for how long heartbeats have come without a gap. They are the programs' clock. So a flow that seems
+// to have been idle for longer may have sent all the time, while the router was stopped or frozen.
+func (r *routerState) steadyFor() time.Duration {
+	last := r.lastBeat.Load() // first, since steadySince is stored first
+	now := r.now()
+	if time.Duration(now-last) > longestGap {
+		return 0
+	}
+	return time.Duration(now - r.steadySince.Load())
+}
 
 // failOpen leaves SYNs to the kernel until a heartbeat that is later by d.
 func (r *routerState) failOpen(d time.Duration) {

@@ -84,7 +84,7 @@ func (dp *Datapath) SocketStates(flows []dpr.FlowKey, states []flowstate.SocketS
 }
 
 // ServedFlows returns the open flows that this host serves at the given frontends of peers, and at those of its
-// own. It fills in Proto, FlowKey, State, Idle, Inner, SeenReply and Unreplied, and Age as the time since the first packet.
+// own. It fills in Proto, FlowKey, State, Idle, Inner, the fields for UDP, and Age as the time since the first packet.
 func (dp *Datapath) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord, err error) {
 	dp.mu.Lock()
 	for _, a := range peers {
@@ -101,13 +101,20 @@ func (dp *Datapath) ServedFlows(peers, own []netip.Addr) (list []dpr.FlowRecord,
 				wanted = own
 			}
 			outer := e.outer(inner)
-			if state, open := e.state(); open && subnet.Covered(wanted, outer.Frontend.addr()) {
-				list = append(list, dpr.FlowRecord{
-					Proto: dpr.Proto(inner.Protocol), FlowKey: outer.decode(), State: state, Idle: e.idle(now),
-					Age:   max(time.Duration(int32(now-e.Since))*tick, time.Nanosecond), // 0 would mean unknown
-					Inner: inner.decode(), SeenReply: e.has(natUDP) && e.has(natReplied), Unreplied: e.isUnreplied(),
-				})
+			state, open := e.state()
+			if !open || !subnet.Covered(wanted, outer.Frontend.addr()) {
+				continue
 			}
+			f := dpr.FlowRecord{
+				Proto: dpr.Proto(inner.Protocol), FlowKey: outer.decode(), Inner: inner.decode(), State: state, Idle: e.idle(now),
+				Age: max(time.Duration(int32(now-e.Since))*tick, time.Nanosecond), // 0 would mean unknown
+			}
+			if f.Proto == dpr.UDP {
+				f.SeenReply = e.has(natReplied)
+				f.Unreplied = e.isUnreplied()
+				f.ClientIdle = ticksSince(e.LastRequest, now)
+			}
+			list = append(list, f)
 		}
 		return nil
 	})

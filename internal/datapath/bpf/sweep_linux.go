@@ -49,6 +49,7 @@ func (dp *Datapath) runSweeper(ctx context.Context) {
 func (dp *Datapath) sweep(t *natTable, start, last, now uint32) (due time.Duration, err error) {
 	running, sinceLast, timeouts := time.Duration(now-start)*tick, time.Duration(now-last)*tick, dp.timeouts.Load()
 	udp := flowstate.UDPTimeouts{New: timeouts.UDPNew, Flow: timeouts.UDP}
+	steadyFor := dp.router.steadyFor()
 	due = min(firstLookUp, udp.New, udp.Flow)
 	var keys []datapathFlowKey
 	var entries []datapathNatEntry
@@ -58,6 +59,7 @@ func (dp *Datapath) sweep(t *natTable, start, last, now uint32) (due time.Durati
 		switch {
 		case e.has(natUDP):
 			state, _ := e.state()
+			idle = min(idle, steadyFor)
 			var changesIn time.Duration
 			fate, changesIn = udp.Review(flowstate.UDPFacts{State: state, Idle: idle, Unreplied: e.isUnreplied()})
 			if fate != flowstate.Expire {

@@ -94,11 +94,12 @@ func TestFrames(t *testing.T) {
 		{"three tags", []uint32{serviceTag | 7, customerTag | 8, customerTag | 9}, false},
 		{"three priorities", []uint32{customerTag | priority, customerTag | priority, customerTag | priority}, false},
 	}
+	const dropped = 2 // the frames with several priority tags, which the kernel would give to the service
 	eachFamily(t, func(t *testing.T, w *topology, e *fakeEngine, a, client netip.Addr) {
 		f := newFramer(t, w, client, a)
 		f.send(t, 999, net.HardwareAddr{2, 0, 0, 0, 0, 9}) // flooded by the bridge
 		var want []int
-		tagged := 0
+		tagged := -dropped
 		for i, tt := range cases {
 			f.send(t, uint16(i+1), f.other, tt.tags...)
 			if tt.captured {
@@ -107,11 +108,14 @@ func TestFrames(t *testing.T) {
 				tagged++
 			}
 		}
-		stats := e.awaitStats(t, "all have come", func(s datapath.Stats) bool { return s.CapturedSYN+s.Tagged >= uint64(len(cases)) })
+		stats := e.awaitStats(t, "all have come", func(s datapath.Stats) bool {
+			return s.CapturedSYN+s.Tagged+s.Dropped["malformed"] >= uint64(len(cases))
+		})
 		f.send(t, 1000, f.other) // packets captured from the frames above would come first
 		require.ElementsMatch(t, append(want, 1000), sourcePorts(t, e.await(t, len(want)+1)))
 		require.EqualValues(t, len(want), stats.CapturedSYN)
 		require.EqualValues(t, tagged, stats.Tagged)
+		require.EqualValues(t, dropped, stats.Dropped["malformed"])
 	})
 }
 

@@ -705,6 +705,16 @@ static __always_inline int is_vlan_proto(__be16 protocol)
 	return protocol == bpf_htons(ETH_P_8021Q) || protocol == bpf_htons(ETH_P_8021AD);
 }
 
+/* has_inner_vlan tells whether the tag behind a priority tag names a VLAN. No honest frame has two priority tags.
+ * The kernel would remove them all, and give the packet to a service without showing it here again. */
+static __always_inline int has_inner_vlan(struct __sk_buff *skb)
+{
+	__be16 tci = 0;
+
+	load_bytes(skb, 0, &tci, sizeof(tci));
+	return bpf_ntohs(tci) & VLAN_VID_MASK;
+}
+
 /* is_probe_reply tells whether a packet is the reply to one of this host's own probes. */
 static __always_inline int is_probe_reply(struct packet *p)
 {
@@ -808,8 +818,10 @@ static __always_inline int classify(struct __sk_buff *skb, struct packet *p)
 		return TC_ACT_UNSPEC;
 	/* So are frames of VLANs, before they get to their own interface. A priority tag
 	 * names no VLAN. The kernel has removed the outermost tag from the frame. */
-	if (skb->vlan_present && (skb->vlan_tci & VLAN_VID_MASK || is_vlan_proto(skb->protocol)))
+	if (skb->vlan_present && skb->vlan_tci & VLAN_VID_MASK)
 		return pass(STAT_TAGGED);
+	if (skb->vlan_present && is_vlan_proto(skb->protocol))
+		return has_inner_vlan(skb) ? pass(STAT_TAGGED) : drop(STAT_MALFORMED);
 	/* All hosts get a broadcast or multicast frame, so none may forward it. But UDP would accept it. */
 	if (!parse_packet(skb, p) || skb->pkt_type != PACKET_HOST)
 		return pass_unless_for_service(p);

@@ -50,6 +50,7 @@ struct nat_entry {
 	__u32 client_fin;          /* the number that acknowledges the client's FIN */
 	__u16 requests, replies;   /* UDP: its datagrams, up to SESSION_DATAGRAMS */
 	__u32 since, last_seen;    /* ticks of its first and its last packet */
+	__u32 last_request;        /* UDP: the tick of its client's last datagram */
 	__u32 ticket;              /* identifies its latest item in an eviction queue */
 	__u32 offered_seq;         /* with NAT_OFFERED, the number that acknowledges that SYN-ACK */
 	__u32 ifindex;             /* that of its service when it began */
@@ -442,6 +443,7 @@ static __always_inline void nat_track_datagram(struct nat_summary *sum, struct n
 	const __u32 flags = e->flags;
 	const __u32 ending_pause = flags & NAT_SESSION ? SESSION_PAUSE_TICKS : QUERY_PAUSE_TICKS;
 
+	e->last_request = e->last_seen;
 	if (e->requests && sum->assured_udp < max_assured_udp)
 		*set |= NAT_ASSURED;
 	if (flags & NAT_REPLIED && pause >= ending_pause) {

@@ -1,0 +1,119 @@
+package dpr
+
+import (
+	"sync"
+	"time"
+
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+)
+
+// This file adds the flows that have begun without this engine, and has the only rule for whose record wins if there
+// are two, whichever store has the flow.
+
+// AddFlow adds a flow that has begun without this engine: an earlier one had it, this host has taken over its entry
+// host's address, or the kernel has served it. Set FlowKey, Proto, State and Peer of f, and Inner and Relayed if the flow is
+// translated. Of a UDP flow, also set Unreplied if this host serves it, and otherwise ClientIdle, SeenReply and
+// IsFirstNews, which decide whose record stays if the flow is known already. AddFlow fails if there is no such service or
+// peer, if another flow has the inner tuple, or if there is no room.
+func (e Control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
+	v := e.view.Load()
+	key, service := v.keyOf(f.Proto, f.FlowKey)
+	isHostKnown := v.peer(f.Peer) != nil || e.hasInnerTuple(f.Peer)
+	if service == nil || !isHostKnown {
+		return false
+	}
+	f.Service = service.Name
+	f.QUIC = service.activeBalancer().QUIC
+	var formerHost PeerID
+	if f.Proto == UDP && f.Peer != 0 {
+		var isBest bool
+		if formerHost, isBest = e.listings.add(f, e.clock(now)); !isBest {
+			return true
+		}
+	}
+	replaces := func(known *FlowRecord) bool { return f.replaces(known, formerHost) }
+	return e.store.add(&callState{engine: e.Engine, view: v, millis: e.millis(now)}, f, &key, replaces)
+}
+
+// idleTolerance is by how much two hosts' idle times of a flow may differ although they stem from the same datagram.
+// BPF's clock ticks about once a second.
+const idleTolerance = 2 * time.Second
+
+// replaces reports whether a new record is to replace the one that this host has. formerHost is a peer that has listed
+// the same UDP flow with less right, or 0.
+func (f *FlowRecord) replaces(known *FlowRecord, formerHost PeerID) bool {
+	if f.Peer == 0 || f.Peer == known.Peer {
+		return false
+	}
+	if f.Proto == TCP {
+		// If the chosen peer lost the client's SYN, the client may have come in by another host since.
+		return !known.isSettled()
+	}
+	// A router that has inherited no records has taken the flow for a new one.
+	isGuess := f.IsFirstNews
+	isOutdated := formerHost != 0 && known.Peer == formerHost
+	// The flow has moved while this host was away if a peer has answered it since.
+	hasMoved := f.SeenReply && f.ClientIdle+idleTolerance < known.Idle
+	return isGuess || isOutdated || hasMoved
+}
+
+// isSettled reports whether the host that serves a TCP flow is known to have it, or is this one and will know soon.
+func (f *FlowRecord) isSettled() bool {
+	if f.State == flowstate.Unconfirmed {
+		return f.Peer == 0
+	}
+	return f.State == flowstate.Established || f.State == flowstate.Closing
+}
+
+// listingTime is how long the engine remembers what peers have listed. By then all have responded to a sync.
+const listingTime = 30 * time.Second
+
+// listings remember which peers have lately listed which UDP flows. A flow that has moved is still listed by its former
+// host, and that host's list may come first. The flow's own record cannot tell, since the client's next datagram renews it.
+type listings struct {
+	mu      sync.Mutex
+	byFlow  map[FlowKey]listing
+	lastAdd time.Duration // on the engine's clock, like all times here
+}
+
+type listing struct {
+	peer       PeerID
+	isAnswered bool
+	lastSent   time.Duration // when the client's last datagram got there
+}
+
+// isBetterThan reports whether a listing is more likely than another to be that of the flow's session.
+func (l listing) isBetterThan(other listing) bool {
+	if l.isAnswered != other.isAnswered {
+		return l.isAnswered
+	}
+	return l.lastSent > other.lastSent
+}
+
+// add notes that a peer lists a flow, and reports whether that is the best listing so far. former is the peer whose
+// listing was that before, or 0.
+func (l *listings) add(f *FlowRecord, now time.Duration) (former PeerID, isBest bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	next := listing{peer: f.Peer, isAnswered: f.SeenReply, lastSent: now - f.ClientIdle}
+	best := l.byFlow[f.FlowKey]
+	hasRival := best.peer != 0 && best.peer != f.Peer
+	if hasRival && !next.isBetterThan(best) {
+		return 0, false
+	}
+	if l.byFlow == nil {
+		l.byFlow = make(map[FlowKey]listing)
+	}
+	l.byFlow[f.FlowKey] = next
+	l.lastAdd = now
+	return best.peer, true
+}
+
+// expire forgets all listings once the syncs are over.
+func (l *listings) expire(now time.Duration) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if now-l.lastAdd >= listingTime {
+		l.byFlow = nil
+	}
+}
