@@ -39,7 +39,10 @@ type fixture struct {
 }
 
 func newFixture(t *testing.T) *fixture {
-	engine, err := dpr.New(dpr.Config{MaxFlows: 2 * maxSolicited, Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{web.Addr(), other.Addr()}}}})
+	engine, err := dpr.New(dpr.Config{MaxFlows: 2 * maxSolicited, Services: []dpr.Service{
+		{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{web.Addr(), other.Addr()}},
+		{Name: "game", Proto: dpr.UDP, Port: 80, Addrs: own},
+	}})
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, engine.Close()) })
 	require.NoError(t, engine.Control().SetPeers([]dpr.Peer{{Name: "b"}, {Name: "c"}, {Name: "d"}}))
@@ -146,6 +149,21 @@ func TestWhatASyncInstalls(t *testing.T) {
 	flows := slices.Collect(f.engine.Control().DescribeFlows(time.Now()))
 	require.Len(t, flows, 1)
 	require.Equal(t, []any{client, web, "b"}, []any{flows[0].Client, flows[0].Frontend, flows[0].Peer})
+}
+
+// A new router serves its peers' UDP flows by mistake until they have listed them. Later it knows better than they do.
+func TestOnlyTheFirstListOverrules(t *testing.T) {
+	for isFirst, want := range map[bool]string{true: "b", false: ""} {
+		f := newFixture(t)
+		if !isFirst {
+			require.True(t, f.Install("b", nil, own))
+		}
+		local := dpr.FlowRecord{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: client, Frontend: web}, State: flowstate.UDPFlow}
+		require.True(t, f.engine.Control().AddFlow(&local, time.Now()))
+		listed := GroupKey{Proto: dpr.UDP, Frontend: web, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: 7}
+		require.True(t, f.Install("b", []Group{{listed, []netip.AddrPort{client}}}, own))
+		require.Equal(t, want, slices.Collect(f.engine.Flows())[0].Peer)
+	}
 }
 
 // A response may have 8 MiB. A longer one fails, and then none of its connections survive a takeover.

@@ -65,14 +65,14 @@ func (s *Syncer) Serve(ctx context.Context, frontends []netip.Addr, held Keys) (
 	return list, err
 }
 
-// Install gives the engine the flows that a peer serves, but only those of the requested frontends. It fails if the
-// engine does not know the peer.
+// Install gives the engine the flows that a peer serves, but only those of the requested frontends. It fails if there
+// are some, and the engine does not know the peer. An empty list counts as the peer's first, too.
 func (s *Syncer) Install(host string, flows []Group, frontends []netip.Addr) bool {
 	peer, now := s.engine.Control().PeerID(host), time.Now()
-	if peer == 0 { // which would mean that this host serves them
+	if peer == 0 && len(flows) > 0 { // which would mean that this host serves them
 		return false
 	}
-	isFirstNews := s.noteSync(host, frontends) && !s.datapath.HasInheritedFlows()
+	isFirstNews := s.noteSync(host) && !s.datapath.HasInheritedFlows()
 	for _, g := range flows {
 		if !g.isOpen() || !subnet.Covered(frontends, g.Frontend.Addr()) {
 			continue
@@ -95,11 +95,11 @@ func (g *GroupKey) isOpen() bool {
 	return g.State == flowstate.Established || g.State == flowstate.Closing
 }
 
-// noteSync records that a peer has listed its flows for some frontends, and reports whether it did so for the first time.
-func (s *Syncer) noteSync(host string, frontends []netip.Addr) (isFirst bool) {
+// noteSync records that a peer has listed its flows, and reports whether it did so for the first time.
+func (s *Syncer) noteSync(host string) (isFirst bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if len(frontends) == 0 || s.synced[host] {
+	if s.synced[host] {
 		return false
 	}
 	s.synced[host] = true
