@@ -10,6 +10,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/takeover"
 	"github.com/carom-dpr/carom/internal/load/reports"
@@ -45,8 +46,7 @@ func (n *router) newMachine() *cluster.Machine {
 	return cluster.New(cluster.Config{
 		ID: n.cfg.ID, Node: netip.AddrPortFrom(n.cfg.Addr, n.cfg.TunnelPort), MaxPeers: maxPeers,
 		Period: n.cfg.Period, DeadAfter: deadPeriods * n.cfg.Period, GracePeriod: n.cfg.gracePeriod(),
-		TakeoverLimit: n.cfg.TakeoverLimit, NoTakeover: n.cfg.NoTakeover || !n.host.canHold(),
-		SameLink: n.standby.SharesLink,
+		TakeoverLimit: n.cfg.TakeoverLimit, SameLink: n.standby.SharesLink,
 	})
 }
 
@@ -249,6 +249,7 @@ func (n *router) step(events []cluster.Event) *cluster.Output {
 	in := cluster.Input{
 		Now: now, Members: n.table.Members(now), Events: events, Joining: v.joining,
 		Frontends: n.current.Load().frontendAddrs(), LostAddrs: v.own.Lost, Yielded: slices.Concat(n.host.Network.YieldedAddrs(), n.wiring.refused),
+		NoTakeover: n.noTakeover,
 	}
 	for i := range in.Members {
 		m := &in.Members[i]
@@ -259,6 +260,7 @@ func (n *router) step(events []cluster.Event) *cluster.Output {
 			in.Wanted = append(in.Wanted, cluster.Request{Kind: cluster.FetchHoldings, Peer: m.ID})
 		}
 	}
+	in.Awaited = n.listUDPHosts(v.cluster)
 	out := n.machine.Step(in)
 	n.publish(func(v *view) { v.cluster = out })
 	n.inbox.isBusy.Store(len(out.Verifying) >= cluster.MaxVerifications)
@@ -269,12 +271,30 @@ func (n *router) step(events []cluster.Event) *cluster.Output {
 	return out
 }
 
+// listUDPHosts returns the peers that serve UDP flows of this host.
+func (n *router) listUDPHosts(out *cluster.Output) (ids []string) {
+	for _, s := range n.current.Load().Services {
+		if s.Proto != dpr.UDP {
+			continue
+		}
+		for i := range out.Peers {
+			if id := out.Peers[i].ID; n.engine.Control().OpenFlows(id, s.Name) > 0 {
+				ids = append(ids, id)
+			}
+		}
+	}
+	return ids
+}
+
 // applyOutput acts on the difference between an output and the one before.
 func (l *loop) applyOutput(out *cluster.Output) {
 	before := l.applied
 	l.applied = out
 	if owners := takeover.Owners(out); !slices.Equal(owners, takeover.Owners(before)) {
 		l.table.SetTakeovers(owners)
+	}
+	if out.Handovers != before.Handovers {
+		l.table.SetHandovers(out.Handovers)
 	}
 	l.standby.Announce(l.ctx, l.view.Load().own, before, out)
 	for i := range out.Peers {
@@ -288,7 +308,7 @@ func (l *loop) applyOutput(out *cluster.Output) {
 			l.calls.Go(l.ctx, func() { l.flows.ResetLost(l.ctx, targetOf(p.Member), 4*joinPeriods*l.cfg.Period, l.cfg.gracePeriod()) })
 		}
 		if was.State < cluster.Unreachable && p.State == cluster.Unreachable {
-			l.channel.CloseIdleConnections()
+			l.channel.Disconnect(p.Node)
 		}
 	}
 	if !l.view.Load().joining { // until then it may not have heard from all hosts

@@ -74,7 +74,7 @@ func (c *Config) notifyPeers(pinned []dpr.Peer) error {
 	if err != nil {
 		return err
 	}
-	defer channel.CloseIdleConnections()
+	defer channel.DisconnectAll()
 	peers, discoveryErr := c.findPeers(pinned)
 	errs, calls := make([]error, len(peers)), sync.WaitGroup{}
 	for i, to := range peers {

@@ -50,7 +50,10 @@ func (n *router) performRequest(ctx context.Context, r cluster.Request, host *re
 		host.Frontends = r.Addrs
 		e.FreeAddrs, e.OK = n.standby.ProbeAddrs(ctx, n.view.Load().own, *host)
 	case cluster.Sync:
-		e.Records, e.OK = n.syncWith(ctx, host, r.Addrs, held)
+		var response syncResponse
+		response, e.OK = n.syncWith(ctx, host, r.Addrs, held)
+		e.Records = limitRecords(response.Records)
+		e.Heard = response.Heard[:min(len(response.Heard), maxPeers)]
 		if e.OK {
 			n.templates.Fetch(ctx, targetOf(host), r.Addrs)
 		}
@@ -66,19 +69,18 @@ func (n *router) performRequest(ctx context.Context, r cluster.Request, host *re
 }
 
 // syncWith exchanges records with a peer, and gives the engine the flows that it serves for the frontends.
-func (n *router) syncWith(ctx context.Context, host *reports.Member, frontends []netip.Addr, held flowsync.Keys) (records []cluster.Record, ok bool) {
+func (n *router) syncWith(ctx context.Context, host *reports.Member, frontends []netip.Addr, held flowsync.Keys) (response syncResponse, ok bool) {
 	ctx, cancel := context.WithTimeout(ctx, syncTimeout)
 	defer cancel()
-	var response syncResponse
 	if n.channel.Call(ctx, targetOf(host), pathSync, syncRequest{frontends, held, n.view.Load().cluster.SyncRecords(time.Now())}, &response) != nil {
-		return nil, false
+		return syncResponse{}, false
 	}
-	if len(response.Flows) == 0 {
-		return limitRecords(response.Records), true
+	if len(frontends) == 0 {
+		return response, true
 	}
 	n.mu.Lock() // so that the kernel knows each peer that the engine knows
 	defer n.mu.Unlock()
-	return limitRecords(response.Records), n.flows.Install(host.ID, response.Flows, frontends)
+	return response, n.flows.Install(host.ID, response.Flows, frontends)
 }
 
 // limitRecords bounds the work that a peer can cause.

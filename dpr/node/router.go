@@ -54,6 +54,7 @@ type router struct {
 	pendingRequests []cluster.Request
 	wiring          wiring
 	tableFull       bool // the NAT table is full
+	noTakeover      bool // this host must not or cannot take over, as its reports say
 	blocked         bool // no packets reach the router
 	bridged         bool // a frontend is on a bridge, so clients on its network may be this host's guests
 	ended           bool // Run is shutting down
@@ -227,6 +228,8 @@ func (n *router) attachCounters(s *setup) error {
 func (n *router) publishSelf(s *setup) error {
 	self, v := s.ownReport(), n.view.Load()
 	self.Incarnation, self.State, self.Frontends = n.incarnation, v.state(), v.own.Reportable()
+	n.noTakeover = n.cfg.NoTakeover || !n.host.canHold() || n.standby.IsUnable(&v.own.Config)
+	self.NoTakeover = n.noTakeover
 	for i := range self.Services {
 		service := &self.Services[i]
 		service.Conns, service.Full = n.engine.Control().ServingGauge(service.Name), n.tableFull || n.blocked

@@ -95,6 +95,8 @@ type syncRequest struct {
 type syncResponse struct {
 	Flows   []flowsync.Group `json:"flows"`
 	Records []cluster.Record `json:"records"`
+	// Heard lists the hosts of the request's records that the responder still hears.
+	Heard []string `json:"heard,omitempty"`
 }
 
 func (n *router) serveSync(ctx context.Context, _ string, request syncRequest) (response syncResponse, err error) {
@@ -104,6 +106,8 @@ func (n *router) serveSync(ctx context.Context, _ string, request syncRequest) (
 	if err == nil {
 		response.Flows, err = n.flows.Serve(ctx, request.Frontends, request.Held)
 	}
-	response.Records = n.view.Load().cluster.SyncRecords(time.Now())
+	out, now := n.view.Load().cluster, time.Now()
+	response.Records = out.SyncRecords(now)
+	response.Heard = out.Heard(limitRecords(request.Records), now)
 	return response, err
 }

@@ -31,8 +31,6 @@ type Config struct {
 	GracePeriod time.Duration
 	// TakeoverLimit is how long after a host's last sign of life its addresses may be taken over.
 	TakeoverLimit time.Duration
-	// NoTakeover keeps this host from taking over others' addresses.
-	NoTakeover bool
 	// MaxPeers limits the hosts that are remembered although they do not report.
 	MaxPeers int
 	// SameLink reports whether standby could take over owner's addresses. It must not block.
@@ -58,6 +56,11 @@ type Input struct {
 	Yielded []netip.Addr
 	// Joining says that this host may not have heard from all peers yet.
 	Joining bool
+	// NoTakeover says that this host must not or cannot take over others' addresses. Its reports must say the same.
+	NoTakeover bool
+	// Awaited are the IDs of the peers that have UDP flows of this host. Those flows move only when their host is
+	// unreachable, so this host watches these peers as closely as their heirs do.
+	Awaited []string
 }
 
 // Output is the state that the host should have, and the I/O to start. It is never changed, so any
@@ -67,6 +70,8 @@ type Output struct {
 	Now, Next time.Time
 	// Peers are all other hosts that are known, sorted by ID. They say which addresses are taken over.
 	Peers []Peer
+	// Handovers counts the takeovers that this router has announced. Its reports must say the same.
+	Handovers uint32
 	// Hold lists the addresses at which packets of unknown flows are dropped instead of reset.
 	Hold []netip.Addr
 	// Verifying lists the node addresses of reports that are being verified. Requests from there must be
@@ -103,10 +108,13 @@ type Machine struct {
 	// stall is the last interval in which a step was overdue: from the step before it until the socket was read.
 	stall struct{ from, to time.Time }
 
-	peers    []*peer // sorted by ID
-	quorum   quorum
-	sync     flowSync
-	verifier verifier
+	self      reports.Member // see describeSelf
+	handovers uint32         // see Output
+	peers     []*peer        // sorted by ID
+	underWay  [peerCalls]int // how many requests of each kind are in flight
+	quorum    quorum
+	sync      flowSync
+	verifier  verifier
 }
 
 // New returns a machine without peers. Its first input should have an [Inherit] event, if an earlier router
@@ -118,7 +126,9 @@ func New(cfg Config) *Machine {
 // Step advances the machine to in.Now.
 func (m *Machine) Step(in Input) *Output {
 	if m.started.IsZero() {
-		m.started, m.now = in.Now, in.Now
+		m.started = in.Now
+		m.now = in.Now
+		m.suspectClaim()
 	} else if in.Now.Sub(m.out.Next) > m.cfg.Period/2 {
 		m.stall.from, m.stall.to = m.now, in.Now.Add(m.cfg.Period/2)
 	}
@@ -126,13 +136,17 @@ func (m *Machine) Step(in Input) *Output {
 	listened := min(in.Now.Sub(m.now), m.periods(pausePeriods))
 	m.now, m.out = in.Now, &Output{Now: in.Now, Next: in.Now.Add(2 * m.cfg.Period)}
 	m.observeMembers(in.Members)
+	m.self = m.describeSelf(&in)
 	for i := range in.Events {
 		m.handleEvent(&in.Events[i])
 	}
+	m.countCalls()
 	m.detectFailures(listened)
+	m.pingLate(in.Awaited)
 	for _, p := range m.peers {
 		m.stepTakeover(p, &in)
 	}
+	m.watchRivals()
 	m.stepSync(&in)
 	m.stepVerifier()
 	for _, r := range in.Wanted {
@@ -141,6 +155,7 @@ func (m *Machine) Step(in Input) *Output {
 		}
 	}
 	m.exportPeers()
+	m.out.Handovers = m.handovers
 	return m.out
 }
 

@@ -27,6 +27,7 @@ const (
 // A detector holds the evidence about a peer since its last timely report.
 type detector struct {
 	lostPings       int           // pings that were lost in a row
+	responses       int           // responses in a row
 	lastPing        time.Time     // when the last ping that has ended was sent
 	lastResponse    time.Time     // the last response
 	respondingSince time.Time     // the first response since it was last unreachable
@@ -37,10 +38,11 @@ type detector struct {
 
 // A quorum says whether this host can tell a peer's failure from that of the network.
 type quorum struct {
-	lostSince   time.Time // since when there is none; zero while there is one
-	lastWithout time.Time // the last step without one
-	gatewayUp   bool      // it responded to the last ping
-	gatewayCall call
+	lostSince    time.Time // since when there is none; zero while there is one
+	lastWithout  time.Time // the last step without one
+	missingVotes int       // how many more it needs than the reports bring
+	gatewayUp    bool      // it responded to the last ping
+	gatewayCall  call
 }
 
 func (q *quorum) holds() bool { return q.lostSince.IsZero() }
@@ -50,22 +52,25 @@ func (m *Machine) handlePing(p *peer, e *Event) {
 	d.lastPing = e.Sent
 	if e.OK {
 		m.recordResponse(p, e.Refused && !p.pinned)
-	} else {
-		d.lostPings++
+		return
 	}
+	if d.responses > 0 && !d.routerless { // it may have served its flows throughout the pause between the two pings
+		d.silence = min(d.silence, m.since(e.Sent))
+	}
+	d.responses = 0
+	d.lostPings++
 	if d.lostPings >= maxLostPings {
 		d.respondingSince = time.Time{}
-	}
-	p.calls[Ping].notBefore = e.Sent.Add(m.cfg.Period / 2)
-	if d.dead {
-		p.calls[Ping].notBefore = e.Sent.Add(m.periods(idlePeriods))
 	}
 }
 
 // recordResponse records that a peer's kernel is there.
 func (m *Machine) recordResponse(p *peer, routerless bool) {
 	d := &p.detector
-	d.lostPings, d.lastResponse, d.routerless = 0, m.earliestArrival(m.now), routerless
+	d.lostPings = 0
+	d.responses++
+	d.lastResponse = m.earliestArrival(m.now)
+	d.routerless = routerless
 	if d.respondingSince.IsZero() {
 		d.respondingSince = m.now
 	}
@@ -84,14 +89,13 @@ func (m *Machine) handleGateway(e *Event) {
 	}
 }
 
-// detectFailures sets the state of each peer, and pings those that are late. listened is the time since the
-// last step.
+// detectFailures sets the state of each peer. listened is the time since the last step.
 func (m *Machine) detectFailures(listened time.Duration) {
 	for _, p := range m.peers {
 		pinged := p.calls[Ping].sent
 		if p.timely {
 			p.detector = detector{silence: p.Age}
-			p.calls[Ping].notBefore, p.calls[ProbeAddrs] = time.Time{}, call{}
+			p.calls[ProbeAddrs] = call{}
 		} else if pinged.IsZero() || m.since(pinged) <= m.periods(pausePeriods) { // an overdue result means that this host stalls
 			p.detector.silence += listened
 		}
@@ -111,9 +115,6 @@ func (m *Machine) detectFailures(listened time.Duration) {
 		}
 		m.checkSilence(p)
 		p.state = m.stateOf(p)
-		if p.state != Left {
-			m.request(p, Ping, nil)
-		}
 	}
 }
 
@@ -129,7 +130,9 @@ func (m *Machine) checkSilence(p *peer) {
 		}
 	case d.silence-m.since(d.lastPing) < m.cfg.DeadAfter: // pings from before a suspension do not count
 	case d.lostPings >= maxLostPings || d.routerless:
-		d.dead, p.diedAt, m.sync.lastDeparture = true, m.now, m.now
+		d.dead = true
+		p.diedAt = m.now
+		m.spreadDeparture(p, false)                                 // the heirs come to the same verdict
 		p.lastStandby = latest(p.lastStandby, m.quorum.lastWithout) // no standby could act until then
 	}
 	if m.isDeclaredDead(p) && m.since(p.lastSeen) > m.cfg.TakeoverLimit && (d.dead || m.since(p.lastSeen) > absenceLimit) {
@@ -153,7 +156,7 @@ func (m *Machine) stateOf(p *peer) State {
 		return Dead
 	case d.lostPings >= maxLostPings:
 		return Unreachable
-	case m.since(d.lastResponse) < reports.LateAfter(m.cfg.Period):
+	case d.responses > 0:
 		return Silent
 	}
 	return Suspect
@@ -163,19 +166,24 @@ func (m *Machine) stateOf(p *peer) State {
 // each side carries on, and neither acts for the other. A host that hears nobody may act if at most one voter is
 // absent and its gateway responds.
 func (m *Machine) hasQuorum() bool {
-	present, absent, voteless := 1, 0, 0
+	var responding, absent, voteless int
+	reporting := 1 // this host
 	for _, p := range m.peers {
 		switch {
 		case p.state == Left:
-		case p.state <= Silent:
-			present++
+		case p.state == Alive:
+			reporting++
+		case p.state < Unreachable && m.since(p.detector.lastResponse) < reports.LateAfter(m.cfg.Period):
+			responding++
 		case p.state == Dead, m.isDeclaredDead(p), m.since(p.lastSeen) > absenceLimit:
 			voteless++
 		default:
 			absent++
 		}
 	}
+	present := reporting + responding
 	q := &m.quorum
+	q.missingVotes = (present+absent)/2 + 1 - reporting
 	if present > 1 || absent > 1 || absent+voteless == 0 {
 		q.gatewayUp, q.gatewayCall = false, call{}
 		return present > absent

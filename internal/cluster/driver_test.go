@@ -52,11 +52,11 @@ func (w *world) startRouter(h *host) {
 	r := &router{
 		machine: cluster.New(cluster.Config{
 			ID: h.id, Node: h.node, Period: w.duration(period), DeadAfter: w.duration(w.deadAfter), GracePeriod: w.duration(w.gracePeriod),
-			TakeoverLimit: w.duration(w.takeoverLimit), NoTakeover: h.noTakeover, MaxPeers: maxHosts,
+			TakeoverLimit: w.duration(w.takeoverLimit), MaxPeers: maxHosts,
 			SameLink: func(_, _ *reports.Member) bool { return true },
 		}),
 		out: new(cluster.Output), started: w.now, nextReport: w.now + 1,
-		report: &reports.Report{ID: h.id, Incarnation: h.incarnation, Node: h.node, Frontends: h.frontends},
+		report: &reports.Report{ID: h.id, Incarnation: h.incarnation, Node: h.node, Frontends: h.frontends, NoTakeover: h.noTakeover},
 	}
 	if saved := h.kernel.saved; saved != nil {
 		records := saved.Records(saved.Now)
@@ -150,13 +150,16 @@ func (w *world) step(h *host) {
 	r := h.router
 	in := cluster.Input{
 		Now: w.timeAt(w.now), Events: r.events, Frontends: h.frontends, Joining: w.now < r.started+joinTime,
-		Members: make([]reports.Member, 0, len(w.hosts)-1),
+		NoTakeover: h.noTakeover, Awaited: h.awaited, Members: make([]reports.Member, 0, len(w.hosts)-1),
 	}
 	for i := range w.hosts {
 		if e := &r.table[i]; e.report != nil && w.duration(w.now-e.received) < time.Hour {
 			in.Members = in.Members[:len(in.Members)+1]
 			m := &in.Members[len(in.Members)-1]
 			m.ID, m.Incarnation, m.Node, m.Frontends, m.Takeovers = e.report.ID, e.report.Incarnation, e.report.Node, e.report.Frontends, e.report.Takeovers
+			m.Seq = uint64(e.sent)
+			m.Handovers = e.report.Handovers
+			m.NoTakeover = e.report.NoTakeover
 			m.Age, m.OnTimeFor = w.duration(w.now-e.received), w.duration(w.now-e.steady)
 		}
 	}
@@ -215,14 +218,18 @@ func (w *world) applyOutput(h *host) {
 	for i := range (k.captured &^ captured).all() {
 		k.known &^= w.hosts[i].frontendFlows
 	}
-	if captured != k.captured || captured.size() != len(r.report.Takeovers) {
+	if captured != k.captured || captured.size() != len(r.report.Takeovers) || r.out.Handovers != r.report.Handovers {
 		report := *r.report
 		report.Takeovers = hashesOf(captured)
+		report.Handovers = r.out.Handovers
 		r.report, r.takeoversChanged = &report, w.now
 	}
 	fresh := announced &^ r.announced
 	k.captured, r.announced, r.yielded, r.held = captured, announced, r.yielded&announced, setOf(r.out.Hold)
 	w.counts[takeovers] += fresh.size()
+	for i := range fresh.all() {
+		w.checkAgreement(h, w.hosts[i])
+	}
 	if r.out.Announce {
 		fresh = announced &^ r.yielded
 		w.announce(h, h)
@@ -328,6 +335,7 @@ func (w *world) sync(h *host, r *router, peer *host, q *cluster.Request) {
 	now := w.timeAt(w.now)
 	e.OK, e.Records = true, peer.router.out.SyncRecords(now)
 	if records := r.out.SyncRecords(now); len(records) > 0 {
+		e.Heard = peer.router.out.Heard(records, now)
 		peer.router.post(cluster.Event{Request: cluster.Request{Kind: cluster.PeerRecords, Peer: h.id}, Records: records})
 	}
 	h.kernel.known |= w.flowsAt(q.Addrs) & peer.served &^ w.handshaking

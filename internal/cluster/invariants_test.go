@@ -104,6 +104,25 @@ func (w *world) checkPeerStates(h *host, before *cluster.Output) {
 	}
 }
 
+// checkAgreement requires that a standby announces an owner's address only if no peer that it has just synced with has
+// heard the owner ever since the takeover began.
+func (w *world) checkAgreement(standby, owner *host) {
+	out := standby.router.out
+	began := int(out.Peer(owner.id).Takeover.Since.Sub(epoch) / w.tick)
+	for _, h := range w.hosts {
+		p := out.Peer(h.id)
+		if h == owner || !h.runs() || p == nil || p.State != cluster.Alive {
+			continue
+		}
+		report := &h.router.table[owner.n]
+		hears := report.report != nil && report.steady < began-joinTime && w.now-report.received <= lateAfter
+		hasResponded := standby.router.failing[h.n] == 0 && h.lastLag < began-period && w.lastMangled < began-period
+		if hears && hasResponded {
+			w.failf("%s announces the address of %s, but %s hears that", standby.id, owner.id, h.id)
+		}
+	}
+}
+
 // mayDeclareDead reports whether a host has lately reached most of the hosts that have a vote.
 func (w *world) mayDeclareDead(h, judged *host) bool {
 	present, absent := 1, 0

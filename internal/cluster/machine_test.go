@@ -132,13 +132,25 @@ func TestHostThatIsAloneHoldsForTheGracePeriod(t *testing.T) {
 // A host that comes back may take an address too briefly for its reports to show it. If its announcement was the
 // last, the address would lead nowhere.
 func TestAddressesAreAnnouncedAgainAfterAPeerReturns(t *testing.T) {
-	b := newHarness(time.Second, func(c *cluster.Config) { c.NoTakeover = true })
+	b := newHarness(time.Second)
+	b.in.NoTakeover = true
 	b.run(10)
-	b.silent, b.announced = only(1), nil
+	b.silent = only(1)
+	b.announced = nil
+	b.requests = nil
 	b.run(10)
 	require.Empty(t, b.announced)
 	b.silent = 0
 	b.run(20)
+	require.Empty(t, b.announced, "its reports say that it has taken over nobody")
+	require.Empty(t, b.sentAt(cluster.Sync, "c"))
+
+	b.silent = only(1)
+	b.run(10)
+	b.silent = 0
+	b.members[0].Handovers++
+	b.run(20)
+	require.Len(t, b.sentAt(cluster.Sync, "c"), 2, "any host may serve what began there")
 	require.Len(t, b.announced, 2)
 	require.Equal(t, 2*time.Second, b.announced[1].Sub(b.announced[0]))
 }
@@ -269,6 +281,24 @@ func TestHostKnownByRecordGetsItsFullTime(t *testing.T) {
 	require.Contains(t, b.out.Hold, addrOf(0))
 	b.run(2)
 	require.Equal(t, cluster.Dead, b.out.Peer("d").State)
+}
+
+// A busy peer takes seconds to send its records, so the last report of a dead host seems that much later.
+func TestSlowRecordsDoNotDelayADeath(t *testing.T) {
+	for seq, want := range map[uint64]cluster.State{7: cluster.Dead, 8: cluster.Unreachable} {
+		b := newHarness(time.Second)
+		b.members[0].Seq = 7
+		b.run(10)
+		b.silent = only(1)
+		b.run(50)
+		slow := recordOf(1, cluster.Unreachable, 40*time.Second)
+		slow.Seq = seq
+		b.step(0, recordsEvent(slow))
+		b.run(6)
+		require.Equal(t, want, b.out.Peer("b").State, seq)
+		b.run(10)
+		require.Equal(t, cluster.Dead, b.out.Peer("b").State, "a later report delays it only by the difference")
+	}
 }
 
 func TestRecordsKillNoHostThatReports(t *testing.T) {

@@ -18,7 +18,7 @@ const (
 	// Silent means that they are not, but its kernel responds to pings. Its router may be down for days while
 	// its connections go on.
 	Silent
-	// Suspect means that there is no recent response either.
+	// Suspect means that the last ping was lost, or that there has been none yet.
 	Suspect
 	// Unreachable means that several pings in a row were lost. Its addresses may be taken over.
 	Unreachable
@@ -53,6 +53,7 @@ type Peer struct {
 
 	pinned                      bool
 	lastSeen, diedAt, retiredAt time.Time
+	lateAfter                   time.Duration
 }
 
 // A peer holds all evidence about one host.
@@ -72,6 +73,7 @@ type peer struct {
 	lastStandby  time.Time // when it last had a standby
 
 	detector detector
+	rivalry  rivalry
 	sync     peerSync
 	takeover takeover
 	calls    [peerCalls]call
@@ -141,7 +143,7 @@ func (m *Machine) observeMembers(members []reports.Member) {
 
 func (m *Machine) observeMember(p *peer, member *reports.Member) {
 	reported := m.now.Add(-member.Age)
-	lateAfter := reports.LateAfter(max(member.Period, m.cfg.Period))
+	lateAfter := m.lateAfter(member)
 	p.timely = member.Age <= lateAfter
 	if p.timely {
 		m.wakeAt(reported.Add(lateAfter + time.Millisecond))
@@ -152,9 +154,6 @@ func (m *Machine) observeMember(p *peer, member *reports.Member) {
 	p.Member, p.reporting = member, true
 	if reported.Sub(p.lastReceived) < time.Millisecond {
 		return
-	}
-	if reported.Sub(p.lastReceived) > lateAfter+m.periodOf(p) {
-		m.sync.dirtyAt = m.now // it had the time to take this host over, and to give the addresses back
 	}
 	p.lastReceived = reported
 	m.recordReport(p, m.earliestArrival(reported))
@@ -180,14 +179,16 @@ func (m *Machine) recordReport(p *peer, at time.Time) {
 // reportedAfter reports whether a peer's router ran after a time. A report that comes a little later may
 // have been on its way.
 func (m *Machine) reportedAfter(p *peer, t time.Time) bool {
-	return p.lastReport.Sub(t) > reports.LateAfter(m.periodOf(p))
+	return p.lastReport.Sub(t) > m.lateAfter(p.Member)
 }
 
 // retire records that a peer has been gone for good since a time, unless it has reported since. The next syncs
 // tell the other hosts.
 func (m *Machine) retire(p *peer, at time.Time) {
 	if !m.reportedAfter(p, at) {
-		p.retiredAt, m.sync.lastDeparture, m.out.Save = at, m.now, true
+		p.retiredAt = at
+		m.out.Save = true
+		m.spreadDeparture(p, true)
 	}
 }
 
@@ -195,6 +196,11 @@ func (m *Machine) retire(p *peer, at time.Time) {
 func (m *Machine) retention() time.Duration { return max(m.cfg.TakeoverLimit, absenceLimit) }
 
 func (m *Machine) periodOf(p *peer) time.Duration { return max(p.Period, m.cfg.Period) }
+
+// lateAfter returns the age from which a host's last report is late.
+func (m *Machine) lateAfter(host *reports.Member) time.Duration {
+	return reports.LateAfter(max(host.Period, m.cfg.Period)) + host.Delay
+}
 
 // sameDescription reports whether two reports are from the same router, and offer the same services at the
 // same addresses.
@@ -215,6 +221,6 @@ func (m *Machine) exportPeer(p *peer) Peer {
 	}
 	return Peer{
 		Member: p.Member, State: p.state, Reporting: p.reporting, LastReport: p.lastReport, HasStandby: hasStandby, SyncFailed: p.sync.failed,
-		Takeover: p.takeover.Takeover, pinned: p.pinned, lastSeen: p.lastSeen, diedAt: died, retiredAt: p.retiredAt,
+		Takeover: p.takeover.Takeover, pinned: p.pinned, lastSeen: p.lastSeen, diedAt: died, retiredAt: p.retiredAt, lateAfter: m.lateAfter(p.Member),
 	}
 }

@@ -11,10 +11,12 @@ import (
 // A Record is what a router knows about a host, for its peers or for the next router. Those may never hear
 // from the host, and still have to wait for its flows, take it over, or leave its addresses alone.
 type Record struct {
-	ID          string         `json:"id"`
-	Incarnation uint64         `json:"incarnation"`
-	Node        netip.AddrPort `json:"node"`
-	Frontends   []netip.Addr   `json:"frontends"`
+	ID          string `json:"id"`
+	Incarnation uint64 `json:"incarnation"`
+	// Seq is the number of the last report of that incarnation, or 0 if it is unknown.
+	Seq       uint64         `json:"seq,omitzero"`
+	Node      netip.AddrPort `json:"node"`
+	Frontends []netip.Addr   `json:"frontends"`
 	// Offers are the host's services.
 	Offers []Offer `json:"offers"`
 	// Pinned says that the flows that the host serves for others outlive its router.
@@ -61,9 +63,28 @@ func (o *Output) SyncRecords(now time.Time) (list []Record) {
 	return list
 }
 
+// Heard returns the IDs of the hosts that this one hears, out of those that a peer has sent records of in a [Sync]. It
+// must have a later report than the peer, and a recent one, although one may have been lost. So a host that lags, and has
+// only just read the last report of a dead host, names none.
+func (o *Output) Heard(records []Record, now time.Time) (ids []string) {
+	for i := range records {
+		r := &records[i]
+		p := o.Peer(r.ID)
+		if p != nil && p.Reporting && !r.includes(p.Member) && now.Sub(p.LastReport) <= 2*p.lateAfter {
+			ids = append(ids, p.ID)
+		}
+	}
+	return ids
+}
+
+// includes reports whether the record was made from a host's report, or from a later one.
+func (r *Record) includes(host *reports.Member) bool {
+	return r.Incarnation == host.Incarnation && r.Seq >= host.Seq
+}
+
 func (p *Peer) record(now time.Time) Record {
 	r := Record{
-		ID: p.ID, Incarnation: p.Incarnation, Node: p.Node, Frontends: p.Frontends, Pinned: p.pinned, State: p.State,
+		ID: p.ID, Incarnation: p.Incarnation, Seq: p.Seq, Node: p.Node, Frontends: p.Frontends, Pinned: p.pinned, State: p.State,
 		SinceReport: now.Sub(p.LastReport), SinceSeen: now.Sub(p.lastSeen), HasStandby: p.HasStandby, TakenOver: p.Takeover.Addrs,
 	}
 	if !p.diedAt.IsZero() {
@@ -100,7 +121,7 @@ func (r *Record) isValid() bool {
 
 // member returns the host as one that gets no new connections.
 func (r *Record) member() *reports.Member {
-	m := &reports.Member{ID: r.ID, Incarnation: r.Incarnation, Node: r.Node, Frontends: r.Frontends, State: reports.Down}
+	m := &reports.Member{ID: r.ID, Incarnation: r.Incarnation, Seq: r.Seq, Node: r.Node, Frontends: r.Frontends, State: reports.Down}
 	for _, o := range r.Offers {
 		m.Services = append(m.Services, reports.ServiceReport{ID: o.Service, Frontends: o.Frontends})
 	}
@@ -123,11 +144,15 @@ func (m *Machine) mergeRecords(e *Event) {
 		}
 		p, heard := m.findPeer(r.ID), made.Add(-r.SinceReport)
 		switch {
-		case p != nil && (p.timely || !m.isNewer(p, heard)):
+		case p != nil && (p.timely || !m.isNewer(p, r, heard)):
 		case m.anyPeer(func(o *peer) bool { return o != p && o.Node == r.Node }):
 			continue // the machine has another name now
 		case p != nil: // it was back while this host was cut off
-			p.Member, p.pinned, p.reporting, p.detector, m.out.Save = r.member(), r.Pinned, false, detector{}, true
+			p.Member = r.member()
+			p.pinned = r.Pinned
+			p.reporting = false
+			p.detector = detector{silence: min(p.detector.silence, m.since(heard))}
+			m.out.Save = true
 			m.recordReport(p, heard)
 			p.lastSeen = latest(p.lastSeen, m.now.Add(-r.SinceSeen))
 		case len(m.peers) >= m.cfg.MaxPeers, r.State == Left && r.SinceRetired > m.retention():
@@ -147,8 +172,13 @@ func (m *Machine) mergeRecords(e *Event) {
 
 // isNewer reports whether a report that another host has heard changes what is known of a peer. Small differences
 // do not, or the time would creep forward as hosts pass it on.
-func (m *Machine) isNewer(p *peer, heard time.Time) bool {
-	isLater := func(t time.Time) bool { return !t.IsZero() && heard.Sub(t) > reports.LateAfter(m.periodOf(p)) }
+func (m *Machine) isNewer(p *peer, r *Record, heard time.Time) bool {
+	isLater := func(t time.Time) bool { return !t.IsZero() && heard.Sub(t) > m.lateAfter(p.Member) }
+	// A busy host may take seconds to send its records, and then a known report seems to be that much later.
+	isKnown := r.Seq != 0 && r.Incarnation == p.Incarnation && r.Seq <= p.Seq
+	if isKnown {
+		return false
+	}
 	return isLater(p.lastReport) || isLater(p.retiredAt)
 }
 
@@ -157,6 +187,7 @@ func (m *Machine) addRecord(r *Record, heard time.Time, inherited bool) *peer {
 	p := m.addPeer(r.member())
 	p.pinned, p.lastReport, p.lastSeen = r.Pinned, heard, m.now.Add(-r.SinceSeen)
 	p.detector.dead = r.State == Dead
+	p.rivalry.incarnation = r.Incarnation
 	p.inherited = inherited && r.State < Dead
 	if inherited && r.HasStandby {
 		p.lastStandby = m.now

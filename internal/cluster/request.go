@@ -69,6 +69,9 @@ type Event struct {
 	FreeAddrs []netip.Addr
 	// Records are those of Sync, PeerRecords and Inherit.
 	Records []Record
+	// Heard lists for Sync the hosts that the peer hears, although this host's records say that they are late; see
+	// [Output.Heard].
+	Heard []string
 }
 
 // A call is the state of the requests of one kind to one host.
@@ -83,18 +86,38 @@ const (
 	callTimeout = 15 * time.Second
 	// maxBackoff is the longest pause after a failed request, in periods.
 	maxBackoff = 4
+	// maxCalls is how many requests of one kind may be in flight. A sync with all peers of a large cluster thus goes at the
+	// pace at which this host gets through it.
+	maxCalls = 32
 )
 
-// request lists a request to a peer in the output, if its turn has come.
-func (m *Machine) request(p *peer, kind Kind, addrs []netip.Addr) {
-	if kind < peerCalls && m.startCall(&p.calls[kind]) {
-		m.out.Requests = append(m.out.Requests, Request{Kind: kind, Peer: p.ID, Node: p.Node, Addrs: addrs, Sent: m.now})
+// request lists a request to a peer in the output if its turn has come, and reports whether it has.
+func (m *Machine) request(p *peer, kind Kind, addrs []netip.Addr) bool {
+	if kind >= peerCalls || m.underWay[kind] >= maxCalls || !m.startCall(&p.calls[kind]) {
+		return false
+	}
+	m.underWay[kind]++
+	m.out.Requests = append(m.out.Requests, Request{Kind: kind, Peer: p.ID, Node: p.Node, Addrs: addrs, Sent: m.now})
+	return true
+}
+
+// countCalls counts the requests that are in flight.
+func (m *Machine) countCalls() {
+	m.underWay = [peerCalls]int{}
+	for _, p := range m.peers {
+		for kind := range p.calls {
+			if m.isInFlight(&p.calls[kind]) {
+				m.underWay[kind]++
+			}
+		}
 	}
 }
 
+func (m *Machine) isInFlight(c *call) bool { return !c.sent.IsZero() && m.since(c.sent) < callTimeout }
+
 // startCall reports whether a request may be sent now, and notes it if so.
 func (m *Machine) startCall(c *call) bool {
-	if !c.sent.IsZero() && m.since(c.sent) < callTimeout {
+	if m.isInFlight(c) {
 		return false
 	}
 	if m.now.Before(c.notBefore) {

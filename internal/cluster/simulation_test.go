@@ -48,10 +48,11 @@ var countNames = [...]string{
 	"hours waited for one", "mangled events", "flows", "held packets", "resets", "aborts", "resets within the limits",
 }
 
-// TestSimulation runs clusters of 2 to 9 hosts through random faults.
+// TestSimulation runs clusters of 2 to 20 hosts through random faults.
 //
 // At all times, no reset goes to a flow whose serving host lives and can be reached, and no host is declared dead
-// unless it was out of reach for DeadAfter and the judge has a quorum. The exceptions are the limits in
+// unless it was out of reach for DeadAfter and the judge has a quorum. No takeover is announced while a
+// peer that responds to the standby hears the owner. The exceptions are the limits in
 // docs/FAULTS.md: the entry host has no running router; it has started without pinned state, and the serving
 // host's reports do not get through; the serving host does not sync for GracePeriod; or it was declared dead with good
 // reason, and has not reported since. Or just two hosts cannot reach each other, both proxy the address, and
@@ -118,11 +119,18 @@ func TestSimulationIsDeterministic(t *testing.T) {
 // shortLimit is a TakeoverLimit that runs out while a world is watched.
 const shortLimit = 30 * period
 
+// One world in largeWorldShare has 16 hosts or more.
+const largeWorldShare = 41
+
 // simulate runs one world. Its times are shorter than the defaults, as counted in periods, so that more happens
 // in fewer steps.
 func simulate(seed uint64, trace *strings.Builder) (w *world) {
 	sizes := [...]int{2, 2, 2, 3, 3, 3, 3, 3, 4, 4, 4, 4, 5, 5, 6, 7, 8, 9, 3} // large ones cost much more
-	w = newWorld(seed, sizes[seed%uint64(len(sizes))], timing{time.Second / 2, 14 * period, 8 * period, 1 << 20})
+	size := sizes[seed%uint64(len(sizes))]
+	if seed%largeWorldShare == 0 { // only here most hosts are not each other's heirs
+		size = 16 + int(seed/largeWorldShare%(maxHosts-15))
+	}
+	w = newWorld(seed, size, timing{time.Second / 2, 14 * period, 8 * period, 1 << 20})
 	w.trace = trace
 	defer func() {
 		if err := recover(); err != nil {
@@ -232,9 +240,7 @@ func (w *world) injectFault() {
 	case kind < 14:
 		setFor(w, h.id+" unplugged", &h.unplugged, true)
 	case kind < 16 && w.chance(25):
-		other := w.pickHost()
-		h.wasCut, other.wasCut = true, true
-		setFor(w, h.id+" cut from", &h.cut, only(other.n)&^only(h.n))
+		w.cutOff(h)
 	case kind < 16:
 		w.split(w.chance(25))
 	case kind < 17:
@@ -247,6 +253,18 @@ func (w *world) injectFault() {
 	default:
 		setFor(w, "mangled events", &w.mangled, 1+w.rng.IntN(30))
 	}
+}
+
+// cutOff makes a partial split: a host cannot reach one of its peers, or a random part of them.
+func (w *world) cutOff(h *host) {
+	others := only(w.pickHost().n)
+	if w.chance(50) {
+		others |= set(w.rng.IntN(1 << len(w.hosts)))
+	}
+	for i := range (others | only(h.n)).all() {
+		w.hosts[i].wasCut = true
+	}
+	setFor(w, h.id+" cut from", &h.cut, others&^only(h.n))
 }
 
 // split divides the hosts in two, or switches the whole link off.

@@ -98,23 +98,81 @@ func TestTimesOfTakeoverAndDeath(t *testing.T) {
 	}
 }
 
-func TestStandbysTakeTurns(t *testing.T) {
+func TestNobodyWaitsForAnUnwillingHeir(t *testing.T) {
 	var unwilling set
-	var times []time.Duration
-	for range 3 {
-		s := newStory(t, 4, func(w *world) {
+	for range maxHosts / 4 {
+		s := newStory(t, maxHosts/2, func(w *world) {
 			for i := range unwilling.all() {
 				w.hosts[i].noTakeover = true
 			}
 		})
 		s.powerOff(s.hosts[0])
-		times = append(times, s.timeUntil(time.Minute, s.isTaken(s.hosts[0])))
+		require.LessOrEqual(t, s.timeUntil(time.Minute, s.isTaken(s.hosts[0])), 2*time.Second)
 		unwilling |= only(s.standbyOf(s.hosts[0]).n)
 		s.runFor(time.Minute)
 		require.Equal(t, 1, s.counts[takeovers])
 	}
-	require.Greater(t, times[1]-times[0], time.Second)
-	requireAbout(t, 2*time.Second, times[2]-times[1])
+}
+
+// Each standby in turn loses power, also the three that were the heirs at first.
+func TestHeirsAreReplaced(t *testing.T) {
+	s := newStory(t, 16)
+	owner := s.hosts[0]
+	s.powerOff(owner)
+	for range 5 {
+		require.Less(t, s.timeUntil(time.Minute, s.isTaken(owner)), 5*time.Second)
+		s.runFor(time.Second)
+		s.powerOff(s.standbyOf(owner))
+	}
+}
+
+// The switch isolates a host from all but one of its peers, so each heir in turn finds it unreachable.
+func TestNoTakeoverWhileAPeerHearsTheOwner(t *testing.T) {
+	for _, hosts := range []int{3, 5, 16} {
+		s := newStory(t, hosts)
+		owner, witness := s.hosts[0], s.hosts[hosts-1]
+		owner.cut = (only(hosts) - 1) &^ only(owner.n) &^ only(witness.n)
+		s.runFor(time.Minute)
+		require.Zero(t, s.counts[takeovers], hosts)
+		require.Equal(t, cluster.Dead, s.hosts[1].stateOf(owner))
+
+		s.powerOff(owner)
+		require.Less(t, s.timeUntil(time.Minute, s.isTaken(owner)), 7*time.Second, hosts)
+		owner.cut = 0
+	}
+}
+
+func TestPeerThatLagsIsNoWitness(t *testing.T) {
+	for lagging := 1; lagging < 5; lagging++ {
+		s := newStory(t, 5)
+		s.hosts[lagging].router.frozen = true
+		s.runFor(s.tick)
+		s.powerOff(s.hosts[0])
+		s.runFor(time.Second)
+		s.hosts[lagging].router.frozen = false // it now reads the owner's last report
+		require.Less(t, s.timeUntil(time.Minute, s.isTaken(s.hosts[0])), 3*time.Second)
+	}
+}
+
+// Only the heirs need to know at once. But so does an entry host whose UDP flows wait for the verdict.
+func TestWhoFindsAHostUnreachableAtOnce(t *testing.T) {
+	for isAwaited, want := range map[bool]int{false: 3, true: 15} {
+		s := newStory(t, 16)
+		gone := s.hosts[0]
+		for _, h := range s.hosts {
+			if isAwaited {
+				h.awaited = []string{gone.id}
+			}
+		}
+		s.powerOff(gone)
+		s.runFor(2 * time.Second)
+		knowing := slices.DeleteFunc(slices.Clone(s.hosts[1:]), func(h *host) bool { return h.stateOf(gone) != cluster.Unreachable })
+		require.Len(t, knowing, want)
+		s.runFor(26 * time.Second)
+		for _, h := range s.hosts[1:] {
+			require.Equal(t, cluster.Dead, h.stateOf(gone))
+		}
+	}
 }
 
 // If half of the hosts are gone at once, the network must be the cause. Of two, the gateway decides.
@@ -262,7 +320,7 @@ func TestHostComesBackWithoutRouter(t *testing.T) {
 	s.powerOff(a)
 	s.runFor(5 * time.Second)
 	s.powerOn(a)
-	requireAbout(t, 10*time.Second, s.timeUntil(time.Minute, func() bool { return !s.isTaken(a)() }))
+	requireAbout(t, 10500*time.Millisecond, s.timeUntil(time.Minute, func() bool { return !s.isTaken(a)() }))
 	s.runFor(time.Minute)
 	require.Equal(t, 1, s.counts[takeovers])
 }
@@ -301,6 +359,11 @@ func TestTakeoverEnds(t *testing.T) {
 func TestOwnerFindsFlowsThatBeganOutOfItsSight(t *testing.T) {
 	s := newStory(t, 3)
 	a, b, c := s.hosts[0], s.hosts[1], s.hosts[2]
+	a.cut = only(b.n) | only(c.n)
+	s.timeUntil(5*time.Second, s.isTaken(a))
+	if s.standbyOf(a) == c {
+		b, c = c, b
+	}
 	a.cut = only(b.n)
 	begun := func() bool { return b.kernel.known&a.frontendFlows&c.served&^a.kernel.known != 0 }
 	require.Less(t, s.timeUntil(20*time.Second, begun), 20*time.Second)

@@ -17,22 +17,24 @@ import (
 const settlePeriods = 2
 
 type flowSync struct {
-	dirtyAt       time.Time // when a flow could last begin unnoticed, on any peer
-	conflict      bool      // at that time another host claimed addresses of this one
-	lastDeparture time.Time // when this host last learnt of a death or a retirement
-	offlineSince  time.Time // since when it lacks its node address; zero while it has it
+	dirtyAt      time.Time // when a flow could last begin unnoticed, on any peer
+	conflict     bool      // at that time another host claimed addresses of this one
+	claimedAt    time.Time // when another host may last have had them, without this one hearing its claim
+	holdUntil    time.Time // packets are held until then, since a rival has just returned
+	lastFlows    time.Time // the latest of the peers' lastFlows
+	offlineSince time.Time // since when it lacks its node address; zero while it has it
 }
 
 type peerSync struct {
+	startedAt    time.Time // when its router was first heard
+	newsAt       time.Time // when this host last learnt of a departure that it should tell this peer of
 	lastFlows    time.Time // when the last successful sync of flows was sent
 	lastRecords  time.Time // the same for any sync, since each exchanges records
 	failingSince time.Time // since when requests fail; zero if they do not
-	overdue      bool      // its report is late, and packets wait for it
 	failed       bool      // requests have failed for so long that no packets wait for them
 }
 
 func (m *Machine) stepSync(in *Input) {
-	m.detectConflicts()
 	offline := slices.Contains(in.LostAddrs, m.cfg.Node.Addr())
 	if !offline {
 		m.sync.offlineSince = time.Time{}
@@ -41,27 +43,29 @@ func (m *Machine) stepSync(in *Input) {
 	}
 	addrs := slices.Clip(in.Frontends)
 	var owed []netip.Addr // taken over from an owner that may be back for its flows
-	unsynced := m.since(m.started) < m.cfg.GracePeriod && (in.Joining || len(m.peers) == 0 || len(m.verifier.inFlight) > 0)
 	for _, p := range m.peers {
-		// A peer that has failed out of sight may have been this host's standby until then.
-		if p.sync.overdue && !m.holdsFor(p) {
-			m.sync.dirtyAt = m.now
-		}
-		p.sync.overdue = p.state != Alive && m.holdsFor(p)
 		addrs = append(addrs, p.takeover.Addrs...)
 		if p.takeover.Phase != Final {
 			owed = append(owed, p.takeover.Addrs...)
 		}
 	}
+
+	mayLackPeers := in.Joining || len(m.peers) == 0 || len(m.verifier.inFlight) > 0
+	unsynced := mayLackPeers && m.since(m.started) < m.cfg.GracePeriod
+	if m.now.Before(m.sync.holdUntil) {
+		unsynced = true
+		m.wakeAt(m.sync.holdUntil)
+	}
 	for _, p := range m.peers {
-		synced := false
 		if p.state == Alive && !offline { // offline, all syncs would fail and count against the peers
-			synced = m.syncWith(p, addrs)
+			m.syncWith(p, addrs)
 		} else {
-			p.sync.failingSince, p.sync.failed = time.Time{}, p.sync.failed && p.state < Unreachable
-			p.calls[Sync].failures, p.calls[Sync].notBefore = 0, time.Time{}
+			p.pauseSyncs()
 		}
-		unsynced = unsynced || !synced && m.holdsFor(p)
+		mayHaveUnknownFlows := offline || p.rivalry.isUnwatched || !m.isSynced(p)
+		if mayHaveUnknownFlows && m.holdsFor(p) {
+			unsynced = true
+		}
 	}
 	switch {
 	case offline && m.since(m.sync.offlineSince) > m.cfg.DeadAfter: // the peers have reset its flows
@@ -73,48 +77,68 @@ func (m *Machine) stepSync(in *Input) {
 	}
 }
 
-// detectConflicts notices if a peer claims this host's addresses, or some that this host has taken over. Flows may
-// begin there until it stops.
-func (m *Machine) detectConflicts() {
-	conflict := m.anyPeer(func(rival *peer) bool {
-		if rival.state != Alive || len(rival.Takeovers) == 0 {
-			return false
-		}
-		return rival.claimsID(m.cfg.ID) || m.anyPeer(func(owner *peer) bool { return owner.takeover.Phase != Idle && rival.claims(owner) })
-	})
-	if s := &m.sync; conflict != s.conflict || conflict && m.since(s.dirtyAt) >= m.cfg.Period {
-		s.dirtyAt, s.conflict, m.out.Announce = m.now, conflict, true
-	}
+// pauseSyncs forgets the failures of syncs with a peer that cannot be synced with anyway.
+func (p *peer) pauseSyncs() {
+	p.sync.failingSince = time.Time{}
+	p.sync.failed = p.sync.failed && p.state < Unreachable
+	p.calls[Sync].failures = 0
+	p.calls[Sync].notBefore = time.Time{}
 }
 
-// syncWith requests the sync that is due, and reports whether all flows that a peer serves are known.
-func (m *Machine) syncWith(p *peer, addrs []netip.Addr) (synced bool) {
+// settledAt returns when the handshakes have ended that were under way at dirtyAt.
+func (m *Machine) settledAt() time.Time { return m.sync.dirtyAt.Add(m.periods(settlePeriods)) }
+
+// isSynced reports whether all flows that a peer serves for this host are known.
+func (m *Machine) isSynced(p *peer) bool {
+	return !p.sync.lastFlows.Before(latest(m.settledAt(), p.sync.startedAt))
+}
+
+// syncWith requests the sync that is due with a peer.
+func (m *Machine) syncWith(p *peer, addrs []netip.Addr) {
 	s := &p.sync
-	first := latest(m.steadySince(p), m.sync.dirtyAt)
-	second := first.Add(m.periods(settlePeriods))
-	synced = !s.lastFlows.Before(second)
-	if !synced {
-		m.wakeAt(second)
+	isSynced := m.isSynced(p)
+	if !isSynced {
+		m.wakeAt(m.settledAt())
 	}
+	needsFirst := s.lastFlows.Before(latest(m.sync.dirtyAt, s.startedAt))
+	needsSecond := !isSynced && !m.now.Before(m.settledAt())
+	isFailing := s.failed || !s.failingSince.IsZero()
+	hasNews := !s.lastRecords.After(s.newsAt)
 	switch {
-	case s.lastFlows.Before(first), !synced && !m.now.Before(second), s.failed, !s.failingSince.IsZero():
+	case needsFirst, needsSecond, isFailing:
 		m.request(p, Sync, addrs)
-	case !s.lastRecords.After(m.sync.lastDeparture), m.since(s.lastRecords) >= m.periods(idlePeriods) && m.needsRecordsOf(p):
+	case hasNews, m.since(s.lastRecords) >= m.periods(idlePeriods) && m.needsRecordsOf(p):
 		m.request(p, Sync, nil)
 	}
-	return synced
 }
 
-// steadySince returns since when a peer's reports have come without a gap. Before that it may have taken over
-// this host's addresses.
-func (m *Machine) steadySince(p *peer) time.Time { return m.now.Add(-p.OnTimeFor) }
+// needsRecordsOf reports whether a peer's records may help: it has taken over a host that is unknown here or has left,
+// or it may have seen hosts die that this one still counts. For the latter, a few peers are as good as all.
+func (m *Machine) needsRecordsOf(p *peer) bool {
+	lacksQuorum := !m.quorum.holds() && m.since(m.quorum.lostSince) >= m.periods(pausePeriods) // for longer than lateness explains
+	if lacksQuorum && m.isHeir(p.Member, &m.self) {
+		return true
+	}
+	isKnown := func(owner reports.HostHash) bool {
+		isOwner := func(o *peer) bool { return o.state != Left && reports.HashHost(o.ID) == owner }
+		return owner == reports.HashHost(m.cfg.ID) || m.anyPeer(isOwner)
+	}
+	return slices.ContainsFunc(p.Takeovers, func(owner reports.HostHash) bool { return !isKnown(owner) })
+}
 
-// needsRecordsOf reports whether a peer's records may help: it may have seen hosts die that this one still counts,
-// or it has taken over a host that is unknown here, or has left.
-func (m *Machine) needsRecordsOf(than *peer) bool {
-	return !m.quorum.holds() || slices.ContainsFunc(than.Takeovers, func(owner reports.HostHash) bool {
-		return owner != reports.HashHost(m.cfg.ID) && !m.anyPeer(func(p *peer) bool { return p.state != Left && reports.HashHost(p.ID) == owner })
-	})
+// reclaimAddrs makes the network bring this host's packets here again, if another host may have attracted them. A
+// successful sync shows that the network works. sent is when that sync was sent.
+func (m *Machine) reclaimAddrs(sent time.Time) {
+	s := &m.sync
+	isFirstSince := func(t time.Time) bool { return s.lastFlows.Before(t) && !sent.Before(t) }
+	if isFirstSince(s.claimedAt) {
+		m.out.Reroute = true
+		m.out.Announce = true
+	}
+	if isFirstSince(s.claimedAt.Add(m.periods(settlePeriods))) { // the other host's announcement may have been the last
+		m.out.Announce = true
+	}
+	s.lastFlows = latest(s.lastFlows, sent)
 }
 
 func (m *Machine) handleSync(p *peer, e *Event) {
@@ -123,15 +147,14 @@ func (m *Machine) handleSync(p *peer, e *Event) {
 	switch {
 	case e.OK:
 		if len(e.Addrs) > 0 {
-			// A peer that returns may have claimed an address too briefly for its reports to show it.
-			isFirstSince := func(t time.Time) bool { return s.lastFlows.Before(t) && !e.Sent.Before(t) }
-			returned := m.steadySince(p)
-			m.out.Reroute = m.out.Reroute || isFirstSince(returned)
-			m.out.Announce = m.out.Announce || isFirstSince(returned) || isFirstSince(returned.Add(m.periods(settlePeriods)))
 			s.lastFlows = e.Sent
+			m.reclaimAddrs(e.Sent)
 		}
-		s.lastRecords, s.failingSince, s.failed = e.Sent, time.Time{}, false
+		s.lastRecords = e.Sent
+		s.failingSince = time.Time{}
+		s.failed = false
 		m.mergeRecords(e)
+		m.noteWitness(p, e.Heard)
 	case s.failingSince.IsZero():
 		s.failingSince = e.Sent
 	case m.since(s.failingSince) > m.cfg.GracePeriod:

@@ -5,14 +5,15 @@ import (
 	"slices"
 	"time"
 
-	"github.com/dchest/siphash"
-
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
-// When a host is unreachable, another one takes over its addresses. This standby forwards the flows that the
+// When a host is unreachable, one of its heirs takes over its addresses. This standby forwards the flows that the
 // owner had redirected, and decides about new ones. Flows that the owner served itself wait until it is back,
 // and are reset if it turns out to be dead.
+//
+// The owner may be out of reach only for this heir. So before the heir announces the addresses, it asks all peers, with
+// which it has to sync anyway. One that still hears the owner is a witness, and the takeover waits until it no longer does.
 
 // A Takeover is this host's claim to a peer's addresses. In each phase but Idle, their packets are captured,
 // and this host's reports name the peer.
@@ -45,12 +46,12 @@ func (t *Takeover) IsAnnounced() bool { return t.Phase >= Active }
 type takeover struct {
 	Takeover
 	electionStart time.Time    // the last time at which no standby had to act
-	previous      [2]time.Time // when the last two began
+	previous      [2]time.Time // when the last two began that were announced
+	witness       *peer        // it heard the owner at the last sync; nil if no peer did
 }
 
 const (
-	// turnPeriods is how long a standby has to act before it is the next one's turn, in periods. The first may
-	// not be allowed to.
+	// turnPeriods is how long an heir has to act before it is the next one's turn, in periods.
 	turnPeriods = 4
 	// dampingWindow is the time in which a host whose link flaps is taken over at most twice, since each move
 	// stalls its connections for a moment.
@@ -61,6 +62,7 @@ const (
 
 func (m *Machine) stepTakeover(p *peer, in *Input) {
 	t := &p.takeover
+	m.askWitness(p)
 	if t.Phase == Idle && (p.state == Alive || p.state == Left) {
 		return
 	}
@@ -85,6 +87,8 @@ func (m *Machine) stepTakeover(p *peer, in *Input) {
 			return o.state == Alive && o.sync.failingSince.IsZero() && o.sync.lastFlows.Before(t.Since)
 		}) {
 			t.Phase = Active
+			t.previous = [2]time.Time{t.previous[1], t.Since}
+			m.handovers++
 		}
 	case Active:
 		if p.state == Dead && !m.anyPeer(func(o *peer) bool { return m.holdsFor(o) && o.sync.lastFlows.Before(t.Since) }) {
@@ -102,7 +106,40 @@ func (m *Machine) mayTakeOver(owner *peer) bool {
 	d := &owner.detector
 	backWithoutRouter := !d.respondingSince.IsZero() && d.lastResponse.Sub(d.respondingSince) > m.cfg.GracePeriod
 	expired := m.since(owner.lastSeen) > m.cfg.TakeoverLimit
-	return !m.cfg.NoTakeover && owner.state != Alive && owner.state != Left && !backWithoutRouter && !expired
+	isGone := owner.state != Alive && owner.state != Left && !backWithoutRouter && owner.takeover.witness == nil
+	return isGone && !expired && m.isAbleHeir(&m.self, owner.Member)
+}
+
+// noteWitness records which late hosts a peer has heard, according to a sync.
+func (m *Machine) noteWitness(p *peer, heard []string) {
+	for _, owner := range m.peers {
+		t := &owner.takeover
+		if slices.Contains(heard, owner.ID) {
+			t.witness = p
+		} else if t.witness == p {
+			t.witness = nil
+		}
+	}
+}
+
+// askWitness repeats the question to an owner's witness, for as long as only that keeps this host from a takeover. A
+// witness that cannot say that it still hears the owner is none.
+func (m *Machine) askWitness(owner *peer) {
+	t := &owner.takeover
+	if t.witness == nil {
+		return
+	}
+	isWanted := owner.state != Alive && owner.state != Left && m.isAbleHeir(&m.self, owner.Member)
+	canRespond := t.witness.timely && t.witness.sync.failingSince.IsZero()
+	if !isWanted || !canRespond {
+		t.witness = nil
+		return
+	}
+	due := t.witness.sync.lastRecords.Add(m.periods(settlePeriods))
+	m.wakeAt(due)
+	if !m.now.Before(due) {
+		m.request(t.witness, Sync, nil)
+	}
 }
 
 // mayContinueTakeover reports whether a takeover goes on. A standby that has the addresses keeps them; if two have, rank
@@ -114,30 +151,21 @@ func (m *Machine) mayContinueTakeover(owner *peer, in *Input) bool {
 	return m.mayTakeOver(owner) && !outranked && !slices.ContainsFunc(owner.takeover.Addrs, lost)
 }
 
-// shouldTakeOver reports whether it is this host's turn. Standbys take turns by rank.
+// shouldTakeOver reports whether it is this host's turn. Heirs take turns by rank.
 func (m *Machine) shouldTakeOver(owner *peer) bool {
 	t := &owner.takeover
 	flapping := m.since(t.previous[0]) < dampingWindow && m.since(owner.lastReport) < m.cfg.GracePeriod
 	if owner.detector.lostPings < maxLostPings || !m.quorum.holds() || flapping || !m.mayTakeOver(owner) {
 		return false
 	}
-	ahead, ours := 0, 0
-	for _, o := range m.peers {
-		if m.isStandbyFor(o, owner) {
-			return false
-		}
-		if o.state == Alive && m.outranks(o, owner) && m.cfg.SameLink(owner.Member, o.Member) {
-			ahead++
-		}
-		if o.takeover.Phase != Idle {
-			ours++
-		}
+	if m.anyPeer(func(o *peer) bool { return m.isStandbyFor(o, owner) }) {
+		return false
 	}
-	period := m.periodOf(owner)
-	missed := latest(owner.lastReport, owner.detector.lastResponse).Add(reports.LateAfter(period))
-	turn := latest(missed, t.electionStart).Add(time.Duration(ahead*turnPeriods) * period)
+	missed := latest(owner.lastReport.Add(owner.Delay), owner.detector.lastResponse).Add(reports.LateAfter(m.periodOf(owner)))
+	turnLength := turnPeriods*m.periodOf(owner) + owner.Delay // the claim of the heir before must have had time to arrive
+	turn := latest(missed, t.electionStart).Add(time.Duration(m.countAhead(&m.self, owner.Member)) * turnLength)
 	m.wakeAt(turn)
-	return ours < maxTakeovers && !m.now.Before(turn)
+	return !m.now.Before(turn)
 }
 
 func (m *Machine) handleProbe(p *peer, e *Event) {
@@ -149,8 +177,11 @@ func (m *Machine) handleProbe(p *peer, e *Event) {
 	}
 	switch {
 	case begins:
-		t.Takeover, m.sync.dirtyAt = Takeover{Syncing, e.FreeAddrs, m.now}, m.now
-		t.previous = [2]time.Time{t.previous[1], m.now}
+		t.Takeover = Takeover{Syncing, e.FreeAddrs, m.now}
+		m.sync.dirtyAt = m.now
+		if !inherited { // so that the next takeover of this step knows whether there is room
+			m.self.Takeovers = append(m.self.Takeovers, reports.HashHost(p.ID))
+		}
 	case inherited:
 		t.Takeover, t.electionStart, m.sync.dirtyAt = Takeover{}, m.now, m.now
 	case e.OK && !p.detector.dead:
@@ -170,7 +201,7 @@ func (m *Machine) unclaimedAddrs(owner *peer, own []netip.Addr) []netip.Addr {
 
 // isStandbyFor reports whether a peer is the standby for an owner. Only a running router proxies others' addresses.
 func (m *Machine) isStandbyFor(standby, owner *peer) bool {
-	return standby.claims(owner) && standby.state < Unreachable && m.since(standby.lastReceived) < turnPeriods*m.periodOf(standby)
+	return standby.claims(owner) && standby.state < Unreachable && m.since(standby.lastReceived) < turnPeriods*m.periodOf(standby)+standby.Delay
 }
 
 // claims reports whether a peer's last report says that it has taken over an owner.
@@ -183,11 +214,4 @@ func (p *peer) claimsID(owner string) bool {
 // outranks reports whether another standby comes before this host.
 func (m *Machine) outranks(standby, owner *peer) bool {
 	return rank(owner.ID, standby.ID) > rank(owner.ID, m.cfg.ID)
-}
-
-// rank orders the standbys of an owner. All hosts agree on the order, and it differs for each owner
-// (rendezvous hashing, Thaler and Ravishankar 1998).
-func rank(owner, standby string) uint64 {
-	var room [2*reports.MaxIDLen + 1]byte
-	return siphash.Hash(0, 0, append(append(append(room[:0], owner...), 0), standby...))
 }

@@ -18,7 +18,7 @@ import (
 // knows the truth, and sees of a Machine only its outputs. driver_test.go has the routers.
 
 const (
-	maxHosts = 9
+	maxHosts = 20
 	// period is the time between two reports. The world counts time in ticks.
 	period = 4
 	// lateAfter is the age at which a report is still on time.
@@ -51,7 +51,7 @@ func (s set) String() string {
 	return "[" + strings.Join(names, " ") + "]"
 }
 
-func nameOf(i int) string     { return "abcdefghi"[i : i+1] }
+func nameOf(i int) string     { return "abcdefghijklmnopqrst"[i : i+1] }
 func numberOf(id string) int  { return int(id[0] - 'a') }
 func addrOf(i int) netip.Addr { return netip.AddrFrom4([4]byte{192, 0, 2, byte(1 + i)}) }
 
@@ -76,6 +76,7 @@ type host struct {
 	frontends  []netip.Addr
 	pinned     bool
 	noTakeover bool
+	awaited    []string // see cluster.Input
 
 	on          bool
 	kernel      kernel
@@ -103,6 +104,7 @@ type host struct {
 	lastOn, lastRan, lastPlugged int
 
 	lastFault    int           // when its reports last could not flow freely
+	lastLag      int           // when its router last did not run, or did not respond
 	retired      int           // when it was last removed or forgotten
 	declaredDead int           // when a peer last had the right to reset its flows, and used it
 	lastLongGap  int           // when it had last been out of some host's reach for DeadAfter
@@ -141,6 +143,8 @@ type world struct {
 	loss    int // the share of messages that are lost, in percent
 	delay   int // the longest delay of a message
 	mangled int // the share of events that the drivers lose, delay or repeat, in percent
+
+	lastMangled int // when that was last so
 
 	flows       set // those that are open
 	handshaking set // those whose handshake is under way, so that no sync finds them
@@ -228,6 +232,9 @@ func (w *world) announce(h, owner *host) {
 func (w *world) advance() {
 	w.now++
 	w.makeRepairs(w.now)
+	if w.mangled > 0 {
+		w.lastMangled = w.now
+	}
 	slot := &w.wheel[w.now%len(w.wheel)]
 	for _, f := range *slot {
 		f()
@@ -264,6 +271,9 @@ func (w *world) recordContacts(h *host) {
 	}
 	if !h.isOffline() {
 		h.lastPlugged = w.now
+	}
+	if !h.runs() || h.portClosed {
+		h.lastLag = w.now
 	}
 	if !h.runs() || h.isOffline() || h.cut != 0 || h.side != 0 || h.dropsInbound || h.dropsOutbound || h.portClosed || w.loss+w.delay+w.mangled > 0 {
 		h.lastFault = w.now

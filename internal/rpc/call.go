@@ -97,10 +97,12 @@ func (c *Channel) await(ctx context.Context, to Target, path string, body []byte
 	}
 	var connected atomic.Bool
 	work, cancel := context.WithTimeout(context.WithoutCancel(ctx), callTimeout)
+	stop := context.AfterFunc(c.linkTo(to.Addr), cancel)
 	done := make(chan struct{})
 	new(panics.Group).Go(work, func() {
 		defer close(done)
 		defer cancel()
+		defer stop()
 		result.status, result.payload, result.err = c.exchange(work, to, path, body, &connected)
 	})
 	select {
@@ -113,26 +115,7 @@ func (c *Channel) await(ctx context.Context, to Target, path string, body []byte
 		<-done
 		return 0, nil, ctx.Err()
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	stop := context.AfterFunc(c.abandoned, cancel)
-	context.AfterFunc(work, func() { stop() })
 	return 0, nil, fmt.Errorf("it accepts connections, but: %w", ctx.Err())
-}
-
-// CloseIdleConnections makes the next calls use new connections, and ends the calls that nobody waits for. Call it after
-// a peer was silent: old connections may be dead without showing it.
-func (c *Channel) CloseIdleConnections() {
-	c.mu.Lock()
-	c.endAbandoned()
-	k := c.keys.Load()
-	if k.client != nil {
-		c.abandoned, c.endAbandoned = context.WithCancel(context.Background())
-	}
-	c.mu.Unlock()
-	if k.client != nil {
-		k.client.CloseIdleConnections()
-	}
 }
 
 // exchange sends a request, and returns the status and body of the response. It sets connected once the request has a
@@ -190,8 +173,11 @@ func (c *Channel) send(ctx context.Context, k *keys, to Target, path string, bod
 func (c *Channel) connect(ctx context.Context, k *keys, to Target, connected *atomic.Bool) (net.Conn, error) {
 	raw, err := keygate.Dial(ctx, k.gateSecrets[0], func() (net.Conn, error) {
 		conn, err := c.cfg.Dial(ctx, to.Addr)
-		connected.CompareAndSwap(false, err == nil)
-		return conn, err
+		if err != nil {
+			return nil, err
+		}
+		connected.Store(true)
+		return newOutboundConn(c.linkTo(to.Addr), conn), nil
 	})
 	if err != nil {
 		return nil, err

@@ -61,20 +61,32 @@ func TestEveryCallIsCharged(t *testing.T) {
 	})
 }
 
-func TestCloseIdleConnectionsAndBadCalls(t *testing.T) {
+func TestDisconnectSparesOtherPeers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := newNetwork()
+		b, c := Target{ID: "b", Addr: addr(2)}, Target{ID: "c", Addr: addr(3)}
+		a, _ := run(t, n.config("a", 1, ring(t, 1)))
+		run(t, n.config("b", 2, ring(t, 1)))
+		run(t, n.config("c", 3, ring(t, 1)))
+		for _, wantDials := range []int{2, 3, 4} {
+			require.NoError(t, a.Call(t.Context(), b, "/", nil, nil))
+			require.NoError(t, a.Call(t.Context(), c, "/", nil, nil))
+			require.Equal(t, wantDials, n.countDials())
+			a.Disconnect(b.Addr)
+			synctest.Wait()
+		}
+	})
+}
+
+func TestBadCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n, b := newNetwork(), Target{ID: "b", Addr: addr(2)}
 		a, stop := run(t, n.config("a", 1, ring(t, 1)))
 		run(t, n.config("b", 2, ring(t, 1)))
-		for i := range 2 {
-			require.NoError(t, a.Call(t.Context(), b, "/", nil, nil))
-			require.Equal(t, i+1, n.countDials())
-			a.CloseIdleConnections()
-		}
 		require.ErrorContains(t, a.Call(t.Context(), b, "/", func() {}, nil), "unsupported type")
 		require.ErrorContains(t, a.Call(t.Context(), b, "/%", nil, nil), "invalid URL")
 		stop()
-		a.CloseIdleConnections()
+		a.DisconnectAll()
 	})
 }
 

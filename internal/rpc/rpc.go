@@ -86,9 +86,7 @@ type Channel struct {
 
 	mu      sync.Mutex     // also held to change keys
 	inbound []*inboundConn // the oldest first
-	// abandoned ends the calls that nobody waits for. CloseIdleConnections cancels and replaces it.
-	abandoned    context.Context
-	endAbandoned context.CancelFunc
+	links   map[netip.AddrPort]link
 }
 
 // New returns a Channel that can make calls. It handles those of peers while Run runs.
@@ -107,7 +105,7 @@ func New(cfg Config) (*Channel, error) {
 	}
 	c := &Channel{cfg: cfg, limiter: cpuLimiter{accounts: make(map[account]*rate.Limiter)}, measureCPU: measureCPU}
 	c.keys.Store(k)
-	c.abandoned, c.endAbandoned = context.WithCancel(context.Background())
+	c.links = make(map[netip.AddrPort]link)
 	return c, nil
 }
 
@@ -122,7 +120,7 @@ func (c *Channel) Run(ctx context.Context) error {
 	err := server.ServeTLS(admittingListener{connlimit.Listener(gate, maxInbound), c}, "", "")
 	cancel() // needed if the listener failed
 	c.replaceKeys(new(keys))
-	c.CloseIdleConnections()
+	c.DisconnectAll()
 	c.serving.Wait()
 	if errors.Is(err, http.ErrServerClosed) {
 		return nil

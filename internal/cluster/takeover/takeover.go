@@ -127,6 +127,13 @@ func (s *Standby) WhyUnable(cfg *frontends.Config) string {
 	return ""
 }
 
+// IsUnable reports whether this host cannot take over addresses on any of its services' networks.
+func (s *Standby) IsUnable(cfg *frontends.Config) bool {
+	offered := slices.DeleteFunc(cfg.Addrs(), func(a netip.Addr) bool { return !cfg.Offers(a) })
+	canProxy := func(a netip.Addr) bool { return s.network.CheckProxy(a) == nil }
+	return s.moveAddr == nil && len(offered) > 0 && !slices.ContainsFunc(offered, canProxy)
+}
+
 // listEndedInheritances returns the addresses that an earlier router had taken over, and that this one has
 // just decided not to keep. The neighbours still send their packets here.
 func listEndedInheritances(before, out *cluster.Output) (ended []netip.Addr) {

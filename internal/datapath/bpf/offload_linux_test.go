@@ -11,26 +11,14 @@ import (
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 )
 
-// A flow replaces one on the same ports only if it corrects a decision that nobody has confirmed.
-func TestWhichFlowGetsThePorts(t *testing.T) {
+// A new connection on the ports of a known one goes to the same host, whatever the state of either is.
+func TestKnownFlowKeepsThePorts(t *testing.T) {
 	r := newRig(t).start(testPeer(l2Peer), testPeer(tunnelPeer))
-	for i, tt := range []struct {
-		was      uint32
-		state    flowstate.State
-		peer     dpr.PeerID
-		replaces bool
-	}{
-		{flowOpening, flowstate.Established, tunnelPeer, true},
-		{flowOpening, flowstate.Established, l2Peer, false},
-		{flowOpening, flowstate.Embryonic, tunnelPeer, false},
-		{flowOpen, flowstate.Established, tunnelPeer, false},
-		{flowClosing, flowstate.Embryonic, tunnelPeer, false},
-	} {
-		f := r.flow(uint16(i), tt.peer)
-		f.State = tt.state
-		require.NoError(t, r.progs.flows.add(new(keyOf(f)), &datapathFlow{State: tt.was, Peer: r.flows.slots[target{peer: l2Peer}]}))
+	for i, was := range []uint32{flowOpening, flowOpen, flowClosing} {
+		f := r.flow(uint16(i), tunnelPeer)
+		require.NoError(t, r.progs.flows.add(new(keyOf(f)), &datapathFlow{State: was, Peer: r.flows.slots[target{peer: l2Peer}]}))
 		known, ok := r.flows.Install(f)
-		require.Equal(t, []bool{!tt.replaces, true, tt.replaces}, []bool{known, ok, f.Peer == tunnelPeer}, i)
+		require.Equal(t, []any{true, true, l2Peer}, []any{known, ok, f.Peer}, was)
 	}
 }
 
@@ -88,7 +76,7 @@ func TestFlowsKeepTheirStateAndHost(t *testing.T) {
 			f.State, f.Proto = state, proto
 			require.True(t, r.installs(f))
 			current := lookUp[datapathFlow](t, r.progs.objects.Flows, new(keyOf(f)))
-			require.Equal(t, state == flowstate.Embryonic || state == flowstate.UDPNew, current.State == flowOpening, state)
+			require.Equal(t, state == flowstate.Embryonic, current.State == flowOpening, state)
 			got, known := r.flows.decodeFlow(new(keyOf(f)), &current)
 			require.Equal(t, []any{true, state, peer}, []any{known, got.State, got.Peer})
 			r.flows.Delete(&got)

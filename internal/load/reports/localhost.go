@@ -21,6 +21,8 @@ type localHost struct {
 	named       []lb.NamedResource
 	namedAt     time.Time // when named was set
 	takeovers   []HostHash
+	handovers   uint32
+	noTakeover  bool
 	holdings    Holdings
 	services    []localService
 	seq         uint64
@@ -75,6 +77,7 @@ func (l *localHost) report(now time.Time) Report {
 	r := Report{
 		Cluster: l.cluster, ID: l.id, Incarnation: l.incarnation, Seq: l.seq, Weight: l.weight, State: l.state,
 		Node: l.node, Frontends: l.frontends, Resources: l.resources, Takeovers: l.takeovers, HoldingsVersion: l.holdings.Version,
+		Handovers: l.handovers, NoTakeover: l.noTakeover,
 	}
 	for _, s := range l.services {
 		r.Services = append(r.Services, s.report(now))

@@ -57,7 +57,7 @@ func (t *Table) receive(r Report, now time.Time, verified bool) error {
 	was := rec.state
 	isLate := age(rec.lastReport, now) > LateAfter(max(r.Period, t.cfg.Period))
 	isMajor := isLate || isLargeChange(&rec.report, r) ||
-		r.HoldingsVersion != rec.report.HoldingsVersion || !slices.Equal(r.Takeovers, rec.report.Takeovers)
+		r.HoldingsVersion != rec.report.HoldingsVersion || !slices.Equal(r.Takeovers, rec.report.Takeovers) || r.Handovers != rec.report.Handovers
 	if isLate {
 		rec.onTimeSince = now
 	}

@@ -39,6 +39,10 @@ type Report struct {
 	Frontends []netip.Addr
 	// Takeovers lists the unreachable hosts whose addresses this one has taken over: at most 8.
 	Takeovers []HostHash
+	// Handovers counts the takeovers of this incarnation. So a peer that has missed reports knows whether it has missed one.
+	Handovers uint32
+	// NoTakeover says that the host must not or cannot take over others' addresses.
+	NoTakeover bool
 	// HoldingsVersion is the Version of the host's [Holdings]. 0 means that it holds every object.
 	HoldingsVersion uint32
 	// Period is the time until the sender's next regular report, give or take a tenth. Receivers scale their

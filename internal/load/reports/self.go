@@ -34,6 +34,8 @@ type Self struct {
 	Weight *int
 	// State is Up, Joining or Draining.
 	State State
+	// NoTakeover says that this host must not or cannot take over others' addresses.
+	NoTakeover bool
 	// Services lists what this host serves; a host that only routes has none.
 	Services []LocalService
 }
@@ -78,7 +80,9 @@ func (t *Table) SetSelf(s Self) error {
 	}
 	if t.self.isSet {
 		next.resources, next.named, next.namedAt = t.self.resources, t.self.named, t.self.namedAt
-		next.takeovers, next.holdings = t.self.takeovers, t.self.holdings
+		next.takeovers = t.self.takeovers
+		next.handovers = t.self.handovers
+		next.holdings = t.self.holdings
 	}
 	for i, svc := range next.services {
 		t.trackService(svc.id, svc.name)
@@ -100,6 +104,7 @@ func (t *Table) SetSelf(s Self) error {
 func (s Self) build() (localHost, error) {
 	l := localHost{isSet: true, cluster: HashCluster(s.Cluster), id: s.ID, incarnation: s.Incarnation, node: s.Node, state: s.State, resources: UnknownResources}
 	l.frontends = slices.Clone(s.Frontends)
+	l.noTakeover = s.NoTakeover
 	if l.incarnation == 0 {
 		l.incarnation = uint64(time.Now().UnixNano())
 	}
@@ -169,6 +174,11 @@ func (t *Table) SetTakeovers(hosts []string) {
 		list = append(list, HashHost(id))
 	}
 	t.updateSelf(true, func(l *localHost) { l.takeovers = list })
+}
+
+// SetHandovers sets Report.Handovers.
+func (t *Table) SetHandovers(n uint32) {
+	t.updateSelf(false, func(l *localHost) { l.handovers = n })
 }
 
 // SetHealth sets the result of a service's health check; see [ServiceReport] for healthy and slow.

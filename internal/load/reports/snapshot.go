@@ -113,6 +113,10 @@ type Member struct {
 	Frontends []netip.Addr
 	// Takeovers lists the hosts whose addresses this one has taken over.
 	Takeovers []HostHash
+	// Seq, Handovers and NoTakeover are those of its last Report.
+	Seq        uint64
+	Handovers  uint32
+	NoTakeover bool
 	// State is the state that the host reports or, if its reports have stopped, what the table concludes from
 	// that.
 	State State
@@ -132,6 +136,8 @@ type Member struct {
 	OnTimeFor time.Duration
 	// Period is the time between its reports; 0 means this host's own.
 	Period time.Duration
+	// Delay is TEMP.
+	Delay time.Duration
 	// Services lists what the host serves.
 	Services []ServiceReport
 }
@@ -177,6 +183,7 @@ func (r *record) member(s State, now time.Time) Member {
 		ID: reported.ID, Node: reported.Node, Frontends: reported.Frontends, State: s, Reported: reported.State, Final: reported.Final,
 		Incarnation: reported.Incarnation, Weight: reported.Weight, Age: age(r.lastReport, now), OnTimeFor: age(r.onTimeSince, now), Period: reported.Period,
 		Services: reported.Services, Takeovers: reported.Takeovers,
+		Seq: reported.Seq, Handovers: reported.Handovers, NoTakeover: reported.NoTakeover,
 	}
 }
 

@@ -54,6 +54,8 @@ const (
 	fieldServiceFrontends = 12 // for each service a count, and as many indexes into the addresses of fields 4 and 5
 	fieldCluster          = 13 // 8 bytes; absent in a cluster without a name
 	fieldConnStats        = 14 // entries of connStatsLen bytes, in the order of the services
+	fieldHandovers        = 15 // 4 bytes
+	fieldNoTakeover       = 16 // empty
 )
 
 // The indexes of addresses that a host lacks.
@@ -159,6 +161,12 @@ func (r *Report) appendFields(b []byte) []byte {
 	}
 	if r.HoldingsVersion != 0 {
 		b = binary.BigEndian.AppendUint32(append(b, fieldHoldings, 4), r.HoldingsVersion)
+	}
+	if r.Handovers != 0 {
+		b = binary.BigEndian.AppendUint32(append(b, fieldHandovers, 4), r.Handovers)
+	}
+	if r.NoTakeover {
+		b = append(b, fieldNoTakeover, 0)
 	}
 	var hosts []byte
 	for _, id := range r.Takeovers {
@@ -464,6 +472,15 @@ func (r *Report) parseField(kind byte, v []byte) bool {
 		}
 		r.HoldingsVersion = binary.BigEndian.Uint32(v)
 		return true
+	case fieldHandovers:
+		if len(v) != 4 {
+			return false
+		}
+		r.Handovers = binary.BigEndian.Uint32(v)
+		return true
+	case fieldNoTakeover:
+		r.NoTakeover = true
+		return len(v) == 0
 	case fieldTakeovers:
 		for ; len(v) >= 4; v = v[4:] {
 			r.Takeovers = append(r.Takeovers, HostHash(binary.BigEndian.Uint32(v)))

@@ -1,0 +1,95 @@
+package cluster
+
+import (
+	"slices"
+
+	"github.com/dchest/siphash"
+
+	"github.com/carom-dpr/carom/internal/load/reports"
+)
+
+// All hosts hear all, but few act. A host's heirs are the first three of its peers that report. Those that could take
+// it over come first, and among equals rank decides. Only the heirs watch the host closely, take it over, and tell the
+// others that it is gone. So the work for one host's fault grows with the cluster, and not with its square.
+//
+// Each host finds the heirs by itself, from the reports that it gets. While hosts hear different peers, more than three
+// may take themselves for heirs.
+
+// maxHeirs is the number of a host's heirs. So two of them can fail together with it.
+const maxHeirs = 3
+
+// isHeir reports whether a candidate is one of an owner's heirs, or would be if it reported.
+func (m *Machine) isHeir(candidate, owner *reports.Member) bool {
+	return m.countAhead(candidate, owner) < maxHeirs
+}
+
+// isAbleHeir reports whether a candidate is an heir that could take over the owner.
+func (m *Machine) isAbleHeir(candidate, owner *reports.Member) bool {
+	return m.isHeir(candidate, owner) && m.isAble(candidate, owner)
+}
+
+// isAble reports whether a candidate could take over an owner, to judge by its report.
+func (m *Machine) isAble(candidate, owner *reports.Member) bool {
+	hasRoom := len(candidate.Takeovers) < maxTakeovers || slices.Contains(candidate.Takeovers, reports.HashHost(owner.ID))
+	return !candidate.NoTakeover && hasRoom && m.cfg.SameLink(owner, candidate)
+}
+
+// countAhead returns how many hosts come before a candidate among an owner's heirs. It stops counting at maxHeirs.
+func (m *Machine) countAhead(candidate, owner *reports.Member) (ahead int) {
+	candidateIsAble := m.isAble(candidate, owner)
+	candidateRank := rank(owner.ID, candidate.ID)
+	comesFirst := func(other *reports.Member) bool {
+		if other.ID == owner.ID || other.ID == candidate.ID {
+			return false
+		}
+		outranks := rank(owner.ID, other.ID) > candidateRank
+		if candidateIsAble {
+			return outranks && m.isAble(other, owner)
+		}
+		return outranks || m.isAble(other, owner)
+	}
+
+	if comesFirst(&m.self) {
+		ahead++
+	}
+	for _, other := range m.peers {
+		if ahead == maxHeirs {
+			break
+		}
+		if other.timely && comesFirst(other.Member) {
+			ahead++
+		}
+	}
+	return ahead
+}
+
+// rank orders the peers of an owner. All hosts agree on the order, and it differs for each owner
+// (rendezvous hashing, Thaler and Ravishankar 1998).
+func rank(owner, peer string) uint64 {
+	var room [2*reports.MaxIDLen + 1]byte
+	return siphash.Hash(0, 0, append(append(append(room[:0], owner...), 0), peer...))
+}
+
+// describeSelf returns what this host's reports say about it, as far as that decides who is an heir.
+func (m *Machine) describeSelf(in *Input) reports.Member {
+	self := reports.Member{ID: m.cfg.ID, Node: m.cfg.Node, Frontends: in.Frontends, NoTakeover: in.NoTakeover}
+	for _, p := range m.peers {
+		if p.takeover.Phase != Idle {
+			self.Takeovers = append(self.Takeovers, reports.HashHost(p.ID))
+		}
+	}
+	return self
+}
+
+// spreadDeparture makes the next syncs tell that a peer is dead or has left. Its heirs tell all hosts. Any other host
+// that tellsHeirs tells only them, which is for news that they may not have.
+func (m *Machine) spreadDeparture(gone *peer, tellsHeirs bool) {
+	tellsAll := m.isHeir(&m.self, gone.Member)
+	for _, p := range m.peers {
+		if tellsAll {
+			p.sync.newsAt = m.now
+		} else if tellsHeirs && m.isHeir(p.Member, gone.Member) {
+			p.sync.newsAt = m.now
+		}
+	}
+}

@@ -1,0 +1,87 @@
+package cluster
+
+import (
+	"slices"
+	"time"
+)
+
+// This file says when late peers are pinged. Hosts are often late because they are busy, so lateness must not make
+// much work. Only a few hosts need to know at once whether a late peer is there. The others need only their own verdict
+// on its death, for which a ping every few seconds is enough.
+
+const (
+	// maxPings is how many pings may be under way. A slow host therefore makes fewer.
+	maxPings = 8
+	// maxPingedVotes is how many votes pings may have to add to the reports for a quorum. If more are missing, this host
+	// is most likely cut off or overloaded itself.
+	maxPingedVotes = 6
+	// lazyPings is how often a host that is no heir pings a late peer within DeadAfter.
+	lazyPings = 6
+)
+
+// pingLate starts the pings that are due: first the urgent ones, and of each kind first those that have waited longest.
+// awaited are the peers whose death clients would feel at once; see Input.Awaited.
+func (m *Machine) pingLate(awaited []string) {
+	var urgent, lazy []*peer
+	underWay := 0
+	for _, p := range m.peers {
+		sent := p.calls[Ping].sent
+		if !sent.IsZero() && m.since(sent) <= m.periods(pausePeriods) { // after that its result is probably lost
+			underWay++
+		}
+		if p.state == Alive || p.state == Left {
+			continue
+		}
+		due, isUrgent := m.nextPing(p, slices.Contains(awaited, p.ID))
+		switch {
+		case due.After(m.now):
+			m.wakeAt(due)
+		case isUrgent:
+			urgent = append(urgent, p)
+		default:
+			lazy = append(lazy, p)
+		}
+	}
+
+	byLastPing := func(a, b *peer) int { return a.detector.lastPing.Compare(b.detector.lastPing) }
+	slices.SortStableFunc(urgent, byLastPing)
+	slices.SortStableFunc(lazy, byLastPing)
+	for _, p := range append(urgent, lazy...) {
+		if underWay >= maxPings {
+			return // the next result causes a step
+		}
+		if m.request(p, Ping, nil) {
+			underWay++
+		}
+	}
+}
+
+// nextPing returns when a late peer should be pinged, and whether that goes before other pings.
+func (m *Machine) nextPing(p *peer, isAwaited bool) (due time.Time, isUrgent bool) {
+	d := &p.detector
+	isHeir := m.isHeir(&m.self, p.Member)
+	shortest := m.cfg.Period / 2
+	needsVote := m.quorum.missingVotes > 0 && m.quorum.missingVotes <= maxPingedVotes
+	switch {
+	case d.dead && isHeir:
+		return d.lastPing.Add(m.periods(idlePeriods)), false
+	case d.dead:
+		return d.lastPing.Add(m.cfg.DeadAfter), false
+	case needsVote:
+		return d.lastPing.Add(shortest), isHeir
+	case d.silence >= m.cfg.DeadAfter: // only a ping from now on can confirm the death
+		return d.lastPing.Add(shortest), isHeir
+	}
+
+	m.wakeAt(m.now.Add(m.cfg.DeadAfter - d.silence))
+	if p.takeover.Phase != Idle { // the owner may come back without its router
+		return d.lastPing.Add(m.cfg.Period), true
+	}
+	if isHeir || isAwaited {
+		// Once the result is clear, the pauses double.
+		repeats := max(d.responses-1, d.lostPings-maxLostPings, 0)
+		pause := min(shortest<<min(repeats, maxBackoff), m.periods(maxBackoff))
+		return d.lastPing.Add(pause), true
+	}
+	return latest(d.lastPing, p.lastReceived).Add(m.cfg.DeadAfter / lazyPings), false
+}

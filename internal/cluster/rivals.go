@@ -1,0 +1,117 @@
+package cluster
+
+import (
+	"time"
+
+	"github.com/carom-dpr/carom/internal/load/reports"
+)
+
+// A rival is a peer that may take this host's addresses, or those that this host has taken over. Flows that begin at a
+// rival are unknown here, so this host must sync with all peers afterwards. That is the only work that grows with the
+// cluster, and this file finds out when it is needed:
+//
+//   - A rival's reports claim the addresses.
+//   - A peer has begun a takeover that its reports did not show. They count its takeovers, so a mere gap costs nothing.
+//   - A rival's router was replaced, or the rival is gone, so nobody can tell what it did last.
+
+// A rivalry is what this host remembers of a peer's takeovers.
+type rivalry struct {
+	// incarnation and handovers are from its last timely report, and checkedAt is when that was last looked at. Until
+	// there is such a report, incarnation is from a record, or 0.
+	incarnation uint64
+	handovers   uint32
+	checkedAt   time.Time
+	// isUnwatched says that the peer is late, and was a rival at some time since. It may have the addresses by now.
+	isUnwatched bool
+}
+
+// watchRivals notices if another host may have had this host's addresses.
+func (m *Machine) watchRivals() {
+	m.detectConflicts()
+	for _, p := range m.peers {
+		if p.timely {
+			m.checkReportOf(p)
+		} else {
+			m.checkAbsenceOf(p)
+		}
+	}
+}
+
+// detectConflicts notices if a peer claims this host's addresses, or some that this host has taken over. Flows may
+// begin there until it stops.
+func (m *Machine) detectConflicts() {
+	conflict := m.anyPeer(func(rival *peer) bool {
+		if rival.state != Alive || len(rival.Takeovers) == 0 {
+			return false
+		}
+		isTakenByBoth := func(owner *peer) bool { return owner.takeover.Phase != Idle && rival.claims(owner) }
+		return rival.claimsID(m.cfg.ID) || m.anyPeer(isTakenByBoth)
+	})
+	s := &m.sync
+	hasChanged := conflict != s.conflict
+	goesOn := conflict && m.since(s.dirtyAt) >= m.cfg.Period
+	if hasChanged || goesOn {
+		s.dirtyAt = m.now
+		s.conflict = conflict
+		m.out.Announce = true
+	}
+}
+
+// checkReportOf compares a peer's timely report with the last one.
+func (m *Machine) checkReportOf(p *peer) {
+	r := &p.rivalry
+	isReplaced := r.incarnation != 0 && r.incarnation != p.Incarnation
+	isNewRouter := isReplaced || r.checkedAt.IsZero()
+	if isNewRouter {
+		r.handovers = 0
+		p.sync.startedAt = m.now
+	}
+
+	// Without a gap, the report that counts a takeover also names its owner.
+	hadGap := m.now.Add(-p.OnTimeFor).After(r.checkedAt)
+	mayHideClaim := isNewRouter || hadGap || len(p.Takeovers) == 0
+	if p.Handovers != r.handovers && mayHideClaim {
+		m.suspectClaim()
+	}
+	if isReplaced && (r.isUnwatched || m.isRival(p)) {
+		m.suspectClaim()
+	}
+	if r.isUnwatched { // if this host was cut off, the report of a standby that it has never heard of may be next
+		m.sync.holdUntil = m.now.Add(m.periods(settlePeriods))
+	}
+	*r = rivalry{incarnation: p.Incarnation, handovers: p.Handovers, checkedAt: m.now}
+}
+
+// checkAbsenceOf follows a late peer until it is back, or gone.
+func (m *Machine) checkAbsenceOf(p *peer) {
+	r := &p.rivalry
+	switch {
+	case m.holdsFor(p):
+		r.isUnwatched = r.isUnwatched || m.isRival(p)
+	case r.isUnwatched: // it may have been this host's standby until it failed
+		r.isUnwatched = false
+		m.suspectClaim()
+	}
+}
+
+// isRival reports whether a peer may take this host over, or an owner that this host has taken over.
+func (m *Machine) isRival(p *peer) bool {
+	mayTake := func(owner *reports.Member) bool {
+		if !m.quorum.holds() { // the heirs that this host hears may be cut off with it
+			return m.isAble(p.Member, owner)
+		}
+		return m.isAbleHeir(p.Member, owner)
+	}
+	if mayTake(&m.self) {
+		return true
+	}
+	return len(m.self.Takeovers) > 0 && m.anyPeer(func(owner *peer) bool {
+		return owner != p && owner.takeover.Phase != Idle && mayTake(owner.Member)
+	})
+}
+
+// suspectClaim records that another host may have had this host's addresses until now.
+func (m *Machine) suspectClaim() {
+	m.sync.dirtyAt = m.now
+	m.sync.claimedAt = m.now
+}
