@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"strings"
 	"syscall"
 	"time"
 
@@ -27,6 +28,8 @@ type event struct {
 	permanent         bool // hosts or addresses do not return
 	removesAddress    bool // an address is removed, and nobody has to reset its connections
 	separateNodeAddrs bool // the hosts' node addresses are not those that clients dial
+	forbidsTakeover   bool // each host is heard by some of its peers throughout, so none may be taken over
+	ipv6              bool // it uses IPv6 even without -6
 }
 
 var events = []event{
@@ -47,10 +50,12 @@ var events = []event{
 	routerFrozen(3), routerFrozen(12), routerFrozen(60),
 	switchDown(8), switchDown(60),
 	{name: "cable", description: "the first host's cable unplugged for 20 s", seconds: 30, do: func(c *faultCluster) error {
-		c.expectCutoff(0)
+		c.expectCutoff(servedBy(0))
 		return c.unplug(20, c.Hosts[0])
 	}},
 	partition("split13", 1, 8), partition("split22", 2, 8), partition("split60", 2, 60),
+	{name: "partial", description: "the first two hosts isolated from each other for 40 s", seconds: 40, forbidsTakeover: true, do: (*faultCluster).splitPartially},
+	{name: "partial6", description: "the first two hosts isolated from each other for 40 s, over IPv6", seconds: 40, forbidsTakeover: true, ipv6: true, do: (*faultCluster).splitPartially},
 	{name: "reports", description: "all load reports lost for 60 s", seconds: 60, do: func(c *faultCluster) error {
 		return c.dropPackets(60, lab.Loss{UDPPort: reports.DefaultPort})
 	}},
@@ -144,11 +149,42 @@ func partition(name string, n, seconds int) event {
 		do: func(c *faultCluster) error {
 			some, others := c.poweredHosts()[:n], c.poweredHosts()[n:]
 			if n == 1 { // without a majority, no side acts
-				c.expectCutoff(0)
+				c.expectCutoff(servedBy(0))
 			}
 			return c.dropPackets(seconds, lab.Loss{From: some, To: others}, lab.Loss{From: others, To: some})
 		},
 	}
+}
+
+// splitPartially makes the switch drop all frames between the first two hosts, including those of ARP and neighbour
+// discovery. Both still reach the other hosts and the client. That lasts long enough for each to declare the other dead.
+func (c *faultCluster) splitPartially() error {
+	crossesCut := func(server byte, frontend netip.Addr) bool {
+		switch frontend {
+		case c.frontends[0]:
+			return server == serverName(1)
+		case c.frontends[1]:
+			return server == serverName(0)
+		}
+		return false
+	}
+	for _, s := range c.sessions {
+		s.crossesCut = crossesCut(s.server, s.frontend())
+	}
+	c.expectCutoff(crossesCut)
+	first := c.Hosts[:1]
+	second := c.Hosts[1:2]
+	return c.dropPackets(40, lab.Loss{From: first, To: second}, lab.Loss{From: second, To: first})
+}
+
+// checkNoTakeover returns an error if one of the running routers has ever announced a takeover.
+func (c *faultCluster) checkNoTakeover() (err error) {
+	for i, router := range c.Routers {
+		if n := strings.Count(router.Output(), "event=address-taken"); n > 0 {
+			err = errors.Join(err, fmt.Errorf("%s has taken over a host that others could hear (takeovers: %d)", c.Hosts[i].Name(), n))
+		}
+	}
+	return err
 }
 
 // dropPackets makes the switch drop packets for this many seconds.

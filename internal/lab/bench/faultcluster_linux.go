@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -47,7 +46,7 @@ type faultCluster struct {
 func newFaultCluster(ctx context.Context, o *options, e *event) (_ *faultCluster, err error) {
 	c := &faultCluster{o: o, udpSchedule: newUDPSchedule(o.pause)}
 	family := 0
-	if o.ipv6 {
+	if o.ipv6 || e.ipv6 {
 		family = 1
 	}
 	for i := range cmp.Or(e.hosts, 4) {
@@ -150,7 +149,7 @@ func (c *faultCluster) startServer(i int) (err error) {
 func (c *faultCluster) router(i int) *routerRole {
 	r := &routerRole{
 		ID: c.Hosts[i].Name(), Addr: c.nodeAddrs[i], Frontends: c.frontends[i : i+1], Policy: "rr",
-		Pin: c.pinDir(i), ClockOffset: c.clockOffset, Gossip: c.o.gossip,
+		Pin: c.pinDir(i), ClockOffset: c.clockOffset, Gossip: c.o.gossip, LogsWarnings: true,
 	}
 	if c.o.userspace {
 		r.Userspace = &userspaceRouter{}
@@ -230,7 +229,7 @@ type lossRule func(server byte, frontend netip.Addr) bool
 // expectLoss notes that some sessions cannot go on.
 func (c *faultCluster) expectLoss(isLost lossRule) {
 	for _, s := range c.sessions {
-		if isLost(s.server, s.conn.RemoteAddr().(*net.TCPAddr).AddrPort().Addr().Unmap()) {
+		if isLost(s.server, s.frontend()) {
 			s.lostAt = time.Now()
 		}
 	}

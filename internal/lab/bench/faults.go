@@ -10,10 +10,10 @@ type faultResult struct {
 	Event      string  `json:"event"`
 	Broken     int     `json:"broken"`     // connections that got an error or a wrong byte
 	Hung       int     `json:"hung"`       // connections that never continued
-	Expected   int     `json:"expected"`   // connections at a removed address, which may break or hang
+	Expected   int     `json:"expected"`   // connections at a removed address or across a cut, which may break or hang
 	Reset      int     `json:"reset"`      // connections that were reset because their serving host had died
 	LastReset  float64 `json:"lastReset"`  // the longest time from a host's death to such a reset
-	Gap        float64 `json:"gap"`        // the longest time without data on a connection, except those of dead hosts and removed addresses
+	Gap        float64 `json:"gap"`        // the longest time without data on a connection, except those of dead hosts and the expected ones
 	Failed     int     `json:"failed"`     // new connections that were not served in time
 	LastFailed float64 `json:"lastFailed"` // when the last of them started, after the start of the event
 	Slowest    float64 `json:"slowest"`    // the longest time until a response for the others

@@ -146,6 +146,9 @@ func (e *event) measure(ctx context.Context, o *options, connections int, after 
 	}
 	finishUDPSessions(c.udpClients, c.udpSchedule, max(time.Until(pausesEnd), 0)+progressLimit)
 	losses := f.countUDPSessions(c.udpClients)
+	if e.forbidsTakeover {
+		err = errors.Join(err, c.checkNoTakeover())
+	}
 	f.Met = f.meetsTarget(e.permanent)
 	for _, pattern := range slices.Sorted(maps.Keys(losses)) {
 		logProgress("%s: lost %d UDP sessions (%s): %s", e.name, len(losses[pattern]), pattern, strings.Join(losses[pattern], "; "))
@@ -253,16 +256,21 @@ func (c *faultCluster) probeNewConnections(ctx context.Context, f *faultResult) 
 }
 
 // countSessions counts the results of the sessions, and returns how often each error occurred. Sessions of dead
-// hosts should be reset. Those of a removed address may end in any way, but must get no wrong bytes.
+// hosts should be reset. Those of a removed address, and those that cross a cut, may end in any way, but must get no
+// wrong bytes.
 func (f *faultResult) countSessions(sessions []*session, removed bool) map[string]int {
 	errs := map[string]int{}
 	for _, s := range sessions {
 		isLost := !s.lostAt.IsZero()
-		if !isLost {
+		isExcused := s.crossesCut
+		if isLost && removed {
+			isExcused = true
+		}
+		if !isLost && !isExcused {
 			f.Gap = max(f.Gap, s.gap.Seconds())
 		}
 		switch {
-		case isLost && removed && !errors.Is(s.err, errWrongBytes):
+		case isExcused && !errors.Is(s.err, errWrongBytes):
 			f.Expected++
 		case s.stuck || s.err != nil && isTimeout(s.err):
 			f.Hung++

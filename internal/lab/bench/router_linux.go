@@ -45,6 +45,8 @@ type routerRole struct {
 	Gossip      bool          // reports travel by gossip
 	HasChecked  bool          // it also has the service at checkedPort
 	GuardOnly   bool          // only install the guard for a booting host
+
+	LogsWarnings bool // its output has warnings, such as those of takeovers, and not only errors
 }
 
 // clusterKey is the cluster's key. It protects nothing, since the hosts are on networks of the bench's own.
@@ -55,6 +57,10 @@ func (r *routerRole) config() (node.Config, error) {
 	if r.RedirectAll {
 		policy = firstEligiblePeer{}
 	}
+	level := slog.LevelError
+	if r.LogsWarnings {
+		level = slog.LevelWarn
+	}
 	cfg := node.Config{
 		Weight: r.Weight, Period: r.Period, Datapath: node.BPF,
 		ID:   r.ID,
@@ -64,7 +70,7 @@ func (r *routerRole) config() (node.Config, error) {
 			{Name: "udp", Proto: dpr.UDP, Port: udpPort, Addrs: r.Frontends, Policy: policy},
 		},
 		Keys:   []string{clusterKey},
-		Logger: slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
+		Logger: slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: level})),
 	}
 	if r.HasChecked {
 		check := func(at netip.AddrPort) health.Check {

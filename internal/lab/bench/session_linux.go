@@ -9,6 +9,7 @@ import (
 	"hash/crc32"
 	"io"
 	"net"
+	"net/netip"
 	"sync"
 	"time"
 
@@ -34,6 +35,13 @@ type session struct {
 	stuck  bool          // it had not continued when it was told to end
 	ended  chan struct{} // closed when it has ended
 	err    error         // valid after its end
+
+	crossesCut bool // its entry host and its serving host lose sight of each other, so it may break, hang or go on
+}
+
+// frontend returns the address that the session has dialled.
+func (s *session) frontend() netip.Addr {
+	return s.conn.RemoteAddr().(*net.TCPAddr).AddrPort().Addr().Unmap()
 }
 
 // sessionKinds are the commands of sessions, which are used in turn.

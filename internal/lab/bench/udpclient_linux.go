@@ -60,7 +60,7 @@ type udpClient struct {
 	isDoomed bool // the session's host or address went away
 
 	// These are for the limits that FAULTS.md states.
-	isCutOff bool // the session's host has been unreachable for most of its peers
+	isCutOff bool // the session's host has been unreachable for its entry host
 	booting  byte // the name of the server on the host that was dialled, if that host has rebooted
 	strayed  bool // that server has refused the session, which is another server's
 }
@@ -196,11 +196,11 @@ func (u *udpClient) expectLoss(isLost lossRule) {
 	}
 }
 
-// expectCutoff notes that most hosts are going to take a server's host for gone.
-func (u *udpClient) expectCutoff(server byte) {
+// expectCutoff notes whether the entry host is going to take the session's host for gone.
+func (u *udpClient) expectCutoff(isCutOff lossRule) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	u.isCutOff = u.server == server
+	u.isCutOff = isCutOff(u.server, u.frontend)
 }
 
 // expectBoot notes that a server is going to get the datagrams for a frontend, until its host's router has synced.

@@ -69,10 +69,10 @@ func (c *faultCluster) openUDPSession(ctx context.Context, frontend netip.Addr, 
 	return u, nil
 }
 
-// expectCutoff notes that the other hosts will find a host unreachable, and move its UDP sessions.
-func (c *faultCluster) expectCutoff(host int) {
+// expectCutoff notes that the entry hosts of some UDP sessions will find the serving hosts unreachable, and move them.
+func (c *faultCluster) expectCutoff(isCutOff lossRule) {
 	for _, u := range c.udpClients {
-		u.expectCutoff(serverName(host))
+		u.expectCutoff(isCutOff)
 	}
 }
 
