@@ -65,3 +65,6 @@ func (n *router) refresh() error {
 	defer n.updatePickers(time.Now())
 	return n.wire(n.current.Load())
 }
+
+// PathRetire is the path that Remove calls at each peer.
+const PathRetire = pathRetire
