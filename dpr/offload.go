@@ -114,6 +114,9 @@ type sweep struct {
 	endedRound       time.Duration // the time since then for this round, or 0 if it makes no such queries
 	crowdedFor       time.Duration // for how long lasting UDP flows have filled half of the Offload, or 0
 	sawNew           bool          // the round has seen a flow that has just begun or ended
+	// isUrgent says that the next round must not wait, since UDP flows may have to leave a host. If its standby got their
+	// datagrams meanwhile, they would move twice.
+	isUrgent atomic.Bool
 	next             func() (FlowRecord, bool)
 	stop             func() // nil between rounds
 	seen             [flowstate.Count]int32
@@ -128,10 +131,10 @@ func (o offloadStore) tick(at time.Time) {
 		return
 	}
 	defer s.mu.Unlock()
-	if s.stop == nil && now-s.began < sweepInterval {
-		return
-	}
 	if s.stop == nil {
+		if isUrgent := s.isUrgent.Swap(false); !isUrgent && now-s.began < sweepInterval {
+			return
+		}
 		s.begin(now)
 		s.measureCrowding(e.cfg.MaxFlows)
 		s.next, s.stop = iter.Pull(o.Flows())

@@ -90,8 +90,9 @@ func TestOnlyOffloadedUDPFlowsLeaveAFailingServer(t *testing.T) {
 	c.install(1, flowstate.Established)
 	c.install(2, flowstate.Embryonic)
 	c.send(datagram(client, 1, dprtest.Options{}))
+	c.advance(time.Second) // a round has just been made
 	require.NoError(t, c.SetConstraints("dns", choice.Constraints{Failing: []string{"h2"}}))
-	c.run(time.Second)
+	c.advance(time.Millisecond)
 	require.Equal(t, 2, c.countFlows())
 	require.NoError(t, c.SetConstraints("web", choice.Constraints{Failing: []string{"h2"}}))
 	c.run(time.Second)

@@ -36,13 +36,18 @@ func (e Control) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot, c
 	if s == nil {
 		return fmt.Errorf("dpr: there is no service %q", name)
 	}
-	next.peers, next.Constraints = peersOf(snap, v.ids), s.currentBalancer().Constraints
-	constraints = cmp.Or(constraints, next.Constraints)
+	former := s.currentBalancer().Constraints
+	next.peers = peersOf(snap, v.ids)
+	next.Constraints = former
+	constraints = cmp.Or(constraints, former)
 	err := e.createTables(name, constraints)
 	if err == nil {
 		next.Constraints = constraints
 	}
 	last := s.balancer.Swap(next)
+	if !slices.Equal(next.Failing, former.Failing) {
+		e.offloadSweep.isUrgent.Store(true)
+	}
 	v.markQuiesced(s.index, next)
 	s.local.setLocalQuota(0) // withdraws what the last picker allowed
 	return errors.Join(err, last.takeError(name), next.takeError(name))
