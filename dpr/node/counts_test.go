@@ -48,10 +48,11 @@ func TestCountsPerHost(t *testing.T) {
 		{name: "gossip of 64", hosts: 64, usesGossip: true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			if !tt.isShort {
+			if !tt.isShort { // and alone, or it would make the hosts of other tests late
 				skip.Long(t, "it runs many routers")
+			} else {
+				t.Parallel()
 			}
-			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				f := newFleet(t, tt.hosts, tt.usesGossip)
 				defer f.close()
@@ -67,7 +68,7 @@ func TestCountsPerHost(t *testing.T) {
 // fillTable takes one cluster through all changes in turn, since forming is the dearest of them.
 func (f *fleet) fillTable(table *countTable) {
 	peers := len(f.hosts) - 1
-	restarted := f.hosts[peers]
+	removed := f.hosts[peers]
 	victim := f.hosts[peers-1]
 
 	formed := f.measure(f.form)
@@ -78,7 +79,14 @@ func (f *fleet) fillTable(table *countTable) {
 	table.add("pings a second when idle", idle.pings, 0)
 	table.addCalls("a second when idle", idle, 0)
 
-	restart := f.measure(func() { f.restart(restarted) })
+	// A restart costs about two calls for each host whose heir the restarted one is. Those are three on average, but
+	// up to nine among 64, so one restart says little.
+	const restarts = 4
+	restart := f.measure(func() {
+		for _, h := range f.hosts[len(f.hosts)-restarts:] {
+			f.restart(h)
+		}
+	}).per(restarts)
 	table.addCalls("for a peer's restart", restart, perChange)
 
 	if !f.usesGossip {
@@ -97,7 +105,7 @@ func (f *fleet) fillTable(table *countTable) {
 	forgetting := f.measure(func() { f.forget(victim) })
 	table.addCalls("for a retirement by Forget", forgetting, perChange)
 
-	removal := f.measure(func() { f.remove(restarted) })
+	removal := f.measure(func() { f.remove(removed) })
 	table.addCalls("for a retirement by Remove", removal, perChange)
 }
 
