@@ -28,7 +28,7 @@
 // that only receives sends a bare header with Proto 59 now and then, as a keepalive.
 //
 // A control message has the flag C, the type 255 in place of Proto, and its data in place of a packet. Its
-// Mode is 1 if it is deferrable. See [Uplink.WriteControl].
+// Mode is 1 if it is deferrable. Its Cookie is 0, since the data has a proof of its own. See [Uplink.WriteControl].
 //
 // The system writes the outer header. If the path's MTU is too small, the system fragments
 // outer packets once it has learned that. Packets lost until then are repeated by their
@@ -40,7 +40,7 @@
 //
 // # Who may send
 //
-// Datagrams are accepted only from addresses of known peers, and only with a cookie that one of the keys gives. The
+// Datagrams are accepted only from addresses of known peers, and packets only with a cookie that a key gives. The
 // cookie is SipHash-2-4 over the outer source address and then the destination, each in 16 bytes. So it is the same for
 // all packets from one host to another. Like that of L2TPv3 (RFC 3931, section 8.2), it keeps attackers from injecting
 // packets if they cannot see the traffic between the hosts, but not if they have seen a packet.

@@ -41,6 +41,7 @@ type controlOutbox struct {
 
 // HandleControl sets the function that gets the control messages of peers; without one they are dropped. Read and
 // PollControl call it, perhaps at the same time. It must not block, and must not keep the data.
+// The tunnel checks only the source address of a message, so the function must authenticate the data.
 func (u *Uplink) HandleControl(handle func(from dpr.PeerID, data []byte)) { u.handler.Store(&handle) }
 
 // WriteControl sends control messages. Those that cannot be sent are dropped and counted. Any goroutine may call it.
@@ -59,7 +60,7 @@ func (u *Uplink) WriteControl(list []Control) {
 		default:
 			start := len(o.buf)
 			o.buf = append(append(o.buf, make([]byte, headerLen)...), c.Data...)
-			u.ring.Load().putControlHeader(o.buf[start:], c.Deferrable, u.addr, to.addr.Addr())
+			putControlHeader(o.buf[start:], c.Deferrable)
 			o.msgs = append(o.msgs, message{b: o.buf[start:], addr: to.addr})
 		}
 	}
@@ -95,7 +96,7 @@ func (u *Uplink) receiveControl(b []byte, from *peer) reason {
 	if from == nil {
 		return unknownPeer
 	}
-	data, why := u.ring.Load().decapControl(b, from.addr.Addr(), u.addr)
+	data, why := decapControl(b)
 	if handle := u.handler.Load(); why == notDropped && handle != nil {
 		(*handle)(from.id, data)
 	}

@@ -1,6 +1,8 @@
 package gue
 
 import (
+	"bytes"
+	"net"
 	"runtime"
 	"testing"
 
@@ -45,13 +47,18 @@ func TestControlMessages(t *testing.T) {
 func TestBadControlMessagesAreCounted(t *testing.T) {
 	a, b := pair(t, "127.0.0.1", Config{DeferControl: true})
 	got := collect(t, b)
-	require.NoError(t, a.SetKeys(keyTwo))
-	a.WriteControl([]Control{{Peer: peerB}, {Peer: peerB, Deferrable: true}, {Peer: 77}, {Peer: peerB, Data: make([]byte, maxControl+1)}})
-	require.NoError(t, a.SetKeys(keyOne))
+	a.WriteControl([]Control{{Peer: 77}, {Peer: peerB, Data: make([]byte, maxControl+1)}})
+	for _, isDeferrable := range []bool{false, true} {
+		withFlags := make([]byte, headerLen)
+		putControlHeader(withFlags, isDeferrable)
+		withFlags[2] = 1
+		_, err := a.conn.WriteToUDPAddrPort(withFlags, a.peers.Load().byID[peerB].addr)
+		require.NoError(t, err)
+	}
 	readBehind(t, a, b)
 	b.PollControl()
 	require.Empty(t, *got)
-	require.Equal(t, [numReasons]uint64{badCookie: 2}, drops(b))
+	require.Equal(t, [numReasons]uint64{badHeader: 2}, drops(b))
 	require.Equal(t, [numReasons]uint64{noPeer: 1, malformed: 1}, drops(a))
 }
 
@@ -65,4 +72,28 @@ func TestPollControlSaysWhenMessagesWereLost(t *testing.T) {
 	}
 	readBehind(t, a, b)
 	require.False(t, b.PollControl())
+}
+
+// A user takes the port of a stopped router. The control is a packet.
+func TestControlMessagesRevealNoCookie(t *testing.T) {
+	a, b := pair(t, "127.0.0.1", Config{})
+	to := a.peers.Load().byID[peerB].addr
+	require.NoError(t, b.Close())
+	user, err := net.ListenUDP("udp", net.UDPAddrFromAddrPort(to))
+	require.NoError(t, err)
+	defer user.Close()
+	cookie := be.AppendUint64(nil, (*a.ring.Load())[0].Cookie(a.addr, to.Addr()))
+	nextHasCookie := func() bool {
+		buf := make([]byte, 2000)
+		n, err := user.Read(buf)
+		require.NoError(t, err)
+		return bytes.Contains(buf[:n], cookie)
+	}
+	for _, isDeferrable := range []bool{false, true} {
+		a.WriteControl([]Control{{Peer: peerB, Data: []byte("notice"), Deferrable: isDeferrable}})
+		require.False(t, nextHasCookie())
+	}
+	_, err = a.Write([]dpr.Packet{packet(inner4, peerB)})
+	require.NoError(t, err)
+	require.True(t, nextHasCookie())
 }

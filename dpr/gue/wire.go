@@ -84,23 +84,25 @@ func (r keyring) checkCookie(b []byte, src, dst netip.Addr) reason {
 }
 
 // putControlHeader writes the header for a control message to the start of b.
-func (r keyring) putControlHeader(b []byte, isDeferrable bool, src, dst netip.Addr) {
-	r.putHeader(b, 0, src, dst)
-	b[0], b[1] = controlFirstByte, controlType
+// It has no cookie, because any user can read what is sent to the port of a stopped router.
+func putControlHeader(b []byte, isDeferrable bool) {
+	clear(b[:headerLen])
+	b[0] = controlFirstByte
+	b[1] = controlType
 	if isDeferrable {
 		b[modeOffset] = deferrable
 	}
 }
 
 // decapControl returns the control message inside a datagram, as a slice of it.
-func (r keyring) decapControl(b []byte, src, dst netip.Addr) (data []byte, why reason) {
+func decapControl(b []byte) (data []byte, why reason) {
 	switch {
 	case len(b) < headerLen:
 		return nil, tooShort
 	case !isControl(b) || b[2]|b[3]|b[4]|b[5]|b[optionsOffset] != 0 || b[modeOffset] > deferrable:
 		return nil, badHeader
 	}
-	return b[headerLen:], r.checkCookie(b, src, dst)
+	return b[headerLen:], notDropped
 }
 
 func isControl(b []byte) bool { return len(b) > 1 && b[0] == controlFirstByte && b[1] == controlType }

@@ -195,7 +195,8 @@ keys:
 
 # The UDP ports of the tunnel (GUE) and of the reports. Must be the same on all hosts. The
 # hosts also call each other on tunnel_port over TCP, and gossip also uses report_port over TCP.
-# No service may use these ports. (restart)
+# No service may use these ports. If the hosts have untrusted users, choose ports below 1024:
+# see SECURITY.md. (restart)
 #tunnel_port: 6080
 #report_port: 6082
 

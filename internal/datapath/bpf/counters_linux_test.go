@@ -2,9 +2,11 @@ package bpf
 
 import (
 	"fmt"
+	"log/slog"
 	"net/netip"
 	"os"
 	"strconv"
+	"strings"
 	"sync"
 	"testing"
 	"unsafe"
@@ -78,4 +80,19 @@ func TestCountersThatCannotBeReleased(t *testing.T) {
 	defer unix.Munmap(page)
 	misaligned := counterArray{cells: unsafe.Slice((*flowcount.Counters)(unsafe.Pointer(&page[8])), 1)}
 	require.ErrorIs(t, misaligned.release(), unix.EINVAL)
+}
+
+func TestLackOfCountersIsLoggedOnce(t *testing.T) {
+	var logged strings.Builder
+	dp := &Datapath{cfg: Config{Log: slog.New(slog.NewTextHandler(&logged, nil))}}
+	for _, step := range []struct{ hosts, lines int }{{511, 0}, {512, 1}, {600, 1}, {10, 1}, {512, 2}} {
+		dp.warnOfSharedCounters(step.hosts, maxServices)
+		require.Equal(t, step.lines, strings.Count(logged.String(), "too many hosts and services"), "%d hosts", step.hosts)
+	}
+}
+
+func TestCounterpartsOfAllPeersFit(t *testing.T) {
+	spec, err := loadDatapath()
+	require.NoError(t, err)
+	require.GreaterOrEqual(t, spec.Maps[datapathMapCounterparts].MaxEntries, maxServices*spec.Maps[datapathMapPeerFrontends].MaxEntries)
 }

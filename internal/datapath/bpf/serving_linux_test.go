@@ -121,8 +121,8 @@ func tunnelledPackets(t *testing.T, k *runner, s testAddrs) {
 		{"neither IPv4 nor IPv6", with(1, 6), "drop, bad cookie", nil},
 		{"stranger", encapsulated(stranger, own, inner, false), "drop, unknown peer", nil},
 		{"with the C bit", with(0, 0x23), "drop, bad cookie", nil},
-		{"a control message", with(0, 0x23, 255), "pass", nil},
-		{"a forged control message", with(0, 0x23, 255, 0, 0, 0, 0, 0, 0, good[gueAt+8]+1), "drop, bad cookie", nil},
+		{"a control message, which has no cookie", with(0, 0x23, 255, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0), "pass", nil},
+		{"a packet without a cookie", with(8, 0, 0, 0, 0, 0, 0, 0, 0), "drop, bad cookie", nil},
 		{"too short", dprtest.UDP(peer, own, dprtest.Options{Payload: []byte{3}}), "pass", nil},
 		{"for another port", encapsulated(peer, netip.AddrPortFrom(own.Addr(), 6081), inner, false), "pass, not service", nil},
 	})

@@ -236,7 +236,7 @@ struct counterpart {
 struct {
 	__uint(type, BPF_MAP_TYPE_HASH);
 	__uint(map_flags, BPF_F_NO_PREALLOC);
-	__uint(max_entries, 1 << 15);
+	__uint(max_entries, MAX_PEERS * MAX_SERVICES); /* room for all that peer_frontends can lead to */
 	__type(key, struct counterpart_key);
 	__type(value, struct counterpart);
 } counterparts SEC(".maps");

@@ -181,11 +181,11 @@ static __always_inline struct tunnel_source *gue_decap(struct __sk_buff *skb, st
 		*verdict = drop(STAT_UNKNOWN_PEER);
 		return 0;
 	}
+	if (gue.hlen == (GUE_CONTROL | GUE_HLEN) && gue.proto == GUE_CONTROL_TYPE)
+		return 0; /* for the router's socket: it has no cookie, and the router checks its HMAC */
 	__builtin_memcpy(&cookie, gue.cookie, sizeof(cookie));
 	for (int i = 0; i < MAX_KEYS; i++)
 		cookie_ok |= from->cookies[i] == cookie;
-	if (cookie_ok && gue.hlen == (GUE_CONTROL | GUE_HLEN) && gue.proto == GUE_CONTROL_TYPE)
-		return 0; /* for the router's socket */
 	if (!cookie_ok || gue.hlen != GUE_HLEN || (gue.proto != IPPROTO_IPIP && gue.proto != IPPROTO_IPV6)) {
 		*verdict = drop(STAT_BAD_COOKIE);
 		return 0;
