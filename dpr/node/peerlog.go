@@ -57,7 +57,7 @@ func (l peerLog) loggedStateOf(p *cluster.Peer) loggedState {
 		return stateRetired
 	case p.State == cluster.Dead:
 		return stateDead
-	case p.Reporting && p.Member.State < reports.Stale && p.Age <= silentPeriods*max(p.Period, l.period):
+	case p.Reporting && p.Member.State < reports.Stale && p.Age <= silentPeriods*max(p.Period, l.period)+p.Delay:
 		return stateUp
 	case p.Final:
 		return stateStopped

@@ -92,7 +92,7 @@ func TestPoisonedVersions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
 		hosts := startFiveHosts(t, n, hostConfig{})
-		good := encrypt(alive("good@1", addrOf(50), 1, 5, 5, 0, 0, 0))
+		good := encrypt(alive("good@1", addrOf(50), 1, 5, 5, 0, 0, 0), addrOf(1))
 		hosts[0].inject(good)
 		within(t, time.Minute, func() bool { return hosts[0].g.lost.has(addrOf(50)) }) // it was a member, and died
 		for i, versions := range [][]byte{
@@ -100,7 +100,7 @@ func TestPoisonedVersions(t *testing.T) {
 			{1, 5, 0, 0, 0, 0}, {1, 5, 2, 0, 0, 0}, {1, 5, 5, 1, 1, 1}, {1, 5, 5}, {},
 		} {
 			for _, h := range hosts {
-				h.inject(encrypt(alive(fmt.Sprintf("poison%d@1", i), addrOf(60+i), versions...)))
+				h.inject(encrypt(alive(fmt.Sprintf("poison%d@1", i), addrOf(60+i), versions...), h.sock.addr))
 			}
 		}
 		require.Contains(t, hosts[0].log.String(), "poison0@1", "named in the log")
@@ -152,7 +152,7 @@ func (l *lostHosts) has(a netip.AddrPort) bool {
 // whatever a stranger sends.
 func FuzzDatagram(f *testing.F) {
 	f.Add(alive("a@1", addrOf(7), 1, 5, 5, 0, 0, 0))
-	recorded := encrypt(alive("a@1", addrOf(7), 1, 5, 5, 0, 0, 0))
+	recorded := encrypt(alive("a@1", addrOf(7), 1, 5, 5, 0, 0, 0), addrOf(1))
 	f.Add(recorded)
 	f.Add(append([]byte{0}, recorded[1:]...)) // see gcm
 	table := reports.NewTable(reports.TableConfig{})

@@ -92,6 +92,7 @@ func expectedCost(n, length int) rates {
 	g := &Gossip{cfg: Config{
 		Period:   reports.DefaultPeriod,
 		Interval: defaultInterval, MaxDatagram: defaultMaxDatagram,
+		Table: reports.NewTable(reports.TableConfig{}), Logger: slog.New(slog.DiscardHandler),
 	}, queue: newRelayQueue()}
 	for i := range n {
 		g.queue.put(&reports.Report{ID: strconv.Itoa(i)}, make([]byte, length), time.Time{}, false)
@@ -101,7 +102,7 @@ func expectedCost(n, length int) rates {
 	message := float64(length + messageOverhead)
 	fits := packets * (defaultMaxDatagram - roundOverhead)
 	relayed := min(fits, float64(n*g.retransmitLimit())/period.Seconds()*message)
-	const around = udpOverhead + 29 + crcLen + 2 // encryption; type and number of parts of a compound message
+	const around = udpOverhead + 29 + trailerLen + crcLen + 2 // encryption; type and number of parts of a compound message
 	exchange := 30 * time.Second * time.Duration(1+math.Ceil(max(0, math.Log2(float64(n)/32))))
 	const member = 110 // for a name of usual length
 	streamed := 2 * float64(n) * (message + member) / exchange.Seconds()

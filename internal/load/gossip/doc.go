@@ -17,6 +17,9 @@
 // Only reports longer than that half have to wait. Each report is sent with its age. Ages add up from hop to
 // hop, so clocks need not agree. About every half minute, pairs of hosts exchange their full state over TCP.
 //
+// Relaying takes some rounds, and a host may miss a report by chance. So the table is told how late a report may
+// come without any fault ([reports.Member.Delay]), and waits that much longer for it.
+//
 // The rate at which a host sends is limited. So the time between two reports of a host grows with the cluster,
 // and reports state it: 0.5 s for up to some 70 hosts, 6 s for a thousand. For larger clusters raise MaxRate,
 // or do not let every host report.
@@ -32,7 +35,8 @@
 // # Security
 //
 // All datagrams and streams are encrypted with AES-256-GCM, under keys derived from the
-// keyring and the cluster's name. A host with a key is trusted with all that it relays. A stream begins with a
+// keyring and the cluster's name. A host with a key is trusted with all that it relays. A router accepts each
+// datagram only once, and only if it was sent to its own address, so a replay gets no response. A stream begins with a
 // cheap proof that its caller has the key. Until then it gets no response from memberlist, and none of the 32 places
 // for streams. Nothing is decoded before it is decrypted, memory is allocated only as bytes arrive, and a stream may be
 // no longer than a cluster of [reports.TableConfig.MaxHosts] needs.

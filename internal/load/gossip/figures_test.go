@@ -184,7 +184,7 @@ func (p *tap) record(_, _ netip.AddrPort, b []byte) {
 	p.datagrams++
 	p.bytes += len(b) + udpOverhead
 	const crcMsg, compoundMsg = 12, 7 // types of memberlist's messages
-	msg, err := testCipher().Open(nil, nil, b[1:], nil)
+	msg, err := testCipher().Open(nil, nil, b[1:len(b)-trailerLen], nil)
 	if err != nil {
 		panic(err)
 	}

@@ -27,18 +27,19 @@ import (
 // A Gossip is a [reports.Transport] that sends this host's reports, receives those of others, and relays
 // them. Several goroutines may call its methods at once.
 type Gossip struct {
-	cfg        Config
-	name       string // this host's name as a member
-	keyring    *memberlist.Keyring
-	keyPurpose string                   // what keys are derived for
-	secrets    atomic.Pointer[[][]byte] // for the gate before the streams
-	queue      *relayQueue
-	budget     *tokenBucket
-	lost       lostHosts
-	seeds      atomic.Pointer[[]string]
-	resolved   atomic.Pointer[[]netip.AddrPort] // the addresses of the seeds at the last attempt
-	names      resolve.Cache
-	firstTried map[netip.AddrPort]time.Time // since when each seed has been no member; only for joinLoop
+	cfg         Config
+	name        string // this host's name as a member
+	keyring     *memberlist.Keyring
+	keyPurpose  string                   // what keys are derived for
+	secrets     atomic.Pointer[[][]byte] // for the gate before the streams
+	trailerKeys atomic.Pointer[[][]byte] // for the trailers of datagrams
+	queue       *relayQueue
+	budget      *tokenBucket
+	lost        lostHosts
+	seeds       atomic.Pointer[[]string]
+	resolved    atomic.Pointer[[]netip.AddrPort] // the addresses of the seeds at the last attempt
+	names       resolve.Cache
+	firstTried  map[netip.AddrPort]time.Time // since when each seed has been no member; only for joinLoop
 
 	mu     sync.Mutex
 	stats  reports.Stats
@@ -108,6 +109,7 @@ func parseMemberName(name string) (id string, incarnation uint64, ok bool) {
 func (g *Gossip) SetKeys(k *reports.Keyring) {
 	keys := k.Derive(g.keyPurpose)
 	g.secrets.Store(new(k.Derive(g.keyPurpose + ", gate")))
+	g.trailerKeys.Store(new(k.Derive(g.keyPurpose + ", trailer")))
 	for _, key := range keys {
 		_ = g.keyring.AddKey(key) // fails only for lengths other than Derive's
 	}
@@ -119,7 +121,8 @@ func (g *Gossip) SetKeys(k *reports.Keyring) {
 	}
 }
 
-func (g *Gossip) loadSecrets() [][]byte { return *g.secrets.Load() }
+func (g *Gossip) loadSecrets() [][]byte     { return *g.secrets.Load() }
+func (g *Gossip) loadTrailerKeys() [][]byte { return *g.trailerKeys.Load() }
 
 // Stats returns the counts so far. Several copies of each report arrive by different paths;
 // all but the first count as Replayed. Sent counts datagrams, both with reports and of the
@@ -197,7 +200,7 @@ func (g *Gossip) memberlistConfig(t *transport) *memberlist.Config {
 	c.ProbeTimeout = g.cfg.ProbeInterval / 2
 	c.TCPTimeout = streamTimeout
 	// memberlist fills datagrams up to this size with membership messages; the delegate adds reports.
-	c.UDPBufferSize = g.cfg.MaxDatagram - crcLen - g.reservedLen()
+	c.UDPBufferSize = g.cfg.MaxDatagram - crcLen - trailerLen - g.reservedLen()
 	c.Logger = log.New(&logWriter{g}, "", 0)
 	d := &delegate{g, t.ctx}
 	c.Delegate, c.Events, c.Alive = d, d, d
@@ -209,18 +212,37 @@ func (g *Gossip) memberlistConfig(t *transport) *memberlist.Config {
 const redundancy = 4
 
 // pace makes the period grow with the cluster, so that all reports of a period fit into the
-// datagrams of a period.
+// datagrams of a period. It also tells the table how late reports may come in a cluster of this size.
 func (g *Gossip) pace() (period, minInterval time.Duration) {
 	hosts, length := g.queue.size()
 	perRound := fanout * (g.cfg.MaxDatagram - roundOverhead) / (length + messageOverhead)
 	rounds := float64(hosts*redundancy) / float64(perRound)
 	period = max(g.cfg.Period, time.Duration(rounds*float64(g.cfg.Interval)))
+	if period > g.cfg.Period && g.warned.IsNew("rate", time.Now()) {
+		g.cfg.Logger.Info("gossip: reports become rarer to limit the traffic, so failures are noticed later: to avoid that, split the cluster",
+			"hosts", hosts, "period", period)
+	}
+	g.cfg.Table.SetDelay(relayDelay(hosts, period, g.cfg.Interval))
 	return period, max(reports.DefaultMinInterval, period/10)
+}
+
+// relayDelay returns how much later than its period a report may come without any fault.
+// TestRelayedReportsAreNotLate compares it with whole clusters.
+func relayDelay(hosts int, period, interval time.Duration) time.Duration {
+	if hosts <= fanout+1 {
+		return interval // the next round reaches all hosts
+	}
+	// The hosts that have a report at least double in each round.
+	rounds := math.Log2(float64(hosts))
+	// Copies go to random hosts, so a host may get none, and must wait for the next report. That happens more
+	// often as the datagrams fill up; see redundancy.
+	missed := min(1+float64(hosts)/64, 3)
+	return time.Duration(rounds*float64(interval) + missed*float64(period))
 }
 
 // The overhead of a datagram, including encryption, and of each message in it.
 const (
-	roundOverhead   = 40
+	roundOverhead   = 40 + trailerLen
 	messageOverhead = 3 + 2 // compound and type; age
 )
 
@@ -271,7 +293,7 @@ func (g *Gossip) handleReport(msg []byte, now time.Time) {
 	var actionable bool
 	g.updateStats(func(s *reports.Stats) { actionable = s.Count(err) })
 	if actionable {
-		g.warnOnce("report of "+r.ID, "gossip: report refused; the host is not heard", "event", "report-refused", "id", r.ID, "node", r.Node, "err", err)
+		g.warnOnce(reports.KindOfRefusal(err, r.ID), "gossip: report refused; the host is not heard", "event", "report-refused", "id", r.ID, "node", r.Node, "err", err)
 	}
 }
 

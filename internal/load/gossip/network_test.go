@@ -233,8 +233,7 @@ func (s *testHost) kill() {
 }
 
 // states returns the members' states as this host sees them. A host whose report is late is
-// stale until the next one. With gossip that happens to some host every quarter of an hour,
-// so it counts as up.
+// stale until the next one. With gossip that may happen by chance, so it counts as up.
 func (s *testHost) states() string {
 	var list []string
 	for _, m := range s.table.Members(time.Now()) {
@@ -305,4 +304,8 @@ var testCipher = sync.OnceValue(func() cipher.AEAD {
 })
 
 // encrypt makes a datagram as a member would.
-func encrypt(msg []byte) []byte { return testCipher().Seal([]byte{encryptionVersion}, nil, msg, nil) }
+func encrypt(msg []byte, to netip.AddrPort) []byte {
+	keys, _ := reports.NewKeyring(hex.EncodeToString([]byte("the secret of key 001")))
+	encrypted := testCipher().Seal([]byte{encryptionVersion}, nil, msg, nil)
+	return newSealer().seal(encrypted, keys.Derive(testPurpose + ", trailer")[0], to)
+}

@@ -36,6 +36,9 @@ type transport struct {
 	streams       chan net.Conn
 	listener      net.Listener // streams that peers open
 	secrets       func() [][]byte
+	trailerKeys   func() [][]byte
+	sealer        *sealer
+	replays       *replayFilter   // only for receiveLoop
 	maxHosts      int             // the most that the cluster may have
 	ctx           context.Context // done after Shutdown
 	cancel        context.CancelFunc
@@ -55,6 +58,10 @@ func newTransport(ctx context.Context, g *Gossip, broken func(error)) *transport
 		listener: connlimit.Listener(keygate.Listener(ctx, g.cfg.Listener, g.loadSecrets, g.recordWrongKey), maxStreams),
 		secrets:  g.loadSecrets,
 		maxHosts: g.cfg.Table.MaxHosts(),
+
+		trailerKeys: g.loadTrailerKeys,
+		sealer:      newSealer(),
+		replays:     newReplayFilter(g.cfg.Advertise, membersPerHost*g.cfg.Table.MaxHosts()),
 	}
 	t.ctx, t.cancel = context.WithCancel(context.WithoutCancel(ctx))
 	t.dialing, t.stopDialing = context.WithCancel(t.ctx)
@@ -80,6 +87,7 @@ func (t *transport) WriteToAddress(b []byte, a memberlist.Address) (time.Time, e
 	if err != nil {
 		return time.Time{}, err
 	}
+	b = t.sealer.seal(b, t.trailerKeys()[0], to)
 	now := time.Now()
 	t.budget.spend(len(b)+udpOverhead, now)
 	_, err = t.cfg.Conn.WriteToUDPAddrPort(b, to)
@@ -133,18 +141,27 @@ func (t *transport) receiveLoop() {
 			continue
 		}
 		failed = 0
-		if err := checkDatagram(buf[:n]); err != nil {
+		payload, err := t.admit(buf[:n])
+		if err != nil {
 			t.recordRefusal(err, from.Addr())
 			continue
 		}
 		packet := &memberlist.Packet{
-			Buf: append([]byte(nil), buf[:n]...), From: net.UDPAddrFromAddrPort(from), Timestamp: time.Now(),
+			Buf: append([]byte(nil), payload...), From: net.UDPAddrFromAddrPort(from), Timestamp: time.Now(),
 		}
 		select {
 		case t.packets <- packet:
 		case <-t.ctx.Done():
 		}
 	}
+}
+
+// admit returns what memberlist may see of a datagram.
+func (t *transport) admit(b []byte) ([]byte, error) {
+	if err := checkDatagram(b); err != nil {
+		return nil, err
+	}
+	return t.replays.open(b, t.trailerKeys())
 }
 
 // acceptLoop accepts streams until the listener is closed or broken.

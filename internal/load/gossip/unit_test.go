@@ -35,9 +35,9 @@ func newIdleGossip(t *testing.T, cfg Config) (*Gossip, *logtest.Log) {
 
 func TestSettingsReachMemberlist(t *testing.T) {
 	for want, cfg := range map[string]Config{
-		"100ms 3 1s 500ms 695":  {},
-		"6s 3 3s 1.5s 645":      {MaxDatagram: 1300, MaxRate: 664, ProbeInterval: 3 * time.Second},
-		"1m0s 3 1s 500ms 32495": {Interval: time.Minute, MaxDatagram: 65000, Period: reports.DefaultMinInterval},
+		"100ms 3 1s 500ms 663":  {},
+		"6s 3 3s 1.5s 613":      {MaxDatagram: 1300, MaxRate: 664, ProbeInterval: 3 * time.Second},
+		"1m0s 3 1s 500ms 32463": {Interval: time.Minute, MaxDatagram: 65000, Period: reports.DefaultMinInterval},
 	} {
 		g, _ := newIdleGossip(t, cfg)
 		c := g.memberlistConfig(new(transport))
@@ -147,9 +147,11 @@ func TestOnlyErrorsInARowBreakASocket(t *testing.T) {
 
 func TestSendingIsCounted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const size = 1
+		const size = 1 + trailerLen
 		g, _ := newIdleGossip(t, Config{MaxRate: 3 * (size + udpOverhead)})
 		tr := &transport{cfg: &Config{Conn: &failingSock{every: 2}}, budget: g.budget, updateStats: g.updateStats}
+		tr.sealer = newSealer()
+		tr.trailerKeys = g.loadTrailerKeys
 		g.queueOwnReport(&reports.Report{ID: "h1", Incarnation: 1})
 		for _, to := range []string{"nowhere", "10.0.0.2:1", "10.0.0.2:1", "10.0.0.2:1"} {
 			require.NotEmpty(t, (&delegate{g, t.Context()}).GetBroadcasts(0, 0))

@@ -145,6 +145,10 @@ var errSocket = errors.New("loadinfo: the socket for reports is broken")
 func (b *Broadcaster) pace() (period, minInterval time.Duration) {
 	perReport := (b.reportLen + udpOverhead) * len(*b.targets.Load())
 	atMaxRate := time.Duration(perReport) * time.Second / time.Duration(b.cfg.maxRate)
+	if atMaxRate > b.cfg.Period && b.warned.IsNew("rate", time.Now()) {
+		b.cfg.Logger.Info("reports become rarer to limit the traffic, so failures are noticed later: to avoid that, use broadcasts or split the cluster",
+			"peers", len(*b.targets.Load()), "period", atMaxRate)
+	}
 	return max(b.cfg.Period, atMaxRate), max(DefaultMinInterval, atMaxRate)
 }
 
@@ -218,7 +222,7 @@ func (b *Broadcaster) handleDatagram(msg []byte, from netip.AddrPort, now time.T
 	}
 	var actionable bool
 	b.updateStats(func(s *Stats) { actionable = s.Count(err) })
-	if actionable && b.warned.IsNew(from.Addr().String()+err.Error(), now) {
+	if actionable && b.warned.IsNew(KindOfRefusal(err, from.Addr().String()+err.Error()), now) {
 		switch {
 		case errors.Is(err, ErrCluster):
 			err = fmt.Errorf("%w: give all hosts the same cluster name, or do not list that host", err)

@@ -73,6 +73,7 @@ func (c *livenessCounts) add(rec *record, s *ServiceReport, now time.Time) {
 // hold-down. They depend on its last report, so they are computed once per report.
 type timeouts struct {
 	stale, down time.Duration
+	delay       time.Duration // of the transport; stale and down include it
 	inHoldDown  bool
 }
 

@@ -55,7 +55,7 @@ func (t *Table) receive(r Report, now time.Time, verified bool) error {
 		rec.joinedAt, rec.reportCount = now, 0 // a gap restarts the hold-down
 	}
 	was := rec.state
-	isLate := age(rec.lastReport, now) > LateAfter(max(r.Period, t.cfg.Period))
+	isLate := age(rec.lastReport, now) > LateAfter(max(r.Period, t.cfg.Period))+t.delay
 	isMajor := isLate || isLargeChange(&rec.report, r) ||
 		r.HoldingsVersion != rec.report.HoldingsVersion || !slices.Equal(r.Takeovers, rec.report.Takeovers) || r.Handovers != rec.report.Handovers
 	if isLate {
@@ -101,9 +101,11 @@ func (t *Table) admit(r *Report, now time.Time, verified bool) error {
 	case errors.Is(refusal, ErrConflict): // no verification could change that
 		old.conflicts.recordClaim(now)
 		return refusal
+	case old == nil && !t.hasRoomFor(r, now): // nor that
+		return fmt.Errorf("%w: a cluster can have %d peers; split it into smaller ones", ErrFull, t.cfg.MaxHosts)
 	case t.cfg.Verify != nil && !verified && old.needsVerification(r):
 		if !t.cfg.Verify(*r, now) {
-			return ErrFull
+			return fmt.Errorf("%w wait to be verified: they join later; start fewer at once", ErrFull)
 		}
 		return ErrReplayed
 	case refusal != nil:
@@ -112,10 +114,15 @@ func (t *Table) admit(r *Report, now time.Time, verified bool) error {
 	if err := t.claimNodeAddr(r, now, verified); err != nil {
 		return err
 	}
-	if old == nil && len(t.hosts) >= t.cfg.MaxHosts && !t.evictOldest(now) {
-		return ErrFull
+	if old == nil && len(t.hosts) >= t.cfg.MaxHosts {
+		t.removeHost(t.longestDown(now))
 	}
 	return nil
+}
+
+// hasRoomFor reports whether a new host fits, if need be in place of one that has its node address or is down.
+func (t *Table) hasRoomFor(r *Report, now time.Time) bool {
+	return len(t.hosts) < t.cfg.MaxHosts || t.nodes[r.Node] != "" || t.longestDown(now) != ""
 }
 
 // checkOwnID returns why a report with this host's own ID is refused. made is when it was made.
@@ -185,19 +192,15 @@ func (t *Table) claimNodeAddr(r *Report, now time.Time, verified bool) error {
 	return nil
 }
 
-// evictOldest forgets the host that has been silent the longest, if that one is down.
-func (t *Table) evictOldest(now time.Time) bool {
+// longestDown returns the host that has been silent the longest of those that are down, or "".
+func (t *Table) longestDown(now time.Time) string {
 	oldest, silence := "", time.Duration(-1)
 	for name, rec := range t.hosts {
 		if a := age(rec.lastReport, now); a > silence && rec.isDown(now) {
 			oldest, silence = name, a
 		}
 	}
-	if oldest == "" {
-		return false
-	}
-	t.removeHost(oldest)
-	return true
+	return oldest
 }
 
 // updateNodeIndex updates the index of node addresses.
@@ -214,7 +217,9 @@ func (t *Table) timeoutsFor(rec *record) timeouts {
 	factor := t.timeoutFactor(rec)
 	scale := func(d time.Duration) time.Duration { return time.Duration(factor * float64(d)) }
 	return timeouts{
-		stale: scale(t.cfg.staleAfter), down: scale(t.cfg.downAfter),
+		stale: scale(t.cfg.staleAfter) + t.delay,
+		down:  scale(t.cfg.downAfter) + t.delay,
+		delay: t.delay,
 		inHoldDown: t.cfg.HoldDown > 0 &&
 			(rec.reportCount < holdDownReports || rec.lastReport.Sub(rec.joinedAt) < scale(t.cfg.HoldDown)),
 	}

@@ -132,11 +132,11 @@ type Member struct {
 	Weight uint16
 	// Age is the age of the last report, 0 for this host.
 	Age time.Duration
-	// OnTimeFor is how long the host's reports have been on time, that is, less than half a period late.
+	// OnTimeFor is how long the host's reports have been on time, that is, less than half a period and Delay late.
 	OnTimeFor time.Duration
 	// Period is the time between its reports; 0 means this host's own.
 	Period time.Duration
-	// Delay is TEMP.
+	// Delay is how much later than its period a report of the host may come without any fault; see [Table.SetDelay].
 	Delay time.Duration
 	// Services lists what the host serves.
 	Services []ServiceReport
@@ -183,7 +183,7 @@ func (r *record) member(s State, now time.Time) Member {
 		ID: reported.ID, Node: reported.Node, Frontends: reported.Frontends, State: s, Reported: reported.State, Final: reported.Final,
 		Incarnation: reported.Incarnation, Weight: reported.Weight, Age: age(r.lastReport, now), OnTimeFor: age(r.onTimeSince, now), Period: reported.Period,
 		Services: reported.Services, Takeovers: reported.Takeovers,
-		Seq: reported.Seq, Handovers: reported.Handovers, NoTakeover: reported.NoTakeover,
+		Seq: reported.Seq, Handovers: reported.Handovers, NoTakeover: reported.NoTakeover, Delay: r.timeouts.delay,
 	}
 }
 

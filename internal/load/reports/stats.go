@@ -39,6 +39,15 @@ func (s *Stats) Count(err error) (actionable bool) {
 		count == &s.OtherCluster || count == &s.Conflicts || count == &s.Full
 }
 
+// KindOfRefusal is for implementations of [Transport], which log each kind once. Each sender has its own kind,
+// but all hosts that the table has no room for share one.
+func KindOfRefusal(err error, sender string) string {
+	if errors.Is(err, ErrFull) {
+		return err.Error()
+	}
+	return "report of " + sender
+}
+
 // CountForeign counts a message of a foreign host, in place of Count.
 func (s *Stats) CountForeign() {
 	s.Received++

@@ -93,6 +93,7 @@ type Table struct {
 	services    map[ServiceID]trackedService // this host's, and those that Snapshot was lately called for
 	self        localHost
 	subscribers []subscriber
+	delay       time.Duration // see SetDelay
 
 	ignored map[netip.Addr]IgnoredHost
 }
@@ -144,6 +145,14 @@ func NewTable(cfg TableConfig) *Table {
 
 // MaxHosts returns how many hosts the table has room for; see TableConfig.
 func (t *Table) MaxHosts() int { return t.cfg.MaxHosts }
+
+// SetDelay is called by a [Transport] that relays reports, with how much later than its period a report may come
+// without any fault. From its next report on, each host is late, stale and down that much later.
+func (t *Table) SetDelay(d time.Duration) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.delay = d
+}
 
 // HostAt returns the ID of the host with the node address, "" if there is none.
 func (t *Table) HostAt(node netip.AddrPort) string {

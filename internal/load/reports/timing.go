@@ -23,5 +23,5 @@ func isHalfLargeCountChange(is, was uint32) bool {
 func largeChangeFrom(was uint32) uint32 { return max(largeCount, was/largeShare) }
 
 // LateAfter returns the time after which a host's next report is late, if the host sends
-// one each period: it was lost, or never sent.
+// one each period: it was lost, or never sent. If reports are relayed, add [Member.Delay].
 func LateAfter(period time.Duration) time.Duration { return period * 3 / 2 }

@@ -1,0 +1,133 @@
+package gossip
+
+import (
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/binary"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"sync/atomic"
+
+	"github.com/carom-dpr/carom/internal/load/reports"
+)
+
+// memberlist acts on a datagram however often it arrives: it responds to each ping, and adds reports to the
+// response. So a stranger could use up a host's budget with one recorded datagram. Therefore each datagram ends in a
+// trailer, with which its receiver accepts it only once:
+//
+//	0   the sender's session, a random number for each run, 8 bytes
+//	8   the datagram's sequence number in that session, 8 bytes
+//	16  HMAC-SHA256 of the receiver's address and all of the datagram before it, truncated to 16 bytes
+const (
+	numbersLen = 16
+	tagLen     = 16
+	trailerLen = numbersLen + tagLen
+)
+
+// A sealer adds the trailers of one session. Several goroutines may use it at once.
+type sealer struct {
+	session uint64
+	seq     atomic.Uint64
+}
+
+func newSealer() *sealer { return &sealer{session: rand.Uint64()} }
+
+// seal returns a copy of a datagram, with its trailer.
+func (s *sealer) seal(b, key []byte, to netip.AddrPort) []byte {
+	sealed := append(make([]byte, 0, len(b)+trailerLen), b...)
+	sealed = binary.BigEndian.AppendUint64(sealed, s.session)
+	sealed = binary.BigEndian.AppendUint64(sealed, s.seq.Add(1))
+	return append(sealed, tagOf(sealed, key, to)...)
+}
+
+func tagOf(b, key []byte, to netip.AddrPort) []byte {
+	addr := to.Addr().As16()
+	mac := hmac.New(sha256.New, key)
+	mac.Write(binary.BigEndian.AppendUint16(addr[:], to.Port()))
+	mac.Write(b)
+	return mac.Sum(nil)[:tagLen]
+}
+
+// A replayFilter checks the trailers of the datagrams to one host. Only one goroutine may use it.
+type replayFilter struct {
+	self        netip.AddrPort
+	maxSessions int
+	windows     map[uint64]*window // by session
+	accepted    uint64             // the number of datagrams so far
+}
+
+func newReplayFilter(self netip.AddrPort, maxSessions int) *replayFilter {
+	return &replayFilter{self: self, maxSessions: maxSessions, windows: map[uint64]*window{}}
+}
+
+// open returns a datagram without its trailer, if one of the keys has sealed it for this host and it is new.
+func (f *replayFilter) open(b []byte, keys [][]byte) ([]byte, error) {
+	if len(b) < trailerLen {
+		return nil, reports.ErrKey
+	}
+	tagged := b[:len(b)-tagLen]
+	fits := func(key []byte) bool { return hmac.Equal(b[len(tagged):], tagOf(tagged, key, f.self)) }
+	if !slices.ContainsFunc(keys, fits) {
+		return nil, reports.ErrKey
+	}
+	payload := b[:len(b)-trailerLen]
+	numbers := tagged[len(payload):]
+	w := f.windowOf(binary.BigEndian.Uint64(numbers))
+	if !w.accept(binary.BigEndian.Uint64(numbers[8:])) {
+		return nil, reports.ErrReplayed
+	}
+	f.accepted++
+	w.lastUse = f.accepted
+	return payload, nil
+}
+
+// windowOf returns the window of a session. A session is forgotten only for lack of room, since its
+// datagrams could then be replayed once more.
+func (f *replayFilter) windowOf(session uint64) *window {
+	if w := f.windows[session]; w != nil {
+		return w
+	}
+	if len(f.windows) >= f.maxSessions {
+		f.forgetOldest()
+	}
+	w := new(window)
+	f.windows[session] = w
+	return w
+}
+
+func (f *replayFilter) forgetOldest() {
+	var oldest uint64
+	lastUse := f.accepted
+	for session, w := range f.windows {
+		if w.lastUse <= lastUse {
+			oldest = session
+			lastUse = w.lastUse
+		}
+	}
+	delete(f.windows, oldest)
+}
+
+// windowLen is by how many datagrams of its session one may be overtaken. A host sends that many in two seconds.
+const windowLen = 64
+
+// A window remembers the latest sequence numbers of a session, as IPsec's does (RFC 4303, section 3.4.3).
+type window struct {
+	highest uint64
+	seen    uint64 // bit i says that highest-i has arrived
+	lastUse uint64 // replayFilter.accepted after the session's last datagram
+}
+
+// accept records a sequence number, and reports whether it is certainly new.
+func (w *window) accept(seq uint64) bool {
+	if seq > w.highest {
+		w.seen <<= seq - w.highest
+		w.highest = seq
+	}
+	behind := w.highest - seq
+	if behind >= windowLen || w.seen&(1<<behind) != 0 {
+		return false
+	}
+	w.seen |= 1 << behind
+	return true
+}
