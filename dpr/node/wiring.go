@@ -32,14 +32,15 @@ type wiring struct {
 	dead     map[string]bool           // those of them that are dead, but whose addresses are taken over
 
 	peers        map[string]reports.Member // reported, filtered by FilterPeers
-	routes       map[string]route          // to the peers
-	routesValid  bool                      // routes is up to date
-	enginePeers  []dpr.Peer                // as the engine has them
-	peersApplied bool                      // enginePeers is up to date
-	peersChanged bool                      // enginePeers has changed since the pickers were built
-	shared       map[netip.Addr]int        // see datapath.State
-	checkpoint   []byte                    // for the next router
-	isFinal      bool                      // see datapath.State
+	aliasWarning frontends.AliasWarning
+	routes       map[string]route   // to the peers
+	routesValid  bool               // routes is up to date
+	enginePeers  []dpr.Peer         // as the engine has them
+	peersApplied bool               // enginePeers is up to date
+	peersChanged bool               // enginePeers has changed since the pickers were built
+	shared       map[netip.Addr]int // see datapath.State
+	checkpoint   []byte             // for the next router
+	isFinal      bool               // see datapath.State
 
 	applied datapath.State
 	failed  bool         // the datapath may have parts of another state
@@ -137,6 +138,7 @@ func (w *wiring) wirePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) {
 		if err != nil {
 			return nil, err
 		}
+		w.aliasWarning.Update(reported, peers, s.Logger)
 		lost = w.flows.OpenFlowsOf(w.listNewlyGone(peers, dead))
 		w.flows.Abort(w.listOrphanedAddrs(s, peers, reported))
 		w.setup, w.own, w.reported, w.dead = s, v.own, reported, dead

@@ -117,7 +117,7 @@ func (c *Channel) Run(ctx context.Context) error {
 	server := c.newServer(ctx)
 	context.AfterFunc(ctx, func() { _ = server.Close() })
 	gate := keygate.Listener(ctx, c.cfg.Listener, func() [][]byte { return c.keys.Load().gateSecrets }, nil)
-	err := server.ServeTLS(admittingListener{connlimit.Listener(gate, maxInbound), c}, "", "")
+	err := server.ServeTLS(admittingListener{c.limitInbound(gate, maxInbound), c}, "", "")
 	cancel() // needed if the listener failed
 	c.replaceKeys(new(keys))
 	c.DisconnectAll()
@@ -208,4 +208,13 @@ func (c *Channel) replaceKeys(k *keys) {
 			_ = in.Close()
 		}
 	}
+}
+
+// limitInbound limits the open connections of a listener, and logs when that closes some.
+func (c *Channel) limitInbound(l net.Listener, limit int) net.Listener {
+	pool := connlimit.NewPool(limit)
+	pool.OnFull = sync.OnceFunc(func() {
+		c.cfg.Log.Warn("peers have too many connections to this host, so some are closed and their calls repeated: split the cluster", "limit", limit)
+	})
+	return pool.Listener(l)
 }

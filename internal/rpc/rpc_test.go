@@ -294,3 +294,23 @@ func (c *Channel) countInbound(caller string) (n int) {
 	}
 	return n
 }
+
+func TestLimitOfConnectionsIsLoggedOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := newNetwork()
+		var logged strings.Builder
+		cfg := n.config("b", 2, ring(t, 1))
+		cfg.Log = slog.New(slog.NewTextHandler(&logged, nil))
+		c, err := New(cfg)
+		require.NoError(t, err)
+		l := c.limitInbound(cfg.Listener, 2)
+		defer l.Close()
+		for _, lines := range []int{0, 0, 1, 1} {
+			go func() { _, _ = n.dial(1)(t.Context(), addr(2)) }()
+			conn, err := l.Accept()
+			require.NoError(t, err)
+			defer conn.Close()
+			require.Equal(t, lines, strings.Count(logged.String(), "too many connections"))
+		}
+	})
+}

@@ -17,6 +17,38 @@ import (
 // maxAliases limits the peer addresses that this host replies from. The kernel's map has room for 4096.
 const maxAliases = 3072
 
+// aliasesPerPeer returns how many addresses each peer may have, so that those of all peers fit.
+func aliasesPerPeer(peers map[string]reports.Member) int {
+	for limit := reports.MaxFrontends; limit > 1; limit-- {
+		total := 0
+		for _, m := range peers {
+			total += min(len(m.Frontends), limit)
+		}
+		if total <= maxAliases {
+			return limit
+		}
+	}
+	return 1
+}
+
+// An AliasWarning tells the operator when FilterPeers begins to leave out addresses for lack of room. The zero
+// value is ready.
+type AliasWarning struct{ isLogged bool }
+
+// Update takes the argument and the result of each call of FilterPeers.
+func (w *AliasWarning) Update(reported, filtered map[string]reports.Member, log *slog.Logger) {
+	total := 0
+	for id := range filtered {
+		total += len(reported[id].Frontends)
+	}
+	isOver := total > maxAliases
+	if isOver && !w.isLogged {
+		log.Warn("the peers have too many addresses, so this host serves no connections for the last ones of some peers: use fewer addresses, or split the cluster",
+			"addrs", total, "limit", maxAliases)
+	}
+	w.isLogged = isOver
+}
+
 // FilterPeers returns the peers whose reports are plausible, each with only the addresses that it may claim.
 func (c *Config) FilterPeers(facts network.Stack, reported map[string]reports.Member, log *slog.Logger) (map[string]reports.Member, error) {
 	peers := make(map[string]reports.Member, len(reported))
@@ -64,9 +96,10 @@ func (c *Config) limitAliases(facts network.Stack, peers map[string]reports.Memb
 		return fmt.Errorf("addresses of peers: %w", err)
 	}
 	own := c.Addrs()
+	limit := aliasesPerPeer(peers)
 	for id, m := range peers {
 		var problems []string
-		limited := slices.Clone(m.Frontends[:min(len(m.Frontends), max(1, maxAliases/len(peers)))])
+		limited := slices.Clone(m.Frontends[:min(len(m.Frontends), limit)])
 		m.Frontends = slices.DeleteFunc(limited, func(a netip.Addr) bool {
 			if subnet.Covered(own, a) || slices.ContainsFunc(own, func(b netip.Addr) bool { return subnet.Covers(a, b) }) {
 				return true

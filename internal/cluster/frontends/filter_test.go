@@ -113,3 +113,41 @@ func TestFirstProblemOfAnAliasIsLogged(t *testing.T) {
 func TestSharedAddressIsLogged(t *testing.T) {
 	require.Regexp(t, `^.*same address.*addr=192.0.2.1 hosts="\[a b\]"\n$`, logOfFilter(t, datapathtest.Idle{}, "192.0.2.1", "192.0.2.2", "192.0.2.2"))
 }
+
+func TestLimitOfAddressesIsLoggedOnce(t *testing.T) {
+	cfg := Config{Node: netip.MustParseAddrPort("192.0.2.1:6080"), AliasPrefixes: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8")}}
+	var warning AliasWarning
+	var logged strings.Builder
+	log := slog.New(slog.NewTextHandler(&logged, nil))
+	for _, step := range []struct {
+		name         string
+		large, small int // peers with 16 addresses, and with one
+		kept, lines  int
+	}{
+		{"all just fit", 192, 0, 3072, 0},
+		{"a large peer among many small ones", 1, 1000, 1016, 0},
+		{"one too many", 192, 1, 192*15 + 1, 1},
+		{"more", 256, 0, 3072, 1},
+		{"room again", 10, 0, 160, 1},
+		{"too many again", 256, 0, 3072, 2},
+	} {
+		reported := make(map[string]reports.Member)
+		for i := range step.large + step.small {
+			first := netip.AddrFrom4([4]byte{10, byte(i >> 8), byte(i), 1})
+			m := reports.Member{ID: first.String(), Node: netip.AddrPortFrom(first, 6080), Frontends: []netip.Addr{first}}
+			for a := first.Next(); i < step.large && len(m.Frontends) < 16; a = a.Next() {
+				m.Frontends = append(m.Frontends, a)
+			}
+			reported[m.ID] = m
+		}
+		peers, err := cfg.FilterPeers(datapathtest.Idle{}, reported, log)
+		require.NoError(t, err)
+		warning.Update(reported, peers, log)
+		kept := 0
+		for _, m := range peers {
+			kept += len(m.Frontends)
+		}
+		require.Equal(t, step.kept, kept, step.name)
+		require.Equal(t, step.lines, strings.Count(logged.String(), "too many addresses"), step.name)
+	}
+}

@@ -13,6 +13,10 @@ import (
 // oldest. So a client that holds many connections takes no places from clients with fewer, and new clients always get
 // one. Several goroutines may use a Pool at once.
 type Pool struct {
+	// OnFull, if not nil, is called when a connection loses its place. It must not use the Pool. Set it before
+	// the first use.
+	OnFull func()
+
 	max int
 
 	mu        sync.Mutex
@@ -44,6 +48,9 @@ func (p *Pool) Add(conn net.Conn) (leave func()) {
 		victim := slices.MaxFunc(p.open, func(a, b *slot) int { return *a.count - *b.count })
 		p.remove(victim)
 		_ = victim.conn.Close() // its handler notices
+		if p.OnFull != nil {
+			p.OnFull()
+		}
 	}
 	return func() {
 		p.mu.Lock()
@@ -65,7 +72,10 @@ func (p *Pool) remove(s *slot) {
 
 // Listener returns a listener whose open connections are in a [Pool] with room for max. They are as safe for
 // concurrent use as those of l.
-func Listener(l net.Listener, max int) net.Listener { return &listener{l, NewPool(max)} }
+func Listener(l net.Listener, max int) net.Listener { return NewPool(max).Listener(l) }
+
+// Listener returns a listener whose open connections are in the pool.
+func (p *Pool) Listener(l net.Listener) net.Listener { return &listener{l, p} }
 
 type listener struct {
 	net.Listener
