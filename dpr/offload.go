@@ -117,10 +117,10 @@ type sweep struct {
 	// isUrgent says that the next round must not wait, since UDP flows may have to leave a host. If its standby got their
 	// datagrams meanwhile, they would move twice.
 	isUrgent atomic.Bool
-	next             func() (FlowRecord, bool)
-	stop             func() // nil between rounds
-	seen             [flowstate.Count]int32
-	last             [flowstate.Count]atomic.Int32 // what the last complete round saw, for Stats
+	next     func() (FlowRecord, bool)
+	stop     func() // nil between rounds
+	seen     [flowstate.Count]int32
+	last     [flowstate.Count]atomic.Int32 // what the last complete round saw, for Stats
 }
 
 // tick queries peers about offloaded flows, and deletes those that are over.

@@ -160,7 +160,7 @@ func (f *fleet) notifyPeers(h *fleetHost) {
 		Known: func(netip.Addr) bool { return false }, Handler: http.NotFoundHandler(),
 	})
 	require.NoError(f.t, err)
-	defer channel.CloseIdleConnections()
+	defer channel.DisconnectAll()
 	for _, peer := range f.running() {
 		to := rpc.Target{ID: peer.id, Addr: netip.AddrPortFrom(peer.addr, gue.Port)}
 		require.NoError(f.t, channel.Call(h.countingCalls(), to, node.PathRetire, nil, nil))
@@ -242,8 +242,11 @@ func (f *fleet) measure(change func()) meanCost {
 
 // measureRate lets some time pass, and returns the cost of a second.
 func (f *fleet) measureRate(d time.Duration) meanCost {
-	total := f.measure(func() { time.Sleep(d) })
-	return meanCost{attempts: total.attempts / d.Seconds(), calls: total.calls / d.Seconds(), pings: total.pings / d.Seconds()}
+	return f.measure(func() { time.Sleep(d) }).per(d.Seconds())
+}
+
+func (c meanCost) per(n float64) meanCost {
+	return meanCost{attempts: c.attempts / n, calls: c.calls / n, pings: c.pings / n}
 }
 
 // A countTable collects all counts, so that one that is too high does not hide the others.

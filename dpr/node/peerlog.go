@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/cluster/takeover"
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
@@ -89,6 +90,7 @@ func (l peerLog) logChanges(before, now *cluster.Output) {
 			l.logTakeover(was, nil, now.Now)
 		}
 	}
+	l.logLimits(before, now)
 	for j, t := range loggedTransitions {
 		switch {
 		case len(hosts[j]) == 0:
@@ -97,6 +99,16 @@ func (l peerLog) logChanges(before, now *cluster.Output) {
 		default:
 			l.logger.Info(t.text, "event", t.event, "hosts", hosts[j])
 		}
+	}
+}
+
+// logLimits logs the limits that this host has just reached.
+func (l peerLog) logLimits(before, now *cluster.Output) {
+	if len(before.Peers) < maxPeers && len(now.Peers) >= maxPeers {
+		l.logger.Warn("this host remembers no further hosts that are gone: retire dead ones with \"carom forget\", or split the cluster", "limit", maxPeers)
+	}
+	if len(takeover.Owners(before)) < cluster.MaxTakeovers && len(takeover.Owners(now)) >= cluster.MaxTakeovers {
+		l.logger.Warn("this host takes over no further hosts, so their other peers have to: retire dead ones with \"carom forget\"", "limit", cluster.MaxTakeovers)
 	}
 }
 

@@ -30,7 +30,7 @@ func (m *Machine) isAbleHeir(candidate, owner *reports.Member) bool {
 
 // isAble reports whether a candidate could take over an owner, to judge by its report.
 func (m *Machine) isAble(candidate, owner *reports.Member) bool {
-	hasRoom := len(candidate.Takeovers) < maxTakeovers || slices.Contains(candidate.Takeovers, reports.HashHost(owner.ID))
+	hasRoom := len(candidate.Takeovers) < MaxTakeovers || slices.Contains(candidate.Takeovers, reports.HashHost(owner.ID))
 	return !candidate.NoTakeover && hasRoom && m.cfg.SameLink(owner, candidate)
 }
 

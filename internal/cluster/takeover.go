@@ -56,8 +56,8 @@ const (
 	// dampingWindow is the time in which a host whose link flaps is taken over at most twice, since each move
 	// stalls its connections for a moment.
 	dampingWindow = 3 * time.Minute
-	// maxTakeovers is how many fit into a report.
-	maxTakeovers = 8
+	// MaxTakeovers is how many hosts one standby may take over, since no more fit into a report.
+	MaxTakeovers = 8
 )
 
 func (m *Machine) stepTakeover(p *peer, in *Input) {
