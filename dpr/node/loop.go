@@ -260,7 +260,7 @@ func (n *router) step(events []cluster.Event) *cluster.Output {
 			in.Wanted = append(in.Wanted, cluster.Request{Kind: cluster.FetchHoldings, Peer: m.ID})
 		}
 	}
-	in.Awaited = n.listUDPHosts(v.cluster)
+	in.Awaited = n.listAwaited(v.cluster)
 	out := n.machine.Step(in)
 	n.publish(func(v *view) { v.cluster = out })
 	n.inbox.isBusy.Store(len(out.Verifying) >= cluster.MaxVerifications)
@@ -271,16 +271,21 @@ func (n *router) step(events []cluster.Event) *cluster.Output {
 	return out
 }
 
-// listUDPHosts returns the peers that serve UDP flows of this host.
-func (n *router) listUDPHosts(out *cluster.Output) (ids []string) {
-	for _, s := range n.current.Load().Services {
-		if s.Proto != dpr.UDP {
-			continue
-		}
-		for i := range out.Peers {
-			if id := out.Peers[i].ID; n.engine.Control().OpenFlows(id, s.Name) > 0 {
-				ids = append(ids, id)
+// listAwaited returns the peers whose clients wait until the peer is back or unreachable. UDP flows stay with their
+// host until then. Bound clients, and those who would get a backup, wait once the peer's reports are stale.
+func (n *router) listAwaited(out *cluster.Output) (ids []string) {
+	services := n.current.Load().Services
+	for i := range out.Peers {
+		p := &out.Peers[i]
+		isStale := !p.Reporting || p.Member.State >= reports.Stale
+		waitsForPeer := func(s Service) bool {
+			if s.Proto == dpr.UDP && n.engine.Control().OpenFlows(p.ID, s.Name) > 0 {
+				return true
 			}
+			return isStale && (s.Persistence > 0 || len(s.Backup) > 0)
+		}
+		if slices.ContainsFunc(services, waitsForPeer) {
+			ids = append(ids, p.ID)
 		}
 	}
 	return ids
@@ -307,7 +312,7 @@ func (l *loop) applyOutput(out *cluster.Output) {
 			l.judge.ForgetFailures(p.ID)
 			l.calls.Go(l.ctx, func() { l.flows.ResetLost(l.ctx, targetOf(p.Member), 4*joinPeriods*l.cfg.Period, l.cfg.gracePeriod()) })
 		}
-		if was.State < cluster.Unreachable && p.State == cluster.Unreachable {
+		if was.State < cluster.Unreachable && p.State >= cluster.Unreachable {
 			l.channel.Disconnect(p.Node)
 		}
 	}

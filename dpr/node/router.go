@@ -195,6 +195,7 @@ func (n *router) initParts(first *setup) (err error) {
 	n.notifier = notices.New(own, n.engine, n.host.Tunnel, n.host.Datapath)
 	n.monitor.SetServices(first.forChecks())
 	n.checkAddrs(first)
+	n.checkTakeovers()
 	n.step([]cluster.Event{decodeCheckpoint(n.cfg.Cluster, n.host.Datapath.InheritedCheckpoint(), log)})
 	n.wiring.applied.Services, n.wiring.failed = first.endpoints(), true // the engine has these, the datapath not yet
 	for _, step := range []func(*setup) error{n.wire, n.attachCounters, n.publishSelf} {
@@ -228,7 +229,7 @@ func (n *router) attachCounters(s *setup) error {
 func (n *router) publishSelf(s *setup) error {
 	self, v := s.ownReport(), n.view.Load()
 	self.Incarnation, self.State, self.Frontends = n.incarnation, v.state(), v.own.Reportable()
-	n.noTakeover = n.cfg.NoTakeover || !n.host.canHold() || n.standby.IsUnable(&v.own.Config)
+	n.checkTakeovers()
 	self.NoTakeover = n.noTakeover
 	for i := range self.Services {
 		service := &self.Services[i]
@@ -246,6 +247,11 @@ func (n *router) publishSelf(s *setup) error {
 	}
 	n.notifier.SetServices(watchable)
 	return n.table.SetSelf(self)
+}
+
+// checkTakeovers finds out whether this host may and can take over others, with the addresses that it has now.
+func (n *router) checkTakeovers() {
+	n.noTakeover = n.cfg.NoTakeover || !n.host.canHold() || n.standby.IsUnable(&n.view.Load().own.Config)
 }
 
 // publishHealth tells the peers at once how this host's servers are. The caller holds mu.

@@ -58,8 +58,8 @@ type Input struct {
 	Joining bool
 	// NoTakeover says that this host must not or cannot take over others' addresses. Its reports must say the same.
 	NoTakeover bool
-	// Awaited are the IDs of the peers that have UDP flows of this host. Those flows move only when their host is
-	// unreachable, so this host watches these peers as closely as their heirs do.
+	// Awaited are the IDs of the peers whose clients wait until the peer is back or unreachable, as UDP flows and bound
+	// clients do. Until then, this host pings these peers as often as their heirs do.
 	Awaited []string
 }
 

@@ -77,7 +77,8 @@ func (m *Machine) nextPing(p *peer, isAwaited bool) (due time.Time, isUrgent boo
 	if p.takeover.Phase != Idle { // the owner may come back without its router
 		return d.lastPing.Add(m.cfg.Period), true
 	}
-	if isHeir || isAwaited {
+	awaitsVerdict := isAwaited && d.lostPings < maxLostPings
+	if isHeir || awaitsVerdict {
 		// Once the result is clear, the pauses double.
 		repeats := max(d.responses-1, d.lostPings-maxLostPings, 0)
 		pause := min(shortest<<min(repeats, maxBackoff), m.periods(maxBackoff))

@@ -77,7 +77,7 @@ func (m *Machine) checkReportOf(p *peer) {
 		m.suspectClaim()
 	}
 	if r.isUnwatched { // if this host was cut off, the report of a standby that it has never heard of may be next
-		m.sync.holdUntil = m.now.Add(m.periods(settlePeriods))
+		m.sync.holdUntil = m.now.Add(m.periods(settlePeriods) + p.Delay)
 	}
 	*r = rivalry{incarnation: p.Incarnation, handovers: p.Handovers, checkedAt: m.now}
 }

@@ -142,6 +142,31 @@ func TestNoTakeoverWhileAPeerHearsTheOwner(t *testing.T) {
 	}
 }
 
+func TestWitnessMayRestartItsRouter(t *testing.T) {
+	s := newStory(t, 3)
+	witness := s.hosts[2]
+	s.hosts[0].cut = only(1)
+	s.runFor(10 * time.Second)
+	s.stopRouter(witness)
+	s.runFor(5 * time.Second)
+	s.startRouter(witness)
+	s.runFor(10 * time.Second)
+	require.Zero(t, s.counts[takeovers])
+	s.hosts[0].cut = 0
+}
+
+// The owner comes back, but the switch isolates it from its standby.
+func TestStandbyLearnsThatOthersHearTheOwnerAgain(t *testing.T) {
+	s := newStory(t, 5, func(w *world) { w.routed = true })
+	owner := s.hosts[0]
+	s.powerOff(owner)
+	s.runFor(time.Minute)
+	owner.cut = only(s.standbyOf(owner).n)
+	s.startRouter(owner)
+	require.Less(t, s.timeUntil(time.Minute, func() bool { return !s.isTaken(owner)() }), 6*time.Second)
+	owner.cut = 0
+}
+
 func TestPeerThatLagsIsNoWitness(t *testing.T) {
 	for lagging := 1; lagging < 5; lagging++ {
 		s := newStory(t, 5)

@@ -112,11 +112,15 @@ func (m *Machine) syncWith(p *peer, addrs []netip.Addr) {
 	}
 }
 
-// needsRecordsOf reports whether a peer's records may help: it has taken over a host that is unknown here or has left,
-// or it may have seen hosts die that this one still counts. For the latter, a few peers are as good as all.
+// needsRecordsOf reports whether a peer's records may help: it has taken over a host that is unknown here or has left;
+// it may have seen hosts die that this one still counts; or it may hear a host again that this one has taken over. For
+// the latter two, a few peers are as good as all.
 func (m *Machine) needsRecordsOf(p *peer) bool {
 	lacksQuorum := !m.quorum.holds() && m.since(m.quorum.lostSince) >= m.periods(pausePeriods) // for longer than lateness explains
 	if lacksQuorum && m.isHeir(p.Member, &m.self) {
+		return true
+	}
+	if m.mayWitness(p) {
 		return true
 	}
 	isKnown := func(owner reports.HostHash) bool {
@@ -124,6 +128,13 @@ func (m *Machine) needsRecordsOf(p *peer) bool {
 		return owner == reports.HashHost(m.cfg.ID) || m.anyPeer(isOwner)
 	}
 	return slices.ContainsFunc(p.Takeovers, func(owner reports.HostHash) bool { return !isKnown(owner) })
+}
+
+// mayWitness reports whether a peer is another heir of a host that this one has taken over.
+func (m *Machine) mayWitness(p *peer) bool {
+	return len(m.self.Takeovers) > 0 && m.anyPeer(func(owner *peer) bool {
+		return owner.takeover.IsAnnounced() && m.isHeir(p.Member, owner.Member)
+	})
 }
 
 // reclaimAddrs makes the network bring this host's packets here again, if another host may have attracted them. A

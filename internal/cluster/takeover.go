@@ -47,7 +47,7 @@ type takeover struct {
 	Takeover
 	electionStart time.Time    // the last time at which no standby had to act
 	previous      [2]time.Time // when the last two began that were announced
-	witness       *peer        // it heard the owner at the last sync; nil if no peer did
+	witness       *peer        // it heard the owner at the last sync with it; nil if no peer did
 }
 
 const (
@@ -122,28 +122,29 @@ func (m *Machine) noteWitness(p *peer, heard []string) {
 	}
 }
 
-// askWitness repeats the question to an owner's witness, for as long as only that keeps this host from a takeover. A
-// witness that cannot say that it still hears the owner is none.
+// askWitness repeats the question to an owner's witness, for as long as only that keeps this host from a takeover. The
+// witness may be restarting its router, so its word holds for the GracePeriod.
 func (m *Machine) askWitness(owner *peer) {
 	t := &owner.takeover
 	if t.witness == nil {
 		return
 	}
+	lastAsked := t.witness.sync.lastRecords
 	isWanted := owner.state != Alive && owner.state != Left && m.isAbleHeir(&m.self, owner.Member)
-	canRespond := t.witness.timely && t.witness.sync.failingSince.IsZero()
-	if !isWanted || !canRespond {
+	isWitnessGone := t.witness.state >= Unreachable || m.since(lastAsked) > m.cfg.GracePeriod
+	if !isWanted || isWitnessGone {
 		t.witness = nil
 		return
 	}
-	due := t.witness.sync.lastRecords.Add(m.periods(settlePeriods))
+	due := lastAsked.Add(m.periods(settlePeriods))
 	m.wakeAt(due)
-	if !m.now.Before(due) {
+	if t.witness.state == Alive && !m.now.Before(due) {
 		m.request(t.witness, Sync, nil)
 	}
 }
 
-// mayContinueTakeover reports whether a takeover goes on. A standby that has the addresses keeps them; if two have, rank
-// decides.
+// mayContinueTakeover reports whether a takeover goes on. A standby keeps the addresses while it is an heir; if two
+// have them, rank decides.
 func (m *Machine) mayContinueTakeover(owner *peer, in *Input) bool {
 	unclaimed := m.unclaimedAddrs(owner, in.Frontends)
 	lost := func(a netip.Addr) bool { return slices.Contains(in.Yielded, a) || !slices.Contains(unclaimed, a) }

@@ -42,19 +42,27 @@ func (k *Keeper) HandleCalls(mux *http.ServeMux) {
 	rpc.Handle(mux, pathListTemplates, k.listTemplates)
 }
 
-// Fetch gets a peer's templates for some frontends. If that fails, no packets wait for it: a second sync follows each
-// first one, and open connections bind their clients anyway.
+// Fetch gets a peer's templates for some frontends. It tries twice, since the peer may not be synced with again. If
+// that fails, no packets wait for it: open connections bind their clients anyway.
 func (k *Keeper) Fetch(ctx context.Context, peer rpc.Target, addrs []netip.Addr) {
 	if len(addrs) == 0 || len(k.state.Load().Persistence) == 0 {
 		return
 	}
+	peer.Lane = rpc.ClientLane
+	if k.fetchOnce(ctx, peer, addrs) != nil {
+		_ = k.fetchOnce(ctx, peer, addrs)
+	}
+}
+
+func (k *Keeper) fetchOnce(ctx context.Context, peer rpc.Target, addrs []netip.Addr) error {
 	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
 	defer cancel()
 	var groups []templateGroup
-	peer.Lane = rpc.ClientLane
-	if k.call(ctx, peer, pathListTemplates, addrs, &groups) == nil {
-		k.mergeTemplates(groups, 0, func(a netip.Addr) bool { return subnet.Covered(addrs, a) })
+	if err := k.call(ctx, peer, pathListTemplates, addrs, &groups); err != nil {
+		return err
 	}
+	k.mergeTemplates(groups, 0, func(a netip.Addr) bool { return subnet.Covered(addrs, a) })
+	return nil
 }
 
 // storeCopies stores the templates that a peer has sent. Those for this host's frontends are ignored, unless
