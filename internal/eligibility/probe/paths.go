@@ -71,21 +71,28 @@ type probeTarget struct {
 // and TunnelAndBack, which relayed flows need.
 type probedPath struct {
 	probeTarget
-	onlyMode     dpr.ForwardingMode     // the only mode that may be used; NoPath allows all
-	candidates   []candidate            // best first
-	best         *candidate             // the best one that works
-	size         int                    // of the last best candidate, since flows go on while the peer's router is away
-	mtu          int                    // for flows; it differs from size only during a search
-	trials       [searchSteps]candidate // the probes of the search
-	searches     int                    // the rounds that are left of the search for the MTU
-	relays       bool                   // TunnelAndBack works, with that size
-	rounds       int                    // rounds of probes sent; matters only while it is new
-	lastProbed   time.Time              // when the last probes were sent
-	hasCompleted bool                   // a handshake was completed since the last round
-	probeCount   uint32                 // numbers the probes, so that each has a new source port
-	why          string                 // what is wrong; empty if nothing is
-	hasResult    bool                   // the first result is in, good or bad
-	logged       bool                   // the problem was logged
+	onlyMode   dpr.ForwardingMode // the only mode that may be used; NoPath allows all
+	candidates []candidate        // what is probed, best first
+
+	// What the probes have found.
+	hasResult        bool       // the first result is in, good or bad
+	best             *candidate // the best candidate that works; nil if none does
+	relays           bool       // TunnelAndBack works, with packets of the length size
+	why              string     // what is wrong; empty if nothing is
+	isLoggedAsBroken bool
+
+	// size is the length of the best candidate's probes. It stays when no candidate works, since flows go on while the
+	// peer's router is away.
+	size     int
+	mtu      int                    // the MTU of the path's flows; it differs from size only during a search
+	searches int                    // how many rounds are left of the search for the MTU
+	trials   [searchSteps]candidate // the probes of that search
+
+	// When the path is probed.
+	rounds       int       // how many rounds of probes were sent; matters only while the path is new
+	lastProbed   time.Time // when the last probes were sent
+	hasCompleted bool      // a client has completed a handshake since the last round
+	probeCount   uint32    // numbers the probes, so that each has a new source port
 }
 
 // A candidate is one forwarding mode and MTU that a path may use, with the state of its probes.
@@ -94,7 +101,7 @@ type candidate struct {
 	mtu     int    // the probes' length, unless the route's MTU is smaller; 0 until a search has found one
 	seq     uint32 // the SYN's sequence number, which identifies the reply
 	pending int    // probes since the last reply
-	ok      bool
+	ok      bool   // a reply has come, and fewer than probeFall probes were lost since
 }
 
 // A pathTable has the state of all paths, and decides which probes are due. It does no I/O. One goroutine owns it, and
@@ -111,7 +118,12 @@ type pathTable struct {
 }
 
 func newPathTable(fixed dpr.ForwardingMode) *pathTable {
-	p := &pathTable{fixedMode: fixed, changed: make(chan struct{}, 1), paths: make(map[pathKey]*probedPath), bySeq: make(map[uint32]*probedPath)}
+	p := &pathTable{
+		fixedMode: fixed,
+		changed:   make(chan struct{}, 1),
+		paths:     make(map[pathKey]*probedPath),
+		bySeq:     make(map[uint32]*probedPath),
+	}
 	p.results.Store(new(Results))
 	return p
 }
@@ -133,7 +145,9 @@ func (p *pathTable) publish() {
 	results := make(map[string][]pathResult)
 	for key, x := range p.paths {
 		for _, status := range x.services {
-			status.OK, status.Mode, status.Why = x.why == "", x.mode(), x.why
+			status.OK = x.why == ""
+			status.Mode = x.mode()
+			status.Why = x.why
 			status.NoTunnel = status.Mode == dpr.L2 && !x.relays
 			status.Narrow = x.mtu < dpr.MaxPacket
 			results[key.peer] = append(results[key.peer], pathResult{status, x.mtu, x.hasResult, x.relays})
@@ -163,11 +177,7 @@ func (p *pathTable) setTargets(list []probeTarget) {
 			p.removePath(x)
 			p.addPath(to)
 		default:
-			if x.silent && !to.silent && x.best == nil {
-				x.hasResult, x.rounds, p.outdated = false, 0, true // treat it as new
-			}
-			p.outdated = p.outdated || !slices.Equal(x.services, to.services)
-			x.probeTarget, x.hasCompleted = to, to.completed != x.completed
+			p.updateTarget(x, to)
 		}
 	}
 	for key, x := range p.paths {
@@ -177,19 +187,43 @@ func (p *pathTable) setTargets(list []probeTarget) {
 	}
 }
 
+// updateTarget gives a known path what the configuration and the reports say about it now.
+func (p *pathTable) updateTarget(x *probedPath, to probeTarget) {
+	isPeerBack := x.silent && !to.silent
+	if isPeerBack && x.best == nil {
+		// The probes that were lost during the silence say nothing about the path, so it counts as new.
+		x.hasResult = false
+		x.rounds = 0
+		p.outdated = true
+	}
+	if !slices.Equal(x.services, to.services) {
+		p.outdated = true
+	}
+	x.hasCompleted = to.completed != x.completed
+	x.probeTarget = to
+}
+
 func (p *pathTable) addPath(to probeTarget) {
-	x := &probedPath{probeTarget: to, onlyMode: p.fixedMode, size: dpr.MaxPacket, mtu: dpr.MaxPacket, why: whyProbing, probeCount: rand.Uint32()}
+	x := &probedPath{
+		probeTarget: to,
+		onlyMode:    p.fixedMode,
+		size:        dpr.MaxPacket,
+		mtu:         dpr.MaxPacket,
+		why:         whyProbing,
+		probeCount:  rand.Uint32(),
+	}
 	if x.shared {
 		x.onlyMode = dpr.TunnelAndBack // no other reply would reach this host
 	}
 	for _, c := range candidateModes {
-		if !x.mayUse(&c) && c.mode != dpr.TunnelAndBack {
-			continue
+		isForRelays := c.mode == dpr.TunnelAndBack
+		if x.mayUse(&c) || isForRelays {
+			c.seq = p.newSeq(x)
+			x.candidates = append(x.candidates, c)
 		}
-		c.seq = p.newSeq(x)
-		x.candidates = append(x.candidates, c)
 	}
-	p.paths[x.key], p.outdated = x, true
+	p.paths[x.key] = x
+	p.outdated = true
 }
 
 // newSeq returns a sequence number that identifies a probe of the path, and that strangers cannot guess.
@@ -214,21 +248,16 @@ func (p *pathTable) removePath(x *probedPath) {
 //
 // New paths do not speed up the probing of the others, whose probes would then count as lost before their
 // replies could arrive.
-//
-// Of the idle paths, each round probes only one. Without that, a path that breaks while no client comes would
-// go unnoticed until it has delayed the first clients.
 func (p *pathTable) nextProbes(now time.Time, log func(*probedPath)) (probes []probe, wait time.Duration) {
-	isFullRound, newProbes := !now.Before(p.nextRound), 0
-	turn := p.findLongestIdle()
+	isFullRound := !now.Before(p.nextRound)
+	longestIdle := p.findLongestIdle()
+	hurried := 0 // counts the probes of the paths that cannot wait for the next full round
 	for _, x := range p.paths {
-		isProven := x.hasCompleted && x.isSound() && now.Sub(x.lastProbed) < maxProbeGap
-		isDue, before := x.isNew() || isFullRound && !isProven && (!x.isIdle() || x == turn), len(probes)
+		before := len(probes)
+		isItsTurn := isFullRound && x.belongsInRound(now, longestIdle)
+		isDue := isItsTurn || x.isNew()
 		if isDue {
-			if !x.hasResult && x.rounds == fastProbes {
-				x.hasResult, p.outdated = true, true
-			}
-			p.evaluatePath(x, log)
-			x.rounds, x.lastProbed = x.rounds+1, now
+			p.startRound(x, now, log)
 			probes = x.appendProbes(probes)
 		}
 		switch {
@@ -240,25 +269,56 @@ func (p *pathTable) nextProbes(now time.Time, log func(*probedPath)) (probes []p
 			probes = p.appendTrials(probes, x, 1) // the path may have become wider
 		}
 		if x.isNew() || x.searches > 0 {
-			newProbes += len(probes) - before
+			hurried += len(probes) - before
 		}
 	}
+
 	if isFullRound {
-		p.nextRound = now.Add(max(cadence.Wait(now, probeInterval), time.Duration(len(probes))*probeSpacing))
+		pause := max(cadence.Wait(now, probeInterval), time.Duration(len(probes))*probeSpacing)
+		p.nextRound = now.Add(pause)
 	}
 	wait = p.nextRound.Sub(now)
-	if newProbes > 0 {
-		wait = min(wait, max(fastProbeInterval, time.Duration(newProbes)*probeSpacing))
+	if hurried > 0 {
+		shortPause := max(fastProbeInterval, time.Duration(hurried)*probeSpacing)
+		wait = min(wait, shortPause)
 	}
 	return probes, wait
+}
+
+// belongsInRound reports whether a full round probes the path.
+func (x *probedPath) belongsInRound(now time.Time, longestIdle *probedPath) bool {
+	isProvenByClients := x.hasCompleted && x.isSound() && now.Sub(x.lastProbed) < maxProbeGap
+	if isProvenByClients {
+		return false
+	}
+	// Of the idle paths, each round probes one. Without that, a path that breaks while no client comes would go unnoticed
+	// until it has delayed the first clients.
+	if x.isIdle() {
+		return x == longestIdle
+	}
+	return true
+}
+
+// startRound evaluates a path's earlier probes, and notes that the next ones are sent now.
+func (p *pathTable) startRound(x *probedPath, now time.Time, log func(*probedPath)) {
+	if !x.hasResult && x.rounds == fastProbes { // so many rounds without a reply are a result, too
+		x.hasResult = true
+		p.outdated = true
+	}
+	p.evaluatePath(x, log)
+	x.rounds++
+	x.lastProbed = now
 }
 
 // isNew reports whether a path is still probed at the shorter interval. The first probe in the best mode may be
 // lost while a neighbour's address is resolved. If that mode were found only later, existing flows would move
 // to it although no real handshake has tested it.
 func (x *probedPath) isNew() bool {
+	if !x.hasResult {
+		return true
+	}
 	isSecondBest := x.best != nil && x.onlyMode == dpr.NoPath && x.best != &x.candidates[0]
-	return !x.hasResult || isSecondBest && x.rounds <= probeFall
+	return isSecondBest && x.rounds <= probeFall
 }
 
 func (x *probedPath) isIdle() bool { return x.unused && x.isSound() }
@@ -272,7 +332,10 @@ func (x *probedPath) isSound() bool {
 // findLongestIdle returns the idle path whose last probes are the oldest, or nil.
 func (p *pathTable) findLongestIdle() (oldest *probedPath) {
 	for _, x := range p.paths {
-		if x.isIdle() && (oldest == nil || x.lastProbed.Before(oldest.lastProbed)) {
+		if !x.isIdle() {
+			continue
+		}
+		if oldest == nil || x.lastProbed.Before(oldest.lastProbed) {
 			oldest = x
 		}
 	}
@@ -283,14 +346,18 @@ func (p *pathTable) findLongestIdle() (oldest *probedPath) {
 // probe in the mode in use got no reply, it probes the other modes, too. Those that it leaves out count as
 // broken until they are probed again.
 func (x *probedPath) appendProbes(probes []probe) []probe {
-	isWorse := false
+	hasBetter := false // an earlier candidate is in use, and its last probe has got a reply
 	for i := range x.candidates {
 		c := &x.candidates[i]
-		if c.mtu == 0 || isWorse && !x.testsRelay(c) {
+		awaitsSearch := c.mtu == 0
+		isNeedless := hasBetter && !x.testsRelay(c)
+		if awaitsSearch || isNeedless {
 			c.ok = false
 			continue
 		}
-		isWorse = isWorse || c == x.best && c.pending == 0
+		if c == x.best && c.pending == 0 {
+			hasBetter = true
+		}
 		c.pending++
 		probes = append(probes, x.newProbe(c))
 	}
@@ -299,11 +366,16 @@ func (x *probedPath) appendProbes(probes []probe) []probe {
 
 // appendTrials appends n probes that are longer than those of the best candidate, unless these are full-size.
 func (p *pathTable) appendTrials(probes []probe, x *probedPath, n int) []probe {
-	for i := 0; i < n && x.size+1<<i < dpr.MaxPacket; i++ {
+	for i := range n {
+		size := x.size + (1 << i)
+		if size >= dpr.MaxPacket {
+			break
+		}
 		t := &x.trials[i]
-		if size := x.size + 1<<i; t.mtu != size { // a late reply must not count for another length
+		if t.mtu != size { // a late reply must not count for another length
 			delete(p.bySeq, t.seq)
-			t.mtu, t.seq = size, p.newSeq(x)
+			t.mtu = size
+			t.seq = p.newSeq(x)
 		}
 		t.mode = x.best.mode
 		probes = append(probes, x.newProbe(t))
@@ -316,11 +388,14 @@ func (x *probedPath) raiseSize(size int) {
 	if x.best == nil || size <= x.size {
 		return
 	}
+	// The candidates come in three groups with the same modes: full-size, searched, and of the length baseMTU.
 	modes := len(x.candidates) / 3
-	searched, base := x.candidates[modes:2*modes], x.candidates[2*modes:]
+	searched := x.candidates[modes : 2*modes]
+	base := x.candidates[2*modes:]
 	for i := range searched {
-		if x.size == baseMTU {
-			searched[i].ok, searched[i].pending = base[i].ok, base[i].pending
+		if x.size == baseMTU { // the search begins, and its candidates go on from what the shortest ones have found
+			searched[i].ok = base[i].ok
+			searched[i].pending = base[i].pending
 		}
 		searched[i].mtu = size
 	}
@@ -333,50 +408,81 @@ func (p *pathTable) updateMTU(x *probedPath) {
 	if x.searches > 0 {
 		mtu = max(mtu, min(x.mtu, header.IPv6MinMTU))
 	}
-	x.mtu, p.outdated = mtu, p.outdated || mtu != x.mtu
+	if mtu != x.mtu {
+		x.mtu = mtu
+		p.outdated = true
+	}
 }
 
 // evaluatePath updates a path's state after a round of probes, or a reply.
 func (p *pathTable) evaluatePath(x *probedPath, log func(*probedPath)) {
-	var best *candidate
 	for i := range x.candidates {
-		c := &x.candidates[i]
-		c.ok = c.ok && c.pending < probeFall
-		if best == nil && c.ok && x.mayUse(c) {
-			best = c
+		if c := &x.candidates[i]; c.pending >= probeFall {
+			c.ok = false
 		}
 	}
-	why := ""
-	switch {
-	case best != nil:
-		if best.mtu == dpr.MaxPacket {
-			x.searches = 0
-		} else if best.mtu != x.size || x.best == nil {
-			x.searches = probeFall + 1
-		}
-		x.size = best.mtu
-		p.updateMTU(x)
-	case x.silent:
-		why = whyProbing
-	case p.fixedMode != dpr.NoPath && !x.shared:
-		why = fmt.Sprintf(whyFixedMode, p.fixedMode)
-	default:
-		why = whyNoReply
-		if x.shared {
-			why = whySharedNoReply
-		}
-	}
+	p.setBest(x, x.findBest())
+
 	relays := slices.ContainsFunc(x.candidates, func(c candidate) bool { return c.ok && x.testsRelay(&c) })
-	p.outdated = p.outdated || best != x.best || relays != x.relays
-	x.best, x.relays = best, relays
-	if best == nil {
-		x.searches = 0
+	if relays != x.relays {
+		x.relays = relays
+		p.outdated = true
 	}
-	if why != x.why && (x.hasResult || why == "") {
-		x.why, x.hasResult = why, true
+
+	// A new path works from its first reply on, but it is broken only once all its fast probes are lost.
+	isConclusive := x.best != nil || x.hasResult
+	if why := p.describeProblem(x); isConclusive && why != x.why {
+		x.why = why
+		x.hasResult = true
 		p.outdated = true
 		log(x)
 	}
+}
+
+// findBest returns the first candidate that works and may be used, or nil.
+func (x *probedPath) findBest() *candidate {
+	for i := range x.candidates {
+		if c := &x.candidates[i]; c.ok && x.mayUse(c) {
+			return c
+		}
+	}
+	return nil
+}
+
+// setBest makes a path use a candidate, which may be nil. It starts or ends the search for the MTU.
+func (p *pathTable) setBest(x *probedPath, best *candidate) {
+	wasBroken := x.best == nil
+	if best != x.best {
+		x.best = best
+		p.outdated = true
+	}
+	if best == nil {
+		x.searches = 0
+		return
+	}
+	switch {
+	case best.mtu == dpr.MaxPacket:
+		x.searches = 0
+	case best.mtu != x.size, wasBroken:
+		x.searches = probeFall + 1
+	}
+	x.size = best.mtu
+	p.updateMTU(x)
+}
+
+// describeProblem returns why a path does not work, or "" if it does.
+func (p *pathTable) describeProblem(x *probedPath) string {
+	switch {
+	case x.best != nil:
+		return ""
+	case x.silent:
+		return whyProbing
+	case x.shared:
+		return whySharedNoReply
+	case p.fixedMode != dpr.NoPath:
+		return fmt.Sprintf(whyFixedMode, p.fixedMode)
+	}
+	return whyNoReply
 }
 
 func (x *probedPath) mayUse(c *candidate) bool {
@@ -406,27 +512,35 @@ func modeOfPort(port uint16) dpr.ForwardingMode {
 // newProbe returns the next probe. A port is reused only after minutes, when filters on the path have forgotten it.
 func (x *probedPath) newProbe(c *candidate) probe {
 	x.probeCount++
-	port := datapath.FirstProbePort + uint16(x.probeCount<<2|uint32(c.mode))%datapath.ProbePortCount
+	offset := uint16(x.probeCount<<2 | uint32(c.mode)) // the lowest two bits tell the reflector the mode
+	port := datapath.FirstProbePort + offset%datapath.ProbePortCount
 	fields := header.TCPFields{Seq: c.seq, Flags: header.SYN, Window: datapath.ProbeWindow}
 	if c.mode == dpr.TunnelAndBack {
 		fields.Ack = x.tag
 	}
 	p := datapath.NewSegment(netip.AddrPortFrom(x.from, port), x.services[0].Frontend, fields)
-	p.Peer, p.Verdict = x.peer, dpr.ToPeer
+	p.Peer = x.peer
+	p.Verdict = dpr.ToPeer
 	return probe{p, c.mode, c.mtu}
 }
 
 // handleReply records the reply to a probe.
 func (p *pathTable) handleReply(h *header.Packet, log func(*probedPath)) {
-	x := p.bySeq[h.Ack-1]
-	if x == nil || h.Source().Addr() != x.key.frontend || h.Destination().Addr() != x.from {
+	seq := h.Ack - 1
+	x := p.bySeq[seq]
+	if x == nil {
 		return
 	}
-	matches := func(c candidate) bool { return c.seq == h.Ack-1 }
+	if h.Source().Addr() != x.key.frontend || h.Destination().Addr() != x.from {
+		return
+	}
+	matches := func(c candidate) bool { return c.seq == seq }
 	if i := slices.IndexFunc(x.candidates, matches); i >= 0 {
-		x.candidates[i].pending, x.candidates[i].ok = 0, true
-	} else {
-		x.raiseSize(x.trials[slices.IndexFunc(x.trials[:], matches)].mtu)
+		x.candidates[i].pending = 0
+		x.candidates[i].ok = true
+	} else { // each number in bySeq belongs to a candidate or to a trial
+		trial := slices.IndexFunc(x.trials[:], matches)
+		x.raiseSize(x.trials[trial].mtu)
 	}
 	p.evaluatePath(x, log)
 }

@@ -74,8 +74,13 @@ type observed struct {
 // New returns a Prober that knows no peers.
 func New(cfg Config) *Prober {
 	p := &Prober{
-		send: cfg.Send, completed: cfg.Completed, log: cfg.Log, table: newPathTable(cfg.Mode), rewired: make(chan struct{}, 1),
-		replies: make(chan header.Packet, maxProbeReplies), reflections: make(chan probe, maxProbeReplies),
+		send:        cfg.Send,
+		completed:   cfg.Completed,
+		log:         cfg.Log,
+		table:       newPathTable(cfg.Mode),
+		rewired:     make(chan struct{}, 1),
+		replies:     make(chan header.Packet, maxProbeReplies),
+		reflections: make(chan probe, maxProbeReplies),
 	}
 	p.wired.Store(&wired{own: new(frontends.Own)})
 	p.observed.Store(new(observed))
@@ -93,8 +98,10 @@ func New(cfg Config) *Prober {
 func (p *Prober) SetPeers(own *frontends.Own, keys []clusterkey.Signer, peers []dpr.Peer, members map[string]reports.Member) {
 	w := &wired{own: own, key: keys[0], ids: make(map[string]dpr.PeerID, len(peers)), offers: make(map[netip.Addr][]offer)}
 	for i := range peers {
-		w.ids[peers[i].Name] = peers[i].ID
-		w.addOffers(keys, &peers[i], own.Shared(new(members[peers[i].Name])))
+		peer := &peers[i]
+		member := members[peer.Name]
+		w.ids[peer.Name] = peer.ID
+		w.addOffers(keys, peer, own.Shared(&member))
 	}
 	p.wired.Store(w)
 	cadence.Signal(p.rewired)
@@ -143,7 +150,7 @@ const maxProbeReplies = 1024
 
 // sendProbes sends the probes that are due, and returns the time until the next ones are.
 func (p *Prober) sendProbes() time.Duration {
-	p.receiveReplies() // or their probes would count as lost
+	p.receiveReplies() // the probes whose replies still wait in the queue would count as lost
 	p.table.setTargets(p.listTargets())
 	probes, wait := p.table.nextProbes(time.Now(), p.logPath)
 	for i := range probes {
@@ -162,46 +169,63 @@ func (p *Prober) receiveReplies() {
 
 // logPath logs that a path is broken, or works again. It skips silent hosts, which the log has named already.
 func (p *Prober) logPath(x *probedPath) {
-	if x.why == "" && x.logged {
-		x.logged = false
+	switch x.why {
+	case whyProbing:
+		// Nothing is known to be wrong with the path.
+	case "":
+		if !x.isLoggedAsBroken {
+			return
+		}
+		x.isLoggedAsBroken = false
 		p.table.publish() // first, since the log may block
 		p.log.Info("a peer replies to probes again", "event", "path-works",
 			"peer", x.key.peer, "frontend", x.key.frontend, "mode", x.mode())
+	default:
+		x.isLoggedAsBroken = true
+		p.table.publish()
+		p.log.Warn("probes to a peer fail, so it gets no connections", "event", "path-broken",
+			"peer", x.key.peer, "frontend", x.key.frontend, "why", x.why)
 	}
-	if x.why == "" || x.why == whyProbing {
-		return
-	}
-	x.logged = true
-	p.table.publish()
-	p.log.Warn("probes to a peer fail, so it gets no connections", "event", "path-broken",
-		"peer", x.key.peer, "frontend", x.key.frontend, "why", x.why)
 }
 
 // listTargets returns the paths to probe: one for each peer, and each frontend of this host for which it has a
 // service. That holds even if its server is down, since this host's replies may take the tunnel to it, and must fit.
 func (p *Prober) listTargets() (list []probeTarget) {
-	w, seen := p.wired.Load(), p.observed.Load()
-	node := w.own.Node.Addr()
+	w := p.wired.Load()
+	seen := p.observed.Load()
 	for i := range seen.peers {
-		m, first := seen.peers[i].Member, len(list)
-		if !seen.peers[i].Reporting || w.ids[m.ID] == 0 {
-			continue
+		peer := &seen.peers[i]
+		isWired := w.ids[peer.ID] != 0
+		if peer.Reporting && isWired {
+			list = append(list, p.listTargetsAt(peer.Member, w, seen.inUse[peer.ID])...)
 		}
-		for _, path := range listPaths(w.own, m) {
-			a := path.Frontend.Addr()
-			switch j := slices.IndexFunc(list[first:], func(t probeTarget) bool { return t.key.frontend == a }); {
-			case path.Why != "":
-			case j >= 0:
-				list[first+j].services = append(list[first+j].services, path)
-				list[first+j].completed += p.completed(m.ID, path.Service, a)
-			default:
-				list = append(list, probeTarget{
-					key: pathKey{m.ID, a}, peer: w.ids[m.ID], services: []PathStatus{path}, from: probeSource(node, a), tag: probeTag(w.key, node, m.Node.Addr()),
-					shared: frontends.PeerHas(m, a), silent: m.State == reports.Stale || m.State == reports.Down, unused: !seen.inUse[m.ID],
-					completed: p.completed(m.ID, path.Service, a),
-				})
-			}
+	}
+	return list
+}
+
+// listTargetsAt returns the paths to one peer. Services with the same address share a path.
+func (p *Prober) listTargetsAt(m *reports.Member, w *wired, isInUse bool) (list []probeTarget) {
+	node := w.own.Node.Addr()
+	for _, path := range listPaths(w.own, m) {
+		if path.Why != "" {
+			continue // the peer's report rules the path out
 		}
+		frontend := path.Frontend.Addr()
+		i := slices.IndexFunc(list, func(t probeTarget) bool { return t.key.frontend == frontend })
+		if i < 0 {
+			i = len(list)
+			list = append(list, probeTarget{
+				key:    pathKey{m.ID, frontend},
+				peer:   w.ids[m.ID],
+				from:   probeSource(node, frontend),
+				tag:    probeTag(w.key, node, m.Node.Addr()),
+				shared: frontends.PeerHas(m, frontend),
+				silent: m.State == reports.Stale || m.State == reports.Down,
+				unused: !isInUse,
+			})
+		}
+		list[i].services = append(list[i].services, path)
+		list[i].completed += p.completed(m.ID, path.Service, frontend)
 	}
 	return list
 }
@@ -242,13 +266,22 @@ func (f filter) Read(pkts []dpr.Packet) (int, error) {
 // consume takes a packet if it is a probe or the reply to one, and reports whether it did.
 func (p *Prober) consume(pkt *dpr.Packet) bool {
 	var h header.Packet
-	if h.Parse(pkt.Bytes()) != header.OK || h.Proto != header.ProtoTCP || h.Fragment || header.TCP(pkt.Bytes()[h.L4:]).Window() != datapath.ProbeWindow {
+	if h.Parse(pkt.Bytes()) != header.OK {
 		return false
 	}
-	switch own, from := p.wired.Load().own, h.Source().Addr(); {
-	case h.TCPFlags == header.SYN && datapath.IsProbePort(h.SrcPort) && p.hasProbeSource(&h, own):
+	if h.Proto != header.ProtoTCP || h.Fragment {
+		return false
+	}
+	if header.TCP(pkt.Bytes()[h.L4:]).Window() != datapath.ProbeWindow {
+		return false
+	}
+	own := p.wired.Load().own
+	looksLikeProbe := h.TCPFlags == header.SYN && datapath.IsProbePort(h.SrcPort)
+	looksLikeReply := h.TCPFlags == header.RST|header.ACK && datapath.IsProbePort(h.DstPort)
+	switch {
+	case looksLikeProbe && p.hasProbeSource(&h, own):
 		p.queueReflection(&h)
-	case h.TCPFlags == header.RST|header.ACK && datapath.IsProbePort(h.DstPort) && own.Offers(from):
+	case looksLikeReply && own.Offers(h.Source().Addr()):
 		select {
 		case p.replies <- h:
 		default: // the probe counts as lost

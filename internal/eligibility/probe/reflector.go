@@ -20,7 +20,7 @@ type offer struct {
 	peer    dpr.PeerID
 	node    netip.Addr
 	service *dpr.Service // with one range of ports
-	tags    []uint32     // see probeTag; one for each key
+	tags    []uint32     // the tags that the peer's probes may have, one for each key
 	shared  bool         // this host has the frontend, too
 }
 
@@ -37,9 +37,11 @@ func (w *wired) addOffers(keys []clusterkey.Signer, peer *dpr.Peer, shared []net
 		o.tags = append(o.tags, probeTag(key, o.node, w.own.Node.Addr()))
 	}
 	for i := range w.own.Services {
-		if o.service, o.shared = &w.own.Services[i], false; o.service.Removed {
+		o.service = &w.own.Services[i]
+		if o.service.Removed {
 			continue
 		}
+		o.shared = false
 		for _, c := range peer.Counterparts {
 			if c.Service == o.service.Name {
 				w.offers[c.Frontend] = append(w.offers[c.Frontend], o)
@@ -54,23 +56,48 @@ func (w *wired) addOffers(keys []clusterkey.Signer, peer *dpr.Peer, shared []net
 	}
 }
 
+// findOffer returns the first offer that matches a probe, or nil. offers are those of the probed frontend.
+func findOffer(offers []offer, h *header.Packet) *offer {
+	isTunnelAndBack := modeOfPort(h.SrcPort) == dpr.TunnelAndBack
+	for i := range offers {
+		o := &offers[i]
+		// A probe in the other family than the node address comes from the frontend itself.
+		isFromPeer := h.Source().Addr() == o.node || h.Src == h.Dst
+		if !isFromPeer || !o.hasPort(h.DstPort) {
+			continue
+		}
+		if !isTunnelAndBack {
+			if o.shared {
+				continue // a direct reply from an address that both hosts have would not reach the peer
+			}
+			return o
+		}
+		// If several peers have a frontend that this host lacks, the replies to real flows could not tell which of them to
+		// go through. Each peer's offers are next to each other in the list.
+		hasOnePeer := offers[0].peer == offers[len(offers)-1].peer
+		knowsWayBack := o.shared || hasOnePeer
+		if knowsWayBack && slices.Contains(o.tags, h.Ack) {
+			return o
+		}
+	}
+	return nil
+}
+
+func (o *offer) hasPort(port uint16) bool {
+	last := max(o.service.Port, o.service.PortEnd)
+	return o.service.Port <= port && port <= last
+}
+
 // queueReflection queues the reply to a probe, if an offer matches it.
 func (p *Prober) queueReflection(h *header.Packet) {
-	list, isTunnelAndBack := p.wired.Load().offers[h.Destination().Addr()], modeOfPort(h.SrcPort) == dpr.TunnelAndBack
-	i := slices.IndexFunc(list, func(o offer) bool {
-		isFromPeer := h.Src == h.Dst || h.Source().Addr() == o.node
-		if isTunnelAndBack {
-			// The replies to real flows could not tell which of several peers to go through.
-			isFromPeer = isFromPeer && slices.Contains(o.tags, h.Ack) && (o.shared || list[0].peer == list[len(list)-1].peer)
-		}
-		return isFromPeer && (isTunnelAndBack || !o.shared) && o.service.Port <= h.DstPort && h.DstPort <= max(o.service.Port, o.service.PortEnd)
-	})
-	if i < 0 {
+	o := findOffer(p.wired.Load().offers[h.Destination().Addr()], h)
+	if o == nil {
 		return
 	}
-	reply := probe{Packet: datapath.NewSegment(h.Destination(), h.Source(), header.TCPFields{Ack: h.Seq + 1, Flags: header.RST | header.ACK, Window: datapath.ProbeWindow})}
-	reply.Peer = list[i].peer
-	if isTunnelAndBack {
+	reset := header.TCPFields{Ack: h.Seq + 1, Flags: header.RST | header.ACK, Window: datapath.ProbeWindow}
+	reply := probe{Packet: datapath.NewSegment(h.Destination(), h.Source(), reset)}
+	reply.Peer = o.peer
+	if modeOfPort(h.SrcPort) == dpr.TunnelAndBack {
 		reply.mode = dpr.Tunnel
 	}
 	select {

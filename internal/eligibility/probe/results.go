@@ -44,24 +44,33 @@ type pathResult struct {
 	PathStatus
 	mtu       int  // of Mode, including tunnel headers
 	hasResult bool // false while the first probes are pending
-	relays    bool
+	relays    bool // TunnelAndBack works on the path
 }
 
 // ModeTo returns the best mode that suits all working paths to a peer, and its MTU according to the probes. The
 // MTU includes tunnel headers.
 func (r *Results) ModeTo(peer string) (mode dpr.ForwardingMode, mtu int) {
-	mode, mtu = r.assumed, dpr.MaxPacket
+	mode = r.assumed
+	mtu = dpr.MaxPacket
 	for _, p := range r.byPeer[peer] {
-		mode, mtu = max(mode, p.Mode), min(mtu, p.mtu)
+		mode = max(mode, p.Mode) // the greater mode is the worse one, and works on more paths
+		mtu = min(mtu, p.mtu)
 	}
 	return mode, mtu
 }
 
-// CanRelay reports whether TunnelAndBack works on all working paths to a peer. Without probes it is assumed to.
+// CanRelay reports whether TunnelAndBack works on all working paths to a peer. If no path works, all of them
+// count. Without probes, TunnelAndBack is assumed to work.
 func (r *Results) CanRelay(peer string) bool {
 	paths := r.byPeer[peer]
-	works := func(p pathResult) bool { return p.OK }
-	return !slices.ContainsFunc(paths, func(p pathResult) bool { return !p.relays && (p.OK || !slices.ContainsFunc(paths, works)) })
+	hasWorkingPath := slices.ContainsFunc(paths, func(p pathResult) bool { return p.OK })
+	for _, p := range paths {
+		counts := p.OK || !hasWorkingPath
+		if counts && !p.relays {
+			return false
+		}
+	}
+	return true
 }
 
 // Evidence returns what the probes say about the path to a peer for one of this host's frontends.
@@ -70,8 +79,10 @@ func (r *Results) Evidence(peer, service string, frontend netip.Addr) (_ eligibi
 		return eligibility.ProbePassed, ""
 	}
 	for _, p := range r.byPeer[peer] {
+		if p.Service != service || p.Frontend.Addr() != frontend {
+			continue
+		}
 		switch {
-		case p.Service != service || p.Frontend.Addr() != frontend:
 		case p.OK:
 			return eligibility.ProbePassed, ""
 		case p.hasResult:
@@ -95,8 +106,10 @@ func (r *Results) Describe(own *frontends.Own, members []reports.Member) map[str
 	}
 	for i := range members {
 		m := &members[i]
+		isLivePeer := !m.Local && m.State == reports.Up
 		for _, p := range listPaths(own, m) {
-			if p.Why != "" && !m.Local && m.State == reports.Up && frontends.FindService(m, p.Service).Weight > 0 {
+			isRuledOut := p.Why != ""
+			if isLivePeer && isRuledOut && frontends.FindService(m, p.Service).Weight > 0 {
 				list[m.ID] = append(list[m.ID], p)
 			}
 		}
@@ -114,10 +127,12 @@ func listPaths(own *frontends.Own, m *reports.Member) (paths []PathStatus) {
 		}
 		ours := own.AsReported(service.Addrs)
 		for _, a := range ours {
-			if !a.IsUnspecified() {
-				why := eligibility.CauseFromReport(a, frontends.LacksCounterpart(a, ours, m, report), report.Full).Why
-				paths = append(paths, PathStatus{Service: service.Name, Frontend: netip.AddrPortFrom(a, service.Port), Why: why})
+			if a.IsUnspecified() {
+				continue // this host lacks the address
 			}
+			noCounterpart := frontends.LacksCounterpart(a, ours, m, report)
+			cause := eligibility.CauseFromReport(a, noCounterpart, report.Full)
+			paths = append(paths, PathStatus{Service: service.Name, Frontend: netip.AddrPortFrom(a, service.Port), Why: cause.Why})
 		}
 	}
 	return paths
