@@ -44,19 +44,19 @@ type checker struct {
 	// logged is not logged again.
 	Logger *slog.Logger
 
-	logged map[string]*verdict // the last one of each service
+	logged map[string]*stage // the last verdict that was logged, by service
 }
 
 // Run checks until the context is done, even if there is nothing to check. No goroutine outlives it.
 func (c *checker) Run(ctx context.Context) {
 	var watching panics.Group
-	logged := make(map[string]*verdict, len(c.Services))
+	logged := make(map[string]*stage, len(c.Services))
 	for _, s := range c.Services {
 		setDefault(&s.Interval, defaultInterval)
 		setDefault(&s.Timeout, s.Interval/2)
 		setDefault(&s.Fall, defaultFall)
 		setDefault(&s.Rise, defaultRise)
-		last := cmp.Or(c.logged[s.Name], new(verdict))
+		last := cmp.Or(c.logged[s.Name], new(stage))
 		logged[s.Name] = last
 		watching.Go(ctx, func() { c.checkLoop(ctx, s, last) })
 	}
@@ -71,17 +71,14 @@ func setDefault[T ~int | ~int64](field *T, def T) {
 	}
 }
 
-// checkLoop checks one service until the context is done.
-func (c *checker) checkLoop(ctx context.Context, s target, logged *verdict) {
-	logger := c.Logger
-	if logger == nil {
-		logger = slog.Default()
-	}
+// checkLoop checks one service until the context is done. It keeps in logged the last verdict that it has logged.
+func (c *checker) checkLoop(ctx context.Context, s target, logged *stage) {
 	v := verdict{fall: s.Fall, rise: s.Rise}
+	verdictSince := time.Now()
 	var pacer cadence.Pacer
 	timer := time.NewTimer(0)
 	defer timer.Stop()
-	for verdictSince := time.Now(); ; {
+	for {
 		select {
 		case <-ctx.Done():
 			return
@@ -92,35 +89,54 @@ func (c *checker) checkLoop(ctx context.Context, s target, logged *verdict) {
 		if ctx.Err() != nil {
 			return // the check was interrupted
 		}
+		passed := err == nil
+
 		wasSlow := v.isSlow()
-		changed := v.add(err == nil)
+		changed := v.add(passed)
 		v.recordFailure(err)
 		if changed || v.isSlow() != wasSlow {
-			c.Report(s.Name, v.healthy, v.isSlow())
+			c.Report(s.Name, v.isHealthy(), v.isSlow())
 		}
 		if changed {
 			verdictSince = began
 		}
-		mayBeStarting := !logged.known && !v.healthy && began.Sub(verdictSince) < s.Interval*9/10 // a server often starts just after its router
-		if !mayBeStarting && v.healthy == (err == nil) && (!logged.known || logged.healthy != v.healthy) {
-			*logged = v
-			if v.healthy {
-				logger.Info("the server responds", "service", s.Name)
-			} else {
-				logger.Warn("the server does not respond", "service", s.Name, "err", err)
+
+		// A server often starts just after its router, so a first bad verdict is logged only after about one interval.
+		isFirstAndBad := *logged == stageUnknown && !v.isHealthy()
+		mayBeStarting := isFirstAndBad && began.Sub(verdictSince) < s.Interval*9/10
+		agreesWithVerdict := passed == v.isHealthy() // only then is err the verdict's reason
+		if v.stage != *logged && agreesWithVerdict && !mayBeStarting {
+			*logged = v.stage
+			c.logResult(s.Name, err)
+		}
+
+		pause := cadence.Next(time.Now(), s.Interval)
+		switch v.stage {
+		case stageHealthy:
+			if !passed && s.FastInterval > 0 {
+				pause = s.FastInterval
+			}
+		case stageUnhealthy:
+			// Most outages are restarts, whose clients return at once and then stay wherever they land. So an outage
+			// is prolonged by an eighth at most, unless the checks are costly. But a server that times out may be
+			// overloaded, and gets no more checks than usual.
+			if !passed && !v.timedOut {
+				wanted := time.Since(verdictSince) / 8
+				affordable := time.Until(pacer.Done(began, s.Interval))
+				pause = min(pause, max(wanted, affordable))
 			}
 		}
-		pause := cadence.Next(time.Now(), s.Interval)
-		switch {
-		case err == nil:
-		case v.healthy && s.FastInterval > 0:
-			pause = s.FastInterval
-		case !v.healthy && !v.timedOut: // a server that times out may be overloaded
-			// Most outages are restarts, whose clients return at once and then stay wherever they land. So an outage
-			// is prolonged by an eighth at most, unless the checks are costly.
-			pause = min(pause, max(time.Since(verdictSince)/8, time.Until(pacer.Done(began, s.Interval))))
-		}
 		timer.Reset(pause)
+	}
+}
+
+// logResult logs the result of the check that stands for a new verdict.
+func (c *checker) logResult(service string, err error) {
+	logger := cmp.Or(c.Logger, slog.Default())
+	if err == nil {
+		logger.Info("the server responds", "service", service)
+	} else {
+		logger.Warn("the server does not respond", "service", service, "err", err)
 	}
 }
 
@@ -130,8 +146,9 @@ func (s *target) checkOnce(ctx context.Context) error {
 	defer cancel()
 	err := s.Check(ctx)
 	deadline, _ := ctx.Deadline()
+	isInTime := ctx.Err() == nil && time.Now().Before(deadline) // a socket's deadline may pass before the context's
 	switch {
-	case ctx.Err() == nil && time.Now().Before(deadline): // a socket's deadline may pass before the context's
+	case isInTime:
 		return err
 	case err == nil: // a response that comes too late does not count
 		return context.DeadlineExceeded
@@ -145,22 +162,35 @@ func isTimeout(err error) bool {
 	return errors.Is(err, context.DeadlineExceeded) || errors.Is(err, os.ErrDeadlineExceeded)
 }
 
+// A stage says what the checks have found out about a server.
+type stage uint8
+
+const (
+	stageUnknown stage = iota // there is no result yet
+	stageHealthy
+	stageUnhealthy
+)
+
 // verdict is the conclusion from several results in a row.
 type verdict struct {
-	fall, rise int
-	known      bool // false until the first result
-	healthy    bool
-	contrary   int // results in a row that contradict it
-
-	timedOut    bool // the last check did
-	hardFailure bool // a check has failed in another way since the service was last healthy and passed one
+	fall  int // so many failures in a row make a healthy server unhealthy
+	rise  int // so many passes in a row make it healthy again
+	stage stage
+	// contrary counts the results in a row that contradict the stage.
+	contrary int
+	// timedOut says that the last check has timed out.
+	timedOut bool
+	// hardFailure says that a check has failed in another way, since the server last passed one while it was healthy.
+	hardFailure bool
 }
+
+func (v *verdict) isHealthy() bool { return v.stage == stageHealthy }
 
 // recordFailure records how the check that was just added has failed, if it has.
 func (v *verdict) recordFailure(err error) {
 	v.timedOut = isTimeout(err)
 	switch {
-	case err == nil && v.healthy:
+	case err == nil && v.isHealthy():
 		v.hardFailure = false
 	case err != nil && !v.timedOut:
 		v.hardFailure = true
@@ -169,27 +199,37 @@ func (v *verdict) recordFailure(err error) {
 
 // isSlow reports whether timeouts are all that is wrong.
 func (v *verdict) isSlow() bool {
-	return v.known && !v.hardFailure && (v.timedOut || !v.healthy)
+	switch v.stage {
+	case stageHealthy:
+		return v.timedOut && !v.hardFailure
+	case stageUnhealthy:
+		return !v.hardFailure
+	}
+	return false
 }
 
 // add adds a result and reports whether the verdict is new.
-func (v *verdict) add(ok bool) (changed bool) {
-	if !v.known {
-		v.known, v.healthy = true, ok
-		return true
-	}
-	if ok == v.healthy {
-		v.contrary = 0
-		return false
-	}
-	v.contrary++
+func (v *verdict) add(passed bool) (changed bool) {
+	suggested := stageUnhealthy
 	needed := v.fall
-	if ok {
+	if passed {
+		suggested = stageHealthy
 		needed = v.rise
 	}
-	if v.contrary < needed {
+
+	switch v.stage {
+	case stageUnknown:
+		// The first result is a verdict by itself.
+	case suggested:
+		v.contrary = 0
 		return false
+	default:
+		v.contrary++
+		if v.contrary < needed {
+			return false
+		}
 	}
-	v.healthy, v.contrary = ok, 0
+	v.stage = suggested
+	v.contrary = 0
 	return true
 }

@@ -53,7 +53,7 @@ func TestVerdict(t *testing.T) {
 				switch changed := v.add(r == '1'); {
 				case !changed:
 					got += "."
-				case v.healthy:
+				case v.isHealthy():
 					got += "U"
 				default:
 					got += "D"

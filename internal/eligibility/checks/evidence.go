@@ -30,43 +30,66 @@ type Facts struct {
 
 // gatherEvidence returns what the reports and the probes say about each host of a service's snapshot.
 func (f *Facts) gatherEvidence(s *ServiceConfig, snap *lb.Snapshot) []eligibility.Host {
-	ours, taken := f.Own.AsReported(s.Addrs), takenFrontends(f.Cluster, s.Name)
+	ours := f.Own.AsReported(s.Addrs)
+	taken := takenFrontends(f.Cluster, s.Name)
 	hosts := make([]eligibility.Host, len(snap.Hosts))
 	for i := range snap.Hosts {
-		from, h := &snap.Hosts[i], &hosts[i]
+		listed := &snap.Hosts[i]
+		m := f.Members[listed.ID]
+		report := frontends.FindService(&m, s.Name) // never nil, since the snapshot was made from these very reports
+		h := &hosts[i]
 		*h = eligibility.Host{
-			ID: from.ID, Local: from.IsLocal(), Weight: from.Weight, Conns: uint32(from.Estimate()),
-			Draining: from.Flags&lb.Draining != 0, Stale: from.Flags&lb.Stale != 0,
-			Backup: slices.Index(s.Backup, from.ID) + 1, Strict: s.Strict,
+			ID:          listed.ID,
+			Local:       listed.IsLocal(),
+			Weight:      listed.Weight,
+			Conns:       uint32(listed.Estimate()),
+			Draining:    listed.Flags&lb.Draining != 0,
+			Stale:       listed.Flags&lb.Stale != 0,
+			Stopped:     m.Final,
+			Unreachable: isUnreachable(f.Cluster.Peer(listed.ID)),
+			Backup:      s.backupPlace(listed.ID),
+			Strict:      s.Strict,
+			Check:       reportedCheck(report),
+			Ejection:    eligibility.Ejection(report.ConnStats.Ejection),
+			Stats:       eligibility.Stats{Duration: report.ConnStats.Duration, Bytes: report.ConnStats.ResponseBytes},
 		}
-		h.Unreachable = isUnreachable(f.Cluster.Peer(h.ID))
-		m := f.Members[h.ID]
-		report := frontends.FindService(&m, s.Name) // not nil: see Facts.Members
-		h.Check, h.Ejection = reportedCheck(report), eligibility.Ejection(report.ConnStats.Ejection)
-		h.Stats = eligibility.Stats{Duration: report.ConnStats.Duration, Bytes: report.ConnStats.ResponseBytes}
-		h.Joining = from.Flags&lb.Unhealthy != 0 && (report.Healthy || m.State == reports.Joining) // a snapshot has one flag for both
-		h.Stopped = m.Final
 		if h.Local {
 			h.Joining = f.Joining
-		} else {
-			f.gatherPaths(h, s.Name, ours, taken)
+			continue
 		}
+		// A snapshot has one flag for a host that joins and for one whose server is unhealthy.
+		if listed.Flags&lb.Unhealthy != 0 {
+			h.Joining = report.Healthy || m.State == reports.Joining
+		}
+		f.gatherPaths(h, s.Name, ours, taken)
 	}
 	return hosts
 }
+
+// backupPlace returns a host's place among the service's backup hosts, counting from 1. It is 0 for a primary host.
+func (s *ServiceConfig) backupPlace(id string) int { return slices.Index(s.Backup, id) + 1 }
 
 // gatherMissing returns those of the last candidates that have left the snapshot, although their routers may only be
 // restarting. The load table gives up a host after ten report periods, and sooner if the host was new, or if gossip says
 // that it has left.
 func (f *Facts) gatherMissing(s *ServiceConfig, snap *lb.Snapshot, last []choice.Candidate) (missing []eligibility.Host) {
 	for _, c := range last {
-		m, p := f.Members[c.ID], f.Cluster.Peer(c.ID)
-		if report := frontends.FindService(&m, s.Name); !isListed(snap, c.ID) && report != nil && (c.Usable || c.Awaited) {
-			missing = append(missing, eligibility.Host{
-				ID: c.ID, Weight: report.Weight, Stale: true, Backup: slices.Index(s.Backup, c.ID) + 1,
-				Unreachable: isUnreachable(p),
-			})
+		mayHaveClients := c.Usable || c.Awaited
+		if !mayHaveClients || isListed(snap, c.ID) {
+			continue
 		}
+		m := f.Members[c.ID]
+		report := frontends.FindService(&m, s.Name)
+		if report == nil {
+			continue
+		}
+		missing = append(missing, eligibility.Host{
+			ID:          c.ID,
+			Weight:      report.Weight,
+			Stale:       true,
+			Backup:      s.backupPlace(c.ID),
+			Unreachable: isUnreachable(f.Cluster.Peer(c.ID)),
+		})
 	}
 	return missing
 }
@@ -103,7 +126,11 @@ func (f *Facts) gatherPaths(h *eligibility.Host, service string, ours []netip.Ad
 		h.Joining = true
 		return
 	}
-	h.TableFull, h.NoAddrs = report.Full, !slices.ContainsFunc(report.Frontends, func(a netip.Addr) bool { return !a.IsUnspecified() })
+	h.TableFull = report.Full
+	hasAddr := slices.ContainsFunc(report.Frontends, func(a netip.Addr) bool { return !a.IsUnspecified() })
+	h.NoAddrs = !hasAddr
+
+	// best becomes the first path that has passed its probes, or else the last one.
 	best := eligibility.Path{Probe: eligibility.ProbePending}
 	for _, a := range ours {
 		p := eligibility.Path{Frontend: a, NoCounterpart: frontends.LacksCounterpart(a, ours, &m, report)}
@@ -113,10 +140,13 @@ func (f *Facts) gatherPaths(h *eligibility.Host, service string, ours []netip.Ad
 		}
 		h.Paths = append(h.Paths, p)
 	}
+
+	// The addresses that this host has taken over are not probed. But their packets take the same way to the peer.
 	for _, list := range taken {
-		for _, a := range list { // these are not probed, but take the same path to the peer
+		for _, a := range list {
 			p := best
-			p.Frontend, p.NoCounterpart = a, frontends.LacksCounterpart(a, list, &m, report) || frontends.PeerHas(&m, a)
+			p.Frontend = a
+			p.NoCounterpart = frontends.LacksCounterpart(a, list, &m, report) || frontends.PeerHas(&m, a)
 			h.Paths = append(h.Paths, p)
 		}
 	}
@@ -128,9 +158,12 @@ func (f *Facts) findGuestNetworks(s *ServiceConfig) map[string][]netip.Prefix {
 	for _, a := range s.Addrs {
 		networks = append(networks, f.Network.OnLinkPrefix(a))
 	}
-	byPeer, hasBridge := make(map[string][]netip.Prefix), f.Network.HasBridge()
+	byPeer := make(map[string][]netip.Prefix)
+	hasBridge := f.Network.HasBridge()
 	for id, m := range f.Members {
-		if report := frontends.FindService(&m, s.Name); hasBridge || report != nil && report.Bridged {
+		report := frontends.FindService(&m, s.Name)
+		peerHasBridge := report != nil && report.Bridged
+		if hasBridge || peerHasBridge {
 			byPeer[id] = networks
 		}
 	}

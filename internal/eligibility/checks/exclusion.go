@@ -42,5 +42,6 @@ func (x *Exclusion) IsGuess() bool {
 
 // IsShownAsPath reports whether the list of paths says the same.
 func (x *Exclusion) IsShownAsPath() bool {
-	return slices.Contains([]eligibility.Reason{eligibility.NoCounterpart, eligibility.TableFull, eligibility.Unprobed, eligibility.PathBroken}, eligibility.Reason(x.Reason))
+	shown := []eligibility.Reason{eligibility.NoCounterpart, eligibility.TableFull, eligibility.Unprobed, eligibility.PathBroken}
+	return slices.Contains(shown, eligibility.Reason(x.Reason))
 }

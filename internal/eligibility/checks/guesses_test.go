@@ -256,7 +256,7 @@ func TestOnlyALastingEjectionIsWorthAWarning(t *testing.T) {
 	for _, story := range []string{"xxx...xxx...xx", "xxxXxxxxxx..xxx...xxxX", "x.x.X.x"} {
 		var e episode
 		for second, letter := range story {
-			warns := letter != '.' && e.isWorthAWarning(time.Unix(int64(second), 0))
+			warns := letter != '.' && e.noteEjection(time.Unix(int64(second), 0))
 			require.Equal(t, letter == 'X', warns, "%s, second %d", story, second)
 		}
 	}

@@ -33,8 +33,8 @@ type history struct {
 	outages    eligibility.Outages
 	cutoffs    eligibility.Cutoffs
 	candidates []choice.Candidate          // those of the last evaluation
-	outliers   eligibility.OutlierDetector // of this host's server
-	episode    episode                     // of its ejection
+	outliers   eligibility.OutlierDetector // judges this host's server
+	episode    episode                     // the last time in which that server was ejected
 }
 
 // NewJudge returns a Judge of the engine's connections, on the host with the ID self. fixedMode is the only forwarding
@@ -63,10 +63,15 @@ func (j *Judge) AddSamples(own *frontends.Own, samples []evidence.Sample, now ti
 		}
 		histories[s.Name] = h
 
-		stats, ejection := h.outliers.Stats(), h.outliers.Ejection()
+		stats := h.outliers.Stats()
+		ejection := h.outliers.Ejection()
 		all[s.Name] = reports.ConnStats{Duration: stats.Duration, ResponseBytes: stats.Bytes, Ejection: uint8(ejection)}
-		if ejection != eligibility.NotEjected && h.episode.isWorthAWarning(now) {
-			j.log.Warn("a server gets few redirected connections: "+ejection.Reason().Description(), "host", j.self, "service", s.Name, "event", "server-ejected")
+		if ejection == eligibility.NotEjected {
+			continue
+		}
+		if shouldWarn := h.episode.noteEjection(now); shouldWarn {
+			j.log.Warn("a server gets few redirected connections: "+ejection.Reason().Description(),
+				"host", j.self, "service", s.Name, "event", "server-ejected")
 		}
 	}
 	j.histories = histories
@@ -82,8 +87,8 @@ type episode struct {
 	hasWarned   bool
 }
 
-// isWorthAWarning notes that the server is ejected, and returns true once in each episode that lasts.
-func (e *episode) isWorthAWarning(now time.Time) bool {
+// noteEjection notes that the server is ejected. It returns true once in each episode that lasts for warnAfter.
+func (e *episode) noteEjection(now time.Time) (shouldWarn bool) {
 	if now.Sub(e.last) >= warnAfter {
 		*e = episode{first: now}
 	}

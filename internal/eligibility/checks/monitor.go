@@ -35,10 +35,18 @@ type Monitor struct {
 // A server holds the facts about the server of one service.
 type server struct {
 	ServiceConfig
-	closed  bool // the program has closed its last socket
-	checked bool // result is valid
-	result  Health
+	stage  serverStage
+	result Health // valid only in the stage serverChecked
 }
+
+// A serverStage says whether there is a verdict on a server.
+type serverStage uint8
+
+const (
+	serverUnchecked serverStage = iota // its first check has not ended yet
+	serverChecked
+	serverClosed // the program has closed its last socket
+)
 
 // Health is the verdict on a server; see reports.ServiceReport.
 type Health struct{ Healthy, Slow, Unchecked bool }
@@ -68,10 +76,15 @@ func (m *Monitor) SetClosed(service string, closed bool) (changed bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	s, isKnown := m.servers[service]
-	if !isKnown || s.closed == closed {
+	wasClosed := s.stage == serverClosed
+	if !isKnown || closed == wasClosed {
 		return false
 	}
-	m.servers[service] = server{ServiceConfig: s.ServiceConfig, closed: closed}
+	s.stage = serverUnchecked
+	if closed {
+		s.stage = serverClosed
+	}
+	m.servers[service] = s
 	cadence.Signal(m.restart)
 	return true
 }
@@ -82,8 +95,11 @@ func (m *Monitor) Health(service string) Health {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	s := m.servers[service]
-	if !s.checked {
-		return Health{Healthy: !s.closed && !s.Strict, Unchecked: !s.closed && s.Strict}
+	switch s.stage {
+	case serverClosed:
+		return Health{}
+	case serverUnchecked:
+		return Health{Healthy: !s.Strict, Unchecked: s.Strict}
 	}
 	return s.result
 }
@@ -96,11 +112,14 @@ func (m *Monitor) record(service string, healthy, slow bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	s, isKnown := m.servers[service]
-	if !isKnown || s.closed { // the check was under way when the service was removed or closed
+	if !isKnown || s.stage == serverClosed { // the check was under way when the service was removed or closed
 		return
 	}
-	if next := (Health{Healthy: healthy, Slow: slow}); !s.checked || s.result != next {
-		m.servers[service] = server{ServiceConfig: s.ServiceConfig, checked: true, result: next}
+	result := Health{Healthy: healthy, Slow: slow}
+	if s.stage == serverUnchecked || result != s.result {
+		s.stage = serverChecked
+		s.result = result
+		m.servers[service] = s
 		cadence.Signal(m.changed)
 	}
 }
@@ -134,7 +153,7 @@ func (m *Monitor) listTargets() (list []target) {
 	servers := maps.Clone(m.servers)
 	m.mu.Unlock()
 	for name, s := range servers {
-		if s.closed {
+		if s.stage == serverClosed {
 			continue
 		}
 		target := target{Name: name, Schedule: s.Schedule}
@@ -144,9 +163,13 @@ func (m *Monitor) listTargets() (list []target) {
 		if target.Check == nil && m.canSeeListeners(s.Proto) {
 			target.Check = func(context.Context) error { return m.checkListening(&s.ServiceConfig) }
 			if s.Proto == dpr.TCP && target.Fall <= 0 {
-				target.Fall, target.FastInterval = 2, restartGrace
+				// A missing listener gets a second look after restartGrace.
+				target.Fall = 2
+				target.FastInterval = restartGrace
 			}
-			target.Fall, target.Rise = max(target.Fall, 1), max(target.Rise, 1) // the kernel is reliable, so once is enough
+			// Otherwise one result is enough by default, since the kernel is reliable.
+			target.Fall = max(target.Fall, 1)
+			target.Rise = max(target.Rise, 1)
 		}
 		if target.Check == nil {
 			m.record(name, true, false) // it may have had a check before

@@ -29,7 +29,8 @@ type Outcome struct {
 func (j *Judge) Evaluate(s ServiceConfig, snap *lb.Snapshot, f *Facts, now time.Time) Outcome {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	hosts, history := f.gatherEvidence(&s, snap), j.historyOf(s.Name)
+	history := j.historyOf(s.Name)
+	hosts := f.gatherEvidence(&s, snap)
 	j.addHandshakes(s.Name, hosts)
 	history.cutoffs.Measure(hosts, now)
 	if self := snap.Self(); self >= 0 {
@@ -57,7 +58,7 @@ func (f *Facts) decide(s *ServiceConfig, snap *lb.Snapshot, hosts []eligibility.
 	if s.Proto == dpr.UDP {
 		o.Constraints.Failing = append(o.Constraints.Failing, f.listGone(snap)...)
 	}
-	if !f.NoRedirects { // or there would be trials
+	if !f.NoRedirects { // an ejected peer gets trials, and those are redirects
 		o.applyGuesses(s, snap, eligibility.HeedGuesses(hosts, verdicts))
 	}
 	o.Constraints.Direct = s.Direct
@@ -69,7 +70,8 @@ func (f *Facts) decide(s *ServiceConfig, snap *lb.Snapshot, hosts []eligibility.
 		o.Constraints.PeersAreDirect = !s.BalancePeers && hosts[i].ServesPeers()
 	}
 	o.Constraints.RelayedClients = f.findGuestNetworks(s)
-	if s.Persistence > 0 || s.Strict || len(s.Backup) > 0 {
+	needsCandidates := s.Persistence > 0 || s.Strict || len(s.Backup) > 0
+	if needsCandidates {
 		o.Constraints.Persistence = s.Persistence
 		f.addCandidates(&o, hosts, outages.Evaluate(hosts, verdicts, now))
 	}
@@ -98,7 +100,8 @@ func (f *Facts) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict)
 	unserved := make(map[string][]netip.Addr)
 	snap.Excluded = make(map[string]string)
 	for i := range verdicts {
-		h, v := &snap.Hosts[i], &verdicts[i]
+		h := &snap.Hosts[i]
+		v := &verdicts[i]
 		h.Flags &^= lb.Unhealthy
 		if !v.Eligible() {
 			snap.Excluded[h.ID] = v.Why
@@ -111,12 +114,12 @@ func (f *Facts) applyVerdicts(snap *lb.Snapshot, verdicts []eligibility.Verdict)
 		}
 		switch {
 		case v.Failing && h.IsLocal():
-			failing = append(failing, "")
+			failing = append(failing, "") // the engine knows this host by the empty ID
 		case v.Failing:
 			failing = append(failing, h.ID)
 		}
 	}
-	if f.NoRedirects { // not even what is refused here
+	if f.NoRedirects { // the peers must not even get the connections that this host's server refuses
 		for i := range snap.Hosts {
 			if !snap.Hosts[i].IsLocal() {
 				snap.Hosts[i].Flags |= lb.Draining
@@ -140,9 +143,11 @@ func (f *Facts) listGone(snap *lb.Snapshot) (ids []string) {
 // applyGuesses passes on what HeedGuesses allows.
 func (o *Outcome) applyGuesses(s *ServiceConfig, snap *lb.Snapshot, avoidances []eligibility.Avoidance) {
 	for i := range snap.Hosts {
-		h, a := &snap.Hosts[i], &avoidances[i]
+		h := &snap.Hosts[i]
+		a := &avoidances[i]
 		o.Constraints.Guesses = append(o.Constraints.Guesses, a.Guesses...)
-		if s.Proto == dpr.UDP && s.Persistence == 0 && a.ReleasesUnreplied() { // a bound client's flow would only return
+		hasMovableFlows := s.Proto == dpr.UDP && s.Persistence == 0 // a bound client's flow would only return
+		if hasMovableFlows && a.ReleasesUnreplied() {
 			o.ReleasesUnreplied[i] = true
 		}
 		if !a.IsTotal {
