@@ -12,6 +12,9 @@ const (
 	CheckFails                 // it was refused, or got an error
 )
 
+// isHealthy reports whether the server counts as healthy. It still does after a few timeouts.
+func (c Check) isHealthy() bool { return c <= CheckSlow }
+
 // excludeTimeouts excludes the hosts whose checks time out. If most do, it excludes none.
 //
 // A check waits in the same queue as the clients. If all servers are busy, each exclusion adds to the load of the
@@ -22,7 +25,8 @@ const (
 // A host whose own server passes in time honours all timeouts. The others may hang, and its own clients
 // are no more than it would have without a cluster.
 func excludeTimeouts(hosts []Host, verdicts []Verdict) {
-	candidates, prompt, promptHere := 0, 0, false
+	var candidates, prompt int
+	isPromptHere := false
 	for i := range hosts {
 		if !verdicts[i].Eligible() {
 			continue
@@ -30,10 +34,11 @@ func excludeTimeouts(hosts []Host, verdicts []Verdict) {
 		candidates++
 		if hosts[i].Check == CheckPasses {
 			prompt++
-			promptHere = promptHere || hosts[i].Local
+			isPromptHere = isPromptHere || hosts[i].Local
 		}
 	}
-	if 2*prompt < candidates && !promptHere {
+	mostAreBusy := 2*prompt < candidates
+	if mostAreBusy && !isPromptHere {
 		return
 	}
 	for i := range hosts {

@@ -109,8 +109,9 @@ func Evaluate(hosts []Host, udp bool) []Verdict {
 	excludeBackups(hosts, verdicts)
 	hasAlternative := slices.ContainsFunc(verdicts, func(v Verdict) bool { return v.Eligible() })
 	for i := range hosts {
-		h, v := &hosts[i], &verdicts[i]
-		v.NoFallback = h.Strict && h.Check >= CheckTimesOut
+		h := &hosts[i]
+		v := &verdicts[i]
+		v.NoFallback = h.Strict && !h.Check.isHealthy()
 		if udp {
 			h.judgeUDPFlows(v, hasAlternative)
 		}
@@ -126,9 +127,11 @@ func (h *Host) evaluate() Verdict {
 			v.Unserved = append(v.Unserved, Unserved{h.Paths[i].Frontend, cause})
 		}
 	}
-	if len(h.Paths) > 0 && len(v.Unserved) == len(h.Paths) {
+	servesNoFrontend := len(h.Paths) > 0 && len(v.Unserved) == len(h.Paths)
+	if servesNoFrontend {
 		v.Cause = cmp.Or(v.Cause, v.Unserved[0].Cause)
 	}
+	// The host's state does not count for Excluded. But it is the first cause that an operator should hear of.
 	v.Excluded = !v.Eligible()
 	v.Cause = cmp.Or(h.stateCause(), v.Cause)
 	return v
@@ -136,10 +139,13 @@ func (h *Host) evaluate() Verdict {
 
 // ServesPeers reports whether the host keeps the connections that the cluster's other hosts dial at its addresses. Such
 // clients mean this very host, so it keeps them even as a backup.
-func (h *Host) ServesPeers() bool { return !h.Draining && h.Weight > 0 && h.Check <= CheckSlow }
+func (h *Host) ServesPeers() bool { return !h.Draining && h.Weight > 0 && h.Check.isHealthy() }
 
 // exclude keeps new connections away from a host. An earlier cause stays.
-func (v *Verdict) exclude(c Cause) { v.Cause, v.Excluded = cmp.Or(v.Cause, c), true }
+func (v *Verdict) exclude(c Cause) {
+	v.Cause = cmp.Or(v.Cause, c)
+	v.Excluded = true
+}
 
 // stateCause returns why the host is no candidate, however healthy its server is.
 func (h *Host) stateCause() Cause {
@@ -163,7 +169,7 @@ func (h *Host) healthCause() Cause {
 		return newCause(Unhealthy)
 	case h.Check == CheckPending:
 		return newCause(Unchecked)
-	case h.Check == CheckTimesOut && h.Strict: // there is no panic threshold
+	case h.Check == CheckTimesOut && h.Strict: // unlike in excludeTimeouts, it does not matter how the others fare
 		return newCause(TimedOut)
 	}
 	return Cause{}
@@ -186,5 +192,6 @@ func (p *Path) cause(peer *Host) Cause {
 
 // CauseFromReport returns why a peer's report alone rules a path out, so that it need not be probed.
 func CauseFromReport(frontend netip.Addr, noCounterpart, full bool) Cause {
-	return (&Path{Frontend: frontend, NoCounterpart: noCounterpart}).cause(&Host{TableFull: full})
+	path := Path{Frontend: frontend, NoCounterpart: noCounterpart}
+	return path.cause(&Host{TableFull: full})
 }

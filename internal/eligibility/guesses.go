@@ -43,7 +43,8 @@ func HeedGuesses(hosts []Host, verdicts []Verdict) []Avoidance {
 
 	avoidances := make([]Avoidance, len(hosts))
 	for i := range hosts {
-		h, a := &hosts[i], &avoidances[i]
+		h := &hosts[i]
+		a := &avoidances[i]
 		paths := h.listUsablePaths(&verdicts[i])
 		for _, p := range paths {
 			kind, cause := p.guess(h)

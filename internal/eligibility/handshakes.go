@@ -9,8 +9,14 @@ import (
 )
 
 // Probes come from a host and pass no gateway, so they may get through where clients do not. Real handshakes
-// decide: each that needed a relay or a redispatch counts as a failure of its path, and any that needed neither
-// resets the count.
+// decide. Each that needed help counts as a failure of its path, and the two kinds of help are counted apart:
+//
+//   - The peer was silent, and another host served the client. Enough of these redispatches eject the path. Any reply
+//     of the peer ends the ejection and the count, even a relayed one.
+//   - The peer's reply got through only when this host relayed it. Enough of these reroute the peer: all its replies are
+//     then relayed for a while, on all its paths. That is no ejection.
+//
+// One handshake that needed no help clears both counts and the ejection. A rerouting ends only when its time is up.
 
 const (
 	// A verdict needs minFailures, over at least minFailureSpan. A short outage makes many clients repeat their
@@ -33,29 +39,38 @@ type Handshakes struct {
 	relays map[string]relay // by host
 }
 
+// A pathRecord has the failures of a path since its last handshake that needed no help.
 type pathRecord struct {
-	relayed, redispatched failureCount
-	ejected               bool
-	last                  time.Time
+	relayed      failureCount
+	redispatched failureCount
+	ejected      bool
+	lastFailure  time.Time
 }
 
+// A failureCount counts the failures of one kind.
 type failureCount struct {
 	n     int
-	first time.Time
+	first time.Time // when the first of them was counted
 }
 
-// add counts failures, and reports whether these have made them enough.
-func (s *failureCount) add(n int, now time.Time) bool {
+// add counts n more failures, and reports whether there are now enough for a verdict. The passing of time alone never
+// brings a verdict: that takes a new failure.
+func (s *failureCount) add(n int, now time.Time) (isEnough bool) {
+	if n <= 0 {
+		return false
+	}
 	if s.n == 0 {
 		s.first = now
 	}
 	s.n += n
-	return n > 0 && s.n >= minFailures && now.Sub(s.first) >= minFailureSpan
+	return s.n >= minFailures && now.Sub(s.first) >= minFailureSpan
 }
 
+// A relay is a time in which a peer's replies come back through this host. It is remembered for maxRelayTime after its
+// end, so that the next one can be longer.
 type relay struct {
 	until time.Time
-	span  time.Duration
+	span  time.Duration // its whole length
 }
 
 // A Change is a new verdict on a path.
@@ -66,7 +81,7 @@ const (
 	Unchanged  Change = iota
 	Rerouted          // the host's replies are to come back through the tunnel
 	Ejected           // the host gets only a small share of the connections
-	Stalled           // the same, since clients do not complete their handshakes; see [Stalls]
+	Stalled           // it gets only a small share, since [Stalls] finds that clients do not complete their handshakes
 	Reinstated        // it gets all of its share again
 )
 
@@ -74,7 +89,8 @@ const (
 // expired is listed as Unchanged. Call Update several times a second.
 func (h *Handshakes) Update(tallies map[PathKey]evidence.Tally, now time.Time) map[PathKey]Change {
 	if h.paths == nil {
-		h.paths, h.relays = make(map[PathKey]*pathRecord), make(map[string]relay)
+		h.paths = make(map[PathKey]*pathRecord)
+		h.relays = make(map[string]relay)
 	}
 	changes := make(map[PathKey]Change)
 	for key, t := range tallies {
@@ -83,7 +99,7 @@ func (h *Handshakes) Update(tallies map[PathKey]evidence.Tally, now time.Time) m
 		}
 	}
 	for key, p := range h.paths {
-		if now.Sub(p.last) <= failureTTL {
+		if now.Sub(p.lastFailure) <= failureTTL {
 			continue
 		}
 		delete(h.paths, key)
@@ -95,32 +111,37 @@ func (h *Handshakes) Update(tallies map[PathKey]evidence.Tally, now time.Time) m
 	return changes
 }
 
-// add takes the tally of one path.
+// add takes the tally of one path, and returns how the verdict on it has changed.
 func (h *Handshakes) add(key PathKey, t evidence.Tally, now time.Time) Change {
 	wasEjected := h.IsEjected(key)
 	hasReplied := t.Relayed+t.RelayedAtOnce > 0
 	switch {
 	case t.Completed > 0:
 		delete(h.paths, key)
+
 	case hasReplied || t.Redispatched > 0:
 		p := cmp.Or(h.paths[key], new(pathRecord))
 		h.paths[key] = p
-		p.last = now
-		if hasReplied {
+		p.lastFailure = now
+		if hasReplied { // the peer is not silent, although its replies need the relay
 			p.redispatched = failureCount{}
 			p.ejected = false
 		}
 		if p.redispatched.add(t.Redispatched, now) {
 			p.ejected = true
 		}
-		if !h.NeedsRelay(key.Host, now) && p.relayed.add(t.Relayed, now) {
-			span := min(max(2*h.relays[key.Host].span, baseRelayTime), maxRelayTime)
-			h.relays[key.Host] = relay{now.Add(span), span}
+		if h.NeedsRelay(key.Host, now) {
+			break // the peer is rerouted already, so relayed replies are not counted
+		}
+		if p.relayed.add(t.Relayed, now) {
 			p.relayed = failureCount{}
+			h.startRelay(key.Host, now)
 			return Rerouted
 		}
 	}
-	switch isEjected := h.IsEjected(key); {
+
+	isEjected := h.IsEjected(key)
+	switch {
 	case isEjected == wasEjected:
 		return Unchanged
 	case isEjected:
@@ -129,13 +150,23 @@ func (h *Handshakes) add(key PathKey, t evidence.Tally, now time.Time) Change {
 	return Reinstated
 }
 
+// startRelay reroutes a peer's replies, for twice as long as the last time.
+func (h *Handshakes) startRelay(host string, now time.Time) {
+	span := max(2*h.relays[host].span, baseRelayTime)
+	span = min(span, maxRelayTime)
+	h.relays[host] = relay{until: now.Add(span), span: span}
+}
+
 // ForgetFailures clears a host whose router has restarted. It may have been silent only because it had none.
 func (h *Handshakes) ForgetFailures(host string) {
 	maps.DeleteFunc(h.paths, func(key PathKey, _ *pathRecord) bool { return key.Host == host })
 }
 
 // IsEjected reports whether a host has failed to reply to clients on a path, and has served none since.
-func (h *Handshakes) IsEjected(key PathKey) bool { return h.paths[key] != nil && h.paths[key].ejected }
+func (h *Handshakes) IsEjected(key PathKey) bool {
+	p := h.paths[key]
+	return p != nil && p.ejected
+}
 
 // NeedsRelay reports whether a host's replies reach clients only through the entry host.
 func (h *Handshakes) NeedsRelay(host string, now time.Time) bool {

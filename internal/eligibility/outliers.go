@@ -14,6 +14,18 @@ import (
 //
 // Nothing here knows a protocol, so a server is only ever compared with the others, and clients can make any server
 // look bad. The verdict is therefore a guess. It comes early, and lasts as long as the latest connections bear it out.
+//
+// For example, a server that has lost its database sends each client the same error of 200 bytes after 1 ms, while the
+// others take 50 ms for 9 kB. Three such connections eject it, if one of them was redirected. A server is ejected while
+// all of this holds:
+//
+//  1. There is a baseline: a typical one of the other healthy servers, which does reply. CompareWith chooses it.
+//  2. Three quarters of the server's latest connections have failed alike. Either they got no reply (EjectedNoReplies),
+//     or they ended quickly, with replies of one length that is not the baseline's (EjectedTooQuick).
+//  3. These failures are recent. The more there are in a row, the longer they count.
+//  4. The latest redirected connections have failed in the same way. There must be at least one.
+//
+// No timer holds an ejection. Each call of Add judges anew, and the ejection ends as soon as one of the four is untrue.
 
 const (
 	// A server is judged by its last minWindowConns connections, and by all of the last minWindowSpan.
@@ -28,18 +40,22 @@ const (
 	maxFirstSpan = 5 * time.Second
 	// reportLag is how long it takes until a peer's first connections show in the Stats that this host has of it.
 	reportLag = 1500 * time.Millisecond
-	// durationRatio is how many times longer the others' connections must last.
-	durationRatio = 10
+	// A connection is quick if the others' last durationRatio times as long. Once the server is ejected,
+	// ejectedDurationRatio is enough, or one error that a busy host sends late would bring all clients back.
+	durationRatio        = 10
+	ejectedDurationRatio = 2
 	// maxDuration caps the durations that are compared, since the ends of long connections may be missed.
 	maxDuration = 8 * time.Second
 	// minClientWait is how long a client must have waited before the lack of a reply is the server's fault.
 	minClientWait = 250 * time.Millisecond
 	// A server's Stats are those of its last statsSamples connections within maxWindow, and need minStatsSamples.
-	statsSamples, minStatsSamples = 16, 3
+	statsSamples    = 16
+	minStatsSamples = 3
 	// maxSamples bounds each list of samples that an OutlierDetector keeps.
 	maxSamples = 256
 	// A UDP request counts as failed after replyTimeout, if the server has sent nothing to anybody for quietTime.
-	replyTimeout, quietTime = time.Second, 10 * time.Second
+	replyTimeout = time.Second
+	quietTime    = 10 * time.Second
 )
 
 // An Ejection says why few connections are redirected to a server.
@@ -73,18 +89,23 @@ type Stats struct {
 
 // An OutlierDetector decides whether one server of one service is ejected. The zero value is ready.
 type OutlierDetector struct {
-	all        sampleList
-	redirected sampleList // apart, since the host's own clients would crowd out the few trials
-	lastAdd    time.Time
+	all sampleList
+	// redirected repeats the samples of redirected connections. In all, the host's own clients would crowd out the few
+	// trials.
+	redirected sampleList
+	lastAdd    time.Time // the time as of which the server is judged
 	ejection   Ejection
 
-	others      Stats     // the baseline
-	isDisputed  bool      // the baseline is a server with pools, although other servers do have Stats
-	pooledSince time.Time // since when some other host has many connections, and no Stats
+	// baseline is what the server is compared with. It is zero if there is no other healthy server.
+	baseline Stats
+	// isDisputed says that the baseline is only assumed (poolsStats), although some other servers have real Stats.
+	isDisputed bool
+	// pooledSince is since when some other host has had many connections, but no Stats.
+	pooledSince time.Time
 
 	isUDP     bool
-	pending   sampleList // UDP requests since the last reply
-	lastReply time.Time  // when that was
+	pending   sampleList // the UDP requests since the server's last reply to anybody
+	lastReply time.Time
 }
 
 // A sampleList has a server's latest samples, oldest first.
@@ -110,14 +131,18 @@ func (d *OutlierDetector) Add(samples []evidence.Sample, now time.Time) {
 		}
 	}
 	d.lastAdd = now
-	d.all = d.all[max(len(d.all)-maxSamples, 0):]
-	d.redirected = d.redirected[max(len(d.redirected)-maxSamples, 0):]
-	d.all = slices.DeleteFunc(d.all, d.isOld)
-	d.redirected = slices.DeleteFunc(d.redirected, d.isOld)
+	d.all = d.trim(d.all)
+	d.redirected = d.trim(d.redirected)
 	d.ejection = d.judge()
 }
 
-func (d *OutlierDetector) isOld(s timedSample) bool { return d.lastAdd.Sub(s.added) > maxWindow }
+// trim removes from a list the samples that are too many or too old.
+func (d *OutlierDetector) trim(l sampleList) sampleList {
+	excess := max(len(l)-maxSamples, 0)
+	return slices.DeleteFunc(l[excess:], func(s timedSample) bool { return d.ageOf(s) > maxWindow })
+}
+
+func (d *OutlierDetector) ageOf(s timedSample) time.Duration { return d.lastAdd.Sub(s.added) }
 
 // AddDatagrams is Add for a UDP service, whose firewall no handshake tests. Replies count as connections that
 // were served, and requests as ones that were not, but only while the server is silent to all. So requests that
@@ -126,16 +151,23 @@ func (d *OutlierDetector) AddDatagrams(samples []evidence.Sample, now time.Time)
 	d.isUDP = true
 	var ends []evidence.Sample
 	for _, s := range samples {
-		if s.Ended {
+		isReply := s.Ended
+		if isReply {
 			d.pending = nil
-			d.redirected = nil // a reply does not tell whether its flow was redirected
+			// A reply does not tell whether its flow was redirected. So each counts as a trial that has succeeded, and
+			// ends an ejection.
+			d.redirected = nil
 			d.lastReply = now
 			ends = append(ends, evidence.Sample{Ended: true, Duration: replyTimeout, Bytes: 1})
 		} else if len(d.pending) < maxSamples {
 			d.pending = append(d.pending, timedSample{s, now})
 		}
 	}
-	for len(d.pending) > 0 && now.Sub(d.pending[0].added) >= replyTimeout && now.Sub(d.lastReply) >= quietTime {
+	isSilentToAll := now.Sub(d.lastReply) >= quietTime
+	for isSilentToAll && len(d.pending) > 0 {
+		if now.Sub(d.pending[0].added) < replyTimeout {
+			break // this request and the later ones may still get a reply
+		}
 		ends = append(ends, evidence.Sample{Ended: true, Duration: replyTimeout, Redirected: d.pending[0].Redirected})
 		d.pending = d.pending[1:]
 	}
@@ -161,20 +193,32 @@ func (d *OutlierDetector) Stats() Stats {
 	}
 	// A server is suspected only of what is rare at the others. If they have both kinds of connections, it
 	// would now and then have a series of the worse kind by chance.
-	if quantile(ends, 4, bytesOf) == 0 {
-		return Stats{Duration: quantile(ends, 4, durationOf)}
+	oftenSendsNothing := quantile(ends, firstQuartile, bytesOf) == 0
+	if oftenSendsNothing {
+		return Stats{Duration: quantile(ends, firstQuartile, durationOf)}
 	}
-	ends = slices.DeleteFunc(ends, func(s evidence.Sample) bool { return s.Bytes == 0 })
-	return Stats{quantile(ends, 4, durationOf), quantile(ends, 2, bytesOf)}
+	answered := slices.DeleteFunc(ends, func(s evidence.Sample) bool { return s.Bytes == 0 })
+	return Stats{
+		Duration: quantile(answered, firstQuartile, durationOf),
+		Bytes:    quantile(answered, lowerMedian, bytesOf),
+	}
 }
 
+// durationOf returns a connection's duration for the Stats. It is never 0, which would mean that there are none.
 func durationOf(s evidence.Sample) time.Duration {
 	return min(max(s.Duration, time.Microsecond), maxDuration)
 }
+
 func bytesOf(s evidence.Sample) uint32 { return s.Bytes }
 
-// quantile returns the lower median of a property if parts is 2, and its first quartile if it is 4. The list must
-// not be empty.
+// The values of quantile's parts.
+const (
+	lowerMedian   = 2
+	firstQuartile = 4
+)
+
+// quantile sorts a list by a property, divides it into equal parts, and returns the value at the end of the first. The
+// list must not be empty.
 func quantile[V cmp.Ordered](list []evidence.Sample, parts int, of func(evidence.Sample) V) V {
 	values := make([]V, len(list))
 	for i := range list {
@@ -184,32 +228,50 @@ func quantile[V cmp.Ordered](list []evidence.Sample, parts int, of func(evidence
 	return values[(len(values)-1)/parts]
 }
 
-// judge returns what is wrong with the server.
+// judge returns what is wrong with the server. It tests the four conditions at the top of this file in their order.
 func (d *OutlierDetector) judge() Ejection {
-	others := d.others
-	latest := d.latest(d.all, minWindowConns)
-	if len(latest.ends) == 0 || others.Bytes == 0 {
-		return NotEjected
-	}
-	isFirstVerdict := d.ejection == NotEjected
-	if others.Bytes == unknownReply && isFirstVerdict && d.lastAdd.Sub(latest.since) > maxFirstSpan {
+	// If the others do not reply either, or there are none, nothing says how this kind of server should behave.
+	if d.baseline.Bytes == 0 {
 		return NotEjected
 	}
 
-	// Errors are all alike. A server whose replies vary, or are like the others', is merely fast.
-	f := failure{reply: quantile(latest.ends, 2, bytesOf), maxQuick: others.Duration / durationRatio}
-	f.mustClose = d.isDisputed // those other servers may fail alike, or all may serve short requests
-	if !isFirstVerdict {       // or one error that a busy host sends late would bring all clients back
-		f.maxQuick = others.Duration / 2
-	}
-	if isSimilar(f.reply, others.Bytes) || !latest.mostlyFails(f) || !d.isRecent(f) {
+	latest := d.latest(d.all, minWindowConns)
+	if len(latest.ends) == 0 {
 		return NotEjected
 	}
-	// The last redirected connection must have failed, too. An idle host may have no other clients than monitors, and
-	// these must not outweigh a trial that succeeds.
-	if !d.latest(d.redirected, 1).mostlyFails(f) {
+	f := failure{
+		reply: quantile(latest.ends, lowerMedian, bytesOf),
+		// The servers that dispute the baseline may fail alike, or all servers may serve short requests besides their
+		// pools. So a quick reply alone is not enough then.
+		mustClose: d.isDisputed,
+	}
+	switch d.ejection {
+	case NotEjected:
+		isBaselineAssumed := d.baseline.Bytes == unknownReply
+		mayBeMonitors := d.lastAdd.Sub(latest.since) > maxFirstSpan
+		if isBaselineAssumed && mayBeMonitors {
+			return NotEjected
+		}
+		f.maxQuick = d.baseline.Duration / durationRatio
+	case EjectedNoReplies, EjectedTooQuick:
+		f.maxQuick = d.baseline.Duration / ejectedDurationRatio
+	}
+	// Errors are all alike. A server whose replies are like the others', or vary, is merely fast.
+	repliesLikeOthers := isSimilar(f.reply, d.baseline.Bytes)
+	if repliesLikeOthers || !latest.mostlyFails(f) {
 		return NotEjected
 	}
+
+	if !d.isRecent(f) {
+		return NotEjected
+	}
+
+	// An idle host may have no other clients than monitors, and these must not outweigh a trial that succeeds.
+	latestRedirected := d.latest(d.redirected, 1)
+	if !latestRedirected.mostlyFails(f) {
+		return NotEjected
+	}
+
 	if f.reply == 0 {
 		return EjectedNoReplies
 	}
@@ -218,9 +280,9 @@ func (d *OutlierDetector) judge() Ejection {
 
 // A failure describes how a server's connections seem to fail.
 type failure struct {
-	reply     uint32 // the length of its error message, or 0
-	maxQuick  time.Duration
-	mustClose bool // an error counts only if the server has then closed the connection
+	reply     uint32        // the length of its error message, or 0 if it sends nothing
+	maxQuick  time.Duration // a connection that ends sooner is quick
+	mustClose bool          // an error counts only if the server has then closed the connection
 }
 
 func (f failure) isQuick(s evidence.Sample) bool { return s.Duration < f.maxQuick }
@@ -237,6 +299,7 @@ func (f failure) matches(s evidence.Sample) bool {
 }
 
 // isRecent reports whether the server's last connections are still evidence. An ejected server may get none for a while.
+// Three failures in a row count for 2 s after the last one, four for 4 s, and so on up to maxWindow.
 func (d *OutlierDetector) isRecent(f failure) bool {
 	var lastEnd time.Time
 	inARow := 0
@@ -259,31 +322,39 @@ func (d *OutlierDetector) isRecent(f failure) bool {
 
 // isSimilar reports whether two replies have about the same length. A reply is never like none.
 func isSimilar(a, b uint32) bool {
-	return (a == 0) == (b == 0) && max(a, b)-min(a, b) <= 2+b/64
+	if a == 0 || b == 0 {
+		return a == b
+	}
+	difference := max(a, b) - min(a, b)
+	return difference <= 2+b/64
 }
 
 // A window holds a server's latest connections.
 type window struct {
-	ends  []evidence.Sample // none is aborted
-	begun int               // some of these may still be open
+	ends  []evidence.Sample // the connections that have ended, without the aborted ones
+	begun int               // how many have begun, less the aborted ones; some may still be open
 	since time.Time         // when its first sample was added
 }
 
 // latest returns the shortest window of a list that spans minWindowSpan and has n ends, or an empty one.
 func (d *OutlierDetector) latest(l sampleList, n int) (w window) {
+	isEjected := d.ejection != NotEjected
 	for _, s := range slices.Backward(l) {
-		isBeyond := s.added.Before(w.since) && d.lastAdd.Sub(s.added) >= minWindowSpan
-		if isBeyond && len(w.ends) >= n {
+		isFresh := d.ageOf(s) < minWindowSpan
+		// The samples of one call of Add have the same time, and a window has all of them or none.
+		isFromEarlierCall := s.added.Before(w.since)
+		if len(w.ends) >= n && !isFresh && isFromEarlierCall {
 			break
 		}
-		// A connection that has only just begun may be about to fail. It may keep an ejection from beginning, but not end one.
-		isTooNew := d.ejection != NotEjected && d.lastAdd.Sub(s.added) < minWindowSpan
 		switch {
 		case s.isAborted():
-			w.begun--
+			w.begun-- // its beginning must not count either
 		case s.Ended:
 			w.ends = append(w.ends, s.Sample)
-		case !isTooNew:
+		case isEjected && isFresh:
+			// A connection that has only just begun may be about to fail. It may keep an ejection from beginning, but it
+			// must not end one.
+		default:
 			w.begun++
 		}
 		w.since = s.added
@@ -294,9 +365,9 @@ func (d *OutlierDetector) latest(l sampleList, n int) (w window) {
 	return w
 }
 
-// mostlyFails reports whether three quarters of a window's connections have failed.
+// mostlyFails reports whether three quarters of a window's connections have failed. For an empty window it is false.
 func (w window) mostlyFails(f failure) bool {
-	failed, quick := 0, 0
+	var failed, quick int
 	for _, s := range w.ends {
 		if f.matches(s) {
 			failed++
@@ -306,11 +377,12 @@ func (w window) mostlyFails(f failure) bool {
 		}
 	}
 	// If a server fails at once, a connection that stays open speaks for it. If it hangs, all stay open for a while.
-	all := len(w.ends)
-	if 2*quick > all {
-		all = max(all, w.begun)
+	total := len(w.ends)
+	mostEndQuickly := 2*quick > total
+	if mostEndQuickly {
+		total = max(total, w.begun)
 	}
-	return failed > 0 && 4*failed >= 3*all
+	return failed > 0 && 4*failed >= 3*total
 }
 
 // unknownReply stands for the length of the replies of a server that has no Stats.
@@ -321,7 +393,8 @@ var (
 	// A server whose connections stay open, as in a database's pools. Beside it, a connection that ends within 25 ms is
 	// quick. A longer time would take in young connections that a server closes when it reloads.
 	poolsStats = Stats{Duration: durationRatio * 25 * time.Millisecond, Bytes: unknownReply}
-	// A server that is idle, or has only just got its first clients. It is only assumed to reply.
+	// A server that is idle, or has only just got its first clients. It is only assumed to reply. Beside it, no connection
+	// is quick, so a server can be ejected only for sending nothing.
 	idleStats = Stats{Bytes: unknownReply}
 )
 
@@ -329,39 +402,52 @@ var (
 // its host, and hosts are all of the service. Ejected servers count too, or one ejection would lead to the next.
 func (d *OutlierDetector) CompareWith(self *Host, hosts []Host, now time.Time) {
 	var known []Stats
-	pooled, idle := 0, 0
+	var pooled, idle int // the servers without Stats
 	for i := range hosts {
 		h := &hosts[i]
-		isHealthy := h.Check == CheckPasses && h.stateCause().Reason == None && h.healthCause().Reason == None
+		if !h.isComparableWith(self) {
+			continue
+		}
+		// The other server need not have more connections than this one. If this one is full, it falls behind only when
+		// it is too late.
+		hasManyConns := h.Conns > max(self.Conns/2, 1)
 		switch {
-		case h.ID == self.ID || !isHealthy:
-		case h.Backup != self.Backup: // a backup may only serve an error page
 		case h.Stats.Duration > 0:
 			known = append(known, h.Stats)
-		case d.isUDP: // without Stats nothing says that this kind of server replies at all
-		case h.Conns > max(self.Conns/2, 1): // a full server falls behind only when it is too late
+		case d.isUDP:
+			// Without Stats, nothing says that this kind of server replies at all.
+		case hasManyConns:
 			pooled++
 		default:
 			idle++
 		}
 	}
+	hasRealStats := len(known) > 0
 
-	hasStats := len(known) > 0
+	// A peer that has only just got its clients also has many connections and no Stats, until its reports catch up.
 	if pooled == 0 || d.pooledSince.IsZero() {
 		d.pooledSince = now
 	}
 	if now.Sub(d.pooledSince) >= reportLag {
 		known = append(known, slices.Repeat([]Stats{poolsStats}, pooled)...)
 	}
+
 	switch {
 	case len(known) > 0:
-		d.others = upperMedian(known)
+		d.baseline = upperMedian(known)
 	case pooled+idle > 0:
-		d.others = idleStats
+		d.baseline = idleStats
 	default:
-		d.others = Stats{}
+		d.baseline = Stats{}
 	}
-	d.isDisputed = hasStats && d.others == poolsStats
+	d.isDisputed = hasRealStats && d.baseline == poolsStats
+}
+
+// isComparableWith reports whether a host has another healthy server, which should behave like that of self.
+func (h *Host) isComparableWith(self *Host) bool {
+	isHealthy := h.Check == CheckPasses && h.stateCause().Reason == None && h.healthCause().Reason == None
+	hasSameRole := h.Backup == self.Backup // a backup may only serve an error page
+	return h.ID != self.ID && isHealthy && hasSameRole
 }
 
 // upperMedian returns the Stats of a typical server. Of two it takes the one that looks less like a failure, so that

@@ -22,10 +22,11 @@ const maxRestartTime = 6 * time.Second
 
 // Outages remembers since when the hosts of one service have not been fully eligible. The zero value is ready.
 type Outages struct {
-	byHost       map[string]outage
-	backupServes bool // at the last call of AwaitPrimaries, no primary host was eligible or awaited
+	byHost  map[string]outage
+	backups backupStage // as of the last call of AwaitPrimaries
 }
 
+// An outage is a time in which a host is not eligible, or one of its paths is still being probed.
 type outage struct {
 	since   time.Time
 	expired bool // clients no longer wait for the host, until it has been eligible again
@@ -33,23 +34,29 @@ type outage struct {
 
 // Evaluate returns the persistence verdict for each host, given its verdict.
 func (p *Outages) Evaluate(hosts []Host, verdicts []Verdict, now time.Time) []PersistenceVerdict {
-	result, next := make([]PersistenceVerdict, len(hosts)), make(map[string]outage)
+	result := make([]PersistenceVerdict, len(hosts))
+	ongoing := make(map[string]outage)
 	for i := range hosts {
-		h, v := &hosts[i], &verdicts[i]
-		servesAlready := h.Local && v.Reason == Joining && h.Check <= CheckSlow && h.Backup == 0
+		h := &hosts[i]
+		v := &verdicts[i]
+		// This host's own server needs no peer, so it can serve while the router still joins.
+		isJoiningHere := h.Local && v.Reason == Joining
+		servesAlready := isJoiningHere && h.Check.isHealthy() && !h.isBackup()
 		result[i].Usable = v.Eligible() || servesAlready
 		if o, isOut := p.track(h, v, now); isOut {
-			next[h.ID], result[i].ReturnsSoon = o, o.isAwaited(h)
+			ongoing[h.ID] = o
+			result[i].ReturnsSoon = o.isAwaited(h)
 		}
 	}
-	p.byHost = next
+	p.byHost = ongoing
 	return result
 }
 
-// track returns a host's outage as of now, if it has one.
+// track returns a host's outage as of now, if it has one. It stores nothing.
 func (p *Outages) track(h *Host, v *Verdict, now time.Time) (o outage, isOut bool) {
 	reason := v.Reason
-	if v.Eligible() && slices.ContainsFunc(v.Unserved, func(u Unserved) bool { return u.Reason == Unprobed }) {
+	hasUnprobedPath := slices.ContainsFunc(v.Unserved, func(u Unserved) bool { return u.Reason == Unprobed })
+	if v.Eligible() && hasUnprobedPath {
 		reason = Unprobed
 	}
 	if reason == None {
@@ -59,22 +66,29 @@ func (p *Outages) track(h *Host, v *Verdict, now time.Time) (o outage, isOut boo
 	if !continues {
 		o.since = now
 	}
-	o.expired = o.expired || h.Unreachable || now.Sub(o.since) >= maxRestartTime || !h.mayBeRestarting(reason, now.Sub(o.since))
+	lasted := now.Sub(o.since)
+	mayReturnSoon := !h.Unreachable && lasted < maxRestartTime && h.mayBeRestarting(reason, lasted)
+	if !mayReturnSoon {
+		o.expired = true
+	}
 	return o, true
 }
 
 // isAwaited reports whether clients should wait for the host. While this host joins they always should, since it
 // may not have heard of the host that will serve them.
-func (o outage) isAwaited(h *Host) bool { return !o.expired || h.Local && h.Joining }
+func (o outage) isAwaited(h *Host) bool {
+	isJoiningHere := h.Local && h.Joining
+	return isJoiningHere || !o.expired
+}
 
 // mayBeRestarting reports whether a router's restart can explain a reason, in an outage that has lasted for a time.
 func (h *Host) mayBeRestarting(r Reason, lasted time.Duration) bool {
 	switch r {
 	case Stale, Joining, Unchecked, Unprobed:
 		return true
-	case Draining: // a router's last report says so, too
+	case Draining: // a router that stops says in its last report that it drains
 		return h.Stopped
-	case PathBroken: // the probes that were lost meanwhile
+	case PathBroken: // probes get lost during a restart, but a restart does not begin with that
 		return lasted > 0
 	}
 	return false

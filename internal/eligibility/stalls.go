@@ -50,33 +50,33 @@ type Stalls struct {
 // A comparison is the state of a path whose last handshakes are unsettled.
 type comparison struct {
 	evidence.Tally
-	since         time.Time // when the tally began
-	stage         StallStage
-	host          string // the first whose path has added to the tally
+	stage StallStage
+	since time.Time // when the stage began
+	// firstHost is the first peer whose path has added to the tally, and hasOtherHosts says that another's has, too.
+	// Both matter only for a whole frontend.
+	firstHost     string
 	hasOtherHosts bool
 }
 
 // wholeFrontend returns the key for all paths of a frontend.
 func wholeFrontend(key PathKey) PathKey { return PathKey{Service: key.Service, Frontend: key.Frontend} }
 
+func isWholeFrontend(key PathKey) bool { return key.Host == "" }
+
 // Update takes what has happened since the last call, and returns the new verdicts. A path that has only come into
 // doubt or out of it is listed as Unchanged. Call Update several times a second.
 func (s *Stalls) Update(tallies map[PathKey]evidence.Tally, now time.Time) map[PathKey]Change {
 	if s.paths == nil {
-		s.paths, s.noisyUntil = make(map[PathKey]*comparison), make(map[PathKey]time.Time)
+		s.paths = make(map[PathKey]*comparison)
+		s.noisyUntil = make(map[PathKey]time.Time)
 	}
 	for path, t := range tallies {
-		for _, key := range []PathKey{path, wholeFrontend(path)} {
-			if s.paths[key] == nil {
-				s.paths[key] = &comparison{since: now, host: path.Host}
-			}
-			c := s.paths[key]
-			c.Tally, c.hasOtherHosts = c.Plus(t), c.hasOtherHosts || path.Host != c.host
-		}
+		s.add(path, path.Host, t, now)
+		s.add(wholeFrontend(path), path.Host, t, now)
 	}
 	// Trials on any path end the verdict on a frontend, so no verdict on one of its paths may outlast that.
 	maps.DeleteFunc(s.paths, func(key PathKey, _ *comparison) bool {
-		return key.Host != "" && s.stageOf(wholeFrontend(key)) == PathStalled
+		return !isWholeFrontend(key) && s.stageOf(wholeFrontend(key)) == PathStalled
 	})
 	maps.DeleteFunc(s.noisyUntil, func(_ PathKey, until time.Time) bool { return now.After(until) })
 	changes := make(map[PathKey]Change)
@@ -96,38 +96,57 @@ func (s *Stalls) Update(tallies map[PathKey]evidence.Tally, now time.Time) map[P
 	return changes
 }
 
-// evaluate takes a comparison to its next stage, or ends it.
+// add adds the tally of a path to a host to the comparison under a key.
+func (s *Stalls) add(key PathKey, host string, t evidence.Tally, now time.Time) {
+	c := s.paths[key]
+	if c == nil {
+		c = &comparison{since: now, firstHost: host}
+		s.paths[key] = c
+	}
+	c.Tally = c.Plus(t)
+	if host != c.firstHost {
+		c.hasOtherHosts = true
+	}
+}
+
+// evaluate takes a comparison to its next stage, or ends it. A path without a comparison is trusted.
 func (s *Stalls) evaluate(key PathKey, c *comparison, now time.Time) {
-	if c.Diverted > c.Served+1 { // one may be under way
+	hasFailedHere := c.Diverted > c.Served+1 // one diverted handshake may still be under way
+	if hasFailedHere {
 		s.noisyUntil[wholeFrontend(key)] = now.Add(noiseTime)
 	}
 	age := now.Sub(c.since)
 	switch c.stage {
 	case PathTrusted:
-		if c.settles(c.Sent) || age > failureTTL {
+		switch {
+		case c.settles(c.Sent), age > failureTTL:
 			delete(s.paths, key)
-		} else if c.Sent >= minUnsettled && age >= minFailureSpan {
+		case c.Sent >= minUnsettled && age >= minFailureSpan:
 			c.enter(PathInDoubt, now)
 		}
 
 	case PathInDoubt:
 		realClients := max(c.Served, 1) // each client that was served here stands for at least one on the path
-		hasLost := s.provesRealClients(key, c) && c.Sent >= minUnsettled && age >= minComparison
-		isOnlyOnePath := key.Host == "" && !c.hasOtherHosts // and that path has its own verdict
+		hadItsChance := c.Sent >= minUnsettled && age >= minComparison
+		losesRealClients := hadItsChance && s.provesRealClients(key, c)
+		repeatsOnePath := isWholeFrontend(key) && !c.hasOtherHosts
 		switch {
-		case c.settles(realClients), age > failureTTL, hasLost && isOnlyOnePath:
+		case c.settles(realClients), age > failureTTL:
 			delete(s.paths, key)
-		case hasLost:
+		case losesRealClients && repeatsOnePath: // that path gets its own verdict, and the others are not to blame
+			delete(s.paths, key)
+		case losesRealClients:
 			c.enter(PathStalled, now)
 		}
 
-	case PathStalled:
+	case PathStalled: // the tally counts only trials now
+		unsettled := c.Sent - c.Settled
 		switch {
-		case 2*c.Settled >= c.Sent+minTrials:
+		case c.Settled-unsettled >= minTrials:
 			delete(s.paths, key)
 		case age > stallTime:
 			c.enter(PathInDoubt, now)
-		case c.Sent > c.Settled+1: // a trial has failed, and the last one may be under way
+		case unsettled > 1: // a trial has failed, so the count begins again with the last one, which may be under way
 			c.Tally = evidence.Tally{Sent: 1}
 		}
 	}
@@ -149,7 +168,8 @@ func (s *Stalls) provesRealClients(key PathKey, c *comparison) bool {
 		return true
 	}
 	_, isNoisy := s.noisyUntil[wholeFrontend(key)]
-	return !isNoisy && c.Served >= minFailures && 8*c.Served >= 7*c.Diverted
+	nearlyAllWereServed := 8*c.Served >= 7*c.Diverted
+	return !isNoisy && nearlyAllWereServed && c.Served >= minFailures
 }
 
 func (s *Stalls) stageOf(key PathKey) StallStage {
@@ -166,5 +186,5 @@ func (s *Stalls) Verdict(key PathKey) StallStage {
 
 // ForgetFailures clears the paths to a host whose router has restarted, and the verdicts that they were part of.
 func (s *Stalls) ForgetFailures(host string) {
-	maps.DeleteFunc(s.paths, func(key PathKey, _ *comparison) bool { return key.Host == host || key.Host == "" })
+	maps.DeleteFunc(s.paths, func(key PathKey, _ *comparison) bool { return key.Host == host || isWholeFrontend(key) })
 }

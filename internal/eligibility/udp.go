@@ -18,7 +18,7 @@ const maxCutoff = 30 * time.Second
 func (h *Host) judgeUDPFlows(v *Verdict, hasAlternative bool) {
 	isServerGone := h.Check == CheckFails
 	if h.Check == CheckTimesOut {
-		isServerGone = v.Excluded // or all servers are merely busy
+		isServerGone = v.Excluded // timeouts that exclude nobody mean that the servers are merely busy
 	}
 	mayMove := hasAlternative || !h.Local || v.NoFallback // with nowhere to go, this host keeps its flows
 	isOutOfReach := h.Unreachable || h.NoAddrs || h.CutOffFor >= maxCutoff
@@ -27,8 +27,9 @@ func (h *Host) judgeUDPFlows(v *Verdict, hasAlternative bool) {
 		v.Failing = true
 	}
 
-	isDraining := h.Draining && !h.Stopped // a router's last report says so, too
-	v.ReleasesUnreplied = hasAlternative && (isDraining || h.isCutOff())
+	isDraining := h.Draining && !h.Stopped // a router that stops says in its last report that it drains
+	shouldRelease := isDraining || h.isCutOff()
+	v.ReleasesUnreplied = hasAlternative && shouldRelease
 }
 
 // isCutOff reports whether probes find no path to a peer, although its router runs and would reply to them.
