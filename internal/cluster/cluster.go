@@ -92,7 +92,8 @@ type Output struct {
 
 // Peer returns a peer, or nil if it is unknown.
 func (o *Output) Peer(id string) *Peer {
-	if i, found := slices.BinarySearchFunc(o.Peers, id, func(p Peer, id string) int { return cmp.Compare(p.ID, id) }); found {
+	byID := func(p Peer, id string) int { return cmp.Compare(p.ID, id) }
+	if i, found := slices.BinarySearchFunc(o.Peers, id, byID); found {
 		return &o.Peers[i]
 	}
 	return nil
@@ -108,8 +109,8 @@ type Machine struct {
 	// stall is the last interval in which a step was overdue: from the step before it until the socket was read.
 	stall struct{ from, to time.Time }
 
-	self      reports.Member // see describeSelf
-	handovers uint32         // see Output
+	self      reports.Member // what this host's reports say, as far as that decides who is an heir
+	handovers uint32         // how many takeovers this router has announced
 	peers     []*peer        // sorted by ID
 	underWay  [peerCalls]int // how many requests of each kind are in flight
 	quorum    quorum
@@ -125,22 +126,16 @@ func New(cfg Config) *Machine {
 
 // Step advances the machine to in.Now.
 func (m *Machine) Step(in Input) *Output {
-	if m.started.IsZero() {
-		m.started = in.Now
-		m.now = in.Now
-		m.suspectClaim()
-	} else if in.Now.Sub(m.out.Next) > m.cfg.Period/2 {
-		m.stall.from, m.stall.to = m.now, in.Now.Add(m.cfg.Period/2)
-	}
-	// A longer gap means that this process was suspended, and then the peers' silence does not count.
-	listened := min(in.Now.Sub(m.now), m.periods(pausePeriods))
-	m.now, m.out = in.Now, &Output{Now: in.Now, Next: in.Now.Add(2 * m.cfg.Period)}
+	listened := m.advanceClock(in.Now)
+	m.out = &Output{Now: in.Now, Next: in.Now.Add(2 * m.cfg.Period)}
+
 	m.observeMembers(in.Members)
 	m.self = m.describeSelf(&in)
 	for i := range in.Events {
 		m.handleEvent(&in.Events[i])
 	}
 	m.countCalls()
+
 	m.detectFailures(listened)
 	m.pingLate(in.Awaited)
 	for _, p := range m.peers {
@@ -154,9 +149,29 @@ func (m *Machine) Step(in Input) *Output {
 			m.request(p, r.Kind, nil)
 		}
 	}
+
 	m.exportPeers()
 	m.out.Handovers = m.handovers
 	return m.out
+}
+
+// advanceClock sets the time of a step. It returns for how long this host has listened to its peers since the last one.
+func (m *Machine) advanceClock(now time.Time) (listened time.Duration) {
+	if m.started.IsZero() {
+		m.started = now
+		m.now = now
+		m.suspectClaim() // another host may have had the addresses while no router ran here
+		return 0
+	}
+	isOverdue := now.Sub(m.out.Next) > m.cfg.Period/2
+	if isOverdue {
+		m.stall.from = m.now
+		m.stall.to = now.Add(m.cfg.Period / 2)
+	}
+	// A longer gap means that this process was suspended, and then the peers' silence does not count.
+	listened = min(now.Sub(m.now), m.periods(pausePeriods))
+	m.now = now
+	return listened
 }
 
 // exportPeers fills in the output's Peers and Save.
@@ -167,8 +182,13 @@ func (m *Machine) exportPeers() {
 	}
 	// Records also say when each peer was last seen, and that must not become too old.
 	const savesPerLimit = 16
-	if m.out.Save || m.since(m.saved) > max(min(m.cfg.TakeoverLimit, absenceLimit)/savesPerLimit, m.cfg.Period) {
-		m.out.Save, m.saved = true, m.now
+	shortestLimit := min(m.cfg.TakeoverLimit, absenceLimit)
+	saveInterval := max(shortestLimit/savesPerLimit, m.cfg.Period)
+	if m.since(m.saved) > saveInterval {
+		m.out.Save = true
+	}
+	if m.out.Save {
+		m.saved = m.now
 	}
 }
 

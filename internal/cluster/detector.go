@@ -33,7 +33,7 @@ type detector struct {
 	respondingSince time.Time     // the first response since it was last unreachable
 	routerless      bool          // the last response said that its flows have ended with its router
 	silence         time.Duration // how long this host has listened without a sign that the peer's flows go on
-	dead            bool
+	dead            bool          // this host has declared it dead, or has first heard of it as dead
 }
 
 // A quorum says whether this host can tell a peer's failure from that of the network.
@@ -47,14 +47,29 @@ type quorum struct {
 
 func (q *quorum) holds() bool { return q.lostSince.IsZero() }
 
+// record notes whether there is a quorum at a step.
+func (q *quorum) record(holds bool, now time.Time) {
+	if holds {
+		q.lostSince = time.Time{}
+		return
+	}
+	if q.lostSince.IsZero() {
+		q.lostSince = now
+	}
+	q.lastWithout = now
+}
+
 func (m *Machine) handlePing(p *peer, e *Event) {
 	d := &p.detector
 	d.lastPing = e.Sent
 	if e.OK {
-		m.recordResponse(p, e.Refused && !p.pinned)
+		routerless := e.Refused && !p.pinned // no router runs there, and its flows do not outlive one
+		m.recordResponse(p, routerless)
 		return
 	}
-	if d.responses > 0 && !d.routerless { // it may have served its flows throughout the pause between the two pings
+	// If the ping before this one found the peer serving, it may have gone on throughout the pause between the two.
+	wasServing := d.responses > 0 && !d.routerless
+	if wasServing {
 		d.silence = min(d.silence, m.since(e.Sent))
 	}
 	d.responses = 0
@@ -75,7 +90,8 @@ func (m *Machine) recordResponse(p *peer, routerless bool) {
 		d.respondingSince = m.now
 	}
 	if !routerless {
-		d.silence, d.dead = 0, false
+		d.silence = 0
+		d.dead = false
 	}
 	if !m.isDeclaredDead(p) {
 		p.lastSeen = m.now
@@ -85,57 +101,79 @@ func (m *Machine) recordResponse(p *peer, routerless bool) {
 func (m *Machine) handleGateway(e *Event) {
 	q := &m.quorum
 	if q.gatewayCall.endCall(e) {
-		q.gatewayUp, q.gatewayCall.notBefore = e.OK, e.Sent.Add(m.cfg.Period)
+		q.gatewayUp = e.OK
+		q.gatewayCall.notBefore = e.Sent.Add(m.cfg.Period)
 	}
 }
 
 // detectFailures sets the state of each peer. listened is the time since the last step.
 func (m *Machine) detectFailures(listened time.Duration) {
 	for _, p := range m.peers {
-		pinged := p.calls[Ping].sent
-		if p.timely {
-			p.detector = detector{silence: p.Age}
-			p.calls[ProbeAddrs] = call{}
-		} else if pinged.IsZero() || m.since(pinged) <= m.periods(pausePeriods) { // an overdue result means that this host stalls
-			p.detector.silence += listened
-		}
+		m.countSilence(p, listened)
 		p.state = m.stateOf(p)
 	}
-	if m.hasQuorum() {
-		m.quorum.lostSince = time.Time{}
-	} else if m.quorum.holds() {
-		m.quorum.lostSince = m.now
-	}
-	if !m.quorum.holds() {
-		m.quorum.lastWithout = m.now
-	}
+	// The quorum depends on the states, and only a quorum can declare a peer dead. So the states are set twice.
+	m.updateQuorum()
 	for _, p := range m.peers {
-		if p.state == Alive || p.state == Left {
-			continue
+		if p.isMissing() {
+			m.checkSilence(p)
+			m.retireIfExpired(p)
+			p.state = m.stateOf(p)
 		}
-		m.checkSilence(p)
-		p.state = m.stateOf(p)
 	}
 }
 
-// checkSilence declares a late peer dead, and later retires it.
+// countSilence adds to the silence of a late peer. A timely report clears all evidence against the peer.
+func (m *Machine) countSilence(p *peer, listened time.Duration) {
+	if p.timely {
+		p.detector = detector{silence: p.Age}
+		p.calls[ProbeAddrs] = call{}
+		return
+	}
+	// If the result of a ping is overdue, it is this host that stalls.
+	pinged := p.calls[Ping].sent
+	isPingOverdue := !pinged.IsZero() && m.since(pinged) > m.periods(pausePeriods)
+	if !isPingOverdue {
+		p.detector.silence += listened
+	}
+}
+
+// checkSilence declares a missing peer dead, if it has been silent for long enough.
 func (m *Machine) checkSilence(p *peer) {
 	d := &p.detector
-	switch {
-	case d.dead:
-	case !m.quorum.holds():
+	if d.dead {
+		return
+	}
+	if !m.quorum.holds() {
+		// The network is to blame, so what this host has found says nothing about the peer.
 		d.lostPings = 0
-		if m.since(m.quorum.lostSince) >= m.periods(pausePeriods) {
+		if m.hasLongLackedQuorum() {
 			d.silence = 0
 		}
-	case d.silence-m.since(d.lastPing) < m.cfg.DeadAfter: // pings from before a suspension do not count
-	case d.lostPings >= maxLostPings || d.routerless:
+		return
+	}
+
+	// A ping must confirm the whole silence. One from before a suspension of this host would not.
+	silenceAtLastPing := d.silence - m.since(d.lastPing)
+	servesNoFlows := d.lostPings >= maxLostPings || d.routerless
+	if servesNoFlows && silenceAtLastPing >= m.cfg.DeadAfter {
 		d.dead = true
 		p.diedAt = m.now
-		m.spreadDeparture(p, false)                                 // the heirs come to the same verdict
-		p.lastStandby = latest(p.lastStandby, m.quorum.lastWithout) // no standby could act until then
+		// The heirs come to the same verdict by themselves, so nobody needs to tell them.
+		m.spreadDeparture(p, false)
+		// No standby could act without a quorum, so the time in which one may step in begins only after that.
+		p.lastStandby = latest(p.lastStandby, m.quorum.lastWithout)
 	}
-	if m.isDeclaredDead(p) && m.since(p.lastSeen) > m.cfg.TakeoverLimit && (d.dead || m.since(p.lastSeen) > absenceLimit) {
+}
+
+// retireIfExpired retires a dead peer once its addresses may no longer be taken over. If only other hosts have declared
+// it dead, it must also have been absent for absenceLimit.
+func (m *Machine) retireIfExpired(p *peer) {
+	limit := m.cfg.TakeoverLimit
+	if !p.detector.dead {
+		limit = max(limit, absenceLimit)
+	}
+	if m.isDeclaredDead(p) && m.since(p.lastSeen) > limit {
 		m.retire(p, m.now)
 	}
 }
@@ -143,7 +181,12 @@ func (m *Machine) checkSilence(p *peer) {
 // isDeclaredDead reports whether some host has declared a peer dead, and no report contradicts that. Such a peer has no
 // vote, and no packets wait for it. Whatever responds at its address may be another machine.
 func (m *Machine) isDeclaredDead(p *peer) bool {
-	return !p.timely && (p.detector.dead || p.diedAt.After(p.lastReport.Add(m.cfg.DeadAfter/2)))
+	if p.timely {
+		return false
+	}
+	// A death takes DeadAfter of silence. A verdict that came much sooner after the last known report has missed that report.
+	diedAfterLastReport := p.diedAt.After(p.lastReport.Add(m.cfg.DeadAfter / 2))
+	return p.detector.dead || diedAfterLastReport
 }
 
 func (m *Machine) stateOf(p *peer) State {
@@ -162,34 +205,59 @@ func (m *Machine) stateOf(p *peer) State {
 	return Suspect
 }
 
-// hasQuorum reports whether this host hears most of the others. If it does not, the network must be the cause:
-// each side carries on, and neither acts for the other. A host that hears nobody may act if at most one voter is
-// absent and its gateway responds.
-func (m *Machine) hasQuorum() bool {
-	var responding, absent, voteless int
-	reporting := 1 // this host
+// votes counts the hosts that have not left.
+type votes struct {
+	reporting  int // their reports are on time; this host is one of them
+	responding int // their reports are late, but they have just responded to a ping
+	absent     int // they have a vote, but this host does not hear them
+	voteless   int // they are dead, or have been absent for absenceLimit
+}
+
+func (m *Machine) countVotes() votes {
+	v := votes{reporting: 1}
 	for _, p := range m.peers {
+		hasJustResponded := m.since(p.detector.lastResponse) < reports.LateAfter(m.cfg.Period)
 		switch {
 		case p.state == Left:
+			// It is no longer part of the cluster.
 		case p.state == Alive:
-			reporting++
-		case p.state < Unreachable && m.since(p.detector.lastResponse) < reports.LateAfter(m.cfg.Period):
-			responding++
+			v.reporting++
+		case p.state < Unreachable && hasJustResponded:
+			v.responding++
 		case p.state == Dead, m.isDeclaredDead(p), m.since(p.lastSeen) > absenceLimit:
-			voteless++
+			v.voteless++
 		default:
-			absent++
+			v.absent++
 		}
 	}
-	present := reporting + responding
+	return v
+}
+
+// updateQuorum finds out whether this host hears most of the others. If it does not, the network must be the cause:
+// each side carries on, and neither acts for the other. A host that hears nobody may act if at most one voter is
+// absent and its gateway responds.
+func (m *Machine) updateQuorum() {
 	q := &m.quorum
-	q.missingVotes = (present+absent)/2 + 1 - reporting
-	if present > 1 || absent > 1 || absent+voteless == 0 {
-		q.gatewayUp, q.gatewayCall = false, call{}
-		return present > absent
+	v := m.countVotes()
+	present := v.reporting + v.responding
+	majority := (present+v.absent)/2 + 1
+	q.missingVotes = majority - v.reporting
+
+	hasLostAllPeers := present == 1 && v.absent+v.voteless > 0
+	gatewayDecides := hasLostAllPeers && v.absent <= 1
+	if !gatewayDecides {
+		q.gatewayUp = false
+		q.gatewayCall = call{}
+		q.record(present >= majority, m.now)
+		return
 	}
 	if m.startCall(&q.gatewayCall) {
 		m.out.Requests = append(m.out.Requests, Request{Kind: PingGateway, Sent: m.now})
 	}
-	return q.gatewayUp
+	q.record(q.gatewayUp, m.now)
+}
+
+// hasLongLackedQuorum reports whether there has been no quorum for longer than one late report explains.
+func (m *Machine) hasLongLackedQuorum() bool {
+	return !m.quorum.holds() && m.since(m.quorum.lostSince) >= m.periods(pausePeriods)
 }

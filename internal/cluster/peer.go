@@ -63,7 +63,7 @@ type peer struct {
 	*reports.Member
 	state        State
 	reporting    bool      // Member is among the input's Members
-	timely       bool      // and its report is not late
+	timely       bool      // it is reporting, and its last report is not late
 	pinned       bool      // the flows that it serves for others outlive its router
 	lastReceived time.Time // when its last report was read here
 	lastReport   time.Time // when it is known to have reported, here or elsewhere
@@ -79,6 +79,9 @@ type peer struct {
 	calls    [peerCalls]call
 	saved    savedState
 }
+
+// isMissing reports whether a peer's reports are late, although it has not left.
+func (p *peer) isMissing() bool { return p.state != Alive && p.state != Left }
 
 // A savedState is what makes a peer's record worth saving again when it changes.
 type savedState struct {
@@ -103,7 +106,8 @@ func (m *Machine) addPeer(member *reports.Member) *peer {
 	p := &peer{Member: member, state: Suspect, pinned: true}
 	p.takeover.electionStart = m.now
 	i, _ := m.findIndex(member.ID)
-	m.peers, m.out.Save = slices.Insert(m.peers, i, p), true
+	m.peers = slices.Insert(m.peers, i, p)
+	m.out.Save = true
 	return p
 }
 
@@ -112,7 +116,8 @@ func (m *Machine) anyPeer(is func(*peer) bool) bool { return slices.ContainsFunc
 // observeMembers takes the latest reports.
 func (m *Machine) observeMembers(members []reports.Member) {
 	for _, p := range m.peers {
-		p.reporting, p.timely = false, false
+		p.reporting = false
+		p.timely = false
 	}
 	var claimed []netip.AddrPort // node addresses that have a new host
 	for i := range members {
@@ -134,13 +139,18 @@ func (m *Machine) observeMembers(members []reports.Member) {
 	}
 	m.peers = slices.DeleteFunc(m.peers, func(p *peer) bool {
 		renamed := !p.reporting && slices.Contains(claimed, p.Node)
-		// By then no other host may take its addresses, or wait for its flows.
-		outdated := p.state == Left && !p.timely && m.since(p.retiredAt) > m.retention()+m.cfg.DeadAfter
-		m.out.Save = m.out.Save || renamed || outdated
-		return renamed || outdated
+		// A host that has left is remembered until no other host may take its addresses, or wait for its flows.
+		staysAway := p.state == Left && !p.timely
+		outdated := staysAway && m.since(p.retiredAt) > m.retention()+m.cfg.DeadAfter
+		isForgotten := renamed || outdated
+		if isForgotten {
+			m.out.Save = true
+		}
+		return isForgotten
 	})
 }
 
+// observeMember takes a peer's latest report.
 func (m *Machine) observeMember(p *peer, member *reports.Member) {
 	reported := m.now.Add(-member.Age)
 	lateAfter := m.lateAfter(member)
@@ -150,10 +160,13 @@ func (m *Machine) observeMember(p *peer, member *reports.Member) {
 	} else if p.lastReport.Sub(reported) > lateAfter {
 		return // a peer's record has a later report
 	}
-	m.out.Save = m.out.Save || !sameDescription(p.Member, member)
-	p.Member, p.reporting = member, true
+	if !sameDescription(p.Member, member) {
+		m.out.Save = true
+	}
+	p.Member = member
+	p.reporting = true
 	if reported.Sub(p.lastReceived) < time.Millisecond {
-		return
+		return // an earlier step has seen this report
 	}
 	p.lastReceived = reported
 	m.recordReport(p, m.earliestArrival(reported))
@@ -170,9 +183,12 @@ func (m *Machine) earliestArrival(read time.Time) time.Time {
 
 // recordReport records that a peer has reported at a time.
 func (m *Machine) recordReport(p *peer, at time.Time) {
-	p.lastReport, p.lastSeen = latest(p.lastReport, at), latest(p.lastSeen, at)
-	if !p.retiredAt.IsZero() && m.reportedAfter(p, p.retiredAt) {
-		p.retiredAt, m.out.Save = time.Time{}, true
+	p.lastReport = latest(p.lastReport, at)
+	p.lastSeen = latest(p.lastSeen, at)
+	hasRejoined := !p.retiredAt.IsZero() && m.reportedAfter(p, p.retiredAt)
+	if hasRejoined {
+		p.retiredAt = time.Time{}
+		m.out.Save = true
 	}
 }
 
@@ -206,9 +222,11 @@ func (m *Machine) lateAfter(host *reports.Member) time.Duration {
 // same addresses.
 func sameDescription(a, b *reports.Member) bool {
 	sameOffer := func(x, y reports.ServiceReport) bool { return x.ID == y.ID && slices.Equal(x.Frontends, y.Frontends) }
-	return a.Incarnation == b.Incarnation && a.Node == b.Node && slices.Equal(a.Frontends, b.Frontends) && slices.EqualFunc(a.Services, b.Services, sameOffer)
+	sameRouter := a.Incarnation == b.Incarnation && a.Node == b.Node
+	return sameRouter && slices.Equal(a.Frontends, b.Frontends) && slices.EqualFunc(a.Services, b.Services, sameOffer)
 }
 
+// exportPeer returns a peer for the output, and sets Save if the next router should know of a change.
 func (m *Machine) exportPeer(p *peer) Peer {
 	// The grace period lets another standby step in, or a host that is back start its router.
 	hasStandby := p.state != Left && m.since(p.lastStandby) < m.cfg.GracePeriod+m.periods(2*turnPeriods)
@@ -216,11 +234,23 @@ func (m *Machine) exportPeer(p *peer) Peer {
 	if m.isDeclaredDead(p) {
 		died = p.diedAt
 	}
-	if now := (savedState{p.state, p.takeover.Phase, hasStandby, died.IsZero()}); now != p.saved {
-		p.saved, m.out.Save = now, true
+	current := savedState{state: p.state, phase: p.takeover.Phase, hasStandby: hasStandby, expected: died.IsZero()}
+	if current != p.saved {
+		p.saved = current
+		m.out.Save = true
 	}
 	return Peer{
-		Member: p.Member, State: p.state, Reporting: p.reporting, LastReport: p.lastReport, HasStandby: hasStandby, SyncFailed: p.sync.failed,
-		Takeover: p.takeover.Takeover, pinned: p.pinned, lastSeen: p.lastSeen, diedAt: died, retiredAt: p.retiredAt, lateAfter: m.lateAfter(p.Member),
+		Member:     p.Member,
+		State:      p.state,
+		Reporting:  p.reporting,
+		LastReport: p.lastReport,
+		HasStandby: hasStandby,
+		SyncFailed: p.sync.failed,
+		Takeover:   p.takeover.Takeover,
+		pinned:     p.pinned,
+		lastSeen:   p.lastSeen,
+		diedAt:     died,
+		retiredAt:  p.retiredAt,
+		lateAfter:  m.lateAfter(p.Member),
 	}
 }

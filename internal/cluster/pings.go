@@ -29,7 +29,7 @@ func (m *Machine) pingLate(awaited []string) {
 		if !sent.IsZero() && m.since(sent) <= m.periods(pausePeriods) { // after that its result is probably lost
 			underWay++
 		}
-		if p.state == Alive || p.state == Left {
+		if !p.isMissing() {
 			continue
 		}
 		due, isUrgent := m.nextPing(p, slices.Contains(awaited, p.ID))

@@ -70,7 +70,12 @@ func (o *Output) Heard(records []Record, now time.Time) (ids []string) {
 	for i := range records {
 		r := &records[i]
 		p := o.Peer(r.ID)
-		if p != nil && p.Reporting && !r.includes(p.Member) && now.Sub(p.LastReport) <= 2*p.lateAfter {
+		if p == nil || !p.Reporting {
+			continue
+		}
+		hasLaterReport := !r.includes(p.Member)
+		isRecent := now.Sub(p.LastReport) <= 2*p.lateAfter
+		if hasLaterReport && isRecent {
 			ids = append(ids, p.ID)
 		}
 	}
@@ -84,14 +89,25 @@ func (r *Record) includes(host *reports.Member) bool {
 
 func (p *Peer) record(now time.Time) Record {
 	r := Record{
-		ID: p.ID, Incarnation: p.Incarnation, Seq: p.Seq, Node: p.Node, Frontends: p.Frontends, Pinned: p.pinned, State: p.State,
-		SinceReport: now.Sub(p.LastReport), SinceSeen: now.Sub(p.lastSeen), HasStandby: p.HasStandby, TakenOver: p.Takeover.Addrs,
+		ID:          p.ID,
+		Incarnation: p.Incarnation,
+		Seq:         p.Seq,
+		Node:        p.Node,
+		Frontends:   p.Frontends,
+		Pinned:      p.pinned,
+		State:       p.State,
+		SinceReport: now.Sub(p.LastReport),
+		SinceSeen:   now.Sub(p.lastSeen),
+		HasStandby:  p.HasStandby,
+		TakenOver:   p.Takeover.Addrs,
 	}
 	if !p.diedAt.IsZero() {
-		r.DeclaredDead, r.SinceDead = true, now.Sub(p.diedAt)
+		r.DeclaredDead = true
+		r.SinceDead = now.Sub(p.diedAt)
 	}
 	if !p.retiredAt.IsZero() {
-		r.State, r.SinceRetired = Left, now.Sub(p.retiredAt)
+		r.State = Left
+		r.SinceRetired = now.Sub(p.retiredAt)
 	}
 	for i := range p.Services {
 		r.Offers = append(r.Offers, Offer{p.Services[i].ID, p.Services[i].Frontends})
@@ -102,21 +118,31 @@ func (p *Peer) record(now time.Time) Record {
 // AddAge makes a record older, as it has to be after it was stored.
 func (r *Record) AddAge(by time.Duration) {
 	by = max(by, 0) // the clock may have been set back
-	r.SinceReport, r.SinceSeen, r.SinceDead, r.SinceRetired = r.SinceReport+by, r.SinceSeen+by, r.SinceDead+by, r.SinceRetired+by
+	r.SinceReport += by
+	r.SinceSeen += by
+	r.SinceDead += by
+	r.SinceRetired += by
 }
 
 // isValid reports whether a report could say what the record says.
 func (r *Record) isValid() bool {
-	isInvalid := func(a netip.Addr) bool { return !a.IsValid() || a.Zone() != "" }
-	switch {
-	case !reports.ValidID(r.ID), r.State > Left, min(r.SinceReport, r.SinceSeen, r.SinceDead, r.SinceRetired) < 0:
-		return false
-	case isInvalid(r.Node.Addr()), len(r.Frontends) > reports.MaxFrontends, slices.ContainsFunc(r.Frontends, isInvalid):
+	if !reports.ValidID(r.ID) || r.State > Left {
 		return false
 	}
-	return len(r.Offers) <= reports.MaxServices && !slices.ContainsFunc(r.Offers, func(o Offer) bool {
-		return len(o.Frontends) > reports.MaxFrontends || slices.ContainsFunc(o.Frontends, isInvalid)
-	})
+	if min(r.SinceReport, r.SinceSeen, r.SinceDead, r.SinceRetired) < 0 {
+		return false
+	}
+	if isInvalidAddr(r.Node.Addr()) || !areValidFrontends(r.Frontends) {
+		return false
+	}
+	isInvalidOffer := func(o Offer) bool { return !areValidFrontends(o.Frontends) }
+	return len(r.Offers) <= reports.MaxServices && !slices.ContainsFunc(r.Offers, isInvalidOffer)
+}
+
+func isInvalidAddr(a netip.Addr) bool { return !a.IsValid() || a.Zone() != "" }
+
+func areValidFrontends(list []netip.Addr) bool {
+	return len(list) <= reports.MaxFrontends && !slices.ContainsFunc(list, isInvalidAddr)
 }
 
 // member returns the host as one that gets no new connections.
@@ -131,42 +157,71 @@ func (r *Record) member() *reports.Member {
 // mergeRecords merges the records that are newer than what is known. It never makes a known host dead: only this
 // host's own pings do.
 func (m *Machine) mergeRecords(e *Event) {
-	// The records were made between Sent and now. A delay must not make a report seem later than a retirement.
-	made, inherited := m.now, e.Kind == Inherit
+	// The records were made between Sent and now. Their reports are dated as early as possible, since a delay must not
+	// make a report seem later than a retirement.
+	made := m.now
 	if !e.Sent.IsZero() && e.Sent.Before(made) {
 		made = e.Sent
 	}
 	made = m.earliestArrival(made)
+
 	for i := range e.Records {
 		r := &e.Records[i]
-		if !r.isValid() || r.ID == m.cfg.ID || r.Node == m.cfg.Node {
+		isOfThisHost := r.ID == m.cfg.ID || r.Node == m.cfg.Node
+		if isOfThisHost || !r.isValid() {
 			continue
 		}
-		p, heard := m.findPeer(r.ID), made.Add(-r.SinceReport)
-		switch {
-		case p != nil && (p.timely || !m.isNewer(p, r, heard)):
-		case m.anyPeer(func(o *peer) bool { return o != p && o.Node == r.Node }):
-			continue // the machine has another name now
-		case p != nil: // it was back while this host was cut off
-			p.Member = r.member()
-			p.pinned = r.Pinned
-			p.reporting = false
-			p.detector = detector{silence: min(p.detector.silence, m.since(heard))}
-			m.out.Save = true
-			m.recordReport(p, heard)
-			p.lastSeen = latest(p.lastSeen, m.now.Add(-r.SinceSeen))
-		case len(m.peers) >= m.cfg.MaxPeers, r.State == Left && r.SinceRetired > m.retention():
-			continue
-		default:
-			p = m.addRecord(r, heard, inherited)
+		heard := made.Add(-r.SinceReport)
+		if p := m.mergeReport(r, heard, e.Kind == Inherit); p != nil {
+			m.mergeDeparture(p, r)
 		}
-		// A much later retirement means that it has joined and left again, unnoticed.
-		if at := m.now.Add(-r.SinceRetired); r.State == Left && (p.retiredAt.IsZero() || at.Sub(p.retiredAt) > m.cfg.GracePeriod) {
-			m.retire(p, at)
+	}
+}
+
+// mergeReport takes from a record the report that another router has heard, if that is news here. It returns the
+// record's peer, or nil if the whole record is to be ignored.
+func (m *Machine) mergeReport(r *Record, heard time.Time, inherited bool) *peer {
+	p := m.findPeer(r.ID)
+	if p != nil {
+		isNews := !p.timely && m.isNewer(p, r, heard)
+		if !isNews {
+			return p
 		}
-		if r.DeclaredDead {
-			p.diedAt = latest(p.diedAt, m.now.Add(-r.SinceDead))
+	}
+	if m.anyPeer(func(other *peer) bool { return other != p && other.Node == r.Node }) {
+		return nil // the machine has another name now
+	}
+	if p == nil {
+		hasLeftLongAgo := r.State == Left && r.SinceRetired > m.retention()
+		if hasLeftLongAgo || len(m.peers) >= m.cfg.MaxPeers {
+			return nil
 		}
+		return m.addRecord(r, heard, inherited)
+	}
+
+	// The peer was back while this host was cut off, so the pings that were lost before say nothing any more.
+	p.Member = r.member()
+	p.pinned = r.Pinned
+	p.reporting = false
+	p.detector = detector{silence: min(p.detector.silence, m.since(heard))}
+	m.out.Save = true
+	m.recordReport(p, heard)
+	p.lastSeen = latest(p.lastSeen, m.now.Add(-r.SinceSeen))
+	return p
+}
+
+// mergeDeparture takes from a record that a peer has left, or that some host has declared it dead.
+func (m *Machine) mergeDeparture(p *peer, r *Record) {
+	if r.State == Left {
+		retiredAt := m.now.Add(-r.SinceRetired)
+		// A much later retirement than the known one means that the peer has joined and left again, unnoticed.
+		isNews := p.retiredAt.IsZero() || retiredAt.Sub(p.retiredAt) > m.cfg.GracePeriod
+		if isNews {
+			m.retire(p, retiredAt)
+		}
+	}
+	if r.DeclaredDead {
+		p.diedAt = latest(p.diedAt, m.now.Add(-r.SinceDead))
 	}
 }
 
@@ -185,7 +240,9 @@ func (m *Machine) isNewer(p *peer, r *Record, heard time.Time) bool {
 // addRecord adds a host that this router has never heard from.
 func (m *Machine) addRecord(r *Record, heard time.Time, inherited bool) *peer {
 	p := m.addPeer(r.member())
-	p.pinned, p.lastReport, p.lastSeen = r.Pinned, heard, m.now.Add(-r.SinceSeen)
+	p.pinned = r.Pinned
+	p.lastReport = heard
+	p.lastSeen = m.now.Add(-r.SinceSeen)
 	p.detector.dead = r.State == Dead
 	p.rivalry.incarnation = r.Incarnation
 	p.inherited = inherited && r.State < Dead
@@ -193,7 +250,7 @@ func (m *Machine) addRecord(r *Record, heard time.Time, inherited bool) *peer {
 		p.lastStandby = m.now
 	}
 	if inherited && len(r.TakenOver) > 0 {
-		p.takeover.Takeover = Takeover{Inherited, r.TakenOver, m.now}
+		p.takeover.Takeover = Takeover{Phase: Inherited, Addrs: r.TakenOver, Since: m.now}
 	}
 	return p
 }

@@ -38,6 +38,7 @@ const (
 	// Inherit brings Records from this host's last router.
 	Inherit
 
+	// peerCalls is the number of the first kinds, which concern a known peer.
 	peerCalls = FetchHoldings + 1
 )
 
@@ -77,8 +78,8 @@ type Event struct {
 // A call is the state of the requests of one kind to one host.
 type call struct {
 	sent      time.Time // when the request in flight was sent; zero if there is none
-	notBefore time.Time
-	failures  int // in a row
+	notBefore time.Time // the earliest time for the next request
+	failures  int       // how many requests have failed in a row
 }
 
 const (
@@ -93,7 +94,10 @@ const (
 
 // request lists a request to a peer in the output if its turn has come, and reports whether it has.
 func (m *Machine) request(p *peer, kind Kind, addrs []netip.Addr) bool {
-	if kind >= peerCalls || m.underWay[kind] >= maxCalls || !m.startCall(&p.calls[kind]) {
+	if kind >= peerCalls || m.underWay[kind] >= maxCalls {
+		return false
+	}
+	if !m.startCall(&p.calls[kind]) {
 		return false
 	}
 	m.underWay[kind]++
@@ -144,7 +148,9 @@ func (m *Machine) backOff(c *call, ok bool) {
 		c.failures = 0
 		return
 	}
-	c.notBefore = m.now.Add(min(m.cfg.Period/2<<min(c.failures, 8), m.periods(maxBackoff)))
+	doublings := min(c.failures, 8) // more could overflow
+	pause := (m.cfg.Period / 2) << doublings
+	c.notBefore = m.now.Add(min(pause, m.periods(maxBackoff)))
 	c.failures++
 }
 
@@ -163,12 +169,17 @@ func (m *Machine) handleEvent(e *Event) {
 			m.retire(p, m.now)
 		}
 	default:
-		if p := m.findPeer(e.Peer); p != nil && e.Kind < peerCalls && p.calls[e.Kind].endCall(e) {
+		p := m.findPeer(e.Peer)
+		if p == nil || e.Kind >= peerCalls {
+			return
+		}
+		if p.calls[e.Kind].endCall(e) {
 			m.handleResult(p, e)
 		}
 	}
 }
 
+// handleResult handles the event that ends a request to a peer.
 func (m *Machine) handleResult(p *peer, e *Event) {
 	switch e.Kind {
 	case Ping:

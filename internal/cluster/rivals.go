@@ -73,8 +73,10 @@ func (m *Machine) checkReportOf(p *peer) {
 	if p.Handovers != r.handovers && mayHideClaim {
 		m.suspectClaim()
 	}
-	if isReplaced && (r.isUnwatched || m.isRival(p)) {
-		m.suspectClaim()
+	if isReplaced { // nobody can tell what the peer's last router did at its end
+		if r.isUnwatched || m.isRival(p) {
+			m.suspectClaim()
+		}
 	}
 	if r.isUnwatched { // if this host was cut off, the report of a standby that it has never heard of may be next
 		m.sync.holdUntil = m.now.Add(m.periods(settlePeriods) + p.Delay)

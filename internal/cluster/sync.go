@@ -16,6 +16,7 @@ import (
 // settlePeriods is the time after which a peer is synced with again, for the handshakes that were under way.
 const settlePeriods = 2
 
+// A flowSync says since when this host may lack flows, whichever peer serves them.
 type flowSync struct {
 	dirtyAt      time.Time // when a flow could last begin unnoticed, on any peer
 	conflict     bool      // at that time another host claimed addresses of this one
@@ -25,15 +26,17 @@ type flowSync struct {
 	offlineSince time.Time // since when it lacks its node address; zero while it has it
 }
 
+// A peerSync is the state of the syncs with one peer.
 type peerSync struct {
 	startedAt    time.Time // when its router was first heard
 	newsAt       time.Time // when this host last learnt of a departure that it should tell this peer of
 	lastFlows    time.Time // when the last successful sync of flows was sent
-	lastRecords  time.Time // the same for any sync, since each exchanges records
+	lastRecords  time.Time // when the last successful sync of any kind was sent; each exchanges records
 	failingSince time.Time // since when requests fail; zero if they do not
 	failed       bool      // requests have failed for so long that no packets wait for them
 }
 
+// stepSync requests the syncs that are due, and decides at which addresses packets are held.
 func (m *Machine) stepSync(in *Input) {
 	offline := slices.Contains(in.LostAddrs, m.cfg.Node.Addr())
 	if !offline {
@@ -42,7 +45,7 @@ func (m *Machine) stepSync(in *Input) {
 		m.sync.offlineSince = m.now
 	}
 	addrs := slices.Clip(in.Frontends)
-	var owed []netip.Addr // taken over from an owner that may be back for its flows
+	var owed []netip.Addr // the addresses that are taken over from an owner that may be back for its flows
 	for _, p := range m.peers {
 		addrs = append(addrs, p.takeover.Addrs...)
 		if p.takeover.Phase != Final {
@@ -67,9 +70,12 @@ func (m *Machine) stepSync(in *Input) {
 			unsynced = true
 		}
 	}
+
+	isDeadToPeers := offline && m.since(m.sync.offlineSince) > m.cfg.DeadAfter
 	switch {
-	case offline && m.since(m.sync.offlineSince) > m.cfg.DeadAfter: // the peers have reset its flows
-		m.out.Hold = slices.DeleteFunc(slices.Clone(addrs), func(a netip.Addr) bool { return !slices.Contains(in.LostAddrs, a) })
+	case isDeadToPeers: // they have reset this host's flows, so only the addresses that it has lost are still held
+		isStillHere := func(a netip.Addr) bool { return !slices.Contains(in.LostAddrs, a) }
+		m.out.Hold = slices.DeleteFunc(slices.Clone(addrs), isStillHere)
 	case unsynced:
 		m.out.Hold = addrs
 	default:
@@ -80,7 +86,9 @@ func (m *Machine) stepSync(in *Input) {
 // pauseSyncs forgets the failures of syncs with a peer that cannot be synced with anyway.
 func (p *peer) pauseSyncs() {
 	p.sync.failingSince = time.Time{}
-	p.sync.failed = p.sync.failed && p.state < Unreachable
+	if p.state >= Unreachable {
+		p.sync.failed = false
+	}
 	p.calls[Sync].failures = 0
 	p.calls[Sync].notBefore = time.Time{}
 }
@@ -104,30 +112,38 @@ func (m *Machine) syncWith(p *peer, addrs []netip.Addr) {
 	needsSecond := !isSynced && !m.now.Before(m.settledAt())
 	isFailing := s.failed || !s.failingSince.IsZero()
 	hasNews := !s.lastRecords.After(s.newsAt)
+	mayAskAgain := m.since(s.lastRecords) >= m.periods(idlePeriods)
 	switch {
 	case needsFirst, needsSecond, isFailing:
 		m.request(p, Sync, addrs)
-	case hasNews, m.since(s.lastRecords) >= m.periods(idlePeriods) && m.needsRecordsOf(p):
+	case hasNews:
+		m.request(p, Sync, nil)
+	case mayAskAgain && m.needsRecordsOf(p):
 		m.request(p, Sync, nil)
 	}
 }
 
-// needsRecordsOf reports whether a peer's records may help: it has taken over a host that is unknown here or has left;
-// it may have seen hosts die that this one still counts; or it may hear a host again that this one has taken over. For
-// the latter two, a few peers are as good as all.
+// needsRecordsOf reports whether a peer's records may help this host. Where a few peers are as good as all, only heirs
+// are asked.
 func (m *Machine) needsRecordsOf(p *peer) bool {
-	lacksQuorum := !m.quorum.holds() && m.since(m.quorum.lostSince) >= m.periods(pausePeriods) // for longer than lateness explains
-	if lacksQuorum && m.isHeir(p.Member, &m.self) {
+	// The peer may have seen hosts die whose votes this one still counts.
+	if m.hasLongLackedQuorum() && m.isHeir(p.Member, &m.self) {
 		return true
 	}
+	// The peer may again hear a host that this one has taken over.
 	if m.mayWitness(p) {
 		return true
 	}
-	isKnown := func(owner reports.HostHash) bool {
-		isOwner := func(o *peer) bool { return o.state != Left && reports.HashHost(o.ID) == owner }
-		return owner == reports.HashHost(m.cfg.ID) || m.anyPeer(isOwner)
+	// The peer has taken over a host that is unknown here, or has left.
+	return slices.ContainsFunc(p.Takeovers, func(owner reports.HostHash) bool { return !m.isInCluster(owner) })
+}
+
+// isInCluster reports whether a hash is that of this host, or of a peer that has not left.
+func (m *Machine) isInCluster(host reports.HostHash) bool {
+	if host == reports.HashHost(m.cfg.ID) {
+		return true
 	}
-	return slices.ContainsFunc(p.Takeovers, func(owner reports.HostHash) bool { return !isKnown(owner) })
+	return m.anyPeer(func(p *peer) bool { return p.state != Left && reports.HashHost(p.ID) == host })
 }
 
 // mayWitness reports whether a peer is another heir of a host that this one has taken over.
@@ -175,5 +191,7 @@ func (m *Machine) handleSync(p *peer, e *Event) {
 
 // holdsFor reports whether packets of unknown flows wait for a sync with a peer.
 func (m *Machine) holdsFor(p *peer) bool {
-	return p.state < Dead && !m.isDeclaredDead(p) && !p.sync.failed && m.since(p.lastReport) < absenceLimit
+	mayServeFlows := p.state < Dead && !m.isDeclaredDead(p)
+	maySyncSoon := !p.sync.failed && m.since(p.lastReport) < absenceLimit
+	return mayServeFlows && maySyncSoon
 }

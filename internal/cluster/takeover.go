@@ -43,10 +43,11 @@ const (
 // IsAnnounced reports whether the neighbours should send the addresses' packets here.
 func (t *Takeover) IsAnnounced() bool { return t.Phase >= Active }
 
+// A takeover is a Takeover, with what decides whether one may begin.
 type takeover struct {
 	Takeover
 	electionStart time.Time    // the last time at which no standby had to act
-	previous      [2]time.Time // when the last two began that were announced
+	previous      [2]time.Time // when the last two announced takeovers began, the older one first
 	witness       *peer        // it heard the owner at the last sync with it; nil if no peer did
 }
 
@@ -60,45 +61,69 @@ const (
 	MaxTakeovers = 8
 )
 
-func (m *Machine) stepTakeover(p *peer, in *Input) {
-	t := &p.takeover
-	m.askWitness(p)
-	if t.Phase == Idle && (p.state == Alive || p.state == Left) {
+// stepTakeover advances the takeover of one owner. A takeover begins in handleProbe, once the addresses are found free.
+func (m *Machine) stepTakeover(owner *peer, in *Input) {
+	t := &owner.takeover
+	m.askWitness(owner)
+	if t.Phase == Idle && !owner.isMissing() {
 		return
 	}
-	if t.Phase != Idle && !m.mayContinueTakeover(p, in) {
-		t.Takeover, t.electionStart, m.sync.dirtyAt = Takeover{}, m.now, m.now
-		m.backOff(&p.calls[ProbeAddrs], false)
+	if t.Phase != Idle && !m.mayContinueTakeover(owner, in) {
+		m.endTakeover(owner)
 	}
+
 	switch t.Phase {
 	case Idle:
-		if !m.quorum.holds() || m.anyPeer(func(o *peer) bool { return m.isStandbyFor(o, p) }) {
+		if !m.quorum.holds() || m.hasOtherStandby(owner) {
 			t.electionStart = m.now
 		}
-		if m.shouldTakeOver(p) {
-			m.request(p, ProbeAddrs, m.unclaimedAddrs(p, in.Frontends))
+		if m.shouldTakeOver(owner) {
+			m.request(owner, ProbeAddrs, m.unclaimedAddrs(owner, in.Frontends))
 		}
+
 	case Inherited:
-		m.request(p, ProbeAddrs, t.Addrs)
-	case Syncing: // the responses may also say that the owner has left
+		m.request(owner, ProbeAddrs, t.Addrs)
+
+	case Syncing:
+		// The driver needs one step to capture the addresses. Had that failed, it would have yielded them by now.
 		m.wakeAt(t.Since.Add(time.Millisecond))
-		captured := m.now.After(t.Since) // or the driver would have yielded the addresses
-		if captured && !in.Joining && !m.anyPeer(func(o *peer) bool {
-			return o.state == Alive && o.sync.failingSince.IsZero() && o.sync.lastFlows.Before(t.Since)
-		}) {
+		isCaptured := m.now.After(t.Since)
+		// Besides flows, a response may bring the news that the owner has left, or that the peer still hears it.
+		owesResponse := func(p *peer) bool {
+			return p.state == Alive && p.sync.failingSince.IsZero() && p.sync.lastFlows.Before(t.Since)
+		}
+		if isCaptured && !in.Joining && !m.anyPeer(owesResponse) {
 			t.Phase = Active
 			t.previous = [2]time.Time{t.previous[1], t.Since}
 			m.handovers++
 		}
+
 	case Active:
-		if p.state == Dead && !m.anyPeer(func(o *peer) bool { return m.holdsFor(o) && o.sync.lastFlows.Before(t.Since) }) {
+		mayHaveUnknownFlows := func(p *peer) bool { return m.holdsFor(p) && p.sync.lastFlows.Before(t.Since) }
+		if owner.state == Dead && !m.anyPeer(mayHaveUnknownFlows) {
 			t.Phase = Final
 		}
 	}
+
 	// A standby that is silent may still forward, or else another one takes over from it.
-	if t.Phase != Idle || m.anyPeer(func(o *peer) bool { return o.state < Dead && o.claims(p) && !m.isDeclaredDead(o) }) {
-		p.lastStandby = m.now
+	mayBeStandby := func(p *peer) bool { return p.state < Dead && p.claims(owner) && !m.isDeclaredDead(p) }
+	if t.Phase != Idle || m.anyPeer(mayBeStandby) {
+		owner.lastStandby = m.now
 	}
+}
+
+// beginTakeover claims some of an owner's addresses. Their flows are unknown here, so all peers must be synced with.
+func (m *Machine) beginTakeover(owner *peer, addrs []netip.Addr) {
+	owner.takeover.Takeover = Takeover{Phase: Syncing, Addrs: addrs, Since: m.now}
+	m.sync.dirtyAt = m.now
+}
+
+// endTakeover gives up an owner's addresses. The heirs' turns begin anew.
+func (m *Machine) endTakeover(owner *peer) {
+	owner.takeover.Takeover = Takeover{}
+	owner.takeover.electionStart = m.now
+	m.sync.dirtyAt = m.now
+	m.backOff(&owner.calls[ProbeAddrs], false)
 }
 
 // mayTakeOver reports whether this host may take over an owner, other standbys aside.
@@ -106,7 +131,7 @@ func (m *Machine) mayTakeOver(owner *peer) bool {
 	d := &owner.detector
 	backWithoutRouter := !d.respondingSince.IsZero() && d.lastResponse.Sub(d.respondingSince) > m.cfg.GracePeriod
 	expired := m.since(owner.lastSeen) > m.cfg.TakeoverLimit
-	isGone := owner.state != Alive && owner.state != Left && !backWithoutRouter && owner.takeover.witness == nil
+	isGone := owner.isMissing() && !backWithoutRouter && owner.takeover.witness == nil
 	return isGone && !expired && m.isAbleHeir(&m.self, owner.Member)
 }
 
@@ -130,7 +155,7 @@ func (m *Machine) askWitness(owner *peer) {
 		return
 	}
 	lastAsked := t.witness.sync.lastRecords
-	isWanted := owner.state != Alive && owner.state != Left && m.isAbleHeir(&m.self, owner.Member)
+	isWanted := owner.isMissing() && m.isAbleHeir(&m.self, owner.Member)
 	isWitnessGone := t.witness.state >= Unreachable || m.since(lastAsked) > m.cfg.GracePeriod
 	if !isWanted || isWitnessGone {
 		t.witness = nil
@@ -155,54 +180,83 @@ func (m *Machine) mayContinueTakeover(owner *peer, in *Input) bool {
 // shouldTakeOver reports whether it is this host's turn. Heirs take turns by rank.
 func (m *Machine) shouldTakeOver(owner *peer) bool {
 	t := &owner.takeover
-	flapping := m.since(t.previous[0]) < dampingWindow && m.since(owner.lastReport) < m.cfg.GracePeriod
-	if owner.detector.lostPings < maxLostPings || !m.quorum.holds() || flapping || !m.mayTakeOver(owner) {
+	if owner.detector.lostPings < maxLostPings || !m.quorum.holds() {
 		return false
 	}
-	if m.anyPeer(func(o *peer) bool { return m.isStandbyFor(o, owner) }) {
+	wasTakenOverTwice := m.since(t.previous[0]) < dampingWindow
+	mayBeBackSoon := m.since(owner.lastReport) < m.cfg.GracePeriod
+	if wasTakenOverTwice && mayBeBackSoon {
+		return false // its link flaps
+	}
+	if !m.mayTakeOver(owner) || m.hasOtherStandby(owner) {
 		return false
 	}
-	missed := latest(owner.lastReport.Add(owner.Delay), owner.detector.lastResponse).Add(reports.LateAfter(m.periodOf(owner)))
+
+	lastHeard := latest(owner.lastReport.Add(owner.Delay), owner.detector.lastResponse)
+	missedAt := lastHeard.Add(reports.LateAfter(m.periodOf(owner)))
+	firstTurn := latest(missedAt, t.electionStart)
 	turnLength := turnPeriods*m.periodOf(owner) + owner.Delay // the claim of the heir before must have had time to arrive
-	turn := latest(missed, t.electionStart).Add(time.Duration(m.countAhead(&m.self, owner.Member)) * turnLength)
-	m.wakeAt(turn)
-	return !m.now.Before(turn)
+	heirsAhead := m.countAhead(&m.self, owner.Member)
+	ownTurn := firstTurn.Add(time.Duration(heirsAhead) * turnLength)
+	m.wakeAt(ownTurn)
+	return !m.now.Before(ownTurn)
 }
 
-func (m *Machine) handleProbe(p *peer, e *Event) {
-	t := &p.takeover
-	inherited := t.Phase == Inherited
-	begins := len(e.FreeAddrs) > 0 && !e.OK && (inherited || t.Phase == Idle && m.shouldTakeOver(p))
-	if !begins {
-		m.backOff(&p.calls[ProbeAddrs], false)
-	}
-	switch {
-	case begins:
-		t.Takeover = Takeover{Syncing, e.FreeAddrs, m.now}
-		m.sync.dirtyAt = m.now
-		if !inherited { // so that the next takeover of this step knows whether there is room
-			m.self.Takeovers = append(m.self.Takeovers, reports.HashHost(p.ID))
+// handleProbe handles the result of a ProbeAddrs request, and begins a takeover if the addresses are free.
+func (m *Machine) handleProbe(owner *peer, e *Event) {
+	isOwnerThere := e.OK
+	areFree := len(e.FreeAddrs) > 0 && !isOwnerThere
+	switch owner.takeover.Phase {
+	case Inherited:
+		if areFree {
+			m.beginTakeover(owner, e.FreeAddrs)
+		} else {
+			m.endTakeover(owner)
 		}
-	case inherited:
-		t.Takeover, t.electionStart, m.sync.dirtyAt = Takeover{}, m.now, m.now
-	case e.OK && !p.detector.dead:
-		m.recordResponse(p, false)
+		return
+
+	case Idle:
+		if areFree && m.shouldTakeOver(owner) {
+			m.beginTakeover(owner, e.FreeAddrs)
+			// The next takeover of this step must know whether there is still room.
+			m.self.Takeovers = append(m.self.Takeovers, reports.HashHost(owner.ID))
+			return
+		}
+	}
+
+	m.backOff(&owner.calls[ProbeAddrs], false)
+	if isOwnerThere && !owner.detector.dead {
+		m.recordResponse(owner, false)
 	}
 }
 
 // unclaimedAddrs returns the addresses of an owner that no other host has reported as its own since.
 func (m *Machine) unclaimedAddrs(owner *peer, own []netip.Addr) []netip.Addr {
-	return slices.DeleteFunc(slices.Clone(owner.Frontends), func(a netip.Addr) bool {
-		return a == m.cfg.Node.Addr() || slices.Contains(own, a) || m.anyPeer(func(o *peer) bool {
-			later := o.state == Alive || o.lastReport.After(owner.lastReport)
-			return o != owner && (o.Node.Addr() == a || slices.Contains(o.Frontends, a)) && later
+	isClaimed := func(a netip.Addr) bool {
+		if a == m.cfg.Node.Addr() || slices.Contains(own, a) {
+			return true
+		}
+		return m.anyPeer(func(other *peer) bool {
+			hasAddr := other.Node.Addr() == a || slices.Contains(other.Frontends, a)
+			hasReportedSince := other.state == Alive || other.lastReport.After(owner.lastReport)
+			return other != owner && hasAddr && hasReportedSince
 		})
-	})
+	}
+	return slices.DeleteFunc(slices.Clone(owner.Frontends), isClaimed)
+}
+
+// hasOtherStandby reports whether some peer is the standby for an owner.
+func (m *Machine) hasOtherStandby(owner *peer) bool {
+	return m.anyPeer(func(p *peer) bool { return m.isStandbyFor(p, owner) })
 }
 
 // isStandbyFor reports whether a peer is the standby for an owner. Only a running router proxies others' addresses.
 func (m *Machine) isStandbyFor(standby, owner *peer) bool {
-	return standby.claims(owner) && standby.state < Unreachable && m.since(standby.lastReceived) < turnPeriods*m.periodOf(standby)+standby.Delay
+	if !standby.claims(owner) || standby.state >= Unreachable {
+		return false
+	}
+	turnLength := turnPeriods*m.periodOf(standby) + standby.Delay
+	return m.since(standby.lastReceived) < turnLength
 }
 
 // claims reports whether a peer's last report says that it has taken over an owner.

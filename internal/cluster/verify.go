@@ -47,7 +47,8 @@ func (m *Machine) startVerification(e *Event) {
 		return
 	}
 	if c.inFlight == nil {
-		c.inFlight, c.failures = make(map[routerID]time.Time), make(map[string]verifyFailures)
+		c.inFlight = make(map[routerID]time.Time)
+		c.failures = make(map[string]verifyFailures)
 	}
 	c.inFlight[key] = m.now
 	m.out.Requests = append(m.out.Requests, Request{Kind: Verify, Peer: key.id, Node: key.node, Report: e.Report, Sent: e.Sent})
@@ -61,7 +62,10 @@ const duplicateIDPeriods = 10
 // cannot tell.
 func (m *Machine) mayBeDuplicateID(c routerID) bool {
 	p := m.findPeer(c.id)
-	return p != nil && p.inherited && p.Node != c.node && m.since(m.started) < m.periods(duplicateIDPeriods)
+	if p == nil || !p.inherited {
+		return false
+	}
+	return p.Node != c.node && m.since(m.started) < m.periods(duplicateIDPeriods)
 }
 
 // finishVerification handles the result of a Verify request. If the report was confirmed, the driver has made its
@@ -70,22 +74,32 @@ func (m *Machine) finishVerification(e *Event) {
 	if e.Report == nil {
 		return
 	}
-	c, key := &m.verifier, routerOf(e.Report)
-	if p := m.findPeer(key.id); e.OK && p != nil && p.Incarnation == key.incarnation {
-		p.pinned, m.out.Save = e.Pinned, true
+	c := &m.verifier
+	key := routerOf(e.Report)
+	p := m.findPeer(key.id)
+	isCurrentRouter := p != nil && p.Incarnation == key.incarnation
+	if e.OK && isCurrentRouter {
+		p.pinned = e.Pinned
+		m.out.Save = true
 	}
 	if _, isOpen := c.inFlight[key]; !isOpen {
 		return
 	}
 	delete(c.inFlight, key)
-	if e.OK || e.Refused {
+
+	hasResponded := e.OK || e.Refused
+	if hasResponded {
 		delete(c.failures, key.id)
-	} else if s, known := c.failures[key.id]; known || len(c.failures) < MaxVerifications {
+		return
+	}
+	earlier, isKnown := c.failures[key.id]
+	if isKnown || len(c.failures) < MaxVerifications {
 		period := min(e.Report.Period, time.Minute) // no node has a longer one, whatever a report claims
-		c.failures[key.id] = verifyFailures{s.count + 1, m.now.Add(period), key.node}
+		c.failures[key.id] = verifyFailures{count: earlier.count + 1, due: m.now.Add(period), node: key.node}
 	}
 }
 
+// stepVerifier forgets the verifications that are too old, and fills in the output's Verifying and Unverified.
 func (m *Machine) stepVerifier() {
 	c := &m.verifier
 	if len(c.inFlight)+len(c.failures) == 0 {
