@@ -8,6 +8,7 @@ import (
 	"io"
 	"net"
 	"net/netip"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -37,10 +38,12 @@ const (
 // A host has servers at all three ports, and a router for the first two.
 type host struct {
 	*lab.Host
-	services []dpr.Service
-	engine   *dpr.Engine
-	stack    *capture.Device
-	hang     chan struct{} // once it is closed, the router reads no more
+	services   []dpr.Service
+	engine     *dpr.Engine
+	stack      *capture.Device
+	tun        io.Closer
+	dnsServers []net.PacketConn // one for each address
+	stalled    atomic.Bool      // the router holds on to the packets that it has read, and reads no more
 }
 
 // A world has a client, a host a that redirects all flows, and a host b that serves them.
@@ -74,7 +77,7 @@ func newWorld(t *testing.T, mode dpr.ForwardingMode) *world {
 func addrsOf(h *lab.Host) []netip.Addr { return []netip.Addr{h.Addr4(), h.Addr6()} }
 
 func startHost(t *testing.T, at *lab.Host, mode dpr.ForwardingMode) *host {
-	h := &host{Host: at, hang: make(chan struct{}), services: []dpr.Service{
+	h := &host{Host: at, services: []dpr.Service{
 		{Name: "web", Proto: dpr.TCP, Port: webPort, Addrs: addrsOf(at), Policy: policies.LeastConnections{}},
 		{Name: "dns", Proto: dpr.UDP, Port: dnsPort, Addrs: addrsOf(at), Policy: policies.LeastConnections{}},
 	}}
@@ -84,7 +87,7 @@ func startHost(t *testing.T, at *lab.Host, mode dpr.ForwardingMode) *host {
 	require.NoError(t, err)
 	h.stack, err = h.open()
 	require.NoError(t, err)
-	router := dpr.Router{Engine: h.engine, Stack: hanging{h.stack, h.hang, t.Context()}}
+	router := dpr.Router{Engine: h.engine, Stack: stalling{h.stack, &h.stalled, t.Context()}}
 	var network *raw.Socket
 	require.NoError(t, h.Do(func() (err error) {
 		if network, err = raw.Open(); err == nil && mode != dpr.L2 {
@@ -112,24 +115,24 @@ func (h *host) open() (*capture.Device, error) {
 		}
 		if d, err = capture.Open(capture.Config{TUN: device, Name: device.Name, Services: h.services}); err != nil {
 			device.Close()
+			return err
 		}
-		return err
+		h.tun = device
+		return nil
 	})
 	return d, err
 }
 
-type hanging struct {
+type stalling struct {
 	*capture.Device
-	hang <-chan struct{}
-	ctx  context.Context
+	stalled *atomic.Bool
+	ctx     context.Context
 }
 
-func (d hanging) Read(pkts []dpr.Packet) (int, error) {
+func (d stalling) Read(pkts []dpr.Packet) (int, error) {
 	n, err := d.Device.Read(pkts)
-	select {
-	case <-d.hang:
-		<-d.ctx.Done()
-	default:
+	for d.stalled.Load() && d.ctx.Err() == nil {
+		time.Sleep(10 * time.Millisecond)
 	}
 	return n, err
 }
@@ -145,7 +148,7 @@ func (h *host) serve(t *testing.T) {
 				for c, err := ln.Accept(); err == nil; c, err = ln.Accept() {
 					go func() {
 						defer c.Close()
-						c.SetDeadline(time.Now().Add(limit))
+						c.SetDeadline(time.Now().Add(5 * limit))
 						defer context.AfterFunc(t.Context(), func() { c.Close() })()
 						io.Copy(c, io.MultiReader(bytes.NewBufferString(h.Name()), c))
 					}()
@@ -156,6 +159,9 @@ func (h *host) serve(t *testing.T) {
 			c, err := h.ListenPacket("udp", netip.AddrPortFrom(addr, port).String())
 			require.NoError(t, err)
 			t.Cleanup(func() { c.Close() })
+			if port == dnsPort {
+				h.dnsServers = append(h.dnsServers, c)
+			}
 			go func() {
 				b := append([]byte(h.Name()), make([]byte, 1<<16)...)
 				for n, from, err := c.ReadFrom(b[1:]); err == nil; n, from, err = c.ReadFrom(b[1:]) {
@@ -242,7 +248,7 @@ func TestAPeersAddressLeadsOnlyToServices(t *testing.T) {
 func TestAHungRouterFailsOpen(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, dpr.L2)
-	close(w.a.hang)
+	w.a.stalled.Store(true)
 	for _, addr := range addrsOf(w.a.Host) {
 		w.requireHost(t, "a", "tcp", addr, webPort, 100)
 		w.requireHost(t, "a", "udp", addr, dnsPort, 4000)

@@ -7,9 +7,14 @@
 // rp_filter treat them like any others. Of the peers' addresses, only the services' ports are captured, and never at
 // an address of this host or of its gateway.
 //
-// The rules fail open. If nothing reads the TUN for a second, because the program hangs or was killed, the kernel
-// serves this host's clients itself. Its local connections go on, and redirected ones are reset. What a killed program
-// leaves does nothing; the next [Open] replaces it, and "carom remove" removes it.
+// The rules fail open. If nothing reads the TUN for a second, the kernel serves this host's new clients itself, and
+// local connections go on. While the program only stalls, redirected connections and UDP flows pause, at the entry host
+// as at the serving host. They are reset if the TUN goes with its program, or after 27 s. A persistent TUN does not go,
+// so there only the time counts. What a killed program leaves then does nothing; the next [Open] replaces it, and
+// "carom remove" removes it.
+//
+// The rules remember 65,536 UDP flows of each IP version. During a stall, this host's own server may get the datagrams
+// of further flows. A UDP flow that begins during a stall stays here, except for its fragmented datagrams.
 //
 // Unlike with dpr/node, the connections that this host serves for its own clients pass the engine, too.
 package capture

@@ -1,0 +1,124 @@
+package steer
+
+import (
+	"slices"
+	"time"
+
+	"github.com/google/nftables"
+	"github.com/google/nftables/expr"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+// These are the rules for Config.AllPackets. The engine then lists no flows, so while it stalls the rules must find out
+// by themselves which packets the kernel may have.
+//
+// TCP needs no list, since only resets do harm. The entry host's kernel resets the segments of a redirected connection.
+// The serving host's kernel sends its segments untranslated, and the client resets those. Both kinds are held back.
+//
+// A UDP server would take a redirected flow for a new one. So the rules note which flows have arrived at this host's
+// addresses, and which the engine has delivered. A flow that is in both sets is served here, and one that is in neither
+// is new. One that has only arrived was redirected to a peer, and one that was only delivered comes from a peer.
+//
+// What the kernel begins during a stall must stay with it afterwards, so such flows are kept in the set bypassed.
+
+const (
+	setArrived   = "udp_arrived"
+	setDelivered = "udp_delivered"
+	// setAttached is filled if a copy has just found the TUN, which goes when its program ends.
+	setAttached = "attached"
+)
+
+const (
+	// maxPause takes the place of aliveTimeout. After this time the peers give up a silent host.
+	maxPause = 27 * time.Second
+	// attachedTimeout only has to last from one rule to the next.
+	attachedTimeout = 100 * time.Millisecond
+	// bypassTime is how long a connection that the kernel has accepted stays away from the engine. The engine may yet
+	// find its first SYN in the TUN and redirect that, so this must be longer than dpr.Timeouts.Embryonic.
+	bypassTime = 5 * time.Minute
+)
+
+// pause leaves a packet in the TUN's queue if the program stalls. If the program runs or has ended, the next rule applies.
+var pause = slices.Concat(stale, alive, jump("pause"))
+
+// writeAllPackets adds the sets and chains that only these rules need. It must precede the other rules of the chains
+// that it adds to.
+func (r *ruleset) writeAllPackets(t *table) {
+	t.addSet(setAttached, nftables.TypeEtherType, dynamicSet, sizeAttr(64))
+	t.addSet(setArrived, t.tupleType(), dynamicSet, sizeAttr(maxServed))
+	t.addSet(setDelivered, t.tupleType(), dynamicSet, sizeAttr(maxServed))
+	for _, set := range []string{setArrived, setDelivered, setBypassed} {
+		t.addChain(noteChain(set))
+		t.addRule(noteChain(set), t.laterFragment(), leaveChain)
+		t.addRule(noteChain(set), in(t.tuple(false), set), t.tuple(false), keepInSet(set, r.UDPTimeouts.Flow), leaveChain)
+		t.addRule(noteChain(set), t.tuple(false), keepInSet(set, r.UDPTimeouts.New)) // or queries would crowd out the sessions
+	}
+	for _, chain := range []string{"pause", "own_udp", "engines_udp"} {
+		t.addChain(chain)
+	}
+
+	// The kernel sends a copy before it goes on with the original, so the set tells at once whether the TUN is there.
+	t.addRule("pause", t.copyToEngine())
+	t.addRule("pause", in(heartbeatKey, setAttached), drop)
+	t.addRule("pause", setMark(0))
+	toTUN := interfaceIs(expr.MetaKeyOIFNAME, r.tun)
+	t.addRule("copies", stale, toTUN, heartbeatKey, keepInSet(setAttached, attachedTimeout))
+	t.addRuleFor("copies", t.src, addrsOf(r.Services, dpr.TCP), drop) // the engine would pass on the kernel's reset
+}
+
+// noteChain names the chain that adds a datagram's flow to a set.
+func noteChain(set string) string { return "note_" + set }
+
+// writeAllOwn adds the rules for packets to this host's addresses.
+func (r *ruleset) writeAllOwn(t *table) {
+	t.addRule("own_fragments", t.laterFragment(), tryCapture)
+	for _, s := range r.Services {
+		isForService := slices.Concat(protocol(byte(s.Proto)), ports(2, s.Port, s.PortEnd))
+		if s.Proto == dpr.TCP {
+			t.addOwnRule("own", r.interfaces, s.Addrs, isForService, goTo("own_tcp"))
+			continue
+		}
+		t.addOwnRule("own", r.interfaces, s.Addrs, isForService, goTo("own_udp"))
+		t.addRuleFor("own_fragments", t.dst, s.Addrs, isForService, goTo("engines_udp")) // it must go where the later ones do
+	}
+	t.addRule("own_fragments", tryCapture)
+
+	flow := t.tuple(false)
+	opens := is(tcpFlags(header.SYN|header.ACK|header.RST), header.SYN)
+	t.addRule("own_tcp", opens, stale, flow, keepInSet(setBypassed, bypassTime))
+	t.addRule("own_tcp", opens, fresh, flow, updateSet(dynsetDelete, setBypassed))
+	t.addRule("own_tcp", in(flow, setBypassed), accept)
+	t.addRule("own_tcp", isNot(tcpFlags(header.RST), 0), pause) // the engine will know whose it is
+	t.addRule("own_tcp", tryCapture)
+
+	t.addRule("own_udp", in(flow, setBypassed), jump(noteChain(setBypassed)))
+	t.addRule("own_udp", in(flow, setBypassed), accept)
+	t.addRule("own_udp", goTo("engines_udp"))
+	t.addRule("engines_udp", fresh, jump(noteChain(setArrived)))
+	t.addRule("engines_udp", stale, notIn(flow, setArrived), jump(noteChain(setBypassed)))
+	t.addRule("engines_udp", stale, in(flow, setArrived), notIn(flow, setDelivered), pause)
+	t.addRule("engines_udp", tryCapture)
+}
+
+// writeAllEgress adds the rules for the packets of this host's servers.
+func (r *ruleset) writeAllEgress(t *table) {
+	// The reset for a SYN has the flag ACK, and so has that of a server which aborts its connection.
+	knowsNoConnection := is(tcpFlags(header.RST|header.ACK), header.RST)
+	flow := t.tuple(true)
+	isTranslated := slices.Concat(in(flow, setDelivered), notIn(flow, setArrived), notIn(flow, setBypassed))
+
+	t.addErrorRules("postrouting", "own_errors")
+	for _, s := range r.Services {
+		isFromService := slices.Concat(protocol(byte(s.Proto)), ports(0, s.Port, s.PortEnd))
+		t.addRuleFor("postrouting", t.src, s.Addrs, isFromService, fresh, setMark(markSteal), accept)
+		if s.Proto == dpr.TCP {
+			t.addRuleFor("postrouting", t.src, s.Addrs, isFromService, knowsNoConnection, pause)
+		} else {
+			// A drop would be an error to the server's socket.
+			t.addRuleFor("postrouting", t.src, s.Addrs, isFromService, alive, isTranslated, setMark(markSteal))
+		}
+		t.addRuleFor("own_errors", t.src, s.Addrs, ports(header.ICMPLen+t.headerLen+2, s.Port, s.PortEnd), fresh, setMark(markSteal))
+	}
+}
