@@ -38,7 +38,7 @@ func Join(cfg Config) (*Cluster, error) {
 	if err != nil {
 		return nil, fmt.Errorf("loadinfo: %w", err)
 	}
-	c := &Cluster{table: reports.NewTable(reports.TableConfig{Period: cfg.Period, Live: cfg.Live}), period: cfg.Period}
+	c := &Cluster{table: reports.NewTable(reports.TableConfig{Period: cfg.Period, Live: cfg.Live, KeepSilent: true}), period: cfg.Period}
 	self := cfg.describeSelf()
 	if err := c.table.SetSelf(self); err != nil {
 		return nil, err
@@ -77,6 +77,9 @@ func Join(cfg Config) (*Cluster, error) {
 // Watch yields the hosts that offer a service, this one included: at once, then whenever reports change them, and at
 // least once per period. Each snapshot belongs to the caller. The counts in it keep changing, by notices and by
 // Config.Live, so a picker that is built from it stays right until the next one.
+//
+// A host that falls silent gets the flag lb.Stale, since its program may only stall. It leaves the snapshots after 54
+// periods, which are 27 s by default. A host that calls [Cluster.Close] leaves them at once.
 //
 // The sequence ends when ctx is done or the host has left the cluster; [Cluster.Close] says whether a failure was the
 // cause.

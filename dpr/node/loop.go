@@ -27,9 +27,6 @@ const (
 	// joinPeriods is how many report periods a node listens before it takes part. Every peer reports in the
 	// first; the second allows for a lost report.
 	joinPeriods = 2
-	// deadPeriods is how many report periods of silence make a host dead, which ends its connections. That is
-	// 27 s by default, so that clients have their resets within 30 s.
-	deadPeriods = 54
 	// gracePeriods is how many report periods packets are held for a peer that reports but does not sync.
 	gracePeriods = 20
 	// maxPeers limits the hosts that this one knows. The kernel's maps have room for 4096.
@@ -45,7 +42,7 @@ func (c *Config) gracePeriod() time.Duration { return max(gracePeriods*c.Period,
 func (n *router) newMachine() *cluster.Machine {
 	return cluster.New(cluster.Config{
 		ID: n.cfg.ID, Node: netip.AddrPortFrom(n.cfg.Addr, n.cfg.TunnelPort), MaxPeers: maxPeers,
-		Period: n.cfg.Period, DeadAfter: deadPeriods * n.cfg.Period, GracePeriod: n.cfg.gracePeriod(),
+		Period: n.cfg.Period, DeadAfter: reports.DeadPeriods * n.cfg.Period, GracePeriod: n.cfg.gracePeriod(),
 		TakeoverLimit: n.cfg.TakeoverLimit, SameLink: n.standby.SharesLink,
 	})
 }

@@ -124,7 +124,7 @@ func (w *wiring) listHolds(s *setup, out *cluster.Output) (holds map[netip.Addr]
 	}
 	add(s.frontendAddrs(), w.cfg.gracePeriod())
 	for i := range out.Peers {
-		add(out.Peers[i].Takeover.Addrs, max(deadPeriods*w.cfg.Period, w.cfg.gracePeriod()))
+		add(out.Peers[i].Takeover.Addrs, max(reports.DeadPeriods*w.cfg.Period, w.cfg.gracePeriod()))
 	}
 	return holds, released
 }

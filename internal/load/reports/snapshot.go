@@ -9,8 +9,8 @@ import (
 )
 
 // Snapshot returns the state of one service at now, as policies see it: the hosts that offer it and are not
-// down, sorted by ID, this host included. If nobody offers the service, the snapshot has no hosts. Each call
-// makes a new snapshot, which belongs to the caller.
+// down (but see TableConfig.KeepSilent), sorted by ID, this host included. If nobody offers the service, the snapshot
+// has no hosts. Each call makes a new snapshot, which belongs to the caller.
 //
 // From the first Snapshot of a service on, the table records the value of TableConfig.Live with each report.
 func (t *Table) Snapshot(service string, now time.Time) *lb.Snapshot {
@@ -42,16 +42,27 @@ func (t *Table) snapshot(service string, now time.Time) *lb.Snapshot {
 		if pending && local.ID < rec.report.ID {
 			s.Hosts, pending = append(s.Hosts, local), false
 		}
-		if reported := rec.report.service(id); reported != nil {
-			if state := t.serviceState(counts, rec, now); state != Down {
-				s.Hosts = append(s.Hosts, t.peerHost(rec, reported, counts.flags(rec.report.State, state), now))
-			}
+		reported := rec.report.service(id)
+		if reported == nil {
+			continue
+		}
+		if state := t.serviceState(counts, rec, now); state != Down {
+			s.Hosts = append(s.Hosts, t.peerHost(rec, reported, counts.flags(rec.report.State, state), now))
+		} else if t.cfg.KeepSilent && t.mayOnlyStall(rec, now) {
+			s.Hosts = append(s.Hosts, t.peerHost(rec, reported, lb.Stale, now))
 		}
 	}
 	if pending {
 		s.Hosts = append(s.Hosts, local)
 	}
 	return s
+}
+
+// mayOnlyStall reports whether a host that is down may yet come back with its connections.
+func (t *Table) mayOnlyStall(rec *record, now time.Time) bool {
+	isReplaced := t.nodes[rec.report.Node] != rec.report.ID
+	isDead := age(rec.lastReport, now) >= DeadPeriods*t.cfg.Period
+	return !rec.report.Final && !isReplaced && !isDead
 }
 
 // trackService records a service's name, and the live counters of the hosts that have already reported it.

@@ -42,6 +42,9 @@ type TableConfig struct {
 	// UpdateCounts, if not nil, brings this host's own counts up to date, for counts that have to be polled.
 	// Tick calls it, so it runs before each report.
 	UpdateCounts func(now time.Time)
+	// KeepSilent keeps a host that is down in the snapshots, with the flag lb.Stale, until it has been silent for
+	// DeadPeriods. That is for an engine which resets the connections of hosts that leave its snapshots.
+	KeepSilent bool
 
 	// These times are longer for a host that reports a longer period of its own.
 

@@ -512,3 +512,35 @@ func TestReportsAreVerified(t *testing.T) {
 	require.NoError(t, b.ReceiveVerified(reportOf("h9", 3, 1, 1, 0), at(0)), "it has another name now")
 	require.Equal(t, "h9:up", states(b, at(0)))
 }
+
+func TestSnapshotsKeepAHostThatMayOnlyStall(t *testing.T) {
+	final := reportOf("a", 1, 2, 1, 0)
+	final.State = Draining
+	final.Final = true
+	for name, tt := range map[string]struct {
+		keep    bool
+		event   func(*Table) error
+		silence time.Duration
+		want    string
+	}{
+		"by default":     {false, nil, 6 * time.Second, "b"},
+		"silent":         {true, nil, 26 * time.Second, "a b"},
+		"marked as down": {true, func(b *Table) error { b.MarkDown("a", 1, at(0)); return nil }, time.Second, "a b"},
+		"dead":           {true, nil, 27 * time.Second, "b"},
+		"left":           {true, func(b *Table) error { return b.Receive(final, at(0)) }, 6 * time.Second, "b"},
+		"replaced":       {true, func(b *Table) error { return b.Receive(reportOf("c", 1, 1, 1, 0), at(6*time.Second)) }, 6 * time.Second, "b c"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			b := newTableFor(t, TableConfig{HoldDown: NoHoldDown, KeepSilent: tt.keep}, Self{
+				ID: "b", Incarnation: 5, Node: node(2), Services: []LocalService{{Name: "www"}},
+			})
+			require.NoError(t, b.Receive(reportOf("a", 1, 1, 1, 0), at(0)))
+			if tt.event != nil {
+				require.NoError(t, tt.event(b))
+			}
+			s := b.Snapshot("www", at(tt.silence))
+			require.Equal(t, tt.want, ids(s))
+			require.Equal(t, s.Hosts[0].ID != "a", s.Hosts[0].Eligible())
+		})
+	}
+}

@@ -2,6 +2,10 @@ package reports
 
 import "time"
 
+// DeadPeriods is how many report periods of silence make a host dead, which ends its connections. That is
+// 27 s by default, so that clients have their resets within 30 s.
+const DeadPeriods = 54
+
 // A change is large if a count has moved by at least this many connections and by this
 // share. Smaller changes wait for the next regular report.
 const (
