@@ -25,7 +25,8 @@ type Router struct {
 	Stack Device
 	// Network takes the packets with the verdict ToNetwork, including GSO packets and partial checksums, from several
 	// goroutines at once. They must not come back through Stack. If Network has the method SetPeers, as the Socket of
-	// package dpr/raw does, it also takes the packets for peers whose Mode is L2. Nil drops them.
+	// package dpr/raw does, it also takes the packets for peers whose Mode is L2. If it has that Socket's method
+	// LinkMTU, too, peers for which that returns 0 are not reached by L2. Nil drops the packets.
 	Network Writer
 	// Tunnel carries all other packets to and from the peers, as the Uplink of package dpr/gue does. Nil drops them.
 	Tunnel Device
@@ -59,7 +60,7 @@ func (r *Router) Run(ctx context.Context) error {
 	}
 	working, cancel := panics.WithCancel(ctx)
 	defer cancel(nil)
-	if err := r.Engine.roster.subscribe(func(peers []Peer) error { return r.setPeers(&out, peers) }); err != nil {
+	if err := r.Engine.attach(routerDevices{r, out}); err != nil {
 		cancel(err)
 	}
 	var wg panics.Group
@@ -78,7 +79,7 @@ func (r *Router) Run(ctx context.Context) error {
 	wg.Go(working, func() { repeat(working, r.Engine.Tick) })
 	wg.Go(working, func() { repeat(working, func(now time.Time) { r.reportProgress(now, loops) }) })
 	<-working.Done()
-	_ = r.Engine.roster.subscribe(nil) // only devices fail
+	r.Engine.detach()
 	for _, d := range devices {
 		d.Close()
 	}
@@ -103,10 +104,35 @@ func (r *Router) validate() error {
 
 type peerSetter interface{ SetPeers([]Peer) error }
 
+// routerDevices are the peerDevices of a Router that runs.
+type routerDevices struct {
+	*Router
+	out outputs
+}
+
+// modeTo returns the engine's fixed mode or else the best one, if the devices can send in that mode.
+func (r routerDevices) modeTo(peer PeerID) ForwardingMode {
+	fixed := r.Engine.cfg.Mode
+	_, sendsToPeers := r.Network.(peerSetter)
+	link, knowsLinks := r.Network.(interface{ LinkMTU(PeerID) int })
+	isElsewhere := knowsLinks && link.LinkMTU(peer) == 0
+	switch {
+	case fixed == L2 && isElsewhere:
+		return NoPath
+	case fixed != NoPath:
+		return fixed
+	case sendsToPeers && !isElsewhere:
+		return L2
+	case r.Tunnel != nil:
+		return Tunnel
+	}
+	return NoPath
+}
+
 // setPeers passes the peers on to the devices that need them.
-func (r *Router) setPeers(out *outputs, peers []Peer) (err error) {
+func (r routerDevices) setPeers(peers []Peer) (err error) {
 	for _, p := range peers {
-		if out[outputOf(&Packet{Verdict: ToPeer, Mode: p.Mode})] == nil {
+		if r.out[outputOf(&Packet{Verdict: ToPeer, Mode: p.Mode})] == nil {
 			return fmt.Errorf("dpr: no device of the Router reaches peer %q %v: give it a Network of package raw, or a Tunnel, to suit Config.Mode", p.Name, p.Mode)
 		}
 	}

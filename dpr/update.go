@@ -2,6 +2,7 @@ package dpr
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"maps"
 	"net/netip"
@@ -18,12 +19,30 @@ import (
 
 // A roster is what Update has been told. Its lock comes before all others of the engine, and no packet waits for it.
 type roster struct {
-	mu    sync.Mutex
-	hosts map[string][]lb.Host // by service
-	// wanted is what follows from hosts, and peers the same with IDs. The devices have them if isApplied is set.
+	mu     sync.Mutex
+	offers map[string]offer // by service
+	// wanted is what follows from offers and modes, and peers the same with IDs. The devices have them if isApplied is set.
 	wanted, peers []Peer
 	isApplied     bool
-	tellDevices   func([]Peer) error // nil unless a Router runs
+	devices       peerDevices // nil unless a Router runs
+	// modes says by name how the devices reach each peer, and is NoPath for one that they do not reach. It lacks the
+	// peers that they have not been asked about.
+	modes map[string]ForwardingMode
+	// unreported has the errors that Update is yet to return.
+	unreported error
+}
+
+// An offer is the last snapshot of a service.
+type offer struct {
+	snapshot lb.Snapshot
+	taken    time.Time
+}
+
+// peerDevices are the devices of a Router, as far as peers concern them.
+type peerDevices interface {
+	setPeers([]Peer) error
+	// modeTo returns the mode in which packets can reach a peer that setPeers has named, or NoPath.
+	modeTo(PeerID) ForwardingMode
 }
 
 // Update tells the engine which hosts offer a service, and how loaded they are now. The service's Policy chooses
@@ -39,13 +58,15 @@ type roster struct {
 // If the peers have changed, Update waits until the devices of a running [Router] know them. If a device fails, the
 // policy keeps its last snapshot, and the next call tries again. If the policy panics or names no host of the snapshot,
 // the flow is served here, and this or the next call returns an error.
+//
+// A peer that the Router cannot reach, such as one behind a gateway if there is no Tunnel, gets no new flows: policies
+// see it with the flag lb.Unhealthy. This or the next call returns an error that says so, once, and takes effect
+// nevertheless. So log the errors of Update, and go on.
 func (e *Engine) Update(service string, hosts *lb.Snapshot, now time.Time) error {
 	r := &e.roster
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	e.mu.Lock()
-	services := e.services
-	e.mu.Unlock()
+	services := e.currentServices()
 	i := slices.IndexFunc(services, func(s Service) bool { return s.Name == service })
 	if i < 0 {
 		return fmt.Errorf("dpr: there is no service %q", service)
@@ -53,6 +74,52 @@ func (e *Engine) Update(service string, hosts *lb.Snapshot, now time.Time) error
 	if err := validateSnapshot(service, services[i].Policy, hosts); err != nil {
 		return err
 	}
+	offers := map[string]offer{service: {*hosts, now}}
+	if err := e.applyOffers(services, offers); err != nil {
+		return err
+	}
+	err := r.unreported
+	r.unreported = nil
+	return err
+}
+
+func (e *Engine) currentServices() []Service {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.services
+}
+
+// applyOffers tells the devices and then the policies about new offers, and about changes in how peers are reached.
+// The caller holds the roster's lock.
+func (e *Engine) applyOffers(services []Service, news map[string]offer) error {
+	r := &e.roster
+	own := frontendsByService(services)
+	offers := make(map[string]offer)
+	for name := range own {
+		if o, isKnown := r.offers[name]; isKnown {
+			offers[name] = o
+		}
+	}
+	maps.Copy(offers, news)
+	if err := e.applyPeers(offers, own); err != nil {
+		return err
+	}
+	if modesChanged := r.findModes(); modesChanged {
+		news = offers
+		if err := e.applyPeers(offers, own); err != nil {
+			return err
+		}
+	}
+	for name, o := range news {
+		policy := services[slices.IndexFunc(services, func(s Service) bool { return s.Name == name })].Policy
+		constraints := &choice.Constraints{UnservedFrontends: e.listUnserved(&o.snapshot, own[name])}
+		err := e.Control().SetSnapshot(name, policy, r.flagUnreached(o.snapshot), constraints, o.taken)
+		r.unreported = errors.Join(r.unreported, err)
+	}
+	return nil
+}
+
+func frontendsByService(services []Service) map[string][]netip.Addr {
 	own := make(map[string][]netip.Addr)
 	for _, s := range services {
 		for _, a := range s.Addrs {
@@ -61,24 +128,71 @@ func (e *Engine) Update(service string, hosts *lb.Snapshot, now time.Time) error
 			}
 		}
 	}
-	next := map[string][]lb.Host{}
-	for name := range own {
-		next[name] = r.hosts[name]
-	}
-	next[service] = hosts.Hosts
-	if wanted := e.describePeers(next, own); !reflect.DeepEqual(wanted, r.wanted) {
+	return own
+}
+
+// applyPeers gives the peers of the offers to the engine and to the devices, unless these have them.
+func (e *Engine) applyPeers(offers map[string]offer, own map[string][]netip.Addr) error {
+	r := &e.roster
+	if wanted := e.describePeers(offers, own); !reflect.DeepEqual(wanted, r.wanted) {
 		peers := slices.Clone(wanted)
 		if err := e.Control().SetPeers(peers); err != nil {
 			return err
 		}
-		r.wanted, r.peers, r.isApplied = wanted, peers, false
+		r.wanted = wanted
+		r.peers = peers
+		r.isApplied = false
 	}
-	r.hosts = next
-	if err := r.apply(); err != nil {
-		return err
+	r.offers = offers
+	if r.isApplied || r.devices == nil {
+		return nil
 	}
-	constraints := &choice.Constraints{UnservedFrontends: e.listUnserved(hosts, own[service])}
-	return e.Control().SetSnapshot(service, services[i].Policy, hosts, constraints, now)
+	err := r.devices.setPeers(r.peers)
+	r.isApplied = err == nil
+	return err
+}
+
+// findModes asks the devices how they reach each peer, since routes change. It reports whether the answers are new.
+func (r *roster) findModes() (changed bool) {
+	if r.devices == nil {
+		return false
+	}
+	modes := make(map[string]ForwardingMode, len(r.peers))
+	for _, p := range r.peers {
+		modes[p.Name] = r.devices.modeTo(p.ID)
+		if modes[p.Name] == NoPath && !r.isUnreached(p.Name) {
+			r.unreported = errors.Join(r.unreported, fmt.Errorf("dpr: peer %q gets no connections, since %v is not on an Ethernet with this host: "+
+				"give each host's Router a Tunnel of package gue, and do not set Config.Mode to L2", p.Name, p.Node.Addr()))
+		}
+	}
+	changed = !maps.Equal(modes, r.modes)
+	r.modes = modes
+	return changed
+}
+
+func (r *roster) isUnreached(peer string) bool {
+	mode, wasAsked := r.modes[peer]
+	return wasAsked && mode == NoPath
+}
+
+// flagUnreached returns a snapshot in which the peers that packets cannot reach are not eligible.
+func (r *roster) flagUnreached(s lb.Snapshot) *lb.Snapshot {
+	isUnreached := func(h lb.Host) bool { return r.isUnreached(h.ID) }
+	if !slices.ContainsFunc(s.Hosts, isUnreached) {
+		return &s
+	}
+	s.Hosts = slices.Clone(s.Hosts)
+	for i := range s.Hosts {
+		if isUnreached(s.Hosts[i]) {
+			s.Hosts[i].Flags |= lb.Unhealthy
+		}
+	}
+	return &s
+}
+
+// modeOf returns a peer's mode. As long as nothing says otherwise, the peer is taken to be on this host's Ethernet.
+func (e *Engine) modeOf(peer string) ForwardingMode {
+	return cmp.Or(e.cfg.Mode, e.roster.modes[peer], L2)
 }
 
 // Peers returns the peers that Update has named, sorted by name. A program that calls Process itself finds there
@@ -89,33 +203,40 @@ func (e *Engine) Peers() []Peer {
 	return slices.Clone(e.roster.peers)
 }
 
-// subscribe has tellDevices called with the peers, if there are any, and whenever they change. Nil ends that.
-func (r *roster) subscribe(tellDevices func([]Peer) error) error {
+// attach tells the devices the peers, if there are any, and again whenever they change.
+func (e *Engine) attach(devices peerDevices) error {
+	r := &e.roster
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.tellDevices, r.isApplied = tellDevices, r.peers == nil
-	return r.apply()
+	r.devices = devices
+	r.isApplied = r.peers == nil
+	if r.peers == nil { // a node sets the peers without Update
+		return nil
+	}
+	return e.applyOffers(e.currentServices(), nil)
 }
 
-func (r *roster) apply() (err error) {
-	if !r.isApplied && r.tellDevices != nil {
-		err = r.tellDevices(r.peers)
-		r.isApplied = err == nil
-	}
-	return err
+// detach undoes attach.
+func (e *Engine) detach() {
+	e.roster.mu.Lock()
+	defer e.roster.mu.Unlock()
+	e.roster.devices = nil
 }
 
 // describePeers joins the hosts of all services. own has this host's frontends. Both are by service.
-func (e *Engine) describePeers(hosts map[string][]lb.Host, own map[string][]netip.Addr) (list []Peer) {
+func (e *Engine) describePeers(offers map[string]offer, own map[string][]netip.Addr) (list []Peer) {
 	ours := slices.Concat(slices.Collect(maps.Values(own))...)
 	byName := make(map[string]Peer)
-	for _, service := range slices.Sorted(maps.Keys(hosts)) {
-		for _, h := range hosts[service] {
+	for _, service := range slices.Sorted(maps.Keys(offers)) {
+		for _, h := range offers[service].snapshot.Hosts {
 			if h.IsLocal() {
 				continue
 			}
 			p := byName[h.ID]
-			p.Name, p.Node, p.Mode, p.MTU = h.ID, netip.AddrPortFrom(h.Addr, 0), cmp.Or(e.cfg.Mode, L2), cmp.Or(e.cfg.MTU, ethernetMTU)
+			p.Name = h.ID
+			p.Node = netip.AddrPortFrom(h.Addr, 0)
+			p.Mode = e.modeOf(h.ID)
+			p.MTU = cmp.Or(e.cfg.MTU, ethernetMTU)
 			p.NoRelay = p.Mode == L2 // there may be no tunnel
 			if p.Mode != L2 {
 				p.MTU -= header.TunnelOverhead(h.Addr.Unmap().Is6())
@@ -149,11 +270,15 @@ func (e *Engine) listUnserved(hosts *lb.Snapshot, frontends []netip.Addr) map[st
 	}
 	unserved := make(map[string][]netip.Addr)
 	for _, h := range hosts.Hosts {
+		if e.roster.isUnreached(h.ID) { // a policy may ignore the flags
+			unserved[h.ID] = frontends
+			continue
+		}
 		for _, a := range frontends {
 			_, isServed := subnet.Counterpart(a, reported, h.Frontends)
 			if slices.Contains(h.Frontends, a) {
 				// Without a tunnel the peer would take the packets for its own clients', and might send them back.
-				isServed = e.cfg.Mode > L2
+				isServed = e.modeOf(h.ID) > L2
 			}
 			if !isServed && !h.IsLocal() && len(h.Frontends) > 0 {
 				unserved[h.ID] = append(unserved[h.ID], a)

@@ -1,8 +1,10 @@
 package dpr_test
 
 import (
+	"cmp"
 	"errors"
 	"net/netip"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -126,4 +128,63 @@ func TestRouterNeedsAWayToThePeers(t *testing.T) {
 	require.NoError(t, b.offer("web", peerAddr))
 	r := &dpr.Router{Engine: b.Engine, Stack: newPipe(), Network: &link{pipe: newPipe()}}
 	require.ErrorContains(t, r.Run(t.Context()), `reaches peer "h2" by tunnel`)
+}
+
+// An ethernet is a Network that knows whether the peer is on it.
+type ethernet struct {
+	link
+	hasPeer atomic.Bool
+}
+
+func (e *ethernet) LinkMTU(dpr.PeerID) int {
+	if e.hasPeer.Load() {
+		return 1500
+	}
+	return 0
+}
+
+func TestFlowsGoOnlyWhereTheRouterReaches(t *testing.T) {
+	for name, tt := range map[string]struct {
+		fixed             dpr.ForwardingMode
+		isNear, hasTunnel bool
+		want              dpr.ForwardingMode
+	}{
+		"near":                      {isNear: true, want: dpr.L2},
+		"near, with a tunnel":       {isNear: true, hasTunnel: true, want: dpr.L2},
+		"near, fixed to the tunnel": {fixed: dpr.Tunnel, isNear: true, hasTunnel: true, want: dpr.Tunnel},
+		"far":                       {want: dpr.NoPath},
+		"far, with a tunnel":        {hasTunnel: true, want: dpr.Tunnel},
+		"far, fixed to L2":          {fixed: dpr.L2, hasTunnel: true, want: dpr.NoPath},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				b := newUpdated(t, tt.fixed)
+				network := &ethernet{link: link{pipe: newPipe()}}
+				network.hasPeer.Store(tt.isNear)
+				router := &dpr.Router{Engine: b.Engine, Stack: newPipe(), Network: network}
+				if tt.hasTunnel {
+					router.Tunnel = newPipe()
+				}
+				port := client.Port()
+				modeOfNewFlow := func() dpr.ForwardingMode {
+					port++
+					return b.fromNetwork(tcpFrom(netip.AddrPortFrom(client.Addr(), port), syn, 1, 0)).Mode
+				}
+
+				require.NoError(t, b.offer("web", peerAddr))
+				go router.Run(t.Context())
+				synctest.Wait()
+				require.Equal(t, tt.want, modeOfNewFlow(), "by the snapshot from before the Router ran")
+				if tt.want == dpr.NoPath {
+					require.ErrorContains(t, b.offer("web", peerAddr), `peer "h2" gets no connections, since 198.51.100.2 is not on an Ethernet`)
+				}
+				require.NoError(t, b.offer("web", peerAddr), "the program is told once")
+				require.Equal(t, tt.want, modeOfNewFlow())
+
+				network.hasPeer.Store(true)
+				require.NoError(t, b.offer("mail", peerAddr))
+				require.Equal(t, cmp.Or(tt.fixed, dpr.L2), modeOfNewFlow(), "all services follow a new route")
+			})
+		})
+	}
 }
