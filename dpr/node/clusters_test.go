@@ -89,7 +89,7 @@ func TestEveryClusterNeedsAKey(t *testing.T) {
 	_, errNew := node.NewRouter(cfg, host)
 	_, errStart := node.Start(cfg)
 	for _, err := range []error{cfg.Validate(), errNew, errStart} {
-		require.ErrorContains(t, err, "Keys[0] is empty, and every cluster needs a key: give all hosts the same secret")
+		require.ErrorContains(t, err, "Keys is empty, and every cluster needs a key: give all hosts the same secret")
 	}
 }
 

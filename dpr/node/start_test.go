@@ -40,7 +40,7 @@ type nilTUN struct{ node.TUN }
 func TestStartRefusesMistakes(t *testing.T) {
 	mistakes := map[string]func(*node.Config){
 		"Keys":               func(c *node.Config) { *c = node.Config{} },
-		"Keys[0]":            func(c *node.Config) { c.Keys = []string{""} },
+		"Keys[0]":            func(c *node.Config) { c.Keys = []string{"short"} },
 		"Addr":               func(c *node.Config) { c.RequireRouter = true },
 		"Peers[0]":           func(c *node.Config) { c.Peers = []string{"http://a:b:c"} },
 		"MaxFlows":           func(c *node.Config) { c.MaxFlows = -1 },

@@ -1,6 +1,7 @@
 // Command router balances a TCP server on port 80 among the hosts of one Ethernet. It is made of carom's parts,
 // without package node: the engine, a policy, gossip, a TUN of songgao/water and raw sockets. It needs CAP_NET_ADMIN
-// and CAP_NET_RAW, and no set-up. If it is killed, the host serves its own clients.
+// and CAP_NET_RAW, and no set-up. If it is killed, the host serves its own clients. If it stalls, redirected connections
+// pause. A peer behind a gateway gets no connections; docs/EMBEDDING.md shows how to add the tunnel.
 //
 // Give each host the same key (openssl rand -hex 32), some hosts to begin with, and its own addresses:
 //
@@ -33,6 +34,10 @@ func main() {
 	if len(os.Args) < 3 {
 		log.Fatal("usage: CAROM_KEY=secret router peer[,peer...] address [address ...]")
 	}
+	key := os.Getenv("CAROM_KEY")
+	if len(key) < 16 {
+		log.Fatal("CAROM_KEY is missing or too short: give all hosts the same result of: openssl rand -hex 32")
+	}
 	var addrs []netip.Addr
 	for _, arg := range os.Args[2:] {
 		addrs = append(addrs, must(netip.ParseAddr(arg)))
@@ -45,7 +50,7 @@ func main() {
 
 	// Gossip tells the peers what the engine counts, and the engine what the peers report.
 	cluster := must(loadinfo.Join(loadinfo.Config{
-		Addr: addrs[0], Keys: []string{os.Getenv("CAROM_KEY")}, Services: []loadinfo.Service{{Name: "web", Addrs: addrs}},
+		Addr: addrs[0], Keys: []string{key}, Services: []loadinfo.Service{{Name: "web", Addrs: addrs}},
 		Peers: strings.Split(os.Args[1], ","), Transport: gossip.New(gossip.Config{}), Live: engine.Live,
 	}))
 	defer cluster.Close()

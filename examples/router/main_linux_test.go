@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
@@ -140,4 +141,89 @@ func (c *connection) transfer(t *testing.T) {
 	_, err := io.ReadFull(c, received)
 	require.NoError(t, err, "%v, served by %s", c.RemoteAddr(), c.host)
 	require.Equal(t, sha256.Sum256(sent), sha256.Sum256(received))
+}
+
+func TestAMissingKeyIsNamed(t *testing.T) {
+	for _, key := range []string{"", "short"} {
+		cmd := exec.Command("/proc/self/exe", "127.0.0.1", "127.0.0.1")
+		cmd.Env = append(os.Environ(), childVariable+"=1", "CAROM_KEY="+key)
+		output, err := cmd.CombinedOutput()
+		require.Error(t, err)
+		require.Contains(t, string(output), "CAROM_KEY is missing or too short")
+	}
+}
+
+// dialUntil opens connections, which stay open as load, until a host serves one.
+func dialUntil(t *testing.T, client *lab.Host, frontend netip.Addr, host string) *connection {
+	t.Helper()
+	for deadline := time.Now().Add(waitLimit); ; time.Sleep(100 * time.Millisecond) {
+		require.True(t, time.Now().Before(deadline), "%s serves nothing", host)
+		if c := dial(t, client, frontend); c.host == host {
+			return c
+		}
+	}
+}
+
+func prefixes(network, host int) []netip.Prefix {
+	return []netip.Prefix{
+		netip.MustParsePrefix(fmt.Sprintf("10.0.%d.%d/24", network, host)),
+		netip.MustParsePrefix(fmt.Sprintf("fd00:%d::%d/64", network, host)),
+	}
+}
+
+func addHost(t *testing.T, l *lab.Lab, name string, n int) *lab.Host {
+	h, err := l.AddHost(name, prefixes(0, n)...)
+	require.NoError(t, err)
+	return h
+}
+
+// The stall is long enough for the peer's load table to take the host for down.
+func TestConnectionsSurviveAStall(t *testing.T) {
+	for i, role := range []string{"entry host", "serving host"} {
+		t.Run(role, func(t *testing.T) {
+			t.Parallel()
+			l := lab.NewForTest(t)
+			client := addHost(t, l, "client", 101)
+			a := addHost(t, l, "a", 1)
+			routers := []*lab.Process{start(t, a), start(t, addHost(t, l, "b", 2))}
+			redirected := []*connection{dialUntil(t, client, a.Addr4(), "b"), dialUntil(t, client, a.Addr6(), "b")}
+
+			require.NoError(t, routers[i].Signal(syscall.SIGSTOP))
+			time.AfterFunc(8*time.Second, func() { routers[i].Signal(syscall.SIGCONT) })
+			for _, c := range redirected {
+				c.transfer(t)
+			}
+		})
+	}
+}
+
+func TestAPeerBehindAGatewayGetsNothing(t *testing.T) {
+	l := lab.NewForTest(t)
+	client := addHost(t, l, "client", 101)
+	a := addHost(t, l, "a", 1)
+	far, err := l.AddHostWithPorts("far", lab.Port{Segment: "far", Addrs: prefixes(1, 3)})
+	require.NoError(t, err)
+	_, err = l.AddRouter("gateway", lab.Port{Addrs: prefixes(0, 254)}, lab.Port{Segment: "far", Addrs: prefixes(1, 254)})
+	require.NoError(t, err)
+	everywhere := netip.MustParsePrefix("0.0.0.0/0")
+	require.NoError(t, a.AddRoute(everywhere, prefixes(0, 254)[0].Addr()))
+	require.NoError(t, far.AddRoute(everywhere, prefixes(1, 254)[0].Addr()))
+	router := start(t, a)
+	start(t, addHost(t, l, "b", 2))
+	start(t, far)
+
+	const why = `peer "10.0.1.3" gets no connections`
+	require.Eventually(t, func() bool { return strings.Contains(router.Output(), why) }, waitLimit, 100*time.Millisecond)
+	for _, frontend := range []netip.Addr{a.Addr4(), a.Addr6()} {
+		for range 10 { // the idle host would be the first choice
+			c := dialUntil(t, client, frontend, "b")
+			socket, err := c.Conn.(*net.TCPConn).SyscallConn()
+			require.NoError(t, err)
+			var info *unix.TCPInfo
+			require.NoError(t, socket.Control(func(fd uintptr) { info, err = unix.GetsockoptTCPInfo(int(fd), unix.SOL_TCP, unix.TCP_INFO) }))
+			require.NoError(t, err)
+			require.Zero(t, info.Total_retrans, "SYNs repeated")
+		}
+	}
+	require.Equal(t, 1, strings.Count(router.Output(), why))
 }

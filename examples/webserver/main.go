@@ -23,7 +23,11 @@ import (
 )
 
 func main() {
-	n, err := node.Start(node.Config{Keys: []string{os.Getenv("CAROM_KEY")}, Services: []node.Service{{Name: "web", Port: 80}}})
+	key := os.Getenv("CAROM_KEY")
+	if len(key) < 16 {
+		log.Fatal("CAROM_KEY is missing or too short: give all hosts the same result of: openssl rand -hex 32")
+	}
+	n, err := node.Start(node.Config{Keys: []string{key}, Services: []node.Service{{Name: "web", Port: 80}}})
 	if err != nil {
 		log.Fatal(err)
 	}

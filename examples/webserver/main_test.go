@@ -22,7 +22,14 @@ import (
 // childVariable makes this test's executable the program, on a host of that name.
 const childVariable = "CAROM_WEBSERVER_CHILD"
 
+// plainChild, as that name, leaves the program on this host.
+const plainChild = "-"
+
 func TestMain(m *testing.M) {
+	if os.Getenv(childVariable) == plainChild {
+		main()
+		return
+	}
 	if name := os.Getenv(childVariable); name != "" {
 		if err := syscall.Sethostname([]byte(name)); err != nil { // in its own UTS namespace
 			panic(err)
@@ -117,4 +124,14 @@ func get(t *testing.T, client, entry *lab.Host, open bool) (served string) {
 	require.NotNil(t, m, "%q", body)
 	require.Equal(t, entry.Addr4().String(), string(m[1]), "the address that was dialled")
 	return string(m[2])
+}
+
+func TestAMissingKeyIsNamed(t *testing.T) {
+	for _, key := range []string{"", "short"} {
+		cmd := exec.Command("/proc/self/exe")
+		cmd.Env = append(os.Environ(), childVariable+"="+plainChild, "CAROM_KEY="+key)
+		output, err := cmd.CombinedOutput()
+		require.Error(t, err)
+		require.Contains(t, string(output), "CAROM_KEY is missing or too short")
+	}
 }

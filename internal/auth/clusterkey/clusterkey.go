@@ -31,6 +31,9 @@ func Parse(keys []string) (secrets [][]byte, err error) {
 	switch {
 	case len(keys) == 0:
 		return nil, setting.Errorf("Keys", "is empty, %s", giveKey)
+	case len(keys) == 1 && strings.TrimSpace(keys[0]) == "":
+		// Only the program knows where it looks for its key.
+		return nil, setting.Errorf("Keys", "is empty, %s, in the variable or file from which this program reads its key", giveKey)
 	case len(keys) > Max:
 		return nil, setting.Errorf("Keys", "has %d keys, and a host can have %d: remove the keys that no host lists as its first", len(keys), Max)
 	}

@@ -29,7 +29,8 @@ func TestParseRefuses(t *testing.T) {
 	require.NoError(t, err)
 	for want, keys := range map[string][]string{
 		"Keys is empty, and every cluster needs a key":    nil,
-		"Keys[0] is empty, and every cluster needs a key": {"\n"},
+		"Keys[1] is empty, and every cluster needs a key": {digits, "\n"},
+		"from which this program reads its key":           {"\n"},
 		"Keys[1] has 15 bytes, fewer than 16":             {digits, phrase[:14] + "!"},
 		"Keys has 5 keys":                                 slices.Repeat([]string{digits}, Max+1),
 	} {
