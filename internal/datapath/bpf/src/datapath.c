@@ -3,17 +3,61 @@
 /*
  * The kernel's side of a router: tc programs that offload the flows that the engine has decided.
  *
- * On the entry host, ingress looks up each packet in the map flows. A packet of a known flow goes to
- * the peer that serves it, by L2 or in a GUE tunnel. The first packet of a new flow is captured:
- * to_engine redirects it to the TUN interface. The engine installs the flow and writes the packet
- * back. Then from_engine forwards it, or reinjects it into the stack as if it had never left.
+ * Suppose that a client dials host A, the entry host, and that host B serves the connection. Both hosts
+ * run the same three programs: ingress and egress on their network interfaces, and from_engine on the
+ * TUN interface that leads to the engine.
  *
- * On the serving host, ingress replaces a peer's frontend with this host's counterpart, so that
- * firewalls and servers see a connection to this host. egress puts the frontend back into the
- * replies. See nat.h.
+ *   The client's SYN     A: ingress -> engine -> from_engine -> B: ingress -> stack
+ *   Its later packets    A: ingress --------------------------> B: ingress -> stack
+ *   A direct reply       B: stack -> egress --------------------------------> client
+ *   A relayed reply      B: stack -> egress -> tunnel -> A: ingress --------> client
+ *
+ * Two tables know about flows. A's map flows says which host serves a flow; the engine fills it. B's NAT
+ * table has the flows that B serves, whichever host their clients have dialled; the programs fill it.
+ *
+ * INGRESS has two steps. First, classify takes the first of these cases that fits a packet:
+ *
+ *   1. The engine has given the packet back. It is served here, or held (handle_reinjected).
+ *   2. The frame is for another host or for a VLAN. It is left alone.
+ *   3. The packet cannot be parsed, or came by broadcast or multicast. It is dropped if it might reach a
+ *      service, and else left alone (pass_unless_for_service).
+ *   4. The packet came through the tunnel, and is unwrapped (handle_tunnelled). If a peer has redirected
+ *      it, it is served here. If it is the reply of a peer's server, it goes to the client (relay_reply).
+ *   5. The packet is for a service of this host, which is thus its entry host.
+ *      - If its flow is in the map flows, it goes to the peer that serves the flow, by L2 or through the
+ *        tunnel, or is served here (forward_known_flow).
+ *      - Otherwise handle_unknown_flow decides. A SYN or a datagram is usually captured, which means that
+ *        it goes to the engine (capture_new_flow). Any other TCP segment is served here, or held.
+ *      - Fragments are captured while the engine runs, whether their flow is known or not.
+ *   6. The packet is for a peer's frontend, so that peer has redirected it by L2. It is served here.
+ *   7. Any other packet is left alone, unless it is a forged reply (pass_not_service).
+ *
+ * Second, serve_locally takes the packets that are served here. It finds or adds the flow's NAT entry,
+ * replaces a peer's frontend with this host's counterpart, and gives the packet to the stack. Firewalls
+ * and servers therefore see a connection to this host. nat.h explains the inner and outer tuples.
+ *
+ * To hold a packet is to drop it, so that the client retransmits it. A host does that during a flow sync,
+ * while it may not yet know all of its flows, since the stack would answer with a reset.
+ *
+ * FROM_ENGINE gets a captured packet back once the engine has decided. If the map flows now names a peer,
+ * the packet goes there. Otherwise it is reinjected on the interface by which it came, and is case 1.
+ *
+ * EGRESS looks up each packet in the NAT table, and puts the frontend that the client has dialled back into
+ * a reply. The reply then leaves directly, unless the entry host must see it (route_reply).
+ *
+ * Probes, with which routers test the paths between them, belong to no flow. ingress gives them and their
+ * replies to the router's process, and from_engine sends them.
  *
  * If maps and programs are pinned, all of this goes on without a router process. The datapath then
- * fails open: new flows are served where they come in.
+ * fails open: known flows are still forwarded, and new flows are served where they come in.
+ *
+ * A function comes before its callers, so start reading at ingress, from_engine or egress. Their verdicts:
+ *
+ *   TC_ACT_UNSPEC, pass()   The packet goes on its way, to the stack or to the wire.
+ *   TC_ACT_SHOT, drop()     The packet is dropped.
+ *   bpf_redirect...()       The packet goes to another interface, or to a neighbour.
+ *   bpf_tail_call()         The packet goes to the engine, and the call does not return. The lines after
+ *                           the call run only if the router's process has ended.
  */
 
 #include <linux/bpf.h>
@@ -36,8 +80,12 @@ char __license[] SEC("license") = "Dual BSD/GPL";
 /* The TUN interface that leads to the engine. Set by the loader, like all constants that follow. */
 const volatile __u32 tun_ifindex = 0;
 
-/* The range of ports that probes come from, and the window of probes and their replies; see datapath.FirstProbePort. */
-const volatile __u16 first_probe_port = 0, probe_port_count = 0, probe_window = 0;
+/* The range of ports that probes come from; see datapath.FirstProbePort. */
+const volatile __u16 first_probe_port = 0;
+const volatile __u16 probe_port_count = 0;
+
+/* The TCP window that marks probes and their replies. */
+const volatile __u16 probe_window = 0;
 
 /* The slot in peers that has the path of the probe that is being sent. */
 #define PROBE_SLOT (MAX_PEERS - 1)
@@ -98,6 +146,12 @@ static __always_inline int heartbeat_fresh(struct router *r)
 	return r && (__s64)(bpf_ktime_get_ns() - r->heartbeat) <= HEARTBEAT_TIMEOUT_NS;
 }
 
+/* has_bridge tells whether one of the router's interfaces is a bridge. */
+static __always_inline int has_bridge(struct router *r)
+{
+	return r && r->bridged;
+}
+
 /* now_ticks returns the tick of the last heartbeat, which is cheaper than reading the clock. */
 static __always_inline __u32 now_ticks(void)
 {
@@ -110,6 +164,29 @@ static __always_inline __u32 now_ticks(void)
 static __always_inline int is_syn(struct packet *p)
 {
 	return p->tcp.syn && !p->tcp.ack && !p->tcp.fin && !p->tcp.rst;
+}
+
+static __always_inline int is_whole_datagram(struct packet *p)
+{
+	return p->flow.protocol == IPPROTO_UDP && !p->fragment;
+}
+
+static __always_inline int is_fin_or_reset(struct packet *p)
+{
+	return p->tcp.fin || p->tcp.rst;
+}
+
+/* remove_vlan_tag removes a frame's VLAN tag, if it has one, and tells whether the frame is now without. A
+ * packet for the engine needs that, or the TUN would write the tag into the packet. */
+static __always_inline int remove_vlan_tag(struct __sk_buff *skb)
+{
+	return !skb->vlan_present || !bpf_skb_vlan_pop(skb);
+}
+
+/* is_from_engine tells whether the engine has just written a packet. Capturing it again would make a loop. */
+static __always_inline int is_from_engine(struct __sk_buff *skb)
+{
+	return skb->ifindex == tun_ifindex;
 }
 
 #include "sockets.h"
@@ -142,13 +219,16 @@ static __always_inline void count_port_reuse(struct packet *p)
 }
 
 /* take_local_quota tells whether the local quota lets a new connection stay here without the engine, and
- * counts it. Without a listener it does not: the engine needs the SYN to redispatch it. */
+ * counts the connection if so. */
 static __always_inline int take_local_quota(struct __sk_buff *skb, struct packet *p, struct service *s)
 {
 	__u32 key = s->counter;
 	struct counter *c = key ? bpf_map_lookup_elem(&counters, &key) : 0;
 
-	if (!c || (__s32)(c->quota_limit - c->quota_used) <= 0 || !has_listener(skb, p, &p->flow))
+	if (!c || (__s32)(c->quota_limit - c->quota_used) <= 0)
+		return 0;
+	/* The stack would refuse the SYN, and the engine must have seen it to try another host. */
+	if (!has_listener(skb, p, &p->flow))
 		return 0;
 	__sync_fetch_and_add(&c->quota_used, 1);
 	return 1;
@@ -163,24 +243,19 @@ static __always_inline void flow_track_datagram(struct packet *p, struct flow *f
 		f->datagrams++;
 }
 
-/* flow_track_client tells whether a packet belongs to a flow of the map, and updates the flow's state.
+/* flow_track_client tells whether a client's packet belongs to the flow that has its tuple, and updates the
+ * flow's state.
  *
- * A SYN on the ports of a known flow always does, and the serving host's TCP decides about
- * it (RFC 5961, section 4). So nobody can move a connection by forging packets blindly.
- * While a flow's handshake is not complete, only packets that continue its SYN belong to it:
- * the SYN may be forged, on the ports of a connection that no socket of this namespace has.
- * If there were several SYNs, the true one is unknown, and any packet belongs to the flow.
- * Any reset belongs to it, too. If the serving host still has an earlier connection on these
- * ports, the client must reset that one, with its sequence number (RFC 9293, section 3.5.1).
- * A reset that does not continue the SYN is recorded as if it were another SYN. That tells
- * the engine why the client repeats its SYN; see onRepeatedSYN in dpr/handshake.go. */
+ * A SYN on the ports of a known flow always belongs to it, and the serving host's TCP decides about the SYN
+ * (RFC 5961, section 4). So nobody can move a connection by forging packets blindly. */
 static __always_inline int flow_track_client(struct packet *p, struct flow *f, __u32 now)
 {
 	if (p->flow.protocol == IPPROTO_UDP) {
 		flow_track_datagram(p, f, now);
 		return 1;
 	}
-	if (f->state == FLOW_CLOSING && is_syn(p)) { /* another connection, if it is not forged */
+	/* This SYN begins another connection on the same ports, unless it or the FIN was forged. */
+	if (f->state == FLOW_CLOSING && is_syn(p)) {
 		f->state = FLOW_OPEN;
 		f->since = now;
 		add_live_flows(f->counter, 1);
@@ -191,18 +266,27 @@ static __always_inline int flow_track_client(struct packet *p, struct flow *f, _
 	if (f->state == FLOW_OPENING && has_own_header(p)) {
 		const int continues_syn = bpf_ntohl(p->tcp.seq) - f->client_seq - 1 < SEQ_WINDOW;
 
-		if (is_syn(p) || (p->tcp.rst && !continues_syn)) {
+		/* If the serving host still has an earlier connection on these ports, the client must reset that
+		 * connection, with its sequence number (RFC 9293, section 3.5.1). So a reset that does not continue
+		 * the SYN belongs to the flow, too. It is recorded as if it were another SYN, which tells the
+		 * engine why the client repeats its SYN; see dpr/handshake.go. */
+		const int resets_earlier_connection = p->tcp.rst && !continues_syn;
+
+		if (is_syn(p) || resets_earlier_connection) {
 			f->many_syns |= f->client_seq != bpf_ntohl(p->tcp.seq);
 			f->client_seq = bpf_ntohl(p->tcp.seq);
 			return 1;
 		}
+		/* The SYN may have been forged, on the ports of a connection that this host serves without a socket
+		 * in this namespace. That connection's packets do not continue the SYN, and must stay here. But
+		 * after several SYNs the true one is unknown, and any packet belongs to the flow. */
 		if (!continues_syn && !f->many_syns)
 			return 0;
 		f->state = FLOW_OPEN;
 		if (!p->tcp.rst)
 			count_handshake(f);
 	}
-	if ((p->tcp.fin || p->tcp.rst) && f->state != FLOW_CLOSING) {
+	if (is_fin_or_reset(p) && f->state != FLOW_CLOSING) {
 		add_live_flows(f->counter, -1);
 		f->state = FLOW_CLOSING;
 		f->since = now;
@@ -213,22 +297,32 @@ static __always_inline int flow_track_client(struct packet *p, struct flow *f, _
 /* decrement_ttl lowers the TTL or hop limit, the last guard against loops. It returns 0 on success. */
 static __always_inline long decrement_ttl(struct __sk_buff *skb, struct packet *p)
 {
-	const __u32 ttl = offsetof(struct iphdr, ttl), limit = offsetof(struct ipv6hdr, payload_len);
+	const __u32 off4 = offsetof(struct iphdr, ttl);
+	const __u32 off6 = offsetof(struct ipv6hdr, payload_len);
 	struct { __u8 ttl, protocol; __be16 check; } v4 __attribute__((aligned(4)));
 	struct { __be16 length; __u8 next, limit; } v6 __attribute__((aligned(4)));
 	__u32 check;
+	__u8 hops_left;
 
 	if (!p->ipv4) {
-		if (load_words(skb, limit, &v6, sizeof(v6)) || v6.limit-- <= 1)
+		if (load_words(skb, off6, &v6, sizeof(v6)))
+			return -1;
+		hops_left = v6.limit;
+		v6.limit--;
+		if (hops_left <= 1)
 			return -1;
 		/* No header checksum compensates for the change in a NIC's sum. */
-		return bpf_skb_store_bytes(skb, ETH_HLEN + limit, &v6, sizeof(v6), BPF_F_RECOMPUTE_CSUM);
+		return bpf_skb_store_bytes(skb, ETH_HLEN + off6, &v6, sizeof(v6), BPF_F_RECOMPUTE_CSUM);
 	}
-	if (load_words(skb, ttl, &v4, sizeof(v4)) || v4.ttl-- <= 1)
+	if (load_words(skb, off4, &v4, sizeof(v4)))
+		return -1;
+	hops_left = v4.ttl;
+	v4.ttl--;
+	if (hops_left <= 1)
 		return -1;
 	check = v4.check + bpf_htons(0x100); /* RFC 1624 */
 	v4.check = check + (check >= 0xffff);
-	return bpf_skb_store_bytes(skb, ETH_HLEN + ttl, &v4, sizeof(v4), 0);
+	return bpf_skb_store_bytes(skb, ETH_HLEN + off4, &v4, sizeof(v4), 0);
 }
 
 /* lookup_service returns this host's service at an address and the packet's port. */
@@ -269,20 +363,27 @@ static __always_inline struct service *lookup_source_service(struct packet *p)
 static __always_inline struct flow_key reverse_key(struct flow_key *reply)
 {
 	struct flow_key k = {
-		.client = reply->frontend, .frontend = reply->client,
-		.client_port = reply->frontend_port, .frontend_port = reply->client_port, .protocol = reply->protocol,
+		.client = reply->frontend,
+		.frontend = reply->client,
+		.client_port = reply->frontend_port,
+		.frontend_port = reply->client_port,
+		.protocol = reply->protocol,
 	};
 
 	return k;
 }
 
-/* arrival_key returns a packet's key in arrivals. A later fragment may learn its ports while the engine has it. */
+/* arrival_key returns a packet's key in arrivals. A later fragment may learn its ports while the engine has it,
+ * so its key has only the addresses. */
 static __always_inline struct flow_key arrival_key(struct packet *p)
 {
 	struct flow_key k = p->flow;
 
-	if (p->fragment == FRAG_LATER)
-		k.client_port = k.frontend_port = k.protocol = 0;
+	if (p->fragment == FRAG_LATER) {
+		k.protocol = 0;
+		k.frontend_port = 0;
+		k.client_port = 0;
+	}
 	return k;
 }
 
@@ -298,13 +399,14 @@ static __always_inline void record_arrival(struct __sk_buff *skb, struct packet 
 /* needs_gateway tells whether a reply must be given its service's gateway, which the kernel would not find. */
 static __always_inline int needs_gateway(struct packet *p, struct service *s)
 {
-	__be32 gateway = 0, differs = 0;
+	__be32 has_gateway = 0;
+	__be32 leaves_subnet = 0;
 
 	for (int i = 0; i < 4; i++) {
-		gateway |= s->gateway.word[i];
-		differs |= (p->flow.client.word[i] ^ p->flow.frontend.word[i]) & s->netmask.word[i];
+		has_gateway |= s->gateway.word[i];
+		leaves_subnet |= (p->flow.client.word[i] ^ p->flow.frontend.word[i]) & s->netmask.word[i];
 	}
-	return gateway && differs;
+	return has_gateway && leaves_subnet;
 }
 
 /* send_to_client sends a reply through the interface that its flow's first packet came from or, if that is
@@ -315,12 +417,17 @@ static __always_inline int send_to_client(struct __sk_buff *skb, struct packet *
 	__u32 *arrival = bpf_map_lookup_elem(&arrivals, &k);
 	struct service *s = lookup_source_service(p);
 	struct bpf_redir_neigh next_hop = {.nh_family = AF_INET6};
-	__u32 ifindex = arrival ? *arrival : s ? s->ifindex : 0;
+	__u32 ifindex = 0;
 
+	if (arrival)
+		ifindex = *arrival;
+	else if (s)
+		ifindex = s->ifindex;
 	if (!ifindex)
 		return drop(STAT_NO_INTERFACE);
 	count_stat(STAT_TO_CLIENT);
 	skb->mark = MARK_DONE;
+	/* A service's gateway can be reached only through the service's interface. */
 	if (!s || s->ifindex != ifindex || !needs_gateway(p, s))
 		return bpf_redirect_neigh(ifindex, 0, 0, 0);
 	__builtin_memcpy(next_hop.ipv6_nh, &s->gateway, sizeof(s->gateway));
@@ -332,33 +439,48 @@ static __always_inline int send_to_client(struct __sk_buff *skb, struct packet *
 }
 
 /* capture_exception passes a packet to the engine that the programs cannot forward: it exceeds the path's
- * MTU, or its TTL is used up. */
+ * MTU, or its TTL is used up. Without an engine the packet is dropped. */
 static __always_inline int capture_exception(struct __sk_buff *skb)
 {
-	if (skb->ifindex == tun_ifindex)
-		return TC_ACT_SHOT; /* it comes from there */
+	if (is_from_engine(skb))
+		return TC_ACT_SHOT;
 	count_stat(STAT_CAPTURED_OTHER);
 	bpf_tail_call(skb, &engine_prog, 0);
 	return TC_ACT_SHOT;
 }
 
-/* forward_to_peer sends a packet to the peer in a slot. */
+/* send_through_tunnel encapsulates a packet, and sends it to a peer. */
+static __always_inline int send_through_tunnel(struct __sk_buff *skb, struct packet *p, struct peer *to, int relayed)
+{
+	if (gue_encap(skb, p, to, relayed))
+		return TC_ACT_SHOT;
+	return bpf_redirect_neigh(to->ifindex, 0, 0, 0);
+}
+
+/* forward_to_peer sends a packet to the peer in a slot. The packet of a relayed flow takes the tunnel, whatever
+ * the peer's forwarding mode is. */
 static __always_inline int forward_to_peer(struct __sk_buff *skb, struct packet *p, __u32 slot, int relayed)
 {
 	struct peer *to = bpf_map_lookup_elem(&peers, &slot);
 	struct bpf_redir_neigh next_hop = {};
 
+	/* The stack knows of no such flow, and will refuse the packet. */
 	if (!to || to->mode == MODE_NONE)
-		return pass(STAT_PEER_GONE); /* the stack, which knows of no such flow, refuses it */
-	if (skb->vlan_present && bpf_skb_vlan_pop(skb))
+		return pass(STAT_PEER_GONE);
+	if (!remove_vlan_tag(skb))
 		return TC_ACT_SHOT;
-	if (wire_length(skb, p) > (relayed ? tunnel_mtu(to) : to->mtu) || decrement_ttl(skb, p))
+
+	const __u32 length = wire_length(skb, p);
+	const __u32 mtu = relayed ? tunnel_mtu(to) : to->mtu;
+
+	if (length > mtu || decrement_ttl(skb, p))
 		return capture_exception(skb);
 	count_stat(STAT_OFFLOADED);
+	/* Even on an L2 path, the replies may have to take the tunnel later. */
 	if (p->tcp.syn)
-		clamp_mss(skb, p, tunnel_mtu(to)); /* the replies may have to take the tunnel later */
+		clamp_mss(skb, p, tunnel_mtu(to));
 	if (to->mode != MODE_L2 || relayed)
-		return gue_encap(skb, p, to, relayed) ? TC_ACT_SHOT : bpf_redirect_neigh(to->ifindex, 0, 0, 0);
+		return send_through_tunnel(skb, p, to, relayed);
 	if (p->ipv4) {
 		next_hop.nh_family = AF_INET;
 		next_hop.ipv4_nh = to->next_hop4;
@@ -393,22 +515,31 @@ static __always_inline int take_syn_token(void)
 	return taken;
 }
 
-/* forward_known_flow forwards a packet to where its flow goes. It returns 0 if that is unknown, and otherwise
- * sets the verdict. A special verdict for "unknown" would cost more to verify, since the verifier cannot rule
- * out that a helper returns it. */
+/* forward_known_flow sends a client's packet to the host that serves its flow. It returns 0 if the packet belongs
+ * to no flow of the map, and otherwise sets the verdict. A special verdict for "unknown" would cost more to
+ * verify, since the verifier cannot rule out that a helper returns it. */
 static __always_inline int forward_known_flow(struct __sk_buff *skb, struct packet *p, int *verdict)
 {
 	struct flow *f = lookup_flow(&p->flow);
 
 	if (!f)
 		return 0;
-	if ((has_new_quic_id(skb, p, f) || may_redispatch(p, f)) && skb->ifindex != tun_ifindex && take_syn_token()) {
+
+	/* The engine wants to see a few packets of known flows: those with a new QUIC connection ID, and those
+	 * that may make it choose another host, such as a repeated SYN. The flow does not depend on that. If
+	 * there is no token or no engine, the packet is forwarded like any other. */
+	const int concerns_engine = has_new_quic_id(skb, p, f) || may_redispatch(p, f);
+
+	if (concerns_engine && !is_from_engine(skb) && take_syn_token()) {
 		record_arrival(skb, p);
 		capture_handshake(skb);
 	}
 	if (!flow_track_client(p, f, now_ticks()))
 		return 0;
-	*verdict = f->peer ? forward_to_peer(skb, p, f->peer, f->relayed) : pass(STAT_LOCAL);
+	if (f->peer)
+		*verdict = forward_to_peer(skb, p, f->peer, f->relayed);
+	else
+		*verdict = pass(STAT_LOCAL);
 	return 1;
 }
 
@@ -422,8 +553,15 @@ static __always_inline int is_probe_port(struct packet *p, __be16 client_port)
  * those of the host that probes. */
 static __always_inline int is_probe(struct packet *p, struct addr *addr, __be16 port)
 {
-	return p->tcp.window == bpf_htons(probe_window) && is_probe_port(p, port) && !p->quote_off && !p->fragment &&
-	       (addr_equal(&p->flow.client, &p->flow.frontend) || is_node_addr(addr) || bpf_map_lookup_elem(&tunnel_sources, addr));
+	if (p->tcp.window != bpf_htons(probe_window) || !is_probe_port(p, port))
+		return 0;
+	if (p->quote_off || p->fragment)
+		return 0;
+	/* A client's packet may have these marks by chance. But it does not come from the frontend itself, nor
+	 * from the node address of this host or of a peer. */
+	return addr_equal(&p->flow.client, &p->flow.frontend) ||
+	       is_node_addr(addr) ||
+	       bpf_map_lookup_elem(&tunnel_sources, addr);
 }
 
 /* record_redirect counts a connection or UDP flow that a peer has redirected, and records whether that
@@ -503,11 +641,20 @@ static __always_inline int lookup_counterpart(struct packet *p, struct addr *own
 	return 0;
 }
 
+/* is_forged_reply tells whether a received packet claims to be a reply of one of this host's own servers. key is
+ * the packet's reverse_key. */
+static __always_inline int is_forged_reply(struct nat_summary *sum, struct flow_key *key)
+{
+	if (!sum || !*port_in_use(sum, key->frontend_port) || !bpf_map_lookup_elem(&nat_entries, key))
+		return 0;
+	/* The flow may be a peer's by now, whose direct replies pass this host as their gateway. */
+	return !lookup_flow(key);
+}
+
 /* pass_not_service returns the verdict for a packet that leads to no service here.
  *
- * If it came through the tunnel, it is dropped. Any other may be on its way to a peer, whose gateway this host
- * is. But one that claims to be a reply of this host's own server must not be forwarded, or egress would
- * believe it. */
+ * If the packet came through the tunnel, it is dropped. Any other may be on its way to a peer whose gateway
+ * this host is. But a forged reply must not be forwarded, or egress would believe it. */
 static __always_inline int pass_not_service(struct packet *p)
 {
 	struct nat_summary *sum = get_nat_summary();
@@ -515,8 +662,7 @@ static __always_inline int pass_not_service(struct packet *p)
 
 	if (p->tunnelled)
 		return drop(STAT_NOT_SERVICE);
-	/* The flow may be a peer's by now, whose direct replies pass this host as their gateway. */
-	if (sum && *port_in_use(sum, k.frontend_port) && bpf_map_lookup_elem(&nat_entries, &k) && !lookup_flow(&k))
+	if (is_forged_reply(sum, &k))
 		return drop(STAT_FORGED_REPLY);
 	return pass(STAT_NOT_SERVICE);
 }
@@ -534,13 +680,14 @@ static __always_inline int pass_unless_for_service(struct packet *p)
 	return pass(STAT_NOT_SERVICE);
 }
 
-/* deliver_to_stack passes a translated packet to the stack, on an interface. A bridge may have shown the
- * packet to netfilter already, with its outer tuple, so there it is always received anew. */
+/* deliver_to_stack passes a translated packet to the stack, on an interface. */
 static __always_inline int deliver_to_stack(struct __sk_buff *skb, __u32 ifindex)
 {
 	struct router *r = get_router();
 
-	if (ifindex == skb->ifindex && !(r && r->bridged))
+	/* A bridge may have shown the packet to netfilter already, with its outer tuple. So on a host with a
+	 * bridge the packet is received anew, even on the same interface. */
+	if (ifindex == skb->ifindex && !has_bridge(r))
 		return TC_ACT_UNSPEC;
 	skb->mark = MARK_DONE;
 	return bpf_redirect(ifindex, BPF_F_INGRESS);
@@ -554,9 +701,8 @@ static __always_inline int came_by_peer_path(struct __sk_buff *skb, struct packe
 	return p->tunnelled || !r || !r->node_ifindex || r->node_ifindex == skb->ifindex;
 }
 
-/* nat_translate_ingress gives a packet its inner tuple, and delivers it on the interface by which that
- * address's clients arrive. That is ifindex, if the service is gone. A packet that no peer can have sent stays
- * on its interface, or an attacker could reach a trusted one. */
+/* nat_translate_ingress gives a packet its inner tuple, and delivers it on the interface by which the clients of
+ * the inner address arrive. If the service there is gone, ifindex stands in for that interface. */
 static __always_inline int nat_translate_ingress(struct __sk_buff *skb, struct packet *p, struct flow_key *inner,
 						 __u32 ifindex)
 {
@@ -564,16 +710,50 @@ static __always_inline int nat_translate_ingress(struct __sk_buff *skb, struct p
 
 	if (inner->client_port != p->flow.client_port)
 		rewrite_ports(skb, p, inner->client_port, inner->frontend_port);
-	if (addr_equal(&inner->frontend, &p->flow.frontend) && !p->tunnelled)
-		return inner->client_port == p->flow.client_port ? TC_ACT_UNSPEC : deliver_to_stack(skb, skb->ifindex);
+	/* A packet that a client has sent to this host's own frontend is on the right interface already. */
+	if (addr_equal(&inner->frontend, &p->flow.frontend) && !p->tunnelled) {
+		if (inner->client_port == p->flow.client_port)
+			return TC_ACT_UNSPEC;
+		return deliver_to_stack(skb, skb->ifindex);
+	}
 	count_stat(STAT_FROM_PEER);
 	rewrite_addr(skb, p, DESTINATION, &inner->frontend);
+	/* A packet that no peer can have sent stays on its interface, or an attacker could reach a trusted one. */
 	if (!came_by_peer_path(skb, p))
 		return deliver_to_stack(skb, skb->ifindex);
 	s = lookup_service(p, &inner->frontend);
 	if (s)
 		ifindex = s->ifindex;
-	return ifindex ? deliver_to_stack(skb, ifindex) : drop(STAT_NO_INTERFACE);
+	if (!ifindex)
+		return drop(STAT_NO_INTERFACE);
+	return deliver_to_stack(skb, ifindex);
+}
+
+/* lookup_inner_service returns the service that would serve a packet here, and sets own to its address. That is
+ * the packet's destination or, for a peer's frontend, this host's counterpart. */
+static __always_inline struct service *lookup_inner_service(struct packet *p, struct addr *own)
+{
+	*own = p->flow.frontend;
+	if (p->peer_frontend && !lookup_counterpart(p, own))
+		return 0;
+	return lookup_service(p, own);
+}
+
+/* may_begin_flow tells whether a packet can be the first of a flow: it is a SYN, or any datagram. */
+static __always_inline int may_begin_flow(struct packet *p)
+{
+	if (!has_own_header(p))
+		return 0;
+	return is_syn(p) || p->flow.protocol == IPPROTO_UDP;
+}
+
+/* must_hold_redirected tells whether a packet without a NAT entry must be held. During a takeover this host
+ * also gets the packets that other hosts redirect to the unreachable one, and does not know their flows yet. */
+static __always_inline int must_hold_redirected(struct packet *p)
+{
+	struct router *r = get_router();
+
+	return p->redirected && may_hold(p) && r && hold_active(&r->hold_until);
 }
 
 /* serve_locally records a packet in its flow's NAT entry, which it adds if there is none, and passes the
@@ -582,48 +762,51 @@ static __always_inline int serve_locally(struct __sk_buff *skb, struct packet *p
 {
 	struct nat_summary *sum = get_nat_summary();
 	struct flow_key inner = p->flow;
-	enum nat_action action = NAT_KEEP, tracked = NAT_KEEP;
+	enum nat_action action = NAT_KEEP;  /* what a new entry needs */
+	enum nat_action tracked = NAT_KEEP; /* what this packet's effect on the entry calls for */
 	struct nat_entry *e;
 	struct service *s;
-	struct router *r;
 	struct addr own;
 	__u32 ifindex = 0;
 
 	if (!sum)
 		return TC_ACT_SHOT;
 	e = nat_lookup(p, &inner);
+	/* An open flow keeps its inner tuple even if the configuration changes, so only a new one needs a service. */
 	if (!e || is_syn(p)) {
-		own = p->flow.frontend;
-		s = !p->peer_frontend || lookup_counterpart(p, &own) ? lookup_service(p, &own) : 0;
+		s = lookup_inner_service(p, &own);
 		if (!s)
 			return pass_not_service(p);
-		if (p->redirected && has_own_header(p) && (is_syn(p) || p->flow.protocol == IPPROTO_UDP))
+		if (p->redirected && may_begin_flow(p))
 			record_redirect(p, s->counter);
-		if (e && is_closed(e->flags) && !addr_equal(&own, &inner.frontend)) { /* the counterpart has changed */
+		/* The counterpart has changed since the last connection on these ports, so its entry is useless. */
+		if (e && is_closed(e->flags) && !addr_equal(&own, &inner.frontend)) {
 			nat_delete(sum, &inner, e, 0);
 			inner = p->flow;
 			e = 0;
 		}
 		if (!e) {
-			/* During a takeover this host also gets what others redirect to the unreachable one. */
-			r = get_router();
-			if (p->redirected && may_hold(p) && r && hold_active(&r->hold_until))
+			if (must_hold_redirected(p))
 				return hold_packet(skb, p);
 			inner.frontend = own;
+			/* ICMP errors, later fragments and resets begin no flow, so they add no entry. */
 			if (has_own_header(p) && !p->tcp.rst) {
 				e = nat_create(skb, p, sum, &inner, s);
 				if (!e)
 					count_stat(STAT_TABLE_FULL);
 			}
-			if (!e) { /* without an entry, only a flow that needs no translation can be served */
+			/* Without an entry, only a flow that needs no translation can be served: it is for this
+			 * host's own frontend, and no other flow has its tuple as the inner one. */
+			if (!e) {
 				if (p->peer_frontend || bpf_map_lookup_elem(&nat_entries, &p->flow))
 					return drop(STAT_NO_ENTRY);
 				inner = p->flow;
-				goto translate;
+				goto deliver;
 			}
-			action = p->peer_frontend || inner.client_port != p->flow.client_port ? NAT_QUEUE_RISKY : NAT_QUEUE_SAFE;
+			/* A new entry may be a flood's, so it joins an eviction queue. */
+			action = is_translated(p, &inner) ? NAT_QUEUE_RISKY : NAT_QUEUE_SAFE;
 		}
-		notify_load_change(sum); /* handshakes count as load */
+		notify_load_change(sum); /* Handshakes count as load. */
 	}
 	action = hide_from_verifier(skb, action);
 	ifindex = e->ifindex;
@@ -631,43 +814,55 @@ static __always_inline int serve_locally(struct __sk_buff *skb, struct packet *p
 		sample_client_segment(p, &inner);
 		tracked = nat_track_client(skb, p, sum, e);
 	}
-	action = hide_from_verifier(skb, action ?: tracked);
+	if (action == NAT_KEEP)
+		action = tracked;
+	action = hide_from_verifier(skb, action);
 	if (action != NAT_KEEP)
 		nat_apply_action(sum, &inner, e, action);
-translate:
+deliver:
 	return nat_translate_ingress(skb, p, &inner, ifindex);
 }
 
-/* capture_new_flow passes a packet to the engine, which decides about its flow. Without an engine it fails
- * open. */
+/* relieves_engine tells whether the kernel takes a service's new flows, because the engine is overloaded and this
+ * host can serve them. */
+static __always_inline int relieves_engine(struct service *s, struct router *r)
+{
+	return s->servable && r->fail_open_until > r->heartbeat;
+}
+
+/* capture_new_flow passes a packet to the engine, which decides about its flow. If the engine is gone, hangs, is
+ * overloaded or need not be asked, the verdict is to pass, and this host serves the packet. */
 static __always_inline int capture_new_flow(struct __sk_buff *skb, struct packet *p, struct service *s,
 					    struct router *r)
 {
-	const int syn = p->flow.protocol == IPPROTO_TCP && !p->fragment && !p->quote_off && is_syn(p);
-	const int opens = syn || (p->flow.protocol == IPPROTO_UDP && !p->fragment);
+	const int is_whole_syn = p->flow.protocol == IPPROTO_TCP && !p->fragment && !p->quote_off && is_syn(p);
+	const int opens_flow = is_whole_syn || is_whole_datagram(p);
 
 	if (!heartbeat_fresh(r))
 		return pass(STAT_FAIL_OPEN);
-	/* A flood must not fill the TUN. The kernel can handle it with SYN cookies. */
-	if ((opens && s->servable && r->fail_open_until > r->heartbeat) || (syn && !take_syn_token()))
+	if (opens_flow && relieves_engine(s, r))
 		return pass(STAT_LIMITED_SYN);
-	if (syn && take_local_quota(skb, p, s))
+	/* A flood must not fill the TUN. The kernel can handle it with SYN cookies. */
+	if (is_whole_syn && !take_syn_token())
+		return pass(STAT_LIMITED_SYN);
+	if (is_whole_syn && take_local_quota(skb, p, s))
 		return pass(STAT_LOCAL);
 	record_arrival(skb, p);
-	/* Otherwise the TUN would write the tag into the packet. */
-	if (skb->vlan_present && bpf_skb_vlan_pop(skb))
+	if (!remove_vlan_tag(skb))
 		return TC_ACT_UNSPEC;
-	count_stat(syn ? STAT_CAPTURED_SYN : STAT_CAPTURED_OTHER);
+	count_stat(is_whole_syn ? STAT_CAPTURED_SYN : STAT_CAPTURED_OTHER);
 	bpf_tail_call(skb, &engine_prog, 0);
-	return pass(STAT_FAIL_OPEN); /* its process has just ended */
+	return pass(STAT_FAIL_OPEN); /* The router's process has just ended. */
 }
 
-/* bypasses_engine tells whether a packet of an unknown flow goes straight to the stack. The engine does not know
- * this host's connections, and would take a SYN on the ports of one for a new flow, also in a first fragment. */
+/* bypasses_engine tells whether a packet of an unknown flow goes straight to the stack. */
 static __always_inline int bypasses_engine(struct __sk_buff *skb, struct packet *p)
 {
+	/* The engine does not know this host's connections. It would take a SYN on the ports of one for a new
+	 * flow, also in a first fragment. */
 	if (is_syn(p))
 		return is_served_here(skb, p);
+	/* ICMP errors and other TCP segments open no flow, so there is nothing to decide. */
 	if (p->quote_off)
 		return 1;
 	return p->flow.protocol == IPPROTO_TCP && !p->fragment;
@@ -695,8 +890,14 @@ static __always_inline int handle_unknown_flow(struct __sk_buff *skb, struct pac
  * later fragments of that datagram, and then gives them back. */
 static __always_inline void show_first_fragment(struct __sk_buff *skb, struct packet *p, struct router *r)
 {
-	if (lookup_any_service(p) && heartbeat_fresh(r) && !(skb->vlan_present && bpf_skb_vlan_pop(skb)))
+	if (lookup_any_service(p) && heartbeat_fresh(r) && remove_vlan_tag(skb))
 		bpf_clone_redirect(skb, tun_ifindex, 0);
+}
+
+/* has_outer_vlan tells whether a frame's outermost tag names a VLAN. A priority tag names none. */
+static __always_inline int has_outer_vlan(struct __sk_buff *skb)
+{
+	return skb->vlan_present && skb->vlan_tci & VLAN_VID_MASK;
 }
 
 /* is_vlan_proto tells whether an ethertype is that of a VLAN tag. */
@@ -718,9 +919,26 @@ static __always_inline int has_inner_vlan(struct __sk_buff *skb)
 /* is_probe_reply tells whether a packet is the reply to one of this host's own probes. */
 static __always_inline int is_probe_reply(struct packet *p)
 {
-	return p->tcp.window == bpf_htons(probe_window) && is_probe_port(p, p->flow.frontend_port) && !p->fragment &&
-	       (is_node_addr(&p->flow.frontend) || addr_equal(&p->flow.frontend, &p->flow.client)) &&
-	       lookup_source_service(p);
+	/* In a reply, the field frontend has the destination, and client the source. */
+	struct addr *destination = &p->flow.frontend;
+	struct addr *source = &p->flow.client;
+
+	if (p->tcp.window != bpf_htons(probe_window) || !is_probe_port(p, p->flow.frontend_port) || p->fragment)
+		return 0;
+	if (!is_node_addr(destination) && !addr_equal(destination, source))
+		return 0;
+	return !!lookup_source_service(p);
+}
+
+/* may_end_handshake tells whether a relayed reply is one that the engine must see: a refusal, after which the
+ * engine tries another host, or the answer to a SYN that the engine waits for. */
+static __always_inline int may_end_handshake(struct packet *p, struct flow *f)
+{
+	if (is_marked_reset(p))
+		return 1;
+	if (!p->tcp.syn && !p->tcp.rst)
+		return 0;
+	return awaits_handshake(f);
 }
 
 /* relay_reply sends a reply that came back through the tunnel to its client, if the sender serves the flow
@@ -738,18 +956,22 @@ static __always_inline int relay_reply(struct __sk_buff *skb, struct packet *p, 
 	if (p->flow.protocol == IPPROTO_UDP) {
 		flow_track_datagram(p, f, now_ticks());
 	} else if (f->state == FLOW_OPENING && is_from_earlier_connection(p, f)) {
+		/* The client will reset the earlier connection with this number. It is recorded now, as
+		 * flow_track_client would record that reset. */
 		f->many_syns = 1;
-		f->client_seq = bpf_ntohl(p->tcp.ack_seq); /* as the client's reset will; see flow_track_client */
+		f->client_seq = bpf_ntohl(p->tcp.ack_seq);
 	} else if (p->tcp.syn) {
 		f->seen_reply = 1;
 	}
-	if (is_marked_reset(p) || ((p->tcp.syn || p->tcp.rst) && awaits_handshake(f)))
+	/* Without an engine this call returns, and the client gets the reply, even if it is a refusal. */
+	if (may_end_handshake(p, f))
 		capture_handshake(skb);
 	return send_to_client(skb, p);
 }
 
 /* find_entry_peer tells whether a packet is for a peer's frontend, and sets peer_frontend and entry_peer.
- * s is the service there, if this host has one. */
+ * s is this host's service at the packet's destination, if it has one. That address is a peer's frontend only if
+ * this host has taken it over. */
 static __always_inline int find_entry_peer(struct __sk_buff *skb, struct packet *p, struct service *s)
 {
 	__u32 *owner = s ? 0 : lookup_addr_or_prefix(&peer_frontends, &p->flow.frontend);
@@ -759,31 +981,43 @@ static __always_inline int find_entry_peer(struct __sk_buff *skb, struct packet 
 	return p->peer_frontend;
 }
 
+/* is_probe_syn tells whether a packet is a probe. */
 static __always_inline int is_probe_syn(struct packet *p)
 {
 	return is_syn(p) && is_probe(p, &p->flow.client, p->flow.client_port);
 }
 
+/* is_probe_reset tells whether a packet is the reset with which a router replies to a probe. */
+static __always_inline int is_probe_reset(struct packet *p)
+{
+	return p->tcp.rst && is_probe(p, &p->flow.frontend, p->flow.frontend_port);
+}
+
 /* capture_probe passes a peer's probe to the router, which replies. Without a router it is dropped. */
 static __always_inline int capture_probe(struct __sk_buff *skb)
 {
-	if (!skb->vlan_present || !bpf_skb_vlan_pop(skb))
+	if (remove_vlan_tag(skb))
 		bpf_tail_call(skb, &engine_prog, 0);
 	return TC_ACT_SHOT;
 }
 
-/* handle_tunnelled returns the verdict for a packet that a peer has sent through the tunnel. */
+/* handle_tunnelled returns the verdict for a packet that a peer has sent through the tunnel. The packet is never
+ * redirected again, so it cannot loop. */
 static __always_inline int handle_tunnelled(struct __sk_buff *skb, struct packet *p, __u32 sender)
 {
 	struct service *s;
 
 	if (is_probe_syn(p))
 		return capture_probe(skb);
-	p->redirected = p->tunnelled = 1;
+	p->tunnelled = 1;
+	p->redirected = 1;
+	/* A redirected packet is for a peer's frontend, or for one that this host shares with its peers. */
 	if (find_entry_peer(skb, p, 0))
 		return VERDICT_SERVE;
 	s = lookup_service(p, &p->flow.frontend);
-	return s && s->shared_mtu ? VERDICT_SERVE : relay_reply(skb, p, sender);
+	if (s && s->shared_mtu)
+		return VERDICT_SERVE;
+	return relay_reply(skb, p, sender);
 }
 
 /* handle_reinjected returns the verdict for a packet that from_engine has reinjected. */
@@ -796,56 +1030,78 @@ static __always_inline int handle_reinjected(struct __sk_buff *skb, struct packe
 	if (!parse_packet(skb, p))
 		return TC_ACT_UNSPEC;
 	s = lookup_service(p, &p->flow.frontend);
-	if (!s) /* a takeover has just ended, or it is a fragment for no service */
+	/* There is no service if a takeover has just ended, or if the engine gives back a fragment for none. */
+	if (!s)
 		return find_entry_peer(skb, p, 0) ? VERDICT_SERVE : TC_ACT_UNSPEC;
 	find_entry_peer(skb, p, s);
-	return must_hold(skb, p, s) ? hold_packet(skb, p) : VERDICT_SERVE;
+	if (must_hold(skb, p, s))
+		return hold_packet(skb, p);
+	return VERDICT_SERVE;
 }
 
-/* classify returns the verdict for a received packet, or VERDICT_SERVE. The services include those at the
- * addresses of unreachable peers that this host has taken over. */
+/* classify returns the verdict for a received packet, or VERDICT_SERVE. The numbers are those of the cases at the
+ * top of this file. */
 static __always_inline int classify(struct __sk_buff *skb, struct packet *p)
 {
 	struct tunnel_source *from;
 	struct router *r;
 	struct service *s;
-	int verdict, may_forward;
+	int verdict;
+	int may_forward;
 
+	/* 1. The engine has given the packet back. */
 	if (skb->mark == MARK_REINJECTED)
 		return handle_reinjected(skb, p);
-	/* Frames for other hosts are seen here too. */
+
+	/* 2. Frames for other hosts are seen here, too. So are frames of VLANs, before they get to their own
+	 * interface. The kernel has removed the outermost tag from the frame, so skb->protocol shows a second. */
 	if (skb->pkt_type == PACKET_OTHERHOST)
 		return TC_ACT_UNSPEC;
-	/* So are frames of VLANs, before they get to their own interface. A priority tag
-	 * names no VLAN. The kernel has removed the outermost tag from the frame. */
-	if (skb->vlan_present && skb->vlan_tci & VLAN_VID_MASK)
+	if (has_outer_vlan(skb))
 		return pass(STAT_TAGGED);
 	if (skb->vlan_present && is_vlan_proto(skb->protocol))
 		return has_inner_vlan(skb) ? pass(STAT_TAGGED) : drop(STAT_MALFORMED);
-	/* All hosts get a broadcast or multicast frame, so none may forward it. But UDP would accept it. */
+
+	/* 3. All hosts get a broadcast or multicast frame, so none may forward it. But UDP would accept it, so it
+	 * is treated like a packet that cannot be parsed. */
 	if (!parse_packet(skb, p) || skb->pkt_type != PACKET_HOST)
 		return pass_unless_for_service(p);
+
+	/* 4. The packet came through the tunnel. After gue_decap, p describes the packet that was inside. */
 	if (is_tunnel_packet(p)) {
 		from = gue_decap(skb, p, &verdict);
-		return from ? handle_tunnelled(skb, p, from->peer) : verdict;
+		if (!from)
+			return verdict;
+		return handle_tunnelled(skb, p, from->peer);
 	}
+
 	r = get_router();
 	/* While the engine runs it gets all fragments that may be for a service, and puts them in order. */
 	may_forward = !p->fragment || !heartbeat_fresh(r);
-	s = p->fragment == FRAG_LATER ? lookup_possible_service(p) : lookup_service(p, &p->flow.frontend);
+	if (p->fragment == FRAG_LATER)
+		s = lookup_possible_service(p);
+	else
+		s = lookup_service(p, &p->flow.frontend);
 	if (!s && p->fragment == FRAG_FIRST)
 		show_first_fragment(skb, p, r);
 	find_entry_peer(skb, p, s);
+
+	/* 5. This is the entry host. Its services include those at the addresses that it has taken over. */
 	if (s) {
 		if (!may_forward || !forward_known_flow(skb, p, &verdict))
 			verdict = handle_unknown_flow(skb, p, s, r);
+		/* A packet that passes is for a server of this host, so it needs a NAT entry first. */
 		return verdict == TC_ACT_UNSPEC ? VERDICT_SERVE : verdict;
 	}
+
+	/* 6. A peer has sent the packet by L2. */
 	if (p->peer_frontend) {
 		p->redirected = 1;
 		return is_probe_syn(p) ? capture_probe(skb) : VERDICT_SERVE;
 	}
-	if (is_probe_reply(p) && !(skb->vlan_present && bpf_skb_vlan_pop(skb)))
+
+	/* 7. The packet is for no service. */
+	if (is_probe_reply(p) && remove_vlan_tag(skb))
 		bpf_tail_call(skb, &engine_prog, 0);
 	return pass_not_service(p);
 }
@@ -857,13 +1113,16 @@ int ingress(struct __sk_buff *skb)
 	struct packet p;
 	int verdict;
 
+	/* deliver_to_stack has sent this packet here, and it has its inner tuple already. */
 	if (skb->mark == MARK_DONE) {
 		skb->mark = 0;
 		bpf_skb_change_type(skb, PACKET_HOST);
 		return TC_ACT_UNSPEC;
 	}
 	verdict = classify(skb, &p);
-	return verdict == VERDICT_SERVE ? serve_locally(skb, &p) : verdict;
+	if (verdict == VERDICT_SERVE)
+		return serve_locally(skb, &p);
+	return verdict;
 }
 
 /* The target of all tail calls to engine_prog, which is empty once the router's process has ended. */
@@ -874,25 +1133,34 @@ int to_engine(struct __sk_buff *skb)
 }
 
 /* reinject passes a packet to the stack on the interface that it came from, so that firewalls and reverse path
- * filters see what they expect. A packet for a service may have come through the tunnel's socket instead, and
- * then takes the service's interface. A client's later fragment may complete a datagram for any port, so it is
- * dropped if its interface is forgotten. */
+ * filters see what they expect. */
 static __always_inline int reinject(struct __sk_buff *skb, struct packet *p)
 {
 	struct flow_key k = arrival_key(p);
 	struct addr own = p->flow.frontend;
 	struct service *s = lookup_service(p, &own);
-	__u32 *arrival = bpf_map_lookup_elem(&arrivals, &k), ifindex = arrival ? *arrival : 0;
-	const int is_from_client = s && !s->shared_mtu; /* no peer redirects to an address that is this host's alone */
+	__u32 *arrival = bpf_map_lookup_elem(&arrivals, &k);
+	__u32 ifindex = arrival ? *arrival : 0;
+	/* No peer redirects to an address that is this host's alone. */
+	const int is_from_client = s && !s->shared_mtu;
 
 	if (!s && lookup_counterpart(p, &own))
 		s = lookup_service(p, &own);
+	/* This is the copy that show_first_fragment has made. The stack has had the original. */
 	if (!s && p->fragment == FRAG_FIRST)
-		return TC_ACT_SHOT; /* the copy of show_first_fragment */
-	if (s && !ifindex && !(is_from_client && p->fragment == FRAG_LATER))
-		ifindex = s->ifindex;
+		return TC_ACT_SHOT;
+	/* A packet without a recorded arrival may have come through the tunnel's socket, and takes its service's
+	 * interface. But a client's later fragment may complete a datagram for any port, so a guess could take it
+	 * past the firewall. */
+	if (s && !ifindex) {
+		const int is_guess_unsafe = is_from_client && p->fragment == FRAG_LATER;
+
+		if (!is_guess_unsafe)
+			ifindex = s->ifindex;
+	}
 	if (!s && p->fragment == FRAG_LATER)
 		s = lookup_any_service(p);
+	/* If an interface has the address, handle_unknown_flow captures only the packets that came by it. */
 	if (s && s->ifindex_has_addr)
 		ifindex = s->ifindex;
 	if (!ifindex)
@@ -901,9 +1169,11 @@ static __always_inline int reinject(struct __sk_buff *skb, struct packet *p)
 	return bpf_redirect(ifindex, BPF_F_INGRESS);
 }
 
-/* undo_late_redirect tells whether the kernel has served a connection while it failed open, and this is an
- * earlier copy of its SYN. Then the connection stays here, and a flow that the engine has installed for it
- * is deleted. */
+/* undo_late_redirect tells whether a SYN from the engine comes too late to be redirected.
+ *
+ * Suppose that the engine hangs with a SYN in its queue. The client repeats the SYN, and the kernel, which fails
+ * open by then, serves the connection. When the engine wakes, it may choose a peer for the first copy. But the
+ * connection must stay here, so the flow that the engine has installed is deleted. */
 static __always_inline int undo_late_redirect(struct __sk_buff *skb, struct packet *p)
 {
 	struct flow *f;
@@ -932,7 +1202,9 @@ static __always_inline int send_probe(struct __sk_buff *skb, struct packet *p)
 
 	if (!to)
 		return TC_ACT_SHOT;
-	return to->mode == MODE_NONE ? bpf_redirect_neigh(to->ifindex, 0, 0, 0) : forward_to_peer(skb, p, slot, 0);
+	if (to->mode == MODE_NONE)
+		return bpf_redirect_neigh(to->ifindex, 0, 0, 0);
+	return forward_to_peer(skb, p, slot, 0);
 }
 
 /* from_engine handles the packets that the engine writes to the TUN: its own replies, such as ICMP errors
@@ -944,16 +1216,26 @@ int from_engine(struct __sk_buff *skb)
 	__be16 type = skb->protocol;
 	int verdict;
 
-	/* From here on it is a frame like any other. */
-	if (bpf_skb_change_head(skb, ETH_HLEN, 0) ||
-	    bpf_skb_store_bytes(skb, offsetof(struct ethhdr, h_proto), &type, sizeof(type), 0) || !parse_packet(skb, &p))
+	/* A TUN's packets have no Ethernet header. With one, this is a frame like any other. */
+	if (bpf_skb_change_head(skb, ETH_HLEN, 0))
 		return TC_ACT_SHOT;
-	if (is_probe_syn(&p) || (p.tcp.rst && is_probe(&p, &p.flow.frontend, p.flow.frontend_port)))
+	if (bpf_skb_store_bytes(skb, offsetof(struct ethhdr, h_proto), &type, sizeof(type), 0))
+		return TC_ACT_SHOT;
+	if (!parse_packet(skb, &p))
+		return TC_ACT_SHOT;
+
+	if (is_probe_syn(&p) || is_probe_reset(&p))
 		return send_probe(skb, &p);
+	/* A packet that comes from a service is a reply. All others are clients' packets. */
 	if (lookup_source_service(&p))
 		return send_to_client(skb, &p);
-	if (!undo_late_redirect(skb, &p) && forward_known_flow(skb, &p, &verdict) && verdict != TC_ACT_UNSPEC)
-		return verdict;
+	if (!undo_late_redirect(skb, &p)) {
+		const int is_known = forward_known_flow(skb, &p, &verdict);
+
+		if (is_known && verdict != TC_ACT_UNSPEC)
+			return verdict;
+	}
+	/* No peer has got the packet, so it stays on this host. */
 	return reinject(skb, &p);
 }
 
@@ -965,62 +1247,90 @@ enum relay_reason {
 	RELAY_REJECTED,  /* it resets a SYN, though a server listens: the firewall has sent it */
 };
 
-/* route_reply lets a reply leave directly, or sends it through the tunnel to its flow's entry host. */
+/* wants_this_reply tells whether an entry host has asked for the replies of one flow, and there is a path to it. */
+static __always_inline int wants_this_reply(struct peer *entry_host, enum relay_reason relay)
+{
+	return relay == RELAY_REQUESTED && entry_host->mode != MODE_NONE;
+}
+
+/* is_refusal tells whether a reply resets a SYN, so that the entry host may want to try another host. */
+static __always_inline int is_refusal(enum relay_reason relay)
+{
+	return relay >= RELAY_REFUSED;
+}
+
+/* route_reply lets a reply leave directly, or sends it through the tunnel to its flow's entry host. The reply
+ * takes the tunnel if the entry host wants all replies back, if it wants those of this flow, or if the reply
+ * refuses a SYN. */
 static __always_inline int route_reply(struct __sk_buff *skb, struct packet *p, struct flow_key *outer,
 				       enum relay_reason relay)
 {
 	__u32 *owner = lookup_addr_or_prefix(&peer_frontends, &outer->frontend);
-	__u32 slot = owner ? *owner : 0, *and_back, by_tunnel;
+	__u32 slot = owner ? *owner : 0; /* of the entry host; 0 if the frontend is this host's */
 	struct peer *to = bpf_map_lookup_elem(&peers, &slot);
+	__u32 *wants_all_replies;
+	__u32 by_tunnel;
 
+	/* This host is the entry host, and no server listens here. Its own engine may find another host. */
 	if (!slot && relay == RELAY_REFUSED && heartbeat_fresh(get_router()) && take_syn_token()) {
 		mark_reset(skb, p, REFUSAL_WINDOW);
 		capture_handshake(skb);
 	}
-	and_back = bpf_map_lookup_elem(&tunnel_and_back, &slot);
-	if (!slot || !to || !and_back)
+	wants_all_replies = bpf_map_lookup_elem(&tunnel_and_back, &slot);
+	if (!slot || !to || !wants_all_replies)
 		return TC_ACT_UNSPEC;
-	by_tunnel = *and_back || (relay == RELAY_REQUESTED && to->mode != MODE_NONE);
-	if (quotes_syn(skb, p)) /* its client then repeats it, and the entry host redispatches it */
+	by_tunnel = *wants_all_replies || wants_this_reply(to, relay);
+	/* An ICMP error about a SYN would make the client give up. Without the error the client repeats its SYN,
+	 * and the entry host redispatches it. */
+	if (quotes_syn(skb, p))
 		return TC_ACT_SHOT;
-	if (relay >= RELAY_REFUSED && to->mode != MODE_NONE && !to->no_relay) {
+	if (is_refusal(relay) && to->mode != MODE_NONE && !to->no_relay) {
 		mark_reset(skb, p, relay == RELAY_REFUSED ? REFUSAL_WINDOW : REJECTION_WINDOW);
 		by_tunnel = 1;
 	}
 	by_tunnel = hide_from_verifier(skb, by_tunnel);
+	/* Even on an L2 path, the client's packets may have to take the tunnel later. */
 	if (p->tcp.syn)
-		clamp_mss(skb, p, tunnel_mtu(to)); /* the client's packets may have to take the tunnel later */
+		clamp_mss(skb, p, tunnel_mtu(to));
 	if (!by_tunnel)
 		return TC_ACT_UNSPEC;
-	/* All fragments go the same way, or later ones would overtake the first. */
+	/* The engine handles what is too long for the tunnel. It also gets all fragments, long or short, or later
+	 * ones would overtake the first. */
 	if (p->fragment || wire_length(skb, p) > tunnel_mtu(to))
 		return capture_exception(skb);
-	return gue_encap(skb, p, to, 0) ? TC_ACT_SHOT : bpf_redirect_neigh(to->ifindex, 0, 0, 0);
+	return send_through_tunnel(skb, p, to, 0);
 }
 
 /* nat_track_reply records a reply in its flow's NAT entry, if there is one, and changes key from the inner
- * tuple to the outer one. */
+ * tuple to the outer one. It returns why the entry host must see the reply. */
 static __always_inline enum relay_reason nat_track_reply(struct __sk_buff *skb, struct packet *p, struct flow_key *key)
 {
 	struct nat_summary *sum = get_nat_summary();
-	struct nat_entry *e = sum && *port_in_use(sum, key->frontend_port) ? bpf_map_lookup_elem(&nat_entries, key) : 0;
+	struct nat_entry *e;
 	enum relay_reason relay;
 	struct addr frontend;
 	__be16 client_port;
-	enum nat_action action;
+	enum nat_action action = NAT_KEEP;
 
+	if (!sum || !*port_in_use(sum, key->frontend_port))
+		return RELAY_NONE;
+	e = bpf_map_lookup_elem(&nat_entries, key);
 	if (!e)
 		return RELAY_NONE;
+	/* The outer tuple is copied now, since this reply may delete the entry. */
 	frontend = e->frontend;
 	client_port = e->client_port;
 	if (has_own_header(p))
 		sample_server_segment(p, skb->len - ETH_HLEN, e->server_seq, key, e->load_index,
 				      addr_equal(&frontend, &key->frontend) ? 0 : SAMPLE_REDIRECTED);
 	relay = e->flags & NAT_RELAYED ? RELAY_REQUESTED : RELAY_NONE;
+	/* A forged SYN can cause such a reset on the ports of an open connection, which must not move. */
 	if (is_syn_reset(p) && is_evictable(e->flags))
 		relay = has_listener(skb, p, key) ? RELAY_REJECTED : RELAY_REFUSED;
 	relay = hide_from_verifier(skb, relay);
-	action = hide_from_verifier(skb, has_own_header(p) ? nat_track_server(skb, p, sum, e) : NAT_KEEP);
+	if (has_own_header(p))
+		action = nat_track_server(skb, p, sum, e);
+	action = hide_from_verifier(skb, action);
 	if (action != NAT_KEEP)
 		nat_apply_action(sum, key, e, action);
 	key->frontend = frontend;
@@ -1037,17 +1347,25 @@ int egress(struct __sk_buff *skb)
 	struct service *s;
 	struct packet p;
 
+	/* send_to_client has sent this packet, and it has its outer tuple already. */
 	if (skb->mark == MARK_DONE) {
 		skb->mark = 0;
 		return TC_ACT_UNSPEC;
 	}
 	/* A frame of a VLAN has passed the program of the VLAN's interface. */
-	if ((skb->vlan_present && skb->vlan_tci & VLAN_VID_MASK) || !parse_packet(skb, &p))
+	if (has_outer_vlan(skb))
+		return TC_ACT_UNSPEC;
+	if (!parse_packet(skb, &p))
 		return TC_ACT_UNSPEC;
 	/* The client's packets may come through the tunnel, if peers share its frontend. */
-	s = p.tcp.syn && p.tcp.ack ? lookup_source_service(&p) : 0;
-	if (s && s->shared_mtu)
-		clamp_mss(skb, &p, s->shared_mtu);
+	if (p.tcp.syn && p.tcp.ack) {
+		s = lookup_source_service(&p);
+		if (s && s->shared_mtu)
+			clamp_mss(skb, &p, s->shared_mtu);
+	}
+
+	/* The key begins as the inner tuple, and stays so if the packet has no NAT entry. Since this is a reply,
+	 * p.flow.client is the server's address, and p.flow.frontend_port is the client's port. */
 	outer = reverse_key(&p.flow);
 	relay = nat_track_reply(skb, &p, &outer);
 	if (outer.client_port != p.flow.frontend_port)
@@ -1055,6 +1373,6 @@ int egress(struct __sk_buff *skb)
 	if (!addr_equal(&outer.frontend, &p.flow.client))
 		rewrite_addr(skb, &p, SOURCE, &outer.frontend);
 	else if (relay == RELAY_NONE)
-		return TC_ACT_UNSPEC;
+		return TC_ACT_UNSPEC; /* The client has dialled this address, and nobody else needs the reply. */
 	return route_reply(skb, &p, &outer, relay);
 }

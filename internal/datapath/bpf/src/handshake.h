@@ -1,6 +1,6 @@
 /* SPDX-License-Identifier: BSD-2-Clause OR GPL-2.0-only */
 
-/* handshake.h: captures the handshakes that the engine may redispatch to another host; see dpr/redispatch.go. */
+/* handshake.h: captures the handshakes that the engine may redispatch to another host; see dpr/handshake.go. */
 
 /* A reset is marked by its window: no server listens on the serving host, or its firewall rejects the SYN. */
 #define REFUSAL_WINDOW 0xca80
@@ -13,15 +13,20 @@ static __always_inline int is_syn_reset(struct packet *p)
 	return p->tcp.rst && p->tcp.ack && !p->tcp.seq;
 }
 
+/* is_marked_reset tells whether a packet is a refusal that its serving host has marked for the entry host. */
 static __always_inline int is_marked_reset(struct packet *p)
 {
-	return is_syn_reset(p) && (p->tcp.window == bpf_htons(REFUSAL_WINDOW) || p->tcp.window == bpf_htons(REJECTION_WINDOW));
+	if (!is_syn_reset(p))
+		return 0;
+	return p->tcp.window == bpf_htons(REFUSAL_WINDOW) || p->tcp.window == bpf_htons(REJECTION_WINDOW);
 }
 
 /* quotes_syn tells whether a packet is an ICMP error about a client's SYN. */
 static __always_inline int quotes_syn(struct __sk_buff *skb, struct packet *p)
 {
-	const __u32 flags_offset = 13, syn = 0x02, ack = 0x10;
+	const __u32 flags_offset = 13;
+	const __u32 syn = 0x02;
+	const __u32 ack = 0x10;
 	__u8 flags = 0;
 
 	if (!p->quote_off || p->flow.protocol != IPPROTO_TCP)
@@ -42,7 +47,7 @@ static __always_inline void mark_reset(struct __sk_buff *skb, struct packet *p, 
  * written this packet. */
 static __always_inline void capture_handshake(struct __sk_buff *skb)
 {
-	if (skb->ifindex == tun_ifindex || !heartbeat_fresh(get_router()) || (skb->vlan_present && bpf_skb_vlan_pop(skb)))
+	if (is_from_engine(skb) || !heartbeat_fresh(get_router()) || !remove_vlan_tag(skb))
 		return;
 	count_stat(STAT_CAPTURED_OTHER);
 	bpf_tail_call(skb, &engine_prog, 0);
@@ -72,6 +77,7 @@ static __always_inline int may_redispatch(struct packet *p, struct flow *f)
 		return 0;
 	if (f->state == FLOW_OPENING)
 		return is_syn(p) || f->relayed;
+	/* The flow is closing, so a SYN begins another connection on its ports. */
 	c = is_syn(p) ? bpf_map_lookup_elem(&counters, &key) : 0;
 	return c && c->quiesced;
 }

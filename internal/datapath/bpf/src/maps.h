@@ -245,12 +245,14 @@ struct {
  * /64, which is stored as an address whose lower half is 0. */
 static __always_inline void *lookup_addr_or_prefix(void *map, struct addr *key)
 {
-	__be32 low = key->word[2], lowest = key->word[3];
+	__be32 low = key->word[2];
+	__be32 lowest = key->word[3];
 	void *value = bpf_map_lookup_elem(map, key);
 
 	if (value || !(key->word[0] | key->word[1]))
 		return value;
-	key->word[2] = key->word[3] = 0;
+	key->word[3] = 0;
+	key->word[2] = 0;
 	value = bpf_map_lookup_elem(map, key);
 	key->word[2] = low;
 	key->word[3] = lowest;

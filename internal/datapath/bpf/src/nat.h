@@ -39,6 +39,9 @@ enum nat_flag {
 #define NAT_ENDING (NAT_CLIENT_FIN | NAT_SERVER_FIN | NAT_MAYBE_RESET | NAT_RESET | NAT_REMOVED)
 #define NAT_FINS_ACKED (NAT_CLIENT_FIN_ACKED | NAT_SERVER_FIN_ACKED)
 
+/* The flags that are cleared when another connection begins on an entry's ports. */
+#define NAT_OF_LAST_CONNECTION (~(NAT_REMOVED | NAT_RELAYED))
+
 struct nat_entry {
 	struct bpf_spin_lock lock; /* for changes of flags, so that each is counted once */
 	__u32 flags;
@@ -145,7 +148,10 @@ struct {
 /* Limits, set by the loader. The queues hold a few more than max_queued, for CPUs that push at the same
  * time. Direct flows work without an entry, so they get none beyond max_direct. Entries beyond
  * max_redirected are reserved for flows to this host's own frontends that need another port. */
-const volatile __s32 max_queued = 0, max_direct = 0, max_redirected = 0, max_assured_udp = 0;
+const volatile __s32 max_queued = 0;
+const volatile __s32 max_direct = 0;
+const volatile __s32 max_redirected = 0;
+const volatile __s32 max_assured_udp = 0;
 
 /* How far a FIN's numbers may be from the server's: more than most connections have in flight. */
 #define FIN_WINDOW (1 << 24)
@@ -180,9 +186,13 @@ static __always_inline int is_evictable(__u32 flags)
 	return !(flags & NAT_ASSURED) || is_closed(flags);
 }
 
+/* is_established tells whether a flow counts as load: it is a UDP session or an assured TCP connection, and has
+ * not begun to end. */
 static __always_inline int is_established(__u32 flags)
 {
-	return (flags & NAT_SESSION || (flags & (NAT_UDP | NAT_ASSURED)) == NAT_ASSURED) && !(flags & NAT_ENDING);
+	const int has_begun = flags & NAT_SESSION || (flags & (NAT_UDP | NAT_ASSURED)) == NAT_ASSURED;
+
+	return has_begun && !(flags & NAT_ENDING);
 }
 
 static __always_inline int is_assured_udp(__u32 flags)
@@ -215,9 +225,19 @@ static __always_inline void notify_load_change(struct nat_summary *sum)
 	bpf_ringbuf_output(&load_events, &sum->pad, sizeof(sum->pad), BPF_RB_FORCE_WAKEUP);
 }
 
+/* nat_matches tells whether an entry is that of the flow with an outer tuple. */
 static __always_inline int nat_matches(struct nat_entry *e, struct flow_key *outer)
 {
-	return e && e->client_port == outer->client_port && addr_equal(&e->frontend, &outer->frontend) && !(e->flags & NAT_REMOVED);
+	return e &&
+	       e->client_port == outer->client_port &&
+	       addr_equal(&e->frontend, &outer->frontend) &&
+	       !(e->flags & NAT_REMOVED);
+}
+
+/* is_translated tells whether the inner tuple of a packet's flow differs from the outer one. */
+static __always_inline int is_translated(struct packet *p, struct flow_key *inner)
+{
+	return p->peer_frontend || inner->client_port != p->flow.client_port;
 }
 
 /* nat_lookup returns the entry of a packet's flow, and sets inner to its key. If there is none, inner is
@@ -245,6 +265,14 @@ static __always_inline struct nat_entry *nat_lookup(struct packet *p, struct flo
 	return 0;
 }
 
+/* may_delete tells whether nat_delete may delete an entry. Another processor may have done so already. */
+static __always_inline int may_delete(__u32 flags, int force)
+{
+	if (flags & NAT_REMOVED)
+		return 0;
+	return force || is_evictable(flags);
+}
+
 /* nat_delete deletes an entry; one that is not evictable only by force. It overwrites the key. */
 static __always_inline void nat_delete(struct nat_summary *sum, struct flow_key *key, struct nat_entry *e, int force)
 {
@@ -256,7 +284,7 @@ static __always_inline void nat_delete(struct nat_summary *sum, struct flow_key 
 
 	bpf_spin_lock(&e->lock);
 	old = e->flags;
-	deletes = !(old & NAT_REMOVED) && (force || is_evictable(old));
+	deletes = may_delete(old, force);
 	if (deletes)
 		e->flags = old | NAT_REMOVED;
 	bpf_spin_unlock(&e->lock);
@@ -284,13 +312,18 @@ static __always_inline void nat_apply_action(struct nat_summary *sum, struct flo
 	__s32 *length = action == NAT_QUEUE_RISKY ? &sum->queued[1] : &sum->queued[0];
 
 	if (action != NAT_DELETE) {
-		item.ticket = e->ticket = bpf_get_prandom_u32();
+		const __u32 ticket = bpf_get_prandom_u32();
+
+		e->ticket = ticket;
+		item.ticket = ticket;
+		/* Each queue has its own call, since the kernel calls a map directly only if it is always the same. */
 		if (action == NAT_QUEUE_RISKY ? bpf_map_push_elem(&nat_evict_risky, &item, 0) :
 						bpf_map_push_elem(&nat_evict_safe, &item, 0))
 			return;
 		__sync_fetch_and_add(length, 1);
 		if (*(volatile __s32 *)length <= max_queued)
 			return;
+		/* The queue is too long. From here on, item and e are its oldest item and that item's entry. */
 		if (action == NAT_QUEUE_RISKY ? bpf_map_pop_elem(&nat_evict_risky, &item) :
 						bpf_map_pop_elem(&nat_evict_safe, &item))
 			return;
@@ -317,19 +350,36 @@ static __always_inline int has_conflicting_socket(struct __sk_buff *skb, struct 
 	/* A flood may have evicted the entry of the handshake that this packet completes. */
 	if (state == BPF_TCP_NEW_SYN_RECV)
 		return is_syn(p);
-	return state != BPF_TCP_LISTEN && !(allow_time_wait && state == BPF_TCP_TIME_WAIT);
+	if (state == BPF_TCP_TIME_WAIT)
+		return !allow_time_wait;
+	return state != BPF_TCP_LISTEN;
 }
 
 /* nat_early_drop evicts the entry that has a tuple, or closed and forged flows could take all ports of a
- * client. One that has just had a packet may be about to get its socket, so it is spared while there are
- * tries left. Nothing tells a forged UDP flow from a real one, so the last try evicts any. */
+ * client. */
 static __always_inline void nat_early_drop(struct nat_summary *sum, struct flow_key *inner, int last_try)
 {
 	struct nat_entry *e = bpf_map_lookup_elem(&nat_entries, inner);
 	struct flow_key key = *inner;
 
-	if (e && (last_try || (__s32)(now_ticks() - e->last_seen) > 1))
-		nat_delete(sum, &key, e, last_try && key.protocol == IPPROTO_UDP);
+	if (!e)
+		return;
+	/* A flow that has just had a packet may be about to get its socket, so it is spared while there are
+	 * tries left. */
+	if (!last_try && (__s32)(now_ticks() - e->last_seen) <= 1)
+		return;
+	/* Nothing tells a forged UDP flow from a real one, so the last try evicts even an assured one. */
+	nat_delete(sum, &key, e, last_try && key.protocol == IPPROTO_UDP);
+}
+
+/* nat_is_full tells whether the table has no room for a packet's flow. */
+static __always_inline int nat_is_full(struct nat_summary *sum, struct packet *p, struct flow_key *inner)
+{
+	if (p->peer_frontend)
+		return sum->entries >= max_redirected;
+	/* A flow to this host's own frontend may take the last entries if its tuple is taken, since it then
+	 * needs another port. */
+	return sum->entries >= max_direct && !bpf_map_lookup_elem(&nat_entries, inner);
 }
 
 /* nat_create adds an entry for a new flow. If the inner tuple is taken, it changes the client port to one
@@ -348,14 +398,15 @@ static __always_inline struct nat_entry *nat_create(struct __sk_buff *skb, struc
 	struct nat_entry *e;
 	int err = -EEXIST;
 
-	/* Without a router there is no heartbeat. */
-	entry.since = entry.last_seen = bpf_ktime_get_ns() >> TICK_SHIFT;
+	/* This reads the clock, since without a router there is no heartbeat. */
+	entry.last_seen = bpf_ktime_get_ns() >> TICK_SHIFT;
+	entry.since = entry.last_seen;
 	if (!*port_in_use(sum, inner->frontend_port))
 		*port_in_use(sum, inner->frontend_port) = 1;
-	/* A flow to this host's own frontend that needs another port may take the last entries. */
-	if (p->peer_frontend ? sum->entries >= max_redirected :
-			       sum->entries >= max_direct && !bpf_map_lookup_elem(&nat_entries, inner))
+	if (nat_is_full(sum, p, inner))
 		return 0;
+	/* The client's own port is tried first. For this host's own frontend, a socket with the tuple is the
+	 * flow's own. */
 	if (!p->peer_frontend || !has_conflicting_socket(skb, p, inner, 0))
 		err = bpf_map_update_elem(&nat_entries, inner, &entry, BPF_NOEXIST);
 	if (err == -EEXIST) {
@@ -366,15 +417,19 @@ static __always_inline struct nat_entry *nat_create(struct __sk_buff *skb, struc
 #pragma nounroll
 	for (int try = 0; try < PORT_TRIES && err == -EEXIST; try++) {
 		inner->client_port = bpf_htons(1024 + bpf_get_prandom_u32() % (65536 - 1024));
-		if (has_conflicting_socket(skb, p, inner, try >= PORT_TRIES / 2))
+
+		/* The later tries also take a port from a socket in TIME_WAIT, or from an evictable entry. */
+		const int ports_are_scarce = try >= PORT_TRIES / 2;
+
+		if (has_conflicting_socket(skb, p, inner, ports_are_scarce))
 			continue;
-		if (try >= PORT_TRIES / 2)
+		if (ports_are_scarce)
 			nat_early_drop(sum, inner, try == PORT_TRIES - 1);
 		err = bpf_map_update_elem(&nat_entries, inner, &entry, BPF_NOEXIST);
 	}
 	if (err)
 		return 0;
-	if (p->peer_frontend || inner->client_port != p->flow.client_port) {
+	if (is_translated(p, inner)) {
 		mapping.addr = inner->frontend;
 		mapping.client_port = inner->client_port;
 		if (bpf_map_update_elem(&nat_by_outer, &p->flow, &mapping, BPF_NOEXIST)) { /* another processor was faster */
@@ -410,8 +465,10 @@ static __always_inline void nat_set_waiting(struct nat_summary *sum, struct nat_
 static __always_inline enum nat_action nat_change_flags(struct nat_summary *sum, struct nat_entry *e, __u32 set,
 							__u32 clear)
 {
-	__u32 old = e->flags, new = (old & ~clear) | set;
+	__u32 old = e->flags;
+	__u32 new = (old & ~clear) | set;
 
+	/* Most packets change nothing, and need no lock. */
 	if (new == old)
 		return NAT_KEEP;
 	bpf_spin_lock(&e->lock);
@@ -447,7 +504,8 @@ static __always_inline void nat_track_datagram(struct nat_summary *sum, struct n
 	if (e->requests && sum->assured_udp < max_assured_udp)
 		*set |= NAT_ASSURED;
 	if (flags & NAT_REPLIED && pause >= ending_pause) {
-		e->requests = e->replies = 0;
+		e->replies = 0;
+		e->requests = 0;
 		*clear |= NAT_SESSION;
 	}
 	if (e->requests < SESSION_DATAGRAMS)
@@ -456,17 +514,53 @@ static __always_inline void nat_track_datagram(struct nat_summary *sum, struct n
 		*set |= NAT_SESSION;
 }
 
+/* is_request tells whether a client's segment has enough data to be a request. A frame's padding is too short to
+ * pass for one. */
+static __always_inline int is_request(struct __sk_buff *skb, struct packet *p)
+{
+	return segment_end(p, skb->len - ETH_HLEN) - bpf_ntohl(p->tcp.seq) > MAX_CONTROL_LEN;
+}
+
+/* accepts_offer tells whether a client's ACK acknowledges the SYN-ACK that the server has sent for another
+ * connection on an entry's ports. */
+static __always_inline int accepts_offer(struct packet *p, struct nat_entry *e, __u32 flags)
+{
+	return flags & NAT_OFFERED && bpf_ntohl(p->tcp.ack_seq) == e->offered_seq;
+}
+
+/* is_plausible_fin tells whether the numbers of a client's FIN are near the server's, as far as those are known. */
+static __always_inline int is_plausible_fin(int replied, __u32 ahead, __u32 unacked)
+{
+	if (!replied)
+		return 1;
+	return ahead < FIN_WINDOW && unacked < FIN_WINDOW;
+}
+
+/* is_in_handshake tells whether a client's packet is part of a TCP handshake: the client has acknowledged no
+ * reply yet, or begins another connection on the ports of a closed one. */
+static __always_inline int is_in_handshake(struct packet *p, __u32 flags)
+{
+	if (flags & NAT_UDP)
+		return 0;
+	if (!(flags & NAT_ASSURED))
+		return 1;
+	return is_syn(p) && is_closed(flags);
+}
+
 /* nat_track_client updates an entry from a packet of its client. Blind packets neither assure a connection
  * nor make it evictable (RFC 5961). */
 static __always_inline enum nat_action nat_track_client(struct __sk_buff *skb, struct packet *p,
 							struct nat_summary *sum, struct nat_entry *e)
 {
 	const __u32 flags = e->flags;
+	/* How far the segment is beyond the number that the server expects. */
 	const __u32 ahead = bpf_ntohl(p->tcp.seq) - e->server_ack;
+	/* How much of what the server has sent the segment does not acknowledge. */
 	const __u32 unacked = e->server_seq - bpf_ntohl(p->tcp.ack_seq);
 	const int replied = flags & NAT_REPLIED;
 	const __u32 previous = e->last_seen;
-	__u32 set = 0, clear = 0;
+	__u32 set = 0;
+	__u32 clear = 0;
 
 	nat_refresh(e);
 	if (flags & NAT_UDP) {
@@ -478,34 +572,36 @@ static __always_inline enum nat_action nat_track_client(struct __sk_buff *skb, s
 		 * connection's TIME_WAIT, so the entry stays, and the repeated SYN gets the same port. */
 		if (!ahead && (flags & (NAT_SYN_ACKED | NAT_ASSURED)) == NAT_SYN_ACKED)
 			return NAT_DELETE;
+		/* Only a reset with exactly the expected number is sure to end the connection. */
 		if (replied && !ahead)
 			set = NAT_RESET;
 		else if (!replied || ahead < SEQ_WINDOW)
 			set = NAT_MAYBE_RESET;
-	} else if (p->tcp.ack && !p->tcp.syn && flags & NAT_OFFERED && bpf_ntohl(p->tcp.ack_seq) == e->offered_seq) {
-		e->server_seq = e->offered_seq; /* the client has begun another connection on these ports */
+	} else if (p->tcp.ack && !p->tcp.syn && accepts_offer(p, e, flags)) {
+		/* The client has begun another connection on these ports. */
+		e->server_seq = e->offered_seq;
 		e->server_ack = bpf_ntohl(p->tcp.seq);
 		set = NAT_REPLIED | NAT_SYN_ACKED | NAT_ASSURED;
-		clear = ~(NAT_REMOVED | NAT_RELAYED);
+		clear = NAT_OF_LAST_CONNECTION;
 	} else if (p->tcp.ack && !p->tcp.syn) {
+		/* Only a client that has seen a reply knows what to acknowledge. */
 		if (replied && unacked < SEQ_WINDOW) {
 			set = NAT_ASSURED;
-			/* A frame's padding is too short to pass for a request. */
-			if (ahead < FIN_WINDOW && !(flags & NAT_ENDING) &&
-			    segment_end(p, skb->len - ETH_HLEN) - bpf_ntohl(p->tcp.seq) > MAX_CONTROL_LEN)
+			if (ahead < FIN_WINDOW && !(flags & NAT_ENDING) && is_request(skb, p))
 				nat_set_waiting(sum, e, now_ticks());
 		}
 		if (flags & NAT_SERVER_FIN && !unacked)
 			set |= NAT_SERVER_FIN_ACKED;
-		if (p->tcp.fin && (!replied || (ahead < FIN_WINDOW && unacked < FIN_WINDOW))) {
+		if (p->tcp.fin && is_plausible_fin(replied, ahead, unacked)) {
 			e->client_fin = segment_end(p, received_length(skb, p));
 			set |= NAT_CLIENT_FIN;
 		}
 	}
-	/* Once replies take the tunnel, only a handshake can show that they would get through without it. */
+	/* Once replies take the tunnel, only a handshake can show that they would get through without it. A flag
+	 * that is both cleared and set ends up set. */
 	if (p->reply_mode != REPLY_DIRECT)
 		set |= NAT_RELAYED;
-	if (!(flags & NAT_UDP) && (!(flags & NAT_ASSURED) || (is_syn(p) && is_closed(flags))))
+	if (is_in_handshake(p, flags))
 		clear |= NAT_RELAYED;
 	return nat_change_flags(sum, e, hide_from_verifier(skb, set), hide_from_verifier(skb, clear));
 }
@@ -519,7 +615,9 @@ static __always_inline enum nat_action nat_track_server(struct __sk_buff *skb, s
 	const __u32 end = segment_end(p, skb->len - ETH_HLEN);
 	const __u32 ack = bpf_ntohl(p->tcp.ack_seq);
 	const int replied = flags & NAT_REPLIED;
-	__u32 set = NAT_REPLIED, clear = NAT_RESET | NAT_MAYBE_RESET; /* since the server is still there */
+	__u32 set = NAT_REPLIED;
+	/* An ordinary segment shows that the server has ignored the resets before it. */
+	__u32 clear = NAT_RESET | NAT_MAYBE_RESET;
 	enum nat_action action;
 
 	nat_refresh(e);
@@ -531,25 +629,36 @@ static __always_inline enum nat_action nat_track_server(struct __sk_buff *skb, s
 			set |= NAT_SESSION;
 		clear = 0;
 	} else if (p->tcp.rst) {
+		/* A reset that is far from the server's numbers answers a forged or stray segment. */
 		if (replied && e->server_seq - bpf_ntohl(p->tcp.seq) >= SEQ_WINDOW)
 			return NAT_KEEP;
 		if (!(flags & NAT_ASSURED))
 			return NAT_DELETE;
-		set = replied && bpf_ntohl(p->tcp.seq) == e->server_seq ? NAT_RESET : NAT_MAYBE_RESET;
+		if (replied && bpf_ntohl(p->tcp.seq) == e->server_seq)
+			set = NAT_RESET;
+		else
+			set = NAT_MAYBE_RESET;
 		clear = 0;
 	} else if (p->tcp.syn && replied && end == e->server_seq) {
-		return NAT_KEEP; /* repeated */
+		/* The server repeats its SYN-ACK. */
+		return NAT_KEEP;
 	} else if (p->tcp.syn && !is_evictable(flags)) {
+		/* The entry's connection may still be open, so this SYN-ACK counts only once the client has
+		 * acknowledged it. */
 		e->offered_seq = end;
 		set = NAT_OFFERED;
 		clear = 0;
 	} else if (p->tcp.syn) {
+		/* A new connection begins, whatever was before. */
 		set |= NAT_SYN_ACKED;
-		clear = ~(NAT_REMOVED | NAT_RELAYED); /* a new connection, whatever was before */
+		clear = NAT_OF_LAST_CONNECTION;
 		e->server_seq = end;
 		e->server_ack = ack;
 	} else {
-		if ((flags & (NAT_REPLIED | NAT_ASSURED)) != (NAT_REPLIED | NAT_ASSURED) || (__s32)(end - e->server_seq) > 0) {
+		/* Once the client has confirmed the server's numbers, only new data moves them. */
+		const int is_confirmed = (flags & (NAT_REPLIED | NAT_ASSURED)) == (NAT_REPLIED | NAT_ASSURED);
+
+		if (!is_confirmed || (__s32)(end - e->server_seq) > 0) {
 			e->server_seq = end;
 			nat_set_waiting(sum, e, 0);
 		}
@@ -560,7 +669,16 @@ static __always_inline enum nat_action nat_track_server(struct __sk_buff *skb, s
 			set |= NAT_CLIENT_FIN_ACKED;
 	}
 	action = nat_change_flags(sum, e, hide_from_verifier(skb, set), hide_from_verifier(skb, clear));
-	return p->tcp.syn && is_closed(flags) ? NAT_QUEUE_RISKY : action;
+	/* The entry of a closed connection is in the safe queue. It now has a new one, which an eviction may break. */
+	if (p->tcp.syn && is_closed(flags))
+		return NAT_QUEUE_RISKY;
+	return action;
+}
+
+/* reuses_ports tells whether a packet begins another connection on the ports of an entry's closed one. */
+static __always_inline int reuses_ports(struct packet *p, struct nat_entry *e)
+{
+	return is_syn(p) && is_closed(e->flags);
 }
 
 /* is_served_here tells whether a TCP packet belongs to a connection that this host serves. A SYN does not
@@ -570,10 +688,14 @@ static __always_inline int is_served_here(struct __sk_buff *skb, struct packet *
 	struct flow_key inner;
 	struct nat_entry *e = nat_lookup(p, &inner);
 
-	if (e && e->flags & (NAT_REPLIED | NAT_ASSURED) && !(is_syn(p) && is_closed(e->flags)))
+	if (e && e->flags & (NAT_REPLIED | NAT_ASSURED) && !reuses_ports(p, e))
 		return 1;
-	if (!e && (p->peer_frontend || bpf_map_lookup_elem(&nat_entries, &inner)))
-		return 0; /* a socket with this tuple would be another flow's */
+	/* Without an entry, a socket counts only if the packet would reach it untranslated. It is another flow's
+	 * if the packet is for a peer's frontend, or if another entry has this tuple. */
+	if (!e) {
+		if (p->peer_frontend || bpf_map_lookup_elem(&nat_entries, &inner))
+			return 0;
+	}
 	return has_socket(skb, p, &inner);
 }
 

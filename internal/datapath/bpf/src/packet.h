@@ -141,6 +141,16 @@ static __always_inline int parse_cut_ports(struct __sk_buff *skb, struct packet 
 	return 0;
 }
 
+/* load_header copies a transport header, and returns 0 on success. fixed_off is the header's offset in packets
+ * without options, for which load_words is faster. */
+static __always_inline long load_header(struct __sk_buff *skb, __u32 off, const __u32 fixed_off, void *to,
+					const __u32 len)
+{
+	if (off == fixed_off)
+		return load_words(skb, fixed_off, to, len);
+	return load_bytes(skb, off, to, len);
+}
+
 /* parse_transport reads the header of TCP or UDP, and returns whether there is a whole one. fixed_off is its
  * offset in packets without options. */
 static __always_inline int parse_transport(struct __sk_buff *skb, struct packet *p, __u8 protocol, __u32 off,
@@ -150,8 +160,7 @@ static __always_inline int parse_transport(struct __sk_buff *skb, struct packet 
 
 	p->flow.protocol = protocol;
 	if (protocol == IPPROTO_TCP) {
-		if (off == fixed_off ? load_words(skb, fixed_off, &p->tcp, sizeof(p->tcp)) :
-				       load_bytes(skb, off, &p->tcp, sizeof(p->tcp)))
+		if (load_header(skb, off, fixed_off, &p->tcp, sizeof(p->tcp)))
 			return parse_cut_ports(skb, p, off);
 		p->flow.client_port = p->tcp.source;
 		p->flow.frontend_port = p->tcp.dest;
@@ -159,7 +168,7 @@ static __always_inline int parse_transport(struct __sk_buff *skb, struct packet 
 	}
 	if (protocol != IPPROTO_UDP)
 		return 0;
-	if (off == fixed_off ? load_words(skb, fixed_off, &udp, sizeof(udp)) : load_bytes(skb, off, &udp, sizeof(udp)))
+	if (load_header(skb, off, fixed_off, &udp, sizeof(udp)))
 		return parse_cut_ports(skb, p, off);
 	p->flow.client_port = udp.source;
 	p->flow.frontend_port = udp.dest;
@@ -172,7 +181,9 @@ static __always_inline int parse_quoted_ports(struct __sk_buff *skb, struct pack
 {
 	__be16 ports[2];
 
-	if ((protocol != IPPROTO_TCP && protocol != IPPROTO_UDP) || load_bytes(skb, off, ports, sizeof(ports)))
+	if (protocol != IPPROTO_TCP && protocol != IPPROTO_UDP)
+		return 0;
+	if (load_bytes(skb, off, ports, sizeof(ports)))
 		return 0;
 	p->quote_l4_off = off;
 	p->flow.protocol = protocol;
@@ -377,13 +388,18 @@ struct {
 static __always_inline void track_fragment(struct packet *p)
 {
 	struct frag_key key = {
-		.src = p->flow.client, .dst = p->flow.frontend, .id = p->frag_id,
+		.src = p->flow.client,
+		.dst = p->flow.frontend,
+		.id = p->frag_id,
 		.protocol = p->ipv4 ? p->flow.protocol : 0,
 	};
-	struct first_fragment *first, own = {
+	struct first_fragment own = {
 		.time = bpf_ktime_get_ns(),
-		.src_port = p->flow.client_port, .dst_port = p->flow.frontend_port, .protocol = p->flow.protocol,
+		.src_port = p->flow.client_port,
+		.dst_port = p->flow.frontend_port,
+		.protocol = p->flow.protocol,
 	};
+	struct first_fragment *first;
 
 	if (p->fragment == FRAG_FIRST) {
 		bpf_map_update_elem(&first_fragments, &key, &own, 0);

@@ -24,27 +24,33 @@ static __always_inline int has_new_quic_id(struct __sk_buff *skb, struct packet 
 	__u32 now, tag;
 	__u64 len;
 
-	if (!f->quic || !has_own_header(p) || load_bytes(skb, start, &h, offsetof(typeof(h), id_len) + 1))
+	if (!f->quic || !has_own_header(p))
+		return 0;
+	if (load_bytes(skb, start, &h, offsetof(typeof(h), id_len) + 1))
 		return 0;
 	now = now_ticks();
 	if (f->last_seen != now)
 		f->ids_shown = 0;
+	/* Only a long header says how long its ID is. An empty ID is recorded as 1, which is too short as well,
+	 * since 0 means that the length is unknown. */
 	if (h.first & QUIC_LONG_FORM) {
 		f->id_len = h.id_len ?: 1;
 		return 0;
 	}
+	/* The first load has reached into the second word, which a short ID would not overwrite. */
 	h.id[1] = 0;
 	/* Old verifiers learn the bounds only from a comparison of this very register. */
 	len = (__u64)(f->id_len ?: MIN_ID_LEN) - MIN_ID_LEN;
 	barrier_var(len);
 	if (len > MAX_ID_LEN - MIN_ID_LEN || load_bytes(skb, start + 1, h.id, len + MIN_ID_LEN))
 		return 0;
-	/* The next router has another TUN, and knows no IDs. */
+	/* The tag is a hash of the ID. It also changes when the ID is due for renewal, and with the TUN, since the
+	 * next router has another TUN and knows no IDs. */
 	tag = (tun_ifindex << 16) + (now - f->since) / ID_RENEWAL_TICKS;
 #pragma unroll
 	for (int i = 0; i < MAX_ID_LEN / 4; i++)
 		tag = (tag ^ h.id[i]) * 0x01000193;
-	if (skb->ifindex == tun_ifindex)
+	if (is_from_engine(skb))
 		f->id_tag = tag;
 	if (f->id_tag == tag || f->ids_shown >= MAX_IDS_PER_TICK)
 		return 0;

@@ -91,13 +91,21 @@ static __always_inline __u32 tunnel_mtu(struct peer *to)
 	return to->mtu - (is_ipv4(&node_addr) ? sizeof(struct outer4) : sizeof(struct outer6));
 }
 
+/* wanted_reply_mode returns which replies a peer must send back through the tunnel. */
+static __always_inline enum reply_mode wanted_reply_mode(struct peer *to, int relayed)
+{
+	if (relayed)
+		return REPLY_RELAYED;
+	return to->mode == MODE_TUNNEL_AND_BACK ? REPLY_TUNNEL_AND_BACK : REPLY_DIRECT;
+}
+
 /* gue_encap encapsulates a packet for a peer. It returns 0 on success. */
 static __always_inline long gue_encap(struct __sk_buff *skb, struct packet *p, struct peer *to, int relayed)
 {
 	struct gue gue = {
 		.hlen = GUE_HLEN,
 		.proto = p->ipv4 ? IPPROTO_IPIP : IPPROTO_IPV6,
-		.reply_mode = relayed ? REPLY_RELAYED : to->mode == MODE_TUNNEL_AND_BACK ? REPLY_TUNNEL_AND_BACK : REPLY_DIRECT,
+		.reply_mode = wanted_reply_mode(to, relayed),
 	};
 	/* The source port is a hash of the flow, so that flows spread over ECMP paths and receive queues. */
 	struct udphdr udp = {
@@ -156,8 +164,17 @@ static __always_inline int is_node_addr(struct addr *a)
 /* is_tunnel_packet tells whether a packet is a datagram for this host's end of the tunnels. */
 static __always_inline int is_tunnel_packet(struct packet *p)
 {
-	return p->flow.protocol == IPPROTO_UDP && p->flow.frontend_port == bpf_htons(tunnel_port) && !p->fragment && !p->quote_off &&
+	return p->flow.protocol == IPPROTO_UDP &&
+	       p->flow.frontend_port == bpf_htons(tunnel_port) &&
+	       !p->fragment &&
+	       !p->quote_off &&
 	       is_node_addr(&p->flow.frontend);
+}
+
+/* carries_ip tells whether a GUE header announces an IP packet. */
+static __always_inline int carries_ip(struct gue *gue)
+{
+	return gue->proto == IPPROTO_IPIP || gue->proto == IPPROTO_IPV6;
 }
 
 /* gue_decap validates and removes the outer headers of a packet, and parses the inner ones. It returns the
@@ -186,7 +203,7 @@ static __always_inline struct tunnel_source *gue_decap(struct __sk_buff *skb, st
 	__builtin_memcpy(&cookie, gue.cookie, sizeof(cookie));
 	for (int i = 0; i < MAX_KEYS; i++)
 		cookie_ok |= from->cookies[i] == cookie;
-	if (!cookie_ok || gue.hlen != GUE_HLEN || (gue.proto != IPPROTO_IPIP && gue.proto != IPPROTO_IPV6)) {
+	if (!cookie_ok || gue.hlen != GUE_HLEN || !carries_ip(&gue)) {
 		*verdict = drop(STAT_BAD_COOKIE);
 		return 0;
 	}
@@ -196,9 +213,13 @@ static __always_inline struct tunnel_source *gue_decap(struct __sk_buff *skb, st
 		flags |= BPF_F_ADJ_ROOM_DECAP_L3_IPV4;
 	type = gue.proto == IPPROTO_IPIP ? bpf_htons(ETH_P_IP) : bpf_htons(ETH_P_IPV6);
 	*verdict = TC_ACT_SHOT;
-	if (bpf_skb_adjust_room(skb, -(__s32)outer_len, BPF_ADJ_ROOM_MAC, flags) ||
-	    bpf_skb_store_bytes(skb, offsetof(struct ethhdr, h_proto), &type, sizeof(type), 0) ||
-	    (ce && !bpf_skb_ecn_set_ce(skb)))
+	if (bpf_skb_adjust_room(skb, -(__s32)outer_len, BPF_ADJ_ROOM_MAC, flags))
+		return 0;
+	if (bpf_skb_store_bytes(skb, offsetof(struct ethhdr, h_proto), &type, sizeof(type), 0))
+		return 0;
+	/* Congestion on the tunnel's path is marked in the inner packet. One that cannot take the mark is dropped
+	 * (RFC 6040, section 4.2). */
+	if (ce && !bpf_skb_ecn_set_ce(skb))
 		return 0;
 	if (!parse_packet(skb, p))
 		return 0;
@@ -215,8 +236,10 @@ static __always_inline struct tunnel_source *gue_decap(struct __sk_buff *skb, st
 /* clamp_mss lowers the MSS option of a SYN to what fits an MTU. */
 static __always_inline void clamp_mss(struct __sk_buff *skb, struct packet *p, __u32 mtu)
 {
-	__be16 old, new = bpf_htons(mtu - sizeof(struct tcphdr) - (p->ipv4 ? sizeof(struct iphdr) : sizeof(struct ipv6hdr)));
-	__u32 off = p->l4_off + sizeof(struct tcphdr), end = p->l4_off + p->tcp.doff * 4;
+	__be16 old;
+	__be16 new = bpf_htons(mtu - sizeof(struct tcphdr) - (p->ipv4 ? sizeof(struct iphdr) : sizeof(struct ipv6hdr)));
+	__u32 off = p->l4_off + sizeof(struct tcphdr);
+	const __u32 end = p->l4_off + p->tcp.doff * 4;
 	const __u32 check = ETH_HLEN + p->l4_off + offsetof(struct tcphdr, check);
 	struct { __u8 kind, len; } option;
 
