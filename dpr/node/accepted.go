@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
+	"syscall"
 	"time"
 	"weak"
 
@@ -78,12 +79,17 @@ func watchConn(c net.Conn) watchedConn {
 	return watchedConn{weak.Make(socket), other}
 }
 
-// isClosed reports whether c is closed or was collected. It makes no system call.
+// isClosed reports whether c is closed or was collected.
 func (c watchedConn) isClosed() bool {
 	socket := c.socket.Value()
 	if socket == nil {
 		return c.other == nil || c.other.IsClosed()
 	}
+	return isClosedSocket(socket)
+}
+
+// isClosedSocket reports whether the program has closed a socket. It makes no system call.
+func isClosedSocket(socket syscall.Conn) bool {
 	raw, err := socket.SyscallConn()
 	return err != nil || raw.Control(func(uintptr) {}) != nil
 }

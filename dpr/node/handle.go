@@ -42,11 +42,13 @@ type Node struct {
 	failure  error         // why a required router has ended by itself; read it after ended
 	closeErr error         // from ending the router; read it after ended
 
-	listening     context.Context // done when the node has closed its listeners
-	stopListening context.CancelFunc
-	accepted      connSet
-	servers       serverSet
-	wasShutDown   atomic.Bool
+	listening      context.Context // done when the node has closed its listeners
+	stopListening  context.CancelFunc
+	hadPacketConn  context.Context // done once the node has had a packet connection
+	notePacketConn context.CancelFunc
+	accepted       connSet
+	servers        serverSet
+	wasShutDown    atomic.Bool
 
 	// changing is held while a router opens and while the configuration changes, so that no router misses a
 	// change. It is taken before mu. Anybody may read cfg.
@@ -112,6 +114,7 @@ func start(m machine, cfg Config) (*Node, error) {
 	n.stopped, n.stop = context.WithCancel(context.Background())
 	n.leaving, n.leave = context.WithCancel(n.stopped)
 	n.listening, n.stopListening = context.WithCancel(context.Background())
+	n.hadPacketConn, n.notePacketConn = context.WithCancel(context.Background())
 	n.startInspector()
 	go n.supervise(r, err)
 	return n, nil

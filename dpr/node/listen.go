@@ -1,12 +1,14 @@
 package node
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"net"
 	"slices"
 
 	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/util/cadence"
 )
 
 // A listener accepts a service's connections that this host serves, whichever their entry host is.
@@ -23,28 +25,6 @@ func (l *listener) Accept() (net.Conn, error) { return l.node.accepted.accept(l.
 func (l *listener) Close() error {
 	l.node.removeSocket(l)
 	return l.Listener.Close()
-}
-
-// A packetConn has all methods of a *net.UDPConn, since QUIC libraries look for them.
-type packetConn struct {
-	*net.UDPConn
-	node *Node
-}
-
-func (c *packetConn) Close() error {
-	c.node.removeSocket(c)
-	return c.UDPConn.Close()
-}
-
-// A machinePacketConn is a packetConn on a Machine.
-type machinePacketConn struct {
-	net.PacketConn
-	node *Node
-}
-
-func (c *machinePacketConn) Close() error {
-	c.node.removeSocket(c)
-	return c.PacketConn.Close()
 }
 
 // Listen listens on all ports of a TCP service, at all addresses of this host. It fails where [net.Listen] would, such
@@ -74,8 +54,8 @@ func (n *Node) Listen(service string) (net.Listener, error) {
 	return l, nil
 }
 
-// ListenPacket is Listen for a UDP service. The result has the methods of a [*net.UDPConn]. Closing a
-// service's last one moves its flows to the peers.
+// ListenPacket is Listen for a UDP service. The result is a [*net.UDPConn]. Closing a service's last one moves its
+// flows to the peers; the node notices that within a few hundredths of a second.
 //
 // A reply must leave from the port that its client has dialled, so a service with several ports needs a socket for
 // each: pass these to [Node.AdoptPacket].
@@ -91,15 +71,11 @@ func (n *Node) ListenPacket(service string) (net.PacketConn, error) {
 	if err != nil {
 		return nil, fmt.Errorf("node: service %q: %w", service, err)
 	}
-	var c net.PacketConn = &machinePacketConn{conn, n}
-	if udp, ok := conn.(*net.UDPConn); ok {
-		c = &packetConn{udp, n}
-	}
-	if err := n.addSocket(c, service); err != nil {
-		c.Close()
+	if err := n.addSocket(conn, service); err != nil {
+		conn.Close()
 		return nil, err
 	}
-	return c, nil
+	return conn, nil
 }
 
 // Adopt is Listen for a [*net.TCPListener] that the caller made or inherited, on a port of the service. Accept
@@ -119,17 +95,16 @@ func (n *Node) Adopt(service string, ln net.Listener) (net.Listener, error) {
 	return l, nil
 }
 
-// AdoptPacket is Adopt for a [*net.UDPConn].
+// AdoptPacket is Adopt for a [*net.UDPConn]. The result is conn itself.
 func (n *Node) AdoptPacket(service string, conn net.PacketConn) (net.PacketConn, error) {
 	udp, _ := conn.(*net.UDPConn)
 	if udp == nil || udp.LocalAddr() == nil {
 		return nil, fmt.Errorf("node: service %q: the connection is nil or wrapped (%T): adopt the *net.UDPConn, and wrap the result", service, conn)
 	}
-	c := &packetConn{UDPConn: udp, node: n}
-	if err := n.adoptSocket(c, service, dpr.UDP, udp.LocalAddr().(*net.UDPAddr).Port); err != nil {
+	if err := n.adoptSocket(udp, service, dpr.UDP, udp.LocalAddr().(*net.UDPAddr).Port); err != nil {
 		return nil, err
 	}
-	return c, nil
+	return udp, nil
 }
 
 // findService returns the service with the name, which must have the protocol.
@@ -160,6 +135,7 @@ func (n *Node) adoptSocket(socket io.Closer, name string, proto dpr.Proto, port 
 
 // addSocket records an open socket of a service.
 func (n *Node) addSocket(socket io.Closer, name string) error {
+	n.removeClosedPacketConns() // nobody watches them while the host serves alone
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.leaving.Err() != nil {
@@ -170,10 +146,41 @@ func (n *Node) addSocket(socket io.Closer, name string) error {
 	}
 	n.sockets[socket], n.listened[name] = name, true
 	n.updateServiceLocked(name)
+	if !isListener(socket) {
+		n.notePacketConn()
+	}
 	return nil
 }
 
-// removeSocket forgets a socket that is about to be closed.
+// watchPacketConns notices that the program closes a packet connection, until ctx is done. A wrapper would need no
+// polling, but would hide the *net.UDPConn, without which some servers reply from the wrong address.
+func (n *Node) watchPacketConns(ctx context.Context) {
+	select {
+	case <-n.hadPacketConn.Done():
+	case <-ctx.Done():
+	}
+	for cadence.Sleep(ctx, pollInterval) {
+		n.removeClosedPacketConns()
+	}
+}
+
+func (n *Node) removeClosedPacketConns() {
+	for _, socket := range n.openSockets(isClosedPacketConn) {
+		n.removeSocket(socket)
+	}
+}
+
+func isClosedPacketConn(socket io.Closer) bool {
+	switch c := socket.(type) {
+	case *net.UDPConn:
+		return isClosedSocket(c)
+	case interface{ IsClosed() bool }: // that of a Machine
+		return c.IsClosed()
+	}
+	return false
+}
+
+// removeSocket forgets a socket that is closed, or is about to be.
 func (n *Node) removeSocket(socket io.Closer) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -211,9 +218,26 @@ func (n *Node) openSockets(match func(io.Closer) bool) (list []io.Closer) {
 
 func (n *Node) closeSockets(match func(io.Closer) bool) {
 	for _, socket := range n.openSockets(match) {
-		socket.Close() // fails only if the program closes it, too
+		n.closeSocket(socket)
 	}
 	n.stopListening()
+}
+
+func (n *Node) closeSocket(socket io.Closer) {
+	n.removeSocket(socket)
+	socket.Close() // fails only if the program has closed it, too
+}
+
+// socketsOf returns the open sockets of a service.
+func (n *Node) socketsOf(service string) (list []io.Closer) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for socket, name := range n.sockets {
+		if name == service {
+			list = append(list, socket)
+		}
+	}
+	return list
 }
 
 func (n *Node) hasListeners() bool { return len(n.openSockets(isListener)) > 0 }

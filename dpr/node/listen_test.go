@@ -142,3 +142,17 @@ func TestPeersWithoutReportsAreLogged(t *testing.T) {
 		require.Equal(t, 1, strings.Count(late, `event=peers-unheard peers=[198.18.0.2] open="UDP port 6082, and UDP and TCP port 6080"`), late)
 	})
 }
+
+// Servers look for the type: miekg/dns sets the source of its replies only on a *net.UDPConn.
+func TestAdoptPacketReturnsTheSocket(t *testing.T) {
+	cfg := loopbackConfig()
+	cfg.Services = []node.Service{{Name: "dns", Proto: dpr.UDP}}
+	n := startAlone(t, cfg)
+	socket, err := net.ListenPacket("udp", "127.0.0.1:0")
+	require.NoError(t, err)
+	adopted, err := n.AdoptPacket("dns", socket)
+	require.NoError(t, err)
+	require.Same(t, socket, adopted)
+	require.NoError(t, n.Close())
+	require.ErrorIs(t, socket.Close(), net.ErrClosed, "the node has closed it")
+}

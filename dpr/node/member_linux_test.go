@@ -158,7 +158,8 @@ func TestListenersCloseSeparately(t *testing.T) {
 		require.True(t, healthy("quic"))
 
 		require.NoError(t, errors.Join(tls.Close(), quic.Close()))
-		require.False(t, healthy("tls") || healthy("quic"), "at once")
+		require.False(t, healthy("tls"), "at once")
+		eventually(t, "the node notices that the socket is closed", func() bool { return !healthy("quic") })
 		awaitServer(t, w.client, a.at(tlsPort))
 		require.Equal(t, "a", mustDialOnce(t, w, a.at(tlsPort)))
 		require.NoError(t, servedBy(t, w.client, a.at(port), "b").Close(), "the other service goes on")

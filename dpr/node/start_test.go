@@ -96,7 +96,7 @@ func TestAHostThatServesAloneTakesChanges(t *testing.T) {
 
 	socket, err := n.ListenPacket("dns")
 	require.NoError(t, err)
-	require.Implements(t, (*interface{ SetReadBuffer(int) error })(nil), socket)
+	require.IsType(t, new(net.UDPConn), socket)
 	cfg.ID = "another"
 	require.ErrorContains(t, n.Reconfigure(cfg), "ID cannot change")
 }

@@ -157,6 +157,7 @@ func (n *Node) run(r *router) error {
 		}
 		end(nil)
 	})
+	work.Go(running, func() { n.watchPacketConns(running) })
 	<-running.Done()
 	if panics.Caught(running) != nil {
 		n.setRouter(nil, errPanicked) // the program's calls must not wait for a lock that the panic has left held
