@@ -26,6 +26,10 @@ import (
 // more, so that new clients are refused and try another address, and it asks its peers to end the connections that
 // they serve for it. An unfinished handshake is awaited for two seconds. The packet connections are closed last.
 //
+// A QUIC server is the exception: only it can end its connections, and no peer could continue them. So call
+// [Node.Drain], shut the server down, close its socket, and call Shutdown last. While that socket is open, Shutdown
+// moves none of its flows, and waits until they have been silent for two seconds.
+//
 // Servers under [Node.Serve] close their connections themselves, here and on the peers. Of other servers, a connection
 // is ended once it is idle: its server has sent the last data, and both ends have been silent for two seconds since.
 // So a client that waits for a slow response is spared, unless the server has sent something after the request, such
@@ -44,6 +48,9 @@ func (n *Node) Shutdown(ctx context.Context) error {
 	select {
 	case <-n.ended:
 	case <-ctx.Done():
+		if r, _ := n.running(); r != nil {
+			n.endQUIC(r)
+		}
 		return errors.Join(ctx.Err(), n.Close())
 	}
 	n.closeSockets(isListener)
@@ -78,7 +85,12 @@ func (n *Node) drainRouter(ctx context.Context, r *router) {
 	}
 	n.closeSockets(isListener)
 	// The program's own connections stay with it if a successor takes the router.
-	isServing := func() bool { return !n.hasSuccessor(r) && !n.accepted.endIdle(n.servers.spareBusy) }
+	isServing := func() bool {
+		if n.hasSuccessor(r) {
+			return false
+		}
+		return !n.accepted.endIdle(n.servers.spareBusy) || r.isServingQUIC()
+	}
 	survive := func() bool { return r.connectionsSurvive(n.hasSuccessor(r)) }
 	for survive() && (isServing() || isUDPMoving()) { // new connections would survive, too, so redirecting goes on
 		if !cadence.Sleep(ctx, drainPollInterval) {
@@ -99,6 +111,7 @@ func (n *Node) drainRouter(ctx context.Context, r *router) {
 		if isServing() || !hasLingered && r.hasActiveFlow(isRedirected) {
 			lastNeeded = time.Now()
 		} else if isSettled || roundBegan.Sub(lastNeeded) >= flowIdleLimit { // an unfinished handshake must not hold up the stop
+			n.endQUIC(r)
 			return
 		}
 		took = time.Since(roundBegan)
@@ -106,13 +119,13 @@ func (n *Node) drainRouter(ctx context.Context, r *router) {
 }
 
 // moveUDPFlows reports the UDP servers as gone while they still respond, so that each entry host moves their flows
-// without a pause. It returns a function that reports whether that is still going on.
+// without a pause. It returns a function that reports whether that is still going on. QUIC is left to endQUIC.
 func (n *Node) moveUDPFlows(r *router) (isMoving func() bool) {
-	if r.connectionsSurvive(true) && n.hasSuccessor(r) {
+	if n.isHandingOver(r) {
 		return func() bool { return false }
 	}
 	for _, s := range r.current.Load().Services {
-		if s.Proto == dpr.UDP {
+		if s.Proto == dpr.UDP && !s.QUIC {
 			r.setClosed(s.Name, true)
 		}
 	}
@@ -124,6 +137,42 @@ func (n *Node) moveUDPFlows(r *router) (isMoving func() bool) {
 		})
 	}
 }
+
+// isServingQUIC reports whether a QUIC server of this host may still have a connection in use.
+func (n *router) isServingQUIC() bool {
+	isOpen := make(map[string]bool)
+	for _, s := range n.current.Load().Services {
+		if s.QUIC && n.monitor.IsListening(s.forChecks()) {
+			isOpen[s.Name] = true
+		}
+	}
+	if len(isOpen) == 0 {
+		return false
+	}
+	return n.hasActiveFlow(func(f *dpr.FlowInfo) bool { return isOpen[f.Service] && f.Peer == "" && !f.Unreplied })
+}
+
+// endQUIC closes the node's QUIC sockets while the router can still report that. A client may open its next connection
+// from the same port, and the entry host would otherwise keep sending that flow here.
+func (n *Node) endQUIC(r *router) {
+	if n.isHandingOver(r) {
+		return
+	}
+	for _, s := range r.current.Load().Services {
+		if !s.QUIC {
+			continue
+		}
+		for _, socket := range n.socketsOf(s.Name) {
+			n.closeSocket(socket)
+		}
+		if !r.monitor.IsListening(s.forChecks()) { // a server may have closed a socket of its own since the last check
+			r.setClosed(s.Name, true)
+		}
+	}
+}
+
+// isHandingOver reports whether the next program takes over the router together with its flows.
+func (n *Node) isHandingOver(r *router) bool { return r.connectionsSurvive(true) && n.hasSuccessor(r) }
 
 // hasSuccessor reports whether another program waits for the router, and has a server for one of the services.
 // Neither is enough: the program may have other services, and an init system may hold the socket.

@@ -3,6 +3,7 @@ package node_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -32,10 +33,12 @@ type stopWorld struct {
 	survives bool
 }
 
+const quicStopPort = 4433
+
 // eachStop runs a test on each datapath, with and without pinning.
 func eachStop(t *testing.T, test func(*testing.T, *stopWorld)) {
 	t.Parallel()
-	logtest.Expect(t, logtest.ServerDown, "their entry host is gone") // each test needs only one of the two services
+	logtest.Expect(t, logtest.ServerDown, "their entry host is gone") // each test needs only one of the services
 	for _, name := range []string{"userspace=abc", "userspace=abc unpinned IPv6", "BPF unpinned", "BPF IPv6"} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -47,7 +50,9 @@ func eachStop(t *testing.T, test func(*testing.T, *stopWorld)) {
 					r.Pin = lab.PinDir(t)
 				}
 				cfg := r.config()
-				cfg.Services = append(cfg.Services, node.Service{Name: "echo", Proto: dpr.UDP, Port: port, Policy: r.policy()})
+				cfg.Services = append(cfg.Services,
+					node.Service{Name: "echo", Proto: dpr.UDP, Port: port, Policy: r.policy()},
+					node.Service{Name: "quic", QUIC: true, Port: quicStopPort, Policy: r.policy()})
 				h.open(t, cfg)
 			}
 			test(t, s)
@@ -360,15 +365,7 @@ func TestStopMovesUDPFlows(t *testing.T) {
 	eachStop(t, func(t *testing.T, w *stopWorld) {
 		for _, h := range []*host{w.a, w.b} {
 			socket := callOn(t, h, func() (net.PacketConn, error) { return h.node.ListenPacket("echo") })
-			go func() {
-				for b := make([]byte, 1); ; {
-					_, from, err := socket.ReadFrom(b)
-					if err != nil {
-						return
-					}
-					_, _ = socket.WriteTo([]byte(h.Name()), from)
-				}
-			}()
+			go replyWith(socket, h.Name())
 		}
 		flow, control := w.openUDPFlow(t, w.b.at(port), "a"), w.openUDPFlow(t, w.c.at(port), "b")
 		stopped := make(chan error, 1)
@@ -389,6 +386,45 @@ func TestStopMovesUDPFlows(t *testing.T) {
 		t.Logf("figure of %s: the longest time between two replies was %v, and Shutdown took %v",
 			t.Name(), longest.Round(time.Millisecond), time.Since(began).Round(time.Millisecond))
 	})
+}
+
+// A QUIC flow stays while its socket is open, even if the server has opened that itself. Afterwards it moves.
+func TestStopKeepsQUICFlows(t *testing.T) {
+	for _, owner := range []string{"node", "server"} {
+		t.Run("the socket of the "+owner, func(t *testing.T) {
+			eachStop(t, func(t *testing.T, w *stopWorld) {
+				socket := callOn(t, w.a, func() (net.PacketConn, error) {
+					if owner == "node" {
+						return w.a.node.ListenPacket("quic")
+					}
+					return net.ListenPacket("udp", fmt.Sprint(":", quicStopPort))
+				})
+				go replyWith(socket, "a")
+				flow := w.openUDPFlow(t, w.b.at(quicStopPort), "a")
+				// b's server starts only now, or the client might have been bound to b.
+				go replyWith(callOn(t, w.b, func() (net.PacketConn, error) { return w.b.node.ListenPacket("quic") }), "b")
+
+				stopped := make(chan error, 1)
+				go func() { stopped <- w.a.node.Shutdown(withTimeout(t, limit)) }()
+				for range 30 { // longer than a flow takes to count as idle
+					name, err := askUDP(flow, limit/4)
+					require.NoError(t, err)
+					require.Equal(t, "a", name)
+					time.Sleep(100 * time.Millisecond)
+				}
+				require.Empty(t, stopped)
+
+				if owner == "server" {
+					require.NoError(t, socket.Close())
+				}
+				require.NoError(t, <-stopped)
+				eventually(t, "the flow has moved", func() bool {
+					name, _ := askUDP(flow, period)
+					return name == "b"
+				})
+			})
+		})
+	}
 }
 
 // openUDPFlow returns a flow that the named host serves.
