@@ -85,7 +85,8 @@ func TestDocuments(t *testing.T) {
 			require.NoError(t, err, "%s links to %s", name, m[1])
 			if m[2] != "" {
 				heading := regexp.MustCompile(`(?mi)^#+ ` + strings.ReplaceAll(m[2], "-", `\W+`) + `\??$`)
-				require.True(t, heading.MatchString(read(t, target)), "%s links to %s#%s", name, target, m[2])
+				linked := strings.ReplaceAll(read(t, target), "/", "") // the anchor of HTTP/3 is http3
+				require.True(t, heading.MatchString(linked), "%s links to %s#%s", name, target, m[2])
 			}
 		}
 		for _, place := range []string{"home", "root", "tmp"} {

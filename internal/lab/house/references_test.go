@@ -28,7 +28,7 @@ var notOurs = []string{
 	// Names in Kubernetes.
 	"ExternalIP", "healthCheckNodePort", "hostPort", "loadBalancerIP",
 	// Packages that only the documents' examples import, and a product.
-	"grpc", "netutil", "Socket.IO",
+	"grpc", "http3", "keepalive", "netutil", "Socket.IO",
 	// Variables in examples.
 	"cluster.Table", "cluster.Watch", "conn", "engine", "inFlight", "server",
 }
