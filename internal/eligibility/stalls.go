@@ -78,7 +78,7 @@ func (s *Stalls) Update(tallies map[PathKey]evidence.Tally, now time.Time) map[P
 	maps.DeleteFunc(s.paths, func(key PathKey, _ *comparison) bool {
 		return !isWholeFrontend(key) && s.stageOf(wholeFrontend(key)) == PathStalled
 	})
-	maps.DeleteFunc(s.noisyUntil, func(_ PathKey, until time.Time) bool { return now.After(until) })
+	s.markNoise(now)
 	changes := make(map[PathKey]Change)
 	for key, c := range s.paths {
 		was := c.stage
@@ -109,12 +109,20 @@ func (s *Stalls) add(key PathKey, host string, t evidence.Tally, now time.Time) 
 	}
 }
 
+// markNoise notes the frontends at which diverted handshakes fail. Noise on one path changes the verdicts on the others,
+// so it must be known before any of them is evaluated.
+func (s *Stalls) markNoise(now time.Time) {
+	maps.DeleteFunc(s.noisyUntil, func(_ PathKey, until time.Time) bool { return now.After(until) })
+	for key, c := range s.paths {
+		hasFailedHere := c.Diverted > c.Served+1 // one diverted handshake may still be under way
+		if hasFailedHere {
+			s.noisyUntil[wholeFrontend(key)] = now.Add(noiseTime)
+		}
+	}
+}
+
 // evaluate takes a comparison to its next stage, or ends it. A path without a comparison is trusted.
 func (s *Stalls) evaluate(key PathKey, c *comparison, now time.Time) {
-	hasFailedHere := c.Diverted > c.Served+1 // one diverted handshake may still be under way
-	if hasFailedHere {
-		s.noisyUntil[wholeFrontend(key)] = now.Add(noiseTime)
-	}
 	age := now.Sub(c.since)
 	switch c.stage {
 	case PathTrusted:

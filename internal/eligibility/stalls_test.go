@@ -71,3 +71,23 @@ func TestStalls(t *testing.T) {
 		})
 	}
 }
+
+// Noise on one path counts for the others in the update in which it begins, in whatever order a map yields them.
+func TestNoiseCountsAtOnce(t *testing.T) {
+	other := testPath
+	other.Host = "c"
+	for forged, want := range map[int]StallStage{0: PathStalled, 2: PathInDoubt} {
+		for range 100 {
+			var s Stalls
+			now := time.Unix(0, 0)
+			s.Update(map[PathKey]evidence.Tally{testPath: {Sent: minUnsettled}}, now)
+			now = now.Add(minFailureSpan)
+			s.Update(nil, now)
+			s.Update(map[PathKey]evidence.Tally{
+				testPath: {Sent: minUnsettled, Diverted: minFailures, Served: minFailures},
+				other:    {Diverted: forged},
+			}, now.Add(minComparison))
+			require.Equal(t, want, s.Verdict(testPath), "with %d forged SYNs", forged)
+		}
+	}
+}
