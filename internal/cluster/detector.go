@@ -205,6 +205,22 @@ func (m *Machine) stateOf(p *peer) State {
 	return Suspect
 }
 
+// presumedStateOf adds the verdicts of other hosts to a peer's state. This host's own come later if it is no heir, or
+// if its router has just started.
+func (m *Machine) presumedStateOf(p *peer) State {
+	d := &p.detector
+	mayServeFlows := !d.respondingSince.IsZero() && !d.routerless
+	switch {
+	case !p.isMissing():
+		return p.state
+	case m.isDeclaredDead(p) && !mayServeFlows:
+		return Dead
+	case p.state == Suspect && m.hasOtherStandby(p):
+		return Unreachable
+	}
+	return p.state
+}
+
 // votes counts the hosts that have not left.
 type votes struct {
 	reporting  int // their reports are on time; this host is one of them

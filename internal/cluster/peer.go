@@ -40,6 +40,9 @@ type Peer struct {
 	*reports.Member
 	// State hides Member.State, which says only whether it may get new connections.
 	State State
+	// Presumed is State, unless other hosts have come to a worse verdict that this host's pings do not contradict. It is
+	// for people: only State may decide anything.
+	Presumed State
 	// Reporting says that Member is among the input's Members.
 	Reporting bool
 	// LastReport is when its last report came, here or at the host whose record says so.
@@ -242,6 +245,7 @@ func (m *Machine) exportPeer(p *peer) Peer {
 	return Peer{
 		Member:     p.Member,
 		State:      p.state,
+		Presumed:   m.presumedStateOf(p),
 		Reporting:  p.reporting,
 		LastReport: p.lastReport,
 		HasStandby: hasStandby,

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/inspect/status"
 )
 
 // A story is a simulated world with the default times, and faults that a test chooses. The invariants of
@@ -96,6 +97,54 @@ func TestTimesOfTakeoverAndDeath(t *testing.T) {
 		require.Less(t, died+s.timeUntil(time.Minute, func() bool { return standby.router.held == 0 }), 30*time.Second)
 		require.Equal(t, cluster.Final, standby.router.out.Peer(a.id).Takeover.Phase)
 	}
+}
+
+// shownState returns the word for another host in a host's status, or "" if only its reports decide that.
+func (h *host) shownState(o *host) string {
+	s := status.Status{ID: h.id}
+	s.DescribeCluster(nil, h.router.out, h.router.out.Now)
+	member := h.router.out.Peer(o.id).Member
+	if state := s.StateOf(member); state != member.State.String() {
+		return state
+	}
+	return ""
+}
+
+func TestAllHostsShowATakenOverHostAsMissing(t *testing.T) {
+	s := newStory(t, 8)
+	off := s.hosts[0]
+	stopped := s.hosts[1]
+	s.stopRouter(stopped)
+	s.runFor(10 * time.Second)
+	s.powerOff(off)
+	s.runFor(7 * time.Second)
+	require.NotNil(t, s.standbyOf(off))
+	withoutVerdict := 0
+	for _, h := range s.hosts[2:] {
+		require.Equal(t, status.Unreachable, h.shownState(off), h.id)
+		require.Empty(t, h.shownState(stopped), h.id)
+		if h.stateOf(off) == cluster.Suspect {
+			withoutVerdict++
+		}
+	}
+	require.Equal(t, 3, withoutVerdict, "the hosts that are no heirs")
+}
+
+func TestRestartedRouterShowsADeadHostAsDead(t *testing.T) {
+	s := newStory(t, 8)
+	dead := s.hosts[0]
+	restarted := s.hosts[1]
+	s.stopRouter(restarted)
+	s.powerOff(dead)
+	s.runFor(33 * time.Second)
+	s.startRouter(restarted)
+	s.runFor(7 * time.Second)
+	require.Equal(t, status.Dead, restarted.shownState(dead))
+	require.Less(t, restarted.stateOf(dead), cluster.Dead, "only its own pings may reset clients")
+
+	s.powerOn(dead)
+	s.runFor(6 * time.Second)
+	require.Empty(t, restarted.shownState(dead), "it responds to pings, although no router runs there")
 }
 
 func TestNobodyWaitsForAnUnwillingHeir(t *testing.T) {

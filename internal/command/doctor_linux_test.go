@@ -236,7 +236,7 @@ func TestNoRouterThere(t *testing.T) {
 	said, err := a.call("drain b --socket " + a.socket())
 	require.Error(t, err)
 	require.Equal(t, "carom: "+cure+"\n", said)
-	require.Regexp(t, "b +- +its router is silent; the host itself serves the clients that dial it", a.mustCall("status --socket "+a.socket()))
+	require.Regexp(t, "b +- +its router is silent; if the host is on, it serves the clients that dial it", a.mustCall("status --socket "+a.socket()))
 	for _, f := range a.doctor() {
 		require.Equal(t, f.Peer == "b", f.Level == "bad", f)
 		require.True(t, f.Peer == "" || f.Text == cure, f)

@@ -35,6 +35,12 @@ func (s *Status) DescribeCluster(members []reports.Member, out *cluster.Output, 
 		case p.SyncFailed:
 			s.SyncFailed = append(s.SyncFailed, p.ID)
 		}
+		switch p.Presumed {
+		case cluster.Dead:
+			s.PresumedDead = append(s.PresumedDead, p.ID)
+		case cluster.Unreachable:
+			s.PresumedUnreachable = append(s.PresumedUnreachable, p.ID)
+		}
 	}
 	slices.SortFunc(s.Members, func(a, b reports.Member) int { return cmp.Compare(a.ID, b.ID) })
 	slices.Sort(s.SyncFailed)
@@ -54,7 +60,7 @@ func (s *Status) listTakeovers(out *cluster.Output, now time.Time) (list []Takeo
 	for i := range out.Peers {
 		owner := &out.Peers[i]
 		why := fmt.Sprintf("silent for %v", now.Sub(owner.LastReport).Round(time.Second))
-		if owner.State == cluster.Dead {
+		if owner.Presumed == cluster.Dead {
 			why = "dead: " + why
 		}
 		if t := &owner.Takeover; t.IsAnnounced() {

@@ -67,6 +67,8 @@ type Status struct {
 	// Unreachable lists the hosts that neither report nor respond to pings. Dead lists those that have been
 	// silent for so long that their connections are reset.
 	Unreachable, Dead []string
+	// PresumedUnreachable and PresumedDead also count the verdicts of other hosts, which may come before this host's own.
+	PresumedUnreachable, PresumedDead []string
 	// Takeovers lists the unreachable hosts whose addresses have been taken over.
 	Takeovers []Takeover
 	// NoTakeover says why this host cannot take over although its configuration allows it, as on ipvlan. It
@@ -183,12 +185,12 @@ const (
 	Dead        = "dead"
 )
 
-// StateOf returns a host's state, as this host knows it.
+// StateOf returns a host's state, as this host knows it from its own pings and from its peers.
 func (s *Status) StateOf(m *reports.Member) string {
 	switch {
-	case slices.Contains(s.Dead, m.ID):
+	case slices.Contains(s.PresumedDead, m.ID):
 		return Dead
-	case slices.Contains(s.Unreachable, m.ID):
+	case slices.Contains(s.PresumedUnreachable, m.ID):
 		return Unreachable
 	}
 	return m.State.String()
