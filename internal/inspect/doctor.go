@@ -71,6 +71,7 @@ func (r *run) serveDoctor(w http.ResponseWriter, req *http.Request) {
 			list = append(list, doctor.Finding{Host: r.id, Peer: host, What: "control channel", Level: "bad", Text: reply.err.Error()})
 		}
 	}
+	list = doctor.MergeUnreachable(list)
 	if name := cmp.Or(req.URL.Query().Get("name"), r.extras.Load().DNSName); name != "" {
 		described := make(map[string]doctor.Description)
 		for host, reply := range describeRPC.callAll(ctx, r, struct{}{}) {

@@ -28,6 +28,8 @@ type Finding struct {
 	What  string `json:"what"`
 	Level string `json:"level"`          // ok, note (it works, but could be better), or bad
 	Text  string `json:"text,omitempty"` // what is wrong, and how to fix it
+	// Presence is what the check has shown about the peer itself, if anything.
+	Presence Presence `json:"presence,omitempty"`
 }
 
 // findings are the results of one host.
@@ -38,13 +40,16 @@ type findings struct {
 }
 
 // add adds the result of a check with a peer, "" for none. An empty text means success.
-func (f *findings) add(what, peer, level, text string) {
+func (f *findings) add(what, peer, level, text string) { f.addPresence("", what, peer, level, text) }
+
+// addPresence is add for a check that has shown whether the peer is there.
+func (f *findings) addPresence(presence Presence, what, peer, level, text string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if text == "" {
 		level = "ok"
 	}
-	f.list = append(f.list, Finding{f.host, peer, what, level, text})
+	f.list = append(f.list, Finding{f.host, peer, what, level, text, presence})
 }
 
 // addResult adds the result of a check, from its error.
@@ -91,7 +96,7 @@ func (h *Host) Examine(ctx context.Context, hosts []string) []Finding {
 		if i := slices.IndexFunc(h.Members, func(m reports.Member) bool { return m.ID == id }); i >= 0 {
 			state = h.StateOf(&h.Members[i])
 			if o := slices.IndexFunc(outsiders, func(o reports.IgnoredHost) bool { return o.Addr == h.Members[i].Node.Addr() }); o >= 0 {
-				f.add("reports", id, "bad", fmt.Sprintf("%s ignores %s, which was a member and has not left: %s", h.ID, id, setting.StripPackageNames(outsiders[o].Reason.Error())))
+				f.addPresence(peerIsOn, "reports", id, "bad", fmt.Sprintf("%s ignores %s, which was a member and has not left: %s", h.ID, id, setting.StripPackageNames(outsiders[o].Reason.Error())))
 				continue
 			}
 		}
@@ -105,13 +110,15 @@ func (h *Host) Examine(ctx context.Context, hosts []string) []Finding {
 // examineHealth adds what /healthz says. Broken paths alone are left to examinePaths.
 func (h *Host) examineHealth(f *findings, hasOutsiders bool) {
 	health, err := h.CheckHealth()
+	// Outsiders show that the port is open. They and lost peers have findings that say what to do.
+	knowsWhyAlone := hasOutsiders || len(h.PresumedUnreachable) > 0 || len(h.PresumedDead) > 0
 	fault := ""
 	switch {
 	case err != nil:
 		fault = err.Error()
 	case len(health.unhealthy) > 0 || len(h.SyncFailed) > 0:
 		fault = strings.Join(health.problems(), "; ")
-	case health.isAlone && !hasOutsiders: // with outsiders the port is open, and their note says what to do
+	case health.isAlone && !knowsWhyAlone:
 		f.add("other hosts", "", "note", "this host receives no reports from others: if there are others, "+h.hintForNoPeers())
 	}
 	f.add("health", "", "bad", fault)
@@ -155,11 +162,11 @@ func (h *Host) examinePeer(ctx context.Context, f *findings, id, state string) {
 	hasStandby := slices.ContainsFunc(h.Takeovers, func(t status.Takeover) bool { return t.Host == id }) // which replies to ARP for it
 	switch {
 	case silent && i >= 0 && !hasStandby && h.DropsPackets(ctx, h.Members[i].Node):
-		f.add("reports", id, "bad", fmt.Sprintf("%s is on, but drops packets of %s: run \"carom doctor\" there, since its connection tracking table may be full; or %s",
+		f.addPresence(peerIsOn, "reports", id, "bad", fmt.Sprintf("%s is on, but drops packets of %s: run \"carom doctor\" there, since its connection tracking table may be full; or %s",
 			id, h.ID, h.firewallHint()))
 		return
 	case unreachable:
-		f.add("reports", id, "bad", fmt.Sprintf("%s is unreachable from %s: it is switched off, or cut off from the network; %s", id, h.ID, ForgetHint(id)))
+		f.addPresence(peerIsUnreachable, "reports", id, "bad", describeUnreachable(id, h.ID))
 		return
 	}
 	theirs, running := h.examineChannel(ctx, f, id)
@@ -204,7 +211,7 @@ func (h *Host) examineChannel(ctx context.Context, f *findings, id string) (_ De
 	theirs, err := h.Ask(ctx, id)
 	took := time.Since(sent)
 	if errors.Is(err, ErrNoRouter) {
-		f.add("control channel", id, "bad", err.Error())
+		f.addPresence(peerIsOn, "control channel", id, "bad", err.Error())
 		return Description{}, false
 	}
 	if err != nil {
@@ -218,7 +225,7 @@ func (h *Host) examineChannel(ctx context.Context, f *findings, id string) (_ De
 		f.add("control channel", id, "bad", fmt.Sprintf("%s does not respond to %s: %s", id, h.ID, hint))
 		return Description{}, true
 	}
-	f.add("control channel", id, "ok", "")
+	f.addPresence(peerIsOn, "control channel", id, "ok", "")
 	text := ""
 	if ahead := clockAhead(sent, took, theirs.Time); ahead != 0 {
 		text = fmt.Sprintf("the clock of %s is %v ahead of the clock of %s: synchronize both with a time server", id, ahead.Round(time.Second/10), h.ID)

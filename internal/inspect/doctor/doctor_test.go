@@ -134,7 +134,7 @@ func TestExclusionsAreExamined(t *testing.T) {
 	}}
 	f := &findings{host: "a"}
 	examineExclusions(f, &s)
-	require.Equal(t, []Finding{{"a", "b", "eligibility", "bad", "b gets no new connections of web from a: it is ill"}}, f.list)
+	require.Equal(t, []Finding{{"a", "b", "eligibility", "bad", "b gets no new connections of web from a: it is ill", ""}}, f.list)
 }
 
 func TestRouterThatFellBehindIsNoted(t *testing.T) {

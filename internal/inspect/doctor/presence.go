@@ -1,0 +1,46 @@
+package doctor
+
+import (
+	"fmt"
+	"strings"
+)
+
+// A Presence says whether a peer is there.
+type Presence string
+
+const (
+	peerIsOn          Presence = "on"
+	peerIsUnreachable Presence = "unreachable"
+)
+
+// MergeUnreachable takes the findings of all hosts, and leaves only one about each host that some find unreachable and
+// none finds on. Hosts that are not its heirs may have no verdict yet, and then they suspect firewalls and keys.
+func MergeUnreachable(list []Finding) []Finding {
+	unreachableFrom := make(map[string][]string)
+	isOn := make(map[string]bool)
+	for _, f := range list {
+		switch f.Presence {
+		case peerIsOn:
+			isOn[f.Peer] = true
+		case peerIsUnreachable:
+			unreachableFrom[f.Peer] = append(unreachableFrom[f.Peer], f.Host)
+		}
+	}
+
+	merged := make([]Finding, 0, len(list))
+	for _, f := range list {
+		from := unreachableFrom[f.Peer]
+		switch {
+		case len(from) == 0, isOn[f.Peer]:
+			merged = append(merged, f)
+		case f.Presence == peerIsUnreachable && f.Host == from[0]:
+			f.Text = describeUnreachable(f.Peer, from...)
+			merged = append(merged, f)
+		}
+	}
+	return merged
+}
+
+func describeUnreachable(id string, from ...string) string {
+	return fmt.Sprintf("%s is unreachable from %s: it is switched off, or cut off from the network; %s", id, strings.Join(from, ", "), ForgetHint(id))
+}
