@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -94,7 +95,11 @@ func fillPools(s *site) {
 		grow(10)
 		return "", strings.Contains(h3.router.Output(), "event=server-ejected")
 	})
-	h1.awaitEjection("h3", eligibility.TooQuick)
+	await(s.t, "h1 ejects h3", func() (string, bool) {
+		grow(10) // a guess ends soon after the last client that it is based on
+		status := h1.readStatus()
+		return fmt.Sprint(status.Exclusions), slices.Contains(status.listExcluded(eligibility.TooQuick), "h3")
+	})
 	await(s.t, "only a trial fails", func() (string, bool) { return "", grow(100) <= 1 })
 }
 
