@@ -52,7 +52,7 @@ func ExampleNode_Wait() {
 	defer stop()
 	n, err := node.Start(node.Config{
 		Keys:          []string{os.Getenv("CLUSTER_KEY")},
-		Services:      []node.Service{{Name: "web", Port: 80}, {Name: "game", Port: 7000, PortEnd: 7099}},
+		Services:      []node.Service{{Name: "web", Port: 80}, {Name: "game", Port: 7000, MorePorts: []node.PortRange{{First: 7001, Last: 7099}}}},
 		Peers:         []string{"www.example.org"},
 		RequireRouter: true,
 	})

@@ -64,7 +64,7 @@ func (n *Node) ListenPacket(service string) (net.PacketConn, error) {
 	if err != nil {
 		return nil, err
 	}
-	if s.PortEnd > s.Port || len(s.MorePorts) > 0 {
+	if len(s.MorePorts) > 0 {
 		return nil, fmt.Errorf("node: service %q has several ports: open a socket for each, and pass it to AdoptPacket", service)
 	}
 	conn, err := n.machine.ListenPacket(s.Port)

@@ -46,7 +46,7 @@ func TestListenWithoutARouter(t *testing.T) {
 	port := freePort(t)
 	m, err := node.Start(node.Config{
 		Addr:     netip.MustParseAddr("127.0.0.1"),
-		Services: []node.Service{{Name: "web", Port: port, PortEnd: port}},
+		Services: []node.Service{{Name: "web", Port: port}},
 		Peers:    []string{"198.18.0.2"},
 		Keys:     []string{"00112233445566778899aabbccddeeff"},
 		NoPin:    true,

@@ -12,14 +12,37 @@ import (
 // flow that a peer redirects.
 const maxRanges = reports.MaxServices
 
-// Ports returns all ports of the service, beginning with Port. Each Last is set.
+// Ports returns all ports of the service, beginning with Port. Each Last is set. If the first of MorePorts directly
+// follows Port, the two are one range.
 func (s *Service) Ports() []PortRange {
-	list := append([]PortRange{{s.Port, s.PortEnd}}, s.MorePorts...)
-	for i := range list {
-		list[i].Last = max(list[i].First, list[i].Last)
+	list := []PortRange{{s.Port, s.Port}}
+	for i, r := range s.MorePorts {
+		if i == 0 && int(r.First) == int(s.Port)+1 {
+			list[0].Last = r.withLast().Last
+			continue
+		}
+		list = append(list, r.withLast())
 	}
 	return list
 }
+
+// SetPorts sets Port and MorePorts from a list of all ports, such as [Service.Ports] returns.
+func (s *Service) SetPorts(all ...PortRange) {
+	s.Port = 0
+	s.MorePorts = nil
+	if len(all) == 0 {
+		return
+	}
+	s.Port = all[0].First
+	isOnePort := all[0].Last == 0 || all[0].Last == s.Port
+	if !isOnePort {
+		s.MorePorts = []PortRange{{s.Port + 1, all[0].Last}}
+	}
+	s.MorePorts = append(s.MorePorts, all[1:]...)
+}
+
+// withLast returns the range with its Last set.
+func (r PortRange) withLast() PortRange { return PortRange{r.First, max(r.First, r.Last)} }
 
 // hasPort reports whether the port is one of the service's.
 func (s *Service) hasPort(port uint16) bool {
@@ -47,14 +70,15 @@ func findOverlap(a, b *Service) uint16 {
 }
 
 func (s *Service) validateMorePorts() error {
-	all := s.Ports()
+	earlier := []PortRange{{s.Port, s.Port}}
 	for i, r := range s.MorePorts {
 		if r.First == 0 || r.Last != 0 && r.Last < r.First {
 			return setting.Errorf(setting.Item("MorePorts", i), "is %d to %d: give a port, or the first and the last of a range", r.First, r.Last)
 		}
-		if port := findSharedPort(all[:i+1], all[i+1]); port != 0 {
+		if port := findSharedPort(earlier, r.withLast()); port != 0 {
 			return setting.Errorf(setting.Item("MorePorts", i), "has port %d a second time: remove one", port)
 		}
+		earlier = append(earlier, r.withLast())
 	}
 	return nil
 }

@@ -94,7 +94,7 @@ func newTestNode(t *testing.T, network *dprtest.Network, name string, number, ho
 	c.cfg = node.Config{
 		ID:       name,
 		Addr:     c.addrs[0],
-		Services: []node.Service{{Name: "web", Port: 80, PortEnd: 81, Addrs: c.addrs[:1]}},
+		Services: []node.Service{{Name: "web", Port: 80, MorePorts: []node.PortRange{{First: 81}}, Addrs: c.addrs[:1]}},
 		Keys:     []string{"00112233445566778899aabbccddeeff"},
 		Period:   testNodePeriod,
 		MaxFlows: 4096,
@@ -294,9 +294,9 @@ func TestReconfigureKeepsConnections(t *testing.T) {
 		change  func(c *testNode)
 		removed bool // port 80 is removed
 	}{
-		"port moves":          {func(c *testNode) { c.cfg.Services[0].Port, c.cfg.Services[0].PortEnd = 443, 0 }, true},
-		"range shrinks":       {func(c *testNode) { c.cfg.Services[0].Port = 81 }, true},
-		"range grows":         {func(c *testNode) { c.cfg.Services[0].PortEnd = 82 }, false},
+		"port moves":          {func(c *testNode) { c.cfg.Services[0].SetPorts(node.PortRange{First: 443}) }, true},
+		"range shrinks":       {func(c *testNode) { c.cfg.Services[0].SetPorts(node.PortRange{First: 81}) }, true},
+		"range grows":         {func(c *testNode) { c.cfg.Services[0].SetPorts(node.PortRange{First: 80, Last: 82}) }, false},
 		"addresses change":    {func(c *testNode) { c.cfg.Services[0].Addrs = c.addrs[1:] }, true},
 		"addresses come":      {func(c *testNode) { c.cfg.Services[0].Addrs = c.addrs[:] }, false},
 		"service goes":        {func(c *testNode) { c.cfg.Services = []node.Service{{Name: "other", Port: 443, Addrs: c.addrs[:1]}} }, true},

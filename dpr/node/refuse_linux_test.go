@@ -45,7 +45,7 @@ func TestOpenRefuses(t *testing.T) {
 		{"long ID", func(c *node.Config) { c.ID = strings.Repeat("x", 65) }, []string{"ID", "1 to 64"}},
 		{"service without a name", svc(func(s *node.Service) { s.Name = "" }), []string{"Services[0]", "Name", "give"}},
 		{"service without a port", svc(func(s *node.Service) { s.Port = 0 }), []string{"Services[0].Port", "give"}},
-		{"range that ends early", svc(func(s *node.Service) { s.PortEnd = 79 }), []string{"Services[0].PortEnd 79", "port 80"}},
+		{"range that ends early", svc(func(s *node.Service) { s.SetPorts(node.PortRange{First: 80, Last: 79}) }), []string{"Services[0].MorePorts[0]", "81 to 79"}},
 		{"protocol", svc(func(s *node.Service) { s.Proto = 1 }), []string{"Services[0].Proto", "TCP", "UDP"}},
 		{"foreign address of a service", svc(func(s *node.Service) { s.Addrs = []netip.Addr{foreign} }), []string{"192.0.2.1", "set interfaces"}},
 		{"group as address of a service", svc(func(s *node.Service) { s.Addrs = []netip.Addr{netip.MustParseAddr("224.0.0.1")} }),
@@ -55,10 +55,10 @@ func TestOpenRefuses(t *testing.T) {
 			c.Services = append(c.Services, node.Service{Name: service, Port: 81})
 		}, []string{"web", "twice"}},
 		{"two services on one port", func(c *node.Config) {
-			c.Services = append(c.Services, node.Service{Name: "more", Port: 70, PortEnd: 90})
+			c.Services = append(c.Services, node.Service{Name: "more", Port: 70, MorePorts: []node.PortRange{{First: 71, Last: 90}}})
 		}, []string{"web", "Services[1].Port 80", "give"}},
 		{"service on the tunnel's port", func(c *node.Config) {
-			c.Services[0] = node.Service{Name: "dns", Proto: dpr.UDP, Port: 6000, PortEnd: 6100}
+			c.Services[0] = node.Service{Name: "dns", Proto: dpr.UDP, Port: 6000, MorePorts: []node.PortRange{{First: 6001, Last: 6100}}}
 		}, []string{"Services[0].Port", "tunnel_port", "6080"}},
 		{"one port for two", func(c *node.Config) { c.TunnelPort, c.ReportPort = 7, 7 }, []string{"TunnelPort", "report_port", "give"}},
 		{"tunnel port taken", func(c *node.Config) { c.TunnelPort = 7000 }, []string{"TunnelPort 7000", "10.1.0.1", "another process", "choose"}},

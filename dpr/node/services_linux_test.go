@@ -148,8 +148,8 @@ func TestSeveralServices(t *testing.T) {
 			cfg := h.role("").config()
 			cfg.Services = []node.Service{
 				{Name: service, Port: port, Policy: policies.Stay{}},
-				{Name: "range", Port: 8000, PortEnd: 8003, MorePorts: []node.PortRange{{First: 443}}, Policy: sendTo("b")},
-				{Name: "datagrams", Proto: dpr.UDP, Port: 5000, PortEnd: 5003, Policy: sendTo("b")},
+				{Name: "range", Port: 8000, MorePorts: []node.PortRange{{First: 8001, Last: 8003}, {First: 443}}, Policy: sendTo("b")},
+				{Name: "datagrams", Proto: dpr.UDP, Port: 5000, MorePorts: []node.PortRange{{First: 5001, Last: 5003}}, Policy: sendTo("b")},
 			}
 			h.open(t, cfg)
 		}

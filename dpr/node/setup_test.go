@@ -70,7 +70,7 @@ func TestSubtractPortsAtTheEnds(t *testing.T) {
 func TestEndpointsOfFormerServices(t *testing.T) {
 	own := netip.MustParseAddr("10.0.0.1")
 	web := func(port, end uint16, addrs ...netip.Addr) Service {
-		return Service{Name: "web", Proto: dpr.TCP, Port: port, PortEnd: end, Addrs: addrs}
+		return Service{Name: "web", Proto: dpr.TCP, Port: port, MorePorts: []PortRange{{port + 1, end}}, Addrs: addrs}
 	}
 	s := &setup{Config: Config{Services: []Service{web(85, 95, own)}}, formerServices: []Service{web(80, 90, own), web(88, 99, own)}}
 	require.Equal(t, []dpr.Service{

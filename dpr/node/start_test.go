@@ -46,7 +46,7 @@ func TestStartRefusesMistakes(t *testing.T) {
 		"MaxFlows":           func(c *node.Config) { c.MaxFlows = -1 },
 		"TUN":                func(c *node.Config) { c.TUN = (*nilTUN)(nil) },
 		"Services[0].Policy": func(c *node.Config) { c.Services[0].Policy = (*policies.Maglev)(nil) },
-		"Services[0].Port":   func(c *node.Config) { c.Services[0].PortEnd = 80 },
+		"Services[0].Port":   func(c *node.Config) { c.Services[0].MorePorts = []node.PortRange{{First: 80}} },
 	}
 	if runtime.GOOS == "linux" {
 		mistakes["Interface"] = func(c *node.Config) {

@@ -15,7 +15,7 @@ import (
 
 // suppressResets calls node.SuppressResets on the host, for a range of ports that begins with the service's.
 func (h *host) suppressResets(t *testing.T, limit time.Duration) {
-	cfg := node.Config{Services: []node.Service{{Port: port, PortEnd: port + 1}}}
+	cfg := node.Config{Services: []node.Service{{Port: port, MorePorts: []node.PortRange{{First: port + 1}}}}}
 	require.NoError(t, h.Do(func() error { return node.SuppressResets(cfg, limit) }))
 }
 

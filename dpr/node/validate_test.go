@@ -85,7 +85,7 @@ func TestLimitsOfServices(t *testing.T) {
 	}, []byte{reports.MaxFrontends}, reports.MaxFrontends+1)
 	requireRange(t, "Name", func(c *Config, s string) { c.Services[0].Name = s }, []string{letters(63)}, "", letters(64), "\xff", "a\n")
 	requireRange(t, "Proto", func(c *Config, p dpr.Proto) { c.Services[0].Proto = p }, []dpr.Proto{dpr.TCP, dpr.UDP}, 1)
-	requireRange(t, "PortEnd", func(c *Config, p uint16) { c.Services[0].PortEnd = p }, []uint16{80, 81}, 79)
+	requireRange(t, "MorePorts[0]", func(c *Config, p uint16) { c.Services[0].SetPorts(PortRange{80, p}) }, []uint16{80, 81}, 79)
 	requireRange(t, "Weight", func(c *Config, n int) { c.Services[0].Weight = new(n) }, []int{0, 65535}, -1, 65536)
 	requireRange(t, "Addrs[0]", func(c *Config, a netip.Addr) { c.Services[0].Addrs = []netip.Addr{a} }, ips("2001:db8::1"), netip.Addr{})
 	other := ips("192.0.2.7")
@@ -95,12 +95,12 @@ func TestLimitsOfServices(t *testing.T) {
 		{Name: "TCP on a UDP port", Port: 53},
 		{Name: "UDP on a TCP port", Proto: dpr.UDP, Port: 80},
 		{Name: "UDP at another address", Proto: dpr.UDP, Port: 53, Addrs: other},
-		{Name: "TCP at another address", Port: 79, PortEnd: 80, Addrs: other},
+		{Name: "TCP at another address", Port: 79, MorePorts: []PortRange{{First: 80}}, Addrs: other},
 		{Name: "a lower UDP port", Proto: dpr.UDP, Port: 52},
 	}, []Service{
 		{Name: "web", Port: 81},
 		{Name: "no port"},
-		{Name: "TCP at the same address", Port: 79, PortEnd: 80},
+		{Name: "TCP at the same address", Port: 79, MorePorts: []PortRange{{First: 80}}},
 		{Name: "UDP at the same address", Proto: dpr.UDP, Port: 53},
 		{Name: "the port of reports", Proto: dpr.UDP, Port: defaultReportPort},
 	}...)

@@ -295,12 +295,13 @@ func (b routedService) service() node.Service {
 	} else if b.pods > 0 {
 		check = func(context.Context) error { return nil }
 	}
-	return node.Service{
-		Name: b.name, Proto: b.proto, Port: b.ports[0].First, PortEnd: b.ports[0].Last, MorePorts: b.ports[1:],
-		Addrs: b.addrs, Weight: &weight, Persistence: b.persistence,
+	service := node.Service{
+		Name: b.name, Proto: b.proto, Addrs: b.addrs, Weight: &weight, Persistence: b.persistence,
 		BalancePeers: true, // a node's address may hide pods, and they mean the Service
 		Check:        func(netip.AddrPort) health.Check { return check }, CheckSchedule: health.Schedule{Rise: 1},
 	}
+	service.SetPorts(b.ports...)
+	return service
 }
 
 // close is called when the router has ended. If no other is going to start on this node, it removes what the router

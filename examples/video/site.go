@@ -94,11 +94,13 @@ var clusterKey = fmt.Sprintf("%x", rand.Text())
 
 // config returns the configuration of the site's node.
 func (s *site) config(addr netip.Addr, key string) node.Config {
+	films := node.Service{Name: service, Policy: policy()}
+	films.SetPorts(node.PortRange{First: firstPort, Last: uint16(firstPort + s.filmCount - 1)})
 	return node.Config{
 		ID: s.id, Addr: addr, Peers: reportAddrs(), Period: period, Handler: http.HandlerFunc(s.serveRPC),
 		Keys:     []string{key},
 		Logger:   slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError})),
-		Services: []node.Service{{Name: service, Port: firstPort, PortEnd: uint16(firstPort + s.filmCount - 1), Policy: policy()}},
+		Services: []node.Service{films},
 	}
 }
 

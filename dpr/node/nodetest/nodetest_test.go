@@ -264,7 +264,7 @@ func TestServicesThatAreAddedLater(t *testing.T) {
 		for i := range 2 {
 			cfg := c.Config(i)
 			cfg.Services = []node.Service{
-				{Name: "web", Port: 80, PortEnd: 81, MorePorts: []node.PortRange{{First: 443}}},
+				{Name: "web", Port: 80, MorePorts: []node.PortRange{{First: 81}, {First: 443}}},
 				{Name: "dns", Port: 53, Proto: dpr.UDP},
 			}
 			require.NoError(t, c.Node(i).Reconfigure(cfg))

@@ -53,7 +53,7 @@ func (e *locatedError) Unwrap() error { return e.err }
 
 // irregularKeys has the keys that are not just their fields' names in snake case.
 var irregularKeys = map[string]string{
-	"Proto": "protocol", "PortEnd": "port", "NoTakeover": "takeover", "ForwardingMode": "path",
+	"Proto": "protocol", "NoTakeover": "takeover", "ForwardingMode": "path",
 }
 
 // keyOf converts a path in Go, such as Services[0].Proto, to that in the file.

@@ -263,7 +263,7 @@ func readPorts(f *section, service *node.Service) {
 		return r, err
 	})
 	if len(all) > 0 {
-		service.Port, service.PortEnd, service.MorePorts = all[0].First, all[0].Last, append(service.MorePorts, all[1:]...)
+		service.SetPorts(all...)
 	}
 }
 

@@ -33,8 +33,8 @@ func TestExampleFile(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, netip.MustParseAddr("192.0.2.11"), s.Addr)
 	require.Equal(t, []node.Service{
-		{Name: "web", Port: 80, PortEnd: 80},
-		{Name: "game", Proto: dpr.UDP, Port: 27015, PortEnd: 27030, Persistence: 5 * time.Minute},
+		{Name: "web", Port: 80},
+		{Name: "game", Proto: dpr.UDP, Port: 27015, MorePorts: []node.PortRange{{First: 27016, Last: 27030}}, Persistence: 5 * time.Minute},
 	}, s.Services)
 
 	full := regexp.MustCompile(`(?m)^( *)#((?:  +(?:- )?)?[a-z_]+:(?: |$)|- ")`).ReplaceAllString(string(text), "$1$2")
@@ -82,10 +82,10 @@ pin: /sys/fs/bpf/x
 	require.Equal(t, node.Config{
 		ID: "x", Addr: netip.MustParseAddr("2001:db8::1"), Interfaces: []string{"eth7"}, Weight: new(5), MaxFlows: 10, Pin: "/sys/fs/bpf/x",
 		Services: []node.Service{
-			{Name: "a", Port: 1, PortEnd: 1, Weight: new(0), Addrs: []netip.Addr{netip.MustParseAddr("192.0.2.1")},
+			{Name: "a", Port: 1, Weight: new(0), Addrs: []netip.Addr{netip.MustParseAddr("192.0.2.1")},
 				Policy: policies.LeastConnections{Gain: 4}},
-			{Name: "b", Port: 8000, PortEnd: 8010, Addrs: []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")},
-				MorePorts: []node.PortRange{{First: 443, Last: 443}}},
+			{Name: "b", Port: 8000, Addrs: []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")},
+				MorePorts: []node.PortRange{{First: 8001, Last: 8010}, {First: 443, Last: 443}}},
 		},
 		Peers:         []string{"2001:db8::ff"},
 		RequireRouter: true,
@@ -287,7 +287,7 @@ func TestBadSettings(t *testing.T) {
 			require.ErrorContains(t, err, tt.remedy)
 			require.NotContains(t, err.Error(), "horse", "secrets are not repeated")
 			require.NotContains(t, err.Error(), "\n", "one mistake, one line")
-			require.NotRegexp(t, `\b(node|dpr|loadinfo): |\b(ID|Addrs?|Services|Report|Keys|Period|Port|PortEnd|Name|Proto|Timeouts|[A-Z][a-z]+[A-Z]\w+)\b`,
+			require.NotRegexp(t, `\b(node|dpr|loadinfo): |\b(ID|Addrs?|Services|Report|Keys|Period|Port|Name|Proto|Timeouts|[A-Z][a-z]+[A-Z]\w+)\b`,
 				err.Error(), "the file's words, not Go's")
 		})
 	}

@@ -66,7 +66,7 @@ func (r *routerRole) config() (node.Config, error) {
 		ID:   r.ID,
 		Addr: r.Addr,
 		Services: []node.Service{
-			{Name: "tcp", Port: httpPort, PortEnd: bulkPort, Addrs: r.Frontends, Policy: policy},
+			{Name: "tcp", Port: httpPort, MorePorts: []node.PortRange{{First: bulkPort}}, Addrs: r.Frontends, Policy: policy},
 			{Name: "udp", Proto: dpr.UDP, Port: udpPort, Addrs: r.Frontends, Policy: policy},
 		},
 		Keys:   []string{clusterKey},
