@@ -41,7 +41,7 @@ func (c Config) Validate() error {
 	if err := c.validate(); err != nil {
 		return err
 	}
-	return validateServices(c.Services)
+	return validateServices(withDefaults(c.Services))
 }
 
 // WithDefaults returns the timeouts with their zero fields filled in.

@@ -545,7 +545,7 @@ func TestConfigErrors(t *testing.T) {
 		"Timeouts.Closing is -1s":   {Timeouts: dpr.Timeouts{Closing: -time.Second}},
 		"ErrorsPerSecond is -1":     {ErrorsPerSecond: -1},
 		"Name is empty":             {Services: []dpr.Service{{Proto: dpr.TCP, Port: 1, Addrs: addr}}},
-		"Proto is 0":                {Services: []dpr.Service{{Name: "a", Port: 1, Addrs: addr}}},
+		"Proto is 1":                {Services: []dpr.Service{{Name: "a", Proto: 1, Port: 1, Addrs: addr}}},
 		"Port is 0":                 {Services: []dpr.Service{{Name: "a", Proto: dpr.TCP, Addrs: addr}}},
 		"PortEnd 2 is less than":    {Services: []dpr.Service{{Name: "a", Proto: dpr.TCP, Port: 3, PortEnd: 2, Addrs: addr}}},
 		"Addrs is empty":            {Services: []dpr.Service{{Name: "a", Proto: dpr.TCP, Port: 3}}},

@@ -17,7 +17,7 @@ import (
 // peers come and go.
 func ExampleEngine() {
 	here := netip.MustParseAddr("192.0.2.1")
-	www := dpr.Service{Name: "www", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{here}, Policy: policies.PowerOfD{}}
+	www := dpr.Service{Name: "www", Port: 80, Addrs: []netip.Addr{here}, Policy: policies.PowerOfD{}}
 	engine, err := dpr.New(dpr.Config{Services: []dpr.Service{www}})
 	if err != nil {
 		panic(err)
@@ -50,7 +50,7 @@ func ExampleEngine() {
 	judge(1001, 80, dprtest.ACK) // a flow stays on its first host
 
 	// A second service is added; it has no snapshot yet.
-	smtp := dpr.Service{Name: "smtp", Proto: dpr.TCP, Port: 25, Addrs: []netip.Addr{here}}
+	smtp := dpr.Service{Name: "smtp", Port: 25, Addrs: []netip.Addr{here}}
 	if err := engine.SetServices([]dpr.Service{www, smtp}); err != nil {
 		panic(err)
 	}
@@ -79,7 +79,7 @@ func ExampleEngine() {
 func ExampleRouter() {
 	here := netip.MustParseAddrPort("192.0.2.1:80")
 	engine, err := dpr.New(dpr.Config{
-		Services: []dpr.Service{{Name: "www", Proto: dpr.TCP, Port: 80, Addrs: []netip.Addr{here.Addr()}, Policy: policies.PowerOfD{}}},
+		Services: []dpr.Service{{Name: "www", Port: 80, Addrs: []netip.Addr{here.Addr()}, Policy: policies.PowerOfD{}}},
 		Mode:     dpr.Tunnel,
 	})
 	if err != nil {

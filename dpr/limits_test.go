@@ -31,16 +31,18 @@ func TestLimitsOfConfig(t *testing.T) {
 		cfg   dpr.Config
 		valid bool
 	}{
-		"most flows":          {dpr.Config{MaxFlows: flowtable.MaxFlows}, true},
-		"longest timeout":     {dpr.Config{Timeouts: dpr.Timeouts{UDP: week}}, true},
-		"longer timeout":      {dpr.Config{Timeouts: dpr.Timeouts{UDP: week + 1}}, false},
-		"a range of one port": {with(dpr.Service{Name: "web", Proto: dpr.TCP, Port: 80, PortEnd: 80, Addrs: web.Addrs}), true},
-		"TCP and UDP":         {with(web, dpr.Service{Name: "quic", Proto: dpr.UDP, Port: 80, Addrs: web.Addrs}), true},
-		"a list of ports":     {with(web, former, service("web", 82, own)), true},
-		"a port twice":        {with(web, former, web), false},
-		"a zone":              {with(service("web", 80, own6.WithZone("eth0"))), false},
-		"multicast":           {with(service("web", 80, netip.IPv6LinkLocalAllNodes())), false},
-		"any address":         {with(service("web", 80, netip.IPv4Unspecified())), false},
+		"most flows":            {dpr.Config{MaxFlows: flowtable.MaxFlows}, true},
+		"longest timeout":       {dpr.Config{Timeouts: dpr.Timeouts{UDP: week}}, true},
+		"longer timeout":        {dpr.Config{Timeouts: dpr.Timeouts{UDP: week + 1}}, false},
+		"a range of one port":   {with(dpr.Service{Name: "web", Proto: dpr.TCP, Port: 80, PortEnd: 80, Addrs: web.Addrs}), true},
+		"TCP and UDP":           {with(web, dpr.Service{Name: "quic", Proto: dpr.UDP, Port: 80, Addrs: web.Addrs}), true},
+		"the zero Proto is TCP": {with(web, dpr.Service{Name: "other", Port: 80, Addrs: web.Addrs}), false},
+		"and so it joins TCP":   {with(web, dpr.Service{Name: "web", Port: 81, Addrs: web.Addrs}), true},
+		"a list of ports":       {with(web, former, service("web", 82, own)), true},
+		"a port twice":          {with(web, former, web), false},
+		"a zone":                {with(service("web", 80, own6.WithZone("eth0"))), false},
+		"multicast":             {with(service("web", 80, netip.IPv6LinkLocalAllNodes())), false},
+		"any address":           {with(service("web", 80, netip.IPv4Unspecified())), false},
 	} {
 		require.Equal(t, tt.valid, tt.cfg.Validate() == nil, name)
 	}

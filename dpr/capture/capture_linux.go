@@ -87,7 +87,7 @@ func (d *Device) open(cfg Config) (err error) {
 	if d.kernel, err = steer.Open(steer.Config{TUN: cfg.TUN, Name: cfg.Name, AllPackets: true, Log: log}); err != nil {
 		return err
 	}
-	return d.change(func() { d.services = slices.Clone(cfg.Services) })
+	return d.change(func() { d.services = withDefaults(cfg.Services) })
 }
 
 // SetServices replaces the services, whose addresses must be on the interfaces that Open has found. Give them to the
@@ -96,7 +96,16 @@ func (d *Device) SetServices(services []dpr.Service) error {
 	if err := errors.Join(dpr.Config{Services: services}.Validate(), d.network.CheckServices(services)); err != nil {
 		return fmt.Errorf("capture: %w", err)
 	}
-	return d.change(func() { d.services = slices.Clone(services) })
+	return d.change(func() { d.services = withDefaults(services) })
+}
+
+// withDefaults returns a copy of the services, with the protocols that the engine gives them.
+func withDefaults(services []dpr.Service) []dpr.Service {
+	services = slices.Clone(services)
+	for i := range services {
+		services[i].Proto = cmp.Or(services[i].Proto, dpr.TCP)
+	}
+	return services
 }
 
 // SetPeers replaces the peers whose redirected packets are captured. A [dpr.Router] calls it.

@@ -78,7 +78,7 @@ func addrsOf(h *lab.Host) []netip.Addr { return []netip.Addr{h.Addr4(), h.Addr6(
 
 func startHost(t *testing.T, at *lab.Host, mode dpr.ForwardingMode) *host {
 	h := &host{Host: at, services: []dpr.Service{
-		{Name: "web", Proto: dpr.TCP, Port: webPort, Addrs: addrsOf(at), Policy: policies.LeastConnections{}},
+		{Name: "web", Port: webPort, Addrs: addrsOf(at), Policy: policies.LeastConnections{}},
 		{Name: "dns", Proto: dpr.UDP, Port: dnsPort, Addrs: addrsOf(at), Policy: policies.LeastConnections{}},
 	}}
 	h.serve(t)
@@ -258,7 +258,7 @@ func TestAHungRouterFailsOpen(t *testing.T) {
 func TestServicesChange(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, dpr.L2)
-	require.ErrorContains(t, w.a.stack.SetServices([]dpr.Service{{Name: "web"}}), "Proto")
+	require.ErrorContains(t, w.a.stack.SetServices([]dpr.Service{{Name: "web", Proto: 1}}), "Proto")
 	require.NoError(t, w.a.stack.SetServices(w.a.services[1:]))
 	w.requireHost(t, "a", "tcp", w.a.Addr4(), webPort, 100)
 	w.requireHost(t, "b", "udp", w.a.Addr4(), dnsPort, 100)

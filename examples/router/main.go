@@ -45,7 +45,7 @@ func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 
 	// The engine decides who serves each connection.
-	services := []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: addrs, Policy: policies.LeastConnections{}}}
+	services := []dpr.Service{{Name: "web", Port: 80, Addrs: addrs, Policy: policies.LeastConnections{}}}
 	engine := must(dpr.New(dpr.Config{Services: services}))
 
 	// Gossip tells the peers what the engine counts, and the engine what the peers report.
