@@ -5,6 +5,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/util/noticestep"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -98,7 +99,7 @@ func (p *leastConnections) Pick(f lb.Flow, now time.Duration) lb.Choice {
 		return lb.Choice{Action: lb.Redirect, Host: best.host}
 	}
 	if pushed {
-		margin += lb.NoticeStep(own) - 1
+		margin += noticestep.At(own) - 1
 	}
 	if pushed && inBurst {
 		margin++

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/carom-dpr/carom/lb"
+	"github.com/carom-dpr/carom/internal/util/noticestep"
 )
 
 // A publication has the counts of one of this host's services, and the peers that watch it.
@@ -28,7 +28,7 @@ type watcher struct {
 // by one: a connection begins a moment before its request, and that is no news.
 func (p *publication) update() (hasMoved bool) {
 	conns, waiting := int64(max(p.Conns.Load(), 0)), int64(max(p.Waiting.Load(), 0))
-	beyondStep := func(a, b int64) int64 { return max(a-b, b-a) - lb.NoticeStep(min(a, b)) }
+	beyondStep := func(a, b int64) int64 { return max(a-b, b-a) - noticestep.At(min(a, b)) }
 	if hasMoved = beyondStep(conns, p.sentConns) >= 0 || beyondStep(waiting, p.sentWaiting) > 0; hasMoved {
 		p.sentConns, p.sentWaiting = conns, waiting
 	}
