@@ -11,6 +11,9 @@ import (
 // A Router is one run of a host's router, for tests that decide themselves when it runs.
 type Router = router
 
+// Parts are what NewRouter takes.
+type Parts = routerParts
+
 var NewRouter, OpenRouter = newRouter, openRouter
 
 // Router returns the node's router, or nil while the host serves alone.

@@ -3,6 +3,8 @@ package node
 import (
 	"fmt"
 	"net"
+
+	"github.com/carom-dpr/carom/internal/platform"
 )
 
 // A machine is what a node runs on.
@@ -28,12 +30,23 @@ func (m thisMachine) ListenPacket(port uint16) (net.PacketConn, error) {
 }
 
 // An otherMachine runs routers on the parts that a Machine opens.
-type otherMachine struct{ Machine }
+type otherMachine struct{ platform.Machine }
 
 func (m otherMachine) openRouter(cfg Config) (*router, error) {
-	parts, err := m.OpenParts(cfg)
+	opened, err := m.OpenParts(platform.Config{
+		Keys: cfg.Keys, TunnelPort: cfg.TunnelPort, ReportPort: cfg.ReportPort, HasTransport: cfg.Transport != nil,
+	})
 	if err != nil {
 		return nil, err
+	}
+	parts := routerParts{
+		Device:   opened.Device,
+		Replies:  opened.Replies,
+		Tunnel:   opened.Tunnel,
+		Reports:  opened.Reports,
+		Listener: opened.Listener,
+		Dial:     opened.Dial,
+		system:   system{Datapath: opened.Datapath, Network: opened.Network},
 	}
 	if cfg.BeforeAttach != nil {
 		if err := cfg.BeforeAttach(); err != nil {

@@ -64,7 +64,7 @@ type router struct {
 type components struct {
 	cfg         Config // the initial configuration, for fields that Reconfigure cannot change
 	incarnation uint64 // the start time, which orders this host's restarts
-	host        Parts
+	host        routerParts
 	closeHost   func() error // closes host once
 	engine      *dpr.Engine
 	table       *reports.Table
@@ -117,7 +117,7 @@ func (n *router) publish(edit func(*view)) {
 
 // newRouter returns a router that uses these devices and sockets. It starts nothing: call Run next, which
 // closes the parts. So does newRouter if it fails.
-func newRouter(cfg Config, host Parts) (*router, error) {
+func newRouter(cfg Config, host routerParts) (*router, error) {
 	n, err := assembleRouter(cfg, host)
 	if err != nil {
 		return nil, errors.Join(err, host.close())
@@ -125,7 +125,7 @@ func newRouter(cfg Config, host Parts) (*router, error) {
 	return n, nil
 }
 
-func assembleRouter(cfg Config, host Parts) (*router, error) {
+func assembleRouter(cfg Config, host routerParts) (*router, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
 		return nil, err

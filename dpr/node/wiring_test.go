@@ -29,6 +29,7 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/platform"
 )
 
 // A stub is the kernel, the reply device and the log of a node that does not run. The test calls the
@@ -74,7 +75,7 @@ func (s *stub) HasListener(_ dpr.Proto, _ netip.Addr, port uint16) (bool, error)
 // logged returns what was logged since the last call.
 func (s *stub) logged() string { return string(s.log.Next(s.log.Len())) }
 
-type stubTunnel struct{ Tunnel }
+type stubTunnel struct{ platform.Tunnel }
 
 func (stubTunnel) SetPeers([]dpr.Peer) error { return nil }
 func (stubTunnel) SetKeys(...string) error   { return nil }

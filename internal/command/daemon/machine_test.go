@@ -27,6 +27,7 @@ import (
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/platform"
 	"github.com/carom-dpr/carom/internal/rpc"
 	"github.com/carom-dpr/carom/lb"
 )
@@ -129,8 +130,8 @@ func (m *machine) open(cfg node.Config) (*node.Node, error) { return node.StartO
 func (m *machine) Listen(uint16) (net.Listener, error)         { return nil, errors.ErrUnsupported }
 func (m *machine) ListenPacket(uint16) (net.PacketConn, error) { return nil, errors.ErrUnsupported }
 
-func (m *machine) OpenParts(node.Config) (node.Parts, error) {
-	host := node.Parts{
+func (m *machine) OpenParts(platform.Config) (platform.Parts, error) {
+	host := platform.Parts{
 		Device: m.kernel, Replies: newPipe(), Tunnel: tunnel{m.uplink, m}, Reports: m.reports, Listener: m.calls, Dial: m.dialPeer,
 	}
 	host.Datapath, host.Network = m, m

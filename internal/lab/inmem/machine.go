@@ -12,10 +12,10 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
-	"github.com/carom-dpr/carom/dpr/node"
 	"github.com/carom-dpr/carom/internal/datapath"
 	"github.com/carom-dpr/carom/internal/lab/dprtest/netstack"
 	"github.com/carom-dpr/carom/internal/linux/network"
+	"github.com/carom-dpr/carom/internal/platform"
 )
 
 // capture selects the packets of the router's services.
@@ -39,13 +39,13 @@ func (h *Host) abortSockets(wanted func(dpr.FlowKey, time.Duration) bool) (int, 
 // A machine is a host as its node sees it.
 type machine struct{ host *Host }
 
-func (m machine) OpenParts(cfg node.Config) (parts node.Parts, err error) {
+func (m machine) OpenParts(cfg platform.Config) (parts platform.Parts, err error) {
 	h, tunnelAddr := m.host, netip.AddrPortFrom(m.host.addr, cfg.TunnelPort)
 	tunnelConn, err := h.ListenPacket(tunnelAddr)
 	if err != nil {
 		return parts, err
 	}
-	parts = node.Parts{Device: h.ReopenTUN(), Replies: h.Sender(), Dial: h.DialTCP}
+	parts = platform.Parts{Device: h.ReopenTUN(), Replies: h.Sender(), Dial: h.DialTCP}
 	parts.Datapath = &datapath.EngineOnly{Capture: func(list []dpr.Service) { h.captured.Store(&list) }, AbortSockets: h.abortSockets}
 	parts.Network = stack{host: h}
 	if parts.Tunnel, err = gue.Open(gue.Config{Addr: tunnelAddr, Conn: tunnelConn, Keys: cfg.Keys}); err != nil {
@@ -54,7 +54,7 @@ func (m machine) OpenParts(cfg node.Config) (parts node.Parts, err error) {
 	if parts.Listener, err = h.Listen(cfg.TunnelPort); err != nil {
 		return parts, err
 	}
-	if cfg.Transport == nil {
+	if !cfg.HasTransport {
 		parts.Reports, err = h.ListenPacket(netip.AddrPortFrom(h.addr, cfg.ReportPort))
 	}
 	return parts, err
