@@ -46,11 +46,10 @@ func Join(cfg Config) (*Cluster, error) {
 	if c.notices, err = openNotices(c.table, &self, keys, cfg.Period); err != nil {
 		return nil, err
 	}
-	open := cfg.Transport
-	if open == nil {
-		open = openDirect
+	if cfg.Transport == nil {
+		cfg.Transport = reports.Opener(openDirect)
 	}
-	transport, err := open(reports.TransportConfig{
+	transport, err := cfg.Transport.Open(reports.TransportConfig{
 		Table: c.table, Keys: keys, Addr: netip.AddrPortFrom(cfg.Addr, cfg.Port), Peers: cfg.Peers, Period: cfg.Period, Logger: cfg.Logger,
 	})
 	if err != nil {

@@ -48,6 +48,13 @@ type Config struct {
 	Logger *slog.Logger
 }
 
+// A Transport carries reports between hosts; package gossip makes one, and programs only pass it on. Nil means that each
+// host sends its reports directly to its peers, by UDP.
+type Transport interface {
+	// Open (not promised) opens the transport for one host.
+	Open(reports.TransportConfig) (reports.Transport, error)
+}
+
 // A Service is one that this host serves.
 type Service struct {
 	// Name is the service's name, the same on all hosts.

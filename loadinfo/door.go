@@ -4,10 +4,6 @@ import "github.com/carom-dpr/carom/internal/load/reports"
 
 // This file has what other packages of this module need of this one. Its declarations may change in any release.
 
-// A Transport carries reports between hosts; package gossip makes one. Nil means that each host sends its reports
-// directly to its peers, by UDP. Programs only pass a Transport on: its signature may change in any release.
-type Transport func(reports.TransportConfig) (reports.Transport, error)
-
 // Use makes the Table show the reports of a run that has begun, and repeats there what the program has set. It
 // returns t.
 func (t *Table) Use(r *reports.Table) *Table {

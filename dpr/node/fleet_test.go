@@ -141,7 +141,7 @@ func (h *fleetHost) config() node.Config {
 	}
 	if h.fleet.usesGossip {
 		cfg.Peers = cfg.Peers[:fleetSeeds]
-		cfg.Transport = h.openGossip
+		cfg.Transport = reports.Opener(h.openGossip)
 	}
 	return cfg
 }

@@ -26,7 +26,7 @@ func TestNewRefuses(t *testing.T) {
 		"no dial":     {func(_ *node.Config, h *node.Parts) { h.Dial = nil }, "Parts.Dial is nil"},
 		"no transport": {func(c *node.Config, _ *node.Parts) {
 			c.Peers = nil
-			c.Transport = func(reports.TransportConfig) (reports.Transport, error) { return nil, nil }
+			c.Transport = reports.Opener(func(reports.TransportConfig) (reports.Transport, error) { return nil, nil })
 		}, "it returned nil"},
 		"too many flows": {func(c *node.Config, _ *node.Parts) { c.MaxFlows = math.MaxInt }, "MaxFlows is"},
 		"policy":         {func(c *node.Config, _ *node.Parts) { c.Services[0].Policy = &policies.SlowStart{} }, "Policy cannot be used: SlowStart.Policy"},

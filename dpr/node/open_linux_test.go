@@ -40,7 +40,7 @@ func TestPortsFailToOpen(t *testing.T) {
 func TestWhereReportsAreReceived(t *testing.T) {
 	require.Equal(t, ips("0.0.0.0", "::"), []netip.Addr{reportListenAddr(peerAddr), reportListenAddr(netip.IPv6Loopback())})
 	l := new(opener)
-	l.cfg.Transport = func(reports.TransportConfig) (reports.Transport, error) { return nil, nil }
+	l.cfg.Transport = reports.Opener(func(reports.TransportConfig) (reports.Transport, error) { return nil, nil })
 	require.NoError(t, l.openReports())
 	require.Nil(t, l.host.Reports, "the transport may need the port")
 }
@@ -106,7 +106,7 @@ func TestRetiringHostNotifiesReachablePeers(t *testing.T) {
 	go func() { ended <- b.Run(ctx) }()
 
 	cfg.Addr, cfg.TunnelPort = at.Addr(), at.Port()
-	cfg.Transport = func(reports.TransportConfig) (reports.Transport, error) { return nil, errNoReports }
+	cfg.Transport = reports.Opener(func(reports.TransportConfig) (reports.Transport, error) { return nil, errNoReports })
 	away := []dpr.Peer{{Name: "away", Node: addrPorts("127.0.60.3:0")[0]}}
 	require.ErrorIs(t, cfg.notifyPeers(away), syscall.EADDRINUSE, "a node is still running")
 	cfg.ID, cfg.Addr = "\xff", at.Addr().Prev()

@@ -78,9 +78,9 @@ func TestDefaultsOfAHost(t *testing.T) {
 	require.NoError(t, err)
 	name, _ := os.Hostname()
 	require.Equal(t, []string{name, "eth1"}, append([]string{cfg.ID}, cfg.Interfaces...))
-	cfg.Transport = func(reports.TransportConfig) (reports.Transport, error) {
+	cfg.Transport = reports.Opener(func(reports.TransportConfig) (reports.Transport, error) {
 		return new(reports.Broadcaster), nil
-	}
+	})
 	cfg.Peers = []string{"255.255.255.255"}
 	require.ErrorContains(t, cfg.Validate(), "is not a host's address")
 	cfg.Peers = nil
@@ -93,7 +93,7 @@ func TestDefaultsOfAHost(t *testing.T) {
 	require.NoError(t, n.Reconfigure(cfg), "and its own targets")
 	cfg.Transport, cfg.Peers = nil, smallConfig().Peers
 	require.ErrorContains(t, n.Reconfigure(cfg), "from custom to broadcast")
-	n.cfg.Transport = func(reports.TransportConfig) (reports.Transport, error) { return nil, io.EOF }
+	n.cfg.Transport = reports.Opener(func(reports.TransportConfig) (reports.Transport, error) { return nil, io.EOF })
 	require.ErrorIs(t, n.initParts(n.current.Load()), io.EOF)
 }
 

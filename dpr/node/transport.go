@@ -22,7 +22,7 @@ const resolveTimeout = 2 * time.Second
 // openTransport opens the configured transport, or else one on the socket.
 func (c *Config) openTransport(table *reports.Table, conn reports.PacketConn) (reports.Transport, error) {
 	if c.Transport != nil {
-		t, err := c.Transport(reports.TransportConfig{
+		t, err := c.Transport.Open(reports.TransportConfig{
 			Table: table, Keys: c.keyring, Addr: netip.AddrPortFrom(c.Addr, c.ReportPort), Peers: c.Peers, Period: c.Period, Logger: c.Logger,
 		})
 		if err == nil && t == nil {

@@ -76,7 +76,7 @@ func (c *memoryCluster) addHost(r *routerRole) error {
 	}
 	if r.Gossip {
 		cfg.Peers = r.seeds()
-		cfg.Transport = func(t reports.TransportConfig) (reports.Transport, error) { return newGossip(h, r, t) }
+		cfg.Transport = reports.Opener(func(t reports.TransportConfig) (reports.Transport, error) { return newGossip(h, r, t) })
 	}
 	n, err := c.StartNode(h, cfg)
 	if err != nil {

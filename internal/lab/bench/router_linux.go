@@ -83,7 +83,7 @@ func (r *routerRole) config() (node.Config, error) {
 	}
 	cfg.Pin, cfg.NoPin = r.Pin, r.Pin == ""
 	if r.ClockOffset != 0 {
-		cfg.Peers, cfg.Transport = nil, r.newSkewedTransport
+		cfg.Peers, cfg.Transport = nil, reports.Opener(r.newSkewedTransport)
 	}
 	if r.Gossip {
 		cfg.Transport = gossip.New(gossip.Config{})

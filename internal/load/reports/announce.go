@@ -22,7 +22,13 @@ type Transport interface {
 	Stats() Stats
 }
 
-// A TransportConfig is the argument of a function that opens a [Transport].
+// An Opener opens a [Transport]. It implements loadinfo.Transport.
+type Opener func(TransportConfig) (Transport, error)
+
+// Open calls the function.
+func (open Opener) Open(cfg TransportConfig) (Transport, error) { return open(cfg) }
+
+// A TransportConfig is the argument of an [Opener].
 type TransportConfig struct {
 	// Table makes this host's reports, and gets those of others. Its SetSelf has been called.
 	Table *Table
