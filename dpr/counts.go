@@ -38,8 +38,8 @@ func (e *Engine) serviceStateOf(service string) *serviceState {
 	return e.stateByName[service]
 }
 
-// OpenFlows returns the number of the service's flows that were redirected to the host, are still open and are in the
-// table; 0 if the host is not a peer.
+// OpenFlows (not promised) returns the number of the service's flows that were redirected to the host, are still open
+// and are in the table; 0 if the host is not a peer.
 func (e Control) OpenFlows(host, service string) int {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -79,8 +79,8 @@ func (e *Engine) attachCounters(v *view) {
 
 type hostService struct{ host, service string }
 
-// SetSocketCounts tells the engine where this host's own connections of a TCP service are counted, so that ServingGauge
-// is right.
+// SetSocketCounts (not promised) tells the engine where this host's own connections of a TCP service are counted, so
+// that ServingGauge is right.
 func (e Control) SetSocketCounts(service string, s flowcount.SocketCounts) error {
 	for _, have := range e.view.Load().services {
 		if have != nil && have.Name == service {
@@ -91,9 +91,9 @@ func (e Control) SetSocketCounts(service string, s flowcount.SocketCounts) error
 	return fmt.Errorf("dpr: there is no service %q", service)
 }
 
-// ServingGauge returns the number of open connections of the service that this host serves. Point lb.Host.Live of this
-// host to it. The engine updates it before each choice, in RefreshCounts and in Tick. It is zero if there is no such
-// service.
+// ServingGauge (not promised) returns the number of open connections of the service that this host serves. Point
+// lb.Host.Live of this host to it. The engine updates it before each choice, in RefreshCounts and in Tick. It is zero
+// if there is no such service.
 //
 // It is the count of SetSocketCounts. If that includes Opened, connections
 // that were chosen for this host but are not yet established are added: in a burst of SYNs
@@ -194,11 +194,11 @@ func (r *recentRise) observe(n int32, now time.Duration) (rise int32) {
 	return rise + oldest - int32(time.Duration(oldest)*(max(now, 0)%length)/length)
 }
 
-// OnCountChange makes the engine call f once, when a flow in its table that this host serves next begins or ends. f runs
-// on the packet path, and must neither block nor call the engine. Nil withdraws it.
+// OnCountChange (not promised) makes the engine call f once, when a flow in its table that this host serves next begins
+// or ends. f runs on the packet path, and must neither block nor call the engine. Nil withdraws it.
 func (e Control) OnCountChange(f *func()) { e.onCountChange.Store(f) }
 
-// UnevictableFlows returns the number of flows in the table that cannot be evicted.
+// UnevictableFlows (not promised) returns the number of flows in the table that cannot be evicted.
 func (e Control) UnevictableFlows() int {
 	sum := e.table.Len()
 	for _, class := range e.evictionOrder() {

@@ -2,6 +2,8 @@
 // frontend address. This entry host decides, once per connection, whether to serve it or to redirect it, packet by
 // packet, to a less loaded peer: the serving host, which replies to the client directly.
 //
+// A name whose comment says "(not promised)" serves only this module, and may change in any release.
+//
 // # Parts
 //
 // An [Engine] classifies packets, looks up their flows, asks a policy about new ones, and

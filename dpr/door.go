@@ -9,197 +9,174 @@ import (
 )
 
 // This file is the door through which package node and its datapaths reach the engine. Its names are exported only
-// because Go has no other way to share them. They may change in any release, and so may the methods of Control.
+// because Go has no other way to share them.
 
-// A Control has the methods of an engine that only package node and its datapaths need. It may change in any release.
+// A Control (not promised) has the methods of an engine that only package node and its datapaths need.
 // All methods may be called from several goroutines at once.
-type Control struct{ *Engine }
+type Control struct {
+	// Engine (not promised) is the engine that is controlled.
+	*Engine
+}
 
-// Control returns the methods that only package node and its datapaths need. They may change in any release.
+// Control (not promised) returns the methods that only package node and its datapaths need.
 func (e *Engine) Control() Control { return Control{e} }
 
-// Options are the settings of an engine that only package node and its datapaths need. They may change in any release.
+// Options (not promised) are the settings of an engine that only package node and its datapaths need.
 type Options struct {
-	// QueryPeers makes the engine query peers about redirected flows that have been idle: see
+	// QueryPeers (not promised) makes the engine query peers about redirected flows that have been idle: see
 	// Control.TakeQueries and Control.SetSocketState. Leave it off if nobody sends the queries.
 	QueryPeers bool
-	// Offload forwards flows outside of the engine. Optional.
+	// Offload (not promised) forwards flows outside of the engine. Optional.
 	Offload Offload
-	// Steering brings packets to an engine without an Offload. Without it, all packets come.
+	// Steering (not promised) brings packets to an engine without an Offload. Without it, all packets come.
 	Steering Steering
 }
 
-// NewWithOptions is New for package node and its datapaths. It may change in any release.
+// NewWithOptions (not promised) is New for package node and its datapaths.
 func NewWithOptions(cfg Config, opts Options) (*Engine, error) { return newEngine(settings{cfg, opts}) }
 
-// DefaultMaxFlows is the default of Config.MaxFlows.
-const DefaultMaxFlows = 1 << 20
-
-// Validate returns the error that New would return for the configuration, without reserving
-// memory.
-func (c Config) Validate() error {
-	if err := c.validate(); err != nil {
-		return err
-	}
-	return validateServices(withDefaults(c.Services))
-}
-
-// WithDefaults returns the timeouts with their zero fields filled in.
-func (t Timeouts) WithDefaults() Timeouts {
-	for _, d := range []struct {
-		field *time.Duration
-		value time.Duration
-	}{
-		{&t.Embryonic, time.Minute},
-		{&t.Unconfirmed, time.Minute},
-		{&t.Established, 2*time.Hour + 5*time.Minute},
-		{&t.Closing, 4 * time.Minute},
-		{&t.Closed, 10 * time.Second},
-		{&t.UDPNew, 30 * time.Second},
-		{&t.UDP, 5 * time.Minute},
-		{&t.Fragment, 15 * time.Second},
-	} {
-		if *d.field == 0 {
-			*d.field = d.value
-		}
-	}
-	return t
-}
-
-// A FlowInfo is all that the engine knows about a Flow.
+// A FlowInfo (not promised) is all that the engine knows about a Flow.
 type FlowInfo struct {
-	// Service is the service's name.
+	// Service (not promised) is the service's name.
 	Service string
-	// Proto is the service's protocol.
+	// Proto (not promised) is the service's protocol.
 	Proto Proto
-	// FlowKey is the tuple that the client sees.
+	// FlowKey (not promised) is the tuple that the client sees.
 	FlowKey
-	// Inner is the tuple that the server sees, if this host knows it; otherwise it is zero.
+	// Inner (not promised) is the tuple that the server sees, if this host knows it; otherwise it is zero.
 	Inner FlowKey
-	// State is how far the flow has come.
+	// State (not promised) is how far the flow has come.
 	State flowstate.State
-	// Peer is the host that serves it; empty for this host.
+	// Peer (not promised) is the host that serves it; empty for this host.
 	Peer string
-	// PeerGone means that the host that served the flow is no longer a peer, so the flow's next packet gets a reset.
+	// PeerGone (not promised) means that the host that served the flow is no longer a peer, so the flow's next packet
+	// gets a reset.
 	PeerGone bool
-	// Idle is the time since the last packet.
+	// Idle (not promised) is the time since the last packet.
 	Idle time.Duration
-	// SeenReply says that this host serves the UDP flow and that this router has seen a reply. Unreplied says that no
-	// router has.
-	SeenReply, Unreplied bool
-	// ClientIdle is the time since the client's last datagram, if this host serves the UDP flow.
+	// SeenReply (not promised) says that this host serves the UDP flow and that this router has seen a reply.
+	SeenReply bool
+	// Unreplied (not promised) says that this host serves the UDP flow and that no router has seen a reply.
+	Unreplied bool
+	// ClientIdle (not promised) is the time since the client's last datagram, if this host serves the UDP flow.
 	ClientIdle time.Duration
-	// Started is when its first packet came here, to within about a second. Only a node with the BPF datapath knows
-	// that, of the flows that it serves; otherwise it is zero.
+	// Started (not promised) is when its first packet came here, to within about a second. Only a node with the BPF
+	// datapath knows that, of the flows that it serves; otherwise it is zero.
 	Started time.Time
 }
 
-// A FlowQuery asks the peer that serves a TCP flow for the state of its socket.
+// A FlowQuery (not promised) asks the peer that serves a TCP flow for the state of its socket.
 type FlowQuery struct {
+	// FlowKey (not promised) is the tuple that the client sees.
 	FlowKey
-	// Peer serves the flow.
+	// Peer (not promised) serves the flow.
 	Peer PeerID
-	// Generation is FlowRecord.Generation, if the flow is offloaded.
+	// Generation (not promised) is FlowRecord.Generation, if the flow is offloaded.
 	Generation uint32
 }
 
-// A FlowRecord describes a flow to an Offload or a Steering.
+// A FlowRecord (not promised) describes a flow to an Offload or a Steering.
 type FlowRecord struct {
-	// FlowKey has the outer tuple, which the client sees.
+	// FlowKey (not promised) has the outer tuple, which the client sees.
 	FlowKey
-	// Inner has the ends that the server sees. Only the serving host knows them.
+	// Inner (not promised) has the ends that the server sees. Only the serving host knows them.
 	Inner FlowKey
-	// Service is the service's name.
+	// Service (not promised) is the service's name.
 	Service string
-	// Proto is the service's protocol.
+	// Proto (not promised) is the service's protocol.
 	Proto Proto
-	// Peer serves the flow; 0 is this host.
+	// Peer (not promised) serves the flow; 0 is this host.
 	Peer PeerID
-	// ISN is the sequence number of the client's SYN. During the handshake, a reset outside the window replaces it,
-	// and so does a relayed reply that will cause such a reset.
+	// ISN (not promised) is the sequence number of the client's SYN. During the handshake, a reset outside the window
+	// replaces it, and so does a relayed reply that will cause such a reset.
 	ISN uint32
-	// State is Embryonic, Established or Closing for TCP, UDPNew or UDPFlow for UDP.
+	// State (not promised) is Embryonic, Established or Closing for TCP, UDPNew or UDPFlow for UDP.
 	State flowstate.State
-	// Age is the time since the flow entered its state, Idle the time since its last
-	// packet, both to the second.
-	Age, Idle time.Duration
-	// Generation distinguishes the flow from later ones on the same ports.
+	// Age (not promised) is the time since the flow entered its state, to the second.
+	Age time.Duration
+	// Idle (not promised) is the time since its last packet, to the second.
+	Idle time.Duration
+	// Generation (not promised) distinguishes the flow from later ones on the same ports.
 	Generation uint32
-	// Relayed says that the flow's packets take the tunnel, and its replies come back through it. Until its
+	// Relayed (not promised) says that the flow's packets take the tunnel, and its replies come back through it. Until its
 	// handshake is complete, the engine sees both. If this host serves the flow, the engine sees the client's ACK.
 	Relayed bool
-	// SeenReply says that a SYN-ACK has passed this host, or that the serving host has seen a reply to a UDP flow.
+	// SeenReply (not promised) says that a SYN-ACK has passed this host, or that the serving host has seen a reply to a
+	// UDP flow.
 	SeenReply bool
-	// Unreplied and ClientIdle are those of FlowInfo.
-	Unreplied  bool
+	// Unreplied (not promised) is that of FlowInfo.
+	Unreplied bool
+	// ClientIdle (not promised) is that of FlowInfo.
 	ClientIdle time.Duration
-	// IsFirstNews says that a peer lists the flow in its first sync with a router that has inherited no flows.
+	// IsFirstNews (not promised) says that a peer lists the flow in its first sync with a router that has inherited no
+	// flows.
 	IsFirstNews bool
-	// QUIC says that the engine must see a packet with each connection ID of the flow.
+	// QUIC (not promised) says that the engine must see a packet with each connection ID of the flow.
 	QUIC bool
-	// IDLen is the length of these IDs in bytes, or 0 while that is unknown.
+	// IDLen (not promised) is the length of these IDs in bytes, or 0 while that is unknown.
 	IDLen uint8
-	// Path is the flow's index in flowcount.Counters.Completed.
+	// Path (not promised) is the flow's index in flowcount.Counters.Completed.
 	Path uint8
 }
 
-// An Offload forwards flows outside of the engine, as a program in the kernel does. The engine decides about a flow
-// once, and installs it. After that it sees only those of the flow's packets that are fragments or need a reply from
-// the engine. The engine has no entries for offloaded flows. Only the Offload has, so it may outlive the engine, and the
-// next engine goes on with its flows.
+// An Offload (not promised) forwards flows outside of the engine, as a program in the kernel does. The engine decides
+// about a flow once, and installs it. After that it sees only those of the flow's packets that are fragments or need a
+// reply from the engine. The engine has no entries for offloaded flows. Only the Offload has, so it may outlive the
+// engine, and the next engine goes on with its flows.
 //
 // All methods may be called from several goroutines at once, and must not call the engine. Counters is called under a
 // lock and must not wait. The others may wait, which delays only their caller and the packets of their flow.
 type Offload interface {
-	// Install starts to forward a flow to f.Peer, including its first packet, which goes back to the device that it came
-	// from. If a flow with the same key exists, the new one goes to the same host: Install then changes f.Peer. known
-	// says whether the flow existed before, ok whether it is offloaded. If it is not, for lack of room or of a path to
-	// the peer, it is served here.
+	// Install (not promised) starts to forward a flow to f.Peer, including its first packet, which goes back to the
+	// device that it came from. If a flow with the same key exists, the new one goes to the same host: Install then
+	// changes f.Peer. known says whether the flow existed before, ok whether it is offloaded. If it is not, for lack of
+	// room or of a path to the peer, it is served here.
 	Install(f *FlowRecord) (known, ok bool)
-	// Find reports whether the flow with f's key is offloaded, to a peer or to this host. It sets f's Peer,
+	// Find (not promised) reports whether the flow with f's key is offloaded, to a peer or to this host. It sets f's Peer,
 	// State, Idle, ISN, Generation, Relayed, SeenReply and IDLen.
 	Find(f *FlowRecord) bool
-	// SetRelayed sets Relayed for a flow whose handshake is not complete.
+	// SetRelayed (not promised) sets Relayed for a flow whose handshake is not complete.
 	SetRelayed(f *FlowRecord)
-	// FindReply reports whether this host's server has replied to a UDP flow, or to a TCP flow whose handshake is not
-	// complete. isn is the sequence number of that SYN-ACK. It sets f's Idle.
+	// FindReply (not promised) reports whether this host's server has replied to a UDP flow, or to a TCP flow whose
+	// handshake is not complete. isn is the sequence number of that SYN-ACK. It sets f's Idle.
 	FindReply(f *FlowRecord) (isn uint32, hasReplied bool)
-	// Flows iterates over the flows, in no order. One that comes or goes meanwhile may be
+	// Flows (not promised) iterates over the flows, in no order. One that comes or goes meanwhile may be
 	// seen or not, and one that stays is seen once. It leaves out the flows of an earlier
 	// engine until their hosts are known to this one. The Idle of a UDP flow leaves out the time before an engine was last
 	// away, in which the Offload may have had no clock.
 	Flows() iter.Seq[FlowRecord]
-	// Delete removes a flow, unless a new one has begun on its ports.
+	// Delete (not promised) removes a flow, unless a new one has begun on its ports.
 	Delete(f *FlowRecord)
-	// Counters returns the counters of a service's flows that the host serves. An empty
+	// Counters (not promised) returns the counters of a service's flows that the host serves. An empty
 	// host is this one. The pointer stays valid as long as the Offload, but once the peer or the service is gone,
 	// others may get the counters.
 	Counters(host, service string) *flowcount.Counters
 }
 
-// A Steering is a kernel that serves local flows without the engine, and so shows it only some packets: those that
-// may open a flow, all of the flows that the engine has claimed, and copies of the FINs and resets of the others. The
-// engine gives such copies the verdict ToEngine. A reset in reply to a SYN is no copy.
+// A Steering (not promised) is a kernel that serves local flows without the engine, and so shows it only some packets:
+// those that may open a flow, all of the flows that the engine has claimed, and copies of the FINs and resets of the
+// others. The engine gives such copies the verdict ToEngine. A reset in reply to a SYN is no copy.
 //
 // All methods may be called from several goroutines at once, and must not call the engine. Release is called under a
 // lock and must not wait. The others may wait, which delays only their caller and the packets of their flow.
 type Steering interface {
-	// Claim makes the packets of a flow go to the engine. f has FlowKey, Proto and Peer. If it is
+	// Claim (not promised) makes the packets of a flow go to the engine. f has FlowKey, Proto and Peer. If it is
 	// translated it has Inner and Relayed, too, and then the server's packets are claimed as well. Claim reports whether
 	// it has worked; if not, nothing is claimed.
 	Claim(f FlowRecord) bool
-	// Update records for the next engine that Relayed has changed for a claimed flow.
+	// Update (not promised) records for the next engine that Relayed has changed for a claimed flow.
 	Update(f FlowRecord)
-	// Release undoes Claim.
+	// Release (not promised) undoes Claim.
 	Release(f FlowRecord)
-	// HasConnection reports whether this host has a TCP connection with the key. timeWait says whether one
+	// HasConnection (not promised) reports whether this host has a TCP connection with the key. timeWait says whether one
 	// in TIME_WAIT counts.
 	HasConnection(inner FlowKey, timeWait bool) bool
-	// HasListener reports whether a socket of this host would get a SYN with the key, or whether that is unknown.
+	// HasListener (not promised) reports whether a socket of this host would get a SYN with the key, or whether that is
+	// unknown.
 	HasListener(inner FlowKey) bool
-	// SocketStates returns the states of this host's TCP connections.
+	// SocketStates (not promised) returns the states of this host's TCP connections.
 	SocketStates(inner []FlowKey) ([]flowstate.SocketState, error)
-	// ShouldHold reports whether the packets of an unknown TCP flow are to be dropped for now, since it may yet
-	// become known. redirected says that a peer has sent the packet here.
+	// ShouldHold (not promised) reports whether the packets of an unknown TCP flow are to be dropped for now, since it
+	// may yet become known. redirected says that a peer has sent the packet here.
 	ShouldHold(outer FlowKey, redirected bool) bool
 }

@@ -38,7 +38,7 @@ func (e *Engine) Flows() iter.Seq[Flow] {
 	}
 }
 
-// DescribeFlows is Engine.Flows with all details. It includes the flows that are offloaded to the kernel.
+// DescribeFlows (not promised) is Engine.Flows with all details. It includes the flows that are offloaded to the kernel.
 func (e Control) DescribeFlows(now time.Time) iter.Seq[FlowInfo] {
 	return func(yield func(FlowInfo) bool) {
 		// The view is loaded after each flow, whose address or peer may be new.

@@ -246,7 +246,7 @@ func (v *view) findPersistentFlow(proto Proto, tuple FlowKey) (key flowtable.Key
 	return key, r, r.isPersistent()
 }
 
-// FindTemplate returns the host that the client of a flow is bound to, if the flow was dialled here.
+// FindTemplate (not promised) returns the host that the client of a flow is bound to, if the flow was dialled here.
 func (e Control) FindTemplate(proto Proto, tuple FlowKey) (host choice.Candidate, found bool) {
 	key, r, found := e.view.Load().findPersistentFlow(proto, tuple)
 	if !found {
@@ -262,8 +262,8 @@ func (e Control) FindTemplate(proto Proto, tuple FlowKey) (host choice.Candidate
 	return host, false
 }
 
-// RenewTemplate says that a flow is open; host serves it, or this one if that is empty. A client without a template is
-// bound to that host: the flow is older than this engine, or the kernel has served it without the engine.
+// RenewTemplate (not promised) says that a flow is open; host serves it, or this one if that is empty. A client without
+// a template is bound to that host: the flow is older than this engine, or the kernel has served it without the engine.
 func (e Control) RenewTemplate(proto Proto, tuple FlowKey, host string, now time.Time) {
 	key, r, found := e.view.Load().findPersistentFlow(proto, tuple)
 	if !found {
@@ -278,9 +278,9 @@ func (e Control) RenewTemplate(proto Proto, tuple FlowKey, host string, now time
 	}
 }
 
-// MergeTemplate adds a template that another host has sent, if its service is persistent here, its frontend is known,
-// it is not long overdue and there is room. Of two for one client, a provisional one gives way, and otherwise the one
-// that was used earlier.
+// MergeTemplate (not promised) adds a template that another host has sent, if its service is persistent here, its
+// frontend is known, it is not long overdue and there is room. Of two for one client, a provisional one gives way, and
+// otherwise the one that was used earlier.
 func (e Control) MergeTemplate(t *choice.Template, now time.Time) {
 	v := e.view.Load()
 	i := slices.IndexFunc(v.services, func(s *service) bool { return s != nil && s.Name == t.Service })
@@ -315,7 +315,7 @@ func (e Control) MergeTemplate(t *choice.Template, now time.Time) {
 	}
 }
 
-// Templates iterates over the templates of all services, in no order. No lock is held meanwhile.
+// Templates (not promised) iterates over the templates of all services, in no order. No lock is held meanwhile.
 func (e Control) Templates(now time.Time) iter.Seq[choice.Template] {
 	return func(yield func(choice.Template) bool) {
 		for entry := range e.templates.all() {
@@ -331,8 +331,8 @@ func (e Control) Templates(now time.Time) iter.Seq[choice.Template] {
 	}
 }
 
-// ExpireTemplates removes the templates that had been idle for their service's persistence at a time. All flows that
-// were open then must have been passed to RenewTemplate.
+// ExpireTemplates (not promised) removes the templates that had been idle for their service's persistence at a time.
+// All flows that were open then must have been passed to RenewTemplate.
 func (e Control) ExpireTemplates(at time.Time) {
 	isOver := func(entry *flowtable.Entry) bool {
 		r := e.view.Load().states[entry.Key.Service].currentBalancer()

@@ -74,7 +74,7 @@ func (d *decider) isDirect(j *job) bool {
 	return meansOwner && !slices.Contains(d.balancer.TakenOver, d.view.addrs[j.key.Addr])
 }
 
-// ListsAsDirect reports whether a service lists a client as direct.
+// ListsAsDirect (not promised) reports whether a service lists a client as direct.
 func (e Control) ListsAsDirect(name string, client netip.Addr) bool {
 	return slices.ContainsFunc(e.view.Load().services, func(s *service) bool {
 		return s != nil && s.Name == name && s.currentBalancer().listsAsDirect(client)

@@ -155,7 +155,7 @@ func (e *Engine) lookUpSockets(keys []flowtable.Key) ([]flowstate.SocketState, e
 	return e.cfg.Steering.SocketStates(inner)
 }
 
-// SocketStates sets states[i] to the state of the connection flows[i], which a peer has redirected here.
+// SocketStates (not promised) sets states[i] to the state of the connection flows[i], which a peer has redirected here.
 func (e Control) SocketStates(flows []FlowKey, states []flowstate.SocketState) error {
 	var uncertain []flowtable.Key
 	var at []int
@@ -206,8 +206,8 @@ func (e *Engine) enqueueQuery(p *peer, now time.Duration, q FlowQuery) {
 	e.queries.remote = append(e.queries.remote, q)
 }
 
-// TakeQueries appends the queries that are new since the last call to list, and returns it: at most 4096 after each
-// Tick, and none unless Options.QueryPeers is set. If a query or its response gets lost, the query comes again.
+// TakeQueries (not promised) appends the queries that are new since the last call to list, and returns it: at most 4096
+// after each Tick, and none unless Options.QueryPeers is set. If a query or its response gets lost, the query comes again.
 func (e Control) TakeQueries(list []FlowQuery) []FlowQuery {
 	e.queries.mu.Lock()
 	defer e.queries.mu.Unlock()
@@ -216,11 +216,11 @@ func (e Control) TakeQueries(list []FlowQuery) []FlowQuery {
 	return list
 }
 
-// UrgentQueries is signalled when a client waits for the response to one of the queries.
+// UrgentQueries (not promised) is signalled when a client waits for the response to one of the queries.
 func (e Control) UrgentQueries() <-chan struct{} { return e.queries.urgent }
 
-// RedirectedFlows iterates over a query for each connection that a peer serves, as far as this host knows. It leaves
-// out new ones, whose SYN may still be on its way.
+// RedirectedFlows (not promised) iterates over a query for each connection that a peer serves, as far as this host
+// knows. It leaves out new ones, whose SYN may still be on its way.
 func (e Control) RedirectedFlows() iter.Seq[FlowQuery] {
 	isOpen := func(s flowstate.State) bool {
 		return s == flowstate.Unconfirmed || s == flowstate.Established || s == flowstate.Closing
@@ -243,10 +243,10 @@ func (e Control) RedirectedFlows() iter.Seq[FlowQuery] {
 	}
 }
 
-// SetSocketState gives the engine a peer's response to a query. It changes nothing if the flow is unknown or belongs to
-// another peer by now. Gone takes the flow out of the counts and lets it expire soon, but its packets still go to the
-// peer. A packet that opens or continues a connection brings the flow back, since it may have been on its way when the
-// peer responded.
+// SetSocketState (not promised) gives the engine a peer's response to a query. It changes nothing if the flow is
+// unknown or belongs to another peer by now. Gone takes the flow out of the counts and lets it expire soon, but its
+// packets still go to the peer. A packet that opens or continues a connection brings the flow back, since it may have
+// been on its way when the peer responded.
 func (e Control) SetSocketState(q *FlowQuery, socket flowstate.SocketState, now time.Time) {
 	v := e.view.Load()
 	p := v.peer(q.Peer)

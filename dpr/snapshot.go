@@ -13,8 +13,8 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// SetSnapshot is the part of Update that gives a policy a snapshot, which was made at now. Flows for a host that is not
-// a peer (see SetPeers) are served here, and so are all flows of a service without a snapshot.
+// SetSnapshot (not promised) is the part of Update that gives a policy a snapshot, which was made at now. Flows for a
+// host that is not a peer (see SetPeers) are served here, and so are all flows of a service without a snapshot.
 //
 // The constraints say what a snapshot cannot, and take effect together with it. If they are nil, the last ones stay. The
 // engine keeps them: do not change them.
@@ -180,7 +180,7 @@ func (v *view) refreshBalancers() {
 	}
 }
 
-// Hash returns what policies see of a flow. It is the same on all hosts that have the same
+// Hash (not promised) returns what policies see of a flow. It is the same on all hosts that have the same
 // Config.Seed.
 func (e Control) Hash(proto Proto, key FlowKey) lb.Flow {
 	src, dst, port := key.Client.Addr().As16(), key.Frontend.Addr().As16(), key.Frontend.Port()

@@ -125,7 +125,7 @@ func (e *Engine) Counters() map[string]uint64 {
 	return c
 }
 
-// Stats is Engine.Counters with all details.
+// Stats (not promised) is Engine.Counters with all details.
 func (e Control) Stats() flowcount.Stats {
 	s := flowcount.Stats{
 		Verdicts:     make(map[string]uint64, numVerdicts),

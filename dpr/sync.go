@@ -10,11 +10,11 @@ import (
 // This file adds the flows that have begun without this engine, and has the only rule for whose record wins if there
 // are two, whichever store has the flow.
 
-// AddFlow adds a flow that has begun without this engine: an earlier one had it, this host has taken over its entry
-// host's address, or the kernel has served it. Set FlowKey, Proto, State and Peer of f, and Inner and Relayed if the flow is
-// translated. Of a UDP flow, also set Unreplied if this host serves it, and otherwise ClientIdle, SeenReply and
-// IsFirstNews, which decide whose record stays if the flow is known already. AddFlow fails if there is no such service or
-// peer, if another flow has the inner tuple, or if there is no room.
+// AddFlow (not promised) adds a flow that has begun without this engine: an earlier one had it, this host has taken
+// over its entry host's address, or the kernel has served it. Set FlowKey, Proto, State and Peer of f, and Inner and
+// Relayed if the flow is translated. Of a UDP flow, also set Unreplied if this host serves it, and otherwise
+// ClientIdle, SeenReply and IsFirstNews, which decide whose record stays if the flow is known already. AddFlow fails if
+// there is no such service or peer, if another flow has the inner tuple, or if there is no room.
 func (e Control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 	v := e.view.Load()
 	key, service := v.keyOf(f.Proto, f.FlowKey)

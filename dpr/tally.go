@@ -69,7 +69,7 @@ func (t *pathTally) take(allCompleted uint32) evidence.Tally {
 	}
 }
 
-// TakeTallies returns what has happened on the paths since the last call. It leaves out the idle ones.
+// TakeTallies (not promised) returns what has happened on the paths since the last call. It leaves out the idle ones.
 func (e Control) TakeTallies() map[evidence.PathKey]evidence.Tally {
 	e.mu.Lock()
 	defer e.mu.Unlock()

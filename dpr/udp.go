@@ -93,7 +93,7 @@ func (v *view) isServerFailing(f *FlowRecord) bool {
 	return slices.ContainsFunc(v.services, func(s *service) bool { return s != nil && s.Name == f.Service && s.isFailing(v, f.Peer) })
 }
 
-// ReleaseFlow stops counting a UDP session that this host serves, until its next datagram.
+// ReleaseFlow (not promised) stops counting a UDP session that this host serves, until its next datagram.
 func (e Control) ReleaseFlow(tuple FlowKey) {
 	v := e.view.Load()
 	key, _ := v.keyOf(UDP, tuple) // no flow has the zero key
@@ -104,7 +104,7 @@ func (e Control) ReleaseFlow(tuple FlowKey) {
 	}
 }
 
-// UnbindFlow forgets a UDP flow if it is bound to the host, so that its next datagram is placed anew.
+// UnbindFlow (not promised) forgets a UDP flow if it is bound to the host, so that its next datagram is placed anew.
 func (e Control) UnbindFlow(tuple FlowKey, host PeerID) {
 	if f := (FlowRecord{Proto: UDP, FlowKey: tuple}); e.store.Find(&f) && f.Peer == host {
 		e.store.Delete(&f)

@@ -2,10 +2,10 @@ package loadinfo
 
 import "github.com/carom-dpr/carom/internal/load/reports"
 
-// This file has what other packages of this module need of this one. Its declarations may change in any release.
+// This file has what other packages of this module need of this one.
 
-// Use makes the Table show the reports of a run that has begun, and repeats there what the program has set. It
-// returns t.
+// Use (not promised) makes the Table show the reports of a run that has begun, and repeats there what the program has
+// set. It returns t.
 func (t *Table) Use(r *reports.Table) *Table {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -19,7 +19,7 @@ func (t *Table) Use(r *reports.Table) *Table {
 	return t
 }
 
-// Reports returns the reports that the Table shows at present. Do not keep the result.
+// Reports (not promised) returns the reports that the Table shows at present. Do not keep the result.
 func (t *Table) Reports() *reports.Table {
 	t.mu.Lock()
 	defer t.mu.Unlock()

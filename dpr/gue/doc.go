@@ -6,6 +6,8 @@
 // rare packets that the BPF datapath leaves to the router. On Linux it sends and
 // receives in batches; see also [Config.GRO].
 //
+// A name whose comment says "(not promised)" serves only this module, and may change in any release.
+//
 // # On the wire
 //
 // The inner IP packet follows a header of GUE variant 0 (draft-ietf-intarea-gue, section 3)

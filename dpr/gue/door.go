@@ -7,15 +7,15 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 )
 
-// Only package node needs the names in this file, which may change in any release.
+// Only package node needs the names in this file.
 
-// A Control is a control message: a short datagram for a peer's router itself.
+// A Control (not promised) is a control message: a short datagram for a peer's router itself.
 type Control struct {
-	// Peer gets the message.
+	// Peer (not promised) gets the message.
 	Peer dpr.PeerID
-	// Data is at most 240 bytes long.
+	// Data (not promised) is at most 240 bytes long.
 	Data []byte
-	// Deferrable lets the message wait until the peer calls PollControl; see [Config.DeferControl].
+	// Deferrable (not promised) lets the message wait until the peer calls PollControl; see [Config.DeferControl].
 	Deferrable bool
 }
 
@@ -39,12 +39,13 @@ type controlOutbox struct {
 	msgs []message
 }
 
-// HandleControl sets the function that gets the control messages of peers; without one they are dropped. Read and
-// PollControl call it, perhaps at the same time. It must not block, and must not keep the data.
+// HandleControl (not promised) sets the function that gets the control messages of peers; without one they are dropped.
+// Read and PollControl call it, perhaps at the same time. It must not block, and must not keep the data.
 // The tunnel checks only the source address of a message, so the function must authenticate the data.
 func (u *Uplink) HandleControl(handle func(from dpr.PeerID, data []byte)) { u.handler.Store(&handle) }
 
-// WriteControl sends control messages. Those that cannot be sent are dropped and counted. Any goroutine may call it.
+// WriteControl (not promised) sends control messages. Those that cannot be sent are dropped and counted. Any goroutine
+// may call it.
 func (u *Uplink) WriteControl(list []Control) {
 	o, peers := &u.controls, u.peers.Load()
 	o.mu.Lock()
@@ -79,9 +80,9 @@ func (u *Uplink) sendControls(msgs []message) (sent int) {
 	return sent
 }
 
-// PollControl passes the deferred control messages to the handler, without waiting for any. It returns false if some
-// were lost since the last call because the socket's buffer, which holds a few hundred, was full. Any goroutine may
-// call it.
+// PollControl (not promised) passes the deferred control messages to the handler, without waiting for any. It returns
+// false if some were lost since the last call because the socket's buffer, which holds a few hundred, was full. Any
+// goroutine may call it.
 func (u *Uplink) PollControl() (complete bool) { return u.side == nil || u.side.poll(u.onDeferred) }
 
 // receiveDeferred passes on a datagram of the side socket, which gets only control messages.

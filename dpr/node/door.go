@@ -1,6 +1,6 @@
 package node
 
-// This file is a door for this module's own packages. Its names may change in any release.
+// This file is a door for this module's own packages.
 
 import (
 	"github.com/carom-dpr/carom/internal/inspect"
@@ -8,13 +8,13 @@ import (
 	"github.com/carom-dpr/carom/internal/platform"
 )
 
-// A Control has the methods of a node that only this module needs.
+// A Control (not promised) has the methods of a node that only this module needs.
 type Control struct{ node *Node }
 
-// Control returns the methods that only this module's command needs.
+// Control (not promised) returns the methods that only this module's command needs.
 func (n *Node) Control() Control { return Control{n} }
 
-// Status returns the router's full status, which is zero while the host serves alone.
+// Status (not promised) returns the router's full status, which is zero while the host serves alone.
 func (c Control) Status() status.Status {
 	if r, _ := c.node.running(); r != nil {
 		return r.Status()
@@ -22,10 +22,10 @@ func (c Control) Status() status.Status {
 	return status.Status{}
 }
 
-// Inspector returns what serves the command's subcommands, the metrics and the page for this node.
+// Inspector (not promised) returns what serves the command's subcommands, the metrics and the page for this node.
 func (c Control) Inspector() *inspect.Inspector { return c.node.inspector }
 
-// Drain is [Node.Drain] in the terms of the status.
+// Drain (not promised) is [Node.Drain] in the terms of the status.
 func (c Control) Drain(what status.Drain) {
 	var d Drain
 	if what.NoNewFlows {
@@ -37,5 +37,5 @@ func (c Control) Drain(what status.Drain) {
 	c.node.Drain(d)
 }
 
-// StartOn is [Start] on another machine than the one that runs this process.
+// StartOn (not promised) is [Start] on another machine than the one that runs this process.
 func StartOn(m platform.Machine, cfg Config) (*Node, error) { return start(otherMachine{m}, cfg) }

@@ -2,8 +2,10 @@ package house
 
 import (
 	"go/ast"
+	"go/doc"
 	"go/parser"
 	"go/token"
+	"maps"
 	"path"
 	"slices"
 	"strings"
@@ -12,67 +14,188 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Importers cannot name what is internal, go doc does not show it, and it may change in any release. So no exported
-// declaration mentions an internal package, except those of a door: a file door.go, and the methods of its Control.
-func TestPublicAPINamesNothingInternal(t *testing.T) {
+// notPromised is in the first sentence of the comment of each public name that serves only this module.
+const notPromised = "(not promised)"
+
+// A reader of go doc sees neither the name of a file nor, for a method or a field, the comment of its type. So each
+// name that is not promised says so itself: those in a file door.go, and the members of a type that is not promised.
+// All other names are promised. Their signatures must name nothing that may change: no internal package, and no name
+// that is not promised.
+func TestGoDocShowsWhatIsPromised(t *testing.T) {
 	public := patterns{"./dpr/...", "./lb/...", "./loadinfo/..."}
-	var lines []string
-	eachNamedFile(t, 0, func(pkg, name string, f *ast.File) {
-		if !public.match(pkg) || name == "door.go" || slices.Contains(strings.Split(pkg, "/"), "internal") {
-			return
-		}
-		for _, mention := range internalMentions(f) {
-			lines = append(lines, pkg+": "+mention)
+	var names []publicName
+	eachNamedFile(t, parser.ParseComments, func(pkg, name string, f *ast.File) {
+		if public.match(pkg) && !slices.Contains(strings.Split(pkg, "/"), "internal") {
+			names = append(names, publicNames(name, f)...)
 		}
 	})
-	slices.Sort(lines)
-	report(t, slices.Compact(lines)) // some are there once per platform
+	report(t, checkPromises(names))
+
+	all := make(map[string]bool) // some are there once per platform
+	for _, n := range names {
+		all[n.id] = n.isMarked
+	}
+	marked := maps.Clone(all)
+	maps.DeleteFunc(marked, func(_ string, isMarked bool) bool { return !isMarked })
+	t.Logf("%d of %d public names are not promised", len(marked), len(all))
 }
 
-// internalMentions returns a line for each use of an internal package in the exported declarations of a file.
-func internalMentions(f *ast.File) (lines []string) {
-	internal := internalImports(f)
-	check := func(name string, node ast.Node) {
-		ast.Inspect(node, func(n ast.Node) bool {
-			switch n := n.(type) {
-			case *ast.StructType:
-				n.Fields.List = slices.DeleteFunc(n.Fields.List, isPrivateField)
-			case *ast.BlockStmt: // the body of a function literal
-				return false
-			case *ast.SelectorExpr:
-				if pkg, ok := n.X.(*ast.Ident); ok && internal[pkg.Name] {
-					lines = append(lines, name+" names "+pkg.Name+"."+n.Sel.Name)
+// A publicName is a type, function, method, field, constant or variable that go doc shows.
+type publicName struct {
+	id       string // such as "dpr.Engine.Flows"
+	owner    string // the id of the type of a method or field
+	isInDoor bool
+	isMarked bool     // its comment says that it is not promised
+	mentions []string // the ids that its signature names
+	internal []string // those of them that are in internal packages
+}
+
+// checkPromises returns a line for each name that breaks the rules of TestGoDocShowsWhatIsPromised.
+func checkPromises(names []publicName) (lines []string) {
+	isMarked := make(map[string]bool)
+	for _, n := range names {
+		isMarked[n.id] = isMarked[n.id] || n.isMarked
+	}
+	for _, n := range names {
+		switch {
+		case n.isMarked:
+		case n.isInDoor || isMarked[n.owner]:
+			lines = append(lines, n.id+" must say "+notPromised+" in the first sentence of its comment")
+		default:
+			for _, id := range n.mentions {
+				if isMarked[id] || slices.Contains(n.internal, id) {
+					lines = append(lines, n.id+" is promised, but names "+id)
 				}
 			}
-			return true
-		})
+		}
 	}
+	slices.Sort(lines)
+	return slices.Compact(lines)
+}
+
+// A nameCollector collects the public names of one file.
+type nameCollector struct {
+	pkg      string
+	isDoor   bool
+	internal map[string]bool // the names by which the file knows internal packages
+	names    []publicName
+}
+
+// publicNames returns the public names that a file declares.
+func publicNames(fileName string, f *ast.File) []publicName {
+	c := nameCollector{pkg: f.Name.Name, isDoor: fileName == "door.go", internal: internalImports(f)}
 	for _, decl := range f.Decls {
 		switch d := decl.(type) {
 		case *ast.FuncDecl:
-			if of, ok := receiver(d); ok && d.Name.IsExported() && of != "Control." {
-				check(of+d.Name.Name, d.Type)
+			if of, isPublic := receiver(d); isPublic {
+				c.add(strings.TrimSuffix(of, "."), d.Name, d.Doc, d.Type)
 			}
 		case *ast.GenDecl:
-			var explicit *ast.ValueSpec // a constant without a value repeats the last one that has one
-			for _, spec := range d.Specs {
-				switch s := spec.(type) {
-				case *ast.TypeSpec:
-					if s.Name.IsExported() {
-						check(s.Name.Name, s)
-					}
-				case *ast.ValueSpec:
-					if d.Tok == token.VAR || len(s.Values) > 0 {
-						explicit = s
-					}
-					if i := slices.IndexFunc(s.Names, (*ast.Ident).IsExported); i >= 0 {
-						check(s.Names[i].Name, explicit)
-					}
-				}
+			c.addSpecs(d)
+		}
+	}
+	return c.names
+}
+
+func (c *nameCollector) addSpecs(d *ast.GenDecl) {
+	commentOf := func(own *ast.CommentGroup) *ast.CommentGroup {
+		if d.Lparen.IsValid() {
+			return own
+		}
+		return d.Doc
+	}
+	var explicit *ast.ValueSpec // a constant without a value repeats the last one that has one
+	for _, spec := range d.Specs {
+		switch s := spec.(type) {
+		case *ast.TypeSpec:
+			c.addType(s, commentOf(s.Doc))
+		case *ast.ValueSpec:
+			if d.Tok == token.VAR || len(s.Values) > 0 {
+				explicit = s
+			}
+			for _, name := range s.Names {
+				c.add("", name, commentOf(s.Doc), &ast.CompositeLit{Type: explicit.Type, Elts: explicit.Values})
 			}
 		}
 	}
-	return lines
+}
+
+// addType adds a type. Its fields and methods are names of their own, each with its own signature.
+func (c *nameCollector) addType(s *ast.TypeSpec, comment *ast.CommentGroup) {
+	if !s.Name.IsExported() {
+		return
+	}
+	var members *ast.FieldList
+	switch t := s.Type.(type) {
+	case *ast.StructType:
+		members = t.Fields
+	case *ast.InterfaceType:
+		members = t.Methods
+	default:
+		c.add("", s.Name, comment, s.Type)
+		return
+	}
+	c.add("", s.Name, comment, s.Name)
+	for _, member := range members.List {
+		for _, name := range member.Names {
+			c.add(s.Name.Name, name, member.Doc, member.Type)
+		}
+		if len(member.Names) == 0 {
+			c.add(s.Name.Name, embeddedName(member.Type), member.Doc, member.Type)
+		}
+	}
+}
+
+// embeddedName returns the name that an embedded type has as a field.
+func embeddedName(t ast.Expr) *ast.Ident {
+	switch t := t.(type) {
+	case *ast.StarExpr:
+		return embeddedName(t.X)
+	case *ast.IndexExpr:
+		return embeddedName(t.X)
+	case *ast.SelectorExpr:
+		return t.Sel
+	}
+	return t.(*ast.Ident)
+}
+
+// add adds a name if it is exported. owner is empty, or the type whose member it is.
+func (c *nameCollector) add(owner string, name *ast.Ident, comment *ast.CommentGroup, signature ast.Node) {
+	if !name.IsExported() {
+		return
+	}
+	firstSentence := new(doc.Package).Synopsis(comment.Text())
+	n := publicName{id: c.pkg + "." + name.Name, isInDoor: c.isDoor, isMarked: strings.Contains(firstSentence, notPromised)}
+	if owner != "" {
+		n.owner = c.pkg + "." + owner
+		n.id = n.owner + "." + name.Name
+	}
+	var visit func(ast.Node) bool
+	visit = func(node ast.Node) bool {
+		switch node := node.(type) {
+		case *ast.BlockStmt: // the body of a function literal
+			return false
+		case *ast.Field: // only its type, since its name may be that of a type
+			ast.Inspect(node.Type, visit)
+			return false
+		case *ast.Ident:
+			n.mentions = append(n.mentions, c.pkg+"."+node.Name)
+		case *ast.SelectorExpr:
+			pkg, isQualified := node.X.(*ast.Ident)
+			if !isQualified {
+				return true
+			}
+			id := pkg.Name + "." + node.Sel.Name
+			n.mentions = append(n.mentions, id)
+			if c.internal[pkg.Name] {
+				n.internal = append(n.internal, id)
+			}
+			return false
+		}
+		return true
+	}
+	ast.Inspect(signature, visit)
+	c.names = append(c.names, n)
 }
 
 // internalImports returns the names by which a file knows internal packages.
@@ -89,14 +212,11 @@ func internalImports(f *ast.File) map[string]bool {
 	return names
 }
 
-// isPrivateField reports whether importers cannot see a field. They see through embedded ones.
-func isPrivateField(field *ast.Field) bool {
-	return len(field.Names) > 0 && !slices.ContainsFunc(field.Names, (*ast.Ident).IsExported)
-}
-
-// The check finds each kind of mention, and none in what is private.
-func TestInternalMentions(t *testing.T) {
-	f, err := parser.ParseFile(token.NewFileSet(), "f.go", `package p
+// The check finds each kind of broken rule, and none in what is private or says that it is not promised.
+func TestBrokenPromisesAreFound(t *testing.T) {
+	var names []publicName
+	for name, source := range map[string]string{
+		"f.go": `package p
 
 import (
 	"time"
@@ -112,6 +232,8 @@ type Struct struct {
 	Public  []y.Field
 	private x.T
 	Time    time.Time
+	// Marked (not promised) may name anything.
+	Marked x.T
 }
 
 type Interface interface{ M(x.Param) }
@@ -122,17 +244,54 @@ func Func() x.Result            { return x.Body() }
 func (Struct) Method(x.Param)   {}
 func (hidden) Method(x.Param)   {}
 func private(x.Param)           {}
+func Leak() *Door               { return nil }
+func (Door) Elsewhere()         {}
 
 const (
 	first = x.Base + iota
 	Second
 )
 
-var Var, other = x.Value, 0
-`, 0)
-	require.NoError(t, err)
+var Var = x.Value
+`,
+		"door.go": `package p
+
+// A Door (not promised) is for this module.
+type Door struct {
+	// Marked (not promised) says so.
+	Marked int
+	// Silent relies on its type.
+	Silent int
+}
+
+// Late is for this module. It says too late that it is (not promised).
+func Late() {}
+`,
+		"q.go": `package q
+
+import "example.com/m/p"
+
+func Leak(p.Door, p.Struct) {}
+`,
+	} {
+		f, err := parser.ParseFile(token.NewFileSet(), name, source, parser.ParseComments)
+		require.NoError(t, err)
+		names = append(names, publicNames(name, f)...)
+	}
+	const mustSay = " must say (not promised) in the first sentence of its comment"
 	require.Equal(t, []string{
-		"Alias names x.T", "Struct names x.Embedded", "Struct names y.Field", "Interface names x.Param",
-		"Func names x.Result", "Struct.Method names x.Param", "Second names x.Base", "Var names x.Value",
-	}, internalMentions(f))
+		"p.Alias is promised, but names x.T",
+		"p.Door.Elsewhere" + mustSay,
+		"p.Door.Silent" + mustSay,
+		"p.Func is promised, but names x.Result",
+		"p.Interface.M is promised, but names x.Param",
+		"p.Late" + mustSay,
+		"p.Leak is promised, but names p.Door",
+		"p.Second is promised, but names x.Base",
+		"p.Struct.Embedded is promised, but names x.Embedded",
+		"p.Struct.Method is promised, but names x.Param",
+		"p.Struct.Public is promised, but names y.Field",
+		"p.Var is promised, but names x.Value",
+		"q.Leak is promised, but names p.Door",
+	}, checkPromises(names))
 }
