@@ -43,10 +43,18 @@
 // the engine, too, which puts the frontend back. The engine corrects checksums, lowers the MSS to what a tunnel
 // carries, and translates fragments and ICMP errors with their flows (RFC 3022, RFC 5508).
 //
-// # The source
+// # The method
 //
-// This section is for readers of the source: it names files and unexported types. A packet passes these stages,
-// and none calls an earlier one:
+// The method, its one-way view of a connection (the entry host sees only the
+// client's half) and its use of connection counts are those of Bestavros,
+// Crovella, Liu and Martin, "Distributed Packet Rewriting and its Application to
+// Scalable Server Architectures" (1998), and Aversa and Bestavros, "Load Balancing
+// a Cluster of Web Servers using Distributed Packet Rewriting" (1999).
+package dpr
+
+// A guide to the source
+//
+// A packet passes these stages, and none calls an earlier one:
 //
 //	process.go  batch           parses packets and looks up their flows; predict.go is its fast path
 //	decide.go   decider         handles packets for a service; choose.go asks the policy about new flows
@@ -56,7 +64,7 @@
 //	store.go    flowStore       binds the flow, in the engine's tables or in a kernel (offload.go)
 //	serve.go                    handles the flows that this host serves; nat.go gives them their inner tuples
 //	related.go  relatedHandler  handles the other packets: servers' replies, ICMP errors, fragments
-//	track.go    tracker         updates the flow's state
+//	track.go    tracker         updates the flow's state; udp.go has the life of a UDP flow
 //	send.go     sender          gives the verdict; translate.go rewrites the packet
 //
 // All of them read services and peers from a view (view.go). Packets that leave later wait in deferred.go. Between
@@ -66,7 +74,9 @@
 // An engine chooses its flowStore when it is made. If a kernel shows it only some packets, steering.go tells that kernel
 // which. The views of entry.go say what the words of a table's entry mean.
 //
-// # Locks
+// sync.go adds the flows that have begun without this engine, and decides whose record wins if there are two.
+//
+// The order of locks
 //
 // A goroutine takes locks in this order, and at most one of each line:
 //
@@ -75,18 +85,9 @@
 //  3. heldFragments.mu, or a shard of the flow table. Table.DeleteIf tries a second shard, but never waits for it.
 //  4. A shard of the NAT table or of the templates, or the lock of the handshakes, the queries, the sampler or a
 //     readyQueue.
-//  4. A shard of the QUIC IDs.
+//  5. A shard of the QUIC IDs.
 //
 // The engine waits for nothing under a lock that packets need. A call of a Steering or an Offload may ask the kernel, and
 // may sleep. So it is made by flowtable.Shard.Await, which unlocks the shard for all other flows; only the loop that has
 // read the packet waits. A handshake is taken out of its table rather than used under the table's lock. The only foreign code under
 // a lock must not wait: a policy's picker, Steering.Release, Offload.Counters and the function of OnCountChange.
-//
-// # The method
-//
-// The method, its one-way view of a connection (the entry host sees only the
-// client's half) and its use of connection counts are those of Bestavros,
-// Crovella, Liu and Martin, "Distributed Packet Rewriting and its Application to
-// Scalable Server Architectures" (1998), and Aversa and Bestavros, "Load Balancing
-// a Cluster of Web Servers using Distributed Packet Rewriting" (1999).
-package dpr
