@@ -15,6 +15,11 @@
 // [os.ErrDeadlineExceeded] in them. A [node.Service.Check] that dials would reach the real network, so leave it out, or
 // let it call [Cluster.Dial].
 //
+// # Clients
+//
+// Each call of [Cluster.Dial] comes from a new client, with an address of its own. So a service with Persistence or
+// QUIC still spreads these connections. The connections of one [Client] share its address.
+//
 // # The simulated clock
 //
 // Hosts judge each other by how late their reports are, so on the real clock a busy machine can change what a test
@@ -36,7 +41,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"net"
 	"net/netip"
 	"slices"
 	"sync/atomic"
@@ -49,13 +53,15 @@ import (
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 )
 
-// A Cluster is hosts with running nodes, and a client. The hosts are numbered from 0, and their IDs are host0, host1
+// A Cluster is hosts with running nodes, and their clients. The hosts are numbered from 0, and their IDs are host0, host1
 // and so on. A method fails the test if no host has the number. The methods may be called from several goroutines.
 type Cluster struct {
 	t       testing.TB
 	network *inmem.Cluster
-	client  *inmem.Host
 	hosts   []*host
+
+	clients     *inmem.Host // has the addresses of all clients
+	clientCount atomic.Uint32
 }
 
 type host struct {
@@ -107,7 +113,7 @@ func New(t testing.TB, hosts int, cfg node.Config) *Cluster {
 		h.Host = c.addHost(h.cfg.ID, next, h.card)
 		c.hosts, cfg.Peers = append(c.hosts, h), append(cfg.Peers, next.Addr().String())
 	}
-	c.client = c.addHost("client", netip.PrefixFrom(next.Addr().Next(), next.Bits()), new(card))
+	c.clients = c.addHost("clients", netip.PrefixFrom(next.Addr().Next(), next.Bits()), new(card))
 	for i, h := range c.hosts {
 		h.cfg.Peers = cfg.Peers
 		c.Restart(i)
@@ -182,16 +188,6 @@ func (c *Cluster) Config(host int) node.Config {
 	cfg := c.host(host).cfg
 	cfg.Services, cfg.Peers, cfg.Keys = slices.Clone(cfg.Services), slices.Clone(cfg.Peers), slices.Clone(cfg.Keys)
 	return cfg
-}
-
-// Dial connects from the client, as [net.Dialer.DialContext] does, so it fits http.Transport. The network is tcp or
-// udp. The address has a host's ID or address, and a port, such as "host0:80".
-func (c *Cluster) Dial(ctx context.Context, network, address string) (net.Conn, error) {
-	name, port, _ := net.SplitHostPort(address) // the client reports a malformed address
-	if i := slices.IndexFunc(c.hosts, func(h *host) bool { return h.cfg.ID == name }); i >= 0 {
-		address = net.JoinHostPort(c.hosts[i].cfg.Addr.String(), port)
-	}
-	return c.client.DialContext(cmp.Or(ctx, context.Background()), network, address)
 }
 
 // Kill ends a host as a power failure would: it sends no more packets, so its peers and clients are told nothing. Its

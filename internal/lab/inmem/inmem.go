@@ -40,21 +40,22 @@ func New(link dprtest.Link) *Cluster {
 type Host struct {
 	*netstack.Host
 	addr     netip.Addr
+	endpoint *dprtest.Endpoint
 	captured atomic.Pointer[[]dpr.Service] // by its router
 	accepted sync.Map                      // the open connections of the node's listeners, by their ends
 }
 
 // AddHost adds a host. wrap, unless it is nil, may replace the host's network card.
 func (c *Cluster) AddHost(name string, addr netip.Prefix, wrap func(dpr.Device) dpr.Device) (*Host, error) {
-	var wire dpr.Device
-	wire, err := c.network.Join(c.link, addr.Addr())
+	endpoint, err := c.network.Join(c.link, addr.Addr())
 	if err != nil {
 		return nil, err
 	}
+	var wire dpr.Device = endpoint
 	if wrap != nil {
 		wire = wrap(wire)
 	}
-	h := &Host{addr: addr.Addr()}
+	h := &Host{addr: addr.Addr(), endpoint: endpoint}
 	h.captured.Store(new([]dpr.Service))
 	h.Host, err = netstack.New(netstack.Config{Name: name, Addrs: []netip.Prefix{addr}, MTU: c.link.MTU, Wire: wire, Capture: h.capture})
 	if err != nil {
@@ -62,6 +63,14 @@ func (c *Cluster) AddHost(name string, addr netip.Prefix, wrap func(dpr.Device) 
 	}
 	c.stacks.run(h.Run)
 	return h, nil
+}
+
+// AddAddr gives the host another address to dial from. Any goroutine may call it.
+func (h *Host) AddAddr(a netip.Addr) error {
+	if err := h.endpoint.Add(a); err != nil {
+		return err
+	}
+	return h.Host.AddAddr(a)
 }
 
 // DialTCP connects from the host.

@@ -90,18 +90,37 @@ func (h *Host) Dial(ctx context.Context, local, remote netip.AddrPort) (net.Conn
 	return c, nil
 }
 
+// AddAddr gives the host another address to dial from. Its packets must reach the wire by other means. The host cannot
+// dial that address itself.
+func (h *Host) AddAddr(a netip.Addr) error {
+	if err := addAddress(h.stack, netip.PrefixFrom(a, a.BitLen())); err != nil {
+		return h.cfg.errorf("address %v: %w", a, err)
+	}
+	return nil
+}
+
 // DialContext is [Host.Dial] with the signature that [net/http.Transport] needs. The
 // network is tcp, tcp4, tcp6 or udp; the address is an IP address and a port.
 func (h *Host) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
+	return h.DialFrom(ctx, netip.Addr{}, network, address)
+}
+
+// DialFrom is [Host.DialContext] from one of the host's addresses. The zero Addr leaves the choice to the host.
+func (h *Host) DialFrom(ctx context.Context, from netip.Addr, network, address string) (net.Conn, error) {
+	local := netip.AddrPortFrom(from, 0)
 	remote, err := netip.ParseAddrPort(address)
 	if err != nil {
 		return nil, h.cfg.errorf("dial: %w", err)
 	}
 	switch network {
 	case "tcp", "tcp4", "tcp6":
-		return h.Dial(ctx, netip.AddrPort{}, remote)
+		return h.Dial(ctx, local, remote)
 	case "udp":
-		c, err := gonet.DialUDP(h.stack, nil, new(fullAddress(remote)), protocolOf(remote.Addr().Unmap()))
+		var bind *tcpip.FullAddress
+		if from.IsValid() {
+			bind = new(fullAddress(local))
+		}
+		c, err := gonet.DialUDP(h.stack, bind, new(fullAddress(remote)), protocolOf(remote.Addr().Unmap()))
 		if err != nil {
 			return nil, h.cfg.errorf("dial %v: %w", remote, err)
 		}
