@@ -1,10 +1,12 @@
 package loadinfo_test
 
 import (
+	"cmp"
 	"context"
 	"math/rand/v2"
 	"net"
 	"net/netip"
+	"os"
 	"runtime"
 	"slices"
 	"strconv"
@@ -50,6 +52,7 @@ func join(t *testing.T, addr string, cfg loadinfo.Config) *host {
 	t.Helper()
 	h := &host{cfg: cfg, ended: make(chan struct{})}
 	h.cfg.Addr = netip.MustParseAddr(addr)
+	h.cfg.ID = cmp.Or(cfg.ID, addr) // the hosts of a test share a hostname
 	h.cfg.Logger = logtest.NewChecked(t, addr).Logger()
 	if cfg.Keys == nil {
 		h.cfg.Keys = []string{key}
@@ -242,6 +245,7 @@ func TestJoinRefusesMistakes(t *testing.T) {
 	addrs := loopbackAddrs(t, 2)
 	taken := join(t, addrs[1], loadinfo.Config{Peers: addrs[1:]})
 	valid := taken.cfg
+	valid.ID = addrs[0]
 	valid.Addr = netip.MustParseAddr(addrs[0])
 	for want, spoil := range map[string]func(*loadinfo.Config){
 		"Addr":             func(c *loadinfo.Config) { *c = loadinfo.Config{} },
@@ -262,4 +266,17 @@ func TestJoinRefusesMistakes(t *testing.T) {
 		require.ErrorContains(t, err, want)
 	}
 	join(t, addrs[0], valid) // no failure has left a socket open
+}
+
+func TestDefaultIDIsTheHostname(t *testing.T) {
+	addr := loopbackAddrs(t, 1)[0]
+	cluster, err := loadinfo.Join(loadinfo.Config{
+		Addr: netip.MustParseAddr(addr), Peers: []string{addr}, Keys: []string{key},
+		Services: []loadinfo.Service{{Name: "web"}}, Live: func(string, string) lb.Gauge { return lb.Gauge{} },
+	})
+	require.NoError(t, err)
+	defer cluster.Close()
+	hostname, err := os.Hostname()
+	require.NoError(t, err)
+	require.Equal(t, hostname, cluster.Table().Snapshot("web").Hosts[0].ID)
 }

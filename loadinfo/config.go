@@ -34,7 +34,8 @@ type Config struct {
 	// Transport carries the reports. Clusters that span several networks use that of package gossip.
 	Transport Transport
 
-	// ID identifies this host among its peers and across restarts. The default is Addr, as text.
+	// ID identifies this host among its peers and across restarts. The default is the hostname, as in a node, so
+	// hosts that share a hostname must each give one.
 	ID string
 	// Cluster names the cluster. Hosts with another name never join, even with the same Keys. It is no secret.
 	Cluster string
@@ -65,8 +66,12 @@ type Service struct {
 
 // withDefaults fills in the zero fields. An error names the field and says what to do.
 func (c Config) withDefaults() (Config, error) {
+	var err error
+	if c.ID, err = reports.IDOrHostname(c.ID); err != nil {
+		return c, fmt.Errorf("loadinfo: %w", err)
+	}
 	c.Addr, c.Peers = c.Addr.Unmap(), slices.Clone(c.Peers)
-	c.ID, c.Logger = cmp.Or(c.ID, c.Addr.String()), cmp.Or(c.Logger, slog.Default())
+	c.Logger = cmp.Or(c.Logger, slog.Default())
 	c.Port, c.Period = cmp.Or(c.Port, reports.DefaultPort), cmp.Or(c.Period, reports.DefaultPeriod)
 	switch {
 	case !c.Addr.IsValid() || c.Addr.IsUnspecified() || c.Addr.IsMulticast():

@@ -50,6 +50,8 @@ func main() {
 
 	// Gossip tells the peers what the engine counts, and the engine what the peers report.
 	cluster := must(loadinfo.Join(loadinfo.Config{
+		ID: addrs[0].String(), // the default is the hostname, which network namespaces share
+
 		Addr: addrs[0], Keys: []string{key}, Services: []loadinfo.Service{{Name: "web", Addrs: addrs}},
 		Peers: strings.Split(os.Args[1], ","), Transport: gossip.New(gossip.Config{}), Live: engine.Live,
 	}))
