@@ -115,7 +115,7 @@ type localLoad struct {
 	sockets atomic.Pointer[flowcount.SocketCounts]
 	// pending follows the flows that were chosen for this host, less those that were established.
 	pending     recentRise
-	lastPending atomic.Int32 // see observePending
+	lastPending atomic.Int32 // the last result of observePending, which a router that is behind keeps
 	// Without sockets, briefFlows is that difference for UDP, and briefCounted is its share of the local count.
 	briefFlows, briefCounted atomic.Int32
 }
@@ -176,7 +176,8 @@ type recentRise struct {
 // few for pendingTime.
 func (r *recentRise) observe(n int32, now time.Duration) (rise int32) {
 	const length = pendingTime / pendingSteps
-	was, last := r.step.Load(), r.last.Swap(n)
+	was := r.step.Load()
+	last := r.last.Swap(n)
 	step := max(int64(now/length), was)
 	if step > was && r.step.CompareAndSwap(was, step) {
 		for i := max(was+1, step-pendingSteps); i <= step; i++ {

@@ -55,7 +55,8 @@ func (q *readyQueue) pop(p *Packet, r *route) bool {
 		return false
 	}
 	d := &q.list[q.head]
-	*p, *r = Packet{Buf: p.Buf, Off: Headroom, Peer: d.peer, Mode: d.mode, Verdict: d.verdict}, d.route
+	*p = Packet{Buf: p.Buf, Off: Headroom, Peer: d.peer, Mode: d.mode, Verdict: d.verdict}
+	*r = d.route
 	if Headroom+len(d.data) <= len(p.Buf) {
 		p.Len = copy(p.Buf[Headroom:], d.data)
 	}
@@ -154,9 +155,11 @@ func (c *callState) expireFragments() {
 func (c *callState) freeFragment(f *heldFragment, r *route) {
 	d := deferredPacket{peer: f.peer, mode: f.mode, verdict: untouched}
 	if r != nil {
-		d.verdict, d.route = ToEngine, *r
+		d.verdict = ToEngine
+		d.route = *r
 	}
-	if r == nil && f.peer != 0 || !c.ready.push(d, func(b []byte) []byte { return append(b, f.data...) }) {
+	isUnwanted := r == nil && f.peer != 0
+	if isUnwanted || !c.ready.push(d, func(b []byte) []byte { return append(b, f.data...) }) {
 		c.count[firstReason+int(dropFragmentLost)]++
 	}
 	f.data = f.data[:0]

@@ -59,7 +59,9 @@ func (d *readWriter) Read(pkts []Packet) (int, error) {
 	if err != nil {
 		return 0, closedError(&d.closed, err)
 	}
-	p.Off, p.Len, p.GSO = Headroom, n, GSO{}
+	p.Off = Headroom
+	p.Len = n
+	p.GSO = GSO{}
 	return 1, nil
 }
 

@@ -54,18 +54,31 @@ package dpr
 
 // A guide to the source
 //
-// A packet passes these stages, and none calls an earlier one:
+// A packet passes these files from the top down, and none of them calls into an earlier one. The first SYN of a
+// connection needs only those that have a star.
 //
-//	process.go  batch           parses packets and looks up their flows; predict.go is its fast path
-//	decide.go   decider         handles packets for a service; choose.go asks the policy about new flows
-//	place.go                    or follows the client's earlier ones, by the templates of persist.go
-//	guesses.go                  keeps new flows from paths that look bad, apart from trials; tally.go has the evidence
-//	handshake.go                revises the choice until the handshake is complete, by the table at its head
-//	store.go    flowStore       binds the flow, in the engine's tables or in a kernel (offload.go)
-//	serve.go                    handles the flows that this host serves; nat.go gives them their inner tuples
-//	related.go  relatedHandler  handles the other packets: servers' replies, ICMP errors, fragments
-//	track.go    tracker         updates the flow's state; udp.go has the life of a UDP flow
-//	send.go     sender          gives the verdict; translate.go rewrites the packet
+//	file          type            what happens there
+//	process.go *  batch           parses packets and looks up their flows; predict.go is its fast path
+//	decide.go *   decider         sorts the packets for a service: of a known flow, or the first of a new one
+//	related.go    relatedHandler  handles the other packets: peers' replies, ICMP errors, fragments
+//	replies.go                    follows and translates the replies of this host's servers
+//	handshake.go  rescuer         revises the choice of a host until the handshake is complete
+//	parking.go                    holds a SYN that reuses the ports of a connection to a draining peer
+//	open.go *     opener          has a new flow placed, saves its SYN, and has it bound
+//	place.go *    placer          chooses the host, by the first of the next three files that applies
+//	quic.go                       follows the flow's QUIC connection
+//	persist.go                    follows the client's earlier flows, by the table of templates.go
+//	choose.go *                   asks the policy, and finds another host if that choice cannot serve the flow
+//	guesses.go                    keeps new flows from paths that look bad, apart from trials; tally.go has the evidence
+//	balancer.go *                 calls the policy, and knows the hosts
+//	bind.go *     binder          binds the flow to its host
+//	store.go *    flowStore       keeps it in the engine's tables; offload.go keeps it in a kernel instead
+//	serve.go                      handles the flows that this host serves; nat.go gives them their inner tuples
+//	track.go      tracker         updates the flow's state; udp.go has the life of a UDP flow
+//	send.go *     sender          gives the verdict; translate.go rewrites the packet
+//
+// They share a callState for each call of Process, and a job for each packet (job.go). What is known about a handshake is
+// its progress (progress.go), which is kept in handshake_table.go.
 //
 // All of them read services and peers from a view (view.go). Packets that leave later wait in deferred.go. Between
 // packets, expiry.go decides when a flow expires or its serving host is queried: queries.go applies that rule to the

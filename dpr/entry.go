@@ -51,6 +51,9 @@ const (
 	flagRelayed
 )
 
+// hasFlags reports whether an entry has all of some flags.
+func hasFlags(e *flowtable.Entry, flags uint16) bool { return e.Flags()&flags == flags }
+
 // initialEntry returns the entry of a flow that begins with this packet.
 func initialEntry(h *header.Packet, peer PeerID) flowtable.Start {
 	if h.Proto != header.ProtoTCP {
@@ -67,7 +70,7 @@ type tcpFlow struct{ *flowtable.Entry }
 const flagAckedByClient, flagAckedByServer = flagLatePacket, flagActive
 
 // clientISN returns the sequence number of the client's SYN. After the server's FIN it returns another number, so that
-// every SYN counts as a new one. A reset during a handshake with a peer can replace it, too; see onRepeatedSYN.
+// every SYN counts as a new one. A reset during a handshake with a peer can replace it, too; see wasResetByClient.
 func (f tcpFlow) clientISN() uint32 { return f.Word }
 
 // setClientISN does nothing after the server's FIN.
@@ -114,8 +117,8 @@ type udpField uint32
 const (
 	udpRequests udpField = 0x3 << 0
 	udpReplies  udpField = 0x3 << 2
-	udpIDLen    udpField = 0x1f << 4    // see FlowRecord.IDLen
-	udpNewIDs   udpField = 0xff << 9    // see isNewID
+	udpIDLen    udpField = 0x1f << 4    // the length of its QUIC IDs, or 0 if that is unknown
+	udpNewIDs   udpField = 0xff << 9    // how many QUIC IDs it has had recorded in this period
 	udpLastSent udpField = 0x7fff << 17 // the second of the client's last datagram, if this host serves it
 )
 
@@ -179,7 +182,8 @@ func fragmentEntry(r *route) flowtable.Start {
 }
 
 func (f fragment) readRoute(table *flowtable.Table, r *route) {
-	r.nat, r.peer = natKind(f.Word), PeerID(f.Peer())
+	r.nat = natKind(f.Word)
+	r.peer = PeerID(f.Peer())
 	if r.nat != untranslated {
 		r.tuple = *table.Twin(f.Entry)
 	}

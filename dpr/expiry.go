@@ -86,11 +86,15 @@ func (f *flowFacts) nextAction() flowAction {
 		peerWouldReport = f.presumedOpen && s.canQuery && s.silence < max(f.timeout, unresponsiveAfter)
 		// The peer has not had the whole time to confirm the flow.
 		wasUnresponsive = s.isUnresponsive() || s.sinceRecovery < f.timeout
+		// A client that sends counts as a confirmation if the peer gives none.
+		isVouchedFor = busy && s.isUnresponsive()
+		hadNoChance  = timedOut && wasUnresponsive
+		needsNoProof = isVouchedFor || hadNoChance
 	)
 	switch {
 	case f.abandoned:
 		return expireFlow
-	case f.state == flowstate.Unconfirmed && (busy && s.isUnresponsive() || timedOut && wasUnresponsive):
+	case f.state == flowstate.Unconfirmed && needsNoProof:
 		return establishFlow
 	case timedOut && !peerWouldReport:
 		return expireFlow

@@ -37,13 +37,13 @@ type sampling struct {
 }
 
 // guessAbout returns what seems to be wrong with a flow's path to a peer.
-func (d *decider) guessAbout(j *job, peer PeerID) choice.GuessKind {
-	to := d.view.peer(peer)
+func (pl placer) guessAbout(j *job, peer PeerID) choice.GuessKind {
+	to := pl.view.peer(peer)
 	if to == nil {
 		return choice.NoGuess
 	}
-	for _, guess := range d.balancer.Guesses {
-		if guess.Host == to.name && guess.Frontend == d.view.addrs[j.key.Addr] {
+	for _, guess := range pl.balancer.Guesses {
+		if guess.Host == to.name && guess.Frontend == pl.view.addrs[j.key.Addr] {
 			return guess.Kind
 		}
 	}
@@ -52,16 +52,16 @@ func (d *decider) guessAbout(j *job, peer PeerID) choice.GuessKind {
 
 // placeTrial returns the ejected peer that a new flow is to try, if it is that flow's turn. Trials are a share of the
 // flows, which an attacker cannot use up as it could use up trials at fixed times.
-func (d *decider) placeTrial(j *job) (at placement, isTrial bool) {
-	c := d.balancer
+func (pl placer) placeTrial(j *job) (at placement, isTrial bool) {
+	c := pl.balancer
 	if !needsTrials(c.Constraints) {
 		return placement{}, false
 	}
 
-	random := d.policyFlow(j.hdr, j.service).Conn >> 16 // policies use the lower bits
+	random := pl.policyFlow(j).Conn >> 16 // policies use the lower bits
 	if share := uint64(max(cheapTrialShare, len(c.peers))); random%share == 0 {
 		isSilent := func(guess *choice.Guess, _ PeerID) bool { return guess.Kind == choice.NoHandshake }
-		if peer := d.findEjected(j, random/share, isSilent); peer != 0 {
+		if peer := pl.findEjected(j, random/share, isSilent); peer != 0 {
 			return placement{peer: peer, outcome: onTrial, isWatched: true}, true
 		}
 	}
@@ -70,11 +70,11 @@ func (d *decider) placeTrial(j *job) (at placement, isTrial bool) {
 		// This trial takes the usual way, since the relay may work where that does not.
 		canTry := func(guess *choice.Guess, peer PeerID) bool {
 			if guess.Kind == choice.NoCompletion {
-				return !d.mayBeGuest(j, peer) // a guest's handshake would be relayed
+				return !pl.mayBeGuest(j, peer) // a guest's handshake would be relayed
 			}
 			return guess.Kind == choice.ServerFails
 		}
-		if peer := d.findEjected(j, uint64(n/trialShare), canTry); peer != 0 {
+		if peer := pl.findEjected(j, uint64(n/trialShare), canTry); peer != 0 {
 			return placement{peer: peer}, true
 		}
 	}
@@ -82,14 +82,14 @@ func (d *decider) placeTrial(j *job) (at placement, isTrial bool) {
 }
 
 // findEjected returns an ejected peer that can serve a flow and fits a condition, or 0. It looks from a position on.
-func (d *decider) findEjected(j *job, from uint64, fits func(*choice.Guess, PeerID) bool) PeerID {
-	guesses := d.balancer.Guesses
+func (pl placer) findEjected(j *job, from uint64, fits func(*choice.Guess, PeerID) bool) PeerID {
+	guesses := pl.balancer.Guesses
 	for i := range guesses {
 		guess := &guesses[(from+uint64(i))%uint64(len(guesses))]
-		if !guess.Kind.Ejects() || guess.Frontend != d.view.addrs[j.key.Addr] {
+		if !guess.Kind.Ejects() || guess.Frontend != pl.view.addrs[j.key.Addr] {
 			continue
 		}
-		if peer := d.view.ids[guess.Host]; d.canServe(j, peer) && fits(guess, peer) {
+		if peer := pl.view.ids[guess.Host]; pl.canServe(j, peer) && fits(guess, peer) {
 			return peer
 		}
 	}
@@ -98,8 +98,8 @@ func (d *decider) findEjected(j *job, from uint64, fits func(*choice.Guess, Peer
 
 // chooseLastResort returns an ejected peer for a flow that no other host can serve, or 0. The node heeds a guess only
 // while it knows of another host, but that host may have refused this very flow.
-func (d *decider) chooseLastResort(j *job, tried excludedHosts) PeerID {
-	return d.findEjected(j, *j.hash, func(_ *choice.Guess, peer PeerID) bool { return !slices.Contains(tried, peer) })
+func (pl placer) chooseLastResort(j *job, tried excludedHosts) PeerID {
+	return pl.findEjected(j, *j.hash, func(_ *choice.Guess, peer PeerID) bool { return !slices.Contains(tried, peer) })
 }
 
 // needsTrials reports whether some flows of a service are to try ejected paths.
@@ -116,20 +116,19 @@ func needsTrials(c *choice.Constraints) bool {
 // shouldDivert reports whether this host is to serve a new flow instead of the policy's choice. That is so for one of
 // each two SYNs at most, so that a path which works can prove it. Chance decides which, or real and forged SYNs that
 // come in a rhythm would end in different groups.
-func (d *decider) shouldDivert(j *job, peer PeerID) bool {
-	if !isSYN(j.hdr) || d.guessAbout(j, peer) != choice.InDoubt {
+func (pl placer) shouldDivert(j *job, peer PeerID) bool {
+	if !isSYN(j.hdr) || pl.guessAbout(j, peer) != choice.InDoubt {
 		return false
 	}
-	s, c := &j.service.sampling, d.balancer
+	s := &j.service.sampling
 	isFirst := s.turns.Add(1)%2 == 1
 	if isFirst {
 		s.tookFirst.Store(*j.hash>>24&1 == 0)
 	}
-	canServeHere := c.self >= 0 && c.snap.Hosts[c.self].Eligible()
 	isChosen := isFirst == s.tookFirst.Load()
-	if !canServeHere || !isChosen || int64(d.now) < s.nextDiversion.Load() {
+	if !isChosen || !pl.balancer.localIsEligible() || int64(pl.now) < s.nextDiversion.Load() {
 		return false
 	}
-	s.nextDiversion.Store(int64(d.now + divertInterval))
+	s.nextDiversion.Store(int64(pl.now + divertInterval))
 	return true
 }

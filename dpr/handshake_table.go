@@ -49,19 +49,29 @@ func (s *handshake) isTaken() bool { return s.takes != s.releases.Load() }
 
 // isBusy reports whether the slot must not go to another flow.
 func (s *handshake) isBusy(now time.Duration) bool {
-	return s.isTaken() || s.stage > stageSent && now-s.since < rescueTime
+	if s.isTaken() {
+		return true
+	}
+	isBeingRescued := s.stage != stageFree && s.stage != stageSent
+	return isBeingRescued && now-s.since < rescueTime
 }
 
 func (t *handshakeTable) init(maxFlows int) {
 	n := min(maxFlows, maxHandshakes)
-	t.wake, t.slots, t.waiting = make(chan struct{}, 1), make([]handshake, n), make([]*handshake, 0, n)
+	t.wake = make(chan struct{}, 1)
+	t.slots = make([]handshake, n)
+	t.waiting = make([]*handshake, 0, n)
 }
 
 // slot returns the one of a key's two slots that has the key. Otherwise it returns the first, unless that is busy.
 func (t *handshakeTable) slot(key *flowtable.Key, hash uint64, now time.Duration) *handshake {
 	n := uint64(len(t.slots))
-	first, second := &t.slots[hash>>32%n], &t.slots[(hash>>32+1)%n]
-	if first.key != *key && (second.key == *key || first.isBusy(now)) {
+	first := &t.slots[hash>>32%n]
+	second := &t.slots[(hash>>32+1)%n]
+	switch {
+	case first.key == *key:
+		return first
+	case second.key == *key, first.isBusy(now):
 		return second
 	}
 	return first
@@ -79,22 +89,29 @@ func (t *handshakeTable) find(key *flowtable.Key, hash uint64) *handshake {
 	return s
 }
 
-// saveSYN begins a handshake and takes it. It returns nil if there is no room.
+// saveSYN begins a handshake and takes it. It returns nil if there is no room. The caller must add the first try.
 func (t *handshakeTable) saveSYN(p *Packet, j *job, now time.Duration) *handshake {
+	headersLen := j.hdr.Len - j.hdr.PayloadLen
+	if j.hdr.Fragment || headersLen > maxSavedSYN {
+		return nil
+	}
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	s := t.slot(j.key, *j.hash, now)
-	isBusy := s.key != *j.key && s.isBusy(now)
-	if isBusy || j.hdr.Fragment || j.hdr.Len-j.hdr.PayloadLen > maxSavedSYN {
+	if s.key != *j.key && s.isBusy(now) {
 		return nil
 	}
 	s.takes++
 	s.progress = progress{key: *j.key, isn: j.hdr.Seq, stage: stageSent, since: now}
-	saved, h := *p, *j.hdr
-	saved.Buf, saved.Off = s.syn[:], 0
+
+	// Only the headers fit the slot. The checksum is corrected by the data in the original.
+	saved := Packet{Buf: s.syn[:], Len: p.Len, GSO: p.GSO}
+	savedHdr := *j.hdr
 	copy(saved.Buf, p.Bytes())
-	stripSYNData(&saved, &h, p.Bytes()[h.Len-h.PayloadLen:h.Len])
-	s.gso, s.length = saved.GSO, uint8(saved.Len)
+	cutPayload(&saved, &savedHdr, p.Bytes()[headersLen:j.hdr.Len])
+	s.gso = saved.GSO
+	s.length = uint8(saved.Len)
 	return s
 }
 
@@ -107,7 +124,8 @@ func (t *handshakeTable) release(s *handshake) {
 		t.mu.Lock()
 		defer t.mu.Unlock()
 		if !s.isWaiting {
-			s.isWaiting, t.waiting = true, append(t.waiting, s)
+			s.isWaiting = true
+			t.waiting = append(t.waiting, s)
 		}
 		if earliest := t.due.Load(); earliest == 0 || int64(s.due) < earliest {
 			t.due.Store(int64(s.due))
@@ -123,51 +141,52 @@ func (t *handshakeTable) isDue(now time.Duration) bool {
 	return due != 0 && due <= int64(now)
 }
 
-// takeDue copies the SYNs of the handshakes that need attention into packets, and returns their number.
+// takeDue copies the SYNs of the handshakes that are due into packets, and returns their number. These handshakes stop
+// waiting, and the caller must run their timers.
 func (t *handshakeTable) takeDue(pkts []Packet, now time.Duration) (n int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	var earliest time.Duration
-	t.waiting = slices.DeleteFunc(t.waiting, func(s *handshake) bool {
-		if s.isTaken() { // release puts it back
-			s.isWaiting = false
-			return true
-		}
-		if s.due != 0 && s.due <= now && n < len(pkts) {
-			p := &pkts[n]
-			*p = Packet{Buf: p.Buf, Off: min(Headroom, len(p.Buf)), GSO: s.gso}
-			p.Len, s.wasDue, s.due = copy(p.Buf[p.Off:], s.syn[:s.length]), s.due, 0
+	t.waiting = slices.DeleteFunc(t.waiting, func(s *handshake) (stopsWaiting bool) {
+		switch {
+		case s.isTaken(): // release puts it back
+		case s.due == 0:
+		case s.isDue(now) && n < len(pkts):
+			s.copySYN(&pkts[n])
 			n++
+		default:
+			if earliest == 0 || s.due < earliest {
+				earliest = s.due
+			}
+			return false
 		}
-		s.isWaiting = s.due != 0
-		if s.isWaiting && (earliest == 0 || s.due < earliest) {
-			earliest = s.due
-		}
-		return !s.isWaiting
+		s.isWaiting = false
+		return true
 	})
 	t.due.Store(int64(earliest))
 	return n
 }
 
-// resumeHandshakes fills packets with the SYNs that are to be sent now, and returns their number.
-func (b *batch) resumeHandshakes(pkts []Packet) (n int) {
-	j := &b.jobs[0]
-	for n == 0 && len(pkts) > 0 && b.engine.handshakes.isDue(b.now) {
-		for i := range b.engine.handshakes.takeDue(pkts, b.now) {
-			p := &pkts[i]
-			j.slot, j.predicted = 0, fromClient // so that it is hashed
-			b.parse(p, j)
-			if j.service == nil || b.view.foreign[j.key.Addr] {
-				continue
-			}
-			b.decider.onTimer(p, j, b.decider.lockFlow(j, 0))
-			j.shard.Unlock()
-			if p.Verdict != ToEngine {
-				b.settleVerdict(p, j.hdr)
-				pkts[n], pkts[i] = pkts[i], pkts[n]
-				n++
-			}
-		}
+// copySYN makes a packet of the saved SYN, in the buffer that the packet has.
+func (s *handshake) copySYN(p *Packet) {
+	*p = Packet{Buf: p.Buf, Off: min(Headroom, len(p.Buf)), GSO: s.gso}
+	p.Len = copy(p.Buf[p.Off:], s.syn[:s.length])
+}
+
+// stripSYNData removes the data from a SYN (RFC 7413), which its client then sends again after the handshake. So a
+// server runs no request before the client has chosen among the hosts that may reply. A fragment stays as it is.
+func stripSYNData(p *Packet, h *header.Packet) {
+	if !h.Fragment {
+		cutPayload(p, h, p.Bytes()[h.Len-h.PayloadLen:])
 	}
-	return n
+}
+
+// cutPayload shortens a segment to its headers. data is the payload that its checksum covers.
+func cutPayload(p *Packet, h *header.Packet, data []byte) {
+	if len(data) == 0 {
+		return
+	}
+	p.Len = h.CutPayload(p.Buf[p.Off:], data, p.GSO.NeedsCsum)
+	p.GSO.Type = GSONone
+	p.GSO.Size = 0
 }

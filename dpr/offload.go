@@ -18,51 +18,54 @@ type offloadStore struct {
 	engine *Engine
 }
 
-func (offloadStore) forwardOffloaded(d *decider, p *Packet, j *job) bool {
-	b := d.findBinding(j, nil)
-	if d.isPeerGone(b.Peer) || b.State == flowstate.Closed && (b.Peer == 0 || isSYN(j.hdr)) {
-		return false
+func (offloadStore) findOffloaded(bd *binder, j *job) *binding {
+	b := bd.findBinding(j, nil)
+	if bd.isPeerGone(b.Peer) {
+		return nil
 	}
-	if d.balancer.QUIC {
-		d.recordID(p, j, b.Peer, b.IDLen)
+	if b.State != flowstate.Closed {
+		return b
 	}
-	if !d.reviseHandshake(p, j, b) {
-		d.sendByBinding(p, j, b)
+	// The late packets of a closed flow still go to its peer. A SYN begins another flow.
+	if b.Peer != 0 && !isSYN(j.hdr) {
+		return b
 	}
-	return true
+	return nil
 }
 
-func (o offloadStore) bind(d *decider, p *Packet, j *job, peer PeerID, isRelayed bool) (serves PeerID, isRepeated, isBound bool) {
+func (o offloadStore) bind(bd *binder, p *Packet, j *job, peer PeerID, isRelayed bool) (serves PeerID, isRepeated, isBound bool) {
 	isTCP := j.hdr.Proto == header.ProtoTCP
 	if peer == 0 && isTCP && !isRelayed { // the kernel has its socket
 		return 0, false, false
 	}
 	f := flowRecordOf(j)
-	f.Peer, f.Relayed = peer, isRelayed
-	if d.balancer.QUIC {
-		f.QUIC, f.IDLen = true, j.idLen
+	f.Peer = peer
+	f.Relayed = isRelayed
+	if bd.balancer.QUIC {
+		f.QUIC = true
+		f.IDLen = j.idLen
 	}
 	if isTCP && !isSYN(j.hdr) {
 		f.State = flowstate.Established
 	}
 	j.await(func() { isRepeated, isBound = o.Install(&f) })
 	if !isBound {
-		d.count[tableFull]++
+		bd.count[tableFull]++
 		return 0, false, false
 	}
-	d.sender.sendToHost(p, j, f.Peer)
+	bd.sender.sendToHost(p, j, f.Peer)
 	return f.Peer, isRepeated, true
 }
 
-func (o offloadStore) hasReplied(d *decider, j *job) (has bool) {
-	f := &d.lastBinding.FlowRecord
+func (o offloadStore) hasReplied(bd *binder, j *job) (has bool) {
+	f := &bd.lastBinding.FlowRecord
 	*f = flowRecordOf(j)
 	j.await(func() { _, has = o.FindReply(f) })
 	return has
 }
 
-func (offloadStore) serveHere(d *decider, p *Packet, j *job) {
-	d.sender.sendToHost(p, j, 0)
+func (offloadStore) serveHere(bd *binder, p *Packet, j *job) {
+	bd.sender.sendToHost(p, j, 0)
 	if !mayOpenFlow(j.hdr) {
 		return
 	}
@@ -70,10 +73,10 @@ func (offloadStore) serveHere(d *decider, p *Packet, j *job) {
 	if j.hdr.Proto == header.ProtoTCP {
 		start.Class = flowtable.Class(flowstate.LocalPending)
 	}
-	if entry := j.shard.Insert(j.key, *j.hash, d.millis, &start); entry != nil {
-		d.view.countOpen(entry)
+	if entry := j.shard.Insert(j.key, *j.hash, bd.millis, &start); entry != nil {
+		bd.view.countOpen(entry)
 	} else {
-		d.count[tableFull]++
+		bd.count[tableFull]++
 	}
 }
 
@@ -126,7 +129,8 @@ type sweep struct {
 // tick queries peers about offloaded flows, and deletes those that are over.
 func (o offloadStore) tick(at time.Time) {
 	e := o.engine
-	s, now := &e.offloadSweep, e.clock(at)
+	s := &e.offloadSweep
+	now := e.clock(at)
 	if !s.mu.TryLock() { // the router calls Tick, and so does anybody who reconfigures
 		return
 	}
@@ -168,9 +172,13 @@ func (o offloadStore) tick(at time.Time) {
 func (s *sweep) begin(now time.Duration) {
 	ended := s.last[flowstate.Closing].Load() + s.last[flowstate.Closed].Load()
 	postpones := s.sawNew && fewEnded <= ended && ended <= manyEnded && now-s.lastEndedRound < endedQueryInterval
-	s.lastBegan, s.began, s.sawNew, s.endedRound = s.began, now, false, 0
+	s.lastBegan = s.began
+	s.began = now
+	s.sawNew = false
+	s.endedRound = 0
 	if !postpones {
-		s.lastEndedRound, s.endedRound = now, now-s.lastEndedRound
+		s.endedRound = now - s.lastEndedRound
+		s.lastEndedRound = now
 	}
 }
 
@@ -187,12 +195,15 @@ func (s *sweep) end() {
 	if s.stop != nil {
 		s.stop()
 	}
-	s.next, s.stop, s.seen = nil, nil, [flowstate.Count]int32{}
+	s.next = nil
+	s.stop = nil
+	s.seen = [flowstate.Count]int32{}
 }
 
 // reviewOffloaded decides about one offloaded TCP flow. round is the time since the last round.
 func (e *Engine) reviewOffloaded(v *view, w *reviewSchedule, f *FlowRecord, round time.Duration) {
-	p, now := v.peer(f.Peer), time.Duration(e.lastTick.Load())
+	p := v.peer(f.Peer)
+	now := time.Duration(e.lastTick.Load())
 	peerRemoved := f.Peer != 0 && p == nil
 	// An Offload does not record confirmations, so any of its flows may have had one.
 	facts := flowFacts{
@@ -202,7 +213,8 @@ func (e *Engine) reviewOffloaded(v *view, w *reviewSchedule, f *FlowRecord, roun
 	if f.State == flowstate.Embryonic {
 		// Its client may repeat the SYN for ever, and so is never idle. And ages are only to the second, but the
 		// repetition of a lost SYN must have had time to arrive.
-		facts.idle, facts.age = f.Age, max(f.Age-time.Second, 0)
+		facts.idle = f.Age
+		facts.age = max(f.Age-time.Second, 0)
 	}
 	if p != nil {
 		facts.server = p.facts(e.canQuery(p.id), now)

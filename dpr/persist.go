@@ -1,14 +1,9 @@
 package dpr
 
 import (
-	"iter"
-	"net/netip"
 	"slices"
-	"sync/atomic"
-	"time"
 
 	"github.com/carom-dpr/carom/internal/flow/choice"
-	"github.com/carom-dpr/carom/internal/flow/flowtable"
 )
 
 // Persistence works as in IPVS. A client's first flow is placed by load, and leaves a template that its other flows
@@ -20,165 +15,105 @@ import (
 // Nothing is evicted, since a SYN or a datagram does not tell whether its client is real. While the table is full, new
 // clients are placed by a stateless rule, much as SYN cookies stand in for a full queue.
 
-// A templateTable has the persistence templates of all services: for this host's frontends, and copies of those that
-// peers have sent.
-//
-// Each entry is a template, whose key has no ports.
-type templateTable struct {
-	table  atomic.Pointer[flowtable.Table] // nil until a service is persistent
-	fullAt atomic.Int64                    // when a client last found no room, since the engine's epoch; 0 for never
-}
-
-// flowsPerTemplate is Config.MaxFlows divided by the size of the table.
-const flowsPerTemplate = 4
-
-// createOnce makes a table, unless it exists. The caller holds the engine's lock.
-func createOnce(t *atomic.Pointer[flowtable.Table], size int) error {
-	if t.Load() != nil {
-		return nil
-	}
-	table, err := flowtable.New(flowtable.Config{MaxFlows: max(size, 1)})
-	t.Store(table)
-	return err
-}
-
-func (t *templateTable) all() iter.Seq[flowtable.Entry] {
-	if table := t.table.Load(); table != nil {
-		return table.All()
-	}
-	return func(func(flowtable.Entry) bool) {}
-}
-
-// A templateSlot is the place of one client's template, which is locked.
-type templateSlot struct {
-	*flowtable.Shard
-	template // its entry is nil if there is none
-	key      flowtable.Key
-	hash     uint64
-}
-
-// lock returns the slot for the client of a flow. Its service must be persistent, or have been.
-func (t *templateTable) lock(flow *flowtable.Key) templateSlot {
-	s, table := templateSlot{key: *flow}, t.table.Load()
-	s.key.ClientPort, s.key.Port = 0, 0
-	s.hash = table.Hash(&s.key)
-	s.Shard, s.entry = table.FindGuessed(&s.key, s.hash, 0)
-	return s
-}
-
-// bind makes or replaces the template, and reports whether there was room.
-func (s *templateSlot) bind(host, used uint32, isProvisional bool) bool {
-	if s.entry == nil {
-		if s.entry = s.Insert(&s.key, s.hash, used, &flowtable.Start{}); s.entry == nil {
-			return false
-		}
-	}
-	s.move(host, used)
-	s.propose(host)
-	s.entry.ClearFlags(flagProvisional)
-	if isProvisional {
-		s.entry.SetFlags(flagProvisional)
-	}
-	return true
-}
-
-// wasFull reports whether a client that had no room may still count on persistence.
-func (t *templateTable) wasFull(persistence, now time.Duration) bool {
-	at := time.Duration(t.fullAt.Load())
-	return at != 0 && now-at < 2*persistence // the end of its last flow is noticed late
-}
-
-func (t *templateTable) markFull(now time.Duration) { t.fullAt.Store(max(int64(now), 1)) }
-
 // placePersistent decides about a new flow of a persistent service.
-func (d *decider) placePersistent(j *job) placement {
-	t := &d.engine.templates
-	slot := t.lock(j.key) // until the end, so that flows that begin together agree
+func (pl placer) placePersistent(j *job) placement {
+	slot := pl.engine.templates.lock(j.key) // until the end, so that flows that begin together agree
 	defer slot.Unlock()
-	isNew := slot.entry == nil
-	if !isNew {
-		slot.touch(d.millis)
-		if at, holds := d.followTemplate(j, d.balancer.findHash(slot.host())); holds {
+
+	var at placement
+	if slot.entry == nil {
+		at = pl.placeNewClient(j, &slot)
+	} else {
+		slot.touch(pl.millis)
+		if at, holds := pl.followTemplate(j, pl.balancer.findHash(slot.host())); holds {
 			return at
 		}
-	}
-	if isNew && !slot.bind(0, d.millis, false) {
-		t.markFull(d.now)
-	}
-	at, found := placement{}, false
-	if !isNew {
-		at.peer, found = d.findUsable(j, d.balancer.findHash(slot.proposedHost()))
-	} else if t.wasFull(d.balancer.Persistence, d.now) {
-		at.peer, found = d.placeStateless(j)
-	}
-	if !found {
-		at = d.placeByLoad(j)
-	}
-	switch host := d.findCandidate(at.peer); {
-	case slot.entry == nil:
-	case host == nil || at.outcome >= rejected:
-		if isNew {
-			slot.Delete(slot.entry)
-		}
-	case isNew || !isSYN(j.hdr): // UDP has no handshake
-		slot.bind(host.Hash, d.millis, isNew && d.balancer.TemplatesUnsynced)
-	default:
-		slot.propose(host.Hash)
+		at = pl.placeMovingClient(j, &slot)
 	}
 	at.movesClient = true
 	return at
 }
 
+// placeNewClient places the first flow of a client, and binds the client to that host if there is room.
+func (pl placer) placeNewClient(j *job, slot *templateSlot) placement {
+	t := &pl.engine.templates
+	hasRoom := slot.bind(0, pl.millis, false) // the host follows when it is known
+	if !hasRoom {
+		t.markFull(pl.now)
+	}
+
+	// If the table was full, the client may have had flows already, which were placed by the stateless rule.
+	var at placement
+	var found bool
+	if t.wasFull(pl.balancer.Persistence, pl.now) {
+		at.peer, found = pl.placeStateless(j)
+	}
+	if !found {
+		at = pl.placeByLoad(j)
+	}
+	if !hasRoom {
+		return at
+	}
+
+	if host := pl.findCandidate(at.peer); host != nil && at.hasHost() {
+		slot.bind(host.Hash, pl.millis, pl.balancer.TemplatesUnsynced)
+	} else {
+		slot.Delete(slot.entry)
+	}
+	return at
+}
+
+// placeMovingClient places a flow of a client whose host cannot serve it. All such flows go to the same other host.
+func (pl placer) placeMovingClient(j *job, slot *templateSlot) placement {
+	peer, canGo := pl.findUsable(j, pl.balancer.findHash(slot.proposedHost()))
+	at := placement{peer: peer}
+	if !canGo {
+		at = pl.placeByLoad(j)
+	}
+
+	host := pl.findCandidate(at.peer)
+	switch {
+	case host == nil || !at.hasHost():
+	case isSYN(j.hdr):
+		slot.propose(host.Hash)
+	default: // UDP has no handshake that could confirm the move
+		slot.bind(host.Hash, pl.millis, false)
+	}
+	return at
+}
+
 // followTemplate places a flow at the host that its client is bound to, which is nil if it is gone. It fails if the
 // client has to move.
-func (d *decider) followTemplate(j *job, host *choice.Candidate) (at placement, holds bool) {
+func (pl placer) followTemplate(j *job, host *choice.Candidate) (at placement, holds bool) {
 	if host == nil {
 		return at, false
 	}
-	if peer, canGo := d.findUsable(j, host); canGo {
+	if peer, canGo := pl.findUsable(j, host); canGo {
 		// A guess moves no client. It only lets the engine notice sooner that the peer ignores this SYN.
-		return placement{peer: peer, isWatched: d.guessAbout(j, peer) == choice.NoHandshake}, true
+		return placement{peer: peer, isWatched: pl.guessAbout(j, peer) == choice.NoHandshake}, true
 	}
 	return placement{outcome: delayed}, host.Awaited
 }
 
-// findUsable returns the peer of a host, which may be nil, and whether a flow can go there now.
-func (d *decider) findUsable(j *job, host *choice.Candidate) (peer PeerID, canGo bool) {
-	if host == nil {
-		return 0, false
-	}
-	peer = d.view.ids[host.ID]
-	return peer, host.Usable && (host.ID == "" || d.canServe(j, peer))
-}
-
-// findCandidate returns the host that a peer is, or nil.
-func (d *decider) findCandidate(peer PeerID) *choice.Candidate {
-	if peer == 0 {
-		return d.balancer.findID("")
-	}
-	if to := d.view.peer(peer); to != nil {
-		return d.balancer.findID(to.name)
-	}
-	return nil
-}
-
 // placeStateless chooses the same host for all flows of a client. That is this host, where the kernel also
 // leaves what exceeds the rate of SYNs. If it cannot serve, rendezvous hashing decides.
-func (d *decider) placeStateless(j *job) (peer PeerID, found bool) {
+func (pl placer) placeStateless(j *job) (peer PeerID, found bool) {
 	var best uint64
 	var input [20]byte
 	copy(input[4:], j.hdr.Src[:])
-	for i := range d.balancer.Hosts {
-		id, canGo := d.findUsable(j, &d.balancer.Hosts[i])
+	for i := range pl.balancer.Hosts {
+		id, canGo := pl.findUsable(j, &pl.balancer.Hosts[i])
 		if !canGo {
 			continue
 		}
 		if id == 0 {
 			return 0, true
 		}
-		be.PutUint32(input[:], d.balancer.Hosts[i].Hash)
-		if score := d.engine.keyedHash(input[:]); score >= best {
-			best, peer, found = score, id, true
+		be.PutUint32(input[:], pl.balancer.Hosts[i].Hash)
+		if score := pl.engine.keyedHash(input[:]); score >= best {
+			best = score
+			peer = id
+			found = true
 		}
 	}
 	return peer, found
@@ -186,165 +121,19 @@ func (d *decider) placeStateless(j *job) (peer PeerID, found bool) {
 
 // findClientsHost returns the host that a flow's client is bound to, or else the one that is proposed for it, if the
 // flow can go there and has not been there.
-func (d *decider) findClientsHost(j *job, tried excludedHosts) (peer PeerID, found bool) {
-	if !d.balancer.isPersistent() {
+func (pl placer) findClientsHost(j *job, tried excludedHosts) (peer PeerID, found bool) {
+	if !pl.balancer.isPersistent() {
 		return 0, false
 	}
-	slot := d.engine.templates.lock(j.key)
+	slot := pl.engine.templates.lock(j.key)
 	defer slot.Unlock()
 	if slot.entry == nil {
 		return 0, false
 	}
 	for _, hash := range [...]uint32{slot.host(), slot.proposedHost()} {
-		if peer, canGo := d.findUsable(j, d.balancer.findHash(hash)); canGo && !slices.Contains(tried, peer) {
+		if peer, canGo := pl.findUsable(j, pl.balancer.findHash(hash)); canGo && !slices.Contains(tried, peer) {
 			return peer, true
 		}
 	}
 	return 0, false
-}
-
-// lockTemplate returns the template of a flow's client, and the hash of a host. If either is missing, the slot has no
-// entry. Otherwise the caller must unlock it.
-func (d *decider) lockTemplate(j *job, peer PeerID) (slot templateSlot, hash uint32) {
-	host := d.findCandidate(peer)
-	if host == nil || !d.balancer.isPersistent() {
-		return slot, 0
-	}
-	if slot = d.engine.templates.lock(j.key); slot.entry == nil {
-		slot.Unlock()
-	}
-	return slot, host.Hash
-}
-
-// proposeHost proposes a host for a flow's client, and reports whether the client is bound to another.
-func (d *decider) proposeHost(j *job, peer PeerID) (isAnother bool) {
-	slot, hash := d.lockTemplate(j, peer)
-	if slot.entry == nil {
-		return false
-	}
-	defer slot.Unlock()
-	slot.propose(hash)
-	return slot.host() != hash
-}
-
-// moveClient binds a flow's client to a host.
-func (d *decider) moveClient(j *job, peer PeerID) {
-	if slot, hash := d.lockTemplate(j, peer); slot.entry != nil {
-		slot.move(hash, d.millis)
-		slot.Unlock()
-	}
-}
-
-// findPersistentFlow returns the key and the balancer of a flow, if it was dialled here and its service is
-// persistent.
-func (v *view) findPersistentFlow(proto Proto, tuple FlowKey) (key flowtable.Key, r *balancer, found bool) {
-	key, s := v.keyOf(proto, tuple)
-	if s == nil || v.foreign[key.Addr] {
-		return key, r, false
-	}
-	r = s.activeBalancer()
-	return key, r, r.isPersistent()
-}
-
-// FindTemplate (not promised) returns the host that the client of a flow is bound to, if the flow was dialled here.
-func (e Control) FindTemplate(proto Proto, tuple FlowKey) (host choice.Candidate, found bool) {
-	key, r, found := e.view.Load().findPersistentFlow(proto, tuple)
-	if !found {
-		return host, false
-	}
-	slot := e.templates.lock(&key)
-	defer slot.Unlock()
-	if slot.entry != nil {
-		if h := r.findHash(slot.host()); h != nil {
-			return *h, true
-		}
-	}
-	return host, false
-}
-
-// RenewTemplate (not promised) says that a flow is open; host serves it, or this one if that is empty. A client without
-// a template is bound to that host: the flow is older than this engine, or the kernel has served it without the engine.
-func (e Control) RenewTemplate(proto Proto, tuple FlowKey, host string, now time.Time) {
-	key, r, found := e.view.Load().findPersistentFlow(proto, tuple)
-	if !found {
-		return
-	}
-	slot := e.templates.lock(&key)
-	defer slot.Unlock()
-	if slot.entry != nil {
-		slot.touch(e.millis(now))
-	} else if h := r.findID(host); h != nil && !slot.bind(h.Hash, e.millis(now), r.TemplatesUnsynced) {
-		e.templates.markFull(e.clock(now))
-	}
-}
-
-// MergeTemplate (not promised) adds a template that another host has sent, if its service is persistent here, its
-// frontend is known, it is not long overdue and there is room. Of two for one client, a provisional one gives way, and
-// otherwise the one that was used earlier.
-func (e Control) MergeTemplate(t *choice.Template, now time.Time) {
-	v := e.view.Load()
-	i := slices.IndexFunc(v.services, func(s *service) bool { return s != nil && s.Name == t.Service })
-	if i < 0 || t.Idle < 0 || t.Idle > 2*v.services[i].currentBalancer().Persistence {
-		return
-	}
-	s := v.services[i]
-	for s.Removed && s.next != nil {
-		s = s.next
-	}
-	key, at := v.keyOf(s.Proto, FlowKey{Client: netip.AddrPortFrom(t.Client, 0), Frontend: netip.AddrPortFrom(t.Frontend, s.Port)})
-	if at == nil || at.index != s.index || !s.activeBalancer().isPersistent() {
-		return
-	}
-	slot, used := e.templates.lock(&key), e.millis(now.Add(-t.Idle))
-	defer slot.Unlock()
-	if slot.entry == nil {
-		slot.bind(t.Host, used, t.Provisional)
-		return
-	}
-	isProvisional, isNewer := slot.isProvisional(), int32(used-slot.lastUse()) > 0
-	if !isNewer {
-		used = slot.lastUse()
-	}
-	switch {
-	case slot.host() == t.Host:
-		proposed := slot.proposedHost() // the client may be using that host
-		slot.bind(t.Host, used, isProvisional && t.Provisional)
-		slot.propose(proposed)
-	case isProvisional && !t.Provisional, isProvisional == t.Provisional && isNewer:
-		slot.bind(t.Host, used, t.Provisional)
-	}
-}
-
-// Templates (not promised) iterates over the templates of all services, in no order. No lock is held meanwhile.
-func (e Control) Templates(now time.Time) iter.Seq[choice.Template] {
-	return func(yield func(choice.Template) bool) {
-		for entry := range e.templates.all() {
-			v := e.view.Load() // the entry's address may be new
-			s, t := v.services[entry.Key.Service], template{&entry}
-			if s != nil && !yield(choice.Template{
-				Service: s.Name, Client: addrOf(entry.Key.Client), Frontend: v.frontendOf(&entry.Key).Addr(),
-				Host: t.host(), Idle: t.idleTime(e.millis(now)), Provisional: t.isProvisional(),
-			}) {
-				return
-			}
-		}
-	}
-}
-
-// ExpireTemplates (not promised) removes the templates that had been idle for their service's persistence at a time.
-// All flows that were open then must have been passed to RenewTemplate.
-func (e Control) ExpireTemplates(at time.Time) {
-	isOver := func(entry *flowtable.Entry) bool {
-		r := e.view.Load().states[entry.Key.Service].currentBalancer()
-		return !r.isPersistent() || template{entry}.idleTime(e.millis(at)) >= r.Persistence
-	}
-	for entry := range e.templates.all() {
-		if isOver(&entry) {
-			slot := e.templates.lock(&entry.Key)
-			if slot.entry != nil && isOver(slot.entry) {
-				slot.Delete(slot.entry)
-			}
-			slot.Unlock()
-		}
-	}
 }

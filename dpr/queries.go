@@ -43,7 +43,10 @@ func newReviewSchedule(t *Timeouts, canQuery bool) *reviewSchedule {
 
 // canQuery reports whether the sockets of a host can be asked about its connections; 0 is this host.
 func (e *Engine) canQuery(host PeerID) bool {
-	return host != 0 && e.cfg.QueryPeers || host == 0 && e.cfg.Steering != nil
+	if host == 0 {
+		return e.cfg.Steering != nil
+	}
+	return e.cfg.QueryPeers
 }
 
 // isConfirmed reports whether a flow of the table gets into the state only if its connection is taken to exist.
@@ -71,16 +74,19 @@ func (e *Engine) reviewEntry(entry *flowtable.Entry) (flowtable.Class, bool) {
 	if isUDP(stateOf(entry)) {
 		return entry.Class(), e.reviewUDPEntry(entry)
 	}
-	v, now := e.view.Load(), time.Duration(e.lastTick.Load())
-	facts, p := e.countRound(entry), v.peer(hostOf(entry))
+	v := e.view.Load()
+	now := time.Duration(e.lastTick.Load())
+	facts := e.countRound(entry)
+	p := v.peer(hostOf(entry))
 	switch {
 	case p != nil: // the flows of a peer that is gone stay, so that their packets get a reset
 		facts.server = p.facts(e.canQuery(p.id), now)
 	case entry.Peer() == 0:
 		facts.server = serverFacts{canQuery: e.canQuery(0), sinceRecovery: forever}
 	}
-	isOpen := reviewInterval(facts.state) != 0 && entry.Flags()&flagSocketGone == 0
-	facts.server.canQuery = facts.server.canQuery && isOpen && (p == nil || v.canFind(&entry.Key))
+	mayHaveSocket := reviewInterval(facts.state) != 0 && !hasFlags(entry, flagSocketGone)
+	responseWouldArrive := p == nil || v.canFind(&entry.Key)
+	facts.server.canQuery = facts.server.canQuery && mayHaveSocket && responseWouldArrive
 	switch action := facts.nextAction(); {
 	case action == expireFlow:
 		return entry.Class(), false
@@ -100,7 +106,8 @@ func (e *Engine) reviewEntry(entry *flowtable.Entry) (flowtable.Class, bool) {
 
 // countRound adds a round to those that an entry has waited, and returns the times that follow from them.
 func (e *Engine) countRound(entry *flowtable.Entry) flowFacts {
-	w, state := e.schedule.Load(), stateOf(entry)
+	w := e.schedule.Load()
+	state := stateOf(entry)
 	busy := state == flowstate.Unconfirmed && entry.Flags()&flagActive != 0
 	entry.ClearFlags(flagActive)
 	if cycle := uint16(longestPauseUnconfirmed / shortInterval); busy && entry.Renewals() > 2*cycle {
@@ -167,7 +174,8 @@ func (e Control) SocketStates(flows []FlowKey, states []flowstate.SocketState) e
 		shard.Unlock()
 		states[i] = socket
 		if !isCertain && e.canQuery(0) {
-			uncertain, at = append(uncertain, key), append(at, i)
+			uncertain = append(uncertain, key)
+			at = append(at, i)
 		}
 	}
 	found, err := e.lookUpSockets(uncertain)
@@ -222,17 +230,15 @@ func (e Control) UrgentQueries() <-chan struct{} { return e.queries.urgent }
 // RedirectedFlows (not promised) iterates over a query for each connection that a peer serves, as far as this host
 // knows. It leaves out new ones, whose SYN may still be on its way.
 func (e Control) RedirectedFlows() iter.Seq[FlowQuery] {
-	isOpen := func(s flowstate.State) bool {
-		return s == flowstate.Unconfirmed || s == flowstate.Established || s == flowstate.Closing
-	}
+	hasSocket := func(s flowstate.State) bool { return isOpen(s) || s == flowstate.Closing }
 	return func(yield func(FlowQuery) bool) {
 		for f := range e.store.Flows() {
-			if f.Peer != 0 && isOpen(f.State) && !yield(FlowQuery{Peer: f.Peer, FlowKey: f.FlowKey, Generation: f.Generation}) {
+			if f.Peer != 0 && hasSocket(f.State) && !yield(FlowQuery{Peer: f.Peer, FlowKey: f.FlowKey, Generation: f.Generation}) {
 				return
 			}
 		}
 		for entry := range e.table.All() {
-			if entry.Peer() == 0 || !isOpen(stateOf(&entry)) {
+			if entry.Peer() == 0 || !hasSocket(stateOf(&entry)) {
 				continue
 			}
 			tuple := e.view.Load().outerTuple(&entry.Key)
@@ -260,7 +266,7 @@ func (e Control) SetSocketState(q *FlowQuery, socket flowstate.SocketState, now 
 	if key, service := v.keyOf(TCP, q.FlowKey); service != nil {
 		shard, entry := e.table.Find(&key)
 		defer shard.Unlock()
-		e.onPeerResponse(&key, e.clock(now))
+		e.endParking(&key, e.clock(now))
 		if entry != nil && hostOf(entry) == q.Peer {
 			e.applySocketState(v, shard, entry, socket, e.millis(now))
 		}

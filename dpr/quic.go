@@ -53,45 +53,55 @@ func idKey(j *job, short []byte, idLen uint8) (key flowtable.Key, ok bool) {
 	var id [24]byte
 	copy(id[:], short[:idLen])
 	key = *j.key
-	key.Client, key.Frontend, key.ClientPort = [2]uint64{be.Uint64(id[:]), be.Uint64(id[8:])}, be.Uint64(id[16:]), uint16(idLen)
+	key.Client = [2]uint64{be.Uint64(id[:]), be.Uint64(id[8:])}
+	key.Frontend = be.Uint64(id[16:])
+	key.ClientPort = uint16(idLen)
 	return key, true
 }
 
 // trackQUIC follows the IDs of a flow in the table, as quic.h does for an offloaded one.
-func (d *decider) trackQUIC(p *Packet, j *job, flow udpFlow) {
+func (pl placer) trackQUIC(p *Packet, j *job, flow udpFlow) {
 	short, idLen := parseQUIC(p, j)
 	if idLen != 0 {
 		flow.set(udpIDLen, idLen)
 	}
-	key, ok := idKey(j, short, flow.get(udpIDLen))
-	if ok && flow.isNewID(uint32(d.engine.table.Hash(&key)), uint8(d.now/idRenewal)) && d.recordID(p, j, hostOf(flow.Entry), flow.get(udpIDLen)) {
+	idLen = flow.get(udpIDLen)
+	key, hasID := idKey(j, short, idLen)
+	if !hasID {
+		return
+	}
+	period := uint8(pl.now / idRenewal)
+	if !flow.isNewID(uint32(pl.engine.table.Hash(&key)), period) {
+		return
+	}
+	if wasUnknown := pl.recordID(p, j, hostOf(flow.Entry), idLen); wasUnknown {
 		flow.set(udpNewIDs, flow.get(udpNewIDs)+1)
 	}
 }
 
 // recordID records the host for the ID in a packet, if that has a short header and there is room.
-func (d *decider) recordID(p *Packet, j *job, host PeerID, idLen uint8) (wasUnknown bool) {
+func (pl placer) recordID(p *Packet, j *job, host PeerID, idLen uint8) (wasUnknown bool) {
 	short, _ := parseQUIC(p, j)
 	key, ok := idKey(j, short, idLen)
 	if !ok {
 		return false
 	}
-	if slot, _ := d.lockTemplate(j, host); slot.entry != nil {
+	if slot, _ := pl.lockTemplate(j, host); slot.entry != nil {
 		slot.setIDLen(idLen)
 		slot.Unlock()
 	}
-	ids := d.engine.quicIDs.Load()
+	ids := pl.engine.quicIDs.Load()
 	shard, entry := ids.Find(&key)
 	defer shard.Unlock()
 	switch {
 	case entry == nil:
-		entry = shard.Insert(&key, ids.Hash(&key), d.millis, &flowtable.Start{Peer: uint32(host)})
+		entry = shard.Insert(&key, ids.Hash(&key), pl.millis, &flowtable.Start{Peer: uint32(host)})
 		if entry != nil && idLen == 0 {
 			entry.SetFlags(flagAmbiguous)
 		}
 		return true
 	case hostOf(entry) == host:
-		shard.Move(entry, 0, d.millis)
+		shard.Move(entry, 0, pl.millis)
 	default:
 		entry.SetFlags(flagAmbiguous)
 	}
@@ -100,43 +110,66 @@ func (d *decider) recordID(p *Packet, j *job, host PeerID, idLen uint8) (wasUnkn
 
 // followQUIC returns the host of the connection that a new flow continues, even if that host drains. It also sets the
 // job's idLen.
-func (d *decider) followQUIC(p *Packet, j *job) (host PeerID, found bool) {
-	var short []byte
-	if short, j.idLen = parseQUIC(p, j); short == nil {
+func (pl placer) followQUIC(p *Packet, j *job) (host PeerID, found bool) {
+	short, idLen := parseQUIC(p, j)
+	j.idLen = idLen
+	if short == nil { // a long header begins a connection
 		return 0, false
 	}
-	slot := d.engine.templates.lock(j.key)
+
+	// The client's address leads to a host even if the ID is new.
+	slot := pl.engine.templates.lock(j.key)
 	defer slot.Unlock()
 	if slot.entry != nil {
-		if c := d.balancer.findHash(slot.host()); c != nil {
-			host = d.view.ids[c.ID]
-			found = (host == 0) == (c.ID == "") && d.canContinue(j, host)
-		}
+		host, found = pl.findBoundHost(j, slot.template)
 		j.idLen = slot.idLen()
 	}
-	if owner, idLen, isAmbiguous := d.findID(j, short); idLen != 0 && !(isAmbiguous && found) && d.canContinue(j, owner) {
-		host, found = owner, true
+
+	// A known ID overrules the address, unless it may be forged.
+	owner, idLen, isAmbiguous := pl.findID(j, short)
+	isOverruled := isAmbiguous && found
+	if idLen != 0 && !isOverruled && pl.canContinue(j, owner) {
+		host = owner
+		found = true
 		if !isAmbiguous {
 			j.idLen = idLen
 		}
 	}
-	if c := d.findCandidate(host); found && slot.entry == nil && c != nil {
-		slot.bind(c.Hash, d.millis, d.balancer.TemplatesUnsynced) // the client may change its ID next
+
+	// The client may change its ID next, so its new address is bound, too.
+	if c := pl.findCandidate(host); found && slot.entry == nil && c != nil {
+		slot.bind(c.Hash, pl.millis, pl.balancer.TemplatesUnsynced)
 	}
 	return host, found
+}
+
+// findBoundHost returns the host of a client's template, and whether that host can go on with the client's connection.
+func (pl placer) findBoundHost(j *job, t template) (host PeerID, canGoOn bool) {
+	c := pl.balancer.findHash(t.host())
+	if c == nil {
+		return 0, false
+	}
+	host = pl.view.ids[c.ID]
+	if isNoPeer := c.ID != "" && host == 0; isNoPeer {
+		return 0, false
+	}
+	return host, pl.canContinue(j, host)
 }
 
 // findID returns the longest recorded ID with which a short header begins, or an idLen of 0. A forger may have claimed
 // a part of the true ID, or more than it. So the result is ambiguous if another length leads to another host, or if the
 // client's IDs have had another length.
-func (d *decider) findID(j *job, short []byte) (host PeerID, idLen uint8, isAmbiguous bool) {
+func (pl placer) findID(j *job, short []byte) (host PeerID, idLen uint8, isAmbiguous bool) {
 	for n := uint8(min(maxIDLen, len(short))); n >= minIDLen; n-- {
 		key, _ := idKey(j, short, n)
-		shard, entry := d.engine.quicIDs.Load().Find(&key)
+		shard, entry := pl.engine.quicIDs.Load().Find(&key)
 		switch {
 		case entry == nil:
 		case idLen == 0:
-			host, idLen, isAmbiguous = hostOf(entry), n, entry.Flags()&flagAmbiguous != 0 || j.idLen != 0 && j.idLen != n
+			host = hostOf(entry)
+			idLen = n
+			hadOtherLength := j.idLen != 0 && j.idLen != n
+			isAmbiguous = hadOtherLength || hasFlags(entry, flagAmbiguous)
 		case hostOf(entry) != host:
 			isAmbiguous = true
 		}
@@ -146,9 +179,15 @@ func (d *decider) findID(j *job, short []byte) (host PeerID, idLen uint8, isAmbi
 }
 
 // canContinue reports whether a host can go on with a connection that it has.
-func (d *decider) canContinue(j *job, host PeerID) bool {
-	to := d.view.peer(host)
-	return (host == 0 || to != nil && d.canReach(j, to)) && !j.service.isFailing(d.view, host)
+func (pl placer) canContinue(j *job, host PeerID) bool {
+	if j.service.isFailing(pl.view, host) {
+		return false
+	}
+	if host == 0 {
+		return true
+	}
+	to := pl.view.peer(host)
+	return to != nil && pl.canReach(j, to)
 }
 
 // expireIDs removes the IDs whose flows would have expired.

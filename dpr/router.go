@@ -51,9 +51,12 @@ func (r *Router) Run(ctx context.Context) error {
 	if err := r.validate(); err != nil {
 		return err
 	}
-	devices, out := []Device{r.Stack}, outputs{toStack: r.Stack, toNetwork: r.Network}
+	devices := []Device{r.Stack}
+	out := outputs{toStack: r.Stack, toNetwork: r.Network}
 	if r.Tunnel != nil {
-		devices, out[toTunnel], out[toLink] = append(devices, r.Tunnel), r.Tunnel, r.Tunnel
+		devices = append(devices, r.Tunnel)
+		out[toTunnel] = r.Tunnel
+		out[toLink] = r.Tunnel
 	}
 	if _, reachesPeers := r.Network.(peerSetter); reachesPeers {
 		out[toLink] = r.Network
@@ -201,10 +204,13 @@ func repeat(ctx context.Context, f func(now time.Time)) {
 // reportProgress calls OnBacklog if a loop is backlogged, and Heartbeat unless one is stuck. The first loop is that
 // of Stack.
 func (r *Router) reportProgress(now time.Time, loops []*loopProgress) {
-	stuck, backlogged := false, false
+	stuck := false
+	backlogged := false
 	for i, loop := range loops {
 		stuck = loop.checkStuck() || stuck
-		backlogged = loop.backlogged.Swap(false) && i == 0 || backlogged
+		if wasBacklogged := loop.backlogged.Swap(false); i == 0 {
+			backlogged = wasBacklogged
+		}
 	}
 	if r.OnBacklog != nil && backlogged {
 		r.OnBacklog(now)
@@ -251,7 +257,9 @@ func (r *Router) readLoop(d Device, out outputs, batches *loopProgress) error {
 	var ready readyQueue
 	for {
 		for i := range pkts {
-			pkts[i].Peer, pkts[i].Mode = 0, NoPath // only an uplink sets them
+			// Only an uplink sets these.
+			pkts[i].Peer = 0
+			pkts[i].Mode = NoPath
 		}
 		n, err := d.Read(pkts)
 		if err != nil {
@@ -274,7 +282,9 @@ func (r *Router) readLoop(d Device, out outputs, batches *loopProgress) error {
 // sendWhenDue sends the SYNs and fragments whose time comes while no packet does, until ctx is done or a device fails.
 func (r *Router) sendWhenDue(ctx context.Context, out outputs) error {
 	const batch = 4
-	pkts, sorted, t := NewPackets(batch, MaxPacket), make([]Packet, 0, batch), &r.Engine.handshakes
+	pkts := NewPackets(batch, MaxPacket)
+	sorted := make([]Packet, 0, batch)
+	t := &r.Engine.handshakes
 	timer := time.NewTimer(0)
 	for {
 		timer.Stop()

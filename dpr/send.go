@@ -15,7 +15,8 @@ type sender struct{ *callState }
 // sendToHost gives a packet to the peer, or to this host if peer is 0 or gone. Packets for
 // the Offload go back to this host's device.
 func (s sender) sendToHost(p *Packet, j *job, peer PeerID) {
-	to, mtu := s.view.peer(peer), 0
+	to := s.view.peer(peer)
+	mtu := 0
 	if to != nil {
 		mtu = to.mtu
 		if j.route.relayed {
@@ -30,7 +31,8 @@ func (s sender) sendToHost(p *Packet, j *job, peer PeerID) {
 	case s.engine.cfg.Offload == nil || j.hdr.HopLimit <= 1 || needsUplink:
 		s.forwardToPeer(p, j, to, mtu)
 	case s.enforceMTU(p, j.hdr, mtu):
-		p.Verdict, p.Peer = ToStack, to.id // for later fragments
+		p.Verdict = ToStack
+		p.Peer = to.id // for later fragments
 		s.fragmentToFit(p, mtu)
 	}
 }
@@ -47,7 +49,9 @@ func (s sender) deliverLocal(p *Packet, h *header.Packet) {
 func (s sender) forwardToPeer(p *Packet, j *job, to *peer, mtu int) {
 	if s.enforceMTU(p, j.hdr, mtu) && s.decrementTTL(p, j.hdr) {
 		j.hdr.ClampMSS(p.Bytes(), to.tunnelMTU, p.GSO.NeedsCsum) // the replies may have to take the tunnel later
-		p.Verdict, p.Peer, p.Mode = ToPeer, to.id, to.mode
+		p.Verdict = ToPeer
+		p.Peer = to.id
+		p.Mode = to.mode
 		if j.route.relayed {
 			p.Mode = Relayed
 		}
@@ -134,7 +138,8 @@ func (s sender) fragmentToFit(p *Packet, mtu int) {
 		header.PutChecksum(ip[h.L4:], h.Proto, &h.Src, &h.Dst)
 		p.GSO = GSO{}
 	}
-	length, room := len(ip.Payload()), header.FragmentRoom(ip, mtu)
+	length := len(ip.Payload())
+	room := header.FragmentRoom(ip, mtu)
 	for at := room; at < length; at += room {
 		later := deferredPacket{verdict: p.Verdict, peer: p.Peer, mode: p.Mode}
 		if !s.ready.push(later, func(b []byte) []byte { return header.AppendFragment(b, ip, at, room) }) {
@@ -181,9 +186,13 @@ func (s sender) replyICMPError(p *Packet, h *header.Packet, reason dropReason, f
 		s.drop(p, reason)
 		return
 	}
-	quote, proto, ip := maxQuote4, uint8(header.ProtoICMP), header.IPv4Len
+	quote := maxQuote4
+	proto := uint8(header.ProtoICMP)
+	ip := header.IPv4Len
 	if h.Version == 6 {
-		quote, proto, ip = maxQuote6, header.ProtoICMPv6, header.IPv6Len
+		quote = maxQuote6
+		proto = header.ProtoICMPv6
+		ip = header.IPv6Len
 	}
 	if p.Off < ip+header.ICMPLen { // the caller left no headroom
 		s.drop(p, reason)
@@ -228,7 +237,9 @@ func (s sender) replyReset(p *Packet, h *header.Packet) {
 	}
 	f := header.TCPFields{SrcPort: h.DstPort, DstPort: h.SrcPort, Seq: h.Ack, Flags: header.RST}
 	if h.TCPFlags&header.ACK == 0 {
-		f.Seq, f.Ack, f.Flags = 0, h.Seq+segmentLen(h), header.RST|header.ACK
+		f.Seq = 0
+		f.Ack = h.Seq + segmentLen(h)
+		f.Flags = header.RST | header.ACK
 	}
 	p.Len = ip + header.TCPLen
 	segment := p.Bytes()[ip:]
@@ -253,7 +264,8 @@ func (s sender) finishReply(p *Packet, h *header.Packet, proto uint8) {
 			PayloadLen: p.Len - header.IPv6Len, HopLimit: replyTTL, NextHeader: proto, Src: h.Dst, Dst: h.Src,
 		})
 	}
-	p.GSO, p.Verdict = GSO{}, bounced
+	p.GSO = GSO{}
+	p.Verdict = bounced
 	s.count[errorsSent]++
 }
 

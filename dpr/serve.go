@@ -11,113 +11,120 @@ import (
 
 // serveRedirected serves a packet that a peer has redirected. It is never redirected again, so no packet can
 // loop.
-func (d *decider) serveRedirected(p *Packet, j *job, entry *flowtable.Entry) {
-	if d.engine.nat == nil { // the Offload records and translates it
+func (bd *binder) serveRedirected(p *Packet, j *job, entry *flowtable.Entry) {
+	if bd.engine.nat == nil { // the Offload records and translates it
 		p.Verdict = ToStack
-		d.sender.clampMSSFor(p, j.hdr, j.key.Addr)
+		bd.sender.clampMSSFor(p, j.hdr, j.key.Addr)
 		if isSYN(j.hdr) {
 			j.service.count.redirectedIn.Add(1)
 		}
 		return
 	}
-	if from := d.view.peer(d.view.entryHost[j.key.Addr]); from != nil {
+	if from := bd.view.peer(bd.view.entryHost[j.key.Addr]); from != nil {
 		from.activity.recordMode(p.Mode)
 	}
-	if entry != nil && entry.Peer() == 0 && !d.isNewConnection(entry, j.hdr) {
-		d.updateReturnPath(p, j, entry)
-		d.tracker.trackRequest(j.shard, entry, j.hdr)
-		d.sender.sendByEntry(p, j, entry)
-	} else if d.serveLocally(p, j, entry) && mayOpenFlow(j.hdr) {
+	if entry != nil && entry.Peer() == 0 && !bd.tracker.isNewConnection(entry, j.hdr) {
+		bd.updateReturnPath(p, j, entry)
+		bd.tracker.trackRequest(j.shard, entry, j.hdr)
+		bd.sender.sendByEntry(p, j, entry)
+	} else if bd.serveLocally(p, j, entry) && mayOpenFlow(j.hdr) {
 		j.service.count.redirectedIn.Add(1)
 	}
 	if p.Verdict == ToStack && j.route.nat == untranslated {
-		d.sender.clampMSSFor(p, j.hdr, j.key.Addr) // the reply may not pass here
+		bd.sender.clampMSSFor(p, j.hdr, j.key.Addr) // the reply may not pass here
 	}
 }
 
 // updateReturnPath makes a flow's replies go back through the tunnel if its entry host asks for that. They stay there
 // when it no longer asks: only a handshake can show that direct replies get through.
-func (d *decider) updateReturnPath(p *Packet, j *job, entry *flowtable.Entry) {
-	h, state := j.hdr, stateOf(entry)
-	inHandshake := state == flowstate.Embryonic || isSYN(h) && (state == flowstate.Closing || state == flowstate.Closed)
+func (bd *binder) updateReturnPath(p *Packet, j *job, entry *flowtable.Entry) {
 	isAsked := p.Mode >= TunnelAndBack
-	if isAsked == (entry.Flags()&flagRelayed != 0) || !isAsked && !inHandshake {
+	if isAsked == hasFlags(entry, flagRelayed) {
 		return
 	}
-	d.setTwinFlag(entry, flagRelayed, isAsked)
-	if d.engine.isClaimed(entry) {
-		claim := d.engine.claimOf(entry)
-		j.await(func() { d.engine.cfg.Steering.Update(claim) })
+	state := stateOf(entry)
+	hasEnded := state == flowstate.Closing || state == flowstate.Closed
+	reusesPorts := hasEnded && isSYN(j.hdr)
+	isInHandshake := state == flowstate.Embryonic || reusesPorts
+	if !isAsked && !isInHandshake {
+		return
+	}
+
+	bd.engine.setTwinFlag(entry, flagRelayed, isAsked)
+	if bd.engine.isClaimed(entry) {
+		claim := bd.engine.claimOf(entry)
+		j.await(func() { bd.engine.cfg.Steering.Update(claim) })
 	}
 }
 
-// setTwinFlag sets or clears a flag of a flow that this host serves, in both tables.
-func (d *decider) setTwinFlag(entry *flowtable.Entry, flag uint16, isSet bool) {
-	if isSet == (entry.Flags()&flag != 0) {
-		return
-	}
-	shard, twin := d.engine.nat.Find(d.engine.table.Twin(entry))
-	defer shard.Unlock()
-	for _, e := range [...]*flowtable.Entry{entry, twin} {
-		e.ClearFlags(flag)
-		if isSet {
-			e.SetFlags(flag)
-		}
-	}
-}
-
-// serveLocally gives a packet to this host's server, and records its flow in place of the entry, if there is one. It
-// reports whether the flow is served.
-func (d *decider) serveLocally(p *Packet, j *job, former *flowtable.Entry) bool {
-	h, e := j.hdr, d.engine
-	own, offered := j.service.counterpart(d.view, j.key.Addr, h)
-	if !offered {
-		d.sender.passOrDrop(p)
+// serveLocally gives a packet to this host's server, and records its flow in place of a former entry, which may be nil.
+// It reports whether the flow is served.
+func (bd *binder) serveLocally(p *Packet, j *job, former *flowtable.Entry) bool {
+	h := j.hdr
+	own, isOffered := j.service.counterpart(bd.view, j.key.Addr, h)
+	if !isOffered {
+		bd.sender.passOrDrop(p)
 		return false
 	}
-	f := newFlow{shard: j.shard, key: j.key, hash: *j.hash, start: initialEntry(h, 0)}
-	f.inner, _ = d.view.innerKey(h.Proto, j.key.Client, own, h.SrcPort, h.DstPort)
 	movesAddr := own != header.AddrWords(&h.Dst)
-	socketIsOwn := !movesAddr
+	f, socketIsOwn := bd.describeLocalFlow(p, j, own, former)
+	wanted := f.inner // its client port changes if it is taken
+
+	if h.Proto == header.ProtoTCP && mayHold(h) && bd.shouldHold(p, j) {
+		bd.count[heldPackets]++
+		p.Verdict = Drop
+		return false
+	}
+
+	// A stray packet gets an entry only if it is translated, since the stack's reset would not reach the client otherwise.
+	// A reset gets no reply.
+	needsEntry := mayOpenFlow(h) || movesAddr
+	if !needsEntry || h.TCPFlags&header.RST != 0 {
+		return bd.sender.deliverUnrecorded(p, h, &wanted, movesAddr)
+	}
+
 	if former != nil {
-		// A client that uses its port again must meet the TIME_WAIT of its own last connection.
-		was := *e.table.Twin(former)
-		if former.Peer() == 0 && was.Frontend == f.inner.Frontend && was.Addr == f.inner.Addr {
-			f.inner, socketIsOwn = was, true
+		j.shard.Delete(former)
+	}
+	entry := bd.insertLocal(&f, socketIsOwn, mayOpenFlow(h))
+	if entry == nil {
+		bd.count[tableFull]++
+		return bd.sender.deliverUnrecorded(p, h, &wanted, movesAddr)
+	}
+	if h.Proto == header.ProtoUDP {
+		j.service.countBriefFlows(1, bd.now)
+		bd.tracker.countDatagram(entry, udpRequests)
+	} else if mayOpenFlow(h) {
+		bd.view.countOpen(entry)
+	}
+	bd.sender.sendByEntry(p, j, entry)
+	return true
+}
+
+// describeLocalFlow returns the entry and the inner tuple that a flow wants if it is served at one of this host's
+// addresses. socketIsOwn says that a socket with this tuple can only be the flow's own.
+func (bd *binder) describeLocalFlow(p *Packet, j *job, own [2]uint64, former *flowtable.Entry) (f newFlow, socketIsOwn bool) {
+	h := j.hdr
+	f = newFlow{shard: j.shard, key: j.key, hash: *j.hash, start: initialEntry(h, 0)}
+	f.inner, _ = bd.view.innerKey(h.Proto, j.key.Client, own, h.SrcPort, h.DstPort)
+	movesAddr := own != header.AddrWords(&h.Dst)
+	socketIsOwn = !movesAddr
+
+	// A client that uses its port again must meet the TIME_WAIT of its own last connection.
+	if former != nil && former.Peer() == 0 {
+		if was := *bd.engine.table.Twin(former); was.Frontend == f.inner.Frontend && was.Addr == f.inner.Addr {
+			f.inner = was
+			socketIsOwn = true
 		}
 	}
+
 	if movesAddr || f.inner.ClientPort != h.SrcPort {
 		f.start.Flags |= flagTranslated
 	}
 	if p.Mode >= TunnelAndBack {
 		f.start.Flags |= flagRelayed
 	}
-	wanted := f.inner
-	switch {
-	case h.Proto == header.ProtoTCP && mayHold(h) && d.shouldHold(p, j):
-		d.count[heldPackets]++
-		p.Verdict = Drop
-		return false
-	case h.TCPFlags&header.RST != 0, !mayOpenFlow(h) && !movesAddr:
-		// The stack knows what to do with it. Other stray packets get an entry, or the stack's reset would not reach
-		// the client.
-	default:
-		if former != nil {
-			j.shard.Delete(former)
-		}
-		if entry := d.insertLocal(&f, socketIsOwn, mayOpenFlow(h)); entry != nil {
-			if h.Proto == header.ProtoUDP {
-				j.service.countBriefFlows(1, d.now)
-				d.tracker.countDatagram(entry, udpRequests)
-			} else if mayOpenFlow(h) {
-				d.view.countOpen(entry)
-			}
-			d.sender.sendByEntry(p, j, entry)
-			return true
-		}
-		d.count[tableFull]++
-	}
-	return d.sender.deliverUnrecorded(p, h, &wanted, movesAddr)
+	return f, socketIsOwn
 }
 
 // deliverUnrecorded gives a packet of a flow without an entry to this host's stack, and reports whether it could.
@@ -132,14 +139,14 @@ func (s sender) deliverUnrecorded(p *Packet, h *header.Packet, inner *flowtable.
 }
 
 // insertLocal enters a flow that this host serves into both tables. opens says that this packet is its first.
-func (d *decider) insertLocal(f *newFlow, socketIsOwn, opens bool) *flowtable.Entry {
+func (bd *binder) insertLocal(f *newFlow, socketIsOwn, opens bool) *flowtable.Entry {
 	if !opens {
 		f.start.Flags |= flagSeqJumped
 	}
-	if !d.reserveClientPort(f, socketIsOwn) {
+	if !bd.reserveClientPort(f, socketIsOwn) {
 		return nil
 	}
-	return d.insertFlow(f)
+	return bd.insertFlow(f)
 }
 
 // mayHold reports whether a segment of an unknown flow can be dropped instead of being refused, since its

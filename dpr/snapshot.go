@@ -4,12 +4,10 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"net/netip"
 	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flow/choice"
-	"github.com/carom-dpr/carom/internal/packet/subnet"
 	"github.com/carom-dpr/carom/lb"
 )
 
@@ -74,13 +72,15 @@ func validateSnapshot(name string, policy lb.Policy, snap *lb.Snapshot) error {
 // that the last one has ended.
 func (v *view) markQuiesced(service uint16, c *balancer) {
 	for i, id := range c.peers {
-		if p, h := v.peer(id), &c.snap.Hosts[i]; p != nil {
-			var quiesced uint32
-			if !h.Eligible() && h.Flags&lb.Stale == 0 {
-				quiesced = 1
-			}
-			p.count[service].Quiesced.Store(quiesced)
+		p := v.peer(id)
+		if p == nil {
+			continue
 		}
+		var quiesced uint32
+		if host := &c.snap.Hosts[i]; !host.Eligible() && host.Flags&lb.Stale == 0 {
+			quiesced = 1
+		}
+		p.count[service].Quiesced.Store(quiesced)
 	}
 }
 
@@ -119,42 +119,6 @@ func (e *Engine) createTables(service string, c *choice.Constraints) (err error)
 	return nil
 }
 
-// A stayPicker keeps every flow on this host. A balancer has it until its policy has built a picker.
-type stayPicker struct{}
-
-func (stayPicker) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{} }
-
-// noBalancer stands in for the balancer of a service without a snapshot, or of a removed endpoint. It knows no hosts
-// and no constraints.
-var noBalancer = &balancer{Constraints: new(choice.Constraints), snap: new(lb.Snapshot), picker: stayPicker{}, self: -1}
-
-func (s *serviceState) currentBalancer() *balancer { return cmp.Or(s.balancer.Load(), noBalancer) }
-
-// activeBalancer returns the balancer of an endpoint. A removed endpoint only waits for its old flows to end.
-func (s *service) activeBalancer() *balancer {
-	if s.Removed {
-		return noBalancer
-	}
-	return s.currentBalancer()
-}
-
-// canServeFrontend reports whether a peer can serve the flows that were dialled at an address.
-func (c *balancer) canServeFrontend(p *peer, frontend netip.Addr) bool {
-	return !slices.ContainsFunc(c.UnservedFrontends[p.name], func(a netip.Addr) bool { return subnet.Covers(a, frontend) })
-}
-
-// isFailing reports whether a host cannot serve the UDP flows that it has.
-func (s *serviceState) isFailing(v *view, peer PeerID) bool {
-	failing, name := s.currentBalancer().Failing, ""
-	if len(failing) == 0 {
-		return false
-	}
-	if p := v.peer(peer); p != nil {
-		name = p.name
-	}
-	return slices.Contains(failing, name)
-}
-
 // peersOf returns the peer of each host of the snapshot.
 func peersOf(snap *lb.Snapshot, ids map[string]PeerID) []PeerID {
 	peers := make([]PeerID, len(snap.Hosts))
@@ -183,7 +147,9 @@ func (v *view) refreshBalancers() {
 // Hash (not promised) returns what policies see of a flow. It is the same on all hosts that have the same
 // Config.Seed.
 func (e Control) Hash(proto Proto, key FlowKey) lb.Flow {
-	src, dst, port := key.Client.Addr().As16(), key.Frontend.Addr().As16(), key.Frontend.Port()
+	src := key.Client.Addr().As16()
+	dst := key.Frontend.Addr().As16()
+	port := key.Frontend.Port()
 	f := e.hashFlow(proto, &src, &dst, key.Client.Port(), port)
 	s, _ := e.view.Load().lookup(proto, &dst, port)
 	f.Object = s.objectID(&dst, port)

@@ -116,8 +116,10 @@ func (e *Engine) Counters() map[string]uint64 {
 		c["dropped/"+name] = n
 	}
 	for name, n := range s.Services {
-		c["served/"+name], c["refused/"+name] = n.Served, n.Refused
-		c["redirected/"+name], c["redirected-in/"+name] = n.RedirectedOut, n.RedirectedIn
+		c["served/"+name] = n.Served
+		c["refused/"+name] = n.Refused
+		c["redirected/"+name] = n.RedirectedOut
+		c["redirected-in/"+name] = n.RedirectedIn
 	}
 	for state, n := range s.Flows {
 		c["flows/"+state.String()] = uint64(n)

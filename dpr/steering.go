@@ -3,7 +3,6 @@ package dpr
 import (
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/flow/flowtable"
-	"github.com/carom-dpr/carom/internal/packet/header"
 )
 
 // This file has what an engine tells and asks its Steering, if it has one. No lock is held during a call that may wait.
@@ -43,7 +42,8 @@ func (v *view) claimOf(key, inner *flowtable.Key, s *flowtable.Start) FlowRecord
 		f.Proto = UDP
 	}
 	if s.Flags&flagTranslated != 0 {
-		f.Inner, f.Relayed = v.innerTuple(inner), s.Flags&flagRelayed != 0 && v.foreign[key.Addr]
+		f.Inner = v.innerTuple(inner)
+		f.Relayed = s.Flags&flagRelayed != 0 && v.foreign[key.Addr]
 	}
 	return f
 }
@@ -59,29 +59,6 @@ func (e Control) ClaimAll() {
 			e.claim(shard, &seen.Key, e.claimOf(entry)) // if that fails, nothing can save the flow
 		}
 		shard.Unlock()
-	}
-}
-
-// watchLocalFlow makes the rest of a handshake with this host's stack pass the engine, as that of a relayed flow does.
-// A Steering shows it both directions only of translated flows, so the flow is translated to the tuple that it has.
-func (d *decider) watchLocalFlow(j *job, entry *flowtable.Entry) {
-	d.setTwinFlag(entry, flagRelayed, true)
-	if d.engine.isBypassed(entry) {
-		d.setTwinFlag(entry, flagTranslated, true)
-		d.setTwinFlag(entry, flagTranslated, d.engine.claim(j.shard, j.key, d.engine.claimOf(entry)))
-	}
-}
-
-// unwatchLocalFlow leaves a flow to the kernel once its handshake is over, so that it does not depend on the router.
-func (d *decider) unwatchLocalFlow(j *job, b *binding) {
-	if b.entry == nil {
-		d.unbindFlow(j, b)
-		return
-	}
-	d.setTwinFlag(b.entry, flagRelayed, false)
-	if claim := d.engine.claimOf(b.entry); d.engine.isClaimed(b.entry) && claim.Inner == claim.FlowKey {
-		d.engine.cfg.Steering.Release(claim)
-		d.setTwinFlag(b.entry, flagTranslated, false)
 	}
 }
 
@@ -103,38 +80,10 @@ func (c *callState) hasUnknownSocket(f *newFlow, timeWait bool) (has bool) {
 }
 
 // shouldHold reports whether a segment of an unknown flow is to be dropped for now.
-func (d *decider) shouldHold(p *Packet, j *job) (holds bool) {
-	if s := d.engine.cfg.Steering; s != nil {
+func (c *callState) shouldHold(p *Packet, j *job) (holds bool) {
+	if s := c.engine.cfg.Steering; s != nil {
 		outer := FlowKey{Client: j.hdr.Source(), Frontend: j.hdr.Destination()}
-		j.await(func() { holds = s.ShouldHold(outer, d.view.isRedirected(p, j.key.Addr)) })
+		j.await(func() { holds = s.ShouldHold(outer, c.view.isRedirected(p, j.key.Addr)) })
 	}
 	return holds
-}
-
-// countHeldReset tells the Steering about the reset with which the stack refuses an unknown flow. During a hold the
-// kernel shows it to the engine instead of sending it.
-func (f *relatedHandler) countHeldReset(h *header.Packet) {
-	if s := f.engine.cfg.Steering; s != nil && h.TCPFlags == header.RST && s.ShouldHold(FlowKey{Client: h.Destination(), Frontend: h.Source()}, false) {
-		f.count[heldPackets]++
-	}
-}
-
-// adoptAnsweredFlow records the unknown UDP flow of a server's reply, so that the flow stays here. The kernel has
-// served it while it failed open.
-func (f *relatedHandler) adoptAnsweredFlow(h *header.Packet) {
-	if f.engine.cfg.Steering == nil || h.Proto != header.ProtoUDP {
-		return
-	}
-	tuple := FlowKey{Client: h.Destination(), Frontend: h.Source()}
-	if key, s := f.view.keyOf(UDP, tuple); s != nil && !f.view.foreign[key.Addr] {
-		never := func(*FlowRecord) bool { return false }
-		tableStore{f.engine}.add(f.callState, &FlowRecord{Proto: UDP, FlowKey: tuple, State: flowstate.UDPNew}, &key, never)
-		f.trackReply(&key, h)
-	}
-}
-
-// hasListener reports whether a server on this host would have got a SYN. Then it was a firewall that has refused it.
-func (f *relatedHandler) hasListener(inner *flowtable.Key) bool {
-	s := f.engine.cfg.Steering
-	return s != nil && s.HasListener(f.view.innerTuple(inner))
 }

@@ -1,10 +1,12 @@
 package dpr
 
 import (
+	"net/netip"
 	"sync/atomic"
 
 	"github.com/carom-dpr/carom/internal/flow/evidence"
 	"github.com/carom-dpr/carom/internal/flow/flowcount"
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
 )
 
 // The engine counts what becomes of the SYNs on each path. The node makes its guesses about paths from these counts.
@@ -21,36 +23,64 @@ type pathTally struct {
 
 // tallyOf returns the tally of a flow's path to a peer. Nobody reads that of this host, which also stands in for a peer
 // that is gone.
-func (d *decider) tallyOf(j *job, peer PeerID) *pathTally {
-	t := &d.view.countersOf(j.key.Service, d.peerOrLocal(peer)).tallies[flowcount.PathIndex(j.key.Addr)]
+func (c *callState) tallyOf(j *job, peer PeerID) *pathTally {
+	counters := c.view.countersOf(j.key.Service, c.view.peerOrLocal(peer))
+	t := &counters.tallies[flowcount.PathIndex(j.key.Addr)]
 	t.addr.Store(uint32(j.key.Addr))
 	return t
 }
 
-// countRescues counts a handshake that its client has completed while the engine was watching.
-func (d *decider) countRescues(j *job, s *handshake) {
-	path := d.tallyOf(j, s.host())
-	triedUsualWay := s.retransmits != 0 && s.host() == s.tried.all()[0]
-	if triedUsualWay {
-		d.countRescue(j, s.host(), s.completed, &path.relayed)
-	} else {
-		d.countRescue(j, s.host(), s.completed, &path.relayedAtOnce)
-	}
-	if !s.isInconclusive {
-		d.countRescue(j, s.silentHost, s.silentCompleted, &d.tallyOf(j, s.silentHost).redispatched)
-	}
-	if s.divertedFrom != 0 {
-		d.tallyOf(j, s.divertedFrom).served.Add(1)
+// countTry counts a SYN that a host has just got.
+func (c *callState) countTry(j *job, s *handshake) {
+	if s.host() != 0 {
+		c.tallyOf(j, s.host()).sent.Add(1)
+	} else if doubted := s.doubtedPeer(); doubted != 0 {
+		c.tallyOf(j, doubted).diverted.Add(1)
 	}
 }
 
-// countRescue settles a handshake that a peer has not served without help. completed is the path's count from when the
-// peer got the SYN. If that has changed, the path works for other clients, and the rescue is not held against it.
-func (d *decider) countRescue(j *job, peer PeerID, completed uint32, rescues *atomic.Uint32) {
-	d.tallyOf(j, peer).settled.Add(1)
-	if completed == d.view.completedHandshakes(j.key, peer) {
+// countRescues counts a handshake that its client has completed while the engine was watching.
+func (c *callState) countRescues(j *job, s *handshake) {
+	path := c.tallyOf(j, s.host())
+	triedUsualWay := s.retransmits != 0 && s.host() == s.tries[0].host
+	if triedUsualWay {
+		c.countRescue(j, s.currentTry(), &path.relayed)
+	} else {
+		c.countRescue(j, s.currentTry(), &path.relayedAtOnce)
+	}
+
+	// A host whose reply was lost has done its part, so only its path is in doubt.
+	if abandoned := s.abandonedTry(); abandoned != nil && abandoned.end != endReplyLost && !s.hasSecondSYN {
+		c.countRescue(j, abandoned, &c.tallyOf(j, abandoned.host).redispatched)
+	}
+	if doubted := s.doubtedPeer(); doubted != 0 {
+		c.tallyOf(j, doubted).served.Add(1)
+	}
+}
+
+// countRescue settles a try that its host has not served without help. If other handshakes were completed on the path
+// since the try began, the path works, and the rescue is not held against it.
+func (c *callState) countRescue(j *job, t *try, rescues *atomic.Uint32) {
+	c.tallyOf(j, t.host).settled.Add(1)
+	if t.completed == c.view.completedHandshakes(j.key, t.host) {
 		rescues.Add(1)
 	}
+}
+
+// completedHandshakes returns how many handshakes were completed without help on the path of a flow.
+func (v *view) completedHandshakes(key *flowtable.Key, peer PeerID) uint32 {
+	if c := v.countersOf(key.Service, peer); c != nil {
+		return c.Completed[flowcount.PathIndex(key.Addr)].Load()
+	}
+	return 0
+}
+
+// CompletedHandshakes (not promised) returns how many handshakes at a frontend a peer has completed without help. The
+// count may wrap.
+func (e Control) CompletedHandshakes(host, service string, frontend netip.Addr) uint32 {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.store.Counters(host, service).Completed[flowcount.PathIndex(e.addrIndex[frontend.As16()])].Load()
 }
 
 // take returns the counts, and starts them anew. The datapath counts the completed handshakes, and never resets that count.

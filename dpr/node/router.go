@@ -251,7 +251,7 @@ func (n *router) publishSelf(s *setup) error {
 
 // checkTakeovers finds out whether this host may and can take over others, with the addresses that it has now.
 func (n *router) checkTakeovers() {
-	n.noTakeover = n.cfg.NoTakeover || !n.host.canHold() || n.standby.IsUnable(&n.view.Load().own.Config)
+	n.noTakeover = n.cfg.NoTakeover || !n.host.canHold() || n.standby.IsUnable(n.view.Load().own.Config)
 }
 
 // publishHealth tells the peers at once how this host's servers are. The caller holds mu.

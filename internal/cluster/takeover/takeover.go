@@ -128,7 +128,7 @@ func (s *Standby) WhyUnable(cfg *frontends.Config) string {
 }
 
 // IsUnable reports whether this host cannot take over addresses on any of its services' networks.
-func (s *Standby) IsUnable(cfg *frontends.Config) bool {
+func (s *Standby) IsUnable(cfg frontends.Config) bool {
 	offered := slices.DeleteFunc(cfg.Addrs(), func(a netip.Addr) bool { return !cfg.Offers(a) })
 	canProxy := func(a netip.Addr) bool { return s.network.CheckProxy(a) == nil }
 	return s.moveAddr == nil && len(offered) > 0 && !slices.ContainsFunc(offered, canProxy)

@@ -1,0 +1,203 @@
+package dpr
+
+import (
+	"cmp"
+	"encoding/binary"
+	"fmt"
+	"net/netip"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/dchest/siphash"
+
+	"github.com/carom-dpr/carom/internal/flow/choice"
+	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// A balancer is a snapshot, its constraints and the picker built from it. peers has the peer of each host in
+// the snapshot, and 0 for this host and for hosts that are not peers.
+type balancer struct {
+	*choice.Constraints
+	snap   *lb.Snapshot
+	picker lb.Picker
+	peers  []PeerID
+	self   int                    // the index of this host, or -1
+	fault  atomic.Pointer[string] // what the policy did wrong
+}
+
+// pick asks the policy. If that fails, this host serves the flow.
+func (c *balancer) pick(flow lb.Flow, now time.Duration) (peer PeerID, refused bool) {
+	defer c.recoverPanic()
+	chosen := c.picker.Pick(flow, now)
+	if chosen.Action == lb.Redirect {
+		return c.peers[chosen.Host], false
+	}
+	return 0, chosen.Action == lb.Refuse
+}
+
+// recoverPanic must be deferred wherever the policy's code runs. Users write policies, and their
+// mistakes must not stop the server.
+func (c *balancer) recoverPanic() {
+	if p := recover(); p != nil {
+		what := fmt.Sprint(p)
+		c.fault.CompareAndSwap(nil, &what)
+	}
+}
+
+// A stayPicker keeps every flow on this host. A balancer has it until its policy has built a picker.
+type stayPicker struct{}
+
+func (stayPicker) Pick(lb.Flow, time.Duration) lb.Choice { return lb.Choice{} }
+
+// noBalancer stands in for the balancer of a service without a snapshot, or of a removed endpoint. It knows no hosts
+// and no constraints.
+var noBalancer = &balancer{Constraints: new(choice.Constraints), snap: new(lb.Snapshot), picker: stayPicker{}, self: -1}
+
+func (s *serviceState) currentBalancer() *balancer { return cmp.Or(s.balancer.Load(), noBalancer) }
+
+// activeBalancer returns the balancer of an endpoint. A removed endpoint only waits for its old flows to end.
+func (s *service) activeBalancer() *balancer {
+	if s.Removed {
+		return noBalancer
+	}
+	return s.currentBalancer()
+}
+
+// isFailing reports whether a host cannot serve the UDP flows that it has.
+func (s *serviceState) isFailing(v *view, peer PeerID) bool {
+	failing := s.currentBalancer().Failing
+	name := ""
+	if len(failing) == 0 {
+		return false
+	}
+	if p := v.peer(peer); p != nil {
+		name = p.name
+	}
+	return slices.Contains(failing, name)
+}
+
+// policyFlow returns what a policy sees of a new flow.
+func (c *callState) policyFlow(j *job) lb.Flow {
+	h := j.hdr
+	f := c.engine.hashFlow(Proto(h.Proto), &h.Src, &h.Dst, h.SrcPort, h.DstPort)
+	f.Object = j.service.objectID(&h.Dst, h.DstPort)
+	return f
+}
+
+// hashFlow hashes a connection and its client with the cluster's seed. The bytes are in network order,
+// so the hash does not depend on the machine: destination and source address (IPv4 as IPv6-mapped),
+// destination and source port, protocol.
+func (e *Engine) hashFlow(proto Proto, src, dst *header.Addr, srcPort, dstPort uint16) lb.Flow {
+	var buf [37]byte
+	copy(buf[0:], dst[:])
+	copy(buf[16:], src[:])
+	binary.BigEndian.PutUint16(buf[32:], dstPort)
+	binary.BigEndian.PutUint16(buf[34:], srcPort)
+	buf[36] = byte(proto)
+	return lb.Flow{
+		Conn:   e.keyedHash(buf[:]),
+		Client: e.keyedHash(src[:]),
+	}
+}
+
+// keyedHash is SipHash-2-4 with the cluster's seed as its key.
+func (e *Engine) keyedHash(b []byte) uint64 {
+	key := e.cfg.Seed[:]
+	return siphash.Hash(binary.LittleEndian.Uint64(key), binary.LittleEndian.Uint64(key[8:]), b)
+}
+
+// objectID returns what tells apart the things that a service serves: the port, or the lower
+// half of an IPv6 address; see lb.Flow. A nil service has one port.
+func (s *service) objectID(dst *header.Addr, port uint16) uint64 {
+	hasPorts := s != nil && s.hasPorts
+	if hasPorts || netip.AddrFrom16(*dst).Is4In6() {
+		return uint64(port)
+	}
+	return binary.BigEndian.Uint64(dst[8:])
+}
+
+func (c *balancer) isPersistent() bool { return c.Persistence > 0 }
+
+// localHasFlag reports whether the snapshot gives this host a flag.
+func (c *balancer) localHasFlag(flag lb.Flags) bool {
+	return c.self >= 0 && c.snap.Hosts[c.self].Flags&flag != 0
+}
+
+func (c *balancer) localIsEligible() bool { return c.self >= 0 && c.snap.Hosts[c.self].Eligible() }
+
+// indexOf returns the index of a host in the snapshot, or -1.
+func (c *balancer) indexOf(host PeerID) int {
+	if host == 0 {
+		return c.self
+	}
+	return slices.Index(c.peers, host)
+}
+
+// find returns the first host of which something is true, or nil.
+func (c *balancer) find(is func(choice.Candidate) bool) *choice.Candidate {
+	if i := slices.IndexFunc(c.Hosts, is); i >= 0 {
+		return &c.Hosts[i]
+	}
+	return nil
+}
+
+func (c *balancer) findHash(hash uint32) *choice.Candidate {
+	return c.find(func(h choice.Candidate) bool { return h.Hash == hash })
+}
+
+func (c *balancer) findID(id string) *choice.Candidate {
+	return c.find(func(h choice.Candidate) bool { return h.ID == id })
+}
+
+// findCandidate returns the host that a peer is, or nil.
+func (pl placer) findCandidate(peer PeerID) *choice.Candidate {
+	if peer == 0 {
+		return pl.balancer.findID("")
+	}
+	if to := pl.view.peer(peer); to != nil {
+		return pl.balancer.findID(to.name)
+	}
+	return nil
+}
+
+// findUsable returns the peer of a host, which may be nil, and whether a flow can go there now.
+func (pl placer) findUsable(j *job, host *choice.Candidate) (peer PeerID, canGo bool) {
+	if host == nil {
+		return 0, false
+	}
+	if host.ID == "" {
+		return 0, host.Usable
+	}
+	peer = pl.view.ids[host.ID]
+	return peer, host.Usable && pl.canServe(j, peer)
+}
+
+// canServe reports whether a peer can serve a new flow.
+func (pl placer) canServe(j *job, peer PeerID) bool {
+	to := pl.view.peer(peer)
+	return to != nil && pl.balancer.canServeFrontend(to, netip.AddrFrom16(j.hdr.Dst)) && pl.canReach(j, to)
+}
+
+// canReach reports whether a flow can get to a peer's server.
+func (pl placer) canReach(j *job, to *peer) bool {
+	return !to.hasAddr(netip.AddrFrom16(j.hdr.Src)) // it would take packets from its own address for forged ones
+}
+
+// canServeFrontend reports whether a peer can serve the flows that were dialled at an address.
+func (c *balancer) canServeFrontend(p *peer, frontend netip.Addr) bool {
+	return !slices.ContainsFunc(c.UnservedFrontends[p.name], func(a netip.Addr) bool { return subnet.Covers(a, frontend) })
+}
+
+// mayBeGuest reports whether a flow's client may be behind a bridge of this host or of a peer that is to serve it. Only
+// relayed replies cross the same bridges as the requests.
+func (pl placer) mayBeGuest(j *job, peer PeerID) bool {
+	to := pl.view.peer(peer)
+	if to == nil {
+		return false
+	}
+	hasClient := func(p netip.Prefix) bool { return p.Contains(j.hdr.Source().Addr()) }
+	return slices.ContainsFunc(pl.balancer.RelayedClients[to.name], hasClient)
+}

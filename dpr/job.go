@@ -1,0 +1,94 @@
+package dpr
+
+import (
+	"time"
+
+	"github.com/carom-dpr/carom/internal/flow/flowcount"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+// A callState is what all stages share during one call of Process.
+type callState struct {
+	engine *Engine
+	view   *view
+	ready  *readyQueue
+	now    time.Duration
+	millis uint32
+	count  [numCounters]uint32
+
+	// balancer belongs to the locked flow's service, and places new flows. It is loaded once for each packet, since a
+	// decision that mixed two snapshots could find no host at all during a failover.
+	balancer *balancer
+	// lastBinding is where findBinding puts its result, which would otherwise be allocated.
+	lastBinding binding
+}
+
+// A job is a packet between its passes.
+type job struct {
+	key       *flowtable.Key // of a parsed packet, like hash and service
+	hash      *uint64
+	service   *service // nil: the packet already has its verdict
+	hdr       *header.Packet
+	shard     *flowtable.Shard // of the key, while it is locked
+	predicted prediction       // if so, hdr is filled in only if the flow does not expect the packet
+	slot      uint8            // its place in the batch's keys, hashes and guesses
+	l4        uint8            // where a predicted packet's TCP header is
+	payload   uint16           // of a predicted packet, in bytes
+	seq       uint32           // of a predicted packet
+	idLen     uint8            // of a new QUIC flow; see FlowRecord.IDLen
+	route     route            // of a parsed packet, once it has its verdict
+}
+
+// lockFlow locks the shard of a job's flow, and returns the flow's entry or nil. Each decision begins with it.
+func (c *callState) lockFlow(j *job, guess uint32) (entry *flowtable.Entry) {
+	j.shard, entry = c.engine.table.FindGuessed(j.key, *j.hash, guess)
+	c.balancer = j.service.activeBalancer()
+	return entry
+}
+
+// await calls a Steering or an Offload, which may wait, with the job's shard unlocked. Only the job's own flow waits.
+func (j *job) await(call func()) { j.shard.Await(j.key, call) }
+
+// A binding says who serves a flow, wherever that is stored.
+type binding struct {
+	FlowRecord
+	entry *flowtable.Entry // nil if the flow is offloaded or unknown
+}
+
+// findBinding returns the binding of a client's packet, whose entry may be nil. Unknown flows are this host's, and
+// closed. The result is valid until the next call.
+func (c *callState) findBinding(j *job, entry *flowtable.Entry) *binding {
+	b := &c.lastBinding
+	b.FlowRecord = flowRecordOf(j)
+	b.entry = nil
+
+	var isOffloaded bool
+	j.await(func() { isOffloaded = c.engine.store.Find(&b.FlowRecord) })
+	switch {
+	case isOffloaded:
+	case entry != nil:
+		b.entry = entry
+		b.Peer = hostOf(entry)
+		b.State = stateOf(entry)
+		b.ISN = tcpFlow{entry}.clientISN()
+		b.Relayed = entry.Flags()&flagRelayed != 0
+	default:
+		b.Peer = 0
+		b.State = flowstate.Closed
+	}
+	return b
+}
+
+// flowRecordOf describes a packet's flow for the Offload.
+func flowRecordOf(j *job) FlowRecord {
+	h := j.hdr
+	return FlowRecord{
+		Service: j.service.Name,
+		Proto:   Proto(h.Proto),
+		FlowKey: FlowKey{Client: h.Source(), Frontend: h.Destination()},
+		ISN:     h.Seq,
+		Path:    flowcount.PathIndex(j.key.Addr),
+	}
+}

@@ -1,0 +1,106 @@
+package dpr
+
+// An opener handles the first packet of a flow. It lets the placer choose a host, and the binder bind the flow to it.
+type opener struct {
+	*callState
+	placer placer
+	binder *binder
+}
+
+// openTCP handles the first SYN of a connection, and saves it so that the choice can be revised.
+func (o *opener) openTCP(p *Packet, j *job) {
+	at := o.placer.placeFlow(p, j)
+	if !at.hasHost() {
+		o.turnAway(p, j, at.outcome)
+		return
+	}
+
+	s := o.engine.handshakes.saveSYN(p, j, o.now)
+	if s == nil {
+		o.openUnsavedTCP(p, j, at)
+		return
+	}
+	defer o.engine.handshakes.release(s)
+	s.purpose = at.purpose
+	o.dispatchSYN(p, j, s, at.peer, at.isWatched)
+}
+
+// openUnsavedTCP handles a first SYN for which the table of handshakes has no room.
+func (o *opener) openUnsavedTCP(p *Packet, j *job, at placement) {
+	if at.outcome == onTrial { // nothing would rescue it
+		at = o.placer.placeByPolicy(j)
+	}
+	if !at.hasHost() {
+		o.turnAway(p, j, at.outcome)
+		return
+	}
+	if at.peer != 0 {
+		stripSYNData(p, j.hdr)
+	}
+	o.binder.bindFlow(p, j, at.peer, false)
+}
+
+// dispatchSYN starts a try: it binds the flow to a host, and sends the SYN there. If the try is watched, the host's reply
+// and the client's ACK pass the engine.
+func (o *opener) dispatchSYN(p *Packet, j *job, s *handshake, peer PeerID, isWatched bool) {
+	if peer != 0 {
+		stripSYNData(p, j.hdr)
+	}
+
+	// A persistent client moves to another host when its ACK comes, so that must be seen.
+	mayMoveClient := s.movesClient && o.placer.proposeHost(j, peer)
+	needsWatching := isWatched || mayMoveClient || o.placer.mayBeGuest(j, peer)
+	canRelay := peer == 0 || !o.view.peer(peer).noRelay
+	isRelayed := needsWatching && canRelay
+
+	host := o.binder.bindFlow(p, j, peer, isRelayed)
+	s.addTry(host, o.view.completedHandshakes(j.key, host))
+	o.countTry(j, s)
+
+	switch {
+	case host == 0 && needsWatching:
+		s.enter(stageWatched, o.now)
+		o.binder.watchLocalFlow(j)
+	case isRelayed:
+		s.enter(stageWatched, o.now)
+	default:
+		s.enter(stageSent, o.now)
+	}
+}
+
+// openUDP handles the first datagram of a flow.
+func (o *opener) openUDP(p *Packet, j *job) {
+	j.idLen = 0
+
+	// While the kernel failed open, this host's server may have begun a session, which then stays here.
+	hasSessionHere := !j.service.isFailing(o.view, 0) && o.engine.store.hasReplied(o.binder, j)
+	var at placement
+	if !hasSessionHere {
+		at = o.placer.placeFlow(p, j)
+	}
+	if !at.hasHost() {
+		o.turnAway(p, j, at.outcome)
+		return
+	}
+
+	if o.balancer.QUIC {
+		o.placer.recordID(p, j, at.peer, j.idLen)
+	}
+	o.binder.bindFlow(p, j, at.peer, false)
+	if j.idLen == 0 {
+		return
+	}
+	if entry := j.shard.Lookup(j.key, *j.hash); entry != nil {
+		udpFlow{entry}.set(udpIDLen, j.idLen)
+	}
+}
+
+// turnAway gives a packet its verdict if its flow has no host.
+func (o *opener) turnAway(p *Packet, j *job, why outcome) {
+	if why == delayed {
+		o.count[heldPackets]++
+		p.Verdict = Drop
+		return
+	}
+	o.binder.refuseFlow(p, j)
+}

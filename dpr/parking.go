@@ -1,0 +1,65 @@
+package dpr
+
+import (
+	"time"
+
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
+	"github.com/carom-dpr/carom/internal/util/cadence"
+)
+
+// A SYN on the ports of a connection that has ended follows that connection, since its end may have been forged. But a
+// peer that drains or is unhealthy must get no new connections. So a SYN for such a peer is parked: it waits until the
+// peer has confirmed the end, or for parkTime.
+
+// parkSYN holds a SYN if its peer must get no new connections, and queries the peer whether the last connection on its
+// ports is over. s may be nil.
+func (r *rescuer) parkSYN(p *Packet, j *job, b *binding, s *handshake) (isConsumed bool) {
+	to := r.view.peer(b.Peer)
+	if to.count[j.key.Service].Quiesced.Load() == 0 {
+		return false
+	}
+	if s != nil && s.stage == stageParked { // the client has repeated it
+		p.Verdict = ToEngine
+		return true
+	}
+	if !r.engine.canQuery(b.Peer) || !to.isResponsive(r.now) {
+		return false
+	}
+
+	s = r.engine.handshakes.saveSYN(p, j, r.now)
+	if s == nil {
+		return false
+	}
+	defer r.engine.handshakes.release(s)
+	s.addTry(b.Peer, 0)
+	s.enter(stageParked, r.now)
+
+	r.engine.enqueueQuery(to, r.now, FlowQuery{FlowKey: b.FlowKey, Generation: b.Generation})
+	cadence.Signal(r.engine.queries.urgent)
+	p.Verdict = ToEngine
+	return true
+}
+
+// endParking makes the timer of a parked SYN expire now, since its peer has responded. The flow's shard is locked.
+func (e *Engine) endParking(key *flowtable.Key, now time.Duration) {
+	s := e.handshakes.find(key, e.table.Hash(key))
+	defer e.handshakes.release(s)
+	if s != nil && s.stage == stageParked {
+		s.startTimer(now)
+	}
+}
+
+// unparkSYN sends a SYN on that has waited: as a new connection if the last one is over, or else after that one.
+func (r *rescuer) unparkSYN(p *Packet, j *job, b *binding, s *handshake) {
+	s.enter(stageFree, r.now)
+	if b.State == flowstate.Closed {
+		r.binder.unbindFlow(j, b)
+		r.opener.openTCP(p, j)
+		return
+	}
+	if b.entry != nil {
+		r.binder.tracker.trackRequest(j.shard, b.entry, j.hdr)
+	}
+	r.binder.sendByBinding(p, j, b)
+}

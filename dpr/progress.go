@@ -1,0 +1,169 @@
+package dpr
+
+import (
+	"time"
+
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+// A progress is what the entry host remembers about a handshake, whose events are in handshake.go. It is only a hint:
+// without it a client is rescued later, and no packet goes astray.
+type progress struct {
+	key flowtable.Key
+	isn uint32 // the sequence number of the saved SYN
+	purpose
+
+	// Only enter changes the stage.
+	stage stage
+	since time.Duration // when it entered the stage
+	due   time.Duration // when the stage's timer expires; 0 if none runs
+	next  PeerID        // in the stage leaving, the host of the next try
+
+	// There is room for maxTries peers and for this host, whose server may become healthy after all of them were tried.
+	tries    [maxTries + 1]try
+	numTries uint8
+
+	// retransmits counts how often the client has repeated its SYN, up to maxRetransmits.
+	retransmits uint8
+	// wasExcused says that one repetition has followed the client's reset, and was not counted.
+	wasExcused bool
+	// hasSecondSYN says that the client has sent a SYN between the abandoning of a host and the next host's reply. That
+	// reply then proves nothing against the abandoned host: a client can make a first SYN to which no server replies.
+	hasSecondSYN bool
+}
+
+// A stage says what a handshake waits for. The head of handshake.go describes each.
+type stage uint8
+
+const (
+	stageFree stage = iota
+	stageSent
+	stageWatched
+	stageResent
+	stageReplied
+	stageLeaving
+	stageParked
+)
+
+const (
+	// resendAfter is how long a watched peer has to reply. Then it gets the SYN again, since a packet between the hosts
+	// may have been lost.
+	resendAfter = 50 * time.Millisecond
+	// silentAfter is how long the peer has to reply to that second SYN.
+	silentAfter = 100 * time.Millisecond
+	// parkTime is how long a peer has to confirm an end. It is less than a client waits to repeat its SYN.
+	parkTime = 750 * time.Millisecond
+)
+
+// A try is the record of one host that has got the SYN.
+type try struct {
+	host PeerID // 0 is this host
+	// completed is how many handshakes had been completed on the path to the host when it got the SYN.
+	completed uint32
+	// replyISN is the sequence number of the host's latest SYN-ACK, once the handshake has reached the stage replied.
+	replyISN uint32
+	end      tryEnd
+}
+
+// A tryEnd says why a SYN has left a host.
+type tryEnd uint8
+
+const (
+	notEnded     tryEnd = iota
+	endRefused          // no server listens there
+	endBlocked          // its firewall refuses all clients
+	endSilent           // it has not replied
+	endReplyLost        // it has replied, but the client has gone on repeating its SYN
+)
+
+// enter moves a handshake to a stage, and starts the timer of that stage.
+func (s *progress) enter(next stage, now time.Duration) {
+	if s.stage != next {
+		s.stage = next
+		s.since = now
+	}
+	s.due = 0
+	switch next {
+	case stageWatched:
+		if s.host() != 0 { // no packet to this host's own stack is lost
+			s.startTimer(now + resendAfter)
+		}
+	case stageResent:
+		s.startTimer(now + silentAfter)
+	case stageLeaving:
+		s.startTimer(now)
+	case stageParked:
+		s.startTimer(now + parkTime)
+	}
+}
+
+func (s *progress) startTimer(due time.Duration) { s.due = max(due, 1) }
+
+func (s *progress) isDue(now time.Duration) bool { return s.due != 0 && s.due <= now }
+
+// addTry records that a host gets the SYN. Beyond the limit it replaces the last try, so no caller has to count.
+func (s *progress) addTry(host PeerID, completed uint32) {
+	s.numTries = min(s.numTries+1, uint8(len(s.tries)))
+	*s.currentTry() = try{host: host, completed: completed}
+}
+
+// leaveFor ends the current try, and lets the timer start the next one.
+func (s *progress) leaveFor(next PeerID, why tryEnd, now time.Duration) {
+	s.currentTry().end = why
+	s.next = next
+	s.enter(stageLeaving, now)
+}
+
+func (s *progress) currentTry() *try { return &s.tries[s.numTries-1] }
+
+// host returns the host that has the flow now.
+func (s *progress) host() PeerID { return s.currentTry().host }
+
+// abandonedTry returns the first try whose host was left although it may have a server, or nil.
+func (s *progress) abandonedTry() *try {
+	for i := range s.numTries {
+		switch t := &s.tries[i]; t.end {
+		case endBlocked, endSilent, endReplyLost:
+			return t
+		}
+	}
+	return nil
+}
+
+// isLostReply reports whether a SYN-ACK is one that has failed to reach the client, and whose host was left for that.
+func (s *progress) isLostReply(isn uint32) bool {
+	t := s.abandonedTry()
+	return t != nil && t.end == endReplyLost && t.replyISN == isn
+}
+
+// doubtedPeer returns the peer that the flow has avoided or left because its replies seem to be lost, or 0.
+func (s *progress) doubtedPeer() PeerID {
+	if t := s.abandonedTry(); t != nil && t.end == endReplyLost {
+		return t.host
+	}
+	return s.divertedFrom
+}
+
+// isAcknowledgedBy reports whether a server's segment responds to the saved SYN.
+func (s *progress) isAcknowledgedBy(h *header.Packet) bool {
+	wasSent := s.stage != stageParked
+	return wasSent && h.TCPFlags&header.ACK != 0 && isWithin(h.Ack, s.isn, endWindow)
+}
+
+// wasResetByClient reports whether the client has broken off the saved SYN's attempt since it last sent that SYN. It
+// does so by a reset if an earlier connection on its ports answers, or by a SYN with another number.
+//
+// With BPF the engine may not see the reset. So both datapaths store the reset's sequence number as the flow's ISN. They
+// do that as soon as they relay the reply that will cause the reset, since a distant client's reset comes later than
+// the timers.
+func (s *progress) wasResetByClient(b *binding) bool { return b.ISN != s.isn }
+
+func (s *progress) countRetransmit() { s.retransmits = min(s.retransmits+1, maxRetransmits) }
+
+// noteClientsSYN records that the client has sent another SYN, whatever its number.
+func (s *progress) noteClientsSYN() {
+	if s.stage != stageReplied && s.abandonedTry() != nil {
+		s.hasSecondSYN = true
+	}
+}

@@ -1,0 +1,37 @@
+package dpr
+
+import (
+	"math"
+
+	"github.com/carom-dpr/carom/internal/flow/choice"
+	"github.com/carom-dpr/carom/lb"
+)
+
+// grantLocalQuota lets the Offload leave connections to this host without the engine: as many as the policy is sure
+// about, if SetSocketCounts counts them. The connection that was just left here is not counted yet.
+func (s *serviceState) grantLocalQuota() {
+	c := s.balancer.Load()
+	if c == nil || s.load.sockets.Load() == nil || needsAllSYNs(c.Constraints) {
+		return
+	}
+	k, hasQuota := c.picker.(lb.QuotaPicker)
+	if !hasQuota {
+		return
+	}
+	defer c.recoverPanic()
+	s.local.setLocalQuota(k.LocalQuota() - 1)
+	if s.balancer.Load() != c {
+		s.local.setLocalQuota(0) // the snapshot was old
+	}
+}
+
+// needsAllSYNs reports whether more than the policy decides about new connections.
+func needsAllSYNs(v *choice.Constraints) bool {
+	refusesDirectClients := len(v.Direct) > 0 && len(v.TakenOver) > 0
+	return needsTrials(v) || v.Persistence > 0 || v.LocalExcluded || refusesDirectClients
+}
+
+// setLocalQuota lets the Offload leave the next n connections to this host.
+func (c *flowCounters) setLocalQuota(n int) {
+	c.QuotaLimit.Store(c.QuotaUsed.Load() + uint32(min(max(n, 0), math.MaxInt32)))
+}

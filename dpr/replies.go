@@ -1,0 +1,140 @@
+package dpr
+
+import (
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/flow/flowtable"
+	"github.com/carom-dpr/carom/internal/packet/header"
+)
+
+// This file follows and translates what the servers of this host send.
+
+// translateReply tracks and translates a packet from the server of a flow in the NAT table, or an ICMP error about a
+// packet to it. The packet gets a verdict only if it is translated, which translateReply reports.
+func (f *relatedHandler) translateReply(p *Packet, j *job) bool {
+	inner, ok := f.view.replyKey(p, j.hdr)
+	if !ok {
+		return false
+	}
+	flags, known := f.findOuter(&inner, j.hdr, &j.route.tuple)
+	if !known {
+		f.countHeldReset(j.hdr)
+		f.adoptAnsweredFlow(j.hdr)
+		return false
+	}
+	h := j.hdr
+	r := &j.route
+	mark := unmarked
+	if refuses := f.trackReply(&r.tuple, h); refuses {
+		mark = f.findCauseOfRefusal(&inner)
+	}
+
+	f.view = f.engine.view.Load() // the flow may be newer than the batch
+	isOwn := !f.view.foreign[r.tuple.Addr]
+	var mustDrop bool
+	switch {
+	case !isOwn:
+		// If an ICMP error about its SYN is dropped, the client repeats its SYN, and the entry host finds this one silent.
+		mustDrop = quotesSYN(p, h)
+	case mark == noListener, flags&flagRelayed != 0: // this host is the entry host, and may give the SYN to a peer
+		mustDrop = f.rescuer.inspectReply(&r.tuple, h, mark)
+	}
+	if mustDrop {
+		f.sender.drop(p, dropRedispatched)
+		return true
+	}
+
+	if flags&flagTranslated == 0 {
+		return false
+	}
+	f.view.completeReplyRoute(r, flags)
+	if entryHost := f.view.peer(r.peer); mark != unmarked && !isOwn && entryHost != nil && !entryHost.noRelay {
+		r.nat = viaEntryHost
+		h.SetWindow(p.Bytes(), uint16(mark), p.GSO.NeedsCsum)
+	}
+	f.sender.translate(p, h, r)
+	return true
+}
+
+// quotesSYN reports whether a packet is an ICMP error about a client's SYN.
+func quotesSYN(p *Packet, h *header.Packet) bool {
+	var quote header.Packet
+	return h.IsICMPError() && quote.ParseQuote(header.ICMP(p.Bytes()[h.L4:]).Body()) == header.OK && isSYN(&quote)
+}
+
+// trackReply updates a flow by its server's packet, and reports whether that refuses a SYN.
+func (f *relatedHandler) trackReply(outer *flowtable.Key, h *header.Packet) (refuses bool) {
+	if h.IsICMPError() {
+		return false
+	}
+	shard, entry := f.engine.table.Find(outer)
+	defer shard.Unlock()
+	if entry == nil {
+		return false
+	}
+	state := stateOf(entry)
+	f.tracker.trackReply(shard, entry, h)
+	hadNoConnection := state == flowstate.Embryonic || state == flowstate.Closed
+	return refusesSYN(h) && hadNoConnection
+}
+
+// replyKey returns the inner tuple of the flow whose server may have sent a packet.
+func (v *view) replyKey(p *Packet, h *header.Packet) (inner flowtable.Key, ok bool) {
+	if h.IsICMPError() {
+		var quote header.Packet
+		if quote.ParseQuote(header.ICMP(p.Bytes()[h.L4:]).Body()) != header.OK || quote.Src != h.Dst {
+			return inner, false
+		}
+		return v.innerKey(quote.Proto, header.AddrWords(&quote.Src), header.AddrWords(&quote.Dst), quote.SrcPort, quote.DstPort)
+	}
+	if h.SrcPort == 0 {
+		return inner, false
+	}
+	return v.innerKey(h.Proto, header.AddrWords(&h.Dst), header.AddrWords(&h.Src), h.DstPort, h.SrcPort)
+}
+
+// findOuter sets outer to the outer tuple of a flow in the NAT table, and returns the flow's flags.
+func (f *relatedHandler) findOuter(inner *flowtable.Key, h *header.Packet, outer *flowtable.Key) (flags uint16, known bool) {
+	shard, entry := f.engine.nat.Find(inner)
+	defer shard.Unlock()
+	if entry == nil {
+		return 0, false
+	}
+	shard.Move(entry, inUse, f.millis)
+	if h.TCPFlags&header.FIN != 0 {
+		entry.SetFlags(flagServerFIN) // no more replies are predicted, so that the last ACK is seen
+	} else if h.TCPFlags&header.SYN != 0 {
+		entry.ClearFlags(flagServerFIN)
+	}
+	*outer = *f.engine.nat.Twin(entry)
+	return entry.Flags(), true
+}
+
+// countHeldReset tells the Steering about the reset with which the stack refuses an unknown flow. During a hold the
+// kernel shows it to the engine instead of sending it.
+func (f *relatedHandler) countHeldReset(h *header.Packet) {
+	if s := f.engine.cfg.Steering; s != nil && h.TCPFlags == header.RST && s.ShouldHold(FlowKey{Client: h.Destination(), Frontend: h.Source()}, false) {
+		f.count[heldPackets]++
+	}
+}
+
+// adoptAnsweredFlow records the unknown UDP flow of a server's reply, so that the flow stays here. The kernel has
+// served it while it failed open.
+func (f *relatedHandler) adoptAnsweredFlow(h *header.Packet) {
+	if f.engine.cfg.Steering == nil || h.Proto != header.ProtoUDP {
+		return
+	}
+	tuple := FlowKey{Client: h.Destination(), Frontend: h.Source()}
+	if key, s := f.view.keyOf(UDP, tuple); s != nil && !f.view.foreign[key.Addr] {
+		never := func(*FlowRecord) bool { return false }
+		tableStore{f.engine}.add(f.callState, &FlowRecord{Proto: UDP, FlowKey: tuple, State: flowstate.UDPNew}, &key, never)
+		f.trackReply(&key, h)
+	}
+}
+
+// findCauseOfRefusal returns why this host has refused a SYN. If a server would have got the SYN, it was a firewall.
+func (f *relatedHandler) findCauseOfRefusal(inner *flowtable.Key) resetMark {
+	if s := f.engine.cfg.Steering; s != nil && s.HasListener(f.view.innerTuple(inner)) {
+		return byFirewall
+	}
+	return noListener
+}
