@@ -44,6 +44,7 @@ type routerRole struct {
 	ClockOffset time.Duration // how far the host's clock is ahead
 	Gossip      bool          // reports travel by gossip
 	HasChecked  bool          // it also has the service at checkedPort
+	LoadFile    string        // a shared count, which it reports as Service.Load
 	GuardOnly   bool          // only install the guard for a booting host
 
 	LogsWarnings bool // its output has warnings, such as those of takeovers, and not only errors
@@ -71,6 +72,13 @@ func (r *routerRole) config() (node.Config, error) {
 		},
 		Keys:   []string{clusterKey},
 		Logger: slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: level})),
+	}
+	if r.LoadFile != "" {
+		load, err := openSharedCount(r.LoadFile)
+		if err != nil {
+			return cfg, err
+		}
+		cfg.Services[0].Load = func() int { return int(load.Load()) }
 	}
 	if r.HasChecked {
 		check := func(at netip.AddrPort) health.Check {

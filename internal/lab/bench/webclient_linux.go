@@ -116,7 +116,8 @@ type slotServer struct {
 	number               int
 	fails                bool // it closes each connection at once
 	requests, redirected atomic.Uint64
-	idle                 sync.Map // its keys are the connections of visitors between two requests
+	inFlight             *atomic.Int32 // the requests that have a slot or wait for one
+	idle                 sync.Map      // its keys are the connections of visitors between two requests
 
 	mu    sync.Mutex
 	slots chan struct{}
@@ -163,6 +164,8 @@ func (s *slotServer) serve(c net.Conn) {
 func (s *slotServer) respond(w io.Writer, response []byte, work time.Duration, entry int) {
 	ctx, slots, _ := s.settings()
 	s.requests.Add(1)
+	s.inFlight.Add(1)
+	defer s.inFlight.Add(-1)
 	if entry != s.number {
 		s.redirected.Add(1)
 	}

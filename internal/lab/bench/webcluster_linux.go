@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"path/filepath"
 	"strings"
 	"time"
 
@@ -33,6 +34,9 @@ type webCluster struct {
 	listeners []net.Listener // of the servers
 	proxy     *lab.Host
 	haproxy   *launch.Child
+
+	reportsLoad bool
+	loadFiles   []string // by host, each with the count of its server's requests in flight
 }
 
 // close removes the cluster.
@@ -46,16 +50,17 @@ func (c *webCluster) close() error {
 // routerSettings returns what the routers are configured with. Clusters that differ in nothing else need not be
 // built again.
 func routerSettings(sc sim.Scenario) string {
-	return fmt.Sprint(sc.Hosts, sc.Policy, sc.Period, sc.Speeds, sc.Weights, sc.Failing, sc.Distance, sc.KeepAlive)
+	return fmt.Sprint(sc.Hosts, sc.Policy, sc.Period, sc.Speeds, sc.Weights, sc.Failing, sc.Distance, sc.KeepAlive, sc.Protocol)
 }
 
-// newWebCluster returns when all routers can redirect. After an error nothing is left behind.
-func newWebCluster(ctx context.Context, sc sim.Scenario) (*webCluster, error) {
+// newWebCluster returns when all routers can redirect. If reportsLoad, the routers report their servers' requests in
+// flight. After an error nothing is left behind.
+func newWebCluster(ctx context.Context, sc sim.Scenario, reportsLoad bool) (*webCluster, error) {
 	base, err := newCluster(ctx, launch.Config{Hosts: sc.Hosts})
 	if err != nil {
 		return nil, err
 	}
-	c := &webCluster{cluster: base, sc: sc}
+	c := &webCluster{cluster: base, sc: sc, reportsLoad: reportsLoad}
 	if err := c.build(); err != nil {
 		return nil, errors.Join(err, c.close())
 	}
@@ -75,7 +80,15 @@ func (c *webCluster) build() error {
 }
 
 func (c *webCluster) startServer(i int) error {
+	dir, err := c.TempDir()
+	if err != nil {
+		return err
+	}
+	c.loadFiles = append(c.loadFiles, filepath.Join(dir, "load"))
 	s := &slotServer{number: i, fails: c.sc.Fails(i)}
+	if s.inFlight, err = openSharedCount(c.loadFiles[i]); err != nil {
+		return err
+	}
 	s.reset(c.Context(), 1, 1)
 	c.servers = append(c.servers, s)
 	for _, port := range []int{httpPort, directPort, checkedPort} {
@@ -94,10 +107,14 @@ func (c *webCluster) startServer(i int) error {
 }
 
 func (c *webCluster) router(i int) launch.Role {
-	return &routerRole{
+	r := &routerRole{
 		ID: c.Hosts[i].Name(), Addr: c.Hosts[i].Addr4(), Peers: reportAddrs(c.Hosts), Policy: c.sc.Policy, Weight: new(c.sc.WeightOf(i)),
 		Period: realTime(toDuration(c.sc.Period)), AwaitPeers: true, HasChecked: c.sc.Failing > 0,
 	}
+	if c.reportsLoad {
+		r.LoadFile = c.loadFiles[i]
+	}
+	return r
 }
 
 // startProxy starts HAProxy, on one more host in front of the others.
@@ -211,7 +228,7 @@ func (c *webCluster) readMeters(balancer string) (m meters, err error) {
 func (c *webCluster) processesOf(balancer string) []int {
 	pids := []int{os.Getpid()}
 	switch balancer {
-	case byCarom, byConns, byChecked:
+	case byCarom, byConns, byChecked, byOwnLoad:
 		return append(pids, pidsOf(c.Routers)...)
 	case byHAProxy, byHTTPMode:
 		return append(pids, c.haproxy.PID())

@@ -27,7 +27,7 @@ func TestWebCluster(t *testing.T) {
 
 func testWebCluster(t *testing.T, sc sim.Scenario) {
 	t.Setenv("TMPDIR", t.TempDir())
-	c, err := newWebCluster(t.Context(), sc)
+	c, err := newWebCluster(t.Context(), sc, false)
 	require.NoError(t, err)
 	sent := uint64(0)
 	arrivals, err := sc.Arrivals()

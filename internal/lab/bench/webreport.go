@@ -144,6 +144,10 @@ func (s *webStudy) targets() (rows [][]string) {
 		if c.Scenario.Unanswered != "" {
 			add("99th percentile ÷ that by connections alone", s.Targets.P99OfDNS, ratio(byConns, p99Of))
 		}
+		if c.Scenario.Protocol == "HTTP/2" {
+			withOwnLoad := extract(c.results(byOwnLoad), p99Of).dividedBy(extract(c.results(byDNS), p99Of))
+			add("the same with Service.Load", s.Targets.P99OfDNS, withOwnLoad)
+		}
 		add("CPU ÷ HAProxy's", s.Targets.CPU, extract(c.Costs[byCarom], cpuOf).dividedBy(extract(c.Costs[byHAProxy], cpuOf)))
 		beyondDNS := func(run cost) float64 { return run.Failed - c.cost(byDNS).Failed }
 		add("share failed − that of DNS alone", s.Targets.FailedBeyondDNS, extract(c.Costs[byCarom], beyondDNS))

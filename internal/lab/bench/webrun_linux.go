@@ -121,7 +121,7 @@ func measureCells(ctx context.Context, name string, cells []*webCell) (err error
 	if cells[0].Scenario.KeepAlive > 0 {
 		return measureAtOnce(ctx, name, cells)
 	}
-	c, err := newWebCluster(ctx, cells[0].Scenario)
+	c, err := newWebCluster(ctx, cells[0].Scenario, false)
 	if err != nil {
 		return err
 	}
@@ -153,7 +153,7 @@ func measureAtOnce(ctx context.Context, name string, cells []*webCell) (err erro
 		if w.name == byConns {
 			w.adapt(&sc)
 		}
-		if clusters[i], err = newWebCluster(ctx, sc); err != nil {
+		if clusters[i], err = newWebCluster(ctx, sc, w.name == byOwnLoad); err != nil {
 			return err
 		}
 		defer func() { err = errors.Join(err, clusters[i].close()) }()

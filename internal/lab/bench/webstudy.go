@@ -24,6 +24,7 @@ const (
 	byCarom    = "carom"
 	byConns    = "carom by connections alone"
 	byChecked  = "carom with a check"
+	byOwnLoad  = "carom with Service.Load"
 	byOneQueue = "one queue for all"
 )
 
@@ -42,6 +43,9 @@ func balancersFor(sc sim.Scenario) []balancer {
 	list := slices.Clone(balancers)
 	if sc.Failing > 0 {
 		list = append(list, balancer{byChecked, func(*sim.Scenario) {}}) // the simulator has no checks
+	}
+	if sc.Protocol == "HTTP/2" {
+		list = append(list, balancer{byOwnLoad, func(*sim.Scenario) {}}) // the simulator sees all requests anyway
 	}
 	if sc.Unanswered != "" {
 		list = append(list, balancer{byConns, func(sc *sim.Scenario) { sc.Policy = "least-connections:waiting=ignore" }})
