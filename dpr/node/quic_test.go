@@ -17,14 +17,19 @@ import (
 	"github.com/carom-dpr/carom/loadinfo/health"
 )
 
-// replyWith answers each datagram with a name, until the socket is closed.
+// A datagram that begins with this byte gets no answer.
+const ignored = 0xff
+
+// replyWith answers datagrams with a name, until the socket is closed.
 func replyWith(socket net.PacketConn, name string) {
 	for b := make([]byte, 1); ; {
 		_, from, err := socket.ReadFrom(b)
 		if err != nil {
 			return
 		}
-		_, _ = socket.WriteTo([]byte(name), from)
+		if b[0] != ignored {
+			_, _ = socket.WriteTo([]byte(name), from)
+		}
 	}
 }
 
@@ -136,6 +141,27 @@ func TestShutdownWaitsForOwnQUICClients(t *testing.T) {
 
 		stopped := p.shutDown(time.Minute)
 		require.Equal(t, map[string]int{"host1": 100}, p.askFor(10*time.Second))
+		require.NoError(t, <-stopped)
+	})
+}
+
+// Datagrams that the server ignores are no connections, and must not hold up its host.
+func TestShutdownIgnoresUnansweredQUICFlows(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newUDPPair(t, node.Service{QUIC: true})
+		p.Node(1).Drain(node.StopRedirecting)
+		junk, err := p.Dial(t.Context(), "udp", "host1:443")
+		require.NoError(t, err)
+		sendFor := func(d time.Duration) {
+			for range d / (100 * time.Millisecond) {
+				_, _ = junk.Write([]byte{ignored})
+				time.Sleep(100 * time.Millisecond)
+			}
+		}
+		sendFor(time.Second)
+
+		stopped := p.shutDown(10 * time.Second)
+		sendFor(11 * time.Second)
 		require.NoError(t, <-stopped)
 	})
 }

@@ -33,6 +33,7 @@ func (s *Syncer) Connections(own *frontends.Own, peers []cluster.Peer) (iter.Seq
 				continue
 			}
 			info := dpr.FlowInfo{Service: service, Proto: f.Proto, FlowKey: f.FlowKey, Inner: f.Inner, State: f.State, Idle: f.Idle}
+			info.Unreplied = f.Unreplied
 			if f.Age > 0 {
 				info.Started = listed.Add(-f.Age)
 			}
