@@ -9,19 +9,21 @@ import (
 )
 
 // The choice of a host is provisional until the client has completed its handshake. The entry host keeps a copy of the
-// first SYN, and gives it to another host if the chosen one fails. Each host that gets the SYN is a try.
+// first SYN, and gives it to another host if the chosen one fails. Each host that gets the SYN is a try. As a
+// host, the PeerID 0 is the entry host itself. A packet with the verdict ToEngine is kept, and sent nowhere.
 //
 // A host where no server listens sends a marked reset to the entry host, which starts the next try at once, like
-// HAProxy's redispatch. A reset from a peer's firewall reaches the client, unless that peer admits nobody.
+// HAProxy's redispatch. A reset from a peer's firewall reaches the client. Only if that peer admits nobody does the entry
+// host try its own server instead.
 //
 // A client that repeats its SYN may have got no reply. It must never get SYN-ACKs from two hosts, which breaks
 // connections through NAT. So the same peer is tried first, and watched: the SYN goes there by tunnel, and the entry
 // host relays the flow's replies. The next try starts only if the peer stays silent, or if the client goes on repeating
-// its SYN although the reply was relayed.
+// its SYN although the reply was relayed. The opener watches some tries from their first SYN on, such as trials.
 //
 // A host that is left although it may have a server is abandoned. Its reply to the first SYN may still be on its way
 // to the client, so the client's ACK has the last word. If that ACK is not for the current host's SYN-ACK, the flow
-// goes back to the first host that was abandoned.
+// goes back to the first host that was abandoned, provided that a reply of that host can have bypassed the entry host.
 //
 // A handshake passes these stages, and the functions below are its events:
 //
@@ -155,7 +157,7 @@ func (r *rescuer) shouldWatch(j *job, s *handshake) bool {
 // path that works, the loss is most likely the client's own, and a second SYN-ACK could break its connection. So the
 // SYN leaves only at its fourth repetition, unless the path's replies are in doubt.
 func (r *rescuer) onSYNAfterReply(p *Packet, j *job, s *handshake) (isConsumed bool) {
-	if r.now-s.since < replyTime {
+	if r.now-s.since < replyTime { // it may have crossed the first SYN-ACK, and is not counted
 		return false
 	}
 	if s.abandonedTry() != nil { // the client may yet take that host's SYN-ACK, and a flow can go back to only one host
@@ -210,8 +212,8 @@ func (r *rescuer) onACK(p *Packet, j *job, b *binding, s *handshake) (isConsumed
 			r.placer.moveClient(j, s.host())
 		}
 	case rival != 0 && hasReplied && !isWithin(h.Ack, replyISN, endWindow):
-		// The client has taken the rival's SYN-ACK. That does not count as a completed handshake, or any client could
-		// clear a silent host by acknowledging nonsense.
+		// The client has taken the rival's SYN-ACK. That counts neither for nor against the rival, since any client can
+		// acknowledge nonsense.
 		s.enter(stageFree, r.now)
 		r.binder.rebindOpenFlow(p, j, b, rival)
 		return true
@@ -226,7 +228,8 @@ func (r *rescuer) onACK(p *Packet, j *job, b *binding, s *handshake) (isConsumed
 	return false
 }
 
-// findRival returns the abandoned peer whose SYN-ACK the client may have got, or 0.
+// findRival returns the abandoned peer whose SYN-ACK the client may have got. It returns 0 if there is none, since the
+// entry host itself is never abandoned.
 func (r *rescuer) findRival(s *handshake) PeerID {
 	abandoned := s.abandonedTry()
 	if abandoned == nil {
@@ -298,6 +301,12 @@ func (s *handshake) onSYNACK(isn uint32, now time.Duration) {
 	switch s.stage {
 	case stageLeaving:
 		return
+	case stageReplied:
+		// With SYN cookies, a second reply may have another number. A client takes the first that reaches it, and an ACK
+		// that fits no number would send the flow back to an abandoned host.
+		if s.abandonedTry() != nil {
+			return
+		}
 	case stageSent:
 		// After an abandoned host, this one was slow, and the client's ACK has to be compared with its reply.
 		if s.abandonedTry() == nil {

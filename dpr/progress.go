@@ -61,7 +61,7 @@ type try struct {
 	host PeerID // 0 is this host
 	// completed is how many handshakes had been completed on the path to the host when it got the SYN.
 	completed uint32
-	// replyISN is the sequence number of the host's latest SYN-ACK, once the handshake has reached the stage replied.
+	// replyISN is the sequence number of the host's SYN-ACK, once the handshake has reached the stage replied.
 	replyISN uint32
 	end      tryEnd
 }

@@ -365,7 +365,7 @@ func TestClientsACKTakesTheFlowBackToTheSilentPeer(t *testing.T) {
 func TestFlowStaysUnlessItsACKIsKnownToBeForAnother(t *testing.T) {
 	for name, meanwhile := range map[string]func(h handshake){
 		"the SYN-ACK misses the engine": func(h handshake) { h.send(ack, 1001, 78); h.after(time.Second) },
-		"the server sends two cookies":  func(h handshake) { h.fromNetwork(h.accept(1 << 30)); h.fromNetwork(h.accept(77)) },
+		"the server sends two cookies":  func(h handshake) { h.fromNetwork(h.accept(77)); h.fromNetwork(h.accept(1 << 30)) },
 		"the server has sent data":      func(h handshake) { h.fromNetwork(h.accept(7)) },
 	} {
 		t.Run(name, func(t *testing.T) {
