@@ -54,8 +54,8 @@ package dpr
 
 // A guide to the source
 //
-// A packet passes these files from the top down, and none of them calls into an earlier one. The first SYN of a
-// connection needs only those that have a star.
+// A packet passes these files from the top down, and none of them calls into an earlier one. To follow a SYN
+// that the policy redirects, read those that have a star.
 //
 //	file          type            what happens there
 //	process.go *  batch           parses packets and looks up their flows; predict.go is its fast path
@@ -65,7 +65,7 @@ package dpr
 //	handshake.go  rescuer         revises the choice of a host until the handshake is complete
 //	parking.go                    holds a SYN that reuses the ports of a connection to a draining peer
 //	open.go *     opener          has a new flow placed, saves its SYN, and has it bound
-//	place.go *    placer          chooses the host, by the first of the next three files that applies
+//	place.go *    placer          chooses the host, by direct.go or the first of the next three files that applies
 //	quic.go                       follows the flow's QUIC connection
 //	persist.go                    follows the client's earlier flows, by the table of templates.go
 //	choose.go *                   asks the policy, and finds another host if that choice cannot serve the flow

@@ -142,7 +142,7 @@ func (t *handshakeTable) isDue(now time.Duration) bool {
 }
 
 // takeDue copies the SYNs of the handshakes that are due into packets, and returns their number. These handshakes stop
-// waiting, and the caller must run their timers.
+// waiting. If the caller does not run a timer, because its service is gone, it is due again after the next release.
 func (t *handshakeTable) takeDue(pkts []Packet, now time.Duration) (n int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -6,7 +6,7 @@ import (
 	"github.com/carom-dpr/carom/lb"
 )
 
-// A placer chooses hosts for flows. It gives no packet a verdict, and does not touch the flow table.
+// A placer chooses hosts for flows. It gives no packet a verdict, and adds or deletes no flow.
 type placer struct{ *callState }
 
 // placeFlow decides about a new flow.

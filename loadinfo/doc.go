@@ -25,7 +25,7 @@
 //
 // A host is absent from snapshots until its first report; it is never assumed to be idle. It gets connections once it
 // has reported for two periods, so that no single datagram, delayed or replayed, brings a dead host back. After three
-// periods without a report it has the flag [lb.Stale], and after ten it leaves the snapshots.
+// periods without a report it has the flag [lb.Stale], and after 54 it leaves the snapshots, which takes 27 s by default.
 //
 // A bad network never empties the cluster. If more than half of a service's hosts are stale at once, they stay
 // eligible, as with Envoy's panic threshold.

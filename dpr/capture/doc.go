@@ -10,7 +10,7 @@
 // The rules fail open. If nothing reads the TUN for a second, the kernel serves this host's new clients itself, and
 // local connections go on. While the program only stalls, redirected connections and UDP flows pause, at the entry host
 // as at the serving host. They are reset if the TUN goes with its program, or after 27 s. A persistent TUN does not go,
-// so there only the time counts. What a killed program leaves then does nothing; the next [Open] replaces it, and
+// so there only the time counts. What a killed program leaves then changes no packet; the next [Open] replaces it, and
 // "carom remove" removes it.
 //
 // The rules remember 65,536 UDP flows of each IP version. During a stall, this host's own server may get the datagrams

@@ -16,10 +16,11 @@ import (
 // look bad. The verdict is therefore a guess. It comes early, and lasts as long as the latest connections bear it out.
 //
 // For example, a server that has lost its database sends each client the same error of 200 bytes after 1 ms, while the
-// others take 50 ms for 9 kB. Three such connections eject it, if one of them was redirected. A server is ejected while
+// others take 50 ms for 9 kB. Three such connections eject it, if redirected clients fare no better. A server is ejected while
 // all of this holds:
 //
 //  1. There is a baseline: a typical one of the other healthy servers, which does reply. CompareWith chooses it.
+//     An idle server is assumed to reply, but no connection counts as quick beside it.
 //  2. Three quarters of the server's latest connections have failed alike. Either they got no reply (EjectedNoReplies),
 //     or they ended quickly, with replies of one length that is not the baseline's (EjectedTooQuick).
 //  3. These failures are recent. The more there are in a row, the longer they count.
@@ -98,7 +99,7 @@ type OutlierDetector struct {
 
 	// baseline is what the server is compared with. It is zero if there is no other healthy server.
 	baseline Stats
-	// isDisputed says that the baseline is only assumed (poolsStats), although some other servers have real Stats.
+	// isDisputed says that the baseline is poolsStats, although some other servers have real Stats.
 	isDisputed bool
 	// pooledSince is since when some other host has had many connections, but no Stats.
 	pooledSince time.Time

@@ -53,11 +53,13 @@
  *
  * A function comes before its callers, so start reading at ingress, from_engine or egress. Their verdicts:
  *
- *   TC_ACT_UNSPEC, pass()   The packet goes on its way, to the stack or to the wire.
+ *   TC_ACT_UNSPEC, pass()   The packet goes on its way, to the stack or to the wire. If classify passes a
+ *                           packet for a service, serve_locally still gets it.
  *   TC_ACT_SHOT, drop()     The packet is dropped.
  *   bpf_redirect...()       The packet goes to another interface, or to a neighbour.
  *   bpf_tail_call()         The packet goes to the engine, and the call does not return. The lines after
- *                           the call run only if the router's process has ended.
+ *                           the call run only if the router's process has ended. The same holds for
+ *                           capture_handshake(), which makes such a call.
  */
 
 #include <linux/bpf.h>
@@ -279,7 +281,7 @@ static __always_inline int flow_track_client(struct packet *p, struct flow *f, _
 		}
 		/* The SYN may have been forged, on the ports of a connection that this host serves without a socket
 		 * in this namespace. That connection's packets do not continue the SYN, and must stay here. But
-		 * after several SYNs the true one is unknown, and any packet belongs to the flow. */
+		 * after several SYNs, or such a reset, the true one is unknown, and any packet belongs to the flow. */
 		if (!continues_syn && !f->many_syns)
 			return 0;
 		f->state = FLOW_OPEN;
