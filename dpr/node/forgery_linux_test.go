@@ -1,72 +1,16 @@
 package node_test
 
 import (
-	"net"
 	"net/netip"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/internal/inspect/status"
-	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
-	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/load/reports"
 )
-
-// Without the key, an attacker can neither become a member nor impersonate one.
-func TestForgedReports(t *testing.T) {
-	logtest.Expect(t, "report-refused")
-	t.Parallel()
-	w := newCluster(t, false, map[string]string{"a": "", "b": ""})
-	a, b := w.hosts["a"], w.hosts["b"]
-	mallory := reports.Report{
-		ID: "mallory", Incarnation: uint64(time.Now().UnixNano()), Seq: 1, Weight: 100,
-		Node:      netip.AddrPortFrom(w.evil.Addr4(), gue.Port),
-		Frontends: []netip.Addr{w.evil.Addr4()},
-		Services:  []reports.ServiceReport{{ID: reports.HashService(service), Weight: 100, Healthy: true, Frontends: []netip.Addr{w.evil.Addr4()}}},
-	}
-	drained := mallory // impersonates b, which would get no more connections
-	drained.ID, drained.Node, drained.State = "b", b.at(gue.Port), reports.Draining
-	old := drained
-	old.Incarnation = 1
-
-	for _, c := range []struct {
-		name   string
-		report reports.Report
-		key    string
-		count  func(reports.Stats) uint64
-	}{
-		{"new host, wrong key", mallory, wrongKey, func(s reports.Stats) uint64 { return s.Foreign }},
-		{"member, wrong key", drained, wrongKey, func(s reports.Stats) uint64 { return s.UnknownKey + s.BadTag }},
-		{"member, recorded in a former incarnation", old, secret, func(s reports.Stats) uint64 { return s.Replayed }},
-	} {
-		t.Run(c.name, func(t *testing.T) {
-			ring, err := reports.NewKeyring(c.key)
-			require.NoError(t, err)
-			msg, err := c.report.Append(nil, ring)
-			require.NoError(t, err)
-			before := a.node.Control().Status().Reports
-			sendUDP(t, w.evil, a.at(6082), msg)
-			eventually(t, "it is counted", func() bool { return c.count(a.node.Control().Status().Reports) > c.count(before) })
-			require.Zero(t, member(a.node, "mallory"))
-			require.NotEqual(t, reports.Draining, member(a.node, "b").State)
-		})
-	}
-	t.Logf("reports: %+v", a.node.Control().Status().Reports)
-}
-
-func sendUDP(t *testing.T, from *lab.Host, to netip.AddrPort, msg []byte) {
-	t.Helper()
-	c, err := from.ListenPacket("udp", netip.AddrPortFrom(from.Addr4(), 0).String())
-	require.NoError(t, err)
-	defer c.Close()
-	_, err = c.WriteTo(msg, net.UDPAddrFromAddrPort(to))
-	require.NoError(t, err)
-}
 
 const wrongKey = "ffeeddccbbaa99887766554433221100"
 

@@ -385,22 +385,6 @@ func TestMoveFollowsTakeovers(t *testing.T) {
 	})
 }
 
-// A host that still uses one address is taken over only if it has evidently lost its node address. All
-// addresses are probed at once.
-func TestHostThatKeepsAnAddress(t *testing.T) {
-	withFixture(t, func(c *Config) { c.MoveAddr = func(context.Context, netip.Addr) error { return nil } }, func(t *testing.T, s *fixture) {
-		s.with(func(s *fixtureState) { s.occupied = []netip.Addr{peerAddr} })
-		for node, there := range map[string]bool{"192.0.2.3": false, "192.0.2.2": true, "203.0.113.2": true} {
-			began := time.Now()
-			b := reports.Member{ID: "b", Node: addrPorts(node + ":6080")[0], Frontends: ips(node, "192.0.2.2", "192.0.2.4")}
-			free, ownerIsUp := s.n.standby.ProbeAddrs(t.Context(), s.n.view.Load().own, b)
-			require.Equal(t, there, ownerIsUp, node)
-			require.NotContains(t, free, peerAddr)
-			require.Equal(t, 200*time.Millisecond, time.Since(began))
-		}
-	})
-}
-
 func TestReportsNeedVerifying(t *testing.T) {
 	withPeer(t, func(t *testing.T, a *router, s *stub) {
 		b, _ := newRespondingPeer(t, a, s)

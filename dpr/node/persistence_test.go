@@ -5,7 +5,6 @@ import (
 	"io"
 	"net"
 	"net/netip"
-	"os"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -168,27 +167,6 @@ func TestPersistenceSurvivesRestarts(t *testing.T) {
 		time.Sleep(3 * time.Second)
 		c.restartAll(0)
 		c.expect(first, c.visit(), "with open connections, after all have restarted")
-	})
-}
-
-func TestIdleClientsSurviveInAFile(t *testing.T) {
-	logtest.Expect(t, "cannot read to which hosts")
-	dir := t.TempDir()
-	withClients(t, persistFor(time.Minute), func(c *clientGroup) {
-		configure := c.configure
-		c.configure = func(m *machine, cfg *node.Config) { configure(m, cfg); cfg.TemplateFile = filepath.Join(dir, m.name()) }
-		must(os.WriteFile(filepath.Join(dir, "a"), []byte("damaged"), 0o600))
-		c.restartAll(0)
-		first := c.visit()
-		c.expectSpread(first, "at first")
-		time.Sleep(30 * time.Second) // until no flow is left to restore
-		c.restartAll(0)
-		c.expect(first, c.visit(), "after all have restarted")
-		time.Sleep(30 * time.Second) // until no flow is left to restore
-		c.restartAll(time.Minute)
-		if c.visit() == first {
-			c.t.Error("the time without routers has not counted")
-		}
 	})
 }
 

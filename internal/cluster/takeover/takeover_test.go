@@ -51,6 +51,54 @@ func TestTakeoverNeedsProxyOrMove(t *testing.T) {
 
 var peerAddr = netip.MustParseAddr("192.0.2.2")
 
+// probeTime is how long it takes to find out whether a neighbour uses an address.
+const probeTime = 200 * time.Millisecond
+
+// An occupiedLink is the network 192.0.2.0/24, on which a neighbour uses peerAddr.
+type occupiedLink struct{ network.NopStack }
+
+func (occupiedLink) OnLinkPrefix(a netip.Addr) netip.Prefix {
+	if link := netip.MustParsePrefix("192.0.2.0/24"); link.Contains(a) {
+		return link
+	}
+	return netip.Prefix{}
+}
+
+func (occupiedLink) IsAddrInUse(_ context.Context, a netip.Addr) bool {
+	time.Sleep(probeTime)
+	return a == peerAddr
+}
+
+// A host that still uses one address is taken over only if it has evidently lost its node address. All
+// addresses are probed at once.
+func TestHostThatKeepsAnAddress(t *testing.T) {
+	self := netip.MustParseAddrPort("192.0.2.1:6080")
+	own := &frontends.Own{Config: frontends.Config{Node: self, Services: []dpr.Service{{Addrs: []netip.Addr{self.Addr()}}}}}
+	unused := netip.MustParseAddr("192.0.2.4")
+	for name, tt := range map[string]struct {
+		node string
+		isUp bool
+	}{
+		"its node address is free":            {"192.0.2.3:6080", false},
+		"it keeps its node address":           {"192.0.2.2:6080", true},
+		"its node address is on another link": {"203.0.113.2:6080", true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				node := netip.MustParseAddrPort(tt.node)
+				owner := reports.Member{ID: "b", Node: node, Frontends: []netip.Addr{node.Addr(), peerAddr, unused}}
+				s := New(occupiedLink{}, func(context.Context, netip.Addr) error { return nil }, nil)
+				began := time.Now()
+				free, ownerIsUp := s.ProbeAddrs(t.Context(), own, owner)
+				require.Equal(t, tt.isUp, ownerIsUp)
+				require.Contains(t, free, unused)
+				require.NotContains(t, free, peerAddr)
+				require.Equal(t, probeTime, time.Since(began))
+			})
+		})
+	}
+}
+
 func TestFailedMovesAreSpaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())

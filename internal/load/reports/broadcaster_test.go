@@ -401,6 +401,45 @@ func TestForeignDatagrams(t *testing.T) {
 	})
 }
 
+// Without the key, an attacker can neither become a member nor impersonate one.
+func TestForgedReports(t *testing.T) {
+	wrongKey, err := NewKeyring("ffeeddccbbaa99887766554433221100")
+	require.NoError(t, err)
+	stranger := reportOf("mallory", 1<<62, 1, 9, 0)
+	drained := reportOf("h2", 1<<62, 1, 2, 0)
+	drained.State = Draining // so h2 would get no more connections
+	former := drained
+	former.Incarnation = 1
+	const unchanged = "h1:up h2:up"
+	for name, tt := range map[string]struct {
+		report Report
+		keys   *Keyring
+		count  func(Stats) uint64
+		want   string
+	}{
+		"new host, wrong key":          {stranger, wrongKey, func(s Stats) uint64 { return s.Foreign }, unchanged},
+		"member, wrong key":            {drained, wrongKey, func(s Stats) uint64 { return s.Foreign }, unchanged},
+		"member, a former incarnation": {former, oneKey, func(s Stats) uint64 { return s.Replayed }, unchanged},
+		"control with the right key":   {drained, oneKey, func(s Stats) uint64 { return s.Accepted }, "h1:up h2:draining"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				n := newNetwork()
+				victim := startHost(t, n, 1, nil)
+				defer victim.stop()
+				defer startHost(t, n, 2, nil).stop()
+				advance(3 * time.Second)
+				before := tt.count(victim.broadcaster.Stats())
+				_, err := n.listen(9).WriteToUDPAddrPort(encode(t, tt.report, tt.keys), netip.AddrPortFrom(node(1).Addr(), DefaultPort))
+				require.NoError(t, err)
+				synctest.Wait()
+				require.Equal(t, before+1, tt.count(victim.broadcaster.Stats()))
+				require.Equal(t, tt.want, victim.states())
+			})
+		})
+	}
+}
+
 func TestReadErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork()
