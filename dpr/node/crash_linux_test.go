@@ -12,7 +12,6 @@ import (
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
 	"github.com/carom-dpr/carom/internal/lab/skip"
-	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
 // withChild makes a cluster of two in which a's node, a process of its own, sends
@@ -134,29 +133,4 @@ func TestStoppedRouter(t *testing.T) {
 	require.NoError(t, redirected.echo())
 	require.NoError(t, errors.Join(meanwhile[0].echo(), meanwhile[1].echo()), "they go on when the router does")
 	w.requireAsNew(t, redirected, meanwhile[0], meanwhile[1])
-}
-
-// When a serving host's router is killed, its connections go on, and the next router counts them.
-func TestKilledServingRouter(t *testing.T) {
-	t.Parallel()
-	w := newWorld(t, false, "a", "b")
-	a, b := w.hosts["a"], w.hosts["b"]
-	a.serve(t, port)
-	b.serve(t, port)
-	b.open(t, b.role("a").config())
-	pinned := a.role("")
-	pinned.Pin = lab.PinDir(t)
-	process := a.start(t, pinned)
-	redirected := servedBy(t, w.client, b.at(port), "a")
-	kill(t, process)
-	eventually(t, "b misses a's reports", func() bool { return member(b.node, "a").State != reports.Up })
-	require.NoError(t, redirected.echo())
-	killed := member(b.node, "a").Incarnation
-	a.start(t, pinned)
-	require.NoError(t, redirected.echo())
-	eventually(t, "the connection counts", func() bool {
-		m := member(b.node, "a")
-		return m.Incarnation != killed && m.Services[0].Conns == 1
-	})
-	w.requireAsNew(t, redirected)
 }

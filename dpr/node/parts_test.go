@@ -104,9 +104,15 @@ func TestOwnCheckFollowsTheConfiguration(t *testing.T) {
 		runUntilEnd(t, n.monitor.Run)
 		require.False(t, healthy())
 		cfg := n.cfg
-		cfg.Services = []Service{{Name: "web", Port: 80, Check: func(netip.AddrPort) health.Check { return func(context.Context) error { return nil } }}}
+		var checked netip.AddrPort
+		passes := func(at netip.AddrPort) health.Check {
+			checked = at
+			return func(context.Context) error { return nil }
+		}
+		cfg.Services = []Service{{Name: "web", Port: 80, Check: passes}}
 		require.NoError(t, n.Reconfigure(cfg))
 		require.True(t, healthy())
+		require.Equal(t, netip.AddrPortFrom(cfg.Addr, 80), checked)
 	})
 }
 

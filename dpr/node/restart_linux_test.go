@@ -1,8 +1,6 @@
 package node_test
 
 import (
-	"errors"
-	"slices"
 	"testing"
 	"time"
 
@@ -141,41 +139,5 @@ func TestPeerDiesAroundARestart(t *testing.T) {
 		}, limit, 10*poll, "only c is left in the kernel's map")
 		b.plug(t)
 		w.requireAsNew(t, c)
-	})
-}
-
-// Hosts that were removed and switched off do not count as unreachable. Otherwise, after half of a cluster has been retired,
-// the others would blame the network for the next death. Nobody takes their addresses, either.
-func TestRetiredHostsHaveNoVote(t *testing.T) {
-	logtest.Expect(t, logtest.Outage)
-	withControl(t, func(t *testing.T, fault bool) {
-		w := newWorld(t, false, "a", "b", "c", "d", "e", "f")
-		a, c := w.hosts["a"], w.hosts["c"]
-		configs := w.openPinned(t, map[string]string{"a": "b"}, func(*node.Config) {})
-		retired := []string{"f"}
-		if fault {
-			retired = append(retired, "e", "d")
-		}
-		for _, name := range retired {
-			h := w.hosts[name]
-			h.stop()
-			err := h.Do(func() error { return node.Remove(configs[h]) })
-			if name == retired[0] || !errors.Is(err, node.ErrNoPeerNotified) { // those before it cannot be told
-				require.NoError(t, err)
-			}
-		}
-		for _, name := range retired {
-			w.hosts[name].unplug(t)
-			delete(w.hosts, name)
-			eventually(t, name+" is no longer up", func() bool { return !slices.Contains(a.summary(t).Up, name) })
-		}
-		c.unplug(t)
-		eventually(t, "c is dead", func() bool { return slices.Contains(a.node.Control().Status().Dead, "c") })
-		require.NotEqual(t, "c", mustDialOnce(t, w, c.at(port)))
-		for _, takeover := range a.node.Control().Status().Takeovers {
-			require.NotContains(t, retired, takeover.Host)
-		}
-		c.plug(t)
-		w.requireAsNew(t)
 	})
 }

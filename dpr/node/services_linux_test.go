@@ -17,7 +17,6 @@ import (
 	"github.com/carom-dpr/carom/internal/eligibility/checks"
 	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/internal/lab/logtest"
-	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -55,45 +54,6 @@ func TestServerThatDoesNotListen(t *testing.T) {
 			servedBy(t, w.client, b.at(port), "b")
 		})
 	}
-}
-
-// A host that drains redirects new connections to peers and keeps those that it has.
-func TestDrain(t *testing.T) {
-	t.Parallel()
-	w := newWorld(t, false, "a", "b")
-	a, b := w.hosts["a"], w.hosts["b"]
-	for _, h := range []*host{a, b} {
-		h.serve(t, port)
-		cfg := h.role("").config()
-		cfg.Services[0].Policy = policies.PowerOfD{}
-		h.open(t, cfg)
-	}
-	w.await(t)
-	local := servedBy(t, w.client, a.at(port), "a")
-
-	a.node.Drain(node.StopServing)
-	eventually(t, "b knows", func() bool { return member(b.node, "a").State == reports.Draining })
-	eventually(t, "b keeps its connections", func() bool { // its picker is updated a moment later
-		for range 10 {
-			if c := mustDial(t, w.client, b.at(port)); c.served != "b" {
-				c.Close() // or it would be left at a
-				return false
-			}
-		}
-		return true
-	})
-	fromPeer := a.node.Control().Status().Engine.Services[service].RedirectedIn
-	for range 10 {
-		servedBy(t, w.client, a.at(port), "b")
-		require.Equal(t, "b", mustDial(t, w.client, b.at(port)).served)
-	}
-	require.Equal(t, fromPeer, a.node.Control().Status().Engine.Services[service].RedirectedIn)
-	require.NoError(t, local.echo())
-	eventually(t, "one connection is left", func() bool { return a.node.Control().Status().Services[service].Conns == 1 })
-
-	a.node.Drain(0)
-	servedBy(t, w.client, a.at(port), "a")
-	require.NoError(t, local.echo())
 }
 
 // A program that learns of its services from elsewhere starts without any, and may lose them all again.

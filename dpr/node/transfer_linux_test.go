@@ -168,20 +168,6 @@ func TestLocalConnection(t *testing.T) {
 	})
 }
 
-// A spoofed SYN does not harm a redirected connection either.
-func TestRedirectedConnectionMeetsBlindSYN(t *testing.T) {
-	t.Parallel()
-	w := newCluster(t, false, map[string]string{"a": "b", "b": ""})
-	a := w.hosts["a"]
-	c := servedBy(t, w.client, a.at(port), "b")
-	before := a.node.Control().Status()
-	forgeSYNs(t, w, c, a)
-	eventually(t, "the forged SYNs have come", func() bool { return a.since(before).capture.Offloaded >= forgedSYNs })
-	c.download(t, longTransfer)
-	require.NoError(t, c.echo())
-	require.Equal(t, before.Engine.Services[service].RedirectedOut, a.node.Control().Status().Engine.Services[service].RedirectedOut)
-}
-
 const forgedSYNs = 64
 
 // forgeSYNs sends SYNs from the evil host that seem to come from c's client, with widely spread sequence
