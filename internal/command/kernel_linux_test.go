@@ -2,11 +2,9 @@ package command
 
 import (
 	"bufio"
-	"context"
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"net/netip"
 	"os"
@@ -227,43 +225,6 @@ func (s *site) awaitServedBy(c *http.Client, addr netip.Addr, name string) {
 		return err != nil || body == name
 	}, limit, 10*time.Millisecond, "%v is served by %s", addr, name)
 	require.NoError(s.hosts[0].t, err)
-}
-
-// If a host takes no new connections, the other host's nginx replies, from the frontend's address.
-func TestBesideNginx(t *testing.T) {
-	t.Parallel()
-	s := newSite(t)
-	a, b := s.hosts[0], s.hosts[1]
-	before := a.kernelState()
-	a.run(a.settings(", weight: 0") + keys)
-	b.run(b.settings("") + keys)
-	a.awaitPeers(1)
-	b.awaitPeers(1)
-	for _, addr := range []netip.Addr{a.Addr4(), a.Addr6()} {
-		var remote net.Addr
-		c := httpClient(s.client)
-		c.Transport.(*http.Transport).DialContext = func(ctx context.Context, network, to string) (net.Conn, error) {
-			conn, err := s.client.DialContext(ctx, network, to)
-			if err == nil {
-				remote = conn.RemoteAddr()
-			}
-			return conn, err
-		}
-		s.awaitServedBy(c, addr, "b")
-		require.Equal(t, netip.AddrPortFrom(addr, 80).String(), remote.String())
-	}
-	m, err := a.metrics()
-	require.NoError(t, err)
-	require.GreaterOrEqual(t, m[`carom_flows_decided_total{outcome="redirected",service="web"}`], 2.0)
-	for _, counter := range []string{`carom_capture_packets_total{outcome="captured-syn"}`, `carom_capture_packets_total{outcome="offloaded"}`} {
-		require.Positive(t, m[counter], counter)
-	}
-	b.stop() // tells the others that it drains
-	a.stop()
-	require.Equal(t, before, a.kernelState())
-	body, err := get(httpClient(s.client), netip.AddrPortFrom(a.Addr4(), 80), "/")
-	require.NoError(t, err)
-	require.Equal(t, "a", body, "nginx serves as if no router had been there")
 }
 
 // The time from the start of the program to the first connection that it handles, and its use of

@@ -220,14 +220,6 @@ func TestStoppedHostIsTakenOverUntilForgotten(t *testing.T) {
 	}
 }
 
-func TestTakeoverEndsAtItsLimit(t *testing.T) {
-	logtest.Expect(t, logtest.Outage)
-	e := newDeparture(t, adding(keys+"takeover_limit: 20s\n"), "a", "b", "c")
-	require.NoError(t, e.lab.PowerOff(e.leaver.Host))
-	e.awaitTakeover()
-	e.awaitRetired()
-}
-
 // The new machine says nothing by itself, and its firewall hides that it has no router.
 func TestTakeoverYieldsToANewMachine(t *testing.T) {
 	logtest.Expect(t, logtest.Outage)

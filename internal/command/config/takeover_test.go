@@ -34,6 +34,12 @@ func moveOf(t *testing.T, text string) func(context.Context, netip.Addr) error {
 	return s.MoveAddr
 }
 
+func TestTakeoverLimitIsRead(t *testing.T) {
+	s, err := parseSettings("f", []byte(goodSettings+"takeover_limit: 20s\n"))
+	require.NoError(t, err)
+	require.Equal(t, 20*time.Second, s.TakeoverLimit)
+}
+
 func TestMove(t *testing.T) {
 	require.NoError(t, moveOf(t, `test "$*" = 192.0.2.11`)(t.Context(), ownAddr))
 	require.NoError(t, moveOf(t, "sleep 2 &")(t.Context(), ownAddr), "background processes may continue")
