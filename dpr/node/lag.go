@@ -23,8 +23,8 @@ const (
 
 // A lag remembers when the router was last behind.
 type lag struct {
-	last   atomic.Pointer[time.Time]
-	logged atomic.Bool
+	last   atomic.Pointer[time.Time] // nil if the router has never been behind
+	logged atomic.Bool               // the log's last word is that the router is behind
 }
 
 func (l *lag) record(now time.Time) { l.last.Store(&now) }
@@ -38,11 +38,12 @@ func (l *lag) wasBehindWithin(d time.Duration, now time.Time) bool {
 // check reports whether the engine must serve new connections locally, and logs when that changes.
 func (l *lag) check(now time.Time, log *slog.Logger) (serveLocally bool) {
 	serveLocally = l.wasBehindWithin(serveLocallyFor, now)
-	switch logged := l.logged.Swap(serveLocally); {
-	case serveLocally && !logged:
+	wasLogged := l.logged.Swap(serveLocally)
+	switch {
+	case serveLocally && !wasLogged:
 		log.Warn("the router cannot keep up, so this host serves its own clients where it can: "+
 			"unless this is a flood, give the router more processor time", "event", "router-behind")
-	case !serveLocally && logged:
+	case !serveLocally && wasLogged:
 		log.Info("the router keeps up again", "event", "router-keeps-up")
 	}
 	return serveLocally

@@ -18,10 +18,25 @@ import (
 	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
-// One loop drives the node. In each round it reads the load table and the host's state, steps the state machine
-// of package cluster, makes the host match the machine's output, and starts the requests that the output lists.
-// Their results are events for a later round, so a round waits for no peer. There is a round at each tick, and
-// after each event or major change. A routine report starts none: it only outdates the pickers.
+// One loop drives the node. It has two kinds of work. A round decides about the peers, and sets up the host. A
+// rebuild gives each service a new picker, which chooses hosts by the latest reports.
+//
+// One turn of the loop (runLoop) runs a round if one is due, rebuilds the pickers if they are outdated, and waits
+// (awaitWork). A round is due at each tick, after an event such as the result of a request, and after a major change
+// of the load table or of a path. A routine report starts no round: it only outdates the pickers.
+//
+// A round (runRound) has these steps:
+//
+//  1. It gathers facts about this host and its connections (observe).
+//  2. It gives the reports and the events to the state machine of package cluster (step). The machine's output says
+//     how the host should be set up, and lists requests to peers.
+//  3. It makes the engine, the datapath and the tunnel match the output (wire), and then the other parts (applyOutput).
+//     If wire fails, the round goes on, and the next round tries again.
+//  4. It starts the requests. They run in the background, and their results are events for a later round. So a round
+//     never waits for a peer.
+//
+// In a large cluster something changes all the time. So rounds and rebuilds are paced: each is followed by a pause
+// that grows with the time that it took. Only a round that has changed the engine's peers rebuilds without a pause.
 
 const (
 	// joinPeriods is how many report periods a node listens before it takes part. Every peer reports in the
@@ -41,9 +56,14 @@ func (c *Config) gracePeriod() time.Duration { return max(gracePeriods*c.Period,
 // newMachine returns the machine that decides about this node's peers.
 func (n *router) newMachine() *cluster.Machine {
 	return cluster.New(cluster.Config{
-		ID: n.cfg.ID, Node: netip.AddrPortFrom(n.cfg.Addr, n.cfg.TunnelPort), MaxPeers: maxPeers,
-		Period: n.cfg.Period, DeadAfter: reports.DeadPeriods * n.cfg.Period, GracePeriod: n.cfg.gracePeriod(),
-		TakeoverLimit: n.cfg.TakeoverLimit, SameLink: n.standby.SharesLink,
+		ID:            n.cfg.ID,
+		Node:          netip.AddrPortFrom(n.cfg.Addr, n.cfg.TunnelPort),
+		MaxPeers:      maxPeers,
+		Period:        n.cfg.Period,
+		DeadAfter:     reports.DeadPeriods * n.cfg.Period,
+		GracePeriod:   n.cfg.gracePeriod(),
+		TakeoverLimit: n.cfg.TakeoverLimit,
+		SameLink:      n.standby.SharesLink,
 	})
 }
 
@@ -51,116 +71,182 @@ func (n *router) newMachine() *cluster.Machine {
 type loop struct {
 	*router
 	ctx   context.Context
-	calls panics.Group
+	calls panics.Group // the work that rounds have started in the background
 	log   peerLog
 
-	// In a large cluster something changes all the time, so rounds and rebuilds of the pickers are paced.
-	rounds, rebuilds cadence.Pacer
+	rounds     cadence.Pacer
+	mayRoundAt time.Time // the next round does not begin earlier, even if it is due
+	tickAt     time.Time // the next round is due at this time, even if nothing happens
 
-	started     time.Time
-	applied     *cluster.Output // the last output that was applied
-	logged      *cluster.Output // the last one whose changes were logged
-	hostChecked time.Time       // when this host's addresses, table and paths were last looked at
-	// outdated says that the pickers lack some changes. They are not rebuilt before rebuildAt.
-	outdated  bool
-	rebuildAt time.Time
+	rebuilds           cadence.Pacer
+	mayRebuildAt       time.Time // outdated pickers stay in use until this time
+	arePickersOutdated bool      // something has changed since the pickers were built
+	pickersUseNotices  bool      // the pickers that redirect learn the peers' load from notices, and not from reports
+
+	joinAt        time.Time       // when this host has listened long enough to take part
+	hostCheckedAt time.Time       // when checkHost last ran; zero makes the next round run it
+	applied       *cluster.Output // the last output that was applied
+	logged        *cluster.Output // the last output whose changes were logged
+	hasEndedGuard bool            // endGuard has begun to remove the guard against resets
+
 	lastUsed  map[string]time.Time    // when each peer in use last had a flow of this host
-	releaseAt map[[2]string]time.Time // by host and service; see moveUnreplied
-	byNotices bool                    // see updatePickers
-	hasSynced bool                    // this host has known all flows at its addresses, at least once
+	releaseAt map[[2]string]time.Time // by host and service, when to ask next for the UDP flows that were never answered
 }
 
-// runLoop runs rounds until ctx is done.
+// runLoop runs the loop until ctx is done. Then it waits for the work in the background, and gives up the addresses
+// that this host has taken over.
 func (n *router) runLoop(ctx context.Context) (err error) {
-	l := &loop{router: n, ctx: ctx, log: peerLog{logger: n.cfg.Logger, period: n.cfg.Period}, started: time.Now(), applied: new(cluster.Output), logged: new(cluster.Output)}
+	l := &loop{
+		router:  n,
+		ctx:     ctx,
+		log:     peerLog{logger: n.cfg.Logger, period: n.cfg.Period},
+		joinAt:  time.Now().Add(joinPeriods * n.cfg.Period),
+		applied: new(cluster.Output),
+		logged:  new(cluster.Output),
+	}
 	defer func() {
 		if err = n.standby.Release(); err != nil {
 			err = fmt.Errorf("node: addresses of unreachable hosts: %w", err)
 		}
 	}()
 	defer l.calls.Wait()
-	changes, cancel := n.table.SubscribeMajor()
-	defer cancel()
-	reports, cancel := n.table.Subscribe()
-	defer cancel()
-	firstReportsDue := time.After(firstReportTimeout)
-	timer := time.NewTimer(0)
-	defer timer.Stop()
-	var earliest, latest time.Time
-	for isRoundDue := true; ctx.Err() == nil; {
+
+	majorChanges, cancelMajor := n.table.SubscribeMajor()
+	defer cancelMajor()
+	allChanges, cancelAll := n.table.Subscribe()
+	defer cancelAll()
+	wake := wakeups{
+		majorChanges:    majorChanges,
+		allChanges:      allChanges,
+		firstReportsDue: time.After(firstReportTimeout),
+		timer:           time.NewTimer(0),
+	}
+	defer wake.timer.Stop()
+
+	isRoundDue := true
+	for ctx.Err() == nil {
 		if isRoundDue {
-			cadence.Sleep(ctx, time.Until(earliest))
-			earliest, latest = l.runRound()
+			cadence.Sleep(ctx, time.Until(l.mayRoundAt))
+			l.runRound()
 		}
-		timer.Reset(time.Until(earlier(latest, l.refreshPickers())))
-		routine := reports
-		if l.canReportsWait() {
-			routine = nil
-		}
-		isRoundDue = true
-		select {
-		case <-ctx.Done():
-		case <-timer.C:
-			isRoundDue = !time.Now().Before(latest)
-		case <-routine:
-			l.outdated, isRoundDue = true, false
-		case <-n.inbox.wake:
-		case <-n.engine.Control().UrgentQueries():
-		case <-changes:
-			l.outdated = true
-		case <-n.prober.Changed():
-			l.outdated, l.hostChecked = true, time.Time{}
-		case <-firstReportsDue:
-			if s := n.current.Load(); s.Transport == nil { // a Transport warns about its seeds by itself
-				l.log.logUnheard(s.reportTargets(), n.table.Members(time.Now()), fmt.Sprintf("UDP port %d, and UDP and TCP port %d", s.ReportPort, s.TunnelPort))
-			}
-		}
+		postponedTo := l.refreshPickers()
+		wake.timer.Reset(time.Until(earlier(l.tickAt, postponedTo)))
+		isRoundDue = l.awaitWork(wake)
 	}
 	return nil
 }
 
-// maxCheckInterval is the longest time between two calls of checkHost.
-const maxCheckInterval = 500 * time.Millisecond
+// wakeups are the subscriptions and timers that the loop waits for.
+type wakeups struct {
+	majorChanges    <-chan struct{}  // the load table has changed by more than a routine report
+	allChanges      <-chan struct{}  // the load table has changed in any way, if only a little in a peer's load
+	firstReportsDue <-chan time.Time // fires once, at firstReportTimeout
+	timer           *time.Timer      // fires at the next tick, or earlier for a postponed rebuild
+}
 
-// runRound runs one round, and returns when the next one may begin and when it must.
-func (l *loop) runRound() (earliest, latest time.Time) {
+// awaitWork waits until something happens, and reports whether that calls for a round.
+func (l *loop) awaitWork(wake wakeups) (isRoundDue bool) {
+	routineReports := wake.allChanges
+	if l.canReportsWait() {
+		routineReports = nil // They wake nobody. The next checkHost outdates the pickers in any case.
+	}
+	select {
+	case <-wake.timer.C:
+		isTick := !time.Now().Before(l.tickAt)
+		return isTick
+	case <-routineReports:
+		l.arePickersOutdated = true
+		return false
+
+	// All other cases call for a round.
+	case <-l.ctx.Done(): // The loop ends before that round.
+	case <-l.inbox.wake: // There is an event for the machine.
+	case <-l.engine.Control().UrgentQueries(): // A client waits until a peer is asked about its flow.
+	case <-wake.majorChanges:
+		l.arePickersOutdated = true
+	case <-l.prober.Changed(): // The probes have found out something new about a path.
+		l.arePickersOutdated = true
+		l.hostCheckedAt = time.Time{}
+	case <-wake.firstReportsDue:
+		l.warnOfUnheardPeers()
+	}
+	return true
+}
+
+// warnOfUnheardPeers logs the configured peers that have not reported yet.
+func (l *loop) warnOfUnheardPeers() {
+	s := l.current.Load()
+	if s.Transport != nil {
+		return // A Transport warns about its seeds by itself.
+	}
+	ports := fmt.Sprintf("UDP port %d, and UDP and TCP port %d", s.ReportPort, s.TunnelPort)
+	l.log.logUnheard(s.reportTargets(), l.table.Members(time.Now()), ports)
+}
+
+// runRound runs one round, and schedules the next.
+func (l *loop) runRound() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	now := time.Now()
-	l.findPeersInUse(now)
-	checkInterval := min(l.cfg.Period, maxCheckInterval)
-	if now.Sub(l.hostChecked) >= checkInterval*9/10 {
-		l.hostChecked = now
-		l.checkHost(now)
-	}
-	joinAt := l.started.Add(joinPeriods * l.cfg.Period)
-	if !now.Before(joinAt) && l.view.Load().joining {
-		l.publishState(func(v *view) { v.joining = false })
-	}
-	// This is done in each round, since a failing server attracts all clients until it is noticed.
-	for service, stats := range l.judge.AddSamples(l.view.Load().own, l.host.Datapath.Samples(), now) {
-		l.table.SetConnStats(service, stats)
-	}
-	if l.judge.EvaluateHandshakes(now) {
-		l.wiring.routesValid, l.outdated = false, true
-	}
-	l.flows.CollectQueries(now)
-	out := l.step(l.inbox.take())
+	l.observe(now)
+
+	events := l.inbox.take()
+	out := l.step(events)
+
 	if err := l.wire(l.current.Load()); err != nil {
 		l.logWiringError(err, now)
 	}
 	l.applyOutput(out)
 	l.endGuard(out)
+
 	l.startRequests()
 	l.flows.SolicitAgain(now)
-	if l.wiring.peersChanged { // a picker must not name a peer that is gone
+
+	// This rebuild cannot wait for mayRebuildAt, since a picker must not name a peer that is gone.
+	if l.wiring.peersChanged {
 		l.rebuildPickers()
 	}
-	latest = earlier(now.Add(cadence.Wait(now, min(checkInterval, cadence.Period))), out.Next)
-	if joinAt.After(now) {
-		latest = earlier(latest, joinAt)
+	l.scheduleRound(now, out)
+}
+
+// observe gathers the facts for a round. It also ends the joining of this host when the time has come.
+func (l *loop) observe(now time.Time) {
+	l.findPeersInUse(now)
+
+	// A tick may come a little early. The check must not be put off to the next tick because of that.
+	isCheckDue := now.Sub(l.hostCheckedAt) >= l.checkInterval()*9/10
+	if isCheckDue {
+		l.hostCheckedAt = now
+		l.checkHost(now)
 	}
-	return l.rounds.Done(now, l.cfg.Period/4), latest
+
+	hasListenedEnough := !now.Before(l.joinAt)
+	if hasListenedEnough && l.view.Load().joining {
+		l.publishState(func(v *view) { v.joining = false })
+	}
+
+	// Each round looks at how connections have ended, since a failing server attracts all clients until it is noticed.
+	statsByService := l.judge.AddSamples(l.view.Load().own, l.host.Datapath.Samples(), now)
+	for service, stats := range statsByService {
+		l.table.SetConnStats(service, stats)
+	}
+	hasVerdictChanged := l.judge.EvaluateHandshakes(now)
+	if hasVerdictChanged {
+		l.outdatePaths()
+	}
+	l.flows.CollectQueries(now)
+}
+
+// scheduleRound sets when the next round may begin and when it is due, after a round that began at a given time.
+// The regular tick is brought forward if the machine has a deadline before it, or if this host joins before it.
+func (l *loop) scheduleRound(began time.Time, out *cluster.Output) {
+	untilTick := cadence.Wait(began, min(l.checkInterval(), cadence.Period))
+	l.tickAt = earlier(began.Add(untilTick), out.Next)
+	if l.joinAt.After(began) {
+		l.tickAt = earlier(l.tickAt, l.joinAt)
+	}
+	longestPause := l.cfg.Period / 4
+	l.mayRoundAt = l.rounds.Done(began, longestPause)
 }
 
 // logWiringError logs why a round could not apply its changes.
@@ -183,28 +269,45 @@ func earlier(a, b time.Time) time.Time {
 	return a
 }
 
-// checkHost polls what changes without a notification.
+// maxCheckInterval is the longest time between two calls of checkHost.
+const maxCheckInterval = 500 * time.Millisecond
+
+// checkInterval is the time between two calls of checkHost.
+func (l *loop) checkInterval() time.Duration { return min(l.cfg.Period, maxCheckInterval) }
+
+// checkHost polls what changes without a notification, such as this host's addresses and the routes to the peers.
 func (l *loop) checkHost(now time.Time) {
 	l.dropUnused()
 	l.table.Tick(now)
 	l.refreshOwnReport()
 	l.paceReports()
 	l.moveUnreplied(now)
-	l.wiring.routesValid, l.outdated = false, true
+	l.outdatePaths()
 }
 
-// canReportsWait reports whether routine reports can wait for the next check. They cannot while this host redirects by
-// them, since its estimates assume that a report is new.
-func (l *loop) canReportsWait() bool { return len(l.view.Load().inUse) == 0 || l.byNotices }
+// outdatePaths makes this round measure the routes to the peers again, and asks for pickers that know the result.
+func (l *loop) outdatePaths() {
+	l.wiring.routesValid = false
+	l.arePickersOutdated = true
+}
 
-// readsPerPeriod is how often reports are read if they come more than twice as often.
+// canReportsWait reports whether routine reports can wait for the next checkHost. They cannot while this host redirects
+// by them, since its estimates assume that a report is new.
+func (l *loop) canReportsWait() bool {
+	usesNoPeer := len(l.view.Load().inUse) == 0
+	return usesNoPeer || l.pickersUseNotices
+}
+
+// readsPerPeriod is how often in a period the reports of a large cluster are read. A cluster counts as large if it
+// sends more than twice as many reports in a period.
 const readsPerPeriod = 10
 
 // paceReports lets the reports of a large cluster queue up, so that they wake this process no more often than
 // those of a small one.
 func (l *loop) paceReports() {
 	var pause time.Duration
-	if len(l.view.Load().cluster.Peers) > 2*readsPerPeriod && l.canReportsWait() {
+	isLargeCluster := len(l.view.Load().cluster.Peers) > 2*readsPerPeriod
+	if isLargeCluster && l.canReportsWait() {
 		pause = min(l.cfg.Period, reports.DefaultPeriod) / readsPerPeriod
 	}
 	if l.host.reportPause != nil {
@@ -213,59 +316,76 @@ func (l *loop) paceReports() {
 }
 
 // refreshPickers rebuilds the pickers if they are outdated. If it is too early for that, it returns the time at
-// which to call it again.
-func (l *loop) refreshPickers() (due time.Time) {
-	switch {
-	case !l.outdated:
-	case time.Now().Before(l.rebuildAt):
-		return l.rebuildAt
-	default:
-		l.mu.Lock()
-		defer l.mu.Unlock()
-		l.rebuildPickers()
+// which to call it again. Otherwise it returns zero.
+func (l *loop) refreshPickers() (postponedTo time.Time) {
+	if !l.arePickersOutdated {
+		return time.Time{}
 	}
+	if time.Now().Before(l.mayRebuildAt) {
+		return l.mayRebuildAt
+	}
+	l.locked(l.rebuildPickers)
 	return time.Time{}
 }
 
 // rebuildPickers gives the policies the latest reports. The caller holds mu.
 func (l *loop) rebuildPickers() {
-	now := time.Now()
-	l.byNotices = l.updatePickers(now)
+	began := time.Now()
+	l.pickersUseNotices = l.updatePickers(began)
 	l.refreshed.Store(new(time.Now()))
-	l.outdated, l.wiring.peersChanged, l.rebuildAt = false, false, l.rebuilds.Done(now, 2*l.cfg.Period)
+	l.arePickersOutdated = false
+	l.wiring.peersChanged = false
+	longestPause := 2 * l.cfg.Period
+	l.mayRebuildAt = l.rebuilds.Done(began, longestPause)
 }
 
-// step steps the machine, and publishes its output. The caller holds mu.
+// step steps the machine, and publishes its output. The requests of the output wait in pendingRequests until
+// startRequests takes them. The caller holds mu.
 func (n *router) step(events []cluster.Event) *cluster.Output {
+	// A verified report enters the table first, so that the machine learns of the event and of the member in one step.
 	for _, e := range events {
-		if e.Kind == cluster.Verify && e.OK { // so that the machine learns of the event and of the member in one step
-			_ = n.table.ReceiveVerified(*e.Report, e.Sent) // any error recurs with the next report
+		if e.Kind == cluster.Verify && e.OK {
+			_ = n.table.ReceiveVerified(*e.Report, e.Sent) // Any error recurs with the next report.
 		}
 	}
-	now, v := time.Now(), n.view.Load()
-	in := cluster.Input{
-		Now: now, Members: n.table.Members(now), Events: events, Joining: v.joining,
-		Frontends: n.current.Load().frontendAddrs(), LostAddrs: v.own.Lost, Yielded: slices.Concat(n.host.Network.YieldedAddrs(), n.wiring.refused),
+	now := time.Now()
+	current := n.view.Load()
+	members := n.table.Members(now)
+	out := n.machine.Step(cluster.Input{
+		Now:        now,
+		Members:    members,
+		Events:     events,
+		Joining:    current.joining,
+		Frontends:  n.current.Load().frontendAddrs(),
+		LostAddrs:  current.own.Lost,
+		Yielded:    slices.Concat(n.host.Network.YieldedAddrs(), n.wiring.refused),
 		NoTakeover: n.noTakeover,
-	}
-	for i := range in.Members {
-		m := &in.Members[i]
-		if n.flows.HasQueries(m.ID) {
-			in.Wanted = append(in.Wanted, cluster.Request{Kind: cluster.QueryFlows, Peer: m.ID})
-		}
-		if !m.Local && m.State < reports.Stale && n.table.NeedsHoldings(m.ID) {
-			in.Wanted = append(in.Wanted, cluster.Request{Kind: cluster.FetchHoldings, Peer: m.ID})
-		}
-	}
-	in.Awaited = n.listAwaited(v.cluster)
-	out := n.machine.Step(in)
+		Wanted:     n.listWanted(members),
+		Awaited:    n.listAwaited(current.cluster),
+	})
 	n.publish(func(v *view) { v.cluster = out })
 	n.inbox.isBusy.Store(len(out.Verifying) >= cluster.MaxVerifications)
 	n.pendingRequests = append(n.pendingRequests, out.Requests...)
+	// The checkpoint tells the next router about the peers. It can be stored only in pinned state.
 	if out.Save && n.host.pinned {
 		n.wiring.checkpoint = encodeCheckpoint(n.cfg.Cluster, out)
 	}
 	return out
+}
+
+// listWanted returns the requests that other parts want to make. The machine decides when they start.
+func (n *router) listWanted(members []reports.Member) (wanted []cluster.Request) {
+	for i := range members {
+		m := &members[i]
+		if n.flows.HasQueries(m.ID) {
+			wanted = append(wanted, cluster.Request{Kind: cluster.QueryFlows, Peer: m.ID})
+		}
+		isReportingPeer := !m.Local && m.State < reports.Stale
+		if isReportingPeer && n.table.NeedsHoldings(m.ID) {
+			wanted = append(wanted, cluster.Request{Kind: cluster.FetchHoldings, Peer: m.ID})
+		}
+	}
+	return wanted
 }
 
 // listAwaited returns the peers whose clients wait until the peer is back or unreachable. UDP flows stay with their
@@ -279,7 +399,8 @@ func (n *router) listAwaited(out *cluster.Output) (ids []string) {
 			if s.Proto == dpr.UDP && n.engine.Control().OpenFlows(p.ID, s.Name) > 0 {
 				return true
 			}
-			return isStale && (s.Persistence > 0 || len(s.Backup) > 0)
+			bindsOrHasBackup := s.Persistence > 0 || len(s.Backup) > 0
+			return isStale && bindsOrHasBackup
 		}
 		if slices.ContainsFunc(services, waitsForPeer) {
 			ids = append(ids, p.ID)
@@ -292,7 +413,8 @@ func (n *router) listAwaited(out *cluster.Output) (ids []string) {
 func (l *loop) applyOutput(out *cluster.Output) {
 	before := l.applied
 	l.applied = out
-	if owners := takeover.Owners(out); !slices.Equal(owners, takeover.Owners(before)) {
+	owners := takeover.Owners(out)
+	if !slices.Equal(owners, takeover.Owners(before)) {
 		l.table.SetTakeovers(owners)
 	}
 	if out.Handovers != before.Handovers {
@@ -301,33 +423,52 @@ func (l *loop) applyOutput(out *cluster.Output) {
 	l.standby.Announce(l.ctx, l.view.Load().own, before, out)
 	for i := range out.Peers {
 		p := &out.Peers[i]
-		was := before.Peer(p.ID)
-		if was == nil {
-			continue
-		}
-		if was.Incarnation != p.Incarnation {
-			l.judge.ForgetFailures(p.ID)
-			l.calls.Go(l.ctx, func() { l.flows.ResetLost(l.ctx, targetOf(p.Member), 4*joinPeriods*l.cfg.Period, l.cfg.gracePeriod()) })
-		}
-		if was.State < cluster.Unreachable && p.State >= cluster.Unreachable {
-			l.channel.Disconnect(p.Node)
+		if was := before.Peer(p.ID); was != nil {
+			l.applyPeerChange(was, p)
 		}
 	}
-	if !l.view.Load().joining { // until then it may not have heard from all hosts
+	// A joining host may not have heard from all hosts yet. It logs nothing, and catches up when it has joined.
+	if !l.view.Load().joining {
 		l.log.logChanges(l.logged, out)
 		l.logged = out
 	}
 }
 
-// endGuard ends the effect of [SuppressResets] when this host has synced for the first time. A host that hears no
-// peer stops holding packets too, but its switch port may only be late, so its guard stays until the limit.
+// applyPeerChange acts on what has become of a known peer since the last round.
+func (l *loop) applyPeerChange(was, p *cluster.Peer) {
+	hasRestarted := was.Incarnation != p.Incarnation
+	if hasRestarted {
+		l.judge.ForgetFailures(p.ID)
+		// If the whole host has rebooted, it has lost its connections, and their clients need a reset. That has to wait
+		// until the peer's new router holds no more packets.
+		usualHold := 4 * joinPeriods * l.cfg.Period
+		longestHold := l.cfg.gracePeriod()
+		l.calls.Go(l.ctx, func() { l.flows.ResetLost(l.ctx, targetOf(p.Member), usualHold, longestHold) })
+	}
+	hasBecomeUnreachable := was.State < cluster.Unreachable && p.State >= cluster.Unreachable
+	if hasBecomeUnreachable {
+		l.channel.Disconnect(p.Node)
+	}
+}
+
+// endGuard ends the effect of [SuppressResets], which keeps a booting host from resetting the connections that its
+// peers serve. That guard is needed until this host has synced for the first time, and so knows these connections.
 func (l *loop) endGuard(out *cluster.Output) {
-	isHeld := func(a netip.Addr) bool { return slices.Contains(out.Hold, a) }
-	isAlive := func(p cluster.Peer) bool { return p.State == cluster.Alive }
-	if l.hasSynced || l.host.removeGuard == nil || !slices.ContainsFunc(out.Peers, isAlive) || slices.ContainsFunc(l.current.Load().frontendAddrs(), isHeld) {
+	if l.hasEndedGuard || l.host.removeGuard == nil {
 		return
 	}
-	l.hasSynced = true
+	// A host that hears no peer stops holding packets, too. But its switch port may only be late, so it keeps the
+	// guard, which ends by itself at its time limit.
+	isAlive := func(p cluster.Peer) bool { return p.State == cluster.Alive }
+	if !slices.ContainsFunc(out.Peers, isAlive) {
+		return
+	}
+	// The machine holds the packets to a frontend until the sync is over.
+	isHeld := func(a netip.Addr) bool { return slices.Contains(out.Hold, a) }
+	if slices.ContainsFunc(l.current.Load().frontendAddrs(), isHeld) {
+		return
+	}
+	l.hasEndedGuard = true
 	l.calls.Go(l.ctx, func() {
 		if err := l.host.removeGuard(); err != nil {
 			l.cfg.Logger.Warn("cannot remove the guard against resets at boot; if there is one, it ends by itself", "err", err)
@@ -344,9 +485,11 @@ func (l *loop) findPeersInUse(now time.Time) {
 	if l.lastUsed == nil {
 		l.lastUsed = make(map[string]time.Time)
 	}
-	engine, services := l.engine.Control(), l.current.Load().Services
+	engine := l.engine.Control()
+	services := l.current.Load().Services
 	for id := range l.wiring.routes {
-		if slices.ContainsFunc(services, func(s Service) bool { return engine.OpenFlows(id, s.Name) > 0 }) {
+		hasFlows := func(s Service) bool { return engine.OpenFlows(id, s.Name) > 0 }
+		if slices.ContainsFunc(services, hasFlows) {
 			l.lastUsed[id] = now
 		}
 	}
