@@ -1,7 +1,6 @@
 package node
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -37,7 +36,7 @@ type router struct {
 	*components
 
 	// The node replaces these before Run.
-	servers   *serverSet
+	servers   *serverSet  // the servers that Node.Serve runs
 	mustReset func() bool // whether redirected connections are to be reset when this router ends
 
 	refreshed    atomic.Pointer[time.Time] // when the pickers were last rebuilt
@@ -51,7 +50,7 @@ type router struct {
 	// mu guards the rest. The loop holds it during a round, and so does whoever changes something between rounds.
 	mu              sync.Mutex
 	machine         *cluster.Machine
-	pendingRequests []cluster.Request
+	pendingRequests []cluster.Request // what the machine has asked for, and the loop has not started yet
 	wiring          wiring
 	tableFull       bool // the NAT table is full
 	noTakeover      bool // this host must not or cannot take over, as its reports say
@@ -87,16 +86,16 @@ type view struct {
 	cluster *cluster.Output
 	own     *frontends.Own
 	routes  map[string]route // by peer
-	inUse   map[string]bool  // see findPeersInUse
+	inUse   map[string]bool  // the peers that serve flows of this host, or lately did
 	joining bool             // the node may not have heard all its peers yet
 	drain   Drain
 
-	exclusions  []checks.Exclusion
-	udpDrains   []udpDrain
-	servable    []string                 // the services whose new flows this host can serve
-	persistence map[string]time.Duration // of the persistent services, as the engine has it
-
-	hasUsablePeer bool // a peer may get new connections of some service
+	// The rest is what the last rebuild of the pickers has found.
+	exclusions    []checks.Exclusion       // which hosts get no new connections, and why
+	udpDrains     []udpDrain               // the hosts that must give up the UDP flows which they have never answered
+	servable      []string                 // the services whose new flows this host can serve
+	persistence   map[string]time.Duration // by persistent service, how long the engine keeps a client bound
+	hasUsablePeer bool                     // a peer may get new connections of some service
 }
 
 // locked calls f under mu. Even a panic in f releases the lock, for which the program's calls may be waiting.
@@ -112,11 +111,16 @@ func (n *router) publish(edit func(*view)) {
 	edit(&next)
 	n.view.Store(&next)
 	n.prober.Observe(next.cluster.Peers, next.inUse)
-	n.templates.Observe(persist.State{Own: next.own, Cluster: next.cluster, Joining: next.joining, Persistence: next.persistence})
+	n.templates.Observe(persist.State{
+		Own:         next.own,
+		Cluster:     next.cluster,
+		Joining:     next.joining,
+		Persistence: next.persistence,
+	})
 }
 
 // newRouter returns a router that uses these devices and sockets. It starts nothing: call Run next, which
-// closes the parts. So does newRouter if it fails.
+// closes the parts. If newRouter fails, it closes them itself.
 func newRouter(cfg Config, host routerParts) (*router, error) {
 	n, err := assembleRouter(cfg, host)
 	if err != nil {
@@ -125,6 +129,7 @@ func newRouter(cfg Config, host routerParts) (*router, error) {
 	return n, nil
 }
 
+// assembleRouter does the work of newRouter, but leaves the host's parts open if it fails.
 func assembleRouter(cfg Config, host routerParts) (*router, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
@@ -138,26 +143,37 @@ func assembleRouter(cfg Config, host routerParts) (*router, error) {
 		host.system = system{new(datapath.EngineOnly), network.NopStack{}}
 	}
 	c := &components{
-		cfg: cfg, host: host,
+		cfg:         cfg,
+		host:        host,
 		incarnation: uint64(time.Now().UnixNano()),
 		standby:     takeover.New(host.Network, cfg.MoveAddr, cfg.Logger),
 		inbox:       newInbox(),
 	}
-	n := &router{components: c, wiring: wiring{components: c}, servers: new(serverSet), mustReset: func() bool { return false }}
+	n := &router{
+		components: c,
+		wiring:     wiring{components: c},
+		servers:    new(serverSet),
+		mustReset:  func() bool { return false },
+	}
 	n.machine = n.newMachine()
 	n.current.Store(first)
 	n.view.Store(&view{cluster: new(cluster.Output), own: new(frontends.Own), joining: true})
-	if n.engine, err = host.Datapath.NewEngine(dpr.Config{
+	n.engine, err = host.Datapath.NewEngine(dpr.Config{
 		Services: first.endpoints(),
 		Seed:     cfg.hashSeed(),
 		MaxFlows: cfg.MaxFlows,
 		Timeouts: cfg.Timeouts,
-	}); err != nil {
+	})
+	if err != nil {
 		return nil, err
 	}
+	probesInUserspace := host.datapathKind == Userspace && !cfg.NoPathCheck
 	n.prober = probe.New(probe.Config{
-		Offloads: host.datapathKind == BPF || host.datapathKind == Userspace && !cfg.NoPathCheck,
-		NoProbes: cfg.NoPathCheck, Mode: cfg.ForwardingMode, Send: host.Datapath.SendProbe, Log: cfg.Logger,
+		Offloads:  host.datapathKind == BPF || probesInUserspace,
+		NoProbes:  cfg.NoPathCheck,
+		Mode:      cfg.ForwardingMode,
+		Send:      host.Datapath.SendProbe,
+		Log:       cfg.Logger,
 		Completed: n.engine.Control().CompletedHandshakes,
 	})
 	n.closeHost = sync.OnceValue(n.host.close)
@@ -167,22 +183,32 @@ func assembleRouter(cfg Config, host routerParts) (*router, error) {
 	return n, nil
 }
 
-// initParts creates the parts around the engine. The first state that the datapath gets names all that is
-// inherited, since whatever it leaves out ends.
+// initParts creates the parts around the engine, and gives them their first state.
 func (n *router) initParts(first *setup) (err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.table = reports.NewTable(reports.TableConfig{
-		Period: n.cfg.Period, Live: n.engine.Live, UpdateCounts: n.engine.Control().RefreshCounts, MaxHosts: maxPeers, Verify: n.inbox.postUnverified,
+		Period:       n.cfg.Period,
+		Live:         n.engine.Live,
+		UpdateCounts: n.engine.Control().RefreshCounts,
+		MaxHosts:     maxPeers,
+		Verify:       n.inbox.postUnverified,
 	})
 	log := n.cfg.Logger
 	n.usage = usage{n.engine, n.table}
 	n.monitor = checks.NewMonitor(n.host.Network, log)
 	n.judge = checks.NewJudge(n.cfg.ID, n.engine, n.cfg.ForwardingMode, log)
 	mux := http.NewServeMux()
-	if n.channel, err = rpc.New(rpc.Config{
-		ID: n.cfg.ID, Keys: n.cfg.keyring, Listener: n.host.Listener, Dial: n.host.Dial, Known: n.isKnownPeer, Handler: mux, Log: log,
-	}); err != nil {
+	n.channel, err = rpc.New(rpc.Config{
+		ID:       n.cfg.ID,
+		Keys:     n.cfg.keyring,
+		Listener: n.host.Listener,
+		Dial:     n.host.Dial,
+		Known:    n.isKnownPeer,
+		Handler:  mux,
+		Log:      log,
+	})
+	if err != nil {
 		return err
 	}
 	n.flows = flowsync.New(n.engine, n.host.Datapath, n.host.Replies, n.channel.Call, log)
@@ -193,21 +219,38 @@ func (n *router) initParts(first *setup) (err error) {
 	}
 	own := reports.NoticesConfig{ID: n.cfg.ID, Incarnation: n.incarnation, Keys: n.cfg.keyring}
 	n.notifier = notices.New(own, n.engine, n.host.Tunnel, n.host.Datapath)
-	n.monitor.SetServices(first.forChecks())
-	n.checkAddrs(first)
-	n.checkTakeovers()
-	n.step([]cluster.Event{decodeCheckpoint(n.cfg.Cluster, n.host.Datapath.InheritedCheckpoint(), log)})
-	n.wiring.applied.Services, n.wiring.failed = first.endpoints(), true // the engine has these, the datapath not yet
-	for _, step := range []func(*setup) error{n.wire, n.attachCounters, n.publishSelf} {
-		if err := step(first); err != nil {
-			return err
-		}
+	if err := n.applyFirstState(first); err != nil {
+		return err
 	}
-	if n.transport, err = n.cfg.openTransport(n.table, reportSocket{n.host.Reports, n}); err != nil {
+	n.transport, err = n.cfg.openTransport(n.table, reportSocket{n.host.Reports, n})
+	if err != nil {
 		return err
 	}
 	n.handleCalls(mux)
 	return nil
+}
+
+// applyFirstState sets up the parts before the first round. The caller holds mu.
+func (n *router) applyFirstState(first *setup) error {
+	n.monitor.SetServices(first.forChecks())
+	n.checkAddrs(first)
+	n.checkTakeovers()
+
+	// The datapath ends whatever its first state leaves out. So the machine must first learn of the peers and the
+	// takeovers that the previous router has left.
+	inherited := decodeCheckpoint(n.cfg.Cluster, n.host.Datapath.InheritedCheckpoint(), n.cfg.Logger)
+	n.step([]cluster.Event{inherited})
+
+	// The engine was created with the services. The datapath does not have them yet, as if applying them had failed.
+	n.wiring.applied.Services = first.endpoints()
+	n.wiring.failed = true
+	if err := n.wire(first); err != nil {
+		return err
+	}
+	if err := n.attachCounters(first); err != nil {
+		return err
+	}
+	return n.publishSelf(first)
 }
 
 // attachCounters gives the engine the datapath's connection counters of each service. Where there are none, the
@@ -227,13 +270,17 @@ func (n *router) attachCounters(s *setup) error {
 
 // publishSelf updates this host's entry in the load table. The caller holds mu.
 func (n *router) publishSelf(s *setup) error {
-	self, v := s.ownReport(), n.view.Load()
-	self.Incarnation, self.State, self.Frontends = n.incarnation, v.state(), v.own.Reportable()
+	self := s.ownReport()
+	v := n.view.Load()
+	self.Incarnation = n.incarnation
+	self.State = v.state()
+	self.Frontends = v.own.Reportable()
 	n.checkTakeovers()
 	self.NoTakeover = n.noTakeover
 	for i := range self.Services {
 		service := &self.Services[i]
-		service.Conns, service.Full = n.engine.Control().ServingGauge(service.Name), n.tableFull || n.blocked
+		service.Conns = n.engine.Control().ServingGauge(service.Name)
+		service.Full = n.tableFull || n.blocked // In both cases, this host cannot serve redirected flows.
 		service.Bridged = n.bridged
 		service.Frontends = v.own.AsReported(service.Frontends)
 		health := n.monitor.Health(service.Name)
@@ -279,37 +326,47 @@ func (n *router) watchHealth(ctx context.Context) error {
 // holds mu.
 func (n *router) checkAddrs(s *setup) (changed bool) {
 	was := n.view.Load().own
-	now := was.Next(s.addresses(), n.host.Network, n.cfg.Logger)
-	if now != was {
-		n.publish(func(v *view) { v.own = now })
+	next := was.Next(s.addresses(), n.host.Network, n.cfg.Logger)
+	if next == was {
+		return false
 	}
-	return now != was
+	n.publish(func(v *view) { v.own = next })
+	return true
 }
 
 // refreshOwnReport updates this host's report if it has lost or regained an address, or the ability to serve
 // redirected flows. The caller holds mu.
 func (n *router) refreshOwnReport() {
+	wasFull := n.tableFull
+	wasBlocked := n.blocked
+	wasBridged := n.bridged
+
 	stats, err := n.host.Datapath.Stats()
-	s, wasFull, wasBlocked := n.current.Load(), n.tableFull, n.blocked
-	addrsChanged, wasBridged := n.checkAddrs(s), n.bridged
+	s := n.current.Load()
+	addrsChanged := n.checkAddrs(s)
 	n.bridged = n.host.Network.HasBridge()
-	n.tableFull, n.blocked = stats.Full || err != nil && wasFull, stats.Blocked != "" // the datapath logs the latter
+	mayStillBeFull := wasFull && err != nil // An error does not show that the table has room again.
+	n.tableFull = stats.Full || mayStillBeFull
+	n.blocked = stats.Blocked != "" // The datapath logs this itself.
+
 	switch {
 	case n.tableFull && !wasFull:
 		n.cfg.Logger.Warn("the NAT table is full, so peers redirect nothing to this host; its own clients are served: raise max_flows", "event", "table-full")
 	case !n.tableFull && wasFull:
 		n.cfg.Logger.Info("the NAT table has room again", "event", "table-room")
-	case !addrsChanged && n.blocked == wasBlocked && n.bridged == wasBridged:
-		return
 	}
-	_ = n.publishSelf(s) // the setup was valid with all of its addresses
+	hasChanged := addrsChanged || n.tableFull != wasFull || n.blocked != wasBlocked || n.bridged != wasBridged
+	if hasChanged {
+		_ = n.publishSelf(s) // This cannot fail, since the setup was valid with all of its addresses.
+	}
 }
 
-// wire makes all parts match a setup and the view; see wiring.apply. The caller holds mu.
+// wire makes the engine, the datapath and the tunnel match a setup and the view. The caller holds mu.
 func (n *router) wire(s *setup) error {
 	v := n.view.Load()
 	err := n.wiring.apply(s, v)
-	if !maps.Equal(n.wiring.routes, v.routes) { // not before the datapath has them
+	// New routes are published only now, so that nobody sees them before the datapath has got them.
+	if !maps.Equal(n.wiring.routes, v.routes) {
 		n.publish(func(v *view) { v.routes = n.wiring.routes })
 	}
 	return err
@@ -320,38 +377,66 @@ func (n *router) wire(s *setup) error {
 func (n *router) Run(ctx context.Context) error {
 	working, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	var router, channel, transport, others panics.Group
-	var routerErr error
 	fail := func(err error) {
-		if err != nil && ctx.Err() == nil { // during shutdown the network may already be gone
+		// An error during a shutdown does not count, since the network may already be gone.
+		if err != nil && ctx.Err() == nil {
 			cancel(err)
 		}
 	}
-	router.Go(ctx, func() { routerErr = n.runRouter(context.WithoutCancel(ctx)); fail(routerErr) })
+
+	// takeLeave needs the packet loop and the control channel, so these two outlast ctx.
+	var packetLoop, channel panics.Group
+	var packetLoopErr error
+	packetLoop.Go(ctx, func() {
+		packetLoopErr = n.runRouter(context.WithoutCancel(ctx))
+		fail(packetLoopErr)
+	})
 	serving, stopServing := context.WithCancel(context.WithoutCancel(ctx))
 	channel.Go(ctx, func() { fail(n.channel.Run(serving)) })
-	transport.Go(ctx, func() { fail(n.transport.Run(working)) }) // gossip is slow to leave, and the resets must not wait for it
-	for _, run := range append([]func(context.Context) error{
-		n.watchPeerNames, n.sampleResources, n.runLoop, n.templates.Run, n.monitor.Run, n.watchHealth, n.prober.Run, n.notifier.Run, n.host.Datapath.Run,
-	}, n.host.workers...) {
-		others.Go(ctx, func() { fail(run(working)) })
+
+	// The transport has a group of its own: gossip is slow to leave, and the resets of takeLeave must not wait for it.
+	var transport, workers panics.Group
+	transport.Go(ctx, func() { fail(n.transport.Run(working)) })
+	for _, run := range n.listWorkers() {
+		workers.Go(ctx, func() { fail(run(working)) })
 	}
+
 	<-working.Done()
-	others.Wait()
+	workers.Wait()
 	n.takeLeave(context.WithoutCancel(ctx))
 	transport.Wait()
 	stopServing()
 	channel.Wait()
-	n.locked(func() { n.ended = true }) // Reconfigure must not use the parts from now on
-	err := n.closeHost()                // this stops the router
-	router.Wait()
-	if !errors.Is(routerErr, panics.ErrAbandoned) {
+	n.locked(func() { n.ended = true }) // Reconfigure must not use the parts from now on.
+	err := n.closeHost()                // Closing the devices ends the packet loop.
+	packetLoop.Wait()
+
+	// An abandoned packet loop may still be using the engine.
+	if !errors.Is(packetLoopErr, panics.ErrAbandoned) {
 		err = errors.Join(err, n.engine.Close())
 	}
-	if cause := context.Cause(working); cause != context.Cause(ctx) {
+	cause := context.Cause(working)
+	hasPartFailed := cause != context.Cause(ctx)
+	if hasPartFailed {
 		err = errors.Join(cause, err)
 	}
 	return err
+}
+
+// listWorkers returns the functions that each run in a goroutine until the router begins to end.
+func (n *router) listWorkers() []func(context.Context) error {
+	workers := []func(context.Context) error{
+		n.watchPeerNames,
+		n.sampleResources,
+		n.runLoop,
+		n.templates.Run,
+		n.monitor.Run,
+		n.watchHealth,
+		n.prober.Run,
+		n.notifier.Run,
+		n.host.Datapath.Run,
+	}
+	return append(workers, n.host.workers...)
 }
 
 // sampleResources measures the host's resources until ctx is done.
@@ -359,14 +444,17 @@ func (n *router) sampleResources(ctx context.Context) error {
 	if n.cfg.Resources == nil {
 		return nil
 	}
-	return n.cfg.Resources.Run(ctx, new(loadinfo.Table).Use(n.table), max(n.cfg.Period, minSampleInterval))
+	table := new(loadinfo.Table).Use(n.table)
+	interval := max(n.cfg.Period, minSampleInterval)
+	return n.cfg.Resources.Run(ctx, table, interval)
 }
 
 // minSampleInterval is the minimum time between two resource samples. Sampling costs more than everything else
 // that an idle node does, and usage over shorter intervals says little.
 const minSampleInterval = 2 * time.Second
 
-// runRouter moves packets until a device is closed, which is an error unless the node has ended.
+// runRouter is the packet loop. It moves packets until a device is closed. It always returns an error, which Run ignores
+// if it has closed the device itself.
 func (n *router) runRouter(ctx context.Context) error {
 	router := &dpr.Router{
 		Engine:    n.engine,
@@ -380,17 +468,24 @@ func (n *router) runRouter(ctx context.Context) error {
 	if n.cfg.TUN != nil {
 		closed = "the TUN " + n.cfg.TUN.Name()
 	}
-	return cmp.Or(router.Run(ctx), fmt.Errorf("node: %s was closed while the node was running: leave that to the node", closed))
+	if err := router.Run(ctx); err != nil {
+		return err
+	}
+	return fmt.Errorf("node: %s was closed while the node was running: leave that to the node", closed)
 }
 
 // sendHeartbeat lets the kernel send packets to the engine. If the pickers are no longer refreshed, it replaces
 // them, since they would go on choosing peers that have failed meanwhile. It must not stop the heartbeat
 // instead: in user space, existing flows need the engine, too.
 func (n *router) sendHeartbeat(now time.Time) {
-	const slack = time.Second // for a slow refresh; the longest pause before one is two periods
-	if last := n.refreshed.Load(); last != nil && now.Sub(*last) >= 2*n.cfg.Period+slack {
+	// The loop pauses for at most two periods before a rebuild, and the rebuild itself may be slow.
+	const slack = time.Second
+	last := n.refreshed.Load()
+	isLoopStuck := last != nil && now.Sub(*last) >= 2*n.cfg.Period+slack
+	if isLoopStuck {
 		for _, s := range n.current.Load().Services {
-			_ = n.engine.Control().SetSnapshot(s.Name, policies.Stay{}, &lb.Snapshot{}, nil, now) // the service may be on its way in or out
+			// This fails for a service that is just being added or removed, which does no harm.
+			_ = n.engine.Control().SetSnapshot(s.Name, policies.Stay{}, &lb.Snapshot{}, nil, now)
 		}
 	}
 	if n.lag.wasBehindWithin(failOpenFor, now) {

@@ -19,75 +19,99 @@ import (
 
 // The engine, the datapath and the tunnel get their whole state from one function, wiring.apply. It computes that from
 // the configuration and the machine's latest output, so nothing stays behind that neither of them names.
+//
+// apply works in this order: it gives the engine the services, then the engine and the tunnel the peers (wirePeers), and
+// last the datapath all of it at once (applyState). Each step is skipped if its input is the same as the last time.
 
-// wiring holds what apply has computed and applied. What it has passed on is replaced, never changed. It sees nothing
-// else of the router, whose mu guards it.
+// wiring holds what apply has computed and applied. A map or slice that a part has got is replaced, never changed.
+// wiring sees only the router's components, and the router's mu guards it.
 type wiring struct {
 	*components
 
-	// What the peers were last computed from.
+	// The router sets these two, and apply passes them on to the datapath.
+	checkpoint []byte // what the next router should know of the cluster
+	isFinal    bool   // no router will adopt the flows
+
+	// The peers were last computed from these.
 	setup    *setup
 	own      *frontends.Own
 	reported map[string]reports.Member // the peers as they describe themselves
-	dead     map[string]bool           // those of them that are dead, but whose addresses are taken over
+	dead     map[string]bool           // the reported peers that are dead, but whose addresses are taken over
 
-	peers        map[string]reports.Member // reported, filtered by FilterPeers
+	peers        map[string]reports.Member // the reported peers, without the addresses that they must not claim
 	aliasWarning frontends.AliasWarning
-	routes       map[string]route   // to the peers
-	routesValid  bool               // routes is up to date
-	enginePeers  []dpr.Peer         // as the engine has them
-	peersApplied bool               // enginePeers is up to date
-	peersChanged bool               // enginePeers has changed since the pickers were built
-	shared       map[netip.Addr]int // see datapath.State
-	checkpoint   []byte             // for the next router
-	isFinal      bool               // see datapath.State
+	routes       map[string]route   // how each peer is reached
+	routesValid  bool               // the routes need not be measured again
+	enginePeers  []dpr.Peer         // the peers as the engine has them
+	peersApplied bool               // the engine and the tunnel have the current peers and routes
+	peersChanged bool               // the engine has got new peers since the pickers were built
+	shared       map[netip.Addr]int // the frontends that peers have too, each with the MTU of their tunnels
 
-	applied datapath.State
-	failed  bool         // the datapath may have parts of another state
-	refused []netip.Addr // addresses of other hosts that could not be captured
+	applied datapath.State // the last state that the datapath has accepted
+	failed  bool           // the datapath may have parts of another state than applied
+	refused []netip.Addr   // addresses of other hosts that could not be captured
 }
 
-// apply makes all parts match a setup and a view. It costs little if nothing has changed. After an
-// error the services stay as they were, and the next call tries again.
+// apply makes all parts match a setup and a view. It costs little if nothing has changed. If the engine or the datapath
+// refuses new services, both keep the old ones. After any error, the next call tries again.
 func (w *wiring) apply(s *setup, v *view) error {
 	services := withTakeovers(s.endpoints(), v.cluster)
 	w.refused = nil
 	if reflect.DeepEqual(services, w.applied.Services) {
 		return w.applyState(s, v, services)
 	}
-	err := w.engine.SetServices(services)
-	if err == nil {
-		err = w.applyState(s, v, services)
-		if !w.failed {
-			return err
-		}
-		err = errors.Join(err, w.engine.SetServices(w.applied.Services))
+	if err := w.engine.SetServices(services); err != nil {
+		return w.refuse(services, err)
 	}
-	// A takeover must not attract packets that are not captured, nor block other changes.
-	captured := datapath.Frontends(w.applied.Services)
-	w.refused = slices.DeleteFunc(datapath.Frontends(services), func(a netip.Addr) bool { return slices.Contains(captured, a) })
-	return fmt.Errorf("node: %w", setting.Within("Services", err))
+	err := w.applyState(s, v, services)
+	if w.failed {
+		// The datapath has not taken the new services, so the engine goes back to the old ones.
+		undoErr := w.engine.SetServices(w.applied.Services)
+		return w.refuse(services, errors.Join(err, undoErr))
+	}
+	return err
 }
 
-// applyState does the rest of apply, once the engine has the services.
+// refuse records the new addresses of services that could not be applied, and returns the error for apply. The machine
+// then yields these addresses: a takeover must not attract packets that are not captured, nor block other changes.
+func (w *wiring) refuse(services []dpr.Service, why error) error {
+	captured := datapath.Frontends(w.applied.Services)
+	isCaptured := func(a netip.Addr) bool { return slices.Contains(captured, a) }
+	w.refused = slices.DeleteFunc(datapath.Frontends(services), isCaptured)
+	return fmt.Errorf("node: %w", setting.Within("Services", why))
+}
+
+// applyState does the rest of apply, once the engine has the services. The datapath gets its state even if the peers
+// could not be wired.
 func (w *wiring) applyState(s *setup, v *view, services []dpr.Service) error {
-	lost, err := w.wirePeers(s, v)
+	lost, peersErr := w.wirePeers(s, v)
+	// The clients of lost connections are solicited last, when the datapath no longer forwards their replies.
 	defer w.flows.Solicit(lost)
-	next := datapath.State{Services: services, Peers: w.enginePeers, Keys: s.keyring.Signers(), Timeouts: s.Timeouts, Checkpoint: w.checkpoint}
-	next.Servable, next.Shared, next.Final = v.servable, w.shared, w.isFinal
-	var released []netip.Addr
-	next.Holds, released = w.listHolds(s, v.cluster)
-	if !w.failed && reflect.DeepEqual(next, w.applied) {
-		return err
+
+	holds, released := w.listHolds(s, v.cluster)
+	next := datapath.State{
+		Services:   services,
+		Servable:   v.servable,
+		Peers:      w.enginePeers,
+		Shared:     w.shared,
+		Keys:       s.keyring.Signers(),
+		Timeouts:   s.Timeouts,
+		Holds:      holds,
+		Checkpoint: w.checkpoint,
+		Final:      w.isFinal,
 	}
-	applyErr := w.host.Datapath.Apply(next)
-	w.failed = applyErr != nil
-	if w.failed {
-		return errors.Join(err, applyErr)
+	isUpToDate := !w.failed && reflect.DeepEqual(next, w.applied)
+	if isUpToDate {
+		return peersErr
 	}
+	if err := w.host.Datapath.Apply(next); err != nil {
+		w.failed = true
+		return errors.Join(peersErr, err)
+	}
+	w.failed = false
 	w.applied = next
 	w.flows.EndHolds(released, v.cluster.Hold)
-	return err
+	return peersErr
 }
 
 // withTakeovers adds the addresses that this host has taken over to the services that their owners offer there.
@@ -97,7 +121,9 @@ func withTakeovers(services []dpr.Service, out *cluster.Output) []dpr.Service {
 		for _, a := range p.Takeover.Addrs {
 			for j := range services {
 				s := &services[j]
-				if report := frontends.FindService(p.Member, s.Name); report != nil && !s.Removed && slices.Contains(report.Frontends, a) && !slices.Contains(s.Addrs, a) {
+				report := frontends.FindService(p.Member, s.Name)
+				isOfferedThere := report != nil && slices.Contains(report.Frontends, a)
+				if isOfferedThere && !s.Removed && !slices.Contains(s.Addrs, a) {
 					s.Addrs = append(s.Addrs, a)
 				}
 			}
@@ -106,25 +132,31 @@ func withTakeovers(services []dpr.Service, out *cluster.Output) []dpr.Service {
 	return services
 }
 
-// listHolds returns until when each address is held, and those whose hold ends now. Holds are renewed once in a
-// period, and end by themselves if this process does.
+// listHolds returns until when the packets of unknown connections are held at each address, and the addresses whose
+// hold ends now. An address that is not held has the zero time. A hold has a time limit so that it ends if this process
+// does, and is renewed once in a period.
 func (w *wiring) listHolds(s *setup, out *cluster.Output) (holds map[netip.Addr]time.Time, released []netip.Addr) {
 	holds = make(map[netip.Addr]time.Time)
-	add := func(addrs []netip.Addr, d time.Duration) {
+	add := func(addrs []netip.Addr, limit time.Duration) {
 		for _, a := range addrs {
-			until, held := w.applied.Holds[a], slices.Contains(out.Hold, a)
+			until := w.applied.Holds[a]
+			wasHeld := !until.IsZero()
+			mustHold := slices.Contains(out.Hold, a)
+			isRenewalDue := until.Sub(out.Now) < limit-w.cfg.Period
 			switch {
-			case !held && !until.IsZero():
-				until, released = time.Time{}, append(released, a)
-			case held && until.Sub(out.Now) < d-w.cfg.Period:
-				until = out.Now.Add(d)
+			case mustHold && isRenewalDue:
+				until = out.Now.Add(limit)
+			case !mustHold && wasHeld:
+				until = time.Time{}
+				released = append(released, a)
 			}
 			holds[a] = until
 		}
 	}
 	add(s.frontendAddrs(), w.cfg.gracePeriod())
+	takeoverLimit := max(reports.DeadPeriods*w.cfg.Period, w.cfg.gracePeriod())
 	for i := range out.Peers {
-		add(out.Peers[i].Takeover.Addrs, max(reports.DeadPeriods*w.cfg.Period, w.cfg.gracePeriod()))
+		add(out.Peers[i].Takeover.Addrs, takeoverLimit)
 	}
 	return holds, released
 }
@@ -132,79 +164,121 @@ func (w *wiring) listHolds(s *setup, out *cluster.Output) (holds map[netip.Addr]
 // wirePeers gives the engine and the tunnel the peers and the routes to them, if these have changed. It returns
 // the connections that have lost their serving host by that.
 func (w *wiring) wirePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) {
-	reported, dead := listPeers(v.cluster)
-	if s != w.setup || v.own != w.own || !maps.Equal(w.dead, dead) || !maps.EqualFunc(w.reported, reported, sameWiring) {
-		peers, err := v.own.FilterPeers(w.host.Network, reported, s.Logger)
-		if err != nil {
-			return nil, err
-		}
-		w.aliasWarning.Update(reported, peers, s.Logger)
-		lost = w.flows.OpenFlowsOf(w.listNewlyGone(peers, dead))
-		w.flows.Abort(w.listOrphanedAddrs(s, peers, reported))
-		w.setup, w.own, w.reported, w.dead = s, v.own, reported, dead
-		w.peers, w.routesValid, w.peersApplied = peers, false, false
+	lost, err = w.updatePeers(s, v)
+	if err != nil {
+		return nil, err
 	}
 	routes := w.routes
 	if !w.routesValid {
-		routes, w.routesValid = w.measureRoutes(), true
+		routes = w.measureRoutes()
+		w.routesValid = true
 	}
 	if w.peersApplied && maps.Equal(routes, w.routes) {
 		return lost, nil
 	}
 	w.routes = routes
-	list, routers := w.describePeers()
+	err = w.applyPeers(s, v)
+	w.peersApplied = err == nil
+	return lost, err
+}
+
+// updatePeers computes w.peers again if anything has changed that they depend on. It resets the connections to
+// frontends that no host has any more, and returns the connections whose serving host is gone.
+func (w *wiring) updatePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) {
+	reported, dead := listPeers(v.cluster)
+	isHostSame := s == w.setup && v.own == w.own
+	if isHostSame && maps.Equal(w.dead, dead) && maps.EqualFunc(w.reported, reported, sameWiring) {
+		return nil, nil
+	}
+	peers, err := v.own.FilterPeers(w.host.Network, reported, s.Logger)
+	if err != nil {
+		return nil, err
+	}
+	w.aliasWarning.Update(reported, peers, s.Logger)
+
+	// Both lists compare the new peers with the old ones, so they must be made before those are replaced.
+	lost = w.flows.OpenFlowsOf(w.listNewlyGone(peers, dead))
+	w.flows.Abort(w.listOrphanedAddrs(s, peers, reported))
+
+	w.setup = s
+	w.own = v.own
+	w.reported = reported
+	w.dead = dead
+	w.peers = peers
+	w.routesValid = false
 	w.peersApplied = false
-	if err := w.engine.Control().SetPeers(list); err != nil {
-		return lost, err
-	}
-	w.enginePeers, w.shared, w.peersChanged = list, w.sharedMTUs(), true
-	w.prober.SetPeers(v.own, s.keyring.Signers(), list[:routers], w.peers)
-	w.notifier.SetPeers(list[:routers])
-	if err := w.host.Tunnel.SetPeers(list[:routers]); err != nil {
-		return lost, fmt.Errorf("tunnels to peers: %w", err)
-	}
-	w.peersApplied = true
 	return lost, nil
+}
+
+// applyPeers gives w.peers and w.routes to the parts.
+func (w *wiring) applyPeers(s *setup, v *view) error {
+	all, routerCount := w.describePeers()
+	if err := w.engine.Control().SetPeers(all); err != nil {
+		return err
+	}
+	w.enginePeers = all
+	w.shared = w.sharedMTUs()
+	w.peersChanged = true
+
+	// The list ends with the dead peers. They have no router to which anything could be sent.
+	routers := all[:routerCount]
+	w.prober.SetPeers(v.own, s.keyring.Signers(), routers, w.peers)
+	w.notifier.SetPeers(routers)
+	if err := w.host.Tunnel.SetPeers(routers); err != nil {
+		return fmt.Errorf("tunnels to peers: %w", err)
+	}
+	return nil
 }
 
 // listNewlyGone returns the peers that have served connections until now, and are dead or not in next.
 func (w *wiring) listNewlyGone(next map[string]reports.Member, dead map[string]bool) map[string]bool {
 	gone := make(map[string]bool)
 	for id := range w.peers {
-		if _, stays := next[id]; !w.dead[id] && (!stays || dead[id]) {
+		_, stays := next[id]
+		wasGone := w.dead[id]
+		isGone := !stays || dead[id]
+		if isGone && !wasGone {
 			gone[id] = true
 		}
 	}
 	return gone
 }
 
-// listOrphanedAddrs returns the frontends that no host has any more, and their former owners. Such an owner is not
-// in next, and nobody has taken over its addresses; or it no longer lists the address in reported.
+// listOrphanedAddrs returns the frontends that no host has any more, and the peers that have given up any frontend.
+// A peer gives up a frontend by no longer listing it in reported. It gives up all of them by missing from next, which
+// means that nobody has taken them over.
 func (w *wiring) listOrphanedAddrs(s *setup, next, reported map[string]reports.Member) (owners []string, addrs []netip.Addr) {
 	for id, m := range w.peers {
 		_, stays := next[id]
-		gone := slices.DeleteFunc(slices.Clone(m.Frontends), func(a netip.Addr) bool { return stays && slices.Contains(reported[id].Frontends, a) })
-		if len(gone) > 0 {
-			owners, addrs = append(owners, id), append(addrs, gone...)
+		isStillListed := func(a netip.Addr) bool { return stays && slices.Contains(reported[id].Frontends, a) }
+		givenUp := slices.DeleteFunc(slices.Clone(m.Frontends), isStillListed)
+		if len(givenUp) > 0 {
+			owners = append(owners, id)
+			addrs = append(addrs, givenUp...)
 		}
 	}
+	// An address is no orphan if this host or another peer has it.
 	kept := s.frontendAddrs()
 	for _, m := range next {
 		kept = append(kept, m.Frontends...)
 	}
-	return owners, slices.DeleteFunc(addrs, func(a netip.Addr) bool { return slices.Contains(kept, a) })
+	isKept := func(a netip.Addr) bool { return slices.Contains(kept, a) }
+	return owners, slices.DeleteFunc(addrs, isKept)
 }
 
 // listPeers returns the hosts that the parts must know. A host that is dead counts only while its addresses are taken
 // over, because the connections to those frontends go on.
 func listPeers(out *cluster.Output) (peers map[string]reports.Member, dead map[string]bool) {
-	peers, dead = make(map[string]reports.Member, len(out.Peers)), make(map[string]bool)
+	peers = make(map[string]reports.Member, len(out.Peers))
+	dead = make(map[string]bool)
 	for i := range out.Peers {
-		switch p := &out.Peers[i]; {
+		p := &out.Peers[i]
+		switch {
 		case p.State < cluster.Dead:
 			peers[p.ID] = *p.Member
 		case p.HasStandby:
-			peers[p.ID], dead[p.ID] = *p.Member, true
+			peers[p.ID] = *p.Member
+			dead[p.ID] = true
 		}
 	}
 	return peers, dead
@@ -216,5 +290,6 @@ func sameWiring(a, b reports.Member) bool {
 	sameService := func(x, y reports.ServiceReport) bool {
 		return x.ID == y.ID && x.Full == y.Full && slices.Equal(x.Frontends, y.Frontends)
 	}
-	return a.Node == b.Node && slices.Equal(a.Frontends, b.Frontends) && slices.EqualFunc(a.Services, b.Services, sameService)
+	sameAddrs := a.Node == b.Node && slices.Equal(a.Frontends, b.Frontends)
+	return sameAddrs && slices.EqualFunc(a.Services, b.Services, sameService)
 }
