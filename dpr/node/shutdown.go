@@ -17,6 +17,27 @@ import (
 	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
+// A stop must leave no client hanging. A connection needs the router if it is redirected: a peer serves it for this
+// host, or this host translates it. Such connections survive the router if the BPF state is pinned, or if a successor
+// adopts them in user space (connectionsSurvive). A successor is the next program, which waits for the router.
+//
+// Shutdown only tells the node to leave, and waits. The node's own goroutine then takes steps 1 to 4 (drainRouter):
+//
+//  1. The host stops serving new connections, and lets its UDP flows move to the peers. It closes its listeners once
+//     the peers know.
+//  2. If redirected connections survive, the host goes on redirecting until its UDP flows have moved and its own servers
+//     have finished (windDownServers). If they do not survive, it skips this step.
+//  3. The host stops redirecting, and waits until neither its servers nor redirected connections need the router
+//     (awaitUnneeded). Connections that would not survive are ended as soon as they are idle, here and on the peers.
+//     Those that would survive are left alone, and awaited only for lingerTime. If there is a successor, neither this
+//     step nor step 2 waits for the servers.
+//  4. It closes its QUIC sockets (endQUIC), unless a successor takes over their flows.
+//  5. The router takes leave (takeLeave). If the host is leaving and connections would not survive (mustReset), the
+//     router resets those that are left, busy or not. Then it ends, and a successor can start its own.
+//  6. Shutdown waits for the accepted connections that are still open, and ends the idle ones. Then it closes the node.
+//
+// Close skips to step 5, and waits for no connection. When Shutdown's context is done, it takes step 4 and calls Close.
+
 // Shutdown leaves the cluster gracefully, and closes the node. The servers must keep running until it returns.
 // Like Close, it waits for running calls of the functions in Config, so these must not call it.
 //
@@ -53,17 +74,23 @@ func (n *Node) Shutdown(ctx context.Context) error {
 		}
 		return errors.Join(ctx.Err(), n.Close())
 	}
+
+	// The router has ended, or there was none. What is left are the connections that do not need it.
 	n.closeSockets(isListener)
-	for !n.accepted.endIdle(n.servers.spareBusy) && n.stopped.Err() == nil {
+	for {
+		areAllClosed := n.accepted.endIdle(n.servers.spareBusy)
+		isNodeClosed := n.stopped.Err() != nil
+		if areAllClosed || isNodeClosed {
+			return n.Close()
+		}
 		if !cadence.Sleep(ctx, drainPollInterval) {
 			return errors.Join(ctx.Err(), n.Close())
 		}
 	}
-	return n.Close()
 }
 
 const (
-	// flowIdleLimit is how long a flow must be silent to count as idle. A UDP flow has no other end.
+	// flowIdleLimit is how long a flow must be silent to count as idle. A UDP flow can end in no other way.
 	flowIdleLimit = 2 * time.Second
 	// lingerTime is how long a router that is about to end waits for connections that would survive it. Short
 	// ones then need no adoption, and leave nothing pinned.
@@ -72,50 +99,87 @@ const (
 	resetTime = 50 * time.Millisecond
 )
 
-// drainRouter drains the host, and returns when the router may end, or ctx is done.
+// drainRouter takes steps 1 to 4 of a stop. It returns when the router may end, or ctx is done.
 func (n *Node) drainRouter(ctx context.Context, r *router) {
 	if ctx.Err() != nil {
 		return
 	}
 	r.drainMore(StopServing)
 	isUDPMoving := n.moveUDPFlows(r)
-	// A listener that closes resets the connections in its queue, so at that time none may be in flight to this host.
-	if n.hasListeners() && !cadence.Sleep(ctx, joinPeriods*r.cfg.Period) {
-		return
+	if n.hasListeners() {
+		// A listener that closes resets the connections in its queue, so at that time none may be in flight to this
+		// host. The peers get as long to hear of the drain as a joining host gets to hear of them.
+		if !cadence.Sleep(ctx, joinPeriods*r.cfg.Period) {
+			return
+		}
 	}
 	n.closeSockets(isListener)
-	// The program's own connections stay with it if a successor takes the router.
-	isServing := func() bool {
-		if n.hasSuccessor(r) {
-			return false
+
+	// New redirected connections would survive like the old ones, so there is no reason yet to refuse a client.
+	for n.wouldSurvive(r) {
+		isBusy := n.windDownServers(r) || isUDPMoving()
+		if !isBusy {
+			break
 		}
-		return !n.accepted.endIdle(n.servers.spareBusy) || r.isServingQUIC()
-	}
-	survive := func() bool { return r.connectionsSurvive(n.hasSuccessor(r)) }
-	for survive() && (isServing() || isUDPMoving()) { // new connections would survive, too, so redirecting goes on
 		if !cadence.Sleep(ctx, drainPollInterval) {
 			return
 		}
 	}
+
 	r.drainMore(StopRedirecting)
-	var took time.Duration // a round lists all sockets of several hosts, so it is followed by a pause that is as long
-	for began, lastNeeded := time.Now(), time.Now(); cadence.Sleep(ctx, drainPollInterval+took); {
-		roundBegan, survives := time.Now(), survive()
-		// A server may outlast the router. While any translated connection has an entry, a new client of that server
-		// can get another port, and come to need the router.
-		isSettled := survives || r.host.Datapath.ForgetEnded()
+	if n.awaitUnneeded(ctx, r) {
+		n.endQUIC(r)
+	}
+}
+
+// awaitUnneeded ends idle connections until the router is no longer needed. It returns false if ctx is done first.
+func (n *Node) awaitUnneeded(ctx context.Context, r *router) bool {
+	began := time.Now()
+	lastNeeded := began
+	// A pass lists all sockets of several hosts, so the pause after it is longer by the time that it took.
+	var passTook time.Duration
+	for cadence.Sleep(ctx, drainPollInterval+passTook) {
+		passBegan := time.Now()
+		survives := n.wouldSurvive(r) // A successor may come or go at any time.
+
+		// A server may outlast the router. While any translated connection has a NAT entry, a new client of that server
+		// can get another port, and so come to need the router. That does no harm if connections survive.
+		mayTrapClients := false
 		if !survives {
+			foundNoEntry := r.host.Datapath.ForgetEnded()
+			mayTrapClients = !foundNoEntry
 			r.endFlows(ctx, flowsync.EndRequest{}, n.servers.spareBusy)
 		}
-		hasLingered := survives && time.Since(began) >= lingerTime
-		if isServing() || !hasLingered && r.hasActiveFlow(isRedirected) {
-			lastNeeded = time.Now()
-		} else if isSettled || roundBegan.Sub(lastNeeded) >= flowIdleLimit { // an unfinished handshake must not hold up the stop
-			n.endQUIC(r)
-			return
+
+		awaitsRedirected := !survives || time.Since(began) < lingerTime
+		isNeeded := n.windDownServers(r)
+		if !isNeeded && awaitsRedirected {
+			isNeeded = r.hasActiveFlow(isRedirected)
 		}
-		took = time.Since(roundBegan)
+
+		switch {
+		case isNeeded:
+			lastNeeded = time.Now()
+		case !mayTrapClients:
+			return true
+		case passBegan.Sub(lastNeeded) >= flowIdleLimit:
+			// NAT entries are left, but none is in use. An unfinished handshake must not hold up the stop.
+			return true
+		}
+		passTook = time.Since(passBegan)
 	}
+	return false
+}
+
+// windDownServers ends the idle connections that the node's listeners have accepted. It reports whether the router must
+// wait for the program's servers, because some of these connections or a QUIC connection are still open.
+func (n *Node) windDownServers(r *router) (mustWait bool) {
+	if n.hasSuccessor(r) {
+		// The successor gets the router at once. The program keeps its connections, and Shutdown awaits them afterwards.
+		return false
+	}
+	areAllClosed := n.accepted.endIdle(n.servers.spareBusy)
+	return !areAllClosed || r.isServingQUIC()
 }
 
 // moveUDPFlows reports the UDP servers as gone while they still respond, so that each entry host moves their flows
@@ -131,10 +195,15 @@ func (n *Node) moveUDPFlows(r *router) (isMoving func() bool) {
 	}
 	began := time.Now()
 	return func() bool {
-		mayOwnMove := time.Since(began) < flowIdleLimit // this host's own clients stay if no peer can serve them
-		return r.hasActiveFlow(func(f *dpr.FlowInfo) bool {
-			return f.Proto == dpr.UDP && f.Peer == "" && (mayOwnMove || isRedirected(f))
-		})
+		// This host's own clients stay if no peer can serve them, so they are awaited only for a while.
+		awaitsOwnClients := time.Since(began) < flowIdleLimit
+		hasYetToMove := func(f *dpr.FlowInfo) bool {
+			if f.Proto != dpr.UDP || !isServedHere(f) {
+				return false
+			}
+			return awaitsOwnClients || isRedirected(f)
+		}
+		return r.hasActiveFlow(hasYetToMove)
 	}
 }
 
@@ -149,7 +218,8 @@ func (n *router) isServingQUIC() bool {
 	if len(isOpen) == 0 {
 		return false
 	}
-	return n.hasActiveFlow(func(f *dpr.FlowInfo) bool { return isOpen[f.Service] && f.Peer == "" && !f.Unreplied })
+	isAnsweredHere := func(f *dpr.FlowInfo) bool { return isOpen[f.Service] && isServedHere(f) && !f.Unreplied }
+	return n.hasActiveFlow(isAnsweredHere)
 }
 
 // endQUIC closes the node's QUIC sockets while the router can still report that. A client may open its next connection
@@ -165,23 +235,29 @@ func (n *Node) endQUIC(r *router) {
 		for _, socket := range n.socketsOf(s.Name) {
 			n.closeSocket(socket)
 		}
-		if !r.monitor.IsListening(s.forChecks()) { // a server may have closed a socket of its own since the last check
+		// The server may have had a socket of its own, and may have closed it since the last check.
+		if !r.monitor.IsListening(s.forChecks()) {
 			r.setClosed(s.Name, true)
 		}
 	}
 }
 
 // isHandingOver reports whether the next program takes over the router together with its flows.
-func (n *Node) isHandingOver(r *router) bool { return r.connectionsSurvive(true) && n.hasSuccessor(r) }
+func (n *Node) isHandingOver(r *router) bool {
+	canBeAdopted := r.connectionsSurvive(true)
+	return canBeAdopted && n.hasSuccessor(r)
+}
 
 // hasSuccessor reports whether another program waits for the router, and has a server for one of the services.
-// Neither is enough: the program may have other services, and an init system may hold the socket.
-func (n *Node) hasSuccessor(r *router) (found bool) {
-	_ = n.namespace.do(func() error { // if that fails, the shutdown only takes longer
-		found = isSuccessorWaiting()
+// Neither is enough alone: a waiting program may have other services, and an init system may hold a listening socket.
+func (n *Node) hasSuccessor(r *router) bool {
+	isWaiting := false
+	// If this fails, no successor is seen, and the shutdown only takes longer.
+	_ = n.namespace.do(func() error {
+		isWaiting = isSuccessorWaiting()
 		return nil
 	})
-	if !found {
+	if !isWaiting {
 		return false
 	}
 	services := r.current.Load().Services
@@ -194,20 +270,33 @@ func (n *Node) hasSuccessor(r *router) (found bool) {
 }
 
 // mustReset reports whether a router that ends now must reset its redirected connections, because no other router will
-// carry them on. A node that has neither been shut down nor had a listener runs beside its servers, as the command does,
-// and is likely to be restarted.
+// carry them on.
 func (n *Node) mustReset(r *router) bool {
-	isLeaving := n.wasShutDown.Load() || n.hasListened() && n.leaving.Err() != nil
-	return isLeaving && !r.connectionsSurvive(n.hasSuccessor(r))
+	return n.isLeavingForGood() && !n.wouldSurvive(r)
 }
 
+// isLeavingForGood reports whether the node stops, and no restart is expected. A node that has neither been shut down
+// nor had a listener runs beside its servers, as the command does, and is likely to be restarted after Close. A router
+// that has failed by itself is not leaving either.
+func (n *Node) isLeavingForGood() bool {
+	if n.wasShutDown.Load() {
+		return true
+	}
+	return n.hasListened() && n.leaving.Err() != nil
+}
+
+// hasListened reports whether the program has ever got a socket for a service from the node.
 func (n *Node) hasListened() bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return len(n.listened) > 0
 }
 
+// wouldSurvive reports whether redirected connections would outlast the router if it ended now.
+func (n *Node) wouldSurvive(r *router) bool { return r.connectionsSurvive(n.hasSuccessor(r)) }
+
 // connectionsSurvive reports whether redirected connections would outlast this router, given whether another follows.
+// Pinned BPF programs forward without any router. In user space, only the next router can.
 func (n *router) connectionsSurvive(hasSuccessor bool) bool {
 	if n.host.datapathKind == Userspace {
 		return hasSuccessor && !n.cfg.NoPin
@@ -215,44 +304,67 @@ func (n *router) connectionsSurvive(hasSuccessor bool) bool {
 	return n.host.pinned
 }
 
+// isServedHere reports whether this host is a flow's serving host, whichever host the client has dialled.
+func isServedHere(f *dpr.FlowInfo) bool { return f.Peer == "" }
+
 // isRedirected reports whether the router forwards or translates a flow.
 func isRedirected(f *dpr.FlowInfo) bool {
-	return f.Peer != "" || f.Inner != dpr.FlowKey{} && f.Inner != f.FlowKey
+	isForwarded := !isServedHere(f)
+	isTranslated := f.Inner != dpr.FlowKey{} && f.Inner != f.FlowKey
+	return isForwarded || isTranslated
 }
 
 // hasActiveFlow reports whether a flow that matches is still in use.
 func (n *router) hasActiveFlow(match func(*dpr.FlowInfo) bool) bool {
 	flows, err := n.Connections()
 	if err != nil {
-		return n.usage.count(n.current.Load().Services) != status.Conns{}
+		// Without the list, any connection that is counted may be one that matches.
+		counted := n.usage.count(n.current.Load().Services)
+		return counted != status.Conns{}
 	}
 	for f := range flows {
-		var socket [1]flowstate.SocketState
-		switch {
-		case !match(&f) || f.State == flowstate.Closed:
-		case f.Proto == dpr.UDP || f.State == flowstate.Embryonic:
-			if f.Idle < flowIdleLimit {
-				return true
-			}
-		// A socket may be gone without a packet that says so, if its client has never closed it.
-		case f.Peer != "" || n.host.Datapath.SocketStates([]dpr.FlowKey{f.FlowKey}, socket[:]) != nil || socket[0] != flowstate.SocketGone:
+		if match(&f) && n.isActive(&f) {
 			return true
 		}
 	}
 	return false
 }
 
-// endFlows asks the peers to end the connections that they serve for this host. Meanwhile it resets the translated
-// connections that this host serves, unless they are spared, and returns their number.
+// isActive reports whether a flow is still in use. An open TCP connection is in use however long it has been silent.
+func (n *router) isActive(f *dpr.FlowInfo) bool {
+	if f.State == flowstate.Closed {
+		return false
+	}
+	if f.Proto == dpr.UDP || f.State == flowstate.Embryonic {
+		// Nothing but silence shows that a UDP flow or an unfinished handshake is over.
+		return f.Idle < flowIdleLimit
+	}
+	if !isServedHere(f) {
+		return true
+	}
+	// A socket may be gone without a packet that says so, if its client has never closed it.
+	var socket [1]flowstate.SocketState
+	if err := n.host.Datapath.SocketStates([]dpr.FlowKey{f.FlowKey}, socket[:]); err != nil {
+		return true
+	}
+	return socket[0] != flowstate.SocketGone
+}
+
+// endFlows asks the peers to end the connections that they serve for this host: the idle ones, or all if the request
+// says so. Meanwhile it resets the translated connections that this host serves, unless they are spared, and returns
+// their number.
 func (n *router) endFlows(ctx context.Context, request flowsync.EndRequest, spare datapath.Spare) (ended int) {
 	ctx, cancel := context.WithTimeout(ctx, shutdownCallTimeout)
 	defer cancel()
 	var asking panics.Group
 	defer asking.Wait()
 	asking.Go(ctx, func() { n.flows.EndRedirected(ctx, listAlive(n.view.Load().cluster), request) })
+
+	// The frontends of the peers are those that would be orphaned if no peer were left.
 	var frontends []netip.Addr
 	n.locked(func() { _, frontends = n.wiring.listOrphanedAddrs(n.current.Load(), nil, nil) })
-	frontends = append(frontends, n.current.Load().frontendAddrs()...) // its own clients may have got another port
+	// A client of this host's own frontends is translated, too, if it has got another port.
+	frontends = append(frontends, n.current.Load().frontendAddrs()...)
 	ended, err := n.host.Datapath.Abort(frontends, spare)
 	if err != nil && n.loggedErrors.IsNew(err.Error(), time.Now()) {
 		n.cfg.Logger.Warn("cannot reset the connections that this host serves for its peers: their clients may wait for half a minute", "err", err)
@@ -260,66 +372,93 @@ func (n *router) endFlows(ctx context.Context, request flowsync.EndRequest, spar
 	return ended
 }
 
-// takeLeave is the last work of a router that can still forward packets and respond to its peers.
+// takeLeave is step 5 of a stop: the last work of a router that can still forward packets and respond to its peers.
+// Every router that ends in an orderly way comes here, also after Close or the failure of a part.
 func (n *router) takeLeave(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, shutdownCallTimeout)
 	defer cancel()
 	peers := listAlive(n.view.Load().cluster)
 	if !n.mustReset() {
+		// The open connections are left to the next router. This host and its peers only find out which have just
+		// ended, since those would keep the pinned state in the kernel for nothing.
 		n.flows.ReconcileBothWays(ctx, peers)
 		return
 	}
-	n.host.Datapath.ForgetEnded() // a client that got another port after the resets would hang
-	var lost []dpr.FlowKey
-	n.locked(func() { lost = n.flows.OpenFlowsOf(n.wiring.listNewlyGone(nil, nil)) })
-	if n.endFlows(ctx, flowsync.EndRequest{All: true}, datapath.SpareNone)+len(lost) > 0 {
+
+	// The entries of ended connections would give a new client another port. After the resets, that client would hang.
+	n.host.Datapath.ForgetEnded()
+	var servedByPeers []dpr.FlowKey
+	n.locked(func() {
+		allPeers := n.wiring.listNewlyGone(nil, nil) // Every peer that is not dead yet is about to be gone.
+		servedByPeers = n.flows.OpenFlowsOf(allPeers)
+	})
+	resetHere := n.endFlows(ctx, flowsync.EndRequest{All: true}, datapath.SpareNone)
+	if resetHere > 0 || len(servedByPeers) > 0 {
 		time.Sleep(resetTime)
 		n.host.Datapath.ForgetEnded()
 	}
 	n.flows.ReconcileBothWays(ctx, peers)
 
-	// A peer may have failed to reset its clients. Without peers, this host replies to their next packet with a reset.
-	n.locked(func() {
-		n.wiring.peers, n.wiring.isFinal = nil, true
-		n.publish(func(v *view) { v.cluster = new(cluster.Output) })
-		_ = n.wire(n.current.Load()) // the datapath is closed next in any case
-	})
-	if n.flows.Solicit(lost); len(lost) > 0 {
+	// A peer may have failed to reset its clients. So this host forgets its peers, and makes each of these clients send
+	// a packet. That packet is no longer forwarded, and this host replies to it with a reset.
+	n.locked(n.forgetPeers)
+	n.flows.Solicit(servedByPeers)
+	if len(servedByPeers) > 0 {
 		time.Sleep(resetTime)
 	}
 }
 
-// serveEnd ends the connections that this host serves for a peer whose router stops.
-func (n *router) serveEnd(_ context.Context, caller string, request flowsync.EndRequest) (_ struct{}, err error) {
+// forgetPeers takes all peers from the engine and the datapath, and tells the datapath that no router will adopt its
+// flows. The caller holds mu.
+func (n *router) forgetPeers() {
+	n.wiring.peers = nil
+	n.wiring.isFinal = true
+	n.publish(func(v *view) { v.cluster = new(cluster.Output) })
+	_ = n.wire(n.current.Load()) // The datapath is closed next in any case.
+}
+
+// serveEnd is the other side of endFlows. It ends the connections that this host serves for a peer whose router stops.
+func (n *router) serveEnd(_ context.Context, caller string, request flowsync.EndRequest) (struct{}, error) {
+	// The wiring has the peer without the addresses that it must not claim.
 	n.mu.Lock()
-	peer := n.wiring.peers[caller] // without the addresses that it must not claim
+	peer := n.wiring.peers[caller]
 	n.mu.Unlock()
 	if len(peer.Frontends) == 0 {
-		return
+		return struct{}{}, nil
 	}
-	n.servers.stop(caller)
-	_, err = n.host.Datapath.Abort(peer.Frontends, func(inner dpr.FlowKey, idle time.Duration) bool {
-		return !request.All && n.servers.spareBusy(inner, idle) || n.findEntryHost(inner) != caller
-	})
-	return
+	n.servers.stop(caller) // The servers that Node.Serve runs for the caller close their connections themselves.
+	spare := func(inner dpr.FlowKey, idle time.Duration) bool {
+		if !request.All && n.servers.spareBusy(inner, idle) {
+			return true
+		}
+		// A peer may end only the connections that it has redirected itself.
+		return n.findEntryHost(inner) != caller
+	}
+	_, err := n.host.Datapath.Abort(peer.Frontends, spare)
+	return struct{}{}, err
 }
 
 // findEntryHost returns the peer that has redirected a connection here, or "" for this host's own clients. A frontend
 // that several hosts claim has no known entry host, so that no peer can end the connections of another.
 func (n *router) findEntryHost(inner dpr.FlowKey) (id string) {
 	dialled := n.host.Datapath.OuterTuple(inner).Frontend.Addr()
-	if dialled == inner.Frontend.Addr() {
+	isOwnClient := dialled == inner.Frontend.Addr()
+	if isOwnClient {
 		return ""
 	}
 	peers := n.view.Load().cluster.Peers
 	for i := range peers {
-		switch p := &peers[i]; {
-		case p.State >= cluster.Dead && !p.HasStandby || !subnet.Covered(p.Frontends, dialled):
-		case id != "":
-			return ""
-		default:
-			id = p.ID
+		p := &peers[i]
+		// A dead peer keeps its claim while another host has taken over its addresses.
+		hasLostClaim := p.State >= cluster.Dead && !p.HasStandby
+		if hasLostClaim || !subnet.Covered(p.Frontends, dialled) {
+			continue
 		}
+		isSecondClaim := id != ""
+		if isSecondClaim {
+			return ""
+		}
+		id = p.ID
 	}
 	return id
 }
