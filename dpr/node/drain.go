@@ -16,6 +16,7 @@ type Drain uint32
 const (
 	// StopServing keeps new connections away from this host. Peers redirect none to it, and it redirects those
 	// of its own clients, except for Service.Direct. UDP flows that its server has never answered move within 5 s.
+	// With the policy policies.Stay, a draining host redirects nothing, and goes on serving the clients that dial it.
 	StopServing Drain = 1 << iota
 	// StopRedirecting makes this host redirect no new connections, so that fewer and fewer pass through it. Even
 	// together with StopServing it then serves the clients that dial it: remove its address from the DNS first.
