@@ -49,7 +49,8 @@ import (
 //
 // A QUIC server is the exception: only it can end its connections, and no peer could continue them. So call
 // [Node.Drain], shut the server down, close its socket, and call Shutdown last. While that socket is open, Shutdown
-// moves none of its flows, and waits until they have been silent for two seconds.
+// moves none of its flows, and waits until they have been silent for two seconds. It does not wait for them if the
+// host has no router, or if the next program is waiting for the router.
 //
 // Servers under [Node.Serve] close their connections themselves, here and on the peers. Of other servers, a connection
 // is ended once it is idle: its server has sent the last data, and both ends have been silent for two seconds since.
@@ -69,9 +70,7 @@ func (n *Node) Shutdown(ctx context.Context) error {
 	select {
 	case <-n.ended:
 	case <-ctx.Done():
-		if r, _ := n.running(); r != nil {
-			n.endQUIC(r)
-		}
+		n.endQUICAtDeadline()
 		return errors.Join(ctx.Err(), n.Close())
 	}
 
@@ -239,6 +238,18 @@ func (n *Node) endQUIC(r *router) {
 		if !r.monitor.IsListening(s.forChecks()) {
 			r.setClosed(s.Name, true)
 		}
+	}
+}
+
+// endQUICAtDeadline is endQUIC for Shutdown's goroutine. The lock keeps the node's own goroutine from closing the
+// namespace meanwhile. Whoever holds it may take long, and the deadline has passed, so the lock is not waited for.
+func (n *Node) endQUICAtDeadline() {
+	if !n.changing.TryLock() {
+		return
+	}
+	defer n.changing.Unlock()
+	if r, _ := n.running(); r != nil {
+		n.endQUIC(r)
 	}
 }
 
