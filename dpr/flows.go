@@ -22,7 +22,10 @@ type Flow struct {
 	Service string
 	// Peer is the name of the peer that serves the flow. It is empty for this host, and for a peer that is gone.
 	Peer string
-	// State says how far the flow has come, in a word such as "embryonic", "established", "closing" or "udp".
+	// Proto is the service's protocol.
+	Proto Proto
+	// State says how far the flow has come, in a word such as "embryonic", "established", "closing" or "udp". A
+	// connection is "unconfirmed" until its serving host has been asked about it. The words may change in any release.
 	State string
 }
 
@@ -31,7 +34,7 @@ type Flow struct {
 func (e *Engine) Flows() iter.Seq[Flow] {
 	return func(yield func(Flow) bool) {
 		for f := range e.Control().DescribeFlows(e.epoch) {
-			if !yield(Flow{FlowKey: f.FlowKey, Service: f.Service, Peer: f.Peer, State: f.State.String()}) {
+			if !yield(Flow{FlowKey: f.FlowKey, Service: f.Service, Peer: f.Peer, Proto: f.Proto, State: f.State.String()}) {
 				return
 			}
 		}
