@@ -58,7 +58,8 @@ func (n *Node) Listen(service string) (net.Listener, error) {
 // flows to the peers; the node notices that within a few hundredths of a second.
 //
 // A reply must leave from the port that its client has dialled, so a service with several ports needs a socket for
-// each: pass these to [Node.AdoptPacket].
+// each. ListenPacket fails for such a service: pass your own sockets to [Node.AdoptPacket]. The host then counts as
+// serving all of the ports while one socket is open, so open and close them together.
 func (n *Node) ListenPacket(service string) (net.PacketConn, error) {
 	s, err := n.findService(service, dpr.UDP)
 	if err != nil {

@@ -8,7 +8,8 @@
 //
 // Each host has a TCP/IP stack of its own, which is gVisor's. Its node is the real one: it reports its load, checks
 // its servers' health, redirects packets and shuts down as on Linux. What needs a kernel is missing: nodes probe no
-// paths, take over no addresses and adopt no sockets, and no connection survives its router.
+// paths, take over no addresses, and no connection survives its router. No client reaches a socket that is passed to
+// Adopt or AdoptPacket, so a UDP service can have only one port.
 // Redirected datagrams must fit into one packet of 1500 bytes.
 //
 // Sockets are no [*net.TCPConn]s or [*net.UDPConn]s, and their errors are gVisor's: [errors.Is] finds no errno or
