@@ -21,6 +21,9 @@ import (
 // host relays the flow's replies. The next try starts only if the peer stays silent, or if the client goes on repeating
 // its SYN although the reply was relayed. The opener watches some tries from their first SYN on, such as trials.
 //
+// An earlier connection on the same ports may answer a SYN. The client resets that connection and repeats its SYN, which
+// goes to the same peer once more. If it happens again, that peer counts as silent, since it gives no SYN-ACK.
+//
 // A host that is left although it may have a server is abandoned. Its reply to the first SYN may still be on its way
 // to the client, so the client's ACK has the last word. If that ACK is not for the current host's SYN-ACK, the flow
 // goes back to the first host that was abandoned, provided that a reply of that host can have bypassed the entry host.

@@ -32,11 +32,12 @@ import (
 //     Those that would survive are left alone, and awaited only for lingerTime. If there is a successor, neither this
 //     step nor step 2 waits for the servers.
 //  4. It closes its QUIC sockets (endQUIC), unless a successor takes over their flows.
-//  5. The router takes leave (takeLeave). If the host is leaving and connections would not survive (mustReset), the
+//  5. The router takes leave (takeLeave). If connections would not survive and no restart is expected (mustReset), the
 //     router resets those that are left, busy or not. Then it ends, and a successor can start its own.
 //  6. Shutdown waits for the accepted connections that are still open, and ends the idle ones. Then it closes the node.
 //
-// Close skips to step 5, and waits for no connection. When Shutdown's context is done, it takes step 4 and calls Close.
+// Close tells the node to leave, too, but skips to step 5, and waits for no connection.
+// When Shutdown's context is done, it takes step 4 and calls Close.
 
 // Shutdown leaves the cluster gracefully, and closes the node. The servers must keep running until it returns.
 // Like Close, it waits for running calls of the functions in Config, so these must not call it.

@@ -20,7 +20,7 @@ import (
 // all of this holds:
 //
 //  1. There is a baseline: a typical one of the other healthy servers, which does reply. CompareWith chooses it.
-//     An idle server is assumed to reply, but no connection counts as quick beside it.
+//     A server at which no connection ends is assumed to reply. If it is idle, no connection counts as quick beside it.
 //  2. Three quarters of the server's latest connections have failed alike. Either they got no reply (EjectedNoReplies),
 //     or they ended quickly, with replies of one length that is not the baseline's (EjectedTooQuick).
 //  3. These failures are recent. The more there are in a row, the longer they count.

@@ -54,7 +54,7 @@
  * A function comes before its callers, so start reading at ingress, from_engine or egress. Their verdicts:
  *
  *   TC_ACT_UNSPEC, pass()   The packet goes on its way, to the stack or to the wire. If classify passes a
- *                           packet for a service, serve_locally still gets it.
+ *                           packet in case 5, serve_locally still gets it.
  *   TC_ACT_SHOT, drop()     The packet is dropped.
  *   bpf_redirect...()       The packet goes to another interface, or to a neighbour.
  *   bpf_tail_call()         The packet goes to the engine, and the call does not return. The lines after
