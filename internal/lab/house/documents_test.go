@@ -29,7 +29,7 @@ func TestEmbedding(t *testing.T) {
 	require.Equal(t, "package main\n"+program, blocks[0][1], "copy examples/webserver/main.go into README.md")
 }
 
-// Each example has one sentence in the README, and each public package one row.
+// Each example and each public package has one row in the README.
 func TestReadmeListsAll(t *testing.T) {
 	text, list := read(t, "README.md"), tracked(t)
 	entries := func(pattern string) (names []string) {
@@ -42,7 +42,8 @@ func TestReadmeListsAll(t *testing.T) {
 	examples := slices.DeleteFunc(slices.Clone(list), func(dir string) bool {
 		return !strings.HasPrefix(dir, "examples/") || strings.Count(dir, "/") > 1 // part of an example
 	})
-	require.Equal(t, examples, entries("(?m)^- `(examples/[a-z]+)`: [^.]+[^ ]*\\.$"), "- `examples/NAME`: one sentence.")
+	require.Equal(t, examples, entries("(?m)^\\| \\[`examples/[a-z]+`\\]\\((examples/[a-z]+)\\) \\| .+ \\| .+ \\|$"),
+		"| [`examples/NAME`](examples/NAME) | what it is | how to run it |")
 	packages := slices.DeleteFunc(list, func(dir string) bool {
 		return strings.HasPrefix(dir, "examples/") || strings.HasPrefix(dir, "internal/")
 	})
