@@ -36,7 +36,8 @@ import (
 //     never waits for a peer.
 //
 // In a large cluster something changes all the time. So rounds and rebuilds are paced: each is followed by a pause
-// that grows with the time that it took. Only a round that has changed the engine's peers rebuilds without a pause.
+// that grows with the time that it took. In the loop, only a round that has changed the engine's peers rebuilds without
+// a pause.
 
 const (
 	// joinPeriods is how many report periods a node listens before it takes part. Every peer reports in the

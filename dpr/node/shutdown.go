@@ -19,7 +19,8 @@ import (
 
 // A stop must leave no client hanging. A connection needs the router if it is redirected: a peer serves it for this
 // host, or this host translates it. Such connections survive the router if the BPF state is pinned, or if a successor
-// adopts them in user space (connectionsSurvive). A successor is the next program, which waits for the router.
+// adopts them in user space (connectionsSurvive). A successor is the next program, if it waits for the router and has a
+// server for one of the services.
 //
 // Shutdown only tells the node to leave, and waits. The node's own goroutine then takes steps 1 to 4 (drainRouter):
 //
@@ -37,7 +38,7 @@ import (
 //  6. Shutdown waits for the accepted connections that are still open, and ends the idle ones. Then it closes the node.
 //
 // Close tells the node to leave, too, but skips to step 5, and waits for no connection.
-// When Shutdown's context is done, it takes step 4 and calls Close.
+// When Shutdown's context is done, it takes step 4, unless the node is being changed just then, and calls Close.
 
 // Shutdown leaves the cluster gracefully, and closes the node. The servers must keep running until it returns.
 // Like Close, it waits for running calls of the functions in Config, so these must not call it.

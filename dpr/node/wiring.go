@@ -53,7 +53,7 @@ type wiring struct {
 }
 
 // apply makes all parts match a setup and a view. It costs little if nothing has changed. If the engine or the datapath
-// refuses new services, both keep the old ones. After any error, the next call tries again.
+// refuses new services, the old ones remain the applied ones. After any error, the next call tries again.
 func (w *wiring) apply(s *setup, v *view) error {
 	services := withTakeovers(s.endpoints(), v.cluster)
 	w.refused = nil
