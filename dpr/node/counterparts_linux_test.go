@@ -59,6 +59,30 @@ func (w *world) countByServer(t *testing.T, frontend netip.AddrPort) map[string]
 	return count
 }
 
+// Host b has no second address. What is dialled at a's second one goes only to c, which has one.
+func TestAddressesThatDoNotCorrespond(t *testing.T) {
+	t.Parallel()
+	eachFamily(t, func(t *testing.T, v6 bool) {
+		t.Parallel() // most of it is waiting
+		w := newWorld(t, v6, "a", "b", "c")
+		a, b, c := w.hosts["a"], w.hosts["b"], w.hosts["c"]
+		cfg := a.withSecond(t, "")
+		cfg.Services[0].Policy = new(policies.RoundRobin)
+		for h, cfg := range map[*host]node.Config{a: cfg, b: b.role("").config(), c: c.withSecond(t, "b")} {
+			h.serve(t, port)
+			h.open(t, cfg)
+		}
+		for _, entry := range []*host{a, c} {
+			servedBy(t, w.client, entry.at(port), "b")
+			entry.awaitWhy(t, "b", entry.second(), "no address that corresponds to "+entry.second().Addr().String())
+		}
+		redirected := servedBy(t, w.client, a.second(), "c")
+		require.Equal(t, c.second(), c.flowOf(t, redirected).Inner.Frontend)
+		require.NotContains(t, w.countByServer(t, a.second()), "b")
+		require.NotContains(t, w.countByServer(t, c.second()), "b", "even if the policy insists")
+	})
+}
+
 // flowOf returns what the host knows of a client's connection.
 func (h *host) flowOf(t *testing.T, c net.Conn) dpr.FlowInfo {
 	t.Helper()
