@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"strings"
 	"sync"
 	"text/tabwriter"
 
@@ -52,10 +51,19 @@ func caseName(c catalogue.Case) string {
 	return fmt.Sprintf("%d titles, a copy takes %g min", c.Titles, c.Copy)
 }
 
+// strategyWords explains the strategies, in lines that fit below their bars.
+var strategyWords = map[string]string{
+	"P1":   "on\ndemand",
+	"P2":   "hourly\nplan",
+	"P3":   "P1 and\nP2",
+	"P4":   "P3, early\ncopies",
+	"hash": "consistent\nhashing",
+	"plan": "carom's\nplacement",
+}
+
 // plotCatalogue plots the lost viewers as bars.
 func plotCatalogue(s *catalogue.Study, rows [][]catalogue.Result) error {
-	out := chart.Axes("viewers who were not served", "", "per cent", false, false)
-	out.Legend.Left = false
+	out := chart.Axes("Hosts that have room for only some titles", "strategy for copying titles", "viewers who were not served, %", false, false)
 	width := vg.Points(24 / float64(len(s.Cases)))
 	for k, c := range s.Cases {
 		var lost plotter.Values
@@ -69,8 +77,16 @@ func plotCatalogue(s *catalogue.Study, rows [][]catalogue.Result) error {
 		bars.Color, bars.LineStyle.Width = chart.Colours[k%len(chart.Colours)], 0
 		bars.Offset = width * vg.Length(float64(k)-float64(len(s.Cases)-1)/2)
 		out.Add(bars)
-		out.Legend.Add(strings.Replace(caseName(c), "a copy takes ", "", 1), bars)
+		out.Legend.Add(caseName(c), bars)
 	}
-	out.NominalX(s.Strategies...)
+	var names []string
+	for _, strategy := range s.Strategies {
+		names = append(names, strategy+"\n"+strategyWords[strategy])
+	}
+	out.NominalX(names...)
+	out.X.Tick.Label.Font.Size = vg.Points(8)
+	out.X.Min = -0.5
+	out.X.Max = float64(len(names)) - 0.5
+	chart.MakeRoomForLegend(out)
 	return chart.Save(s.Plot, []*plot.Plot{out})
 }

@@ -1,6 +1,7 @@
 // Command simulate simulates clusters and shows the results. The simulator, internal/lab/sim, runs
 // the real policies and load tables of this module on simulated hosts.
 //
+//	simulate
 //	simulate -hosts 100 -period 5 -policy least-connections
 //	simulate -hosts 10 -sweep "period=0.5 1 2 5 10" -sweep "policy=least-connections power-of-d" -x period -plot out.svg
 //	simulate examples/simulate/scenarios/changes.json
@@ -8,6 +9,8 @@
 //	simulate -check -only "figure 1[0-2]"
 //	simulate -scaling scaling.svg
 //	simulate examples/simulate/scenarios/placement.json
+//
+// Without arguments it compares a few policies.
 //
 // Each field of a scenario is a flag; internal/lab/sim's Scenario explains them. The unit of time is
 // the mean service time of a connection. A scenario file has a scenario, the fields to sweep, and
@@ -121,6 +124,9 @@ func (s *study) run(ctx context.Context, out, log io.Writer) error {
 	}
 	if err := s.writeTable(out, results); err != nil {
 		return err
+	}
+	if s.CSV != "-" {
+		explainColumns(out)
 	}
 	return s.writeFiles(results)
 }

@@ -6,6 +6,7 @@ import (
 	"encoding/csv"
 	"encoding/xml"
 	"image/png"
+	"io"
 	"os"
 	"path/filepath"
 	"reflect"
@@ -33,7 +34,8 @@ func TestSweepOfFlags(t *testing.T) {
 		"-sweep", "period=1 2 4", "-sweep", "policy=least-connections power-of-d:gain=3",
 		"-csv", file("a.csv"), "-x", "period", "-plot", file("a.png"))
 	require.Zero(t, status, log)
-	require.Equal(t, 7, strings.Count(out, "\n"), out)
+	table, _, _ := strings.Cut(out, "\n\n")
+	require.Len(t, strings.Split(table, "\n"), 7, out)
 
 	text, err := os.ReadFile(file("a.csv"))
 	require.NoError(t, err)
@@ -77,7 +79,42 @@ func TestTimePlot(t *testing.T) {
 	plot := filepath.Join(t.TempDir(), "t.svg")
 	status, _, log := simulate("-hosts", "3", "-length", "20", "-period", "1", "-plot", plot, "-y", "max")
 	require.Zero(t, status, log)
-	require.FileExists(t, plot)
+	text, err := os.ReadFile(plot)
+	require.NoError(t, err)
+	require.Contains(t, string(text), ">time, in lifetimes of a connection<")
+	require.Contains(t, string(text), ">connections at the fullest host<")
+}
+
+func TestPanelsAndCurvesHaveNames(t *testing.T) {
+	s := &study{Study: sim.Study{Sweep: []sim.Axis{{Field: "loss"}, {Field: "policy"}}}}
+	f := figure{Title: "Reports:", X: "at", Panels: "loss", Names: map[string]string{"loss=1": "all lost", "policy=rr": "in turn"}}
+	panels, err := f.panels(s, []sim.Result{
+		{Scenario: sim.Scenario{Loss: 1, Policy: "rr"}},
+		{Scenario: sim.Scenario{Loss: 0.5, Policy: "stay"}},
+	})
+	require.NoError(t, err)
+	require.Equal(t, []panel{
+		{title: "Reports: all lost", curves: []curve{{name: "in turn"}}},
+		{title: "Reports: loss 0.5", curves: []curve{{name: "stay"}}},
+	}, panels)
+}
+
+func TestNoArgumentsComparePolicies(t *testing.T) {
+	o, err := parseOptions(nil, io.Discard)
+	require.NoError(t, err)
+	o.studies[0].Conns = 100
+	var out strings.Builder
+	require.NoError(t, o.run(t.Context(), &out, io.Discard))
+	require.Regexp(t, `(?s)stay +\d.*least-connections +\d.*mean +mean response time, in lifetimes`, out.String())
+}
+
+// The fields whose limits follow from a wrong one are not blamed.
+func TestOneMistakeGetsOneError(t *testing.T) {
+	for _, field := range []string{"hosts", "length", "period", "load"} {
+		status, _, log := simulate("-"+field, "-3")
+		require.Equal(t, 2, status)
+		require.Regexp(t, `^simulate: sim: `+field+`: -3 is not from \d+ to \d+\n$`, log)
+	}
 }
 
 func TestLogarithmOfZero(t *testing.T) {

@@ -49,6 +49,10 @@ func parseOptions(args []string, log io.Writer) (*options, error) {
 	if err := checkPositive(fs, "seeds", "conns"); err != nil {
 		return nil, err
 	}
+	if len(args) == 0 {
+		o.studies = []study{firstStudy()}
+		return o, nil
+	}
 	if p.File != "" {
 		extra.Plots = []figure{*p}
 	}

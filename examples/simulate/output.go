@@ -15,29 +15,30 @@ import (
 
 // A column is a value of a run's result.
 type column struct {
-	name string
-	of   func(r *sim.Result) float64
+	name    string
+	meaning string // with the unit; it explains the table and labels an axis
+	of      func(r *sim.Result) float64
 }
 
 // columns are all columns. Those with a star are also in the printed table.
 var columns = []column{
-	{"*mean", func(r *sim.Result) float64 { return r.Mean }},
-	{"*p50", func(r *sim.Result) float64 { return r.P50 }},
-	{"*p99", func(r *sim.Result) float64 { return r.P99 }},
-	{"*p99.9", func(r *sim.Result) float64 { return r.P999 }},
-	{"wait_p99", func(r *sim.Result) float64 { return r.WaitP99 }},
-	{"*redirected", func(r *sim.Result) float64 { return r.Share }},
-	{"*imbalance", func(r *sim.Result) float64 { return r.Imbalance }},
-	{"*fullest", func(r *sim.Result) float64 { return r.Fullest }},
-	{"in_system", func(r *sim.Result) float64 { return r.InSystem }},
-	{"arrived", func(r *sim.Result) float64 { return float64(r.Arrived) }},
-	{"*finished", func(r *sim.Result) float64 { return float64(r.Finished) }},
-	{"*refused", func(r *sim.Result) float64 { return float64(r.Refused) }},
-	{"*lost", func(r *sim.Result) float64 { return float64(r.Lost) }},
-	{"*reports", func(r *sim.Result) float64 { return float64(r.Reports) }},
-	{"*bytes", func(r *sim.Result) float64 { return float64(r.ReportBytes) }},
-	{"report_rate", func(r *sim.Result) float64 { return r.ReportRate }},
-	{"notices", func(r *sim.Result) float64 { return r.Notices }},
+	{"*mean", "mean response time, in lifetimes", func(r *sim.Result) float64 { return r.Mean }},
+	{"*p50", "median response time, in lifetimes", func(r *sim.Result) float64 { return r.P50 }},
+	{"*p99", "99th percentile of response times, in lifetimes", func(r *sim.Result) float64 { return r.P99 }},
+	{"*p99.9", "99.9th percentile of response times, in lifetimes", func(r *sim.Result) float64 { return r.P999 }},
+	{"wait_p99", "99th percentile of waits, in lifetimes", func(r *sim.Result) float64 { return r.WaitP99 }},
+	{"*redirected", "share of connections that were redirected", func(r *sim.Result) float64 { return r.Share }},
+	{"*imbalance", "standard deviation of the hosts' connections", func(r *sim.Result) float64 { return r.Imbalance }},
+	{"*fullest", "connections at the fullest host, on average", func(r *sim.Result) float64 { return r.Fullest }},
+	{"in_system", "connections at all hosts, on average", func(r *sim.Result) float64 { return r.InSystem }},
+	{"arrived", "connections that arrived", func(r *sim.Result) float64 { return float64(r.Arrived) }},
+	{"*finished", "requests that were served", func(r *sim.Result) float64 { return float64(r.Finished) }},
+	{"*refused", "connections that found no room", func(r *sim.Result) float64 { return float64(r.Refused) }},
+	{"*lost", "connections whose host died", func(r *sim.Result) float64 { return float64(r.Lost) }},
+	{"*reports", "load reports that were sent", func(r *sim.Result) float64 { return float64(r.Reports) }},
+	{"*bytes", "bytes of all load reports", func(r *sim.Result) float64 { return float64(r.ReportBytes) }},
+	{"report_rate", "bytes of reports per host and lifetime", func(r *sim.Result) float64 { return r.ReportRate }},
+	{"notices", "load notices per connection", func(r *sim.Result) float64 { return r.Notices }},
 }
 
 // columnOf returns the column with this name.
@@ -83,6 +84,16 @@ func (s *study) writeTable(w io.Writer, results []sim.Result) error {
 		fmt.Fprintln(t, strings.Join(row, "\t")+"\t")
 	}
 	return t.Flush()
+}
+
+// explainColumns says what the columns of the printed table mean.
+func explainColumns(w io.Writer) {
+	fmt.Fprintln(w, "\nA lifetime is the mean time that a host needs to serve a connection.")
+	for _, c := range columns {
+		if name, show := strings.CutPrefix(c.name, "*"); show {
+			fmt.Fprintf(w, "  %-10s  %s\n", name, c.meaning)
+		}
+	}
 }
 
 // formatNumber formats a number with about three digits, and counts as integers.

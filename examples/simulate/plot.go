@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"math"
@@ -28,6 +29,8 @@ type figure struct {
 	X      string `json:"x"`
 	Y      string `json:"y,omitempty"`
 	Panels string `json:"panels,omitempty"`
+	// Names has words for swept values, by FIELD=VALUE, for the legend and the titles of panels.
+	Names map[string]string `json:"names,omitempty"`
 	// Log makes both axes logarithmic.
 	Log bool `json:"log,omitempty"`
 	// Top is the highest value to show; 0 means all.
@@ -85,7 +88,32 @@ func (f *figure) draw(s *study, results []sim.Result) error {
 		}
 		plots = append(plots, drawn)
 	}
+	shareScale(plots)
+	for _, p := range plots {
+		chart.MakeRoomForLegend(p)
+	}
 	return chart.Save(f.File, plots)
+}
+
+// shareScale gives all panels the same y axis, so that they can be compared by eye.
+func shareScale(plots []*plot.Plot) {
+	for _, p := range plots {
+		for _, other := range plots {
+			p.Y.Min = min(p.Y.Min, other.Y.Min)
+			p.Y.Max = max(p.Y.Max, other.Y.Max)
+		}
+	}
+}
+
+// nameOf returns the words for a value of a swept field.
+func (f *figure) nameOf(field, value string) string {
+	if name, ok := f.Names[field+"="+value]; ok {
+		return name
+	}
+	if field == "policy" {
+		return value
+	}
+	return field + " " + value
 }
 
 // panels sorts results into curves and panels.
@@ -97,11 +125,9 @@ func (f *figure) panels(s *study, results []sim.Result) (panels []panel, err err
 			switch value := r.Scenario.Get(a.Field); a.Field {
 			case f.X:
 			case f.Panels:
-				title = fmt.Sprintf("%s: %s %s", f.Title, value, a.Field)
-			case "policy":
-				name += " " + value
+				title = strings.TrimSpace(f.Title + " " + f.nameOf(a.Field, value))
 			default:
-				name += fmt.Sprintf(" %s %s", a.Field, value)
+				name += " " + f.nameOf(a.Field, value)
 			}
 		}
 		points, err := f.points(r)
@@ -161,11 +187,30 @@ func (f *figure) y() string {
 	return f.Y
 }
 
-func (f *figure) drawPanel(p panel) (*plot.Plot, error) {
-	out := chart.Axes(p.title, f.X, f.y(), f.Log, f.Log)
-	if f.X == "period" {
-		out.X.Label.Text = "report period / mean connection lifetime"
+// xLabels has the labels of the fields whose names do not explain them.
+var xLabels = map[string]string{
+	"at":     "time, in lifetimes of a connection",
+	"period": "time between reports, in lifetimes of a connection",
+	"load":   "load, as a share of the capacity",
+}
+
+// labelsOverTime has the labels of what can be plotted over time.
+var labelsOverTime = map[string]string{
+	"mean":      "mean connections at a host",
+	"deviation": "standard deviation of the hosts' connections",
+	"max":       "connections at the fullest host",
+}
+
+func (f *figure) yLabel() string {
+	if f.X == "at" {
+		return labelsOverTime[f.y()]
 	}
+	c, _ := columnOf(f.y()) // check has found it
+	return c.meaning
+}
+
+func (f *figure) drawPanel(p panel) (*plot.Plot, error) {
+	out := chart.Axes(p.title, cmp.Or(xLabels[f.X], f.X), f.yLabel(), f.Log, f.Log)
 	for i, c := range p.curves {
 		if f.Top > 0 {
 			c.points = clipAt(c.points, f.Top)

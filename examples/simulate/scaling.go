@@ -100,15 +100,17 @@ func printMeans(out io.Writer, means []scalingPoint) {
 	}
 }
 
+const fullestLabel = "connections at the fullest host"
+
 // plotMeans draws a panel over ln ln n / ln d for each space, and one over n for a single choice, for
 // which that term does not exist.
 func plotMeans(file string, means []scalingPoint) error {
 	var plots []*plot.Plot
 	for s, name := range spaceNames {
-		p := chart.Axes(name+": maximum load, n connections on n hosts", "ln ln n / ln d", "mean maximum load", false, false)
+		p := chart.Axes("n connections on n hosts on a "+name+", d choices each", "ln ln n / ln d, the growth in theory", fullestLabel, false, false)
 		p.Y.Min = 0
 		for d := 2; d <= maxChoices; d++ {
-			err := addMeans(p, fmt.Sprintf("d = %d", d), d-2, means, func(m scalingPoint) (x float64, ok bool) {
+			err := addMeans(p, fmt.Sprintf("%d choices", d), d-2, means, func(m scalingPoint) (x float64, ok bool) {
 				return m.x(), m.space == policies.Space(s) && m.d == d
 			})
 			if err != nil {
@@ -117,7 +119,8 @@ func plotMeans(file string, means []scalingPoint) error {
 		}
 		plots = append(plots, p)
 	}
-	p := chart.Axes("one choice", "n", "mean maximum load", true, false)
+	shareScale(plots)
+	p := chart.Axes("n connections on n hosts, one choice each", "hosts, n", fullestLabel, true, false)
 	p.Y.Min = 0
 	for s, name := range spaceNames {
 		err := addMeans(p, name, s, means, func(m scalingPoint) (x float64, ok bool) {
@@ -127,7 +130,11 @@ func plotMeans(file string, means []scalingPoint) error {
 			return err
 		}
 	}
-	return chart.Save(file, append(plots, p))
+	plots = append(plots, p)
+	for _, p := range plots {
+		chart.MakeRoomForLegend(p)
+	}
+	return chart.Save(file, plots)
 }
 
 func addMeans(p *plot.Plot, name string, colour int, means []scalingPoint, x func(scalingPoint) (float64, bool)) error {

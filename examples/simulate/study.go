@@ -19,6 +19,15 @@ type study struct {
 	Catalogue *catalogue.Study `json:"catalogue,omitempty"`
 }
 
+// firstStudy is what the program shows without arguments.
+func firstStudy() study {
+	return study{Study: sim.Study{
+		Title:    "Ten hosts at 90 % of their capacity, which clients dial evenly. The policy stay redirects nothing. See -help for more.",
+		Scenario: sim.Scenario{Hosts: 10, Load: 0.9, Period: 1},
+		Sweep:    []sim.Axis{{Field: "policy", Values: []string{"stay", "rr", "power-of-d", "least-connections"}}},
+	}}
+}
+
 // An assignment sets a field of the scenario, by its name in JSON.
 type assignment struct{ field, value string }
 

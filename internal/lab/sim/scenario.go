@@ -209,6 +209,11 @@ func (sc Scenario) Validate() error {
 		return fmt.Errorf("sim: load: %g is more than the hosts can serve, so that ever more connections wait: give a length at which it ends", sc.Load)
 	}
 	sc = sc.WithDefaults()
+	// Other fields have defaults or limits that follow from these two, and would be blamed for their faults.
+	err := errors.Join(checkRange("hosts", float64(sc.Hosts), 1, maxHosts), checkRange("length", sc.Length, 0, maxTime))
+	if err != nil {
+		return err
+	}
 	_, policy := sc.policy()
 	_, service := parseService(sc.Service)
 	_, entry := parseEntry(sc.Entry, sc.Hosts)
@@ -227,8 +232,8 @@ func (sc *Scenario) validateCluster() error {
 		}
 	}
 	return errors.Join(
-		checkRange("hosts", float64(sc.Hosts), 1, maxHosts), checkRange("routers", float64(sc.Routers), 0, maxHosts),
-		checkRange("length", sc.Length, 0, maxTime), checkRange("warm", sc.Warm, 0, sc.Length),
+		checkRange("routers", float64(sc.Routers), 0, maxHosts),
+		checkRange("warm", sc.Warm, 0, sc.Length),
 		checkRange("load", sc.Load, 0, 100),
 		checkRange("slots", float64(sc.Slots), 0, maxHosts), checkRange("limit", float64(sc.Limit), 0, maxHosts),
 		checkRange("failing", float64(sc.Failing), 0, float64(sc.Hosts)),
@@ -276,7 +281,7 @@ func checkRange(field string, x, lo, hi float64) error {
 	if x >= lo && x <= hi {
 		return nil
 	}
-	return fmt.Errorf("sim: %s: %g is not from %g to %g", field, x, lo, hi)
+	return fmt.Errorf("sim: %s: %g is not from %.10g to %.10g", field, x, lo, hi)
 }
 
 func checkOneOf(field, value string, words ...string) error {

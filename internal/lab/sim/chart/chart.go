@@ -28,7 +28,12 @@ func Axes(title, x, y string, logX, logY bool) *plot.Plot {
 	out.Title.Text, out.X.Label.Text, out.Y.Label.Text = title, x, y
 	out.Title.TextStyle.Font.Size = vg.Points(10)
 	out.Legend.Top, out.Legend.Left, out.Legend.TextStyle.Font.Size = true, true, vg.Points(8)
+	out.Legend.Padding = vg.Points(2)
+	out.X.Label.TextStyle.Font.Size = vg.Points(10)
+	out.Y.Label.TextStyle.Font.Size = vg.Points(10)
 	out.Add(plotter.NewGrid())
+	out.X.Tick.Marker = roundTicks{}
+	out.Y.Tick.Marker = roundTicks{}
 	if logX {
 		out.X.Scale, out.X.Tick.Marker = plot.LogScale{}, logTicks{}
 	}
@@ -36,6 +41,39 @@ func Axes(title, x, y string, logX, logY bool) *plot.Plot {
 		out.Y.Scale, out.Y.Tick.Marker = plot.LogScale{}, logTicks{}
 	}
 	return out
+}
+
+// MakeRoomForLegend extends the y axis, so that a legend of a few lines covers no data. Call it after adding the data.
+func MakeRoomForLegend(p *plot.Plot) {
+	const room = 0.33 // as a share of the data's height
+	if _, isLog := p.Y.Scale.(plot.LogScale); isLog {
+		p.Y.Max *= math.Pow(p.Y.Max/p.Y.Min, room)
+		return
+	}
+	p.Y.Max += room * (p.Y.Max - p.Y.Min)
+}
+
+// roundTicks marks the multiples of a round step, such as 0, 20, 40. The library's own choice may be 20, 80, 140.
+type roundTicks struct{}
+
+// Ticks implements plot.Ticker.
+func (roundTicks) Ticks(low, high float64) (ticks []plot.Tick) {
+	const mostSteps = 8
+	least := (high - low) / mostSteps
+	decade := math.Pow(10, math.Floor(math.Log10(least)))
+	step := 10 * decade
+	for _, factor := range []float64{5, 2, 1} {
+		if factor*decade >= least {
+			step = factor * decade
+		}
+	}
+	first := math.Ceil(low / step)
+	for i := range mostSteps + 1 {
+		if x := (first + float64(i)) * step; x <= high {
+			ticks = append(ticks, plot.Tick{Value: x, Label: strconv.FormatFloat(x, 'g', 6, 64)})
+		}
+	}
+	return ticks
 }
 
 // logTicks marks 1, 2 and 5 in each decade, or only the decades if there are many.
