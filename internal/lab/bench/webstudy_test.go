@@ -4,6 +4,7 @@ import (
 	"encoding/xml"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -70,6 +71,7 @@ func testEvaluation(t *testing.T, short bool) {
 	plot, err := os.ReadFile(filepath.Join(out, "evaluation.svg"))
 	require.NoError(t, err)
 	require.NoError(t, xml.Unmarshal(plot, new(struct{})))
+	require.Equal(t, 2*(3+1), strings.Count(string(plot), "stroke-dasharray"), "two panels dash three simulated curves and their legend")
 	require.Contains(t, string(text), "(evaluation.svg)")
 
 	require.NoError(t, newEvaluation(nil, short).write(out))
