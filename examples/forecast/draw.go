@@ -20,7 +20,7 @@ func (r *replay) lastDays() int { return len(r.means) - min(4*r.perDay, len(r.me
 
 // savePlot draws the last days into a file.
 func (r *replay) savePlot(file string) error {
-	p := chart.Axes("A web server's requests a minute, a day ahead", "days", "", false, false)
+	p := chart.Axes("A server's load, and its forecast from the day before", "days", r.unit, false, false)
 	var actual, expected, upper, lower plotter.XYs
 	for i := r.lastDays(); i < len(r.means); i++ {
 		x := float64(i-r.lastDays()) / float64(r.perDay)

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"encoding/json"
 	"os"
 	"path/filepath"
@@ -44,6 +45,17 @@ func TestOwnFile(t *testing.T) {
 	require.NoError(t, json.Unmarshal([]byte(out.String()), &r))
 	require.Positive(t, r.MAE.GP)
 	require.Greater(t, r.Inside.In95, 0.75)
+}
+
+// The line comes before the learning, which an ended context cuts short. JSON stays alone.
+func TestProgress(t *testing.T) {
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	var text, asJSON strings.Builder
+	require.ErrorIs(t, run(ctx, "", "", false, &text), context.Canceled)
+	require.Contains(t, text.String(), "learning from the first 28 of ")
+	require.ErrorIs(t, run(ctx, "", "", true, &asJSON), context.Canceled)
+	require.Empty(t, asJSON.String())
 }
 
 func TestBadFiles(t *testing.T) {

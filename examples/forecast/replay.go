@@ -21,6 +21,7 @@ const (
 // A replay goes through observations day by day.
 type replay struct {
 	seen      []observation
+	unit      string    // of the values, for the plot
 	start     time.Time // midnight before the first one
 	step      time.Duration
 	perDay    int
@@ -39,7 +40,7 @@ func newReplay(seen []observation) (*replay, error) {
 		return nil, err
 	}
 	r := &replay{
-		seen: seen, start: seen[0].at.Truncate(day), step: step, perDay: int(day / step),
+		seen: seen, unit: "load", start: seen[0].at.Truncate(day), step: step, perDay: int(day / step),
 		forecasts: map[int]forecast.Prediction{}, smoothed: map[int]float64{},
 	}
 	r.means = make([]float64, int(seen[len(seen)-1].at.Sub(r.start)/step)+1)
@@ -57,8 +58,8 @@ func newReplay(seen []observation) (*replay, error) {
 }
 
 // run forecasts each day after the first four weeks, or after the first half if there are fewer than
-// eight weeks. It trains the model once a week.
-func (r *replay) run(ctx context.Context) error {
+// eight weeks. It trains the model once a week, which takes seconds, and says so on progress.
+func (r *replay) run(ctx context.Context, progress io.Writer) error {
 	days, next := len(r.means)/r.perDay, 0
 	var m *forecast.Model
 	learned := 0
@@ -73,6 +74,7 @@ func (r *replay) run(ctx context.Context) error {
 			continue // the server's data is missing
 		}
 		if m == nil || today-learned >= 7 {
+			fmt.Fprintf(progress, "learning from the first %d of %d days\n", today, days)
 			var err error
 			if m, err = forecast.Learn(ctx, r.series); err != nil {
 				return err

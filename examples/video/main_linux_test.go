@@ -99,3 +99,9 @@ func TestRangeRequest(t *testing.T) {
 	require.Equal(t, http.StatusPartialContent, w.Code)
 	require.Equal(t, "234", w.Body.String())
 }
+
+func TestColumnsAreLabelled(t *testing.T) {
+	list := []state{{0: {Viewers: 12}}, {1: {Spare: true}}, {1: {Viewers: 3}}}
+	require.Equal(t, "film  1  2   film  1  2   film  1  2", tableHead(2))
+	require.Equal(t, "h1:  12  .   h2:   .  *   h3:   .  3", tableRow(list, 2))
+}
