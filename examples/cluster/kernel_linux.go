@@ -23,6 +23,7 @@ type kernelCluster struct {
 	o       options
 	servers []*launch.Child // by host: the built-in web server, or the nginx in front of it
 	clients []*launch.Child
+	pageDir string // where the first router shares its page
 }
 
 // newKernelCluster builds the cluster and waits until its hosts know each other.
@@ -67,7 +68,13 @@ func (c *kernelCluster) startProcesses() error {
 		}
 		c.servers = append(c.servers, server)
 	}
-	if err := c.StartRouters(func(i int) launch.Role { return c.o.router(i) }); err != nil {
+	if c.o.Page {
+		var err error
+		if c.pageDir, err = c.TempDir(); err != nil {
+			return err
+		}
+	}
+	if err := c.StartRouters(c.router); err != nil {
 		return err
 	}
 	for i := range c.o.clients() {
@@ -82,6 +89,14 @@ func (c *kernelCluster) startProcesses() error {
 		c.clients = append(c.clients, client)
 	}
 	return nil
+}
+
+func (c *kernelCluster) router(i int) launch.Role {
+	r := c.o.router(i)
+	if i == 0 {
+		r.PageDir = c.pageDir
+	}
+	return r
 }
 
 // startServer starts a host's web server.

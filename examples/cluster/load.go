@@ -26,19 +26,21 @@ type workload struct {
 	TimeUnit        time.Duration // the simulator's unit of time
 	Timeout         time.Duration // of a request
 	Requests        int           // of all clients
+	Endless         bool          // the requests are repeated for ever
 	Concurrency     int           // of this client; 0: requests start at the simulator's times
 	Client, Clients int
 	Targets         []netip.AddrPort
 }
 
-// arrivals returns the client's requests.
-func (w *workload) arrivals() (list []sim.Arrival, err error) {
+// arrivals returns the client's requests, and the time of the last request of any client.
+func (w *workload) arrivals() (list []sim.Arrival, last time.Duration, err error) {
 	all, err := w.Scenario.Arrivals()
 	if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
 	n := 0
 	for a := range all {
+		last = a.At
 		if n%w.Clients == w.Client {
 			list = append(list, a)
 		}
@@ -46,7 +48,7 @@ func (w *workload) arrivals() (list []sim.Arrival, err error) {
 			break
 		}
 	}
-	return list, nil
+	return list, last, nil
 }
 
 // A load sends requests, one connection each.
@@ -54,7 +56,8 @@ type load struct {
 	workload
 	dial     dialer
 	requests []sim.Arrival
-	resolver *resolver // finds the host for a request; nil: the simulator's choice
+	round    time.Duration // the simulator's time after which endless requests repeat
+	resolver *resolver     // finds the host for a request; nil: the simulator's choice
 
 	began   time.Time
 	next    atomic.Int64
@@ -73,8 +76,18 @@ type load struct {
 const requestTimeout = 30 * time.Second
 
 func newLoad(w workload, dial dialer, dns *resolver) (*load, error) {
-	requests, err := w.arrivals()
-	return &load{workload: w, dial: dial, requests: requests, resolver: dns, dialled: make([]atomic.Int64, len(w.Targets))}, err
+	requests, round, err := w.arrivals()
+	return &load{workload: w, dial: dial, requests: requests, round: round, resolver: dns, dialled: make([]atomic.Int64, len(w.Targets))}, err
+}
+
+// arrival returns the client's n-th request, if it has so many.
+func (l *load) arrival(n int) (a sim.Arrival, ok bool) {
+	if n >= len(l.requests) && !l.Endless {
+		return a, false
+	}
+	a = l.requests[n%len(l.requests)]
+	a.At += time.Duration(n/len(l.requests)) * l.round
+	return a, true
 }
 
 // run sends all requests. It returns when all have ended or ctx is done.
@@ -88,11 +101,15 @@ func (l *load) run(ctx context.Context) {
 		}
 		return
 	}
-	for i, r := range l.requests {
+	for n := 0; ; n++ {
+		r, ok := l.arrival(n)
+		if !ok {
+			return
+		}
 		due := l.began.Add(time.Duration(r.At.Seconds() * float64(l.TimeUnit)))
 		select {
 		case <-time.After(time.Until(due)):
-			wg.Go(func() { l.send(ctx, i, due) })
+			wg.Go(func() { l.send(ctx, r.Entry, due) })
 		case <-ctx.Done():
 			return
 		}
@@ -102,17 +119,17 @@ func (l *load) run(ctx context.Context) {
 // worker sends one request after the other.
 func (l *load) worker(ctx context.Context) {
 	for ctx.Err() == nil {
-		n := int(l.next.Add(1)) - 1
-		if n >= len(l.requests) {
+		r, ok := l.arrival(int(l.next.Add(1)) - 1)
+		if !ok {
 			return
 		}
-		l.send(ctx, n, time.Now())
+		l.send(ctx, r.Entry, time.Now())
 	}
 }
 
-// send sends request n, which was due at the given time.
-func (l *load) send(ctx context.Context, n int, due time.Time) {
-	target, err := l.requests[n].Entry, error(nil)
+// send sends a request that was due at the given time. It goes to the target, unless a resolver chooses another.
+func (l *load) send(ctx context.Context, target int, due time.Time) {
+	var err error
 	if l.resolver != nil {
 		target, err = l.resolver.nextHost(ctx, l.Targets)
 	}
@@ -126,7 +143,9 @@ func (l *load) send(ctx context.Context, n int, due time.Time) {
 func (l *load) record(took time.Duration, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.latencies = append(l.latencies, took)
+	if !l.Endless {
+		l.latencies = append(l.latencies, took)
+	}
 	l.elapsed = time.Since(l.began)
 	if err != nil {
 		l.failed.Add(1)
@@ -212,10 +231,14 @@ func newWebServer(serviceTime time.Duration, slots int) *webServer {
 	return w
 }
 
-func (w *webServer) ServeHTTP(rw http.ResponseWriter, _ *http.Request) {
+func (w *webServer) ServeHTTP(rw http.ResponseWriter, req *http.Request) {
 	if w.slots != nil {
-		w.slots <- struct{}{} // in the order of their arrival
-		defer func() { <-w.slots }()
+		select {
+		case w.slots <- struct{}{}: // in the order of their arrival
+			defer func() { <-w.slots }()
+		case <-req.Context().Done(): // under endless overload, the queue would otherwise grow for ever
+			return
+		}
 	}
 	time.Sleep(w.serviceTime)
 	w.served.Add(1)

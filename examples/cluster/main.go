@@ -10,6 +10,9 @@
 // one it uses. If routers cannot start in the kernel's network, it says why, and uses memory.
 // In the kernel's network, -datapath chooses between BPF and the router in user space.
 //
+// With -page there is one run, with carom, which lasts until it is interrupted. Meanwhile the program
+// serves the cluster's web page on a loopback address, and prints the link.
+//
 // Exit status: 0 if every request got its response from the address that was dialled, 1 if not or
 // if the cluster could not be built, 2 for invalid arguments.
 package main
@@ -20,6 +23,7 @@ import (
 	"flag"
 	"fmt"
 	"io"
+	"net"
 	"os"
 	"os/signal"
 	"syscall"
@@ -74,6 +78,8 @@ type cluster interface {
 	runLoad(ctx context.Context) error
 	// result returns the counts so far.
 	result() *result
+	// page returns the first host's page. It needs -page.
+	page() (page, error)
 	Close() error
 }
 
@@ -105,8 +111,15 @@ func warnIfBusy(out io.Writer, processors resource.Meter) {
 	}
 }
 
-// runAll does all runs in one kind of cluster.
+// runAll does all runs in one kind of cluster. With -page there is no result.
 func (s *screen) runAll(ctx context.Context, build builder, o *options) (last *result, err error) {
+	if o.Page {
+		ln, err := net.Listen("tcp", "127.0.0.1:0")
+		if err != nil {
+			return nil, err
+		}
+		return nil, showPage(ctx, s.w, build, o, ln)
+	}
 	runs := o.runs()
 	for i := range runs {
 		if last, err = s.runOnce(ctx, build, &runs[i], last, i == len(runs)-1); err != nil {

@@ -177,6 +177,8 @@ func (c *memoryCluster) runLoad(ctx context.Context) error {
 	}
 }
 
+func (c *memoryCluster) page() (page, error) { return pageOf(c.routers[0]), nil }
+
 func (c *memoryCluster) result() *result {
 	r := &result{Net: "memory"}
 	for i, n := range c.routers {

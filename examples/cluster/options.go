@@ -32,6 +32,7 @@ type options struct {
 	Gossip      string
 	DNS         bool
 	JSON        string
+	Page        bool
 	// link is each host's connection to the network in memory.
 	link dprtest.Link
 	// timeout is how long a client waits for a request.
@@ -52,6 +53,7 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	f.StringVar(&o.Entry, "entry", "resolvers", "which hosts the clients dial: resolvers (the addresses that a few large and many small DNS resolvers have cached), all (evenly), or one (as with a broken DNS cache)")
 	f.StringVar(&o.Policy, "policy", "least-connections", "the policy that chooses the serving host, from docs/POLICIES.md, such as least-connections or power-of-d:d=3; stay redirects nothing")
 	f.BoolVar(&o.Once, "once", false, "do only the run with carom")
+	f.BoolVar(&o.Page, "page", false, "keep the cluster running under load, and serve its web page on 127.0.0.1")
 	f.IntVar(&o.Requests, "requests", 2000, "number of HTTP requests in a run, one connection each")
 	f.Float64Var(&o.Load, "load", 0.85, "the request rate, as a share of the hosts' capacity")
 	f.IntVar(&o.Concurrency, "concurrency", 0, "keep this many requests open at all times, instead of -load")
@@ -103,6 +105,8 @@ func (o *options) validate() error {
 		return fmt.Errorf("-datapath %s needs the kernel's network: give -net kernel, or no -datapath", o.Datapath)
 	case !slices.Contains([]string{"broadcast", "memberlist"}, o.Gossip):
 		return fmt.Errorf("-gossip %q: give broadcast or memberlist", o.Gossip)
+	case o.Page && o.JSON != "":
+		return errors.New("-page runs until it is interrupted, and has no summary: give -page or -json")
 	case o.DNS && o.Entry == "one":
 		return errors.New("-entry one is for clients that do not use DNS: give -entry all, or no -dns")
 	case o.Server != "builtin" && o.Net == "memory":

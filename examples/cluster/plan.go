@@ -78,7 +78,7 @@ func (o *options) workload(i int) workload {
 	n := o.clients()
 	return workload{
 		Scenario: o.scenario(), TimeUnit: o.ServiceTime, Requests: o.Requests, Concurrency: share(o.Concurrency, n, i),
-		Timeout: o.timeout, Client: i, Clients: n, Targets: o.hostAddrs(servicePort, 0),
+		Timeout: o.timeout, Client: i, Clients: n, Targets: o.hostAddrs(servicePort, 0), Endless: o.Page,
 	}
 }
 

@@ -34,6 +34,13 @@ func (r *routerRole) Run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	if r.PageDir != "" {
+		server, err := pageOf(n).share(r.PageDir)
+		if err != nil {
+			return errors.Join(err, n.Close())
+		}
+		defer server.Close()
+	}
 	go launch.ReportEvery(ctx, reportEvery, func() routerCounts { return countsOf(n) })
 	go launch.ReadyWhen(ctx, reportEvery, func() bool { return summary.CountUp(n) == len(r.Peers) })
 	if !r.DNS {

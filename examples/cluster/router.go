@@ -30,6 +30,7 @@ type routerRole struct {
 	Gossip   bool // instead of broadcast
 	DNS      bool // also run a name server
 	LogLevel slog.Level
+	PageDir  string // where a router in a namespace shares its page; empty: nowhere
 }
 
 // router returns the settings of the i-th host's router.

@@ -110,7 +110,8 @@ func (s *screen) compare(a, b *result) {
 
 // nextSteps suggests further commands.
 const nextSteps = `
-Next, try -entry one (all clients dial h1), -policy rr (another policy), or -help (all flags).
+Next, try -page (watch the cluster in a browser), -entry one (all clients dial h1),
+-policy rr (another policy), or -help (all flags).
 `
 
 const (

@@ -40,6 +40,9 @@ func (in *Inspector) WebHandler(page, metrics http.Handler, names []string) http
 	return http.NewCrossOriginProtection().Handler(checkHostHeader(append([]string{"localhost", in.id}, names...), in.checkSecret(mux)))
 }
 
+// Secret returns what gives a request to WebHandler full access.
+func (in *Inspector) Secret() string { return in.secret }
+
 // checkHostHeader refuses requests for other hosts' names. Otherwise any site that an operator visits could point its own
 // name at this host, and read the page through the browser (DNS rebinding). Monitoring uses whichever names it
 // has, so its two paths are exempt.

@@ -1,0 +1,46 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+
+	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/dpr/node/admin"
+)
+
+// A page is a host's web page, which shows the whole cluster.
+type page struct {
+	handler http.Handler
+	secret  string // lets a visitor drain hosts
+}
+
+func pageOf(n *node.Node) page {
+	return page{handler: admin.Handler(n), secret: n.Control().Inspector().Secret()}
+}
+
+// showPage keeps a cluster under load, and serves its page on the listener, until ctx is done.
+func showPage(ctx context.Context, out io.Writer, build builder, o *options, ln net.Listener) (err error) {
+	defer ln.Close()
+	c, err := build(ctx, *o)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, c.Close()) }()
+	p, err := c.page()
+	if err != nil {
+		return err
+	}
+	server := &http.Server{Handler: p.handler}
+	defer server.Close()
+	go server.Serve(ln)
+	fmt.Fprintf(out, "\nThe cluster runs under load until you press Ctrl-C. Open its page in a browser:\n\n")
+	fmt.Fprintf(out, "    http://%s/#key=%s\n", ln.Addr(), p.secret)
+	if err := c.runLoad(ctx); !errors.Is(err, errInterrupted) {
+		return err
+	}
+	return nil
+}
