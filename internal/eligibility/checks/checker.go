@@ -24,6 +24,9 @@ type target struct {
 	health.Schedule
 	// FastInterval, if it is set, replaces Interval after a healthy server has failed a check, like HAProxy's fastinter.
 	FastInterval time.Duration
+	// AsksKernel says that the check does not involve the server. If it is slow, the router has stalled, so its result
+	// counts however late it comes.
+	AsksKernel bool
 }
 
 const (
@@ -142,6 +145,9 @@ func (c *checker) logResult(service string, err error) {
 
 // checkOnce makes one check, within its timeout.
 func (s *target) checkOnce(ctx context.Context) error {
+	if s.AsksKernel {
+		return s.Check(ctx)
+	}
 	ctx, cancel := context.WithTimeout(ctx, s.Timeout)
 	defer cancel()
 	err := s.Check(ctx)

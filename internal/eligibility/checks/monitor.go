@@ -162,6 +162,7 @@ func (m *Monitor) listTargets() (list []target) {
 		}
 		if target.Check == nil && m.canSeeListeners(s.Proto) {
 			target.Check = func(context.Context) error { return m.checkListening(&s.ServiceConfig) }
+			target.AsksKernel = true
 			if s.Proto == dpr.TCP && target.Fall <= 0 {
 				// A missing listener gets a second look after restartGrace.
 				target.Fall = 2

@@ -27,9 +27,12 @@ type kernel struct {
 	network.NopStack
 	port atomic.Uint32
 	err  error
+	// stall is how long the router gets no processor while it asks.
+	stall atomic.Int64
 }
 
 func (k *kernel) HasListener(_ dpr.Proto, _ netip.Addr, port uint16) (bool, error) {
+	time.Sleep(time.Duration(k.stall.Swap(0)))
 	return uint32(port) == k.port.Load(), k.err
 }
 
@@ -56,6 +59,30 @@ func TestOwnServerIsFoundOnAnyPort(t *testing.T) {
 		require.Empty(t, m.listTargets())
 		require.True(t, m.Health("web").Healthy, "it cannot be checked")
 		require.Equal(t, warns, logged.Len() > 0)
+	}
+}
+
+// One failed check moves the sessions of a UDP server. But a late answer of the kernel only shows that the router has
+// stalled.
+func TestStalledRouterDoesNotBlameItsServer(t *testing.T) {
+	for port, isListening := range map[uint32]bool{80: true, 0: false} {
+		synctest.Test(t, func(t *testing.T) {
+			s := web
+			s.Proto = dpr.UDP
+			m, k, _ := newTestMonitor(s)
+			k.port.Store(80)
+			go func() { _ = m.Run(t.Context()) }()
+			time.Sleep(2 * time.Second)
+
+			k.stall.Store(int64(3 * time.Second))
+			k.port.Store(port)
+			staysHealthy := true
+			for range 600 {
+				time.Sleep(10 * time.Millisecond)
+				staysHealthy = staysHealthy && m.Health("web").Healthy
+			}
+			require.Equal(t, isListening, staysHealthy)
+		})
 	}
 }
 
