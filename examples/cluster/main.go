@@ -11,7 +11,8 @@
 // In the kernel's network, -datapath chooses between BPF and the router in user space.
 //
 // With -page there is one run, with carom, which lasts until it is interrupted. Meanwhile the program
-// serves the cluster's web page on a loopback address, and prints the link.
+// serves the cluster's web page on a loopback address, and prints the link. Failed requests are not
+// reported then.
 //
 // Exit status: 0 if every request got its response from the address that was dialled, 1 if not or
 // if the cluster could not be built, 2 for invalid arguments.

@@ -110,7 +110,11 @@ func (r *clientRole) Run(ctx context.Context) error {
 		l.run(ctx)
 	}()
 	progress := func() *clientProgress { return l.progress(sources.countWrongSources()) }
-	launch.ReportEvery(running, reportEvery, progress)
+	if l.Endless { // nobody reads the reports, and each takes longer than the one before
+		<-running.Done()
+	} else {
+		launch.ReportEvery(running, reportEvery, progress)
+	}
 	last := progress()
 	last.Latencies = l.copyLatencies()
 	launch.Report(last)

@@ -203,7 +203,7 @@ func (sc *Scenario) viewFor() string {
 	return viewTables
 }
 
-// Validate returns an error that names each invalid field.
+// Validate returns an error that names an invalid field.
 func (sc Scenario) Validate() error {
 	if sc.Load > 1 && sc.Length == 0 && sc.Limit == 0 {
 		return fmt.Errorf("sim: load: %g is more than the hosts can serve, so that ever more connections wait: give a length at which it ends", sc.Load)
