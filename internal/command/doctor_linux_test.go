@@ -42,9 +42,7 @@ func TestDoctor(t *testing.T) {
 	require.EventuallyWithT(t, func(t *assert.CollectT) {
 		found := make(map[doctor.Finding]string)
 		for _, f := range a.doctor() {
-			text := f.Text
-			f.Text = ""
-			found[f] = text
+			found[doctor.Finding{Host: f.Host, Peer: f.Peer, What: f.What, Level: f.Level}] = f.Text
 		}
 		for f, cure := range map[doctor.Finding]string{
 			{Host: "a", Peer: "b", What: "reports", Level: "bad"}:            "open UDP port 6082",
