@@ -117,8 +117,9 @@ func (f *faultResult) countUDPSessions(clients []*udpClient) map[string][]string
 			f.UDPRedirected++
 		}
 		isLost := u.err != nil && !u.isLossExpected()
+		wasMoved := u.isCutOff && errors.Is(u.err, errRefused) // no limit excuses a session that gets no reply at all
 		switch {
-		case isLost && u.isCutOff, !isLost && u.strayed:
+		case isLost && wasMoved, !isLost && u.strayed:
 			f.UDPLimited++
 		case isLost:
 			f.UDPLost++

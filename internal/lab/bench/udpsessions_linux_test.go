@@ -68,7 +68,9 @@ func TestUDPLosses(t *testing.T) {
 	for name, c := range map[string]struct {
 		route     testRoute
 		firstDies bool
+		isCutOff  bool
 		lost      int // of one session of each pattern
+		limited   int
 	}{
 		"nothing happens":                     {route: during(0, 0, 0)},
 		"an outage":                           {route: during(s, testEventEnd, 0)},
@@ -78,6 +80,8 @@ func TestUDPLosses(t *testing.T) {
 		"flows move late in the event":        {route: during(50*s, 51*s, '2'), lost: 3},
 		"flows expire after 30 s":             {route: forgetsAfter(30 * s), lost: 4},
 		"flows expire after 50 s":             {route: forgetsAfter(50 * s), lost: 2},
+		"a cutoff moves the flows":            {route: during(s, never, '2'), isCutOff: true, limited: 5},
+		"no more replies after a cutoff":      {route: during(s, never, 0), isCutOff: true, lost: 5},
 		"the host dies":                       {route: during(s, never, 0), firstDies: true},
 		"the host dies, and flows move":       {route: during(s, never, '2'), firstDies: true},
 		"the host returns, and steals a flow": {route: during(s, 65*s, '2'), firstDies: true, lost: 5},
@@ -93,6 +97,7 @@ func TestUDPLosses(t *testing.T) {
 					require.NoError(t, u.open(t.Context()))
 					require.EqualValues(t, pattern.firstRequests, u.request.Number)
 					u.expectLoss(func(server byte, _ netip.Addr) bool { return c.firstDies && server == '1' })
+					u.expectCutoff(func(byte, netip.Addr) bool { return c.isCutOff })
 					u.start(t.Context(), schedule)
 					clients = append(clients, u)
 				}
@@ -102,7 +107,7 @@ func TestUDPLosses(t *testing.T) {
 				finishUDPSessions(clients, schedule, progressLimit)
 				var f faultResult
 				losses := f.countUDPSessions(clients)
-				require.Equal(t, faultResult{UDPSessions: 5, UDPRedirected: 2, UDPLost: c.lost}, f, losses)
+				require.Equal(t, faultResult{UDPSessions: 5, UDPRedirected: 2, UDPLost: c.lost, UDPLimited: c.limited}, f, losses)
 			})
 		})
 	}
