@@ -106,7 +106,8 @@ func (n *router) serveSync(ctx context.Context, _ string, request syncRequest) (
 	if err == nil {
 		response.Flows, err = n.flows.Serve(ctx, request.Frontends, request.Held)
 	}
-	out, now := n.view.Load().cluster, time.Now()
+	out := n.view.Load().cluster
+	now := time.Now()
 	response.Records = out.SyncRecords(now)
 	response.Heard = out.Heard(limitRecords(request.Records), now)
 	return response, err

@@ -52,7 +52,7 @@ import (
 // A QUIC server is the exception: only it can end its connections, and no peer could continue them. So call
 // [Node.Drain], shut the server down, close its socket, and call Shutdown last. While that socket is open, Shutdown
 // moves none of its flows, and waits until they have been silent for two seconds. It does not wait for them if the
-// host has no router, or if the next program is waiting for the router.
+// host has no router, or if the next program is waiting for the router and has a server for one of the services.
 //
 // Servers under [Node.Serve] close their connections themselves, here and on the peers. Of other servers, a connection
 // is ended once it is idle: its server has sent the last data, and both ends have been silent for two seconds since.

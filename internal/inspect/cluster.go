@@ -210,7 +210,8 @@ func viewAddresses(members []reports.Member, hosts []Host) []Address {
 			case status.Unreachable, status.Dead:
 				at.By, at.Why = "", fmt.Sprintf("%s is %s", m.ID, hosts[i].State)
 			case "down":
-				at.Since, at.Why = time.Time{}, "its router is silent; if the host is on, it serves the clients that dial it"
+				at.Since = time.Time{}
+				at.Why = "its router is silent; if the host is on, it serves the clients that dial it"
 			}
 			for _, other := range hosts {
 				if takeover := other.Takeovers[m.ID]; slices.Contains(takeover.Addrs, a) {

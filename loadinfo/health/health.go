@@ -99,7 +99,7 @@ type Schedule struct {
 	// A server that has just become unhealthy is checked more often until it passes once, unless its checks time out:
 	// at first every 10 ms, and then after an eighth of its outage. Slow checks get a tenth of the time on average.
 	Interval time.Duration
-	// Timeout limits each check; 0 means half the interval.
+	// Timeout limits each check; 0 means half the interval. A node's default check only asks the kernel, and has no limit.
 	Timeout time.Duration
 	// Fall is how many checks in a row must fail before the service is unhealthy, Rise how
 	// many must succeed before it is healthy again; 0 means 3 and 2. The very first check

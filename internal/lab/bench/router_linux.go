@@ -91,7 +91,8 @@ func (r *routerRole) config() (node.Config, error) {
 	}
 	cfg.Pin, cfg.NoPin = r.Pin, r.Pin == ""
 	if r.ClockOffset != 0 {
-		cfg.Peers, cfg.Transport = nil, reports.Opener(r.newSkewedTransport)
+		cfg.Peers = nil
+		cfg.Transport = reports.Opener(r.newSkewedTransport)
 	}
 	if r.Gossip {
 		cfg.Transport = gossip.New(gossip.Config{})

@@ -96,7 +96,7 @@ type Table struct {
 	services    map[ServiceID]trackedService // this host's, and those that Snapshot was lately called for
 	self        localHost
 	subscribers []subscriber
-	delay       time.Duration // see SetDelay
+	delay       time.Duration // how much later than its period a relayed report may come
 
 	ignored map[netip.Addr]IgnoredHost
 }
