@@ -53,7 +53,7 @@ func (n *router) performRequest(ctx context.Context, r cluster.Request, host *re
 		var response syncResponse
 		response, e.OK = n.syncWith(ctx, host, r.Addrs, held)
 		e.Records = limitRecords(response.Records)
-		e.Heard = response.Heard[:min(len(response.Heard), maxPeers)]
+		e.Hears = response.Hears
 		if e.OK {
 			n.templates.Fetch(ctx, targetOf(host), r.Addrs)
 		}

@@ -95,8 +95,8 @@ type syncRequest struct {
 type syncResponse struct {
 	Flows   []flowsync.Group `json:"flows"`
 	Records []cluster.Record `json:"records"`
-	// Heard lists the hosts of the request's records that the responder still hears.
-	Heard []string `json:"heard,omitempty"`
+	// Hears says whether the responder still hears the hosts of the request's records, as far as it can tell.
+	Hears map[string]bool `json:"hears,omitempty"`
 }
 
 func (n *router) serveSync(ctx context.Context, _ string, request syncRequest) (response syncResponse, err error) {
@@ -109,6 +109,6 @@ func (n *router) serveSync(ctx context.Context, _ string, request syncRequest) (
 	out := n.view.Load().cluster
 	now := time.Now()
 	response.Records = out.SyncRecords(now)
-	response.Heard = out.Heard(limitRecords(request.Records), now)
+	response.Hears = out.Hears(limitRecords(request.Records), now)
 	return response, err
 }

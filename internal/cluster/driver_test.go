@@ -335,7 +335,7 @@ func (w *world) sync(h *host, r *router, peer *host, q *cluster.Request) {
 	now := w.timeAt(w.now)
 	e.OK, e.Records = true, peer.router.out.SyncRecords(now)
 	if records := r.out.SyncRecords(now); len(records) > 0 {
-		e.Heard = peer.router.out.Heard(records, now)
+		e.Hears = peer.router.out.Hears(records, now)
 		peer.router.post(cluster.Event{Request: cluster.Request{Kind: cluster.PeerRecords, Peer: h.id}, Records: records})
 	}
 	h.kernel.known |= w.flowsAt(q.Addrs) & peer.served &^ w.handshaking

@@ -63,10 +63,13 @@ func (o *Output) SyncRecords(now time.Time) (list []Record) {
 	return list
 }
 
-// Heard returns the IDs of the hosts that this one hears, out of those that a peer has sent records of in a [Sync]. It
-// must have a later report than the peer, and a recent one, although one may have been lost. So a host that lags, and has
-// only just read the last report of a dead host, names none.
-func (o *Output) Heard(records []Record, now time.Time) (ids []string) {
+// Hears says by ID whether this host hears the hosts that a peer has sent records of in a [Sync]. It must have a later
+// report than the peer, and a recent one, although one may have been lost. So a host that lags, and has only just read
+// the last report of a dead host, does not hear that host.
+//
+// A host of which this router has no report is left out. The router may be new, and yet have to verify that host.
+func (o *Output) Hears(records []Record, now time.Time) map[string]bool {
+	hears := make(map[string]bool)
 	for i := range records {
 		r := &records[i]
 		p := o.Peer(r.ID)
@@ -75,11 +78,9 @@ func (o *Output) Heard(records []Record, now time.Time) (ids []string) {
 		}
 		hasLaterReport := !r.includes(p.Member)
 		isRecent := now.Sub(p.LastReport) <= 2*p.lateAfter
-		if hasLaterReport && isRecent {
-			ids = append(ids, p.ID)
-		}
+		hears[p.ID] = hasLaterReport && isRecent
 	}
-	return ids
+	return hears
 }
 
 // includes reports whether the record was made from a host's report, or from a later one.

@@ -70,9 +70,9 @@ type Event struct {
 	FreeAddrs []netip.Addr
 	// Records are those of Sync, PeerRecords and Inherit.
 	Records []Record
-	// Heard lists for Sync the hosts that the peer hears, although this host's records say that they are late; see
-	// [Output.Heard].
-	Heard []string
+	// Hears says for Sync whether the peer hears the hosts that are late according to this host's records. It lacks those
+	// of which the peer cannot tell; see [Output.Hears].
+	Hears map[string]bool
 }
 
 // A call is the state of the requests of one kind to one host.

@@ -219,7 +219,7 @@ func (f *fleet) perform(h *fleetHost, request cluster.Request) {
 		if e.OK {
 			records := h.out.SyncRecords(f.now)
 			e.Records = peer.out.SyncRecords(f.now)
-			e.Heard = peer.out.Heard(records, f.now)
+			e.Hears = peer.out.Hears(records, f.now)
 			if len(records) > 0 {
 				peer.post(0, cluster.Event{Request: cluster.Request{Kind: cluster.PeerRecords}, Records: records})
 			}

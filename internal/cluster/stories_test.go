@@ -191,17 +191,50 @@ func TestNoTakeoverWhileAPeerHearsTheOwner(t *testing.T) {
 	}
 }
 
+// The new router responds to the heir before it has heard the owner. After a short restart, the heir does not even know
+// yet that the router is new.
 func TestWitnessMayRestartItsRouter(t *testing.T) {
+	for name, tt := range map[string]struct {
+		pause  time.Duration
+		pinned bool
+	}{
+		"at once":                      {pinned: true},
+		"after a pause":                {pause: 4 * time.Second, pinned: true},
+		"at once, without state":       {},
+		"after a pause, without state": {pause: 4 * time.Second},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newStory(t, 3, func(w *world) { w.hosts[2].pinned = tt.pinned })
+			owner := s.hosts[0]
+			witness := s.hosts[2]
+			owner.cut = only(1)
+			s.runFor(10 * time.Second)
+			s.stopRouter(witness)
+			s.runFor(tt.pause)
+			owner.dropsOutbound = true
+			s.startRouter(witness)
+			s.runFor(3 * time.Second)
+			owner.dropsOutbound = false
+			s.runFor(20 * time.Second)
+			require.Zero(t, s.counts[takeovers])
+			owner.cut = 0
+		})
+	}
+}
+
+// The owner dies while the witness restarts, so the new router has nothing to say about it.
+func TestWordOfARestartedWitnessExpires(t *testing.T) {
 	s := newStory(t, 3)
+	owner := s.hosts[0]
 	witness := s.hosts[2]
-	s.hosts[0].cut = only(1)
+	witness.noTakeover = true
+	owner.cut = only(1)
 	s.runFor(10 * time.Second)
 	s.stopRouter(witness)
-	s.runFor(5 * time.Second)
+	s.powerOff(owner)
 	s.startRouter(witness)
-	s.runFor(10 * time.Second)
-	require.Zero(t, s.counts[takeovers])
-	s.hosts[0].cut = 0
+	require.Less(t, s.timeUntil(time.Minute, s.isTaken(owner)), s.duration(s.gracePeriod)+2*time.Second)
+	owner.cut = 0
 }
 
 // The owner comes back, but the switch isolates it from its standby.

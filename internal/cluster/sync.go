@@ -181,7 +181,7 @@ func (m *Machine) handleSync(p *peer, e *Event) {
 		s.failingSince = time.Time{}
 		s.failed = false
 		m.mergeRecords(e)
-		m.noteWitness(p, e.Heard)
+		m.noteWitness(p, e)
 	case s.failingSince.IsZero():
 		s.failingSince = e.Sent
 	case m.since(s.failingSince) > m.cfg.GracePeriod:

@@ -48,7 +48,8 @@ type takeover struct {
 	Takeover
 	electionStart time.Time    // the last time at which no standby had to act
 	previous      [2]time.Time // when the last two announced takeovers began, the older one first
-	witness       *peer        // it heard the owner at the last sync with it; nil if no peer did
+	witness       *peer        // it has said that it hears the owner, and has not denied that since; nil if no peer has
+	witnessedAt   time.Time    // when the sync was sent in which it last said so
 }
 
 const (
@@ -135,13 +136,16 @@ func (m *Machine) mayTakeOver(owner *peer) bool {
 	return isGone && !expired && m.isAbleHeir(&m.self, owner.Member)
 }
 
-// noteWitness records which late hosts a peer has heard, according to a sync.
-func (m *Machine) noteWitness(p *peer, heard []string) {
+// noteWitness records which late hosts a peer has heard, according to a sync. A witness that cannot tell, since its
+// router is new, does not take back its word.
+func (m *Machine) noteWitness(p *peer, e *Event) {
 	for _, owner := range m.peers {
 		t := &owner.takeover
-		if slices.Contains(heard, owner.ID) {
+		hears, canTell := e.Hears[owner.ID]
+		if hears {
 			t.witness = p
-		} else if t.witness == p {
+			t.witnessedAt = e.Sent
+		} else if canTell && t.witness == p {
 			t.witness = nil
 		}
 	}
@@ -154,14 +158,13 @@ func (m *Machine) askWitness(owner *peer) {
 	if t.witness == nil {
 		return
 	}
-	lastAsked := t.witness.sync.lastRecords
 	isWanted := owner.isMissing() && m.isAbleHeir(&m.self, owner.Member)
-	isWitnessGone := t.witness.state >= Unreachable || m.since(lastAsked) > m.cfg.GracePeriod
+	isWitnessGone := t.witness.state >= Unreachable || m.since(t.witnessedAt) > m.cfg.GracePeriod
 	if !isWanted || isWitnessGone {
 		t.witness = nil
 		return
 	}
-	due := lastAsked.Add(m.periods(settlePeriods))
+	due := t.witness.sync.lastRecords.Add(m.periods(settlePeriods))
 	m.wakeAt(due)
 	if t.witness.state == Alive && !m.now.Before(due) {
 		m.request(t.witness, Sync, nil)
