@@ -62,6 +62,7 @@ type Keeper struct {
 	state        atomic.Pointer[State]
 	persistent   chan struct{} // signalled while a service is persistent
 	restored     atomic.Bool   // the file was read
+	fetches      atomic.Int32  // how many are under way
 	loggedErrors once.Filter
 
 	// Only the goroutine of Run uses the rest.
@@ -89,7 +90,8 @@ func (k *Keeper) Observe(s State) {
 
 // IsUnsynced reports whether peers or the file may have templates that the engine has yet to get.
 func (k *Keeper) IsUnsynced() bool {
-	return k.state.Load().isSyncing() || k.file != "" && !k.restored.Load()
+	awaitsFile := k.file != "" && !k.restored.Load()
+	return k.state.Load().isSyncing() || k.fetches.Load() > 0 || awaitsFile
 }
 
 // Run renews, expires and copies templates until ctx is done. It sleeps while no service is persistent.

@@ -1,6 +1,7 @@
 package persist
 
 import (
+	"context"
 	"net/netip"
 	"slices"
 	"testing"
@@ -14,6 +15,8 @@ import (
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
 	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/rpc"
+	"github.com/carom-dpr/carom/internal/util/panics"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -48,6 +51,56 @@ func TestPeerBindsOnlyItsOwnClients(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, []templateGroup{group("192.0.2.2", 5)}, copies)
 	})
+}
+
+// A takeover is announced only after Fetch has returned.
+func TestSlowFetchGoesOnInTheBackground(t *testing.T) {
+	const roundTrip = 10 * time.Millisecond
+	for name, tt := range map[string]struct {
+		stalls    int // how many calls get no response
+		wait      time.Duration
+		templates int // in the end
+	}{
+		"the peer responds":     {wait: roundTrip, templates: 1},
+		"the first call stalls": {stalls: 1, wait: maxFetchWait, templates: 1},
+		"all calls stall":       {stalls: 9, wait: maxFetchWait},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				addrs := []netip.Addr{netip.MustParseAddr("192.0.2.1")}
+				engine, err := dpr.New(dpr.Config{Services: []dpr.Service{{Name: "web", Proto: dpr.TCP, Port: 80, Addrs: addrs}}})
+				require.NoError(t, err)
+				defer engine.Close()
+				constraints := &choice.Constraints{Persistence: time.Minute}
+				require.NoError(t, engine.Control().SetSnapshot("web", policies.Stay{}, new(lb.Snapshot), constraints, time.Now()))
+				calls := 0
+				call := func(ctx context.Context, _ rpc.Target, _ string, _, response any) error {
+					calls++
+					if calls <= tt.stalls {
+						<-ctx.Done()
+						return ctx.Err()
+					}
+					time.Sleep(roundTrip)
+					bound := choice.Template{Service: "web", Client: netip.MustParseAddr("203.0.113.1"), Frontend: addrs[0]}
+					*response.(*[]templateGroup) = groupTemplates([]choice.Template{bound}, 0)
+					return nil
+				}
+				k := New(engine, nil, call, "", nil)
+				k.Observe(State{Cluster: new(cluster.Output), Persistence: map[string]time.Duration{"web": time.Minute}})
+
+				var background panics.Group
+				defer background.Wait()
+				began := time.Now()
+				k.Fetch(t.Context(), &background, rpc.Target{ID: "b"}, addrs)
+				require.Equal(t, tt.wait, time.Since(began))
+				require.Equal(t, tt.stalls > 0, k.IsUnsynced(), "what is bound meanwhile must give way to the peer's templates")
+
+				background.Wait()
+				require.False(t, k.IsUnsynced())
+				require.Len(t, slices.Collect(k.engine.Templates(time.Now())), tt.templates)
+			})
+		})
+	}
 }
 
 func TestOnlyAServerThatWorksGetsCopies(t *testing.T) {

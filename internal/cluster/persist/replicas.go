@@ -34,6 +34,8 @@ const (
 	// callTimeout is how long a peer may take to store copies, and fetchTimeout how long it may take to list them.
 	callTimeout  = 5 * time.Second
 	fetchTimeout = 2 * time.Second
+	// maxFetchWait is how long a sync waits for templates. All clients of a dead host wait for its standby's syncs.
+	maxFetchWait = 250 * time.Millisecond
 )
 
 // HandleCalls makes the Keeper respond to those of its peers.
@@ -42,16 +44,24 @@ func (k *Keeper) HandleCalls(mux *http.ServeMux) {
 	rpc.Handle(mux, pathListTemplates, k.listTemplates)
 }
 
-// Fetch gets a peer's templates for some frontends. It tries twice, since the peer may not be synced with again. If
-// that fails, no packets wait for it: open connections bind their clients anyway.
-func (k *Keeper) Fetch(ctx context.Context, peer rpc.Target, addrs []netip.Addr) {
+// Fetch gets a peer's templates for some frontends. It returns after maxFetchWait at the latest, and then goes on in the
+// background. It tries twice, since the peer may not be synced with again. If that fails, open connections bind their
+// clients anyway.
+func (k *Keeper) Fetch(ctx context.Context, background *panics.Group, peer rpc.Target, addrs []netip.Addr) {
 	if len(addrs) == 0 || len(k.state.Load().Persistence) == 0 {
 		return
 	}
 	peer.Lane = rpc.ClientLane
-	if k.fetchOnce(ctx, peer, addrs) != nil {
-		_ = k.fetchOnce(ctx, peer, addrs)
-	}
+	waiting, endWait := context.WithTimeout(ctx, maxFetchWait)
+	k.fetches.Add(1)
+	background.Go(ctx, func() {
+		defer endWait()
+		defer k.fetches.Add(-1)
+		if k.fetchOnce(ctx, peer, addrs) != nil {
+			_ = k.fetchOnce(ctx, peer, addrs)
+		}
+	})
+	<-waiting.Done()
 }
 
 func (k *Keeper) fetchOnce(ctx context.Context, peer rpc.Target, addrs []netip.Addr) error {
