@@ -18,6 +18,7 @@ import (
 
 	"github.com/carom-dpr/carom/dpr/gue"
 	"github.com/carom-dpr/carom/dpr/node"
+	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/lab/skip"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/rpc"
@@ -63,6 +64,59 @@ func TestCountsPerHost(t *testing.T) {
 			})
 		})
 	}
+}
+
+// Besides the heirs, only those hosts ping a late peer at once whose clients wait for the verdict.
+func TestWhoPingsALatePeerAtOnce(t *testing.T) {
+	const (
+		hosts = 5
+		heirs = 3
+		all   = hosts - 1
+	)
+	for name, tt := range map[string]struct {
+		boundTo string // the host to which each host has bound a client; empty without persistence
+		backup  []string
+		want    int
+	}{
+		"a plain service":                 {want: heirs},
+		"clients are bound to it":         {boundTo: "h1", want: all},
+		"clients are bound to another":    {boundTo: "h2", want: heirs},
+		"it is the last primary host":     {backup: []string{"h2", "h3", "h4", "h5"}, want: all},
+		"another primary host is serving": {backup: []string{"h3", "h4", "h5"}, want: heirs},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				f := newFleet(t, hosts, false)
+				defer f.close()
+				f.configure = func(s *node.Service) {
+					s.Backup = tt.backup
+					if tt.boundTo != "" {
+						s.Persistence = time.Hour
+					}
+				}
+				f.form()
+				for _, h := range f.hosts {
+					h.bindClient(tt.boundTo)
+					h.hasPinged.Store(false)
+				}
+				f.hosts[0].powerOff()
+				time.Sleep(3 * time.Second) // the other hosts ping after 4.5 s
+				pinging := slices.DeleteFunc(f.running(), func(h *fleetHost) bool { return !h.hasPinged.Load() })
+				require.Equal(t, tt.want, len(pinging))
+			})
+		})
+	}
+}
+
+// bindClient binds a client of this host to a serving host, if the service has persistence.
+func (h *fleetHost) bindClient(to string) {
+	h.router.Engine().Control().MergeTemplate(&choice.Template{
+		Service:  "web",
+		Client:   netip.MustParseAddr("203.0.113.1"),
+		Frontend: h.addr,
+		Host:     uint32(reports.HashHost(to)),
+	}, time.Now())
 }
 
 // fillTable takes one cluster through all changes in turn, since forming is the dearest of them.

@@ -47,6 +47,7 @@ type fleet struct {
 	hosts      []*fleetHost
 	usesGossip bool
 	log        *slog.Logger
+	configure  func(*node.Service) // changes the routers' service, unless it is nil
 
 	sockets   sync.Map    // of *fleetSocket, by address
 	listeners sync.Map    // of *dprtest.Listener, by address
@@ -105,6 +106,8 @@ type fleetHost struct {
 	addr  netip.Addr
 	isOff atomic.Bool
 
+	hasPinged atomic.Bool
+
 	router *node.Router // nil while none runs
 	stop   func()
 
@@ -138,6 +141,9 @@ func (h *fleetHost) config() node.Config {
 	}
 	for _, peer := range h.fleet.hosts {
 		cfg.Peers = append(cfg.Peers, peer.addr.String())
+	}
+	if h.fleet.configure != nil {
+		h.fleet.configure(&cfg.Services[0])
 	}
 	if h.fleet.usesGossip {
 		cfg.Peers = cfg.Peers[:fleetSeeds]
@@ -226,6 +232,7 @@ func (h *fleetHost) listen(port uint16) net.Listener {
 func (h *fleetHost) dialControl(ctx context.Context, to netip.AddrPort) (net.Conn, error) {
 	if isCalledBy((*rpc.Channel).Ping) {
 		h.count(&h.fleet.pings)
+		h.hasPinged.Store(true)
 	} else if httptrace.ContextClientTrace(ctx) == nil {
 		h.fleet.t.Errorf("%s makes a call whose context is not derived from its router's, so calls are no longer counted", h.id)
 	}

@@ -362,7 +362,7 @@ func (n *router) step(events []cluster.Event) *cluster.Output {
 		Yielded:    slices.Concat(n.host.Network.YieldedAddrs(), n.wiring.refused),
 		NoTakeover: n.noTakeover,
 		Wanted:     n.listWanted(members),
-		Awaited:    n.listAwaited(current.cluster),
+		Awaited:    n.listAwaited(current),
 	})
 	n.publish(func(v *view) { v.cluster = out })
 	n.inbox.isBusy.Store(len(out.Verifying) >= cluster.MaxVerifications)
@@ -390,21 +390,14 @@ func (n *router) listWanted(members []reports.Member) (wanted []cluster.Request)
 }
 
 // listAwaited returns the peers whose clients wait until the peer is back or unreachable. UDP flows stay with their
-// host until then. Bound clients, and those who would get a backup, wait once the peer's reports are stale.
-func (n *router) listAwaited(out *cluster.Output) (ids []string) {
+// host until then, and so may new flows; see findAwaited.
+func (n *router) listAwaited(v *view) (ids []string) {
 	services := n.current.Load().Services
-	for i := range out.Peers {
-		p := &out.Peers[i]
-		isStale := !p.Reporting || p.Member.State >= reports.Stale
-		waitsForPeer := func(s Service) bool {
-			if s.Proto == dpr.UDP && n.engine.Control().OpenFlows(p.ID, s.Name) > 0 {
-				return true
-			}
-			bindsOrHasBackup := s.Persistence > 0 || len(s.Backup) > 0
-			return isStale && bindsOrHasBackup
-		}
-		if slices.ContainsFunc(services, waitsForPeer) {
-			ids = append(ids, p.ID)
+	for i := range v.cluster.Peers {
+		id := v.cluster.Peers[i].ID
+		hasUDPFlows := func(s Service) bool { return s.Proto == dpr.UDP && n.engine.Control().OpenFlows(id, s.Name) > 0 }
+		if slices.Contains(v.awaited, id) || slices.ContainsFunc(services, hasUDPFlows) {
+			ids = append(ids, id)
 		}
 	}
 	return ids

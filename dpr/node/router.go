@@ -93,6 +93,7 @@ type view struct {
 	// The rest is what the last rebuild of the pickers has found.
 	exclusions    []checks.Exclusion       // which hosts get no new connections, and why
 	udpDrains     []udpDrain               // the hosts that must give up the UDP flows which they have never answered
+	awaited       []string                 // the hosts for which new flows would wait
 	servable      []string                 // the services whose new flows this host can serve
 	persistence   map[string]time.Duration // by persistent service, how long the engine keeps a client bound
 	hasUsablePeer bool                     // a peer may get new connections of some service

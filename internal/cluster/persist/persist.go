@@ -17,6 +17,7 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/cluster/frontends"
+	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/rpc"
@@ -60,9 +61,10 @@ type Keeper struct {
 	log    *slog.Logger
 
 	state        atomic.Pointer[State]
-	persistent   chan struct{} // signalled while a service is persistent
-	restored     atomic.Bool   // the file was read
-	fetches      atomic.Int32  // how many are under way
+	persistent   chan struct{}                   // signalled while a service is persistent
+	restored     atomic.Bool                     // the file was read
+	fetches      atomic.Int32                    // how many are under way
+	boundHosts   atomic.Pointer[map[uint32]bool] // the hashes of the hosts to which clients of this host are bound
 	loggedErrors once.Filter
 
 	// Only the goroutine of Run uses the rest.
@@ -92,6 +94,12 @@ func (k *Keeper) Observe(s State) {
 func (k *Keeper) IsUnsynced() bool {
 	awaitsFile := k.file != "" && !k.restored.Load()
 	return k.state.Load().isSyncing() || k.fetches.Load() > 0 || awaitsFile
+}
+
+// HasBoundClients reports whether clients of this host were bound to a host when the last copies were sent.
+func (k *Keeper) HasBoundClients(host choice.Candidate) bool {
+	hosts := k.boundHosts.Load()
+	return hosts != nil && (*hosts)[host.Hash]
 }
 
 // Run renews, expires and copies templates until ctx is done. It sleeps while no service is persistent.

@@ -88,7 +88,7 @@ func (k *Keeper) storeCopies(_ context.Context, from string, groups []templateGr
 }
 
 // sendCopies sends the replica peers the templates that were used since they last got some, and returns the
-// time that it took to find these.
+// time that it took to find these. Since it reads all templates, it also notes which hosts have bound clients.
 func (k *Keeper) sendCopies(ctx context.Context) (took time.Duration) {
 	began, s := time.Now(), k.state.Load()
 	if len(s.Persistence) == 0 {
@@ -102,12 +102,18 @@ func (k *Keeper) sendCopies(ctx context.Context) (took time.Duration) {
 		k.incarnations, k.sent = replicas.incarnations, make(map[string]time.Time)
 	}
 	due := make(map[*cluster.Peer][]choice.Template)
+	boundHosts := make(map[uint32]bool)
 	for t := range k.engine.Templates(began) {
+		if !subnet.Covered(addrs, t.Frontend) {
+			continue // it is a copy of a peer's template
+		}
+		boundHosts[t.Host] = true
 		used := began.Add(cadence.Period - t.Idle) // the time is taken a little before it is stored
-		if p := replicas.peerFor(&t); p != nil && used.After(k.sent[p.ID]) && subnet.Covered(addrs, t.Frontend) {
+		if p := replicas.peerFor(&t); p != nil && used.After(k.sent[p.ID]) {
 			due[p] = append(due[p], t)
 		}
 	}
+	k.boundHosts.Store(&boundHosts)
 	took = time.Since(began)
 	var sending panics.Group
 	reached := make(chan string, len(due))
