@@ -110,6 +110,7 @@ func (n *router) runLoop(ctx context.Context) (err error) {
 			err = fmt.Errorf("node: addresses of unreachable hosts: %w", err)
 		}
 	}()
+	defer n.templates.AwaitFetches()
 	defer l.calls.Wait()
 
 	majorChanges, cancelMajor := n.table.SubscribeMajor()

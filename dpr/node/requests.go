@@ -37,33 +37,33 @@ func (l *loop) startRequests() {
 }
 
 // performRequest makes a request, and returns its result. flows are those of QueryFlows, and held those of Sync.
-func (l *loop) performRequest(ctx context.Context, r cluster.Request, host *reports.Member, flows []dpr.FlowQuery, held flowsync.Keys) cluster.Event {
+func (n *router) performRequest(ctx context.Context, r cluster.Request, host *reports.Member, flows []dpr.FlowQuery, held flowsync.Keys) cluster.Event {
 	e := cluster.Event{Request: r}
 	switch r.Kind {
 	case cluster.Ping:
-		ctx, cancel := context.WithTimeout(ctx, l.cfg.Period/2)
+		ctx, cancel := context.WithTimeout(ctx, n.cfg.Period/2)
 		defer cancel()
-		e.OK, e.Refused = l.channel.Ping(ctx, r.Node)
+		e.OK, e.Refused = n.channel.Ping(ctx, r.Node)
 	case cluster.PingGateway:
-		e.OK = !l.host.Network.IsIsolated(ctx)
+		e.OK = !n.host.Network.IsIsolated(ctx)
 	case cluster.ProbeAddrs:
 		host.Frontends = r.Addrs
-		e.FreeAddrs, e.OK = l.standby.ProbeAddrs(ctx, l.view.Load().own, *host)
+		e.FreeAddrs, e.OK = n.standby.ProbeAddrs(ctx, n.view.Load().own, *host)
 	case cluster.Sync:
 		var response syncResponse
-		response, e.OK = l.syncWith(ctx, host, r.Addrs, held)
+		response, e.OK = n.syncWith(ctx, host, r.Addrs, held)
 		e.Records = limitRecords(response.Records)
 		e.Hears = response.Hears
 		if e.OK {
-			l.templates.Fetch(ctx, &l.calls, targetOf(host), r.Addrs)
+			n.templates.Fetch(ctx, targetOf(host), r.Addrs)
 		}
 	case cluster.QueryFlows:
-		_, e.OK = l.flows.Query(ctx, targetOf(host), flows)
+		_, e.OK = n.flows.Query(ctx, targetOf(host), flows)
 	case cluster.FetchHoldings:
-		e.OK = l.caller.fetchHoldings(ctx, targetOf(host))
+		e.OK = n.caller.fetchHoldings(ctx, targetOf(host))
 	case cluster.Verify:
-		_, keepsFailing := l.view.Load().cluster.Unverified[host.ID]
-		e.OK, e.Refused, e.Pinned = l.caller.confirm(ctx, targetOf(host), r.Report.Incarnation, keepsFailing)
+		_, keepsFailing := n.view.Load().cluster.Unverified[host.ID]
+		e.OK, e.Refused, e.Pinned = n.caller.confirm(ctx, targetOf(host), r.Report.Incarnation, keepsFailing)
 	}
 	return e
 }

@@ -23,6 +23,7 @@ import (
 	"github.com/carom-dpr/carom/internal/rpc"
 	"github.com/carom-dpr/carom/internal/util/cadence"
 	"github.com/carom-dpr/carom/internal/util/once"
+	"github.com/carom-dpr/carom/internal/util/panics"
 )
 
 const (
@@ -63,6 +64,7 @@ type Keeper struct {
 	state        atomic.Pointer[State]
 	persistent   chan struct{}                   // signalled while a service is persistent
 	restored     atomic.Bool                     // the file was read
+	background   panics.Group                    // the goroutines of Fetch
 	fetches      atomic.Int32                    // how many are under way
 	boundHosts   atomic.Pointer[map[uint32]bool] // the hashes of the hosts to which clients of this host are bound
 	loggedErrors once.Filter

@@ -16,7 +16,6 @@ import (
 	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/rpc"
-	"github.com/carom-dpr/carom/internal/util/panics"
 	"github.com/carom-dpr/carom/lb"
 	"github.com/carom-dpr/carom/lb/policies"
 )
@@ -88,14 +87,13 @@ func TestSlowFetchGoesOnInTheBackground(t *testing.T) {
 				k := New(engine, nil, call, "", nil)
 				k.Observe(State{Cluster: new(cluster.Output), Persistence: map[string]time.Duration{"web": time.Minute}})
 
-				var background panics.Group
-				defer background.Wait()
+				defer k.AwaitFetches()
 				began := time.Now()
-				k.Fetch(t.Context(), &background, rpc.Target{ID: "b"}, addrs)
+				k.Fetch(t.Context(), rpc.Target{ID: "b"}, addrs)
 				require.Equal(t, tt.wait, time.Since(began))
 				require.Equal(t, tt.stalls > 0, k.IsUnsynced(), "what is bound meanwhile must give way to the peer's templates")
 
-				background.Wait()
+				k.AwaitFetches()
 				require.False(t, k.IsUnsynced())
 				require.Len(t, slices.Collect(k.engine.Templates(time.Now())), tt.templates)
 			})

@@ -47,14 +47,14 @@ func (k *Keeper) HandleCalls(mux *http.ServeMux) {
 // Fetch gets a peer's templates for some frontends. It returns after maxFetchWait at the latest, and then goes on in the
 // background. It tries twice, since the peer may not be synced with again. If that fails, open connections bind their
 // clients anyway.
-func (k *Keeper) Fetch(ctx context.Context, background *panics.Group, peer rpc.Target, addrs []netip.Addr) {
+func (k *Keeper) Fetch(ctx context.Context, peer rpc.Target, addrs []netip.Addr) {
 	if len(addrs) == 0 || len(k.state.Load().Persistence) == 0 {
 		return
 	}
 	peer.Lane = rpc.ClientLane
 	waiting, endWait := context.WithTimeout(ctx, maxFetchWait)
 	k.fetches.Add(1)
-	background.Go(ctx, func() {
+	k.background.Go(ctx, func() {
 		defer endWait()
 		defer k.fetches.Add(-1)
 		if k.fetchOnce(ctx, peer, addrs) != nil {
@@ -63,6 +63,9 @@ func (k *Keeper) Fetch(ctx context.Context, background *panics.Group, peer rpc.T
 	})
 	<-waiting.Done()
 }
+
+// AwaitFetches waits until the fetches in the background have ended. No call of Fetch may be under way.
+func (k *Keeper) AwaitFetches() { k.background.Wait() }
 
 func (k *Keeper) fetchOnce(ctx context.Context, peer rpc.Target, addrs []netip.Addr) error {
 	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
