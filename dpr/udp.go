@@ -13,12 +13,8 @@ import (
 // BPF must count datagrams without the engine, so nat_track_datagram repeats what countDatagram does. The histories of
 // the BPF datapath's tests run against both.
 
-// Resolvers use their ports again. So once a UDP flow has had a reply, a request after queryPause starts the count of its
-// datagrams anew. It ends a session only after sessionPause, which is longer than the keepalives for NATs take.
-const (
-	queryPause   = 2 * time.Second
-	sessionPause = 30 * time.Second
-)
+// sessionPause takes the place of flowstate.QueryPause for a session. It is longer than the keepalives for NATs take.
+const sessionPause = 30 * time.Second
 
 // trackDatagram records another datagram of a known flow: a request, or a reply that a peer has sent through the tunnel.
 func (t tracker) trackDatagram(shard *flowtable.Shard, entry *flowtable.Entry) {
@@ -37,7 +33,7 @@ func (t tracker) countDatagram(entry *flowtable.Entry, kind udpField) {
 	t.sampleDatagram(entry, kind == udpReplies)
 	flow := udpFlow{entry}
 	v := t.engine.view.Load() // the flow may be newer than the batch
-	pause := queryPause
+	pause := flowstate.QueryPause
 	if entry.Flags()&flagCounted != 0 {
 		pause = sessionPause
 	}

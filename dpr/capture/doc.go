@@ -13,8 +13,9 @@
 // so there only the time counts. What a killed program leaves then changes no packet; the next [Open] replaces it, and
 // "carom remove" removes it.
 //
-// The rules remember 65,536 UDP flows of each IP version. During a stall, this host's own server may get the datagrams
-// of further flows. A UDP flow that begins during a stall stays here, except for its fragmented datagrams.
+// The rules remember 65,536 UDP sessions of each IP version, and as many flows that have not had three datagrams in quick
+// succession. During a stall, this host's own server may get the datagrams of further flows. A UDP flow that begins
+// during a stall stays here, except for its fragmented datagrams.
 //
 // Unlike with dpr/node, the connections that this host serves for its own clients pass the engine, too.
 package capture

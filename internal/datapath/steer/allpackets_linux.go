@@ -18,17 +18,19 @@ import (
 // The serving host's kernel sends its segments untranslated, and the client resets those. Both kinds are held back.
 //
 // A UDP server would take a redirected flow for a new one. So the rules note which flows have arrived at this host's
-// addresses, and which the engine has delivered. A flow that is in both sets is served here, and one that is in neither
+// addresses, and which the engine has delivered. A flow that is in both lists is served here, and one that is in neither
 // is new. One that has only arrived was redirected to a peer, and one that was only delivered comes from a peer.
 //
-// What the kernel begins during a stall must stay with it afterwards, so such flows are kept in the set bypassed.
+// What the kernel begins during a stall must stay with it afterwards, so such flows are noted as bypassed.
 
 const (
-	setArrived   = "udp_arrived"
-	setDelivered = "udp_delivered"
-	// setAttached is filled if a copy has just found the TUN, which goes when its program ends.
-	setAttached = "attached"
+	listArrived   flowList = "udp_arrived"
+	listDelivered flowList = "udp_delivered"
+	listBypassed  flowList = "udp_bypassed"
 )
+
+// setAttached is filled if a copy has just found the TUN, which goes when its program ends.
+const setAttached = "attached"
 
 const (
 	// maxPause takes the place of aliveTimeout. After this time the peers give up a silent host.
@@ -47,13 +49,8 @@ var pause = slices.Concat(stale, alive, jump("pause"))
 // that it adds to.
 func (r *ruleset) writeAllPackets(t *table) {
 	t.addSet(setAttached, nftables.TypeEtherType, dynamicSet, sizeAttr(64))
-	t.addSet(setArrived, t.tupleType(), dynamicSet, sizeAttr(maxServed))
-	t.addSet(setDelivered, t.tupleType(), dynamicSet, sizeAttr(maxServed))
-	for _, set := range []string{setArrived, setDelivered, setBypassed} {
-		t.addChain(noteChain(set))
-		t.addRule(noteChain(set), t.laterFragment(), leaveChain)
-		t.addRule(noteChain(set), in(t.tuple(false), set), t.tuple(false), keepInSet(set, r.UDPTimeouts.Flow), leaveChain)
-		t.addRule(noteChain(set), t.tuple(false), keepInSet(set, r.UDPTimeouts.New)) // or queries would crowd out the sessions
+	for _, list := range []flowList{listArrived, listDelivered, listBypassed} {
+		t.addFlowList(list, t.tuple(false), min(maxNoted, r.maxFlows), r.UDPTimeouts)
 	}
 	for _, chain := range []string{"pause", "own_udp", "engines_udp"} {
 		t.addChain(chain)
@@ -67,9 +64,6 @@ func (r *ruleset) writeAllPackets(t *table) {
 	t.addRule("copies", stale, toTUN, heartbeatKey, keepInSet(setAttached, attachedTimeout))
 	t.addRuleFor("copies", t.src, addrsOf(r.Services, dpr.TCP), drop) // the engine would pass on the kernel's reset
 }
-
-// noteChain names the chain that adds a datagram's flow to a set.
-func noteChain(set string) string { return "note_" + set }
 
 // writeAllOwn adds the rules for packets to this host's addresses.
 func (r *ruleset) writeAllOwn(t *table) {
@@ -93,12 +87,14 @@ func (r *ruleset) writeAllOwn(t *table) {
 	t.addRule("own_tcp", isNot(tcpFlags(header.RST), 0), pause) // the engine will know whose it is
 	t.addRule("own_tcp", tryCapture)
 
-	t.addRule("own_udp", in(flow, setBypassed), jump(noteChain(setBypassed)))
-	t.addRule("own_udp", in(flow, setBypassed), accept)
-	t.addRule("own_udp", goTo("engines_udp"))
-	t.addRule("engines_udp", fresh, jump(noteChain(setArrived)))
-	t.addRule("engines_udp", stale, notIn(flow, setArrived), jump(noteChain(setBypassed)))
-	t.addRule("engines_udp", stale, in(flow, setArrived), notIn(flow, setDelivered), pause)
+	t.addRule("own_udp", listBypassed.lacks(flow), goTo("engines_udp"))
+	t.addRule("own_udp", listBypassed.note())
+	t.addRule("own_udp", accept)
+	t.addRule("engines_udp", fresh, listArrived.note())
+	t.addRule("engines_udp", stale, listArrived.lacks(flow), listBypassed.note())
+	for _, arrived := range listArrived.sets() {
+		t.addRule("engines_udp", stale, in(flow, arrived), listDelivered.lacks(flow), pause)
+	}
 	t.addRule("engines_udp", tryCapture)
 }
 
@@ -107,7 +103,7 @@ func (r *ruleset) writeAllEgress(t *table) {
 	// The reset for a SYN has the flag ACK, and so has that of a server which aborts its connection.
 	knowsNoConnection := is(tcpFlags(header.RST|header.ACK), header.RST)
 	flow := t.tuple(true)
-	isTranslated := slices.Concat(in(flow, setDelivered), notIn(flow, setArrived), notIn(flow, setBypassed))
+	neverArrived := slices.Concat(listArrived.lacks(flow), listBypassed.lacks(flow))
 
 	t.addErrorRules("postrouting", "own_errors")
 	for _, s := range r.Services {
@@ -117,7 +113,10 @@ func (r *ruleset) writeAllEgress(t *table) {
 			t.addRuleFor("postrouting", t.src, s.Addrs, isFromService, knowsNoConnection, pause)
 		} else {
 			// A drop would be an error to the server's socket.
-			t.addRuleFor("postrouting", t.src, s.Addrs, isFromService, alive, isTranslated, setMark(markSteal))
+			for _, delivered := range listDelivered.sets() {
+				isTranslated := slices.Concat(in(flow, delivered), neverArrived)
+				t.addRuleFor("postrouting", t.src, s.Addrs, isFromService, alive, isTranslated, setMark(markSteal))
+			}
 		}
 		t.addRuleFor("own_errors", t.src, s.Addrs, ports(header.ICMPLen+t.headerLen+2, s.Port, s.PortEnd), fresh, setMark(markSteal))
 	}

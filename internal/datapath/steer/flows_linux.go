@@ -170,10 +170,12 @@ func (d *Device) Answered() (flows []dpr.FlowKey, _ error) {
 	for _, f := range families {
 		state, err := f.inspectTable(d.nft)
 		if state == stamped {
-			err = f.listElements(d.nft, setServed, func(key, _ []byte) {
-				t := f.parseTuple(key)
-				flows = append(flows, dpr.FlowKey{Client: t.Src, Frontend: t.Dst})
-			})
+			for _, set := range listServed.sets() {
+				err = errors.Join(err, f.listElements(d.nft, set, func(key, _ []byte) {
+					t := f.parseTuple(key)
+					flows = append(flows, dpr.FlowKey{Client: t.Src, Frontend: t.Dst})
+				}))
+			}
 		}
 		if err != nil {
 			return flows, fmt.Errorf("answered flows in table %s %s: %w", f.name, tableName, err)

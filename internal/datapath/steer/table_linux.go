@@ -17,7 +17,7 @@ const tableName = "carom"
 // versionStamp is in the user data of the sets that a router has made. Its first byte is a type that nft does not
 // know, and so does not save: tables that were loaded from a file are not mistaken for those of an earlier
 // process. Its last byte is the version of the named sets and the chains.
-var versionStamp = []byte{0xca, 1, 4}
+var versionStamp = []byte{0xca, 1, 5}
 
 // A family is what differs between IPv4 and IPv6.
 type family struct {

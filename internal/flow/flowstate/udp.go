@@ -9,6 +9,10 @@ import "time"
 // send two queries from one port, for A and AAAA.
 const SessionDatagrams = 3
 
+// QueryPause is the silence after which a request starts the count of an answered flow's datagrams anew. Resolvers use
+// their ports again.
+const QueryPause = 2 * time.Second
+
 // OfUDP returns the state of a UDP flow, given how many of its datagrams have passed the entry host.
 func OfUDP(datagrams int) State {
 	if datagrams > 1 {

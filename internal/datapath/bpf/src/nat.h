@@ -32,7 +32,7 @@ enum nat_flag {
 	NAT_SESSION = 1 << 13, /* UDP: it has had SESSION_DATAGRAMS in one direction, and counts as load */
 };
 
-/* See queryPause and sessionPause in dpr/udp.go. */
+/* See flowstate.QueryPause, and sessionPause in dpr/udp.go. */
 #define QUERY_PAUSE_TICKS 2
 #define SESSION_PAUSE_TICKS 29
 

@@ -1,0 +1,70 @@
+package steer
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+)
+
+// maxNoted limits each set of a flowList, which the kernel sweeps once a second.
+const maxNoted = 1 << 16
+
+// A flowList names the sets in which rules note UDP flows for as long as the engine would keep them.
+//
+// A resolver's two queries from one port are kept as long as a session, so a few hundred lookups in a second fill any
+// set. Sessions therefore have a set of their own. Further sets count the datagrams that make a flow a session. These
+// forget a flow after flowstate.QueryPause, so they have room for about 20,000 new flows in a second.
+type flowList string
+
+// shortFlows names the set of the flows that are no sessions.
+func (l flowList) shortFlows() string { return string(l) }
+
+func (l flowList) sessions() string { return string(l) + "_sessions" }
+
+// counted names the set of the flows that have just had at least n datagrams.
+func (l flowList) counted(n int) string { return fmt.Sprintf("%s_count%d", l, n) }
+
+// sets returns the sets that make up the list. Whoever reads them in this order misses no flow that becomes a session.
+func (l flowList) sets() []string { return []string{l.shortFlows(), l.sessions()} }
+
+func (l flowList) chain() string { return "note_" + string(l) }
+
+// note adds a datagram's flow to the list, or renews it.
+func (l flowList) note() match { return jump(l.chain()) }
+
+// lacks matches if the flow is not in the list.
+func (l flowList) lacks(flow match) (all match) {
+	for _, set := range l.sets() {
+		all = append(all, notIn(flow, set)...)
+	}
+	return all
+}
+
+// addFlowList makes a list with room for size sessions and as many short flows. flow loads the key of a datagram.
+func (t *table) addFlowList(l flowList, flow match, size int, timeouts flowstate.UDPTimeouts) {
+	const lastCount = flowstate.SessionDatagrams - 1
+	for _, set := range l.sets() {
+		t.addSet(set, t.tupleType(), dynamicSet, sizeAttr(size))
+	}
+	for n := 1; n <= lastCount; n++ {
+		t.addSet(l.counted(n), t.tupleType(), dynamicSet, sizeAttr(maxNoted))
+	}
+	chain := l.chain()
+	t.addChain(chain)
+	t.addRule(chain, t.laterFragment(), leaveChain)
+
+	// A rule ends where it finds a set full. So a session for which there is no room remains a short flow.
+	keepSession := slices.Concat(flow, keepInSet(l.sessions(), timeouts.Flow))
+	t.addRule(chain, in(flow, l.sessions()), keepSession, leaveChain)
+	t.addRule(chain, in(flow, l.counted(lastCount)), keepSession, flow, updateSet(dynsetDelete, l.shortFlows()), leaveChain)
+
+	for n := lastCount; n > 1; n-- { // downwards, so that a datagram counts once
+		t.addRule(chain, in(flow, l.counted(n-1)), flow, keepInSet(l.counted(n), flowstate.QueryPause))
+	}
+	t.addRule(chain, flow, keepInSet(l.counted(1), flowstate.QueryPause))
+
+	// These are the two states of flowstate.OfUDP.
+	t.addRule(chain, in(flow, l.shortFlows()), flow, keepInSet(l.shortFlows(), timeouts.Flow), leaveChain)
+	t.addRule(chain, flow, keepInSet(l.shortFlows(), timeouts.New))
+}

@@ -1,0 +1,83 @@
+package steer
+
+import (
+	"net/netip"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
+	"github.com/carom-dpr/carom/internal/lab"
+)
+
+// repeat sends a datagram several times at once, and waits until the rules have seen all.
+func (r *testbed) repeat(t *testing.T, from *lab.Host, src, dst netip.AddrPort, times int) {
+	require.NoError(t, from.Send(slices.Repeat([][]byte{r.udp(src, dst, 0)}, times)...))
+	r.send(t, from, r.udp(at(src.Addr(), 9), at(dst.Addr(), 9), 0))
+}
+
+func TestLookupsDoNotCrowdOutAnsweredSessions(t *testing.T) {
+	t.Parallel()
+	const maxFlows, lookups = 32, 12
+	r := newTestbed(t, Config{MaxFlows: maxFlows})
+	state := defaultState()
+	state.UDPTimeouts.New = 50 * time.Millisecond
+	require.NoError(t, r.Apply(state))
+	eachFamily(t, func(t *testing.T, a addrs) {
+		answer := func(port uint16, replies int) dpr.FlowKey {
+			flow := dpr.FlowKey{Client: at(a.client, port), Frontend: at(a.own, 53)}
+			r.repeat(t, r.server, flow.Frontend, flow.Client, replies)
+			return flow
+		}
+		single := answer(1000, 1)
+		var pairs []dpr.FlowKey
+		for i := range uint16(lookups) {
+			pairs = append(pairs, answer(2000+i, 2))
+		}
+		session := answer(3000, flowstate.SessionDatagrams)
+		time.Sleep(2 * state.UDPTimeouts.New)
+
+		answered, err := r.Answered()
+		require.NoError(t, err)
+		require.NotContains(t, answered, single)
+		require.Contains(t, answered, pairs[0], "the engine keeps a flow from its second datagram on")
+		require.NotContains(t, answered, pairs[lookups-1], "the lookups have used up their room")
+		require.Contains(t, answered, session)
+		require.LessOrEqual(t, len(answered), maxFlows/2)
+	})
+}
+
+// During a stall, the kernel must not get a session that was redirected, and afterwards it must keep one that it began.
+func TestLookupsDoNotCrowdOutSessionsOfABareEngine(t *testing.T) {
+	t.Parallel()
+	const room = 2
+	running := []string{setFresh, setAlive}
+	stalled := []string{setAlive}
+	for name, c := range map[string]struct {
+		before, after    []string
+		noted, forgotten receiver
+	}{
+		"redirected":       {before: running, after: stalled, noted: engine, forgotten: stack},
+		"begun in a stall": {before: stalled, after: running, noted: stack, forgotten: engine},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := newTestbed(t, Config{AllPackets: true, MaxFlows: room})
+			eachFamily(t, func(t *testing.T, a addrs) {
+				server := at(a.own, 53)
+				session := at(a.client, 3000)
+				r.setHeartbeats(t, c.before...)
+				for i := range uint16(room + 1) {
+					r.repeat(t, r.client, at(a.client, 2000+i), server, 2)
+				}
+				r.repeat(t, r.client, session, server, flowstate.SessionDatagrams)
+				r.setHeartbeats(t, c.after...)
+				r.expect(t, c.noted, r.client, r.udp(at(a.client, 2000), server, 0))
+				r.expect(t, c.forgotten, r.client, r.udp(at(a.client, 2000+room), server, 0))
+				r.expect(t, c.noted, r.client, r.udp(session, server, 0))
+			})
+		})
+	}
+}
