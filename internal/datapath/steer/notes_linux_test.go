@@ -81,3 +81,22 @@ func TestLookupsDoNotCrowdOutSessionsOfABareEngine(t *testing.T) {
 		})
 	}
 }
+
+func TestRepliesToDeliveredSessionsWaitInAStall(t *testing.T) {
+	t.Parallel()
+	r := newTestbed(t, Config{AllPackets: true})
+	eachFamily(t, func(t *testing.T, a addrs) {
+		server := at(a.own, 53)
+		session := at(a.client, 3000)
+		r.setHeartbeats(t, setFresh, setAlive)
+		for range flowstate.SessionDatagrams {
+			request := r.udp(session, server, 0)
+			_, err := r.Write(packets(request))
+			require.NoError(t, err)
+			require.Eventually(t, func() bool { return r.received(r.server, request) }, timeout, tick)
+		}
+		r.setHeartbeats(t, setAlive)
+		r.expect(t, engine, r.server, r.udp(server, session, 0))
+		r.expect(t, stack, r.server, r.udp(server, at(a.client, 3001), 0))
+	})
+}
