@@ -119,7 +119,7 @@ const (
 	udpReplies  udpField = 0x3 << 2
 	udpIDLen    udpField = 0x1f << 4    // the length of its QUIC IDs, or 0 if that is unknown
 	udpNewIDs   udpField = 0xff << 9    // how many QUIC IDs it has had recorded in this period
-	udpLastSent udpField = 0x7fff << 17 // the second of the client's last datagram, if this host serves it
+	udpLastSent udpField = 0x7fff << 17 // the time of the client's last datagram in lastSentUnits, if this host serves it
 )
 
 func (f udpFlow) get(field udpField) uint8 {
@@ -136,14 +136,20 @@ func (f udpFlow) store(field udpField, n uint32) {
 func (field udpField) shift() int    { return bits.TrailingZeros32(uint32(field)) }
 func (field udpField) limit() uint32 { return uint32(field) >> field.shift() }
 
-// recordRequest notes the time of a client's datagram. now is in the table's milliseconds.
-func (f udpFlow) recordRequest(now uint32) { f.store(udpLastSent, now/1000&udpLastSent.limit()) }
+// lastSentUnit is about a second, in milliseconds. It is a power of two, so that udpLastSent wraps when the table's
+// clock does.
+const lastSentUnit = 1024
 
-// clientIdle returns the time since recordRequest, to the second. It starts anew after nine hours.
+// recordRequest notes the time of a client's datagram. now is in the table's milliseconds.
+func (f udpFlow) recordRequest(now uint32) {
+	f.store(udpLastSent, now/lastSentUnit&udpLastSent.limit())
+}
+
+// clientIdle returns the time since recordRequest, to about a second. It starts anew after nine hours.
 func (f udpFlow) clientIdle(now uint32) time.Duration {
-	const ahead = 4 // seconds by which a batch's clock may be later than now
-	seconds := (now/1000 + ahead - f.Word>>udpLastSent.shift()) & udpLastSent.limit()
-	return time.Duration(max(int(seconds)-ahead, 0)) * time.Second
+	const ahead = 4 // units by which a batch's clock may be later than now
+	units := (now/lastSentUnit + ahead - f.Word>>udpLastSent.shift()) & udpLastSent.limit()
+	return time.Duration(max(int(units)-ahead, 0)) * lastSentUnit * time.Millisecond
 }
 
 // A UDP flow has no late packets, so that flag's bit says whether the server has replied.

@@ -2,6 +2,7 @@ package dpr_test
 
 import (
 	"net/netip"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -46,6 +47,18 @@ func TestAddFlowReplacesOnlyUnconfirmedFlowsOfOtherPeers(t *testing.T) {
 		require.True(t, b.AddFlow(&f, b.now))
 		require.Equal(t, tt.want, b.onlyFlow().Peer, tt)
 		require.Equal(t, tt.state, b.onlyFlow().State, tt)
+	}
+}
+
+func TestClientIdleSpansTheWrapOfTheClock(t *testing.T) {
+	const wrap = 1 << 32 * time.Millisecond
+	for _, start := range []time.Duration{time.Hour, wrap - 5*time.Second} {
+		b := newFixture(t, small)
+		sent := b.now.Add(start)
+		f := dpr.FlowRecord{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: client, Frontend: dns}, State: flowstate.UDPFlow}
+		require.True(t, b.AddFlow(&f, sent))
+		flows := slices.Collect(b.DescribeFlows(sent.Add(10 * time.Second)))
+		require.InDelta(t, 10, flows[0].ClientIdle.Seconds(), 1.1, start)
 	}
 }
 
