@@ -50,7 +50,7 @@ func TestNATTable(t *testing.T) {
 		}{
 			{"offered services", offeredServices}, {"changed counterpart", changedCounterpart}, {"counts", countsOfConnections},
 			{"forged packets", forgedPackets}, {"floods", floods}, {"conflicting socket", conflictingSocket}, {"full", fullTable},
-			{"sweep of connections", sweptConnections}, {"queries", queries},
+			{"sweep of connections", sweptConnections}, {"sweep after a restart", sweptAfterRestart}, {"queries", queries},
 			{"forgotten connections", forgottenConnections},
 		} {
 			k.setAge(0) // no entry ages, unless a part moves the clock
@@ -375,6 +375,22 @@ func sweptConnections(t *testing.T, k *runner, s testAddrs) {
 		require.Equal(t, step.known, []bool{idle.isKnown(), vanished.isKnown(), closed.isKnown()}, step.after)
 		require.Equal(t, step.live, k.live("web"), step.after)
 	}
+}
+
+// Without a router the programs have no clock, so a connection that seems to have ended long ago may have just done so.
+func sweptAfterRestart(t *testing.T, k *runner, s testAddrs) {
+	k.advanceClock(10) // ahead of the kernel's clock
+	closed := k.connection(t, s.client, s.peer[dpr.L2]).handshake()
+	closed.request(rstFlag)
+
+	start := k.advanceClock(3600)
+	_, err := k.sweep(k.progs.nat, start, start, k.advanceClock(1))
+	require.NoError(t, err)
+	require.True(t, closed.isKnown())
+
+	_, err = k.sweep(k.progs.nat, start, start+1, k.advanceClock(uint32(timeWait/tick)))
+	require.NoError(t, err)
+	require.False(t, closed.isKnown())
 }
 
 // A router that stops frees the tuples of translated connections that have ended, and of no others.
