@@ -104,7 +104,7 @@ type FlowRecord struct {
 	// SeenReply (not promised) says that a SYN-ACK has passed this host, or that the serving host has seen a reply to a
 	// UDP flow.
 	SeenReply bool
-	// Unreplied (not promised) is that of FlowInfo.
+	// Unreplied (not promised) is that of FlowInfo, on the serving host.
 	Unreplied bool
 	// ClientIdle (not promised) is that of FlowInfo.
 	ClientIdle time.Duration

@@ -83,8 +83,14 @@ func (offloadStore) serveHere(bd *binder, p *Packet, j *job) {
 func (o offloadStore) add(_ *callState, f *FlowRecord, _ *flowtable.Key, replaces func(*FlowRecord) bool) bool {
 	known := FlowRecord{Proto: f.Proto, FlowKey: f.FlowKey}
 	isKnown := o.Find(&known)
-	if !isKnown && f.Proto == UDP { // the kernel may serve it without the engine's choice
-		_, isKnown = o.FindReply(&known)
+	if f.Proto == UDP && known.Peer == 0 {
+		served := known
+		_, hasReplied := o.FindReply(&served)
+		known.Unreplied = !hasReplied
+		if hasReplied && !isKnown { // the kernel serves it without the engine's choice
+			known.Idle = served.Idle
+			isKnown = true
+		}
 	}
 	if isKnown && !replaces(&known) {
 		return true

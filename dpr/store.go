@@ -73,6 +73,7 @@ func (s tableStore) add(c *callState, f *FlowRecord, key *flowtable.Key, replace
 	defer shard.Unlock()
 	if entry != nil {
 		known := FlowRecord{Peer: hostOf(entry), State: stateOf(entry), Idle: e.idleTime(entry, c.millis)}
+		known.Unreplied = f.Proto == UDP && known.Peer == 0 && udpFlow{entry}.isUnreplied()
 		if !replaces(&known) {
 			return true
 		}

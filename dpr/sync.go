@@ -12,7 +12,7 @@ import (
 
 // AddFlow (not promised) adds a flow that has begun without this engine: an earlier one had it, this host has taken
 // over its entry host's address, or the kernel has served it. Set FlowKey, Proto, State and Peer of f, and Inner and
-// Relayed if the flow is translated. Of a UDP flow, also set Unreplied if this host serves it, and otherwise
+// Relayed if the flow is translated. Of a UDP flow, also set Unreplied, and if a peer serves it,
 // ClientIdle, SeenReply and IsFirstNews, which decide whose record stays if the flow is known already. AddFlow fails if
 // there is no such service or peer, if another flow has the inner tuple, or if there is no room.
 func (e Control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
@@ -31,7 +31,7 @@ func (e Control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 			return true
 		}
 	}
-	replaces := func(known *FlowRecord) bool { return f.replaces(known, formerHost) }
+	replaces := func(known *FlowRecord) bool { return f.replaces(known, formerHost, e.clock(now)) }
 	return e.store.add(&callState{engine: e.Engine, view: v, millis: e.millis(now)}, f, &key, replaces)
 }
 
@@ -40,8 +40,8 @@ func (e Control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 const idleTolerance = 2 * time.Second
 
 // replaces reports whether a new record is to replace the one that this host has. formerHost is a peer that has listed
-// the same UDP flow with less right, or 0.
-func (f *FlowRecord) replaces(known *FlowRecord, formerHost PeerID) bool {
+// the same UDP flow with less right, or 0. uptime is the engine's.
+func (f *FlowRecord) replaces(known *FlowRecord, formerHost PeerID, uptime time.Duration) bool {
 	if f.Peer == 0 || f.Peer == known.Peer {
 		return false
 	}
@@ -49,12 +49,26 @@ func (f *FlowRecord) replaces(known *FlowRecord, formerHost PeerID) bool {
 		// If the chosen peer lost the client's SYN, the client may have come in by another host since.
 		return !known.isSettled()
 	}
-	// A router that has inherited no records has taken the flow for a new one.
-	isGuess := f.IsFirstNews
 	isOutdated := formerHost != 0 && known.Peer == formerHost
 	// The flow has moved while this host was away if a peer has answered it since.
 	hasMoved := f.SeenReply && f.ClientIdle+idleTolerance < known.Idle
-	return isGuess || isOutdated || hasMoved
+	return f.correctsGuess(known, uptime) || isOutdated || hasMoved
+}
+
+// correctsGuess reports whether a peer's UDP flow goes back to it, because a router that has inherited no records has
+// taken the flow for a new one.
+func (f *FlowRecord) correctsGuess(known *FlowRecord, uptime time.Duration) bool {
+	if !f.IsFirstNews {
+		return false
+	}
+	// A peer that has never answered has no session, so it must not end one elsewhere.
+	if f.Unreplied && !known.Unreplied {
+		return false
+	}
+	// A guess that has stood for long has become the session. No store knows its age, but it was made after the engine's
+	// start, and after the client's last datagram to the peer.
+	greatestAge := min(uptime, f.ClientIdle)
+	return greatestAge < listingTime
 }
 
 // isSettled reports whether the host that serves a TCP flow is known to have it, or is this one and will know soon.

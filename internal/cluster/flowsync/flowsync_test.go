@@ -166,6 +166,18 @@ func TestOnlyTheFirstListOverrules(t *testing.T) {
 	}
 }
 
+func TestAListSaysWhichFlowsWereNeverAnswered(t *testing.T) {
+	for isUnreplied, want := range map[bool]string{false: "b", true: ""} {
+		f := newFixture(t)
+		local := dpr.FlowRecord{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: client, Frontend: web}, State: flowstate.UDPFlow}
+		listed := local
+		listed.Unreplied = isUnreplied
+		require.True(t, f.engine.Control().AddFlow(&local, time.Now()))
+		require.True(t, f.Install("b", groupFlows([]dpr.FlowRecord{listed}), own))
+		require.Equal(t, want, slices.Collect(f.engine.Flows())[0].Peer)
+	}
+}
+
 // A response may have 8 MiB. A longer one fails, and then none of its connections survive a takeover.
 func TestManyFlowsFitIntoASyncResponse(t *testing.T) {
 	f := newFixture(t)

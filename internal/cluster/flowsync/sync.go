@@ -23,8 +23,9 @@ type GroupKey struct {
 	Proto    dpr.Proto       `json:"proto"`
 	Frontend netip.AddrPort  `json:"frontend"`
 	State    flowstate.State `json:"state"`
-	// SeenReply and ClientIdle are those of dpr.FlowRecord, and only for UDP. ClientIdle is in seconds.
+	// SeenReply, Unreplied and ClientIdle are those of dpr.FlowRecord, and only for UDP. ClientIdle is in seconds.
 	SeenReply  bool `json:"replied,omitempty"`
+	Unreplied  bool `json:"unreplied,omitempty"`
 	ClientIdle int  `json:"idle,omitempty"`
 }
 
@@ -34,6 +35,7 @@ func groupFlows(flows []dpr.FlowRecord) (list []Group) {
 		at := GroupKey{Proto: f.Proto, Frontend: f.Frontend, State: f.State}
 		if f.Proto == dpr.UDP {
 			at.SeenReply = f.SeenReply
+			at.Unreplied = f.Unreplied
 			at.ClientIdle = int(f.ClientIdle / time.Second)
 		}
 		groups[at] = append(groups[at], f.Client)
@@ -80,7 +82,8 @@ func (s *Syncer) Install(host string, flows []Group, frontends []netip.Addr) boo
 		for _, client := range g.Clients {
 			s.engine.Control().AddFlow(&dpr.FlowRecord{
 				Proto: g.Proto, FlowKey: dpr.FlowKey{Client: client, Frontend: g.Frontend}, State: g.State, Peer: peer,
-				SeenReply: g.SeenReply, ClientIdle: time.Duration(max(g.ClientIdle, 0)) * time.Second, IsFirstNews: isFirstNews,
+				SeenReply: g.SeenReply, Unreplied: g.Unreplied, ClientIdle: time.Duration(max(g.ClientIdle, 0)) * time.Second,
+				IsFirstNews: isFirstNews,
 			}, now)
 		}
 	}

@@ -204,6 +204,43 @@ var udpHistories = map[string]func(f *flowHistory){
 		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: 5 * time.Second, IsFirstNews: true})
 		f.requireHost(l2Peer)
 	},
+	"also one whose session had paused": func(f *flowHistory) {
+		f.begin(0, 1)
+		f.reply(1)
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: beforeUDP, IsFirstNews: true})
+		f.requireHost(l2Peer)
+	},
+	"also long after its start, if the client has just been there": func(f *flowHistory) {
+		f.wait(pastUDPNew)
+		f.begin(0, 5)
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: 5 * time.Second, IsFirstNews: true})
+		f.requireHost(l2Peer)
+	},
+	"also one that nobody answers": func(f *flowHistory) {
+		f.begin(0, 5)
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, Unreplied: true, IsFirstNews: true})
+		f.requireHost(l2Peer)
+	},
+	"a peer that has never answered takes no session from this host": func(f *flowHistory) {
+		f.begin(0, 2)
+		f.reply(1)
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, Unreplied: true, IsFirstNews: true})
+		f.requireHost(0)
+	},
+	"nor from another peer": func(f *flowHistory) {
+		f.begin(tunnelAndBackPeer, 2)
+		f.relayReply()
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, Unreplied: true, IsFirstNews: true})
+		f.requireHost(tunnelAndBackPeer)
+	},
+	"a former host that joins late takes no session": func(f *flowHistory) {
+		f.begin(0, 2)
+		f.reply(1)
+		f.wait(pastUDPNew)
+		f.requireHost(0)
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute, IsFirstNews: true})
+		f.requireHost(0)
+	},
 	"a flow that only its replies have kept is not taken": func(f *flowHistory) {
 		f.begin(0, 1)
 		for range 3 {
