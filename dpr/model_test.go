@@ -110,15 +110,15 @@ func (f *modelFlow) follow(flags dprtest.Flags, seq uint32, payload int) {
 			f.isn = seq
 		}
 	case flags&rst != 0:
-		if within(seq, f.next, 64<<10) && !f.seqJumped {
+		if f.state == "embryonic" && f.host != "local" && seq-f.isn-1 >= 64<<10 { // it is for an earlier connection
+			f.isn = seq
+		} else if within(seq, f.next, 64<<10) && !f.seqJumped {
 			next := "closed"
 			if f.host != "local" && (open || f.state == "closing") { // only its host knows
 				next = "closing"
 			}
 			f.state, f.late, f.socketGone = next, false, false
 			f.end()
-		} else if f.state == "embryonic" && f.host != "local" {
-			f.isn = seq
 		}
 	case flags&ack == 0:
 	case within(seq, f.next, 16<<20):

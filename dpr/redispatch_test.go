@@ -228,6 +228,7 @@ func TestNoSavedSYNFollowsTheClientsReset(t *testing.T) {
 		"nothing happens":                  {func(handshake) {}, true},
 		"the peer answers a forged packet": {answer(ack, 1001), true},
 		"the client's reset comes":         {func(h handshake) { h.send(rst, earlierSeq, 0) }, false},
+		"its number is close to the SYN's": {func(h handshake) { h.send(rst, 900, 0) }, false},
 		"an ACK is on its way":             {answer(ack, earlierSeq), false},
 		"an old SYN-ACK is on its way":     {answer(syn|ack, earlierSeq), false},
 	} {

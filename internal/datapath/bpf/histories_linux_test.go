@@ -280,6 +280,41 @@ func TestUDPHistories(t *testing.T) {
 	}
 }
 
+// Both datapaths tell by the same rule whether a reply in a handshake stems from an earlier connection. If it does, the
+// engine must not repeat the SYN before the client has.
+func TestRepliesOfEarlierConnections(t *testing.T) {
+	t.Parallel()
+	const isn, window = 1000, 1 << 16
+	s := newDiffHost(t, 0)
+	for name, tt := range map[string]struct {
+		ack       uint32
+		isEarlier bool
+	}{
+		"just before the SYN":  {isn - 1, true},
+		"after the SYN":        {isn + 1, false},
+		"at the window's end":  {isn + window, false},
+		"just past the window": {isn + window + 1, true},
+		"far away":             {1 << 31, true},
+	} {
+		for datapathName, usesBPF := range map[string]bool{"engine": false, "BPF": true} {
+			t.Run(name+"/"+datapathName, func(t *testing.T) {
+				f := newFlowHistory(t, s, 0, usesBPF)
+				h := f.host
+				h.choose(t, tunnelAndBackPeer)
+				frontend := withPort(f.own, port)
+				for range 2 { // the second SYN makes the engine watch the handshake
+					f.send(dprtest.TCP(f.client, frontend, dprtest.Options{Flags: dprtest.SYN, Seq: isn}))
+				}
+				own, peer := s.tunnelEnds(tunnelAndBackPeer)
+				reply := dprtest.TCP(frontend, f.client, dprtest.Options{Flags: dprtest.ACK, Seq: 5, Ack: tt.ack})
+				require.Equal(t, toNetwork, f.send(encapsulated(peer, own, reply, false)))
+				repeated := h.TakeDeferred(h.buffer, h.now.Add(time.Second))
+				require.Equal(t, tt.isEarlier, repeated == 0)
+			})
+		}
+	}
+}
+
 // laterChoice gets all new flows once a history's flow has begun, so that a flow which is placed anew shows.
 const laterChoice = tunnelPeer
 
