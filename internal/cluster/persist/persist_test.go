@@ -93,7 +93,9 @@ func TestSlowFetchGoesOnInTheBackground(t *testing.T) {
 				require.Equal(t, tt.wait, time.Since(began))
 				require.Equal(t, tt.stalls > 0, k.IsUnsynced(), "what is bound meanwhile must give way to the peer's templates")
 
+				k.Fetch(t.Context(), rpc.Target{ID: "b"}, addrs)
 				k.AwaitFetches()
+				require.Equal(t, 2, calls, "two fetches, or two tries of the one that is under way")
 				require.False(t, k.IsUnsynced())
 				require.Len(t, slices.Collect(k.engine.Templates(time.Now())), tt.templates)
 			})

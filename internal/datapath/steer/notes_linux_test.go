@@ -37,16 +37,19 @@ func TestLookupsDoNotCrowdOutAnsweredSessions(t *testing.T) {
 		for i := range uint16(lookups) {
 			pairs = append(pairs, answer(2000+i, 2))
 		}
-		session := answer(3000, flowstate.SessionDatagrams)
+		var sessions []dpr.FlowKey
+		for i := range uint16(lookups) {
+			sessions = append(sessions, answer(3000+i, flowstate.SessionDatagrams))
+		}
 		time.Sleep(2 * state.UDPTimeouts.New)
 
 		answered, err := r.Answered()
 		require.NoError(t, err)
 		require.NotContains(t, answered, single)
 		require.Contains(t, answered, pairs[0], "the engine keeps a flow from its second datagram on")
-		require.NotContains(t, answered, pairs[lookups-1], "the lookups have used up their room")
-		require.Contains(t, answered, session)
-		require.LessOrEqual(t, len(answered), maxFlows/2)
+		require.NotSubset(t, answered, pairs, "the lookups have used up their room")
+		require.Contains(t, answered, sessions[0])
+		require.LessOrEqual(t, len(answered), maxFlows/2, "the next router has room for all")
 	})
 }
 
