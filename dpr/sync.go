@@ -13,8 +13,8 @@ import (
 // AddFlow (not promised) adds a flow that has begun without this engine: an earlier one had it, this host has taken
 // over its entry host's address, or the kernel has served it. Set FlowKey, Proto, State and Peer of f, and Inner and
 // Relayed if the flow is translated. Of a UDP flow, also set Unreplied, and if a peer serves it,
-// ClientIdle, SeenReply and IsFirstNews, which decide whose record stays if the flow is known already. AddFlow fails if
-// there is no such service or peer, if another flow has the inner tuple, or if there is no room.
+// ClientIdle, SeenReply, IsFirstNews and SinceFirstSync, which decide whose record stays if the flow is known already.
+// AddFlow fails if there is no such service or peer, if another flow has the inner tuple, or if there is no room.
 func (e Control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 	v := e.view.Load()
 	key, service := v.keyOf(f.Proto, f.FlowKey)
@@ -31,7 +31,7 @@ func (e Control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 			return true
 		}
 	}
-	replaces := func(known *FlowRecord) bool { return f.replaces(known, formerHost, e.clock(now)) }
+	replaces := func(known *FlowRecord) bool { return f.replaces(known, formerHost) }
 	return e.store.add(&callState{engine: e.Engine, view: v, millis: e.millis(now)}, f, &key, replaces)
 }
 
@@ -40,8 +40,8 @@ func (e Control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 const idleTolerance = 2 * time.Second
 
 // replaces reports whether a new record is to replace the one that this host has. formerHost is a peer that has listed
-// the same UDP flow with less right, or 0. uptime is the engine's.
-func (f *FlowRecord) replaces(known *FlowRecord, formerHost PeerID, uptime time.Duration) bool {
+// the same UDP flow with less right, or 0.
+func (f *FlowRecord) replaces(known *FlowRecord, formerHost PeerID) bool {
 	if f.Peer == 0 || f.Peer == known.Peer {
 		return false
 	}
@@ -52,12 +52,12 @@ func (f *FlowRecord) replaces(known *FlowRecord, formerHost PeerID, uptime time.
 	isOutdated := formerHost != 0 && known.Peer == formerHost
 	// The flow has moved while this host was away if a peer has answered it since.
 	hasMoved := f.SeenReply && f.ClientIdle+idleTolerance < known.Idle
-	return f.correctsGuess(known, uptime) || isOutdated || hasMoved
+	return f.correctsGuess(known) || isOutdated || hasMoved
 }
 
 // correctsGuess reports whether a peer's UDP flow goes back to it, because a router that has inherited no records has
 // taken the flow for a new one.
-func (f *FlowRecord) correctsGuess(known *FlowRecord, uptime time.Duration) bool {
+func (f *FlowRecord) correctsGuess(known *FlowRecord) bool {
 	if !f.IsFirstNews {
 		return false
 	}
@@ -65,9 +65,9 @@ func (f *FlowRecord) correctsGuess(known *FlowRecord, uptime time.Duration) bool
 	if f.Unreplied && !known.Unreplied {
 		return false
 	}
-	// A guess that has stood for long has become the session. No store knows its age, but it was made after the engine's
-	// start, and after the client's last datagram to the peer.
-	greatestAge := min(uptime, f.ClientIdle)
+	// A guess that has stood for long has become the session. Not all stores know its age. But it was made after the
+	// client's last datagram to the peer, and not before the network was up, which the first sync with any peer shows.
+	greatestAge := min(f.ClientIdle, f.SinceFirstSync)
 	return greatestAge < listingTime
 }
 
@@ -91,15 +91,19 @@ type listings struct {
 }
 
 type listing struct {
-	peer       PeerID
-	isAnswered bool
-	lastSent   time.Duration // when the client's last datagram got there
+	peer        PeerID
+	seenReply   bool
+	isUnreplied bool          // a flow that only an earlier router has seen answered has neither flag
+	lastSent    time.Duration // when the client's last datagram got there
 }
 
 // isBetterThan reports whether a listing is more likely than another to be that of the flow's session.
 func (l listing) isBetterThan(other listing) bool {
-	if l.isAnswered != other.isAnswered {
-		return l.isAnswered
+	if l.seenReply != other.seenReply {
+		return l.seenReply
+	}
+	if l.isUnreplied != other.isUnreplied {
+		return other.isUnreplied
 	}
 	return l.lastSent > other.lastSent
 }
@@ -109,7 +113,7 @@ func (l listing) isBetterThan(other listing) bool {
 func (l *listings) add(f *FlowRecord, now time.Duration) (former PeerID, isBest bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	next := listing{peer: f.Peer, isAnswered: f.SeenReply, lastSent: now - f.ClientIdle}
+	next := listing{peer: f.Peer, seenReply: f.SeenReply, isUnreplied: f.Unreplied, lastSent: now - f.ClientIdle}
 	best := l.byFlow[f.FlowKey]
 	hasRival := best.peer != 0 && best.peer != f.Peer
 	if hasRival && !next.isBetterThan(best) {

@@ -210,10 +210,19 @@ var udpHistories = map[string]func(f *flowHistory){
 		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: beforeUDP, IsFirstNews: true})
 		f.requireHost(l2Peer)
 	},
-	"also long after its start, if the client has just been there": func(f *flowHistory) {
+	"also if its network came up late": func(f *flowHistory) {
 		f.wait(pastUDPNew)
 		f.begin(0, 5)
-		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: 5 * time.Second, IsFirstNews: true})
+		f.reply(1)
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute, IsFirstNews: true})
+		f.requireHost(l2Peer)
+	},
+	"also to a peer that joins late, if the client has just been there": func(f *flowHistory) {
+		f.begin(0, 5)
+		f.sync(dpr.FlowRecord{
+			Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: 5 * time.Second,
+			IsFirstNews: true, SinceFirstSync: pastUDPNew,
+		})
 		f.requireHost(l2Peer)
 	},
 	"also one that nobody answers": func(f *flowHistory) {
@@ -227,10 +236,14 @@ var udpHistories = map[string]func(f *flowHistory){
 		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, Unreplied: true, IsFirstNews: true})
 		f.requireHost(0)
 	},
-	"nor from another peer": func(f *flowHistory) {
+	"nor a redirected flow, whose replies this host may not see": func(f *flowHistory) {
 		f.begin(tunnelAndBackPeer, 2)
-		f.relayReply()
 		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, Unreplied: true, IsFirstNews: true})
+		f.requireHost(tunnelAndBackPeer)
+	},
+	"nor a session that another peer's router has inherited": func(f *flowHistory) {
+		f.sync(dpr.FlowRecord{Peer: tunnelAndBackPeer, State: flowstate.UDPFlow, ClientIdle: 10 * time.Second})
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, Unreplied: true})
 		f.requireHost(tunnelAndBackPeer)
 	},
 	"a former host that joins late takes no session": func(f *flowHistory) {
@@ -238,7 +251,10 @@ var udpHistories = map[string]func(f *flowHistory){
 		f.reply(1)
 		f.wait(pastUDPNew)
 		f.requireHost(0)
-		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute, IsFirstNews: true})
+		f.sync(dpr.FlowRecord{
+			Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute,
+			IsFirstNews: true, SinceFirstSync: pastUDPNew,
+		})
 		f.requireHost(0)
 	},
 	"a flow that only its replies have kept is not taken": func(f *flowHistory) {
