@@ -25,7 +25,7 @@ type event struct {
 	seconds           int  // roughly until its connections have recovered, so that long events can start first
 	hosts             int  // 0 means four
 	short             bool // part of the short form, too
-	permanent         bool // hosts or addresses do not return
+	permanent         bool // hosts, addresses or paths do not return before they are given up
 	removesAddress    bool // an address is removed, and nobody has to reset its connections
 	separateNodeAddrs bool // the hosts' node addresses are not those that clients dial
 	forbidsTakeover   bool // each host is heard by some of its peers throughout, so none may be taken over
@@ -54,8 +54,8 @@ var events = []event{
 		return c.unplug(20, c.Hosts[0])
 	}},
 	partition("split13", 1, 8), partition("split22", 2, 8), partition("split60", 2, 60),
-	{name: "partial", description: "the first two hosts isolated from each other for 40 s", seconds: 40, forbidsTakeover: true, do: (*faultCluster).splitPartially},
-	{name: "partial6", description: "the first two hosts isolated from each other for 40 s, over IPv6", seconds: 40, forbidsTakeover: true, ipv6: true, do: (*faultCluster).splitPartially},
+	{name: "partial", description: "the first two hosts isolated from each other for 40 s", seconds: 40, permanent: true, forbidsTakeover: true, do: (*faultCluster).splitPartially},
+	{name: "partial6", description: "the first two hosts isolated from each other for 40 s, over IPv6", seconds: 40, permanent: true, forbidsTakeover: true, ipv6: true, do: (*faultCluster).splitPartially},
 	{name: "reports", description: "all load reports lost for 60 s", seconds: 60, do: func(c *faultCluster) error {
 		return c.dropPackets(60, lab.Loss{UDPPort: reports.DefaultPort})
 	}},
@@ -168,9 +168,7 @@ func (c *faultCluster) splitPartially() error {
 		}
 		return false
 	}
-	for _, s := range c.sessions {
-		s.crossesCut = crossesCut(s.server, s.frontend())
-	}
+	c.expectTCPLoss(crossesCut)
 	c.expectCutoff(crossesCut)
 	first := c.Hosts[:1]
 	second := c.Hosts[1:2]
@@ -225,12 +223,13 @@ func reboot(seconds int) event {
 				func() error { return c.powerOff(0) }, c.sleepFunc(seconds),
 				func() error { return c.powerOn(0) }, c.sleepFunc(3),
 				func() error { return c.startHost(0) },
+				func() error { return c.awaitRouter(0) },
 			} {
 				if err := step(); err != nil {
 					return err
 				}
 			}
-			return c.awaitRouter(0)
+			return c.awaitSync(0)
 		},
 	}
 }

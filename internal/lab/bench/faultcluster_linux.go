@@ -228,13 +228,17 @@ type lossRule func(server byte, frontend netip.Addr) bool
 
 // expectLoss notes that some sessions cannot go on.
 func (c *faultCluster) expectLoss(isLost lossRule) {
+	c.expectTCPLoss(isLost)
+	for _, u := range c.udpClients {
+		u.expectLoss(isLost)
+	}
+}
+
+func (c *faultCluster) expectTCPLoss(isLost lossRule) {
 	for _, s := range c.sessions {
 		if isLost(s.server, s.frontend()) {
 			s.lostAt = time.Now()
 		}
-	}
-	for _, u := range c.udpClients {
-		u.expectLoss(isLost)
 	}
 }
 

@@ -144,8 +144,8 @@ func (e *event) measure(ctx context.Context, o *options, connections int, after 
 		err = c.checkRecovery(e)
 		logProgress("%s: checked the recovery in %.0f s, error %v", e.name, time.Since(ended).Seconds(), err)
 	}
-	finishUDPSessions(c.udpClients, c.udpSchedule, max(time.Until(pausesEnd), 0)+progressLimit)
-	losses := f.countUDPSessions(c.udpClients)
+	finishUDPSessions(c.udpClients, c.udpSchedule, max(time.Until(pausesEnd), 0)+progressLimit, e.removesAddress)
+	losses := f.countUDPSessions(c.udpClients, e.removesAddress)
 	if e.forbidsTakeover {
 		err = errors.Join(err, c.checkNoTakeover())
 	}
@@ -256,17 +256,14 @@ func (c *faultCluster) probeNewConnections(ctx context.Context, f *faultResult) 
 }
 
 // countSessions counts the results of the sessions, and returns how often each error occurred. Sessions of dead
-// hosts should be reset. Those of a removed address, and those that cross a cut, may end in any way, but must get no
+// hosts, and those that cross a cut, must be reset. Those of a removed address may end in any way, but must get no
 // wrong bytes.
 func (f *faultResult) countSessions(sessions []*session, removed bool) map[string]int {
 	errs := map[string]int{}
 	for _, s := range sessions {
 		isLost := !s.lostAt.IsZero()
-		isExcused := s.crossesCut
-		if isLost && removed {
-			isExcused = true
-		}
-		if !isLost && !isExcused {
+		isExcused := isLost && removed
+		if !isLost {
 			f.Gap = max(f.Gap, s.gap.Seconds())
 		}
 		switch {

@@ -102,16 +102,6 @@ func TestFaultCounts(t *testing.T) {
 	f = faultResult{}
 	f.countSessions(sessions, true)
 	require.Equal(t, faultResult{Broken: 5, Hung: 2, Expected: 2, Gap: 60}, f, "a removed address excuses only its own connections")
-
-	f = faultResult{}
-	f.countSessions([]*session{
-		{crossesCut: true, err: reset},
-		{crossesCut: true, stuck: true},
-		{crossesCut: true, progress: progress{gap: time.Minute}},
-		{crossesCut: true, err: errWrongBytes},
-		{err: reset, progress: progress{gap: time.Second}},
-	}, false)
-	require.Equal(t, faultResult{Broken: 2, Expected: 3, Gap: 1}, f, "a cut excuses only the connections across it, and no wrong bytes")
 }
 
 type sentReport struct {

@@ -35,8 +35,6 @@ type session struct {
 	stuck  bool          // it had not continued when it was told to end
 	ended  chan struct{} // closed when it has ended
 	err    error         // valid after its end
-
-	crossesCut bool // its entry host and its serving host lose sight of each other, so it may break, hang or go on
 }
 
 // frontend returns the address that the session has dialled.

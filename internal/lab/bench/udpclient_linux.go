@@ -56,12 +56,13 @@ type udpClient struct {
 	err    error              // why the session was lost; valid after its end
 
 	mu       sync.Mutex
-	server   byte // the name of the session's server
-	isDoomed bool // the session's host or address went away
+	server   byte          // the name of the session's server
+	lostAt   time.Time     // when the session's host or address went away, if at all
+	moveTime time.Duration // how long the client then had to send until a server replied
 
 	// These are for the limits that FAULTS.md states.
 	isCutOff bool // the session's host has been unreachable for its entry host
-	booting  byte // the name of the server on the host that was dialled, if that host has rebooted
+	booting  byte // the name of the server on the host that was dialled, while that host boots
 	strayed  bool // that server has refused the session, which is another server's
 }
 
@@ -86,7 +87,7 @@ func (u *udpClient) open(ctx context.Context) error {
 	u.mu.Lock()
 	if ctx.Err() == nil { // a client that has given up cannot test the new session
 		u.server = server
-		u.isDoomed = false
+		u.lostAt = time.Time{}
 	}
 	u.mu.Unlock()
 	return u.sendBurst(ctx, u.firstRequests-1)
@@ -152,20 +153,23 @@ func (u *udpClient) sendBurst(ctx context.Context, requests int) error {
 func (u *udpClient) exchange(ctx context.Context, kind byte) (byte, error) {
 	u.request.Kind = kind
 	u.request.Number++
+	began := time.Now()
 	for ctx.Err() == nil {
+		booting := u.bootingServer()     // now, since the boot may end while the reply is on its way
 		u.conn.Write(u.request.encode()) // a failure is like a lost datagram
 		reply, ok := u.awaitReply(time.Now().Add(repeatAfter))
 		if !ok {
 			continue
 		}
-		if reply.Kind == udpRefused && u.excuseStray(reply.Server) { // the session must yet find its own server again
+		if reply.Kind != udpRefused {
+			return reply.Server, nil
+		}
+		if reply.Server == booting && u.excuseStray(booting) { // the session must yet find its own server again
 			waitFor(ctx, time.After(repeatAfter))
 			continue
 		}
-		if reply.Kind == udpRefused {
-			return 0, fmt.Errorf("%w by %q", errRefused, reply.Server)
-		}
-		return reply.Server, nil
+		u.recordMove(began)
+		return 0, fmt.Errorf("%w by %q", errRefused, reply.Server)
 	}
 	return 0, errNoReply
 }
@@ -192,7 +196,16 @@ func (u *udpClient) expectLoss(isLost lossRule) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if isLost(u.server, u.frontend) {
-		u.isDoomed = true
+		u.lostAt = time.Now()
+	}
+}
+
+// recordMove notes how long a request has waited for its refusal since the session's host went away, if it has.
+func (u *udpClient) recordMove(requested time.Time) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if !u.lostAt.IsZero() {
+		u.moveTime = max(u.moveTime, min(time.Since(requested), time.Since(u.lostAt)))
 	}
 }
 
@@ -212,11 +225,24 @@ func (u *udpClient) expectBoot(server byte, frontend netip.Addr) {
 	}
 }
 
-// excuseStray reports whether a server has refused the session only because its host boots, and notes that.
+// endBoot notes that the booting host's router has synced.
+func (u *udpClient) endBoot() {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.booting = 0
+}
+
+func (u *udpClient) bootingServer() byte {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	return u.booting
+}
+
+// excuseStray reports whether the session that a booting host's server has refused is another server's, and notes that.
 func (u *udpClient) excuseStray(server byte) bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	isStray := server == u.booting && server != u.server
+	isStray := server != u.server
 	u.strayed = u.strayed || isStray
 	return isStray
 }
@@ -224,14 +250,14 @@ func (u *udpClient) excuseStray(server byte) bool {
 func (u *udpClient) isLossExpected() bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	return u.isDoomed
+	return !u.lostAt.IsZero()
 }
 
 // giveUpIfDoomed holds the lock, so that the client cannot replace its session in the same moment.
 func (u *udpClient) giveUpIfDoomed() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if u.isDoomed {
+	if !u.lostAt.IsZero() {
 		u.giveUp()
 	}
 }

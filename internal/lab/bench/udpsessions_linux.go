@@ -83,14 +83,26 @@ func (c *faultCluster) expectBoot(host int) {
 	}
 }
 
+// awaitSync waits until a host that has booted resets unknown connections, which it does once its router has synced.
+// From then on, its server must refuse no session of another.
+func (c *faultCluster) awaitSync(host int) error {
+	err := c.client.AwaitReset(netip.AddrPortFrom(c.frontends[host], bulkPort), recoveryLimit)
+	for _, u := range c.udpClients {
+		u.endBoot()
+	}
+	return err
+}
+
 // finishUDPSessions waits until each session has ended its pause and proved that it lives, at most for limit.
-// It does not wait for sessions whose host or address went away.
-func finishUDPSessions(clients []*udpClient, s udpSchedule, limit time.Duration) {
+// If the event has removed an address, it does not wait for the sessions that depend on that.
+func finishUDPSessions(clients []*udpClient, s udpSchedule, limit time.Duration, removed bool) {
 	close(s.finishing)
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
-	for _, u := range clients {
-		u.giveUpIfDoomed()
+	if removed {
+		for _, u := range clients {
+			u.giveUpIfDoomed()
+		}
 	}
 	for _, u := range clients {
 		waitFor(ctx, u.ended)
@@ -108,15 +120,20 @@ func stopUDPClients(clients []*udpClient) {
 	}
 }
 
-// countUDPSessions counts the results of clients that have ended, and describes the losses by pattern.
-func (f *faultResult) countUDPSessions(clients []*udpClient) map[string][]string {
+// countUDPSessions counts the results of clients that have ended, and describes the losses by pattern. The
+// clients of a dead host must have found another server. Those of a removed address need not.
+func (f *faultResult) countUDPSessions(clients []*udpClient, removed bool) map[string][]string {
 	losses := map[string][]string{}
 	for _, u := range clients {
 		f.UDPSessions++
 		if u.redirected {
 			f.UDPRedirected++
 		}
-		isLost := u.err != nil && !u.isLossExpected()
+		if !removed {
+			f.UDPMove = max(f.UDPMove, u.moveTime.Seconds())
+		}
+		isExcused := removed && u.isLossExpected()
+		isLost := u.err != nil && !isExcused
 		wasMoved := u.isCutOff && errors.Is(u.err, errRefused) // no limit excuses a session that gets no reply at all
 		switch {
 		case isLost && wasMoved, !isLost && u.strayed:

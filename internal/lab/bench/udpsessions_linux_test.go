@@ -50,6 +50,19 @@ func during(from, to time.Duration, server byte) testRoute {
 	}
 }
 
+// movesAfter returns a route whose first server dies after a second, and that takes a while to find the second.
+func movesAfter(delay time.Duration) testRoute {
+	return func(now, _ time.Duration) byte {
+		switch {
+		case now < time.Second:
+			return '1'
+		case now < time.Second+delay:
+			return 0
+		}
+		return '2'
+	}
+}
+
 // forgetsAfter returns a route that takes a datagram after a long silence for a new flow.
 func forgetsAfter(timeout time.Duration) testRoute {
 	return func(_, silence time.Duration) byte {
@@ -68,9 +81,11 @@ func TestUDPLosses(t *testing.T) {
 	for name, c := range map[string]struct {
 		route     testRoute
 		firstDies bool
+		isRemoved bool // it is the first server's address that goes away, not its host
 		isCutOff  bool
 		lost      int // of one session of each pattern
 		limited   int
+		move      float64
 	}{
 		"nothing happens":                     {route: during(0, 0, 0)},
 		"an outage":                           {route: during(s, testEventEnd, 0)},
@@ -82,7 +97,9 @@ func TestUDPLosses(t *testing.T) {
 		"flows expire after 50 s":             {route: forgetsAfter(50 * s), lost: 2},
 		"a cutoff moves the flows":            {route: during(s, never, '2'), isCutOff: true, limited: 5},
 		"no more replies after a cutoff":      {route: during(s, never, 0), isCutOff: true, lost: 5},
-		"the host dies":                       {route: during(s, never, 0), firstDies: true},
+		"the address is removed":              {route: during(s, never, 0), firstDies: true, isRemoved: true},
+		"the host dies, and no flow moves":    {route: during(s, never, 0), firstDies: true, lost: 5},
+		"the host dies, and flows move late":  {route: movesAfter(9 * s), firstDies: true, move: 9},
 		"the host dies, and flows move":       {route: during(s, never, '2'), firstDies: true},
 		"the host returns, and steals a flow": {route: during(s, 65*s, '2'), firstDies: true, lost: 5},
 	} {
@@ -104,10 +121,10 @@ func TestUDPLosses(t *testing.T) {
 				time.Sleep(testEventEnd)
 				close(schedule.eventOver)
 				time.Sleep(testFinish - testEventEnd)
-				finishUDPSessions(clients, schedule, progressLimit)
+				finishUDPSessions(clients, schedule, progressLimit, c.isRemoved)
 				var f faultResult
-				losses := f.countUDPSessions(clients)
-				require.Equal(t, faultResult{UDPSessions: 5, UDPRedirected: 2, UDPLost: c.lost, UDPLimited: c.limited}, f, losses)
+				losses := f.countUDPSessions(clients, c.isRemoved)
+				require.Equal(t, faultResult{UDPSessions: 5, UDPRedirected: 2, UDPLost: c.lost, UDPLimited: c.limited, UDPMove: c.move}, f, losses)
 			})
 		})
 	}
@@ -122,9 +139,39 @@ func TestUDPPausesOutlastTheFinish(t *testing.T) {
 		u := &udpClient{udpPattern: udpPattern{firstRequests: 1, pauses: true}, conn: near}
 		require.NoError(t, u.open(t.Context()))
 		u.start(t.Context(), schedule)
-		finishUDPSessions([]*udpClient{u}, schedule, testPause+progressLimit)
+		finishUDPSessions([]*udpClient{u}, schedule, testPause+progressLimit, false)
 		require.ErrorIs(t, u.err, errRefused)
 	})
+}
+
+func TestABootExcusesRefusalsOnlyWhileItLasts(t *testing.T) {
+	const bootEnd = 10 * time.Second
+	for refusedAt, want := range map[time.Duration]faultResult{
+		bootEnd / 2: {UDPSessions: 1, UDPLimited: 1},
+		bootEnd * 2: {UDPSessions: 1, UDPLost: 1},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			schedule := newUDPSchedule(0)
+			near, far := net.Pipe()
+			go serveByRoute(far, during(refusedAt, refusedAt+time.Second, '2'))
+			u := &udpClient{udpPattern: udpPatterns[0], conn: near}
+			require.NoError(t, u.open(t.Context()))
+			u.expectBoot('2', u.frontend)
+			u.start(t.Context(), schedule)
+			time.Sleep(bootEnd)
+			u.endBoot()
+			time.Sleep(testFinish)
+			finishUDPSessions([]*udpClient{u}, schedule, progressLimit, false)
+			var f faultResult
+			f.countUDPSessions([]*udpClient{u}, false)
+			require.Equal(t, want, f)
+		})
+	}
+}
+
+func TestADeadHostsUDPFlowsMustMoveWithinSeconds(t *testing.T) {
+	require.True(t, (&faultResult{UDPRedirected: 1, UDPMove: 4}).meetsTarget(true))
+	require.False(t, (&faultResult{UDPRedirected: 1, UDPMove: 9}).meetsTarget(true))
 }
 
 func TestUDPServerKnowsSessionsByTheirClients(t *testing.T) {
