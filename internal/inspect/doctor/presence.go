@@ -13,12 +13,14 @@ const (
 	peerIsUnreachable Presence = "unreachable"
 )
 
-// MergeUnreachable takes the findings of all hosts, and leaves only one about each host that some find unreachable and
-// none finds on. Hosts that are not its heirs may have no verdict yet, and then they suspect firewalls and keys.
+// MergeUnreachable takes the findings of all hosts, and leaves only one about each host that some find unreachable, that
+// none finds on, and that has no findings of its own. Hosts that are not its heirs may have no verdict yet, and then
+// they suspect firewalls and keys.
 func MergeUnreachable(list []Finding) []Finding {
 	unreachableFrom := make(map[string][]string)
 	isOn := make(map[string]bool)
 	for _, f := range list {
+		isOn[f.Host] = true // it has responded with this finding
 		switch f.Presence {
 		case peerIsOn:
 			isOn[f.Peer] = true
