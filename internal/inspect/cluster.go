@@ -9,6 +9,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/eligibility/checks"
 	"github.com/carom-dpr/carom/internal/inspect/status"
 	"github.com/carom-dpr/carom/internal/linux/network"
@@ -118,7 +119,11 @@ func (r *run) viewSelf(context.Context, struct{}) (Host, error) {
 	}
 	for peer, paths := range s.Paths {
 		for _, p := range paths {
-			view.Paths[peer] = append(view.Paths[peer], Path{p.Service, p.Frontend, p.Mode.String(), p.OK, p.Why, s.MTU[peer]})
+			mode := p.Mode.String()
+			if p.Mode == dpr.NoPath {
+				mode = "unreached"
+			}
+			view.Paths[peer] = append(view.Paths[peer], Path{p.Service, p.Frontend, mode, p.OK, p.Why, s.MTU[peer]})
 		}
 	}
 	for _, t := range s.Takeovers {
