@@ -60,6 +60,21 @@ func TestDamage(t *testing.T) {
 	})
 }
 
+// overlongPadding returns a datagram for host 1 with a valid trailer and version 0, whose last byte claims more padding
+// than the message has bytes. See encryptionVersion.
+func overlongPadding() []byte { return encryptAs(0, bytes.Repeat([]byte{255}, 16), addrOf(1)) }
+
+// Unlike FuzzDatagram, this waits until memberlist has read what it was given.
+func TestVersionZeroMakesNoPanic(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		hosts := startFiveHosts(t, newNetwork(), hostConfig{})
+		view := hosts[0].states()
+		hosts[0].inject(overlongPadding())
+		require.Equal(t, view, hosts[0].states())
+		stopAll(hosts...)
+	})
+}
+
 // Nothing is decoded that was not encrypted with the key.
 func TestPlainDatagrams(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -152,9 +167,8 @@ func (l *lostHosts) has(a netip.AddrPort) bool {
 // whatever a stranger sends.
 func FuzzDatagram(f *testing.F) {
 	f.Add(alive("a@1", addrOf(7), 1, 5, 5, 0, 0, 0))
-	recorded := encrypt(alive("a@1", addrOf(7), 1, 5, 5, 0, 0, 0), addrOf(1))
-	f.Add(recorded)
-	f.Add(append([]byte{0}, recorded[1:]...)) // see gcm
+	f.Add(encrypt(alive("a@1", addrOf(7), 1, 5, 5, 0, 0, 0), addrOf(1)))
+	f.Add(overlongPadding())
 	table := reports.NewTable(reports.TableConfig{})
 	require.NoError(f, table.SetSelf(reports.Self{ID: "self", Incarnation: 1}))
 	s := newNetwork().listen(addrOf(1))

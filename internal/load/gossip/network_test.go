@@ -305,7 +305,12 @@ var testCipher = sync.OnceValue(func() cipher.AEAD {
 
 // encrypt makes a datagram as a member would.
 func encrypt(msg []byte, to netip.AddrPort) []byte {
+	return encryptAs(encryptionVersion, msg, to)
+}
+
+// encryptAs is encrypt with any version in the datagram's first byte.
+func encryptAs(version byte, msg []byte, to netip.AddrPort) []byte {
 	keys, _ := reports.NewKeyring(hex.EncodeToString([]byte("the secret of key 001")))
-	encrypted := testCipher().Seal([]byte{encryptionVersion}, nil, msg, nil)
+	encrypted := testCipher().Seal([]byte{version}, nil, msg, nil)
 	return newSealer().seal(encrypted, keys.Derive(testPurpose + ", trailer")[0], to)
 }

@@ -201,7 +201,7 @@ func (t *transport) handleError(err error, times int) bool {
 }
 
 // encryptionVersion is the version of memberlist's encryption that this package sends. Version 0 adds
-// padding. The version is not authenticated: a recorded message whose version is changed to
+// padding. memberlist does not authenticate the version: a message whose version is changed to
 // 0 can be decrypted, and makes memberlist 0.7.0 panic.
 const encryptionVersion = 1
 
