@@ -225,9 +225,10 @@ func TestThePauseEnds(t *testing.T) {
 	for name, test := range map[string]struct {
 		end      func(h *host)
 		earliest time.Duration
+		latest   time.Duration
 	}{
-		"with the program": {func(h *host) { h.tun.Close() }, 0},
-		"after 27 s":       {func(*host) { time.Sleep(15 * time.Second) }, 27*time.Second - steer.FreshTimeout},
+		"with the program": {func(h *host) { h.tun.Close() }, 0, 15 * time.Second},
+		"after 27 s":       {func(*host) { time.Sleep(15 * time.Second) }, 27*time.Second - steer.FreshTimeout, 34 * time.Second},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -247,6 +248,7 @@ func TestThePauseEnds(t *testing.T) {
 				require.Eventually(t, func() bool { s.Write(s.request); return s.awaitError(silence) == nil }, limit, time.Millisecond, s)
 				require.Greater(t, time.Since(began), test.earliest)
 			}
+			require.Less(t, time.Since(began), test.latest)
 			for _, s := range sessions {
 				if s.isTCP {
 					require.ErrorIs(t, s.awaitError(2*limit), syscall.ECONNRESET, s)

@@ -215,14 +215,22 @@ func TestAPeerBehindAGatewayGetsNothing(t *testing.T) {
 	const why = `peer "10.0.1.3" gets no connections`
 	require.Eventually(t, func() bool { return strings.Contains(router.Output(), why) }, waitLimit, 100*time.Millisecond)
 	for _, frontend := range []netip.Addr{a.Addr4(), a.Addr6()} {
-		for range 10 { // the idle host would be the first choice
-			c := dialUntil(t, client, frontend, "b")
+		deadline := time.Now().Add(waitLimit)
+		for servedByB := 0; servedByB < 10; { // the idle host would be the first choice
+			require.True(t, time.Now().Before(deadline), "b serves too little")
+			c := dial(t, client, frontend)
+			require.NotEqual(t, "far", c.host)
 			socket, err := c.Conn.(*net.TCPConn).SyscallConn()
 			require.NoError(t, err)
 			var info *unix.TCPInfo
 			require.NoError(t, socket.Control(func(fd uintptr) { info, err = unix.GetsockoptTCPInfo(int(fd), unix.SOL_TCP, unix.TCP_INFO) }))
 			require.NoError(t, err)
-			require.Zero(t, info.Total_retrans, "SYNs repeated")
+			require.Zero(t, info.Total_retrans, "SYNs repeated until %s served", c.host)
+			if c.host == "b" {
+				servedByB++
+			} else {
+				time.Sleep(100 * time.Millisecond) // for the load reports
+			}
 		}
 	}
 	require.Equal(t, 1, strings.Count(router.Output(), why))

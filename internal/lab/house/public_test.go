@@ -132,10 +132,10 @@ func (c *nameCollector) addType(s *ast.TypeSpec, comment *ast.CommentGroup) {
 	case *ast.InterfaceType:
 		members = t.Methods
 	default:
-		c.add("", s.Name, comment, s.Type)
+		c.add("", s.Name, comment, s)
 		return
 	}
-	c.add("", s.Name, comment, s.Name)
+	c.add("", s.Name, comment, &ast.TypeSpec{Name: s.Name, TypeParams: s.TypeParams, Type: s.Name})
 	for _, member := range members.List {
 		for _, name := range member.Names {
 			c.add(s.Name.Name, name, member.Doc, member.Type)
@@ -238,6 +238,10 @@ type Struct struct {
 
 type Interface interface{ M(x.Param) }
 
+type Generic[T x.Constraint] struct{}
+
+type List[T x.Constraint] []T
+
 type hidden struct{ F x.T }
 
 func Func() x.Result            { return x.Body() }
@@ -284,9 +288,11 @@ func Leak(p.Door, p.Struct) {}
 		"p.Door.Elsewhere" + mustSay,
 		"p.Door.Silent" + mustSay,
 		"p.Func is promised, but names x.Result",
+		"p.Generic is promised, but names x.Constraint",
 		"p.Interface.M is promised, but names x.Param",
 		"p.Late" + mustSay,
 		"p.Leak is promised, but names p.Door",
+		"p.List is promised, but names x.Constraint",
 		"p.Second is promised, but names x.Base",
 		"p.Struct.Embedded is promised, but names x.Embedded",
 		"p.Struct.Method is promised, but names x.Param",
