@@ -200,8 +200,6 @@ func (w *wiring) updatePeers(s *setup, v *view) (lost []dpr.FlowKey, err error) 
 	lost = w.flows.OpenFlowsOf(w.listNewlyGone(peers, dead))
 	w.flows.Abort(w.listOrphanedAddrs(s, peers, reported))
 
-	w.flows.ForgetPeers(v.cluster)
-
 	w.setup = s
 	w.own = v.own
 	w.reported = reported

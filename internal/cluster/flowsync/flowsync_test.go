@@ -15,10 +15,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/datapath/datapathtest"
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
-	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/rpc"
 )
 
@@ -198,14 +196,6 @@ func TestAListSaysWhichFlowsWereNeverAnswered(t *testing.T) {
 		require.True(t, f.Install("b", groupFlows([]dpr.FlowRecord{listed}), own))
 		require.Equal(t, want, slices.Collect(f.engine.Flows())[0].Peer)
 	}
-}
-
-func TestFormerPeersAreForgotten(t *testing.T) {
-	f := newFixture(t)
-	require.True(t, f.Install("b", nil, own))
-	require.True(t, f.Install("former", nil, own))
-	f.ForgetPeers(&cluster.Output{Peers: []cluster.Peer{{Member: &reports.Member{ID: "b"}, State: cluster.Dead}}})
-	require.Equal(t, map[string]bool{"b": true}, f.synced)
 }
 
 // A response may have 8 MiB. A longer one fails, and then none of its connections survive a takeover.

@@ -2,13 +2,11 @@ package flowsync
 
 import (
 	"context"
-	"maps"
 	"net/netip"
 	"slices"
 	"time"
 
 	"github.com/carom-dpr/carom/dpr"
-	"github.com/carom-dpr/carom/internal/cluster"
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/packet/subnet"
 )
@@ -112,14 +110,6 @@ func (s *Syncer) noteSync(host string, now time.Time) (isFirst bool, sinceFirstS
 	isFirst = !s.synced[host]
 	s.synced[host] = true
 	return isFirst, now.Sub(s.firstSync)
-}
-
-// ForgetPeers forgets that the hosts which are no longer known have listed their flows. A host that is only dead must
-// stay known, or its outdated list would count as its first when it returns.
-func (s *Syncer) ForgetPeers(known *cluster.Output) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	maps.DeleteFunc(s.synced, func(host string, _ bool) bool { return known.Peer(host) == nil })
 }
 
 // Held returns the latest connections whose packets were dropped at the held addresses, as many as a sync can name.
