@@ -11,6 +11,7 @@ import (
 	"log/slog"
 	"maps"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -65,7 +66,8 @@ type Keeper struct {
 	persistent   chan struct{}                   // signalled while a service is persistent
 	restored     atomic.Bool                     // the file was read
 	background   panics.Group                    // the goroutines of Fetch
-	fetches      fetchSet                        // those under way
+	fetches      atomic.Int32                    // how many are under way
+	firstTries   sync.Map                        // the names of those that have not failed yet
 	boundHosts   atomic.Pointer[map[uint32]bool] // the hashes of the hosts to which clients of this host are bound
 	loggedErrors once.Filter
 
@@ -95,7 +97,7 @@ func (k *Keeper) Observe(s State) {
 // IsUnsynced reports whether peers or the file may have templates that the engine has yet to get.
 func (k *Keeper) IsUnsynced() bool {
 	awaitsFile := k.file != "" && !k.restored.Load()
-	return k.state.Load().isSyncing() || !k.fetches.isEmpty() || awaitsFile
+	return k.state.Load().isSyncing() || k.fetches.Load() > 0 || awaitsFile
 }
 
 // HasBoundClients reports whether clients of this host were bound to a host when the last copies were sent.

@@ -9,7 +9,6 @@ import (
 	"net/http"
 	"net/netip"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/cluster"
@@ -48,53 +47,28 @@ func (k *Keeper) HandleCalls(mux *http.ServeMux) {
 
 // Fetch gets a peer's templates for some frontends. It returns after maxFetchWait at the latest, and then goes on in the
 // background. It tries twice, since the peer may not be synced with again. If that fails, open connections bind their
-// clients anyway. It does nothing if the same fetch is under way, so that frequent syncs do not pile work on a slow peer.
+// clients anyway. It does nothing while the same fetch is in its first try, so that syncs pile no work on a slow peer.
 func (k *Keeper) Fetch(ctx context.Context, peer rpc.Target, addrs []netip.Addr) {
 	if len(addrs) == 0 || len(k.state.Load().Persistence) == 0 {
 		return
 	}
 	peer.Lane = rpc.ClientLane
 	name := fmt.Sprint(peer.ID, addrs)
-	if !k.fetches.add(name) {
+	if _, isUnderWay := k.firstTries.LoadOrStore(name, nil); isUnderWay {
 		return
 	}
 	waiting, endWait := context.WithTimeout(ctx, maxFetchWait)
+	k.fetches.Add(1)
 	k.background.Go(ctx, func() {
 		defer endWait()
-		defer k.fetches.remove(name)
-		if k.fetchOnce(ctx, peer, addrs) != nil {
+		defer k.fetches.Add(-1)
+		err := k.fetchOnce(ctx, peer, addrs)
+		k.firstTries.Delete(name)
+		if err != nil {
 			_ = k.fetchOnce(ctx, peer, addrs)
 		}
 	})
 	<-waiting.Done()
-}
-
-// A fetchSet has the names of fetches. It is safe for concurrent use.
-type fetchSet struct {
-	mu    sync.Mutex
-	names []string
-}
-
-func (s *fetchSet) add(name string) (isNew bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if slices.Contains(s.names, name) {
-		return false
-	}
-	s.names = append(s.names, name)
-	return true
-}
-
-func (s *fetchSet) remove(name string) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.names = slices.DeleteFunc(s.names, func(other string) bool { return other == name })
-}
-
-func (s *fetchSet) isEmpty() bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return len(s.names) == 0
 }
 
 // AwaitFetches waits until the fetches in the background have ended. No call of Fetch may be under way.
