@@ -111,8 +111,6 @@ type FlowRecord struct {
 	// IsFirstNews (not promised) says that a peer lists the flow in its first sync with a router that has inherited no
 	// flows.
 	IsFirstNews bool
-	// SinceFirstSync (not promised) is the time since that router first synced with any peer.
-	SinceFirstSync time.Duration
 	// QUIC (not promised) says that the engine must see a packet with each connection ID of the flow.
 	QUIC bool
 	// IDLen (not promised) is the length of these IDs in bytes, or 0 while that is unknown.

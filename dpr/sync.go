@@ -2,6 +2,7 @@ package dpr
 
 import (
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
@@ -13,8 +14,8 @@ import (
 // AddFlow (not promised) adds a flow that has begun without this engine: an earlier one had it, this host has taken
 // over its entry host's address, or the kernel has served it. Set FlowKey, Proto, State and Peer of f, and Inner and
 // Relayed if the flow is translated. Of a UDP flow, also set Unreplied, and if a peer serves it,
-// ClientIdle, SeenReply, IsFirstNews and SinceFirstSync, which decide whose record stays if the flow is known already.
-// AddFlow fails if there is no such service or peer, if another flow has the inner tuple, or if there is no room.
+// ClientIdle, SeenReply and IsFirstNews, which decide whose record stays if the flow is known already. AddFlow fails if
+// there is no such service or peer, if another flow has the inner tuple, or if there is no room.
 func (e Control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 	v := e.view.Load()
 	key, service := v.keyOf(f.Proto, f.FlowKey)
@@ -31,7 +32,8 @@ func (e Control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 			return true
 		}
 	}
-	replaces := func(known *FlowRecord) bool { return f.replaces(known, formerHost) }
+	guessingFor := e.firstGuess.age(e.clock(now))
+	replaces := func(known *FlowRecord) bool { return f.replaces(known, formerHost, guessingFor) }
 	return e.store.add(&callState{engine: e.Engine, view: v, millis: e.millis(now)}, f, &key, replaces)
 }
 
@@ -40,8 +42,8 @@ func (e Control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 const idleTolerance = 2 * time.Second
 
 // replaces reports whether a new record is to replace the one that this host has. formerHost is a peer that has listed
-// the same UDP flow with less right, or 0.
-func (f *FlowRecord) replaces(known *FlowRecord, formerHost PeerID) bool {
+// the same UDP flow with less right, or 0. guessingFor is the time since this engine placed its first UDP flow.
+func (f *FlowRecord) replaces(known *FlowRecord, formerHost PeerID, guessingFor time.Duration) bool {
 	if f.Peer == 0 || f.Peer == known.Peer {
 		return false
 	}
@@ -52,12 +54,12 @@ func (f *FlowRecord) replaces(known *FlowRecord, formerHost PeerID) bool {
 	isOutdated := formerHost != 0 && known.Peer == formerHost
 	// The flow has moved while this host was away if a peer has answered it since.
 	hasMoved := f.SeenReply && f.ClientIdle+idleTolerance < known.Idle
-	return f.correctsGuess(known) || isOutdated || hasMoved
+	return f.correctsGuess(known, guessingFor) || isOutdated || hasMoved
 }
 
 // correctsGuess reports whether a peer's UDP flow goes back to it, because a router that has inherited no records has
 // taken the flow for a new one.
-func (f *FlowRecord) correctsGuess(known *FlowRecord) bool {
+func (f *FlowRecord) correctsGuess(known *FlowRecord, guessingFor time.Duration) bool {
 	if !f.IsFirstNews {
 		return false
 	}
@@ -66,9 +68,29 @@ func (f *FlowRecord) correctsGuess(known *FlowRecord) bool {
 		return false
 	}
 	// A guess that has stood for long has become the session. Not all stores know its age. But it was made after the
-	// client's last datagram to the peer, and not before the network was up, which the first sync with any peer shows.
-	greatestAge := min(f.ClientIdle, f.SinceFirstSync)
+	// client's last datagram to the peer, and not before the engine's first guess.
+	greatestAge := min(f.ClientIdle, guessingFor)
 	return greatestAge < listingTime
+}
+
+// firstGuess is the time at which the engine placed its first UDP flow, on its clock. That may be long after its start,
+// if the network comes up late.
+type firstGuess struct{ at atomic.Pointer[time.Duration] }
+
+// note is called for each UDP flow that is placed.
+func (g *firstGuess) note(now time.Duration) {
+	if g.at.Load() == nil {
+		g.at.CompareAndSwap(nil, new(now))
+	}
+}
+
+// age is 0 if there has been no guess.
+func (g *firstGuess) age(now time.Duration) time.Duration {
+	at := g.at.Load()
+	if at == nil {
+		return 0
+	}
+	return now - *at
 }
 
 // isSettled reports whether the host that serves a TCP flow is known to have it, or is this one and will know soon.

@@ -60,7 +60,6 @@ type Syncer struct {
 	mu        sync.Mutex
 	queues    map[dpr.PeerID]*queue
 	synced    map[string]bool // the peers that have ever listed their flows to this router
-	firstSync time.Time       // when the first of them did
 	held      Keys            // the connections whose packets the current holds have dropped
 	repeats   Keys            // the connections whose clients are solicited once more
 	solicited time.Time

@@ -9,7 +9,6 @@ import (
 	"net/netip"
 	"slices"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -164,25 +163,6 @@ func TestOnlyTheFirstListOverrules(t *testing.T) {
 		listed := GroupKey{Proto: dpr.UDP, Frontend: web, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: 7}
 		require.True(t, f.Install("b", []Group{{listed, []netip.AddrPort{client}}}, own))
 		require.Equal(t, want, slices.Collect(f.engine.Flows())[0].Peer)
-	}
-}
-
-func TestLatenessCountsFromTheFirstSync(t *testing.T) {
-	for hasSyncedBefore, want := range map[bool]string{false: "b", true: ""} {
-		synctest.Test(t, func(t *testing.T) {
-			f := newFixture(t)
-			if hasSyncedBefore {
-				require.True(t, f.Install("c", nil, own))
-			}
-			time.Sleep(time.Minute)
-			local := dpr.FlowRecord{Proto: dpr.UDP, FlowKey: dpr.FlowKey{Client: client, Frontend: web}, State: flowstate.UDPFlow}
-			listed := local
-			listed.SeenReply = true
-			listed.ClientIdle = 2 * time.Minute
-			require.True(t, f.engine.Control().AddFlow(&local, time.Now()))
-			require.True(t, f.Install("b", groupFlows([]dpr.FlowRecord{listed}), own))
-			require.Equal(t, want, slices.Collect(f.engine.Flows())[0].Peer)
-		})
 	}
 }
 

@@ -74,8 +74,7 @@ func (s *Syncer) Install(host string, flows []Group, frontends []netip.Addr) boo
 	if peer == 0 && len(flows) > 0 { // which would mean that this host serves them
 		return false
 	}
-	isFirst, sinceFirstSync := s.noteSync(host, now)
-	isFirstNews := isFirst && !s.datapath.HasInheritedFlows()
+	isFirstNews := s.noteSync(host) && !s.datapath.HasInheritedFlows()
 	for _, g := range flows {
 		if !g.isOpen() || !subnet.Covered(frontends, g.Frontend.Addr()) {
 			continue
@@ -84,7 +83,7 @@ func (s *Syncer) Install(host string, flows []Group, frontends []netip.Addr) boo
 			s.engine.Control().AddFlow(&dpr.FlowRecord{
 				Proto: g.Proto, FlowKey: dpr.FlowKey{Client: client, Frontend: g.Frontend}, State: g.State, Peer: peer,
 				SeenReply: g.SeenReply, Unreplied: g.Unreplied, ClientIdle: time.Duration(max(g.ClientIdle, 0)) * time.Second,
-				IsFirstNews: isFirstNews, SinceFirstSync: sinceFirstSync,
+				IsFirstNews: isFirstNews,
 			}, now)
 		}
 	}
@@ -99,17 +98,15 @@ func (g *GroupKey) isOpen() bool {
 	return g.State == flowstate.Established || g.State == flowstate.Closing
 }
 
-// noteSync records that a peer has listed its flows, and reports whether it did so for the first time, and how long
-// ago the first of all peers did.
-func (s *Syncer) noteSync(host string, now time.Time) (isFirst bool, sinceFirstSync time.Duration) {
+// noteSync records that a peer has listed its flows, and reports whether it did so for the first time.
+func (s *Syncer) noteSync(host string) (isFirst bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.firstSync.IsZero() {
-		s.firstSync = now
+	if s.synced[host] {
+		return false
 	}
-	isFirst = !s.synced[host]
 	s.synced[host] = true
-	return isFirst, now.Sub(s.firstSync)
+	return true
 }
 
 // Held returns the latest connections whose packets were dropped at the held addresses, as many as a sync can name.

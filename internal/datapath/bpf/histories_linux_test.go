@@ -217,12 +217,10 @@ var udpHistories = map[string]func(f *flowHistory){
 		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute, IsFirstNews: true})
 		f.requireHost(l2Peer)
 	},
-	"also to a peer that joins late, if the client has just been there": func(f *flowHistory) {
+	"also long after its first guess, if the client has just been there": func(f *flowHistory) {
 		f.begin(0, 5)
-		f.sync(dpr.FlowRecord{
-			Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: 5 * time.Second,
-			IsFirstNews: true, SinceFirstSync: pastUDPNew,
-		})
+		f.wait(pastUDPNew)
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: 5 * time.Second, IsFirstNews: true})
 		f.requireHost(l2Peer)
 	},
 	"also one that nobody answers": func(f *flowHistory) {
@@ -251,10 +249,7 @@ var udpHistories = map[string]func(f *flowHistory){
 		f.reply(1)
 		f.wait(pastUDPNew)
 		f.requireHost(0)
-		f.sync(dpr.FlowRecord{
-			Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute,
-			IsFirstNews: true, SinceFirstSync: pastUDPNew,
-		})
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute, IsFirstNews: true})
 		f.requireHost(0)
 	},
 	"a flow that only its replies have kept is not taken": func(f *flowHistory) {
