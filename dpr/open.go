@@ -83,6 +83,9 @@ func (o *opener) openUDP(p *Packet, j *job) {
 		return
 	}
 
+	if !o.isDirect(j) {
+		o.engine.firstGuess.note(o.now)
+	}
 	if o.balancer.QUIC {
 		o.placer.recordID(p, j, at.peer, j.idLen)
 	}

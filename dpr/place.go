@@ -11,9 +11,6 @@ type placer struct{ *callState }
 
 // placeFlow decides about a new flow.
 func (pl placer) placeFlow(p *Packet, j *job) placement {
-	if j.service.Proto == UDP {
-		pl.engine.firstGuess.note(pl.now)
-	}
 	if pl.isDirect(j) {
 		return placement{}
 	}

@@ -63,9 +63,9 @@ func (f *FlowRecord) correctsGuess(known *FlowRecord, guessingFor time.Duration)
 	if !f.IsFirstNews {
 		return false
 	}
-	// A peer that has never answered has no session, so it must not end one elsewhere.
-	if f.Unreplied && !known.Unreplied {
-		return false
+	// A host that has never answered has no session, so it yields to one that may have.
+	if f.Unreplied != known.Unreplied {
+		return known.Unreplied
 	}
 	// A guess that has stood for long has become the session. Not all stores know its age. But it was made after the
 	// client's last datagram to the peer, and not before the engine's first guess.
@@ -77,7 +77,7 @@ func (f *FlowRecord) correctsGuess(known *FlowRecord, guessingFor time.Duration)
 // if the network comes up late.
 type firstGuess struct{ at atomic.Pointer[time.Duration] }
 
-// note is called for each UDP flow that is placed.
+// note is called for each UDP flow that gets a host, unless its client is direct.
 func (g *firstGuess) note(now time.Duration) {
 	if g.at.Load() == nil {
 		g.at.CompareAndSwap(nil, new(now))

@@ -244,6 +244,12 @@ var udpHistories = map[string]func(f *flowHistory){
 		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, Unreplied: true})
 		f.requireHost(tunnelAndBackPeer)
 	},
+	"a host that joins late gets back a session that this host's server ignores": func(f *flowHistory) {
+		f.begin(0, 2)
+		f.wait(pastUDPNew)
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute, IsFirstNews: true})
+		f.requireHost(l2Peer)
+	},
 	"a former host that joins late takes no session": func(f *flowHistory) {
 		f.begin(0, 2)
 		f.reply(1)
