@@ -72,8 +72,8 @@ func TestFaultsInReport(t *testing.T) {
 	var b bytes.Buffer
 	require.NoError(t, r.write(&b))
 	words := strings.Join(strings.Fields(b.String()), " ")
-	require.Contains(t, words, "| none | 0 | 0 | 0 | 0 | 0 | 0.10 | 0 | 0 | 0 | 9 | 6 | 0 | 0 | met |")
-	require.Contains(t, words, "| dead | 12 | 3 | 4 | 7 | 31.0 | 3.50 | 2 | 5.00 | 1.00 | 100 | 75 | 8 | 5 | not met |")
+	require.Contains(t, words, "| none | 0 | 0 | 0 | 0 | 0 | 0.10 | 0 | 0 | 0 | 9 | 6 | 0 | 0 | 0 | met |")
+	require.Contains(t, words, "| dead | 12 | 3 | 4 | 7 | 31.0 | 3.50 | 2 | 5.00 | 1.00 | 100 | 75 | 8 | 5 | 0 | not met |")
 	require.Equal(t, 1, r.countMissedTargets())
 }
 
