@@ -59,7 +59,7 @@ function renderHosts() {
     setText(r.state, h.state === 'up' ? h.addr : h.state)
     const why = describeExclusions(cluster, h)
     if (r.why.textContent !== why.map(x => x.text).join('')) r.why.replaceChildren(...why.map(x => make('li', {className: x.fault ? 'fault' : ''}, x.text)))
-    setText(r.stop, !isReporting(h) ? '–' : h.may_stop ? 'Yes' : h.would_break ? `No: it would break ${number(h.would_break)}` : 'No: ' + h.why)
+    setText(r.stop, !isReporting(h) ? '–' : h.may_stop ? 'Yes' : h.would_break ? `No: ${number(h.would_break)} would break` : 'No: ' + h.why)
     const on = !isDraining(h)
     setText(r.change, on ? 'Drain…' : 'Take connections again…')
     r.change.hidden = !cluster.changeable
@@ -137,7 +137,8 @@ $('#when').oninput = e => {
 // short leaves out the middle of a long ID, since the IDs of a cluster usually differ at their start or at their end.
 const short = id => [...id].length <= 13 ? id : [...id].slice(0, 6).join('') + '…' + [...id].slice(-6).join('')
 
-// renderRedirected shows a table of connections, by entry host and serving host.
+// renderRedirected shows a table of connections, by entry host and serving host. A FIN may be forged, so an entry host
+// counts a connection until the serving host has confirmed its end, which may take a few seconds.
 function renderRedirected() {
   const ids = cluster.hosts.map(h => h.id), most = Math.max(1, ...cluster.hosts.flatMap(h => Object.values(h.handing)))
   $('#redirected').hidden = ids.length < 2
