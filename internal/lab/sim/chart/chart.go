@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"strconv"
+	"strings"
 
 	"gonum.org/v1/plot"
 	"gonum.org/v1/plot/plotter"
@@ -70,7 +71,7 @@ func (roundTicks) Ticks(low, high float64) (ticks []plot.Tick) {
 	first := math.Ceil(low / step)
 	for i := range mostSteps + 1 {
 		if x := (first + float64(i)) * step; x <= high {
-			ticks = append(ticks, plot.Tick{Value: x, Label: strconv.FormatFloat(x, 'g', 6, 64)})
+			ticks = append(ticks, plot.Tick{Value: x, Label: tickLabel(x)})
 		}
 	}
 	return ticks
@@ -88,11 +89,17 @@ func (logTicks) Ticks(low, high float64) (ticks []plot.Tick) {
 	for decade := math.Pow(10, math.Floor(math.Log10(low))); decade <= high; decade *= 10 {
 		for _, step := range steps {
 			if x := step * decade; x >= low && x <= high {
-				ticks = append(ticks, plot.Tick{Value: x, Label: strconv.FormatFloat(x, 'g', 4, 64)})
+				ticks = append(ticks, plot.Tick{Value: x, Label: tickLabel(x)})
 			}
 		}
 	}
 	return ticks
+}
+
+// tickLabel writes a number without an exponent, and without the error of binary fractions.
+func tickLabel(x float64) string {
+	rounded, _ := strconv.ParseFloat(strconv.FormatFloat(x, 'g', 6, 64), 64) // it was a number
+	return strconv.FormatFloat(rounded, 'f', -1, 64)
 }
 
 // The size of a panel.
@@ -101,11 +108,46 @@ const (
 	height = 3.4 * vg.Inch
 )
 
-// Save draws panels, two in a row, to an SVG or PNG file.
-func Save(file string, plots []*plot.Plot) error {
+// The sizes of a caption. A browser chooses the font, so a letter's width is that of a wide one.
+const (
+	captionFont   vg.Length = 9
+	captionLine             = 1.3 * captionFont
+	captionLetter           = 0.54 * captionFont
+)
+
+// wrap breaks each paragraph into lines of at most this many letters.
+func wrap(paragraphs []string, letters int) (lines []string) {
+	for _, paragraph := range paragraphs {
+		line := ""
+		for word := range strings.FieldsSeq(paragraph) {
+			switch {
+			case line == "":
+				line = word
+			case len(line)+1+len(word) <= letters:
+				line += " " + word
+			default:
+				lines = append(lines, line)
+				line = word
+			}
+		}
+		lines = append(lines, line)
+	}
+	return lines
+}
+
+// Save draws panels, two in a row, to an SVG or PNG file. Below them it writes the caption's paragraphs,
+// which explain the figure to a reader who sees nothing else.
+func Save(file string, plots []*plot.Plot, caption ...string) error {
+	const pad = 8 // points; a browser may have a wider font
 	across := min(len(plots), 2)
 	down := (len(plots) + across - 1) / across
 	w, h := vg.Length(across)*width, vg.Length(down)*height
+	lines := wrap(caption, int((w-2*pad)/captionLetter))
+	var below vg.Length
+	if len(lines) > 0 {
+		below = vg.Length(len(lines))*captionLine + 2*pad
+	}
+	h += below
 	var canvas interface {
 		vg.CanvasSizer
 		vg.CanvasWriterTo
@@ -115,13 +157,19 @@ func Save(file string, plots []*plot.Plot) error {
 	} else {
 		canvas = vgsvg.New(w, h)
 	}
-	const pad = 8 // points; a browser may have a wider font
-	tiles := draw.Tiles{Rows: down, Cols: across, PadX: 2 * pad, PadY: pad, PadTop: pad, PadLeft: pad, PadRight: pad}
+	tiles := draw.Tiles{Rows: down, Cols: across, PadX: 2 * pad, PadY: pad, PadTop: pad, PadLeft: pad, PadRight: pad, PadBottom: below}
 	at := draw.New(canvas)
 	at.SetColor(color.White) // the page may be dark
 	at.Fill(at.Path())
 	for i, p := range plots {
 		p.Draw(tiles.At(at, i%across, i/across))
+	}
+	style := plots[0].X.Label.TextStyle
+	style.Font.Size = captionFont
+	style.XAlign = draw.XLeft
+	style.YAlign = draw.YTop
+	for i, line := range lines {
+		at.FillText(style, vg.Point{X: pad, Y: below - pad - vg.Length(i)*captionLine}, line)
 	}
 	f, err := os.Create(file)
 	if err != nil {

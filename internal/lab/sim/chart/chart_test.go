@@ -14,7 +14,7 @@ func TestLogTicks(t *testing.T) {
 		return list
 	}
 	require.Equal(t, []string{"0.5", "1", "2", "5", "10", "20"}, labels(0.3, 20))
-	require.Equal(t, []string{"1000", "1e+04", "1e+05", "1e+06"}, labels(256, 1<<20))
+	require.Equal(t, []string{"1000", "10000", "100000", "1000000"}, labels(256, 1<<20))
 }
 
 func TestRoundTicks(t *testing.T) {
@@ -26,4 +26,8 @@ func TestRoundTicks(t *testing.T) {
 	}
 	require.Equal(t, []string{"50", "100", "150"}, labels(0.5, 170))
 	require.Equal(t, []string{"0", "0.1", "0.2", "0.3", "0.4"}, labels(0, 0.45))
+}
+
+func TestWrap(t *testing.T) {
+	require.Equal(t, []string{"one two", "three", "x", "unbreakable"}, wrap([]string{"one two three", "x unbreakable"}, 7))
 }
