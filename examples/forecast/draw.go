@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"gonum.org/v1/gonum/stat"
 	"gonum.org/v1/plot"
 	"gonum.org/v1/plot/plotter"
 
@@ -53,7 +54,54 @@ func (r *replay) savePlot(file string) error {
 		p.Legend.Add(l.name, line)
 	}
 	p.Y.Min, p.Y.Max = 0, 1.2*p.Y.Max // room for the legend
-	return chart.Save(file, []*plot.Plot{p})
+	return chart.Save(file, []*plot.Plot{p}, r.caption()...)
+}
+
+// caption compares the last days with all days. The values outside the band come in runs, so a few days
+// can be far from 95 %.
+func (r *replay) caption() []string {
+	var steps, above, below float64
+	for i := r.lastDays(); i < len(r.means); i++ {
+		f, ok := r.forecasts[i]
+		if !ok || math.IsNaN(r.means[i]) {
+			continue
+		}
+		steps++
+		switch {
+		case r.means[i] > f.Band95[1]:
+			above++
+		case r.means[i] < f.Band95[0]:
+			below++
+		}
+	}
+	percent := 100 / max(steps, 1)
+	return []string{
+		fmt.Sprintf("Of all values that were forecast, %.1f %% are inside the 95 %% band.", 100*r.result().Inside.In95),
+		fmt.Sprintf("In these last days %.0f %% are above it, and %.0f %% below.", percent*above, percent*below),
+		fmt.Sprintf("The days' mean loads are %s; a week earlier they were %s.", r.dailyMeans(0), r.dailyMeans(7)),
+		"Each day is forecast at midnight, so the forecast lags behind a new trend.",
+	}
+}
+
+// dailyMeans lists the mean load of each day that is drawn, or of those that are some days earlier.
+func (r *replay) dailyMeans(daysEarlier int) string {
+	from := r.lastDays() - daysEarlier*r.perDay
+	to := len(r.means) - daysEarlier*r.perDay
+	var list []string
+	for values := range slices.Chunk(r.means[from:to], r.perDay) {
+		known := slices.DeleteFunc(slices.Clone(values), math.IsNaN)
+		if len(known) == 0 {
+			list = append(list, "unknown")
+			continue
+		}
+		mean := stat.Mean(known, nil)
+		if mean < 10 {
+			list = append(list, fmt.Sprintf("%.2g", mean))
+		} else {
+			list = append(list, fmt.Sprintf("%.0f", mean))
+		}
+	}
+	return strings.Join(list, ", ")
 }
 
 // printChart shows the last days with a column for each step: actual values (o), the forecast
@@ -86,4 +134,5 @@ func (r *replay) printChart(out io.Writer) {
 	}
 	begin := r.start.Add(time.Duration(from) * r.step)
 	fmt.Fprintf(out, "%10s %s and %d steps of %v: o actual, - forecast, . 95 %% band\n\n", "", begin.Format("2006-01-02 15:04"), columns, r.step)
+	fmt.Fprintf(out, "%s\n\n", strings.Join(r.caption(), "\n"))
 }

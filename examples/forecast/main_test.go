@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"encoding/json"
+	"math"
 	"os"
 	"path/filepath"
 	"strings"
@@ -11,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/carom-dpr/carom/internal/lab/skip"
+	"github.com/carom-dpr/carom/loadinfo/forecast"
 )
 
 // The forecast is as good as the reference, and its bands contain the promised share of values.
@@ -74,4 +76,16 @@ func TestBadFiles(t *testing.T) {
 			require.ErrorContains(t, run(t.Context(), file, "", true, new(strings.Builder)), tt.want)
 		})
 	}
+}
+
+func TestCaptionTellsLastDaysFromAll(t *testing.T) {
+	r := &replay{perDay: 1, forecasts: map[int]forecast.Prediction{}}
+	r.means = []float64{20, 20, 20, 20, 20, math.NaN(), 20, 20, 20, 20, 20, 5, 20, 40, 50}
+	for i := 7; i < len(r.means); i++ {
+		r.forecasts[i] = forecast.Prediction{Band95: [2]float64{10, 30}}
+	}
+	caption := strings.Join(r.caption(), " ")
+	require.Contains(t, caption, "62.5 % are inside")
+	require.Contains(t, caption, "50 % are above it, and 25 % below")
+	require.Contains(t, caption, "are 5, 20, 40, 50; a week earlier they were 20, unknown, 20, 20.")
 }
