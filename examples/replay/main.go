@@ -13,7 +13,7 @@
 // A line has the packet's number, the time since the first packet in seconds, the verdict, the
 // flow's state, the packet, and after a bar the changes to it. Packets without a number left
 // later than they arrived, such as held fragments. A line of dashes shows what happened between
-// packets.
+// packets. At the end the verdicts and states are explained.
 //
 // Exit status: 0 if the whole capture was read, 1 if not, 2 for invalid arguments.
 package main

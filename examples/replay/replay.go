@@ -29,6 +29,7 @@ type replay struct {
 	start  time.Time         // of the engine's clock
 	now    time.Time         // by the engine's clock
 	frames int
+	shown  map[string]bool // the verdicts and states that were printed
 }
 
 func newReplay(o *options, out io.Writer) (*replay, error) {
@@ -39,7 +40,7 @@ func newReplay(o *options, out io.Writer) (*replay, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &replay{options: o, engine: engine, out: out, start: time.Now()}
+	r := &replay{options: o, engine: engine, out: out, start: time.Now(), shown: map[string]bool{}}
 	r.now = r.start
 	if err := r.configure(); err != nil {
 		return nil, errors.Join(err, engine.Close())
@@ -65,7 +66,11 @@ func (r *replay) configure() error {
 	return nil
 }
 
+// columns is the format of the headings, and of a packet's line.
+const columns = "%6s %12s  %-12s %-12s %s"
+
 func (r *replay) run(c capture) error {
+	fmt.Fprintf(r.out, columns+" | changes\n", "frame", "seconds", "verdict", "flow state", "packet")
 	for {
 		data, at, err := nextPacket(c, &r.frames)
 		if errors.Is(err, io.EOF) {
@@ -95,7 +100,7 @@ func (r *replay) processPacket(data []byte, at time.Time) {
 	p.GSO = r.gsoOf(data)
 	pkts := []dpr.Packet{p}
 	r.engine.Process(pkts, r.now)
-	r.printPacket(fmt.Sprintf("%6d", r.frames), at, data, &pkts[0])
+	r.printPacket(fmt.Sprint(r.frames), at, data, &pkts[0])
 	r.printReleased(at)
 }
 
@@ -109,7 +114,7 @@ func (r *replay) printReleased(at time.Time) {
 		if r.engine.TakeDeferred(p, r.now) == 0 {
 			return
 		}
-		r.printPacket("     +", at, p[0].Bytes(), &p[0])
+		r.printPacket("+", at, p[0].Bytes(), &p[0])
 	}
 }
 
@@ -145,8 +150,10 @@ func (r *replay) printPacket(number string, at time.Time, in []byte, p *dpr.Pack
 		state = "-"
 	}
 	what := joinNonEmpty(r.takeNotes(), describeChanges(in, p))
-	seconds := at.Sub(r.origin).Seconds()
-	fmt.Fprintf(r.out, "%s %12.6f  %-12s %-12s %s", number, seconds, verdict, state, dprtest.Describe(in))
+	r.shown[p.Verdict.String()] = true
+	r.shown[state] = true
+	seconds := fmt.Sprintf("%.6f", at.Sub(r.origin).Seconds())
+	fmt.Fprintf(r.out, columns, number, seconds, verdict, state, dprtest.Describe(in))
 	if what != "" {
 		fmt.Fprintf(r.out, " | %s", what)
 	}
@@ -216,8 +223,10 @@ func (r *replay) proto(service string) dpr.Proto {
 	return 0
 }
 
-// finish prints the totals.
+// finish explains the words that were printed, and prints the totals.
 func (r *replay) finish() {
+	r.explain("Verdicts", verdictWords)
+	r.explain("Flow states", stateWords)
 	counters := r.engine.Counters()
 	fmt.Fprintf(r.out, "\n%d frames\n", r.frames)
 	for _, group := range []struct{ prefix, label string }{{"verdict/", ""}, {"dropped/", "dropped: "}, {"flows/", "in the table: "}} {

@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -14,6 +15,7 @@ import (
 	"github.com/google/gopacket/pcapgo"
 	"github.com/stretchr/testify/require"
 
+	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
 )
 
@@ -58,13 +60,13 @@ func pcap(t *testing.T, link layers.LinkType, frames ...frame) string {
 	return name
 }
 
-// runReplay runs the command and returns its lines.
+// runReplay runs the command and returns its lines below the headings.
 func runReplay(t *testing.T, args ...string) []string {
 	t.Helper()
 	var out, problems strings.Builder
 	args = append([]string{"-service", "web=tcp:80@198.51.100.1", "-service", "dns=udp:53@198.51.100.1", "-peer", "h2", "-peer", "h3"}, args...)
 	require.Zero(t, run(args, &out, &problems), problems.String())
-	return strings.Split(strings.TrimSuffix(out.String(), "\n"), "\n")
+	return strings.Split(strings.TrimSuffix(out.String(), "\n"), "\n")[1:]
 }
 
 // requireWords checks that a line has these words in this order.
@@ -103,7 +105,7 @@ func TestConnection(t *testing.T) {
 	requireWords(t, lines[6], "8 ", "peer h2", "closing")
 	require.Equal(t, "------ 1 expired", lines[7])
 	requireWords(t, lines[8], "9 ", "3600.000000", "stack", " - ", "| unknown flow")
-	require.Equal(t, []string{"", "9 frames", "       1 drop", "       2 network", "       4 peer", "       1 stack", "       1 dropped: short"}, lines[9:])
+	require.Equal(t, []string{"", "9 frames", "       1 drop", "       2 network", "       4 peer", "       1 stack", "       1 dropped: short"}, lines[len(lines)-7:])
 }
 
 func TestClockFollowsTheCapture(t *testing.T) {
@@ -200,4 +202,14 @@ func TestWithoutArguments(t *testing.T) {
 	var out strings.Builder
 	require.Zero(t, run(nil, &out, &out), out.String())
 	require.Regexp(t, `3 peer\s+3 stack`, out.String())
+	require.Regexp(t, `frame +seconds +verdict +flow state +packet \| changes\n +1 `, out.String())
+	require.Regexp(t, `\n  stack +this host keeps`, out.String())
+	require.Regexp(t, `\n  embryonic +the client has sent a SYN`, out.String())
+	require.NotContains(t, out.String(), "datagram", "only the words that were shown are explained")
+}
+
+func TestEveryStateIsExplained(t *testing.T) {
+	for state := range flowstate.Count {
+		require.True(t, slices.ContainsFunc(stateWords, func(w word) bool { return w.name == state.String() }), state)
+	}
 }
