@@ -1,11 +1,15 @@
 package main
 
 import (
+	"bufio"
 	"fmt"
 	"io"
 	"net/netip"
 	"os"
 	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -83,4 +87,47 @@ func TestFallsBackToMemory(t *testing.T) {
 	out, err = run("-net=kernel")
 	require.Error(t, err)
 	require.Contains(t, out, "lacks CAP_NET_RAW")
+}
+
+// The error blames the flags that were given, and suggests nothing that they rule out.
+func TestUnprivilegedErrorNamesTheFlags(t *testing.T) {
+	lab.Require(t)
+	self, err := os.Executable()
+	require.NoError(t, err)
+	for _, flags := range []string{"-server nginx", "-datapath bpf", "-net kernel", "-net kernel -server container"} {
+		cmd := exec.Command(skip.Without(t, "setpriv"), "--bounding-set=-sys_admin", self)
+		cmd.Env = append(os.Environ(), argsVariable+"="+flags)
+		out, err := cmd.CombinedOutput()
+		require.Error(t, err)
+		require.Contains(t, string(out), "cluster: "+flags+" needs network namespaces: run as root")
+		require.NotContains(t, string(out), "-net memory")
+	}
+}
+
+func TestClosedTerminalLeavesNoNamespaces(t *testing.T) {
+	lab.Require(t)
+	self, err := os.Executable()
+	require.NoError(t, err)
+	cmd := exec.CommandContext(t.Context(), self)
+	cmd.Env = append(os.Environ(), argsVariable+"=-net=kernel -hosts=2 -load=0.1 -page")
+	out, err := cmd.StdoutPipe()
+	require.NoError(t, err)
+	require.NoError(t, cmd.Start())
+	for lines := bufio.NewScanner(out); lines.Scan(); {
+		if strings.Contains(lines.Text(), "#key=") {
+			break
+		}
+	}
+	namespaces := func() []string {
+		names, err := filepath.Glob(fmt.Sprintf("/run/netns/carom-%d.*", cmd.Process.Pid))
+		require.NoError(t, err)
+		return names
+	}
+	require.NotEmpty(t, namespaces())
+	require.NoError(t, cmd.Process.Signal(syscall.SIGHUP))
+	require.Eventually(t, func() bool {
+		_ = cmd.Process.Signal(syscall.SIGHUP) // further ones must not cut the cleaning short
+		return len(namespaces()) == 0
+	}, time.Minute, 10*time.Millisecond)
+	require.NoError(t, cmd.Wait())
 }

@@ -26,18 +26,16 @@ import (
 	"io"
 	"net"
 	"os"
-	"os/signal"
-	"syscall"
+	"strings"
 	"time"
 
+	"github.com/carom-dpr/carom/internal/lab"
 	"github.com/carom-dpr/carom/loadinfo/resource"
 )
 
 func main() {
 	runIfChild()
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	context.AfterFunc(ctx, stop) // a second signal ends the program at once
-	os.Exit(run(ctx))
+	os.Exit(run(lab.UntilSignal()))
 }
 
 func run(ctx context.Context) int {
@@ -204,14 +202,29 @@ func (o *options) network(out io.Writer) (builder, error) {
 		return newKernelCluster, nil
 	}
 	if !o.mayUseMemory() {
-		return nil, fmt.Errorf("-net kernel: %w; -net memory needs no privileges", err)
+		flags := strings.Join(o.kernelFlags(), " ")
+		return nil, fmt.Errorf("%s needs network namespaces: run as root on Linux, or leave out %s (%w)", flags, flags, err)
 	}
 	return o.fallBack(out, fmt.Errorf("network namespaces are not available (%w)", err)), nil
 }
 
 // mayUseMemory reports whether the options leave the choice of the network to the program.
 func (o *options) mayUseMemory() bool {
-	return o.Net != "kernel" && o.Server == "builtin" && o.Datapath == "auto"
+	return len(o.kernelFlags()) == 0
+}
+
+// kernelFlags returns those of the given flags that need the kernel's network.
+func (o *options) kernelFlags() (flags []string) {
+	if o.Net == "kernel" {
+		flags = append(flags, "-net kernel")
+	}
+	if o.Server != "builtin" {
+		flags = append(flags, "-server "+o.Server)
+	}
+	if o.Datapath != "auto" {
+		flags = append(flags, "-datapath "+o.Datapath)
+	}
+	return flags
 }
 
 // fallBack returns the builder for a cluster in memory, and prints why.

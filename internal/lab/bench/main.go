@@ -23,11 +23,11 @@ import (
 	"flag"
 	"fmt"
 	"os"
-	"os/signal"
 	"strconv"
 	"strings"
-	"syscall"
 	"time"
+
+	"github.com/carom-dpr/carom/internal/lab"
 )
 
 // options are the settings from the command line.
@@ -116,8 +116,7 @@ func listIncludes(list, name string) bool {
 
 func main() {
 	runIfChild()
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	defer stop()
+	ctx := lab.UntilSignal()
 	o := parseOptions()
 	if err := run(ctx, o); err != nil {
 		fmt.Fprintln(os.Stderr, "bench:", err)
