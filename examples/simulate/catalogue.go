@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"sync"
 	"text/tabwriter"
 
 	"gonum.org/v1/plot"
@@ -17,12 +16,8 @@ import (
 
 // runCatalogue compares strategies for hosts that can each hold only some of the titles.
 func (s *study) runCatalogue(ctx context.Context, out, log io.Writer) error {
-	p, mu := newProgress(log), sync.Mutex{}
-	rows, err := s.Catalogue.Run(ctx, func(done float64) {
-		mu.Lock()
-		defer mu.Unlock()
-		p.set(done)
-	})
+	p := startProgress(log)
+	rows, err := s.Catalogue.Run(ctx, p.set)
 	p.end()
 	if err != nil {
 		return err
@@ -51,14 +46,14 @@ func caseName(c catalogue.Case) string {
 	return fmt.Sprintf("%d titles, a copy takes %g min", c.Titles, c.Copy)
 }
 
-// strategyWords explains the strategies, in lines that fit below their bars.
+// strategyWords explains the strategies.
 var strategyWords = map[string]string{
-	"P1":   "on\ndemand",
-	"P2":   "hourly\nplan",
-	"P3":   "P1 and\nP2",
-	"P4":   "P3, early\ncopies",
-	"hash": "consistent\nhashing",
-	"plan": "carom's\nplacement",
+	"P1":   "copies a title on demand",
+	"P2":   "copies by an hourly plan",
+	"P3":   "copies both on demand and by the plan",
+	"P4":   "like P3, but copies early and deletes late",
+	"hash": "consistent hashing",
+	"plan": "carom's own strategy, lb/placement",
 }
 
 // plotCatalogue plots the lost viewers as bars.
@@ -79,14 +74,13 @@ func plotCatalogue(s *catalogue.Study, rows [][]catalogue.Result) error {
 		out.Add(bars)
 		out.Legend.Add(caseName(c), bars)
 	}
-	var names []string
+	caption := []string{"A title is a film. Lower bars are better."}
 	for _, strategy := range s.Strategies {
-		names = append(names, strategy+"\n"+strategyWords[strategy])
+		caption = append(caption, strategy+": "+strategyWords[strategy])
 	}
-	out.NominalX(names...)
-	out.X.Tick.Label.Font.Size = vg.Points(8)
+	out.NominalX(s.Strategies...)
 	out.X.Min = -0.5
-	out.X.Max = float64(len(names)) - 0.5
+	out.X.Max = float64(len(s.Strategies)) - 0.5
 	chart.MakeRoomForLegend(out)
-	return chart.Save(s.Plot, []*plot.Plot{out})
+	return chart.Save(s.Plot, []*plot.Plot{out}, caption...)
 }

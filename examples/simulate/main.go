@@ -87,7 +87,7 @@ func (o *options) run(ctx context.Context, out, log io.Writer) error {
 // runCheck compares the simulator with known results.
 func runCheck(ctx context.Context, seeds int, only *regexp.Regexp, out, log io.Writer) error {
 	began := time.Now()
-	p := newProgress(log)
+	p := startProgress(log)
 	lines, wrong, err := figures.Check(ctx, out, seeds, only, p.set)
 	p.end()
 	if err != nil {
@@ -113,7 +113,7 @@ func (s *study) run(ctx context.Context, out, log io.Writer) error {
 	if err != nil {
 		return err
 	}
-	p := newProgress(log)
+	p := startProgress(log)
 	results, err := sim.Sweep(ctx, scenarios, p.set)
 	p.end()
 	if err != nil {

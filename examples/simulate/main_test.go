@@ -13,6 +13,8 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"gonum.org/v1/plot/plotter"
@@ -113,7 +115,7 @@ func TestOneMistakeGetsOneError(t *testing.T) {
 	for _, field := range []string{"hosts", "length", "period", "load"} {
 		status, _, log := simulate("-"+field, "-3")
 		require.Equal(t, 2, status)
-		require.Regexp(t, `^simulate: sim: `+field+`: -3 is not from \d+ to \d+\n$`, log)
+		require.Regexp(t, `^simulate: `+field+`: -3 is not from \d+ to \d+\n$`, log)
 	}
 }
 
@@ -163,6 +165,7 @@ func TestWrongArguments(t *testing.T) {
 			require.Equal(t, 2, status, log)
 			require.Empty(t, out)
 			require.Contains(t, log, tt.says)
+			require.Regexp(t, `^simulate: .+\n$`, log, "one line, without the usage")
 		})
 	}
 	status, _, log := simulate("-check", "-only", "figure 0")
@@ -186,4 +189,22 @@ func TestClipAt(t *testing.T) {
 	require.Len(t, got, 2)
 	require.InDelta(t, 2, got[1].X, 1e-9, "half way on logarithmic axes")
 	require.InDelta(t, 10, got[1].Y, 1e-9)
+}
+
+// A long run shows progress also in a file, and before its first per cent. A short one shows none.
+func TestProgress(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var log strings.Builder
+		p := startProgress(&log)
+		time.Sleep(time.Second)
+		p.end()
+		require.Empty(t, log.String())
+
+		p = startProgress(&log)
+		time.Sleep(6 * time.Second)
+		p.set(0.005)
+		time.Sleep(5 * time.Second)
+		p.end()
+		require.Equal(t, "0.0 % done after 5s\n0.5 % done after 10s, about 33m10s left\n", log.String())
+	})
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"flag"
 	"fmt"
 	"io"
@@ -25,7 +26,7 @@ type options struct {
 func parseOptions(args []string, log io.Writer) (*options, error) {
 	o := new(options)
 	fs := flag.NewFlagSet("simulate", flag.ContinueOnError)
-	fs.SetOutput(log)
+	fs.SetOutput(io.Discard) // the usage would bury an error
 	fs.BoolVar(&o.check, "check", false, "compare the simulator with figures from the literature")
 	fs.IntVar(&o.seeds, "seeds", 3, "for -check: `NUMBER` of seeds for each figure")
 	fs.Func("only", "for -check: only the figures whose names match this `REGEXP`, such as \"§6.4 n=10 \"", func(text string) (err error) {
@@ -44,6 +45,10 @@ func parseOptions(args []string, log io.Writer) (*options, error) {
 	p := plotFlags(fs)
 	given := scenarioFlags(fs)
 	if err := fs.Parse(args); err != nil {
+		if errors.Is(err, flag.ErrHelp) {
+			fs.SetOutput(log)
+			fs.Usage()
+		}
 		return nil, err
 	}
 	if err := checkPositive(fs, "seeds", "conns"); err != nil {
@@ -162,16 +167,15 @@ func (o *options) read(files []string, extra study, given []assignment) error {
 	return nil
 }
 
-// scenarioFlags defines a flag for each field of a scenario.
+// scenarioFlags defines a flag for each field of a scenario. The values are checked when they are assigned.
 func scenarioFlags(fs *flag.FlagSet) *[]assignment {
 	given := new([]assignment)
 	of := reflect.TypeFor[sim.Scenario]()
 	for i := range of.NumField() {
 		name := fieldName(of.Field(i))
 		set := func(value string) error {
-			a := assignment{name, value}
-			*given = append(*given, a)
-			return new(sim.Scenario).Set(name, value)
+			*given = append(*given, assignment{name, value})
+			return nil
 		}
 		if of.Field(i).Type.Kind() == reflect.Bool {
 			fs.BoolFunc(name, usage[name], set)

@@ -31,6 +31,8 @@ type figure struct {
 	Panels string `json:"panels,omitempty"`
 	// Names has words for swept values, by FIELD=VALUE, for the legend and the titles of panels.
 	Names map[string]string `json:"names,omitempty"`
+	// Caption has paragraphs that explain the figure, and are written below it.
+	Caption []string `json:"caption,omitempty"`
 	// Log makes both axes logarithmic.
 	Log bool `json:"log,omitempty"`
 	// Top is the highest value to show; 0 means all.
@@ -92,7 +94,7 @@ func (f *figure) draw(s *study, results []sim.Result) error {
 	for _, p := range plots {
 		chart.MakeRoomForLegend(p)
 	}
-	return chart.Save(f.File, plots)
+	return chart.Save(f.File, plots, f.Caption...)
 }
 
 // shareScale gives all panels the same y axis, so that they can be compared by eye.

@@ -51,7 +51,7 @@ func runScaling(ctx context.Context, file string, out, log io.Writer) error {
 			}
 		}
 	}
-	p, finished, mu := newProgress(log), 0.0, sync.Mutex{}
+	p, finished, mu := startProgress(log), 0.0, sync.Mutex{}
 	err := sim.Each(ctx, len(means), func(_ context.Context, i int) error {
 		means[i].measure()
 		mu.Lock()
@@ -100,56 +100,55 @@ func printMeans(out io.Writer, means []scalingPoint) {
 	}
 }
 
-const fullestLabel = "connections at the fullest host"
+// scalingCaption explains the figure.
+var scalingCaption = []string{
+	"Hosts and connections are hashed to points. On the ring, a circle, a point belongs to the next host clockwise. " +
+		"On the torus, a square whose opposite sides meet, it belongs to the nearest host.",
+	"A connection with several choices gets that many points, and goes to the least loaded of their hosts. " +
+		"There are as many connections as hosts, so a perfect balance would be 1.",
+}
 
-// plotMeans draws a panel over ln ln n / ln d for each space, and one over n for a single choice, for
-// which that term does not exist.
+// plotMeans draws a panel for each space, with a line for each number of choices.
 func plotMeans(file string, means []scalingPoint) error {
 	var plots []*plot.Plot
 	for s, name := range spaceNames {
-		p := chart.Axes("n connections on n hosts on a "+name+", d choices each", "ln ln n / ln d, the growth in theory", fullestLabel, false, false)
+		p := chart.Axes("Consistent hashing on a "+name, "hosts", "connections at the fullest host", true, false)
 		p.Y.Min = 0
-		for d := 2; d <= maxChoices; d++ {
-			err := addMeans(p, fmt.Sprintf("%d choices", d), d-2, means, func(m scalingPoint) (x float64, ok bool) {
-				return m.x(), m.space == policies.Space(s) && m.d == d
-			})
-			if err != nil {
+		for d := 1; d <= maxChoices; d++ {
+			if err := addMeans(p, means, policies.Space(s), d); err != nil {
 				return err
 			}
 		}
+		p.X.Max *= 2 // room for the last tick's label
 		plots = append(plots, p)
 	}
 	shareScale(plots)
-	p := chart.Axes("n connections on n hosts, one choice each", "hosts, n", fullestLabel, true, false)
-	p.Y.Min = 0
-	for s, name := range spaceNames {
-		err := addMeans(p, name, s, means, func(m scalingPoint) (x float64, ok bool) {
-			return m.hosts(), m.space == policies.Space(s) && m.d == 1
-		})
-		if err != nil {
-			return err
-		}
-	}
-	plots = append(plots, p)
 	for _, p := range plots {
 		chart.MakeRoomForLegend(p)
 	}
-	return chart.Save(file, plots)
+	return chart.Save(file, plots, scalingCaption...)
 }
 
-func addMeans(p *plot.Plot, name string, colour int, means []scalingPoint, x func(scalingPoint) (float64, bool)) error {
+// addMeans draws the line for d choices in a space.
+func addMeans(p *plot.Plot, means []scalingPoint, space policies.Space, d int) error {
 	var points plotter.XYs
 	for _, m := range means {
-		if at, ok := x(m); ok {
-			points = append(points, plotter.XY{X: at, Y: m.load})
+		if m.space == space && m.d == d {
+			points = append(points, plotter.XY{X: m.hosts(), Y: m.load})
 		}
 	}
 	line, dots, err := plotter.NewLinePoints(points)
 	if err != nil {
 		return err
 	}
-	line.Color, dots.Color = chart.Colours[colour], chart.Colours[colour]
-	dots.Shape, dots.Radius = draw.CircleGlyph{}, vg.Points(2.5)
+	line.Color = chart.Colours[d-1]
+	dots.Color = line.Color
+	dots.Shape = draw.CircleGlyph{}
+	dots.Radius = vg.Points(4 - 0.6*float64(d)) // a later line must not hide an equal one
+	name := fmt.Sprintf("%d choices", d)
+	if d == 1 {
+		name = "1 choice (pure hashing)"
+	}
 	p.Add(line, dots)
 	p.Legend.Add(name, line, dots)
 	return nil

@@ -23,7 +23,7 @@ func parseSpec(field, text string, known map[string]map[string]float64) (spec, e
 	name, list, _ := strings.Cut(text, ":")
 	params, ok := known[name]
 	if !ok {
-		return spec{}, fmt.Errorf("sim: %s: there is no %q: use %s", field, name, strings.Join(names(known), ", "))
+		return spec{}, fmt.Errorf("%s: there is no %q: use %s", field, name, strings.Join(names(known), ", "))
 	}
 	s := spec{name, params}
 	for pair := range strings.SplitSeq(list, ",") {
@@ -33,7 +33,7 @@ func parseSpec(field, text string, known map[string]map[string]float64) (spec, e
 		key, value, _ := strings.Cut(pair, "=")
 		x, err := strconv.ParseFloat(value, 64)
 		if _, takes := params[key]; !takes || err != nil {
-			return spec{}, fmt.Errorf("sim: %s: %s does not take %q: use %s=NUMBER",
+			return spec{}, fmt.Errorf("%s: %s does not take %q: use %s=NUMBER",
 				field, name, pair, strings.Join(names(params), "=NUMBER, "))
 		}
 		s.params[key] = x
@@ -65,7 +65,7 @@ func parseService(text string) (service, error) {
 
 func pareto(alpha float64) (service, error) {
 	if !(alpha > 1 && alpha <= 1e6) {
-		return nil, fmt.Errorf("sim: service: pareto: alpha %g is not above 1, as a mean requires, and at most 1e6", alpha)
+		return nil, fmt.Errorf("service: pareto: alpha %g is not above 1, as a mean requires, and at most 1e6", alpha)
 	}
 	least := (alpha - 1) / alpha
 	return func(r *rand.Rand) float64 { return least * math.Exp(r.ExpFloat64()/alpha) }, nil
@@ -73,7 +73,7 @@ func pareto(alpha float64) (service, error) {
 
 func bimodal(share, ratio float64) (service, error) {
 	if !(share >= 0 && share <= 1 && ratio > 0 && ratio <= 1e6) {
-		return nil, fmt.Errorf("sim: service: bimodal: share %g is not from 0 to 1, or ratio %g not above 0 and at most 1e6", share, ratio)
+		return nil, fmt.Errorf("service: bimodal: share %g is not from 0 to 1, or ratio %g not above 0 and at most 1e6", share, ratio)
 	}
 	short := 1 / (1 - share + share*ratio)
 	return func(r *rand.Rand) float64 {
@@ -96,14 +96,14 @@ func parseEntry(text string, hosts int) (entry, error) {
 		return func(r *rand.Rand) int { return r.IntN(hosts) }, nil
 	case "zipf", "resolvers":
 		if x := s.params["s"]; !(x >= 0 && x <= 100) {
-			return nil, fmt.Errorf("sim: entry: %s: s %g is not from 0 to 100", s.name, x)
+			return nil, fmt.Errorf("entry: %s: s %g is not from 0 to 100", s.name, x)
 		}
 		n, given := s.params["n"]
 		if !given {
 			return zipf(s.params["s"], hosts), nil
 		}
 		if !(n >= 1 && n <= 1e6) {
-			return nil, fmt.Errorf("sim: entry: resolvers: n %g is not from 1 to 1e6", n)
+			return nil, fmt.Errorf("entry: resolvers: n %g is not from 1 to 1e6", n)
 		}
 		cache := zipf(s.params["s"], int(n))
 		return func(r *rand.Rand) int { return cache(r) % hosts }, nil

@@ -206,7 +206,7 @@ func (sc *Scenario) viewFor() string {
 // Validate returns an error that names an invalid field.
 func (sc Scenario) Validate() error {
 	if sc.Load > 1 && sc.Length == 0 && sc.Limit == 0 {
-		return fmt.Errorf("sim: load: %g is more than the hosts can serve, so that ever more connections wait: give a length at which it ends", sc.Load)
+		return fmt.Errorf("load: %g is more than the hosts can serve, so that ever more connections wait: give a length at which it ends", sc.Load)
 	}
 	sc = sc.WithDefaults()
 	// Other fields have defaults or limits that follow from these two, and would be blamed for their faults.
@@ -223,12 +223,12 @@ func (sc Scenario) Validate() error {
 func (sc *Scenario) validateCluster() error {
 	for _, s := range sc.Speeds {
 		if !(s > 0 && s <= maxSpeed) {
-			return fmt.Errorf("sim: speeds: %g is not above 0 and at most %d", s, maxSpeed)
+			return fmt.Errorf("speeds: %g is not above 0 and at most %d", s, maxSpeed)
 		}
 	}
 	for _, w := range sc.Weights {
 		if w < 0 || w > math.MaxUint16 {
-			return fmt.Errorf("sim: weights: %d is not from 0 to %d", w, math.MaxUint16)
+			return fmt.Errorf("weights: %d is not from 0 to %d", w, math.MaxUint16)
 		}
 	}
 	return errors.Join(
@@ -264,7 +264,7 @@ func (sc *Scenario) validateEvents() (err error) {
 			checkRange("events: host", float64(e.Host), 0, float64(sc.Hosts-1)),
 			checkRange("events: count", float64(e.Count), 0, float64(sc.Hosts-e.Host)))
 		if e.What == "speed" && !(e.Speed > 0 && e.Speed <= maxSpeed) {
-			err = errors.Join(err, fmt.Errorf("sim: events: speed: %g is not above 0 and at most %d", e.Speed, maxSpeed))
+			err = errors.Join(err, fmt.Errorf("events: speed: %g is not above 0 and at most %d", e.Speed, maxSpeed))
 		}
 	}
 	return err
@@ -281,14 +281,14 @@ func checkRange(field string, x, lo, hi float64) error {
 	if x >= lo && x <= hi {
 		return nil
 	}
-	return fmt.Errorf("sim: %s: %g is not from %.10g to %.10g", field, x, lo, hi)
+	return fmt.Errorf("%s: %g is not from %.10g to %.10g", field, x, lo, hi)
 }
 
 func checkOneOf(field, value string, words ...string) error {
 	if slices.Contains(words, value) {
 		return nil
 	}
-	return fmt.Errorf("sim: %s: there is no %q: use %s", field, value, strings.Join(words, ", "))
+	return fmt.Errorf("%s: there is no %q: use %s", field, value, strings.Join(words, ", "))
 }
 
 // policy returns a new instance of the policy for a balancer.
