@@ -27,6 +27,7 @@ const (
 // A detector holds the evidence about a peer since its last timely report.
 type detector struct {
 	lostPings       int           // pings that were lost in a row
+	firstLostPing   time.Time     // when the first of them was sent
 	responses       int           // responses in a row
 	lastPing        time.Time     // when the last ping that has ended was sent
 	lastResponse    time.Time     // the last response
@@ -40,6 +41,8 @@ type detector struct {
 type quorum struct {
 	lostSince    time.Time // since when there is none; zero while there is one
 	lastWithout  time.Time // the last step without one
+	lastLongLack time.Time // the last step at which it had long been without one
+	majority     int       // how many votes it needs
 	missingVotes int       // how many more it needs than the reports bring
 	gatewayUp    bool      // it responded to the last ping
 	gatewayCall  call
@@ -73,6 +76,13 @@ func (m *Machine) handlePing(p *peer, e *Event) {
 		d.silence = min(d.silence, m.since(e.Sent))
 	}
 	d.responses = 0
+	if d.lostPings == 0 {
+		d.firstLostPing = e.Sent
+	}
+	isDecisive := d.lostPings == maxLostPings-1
+	if isDecisive && !m.hasSteadyQuorum(d.firstLostPing) {
+		return
+	}
 	d.lostPings++
 	if d.lostPings >= maxLostPings {
 		d.respondingSince = time.Time{}
@@ -114,6 +124,9 @@ func (m *Machine) detectFailures(listened time.Duration) {
 	}
 	// The quorum depends on the states, and only a quorum can declare a peer dead. So the states are set twice.
 	m.updateQuorum()
+	if m.hasLongLackedQuorum() {
+		m.quorum.lastLongLack = m.now
+	}
 	for _, p := range m.peers {
 		if p.isMissing() {
 			m.checkSilence(p)
@@ -256,21 +269,37 @@ func (m *Machine) updateQuorum() {
 	q := &m.quorum
 	v := m.countVotes()
 	present := v.reporting + v.responding
-	majority := (present+v.absent)/2 + 1
-	q.missingVotes = majority - v.reporting
+	q.majority = (present+v.absent)/2 + 1
+	q.missingVotes = q.majority - v.reporting
 
 	hasLostAllPeers := present == 1 && v.absent+v.voteless > 0
 	gatewayDecides := hasLostAllPeers && v.absent <= 1
 	if !gatewayDecides {
 		q.gatewayUp = false
 		q.gatewayCall = call{}
-		q.record(present >= majority, m.now)
+		q.record(present >= q.majority, m.now)
 		return
 	}
 	if m.startCall(&q.gatewayCall) {
 		m.out.Requests = append(m.out.Requests, Request{Kind: PingGateway, Sent: m.now})
 	}
 	q.record(q.gatewayUp, m.now)
+}
+
+// hasSteadyQuorum reports whether the network worked when pings were lost, the first of them at a time. A quorum alone
+// does not prove that, since the hosts on the other side of a split become late one after another, and come back so.
+func (m *Machine) hasSteadyQuorum(firstLoss time.Time) bool {
+	// After a long outage, ARP may need a second to find a host again, and its next report takes a period.
+	if m.since(m.quorum.lastLongLack) < m.periods(pausePeriods) {
+		return false
+	}
+	heard := 1 // this host
+	for _, p := range m.peers {
+		if p.lastSeen.After(firstLoss) {
+			heard++
+		}
+	}
+	return heard >= m.quorum.majority || m.quorum.gatewayUp
 }
 
 // hasLongLackedQuorum reports whether there has been no quorum for longer than one late report explains.

@@ -213,6 +213,46 @@ func TestDeathWaitsForSyncs(t *testing.T) {
 	require.Empty(t, b.out.Hold)
 }
 
+// The hosts on the other side of a split become late one after another, and come back so. UDP flows leave a host that is
+// unreachable even for a moment, so one of them must not complete a majority against the other.
+func TestEvenSplitMakesNobodyUnreachable(t *testing.T) {
+	const c, d = 2, 3
+	newCluster := func(delay time.Duration) *harness {
+		b := newHarness(500 * time.Millisecond)
+		b.members = append(b.members, memberOf(d))
+		for i := range b.members {
+			b.members[i].Delay = delay
+		}
+		b.run(20)
+		return b
+	}
+	becomesUnreachable := func(b *harness, periods int) bool {
+		for range periods * period {
+			b.step(b.cfg.Period / period)
+			if b.out.Peer(nameOf(d)).State >= cluster.Unreachable {
+				return true
+			}
+		}
+		return false
+	}
+
+	t.Run("it begins, and the relayed reports differ in age", func(t *testing.T) {
+		b := newCluster(time.Second)
+		b.silent = only(d)
+		b.run(3)
+		b.silent = only(c) | only(d)
+		require.False(t, becomesUnreachable(b, 20))
+	})
+	t.Run("it ends, and ARP takes a second longer for one host", func(t *testing.T) {
+		b := newCluster(0)
+		b.silent = only(c) | only(d)
+		require.False(t, becomesUnreachable(b, 40))
+		b.silent = only(d)
+		require.False(t, becomesUnreachable(b, 3))
+		require.True(t, becomesUnreachable(b, 4), "a host that stays away is found")
+	})
+}
+
 func TestSlowStepsStillDetectADeath(t *testing.T) {
 	b := newHarness(time.Second)
 	b.run(10)
