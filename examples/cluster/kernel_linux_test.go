@@ -108,7 +108,7 @@ func TestClosedTerminalLeavesNoNamespaces(t *testing.T) {
 	lab.Require(t)
 	self, err := os.Executable()
 	require.NoError(t, err)
-	cmd := exec.CommandContext(t.Context(), self)
+	cmd := exec.CommandContext(t.Context(), "env", "--default-signal=HUP", self) // the tests may run under nohup
 	cmd.Env = append(os.Environ(), argsVariable+"=-net=kernel -hosts=2 -load=0.1 -page")
 	out, err := cmd.StdoutPipe()
 	require.NoError(t, err)

@@ -219,6 +219,7 @@ var udpHistories = map[string]func(f *flowHistory){
 	},
 	"also long after its first guess, if the client has just been there": func(f *flowHistory) {
 		f.begin(0, 5)
+		f.reply(1)
 		f.wait(pastUDPNew)
 		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: 5 * time.Second, IsFirstNews: true})
 		f.requireHost(l2Peer)
