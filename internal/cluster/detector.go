@@ -295,7 +295,8 @@ func (m *Machine) hasSteadyQuorum(firstLoss time.Time) bool {
 	}
 	heard := 1 // this host
 	for _, p := range m.peers {
-		if p.lastSeen.After(firstLoss) {
+		lastSign := latest(p.lastReport, p.detector.lastResponse)
+		if p.state < Unreachable && lastSign.After(firstLoss) {
 			heard++
 		}
 	}

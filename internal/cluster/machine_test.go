@@ -253,6 +253,25 @@ func TestEvenSplitMakesNobodyUnreachable(t *testing.T) {
 	})
 }
 
+func TestHostThatIsBackWithoutItsRouterCompletesAMajority(t *testing.T) {
+	b := newHarness(500 * time.Millisecond)
+	b.run(20)
+	b.silent = only(1)
+	b.run(70)
+	require.Equal(t, cluster.Dead, b.out.Peer("b").State)
+	b.respond = func(e *cluster.Event) {
+		if e.Kind == cluster.Ping && e.Peer == "b" {
+			e.OK = true
+		}
+	}
+	b.run(20)
+	require.Equal(t, cluster.Silent, b.out.Peer("b").State)
+
+	b.silent |= only(2)
+	b.run(6)
+	require.Equal(t, cluster.Unreachable, b.out.Peer("c").State)
+}
+
 func TestSlowStepsStillDetectADeath(t *testing.T) {
 	b := newHarness(time.Second)
 	b.run(10)
