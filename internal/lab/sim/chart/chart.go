@@ -59,8 +59,11 @@ type roundTicks struct{}
 
 // Ticks implements plot.Ticker.
 func (roundTicks) Ticks(low, high float64) (ticks []plot.Tick) {
-	const mostSteps = 8
-	least := (high - low) / mostSteps
+	mostSteps := 8
+	if high >= 1000 { // longer labels would touch
+		mostSteps = 6
+	}
+	least := (high - low) / float64(mostSteps)
 	decade := math.Pow(10, math.Floor(math.Log10(least)))
 	step := 10 * decade
 	for _, factor := range []float64{5, 2, 1} {
