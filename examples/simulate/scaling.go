@@ -51,7 +51,9 @@ func runScaling(ctx context.Context, file string, out, log io.Writer) error {
 			}
 		}
 	}
-	p, finished, mu := startProgress(log), 0.0, sync.Mutex{}
+	p := startProgress(log)
+	var mu sync.Mutex // guards p and finished
+	var finished float64
 	err := sim.Each(ctx, len(means), func(_ context.Context, i int) error {
 		means[i].measure()
 		mu.Lock()

@@ -11,8 +11,10 @@ import (
 
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/datapath"
+	"github.com/carom-dpr/carom/internal/flow/choice"
 	"github.com/carom-dpr/carom/internal/flow/flowstate"
 	"github.com/carom-dpr/carom/internal/lab/dprtest"
+	"github.com/carom-dpr/carom/lb"
 )
 
 // The times of the histories keep clear of the timeouts, since BPF's clock ticks only about once a second.
@@ -217,6 +219,14 @@ var udpHistories = map[string]func(f *flowHistory){
 		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute, IsFirstNews: true})
 		f.requireHost(l2Peer)
 	},
+	"also if a direct client has come long before": func(f *flowHistory) {
+		f.sendAsDirectClient()
+		f.wait(pastUDPNew)
+		f.begin(0, 5)
+		f.reply(1)
+		f.sync(dpr.FlowRecord{Peer: l2Peer, State: flowstate.UDPFlow, SeenReply: true, ClientIdle: time.Minute, IsFirstNews: true})
+		f.requireHost(l2Peer)
+	},
 	"also long after its first guess, if the client has just been there": func(f *flowHistory) {
 		f.begin(0, 5)
 		f.reply(1)
@@ -403,6 +413,14 @@ func (f *flowHistory) begin(host dpr.PeerID, datagrams int) {
 		f.requireHost(host)
 		f.host.choose(f.t, laterChoice)
 	}
+}
+
+// sendAsDirectClient lets another client send a datagram, while the service lists that client as direct.
+func (f *flowHistory) sendAsDirectClient() {
+	client := f.client.Addr().Next()
+	constraints := &choice.Constraints{Direct: []netip.Prefix{netip.PrefixFrom(client, client.BitLen())}}
+	require.NoError(f.t, f.host.Control().SetSnapshot(udpService, fixedPolicy(0), new(lb.Snapshot), constraints, f.host.now))
+	require.Equal(f.t, toStack, f.send(datagramBetween(netip.AddrPortFrom(client, f.client.Port()), f.own)))
 }
 
 // requireHost lets the client send another datagram, and requires that a host gets it.

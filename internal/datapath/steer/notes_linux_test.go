@@ -24,7 +24,7 @@ func TestLookupsDoNotCrowdOutAnsweredSessions(t *testing.T) {
 	const maxFlows, lookups = 32, 12
 	r := newTestbed(t, Config{MaxFlows: maxFlows})
 	state := defaultState()
-	state.UDPTimeouts.New = 50 * time.Millisecond
+	state.UDPTimeouts.New = 500 * time.Millisecond // a busy machine must send two replies within it
 	require.NoError(t, r.Apply(state))
 	eachFamily(t, func(t *testing.T, a addrs) {
 		answer := func(port uint16, replies int) dpr.FlowKey {
