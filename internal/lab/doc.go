@@ -10,7 +10,8 @@
 // enter it while the lab exists.
 //
 // Interfaces keep their default offloads. So GSO packets cross a segment whole and
-// checksums stay partial, as between virtual machines.
+// checksums stay partial, as between virtual machines. [Lab.MoveToSites] turns hosts into rented machines, with
+// subnets, source filters and delay between them.
 //
 // Package launch, below this one, starts whole clusters of routers in a lab, and package inmem
 // does so without namespaces.

@@ -11,6 +11,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -31,9 +32,10 @@ type Host struct {
 	containers  int         // number of containers on the host; the lab's lock guards it
 	proxies     []io.Closer // the sockets by which a container occupies its host's ports
 
-	mu       sync.Mutex
-	children []*os.Process
-	waiters  sync.WaitGroup
+	mu         sync.Mutex
+	children   []*os.Process
+	waiters    sync.WaitGroup
+	delayLines []io.Closer
 }
 
 // Name returns the name that the host was added under.
@@ -111,7 +113,7 @@ func (h *Host) AddRoute(dst netip.Prefix, via netip.Addr) error {
 func (h *Host) AddLocalRoute(prefix netip.Prefix) error {
 	lo, err := h.nl.LinkByName("lo")
 	if err == nil {
-		err = h.nl.RouteAdd(&netlink.Route{LinkIndex: lo.Attrs().Index, Dst: ipNet(prefix), Type: unix.RTN_LOCAL, Table: unix.RT_TABLE_LOCAL})
+		err = h.nl.RouteAdd(&netlink.Route{LinkIndex: lo.Attrs().Index, Dst: ipNet(prefix), Type: unix.RTN_LOCAL, Scope: netlink.SCOPE_HOST, Table: unix.RT_TABLE_LOCAL})
 	}
 	if err != nil {
 		return fmt.Errorf("lab: host %s: local %v: %w", h.name, prefix, err)
@@ -298,7 +300,7 @@ func ipNet(p netip.Prefix) *net.IPNet {
 
 // remove closes everything in this process that keeps the namespace open, and removes its name.
 func (h *Host) remove() error {
-	for _, p := range h.proxies {
+	for _, p := range slices.Concat(h.proxies, h.delayLines) {
 		p.Close()
 	}
 	if h.nl != nil {
