@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/dchest/siphash"
@@ -30,8 +31,27 @@ func (m *Machine) isAbleHeir(candidate, owner *reports.Member) bool {
 
 // isAble reports whether a candidate could take over an owner, to judge by its report.
 func (m *Machine) isAble(candidate, owner *reports.Member) bool {
+	return isWilling(candidate, owner) && m.cfg.SameLink(owner, candidate)
+}
+
+// isWilling reports whether a candidate takes over hosts, and has room for an owner.
+func isWilling(candidate, owner *reports.Member) bool {
 	hasRoom := len(candidate.Takeovers) < MaxTakeovers || slices.Contains(candidate.Takeovers, reports.HashHost(owner.ID))
-	return !candidate.NoTakeover && hasRoom && m.cfg.SameLink(owner, candidate)
+	return !candidate.NoTakeover && hasRoom
+}
+
+// ListWilling returns the members that report and would take over an owner if the network let them, in the order of
+// their turns.
+func ListWilling(owner *reports.Member, members []reports.Member) (willing []*reports.Member) {
+	for i := range members {
+		m := &members[i]
+		isReporting := m.State != reports.Stale && m.State != reports.Down
+		if m.ID != owner.ID && isReporting && isWilling(m, owner) {
+			willing = append(willing, m)
+		}
+	}
+	slices.SortFunc(willing, func(a, b *reports.Member) int { return cmp.Compare(rank(owner.ID, b.ID), rank(owner.ID, a.ID)) })
+	return willing
 }
 
 // countAhead returns how many hosts come before a candidate among an owner's heirs. It stops counting at maxHeirs.

@@ -12,7 +12,6 @@ import (
 	"github.com/carom-dpr/carom/dpr"
 	"github.com/carom-dpr/carom/internal/eligibility/checks"
 	"github.com/carom-dpr/carom/internal/inspect/status"
-	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
@@ -239,52 +238,51 @@ func isOnAnyHost(a netip.Addr, members []reports.Member, hosts []Host) bool {
 	return false
 }
 
-// A Stop says whether a host may be switched off now.
+// A Stop answers two questions about a host: whether its server may be restarted, and whether its machine may be
+// switched off. The command's router may be restarted at any time.
 type Stop struct {
-	MayStop    bool   `json:"may_stop"`
-	WouldBreak int    `json:"would_break"` // connections
-	Why        string `json:"why"`
+	// Remaining says which connections a drain still waits for. If it is empty, the server may be restarted.
+	Remaining string `json:"remaining"`
+
+	MayStop    bool   `json:"may_stop"`    // the machine may be switched off
+	WouldBreak int    `json:"would_break"` // the connections that would break then
+	Why        string `json:"why"`         // the reason for MayStop
 }
 
-// viewStop returns whether this host may be switched off now. The command's router may be restarted at any time.
+// viewStop returns the Stop of this host.
 func viewStop(s *status.Status) Stop {
-	served, entered := s.Conns.Served, s.Conns.Redirected
-	others := slices.ContainsFunc(s.Members, func(m reports.Member) bool { return !m.Local && m.State == reports.Up })
-	// What keeps this host from taking over probably keeps the others, too. A host that has stopped redirecting is about
-	// to leave for good, and nobody takes over from a retired host.
-	if others && !s.Drain.NoRedirects && s.NoTakeover == "" && hasStandby(s) && !s.ResetsAtStop {
-		entered = 0
+	served, forwarded := s.Conns.Served, s.Conns.Redirected
+	hasPeer := slices.ContainsFunc(s.Members, func(m reports.Member) bool { return !m.Local && m.State == reports.Up })
+	hasStandby := s.NoStandby.Why == ""
+	// A host that has stopped redirecting has left DNS, probably for good, and nobody takes over from a retired host.
+	isLeaving := s.Drain.NoRedirects
+
+	view := Stop{WouldBreak: served}
+	if !hasStandby || isLeaving || s.ResetsAtStop {
+		view.WouldBreak += forwarded
 	}
-	view := Stop{WouldBreak: served + entered}
 	switch {
-	case !others:
-		view.Why = "no other host is up to take its connections"
-	case entered > 0 && s.ResetsAtStop:
-		view.Why = fmt.Sprintf("it serves %s and forwards %d more, which end when its program stops", FormatConns(served), entered)
-	case s.Drain.NoRedirects && entered > 0:
-		view.Why = fmt.Sprintf("it serves %s and still forwards %d", FormatConns(served), entered)
-	case served > 0 && entered > 0:
-		view.Why = fmt.Sprintf("it serves %s and forwards %d more, and no other host can take over its address", FormatConns(served), entered)
+	case forwarded > 0 && s.ResetsAtStop:
+		view.Remaining = fmt.Sprintf("it serves %s and forwards %d more, which end when its program stops", FormatConns(served), forwarded)
+	case forwarded > 0 && isLeaving:
+		view.Remaining = fmt.Sprintf("it serves %s and still forwards %d", FormatConns(served), forwarded)
 	case served > 0:
-		view.Why = "it serves " + FormatConns(served)
-	case entered > 0:
-		view.Why = fmt.Sprintf("it forwards %s to other hosts, and none of them can take over its address", FormatConns(entered))
+		view.Remaining = "it serves " + FormatConns(served)
+	}
+
+	switch {
+	case !hasPeer:
+		view.Why = "no other host is up to take its connections"
+	case !hasStandby && !isLeaving: // even without connections, since clients go on dialling it
+		view.Why = fmt.Sprintf("it serves %s and forwards %d, and no peer can take over its address (%s); "+
+			"first remove it from DNS, and drain it with --keep", FormatConns(served), forwarded, s.NoStandby.Why)
+	case view.Remaining != "":
+		view.Why = view.Remaining
 	default:
-		view.MayStop, view.Why = true, "no connection needs it"
+		view.MayStop = true
+		view.Why = "no connection needs it"
 	}
 	return view
-}
-
-// hasStandby reports whether another host can take over this host's address when this one is gone.
-func hasStandby(s *status.Status) bool {
-	if s.Settings.NoTakeover || s.Settings.MovesAddrs {
-		return !s.Settings.NoTakeover
-	}
-	own := network.Prefixes()
-	i := slices.IndexFunc(own, func(p netip.Prefix) bool { return p.Addr() == s.Settings.Addr })
-	return i >= 0 && slices.ContainsFunc(s.Members, func(m reports.Member) bool {
-		return !m.Local && m.State == reports.Up && own[i].Contains(m.Node.Addr())
-	})
 }
 
 // FormatConns returns a number of connections with its noun.

@@ -9,10 +9,27 @@ import (
 	"github.com/carom-dpr/carom/internal/load/reports"
 )
 
-func TestLeavingHostWaitsForForwardedConnections(t *testing.T) {
-	s := &status.Status{Conns: status.Conns{Redirected: 3}, Settings: status.Settings{MovesAddrs: true}}
-	s.Members = []reports.Member{{State: reports.Up}}
-	require.True(t, viewStop(s).MayStop, "a standby would forward them")
-	s.Drain.NoRedirects = true
-	require.Equal(t, 3, viewStop(s).WouldBreak)
+func TestStop(t *testing.T) {
+	forwards := status.Conns{Redirected: 3}
+	routed := status.Obstacle{Why: "no peer is on the same network"}
+	keep := status.Drain{NoRedirects: true}
+	for name, tt := range map[string]struct {
+		status             status.Status
+		isDrained, mayStop bool
+		wouldBreak         int
+	}{
+		"serves":                      {status.Status{Conns: status.Conns{Served: 2, Redirected: 3}}, false, false, 2},
+		"a standby would forward":     {status.Status{Conns: forwards}, true, true, 0},
+		"no standby":                  {status.Status{Conns: forwards, NoStandby: routed}, true, false, 3},
+		"no standby, between clients": {status.Status{NoStandby: routed}, true, false, 0},
+		"no standby, and out of DNS":  {status.Status{NoStandby: routed, Drain: keep}, true, true, 0},
+		"leaves for good":             {status.Status{Conns: forwards, Drain: keep}, false, false, 3},
+		"its program would reset":     {status.Status{Conns: forwards, ResetsAtStop: true}, false, false, 3},
+	} {
+		tt.status.Members = []reports.Member{{State: reports.Up}}
+		got := viewStop(&tt.status)
+		require.Equal(t, tt.isDrained, got.Remaining == "", name)
+		require.Equal(t, tt.mayStop, got.MayStop, name)
+		require.Equal(t, tt.wouldBreak, got.WouldBreak, name)
+	}
 }

@@ -251,7 +251,7 @@ A program that embeds the router forgets the drain when it exits.`,
 	connect := clientFlag(cmd)
 	cmd.ValidArgsFunction = completeHostIDs(connect)
 	keep := cmd.Flags().Bool("keep", false, "redirect nothing, either: the host then serves the clients that still dial it")
-	wait := cmd.Flags().Bool("wait", false, "wait until the host may be stopped")
+	wait := cmd.Flags().Bool("wait", false, "wait until its server may be restarted, and say whether the machine may be switched off")
 	timeout := cmd.Flags().Duration("timeout", 5*time.Minute, "with --wait: wait at most this long")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		host, err := hostOrSelf(cmd.Context(), connect(), args)
@@ -292,10 +292,19 @@ func remindOfDirect(out io.Writer, h *inspect.Host) {
 
 // describeRemaining says which connections a draining host still has.
 func describeRemaining(h *inspect.Host) string {
-	if h.WouldBreak == 0 {
-		return "No connection needs it."
+	if h.Remaining == "" {
+		return "It serves no connection."
 	}
-	return strings.ToUpper(h.Why[:1]) + h.Why[1:] + "."
+	return strings.ToUpper(h.Remaining[:1]) + h.Remaining[1:] + "."
+}
+
+// describeDrained says what may be done with a host whose drain has finished.
+func describeDrained(h *inspect.Host) string {
+	server := h.ID + " is drained: its server may be restarted.\n"
+	if h.MayStop {
+		return server + h.ID + " may be stopped."
+	}
+	return fmt.Sprintf("%s%s should not be switched off: %s.", server, h.ID, h.Why)
 }
 
 const (
@@ -304,7 +313,7 @@ const (
 	drainPollInterval = time.Second
 )
 
-// awaitDrained waits until a host has no connections, and prints how many are left.
+// awaitDrained waits until a host's server may be restarted, and prints how many connections are left.
 func awaitDrained(ctx context.Context, c *Client, host string, out io.Writer) error {
 	propagated, last := time.Now().Add(drainPropagation), ""
 	for {
@@ -317,8 +326,8 @@ func awaitDrained(ctx context.Context, c *Client, host string, out io.Writer) er
 			fmt.Fprintf(out, "%s  %s\n", time.Now().Format(time.TimeOnly), now)
 			last = now
 		}
-		if err == nil && h.WouldBreak == 0 && time.Now().After(propagated) {
-			fmt.Fprintf(out, "%s may be stopped.\n", host)
+		if err == nil && h.Remaining == "" && time.Now().After(propagated) {
+			fmt.Fprintln(out, describeDrained(&h))
 			return nil
 		}
 		if !cadence.Sleep(ctx, drainPollInterval) {

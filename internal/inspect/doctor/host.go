@@ -35,6 +35,9 @@ func examineHost(f *findings, s *status.Status) {
 	if s.NoTakeover != "" {
 		f.add("takeover", "", "note", s.NoTakeover)
 	}
+	if o := s.NoStandby; o.Cure != "" {
+		f.add("takeover", "", "note", fmt.Sprintf("if this host fails, no peer can take over its address (%s), so the clients that dial it fail: %s", o.Why, o.Cure))
+	}
 	if s.DatapathStats.Bypassed != "" {
 		f.add("bridge", "", "bad", s.DatapathStats.Bypassed)
 	}

@@ -74,6 +74,8 @@ type Status struct {
 	// NoTakeover says why this host cannot take over although its configuration allows it, as on ipvlan. It
 	// is empty otherwise.
 	NoTakeover string
+	// NoStandby says why no peer would take over this host's addresses; see [Status.FindObstacle].
+	NoStandby Obstacle
 	// ResetsAtStop says that the router is part of a server, and that its redirected connections end with that program.
 	ResetsAtStop bool
 	// Aborted counts the connections that this host has reset because their entry host died.
@@ -129,7 +131,7 @@ type Conns struct {
 	// Served counts the connections that this host serves. They end if it goes down.
 	Served int
 	// Redirected counts the connections that this host has redirected. They survive this host if another one
-	// may take over its addresses; see Config.NoTakeover.
+	// may take over its addresses; see Status.NoStandby.
 	Redirected int
 }
 

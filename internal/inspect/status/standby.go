@@ -1,0 +1,100 @@
+package status
+
+import (
+	"net/netip"
+	"slices"
+
+	"github.com/carom-dpr/carom/dpr"
+	"github.com/carom-dpr/carom/internal/cluster"
+	"github.com/carom-dpr/carom/internal/eligibility/probe"
+	"github.com/carom-dpr/carom/internal/load/reports"
+	"github.com/carom-dpr/carom/internal/packet/subnet"
+)
+
+// An Obstacle is what keeps the peers from taking over a host's addresses. The zero value means that nothing does.
+type Obstacle struct {
+	Why string
+	// Cure says what to do. It is empty if the obstacle follows from another fault, or is meant to be.
+	Cure string
+}
+
+const (
+	cureByDNS  = "use DNS that drops dead hosts"
+	cureByMove = "set move to a program that reroutes an address, or " + cureByDNS
+)
+
+// FindObstacle says whether a peer would take over all addresses of this host, if it were switched off now. It promises
+// a takeover only if the probes have shown that the network allows one. sameLink is cluster.Config.SameLink. The
+// status must be complete otherwise.
+func (s *Status) FindObstacle(sameLink func(owner, standby *reports.Member) bool) Obstacle {
+	local := slices.IndexFunc(s.Members, func(m reports.Member) bool { return m.Local })
+	if local < 0 {
+		return Obstacle{Why: "it has not joined yet"}
+	}
+	self := &s.Members[local]
+	willing := cluster.ListWilling(self, s.Members)
+	first := slices.IndexFunc(willing, func(m *reports.Member) bool { return sameLink(self, m) })
+	absent := 1 + len(s.PresumedUnreachable) // with this host
+	survivors := len(s.Members) - len(s.PresumedDead) - absent
+
+	switch {
+	case len(willing) == 0 && s.Settings.NoTakeover:
+		return Obstacle{"takeover is turned off", "turn it on, or " + cureByDNS}
+	case len(willing) == 0:
+		return Obstacle{Why: "no peer that could is running"}
+	case first < 0:
+		return Obstacle{"no peer is on the same network", cureByMove}
+	case absent > 1 && survivors <= absent:
+		return Obstacle{Why: "the remaining hosts would be no majority"}
+	}
+	for _, a := range self.Frontends {
+		if o := s.findObstacleAt(a, willing[first], sameLink); o.Why != "" {
+			return o
+		}
+	}
+	return Obstacle{}
+}
+
+// findObstacleAt is FindObstacle for one address, and for the heir whose turn comes first.
+func (s *Status) findObstacleAt(a netip.Addr, heir *reports.Member, sameLink func(owner, standby *reports.Member) bool) Obstacle {
+	if !s.offers(a) {
+		return Obstacle{}
+	}
+	owner := &reports.Member{Frontends: []netip.Addr{a}}
+	if subnet.Is(a) {
+		owner.Frontends[0] = s.Settings.Addr // a prefix is routed to its host
+	}
+	paths := s.Paths[heir.ID]
+	working := slices.IndexFunc(paths, func(p probe.PathStatus) bool { return p.OK && p.Frontend.Addr() == a })
+	isShared := slices.ContainsFunc(s.Members, func(m reports.Member) bool { return !m.Local && slices.Contains(m.Frontends, a) })
+	// L2 probes go to the heir's node address, so they test only that network.
+	hasTriedL2 := s.Settings.ForwardingMode == dpr.NoPath && sameLink(owner, &reports.Member{Node: heir.Node})
+
+	switch {
+	case isShared:
+		return Obstacle{Why: "an address that hosts share is never taken over"}
+	case !sameLink(owner, heir):
+		return Obstacle{"the peers are not on all of its networks", cureByMove}
+	case working < 0:
+		return Obstacle{Why: "no probe has shown that " + heir.ID + ", whose turn it would be, accepts " + a.String()}
+	case s.Settings.MovesAddrs:
+		return Obstacle{}
+	case s.Settings.ForwardingMode == dpr.TunnelAndBack:
+		return Obstacle{"with path: tunnel-and-back, no probe shows that a peer may send from it", "remove path, " + cureByMove}
+	case paths[working].Mode == dpr.TunnelAndBack:
+		return Obstacle{"the network lets no host send from another's address", cureByMove}
+	case paths[working].Mode == dpr.Tunnel && hasTriedL2:
+		return Obstacle{"the network does not deliver packets by their MAC address", cureByMove}
+	}
+	return Obstacle{}
+}
+
+// offers reports whether this host has an address now, and a service there.
+func (s *Status) offers(a netip.Addr) bool {
+	for _, service := range s.Services {
+		if slices.Contains(service.Addrs, a) {
+			return !slices.Contains(s.Lost, a) && !slices.Contains(s.Floating, a)
+		}
+	}
+	return false
+}
