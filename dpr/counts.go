@@ -40,7 +40,7 @@ func (e *Engine) serviceStateOf(service string) *serviceState {
 
 // OpenFlows (not promised) returns the number of the service's flows that were redirected to the host, are still open
 // and are in the table; 0 if the host is not a peer.
-func (e Control) OpenFlows(host, service string) int {
+func (e control) OpenFlows(host, service string) int {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	v := e.view.Load()
@@ -81,7 +81,7 @@ type hostService struct{ host, service string }
 
 // SetSocketCounts (not promised) tells the engine where this host's own connections of a TCP service are counted, so
 // that ServingGauge is right.
-func (e Control) SetSocketCounts(service string, s flowcount.SocketCounts) error {
+func (e control) SetSocketCounts(service string, s flowcount.SocketCounts) error {
 	for _, have := range e.view.Load().services {
 		if have != nil && have.Name == service {
 			have.load.sockets.Store(&s)
@@ -100,7 +100,7 @@ func (e Control) SetSocketCounts(service string, s flowcount.SocketCounts) error
 // each must see those before it, or the whole burst stays here. Without SetSocketCounts
 // it is the number of the engine's entries. In both cases a UDP flow counts for only a second, unless it becomes a
 // session; see flowstate.SessionDatagrams.
-func (e Control) ServingGauge(service string) lb.Gauge {
+func (e control) ServingGauge(service string) lb.Gauge {
 	for _, s := range e.view.Load().services {
 		if s != nil && s.Name == service {
 			return lb.GaugeOf(&s.load.serving)
@@ -197,10 +197,10 @@ func (r *recentRise) observe(n int32, now time.Duration) (rise int32) {
 
 // OnCountChange (not promised) makes the engine call f once, when a flow in its table that this host serves next begins
 // or ends. f runs on the packet path, and must neither block nor call the engine. Nil withdraws it.
-func (e Control) OnCountChange(f *func()) { e.onCountChange.Store(f) }
+func (e control) OnCountChange(f *func()) { e.onCountChange.Store(f) }
 
 // UnevictableFlows (not promised) returns the number of flows in the table that cannot be evicted.
-func (e Control) UnevictableFlows() int {
+func (e control) UnevictableFlows() int {
 	sum := e.table.Len()
 	for _, class := range e.evictionOrder() {
 		sum -= e.table.Count(class)

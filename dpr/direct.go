@@ -19,7 +19,7 @@ func (c *balancer) listsAsDirect(client netip.Addr) bool {
 }
 
 // ListsAsDirect (not promised) reports whether a service lists a client as direct.
-func (e Control) ListsAsDirect(name string, client netip.Addr) bool {
+func (e control) ListsAsDirect(name string, client netip.Addr) bool {
 	return slices.ContainsFunc(e.view.Load().services, func(s *service) bool {
 		return s != nil && s.Name == name && s.currentBalancer().listsAsDirect(client)
 	})

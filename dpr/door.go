@@ -9,11 +9,32 @@ import (
 )
 
 // This file is the door through which package node and its datapaths reach the engine. Its names are exported only
-// because Go has no other way to share them.
+// because Go has no other way to share them. Its types are aliases, so that go doc shows none of their members.
 
-// A Control (not promised) has the methods of an engine that only package node and its datapaths need.
+// Control (not promised) is for package node and its datapaths.
+type Control = control
+
+// Options (not promised) is for package node.
+type Options = options
+
+// FlowInfo (not promised) is for package node. Programs use [Flow].
+type FlowInfo = flowInfo
+
+// FlowQuery (not promised) is for package node.
+type FlowQuery = flowQuery
+
+// FlowRecord (not promised) is for the datapaths of package node.
+type FlowRecord = flowRecord
+
+// Offload (not promised) is for the BPF datapath of package node.
+type Offload = offload
+
+// Steering (not promised) is for the user-space datapath of package node.
+type Steering = steering
+
+// A control has the methods of an engine that only package node and its datapaths need.
 // All methods may be called from several goroutines at once.
-type Control struct {
+type control struct {
 	// Engine (not promised) is the engine that is controlled.
 	*Engine
 }
@@ -21,8 +42,8 @@ type Control struct {
 // Control (not promised) returns the methods that only package node and its datapaths need.
 func (e *Engine) Control() Control { return Control{e} }
 
-// Options (not promised) are the settings of an engine that only package node and its datapaths need.
-type Options struct {
+// The options are the settings of an engine that only package node and its datapaths need.
+type options struct {
 	// QueryPeers (not promised) makes the engine query peers about redirected flows that have been idle: see
 	// Control.TakeQueries and Control.SetSocketState. Leave it off if nobody sends the queries.
 	QueryPeers bool
@@ -35,8 +56,8 @@ type Options struct {
 // NewWithOptions (not promised) is New for package node and its datapaths.
 func NewWithOptions(cfg Config, opts Options) (*Engine, error) { return newEngine(settings{cfg, opts}) }
 
-// A FlowInfo (not promised) is all that the engine knows about a Flow.
-type FlowInfo struct {
+// A flowInfo is all that the engine knows about a Flow.
+type flowInfo struct {
 	// Service (not promised) is the service's name.
 	Service string
 	// Proto (not promised) is the service's protocol.
@@ -65,8 +86,8 @@ type FlowInfo struct {
 	Started time.Time
 }
 
-// A FlowQuery (not promised) asks the peer that serves a TCP flow for the state of its socket.
-type FlowQuery struct {
+// A flowQuery asks the peer that serves a TCP flow for the state of its socket.
+type flowQuery struct {
 	// FlowKey (not promised) is the tuple that the client sees.
 	FlowKey
 	// Peer (not promised) serves the flow.
@@ -75,8 +96,8 @@ type FlowQuery struct {
 	Generation uint32
 }
 
-// A FlowRecord (not promised) describes a flow to an Offload or a Steering.
-type FlowRecord struct {
+// A flowRecord describes a flow to an Offload or a Steering.
+type flowRecord struct {
 	// FlowKey (not promised) has the outer tuple, which the client sees.
 	FlowKey
 	// Inner (not promised) has the ends that the server sees. Only the serving host knows them.
@@ -119,14 +140,14 @@ type FlowRecord struct {
 	Path uint8
 }
 
-// An Offload (not promised) forwards flows outside of the engine, as a program in the kernel does. The engine decides
+// An offload forwards flows outside of the engine, as a program in the kernel does. The engine decides
 // about a flow once, and installs it. After that it sees only those of the flow's packets that are fragments or need a
 // reply from the engine. The engine has no entries for offloaded flows. Only the Offload has, so it may outlive the
 // engine, and the next engine goes on with its flows.
 //
 // All methods may be called from several goroutines at once, and must not call the engine. Counters is called under a
 // lock and must not wait. The others may wait, which delays only their caller and the packets of their flow.
-type Offload interface {
+type offload interface {
 	// Install (not promised) starts to forward a flow to f.Peer, including its first packet, which goes back to the
 	// device that it came from. If a flow with the same key exists, the new one goes to the same host: Install then
 	// changes f.Peer. known says whether the flow existed before, ok whether it is offloaded. If it is not, for lack of
@@ -153,13 +174,13 @@ type Offload interface {
 	Counters(host, service string) *flowcount.Counters
 }
 
-// A Steering (not promised) is a kernel that serves local flows without the engine, and so shows it only some packets:
+// A steering is a kernel that serves local flows without the engine, and so shows it only some packets:
 // those that may open a flow, all of the flows that the engine has claimed, and copies of the FINs and resets of the
 // others. The engine gives such copies the verdict ToEngine. A reset in reply to a SYN is no copy.
 //
 // All methods may be called from several goroutines at once, and must not call the engine. Release is called under a
 // lock and must not wait. The others may wait, which delays only their caller and the packets of their flow.
-type Steering interface {
+type steering interface {
 	// Claim (not promised) makes the packets of a flow go to the engine. f has FlowKey, Proto and Peer. If it is
 	// translated it has Inner and Relayed, too, and then the server's packets are claimed as well. Claim reports whether
 	// it has worked; if not, nothing is claimed.

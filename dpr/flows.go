@@ -42,7 +42,7 @@ func (e *Engine) Flows() iter.Seq[Flow] {
 }
 
 // DescribeFlows (not promised) is Engine.Flows with all details. It includes the flows that are offloaded to the kernel.
-func (e Control) DescribeFlows(now time.Time) iter.Seq[FlowInfo] {
+func (e control) DescribeFlows(now time.Time) iter.Seq[FlowInfo] {
 	return func(yield func(FlowInfo) bool) {
 		// The view is loaded after each flow, whose address or peer may be new.
 		for f := range e.store.Flows() {

@@ -163,7 +163,7 @@ func (e *Engine) lookUpSockets(keys []flowtable.Key) ([]flowstate.SocketState, e
 }
 
 // SocketStates (not promised) sets states[i] to the state of the connection flows[i], which a peer has redirected here.
-func (e Control) SocketStates(flows []FlowKey, states []flowstate.SocketState) error {
+func (e control) SocketStates(flows []FlowKey, states []flowstate.SocketState) error {
 	var uncertain []flowtable.Key
 	var at []int
 	v := e.view.Load()
@@ -216,7 +216,7 @@ func (e *Engine) enqueueQuery(p *peer, now time.Duration, q FlowQuery) {
 
 // TakeQueries (not promised) appends the queries that are new since the last call to list, and returns it: at most 4096
 // after each Tick, and none unless Options.QueryPeers is set. If a query or its response gets lost, the query comes again.
-func (e Control) TakeQueries(list []FlowQuery) []FlowQuery {
+func (e control) TakeQueries(list []FlowQuery) []FlowQuery {
 	e.queries.mu.Lock()
 	defer e.queries.mu.Unlock()
 	list = append(list, e.queries.remote...)
@@ -225,11 +225,11 @@ func (e Control) TakeQueries(list []FlowQuery) []FlowQuery {
 }
 
 // UrgentQueries (not promised) is signalled when a client waits for the response to one of the queries.
-func (e Control) UrgentQueries() <-chan struct{} { return e.queries.urgent }
+func (e control) UrgentQueries() <-chan struct{} { return e.queries.urgent }
 
 // RedirectedFlows (not promised) iterates over a query for each connection that a peer serves, as far as this host
 // knows. It leaves out new ones, whose SYN may still be on its way.
-func (e Control) RedirectedFlows() iter.Seq[FlowQuery] {
+func (e control) RedirectedFlows() iter.Seq[FlowQuery] {
 	hasSocket := func(s flowstate.State) bool { return isOpen(s) || s == flowstate.Closing }
 	return func(yield func(FlowQuery) bool) {
 		for f := range e.store.Flows() {
@@ -253,7 +253,7 @@ func (e Control) RedirectedFlows() iter.Seq[FlowQuery] {
 // unknown or belongs to another peer by now. Gone takes the flow out of the counts and lets it expire soon, but its
 // packets still go to the peer. A packet that opens or continues a connection brings the flow back, since it may have
 // been on its way when the peer responded.
-func (e Control) SetSocketState(q *FlowQuery, socket flowstate.SocketState, now time.Time) {
+func (e control) SetSocketState(q *FlowQuery, socket flowstate.SocketState, now time.Time) {
 	v := e.view.Load()
 	p := v.peer(q.Peer)
 	if p == nil || socket == flowstate.SocketUnknown {

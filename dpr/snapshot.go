@@ -19,7 +19,7 @@ import (
 //
 // The snapshot is applied in spite of an error about a faulty policy, or about a table that the constraints need; in
 // the second case the last constraints stay. After other errors nothing has changed.
-func (e Control) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot, constraints *choice.Constraints, now time.Time) error {
+func (e control) SetSnapshot(name string, policy lb.Policy, snap *lb.Snapshot, constraints *choice.Constraints, now time.Time) error {
 	if err := validateSnapshot(name, policy, snap); err != nil {
 		return err
 	}
@@ -146,7 +146,7 @@ func (v *view) refreshBalancers() {
 
 // Hash (not promised) returns what policies see of a flow. It is the same on all hosts that have the same
 // Config.Seed.
-func (e Control) Hash(proto Proto, key FlowKey) lb.Flow {
+func (e control) Hash(proto Proto, key FlowKey) lb.Flow {
 	src := key.Client.Addr().As16()
 	dst := key.Frontend.Addr().As16()
 	port := key.Frontend.Port()

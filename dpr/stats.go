@@ -128,7 +128,7 @@ func (e *Engine) Counters() map[string]uint64 {
 }
 
 // Stats (not promised) is Engine.Counters with all details.
-func (e Control) Stats() flowcount.Stats {
+func (e control) Stats() flowcount.Stats {
 	s := flowcount.Stats{
 		Verdicts:     make(map[string]uint64, numVerdicts),
 		Drops:        make(map[string]uint64, numReasons),

@@ -49,7 +49,7 @@ func (v *view) claimOf(key, inner *flowtable.Key, s *flowtable.Start) FlowRecord
 }
 
 // ClaimAll (not promised) claims all flows again, after the kernel has lost them.
-func (e Control) ClaimAll() {
+func (e control) ClaimAll() {
 	for seen := range e.table.All() {
 		if flowstate.State(seen.Class()) == flowstate.Fragment || !e.isClaimed(&seen) {
 			continue

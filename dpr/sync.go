@@ -16,7 +16,7 @@ import (
 // Relayed if the flow is translated. Of a UDP flow, also set Unreplied, and if a peer serves it,
 // ClientIdle, SeenReply and IsFirstNews, which decide whose record stays if the flow is known already. AddFlow fails if
 // there is no such service or peer, if another flow has the inner tuple, or if there is no room.
-func (e Control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
+func (e control) AddFlow(f *FlowRecord, now time.Time) (ok bool) {
 	v := e.view.Load()
 	key, service := v.keyOf(f.Proto, f.FlowKey)
 	isHostKnown := v.peer(f.Peer) != nil || e.hasInnerTuple(f.Peer)

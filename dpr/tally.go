@@ -77,7 +77,7 @@ func (v *view) completedHandshakes(key *flowtable.Key, peer PeerID) uint32 {
 
 // CompletedHandshakes (not promised) returns how many handshakes at a frontend a peer has completed without help. The
 // count may wrap.
-func (e Control) CompletedHandshakes(host, service string, frontend netip.Addr) uint32 {
+func (e control) CompletedHandshakes(host, service string, frontend netip.Addr) uint32 {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	return e.store.Counters(host, service).Completed[flowcount.PathIndex(e.addrIndex[frontend.As16()])].Load()
@@ -100,7 +100,7 @@ func (t *pathTally) take(allCompleted uint32) evidence.Tally {
 }
 
 // TakeTallies (not promised) returns what has happened on the paths since the last call. It leaves out the idle ones.
-func (e Control) TakeTallies() map[evidence.PathKey]evidence.Tally {
+func (e control) TakeTallies() map[evidence.PathKey]evidence.Tally {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	v := e.view.Load()

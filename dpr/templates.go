@@ -127,7 +127,7 @@ func (v *view) findPersistentFlow(proto Proto, tuple FlowKey) (key flowtable.Key
 }
 
 // FindTemplate (not promised) returns the host that the client of a flow is bound to, if the flow was dialled here.
-func (e Control) FindTemplate(proto Proto, tuple FlowKey) (host choice.Candidate, found bool) {
+func (e control) FindTemplate(proto Proto, tuple FlowKey) (host choice.Candidate, found bool) {
 	key, r, found := e.view.Load().findPersistentFlow(proto, tuple)
 	if !found {
 		return host, false
@@ -144,7 +144,7 @@ func (e Control) FindTemplate(proto Proto, tuple FlowKey) (host choice.Candidate
 
 // RenewTemplate (not promised) says that a flow is open; host serves it, or this one if that is empty. A client without
 // a template is bound to that host: the flow is older than this engine, or the kernel has served it without the engine.
-func (e Control) RenewTemplate(proto Proto, tuple FlowKey, host string, now time.Time) {
+func (e control) RenewTemplate(proto Proto, tuple FlowKey, host string, now time.Time) {
 	key, r, found := e.view.Load().findPersistentFlow(proto, tuple)
 	if !found {
 		return
@@ -161,7 +161,7 @@ func (e Control) RenewTemplate(proto Proto, tuple FlowKey, host string, now time
 // MergeTemplate (not promised) adds a template that another host has sent, if its service is persistent here, its
 // frontend is known, it is not long overdue and there is room. Of two for one client, a provisional one gives way, and
 // otherwise the one that was used earlier.
-func (e Control) MergeTemplate(t *choice.Template, now time.Time) {
+func (e control) MergeTemplate(t *choice.Template, now time.Time) {
 	v := e.view.Load()
 	i := slices.IndexFunc(v.services, func(s *service) bool { return s != nil && s.Name == t.Service })
 	if i < 0 || t.Idle < 0 || t.Idle > 2*v.services[i].currentBalancer().Persistence {
@@ -198,7 +198,7 @@ func (e Control) MergeTemplate(t *choice.Template, now time.Time) {
 }
 
 // Templates (not promised) iterates over the templates of all services, in no order. No lock is held meanwhile.
-func (e Control) Templates(now time.Time) iter.Seq[choice.Template] {
+func (e control) Templates(now time.Time) iter.Seq[choice.Template] {
 	return func(yield func(choice.Template) bool) {
 		for entry := range e.templates.all() {
 			v := e.view.Load() // the entry's address may be new
@@ -216,7 +216,7 @@ func (e Control) Templates(now time.Time) iter.Seq[choice.Template] {
 
 // ExpireTemplates (not promised) removes the templates that had been idle for their service's persistence at a time.
 // All flows that were open then must have been passed to RenewTemplate.
-func (e Control) ExpireTemplates(at time.Time) {
+func (e control) ExpireTemplates(at time.Time) {
 	isOver := func(entry *flowtable.Entry) bool {
 		r := e.view.Load().states[entry.Key.Service].currentBalancer()
 		return !r.isPersistent() || template{entry}.idleTime(e.millis(at)) >= r.Persistence

@@ -90,7 +90,7 @@ func (v *view) isServerFailing(f *FlowRecord) bool {
 }
 
 // ReleaseFlow (not promised) stops counting a UDP session that this host serves, until its next datagram.
-func (e Control) ReleaseFlow(tuple FlowKey) {
+func (e control) ReleaseFlow(tuple FlowKey) {
 	v := e.view.Load()
 	key, _ := v.keyOf(UDP, tuple) // no flow has the zero key
 	shard, entry := e.table.Find(&key)
@@ -101,7 +101,7 @@ func (e Control) ReleaseFlow(tuple FlowKey) {
 }
 
 // UnbindFlow (not promised) forgets a UDP flow if it is bound to the host, so that its next datagram is placed anew.
-func (e Control) UnbindFlow(tuple FlowKey, host PeerID) {
+func (e control) UnbindFlow(tuple FlowKey, host PeerID) {
 	if f := (FlowRecord{Proto: UDP, FlowKey: tuple}); e.store.Find(&f) && f.Peer == host {
 		e.store.Delete(&f)
 	}

@@ -30,7 +30,7 @@
 // that only receives sends a bare header with Proto 59 now and then, as a keepalive.
 //
 // A control message has the flag C, the type 255 in place of Proto, and its data in place of a packet. Its
-// Mode is 1 if it is deferrable. Its Cookie is 0, since the data has a proof of its own. See [Uplink.WriteControl].
+// Mode is 1 if it is deferrable. Its Cookie is 0, since the data has a proof of its own. Only package node sends them.
 //
 // The system writes the outer header. If the path's MTU is too small, the system fragments
 // outer packets once it has learned that. Packets lost until then are repeated by their

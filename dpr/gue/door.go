@@ -10,14 +10,22 @@ import (
 // Only package node needs the names in this file.
 
 // A Control (not promised) is a control message: a short datagram for a peer's router itself.
-type Control struct {
-	// Peer (not promised) gets the message.
+type Control = control
+
+type control struct {
+	// Peer gets the message.
 	Peer dpr.PeerID
-	// Data (not promised) is at most 240 bytes long.
+	// Data is at most 240 bytes long.
 	Data []byte
-	// Deferrable (not promised) lets the message wait until the peer calls PollControl; see [Config.DeferControl].
+	// Deferrable lets the message wait until the peer calls PollControl; see [Config.DeferControl].
 	Deferrable bool
 }
+
+// A controlUplink is an uplink that carries control messages, too.
+type controlUplink struct{ *Uplink }
+
+// WithControl (not promised) returns the same uplink, with the methods for control messages.
+func (u *Uplink) WithControl() controlUplink { return controlUplink{u} }
 
 // maxControl is the length of the longest control message, in bytes.
 const maxControl = 240
@@ -39,14 +47,16 @@ type controlOutbox struct {
 	msgs []message
 }
 
-// HandleControl (not promised) sets the function that gets the control messages of peers; without one they are dropped.
+// HandleControl sets the function that gets the control messages of peers; without one they are dropped.
 // Read and PollControl call it, perhaps at the same time. It must not block, and must not keep the data.
 // The tunnel checks only the source address of a message, so the function must authenticate the data.
-func (u *Uplink) HandleControl(handle func(from dpr.PeerID, data []byte)) { u.handler.Store(&handle) }
+func (u controlUplink) HandleControl(handle func(from dpr.PeerID, data []byte)) {
+	u.handler.Store(&handle)
+}
 
-// WriteControl (not promised) sends control messages. Those that cannot be sent are dropped and counted. Any goroutine
+// WriteControl sends control messages. Those that cannot be sent are dropped and counted. Any goroutine
 // may call it.
-func (u *Uplink) WriteControl(list []Control) {
+func (u controlUplink) WriteControl(list []Control) {
 	o, peers := &u.controls, u.peers.Load()
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -80,10 +90,12 @@ func (u *Uplink) sendControls(msgs []message) (sent int) {
 	return sent
 }
 
-// PollControl (not promised) passes the deferred control messages to the handler, without waiting for any. It returns
+// PollControl passes the deferred control messages to the handler, without waiting for any. It returns
 // false if some were lost since the last call because the socket's buffer, which holds a few hundred, was full. Any
 // goroutine may call it.
-func (u *Uplink) PollControl() (complete bool) { return u.side == nil || u.side.poll(u.onDeferred) }
+func (u controlUplink) PollControl() (complete bool) {
+	return u.side == nil || u.side.poll(u.onDeferred)
+}
 
 // receiveDeferred passes on a datagram of the side socket, which gets only control messages.
 func (u *Uplink) receiveDeferred(b []byte, addr netip.Addr) {

@@ -9,24 +9,26 @@ import (
 )
 
 // A Control (not promised) has the methods of a node that only this module needs.
-type Control struct{ node *Node }
+type Control = control
+
+type control struct{ node *Node }
 
 // Control (not promised) returns the methods that only this module's command needs.
 func (n *Node) Control() Control { return Control{n} }
 
-// Status (not promised) returns the router's full status, which is zero while the host serves alone.
-func (c Control) Status() status.Status {
+// Status returns the router's full status, which is zero while the host serves alone.
+func (c control) Status() status.Status {
 	if r, _ := c.node.running(); r != nil {
 		return r.Status()
 	}
 	return status.Status{}
 }
 
-// Inspector (not promised) returns what serves the command's subcommands, the metrics and the page for this node.
-func (c Control) Inspector() *inspect.Inspector { return c.node.inspector }
+// Inspector returns what serves the command's subcommands, the metrics and the page for this node.
+func (c control) Inspector() *inspect.Inspector { return c.node.inspector }
 
-// Drain (not promised) is [Node.Drain] in the terms of the status.
-func (c Control) Drain(what status.Drain) {
+// Drain is [Node.Drain] in the terms of the status.
+func (c control) Drain(what status.Drain) {
 	var d Drain
 	if what.NoNewFlows {
 		d |= StopServing

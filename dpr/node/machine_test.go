@@ -24,6 +24,7 @@ import (
 	"github.com/carom-dpr/carom/internal/linux/network"
 	"github.com/carom-dpr/carom/internal/load/reports"
 	"github.com/carom-dpr/carom/internal/packet/header"
+	"github.com/carom-dpr/carom/internal/platform"
 	"github.com/carom-dpr/carom/lb/policies"
 )
 
@@ -155,7 +156,7 @@ func (m *machine) startRouter() {
 	device := newRouterDatapath(m.kernel)
 	must(device.Load())
 	n, err := node.NewRouter(m.config(), node.Parts{
-		Device: device.Filter(device), Replies: m.stack.Sender(), Tunnel: slowUplink{uplink, m},
+		Device: device.Filter(device), Replies: m.stack.Sender(), Tunnel: slowUplink{uplink.WithControl(), m},
 		Reports: slowReports{reports, m}, Listener: slowListener{m.listen(), m}, Dial: m.dial,
 	}.Pinned().WithSystem(struct {
 		datapath.Datapath
@@ -269,7 +270,7 @@ func (m *machine) dial(ctx context.Context, to netip.AddrPort) (net.Conn, error)
 // These operations block while the router hangs. Its kernel keeps working.
 type (
 	slowUplink struct {
-		*gue.Uplink
+		platform.Tunnel
 		m *machine
 	}
 	slowReports struct {
@@ -287,7 +288,7 @@ type (
 )
 
 func (s slowUplink) Read(pkts []dpr.Packet) (int, error) {
-	n, err := s.Uplink.Read(pkts)
+	n, err := s.Tunnel.Read(pkts)
 	s.m.awaitThaw()
 	return n, err
 }

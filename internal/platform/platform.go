@@ -60,7 +60,7 @@ type Parts struct {
 	Network network.Stack
 }
 
-// A Tunnel carries packets to and from the peers. [*gue.Uplink] implements it. Its methods are called from
+// A Tunnel carries packets to and from the peers. [gue.Uplink.WithControl] makes one. Its methods are called from
 // several goroutines.
 type Tunnel interface {
 	dpr.Device

@@ -17,8 +17,8 @@ import (
 // notPromised is in the first sentence of the comment of each public name that serves only this module.
 const notPromised = "(not promised)"
 
-// A reader of go doc sees neither the name of a file nor, for a method or a field, the comment of its type. So each
-// name that is not promised says so itself: those in a file door.go, and the members of a type that is not promised.
+// A reader of go doc does not see the name of a file, so each name in a file door.go says that it is not promised.
+// The members of such a type would bury the library, so go doc must not show them at all.
 // All other names are promised. Their signatures must name nothing that may change: no internal package, and no name
 // that is not promised.
 func TestGoDocShowsWhatIsPromised(t *testing.T) {
@@ -50,6 +50,8 @@ type publicName struct {
 	internal []string // those of them that are in internal packages
 }
 
+const mustHide = " must be hidden: declare it on an unexported type, of which the exported one is an alias"
+
 // checkPromises returns a line for each name that breaks the rules of TestGoDocShowsWhatIsPromised.
 func checkPromises(names []publicName) (lines []string) {
 	isMarked := make(map[string]bool)
@@ -58,8 +60,10 @@ func checkPromises(names []publicName) (lines []string) {
 	}
 	for _, n := range names {
 		switch {
+		case isMarked[n.owner]:
+			lines = append(lines, n.id+mustHide)
 		case n.isMarked:
-		case n.isInDoor || isMarked[n.owner]:
+		case n.isInDoor:
 			lines = append(lines, n.id+" must say "+notPromised+" in the first sentence of its comment")
 		default:
 			for _, id := range n.mentions {
@@ -285,8 +289,9 @@ func Leak(p.Door, p.Struct) {}
 	const mustSay = " must say (not promised) in the first sentence of its comment"
 	require.Equal(t, []string{
 		"p.Alias is promised, but names x.T",
-		"p.Door.Elsewhere" + mustSay,
-		"p.Door.Silent" + mustSay,
+		"p.Door.Elsewhere" + mustHide,
+		"p.Door.Marked" + mustHide,
+		"p.Door.Silent" + mustHide,
 		"p.Func is promised, but names x.Result",
 		"p.Generic is promised, but names x.Constraint",
 		"p.Interface.M is promised, but names x.Param",

@@ -48,9 +48,11 @@ func (m machine) OpenParts(cfg platform.Config) (parts platform.Parts, err error
 	parts = platform.Parts{Device: h.ReopenTUN(), Replies: h.Sender(), Dial: h.DialTCP}
 	parts.Datapath = &datapath.EngineOnly{Capture: func(list []dpr.Service) { h.captured.Store(&list) }, AbortSockets: h.abortSockets}
 	parts.Network = stack{host: h}
-	if parts.Tunnel, err = gue.Open(gue.Config{Addr: tunnelAddr, Conn: tunnelConn, Keys: cfg.Keys}); err != nil {
+	uplink, err := gue.Open(gue.Config{Addr: tunnelAddr, Conn: tunnelConn, Keys: cfg.Keys})
+	if err != nil {
 		return parts, err
 	}
+	parts.Tunnel = uplink.WithControl()
 	if parts.Listener, err = h.Listen(cfg.TunnelPort); err != nil {
 		return parts, err
 	}
