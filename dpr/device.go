@@ -41,6 +41,23 @@ type Writer interface {
 	Write(pkts []Packet) (n int, err error)
 }
 
+// A PeerSetter is a Device or a Writer that needs to know the peers. A [Router] looks for the method in its Stack, Network
+// and Tunnel, so a wrapper of such a device must pass it on.
+type PeerSetter interface {
+	// SetPeers replaces the peers with those that [Engine.Update] has named, before any packet goes to a new one. It may
+	// run during Read and Write. It must neither change the list nor call the engine.
+	SetPeers([]Peer) error
+}
+
+// A Link is a Network of a [Router] that knows which peers it reaches in the mode L2. A Network that is only a PeerSetter
+// is taken to reach all.
+type Link interface {
+	PeerSetter
+	// LinkMTU returns the length of the longest packet for the peer, in bytes, or 0 if the link does not lead there.
+	// Each Engine.Update calls it. It must not call the engine.
+	LinkMTU(PeerID) int
+}
+
 // FromReadWriter makes a Device of anything that carries one IP packet per Read
 // and Write, without a header of its own: the interfaces of songgao/water, an
 // *os.File of a TUN opened with IFF_NO_PI, one end of a packet pipe.

@@ -15,8 +15,7 @@ import (
 // A Router reads packets from devices, lets an engine decide about them, and writes them
 // where the verdicts say. Set the fields, then call Run once. An engine has one Router at a time.
 //
-// A device that needs to know the peers has the method SetPeers([]Peer) error. The Router calls it with the peers that
-// [Engine.Update] names, before any packet goes to a new one.
+// A device that needs to know the peers implements [PeerSetter].
 type Router struct {
 	// Engine decides about the packets. Required.
 	Engine *Engine
@@ -24,9 +23,8 @@ type Router struct {
 	// packets with the verdict ToStack, so a plain TUN will do. Package dpr/capture makes the kernel fill one. Required.
 	Stack Device
 	// Network takes the packets with the verdict ToNetwork, including GSO packets and partial checksums, from several
-	// goroutines at once. They must not come back through Stack. If Network has the method SetPeers, as the Socket of
-	// package dpr/raw does, it also takes the packets for peers whose Mode is L2. If it has that Socket's method
-	// LinkMTU, too, peers for which that returns 0 are not reached by L2. Nil drops the packets.
+	// goroutines at once. They must not come back through Stack. A Network that is a [PeerSetter], as the Socket of
+	// package dpr/raw is, also takes the packets for peers whose Mode is L2; see also [Link]. Nil drops the packets.
 	Network Writer
 	// Tunnel carries all other packets to and from the peers, as the Uplink of package dpr/gue does. Nil drops them.
 	Tunnel Device
@@ -58,7 +56,7 @@ func (r *Router) Run(ctx context.Context) error {
 		out[toTunnel] = r.Tunnel
 		out[toLink] = r.Tunnel
 	}
-	if _, reachesPeers := r.Network.(peerSetter); reachesPeers {
+	if _, reachesPeers := r.Network.(PeerSetter); reachesPeers {
 		out[toLink] = r.Network
 	}
 	working, cancel := panics.WithCancel(ctx)
@@ -105,8 +103,6 @@ func (r *Router) validate() error {
 	return nil
 }
 
-type peerSetter interface{ SetPeers([]Peer) error }
-
 // routerDevices are the peerDevices of a Router that runs.
 type routerDevices struct {
 	*Router
@@ -116,8 +112,8 @@ type routerDevices struct {
 // modeTo returns the engine's fixed mode or else the best one, if the devices can send in that mode.
 func (r routerDevices) modeTo(peer PeerID) ForwardingMode {
 	fixed := r.Engine.cfg.Mode
-	_, sendsToPeers := r.Network.(peerSetter)
-	link, knowsLinks := r.Network.(interface{ LinkMTU(PeerID) int })
+	_, sendsToPeers := r.Network.(PeerSetter)
+	link, knowsLinks := r.Network.(Link)
 	isElsewhere := knowsLinks && link.LinkMTU(peer) == 0
 	switch {
 	case fixed == L2 && isElsewhere:
@@ -140,7 +136,7 @@ func (r routerDevices) setPeers(peers []Peer) (err error) {
 		}
 	}
 	for _, d := range []Writer{r.Stack, r.Network, r.Tunnel} {
-		if d, ok := d.(peerSetter); ok {
+		if d, ok := d.(PeerSetter); ok {
 			err = errors.Join(err, d.SetPeers(peers))
 		}
 	}

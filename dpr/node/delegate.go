@@ -25,6 +25,8 @@ func (n *Node) Table() *loadinfo.Table { return &n.table }
 // matters. If the handler calls http.Error, the returned error contains its text. A request may arrive twice.
 // All calls to a host share two connections, and a tenth of a processor there; they never delay the node's own calls.
 // The response is only as trustworthy as the host that sent it.
+//
+// Call is experimental: it may change in any release.
 func (n *Node) Call(ctx context.Context, host, path string, request, response any) error {
 	r, why := n.running()
 	if r == nil {

@@ -147,9 +147,11 @@ func (n *Node) Wait(ctx context.Context) error {
 
 // Close closes all listeners and packet connections, and ends the router at once. It returns when all changes
 // to the host are undone, except as Config.Pin says. Redirected connections that do not survive the router are reset
-// at both ends, and all others stay open. If the servers are other programs, so that Listen was never called, Close
-// expects a restart, and leaves its redirected connections to the next router; in user space they pause until then.
-// Further calls do nothing, and return the same error.
+// at both ends, and all others stay open. Further calls do nothing, and return the same error.
+//
+// If the servers are other programs, so that Listen was never called, Close expects a restart, and leaves its redirected
+// connections to the next router; in user space they pause until then. That inference is experimental: a later release
+// may ask the program instead.
 func (n *Node) Close() error {
 	n.stop()
 	n.closeSockets(func(io.Closer) bool { return true })

@@ -17,7 +17,7 @@ import (
 
 func TestConfigIsCheckedBeforeTheKernel(t *testing.T) {
 	cfg := smallConfig()
-	require.ErrorContains(t, Remove(Config{}), "Keys is empty")
+	require.ErrorContains(t, Remove(t.Context(), Config{}), "Keys is empty")
 	cfg.Peers = []string{"239.1.2.3"}
 	for want, cfg := range map[string]Config{"Keys is empty": {}, "Peers[0]": cfg} {
 		_, err := openRouter(cfg)

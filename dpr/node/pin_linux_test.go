@@ -111,7 +111,9 @@ func TestOpenConnectionKeepsThePins(t *testing.T) {
 		return
 	}
 	p := newPinnedPair(t)
-	remove := func(h *host) error { return h.Do(func() error { return node.Remove(p.configs[h.Name()]) }) }
+	remove := func(h *host) error {
+		return h.Do(func() error { return node.Remove(t.Context(), p.configs[h.Name()]) })
+	}
 	c := servedBy(t, p.client, p.a.at(port), "b")
 	require.ErrorContains(t, remove(p.a), "another router is running")
 	for _, h := range []*host{p.a, p.b} {
@@ -140,7 +142,7 @@ func TestRemoveTellsThePeers(t *testing.T) {
 	p := newPinnedPair(t)
 	c := servedBy(t, p.client, p.a.at(port), "b")
 	p.a.stop()
-	require.NoError(t, p.a.Do(func() error { return node.Remove(p.configs["a"]) }))
+	require.NoError(t, p.a.Do(func() error { return node.Remove(t.Context(), p.configs["a"]) }))
 	require.NoError(t, c.SetDeadline(time.Now().Add(limit)))
 	_, err := c.Read(make([]byte, 1))
 	require.True(t, isReset(err), err)

@@ -35,10 +35,11 @@ var ErrNoPeerNotified = errors.New("node: no other host has been told that this 
 //
 // Remove finds the peers by their reports, for which it calls Config.Transport. It also tries those in
 // Config.Peers and those that the last node has recorded in Config.Pin. A peer that is notified passes the news on.
-// That takes a few seconds, and up to 40 if peers do not respond.
+// That takes a few seconds, and up to 40 if peers do not respond. If ctx is done before a peer has responded, Remove
+// removes nothing, and its error wraps that of ctx.
 //
 // Remove needs the privileges of a router, and fails while a node is running.
-func Remove(cfg Config) error {
+func Remove(ctx context.Context, cfg Config) error {
 	cfg.RequireRouter = true
 	cfg, err := cfg.withDefaults()
 	if err != nil {
@@ -48,8 +49,11 @@ func Remove(cfg Config) error {
 		return fmt.Errorf("node: %w", err)
 	}
 	left, _ := bpf.ReadLeftovers(cfg.Pin) // there are other ways to find the peers
-	cfg.resolvePeerNames(context.Background(), resolveTimeout)
-	notifyErr := cfg.notifyPeers(left.Peers)
+	cfg.resolvePeerNames(ctx, resolveTimeout)
+	notifyErr := cfg.notifyPeers(ctx, left.Peers)
+	if notifyErr != nil && ctx.Err() != nil {
+		return fmt.Errorf("node: nothing was removed: %w", ctx.Err())
+	}
 	if err := errors.Join(bpf.Remove(cfg.Pin), userspace.Remove(), steer.RemoveGuard()); err != nil || notifyErr == nil {
 		return err
 	}
@@ -59,7 +63,7 @@ func Remove(cfg Config) error {
 
 // notifyPeers tells the peers that this host has left for good. They cannot find that out, since its kernel
 // keeps responding to pings, and later it looks like any host that has failed. It succeeds if one was notified.
-func (c *Config) notifyPeers(pinned []dpr.Peer) error {
+func (c *Config) notifyPeers(ctx context.Context, pinned []dpr.Peer) error {
 	ln, err := net.Listen("tcp", netip.AddrPortFrom(c.Addr, c.TunnelPort).String()) // so that no node starts meanwhile
 	if err != nil {
 		return fmt.Errorf("node: %w", setting.Errorf("TunnelPort", "%d: %w", c.TunnelPort, err))
@@ -75,10 +79,10 @@ func (c *Config) notifyPeers(pinned []dpr.Peer) error {
 		return err
 	}
 	defer channel.DisconnectAll()
-	peers, discoveryErr := c.findPeers(pinned)
+	peers, discoveryErr := c.findPeers(ctx, pinned)
 	errs, calls := make([]error, len(peers)), sync.WaitGroup{}
 	for i, to := range peers {
-		calls.Go(func() { errs[i] = channel.Call(context.Background(), to, pathRetire, nil, nil) })
+		calls.Go(func() { errs[i] = channel.Call(ctx, to, pathRetire, nil, nil) })
 	}
 	calls.Wait()
 	if slices.Contains(errs, nil) {
@@ -88,7 +92,7 @@ func (c *Config) notifyPeers(pinned []dpr.Peer) error {
 }
 
 // findPeers returns the peers that are listed, pinned or discovered. The error says why there may be others.
-func (c *Config) findPeers(pinned []dpr.Peer) (peers []rpc.Target, err error) {
+func (c *Config) findPeers(ctx context.Context, pinned []dpr.Peer) (peers []rpc.Target, err error) {
 	ids, networks := map[netip.Addr]string{}, network.Prefixes()
 	for _, to := range c.listedPeers() {
 		if a := to.Addr().Unmap(); !a.IsMulticast() && !network.IsBroadcast(a, networks) {
@@ -98,7 +102,7 @@ func (c *Config) findPeers(pinned []dpr.Peer) (peers []rpc.Target, err error) {
 	for _, p := range pinned {
 		ids[p.Node.Addr()] = p.Name
 	}
-	discovered, err := c.discoverPeers()
+	discovered, err := c.discoverPeers(ctx)
 	for _, m := range discovered {
 		ids[m.Node.Addr()] = m.ID
 	}
@@ -123,7 +127,7 @@ const (
 var errNoReports = errors.New("no reports have arrived")
 
 // discoverPeers listens to the reports for a few periods, and returns the other hosts that send them.
-func (c *Config) discoverPeers() ([]reports.Member, error) {
+func (c *Config) discoverPeers(ctx context.Context) ([]reports.Member, error) {
 	table := reports.NewTable(reports.TableConfig{Period: c.Period, MaxHosts: maxPeers})
 	// A transport may have to send in order to receive. Nodes ignore a host that has no address, whereas a
 	// report with this host's ID and address would look like its return.
@@ -143,7 +147,7 @@ func (c *Config) discoverPeers() ([]reports.Member, error) {
 	if c.Transport != nil {
 		limit += transportJoinTime
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), limit)
+	ctx, cancel := context.WithTimeout(ctx, limit)
 	var waiting sync.WaitGroup
 	waiting.Go(func() {
 		defer cancel()

@@ -82,6 +82,7 @@ func (n *router) isKnownPeer(from netip.Addr) bool {
 }
 
 // CallerID returns the ID of the host that sent a request to Config.Handler. The cluster's key authenticates it.
+// It is experimental, like [Node.Call].
 func CallerID(r *http.Request) string { return rpc.CallerID(r) }
 
 // A syncRequest requests the flows that a peer serves for some frontends. It may name none, and only exchange records.

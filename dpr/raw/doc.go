@@ -48,4 +48,7 @@ const (
 
 var reasonNames = [numReasons]string{"", "malformed", "no-peer", "no-route", "unresolved", "too-long", "full", "refused"}
 
-var _ dpr.Writer = (*Socket)(nil)
+var (
+	_ dpr.Writer = (*Socket)(nil)
+	_ dpr.Link   = (*Socket)(nil)
+)

@@ -211,7 +211,7 @@ func newRouterPod(i int, waiting string) *corev1.Pod {
 }
 
 func member(id, state string) node.HostStatus {
-	return node.HostStatus{ID: id, State: state, Load: map[string]int{"web.default": 0}}
+	return node.HostStatus{ID: id, State: node.HostState(state), Load: map[string]int{"web.default": 0}}
 }
 
 // listNodes adds the nodes from n2 to a last one to the status of web.

@@ -3,6 +3,7 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"net/netip"
 	"os"
@@ -39,7 +40,7 @@ func (thisHost) usesIPVS() bool {
 }
 
 func (thisHost) remove(cfg node.Config) error {
-	if err := node.Remove(cfg); !errors.Is(err, node.ErrNoPeerNotified) { // those that stay learn it from the API
+	if err := node.Remove(context.Background(), cfg); !errors.Is(err, node.ErrNoPeerNotified) { // those that stay learn it from the API
 		return err
 	}
 	return nil

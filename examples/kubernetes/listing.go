@@ -115,7 +115,7 @@ func (p *plan) redirects(o *offer) bool {
 // usablePeers returns the IDs of the peers that may get new connections of one of the router's services.
 func (p *plan) usablePeers(service string) (ids []string) {
 	for _, h := range p.status.Hosts {
-		if _, has := h.Load[service]; has && h.ID != p.status.ID && h.State == "up" && h.Excluded[service] == "" {
+		if _, has := h.Load[service]; has && h.ID != p.status.ID && h.State == node.HostUp && h.Excluded[service] == "" {
 			ids = append(ids, h.ID)
 		}
 	}

@@ -125,7 +125,7 @@ func (c *controller) makePlan(now cluster, status node.Status) plan {
 	}
 	p.isReporting = make(map[string]bool)
 	for _, h := range status.Hosts {
-		p.isReporting[h.ID] = h.State != "stale" && h.State != "down"
+		p.isReporting[h.ID] = h.State != node.HostStale && h.State != node.HostDown
 	}
 	for _, pod := range now.pods {
 		if owner := metav1.GetControllerOfNoCopy(pod); owner != nil && owner.Name == ownName && pod.DeletionTimestamp == nil {

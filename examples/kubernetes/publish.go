@@ -79,7 +79,7 @@ func (p *publisher) publish(ctx context.Context, now plan) error {
 // retirePeers retires the hosts that are silent and no longer selected, so that nobody takes over their addresses.
 func (p *publisher) retirePeers(now plan) {
 	for _, m := range now.status.Hosts {
-		if m.State == "down" && now.peers[m.ID] == nil {
+		if m.State == node.HostDown && now.peers[m.ID] == nil {
 			if err := p.router.Forget(m.ID); err != nil {
 				p.log.Warn("cannot retire a node that has left", "peer", m.ID, "err", err)
 			}

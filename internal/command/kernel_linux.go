@@ -60,7 +60,7 @@ takes --force. Before a reboot, or before a router is started again, it is not n
 		}
 		if wrong == nil {
 			s.Logger = slog.New(slog.DiscardHandler) // the error says all that matters
-			err = node.Remove(s.Config)
+			err = node.Remove(cmd.Context(), s.Config)
 		} else if err = errors.Join(bpf.Remove(pin), userspace.Remove(), steer.RemoveGuard()); err == nil {
 			err = explainNoPeerNotified(wrong)
 		}

@@ -156,7 +156,7 @@ func (c *Cluster) WaitReady() {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), readyLimit)
 	defer cancel()
-	isUnready := func(h node.HostStatus) bool { return h.State != "up" || len(h.Excluded) > 0 }
+	isUnready := func(h node.HostStatus) bool { return h.State != node.HostUp || len(h.Excluded) > 0 }
 	for i := 0; i < len(c.hosts); {
 		switch s := c.Node(i).Status(); {
 		case len(s.Hosts) == len(c.hosts) && !slices.ContainsFunc(s.Hosts, isUnready) && (len(c.hosts) == 1 || c.Node(i).WaitReady(ctx) == nil):
