@@ -2,25 +2,20 @@ package dpr
 
 import (
 	"fmt"
-	"maps"
 	"sync/atomic"
 	"time"
-	"weak"
 
 	"github.com/carom-dpr/carom/internal/flow/flowcount"
 	"github.com/carom-dpr/carom/lb"
 )
 
-// Live returns a count of the service's flows on a host, for lb.Host.Live. It is always up to date. Live may be
-// called before the host is a peer, or the service exists. After either was removed and has come back, call it again.
+// Live returns the number of the service's open flows on a host, for lb.Host.Live. It is always up to date. A flow counts
+// from its first packet until it ends, expires or is evicted, or until its peer leaves. Live may be called before the host
+// is a peer, or the service exists. After the service was removed and has come back, call it again.
 //
-// For a peer, it is the number of flows that the engine has redirected to it, less those that it has seen end. Only
-// differences mean something: flows that time out, or whose peer leaves, are never subtracted.
-// The method fits loadinfo.Config.Live.
-//
-// The empty host is this one. Its count is the number of open flows in the table that are served here, whichever host
-// is their entry host, as loadinfo.Config.Live wants it. A node counts its sockets instead, and has the result
-// in its status.
+// For a peer, it counts the flows that this engine has redirected there. The empty host is this one: it counts the flows
+// that are served here, whichever host is their entry host, but a brief UDP flow only for a second. The method fits
+// loadinfo.Config.Live.
 func (e *Engine) Live(host, service string) lb.Gauge {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -56,6 +51,7 @@ func (e control) OpenFlows(host, service string) int {
 // still know an earlier peer of the same name do not count in them. Those of a service that is gone stay for its flows,
 // until its index or the Offload's counters go to another service.
 func (e *Engine) attachCounters(v *view) {
+	kept := make(map[*flowcount.Counters]bool)
 	for slot := range v.peers {
 		p := &v.peers[slot]
 		if p.id == 0 {
@@ -71,11 +67,26 @@ func (e *Engine) attachCounters(v *view) {
 			} else if count[i] == nil {
 				count[i] = &flowCounters{Counters: new(flowcount.Counters)}
 			}
+			if i < len(p.count) && count[i] == p.count[i] {
+				kept[count[i].Counters] = true
+			}
 		}
 		p.count = count
 	}
-	maps.DeleteFunc(e.ownCounters, func(_ hostService, c weak.Pointer[flowcount.Counters]) bool { return c.Value() == nil })
+	for key, pointer := range e.ownCounters {
+		switch c := pointer.Value(); {
+		case c == nil:
+			delete(e.ownCounters, key)
+		case key.host != "" && !kept[c] && e.liveFollowsTable():
+			c.Live.Store(0) // the flows have gone with their peer
+		}
+	}
 }
+
+// liveFollowsTable reports whether Live loses the flows that leave the table without an end. In a node it does not. There
+// it only corrects the peers' counts of sockets, in which a forged or long dead flow has no part: when a flood expired,
+// the peers would look idle.
+func (e *Engine) liveFollowsTable() bool { return !e.cfg.QueryPeers }
 
 type hostService struct{ host, service string }
 

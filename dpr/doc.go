@@ -2,6 +2,9 @@
 // frontend address. This entry host decides, once per connection, whether to serve it or to redirect it, packet by
 // packet, to a less loaded peer: the serving host, which replies to the client directly.
 //
+// The engine is no NAT in front of servers that run no router. The entry host leaves a packet's addresses alone; it is
+// the engine of the serving host that rewrites them, and those of the replies. So every host needs an engine.
+//
 // A name whose comment says "(not promised)" serves only this module, and may change in any release.
 //
 // # Parts

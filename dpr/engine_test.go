@@ -325,7 +325,7 @@ func TestRefusedConnectionLeaves(t *testing.T) {
 	b.advance(61 * time.Second)
 	require.Zero(t, b.openFlows("h2", "web"))
 	require.Zero(t, b.countFlows())
-	require.Equal(t, int32(1000), b.Live("h2", "web").Load(), "a timeout is no end that could be subtracted from a report")
+	require.Zero(t, b.Live("h2", "web").Load())
 }
 
 func TestForgedResets(t *testing.T) {

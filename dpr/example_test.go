@@ -94,9 +94,10 @@ func ExampleRouter() {
 	client, device := net.Pipe()
 	peer, uplink := net.Pipe()
 	router := &dpr.Router{
-		Engine: engine,
-		Stack:  dpr.FromReadWriter(device),
-		Tunnel: dpr.FromReadWriter(uplink),
+		Engine:  engine,
+		Stack:   dpr.FromReadWriter(device),
+		Network: dpr.FromReadWriter(device),
+		Tunnel:  dpr.FromReadWriter(uplink),
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error)

@@ -20,13 +20,16 @@ type Router struct {
 	// Engine decides about the packets. Required.
 	Engine *Engine
 	// Stack brings the packets that this host would receive for the services, and its servers' replies. It takes the
-	// packets with the verdict ToStack, so a plain TUN will do. Package dpr/capture makes the kernel fill one. Required.
+	// packets with the verdict ToStack, so a plain TUN will do. Package dpr/capture makes the kernel fill one. In
+	// front of a network stack in this process, its Read must merge the two sources, as the example shows. Required.
 	Stack Device
 	// Network takes the packets with the verdict ToNetwork, including GSO packets and partial checksums, from several
 	// goroutines at once. They must not come back through Stack. A Network that is a [PeerSetter], as the Socket of
-	// package dpr/raw is, also takes the packets for peers whose Mode is L2; see also [Link]. Nil drops the packets.
+	// package dpr/raw is, also takes the packets for peers whose Mode is L2; see also [Link]. Required, since
+	// all replies of this host's servers leave by it.
 	Network Writer
-	// Tunnel carries all other packets to and from the peers, as the Uplink of package dpr/gue does. Nil drops them.
+	// Tunnel carries all other packets to and from the peers, as the Uplink of package dpr/gue does. Its Read
+	// should set Packet.Peer and Packet.Mode, or no reply returns through it. It may be nil if Network reaches the peers.
 	Tunnel Device
 	// Heartbeat, if not nil, is called four times a second as long as the router works: it pauses
 	// while a batch of packets is stuck, in a policy or in a device's Write. Use it to tell
@@ -45,6 +48,8 @@ const tickPeriod = cadence.Period
 // Run moves packets until ctx is done, which is not an error, or until a device fails. Then
 // it closes Stack and Tunnel, and returns when its last goroutine has ended. A panic in one of them is returned as an
 // error, with its stack. The engine may then be locked for good: do not use or close it, but make another.
+//
+// If a device is missing, Run returns an error at once, and closes nothing.
 func (r *Router) Run(ctx context.Context) error {
 	if err := r.validate(); err != nil {
 		return err
@@ -99,6 +104,10 @@ func (r *Router) validate() error {
 		return errors.New("dpr: Router.Engine is nil: give it an engine")
 	case r.Stack == nil:
 		return errors.New("dpr: Router.Stack is nil: give it the device that leads to this host's stack")
+	case r.Network == nil:
+		return errors.New("dpr: Router.Network is nil, so the servers' replies would be lost: give it a Writer that leads to the clients, such as a Socket of package raw")
+	case r.Tunnel == nil && r.Engine.cfg.Mode > L2:
+		return fmt.Errorf("dpr: Router.Tunnel is nil, but Config.Mode sends packets %v: give it a tunnel, such as an Uplink of package gue", r.Engine.cfg.Mode)
 	}
 	return nil
 }

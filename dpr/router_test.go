@@ -125,7 +125,7 @@ func testRouterMovesPacketsByVerdict(t *testing.T) {
 func TestRouterEndsWithAFailingDevice(t *testing.T) {
 	b := newFixture(t, dpr.Config{})
 	device, uplink := newPipe(), newPipe()
-	r := &dpr.Router{Engine: b.Engine, Stack: device, Tunnel: uplink}
+	r := &dpr.Router{Engine: b.Engine, Stack: device, Tunnel: uplink, Network: newPipe()}
 	gone := errors.New("interface was deleted")
 	device.err <- gone
 	require.ErrorIs(t, r.Run(t.Context()), gone)
@@ -168,7 +168,7 @@ func TestRouterReportsOnlyALongBacklog(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			began, last := time.Now(), time.Duration(0)
 			r := &dpr.Router{
-				Engine: newFixture(t, dpr.Config{}).Engine, Stack: &backlog{newPipe(), began, tt.turns},
+				Engine: newFixture(t, dpr.Config{}).Engine, Stack: &backlog{newPipe(), began, tt.turns}, Network: newPipe(),
 				OnBacklog: func(now time.Time) { last = now.Sub(began) },
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), 9*time.Second)
@@ -186,7 +186,7 @@ func TestHeartbeatPausesWhileABatchIsStuck(t *testing.T) {
 		uplink.out = make(chan dpr.Packet) // so Write blocks
 		var beats atomic.Int32
 		r := &dpr.Router{
-			Engine: newFixture(t, dpr.Config{}).Engine, Stack: device, Tunnel: uplink,
+			Engine: newFixture(t, dpr.Config{}).Engine, Stack: device, Tunnel: uplink, Network: newPipe(),
 			Heartbeat: func(time.Time) { beats.Add(1) },
 		}
 		go r.Run(t.Context())
@@ -245,7 +245,7 @@ func TestRouterWaitsForItsGoroutines(t *testing.T) {
 	})
 }
 
-func TestRouterWithOnlyADevice(t *testing.T) {
+func TestRouterWithoutATunnel(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		here, there := net.Pipe()
 		b, device := newFixture(t, small), dpr.FromReadWriter(here)
@@ -254,7 +254,7 @@ func TestRouterWithOnlyADevice(t *testing.T) {
 			there.Write(tcp(rst, 1, 0))
 		}()
 		time.AfterFunc(11*time.Second, func() { device.Close() })
-		require.NoError(t, (&dpr.Router{Engine: b.Engine, Stack: device}).Run(t.Context()), "closing is no failure")
+		require.NoError(t, (&dpr.Router{Engine: b.Engine, Stack: device, Network: newPipe()}).Run(t.Context()), "closing is no failure")
 		require.EqualValues(t, 2, b.Stats().Verdicts[dpr.ToPeer.String()], "a buffer's last peer is not the next packet's sender")
 		require.Zero(t, b.countFlows(), "the router lets flows expire")
 	})
@@ -264,6 +264,7 @@ func TestRouterNeedsItsParts(t *testing.T) {
 	require.ErrorContains(t, (&dpr.Router{}).Run(t.Context()), "Router.Engine is nil")
 	b := newFixture(t, dpr.Config{})
 	require.ErrorContains(t, (&dpr.Router{Engine: b.Engine}).Run(t.Context()), "Router.Stack is nil")
+	require.ErrorContains(t, (&dpr.Router{Engine: b.Engine, Stack: newPipe()}).Run(t.Context()), "replies would be lost")
 }
 
 func TestFromReadWriter(t *testing.T) {
@@ -329,7 +330,7 @@ func TestHeartbeatGoesOnDuringASlowTick(t *testing.T) {
 		b := newFixtureWith(t, small, dpr.Options{Steering: sockets, QueryPeers: true})
 		b.choose("self")
 		b.send(tcp(syn, 0, 0))
-		r := &dpr.Router{Engine: b.Engine, Stack: newPipe(), Heartbeat: func(time.Time) { beats++ }}
+		r := &dpr.Router{Engine: b.Engine, Stack: newPipe(), Network: newPipe(), Heartbeat: func(time.Time) { beats++ }}
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
 		require.NoError(t, r.Run(ctx))

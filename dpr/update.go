@@ -28,7 +28,7 @@ type roster struct {
 	// modes says by name how the devices reach each peer, and is NoPath for one that they do not reach. It lacks the
 	// peers that they have not been asked about.
 	modes map[string]ForwardingMode
-	// unreported has the errors that Update is yet to return.
+	// unreported has the warnings that Update is yet to return.
 	unreported error
 }
 
@@ -36,6 +36,7 @@ type roster struct {
 type offer struct {
 	snapshot lb.Snapshot
 	taken    time.Time
+	obstacle string // why no flow can be redirected with the snapshot; see findObstacle
 }
 
 // peerDevices are the devices of a Router, as far as peers concern them.
@@ -49,19 +50,23 @@ type peerDevices interface {
 // among them. The method Watch of loadinfo.Cluster yields such snapshots. The engine keeps hosts.Hosts, which
 // must not be changed afterwards.
 //
+// Give each host an ID, a Weight, its Addr and Frontends, and the result of [Engine.Live].
 // This host is the one with the flag lb.Local.
 // All others are peers, and flows that were dialled at their Frontends are served here. A peer gets a flow only if
 // this host's Frontends have the address that was dialled, and the peer's are empty or have a counterpart;
 // see lb.Host.Frontends. A host that is in no service's snapshot any more is gone, and the
 // clients of its flows are reset. To merely keep new flows away from a host, give it a flag.
 //
-// If the peers have changed, Update waits until the devices of a running [Router] know them. If a device fails, the
-// policy keeps its last snapshot, and the next call tries again. If the policy panics or names no host of the snapshot,
-// the flow is served here, and this or the next call returns an error.
+// If the peers have changed, Update waits until the devices of a running [Router] know them.
 //
-// A peer that the Router cannot reach, such as one behind a gateway if there is no Tunnel, gets no new flows: policies
-// see it with the flag lb.Unhealthy. This or the next call returns an error that says so, once, and takes effect
-// nevertheless. So log the errors of Update, and go on.
+// If the error is a [*Warning], the snapshot has been applied: log it, and go on. This or the next call warns
+//   - if the policy panics or names no host of the snapshot. Such a flow is served here.
+//   - once, of a peer that the Router cannot reach, such as one behind a gateway if there is no Tunnel. That peer gets no
+//     new flows, and policies see it with the flag lb.Unhealthy.
+//   - once, if there are peers without a flag but none can get a flow, as when their Weight was left out.
+//
+// After any other error the policy keeps its last snapshot. If a device has failed, the engine already has the new
+// peers, and the next call tells the device again.
 func (e *Engine) Update(service string, hosts *lb.Snapshot, now time.Time) error {
 	r := &e.roster
 	r.mu.Lock()
@@ -74,13 +79,59 @@ func (e *Engine) Update(service string, hosts *lb.Snapshot, now time.Time) error
 	if err := validateSnapshot(service, services[i].Policy, hosts); err != nil {
 		return err
 	}
-	offers := map[string]offer{service: {*hosts, now}}
+	offers := map[string]offer{service: {snapshot: *hosts, taken: now}}
+	former := r.offers[service].obstacle
 	if err := e.applyOffers(services, offers); err != nil {
 		return err
 	}
-	err := r.unreported
+	applied := r.offers[service]
+	applied.obstacle = e.findObstacle(r.flagUnreached(*hosts), frontendsByService(services)[service])
+	r.offers[service] = applied
+	if applied.obstacle != "" && applied.obstacle != former {
+		r.unreported = errors.Join(r.unreported, fmt.Errorf("dpr: service %q can redirect nothing, since %s", service, applied.obstacle))
+	}
+	if r.unreported == nil {
+		return nil
+	}
+	warning := &Warning{Err: r.unreported}
 	r.unreported = nil
-	return err
+	return warning
+}
+
+// A Warning is the error of an [Engine.Update] that has taken effect nevertheless. Find it with errors.As.
+type Warning struct {
+	// Err says what is wrong, and what to do about it.
+	Err error
+}
+
+// Error returns the text of Err.
+func (w *Warning) Error() string { return w.Err.Error() }
+
+// Unwrap returns Err.
+func (w *Warning) Unwrap() error { return w.Err }
+
+// findObstacle says why none of a snapshot's peers can get a flow that was dialled at the frontends, or returns "".
+// Being alone is no mistake, and neither is a peer with a flag.
+func (e *Engine) findObstacle(s *lb.Snapshot, frontends []netip.Addr) string {
+	peers := slices.DeleteFunc(slices.Clone(s.Hosts), func(h lb.Host) bool { return h.Flags != 0 })
+	if len(peers) == 0 {
+		return ""
+	}
+	peers = slices.DeleteFunc(peers, func(h lb.Host) bool { return h.Weight == 0 })
+	unserved := e.listUnserved(s, frontends)
+	servesAny := func(h lb.Host) bool { return len(unserved[h.ID]) < len(frontends) }
+	isFrontend := func(a netip.Addr) bool { return slices.Contains(frontends, a) }
+	switch self := s.Self(); {
+	case len(peers) == 0:
+		return "all available peers have the Weight 0: give a positive one to each host that should get connections"
+	case slices.ContainsFunc(peers, servesAny):
+		return ""
+	case self < 0:
+		return "no host has the flag lb.Local: add this host with its Frontends, so that those of the peers have counterparts"
+	case !slices.ContainsFunc(s.Hosts[self].Frontends, isFrontend):
+		return fmt.Sprintf("the Frontends of the local host %q lack the service's Addrs: give it %v", s.Hosts[self].ID, frontends)
+	}
+	return fmt.Sprintf("no peer has a counterpart of %v: give the peers Frontends of the same family, or use a tunnel for an address that they share", frontends)
 }
 
 func (e *Engine) currentServices() []Service {

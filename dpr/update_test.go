@@ -88,6 +88,65 @@ func TestUpdateRefusesMistakes(t *testing.T) {
 	require.Empty(t, b.Peers())
 }
 
+func TestUpdateWarnsIfNothingCanBeRedirected(t *testing.T) {
+	peerAt := func(a netip.Addr) lb.Host { return lb.Host{ID: "h2", Weight: 1, Frontends: []netip.Addr{a}} }
+	for want, hosts := range map[string][]lb.Host{
+		"have the Weight 0":             {selfHost, {ID: "h2"}},
+		"no host has the flag lb.Local": {peerAt(peerAddr)},
+		"lack the service's Addrs":      {{ID: "h1", Flags: lb.Local}, peerAt(peerAddr)},
+		"no peer has a counterpart":     {selfHost, peerAt(vip.Addr())},
+	} {
+		b := newUpdated(t, dpr.L2)
+		for range 2 {
+			var warning *dpr.Warning
+			require.ErrorAs(t, b.Update("web", &lb.Snapshot{Hosts: hosts}, b.now), &warning, want)
+			require.ErrorContains(t, warning, want)
+			require.Len(t, b.Peers(), 1, "the snapshot was applied")
+			require.NoError(t, b.Update("web", &lb.Snapshot{Hosts: hosts}, b.now), "the program is told once")
+
+			draining := []lb.Host{selfHost, {ID: "h2", Flags: lb.Draining}}
+			require.NoError(t, b.Update("web", &lb.Snapshot{Hosts: draining}, b.now), "a flag is no mistake")
+		}
+	}
+}
+
+func TestLiveCountsOpenFlows(t *testing.T) {
+	b := newUpdated(t, dpr.L2)
+	live := b.Live("h2", "web")
+	open := func() {
+		require.NoError(t, b.offer("web", peerAddr))
+		require.Equal(t, dpr.ToPeer, b.fromNetwork(tcp(syn, 1, 0)).Verdict)
+		require.EqualValues(t, 1, live.Load())
+	}
+	expire := func() {
+		b.now = b.now.Add(time.Hour)
+		b.Tick(b.now)
+		require.Zero(t, b.countFlows())
+		require.Zero(t, live.Load())
+	}
+	open()
+	require.NoError(t, errors.Join(b.offer("mail", peerAddr), b.offer("mail")))
+	require.EqualValues(t, 1, live.Load(), "the peer has only changed")
+	expire()
+
+	open()
+	require.NoError(t, b.offer("web"))
+	require.Zero(t, live.Load(), "the peer has left")
+	require.NoError(t, b.offer("web", peerAddr))
+	expire()
+}
+
+// In a node, Live corrects a peer's count of its sockets, in which a lone SYN has no part.
+func TestExpiryLeavesTheLiveOfANode(t *testing.T) {
+	b := newFixtureWith(t, small, dpr.Options{QueryPeers: true})
+	b.fromNetwork(tcp(syn, 1, 0))
+	for second := range time.Duration(300) {
+		b.Tick(b.now.Add(second * time.Second))
+	}
+	require.Zero(t, b.countFlows())
+	require.EqualValues(t, 1, b.Live("h2", "web").Load())
+}
+
 // A link is a device that needs to know the peers.
 type link struct {
 	*pipe
@@ -109,7 +168,9 @@ func TestRouterTellsDevicesThePeers(t *testing.T) {
 		require.Equal(t, [][]dpr.Peer{b.Peers()}, network.told, "those from before it ran")
 
 		network.err = errors.New("no room")
-		require.ErrorIs(t, b.offer("web", peerAddr), network.err)
+		err := b.offer("web", peerAddr)
+		require.ErrorIs(t, err, network.err)
+		require.NotErrorAs(t, err, new(*dpr.Warning))
 		stack.in <- packet(tcp(syn, 1, 0))
 		require.Equal(t, dpr.ToStack, receive(t, stack).Verdict)
 
@@ -127,7 +188,12 @@ func TestRouterNeedsAWayToThePeers(t *testing.T) {
 	b := newUpdated(t, dpr.Tunnel)
 	require.NoError(t, b.offer("web", peerAddr))
 	r := &dpr.Router{Engine: b.Engine, Stack: newPipe(), Network: &link{pipe: newPipe()}}
-	require.ErrorContains(t, r.Run(t.Context()), `reaches peer "h2" by tunnel`)
+	require.ErrorContains(t, r.Run(t.Context()), "Router.Tunnel is nil")
+
+	b = newUpdated(t, dpr.L2)
+	require.NoError(t, b.offer("web", peerAddr))
+	r = &dpr.Router{Engine: b.Engine, Stack: newPipe(), Network: newPipe()}
+	require.ErrorContains(t, r.Run(t.Context()), `reaches peer "h2" by link`)
 }
 
 // An ethernet is a Network that knows whether the peer is on it.

@@ -62,8 +62,8 @@ func newWorld(t *testing.T, mode dpr.ForwardingMode) *world {
 	}
 	w := &world{client: add("client", 101), a: startHost(t, add("a", 1), mode), b: startHost(t, add("b", 2), mode)}
 	for _, self := range []*host{w.a, w.b} {
-		hosts := []lb.Host{{ID: "a", Addr: w.a.Addr4(), Frontends: addrsOf(w.a.Host)}, {ID: "b", Addr: w.b.Addr4(), Frontends: addrsOf(w.b.Host), Weight: 1}}
-		hosts[self.Name()[0]-'a'].Flags = lb.Local
+		hosts := []lb.Host{{ID: "a", Addr: w.a.Addr4(), Frontends: addrsOf(w.a.Host), Flags: lb.Draining}, {ID: "b", Addr: w.b.Addr4(), Frontends: addrsOf(w.b.Host), Weight: 1}}
+		hosts[self.Name()[0]-'a'].Flags |= lb.Local
 		for _, s := range self.services {
 			require.NoError(t, self.engine.Update(s.Name, &lb.Snapshot{Hosts: hosts}, time.Now()))
 		}
